@@ -11,7 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
-// This file has the entries for pin objects, which need format level 4.
+// This file has the entries for pin objects, which need format level 4. Their version 5 needs level 5.
 
 const (
 	// maxInlinePayload is the number of payload bytes in one entry. It leaves room for the largest scope and ID.
@@ -66,17 +66,25 @@ func (u *pinUpload) apply(d *directory.Directory) fsm.PlaneResult {
 type pinRequest directory.PinRequest
 
 // EncodePin returns the entry that creates or extends a pin object. SplitPinPayload provides the payload.
-func EncodePin(r directory.PinRequest) []byte { return encode(TypePin, version3, (*pinRequest)(&r)) }
+func EncodePin(r directory.PinRequest) []byte {
+	return encode(TypePin, pinVersion(r.Level5), (*pinRequest)(&r))
+}
 
 // DecodePinResult reads the result of an entry from EncodePin.
 func DecodePinResult(result any) (directory.PinResult, error) { return decodeResult(result, pinResult) }
 
 func (r *pinRequest) fields(f *codec.Fields) {
-	requireVersion3(f)
+	pinLevel(f, &r.Level5)
 	f.Fixed(&r.Request)
 	f.Uint(&r.Revision)
 	f.String("pin ID", directory.MaxPinID, &r.ID)
-	f.Flags(&r.SingleUse)
+	if r.Level5 {
+		f.Flags(&r.SingleUse, &r.Replace)
+		f.Count("skipped hashes", &r.Skipped)
+		f.Require(r.ID != "" || !r.Replace && r.Skipped == 0, "a pin without an ID cannot move")
+	} else {
+		f.Flags(&r.SingleUse)
+	}
 	pinScope(f, &r.Scope)
 	f.Array16((*[16]byte)(&r.Prompt))
 	pinTTL(f, &r.Until, &r.Renew)
@@ -104,17 +112,22 @@ type releaseRequest directory.ReleaseRequest
 
 // EncodeRelease returns the entry that releases pins. SplitPinPayload provides the payload, if the mode has one.
 func EncodeRelease(r directory.ReleaseRequest) []byte {
-	return encode(TypePinRelease, version3, (*releaseRequest)(&r))
+	return encode(TypePinRelease, pinVersion(r.Level5), (*releaseRequest)(&r))
 }
 
 func (r *releaseRequest) fields(f *codec.Fields) {
-	requireVersion3(f)
+	pinLevel(f, &r.Level5)
 	f.Fixed(&r.Request)
 	f.Uint(&r.Revision)
 	f.Count("shared chunks", &r.SharedChunks)
 	smallEnum(f, "release mode", directory.ReleaseForced, &r.Mode)
 	if r.Mode == directory.ReleaseByID || r.Mode == directory.ReleaseTarget {
 		f.String("pin ID", directory.MaxPinID, &r.ID)
+		if r.Level5 {
+			hasTenant := r.Tenant != nil
+			f.Flags(&hasTenant)
+			f.NameIf(hasTenant, "salt", &r.Tenant)
+		}
 		return
 	}
 	pinScope(f, &r.Scope)
@@ -125,6 +138,23 @@ func (r *releaseRequest) fields(f *codec.Fields) {
 
 func (r *releaseRequest) apply(d *directory.Directory) fsm.PlaneResult {
 	return encodeResult(d.ApplyRelease((*directory.ReleaseRequest)(r)), pinStatus)
+}
+
+// pinVersion returns the version in which a pin or release request is written.
+func pinVersion(level5 bool) int {
+	if level5 {
+		return version5
+	}
+	return version3
+}
+
+// pinLevel reads from the version of a pin or release request whether it was written at format level 5.
+func pinLevel(f *codec.Fields, level5 *bool) {
+	requireVersion3(f)
+	f.Require(f.Version != version4, "version %d of a pin entry does not exist", version4)
+	if f.In != nil {
+		*level5 = f.Version >= version5
+	}
 }
 
 // requireVersion3 rejects an older version of a type that was introduced with version3. Such an entry would pass the

@@ -33,7 +33,8 @@ type pinModel struct {
 }
 
 // TestPinObjects_MatchModel checks after every step that each acknowledged pin exists and protects its chunks, that
-// nothing else is protected, and that neither late entries nor restores from snapshots change any of this.
+// nothing else is protected, and that neither late entries nor restores from snapshots change any of this. The
+// runs upgrade to format level 5 at different steps, or not at all.
 func TestPinObjects_MatchModel(t *testing.T) {
 	seeds := uint64(40)
 	if testing.Short() {
@@ -48,7 +49,8 @@ func TestPinObjects_MatchModel(t *testing.T) {
 			for _, prompt := range modelPrompts {
 				m.report(directory.Store, prompt, m.now)
 			}
-			for range 300 {
+			for step := range 300 {
+				m.level5 = step >= 100*int(seed%4)
 				m.step()
 				m.check()
 			}
@@ -109,6 +111,11 @@ func (m *pinModel) pinCounted(prompt string) {
 func (m *pinModel) pinObject(prompt, id string, until int64) {
 	p := m.find(func(p *modelPin) bool { return p.id == id || id == "" && !p.named && p.prompt == prompt })
 	firstAttempt, retry := m.pinRequest(prompt, id, until), m.pinRequest(prompt, id, until)
+	firstAttempt.Replace = m.level5 && id != "" && m.rand.IntN(2) == 0
+	retry.Replace = firstAttempt.Replace
+	if p != nil && m.level5 && (retry.Replace || strings.HasPrefix(prompt, p.prompt)) {
+		p.prompt = prompt
+	}
 	if p != nil && p.prompt != prompt {
 		m.pin(retry, directory.PinConflict)
 		m.late = append(m.late, EncodePin(retry))
@@ -232,5 +239,10 @@ func (m *pinModel) check() {
 		}
 		numKeys += testScope.World * int(min(want, 1))
 	}
-	m.wantUsage(numKeys)
+	if len(page) != numKeys {
+		m.t.Fatalf("got %d listed keys, want %d", len(page), numKeys)
+	}
+	if !m.level5 || numKeys == 0 { // from level 5 on, a chunk with a lease and a pin counts against both limits
+		m.wantUsage(numKeys)
+	}
 }

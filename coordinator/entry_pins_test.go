@@ -30,6 +30,7 @@ type pinFixture struct {
 	t        *testing.T
 	dir      *directory.Directory
 	follower *replica // if set, applies the same entries and is never restored
+	level5   bool     // requests are built as at format level 5
 	requests uint64
 	batches  int64
 }
@@ -77,11 +78,16 @@ func (f *pinFixture) nextRequest() uint64 {
 }
 
 func (f *pinFixture) pinRequest(prompt, id string, until int64) directory.PinRequest {
-	return directory.PinRequest{
-		Request: f.nextRequest(), Revision: f.dir.PinRevision(), ID: id, Until: until, LeaseShare: 0.5,
+	r := directory.PinRequest{
+		Request: f.nextRequest(), Revision: f.dir.PinRevision(), ID: id, Until: until, LeaseShare: 0.5, Level5: f.level5,
 		Scope: testScope, Prompt: directory.DigestPrompt(promptOf(prompt)), ChunkSize: pinChunkSize, Width: 32,
 		Payload: directory.PinPayload{Inline: hashesOf(prompt, pinChunkSize)},
 	}
+	if f.level5 {
+		r.Skipped = f.dir.SkippablePinChunks(id, r.Scope, r.Payload.Inline, r.Width)
+		r.Payload.Inline = r.Payload.Inline[int(r.Skipped)*r.Width:]
+	}
+	return r
 }
 
 func (f *pinFixture) pin(r directory.PinRequest, want directory.PinStatus) directory.PinResult {
@@ -95,13 +101,13 @@ func (f *pinFixture) pin(r directory.PinRequest, want directory.PinStatus) direc
 
 func (f *pinFixture) releaseByID(id string) directory.ReleaseRequest {
 	return directory.ReleaseRequest{
-		Request: f.nextRequest(), Revision: f.dir.PinRevision(), Mode: directory.ReleaseByID, ID: id,
+		Request: f.nextRequest(), Revision: f.dir.PinRevision(), Mode: directory.ReleaseByID, ID: id, Level5: f.level5,
 	}
 }
 
 func (f *pinFixture) releaseKeys(prompt string, mode directory.ReleaseMode) directory.ReleaseRequest {
 	return directory.ReleaseRequest{
-		Request: f.nextRequest(), Revision: f.dir.PinRevision(), Mode: mode,
+		Request: f.nextRequest(), Revision: f.dir.PinRevision(), Mode: mode, Level5: f.level5,
 		Scope: testScope, Prompt: directory.DigestPrompt(promptOf(prompt)), ChunkSize: pinChunkSize, Width: 32,
 		Payload: directory.PinPayload{Inline: hashesOf(prompt, pinChunkSize)},
 	}

@@ -21,6 +21,7 @@ const (
 	pinBlockScopes
 	pinBlockObjects
 	pinBlockChunks
+	pinBlockLevel5 // has no content, and comes first if it exists
 )
 
 const (
@@ -34,13 +35,16 @@ var pinSection = optionalSection{kind: blockPinObjects, blocks: pinBlocks, read:
 
 func pinBlocks(w *directory.FullState) iter.Seq[func(*codec.Fields)] {
 	s := &w.PinObjects
-	c := &pinCodec{positions: make(map[*directory.PinScope]uint64, len(s.Scopes))}
+	c := &pinCodec{level5: s.Level5, positions: make(map[*directory.PinScope]uint64, len(s.Scopes))}
 	for i, scope := range s.Scopes {
 		c.positions[scope] = uint64(i)
 	}
 	var blocks []func(*codec.Fields)
 	add := func(kind pinBlock, part directory.PinState) {
 		blocks = append(blocks, func(f *codec.Fields) { c.block(f, kind, &part) })
+	}
+	if s.Level5 {
+		add(pinBlockLevel5, directory.PinState{})
 	}
 	if s.Revision > 0 {
 		add(pinBlockHistory, directory.PinState{Revision: s.Revision, History: s.History})
@@ -69,21 +73,24 @@ func pinBlocks(w *directory.FullState) iter.Seq[func(*codec.Fields)] {
 }
 
 func readPinBlock(f *codec.Fields, w *directory.FullState) {
-	c := pinCodec{scopes: w.PinObjects.Scopes}
+	c := pinCodec{level5: w.PinObjects.Level5, scopes: w.PinObjects.Scopes}
 	c.block(f, 0, &w.PinObjects)
 }
 
 // pinCodec writes and reads the blocks. Objects and chunks refer to a scope by its position, so that the model, salt
 // and tags are stored once.
 type pinCodec struct {
+	level5    bool                           // leases have weights
 	positions map[*directory.PinScope]uint64 // for writing
 	scopes    []*directory.PinScope          // for reading
 }
 
 // block writes one part of s, or reads a block of any kind and adds it to s.
 func (c *pinCodec) block(f *codec.Fields, kind pinBlock, s *directory.PinState) {
-	smallEnum(f, "part of the pin state", pinBlockChunks, &kind)
+	smallEnum(f, "part of the pin state", pinBlockLevel5, &kind)
 	switch kind {
+	case pinBlockLevel5:
+		s.Level5 = true
 	case pinBlockHistory:
 		f.Uint(&s.Revision)
 		codec.List(f, "pin records", 17, &s.History, func(r *directory.PinRecord) {
@@ -136,6 +143,9 @@ func (c *pinCodec) object(f *codec.Fields, o *directory.PinObject) {
 			f.Require(*count <= maxPinCount, "pin count %d", *count)
 		})
 		f.Require(len(o.Counts)*o.Width == len(o.Hashes) && o.Until == 0, "invalid counted pin %q", o.ID)
+	}
+	if c.level5 && o.Until != 0 {
+		codec.List(f, "weights", 2, &o.Weights, func(run *directory.WeightRun) { f.Int(&run.Chunks, &run.Bytes) })
 	}
 
 	hasSource := o.Source != nil

@@ -24,6 +24,7 @@ import (
 type pinFlags struct {
 	id         string        // --id: name of the pin; "" for an anonymous pin
 	ttl        time.Duration // --ttl or --for; 0 for no expiry
+	replace    bool          // --replace: the pin may move to any prompt
 	renew      bool          // --renew: a read of the prompt resets the TTL
 	prefetchTo string        // --prefetch-to: ID of an MP server that loads the prompt into L1
 }
@@ -32,11 +33,12 @@ type pinFlags struct {
 // the coordinator, which covers all MP servers.
 func newPin() *clientCommand {
 	c := newEngineOperation("pin [INSTANCE[/LOCATION]] --tokens ...",
-		"protect a prompt's chunks from eviction", "pinned", (*clientCommand).locationRequest)
-	c.Long = "Pin protects a prompt's chunks from eviction.\n\n" +
+		"protect a prompt's chunks from quota eviction and deletes", "pinned", (*clientCommand).locationRequest)
+	c.Long = "Pin protects a prompt's chunks from quota eviction and deletes.\n\n" +
 		"Without an INSTANCE, the pin covers all MP servers: quota eviction skips the chunks until kvctrld unpin, or " +
-		"until the --ttl expires. With --id, the command is idempotent, and repeating it extends the TTL. Without " +
-		"--id or --ttl, pins are counted as in LMCache: each one needs its own unpin.\n\n" +
+		"until the --ttl expires. A pin does not keep chunks in a server's memory (L1). With --id, the command is " +
+		"idempotent: repeating it extends the TTL, and repeating it with a longer prompt extends the pin to that " +
+		"prompt. Without --id or --ttl, pins are counted as in LMCache: each one needs its own unpin.\n\n" +
 		"With an INSTANCE, the pin is sent to that engine, whose LMCache decides how long it lasts. Up to LMCache " +
 		"0.5.6, a pin expires after the engine's pin_timeout_sec (5 minutes by default), so repeat it as needed. " +
 		"From 0.5.7, a pin lasts until the engine restarts. No command releases it, and the engine has that much " +
@@ -49,6 +51,8 @@ func newPin() *clientCommand {
 	flags.DurationVar(&pin.ttl, "ttl", 0,
 		"time after which the pin expires, such as 10m; applies only to MP servers (default: no expiry)")
 	flags.DurationVar(&pin.ttl, "for", 0, "alias for --ttl")
+	flags.BoolVar(&pin.replace, "replace", false,
+		"move the pin with this --id to the prompt, even if the prompt does not continue the pinned one")
 	flags.BoolVar(&pin.renew, "renew", false, "reset the TTL whenever an engine reads the prompt; requires --ttl")
 	flags.StringVar(&pin.prefetchTo, "prefetch-to", "",
 		"ID of an MP server that prefetches the pinned chunks into its memory (L1); the prefetch runs only once")
@@ -59,12 +63,17 @@ func newPin() *clientCommand {
 			return usageErrorf("--id is empty")
 		case flags.Changed("ttl") && flags.Changed("for"):
 			return usageErrorf("--ttl and --for are the same flag: give only one of them")
+		case pin.replace && pin.id == "":
+			return usageErrorf("--replace needs the --id of the pin")
 		case len(args) == 1 && pin != pinFlags{}:
 			return usageErrorf("--id, --ttl, --for, --renew and --prefetch-to are for MP servers: omit the INSTANCE")
 		case pin.ttl < 0 || pin.renew && pin.ttl == 0:
 			return usageErrorf("--ttl or --for has to be a time such as 10m")
 		case len(args) == 1:
 			return pinOnEngine(cmd, args)
+		}
+		if pin.ttl == 0 {
+			warnIgnored(cmd, "a TTL of 0 means no expiry; kvctrld unpin releases a pin", "ttl", "for")
 		}
 		warnIgnored(cmd, "it is for engines; on MP servers, a pin takes effect at once and is named with --id",
 			"event-id", "wait", "deadline")
@@ -92,6 +101,9 @@ func (c *clientCommand) pinOnServers(flags pinFlags) error {
 	if flags.id != "" {
 		fields["pin_id"] = flags.id
 		fields["event_id"] = c.newOperationID() // The idempotency key keeps a delayed retry from undoing an unpin.
+	}
+	if flags.replace {
+		fields["replace"] = true
 	}
 	body, err := c.promptRequest(everyVariant, fields)
 	if err != nil {
@@ -173,8 +185,11 @@ func newUnpin() *clientCommand {
 			case id == "":
 				return c.unpinPrompt()
 			}
-			warnIgnored(c.Command, "--id selects the pin", "model", "salt", "tag", "ranks")
+			warnIgnored(c.Command, "--id selects the pin", "model", "tag", "ranks")
 			path := "/cache/pins/" + url.PathEscape(id) + "?event_id=" + url.QueryEscape(c.newOperationID())
+			if c.Flags().Changed("salt") {
+				path += "&cache_salt=" + url.QueryEscape(c.modelFlags.Salt)
+			}
 			raw, pin, err := c.changePin(restRequest{method: http.MethodDelete, path: path, idempotent: true})
 			return printResponse(c, raw, err, func(w io.Writer, _ any) {
 				rowf(w, "released pin %s of %d chunks", id, pin.Chunks)
@@ -182,7 +197,9 @@ func newUnpin() *clientCommand {
 		})
 	c.Long = "Unpin releases one pin or lease on MP servers. " +
 		"Chunks stay protected while any other pin names them.\n\n" +
-		"With --id, unpin releases exactly that pin. With --tokens, it releases the prompt's lease without an ID, or " +
+		"With --id, unpin releases exactly that pin. IDs belong to a tenant, so add --salt if several tenants use " +
+		"the ID (--salt '' for the tenant without a salt). " +
+		"With --tokens, it releases the prompt's lease without an ID, or " +
 		"else one of its counted pins, or else its newest pin with an ID. If the prompt has none of these, it " +
 		"removes one count from each of the prompt's chunks, as LMCache does. It never releases another prompt's lease."
 	c.addModelFlags()

@@ -26,6 +26,9 @@ const pathPinByID = "/cache/pins/{pin_id}"
 // pinRoutes returns the routes that create, release and list pins, and the delete route, which skips pinned keys.
 func (s *Server) pinRoutes() []replica.Route {
 	listParams := []string{"cache_salt", "model_name", "offset", "limit:list"}
+	getPin := withNotFound(s.readRoute(pathPinByID, s.handleGetPin, "PinObject", "Get a pin or lease by its ID",
+		"cache_salt:pin"))
+	getPin.Errors = append(getPin.Errors, http.StatusConflict)
 	all := []replica.Route{
 		{
 			Method:  "POST",
@@ -48,14 +51,14 @@ func (s *Server) pinRoutes() []replica.Route {
 		},
 		s.readRoute("/cache/pins", s.handleListPinnedKeys, "Pins",
 			"List the pinned keys, in the order in which they were pinned", listParams...),
-		withNotFound(s.readRoute(pathPinByID, s.handleGetPin, "PinObject", "Get a pin or lease by its ID")),
+		getPin,
 		{
 			Method:  "DELETE",
 			Path:    pathPinByID,
 			Handle:  s.handleDeletePin,
 			Answer:  "Pinned",
-			Params:  []string{"event_id:pin"},
-			Errors:  []int{404, 503, 504},
+			Params:  []string{"cache_salt:pin", "event_id:pin"},
+			Errors:  []int{404, 409, 503, 504},
 			Summary: "Release a pin or lease by its ID. Other pins of the same chunks stay",
 		},
 		s.readRoute("/cache/pin-objects", s.handleListPinObjects, "PinObjects",
@@ -89,14 +92,18 @@ var (
 		Pattern: pinIDPattern}
 
 	bodyPin = slices.Concat(promptFields, rest.Schema{
-		withDoc(fieldPinID, "An ID for the pin, chosen by the client. Repeating the request with the same ID pins "+
-			"nothing twice. Default: event_id, or else the Idempotency-Key header, or else the pin is unnamed."),
+		withDoc(fieldPinID, "An ID for the pin, unique within the tenant. Repeating the request pins nothing twice, "+
+			"and a request for a longer prompt extends the pin to it. Default: event_id, or else the "+
+			"Idempotency-Key header, or else the pin is unnamed."),
+		{Name: "replace", Kind: rest.KindBool, Nullable: true,
+			Doc: "Move the pin with pin_id to this prompt even if it does not continue the pinned prompt, as after " +
+				"an agent has compacted its context."},
 		{Name: "event_id", Kind: rest.KindString, Nullable: true,
 			Doc: "An idempotency key: the request cannot create a second pin after the first was released. " +
 				"Without pin_id, the key is also the pin's ID. Default: the Idempotency-Key header."},
 		{Name: "ttl_seconds", Kind: rest.KindInt, Nullable: true, Most: maxTTLSeconds,
 			Doc: "Make the pin a lease that expires after this time. A repeated request extends the lease and never " +
-				"shortens it. Default: 0, which means no expiry."},
+				"shortens it. Default: 0, which pins the prompt until the pin is released."},
 		{Name: "renew", Kind: rest.KindBool, Nullable: true,
 			Doc: "Restart the TTL whenever an engine reads the prompt's last chunk."},
 		{Name: "prefetch_to", Kind: rest.KindString, Nullable: true, MaxBytes: fsm.MaxName,
@@ -112,7 +119,10 @@ var (
 		Advice: "wait until other leases of the tenant have expired, or raise its quota"})
 	// codePinConflict means that the pin ID belongs to another prompt.
 	codePinConflict = rest.Define("pin_conflict", rest.ErrorClass{Status: http.StatusConflict,
-		Advice: "choose another ID, or release the existing pin first"})
+		Advice: "choose another ID, release the existing pin first, or move it with replace"})
+	// codePinAmbiguous means that a request names no tenant, and several tenants use its pin ID.
+	codePinAmbiguous = rest.Define("pin_ambiguous", rest.ErrorClass{Status: http.StatusConflict,
+		Advice: "name the tenant with the parameter cache_salt, or with kvctrld unpin --salt"})
 	// codePinReleased means that the request repeats one whose pin has ended since.
 	codePinReleased = rest.Define("pin_released", rest.ErrorClass{Status: http.StatusConflict,
 		Advice: "to pin the prompt again, send a new event_id or Idempotency-Key"})
@@ -134,6 +144,8 @@ type pinSpec struct {
 	id string
 	// singleUse is true if id comes from an idempotency key instead of pin_id. Such an ID cannot create a second pin.
 	singleUse bool
+	// replace is true if the pin may move to a prompt that does not continue the pinned one.
+	replace bool
 	// lease holds the expiry time and the renewal period. It is zero for a pin without a TTL.
 	lease directory.Lease
 	// requestKey is the idempotency key of a request that also has a pin_id. It distinguishes a late duplicate from a
@@ -148,7 +160,7 @@ func (s *Server) handlePin(w http.ResponseWriter, r *http.Request, body rest.Val
 	if err := s.validatePinRequest(body, prefetchTo, ttl); err != nil {
 		return err
 	}
-	spec := pinSpec{prompt: promptFromBody(body), id: body["pin_id"].Str}
+	spec := pinSpec{prompt: promptFromBody(body), id: body["pin_id"].Str, replace: body["replace"].Boolean}
 	if err := validatePrompt(&spec.prompt); err != nil {
 		return err
 	}
@@ -170,6 +182,15 @@ func (s *Server) handlePin(w http.ResponseWriter, r *http.Request, body rest.Val
 	if err != nil {
 		return err
 	}
+	if spec.replace && !s.hasLevel5Pins() {
+		if err := s.UpToDate(r, replica.DefaultHold); err != nil { // the level may have risen without this replica
+			return err
+		}
+		if !s.hasLevel5Pins() {
+			return rest.Problemf(rest.CodeNotReady,
+				"some replicas are of a version that cannot replace a pin; finish the upgrade first")
+		}
+	}
 	create := s.commitPinObject
 	if legacy {
 		create = s.pinLegacy
@@ -184,11 +205,14 @@ func (s *Server) handlePin(w http.ResponseWriter, r *http.Request, body rest.Val
 	return s.WriteJSON(w, http.StatusOK, response)
 }
 
-// validatePinRequest checks the renew and prefetch_to fields of a pin request, so that an invalid request is rejected
-// before anything is pinned.
+// validatePinRequest checks the renew, replace and prefetch_to fields of a pin request, so that an invalid request is
+// rejected before anything is pinned.
 func (s *Server) validatePinRequest(body rest.Values, prefetchTo string, ttl int64) error {
 	if body["renew"].Boolean && ttl == 0 {
 		return valueError("only a pin with ttl_seconds can be renewed", body["renew"].Raw, "body", "renew")
+	}
+	if body["replace"].Boolean && body["pin_id"].Str == "" {
+		return valueError("only a pin with pin_id can be replaced", body["replace"].Raw, "body", "replace")
 	}
 	if prefetchTo == "" {
 		return nil
@@ -222,11 +246,15 @@ func (s *Server) usesLegacyPins(r *http.Request) (bool, error) {
 	return level >= registry.Level2 && level < registry.Level4, nil
 }
 
+// hasLevel5Pins reports whether the cluster is at format level 5 or later, where pin IDs belong to a tenant and a pin
+// can follow a conversation.
+func (s *Server) hasLevel5Pins() bool { return s.opts.State.Registry().Level() >= registry.Level5 }
+
 // pinError converts the result of a pin entry to the error for the client. It returns nil if the pin was accepted.
 func (s *Server) pinError(spec *pinSpec, result directory.PinResult) error {
 	switch result.Status {
 	case directory.PinFull:
-		return errTooManyPins()
+		return s.errPinLimit(spec)
 	case directory.PinOverShare:
 		return s.errLeaseShareExceeded(spec.prompt.Salt, result.LeasedBytes, result.LimitBytes)
 	case directory.PinConflict:
@@ -238,7 +266,20 @@ func (s *Server) pinError(spec *pinSpec, result directory.PinResult) error {
 	return nil
 }
 
-// errTooManyPins returns the error for a pin that would exceed the limits of the replicated state.
+// errPinLimit returns the error for a pin object that would exceed the limits of the replicated state.
+func (s *Server) errPinLimit(spec *pinSpec) error {
+	switch {
+	case !s.hasLevel5Pins():
+		return errTooManyPins()
+	case spec.lease.Until != 0:
+		return rest.Problemf(rest.CodeBusy, "nothing was pinned: the cluster's limit on leases is reached, as "+
+			"kvctrld status shows; release other leases first, or wait until they expire")
+	}
+	return rest.Problemf(rest.CodeBusy, "nothing was pinned: pins without a TTL may cover at most %d chunks and take "+
+		"at most %d MiB; release other pins first", directory.MaxPins, directory.MaxPinBytes>>20)
+}
+
+// errTooManyPins returns the error for a pin that would exceed the limits below format level 5.
 func errTooManyPins() error {
 	return rest.Problemf(rest.CodeBusy, "nothing was changed: there would be more than %d pinned keys, or more than "+
 		"%d MiB of pins; release other pins first", directory.MaxPins, directory.MaxPinBytes>>20)

@@ -27,6 +27,7 @@ func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *p
 		Request:    requestNumber("pin "+spec.id, spec.requestKey, &spec.prompt),
 		ID:         spec.id,
 		SingleUse:  spec.singleUse,
+		Replace:    spec.replace,
 		Scope:      pinScopeOf(&spec.prompt),
 		Prompt:     directory.DigestPrompt(spec.prompt.Tokens),
 		Until:      spec.lease.Until,
@@ -38,9 +39,11 @@ func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *p
 		retryAdvice = adviceCheckPins
 	}
 	var result directory.PinResult
+	var duplicate *directory.PinResult // the result of a duplicate, while its lease is being extended
 	var numChunks int
 	err := s.retryWhileStale(r, func(caughtUp bool) (directory.PinStatus, error) {
 		request.Revision = s.opts.Directory.PinRevision()
+		request.Level5 = s.hasLevel5Pins()
 		hasChunkSize := s.opts.Directory.ChunkSize() != 0
 		bufs := lookupBuffers{request: spec.prompt}
 		if _, err := s.hashPrompt(&bufs); err != nil {
@@ -55,7 +58,12 @@ func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *p
 		request.Width = bufs.search.Width
 		request.Algorithm = ""
 		request.TokenBytes = 0
-		payload := bufs.search.Hashes
+		request.Skipped = 0
+		if request.Level5 && spec.id != "" && hasChunkSize {
+			request.Skipped = s.opts.Directory.SkippablePinChunks(spec.id, request.Scope, bufs.search.Hashes,
+				request.Width)
+		}
+		payload := bufs.search.Hashes[int(request.Skipped)*request.Width:]
 		if !hasChunkSize {
 			payload = directory.AppendPinTokens(payload, spec.prompt.Tokens)
 			request.Algorithm = s.opts.HashAlgorithm
@@ -67,12 +75,19 @@ func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *p
 		}
 		result, err = proposeOperatorWrite(s, w, r, fmt.Sprintf("a pin of %d chunks", numChunks), retryAdvice,
 			coordinator.EncodePin(request), coordinator.DecodePinResult)
-		if err == nil && spec.requestKey != "" && result.Status == directory.PinOK {
+		if err == nil && duplicate != nil && result.Status == directory.PinConflict {
+			result = *duplicate // a later request has moved the pin
+		} else if err == nil && spec.requestKey != "" && result.Status == directory.PinOK {
 			if result.ID == "" {
 				result.Status = directory.PinReleased
 			} else if result.Until != 0 && (spec.lease.Until == 0 || result.Until < spec.lease.Until) {
 				// The entry was a duplicate, but a repeated request still has to extend the existing lease.
+				// As a single-use request, it cannot move the pin back to an earlier turn.
 				request.Request = rand.Uint64()
+				if request.Level5 {
+					request.SingleUse = true
+					duplicate = new(result)
+				}
 				return directory.PinStale, nil
 			}
 		}
@@ -102,7 +117,11 @@ func (s *Server) emptyPinStatus(request *directory.PinRequest, caughtUp bool) di
 	if !caughtUp {
 		return directory.PinStale
 	}
-	if _, taken := s.opts.Directory.PinByID(request.ID); taken {
+	var tenant *string
+	if request.Level5 {
+		tenant = &request.Scope.Salt
+	}
+	if _, status := s.opts.Directory.FindPin(request.ID, tenant); status != directory.PinNotFound && !request.Replace {
 		return directory.PinConflict
 	}
 	return directory.PinOK

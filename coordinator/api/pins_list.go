@@ -47,9 +47,13 @@ func newPinObjectJSON(pin directory.PinInfo) pinObjectJSON {
 // handleGetPin handles GET /cache/pins/{id}. It responds with one pin or lease, or with 404.
 func (s *Server) handleGetPin(w http.ResponseWriter, r *http.Request) error {
 	id := mux.Vars(r)["pin_id"]
-	pin, ok := s.opts.Directory.PinByID(id)
-	if !ok {
-		return errPinNotFound(id)
+	tenant, err := pinTenantParam(r)
+	if err != nil {
+		return err
+	}
+	pin, status := s.opts.Directory.FindPin(id, tenant)
+	if err := pinLookupError(id, status); err != nil {
+		return err
 	}
 	return s.WriteJSON(w, http.StatusOK, newPinObjectJSON(pin))
 }

@@ -33,6 +33,30 @@ func errPinNotFound(id string) error {
 	return rest.Problemf(codeNotPinned, "no pin has the ID %.200q; it may have expired or been released", id)
 }
 
+// pinLookupError returns the error for a pin ID that was not found or is ambiguous, and nil for any other status.
+func pinLookupError(id string, status directory.PinStatus) error {
+	switch status {
+	case directory.PinNotFound:
+		return errPinNotFound(id)
+	case directory.PinConflict:
+		return rest.Problemf(codePinAmbiguous, "several tenants have a pin with the ID %q", id)
+	}
+	return nil
+}
+
+// pinTenantParam returns the tenant that the cache_salt parameter names, or nil if the request has no such parameter.
+// An empty value is the tenant without a salt.
+func pinTenantParam(r *http.Request) (*string, error) {
+	salt, present := rest.QueryOf(r).Get("cache_salt")
+	if !present {
+		return nil, nil
+	}
+	if err := wire.CheckSalt(salt); err != nil {
+		return nil, badRequest(err.Error())
+	}
+	return &salt, nil
+}
+
 // handleUnpin handles DELETE /cache/pins, which releases one pin of a prompt. As in LMCache, the release of a prompt
 // that is not pinned succeeds, unless the client sets must_be_pinned.
 func (s *Server) handleUnpin(w http.ResponseWriter, r *http.Request, body rest.Values) error {
@@ -57,7 +81,7 @@ func (s *Server) handleUnpin(w http.ResponseWriter, r *http.Request, body rest.V
 	key := idempotencyKey(r, body["event_id"].Str)
 	switch {
 	case id != "":
-		response, err = s.releaseByID(w, r, id, key, &prompt)
+		response, err = s.releaseByID(w, r, pinSelector{id: id, owner: &prompt}, key)
 	case legacy:
 		response, err = s.unpinLegacy(w, r, &prompt, key, mustBePinned)
 	default:
@@ -98,6 +122,9 @@ func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *w
 			return 0, err
 		}
 		request := directory.ReleaseRequest{Request: number, Mode: directory.ReleaseTarget}
+		if s.hasLevel5Pins() {
+			request.Level5, request.Tenant = true, &scope.Salt
+		}
 		request.SharedChunks = dir.SharedLegacyChunks(scope, bufs.search.Hashes, bufs.search.Width, hasher.Next)
 		request.ID, request.Revision = dir.FindReleaseTarget(scope, digest)
 		if request.ID == "" {
@@ -126,46 +153,69 @@ func (s *Server) handleDeletePin(w http.ResponseWriter, r *http.Request) error {
 	if len(id) > directory.MaxPinID || !pinIDPattern.MatchString(id) {
 		return errPinNotFound(id)
 	}
+	tenant, err := pinTenantParam(r)
+	if err != nil {
+		return err
+	}
 	if err := s.UpToDate(r, replica.DefaultHold); err != nil { // a release must see every acknowledged pin
 		return err
 	}
 	eventID, _ := rest.QueryOf(r).Get("event_id")
-	response, err := s.releaseByID(w, r, id, idempotencyKey(r, eventID), nil)
+	response, err := s.releaseByID(w, r, pinSelector{id: id, tenant: tenant}, idempotencyKey(r, eventID))
 	if err != nil {
 		return err
 	}
 	return s.WriteJSON(w, http.StatusOK, response)
 }
 
-// releaseByID releases one pin object. If owner is not nil, the pin must belong to that prompt. key is the request's
-// idempotency key, or "". The caller has caught up with the leader.
+// pinSelector names the pin that a client wants to release by its ID.
+type pinSelector struct {
+	id     string
+	tenant *string      // if not nil, the pin must belong to this tenant
+	owner  *wire.Lookup // if not nil, the pin must belong to this prompt
+}
+
+// releaseByID releases one pin object. key is the request's idempotency key, or "". The caller has caught up with the
+// leader.
 //
 // An unknown ID gets an entry too, so that a pin request that is still in flight cannot create the pin afterwards.
-func (s *Server) releaseByID(w http.ResponseWriter, r *http.Request, id, key string,
-	owner *wire.Lookup) (pinResponse, error) {
+func (s *Server) releaseByID(w http.ResponseWriter, r *http.Request, sel pinSelector, key string) (pinResponse, error) {
 	if !s.opts.Directory.KnowsLevel4() {
 		return pinResponse{}, errPinIDsNotReady()
 	}
-	number := requestNumber("release "+id, key, &wire.Lookup{})
-	request := directory.ReleaseRequest{Request: number, Mode: directory.ReleaseByID, ID: id}
+	request := directory.ReleaseRequest{Mode: directory.ReleaseByID, ID: sel.id, Level5: s.hasLevel5Pins()}
+	if request.Level5 && sel.owner != nil {
+		sel.tenant = &sel.owner.Salt
+	}
+	var keyScope wire.Lookup // tenants may use the same idempotency keys
+	if request.Level5 && sel.tenant != nil {
+		request.Tenant = sel.tenant
+		keyScope.Salt = *sel.tenant
+	}
+	request.Request = requestNumber("release "+sel.id, key, &keyScope)
+
 	var status directory.PinStatus
 	var pin directory.PinInfo
 	err := s.retryWhileStale(r, func(bool) (directory.PinStatus, error) {
 		request.Revision = s.opts.Directory.PinRevision()
-		var exists bool
-		pin, exists = s.opts.Directory.PinByID(id)
-		if exists && owner != nil && !ownsPin(owner, &pin) {
-			return 0, errPinConflict(id)
+		pin, status = s.opts.Directory.FindPin(sel.id, sel.tenant)
+		if status == directory.PinOK && sel.owner != nil && !ownsPin(sel.owner, &pin) {
+			return 0, errPinConflict(sel.id)
+		}
+		if !request.Level5 && status == directory.PinNotFound {
+			if _, taken := s.opts.Directory.PinByID(sel.id); taken { // the entry would release another tenant's pin
+				return status, nil
+			}
 		}
 		var err error
-		status, err = proposeOperatorWrite(s, w, r, fmt.Sprintf("the release of pin %q", id), adviceRetry,
+		status, err = proposeOperatorWrite(s, w, r, fmt.Sprintf("the release of pin %q", sel.id), adviceRetry,
 			coordinator.EncodeRelease(request), coordinator.DecodePinStatus)
 		return status, err
 	})
-	if err == nil && status == directory.PinNotFound {
-		err = errPinNotFound(id)
+	if err == nil {
+		err = pinLookupError(sel.id, status)
 	}
-	return pinResponse{Chunks: pin.Chunks, Keys: pin.Keys, Status: "unpinned", ID: id}, err
+	return pinResponse{Chunks: pin.Chunks, Keys: pin.Keys, Status: "unpinned", ID: sel.id}, err
 }
 
 // ownsPin reports whether a pin was created for exactly this prompt: the same token IDs, model, tenant, tags and world

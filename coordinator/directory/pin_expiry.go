@@ -30,8 +30,8 @@ func (d *Directory) renewPinObjects(b *Batch, at int64) {
 			continue
 		}
 		for hash := range slices.Chunk(run.Hashes, family.Width) {
-			ids := t.renewable[string(hash)]
-			if len(ids) == 0 {
+			leases := t.renewable[string(hash)]
+			if len(leases) == 0 {
 				continue
 			}
 			read := renewal{at: at, family: *family}
@@ -39,10 +39,10 @@ func (d *Directory) renewPinObjects(b *Batch, at int64) {
 				continue
 			}
 			t.lastRenewal[string(hash)] = read
-			for _, id := range ids {
-				o, _ := t.objects.get(id)
+			for _, key := range leases {
+				o, _ := t.objects.get(key)
 				if at+o.Renew > o.Until && o.Scope.covers(family) {
-					d.extendLease(id, at+o.Renew)
+					d.extendLease(key, at+o.Renew)
 				}
 			}
 		}
@@ -62,15 +62,15 @@ func (s *PinScope) covers(f *chunks.Family) bool {
 	return false
 }
 
-// extendLease moves the expiry of the pin object with an ID to until, in Unix seconds. The caller must not hold d.mu.
-func (d *Directory) extendLease(id string, until int64) {
+// extendLease moves the expiry of a pin object to until, in Unix seconds. The caller must not hold d.mu.
+func (d *Directory) extendLease(key pinKey, until int64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	t := &d.pinTable
-	o := t.objects.edit(id)
-	t.cancelExpiry(id, o.Until)
+	o := t.objects.edit(key)
+	t.cancelExpiry(key, o.Until)
 	o.Until = until
-	t.scheduleExpiry(id, until)
+	t.scheduleExpiry(key, until)
 }
 
 // expiryDue reports whether any pin object or upload may have expired by now, in Unix seconds.
@@ -88,13 +88,13 @@ func (d *Directory) expirePinObjects(now int64) {
 	}
 	var expired []*PinObject
 	next := int64(math.MaxInt64)
-	for until, ids := range t.expiries {
+	for until, keys := range t.expiries {
 		if until > now {
 			next = min(next, until)
 			continue
 		}
-		for id := range ids {
-			o, _ := t.objects.get(id)
+		for key := range keys {
+			o, _ := t.objects.get(key)
 			expired = append(expired, o)
 		}
 	}

@@ -61,8 +61,25 @@ func (h *pinHistory) covers(revision uint64) bool {
 // requestKey returns the history key under which the outcome of a pin or release request is recorded.
 func requestKey(request uint64) [16]byte { return recordKey("request %d", request) }
 
-// idKey returns the history key under which the release of a pin ID is recorded.
+// idKey returns the history key under which the release of a pin ID is recorded for all tenants.
 func idKey(id string) [16]byte { return recordKey("id %s", id) }
+
+// releaseKey returns the history key under which the release of a tenant's pin ID is recorded. If tenant is nil, or
+// below format level 5, the record applies to all tenants.
+func (t *pinTable) releaseKey(id string, tenant *string) [16]byte {
+	if tenant == nil || !t.level5 {
+		return idKey(id)
+	}
+	return recordKey("tenant %x id %s", *tenant, id)
+}
+
+// lastRelease returns the revision of the latest release request for a tenant's pin ID, or 0. ended reports whether
+// such a request has ended a pin.
+func (t *pinTable) lastRelease(salt, id string) (revision uint64, ended bool) {
+	forAll, forAllAt := t.history.find(idKey(id))
+	forTenant, forTenantAt := t.history.find(t.releaseKey(id, &salt))
+	return max(forAllAt, forTenantAt), forAll == PinOK || forTenant == PinOK
+}
 
 // leaseKey returns the history key under which the release of a prompt's PinLease object is recorded.
 func leaseKey(s *PinScope, prompt PromptDigest) [16]byte { return promptKey("lease", s, prompt) }

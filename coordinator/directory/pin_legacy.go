@@ -55,7 +55,9 @@ func (d *Directory) ChangePins(idempotencyKey uint64, keys []chunks.Key, change 
 // HasRoomForPins reports whether legacy pins for these keys would stay within MaxPins. A proposer calls it before it
 // splits a request into several entries.
 func (d *Directory) HasRoomForPins(keys []chunks.Key) bool {
-	pinnedKeys, _ := d.PinUsage()
+	d.mu.RLock()
+	pinnedKeys := d.limitedKeys()
+	d.mu.RUnlock()
 	if pinnedKeys+len(keys) <= MaxPins {
 		return true
 	}
@@ -76,7 +78,7 @@ func (d *Directory) legacyPinsFit(keys []chunks.Key) bool {
 			newPins[name] = true
 		}
 	}
-	return d.legacyPins.len()+d.pinTable.numKeys+len(newPins) <= MaxPins
+	return d.limitedKeys()+len(newPins) <= MaxPins
 }
 
 // legacyPin returns a copy of a key's legacy pin, or the zero value if the key has none. The caller holds d.mu.

@@ -99,8 +99,9 @@ func (d *Directory) SharedLegacyChunks(scope PinScope, hashes []byte, width int,
 	return shared
 }
 
-// releaseLegacyGroup removes all legacy pins of the group with an ID, and reports whether there were any.
-func (d *Directory) releaseLegacyGroup(id string) bool {
+// releaseLegacyGroup removes all legacy pins of the group with an ID, and reports whether there were any. Unless
+// tenant is nil, the group must belong to that tenant.
+func (d *Directory) releaseLegacyGroup(id string, tenant *string) bool {
 	if !strings.HasPrefix(id, legacyPrefix) {
 		return false
 	}
@@ -109,7 +110,7 @@ func (d *Directory) releaseLegacyGroup(id string) bool {
 	for pin := range d.legacyPins.each() {
 		match, seen := matches[pin.Space()]
 		if !seen {
-			match = legacyID(pin.Space()) == id
+			match = legacyID(pin.Space()) == id && (tenant == nil || *tenant == pin.Salt)
 			matches[pin.Space()] = match
 		}
 		if match {

@@ -22,31 +22,46 @@ type PinInfo struct {
 // info summarizes the pin object for listings.
 func (o *PinObject) info() PinInfo {
 	info := PinInfo{ID: o.ID, Kind: o.Kind, Scope: *o.Scope, Prompt: o.Prompt, Until: o.Until, Renew: o.Renew}
-	for i := range o.numChunks() {
-		if o.count(i) > 0 {
-			info.Chunks++
+	switch {
+	case o.Kind == PinCounted:
+		for _, count := range o.Counts {
+			info.Chunks += int(min(count, 1))
+			info.Count = max(info.Count, count)
 		}
-		if o.Until == 0 {
-			info.Count = max(info.Count, o.count(i))
-		}
+	case o.Until == 0:
+		info.Chunks, info.Count = o.numChunks(), 1
+	default:
+		info.Chunks = o.numChunks()
 	}
 	info.Keys = info.Chunks * o.Scope.World
 	return info
 }
 
-// PinByID returns the pin object or legacy group with an ID.
+// PinByID returns the pin object or legacy group with an ID. It finds nothing if several tenants use the ID.
 func (d *Directory) PinByID(id string) (PinInfo, bool) {
-	if o, ok := lookup(d, &d.pinTable.objects, id); ok {
-		return o.info(), true
-	}
-	if strings.HasPrefix(id, legacyPrefix) {
+	pin, status := d.FindPin(id, nil)
+	return pin, status == PinOK
+}
+
+// FindPin returns a tenant's pin object or legacy group with an ID. If tenant is nil, the pin may belong to any tenant.
+// The status is PinOK, PinNotFound, or PinConflict if tenant is nil and several tenants use the ID.
+func (d *Directory) FindPin(id string, tenant *string) (PinInfo, PinStatus) {
+	d.mu.RLock()
+	o, ambiguous := d.pinTable.find(id, tenant)
+	d.mu.RUnlock()
+	switch {
+	case ambiguous:
+		return PinInfo{}, PinConflict
+	case o != nil:
+		return o.info(), PinOK
+	case strings.HasPrefix(id, legacyPrefix):
 		for _, group := range legacyGroups(captureMap(d, &d.legacyPins)) {
-			if group.ID == id {
-				return group, true
+			if group.ID == id && (tenant == nil || *tenant == group.Scope.Salt) {
+				return group, PinOK
 			}
 		}
 	}
-	return PinInfo{}, false
+	return PinInfo{}, PinNotFound
 }
 
 // pinPage filters a list of pins by model and tenant, and selects one page of the matching items.
@@ -65,6 +80,15 @@ func (p *pinPage) matches(s chunks.Space) bool {
 func (p *pinPage) countItem() bool {
 	p.total++
 	return p.total > p.offset && p.total-p.offset <= p.limit
+}
+
+// skipItems counts n matching items if none of them is on the page, and reports whether it has.
+func (p *pinPage) skipItems(n int) bool {
+	skip := p.total+n <= p.offset || p.total-p.offset >= p.limit
+	if skip {
+		p.total += n
+	}
+	return skip
 }
 
 // capturePins returns a consistent view of all pins that can be read without the lock.
@@ -94,6 +118,7 @@ func (d *Directory) PinObjects(model, salt string, offset, limit int) (total int
 
 // Pins returns a page of the pinned keys in the order in which they were first pinned, and their total number. An empty
 // model or salt matches any. A key's Count is the sum of its pins without a TTL, and its Lease is the latest to expire.
+// From format level 5 on, the keys that only leases protect come last, in the order of the leases.
 func (d *Directory) Pins(model, salt string, offset, limit int) (total int, page []Pin) {
 	legacy, table := d.capturePins()
 	pager := pinPage{model: model, salt: salt, offset: offset, limit: limit}
@@ -102,20 +127,46 @@ func (d *Directory) Pins(model, salt string, offset, limit int) (total int, page
 		if !pager.matches(pin.Space()) {
 			continue
 		}
-		if len(table.chunks.slots) > 0 {
+		if len(table.objects.slots) > 0 {
 			listedAsLegacy[pin.Name()] = true
 		}
 		if pager.countItem() {
 			page = append(page, *pin)
 		}
 	}
+	listChunk := func(scope *PinScope, hash []byte) {
+		if len(listedAsLegacy) == 0 && pager.skipItems(scope.World) {
+			return
+		}
+		for key := range scope.Keys(hash) {
+			if (len(listedAsLegacy) == 0 || !listedAsLegacy[key.Name()]) && pager.countItem() {
+				page = append(page, Pin{Key: key})
+			}
+		}
+	}
+	listed := map[*PinScope]map[string]bool{} // the chunks of the scopes that have indexed leases
+	for o := range table.objects.each() {
+		if table.isIndexedLease(o) && listed[o.Scope] == nil {
+			listed[o.Scope] = map[string]bool{}
+		}
+	}
 	for chunk := range table.chunks.each() {
 		if !pager.matches(chunk.Scope.Space) {
 			continue
 		}
-		for key := range chunk.Scope.Keys([]byte(chunk.Hash)) {
-			if (len(listedAsLegacy) == 0 || !listedAsLegacy[key.Name()]) && pager.countItem() {
-				page = append(page, Pin{Key: key})
+		listChunk(chunk.Scope, []byte(chunk.Hash))
+		if hashes := listed[chunk.Scope]; hashes != nil {
+			hashes[chunk.Hash] = true
+		}
+	}
+	for o, first := range table.distinctLeaseChunks() {
+		if !pager.matches(o.Scope.Space) {
+			continue
+		}
+		hashes := listed[o.Scope]
+		for i := first; i < o.numChunks(); i++ {
+			if !hashes[string(o.hash(i))] {
+				listChunk(o.Scope, o.hash(i))
 			}
 		}
 	}
@@ -124,7 +175,7 @@ func (d *Directory) Pins(model, salt string, offset, limit int) (total int, page
 }
 
 // addObjectPins adds the counts and leases of objects to the keys of a page.
-func addObjectPins(page []Pin, objects *orderedMap[string, PinObject]) {
+func addObjectPins(page []Pin, objects *orderedMap[pinKey, PinObject]) {
 	rows := map[PinScope]map[string][]*Pin{} // scope -> hash -> keys on the page
 	for i := range page {
 		pin := &page[i]
@@ -156,9 +207,15 @@ func addObjectPins(page []Pin, objects *orderedMap[string, PinObject]) {
 	}
 }
 
-// PinUsage returns the number of pinned keys and the size of the pin objects, which MaxPins and MaxPinBytes limit.
+// PinUsage returns the number of pinned keys and the size of the pin objects. A key counts once for each index that
+// protects it: that of legacy pins, that of pin objects and, from format level 5 on, that of leases.
 func (d *Directory) PinUsage() (keys int, bytes int64) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return d.legacyPins.len() + d.pinTable.numKeys, d.pinTable.sizeBytes
+	t := &d.pinTable
+	keys = d.legacyPins.len() + t.numKeys
+	for _, use := range t.scopes {
+		keys += len(use.leased) * use.scope.World
+	}
+	return keys, t.sizeBytes
 }

@@ -4,8 +4,9 @@ import "github.com/kvctrl/kvctrl/coordinator/chunks"
 
 // This file decides whether a key is protected from eviction, by a pin object or by a legacy pin.
 
-// MaxPins is the maximum number of pinned keys, for pin objects and legacy pins together. All replicas must use the
-// same value.
+// MaxPins is the maximum number of pinned keys, for pin objects and legacy pins together. From format level 5 on,
+// it limits the keys of legacy pins and, separately, the chunks of pins without a TTL. All replicas must use the same
+// value.
 const MaxPins = 1_000_000
 
 // Pinned returns a key's pin count, or 0 if the key is not protected. All leases together count once. A pin covers the
@@ -19,7 +20,7 @@ const MaxPins = 1_000_000
 func (d *Directory) Pinned(key chunks.Key) (count int64) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	if d.legacyPins.len() == 0 && d.pinTable.numKeys == 0 {
+	if d.legacyPins.len() == 0 && d.pinTable.objects.len() == 0 {
 		return 0
 	}
 	var buffer [4]chunks.Tags
@@ -46,12 +47,16 @@ func (d *Directory) Pinned(key chunks.Key) (count int64) {
 // objectPins adds up the counters of the pin objects that name a key with exactly its tags. The caller holds
 // Directory.mu.
 func (t *pinTable) objectPins(key *chunks.Key) (sum PinnedChunk) {
-	if t.numKeys == 0 {
+	if t.objects.len() == 0 {
 		return sum
 	}
 	for world := range worldsOf(key.Rank) {
-		scope := t.sharedScope(PinScope{Space: key.Space(), World: world})
-		if chunk, found := t.chunks.get(chunkRef{scope: scope, hash: string(key.Hash)}); found {
+		use := t.scopes[PinScope{Space: key.Space(), World: world}]
+		if use == nil {
+			continue
+		}
+		sum.leases += use.leased.get(key.Hash).leases()
+		if chunk, found := t.chunks.get(chunkRef{scope: use.scope, hash: string(key.Hash)}); found {
 			sum.pins += chunk.pins
 			sum.exactPins += chunk.exactPins
 			sum.leases += chunk.leases

@@ -14,7 +14,8 @@ const (
 	MaxPinID = 128
 	// MaxPinWorld is the largest world size that a pin can name.
 	MaxPinWorld = 1024
-	// MaxPinBytes limits the total size of all pin objects and their scopes.
+	// MaxPinBytes limits the total size of all pin objects and their scopes. From format level 5 on, it applies to
+	// leases and to pins without a TTL separately.
 	MaxPinBytes = 256 << 20
 
 	// pinOverheadBytes is charged against MaxPinBytes for each object and each scope, in addition to its contents.
@@ -110,7 +111,9 @@ func (k PinKind) String() string {
 //
 // Ownership: an object in the directory is immutable, including its slices. A change replaces the object.
 type PinObject struct {
-	ID     string // chosen by the client, or generated from the kind and the request number
+	// ID is chosen by the client, or generated from the kind and the request number. It is unique within the tenant,
+	// and below format level 5 within the cluster.
+	ID     string
 	Kind   PinKind
 	Scope  *PinScope    // shared by all objects and chunks of an equal scope
 	Prompt PromptDigest // the prompt that owns the pin
@@ -128,6 +131,8 @@ type PinObject struct {
 
 	Until int64 // expiry in Unix seconds; 0 for a pin without a TTL
 	Renew int64 // TTL in seconds that restarts when the last chunk is read; 0 for no renewal
+	// Weights holds the sizes of a lease's chunks from format level 5 on. Below it, PinnedChunk.LeasedBytes does.
+	Weights []WeightRun
 
 	Created uint64 // pin revision of the request that created the object
 	Updated uint64 // pin revision of the latest request that pinned it
@@ -139,6 +144,30 @@ type PinSource struct {
 	ChunkSize int64  // the size that the proposer assumed
 	Algorithm string // see tokens.New
 	Tokens    []byte // 4 bytes per token ID, little endian
+}
+
+// pinKey identifies a pin object by its tenant and its ID.
+type pinKey struct{ salt, id string }
+
+// key returns the object's key in pinTable.objects.
+func (o *PinObject) key() pinKey { return pinKey{salt: o.Scope.Salt, id: o.ID} }
+
+// pinClass separates the objects that have their own limits from format level 5 on, so that agents with many leases
+// cannot keep an operator from pinning.
+type pinClass int
+
+const (
+	classPermanent pinClass = iota
+	classLease
+	numPinClasses
+)
+
+// class returns the class whose limits apply to the object.
+func (o *PinObject) class() pinClass {
+	if o.Until != 0 {
+		return classLease
+	}
+	return classPermanent
 }
 
 // numChunks returns the number of chunks in the pinned prompt.
@@ -167,7 +196,8 @@ func (o *PinObject) sizeBytes() int64 {
 	return int64(size)
 }
 
-// PinnedChunk holds the reference counts of a chunk that at least one pin object names.
+// PinnedChunk holds the reference counts of a chunk that at least one pin object names. From format level 5 on, it
+// does not count leases; see leasedChunks.
 type PinnedChunk struct {
 	Scope *PinScope
 	Hash  string

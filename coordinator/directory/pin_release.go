@@ -29,6 +29,11 @@ type ReleaseRequest struct {
 
 	// ID is used by ReleaseByID and ReleaseTarget.
 	ID string
+	// Tenant is the salt of the tenant whose ID is meant. If it is nil, only one tenant may be using the ID. It needs
+	// Level5.
+	Tenant *string
+	// Level5 is set if the entry is written at format level 5.
+	Level5 bool
 
 	// The following fields are used by ReleaseKeys and ReleaseForced.
 	Scope     PinScope
@@ -64,17 +69,20 @@ func (t *pinTable) ownedBy(owner pinOwner, maxNamed int) (owned []*PinObject) {
 	}
 	ids := t.named[owner]
 	for _, id := range slices.Backward(ids[max(len(ids)-maxNamed, 0):]) {
-		o, _ := t.objects.get(id)
-		owned = append(owned, o)
+		owned = append(owned, t.object(owner.scope.Salt, id))
 	}
 	return owned
 }
 
-// ApplyRelease applies a release request. It is atomic and idempotent. The status is PinOK, PinNotFound or PinStale.
+// ApplyRelease applies a release request. It is atomic and idempotent. The status is PinOK, PinNotFound or PinStale,
+// or PinConflict if the request names no tenant and several tenants use its ID.
 func (d *Directory) ApplyRelease(r *ReleaseRequest) PinStatus {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	t := &d.pinTable
+	if r.Level5 {
+		t.upgrade()
+	}
 	hashes, complete := t.takePayload(r.Payload)
 	if status, _ := t.history.find(requestKey(r.Request)); status != 0 {
 		return status
@@ -105,22 +113,25 @@ func (d *Directory) ApplyRelease(r *ReleaseRequest) PinStatus {
 // d.mu.
 func (d *Directory) releaseByID(r *ReleaseRequest) PinStatus {
 	t := &d.pinTable
-	o, exists := t.objects.get(r.ID)
+	o, ambiguous := t.find(r.ID, r.Tenant)
 	switch {
-	case exists && o.Created > r.Revision:
+	case ambiguous:
+		return PinConflict
+	case o != nil && o.Created > r.Revision:
 		return PinNotFound
-	case exists:
+	case o != nil:
 		t.release(o, r.Revision)
 		return PinOK
-	case d.releaseLegacyGroup(r.ID):
+	case d.releaseLegacyGroup(r.ID, r.Tenant):
 		return PinOK
 	}
 	// A request that creates this pin may still be in flight. Keep the record of an earlier release otherwise.
-	status, _ := t.history.find(idKey(r.ID))
+	key := t.releaseKey(r.ID, r.Tenant)
+	status, _ := t.history.find(key)
 	if status != PinOK {
 		status = PinNotFound
 	}
-	t.history.add(idKey(r.ID), status)
+	t.history.add(key, status)
 	return PinNotFound
 }
 
@@ -128,8 +139,8 @@ func (d *Directory) releaseByID(r *ReleaseRequest) PinStatus {
 // It returns PinStale if the object that the proposer chose no longer exists. The caller holds d.mu.
 func (d *Directory) releaseTarget(r *ReleaseRequest) PinStatus {
 	t := &d.pinTable
-	o, exists := t.objects.get(r.ID)
-	if !exists || o.Created > r.Revision {
+	o, _ := t.find(r.ID, r.Tenant)
+	if o == nil || o.Created > r.Revision {
 		return PinStale
 	}
 	hashes := slices.Collect(slices.Chunk(o.Hashes, o.Width))
@@ -192,7 +203,7 @@ func (t *pinTable) release(o *PinObject, revision uint64) {
 		return
 	}
 	t.remove(o)
-	t.history.add(idKey(o.ID), PinOK)
+	t.history.add(t.releaseKey(o.ID, &o.Scope.Salt), PinOK)
 	if o.Kind == PinLease {
 		t.history.add(leaseKey(o.Scope, o.Prompt), PinOK)
 	}

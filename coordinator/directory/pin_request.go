@@ -18,7 +18,7 @@ const (
 	// PinStale means that the request was computed from an outdated state, such as another chunk size or a pin that has
 	// been released since. A proposer whose client is still waiting catches up and proposes a new request.
 	PinStale PinStatus = 2
-	// PinFull means that the request would exceed MaxPins, MaxPinBytes or the limits of uploads.
+	// PinFull means that the request would exceed a limit on pins, leases or uploads.
 	PinFull PinStatus = 3
 	// PinOverShare means that the tenant's leases would exceed their share of its quota.
 	PinOverShare PinStatus = 4
@@ -54,6 +54,14 @@ type PinRequest struct {
 	Until      int64   // expiry in Unix seconds; 0 for a pin without a TTL
 	Renew      int64   // TTL in seconds that restarts when the last chunk is read; 0 for no renewal
 	LeaseShare float64 // fraction of the tenant's quota that its leases may use
+
+	// Level5 is set if the entry is written at format level 5, which the remaining fields need.
+	Level5 bool
+	// Replace moves the pin with ID to this prompt, even if the prompt does not continue the pinned one.
+	Replace bool
+	// Skipped is the number of leading hashes that Payload leaves out, because the pin with ID has them. The payload
+	// then begins with a hash that the pin has too.
+	Skipped int64
 }
 
 // PinResult is the result of a PinRequest. The result of a duplicate has the original Status, and describes the object
@@ -73,7 +81,13 @@ func (d *Directory) ApplyPin(r *PinRequest) PinResult {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	t := &d.pinTable
+	if r.Level5 {
+		t.upgrade()
+	}
 	payload, complete := t.takePayload(r.Payload)
+	if complete {
+		payload, complete = t.restoreSkippedHashes(r, payload)
+	}
 	var result PinResult
 	result.Status, _ = t.history.find(requestKey(r.Request))
 	if result.Status == 0 {
@@ -114,17 +128,21 @@ func (t *pinTable) objectFor(r *PinRequest) *PinObject {
 	if r.ID == "" {
 		return t.unnamedObject(pinOwner{scope: t.sharedScope(r.Scope), prompt: r.Prompt}, r.kind())
 	}
-	o, _ := t.objects.get(r.ID)
-	return o
+	return t.holderOfID(r.Scope.Salt, r.ID)
 }
 
-// isStalePin reports whether the proposer hashed with the wrong chunk size, or did not know of a release of the pin.
+// isStalePin reports whether the proposer hashed with the wrong chunk size, or did not know that the pin was released
+// or has moved to another prompt.
 func (d *Directory) isStalePin(r *PinRequest) bool {
-	history := &d.pinTable.history
+	t := &d.pinTable
+	history := &t.history
 	var releasedAt uint64
 	switch r.kind() {
 	case PinNamed:
-		_, releasedAt = history.find(idKey(r.ID))
+		releasedAt, _ = t.lastRelease(r.Scope.Salt, r.ID)
+		if o := t.objectFor(r); t.level5 && o != nil && o.Updated > r.Revision && !r.isForPromptOf(o) {
+			return true
+		}
 	case PinLease:
 		_, releasedAt = history.find(leaseKey(&r.Scope, r.Prompt))
 	}
@@ -144,23 +162,25 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 	revision := t.history.revision + 1
 	old := t.objectFor(r)
 	var o PinObject
-	if old == nil {
-		if status, _ := t.history.find(idKey(r.ID)); r.SingleUse && status == PinOK {
+	switch {
+	case old == nil:
+		if _, ended := t.lastRelease(r.Scope.Salt, r.ID); r.SingleUse && ended {
 			return PinResult{Status: PinReleased}
 		}
 		o = d.newPinObject(r, payload, revision)
-		if t.objects.has(o.ID) { // a client has chosen the generated ID for another pin
+		if t.holderOfID(r.Scope.Salt, o.ID) != nil { // a client has chosen the generated ID for another pin
 			return PinResult{Status: PinConflict}
 		}
-	} else {
-		if *old.Scope != r.Scope || old.Prompt != r.Prompt || old.Kind == PinCounted && r.ID != "" {
-			return PinResult{Status: PinConflict}
-		}
+	case r.isForPromptOf(old) && (old.Kind != PinCounted || r.ID == ""):
 		o = *old
 		if hashes := r.hashes(payload); d.chunkSize != 0 && !bytes.Equal(hashes, o.Hashes) {
 			o = withHashes(o, hashes, r.Width) // the replicas were restarted with another hash algorithm
 		}
 		o = extended(o, r)
+	case t.mayMove(old, r, r.hashes(payload)):
+		o = extended(d.movedPin(old, r, payload), r)
+	default:
+		return PinResult{Status: PinConflict}
 	}
 	o.Updated = revision
 	o.ExactTags = o.Kind == PinCounted && (old == nil || old.ExactTags) && d.storesAnyChunk(&o)
@@ -172,7 +192,7 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 		return PinResult{Status: PinOK}
 	}
 
-	weights, leased := d.weighLease(&o)
+	weights, leased := d.weighLease(&o, old)
 	if limit := d.leaseLimit(o.Scope.Salt, r.LeaseShare); leased > limit {
 		return PinResult{Status: PinOverShare, LeasedBytes: leased, LimitBytes: limit}
 	}
@@ -247,6 +267,7 @@ func extended(o PinObject, r *PinRequest) PinObject {
 		o.Kind = PinNamed
 		o.Until = 0
 		o.Renew = 0
+		o.Weights = nil
 	default:
 		o.Until = max(o.Until, r.Until)
 		o.Renew = max(o.Renew, r.Renew)
@@ -254,21 +275,33 @@ func extended(o PinObject, r *PinRequest) PinObject {
 	return o
 }
 
-// weighLease returns the current size of each chunk of a lease, and the tenant's leased bytes with these sizes. A
-// chunk's size includes all variants that the lease covers. A key that has a legacy lease is already counted, so it
-// adds nothing.
-func (d *Directory) weighLease(o *PinObject) (weights []int64, leased int64) {
-	t := &d.pinTable
+// chunkWeigher returns a function that gives the current size of a chunk in all ranks and variants that a scope covers.
+// A key that has a legacy lease is already counted, so it adds nothing.
+func (d *Directory) chunkWeigher(scope *PinScope) func(hash []byte) int64 {
 	table := d.Chunks()
-	leased = d.leasedBytes(o.Scope.Salt)
-	weights = make([]int64, o.numChunks())
-	variants := table.Variants(o.Scope.Space, nil)
-	for i := range weights {
-		for key := range o.Scope.Keys(o.hash(i)) {
+	variants := table.Variants(scope.Space, nil)
+	return func(hash []byte) (weight int64) {
+		for key := range scope.Keys(hash) {
 			if d.legacyPin(key).Until == 0 {
-				weights[i] += table.WeightOfVariants(key, variants)
+				weight += table.WeightOfVariants(key, variants)
 			}
 		}
+		return weight
+	}
+}
+
+// weighLease returns the tenant's leased bytes once the lease o has replaced old, which may be nil. Below format level
+// 5, it also returns the size of each chunk for setWeights. From then on, it stores the sizes in o.
+func (d *Directory) weighLease(o, old *PinObject) (weights []int64, leased int64) {
+	t := &d.pinTable
+	if t.level5 {
+		return nil, d.weighIndexedLease(o, old)
+	}
+	leased = d.leasedBytes(o.Scope.Salt)
+	weights = make([]int64, o.numChunks())
+	weigh := d.chunkWeigher(o.Scope)
+	for i := range weights {
+		weights[i] = weigh(o.hash(i))
 		leased += weights[i]
 		if chunk, ok := t.chunks.get(chunkRef{scope: o.Scope, hash: string(o.hash(i))}); ok {
 			leased -= chunk.LeasedBytes

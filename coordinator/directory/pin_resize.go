@@ -18,7 +18,7 @@ func (d *Directory) resizePins(size int64) {
 		}
 		return
 	}
-	*t = pinTable{history: t.history, uploads: t.uploads}
+	*t = pinTable{history: t.history, uploads: t.uploads, level5: t.level5}
 	if d.legacyPins.len() > 0 && d.KnowsLevel4() { // below level 4, the change must keep its old effect
 		d.legacyPins = orderedMap[chunks.Name, Pin]{}
 		d.legacyLeases = leaseIndex{}
@@ -49,11 +49,12 @@ func (d *Directory) rehashPin(old PinObject, size int64) {
 		t.remove(&old)
 		return
 	}
-	t.put(o)
+	var weights []int64
 	if o.Until != 0 {
-		weights, _ := d.weighLease(&o)
-		t.setWeights(&o, weights)
+		weights, _ = d.weighLease(&o, &old)
 	}
+	t.put(o)
+	t.setWeights(&o, weights)
 }
 
 // hashes hashes the stored token IDs with a chunk size. It returns the concatenated hashes of the full chunks, and the

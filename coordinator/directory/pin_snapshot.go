@@ -8,6 +8,7 @@ import (
 
 // PinState is the replicated state of the pin objects, as snapshots store it.
 type PinState struct {
+	Level5   bool          // a pin entry of format level 5 has been applied; Chunks then omits the chunks of leases
 	Revision uint64        // number of history records that were ever added
 	History  []PinRecord   // oldest first; the last record has Revision
 	Uploads  []PinUpload   // pending uploads, oldest first
@@ -23,15 +24,19 @@ func (t *pinTable) capture() pinTable {
 		chunks:  t.chunks.capture(),
 		history: pinHistory{revision: t.history.revision, records: t.history.records},
 		uploads: t.uploads,
+		level5:  t.level5,
 	}
 }
 
 // isInitial reports whether the table has never applied a request and has no pending upload.
-func (t *pinTable) isInitial() bool { return t.history.revision == 0 && len(t.uploads) == 0 }
+func (t *pinTable) isInitial() bool {
+	return t.history.revision == 0 && len(t.uploads) == 0 && !t.level5
+}
 
 // export returns the table's replicated state in the form that snapshots store.
 func (t *pinTable) export() PinState {
 	s := PinState{
+		Level5:   t.level5,
 		Revision: t.history.revision,
 		History:  t.history.records,
 		Uploads:  t.uploads,
@@ -51,6 +56,7 @@ func (t *pinTable) export() PinState {
 // load fills an empty table from a snapshot, and checks that the parts of the snapshot agree with each other.
 func (t *pinTable) load(s *PinState) error {
 	t.init()
+	t.level5 = s.Level5
 	if len(s.History) > MaxPinHistory || uint64(len(s.History)) > s.Revision || len(s.Uploads) > MaxPinUploads {
 		return fmt.Errorf("%d pin records and %d uploads at revision %d", len(s.History), len(s.Uploads), s.Revision)
 	}
@@ -80,9 +86,12 @@ func (t *pinTable) load(s *PinState) error {
 			scopes = append(scopes, o.Scope)
 		}
 		owner := pinOwner{scope: o.Scope, prompt: o.Prompt}
-		duplicate := t.objects.has(o.ID) || t.unnamedObject(owner, o.Kind) != nil
+		duplicate := t.holderOfID(o.Scope.Salt, o.ID) != nil || t.unnamedObject(owner, o.Kind) != nil
 		if duplicate || shared != nil && shared != o.Scope || o.Created == 0 || o.Created > s.Revision {
 			return fmt.Errorf("pin %q has a duplicate ID, prompt or scope, or an impossible revision", o.ID)
+		}
+		if !t.hasValidWeights(&o) {
+			return fmt.Errorf("the weights of pin %q do not match its chunks", o.ID)
 		}
 		t.put(o)
 	}

@@ -9,29 +9,35 @@ import (
 //
 // Concurrency: Directory.mu guards the table. The writer may read it without the lock.
 type pinTable struct {
-	objects orderedMap[string, PinObject]     // by ID, in order of creation
+	objects orderedMap[pinKey, PinObject]     // in order of creation
 	chunks  orderedMap[chunkRef, PinnedChunk] // in the order in which they were first pinned
 	history pinHistory                        // recent requests, releases and expiries
 	uploads []PinUpload                       // oldest first; replaced on every change
+	// level5 is set by the first pin entry of format level 5. From then on, all pin entries follow that level's rules.
+	level5 bool
 
 	scopes    map[PinScope]*scopeUse    // the interned scopes
+	tenants   map[string][]string       // ID -> salts of the tenants that use it, in no particular order
 	unnamed   map[ownerKind]string      // ID of a prompt's PinCounted or PinLease object
 	named     map[pinOwner][]string     // IDs of a prompt's PinNamed objects, oldest first
-	expiries  map[int64]map[string]bool // Unix seconds -> IDs of the objects that expire then
-	renewable map[string][]string       // hash of the last chunk -> IDs of the objects that a read renews
+	expiries  map[int64]map[pinKey]bool // Unix seconds -> the objects that expire then
+	renewable map[string][]pinKey       // hash of the last chunk -> the objects that a read renews
 
-	lastRenewal      map[string]renewal // hash of the last chunk -> latest read that was applied to renewable
-	nextExpiry       int64              // no key of expiries is smaller
-	renewableTenants map[string]int     // salt -> number of objects that a read renews
-	leasedBytes      map[string]int64   // salt -> sum of PinnedChunk.LeasedBytes
-	numKeys          int                // pinned chunks times their world sizes
-	sizeBytes        int64              // usage of MaxPinBytes
+	lastRenewal      map[string]renewal   // hash of the last chunk -> latest read that was applied to renewable
+	nextExpiry       int64                // no key of expiries is smaller
+	renewableTenants map[string]int       // salt -> number of objects that a read renews
+	leasedBytes      map[string]int64     // salt -> total weight of the leased chunks
+	numKeys          int                  // entries of chunks times their world sizes
+	numLeased        int                  // entries of all scopeUse.leased
+	sizeBytes        int64                // usage of MaxPinBytes below format level 5
+	classBytes       [numPinClasses]int64 // usage of MaxPinBytes from format level 5 on
 }
 
 // scopeUse is the interned copy of a scope, with the number of pin objects that use it.
 type scopeUse struct {
 	scope   *PinScope
-	objects int
+	objects [numPinClasses]int
+	leased  leasedChunks // from format level 5 on
 }
 
 // chunkRef identifies a pinned chunk by its interned scope and its hash.
@@ -58,10 +64,11 @@ func (t *pinTable) init() {
 		return
 	}
 	t.scopes = map[PinScope]*scopeUse{}
+	t.tenants = map[string][]string{}
 	t.unnamed = map[ownerKind]string{}
 	t.named = map[pinOwner][]string{}
-	t.expiries = map[int64]map[string]bool{}
-	t.renewable = map[string][]string{}
+	t.expiries = map[int64]map[pinKey]bool{}
+	t.renewable = map[string][]pinKey{}
 	t.lastRenewal = map[string]renewal{}
 	t.renewableTenants = map[string]int{}
 	t.leasedBytes = map[string]int64{}
@@ -82,53 +89,101 @@ func (t *pinTable) unnamedObject(owner pinOwner, kind PinKind) *PinObject {
 	if !ok {
 		return nil
 	}
-	o, _ := t.objects.get(id)
+	return t.object(owner.scope.Salt, id)
+}
+
+// object returns a tenant's object with an ID, or nil.
+func (t *pinTable) object(salt, id string) *PinObject {
+	o, _ := t.objects.get(pinKey{salt: salt, id: id})
 	return o
 }
 
-// put adds an object, or replaces the object with the same ID. o.Scope must be the interned copy if there is one.
+// find returns the object with an ID, or nil. If tenant is nil, the object may belong to any tenant, and ambiguous
+// reports that several tenants use the ID.
+func (t *pinTable) find(id string, tenant *string) (o *PinObject, ambiguous bool) {
+	switch salts := t.tenants[id]; {
+	case tenant != nil:
+		return t.object(*tenant, id), false
+	case len(salts) == 1:
+		return t.object(salts[0], id), false
+	default:
+		return nil, len(salts) > 1
+	}
+}
+
+// holderOfID returns the object that a tenant's request for an ID refers to, or nil. Below format level 5, that may be
+// another tenant's object.
+func (t *pinTable) holderOfID(salt, id string) *PinObject {
+	if t.level5 {
+		return t.object(salt, id)
+	}
+	o, _ := t.find(id, nil)
+	return o
+}
+
+// put adds an object, or replaces the object with the same key. o.Scope must be the interned copy if there is one.
 func (t *pinTable) put(o PinObject) {
 	t.init()
-	old, replaces := t.objects.get(o.ID)
+	old, replaces := t.objects.get(o.key())
+	untouched := t.untouchedChunks(&o, old)
 	// Add the new references first, so that chunks which both versions name keep their position and leased bytes.
-	t.reference(&o, +1)
+	t.reference(&o, +1, untouched)
 	if replaces {
-		t.reference(old, -1)
+		t.reference(old, -1, untouched)
 		t.unindexExpiry(old)
+	} else {
+		t.tenants[o.ID] = append(t.tenants[o.ID], o.Scope.Salt)
 	}
-	if !replaces || old.Kind != o.Kind {
+	if !replaces || old.Kind != o.Kind || old.Scope != o.Scope || old.Prompt != o.Prompt {
 		if replaces {
 			t.unindexOwner(old)
 		}
 		t.indexOwner(&o)
 	}
 	t.indexExpiry(&o)
-	t.objects.set(o.ID, o)
+	t.objects.set(o.key(), o)
 }
 
 // remove removes a pin object from the table and from all indexes.
 func (t *pinTable) remove(o *PinObject) {
 	t.unindexExpiry(o)
 	t.unindexOwner(o)
-	t.reference(o, -1)
-	t.objects.remove(o.ID)
+	t.reference(o, -1, 0)
+	removeFromList(t.tenants, o.ID, o.Scope.Salt)
+	t.objects.remove(o.key())
 }
 
-// reference adds (+1) or removes (-1) an object's references to its scope and its chunks.
-func (t *pinTable) reference(o *PinObject, sign int64) {
+// reference adds (+1) or removes (-1) an object's references to its scope and its chunks. It skips the given number of
+// leading chunks, which must be 0 unless the object is an indexed lease.
+func (t *pinTable) reference(o *PinObject, sign int64, untouched int) {
 	use := t.scopes[*o.Scope]
 	if use == nil {
 		use = &scopeUse{scope: o.Scope}
 		t.scopes[*o.Scope] = use
 		t.sizeBytes += o.Scope.sizeBytes()
 	}
-	use.objects += int(sign)
-	if use.objects == 0 {
+	class := o.class()
+	wasUnused := use.objects[class] == 0
+	use.objects[class] += int(sign)
+	if wasUnused || use.objects[class] == 0 {
+		t.classBytes[class] += sign * o.Scope.sizeBytes()
+	}
+	if use.objects == [numPinClasses]int{} {
 		delete(t.scopes, *o.Scope)
 		t.sizeBytes -= o.Scope.sizeBytes()
 	}
 	t.sizeBytes += sign * o.sizeBytes()
+	t.classBytes[class] += sign * o.sizeBytes()
 
+	if t.isIndexedLease(o) {
+		t.referenceLease(use, o, sign, untouched)
+	} else {
+		t.referenceChunks(o, sign)
+	}
+}
+
+// referenceChunks adds (+1) or removes (-1) an object's references to the entries of t.chunks.
+func (t *pinTable) referenceChunks(o *PinObject, sign int64) {
 	for i := range o.numChunks() {
 		if o.count(i) == 0 {
 			continue
@@ -172,11 +227,11 @@ func (t *pinTable) indexOwner(o *PinObject) {
 		t.unnamed[ownerKind{pinOwner: owner, kind: o.Kind}] = o.ID
 		return
 	}
-	// A lease that becomes a named pin may be older than the prompt's other named pins.
+	// A pin that has moved, or a lease that becomes a named pin, may be older than the prompt's other named pins.
 	ids := t.named[owner]
 	at := len(ids)
 	for ; at > 0; at-- {
-		if other, _ := t.objects.get(ids[at-1]); other.Created <= o.Created {
+		if t.object(o.Scope.Salt, ids[at-1]).Created <= o.Created {
 			break
 		}
 	}
@@ -187,7 +242,7 @@ func (t *pinTable) indexOwner(o *PinObject) {
 func (t *pinTable) unindexOwner(o *PinObject) {
 	owner := pinOwner{scope: o.Scope, prompt: o.Prompt}
 	if o.Kind == PinNamed {
-		removeID(t.named, owner, o.ID)
+		removeFromList(t.named, owner, o.ID)
 	} else {
 		delete(t.unnamed, ownerKind{pinOwner: owner, kind: o.Kind})
 	}
@@ -196,11 +251,11 @@ func (t *pinTable) unindexOwner(o *PinObject) {
 // indexExpiry adds a lease to the index of expiry times and, if reads renew it, to the index of renewable leases.
 func (t *pinTable) indexExpiry(o *PinObject) {
 	if o.Until != 0 {
-		t.scheduleExpiry(o.ID, o.Until)
+		t.scheduleExpiry(o.key(), o.Until)
 	}
 	if o.Renew > 0 {
 		last := string(o.lastHash())
-		t.renewable[last] = append(t.renewable[last], o.ID)
+		t.renewable[last] = append(t.renewable[last], o.key())
 		delete(t.lastRenewal, last)
 		addCount(t.renewableTenants, o.Scope.Salt, +1)
 	}
@@ -209,50 +264,31 @@ func (t *pinTable) indexExpiry(o *PinObject) {
 // unindexExpiry removes a lease from the index of expiry times and from the index of renewable leases.
 func (t *pinTable) unindexExpiry(o *PinObject) {
 	if o.Until != 0 {
-		t.cancelExpiry(o.ID, o.Until)
+		t.cancelExpiry(o.key(), o.Until)
 	}
 	if o.Renew > 0 {
 		last := string(o.lastHash())
-		removeID(t.renewable, last, o.ID)
+		removeFromList(t.renewable, last, o.key())
 		delete(t.lastRenewal, last)
 		addCount(t.renewableTenants, o.Scope.Salt, -1)
 	}
 }
 
-// scheduleExpiry records that the pin object with an ID expires at until, in Unix seconds.
-func (t *pinTable) scheduleExpiry(id string, until int64) {
+// scheduleExpiry records that a pin object expires at until, in Unix seconds.
+func (t *pinTable) scheduleExpiry(key pinKey, until int64) {
 	if t.expiries[until] == nil {
-		t.expiries[until] = map[string]bool{}
+		t.expiries[until] = map[pinKey]bool{}
 	}
-	t.expiries[until][id] = true
+	t.expiries[until][key] = true
 	t.nextExpiry = min(t.nextExpiry, until)
 }
 
-// cancelExpiry removes the expiry that scheduleExpiry has recorded for an ID at the time until.
-func (t *pinTable) cancelExpiry(id string, until int64) {
-	delete(t.expiries[until], id)
+// cancelExpiry removes the expiry that scheduleExpiry has recorded for an object at the time until.
+func (t *pinTable) cancelExpiry(key pinKey, until int64) {
+	delete(t.expiries[until], key)
 	if len(t.expiries[until]) == 0 {
 		delete(t.expiries, until)
 	}
-}
-
-// fits reports whether the table stays within MaxPins and MaxPinBytes if o replaces old, which may be nil. legacyKeys
-// is the number of per-key pins, which count towards MaxPins too.
-func (t *pinTable) fits(o, old *PinObject, legacyKeys int) bool {
-	size := t.sizeBytes + o.sizeBytes()
-	keys := t.numKeys
-	if old != nil {
-		size -= old.sizeBytes()
-	}
-	if t.scopes[*o.Scope] == nil {
-		size += o.Scope.sizeBytes()
-	}
-	for i := range o.numChunks() {
-		if !t.chunks.has(chunkRef{scope: o.Scope, hash: string(o.hash(i))}) {
-			keys += o.Scope.World
-		}
-	}
-	return size <= MaxPinBytes && keys+legacyKeys <= MaxPins
 }
 
 // addCount adds to a counter in a map, and deletes counters that reach zero.
@@ -263,16 +299,16 @@ func addCount[N int | int64](counts map[string]N, key string, delta N) {
 	}
 }
 
-// removeID removes an ID from a list in a map, and deletes lists that become empty.
-func removeID[K comparable](lists map[K][]string, key K, id string) {
-	ids := lists[key]
-	i := slices.Index(ids, id)
+// removeFromList removes an item from a list in a map, and deletes lists that become empty.
+func removeFromList[K, V comparable](lists map[K][]V, key K, item V) {
+	items := lists[key]
+	i := slices.Index(items, item)
 	switch {
-	case len(ids) == 1:
+	case len(items) == 1:
 		delete(lists, key)
 	case i == 0: // leases usually expire oldest first, which must not take quadratic time
-		lists[key] = ids[1:]
+		lists[key] = items[1:]
 	default:
-		lists[key] = slices.Delete(ids, i, i+1)
+		lists[key] = slices.Delete(items, i, i+1)
 	}
 }

@@ -154,8 +154,8 @@ func (d *Directory) ChunksInUse() iter.Seq[[]byte] {
 				return
 			}
 		}
-		for pinned := range captureMap(d, &d.pinTable.chunks).each() {
-			if !yield([]byte(pinned.Hash)) {
+		for hash := range d.pinnedHashes() {
+			if !yield(hash) {
 				return
 			}
 		}

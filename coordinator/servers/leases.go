@@ -14,11 +14,11 @@ import (
 const leaseCheckInterval = 100 * time.Millisecond
 
 // expireLeases is the leader task that releases pins whose TTL has passed. Every leaseCheckInterval, if any lease
-// has expired, it proposes an expiry entry with the leader's current time, so that all replicas release the same
+// has expired, it proposes an expiry entry with the cluster time, so that all replicas release the same
 // pins. It runs until ctx ends and always returns nil.
 func (c *Commander) expireLeases(ctx context.Context, _ uint64) error {
 	for backoff.Sleep(ctx, leaseCheckInterval) {
-		if now := time.Now(); c.opts.Directory.HasExpiredLeases(now.Unix()) {
+		if now := c.opts.Now(); c.opts.Directory.HasExpiredLeases(now.Unix()) {
 			err := c.propose(ctx, coordinator.EncodeExpire(nil, nil, registry.Micros(now.UnixMicro())))
 			if err != nil && ctx.Err() == nil {
 				c.opts.Logger.Warn("cannot release pins whose TTL has expired; will retry", "error", err)

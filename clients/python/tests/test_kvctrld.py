@@ -84,6 +84,23 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
             self.assertIn("mp-9", refused.error)
             self.assertIn("a lease of 0 seconds", (await client.lease(PROMPT, "sim", 0)).error)
 
+    async def test_lease_follows_a_conversation(self) -> None:
+        await self.whole()
+        async with kvctrl.AsyncClient(self.replicas.servers, deadline=FOREVER) as client:
+
+            async def lease(tokens, salt, **more):
+                return await client.lease(tokens, "sim", 60, pin_id="chat", cache_salt=salt, deadline=FOREVER, **more)
+
+            for salt in "a+b", "":
+                for turns in 1, 2:
+                    self.assertEqual((await lease([7] * 256 * turns, salt)).raise_for_status().chunks, turns)
+            self.assertIn("another prompt", (await lease([8] * 256, "")).error)
+            self.assertEqual((await lease([8] * 256, "", replace=True)).raise_for_status().chunks, 1)
+            self.assertIn("several tenants", (await client.release("chat", deadline=FOREVER)).error)
+            for salt, released in ("a+b", True), ("a+b", False), ("", True):
+                result = await client.release("chat", cache_salt=salt, deadline=FOREVER)
+                self.assertEqual(result.raise_for_status().released, released, salt)
+
     async def test_copying(self) -> None:
         """The only MP server has all there is, so nothing is to be copied to it."""
         await self.whole()

@@ -124,6 +124,7 @@ class AsyncClient:
         seconds: int,
         *,
         pin_id: str | None = None,
+        replace: bool = False,
         renew: bool = False,
         prefetch_to: str | None = None,
         world_size: int = 1,
@@ -134,7 +135,10 @@ class AsyncClient:
         """Protects a prompt from eviction for a number of seconds (port 9300). Repeating the call extends the lease and
         never shortens it.
 
-        pin_id: names the lease. Without one, all callers that lease the same prompt share one lease
+        seconds: the TTL, at least 1. The HTTP API would take 0 as a pin that never expires
+        pin_id: names the lease within the tenant. A call with a longer prompt extends the lease to that prompt. Without an
+            ID, all callers that lease the same prompt share one lease
+        replace: move the lease with pin_id to this prompt even if it does not continue the leased one
         renew: restart the TTL whenever an engine reads the prompt
         prefetch_to: an MP server that prefetches the prompt into its memory, once
         """
@@ -148,6 +152,7 @@ class AsyncClient:
                 # The request may be hedged. With this key, a copy that arrives after release() has no effect.
                 "event_id": uuid.uuid4().hex if pin_id else None,
                 "ttl_seconds": seconds,
+                "replace": replace or None,
                 "renew": renew,
                 "prefetch_to": prefetch_to,
                 "world_size": world_size,
@@ -159,12 +164,18 @@ class AsyncClient:
 
         return await self._ask(Lease, "POST", "/cache/pins", body, deadline, LIST / 5)
 
-    async def release(self, pin_id: str, *, deadline: float = LIST) -> Release:
+    async def release(self, pin_id: str, *, cache_salt: str | None = None, deadline: float = LIST) -> Release:
         """Releases one lease or pin (port 9300). Other leases of the same chunks stay. It is not an error if the
-        lease has already ended."""
+        lease has already ended.
+
+        cache_salt: the tenant that was passed to lease(). Without it, the call releases the lease of whichever tenant has
+            the ID, and fails if several do
+        """
         if not pin_id:
             return Release(error="pin_id is empty")
         path = f"/cache/pins/{quote(pin_id, safe='')}?event_id={uuid.uuid4().hex}"
+        if cache_salt is not None:
+            path += f"&cache_salt={quote(cache_salt, safe='')}"
         return await self._ask(Release, "DELETE", path, lambda: None, deadline, LIST / 5, empty_on="not_pinned")
 
     async def worth(self, *, window: int = 3600, deadline: float = LIST) -> Worths:
