@@ -163,7 +163,7 @@ func notReplaced(err error) error {
 func (n *Node) replaceStep(ctx context.Context, r fsm.Replace) (index uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, replaceStepTimeout)
 	defer cancel()
-	r.At = now()
+	r.At = n.now()
 	entry := fsm.EncodeReplace(r)
 	applied, err := Commit(ctx, func(ctx context.Context) (Applied, error) { return n.Submit(ctx, entry) })
 	refused, ok := applied.Result.(error)
@@ -200,7 +200,7 @@ func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 			continue
 		}
 		since = time.Now()
-		abort := fsm.Replace{ID: id, Step: fsm.ReplaceAbort, At: now()}
+		abort := fsm.Replace{ID: id, Step: fsm.ReplaceAbort, At: n.now()}
 		if _, err := n.apply(ctx, fsm.EncodeReplace(abort)); err != nil {
 			n.log.Warn("cannot abort a stalled restore; will retry", "error", err)
 			continue
@@ -234,7 +234,7 @@ func (n *Node) markBackupLossy(ctx context.Context) error {
 			"hint", "restart the engines, or start this replica without --format-level")
 		return nil // the next term does it, if the level allows it then
 	}
-	if _, err := n.apply(ctx, fsm.EncodeReplace(fsm.Replace{Step: fsm.ReplaceDoubt, At: now()})); err != nil {
+	if _, err := n.apply(ctx, fsm.EncodeReplace(fsm.Replace{Step: fsm.ReplaceDoubt, At: n.now()})); err != nil {
 		return fmt.Errorf("mark the restored state as incomplete: %w", err)
 	}
 	return n.resources.dir.Remove(disk.RestoredFile)

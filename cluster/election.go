@@ -127,16 +127,18 @@ func (n *Node) majorityLostLeader(ctx context.Context, leaderID string, term uin
 	return missing == 0
 }
 
-// electionRank returns the number of voters before this node in the member list, without
-// the leader. The list is the same on all nodes.
+// electionRank returns the number of voters other than the leader that campaign before this node: the fitter ones, and
+// the equally fit ones that precede it in the member list.
 func (n *Node) electionRank() (rank int) {
 	_, leader := n.raft.LeaderWithID()
+	own, precedes := n.handicap(raft.ServerID(n.id)), true
 	for _, s := range n.configuration().Servers {
-		switch {
-		case s.ID == raft.ServerID(n.id):
-			return rank
-		case s.Suffrage == raft.Voter && s.ID != leader:
-			rank++
+		if s.ID == raft.ServerID(n.id) {
+			precedes = false
+		} else if s.Suffrage == raft.Voter && s.ID != leader {
+			if other := n.handicap(s.ID); other < own || other == own && precedes {
+				rank++
+			}
 		}
 	}
 	return rank

@@ -68,14 +68,20 @@ func (n *Node) keepLeading(ctx context.Context) {
 // applied too, and the applied index has reached the commit index. Raft's own no-op entry does not guarantee this. The
 // entry is idempotent, so it also serves as a no-op.
 func (n *Node) termBegin(term uint64) []byte {
-	return fsm.EncodeTermBegin(registry.TermBegin{Term: term, Node: n.id, At: now()})
+	return fsm.EncodeTermBegin(registry.TermBegin{Term: term, Node: n.id, At: n.now()})
 }
 
-func now() registry.Micros { return registry.Micros(time.Now().UnixMicro()) }
+// now returns the cluster time.
+func (n *Node) now() registry.Micros { return registry.Micros(n.clock.Now().UnixMicro()) }
 
 // runTerm does the leader's work until ctx ends.
 func (n *Node) runTerm(ctx context.Context) error {
 	number := n.raft.CurrentTerm()
+	select {
+	case <-n.clock.WhenSynced(): // within maxClockWait
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
 	applied, err := n.apply(ctx, n.termBegin(number))
 	if err != nil {
 		return fmt.Errorf("begin term %d: %w", number, err)

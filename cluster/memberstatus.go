@@ -26,6 +26,18 @@ type NodeStatus struct {
 	Version string  `json:"version,omitempty"` // empty if unknown, as for the first release
 	// FormatLevel is the newest format level that the replica accepts, or 0 if unknown.
 	FormatLevel int `json:"format_level,omitempty"`
+
+	// The remaining fields are the reporting replica's own observations.
+
+	// ClockOffsetMS is how far the replica's wall clock is ahead of cluster time, and ClockSkewed is true if it is too
+	// far off. ClockJumpMS is the size of its latest jump in the last ten minutes.
+	ClockOffsetMS *int64 `json:"clock_offset_ms,omitempty"`
+	ClockSkewed   bool   `json:"clock_skewed,omitempty"`
+	ClockJumpMS   int64  `json:"clock_jump_ms,omitempty"`
+	// LogWriteMS is the recent duration of a write to the replica's log, and DiskSlow is true if writes have been
+	// persistently slow.
+	LogWriteMS *float64 `json:"log_write_ms,omitempty"`
+	DiskSlow   bool     `json:"disk_slow,omitempty"`
 }
 
 // memberStatuses returns the members for a status: the leader's list if there is one, and

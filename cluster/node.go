@@ -17,6 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/partition"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 )
 
@@ -46,6 +47,12 @@ type Node struct {
 	view       view
 	leaderLost chan struct{} // signals that a connection from the leader has ended
 	freshness  freshnessTracker
+
+	clock  *clustertime.Clock
+	vitals vitalsTable
+	lag    atomic.Int64 // nanoseconds by which the state is behind a live leader; written by watchLag
+	// lastAppendedAt is the time of the last log entry from before the start.
+	lastAppendedAt time.Time
 
 	// State of the leader role.
 	leaderReads     readIndexBatcher // commits no-op entries
@@ -259,6 +266,7 @@ func (n *Node) registerPeerHandlers() {
 	n.handlePeer(pathReadIndex, peer.MaxBody, n.serveReadIndex)
 	n.handlePeer(pathReport, peer.MaxBody, peer.JSONHandler(n.serveReport))
 	n.handlePeer(pathLeaderStatus, peer.MaxBody, peer.JSONHandler(n.serveLeaderStatus))
+	n.handlePeer(pathVitals, peer.MaxBody, peer.JSONHandler(n.serveVitals))
 	for path, h := range n.membership.Handlers() {
 		n.handlePeer(path, peer.MaxBody, h)
 	}

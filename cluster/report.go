@@ -157,6 +157,9 @@ func (n *Node) sendReport() time.Duration {
 	}
 	ctx, release := n.view.whileLeading(ctx, leader)
 	defer release()
+	if server, ok := members.Find(n.configuration(), leader.ID); ok && !n.clock.Synced() {
+		n.poll(ctx, server) // The response to the report lets this replica serve, so it needs cluster time first.
+	}
 
 	sentAt := time.Now()
 	r := report{

@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -59,6 +60,8 @@ type simReplica struct {
 
 	// answered is the highest index of an answer to a client, over all lives.
 	answered atomic.Uint64
+	// skew is how far its wall clock is ahead of the true time.
+	skew atomic.Int64
 
 	mu    sync.Mutex
 	life  *simLife    // nil while it is down
@@ -70,10 +73,11 @@ type simLife struct {
 	*Node
 	replica *simReplica
 	machine *recorder
-	outbox  SimOutbox     // nil without simOptions.fleet
-	copies  SimCommander  // nil if that is no SimMemory
-	begun   chan struct{} // closed when Node is set
-	dead    chan struct{} // closed when nothing that it says counts any more
+	clock   *clustertime.Clock // Node's clock, which exists before Node is set
+	outbox  SimOutbox          // nil without simOptions.fleet
+	copies  SimCommander       // nil if that is no SimMemory
+	begun   chan struct{}      // closed when Node is set
+	dead    chan struct{}      // closed when nothing that it says counts any more
 }
 
 // simOptions say what a simulated cluster is like.
@@ -148,6 +152,12 @@ func (c *simCluster) setDelay(d time.Duration) {
 func (r *simReplica) addr() string { return r.id + ":9400" }
 func (r *simReplica) url() string  { return urlOf(r.id) }
 
+// wall reads the replica's wall clock.
+func (r *simReplica) wall() time.Time { return time.Now().Add(time.Duration(r.skew.Load())) }
+
+// now returns the true time.
+func now() registry.Micros { return registry.Micros(time.Now().UnixMicro()) }
+
 // start begins a life.
 func (r *simReplica) start() {
 	r.c.t.Helper()
@@ -159,6 +169,7 @@ func (r *simReplica) start() {
 func (r *simReplica) tryStart() error {
 	r.host.Up()
 	l := &simLife{replica: r, machine: newRecorder(r.id, r.c.h), begun: make(chan struct{}), dead: make(chan struct{})}
+	l.clock = clustertime.New(r.wall)
 	opts := Options{
 		NodeID: r.id, PeerAddr: r.addr(), URL: r.url(), FSM: l.machine,
 		BootstrapExpect: r.expect, NoVote: r.noVote, Discover: r.discover,
@@ -198,6 +209,7 @@ func (r *simReplica) tryStart() error {
 		opts.LeaderTasks = l.copies.LeaderTasks()
 	}
 	n := New()
+	n.clock = l.clock
 	if r.c.opts.app != nil {
 		r.startApp(l, n, &opts)
 	}

@@ -24,6 +24,7 @@ type simDisk struct {
 	mu    sync.Mutex
 	rand  *rand.Rand
 	syncs time.Duration // the longest time that a write takes to be safe
+	stall time.Duration // added to every write
 	// monotonic: the log takes entries without a gap only, as raft-wal does.
 	monotonic bool
 	stuck     chan struct{} // while not nil, writes wait for it to close
@@ -76,6 +77,13 @@ func (d *simDisk) slow(syncs time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.syncs = syncs
+}
+
+// stallFor makes every write take that much longer.
+func (d *simDisk) stallFor(stall time.Duration) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.stall = stall
 }
 
 // hang makes every write wait until the returned function is called.
@@ -148,7 +156,7 @@ func (s *simStore) write(w *simWrite, show func()) {
 	d.mu.Lock()
 	show()
 	s.pending[w] = true
-	took := time.Duration(d.rand.Int64N(int64(d.syncs) + 1))
+	took := d.stall + time.Duration(d.rand.Int64N(int64(d.syncs)+1))
 	stuck := d.stuck
 	d.mu.Unlock()
 	if stuck != nil {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -41,6 +42,8 @@ type SimFleet interface {
 
 // lateLog is the log of a node that has not been started yet.
 type lateLog struct{ life *simLife }
+
+func (l lateLog) Clock() *clustertime.Clock { return l.life.clock }
 
 func (l lateLog) Propose(ctx context.Context, entry []byte) (Applied, error) {
 	select {

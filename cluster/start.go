@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
@@ -19,7 +20,7 @@ import (
 // leader return ErrStarting, and the others return zero values. Other components can therefore be created, and can
 // serve requests, before the log is open.
 func New() *Node {
-	return &Node{startup: newStartupGate()}
+	return &Node{startup: newStartupGate(), clock: clustertime.New(time.Now)}
 }
 
 // Open is New and Start in one call.
@@ -124,6 +125,7 @@ func (n *Node) start(o Options, p resources) error {
 	n.startup.startedAt = n.startedAt
 	n.leaderReads = readIndexBatcher{fetch: n.proposeNoop, goroutines: &n.futures}
 	n.followerReads = readIndexBatcher{fetch: n.requestReadIndex, goroutines: &n.futures}
+	n.vitals.latest, n.vitals.polling = map[raft.ServerID]memberVitals{}, map[raft.ServerID]bool{}
 	n.partition = n.newPartitionDetector()
 	if err := n.loadMembership(); err != nil {
 		return err
@@ -152,6 +154,8 @@ func (n *Node) start(o Options, p resources) error {
 	n.membership.Node = membershipNode{n}
 	n.membership.WarnIgnored()
 	n.registerPeerHandlers()
+	n.lastAppendedAt = n.readLastAppendedAt()
+	n.adjustClock() // A sole voter needs nobody else's clock.
 	n.store.Armed.Store(true)
 	n.applyCommitted()
 	n.started.Store(true)
@@ -243,7 +247,7 @@ func (n *Node) run() {
 	detectPartitions := func() { n.partition.Run(n.lifetime) }
 	for _, loop := range []func(){
 		n.lead, n.observe, n.watchLeader, n.reportToLeader, n.runStartupGate, n.takeDueSnapshots, n.watchDisk,
-		join, detectPartitions,
+		n.pollVitals, n.yieldWhileUnfit, n.watchLag, n.probeDisk, join, detectPartitions,
 	} {
 		n.loops.Go(loop)
 	}

@@ -64,6 +64,7 @@ func (n *Node) Status() Status {
 	s.LeaderKnownMs = n.view.leaderKnownFor().Milliseconds()
 	s.LogBytes = n.resources.dir.LogBytes()
 	s.Nodes = n.memberStatuses(s)
+	n.addVitals(s.Nodes)
 	return s
 }
 

@@ -20,12 +20,12 @@ import (
 var ErrTransferStuck = errors.New("a leadership transfer is stuck")
 
 // Transfer hands leadership to a voter. If nodeID is empty, it chooses the most
-// up-to-date voter among those that respond. If nodeID already leads, there is nothing to
+// up-to-date of the fittest voters that respond. If nodeID already leads, there is nothing to
 // do.
 //
 // Errors: *NotLeaderError if this replica does not lead, ErrNotVoter for a target that
 // cannot lead, ErrUnreachable if the target, or every other voter, does not respond, and
-// ErrConflict if the target does not take over in time.
+// ErrConflict if the target is less fit to lead or does not take over in time.
 func (n *Node) Transfer(ctx context.Context, nodeID string) error {
 	if err := n.enter(); err != nil {
 		return err
@@ -36,6 +36,14 @@ func (n *Node) Transfer(ctx context.Context, nodeID string) error {
 	}
 	if nodeID == n.id {
 		return nil
+	}
+	if target := raft.ServerID(nodeID); n.handicap(target) > n.handicap(raft.ServerID(n.id)) {
+		fault := "its clock is wrong"
+		if v, _ := n.vitalsOf(target); v.SlowDisk {
+			fault = "its disk is slow"
+		}
+		return peer.Errorf(ErrConflict, "node %q would give up leadership at once, because %s: see kvctrld status",
+			nodeID, fault)
 	}
 	return n.transferError(n.transferTo(ctx, nodeID), nodeID)
 }
@@ -109,15 +117,15 @@ func (n *Node) chooseSuccessor(ctx context.Context, id string) (raft.Server, err
 		return err
 	})
 	var best raft.Server
-	var least uint64
+	var bestRank candidate
 	var silent []string
 	for i, s := range others {
 		if errs[i] != nil {
 			silent = append(silent, errs[i].Error())
 			continue
 		}
-		if lag, _ := n.followerReports.lag(string(s.ID), n.reachableWindow()); best.ID == "" || lag < least {
-			best, least = s, lag
+		if c := n.candidate(s.ID); best.ID == "" || c.betterThan(bestRank) {
+			best, bestRank = s, c
 		}
 	}
 	switch {

@@ -98,6 +98,14 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCommitSlow"
           summary: "p99 commit latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: "A commit waits for fsync on the leader and on the fastest follower. Check the disk latency of the replicas."
+      - alert: KvctrlClockSkew
+        expr: abs(kvctrl_clock_offset_seconds) > 2
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlClockSkew"
+          summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
+          description: "Cluster time follows the majority of the replicas, so one wrong clock does no harm, but a second one can end leases early. Check the machine's time synchronization."
       - alert: KvctrlCertificateExpires
         expr: kvctrl_certificate_end_seconds > 0 and kvctrl_certificate_end_seconds - time() < 7 * 86400
         labels: {severity: page}
@@ -116,6 +124,14 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlDiskFills"
           summary: "The data disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B free"
           description: "Below 128 MiB, the replica exits with code 5 and stops serving lookups. Replicas with disks of the same size will exit at about the same time."
+      - alert: KvctrlDiskSlow
+        expr: kvctrl_disk_slow == 1
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlDiskSlow"
+          summary: "The data disk of {{ $labels.instance }} is slow"
+          description: "Writes to its Raft log take more than 250 ms. The replica leads only if no other is faster, and may fall behind. Check the volume's I/O limits."
       - alert: KvctrlPrefixStoreDegraded
         expr: kvctrl_coordinator_prefix_store_degraded == 1
         for: 10m

@@ -266,6 +266,20 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlReplicaBehind"}', value: 1}, {labels: '{alertname="KvctrlCommitSlow"}', value: 1}, {labels: '{alertname="KvctrlCertificateExpires"}', value: 1}]
 
+  - name: a clock that is an hour behind, and a disk that stays slow
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_clock_offset_seconds{instance="a"}', values: 0.3x10 -3600x20}
+      - {series: 'kvctrl_disk_slow{instance="a"}', values: 0x5 1 0x5 1x20}
+    promql_expr_test:
+      - eval_time: 7m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 20m
+        expr: *firing
+        exp_samples: [{labels: '{alertname="KvctrlClockSkew"}', value: 1}, {labels: '{alertname="KvctrlDiskSlow"}', value: 1}]
+
   - name: worker events queue up and are then dropped
     interval: 1m
     input_series:

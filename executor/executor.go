@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -25,6 +26,8 @@ type Executor struct {
 	commands *lifecycle.Runner
 	queues   workerQueues
 	stats    *counters
+	// pauseClock detects pauses of the process. Unlike cluster time, it shows that the machine was suspended.
+	pauseClock func() time.Time
 }
 
 // New creates an executor. It runs commands once Lead is called.
@@ -32,8 +35,14 @@ func New(o Options) (*Executor, error) {
 	if err := o.Validate(); err != nil {
 		return nil, fmt.Errorf("executor: %w", err)
 	}
+	e := &Executor{
+		queues: workerQueues{byWorker: map[process][]ticket{}}, stats: newCounters(), pauseClock: time.Now,
+	}
+	if o.Now != nil {
+		e.pauseClock = o.Now
+	}
 	o = o.withDefaults()
-	e := &Executor{opts: o, queues: workerQueues{byWorker: map[process][]ticket{}}, stats: newCounters()}
+	e.opts = o
 	e.commands = lifecycle.New(lifecycle.Options{
 		Log: o.Log, Registry: o.Registry, Logger: o.Logger, LogWait: o.LogWait, MaxOpen: o.MaxOpen,
 		MaxTokens: int64(o.MaxTokens), Now: o.Now, Ended: e.stats.recordFinished,
@@ -77,7 +86,7 @@ func (e *Executor) execute(execution *lifecycle.Execution, c *Command, planned [
 		return registry.EventFinish{State: registry.EventFailed, Cause: string(CauseUnreachable), Detail: gone}, nil
 	}
 	confirm := e.prepareConfirmation(c, tasks)
-	proof := &leadershipProof{execution: execution, workers: refsOf(tasks), pauses: fence.DetectPauses(e.opts.Now)}
+	proof := &leadershipProof{execution: execution, workers: refsOf(tasks), pauses: fence.DetectPauses(e.pauseClock)}
 	defer proof.pauses.Stop()
 	if err := execution.Begin(proof.workers); err != nil {
 		return f, err
@@ -131,7 +140,7 @@ type Options struct {
 	// much again for moves); more are refused with ErrBusy. A single command may exceed
 	// the limit if no other open command has tokens.
 	MaxTokens int
-	// Now is the clock for timestamps in entries (time.Now).
+	// Now is the clock for timestamps in entries (the cluster time of Log).
 	Now func() time.Time
 }
 
@@ -140,7 +149,7 @@ func (o Options) withDefaults() Options {
 		o.PeerAnswers = p2pport.Check
 	}
 	if o.Now == nil {
-		o.Now = time.Now
+		o.Now = clustertime.Of(o.Log).Now
 	}
 	o.Dialer = cmp.Or[Dialer](o.Dialer, newZMQDialer())
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())

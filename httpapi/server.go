@@ -17,6 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers/query"
@@ -89,7 +90,7 @@ type Options struct {
 	// Version is shown in /openapi.json and on the web page.
 	Version string
 	Logger  hclog.Logger
-	// Now is the clock (time.Now).
+	// Now is the clock (the cluster time of Node).
 	Now func() time.Time
 }
 
@@ -108,7 +109,7 @@ func (o Options) withDefaults() Options {
 		o.Logger = hclog.NewNullLogger()
 	}
 	if o.Now == nil {
-		o.Now = time.Now
+		o.Now = clustertime.Of(o.Node).Now
 	}
 	return o
 }

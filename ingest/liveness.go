@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -67,7 +68,7 @@ func LivenessTask(o LivenessOptions) cluster.LeaderTask {
 		o.Interval = min(o.Interval, o.HealthCheckInterval)
 	}
 	if o.Now == nil {
-		o.Now = time.Now
+		o.Now = clustertime.Of(o.Log).Now
 	}
 	return cluster.LeaderTask{Name: "lease", Run: o.run}
 }

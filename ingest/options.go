@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -102,7 +103,7 @@ type Options struct {
 	// own timeout goes silent. Default 65 536: as many as can be registered. Each takes 6 KB.
 	MaxPending int
 
-	// Now is the clock. Default time.Now.
+	// Now is the clock. Default: the cluster time of Leader.
 	Now    func() time.Time
 	Logger hclog.Logger // default: none
 }
@@ -112,7 +113,7 @@ func (o Options) withDefaults() Options {
 		o.PeerAnswers = p2pport.Alive
 	}
 	if o.Now == nil {
-		o.Now = time.Now
+		o.Now = clustertime.Of(o.Leader).Now
 	}
 	o.Leader = cmp.Or[Leader](o.Leader, onlyReplica{})
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())

@@ -19,6 +19,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
@@ -120,7 +121,7 @@ type Options struct {
 	Version string
 	// Logger receives the server's log. Default: the log is discarded.
 	Logger hclog.Logger
-	// Now returns the current time. Default: time.Now.
+	// Now returns the current time. Default: the cluster time of Node.
 	Now func() time.Time
 }
 
@@ -144,7 +145,7 @@ func (o Options) withDefaults() Options {
 		o.Logger = hclog.NewNullLogger()
 	}
 	if o.Now == nil {
-		o.Now = time.Now
+		o.Now = clustertime.Of(o.Node).Now
 	}
 	return o
 }

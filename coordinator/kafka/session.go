@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
 // session consumes a fixed set of partitions. It ends when the topic's partitions change.
@@ -136,6 +137,9 @@ type partition struct {
 
 // leaderLog adapts Log to outbox.Log without forwarding to the leader, so a deposed leader's entries are rejected.
 type leaderLog struct{ Log }
+
+// Clock passes on the cluster time of the log.
+func (l leaderLog) Clock() *clustertime.Clock { return clustertime.Of(l.Log) }
 
 func (l leaderLog) Submit(ctx context.Context, entry []byte) (cluster.Applied, error) {
 	return l.Propose(ctx, entry)

@@ -9,6 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -70,7 +71,7 @@ func (t *Tracker) expireRestored(ctx context.Context) bool {
 		if len(registrationIDs) == 0 {
 			return true
 		}
-		entry := coordinator.EncodeExpire(registrationIDs, nil, registry.Micros(time.Now().UnixMicro()))
+		entry := coordinator.EncodeExpire(registrationIDs, nil, t.now())
 		_, err := t.opts.Log.Propose(ctx, entry)
 		if err == nil {
 			t.opts.Logger.Info("removed the MP server registrations restored from a backup; running servers will "+
@@ -91,7 +92,7 @@ func (t *Tracker) expireRestored(ctx context.Context) bool {
 // expireTimedOut proposes one log entry that removes the servers that have timed out. The same entry makes the
 // directory delete the data of servers that have been absent for long enough.
 func (t *Tracker) expireTimedOut(ctx context.Context) error {
-	now := registry.Micros(time.Now().UnixMicro())
+	now := t.now()
 	expiredServers, stalledStreams := t.checkTimeouts()
 	if len(expiredServers) == 0 && len(stalledStreams) == 0 && !t.directory.HasExpiredStreams(now) {
 		return nil
@@ -112,4 +113,9 @@ func (t *Tracker) expireTimedOut(ctx context.Context) error {
 			"instance", stream.Instance, "timeout", t.opts.Timeout)
 	}
 	return nil
+}
+
+// now returns the cluster time.
+func (t *Tracker) now() registry.Micros {
+	return registry.Micros(clustertime.Of(t.opts.Log).Now().UnixMicro())
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
 const (
@@ -113,6 +114,9 @@ func (o *Outbox) finishProposal(p *proposal) {
 func (o *Outbox) commit(ctx context.Context, parts []part) {
 	var entry []byte
 	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
+		if !clustertime.Of(o.opts.Log).Synced() { // The entry's time decides which chunks count as recently used.
+			return cluster.Applied{}, cluster.ErrNoLeader
+		}
 		if entry == nil {
 			entry = o.encode(parts)
 		}

@@ -5,6 +5,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
 // minGenerationAge is the minimum time between two rotations of the directory's token ID generations, below format
@@ -72,5 +73,6 @@ func (o *Outbox) encode(parts []part) []byte {
 	if o.tooEarlyToRotate() {
 		memory = 0
 	}
-	return coordinator.EncodeReportsAt(o.opts.Directory, time.Now(), memory, batches, read...)
+	now := clustertime.Of(o.opts.Log).Now()
+	return coordinator.EncodeReportsAt(o.opts.Directory, now, memory, batches, read...)
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -40,8 +41,8 @@ type Options struct {
 	Deadline time.Duration
 	// Logger receives the Commander's log messages. The default discards them.
 	Logger hclog.Logger
-	// Now returns the current time for operation records, eviction and the detection of process pauses. The default
-	// is time.Now.
+	// Now returns the current time for operation records, leases and eviction. The default is the cluster time of
+	// Log.
 	Now func() time.Time
 }
 
@@ -83,8 +84,10 @@ type Commander struct {
 // the tasks that LeaderTasks returns.
 func NewCommander(o Options) *Commander {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
+	pauseClock := o.Now // Only the system's clock shows that the machine was suspended.
 	if o.Now == nil {
-		o.Now = time.Now
+		pauseClock = time.Now
+		o.Now = clustertime.Of(o.Log).Now
 	}
 	if o.Texts == nil {
 		o.Texts = func() (TokenReader, error) { return prefixStoreReader{o.Directory}, nil }
@@ -99,7 +102,7 @@ func NewCommander(o Options) *Commander {
 		LogWait: commitTimeout, MaxOpen: maxCommandsInFlight, MaxTokens: maxTokensInFlight,
 	}
 	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: loopstats.Loop{Interval: o.Eviction.Every}}
-	c.gate = newGate(o.Log, o.Directory, o.Client, o.Now)
+	c.gate = newGate(o.Log, o.Directory, o.Client, pauseClock)
 	c.cleaner = &prefetchCleaner{client: o.Client, servers: o.Directory}
 
 	deps := &jobDeps{
@@ -112,6 +115,7 @@ func NewCommander(o Options) *Commander {
 		cleaner:   c.cleaner,
 		tokens:    &tokenSource{open: o.Texts},
 		logger:    o.Logger,
+		now:       o.Now,
 	}
 	c.jobs = newJobReconciler(deps)
 	c.level3 = newLevel3Jobs(o.Directory, c.jobs, commands, o.Leader)

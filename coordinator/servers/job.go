@@ -88,6 +88,8 @@ type jobDeps struct {
 	// tokens provides the token IDs of chunks to drains and warm-ups.
 	tokens *tokenSource
 	logger hclog.Logger
+	// now returns the cluster time, for replicated timestamps. Waits use the monotonic clock.
+	now func() time.Time
 	// jobsInMemory returns the jobs that run below format level 4. They are not in the directory.
 	jobsInMemory func() []directory.Job
 }

@@ -19,7 +19,7 @@ func (s *Server) CommonRoutes() []Route {
 			Summary: "Readiness probe: succeeds if this replica has a leader and has caught up", Answer: "Object",
 			Errors: []int{503}},
 		{Method: "GET", Path: "/servingz", Handle: s.servingz,
-			Summary: "Load balancer probe: fails if this replica is starting, stopping or partitioned from the cluster",
+			Summary: "Load balancer probe: fails if this replica is starting, stopping, partitioned or far behind",
 			Params:  []string{"require_leader"}, Answer: "Object", Errors: []int{422, 503}},
 		{Method: "GET", Path: logLevelPath, Role: access.Admin, Handle: s.logLevel,
 			Summary: "Get or set the log level of the process",

@@ -40,7 +40,7 @@ func (s *Server) initMetrics() {
 	s.forwardMetrics = newForwardMetrics(auto)
 	s.Metrics.MustRegister(collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), s.Counts,
-		scrape.New(s.takeSample, httpMetrics(), raftMetrics()))
+		scrape.New(s.takeSample, httpMetrics(), raftMetrics(), vitalsMetrics()))
 	s.Metrics.MustRegister(s.opts.Metrics...)
 	// client_golang's process_start_time_seconds is missing where /proc/stat is hidden, as in
 	// services that see only their own processes.

@@ -22,6 +22,17 @@ func (s *Server) connectivity() cluster.Connectivity {
 
 func (s *Server) partitioned() bool { return s.connectivity() == cluster.Partitioned }
 
+// lagging returns an error if this replica is far behind a live leader.
+func (s *Server) lagging() error {
+	if node, ok := s.opts.Node.(interface{ Lagging() error }); ok {
+		return node.Lagging()
+	}
+	return nil
+}
+
+// shedsClients reports whether clients should move to another replica.
+func (s *Server) shedsClients() bool { return s.partitioned() || s.lagging() != nil }
+
 // CheckNotPartitioned returns a 503 error if this replica is cut off from the rest of its cluster. Handlers call it
 // for requests that are useful only if they reach the leader.
 func (s *Server) CheckNotPartitioned() error {
@@ -32,7 +43,7 @@ func (s *Server) CheckNotPartitioned() error {
 }
 
 // servingz is the health check for load balancers. Unlike /readyz, it succeeds during elections and after quorum
-// loss, when this replica is as useful as any other.
+// loss, when this replica is as useful as any other. It fails if the replica is cut off or far behind the others.
 //
 // A firewall that rejects connections makes a partition look like quorum loss. A load balancer that falls back to
 // all replicas when none is healthy can therefore pass require_leader, which fails in both cases.
@@ -51,6 +62,9 @@ func (s *Server) servingz(w http.ResponseWriter, r *http.Request) error {
 	if err := s.CheckNotPartitioned(); err != nil {
 		return err
 	}
+	if err := s.lagging(); err != nil {
+		return &rest.Problem{Code: rest.CodeNotReady, Detail: err.Error()}
+	}
 	if requireLeader && s.connectivity() == cluster.Leaderless {
 		return &rest.Problem{Code: rest.CodeNoLeader, Detail: "this replica has had no leader for several seconds"}
 	}
@@ -58,10 +72,11 @@ func (s *Server) servingz(w http.ResponseWriter, r *http.Request) error {
 }
 
 // closeIfPartitioned returns a handler that closes each connection after its response while the replica is
-// partitioned. A TCP load balancer, such as a Kubernetes Service, can move a client only when the client reconnects.
+// partitioned or lagging. A TCP load balancer, such as a Kubernetes Service, can move a client only when the client
+// reconnects.
 func (s *Server) closeIfPartitioned(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if s.partitioned() {
+		if s.shedsClients() {
 			w.Header().Set("Connection", "close") // net/http sends GOAWAY instead for HTTP/2
 		}
 		next.ServeHTTP(w, r)

@@ -94,6 +94,7 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 			"wait a few seconds; if no leader is elected, check that the replicas can reach each other's peer ports",
 			"the cluster has no leader: commands and events wait until one is elected; lookups still work")
 	}
+	addVitalsProblems(st.Nodes, problems)
 	for _, f := range st.Foreign {
 		add(true, "foreign", "keep the data of one cluster: on each replica of the other, stop it, move its data "+
 			"directory away and start it again. If the clusters should stay separate, correct --join",

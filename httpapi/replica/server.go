@@ -130,7 +130,7 @@ func (s *Server) Open() error {
 				role := requiredRole(rt)
 				routes = append(routes,
 					quick.Route{Path: rt.Path, Answer: rt.Quick, May: func(authorization, key string) bool {
-						if s.partitioned() {
+						if s.shedsClients() {
 							return false // net/http responds, and closes the connection
 						}
 						if s.opts.Access == nil {

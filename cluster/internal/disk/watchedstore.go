@@ -43,6 +43,8 @@ type WatchedStore struct {
 	Calls   atomic.Uint64
 	Fails   atomic.Uint64
 	Nanos   atomic.Int64 // time spent in appends
+
+	meter latencyMeter
 }
 
 // gapless reports whether the store accepts no entry after a gap, as raft-wal does.
@@ -191,6 +193,13 @@ func (w *WatchedStore) countReplay(l *raft.Log) {
 func (w *WatchedStore) StoreLog(l *raft.Log) error { return w.StoreLogs([]*raft.Log{l}) }
 
 func (w *WatchedStore) StoreLogs(logs []*raft.Log) error {
+	var sum uint64
+	for _, l := range logs {
+		sum += entryBytes(l)
+	}
+	if w.meter.begin(sum) {
+		defer w.meter.end()
+	}
 	start := time.Now()
 	err := w.call("append", func() error {
 		if err := w.closeGap(logs[0].Index); err != nil {
@@ -203,14 +212,24 @@ func (w *WatchedStore) StoreLogs(logs []*raft.Log) error {
 	})
 	w.Nanos.Add(int64(time.Since(start)))
 	if err == nil {
-		var sum uint64
-		for _, l := range logs {
-			sum += entryBytes(l)
-		}
 		w.Bytes.Add(sum)
 		w.Entries.Add(uint64(len(logs)))
 	}
 	return err
+}
+
+// Latency describes the recent appends and probes.
+func (w *WatchedStore) Latency() Latency { return w.meter.read() }
+
+// probeKey is the key in the stable store that Probe writes.
+var probeKey = []byte("kvctrl.probe")
+
+// Probe measures the disk with a small synced write.
+func (w *WatchedStore) Probe() error {
+	if w.meter.begin(0) {
+		defer w.meter.end()
+	}
+	return w.call("probe", func() error { return w.Store.SetUint64(probeKey, 1) })
 }
 
 // RecordEntries records, once, that there are entries. From then on, an empty log counts as

@@ -104,6 +104,22 @@ func cause(ctx context.Context, err error) error {
 // is an *Error. Without a connection, the error is ErrUnreachable and nothing was
 // sent. After any other error, the replica may have handled the request.
 func (p *Port) Call(ctx context.Context, to Target, path string, body []byte) ([]byte, error) {
+	answer, _, err := p.call(ctx, to, path, body)
+	return answer, err
+}
+
+// CallDated is like Call without a body. If the replica does not know the path, CallDated also returns the time in the
+// response's Date header.
+func (p *Port) CallDated(ctx context.Context, to Target, path string) (answer []byte, date time.Time, err error) {
+	answer, response, err := p.call(ctx, to, path, nil)
+	if response != nil && response.StatusCode == http.StatusNotFound {
+		date, _ = http.ParseTime(response.Header.Get("Date"))
+	}
+	return answer, date, err
+}
+
+// call implements Call. It also returns the response, whose body is closed, if one arrived.
+func (p *Port) call(ctx context.Context, to Target, path string, body []byte) ([]byte, *http.Response, error) {
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeoutCause(ctx, callTimeout,
@@ -123,19 +139,19 @@ func (p *Port) Call(ctx context.Context, to Target, path string, body []byte) ([
 	}
 	response, err := p.send(p.calls, r.WithContext(ctx), to)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	defer response.Body.Close()
 	answer, err := io.ReadAll(io.LimitReader(response.Body, maxResponseBytes+1))
 	switch {
 	case err != nil:
-		return nil, fmt.Errorf("response from %v: %w", to, cause(ctx, err))
+		return nil, response, fmt.Errorf("response from %v: %w", to, cause(ctx, err))
 	case len(answer) > maxResponseBytes:
-		return nil, fmt.Errorf("response from %v: more than %d bytes", to, maxResponseBytes)
+		return nil, response, fmt.Errorf("response from %v: more than %d bytes", to, maxResponseBytes)
 	case response.StatusCode != http.StatusOK:
-		return nil, decodeError(response.StatusCode, answer)
+		return nil, response, decodeError(response.StatusCode, answer)
 	}
-	return answer, nil
+	return answer, response, nil
 }
 
 // CallJSON is like Call, but encodes the request and decodes the response as JSON. Either may be nil.

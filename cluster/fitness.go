@@ -1,0 +1,145 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/cluster/internal/members"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// A replica with a slow disk or a wrong clock is unfit to lead. It campaigns last, is the last choice for a transfer,
+// and hands over if it leads anyway. It is never barred, because an unfit leader is better than none.
+
+const (
+	// fitnessInterval is how often a replica checks itself.
+	fitnessInterval = 250 * time.Millisecond
+	// maxServingLag is how far a follower may be behind a live leader before it should lose its clients.
+	maxServingLag = 10 * time.Second
+	// minSpeedup is how many times faster a successor's disk must be than the leader's slow one. Replicas whose disks
+	// slow down together therefore keep their leader.
+	minSpeedup = 4
+	// The pause between handovers doubles from firstHandoverPause to maxHandoverPause, in case the fault follows the
+	// leadership. It starts over after twice the maximum without a handover.
+	firstHandoverPause = 2 * time.Second
+	maxHandoverPause   = 5 * time.Minute
+)
+
+// yieldWhileUnfit hands leadership to a better voter whenever this replica leads and is unfit. Owner: Node, until it
+// stops.
+func (n *Node) yieldWhileUnfit() {
+	pause := backoff.Exponential{Initial: firstHandoverPause, Max: maxHandoverPause}
+	var lastAttempt time.Time
+	for backoff.Sleep(n.lifetime, fitnessInterval) {
+		if n.raft.State() != raft.Leader {
+			continue
+		}
+		own, _ := n.vitalsOf(raft.ServerID(n.id))
+		if !own.unfit() {
+			continue
+		}
+		successor, ok := n.betterLeader(own)
+		if !ok {
+			continue
+		}
+		if time.Since(lastAttempt) > 2*maxHandoverPause {
+			pause.Reset()
+		}
+		lastAttempt = time.Now()
+		n.log.Warn("transferring leadership because this replica has a slow disk or a wrong clock",
+			"to", successor, "slow_disk", own.SlowDisk, "log_write", own.Write.Round(time.Millisecond),
+			"clock_offset", own.offset.Round(time.Millisecond))
+		// Raft takes up the transfer only between two writes.
+		ctx, cancel := context.WithTimeout(n.lifetime, 2*n.leaderWait()+n.opts.StoreTimeout)
+		err := n.transferTo(ctx, successor)
+		cancel()
+		if err != nil && n.raft.State() == raft.Leader && n.lifetime.Err() == nil {
+			n.log.Warn("leadership transfer failed; will retry", "error", err)
+		}
+		backoff.Sleep(n.lifetime, pause.Next())
+	}
+}
+
+// betterLeader returns the most up-to-date voter that would lead better than this replica, whose vitals are own. A slow
+// disk stalls every write, and a wrong clock does no harm by itself, so the disk counts first.
+func (n *Node) betterLeader(own memberVitals) (id string, ok bool) {
+	var best candidate
+	for _, voter := range members.OtherVoters(n.configuration(), n.id) {
+		v, responds := n.vitalsOf(voter.ID)
+		better := !v.skewed && v.Write < disk.SlowWrite
+		if own.SlowDisk {
+			better = v.Write*minSpeedup < own.Write
+		}
+		c := n.candidate(voter.ID)
+		if responds && better && !v.SlowDisk && c.reporting && (!ok || c.betterThan(best)) {
+			id, best, ok = string(voter.ID), c, true
+		}
+	}
+	return id, ok
+}
+
+// candidate describes a voter as a possible leader.
+type candidate struct {
+	handicap  int
+	lag       uint64
+	reporting bool // the voter has recently reported to this leader
+}
+
+func (n *Node) candidate(id raft.ServerID) candidate {
+	c := candidate{handicap: n.handicap(id)}
+	c.lag, c.reporting = n.followerReports.lag(string(id), n.reachableWindow())
+	return c
+}
+
+func (c candidate) betterThan(other candidate) bool {
+	return c.handicap < other.handicap || c.handicap == other.handicap && c.lag < other.lag
+}
+
+// handicap orders members by their fitness to lead. It is 0 for a member without a known fault.
+func (n *Node) handicap(id raft.ServerID) int {
+	switch v, _ := n.vitalsOf(id); {
+	case v.SlowDisk:
+		return 2
+	case v.skewed:
+		return 1
+	}
+	return 0
+}
+
+// Lagging returns an error if the cluster has a working leader and this replica's state is far behind it, so that
+// clients are better served by another replica. It is cheap enough to be called for every request.
+func (n *Node) Lagging() error {
+	if lag := time.Duration(n.lag.Load()); lag > maxServingLag {
+		return fmt.Errorf("this replica is %v behind the leader; its disk or network is too slow",
+			lag.Round(time.Second))
+	}
+	return nil
+}
+
+// watchLag measures how far the state is behind a live leader. Staleness alone is no fault: without a leader, all
+// replicas are stale. Owner: Node, until it stops.
+func (n *Node) watchLag() {
+	for backoff.Sleep(n.lifetime, fitnessInterval) {
+		asOf, leaderAliveAt := n.freshness.asOf(n.machine.Applied()), n.freshness.lastConfirmedLeadership()
+		var lag time.Duration
+		if !asOf.IsZero() && time.Since(leaderAliveAt) <= maxServingLag && !n.IsLeader() {
+			lag = leaderAliveAt.Sub(asOf)
+		}
+		n.lag.Store(int64(lag))
+	}
+}
+
+// probeDisk writes to an idle log store whose last writes were slow, to learn whether the disk is still slow. Owner:
+// Node, until it stops.
+func (n *Node) probeDisk() {
+	for backoff.Sleep(n.lifetime, diskCheckInterval) {
+		if latency := n.store.Latency(); latency.Suspect && latency.Idle >= diskCheckInterval/2 {
+			// Close must not wait for a disk that hangs. The store reports its own errors.
+			_ = n.await(n.lifetime, n.store.Probe)
+		}
+	}
+}

@@ -1,0 +1,87 @@
+package disk
+
+import (
+	"sync"
+	"time"
+)
+
+// A disk is slow when slow writes have added up to slowAfter. One write counts for at most maxDebit, so a single stall
+// or a pause of the process is not enough. Fast writes pay the debt back at half the rate, so a disk that stalls for
+// less than a third of the time never becomes slow, and a repaired disk recovers within 20 s.
+const (
+	// SlowWrite is the duration above which a small write is slow. Healthy disks need a few milliseconds.
+	SlowWrite = 250 * time.Millisecond
+	// minBytesPerSecond extends that limit for large writes.
+	minBytesPerSecond = 20 << 20
+
+	slowAfter = 5 * time.Second
+	maxDebit  = 2 * time.Second
+	maxDebt   = 10 * time.Second
+)
+
+// Latency describes the recent writes to a log store.
+type Latency struct {
+	// Write is the moving average of their durations, or the age of a slow write in progress if that is more.
+	Write time.Duration
+	// Slow is true if writes have been persistently slow.
+	Slow bool
+	// Suspect is true if some writes were slow. More writes will show whether that lasts.
+	Suspect bool
+	// Idle is the time since the last write, or 0 during a write.
+	Idle time.Duration
+}
+
+// latencyMeter times writes. It is safe for concurrent use, and follows only one of several concurrent writes.
+type latencyMeter struct {
+	mu      sync.Mutex
+	began   time.Time     // start of the write in progress, or zero
+	limit   time.Duration // the duration above which that write is slow
+	ended   time.Time     // end of the previous write
+	average time.Duration
+	debt    time.Duration
+	slow    bool
+}
+
+// begin records the start of a write. The caller must call end if it returns true.
+func (m *latencyMeter) begin(bytes uint64) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if !m.began.IsZero() {
+		return false
+	}
+	m.began, m.limit = time.Now(), SlowWrite+time.Duration(bytes)*time.Second/minBytesPerSecond
+	return true
+}
+
+func (m *latencyMeter) end() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	now := time.Now()
+	took := now.Sub(m.began)
+	if took > m.limit {
+		m.debt = min(m.debt+min(took, maxDebit), maxDebt)
+	} else {
+		m.debt = max(m.debt-min(now.Sub(m.ended), 2*maxDebit)/2, 0)
+	}
+	m.slow = m.debt >= slowAfter || m.slow && m.debt > 0
+	if m.ended.IsZero() {
+		m.average = took
+	}
+	// The average is weighted by time, so that many fast writes cannot hide the stalls between them.
+	weight := min(max(took, now.Sub(m.ended)).Seconds()/maxDebit.Seconds(), 1)
+	m.average += time.Duration(weight * float64(took-m.average))
+	m.began, m.ended = time.Time{}, now
+}
+
+func (m *latencyMeter) read() Latency {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	l := Latency{Write: m.average, Slow: m.slow, Suspect: m.debt > 0}
+	if m.began.IsZero() {
+		l.Idle = time.Since(m.ended)
+	} else if age := time.Since(m.began); age > m.limit {
+		l.Write, l.Suspect = max(l.Write, age), true
+		l.Slow = m.slow || m.debt+min(age, maxDebit) >= slowAfter
+	}
+	return l
+}

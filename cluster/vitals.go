@@ -1,0 +1,245 @@
+package cluster
+
+import (
+	"context"
+	"encoding/json"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/members"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+)
+
+// Every replica polls every other member for its vitals: its clocks and the latency of its disk. Cluster time follows
+// from the clocks, and a replica whose clock or disk is wrong is reported and kept from leading. The poll bypasses the
+// leader, because the leader may be the one that is wrong.
+
+const (
+	pathVitals = "/cluster/vitals"
+
+	// vitalsInterval is the time between two polls of a member, and the timeout of one.
+	vitalsInterval = time.Second
+	// vitalsRetryInterval replaces it while this replica has no cluster time.
+	vitalsRetryInterval = 100 * time.Millisecond
+	// maxVitalsAge is how long a response stays valid.
+	maxVitalsAge = 3 * vitalsInterval
+	// maxClockWait is how long a replica that knows a leader waits for cluster time before it trusts its own clock.
+	maxClockWait = 5 * time.Second
+	// jumpVisibleFor is how long the status shows a jump of a clock.
+	jumpVisibleFor = 10 * time.Minute
+)
+
+// vitals is a replica's response to pathVitals.
+type vitals struct {
+	// Wall and Cluster are the replica's clocks in Unix microseconds. Cluster is 0 until it has cluster time.
+	Wall    int64 `json:"wall_us"`
+	Cluster int64 `json:"cluster_us,omitempty"`
+	// Jump is the latest jump of its wall clock within jumpVisibleFor.
+	Jump time.Duration `json:"jump_ns,omitempty"`
+	// Write and SlowDisk describe its recent log writes. Write is 0 if unknown.
+	Write    time.Duration `json:"write_ns,omitempty"`
+	SlowDisk bool          `json:"slow_disk,omitempty"`
+}
+
+// memberVitals is what this replica knows about a member's health.
+type memberVitals struct {
+	vitals
+	sample clustertime.Sample
+	offset time.Duration // of its wall clock from cluster time
+	skewed bool
+}
+
+// unfit reports whether the member should not lead.
+func (v memberVitals) unfit() bool { return v.skewed || v.SlowDisk }
+
+// vitalsTable holds the latest vitals of the other members, and the last jump of the local clock.
+//
+// Concurrency: mu guards all fields.
+type vitalsTable struct {
+	mu       sync.Mutex
+	latest   map[raft.ServerID]memberVitals
+	polling  map[raft.ServerID]bool
+	jump     time.Duration
+	jumpedAt time.Time
+}
+
+// Clock returns this replica's view of cluster time. Use it for every time that is written to the log or compared
+// with one from the log.
+func (n *Node) Clock() *clustertime.Clock { return n.clock }
+
+// ownVitals returns this replica's vitals.
+func (n *Node) ownVitals() memberVitals {
+	latency, sample := n.store.Latency(), n.clock.Sample()
+	v := vitals{Wall: sample.Wall.UnixMicro(), Write: latency.Write, SlowDisk: latency.Slow}
+	if !sample.Cluster.IsZero() {
+		v.Cluster = sample.Cluster.UnixMicro()
+	}
+	n.vitals.mu.Lock()
+	defer n.vitals.mu.Unlock()
+	if time.Since(n.vitals.jumpedAt) < jumpVisibleFor {
+		v.Jump = n.vitals.jump
+	}
+	return memberVitals{vitals: v, sample: sample}
+}
+
+func (n *Node) serveVitals(context.Context, Identity, struct{}) (vitals, error) {
+	return n.ownVitals().vitals, nil
+}
+
+// vitalsOf returns a member's vitals, or false if it has not responded recently.
+func (n *Node) vitalsOf(id raft.ServerID) (v memberVitals, ok bool) {
+	if string(id) == n.id {
+		v = n.ownVitals()
+	} else {
+		n.vitals.mu.Lock()
+		v, ok = n.vitals.latest[id]
+		n.vitals.mu.Unlock()
+		if !ok || time.Since(v.sample.At) > maxVitalsAge {
+			return memberVitals{}, false
+		}
+	}
+	v.offset, v.skewed = n.clock.Offset(v.sample)
+	return v, true
+}
+
+// pollVitals polls the other members and adjusts the clock. Owner: Node, until it stops.
+func (n *Node) pollVitals() {
+	var polls sync.WaitGroup
+	defer polls.Wait()
+	previous := n.clock.Sample()
+	for {
+		_, leaderChanged := n.view.get()
+		for _, member := range n.beginPolls() {
+			polls.Go(func() {
+				n.poll(n.lifetime, member)
+				n.vitals.mu.Lock()
+				defer n.vitals.mu.Unlock()
+				delete(n.vitals.polling, member.ID)
+			})
+		}
+		previous = n.detectJump(previous)
+		n.adjustClock()
+		if n.view.leaderKnownFor() > maxClockWait {
+			n.clock.Assume()
+		}
+		interval := vitalsRetryInterval
+		if n.clock.Synced() {
+			interval, leaderChanged = vitalsInterval, nil
+		}
+		select {
+		case <-n.lifetime.Done():
+			return
+		case <-leaderChanged:
+		case <-time.After(interval):
+		}
+	}
+}
+
+// beginPolls returns the other members that are not being polled, and forgets former members.
+func (n *Node) beginPolls() (due []raft.Server) {
+	configuration, t := n.configuration(), &n.vitals
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for id := range t.latest {
+		if _, ok := members.Find(configuration, string(id)); !ok {
+			delete(t.latest, id)
+		}
+	}
+	for _, member := range configuration.Servers {
+		if string(member.ID) != n.id && !t.polling[member.ID] {
+			t.polling[member.ID] = true
+			due = append(due, member)
+		}
+	}
+	return due
+}
+
+// poll requests a member's vitals. Releases before 0.5 reject the request, but the Date header of their response still
+// gives their wall clock to the second.
+func (n *Node) poll(ctx context.Context, member raft.Server) {
+	ctx, cancel := context.WithTimeout(ctx, vitalsInterval)
+	defer cancel()
+	sent := time.Now()
+	body, date, err := n.port.CallDated(ctx, n.membership.Target(member), pathVitals)
+	halfTrip := time.Since(sent) / 2
+
+	v := memberVitals{sample: clustertime.Sample{At: sent.Add(halfTrip), Error: halfTrip}}
+	switch {
+	case err == nil && json.Unmarshal(body, &v.vitals) == nil:
+		v.sample.Wall = time.UnixMicro(v.Wall)
+		v.sample.Error += time.Microsecond
+		if v.Cluster != 0 {
+			v.sample.Cluster = time.UnixMicro(v.Cluster)
+		}
+	case !date.IsZero():
+		v.sample.Wall = date.Add(time.Second / 2)
+		v.sample.Error += time.Second / 2
+	default:
+		return
+	}
+	n.vitals.mu.Lock()
+	n.vitals.latest[member.ID] = v
+	n.vitals.mu.Unlock()
+	n.adjustClock()
+}
+
+// adjustClock corrects cluster time by the voters' recent samples.
+func (n *Node) adjustClock() {
+	configuration := n.configuration()
+	var samples []clustertime.Sample
+	for _, member := range configuration.Servers {
+		if v, ok := n.vitalsOf(member.ID); ok && member.Suffrage == raft.Voter {
+			samples = append(samples, v.sample)
+		}
+	}
+	if step := n.clock.Adjust(samples, quorumSize(configuration), n.lastAppendedAt); step != 0 {
+		n.log.Warn("cluster time stepped to follow the clocks of a majority of the voters",
+			"step", step.Round(time.Millisecond))
+	}
+}
+
+// detectJump records a jump if the wall clock and the monotonic clock have diverged since the previous sample. It
+// returns the new sample.
+func (n *Node) detectJump(previous clustertime.Sample) clustertime.Sample {
+	s := n.clock.Sample()
+	jump := s.Wall.Sub(previous.Wall) - s.At.Sub(previous.At)
+	if jump.Abs() > clustertime.MaxSkew+s.Error+previous.Error {
+		n.log.Warn("this machine's clock jumped", "by", jump.Round(time.Millisecond),
+			"hint", "check its time synchronization; a suspended machine looks the same")
+		n.vitals.mu.Lock()
+		defer n.vitals.mu.Unlock()
+		n.vitals.jump, n.vitals.jumpedAt = jump, s.At
+	}
+	return s
+}
+
+// readLastAppendedAt returns when a leader wrote the last entry of the log, by that leader's wall clock. It returns the
+// zero time if the log is empty.
+func (n *Node) readLastAppendedAt() time.Time {
+	var last raft.Log
+	if index, err := n.store.LastIndex(); err != nil || index == 0 || n.store.GetLog(index, &last) != nil {
+		return time.Time{}
+	}
+	return last.AppendedAt.Round(0)
+}
+
+// addVitals adds this replica's own observations to a member list, so that they do not depend on the leader's clock or
+// release.
+func (n *Node) addVitals(nodes []NodeStatus) {
+	for i := range nodes {
+		s := &nodes[i]
+		v, ok := n.vitalsOf(raft.ServerID(s.NodeID))
+		if !ok {
+			continue
+		}
+		if n.clock.Synced() {
+			s.ClockOffsetMS = new(v.offset.Milliseconds())
+		}
+		if v.Write > 0 {
+			s.LogWriteMS = new(float64(v.Write.Microseconds()) / 1000)
+		}
+		s.ClockSkewed, s.ClockJumpMS, s.DiskSlow = v.skewed, v.Jump.Milliseconds(), v.SlowDisk
+	}
+}

@@ -1,0 +1,85 @@
+package replica
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/scrape"
+)
+
+// This file reports the clocks and disks of the replicas.
+
+// addVitalsProblems adds the problems of the replicas' clocks and disks.
+func addVitalsProblems(nodes []cluster.NodeStatus, problems *Problems) {
+	add := func(urgent bool, code, advice, format string, args ...any) {
+		reason := Reason{Code: code, Detail: fmt.Sprintf(format, args...), Advice: advice}
+		problems.Add(Problem{Reason: reason, Urgent: urgent})
+	}
+	for _, n := range nodes {
+		switch {
+		case n.ClockSkewed && n.ClockOffsetMS != nil:
+			advice := "correct the time synchronization of its machine; cluster time follows the majority of the " +
+				"replicas (docs/runbook.md#kvctrlclockskew)"
+			if len(nodes) == 1 {
+				advice = "correct the clock, or restart the replica if its new time is right; otherwise cluster " +
+					"time follows it an hour after the jump, which can end leases early"
+			}
+			add(true, "clock_skew", advice, "the clock of replica %s is %s cluster time",
+				displayName(n), signedDuration(*n.ClockOffsetMS, "%s ahead of", "%s behind"))
+		case n.ClockJumpMS != 0:
+			add(false, "clock_jumped", "no action needed if the clock was corrected or the machine was suspended",
+				"the clock of replica %s recently jumped %s",
+				displayName(n), signedDuration(n.ClockJumpMS, "forward by %s", "back by %s"))
+		}
+		if n.DiskSlow {
+			detail := "replica " + displayName(n) + " has a slow disk"
+			if n.LogWriteMS != nil {
+				detail += fmt.Sprintf(": a log write takes %.0f ms", *n.LogWriteMS)
+			}
+			if n.Role == "leader" {
+				detail += ", and all writes wait for it while it leads"
+			}
+			add(true, "disk_slow", "check the volume's I/O limits and what else uses it, or move the replica to a "+
+				"faster disk (docs/runbook.md#kvctrldiskslow)", "%s", detail)
+		}
+	}
+}
+
+// signedDuration formats the size of a number of milliseconds with the format for its sign.
+func signedDuration(ms int64, positive, negative string) string {
+	size := (time.Duration(ms) * time.Millisecond).Abs().Round(time.Second)
+	if ms < 0 {
+		return fmt.Sprintf(negative, size)
+	}
+	return fmt.Sprintf(positive, size)
+}
+
+// vitalsMetrics returns the metrics of this replica's clock and disk.
+func vitalsMetrics() []family {
+	gauge := func(name, help string, value func(cluster.NodeStatus) (float64, bool)) family {
+		return family{Name: name, Help: help, Kind: scrape.Gauge,
+			Values: func(s *metricsSample, emit func(float64, ...string)) {
+				for _, n := range s.node.Nodes {
+					if v, known := value(n); known && n.NodeID == s.node.NodeID {
+						emit(v)
+					}
+				}
+			}}
+	}
+	return []family{
+		gauge("kvctrl_clock_offset_seconds",
+			"How far this replica's wall clock is ahead of cluster time; absent until it has cluster time.",
+			func(n cluster.NodeStatus) (float64, bool) {
+				if n.ClockOffsetMS == nil {
+					return 0, false
+				}
+				return float64(*n.ClockOffsetMS) / 1000, true
+			}),
+		gauge("kvctrl_clock_jump_seconds",
+			"Size of the latest jump of this replica's wall clock in the last ten minutes, or 0.",
+			func(n cluster.NodeStatus) (float64, bool) { return float64(n.ClockJumpMS) / 1000, true }),
+		gauge("kvctrl_disk_slow", "1 if writes to this replica's Raft log are persistently slow, otherwise 0.",
+			func(n cluster.NodeStatus) (float64, bool) { return scrape.Flag(n.DiskSlow), true }),
+	}
+}
