@@ -349,7 +349,8 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 	switch {
 	case isDrain && succeeded && len(job.PeersLeft) > 0:
 		rowf(w, "drain succeeded, but %s is still a P2P peer of %s. Stopping it now can delay lookups there; "+
-			"kvctrld events %s --json shows when it can be stopped", c.serverID, strings.Join(job.PeersLeft, ", "), job.ID)
+			"kvctrld events %s --json shows when it can be stopped",
+			c.serverID, strings.Join(job.PeersLeft, ", "), job.ID)
 	case isDrain && succeeded:
 		rowf(w, "drain succeeded: %s can be stopped. To keep it in service, run kvctrld drain %[1]s --stop", c.serverID)
 	}

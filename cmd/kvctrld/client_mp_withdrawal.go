@@ -27,7 +27,7 @@ func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([
 		return len(job.PeersLeft) == 0 || time.Now().After(deadline), nil
 	})
 	if err != nil {
-		err = fmt.Errorf("the drain has succeeded, but %s may still be a P2P peer of other servers: %w", c.serverID, err)
+		err = fmt.Errorf("the drain has succeeded, but %s may still be a P2P peer: %w", c.serverID, err)
 	}
 	return response, err
 }

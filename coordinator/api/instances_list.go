@@ -15,7 +15,7 @@ type Instance struct {
 	Registered rest.Seconds      `json:"registration_time"` // Unix time of the registration
 	Metadata   map[string]string `json:"metadata"`
 	P2PURL     string            `json:"p2p_advertised_url"` // the address from which peers fetch chunks, or ""
-	MQPort     int64             `json:"mq_port"`            // the port for P2P lookups; 0 if there is none, or if withdrawn
+	MQPort     int64             `json:"mq_port"`            // the port for P2P lookups; 0 if none or withdrawn
 
 	// The remaining fields are kvctrl's additions. They are omitted unless they are set.
 

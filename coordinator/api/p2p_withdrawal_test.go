@@ -57,7 +57,8 @@ func TestDrain_ServerCanStopOnlyAfterItsPeersHaveDroppedIt(t *testing.T) {
 		m.wantBodyOnAll("during the drain", "/events/1", `"status":"running"`, "!can_stop")
 		m.keepAlive(40, "a", "b", "c")
 		m.wantBodyOnAll("after the drain", "/instances", withdrawnA, `"mq_port":7001`)
-		m.wantBodyOnAll("after the drain", "/events/1", `"status":"done"`, `"can_stop":false,"p2p_peers_left":["b","c"]`)
+		m.wantBodyOnAll("after the drain", "/events/1", `"status":"done"`,
+			`"can_stop":false,"p2p_peers_left":["b","c"]`)
 
 		m.keepAlive(30, "a", "b", "c")
 		m.wantBodyOnAll("when c must have dropped it", "/events/1", `"can_stop":false,"p2p_peers_left":["b"]`)

@@ -4,13 +4,13 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"strings"
 
 	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/registry"
@@ -173,41 +173,17 @@ func commandOutcome(serverID, action string, result []byte, affected int64, err 
 	prefix := action + " " + Quote(serverID) + " failed"
 	switch {
 	case err != nil:
-		finish.State, finish.Cause = failureStateAndCause(err, affected)
+		finish.State, finish.Cause = plan.Outcome(planError(err), affected)
 		finish.Detail = fmt.Sprintf("%s: %v", prefix, err)
 		outcome.Error = err.Error()
 	case len(result) > fsm.MaxText:
 		finish.State = registry.EventPartial
-		finish.Cause = causeCodes[BadAnswer]
+		finish.Cause = plan.BadAnswer.Cause()
 		finish.Detail = fmt.Sprintf("%s: the response is too long to be recorded: %.200s", prefix, result)
 	}
 	outcome.State = finish.State
 	finish.Workers = []registry.WorkerOutcome{outcome}
 	return finish
-}
-
-// causeCodes maps a Failure to the stable cause code of an operation.
-var causeCodes = map[Failure]string{
-	Unreachable: "unreachable",
-	NoAnswer:    "timeout",
-	Refused:     "worker_error",
-	BadAnswer:   "bad_answer",
-}
-
-// failureStateAndCause returns the final state and the cause code of an operation that failed with err after
-// changing affected keys. The state is partial if keys were changed or err is not an *Error, timed out if no
-// response arrived, and failed otherwise.
-func failureStateAndCause(err error, affected int64) (registry.EventState, string) {
-	requestErr, isRequestErr := errors.AsType[*Error](err)
-	switch {
-	case !isRequestErr: // The requests succeeded, but a follow-up entry was not committed.
-		return registry.EventPartial, "partial"
-	case affected > 0:
-		return registry.EventPartial, causeCodes[requestErr.Failure]
-	case requestErr.Failure == NoAnswer:
-		return registry.EventTimedOut, causeCodes[requestErr.Failure]
-	}
-	return registry.EventFailed, causeCodes[requestErr.Failure]
 }
 
 // propose appends an entry to the Raft log and waits up to commitTimeout for it to be applied. It does not retry,

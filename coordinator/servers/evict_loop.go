@@ -16,10 +16,6 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// eventReportTimeout is how long the leader waits for the cache event that reports a delete or a store. Servers send
-// cache events every second, but an event may have to wait for a leader election.
-const eventReportTimeout = 15 * time.Second
-
 // Eviction configures when a tenant's keys are evicted from L2, and how many at a time.
 type Eviction struct {
 	// Every is the interval between two quota checks. 0 disables eviction.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -69,7 +70,7 @@ func (e *evictor) evictOnServer(ctx context.Context, round *evictionRound,
 		if err != nil {
 			failedBackends[request.backend] = true
 			outcome.Error = err.Error()
-			outcome.State, _ = failureStateAndCause(err, outcome.NumTokens)
+			outcome.State, _ = plan.Outcome(planError(err), outcome.NumTokens)
 		}
 	}
 	return outcome

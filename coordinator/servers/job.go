@@ -54,6 +54,24 @@ const (
 // errJobEnded means that the job was cancelled or otherwise finished by someone else.
 var errJobEnded = &jobError{cause: directory.CauseCancelled, message: "the job was cancelled"}
 
+const (
+	// lockedRetries is how often a drain repeats an L1 delete that skipped locked keys.
+	lockedRetries       = 10
+	lockedRetryInterval = 500 * time.Millisecond
+	// eventReportTimeout is how long a job waits for a cache event.
+	eventReportTimeout = 15 * time.Second
+)
+
+func multiNodeError(id string) error {
+	return jobErrorf(causeUnsupported, "MP server %s holds one part of a multi-node engine's KV cache; "+
+		"LMCache cannot copy such parts between servers", Quote(id))
+}
+
+func bufferOnlyError(id string) error {
+	return jobErrorf(causeUnsupported, "MP server %s never evicts from L1 (--eviction-policy noop), "+
+		"so copied chunks would fill its buffer permanently", Quote(id))
+}
+
 // jobError is a job failure with a machine-readable cause.
 type jobError struct {
 	// cause is the stable code that clients see as failure_reason, such as causeServerLeft.
@@ -142,8 +160,6 @@ func (deps *jobDeps) execute(ctx context.Context, record jobRecord) directory.Jo
 	}
 	var err error
 	switch job.Kind {
-	case registry.CommandMove:
-		err = runMove(ctx, run)
 	case registry.CommandDrain:
 		err = runDrain(ctx, run)
 	default:
@@ -166,8 +182,6 @@ func jobResultFromError(err error, job *directory.Job) directory.JobResult {
 	result.Message = err.Error()
 	if failure, ok := errors.AsType[*jobError](err); ok {
 		result.Cause = failure.cause
-	} else if _, ok := errors.AsType[*Error](err); ok && job.Kind == registry.CommandMove {
-		result.State, result.Cause = failureStateAndCause(err, job.MoveProgress.DeletedKeys)
 	}
 	return result
 }

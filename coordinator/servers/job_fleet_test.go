@@ -163,7 +163,7 @@ func (f *jobFleet) serveCoordinator(w http.ResponseWriter, r *http.Request) {
 		for _, server := range f.dir.State().Servers {
 			ids = append(ids, server.ID)
 		}
-		simserver.ServeInstances(w, ids, nil)
+		simserver.ServeInstances(w, ids, f.dir.WithdrawnFromP2P)
 		return
 	case r.URL.Path == "/instances":
 		var server struct {

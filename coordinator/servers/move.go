@@ -13,12 +13,13 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file submits moves and reports their progress. move_run.go carries them out.
+// This file submits moves and reports their progress. The planner in coordinator/internal/jobs carries them out.
 
 // acceptPollInterval is how often a request checks whether the target has accepted its move.
 const acceptPollInterval = 10 * time.Millisecond
@@ -109,8 +110,8 @@ func (m *Move) rejection(event *registry.Event) error {
 	}
 	progress := moveResultFromEvent(event)
 	requestFailed := event.Cause == lifecycle.CauseUnsent
-	for _, cause := range causeCodes {
-		requestFailed = requestFailed || event.Cause == cause
+	for _, failure := range []plan.Failure{plan.Unreachable, plan.NoAnswer, plan.Refused, plan.BadAnswer} {
+		requestFailed = requestFailed || event.Cause == failure.Cause()
 	}
 	if !requestFailed || progress.Phase != jobview.PhaseLoad {
 		return nil

@@ -55,9 +55,9 @@ func TestMove_LimitsRetries(t *testing.T) {
 		want         string
 	}{
 		"the target is unreachable": {
-			http.MethodPost, "/cache/prefetches", errDialRefused, 1 + maxRequestRetries, "failed unreachable"},
+			http.MethodPost, "/cache/prefetches", errDialRefused, 3, "failed unreachable"},
 		"the source is unreachable": {
-			http.MethodDelete, "/cache/objects", errDialRefused, 1 + maxRequestRetries, "failed unreachable"},
+			http.MethodDelete, "/cache/objects", errDialRefused, 3, "failed unreachable"},
 		"the delete has no response": {http.MethodDelete, "/cache/objects", io.EOF, 1, "timed_out timeout"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -46,6 +46,16 @@ func serverLeftError(id string) error {
 	return errorf(CauseServerLeft, "MP server %s has left or restarted", Quote(id))
 }
 
+func multiNodeError(id string) error {
+	return errorf(CauseUnsupported, "MP server %s holds one part of a multi-node engine's KV cache; "+
+		"LMCache cannot copy such parts between servers", Quote(id))
+}
+
+func bufferOnlyError(id string) error {
+	return errorf(CauseUnsupported, "MP server %s never evicts from L1 (--eviction-policy noop), "+
+		"so copied chunks would fill its buffer permanently", Quote(id))
+}
+
 // Quote quotes a name for a message, as Python's repr does in LMCache's messages.
 func Quote(s string) string {
 	if strings.Contains(s, "'") && !strings.Contains(s, `"`) {

@@ -37,6 +37,8 @@ type prefetch struct {
 	// pending is the request or the pause that is running, and deadline the timeout.
 	pending, deadline plan.Action
 	done              func(plan.PrefetchResult, error)
+	// beforePoll, if set, is called when the server has accepted the request and after each poll that finds it pending.
+	beforePoll func(poll func())
 }
 
 // prefetch makes a server load a prompt, polls until the prefetch ends, and calls done. The error is a *plan.Error if
@@ -64,6 +66,14 @@ func (r *Run) prefetch(server directory.Server, prompt plan.Prompt, timeout time
 
 // pollPrefetch polls a prefetch after a delay, which grows with its age and with the number of running prefetches.
 func (r *Run) pollPrefetch(p *prefetch, acceptedAt time.Time) {
+	if p.beforePoll != nil {
+		p.beforePoll(func() { r.schedulePoll(p, acceptedAt) })
+	} else {
+		r.schedulePoll(p, acceptedAt)
+	}
+}
+
+func (r *Run) schedulePoll(p *prefetch, acceptedAt time.Time) {
 	delay := time.Duration(len(r.prefetches)) * max(prefetchPollSpacing, r.Since(acceptedAt)/MaxRequests)
 	p.pending = r.After(min(max(delay, minPrefetchPoll), maxPrefetchPoll), func() {
 		if !r.stillRegistered(p.server) {

@@ -17,12 +17,15 @@ type reconciler struct {
 	*Env
 	working map[string]bool // IDs of the jobs that have a planner
 	marking map[string]bool // IDs of the jobs with a proposal about their mark in flight
+
+	lateDeletes lateDeletes
 }
 
 // NewReconciler returns the planner that runs all replicated jobs during one leader term. It never exits.
 func NewReconciler(env *Env) plan.Planner {
 	r := &reconciler{Env: env, working: map[string]bool{}, marking: map[string]bool{}}
 	r.Agenda = plan.NewAgenda(func() {
+		r.lateDeletes = inheritLateDeletes(r.Directory, r.Now())
 		r.poll()
 		r.awaitJob()
 	})
@@ -59,12 +62,17 @@ func (r *reconciler) startJob(id string, kind registry.CommandKind) {
 	r.working[id] = true
 	var action plan.Action = &plan.RunLegacyJob{ID: id}
 	if HasPlanner(kind) {
-		action = &plan.Spawn{Name: id, Planner: New(r.Env, replicatedJob{directory: r.Directory, id: id})}
+		run := New(r.Env, replicatedJob{directory: r.Directory, id: id})
+		run.lateDeletes = r.lateDeletes
+		action = &plan.Spawn{Name: id, Planner: run}
 	}
 	r.Do(action, func() {
 		delete(r.working, id)
 		if job, known := r.Directory.Job(id); known && !job.Running() {
 			r.LogResult(&job)
+			if job.Result.Cause == plan.NoAnswer.Cause() {
+				r.lateDeletes = r.lateDeletes.update(r.Directory, r.Now())
+			}
 		}
 	})
 }

@@ -47,12 +47,16 @@ type Run struct {
 	absentSince time.Time
 	// prefetches holds the running prefetches, oldest first.
 	prefetches []*prefetch
+	// lateDeletes is what the leader knew about unanswered deletes when it started the job.
+	lateDeletes lateDeletes
 	// repairPrefetches counts the prefetches of index repairs among them.
 	repairPrefetches int
 }
 
 // planners holds the function that starts each kind of job.
-var planners = map[registry.CommandKind]func(*Run){}
+var planners = map[registry.CommandKind]func(*Run){
+	registry.CommandMove: startMove,
+}
 
 // HasPlanner reports whether New can run a kind of job.
 func HasPlanner(kind registry.CommandKind) bool { return planners[kind] != nil }

@@ -1,0 +1,30 @@
+package plan
+
+import "github.com/kvctrl/kvctrl/registry"
+
+// Cause returns the stable code with which an operation records the failure.
+func (f Failure) Cause() string {
+	switch f {
+	case Unreachable:
+		return "unreachable"
+	case NoAnswer:
+		return "timeout"
+	case Refused:
+		return "worker_error"
+	}
+	return "bad_answer"
+}
+
+// Outcome returns the final state and the cause of an operation that failed with err after changing affected keys.
+func Outcome(err error, affected int64) (registry.EventState, string) {
+	switch failure := FailureOf(err); {
+	case failure == 0: // The requests succeeded, but a follow-up entry was not committed.
+		return registry.EventPartial, "partial"
+	case affected > 0:
+		return registry.EventPartial, failure.Cause()
+	case failure == NoAnswer:
+		return registry.EventTimedOut, failure.Cause()
+	default:
+		return registry.EventFailed, failure.Cause()
+	}
+}

@@ -1,0 +1,124 @@
+package servers
+
+import (
+	"io"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// commitTimedOutMove records a move from mp-0 to mp-1 whose delete got no response, as a leader whose clock is off by
+// skew would.
+func (f *jobFleet) commitTimedOutMove(skew time.Duration) {
+	f.resign()
+	move := f.newMove("timed-out", 0, 1, testPrompt(1))
+	job, err := f.moveJob(&move)
+	f.check(err)
+	job.Created = registry.Micros(time.Now().Add(skew).UnixMicro())
+	f.state.Commit(f.t, coordinator.EncodeCreateJob(job))
+	f.state.Commit(f.t, coordinator.EncodeUpdateJob(job.ID, directory.JobStatus{
+		Sequence:     1,
+		MoveProgress: directory.MoveProgress{Accepted: true, DeleteStarted: true},
+		Result:       directory.JobResult{State: registry.EventTimedOut, Cause: "timeout", Finished: job.Created},
+	}))
+	f.elect()
+}
+
+func TestMove_WaitsForUnansweredDeleteWhateverTheClocks(t *testing.T) {
+	for _, skew := range []time.Duration{-24 * time.Hour, -3 * time.Minute, 0, 24 * time.Hour} {
+		withJobFleet(t, 2, nil, func(f *jobFleet) {
+			f.store(0, 1, 1)
+			f.store(1, 1, 2)
+			f.commitTimedOutMove(skew)
+			id := f.move(1, 0, testPrompt(1))
+			f.wantRunning(id, 100*time.Second)
+			f.elect() // The wait starts again.
+			f.wantRunning(id, 115*time.Second)
+			if took := f.wantResult(id, "done, deleted 4, skipped 0"); took > 15*time.Second {
+				t.Errorf("skew %v: the move took another %v, want at most 15s", skew, took)
+			}
+			if took := f.await(f.move(1, 0, testPrompt(2))); took > 5*time.Second {
+				t.Errorf("skew %v: a later move took %v, want no further wait", skew, took)
+			}
+		})
+	}
+}
+
+func TestMove_DoesNotRelyOnServerWithDeleteInFlight(t *testing.T) {
+	for name, leaderChanges := range map[string]bool{"the request times out": false, "the leader changes": true} {
+		t.Run(name, func(t *testing.T) {
+			withJobFleet(t, 2, nil, func(f *jobFleet) {
+				f.store(0, 1, 1)
+				sent := make(chan struct{})
+				f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
+					if r.Method != http.MethodDelete {
+						return nil, nil
+					}
+					f.setIntercept(nil)
+					close(sent)
+					time.AfterFunc(100*time.Second, func() { f.sim.Server(0).Evict(testPrompt(1)) })
+					<-r.Context().Done()
+					return nil, io.EOF
+				})
+				first := f.move(0, 1, testPrompt(1))
+				<-sent
+				if leaderChanges {
+					f.elect()
+				}
+				f.await(first)
+				f.wantResult(f.move(1, 0, testPrompt(1)), "done, deleted 4, skipped 0")
+				time.Sleep(2 * time.Minute)
+				f.wantHolders(testPrompt(1), 0)
+			})
+		})
+	}
+}
+
+func TestMove_DoesNotWaitForDeleteOfEndedProcess(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		f.store(0, 1, 1)
+		f.store(1, 1, 1)
+		f.commitTimedOutMove(0)
+		f.check(f.sim.Restart(f.t.Context(), 0))
+		f.store(0, 2, 2)
+		if took := f.wantResult(f.move(1, 0, testPrompt(1)), "done, deleted 4, skipped 0"); took > 30*time.Second {
+			t.Errorf("the move took %v, want at most 30s", took)
+		}
+	})
+}
+
+// The prompt has 128 chunks of 80 MiB, as 32,000 tokens of a 70B model do.
+func TestMove_SizesRequestsToFitTheLoadDeadline(t *testing.T) {
+	const mib = 1 << 20
+	for link, maxRequests := range map[int64]int{5 * mib: 130, 100 * mib: 16, 10_000 * mib: 7} {
+		configure := func(_ int, o *simserver.Options) { o.ChunkBytes, o.Link = 80*mib, link }
+		withJobFleet(t, 2, configure, func(f *jobFleet) {
+			prompt := longPrompt(1, 128)
+			f.sim.Server(0).Store(prompt)
+			f.awaitReports()
+			move := f.newMove("long", 0, 1, prompt)
+			move.Timeout = time.Hour
+			f.check(f.Move(f.t.Context(), move))
+			f.wantResult("long", "done, deleted 128, skipped 0")
+			if timeouts := f.sim.Stats().LoadTimeouts; timeouts > 0 || f.prefetchesTo(1) > maxRequests {
+				t.Errorf("%d MiB/s: got %d load timeouts in %d requests, want none in at most %d",
+					link/mib, timeouts, f.prefetchesTo(1), maxRequests)
+			}
+		})
+	}
+}
+
+func TestMove_FromDrainedServerWaitsUntilItIsAPeerAgain(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		f.store(0, 1, 1)
+		f.await(f.drain(0))
+		time.Sleep(time.Minute)
+		f.store(0, 2, 2)
+		f.wantResult(f.move(0, 1, testPrompt(2)), "done, deleted 4, skipped 0")
+	})
+}
