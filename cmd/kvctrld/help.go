@@ -33,7 +33,7 @@ var commandGroups = []struct {
 		described: "move pin clear quota drain warm forget",
 		nameOnly:  "chunk-size compress decompress delete pins prefetch unpin",
 	},
-	{title: "Tools", described: "simulate bench", nameOnly: "alive check-config completion help version"},
+	{title: "Tools", described: "estimate simulate", nameOnly: "alive bench check-config completion help version"},
 }
 
 // installHelp replaces cobra's help: the root command lists commandGroups, and the help of every other command is

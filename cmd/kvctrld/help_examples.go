@@ -227,6 +227,13 @@ kvctrld bench mp-lookup --query --tokens 2048`,
 	"bench mp-events": `
 kvctrld bench mp-events --servers 8 --token-ids 256`,
 
+	"estimate": `
+# The lookup logs of three MP servers with 60 GiB of L1 each, behind two router replicas
+kvctrld estimate logs/mp-0 logs/mp-1 logs/mp-2 --capacity 60GiB --routers 2 --svg estimate.svg
+
+# A request trace
+kvctrld estimate conversation_trace.jsonl --servers 8 --capacity-tokens 4096000`,
+
 	"bench trace": `
 kvctrld bench trace conversation_trace.jsonl --requests 2000`,
 }

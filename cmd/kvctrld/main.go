@@ -71,7 +71,7 @@ func newRootCommand() *cobra.Command {
 	root.SetVersionTemplate("{{.Version}}")
 	root.SetFlagErrorFunc(flagError)
 	root.AddCommand(newServe(), newCoordinator(), newRelay(), newCheckConfig(), newVersion(), newSimulate(),
-		newBench(), newMan(), newAlive(), newInspect())
+		newEstimate(), newBench(), newMan(), newAlive(), newInspect())
 	for _, c := range newClientCommands() {
 		root.AddCommand(c.Command)
 	}

@@ -3,9 +3,13 @@ package replay
 import (
 	"context"
 	"errors"
+	"fmt"
+	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/sim/routing"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/internal/sim/trace"
 )
 
 // Benchmark compares routing policies by replaying the same requests against identical fleets.
@@ -14,8 +18,9 @@ type Benchmark struct {
 	Capacity     int     // of each L1, in chunks; L2 holds four times as many
 	MemoryOnly   bool    // the servers have no L2
 	PrefillSpeed float64 // of each engine, in tokens per second
-	ReplaySpeed  float64 // of the Query policy, as a multiple of real time
+	ReplaySpeed  float64 // of the live run, as a multiple of real time
 
+	Routers        int // replicas of the router
 	RouterRestarts int // number of evenly spaced restarts of the router
 	// Rollout restarts the MP servers during the replay, unless its Interval is 0.
 	Rollout RollingRestart
@@ -30,7 +35,10 @@ const (
 	restartDowntime = 30 * time.Second
 	// linkBytesPerSecond is the bandwidth of an MP server to its peers: 100 Gbit/s.
 	linkBytesPerSecond = 100e9 / 8
-	cleanupTimeout     = 30 * time.Second
+	// setupTimeout limits the registration of the servers, and their removal.
+	setupTimeout = 30 * time.Second
+	// l2Factor is the capacity of a simulated server's L2, as a multiple of its L1.
+	l2Factor = 4
 )
 
 // Validate returns an error for invalid or conflicting options. The messages name the flags of kvctrld bench trace.
@@ -38,6 +46,8 @@ func (b *Benchmark) Validate() error {
 	switch r := b.Rollout; {
 	case b.Servers < 1 || b.Capacity < 1:
 		return errors.New("--servers and --capacity must be at least 1")
+	case b.Routers < 1 || b.Routers > routing.MaxRouters:
+		return fmt.Errorf("--routers is %d, want 1 to %d", b.Routers, routing.MaxRouters)
 	case b.PrefillSpeed <= 0 || b.ReplaySpeed <= 0:
 		return errors.New("--compute and --speed must be greater than 0")
 	case r.Interval < 0 || r.Interval > 0 && b.Servers < 2:
@@ -50,29 +60,64 @@ func (b *Benchmark) Validate() error {
 	return nil
 }
 
-// RunBaselines replays the requests with the policies that do not need kvctrl. The first result is that of Oracle.
-func (b *Benchmark) RunBaselines(ctx context.Context, requests []Request) ([]*Result, error) {
-	var results []*Result
-	for _, policy := range []Policy{Oracle{}, &RoundRobin{}, FirstBlockHash{}} {
-		fleet, err := NewFleet(b.Servers, b.Capacity, b.PrefillSpeed, simserver.Options{
-			ID: "baseline-", Coordinators: b.Addrs, Flush: -1, MemoryOnly: b.MemoryOnly,
-		})
-		if err != nil {
-			return nil, err
-		}
-		result, err := fleet.Replay(ctx, requests, policy, func(time.Duration) error { return ctx.Err() })
-		if err != nil {
-			return nil, err
-		}
-		results = append(results, result)
-	}
-	return results, nil
+// Baseline is the result of a policy in the model of package routing.
+type Baseline struct {
+	*routing.Result
+	Policy                  routing.Policy
+	Routers, RouterRestarts int
 }
 
-// RunQuery replays the requests with the Query policy, against servers that send their cache events to kvctrl. It also
-// returns the latency of the slowest query.
+// RunBaselines runs the policies against the model of the same fleet. The first result is that of routing.KVCtrl, which
+// has perfect knowledge there. The router's own history is also measured with the setups that are best and worst for it.
+func (b *Benchmark) RunBaselines(ctx context.Context, t *trace.Trace) ([]Baseline, error) {
+	const severalRouters, severalRestarts = 3, 3
+	var baselines []Baseline
+	for _, policy := range []routing.Policy{
+		routing.KVCtrl, routing.RoundRobin, routing.SessionAffinity, routing.RouterHistory,
+	} {
+		baselines = append(baselines, Baseline{Policy: policy, Routers: b.Routers, RouterRestarts: b.RouterRestarts})
+	}
+	for _, other := range []Baseline{
+		{Policy: routing.RouterHistory, Routers: 1},
+		{Policy: routing.RouterHistory, Routers: 1, RouterRestarts: severalRestarts},
+		{Policy: routing.RouterHistory, Routers: severalRouters},
+	} {
+		if !slices.Contains(baselines, other) {
+			baselines = append(baselines, other)
+		}
+	}
+	for i := range baselines {
+		var err error
+		if baselines[i].Result, err = routing.Run(ctx, t, b.scenario(t, baselines[i])); err != nil {
+			return nil, err
+		}
+	}
+	return baselines, nil
+}
+
+func (b *Benchmark) scenario(t *trace.Trace, run Baseline) routing.Scenario {
+	l1Tokens := int64(b.Capacity) * trace.DefaultChunkSize
+	// L2 contains all of L1, and evicts only what exceeds its capacity.
+	cache := routing.CacheSize{Capacity: l2Factor * l1Tokens, Watermark: 1}
+	if b.MemoryOnly {
+		cache = routing.CacheSize{
+			Capacity: l1Tokens, Watermark: routing.DefaultWatermark, EvictionRatio: routing.DefaultEvictionRatio,
+		}
+	}
+	s := routing.Scenario{
+		Policy: run.Policy, Servers: b.Servers, Cache: cache, PrefillSpeed: b.PrefillSpeed, Routers: run.Routers,
+	}
+	if run.RouterRestarts > 0 {
+		s.RouterRestartInterval = t.Duration()/time.Duration(run.RouterRestarts+1) + 1
+	}
+	return s
+}
+
+// RunQuery replays a trace with a router that asks kvctrl, against servers that send their cache events to kvctrl. It
+// calls progress with the fraction of the requests that it has routed, and also returns the latency of the slowest
+// query.
 func (b *Benchmark) RunQuery(
-	ctx context.Context, requests []Request,
+	ctx context.Context, t *trace.Trace, progress func(float64),
 ) (result *Result, slowestQuery time.Duration, err error) {
 	clock := NewClock(b.ReplaySpeed)
 	model := b.Name + "model"
@@ -84,25 +129,26 @@ func (b *Benchmark) RunQuery(
 		return nil, 0, err
 	}
 	client := &Client{Addrs: b.Addrs, APIKey: b.APIKey}
-	policy := &Query{Client: client, Model: model}
-	for i := range b.RouterRestarts {
-		request := requests[len(requests)*(i+1)/(b.RouterRestarts+1)]
-		policy.RouterRestarts = append(policy.RouterRestarts, request.Arrival)
-	}
 	b.Rollout.Downtime = restartDowntime
 	b.Rollout.Client = client
 	b.Rollout.Clock = clock
 
-	if err := fleet.Start(ctx); err != nil {
-		return nil, 0, err
+	startCtx, cancel := context.WithTimeout(ctx, setupTimeout)
+	defer cancel()
+	if err := fleet.Start(startCtx); err != nil {
+		return nil, 0, fmt.Errorf("register the simulated MP servers: %w", err)
 	}
 	defer func() {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), setupTimeout)
 		defer cancel()
 		err = errors.Join(err, fleet.Stop(), client.removeServers(ctx, fleet))
 	}()
 	start := clock.Now()
-	result, err = fleet.Replay(ctx, requests, policy, func(arrival time.Duration) error {
+	scenario := b.scenario(t, Baseline{Policy: routing.KVCtrl, Routers: b.Routers})
+	routed := 0
+	result, err = fleet.Replay(ctx, t, scenario, &Query{Client: client, Model: model}, func(arrival time.Duration) error {
+		progress(float64(routed) / float64(len(t.Requests)))
+		routed++
 		if !clock.WaitOrRewind(ctx, start.Add(arrival)) {
 			return context.Cause(ctx)
 		}

@@ -1,12 +1,11 @@
-// Package replay replays a recorded request trace against simulated MP servers with limited memory, and measures the
-// cache hit rate of routing policies.
+// Package replay replays a trace against simulated MP servers that report to live replicas, and measures the cache hit
+// rate of a router that asks kvctrl. Package routing has the router, and the model that provides the baselines.
 //
-// The replay runs in trace time. A request queues at the server that a Policy chooses, takes as long as the prefill of
-// its uncached tokens, and is stored when that prefill ends.
+// The replay runs in trace time. A request queues at the server that the router chooses, takes as long as the prefill
+// of its uncached tokens, and is stored when that prefill ends.
 //
-//   - trace*.go: reading a trace, and detecting its block size and time unit
 //   - fleet.go: the simulated servers and their queues
-//   - policy.go: the routing policies; client.go: the requests to kvctrl
+//   - index.go: what the router knows about the caches; client.go: the requests to kvctrl
 //   - restart.go: a rolling restart during the replay
 //   - benchmark.go: the runs behind kvctrld bench trace
 //

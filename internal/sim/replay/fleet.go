@@ -2,11 +2,11 @@ package replay
 
 import (
 	"context"
-	"math"
-	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/sim/routing"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/internal/sim/trace"
 )
 
 // endOfTrace is later than any time of a trace.
@@ -18,7 +18,6 @@ type Fleet struct {
 	servers      []*server
 	started      bool
 	prefillSpeed float64 // tokens per second of each engine
-	tieBreaker   int     // rotates the order in which equally good servers are chosen
 }
 
 // server is an MP server whose engine prefills one prompt at a time. All times are trace times.
@@ -28,8 +27,6 @@ type server struct {
 	queue       []*prefill
 	running     *prefill
 	finishTime  time.Duration // of the running prefill, or else of the last one
-	// expectedIdle is the router's estimate of when the server will have finished all requests sent to it.
-	expectedIdle time.Duration
 }
 
 // prefill is a request at a server.
@@ -38,16 +35,10 @@ type prefill struct {
 	prompt  []int64
 }
 
-// Result holds the measurements of one policy.
+// Result holds the measurements of one run.
 type Result struct {
-	Policy        string
-	Requests      int
-	PromptTokens  int
-	HitTokens     int // prompt tokens that the chosen server had cached
+	*routing.Result
 	FailedQueries int // requests that were routed without cache information
-	BusiestTokens int // prompt tokens of the server that received the most
-	// Latencies holds the time from each request's arrival to the end of its prefill, in ascending order.
-	Latencies []time.Duration
 }
 
 // NewFleet returns a fleet whose servers send cache events after Start. capacity is the size of each L1 in chunks, and
@@ -79,46 +70,47 @@ func (f *Fleet) Start(ctx context.Context) error {
 // Stop stops the servers that were started.
 func (f *Fleet) Stop() error { return f.simulated.Stop() }
 
-// Replay routes all requests with a policy. beforeRequest, which may be nil, is called with each request's arrival
-// time. It can wait for that time and restart servers.
+// Replay routes all requests of a trace. Only the policy routing.KVCtrl uses index. beforeRequest, which may be nil, is
+// called with each request's arrival time. It can wait for that time and restart servers.
 func (f *Fleet) Replay(
-	ctx context.Context, requests []Request, policy Policy, beforeRequest func(arrival time.Duration) error,
+	ctx context.Context, t *trace.Trace, s routing.Scenario, index Index, beforeRequest func(time.Duration) error,
 ) (*Result, error) {
-	result := &Result{Policy: policy.Name()}
-	routedTokens := make([]int, len(f.servers))
-	for i := range requests {
-		request := &requests[i]
+	s.Servers, s.PrefillSpeed = len(f.servers), f.prefillSpeed
+	router := routing.NewRouter(t, s)
+	router.Unavailable = func(server int) bool { return f.servers[server].unavailable }
+	result := &Result{Result: routing.NewResult(len(f.servers))}
+	cached := make([]int32, len(f.servers))
+	for i := range t.Requests {
+		request := &t.Requests[i]
 		if beforeRequest != nil {
 			if err := beforeRequest(request.Arrival); err != nil {
 				return nil, err
 			}
 		}
 		f.advance(request.Arrival, result)
-		prompt := request.Prompt()
-		chosen, queryFailed, err := policy.Choose(ctx, f, request, prompt)
-		if err != nil {
-			return nil, err
-		}
-		if queryFailed {
+		prompt := t.Prompt(request)
+		if s.Policy == routing.KVCtrl && !index.Match(ctx, f, prompt, cached) {
 			result.FailedQueries++
 		}
-		routedTokens[chosen] += len(prompt)
-		f.servers[chosen].queue = append(f.servers[chosen].queue, &prefill{arrival: request.Arrival, prompt: prompt})
+		if ctx.Err() != nil {
+			return nil, context.Cause(ctx)
+		}
+		chosen := f.servers[router.Route(request, t.Path(nil, request), cached)]
+		chosen.queue = append(chosen.queue, &prefill{arrival: request.Arrival, prompt: prompt})
 	}
 	f.advance(endOfTrace, result)
-	result.BusiestTokens = slices.Max(routedTokens)
-	slices.Sort(result.Latencies)
 	return result, nil
 }
 
 // advance runs all engines up to a trace time.
 func (f *Fleet) advance(until time.Duration, result *Result) {
-	for _, s := range f.servers {
-		f.advanceServer(s, until, result)
+	for i := range f.servers {
+		f.advanceServer(i, until, result)
 	}
 }
 
-func (f *Fleet) advanceServer(s *server, until time.Duration, result *Result) {
+func (f *Fleet) advanceServer(i int, until time.Duration, result *Result) {
+	s := f.servers[i]
 	for {
 		if s.running != nil {
 			if s.finishTime > until {
@@ -131,47 +123,16 @@ func (f *Fleet) advanceServer(s *server, until time.Duration, result *Result) {
 			return
 		}
 		next := s.queue[0]
-		s.queue = s.queue[1:]
+		s.queue[0], s.queue = nil, s.queue[1:]
 		s.running = next
 		hitTokens := s.Holds(next.prompt)
 		s.finishTime = max(s.finishTime, next.arrival) + f.prefillTime(len(next.prompt)-hitTokens)
-
-		result.Requests++
-		result.PromptTokens += len(next.prompt)
-		result.HitTokens += hitTokens
-		result.Latencies = append(result.Latencies, s.finishTime-next.arrival)
+		result.Add(i, len(next.prompt), hitTokens, s.finishTime-next.arrival)
 	}
 }
 
 func (f *Fleet) prefillTime(tokens int) time.Duration {
 	return time.Duration(float64(tokens) / f.prefillSpeed * float64(time.Second))
-}
-
-// chooseEarliestFinish returns the server that would finish a request first, given the number of tokens that each
-// server is believed to have cached. It chooses an unavailable server only if all are unavailable.
-func (f *Fleet) chooseEarliestFinish(request *Request, cachedTokens func(*server) int) int {
-	f.tieBreaker++
-	best, bestFinish := 0, time.Duration(math.MaxInt64)
-	for n := range f.servers {
-		i := (f.tieBreaker + n) % len(f.servers)
-		s := f.servers[i]
-		if s.unavailable {
-			continue
-		}
-		finish := max(s.expectedIdle, request.Arrival) + f.prefillTime(request.Length-cachedTokens(s))
-		if finish < bestFinish {
-			best, bestFinish = i, finish
-		}
-	}
-	f.servers[best].expectedIdle = bestFinish
-	return best
-}
-
-// resetLoadEstimates clears the router's record of outstanding work, as a restart of the router does.
-func (f *Fleet) resetLoadEstimates() {
-	for _, s := range f.servers {
-		s.expectedIdle = 0
-	}
 }
 
 // stopServer stops a server, and replaces it with an empty one that has not started yet.

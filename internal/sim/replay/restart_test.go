@@ -7,24 +7,23 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/internal/sim/trace"
 )
 
 // cyclingRequests returns one request per second. The requests cycle through four prompts of 1024 tokens.
-func cyclingRequests(n int) (all []Request) {
+func cyclingRequests(t *testing.T, n int) *trace.Trace {
+	var text strings.Builder
 	for i := range n {
-		prompt := uint32(i % 4)
-		all = append(all, Request{
-			Arrival: time.Duration(i) * time.Second, Length: 1024, BlockSize: 512,
-			Blocks: []uint32{2 * prompt, 2*prompt + 1},
-		})
+		fmt.Fprintf(&text, `{"timestamp": %d, "input_length": 1024, "hash_ids": [%d, %d]}`, 1000*i, i%4*2, i%4*2+1)
 	}
-	return all
+	return mustRead(t, text.String())
 }
 
 // replica is a mock of kvctrl that runs drains and warm-ups immediately. It reports the first job as interrupted.
@@ -92,8 +91,10 @@ func newReplica(t *testing.T) *replica {
 
 // load makes a server prefetch all four prompts from its peers.
 func (r *replica) load(t *testing.T, ctx context.Context, s *simserver.Server) {
-	for _, prompt := range cyclingRequests(4) {
-		body, err := json.Marshal(map[string]any{"model_name": "sim", "world_size": 1, "token_ids": prompt.Prompt()})
+	requests := cyclingRequests(t, 4)
+	for _, request := range requests.Requests {
+		prompt := requests.Prompt(&request)
+		body, err := json.Marshal(map[string]any{"model_name": "sim", "world_size": 1, "token_ids": prompt})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -139,12 +140,12 @@ func TestRollingRestart_LosesACacheUnlessTheServerIsDrained(t *testing.T) {
 		client := &Client{Addrs: []string{coordinator.URL}}
 		restarts := &RollingRestart{Interval: 10 * time.Second, Downtime: 5 * time.Second, Drain: c.drain, Warm: c.warm,
 			Client: client, Clock: clock}
-		r, err := f.Replay(t.Context(), cyclingRequests(n), &Query{Client: client, Model: "sim"},
+		r, err := f.Replay(t.Context(), cyclingRequests(t, n), withKVCtrl, &Query{Client: client, Model: "sim"},
 			func(at time.Duration) error { return restarts.Advance(t.Context(), f, at) })
 		if err != nil {
 			t.Fatal(err)
 		}
-		if jobs := fmt.Sprint(coordinator.jobs); r.HitTokens != 1024*c.hitPrompts || jobs != c.jobs {
+		if jobs := fmt.Sprint(coordinator.jobs); int(r.HitTokens) != 1024*c.hitPrompts || jobs != c.jobs {
 			t.Errorf("got %d hits and the jobs %s, want %d and %s", r.HitTokens/1024, jobs, c.hitPrompts, c.jobs)
 		}
 		if restarts.Restarted != 2 || restarts.CopiedBytes != int64(1000*len(coordinator.jobs)) {
@@ -162,7 +163,7 @@ func TestRollingRestart_FailsIfNoReplicaSupportsDrains(t *testing.T) {
 	f := newTestFleet(t, simserver.Options{})
 	restarts := &RollingRestart{Interval: time.Second, Drain: true,
 		Client: &Client{Addrs: []string{gone.URL}}, Clock: NewClock(1)}
-	_, err := f.Replay(t.Context(), cyclingRequests(9), Oracle{},
+	_, err := f.Replay(t.Context(), cyclingRequests(t, 9), withKVCtrl, Oracle{},
 		func(at time.Duration) error { return restarts.Advance(t.Context(), f, at) })
 	if err == nil || err.Error() != "no replica can drain s0" {
 		t.Errorf("got the error %v, want one that names the drain", err)

@@ -1,17 +1,18 @@
-package replay
+package trace
 
 import (
 	"bytes"
 	"compress/gzip"
 	"fmt"
 	"math/rand/v2"
-	"reflect"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/klauspost/compress/zstd"
 	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/encoding/unicode/utf32"
 )
 
 func mustRead(t *testing.T, text string, format Format) *Trace {
@@ -23,28 +24,47 @@ func mustRead(t *testing.T, text string, format Format) *Trace {
 	return trace
 }
 
+// describe returns the arrival time, the length and the path of each request.
+func describe(t *Trace) string {
+	var values []any
+	for _, request := range t.Requests {
+		values = append(values, request.Arrival, request.Length, t.Path(nil, &request))
+	}
+	return fmt.Sprint(values)
+}
+
+func gzipped(text string) string {
+	var compressed bytes.Buffer
+	w := gzip.NewWriter(&compressed)
+	fmt.Fprint(w, text)
+	w.Close()
+	return compressed.String()
+}
+
 func TestRead_GivesTheSameRequestsForEverySpelling(t *testing.T) {
 	const (
 		first  = `{"timestamp": 0, "input_length": 1000, "hash_ids": [0, 1]}`
 		second = `{"timestamp": 1500, "input_length": 1100, "hash_ids": [0, 2, 3]}`
 		plain  = first + "\n" + second + "\n"
 	)
-	want := []Request{
-		{Arrival: 0, Length: 1000, BlockSize: 512, Blocks: []uint32{0, 1}},
-		{Arrival: 1500 * time.Millisecond, Length: 1100, BlockSize: 512, Blocks: []uint32{0, 2, 3}},
-	}
+	want := "[0s 1000 [{1 0 512} {2 512 768}] 1.5s 1100 [{1 0 512} {3 512 1024}]]"
 	replace := func(pairs ...string) string { return strings.NewReplacer(pairs...).Replace(plain) }
 	times := func(a, b string) string { return replace(`p": 0`, `p": `+a, `p": 1500`, `p": `+b) }
 	utf16, _ := unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String(plain)
-	var compressed bytes.Buffer
-	w := gzip.NewWriter(&compressed)
-	fmt.Fprint(w, plain)
-	w.Close()
+	utf32Text, _ := utf32.UTF32(utf32.LittleEndian, utf32.UseBOM).NewEncoder().String(plain)
+	zstdEncoder, _ := zstd.NewWriter(nil)
 	for name, text := range map[string]string{
 		"plain":              plain,
 		"byte-order mark":    "\ufeff" + plain,
 		"UTF-16":             utf16,
-		"gzip":               compressed.String(),
+		"gzip":               gzipped(plain),
+		"gzipped UTF-16":     gzipped(utf16),
+		"zstd":               string(zstdEncoder.EncodeAll([]byte(plain), nil)),
+		"UTF-32":             utf32Text,
+		"CR":                 replace("\n", "\r"),
+		"concatenated marks": replace("{", "\ufeff{"),
+		"other fields":       replace("{", `{"text": "a \"}\\", "meta": {"hash_ids": [[], {}], "t": NaN}, `),
+		"long line":          replace("{", `{"text": "`+strings.Repeat("x", 3*readSize)+`", `),
 		"CRLF, blank lines":  "\r\n" + replace("\n", " \r\n  \r\n"),
 		"array":              "[\n" + first + ",\n" + second + "]",
 		"indented":           replace(", ", ",\n  "),
@@ -61,25 +81,60 @@ func TestRead_GivesTheSameRequestsForEverySpelling(t *testing.T) {
 		"dates":             times(`"2025-12-26T11:00:00+01:00"`, `"2025-12-26 10:00:01.5"`),
 		"Qwen-Bailian":      strings.ReplaceAll(times("61.0", "62.5"), "{", `{"parent_chat_id": -1, `),
 	} {
-		if got := mustRead(t, text, Format{}).Requests; !reflect.DeepEqual(got, want) {
+		if got := describe(mustRead(t, text, Format{})); got != want {
 			t.Errorf("%s: got %+v, want %+v", name, got, want)
 		}
 	}
-	if got := mustRead(t, times("0", "1.5"), Format{TimeUnit: time.Second}).Requests; !reflect.DeepEqual(got, want) {
+	if got := describe(mustRead(t, times("0", "1.5"), Format{TimeUnit: time.Second})); got != want {
 		t.Errorf("explicit seconds: got %+v, want %+v", got, want)
 	}
-	unsorted := mustRead(t, second+"\n"+first, Format{}).Requests
-	if unsorted[0].Length != 1000 || unsorted[0].Arrival != 0 || unsorted[1].Arrival != want[1].Arrival {
-		t.Errorf("unsorted rows: got %+v, want them sorted by time", unsorted)
+	if got := describe(mustRead(t, second+"\n"+first, Format{})); got != want {
+		t.Errorf("unsorted rows: got %s, want %s", got, want)
 	}
 }
 
-func sharedPrefix(a, b []int64) int {
+// sharedPrefix returns the tokens in the full chunks that two requests share.
+func sharedPrefix(t *Trace, i, j int) int {
+	a, b := t.Prompt(&t.Requests[i]), t.Prompt(&t.Requests[j])
 	n := 0
 	for n < min(len(a), len(b)) && a[n] == b[n] {
 		n++
 	}
-	return n
+	chunkSize := t.Models[t.Requests[i].Model].ChunkSize
+	return n / chunkSize * chunkSize
+}
+
+// Any two prompts must share the chunks that lie within their common blocks, and no others.
+func TestRead_BuildsATreeThatAgreesWithTheHashIDs(t *testing.T) {
+	for seed := range uint64(50) {
+		random := rand.New(rand.NewPCG(seed, 0))
+		format := Format{BlockSize: 1 + random.IntN(9), ChunkSize: 1 + random.IntN(9), TimeUnit: time.Second}
+		var text strings.Builder
+		prompts := make([][]int, 40) // one element per token
+		for i := range prompts {
+			var ids []string
+			for range 1 + random.IntN(8) {
+				id := random.IntN(2)
+				ids = append(ids, fmt.Sprint(id))
+				prompts[i] = append(prompts[i], slices.Repeat([]int{id}, format.BlockSize)...)
+			}
+			prompts[i] = prompts[i][:len(prompts[i])-random.IntN(format.BlockSize)]
+			fmt.Fprintf(&text, `{"timestamp":%d,"input_length":%d,"hash_ids":[%s]}`,
+				i, len(prompts[i]), strings.Join(ids, ","))
+		}
+		trace := mustRead(t, text.String(), format)
+		for i, a := range prompts {
+			for j, b := range prompts {
+				want := 0
+				for want < min(len(a), len(b)) && a[want] == b[want] {
+					want++
+				}
+				if got := sharedPrefix(trace, i, j); got != want/format.ChunkSize*format.ChunkSize {
+					t.Fatalf("seed %d, %+v: got %d shared tokens for %v and %v", seed, format, got, a, b)
+				}
+			}
+		}
+	}
 }
 
 func TestRead_KeepsSharedPrefixesAtEveryBlockSize(t *testing.T) {
@@ -103,9 +158,9 @@ func TestRead_KeepsSharedPrefixesAtEveryBlockSize(t *testing.T) {
 				fmt.Fprintf(&text, `{"timestamp":%d,"input_length":%d,"hash_ids":[%s]}`+"\n",
 					100*i, length, strings.Join(ids, ","))
 			}
-			for _, format := range []Format{{}, {BlockSize: blockSize}} {
+			for _, format := range []Format{{ChunkSize: 1}, {ChunkSize: 1, BlockSize: blockSize}} {
 				trace := mustRead(t, text.String(), format)
-				got := sharedPrefix(trace.Requests[0].Prompt(), trace.Requests[1].Prompt())
+				got := sharedPrefix(trace, 0, 1)
 				if trace.BlockSize != blockSize || got != sharedBlocks*blockSize {
 					t.Errorf("partial block %t, %+v: got block size %d and %d shared tokens, want %d and %d",
 						partialBlock, format, trace.BlockSize, got, blockSize, sharedBlocks*blockSize)
@@ -117,14 +172,32 @@ func TestRead_KeepsSharedPrefixesAtEveryBlockSize(t *testing.T) {
 
 func TestRead_SharesNoTokensBeyondTheListedBlocks(t *testing.T) {
 	const line = `{"timestamp":0,"input_length":40,"hash_ids":[1,2]}` + "\n"
-	requests := mustRead(t, line+line, Format{}).Requests
-	if got := sharedPrefix(requests[0].Prompt(), requests[1].Prompt()); requests[0].BlockSize != 32 || got != 40 {
-		t.Errorf("detected: got block size %d and %d shared tokens, want 32 and 40", requests[0].BlockSize, got)
+	trace := mustRead(t, line+line, Format{ChunkSize: 4})
+	if got := sharedPrefix(trace, 0, 1); trace.BlockSize != 32 || got != 40 {
+		t.Errorf("detected: got block size %d and %d shared tokens, want 32 and 40", trace.BlockSize, got)
 	}
-	requests = mustRead(t, line+line, Format{BlockSize: 16}).Requests
-	if got := sharedPrefix(requests[0].Prompt(), requests[1].Prompt()); got != 32 {
+	if got := sharedPrefix(mustRead(t, line+line, Format{ChunkSize: 4, BlockSize: 16}), 0, 1); got != 32 {
 		t.Errorf("block size 16: got %d shared tokens, want 32", got)
 	}
+}
+
+func FuzzRead(f *testing.F) {
+	f.Add(`[{"timestamp":0,"input_length":600,"hash_ids":[1,"a"],"session_id":"s"}]`)
+	f.Add(`{"timestamp":1.5,"chunk_size":2,"seq_len":5,"chunk_hashes":["0x1"],"shapes":[[2]],"dtypes":["int8"]}`)
+	f.Add(`{"block_size":2,"requests":[{"t":0,"in":3,"hash_ids":[1]}]}`)
+	f.Fuzz(func(t *testing.T, text string) {
+		trace, err := Read(strings.NewReader(text), Format{})
+		if err != nil {
+			return
+		}
+		for _, request := range trace.Requests {
+			for _, segment := range trace.Path(nil, &request) {
+				if segment.Start >= segment.End || segment.End > request.Length {
+					t.Fatalf("got the segment %+v in a prompt of %d tokens", segment, request.Length)
+				}
+			}
+		}
+	})
 }
 
 func TestRead_RejectsWithTheCause(t *testing.T) {
@@ -146,18 +219,27 @@ func TestRead_RejectsWithTheCause(t *testing.T) {
 	}{
 		{text: " \n", want: "no requests"},
 		{text: "[]", want: "no requests"},
-		{text: "nonsense", want: `line 1: "nonsense" is not JSON`},
+		{text: "nonsense", want: `line 1: "nonsense" is not a JSON object`},
 		{text: "TIMESTAMP,ContextTokens\n1,2", want: "a table without hash_ids"},
 		{text: "{\x00\"\x00", want: "UTF-16 without a byte-order mark"},
-		{text: good + "\n// comment\n" + good, want: "line 3: invalid JSON"},
+		{text: good + "\n// comment\n" + good, want: `line 3: "// comment" is not a JSON object`},
 		{text: good + good[:20], want: "line 2: invalid JSON"},
-		{text: good + "}" + good, want: "line 2: invalid JSON"},
+		{text: good + "}" + good, want: `line 2: "}{`},
 		{text: "[" + good, want: "invalid JSON"},
 		{text: "[" + good + "]" + good, want: "text after the array"},
-		{text: good + "7", want: "line 2: 7 is not an object"},
+		{text: gzipped(good)[:30], want: "the compressed file is incomplete"},
+		{text: "\xfd7zXZ\x00\x00", want: "compressed with xz"},
+		{text: "PK\x03\x04", want: "zip archive"},
+		{text: strings.Repeat("\x00", 257) + "ustar", want: "tar archive"},
+		{text: `{"a":` + strings.Repeat("[", 1000), want: "less nesting"},
+		{text: good + `{"chunk_hashes":[]}`, want: "line 2: this is a lookup log, which cannot be combined"},
+		{text: `{"timestamp":0,"chunk_size":256,"seq_len":300,"chunk_hashes":[1,2]}`, want: "too short for 2"},
+		{text: `{"block_size":64,"requests":[{"t":1,"requests":[]}]}`, want: "request 1 of the conversation: subagents"},
+		{text: strings.ReplaceAll(good+line(900, 1024, "[2,3]"), "{", `{"session_id":"a",`), want: "set --turns"},
+		{text: good + "7", want: `line 2: "7" is not a JSON object`},
 		{text: `{"timestamp":0,"input_length":5}`, want: "line 1: hash_ids is missing"},
 		{text: `{"input_length":5,"hash_ids":[1]}`, want: "line 1: timestamp is missing"},
-		{text: line("null", 5, "[1]"), want: "timestamp is null"},
+		{text: line("null", 5, "[1]"), want: "timestamp is missing"},
 		{text: line(`"NaN"`, 5, "[1]"), want: `timestamp is "NaN"`},
 		{text: line(0, 0, "[1]"), want: "input_length is 0"},
 		{text: line(0, 1.5, "[1]"), want: "input_length is 1.5"},
@@ -173,7 +255,7 @@ func TestRead_RejectsWithTheCause(t *testing.T) {
 		{text: good + line(0.25, 5, "[1]"), want: "suggests s rather than Mooncake's ms; set --time-unit"},
 		{text: spaced(0.3), want: "suggests s rather"},
 		{text: spaced(300_000), want: "suggests us or ns"},
-		{text: good + line(1766743200000, 5, "[1]"), want: "lines 1 and 2: the timestamps are more than a year apart"},
+		{text: good + line(1766743200000, 5, "[1]"), want: "line 2: the timestamps are more than a year apart"},
 		{text: good + line(`"2025-12-26T10:00:00Z"`, 5, "[1]"), want: "mix dates and numbers"},
 	} {
 		_, err := Read(strings.NewReader(tt.text), tt.format)

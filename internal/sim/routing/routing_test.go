@@ -1,0 +1,153 @@
+package routing
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/trace"
+	"github.com/kvctrl/kvctrl/internal/sim/trace/tracetest"
+)
+
+func mustRead(t *testing.T, text string) *trace.Trace {
+	t.Helper()
+	requests, err := trace.Read(strings.NewReader(text), trace.Format{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return requests
+}
+
+func mustRun(t *testing.T, requests *trace.Trace, s Scenario) *Result {
+	t.Helper()
+	result, err := Run(t.Context(), requests, s)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return result
+}
+
+// naiveCache is a list of chunks, the least recently used first.
+type naiveCache []trace.Segment
+
+func (c *naiveCache) serve(prompt []trace.Segment, size CacheSize) {
+	for _, chunk := range slices.Backward(prompt) {
+		*c = append(slices.DeleteFunc(*c, func(other trace.Segment) bool { return other == chunk }), chunk)
+	}
+	limit := size.Watermark * float64(size.Capacity)
+	for used := float64(len(*c)); used > limit || used == limit && size.EvictionRatio > 0; used = float64(len(*c)) {
+		*c = (*c)[max(1, int(used*size.EvictionRatio)):]
+	}
+}
+
+func (c naiveCache) match(prompt []trace.Segment) (tokens int32) {
+	for _, chunk := range prompt {
+		if !slices.Contains(c, chunk) {
+			break
+		}
+		tokens = chunk.End
+	}
+	return tokens
+}
+
+func TestCaches_AgreeWithAListOfChunks(t *testing.T) {
+	const servers = 3
+	for seed := range uint64(20) {
+		random := rand.New(rand.NewPCG(seed, 1))
+		requests := mustRead(t, tracetest.Conversations(tracetest.Options{Seed: seed, Requests: 300, Active: 8}))
+		size := CacheSize{Capacity: 5 + random.Int64N(100), ChunkBytes: []int64{1}, Watermark: 1}
+		if seed%2 == 0 {
+			size.Watermark, size.EvictionRatio = DefaultWatermark, DefaultEvictionRatio
+		}
+		fast, naive := newCaches(requests, servers, size), make([]naiveCache, servers)
+		for i, request := range requests.Requests {
+			if i == 200 {
+				fast.clear()
+				clear(naive)
+			}
+			path := requests.Path(nil, &request)
+			var prompt []trace.Segment
+			for _, segment := range path {
+				for start := segment.Start; start < segment.End; start += trace.DefaultChunkSize {
+					prompt = append(prompt, trace.Segment{ID: segment.ID, End: start + trace.DefaultChunkSize})
+				}
+			}
+			got, want := make([]int32, servers), make([]int32, servers)
+			fast.match(path, got)
+			for server := range naive {
+				want[server] = naive[server].match(prompt)
+			}
+			server := random.Int32N(servers)
+			if hit := fast.serve(server, 0, path, false); !slices.Equal(got, want) || hit != want[server] {
+				t.Fatalf("seed %d, request %d: got the matches %v and a hit of %d on server %d, want %v",
+					seed, i, got, hit, server, want)
+			}
+			naive[server].serve(prompt, size)
+		}
+	}
+}
+
+func TestRun_RanksThePolicies(t *testing.T) {
+	requests := mustRead(t, tracetest.Conversations(tracetest.Options{Requests: 3000, Active: 100}))
+	run := func(policy Policy, change func(*Scenario)) *Result {
+		s := Scenario{Policy: policy, Servers: 6, Cache: CacheSize{Capacity: 1 << 30, Watermark: 1}, PrefillSpeed: 1e6}
+		if change != nil {
+			change(&s)
+		}
+		return mustRun(t, requests, s)
+	}
+	threeRouters := func(s *Scenario) { s.Routers = 3 }
+	restarts := func(s *Scenario) { s.RouterRestartInterval = 5 * time.Minute }
+	best := run(Unlimited, nil).HitRate()
+	for name, tt := range map[string]struct {
+		result           *Result
+		minLoss, maxLoss float64
+	}{
+		"kvctrl":                      {run(KVCtrl, nil), 0, 0.01},
+		"kvctrl with three routers":   {run(KVCtrl, threeRouters), 0, 0.01},
+		"kvctrl with restarts":        {run(KVCtrl, restarts), 0, 0.01},
+		"history":                     {run(RouterHistory, nil), 0, 0.01},
+		"history with three routers":  {run(RouterHistory, threeRouters), 0.1, 0.4},
+		"history with restarts":       {run(RouterHistory, restarts), 0.1, 0.4},
+		"affinity with three routers": {run(SessionAffinity, threeRouters), 0, 0.01},
+		"round robin":                 {run(RoundRobin, nil), 0.25, 0.6},
+		"round robin with P2P":        {run(RoundRobin, func(s *Scenario) { s.P2P = true }), 0, 0},
+	} {
+		// The fleet is almost idle, and all prompts share their start. Even so, every policy must use all servers.
+		loss, imbalance := best-tt.result.HitRate(), tt.result.Imbalance()
+		if loss < tt.minLoss || loss > tt.maxLoss || imbalance > 1.3 {
+			t.Errorf("%s: got a hit rate %.3f below the best and an imbalance of %.2f, want %v to %v and at most 1.3",
+				name, loss, imbalance, tt.minLoss, tt.maxLoss)
+		}
+	}
+}
+
+func TestCaches_DoNotKeepWhatAPeerSupplied(t *testing.T) {
+	requests := mustRead(t, `{"timestamp":0,"input_length":1024,"hash_ids":[1,2]}
+		{"timestamp":1000,"input_length":1536,"hash_ids":[1,2,3]}`)
+	first, second := requests.Path(nil, &requests.Requests[0]), requests.Path(nil, &requests.Requests[1])
+	c := newCaches(requests, 2, CacheSize{Capacity: 1 << 20, Watermark: 1})
+	hits := []int32{c.serve(0, 0, first, true), c.serve(1, 0, second, true), c.serve(0, 0, second, true)}
+	if got, want := fmt.Sprint(hits, c.used), "[0 1024 1536] [1024 512]"; got != want {
+		t.Errorf("got the hits and usage %s, want %s", got, want)
+	}
+}
+
+func TestRouter_SendsAModelOnlyToServersThatLoggedIt(t *testing.T) {
+	requests := mustRead(t, tracetest.Conversations(tracetest.Options{Requests: 300, Active: 10}))
+	requests.Servers, requests.Models = []string{"a", "b", "c"}, slices.Repeat(requests.Models, 2)
+	for i := range requests.Requests {
+		requests.Requests[i].Server, requests.Requests[i].Model = int32(i%3), int32(i%3/2)
+	}
+	for _, policy := range []Policy{Observed, RoundRobin, SessionAffinity, RouterHistory, KVCtrl} {
+		router := NewRouter(requests, Scenario{Policy: policy, Servers: 3, PrefillSpeed: 1000})
+		for _, request := range requests.Requests {
+			if server := router.Route(&request, nil, make([]int32, 3)); int32(server/2) != request.Model {
+				t.Fatalf("%s: got server %d for model %d", policy, server, request.Model)
+			}
+		}
+	}
+}
