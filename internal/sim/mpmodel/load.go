@@ -76,6 +76,7 @@ func (s *Server) startLoad(prompt Prompt, kind loadKind) *load {
 		s.staged[prompt.Parts[f.index].Object]++
 	}
 	s.stagedCount += len(l.fetches)
+	s.counters.Fetches += len(l.fetches)
 	s.startTransfers(l)
 	return l
 }

@@ -66,6 +66,8 @@ type Counters struct {
 	Deletes         int // delete requests received
 	SkippedKeys     int // keys that delete requests skipped because they were locked
 	Prefetches      int // prefetch jobs accepted
+	L1Writes        int // objects added to L1
+	Fetches         int // objects whose load from L2 or from a peer has begun
 	TemporaryCopies int // objects that lookups fetched as temporary copies
 	Evicted         int // objects evicted from L1
 	LostEvents      int // events that were dropped or whose report failed

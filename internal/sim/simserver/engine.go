@@ -110,6 +110,7 @@ func (e *Engine) lookup(prompt []int64, local bool) *Request {
 		lookup = s.cache.LookupLocally
 	}
 	r := lookup(s.now(), hashed)
+	s.countLookup(e.spec.Model, len(prompt), r.HitChunks, r.L1Chunks)
 	return &Request{HitTokens: r.HitChunks * s.opts.ChunkSize, Stall: r.Stall, server: s, request: r}
 }
 

@@ -23,6 +23,7 @@ func (s *Server) routes() http.Handler {
 		respond(w, 200, map[string]string{"status": "healthy"})
 	})
 	m.HandleFunc("GET /status", s.status)
+	m.HandleFunc("GET /metrics", s.metrics)
 	m.HandleFunc("DELETE /cache/objects", s.deleteObjects)
 	m.HandleFunc("GET /cache/objects", s.listObjects)
 	m.HandleFunc("POST /cache/prefetches", s.submitPrefetch)

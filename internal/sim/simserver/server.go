@@ -35,6 +35,7 @@ type Server struct {
 	// group.mu guards the fields below.
 	*group
 	cache        *mpmodel.Server
+	lookups      map[string]lookupTokens // by model
 	loseReports  bool
 	delayReports bool
 	stats        Stats // only the counters of requests to the coordinator
