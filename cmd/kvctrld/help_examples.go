@@ -205,8 +205,8 @@ kvctrld forget mp-1 --storage`,
 # Four in-process engines; the first one stores the prompt 0..1023
 kvctrld simulate --prompt 0..1023
 
-# Eight MP servers for one minute
-kvctrld simulate --mp --instances 8 --duration 1m`,
+# Eight MP servers behind a cache-aware router, for one minute
+kvctrld simulate --mp --instances 8 --duration 1m --routing cache-aware`,
 
 	"alive": `
 # Inside the replica's container

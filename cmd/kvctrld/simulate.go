@@ -29,6 +29,9 @@ type simulation struct {
 	servers    simserver.Options // the settings that only MP servers have
 	tls        tlsFiles          // TLS files with which the MP servers connect to the coordinator
 
+	routing    string   // --routing
+	lookupURLs []string // --lookup-url
+
 	promptArgs       []string      // each --prompt, not yet parsed
 	promptsPerSecond float64       // --rate for the whole fleet; 0 is unlimited, and a negative value stores nothing
 	duration         time.Duration // --duration; 0 runs until a signal
@@ -45,7 +48,8 @@ func newSimulate() *cobra.Command {
 		Short: "run simulated engines or MP servers, for trying kvctrl without GPUs",
 		Long: "Runs simulated in-process engines, or MP servers with --mp. They use LMCache's protocols to register, " +
 			"send heartbeats and cache events, and carry out operations. Instances are spread evenly over the " +
-			"replicas. The simulation runs until SIGTERM, SIGINT or the end of --duration.",
+			"replicas. With --routing cache-aware, a simulated router looks up each request in kvctrl. " +
+			"The simulation runs until SIGTERM, SIGINT or the end of --duration.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			ctx := cmd.Context()
 			if s.duration > 0 {
@@ -57,14 +61,19 @@ func newSimulate() *cobra.Command {
 			if err := s.readPrompts(cmd); err != nil {
 				return configError(fmt.Errorf("--prompt: %w", err))
 			}
+			if err := s.checkRouting(); err != nil {
+				return configError(err)
+			}
 			if s.simulateMP {
 				if !cmd.Flags().Changed("name") {
 					s.engines.Name = "mp-"
 				}
 				return s.runServers(ctx, cmd.OutOrStdout())
 			}
-			warnIgnored(cmd, "it applies only to --mp, because LMCache workers do not support TLS",
-				"cacert", "cert", "key")
+			if s.routing == routingSticky {
+				warnIgnored(cmd, "it applies only to --mp, because LMCache workers do not support TLS",
+					"cacert", "cert", "key")
+			}
 			return s.runEngines(ctx, cmd.OutOrStdout())
 		},
 	}
@@ -96,6 +105,7 @@ func newSimulate() *cobra.Command {
 	f.StringVar(&s.servers.Model, "model", "sim", "model name of the MP servers' chunks")
 	f.StringVar(&s.servers.Salt, "salt", "", "cache_salt of the MP servers' chunks")
 	f.IntVar(&s.servers.ChunkSize, "chunk-size", tokens.DefaultChunkSize, "chunk size of the MP servers, in tokens")
+	s.addRoutingFlags(cmd)
 	s.tls.addFlags(f)
 	for _, flag := range append([]string{"mp"}, mpOnlyFlags...) {
 		cmd.MarkFlagsMutuallyExclusive(flag, "pull")
@@ -142,7 +152,7 @@ func (s *simulation) readPrompts(cmd *cobra.Command) error {
 
 // generateLoad calls run, which makes a fleet store prompts at the configured rate until ctx ends. With a negative
 // rate, generateLoad only waits for ctx.
-func (s *simulation) generateLoad(ctx context.Context, run func(ctx context.Context, perSecond float64)) {
+func (s *simulation) generateLoad(ctx context.Context, run loadFunc) {
 	if s.promptsPerSecond >= 0 {
 		run(ctx, s.promptsPerSecond)
 	} else {
@@ -171,6 +181,14 @@ func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return configError(err)
 	}
+	load, err := s.routedLoad(ctx, fleet.Run, func(instance int, prompt []int64) {
+		for rank := range opts.Ranks {
+			fleet.Worker(instance, rank).Store(prompt)
+		}
+	})
+	if err != nil {
+		return err
+	}
 	enableGracefulShutdown()
 	if err := fleet.Start(ctx); err != nil {
 		return fmt.Errorf("cannot register with a controller at %v: %w", s.reply, err)
@@ -182,7 +200,7 @@ func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 	}
 	fmt.Fprintf(out, "registered %d instances with %d worker(s) each: %s0 to %s%d\n",
 		opts.Instances, opts.Ranks, opts.Name, opts.Name, opts.Instances-1)
-	s.generateLoad(ctx, fleet.Run)
+	s.generateLoad(ctx, load)
 	fleet.Flush(5 * time.Second) // Events that are not sent in time are dropped, as in LMCache.
 	stats := fleet.Stats()
 	fmt.Fprintf(out, "sent %d operations in %d messages, %d heartbeats, %d full syncs\n",
@@ -229,6 +247,13 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return configError(err)
 	}
+	if len(s.lookupURLs) == 0 {
+		s.lookupURLs = opts.Coordinators
+	}
+	load, err := s.routedLoad(ctx, fleet.Run, func(server int, prompt []int64) { fleet.Server(server).Serve(prompt) })
+	if err != nil {
+		return err
+	}
 	enableGracefulShutdown()
 	if err := fleet.Start(ctx); err != nil {
 		return err
@@ -238,7 +263,7 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	}
 	fmt.Fprintf(out, "registered %d MP servers with %d rank(s) each: %s0 to %s%d\n",
 		common.Instances, common.Ranks, common.Name, common.Name, common.Instances-1)
-	s.generateLoad(ctx, fleet.Run)
+	s.generateLoad(ctx, load)
 	err = fleet.Stop()
 	stats := fleet.Stats()
 	fmt.Fprintf(out,

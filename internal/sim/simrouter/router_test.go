@@ -1,0 +1,62 @@
+package simrouter
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"testing"
+)
+
+// fleet is an Index of unlimited caches that is always up to date.
+type fleet struct {
+	caches   map[string]map[string]bool // instance -> cached prefixes
+	draining map[string]bool
+}
+
+func (f *fleet) Draining(context.Context) (map[string]bool, error) { return f.draining, nil }
+
+func (f *fleet) Find(_ context.Context, prompt []int64) (map[string]int, error) {
+	cached := map[string]int{}
+	for name, cache := range f.caches {
+		for n := 1; n <= len(prompt) && cache[fmt.Sprint(prompt[:n])]; n++ {
+			cached[name] = n
+		}
+	}
+	return cached, nil
+}
+
+// run sends 2,000 requests to four instances, of which d is draining.
+func run(t *testing.T, roundRobin bool) (hitRate float64, requests []int) {
+	names := []string{"a", "b", "c", "d"}
+	f := &fleet{caches: map[string]map[string]bool{}, draining: map[string]bool{"d": true}}
+	for _, name := range names {
+		f.caches[name] = map[string]bool{}
+	}
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	requests = make([]int, len(names))
+	var sent, tokens, hits int
+	Run(ctx, Options{Index: f, RoundRobin: roundRobin, Instances: names, ChunkSize: 1, Serve: func(i int, p []int64) {
+		cached, _ := f.Find(ctx, p)
+		tokens, hits = tokens+len(p), hits+cached[names[i]]
+		for n := range p {
+			f.caches[names[i]][fmt.Sprint(p[:n+1])] = true
+		}
+		requests[i]++
+		if sent++; sent == 2000 {
+			stop()
+		}
+	}}, 0)
+	return float64(hits) / float64(tokens), requests
+}
+
+func TestRun_CacheAwareRoutingHitsMoreAndStaysBalanced(t *testing.T) {
+	cacheAware, requests := run(t, false)
+	roundRobin, _ := run(t, true)
+	if cacheAware < roundRobin+0.1 {
+		t.Errorf("got a hit rate of %.2f, want clearly more than round robin's %.2f", cacheAware, roundRobin)
+	}
+	if requests[3] != 0 || slices.Max(requests[:3]) > slices.Min(requests[:3])*5/4 {
+		t.Errorf("got the requests %v, want an even spread and none for the draining instance", requests)
+	}
+}
