@@ -21,7 +21,8 @@ func TestHistory(t *testing.T) {
 		Commit  plot    `json:"commit_ms"`
 	}
 	const none = `{"time_ms":[],"events_per_second":[],"lookups_per_second":[],"lookup_ms":[],"commit_ms":[],` +
-		`"lookup_tokens_per_second":[],"found_tokens_per_second":[]}`
+		`"lookup_tokens_per_second":[],"found_tokens_per_second":[],"served_hit_rate":[],` +
+		`"served_l1_hit_rate":[],"recomputed_share":[]}`
 	r := newRig(t)
 	want(t, r.get("/admin/history"), http.StatusOK, none)
 	r.serve()

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 )
@@ -25,7 +26,7 @@ func (s *Server) lookup(w http.ResponseWriter, r *http.Request) error {
 		if err := rest.ContentType(r, body); err != nil {
 			return err
 		}
-		answer, miss, err := s.appendLookupResponse(body, make([]byte, 0, 512),
+		answer, miss, err := s.appendLookupResponse(body, make([]byte, 0, 512), hitrate.Counts(r),
 			func() error { return s.WaitForConsistency(w, r, rest.QueryOf(r)) })
 		if err != nil {
 			return err
@@ -44,13 +45,15 @@ func (s *Server) quickLookup(contentType string, body, into []byte) (answer []by
 	if contentType != "application/json" {
 		return into, "", false
 	}
-	answer, miss, err := s.appendLookupResponse(body, into, func() error { return nil })
+	answer, miss, err := s.appendLookupResponse(body, into, true, func() error { return nil })
 	return answer, miss, err == nil
 }
 
 // appendLookupResponse parses a lookup request, and appends the response to into. It waits for the requested
-// consistency after parsing, because the body may have taken a long time to arrive.
-func (s *Server) appendLookupResponse(body, into []byte, fresh func() error) (answer []byte, miss string, err error) {
+// consistency after parsing, because the body may have taken a long time to arrive. If counted is true, the lookup
+// counts toward the predicted hit rate.
+func (s *Server) appendLookupResponse(body, into []byte, counted bool, fresh func() error) (
+	answer []byte, miss string, err error) {
 	slice := tokenPool.Get().(*[]int64)
 	defer putTokens(slice)
 	p, err := lookupPrompt(body, slice)
@@ -61,6 +64,9 @@ func (s *Server) appendLookupResponse(body, into []byte, fresh func() error) (an
 		return into, "", err
 	}
 	hits, miss, why := s.find(p)
+	if counted {
+		s.countHits(len(p.Tokens), hits)
+	}
 	return appendHits(into, hits, why), miss, nil
 }
 
@@ -84,7 +90,7 @@ func (s *Server) find(p promptkeys.Prompt) (hits []promptkeys.Hit, miss, why str
 	}
 	began := time.Now()
 	found := s.opts.Finder.Find(reg, p)
-	s.countLookup(time.Since(began), len(p.Tokens), found.Hits)
+	s.lookupSeconds.Observe(time.Since(began).Seconds())
 	if len(found.Hits) == 0 {
 		miss = s.misses.Why(reg, p, found.First, s.opts.Now())
 	}

@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"strconv"
-	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -33,14 +32,13 @@ func (s *Server) registerMetrics() {
 		}))
 }
 
-// countLookup counts one lookup.
-func (s *Server) countLookup(took time.Duration, promptTokens int, hits []promptkeys.Hit) {
+// countHits adds the result of one lookup to the predicted hit rate.
+func (s *Server) countHits(promptTokens int, hits []promptkeys.Hit) {
 	var bestChunks, bestTokens int
 	for _, h := range hits {
 		bestChunks = max(bestChunks, h.Chunks)
 		bestTokens = max(bestTokens, h.Tokens)
 	}
-	s.lookupSeconds.Observe(took.Seconds())
 	s.lookupChunks.Observe(float64(bestChunks))
 	s.lookupHits.Observe(promptTokens, bestTokens)
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs real LMCache engines with kvctrld and with LMCache's own controller, and compares the answers. Then it runs them
 with an engine that is gone, and with a link that loses messages; MP servers with three coordinators of which some are
-killed, and with LMCache's own; MP servers that share storages; moves, drains and warm-ups; event gaps; and engines with three replicas of
+killed, and with LMCache's own; MP servers that share storages; moves, drains and warm-ups; event gaps; the hit rate; and engines with three replicas of
 kvctrld behind HAProxy of which some are killed, and again with all replicas running and the engines busy.
 """
 
@@ -26,6 +26,7 @@ import steps_cluster
 import steps_coordinator
 import steps_gaps
 import steps_gone
+import steps_hitrate
 import steps_jobs
 import steps_repair
 import steps_soak
@@ -38,6 +39,7 @@ from stand_adapters import QUICK, AdaptersStand
 from stand_cluster import ClusterStand
 from stand_coordinator import Coordinator, Coordinators, CoordinatorStand, LMCacheCoordinator
 from stand_gaps import GapsStand
+from stand_hitrate import HitRateStand
 from stand_jobs import JobsStand
 from stand_repair import RepairStand
 from stand_soak import SoakStand
@@ -47,12 +49,12 @@ NOT_REACHED = "not reached"
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
-         "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
+         "hitrate": steps_hitrate.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
 TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
-          ("cluster",), ("soak",)]
-MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps"}
+          ("hitrate",), ("cluster",), ("soak",)]
+MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate"}
 BEHIND_THE_FRONT = {"cluster", "soak"}
 
 
@@ -78,7 +80,7 @@ def main():
         names = [name for name in names if name not in MP_SERVERS]
     elif MP_SERVERS & set(names):
         try:
-            if (MP_SERVERS - {"jobs", "gaps"}) & set(names):
+            if (MP_SERVERS - {"jobs", "gaps", "hitrate"}) & set(names):
                 rclone = bucket.prepare(os.path.dirname(venv))
         except CannotHave as why:
             print(f"not tested: MP servers with a bucket: {why}")
@@ -87,10 +89,10 @@ def main():
         except CannotHave as why:
             print(f"not tested: P2P between MP servers: {why}")
             steps_coordinator.STEPS[:] = [step for step in steps_coordinator.STEPS if not step.id.startswith("p2p")]
-            if "jobs" in names:
-                missing = f"NOT TESTED, MOVES, DRAINS AND WARM-UPS: {why}"
+            if {"jobs", "hitrate"} & set(names):
+                missing = f"NOT TESTED, MOVES, DRAINS, WARM-UPS AND THE HIT RATE: {why}"
                 print(missing, flush=True)
-                names.remove("jobs")
+                names = [name for name in names if name not in ("jobs", "hitrate")]
     if "adapters" in names:
         try:
             valkey = programs.install(os.path.join(os.path.dirname(venv), "valkey"), "valkey-server", "valkey-server")
@@ -122,6 +124,8 @@ def main():
             return AdaptersStand(replica, package, ports, shared)
         if name == "jobs":
             return JobsStand(Coordinator(binary, None, Endpoint.take(ports), home), package, ports)
+        if name == "hitrate":
+            return HitRateStand(Coordinators(binary, ports, home, flags=[]), package, ports)
         if name == "gaps":
             return GapsStand(Coordinators(binary, ports, home, flags=[]), package, ports, kills=10 if args.only else 3)
         if name == "lmcache":
@@ -168,7 +172,7 @@ def arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=list(STEPS), help="run one of the parts: one replica, LMCache's controller, one "
                         "replica and an engine that is gone, one replica with losses, MP servers with three coordinators, the same with "
-                        "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
+                        "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), the hit rate, "
                         "three replicas behind the front, or those with busy engines")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without faults too")
     return parser.parse_args()

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 // This file sends a single HTTP request to a single address. client_routing.go chooses the address.
@@ -61,7 +62,7 @@ func (c *restClient) send(ctx context.Context, baseURL string, req restRequest) 
 	}
 
 	var body io.Reader
-	header := http.Header{}
+	header := http.Header{hitrate.UncountedHeader: {"1"}}
 	switch {
 	case req.openBody != nil:
 		file, err := req.openBody()

@@ -130,6 +130,7 @@ func printStatus(w io.Writer, status replica.Status) {
 	if status.Ports.Servers != 0 && status.Servers == 0 && status.Workers == 0 && !hasVLLMEngines(status) {
 		row(w, "    to register an MP server, start it with --coordinator-url (LMCache operator: spec.coordinator.url)")
 	}
+	printHitRate(w, status)
 	printRouting(w, status.Routing)
 	printPrefixStore(w, status)
 	rowf(w, "Raft log on %s: %s, last snapshot at index %d",

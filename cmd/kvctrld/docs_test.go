@@ -29,6 +29,9 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 	for _, name := range strings.Fields("short build-arg push set reuse-values type patch-file from-file") {
 		flags[name] = true // flags of git, docker buildx, helm and kubectl
 	}
+	for _, name := range strings.Fields("disable-metrics disable-observability otlp-endpoint") {
+		flags[name] = true // LMCache's flags that remove its counters from /metrics
+	}
 	for _, cmd := range allSubcommands(newRootCommand()) {
 		commands[cmd.Name()] = true
 		cmd.InitDefaultHelpFlag()

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -36,7 +37,7 @@ func TestReference(t *testing.T) {
 		"rest-mp-servers.md": restPage("REST API for MP servers (port 9300)", "rest-engines.md",
 			httpGet(t, servers+"/openapi.json")),
 		"metrics.md": metricsPage(httpGet(t, engines+"/metrics"),
-			pollUntilContains(t, servers+"/metrics", "server_seconds_since_heartbeat")),
+			pollUntilContains(t, servers+"/metrics", "kvctrl_coordinator_served_hit_tokens_total")),
 	}
 	for name, text := range pages {
 		file := filepath.Join("..", "..", "docs", "reference", name)
@@ -107,8 +108,13 @@ func pollUntilContains(t *testing.T, url, text string) []byte {
 // registerMPServer registers an MP server and sends one event batch for it, so that the per-server metrics appear.
 func registerMPServer(t *testing.T, servers string) {
 	t.Helper()
+	mpServer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		io.WriteString(w, `lmcache_mp_lookup_requested_tokens_total{model_name="m"} 256`)
+	}))
+	t.Cleanup(mpServer.Close)
+	port := strings.TrimPrefix(mpServer.URL, "http://127.0.0.1:")
 	for _, request := range [][2]string{
-		{"/instances", `{"instance_id":"mp-1","ip":"127.0.0.1","http_port":1}`},
+		{"/instances", `{"instance_id":"mp-1","ip":"127.0.0.1","http_port":` + port + `}`},
 		{"/events", `{"batches":[{"instance_id":"mp-1","incarnation":1,"seq":1,"event_type":"config","tier":"l1",` +
 			`"backend":"dram","ts":1,"capacity_bytes":1}]}`},
 	} {

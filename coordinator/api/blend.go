@@ -63,8 +63,10 @@ func (s *Server) serveBlendLookup(w http.ResponseWriter, bufs *lookupBuffers) er
 			s.opts.BlendStride, isCached, bufs.blendMatches)
 	}
 	matchedTokens := countMatchedTokens(bufs.blendMatches, chunkSize)
-	s.lookupCounters[lookupTypeBlend].observe(len(prompt.Tokens)/chunkSize, matchedTokens/chunkSize)
-	s.hitCounters.blend.Observe(len(prompt.Tokens), matchedTokens)
+	if bufs.counted {
+		s.lookupCounters[lookupTypeBlend].observe(len(prompt.Tokens)/chunkSize, matchedTokens/chunkSize)
+		s.hitCounters.blend.Observe(len(prompt.Tokens), matchedTokens)
+	}
 
 	out := listWriter{server: s, w: w, buf: append(bufs.response[:0], `{"matches":[`...)}
 	for _, match := range bufs.blendMatches {

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -37,6 +38,7 @@ var bodyLookup = rest.Schema{
 // lookupPool to avoid allocations on the hot path.
 type lookupBuffers struct {
 	request  wire.Lookup
+	counted  bool           // true if the lookup counts toward the predicted hit rate
 	search   prompts.Search // the prompt's chunk hashes and their holders
 	response []byte         // the encoded response
 
@@ -87,6 +89,7 @@ func (s *Server) lookupHandler(parse func(body []byte, into *wire.Lookup) error,
 		if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 			return err
 		}
+		bufs.counted = hitrate.Counts(r)
 		return serve(w, bufs)
 	}
 }
@@ -152,8 +155,10 @@ func (s *Server) serveLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
 			out.flushIfFull()
 		}
 	}
-	s.lookupCounters[lookupTypePrefix].observe(numChunks, hits)
-	s.hitCounters.lookup.Observe(len(bufs.request.Tokens), prefixChunks*chunkSize)
+	if bufs.counted {
+		s.lookupCounters[lookupTypePrefix].observe(numChunks, hits)
+		s.hitCounters.lookup.Observe(len(bufs.request.Tokens), prefixChunks*chunkSize)
+	}
 	bufs.response = out.finish()
 	return nil
 }
@@ -195,7 +200,9 @@ func (s *Server) serveLookupByKeys(w http.ResponseWriter, bufs *lookupBuffers) e
 		out.buf = append(out.buf, `},`...)
 		out.flushIfFull()
 	}
-	s.lookupCounters[lookupTypePrefix].observe(len(bufs.request.Keys), hits)
+	if bufs.counted {
+		s.lookupCounters[lookupTypePrefix].observe(len(bufs.request.Keys), hits)
+	}
 	bufs.response = out.finish()
 	return nil
 }

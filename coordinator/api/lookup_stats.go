@@ -98,20 +98,21 @@ func (s *Server) lookupMetrics() []metricFamily {
 		counterVec(prefix+"_chunks_requested_total", label, "Number of chunks requested by lookups.",
 			byType(func(stats lookupStats) uint64 { return stats.Requested })),
 		counterVec(prefix+"_chunks_found_total", label,
-			"Number of cached chunks found by lookups. Divide by the number of requested chunks for the hit rate.",
+			"Number of cached chunks found by lookups. Divide by the number of requested chunks for the predicted "+
+				"hit rate.",
 			byType(func(stats lookupStats) uint64 { return stats.Found })),
 	)
 }
 
-// hitCounters measure the token hit rate of each lookup route. LMCache's own lookup metrics count chunks and do not
-// include /directory/match. /query has its counter in package query.
+// hitCounters measure the predicted hit rate of each lookup route. LMCache's own lookup metrics count chunks and do
+// not include /directory/match. /query has its counter in package query.
 type hitCounters struct {
 	lookup *replica.HitCounter // counts lookups by token IDs only: a lookup by keys has no prompt
 	match  *replica.HitCounter
 	blend  *replica.HitCounter
 }
 
-// newHitCounters registers a token hit rate counter for each lookup route.
+// newHitCounters registers a counter for each lookup route.
 func newHitCounters(s *replica.Server) hitCounters {
 	return hitCounters{
 		lookup: s.HitCounter("/directory/lookup"),

@@ -55,7 +55,9 @@ func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
 		return cmp.Or(cmp.Compare(b.Chunks, a.Chunks), strings.Compare(a.Backend, b.Backend))
 	})
 
-	s.hitCounters.match.Observe(len(request.Tokens), bufs.longestMatch())
+	if bufs.counted {
+		s.hitCounters.match.Observe(len(request.Tokens), bufs.longestMatch())
+	}
 	bufs.response = s.appendMatch(bufs.response[:0], bufs)
 	s.Write(w, http.StatusOK, "application/json", bufs.response)
 	return nil

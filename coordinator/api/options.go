@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
@@ -92,6 +93,8 @@ type Options struct {
 	DiscardsTokenIDs bool
 	// Routing returns the health of the path from the caches to the routers. Optional.
 	Routing func() replica.RoutingReport
+	// HitRate returns the served hit rate and the recomputed share, or nil if there are no figures. Optional.
+	HitRate func() *hitrate.Report
 	// Planes connects the REST servers of this process. It is nil if this server is the only one.
 	Planes *replica.Planes
 	// Query serves POST /query for routers. If Query is nil, that route does not exist.

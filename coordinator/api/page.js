@@ -176,6 +176,7 @@ const plane = {
   jobIds: ([registered]) => registered.instances.flatMap(s => s.event_id || []).slice(0, maxJobsShown),
   columns: ["Server", "Memory (L1)", "Storage (L2)", "Unique data", "Status"],
   emptyText: "No MP servers are registered. To use LMCache, start lmcache server with --coordinator-url set to this cluster (LMCache operator: spec.coordinator.url).",
+  measuresFleet: true,
   listCommand: "instances",
   events: {title: "Event batches/s", label: "batches"},
 

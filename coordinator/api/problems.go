@@ -138,6 +138,7 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	sample := s.takeSample()
 	status.Servers = len(sample.Servers)
 	status.ChunkSize = sample.ChunkSize
+	status.HitRate = s.hitRateReport()
 	describePrefixStore(sample.prefixStore, status, problems)
 	for _, problem := range s.serverProblems(sample) {
 		problems.Of(kindServer, problem.ID, replica.Problem{

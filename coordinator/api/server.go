@@ -117,6 +117,7 @@ func (s *Server) features() []feature {
 		s.repairFeature(),
 		s.prefixStoreFeature(),
 		s.serverCheckFeature(),
+		{metrics: s.hitRateMetrics()},
 	}
 }
 

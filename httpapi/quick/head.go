@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 // requestHead holds the parsed request line and headers of a fast-path request.
@@ -67,7 +68,7 @@ func parseHead(b []byte, requestLines []string) (h requestHead, ok bool) {
 		case equalFold(name, "connection"):
 			ok = equalFold(value, "keep-alive")
 		case equalFold(name, "transfer-encoding"), equalFold(name, "expect"), equalFold(name, "origin"),
-			equalFold(name, "sec-fetch-site"):
+			equalFold(name, "sec-fetch-site"), equalFold(name, hitrate.UncountedHeader):
 			ok = false
 		}
 		if !ok {

@@ -28,7 +28,7 @@ func (s *Server) HistoryRoute(count func() HistoryCounters) Route {
 		return f
 	}
 	return Route{Method: "GET", Path: "/admin/history", Handle: s.handleHistory,
-		Summary: "Get this replica's event rate, lookup rate, hit rate and p99 latencies for the last hour",
+		Summary: "Get this replica's event rate, lookup rate, hit rates and p99 latencies for the last hour",
 		Params:  []string{"after"}, Answer: "History", Errors: []int{422}}
 }
 
@@ -51,22 +51,28 @@ func (s *Server) handleHistory(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	response := struct {
-		Time    []int64      `json:"time_ms"`
-		Events  []chartValue `json:"events_per_second"`
-		Lookups []chartValue `json:"lookups_per_second"`
-		Lookup  []chartValue `json:"lookup_ms"`
-		Commit  []chartValue `json:"commit_ms"`
-		Tokens  []chartValue `json:"lookup_tokens_per_second"`
-		Found   []chartValue `json:"found_tokens_per_second"`
+		Time       []int64      `json:"time_ms"`
+		Events     []chartValue `json:"events_per_second"`
+		Lookups    []chartValue `json:"lookups_per_second"`
+		Lookup     []chartValue `json:"lookup_ms"`
+		Commit     []chartValue `json:"commit_ms"`
+		Tokens     []chartValue `json:"lookup_tokens_per_second"`
+		Found      []chartValue `json:"found_tokens_per_second"`
+		Served     []chartValue `json:"served_hit_rate"`
+		ServedL1   []chartValue `json:"served_l1_hit_rate"`
+		Recomputed []chartValue `json:"recomputed_share"`
 	}{
 		// Empty series are encoded as [], not null.
-		Time:    []int64{},
-		Events:  []chartValue{},
-		Lookups: []chartValue{},
-		Lookup:  []chartValue{},
-		Commit:  []chartValue{},
-		Tokens:  []chartValue{},
-		Found:   []chartValue{},
+		Time:       []int64{},
+		Events:     []chartValue{},
+		Lookups:    []chartValue{},
+		Lookup:     []chartValue{},
+		Commit:     []chartValue{},
+		Tokens:     []chartValue{},
+		Found:      []chartValue{},
+		Served:     []chartValue{},
+		ServedL1:   []chartValue{},
+		Recomputed: []chartValue{},
 	}
 	for _, p := range s.history.Since(time.UnixMilli(after)) {
 		response.Time = append(response.Time, p.At.UnixMilli())
@@ -76,6 +82,9 @@ func (s *Server) handleHistory(w http.ResponseWriter, r *http.Request) error {
 		response.Commit = append(response.Commit, chartValue(p.CommitMs))
 		response.Tokens = append(response.Tokens, chartValue(p.PromptTokens))
 		response.Found = append(response.Found, chartValue(p.FoundTokens))
+		response.Served = append(response.Served, chartValue(p.Served))
+		response.ServedL1 = append(response.ServedL1, chartValue(p.ServedL1))
+		response.Recomputed = append(response.Recomputed, chartValue(p.Recomputed))
 	}
 	return s.WriteJSON(w, http.StatusOK, response)
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // HitCounter counts the prompt tokens that clients look up on one route, and how many of them were cached.
-// The ratio of the two counts is the route's token hit rate.
+// The ratio of the two counts is the route's predicted hit rate. Handlers skip the lookups that hitrate.Counts rejects.
 //
 // Concurrency: safe for any number of goroutines.
 type HitCounter struct {
@@ -57,9 +57,10 @@ func (h hitCounters) collector() prometheus.Collector {
 	return scrape.New(func() hitCounters { return h }, []scrape.Family[hitCounters]{
 		byRoute("kvctrl_http_lookup_found_tokens_total",
 			"Prompt tokens that lookups on this port found in the cache (the best match of each lookup), by route. "+
-				"Divide by kvctrl_http_lookup_tokens_total for the cache hit rate.",
+				"Divide by kvctrl_http_lookup_tokens_total for the predicted hit rate.",
 			func(c *HitCounter) uint64 { return c.foundTokens.Load() }),
-		byRoute("kvctrl_http_lookup_tokens_total", "Prompt tokens that clients looked up on this port, by route.",
+		byRoute("kvctrl_http_lookup_tokens_total",
+			"Prompt tokens that clients looked up on this port, by route. Excludes lookups by the CLI and the web UI.",
 			func(c *HitCounter) uint64 { return c.promptTokens.Load() }),
 	})
 }

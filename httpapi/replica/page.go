@@ -38,7 +38,9 @@ type Page struct {
 func NewPage(fleet, planeScript, version string) Page {
 	style := pageFile("uplot/uPlot.min.css") + "\n" + pageFile("page.css")
 	script := "\n\"use strict\";\n"
-	for _, name := range []string{"uplot/uPlot.iife.min.js", "api.js", "dom.js", "actions.js", "charts.js"} {
+	for _, name := range []string{
+		"uplot/uPlot.iife.min.js", "api.js", "dom.js", "actions.js", "charts.js", "hitrate.js",
+	} {
 		script += pageFile(name) + "\n"
 	}
 	script += planeScript + "\n" + pageFile("main.js")

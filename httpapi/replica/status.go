@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 // Status is the response of GET /admin/status. Both planes' ports return the same response, except for Plane.
@@ -26,6 +27,8 @@ type Status struct {
 	PrefixStore *PrefixStore `json:"prefix_store,omitempty"`
 	// Routing is nil without --kv-events-map and --vllm-events.
 	Routing *Routing `json:"routing,omitempty"`
+	// HitRate is nil until the leader has scraped the MP servers.
+	HitRate *hitrate.Report `json:"hit_rate,omitempty"`
 }
 
 // PrefixStore describes the token IDs and parents that one replica has for the chunks of MP servers.

@@ -24,6 +24,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/hitmeter"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/routehealth"
@@ -66,6 +67,7 @@ type process struct {
 	serverClient *servers.Client
 	routing      routehealth.Options // the components that addRouters has created
 	routeMonitor *routehealth.Monitor
+	hitMeter     *hitmeter.Meter
 
 	// The add methods fill in the following fields, and Run uses them.
 	addr      string                        // address of the first REST listener
@@ -114,7 +116,7 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 func (p *process) addComponents() error {
 	for _, add := range []func() error{
 		p.addAccess, p.addBackups, p.addPrefixStore, p.addRouters, p.addProber, p.addRouteMonitor,
-		p.addController, p.addCoordinator,
+		p.addHitMeter, p.addController, p.addCoordinator,
 	} {
 		if err := add(); err != nil {
 			return err

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
@@ -108,7 +109,9 @@ func (e *Endpoint) handler(s *replica.Server, hits *replica.HitCounter) rest.Han
 			}
 			err := e.find(q)
 			// A model with nothing cached gets 404, and counts as a miss.
-			e.counters.observe(hits, len(q.Tokens), q.results)
+			if hitrate.Counts(r) {
+				e.counters.observe(hits, len(q.Tokens), q.results)
+			}
 			if err == nil {
 				s.Write(w, http.StatusOK, enc.contentType, enc.appendResponse(nil, q))
 				s.Resume(w, r)

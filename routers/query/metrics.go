@@ -42,7 +42,7 @@ func (c *tokenCounters) collector() prometheus.Collector {
 			scrape.Counter, func(c *tokenCounters) float64 { return float64(c.promptTokens.Load()) }),
 		{Name: "kvctrl_query_found_tokens_total", Kind: scrape.Counter, Labels: []string{"tier"},
 			Help: "Prompt tokens cached on the best-matching pod, cumulative by tier. " +
-				"Divide by kvctrl_query_tokens_total for the hit rate.",
+				"Divide by kvctrl_query_tokens_total for the predicted hit rate.",
 			Values: func(c *tokenCounters, emit func(float64, ...string)) {
 				for i, tier := range tierLabels {
 					emit(float64(c.matchedTokens[i].Load()), tier)

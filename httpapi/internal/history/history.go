@@ -1,4 +1,4 @@
-// Package history keeps the rates and p99 latencies of a REST server for the last hour, in about 50 KB.
+// Package history keeps the rates and p99 latencies of a REST server for the last hour, in about 70 KB.
 // It samples cumulative counters at a fixed interval, so it adds no work to the request path.
 //
 // Callers: httpapi/replica.
@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 const (
@@ -32,6 +33,8 @@ type Counters struct {
 	Lookups, Commits histogram.Snapshot
 	// PromptTokens counts the tokens that clients looked up. FoundTokens counts the looked-up tokens that were cached.
 	PromptTokens, FoundTokens uint64
+	// Fleet holds the current rates of the MP servers. Unlike the counters, it is recorded as it is.
+	Fleet hitrate.Rates
 }
 
 // Point holds the rates and latencies of one sampling interval. A value is NaN if it is unknown or if there was
@@ -40,8 +43,10 @@ type Point struct {
 	At                 time.Time // end of the interval, truncated to milliseconds because clients use it as a cursor
 	Events, Lookups    float64   // per second
 	LookupMs, CommitMs float64   // p99 latency in milliseconds
-	// PromptTokens and FoundTokens are per second. Their ratio is the cache hit rate.
+	// PromptTokens and FoundTokens are per second. Their ratio is the predicted hit rate.
 	PromptTokens, FoundTokens float64
+	// Served, ServedL1 and Recomputed are the served hit rate, its L1 part and the recomputed share.
+	Served, ServedL1, Recomputed float64
 }
 
 // Recorder samples Counters and retains the points of the last hour. The zero value is ready for use.
@@ -63,12 +68,13 @@ func (r *Recorder) Run(ctx context.Context, sample func() Counters) {
 	}
 }
 
-// add appends the point for the interval since the previous sample. All values are NaN in the first point, and in the
-// first point after a process pause.
+// add appends the point for the interval since the previous sample. The values that come from counters are NaN in the
+// first point, and in the first point after a process pause.
 func (r *Recorder) add(now time.Time, c Counters) {
 	nan := math.NaN()
 	p := Point{At: now.Truncate(time.Millisecond), Events: nan, Lookups: nan, LookupMs: nan, CommitMs: nan,
-		PromptTokens: nan, FoundTokens: nan}
+		PromptTokens: nan, FoundTokens: nan,
+		Served: orNaN(c.Fleet.Served), ServedL1: orNaN(c.Fleet.L1), Recomputed: orNaN(c.Fleet.RecomputedShare)}
 	if elapsed := now.Sub(r.previousAt); elapsed > 0 && elapsed < 3*SampleInterval {
 		p.Events = float64(c.Events-r.previous.Events) / elapsed.Seconds()
 		p.Lookups = float64(c.Lookups.Count-r.previous.Lookups.Count) / elapsed.Seconds()
@@ -85,6 +91,13 @@ func (r *Recorder) add(now time.Time, c Counters) {
 		r.points = slices.Delete(r.points, 0, 1)
 	}
 	r.points = append(r.points, p)
+}
+
+func orNaN(rate *float64) float64 {
+	if rate == nil {
+		return math.NaN()
+	}
+	return *rate
 }
 
 // p99Millis returns the p99 of the observations between two snapshots, in milliseconds. The result is the upper bound

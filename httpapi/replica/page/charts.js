@@ -1,8 +1,7 @@
-// Charts of the last hour. Each replica keeps its own history, so the charts show one replica.
+// Charts of the last hour. Each replica keeps its own history, so most charts show one replica.
 
 const historyTimeoutMs = 15000; // the charts switch to another replica when theirs has not responded for this long
 const historySeconds = 3600;
-const hitRateSeconds = 300; // the window of the hit rate above its chart
 const chartHeight = 130;
 
 // samples holds the series of /admin/history, the replica that they come from (node), and the time of the last update (at).
@@ -25,21 +24,6 @@ async function fetchHistory() {
 // series returns one series of the history. A series that an older replica lacks is all null.
 const series = name => samples[name] ?? samples.time_ms.map(() => null);
 
-// hitRates returns the token hit rate of each sample, or null for a sample without lookups.
-function hitRates() {
-  const found = series("found_tokens_per_second");
-  return series("lookup_tokens_per_second").map((tokens, i) => tokens ? Math.min(found[i] / tokens, 1) : null);
-}
-
-// recentHitRate describes the hit rate of the last minutes, weighted by tokens.
-function recentHitRate() {
-  const since = samples.time_ms.at(-1) - hitRateSeconds * 1000;
-  const sum = name => series(name).reduce((total, v, i) => samples.time_ms[i] > since ? total + v : total, 0);
-  const tokens = sum("lookup_tokens_per_second"), period = `(last ${duration(hitRateSeconds)})`;
-  if (!tokens) return [el("span.dim", "no recent lookups")];
-  return [el("b", percent(Math.min(sum("found_tokens_per_second") / tokens, 1))), el("span.dim", " " + period)];
-}
-
 const compact = v => v >= 1e6 ? +(v / 1e6).toPrecision(3) + "M" : v >= 1e4 ? +(v / 1e3).toPrecision(3) + "k" : String(+v.toPrecision(3));
 const latency = ms => ms >= 1000 ? compact(ms / 1000) + " s" : ms >= 1 ? compact(ms) + " ms" : compact(ms * 1000) + " µs";
 
@@ -51,14 +35,16 @@ const timeRange = () => {
   return [Math.min((samples.time_ms[0] ?? Infinity) / 1000, last - 120), last];
 };
 
-// chartSpecs returns the charts. lines maps the label of each line to a function that returns its values.
-const chartSpecs = () => [
-  {title: "Cache hit rate", format: percent, range: [0, 1], summary: recentHitRate, lines: {"cached prompt tokens": hitRates},
-    help: "The share of prompt tokens that the best match of each lookup has cached"},
+// A chart's lines map the label of each line to a function that returns its values.
+const activityCharts = () => [
   {title: "Lookups/s", format: compact, lines: {lookups: () => series("lookups_per_second")}},
   {title: plane.events.title, format: compact, lines: {[plane.events.label]: () => series("events_per_second")}},
   {title: "p99 latency", format: latency, log: true, lines: {lookup: () => series("lookup_ms"), commit: () => series("commit_ms")}},
 ];
+
+// chartRows returns the charts by the ID of their section.
+const chartRows = () => plane.measuresFleet ? {"top-charts": [...fleetCharts, predictedChart], charts: activityCharts()}
+  : {"top-charts": [predictedChart, ...activityCharts()]};
 
 // timeTicks returns round times in a range, as many as fit on the axis.
 function timeTicks(plot, _, low, high) {
@@ -84,8 +70,8 @@ let charts = [];
 function createCharts() {
   charts.forEach(c => c.plot.destroy());
   const axis = {stroke: () => cssColor("--dim"), grid: {stroke: cssColor("--line"), width: 1}, ticks: {show: false}, font: "11px system-ui, sans-serif"};
-  charts = chartSpecs().map((spec, i) => {
-    const figure = $("charts").children[i], box = figure.lastChild;
+  charts = Object.values(chartRows()).flat().map((spec, i) => {
+    const figure = document.querySelectorAll(".charts figure")[i], box = figure.lastChild;
     const lines = Object.keys(spec.lines).map((label, k) => {
       const color = cssColor("--plot" + k);
       return {label, stroke: color, fill: spec.log ? undefined : color + "22", width: 1.5,
@@ -110,16 +96,19 @@ function drawCharts() {
     plot.setData([times, ...Object.values(spec.lines).map(values => values())]);
     if ((plot.cursor.left ?? -1) < 0) plot.setLegend({idx: times.length - 1}); // without a cursor, show the newest sample
     if (spec.summary) figure.querySelector(".summary").replaceChildren(...spec.summary());
-    figure.querySelector(".source").textContent = "Replica " + replicaName(samples.node);
+    figure.querySelector(".source").replaceChildren(spec.note?.() ?? "Replica " + replicaName(samples.node));
   }
 }
 
 function startCharts() {
-  $("charts").append(...chartSpecs().map(spec => el("figure.panel",
-    el("figcaption", el("h2", spec.title, spec.help && {title: spec.help}), el("span.summary"), el("span.source.dim")),
-    el("div", {role: "img", "aria-label": spec.title + " in the last hour"}))));
+  for (const [id, specs] of Object.entries(chartRows())) {
+    $(id).hidden = false;
+    $(id).append(...specs.map(spec => el("figure.panel",
+      el("figcaption", el("h2", spec.title), el("span.summary"), el("span.source.dim")),
+      el("div", {role: "img", "aria-label": spec.title + " in the last hour"}))));
+  }
   createCharts();
   const resize = c => { if (c.box.clientWidth !== c.plot.width) c.plot.setSize({width: c.box.clientWidth, height: chartHeight}); };
-  new ResizeObserver(() => charts.forEach(resize)).observe($("charts"));
+  new ResizeObserver(() => charts.forEach(resize)).observe($("top-charts"));
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", createCharts);
 }

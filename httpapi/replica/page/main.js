@@ -5,6 +5,7 @@
 //   emptyText         the text of an empty fleet table
 //   listCommand       the kvctrld command that lists the whole fleet
 //   events            the title and the line label of the events chart
+//   measuresFleet     optional; true if the plane has a served hit rate
 //   render(snapshot)  returns the fleet table's rows and summary, the tenant rows and the vLLM engine rows
 //   diagnose(ids)     returns the holders of a prompt, and the reasons for a cache miss
 
@@ -36,10 +37,10 @@ function findingList(findings) {
 // renderHealth shows the problems and notices of the cluster, the engines and the MP servers.
 function renderHealth(problems, summary) {
   const urgent = problems.filter(p => p.urgent).length;
-  const headline = urgent ? plural(urgent, "problem") : "Healthy";
-  document.title = `${urgent ? "⚠ " + headline : "✓"} · kvctrl`;
+  const title = urgent ? plural(urgent, "problem") : "Healthy";
+  document.title = `${urgent ? "⚠ " + title : "✓"} · kvctrl`;
   const notices = problems.filter(p => !p.urgent);
-  const box = el("div", el("strong", headline), el("span", summary), findingList(problems.filter(p => p.urgent)),
+  const box = el("div", el("strong", title), el("span", summary), findingList(problems.filter(p => p.urgent)),
     notices.length > 0 && el("p.notices", plural(notices.length, "notice")), findingList(notices));
   if (!$("health").firstChild?.isEqualNode(box)) $("health").replaceChildren(box);
   $("health").className = "health " + (urgent ? "bad" : "good");
@@ -158,6 +159,7 @@ async function fetchAndRender() {
   const counts = {"replica": status.nodes.length, "engine worker": status.workers, "MP server": status.servers,
     "vLLM engine": status.routing?.vllm_engines?.total, "router connection": status.routing?.kv_events?.router_connections};
   renderHealth(status.problems, Object.entries(counts).flatMap(([noun, n]) => n ? [plural(n, noun)] : []).join(", "));
+  renderModels(status.hit_rate);
   renderCluster(status);
   renderFleet(fleet.rows);
   $("fleet-sum").replaceChildren(fleet.summary, ...otherPlaneLink(status));

@@ -7,11 +7,8 @@ import (
 	"compress/gzip"
 	"crypto/sha256"
 	"encoding/json"
-	"flag"
 	"fmt"
 	"io"
-	"math"
-	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -25,11 +22,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
-)
-
-var (
-	shots     = flag.String("shots", "", "write screenshots into this directory")
-	shotsLoad = flag.Duration("shots-load", 5*time.Minute, "how long to send lookups before the screenshots")
 )
 
 func TestMain(m *testing.M) { os.Exit(e2e.Run(m)) }
@@ -95,17 +87,6 @@ func checkAccessibility(t *testing.T, p *Page) {
 	p.SetDarkMode(false)
 }
 
-func screenshot(t *testing.T, p *Page, name string) {
-	t.Helper()
-	if *shots == "" {
-		return
-	}
-	p.Await(`$("health").className === "health good" && performance.now() - snapshot.at < refreshIntervalMs`)
-	if err := p.Screenshot(filepath.Join(*shots, name)); err != nil {
-		t.Fatal(err)
-	}
-}
-
 // lookUp sends a lookup for the token IDs 0 to length-1. field is the name of the token list in the body.
 func lookUp(t *testing.T, url, field string, length int) {
 	t.Helper()
@@ -127,19 +108,7 @@ func lookUp(t *testing.T, url, field string, length int) {
 	}
 }
 
-// sendLookups fills the charts for the screenshots, with a varying rate of lookups of varying length.
-func sendLookups(t *testing.T, url, field string) {
-	t.Helper()
-	for start := time.Now(); time.Since(start) < *shotsLoad; {
-		minutes := time.Since(start).Minutes()
-		maxUncachedTokens := int(1500 + 700*math.Sin(minutes*1.7))
-		lookUp(t, url, field, 1024+rand.IntN(maxUncachedTokens))
-		load := 1.2 + math.Sin(minutes*2.5)
-		time.Sleep(time.Duration(float64(rand.IntN(50)) / load * float64(time.Millisecond)))
-	}
-}
-
-// awaitHitRate repeats a lookup until the hit rate chart has a value, and its caption shows the given percentage.
+// awaitHitRate repeats a lookup until the predicted hit rate has a value, and its caption shows the percentage.
 // A single lookup is not enough, because the history drops a sample that a starved replica takes too late.
 // The caption may be one point lower, because the page rounds down a ratio of rates that have four significant digits.
 func awaitHitRate(t *testing.T, p *Page, percent int, sendLookup func()) {
@@ -149,8 +118,8 @@ func awaitHitRate(t *testing.T, p *Page, percent int, sendLookup func()) {
 	e2e.Eventually(t, awaitTimeout, "the page shows a hit rate of "+want, func() error {
 		sendLookup()
 		var caption string
-		err := p.Eval(`charts[0]?.plot.data[1].some(v => v > 0) ? `+
-			`charts[0].figure.querySelector(".summary b")?.textContent ?? "" : ""`, &caption)
+		err := p.Eval(`charts.filter(c => c.spec === predictedChart && c.plot.data[1].some(v => v > 0))`+
+			`.map(c => c.figure.querySelector(".summary b")?.textContent).join()`, &caption)
 		if err == nil && caption != want && caption != roundedDown {
 			return fmt.Errorf("got the caption %q", caption)
 		}
@@ -166,9 +135,6 @@ func TestPage_Engines(t *testing.T) {
 	c := e2e.StartCluster(t, 3, e2e.ClusterOptions{})
 	all := append(c.Followers(), c.Leader()) // the UI uses a follower, which applies each write late
 	name := "<b>sim</b>-"
-	if *shots != "" {
-		name = "vllm-"
-	}
 	simulate(t, "--instances", "4", "--ranks", "2", "--name", name, "--prompt", "0..1023", "--heartbeat", "200ms",
 		"--pull", all[0].PullAddr()+","+all[1].PullAddr()+","+all[2].PullAddr(), "--reply",
 		all[0].ReplyAddr()+","+all[1].ReplyAddr()+","+all[2].ReplyAddr())
@@ -202,7 +168,6 @@ func TestPage_Engines(t *testing.T) {
 	p.Await(`$("act").open && $("act-description").textContent.startsWith(` +
 		`"Protects this prompt's chunks in LocalCPUBackend on ` + name + `0 from eviction")`)
 	checkAccessibility(t, p)
-	screenshot(t, p, "page-command.png")
 	p.Do(`$("act-yes").click()`)
 	p.Await(`$("act-outcome").innerText.includes("` + name + `0, workers 0 and 1: done, 1,024 tokens")`)
 	p.Do(`$("act-no").click()`)
@@ -217,13 +182,6 @@ func TestPage_Engines(t *testing.T) {
 	p.Do(`$("prompt").requestSubmit()`)
 	p.Await(`/the prompt has 2 tokens|2 tokens/.test($("found").innerText)`)
 	p.Do(`$("as-text").form.elements.as[0].click(); $("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
-	if *shots != "" {
-		sendLookups(t, all[0].URL("/lookup"), "tokens")
-		p.Do(`scrollTo(0, 0)`)
-		screenshot(t, p, "page.png")
-		proxied.SetDarkMode(true)
-		screenshot(t, proxied, "page-phone.png")
-	}
 	proxied.Await(`document.documentElement.scrollWidth <= innerWidth && $("connection").textContent`)
 	awaitHistory(p)
 
@@ -262,6 +220,8 @@ func TestPage_Servers(t *testing.T) {
 	p.Do(`$("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
 	p.Await(`$("found").innerText.includes("<b>mp</b>-0, model sim")`)
 	awaitHitRate(t, p, 25, func() { lookUp(t, r.URL("/directory/match"), "token_ids", 4096) }) // 1,024 are cached.
+	p.Await(`["Served hit rate", "Recomputed share"].every((title, i) => charts[i].spec.title === title &&
+		charts[i].plot.data[1].some(v => v !== null) && charts[i].figure.querySelector(".summary b"))`)
 	choose := func(button string, choice int) {
 		t.Helper()
 		p.Do(fmt.Sprintf(`%s.click(); $("act-choice").value = %d; $("act-choice").dispatchEvent(new Event("change"))`,
@@ -308,25 +268,6 @@ func TestPage_Servers(t *testing.T) {
 	p.Await(`/<b>mp<\/b>-2.* drained/.test($("health").innerText)`)
 	awaitHistory(p)
 	checkAccessibility(t, p)
-}
-
-// TestPage_ServersScreenshot takes the screenshot of the coordinator's UI, with a drained server.
-func TestPage_ServersScreenshot(t *testing.T) {
-	if *shots == "" {
-		t.Skip("runs only with -shots")
-	}
-	t.Parallel()
-	b := Start(t)
-	r := e2e.StartCluster(t, 3, e2e.ClusterOptions{Coordinator: true}).Leader()
-	simulate(t, "--coordinator", r.URL(""), "--instances", "4", "--prompt", "0..1023", "--name", "mp-")
-	p := b.Open(r.URL("/"), 1440, 900)
-	p.Await(rows("fleet") + `.filter(r => /healthy/.test(r)).length === 4`)
-	sendLookups(t, r.URL("/directory/match"), "token_ids")
-	p.Do(`request("/instances/mp-3/drain", {method: "POST", body: {}})`)
-	p.Await(rows("fleet") + `.some(r => /drained/.test(r))`)
-	p.Do(`$("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
-	p.Await(`$("found").querySelector("table")`)
-	screenshot(t, p, "page-servers.png")
 }
 
 func TestPage_SeparatesProblemsFromNoticesAndListsVLLMEngines(t *testing.T) {
@@ -379,7 +320,27 @@ func TestPage_ShowsUnknownValuesAndOneJobStatus(t *testing.T) {
 		const status = statusMark(job);
 		return [status.className, status.textContent, ...jobProgress(job).map(e => e.textContent)].join(" | ");
 	}; 0`)
+	p.Do(`window.served = report => {
+		const current = snapshot;
+		snapshot = {status: {hit_rate: report}};
+		const {summary, note} = fleetCharts[0], text = el("p", summary(), " | ", note()).textContent;
+		snapshot = current;
+		return text.replace("Tokens that MP servers found for their engines", "…");
+	};
+	window.byModel = models => {
+		renderModels({models});
+		return $("by-model").hidden ? "hidden" : [...$("models").rows[0].cells].map(c => c.textContent).join(" ");
+	};
+	window.model = (served, requested) => ({served, l1: served, l2: 0, with_gpu: null, total_tokens: {requested}}); 0`)
 	for expression, want := range map[string]string{
+		`served(undefined)`: "not measured yet | …",
+		`served({served: 0, with_gpu: 0.5, servers: {scraped: 1}})`: "0% last 5 min | … (50% including GPU caches)",
+		`served({served: null, servers: {scraped: 1}})`:             "no lookups by engines | …",
+		`served({served: null, servers: {scraped: 0, failed: 1, errors: [{instance_id: "<b>", error: "why"}]}})`: "" +
+			"unknown | Cannot scrape 1 of 1 server (<b>: why)",
+		`byModel({a: model(0.5, 1), idle: model(null, 9)})`:  "hidden",
+		`byModel({a: model(0.5, 1), "<b>": model(0.25, 2)})`: "<b> 25% 25% 0% – –",
+
 		`uniqueData(null)`: "unknown",
 		`uniqueData(0)`:    "0 B",
 		`drain({status: "done", saved_fraction: 0.75, unsaved: [{reason: "no_tokens", bytes: 1024}]})`: "mark good | " +

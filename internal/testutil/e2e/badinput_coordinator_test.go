@@ -274,7 +274,7 @@ func newBadServer(t *testing.T) *badServer {
 			s.led.Add(1)
 			return
 		}
-		if r.URL.Path == "/healthcheck" || r.URL.Path == "/status" { // background probes
+		if r.URL.Path == "/healthcheck" || r.URL.Path == "/status" || r.URL.Path == "/metrics" { // background probes
 			return
 		}
 		s.asks.Add(1)

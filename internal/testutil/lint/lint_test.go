@@ -107,7 +107,7 @@ var mayImport = map[string][]string{
 		"coordinator/internal/prefixstore", "coordinator/tokens", "routers"},
 	// internal/app connects the parts of a replica.
 	"internal/app": {"registry", "fsm", "cluster", "backup", "ingest", "executor", "httpapi", "httpapi/access",
-		"httpapi/rest", "internal/routehealth",
+		"httpapi/rest", "internal/hitmeter", "internal/routehealth",
 		"httpapi/replica", "coordinator", "coordinator/api", "coordinator/chunks", "coordinator/directory",
 		"coordinator/feed", "coordinator/heal", "coordinator/kafka", "coordinator/liveness", "coordinator/lmckpt",
 		"coordinator/outbox", "coordinator/servers", "coordinator/tokens", "routers", "routers/engines",
@@ -118,6 +118,7 @@ var mayImport = map[string][]string{
 
 	"internal/routehealth": {"httpapi/replica", "httpapi/scrape", "routers/engines", "routers/podmap",
 		"routers/publish"},
+	"internal/hitmeter":  {"coordinator/chunks", "coordinator/directory", "coordinator/tokens"},
 	"internal/leaderrpc": {"registry", "cluster"},
 	"internal/encoding":  {},
 	"internal/netutil":   {},

@@ -1,0 +1,213 @@
+package hitmeter
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net/http/httptest"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+)
+
+const (
+	chunkSize = 256
+	ranks     = 2
+)
+
+// fakeServer has the counters of one MP server process.
+type fakeServer struct {
+	started          time.Time
+	requested, hit   uint64
+	loadedKeys       uint64
+	failure          error
+	lastSeq, scrapes int64
+}
+
+// fixture is three replicas and a fleet, in virtual time. The replicas share one directory.
+type fixture struct {
+	t         *testing.T
+	directory *directory.Directory
+
+	mu       sync.Mutex
+	servers  map[string]*fakeServer
+	meters   [3]*Meter
+	stop     [3]func() // stops Follow
+	leader   int       // -1 for none
+	stepDown func()
+}
+
+func withFixture(t *testing.T, test func(*testing.T, *fixture)) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &fixture{t: t, directory: &directory.Directory{}, servers: map[string]*fakeServer{}, stepDown: func() {}}
+		for i := range f.meters {
+			f.stop[i] = func() {}
+			f.restartReplica(i)
+		}
+		f.elect(0)
+		test(t, f)
+		f.stepDown()
+		for _, stop := range f.stop {
+			stop()
+		}
+	})
+}
+
+// background runs a function until the returned function is called.
+func background(run func(context.Context)) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var wg sync.WaitGroup
+	wg.Go(func() { run(ctx) })
+	return func() {
+		cancel()
+		wg.Wait()
+	}
+}
+
+func (f *fixture) restartReplica(i int) {
+	f.stop[i]()
+	m := New(Options{Cluster: f, Directory: f.directory, Scrape: f.scrape})
+	f.locked(func() { f.meters[i] = m })
+	f.stop[i] = background(func(ctx context.Context) { _ = m.Follow(ctx) })
+}
+
+// elect makes replica i the leader, or none if i is -1.
+func (f *fixture) elect(i int) {
+	f.stepDown()
+	f.locked(func() { f.leader = i })
+	if i >= 0 {
+		m := f.meters[i]
+		f.stepDown = background(func(ctx context.Context) { _ = m.Lead(ctx, 1) })
+		synctest.Wait()
+	}
+}
+
+func (f *fixture) locked(change func()) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	change()
+}
+
+func (f *fixture) OtherMembers() []string { return []string{"0", "1", "2"} }
+
+func (f *fixture) AskMember(_ context.Context, id, path string, body []byte) ([]byte, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	w := httptest.NewRecorder()
+	f.meters[id[0]-'0'].PeerHandler().ServeHTTP(w, httptest.NewRequest("POST", path, bytes.NewReader(body)))
+	return w.Body.Bytes(), nil
+}
+
+func (f *fixture) AskLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
+	var leader int
+	if f.locked(func() { leader = f.leader }); leader < 0 {
+		return nil, errors.New("no leader")
+	}
+	return f.AskMember(ctx, fmt.Sprint(leader), path, body)
+}
+
+func (f *fixture) scrape(_ context.Context, server directory.Server) ([]byte, time.Time, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	s := f.servers[server.ID]
+	if s == nil {
+		return nil, time.Time{}, errors.New("no longer registered")
+	}
+	s.scrapes++
+	return fmt.Appendf(nil, "%s %d\n%s 1\n%s %d\n"+
+		"lmcache_mp_lookup_requested_tokens_total{model_name=\"m\"} %d\n"+
+		"lmcache_mp_lookup_hit_l1_tokens_total{model_name=\"m\"} %d\n",
+		startTimeMetric, s.started.Unix(), writesMetric, loadsMetric, s.loadedKeys, s.requested, s.hit,
+	), time.Now(), s.failure
+}
+
+// start starts a new process of a server, and registers it.
+func (f *fixture) start(id string, p2p bool) {
+	f.locked(func() { f.servers[id] = &fakeServer{started: time.Now()} })
+	f.register(id, p2p)
+}
+
+func (f *fixture) register(id string, p2p bool) {
+	registration := directory.Registration{ID: id, IP: "127.0.0.1", HTTPPort: 1, Lease: 1}
+	if p2p {
+		registration.P2PURL = id + ":1"
+	}
+	f.directory.Register(registration, chunkSize)
+}
+
+func (f *fixture) change(id string, change func(*fakeServer)) {
+	f.locked(func() { change(f.servers[id]) })
+}
+
+func (f *fixture) serve(id string, requested, hit uint64) {
+	f.change(id, func(s *fakeServer) {
+		s.requested += requested
+		s.hit += hit
+	})
+}
+
+// storeBatch returns a batch that stores count chunks from first on, for the ranks in the mask.
+func storeBatch(holder chunks.Holder, seq int64, rankMask uint16, first, count int) *directory.Batch {
+	var hashes []byte
+	for i := range count {
+		hashes = binary.BigEndian.AppendUint64(hashes, uint64(first+i))
+	}
+	return &directory.Batch{
+		Holder: holder, Seq: seq, Type: directory.Store,
+		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(ranks, 0), Width: 8}},
+		Runs:     []chunks.Run{{Ranks: rankMask, Size: 1, Hashes: hashes}},
+	}
+}
+
+// report applies the store events of a server, with one batch for each rank. Each batch is sent twice.
+func (f *fixture) report(id string, holder chunks.Holder, first, count int) {
+	holder.Instance, holder.Incarnation = id, 1
+	for rank := range ranks {
+		var seq int64
+		f.change(id, func(s *fakeServer) {
+			s.lastSeq++
+			seq = s.lastSeq
+		})
+		for range 2 {
+			f.directory.ApplyOrdered(storeBatch(holder, seq, 1<<rank, first, count), 0)
+		}
+	}
+}
+
+var (
+	l1     = chunks.Holder{Tier: chunks.L1, Backend: "dram"}
+	disk   = chunks.Holder{Tier: chunks.L2, Backend: "fs"}
+	bucket = chunks.Holder{Tier: chunks.L2, Backend: "s3", Shared: true}
+)
+
+func (f *fixture) compute(id string, first, count int) { f.report(id, l1, first, count) }
+
+func (f *fixture) countLoad(id string, count int) {
+	f.change(id, func(s *fakeServer) { s.loadedKeys += uint64(count * ranks) })
+}
+
+func (f *fixture) load(id string, first, count int) {
+	f.countLoad(id, count)
+	f.report(id, l1, first, count)
+}
+
+// settle waits until every replica has the figures of a complete round, and returns the report that all agree on.
+func (f *fixture) settle() *hitrate.Report {
+	f.t.Helper()
+	time.Sleep(2*minRoundLength + 2*followInterval)
+	synctest.Wait()
+	report := f.meters[0].Report()
+	for i, m := range f.meters {
+		if got := m.Report(); got == nil || got.Total != report.Total {
+			f.t.Fatalf("replica %d reports %+v, but replica 0 reports %+v", i, got, report)
+		}
+	}
+	return report
+}

@@ -1,0 +1,175 @@
+package hitmeter
+
+import (
+	"bytes"
+	"cmp"
+	"compress/gzip"
+	"encoding/json"
+	"io"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+)
+
+const (
+	// maxAbsentServers limits the servers that the ledger remembers although they are no longer registered. An expired
+	// server may return with its counters intact, and must not be counted again.
+	maxAbsentServers = 2000
+	// maxLedgerBytes limits the size of a decompressed ledger.
+	maxLedgerBytes = 64 << 20
+)
+
+// ledger is the state of the measurement after a round. A published ledger is immutable.
+type ledger struct {
+	Round    uint64                   `json:"round"` // increases across leaders
+	Totals   byModel                  `json:"totals"`
+	Servers  map[string]serverReading `json:"servers"`
+	Recent   []period                 `json:"recent"` // the rounds of the last hitrate.Window, oldest first
+	Coverage hitrate.Coverage         `json:"coverage"`
+}
+
+// serverReading is the last reading of a server, which Totals includes.
+type serverReading struct {
+	Round   uint64  `json:"round"`
+	Started float64 `json:"started"`
+	Models  byModel `json:"models"`
+}
+
+// period holds the increase of the counts during one round.
+type period struct {
+	Length time.Duration `json:"length"`
+	Models byModel       `json:"models"`
+}
+
+// next returns a copy of the ledger in which a new round has begun.
+func (l *ledger) next() *ledger {
+	next := &ledger{
+		Round:   l.Round + 1,
+		Totals:  byModel{},
+		Servers: make(map[string]serverReading, len(l.Servers)),
+		Recent:  append(slices.Clone(l.Recent), period{Models: byModel{}}),
+	}
+	maps.Copy(next.Totals, l.Totals)
+	maps.Copy(next.Servers, l.Servers)
+	return next
+}
+
+// add adds tokens to the totals and, if they were counted recently, to the current round.
+func (l *ledger) add(model string, tokens hitrate.Tokens, recent bool) {
+	l.Totals.add(model, tokens)
+	if _, named := l.Totals[model]; !named {
+		model = otherModels
+	}
+	if recent && tokens != (hitrate.Tokens{}) {
+		current := l.Recent[len(l.Recent)-1].Models
+		current[model] = current[model].Plus(tokens)
+	}
+}
+
+// record adds what a server has counted since its last reading. The first reading of a process counts in full.
+func (l *ledger) record(server string, r reading) {
+	last, known := l.Servers[server]
+	increase, sameProcess := last.increaseTo(r)
+	// The rates must not include the history of a server that has run for hours without being scraped.
+	recent := known && l.Round-last.Round <= uint64(len(l.Recent))
+	if !known || !sameProcess {
+		increase = r.models
+		recent = recent || r.uptime <= hitrate.Window
+	}
+	for model, tokens := range increase {
+		l.add(model, tokens, recent)
+	}
+	l.Servers[server] = serverReading{Round: l.Round, Started: r.started, Models: r.models}
+}
+
+// increaseTo returns the increase from s to a later reading. It returns false if the server has restarted.
+func (s serverReading) increaseTo(r reading) (byModel, bool) {
+	if s.Started != r.started {
+		return nil, false
+	}
+	increase := maps.Clone(r.models)
+	for model, before := range s.Models {
+		var ok bool
+		if increase[model], ok = r.models[model].Since(before); !ok {
+			return nil, false
+		}
+	}
+	return increase, true
+}
+
+// finishRound records the length of the current round, and drops old rounds and long-absent servers.
+func (l *ledger) finishRound(length time.Duration, registered map[string]bool) {
+	l.Recent[len(l.Recent)-1].Length = length
+	l.Recent = l.periods(hitrate.Window)
+
+	absent := slices.DeleteFunc(slices.Collect(maps.Keys(l.Servers)), func(id string) bool { return registered[id] })
+	if excess := len(absent) - maxAbsentServers; excess > 0 {
+		slices.SortFunc(absent, func(a, b string) int { return cmp.Compare(l.Servers[a].Round, l.Servers[b].Round) })
+		for _, id := range absent[:excess] {
+			delete(l.Servers, id)
+		}
+	}
+}
+
+// periods returns the fewest rounds that cover the last d, or all rounds if they cover less.
+func (l *ledger) periods(d time.Duration) []period {
+	first := len(l.Recent)
+	for ; first > 0 && d > 0; first-- {
+		d -= l.Recent[first-1].Length
+	}
+	return l.Recent[first:]
+}
+
+// sum returns the counts of the last d, for the fleet and by model.
+func (l *ledger) sum(d time.Duration) (fleet hitrate.Tokens, models byModel) {
+	models = byModel{}
+	for _, p := range l.periods(d) {
+		for model, tokens := range p.Models {
+			fleet = fleet.Plus(tokens)
+			models[model] = models[model].Plus(tokens)
+		}
+	}
+	return fleet, models
+}
+
+// report returns the ledger's figures. A stale report has the totals, but no rates.
+func (l *ledger) report(stale bool) *hitrate.Report {
+	report := &hitrate.Report{
+		WindowSeconds: int(hitrate.Window.Seconds()),
+		Models:        map[string]hitrate.Figures{},
+		Stale:         stale,
+	}
+	var recent byModel
+	if !stale {
+		var fleet hitrate.Tokens
+		fleet, recent = l.sum(hitrate.Window)
+		lastMinute, _ := l.sum(time.Minute)
+		report.Rates, report.LastMinute, report.Servers = fleet.Rates(), lastMinute.Rates(), l.Coverage
+	}
+	for model, total := range l.Totals {
+		report.Total = report.Total.Plus(total)
+		report.Models[model] = hitrate.Figures{Rates: recent[model].Rates(), Total: total}
+	}
+	return report
+}
+
+// encode returns the ledger as compressed JSON.
+func (l *ledger) encode() []byte {
+	var buf bytes.Buffer
+	w, _ := gzip.NewWriterLevel(&buf, gzip.BestSpeed) // The level is valid.
+	if err := cmp.Or(json.NewEncoder(w).Encode(l), w.Close()); err != nil {
+		panic("bug: cannot encode the hit rate ledger: " + err.Error())
+	}
+	return buf.Bytes()
+}
+
+func decodeLedger(encoded []byte) (*ledger, error) {
+	r, err := gzip.NewReader(bytes.NewReader(encoded))
+	if err != nil {
+		return nil, err
+	}
+	l := &ledger{}
+	return l, json.NewDecoder(io.LimitReader(r, maxLedgerBytes)).Decode(l)
+}

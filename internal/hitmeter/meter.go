@@ -1,0 +1,134 @@
+package hitmeter
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+)
+
+const (
+	// PeerPrefix is the path on the peer port under which PeerHandler must be registered.
+	PeerPrefix = "/hitrate/"
+	ledgerPath = PeerPrefix + "ledger"
+
+	// followInterval is how often a follower asks the leader for a newer ledger.
+	followInterval = time.Second
+	fetchTimeout   = 2 * time.Second
+	// staleSlack is how much longer than two rounds a ledger may be old before its rates are withheld.
+	staleSlack = 20 * time.Second
+)
+
+// Cluster gives access to the other replicas; *cluster.Node implements it.
+type Cluster interface {
+	OtherMembers() []string
+	AskMember(ctx context.Context, id, path string, body []byte) ([]byte, error)
+	// AskLeader fails on the leader itself.
+	AskLeader(ctx context.Context, path string, body []byte) ([]byte, error)
+}
+
+// Options are the dependencies of a Meter. All are required.
+type Options struct {
+	Cluster   Cluster
+	Directory *directory.Directory
+	// Scrape returns a server's GET /metrics, and the server's time, which is zero if unknown.
+	Scrape func(context.Context, directory.Server) (text []byte, serverTime time.Time, err error)
+}
+
+// Meter holds the figures of one replica. Every replica runs Follow, and the leader also runs Lead.
+//
+// Concurrency: all methods may be called from any goroutine.
+type Meter struct {
+	opts       Options
+	publishing sync.Mutex // serializes changes of current
+	current    atomic.Pointer[publication]
+}
+
+// publication is a ledger together with what is derived from it.
+type publication struct {
+	ledger  *ledger
+	encoded []byte
+	report  *hitrate.Report
+	at      time.Time // when this replica got the ledger
+}
+
+// New returns a Meter without figures.
+func New(o Options) *Meter { return &Meter{opts: o} }
+
+// Report returns the current figures, or nil if there are none yet.
+func (m *Meter) Report() *hitrate.Report {
+	p := m.current.Load()
+	if p == nil {
+		return nil
+	}
+	roundLength := time.Duration(len(p.ledger.Servers)) * scrapeSpacing
+	if recent := p.ledger.Recent; len(recent) > 0 {
+		roundLength = max(roundLength, min(recent[len(recent)-1].Length, hitrate.Window))
+	}
+	if time.Since(p.at) > 2*roundLength+staleSlack {
+		return p.ledger.report(true)
+	}
+	return p.report
+}
+
+// publish makes l the current ledger, unless that is at least as new.
+func (m *Meter) publish(l *ledger, encoded []byte) {
+	m.publishing.Lock()
+	defer m.publishing.Unlock()
+	if l.Round > m.round() {
+		m.current.Store(&publication{ledger: l, encoded: encoded, report: l.report(false), at: time.Now()})
+	}
+}
+
+// round returns the round of the current ledger, or 0.
+func (m *Meter) round() uint64 {
+	if p := m.current.Load(); p != nil {
+		return p.ledger.Round
+	}
+	return 0
+}
+
+// Follow copies the leader's ledger until ctx ends.
+func (m *Meter) Follow(ctx context.Context) error {
+	for backoff.Sleep(ctx, followInterval) {
+		if m.opts.Directory.Version().Registered > 0 { // A cluster without MP servers has nothing to copy.
+			m.fetch(ctx, m.opts.Cluster.AskLeader)
+		}
+	}
+	return nil
+}
+
+// fetch adopts the ledger of another replica if it is newer. Errors are expected, for example from a replica of an
+// earlier release, and show as a stale report.
+func (m *Meter) fetch(ctx context.Context, ask func(context.Context, string, []byte) ([]byte, error)) {
+	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+	defer cancel()
+	encoded, err := ask(ctx, ledgerPath, strconv.AppendUint(nil, m.round(), 10))
+	if err != nil || len(encoded) == 0 {
+		return
+	}
+	if l, err := decodeLedger(encoded); err == nil {
+		m.publish(l, encoded)
+	}
+}
+
+// PeerHandler serves this replica's ledger. A request names the round that the sender has, and the response is empty
+// unless this replica has a later one.
+func (m *Meter) PeerHandler() http.Handler {
+	mux := http.NewServeMux()
+	mux.HandleFunc(ledgerPath, func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(io.LimitReader(r.Body, 32))
+		known, _ := strconv.ParseUint(string(body), 10, 64) // An unreadable round counts as 0.
+		if p := m.current.Load(); p != nil && p.ledger.Round > known {
+			_, _ = w.Write(p.encoded) // After an error, the other replica asks again.
+		}
+	})
+	return mux
+}

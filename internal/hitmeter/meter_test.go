@@ -1,0 +1,138 @@
+package hitmeter
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+)
+
+func TestMeter_TotalsEqualTheServersCounters(t *testing.T) {
+	for seed := range uint64(5) {
+		withFixture(t, func(t *testing.T, f *fixture) {
+			rng := rand.New(rand.NewPCG(seed, 0))
+			ids := []string{"a", "b", "c"}
+			for _, id := range ids {
+				f.start(id, false)
+			}
+			var requested, hit uint64
+			for step := range 60 {
+				id := ids[rng.IntN(len(ids))]
+				n := 1 + rng.Uint64N(1000)
+				f.serve(id, n, n/3)
+				requested, hit = requested+n, hit+n/3
+				switch rng.IntN(6) {
+				case 0: // A restart loses what was not scraped. The new process may overtake the old counters.
+					f.settle()
+					f.start(id, false)
+				case 1:
+					f.elect(rng.IntN(3))
+				case 2: // The new leader has just restarted.
+					f.settle()
+					f.elect(-1)
+					leader := rng.IntN(3)
+					f.restartReplica(leader)
+					f.elect(leader)
+				case 3: // The server expires, and returns with its counters.
+					f.directory.Deregister(id, 0, 0)
+					f.settle()
+					f.register(id, false)
+				case 4:
+					if got := f.settle().Total; got.Requested != requested || got.Hit != hit {
+						t.Fatalf("seed %d, step %d: got %+v, want %d of %d tokens", seed, step, got, hit, requested)
+					}
+				}
+				time.Sleep(time.Duration(rng.IntN(4000)) * time.Millisecond)
+			}
+		})
+	}
+}
+
+func TestMeter_RatesCoverOnlyRecentTraffic(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		f.start("a", false)
+		f.change("a", func(s *fakeServer) { s.started = time.Now().Add(-time.Hour) })
+		f.serve("a", 1000, 1000)
+		if got := f.settle(); got.Served != nil || got.Total.Hit != 1000 {
+			t.Errorf("got %+v for a server's earlier history, want totals but no rate", got)
+		}
+		f.serve("a", 100, 25)
+		f.elect(1)
+		if got := f.settle(); *got.Served != 0.25 || *got.Models["m"].L1 != 0.25 || *got.LastMinute.Served != 0.25 {
+			t.Errorf("got %+v, want a hit rate of 0.25", got)
+		}
+		time.Sleep(time.Minute)
+		if got := f.settle(); got.Served == nil || got.LastMinute.Served != nil {
+			t.Errorf("got %+v after a minute, want a rate only for the whole window", got)
+		}
+		time.Sleep(hitrate.Window)
+		if got := f.settle(); got.Served != nil {
+			t.Errorf("got the rate %v after an idle window, want none", *got.Served)
+		}
+	})
+}
+
+func TestMeter_ReportsWhatItDoesNotKnow(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		time.Sleep(time.Minute)
+		if got := f.meters[0].Report(); got != nil {
+			t.Errorf("got %+v without servers, want no report", got)
+		}
+		f.start("a", false)
+		f.start("b", false)
+		f.serve("a", 100, 50)
+		f.change("b", func(s *fakeServer) { s.failure = errors.New("connection refused") })
+		got := f.settle()
+		want := []hitrate.ScrapeError{{Server: "b", Error: "connection refused"}}
+		if c := got.Servers; *got.Served != 0.5 || c.Scraped != 1 || c.Failed != 1 || !slices.Equal(c.Errors, want) {
+			t.Errorf("got %+v, want the rate of a and the error of b", got)
+		}
+		f.elect(-1)
+		time.Sleep(time.Minute)
+		if got := f.settle(); !got.Stale || got.Served != nil || got.Total.Hit != 50 {
+			t.Errorf("got %+v without a leader, want stale totals and no rate", got)
+		}
+	})
+}
+
+func TestMeter_ScrapesALargeFleetAtAConstantRate(t *testing.T) {
+	const servers = 3000
+	withFixture(t, func(t *testing.T, f *fixture) {
+		for i := range servers {
+			id := fmt.Sprintf("lmcache-server-%016x", rand.Uint64())
+			f.start(id, false)
+			f.serve(id, rand.Uint64N(1e10), uint64(i))
+		}
+		const elapsed = 130 * time.Second
+		time.Sleep(elapsed)
+		var scrapes int64
+		f.locked(func() {
+			for _, s := range f.servers {
+				scrapes += s.scrapes
+			}
+		})
+		report, size := f.meters[2].Report(), len(f.meters[2].current.Load().encoded)
+		t.Logf("%d scrapes in %s; a follower copies %d bytes per round", scrapes, elapsed, size)
+		if scrapes > 51*int64(elapsed.Seconds()) || size > 200<<10 || report.Servers.Scraped != servers {
+			t.Errorf("got %d scrapes, a ledger of %d bytes and %+v", scrapes, size, report.Servers)
+		}
+	})
+}
+
+func TestLedger_ForgetsTheLongestAbsentServers(t *testing.T) {
+	l := (&ledger{}).next()
+	l.record("registered", reading{})
+	l.record("oldest", reading{})
+	l = l.next()
+	for i := range maxAbsentServers {
+		l.record(fmt.Sprint(i), reading{})
+	}
+	l.finishRound(time.Second, map[string]bool{"registered": true})
+	if _, kept := l.Servers["oldest"]; kept || len(l.Servers) != maxAbsentServers+1 {
+		t.Errorf("got %d servers (oldest kept: %v), want all but the oldest", len(l.Servers), kept)
+	}
+}

@@ -1,0 +1,175 @@
+package hitmeter
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+)
+
+const (
+	// maxModels limits the models that are reported by name. Further models are combined under otherModels.
+	maxModels   = 100
+	otherModels = "(other)"
+	// maxModelBytes limits the length of a reported model name.
+	maxModelBytes = 256
+)
+
+// byModel holds token counts by model name.
+type byModel map[string]hitrate.Tokens
+
+// add adds tokens to a model, or to otherModels if there is no room for another name.
+func (m byModel) add(model string, tokens hitrate.Tokens) {
+	if _, known := m[model]; !known && len(m) >= maxModels {
+		model = otherModels
+	}
+	m[model] = m[model].Plus(tokens)
+}
+
+// modelLabel returns a model name that is valid as a Prometheus label and survives JSON unchanged.
+func modelLabel(name string) string {
+	return strings.ToValidUTF8(name[:min(len(name), maxModelBytes)], "\uFFFD")
+}
+
+// reading is the result of one scrape of an MP server.
+type reading struct {
+	models byModel // summed over all cache salts
+	// started is the start time of the process in Unix seconds, or 0 if unknown. It identifies the process.
+	started float64
+	// uptime is the age of the process by its own clock, or 0 if unknown.
+	uptime time.Duration
+	// loadedKeys counts the keys that the server began to load from L2 or from peers, for engines or for prefetches.
+	// It is valid if countsLoads is true.
+	loadedKeys  uint64
+	countsLoads bool
+}
+
+const (
+	lmcachePrefix   = "lmcache_mp_"
+	startTimeMetric = "process_start_time_seconds"
+	// LMCache increases loadsMetric before it reports the loaded keys as stored.
+	loadsMetric  = lmcachePrefix + "l2_prefetch_load_submitted_objects_chunks_total"
+	writesMetric = lmcachePrefix + "l1_write_chunks_total"
+)
+
+// tokenField returns the field of t that one of LMCache's counters fills, or nil for any other metric. These counters
+// appear after the server's first lookup.
+func tokenField(t *hitrate.Tokens, metric []byte) *uint64 {
+	switch string(metric) {
+	case lmcachePrefix + "lookup_requested_tokens_total":
+		return &t.Requested
+	case lmcachePrefix + "lookup_hit_tokens_total":
+		return &t.Hit
+	case lmcachePrefix + "lookup_hit_l1_tokens_total":
+		return &t.HitL1
+	case lmcachePrefix + "lookup_hit_l2_tokens_total":
+		return &t.HitL2
+	case lmcachePrefix + "lookup_prompt_tokens_total":
+		return &t.Prompt
+	case lmcachePrefix + "lookup_request_hit_tokens_total":
+		return &t.PromptHit
+	}
+	return nil
+}
+
+var errNoMetrics = errors.New("/metrics has no LMCache metrics; the server may be running with --disable-metrics, " +
+	"--disable-observability or --otlp-endpoint")
+
+// parseReading extracts the counters from a response in the Prometheus text format. now is the server's time, or zero.
+// Most of a response is histograms, so only the lines with a wanted name are parsed.
+func parseReading(text []byte, now time.Time) (reading, error) {
+	r := reading{models: byModel{}}
+	var fromLMCache, hasWrites bool
+	for line := range bytes.Lines(text) {
+		line = bytes.TrimSpace(line)
+		nameEnd := bytes.IndexAny(line, "{ \t")
+		if nameEnd < 0 {
+			continue
+		}
+		name := line[:nameEnd]
+		fromLMCache = fromLMCache || bytes.HasPrefix(name, []byte(lmcachePrefix))
+		hasWrites = hasWrites || string(name) == writesMetric
+		var tokens hitrate.Tokens
+		field := tokenField(&tokens, name)
+		if field == nil && string(name) != loadsMetric && string(name) != startTimeMetric {
+			continue
+		}
+		model, value, ok := parseSample(string(line[nameEnd:]))
+		switch {
+		case !ok:
+			return reading{}, fmt.Errorf("/metrics has an invalid sample of %s", name)
+		case field != nil:
+			*field = uint64(value)
+			r.models.add(modelLabel(model), tokens)
+		case string(name) == loadsMetric:
+			r.loadedKeys += uint64(value)
+		default:
+			r.started = value
+		}
+	}
+	if !fromLMCache {
+		return reading{}, errNoMetrics
+	}
+
+	// A counter is absent until it first increases. Hits in L2 without any load mean that it has another name.
+	r.countsLoads = hasWrites
+	for model, tokens := range r.models {
+		r.countsLoads = r.countsLoads && (r.loadedKeys > 0 || tokens.HitL2 == 0)
+		if byTier := tokens.HitL1 + tokens.HitL2; byTier > 0 { // A scrape can fall between the counters' updates.
+			tokens.Hit = byTier
+			r.models[model] = tokens
+		}
+	}
+	if r.started > 0 && !now.IsZero() {
+		r.uptime = max(now.Sub(time.Unix(int64(r.started), 0)), time.Second)
+	}
+	return r, nil
+}
+
+// maxCounter is the largest value that a float64 counts exactly.
+const maxCounter = 1 << 53
+
+// parseSample parses the labels and the value that follow a metric name, and returns the model_name label.
+func parseSample(text string) (model string, value float64, ok bool) {
+	text, hasLabels := strings.CutPrefix(strings.TrimSpace(text), "{")
+	for hasLabels {
+		text = strings.TrimLeft(text, ", \t")
+		if rest, closed := strings.CutPrefix(text, "}"); closed {
+			text = rest
+			break
+		}
+		name, rest, _ := strings.Cut(text, "=")
+		var label string
+		if label, text, ok = cutQuoted(strings.TrimSpace(rest)); !ok {
+			return "", 0, false
+		}
+		if strings.TrimSpace(name) == "model_name" {
+			model = label
+		}
+	}
+	number, _, _ := strings.Cut(strings.TrimSpace(text), " ") // A timestamp may follow.
+	value, err := strconv.ParseFloat(number, 64)
+	return model, value, err == nil && value >= 0 && value <= maxCounter
+}
+
+var unescapeLabel = strings.NewReplacer(`\\`, `\`, `\"`, `"`, `\n`, "\n")
+
+// cutQuoted returns the label value at the start of text, and the text after it.
+func cutQuoted(text string) (value, rest string, ok bool) {
+	if !strings.HasPrefix(text, `"`) {
+		return "", "", false
+	}
+	for i := 1; i < len(text); i++ {
+		switch text[i] {
+		case '\\':
+			i++
+		case '"':
+			return unescapeLabel.Replace(text[1:i]), text[i+1:], true
+		}
+	}
+	return "", "", false
+}

@@ -1,0 +1,127 @@
+// Package hitrate defines how cache hit rates are counted and reported.
+//
+// Callers: internal/hitmeter produces the reports, and the REST servers and the CLI show them.
+package hitrate
+
+import (
+	"net/http"
+	"time"
+)
+
+// Window is the period that the rates in a Report cover.
+const Window = 5 * time.Minute
+
+// UncountedHeader is a request header that leaves a lookup out of the predicted hit rate, whatever its value. The CLI
+// sends it, because an operator's lookups say nothing about the fleet's traffic.
+const UncountedHeader = "X-Kvctrl-Uncounted"
+
+// Counts reports whether a lookup request counts toward the predicted hit rate.
+func Counts(r *http.Request) bool {
+	_, uncounted := r.Header[UncountedHeader]
+	return !uncounted
+}
+
+// Tokens are the token counts from which the rates are computed.
+type Tokens struct {
+	// Requested counts the tokens that engines looked up in MP servers. It excludes the prefix that an engine had in
+	// its own cache, and the incomplete chunk at the end of a prompt.
+	Requested uint64 `json:"requested"`
+	// Hit counts the requested tokens that were found. HitL1 and HitL2 divide it by tier, except for servers that do
+	// not report tiers. LMCache counts a hit at a peer as L2.
+	Hit   uint64 `json:"hit"`
+	HitL1 uint64 `json:"hit_l1"`
+	HitL2 uint64 `json:"hit_l2"`
+	// Prompt counts whole prompts, and PromptHit the part that either the engine or its MP server had cached.
+	Prompt    uint64 `json:"prompt"`
+	PromptHit uint64 `json:"prompt_hit"`
+	// Computed counts the tokens that engines computed and stored, and Recomputed those that another server held.
+	Computed   uint64 `json:"computed"`
+	Recomputed uint64 `json:"recomputed"`
+}
+
+func (t *Tokens) fields() [8]*uint64 {
+	return [...]*uint64{&t.Requested, &t.Hit, &t.HitL1, &t.HitL2, &t.Prompt, &t.PromptHit, &t.Computed, &t.Recomputed}
+}
+
+// Plus returns the sum of t and other.
+func (t Tokens) Plus(other Tokens) Tokens {
+	addends := other.fields()
+	for i, field := range t.fields() {
+		*field += *addends[i]
+	}
+	return t
+}
+
+// Since returns the increase from earlier to t. It returns false if a count has decreased.
+func (t Tokens) Since(earlier Tokens) (increase Tokens, ok bool) {
+	before := earlier.fields()
+	for i, field := range t.fields() {
+		if *field < *before[i] {
+			return Tokens{}, false
+		}
+		*field -= *before[i]
+	}
+	return t, true
+}
+
+// Rates are fractions from 0 to 1. A rate is nil if it is unknown, or if there was nothing to measure.
+type Rates struct {
+	Served          *float64 `json:"served"`
+	L1              *float64 `json:"l1"`
+	L2              *float64 `json:"l2"`
+	WithGPU         *float64 `json:"with_gpu"`
+	RecomputedShare *float64 `json:"recomputed_share"`
+}
+
+// Rates returns the rates of the counts.
+func (t Tokens) Rates() Rates {
+	rates := Rates{
+		Served:          ratio(t.Hit, t.Requested),
+		WithGPU:         ratio(t.PromptHit, t.Prompt),
+		RecomputedShare: ratio(t.Recomputed, t.Computed),
+	}
+	if t.HitL1+t.HitL2 == t.Hit {
+		rates.L1, rates.L2 = ratio(t.HitL1, t.Requested), ratio(t.HitL2, t.Requested)
+	}
+	return rates
+}
+
+func ratio(part, whole uint64) *float64 {
+	if whole == 0 {
+		return nil
+	}
+	return new(min(float64(part)/float64(whole), 1))
+}
+
+// Figures describe the whole fleet or one model.
+type Figures struct {
+	Rates // of the last Window
+	// Total sums the counters of all server processes that the cluster has scraped, including those that have ended.
+	Total Tokens `json:"total_tokens"`
+}
+
+// Report is the hit_rate section of GET /admin/status. It must not be modified.
+type Report struct {
+	Figures
+	WindowSeconds int                `json:"window_seconds"`
+	Models        map[string]Figures `json:"models"`
+	Servers       Coverage           `json:"servers"`
+	// Stale is true if this replica has no recent figures from the leader. All rates are then nil.
+	Stale bool `json:"stale"`
+	// LastMinute is for charts, which need a shorter period than Window.
+	LastMinute Rates `json:"-"`
+}
+
+// Coverage describes the latest scrape of the fleet.
+type Coverage struct {
+	Scraped int `json:"scraped"`
+	// Failed counts the servers whose last two scrapes failed. One failure is normal while a server starts.
+	Failed int           `json:"failed"`
+	Errors []ScrapeError `json:"errors,omitempty"` // the first few of the failed servers
+}
+
+// ScrapeError says why the counters of an MP server cannot be read.
+type ScrapeError struct {
+	Server string `json:"instance_id"`
+	Error  string `json:"error"`
+}
