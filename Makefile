@@ -129,7 +129,7 @@ page: go chromium ## test the web UI in headless Chromium, including accessibili
 	go test -count=1 -v ./internal/testutil/browser
 
 screenshots: go chromium ## retake the web UI screenshots in docs/
-	go test -count=1 ./internal/testutil/browser -run '^TestPage_(Engines|ServersScreenshot)$$' -shots $(CURDIR)/docs
+	go test -count=1 ./internal/testutil/browser -run '^TestPage_Screenshots$$' -shots $(CURDIR)/docs
 
 demo: build ## run a scripted demo: bootstrap, lookups, operations and leader failover
 	scripts/demo.sh

@@ -1,7 +1,7 @@
 #!/bin/sh
-# Implements `make demo`. Three replicas bootstrap a cluster, simulated LMCache engines connect,
-# every replica serves lookups, and the leader is killed. The demo then repeats the failover with
-# simulated MP servers. It needs only the kvctrld binary, uses free ports, and keeps its data and
+# Implements `make demo`. Three replicas bootstrap a cluster, simulated MP servers connect, every
+# replica serves lookups, a server is drained, and the leader is killed. The demo ends with an example
+# of in-process engines. It needs only the kvctrld binary, uses free ports, and keeps its data and
 # logs in a temporary directory that it removes on exit.
 set -eu
 
@@ -82,12 +82,12 @@ start() {
 	eval "pid_$1=$!"
 }
 
-# Waits until a command succeeds, 15 seconds at most.
+# Waits until a command succeeds, a minute at most.
 until_ok() {
 	tries=0
 	until "$@" >/dev/null 2>&1; do
 		tries=$((tries + 1))
-		[ "$tries" -lt 150 ] || fail "timed out waiting for: $*"
+		[ "$tries" -lt 600 ] || fail "timed out waiting for: $*"
 		sleep 0.1
 	done
 }
@@ -99,9 +99,17 @@ leader() { on "$1" status --json | sed -n 's/.*"leader": *{[^}]*"url": *"\([^"]*
 one_leader() {
 	first=$(leader 1 2>/dev/null) && [ -n "$first" ] && [ "$(leader 2 2>/dev/null)" = "$first" ] && [ "$(leader 3 2>/dev/null)" = "$first" ]
 }
-one_of_two() { first=$(leader "$follower" 2>/dev/null) && [ -n "$first" ] && [ "$(leader "$other" 2>/dev/null)" = "$first" ]; }
 # number URL prints the number of the replica with that URL.
 number() { for n in 1 2 3; do if [ "$1" = "$(url $n)" ]; then echo "$n"; fi; done; }
+# find_roles sets led, follower and other to the numbers of the leader and the followers.
+find_roles() {
+	asked=$ask ask=url
+	until_ok one_leader
+	led=$(number "$(leader 1)")
+	follower=$((led % 3 + 1))
+	other=$((follower % 3 + 1))
+	ask=$asked
+}
 
 form() {
 	for n in 1 2 3; do start "$n"; done
@@ -135,80 +143,28 @@ echo "The cluster formed in $(seconds "$began")."
 until_ok complete 1
 run 1 status
 
-say "2. Three simulated LMCache engines start, each connected to a different replica. sim-0 has stored a prompt with tokens 0 to 1023."
-pulls="127.0.0.1:$(($(port 1) + 1)),127.0.0.1:$(($(port 2) + 1)),127.0.0.1:$(($(port 3) + 1))"
-replies="127.0.0.1:$(($(port 1) + 2)),127.0.0.1:$(($(port 2) + 2)),127.0.0.1:$(($(port 3) + 2))"
-"$kvctrld" simulate --instances 3 --rate 20 --heartbeat 200ms --prompt 0..1023 --pull "$pulls" --reply "$replies" >"$dir/fleet.log" 2>&1 &
-fleet=$!
-for n in 1 2 3; do until_ok holds "$n" sim-0; done
-run 3 workers
-
-say "3. A router looks up which engine has the longest cached prefix of a prompt. Every replica serves lookups from its own memory."
-for n in 1 2 3; do run "$n" lookup --tokens 0..1099; done
-
-until_ok one_leader # on a busy machine it may have changed
-led=$(number "$(leader 1)")
-follower=$((led % 3 + 1))
-other=$((follower % 3 + 1))
-say "4. Any replica accepts operations. Replica $follower, a follower, forwards them to the leader, replica $led."
-run "$follower" pin sim-0 --tokens 0..1023
-run "$follower" move sim-0 sim-1 --tokens 0..1023 --copy
-until_ok holds "$other" sim-1
-run "$other" lookup --tokens 0..1023
-run "$follower" health sim-1
-
-say "5. The leader, replica $led, is killed with kill -9."
-kill -9 "$(pid "$led")"
-began=$(now_ms)
-wait "$(pid "$led")" 2>/dev/null || true
-eval "pid_$led="
-echo "The other replicas keep serving lookups, even without a leader:"
-run "$other" lookup --tokens 0..1023
-run "$follower" lookup --tokens 0..1023
-echo "A write waits until a new leader is elected:"
-run "$follower" pin sim-1 --tokens 0..1023 || fail "a write through a surviving replica failed"
-echo "The write succeeded $(seconds "$began") after the kill."
-echo "The demo has no load balancer, so the engine that was connected to replica $led sends no heartbeats until that replica is back."
-run "$other" status
-
-say "6. The cluster keeps working with two replicas."
-if ! run "$other" move sim-1 sim-2 --tokens 0..1023 --copy; then
-	echo "The leader changed again, which can happen on a busy machine. kvctrl never repeats an interrupted operation on an engine, so the demo retries:"
-	until_ok one_of_two
-	run "$other" move sim-1 sim-2 --tokens 0..1023 --copy
-fi
-until_ok holds "$follower" sim-2
-run "$follower" lookup --tokens 0..1023
-run "$follower" events
-
-say "7. Replica $led restarts with its old data and catches up."
-start "$led"
-until_ok complete "$led"
-until_ok holds "$led" sim-0
-run "$led" status
-end "$fleet"
-fleet=
-echo "The fleet has stopped, so the state no longer changes. At the same index, all replicas have the same digest:"
-same() {
-	digest=$(on 1 digest) && [ "$digest" = "$(on 2 digest)" ] && [ "$digest" = "$(on 3 digest)" ]
-}
-until_ok same
-for n in 1 2 3; do run "$n" digest; done
-
-say "8. The same replicas also coordinate LMCache's MP servers. Three simulated MP servers start, and mp-0 stores a prompt."
-"$kvctrld" simulate --coordinator "$(mp_url 1),$(mp_url 2),$(mp_url 3)" --instances 3 --prompt 0..1023 >"$dir/servers.log" 2>&1 &
+say "2. Three simulated MP servers start, and a router sends them conversations. mp-0 has stored a prompt with tokens 0 to 1023."
+"$kvctrld" simulate --coordinator "$(mp_url 1),$(mp_url 2),$(mp_url 3)" --instances 3 --prompt 0..1023 --routing cache-aware >"$dir/servers.log" 2>&1 &
 servers=$!
 ask=mp_url
 for n in 1 2 3; do until_ok holds "$n" mp-0; done
 run 3 instances
-ask=url
-until_ok one_leader
-led=$(number "$(leader 1)")
-follower=$((led % 3 + 1))
-other=$((follower % 3 + 1))
-ask=mp_url
 
-say "9. The leader, replica $led, is killed while a new MP server starts. With LMCache's single coordinator down, that server's engine could not start."
+say "3. A router looks up which server has the longest cached prefix of a prompt. Every replica serves lookups from its own memory."
+for n in 1 2 3; do run "$n" lookup --tokens 0..1099; done
+
+say "4. The leader reads the hit rate from the servers' own counters."
+measured() { on 1 status | grep '^Served hit rate .*%'; }
+until_ok measured
+on 1 status | grep '^Served hit rate\|^Recomputed share'
+
+find_roles
+say "5. Any replica accepts operations. Before mp-0 is shut down, a drain copies its cache to the other servers."
+run "$follower" drain mp-0
+run "$other" lookup --tokens 0..1023
+
+find_roles
+say "6. The leader, replica $led, is killed with kill -9 while a new MP server starts. With LMCache's single coordinator down, that server's engine could not start."
 kill -9 "$(pid "$led")"
 began=$(now_ms)
 "$kvctrld" simulate --coordinator "$(mp_url "$follower")" --instances 1 --name late- --rate -1 >"$dir/late.log" 2>&1 &
@@ -226,9 +182,37 @@ late=
 end "$servers"
 servers=
 
-say "10. Summary of the simulated fleets:"
-cat "$dir/fleet.log" "$dir/servers.log"
-for n in "$follower" "$other"; do
+say "7. Replica $led restarts with its old data and catches up."
+start "$led"
+until_ok complete "$led"
+echo "The fleet has stopped, so the state no longer changes. At the same index, all replicas have the same digest:"
+same() {
+	digest=$(on 1 digest) && [ "$digest" = "$(on 2 digest)" ] && [ "$digest" = "$(on 3 digest)" ]
+}
+until_ok same
+for n in 1 2 3; do run "$n" digest; done
+
+say "8. The same replicas also serve engines with in-process LMCache. Three simulated engines start, and sim-0 copies a prompt to sim-1."
+pulls="127.0.0.1:$(($(port 1) + 1)),127.0.0.1:$(($(port 2) + 1)),127.0.0.1:$(($(port 3) + 1))"
+replies="127.0.0.1:$(($(port 1) + 2)),127.0.0.1:$(($(port 2) + 2)),127.0.0.1:$(($(port 3) + 2))"
+"$kvctrld" simulate --instances 3 --rate 20 --heartbeat 200ms --prompt 0..1023 --pull "$pulls" --reply "$replies" >"$dir/fleet.log" 2>&1 &
+fleet=$!
+ask=url
+for n in 1 2 3; do until_ok holds "$n" sim-0; done
+find_roles
+if ! run "$follower" move sim-0 sim-1 --tokens 0..1023 --copy; then
+	echo "The leader changed, which can happen on a busy machine. kvctrl never repeats an interrupted operation on an engine, so the demo retries:"
+	until_ok one_leader
+	run "$follower" move sim-0 sim-1 --tokens 0..1023 --copy
+fi
+until_ok holds "$other" sim-1
+run "$other" lookup --tokens 0..1023
+end "$fleet"
+fleet=
+
+say "9. Summary of the simulated fleets:"
+cat "$dir/servers.log" "$dir/fleet.log"
+for n in 1 2 3; do
 	alive "$n" || fail "replica $n exited"
 done
 

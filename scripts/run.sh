@@ -1,9 +1,9 @@
 #!/bin/sh
 # Usage: run.sh [NET]
 #
-# Implements `make run`: starts three replicas on NET.1 to NET.3 (default 127.0.0) with simulated engines
-# and MP servers, and runs until Ctrl-C. If the ports are in use, it picks other addresses. On exit, it
-# stops every process that it started and removes its temporary data directory.
+# Implements `make run`: starts three replicas on NET.1 to NET.3 (default 127.0.0) with simulated MP
+# servers, in-process engines and conversations, and runs until Ctrl-C. If the ports are in use, it picks other
+# addresses. On exit, it stops every process that it started and removes its temporary data directory.
 set -eu
 
 kvctrld=${KVCTRLD:-bin/kvctrld}
@@ -64,6 +64,7 @@ wait_for() {
 start_replicas() {
 	rest=$((9000 + $2)) mp=$((9300 + $2)) pull=$((8300 + $2)) reply=$((8400 + $2)) beat=$((8082 + $2)) peer=$((9400 + $2))
 	urls=http://$1.1:$rest,http://$1.2:$rest,http://$1.3:$rest
+	mp_urls=http://$1.1:$mp,http://$1.2:$mp,http://$1.3:$mp
 	for n in 1 2 3; do
 		if "$kvctrld" alive "http://$1.$n:$rest/healthz" 2>/dev/null; then return 1; fi
 	done
@@ -103,28 +104,32 @@ n3_leads() {
 }
 wait_for "n3 to become the leader" n3_leads
 
-echo "Starting simulated engines and MP servers"
-start engines simulate --prompt 0..1023 --pull "$net.1:$pull,$net.2:$pull" --reply "$net.1:$reply,$net.2:$reply"
-start servers simulate --prompt 0..1023 --coordinator "http://$net.1:$mp,http://$net.2:$mp"
+echo "Starting simulated MP servers, in-process engines and their routers"
+start servers simulate --prompt 0..1023 --coordinator "http://$net.1:$mp,http://$net.2:$mp" \
+	--routing cache-aware --lookup-url "$mp_urls"
+start engines simulate --prompt 0..1023 --pull "$net.1:$pull,$net.2:$pull" --reply "$net.1:$reply,$net.2:$reply" \
+	--routing cache-aware --lookup-url "$urls" --rate 5
 
 # Each replica detects the engines' hash settings from its own first hit, so look the prompt up on all three.
 finds() { "$kvctrld" lookup --tokens 0..1023 --addr "$1" | grep -q "^$2 "; }
 for n in 1 2 3; do
-	wait_for "the simulated engines" finds "http://$net.$n:$rest" sim-0
 	wait_for "the simulated MP servers" finds "http://$net.$n:$mp" mp-0
+	wait_for "the simulated engines" finds "http://$net.$n:$rest" sim-0
 done
+measured() { "$kvctrld" status --addr "$mp_urls" | grep -q '^Served hit rate .*%'; }
+wait_for "the first hit rate" measured
 
 cat <<TEXT
 
-Web UI: http://$net.1:$rest (engines), http://$net.1:$mp (MP servers)
+Web UI: http://$net.1:$mp (in-process engines: http://$net.1:$rest)
 
-In another terminal, run:
+In another terminal, look up a prompt, and drain the server that holds it:
 
-  export KVCTRL_ADDR=$urls
-  $kvctrld status
+  export KVCTRL_ADDR=$mp_urls
   $kvctrld lookup --tokens 0..1023
+  $kvctrld drain mp-0
 
-To test failover, kill the leader (n3) and repeat the commands:
+Then kill the leader (n3), and see with "$kvctrld status" that the cluster keeps working:
 
   kill -9 $n3_pid
 

@@ -14,8 +14,9 @@ import (
 	"time"
 )
 
-// quickStartCommands returns the kvctrld commands in the code blocks of the README's quick start.
-func quickStartCommands(t *testing.T, root string) string {
+// quickStartCommands returns the kvctrld commands in the code blocks of the README's quick start: those before the step
+// that kills the leader, and those after it.
+func quickStartCommands(t *testing.T, root string) (beforeKill, afterKill string) {
 	t.Helper()
 	readme, err := os.ReadFile(filepath.Join(root, "README.md"))
 	if err != nil {
@@ -23,25 +24,29 @@ func quickStartCommands(t *testing.T, root string) string {
 	}
 	_, section, _ := strings.Cut(string(readme), "\n## Quick start\n")
 	section, _, _ = strings.Cut(section, "\n## ")
-	var commands string
-	for _, m := range regexp.MustCompile(`(?m)^(?:\$ )?(bin/kvctrld .*\n)`).FindAllStringSubmatch(section, -1) {
-		commands += m[1]
+	commandsIn := func(text string) (commands string) {
+		for _, m := range regexp.MustCompile(`(?m)^(?:\$ )?(bin/kvctrld .*\n)`).FindAllStringSubmatch(text, -1) {
+			commands += m[1]
+		}
+		return commands
 	}
-	if !strings.Contains(section, "\nmake run ") || commands == "" {
-		t.Fatalf("got this quick start, want make run and kvctrld commands in it:\n%s", section)
+	before, after, _ := strings.Cut(section, "kill -9")
+	beforeKill, afterKill = commandsIn(before), commandsIn(after)
+	if !strings.Contains(section, "\nmake run ") || beforeKill == "" || afterKill == "" {
+		t.Fatalf("got this quick start, want make run, and kvctrld commands before and after a kill:\n%s", section)
 	}
-	return commands
+	return beforeKill, afterKill
 }
 
-// TestQuickStart follows the README: it starts what make run starts, runs the README's commands, kills the replica that
-// make run names, and runs the same commands again. Stopping make run leaves no process and no file behind.
+// TestQuickStart follows the README: it starts what make run starts, runs the README's commands, and kills the replica
+// that make run names. Stopping make run leaves no process and no file behind.
 func TestQuickStart(t *testing.T) {
 	t.Parallel()
 	root, err := moduleRoot()
 	if err != nil {
 		t.Fatal(err)
 	}
-	commands := quickStartCommands(t, root)
+	beforeKill, afterKill := quickStartCommands(t, root)
 
 	dir, temporary := t.TempDir(), t.TempDir()
 	if err := os.Mkdir(filepath.Join(dir, "bin"), 0o755); err != nil {
@@ -86,25 +91,31 @@ func TestQuickStart(t *testing.T) {
 	const retry = `bin/kvctrld() { for _ in $(seq 60); do if out=$(command bin/kvctrld "$@"); then echo "$out"; ` +
 		`return; fi; sleep 1; done; return 1; }` + "\n"
 	const awaitDeadReplica = `until bin/kvctrld status | grep -q '^! .*n3'; do sleep 0.2; done` + "\n"
+	for _, command := range printed[1 : len(printed)-1] {
+		if !strings.Contains(beforeKill, command) {
+			t.Errorf("make run suggests %q, which is not in the README", command)
+		}
+	}
+	const prompt = ` .* 1024 +1024 `
 	for _, phase := range []struct {
 		name, script string
+		want         []string
 		problems     int
 	}{
-		{"before the kill", strings.Join(printed[:len(printed)-1], "") + commands, 0},
-		{"after the kill", printed[0] + printed[len(printed)-1] + awaitDeadReplica + commands, 1},
+		{"before the kill", printed[0] + beforeKill + "bin/kvctrld status\n",
+			[]string{`^sim-0 .* 1024$`, `^mp-0` + prompt, `^drain succeeded`, `^mp-[123]` + prompt, `^n3 +leader`}, 0},
+		{"after the kill", printed[0] + printed[len(printed)-1] + awaitDeadReplica + afterKill,
+			[]string{`^n[12] +leader`, `^Served hit rate .*: [1-9].*%`, `^Recomputed share .*%`, `copied 1024`}, 1},
 	} {
 		output, err := command("bash", "-ec", retry+phase.script).Output()
 		if err != nil {
 			t.Errorf("%s: %v in\n%s", phase.name, err, phase.script)
 		}
 		count := func(pattern string) int { return len(regexp.MustCompile(pattern).FindAll(output, -1)) }
-		for _, pattern := range []string{`(?m)^n3 `, `(?m)^mp-0 .* 1024 `, `(?m)^sim-0 .* 1024$`, `copied 1024`} {
-			if count(pattern) == 0 {
+		for _, pattern := range phase.want {
+			if count("(?m)"+pattern) == 0 {
 				t.Errorf("%s: got no match for %s in\n%s", phase.name, pattern, output)
 			}
-		}
-		if got := count(`(?m)^1\. not_stored`); got != 2 {
-			t.Errorf("%s: not_stored ranks first on %d planes, want 2, in\n%s", phase.name, got, output)
 		}
 		if got := count(`(?m)^! `); got != phase.problems {
 			t.Errorf("%s: got %d problems, want %d, in\n%s", phase.name, got, phase.problems, output)

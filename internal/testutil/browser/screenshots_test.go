@@ -1,0 +1,90 @@
+//go:build !race
+
+package browser
+
+import (
+	"bufio"
+	"flag"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+)
+
+var (
+	shots     = flag.String("shots", "", "write the manual's screenshots into this directory")
+	shotsLoad = flag.Duration("shots-load", 3*time.Minute, "how long the demo runs before the screenshots")
+)
+
+// startDemo starts what make run starts, and returns the addresses of its two web UIs.
+func startDemo(t *testing.T) (servers, engines string) {
+	t.Helper()
+	demo := exec.Command("../../../scripts/run.sh")
+	demo.Env, demo.Stderr = append(os.Environ(), "KVCTRLD="+e2e.Binary(t)), t.Output()
+	out, err := demo.StdoutPipe()
+	if err == nil {
+		err = demo.Start()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		_ = demo.Process.Signal(syscall.SIGTERM)
+		_ = demo.Wait()
+	})
+	for lines := bufio.NewScanner(out); lines.Scan(); {
+		if urls := regexp.MustCompile(`http://[\d.:]+`).FindAllString(lines.Text(), -1); len(urls) == 2 {
+			return urls[0], urls[1]
+		}
+	}
+	t.Fatal("the demo printed no address")
+	return "", ""
+}
+
+// TestPage_Screenshots takes the manual's screenshots of the demo.
+func TestPage_Screenshots(t *testing.T) {
+	if *shots == "" {
+		t.Skip("runs only with -shots")
+	}
+	servers, engines := startDemo(t)
+	time.Sleep(*shotsLoad) // The charts fill in real time.
+	b := Start(t)
+	save := func(p *Page, name string) {
+		t.Helper()
+		p.Await(`charts.length && $("health").className === "health good" && performance.now() - snapshot.at < 3000`)
+		if err := p.Screenshot(filepath.Join(*shots, name)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	lookUp := func(p *Page) {
+		t.Helper()
+		p.Await(`snapshot`)
+		p.Do(`$("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
+		p.Await(`$("found").querySelector("table")`)
+	}
+
+	phone := b.Open(servers, 390, 844)
+	phone.SetDarkMode(true)
+	save(phone, "page-phone.png")
+
+	p := b.Open(engines, 1440, 940)
+	lookUp(p)
+	save(p, "page-engines.png")
+
+	p = b.Open(servers, 1440, 720)
+	p.Await(`snapshot`)
+	p.Do(`$("fleet").rows[3].querySelector("button").click()`)
+	p.Await(`$("act").open`)
+	save(p, "page-command.png")
+	p.Do(`$("act-yes").click()`)
+	p.Await(rows("fleet") + `.some(r => /drained/.test(r))`)
+
+	p = b.Open(servers, 1440, 1240)
+	lookUp(p)
+	save(p, "page.png")
+}
