@@ -74,7 +74,8 @@ func TestBlank_WarningStatesTheEffect(t *testing.T) {
 func TestBlank_EveryFlagOfTheOtherCommandsIsReported(t *testing.T) {
 	for i, cmd := range allSubcommands(newRootCommand()) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
-			if _, isSetting := f.Value.(*option); isSetting || f.Name == "config" || f.Annotations[emptyIsValid] != nil {
+			_, isSetting := f.Value.(*option)
+			if isSetting || f.Name == "config" || f.Annotations[emptyIsValid] != nil {
 				return
 			}
 			fresh := allSubcommands(newRootCommand())[i]

@@ -75,7 +75,8 @@ func mpSettings(c *config) optionGroup {
 
 	options := []*option{
 		setting(&mp.Timeout, "instance-timeout", 30*time.Second, "",
-			"time without a heartbeat after which an MP server expires",
+			"time without a heartbeat after which an MP server expires; three times as long while its HTTP port "+
+				"still responds",
 			positive),
 		setting(&mp.CheckInterval, c.mpName("health-check-interval"), 10*time.Second, "",
 			"interval between checks for expired MP servers; 0 disables expiry", nonNegative),

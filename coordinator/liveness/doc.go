@@ -16,8 +16,9 @@
 // progress of the event streams in its own state. When the stream of an unregistered server stalls for the timeout,
 // the server's L1 chunks are hidden from lookups, and later removed.
 //
-// A replica that is cut off from the leader sends its servers to other replicas. A server that can reach no other
-// replica expires, and registers again after the partition.
+// A replica that is cut off from the leader sends its servers to other replicas, but a replica on a lost machine
+// cannot. The leader therefore probes the HTTP port of a server that has timed out, and keeps a responsive server for
+// up to three timeouts. A server that reaches no replica for longer expires, and registers again when it can.
 //
 // Below format level 4, the state cannot record that a registration was restored from a backup. The leader therefore
 // expires such registrations at once, and running servers register again.

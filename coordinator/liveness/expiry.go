@@ -50,7 +50,7 @@ func (t *Tracker) runOnLeader(ctx context.Context, _ uint64) error {
 // routers still learn which servers are suspect.
 func (t *Tracker) trackWithoutExpiry(ctx context.Context) {
 	for {
-		t.checkTimeouts()
+		t.checkTimeouts(t.opts.Timeout)
 		if !backoff.Sleep(ctx, trackOnlyInterval) {
 			return
 		}
@@ -58,8 +58,8 @@ func (t *Tracker) trackWithoutExpiry(ctx context.Context) {
 }
 
 // checkTimeouts calls lastSeenTable.check with the current contents of the directory.
-func (t *Tracker) checkTimeouts() (expiredServers []directory.Server, stalledStreams []directory.Reporter) {
-	return t.lastSeen.check(t.directory.State().Servers, t.directory.ActiveReporters(), t.opts.Timeout)
+func (t *Tracker) checkTimeouts(timeout time.Duration) (timedOut []directory.Server, stalled []directory.Reporter) {
+	return t.lastSeen.check(t.directory.State().Servers, t.directory.ActiveReporters(), timeout)
 }
 
 // expireRestored removes the registrations that were restored below format level 4, where the state cannot record
@@ -92,8 +92,8 @@ func (t *Tracker) expireRestored(ctx context.Context) bool {
 // expireTimedOut proposes one log entry that removes the servers that have timed out. The same entry makes the
 // directory delete the data of servers that have been absent for long enough.
 func (t *Tracker) expireTimedOut(ctx context.Context) error {
+	expiredServers, stalledStreams := t.findExpired(ctx)
 	now := t.now()
-	expiredServers, stalledStreams := t.checkTimeouts()
 	if len(expiredServers) == 0 && len(stalledStreams) == 0 && !t.directory.HasExpiredStreams(now) {
 		return nil
 	}

@@ -49,6 +49,9 @@ type Options struct {
 	// CheckInterval is how often the leader checks for servers that have timed out. If it is not positive, servers
 	// never expire.
 	CheckInterval time.Duration
+	// Probe reports whether a server responds on its HTTP port. A server that has timed out stays registered while it
+	// does, for up to three times Timeout. If Probe is nil, the server expires at once.
+	Probe func(context.Context, directory.Server) bool
 	// Logger receives log messages. By default, they are discarded.
 	Logger hclog.Logger
 }

@@ -291,7 +291,7 @@ func (p *process) addCoordinator() error {
 	c := p.Coordinator
 	tracker := liveness.New(liveness.Options{
 		Log: p.node, Leader: p.node, Directory: p.directory, Timeout: c.Timeout, CheckInterval: c.CheckInterval,
-		Logger: p.log.Named("liveness"),
+		Probe: isServerHealthy, Logger: p.log.Named("liveness"),
 	})
 	events := outbox.New(outbox.Options{
 		Log: p.node, Directory: p.directory, TokenMemory: c.TokenMemory, Logger: p.log.Named("outbox"),

@@ -1,0 +1,77 @@
+package liveness
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// This file gives a server that has timed out a second chance. Its heartbeats may be going to a replica whose machine
+// is lost: Kubernetes keeps such a replica in its Service for up to 55 s, and session affinity keeps its clients there.
+
+const (
+	// maxSilenceFactor is the multiple of Options.Timeout after which a server expires even if it responds to probes.
+	// The limit is needed because the address may belong to another process by now, and because the index of a server
+	// that reports no events becomes stale.
+	maxSilenceFactor = 3
+
+	probeTimeout      = 3 * time.Second
+	maxProbesInFlight = 256
+	// probeWindow is the time during which one check starts probes. The remaining servers wait for the next check.
+	probeWindow = 5 * time.Second
+)
+
+// findExpired returns the servers that have timed out and fail a probe, and the streams that have stalled.
+func (t *Tracker) findExpired(ctx context.Context) ([]directory.Server, []directory.Reporter) {
+	timedOut, stalledStreams := t.checkTimeouts(t.opts.Timeout)
+	if len(timedOut) == 0 || t.opts.Probe == nil {
+		return timedOut, stalledStreams
+	}
+	expires := map[uint64]bool{} // by registration ID
+	overdue, _ := t.checkTimeouts(maxSilenceFactor * t.opts.Timeout)
+	for _, server := range overdue {
+		expires[server.Lease] = true
+	}
+	candidates := slices.DeleteFunc(timedOut, func(s directory.Server) bool { return expires[s.Lease] })
+	failed := t.probe(ctx, candidates)
+	for _, server := range failed {
+		expires[server.Lease] = true
+	}
+	if kept := len(candidates) - len(failed); kept > 0 {
+		t.opts.Logger.Warn("MP servers have missed their heartbeats, but stay registered while their HTTP ports respond",
+			"servers", kept, "limit", maxSilenceFactor*t.opts.Timeout,
+			"hint", "check whether their coordinator URL leads to a replica that is down")
+	}
+
+	timedOut, stalledStreams = t.checkTimeouts(t.opts.Timeout) // Heartbeats may have arrived during the probes.
+	return slices.DeleteFunc(timedOut, func(s directory.Server) bool { return !expires[s.Lease] }), stalledStreams
+}
+
+// probe probes as many servers as fit into probeWindow, and returns those that failed.
+func (t *Tracker) probe(ctx context.Context, servers []directory.Server) (failed []directory.Server) {
+	hasFailed := make([]bool, len(servers))
+	var probes errgroup.Group
+	probes.SetLimit(maxProbesInFlight)
+	started := time.Now()
+	for i, server := range servers {
+		probes.Go(func() error {
+			if time.Since(started) < probeWindow {
+				probeCtx, cancel := context.WithTimeout(ctx, probeTimeout)
+				defer cancel()
+				hasFailed[i] = !t.opts.Probe(probeCtx, server) && ctx.Err() == nil
+			}
+			return nil
+		})
+	}
+	_ = probes.Wait() // No probe returns an error.
+	for i, server := range servers {
+		if hasFailed[i] {
+			failed = append(failed, server)
+		}
+	}
+	return failed
+}
