@@ -44,6 +44,8 @@ type clientCommand struct {
 	prompt   *tokenids.Prompt // the parsed prompt
 	selector modelSelector    // modelFlags merged with the attributes of the prompt file
 
+	capturedJSON *[]byte // receives the --json output during captureJSON
+
 	// Set by connect.
 	client       *restClient
 	replicas     []probeResult // usable replicas, the preferred replica first
@@ -82,7 +84,7 @@ func newClientCommand(use, short string, run func(c *clientCommand, args []strin
 	c.tls.addFlags(flags)
 	flags.StringVar(&c.tokenFile, "token-file", "",
 		"file with an API token, for clusters with authentication (or set KVCTRL_TOKEN to the token)")
-	flags.BoolVar(&c.jsonOutput, "json", false, "print the server's JSON response")
+	flags.BoolVar(&c.jsonOutput, "json", false, "print JSON instead of a table")
 	return c
 }
 
@@ -103,7 +105,7 @@ func newRequestCommand[T any](
 // and returns that error.
 func printResponse[T any](c *clientCommand, response []byte, requestErr error, printRows func(io.Writer, T)) error {
 	if c.jsonOutput && requestErr == nil {
-		return printLines(c.OutOrStdout(), string(response))
+		return c.printJSONResponse(response)
 	}
 	decoded, err := decodeResponse[T](response, requestErr)
 	if err != nil {

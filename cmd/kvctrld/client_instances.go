@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"io"
 	"net/url"
+	"regexp"
+	"strings"
 
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -14,14 +16,56 @@ import (
 
 // newInstances returns the instances command, which lists the instances of both planes.
 func newInstances() *clientCommand {
-	return newClientCommand("instances", "list engines and MP servers with their cache usage and health",
-		func(c *clientCommand, _ []string) error { return c.runOnActivePlanes(c.listEngines, c.listServers) })
+	c := newClientCommand("instances [PATTERN]", "list MP servers and engines with their cache usage and health",
+		func(c *clientCommand, args []string) error {
+			filter := newNameFilter(args)
+			return c.runOnActivePlanes(
+				func() error { return c.listEngines(filter) }, func() error { return c.listServers(filter) })
+		})
+	c.Long = "Lists the MP servers and engines with their cache usage and health. A PATTERN selects instances by " +
+		"their ID, and may contain the wildcards * and ?."
+	return c.withWatchFlag()
+}
+
+// nameFilter selects instances by ID. The zero value selects all.
+type nameFilter struct{ pattern *regexp.Regexp }
+
+// newNameFilter returns the filter for an optional argument with the wildcards * and ?. Unlike in a path, they also
+// match the slashes in an ID.
+func newNameFilter(args []string) nameFilter {
+	if len(args) == 0 {
+		return nameFilter{}
+	}
+	quoted := regexp.QuoteMeta(strings.ToValidUTF8(args[0], "?"))
+	return nameFilter{regexp.MustCompile("(?s)^" + strings.NewReplacer(`\*`, ".*", `\?`, ".").Replace(quoted) + "$")}
+}
+
+func (f nameFilter) matches(id string) bool { return f.pattern == nil || f.pattern.MatchString(id) }
+
+// listInstances returns a plane's response to GET /instances, without the instances that the filter excludes.
+func (c *clientCommand) listInstances(plane replica.Plane, filter nameFilter) ([]byte, error) {
+	raw, err := c.get(plane, "/instances")
+	if filter.pattern == nil {
+		return raw, err
+	}
+	response, err := decodeResponse[jsonObject](raw, err)
+	selected := []jsonObject{}
+	for _, instance := range fieldOf[[]jsonObject](response, "instances") {
+		if filter.matches(fieldOf[string](instance, "instance_id")) {
+			selected = append(selected, instance)
+		}
+	}
+	return withField(raw, "instances", selected), err
 }
 
 // listEngines prints a table of the in-process engines, with one row per worker and storage backend.
-func (c *clientCommand) listEngines() error {
-	response, err := c.get(replica.Engines, "/instances")
+func (c *clientCommand) listEngines(filter nameFilter) error {
+	response, err := c.listInstances(replica.Engines, filter)
 	return printResponse(c, response, err, func(w io.Writer, fleet httpapi.Instances) {
+		if len(fleet.Instances) == 0 && filter.pattern != nil {
+			row(w, "no engine matches the pattern")
+			return
+		}
 		if len(fleet.Instances) == 0 {
 			row(w, "no engine or MP server is registered yet")
 			return

@@ -1,9 +1,7 @@
 package main
 
 import (
-	"bytes"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -60,15 +58,13 @@ type engineHits []engineHit
 
 // UnmarshalJSON decodes an object of the form {"instance": ["location", tokens], ...}, and keeps its order.
 func (h *engineHits) UnmarshalJSON(data []byte) error {
-	decoder := json.NewDecoder(bytes.NewReader(data))
-	if token, err := decoder.Token(); err != nil || token != json.Delim('{') {
-		return errors.New("layout_info is not a JSON object")
+	var object jsonObject
+	if err := json.Unmarshal(data, &object); err != nil {
+		return fmt.Errorf("layout_info: %w", err)
 	}
-	for decoder.More() {
-		instance, keyErr := decoder.Token()
-		hit := engineHit{instance: fmt.Sprint(instance)}
-		valueErr := decoder.Decode(&[]any{&hit.location, &hit.tokens})
-		if err := errors.Join(keyErr, valueErr); err != nil {
+	for _, field := range object {
+		hit := engineHit{instance: field.key}
+		if err := json.Unmarshal(field.value, &[]any{&hit.location, &hit.tokens}); err != nil {
 			return err
 		}
 		*h = append(*h, hit)

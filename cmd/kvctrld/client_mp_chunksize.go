@@ -3,7 +3,6 @@ package main
 import (
 	"io"
 	"net/http"
-	"strconv"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
@@ -17,8 +16,9 @@ func newChunkSize() *clientCommand {
 		if err != nil || len(args) == 0 {
 			return response, err
 		}
-		newSize, err := strconv.ParseInt(args[0], 10, 64)
-		if err != nil || newSize < 1 {
+		size, isInteger := parseInteger(args[0])
+		newSize := int64(size)
+		if !isInteger || newSize < 1 {
 			return nil, usageErrorf("invalid chunk size %q: want a positive number of tokens", args[0])
 		}
 		current, err := decodeResponse[chunkSizeResponse](response, nil)

@@ -37,13 +37,22 @@ type coordinatorStatus struct {
 	VLLMEngines []replica.VLLMEngine `json:"vllm_engines"`
 }
 
-// formatEventStatus returns the EVENTS column for an MP server: "none" if the server has sent no cache events, "some
-// lost" with the affected tiers after an event gap, and otherwise "complete".
+// formatEventStatus returns the EVENTS column for an MP server.
 func (s *coordinatorStatus) formatEventStatus(serverID string) string {
-	if _, hasStream := s.Ingest.Streams[serverID]; !hasStream {
-		return "none"
+	state, tiers := s.eventState(serverID)
+	if len(tiers) > 0 {
+		return "some lost (" + strings.Join(tiers, ", ") + ")"
 	}
-	var tiers []string
+	return state
+}
+
+// eventState returns "none" if an MP server has sent no cache events, "some_lost" with the affected tiers after an
+// event gap, and otherwise "complete".
+func (s *coordinatorStatus) eventState(serverID string) (state string, tiers []string) {
+	tiers = []string{}
+	if _, hasStream := s.Ingest.Streams[serverID]; !hasStream {
+		return "none", tiers
+	}
 	for _, pool := range s.Repair.Incomplete {
 		// An L2 pool is also incomplete, without any lost event, if its content at the server's start is unknown.
 		lostEvents := pool.Tier == "l1" || pool.Batches+pool.Events > 0
@@ -52,9 +61,9 @@ func (s *coordinatorStatus) formatEventStatus(serverID string) string {
 		}
 	}
 	if len(tiers) > 0 {
-		return "some lost (" + strings.Join(tiers, ", ") + ")"
+		return "some_lost", tiers
 	}
-	return "complete"
+	return "complete", tiers
 }
 
 // formatLastHeartbeat returns the age of an MP server's last heartbeat, such as "1.5s ago", or "-" if it is unknown.
@@ -67,12 +76,9 @@ func (s *coordinatorStatus) formatLastHeartbeat(serverID string) string {
 }
 
 // listServers prints a table of the vLLM engines, if any, and a table of the MP servers with their cache usage and
-// health. With --json, it prints only the response of GET /instances.
-func (c *clientCommand) listServers() error {
-	response, err := c.get(replica.Servers, "/instances")
-	if err == nil && c.jsonOutput {
-		return printLines(c.OutOrStdout(), string(response))
-	}
+// health.
+func (c *clientCommand) listServers(filter nameFilter) error {
+	response, err := c.listInstances(replica.Servers, filter)
 	fleet, err := decodeResponse[serverList](response, err)
 	if err != nil {
 		return err
@@ -80,6 +86,12 @@ func (c *clientCommand) listServers() error {
 	status, err := decodeResponse[coordinatorStatus](c.get(replica.Servers, "/status"))
 	if err != nil {
 		return err
+	}
+	status.VLLMEngines = slices.DeleteFunc(status.VLLMEngines, func(e replica.VLLMEngine) bool {
+		return !filter.matches(e.Pod) && !filter.matches(e.Server)
+	})
+	if c.jsonOutput {
+		return c.printServersAsJSON(response, status)
 	}
 	usages, err := decodeResponse[struct{ Instances []api.Usage }](c.get(replica.Servers, "/instances/usage"))
 	if err != nil {
@@ -121,6 +133,51 @@ func (c *clientCommand) listServers() error {
 			row(w, cells...)
 		}
 	})
+}
+
+// printServersAsJSON prints the response of GET /instances, with the data behind the other columns of the table.
+func (c *clientCommand) printServersAsJSON(response []byte, status coordinatorStatus) error {
+	fetchByID := func(path string) (map[string]jsonObject, error) {
+		list, err := decodeResponse[struct{ Instances []jsonObject }](c.get(replica.Servers, path))
+		byID := map[string]jsonObject{}
+		for _, item := range list.Instances {
+			byID[fieldOf[string](item, "instance_id")] = item
+		}
+		return byID, err
+	}
+	usages, err := fetchByID("/instances/usage")
+	if err != nil {
+		return err
+	}
+	footprints, _ := fetchByID("/instances/worth") // Older releases do not have the route.
+	document, err := decodeResponse[jsonObject](response, nil)
+	if err != nil {
+		return err
+	}
+	servers := fieldOf[[]jsonObject](document, "instances")
+	for i := range servers {
+		server := &servers[i]
+		id := fieldOf[string](*server, "instance_id")
+		server.set("seconds_since_heartbeat", valueOrNull(status.Registry.SecondsSinceHeartbeat, id))
+		server.set("usage", valueOrNull(usages, id))
+		server.set("footprint", valueOrNull(footprints, id))
+		state, tiers := status.eventState(id)
+		server.set("events", state)
+		server.set("tiers_with_lost_events", tiers)
+	}
+	document.set("instances", servers)
+	if len(status.VLLMEngines) > 0 {
+		document.set("vllm_engines", status.VLLMEngines)
+	}
+	return c.printJSONResponse(document.encode())
+}
+
+// valueOrNull returns the value of a key, or nil, which stands for an unknown value in JSON.
+func valueOrNull[V any](m map[string]V, key string) any {
+	if value, ok := m[key]; ok {
+		return value
+	}
+	return nil
 }
 
 // fetchFootprints returns, by server ID, the formatted amount of data that only that MP server holds. Errors are

@@ -107,10 +107,11 @@ func (c *clientCommand) lookupServers(tokens []int64, instance string) error {
 	}
 	var holders []serverMatch
 	var engines []engineMatch
+	var merged jsonObject
 	for i, m := range slices.Concat(models, c.engineOnlyModels(&selection, models)) {
 		result, err := c.matchPrompt(m, tokens, instance)
 		if err == nil && c.jsonOutput {
-			err = printLines(c.OutOrStdout(), string(result.raw))
+			err = mergeMatches(&merged, result.raw, m)
 		}
 		if err != nil {
 			return err
@@ -121,7 +122,7 @@ func (c *clientCommand) lookupServers(tokens []int64, instance string) error {
 		engines = append(engines, result.engines...)
 	}
 	if c.jsonOutput {
-		return nil
+		return c.printMatchesAsJSON(merged)
 	}
 	holders = slices.DeleteFunc(holders, func(m serverMatch) bool { return m.Tokens == 0 && len(engines) > 0 })
 	holders = longestDistinct(holders, func(m serverMatch) (int, string) {
@@ -131,6 +132,55 @@ func (c *clientCommand) lookupServers(tokens []int64, instance string) error {
 		return e.Tokens, fmt.Sprintf("%q %d %q %q", e.Address, e.Rank, e.salt, e.adapter)
 	})
 	return printTable(c.Command, func(w io.Writer) { printLookup(w, holders, engines, instance) })
+}
+
+// matchLists are the arrays in a response of POST /directory/match.
+var matchLists = []string{"instances", "shared", "engines"}
+
+// mergeMatches adds the response of POST /directory/match for the model m to merged. Each match gets the fields of m
+// that it lacks, because the response does not repeat them.
+func mergeMatches(merged *jsonObject, raw []byte, m modelIdentity) error {
+	response, err := decodeResponse[jsonObject](raw, nil)
+	if err != nil {
+		return err
+	}
+	identity := jsonObject{{"model_name", encodeJSON(m.Name)}, {"cache_salt", encodeJSON(m.Salt)}}
+	if m.WorldSize != 0 {
+		identity.set("world_size", m.WorldSize)
+	}
+	if len(m.Tags) > 0 {
+		identity.set("tags", m.Tags)
+	}
+	for _, field := range response {
+		if !slices.Contains(matchLists, field.key) {
+			merged.set(field.key, field.value)
+			continue
+		}
+		matches := fieldOf[[]jsonObject](*merged, field.key)
+		for _, match := range fieldOf[[]jsonObject](response, field.key) {
+			for _, attribute := range identity {
+				if match.index(attribute.key) < 0 {
+					match = append(match, attribute)
+				}
+			}
+			matches = append(matches, match)
+		}
+		merged.set(field.key, matches)
+	}
+	return nil
+}
+
+// printMatchesAsJSON prints the result of mergeMatches, with the longest matches first.
+func (c *clientCommand) printMatchesAsJSON(merged jsonObject) error {
+	for _, list := range matchLists {
+		matches := longestDistinct(fieldOf[[]jsonObject](merged, list), func(match jsonObject) (int, string) {
+			return fieldOf[int](match, "tokens"), string(match.encode())
+		})
+		if len(matches) > 0 || list != "engines" { // The response also omits an empty list of engines.
+			merged.set(list, append([]jsonObject{}, matches...))
+		}
+	}
+	return c.printJSONResponse(merged.encode())
 }
 
 // longestDistinct sorts matches by length, longest first, and keeps the first match for each key.

@@ -137,7 +137,8 @@ func (c *clientCommand) pinOnServers(flags pinFlags) error {
 	if flags.ttl > 0 && pin.ExpiresAt == 0 {
 		summary += "; the pin already existed without a TTL, and does not expire"
 	}
-	if !c.jsonOutput && c.isUncached(body["token_ids"].([]int64)) {
+	if c.isUncached(body["token_ids"].([]int64)) {
+		raw = withField(raw, "not_stored", true)
 		summary += "; no server has stored them yet, and they are protected as soon as one does"
 	}
 	return printResponse(c, raw, nil, func(w io.Writer, _ any) { row(w, summary) })
@@ -275,7 +276,7 @@ func newPins() *clientCommand {
 	flags.StringVar(&salt, "salt", "", "cache_salt of a tenant; only the pins of this tenant are listed")
 	flags.IntVar(&offset, "offset", 0, "number of pins to skip")
 	flags.IntVar(&limit, "limit", 1000, "maximum number of pins to list, up to 10000")
-	return c
+	return c.withWatchFlag()
 }
 
 // printPins prints one page of pins as a table. offset is the number of pins before the page.

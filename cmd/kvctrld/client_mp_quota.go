@@ -24,7 +24,7 @@ const (
 
 // newQuota returns the quota command, which lists or sets the L2 storage quotas of tenants.
 func newQuota() *clientCommand {
-	c := newClientCommand("quota [TENANT [GIB | none]]",
+	c := newClientCommand("quota [TENANT [SIZE | none]]",
 		"show or set a tenant's L2 storage quota on MP servers", func(c *clientCommand, args []string) error {
 			switch len(args) {
 			case 0:
@@ -36,7 +36,7 @@ func newQuota() *clientCommand {
 			}
 		})
 	c.Long = "Without arguments, lists each tenant's L2 usage and quota. With TENANT, shows that tenant. With a size " +
-		"in GiB, sets its quota; none removes the quota.\n\n" +
+		"such as 500GiB or 2TB, sets its quota; none removes the quota. A number without a unit means GiB.\n\n" +
 		"A tenant is identified by its cache_salt. The name _default stands for requests without a salt, and _others " +
 		"sets the default quota for tenants that have none.\n\n" +
 		"When a tenant exceeds its quota, its least recently used chunks are evicted."
@@ -85,18 +85,29 @@ func (q quotaTable) excessGiB(name string, limitGiB *float64) float64 {
 	return excess
 }
 
-// setQuota sets a tenant's quota to limitArg, which is a number of GiB or "none". It asks for confirmation if the new
-// quota would evict data.
+// parseQuota parses a size with a unit, or a plain number of GiB, and returns it in GiB.
+func parseQuota(text string) (gib float64, ok bool) {
+	if gib, ok := parseNumber(text); ok {
+		return gib, true
+	}
+	_, lacksUnit := parseInteger(text)
+	bytes, ok := parseByteSize(text)
+	return float64(bytes) / bytesPerGiB, ok && !lacksUnit
+}
+
+// setQuota sets a tenant's quota to limitArg, which is a size or "none". It asks for confirmation if the new quota
+// would evict data.
 func (c *clientCommand) setQuota(tenant, limitArg string) error {
-	gib, isNumber := parseNumber(limitArg)
+	gib, isNumber := parseQuota(limitArg)
 	if !isNumber && !strings.EqualFold(limitArg, "none") || gib < 0 || math.IsInf(gib, 1) {
-		return usageErrorf("invalid quota %q: want a number of GiB, or none", limitArg)
+		return usageErrorf("invalid quota %q: want a number of GiB, a size such as 2TiB, or none", limitArg)
 	}
 	var limitGiB *float64 // nil removes the quota
 	message := tenant + " has no quota"
 	if isNumber {
 		limitGiB = &gib
-		message = fmt.Sprintf("the quota of %s is %s GiB", tenant, strconv.FormatFloat(gib, 'f', -1, 64))
+		rounded, _ := strconv.ParseFloat(fmt.Sprintf("%.6g", gib), 64)
+		message = fmt.Sprintf("the quota of %s is %s GiB", tenant, strconv.FormatFloat(rounded, 'f', -1, 64))
 	}
 
 	current, _, err := c.fetchQuotas()
@@ -126,6 +137,9 @@ func (c *clientCommand) setQuota(tenant, limitArg string) error {
 // listQuotas prints the L2 usage and the quota of the named tenant, or of all tenants if name is empty.
 func (c *clientCommand) listQuotas(name string) error {
 	quotas, response, err := c.fetchQuotas()
+	if c.jsonOutput {
+		response = withField(response, "default_limit_gb", quotas.defaultLimitGiB)
+	}
 	return printResponse(c, response, err, func(w io.Writer, _ any) {
 		row(w, "TENANT", "IN L2 (GIB)", "QUOTA (GIB)")
 		for _, tenant := range quotas.tenants {

@@ -38,6 +38,7 @@ func newEvents() *clientCommand {
 			response, err := c.get(anyPlane, "/events"+c.queryFromFlags("kind", "status", "limit"))
 			return printResponse(c, response, err, printOperations)
 		})
+	c.Aliases = []string{"operations"}
 	flags := c.Flags()
 	flags.String("kind", "",
 		"kind of operation to list: clear, pin, compress, decompress or move for engines; delete, "+
@@ -46,7 +47,7 @@ func newEvents() *clientCommand {
 		"list only the cache operations (such as moves) with this status: pending, running, done, partial, failed, "+
 			"timed_out or interrupted")
 	flags.Int("limit", 100, "maximum number of operations to list, up to 1000")
-	return c
+	return c.withWatchFlag()
 }
 
 // newCheckFinish returns the check-finish command, which gets an operation's status from LMCache's /check_finish route.

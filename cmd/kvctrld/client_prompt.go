@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"regexp"
 	"strings"
 
 	"github.com/spf13/pflag"
@@ -89,11 +90,17 @@ func parsePromptArg(arg string, stdin io.Reader) (prompt tokenids.Prompt, err er
 	if err != nil && fileExists(arg) {
 		return prompt, fmt.Errorf("%w; to read the file, write @%s", err, arg)
 	}
+	if err != nil && promptFileName.MatchString(arg) {
+		return prompt, fmt.Errorf("%w; to read a file, write @%s", err, arg)
+	}
 	if len(prompt.Tokens) > tokenids.Most {
 		return prompt, fmt.Errorf("the prompt has more than %d tokens", tokenids.Most)
 	}
 	return prompt, err
 }
+
+// promptFileName matches an argument that looks like the name of a prompt file without the @.
+var promptFileName = regexp.MustCompile(`(?i)^[^@]\S*\.(jsonl?|txt|csv|log)$`)
 
 // fileExists reports whether path names an existing file or directory.
 func fileExists(path string) bool {

@@ -119,12 +119,12 @@ func TestText_RejectsInvalidFlagsAndInput(t *testing.T) {
 		args []string
 		want string
 	}{
-		{nil, "at least one of the flags in the group [tokens text]"},
-		{[]string{"--tokens", "1", "--text", "x"}, "none of the others can be"},
+		{nil, "missing --tokens or --text"},
+		{[]string{"--tokens", "1", "--text", "x"}, "cannot be used together"},
 		{[]string{"--text", "x"}, "--text needs --tokenizer FILE or --tokenize-url URL"},
 		{[]string{"--tokens", "1", "--tokenizer", "x"}, "--tokenize-url need --text"},
-		{[]string{"--text", "x", "--tokenizer", "a", "--tokenize-url", "b"}, "none of the others can be"},
-		{[]string{"--tokens", "1", "--no-special-tokens"}, "none of the others can be"},
+		{[]string{"--text", "x", "--tokenizer", "a", "--tokenize-url", "b"}, "cannot be used together"},
+		{[]string{"--tokens", "1", "--no-special-tokens"}, "cannot be used together"},
 		{[]string{"--tokens", "x"}, `token "x" is not an integer`},
 		{[]string{"--text", "@/nowhere", "--tokenizer", "x"}, "text: open /nowhere"},
 		{[]string{"--text", "@" + notUTF8, "--tokenizer", "x"}, "text: not UTF-8"},

@@ -174,8 +174,7 @@ func (c *clientCommand) newOperationID() string {
 }
 
 // runOnActivePlanes calls forEngines, forServers or both, depending on which planes have instances. If neither has any,
-// it prefers the in-process plane. With --json, the output must be one document, so only the plane of the port in
-// --addr is used.
+// it prefers the in-process plane.
 func (c *clientCommand) runOnActivePlanes(forEngines, forServers func() error) error {
 	if err := c.connect(); err != nil {
 		return err
@@ -193,10 +192,13 @@ func (c *clientCommand) runOnActivePlanes(forEngines, forServers func() error) e
 
 	mpPlaneActive := preferred.Servers > 0 || preferred.Ports.Servers != 0 && hasVLLMEngines(preferred.Status)
 	switch {
-	case preferred.Ports.Engines == 0, c.jsonOutput && preferred.Plane == replica.Servers:
+	case preferred.Ports.Engines == 0:
 		return forServers()
+	case c.jsonOutput && preferred.Plane == replica.Servers:
+		return c.printPlanesAsJSON(forServers, forEngines, replica.Engines, preferred.Workers > 0)
 	case c.jsonOutput:
-		return forEngines()
+		return c.printPlanesAsJSON(forEngines, forServers, replica.Servers,
+			mpPlaneActive && preferred.Ports.Servers != 0)
 	case preferred.Workers == 0 && mpPlaneActive:
 		return forServers()
 	case preferred.Ports.Servers == 0 || !mpPlaneActive:
@@ -215,6 +217,31 @@ func (c *clientCommand) runOnActivePlanes(forEngines, forServers func() error) e
 	enginesErr := forEngines()
 	fmt.Fprintln(c.OutOrStdout())
 	return errors.Join(enginesErr, forServers())
+}
+
+// printPlanesAsJSON prints one JSON document. Its top level is the result for the port in --addr, on which scripts
+// rely. If the other plane has instances, its result is the field "mp_servers" or "in_process".
+func (c *clientCommand) printPlanesAsJSON(forOwn, forOther func() error, other replica.Plane, isActive bool) error {
+	if !isActive {
+		return forOwn()
+	}
+	key, instances := "mp_servers", "MP servers"
+	if other == replica.Engines {
+		key, instances = "in_process", "engines"
+	}
+	if _, err := c.planeURL(c.preferredReplica(), other); err != nil {
+		warnf(c.Command, "skipping %s: %v", instances, err)
+		return forOwn()
+	}
+	response, ownErr := c.captureJSON(forOwn)
+	otherResponse, otherErr := c.captureJSON(forOther)
+	if json.Valid(otherResponse) {
+		if ownErr != nil {
+			response = []byte("{}")
+		}
+		response = withField(response, key, json.RawMessage(otherResponse))
+	}
+	return errors.Join(ownErr, otherErr, c.printJSONResponse(response))
 }
 
 // planeURL returns the base URL at which the target replica serves a plane. It prefers an address from --addr.

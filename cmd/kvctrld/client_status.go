@@ -2,6 +2,7 @@ package main
 
 import (
 	"cmp"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -28,7 +29,7 @@ func newStatus() *clientCommand {
 		"The exit code is 1 if no replica responds or the cluster has no leader. With --strict, it is also 1 if " +
 		"there is any problem."
 	c.Flags().BoolVar(&strict, "strict", false, "exit with code 1 if there is any problem; notices do not count")
-	return c
+	return c.withWatchFlag()
 }
 
 // showStatus prints the status of the preferred replica. It returns an error if the cluster has no leader or, with
@@ -38,7 +39,16 @@ func (c *clientCommand) showStatus(strict bool) error {
 		return err
 	}
 	status := c.preferredReplica()
+	reported := len(status.Problems)
 	status.Problems = c.collectProblems()
+	if c.jsonOutput && len(status.Problems) > reported {
+		response, _ := decodeResponse[jsonObject](status.raw, nil)
+		problems := fieldOf[[]json.RawMessage](response, "problems")
+		for _, problem := range status.Problems[reported:] {
+			problems = append(problems, encodeJSON(problem))
+		}
+		status.raw = withField(status.raw, "problems", problems)
+	}
 	err := printResponse(c, status.raw, status.err, func(w io.Writer, _ any) { printStatus(w, status.Status) })
 	if err != nil {
 		return err
@@ -50,7 +60,6 @@ func (c *clientCommand) showStatus(strict bool) error {
 	if !strict || len(problems) == 0 {
 		return nil
 	}
-	// The --json output has only one replica's response, so the error names the first problem.
 	return fmt.Errorf("the cluster has %s: %s", formatCount(len(problems), "problem"), problems[0].Detail)
 }
 
@@ -98,7 +107,7 @@ func (c *clientCommand) collectProblems() []replica.Problem {
 			advice += " If it has left the cluster, remove it from --addr and KVCTRL_ADDR."
 		}
 		problems = append(problems, replica.Problem{
-			Reason: replica.Reason{Detail: probe.describeFailure(), Advice: advice},
+			Reason: replica.Reason{Code: "address_unusable", Detail: probe.describeFailure(), Advice: advice},
 			Urgent: true,
 		})
 	}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -19,6 +20,7 @@ import (
 // configureParsing wraps each flag of cmd in a lenientValue, and validates its arguments with checkArguments unless the
 // command has its own validator.
 func configureParsing(cmd *cobra.Command) {
+	addOutputFlag(cmd)
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		if _, ok := f.Value.(*option); ok {
 			return
@@ -63,7 +65,30 @@ func commandLineError(cmd *cobra.Command, err error) error {
 	if ok {
 		text += " (did you mean " + strings.Join(strings.Fields(suggestions), " or ") + "?)"
 	}
-	return usageErrorf("%s; see %s --help", strings.TrimSpace(text), cmd.CommandPath())
+	return usageErrorf("%s; see %s --help", rewordFlagRule(strings.TrimSpace(text)), cmd.CommandPath())
+}
+
+// flagRules match cobra's messages about combinations of flags, for which it has no error types. The group captures
+// the names of the flags.
+var flagRules = []struct {
+	pattern             *regexp.Regexp
+	conjunction, format string
+}{
+	{regexp.MustCompile(`^required flag\(s\) (.*) not set$`), " and ", "missing %s"},
+	{regexp.MustCompile(`^at least one of the flags in the group \[(.*)] is required$`), " or ", "missing %s"},
+	{regexp.MustCompile(`none of the others can be; \[(.*)] were all set$`), " and ", "%s cannot be used together"},
+	{regexp.MustCompile(`^if any flags in the group \[(.*)] are set they must all`), " and ", "%s must be set together"},
+}
+
+// rewordFlagRule rewrites a message of flagRules in terms of the flags. It returns any other text unchanged.
+func rewordFlagRule(text string) string {
+	for _, rule := range flagRules {
+		if match := rule.pattern.FindStringSubmatch(text); match != nil {
+			names := strings.FieldsFunc(match[1], func(r rune) bool { return strings.ContainsRune(`", `, r) })
+			return fmt.Sprintf(rule.format, "--"+strings.Join(names, rule.conjunction+"--"))
+		}
+	}
+	return text
 }
 
 // flagError rewrites an error from pflag. For an invalid value, it states the expected form. For an unknown flag, it
@@ -74,8 +99,15 @@ func flagError(cmd *cobra.Command, err error) error {
 		if expected := valueTypes[flag.Value.Type()].expected; expected != "" {
 			return fmt.Errorf("--%s is %q, want %s", flag.Name, invalid.GetValue(), expected)
 		}
+		return fmt.Errorf("--%s is %q, %w", flag.Name, invalid.GetValue(), invalid.Unwrap())
+	}
+	if missing, ok := errors.AsType[*pflag.ValueRequiredError](err); ok {
+		return fmt.Errorf("--%s needs a value", missing.GetFlag().Name)
 	}
 	if unknown, ok := errors.AsType[*pflag.NotExistError](err); ok {
+		if shorthands := unknown.GetSpecifiedShortnames(); shorthands != "" {
+			err = fmt.Errorf("unknown flag: -%s", shorthands)
+		}
 		if suggestion := suggestFlag(cmd, unknown); suggestion != "" {
 			return fmt.Errorf("%w (did you mean %s?)", err, suggestion)
 		}

@@ -24,11 +24,11 @@ func TestCommandLine_UsageErrorsExitWithCode2AndNameTheCause(t *testing.T) {
 		{[]string{"lookup", "--tokens", "0..99999999"}, "more than"},
 		{[]string{"lookup", "--tokens", "@/nonexistent"}, "nonexistent"},
 		{[]string{"lookup", "--tokens", "[1,"}, "tokens"},
-		{[]string{"lookup"}, "[tokens text] is required; see kvctrld lookup --help"},
+		{[]string{"lookup"}, "missing --tokens or --text; see kvctrld lookup --help"},
 		{[]string{"move", "a", "--tokens", "1"},
 			"missing argument TO[/LOCATION]; usage: kvctrld move FROM"},
 		{[]string{"status", "extra"}, "extra"},
-		{[]string{"join"}, `"node-id", "peer-addr" not set`},
+		{[]string{"join"}, "missing --node-id and --peer-addr"},
 		{[]string{"join", "--node-id", "a", "--peer-addr", "b:1", "--url", "ftp://c"},
 			"--url: \"ftp://c\", want a URL"},
 		{[]string{"leave"}, "missing argument NODE"},
@@ -93,5 +93,20 @@ func TestCommandLine_WarnsAboutFlagsWithoutEffect(t *testing.T) {
 		if _, _, stderr := kvctrld(strings.Fields(line)...); !strings.Contains(stderr, "--"+flag+" has no effect") {
 			t.Errorf("%s: got stderr %q, want a warning about --%s", line, stderr, flag)
 		}
+	}
+}
+
+func TestUsageErrorsNameTheFlags(t *testing.T) {
+	for line, want := range map[string]string{
+		"join":                        "missing --node-id and --peer-addr;",
+		"lookup":                      "missing --tokens or --text;",
+		"lookup --tokens 1 --text a":  "--text and --tokens cannot be used together;",
+		"lookup --tokens":             "--tokens needs a value;",
+		"lookup --tokens 1 --tag a":   `--tag is "a", want name=value;`,
+		"lookup --tokens prompt.json": "write @prompt.json",
+		"status -o yaml":              `--output is "yaml", want table or json;`,
+		"status -x":                   "unknown flag: -x;",
+	} {
+		checkExit(t, exitConfig, want, strings.Fields(line)...)
 	}
 }

@@ -104,8 +104,8 @@ kvctrld diagnose --text @prompt.txt --tokenizer tokenizer.json`,
 	"instances": `
 kvctrld instances
 
-# Only the MP servers, as JSON
-kvctrld instances --json --addr http://10.0.0.1:9300`,
+# Follow some servers during a rolling update
+kvctrld instances 'gpu-node-*' --watch`,
 
 	"events": `
 kvctrld events --status failed --limit 10
@@ -173,8 +173,8 @@ kvctrld prefetch mp-1 --tokens @prompt.json`,
 kvctrld quota
 
 # Limit one tenant to 100 GiB, and every tenant without a quota to 10 GiB
-kvctrld quota tenant-a 100
-kvctrld quota _others 10
+kvctrld quota tenant-a 100GiB
+kvctrld quota _others 10GiB
 
 # Remove a quota
 kvctrld quota tenant-a none`,

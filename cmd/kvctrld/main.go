@@ -45,11 +45,7 @@ func runCommandLine(ctx context.Context, args []string, stdout, stderr io.Writer
 	if errors.Is(err, errInterrupted) { // Drop the wrapping text, which would suggest that the input is invalid.
 		err = errInterrupted
 	}
-	prefix := "kvctrld: "
-	for _, line := range errorLines(err) {
-		fmt.Fprintln(escapingWriter{stderr}, prefix+line)
-		prefix = ""
-	}
+	printError(stderr, err)
 	if exitErr, ok := errors.AsType[*exitError](err); ok {
 		return exitErr.code
 	}
@@ -57,6 +53,15 @@ func runCommandLine(ctx context.Context, args []string, stdout, stderr io.Writer
 		return exitInterrupted
 	}
 	return exitFailed
+}
+
+// printError prints the error of a command.
+func printError(stderr io.Writer, err error) {
+	prefix := "kvctrld: "
+	for _, line := range errorLines(err) {
+		fmt.Fprintln(escapingWriter{stderr}, prefix+line)
+		prefix = ""
+	}
 }
 
 // newRootCommand returns the kvctrld command with all of its subcommands.
@@ -73,10 +78,12 @@ func newRootCommand() *cobra.Command {
 	root.AddCommand(newServe(), newCoordinator(), newRelay(), newCheckConfig(), newVersion(), newSimulate(),
 		newEstimate(), newBench(), newMan(), newAlive(), newInspect())
 	for _, c := range newClientCommands() {
+		c.addNameCompletions()
 		root.AddCommand(c.Command)
 	}
 	for _, cmd := range allSubcommands(root) {
 		configureParsing(cmd)
+		addChoiceCompletions(cmd)
 		addExamples(cmd)
 	}
 	installHelp(root)

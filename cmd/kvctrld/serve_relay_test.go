@@ -23,8 +23,8 @@ func TestRelay_SaysWhatIsWrong(t *testing.T) {
 		args []string
 		code int
 	}{
-		`required flag(s) "coordinator" not set`: {nil, exitConfig},
-		`"ftp://a", want a URL`:                  {[]string{"--coordinator", "ftp://a"}, exitConfig},
+		"missing --coordinator": {nil, exitConfig},
+		`"ftp://a", want a URL`: {[]string{"--coordinator", "ftp://a"}, exitConfig},
 		`address "9300": want host:port`: {[]string{"--coordinator", "127.0.0.1:1", "--listen", "9300"},
 			exitConfig},
 		"in use by process": {[]string{"--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0",

@@ -11,7 +11,7 @@ func TestSimulate_RejectsInvalidFlags(t *testing.T) {
 		args       []string
 		wantStderr string
 	}{
-		{[]string{"simulate", "--mp", "--pull", "a:1"}, "[mp pull]"},
+		{[]string{"simulate", "--mp", "--pull", "a:1"}, "--mp and --pull"},
 		{[]string{"simulate", "--coordinator", "ftp://a"}, "--coordinator: "},
 		{[]string{"simulate", "--mp", "--chunk-size", "-1"}, "chunk size -1"},
 	} {

@@ -3,6 +3,7 @@ package main
 import (
 	"math"
 	"net/netip"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -27,7 +28,7 @@ var valueTypes = map[string]valueType{
 	"uint64":      {expected: "a non-negative integer", parse: returningAny(parseInteger)},
 	"float64":     {expected: "a number", parse: returningAny(parseNumber)},
 	"bool":        {expected: "true or false", parse: returningAny(parseBool)},
-	"duration":    {expected: "a duration such as 30s", parse: returningAny(parseDuration)},
+	"duration":    {expected: "a duration such as 30s, 5m or 7d", parse: returningAny(parseDuration)},
 	"stringSlice": {parse: normalizeList},
 	"intSlice":    {expected: "integers such as 1,2", parse: normalizeList},
 }
@@ -86,14 +87,14 @@ func parseByteSize(text string) (int64, bool) {
 	}
 	text = strings.ToLower(strings.ReplaceAll(unquote(text), " ", ""))
 	text = strings.TrimSuffix(text, "/s")
-	digits := strings.TrimRight(text, "kmgtib")
+	digits := strings.TrimRight(text, "kmgtpib")
 	unit := strings.TrimSuffix(text[len(digits):], "b")
 	prefix, isBinary := strings.CutSuffix(unit, "i")
 	base := 1000.0
 	if isBinary {
 		base = 1024
 	}
-	exponent := slices.Index([]string{"", "k", "m", "g", "t"}, prefix)
+	exponent := slices.Index([]string{"", "k", "m", "g", "t", "p"}, prefix)
 	size, isNumber := parseNumber(digits)
 	if exponent < 0 || !isNumber {
 		return 0, false
@@ -124,12 +125,25 @@ func parseBool(text string) (yes, ok bool) {
 // overflow of time.Duration.
 const maxDurationSeconds = 1_000_000_000
 
-// parseDuration parses a Go duration such as 30s or 1m30s. A plain number means seconds, as in LMCache.
+// daysOrWeeks matches the units of a duration that Go lacks.
+var daysOrWeeks = regexp.MustCompile(`[0-9.]+[dw]`)
+
+// parseDuration parses a duration such as 30s, 1m30s, 7d or 2w. A plain number means seconds, as in LMCache.
 func parseDuration(text string) (time.Duration, bool) {
 	if s, ok := parseNumber(text); ok {
 		return time.Duration(s * float64(time.Second)), math.Abs(s) <= maxDurationSeconds
 	}
-	d, err := time.ParseDuration(strings.ToLower(strings.ReplaceAll(unquote(text), " ", "")))
+	text = strings.ToLower(strings.ReplaceAll(unquote(text), " ", ""))
+	d, err := time.ParseDuration(daysOrWeeks.ReplaceAllStringFunc(text, func(part string) string {
+		days, err := strconv.ParseFloat(part[:len(part)-1], 64)
+		if err != nil {
+			return part
+		}
+		if strings.HasSuffix(part, "w") {
+			days *= 7
+		}
+		return strconv.FormatFloat(24*days, 'f', -1, 64) + "h"
+	}))
 	return d, err == nil
 }
 

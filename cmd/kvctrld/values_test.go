@@ -2,6 +2,9 @@ package main
 
 import (
 	"testing"
+	"time"
+
+	"github.com/spf13/pflag"
 )
 
 func TestParseByteSize_AcceptsDecimalAndBinaryUnits(t *testing.T) {
@@ -17,5 +20,54 @@ func TestParseByteSize_AcceptsDecimalAndBinaryUnits(t *testing.T) {
 		if got, ok := parseByteSize(text); ok {
 			t.Errorf("parseByteSize(%q): got %d, want an error", text, got)
 		}
+	}
+}
+
+func TestParseDuration_AcceptsDaysAndWeeks(t *testing.T) {
+	const day = 24 * time.Hour
+	for text, want := range map[string]time.Duration{
+		"1d": day, "30D": 30 * day, "1.5d": 36 * time.Hour, "1d12h": 36 * time.Hour, "2w 1d": 15 * day, "-1d": -day,
+	} {
+		if got, ok := parseDuration(text); !ok || got != want {
+			t.Errorf("parseDuration(%q): got %s, %t; want %s", text, got, ok, want)
+		}
+	}
+	for _, text := range []string{"d", ".d", "1.2.3d", "1dd", "1day", "1e3d", "999999d"} {
+		if got, ok := parseDuration(text); ok {
+			t.Errorf("parseDuration(%q): got %s, want an error", text, got)
+		}
+	}
+}
+
+func TestParseQuota_DefaultsToGiB(t *testing.T) {
+	for text, want := range map[string]float64{
+		"100": 100, "0.5": 0.5, "500GiB": 500, "2 TiB": 2048, "512Mi": 0.5, "1PiB": 1 << 20, "500GB": 500e9 / (1 << 30),
+	} {
+		if got, ok := parseQuota(text); !ok || got != want {
+			t.Errorf("parseQuota(%q): got %v, %t; want %v", text, got, ok, want)
+		}
+	}
+	for _, text := range []string{"GiB", "-1GiB", "5 apples", "0x10"} {
+		if got, ok := parseQuota(text); ok {
+			t.Errorf("parseQuota(%q): got %v, want an error", text, got)
+		}
+	}
+}
+
+func TestEverySizeAndDurationFlagAcceptsUnits(t *testing.T) {
+	for _, cmd := range allSubcommands(newRootCommand()) {
+		cmd.Flags().VisitAll(func(f *pflag.Flag) {
+			text := map[string]string{"duration": "1d", "size": "2GiB"}[f.Value.Type()]
+			if text == "" {
+				return
+			}
+			err := f.Value.Set(text)
+			if o, isSetting := f.Value.(*option); isSetting {
+				err = o.parse([]string{text})
+			}
+			if err != nil {
+				t.Errorf("%s --%s %s: %v", cmd.CommandPath(), f.Name, text, err)
+			}
+		})
 	}
 }
