@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -177,20 +178,18 @@ func (s *Server) addMissedHeartbeats(sample *planeSample, problems *replica.Prob
 
 // addTenantsOverQuota adds an urgent problem for each tenant whose L2 usage exceeds overQuotaFactor times its quota.
 func (s *Server) addTenantsOverQuota(problems *replica.Problems) {
-	consequence := ""
-	if s.loopEnabled("eviction") {
-		consequence = ", so the excess is being evicted"
-	}
+	evidence := sync.OnceValue(s.collectEvictionEvidence)
 	tenants, _ := s.tenantQuotas(chunks.L2.String())
 	for _, salt := range slices.Sorted(maps.Keys(tenants)) {
 		usedGiB := float64(tenants[salt].Usage)
 		quotaGiB := float64(s.opts.Directory.EffectiveQuota(salt)) / gib // negative if the tenant has no quota
 		if quotaGiB >= 0 && usedGiB > overQuotaFactor*quotaGiB {
+			consequence, advice := evidence().describe(salt, usedGiB-quotaGiB)
 			problems.Of(kindTenant, cmp.Or(salt, "_default"), replica.Problem{Urgent: true, Reason: replica.Reason{
 				Code: "tenant_over_quota",
 				Detail: fmt.Sprintf("uses %s GiB, over its quota of %s GiB%s",
 					replica.GiB(usedGiB), replica.GiB(quotaGiB), consequence),
-				Advice: "if the quota is too low, raise it now: kvctrld quota NAME GIB",
+				Advice: advice + "if the quota is too low, raise it now: kvctrld quota NAME GIB",
 			}})
 		}
 	}

@@ -26,32 +26,6 @@ type tokenView interface {
 	ChunkSize() int64
 }
 
-// poolView is the part of the directory that describes how servers access their L2 pools.
-type poolView interface {
-	// Adapters returns the backend names of a server's L2 adapters.
-	Adapters(id string) (backends []string)
-	// Incarnation returns the number that identifies a server's current process in its cache events.
-	Incarnation(id string) int64
-}
-
-// evictionView is the part of the directory that the evictor reads: the chunk index, quotas, pins, and the servers
-// that can delete from each L2 pool.
-type evictionView interface {
-	poolView
-	// Chunks returns the index of where each chunk is stored.
-	Chunks() *chunks.Table
-	// HasQuotas reports whether any quota is set.
-	HasQuotas() bool
-	// EffectiveQuota returns a tenant's L2 quota in bytes, or directory.NoQuota.
-	EffectiveQuota(salt string) int64
-	// Pinned returns the number of pins that protect a key.
-	Pinned(key chunks.Key) (count int64)
-	// MountingServer returns the server with the given ID if it has access to the pool.
-	MountingServer(id string, pool directory.Pool) (directory.Server, bool)
-	// MountingServers returns the servers that have access to the pool.
-	MountingServers(pool directory.Pool) []directory.Server
-}
-
 // fleetView is the part of the directory from which jobs learn which servers exist and whether they can be used.
 type fleetView interface {
 	serverFinder

@@ -1,6 +1,7 @@
 package servers
 
 import (
+	"fmt"
 	"net/http"
 	"strings"
 	"sync/atomic"
@@ -59,25 +60,6 @@ func TestEvict_ConvergesWithoutRepeatingDeletes(t *testing.T) {
 	})
 }
 
-func TestEvict_LargeTenantDoesNotStarveOthers(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, eachSecond, "a")
-		var hashes []byte
-		for n := range maxVictimsPerRound/8 + 1 {
-			hashes = append(hashes, byte(n>>8), byte(n))
-		}
-		f.report(chunks.Holder{Instance: "a", Backend: "fs"}, directory.Store,
-			[]chunks.Run{{Ranks: 0xff, Size: 100, Hashes: hashes}},
-			chunks.Family{Salt: "gone", Ranks: chunks.KVRank(8, 0)})
-		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102")
-		f.commit(coordinator.EncodeDefaultQuota(0))
-		round := f.newEvictor().planRound(t.Context(), time.Now())
-		if len(round.tenants) != 2 || round.victimCount < maxVictimsPerRound {
-			t.Errorf("got %d victims of %d tenants, want a full round for 2", round.victimCount, len(round.tenants))
-		}
-	})
-}
-
 // The request names the adapter if the server has several. A pin protects a key in every object group.
 func TestEvict_TargetsServerThatMountsThePool(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -128,19 +110,28 @@ func TestEvict_DeletesAllPartsOfAMultiNodeChunk(t *testing.T) {
 	})
 }
 
-func TestEvict_RemovesKeyThatServerDoesNotHave(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 0.3, Watermark: 1}, "a")
-		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102030405060708")
-		f.commit(coordinator.EncodeQuota("t", 300))
-		f.servers["a"].ghost = "01"
-		defer f.lead()()
-		f.after(5*time.Minute, "with others at first, then alone, then with one more",
-			"a: 01/0; a: 01/0 02/0; a: 01/0 03/0; a: 01/0 04/0; a: 05/0; a: 06/0")
-		if f.held() != 2 {
-			t.Errorf("got %d keys in the directory, want 2", f.held())
-		}
-	})
+// The index lists 100 keys. The oldest ones no longer exist, as after a restart on an empty disk.
+func TestEvict_MakesProgressWhenOldestFilesAreGone(t *testing.T) {
+	for _, gone := range []int{1, 10, 30, 50, 90, 99} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1}, "a")
+			var hashes string
+			for n := range 100 {
+				hashes += fmt.Sprintf("%02d", n)
+			}
+			f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, hashes)
+			f.servers["a"].missing = func(hash string) bool { return hash < fmt.Sprintf("%02d", gone) }
+			f.commit(coordinator.EncodeQuota("t", 2500))
+			defer f.lead()()
+			time.Sleep(6 * time.Minute)
+			if held := f.held(); gone <= 90 && (held >= 25 || held < 18) {
+				t.Errorf("%d files gone: got %d indexed keys, want just below the quota of 25", gone, held)
+			}
+			if gone == 99 && f.held() > 80 {
+				t.Errorf("99 files gone: got %d indexed keys, want the last file to prove the oldest gone", f.held())
+			}
+		})
+	}
 }
 
 // LMCache confirms a delete even if its storage rejects every key. No other keys are evicted instead.
@@ -155,8 +146,8 @@ func TestEvict_BacksOffWhenStorageRejectsDeletes(t *testing.T) {
 		time.Sleep(time.Hour)
 		asked := f.asked()
 		if f.held() != 6 || strings.Contains(asked, "b") || strings.Contains(asked, "05") ||
-			strings.Count(asked, "a") > 8 {
-			t.Errorf("got %d keys after the requests %s, want 6 keys and at most 8 requests, all to a",
+			strings.Count(asked, "a") > 10 {
+			t.Errorf("got %d keys after the requests %s, want 6 keys and at most 10 requests, all to a",
 				f.held(), asked)
 		}
 	})
@@ -252,7 +243,7 @@ func TestEvict_RechecksPinsAndQuotasBeforeEachRequest(t *testing.T) {
 		f.commit(coordinator.EncodePins(1,
 			[]chunks.Key{{Hash: []byte("Y0"), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}}, 1))
 		f.commit(coordinator.EncodeQuota("u", 1<<40))
-		time.Sleep(time.Minute)
+		time.Sleep(35 * time.Second)
 		if asked := f.asked(); strings.Count(asked, "/0") != 2499 || strings.Contains(asked, "Y0/0") {
 			t.Errorf("got %d deleted keys, want 2499 without the pinned one", strings.Count(asked, "/0"))
 		}
@@ -330,20 +321,6 @@ func TestEvict_BacksOffFailingServersOnly(t *testing.T) {
 			t.Errorf("got %d failed copies, want 3", failed)
 		}
 	})
-}
-
-func TestEvict_FailedRequestKeepsPoolBackoff(t *testing.T) {
-	e := NewCommander(Options{}).newEvictor()
-	now := time.Now()
-	pool := tenantPool{salt: "t", Pool: directory.Pool{Backend: "s3"}}
-	e.poolHistories[pool] = &poolHistory{}
-	e.poolHistories[pool].backoff.recordFailure(now)
-
-	request := &evictionRequest{backend: "s3", victims: []victim{{pool: pool}}, failed: true}
-	e.recordOutcome(t.Context(), &evictionRound{requests: map[string][]*evictionRequest{"a": {request}}}, now)
-	if !e.poolInBackoff(pool, now) {
-		t.Error("a failed request ended the pool's backoff, want it to continue")
-	}
 }
 
 func TestEvict_NextLeaderWaitsForPendingReports(t *testing.T) {

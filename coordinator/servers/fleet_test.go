@@ -39,12 +39,12 @@ type fleet struct {
 
 // mpServer deletes what it has, and reports it a second later, as far as a test lets it.
 type mpServer struct {
-	id     string
-	seq    int64
-	asked  []string
-	answer func(w http.ResponseWriter, r *http.Request) bool // true: it has answered
-	quiet  bool                                              // it reports nothing
-	ghost  string                                            // a key that it does not have
+	id      string
+	seq     int64
+	asked   []string
+	answer  func(w http.ResponseWriter, r *http.Request) bool // true: it has answered
+	quiet   bool                                              // it reports nothing
+	missing func(hash string) bool                            // selects the keys that it does not have
 }
 
 func newFleet(t *testing.T, e Eviction, ids ...string) *fleet {
@@ -146,7 +146,7 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 				i := slices.IndexFunc(all, func(e chunks.Entry) bool {
 					return string(e.Hash) == hash && e.Group == k.Group && e.Salt == k.Salt
 				})
-				if i < 0 || hash == s.ghost {
+				if i < 0 || s.missing != nil && s.missing(hash) {
 					continue
 				}
 				at := all[i].Placements[0]

@@ -40,9 +40,8 @@ func TestLeases(t *testing.T) {
 		end()
 		defer f.lead()()
 		leased(61*time.Second, 1)
-		f.after(5*time.Second, "the lease that is over", "a: 01/0")
 		leased(69900*time.Millisecond, 1)
 		leased(71*time.Second, 0)
-		f.after(5*time.Second, "the one that was used", "a: 02/0")
+		f.after(10*time.Second, "after both leases and the new leader's wait", "a: 01/0; a: 02/0")
 	})
 }

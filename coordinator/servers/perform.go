@@ -40,6 +40,8 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 		a.Result = plan.PrefetchResult{
 			Forgotten: result.forgotten, FoundKeys: result.foundKeys, TotalKeys: result.totalKeys,
 		}
+	case *plan.Operation:
+		c.performOperation(ctx, a)
 	case *plan.Abandon:
 		c.cleaner.add(a.ServerID, a.ID)
 	case *plan.Delete:

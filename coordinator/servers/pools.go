@@ -9,41 +9,10 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/evict"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
-
-// LMCache's L2 adapters remember the keys that their own process has stored, and some know no others.
-// If another server deletes such a key from a shared pool, the writer still considers it stored, and does
-// not report it when it is stored again. A delete therefore goes to the server that stored the copy.
-
-// serverAdapter identifies one L2 adapter of one server.
-type serverAdapter struct{ server, backend string }
-
-// nativeBackends are the adapters on LMCache's native connector. They delete any key, but report only the
-// deletion of keys that their own process has stored.
-var nativeBackends = map[string]bool{
-	"fs_native": true, "resp": true, "mooncake_store": true, "hf3fs": true, "aerospike": true,
-	"nixl_native": true, "native_plugin": true,
-}
-
-// deletesWithoutReport reports whether a server sends no cache event when it deletes the copy. Its HTTP
-// response is then the only confirmation.
-func deletesWithoutReport(pools poolView, serverID string, placement *chunks.Placement) bool {
-	if !nativeBackends[placement.Backend] {
-		return false
-	}
-	return placement.Instance != serverID || placement.Incarnation != pools.Incarnation(serverID)
-}
-
-// adapterParameter returns the adapter name for a request to a server's backend. It is empty if the server
-// has only one adapter, so that the request equals that of LMCache's coordinator.
-func adapterParameter(pools poolView, serverID, backend string) string {
-	if len(pools.Adapters(serverID)) > 1 {
-		return backend
-	}
-	return ""
-}
 
 // removePlacements removes holder's copies of keys from the directory, with one log entry per coordinator.MaxLost
 // keys. It is for copies that were deleted on a server but whose deletion no cache event will report. It sends
@@ -113,10 +82,10 @@ func newestOperation(reg *registry.Registry, kind registry.CommandKind) (created
 }
 
 // markSharedPoolsIncomplete marks the index of shared L2 pools as incomplete, which makes coordinator/heal list and
-// repair them. It skips pools that fewer than two servers mount, and those with a backend in nativeBackends.
+// repair them. It skips pools that fewer than two servers mount, and those with a native backend.
 func (c *Commander) markSharedPoolsIncomplete(ctx context.Context) error {
 	for backend, servers := range c.opts.Directory.Members().Mounts {
-		if nativeBackends[backend] || len(servers) < 2 {
+		if evict.IsNative(backend) || len(servers) < 2 {
 			continue
 		}
 		if err := c.propose(ctx, coordinator.EncodeLost(directory.Pool{Backend: backend}.Holder(), nil)); err != nil {

@@ -13,8 +13,8 @@ const (
 	eventReportTimeout = 15 * time.Second
 	// peerAttachGrace is how long after its registration a server may still lack P2P peers.
 	peerAttachGrace = 15 * time.Second
-	// lockedRetries is how often a job repeats an L1 delete that skipped locked keys. A P2P read locks the source's keys
-	// until shortly after the transfer.
+	// lockedRetries is how often a job repeats an L1 delete that skipped locked keys. A P2P read locks the source's
+	// keys until shortly after the transfer.
 	lockedRetries       = 10
 	lockedRetryInterval = 500 * time.Millisecond
 )

@@ -1,4 +1,4 @@
-package servers
+package evict
 
 import (
 	"context"
@@ -6,14 +6,15 @@ import (
 	"testing"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"golang.org/x/sys/unix"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// evictorWithLocalDisks returns an evictor for a fleet in which each server has two chunks on a local disk.
-func evictorWithLocalDisks(servers int) *evictor {
+// plannerWithLocalDisks returns a planner for a fleet in which each server has two chunks on a local disk.
+func plannerWithLocalDisks(servers int) *planner {
 	d := &directory.Directory{}
 	for i := range servers {
 		id := fmt.Sprint("mp-", i)
@@ -25,8 +26,7 @@ func evictorWithLocalDisks(servers int) *evictor {
 			Runs:     []chunks.Run{{Ranks: 1, Size: 100, Hashes: fmt.Appendf(nil, "%08d%08d", i, servers+i)}},
 		})
 	}
-	c := NewCommander(Options{Directory: d, Client: NewClient("", nil), Eviction: Eviction{Ratio: 0.2, Watermark: 1}})
-	return c.newEvictor()
+	return newPlanner(&Env{Directory: d, Logger: hclog.NewNullLogger(), Ratio: 0.2, Watermark: 1})
 }
 
 // processorTime returns the CPU time of this process, which does not depend on the machine's load.
@@ -43,8 +43,8 @@ func processorTime(t testing.TB) time.Duration {
 func BenchmarkEvictionPass(b *testing.B) {
 	for name, quota := range map[string]int64{"none": directory.NoQuota, "kept": 1 << 40, "exceeded": 1000} {
 		b.Run("quota="+name, func(b *testing.B) {
-			e := evictorWithLocalDisks(directory.MaxServers)
-			d := e.directory.(*directory.Directory)
+			e := plannerWithLocalDisks(directory.MaxServers)
+			d := e.Directory.(*directory.Directory)
 			d.SetDefaultQuota(quota)
 			ctx, stop := context.WithCancel(b.Context())
 			longest := make(chan time.Duration)
@@ -61,18 +61,17 @@ func BenchmarkEvictionPass(b *testing.B) {
 			}()
 			before := processorTime(b)
 			for b.Loop() {
-				round := e.planRound(ctx, time.Now())
+				round := e.planRound()
 				if round.victimCount == 0 {
 					continue
 				}
 				b.StopTimer()
 				for _, r := range round.allRequests() {
-					r.succeeded = true
-					r.awaitingReport = r.victims // With sentAtClock 0, all of them count as stored again.
+					r.state = succeeded
+					r.unreported = r.victims // With sentAtClock 0, all of them count as stored again.
 				}
-				close(round.sent)
-				if !e.closeIfComplete(ctx, round, time.Now()) || len(e.poolHistories) > 0 {
-					b.Fatalf("got %d pools in backoff, want a complete round and none", len(e.poolHistories))
+				if round.awaitsReports(time.Now()) || e.recordOutcome(round) != nil || len(e.histories) > 0 {
+					b.Fatalf("got %d pools with a history, want a complete round and none", len(e.histories))
 				}
 				b.StartTimer()
 			}
@@ -84,15 +83,15 @@ func BenchmarkEvictionPass(b *testing.B) {
 }
 
 func TestEvict_PlanningIsNotQuadraticInFleetSize(t *testing.T) {
-	e := evictorWithLocalDisks(3000)
+	e := plannerWithLocalDisks(3000)
 	for name, quota := range map[string]int64{"none": directory.NoQuota, "kept": 1 << 40, "exceeded": 1000} {
-		e.directory.(*directory.Directory).SetDefaultQuota(quota)
+		e.Directory.(*directory.Directory).SetDefaultQuota(quota)
 		began := processorTime(t)
-		if round := e.planRound(t.Context(), time.Now()); len(round.requests) > 0 != (name == "exceeded") {
+		if round := e.planRound(); len(round.requests) > 0 != (name == "exceeded") {
 			t.Errorf("quota %s: got requests for %d servers, want some only if exceeded", name, len(round.requests))
 		}
 		if took := processorTime(t) - began; took > time.Second { // A few milliseconds are normal.
-			t.Errorf("quota %s: got %v of CPU time, want at peak 1s", name, took)
+			t.Errorf("quota %s: got %v of CPU time, want at most 1s", name, took)
 		}
 	}
 }

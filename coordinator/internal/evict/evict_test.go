@@ -1,0 +1,66 @@
+package evict
+
+import (
+	"testing"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// Package servers tests the planner together with its driver.
+
+func TestPlanRound_LargeTenantDoesNotStarveOthers(t *testing.T) {
+	p := plannerWithLocalDisks(1)
+	d := p.Directory.(*directory.Directory)
+	var hashes []byte
+	for n := range maxVictimsPerRound/8 + 1 {
+		hashes = append(hashes, byte(n>>8), byte(n))
+	}
+	d.Apply(&directory.Batch{
+		Holder: chunks.Holder{Instance: "mp-0", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, Seq: 2,
+		Type:     directory.Store,
+		Families: []chunks.Family{{Model: "m", Salt: "large", Ranks: chunks.KVRank(8, 0), Width: 2}},
+		Runs:     []chunks.Run{{Ranks: 0xff, Size: 100, Hashes: hashes}},
+	})
+	d.SetDefaultQuota(0)
+	if r := p.planRound(); len(r.goals) != 2 || r.victimCount < maxVictimsPerRound {
+		t.Errorf("got %d victims of %d tenants, want a full round for 2", r.victimCount, len(r.goals))
+	}
+}
+
+func TestRecordOutcome_FailedRequestKeepsPoolSuspended(t *testing.T) {
+	p := plannerWithLocalDisks(0)
+	pool := tenantPool{salt: "t", Pool: directory.Pool{Backend: "s3"}}
+	p.histories[pool] = &poolHistory{}
+	p.histories[pool].extend(p.Now())
+
+	q := &request{victims: []victim{{Key: chunks.Key{Salt: "t"}, pool: pool.Pool}}, state: failed}
+	p.recordOutcome(&round{requests: map[string][]*request{"a": {q}}})
+	if history := p.histories[pool]; history == nil || !history.active(p.Now()) {
+		t.Error("a failed request ended the pool's suspension, want it to continue")
+	}
+}
+
+func TestProgress_ReadsTheLatestOperationOfTheTenant(t *testing.T) {
+	operation := func(failure string, salts ...string) registry.Event {
+		r := &round{}
+		for _, salt := range salts {
+			r.goals = append(r.goals, &goal{salt: salt})
+		}
+		finish := r.summarize([]registry.WorkerOutcome{{WorkerRef: registry.WorkerRef{Instance: "mp"}, Error: failure}})
+		return registry.Event{State: finish.State, Detail: finish.Detail}
+	}
+	operations := []registry.Event{
+		{State: registry.EventRunning}, operation("refused", "a", "it's"), operation("", "a", ""),
+	}
+	for salt, want := range map[string]string{"a": "'mp': refused", "it's": "'mp': refused", "": "evicting", "mp": ""} {
+		evicting, got := Progress(operations, salt)
+		if evicting {
+			got = "evicting"
+		}
+		if got != want {
+			t.Errorf("tenant %q: got %q, want %q", salt, got, want)
+		}
+	}
+}

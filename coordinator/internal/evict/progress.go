@@ -1,0 +1,83 @@
+package evict
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file writes the operation record of a round, and reads it back on any replica for kvctrld status.
+
+const (
+	detailPrefix    = "over quota: "
+	detailSeparator = " servers failed: "
+	unreportedError = "the server confirmed the deletes but reported none: " +
+		"the files are gone, or its storage rejects deletes"
+)
+
+// summarize returns the result of the round's operation: done if no server failed, failed if all did and nothing was
+// deleted, and partial otherwise.
+func (r *round) summarize(outcomes []registry.WorkerOutcome) registry.EventFinish {
+	if r.isRetry {
+		r.markSilentServers(outcomes)
+	}
+	var tenants, failures []string
+	for _, g := range r.goals {
+		tenants = append(tenants, jobs.Quote(g.salt))
+	}
+	finish := registry.EventFinish{
+		State:   registry.EventDone,
+		Workers: outcomes,
+		Detail:  detailPrefix + strings.Join(tenants, ", "),
+	}
+	for _, outcome := range outcomes {
+		finish.NumTokens += outcome.NumTokens
+		if outcome.Error != "" {
+			failures = append(failures, jobs.Quote(outcome.Instance)+": "+outcome.Error)
+		}
+	}
+	if len(failures) == 0 {
+		return finish
+	}
+	finish.State, finish.Cause = registry.EventPartial, "partial"
+	if len(failures) == len(outcomes) && finish.NumTokens == 0 {
+		finish.State = registry.EventFailed
+	}
+	finish.Detail += fmt.Sprintf("; %d of %d%s%s",
+		len(failures), len(outcomes), detailSeparator, strings.Join(failures, "; "))
+	return finish
+}
+
+// markSilentServers fails the outcome of each server with an adapter that has reported none of its deletes.
+func (r *round) markSilentServers(outcomes []registry.WorkerOutcome) {
+	reports := r.reportsByAdapter()
+	for i := range outcomes {
+		outcome := &outcomes[i]
+		for _, q := range r.requests[outcome.Instance] {
+			if len(q.unreported) == 0 || reports[q.Adapter].all > 0 {
+				continue
+			}
+			outcome.NumTokens = max(outcome.NumTokens-int64(len(q.unreported)), 0)
+			outcome.State, outcome.Error = registry.EventFailed, unreportedError
+		}
+	}
+}
+
+// Progress reports what the given eviction operations, newest first, show about a tenant. evicting is true if the
+// latest finished one has deleted the tenant's data without a failure. Otherwise failure describes what went wrong, or
+// is empty if no finished operation names the tenant.
+func Progress(operations []registry.Event, salt string) (evicting bool, failure string) {
+	name := jobs.Quote(salt)
+	i := slices.IndexFunc(operations, func(op registry.Event) bool {
+		tenants, _, _ := strings.Cut(op.Detail, detailSeparator)
+		return strings.HasPrefix(tenants, detailPrefix) && strings.Contains(tenants, " "+name)
+	})
+	if i < 0 {
+		return false, ""
+	}
+	_, failure, _ = strings.Cut(operations[i].Detail, detailSeparator)
+	return operations[i].State == registry.EventDone, failure
+}

@@ -1,0 +1,61 @@
+package evict
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// quotaGoals returns a goal for each tenant whose L2 usage has reached its watermark, sorted by salt. Copies that
+// cannot be deleted now do not count as usage, because other copies would be evicted in their place.
+func (p *planner) quotaGoals(s *selection) (goals []*goal) {
+	d := p.Directory
+	if !d.HasQuotas() {
+		return nil
+	}
+	usage := slices.DeleteFunc(d.Chunks().Usage(), func(u chunks.Usage) bool { return u.Tier != chunks.L2 })
+	totalBytes := map[string]int64{}
+	for _, u := range usage {
+		totalBytes[u.Salt] += u.Bytes
+	}
+	maps.DeleteFunc(totalBytes, func(salt string, bytes int64) bool {
+		return p.busy[salt] || !p.exceeds(d.EffectiveQuota(salt), bytes)
+	})
+
+	bySalt := map[string]*goal{}
+	deletableBytes := map[string]int64{}
+	for _, u := range usage {
+		pool := directory.PoolOf(&u.Holder)
+		if totalBytes[u.Salt] == 0 || !s.canDelete(tenantPool{salt: u.Salt, Pool: pool}, u.Instance) {
+			continue
+		}
+		g := bySalt[u.Salt]
+		if g == nil {
+			g = &goal{salt: u.Salt, pools: map[directory.Pool]int64{}}
+			bySalt[u.Salt] = g
+		}
+		g.copies += u.Keys
+		g.pools[pool] += u.Keys
+		deletableBytes[u.Salt] += u.Bytes
+	}
+
+	for _, salt := range slices.Sorted(maps.Keys(bySalt)) {
+		g, quota := bySalt[salt], d.EffectiveQuota(salt)
+		if !p.exceeds(quota, deletableBytes[salt]) {
+			continue
+		}
+		if quota > 0 {
+			g.copies = max(int64(p.Ratio*float64(g.copies)), 1)
+		}
+		g.holds = func() bool { return d.EffectiveQuota(salt) == quota }
+		goals = append(goals, g)
+	}
+	return goals
+}
+
+// exceeds reports whether a usage has reached the watermark of a quota.
+func (p *planner) exceeds(quota, bytes int64) bool {
+	return quota != directory.NoQuota && bytes > 0 && float64(bytes) >= p.Watermark*float64(quota)
+}

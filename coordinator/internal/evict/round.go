@@ -1,0 +1,240 @@
+package evict
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// reportPollInterval is how often a retry checks whether its deletes have been reported.
+const reportPollInterval = 500 * time.Millisecond
+
+// round is the set of delete requests that one pass has selected, and the planner that sends them. The log records it
+// as one operation.
+type round struct {
+	*plan.Agenda
+	*Env
+	goals       []*goal               // sorted by salt
+	requests    map[string][]*request // by server ID, in the order of sending
+	victimCount int
+	// isRetry is true if the round repeats deletes that were not reported. Its operation then waits for the reports,
+	// so that it is not listed as done although nothing is being deleted.
+	isRetry bool
+	// reportDeadline is the time by which all deletes should have been reported.
+	reportDeadline time.Time
+}
+
+// request is one delete request to one adapter.
+type request struct {
+	Adapter
+	server  directory.Server
+	victims []victim
+	state   requestState
+
+	// sentAtClock is the directory's LRU clock at the time of sending. A key with a later use has been stored again.
+	sentAtClock uint64
+	// unreported holds the deleted copies that no cache event has reported yet.
+	unreported []victim
+	// reported counts the others, and reportedProbes those of them that were probes.
+	reported, reportedProbes int
+}
+
+type requestState uint8
+
+const (
+	notSent requestState = iota // also if the gate withheld the request, or no victim was left
+	succeeded
+	failed
+)
+
+// victim is one L2 copy of a key.
+type victim struct {
+	chunks.Key
+	pool directory.Pool
+	goal *goal
+	// noReport is true if the server will send no cache event for the delete.
+	noReport bool
+	// isProbe is true if the copy is deleted only to learn whether the adapter can delete.
+	isProbe bool
+}
+
+// serverIDs returns the sorted IDs of the servers that get requests.
+func (r *round) serverIDs() []string { return slices.Sorted(maps.Keys(r.requests)) }
+
+// allRequests returns the requests in the order of their servers.
+func (r *round) allRequests() (all []*request) {
+	for _, id := range r.serverIDs() {
+		all = append(all, r.requests[id]...)
+	}
+	return all
+}
+
+// operation returns the action that sends the round's requests, concurrently to all servers.
+func (r *round) operation() *plan.Operation {
+	op := &plan.Operation{
+		Kind:     registry.CommandEvict,
+		Location: chunks.L2.String(),
+		Servers:  r.serverIDs(),
+		Size:     int64(r.victimCount),
+		Planner:  r,
+	}
+	r.Agenda = plan.NewAgenda(func() {
+		outcomes := make([]registry.WorkerOutcome, len(op.Servers))
+		var finish func()
+		finish = func() {
+			if r.isRetry && r.awaitsReports(r.Now()) {
+				r.After(reportPollInterval, finish)
+				return
+			}
+			op.Result = r.summarize(outcomes)
+			r.Exit()
+		}
+		sending := len(op.Servers)
+		for i, id := range op.Servers {
+			outcomes[i] = registry.WorkerOutcome{WorkerRef: registry.WorkerRef{Instance: id}, State: registry.EventDone}
+			r.sendAll(r.requests[id], &outcomes[i], func() {
+				if sending--; sending == 0 {
+					r.reportDeadline = r.Now().Add(reportTimeout)
+					finish()
+				}
+			})
+		}
+	})
+	return op
+}
+
+// sendAll sends the requests of one server in turn. After a failure, it skips the remaining ones for that adapter.
+func (r *round) sendAll(requests []*request, outcome *registry.WorkerOutcome, then func()) {
+	if len(requests) == 0 {
+		then()
+		return
+	}
+	first, rest := requests[0], requests[1:]
+	r.send(first, func(deleted int64, err error) {
+		outcome.NumTokens += deleted
+		if err != nil {
+			outcome.Error = err.Error()
+			outcome.State, _ = plan.Outcome(err, outcome.NumTokens)
+			rest = slices.DeleteFunc(slices.Clone(rest), func(q *request) bool { return q.Adapter == first.Adapter })
+		}
+		r.sendAll(rest, outcome, then)
+	})
+}
+
+// send sends one request through the gate. A round can take minutes, so it first drops the victims that have been
+// pinned or whose goal no longer holds.
+func (r *round) send(q *request, done func(deleted int64, err error)) {
+	decide := func() (plan.Deletion, error) {
+		q.victims = slices.DeleteFunc(q.victims, func(v victim) bool {
+			return !v.goal.holds() || r.Directory.Pinned(v.Key) > 0
+		})
+		q.sentAtClock = r.Directory.Chunks().Clock()
+		deletion := plan.Deletion{Adapter: q.Parameter(r.Directory)}
+		for _, v := range q.victims {
+			deletion.Keys = append(deletion.Keys, v.Key)
+		}
+		return deletion, nil
+	}
+	action := &plan.Delete{Server: q.server}
+	r.Delete(action, decide, func() {
+		requestErr, isRequestErr := errors.AsType[*plan.Error](action.Err)
+		if isRequestErr && requestErr.Withheld || len(q.victims) == 0 {
+			done(0, action.Err) // Nothing was sent, so the adapter is not suspended.
+			return
+		}
+		if r.OnRequest != nil {
+			r.OnRequest(len(q.victims), action.Err == nil)
+		}
+		if action.Err != nil {
+			q.state = failed
+			done(action.Deleted, action.Err)
+			return
+		}
+		q.state = succeeded
+		var gone []victim
+		for _, v := range q.victims {
+			if v.noReport {
+				gone = append(gone, v)
+			} else {
+				q.unreported = append(q.unreported, v)
+			}
+		}
+		// If this fails, a later round evicts the same keys again.
+		removeFromIndex(r.Agenda, groupByPool(gone), func(err error) { done(action.Deleted, err) })
+	})
+}
+
+// awaitsReports updates which deletes have been reported, and returns whether it is worth waiting for the others.
+func (r *round) awaitsReports(now time.Time) bool {
+	table := r.Directory.Chunks()
+	var scratch chunks.Entry
+	waiting := false
+	for _, requests := range r.requests {
+		for _, q := range requests {
+			q.unreported = slices.DeleteFunc(q.unreported, func(v victim) bool {
+				if v.pool.Has(table, v.Key, &scratch) {
+					// A key that was used after the delete exists again. A changed goal needs a new round.
+					return table.LastUsed(v.Key) > q.sentAtClock || !v.goal.holds()
+				}
+				q.reported++
+				if v.isProbe {
+					q.reportedProbes++
+				}
+				return true
+			})
+			waiting = waiting || len(q.unreported) > 0
+		}
+	}
+	return waiting && now.Before(r.reportDeadline)
+}
+
+// removal lists keys that are gone from a pool although no cache event says so.
+type removal struct {
+	pool directory.Pool
+	keys []chunks.Key
+}
+
+func groupByPool(victims []victim) (removals []removal) {
+	byPool := map[directory.Pool][]chunks.Key{}
+	for _, v := range victims {
+		byPool[v.pool] = append(byPool[v.pool], v.Key)
+	}
+	for _, pool := range slices.SortedFunc(maps.Keys(byPool), comparePools) {
+		removals = append(removals, removal{pool: pool, keys: byPool[pool]})
+	}
+	return removals
+}
+
+func comparePools(a, b directory.Pool) int {
+	return cmp.Or(cmp.Compare(a.Instance, b.Instance), cmp.Compare(a.Backend, b.Backend))
+}
+
+// removeFromIndex commits the removals one entry at a time, and stops at the first error.
+func removeFromIndex(a *plan.Agenda, removals []removal, done func(error)) {
+	if len(removals) == 0 {
+		done(nil)
+		return
+	}
+	first := &removals[0]
+	count := min(len(first.keys), coordinator.MaxLost)
+	proposal := &plan.Propose{Entry: coordinator.EncodeLost(first.pool.Holder(), first.keys[:count])}
+	if first.keys = first.keys[count:]; len(first.keys) == 0 {
+		removals = removals[1:]
+	}
+	a.Do(proposal, func() {
+		if proposal.Err != nil {
+			done(fmt.Errorf("cannot remove deleted keys from the directory: %w", proposal.Err))
+			return
+		}
+		removeFromIndex(a, removals, done)
+	})
+}

@@ -1,0 +1,88 @@
+package servers
+
+import (
+	"context"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/evict"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// Eviction configures when a tenant's keys are evicted from L2, and how many at a time.
+type Eviction struct {
+	// Every is the interval between two quota checks. 0 disables eviction.
+	Every time.Duration
+	// Ratio is the fraction of a tenant's L2 copies that one round evicts. A tenant with a quota of 0 loses all.
+	Ratio float64
+	// Watermark is the fraction of its quota that a tenant's usage must reach for eviction to start.
+	Watermark float64
+}
+
+// evict is the leader task that runs the eviction planner until ctx ends.
+func (c *Commander) evict(ctx context.Context, _ uint64) error {
+	config := c.opts.Eviction
+	if config.Every <= 0 {
+		return nil
+	}
+	_, inherited := newestOperation(c.opts.Registry(), registry.CommandEvict)
+	c.driver().Run(ctx, evict.New(evict.Env{
+		Directory: c.opts.Directory,
+		Logger:    c.opts.Logger,
+		Every:     config.Every,
+		Ratio:     config.Ratio,
+		Watermark: config.Watermark,
+		Inherited: inherited,
+		Stopping:  func() bool { return ctx.Err() != nil },
+		OnPass:    func() { c.Looks.Done(c.opts.Now(), nil) },
+		OnRequest: func(copies int, succeeded bool) {
+			if succeeded {
+				c.evicted.confirmed.Add(int64(copies))
+			} else {
+				c.evicted.failed.Add(int64(copies))
+			}
+		},
+	}))
+	return nil
+}
+
+// Evicted returns the number of copies whose eviction servers have confirmed, and the number of copies in
+// eviction requests that failed.
+func (c *Commander) Evicted() (confirmed, failed int64) {
+	return c.evicted.confirmed.Load(), c.evicted.failed.Load()
+}
+
+// performOperation runs a planner as a command, so that the log records it and no later leader repeats it.
+func (c *Commander) performOperation(ctx context.Context, a *plan.Operation) {
+	var servers []registry.WorkerRef
+	for _, id := range a.Servers {
+		servers = append(servers, registry.WorkerRef{Instance: id})
+	}
+	ran := make(chan struct{})
+	work := func(turn *lifecycle.Execution) (registry.EventFinish, error) {
+		if err := turn.Begin(servers); err != nil {
+			return registry.EventFinish{}, err
+		}
+		defer close(ran)
+		c.driver().Run(turn.Context(), a.Planner)
+		if a.Result.State == "" { // The term has ended, so the next leader marks the operation as interrupted.
+			return registry.EventFinish{State: registry.EventPartial, Cause: "partial"}, nil
+		}
+		return a.Result, nil
+	}
+	operation := lifecycle.Job{
+		ID:     NewEventID(a.Kind),
+		Kind:   a.Kind,
+		Source: registry.Target{Location: a.Location},
+		Tokens: a.Size,
+	}
+	const detach = false
+	_, err := c.commands.Do(ctx, operation, detach, func() (lifecycle.Work, error) { return work, nil })
+	select {
+	case <-ran:
+		a.Started = true
+	default:
+		a.Err = err
+	}
+}
