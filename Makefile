@@ -9,6 +9,7 @@ APIDIFF      = golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f
 COMMIT      := $(shell git rev-parse --short HEAD 2>/dev/null || echo unknown)
 VERSION     ?=
 IMAGE       ?= kvctrld
+PLATFORM    ?=
 # VERSION without the v of a tag, or the development version.
 BUILD_VERSION = $(or $(VERSION:v%=%),$(shell sed -n 's/^next=//p' scripts/version.sh)-dev)
 LDFLAGS      = -X main.version=$(BUILD_VERSION) -X main.commit=$(COMMIT)
@@ -63,8 +64,8 @@ tools: go haproxy promtool netns python chromium
 build: go ## build bin/kvctrld
 	@scripts/go-build.sh -ldflags '$(LDFLAGS)' -o bin/kvctrld ./cmd/kvctrld
 
-docs: go ## regenerate docs/reference (settings, commands, REST API, metrics)
-	go test -count=1 -run '^TestReference$$' ./cmd/kvctrld -update
+docs: go ## regenerate docs/reference (settings, commands, REST API, metrics) and the chart's copies of the alerts and dashboard
+	go test -count=1 -run '^TestReference' ./cmd/kvctrld -update
 
 test: tools format build ## run gofmt, vet and the short form of all tests (about 10 minutes on a fresh machine)
 	go vet ./...
@@ -162,8 +163,8 @@ walkthrough: go ## run the tutorial in docs/walkthrough.md on clean Debian 12 ma
 release: go ## build the Debian package, the archive and checksums for VERSION in dist/
 	scripts/release.sh "$(or $(VERSION),$$(scripts/version.sh))" $(COMMIT)
 
-image: ## build the container image IMAGE (kvctrld) with Docker, tagged with the version
-	docker build --target kvctrld --build-arg VERSION=$(BUILD_VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE):$(BUILD_VERSION) .
+image: ## build the container image IMAGE (kvctrld) with Docker, tagged with the version; PLATFORM=linux/amd64 selects the architecture
+	docker build $(if $(PLATFORM),--platform $(PLATFORM)) --target kvctrld --build-arg VERSION=$(BUILD_VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE):$(BUILD_VERSION) .
 
 chart: ## package the Helm chart in dist/, with IMAGE (kvctrld) as its default image
 	scripts/release-chart.sh $(BUILD_VERSION) $(IMAGE)

@@ -6,6 +6,8 @@ import json
 import os
 import re
 import shutil
+import subprocess
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from kube_api import APIError, CommandError, ControlPlane, Resource
@@ -15,6 +17,7 @@ CHART = "deploy/helm/kvctrl"
 KUSTOMIZE_BASE = "deploy/kubernetes"
 RECIPE = "deploy/kubernetes/lmcache-operator"
 RESTRICTED_NAMESPACE = "restricted"
+RELEASED_COMMIT = "aef30882"  # version 0.4.0
 TIMEOUT_SECONDS = 120
 
 CUSTOM_RESOURCES = {"ServiceMonitor": "monitoring.coreos.com/v1", "PrometheusRule": "monitoring.coreos.com/v1",
@@ -50,6 +53,17 @@ OPTIONS: dict[str, dict[str, Any]] = {
         "podLabels": {"team": "llm"}, "podAnnotations": {"owner": "llm"}, "rbac": {"create": False},
         "extraEnv": [{"name": "GOMEMLIMIT", "value": "1GiB"}], "extraVolumes": [{"name": "backups", "emptyDir": {}}],
         "extraVolumeMounts": [{"name": "backups", "mountPath": "/backups"}]},
+    "backup": {"backup": {"enabled": True, "size": "100Gi"}},
+    "shared-backup": {"backup": {"enabled": True, "existingClaim": "backups"}},
+    "habits": {
+        "global": {"imageRegistry": "mirror.example", "imagePullSecrets": ["mirror"]}, "image": {"tag": "1.0"},
+        "commonLabels": {"team": "llm"}, "commonAnnotations": {"owner": "llm"}, "podDisruptionBudget": {"enabled": False},
+        "serviceAccount": {"name": "kv", "annotations": {"role": "kv"}}, "podSecurityContext": {"runAsUser": 2000},
+        "service": {"type": "NodePort", "ipFamilyPolicy": "PreferDualStack"}, "securityContext": {"readOnlyRootFilesystem": False},
+        "config": {"instanceTimeout": "60s", "readyDNSName": "ready", "l2MaxIdle": "1d", "joinCA": "ca.crt"}},
+    "own-registry": {"global": {"imageRegistry": "mirror.example"}, "image": {"repository": "localhost:5000/kvctrld", "tag": "1.0"}},
+    "blanks": {"auth": {"existingSecret": "tokens"}, "config": {"auth-file": None}, "rbac": {"create": None}, "preStopDelaySeconds": None,
+               "image": {"pullPolicy": None}, "serviceMonitor": {"enabled": True, "interval": None}, "backup": None, "serviceAccount": None},
     "a-release-name-that-has-the-maximum-length-of-53-char": {},
 }
 
@@ -61,6 +75,7 @@ class Manifests:
         self._api = api
         self._root = root
         self._overlays = os.path.join(run_dir, "overlays")
+        self.released_chart = CHART  # replaced by prepare if the history has the release
         self._releases: dict[str, list[Resource]] = {}
 
     def prepare(self) -> None:
@@ -77,17 +92,32 @@ class Manifests:
                          "versions": [{"name": version, "served": True, "storage": True, "schema": schema}]}})
         self._api.run("kubectl", "wait", "--for=condition=Established", "crd", "--all", f"--timeout={TIMEOUT_SECONDS}s")
         shutil.copytree(os.path.join(self._root, KUSTOMIZE_BASE), os.path.join(self._overlays, "kubernetes"))
+        self._extract_released_chart()
 
-    def render(self, release: str, values: dict[str, Any]) -> str:
-        return self._api.run("helm", "template", release, CHART, "--namespace", RESTRICTED_NAMESPACE, "--values=-", stdin=json.dumps(values))
+    def _extract_released_chart(self) -> None:
+        archive = subprocess.run(["git", "-C", self._root, "archive", RELEASED_COMMIT, "deploy"], capture_output=True)
+        if archive.returncode:
+            print(f"NOT TESTED, THE UPGRADE OF A RELEASED CHART: git has no commit {RELEASED_COMMIT} here", flush=True)
+            return
+        subprocess.run(["tar", "-x", "-C", self._overlays], input=archive.stdout, check=True)
+        self.released_chart = os.path.join(self._overlays, CHART)
 
-    def render_error(self, values: dict[str, Any]) -> str:
+    def render(self, release: str, values: dict[str, Any], chart: str = CHART) -> str:
+        return self._api.run("helm", "template", release, chart, "--namespace", RESTRICTED_NAMESPACE, "--values=-", stdin=json.dumps(values))
+
+    def render_error(self, values: dict[str, Any], chart: str = CHART) -> str:
         """Returns Helm's error for the values, or an empty string."""
-        try:
-            self.render("kvctrl", values)
-        except CommandError as error:
-            return str(error)
-        return ""
+        return error_of(lambda: self.render("kvctrl", values, chart))
+
+    def copy_chart(self, name: str, aliases: Iterable[str] = (), chart: str = CHART) -> str:
+        """Returns the directory of a copy of a chart or, with aliases, of a parent chart that includes it under each of them."""
+        directory = os.path.join(self._overlays, name)
+        shutil.copytree(os.path.join(self._root, chart), os.path.join(directory, "charts", "kvctrl") if aliases else directory)
+        if aliases:
+            dependencies = [{"name": "kvctrl", "version": ">=0.0.0-0", "alias": alias} for alias in aliases]
+            with open(os.path.join(directory, "Chart.yaml"), "w") as file:
+                json.dump({"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": dependencies}, file)
+        return directory
 
     def dry_run(self, manifests: str) -> list[Resource]:
         """Returns the resources as the API server would store them. Unknown fields and Pod Security warnings are errors."""
@@ -111,8 +141,9 @@ class Manifests:
         return {release: error for release, error in errors.items() if error}
 
     def pod_rejection(self, spec: Resource) -> str:
-        claim = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
-        pod_spec = {**spec, "serviceAccountName": "default", "volumes": [*spec.get("volumes", []), claim]}
+        volumes = {name: {"name": name, "persistentVolumeClaim": {"claimName": name}} for name in ("data", "backup")}
+        volumes.update({volume["name"]: volume for volume in spec.get("volumes", [])})
+        pod_spec = {**spec, "serviceAccountName": "default", "volumes": list(volumes.values())}
         try:
             self._api.request("POST", f"/api/v1/namespaces/{RESTRICTED_NAMESPACE}/pods?dryRun=All", {"metadata": {"name": "pod"}, "spec": pod_spec})
         except APIError as error:
@@ -153,6 +184,15 @@ class Manifests:
                     if got != want:
                         errors.append(f"{plural}/{resource['metadata']['name']} selects {got}, want {want}")
         return errors
+
+
+def error_of(command: Callable[[], object]) -> str:
+    """Returns the error of a command, or an empty string."""
+    try:
+        command()
+    except CommandError as error:
+        return str(error)
+    return ""
 
 
 def find(resources: list[Resource], kind: str, name_suffix: str) -> Resource:

@@ -66,6 +66,10 @@ class Network:
         run_ip(["link set lo up", f"address add {ip}/24 dev eth0", "link set eth0 up", f"route add default via {GATEWAY_IP}"], pid)
         return ip
 
+    def set_link(self, ip: str, up: bool) -> None:
+        """Connects or disconnects the pod with the given IP address."""
+        run_ip([f"link set pod{ip.rpartition('.')[2]} {'up' if up else 'down'}"])
+
     def update(self, services: list[dict[str, Any]], pods: list[Endpoint]) -> None:
         """Points the names and cluster IPs of the Services to the pods that they select."""
         records = ["127.0.0.1 localhost"]

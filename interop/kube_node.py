@@ -25,6 +25,7 @@ NAMESPACE_PATH = f"/api/v1/namespaces/{NAMESPACE}"
 NODES = {"node-1": "10.1.0.1", "node-2": "10.1.0.2"}
 SYNC_INTERVAL_SECONDS = 0.3
 RESTART_DELAY_SECONDS = 3
+NODE_MONITOR_GRACE_SECONDS = 50  # the default of kube-controller-manager
 PROBE_TIMEOUT_SECONDS = 10  # longer than in a pod spec, because the test must pass on a busy machine
 MERGE_PATCH = "application/merge-patch+json"
 
@@ -63,6 +64,7 @@ class Pod:
         self.terminating = threading.Event()
         self.hook_exit_code: int | None = None
         self.deleted = False
+        self._node_is_lost = False
         self._main: Resource = resource["spec"]["containers"][0]
         self._process: Container | None = None
 
@@ -88,6 +90,19 @@ class Pod:
         """Kills the main container, which then restarts."""
         assert self._process
         self._process.kill()
+
+    def lose_node(self) -> None:
+        """Cuts the pod off together with its kubelet. No probe result arrives, so the pod stays in its Services."""
+        self._node_is_lost = True
+        self._kubelet.network.set_link(self.sandbox.ip, up=False)
+
+    def mark_not_ready(self) -> None:
+        """Does what the node controller does once a node has been lost for NODE_MONITOR_GRACE_SECONDS."""
+        self._report(ready=False)
+
+    def restore_node(self) -> None:
+        self._kubelet.network.set_link(self.sandbox.ip, up=True)
+        self._node_is_lost = False
 
     def endpoint(self) -> Endpoint:
         return Endpoint(name=self.name, subdomain=self.resource["spec"].get("subdomain", ""), ip=self.sandbox.ip,
@@ -117,7 +132,7 @@ class Pod:
         while process.running():
             started = started or self._probe("startupProbe")
             ready = started and self._probe("readinessProbe")
-            if ready != self.ready:
+            if ready != self.ready and not self._node_is_lost:
                 self._report(ready)
             if self.terminating.wait(SYNC_INTERVAL_SECONDS):
                 return

@@ -7,6 +7,7 @@ import os
 import re
 import shlex
 import shutil
+import socket
 import subprocess
 import sys
 
@@ -17,6 +18,7 @@ from processes import Process
 # The "image" of every container consists of these host paths and the kvctrld under test.
 IMAGE_PATHS = ("/bin", "/dev", "/lib", "/lib64", "/proc", "/usr", "/etc/hosts", "/etc/resolv.conf", sys.base_prefix)
 IMAGE_PATH_VARIABLE = f"/image:{sys.base_prefix}/bin:/usr/bin:/bin"
+IMAGE_VARIABLES = {"KVCTRL_DATA_DIR": "/data"}  # ENV in the Dockerfile
 START_TIMEOUT_SECONDS = 60
 
 
@@ -62,6 +64,12 @@ class Sandbox:
         self._process.kill()
         Process.started.remove(self._process)
 
+    def connected_ips(self, port: int) -> set[str]:
+        """Returns the IP addresses to which the pod has an established connection on a port."""
+        with open(f"/proc/{self.pid}/net/tcp") as file:
+            remotes = [fields[2].split(":") for fields in map(str.split, file) if fields[3] == "01"]
+        return {socket.inet_ntoa(int(ip, 16).to_bytes(4, sys.byteorder)) for ip, remote_port in remotes if int(remote_port, 16) == port}
+
     def environment(self, container: Resource) -> dict[str, str]:
         """Returns the variables that the kubelet and the pod spec give to a container."""
         variables = {"KUBERNETES_SERVICE_HOST": API_SERVER_IP, "KUBERNETES_SERVICE_PORT": str(API_PORT)}
@@ -78,7 +86,7 @@ class Sandbox:
 
     def command(self, container: Resource, arguments: list[str], own_pid_namespace: bool = False) -> list[str]:
         """Returns the host command that runs the arguments in a container."""
-        variables = {"PATH": IMAGE_PATH_VARIABLE, **self.environment(container)}
+        variables = {"PATH": IMAGE_PATH_VARIABLE, **IMAGE_VARIABLES, **self.environment(container)}
         command = ["nsenter", f"--target={self.pid}", "--net", "--mount"]
         if own_pid_namespace:
             command += ["unshare", "--pid", "--fork", "--kill-child", f"--mount-proc={self._root}/proc"]
@@ -97,7 +105,8 @@ class Sandbox:
 
     def _resolve(self, source: Resource) -> str | None:
         if "fieldRef" in source:
-            fields = {"metadata.name": self._pod["metadata"]["name"], "spec.nodeName": self._pod["spec"]["nodeName"], "status.podIP": self.ip}
+            fields = {"metadata.name": self._pod["metadata"]["name"], "metadata.namespace": self._pod["metadata"]["namespace"],
+                      "spec.nodeName": self._pod["spec"]["nodeName"], "status.podIP": self.ip}
             return str(fields[source["fieldRef"]["fieldPath"]])
         reference = source["secretKeyRef"]
         data = self._read_secret(reference["name"])

@@ -119,6 +119,10 @@ class KubernetesStand:
         """Returns the replicas to which the Service sends a pod's connections."""
         return [pod for pod in self.replicas() if pod.sandbox.ip in self._network.backend_ips(client.sandbox.ip)]
 
+    def replicas_connected(self, client: Pod) -> list[Pod]:
+        """Waits until a pod has a direct connection to a replica's port for MP servers, and returns those replicas."""
+        return self.wait("the pod is connected", lambda: [pod for pod in self.replicas() if pod.sandbox.ip in client.sandbox.connected_ips(9300)])
+
     def problems(self) -> list[str]:
         """Returns the codes of the problems, without notices, that kvctrld status reports."""
         return sorted(problem["code"] for problem in self.status().get("problems") or [] if problem["urgent"])

@@ -10,8 +10,8 @@ import time
 import urllib.request
 from typing import Any
 
-from kube_manifests import RECIPE
-from kube_node import NAMESPACE_PATH, NODES, Pod
+from kube_manifests import CHART, RECIPE
+from kube_node import NAMESPACE_PATH, NODE_MONITOR_GRACE_SECONDS, NODES, Pod
 from script import Script
 from stand_jobs import prompt_tokens
 from stand_kubernetes import ENGINE_NAME, ENGINES_PATH, KubernetesStand, prompt_arguments
@@ -32,16 +32,14 @@ def quick_start(stand: KubernetesStand) -> list[str]:
     return stand.documented("helm install").splitlines()
 
 
-@step("install", "the quick start installs the chart",
-      {"at most four commands": True, "runs the built image": True, "voters": REPLICAS, "problems": []})
+@step("install", "the quick start installs the 0.4.0 chart, which a later step upgrades",
+      {"at most four commands": True, "voters": REPLICAS, "problems": []})
 def _(stand: KubernetesStand) -> Any:
     commands = quick_start(stand)
     stand.remarks.append(f"not run: {commands[0]}")
-    stand.shell(commands[1])
+    stand.shell(commands[1].replace(CHART, stand.manifests.released_chart))
     voters = stand.wait_for_voters(3)
-    image = stand.replica("kvctrl-0").resource["spec"]["containers"][0]["image"]
-    return lambda: {"at most four commands": len(commands) <= 4, "runs the built image": image in commands[0].split(),
-                    "voters": voters, "problems": stand.problems()}
+    return lambda: {"at most four commands": len(commands) <= 4, "voters": voters, "problems": stand.problems()}
 
 
 @step("defaults", "MP servers start with the operator's defaults: the settings that kvctrld status does not name", [])
@@ -99,10 +97,11 @@ def _(stand: KubernetesStand) -> Any:
             "misses": [stand.misses(pod, prompts) for pod in new_pods]}
 
 
-@step("discovery", "a rolling upgrade applies the llm-d values: the nodes of the engine pods that POST /query returns",
-      {"restarted": True, "nodes": ["node-2"]})
+@step("discovery", "a rolling upgrade applies the current chart and the llm-d values: the nodes of the engine pods that POST /query returns",
+      {"restarted": True, "same cluster": True, "runs the built image": True, "nodes": ["node-2"]})
 def _(stand: KubernetesStand) -> Any:
     old_replicas = stand.replicas()
+    cluster_id = stand.status()["cluster_id"]
     servers = stand.server_pods()
     for node in NODES:
         container = {"name": "vllm", "image": "vllm", "command": ["sleep", "infinity"]}
@@ -117,9 +116,36 @@ def _(stand: KubernetesStand) -> Any:
     def result() -> Any:
         response = request_json(stand.replica("kvctrl-0"), "/query", {"model_name": "m", "token_ids": list(prompt_tokens(ROUTED))})
         return {"restarted": all(pod.deleted and pod.hook_exit_code == 0 for pod in old_replicas),
+                "same cluster": stand.status()["cluster_id"] == cluster_id,
+                "runs the built image": stand.replica("kvctrl-0").resource["spec"]["containers"][0]["image"] in quick_start(stand)[0].split(),
                 "nodes": [addresses.get(address, address) for address, match in response["instances"].items() if match["longest_matched"]]}
 
     return result
+
+
+@step("lost-node", "the node of the replica that receives a server's heartbeats is lost",
+      {"silent for longer than the timeout": True, "expired": [], "holders": ["node-2"], "voters": REPLICAS})
+def _(stand: KubernetesStand) -> Any:
+    lost = stand.replicas_serving(stand.server_pods()[1])[0]
+    survivor = next(pod for pod in stand.replicas() if pod is not lost)
+
+    def registrations() -> set[tuple[str, float]]:
+        return {(server["instance_id"], server["registration_time"]) for server in request_json(survivor, "/instances")["instances"]}
+
+    def silence() -> float:
+        return float(request_json(survivor, "/status")["registry"]["seconds_since_heartbeat"].get("node-2", "nan"))
+
+    before = registrations()
+    lost.lose_node()
+    time.sleep(NODE_MONITOR_GRACE_SECONDS)
+    longest_silence = silence()
+    lost.mark_not_ready()
+    stand.wait("the heartbeats reach another replica", lambda: silence() < 10)
+    expired = sorted(before - registrations())  # an expired server has registered again by now
+    stand.remarks.append(f"no heartbeat for {longest_silence:.0f} s")
+    holders = stand.holders(ROUTED)
+    lost.restore_node()
+    return {"silent for longer than the timeout": longest_silence > 30, "expired": expired, "holders": holders, "voters": stand.wait_for_voters(3)}
 
 
 @step("delete", "the MP servers are emptied and deleted at once: the hooks' exit codes", [0, 0])
@@ -159,8 +185,9 @@ def _(stand: KubernetesStand) -> Any:
     source, target = stand.wait_for_servers()
     stand.store(source, SECURE_PROMPTS)
     stand.wait_for_peers([source, target])
+    replica = stand.replicas_connected(target)[0]
     stand.api.run("kubectl", "delete", "pod", "--wait=false", source.name)
-    crash_during_drain(stand, stand.replicas_serving(target)[0], [source])
+    crash_during_drain(stand, replica, [source])
     stand.wait("the drained pod is gone", lambda: source.deleted)
     stand.remarks.append(hook_messages(source)[-1])
     return {"hook reports success": was_drained(source), "misses": stand.misses(target, SECURE_PROMPTS)}
@@ -174,6 +201,20 @@ def _(stand: KubernetesStand) -> Any:
     one = stand.wait_for_voters(1)
     stand.shell("helm upgrade kvctrl deploy/helm/kvctrl --reuse-values --set replicaCount=3")
     return [one, stand.wait_for_voters(3)]
+
+
+@step("kubectl-scale", "a new release with one replica and a backup volume is scaled without Helm",
+      {"voters": REPLICAS, "clusters": 1, "backup": True})
+def _(stand: KubernetesStand) -> Any:
+    old_replicas = stand.replicas()
+    stand.shell("helm uninstall kvctrl && kubectl delete pod,pvc --wait=false -l app.kubernetes.io/name=kvctrl")
+    stand.wait("the old pods are gone", lambda: all(pod.deleted for pod in old_replicas))
+    stand.shell(quick_start(stand)[1] + " --set replicaCount=1,backup.enabled=true")
+    stand.wait_for_voters(1)
+    stand.shell("kubectl scale statefulset kvctrl --replicas=3")
+    voters = stand.wait_for_voters(3)
+    return lambda: {"voters": voters, "clusters": len({request_json(pod, "/admin/status")["cluster_id"] for pod in stand.replicas()}),
+                    "backup": bool(stand.replica("kvctrl-0").exec(["ls", "/backup/kvctrl"]).stdout)}
 
 
 def make_leader(stand: KubernetesStand, replica: Pod) -> None:

@@ -8,7 +8,7 @@ import re
 from typing import Any
 
 from kube_api import Resource
-from kube_manifests import CHART, RECIPE, RESTRICTED_NAMESPACE, config_of, container_of, normalize
+from kube_manifests import CHART, RECIPE, RESTRICTED_NAMESPACE, config_of, container_of, error_of, normalize
 from kube_node import NAMESPACE_PATH
 from kube_operator import build_daemon_set
 from script import Script
@@ -70,7 +70,7 @@ def _(stand: KubernetesStand) -> Any:
         "GOMEMLIMIT": ([env(release).get("GOMEMLIMIT") for release in ("defaults", "sizes", "no-limit", "scheduling")],
                        ["3865470566", "1350000000", None, "1GiB"]),
         "bootstrap-expect": ([config(release)["bootstrap-expect"] for release in ("one-replica", "defaults", "five-replicas")], [1, 3, 3]),
-        "join URLs": ([len(config(release).get("join", [])) for release in ("one-replica", "five-replicas", "five-bootstrap")], [0, 3, 5]),
+        "join URLs": ([len(config(release).get("join", [])) for release in ("one-replica", "five-replicas", "five-bootstrap")], [1, 3, 5]),
         "image": (container_of(option("image", "StatefulSet"))["image"], "registry.example/kvctrld:1.0"),
         "overridden default": (config("config")["health-check-interval"], -1),
         "large number": (repr(config("config")["token-disk"]), "17179869184"),
@@ -84,6 +84,23 @@ def _(stand: KubernetesStand) -> Any:
         "alerts": ([rule["alert"] for group in rule_groups for rule in group["rules"] if "alert" in rule], alerts),
         "dashboard": (json.loads(option("monitoring", "ConfigMap", "-dashboard")["data"]["kvctrl.json"]) == dashboard, True),
         "discovery in all namespaces": (option("namespaces", "ClusterRole")["rules"], option("defaults", "Role")["rules"]),
+        "backup volumes": ([[claim["metadata"]["name"] for claim in option(release, "StatefulSet")["spec"]["volumeClaimTemplates"]]
+                            for release in ("backup", "shared-backup")], [["data", "backup"], ["data"]]),
+        "backup directory": ([config(release).get("backup-dir") for release in ("defaults", "backup")], [None, "/backup/kvctrl"]),
+        "registry": ([container_of(option(release, "StatefulSet"))["image"] for release in ("habits", "own-registry")],
+                     ["mirror.example/kvctrld:1.0", "localhost:5000/kvctrld:1.0"]),
+        "pull secrets": (template("habits")["spec"]["imagePullSecrets"], [{"name": "mirror"}]),
+        "common labels": ([option("habits", "Service")["metadata"]["labels"]["team"], template("habits")["metadata"]["labels"]["team"],
+                           "team" in option("habits", "StatefulSet")["spec"]["selector"]["matchLabels"]], ["llm", "llm", False]),
+        "Service type": (option("habits", "Service")["spec"]["type"], "NodePort"),
+        "ServiceAccount": ([option("habits", "ServiceAccount", "kv")["metadata"]["annotations"], template("habits")["spec"]["serviceAccountName"],
+                            option("habits", "RoleBinding")["subjects"][0]["name"]], [{"owner": "llm", "role": "kv"}, "kv", "kv"]),
+        "security context": ([template("habits")["spec"]["securityContext"][field] for field in ("runAsUser", "runAsNonRoot")], [2000, True]),
+        "camelCase": ([config("habits").get(key) for key in ("instance-timeout", "ready-dns-name", "l2-max-idle", "join-ca")],
+                      ["60s", "ready", "1d", "ca.crt"]),
+        "blank auth-file stays visible": (config("blanks").get("auth-file"), ""),
+        "blanks keep their defaults": ([option("blanks", "Role")["rules"], container_of(option("blanks", "StatefulSet"))["lifecycle"]],
+                                       [option("defaults", "Role")["rules"], container_of(option("defaults", "StatefulSet"))["lifecycle"]]),
         "config restarts pods": (checksum({}) != checksum({"config": {"log-level": "debug"}}), True),
         "scaling from 3 to 5 restarts no pod": (checksum({}) == checksum({"replicaCount": 5}), True),
     }
@@ -99,10 +116,68 @@ def _(stand: KubernetesStand) -> Any:
         "tag": {"image": {"tag": 1234567}},
         "config.monitor-ports": {"config": {"monitor-ports": "8300"}},
         "size": {"persistence": {"size": "20GB"}},
+        "peer": {"tls": {"existingSecret": "tls", "peer": None}},
+        "backup.enabled": {"backup": {"existingClaim": "backups"}},
         "llmd.routerSelector": {"llmd": {"enabled": True}},
         "podMap": {"llmd": {"enabled": True, "routerSelector": {"app": "router"}}},
     }
     return [name for name, values in invalid.items() if name not in stand.manifests.render_error(values)]
+
+
+@step("files", "a chart that lacks one of its files is rejected: the exceptions", [])
+def _(stand: KubernetesStand) -> Any:
+    chart = stand.manifests.copy_chart("incomplete")
+    for name in os.listdir(f"{chart}/files"):
+        os.remove(f"{chart}/files/{name}")
+    files = {"prometheusRule": "alerts.yml", "grafanaDashboard": "dashboard.json"}
+    return [name for value, name in files.items() if name not in stand.manifests.render_error({value: {"enabled": True}}, chart)]
+
+
+@step("aliases", "two aliases with a common selector or name are rejected: the exceptions", [])
+def _(stand: KubernetesStand) -> Any:
+    parent = stand.manifests.copy_chart("colliding", ["dense", "hybrid"])
+    colliding = {
+        "no values": {},
+        "common selector": {alias: {"fullnameOverride": alias} for alias in ("dense", "hybrid")},
+        "common name": {alias: {"nameOverride": alias, "fullnameOverride": "kv"} for alias in ("dense", "hybrid")},
+    }
+    return [name for name, values in colliding.items() if "own nameOverride" not in stand.manifests.render_error(values, parent)]
+
+
+@step("upgrade", "releases of the 0.4.0 chart upgrade in place, and their volumes grow as documented", {
+    "errors": {}, "recreated": [], "early errors": [True, True, True], "ConfigMap changed": False, "size": "40Gi",
+    "fields that the API server adds": []})
+def _(stand: KubernetesStand) -> Any:
+    def helm(*arguments: str, values: Any = None) -> str:
+        return error_of(lambda: stand.api.run("helm", *arguments, "--namespace=upgrade", "--values=-", stdin=json.dumps(values or {})))
+
+    def uids() -> dict[str, str]:
+        return {item["metadata"]["name"]: item["metadata"]["uid"] for item in stand.api.list("/apis/apps/v1/namespaces/upgrade/statefulsets")}
+
+    released = stand.manifests.released_chart
+    releases: dict[str, tuple[str, str, Any, list[str]]] = {  # the old chart, the new chart, the values and the flags of the upgrade
+        "kvctrl": (released, CHART, {}, ["--reuse-values"]),
+        "named": (released, CHART, {"fullnameOverride": "kv", "persistence": {"size": "1024Gi", "storageClass": "ssd"}}, []),
+        "aliased": (stand.manifests.copy_chart("old-parent", ["dense"], released), stand.manifests.copy_chart("new-parent", ["dense"]), {}, []),
+    }
+    errors = {name: helm("install", name, old, "--create-namespace", values=values) for name, (old, _, values, _) in releases.items()}
+    before = uids()
+    errors = {name: errors[name] or helm("upgrade", name, new, *flags, values=values) for name, (_, new, values, flags) in releases.items()}
+    recreated = [name for name, uid in uids().items() if before.get(name) != uid]
+
+    config = {"log-level": "debug"}
+    early = ["--cascade=orphan" in helm("upgrade", "kvctrl", CHART, values={"config": config, "persistence": {"size": "40Gi"}}),
+             "--cascade=orphan" in helm("upgrade", "kvctrl", CHART, values={"config": config, "backup": {"enabled": True}}),
+             "cannot change" in helm("upgrade", "named", CHART, values={**releases["named"][2], "nameOverride": "other"})]
+    config_map = stand.api.request("GET", "/api/v1/namespaces/upgrade/configmaps/kvctrl-config")
+    # Nothing here can bind or resize a volume, or remove the finalizer of --cascade=orphan.
+    stand.api.request("DELETE", "/apis/apps/v1/namespaces/upgrade/statefulsets/kvctrl")
+    stand.shell(stand.documented("--cascade=orphan").splitlines()[-1] + " --namespace=upgrade")
+    stored = stand.api.request("GET", "/apis/apps/v1/namespaces/upgrade/statefulsets/kvctrl")["spec"]["volumeClaimTemplates"][0]
+    rendered = stand.manifests.render("kvctrl", {}).partition("volumeClaimTemplates:")[2]
+    return {"errors": {name: error for name, error in errors.items() if error}, "recreated": recreated, "early errors": early,
+            "ConfigMap changed": "log-level" in config_of(config_map), "size": stored["spec"]["resources"]["requests"]["storage"],
+            "fields that the API server adds": [field for field in [*stored, *stored["spec"]] if field != "status" and f"{field}:" not in rendered]}
 
 
 @step("drift", "the chart and the kustomize manifests describe the same installation: the differences", [])
@@ -115,16 +190,19 @@ def _(stand: KubernetesStand) -> Any:
     return [f"{path}: Helm has {helm.get(path)}, kustomize has {kustomize.get(path)}" for path in paths if helm.get(path) != kustomize.get(path)]
 
 
-@step("disjoint", "two kustomize installations and two Helm releases share a namespace", {"base selector": {"app": "kvctrl"}, "wrong selectors": []})
+@step("disjoint", "two kustomize installations, a Helm release and two aliases of another share a namespace",
+      {"base selector": {"app": "kvctrl"}, "wrong selectors": []})
 def _(stand: KubernetesStand) -> Any:
     for name, overlay in {"first": "resources: [../kubernetes]", "second": stand.documented("namePrefix")}.items():
         stand.api.run("kubectl", "apply", "--filename=-", stdin=stand.manifests.kustomize(name, overlay))
-    for release in ("blue", "green"):
-        stand.api.run("helm", "install", release, CHART, "--namespace", RESTRICTED_NAMESPACE,
-                      "--set", "networkPolicy.enabled=true,serviceMonitor.enabled=true")
+    selectors = {"networkPolicy": {"enabled": True}, "serviceMonitor": {"enabled": True}}
+    parent = stand.manifests.copy_chart("parent", ["dense", "hybrid"])
+    aliases = {"dense": selectors, "hybrid": {**selectors, "nameOverride": "hybrid"}}
+    for release, chart, values in [("blue", CHART, selectors), ("green", parent, aliases)]:
+        stand.api.run("helm", "install", release, chart, "--namespace", RESTRICTED_NAMESPACE, "--values=-", stdin=json.dumps(values))
     base = stand.api.request("GET", f"/apis/apps/v1/namespaces/{RESTRICTED_NAMESPACE}/statefulsets/kvctrl")
     return {"base selector": base["spec"]["selector"]["matchLabels"],
-            "wrong selectors": stand.manifests.selector_errors(["kvctrl", "test-kvctrl", "blue-kvctrl", "green-kvctrl"])}
+            "wrong selectors": stand.manifests.selector_errors(["kvctrl", "test-kvctrl", "blue-kvctrl", "green-kvctrl", "green-hybrid"])}
 
 
 @step("policy", "the admission policy adds the drain hook: each pod's hook, grace period and timeout", {

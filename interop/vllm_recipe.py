@@ -61,7 +61,7 @@ class Node:
         return f"{self.server_id}-l2"
 
 
-NODES = (Node("mp-1", f"{NETWORK}5", 5557, 5558), Node("mp-2", f"{NETWORK}6", 5567, 5568))
+NODES = (Node("mp-1", f"{NETWORK}5", 5557, 5657), Node("mp-2", f"{NETWORK}6", 5567, 5667))
 
 
 class Recipe:
@@ -83,7 +83,7 @@ class Recipe:
         second = NODES[1]
         return self._block("# engines.yml", {
             "10.0.0.6:5557": f"{second.host}:{second.events_port}",
-            "10.0.0.6:5558": f"{second.host}:{second.replay_port}",
+            "10.0.0.6:5657": f"{second.host}:{second.replay_port}",
         })
 
     def replica(self, name: str, host: str) -> list[str]:
@@ -115,7 +115,7 @@ class Recipe:
             "--block-size 16": f"--block-size {BLOCK_TOKENS}",
             "tcp://localhost": f"tcp://{node.host}",
             "tcp://*:5557": f"tcp://*:{node.events_port}",
-            "tcp://*:5558": f"tcp://*:{node.replay_port}",
+            "tcp://*:5657": f"tcp://*:{node.replay_port}",
         })
         return [*command, "--enforce-eager", "--max-model-len", "1536", "--max-num-seqs", "4",
                 "--gpu-memory-utilization", "0.2", "--kv-cache-memory-bytes", "200000000",

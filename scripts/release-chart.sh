@@ -12,7 +12,7 @@ command -v helm >/dev/null 2>&1 || {
 }
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
-cp -RL deploy/helm/kvctrl "$dir"
+cp -R deploy/helm/kvctrl "$dir"
 sed "/^image:/,/^[a-z]/s|^  repository:.*|  repository: $image|" deploy/helm/kvctrl/values.yaml >"$dir/kvctrl/values.yaml"
 helm package "$dir/kvctrl" --version "$version" --app-version "$version" --destination "$dir"
 

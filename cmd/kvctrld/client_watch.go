@@ -19,7 +19,7 @@ const clearScreen = "\x1b[H\x1b[J"
 
 // withWatchFlag adds --watch and --interval to a read-only command, and returns the command.
 func (c *clientCommand) withWatchFlag() *clientCommand {
-	watch := c.Flags().BoolP("watch", "w", false, "repeat the command until Ctrl-C, and show its output when it changes")
+	watch := c.Flags().BoolP("watch", "w", false, "repeat the command until Ctrl-C, and show each change")
 	interval := c.Flags().Duration("interval", 2*time.Second, "time between two updates of --watch")
 	runOnce := c.RunE
 	c.RunE = func(cmd *cobra.Command, args []string) error {

@@ -77,7 +77,7 @@ var flagRules = []struct {
 	{regexp.MustCompile(`^required flag\(s\) (.*) not set$`), " and ", "missing %s"},
 	{regexp.MustCompile(`^at least one of the flags in the group \[(.*)] is required$`), " or ", "missing %s"},
 	{regexp.MustCompile(`none of the others can be; \[(.*)] were all set$`), " and ", "%s cannot be used together"},
-	{regexp.MustCompile(`^if any flags in the group \[(.*)] are set they must all`), " and ", "%s must be set together"},
+	{regexp.MustCompile(`the group \[(.*)] are set they must all be set`), " and ", "%s must be set together"},
 }
 
 // rewordFlagRule rewrites a message of flagRules in terms of the flags. It returns any other text unchanged.

@@ -42,7 +42,8 @@ func addChoiceCompletions(cmd *cobra.Command) {
 	for name, choices := range flagChoices {
 		if f := cmd.Flags().Lookup(name); f != nil && f.Name == name {
 			// The only possible error is that the command has registered a completion of its own.
-			_ = cmd.RegisterFlagCompletionFunc(name, cobra.FixedCompletions(choices, cobra.ShellCompDirectiveNoFileComp))
+			_ = cmd.RegisterFlagCompletionFunc(name,
+				cobra.FixedCompletions(choices, cobra.ShellCompDirectiveNoFileComp))
 		}
 	}
 }

@@ -22,11 +22,12 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 		"coordinator-url coordinator-event-reporting coordinator-event-flush-interval kv-transfer-config json " +
 		"block-size coordinator-advertise-ip revision lora-modules prefix-caching-hash-algo policy kv-event-model " +
 		"kv-event-block-size kv-event-source worker-urls routing-logic system home-dir no-create-home shell now " +
-		"profile latency p2p-advertise-url kv-events-config enable-scale-out separate-object-groups " +
+		"profile latency l1-align-bytes p2p-advertise-url kv-events-config enable-scale-out separate-object-groups " +
 		"l2-prefetch-policy served-model-name enable-prompt-tokens-details supported-transfer-mode") {
 		flags[name] = true // flags of LMCache, vLLM, curl, routers, useradd, systemctl, docker compose and wrk
 	}
-	for _, name := range strings.Fields("short build-arg push set reuse-values type patch-file from-file") {
+	for _, name := range strings.Fields("short build-arg push platform set reuse-values type patch-file from-file " +
+		"cascade") {
 		flags[name] = true // flags of git, docker buildx, helm and kubectl
 	}
 	for _, name := range strings.Fields("disable-metrics disable-observability otlp-endpoint") {

@@ -55,6 +55,30 @@ func TestReference(t *testing.T) {
 	}
 }
 
+// TestReference_ChartFiles checks the chart's copies of the alerts and the dashboard. make docs updates them. They are
+// not symbolic links, because Flux omits those, and a chart that is copied elsewhere breaks them.
+func TestReference_ChartFiles(t *testing.T) {
+	for name, source := range map[string]string{"alerts.yml": "alerts.yml", "dashboard.json": "grafana/kvctrl.json"} {
+		want, err := os.ReadFile("../../deploy/" + source)
+		file := "../../deploy/helm/kvctrl/files/" + name
+		if err == nil && *updateReference {
+			err = os.WriteFile(file, want, 0o644)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got, _ := os.ReadFile(file); string(got) != string(want) {
+			t.Errorf("the chart's files/%s differs from deploy/%s: edit the latter, and run make docs", name, source)
+		}
+	}
+	must(filepath.WalkDir("../../deploy/helm", func(path string, entry os.DirEntry, err error) error {
+		if err == nil && entry.Type()&os.ModeSymlink != 0 {
+			t.Errorf("%s is a symbolic link", path)
+		}
+		return err
+	}))
+}
+
 // startRealReplica runs kvctrld serve in the test process with one MP server registered, and returns the URLs of both
 // REST ports.
 func startRealReplica(t *testing.T) (engines, servers string) {

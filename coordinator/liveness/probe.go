@@ -42,7 +42,7 @@ func (t *Tracker) findExpired(ctx context.Context) ([]directory.Server, []direct
 		expires[server.Lease] = true
 	}
 	if kept := len(candidates) - len(failed); kept > 0 {
-		t.opts.Logger.Warn("MP servers have missed their heartbeats, but stay registered while their HTTP ports respond",
+		t.opts.Logger.Warn("MP servers have missed heartbeats, but stay registered while their HTTP ports respond",
 			"servers", kept, "limit", maxSilenceFactor*t.opts.Timeout,
 			"hint", "check whether their coordinator URL leads to a replica that is down")
 	}

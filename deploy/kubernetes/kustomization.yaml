@@ -1,9 +1,9 @@
 # kubectl apply -k deploy/kubernetes
 #
 # Deploys three kvctrld replicas, each with a persistent volume, behind a Service. Build the image
-# (docker build -t REGISTRY/kvctrld .), push it to a registry that your nodes can pull from, and
-# set it under "images" below. Memory and disk sizes are under "resources" in kvctrl.yaml. To keep
-# your settings separate, write an overlay with "resources: [THIS DIRECTORY]".
+# (docker buildx build --platform linux/amd64 --push -t REGISTRY/kvctrld .) for your nodes'
+# architecture, and set it under "images" below. Memory and disk sizes are under "resources" in
+# kvctrl.yaml. To keep your settings separate, write an overlay with "resources: [THIS DIRECTORY]".
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 # namespace: llm
@@ -14,6 +14,7 @@ resources:
 
 # components:
 #   - tokens         # enables authentication; see tokens/kustomization.yaml
+#   - backups        # schedules backups on a second volume of each replica
 #   - network-policy # allows only the replicas to connect to the Raft port
 #   - openshift      # lets OpenShift assign the pods' user ID
 

@@ -110,8 +110,8 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           env:
-            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: MEMORY_LIMIT, valueFrom: {resourceFieldRef: {resource: limits.memory}}}
+            - {name: POD, valueFrom: {fieldRef: {apiVersion: v1, fieldPath: metadata.name}}}
+            - {name: MEMORY_LIMIT, valueFrom: {resourceFieldRef: {resource: limits.memory, divisor: "1"}}}
             # The names of the StatefulSet and its Services. names.yaml applies a namePrefix to them.
             - {name: SET, value: kvctrl}
             - {name: PEERS, value: kvctrl-peers}
@@ -139,8 +139,11 @@ spec:
           volumeMounts: [{name: data, mountPath: /data}, {name: routers, mountPath: /etc/kvctrl}]
       volumes: [{name: routers, configMap: {name: kvctrl-routers}}]
   volumeClaimTemplates:
-    - metadata: {name: data}
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 20Gi}}}
+    # Argo CD reports drift unless the fields that the API server adds are spelled out.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
+      spec: {accessModes: [ReadWriteOnce], volumeMode: Filesystem, resources: {requests: {storage: 20Gi}}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

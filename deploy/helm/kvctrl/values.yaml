@@ -7,17 +7,28 @@ replicaCount: 3
 image:
   # Build the image from the repository's Dockerfile, and push it to a registry that the nodes can pull from.
   repository: kvctrld
+  # The registry of a repository that names none. global.imageRegistry takes precedence.
+  registry: ""
   # The default is the chart's appVersion. Quote a numeric tag, or pass it with --set-string.
   tag: ""
+  digest: ""
   pullPolicy: IfNotPresent
+# global.imagePullSecrets adds to this list.
 imagePullSecrets: []
 
+# Replaces "kvctrl" in names and selectors. If a parent chart includes this chart under several
+# aliases, give each its own value. The value cannot change after installation.
+nameOverride: ""
 # The name of the StatefulSet and the client Service. The default is the release name, followed by
 # "-kvctrl" unless the release name contains "kvctrl".
 fullnameOverride: ""
 
-# Settings of "kvctrld serve", by YAML name. These settings override the chart's defaults, and a
-# null value removes a default. A change restarts the pods, one at a time.
+# Added to all resources and pods.
+commonLabels: {}
+commonAnnotations: {}
+
+# Settings of "kvctrld serve", by YAML name or in camelCase. They override the chart's defaults, and
+# a null value removes a default. A change restarts the pods, one at a time.
 config: {}
 #  instance-timeout: 60s
 #  log-format: json
@@ -28,11 +39,20 @@ resources:
   requests: {cpu: "1", memory: 4Gi}
   limits: {memory: 4Gi}
 
-# The volume of each replica. Kubernetes does not allow changes to these values after installation.
+# The volume of each replica. To change it after installation, see "Volumes" in docs/kubernetes.md.
 persistence:
   size: 20Gi
   # The default is the cluster's default StorageClass.
   storageClass: ""
+
+backup:
+  # Schedules backups on a second volume of each replica. Set the schedule with config.backup-every
+  # and config.backup-keep.
+  enabled: false
+  size: 50Gi
+  storageClass: ""
+  # A ReadWriteMany claim that all replicas share, instead of one volume each.
+  existingClaim: ""
 
 auth:
   # Enables authentication with a Secret that has these keys:
@@ -57,6 +77,12 @@ networkPolicy:
   #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: llm}}
 
 service:
+  # Enable authentication before you expose the Service with NodePort or LoadBalancer.
+  type: ClusterIP
+  loadBalancerSourceRanges: []
+  # For dual-stack clusters. Both values also apply to the headless Services.
+  ipFamilyPolicy: ""
+  ipFamilies: []
   annotations: {}
   # The pod map's KV event ports and replay ports, for Dynamo and vllm-router.
   kvEventPorts: []
@@ -71,6 +97,15 @@ llmd:
   # The labels of the router pods, such as {llm-d-router-gateway: RELEASE-epp}.
   routerSelector: {}
   port: 5557
+
+serviceAccount:
+  create: true
+  # The default is the name of the StatefulSet, or "default" if create is false.
+  name: ""
+  annotations: {}
+
+podDisruptionBudget:
+  enabled: true
 
 rbac:
   # Lets the replicas list and watch pods in the release's namespace and in the pod map's namespaces.
@@ -100,6 +135,10 @@ openshift:
 # Seconds for which a terminating pod keeps serving while the nodes remove it from the Service.
 # MP servers do not resend cache events, so a refused connection loses events.
 preStopDelaySeconds: 5
+
+# These fields replace the chart's fields of the same name, which meet the restricted Pod Security Standard.
+podSecurityContext: {}
+securityContext: {}
 
 podAnnotations: {}
 podLabels: {}

@@ -11,7 +11,8 @@ spec:
       containers:
         - name: lmcache # must be the name of the MP server's container
           env:
-            - {name: KVCTRL_ADDR, value: "http://kvctrl:9300"}
+            - name: KVCTRL_ADDR
+              value: http://kvctrl-0.kvctrl-peers:9300,http://kvctrl-1.kvctrl-peers:9300,http://kvctrl-2.kvctrl-peers:9300
             # Must be the value of the server's --instance-id.
             - {name: KVCTRL_INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: KVCTRL_DRAIN_TIMEOUT, value: "570"}

@@ -20,18 +20,28 @@ spec:
     - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
     - {name: KVCTRL_ADDR, value: "http://127.0.0.1:9300"}
     - {name: LMCACHE_API_KEY, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: api-key, optional: true}}}
+  # engine-patch.yaml explains these arguments, and how to change them for ROCm and IPv6.
   extraArgs:
     - --instance-id=$(KVCTRL_INSTANCE_ID)
     - --http-host=0.0.0.0
     - --p2p-advertise-url=$(POD_IP):8500
+    - --l1-align-bytes=65536
   initContainers:
     - name: kvctrl-relay
       image: REGISTRY/kvctrld:0.5.0-dev
       # Makes this init container a sidecar, which starts before the MP server and stops after it.
       restartPolicy: Always
       command: [kvctrld]
-      args: [relay, "--coordinator=https://kvctrl:9300", --data-dir=/data/relay]
+      args:
+        - relay
+        - --data-dir=/data/relay
+        # The relay needs the replicas' own names, because the Service keeps each client on one replica.
+        - --coordinator=https://kvctrl-0.kvctrl-peers.$(NAMESPACE).svc:9300
+        - --coordinator=https://kvctrl-1.kvctrl-peers.$(NAMESPACE).svc:9300
+        - --coordinator=https://kvctrl-2.kvctrl-peers.$(NAMESPACE).svc:9300
       env:
+        # If kvctrl runs in another namespace, set its name as the value.
+        - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
         - {name: LMCACHE_API_KEY, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: api-key, optional: true}}}
         - {name: KVCTRL_CACERT, value: /etc/kvctrl-ca/ca.crt}
       resources:

@@ -16,4 +16,4 @@ podMap:
     port: 8000
     # kvctrl subscribes to the engines' KV events, and publishes only the tiers that they do not publish.
     vllm_events_port: 5557
-    vllm_replay_port: 5558
+    vllm_replay_port: 5657 # vLLM adds the data-parallel rank to both ports, so they must be far apart

@@ -3,7 +3,7 @@
 # places, and the labels of your engine pods. Start each engine with:
 #
 #   --kv-events-config '{"enable_kv_cache_events": true, "endpoint": "tcp://*:5557",
-#                        "replay_endpoint": "tcp://*:5558", "topic": "kv@$(POD_IP):8000@MODEL"}'
+#                        "replay_endpoint": "tcp://*:5657", "topic": "kv@$(POD_IP):8000@MODEL"}'
 router:
   modelServers:
     matchLabels: {llm-d.ai/guide: lmcache}
@@ -38,7 +38,7 @@ router:
               zmqEndpoint: tcp://0.0.0.0:5557 # receives kvctrl's events
               topicFilter: kv@
               discoverPods: true # subscribes to the engines' own events
-              podDiscoveryConfig: {socketPort: 5557, replaySocketPort: 5558}
+              podDiscoveryConfig: {socketPort: 5557, replaySocketPort: 5657}
         - type: prefix-cache-scorer
           parameters:
             # Without this parameter, the scorer silently uses an approximate index and ignores all KV events.

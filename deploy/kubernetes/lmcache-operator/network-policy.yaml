@@ -14,8 +14,9 @@ spec:
     - ports: [{port: 8080}] # spec.server.httpPort
       from:
         - podSelector: {matchLabels: {app.kubernetes.io/name: kvctrl}}
-          # If kvctrl runs in another namespace:
-          # namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: NAMESPACE}}
+        - podSelector: {matchLabels: {kvctrl-replica: "true"}} # Helm releases with a nameOverride
+        # If kvctrl runs in another namespace, add this line to the entries above:
+        #   namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: NAMESPACE}}
         # MP servers also serve /metrics on the HTTP port. To let Prometheus scrape them:
         # - podSelector: {matchLabels: {app.kubernetes.io/name: prometheus}}
         #   namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}

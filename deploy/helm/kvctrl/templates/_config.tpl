@@ -1,10 +1,13 @@
 {{/*
 kvctrl.overrides is .Values.config as JSON, with the keys spelled as flag names. kvctrld also
-accepts underscores and LMCache's names, which must replace the chart's defaults too.
+accepts underscores and LMCache's names, which must replace the chart's defaults too. Helm users
+expect camelCase to work.
 */}}
 {{- define "kvctrl.overrides" -}}
 {{- $overrides := dict -}}
 {{- range $key, $value := .Values.config -}}
+  {{- $key = regexReplaceAll "([a-z])([A-Z])" $key "${1}-${2}" -}}
+  {{- $key = regexReplaceAll "([A-Z0-9])([A-Z][a-z])" $key "${1}-${2}" -}}
   {{- $_ := set $overrides ($key | lower | replace "_" "-" | trimPrefix "controller-") $value -}}
 {{- end -}}
 {{- toJson $overrides -}}
@@ -31,7 +34,10 @@ accepts underscores and LMCache's names, which must replace the chart's defaults
   {{- $join = append $join (printf "%s://%s:%d" (include "kvctrl.scheme" $) $host $restPort) -}}
 {{- end -}}
 
-{{- /* data-dir is a subdirectory of the volume, because root owns the mount point. */ -}}
+{{- /*
+The image's KVCTRL_DATA_DIR=/data takes precedence over data-dir. Neither may change, because existing releases have
+their data there.
+*/ -}}
 {{- $config := dict
   "advertise-host" (include "kvctrl.serviceHost" .)
   "bootstrap-expect" $bootstrapCount
@@ -41,7 +47,15 @@ accepts underscores and LMCache's names, which must replace the chart's defaults
   "peer-addr" "0.0.0.0:9400"
   "ready-dns-name" (printf "%s-ready.%s.svc" $name .Release.Namespace)
 -}}
-{{- if gt $joinCount 1 -}}
+{{- /*
+A single replica lists itself, so that pods added by "kubectl scale" join it instead of bootstrapping clusters of their
+own. It recognizes itself by its advertised URL, so this does not work with a custom one.
+*/ -}}
+{{- $hasCustomURL := hasKey $overrides "advertise-url" -}}
+{{- range .Values.extraEnv -}}
+  {{- $hasCustomURL = or $hasCustomURL (eq .name "KVCTRL_ADVERTISE_URL") -}}
+{{- end -}}
+{{- if or (gt $joinCount 1) (not $hasCustomURL) -}}
   {{- $_ := set $config "join" $join -}}
 {{- end -}}
 {{- if .Values.auth.existingSecret -}}
@@ -52,26 +66,38 @@ accepts underscores and LMCache's names, which must replace the chart's defaults
   {{- $_ := set $config "tls-cert" "/etc/kvctrl-tls/tls.crt" -}}
   {{- $_ := set $config "tls-key" "/etc/kvctrl-tls/tls.key" -}}
   {{- $_ := set $config "join-ca" "/etc/kvctrl-tls/ca.crt" -}}
-  {{- if .Values.tls.peer -}}
+  {{- if not (kindIs "bool" .Values.tls.peer) -}}
+    {{- fail "tls.peer is blank: set it to true, or to false to leave the Raft port without TLS" -}}
+  {{- else if .Values.tls.peer -}}
     {{- $_ := set $config "peer-tls-cert" "/etc/kvctrl-tls/tls.crt" -}}
     {{- $_ := set $config "peer-tls-key" "/etc/kvctrl-tls/tls.key" -}}
     {{- $_ := set $config "peer-tls-ca" "/etc/kvctrl-tls/ca.crt" -}}
   {{- end -}}
 {{- end -}}
+{{- if (.Values.backup).enabled -}}
+  {{- $_ := set $config "backup-dir" "/backup/kvctrl" -}}
+{{- else if (.Values.backup).existingClaim -}}
+  {{- fail "backup.existingClaim requires backup.enabled=true" -}}
+{{- end -}}
 {{- if .Values.podMap -}}
   {{- $_ := set $config "kv-events-map" "/etc/kvctrl/map.yaml" -}}
 {{- end -}}
 {{- if .Values.llmd.enabled -}}
-  {{- $routers := printf "tcp://%s-llm-d.%s.svc:%d" $name .Release.Namespace (int .Values.llmd.port) -}}
+  {{- $routers := printf "tcp://%s-llm-d.%s.svc:%d" $name .Release.Namespace (.Values.llmd.port | default 5557 | int) -}}
   {{- $_ := set $config "kv-events-connect" (list $routers) -}}
 {{- end -}}
 
-{{- /* This loop replaces mergeOverwrite, which treats 0, false and "" as unset. */ -}}
+{{- /*
+This loop replaces mergeOverwrite, which treats 0, false and "" as unset. A null value removes a setting. If that turns
+off authentication or TLS, the setting stays in the file as a blank, about which the replicas warn.
+*/ -}}
 {{- range $key, $value := $overrides -}}
-  {{- if kindIs "invalid" $value -}}
-    {{- $_ := unset $config $key -}}
-  {{- else -}}
+  {{- if not (kindIs "invalid" $value) -}}
     {{- $_ := set $config $key $value -}}
+  {{- else if regexMatch "^(auth-file|api-key-file|(peer-)?tls-.*)$" $key -}}
+    {{- $_ := set $config $key "" -}}
+  {{- else -}}
+    {{- $_ := unset $config $key -}}
   {{- end -}}
 {{- end -}}
 {{- toJson $config -}}

@@ -1,11 +1,39 @@
 {{/* kvctrl.goMemoryLimit is 90% of the container's memory limit in bytes, or empty if there is no limit. */}}
 {{- define "kvctrl.goMemoryLimit" -}}
 {{- with dig "limits" "memory" "" (.Values.resources | default dict) -}}
-  {{- $units := dict "" 1 "m" 0.001 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
-  {{- $unit := regexFind "[A-Za-z]*$" (toString .) -}}
-  {{- $bytes := mulf (trimSuffix $unit (toString .)) (get $units $unit) 0.9 | int64 -}}
+  {{- $bytes := mulf (include "kvctrl.bytes" .) 0.9 | int64 -}}
   {{- if gt $bytes 0 }}{{ $bytes }}{{ end -}}
 {{- end -}}
+{{- end -}}
+
+{{/* kvctrl.image is the container's image. A repository that names its own registry keeps it. */}}
+{{- define "kvctrl.image" -}}
+{{- $image := .Values.image.repository -}}
+{{- $registry := (.Values.global).imageRegistry | default .Values.image.registry -}}
+{{- if and $registry (not (regexMatch "^(localhost|[^/]*[.:][^/]*)/" $image)) -}}
+  {{- $image = printf "%s/%s" (trimSuffix "/" $registry) $image -}}
+{{- end -}}
+{{ $image }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
+{{- end -}}
+
+{{/* kvctrl.imagePullSecrets is a JSON list. Parent charts write global.imagePullSecrets as names or as objects. */}}
+{{- define "kvctrl.imagePullSecrets" -}}
+{{- $secrets := .Values.imagePullSecrets | default list -}}
+{{- range (.Values.global).imagePullSecrets -}}
+  {{- $secrets = append $secrets (kindIs "string" . | ternary (dict "name" .) .) -}}
+{{- end -}}
+{{- uniq $secrets | toJson -}}
+{{- end -}}
+
+{{/* kvctrl.override is the first map of a list as YAML, overridden by the fields of the second that are not blank. */}}
+{{- define "kvctrl.override" -}}
+{{- $result := first . -}}
+{{- range $field, $value := last . -}}
+  {{- if not (kindIs "invalid" $value) -}}
+    {{- $_ := set $result $field $value -}}
+  {{- end -}}
+{{- end -}}
+{{- toYaml $result -}}
 {{- end -}}
 
 {{/* kvctrl.env is the container's environment: per-pod settings, secrets, and settings of the CLI. */}}
@@ -49,7 +77,7 @@
 {{- range .Values.extraEnv -}}
   {{- $_ := unset $variables .name -}}
 {{- end -}}
-{{- $env := list (dict "name" "POD" "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.name"))) -}}
+{{- $env := list (dict "name" "POD" "valueFrom" (dict "fieldRef" (dict "apiVersion" "v1" "fieldPath" "metadata.name"))) -}}
 {{- range $name, $source := $variables -}}
   {{- $env = append $env (set $source "name" $name) -}}
 {{- end -}}

@@ -1,9 +1,6 @@
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: {{ include "kvctrl.fullname" . }}-config
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "kvctrl.labels" . | nindent 4 }}
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (printf "%s-config" (include "kvctrl.fullname" .))) | nindent 2 }}
 data:
   config.yaml: |
     {{- range $key, $value := include "kvctrl.config" . | fromJson }}

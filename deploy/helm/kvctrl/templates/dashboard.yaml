@@ -1,10 +1,7 @@
 {{- if .Values.grafanaDashboard.enabled }}
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: {{ include "kvctrl.fullname" . }}-dashboard
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- merge (include "kvctrl.labels" . | fromYaml) (.Values.grafanaDashboard.labels | default dict) | toYaml | nindent 4 }}
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (printf "%s-dashboard" (include "kvctrl.fullname" .)) "labels" .Values.grafanaDashboard.labels) | nindent 2 }}
 data:
-  kvctrl.json: | {{- .Files.Get "files/dashboard.json" | nindent 4 }}
+  kvctrl.json: | {{- include "kvctrl.file" (list . "files/dashboard.json") | nindent 4 }}
 {{- end }}

@@ -8,15 +8,12 @@
 # The kvctrl leader publishes KV events to every address of this headless Service.
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ include "kvctrl.fullname" . }}-llm-d
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "kvctrl.labels" . | nindent 4 }}
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (printf "%s-llm-d" (include "kvctrl.fullname" .))) | nindent 2 }}
 spec:
   selector: {{- toYaml .Values.llmd.routerSelector | nindent 4 }}
   clusterIP: None
   # Standby routers are not ready, but need the events to take over with a complete index.
   publishNotReadyAddresses: true
   ports:
-    - {name: kv-events, port: {{ .Values.llmd.port }}}
+    - {name: kv-events, port: {{ .Values.llmd.port | default 5557 }}}
 {{- end }}

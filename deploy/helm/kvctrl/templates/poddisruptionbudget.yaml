@@ -1,10 +1,9 @@
+{{- if include "kvctrl.isEnabled" (.Values.podDisruptionBudget).enabled }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata:
-  name: {{ include "kvctrl.fullname" . }}
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "kvctrl.labels" . | nindent 4 }}
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (include "kvctrl.fullname" .)) | nindent 2 }}
 spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "kvctrl.selectorLabels" . | nindent 6 }}
+{{- end }}

@@ -1,9 +1,8 @@
 {{- if .Values.prometheusRule.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
-metadata:
-  name: {{ include "kvctrl.fullname" . }}
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- merge (include "kvctrl.labels" . | fromYaml) (.Values.prometheusRule.labels | default dict) | toYaml | nindent 4 }}
-spec: {{- .Files.Get "files/alerts.yml" | fromYaml | toYaml | nindent 2 }}
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (include "kvctrl.fullname" .) "labels" .Values.prometheusRule.labels) | nindent 2 }}
+spec:
+  {{- $rules := include "kvctrl.file" (list . "files/alerts.yml") | fromYaml }}
+  groups: {{- required "the chart's files/alerts.yml has no rule groups" $rules.groups | toYaml | nindent 4 }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- if .Values.rbac.create }}
+{{- if include "kvctrl.isEnabled" (.Values.rbac).create }}
 {{- $name := include "kvctrl.fullname" . }}
 
 {{- /* podMap.kubernetes is one object or a list of objects. The namespace "*" means all namespaces. */}}
@@ -15,25 +15,15 @@
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ $kind }}
-metadata:
-  name: {{ quote $roleName }}
-  {{- if eq $kind "Role" }}
-  namespace: {{ quote $namespace }}
-  {{- end }}
-  labels: {{- include "kvctrl.labels" $ | nindent 4 }}
+metadata: {{- include "kvctrl.metadata" (dict "root" $ "name" $roleName "namespace" $namespace) | nindent 2 }}
 rules:
   - {apiGroups: [""], resources: [pods], verbs: [list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ $kind }}Binding
-metadata:
-  name: {{ quote $roleName }}
-  {{- if eq $kind "Role" }}
-  namespace: {{ quote $namespace }}
-  {{- end }}
-  labels: {{- include "kvctrl.labels" $ | nindent 4 }}
+metadata: {{- include "kvctrl.metadata" (dict "root" $ "name" $roleName "namespace" $namespace) | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ quote $roleName }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote $.Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ include "kvctrl.serviceAccountName" $ | quote }}, namespace: {{ quote $.Release.Namespace }}}
 {{- end }}
 {{- end }}

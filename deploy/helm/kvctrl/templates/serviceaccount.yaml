@@ -1,6 +1,6 @@
+{{- $account := .Values.serviceAccount | default dict }}
+{{- if include "kvctrl.isEnabled" $account.create }}
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: {{ include "kvctrl.fullname" . }}
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "kvctrl.labels" . | nindent 4 }}
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (include "kvctrl.serviceAccountName" .) "annotations" $account.annotations) | nindent 2 }}
+{{- end }}

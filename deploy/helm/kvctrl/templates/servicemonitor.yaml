@@ -6,10 +6,7 @@
 # and the dashboard expect.
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- merge (include "kvctrl.labels" . | fromYaml) (.Values.serviceMonitor.labels | default dict) | toYaml | nindent 4 }}
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" $name "labels" .Values.serviceMonitor.labels) | nindent 2 }}
 spec:
   selector:
     matchLabels:
@@ -19,7 +16,7 @@ spec:
     {{- range $portName := list "rest" "coordinator" }}
     {{- if hasKey $ports $portName }}
     - port: {{ $portName }}
-      interval: {{ $.Values.serviceMonitor.interval }}
+      interval: {{ $.Values.serviceMonitor.interval | default "15s" }}
       scheme: {{ include "kvctrl.scheme" $ }}
       {{- if eq (include "kvctrl.scheme" $) "https" }}
       tlsConfig:

@@ -3,15 +3,15 @@
 # The Service for MP servers, engines, routers and the CLI.
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "kvctrl.labels" . | nindent 4 }}
-  {{- with .Values.service.annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" $name "annotations" .Values.service.annotations) | nindent 2 }}
 spec:
   selector: {{- include "kvctrl.selectorLabels" . | nindent 4 }}
+  {{- range $field, $value := pick .Values.service "type" "loadBalancerSourceRanges" }}
+  {{- with $value }}
+  {{ $field }}: {{ toJson . }}
+  {{- end }}
+  {{- end }}
+  {{- include "kvctrl.ipFamilies" . }}
   # All connections of a worker or MP server should reach the same replica, so that its events stay in order.
   sessionAffinity: ClientIP
   sessionAffinityConfig: {clientIP: {timeoutSeconds: 86400}}
@@ -24,15 +24,11 @@ spec:
 # Prometheus also discovers the replicas through this Service.
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $name }}-peers
-  namespace: {{ .Release.Namespace | quote }}
-  labels:
-    {{- include "kvctrl.labels" . | nindent 4 }}
-    app.kubernetes.io/component: peers
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (printf "%s-peers" $name) "labels" (dict "app.kubernetes.io/component" "peers")) | nindent 2 }}
 spec:
   selector: {{- include "kvctrl.selectorLabels" . | nindent 4 }}
   clusterIP: None
+  {{- include "kvctrl.ipFamilies" . }}
   publishNotReadyAddresses: true
   ports:
     {{- range $portName, $port := pick $ports "rest" "coordinator" "peer" }}
@@ -43,12 +39,10 @@ spec:
 # name to find out whether it is partitioned or the whole cluster has lost its quorum.
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $name }}-ready
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "kvctrl.labels" . | nindent 4 }}
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (printf "%s-ready" $name)) | nindent 2 }}
 spec:
   selector: {{- include "kvctrl.selectorLabels" . | nindent 4 }}
   clusterIP: None
+  {{- include "kvctrl.ipFamilies" . }}
   ports:
     - {name: rest, port: {{ $ports.rest }}}

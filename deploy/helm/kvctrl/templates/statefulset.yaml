@@ -1,11 +1,11 @@
 {{- $name := include "kvctrl.fullname" . -}}
 {{- $selector := include "kvctrl.selectorLabels" . | fromYaml -}}
+{{- $preStopDelay := kindIs "invalid" .Values.preStopDelaySeconds | ternary 5 .Values.preStopDelaySeconds -}}
+{{- include "kvctrl.checkDistinct" . -}}
+{{- include "kvctrl.checkImmutable" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "kvctrl.labels" . | nindent 4 }}
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" $name) | nindent 2 }}
 spec:
   serviceName: {{ $name }}-peers
   replicas: {{ .Values.replicaCount }}
@@ -15,27 +15,25 @@ spec:
     matchLabels: {{- toYaml $selector | nindent 6 }}
   template:
     metadata:
-      labels: {{- merge (dict) $selector (.Values.podLabels | default dict) | toYaml | nindent 8 }}
+      {{- /* The NetworkPolicy for MP servers admits this label, because nameOverride changes the selector's. */}}
+      {{- $replica := dict "kvctrl-replica" "true" }}
+      labels: {{- merge (dict) $selector $replica (.Values.podLabels | default dict) (.Values.commonLabels | default dict) | toYaml | nindent 8 }}
       annotations:
         # Replicas read the config file only at startup, so a change must restart the pods.
         checksum/config: {{ include "kvctrl.config" . | sha256sum | quote }}
-        {{- with .Values.podAnnotations }}
+        {{- with merge (dict) (.Values.podAnnotations | default dict) (.Values.commonAnnotations | default dict) }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
       # A graceful shutdown starts after the preStop delay and takes at most 28 s.
-      terminationGracePeriodSeconds: {{ add .Values.preStopDelaySeconds 30 }}
-      serviceAccountName: {{ $name }}
+      terminationGracePeriodSeconds: {{ add $preStopDelay 30 }}
+      serviceAccountName: {{ include "kvctrl.serviceAccountName" . | quote }}
       enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        {{- if not .Values.openshift.enabled }}
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        {{- end }}
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+      {{- $podSecurity := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+      {{- if not .Values.openshift.enabled }}
+      {{- $podSecurity = merge $podSecurity (dict "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001) }}
+      {{- end }}
+      securityContext: {{- include "kvctrl.override" (list $podSecurity (.Values.podSecurityContext | default dict)) | nindent 8 }}
       affinity:
         {{- with .Values.affinity }}
         {{- toYaml . | nindent 8 }}
@@ -53,15 +51,18 @@ spec:
                 labelSelector:
                   matchLabels: {{- toYaml $selector | nindent 20 }}
         {{- end }}
-      {{- range $field := list "imagePullSecrets" "nodeSelector" "priorityClassName" "tolerations" "topologySpreadConstraints" }}
+      {{- with include "kvctrl.imagePullSecrets" . | fromJsonArray }}
+      imagePullSecrets: {{ toJson . }}
+      {{- end }}
+      {{- range $field := list "nodeSelector" "priorityClassName" "tolerations" "topologySpreadConstraints" }}
       {{- with get $.Values $field }}
       {{- dict $field . | toYaml | nindent 6 }}
       {{- end }}
       {{- end }}
       containers:
         - name: kvctrld
-          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          image: {{ include "kvctrl.image" . | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy | default "IfNotPresent" }}
           command: [kvctrld]
           args: [serve]
           env: {{- include "kvctrl.env" . | nindent 12 }}
@@ -70,12 +71,10 @@ spec:
             - {name: {{ $portName }}, containerPort: {{ $port }}}
             {{- end }}
           resources: {{- toYaml (.Values.resources | default dict) | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          {{- $security := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+          securityContext: {{- include "kvctrl.override" (list $security (.Values.securityContext | default dict)) | nindent 12 }}
           {{- include "kvctrl.probes" . | nindent 10 }}
-          {{- with .Values.preStopDelaySeconds }}
+          {{- with $preStopDelay }}
           lifecycle:
             preStop:
               exec: {command: [sleep, {{ quote . }}]}
@@ -88,6 +87,9 @@ spec:
             {{- end }}
             {{- if .Values.tls.existingSecret }}
             - {name: tls, mountPath: /etc/kvctrl-tls, readOnly: true}
+            {{- end }}
+            {{- if (.Values.backup).enabled }}
+            - {name: backup, mountPath: /backup}
             {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
@@ -103,15 +105,11 @@ spec:
         - name: tls
           secret: {secretName: {{ quote . }}, defaultMode: 0440}
         {{- end }}
+        {{- with (.Values.backup).existingClaim }}
+        - name: backup
+          persistentVolumeClaim: {claimName: {{ quote . }}}
+        {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-  volumeClaimTemplates:
-    - metadata: {name: data}
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
-        storageClassName: {{ quote . }}
-        {{- end }}
-        resources:
-          requests: {storage: {{ toJson .Values.persistence.size }}}
+  volumeClaimTemplates: {{- include "kvctrl.volumeClaimTemplates" . | trim | nindent 4 }}

@@ -1,0 +1,53 @@
+{{/* These templates stop an installation or an upgrade that would go wrong, before it has changed anything. */}}
+
+{{/*
+kvctrl.checkDistinct fails if a parent chart includes this chart twice with the same name or selector. The alias cannot
+be the default name, because the selectors of existing releases are immutable. Subcharts cannot see each other, so each
+one records its claims in .Release, which they share.
+*/}}
+{{- define "kvctrl.checkDistinct" -}}
+{{- $owners := get .Release "kvctrlOwners" | default dict -}}
+{{- $_ := set .Release "kvctrlOwners" $owners -}}
+{{- $chart := dir .Template.BasePath -}}
+{{- range $claim := list (printf "selector app.kubernetes.io/name=%s" (include "kvctrl.name" .)) (printf "name %s" (include "kvctrl.fullname" .)) -}}
+  {{- $owner := get $owners $claim | default $chart -}}
+  {{- if ne $owner $chart -}}
+    {{- fail (printf "%s and %s have the same %s, which would mix their clusters. Give each alias its own nameOverride, such as %s.nameOverride=%s" $chart $owner $claim $.Chart.Name (kebabcase $.Chart.Name)) -}}
+  {{- end -}}
+  {{- $_ := set $owners $claim $chart -}}
+{{- end -}}
+{{- end -}}
+
+{{/*
+kvctrl.checkImmutable fails if an upgrade changes a field of the StatefulSet that Kubernetes does not allow to change.
+Helm would notice only after it has updated the ConfigMap and the Services. Without a cluster, nothing is checked.
+*/}}
+{{- define "kvctrl.checkImmutable" -}}
+{{- $name := include "kvctrl.fullname" . -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
+  {{- $liveName := dig "matchLabels" "app.kubernetes.io/name" "" .spec.selector -}}
+  {{- if and $liveName (ne $liveName (include "kvctrl.name" $)) -}}
+    {{- fail (printf "nameOverride cannot change from %q, because it is part of the selector of the StatefulSet %s. To change it anyway, delete the StatefulSet first. That stops the cluster, but keeps its volumes" $liveName $name) -}}
+  {{- end -}}
+  {{- $live := dict -}}
+  {{- range .spec.volumeClaimTemplates -}}
+    {{- $_ := set $live .metadata.name .spec -}}
+  {{- end -}}
+  {{- $wanted := include "kvctrl.volumeClaimTemplates" $ | fromYamlArray -}}
+  {{- $changed := ne (len $wanted) (len (pick $live "data" "backup")) -}}
+  {{- range $wanted -}}
+    {{- /* The API server rewrites 1024Gi as 1Ti, and an admission webhook may have filled in the class. */ -}}
+    {{- $old := get $live .metadata.name | default .spec -}}
+    {{- $resized := ne (include "kvctrl.bytes" $old.resources.requests.storage) (include "kvctrl.bytes" .spec.resources.requests.storage) -}}
+    {{- $changed = or $changed $resized (and .spec.storageClassName (ne .spec.storageClassName (toString $old.storageClassName))) -}}
+  {{- end -}}
+  {{- if $changed -}}
+    {{- fail (printf "the values persistence and backup would change the volumes of the StatefulSet %s, which Kubernetes does not allow. Resize any existing volumes, run \"kubectl delete statefulset %s -n %s --cascade=orphan\", which keeps the pods running, and upgrade again. See \"Volumes\" in docs/kubernetes.md" $name $name $.Release.Namespace) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* kvctrl.file is the content of a file of the chart. Its argument is a list of the root context and the path. */}}
+{{- define "kvctrl.file" -}}
+{{- (first .).Files.Get (last .) | required (printf "the chart's %s is missing or empty" (last .)) -}}
+{{- end -}}
