@@ -13,19 +13,21 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// decodeEvents parses any POST /events body and reports errors as LMCache does. Pydantic first converts the fields
-// and collects all type errors. For an object without type errors, LMCache reports the first invalid value. An
-// invalid key is reported only if the body has no other error.
+// decodeEvents reports the errors of a POST /events body as LMCache does. Pydantic first converts the fields and
+// collects all type errors. For an object without type errors, LMCache reports the first invalid value. An invalid key
+// is reported only if the body has no other error.
+//
+// For a valid body it returns the batches, which tests compare with the scanner's.
 func decodeEvents(body []byte, wantTokens func(hash []byte) bool) (batches []directory.Batch, err error) {
 	document, err := rest.Document(body)
 	if err != nil {
 		return nil, err
 	}
-	var d decoder
+	d := decoder{wantTokens: wantTokens}
 	loc := []any{"body", "batches"}
 	list := rest.Schema{{Name: "batches"}}.Find(document)[0].Raw
 	d.eachElement(loc, list, func(loc []any, raw []byte) {
-		batches = append(batches, d.decodeBatch(loc, raw, wantTokens))
+		batches = append(batches, d.decodeBatch(loc, raw))
 	})
 	if len(d.faults) == 0 && d.invalidKey != nil {
 		d.addValueError(loc, list, d.invalidKey)
@@ -75,7 +77,7 @@ var (
 )
 
 // decodeBatch decodes the batch object raw at location loc, including its entries. Errors are added to d.faults.
-func (d *decoder) decodeBatch(loc []any, raw []byte, wantTokens func([]byte) bool) (b directory.Batch) {
+func (d *decoder) decodeBatch(loc []any, raw []byte) (b directory.Batch) {
 	faultsBefore := len(d.faults)
 	entries := 0
 	v := d.findFields("CacheEventBatch", batchFields, loc, raw)
@@ -83,7 +85,8 @@ func (d *decoder) decodeBatch(loc []any, raw []byte, wantTokens func([]byte) boo
 		return b
 	}
 	batchFields[:fieldEntries].Read(v, raw, loc, &d.faults)
-	g := newChunkGrouper(eventType(v), wantTokens)
+	g := newChunkGrouper(eventType(v))
+	d.contents = nil
 	d.eachElement(childLoc(loc, "entries"), v[fieldEntries].Raw, func(loc []any, raw []byte) {
 		entries++
 		d.decodeEntry(loc, raw, g)
@@ -98,6 +101,7 @@ func (d *decoder) decodeBatch(loc []any, raw []byte, wantTokens func([]byte) boo
 		return b
 	}
 	g.finish(&b)
+	b.Contents = d.contents
 	return b
 }
 
@@ -175,6 +179,10 @@ type decoder struct {
 	faults rest.Faults
 	// invalidKey is the error of the first key with an invalid value. It is reported only if faults is empty.
 	invalidKey error
+
+	wantTokens func(hash []byte) bool  // see ReadEvents
+	contents   []directory.ChunkTokens // of the current batch
+	packer     tokenPacker
 }
 
 // findFields locates the given fields in the object raw. If raw is not an object, findFields records pydantic's
@@ -245,7 +253,6 @@ var (
 	}
 	// parentField is separate from entryFields because an invalid value is ignored, not reported.
 	parentField = rest.Schema{{Name: "parent_hash_hex", Kind: rest.KindAny}}
-	entryNames  = append(entryFields.Names(), parentField.Names()...)
 	keyFields   = rest.Schema{
 		{Name: "chunk_hash_hex", Kind: rest.KindString, Required: true},
 		nameField("model_name"),
@@ -254,9 +261,10 @@ var (
 		{Name: "cache_salt", Kind: rest.KindString},
 		{Name: "tags", Kind: rest.KindTexts},
 	}
+	keyNames = keyFields.Names()
 )
 
-// decodeEntry decodes one entry of a batch and adds its key and token IDs to g. Errors are recorded in d.
+// decodeEntry decodes one entry of a batch and adds its key to g. Errors are recorded in d.
 func (d *decoder) decodeEntry(loc []any, raw []byte, g *chunkGrouper) {
 	faultsBefore := len(d.faults)
 	v := d.findFields("CacheEventEntry", entryFields, loc, raw)
@@ -284,14 +292,13 @@ func (d *decoder) decodeEntry(loc []any, raw []byte, g *chunkGrouper) {
 	case offset < -1:
 		d.addValueError(loc, raw, fmt.Errorf("token_offset must be >= 0 or UNKNOWN_TOKEN_OFFSET (-1), got %d", offset))
 	case keyErr == nil:
-		family, rank := g.internFamily(&key.Key)
-		c := g.addKey(family, rank, key.Hash, size)
+		family, rank := key.Family()
+		c := g.addKey(g.internFamily(family), rank, key.Hash, size)
 		// LMCache accepts any integers as token IDs, but uses them only if all fit into 32 bits.
 		ids, invalidAt := rest.TokenIDs(v[entryTokens].Ints, nil)
 		usable := len(ids) > 0 && invalidAt < 0 && !v[entryTokens].OverflowsInt64()
-		if usable && g.shouldKeepTokens(c, key.Hash) {
-			g.addTokens(key.Hash, offset, ids)
-			g.claimParent(parentField.Find(raw)[0].Raw)
+		if usable && d.wantTokens != nil && g.claimTokens(c) && d.wantTokens(key.Hash) {
+			d.contents = append(d.contents, d.packer.pack(key.Hash, offset, ids, parentField.Find(raw)[0].Raw))
 		}
 	case d.invalidKey == nil:
 		d.invalidKey = keyErr

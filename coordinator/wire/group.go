@@ -2,7 +2,6 @@ package wire
 
 import (
 	"bytes"
-	"encoding/hex"
 	"hash/maphash"
 	"math"
 	"sync"
@@ -16,14 +15,11 @@ import (
 //
 // Cost: about 15 ns per key. Groupers are pooled, so the scratch buffers are not reallocated for each batch.
 type chunkGrouper struct {
-	event      directory.EventType
-	wantTokens func(hash []byte) bool // selects the chunks whose token IDs are kept; nil keeps none
+	event directory.EventType
 
 	// Results, which finish hands over to the batch.
 	families    []chunks.Family
 	familyIndex map[chunks.Family]int32 // family -> index in families
-	contents    []directory.ChunkTokens // token IDs of the selected chunks
-	arena       []byte                  // backing memory of contents
 
 	// Scratch buffers, which are reused for the next batch.
 	chunks     []groupedChunk // in order of first appearance
@@ -38,14 +34,14 @@ type chunkGrouper struct {
 // groupedChunk holds the keys of one chunk in one family. The type has no pointers, so that the garbage collector
 // need not scan large batches.
 type groupedChunk struct {
-	family         int32  // index in chunkGrouper.families
-	rankValuesRef  int32  // index in chunkGrouper.rankValues, plus 1; 0 if all ranks have the same value
-	value          int64  // size in bytes or access count of each rank, if rankValuesRef is 0
-	hashOffset     int    // offset of the hash in chunkGrouper.hashes
-	hashTextOffset int    // scanner only: offset of the quoted hash in the body; 0 if unknown
-	tokenSpan      span   // scanner only: position of the token ID array in the body
-	ranks          uint16 // bit mask of the ranks seen so far
-	tokensChecked  bool   // true once wantTokens has been called for this chunk
+	family         int32      // index in chunkGrouper.families
+	rankValuesRef  int32      // index in chunkGrouper.rankValues, plus 1; 0 if all ranks have the same value
+	value          int64      // size in bytes or access count of each rank, if rankValuesRef is 0
+	hashOffset     int        // offset of the hash in chunkGrouper.hashes
+	hashTextOffset int        // scanner only: offset of the quoted digits in the body; 0 if unknown
+	tokens         tokenArray // scanner only: the token ID array of the chunk's latest entry
+	ranks          uint16     // bit mask of the ranks seen so far
+	hasTokenSource bool       // true once an entry of the chunk has had usable token IDs
 }
 
 // grouperPool holds idle chunkGroupers, so that their scratch buffers are reused.
@@ -54,21 +50,14 @@ var grouperPool = sync.Pool{New: func() any { return &chunkGrouper{seed: maphash
 // maxPooledChunks is the capacity above which a chunkGrouper is not returned to grouperPool.
 const maxPooledChunks = 1 << 17
 
-// maxArenaBytes is the size up to which the successive arenas of a batch double.
-const maxArenaBytes = 32 << 10
-
 // newChunkGrouper returns an empty grouper from the pool, for a batch of the given type. finish releases it.
-func newChunkGrouper(event directory.EventType, wantTokens func([]byte) bool) *chunkGrouper {
+func newChunkGrouper(event directory.EventType) *chunkGrouper {
 	g := grouperPool.Get().(*chunkGrouper)
-	if event != directory.Store {
-		wantTokens = nil
-	}
 	if len(g.table) > 16*len(g.chunks) { // Avoid clearing a large table for each small batch.
 		g.table = g.table[:0]
 	}
 	clear(g.table)
 	g.event = event
-	g.wantTokens = wantTokens
 	g.familyIndex = map[chunks.Family]int32{}
 	g.lastChunk = 0
 	g.chunks = g.chunks[:0]
@@ -77,72 +66,34 @@ func newChunkGrouper(event directory.EventType, wantTokens func([]byte) bool) *c
 	return g
 }
 
-// finish stores the grouped keys and token IDs in b, and returns g to the pool. g must not be used afterwards.
+// finish stores the grouped keys in b, and returns g to the pool. g must not be used afterwards.
 func (g *chunkGrouper) finish(b *directory.Batch) {
 	b.Families = g.families
 	b.Runs = g.buildRuns()
-	b.Contents = g.contents
-	g.wantTokens = nil
 	g.families = nil
 	g.familyIndex = nil
-	g.contents = nil
-	g.arena = nil
 	if cap(g.chunks) <= maxPooledChunks {
 		grouperPool.Put(g)
 	}
 }
 
-// shouldKeepTokens reports whether the token IDs of chunk c should be added to the batch. The result is true at
-// most once per chunk.
-func (g *chunkGrouper) shouldKeepTokens(c *groupedChunk, hash []byte) bool {
-	if g.wantTokens == nil || c.tokensChecked {
-		return false
-	}
-	c.tokensChecked = true
-	return g.wantTokens(hash)
+// claimTokens reports whether an entry with usable token IDs is the one that supplies them for chunk c: the first
+// such entry of a store batch.
+func (g *chunkGrouper) claimTokens(c *groupedChunk) bool {
+	first := g.event == directory.Store && !c.hasTokenSource
+	c.hasTokenSource = true
+	return first
 }
 
-// addTokens adds a copy of a chunk's hash and token IDs to the batch. offset is the position of the chunk's first
-// token in its prompt, or -1 if unknown.
-func (g *chunkGrouper) addTokens(hash []byte, offset int64, tokens []uint32) {
-	c := directory.ChunkTokens{Offset: offset}
-	if need := len(hash) + 4*len(tokens) + 4; cap(g.arena)-len(g.arena) < need {
-		// Most reports have only a few new chunks, so the first arena is small.
-		size := min(max(2*cap(g.arena), 2*need), maxArenaBytes)
-		g.arena = make([]byte, 0, max(size, need))
-	}
-	start := len(g.arena)
-	g.arena = append(g.arena, hash...)
-	g.arena, c.Width = directory.PackTokens(g.arena, tokens)
-	added := g.arena[start:len(g.arena):len(g.arena)]
-	c.Hash = added[:len(hash):len(hash)]
-	c.Packed = added[len(hash):]
-	g.contents = append(g.contents, c)
-}
-
-// claimParent records the parent_hash_hex of the entry whose token IDs were added last. raw is the field's JSON
-// value, or nil. The parent is only a hint that is verified later, so an invalid value is ignored, as LMCache
-// ignores it.
-func (g *chunkGrouper) claimParent(raw []byte) {
-	if len(raw) <= 2 || len(raw) > 2+hex.EncodedLen(chunks.MaxHash) || raw[0] != '"' {
-		return
-	}
-	if parent, err := hex.AppendDecode(nil, raw[1:len(raw)-1]); err == nil {
-		g.contents[len(g.contents)-1].Parent = parent
-	}
-}
-
-// internFamily returns the index in g.families of the key's family, adding the family if it is new. rank is the
-// key's bit number in the family's rank mask.
-func (g *chunkGrouper) internFamily(k *chunks.Key) (index int32, rank int) {
-	family, rank := k.Family()
+// internFamily returns the index of a family in g.families, adding it if it is new.
+func (g *chunkGrouper) internFamily(family chunks.Family) int32 {
 	index, known := g.familyIndex[family]
 	if !known {
 		index = int32(len(g.families))
 		g.familyIndex[family] = index
 		g.families = append(g.families, family)
 	}
-	return index, rank
+	return index
 }
 
 // addKey adds one key, and returns its chunk. The pointer is valid until the next call of addKey.
@@ -179,7 +130,7 @@ func (g *chunkGrouper) predictNext(body []byte, i int) (hash []byte, c *groupedC
 	}
 	c = &g.chunks[g.lastChunk+1]
 	width := g.families[c.family].Width
-	n := 1 + 2*width // the opening quote and the hexadecimal digits
+	n := 2 + 2*width // the hexadecimal digits and their quotes
 	earlier := c.hashTextOffset
 	if earlier == 0 || len(body)-i < n || string(body[i:i+n]) != string(body[earlier:earlier+n]) {
 		return nil, nil

@@ -2,9 +2,11 @@ package wire
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"math/rand/v2"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 
@@ -13,26 +15,37 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// checkScannerMatchesDecoder reports whether the scanner accepts body, and fails the test if the decoder then has a
-// different result.
-func checkScannerMatchesDecoder(t *testing.T, body []byte) (scanned bool) {
+// tokenFilters returns new filters for ReadEvents, by name. The last one has a memory, as in production.
+func tokenFilters() map[string]func([]byte) bool {
+	seen := map[string]bool{}
+	return map[string]func([]byte) bool{
+		"all":  func([]byte) bool { return true },
+		"some": func(hash []byte) bool { return hash[0]&1 == 0 },
+		"no":   nil,
+		"new": func(hash []byte) bool {
+			defer func() { seen[string(hash)] = true }()
+			return !seen[string(hash)]
+		},
+	}
+}
+
+// checkScannerMatchesDecoder fails the test unless both parsers reject body or both return the same batches. It
+// reports whether body is valid.
+func checkScannerMatchesDecoder(t *testing.T, body []byte) (valid bool) {
 	t.Helper()
-	for name, wantTokens := range map[string]func([]byte) bool{
-		"all": func([]byte) bool { return true }, "some": func(hash []byte) bool { return hash[0]&1 == 0 }, "none": nil,
-	} {
-		got, ok := scanEvents(bytes.Clone(body), wantTokens)
-		if !ok {
-			return false
-		}
-		want, err := decodeEvents(body, wantTokens)
-		if err != nil {
-			t.Fatalf("the scanner accepted a body that the decoder rejects with %v: %s", err, body)
+	forDecoder := tokenFilters()
+	for name, wantTokens := range tokenFilters() {
+		got, ok := scanEvents(slices.Clip(bytes.Clone(body)), wantTokens)
+		want, err := decodeEvents(body, forDecoder[name])
+		if ok != (err == nil) {
+			t.Fatalf("the scanner accepts the body: %t, the decoder's error: %v\n%s", ok, err, body)
 		}
 		if !reflect.DeepEqual(got, want) {
 			t.Fatalf("keeping %s token IDs (-decoder +scanner):\n%s\n%s", name, cmp.Diff(want, got), body)
 		}
+		valid = ok
 	}
-	return true
+	return valid
 }
 
 // eventsBody returns a POST /events body in LMCache's layout, in which each rank lists all chunks. size is the
@@ -119,6 +132,26 @@ var bodyMutations = [][2]string{
 	{`"kv_rank":33620481`, `"kv_rank":1180591620717411303424`},
 	{`]}`, `]]}`}, {`]}`, `]}x`}, {`]}`, `],"x":1}`}, {`{"batches":[`, `{"batches":[],"batches":[`}, {`},{`, `},,{`},
 	{`}]`, `},]`},
+	{`"cache_salt":""`, `"cache_salt":"a\"b"`},
+	{`{"batches":[`, "\ufeff {\"batches\":["},
+	{`{"batches":[`, `{"batches":7,"x":null,"b\u0061tches":[`},
+	{`"entries":[`, `"entries":[{}],"entries":[`},
+	{`"shared":false`, `"entries":[],"shared":false`},
+	{`"shared":false`, `"event_type":"access"`},
+	{`"event_type":"store"`, `"event_type":"\u0061ccess"`},
+	{`{"key":`, `{"key":1,"key":`},
+	{`{"key":`, `{"key":{"chunk_hash_hex":"00"},"key":`},
+	{`,"size_bytes"`, `,"key":{"model_name":"m","kv_rank":1},"size_bytes"`},
+	{`,"size_bytes"`, `,"key":[],"size_bytes"`},
+	{`"size_bytes":4194304,`, ``},
+	{`"size_bytes":4194304`, `"size_bytes":null,"size_bytes":4e2`},
+	{`"token_ids":[`, `"token_ids":null,"token_ids":[`},
+	{`"token_ids":[`, `"token_ids":[1,42949672960,`},
+	{`"token_ids":[`, `"token_ids":[1,4294967295,`},
+	{`"token_ids":[`, `"token_ids":[1180591620717411303424,`},
+	{`"token_offset":0}`, `"parent_hash_hex":"0a0b" }`},
+	{`"token_offset":0}`, `"token_offset":-2}`},
+	{`"chunk_hash_hex":"`, `"chunk_hash_hex":"\u00300`},
 }
 
 func TestScanEvents_MatchesDecoder(t *testing.T) {
@@ -158,6 +191,49 @@ func TestScanEvents_MatchesDecoder(t *testing.T) {
 	}
 }
 
+// reencoded returns a body with its fields in alphabetical order, which puts entries before event_type.
+func reencoded(t testing.TB, body []byte, indent string) []byte {
+	t.Helper()
+	var document any
+	d := json.NewDecoder(bytes.NewReader(body))
+	d.UseNumber()
+	if err := d.Decode(&document); err != nil {
+		t.Fatal(err)
+	}
+	out, err := json.Marshal(document)
+	if indent != "" {
+		out, err = json.MarshalIndent(document, "", indent)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return out
+}
+
+// Whatever else a report contains, and however it is spelled, every chunk keeps its token IDs.
+func TestReadEvents_KeepsTokenIDsInEverySpelling(t *testing.T) {
+	usual := eventsBody(2, 6, 2, 3, false)
+	lastReplaced := func(old, new string) []byte {
+		at := bytes.LastIndex(usual, []byte(old))
+		return slices.Concat(usual[:at], []byte(new), usual[at+len(old):])
+	}
+	for name, body := range map[string][]byte{
+		"quoted salt":         lastReplaced(`"cache_salt":""`, `"cache_salt":"a\"b"`),
+		"absent field":        lastReplaced(`"size_bytes":4194304,`, ``),
+		"number as a string":  lastReplaced(`"size_bytes":4194304`, `"size_bytes":"4"`),
+		"field after batches": lastReplaced(`]}`, `],"version":2}`),
+		"repeated batches":    slices.Concat(usual[:len(usual)-1], []byte(","), usual[1:]),
+		"sorted fields":       reencoded(t, usual, ""),
+		"indented":            reencoded(t, usual, "  "),
+	} {
+		checkScannerMatchesDecoder(t, body)
+		batches, err := ReadEvents(body, tokenFilters()["new"])
+		if err != nil || len(batches) != 2 || len(batches[0].Contents) != 3 || len(batches[1].Contents) != 3 {
+			t.Errorf("%s: got %+v and error %v, want two batches with the token IDs of three chunks", name, batches, err)
+		}
+	}
+}
+
 // A Kafka record can end anywhere. The slice has no spare capacity, so a read beyond its end would panic.
 func TestReadEvents_RejectsTruncatedBody(t *testing.T) {
 	body := eventsBody(1, 2, 2, 2, false)
@@ -171,6 +247,7 @@ func TestReadEvents_RejectsTruncatedBody(t *testing.T) {
 func FuzzReadEvents(f *testing.F) {
 	f.Add(eventsBody(1, 4, 2, 2, false))
 	f.Add(eventsBody(2, 2, 1, 0, true))
+	f.Add(reencoded(f, eventsBody(2, 4, 2, 2, false), " "))
 	for _, change := range bodyMutations {
 		f.Add(bytes.Replace(eventsBody(1, 2, 1, 2, false), []byte(change[0]), []byte(change[1]), 1))
 	}
@@ -208,5 +285,31 @@ func BenchmarkReadEvents(b *testing.B) {
 				}
 			}
 		}
+	}
+}
+
+// BenchmarkReadEvents_Spellings shows that a body in another layout than LMCache's costs about the same.
+func BenchmarkReadEvents_Spellings(b *testing.B) {
+	usual := eventsBody(1, 4096, 1, 256, false)
+	replaced := func(old, new string) []byte { return bytes.ReplaceAll(usual, []byte(old), []byte(new)) }
+	for _, c := range []struct {
+		name string
+		body []byte
+	}{
+		{"usual", usual},
+		{"escape", replaced(`"cache_salt":""`, `"cache_salt":"a\"b"`)},
+		{"absent field", replaced(`"size_bytes":4194304,`, ``)},
+		{"unknown field", replaced(`{"key":`, `{"request_ids":["a","b"],"key":`)},
+		{"sorted fields", reencoded(b, usual, "")},
+		{"spaces", eventsBody(1, 4096, 1, 256, true)},
+	} {
+		b.Run(c.name, func(b *testing.B) {
+			for b.Loop() {
+				if _, err := ReadEvents(c.body, func([]byte) bool { return true }); err != nil {
+					b.Fatal(err)
+				}
+			}
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/4096, "ns/entry")
+		})
 	}
 }
