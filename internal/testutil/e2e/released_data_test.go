@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // releasedData has a data directory of every release and log store, with what the replicas
@@ -31,8 +33,9 @@ type releasedDir struct {
 	Coordinator map[string]any `json:"coordinator,omitempty"`
 }
 
-// unreleasedFields are the fields of the state that no released format level has.
-var unreleasedFields = []string{"State.Workers.Unverified"}
+// fieldLevels gives the format level of the state's fields that the first release lacks. Data of a lower level cannot
+// have them.
+var fieldLevels = map[string]int{"State.Workers.Unverified": registry.Level4}
 
 // releasedPrompt is what kvctrld simulate stores at the start.
 var releasedPrompt = func() (tokens []int64) {
@@ -74,7 +77,7 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 			}
 			st := whole.Registry().State()
 			for _, path := range empty(reflect.ValueOf(st)) {
-				if !slices.Contains(unreleasedFields, path) {
+				if st.Level >= fieldLevels[path] {
 					t.Errorf("the data says nothing about %s", path)
 				}
 			}

@@ -142,7 +142,7 @@ func (w *level3Writer) responses() map[string]any {
 	w.t.Helper()
 	all := map[string]any{}
 	for _, path := range []string{"/quota", "/quota/config", "/cache/pins?cache_salt=tenant-0",
-		"/directory/keys?instance_id=" + taggedServer + "&limit=1"} {
+		"/directory/keys?instance_id=" + taggedServer + "&limit=20"} {
 		status, body := ask(w.t, http.MethodGet, w.url+path, "")
 		if status != http.StatusOK {
 			w.t.Fatalf("GET %s: got %d %s, want 200", path, status, body)

@@ -36,9 +36,10 @@ func TestReleased_WriteData(t *testing.T) {
 				"32", "--full-sync-timeout", "20s", "--worker-deadline", "2s"}})
 			c.AwaitMembers(3)
 			rare := newRareWorker(t, c)
-			rare.begin()
-			fleets, servers := []*exec.Cmd{simulate(t, binary, c)}, []string(nil)
+			var fleets []*exec.Cmd
+			var servers []string
 			var level3 *level3Writer
+			var level4 *level4Writer
 			if *writeReleased != FirstRelease { // which knows no MP servers
 				fleet, url := simulateMP(t, binary, c)
 				fleets = append(fleets, fleet)
@@ -46,7 +47,13 @@ func TestReleased_WriteData(t *testing.T) {
 				if *writeReleased != secondRelease {
 					level3 = &level3Writer{t: t, binary: binary, url: url}
 				}
+				if level3 != nil && *writeReleased != thirdRelease {
+					level4 = &level4Writer{level3}
+					level4.restore(c, rare)
+				}
 			}
+			rare.begin()
+			fleets = append(fleets, simulate(t, binary, c))
 			at := newClient(t, c.replicas[0])
 			Eventually(t, readyLimit, "the prompt", func() error {
 				hits, err := at.lookup(releasedPrompt)
@@ -67,11 +74,17 @@ func TestReleased_WriteData(t *testing.T) {
 				return err
 			})
 			rare.continues()
+			if level4 != nil {
+				level4.beforeSnapshot()
+			}
 			if level3 != nil {
 				level3.beforeSnapshot()
 			}
 			for _, r := range c.replicas {
 				c.must(r, http.StatusOK, "/admin/snapshot", nil)
+			}
+			if level4 != nil {
+				level4.afterSnapshot()
 			}
 			if level3 != nil {
 				level3.afterSnapshot()

@@ -17,8 +17,11 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// thirdRelease is the commit of release 0.3.0, which writes format level 3.
-const thirdRelease = "2b37e00b7baa"
+// The commits of releases 0.3.0 and 0.4.0, which write format levels 3 and 4.
+const (
+	thirdRelease  = "2b37e00b7baa"
+	fourthRelease = "aef308821b8a"
+)
 
 // TestUpgrade_KeepsPinsLeasesAndDrain upgrades release 0.3.0 to this build one replica at a time, rolls back before the
 // format level rises, and upgrades again. Throughout, MP servers report events, a client writes pins, leases and

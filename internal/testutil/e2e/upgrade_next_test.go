@@ -21,7 +21,8 @@ var nextFormat = []struct{ file, line, becomes string }{
 	{"registry/state.go", "	codec.List(f, \"sessions\",",
 		"	if f.Version >= Level6 {\n		f.Int(&s.Terms)\n	}\n	codec.List(f, \"sessions\","},
 	{"registry/replicas.go", "	r.state.Term, r.state.Leader = t.Term, t.Node\n",
-		"	r.state.Term, r.state.Leader = t.Term, t.Node\n	if r.state.Level >= Level6 {\n		r.state.Terms++\n	}\n"},
+		"	r.state.Term, r.state.Leader = t.Term, t.Node\n" +
+			"	if r.state.Level >= Level6 {\n		r.state.Terms++\n	}\n"},
 }
 
 // TestUpgrade_NextFormat upgrades this build to one that has one more field in its state,
