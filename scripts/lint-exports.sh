@@ -1,19 +1,33 @@
 #!/bin/sh
-# lint-exports.sh APIDIFF: every exported Go identifier of each release is still there, and of the same type.
-# testdata/released/changed.txt has the differences that harm nobody.
+# lint-exports.sh APIDIFF: checks the exported Go identifiers outside internal/ against each release.
+# Every released identifier must still exist with the same type, unless testdata/released/changed.txt lists the
+# difference as harmless. An identifier that the newest release lacks must be listed in testdata/released/added.txt.
 set -eu
 cd "$(dirname "$0")/.."
-log=$(mktemp)
-trap 'rm -f "$log"' EXIT
-for release in testdata/released/*/api.export; do
-	broken=$(go run "$1" -m -incompatible "$release" github.com/kvctrl/kvctrl 2>"$log") || {
-		cat "$log" >&2
+newest=aef30882
+tmp=$(mktemp -d)
+trap 'rm -rf "$tmp"' EXIT
+apidiff() {
+	go run "$APIDIFF" -m "$@" 2>"$tmp/log" || {
+		cat "$tmp/log" >&2
 		exit 1
 	}
-	broken=$(echo "$broken" | grep -v -x -F -f testdata/released/changed.txt || true)
-	if [ -n "$broken" ]; then
+}
+APIDIFF=$1
+apidiff -w "$tmp/current" github.com/kvctrl/kvctrl
+status=0
+for release in testdata/released/*/api.export; do
+	apidiff -incompatible "$release" "$tmp/current" >"$tmp/changes"
+	if grep -v -x -F -f testdata/released/changed.txt "$tmp/changes" >"$tmp/broken"; then
 		echo "incompatible Go API changes since $(basename "$(dirname "$release")"):"
-		echo "$broken"
-		exit 1
+		cat "$tmp/broken"
+		status=1
 	fi
 done
+apidiff "testdata/released/$newest/api.export" "$tmp/current" >"$tmp/changes"
+if grep ': added$' "$tmp/changes" | grep -v -x -F -f testdata/released/added.txt >"$tmp/new"; then
+	echo "new exported Go identifiers; unexport them, move them below internal/, or list them in testdata/released/added.txt:"
+	cat "$tmp/new"
+	status=1
+fi
+exit $status
