@@ -124,7 +124,9 @@ func (p *process) addRouters() error {
 		if p.Routers.Engines != "" || pods.DiscoversEngineEvents() {
 			p.engines = e
 		}
-		events.SpeaksFor, events.HasOnGPU = e.SelfPublishedTiers, e.HasOnGPU
+		// events.SpeaksFor stays unset. LMCache's connector announces only what its own engine has stored, never a
+		// chunk that was prefetched, so no tier can be left to it.
+		events.HasOnGPU = e.HasOnGPU
 		p.routing.Engines = e
 		finders, p.metrics, p.serve = append(finders, e), append(p.metrics, e.Metrics()), append(p.serve, e.Serve)
 	}

@@ -91,8 +91,8 @@ func newWithTransport(o Options, t transport) (*Engines, error) {
 	return e, err
 }
 
-// SelfPublishedTiers returns the tiers for which the engine at the given address publishes its own KV events. kvctrl
-// does not have to publish these tiers to routers on the pod's behalf. The result is 0 for an unknown pod.
+// SelfPublishedTiers returns the tiers for which the engine at the given address publishes its own KV events. The
+// result is 0 for an unknown pod.
 func (e *Engines) SelfPublishedTiers(pod string) routers.Tiers {
 	e.index.mu.RLock()
 	defer e.index.mu.RUnlock()

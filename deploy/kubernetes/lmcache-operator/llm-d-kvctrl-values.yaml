@@ -14,6 +14,6 @@ podMap:
     # The engine pods, as in router.modelServers of llm-d-router-values.yaml.
     selector: llm-d.ai/guide=lmcache
     port: 8000
-    # kvctrl subscribes to the engines' KV events, and publishes only the tiers that they do not publish.
+    # kvctrl subscribes to the engines' KV events, to learn which prompt prefixes they have on the GPU.
     vllm_events_port: 5557
     vllm_replay_port: 5657 # vLLM adds the data-parallel rank to both ports, so they must be far apart
