@@ -227,17 +227,17 @@ func printRouting(w io.Writer, routing *replica.Routing) {
 	}
 }
 
-// printPrefixStore prints the prefix store's size, and the share of cached chunks whose token IDs and parents it has.
-// KV events and drains can use only those chunks.
+// printPrefixStore prints the prefix store's size, and the share of cached chunks whose whole prefix it has. KV
+// events and drains can use only those chunks.
 func printPrefixStore(w io.Writer, status replica.Status) {
 	store := status.PrefixStore
 	if store == nil || store.CachedChunks == 0 {
 		return
 	}
 	percent := func(n int64) float64 { return float64(n*1000/store.CachedChunks) / 10 } // rounds down
-	rowf(w, "Prefix store on %s: token IDs for %.1f%% and parents for %.1f%% of %s, %s of %s used", status.NodeID,
-		percent(store.WithTokenIDs), percent(store.WithParent), formatCount(store.CachedChunks, "cached chunk"),
-		formatBytes(store.UsedBytes), formatBytes(store.BudgetBytes))
+	rowf(w, "Prefix store on %s: token IDs for %.1f%% and whole prefixes for %.1f%% of %s, %s of %s used",
+		status.NodeID, percent(store.WithTokenIDs), percent(store.Traceable),
+		formatCount(store.CachedChunks, "cached chunk"), formatBytes(store.UsedBytes), formatBytes(store.BudgetBytes))
 }
 
 // printFormatLevel prints the cluster's format level. During an upgrade, it also names the replicas that do not support

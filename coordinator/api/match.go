@@ -40,6 +40,7 @@ func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
 	}
 	selector := prompts.Selector{Space: s.storedSpace(request.Space()), World: request.World}
 	bufs.engines = s.findEngines(selector.Space, request.Tokens, bufs.engines[:0])
+	s.prompts.Learn(selector.Space, request.Tokens, search)
 	s.prompts.Match(selector, bufs.engines, search)
 
 	slices.Sort(request.Instances) // Sort for a binary search, because a router may name the whole fleet.

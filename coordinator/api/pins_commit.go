@@ -54,6 +54,7 @@ func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *p
 			result.Status = s.emptyPinStatus(&request, caughtUp)
 			return result.Status, nil
 		}
+		s.prompts.Learn(spec.prompt.Space(), spec.prompt.Tokens, &bufs.search)
 		request.ChunkSize = int64(bufs.search.Size)
 		request.Width = bufs.search.Width
 		request.Algorithm = ""

@@ -21,12 +21,14 @@ func (s *Server) prefixStoreStatus() replica.PrefixStore {
 		CachedChunks: coverage.Cached,
 		WithTokenIDs: coverage.WithTokens,
 		WithParent:   coverage.WithParent,
+		Traceable:    coverage.Traceable,
 		StoredChunks: int64(stats.Chunks),
 		UsedBytes:    stats.UsedBytes,
 		BudgetBytes:  stats.BudgetBytes,
 		Rejected:     stats.Rejected,
 		Damaged:      stats.Damaged,
 		Fetched:      stats.Fetched,
+		Learned:      stats.Learned,
 		Collected:    stats.Collected,
 	}
 }
@@ -44,11 +46,11 @@ var prefixStoreProblems = map[prefixstore.Condition]struct{ cause, advice string
 		"check the disk that holds the data directory; the replica fetches the lost token IDs from its peers"},
 }
 
-// minOrphans is the number of cached chunks with an unknown parent from which the status may report a problem.
-const minOrphans = 100
+// minUntraceable is the number of untraceable chunks from which the status may report them.
+const minUntraceable = 16
 
 // describePrefixStore adds the prefix store to the replica's status. It reports a problem if the store is degraded, or
-// if more than 1% of the chunks with token IDs have an unknown parent.
+// if more than 1% of the cached chunks cannot be traced to the start of a prompt.
 func describePrefixStore(store replica.PrefixStore, status *replica.Status, problems *replica.Problems) {
 	status.PrefixStore = &store
 	if problem, degraded := prefixStoreProblems[prefixstore.Condition(store.Condition)]; degraded {
@@ -58,15 +60,17 @@ func describePrefixStore(store replica.PrefixStore, status *replica.Status, prob
 		problems.Add(replica.Problem{Urgent: true, Node: status.NodeID,
 			Reason: replica.Reason{Code: "prefix_store_" + store.Condition, Detail: detail, Advice: problem.advice}})
 	}
-	if orphans := store.WithTokenIDs - store.WithParent; orphans >= minOrphans && orphans*100 > store.WithTokenIDs {
-		advice := "no action needed: the preceding chunks were stored before kvctrl received events, or their " +
-			"events were lost; the share falls as the cache turns over"
+	untraceable := store.CachedChunks - store.Traceable
+	// If no chunk has token IDs, the checks of the servers name the cause.
+	if store.WithTokenIDs > 0 && untraceable >= minUntraceable && untraceable*100 > store.CachedChunks {
+		advice := "kvctrl learns the missing token IDs from prompts sent to /query, /directory/match or a pin; " +
+			"if no router sends them, pin your system prompts once"
 		if store.WithParent == 0 {
 			advice = "check that --hash-algorithm and PYTHONHASHSEED match those of the MP servers"
 		}
 		problems.Add(replica.Problem{Reason: replica.Reason{Code: "parents_unknown", Advice: advice,
-			Detail: fmt.Sprintf("the parent of %d of %d cached chunks is unknown, so KV events and drains miss them",
-				orphans, store.CachedChunks)}})
+			Detail: fmt.Sprintf("%d of %d cached chunks cannot be traced to the start of a prompt, so KV events and "+
+				"drains miss them", untraceable, store.CachedChunks)}})
 	}
 }
 
@@ -76,8 +80,7 @@ func (s *Server) prefixStoreFeature() feature {
 	return feature{metrics: []metricFamily{
 		gaugeVec(prefix+"cached_chunks", "state",
 			"Number of cached chunks, by the metadata that this replica has: complete (the token IDs and the "+
-				"preceding chunk are known), parent_unknown (the preceding chunk is unknown) or no_token_ids. KV "+
-				"events and drains cover only complete chunks.",
+				"preceding chunk are known), parent_unknown (the preceding chunk is unknown) or no_token_ids.",
 			func(sample *planeSample) map[string]int64 {
 				store := &sample.prefixStore
 				return map[string]int64{
@@ -86,6 +89,9 @@ func (s *Server) prefixStoreFeature() feature {
 					"no_token_ids":   store.CachedChunks - store.WithTokenIDs,
 				}
 			}),
+		gauge(prefix+"untraceable_chunks", "Number of cached chunks that this replica cannot trace to the start of a "+
+			"prompt, because it lacks the token IDs of the chunk or of an earlier one. KV events and drains miss them.",
+			func(sample *planeSample) int64 { return sample.prefixStore.CachedChunks - sample.prefixStore.Traceable }),
 		gauge(prefix+"stored_chunks", "Number of chunks in the prefix store (this replica's on-disk store of token "+
 			"IDs), including evicted chunks that precede a cached chunk in a prompt.",
 			func(sample *planeSample) int64 { return sample.prefixStore.StoredChunks }),
@@ -110,14 +116,15 @@ func (s *Server) prefixStoreFeature() feature {
 			}),
 		counterVec(prefix+"chunks_total", "event",
 			"Number of chunks handled by the prefix store (this replica's on-disk store of token IDs), by event: "+
-				"rejected (no space), damaged (found corrupt), fetched (from another replica) or collected (garbage "+
-				"collection).",
+				"rejected (no space), damaged (found corrupt), fetched (from another replica), learned (from a query or "+
+				"a pin) or collected (garbage collection).",
 			func(sample *planeSample) map[string]uint64 {
 				store := &sample.prefixStore
 				return map[string]uint64{
 					"rejected":  store.Rejected,
 					"damaged":   store.Damaged,
 					"fetched":   store.Fetched,
+					"learned":   store.Learned,
 					"collected": store.Collected,
 				}
 			}),

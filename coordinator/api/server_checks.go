@@ -182,14 +182,14 @@ func (c *serverCheck) checkEvents() (replica.Problem, bool) {
 // checkTokenIDs returns a finding and true if kvctrl gets no token IDs from the MP server's cache events. The check
 // trusts the server's own status over its events, because prefetched chunks have no token IDs in any transfer mode.
 func (c *serverCheck) checkTokenIDs() (replica.Problem, bool) {
-	effect := "drains and warm-ups cannot copy the chunks"
+	effect := "drains and warm-ups can copy only the prompts that kvctrl has seen in a query or a pin"
 	if c.routersNeedTokenIDs {
-		effect = "routers receive no KV events for the chunks, and drains cannot copy them"
+		effect = "KV events and drains cover only the prompts that kvctrl has seen in a query or a pin"
 	}
 	if c.discardsTokenIDs && c.omitsTokenIDs {
 		return replica.Problem{Urgent: c.routersNeedTokenIDs, Reason: replica.Reason{
 			Code:   codeNoTokenIDs,
-			Detail: "kvctrl discards the token IDs in the cache events: " + effect,
+			Detail: "kvctrl discards the token IDs in the cache events, so KV events and drains miss the chunks",
 			Advice: "to keep token IDs, restart the replicas without --token-memory 0",
 		}}, true
 	}

@@ -162,6 +162,7 @@ func (d *Directory) recordTokenlessChunk(b *Batch) {
 	if b.Type != Store || b.Tier != chunks.L1 || len(b.Runs) == 0 || d.tokenSenders[b.Instance] {
 		return
 	}
+	d.Prefixes().ExpectGaps()
 	run := b.Runs[0]
 	width := b.Families[run.Family].Width
 	if len(run.Hashes) < width {

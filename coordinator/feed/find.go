@@ -55,6 +55,7 @@ func (f *Feed) FindAndExtend(q *routers.Query, engines []routers.EnginePrefix,
 		return into
 	}
 	space := chunks.Space{Model: q.Model, Salt: q.Salt, Tags: chunks.NewTags(q.Tags)}
+	f.prompts.Learn(space, tokens, search)
 	f.prompts.Match(prompts.Selector{Space: space}, engines, search)
 	for i := range search.Servers {
 		if server := &search.Servers[i]; server.Registered && server.Usable > 0 {

@@ -39,6 +39,7 @@ type PrefixStore struct {
 	CachedChunks int64 `json:"cached_chunks"`
 	WithTokenIDs int64 `json:"with_token_ids"` // cached chunks whose token IDs are known
 	WithParent   int64 `json:"with_parent"`    // cached chunks whose token IDs and parent are known
+	Traceable    int64 `json:"traceable"`      // cached chunks whose whole prefix is known
 
 	StoredChunks int64 `json:"stored_chunks"`
 	UsedBytes    int64 `json:"used_bytes"`
@@ -48,6 +49,7 @@ type PrefixStore struct {
 	Rejected  uint64 `json:"rejected_chunks"`
 	Damaged   uint64 `json:"damaged_chunks"`
 	Fetched   uint64 `json:"fetched_chunks"`
+	Learned   uint64 `json:"learned_chunks"`
 	Collected uint64 `json:"collected_chunks"`
 }
 

@@ -38,7 +38,9 @@ func (p *process) addPrefixStore() error {
 		}
 	})
 	p.serve = append(p.serve, func(ctx context.Context) error {
-		return store.Serve(ctx, directory.PrefixServeOptions{Source: p.directory, Peers: p.prefixPeers, Logger: log})
+		return store.Serve(ctx, directory.PrefixServeOptions{
+			Source: p.directory, Peers: p.prefixPeers, Learn: c.TokenMemory > 0, Logger: log,
+		})
 	})
 	p.peers[prefixesPath] = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, directory.MaxPrefixRequestBytes))

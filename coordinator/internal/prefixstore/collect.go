@@ -134,32 +134,3 @@ func (s *Store) compact(ctx context.Context) {
 		}
 	}
 }
-
-// Coverage counts the cached chunks whose content is known.
-type Coverage struct {
-	// Cached is the number of cached chunks. A chunk counts once for each model, tenant and block of ranks that has it.
-	Cached int64
-	// WithTokens is the number of cached chunks whose token IDs are stored.
-	WithTokens int64
-	// WithParent is the number of cached chunks whose token IDs are stored and whose parent is known.
-	WithParent int64
-}
-
-// measureCoverage returns the Coverage of the first limit chunk hashes that cached yields.
-func (s *Store) measureCoverage(cached iter.Seq[[]byte], limit int64) (c Coverage) {
-	for hash := range cached {
-		if c.Cached == limit {
-			break
-		}
-		c.Cached++
-		s.mu.RLock()
-		if _, n := s.index.find(hash); n != nil && n.hasTokens() {
-			c.WithTokens++
-			if n.parentKnown() {
-				c.WithParent++
-			}
-		}
-		s.mu.RUnlock()
-	}
-	return c
-}

@@ -39,7 +39,7 @@ type node struct {
 	hashLen uint8
 	// width is the number of bytes per stored token, or 0 for a placeholder.
 	width uint8
-	// localOnly is true if the chunk has arrived only through Store.Learn, so that the other replicas may lack it.
+	// localOnly is true if the chunk has arrived only through Learn or Offer, so that other replicas may lack it.
 	localOnly bool
 	// omittedFromReport is true if Store.Needs has returned false for the chunk since a collection cycle last found the
 	// chunk in use. It extends the retention period to omittedGraceCycles.

@@ -38,7 +38,7 @@ func (s *Store) Learn(parent []byte, tokens []uint32) (hash []byte) {
 // has changed, put also links the chunk or registers it as an orphan, adds it to the fragment index, and notifies the
 // watchers.
 //
-// localOnly is true if the chunk was learned from an engine, so that other replicas may lack it. A call with localOnly
+// localOnly is true if the chunk was learned from an engine or a request, so that other replicas may lack it. A call with localOnly
 // false clears node.localOnly. diskTimeout is the longest time to wait for room in a full backlog; 0 means no waiting.
 //
 // put reports whether it stored token IDs or an offset. It returns false for a chunk that is invalid, already stored,
@@ -85,6 +85,7 @@ func (s *Store) put(c *Chunk, localOnly bool, diskTimeout time.Duration) (change
 	if !n.parentKnown() {
 		s.orphans[id] = orphan{likelyParent: likelyParent}
 		s.counters.orphansAdded++
+		s.ExpectGaps()
 	}
 	s.lastChanged = id
 	s.indexFragment(id, n, c.Packed)
@@ -155,6 +156,7 @@ func (s *Store) link(id nodeID, n *node, parentHash []byte) {
 		parentID, parent := s.index.find(parentHash)
 		if parent == nil {
 			parentID, parent = s.index.insert(parentHash)
+			s.ExpectGaps()
 		}
 		if parentID == id || n.numChildren > 0 && s.isAncestor(id, parentID) {
 			return

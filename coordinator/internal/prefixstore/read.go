@@ -83,6 +83,7 @@ func (s *Store) dropIfUnmoved(hash []byte, at location) {
 	s.dropTokens(id, n)
 	s.counters.damaged++
 	s.counters.setCondition(Damaged)
+	s.ExpectGaps()
 	s.notify(hash)
 }
 

@@ -54,6 +54,8 @@ type ServeOptions struct {
 	Source Source
 	// Peers returns the other replicas, from which missing content is fetched. nil disables fetching.
 	Peers func() []Peer
+	// Learn enables learning from the prompts of requests. See Store.Offer.
+	Learn bool
 	// Logger receives changes of the store's Condition and the results of fetches. nil discards them.
 	Logger hclog.Logger
 }
@@ -73,8 +75,8 @@ type maintenance struct {
 	tooLargeToCount bool
 }
 
-// Serve collects garbage, searches for unknown parents, builds the fragment index and fetches missing content until ctx
-// ends.
+// Serve collects garbage, searches for unknown parents, builds the fragment index, and fetches and learns missing
+// content until ctx ends.
 func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	s.maintenance.mu.Lock()
@@ -84,6 +86,9 @@ func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
 	loops.Go(func() { s.collectLoop(ctx, &o) })
 	loops.Go(func() { s.searchLoop(ctx) })
 	loops.Go(func() { s.fragmentLoop(ctx) })
+	if o.Learn {
+		loops.Go(func() { s.learnLoop(ctx) })
+	}
 	if o.Peers != nil {
 		loops.Go(func() { s.fetchLoop(ctx, &o) })
 	}
@@ -100,7 +105,7 @@ func (s *Store) collectLoop(ctx context.Context, o *ServeOptions) {
 		s.Collect(ctx, o.Source.ChunksInUse())
 		interval = min(max(collectDutyCycle*time.Since(began), minCollectInterval), maxCollectInterval)
 		if ctx.Err() == nil {
-			s.countCoverage(o.Source, math.MaxInt64-1)
+			s.recordCoverage(s.countCoverage(o.Source, math.MaxInt64-1))
 		}
 
 		stats := s.Stats()
@@ -222,7 +227,7 @@ func (s *Store) RecentCoverage(source Source) Coverage {
 
 // countCoverage counts the cached chunks of source and saves the result for RecentCoverage. If there are more than
 // limit chunks, it stops counting and keeps the previous result. It updates maintenance.tooLargeToCount in both cases.
-func (s *Store) countCoverage(source Source, limit int64) {
+func (s *Store) countCoverage(source Source, limit int64) Coverage {
 	coverage := s.measureCoverage(source.CachedChunks(), limit+1)
 	m := &s.maintenance
 	m.mu.Lock()
@@ -231,4 +236,5 @@ func (s *Store) countCoverage(source Source, limit int64) {
 	if coverage.Cached <= limit {
 		m.coverage = coverage
 	}
+	return coverage
 }

@@ -36,6 +36,8 @@ type counters struct {
 	damaged uint64
 	// fetched is the number of chunks that were stored from responses of peers.
 	fetched uint64
+	// learned is the number of chunks that were stored from offered prompts.
+	learned uint64
 	// collected is the number of chunks with token IDs that garbage collection has removed.
 	collected uint64
 	// orphansAdded is the number of times that put has registered an orphan.
@@ -94,6 +96,8 @@ type Stats struct {
 	Damaged uint64
 	// Fetched is the number of chunks fetched from other replicas since New.
 	Fetched uint64
+	// Learned is the number of chunks taken from offered prompts since New.
+	Learned uint64
 	// Collected is the number of chunks removed by garbage collection since New.
 	Collected uint64
 }
@@ -106,7 +110,7 @@ func (s *Store) Stats() Stats {
 	stats := Stats{
 		Condition: Healthy, Chunks: s.numChunks, Orphans: len(s.orphans),
 		LiveBytes: s.liveBytes, UsedBytes: int64(s.numSegments) * segmentSize, BudgetBytes: s.opts.Budget,
-		Rejected: c.rejected, Damaged: c.damaged, Fetched: c.fetched, Collected: c.collected,
+		Rejected: c.rejected, Damaged: c.damaged, Fetched: c.fetched, Learned: c.learned, Collected: c.collected,
 	}
 	if s.writeErr != nil {
 		stats.Condition, stats.Error = conditionOf(s.writeErr), s.writeErr.Error()

@@ -132,6 +132,8 @@ type Store struct {
 
 	// maintenance holds the state of Serve, CollectIfUnattended and RecentCoverage. It has its own mutex.
 	maintenance maintenance
+	// learner holds the prompts that requests have offered.
+	learner learner
 	// collectMu serializes collection cycles. It is acquired before rebuildMu and mu.
 	collectMu sync.Mutex
 	// rebuildMu serializes calls to refreshFragments. It is acquired before mu.
@@ -163,6 +165,7 @@ func New(o Options) *Store {
 		opts:            o,
 		index:           newIndex(),
 		orphans:         map[nodeID]orphan{},
+		learner:         learner{offers: make(chan *offer, maxOffers)},
 		searchSemaphore: make(chan struct{}, 1),
 		rebuildNeeded:   make(chan struct{}, 1),
 		writeNeeded:     make(chan struct{}, 1),

@@ -3,6 +3,7 @@ package prompts
 import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 )
 
 // Directory is the part of *directory.Directory that a Finder uses.
@@ -14,5 +15,6 @@ type Directory interface {
 	LimitToEngines(found []chunks.Prefix) ([]chunks.Prefix, []directory.Shortfall)
 	Members() *directory.Members
 	MultiNode(id string) bool
+	Prefixes() *prefixstore.Store
 	SuspectOrDraining(id string) bool
 }
