@@ -116,8 +116,8 @@ func (s *Server) prefixStoreFeature() feature {
 			}),
 		counterVec(prefix+"chunks_total", "event",
 			"Number of chunks handled by the prefix store (this replica's on-disk store of token IDs), by event: "+
-				"rejected (no space), damaged (found corrupt), fetched (from another replica), learned (from a query or "+
-				"a pin) or collected (garbage collection).",
+				"rejected (no space), damaged (found corrupt), fetched (from another replica), learned (from a "+
+				"query or a pin) or collected (garbage collection).",
 			func(sample *planeSample) map[string]uint64 {
 				store := &sample.prefixStore
 				return map[string]uint64{

@@ -229,7 +229,7 @@ func TestReadEvents_KeepsTokenIDsInEverySpelling(t *testing.T) {
 		checkScannerMatchesDecoder(t, body)
 		batches, err := ReadEvents(body, tokenFilters()["new"])
 		if err != nil || len(batches) != 2 || len(batches[0].Contents) != 3 || len(batches[1].Contents) != 3 {
-			t.Errorf("%s: got %+v and error %v, want two batches with the token IDs of three chunks", name, batches, err)
+			t.Errorf("%s: got %+v and error %v, want two batches with three token arrays each", name, batches, err)
 		}
 	}
 }

@@ -38,7 +38,8 @@ func (c *cache) query(s *Store, prompt []Chunk) bool {
 		return false
 	}
 	p := Prompt{ChunkSize: chunkSize, Cached: func(hash []byte) bool {
-		return slices.ContainsFunc(slices.Collect(c.CachedChunks()), func(h []byte) bool { return bytes.Equal(h, hash) })
+		cached := slices.Collect(c.CachedChunks())
+		return slices.ContainsFunc(cached, func(h []byte) bool { return bytes.Equal(h, hash) })
 	}}
 	for i := range prompt {
 		p.Tokens, p.Hashes = prompt[i].appendTokens(p.Tokens), append(p.Hashes, prompt[i].Hash...)

@@ -38,8 +38,9 @@ func (s *Store) Learn(parent []byte, tokens []uint32) (hash []byte) {
 // has changed, put also links the chunk or registers it as an orphan, adds it to the fragment index, and notifies the
 // watchers.
 //
-// localOnly is true if the chunk was learned from an engine or a request, so that other replicas may lack it. A call with localOnly
-// false clears node.localOnly. diskTimeout is the longest time to wait for room in a full backlog; 0 means no waiting.
+// localOnly is true if the chunk was learned from an engine or a request, so that other replicas may lack it. A call
+// with localOnly false clears node.localOnly. diskTimeout is the longest time to wait for room in a full backlog; 0
+// means no waiting.
 //
 // put reports whether it stored token IDs or an offset. It returns false for a chunk that is invalid, already stored,
 // or rejected by admit, and in a store with Options.Discard. The caller must not hold Store.mu.
