@@ -2,6 +2,7 @@ package heal
 
 import (
 	"context"
+	"encoding/binary"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -26,8 +27,8 @@ func (p *process) report(edit ...func(*directory.Batch)) directory.Verdict {
 	b := directory.Batch{
 		Holder: chunks.Holder{Instance: "mp-1", Incarnation: p.incarnation, Tier: chunks.L1, Backend: "dram"},
 		Seq:    p.seq, Type: directory.Store, Sent: registry.Micros(time.Now().Add(p.clockSkew).UnixMicro()),
-		Families: []chunks.Family{modelFamily},
-		Runs:     []chunks.Run{{Ranks: 1, Size: 1, Hashes: modelKey(int(p.seq)).Hash}},
+		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 4}},
+		Runs:     []chunks.Run{{Ranks: 1, Size: 1, Hashes: binary.BigEndian.AppendUint32(nil, uint32(p.seq))}},
 	}
 	for _, change := range edit {
 		change(&b)

@@ -46,6 +46,7 @@ type simRig struct {
 	hot []int
 	// portClosed makes the leader's requests to the server fail.
 	portClosed atomic.Bool
+	prefetches atomic.Int64
 
 	mu sync.Mutex
 	// held holds the reports that have been acknowledged but not committed. It is nil unless holdReports was called.
@@ -109,6 +110,9 @@ func (r *simRig) elect() {
 func (r *simRig) RoundTrip(request *http.Request) (*http.Response, error) {
 	if r.portClosed.Load() {
 		return nil, io.ErrUnexpectedEOF
+	}
+	if request.Method == http.MethodPost {
+		r.prefetches.Add(1)
 	}
 	return r.server.RoundTrip(request)
 }
@@ -345,6 +349,18 @@ func TestL1Repair_KeepsTheGapWithoutProof(t *testing.T) {
 			r.hot = []int{1, 2}
 			r.lose(func() { r.serve(5) })
 			r.serve(3 * simCapacity)
+		}},
+		"the server is drained, so a probe must not load the prompt that it lacks": {scenario: func(r *simRig) {
+			process, _ := r.dir.Process(simID)
+			drain := directory.Job{ID: "drain", Kind: registry.CommandDrain, Server: process}
+			r.log.Commit(r.t, coordinator.EncodeCreateJob(drain))
+			r.server.Serve(simPrompt(1))
+			r.hot = []int{1, 2}
+			r.lose(func() { r.serve(5) })
+			r.serve(3 * simCapacity)
+			if got := r.prefetches.Load(); got > 0 {
+				r.t.Errorf("got %d prefetches, want none", got)
+			}
 		}},
 		"the server's HTTP port is closed": {scenario: func(r *simRig) {
 			r.portClosed.Store(true)

@@ -13,50 +13,33 @@ import (
 )
 
 const (
-	// poolCheckInterval is the time between two checks for L2 storage pools whose index may be wrong, for example after
-	// lost cache events.
 	poolCheckInterval = 5 * time.Second
-	// minPoolBackoff is the delay before the first repair of an L2 pool whose index may be wrong. The repair waits
-	// because losses of cache events come in bursts.
+	// minPoolBackoff also delays a pool's first repair, because events are lost in bursts.
 	minPoolBackoff = 10 * time.Second
-	// maxPoolBackoff is the maximum delay between two repairs of the index of one L2 storage pool.
 	maxPoolBackoff = time.Hour
-	// pageDelay is the pause between two requests for a page of an L2 pool's keys, and between the repairs of two
-	// pools. It limits the reading of S3, which returns 1,000 keys per page, to 20,000 keys per second.
+	// pageDelay is the pause between two pages, and between two repairs. It limits S3, which returns 1,000 keys per
+	// page, to 20,000 keys per second.
 	pageDelay = 50 * time.Millisecond
 )
 
-// poolBackoff determines the delays between the repairs of one L2 pool's index. The delay also grows after a success,
-// so that the leader does not continuously read all keys from a server that keeps losing cache events.
+// poolBackoff also grows after a success, so a server that keeps losing events is not listed continuously.
 var poolBackoff = backoff.Exponential{Initial: minPoolBackoff, Max: maxPoolBackoff}
 
-// poolSchedule holds the exponential backoff between the repairs of the index of one L2 storage pool.
+// poolSchedule is the backoff between the repairs of one pool.
 type poolSchedule struct {
-	// next is the earliest start of the next repair of the L2 pool's index.
-	next time.Time
-	// delay is the current backoff delay between two repairs of the L2 pool's index. next was computed from it.
-	delay time.Duration
-	// postponements is the number of backoff steps so far: one before the L2 pool's first repair, and one after each
-	// attempt.
+	next          time.Time
+	delay         time.Duration
 	postponements int
 }
 
-// postpone increases the backoff delay by one step of poolBackoff, and schedules the next repair of the L2 pool's index
-// that long from now.
 func (s *poolSchedule) postpone() {
 	s.postponements++
 	s.delay = poolBackoff.Delay(s.postponements)
 	s.next = time.Now().Add(s.delay)
 }
 
-// repairPools checks every poolCheckInterval for L2 pools whose index may be wrong, for example after lost cache
-// events, and repairs them one at a time, each with its own backoff. It first ends any repair that an earlier leader
-// left in progress. It skips a pool whose keys cannot be enumerated or that has no usable MP server. The server from
-// which the keys are read rotates with the repair's number. Each check and each repair is counted in Passes, and
-// failures are logged.
-//
-// term is the leader's Raft term, which identifies its repairs in the log. repairPools returns when ctx ends or the log
-// stops. A pool is the storage behind an L2 adapter, either private to one MP server or shared by several.
+// repairPools repairs the incomplete pools one at a time, until ctx ends or the log stops. It rotates through the
+// servers that can list a pool. term identifies the repairs in the log.
 func (h *Healer) repairPools(ctx context.Context, term uint64) {
 	h.abandonPreviousRepair(ctx)
 	schedules := map[directory.Pool]*poolSchedule{}
@@ -110,16 +93,13 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 	}
 }
 
-// needsListing reports whether an L2 pool needs a repair, which reads all of the pool's keys from an MP server and
-// compares them with the index. That is so if the index is marked as incomplete, for example after lost cache events,
-// and no earlier repair has marked the pool as unlistable (impossible to repair).
+// needsListing reports whether a pool is incomplete and not known to be unlistable.
 func (h *Healer) needsListing(pool directory.Pool) bool {
 	loss, incomplete := h.pools.IncompletePool(pool)
 	return incomplete && !loss.Unlistable
 }
 
-// abandonPreviousRepair commits a log entry that ends the L2 pool repair that an earlier leader left in progress, if
-// the replicated state shows one. The pool's index stays marked as incomplete. It ignores errors.
+// abandonPreviousRepair ends the repair that an earlier leader left in progress, if any. The pool stays incomplete.
 func (h *Healer) abandonPreviousRepair(ctx context.Context) {
 	listing := h.pools.RepairState().Listing
 	if listing.Changed < 0 {
@@ -131,9 +111,7 @@ func (h *Healer) abandonPreviousRepair(ctx context.Context) {
 	})
 }
 
-// commitPoolStep commits one log entry of the repair of an L2 pool's index, such as its start or a set of keys to add
-// or remove. The result says how many keys the entry corrected, and whether the repair is still active, that is,
-// whether the state machine accepts its further entries.
+// commitPoolStep commits one entry of a repair.
 func (h *Healer) commitPoolStep(ctx context.Context, step directory.Repair) (directory.RepairResult, error) {
 	result, err := h.commit(ctx, coordinator.EncodeRepair(step))
 	if err != nil {

@@ -12,26 +12,17 @@ import (
 )
 
 const (
-	// maxEventDelay is how long the repair of a shared L2 pool waits for a cache event about a key that one server
-	// lists and the previous servers did not. Without such an event, the repair assumes that the server uses another
-	// storage bucket, and reads all of that server's keys too.
+	// maxEventDelay is how long a repair waits for an event that explains a key that only one server lists.
 	maxEventDelay = 10 * time.Second
-	// maxUnverifiedPercent is the largest percentage of a shared L2 pool's indexed keys that a repair removes from the
-	// index if some of the pool's servers cannot be asked for their keys. Above it, the repair fails and removes
-	// nothing, because those servers may hold the keys in another storage bucket.
+	// maxUnverifiedPercent limits the share of a shared pool's keys that a repair removes while some of its servers are
+	// unreachable.
 	maxUnverifiedPercent = 10
 )
 
-// findOtherBucket returns an MP server of a shared L2 pool that seems to use a storage bucket whose keys this repair
-// has not read yet. It returns nil if there is none, or if the pool is private to one server. LMCache identifies a
-// shared pool only by its adapter type, so servers with different buckets appear to share one pool.
+// findOtherBucket returns a server of a shared pool that seems to use a bucket that has not been listed, or nil.
+// LMCache identifies a shared pool only by its adapter type, so servers with different buckets appear to share one.
 //
-// It requests the first page of keys from each server that is not in listedBy. If a page has a key that no earlier
-// server returned, it waits for maxEventDelay. It returns that page's server unless a cache event has changed the key
-// during the repair.
-//
-// It returns an error if ctx ends during a wait. It also fails if it finds no such server, some servers are
-// unreachable, and the repair would remove more than maxUnverifiedPercent of the pool's indexed keys.
+// A server qualifies if its first page has a key that no earlier listing had and that no event explains.
 func (r *poolRepair) findOtherBucket(ctx context.Context) (*directory.Server, error) {
 	if r.Instance != "" {
 		return nil, nil

@@ -1,4 +1,4 @@
-package heal
+package l1repair
 
 import (
 	"encoding/binary"
@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -214,7 +214,7 @@ func (m *lruModel) sample() statusSample {
 	for _, request := range m.requests {
 		locked[request.key] = true
 	}
-	return statusSample{requested: m.now, received: m.now, L1Census: servers.L1Census{
+	return statusSample{requested: m.now, received: m.now, L1Census: plan.L1Census{
 		ResidentKeys: int64(len(m.order)),
 		LockedKeys:   int64(len(locked)),
 		LockTTL:      modelLockTTL,
@@ -240,7 +240,7 @@ func trackModel(t *testing.T, seed uint64) (concluded, decidable bool) {
 	m.pending = nil
 	m.inFlight = nil
 
-	tracker := newL1Tracker()
+	tracker := newTracker()
 	reported := slices.Clone(m.order) // the server's L1 at the position that the tracker has reached
 	var arrived []observedBatch
 	const busySteps, idleSteps = 60, 28

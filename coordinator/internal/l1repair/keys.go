@@ -1,0 +1,277 @@
+package l1repair
+
+import (
+	"bytes"
+	"cmp"
+	"hash/maphash"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+)
+
+// batchNumber is a logical clock that orders the uses of keys. It counts the L1 batches since tracking began, from 1.
+type batchNumber int64
+
+// keyID is a 64-bit hash of a key, which saves memory. It is valid only within one keyClassifier.
+type keyID uint64
+
+// candidate is a key that may be a survivor. An access does not prove that, because LMCache also reports accesses to
+// keys that L1 lacks.
+type candidate struct {
+	key     chunks.Key
+	lastUse batchNumber
+	// probed is true once the prompt that ends in this key must not be probed again.
+	probed bool
+	// foundAt is when the leader learned that a probe had found the key, or zero.
+	foundAt time.Time
+}
+
+// useCount is the number of stored keys that were last used in one batch.
+type useCount struct {
+	batch batchNumber
+	keys  int64
+}
+
+// eviction is the delete of a key that was among the least recently used.
+type eviction struct {
+	lastUse batchNumber
+	// unlockedBefore is cacheConditions.unlockedBefore at the time of the delete.
+	unlockedBefore batchNumber
+}
+
+// minEvictionEvidence is the least number of evictions that shows a turnover. It matters only for very small caches.
+const minEvictionEvidence = 4
+
+// keyClassifier sorts keys into stored keys, deleted keys and candidates, and detects turnovers from the order of the
+// deletes.
+type keyClassifier struct {
+	seed         maphash.Seed
+	currentBatch batchNumber
+
+	// stored maps each stored key to its last use.
+	stored map[keyID]batchNumber
+	// storedByUse is the histogram of those last uses, in ascending order. Some buckets may be empty.
+	storedByUse []useCount
+	// deleted keeps a later access from making a deleted key a candidate. It is not needed after a full turnover.
+	deleted    map[keyID]struct{}
+	candidates map[keyID]*candidate
+	// netStores is the number of store events minus that of delete events, without recognizable duplicates.
+	netStores int64
+
+	// candidatesCompleteAfter is the batch of the latest resetEvictionEvidence. Only the deletes of keys that were used
+	// later count as evictions.
+	candidatesCompleteAfter batchNumber
+	// evictions holds the most recent ones, oldest first.
+	evictions []eviction
+	// unlockedEvictedBefore is the bound of the latest partial turnover: every unlocked key that was last used before
+	// that batch has been evicted. It is 0 until there is one.
+	unlockedEvictedBefore batchNumber
+	// allEvictedBefore is the same for a full turnover, which includes the keys that were locked.
+	allEvictedBefore batchNumber
+}
+
+// cacheConditions describes L1 at about the time when a batch was sent.
+type cacheConditions struct {
+	// residentKeys and lockedKeys are each the larger count of the two latest samples.
+	residentKeys, lockedKeys int64
+	policyIsLRU              bool
+	// unlockedBefore is a batch number such that the keys that were last used before it have no read lock.
+	unlockedBefore batchNumber
+}
+
+func newKeyClassifier() *keyClassifier {
+	return &keyClassifier{
+		seed:       maphash.MakeSeed(),
+		stored:     map[keyID]batchNumber{},
+		deleted:    map[keyID]struct{}{},
+		candidates: map[keyID]*candidate{},
+	}
+}
+
+func (k *keyClassifier) id(key chunks.Key) keyID {
+	return keyID(maphash.Comparable(k.seed, key.Name()))
+}
+
+// size returns the number of remembered keys, as a measure of memory.
+func (k *keyClassifier) size() int64 {
+	return int64(len(k.stored) + len(k.deleted) + len(k.candidates))
+}
+
+// hasFullTurnover reports whether every survivor is known to be a candidate.
+func (k *keyClassifier) hasFullTurnover() bool { return k.allEvictedBefore > 0 }
+
+// handleStores records a batch of store events.
+func (k *keyClassifier) handleStores(families []chunks.Family, runs []chunks.Run) {
+	k.currentBatch++
+	for key := range chunks.Keys(families, runs) {
+		id := k.id(key)
+		if _, resident := k.stored[id]; !resident {
+			k.netStores++
+		}
+		delete(k.deleted, id)
+		delete(k.candidates, id) // LMCache reports a store only for a key that was absent.
+		k.recordStoredKeyUse(id)
+	}
+}
+
+// handleAccesses records a batch of access events. An unknown key becomes a candidate, unless a full turnover rules out
+// that it is resident. Too many candidates reset the evidence.
+func (k *keyClassifier) handleAccesses(families []chunks.Family, runs []chunks.Run, conditions cacheConditions) {
+	k.currentBatch++
+	for key := range chunks.Keys(families, runs) {
+		id := k.id(key)
+		_, resident := k.stored[id]
+		_, absent := k.deleted[id]
+		c := k.candidates[id]
+		switch {
+		case resident:
+			k.recordStoredKeyUse(id)
+		case c != nil && c.lastUse < k.allEvictedBefore:
+			delete(k.candidates, id)
+		case c != nil:
+			c.lastUse = k.currentBatch
+		case !absent && !k.hasFullTurnover():
+			key.Hash = bytes.Clone(key.Hash)
+			k.candidates[id] = &candidate{key: key, lastUse: k.currentBatch}
+		}
+	}
+	if int64(len(k.candidates)) > maxUnstoredKeys(conditions) {
+		k.candidates = map[keyID]*candidate{}
+		k.resetEvictionEvidence()
+	}
+}
+
+// maxUnstoredKeys limits the candidates, and separately the deleted keys. The capacity of L1 bounds neither.
+func maxUnstoredKeys(conditions cacheConditions) int64 { return 4*conditions.residentKeys + 1<<16 }
+
+// handleDeletes records a batch of delete events.
+func (k *keyClassifier) handleDeletes(families []chunks.Family, runs []chunks.Run, conditions cacheConditions) {
+	k.currentBatch++
+	var lastUses []batchNumber
+	for key := range chunks.Keys(families, runs) {
+		id := k.id(key)
+		if _, absent := k.deleted[id]; absent {
+			continue
+		}
+		k.netStores--
+		if !k.hasFullTurnover() {
+			k.deleted[id] = struct{}{}
+		}
+		if lastUse, resident := k.stored[id]; resident {
+			delete(k.stored, id)
+			k.decrementUseCount(lastUse)
+			lastUses = append(lastUses, lastUse)
+		} else if c := k.candidates[id]; c != nil {
+			delete(k.candidates, id)
+			lastUses = append(lastUses, c.lastUse)
+		} else {
+			// An unused survivor has outlasted the earlier deletes, so those were no evictions.
+			k.evictions = k.evictions[:0]
+		}
+	}
+	if int64(len(k.deleted)) > maxUnstoredKeys(conditions) {
+		clear(k.deleted) // This can only add candidates.
+	}
+	k.inferEvictions(lastUses, conditions)
+}
+
+// inferEvictions decides which deletes were evictions, and advances the turnover bounds. lastUses holds the last use of
+// each deleted key, and may be reordered.
+//
+// Events do not say why a key was deleted, and an explicit delete proves nothing about older keys. So a delete counts
+// only if it removes the least recently used stored keys of a cache that is mostly tracked, and a turnover needs such
+// deletes for an eighth of the cache.
+func (k *keyClassifier) inferEvictions(lastUses []batchNumber, conditions cacheConditions) {
+	needed := max(conditions.residentKeys/8, minEvictionEvidence)
+	newerStored := int64(len(k.stored)) - conditions.lockedKeys
+	wellFilled := newerStored >= needed && newerStored+int64(len(k.candidates)) >= conditions.residentKeys/2
+	if !conditions.policyIsLRU || !wellFilled {
+		return
+	}
+
+	oldestRemaining := k.oldestUse(conditions.lockedKeys)
+	slices.Sort(lastUses)
+	for _, lastUse := range lastUses {
+		if lastUse > k.candidatesCompleteAfter && lastUse <= oldestRemaining {
+			k.evictions = append(k.evictions, eviction{lastUse: lastUse, unlockedBefore: conditions.unlockedBefore})
+		}
+	}
+	surplus := int64(len(k.evictions)) - needed
+	if surplus < 0 || len(lastUses) == 0 || lastUses[0] > oldestRemaining {
+		return
+	}
+	k.evictions = slices.Delete(k.evictions, 0, int(surplus))
+
+	// Any one of these deletes may be the only true eviction, so infer only what each of them proves.
+	unlockedBound := k.currentBatch
+	allBound := k.currentBatch
+	for _, e := range k.evictions {
+		unlockedBound = min(unlockedBound, e.lastUse)
+		allBound = min(allBound, e.lastUse, e.unlockedBefore)
+	}
+	k.unlockedEvictedBefore = max(k.unlockedEvictedBefore, unlockedBound)
+	if allBound > k.candidatesCompleteAfter {
+		k.allEvictedBefore = max(k.allEvictedBefore, allBound)
+	}
+	if k.hasFullTurnover() && len(k.deleted) > 0 {
+		k.deleted = map[keyID]struct{}{}
+	}
+}
+
+// resetEvictionEvidence forgets all turnovers, so that accesses create candidates again.
+func (k *keyClassifier) resetEvictionEvidence() {
+	k.candidatesCompleteAfter = k.currentBatch
+	k.evictions = nil
+	k.unlockedEvictedBefore = 0
+	k.allEvictedBefore = 0
+}
+
+// pruneCandidates drops the candidates that a full turnover would have evicted with a delete event, had they been
+// resident.
+func (k *keyClassifier) pruneCandidates() {
+	if k.hasFullTurnover() {
+		maps.DeleteFunc(k.candidates, func(_ keyID, c *candidate) bool {
+			return c.lastUse < k.allEvictedBefore
+		})
+	}
+}
+
+// recordStoredKeyUse records that a key is resident and was used in the current batch.
+func (k *keyClassifier) recordStoredKeyUse(id keyID) {
+	if lastUse, resident := k.stored[id]; resident {
+		k.decrementUseCount(lastUse)
+	}
+	k.stored[id] = k.currentBatch
+	if n := len(k.storedByUse); n == 0 || k.storedByUse[n-1].batch != k.currentBatch {
+		if n > 2*len(k.stored) {
+			k.storedByUse = slices.DeleteFunc(k.storedByUse, func(u useCount) bool { return u.keys == 0 })
+		}
+		k.storedByUse = append(k.storedByUse, useCount{batch: k.currentBatch})
+	}
+	k.storedByUse[len(k.storedByUse)-1].keys++
+}
+
+// decrementUseCount removes one key from the histogram.
+func (k *keyClassifier) decrementUseCount(lastUse batchNumber) {
+	i, _ := slices.BinarySearchFunc(k.storedByUse, lastUse, func(u useCount, t batchNumber) int {
+		return cmp.Compare(u.batch, t)
+	})
+	k.storedByUse[i].keys--
+	for len(k.storedByUse) > 0 && k.storedByUse[0].keys == 0 {
+		k.storedByUse = k.storedByUse[1:]
+	}
+}
+
+// oldestUse returns the last use of the least recently used stored key after the first skip, or the current batch if
+// there is none.
+func (k *keyClassifier) oldestUse(skip int64) batchNumber {
+	for _, use := range k.storedByUse {
+		skip -= use.keys
+		if skip < 0 {
+			return use.batch
+		}
+	}
+	return k.currentBatch
+}

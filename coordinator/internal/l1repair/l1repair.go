@@ -1,0 +1,184 @@
+// Package l1repair is the planner that corrects the index of an MP server's L1 after cache events were lost. It follows
+// the rules of package plan.
+//
+// LMCache cannot list L1, so a tracker infers its contents from later events, from the order of evictions and from the
+// server's count of keys. The package uses these terms:
+//
+//   - A gap is the mark on a server's event stream that says that events were lost. Tracking begins after the latest
+//     gap.
+//   - A report is one request of a server with cache events. It consists of batches, each with events of one type.
+//   - A sample is one response to the server's GET /status, which includes the number of resident keys.
+//   - A stored key is a key whose latest store or delete event since tracking began is a store. It is resident.
+//   - A survivor is a resident key that has had no store or delete event since tracking began.
+//   - A candidate is a key that has had only access events since tracking began. It may be a survivor.
+//   - A turnover is the eviction, in LRU order, of all keys that have not been used since tracking began. It is
+//     partial if keys with a read lock may have been skipped, and full otherwise. After a full turnover, every
+//     survivor is a candidate.
+//
+// coordinator/heal/DESIGN.md explains the evidence that a repair relies on.
+//
+// Callers: coordinator/heal, and the simulation.
+package l1repair
+
+import (
+	"slices"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+)
+
+const (
+	// gapCheckInterval is the time between two searches for idle servers with a gap.
+	gapCheckInterval = time.Second
+	// maxConcurrentRequests limits the requests of all repairs, which share their client with jobs.
+	maxConcurrentRequests = 32
+	// reportSettleTime lets the remaining batches of a report be applied after its first.
+	reportSettleTime = 5 * time.Millisecond
+	// warningInterval is the shortest time between two warnings about failed repairs.
+	warningInterval = time.Minute
+)
+
+// Env holds what the planner reads, and its settings.
+type Env struct {
+	Directory Directory
+	Inbox     *Inbox
+	Logger    hclog.Logger
+	// NoPrefetch prevents the prefetches with which a repair verifies frequently used keys.
+	NoPrefetch bool
+}
+
+// Directory is the part of *directory.Directory that the repair uses.
+type Directory interface {
+	AdmitFamily(family *chunks.Family, numKeys int) bool
+	ChunkSize() int64
+	Chunks() *chunks.Table
+	Draining(id string) bool
+	KnowsLevel4() bool
+	Prefixes() *prefixstore.Store
+	Server(id string) (directory.Server, bool)
+	StreamState(id string) (directory.StreamState, bool)
+	Streams() []directory.Stream
+}
+
+// planner runs one repair for each registered server with a gap, and holds what the repairs share.
+type planner struct {
+	*plan.Agenda
+	Env
+
+	trackedKeys int64 // in the trackers of all repairs
+	requests    int   // in flight
+	// waitingRequests holds the functions that start the requests beyond maxConcurrentRequests.
+	waitingRequests []func()
+	batchWaits      []*batchWait
+	scans           []*scanRequest
+	scanning        bool // a scan is scheduled, or the pause after one has not ended
+	warnedAt        time.Time
+}
+
+// batchWait is a repair's wait for the next batch of its server.
+type batchWait struct {
+	feed    *feed
+	timeout *plan.Sleep
+	then    func()
+}
+
+// New returns the planner for one leader term. It never exits.
+func New(env Env) plan.Planner {
+	p := &planner{Env: env}
+	p.Agenda = plan.NewAgenda(func() {
+		p.After(gapCheckInterval, p.findGaps)
+		p.awaitAnyBatch()
+	})
+	return p
+}
+
+// findGaps starts the repairs of idle servers, whose gaps no batch reveals.
+func (p *planner) findGaps() {
+	for _, stream := range p.Directory.Streams() {
+		if stream.Gap {
+			p.Inbox.follow(stream.Instance)
+		}
+	}
+	p.startRepairs()
+	p.After(gapCheckInterval, p.findGaps)
+}
+
+func (p *planner) startRepairs() {
+	for _, f := range p.Inbox.takeNewFeeds() {
+		r := &repair{planner: p, id: f.server, feed: f, began: p.Now()}
+		r.iterate()
+	}
+}
+
+// awaitAnyBatch starts repairs and ends their waits as batches arrive.
+func (p *planner) awaitAnyBatch() {
+	p.Do(&plan.AwaitBatch{}, func() {
+		p.After(reportSettleTime, func() {
+			var ended []*batchWait
+			p.batchWaits = slices.DeleteFunc(p.batchWaits, func(w *batchWait) bool {
+				arrived := w.feed.takeActivity()
+				if arrived {
+					ended = append(ended, w)
+				}
+				return arrived
+			})
+			for _, w := range ended {
+				p.Cancel(w.timeout)
+				w.then()
+			}
+			p.startRepairs()
+			p.awaitAnyBatch()
+		})
+	})
+}
+
+// awaitBatch calls then after the next report in a feed, or after a timeout.
+func (p *planner) awaitBatch(f *feed, timeout time.Duration, then func()) {
+	w := &batchWait{feed: f, then: then}
+	w.timeout = p.After(timeout, func() {
+		p.batchWaits = slices.DeleteFunc(p.batchWaits, func(other *batchWait) bool { return other == w })
+		then()
+	})
+	p.batchWaits = append(p.batchWaits, w)
+}
+
+// request starts an action as soon as fewer than maxConcurrentRequests are running. done gets the time of its start.
+// If wanted returns false by then, done is called without starting the action.
+func (p *planner) request(action plan.Action, wanted func() bool, done func(started time.Time)) {
+	p.waitingRequests = append(p.waitingRequests, func() {
+		started := p.Now()
+		if wanted != nil && !wanted() {
+			done(started)
+			return
+		}
+		p.requests++
+		p.Do(action, func() {
+			p.requests--
+			p.startRequests()
+			done(started)
+		})
+	})
+	p.startRequests()
+}
+
+func (p *planner) startRequests() {
+	for p.requests < maxConcurrentRequests && len(p.waitingRequests) > 0 {
+		start := p.waitingRequests[0]
+		p.waitingRequests = p.waitingRequests[1:]
+		start()
+	}
+}
+
+// warn logs a failure of a repair, unless another one was logged within warningInterval.
+func (p *planner) warn(server string, err error) {
+	if p.warnedAt.IsZero() || p.Since(p.warnedAt) >= warningInterval {
+		p.warnedAt = p.Now()
+		p.Logger.Warn("cannot repair the index of an MP server's L1 after an event gap; will retry",
+			"server", server, "error", err)
+	}
+}

@@ -1,0 +1,203 @@
+package l1repair
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+)
+
+const (
+	// A repair samples every fastSampleInterval while a result is likely soon: for fastSamplePeriod after tracking has
+	// begun, and again after the first partial turnover. Samples are expensive for the server.
+	fastSampleInterval = time.Second
+	slowSampleInterval = 5 * time.Second
+	fastSamplePeriod   = time.Minute
+	// maxReportWait is how long a sample of an active server waits for the next report. Right after a report, few
+	// events are in flight, so the count says most.
+	maxReportWait = time.Second
+	// maxFailedSamples is the number of consecutive failed samples after which a repair slows down.
+	maxFailedSamples = 3
+
+	// maxTrackedKeys limits the keys in all trackers. A repair that finds it exceeded discards its tracker, and waits
+	// until half of the limit is free.
+	maxTrackedKeys = 8 << 20
+)
+
+// repair corrects the index of one server. Each iteration takes a sample, infers the resident keys, commits corrections
+// and probes. It ends when the server has no gap or is no longer registered.
+type repair struct {
+	*planner
+	id    string
+	feed  *feed
+	began time.Time
+
+	// tracker is nil before the first iteration, after the gap is closed, and while maxTrackedKeys is exceeded.
+	tracker *tracker
+	// stream is the state after the last batch taken from the feed. A correction applies only at this position.
+	stream directory.StreamState
+	// accountedKeys is this repair's share of planner.trackedKeys.
+	accountedKeys int64
+
+	fastSamplingUntil  time.Time
+	sawPartialTurnover bool
+	failedSamples      int // in a row
+}
+
+// iterate runs one iteration, and schedules the next.
+func (r *repair) iterate() {
+	server, registered := r.Directory.Server(r.id)
+	if stream, _ := r.Directory.StreamState(r.id); !registered || !stream.Gap {
+		r.discardTracker()
+		r.feed.close()
+		return
+	}
+	if r.trackedKeys > maxTrackedKeys {
+		r.discardTracker()
+	}
+	if r.tracker == nil {
+		if r.trackedKeys > maxTrackedKeys/2 {
+			r.feed.take()
+			r.scheduleNext(nil)
+			return
+		}
+		r.restartTracker()
+	}
+	r.sample(server, func() {
+		inferred := r.infer()
+		if !r.sawPartialTurnover && r.tracker.keys.unlockedEvictedBefore > 0 {
+			r.sawPartialTurnover = true
+			r.fastSamplingUntil = r.Now().Add(fastSamplePeriod)
+		}
+		if !inferred.allowsCorrections() {
+			r.scheduleNext(nil)
+			return
+		}
+		r.correct(inferred, func(inferred inference, closed bool, err error) {
+			switch {
+			case closed:
+				r.finish(inferred)
+			case err == nil && inferred.kind == inferredSuperset && !r.NoPrefetch:
+				r.probeSurvivors(server, inferred, r.scheduleNext)
+			default:
+				r.scheduleNext(err)
+			}
+		})
+	})
+}
+
+// finish follows the closing of the gap.
+func (r *repair) finish(inferred inference) {
+	r.Logger.Info("repaired the index of an MP server's L1 after an event gap",
+		"server", r.id, "keys", r.Directory.Chunks().L1Keys(r.id), "took", r.Since(r.began).Round(time.Second))
+	r.discardTracker()
+	r.reopenIfReportsWereDelayed(inferred.idleSample, func() {
+		r.began = r.Now()
+		r.iterate() // The server may have a new gap already.
+	})
+}
+
+// scheduleNext logs the error that has ended an iteration, if any, and waits for the next one.
+func (r *repair) scheduleNext(err error) {
+	if err != nil {
+		r.warn(r.id, err)
+	}
+	interval := slowSampleInterval
+	if r.Now().Before(r.fastSamplingUntil) && r.failedSamples < maxFailedSamples {
+		interval = fastSampleInterval
+	}
+	r.After(interval, func() {
+		if r.feed.takeActivity() {
+			r.awaitBatch(r.feed, maxReportWait, r.iterate)
+		} else {
+			r.iterate()
+		}
+	})
+}
+
+// sample requests a sample, passes it to the tracker and calls then. A failure ends the iteration instead.
+func (r *repair) sample(server directory.Server, then func()) {
+	r.feed.refresh(r.Now())
+	count := &plan.CountL1{Server: server}
+	r.request(count, nil, func(requested time.Time) {
+		if count.Err != nil {
+			// Without any sample, the batches are dropped, so keep them for a few more attempts.
+			if r.failedSamples++; r.tracker.hasSample() || r.failedSamples >= maxFailedSamples {
+				r.applyQueuedBatches()
+			}
+			r.scheduleNext(fmt.Errorf("cannot get the server's status: %w", count.Err))
+			return
+		}
+		r.failedSamples = 0
+		r.addSample(server, statusSample{L1Census: count.Census, requested: requested, received: r.Now()})
+		then()
+	})
+}
+
+// addSample passes a sample and the queued batches to the tracker, in the order of their arrival.
+func (r *repair) addSample(server directory.Server, sample statusSample) {
+	update, ok := r.feed.takeUnlessInterruptedSince(sample.requested)
+	if !ok {
+		return // The sample may predate the lost events.
+	}
+	r.advanceStream(update)
+	if update.stream.RegistrationID != server.Lease {
+		r.restartTracker() // The sample may be from another server at the previous address.
+		return
+	}
+	earlier := 0
+	for earlier < len(update.batches) && !update.batches[earlier].appliedAt.After(sample.requested) {
+		earlier++
+	}
+	r.tracker.addSample(sample, update.batches[:earlier])
+	r.tracker.addBatches(update.batches[earlier:])
+}
+
+// advanceStream moves r.stream past an update, and restarts the tracker if events are missing before it.
+func (r *repair) advanceStream(update feedUpdate) {
+	if update.interrupted {
+		r.restartTracker()
+	}
+	r.stream = update.stream
+}
+
+// applyQueuedBatches passes the queued batches to the tracker, or drops them if it has no sample yet.
+func (r *repair) applyQueuedBatches() {
+	update := r.feed.take()
+	r.advanceStream(update)
+	if r.tracker.hasSample() {
+		r.tracker.addBatches(update.batches)
+	}
+	r.account(r.tracker.keys.size())
+}
+
+// infer returns the tracker's inference, and restarts the tracker after a contradiction.
+func (r *repair) infer() inference {
+	inferred := r.tracker.inferResidentKeys()
+	if inferred.kind == inferredContradiction {
+		r.Logger.Debug("the key count of an MP server contradicts its cache events; restarting the L1 repair",
+			"server", r.id)
+		r.restartTracker()
+	}
+	r.account(r.tracker.keys.size())
+	return inferred
+}
+
+func (r *repair) restartTracker() {
+	r.tracker = newTracker()
+	r.account(0)
+	r.sawPartialTurnover = false
+	r.fastSamplingUntil = r.Now().Add(fastSamplePeriod)
+}
+
+func (r *repair) discardTracker() {
+	r.tracker = nil
+	r.account(0)
+}
+
+// account sets this repair's share of the tracked keys.
+func (r *repair) account(keys int64) {
+	r.trackedKeys += keys - r.accountedKeys
+	r.accountedKeys = keys
+}
