@@ -105,6 +105,7 @@ func (s *Server) handleEvents(w http.ResponseWriter, r *http.Request) error {
 	ctx, cancel := context.WithDeadline(r.Context(), deadline)
 	defer cancel()
 	result, err := enqueue(ctx, batches)
+	s.observeEventCommit(receivedAt, err)
 	switch {
 	case errors.Is(err, outbox.ErrFull):
 		return &rest.Problem{Code: rest.CodeBusy, Detail: err.Error()}

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
 
 // Server is the HTTP server of the coordinator plane. New creates the server, Open starts listening, Serve handles
@@ -33,6 +34,7 @@ type Server struct {
 	unknownHeartbeats atomic.Uint64             // number of heartbeats from servers that are not registered
 	lookupCounters    map[string]*lookupCounter // keyed by lookupTypePrefix and lookupTypeBlend
 	hitCounters       hitCounters
+	eventCommits      *histogram.Histogram // seconds from receiving cache events to their commit
 	arrivals          arrivalTracker
 	prefetches        *prefetchTracker
 }
@@ -64,6 +66,7 @@ func New(o Options) (*Server, error) {
 		opts:             o,
 		prompts:          prompts.New(o.Directory, o.HashAlgorithm, int(o.ChunkSize)),
 		lookupCounters:   newLookupCounters(),
+		eventCommits:     histogram.New(commitBuckets...),
 		largeDecodeSlots: make(chan struct{}, max(1, cores-1)), // One core stays free for heartbeats.
 	}
 	if hasher, err := tokens.New(o.HashAlgorithm, tokens.DefaultChunkSize); err == nil { // The options were validated.

@@ -179,16 +179,3 @@ func optionalTimestamp[T int64 | registry.Micros](unixMicros T) *rest.Seconds {
 	}
 	return new(rest.Seconds(unixMicros))
 }
-
-// historyStats returns the values from which the web UI's charts are computed.
-func (s *Server) historyStats() replica.HistoryCounters {
-	counters := replica.HistoryCounters{
-		Events:  s.opts.Directory.BatchStats().Applied,
-		Commits: s.opts.Node.Counters().CommitSeconds,
-		Lookups: s.Counts.Seconds("/query", "/directory/lookup", "/directory/match", "/directory/blend-lookup"),
-	}
-	if report := s.hitRateReport(); report != nil {
-		counters.Fleet = report.LastMinute
-	}
-	return counters
-}

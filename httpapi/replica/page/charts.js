@@ -74,7 +74,7 @@ function createCharts() {
     const figure = document.querySelectorAll(".charts figure")[i], box = figure.lastChild;
     const lines = Object.keys(spec.lines).map((label, k) => {
       const color = cssColor("--plot" + k);
-      return {label, stroke: color, fill: spec.log ? undefined : color + "22", width: 1.5,
+      return {label, stroke: color, fill: spec.log || k > 0 ? undefined : color + "22", width: 1.5,
         points: {show: false, size: 4, fill: color, filter: isolatedPoints}, value: (_, v) => v === null || v === undefined ? "–" : spec.format(v)};
     });
     const xAxis = {...axis, size: 22, splits: timeTicks, values: timeLabels};

@@ -3,11 +3,12 @@
 
 const hitRateSeconds = 300; // the window of the figure above each chart
 
-const percentOrDash = ratio => ratio === null || ratio === undefined ? "–" : percent(ratio);
+// rate has one decimal, as in kvctrld status, because a recomputed share is often below 1%.
+const rate = ratio => ratio === null || ratio === undefined ? "–" : +(ratio * 100).toFixed(1) + "%";
 
 // headline returns the figure above a chart, or the reason why there is none.
 const headline = (ratio, reason) => ratio === null || ratio === undefined ? [el("span.dim", reason)]
-  : [el("b", percent(ratio)), el("span.dim", ` last ${duration(hitRateSeconds)}`)];
+  : [el("b", rate(ratio)), el("span.dim", ` last ${duration(hitRateSeconds)}`)];
 
 // predictedHitRates returns the hit rate of each sample's lookups, or null for a sample without lookups.
 function predictedHitRates() {
@@ -35,19 +36,20 @@ function servedNote() {
   const {scraped, failed, errors: [first] = []} = report?.servers ?? {};
   if (failed) return el("span.bad", `Cannot scrape ${number(failed)} of ${plural(scraped + failed, "server")}`, first && ` (${first.instance_id}: ${first.error})`);
   const withGpu = report?.with_gpu ?? null;
-  return "Tokens that MP servers found for their engines" + (withGpu === null ? "" : ` (${percent(withGpu)} including GPU caches)`);
+  return "Found by the MP servers" + (withGpu === null ? "" : `; ${rate(withGpu)} including GPU caches`);
 }
 
 const predictedChart = {
-  title: "Predicted hit rate", format: percent, range: [0, 1], summary: predictedHeadline, lines: {"best match": predictedHitRates},
-  note: () => `Tokens that the best match had, in routers' lookups on ${replicaName(samples.node)}`,
+  title: "Predicted hit rate", format: rate, range: [0, 1], summary: predictedHeadline, lines: {"best match": predictedHitRates},
+  note: () => `Best match of routers' lookups on ${replicaName(samples.node)}`,
 };
 
 const fleetCharts = [
-  {title: "Served hit rate", format: percent, range: [0, 1], summary: () => fleetHeadline("served", "no lookups by engines"), note: servedNote,
+  {title: "Served hit rate", format: rate, range: [0, 1], summary: () => fleetHeadline("served", "no lookups by engines"), note: servedNote,
     lines: {"all tiers": () => series("served_hit_rate"), L1: () => series("served_l1_hit_rate")}},
-  {title: "Recomputed share", format: percent, range: [0, 1], summary: () => fleetHeadline("recomputed_share", "nothing computed"),
-    note: () => "Newly computed tokens that another server already held", lines: {recomputed: () => series("recomputed_share")}},
+  {title: "Recomputed share", format: rate, range: (_, low, high) => [0, Math.min(Math.max(high * 1.1 || 0, .1), 1)],
+    summary: () => fleetHeadline("recomputed_share", "nothing computed"),
+    note: () => "Computed tokens that another server already held", lines: {recomputed: () => series("recomputed_share")}},
 ];
 
 // renderModels lists the hit rates by model, if more than one model has been used recently.
@@ -57,10 +59,10 @@ function renderModels(report) {
   $("by-model").hidden = !plane.measuresFleet || models.length < 2;
   updateRows($("models"), models.map(([name, m]) => row(name, {
     Model: el("td.name", name),
-    "Served hit rate": meter(m.served, percent(m.served)),
-    L1: percentOrDash(m.l1),
-    "L2 and peers": percentOrDash(m.l2),
-    "Including GPU caches": percentOrDash(m.with_gpu),
-    "Recomputed share": percentOrDash(m.recomputed_share),
+    "Served hit rate": meter(m.served, rate(m.served)),
+    L1: rate(m.l1),
+    "L2 and peers": rate(m.l2),
+    "Including GPU caches": rate(m.with_gpu),
+    "Recomputed share": rate(m.recomputed_share),
   })));
 }

@@ -110,17 +110,15 @@ func lookUp(t *testing.T, url, field string, length int) {
 
 // awaitHitRate repeats a lookup until the predicted hit rate has a value, and its caption shows the percentage.
 // A single lookup is not enough, because the history drops a sample that a starved replica takes too late.
-// The caption may be one point lower, because the page rounds down a ratio of rates that have four significant digits.
 func awaitHitRate(t *testing.T, p *Page, percent int, sendLookup func()) {
 	t.Helper()
 	want := fmt.Sprintf("%d%%", percent)
-	roundedDown := fmt.Sprintf("%d%%", percent-1)
 	e2e.Eventually(t, awaitTimeout, "the page shows a hit rate of "+want, func() error {
 		sendLookup()
 		var caption string
 		err := p.Eval(`charts.filter(c => c.spec === predictedChart && c.plot.data[1].some(v => v > 0))`+
 			`.map(c => c.figure.querySelector(".summary b")?.textContent).join()`, &caption)
-		if err == nil && caption != want && caption != roundedDown {
+		if err == nil && caption != want {
 			return fmt.Errorf("got the caption %q", caption)
 		}
 		return err
@@ -325,7 +323,7 @@ func TestPage_ShowsUnknownValuesAndOneJobStatus(t *testing.T) {
 		snapshot = {status: {hit_rate: report}};
 		const {summary, note} = fleetCharts[0], text = el("p", summary(), " | ", note()).textContent;
 		snapshot = current;
-		return text.replace("Tokens that MP servers found for their engines", "…");
+		return text.replace("Found by the MP servers", "…");
 	};
 	window.byModel = models => {
 		renderModels({models});
@@ -334,7 +332,7 @@ func TestPage_ShowsUnknownValuesAndOneJobStatus(t *testing.T) {
 	window.model = (served, requested) => ({served, l1: served, l2: 0, with_gpu: null, total_tokens: {requested}}); 0`)
 	for expression, want := range map[string]string{
 		`served(undefined)`: "not measured yet | …",
-		`served({served: 0, with_gpu: 0.5, servers: {scraped: 1}})`: "0% last 5 min | … (50% including GPU caches)",
+		`served({served: 0, with_gpu: 0.5, servers: {scraped: 1}})`: "0% last 5 min | …; 50% including GPU caches",
 		`served({served: null, servers: {scraped: 1}})`:             "no lookups by engines | …",
 		`served({served: null, servers: {scraped: 0, failed: 1, errors: [{instance_id: "<b>", error: "why"}]}})`: "" +
 			"unknown | Cannot scrape 1 of 1 server (<b>: why)",

@@ -61,30 +61,20 @@ func TestPage_Screenshots(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	lookUp := func(p *Page) {
-		t.Helper()
-		p.Await(`snapshot`)
-		p.Do(`$("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
-		p.Await(`$("found").querySelector("table")`)
-	}
+
+	p := b.Open(servers, 1440, 810)
+	save(p, "page.png")
+	p.Do(`$("fleet").rows[3].querySelector("button").click()`)
+	p.Await(`$("act").open`)
+	save(p, "page-command.png")
 
 	phone := b.Open(servers, 390, 844)
 	phone.SetDarkMode(true)
 	save(phone, "page-phone.png")
 
-	p := b.Open(engines, 1440, 940)
-	lookUp(p)
-	save(p, "page-engines.png")
-
-	p = b.Open(servers, 1440, 720)
+	p = b.Open(engines, 1440, 970)
 	p.Await(`snapshot`)
-	p.Do(`$("fleet").rows[3].querySelector("button").click()`)
-	p.Await(`$("act").open`)
-	save(p, "page-command.png")
-	p.Do(`$("act-yes").click()`)
-	p.Await(rows("fleet") + `.some(r => /drained/.test(r))`)
-
-	p = b.Open(servers, 1440, 1240)
-	lookUp(p)
-	save(p, "page.png")
+	p.Do(`$("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
+	p.Await(`$("found").querySelector("table")`)
+	save(p, "page-engines.png")
 }
