@@ -7,7 +7,7 @@ import (
 )
 
 // This file has the paginated query for copy candidates, which is part of the released API. Drains and warm-ups use
-// Table.Candidates instead, which distinguishes confirmed copies from unconfirmed ones.
+// Table.EachCandidate instead, which distinguishes confirmed copies from unconfirmed ones.
 
 // CandidateQuery selects one page of copy candidates for Table.PageCandidates.
 type CandidateQuery struct {
@@ -16,7 +16,7 @@ type CandidateQuery struct {
 	// The query covers the chunks that were stored or read at most Window minutes before Now, a Unix minute.
 	Now, Window int64
 	From        Cursor // CandidatePage.Next of the previous page, or zero for the first page
-	Most        int    // maximum number of candidates in the page; must be positive
+	Most        int    // maximum number of candidates in the page
 }
 
 // CandidatePage is one page of the chunks that a drain or warm-up should copy.
@@ -53,12 +53,11 @@ type candidateRow struct {
 func (t *Table) PageCandidates(server string, draining bool, query CandidateQuery) (page CandidatePage) {
 	byPosition := func(a, b candidateRow) int { return a.compare(b.Cursor) }
 	best := smallestN[candidateRow]{limit: query.Most, compare: byPosition}
-	holdsNothing := &ownerState{}
 	scope := fullyTrustedScope(query.Servers, query.Now, query.Window)
 	t.scanOwners(scope, func(scan *ownerScan, rowNum uint32, row *rows.Row) {
 		idle := t.idleMinutes(row, query.Now)
 		c := candidateRow{Cursor: Cursor{invertedAccesses: ^row.Accesses, idleMinutes: idle, rowNum: rowNum}}
-		self := holdsNothing
+		self := &holdsNothing
 		// The ID is out of range if the server stored its first chunk after the scan evaluated the current records.
 		if ownerID := t.storages.ids[storageKey{instance: server}]; int(ownerID) < len(scan.owners) {
 			self = &scan.owners[ownerID]
@@ -81,7 +80,7 @@ func (t *Table) PageCandidates(server string, draining bool, query CandidateQuer
 	})
 
 	selected := best.sorted()
-	page.More = len(selected) == query.Most
+	page.More = len(selected) == query.Most && query.Most > 0
 	for batch := range slices.Chunk(selected, scanRowsPerLock) {
 		t.mu.RLock()
 		for _, c := range batch {

@@ -33,6 +33,13 @@ type Candidate struct {
 	// Holder is the ID of another server that holds all of the selected ranks in L1, or "". It is set only for the
 	// selection WithoutDurableCopy.
 	Holder string
+	// Spare is true if the fleet keeps the chunk when the queried server evicts it. It is set only for the selection
+	// PresentInL1.
+	Spare bool
+	// Pinned is true if Scope.Pinned names the chunk, and Accesses is the number of reads by all servers. Only
+	// EachCandidate sets them.
+	Pinned   bool
+	Accesses uint32
 
 	position Cursor // sort key
 }
@@ -61,8 +68,8 @@ func (c Cursor) compare(other Cursor) int {
 }
 
 // Candidates returns the chunks in a scope that a selection picks for a server: the most often read first, and among
-// those the most recently used first. It returns at most limit chunks, and limit must be positive. omittedBytes is the
-// total size of the selected chunks beyond the limit.
+// those the most recently used first. It returns at most limit chunks. omittedBytes is the total
+// size of the selected chunks beyond the limit.
 //
 // Cost: Candidates reads all rows, without blocking the writer for long.
 func (t *Table) Candidates(
@@ -72,7 +79,7 @@ func (t *Table) Candidates(
 	best := smallestN[Candidate]{limit: limit, compare: byPosition}
 	var selectedBytes int64
 	t.scanOwners(scope, func(scan *ownerScan, rowNum uint32, row *rows.Row) {
-		c := scan.selectCandidate(server, selection)
+		c := scan.selectFor(scan.ownerOf(server), selection)
 		if c.Ranks == 0 {
 			return
 		}
@@ -93,22 +100,29 @@ func (t *Table) Candidates(
 	return candidates, omittedBytes
 }
 
-// selectCandidate applies a selection for a server to the current row. The result has no ranks if the row is not
-// selected. The caller fills in the family, the hash and the idle time.
-func (s *ownerScan) selectCandidate(server string, selection Selection) (c Candidate) {
-	self := &ownerState{} // The server may hold nothing of the row.
+// ownerOf returns a server's state for the current row, which is empty if the server holds nothing of the row.
+func (s *ownerScan) ownerOf(server string) *ownerState {
 	for _, ownerID := range s.rowOwners {
 		if owner := &s.owners[ownerID]; owner.instance == server {
-			self = owner
+			return owner
 		}
 	}
+	return &holdsNothing
+}
+
+// holdsNothing is the state of a server without a copy of the current row. It is never modified.
+var holdsNothing ownerState
+
+// selectFor applies a selection for a server to the current row. The result has no ranks if the row is not selected.
+// The caller fills in the family, the hash and the idle time.
+func (s *ownerScan) selectFor(self *ownerState, selection Selection) (c Candidate) {
 	switch selection {
 	case WithoutDurableCopy:
 		c = s.selectWithoutDurableCopy(self)
 	case MissingInL1:
 		c = s.selectMissingInL1(self)
 	case PresentInL1:
-		c = Candidate{Ranks: self.ranks[L1], BytesPerRank: self.bytesPerRank[L1]}
+		c = Candidate{Ranks: self.ranks[L1], BytesPerRank: self.bytesPerRank[L1], Spare: s.isSpare(self)}
 	}
 	c.InL1 = c.Ranks&^self.ranks[L1] == 0
 	c.InL2 = c.Ranks&^self.ranks[L2] == 0

@@ -15,6 +15,9 @@ type Scope struct {
 	DoubtfulPools map[string]bool
 	// The scan covers the chunks that were stored or read at most WindowMinutes before NowMinute, a Unix minute.
 	NowMinute, WindowMinutes int64
+	// Pinned, if not nil, names chunks that the scan covers however long they have been idle. It runs under the table's
+	// lock, and must not keep the hash.
+	Pinned func(model, salt string, hash []byte) bool
 }
 
 // Trust describes how far a scan may rely on the copies of one server.
@@ -24,7 +27,8 @@ type Trust struct {
 	// Shard is true if the server holds one part of a multi-node engine's KV cache. Its chunks differ from all others
 	// with the same keys, so they are not copies of those chunks, and those chunks are not copies of them.
 	Shard bool
-	// Preference ranks the server as a choice for Candidate.Holder. The highest value wins.
+	// Preference ranks the server as a choice for Candidate.Holder, and as the keeper of a chunk that several
+	// servers hold (see Candidate.Spare). The highest value wins.
 	Preference int
 }
 
@@ -49,6 +53,7 @@ type ownerScan struct {
 	// those results as long as they have the same records.
 	evaluatedRow rows.Row
 	rowOwners    []uint32 // IDs of the owners in the scope that hold any rank of the current row
+	hash         []byte   // scratch space
 }
 
 // ownerState is an ownerScan's state for one server or shared pool.
@@ -83,6 +88,12 @@ func (o *ownerState) confirmedRanks() (ranks uint16) {
 // scanOwners calls visit for each visible row that was used within the scope's window, and returns the final state of
 // the scan. visit runs under the read lock, when scan.rowOwners and scan.owners describe the row.
 func (t *Table) scanOwners(scope Scope, visit func(scan *ownerScan, rowNum uint32, row *rows.Row)) *ownerScan {
+	return t.scanOwnersInBatches(scope, visit, alwaysContinue)
+}
+
+// scanOwnersInBatches is like scanOwners, and calls afterBatch as scanRows does.
+func (t *Table) scanOwnersInBatches(scope Scope, visit func(scan *ownerScan, rowNum uint32, row *rows.Row),
+	afterBatch func() bool) *ownerScan {
 	// An empty open snapshot keeps the table from reusing IDs while the scan releases the lock.
 	idGuard := &Snapshot{table: t}
 	t.mu.Lock()
@@ -92,7 +103,7 @@ func (t *Table) scanOwners(scope Scope, visit func(scan *ownerScan, rowNum uint3
 
 	scan := &ownerScan{table: t, scope: scope}
 	t.scanRows(nil, func(rowNum uint32, row *rows.Row, _ uint16) {
-		if t.idleMinutes(row, scope.NowMinute) > scope.WindowMinutes {
+		if t.idleMinutes(row, scope.NowMinute) > scope.WindowMinutes && !scan.isPinned(rowNum, row) {
 			return
 		}
 		if !row.SameInlineRecords(&scan.evaluatedRow) { // Chunks that were stored together have the same records.
@@ -101,8 +112,18 @@ func (t *Table) scanOwners(scope Scope, visit func(scan *ownerScan, rowNum uint3
 			scan.computeRowFootprints()
 		}
 		visit(scan, rowNum, row)
-	}, alwaysContinue)
+	}, afterBatch)
 	return scan
+}
+
+// isPinned reports whether Scope.Pinned names a row's chunk.
+func (s *ownerScan) isPinned(rowNum uint32, row *rows.Row) bool {
+	if s.scope.Pinned == nil {
+		return false
+	}
+	family := &s.table.families.entries[row.Family].key
+	s.hash = s.table.appendHash(s.hash[:0], row, s.table.longHashes[rowNum])
+	return s.scope.Pinned(family.Model, family.Salt, s.hash)
 }
 
 // groupByOwner sets s.rowOwners, and each owner's ranks and sizes, from the visible records of a new current row.

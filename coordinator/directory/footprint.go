@@ -11,8 +11,8 @@ import (
 // MaxWindow is the longest time window that Footprints and Scope support.
 const MaxWindow = chunks.MaxWindow * time.Minute
 
-// Footprints returns, by server ID, how many bytes each server holds of the chunks that were stored or read within the
-// window before now, and how many of those bytes have no confirmed copy elsewhere. It covers the servers that are
+// Footprints returns, by server ID, how many bytes each server holds of the chunks that are pinned or were used within
+// the window before now, and how many of those bytes have no confirmed copy elsewhere. It covers the servers that are
 // registered or report events. See IndexState for how reliable each result is.
 //
 // Footprints reads only the directory, so it cannot distinguish temporary copies from permanent ones.
@@ -21,11 +21,12 @@ func (d *Directory) Footprints(now registry.Micros, window time.Duration) map[st
 }
 
 // Scope returns the parameters for a scan of the table of placements: the time window in which chunks must have been
-// used, and for each server and shared pool whether its copies count as confirmed.
+// used unless they are pinned, and for each server and shared pool whether its copies count as confirmed.
 //
 // Ownership: the caller may modify the result.
 func (d *Directory) Scope(now registry.Micros, window time.Duration) chunks.Scope {
 	scope := chunks.Scope{Servers: map[string]chunks.Trust{}, DoubtfulPools: map[string]bool{}}
+	scope.Pinned = d.pinnedChunks()
 	scope.NowMinute, scope.WindowMinutes = windowInMinutes(now, min(window, MaxWindow))
 
 	lostL2Events := map[string]bool{} // IDs of the servers that have lost events about a private pool
@@ -48,6 +49,23 @@ func (d *Directory) Scope(now registry.Micros, window time.Duration) chunks.Scop
 		}
 	}
 	return scope
+}
+
+// pinnedChunks returns a predicate for the chunks that have a pin or a lease now, or nil if there are none. It ignores
+// ranks and tags, so it errs on the side of including a chunk.
+func (d *Directory) pinnedChunks() func(model, salt string, hash []byte) bool {
+	type pinnedChunk struct{ model, salt, hash string }
+	pinned := map[pinnedChunk]bool{}
+	for chunk := range captureMap(d, &d.pinTable.chunks).each() {
+		pinned[pinnedChunk{chunk.Scope.Model, chunk.Scope.Salt, chunk.Hash}] = true
+	}
+	for pin := range captureMap(d, &d.legacyPins).each() {
+		pinned[pinnedChunk{pin.Model, pin.Salt, string(pin.Hash)}] = true
+	}
+	if len(pinned) == 0 {
+		return nil
+	}
+	return func(model, salt string, hash []byte) bool { return pinned[pinnedChunk{model, salt, string(hash)}] }
 }
 
 // windowInMinutes converts a time window that ends at now to the resolution of the table of placements: the Unix minute

@@ -91,9 +91,9 @@ func (c *Client) ProbeL1(ctx context.Context, server directory.Server, p Prompt)
 	if err != nil || submitted.ID == "" {
 		return false, err
 	}
-	for range backoff.Attempts(ctx, minPrefetchPoll, maxPrefetchPoll) {
+	for range backoff.Attempts(ctx, 50*time.Millisecond, time.Second) {
 		if result, ended := c.pollPrefetch(ctx, server, submitted.ID); ended {
-			return result.foundAll() && result.totalKeys > 0, nil
+			return result.FoundAll() && result.TotalKeys > 0, nil
 		}
 	}
 	return false, ctx.Err()

@@ -51,6 +51,8 @@ type serverStatus struct {
 	// p2pEnabled is true if the server is configured to load chunks from other servers' L1.
 	p2pEnabled bool
 	peers      []string // IDs of the servers that this server can load from
+	// hasEngine is true if the server reports a connected engine.
+	hasEngine bool
 	// noTokenIDs is true if an engine uses the transfer mode engine_driven, which reports no token IDs.
 	noTokenIDs bool
 }
@@ -61,6 +63,8 @@ type statusResponse struct {
 	P2PEnabled bool `json:"p2p_enabled"`
 	// Peers holds the IDs of the servers that it can currently load from.
 	Peers []string `json:"p2p_peers"`
+	// Workers lists the connected workers in transfer mode lmcache_driven.
+	Workers []json.RawMessage `json:"registered_gpu_ids"`
 	// EngineDriven has one entry for each connected engine in transfer mode engine_driven.
 	EngineDriven map[string]json.RawMessage `json:"non_cuda_context_meta"`
 	// StorageManager describes the server's L1 managers and their eviction controllers.
@@ -142,6 +146,7 @@ func parseStatus(body []byte) serverStatus {
 	}
 	status.p2pEnabled = response.P2PEnabled
 	status.peers = response.Peers
+	status.hasEngine = len(response.Workers)+len(response.EngineDriven) > 0
 	status.noTokenIDs = len(response.EngineDriven) > 0
 
 	storage := &response.StorageManager

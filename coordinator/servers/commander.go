@@ -9,7 +9,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
@@ -73,7 +72,7 @@ type Commander struct {
 	// commands runs deletes, prefetches and eviction rounds, and records each as an operation in the log.
 	commands *lifecycle.Runner
 	// jobs runs the replicated moves, drains and warm-ups (format level 4 and later).
-	jobs *jobReconciler
+	jobs *jobRunner
 	// level3 runs moves, drains and warm-ups while the cluster is below format level 4.
 	level3 *level3Jobs
 	// evicted counts the L2 copies in eviction requests that succeeded (confirmed) and that failed (failed).
@@ -89,9 +88,6 @@ func NewCommander(o Options) *Commander {
 		pauseClock = time.Now
 		o.Now = clustertime.Of(o.Log).Now
 	}
-	if o.Texts == nil {
-		o.Texts = func() (TokenReader, error) { return prefixStoreReader{o.Directory}, nil }
-	}
 	if o.Client != nil {
 		limited := *o.Client // with the same connections
 		limited.deadline = cmp.Or(o.Deadline, DefaultDeadline)
@@ -105,22 +101,9 @@ func NewCommander(o Options) *Commander {
 	c.gate = newGate(o.Log, o.Directory, o.Client, pauseClock)
 	c.cleaner = &prefetchCleaner{client: o.Client, servers: o.Directory}
 
-	deps := &jobDeps{
-		driver:    c.driver(),
-		env:       &jobs.Env{Directory: o.Directory, Logger: o.Logger},
-		directory: o.Directory,
-		log:       o.Log,
-		client:    o.Client,
-		gate:      c.gate,
-		cleaner:   c.cleaner,
-		tokens:    &tokenSource{open: o.Texts},
-		logger:    o.Logger,
-		now:       o.Now,
-	}
-	c.jobs = newJobReconciler(deps)
+	c.jobs = c.newJobRunner()
 	c.level3 = newLevel3Jobs(o.Directory, c.jobs, commands, o.Leader)
-	deps.jobsInMemory = c.level3.jobsInMemory
-	deps.env.InMemory = c.level3.jobsInMemory
+	c.jobs.env.InMemory = c.level3.jobsInMemory
 	return c
 }
 

@@ -9,14 +9,15 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 // This file starts and cancels drains and warm-ups, and reports their progress. Together they are
-// called copy jobs. drain.go and warm.go carry them out.
+// called copy jobs. Their planners are in package jobs.
 
 // MaxRequests is the highest number of prefetch requests that one drain or warm-up can have in flight.
-const MaxRequests = 64
+const MaxRequests = jobs.MaxRequests
 
 // Defaults of the limits of a drain or warm-up.
 const (
@@ -24,30 +25,6 @@ const (
 	defaultMaxRequests = 4
 	// defaultWindowSeconds is how recently a chunk must have been used to be copied, if the request sets no window.
 	defaultWindowSeconds = 3600
-)
-
-// Reasons why chunks are unsaved.
-const (
-	// reasonTokensForgotten means that the prefix store lacks the chunk's token IDs, which a prefetch needs.
-	reasonTokensForgotten = "tokens_forgotten"
-	// reasonParentUnknown means that the chunk cannot be traced to the start of its prompt, which a prefetch needs.
-	reasonParentUnknown = "parent_unknown"
-	// reasonNoTokens means that the server never reports token IDs, which a prefetch needs.
-	reasonNoTokens = "no_tokens"
-	// reasonNoOtherServer means that no eligible target has an engine for the chunk's model.
-	reasonNoOtherServer = "no_other_server"
-	// reasonNoRoom means that the eligible targets have no room in L1.
-	reasonNoRoom = "no_room"
-	// reasonNotLoaded means that the prefetches of the chunk failed or found nothing.
-	reasonNotLoaded = "not_loaded"
-	// reasonPrefetchUnsupported means that LMCache cannot prefetch the chunk's model.
-	reasonPrefetchUnsupported = "prefetch_unsupported"
-	// reasonUnconfirmed means that another server has a copy, but the copy may be temporary or keeps disappearing.
-	reasonUnconfirmed = "unconfirmed"
-	// reasonNotIndexed means that the drained server holds chunks that the directory lacks after lost cache events.
-	reasonNotIndexed = "not_indexed"
-	// reasonEvicted means that the drained server deleted the chunk before it was copied.
-	reasonEvicted = "evicted"
 )
 
 // ErrMinSavedUnsupported is returned for a drain with a minimum saved fraction while the cluster is
@@ -169,7 +146,7 @@ func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID strin
 	err = c.jobs.create(ctx, directory.Job{
 		ID:      r.EventID,
 		Kind:    r.Kind,
-		Created: nowMicros(),
+		Created: c.jobs.timestamp(),
 		Server:  process,
 		Copy:    r.mergeLimits(directory.CopySpec{}),
 	})
@@ -219,7 +196,7 @@ func (c *Commander) StopCopying(ctx context.Context, server string, drain bool) 
 	if !found || (job.Kind == registry.CommandDrain) != drain {
 		return nil
 	}
-	_, err := c.jobs.propose(ctx, coordinator.EncodeCancelJob(job.ID, nowMicros()))
+	_, err := c.jobs.propose(ctx, coordinator.EncodeCancelJob(job.ID, c.jobs.timestamp()))
 	return err
 }
 

@@ -255,7 +255,7 @@ func TestDrain_SavesMemoryAlthoughOwnDiskHangs(t *testing.T) {
 		id := f.drain(0)
 		time.Sleep(10 * time.Second)
 		f.wantHeld(9, 12, 4, 1)
-		f.wantResult(id, "done, copied 1600, not_loaded 3200, saved 0.33")
+		f.wantResult(id, "done, copied 1600, not_staged 3200, saved 0.33")
 	})
 }
 
@@ -306,10 +306,10 @@ func TestDrain_WaitsForEngineOfNewTarget(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
 		f.store(0, 1, 1)
 		f.check(f.sim.Restart(f.t.Context(), 1))
-		f.setIntercept(withoutEngine)
+		f.sim.Server(1).Engine("m").Disconnect()
 		id := f.drain(0)
 		f.wantRunning(id, 2*time.Minute)
-		f.setIntercept(nil)
+		f.sim.Server(1).Engine("m").Connect()
 		f.wantResult(id, "done, copied 400, saved 1.00")
 	})
 }
@@ -433,7 +433,7 @@ func TestDrain_EndsAlthoughEnginesKeepStoring(t *testing.T) {
 
 func TestDrain_WorksWithBoundedSetOfPeers(t *testing.T) {
 	const servers = maxPeers + 20
-	withJobFleet(t, servers, nil, func(f *jobFleet) {
+	withJobFleet(t, servers, func(_ int, o *simserver.Options) { o.PeerDiscovery = -1 }, func(f *jobFleet) {
 		for i := servers - 10; i < servers; i++ {
 			f.sim.Server(i).Store(testPrompt(i))
 		}

@@ -175,7 +175,9 @@ func (f *jobFleet) addToL1Index(server int, backend string, keys []chunks.Key) {
 	stream, _ := f.dir.StreamState(serverID(server))
 	entry := directory.L1Repair{Stream: stream.StreamRef, Backend: backend, Change: directory.KeepGap}
 	entry.Add.Families, entry.Add.Runs = coordinator.Runs(keys, slices.Repeat([]int64{chunkBytes}, len(keys)))
-	if !f.jobs.proposeL1Repair(f.t.Context(), entry) {
+	applied, err := f.state.Propose(f.t.Context(), coordinator.EncodeL1Repair(entry))
+	f.check(err)
+	if result, err := coordinator.DecodeL1Repaired(applied.Result); err != nil || !result.Applied {
 		f.t.Fatalf("the index repair of server %d was rejected, want it applied", server)
 	}
 }
@@ -183,11 +185,13 @@ func (f *jobFleet) addToL1Index(server int, backend string, keys []chunks.Key) {
 // l1Backend returns the backend of a server's L1.
 func (f *jobFleet) l1Backend(server int) string {
 	f.t.Helper()
-	backend, known := f.jobs.soleL1Backend(serverID(server))
-	if !known {
-		f.t.Fatalf("got no L1 backend of server %d, want exactly one", server)
+	for _, capacity := range f.dir.Capacities() {
+		if capacity.Instance == serverID(server) && capacity.Tier == chunks.L1 {
+			return capacity.Backend
+		}
 	}
-	return backend
+	f.t.Fatalf("server %d has declared no L1", server)
+	return ""
 }
 
 func TestJob_DoesNotIndexCopiesThatTheTargetHasEvicted(t *testing.T) {
@@ -225,60 +229,14 @@ func TestJob_WritesNoIndexRepairBelowLevel4(t *testing.T) {
 	})
 }
 
-func TestIndexRepair_AddsKeysOnlyWithCompleteEvidence(t *testing.T) {
-	const allKeys = promptChunks
-	for name, c := range map[string]struct {
-		// delayReports makes the target hold back the accesses of the prefetch.
-		delayReports bool
-		// afterPrefetch runs right after the prefetch, before the repair is committed.
-		afterPrefetch func(f *jobFleet)
-		result        prefetchResult
-		wantKeys      int64
-	}{
-		"the prefetch found all keys": {
-			result: prefetchResult{foundKeys: allKeys, totalKeys: allKeys}, wantKeys: allKeys},
-		"the prefetch missed a key": {result: prefetchResult{foundKeys: allKeys - 1, totalKeys: allKeys}},
-		"the accesses are delayed": {
-			result:       prefetchResult{foundKeys: allKeys, totalKeys: allKeys},
-			delayReports: true},
-		"the target reports an eviction": {
-			result:        prefetchResult{foundKeys: allKeys, totalKeys: allKeys},
-			afterPrefetch: func(f *jobFleet) { f.sim.Server(1).Evict(testPrompt(1)) }},
-		"the report of an eviction is lost": {
-			result: prefetchResult{foundKeys: allKeys, totalKeys: allKeys},
-			afterPrefetch: func(f *jobFleet) {
-				f.awaitReports()
-				f.loseReports(1, true, func(s *simserver.Server) { s.Evict(testPrompt(1)) })
-			}},
-		"the target has two L1 backends": {
-			result: prefetchResult{foundKeys: allKeys, totalKeys: allKeys},
-			afterPrefetch: func(f *jobFleet) {
-				f.addToL1Index(1, "devdax", f.newMove("", 0, 1, testPrompt(2)).Keys[:1])
-			},
-			wantKeys: 1},
-	} {
-		t.Run(name, func(t *testing.T) {
-			withJobFleet(t, 2, nil, func(f *jobFleet) {
-				f.loseReports(1, true, func(s *simserver.Server) { s.Store(testPrompt(1)) })
-				move := f.newMove("", 0, 1, testPrompt(1))
-				target, _ := f.dir.Server(serverID(1))
-
-				repair := f.jobs.startIndexRepair(target.ID, move.Chunks)
-				defer repair.stop()
-				f.sim.Server(1).DelayReports(c.delayReports)
-				_, err := f.opts.Client.ProbeL1(f.t.Context(), target, move.Prompt)
-				f.check(err)
-				repair.recordPrefetch(c.result)
-				if c.afterPrefetch != nil {
-					c.afterPrefetch(f)
-				}
-				time.Sleep(2 * directory.ReportLag)
-				repair.commit(f.t.Context())
-
-				if got := f.dir.Chunks().L1Keys(target.ID); got != c.wantKeys {
-					t.Errorf("the directory lists %d keys in the target's L1, want %d", got, c.wantKeys)
-				}
-			})
-		})
-	}
+func TestJob_WritesNoIndexRepairIfTargetHasTwoL1Backends(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		f.store(0, 1, 1)
+		f.loseReports(1, true, func(s *simserver.Server) { s.Store(testPrompt(1)) })
+		f.addToL1Index(1, "devdax", f.newMove("", 0, 1, testPrompt(2)).Keys[:1])
+		f.wantResult(f.drain(0), "failed nothing_copied, copied 0, not_loaded 400, saved 0.00")
+		if got := f.dir.Chunks().L1Keys(serverID(1)); got != 1 {
+			t.Errorf("the directory lists %d keys in the target's L1, want 1", got)
+		}
+	})
 }

@@ -35,6 +35,20 @@ const (
 	promptBytes   = promptChunks * chunkBytes
 )
 
+// Limits and waiting periods of the planners, as documented.
+const (
+	jobPollInterval        = 250 * time.Millisecond
+	firstEventsWait        = 10 * time.Second
+	peerAttachGrace        = 15 * time.Second
+	drainEngineWait        = 5 * time.Minute
+	failuresBeforePause    = 3
+	failuresBeforeGivingUp = 12
+	maxParts               = 32
+	maxPeers               = 128
+)
+
+func nowMicros() registry.Micros { return registry.Micros(time.Now().UnixMicro()) }
+
 // jobFleet is a leader with the real state machine, and simulated MP servers with P2P that are named
 // mp-0, mp-1 and so on. It runs in a synctest bubble.
 type jobFleet struct {

@@ -34,6 +34,9 @@ import (
 // level 4.
 const MovesPath = "/coordinator/moves/"
 
+// markPollInterval is how often the leader checks the copy marks.
+const markPollInterval = 250 * time.Millisecond
+
 // maxMarkAttempts is how often changeMark tries its compare-and-set on a server's copy mark before it fails.
 const maxMarkAttempts = 4
 
@@ -45,8 +48,8 @@ const maxMarkAttempts = 4
 // Concurrency: all methods may be called from any goroutine.
 type level3Jobs struct {
 	// directory provides the servers and their copy marks.
-	directory  level3View
-	reconciler *jobReconciler // executes the jobs, and takes them over at level 4
+	directory level3View
+	runner    *jobRunner // executes the jobs, and takes them over at level 4
 	// registry returns the operation records of the jobs.
 	registry func() *registry.Registry
 	// leader is used to request a job's progress from the leader. It may be nil.
@@ -68,15 +71,15 @@ type level3Jobs struct {
 
 // newLevel3Jobs returns a level3Jobs with one operation runner for moves and one for drains and warm-ups. Both use
 // options, with their own MaxOpen and an Ended callback that removes the finished job from memory.
-func newLevel3Jobs(view level3View, reconciler *jobReconciler, options lifecycle.Options,
+func newLevel3Jobs(view level3View, runner *jobRunner, options lifecycle.Options,
 	leader leaderrpc.Leader) *level3Jobs {
 	l := &level3Jobs{
-		directory:  view,
-		reconciler: reconciler,
-		registry:   options.Registry,
-		leader:     leader,
-		markLock:   semaphore.NewWeighted(1),
-		running:    map[string]directory.Job{},
+		directory: view,
+		runner:    runner,
+		registry:  options.Registry,
+		leader:    leader,
+		markLock:  semaphore.NewWeighted(1),
+		running:   map[string]directory.Job{},
 	}
 	options.Ended = func(_ registry.CommandKind, event registry.Event, _ error, _ time.Duration) {
 		l.mu.Lock()
@@ -90,7 +93,7 @@ func newLevel3Jobs(view level3View, reconciler *jobReconciler, options lifecycle
 	return l
 }
 
-// memoryJob is the jobRecord of a job below format level 4. It stores the job in level3Jobs.running.
+// memoryJob is the jobs.Record of a job below format level 4. It stores the job in level3Jobs.running.
 type memoryJob struct {
 	// jobs owns the map that holds the job.
 	jobs *level3Jobs
@@ -100,10 +103,10 @@ type memoryJob struct {
 	accepted func()
 }
 
-// load returns the job and whether it should keep running. For a drain or warm-up, it takes the limits from the
+// Load returns the job and whether it should keep running. For a drain or warm-up, it takes the limits from the
 // server's copy mark, and returns false once the mark no longer names this job. It returns true for a move, and for
-// a job whose server has left, which jobRun.checkServer handles.
-func (m *memoryJob) load() (directory.Job, bool) {
+// a job whose server has left, which the planner handles.
+func (m *memoryJob) Load() (directory.Job, bool) {
 	m.jobs.mu.Lock()
 	job := m.jobs.running[m.id]
 	m.jobs.mu.Unlock()
@@ -116,17 +119,17 @@ func (m *memoryJob) load() (directory.Job, bool) {
 	return job, mark.Event == m.id
 }
 
-// update stores the job's status in the leader's memory and never returns an error. It returns JobConflict and
+// store stores the job's status in the leader's memory. It returns JobConflict and
 // stores nothing if a move newly claims its source while another job may be deleting the prompt from the move's
 // target. It calls m.accepted if the target has accepted the move.
-func (m *memoryJob) update(_ context.Context, status directory.JobStatus) (directory.JobVerdict, error) {
+func (m *memoryJob) store(status directory.JobStatus) directory.JobVerdict {
 	m.jobs.mu.Lock()
 	defer m.jobs.mu.Unlock()
 	job := m.jobs.running[m.id]
 	if status.MoveProgress.ClaimsSource && !job.MoveProgress.ClaimsSource {
 		for _, other := range append(m.jobs.directory.ActiveJobs(), m.jobs.runningLocked()...) {
 			if job.ConflictsWith(&other) {
-				return directory.JobConflict, nil
+				return directory.JobConflict
 			}
 		}
 	}
@@ -135,15 +138,12 @@ func (m *memoryJob) update(_ context.Context, status directory.JobStatus) (direc
 	if status.MoveProgress.Accepted && m.accepted != nil {
 		m.accepted()
 	}
-	return directory.JobApplied, nil
+	return directory.JobApplied
 }
-
-// Load implements jobs.Record.
-func (m *memoryJob) Load() (directory.Job, bool) { return m.load() }
 
 // Update implements jobs.Record.
 func (m *memoryJob) Update(_ *plan.Agenda, status directory.JobStatus, done func(directory.JobVerdict, error)) {
-	done(m.update(context.Background(), status))
+	done(m.store(status), nil)
 }
 
 // runningLocked returns the jobs in memory. The caller holds l.mu.
@@ -177,22 +177,17 @@ func (l *level3Jobs) work(job directory.Job, accepted func()) lifecycle.Work {
 		l.running[job.ID] = job
 		l.mu.Unlock()
 
-		record := &memoryJob{jobs: l, id: job.ID, accepted: accepted}
-		var finished directory.Job
-		if jobs.HasPlanner(job.Kind) {
-			run := jobs.New(l.reconciler.env, record)
-			l.reconciler.driver.Run(turn.Context(), run)
-			if finished = run.Job(); finished.Running() {
-				finished = job // The term has ended, so the operation is recorded as interrupted.
-				finished.Result = directory.JobResult{
-					State: registry.EventFailed, Cause: jobs.CauseIncomplete, Message: context.Canceled.Error(),
-				}
+		run := jobs.New(l.runner.env, &memoryJob{jobs: l, id: job.ID, accepted: accepted})
+		l.runner.driver.Run(turn.Context(), run)
+		finished := run.Job()
+		if finished.Running() { // The term has ended, so the operation is recorded as interrupted.
+			finished = job
+			finished.Result = directory.JobResult{
+				State: registry.EventFailed, Cause: jobs.CauseIncomplete, Message: context.Canceled.Error(),
 			}
-		} else {
-			finished = l.reconciler.execute(turn.Context(), record)
 		}
 		if _, adopted := l.directory.Job(job.ID); !adopted && turn.Context().Err() == nil {
-			l.reconciler.env.LogResult(&finished)
+			l.runner.env.LogResult(&finished)
 		}
 		// The report must fit into the event's detail, also after JSON has escaped the message.
 		for len(jobview.Report(&finished)) > fsm.MaxText && finished.Result.Message != "" {
@@ -348,14 +343,14 @@ func (l *level3Jobs) proposeMark(ctx context.Context, server directory.Server, c
 	mark directory.CopyMark) (stored bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, commitTimeout)
 	defer cancel()
-	applied, err := l.reconciler.log.Propose(ctx, coordinator.EncodeCopyMark(server.ID, server.Lease, currentID, mark))
+	applied, err := l.runner.log.Propose(ctx, coordinator.EncodeCopyMark(server.ID, server.Lease, currentID, mark))
 	if err != nil {
 		return false, err
 	}
 	return coordinator.DecodeCopyMark(applied.Result)
 }
 
-// lead is the leader task for drains and warm-ups that are stored as copy marks. Every jobPollInterval, it restores
+// lead is the leader task for drains and warm-ups that are stored as copy marks. Every markPollInterval, it restores
 // the mark, with a new job ID, of each server that has registered again without a restart, and calls reconcileServer
 // for each marked server. It runs until ctx ends.
 func (l *level3Jobs) lead(ctx context.Context, _ uint64) error {
@@ -373,7 +368,7 @@ func (l *level3Jobs) lead(ctx context.Context, _ uint64) error {
 			l.reconcileServer(ctx, id)
 			l.markLock.Release(1)
 		}
-		backoff.Sleep(ctx, jobPollInterval)
+		backoff.Sleep(ctx, markPollInterval)
 	}
 	return nil
 }
@@ -409,7 +404,7 @@ func (l *level3Jobs) reconcileServer(ctx context.Context, id string) {
 		err = l.replaceMark(ctx, id, mark, next)
 	}
 	if err != nil && ctx.Err() == nil && !errors.Is(err, lifecycle.ErrNotLeading) {
-		l.reconciler.logger.Warn("cannot resume the drain or warm-up of an MP server; will retry",
+		l.runner.env.Logger.Warn("cannot resume the drain or warm-up of an MP server; will retry",
 			"instance", id, "event_id", mark.Event, "error", err)
 	}
 }
@@ -429,7 +424,7 @@ func (l *level3Jobs) jobFromMark(id string, mark directory.CopyMark) directory.J
 	return directory.Job{
 		ID:      mark.Event,
 		Kind:    jobKindFromMark(mark),
-		Created: nowMicros(),
+		Created: l.runner.timestamp(),
 		Server:  process,
 		Copy:    copySpecFromMark(mark),
 	}
@@ -451,7 +446,7 @@ func (l *level3Jobs) adopt(ctx context.Context, id string) error {
 	l.mu.Lock()
 	job.CopyProgress = l.running[job.ID].CopyProgress
 	l.mu.Unlock()
-	return l.reconciler.create(ctx, job)
+	return l.runner.create(ctx, job)
 }
 
 // fetchProgressFromLeader requests the progress of the job eventID from the leader and decodes it into into, which

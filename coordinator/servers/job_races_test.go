@@ -183,7 +183,7 @@ func TestDrain_CountsEvictedChunksAsUnsaved(t *testing.T) {
 		event, _ := f.state.Operation(id)
 		held := float64(f.countHeld(1, 20, 1)) / 20
 		result := f.describe(id)
-		if *f.Copied(f.t.Context(), &event).SavedFraction != held || !strings.Contains(result, reasonEvicted) ||
+		if *f.Copied(f.t.Context(), &event).SavedFraction != held || !strings.Contains(result, "evicted") ||
 			!strings.HasPrefix(result, "failed below_min_saved") {
 			f.t.Errorf("the target has %.2f of the prompts, and the drain reports: %s", held, result)
 		}

@@ -182,7 +182,7 @@ func (c *Commander) moveJob(m *Move) (directory.Job, error) {
 		ID:          m.EventID,
 		Kind:        registry.CommandMove,
 		Fingerprint: m.fingerprint(),
-		Created:     nowMicros(),
+		Created:     c.jobs.timestamp(),
 		Server:      source,
 		Move: directory.MoveSpec{
 			Target:         target,

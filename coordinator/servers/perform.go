@@ -28,18 +28,14 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 		case <-ctx.Done():
 		}
 	case *plan.ResolveParents:
-		a.Err = c.jobs.tokens.refresh(ctx)
+		c.resolveParents(ctx, a)
 	case *plan.Sample:
 		a.Status = client.status(ctx, a.Server).export()
 	case *plan.Prefetch:
 		submitted, err := client.Prefetch(ctx, a.Server, Prompt(a.Prompt))
 		a.ID, a.Err = submitted.ID, planError(err)
 	case *plan.Poll:
-		result, ended := client.pollPrefetch(ctx, a.Server, a.ID)
-		a.Ended = ended
-		a.Result = plan.PrefetchResult{
-			Forgotten: result.forgotten, FoundKeys: result.foundKeys, TotalKeys: result.totalKeys,
-		}
+		a.Result, a.Ended = client.pollPrefetch(ctx, a.Server, a.ID)
 	case *plan.Operation:
 		c.performOperation(ctx, a)
 	case *plan.Abandon:
@@ -52,8 +48,6 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 			return Deletion(a.Deletion), a.Veto
 		})
 		a.Deleted, a.Skipped, a.Err = result.Deleted, result.Skipped, planError(err)
-	case *plan.RunLegacyJob:
-		c.jobs.work(ctx, a.ID)
 	default:
 		panic(fmt.Sprintf("bug: cannot perform an action of type %T", action))
 	}
@@ -92,6 +86,6 @@ func (s serverStatus) export() plan.Status {
 		TemporaryKeys: s.temporaryKeys, ResidentKeys: s.residentKeys,
 		UsedBytes: s.usedBytes, CapacityBytes: s.capacityBytes, AllocatedBytes: s.allocatedBytes,
 		Watermark: s.watermark, EvictionRatio: s.evictionRatio, BufferOnly: s.bufferOnly,
-		P2PEnabled: s.p2pEnabled, Peers: s.peers, NoTokenIDs: s.noTokenIDs,
+		P2PEnabled: s.p2pEnabled, Peers: s.peers, NoTokenIDs: s.noTokenIDs, HasEngine: s.hasEngine,
 	}
 }

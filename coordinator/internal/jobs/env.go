@@ -18,7 +18,19 @@ type Env struct {
 	Tokens Tokens
 	// InMemory returns the jobs that run below format level 4, which are not in the directory. It may be nil.
 	InMemory func() []directory.Job
+	// ClusterTime converts the time of a step to the cluster's time. The default returns it unchanged.
+	ClusterTime func(now time.Time) time.Time
+	// PageSize is the most chunks that a drain or warm-up takes on in one pass. The default is 524,288.
+	PageSize int
 	Logger   hclog.Logger
+}
+
+// Timestamp returns the cluster time of a step, for the replicated state and for comparisons with it.
+func (env *Env) Timestamp(now time.Time) registry.Micros {
+	if env.ClusterTime != nil {
+		now = env.ClusterTime(now)
+	}
+	return registry.Micros(now.UnixMicro())
 }
 
 // Tokens provides the token IDs and the parent of a chunk, by chunk hash.

@@ -41,6 +41,8 @@ type indexRepair struct {
 	next      plan.Action // the pause or the proposal that is running
 	stopFetch func()      // nil unless a prefetch is running
 	fetchedAt time.Time
+	fetches   int // the prefetches that have ended
+	ended     bool
 }
 
 // repairIndex starts an index repair, which needs format level 4. prompt and request are the same prompt, as chunk
@@ -50,19 +52,20 @@ func (r *Run) repairIndex(target directory.Server, prompt chunks.Prompt, request
 	return r.repairIndexWith(target, prompt, func(done func(plan.PrefetchResult, error)) func() {
 		p := r.prefetch(target, request, shortPrefetchTimeout, done)
 		return func() { r.abandonPrefetch(p) }
-	})
+	}).end
 }
 
 // repairIndexWith is like repairIndex, but leaves the prefetches to fetch.
-func (r *Run) repairIndexWith(target directory.Server, prompt chunks.Prompt, fetch fetchFunc) (cancel func()) {
+func (r *Run) repairIndexWith(target directory.Server, prompt chunks.Prompt, fetch fetchFunc) *indexRepair {
 	repair := &indexRepair{Run: r, target: target, prompt: prompt, fetch: fetch}
 	repair.restart()
-	return repair.end
+	return repair
 }
 
 // restart discards the evidence and begins to collect it again.
 func (r *indexRepair) restart() {
 	r.end()
+	r.ended = false
 	stream, _ := r.Directory.StreamState(r.target.ID)
 	r.evidence = newResidency(r.prompt.World, stream)
 	r.watch = &plan.Watch{Server: r.target.ID, Chunks: map[plan.Chunk]bool{}, Accesses: true}
@@ -76,6 +79,7 @@ func (r *indexRepair) restart() {
 
 // end cancels everything that the repair has running.
 func (r *indexRepair) end() {
+	r.ended = true
 	r.Cancel(r.watch)
 	r.Cancel(r.next)
 	if r.stopFetch != nil {
@@ -108,6 +112,7 @@ func (r *indexRepair) advance() {
 		r.stopFetch = r.fetch(func(result plan.PrefetchResult, err error) {
 			r.repairPrefetches--
 			r.stopFetch, r.fetchedAt = nil, r.Now()
+			r.fetches++
 			if err == nil && result.FoundAll() {
 				r.evidence.foundKeys = result.TotalKeys
 			}

@@ -52,21 +52,17 @@ func (r *reconciler) reconcile() {
 			r.reconcileMark(&job)
 		}
 		if job.Running() && !r.working[job.ID] {
-			r.startJob(job.ID, job.Kind)
+			r.startJob(job.ID)
 		}
 	}
 }
 
 // startJob spawns the planner of a job. If it cannot commit its result, the job stays running and is started again.
-func (r *reconciler) startJob(id string, kind registry.CommandKind) {
+func (r *reconciler) startJob(id string) {
 	r.working[id] = true
-	var action plan.Action = &plan.RunLegacyJob{ID: id}
-	if HasPlanner(kind) {
-		run := New(r.Env, replicatedJob{directory: r.Directory, id: id})
-		run.lateDeletes = r.lateDeletes
-		action = &plan.Spawn{Name: id, Planner: run}
-	}
-	r.Do(action, func() {
+	run := New(r.Env, replicatedJob{directory: r.Directory, id: id})
+	run.lateDeletes = r.lateDeletes
+	r.Do(&plan.Spawn{Name: id, Planner: run}, func() {
 		delete(r.working, id)
 		if job, known := r.Directory.Job(id); known && !job.Running() {
 			r.LogResult(&job)
@@ -85,7 +81,7 @@ func (r *reconciler) reconcileMark(job *directory.Job) {
 	case state == directory.ProcessReregistered:
 		entry = coordinator.EncodeRebindJob(job.ID, registrationID)
 	case state == directory.ProcessEnded && !job.Running():
-		entry = coordinator.EncodeCancelJob(job.ID, registry.Micros(r.Now().UnixMicro()))
+		entry = coordinator.EncodeCancelJob(job.ID, r.Timestamp(r.Now()))
 	default:
 		return
 	}

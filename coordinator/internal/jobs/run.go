@@ -53,14 +53,6 @@ type Run struct {
 	repairPrefetches int
 }
 
-// planners holds the function that starts each kind of job.
-var planners = map[registry.CommandKind]func(*Run){
-	registry.CommandMove: startMove,
-}
-
-// HasPlanner reports whether New can run a kind of job.
-func HasPlanner(kind registry.CommandKind) bool { return planners[kind] != nil }
-
 // New returns the planner of a job. It exits when it has stored the job's result.
 func New(env *Env, record Record) *Run {
 	r := &Run{Env: env, record: record}
@@ -74,7 +66,14 @@ func New(env *Env, record Record) *Run {
 			r.Exit()
 			return
 		}
-		planners[r.job.Kind](r)
+		switch r.job.Kind {
+		case registry.CommandMove:
+			startMove(r)
+		case registry.CommandDrain:
+			startDrain(r)
+		default:
+			startWarmUp(r)
+		}
 	})
 	return r
 }
@@ -110,8 +109,8 @@ func (r *Run) result(err error) directory.JobResult {
 	return result
 }
 
-// timestamp returns the time of the current step as a label for the replicated state.
-func (r *Run) timestamp() registry.Micros { return registry.Micros(r.Now().UnixMicro()) }
+// timestamp returns the cluster time of the current step.
+func (r *Run) timestamp() registry.Micros { return r.Timestamp(r.Now()) }
 
 // refresh reloads the job, to pick up changed limits and a new registration, and keeps the local progress. It returns
 // an error if the job has been cancelled or its server has left.

@@ -40,7 +40,12 @@ type AwaitJob struct {
 }
 
 // ResolveParents searches the prefix store for the parents of chunks whose parent is unknown.
-type ResolveParents struct{ Err error }
+type ResolveParents struct {
+	// Fetch first requests missing and damaged token IDs from the other replicas.
+	Fetch bool
+
+	Err error
+}
 
 // Sample obtains a server's GET /status. It never fails; see Status.Reachable.
 type Sample struct {
@@ -117,10 +122,6 @@ type Delete struct {
 	Err     error // Veto, or an *Error
 }
 
-// RunLegacyJob runs a job that has no planner yet.
-type RunLegacyJob struct{ ID string }
-
-func (*RunLegacyJob) action()   {}
 func (*Sleep) action()          {}
 func (*Spawn) action()          {}
 func (*Cancel) action()         {}

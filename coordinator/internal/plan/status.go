@@ -37,6 +37,8 @@ type Status struct {
 	P2PEnabled bool
 	// Peers holds the IDs of the servers that this server can load from.
 	Peers []string
+	// HasEngine is true if the server reports a connected engine.
+	HasEngine bool
 	// NoTokenIDs is true if an engine uses the transfer mode engine_driven, which reports no token IDs.
 	NoTokenIDs bool
 }

@@ -66,6 +66,8 @@ type maintenance struct {
 	mu sync.Mutex
 	// serveStarted is true once Serve has been called, which disables CollectIfUnattended.
 	serveStarted bool
+	// options are those of Serve, for FetchMissing.
+	options ServeOptions
 	// collectAtLiveBytes is the size of the live token IDs at which CollectIfUnattended runs its next cycle.
 	collectAtLiveBytes int64
 	// coverage is the result of the last complete count of the cached chunks.
@@ -81,6 +83,7 @@ func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	s.maintenance.mu.Lock()
 	s.maintenance.serveStarted = true
+	s.maintenance.options = o
 	s.maintenance.mu.Unlock()
 	var loops sync.WaitGroup
 	loops.Go(func() { s.collectLoop(ctx, &o) })

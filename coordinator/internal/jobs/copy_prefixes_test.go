@@ -1,7 +1,6 @@
-package servers
+package jobs
 
 import (
-	"context"
 	"fmt"
 	"strings"
 	"testing"
@@ -16,8 +15,6 @@ type letterTexts string
 func (s letterTexts) Parent(hash string) (string, bool) {
 	return hash[:len(hash)-1], strings.Contains(string(s), " "+hash+" ")
 }
-
-func (letterTexts) Read(context.Context) {}
 
 func (letterTexts) Append(dst []uint32, hash string) []uint32 {
 	return append(dst, uint32(hash[len(hash)-1]))

@@ -1,34 +1,26 @@
-package servers
+package jobs
 
 import (
 	"cmp"
-	"context"
 	"slices"
-	"sync"
 
 	"github.com/zeebo/xxh3"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
-// This file selects and probes the servers that a drain works with.
-
-const (
-	// maxPeers limits the servers that a drain copies to and whose L1 it relies on. Each status lists all
-	// P2P peers, so probing a whole fleet would be quadratic.
-	maxPeers = 128
-	// maxConcurrentProbes limits the status requests that a drain has in flight.
-	maxConcurrentProbes = 32
-)
+// maxPeers limits the servers that a drain copies to and whose L1 it relies on. Each status lists all P2P peers, so
+// sampling a whole fleet would be quadratic.
+const maxPeers = 128
 
 // peer is what a drain knows about another server in the current pass.
 type peer struct {
 	// standing is the directory's assessment of whether copies on the server can be trusted, adjusted by assessPeer.
 	standing directory.Standing
 	// status is the server's response to GET /status in the current pass.
-	status serverStatus
+	status plan.Status
 	// keySurplus is by how much the server's own key count exceeded the directory's when the server was last idle.
 	keySurplus int64
 	// unreportedChanges counts how often keySurplus has changed. Each change means lost or late events.
@@ -38,18 +30,19 @@ type peer struct {
 // selectPeers returns the other registered, verified servers, sorted by ID. These are the drain's possible targets.
 // If there are more than maxPeers, it keeps those that hold the most bytes of the drained server's chunks. Among
 // equals, it prefers servers that are not draining and not known to lack an engine.
-func (d *drainRun) selectPeers() []directory.Server {
-	servers := slices.DeleteFunc(d.directory.State().Servers, func(s directory.Server) bool {
+func (d *drain) selectPeers() []directory.Server {
+	servers := slices.DeleteFunc(d.Directory.State().Servers, func(s directory.Server) bool {
 		return s.ID == d.job.Server.ID || s.Unverified()
 	})
 	if len(servers) > maxPeers {
 		sharedBytes := d.sharedBytes()
 		unsuitable := map[string]bool{}
-		for engine := range d.noEngineUntil {
-			unsuitable[engine.server] = true
+		lacksEngine := map[uint64]bool{}
+		for engine, history := range d.engines {
+			lacksEngine[engine.registrationID] = lacksEngine[engine.registrationID] || !history.missingAt.IsZero()
 		}
-		for _, id := range d.directory.MarkedServers() {
-			unsuitable[id] = unsuitable[id] || d.directory.Draining(id)
+		for _, server := range servers {
+			unsuitable[server.ID] = lacksEngine[server.Lease] || d.Directory.Draining(server.ID)
 		}
 		seed := xxh3.HashString(d.job.Server.ID)
 		slices.SortFunc(servers, func(a, b directory.Server) int {
@@ -66,16 +59,15 @@ func (d *drainRun) selectPeers() []directory.Server {
 }
 
 // sharedBytes returns, by server ID, the size of the drained server's chunks that other servers hold.
-func (d *drainRun) sharedBytes() map[string]int64 {
+func (d *drain) sharedBytes() map[string]int64 {
 	shared := map[string]int64{}
 	if d.pass == 0 {
-		table := d.directory.Chunks()
-		found, _ := table.Candidates(d.job.Server.ID, chunks.WithoutDurableCopy, d.scope(), maxCandidates)
-		for _, candidate := range found {
+		own := []string{d.job.Server.ID}
+		for _, candidate := range d.Directory.Chunks().EachCandidate(own, chunks.WithoutDurableCopy, d.currentScope()) {
 			shared[candidate.Holder] += candidate.Bytes()
 		}
 	}
-	for _, w := range d.wanted {
+	for w := range d.tracked() {
 		if w.copy != nil {
 			shared[w.copy.server] += w.Bytes()
 		}
@@ -83,58 +75,36 @@ func (d *drainRun) sharedBytes() map[string]int64 {
 	return shared
 }
 
-// fetchStatuses sends GET /status to each server, at most maxConcurrentProbes at a time, and returns the statuses by
-// server ID. A server that does not respond gets a status with reachable set to false.
-func (deps *jobDeps) fetchStatuses(ctx context.Context, servers []directory.Server) map[string]serverStatus {
-	var mu sync.Mutex
-	statuses := make(map[string]serverStatus, len(servers))
-	var probes errgroup.Group
-	probes.SetLimit(maxConcurrentProbes)
-	for _, server := range servers {
-		probes.Go(func() error {
-			status := deps.client.status(ctx, server)
-			mu.Lock()
-			defer mu.Unlock()
-			statuses[server.ID] = status
-			return nil
-		})
-	}
-	_ = probes.Wait() // The probes return no errors.
-	return statuses
-}
-
-// l1Totals is a number of L1 keys and their total size in bytes.
-type l1Totals struct{ keys, bytes int64 }
-
 // indexedL1 returns, by server ID, the number and total size of the keys that the directory lists in the server's
 // own L1.
-func (deps *jobDeps) indexedL1() map[string]l1Totals {
-	totals := map[string]l1Totals{}
-	for _, usage := range deps.directory.Chunks().Usage() {
+func (env *Env) indexedL1() map[string]totals {
+	indexed := map[string]totals{}
+	for _, usage := range env.Directory.Chunks().Usage() {
 		if usage.Tier == chunks.L1 && !usage.Shared {
-			sum := totals[usage.Instance]
-			totals[usage.Instance] = l1Totals{keys: sum.keys + usage.Keys, bytes: sum.bytes + usage.Bytes}
+			sum := indexed[usage.Instance]
+			sum.add(usage.Keys, usage.Bytes)
+			indexed[usage.Instance] = sum
 		}
 	}
-	return totals
+	return indexed
 }
 
 // assessPeer returns the state of a peer for the current pass. It downgrades the directory's assessment to
 // CopySuspect if the peer is unreachable, and to CopyUnproven if the idle peer's own key count differs from the
 // directory's. before is the peer's standing when status was requested. indexed is the directory's total for the
 // peer's L1, read at least directory.ReportLag later.
-func (d *drainRun) assessPeer(id string, before directory.Standing, status serverStatus, indexed l1Totals) peer {
+func (d *drain) assessPeer(id string, before directory.Standing, status plan.Status, indexed totals) *peer {
 	var p peer
 	if previous := d.peers[id]; previous != nil {
 		p = *previous
 	}
-	p.standing = d.directory.Standing(id)
+	p.standing = d.Directory.Standing(id)
 	p.status = status
 
 	// A lost report leaves no gap until the server reports again. Until then, only the counts show it. A
 	// surplus is no better than a deficit, because lost stores can outnumber lost deletes.
-	countsCompare := p.standing.Position == before.Position && status.residentKeys != directory.UnknownCount
-	if surplus := status.residentKeys - indexed.keys; countsCompare && surplus != p.keySurplus {
+	countsCompare := p.standing.Position == before.Position && status.ResidentKeys != directory.UnknownCount
+	if surplus := status.ResidentKeys - indexed.keys; countsCompare && surplus != p.keySurplus {
 		p.keySurplus = surplus
 		p.unreportedChanges++
 	}
@@ -143,21 +113,22 @@ func (d *drainRun) assessPeer(id string, before directory.Standing, status serve
 
 	usable := p.standing.State == directory.CopyConfirmed || p.standing.State == directory.CopyUnproven
 	switch {
-	case usable && !status.reachable:
+	case usable && !status.Reachable:
 		p.standing.State = directory.CopySuspect
 	case usable && countsCompare && p.keySurplus != 0:
 		p.standing.State = directory.CopyUnproven
 	}
-	return p
+	return &p
 }
 
 // adjustTrust returns the scan's trust settings for this peer, updated with its status. The L2 copies of an
 // unreachable peer do not count. The preference for the peer as a chunk's holder is 3 if it is in state
 // CopyConfirmed without temporary keys, 2 if it may have temporary keys, and 1 in state CopyUnproven.
 func (p *peer) adjustTrust(trust chunks.Trust) chunks.Trust {
-	trust.L2 = trust.L2 && p.status.reachable
+	trust.L1 = trust.L1 && p.standing.State == directory.CopyConfirmed
+	trust.L2 = trust.L2 && p.status.Reachable
 	switch {
-	case p.standing.State == directory.CopyConfirmed && p.status.temporaryKeys == 0:
+	case p.standing.State == directory.CopyConfirmed && p.status.TemporaryKeys == 0:
 		trust.Preference = 3
 	case p.standing.State == directory.CopyConfirmed:
 		trust.Preference = 2

@@ -1,0 +1,205 @@
+package jobs
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// Reasons why a drain or warm-up skips chunks. Clients see them in the field unsaved.
+const (
+	reasonTokensForgotten     = "tokens_forgotten"     // no replica has the chunk's token IDs
+	reasonParentUnknown       = "parent_unknown"       // the chunk cannot be traced to the start of its prompt
+	reasonNoTokens            = "no_tokens"            // the server never reports token IDs
+	reasonNoOtherServer       = "no_other_server"      // no eligible target has an engine for the model
+	reasonNoRoom              = "no_room"              // the targets are full of more valuable chunks
+	reasonNotLoaded           = "not_loaded"           // the target's prefetches failed or found nothing
+	reasonNoSourceEngine      = "no_source_engine"     // the drained server needs an engine to read its L2
+	reasonNotStaged           = "not_staged"           // the drained server failed to read its L2
+	reasonPrefetchUnsupported = "prefetch_unsupported" // LMCache cannot prefetch the model
+	reasonUnconfirmed         = "unconfirmed"          // the copy may be temporary, or keeps disappearing
+	// ReasonNotIndexed means that the drained server holds chunks that the directory lacks.
+	ReasonNotIndexed = "not_indexed"
+	// ReasonEvicted means that the drained server deleted the chunk before it was copied.
+	ReasonEvicted = "evicted"
+
+	// reasonDeferred means that a later pass may be able to load the prefix. Clients never see it.
+	reasonDeferred = "deferred"
+)
+
+// copier is what drains and warm-ups share. Both work in passes. A pass scans the directory (copy_scan.go), groups the
+// chunks to copy into prompt prefixes (copy_prefixes.go), chooses a target for each prefix (copy_targets.go), and has
+// the target load it from its peers' L1 or from shared storage (copy_load.go).
+type copier struct {
+	*Run
+	progress *directory.CopyProgress // in the working copy of the job
+	isDrain  bool
+	// updateProgress recomputes progress from the wanted chunks.
+	updateProgress func()
+	stopping       bool
+
+	startedAt time.Time // when this leader began to work on the job
+	// lastProgress is when a target last reported a load, or else startedAt.
+	lastProgress time.Time
+	limiter      *rateLimiter
+	sizer        requestSizer
+	staging      stagingArea
+
+	wantedSet
+	// pass is the number of the current pass, starting at 1 with the first scan.
+	pass    int
+	scope   chunks.Scope // of the current pass
+	targets []*target    // of the current pass
+	queue   loadQueue
+
+	// What the job has learned in all passes.
+
+	prefixes map[chunkRef]*prefixHistory // by last chunk
+	servers  map[uint64]*serverHistory   // by registration ID
+	engines  map[targetEngine]*engineHistory
+	// prefetchable records, by model, whether LMCache can prefetch it, once that is known.
+	prefetchable map[string]bool
+	// availableTargets holds the registration IDs of the targets that were available in the latest pass.
+	availableTargets []uint64
+	// tokensFetched is true if the other replicas have been asked for token IDs since the last ones went missing.
+	tokensFetched bool
+}
+
+// prefixHistory is a job's experience with one prefix.
+type prefixHistory struct {
+	failedOn     string // the target of the first failure that counts against the prefix
+	failedInPass int
+	loads        int    // successful loads
+	unreadable   int    // attempts at which its token IDs could not be read
+	skipReason   string // set if the job has given up on the prefix
+}
+
+// newCopier returns the copier of a job. The caller must set updateProgress.
+func newCopier(run *Run) *copier {
+	c := &copier{
+		Run:          run,
+		progress:     &run.job.CopyProgress,
+		isDrain:      run.job.Kind == registry.CommandDrain,
+		startedAt:    run.Now(),
+		lastProgress: run.Now(),
+		staging:      stagingArea{chunks: map[chunkRef]*stagedChunk{}, noEngineAt: map[engineModel]time.Time{}},
+		wantedSet:    wantedSet{byID: map[candidateID]*wantedChunk{}, repaired: map[plan.Copy]bool{}},
+		prefixes:     map[chunkRef]*prefixHistory{},
+		servers:      map[uint64]*serverHistory{},
+		engines:      map[targetEngine]*engineHistory{},
+		prefetchable: map[string]bool{},
+	}
+	c.limiter = &rateLimiter{agenda: run.Agenda, bytesPerSecond: func() int64 { return run.job.Copy.BytesPerSecond }}
+	run.stop = c.stopCopying
+	return c
+}
+
+// stopCopying ends the job early. It abandons the running loads, and deletes what they have staged.
+func (c *copier) stopCopying(err error) {
+	if c.stopping {
+		return
+	}
+	c.stopping = true
+	c.updateProgress()
+	c.abandonPrefetches()
+	c.Forget()
+	var staged []chunks.Key
+	var source directory.Server
+	for _, l := range c.queue.running {
+		if l.isStaged {
+			staged, source = append(staged, c.releaseStaged(l)...), l.source
+		}
+	}
+	c.deleteStaged(source, staged, false, func() { c.finish(err) })
+}
+
+// historyOf returns the job's record of a prefix.
+func (c *copier) historyOf(p *prefix) *prefixHistory { return entryOf(c.prefixes, p.last) }
+
+// entryOf returns the value for a key, which it creates if necessary.
+func entryOf[K comparable, V any](m map[K]*V, key K) *V {
+	if m[key] == nil {
+		m[key] = new(V)
+	}
+	return m[key]
+}
+
+// saveProgress recomputes the job's progress and stores it.
+func (c *copier) saveProgress(then func()) {
+	c.updateProgress()
+	c.save(func(directory.JobVerdict) { then() })
+}
+
+// sampleStatus obtains the status of each server, at most maxConcurrentSamples at a time, and passes them to then by
+// server ID.
+func (c *copier) sampleStatus(servers []directory.Server, then func(map[string]plan.Status)) {
+	const maxConcurrentSamples = 32
+	statuses := make(map[string]plan.Status, len(servers))
+	started := 0
+	var sampleNext func()
+	sampleNext = func() {
+		sample := &plan.Sample{Server: servers[started]}
+		started++
+		c.Do(sample, func() {
+			statuses[sample.Server.ID] = sample.Status
+			if started < len(servers) {
+				sampleNext()
+			} else if len(statuses) == len(servers) {
+				then(statuses)
+			}
+		})
+	}
+	for range min(len(servers), maxConcurrentSamples) {
+		sampleNext()
+	}
+}
+
+// totals is a number of keys and their size.
+type totals struct{ keys, bytes int64 }
+
+func (t *totals) add(keys, bytes int64) {
+	t.keys, t.bytes = addBytes(t.keys, keys), addBytes(t.bytes, bytes)
+}
+
+// unsavedTotals holds the amounts that a job could not copy, by reason.
+type unsavedTotals map[string]*totals
+
+func (u unsavedTotals) add(reason string, keys, bytes int64) {
+	if keys > 0 {
+		entryOf(u, reason).add(keys, bytes)
+	}
+}
+
+// sorted returns the totals, the largest first.
+func (u unsavedTotals) sorted() (list []directory.UnsavedChunks) {
+	for _, reason := range slices.Sorted(maps.Keys(u)) {
+		list = append(list, directory.UnsavedChunks{Reason: reason, Keys: u[reason].keys, Bytes: u[reason].bytes})
+	}
+	slices.SortStableFunc(list, func(a, b directory.UnsavedChunks) int { return cmp.Compare(b.Bytes, a.Bytes) })
+	return list
+}
+
+// addBytes returns total + bytes. It treats a negative bytes as 0 and saturates at 2^54-1, so that sizes reported by
+// a server cannot overflow a job's progress.
+func addBytes(total, bytes int64) int64 {
+	const limit = math.MaxInt64 >> 9
+	return min(total+min(max(bytes, 0), limit), limit)
+}
+
+// compareBools is like cmp.Compare, with false before true.
+func compareBools(a, b bool) int {
+	switch {
+	case a == b:
+		return 0
+	case b:
+		return -1
+	}
+	return 1
+}

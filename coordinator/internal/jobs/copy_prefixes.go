@@ -1,0 +1,289 @@
+package jobs
+
+import (
+	"math"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+)
+
+// A server computes the keys of a prefetch from token IDs, starting at the beginning of the prompt. This file therefore
+// groups the chunks that a job wants to copy into prompt prefixes.
+
+// storedTokens implements Tokens with the directory's prefix store.
+type storedTokens struct{ directory Directory }
+
+func (t storedTokens) Parent(hash string) (parent string, known bool) {
+	info, _ := t.directory.Prefixes().Lookup([]byte(hash))
+	// No prefetch can load the partial chunk at the end of a prompt.
+	return string(info.Parent), info.ParentKnown && int64(info.NumTokens) >= t.directory.ChunkSize()
+}
+
+func (t storedTokens) Append(dst []uint32, hash string) []uint32 {
+	dst, _ = t.directory.Prefixes().AppendTokens(dst, []byte(hash))
+	return dst
+}
+
+func (env *Env) tokens() Tokens {
+	if env.Tokens != nil {
+		return env.Tokens
+	}
+	return storedTokens{env.Directory}
+}
+
+// IsPartial reports whether a chunk is the short last chunk of a prompt, which no lookup finds and no job copies.
+func IsPartial(d Directory, hash string) bool {
+	info, known := d.Prefixes().Lookup([]byte(hash))
+	return known && int64(info.NumTokens) < d.ChunkSize()
+}
+
+// chain returns the hashes of a chunk and all of its ancestors, first chunk first, and false if one is unknown.
+func (env *Env) chain(last string) (hashes []string, known bool) {
+	for hash := last; hash != ""; {
+		hashes = append(hashes, hash)
+		if hash, known = env.tokens().Parent(hash); !known {
+			return nil, false
+		}
+	}
+	slices.Reverse(hashes)
+	return hashes, true
+}
+
+// tokenIDs returns the concatenated token IDs of some chunks, and false if any cannot be read. It reads all chunks in
+// any case, so that the store notices all damage and one fetch can repair it.
+func (env *Env) tokenIDs(hashes []string) (tokens []int64, known bool) {
+	known = true
+	var ids []uint32
+	for _, hash := range hashes {
+		ids = ids[:0]
+		if _, found := env.tokens().Parent(hash); found {
+			ids = env.tokens().Append(ids, hash)
+		}
+		known = known && len(ids) > 0
+		for _, id := range ids {
+			tokens = append(tokens, int64(id))
+		}
+	}
+	return tokens, known
+}
+
+// enqueue replaces the queue with prefixes that cover the chunks in toLoad. If token IDs are missing, it first asks the
+// other replicas for them. A chunk that still has none is skipped with the reason that noTokens returns.
+func (c *copier) enqueue(toLoad []*wantedChunk, noTokens func() string, then func()) {
+	c.queue = loadQueue{assignedTo: map[chunkRef]*target{}}
+	if len(toLoad) == 0 {
+		then()
+		return
+	}
+	var resolve func(fetch bool)
+	resolve = func(fetch bool) {
+		action := &plan.ResolveParents{Fetch: fetch}
+		c.Do(action, func() {
+			if action.Err != nil {
+				c.stop(action.Err)
+				return
+			}
+			prefixes, orphans := groupIntoPrefixes(toLoad, c.tokens())
+			lacksTokens := slices.ContainsFunc(orphans, func(w *wantedChunk) bool {
+				return !IsPartial(c.Directory, w.Hash)
+			})
+			if lacksTokens && !c.tokensFetched {
+				c.tokensFetched = true
+				resolve(true)
+				return
+			}
+			if len(orphans) > 0 {
+				c.skipOrphans(orphans, noTokens())
+			}
+			c.fillQueue(prefixes)
+			then()
+		})
+	}
+	resolve(false)
+}
+
+func (c *copier) skipOrphans(orphans []*wantedChunk, noTokens string) {
+	for _, w := range orphans {
+		_, hasTokens := c.Directory.Prefixes().Lookup([]byte(w.Hash))
+		switch {
+		case IsPartial(c.Directory, w.Hash):
+			w.state = chunkIgnored
+		case hasTokens:
+			w.skip(reasonParentUnknown)
+		default:
+			w.skip(noTokens)
+		}
+	}
+}
+
+// fillQueue queues the prefixes that the job has not given up on.
+func (c *copier) fillQueue(prefixes []*prefix) {
+	for _, p := range prefixes {
+		p.needsStaging = p.needsStaging && c.isDrain
+		if history := c.prefixes[p.last]; history != nil && history.skipReason != "" {
+			p.skip(history.skipReason)
+		} else if reason := c.stagingObstacle(p); reason != "" && !slices.ContainsFunc(p.wanted, inL1) {
+			p.skip(reason)
+		} else {
+			c.queue.prefixes = append(c.queue.prefixes, p)
+		}
+	}
+	// After pinned prompts come those that are only in memory: a restart destroys them, and no slow disk delays them.
+	slices.SortStableFunc(c.queue.prefixes, func(a, b *prefix) int {
+		return compareBools(a.needsStaging && a.age != pinnedAge, b.needsStaging && b.age != pinnedAge)
+	})
+}
+
+func inL1(w *wantedChunk) bool { return w.InL1 }
+
+// skip marks the prefix's chunks as skipped in this pass.
+func (p *prefix) skip(reason string) {
+	for _, w := range p.wanted {
+		w.skip(reason)
+	}
+}
+
+// giveUp skips a prefix in this pass and in later ones. setTargets reverses that if it was for lack of a target.
+func (c *copier) giveUp(p *prefix, reason string) {
+	c.historyOf(p).skipReason = reason
+	p.skip(reason)
+}
+
+// engineKind identifies the inference engines that can use each other's chunks: those with the same namespace
+// (model, cache salt and tags) and the same world size.
+type engineKind struct {
+	chunks.Space
+	// worldSize is the number of GPU ranks across which the engine splits each chunk.
+	worldSize int
+}
+
+// chunkRef identifies one chunk for one kind of engine. It covers all ranks and object groups of the chunk.
+type chunkRef struct {
+	engineKind
+	// hash is the chunk hash as raw bytes.
+	hash string
+}
+
+// chunkRefOf returns the identity of the chunk to which a copy candidate belongs.
+func chunkRefOf(c *chunks.Candidate) chunkRef {
+	return chunkRef{engineKind: engineKindOf(&c.Family), hash: c.Hash}
+}
+
+// engineKindOf returns the namespace and world size of the engines that use the keys of a key family.
+func engineKindOf(family *chunks.Family) engineKind {
+	return engineKind{Space: family.Space(), worldSize: worldSizeOf(family.Ranks)}
+}
+
+// prefix is a prompt prefix, the unit of work of a drain or warm-up. A prefetch of the prefix loads every chunk from
+// the start of the prompt to the last chunk.
+type prefix struct {
+	// last is the final chunk of the prefix. It identifies the prefix.
+	last chunkRef
+	// wanted lists the chunks that are copied with this prefix. An ancestor that several prefixes share
+	// belongs to the first of them.
+	wanted []*wantedChunk
+	// wantedHashes is the number of different hashes in wanted.
+	wantedHashes int
+	// bytes is the total size of the chunks in wanted.
+	bytes int64
+	// age is the lowest age of a chunk in wanted. See ageOf.
+	age int64
+	// needsStaging is true if a drained server has some of the wanted chunks only in L2.
+	needsStaging bool
+}
+
+// bytesPerChunk estimates the size of one chunk of the prefix with all of its ranks.
+func (p *prefix) bytesPerChunk() int64 { return max(p.bytes/int64(p.wantedHashes), 1) }
+
+// groupIntoPrefixes covers the wanted chunks with prompt prefixes. It extends each prefix to a wanted chunk without
+// wanted descendants, so that one prefetch loads as many chunks as possible. The prefixes follow the order of
+// wanted. orphans are the chunks that cannot be traced to the start of a prompt; no prefix contains them.
+func groupIntoPrefixes(wanted []*wantedChunk, reader Tokens) (all []*prefix, orphans []*wantedChunk) {
+	parts := map[chunkRef][]*wantedChunk{} // chunk -> its rank blocks and object groups
+	var order []chunkRef
+	for _, w := range wanted {
+		ref := chunkRefOf(&w.Candidate)
+		if parts[ref] == nil {
+			order = append(order, ref)
+		}
+		parts[ref] = append(parts[ref], w)
+	}
+
+	tree := prefixTree{
+		reader: reader, parent: map[string]string{}, rooted: map[chunkRef]bool{}, firstChild: map[chunkRef]string{},
+	}
+	for _, ref := range order {
+		if !tree.add(ref) {
+			orphans = append(orphans, parts[ref]...)
+			delete(parts, ref)
+		}
+	}
+
+	for _, ref := range order {
+		if parts[ref] == nil {
+			continue // The chunk is an orphan, or part of an earlier prefix.
+		}
+		p := &prefix{last: tree.firstLeaf(ref), age: math.MaxInt64}
+		for at := p.last; at.hash != ""; at.hash = tree.parent[at.hash] {
+			if parts[at] != nil {
+				p.wantedHashes++
+			}
+			for _, w := range parts[at] {
+				p.wanted = append(p.wanted, w)
+				p.bytes += w.Bytes()
+				p.age = min(p.age, ageOf(&w.Candidate))
+				p.needsStaging = p.needsStaging || !w.InL1
+			}
+			delete(parts, at)
+		}
+		all = append(all, p)
+	}
+	return all, orphans
+}
+
+// prefixTree is the tree that wanted chunks form with their ancestors. Each root is the first chunk of a prompt.
+type prefixTree struct {
+	// reader provides the parent of each chunk.
+	reader     Tokens
+	parent     map[string]string   // as it was read; the store may change meanwhile
+	rooted     map[chunkRef]bool   // chunk -> whether all of its ancestors are known
+	firstChild map[chunkRef]string // chunk -> hash of the child that was added first
+}
+
+// add inserts a chunk and its ancestors into the tree. It reports whether the chain of parents reaches the first
+// chunk of a prompt.
+func (t *prefixTree) add(chunk chunkRef) (rooted bool) {
+	var visited []chunkRef
+	for at := chunk; ; {
+		if known, seen := t.rooted[at]; seen {
+			rooted = known
+			break
+		}
+		visited = append(visited, at)
+		parent, found := t.reader.Parent(at.hash)
+		if !found || parent == "" {
+			rooted = found
+			break
+		}
+		child := at.hash
+		t.parent[child] = parent
+		at.hash = parent
+		if t.firstChild[at] == "" {
+			t.firstChild[at] = child
+		}
+	}
+	for _, at := range visited {
+		t.rooted[at] = rooted
+	}
+	return rooted
+}
+
+// firstLeaf descends from a chunk, always to the child that was added first, and returns the leaf that it reaches.
+// It returns the chunk itself if the chunk has no children.
+func (t *prefixTree) firstLeaf(chunk chunkRef) chunkRef {
+	for t.firstChild[chunk] != "" {
+		chunk.hash = t.firstChild[chunk]
+	}
+	return chunk
+}

@@ -1,0 +1,322 @@
+package jobs
+
+import (
+	"math"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+)
+
+const (
+	// firstEventsWait is how long a drain waits for its server's first events.
+	firstEventsWait = 10 * time.Second
+	// restoredServerWait is how long after a restore a server may take to register again. LMCache needs two
+	// heartbeat intervals.
+	restoredServerWait = 30 * time.Second
+	// confirmationWait is how long a drain that has nothing left to copy waits for copies to be confirmed.
+	confirmationWait = time.Minute
+	// idlePassDelay is the extra pause after a pass in which all work was deferred.
+	idlePassDelay = 3 * time.Second
+)
+
+// drain is the planner that copies the chunks that only one server holds to other servers. It ends when every chunk has
+// a confirmed copy elsewhere or has been skipped. Chunks that engines keep storing may remain; see copier.hasWork.
+type drain struct {
+	*copier
+	server    directory.Server // the latest known registration of the drained server
+	ownStatus plan.Status
+	window    drainWindow
+	index     indexCheck
+	// peers holds, by server ID, the other servers that the current pass works with.
+	peers map[string]*peer
+	// samples holds, by server ID, each peer's recent counts of temporary keys.
+	samples map[string]temporarySamples
+	// moveDeletes holds, by job ID, when this leader first saw that a move to the drained server had finished deleting.
+	moveDeletes map[string]time.Time
+
+	// previous is the progress that earlier leaders stored.
+	previous directory.CopyProgress
+	// maxInheritedBytes caps the bytes that are credited to earlier leaders: what they reported as copied, minus the
+	// copies that have been lost since.
+	maxInheritedBytes int64
+	// lastWorkAt is the time of the latest pass that had chunks to copy, or else of the first pass.
+	lastWorkAt time.Time
+}
+
+func startDrain(run *Run) {
+	d := &drain{
+		copier:      newCopier(run),
+		samples:     map[string]temporarySamples{},
+		moveDeletes: map[string]time.Time{},
+		previous:    run.job.CopyProgress,
+	}
+	d.copier.updateProgress = d.updateProgress
+	for _, unsaved := range d.previous.Unsaved {
+		if unsaved.Reason == ReasonEvicted {
+			d.evicted = totals{keys: unsaved.Keys, bytes: unsaved.Bytes}
+		}
+	}
+	if d.Directory.MultiNode(d.job.Server.ID) {
+		d.finish(multiNodeError(d.job.Server.ID))
+		return
+	}
+	d.awaitFirstEvents(func() {
+		d.sampleStatus([]directory.Server{d.server}, func(statuses map[string]plan.Status) {
+			d.ownStatus = statuses[d.server.ID]
+			d.clearLeftoverStaging(d.beginPass)
+		})
+	})
+}
+
+// awaitFirstEvents calls then when the directory knows the server's contents, and fails the job if it does not learn
+// them in time.
+func (d *drain) awaitFirstEvents(then func()) {
+	id := d.job.Server.ID
+	d.waitUntil(func() bool {
+		var registered bool
+		d.server, registered = d.Directory.Server(id)
+		patience := firstEventsWait
+		if d.server.Unverified() {
+			patience = restoredServerWait
+		}
+		return registered && (d.Since(d.startedAt) >= patience || d.Directory.IndexState(id) != directory.IndexUnknown)
+	}, time.Time{}, func() {
+		switch {
+		case d.server.Unverified():
+			d.finish(errorf(CauseNoReports, "MP server %s has not registered with this cluster since the restore of "+
+				"a backup, so its contents are unknown; check that it is running and uses this cluster", Quote(id)))
+		case d.Directory.IndexState(id) == directory.IndexUnknown:
+			d.finish(errorf(CauseNoReports, "MP server %s has reported no cache events, so its contents are unknown; "+
+				"start it with --coordinator-event-reporting", Quote(id)))
+		default:
+			then()
+		}
+	})
+}
+
+// beginPass samples the status of all servers involved, waits until the directory reflects everything that happened
+// before those samples, and plans the pass.
+func (d *drain) beginPass() {
+	d.hasIncomingMoveDelete() // This starts the wait for the moves that have finished already.
+	servers := d.selectPeers()
+	if server, registered := d.Directory.Server(d.job.Server.ID); registered {
+		d.server = server
+	}
+	sampled := append(slices.Clone(servers), d.server)
+	before := map[string]directory.Standing{}
+	for _, server := range sampled {
+		before[server.ID] = d.Directory.Standing(server.ID)
+	}
+	d.sampleStatus(sampled, func(statuses map[string]plan.Status) {
+		d.ownStatus = statuses[d.server.ID]
+		d.wait(directory.ReportLag, func() {
+			// The L1 of an expired server is hidden, which would look as if there were nothing to save.
+			d.awaitRegistered(func() { d.planPass(servers, before, statuses) })
+		})
+	})
+}
+
+// planPass scans the directory for chunks without a durable copy elsewhere, and queues those of which no peer has a
+// usable copy. before holds the servers' standings from before their statuses were requested.
+func (d *drain) planPass(servers []directory.Server, before map[string]directory.Standing,
+	statuses map[string]plan.Status) {
+	scope := d.currentScope()
+	indexed := d.indexedL1()
+	peers := map[string]*peer{}
+	for _, server := range servers {
+		p := d.assessPeer(server.ID, before[server.ID], statuses[server.ID], indexed[server.ID])
+		peers[server.ID] = p
+		d.samples[server.ID] = d.samples[server.ID].add(&p.status)
+		scope.Servers[server.ID] = p.adjustTrust(scope.Servers[server.ID])
+	}
+	d.peers, d.scope = peers, scope
+	d.assessIndex(before[d.server.ID], indexed[d.server.ID])
+	movesSettled := !d.hasIncomingMoveDelete() // before the scan, which must reflect their deletes
+
+	own := []string{d.server.ID}
+	d.scan(d.Directory.Chunks().EachCandidate(own, chunks.WithoutDurableCopy, withoutWindow(scope)),
+		func(c *chunks.Candidate) bool { return c.Pinned || c.IdleMinutes <= scope.WindowMinutes })
+	d.setTargets(servers, statuses)
+	for _, t := range d.targets {
+		t.standing = d.peers[t.ID].standing
+		if t.history.firstSeen.Equal(d.Now()) {
+			t.history.busy = t.standing.Position != before[t.ID].Position
+		}
+	}
+	toLoad := d.classify()
+	if len(toLoad) > 0 {
+		d.surveyTargets()
+	}
+	d.enqueue(toLoad, func() string { return d.whyNoTokens(toLoad) }, func() {
+		if d.needsAnotherPass(movesSettled) {
+			d.saveProgress(func() { d.runQueue(d.endPass) })
+		} else {
+			d.clearLeftoverStaging(d.conclude)
+		}
+	})
+}
+
+func (d *drain) endPass() {
+	d.provokeReport(func() {
+		if d.queue.deferred && d.queue.started == 0 {
+			d.wait(idlePassDelay, d.beginPass)
+		} else {
+			d.beginPass()
+		}
+	})
+}
+
+// drainWindow is the period in which a chunk must have been used to be drained, in the minutes of the chunks' stamps.
+type drainWindow struct {
+	fixedAt            time.Time // by this leader's clock; zero until the first scan
+	nowMinute, minutes int64     // at that time
+	seconds            int64     // the job's setting at that time
+}
+
+// currentScope returns the scope of the drain's scans.
+//
+// The window ends at the last use of a chunk that only the drained server holds, or at the job's creation if that is
+// earlier. A wrong clock, here or at the replica that stamped the chunks, can therefore not leave the window empty. Its
+// beginning is fixed, so a chunk does not drop out of a slow drain by growing old.
+func (d *drain) currentScope() chunks.Scope {
+	setting := d.job.Copy.WindowSeconds
+	scope := d.Directory.Scope(d.timestamp(), time.Duration(setting)*time.Second+max(d.age(d.job.Created), 0))
+	w := &d.window
+	if w.fixedAt.IsZero() || w.seconds != setting {
+		newest := int64(math.MaxInt64)
+		own := []string{d.job.Server.ID}
+		for _, c := range d.Directory.Chunks().EachCandidate(own, chunks.WithoutDurableCopy, withoutWindow(scope)) {
+			if c.Holder == "" && c.IdleMinutes < newest && !IsPartial(d.Directory, c.Hash) {
+				newest = c.IdleMinutes
+			}
+		}
+		if newest != math.MaxInt64 {
+			scope.WindowMinutes = max(scope.WindowMinutes, newest+setting/60)
+		}
+		*w = drainWindow{fixedAt: d.Now(), nowMinute: scope.NowMinute, minutes: scope.WindowMinutes, seconds: setting}
+	}
+	elapsed := max(scope.NowMinute-w.nowMinute, int64(d.Since(w.fixedAt)/time.Minute))
+	scope.NowMinute, scope.WindowMinutes = w.nowMinute+elapsed, w.minutes+elapsed
+	return scope
+}
+
+// withoutWindow returns a scope that covers chunks of any age.
+func withoutWindow(scope chunks.Scope) chunks.Scope {
+	scope.WindowMinutes = math.MaxInt64
+	return scope
+}
+
+// classify evaluates the copy of every tracked chunk, and begins to observe the copies that the scan has found. It
+// returns the chunks without a usable copy.
+func (d *drain) classify() (toLoad []*wantedChunk) {
+	withoutHolder := d.omitted.bytes
+	for w := range d.tracked() {
+		d.confirmCopy(w)
+		if w.lastPass != d.pass {
+			continue
+		}
+		if holder := d.peers[w.Holder]; holder != nil && d.prefersHolder(w, holder) {
+			w.observe(chunkReported, observeCopy(w.Holder, holder.status.TemporaryKeys, d.Now()))
+			d.confirmCopy(w)
+		}
+		if w.Holder == "" {
+			w.credit = max(w.credit, creditDue)
+			withoutHolder = addBytes(withoutHolder, w.Bytes())
+		}
+		if w.copy == nil {
+			toLoad = append(toLoad, w)
+		}
+	}
+	if d.pass == 1 {
+		// Chunks without a holder, beyond those that the earlier leaders had not copied, were lost since.
+		notCopied := d.previous.AtRiskBytes() - (d.previous.ReportedBytes - d.previous.SavedBytes) - d.evicted.bytes
+		d.maxInheritedBytes = max(d.previous.ReportedBytes-max(withoutHolder-notCopied, 0), 0)
+	}
+	return toLoad
+}
+
+// prefersHolder reports whether the drain should rely on the copy that the scan has found on holder. It does unless it
+// already observes a copy that is confirmed, or no harder to confirm.
+func (d *drain) prefersHolder(w *wantedChunk, holder *peer) bool {
+	if w.copy == nil {
+		return true
+	}
+	return w.state != chunkConfirmed && holder.standing.State == directory.CopyConfirmed &&
+		holder.status.TemporaryKeys == 0 && d.peers[w.copy.server].status.TemporaryKeys != 0
+}
+
+// confirmCopy updates a chunk's state from the evidence about its copy. A copy that cannot become confirmed is
+// forgotten, so that the chunk is loaded again.
+func (d *drain) confirmCopy(w *wantedChunk) {
+	if w.copy == nil {
+		return
+	}
+	holder := d.peers[w.copy.server]
+	if holder == nil || !d.inL1At(w.copy.server, w) {
+		w.reset()
+		return
+	}
+	if d.repaired[plan.Copy{Server: w.copy.server, Chunk: w.name()}] {
+		w.copy.evidence.NewCopy = false
+	}
+	switch w.copy.confirm(holder.standing, d.samples[w.copy.server], d.Now()) {
+	case directory.CopyConfirmed, directory.CopyPresumed:
+		w.state = chunkConfirmed
+		d.countCopied(w)
+	case directory.CopyMaybeTemporary:
+		w.state = chunkReported
+	default:
+		w.reset()
+	}
+}
+
+// whyNoTokens returns the reason to report for chunks whose token IDs are unknown.
+func (d *drain) whyNoTokens(toLoad []*wantedChunk) (reason string) {
+	hasTokens := func(w *wantedChunk) bool {
+		_, known := d.Directory.Prefixes().Lookup([]byte(w.Hash))
+		return known
+	}
+	if !d.ownStatus.NoTokenIDs && (d.Directory.SentTokenIDs(d.server.ID) || slices.ContainsFunc(toLoad, hasTokens)) {
+		return reasonTokensForgotten
+	}
+	return reasonNoTokens
+}
+
+// needsAnotherPass reports whether there are chunks to copy. For up to confirmationWait after the last of them, it also
+// returns true while the verdict is unsettled. Call it exactly once per pass.
+func (d *drain) needsAnotherPass(movesSettled bool) bool {
+	hasWork := d.hasWork()
+	if hasWork || d.lastWorkAt.IsZero() {
+		d.lastWorkAt = d.Now()
+	}
+	awaitsConfirmation := slices.ContainsFunc(d.scanned, func(w *wantedChunk) bool {
+		return w.copy != nil && w.state != chunkConfirmed && d.foundBeforeConvergence(w)
+	})
+	unsettled := awaitsConfirmation || !movesSettled || d.indexUnsettled()
+	return hasWork || unsettled && d.Since(d.lastWorkAt) < confirmationWait
+}
+
+// hasIncomingMoveDelete reports whether a move to the drained server is deleting from its source, or has done so too
+// recently for the directory to show it. The source's copy then seems to be a second copy, but is about to disappear.
+// A move that has not claimed its source when the drain starts fails instead.
+func (d *drain) hasIncomingMoveDelete() (found bool) {
+	incoming := func(j *directory.Job) bool {
+		return j.Move.Target.ID == d.job.Server.ID && (j.MoveProgress.ClaimsSource || j.MoveProgress.DeleteStarted)
+	}
+	for _, j := range slices.Concat(d.Directory.NewestJobs(incoming, 0), d.jobsInMemory()) {
+		if !incoming(&j) {
+			continue
+		}
+		// The move's own timestamps may come from another leader's clock.
+		if _, seen := d.moveDeletes[j.ID]; !seen || j.Running() {
+			d.moveDeletes[j.ID] = d.Now()
+		}
+	}
+	for _, seenAt := range d.moveDeletes {
+		found = found || d.Since(seenAt) < 2*directory.ReportLag
+	}
+	return found
+}

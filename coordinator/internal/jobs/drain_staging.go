@@ -1,0 +1,166 @@
+package jobs
+
+import (
+	"errors"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+)
+
+// Peers read only each other's L1, so a drained server must first load the chunks that it has only in L2. This is
+// called staging. Staged chunks are deleted from L1 again as soon as the target has them: otherwise they would displace
+// chunks that are not copied yet, or fill a buffer-only server permanently.
+
+// maxStagingFailures is the number of consecutive passes with a failed staging request after which a drain gives up on
+// the server's L2. A timeout counts twice.
+const maxStagingFailures = 4
+
+// stagingArea tracks the chunks that a drain has staged, and the failures of staging.
+type stagingArea struct {
+	// chunks keeps an entry after its chunk is unstaged, because the directory may list it in L1 for another second.
+	chunks map[chunkRef]*stagedChunk
+
+	failures     int
+	failedInPass int
+	// noEngineAt holds when the drained server last said that it has no engine for a model.
+	noEngineAt map[engineModel]time.Time
+}
+
+type stagedChunk struct {
+	keys  []chunks.Key // those that the server's L1 lacked before; only these are deleted afterwards
+	loads int          // the running loads whose prefix contains the chunk
+}
+
+// stagingObstacle returns the reason why the drained server cannot stage a prefix that needs it, or "". A missing
+// engine is asked for again while the drain makes progress otherwise.
+func (c *copier) stagingObstacle(p *prefix) (reason string) {
+	refusedAt, refused := c.staging.noEngineAt[p.last.engineModel()]
+	switch {
+	case !p.needsStaging:
+		return ""
+	case refused && (c.Since(refusedAt) < engineRetryInterval || c.lastProgress.Before(refusedAt)):
+		return reasonNoSourceEngine
+	case c.staging.failures >= maxStagingFailures:
+		return reasonNotStaged
+	}
+	return ""
+}
+
+// handleStagingFailure records that the drained server did not execute a staging request.
+func (c *copier) handleStagingFailure(l *load, err error) {
+	c.Logger.Debug("staging failed", "event_id", c.job.ID, "instance", l.source.ID, "error", err)
+	switch s := &c.staging; {
+	case plan.Refuses(err, noLayoutMessage):
+		s.noEngineAt[l.last.engineModel()] = c.Now()
+	case errors.Is(err, errPrefetchTimeout):
+		s.failures += 2
+	case s.failedInPass != c.pass:
+		s.failures++
+		s.failedInPass = c.pass
+	}
+}
+
+// addStaged takes a reference to each chunk of a load's prefix.
+func (c *copier) addStaged(l *load) {
+	table := c.Directory.Chunks()
+	engines := table.EnginesIn(l.last.Space)
+	l.isStaged = true
+	for _, hash := range l.hashes {
+		ref := chunkRef{engineKind: l.last.engineKind, hash: hash}
+		if c.staging.chunks[ref] == nil {
+			c.staging.chunks[ref] = &stagedChunk{keys: keysMissingInL1(table, engines, l.source.ID, ref)}
+		}
+		c.staging.chunks[ref].loads++
+	}
+}
+
+// keysMissingInL1 returns the keys of a chunk that table does not list in a server's L1. engines holds the rank
+// layouts of the chunk's namespace, which determine the keys that exist.
+func keysMissingInL1(table *chunks.Table, engines [][]chunks.RankSet, server string,
+	chunk chunkRef) (keys []chunks.Key) {
+	hash := []byte(chunk.hash)
+	for _, parts := range engines {
+		for _, part := range parts {
+			if worldSizeOf(part.Ranks) == chunk.worldSize && part.Width == len(hash) {
+				missing := part.All &^ table.RanksAt(server, chunks.L1, part.Family, hash)
+				keys = plan.AppendKeys(keys, part.Family, hash, missing)
+			}
+		}
+	}
+	return keys
+}
+
+// releaseStaged drops a load's references, and returns the staged keys that no other load uses. It is idempotent.
+func (c *copier) releaseStaged(l *load) []chunks.Key {
+	if !l.isStaged || l.released {
+		return l.stagedKeys
+	}
+	l.released = true
+	for _, hash := range l.hashes {
+		staged := c.staging.chunks[chunkRef{engineKind: l.last.engineKind, hash: hash}]
+		if staged.loads--; staged.loads == 0 {
+			l.stagedKeys = append(l.stagedKeys, staged.keys...)
+		}
+	}
+	return l.stagedKeys
+}
+
+// unstage deletes what a finished load has staged.
+func (c *copier) unstage(l *load, targetLoaded bool, then func()) {
+	c.deleteStaged(l.source, c.releaseStaged(l), targetLoaded, then)
+}
+
+// deleteStaged deletes staged keys from a server's L1, but only those that the directory also lists in its L2. Unless a
+// target has just loaded the keys, that listing must be complete. Locked keys are retried, and errors are logged.
+func (c *copier) deleteStaged(server directory.Server, staged []chunks.Key, targetLoaded bool, then func()) {
+	if len(staged) == 0 {
+		then()
+		return
+	}
+	decide := func() (plan.Deletion, error) {
+		deletion := plan.Deletion{Tier: "l1", Force: new(false)}
+		if !c.stillRegistered(server) || !targetLoaded && c.Directory.IndexState(server.ID) != directory.IndexComplete {
+			return deletion, nil
+		}
+		for _, key := range staged {
+			family, rank := key.Family()
+			if c.Directory.Chunks().RanksAt(server.ID, chunks.L2, family, key.Hash)&(1<<rank) != 0 {
+				deletion.Keys = append(deletion.Keys, key)
+			}
+		}
+		return deletion, nil
+	}
+	var attempt func(retries int)
+	attempt = func(retries int) {
+		action := &plan.Delete{Server: server}
+		c.Delete(action, decide, func() {
+			if action.Err != nil {
+				c.Logger.Warn("cannot delete the temporary L1 copies that a drain created",
+					"instance", server.ID, "error", action.Err)
+			}
+			if action.Err != nil || action.Skipped == 0 || retries == lockedRetries {
+				then()
+				return
+			}
+			c.After(lockedRetryInterval, func() { attempt(retries + 1) })
+		})
+	}
+	attempt(0)
+}
+
+// clearLeftoverStaging deletes what a previous leader may have staged on a server that never evicts from L1. A resumed
+// drain does this at the start to free L1, and at the end for chunks that were reported late.
+func (d *drain) clearLeftoverStaging(then func()) {
+	var keys []chunks.Key
+	if d.previous.Surveyed && d.ownStatus.BufferOnly {
+		scope := withoutWindow(d.Directory.Scope(d.timestamp(), 0))
+		for _, held := range d.Directory.Chunks().EachCandidate([]string{d.server.ID}, chunks.PresentInL1, scope) {
+			if held.InL2 {
+				keys = plan.AppendKeys(keys, held.Family, []byte(held.Hash), held.Ranks)
+			}
+		}
+	}
+	d.deleteStaged(d.server, keys, false, then)
+}

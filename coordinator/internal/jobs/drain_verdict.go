@@ -1,0 +1,161 @@
+package jobs
+
+import (
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+)
+
+// This file computes a drain's progress and its result, neither of which may be better than the evidence.
+
+// indexCheck is what a drain knows about the completeness of its server's index. A lost report leaves no gap until the
+// server reports again, and a drained server is often idle.
+type indexCheck struct {
+	// mismatches counts the consecutive comparisons in which the idle server's key count differed from the directory's.
+	mismatches int
+	// comparedInPass is the latest pass in which the server was idle, and provokedInPass the pass after which it was
+	// made to report. Both are 0 until then.
+	comparedInPass, provokedInPass int
+	// notIndexed estimates what the server holds beyond what the directory lists.
+	notIndexed totals
+}
+
+// assessIndex decides whether the index of the drained server is incomplete. Any difference between the counts shows
+// that, because lost deletes hide lost stores. before is the server's standing before its status was requested.
+func (d *drain) assessIndex(before directory.Standing, indexed totals) {
+	status, check := &d.ownStatus, &d.index
+	idle := d.Directory.Standing(d.server.ID).Position == before.Position
+	if idle && status.ResidentKeys != directory.UnknownCount {
+		check.comparedInPass = d.pass + 1
+		if check.mismatches++; status.ResidentKeys == indexed.keys {
+			check.mismatches = 0
+		}
+	}
+	d.progress.IndexIncomplete = check.mismatches > 0 || d.Directory.IndexState(d.server.ID) != directory.IndexComplete
+
+	check.notIndexed = totals{}
+	surplus := status.ResidentKeys - max(status.TemporaryKeys, 0) - indexed.keys
+	if d.progress.IndexIncomplete && surplus > 0 {
+		bytes := float64(status.UsedBytes) * float64(surplus) / float64(status.ResidentKeys)
+		check.notIndexed = totals{keys: surplus, bytes: max(int64(bytes), 1)}
+	}
+}
+
+// indexUnsettled reports whether another pass may change the assessment of the index. One mismatch may be a late
+// report, and equal counts may hide as many lost stores as lost deletes.
+func (d *drain) indexUnsettled() bool {
+	return d.index.mismatches == 1 && d.index.comparedInPass == d.pass || d.needsReport()
+}
+
+// needsReport reports whether a minimum saved fraction rests on the index of a server that may have lost its last
+// report.
+func (d *drain) needsReport() bool {
+	idle := d.index.comparedInPass == d.pass
+	return d.job.Copy.MinSavedPPM > 0 && idle && d.index.provokedInPass == 0 && !d.progress.IndexIncomplete
+}
+
+// provokeReport has the drained server prefetch a prompt that it holds, if needsReport is true. The sequence number of
+// the resulting access event reveals lost reports.
+func (d *drain) provokeReport(then func()) {
+	if !d.needsReport() {
+		then()
+		return
+	}
+	d.index.provokedInPass = d.pass
+	const attempts = 3 // The server may have evicted a prompt without our knowledge.
+	prefixes := d.prefixesInL1(d.server.ID, func(*chunks.Candidate) bool { return true })
+	d.touch(d.server, prefixes[:min(len(prefixes), attempts)], then)
+}
+
+// conclude stores the result of a drain that has nothing left to do.
+func (d *drain) conclude() {
+	if err := d.refresh(); err != nil {
+		d.stop(err)
+		return
+	}
+	d.confirmByTemporaryCount()
+	d.updateProgress()
+	fraction, minimum := d.progress.SavedFraction(), float64(d.job.Copy.MinSavedPPM)/1e6
+	switch {
+	case d.progress.AtRiskBytes() > d.evicted.bytes && d.progress.SavedBytes == 0:
+		d.finish(errorf(CauseNothingCopied, "none of the chunks that only MP server %s holds could be saved",
+			Quote(d.server.ID)))
+	case fraction < minimum:
+		d.finish(errorf(CauseBelowMinSaved, "the saved fraction %.4g is below the required minimum of %.4g",
+			fraction, minimum))
+	case minimum > 0 && d.progress.IndexIncomplete:
+		d.finish(errorf(CauseBelowMinSaved, "events of MP server %s were lost, so it may hold chunks that were not "+
+			"copied, and the required minimum of %.4g cannot be verified", Quote(d.server.ID), minimum))
+	default:
+		d.finish(nil)
+	}
+}
+
+// confirmByTemporaryCount confirms copies that could still be temporary. A peer that reports n temporary keys cannot
+// have more than n among these copies, so n keys stay unconfirmed on each peer, and the rest count as confirmed.
+func (d *drain) confirmByTemporaryCount() {
+	suspected := map[string]int64{}                   // server ID -> keys that stay unconfirmed
+	for _, loadedByJob := range []bool{false, true} { // The job's own copies are the least likely ones.
+		for _, w := range d.scanned {
+			if w.state != chunkReported || w.copy.evidence.NewCopy != loadedByJob {
+				continue
+			}
+			if status := &d.peers[w.copy.server].status; !countCovers(status, w.copy) {
+				continue
+			} else if suspected[w.copy.server] < status.TemporaryKeys {
+				suspected[w.copy.server] += w.Keys()
+			} else {
+				w.state = chunkConfirmed
+				d.countCopied(w)
+			}
+		}
+	}
+}
+
+// countCovers reports whether a status has a count of temporary keys from the lifetime of a copy.
+func countCovers(status *plan.Status, observed *observedCopy) bool {
+	return status.TemporaryKeys != directory.UnknownCount && !status.Requested.Before(observed.since)
+}
+
+// updateProgress recomputes the job's progress from the states of the chunks.
+func (d *drain) updateProgress() {
+	if d.pass == 0 {
+		return
+	}
+	unsaved := unsavedTotals{}
+	var left int64
+	var own, inherited struct{ reported, saved int64 }
+	for w := range d.tracked() {
+		// A chunk that had a copy in the first pass may have been saved by an earlier leader.
+		if sum := &own; w.state >= chunkReported && (w.credit != creditNone || w.firstPass == 1) {
+			if w.credit == creditNone {
+				sum = &inherited
+			}
+			sum.reported = addBytes(sum.reported, w.Bytes())
+			if w.state == chunkConfirmed {
+				sum.saved = addBytes(sum.saved, w.Bytes())
+			}
+		}
+		switch {
+		case w.state == chunkConfirmed, w.state == chunkIgnored, w.lastPass != d.pass:
+		case w.state == chunkSkipped:
+			unsaved.add(w.skipReason, w.Keys(), w.Bytes())
+		case w.state == chunkReported:
+			unsaved.add(reasonUnconfirmed, w.Keys(), w.Bytes())
+		default:
+			left = addBytes(left, w.Bytes())
+		}
+	}
+	if d.outOfRoom {
+		unsaved.add(reasonNoRoom, d.omitted.keys, d.omitted.bytes)
+	} else {
+		left = addBytes(left, d.omitted.bytes)
+	}
+	unsaved.add(ReasonNotIndexed, d.index.notIndexed.keys, d.index.notIndexed.bytes)
+	unsaved.add(ReasonEvicted, d.evicted.keys, d.evicted.bytes)
+	d.progress.Surveyed = true
+	d.progress.SavedBytes = own.saved + min(d.maxInheritedBytes, inherited.saved)
+	d.progress.ReportedBytes = own.reported + min(d.maxInheritedBytes, inherited.reported)
+	d.progress.LeftBytes = left
+	d.progress.Unsaved = unsaved.sorted()
+}

@@ -1,0 +1,31 @@
+package servers
+
+import (
+	"context"
+	"encoding/json"
+	"net/http"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+)
+
+// pollPrefetch asks a server whether a prefetch has ended. An error counts as not ended.
+func (c *Client) pollPrefetch(ctx context.Context, server directory.Server,
+	id string) (result plan.PrefetchResult, ended bool) {
+	status, body, err := c.Prefetched(ctx, server, id)
+	if err != nil {
+		return result, false
+	}
+	if status == http.StatusNotFound {
+		return plan.PrefetchResult{Forgotten: true}, true
+	}
+	var response struct {
+		Status    string `json:"status"`
+		FoundKeys int64  `json:"found_keys"`
+		TotalKeys int64  `json:"total_keys"`
+	}
+	if json.Unmarshal(body, &response) != nil || response.Status != "completed" {
+		return result, false
+	}
+	return plan.PrefetchResult{FoundKeys: response.FoundKeys, TotalKeys: response.TotalKeys}, true
+}

@@ -1,0 +1,169 @@
+package servers
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file tests which chunks a drain takes on, and what they displace.
+
+func withCapacities(chunks ...int) func(int, *simserver.Options) {
+	return func(i int, o *simserver.Options) { o.Capacity = chunks[i] }
+}
+
+func TestDrain_DisplacesSecondCopiesOfWarmUp(t *testing.T) {
+	withJobFleet(t, 3, withCapacities(100, 100, 100), func(f *jobFleet) {
+		f.store(1, 1, 16)
+		f.store(2, 21, 36)
+		f.await(f.warm(0))
+		f.await(f.drain(1))
+		f.awaitReports()
+		f.wantHeld(1, 16, 16, 0, 2)
+		f.wantHeld(21, 36, 16, 0, 2)
+	})
+}
+
+func TestDrain_KeepsOldLastCopiesBeforeNewSecondCopies(t *testing.T) {
+	withJobFleet(t, 3, withCapacities(100, 100, 100), func(f *jobFleet) {
+		f.store(1, 11, 14) // LRU would evict these first.
+		f.store(1, 21, 32)
+		f.store(2, 21, 37)
+		f.store(0, 1, 8)
+		f.sim.Server(2).Engine("m").Disconnect()
+		f.wantResult(f.drain(0), "done, copied 3200, saved 1.00")
+		f.wantHeld(1, 14, 12, 1)
+		f.wantHeld(21, 37, 17, 2)
+	})
+}
+
+func TestDrain_DisplacesOlderChunksOfFullServers(t *testing.T) {
+	withJobFleet(t, 3, withCapacities(100, 100, 100), func(f *jobFleet) {
+		for minute := range 6 { // Every server is 72 % full.
+			for server := range 3 {
+				first := 100*(server+1) + 3*minute
+				f.store(server, first, first+2)
+			}
+			time.Sleep(time.Minute - 3*directory.ReportLag)
+		}
+		f.await(f.drain(0))
+		f.awaitReports()
+		// The fleet keeps the most recent two thirds of each server.
+		for _, first := range []int{109, 209, 309} {
+			f.wantHeld(first, first+8, 9, 1, 2)
+		}
+	})
+}
+
+func TestDrain_PrefersFreeRoomToDisplacing(t *testing.T) {
+	withJobFleet(t, 3, withCapacities(100, 100, 100), func(f *jobFleet) {
+		f.store(1, 21, 36)
+		time.Sleep(10 * time.Minute)
+		f.store(0, 1, 12)
+		f.check(f.sim.Restart(f.t.Context(), 2))
+		f.wantResult(f.drain(0), "done, copied 4800, saved 1.00")
+		f.wantHeld(1, 12, 12, 2)
+		f.wantHeld(21, 36, 16, 1)
+	})
+}
+
+func TestJob_WaitsForLazilyAllocatedL1(t *testing.T) {
+	for name, job := range jobsToServer1 {
+		if name == "move" {
+			continue
+		}
+		lazy := func(i int, o *simserver.Options) {
+			if i == 1 {
+				o.Capacity, o.InitialCapacity, o.Growth = 200, 40, 2
+			}
+		}
+		withJobFleet(t, 2, lazy, func(f *jobFleet) {
+			f.store(0, 1, 30)
+			f.check(f.sim.Restart(f.t.Context(), 1))
+			f.wantResult(job.start(f), strings.Replace(job.want, "400", "12000", 1))
+			if evicted := f.sim.Server(1).Stats().Evicted; evicted != 0 {
+				t.Errorf("%s: the target evicted %d chunks, want 0", name, evicted)
+			}
+		})
+	}
+}
+
+func TestWarm_LeavesRoomForRunningDrain(t *testing.T) {
+	withJobFleet(t, 3, withCapacities(100, 100, 100), func(f *jobFleet) {
+		f.store(1, 1, 12)
+		f.store(2, 21, 36)
+		for range 3 {
+			for n := 21; n <= 36; n++ {
+				f.sim.Server(2).Serve(testPrompt(n))
+			}
+		}
+		drain := f.start(registry.CommandDrain, 1, slowCopy())
+		time.Sleep(3 * time.Second)
+		f.await(f.warm(0))
+		f.wantResult(drain, "done, copied 4800, saved 1.00")
+		if evicted := f.sim.Server(0).Stats().Evicted; evicted != 0 {
+			t.Errorf("the warmed server evicted %d chunks, want 0", evicted)
+		}
+	})
+}
+
+func TestDrain_IncludesPinnedPromptsOfAnyAge(t *testing.T) {
+	withJobFleet(t, 2, withCapacities(100, 16), func(f *jobFleet) {
+		f.store(0, 1, 2)
+		f.state.Commit(f.t, coordinator.EncodePins(1, f.newMove("", 0, 1, testPrompt(1)).Keys, 1))
+		time.Sleep(62 * time.Minute)
+		f.store(0, 3, 3)
+		f.store(1, 5, 6)
+		if only := f.dir.Footprints(nowMicros(), time.Hour)["mp-0"][0].Only; only != 2*promptBytes {
+			t.Errorf("got %d unique bytes, want those of the recent and the pinned prompt", only)
+		}
+		f.await(f.drain(0))
+		f.wantHeld(1, 1, 1, 1)
+		f.wantHeld(2, 2, 0, 1)
+	})
+}
+
+func TestDrain_WindowDoesNotDependOnClocks(t *testing.T) {
+	for _, skew := range []time.Duration{62 * time.Minute, -62 * time.Minute, 30 * time.Hour, -30 * time.Hour} {
+		for _, jumps := range []bool{false, true} {
+			withJobFleet(t, 2, nil, func(f *jobFleet) {
+				f.store(0, 1, 10)
+				from := time.Now()
+				if jumps {
+					from = from.Add(5 * time.Second)
+				}
+				f.jobs.env.ClusterTime = func(now time.Time) time.Time {
+					if now.Before(from) {
+						return now
+					}
+					return now.Add(skew)
+				}
+				f.wantResult(f.start(registry.CommandDrain, 0, slowCopy()), "done, copied 4000, saved 1.00")
+			})
+		}
+	}
+}
+
+func TestJob_ReachesChunksBeyondFirstPage(t *testing.T) {
+	for name, job := range jobsToServer1 {
+		if name == "move" {
+			continue
+		}
+		withJobFleet(t, 2, nil, func(f *jobFleet) {
+			f.jobs.env.PageSize = 10
+			f.store(0, 1, 12)
+			f.wantResult(job.start(f), strings.Replace(job.want, "400", "4800", 1))
+			f.wantHeld(1, 12, 12, 1)
+		})
+	}
+	withJobFleet(t, 2, withCapacities(100, 14), func(f *jobFleet) {
+		f.jobs.env.PageSize = 12
+		f.store(0, 1, 12)
+		f.wantResult(f.drain(0), "done, copied 800, no_room 4000, saved 0.17")
+	})
+}
