@@ -64,6 +64,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "own-registry": {"global": {"imageRegistry": "mirror.example"}, "image": {"repository": "localhost:5000/kvctrld", "tag": "1.0"}},
     "blanks": {"auth": {"existingSecret": "tokens"}, "config": {"auth-file": None}, "rbac": {"create": None}, "preStopDelaySeconds": None,
                "image": {"pullPolicy": None}, "serviceMonitor": {"enabled": True, "interval": None}, "backup": None, "serviceAccount": None},
+    "blank-secrets": {"auth": {"existingSecret": None}, "tls": {"existingSecret": None}},
     "a-release-name-that-has-the-maximum-length-of-53-char": {},
 }
 

@@ -99,6 +99,7 @@ def _(stand: KubernetesStand) -> Any:
         "camelCase": ([config("habits").get(key) for key in ("instance-timeout", "ready-dns-name", "l2-max-idle", "join-ca")],
                       ["60s", "ready", "1d", "ca.crt"]),
         "blank auth-file stays visible": (config("blanks").get("auth-file"), ""),
+        "blank Secrets stay visible": ([config("blank-secrets").get(key) for key in ("auth-file", "tls-cert")], ["", ""]),
         "blanks keep their defaults": ([option("blanks", "Role")["rules"], container_of(option("blanks", "StatefulSet"))["lifecycle"]],
                                        [option("defaults", "Role")["rules"], container_of(option("defaults", "StatefulSet"))["lifecycle"]]),
         "config restarts pods": (checksum({}) != checksum({"config": {"log-level": "debug"}}), True),

@@ -143,8 +143,12 @@ func newHealth() *clientCommand {
 		instance := args[0]
 		response, err := c.postQuery(replica.Engines, "/health", map[string]any{"instance_id": instance})
 		health, err := decodeResponse[healthResponse](response, err)
-		if err != nil || len(health.ErrorCodes) > 0 || c.jsonOutput {
+		if err != nil || len(health.ErrorCodes) > 0 {
 			return response, err
+		}
+		if c.jsonOutput { // Scripts rely on LMCache's response and on exit code 0.
+			warnf(c.Command, "no engine %q is registered", instance)
+			return response, nil
 		}
 		// The controller responds with an empty list for an unknown instance.
 		if err := c.wrongPlaneError(replica.Engines, instance); err != nil {

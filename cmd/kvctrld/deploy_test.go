@@ -18,7 +18,7 @@ import (
 
 func TestDeploy_UsesOnlyExistingSettingsAndFlags(t *testing.T) {
 	for _, file := range []string{"../../docker-compose.yml", "../../Dockerfile", "../../deploy/kvctrld.service",
-		"../../deploy/kubernetes/kvctrl.yaml",
+		"../../deploy/kubernetes/kvctrl.yaml", "../../deploy/kubernetes/backups/kustomization.yaml",
 		"../../deploy/kubernetes/tokens/kustomization.yaml", "../../deploy/debian/kvctrld.default",
 		"../../docs/install.md"} {
 		text, err := os.ReadFile(file)
@@ -98,7 +98,8 @@ func TestDeploy_KustomizeOverlaysProduceConsistentManifests(t *testing.T) {
 			peers:   "kvctrl-peers-blue",
 		},
 		"openshift": {
-			overlay: "resources: [../base]\nnamePrefix: a-\ncomponents: [../base/tokens, ../base/openshift]",
+			overlay: "resources: [../base]\nnamePrefix: a-\ncomponents: " +
+				"[../base/tokens, ../base/backups, ../base/openshift]",
 			service: "a-kvctrl",
 			peers:   "a-kvctrl-peers",
 		},

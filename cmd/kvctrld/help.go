@@ -21,19 +21,12 @@ var commandGroups = []struct {
 	described string // space-separated commands that are listed with their description
 	nameOnly  string // space-separated commands that are listed by name only
 }{
-	{title: "Servers", described: "serve coordinator relay"},
-	{
-		title:     "Cluster",
-		described: "status join leave transfer backup restore",
-		nameOnly:  "digest inspect snapshot",
-	},
-	{title: "Inspect", described: "lookup diagnose instances events", nameOnly: "check-finish health workers"},
-	{
-		title:     "Cache",
-		described: "move pin clear quota drain warm forget",
-		nameOnly:  "chunk-size compress decompress delete pins prefetch unpin",
-	},
-	{title: "Tools", described: "estimate simulate", nameOnly: "alive bench check-config completion help version"},
+	{title: "Servers", described: "coordinator serve relay", nameOnly: "alive check-config"},
+	{title: "Inspect", described: "status instances lookup diagnose", nameOnly: "events pins"},
+	{title: "Cache", described: "drain warm move prefetch delete pin unpin quota", nameOnly: "chunk-size forget"},
+	{title: "Cluster", described: "backup restore", nameOnly: "digest inspect join leave snapshot transfer"},
+	{title: "Tools", described: "estimate", nameOnly: "bench completion help simulate version"},
+	{title: "In-process engines only", nameOnly: "check-finish clear compress decompress health workers"},
 }
 
 // installHelp replaces cobra's help: the root command lists commandGroups, and the help of every other command is
@@ -78,9 +71,11 @@ func printRootHelp(w io.Writer, root *cobra.Command) {
 			must(err)
 			fmt.Fprintf(w, "  %-12s %s\n", name, cmd.Short)
 		}
-		if group.nameOnly != "" {
-			fmt.Fprintf(w, "  also: %s\n", strings.ReplaceAll(group.nameOnly, " ", ", "))
+		names := strings.ReplaceAll(group.nameOnly, " ", ", ")
+		if group.described != "" {
+			names = "also: " + names
 		}
+		fmt.Fprintf(w, "  %s\n", names)
 	}
 	fmt.Fprintln(w, "\nRun \"kvctrld COMMAND --help\" for the flags and examples of a command.")
 }

@@ -61,6 +61,9 @@ own. It recognizes itself by its advertised URL, so this does not work with a cu
 {{- if .Values.auth.existingSecret -}}
   {{- $_ := set $config "auth-file" "/etc/kvctrl-tokens/tokens.yaml" -}}
   {{- $_ := set $config "token-file" "/etc/kvctrl-tokens/replica.token" -}}
+{{- else if kindIs "invalid" .Values.auth.existingSecret -}}
+  {{- /* The value was left blank. The replicas warn about a blank setting. */ -}}
+  {{- $_ := set $config "auth-file" "" -}}
 {{- end -}}
 {{- if .Values.tls.existingSecret -}}
   {{- $_ := set $config "tls-cert" "/etc/kvctrl-tls/tls.crt" -}}
@@ -73,6 +76,8 @@ own. It recognizes itself by its advertised URL, so this does not work with a cu
     {{- $_ := set $config "peer-tls-key" "/etc/kvctrl-tls/tls.key" -}}
     {{- $_ := set $config "peer-tls-ca" "/etc/kvctrl-tls/ca.crt" -}}
   {{- end -}}
+{{- else if kindIs "invalid" .Values.tls.existingSecret -}}
+  {{- $_ := set $config "tls-cert" "" -}}
 {{- end -}}
 {{- if (.Values.backup).enabled -}}
   {{- $_ := set $config "backup-dir" "/backup/kvctrl" -}}
