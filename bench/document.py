@@ -6,6 +6,7 @@ import json
 import os
 from typing import Any
 
+import document_routing
 import plot
 
 RESULTS = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "docs", "benchmarks.json")
@@ -102,33 +103,14 @@ The followers wait for the [election timeout](configuration.md#election-timeout)
 
 SHOWN = (*THREE_REPLICAS, *ONE_REPLICA, (*FAILOVER_ROW, "Failover time"))
 
-# Prefix of the hit rate rows in benchmarks.json, and the labels of their variants on the page and in routing.svg.
+# Prefix of the hit rate rows in benchmarks.json, and the labels of their variants on the page.
 HAD = "prompt tokens that the chosen server had: "
 VARIANT_LABELS = {
-    "POST /query": "kvctrl (POST /query)",
-    "perfect knowledge": "Oracle",
-    "in turn": "Round robin",
-    "by the hash of the first block": "Hash of the first block",
     "no restart": "No restart",
     "a rolling restart": "Rolling restart",
     "each server drained before": "Rolling restart with drain",
     "drained before, and warmed after": "Rolling restart with drain and warm-up",
 }
-
-ROUTING = """
-## Cache hit rate by routing policy
-
-A router sends one hour of real requests ([Mooncake](https://github.com/kvcache-ai/Mooncake)'s conversation trace) to eight
-simulated MP servers. kvctrl runs as three replicas. During the run, the leader is killed once and the router is restarted
-three times. The chart shows the token hit rate on the selected server.
-
-![Token hit rate by routing policy: {rates}](routing.svg)
-
-The oracle is an ideal router that inspects every server's actual contents. All prompts in the trace start with the same block,
-so routing by the hash of the first block sends every request to the same server.
-
-Command: `make bench LEGS=trace TRACE=FILE`
-"""
 
 RESTARTS = """
 ## Cache hit rate during a rolling restart
@@ -158,6 +140,11 @@ VLLM_EXACT = "predictions equal to cached_tokens"
 VLLM_LAST_BLOCK = "predictions that differ by the recomputed last block"
 VLLM_P2P_HITS = "predictions that differ by a P2P hit"
 
+TTFT_POLICIES = ("round_robin", "cache_aware", "consistent_hash", "kv_aware")
+TTFT_MISSING = """
+**Round robin is a weak baseline.** This run did not include {policies}, which the benchmark also measures. With a single router,
+expect them to do [as well as `kv_aware`](#cache-hit-rate-with-vllm-router) without kvctrl.
+"""
 TTFT_LABELS = {
     "median_seconds": "TTFT, median",
     "mean_seconds": "TTFT, mean",
@@ -171,22 +158,19 @@ VLLM = """
 ## Time to first token with real engines
 
 Two vLLM engines run on the CPU in the [documented setup](vllm.md), with two MP servers, three replicas and vllm-router. The table
-compares the time to first token (TTFT) of follow-up turns under the router's `round_robin` and `kv_aware` policies. Halfway
+compares the time to first token (TTFT) of follow-up turns under the router's policies, of which `kv_aware` uses kvctrl. Halfway
 through each run, the leader is killed with `kill -9` while it publishes KV events to the router.
 
-| Follow-up turns | P2P | Round robin | Cache-aware | Ratio |
-|---|---|---|---|---|
 {rows}
-
+{missing}
 A new engine is an engine that has served no earlier turn of the conversation. The displaced turns are the turns that round robin
-sent to a new engine, compared with the same turns under cache-aware routing. With two engines, round robin sends most follow-up
-turns to an engine that already has the conversation. With N engines, round robin displaces (N-1)/N of all second turns, so the
-overall ratio should approach the ratio of the displaced turns in a larger fleet.
+sent to a new engine, compared with the same turns under the other policies. With two engines, round robin sends most follow-up
+turns to an engine that already has the conversation. With N engines, it displaces (N-1)/N of all second turns.
 
-- Each policy serves {turns} follow-up turns per run, two per conversation. A first turn has 550 to 950 tokens and goes directly to an
-  engine, half of them to each. A follow-up turn adds 20 to 60 tokens. Six conversations at a time take turns in random order.
-- Both policies get the same prompt lengths in the same order, with different words. One request is in flight at a time, and the
-  policies alternate, so that other load slows both alike. Each figure comes from a single run.
+- Each policy serves {turns} follow-up turns per run, two per conversation. A first turn has 550 to 950 tokens, and a
+  follow-up turn adds 20 to 60 tokens. Six conversations at a time take turns in random order.
+- All policies get the same prompt lengths in the same order, with different words. One request is in flight at a time, and the
+  policies alternate, so that other load slows them alike. Each figure comes from a single run.
 - Each engine's own cache holds 2,048 tokens, so many hits come from LMCache. TTFT includes the router's tokenization request.
 - {notes}
 - The times depend on the machine's load, so compare only the ratios. Prefill on a GPU is much faster, so expect different ratios there.
@@ -230,7 +214,7 @@ def save(path, legs):
         f.write(page(legs))
     if "trace" in legs:
         with open(os.path.join(os.path.dirname(path), "routing.svg"), "w") as f:
-            f.write(plot.bars(hit_rates(legs["trace"]), "%"))
+            f.write(plot.bars(document_routing.trace_hit_rates(legs["trace"]), "%"))
 
 
 def page(legs):
@@ -238,8 +222,9 @@ def page(legs):
     named = {(name, row["what"]): row for name, leg in legs.items() for row in leg["rows"]}
     sections = [INTRO]
     if "trace" in legs:
-        rates = ", ".join(f"{policy} {value(rate, '%')}" for policy, rate in hit_rates(legs["trace"]).items())
-        sections.append(ROUTING.format(rates=rates))
+        sections.append(document_routing.trace_section(legs["trace"]))
+    if "routers" in legs:
+        sections.append(document_routing.routers_section(legs["routers"]))
     if "vllm" in legs:
         sections.append(real_engines(legs["vllm"]))
     if "restarts" in legs:
@@ -281,15 +266,16 @@ def ttft_row_name(setup: str, policy: str, statistic: str) -> str:
 def real_engines(leg: dict[str, Any]) -> str:
     """Returns the section about the benchmark with real vLLM engines."""
     rows = {row["what"]: row for row in leg["rows"]}
-    lines = []
+    policies = [policy for policy in TTFT_POLICIES if ttft_row_name("without P2P", policy, "turns") in rows]
+    missing = " and ".join(f"`{policy}`" for policy in TTFT_POLICIES if policy not in policies)
+    lines = ["| Follow-up turns | P2P | " + " | ".join(f"`{policy}`" for policy in policies) + " |", "|---" * (2 + len(policies)) + "|"]
     for setup, p2p in (("without P2P", "Off"), ("with P2P", "On")):
         for statistic, label in TTFT_LABELS.items():
-            baseline, ours = (rows[ttft_row_name(setup, policy, statistic)] for policy in ("round_robin", "kv_aware"))
-            unit = ours["unit"]
-            ratio = f"{baseline['ours'] / ours['ours']:.1f}x" if unit == "s" else "-"
-            lines.append(f"| {label} | {p2p} | {value(baseline['ours'], unit)} | {value(ours['ours'], unit)} | {ratio} |")
+            found = (rows[ttft_row_name(setup, policy, statistic)] for policy in policies)
+            lines.append(f"| {label} | {p2p} | " + " | ".join(value(row["ours"], row["unit"]) for row in found) + " |")
     return VLLM.format(
         rows="\n".join(lines),
+        missing=TTFT_MISSING.format(policies=missing) if missing else "",
         notes=" ".join(leg["notes"]),
         turns=rows[ttft_row_name("without P2P", "kv_aware", "turns")]["ours"],
         requests=rows[VLLM_REQUESTS]["ours"],
@@ -302,7 +288,7 @@ def real_engines(leg: dict[str, Any]) -> str:
 def method(legs: dict[str, Any]) -> str:
     """Returns the section that lists the date and machine of each benchmark on the page."""
     machines: dict[tuple[str, str], list[str]] = {}
-    for name in dict.fromkeys(["trace", "vllm", "restarts", *(leg for leg, _, _ in SHOWN)]):
+    for name in dict.fromkeys(["trace", "routers", "vllm", "restarts", *(leg for leg, _, _ in SHOWN)]):
         if name in legs:
             machines.setdefault((legs[name]["date"], legs[name]["machine"]), []).append(name)
     return METHOD.format(rows="\n".join(f"| {', '.join(names)} | {date} | {machine} |" for (date, machine), names in sorted(machines.items())))

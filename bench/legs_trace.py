@@ -1,10 +1,14 @@
 """The measurement of how well routers choose that ask kvctrl, R3: a trace of real requests, with the leader killed."""
 
+import json
 import os
+import subprocess
 import time
+from typing import Any
 
 from coordinators import Coordinators
 from document import COPIED, HAD, LONGEST, VARIANT_LABELS
+from document_routing import ESTIMATED, TRACE_RUNS, trace_row_name
 from legs import Leg, Row
 from processes import GaveUp, wait_until
 
@@ -27,7 +31,7 @@ def trial_flags(leg: Leg, path: str) -> dict[str, int]:
 
 
 def trace(leg):
-    """R3: how much of the prompts the chosen server had, beside perfect knowledge and ways that know nothing."""
+    """R3: how much of the prompts the chosen server had, beside the policies that need no kvctrl."""
     path = path_of_trace()
     with Coordinators(leg.systems).replicas(3) as system:
         load = system.start_load(f"trace {path}", speed=SPEED, servers=SERVERS, restarts=3, **trial_flags(leg, path))
@@ -38,12 +42,28 @@ def trace(leg):
         ways = load.figures()
     leg.commands += [command.replace(path, "$TRACE") for command in system.commands]
     leg.notes.append("The leader is killed (-9) meanwhile, and the router is started again three times.")
-    rows = [Row("R3", HAD + way["way"], "%", way["had_percent"]) for way in ways]
+    runs = {(way["policy"], way["routers"], way["router_restarts"]): way for way in ways}
+    rows = [Row("R3", trace_row_name(label, figure), unit, runs[run][key]) for run, label in TRACE_RUNS.items()
+            for figure, unit, key in (("hit rate", "%", "had_percent"), ("load imbalance", "", "load_imbalance"), ("p90 wait", "s", "wait_p90_s"))]
     asked = ways[0]
     rows[0].want, rows[0].reached = "95 % of perfect knowledge", asked["perfect_percent"] >= 95
+    estimated = estimate(leg, path)
+    with_p2p = next(variation for variation in estimated["variations"] if variation["p2p"])
+    error = max(abs(100 * estimated["hit_rates"][policy] - way["had_percent"])
+                for (policy, routers, restarts), way in runs.items()
+                if policy in estimated["hit_rates"] and (policy != "router_history" or (routers, restarts) == (1, 0)))
     return [*rows, Row.most("R3", "requests for which no replica answered", "", asked["blind"], 0),
-            Row("R3", "until a prompt is computed, p90: POST /query", "s", asked["wait_p90_s"]),
-            Row("R3", "until a prompt is computed, p90: in turn", "s", ways[2]["wait_p90_s"])]
+            *(Row("R3", ESTIMATED + policy, "%", 100 * rate) for policy, rate in estimated["hit_rates"].items()),
+            Row("R3", ESTIMATED + "round_robin with P2P", "%", 100 * with_p2p["hit_rates"]["round_robin"]),
+            Row.most("R3", "largest difference between estimate and bench trace", "points", error, 2)]
+
+
+def estimate(leg: Leg, path: str) -> Any:
+    """Returns the report of kvctrld estimate for the fleet of the trace benchmark, whose L2 evicts only what exceeds its capacity."""
+    flags = {"servers": SERVERS, "capacity-tokens": 4_096_000, "eviction-trigger-watermark": 1, "eviction-ratio": 0, **trial_flags(leg, path)}
+    arguments = [f"--{name}={value}" for name, value in flags.items()]
+    leg.commands.append(" ".join(["kvctrld estimate $TRACE", *arguments]))
+    return json.loads(subprocess.run([leg.systems.binary, "estimate", path, "--json", *arguments], stdout=subprocess.PIPE, check=True).stdout)
 
 
 def restarts(leg: Leg) -> list[Row]:

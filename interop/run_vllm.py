@@ -28,7 +28,7 @@ import vllm_predictions
 import vllm_ttft
 from processes import CannotHave, GaveUp
 from vllm_recipe import NODES, ROOT, Recipe, RecipeError
-from vllm_stack import CACHE_AWARE, ROUND_ROBIN, Programs, Stack
+from vllm_stack import CACHE_AWARE, Programs, Stack
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SETUP_VARIABLE = "KVCTRL_INTEROP_VLLM_SETUP"  # passes the result of prepare() into the network namespace
@@ -195,13 +195,11 @@ def report_predictions(samples: list[vllm_predictions.Sample]) -> list[str]:
 
 
 def report_ttft(name: str, summary: dict[str, vllm_ttft.Statistics]) -> list[str]:
-    """Prints the statistics of both policies, and returns the failed checks. Times are reported but not checked."""
-    cache_aware, round_robin = summary[CACHE_AWARE], summary[ROUND_ROBIN]
-    print(f"\n{'Follow-up turns ' + name:<30} {'round robin':>12} {'cache-aware':>12} {'ratio':>6}")
-    for statistic, ours in cache_aware.items():
-        baseline = round_robin[statistic]
-        ratio = f"{baseline / ours:.2f}" if statistic.endswith("_seconds") else ""
-        print(f"{statistic:<30} {baseline:>12.3g} {ours:>12.3g} {ratio:>6}")
+    """Prints the statistics of all policies, and returns the failed checks. Times are reported but not checked."""
+    cache_aware = summary[CACHE_AWARE]
+    print(f"\n{'Follow-up turns ' + name:<30}", *(f"{policy:>16}" for policy in summary))
+    for statistic in cache_aware:
+        print(f"{statistic:<30}", *(f"{figures[statistic]:>16.3g}" for figures in summary.values()))
     if cache_aware["new_engine_turns"] > MAX_MISROUTED_SHARE * cache_aware["turns"]:
         return [f"cache-aware routing {name} sent {cache_aware['new_engine_turns']} of {cache_aware['turns']} follow-up turns to a new engine"]
     return []

@@ -18,7 +18,8 @@ from vllm_recipe import COORDINATOR_PORT, NODES, PEER_PORT, PROXY_HOST, REPLICA_
 
 COORDINATOR_URL = f"http://{PROXY_HOST}:{COORDINATOR_PORT}"
 CACHE_AWARE, ROUND_ROBIN = "kv_aware", "round_robin"  # vllm-router's policies
-ROUTER_PORTS = {CACHE_AWARE: 30000, ROUND_ROBIN: 30010}
+ROUTER_HISTORY, SESSION_AFFINITY = "cache_aware", "consistent_hash"  # its policies that follow the cache without kvctrl
+ROUTER_PORTS = {CACHE_AWARE: 30000, ROUND_ROBIN: 30010, ROUTER_HISTORY: 30020, SESSION_AFFINITY: 30030}
 START_TIMEOUT_SECONDS = 1800  # An engine takes six minutes to start on two busy cores.
 
 # LMCache's connector logs these lines when its heartbeat to the MP server fails, and when the heartbeat succeeds again.

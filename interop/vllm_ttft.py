@@ -1,7 +1,7 @@
-"""Measures the time to first token (TTFT) of follow-up turns through vllm-router, with cache-aware and round-robin routing.
+"""Measures the time to first token (TTFT) of follow-up turns through vllm-router, with kvctrl and with the router's own policies.
 
-Both policies get conversations of the same lengths in the same order, but with different words, so that they share no cached
-prefix. The requests of the two policies alternate, so that other load on the machine slows both policies alike.
+All policies get conversations of the same lengths in the same order, but with different words, so that they share no cached
+prefix. Their requests alternate, so that other load on the machine slows all policies alike.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from processes import GaveUp, wait_until
 from vllm_chat import Conversation, random_text
 from vllm_recipe import NODES, Node
-from vllm_stack import CACHE_AWARE, ROUND_ROBIN, Stack, metric_sum, router_url
+from vllm_stack import CACHE_AWARE, ROUND_ROBIN, ROUTER_HISTORY, SESSION_AFFINITY, Stack, metric_sum, router_url
 
-POLICIES = (CACHE_AWARE, ROUND_ROBIN)
+POLICIES = (CACHE_AWARE, ROUTER_HISTORY, SESSION_AFFINITY, ROUND_ROBIN)
 
-L1_GIB = 0.5  # enough for the active conversations of both policies
+L1_GIB = 1.0  # enough for the active conversations of all policies
 BATCHES = 3  # The leader is killed during the second batch, so the third batch depends entirely on the new leader.
 CONVERSATIONS_PER_BATCH = 6
 TURNS = 3
@@ -46,6 +46,7 @@ class FollowUp:
 class Session:
     """A conversation in progress."""
 
+    session_id: str
     conversation: Conversation
     engines: set[Node]  # the engines that have served a turn
     next_turn_at: float = 0  # in time.monotonic() seconds
@@ -66,7 +67,7 @@ def measure(stack: Stack, seed: int) -> dict[str, list[FollowUp]]:
     workload = random.Random(seed)
     words = random.Random(f"ttft-{seed}-{stack.p2p}")
     order = schedule(workload)
-    sessions = {(policy, number): Session(Conversation(), set()) for policy in POLICIES for number in order}
+    sessions = {(policy, number): Session(f"{stack.p2p}-{number}", Conversation(), set()) for policy in POLICIES for number in order}
     follow_ups: dict[str, list[FollowUp]] = {policy: [] for policy in POLICIES}
     # Killing a replica that serves no router would not test the router's failover.
     publisher = max(stack.cluster.running(), key=lambda replica: metric_sum(replica.url, "kvctrl_kv_events_routers"))
@@ -82,12 +83,13 @@ def measure(stack: Stack, seed: int) -> dict[str, list[FollowUp]]:
             session = sessions[policy, number]
             session.conversation.user_messages.append(random_text(words, tokens))
             if first_turn:
-                # First turns bypass the routers, so that both policies start with the same even placement.
-                send_turn(NODES[number % len(NODES)].engine_url, session)
+                # Two policies must place a conversation themselves in order to find it again. The others get an even placement.
+                places_itself = policy in (ROUTER_HISTORY, SESSION_AFFINITY)
+                send_turn(router_url(policy) if places_itself else NODES[number % len(NODES)].engine_url, session)
                 continue
             turn = send_turn(router_url(policy), session)
             follow_ups[policy].append(turn)
-            print(f"{policy:<11}  conversation {number:>2}: {turn.cached_tokens:>4} of {turn.prompt_tokens:>4} tokens cached, "
+            print(f"{policy:<15}  conversation {number:>2}: {turn.cached_tokens:>4} of {turn.prompt_tokens:>4} tokens cached, "
                   f"TTFT {turn.ttft_seconds:.2f} s{', new engine' if turn.new_engine else ''}", flush=True)
     stack.cluster.start()
     return follow_ups
@@ -98,7 +100,9 @@ def send_turn(base_url: str, session: Session) -> FollowUp:
     time.sleep(max(0, session.next_turn_at - time.monotonic()))
     counts_before = request_counts()
     body = {**session.conversation.request(), "stream": True, "stream_options": {"include_usage": True}}
-    request = urllib.request.Request(f"{base_url}/v1/chat/completions", json.dumps(body).encode(), {"Content-Type": "application/json"})
+    # Without X-Session-ID, consistent_hash sends all conversations to one engine.
+    headers = {"Content-Type": "application/json", "X-Session-ID": session.session_id}
+    request = urllib.request.Request(f"{base_url}/v1/chat/completions", json.dumps(body).encode(), headers)
     ttft_seconds, usage = None, None
     start = time.monotonic()
     with urllib.request.urlopen(request, timeout=120) as response:
@@ -127,7 +131,7 @@ def request_counts() -> dict[Node, float]:
 def summarize(follow_ups: dict[str, list[FollowUp]]) -> dict[str, Statistics]:
     """Returns the statistics of each policy.
 
-    median_displaced_seconds covers the turns that round-robin routing sent to a new engine, and the same turns of the other policy.
+    median_displaced_seconds covers the turns that round-robin routing sent to a new engine, and the same turns of the other policies.
     """
     displaced = [i for i, turn in enumerate(follow_ups[ROUND_ROBIN]) if turn.new_engine]
     if not displaced:

@@ -37,8 +37,9 @@ func newEstimate() *cobra.Command {
 		Args: func(cmd *cobra.Command, args []string) error { return checkArguments(cmd, args[:min(len(args), 1)]) },
 		RunE: func(cmd *cobra.Command, paths []string) error {
 			options.CapacityTokens = int64(capacityTokens)
-			zeroes := rejectZero(cmd, "servers", "capacity", "capacity-tokens", "chunk-bytes")
-			if err := configError(options.Validate(), zeroes, checkPositive("chunk-size", input.chunkSize)); err != nil {
+			err := configError(options.Validate(), checkPositive("chunk-size", input.chunkSize),
+				rejectZero(cmd, "servers", "capacity", "capacity-tokens", "chunk-bytes"))
+			if err != nil {
 				return err
 			}
 			report, err := runEstimate(cmd, paths, input, options)

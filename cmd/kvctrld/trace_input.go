@@ -36,7 +36,7 @@ func (t *traceFlags) addFlags(f *pflag.FlagSet) {
 		"number of tokens that each hash ID of the trace stands for; 0 to derive it from the trace")
 	f.StringVar(&t.timeUnit, "time-unit", "auto", "unit of the trace's timestamps: auto, s, ms, us or ns")
 	f.StringVar(&t.turns, "turns", "auto",
-		"what a later request of a session_id describes: auto, full (the whole prompt) or incremental (the new message)")
+		"what a later row of a session_id describes: auto, full (the prompt) or incremental (the new message)")
 	f.IntVar(&t.maxRequests, "requests", 0, "number of requests to replay from the start of the trace; 0 for all")
 }
 

@@ -218,7 +218,8 @@ func (r *Report) cacheSize(t *trace.Trace, o Options) (routing.CacheSize, error)
 				"set --chunk-bytes, or use --capacity-tokens")
 		}
 		if size.Capacity < chunk {
-			return size, fmt.Errorf("a cache of %s is smaller than one chunk; is a unit such as GiB missing?", r.Capacity)
+			return size, fmt.Errorf("a cache of %s is smaller than one chunk; is a unit such as GiB missing?",
+				r.Capacity)
 		}
 	}
 	if r.Capacity.Bytes > 0 && o.ChunkBytes == 0 && o.Ranks == 1 {

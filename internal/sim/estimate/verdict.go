@@ -44,9 +44,13 @@ func (r *Report) judge() Verdict {
 		say("kvctrl would raise the hit rate to %s, from %s with %s.",
 			Percent(rates[routing.KVCtrl]), Percent(rates[v.Baseline]), baseline)
 		if rates[routing.SessionAffinity] > rates[routing.KVCtrl]-minGain {
-			say("If your clients send session IDs, session affinity reaches %s without kvctrl, but it ignores load: "+
-				"90%% of prefills end within %s, against %s.", Percent(rates[routing.SessionAffinity]),
-				Seconds(r.WaitP90[routing.SessionAffinity]), Seconds(r.WaitP90[routing.KVCtrl]))
+			cost := ""
+			if wait, ours := r.WaitP90[routing.SessionAffinity], r.WaitP90[routing.KVCtrl]; wait > 1.2*ours {
+				cost = fmt.Sprintf(", but it ignores load: its p90 wait is %s instead of %s",
+					Seconds(wait), Seconds(ours))
+			}
+			say("If your clients send session IDs, session affinity reaches %s without kvctrl%s.",
+				Percent(rates[routing.SessionAffinity]), cost)
 		}
 	case rates[routing.Unlimited] < minGain:
 		say("%s: these prompts share so little that even an unlimited cache would hit %s.",

@@ -68,7 +68,7 @@ type Baseline struct {
 }
 
 // RunBaselines runs the policies against the model of the same fleet. The first result is that of routing.KVCtrl, which
-// has perfect knowledge there. The router's own history is also measured with the setups that are best and worst for it.
+// has perfect knowledge there. The router's own history is also measured with other typical setups.
 func (b *Benchmark) RunBaselines(ctx context.Context, t *trace.Trace) ([]Baseline, error) {
 	const severalRouters, severalRestarts = 3, 3
 	var baselines []Baseline
@@ -145,8 +145,8 @@ func (b *Benchmark) RunQuery(
 	}()
 	start := clock.Now()
 	scenario := b.scenario(t, Baseline{Policy: routing.KVCtrl, Routers: b.Routers})
-	routed := 0
-	result, err = fleet.Replay(ctx, t, scenario, &Query{Client: client, Model: model}, func(arrival time.Duration) error {
+	index, routed := &Query{Client: client, Model: model}, 0
+	result, err = fleet.Replay(ctx, t, scenario, index, func(arrival time.Duration) error {
 		progress(float64(routed) / float64(len(t.Requests)))
 		routed++
 		if !clock.WaitOrRewind(ctx, start.Add(arrival)) {

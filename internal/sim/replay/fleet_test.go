@@ -47,7 +47,8 @@ func newTestFleet(t *testing.T, o simserver.Options) *Fleet {
 
 // The first prompt takes 1.024 s, so the second one goes to the other server. Later prompts follow their prefixes.
 func TestReplay_ReachesTheExpectedHitsAndLatency(t *testing.T) {
-	r, err := newTestFleet(t, simserver.Options{}).Replay(t.Context(), mustRead(t, sampleTrace), withKVCtrl, Oracle{}, nil)
+	f := newTestFleet(t, simserver.Options{})
+	r, err := f.Replay(t.Context(), mustRead(t, sampleTrace), withKVCtrl, Oracle{}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -9,8 +9,8 @@ import (
 )
 
 func lookup(second int, model string, hashes ...string) string {
-	return fmt.Sprintf(`{"timestamp": %d.5, "request_id": "r%[1]d", "model_name": %q, "chunk_size": 256, "seq_len": %d, `+
-		`"dtypes": ["torch.bfloat16", "torch.float8_e4m3fn"], "shapes": [[2, 4, 256, 8], [256, 3]], `+
+	return fmt.Sprintf(`{"timestamp": %d.5, "request_id": "r%[1]d", "model_name": %q, "chunk_size": 256, `+
+		`"seq_len": %d, "dtypes": ["torch.bfloat16", "torch.float8_e4m3fn"], "shapes": [[2, 4, 256, 8], [256, 3]], `+
 		`"chunk_hashes": ["%s"]}`+"\n", 1_790_000_000+second, model, 256*len(hashes)+7, strings.Join(hashes, `", "`))
 }
 

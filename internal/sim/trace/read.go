@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math"
 	"slices"
 	"time"
 
@@ -375,7 +374,7 @@ func (r *reader) finish() (*Trace, error) {
 
 	if share := float64(r.repeats) / float64(len(r.rows)); share >= 0.01 {
 		t.Notes = append(t.Notes, fmt.Sprintf("%.0f%% of the lookups repeat an earlier request, which inflates the "+
-			"hit rates; if an engine spans several MP servers, pass the log of only one of them", math.Round(100*share)))
+			"hit rates; if an engine spans several MP servers, pass the log of only one of them", 100*share))
 	}
 	if r.kind == conversationTrace && r.sessionIDs > 1 {
 		t.Notes = append(t.Notes, "the trace does not say when each conversation began, so all begin together")

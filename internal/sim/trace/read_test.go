@@ -234,7 +234,7 @@ func TestRead_RejectsWithTheCause(t *testing.T) {
 		{text: `{"a":` + strings.Repeat("[", 1000), want: "less nesting"},
 		{text: good + `{"chunk_hashes":[]}`, want: "line 2: this is a lookup log, which cannot be combined"},
 		{text: `{"timestamp":0,"chunk_size":256,"seq_len":300,"chunk_hashes":[1,2]}`, want: "too short for 2"},
-		{text: `{"block_size":64,"requests":[{"t":1,"requests":[]}]}`, want: "request 1 of the conversation: subagents"},
+		{text: `{"block_size":64,"requests":[{"t":1,"requests":[]}]}`, want: "the conversation: subagents"},
 		{text: strings.ReplaceAll(good+line(900, 1024, "[2,3]"), "{", `{"session_id":"a",`), want: "set --turns"},
 		{text: good + "7", want: `line 2: "7" is not a JSON object`},
 		{text: `{"timestamp":0,"input_length":5}`, want: "line 1: hash_ids is missing"},

@@ -17,10 +17,12 @@ func sessions(t *Trace) (numbers []int32) {
 
 func TestRead_UnderstandsAgentTraces(t *testing.T) {
 	const (
-		aiperf = `{"session_id":"a","input_length":1000,"output_length":100,"hash_ids":[0,1],"timestamp":0.0,"group_id":0}
+		aiperf = `
+{"session_id":"a","input_length":1000,"output_length":100,"hash_ids":[0,1],"timestamp":0.0,"group_id":0}
 {"session_id":"a","input_length":500,"output_length":9,"hash_ids":[2],"delay":2000.0}
 {"session_id":"b","input_length":600,"output_length":9,"hash_ids":[0,3],"timestamp":1000.0,"group_id":0}`
-		incremental = "[0s 1000 [{1 0 512} {2 512 768}] 1s 600 [{1 0 512}] 2s 1600 [{1 0 512} {2 512 768} {3 768 1536}]]"
+		incremental = "[0s 1000 [{1 0 512} {2 512 768}] 1s 600 [{1 0 512}] " +
+			"2s 1600 [{1 0 512} {2 512 768} {3 768 1536}]]"
 
 		conversations = `{"id":"a","block_size":256,"requests":[
 			{"t":0.0,"model":"m","in":600,"out":1,"hash_ids":[1,2]}, {"t":2.0,"model":"m","in":800,"hash_ids":[1,2,3]}]}
