@@ -17,8 +17,8 @@ TRACE = """
 ## Cache hit rate by routing policy
 
 A router sends one hour of real requests ([Mooncake](https://github.com/kvcache-ai/Mooncake)'s conversation trace) to eight
-servers, each of which caches 4.1 million tokens. In the first row, it asks three live replicas, whose leader is killed during
-the run. The other rows use the [model of `kvctrld estimate`](reference/estimate.md#the-model).
+servers, each of which caches 4.1 million tokens. In the first row, it asks three live replicas. {notes}
+The other rows use the [model of `kvctrld estimate`](reference/estimate.md#the-model).
 
 ![Token hit rate by routing policy, as in the table below](routing.svg)
 
@@ -29,26 +29,28 @@ the run. The other rows use the [model of `kvctrld estimate`](reference/estimate
 A single router that never restarts does not need kvctrl. Session affinity has the best hit rate, and pays for it with longer
 waits, because it ignores load. Its conversations are inferred from the prefixes, since the trace has no session IDs.
 
-For the first row, `kvctrld estimate` predicts {kvctrl:.1f}%, with any number of router replicas. It also finds that no policy can
+For the first row, `kvctrld estimate` predicts {kvctrl:.1f}%, with any number of router replicas and restarts. It also finds that no policy can
 exceed {unlimited:.1f}%, and that with P2P between the servers even round robin reaches {p2p:.1f}%.
 
 Command: `make bench LEGS=trace TRACE=FILE`
 """
 
 # The policies of vllm-router with their flags, and the scenarios with the flags of routerbench.
-ROUTER_POLICIES = ("kv_aware", "cache_aware --balance-abs-threshold 8", "consistent_hash")
+ROUTER_POLICIES = ("kv_aware", "cache_aware --balance-abs-threshold 8 --cache-threshold 0.1", "consistent_hash")
+ROUTER_REQUESTS = 3000
 ROUTER_SCENARIOS = {
     "One router": "",
     "Three routers": "-routers 3",
-    "One router, restarted every 15 minutes": "-restarts 3",
+    "One router, restarted halfway": "-restarts 1",
     "One router, scale-out from 6 to 8 engines": "-scale-out 2",
 }
 
 ROUTERS = """
 ## Cache hit rate with vllm-router
 
-The real vllm-router 0.1.17 sends the same trace to eight simulated engines. With `kv_aware`, it subscribes to the KV events of one
-kvctrl replica. With `cache_aware` it uses its own history, and with `consistent_hash` a session ID that the client sends.
+The real vllm-router 0.1.17 sends the first {requests:,} requests of the same trace, about a quarter of an hour, to eight simulated
+engines. With `kv_aware`, it subscribes to the KV events of one kvctrl replica. With `cache_aware` it uses its own history,
+and with `consistent_hash` a session ID that the client sends.
 
 | Token hit rate | `kv_aware` with kvctrl | `cache_aware` | `consistent_hash` |
 |---|---|---|---|
@@ -58,6 +60,8 @@ kvctrl replica. With `cache_aware` it uses its own history, and with `consistent
 |---|---|---|---|
 {wait_p90_seconds}
 
+- `cache_aware` runs with `--balance-abs-threshold 8 --cache-threshold 0.1`, which had the best hit rate of five settings on these
+  requests. The other policies use their defaults. Every request has an `X-Session-ID` header.
 - Each engine's MP server has an L1 of 16,000 chunks with LMCache's eviction defaults, no L2 and no P2P. There is no GPU cache.
 - An engine prefills 20,000 tokens per second, one prompt at a time, and then keeps the request open for 5 s.
 - The trace runs at up to 30 times its speed, with prompts and chunks shrunk 16-fold. Each figure comes from a single run.
@@ -91,7 +95,7 @@ def trace_section(leg: dict[str, Any]) -> str:
     rows = ["| {} | {:.1f}% | {:.2f} | {:.2f} s |".format(
         label, *(found[trace_row_name(label, figure)] for figure in ("hit rate", "load imbalance", "p90 wait")))
         for label in TRACE_RUNS.values()]
-    return TRACE.format(rows="\n".join(rows), kvctrl=found[ESTIMATED + "kvctrl"], unlimited=found[ESTIMATED + "unlimited"],
+    return TRACE.format(notes=" ".join(leg["notes"]), rows="\n".join(rows), kvctrl=found[ESTIMATED + "kvctrl"], unlimited=found[ESTIMATED + "unlimited"],
                         p2p=found[ESTIMATED + "round_robin with P2P"])
 
 
@@ -103,4 +107,4 @@ def routers_section(leg: dict[str, Any]) -> str:
             " | ".join([f"| {scenario}", *(cell.format(found[router_row_name(scenario, policy, figure)]) for policy in ROUTER_POLICIES)]) + " |"
             for scenario in ROUTER_SCENARIOS)
 
-    return ROUTERS.format(hit_rate=table("hit_rate", "{:.1f}%"), wait_p90_seconds=table("wait_p90_seconds", "{:.2f} s"))
+    return ROUTERS.format(requests=ROUTER_REQUESTS, hit_rate=table("hit_rate", "{:.1f}%"), wait_p90_seconds=table("wait_p90_seconds", "{:.2f} s"))

@@ -3,12 +3,11 @@
 import json
 import os
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
 
 import routers
-from document_routing import ROUTER_POLICIES, ROUTER_SCENARIOS, router_row_name
+from document_routing import ROUTER_POLICIES, ROUTER_REQUESTS, ROUTER_SCENARIOS, router_row_name
 from legs import ROOT, Leg, Row
-from legs_trace import path_of_trace, trial_flags
+from legs_trace import path_of_trace
 from processes import GaveUp
 
 # The unit and the scale of each figure that routerbench prints.
@@ -16,17 +15,16 @@ FIGURES = {"hit_rate": ("%", 100), "load_imbalance": ("", 1), "wait_p90_seconds"
 
 
 def compare(leg: Leg) -> list[Row]:
-    """Runs each policy in each scenario. The policies of a scenario run at the same time, on separate fleets."""
+    """Runs each policy in each scenario."""
     path = path_of_trace()
     python = routers.prepare(os.path.join(ROOT, ".interop", "routers"))
     program = os.path.join(leg.systems.home(), "routerbench")
     subprocess.run(["go", "build", "-o", program, "./internal/sim/routerbench"], cwd=ROOT, check=True)
     programs = ["-kvctrld", leg.systems.binary, "-vllm-router", os.path.join(os.path.dirname(python), "vllm-router")]
-    trial = [f"-{name}={value}" for name, value in trial_flags(leg, path).items()]
 
     def run(scenario: str, policy: str) -> list[Row]:
         name, *router_flags = policy.split()
-        arguments = ["-policy", name, *ROUTER_SCENARIOS[scenario].split(), *trial, path, *router_flags]
+        arguments = ["-policy", name, *ROUTER_SCENARIOS[scenario].split(), "-requests", str(leg.part_of(ROUTER_REQUESTS)), path, *router_flags]
         done = subprocess.run([program, *programs, *arguments], capture_output=True, text=True)
         command = " ".join(["go run ./internal/sim/routerbench", *arguments]).replace(path, "$TRACE")
         if done.returncode:
@@ -37,11 +35,7 @@ def compare(leg: Leg) -> list[Row]:
         return [Row("R6", router_row_name(scenario, policy, figure), unit, scale * figures[figure])
                 for figure, (unit, scale) in FIGURES.items()]
 
-    with ThreadPoolExecutor(len(ROUTER_POLICIES)) as pool:
-        runs = [pool.submit(run, scenario, policy) for scenario in ROUTER_SCENARIOS for policy in ROUTER_POLICIES]
-        rows = [row for result in runs for row in result.result()]
-    leg.commands.sort()
-    return rows
+    return [row for scenario in ROUTER_SCENARIOS for policy in ROUTER_POLICIES for row in run(scenario, policy)]
 
 
 ALONE = {"routers": compare}

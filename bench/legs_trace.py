@@ -41,7 +41,8 @@ def trace(leg):
         next(r for r in system.controllers if r.endpoint.request("GET", "/admin/status")[1]["role"] == "leader").kill()
         ways = load.figures()
     leg.commands += [command.replace(path, "$TRACE") for command in system.commands]
-    leg.notes.append("The leader is killed (-9) meanwhile, and the router is started again three times.")
+    leg.notes.append("The leader was killed during the run.")
+    leg.notes.append(f"The machine's load average was {os.getloadavg()[1]:.0f}, and {ways[0]['blind']} queries got no answer within a second.")
     runs = {(way["policy"], way["routers"], way["router_restarts"]): way for way in ways}
     rows = [Row("R3", trace_row_name(label, figure), unit, runs[run][key]) for run, label in TRACE_RUNS.items()
             for figure, unit, key in (("hit rate", "%", "had_percent"), ("load imbalance", "", "load_imbalance"), ("p90 wait", "s", "wait_p90_s"))]

@@ -47,7 +47,7 @@ func (r *Report) Chart() []byte {
 	element(`<title>%s</title><desc>%s</desc>`, title, html.EscapeString(r.Verdict.Text))
 	element(`<rect width="100%%" height="100%%" fill="#fff"/>`)
 	text(plotLeft, 28, `font-size="17" font-weight="bold"`, title)
-	text(plotLeft, 48, `fill="#555"`, fmt.Sprintf("Requests: %d. Servers: %d. %s.", r.Requests, r.Servers, r.Setup))
+	text(plotLeft, 48, `fill="#555"`, fmt.Sprintf("%d requests; fleet of %d with %s", r.Requests, r.Servers, r.Setup))
 	for i := 0.0; i <= steps; i++ {
 		element(`<path d="M%d %.1fH%d" stroke="#e2e2e2"/>`, plotLeft, y(i*step), plotRight)
 		text(plotLeft-8, y(i*step)+4, `text-anchor="end"`, fmt.Sprintf("%.0f%%", 100*i*step))

@@ -161,6 +161,9 @@ func New(t *trace.Trace, o Options) (*Estimate, error) {
 	for _, request := range t.Requests {
 		report.Conversations = max(report.Conversations, int(request.Session)+1)
 	}
+	if len(t.Models) > 1 {
+		report.notef("the models share no chunks; the first two are %q and %q", t.Models[0].Name, t.Models[1].Name)
+	}
 	if len(t.Servers) > 0 {
 		report.Policies = slices.Insert(report.Policies, 0, routing.Observed)
 		if report.Servers != len(t.Servers) {
