@@ -143,7 +143,7 @@ VLLM_P2P_HITS = "predictions that differ by a P2P hit"
 TTFT_POLICIES = ("round_robin", "cache_aware", "consistent_hash", "kv_aware")
 TTFT_MISSING = """
 **Round robin is a weak baseline.** This run did not include {policies}, which the benchmark also measures. With a single router,
-expect them to do [as well as `kv_aware`](#cache-hit-rate-with-vllm-router) without kvctrl.
+expect them to do [as well as `kv_aware`](#cache-hit-rate-by-routing-policy) without kvctrl.
 """
 TTFT_LABELS = {
     "median_seconds": "TTFT, median",

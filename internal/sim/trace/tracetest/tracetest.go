@@ -1,4 +1,4 @@
-// Package tracetest generates request traces for tests.
+// Package tracetest generates request traces of synthetic conversations, for the tests of packages that replay them.
 package tracetest
 
 import (
