@@ -8,6 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+	"github.com/kvctrl/kvctrl/internal/osutil/slabmap"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -134,6 +135,11 @@ type subscription struct {
 
 	// namespaces holds the published state for each combination of model, cache salt and tags.
 	namespaces map[chunks.Space]*namespace
+	// byScope holds the same namespaces by their scope. The scopes of deleted ones are nil, and listed in freeScopes.
+	byScope    []*namespace
+	freeScopes []uint32
+	// published maps each published chunk to the checksum of its published copies, which is never 0.
+	published slabmap.Map[uint64]
 	// pruneThreshold is the number of namespaces above which pruneNamespaces deletes the empty ones.
 	pruneThreshold int
 
@@ -208,7 +214,7 @@ func (s *subscription) reconcileResolved(hashes []string) {
 			return
 		}
 		for i := range families {
-			if ns := s.getOrCreateNamespace(&families[i]); ns != nil && !ns.isPublished(hash) {
+			if ns := s.getOrCreateNamespace(&families[i]); ns != nil && !s.isPublished(ns, hash) {
 				s.reconcile(ns, hash)
 			}
 		}
@@ -244,15 +250,25 @@ func (s *subscription) reconcileAll(ctx context.Context) {
 		return ctx.Err() == nil && s.table == table
 	}
 	for _, ns := range s.namespaces {
-		for hash := range ns.trackedHashes() {
-			s.reconcile(ns, hash)
+		for hash := range ns.hybrid {
+			if !s.isPublished(ns, hash) {
+				s.reconcile(ns, hash)
+			}
 			if !proceed() {
 				return
 			}
 		}
 	}
+	for id := slabmap.ID(1); id < s.published.Limit(); id++ {
+		if key := s.published.Key(id); s.published.Listed(id) {
+			s.reconcile(s.byScope[key.Scope()], string(key.Hash()))
+		}
+		if !proceed() {
+			return
+		}
+	}
 	for family, hash := range table.Rows() {
-		if ns := s.getOrCreateNamespace(family); ns != nil && !ns.isPublished(string(hash)) {
+		if ns := s.getOrCreateNamespace(family); ns != nil && !s.isPublished(ns, string(hash)) {
 			s.reconcile(ns, string(hash))
 		}
 		if !proceed() {
@@ -263,22 +279,22 @@ func (s *subscription) reconcileAll(ctx context.Context) {
 
 // getOrCreateNamespace returns the namespace for a family's model, cache salt and tags, and creates it if necessary. It
 // returns nil if the family has a client-defined tag, because such chunks are never published.
-//
-// A namespace holds what was published to routers for one combination of model, cache salt and tags.
 func (s *subscription) getOrCreateNamespace(family *chunks.Family) *namespace {
 	space := family.Space()
 	ns := s.namespaces[space]
 	if ns == nil && hasPublishableTags(space.Tags) {
-		ns = newNamespace(space)
-		s.namespaces[space] = ns
+		if len(s.freeScopes) == 0 {
+			s.freeScopes, s.byScope = append(s.freeScopes, uint32(len(s.byScope))), append(s.byScope, nil)
+		}
+		last := len(s.freeScopes) - 1
+		ns, s.freeScopes = newNamespace(space, s.freeScopes[last]), s.freeScopes[:last]
+		s.namespaces[space], s.byScope[ns.scope] = ns, ns
 	}
 	return ns
 }
 
 // pruneNamespaces deletes the empty namespaces if the number of namespaces exceeds minNamespacesToPrune and has more
 // than doubled since the last pruning. It must not be called during a rescan.
-//
-// A namespace holds what was published to routers for one combination of model, cache salt and tags.
 func (s *subscription) pruneNamespaces() {
 	if len(s.namespaces) <= max(s.pruneThreshold, minNamespacesToPrune) {
 		return
@@ -286,6 +302,7 @@ func (s *subscription) pruneNamespaces() {
 	for space, ns := range s.namespaces {
 		if ns.isEmpty() {
 			delete(s.namespaces, space)
+			s.byScope[ns.scope], s.freeScopes = nil, append(s.freeScopes, ns.scope)
 		}
 	}
 	s.pruneThreshold = 2 * len(s.namespaces)

@@ -1,7 +1,6 @@
 package feed
 
 import (
-	"iter"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -21,20 +20,17 @@ type namespace struct {
 	// generation is the subscription.generation at which layouts was read.
 	generation int
 
-	// published maps the chunkKey of each published chunk to the checksum of its published copies, which is never 0.
-	published map[string]uint64
+	// scope is the namespace's scope in subscription.published, and numPublished the number of its chunks there.
+	scope        uint32
+	numPublished int
 	// hybrid tracks which chunks are usable if an engine stores several object groups per chunk. Otherwise it is nil.
 	hybrid hybridIndex
 }
 
-// newNamespace returns a namespace for the given model, cache salt and tags in which nothing is published.
-//
-// A namespace holds what was published to routers for one combination of model, cache salt and tags.
-func newNamespace(space chunks.Space) *namespace {
-	return &namespace{
-		space: space, model: routers.JoinLoRATag(space.Model, space.Tags.Map()[routers.TagLoRA]),
-		published: map[string]uint64{},
-	}
+// newNamespace returns a namespace in which nothing is published.
+func newNamespace(space chunks.Space, scope uint32) *namespace {
+	model := routers.JoinLoRATag(space.Model, space.Tags.Map()[routers.TagLoRA])
+	return &namespace{space: space, model: model, scope: scope}
 }
 
 // hasPublishableTags reports whether chunks with these tags may be published to routers: every tag must be the LoRA tag
@@ -52,9 +48,6 @@ func hasPublishableTags(tags chunks.Tags) bool {
 // refreshLayouts reads the namespace's engine layouts from the table, unless they were already read at the given
 // subscription.generation. It creates the hybrid index if any layout has several object groups, and drops the index
 // otherwise.
-//
-// A layout lists the ranks and object groups that make up a complete chunk for one kind of engine. The hybrid index
-// records which chunks are usable for a model that stores several objects per chunk.
 func (ns *namespace) refreshLayouts(table *chunks.Table, generation int) {
 	if ns.generation == generation {
 		return
@@ -79,30 +72,5 @@ func (ns *namespace) chunkKey(hash string) string {
 	return hash + string(ns.space.Tags)
 }
 
-// isPublished reports whether the latest update for the chunk with the given hash (without tags) had at least one copy.
-func (ns *namespace) isPublished(hash string) bool { return ns.published[ns.chunkKey(hash)] != 0 }
-
-// isEmpty reports whether the namespace has no published chunks and no nodes in its hybrid index, so that it can be
-// deleted.
-//
-// The hybrid index records which chunks are usable for a model that stores several objects per chunk.
-func (ns *namespace) isEmpty() bool { return len(ns.published) == 0 && len(ns.hybrid) == 0 }
-
-// trackedHashes yields the hashes, without tags, of the chunks that are published to the subscriber or have a node in
-// the hybrid index. The caller may publish or retract chunks during the iteration.
-//
-// The hybrid index records which chunks are usable for a model that stores several objects per chunk.
-func (ns *namespace) trackedHashes() iter.Seq[string] {
-	return func(yield func(string) bool) {
-		for hash := range ns.hybrid {
-			if !ns.isPublished(hash) && !yield(hash) {
-				return
-			}
-		}
-		for key := range ns.published {
-			if !yield(key[:len(key)-len(ns.space.Tags)]) {
-				return
-			}
-		}
-	}
-}
+// isEmpty reports whether the namespace has no published chunks and no hybrid state, so that it can be deleted.
+func (ns *namespace) isEmpty() bool { return ns.numPublished == 0 && len(ns.hybrid) == 0 }

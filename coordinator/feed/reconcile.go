@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/internal/osutil/slabmap"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -26,16 +27,13 @@ type chunkState struct {
 // model's resume paths affects the parent. The updates of ancestors are queued first.
 //
 // Each step up the prefix either changes state or ends the walk, so the total cost is linear in the changes.
-//
-// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
-// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (s *subscription) reconcile(ns *namespace, hash string) {
 	ns.refreshLayouts(s.table, s.generation)
 	chain := s.chain[:0]
 	for hash != "" {
 		state, affectsParent := s.computeChunkState(ns, hash)
 		chain = append(chain, state)
-		parentGoesFirst := state.checksum != 0 && !ns.isPublished(hash) && !ns.isPublished(state.parent)
+		parentGoesFirst := state.checksum != 0 && !s.isPublished(ns, hash) && !s.isPublished(ns, state.parent)
 		if !affectsParent && !parentGoesFirst {
 			break
 		}
@@ -51,9 +49,6 @@ func (s *subscription) reconcile(ns *namespace, hash string) {
 // to publish. The state has no copies if the chunk is partial (shorter than the chunk size) or unresolved (its token
 // IDs or parent are unknown). Only an unresolved chunk sets hasUnresolved. For a hybrid model, it updates the chunk's
 // resume paths. affectsParent is true if they changed, so that the parent's state must be computed again.
-//
-// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
-// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (s *subscription) computeChunkState(ns *namespace, hash string) (state chunkState, affectsParent bool) {
 	rawHash := []byte(hash)
 	state.hash = hash
@@ -62,8 +57,8 @@ func (s *subscription) computeChunkState(ns *namespace, hash string) (state chun
 	if !resolved {
 		s.hasUnresolved = true
 	}
-	// A partial chunk ends a prompt. No lookup can match it.
-	if !resolved || info.NumTokens < s.feed.ChunkSize() {
+	// A partial chunk ends a prompt, so no lookup can match it. No hash algorithm has longer hashes than a key holds.
+	if !resolved || info.NumTokens < s.feed.ChunkSize() || len(hash) > slabmap.MaxHash {
 		state.parent, affectsParent = ns.hybrid.clearResumePaths(hash)
 		return state, affectsParent
 	}
@@ -93,9 +88,6 @@ func (s *subscription) computeChunkState(ns *namespace, hash string) (state chun
 // findHolders returns the servers and shared pools that have all ranks of at least one object group of a chunk, and the
 // bit mask of all groups of the layout. parts is an element of namespace.layouts. The returned slice is valid until the
 // next call.
-//
-// An object group is the KV data of one kind of model layer, and a rank is one GPU worker's shard of that data. A
-// layout lists the ranks and groups that make up a complete chunk for one kind of engine.
 func (s *subscription) findHolders(parts []chunks.RankSet,
 	hash []byte) (holders []chunks.CompleteGroups, allGroups uint32) {
 	s.holders[0] = s.holders[0][:0]
@@ -103,20 +95,38 @@ func (s *subscription) findHolders(parts []chunks.RankSet,
 	return s.holders[0], allGroups
 }
 
-// publishIfChanged queues an update for the subscriber if the checksum of a chunk's copies differs from the published
-// one, and records the new checksum in ns.published. An update without copies retracts the chunk.
-func (s *subscription) publishIfChanged(ns *namespace, state chunkState) {
-	key := ns.chunkKey(state.hash)
-	if ns.published[key] == state.checksum {
-		return
+// findPublished returns the record of a published chunk and the checksum of its copies, or 0 and nil.
+func (s *subscription) findPublished(ns *namespace, hash string) (slabmap.ID, *uint64) {
+	if len(hash) > slabmap.MaxHash {
+		return 0, nil
 	}
-	if state.checksum == 0 {
-		delete(ns.published, key)
-	} else {
-		ns.published[key] = state.checksum
+	return s.published.Find(slabmap.KeyOf(ns.scope, hash))
+}
+
+// isPublished reports whether the latest update for a chunk had at least one copy.
+func (s *subscription) isPublished(ns *namespace, hash string) bool {
+	id, _ := s.findPublished(ns, hash)
+	return id != 0
+}
+
+// publishIfChanged queues an update for the subscriber if a chunk's copies differ from the published ones. An update
+// without copies retracts the chunk.
+func (s *subscription) publishIfChanged(ns *namespace, state chunkState) {
+	switch id, checksum := s.findPublished(ns, state.hash); {
+	case id == 0 && state.checksum == 0, id != 0 && *checksum == state.checksum:
+		return
+	case id == 0:
+		_, checksum = s.published.Insert(slabmap.KeyOf(ns.scope, state.hash))
+		*checksum = state.checksum
+		ns.numPublished++
+	case state.checksum == 0:
+		s.published.Delete(id)
+		ns.numPublished--
+	default:
+		*checksum = state.checksum
 	}
 	s.enqueue(routers.Chunk{
-		ChunkID: routers.ChunkID{Model: ns.model, Salt: ns.space.Salt, Hash: key},
+		ChunkID: routers.ChunkID{Model: ns.model, Salt: ns.space.Salt, Hash: ns.chunkKey(state.hash)},
 		Parent:  ns.chunkKey(state.parent), NumTokens: state.numTokens, Copies: state.copies,
 	})
 }

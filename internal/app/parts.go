@@ -145,7 +145,7 @@ func (p *process) addRouters() error {
 	p.routing.Pods, p.routing.Publisher = pods, publisher
 	resync = publisher.Resync // Assigned before any engine's stream is consumed.
 	p.metrics = append(p.metrics, pods.Metrics(), publisher.Metrics())
-	p.serve = append(p.serve, pods.Serve, publisher.Serve, tuneGC) // the publisher doubles the heap per chunk
+	p.serve = append(p.serve, pods.Serve, publisher.Serve)
 	p.tasks = append(p.tasks, afterFirstContact(p.directory, events.Logger, publisher.LeaderTask()))
 	return nil
 }

@@ -30,7 +30,7 @@ func (s *Store) Collect(ctx context.Context, inUse iter.Seq[[]byte]) {
 	s.collectMu.Lock()
 	defer s.collectMu.Unlock()
 	s.mu.Lock()
-	skip := s.index.idLimit == 1 || time.Since(s.lastImportAt) < importGrace
+	skip := s.index.idLimit() == 1 || time.Since(s.lastImportAt) < importGrace
 	if !skip {
 		s.currentCycle++
 	}
@@ -99,7 +99,7 @@ func (s *Store) compact(ctx context.Context) {
 	slices.SortFunc(moves, func(a, b move) int { return a.from.compare(b.from) })
 
 	unmoved := func(m move) *node {
-		if m.id >= s.index.idLimit || !s.index.at(m.id).hasTokens() || s.index.at(m.id).location != m.from {
+		if m.id >= s.index.idLimit() || !s.index.at(m.id).hasTokens() || s.index.at(m.id).location != m.from {
 			return nil
 		}
 		return s.index.at(m.id)

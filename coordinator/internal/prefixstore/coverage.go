@@ -41,9 +41,11 @@ func (s *Store) measureCoverage(cached iter.Seq[[]byte], limit int64) (c Coverag
 // tracer follows chunks to the start of their prompts, and visits each node only once.
 type tracer struct {
 	// results holds the outcomes by node ID, in pages that are allocated on demand.
-	results map[nodeID]*[nodesPerPage]traceResult
+	results map[nodeID]*[resultsPerPage]traceResult
 	path    []nodeID
 }
+
+const resultsPerPage = 4096
 
 type traceResult uint8
 
@@ -55,14 +57,14 @@ const (
 
 func (t *tracer) result(id nodeID) *traceResult {
 	if t.results == nil {
-		t.results = map[nodeID]*[nodesPerPage]traceResult{}
+		t.results = map[nodeID]*[resultsPerPage]traceResult{}
 	}
-	page := t.results[id/nodesPerPage]
+	page := t.results[id/resultsPerPage]
 	if page == nil {
-		page = new([nodesPerPage]traceResult)
-		t.results[id/nodesPerPage] = page
+		page = new([resultsPerPage]traceResult)
+		t.results[id/resultsPerPage] = page
 	}
-	return &page[id%nodesPerPage]
+	return &page[id%resultsPerPage]
 }
 
 // isTraceable reports whether a node and all of its ancestors have token IDs and a known parent. The caller holds

@@ -233,7 +233,7 @@ func (s *Store) rebuildFragments(ctx context.Context) {
 func (s *Store) reindexFragment(id nodeID, epoch uint64, buffer *[]byte) bool {
 	var hash []byte
 	s.mu.RLock()
-	if s.fragments.epoch == epoch && id < s.index.idLimit {
+	if s.fragments.epoch == epoch && id < s.index.idLimit() {
 		hash = s.index.hash(id)
 	}
 	s.mu.RUnlock()

@@ -154,7 +154,7 @@ func (p *orphanSearch) loadOrphan(id nodeID, wanted func(orphan) bool) (hash []b
 func (p *orphanSearch) tryParent(hash []byte, id nodeID, wantLeaf bool) bool {
 	p.mu.RLock()
 	p.parentHash = p.parentHash[:0]
-	if id != 0 && id < p.index.idLimit && (p.index.at(id).numChildren == 0) == wantLeaf {
+	if id != 0 && id < p.index.idLimit() && (p.index.at(id).numChildren == 0) == wantLeaf {
 		p.parentHash = append(p.parentHash, p.index.borrowHash(id)...)
 	}
 	p.mu.RUnlock()

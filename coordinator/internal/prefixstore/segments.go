@@ -344,7 +344,7 @@ func (s *Store) prioritizeSlotsInFile(fileSize int64) bool {
 	}
 	s.backlog = append(inside, beyond...)
 	// All nodes change under one lock, because readers look up a node's segment by its slot.
-	for id := nodeID(1); len(moved) > 0 && id < s.index.idLimit; id++ {
+	for id := nodeID(1); len(moved) > 0 && id < s.index.idLimit(); id++ {
 		if n := s.index.at(id); n.hasTokens() && !inFile(n.slot) {
 			if to, ok := moved[n.slot]; ok {
 				n.slot = to

@@ -262,12 +262,12 @@ const scanBatch = 512
 func (s *Store) scan(lock sync.Locker, visit func(id nodeID, n *node), afterBatch func() bool) {
 	for id, done := nodeID(1), false; !done; {
 		lock.Lock()
-		for end := min(id+scanBatch, s.index.idLimit); id < end; id++ {
-			if n := s.index.at(id); n.hashLen != 0 {
-				visit(id, n)
+		for end := min(id+scanBatch, s.index.idLimit()); id < end; id++ {
+			if s.index.nodes.Listed(id) {
+				visit(id, s.index.at(id))
 			}
 		}
-		done = id >= s.index.idLimit
+		done = id >= s.index.idLimit()
 		lock.Unlock()
 		if afterBatch != nil && !afterBatch() {
 			return

@@ -68,9 +68,10 @@ var mayImport = map[string][]string{
 	"routers/query": {"httpapi/access", "httpapi/rest", "httpapi/replica", "httpapi/scrape",
 		"internal/encoding/msgpack", "routers", "routers/podmap"},
 	// routers/publish/tree decides which chunks are published.
-	"routers/publish/tree": {"routers"},
+	"routers/publish/tree": {"internal/osutil", "routers"},
 	// coordinator/internal/prompts is the way from a prompt to who has it, for port 9300 and for routers.
-	"coordinator/internal/prompts": {"coordinator/chunks", "coordinator/directory", "coordinator/tokens", "routers"},
+	"coordinator/internal/prompts": {"coordinator/chunks", "coordinator/directory", "coordinator/tokens", "routers",
+		"coordinator/internal/prefixstore"},
 	// coordinator/internal/prefixstore has the token IDs and parents of chunks, outside the replicated state.
 	"coordinator/internal/prefixstore": {"internal/encoding/codec", "coordinator/blend"},
 	// coordinator/chunks/internal/rows has the memory of the table of placements.

@@ -12,7 +12,7 @@ const gapCheckCost = 10
 // gap identifies a chunk that is missing from one view.
 type gap struct {
 	view *View
-	node *node
+	node nodeID // counted in node.refs
 }
 
 // Bridge describes how a view publishes a gap. The zero value means that the engines cannot get the chunk.
@@ -60,86 +60,90 @@ func popGap(queue *[]gap) gap {
 // checkGap adds, changes or removes the bridge of a gap, and returns the cost in budget units. A gap is deleted if the
 // view holds the chunk again, or if no child needs the chunk any more.
 func (t *Tree) checkGap(g gap, resolve GapResolver) (cost int) {
-	v := g.view
-	n := g.node
-	if _, recorded := v.gaps[n]; !recorded { // the view was closed
+	v, id := g.view, g.node
+	if _, recorded := v.gaps[id]; !recorded { // the view was closed
+		t.release(id)
 		return 1
 	}
 	isNeeded := false
-	if v.heldTiers(n) == 0 {
-		for child := n.firstChild; child != nil && !isNeeded; child = child.nextSibling {
+	if v.heldTiers(id) == 0 {
+		for child := t.at(id).firstChild; child != 0 && !isNeeded; child = t.at(child).nextSibling {
 			isNeeded = v.heldTiers(child) != 0 || v.gaps[child] != 0
 			cost++
 		}
 	}
 	if !isNeeded {
-		v.setBridge(n, Bridge{})
-		delete(v.gaps, n)
+		v.setBridge(id, Bridge{})
+		delete(v.gaps, id)
+		t.release(id)
 		return cost + 1
 	}
-	v.setBridge(n, resolve(v, n.chunkID(), n.copies.commonTiers(v.servers)))
+	v.setBridge(id, resolve(v, t.chunkID(id), t.copiesOf(id).commonTiers(v.servers)))
 	t.checkedGaps = append(t.checkedGaps, g)
 	return cost + gapCheckCost
 }
 
 // setBridge replaces the bridge of a recorded gap, and updates the view. The zero Bridge removes the bridge.
-func (v *View) setBridge(n *node, b Bridge) {
+func (v *View) setBridge(id nodeID, b Bridge) {
 	tiers := fastestTier(b.Tiers & v.tiers)
 	if b.NumTokens == 0 || b.NumTokens%v.tree.blockSize != 0 {
 		tiers = 0
 	}
-	previous := v.gaps[n]
+	previous := v.gaps[id]
 	if tiers == previous {
 		return
 	}
 	if previous == 0 {
+		n := v.tree.at(id)
 		if !n.isLinked() {
 			n.numBlocks = int32(b.NumTokens / v.tree.blockSize)
-			n.link(b.Parent)
+			v.tree.link(id, b.Parent)
 		}
-		n.ensureExtra().numBridges++
+		n.numBridges++
 	}
-	v.gaps[n] = tiers
-	v.refresh(n)
+	v.gaps[id] = tiers
+	v.refresh(id)
 	if tiers == 0 {
-		v.tree.releaseBridge(n)
+		v.tree.releaseBridge(id)
 	}
 }
 
 // releaseBridge drops one view's reference to a bridge. The last reference unlinks the node, unless it has copies.
-func (t *Tree) releaseBridge(n *node) {
-	n.extra.numBridges--
-	t.unlinkIfUnused(n)
+func (t *Tree) releaseBridge(id nodeID) {
+	t.at(id).numBridges--
+	t.unlinkIfUnused(id)
 }
 
-// recordGapsAround records n as a gap if the view lacks n. Otherwise it records n's parent, if that is missing.
-func (v *View) recordGapsAround(n *node) {
+// recordGapsAround records a chunk as a gap if the view lacks it. Otherwise it records the parent, if that is missing.
+func (v *View) recordGapsAround(id nodeID) {
 	if !v.tree.tracksGaps {
 		return
 	}
-	if v.heldTiers(n) == 0 && v.gaps[n] == 0 {
-		v.recordGap(n)
-	} else if parent := n.parent; parent != nil && v.heldTiers(parent) == 0 {
+	if v.heldTiers(id) == 0 && v.gaps[id] == 0 {
+		v.recordGap(id)
+	} else if parent := v.tree.at(id).parent; parent != 0 && v.heldTiers(parent) == 0 {
 		v.recordGap(parent)
 	}
 }
 
 // recordGap queues a missing chunk for BridgeNewGaps, unless the chunk is already recorded or has no children.
-func (v *View) recordGap(n *node) {
-	if _, recorded := v.gaps[n]; recorded || n.firstChild == nil {
+func (v *View) recordGap(id nodeID) {
+	n := v.tree.at(id)
+	if _, recorded := v.gaps[id]; recorded || n.firstChild == 0 {
 		return
 	}
 	if v.gaps == nil {
-		v.gaps = map[*node]routers.Tiers{}
+		v.gaps = map[nodeID]routers.Tiers{}
 	}
-	v.gaps[n] = 0
-	v.tree.newGaps = append(v.tree.newGaps, gap{view: v, node: n})
+	v.gaps[id] = 0
+	n.refs++
+	v.tree.newGaps = append(v.tree.newGaps, gap{view: v, node: id})
 }
 
 // numPublishedBridges returns the number of published chunks that the view's servers do not hold in its tiers.
 func (v *View) numPublishedBridges() (count int) {
-	for n, tiers := range v.gaps {
-		if tiers != 0 && v.heldTiers(n) == 0 && n.isPublishedIn(v) {
+	for id, tiers := range v.gaps {
+		if tiers != 0 && v.heldTiers(id) == 0 && v.publishes(id) {
 			count++
 		}
 	}

@@ -77,9 +77,12 @@ func TestBridges_AgreeWithReferenceModel(t *testing.T) {
 			setCopy(hash, "b", 0)
 		}
 		settle()
-		if len(tree.namespaces) > 0 || tree.HasGaps() || tree.Stats() != (Stats{}) {
-			t.Fatalf("seed %d: got %d namespaces and stats %+v without any copies, want an empty tree",
-				seed, len(tree.namespaces), tree.Stats())
+		for range retainedEpochs + 1 {
+			tree.AdvanceEpoch()
+		}
+		if numObjects(tree) > 0 || tree.HasGaps() || tree.Stats() != (Stats{}) {
+			t.Fatalf("seed %d: got %d objects and stats %+v without any copies, want an empty tree",
+				seed, numObjects(tree), tree.Stats())
 		}
 	}
 }

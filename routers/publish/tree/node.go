@@ -1,193 +1,181 @@
 package tree
 
 import (
-	"slices"
+	"strings"
 
+	"github.com/kvctrl/kvctrl/internal/osutil/slabmap"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// namespace holds the chunks of one model and tenant. A chunk and its parent share a namespace.
-type namespace struct {
-	namespaceKey
-	nodes map[string]*node // chunk hash -> node
-}
-
-// namespaceKey identifies a namespace by the Model and Salt of routers.ChunkID.
-type namespaceKey struct{ model, salt string }
+// nodeID identifies a node of a Tree. 0 means no node.
+type nodeID = slabmap.ID
 
 // node is one chunk of the prefix tree.
 //
 // A node without copies is a placeholder for the missing parent of other chunks, a bridge (see gaps.go), or a removed
-// chunk that a view's change log still refers to.
+// chunk that a change log or a gap queue still refers to. A removed chunk is unlisted, so the same chunk may have a
+// newer node.
 //
-// There is one node per cached chunk, so its size (96 bytes) dominates the publisher's memory. Fields
-// that most nodes do not need belong in nodeExtra.
+// There is one node per cached chunk, so a node has no pointers, and what most nodes do not need is in Tree.extras.
 type node struct {
-	namespace *namespace
-	hash      string   // raw bytes of the chunk hash
-	copies    *copySet // nil if no server holds the chunk
-
-	parent *node // nil for the first chunk of a prompt
+	parent nodeID // 0 for the first chunk of a prompt
 	// The children of a node form a doubly linked list.
-	firstChild, nextSibling, prevSibling *node
+	firstChild, nextSibling, prevSibling nodeID
 
-	// view, publishedAt and tiers are the chunk's publication in the first view that publishes the chunk. They are
-	// inlined instead of being a publication value, so that tiers and numBlocks share a word.
-	view        *View
+	copies    copySetID // 0 if no server holds the chunk
+	numBlocks int32     // number of router blocks; 0 if the chunk size is not a multiple of the block size
+	refs      uint32    // number of changes and queued gaps that refer to the node
+
+	// view, publishedAt and tiers are the chunk's publication in one view. Any others are in View.overflow.
+	view        viewID
 	publishedAt uint64
 	tiers       routers.Tiers
-
-	numBlocks int32      // number of router blocks; 0 if the chunk size is not a multiple of the block size
-	extra     *nodeExtra // nil until one of the optional fields is needed
+	hasExtra    bool
+	numBridges  int32 // number of views that have a bridge for the chunk
 }
 
 // nodeExtra holds the optional fields of a node.
 type nodeExtra struct {
-	publications []publication        // the chunk's publications in views other than node.view
-	tokens       routers.PackedTokens // set only if the source provides token IDs with each update
-	blockHashes  []uint64             // computed by the tree's BlockHasher when the chunk is first published
-	hashState    []byte               // the BlockHasher's state after the last block
-	numBridges   int32                // number of views that have a bridge for the chunk
-}
-
-// publication records that a view publishes a chunk. The zero value means that it does not.
-type publication struct {
-	view        *View
-	publishedAt uint64        // the view's position at which the chunk was published
-	tiers       routers.Tiers // the tiers in which the chunk is published now
-}
-
-// getOrCreate returns the node of a chunk hash. A new node is a placeholder.
-func (ns *namespace) getOrCreate(hash string) *node {
-	n := ns.nodes[hash]
-	if n == nil {
-		n = &node{namespace: ns, hash: hash}
-		ns.nodes[hash] = n
-	}
-	return n
-}
-
-// chunkID returns the ID under which the source reports the chunk.
-func (n *node) chunkID() routers.ChunkID {
-	return routers.ChunkID{Model: n.namespace.model, Salt: n.namespace.salt, Hash: n.hash}
+	tokens      routers.PackedTokens // set only if the source provides token IDs with each update
+	blockHashes []uint64             // computed by the tree's BlockHasher when the chunk is first published
+	hashState   []byte               // the BlockHasher's state after the last block
 }
 
 // isCached reports whether any server holds the chunk.
-func (n *node) isCached() bool { return n.copies != nil }
+func (n *node) isCached() bool { return n.copies != 0 }
 
 // isLinked reports whether the node is a cached chunk or a bridge, so that its parent and size are valid. A node that
 // is not linked is a placeholder.
-func (n *node) isLinked() bool { return n.isCached() || n.extra != nil && n.extra.numBridges > 0 }
+func (n *node) isLinked() bool { return n.isCached() || n.numBridges > 0 }
 
-// link attaches a placeholder to its parent, and creates a placeholder for the parent if necessary. An empty parentHash
-// leaves n as the first chunk of a prompt.
-func (n *node) link(parentHash string) {
-	if parentHash != "" {
-		n.attach(n.namespace.getOrCreate(parentHash))
+// namespace is the part of a routers.ChunkID that many chunks share. The rest is in the node's key.
+type namespace struct {
+	model, salt string
+	// hashSuffix is what follows the first slabmap.MaxHash bytes of the hash, usually the chunk's tags.
+	hashSuffix string
+}
+
+// splitID divides a chunk's ID into its namespace and the start of its hash.
+func splitID(id routers.ChunkID) (ns namespace, hash string) {
+	n := min(len(id.Hash), slabmap.MaxHash)
+	return namespace{model: id.Model, salt: id.Salt, hashSuffix: id.Hash[n:]}, id.Hash[:n]
+}
+
+func (t *Tree) at(id nodeID) *node { return t.nodes.At(id) }
+
+// find returns the node of a chunk, or 0.
+func (t *Tree) find(chunk routers.ChunkID) nodeID {
+	ns, hash := splitID(chunk)
+	scope, known := t.namespaces.ids[ns]
+	if !known {
+		return 0
+	}
+	id, _ := t.nodes.Find(slabmap.KeyOf(scope, hash))
+	return id
+}
+
+// getOrCreate returns the node of a chunk. A new node is a placeholder.
+func (t *Tree) getOrCreate(chunk routers.ChunkID) nodeID {
+	id := t.find(chunk)
+	if id == 0 {
+		ns, hash := splitID(chunk)
+		id, _ = t.nodes.Insert(slabmap.KeyOf(t.namespaces.acquire(ns, func() namespace { return ns }), hash))
+	}
+	return id
+}
+
+// deleteIfUnused removes a placeholder that has no children from the tree.
+func (t *Tree) deleteIfUnused(id nodeID) {
+	if n := t.at(id); !n.isLinked() && n.firstChild == 0 {
+		t.nodes.Unlist(id)
+		t.freeIfUnreferenced(id)
 	}
 }
 
-// parentHash returns the hash of the preceding chunk, or "" if the node has no parent.
-func (n *node) parentHash() string {
-	if n.parent == nil {
-		return ""
-	}
-	return n.parent.hash
+// release drops a reference that was counted in node.refs.
+func (t *Tree) release(id nodeID) {
+	t.at(id).refs--
+	t.freeIfUnreferenced(id)
 }
 
-// ensureExtra returns the node's optional fields, and allocates them on first use.
-func (n *node) ensureExtra() *nodeExtra {
-	if n.extra == nil {
-		n.extra = &nodeExtra{}
+func (t *Tree) freeIfUnreferenced(id nodeID) {
+	if n := t.at(id); n.refs == 0 && !t.nodes.Listed(id) {
+		if n.hasExtra {
+			delete(t.extras, id)
+		}
+		t.namespaces.release(t.nodes.Key(id).Scope())
+		t.nodes.Delete(id)
 	}
-	return n.extra
 }
 
-// tokens returns the token IDs that came with the chunk's last update, if any.
-func (n *node) tokens() routers.PackedTokens {
-	if n.extra == nil {
-		return routers.PackedTokens{}
-	}
-	return n.extra.tokens
+// namespaceOf returns the namespace of a node.
+func (t *Tree) namespaceOf(id nodeID) *namespace { return t.namespaces.get(t.nodes.Key(id).Scope()) }
+
+// appendHash writes the hash of a node's chunk to b, and returns it. The hashes in one builder share their memory.
+func (t *Tree) appendHash(b *strings.Builder, id nodeID) string {
+	start := b.Len()
+	b.Write(t.nodes.Key(id).Hash())
+	b.WriteString(t.namespaceOf(id).hashSuffix)
+	return b.String()[start:]
 }
 
-// blockHashes returns the block hashes that the tree's BlockHasher computed, if any.
-func (n *node) blockHashes() []uint64 {
-	if n.extra == nil {
-		return nil
-	}
-	return n.extra.blockHashes
+// chunkID returns the ID under which the source reports a chunk.
+func (t *Tree) chunkID(id nodeID) routers.ChunkID {
+	ns := t.namespaceOf(id)
+	return routers.ChunkID{Model: ns.model, Salt: ns.salt, Hash: string(t.nodes.Key(id).Hash()) + ns.hashSuffix}
 }
 
-// attach makes n a child of parent.
-func (n *node) attach(parent *node) {
-	n.parent = parent
-	n.nextSibling = parent.firstChild
-	if n.nextSibling != nil {
-		n.nextSibling.prevSibling = n
+// hasParent reports whether a node's parent has the given hash, which is "" for no parent.
+func (t *Tree) hasParent(id nodeID, hash string) bool {
+	parent := t.at(id).parent
+	if parent == 0 {
+		return hash == ""
 	}
-	parent.firstChild = n
+	ns, start := splitID(routers.ChunkID{Hash: hash})
+	return string(t.nodes.Key(parent).Hash()) == start && t.namespaceOf(parent).hashSuffix == ns.hashSuffix
 }
 
-// detach removes n from its parent's children.
-func (n *node) detach() {
+// link makes a placeholder the child of its parent, and creates a placeholder for the parent if necessary. An empty
+// parentHash leaves the node as the first chunk of a prompt.
+func (t *Tree) link(id nodeID, parentHash string) {
+	if parentHash == "" {
+		return
+	}
+	n, ns := t.at(id), t.namespaceOf(id)
+	n.parent = t.getOrCreate(routers.ChunkID{Model: ns.model, Salt: ns.salt, Hash: parentHash})
+	parent := t.at(n.parent)
+	if n.nextSibling = parent.firstChild; n.nextSibling != 0 {
+		t.at(n.nextSibling).prevSibling = id
+	}
+	parent.firstChild = id
+}
+
+// detach removes a node from its parent's children.
+func (t *Tree) detach(n *node) {
 	switch {
-	case n.prevSibling != nil:
-		n.prevSibling.nextSibling = n.nextSibling
-	case n.parent != nil:
-		n.parent.firstChild = n.nextSibling
+	case n.prevSibling != 0:
+		t.at(n.prevSibling).nextSibling = n.nextSibling
+	case n.parent != 0:
+		t.at(n.parent).firstChild = n.nextSibling
 	}
-	if n.nextSibling != nil {
-		n.nextSibling.prevSibling = n.prevSibling
+	if n.nextSibling != 0 {
+		t.at(n.nextSibling).prevSibling = n.prevSibling
 	}
-	n.parent = nil
-	n.nextSibling = nil
-	n.prevSibling = nil
+	n.parent, n.nextSibling, n.prevSibling = 0, 0, 0
 }
 
-// publicationIn returns the chunk's publication in v, or the zero value.
-func (n *node) publicationIn(v *View) publication {
-	if n.view == v {
-		return publication{view: v, publishedAt: n.publishedAt, tiers: n.tiers}
+// extra returns the optional fields of a node.
+func (t *Tree) extra(id nodeID) nodeExtra {
+	if !t.at(id).hasExtra {
+		return nodeExtra{}
 	}
-	if i := n.extraPublicationIndex(v); i >= 0 {
-		return n.extra.publications[i]
-	}
-	return publication{}
+	return *t.extras[id]
 }
 
-// isPublishedIn reports whether v currently publishes the chunk.
-func (n *node) isPublishedIn(v *View) bool { return n.publicationIn(v).view != nil }
-
-// setPublication adds or replaces the chunk's publication in p.view.
-func (n *node) setPublication(p publication) {
-	if i := n.extraPublicationIndex(p.view); i >= 0 {
-		n.extra.publications[i] = p
-	} else if n.view == nil || n.view == p.view {
-		n.view = p.view
-		n.publishedAt = p.publishedAt
-		n.tiers = p.tiers
-	} else {
-		extra := n.ensureExtra()
-		extra.publications = append(extra.publications, p)
+// editExtra returns the optional fields of a node for modification, and allocates them on first use.
+func (t *Tree) editExtra(id nodeID) *nodeExtra {
+	if n := t.at(id); !n.hasExtra {
+		n.hasExtra, t.extras[id] = true, &nodeExtra{}
 	}
-}
-
-// clearPublication removes the chunk's publication in v, if there is one.
-func (n *node) clearPublication(v *View) {
-	if n.view == v {
-		n.view = nil
-		n.publishedAt = 0
-		n.tiers = 0
-	} else if i := n.extraPublicationIndex(v); i >= 0 {
-		n.extra.publications = slices.Delete(n.extra.publications, i, i+1)
-	}
-}
-
-// extraPublicationIndex returns the index of v in n.extra.publications, or -1.
-func (n *node) extraPublicationIndex(v *View) int {
-	if n.extra == nil {
-		return -1
-	}
-	return slices.IndexFunc(n.extra.publications, func(p publication) bool { return p.view == v })
+	return t.extras[id]
 }

@@ -3,7 +3,9 @@ package tree
 import (
 	"cmp"
 	"slices"
+	"strings"
 
+	"github.com/kvctrl/kvctrl/internal/osutil/slabmap"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -53,8 +55,10 @@ func (v *View) Read(from uint64, resync bool, maxTokens int, into []Item) (items
 	changed, next := v.changedSince(from, maxTokens)
 	start := len(into)
 	into = slices.Grow(into, len(changed))
+	var hashes strings.Builder
+	hashes.Grow(2 * slabmap.MaxHash * len(changed))
 	for _, c := range changed {
-		if item := v.itemFor(c, resync, next); item.First|item.Stored|item.Last != 0 {
+		if item := v.itemFor(c, resync, next, &hashes); item.First|item.Stored|item.Last != 0 {
 			into = append(into, item)
 		}
 	}
@@ -64,7 +68,7 @@ func (v *View) Read(from uint64, resync bool, maxTokens int, into []Item) (items
 
 // changedChunk is a chunk that changed after a reader's position.
 type changedChunk struct {
-	node        *node
+	node        nodeID
 	readerTiers routers.Tiers // the tiers in which the chunk was published at the reader's position
 }
 
@@ -73,7 +77,7 @@ type changedChunk struct {
 func (v *View) changedSince(from uint64, maxTokens int) (changed []changedChunk, next uint64) {
 	entries := v.entries[v.searchEntries(from+1):]
 	changes := v.changes[v.searchChanges(from+1):]
-	seen := map[*node]bool{}
+	seen := map[nodeID]bool{}
 	next = from
 	for size := 0; size < maxTokens; {
 		var c changedChunk
@@ -92,35 +96,50 @@ func (v *View) changedSince(from uint64, maxTokens int) (changed []changedChunk,
 		default:
 			return changed, v.end
 		}
-		if c.node == nil || seen[c.node] {
+		if c.node == 0 || seen[c.node] {
 			continue
 		}
 		seen[c.node] = true
 		changed = append(changed, c)
-		if blocks := int(c.node.numBlocks); c.node.isLinked() {
-			size += max(blocks*v.tree.blockSize, 1)
-		} else {
-			size += max(blocks, 1) // a removal has block hashes but no token IDs
-		}
+		size += max(v.eventSize(c.node), 1)
 	}
 	return changed, next
 }
 
+// eventSize returns the number of token IDs in a chunk's events. A removal has only block hashes, and counts those.
+func (v *View) eventSize(id nodeID) int {
+	if v.retired != nil {
+		return v.retired[id].Blocks
+	}
+	n := v.tree.at(id)
+	if n.isLinked() {
+		return int(n.numBlocks) * v.tree.blockSize
+	}
+	return int(n.numBlocks)
+}
+
+// describe returns an Item that identifies a chunk, without any events. Its hash is written to hashes.
+func (t *Tree) describe(id nodeID, hashes *strings.Builder) Item {
+	ns := t.namespaceOf(id)
+	return Item{
+		Model: ns.model, Salt: ns.salt, Hash: t.appendHash(hashes, id),
+		Blocks: int(t.at(id).numBlocks), Names: t.extra(id).blockHashes,
+	}
+}
+
 // itemFor returns the events that bring a reader to the chunk's state at position next.
-func (v *View) itemFor(c changedChunk, resync bool, next uint64) Item {
-	n := c.node
-	current := n.publicationIn(v)
+func (v *View) itemFor(c changedChunk, resync bool, next uint64, hashes *strings.Builder) (item Item) {
+	t := v.tree
+	var current publication
+	if v.retired != nil {
+		item = *v.retired[c.node]
+	} else {
+		item, current = t.describe(c.node, hashes), v.publicationOf(c.node)
+	}
 	if current.publishedAt > next {
 		current = publication{} // the chunk was published again later; a later Read stores it
 	}
-	item := Item{
-		Model:       n.namespace.model,
-		Salt:        n.namespace.salt,
-		Hash:        n.hash,
-		Blocks:      int(n.numBlocks),
-		Names:       n.blockHashes(),
-		publishedAt: current.publishedAt,
-	}
+	item.publishedAt = current.publishedAt
 	// Where possible, stores precede removals, so that the router never loses a chunk that changes tiers.
 	switch {
 	case resync && (v.bestTierOnly || current.tiers == 0):
@@ -137,11 +156,11 @@ func (v *View) itemFor(c changedChunk, resync bool, next uint64) Item {
 		item.Last = c.readerTiers &^ current.tiers
 	}
 	if item.Stored != 0 {
-		item.Text = n.tokens()
-		if parent := n.parent; parent != nil {
-			item.Parent = parent.hash
-			item.ParentBlocks = int(parent.numBlocks)
-			item.ParentNames = parent.blockHashes()
+		item.Text = t.extra(c.node).tokens
+		if parent := t.at(c.node).parent; parent != 0 {
+			item.Parent = t.appendHash(hashes, parent)
+			item.ParentBlocks = int(t.at(parent).numBlocks)
+			item.ParentNames = t.extra(parent).blockHashes
 		}
 	}
 	return item

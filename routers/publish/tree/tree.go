@@ -3,6 +3,7 @@ package tree
 import (
 	"cmp"
 
+	"github.com/kvctrl/kvctrl/internal/osutil/slabmap"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -14,10 +15,14 @@ type Tree struct {
 	hasher     BlockHasher // nil if block hashes do not have to match vLLM's
 	loadTokens TokenLoader // nil if updates carry their token IDs
 
-	namespaces map[namespaceKey]*namespace // all chunks, by model and tenant
-	servers    map[string]*server          // servers that have copies or views, by ID
-	views      []*View                     // all open views
-	interner   copyInterner
+	nodes      slabmap.Map[node] // the scope of a key is the number of the chunk's namespace
+	extras     map[nodeID]*nodeExtra
+	namespaces interner[namespace, namespace]
+	copySets   copyInterner
+	servers    map[string]*server // servers that have copies or views, by ID
+	views      []*View            // all open views
+	lastViewID viewID
+	scratch    []nodeID // reused by walks over a subtree
 
 	numChunks     int // chunks that have at least one copy
 	numMisaligned int // chunks whose size is not a multiple of blockSize
@@ -56,7 +61,7 @@ func NewLazy(blockSize int, hasher BlockHasher, load TokenLoader) *Tree {
 		blockSize:  blockSize,
 		hasher:     hasher,
 		loadTokens: load,
-		namespaces: map[namespaceKey]*namespace{},
+		extras:     map[nodeID]*nodeExtra{},
 		servers:    map[string]*server{},
 		maxChanges: defaultMaxChanges,
 	}
@@ -78,36 +83,30 @@ func (t *Tree) Update(chunks []routers.Chunk) {
 
 // updateChunk inserts, changes or removes one chunk, according to its copies.
 func (t *Tree) updateChunk(c *routers.Chunk) {
-	key := namespaceKey{model: c.Model, salt: c.Salt}
-	copies := t.interner.intern(c.Copies)
-	var n *node
-	if ns := t.namespaces[key]; ns != nil {
-		n = ns.nodes[c.Hash]
-	}
+	copies := t.copySets.acquire(c.Copies)
+	id := t.find(c.ChunkID)
+	isCached := id != 0 && t.at(id).isCached()
 	// A hash determines its parent. If a source reports another parent anyway, the chunk is replaced.
-	if n != nil && n.isCached() && (copies == nil || n.parentHash() != c.Parent) {
-		t.remove(n)
+	if isCached && (copies == 0 || !t.hasParent(id, c.Parent)) {
+		t.remove(id)
+		isCached = false
 	}
-	if copies == nil {
+	if copies == 0 {
 		return
 	}
-	if n == nil || !n.isCached() {
-		n = t.insert(key, c)
+	if !isCached {
+		id = t.insert(c)
 	}
 	if c.Text.Len() > 0 {
-		n.ensureExtra().tokens = c.Text
+		t.editExtra(id).tokens = c.Text
 	}
-	t.setCopies(n, copies)
+	t.setCopies(id, copies)
 }
 
 // insert adds a chunk to the tree, without its copies.
-func (t *Tree) insert(key namespaceKey, c *routers.Chunk) *node {
-	ns := t.namespaces[key]
-	if ns == nil {
-		ns = &namespace{namespaceKey: key, nodes: map[string]*node{}}
-		t.namespaces[key] = ns
-	}
-	n := ns.getOrCreate(c.Hash)
+func (t *Tree) insert(c *routers.Chunk) nodeID {
+	id := t.getOrCreate(c.ChunkID)
+	n := t.at(id)
 	n.numBlocks = 0
 	if numTokens := cmp.Or(c.Text.Len(), c.NumTokens); numTokens%t.blockSize == 0 {
 		n.numBlocks = int32(numTokens / t.blockSize)
@@ -117,66 +116,59 @@ func (t *Tree) insert(key namespaceKey, c *routers.Chunk) *node {
 		t.numMisaligned++
 	}
 	if !n.isLinked() {
-		n.link(c.Parent)
+		t.link(id, c.Parent)
 	}
-	return n
+	return id
 }
 
 // remove retracts a chunk from all views and removes it. If the chunk has children, its node remains as
 // a placeholder.
-func (t *Tree) remove(n *node) {
-	t.setCopies(n, nil)
+func (t *Tree) remove(id nodeID) {
+	t.setCopies(id, 0)
+	n := t.at(id)
 	t.numChunks--
 	if n.numBlocks == 0 {
 		t.numMisaligned--
 	}
-	if n.extra != nil {
-		n.extra.tokens = routers.PackedTokens{} // a change log may keep the node for minutes
+	if n.hasExtra {
+		t.extras[id].tokens = routers.PackedTokens{} // a change log may keep the node for minutes
 	}
-	t.unlinkIfUnused(n)
+	t.unlinkIfUnused(id)
 }
 
 // unlinkIfUnused turns a node without copies and bridges into a placeholder, or deletes it if it has no children.
-func (t *Tree) unlinkIfUnused(n *node) {
+func (t *Tree) unlinkIfUnused(id nodeID) {
+	n := t.at(id)
 	if n.isLinked() {
 		return
 	}
 	parent := n.parent
-	n.detach()
-	t.deleteIfUnused(n)
-	if parent != nil {
+	t.detach(n)
+	t.deleteIfUnused(id)
+	if parent != 0 && parent != id {
 		t.deleteIfUnused(parent)
 	}
 }
 
-// deleteIfUnused deletes a placeholder that has no children.
-func (t *Tree) deleteIfUnused(n *node) {
-	if n.isLinked() || n.firstChild != nil {
+// setCopies replaces the copies of a chunk and refreshes the views of the servers whose copy changed. It takes over
+// the caller's reference to the set.
+func (t *Tree) setCopies(id nodeID, set copySetID) {
+	n := t.at(id)
+	defer t.copySets.release(n.copies)
+	if n.copies == set {
 		return
 	}
-	ns := n.namespace
-	delete(ns.nodes, n.hash)
-	if len(ns.nodes) == 0 {
-		delete(t.namespaces, ns.namespaceKey)
-	}
-}
-
-// setCopies replaces the copies of a chunk and refreshes the views of the servers whose copy changed.
-func (t *Tree) setCopies(n *node, copies *copySet) {
-	previous := n.copies
-	if previous == copies {
-		return
-	}
-	n.copies = copies
-	for _, c := range previous.list() {
+	previous, copies := t.copySets.get(n.copies), t.copySets.get(set)
+	n.copies = set
+	for _, c := range previous {
 		if copies.tiersOn(c.Server) == 0 {
 			s := t.servers[c.Server]
 			s.numCopies--
-			s.refresh(n)
+			s.refresh(id)
 			t.deleteServerIfUnused(c.Server)
 		}
 	}
-	for _, c := range copies.list() {
+	for _, c := range copies {
 		previousTiers := previous.tiersOn(c.Server)
 		if previousTiers == c.Tiers {
 			continue
@@ -185,14 +177,17 @@ func (t *Tree) setCopies(n *node, copies *copySet) {
 		if previousTiers == 0 {
 			s.numCopies++
 		}
-		s.refresh(n)
+		s.refresh(id)
 	}
 }
 
+// copiesOf returns the copies of a chunk.
+func (t *Tree) copiesOf(id nodeID) copySet { return t.copySets.get(t.at(id).copies) }
+
 // refresh updates the publication of a chunk in all views of the server.
-func (s *server) refresh(n *node) {
+func (s *server) refresh(id nodeID) {
 	for _, v := range s.views {
-		v.refresh(n)
+		v.refresh(id)
 	}
 }
 
@@ -215,26 +210,27 @@ func (t *Tree) deleteServerIfUnused(id string) {
 
 // computeBlockHashes runs the BlockHasher for a chunk whose parent is published, unless it has already run. It
 // returns false if the chunk's token IDs are not available.
-func (t *Tree) computeBlockHashes(n *node) bool {
-	if t.hasher == nil || n.blockHashes() != nil {
+func (t *Tree) computeBlockHashes(id nodeID) bool {
+	if t.hasher == nil || t.extra(id).blockHashes != nil {
 		return true
 	}
 	// vLLM also hashes the salt and the LoRA adapter, so the BlockHasher's result would not match the engine's.
-	if _, adapter := routers.SplitLoRATag(n.namespace.model); adapter != "" || n.namespace.salt != "" {
+	ns := t.namespaceOf(id)
+	if _, adapter := routers.SplitLoRATag(ns.model); adapter != "" || ns.salt != "" {
 		return true
 	}
-	tokens := n.tokens()
+	tokens := t.extra(id).tokens
 	if tokens.Len() == 0 && t.loadTokens != nil {
-		tokens, _ = t.loadTokens(n.chunkID())
+		tokens, _ = t.loadTokens(t.chunkID(id))
 	}
 	if tokens.Len() == 0 {
 		return false
 	}
 	var parentState []byte
-	if n.parent != nil {
-		parentState = n.parent.extra.hashState
+	if parent := t.at(id).parent; parent != 0 {
+		parentState = t.extra(parent).hashState
 	}
-	extra := n.ensureExtra()
+	extra := t.editExtra(id)
 	extra.blockHashes, extra.hashState = t.hasher(parentState, tokens)
 	return true
 }

@@ -234,8 +234,8 @@ func TestView_ReaderConvergesToChunksWithCompletePrefix(t *testing.T) {
 				clear(f.copies[hash])
 				tree.Update([]routers.Chunk{f.chunk(hash)})
 			}
-			if len(tree.namespaces)+len(tree.servers)+tree.numChunks != 0 {
-				t.Errorf("got %d namespaces, %d servers and %d chunks, want an empty tree", len(tree.namespaces),
+			if numObjects(tree)+len(tree.servers)+tree.numChunks != 0 {
+				t.Errorf("got %d objects, %d servers and %d chunks, want an empty tree", numObjects(tree),
 					len(tree.servers), tree.numChunks)
 			}
 		})
@@ -329,7 +329,7 @@ func TestUpdate_ReplacesRetainedTokenIDs(t *testing.T) {
 	tree.Update([]routers.Chunk{c})
 	c.Text = zeroTokens(16)
 	tree.Update([]routers.Chunk{c})
-	if kept := tree.namespaces[namespaceKey{model: "m"}].nodes["a"].tokens(); &kept.Packed[0] != &c.Text.Packed[0] {
+	if kept := tree.extra(tree.find(c.ChunkID)).tokens; &kept.Packed[0] != &c.Text.Packed[0] {
 		t.Error("got the token IDs of the first update, want those of the second")
 	}
 }
@@ -374,7 +374,7 @@ func TestRead_RemovalsCountTowardBatchSize(t *testing.T) {
 
 // The publisher's share of the memory budget depends on this bound. It includes the 32-byte hash.
 func TestUpdate_UsesBoundedMemoryPerChunk(t *testing.T) {
-	const numChunks, maxBytesPerChunk = 50_000, 220
+	const numChunks, maxBytesPerChunk = 30_000, 130 // A larger tree would move its nodes off the heap.
 	liveHeap := func() int64 {
 		var stats runtime.MemStats
 		runtime.GC()
@@ -418,5 +418,52 @@ func TestUpdate_WithholdsSubtreeIfHasherLacksTokenIDs(t *testing.T) {
 	}
 	if got := v.Published(); got != 1 {
 		t.Errorf("got %d published chunks, want only the first", got)
+	}
+}
+
+// numObjects counts what the tree must release by itself, because the garbage collector cannot.
+func numObjects(t *Tree) int {
+	return t.nodes.Len() + len(t.extras) + len(t.namespaces.ids) + len(t.copySets.sets.ids)
+}
+
+// A closed view still yields its removals after the nodes of its chunks have been reused. The hashes are longer than a
+// node's key, as they are with tags.
+func TestClose_KeepsRemovalsWhenNodesAreReused(t *testing.T) {
+	tree, v := NewLazy(16, nil, nil), NewView("s", allTiers, false)
+	tree.Open(v)
+	hash := func(i int) string { return fmt.Sprintf("%032d tags %d", i, i%2) }
+	update := func(i int, tiers routers.Tiers) {
+		c := routers.Chunk{ChunkID: routers.ChunkID{Model: fmt.Sprint("m", i/10), Hash: hash(i)}, NumTokens: 256,
+			Copies: []routers.Copy{{Server: "s", Tiers: tiers}}}
+		if i%10 > 0 {
+			c.Parent = hash(i - 1)
+		}
+		tree.Update([]routers.Chunk{c})
+	}
+	for i := range 10 {
+		update(i, routers.CPU)
+	}
+	if items, _ := v.Read(0, false, 1<<20, nil); len(items) != 10 || items[9].Parent != hash(8) {
+		t.Fatalf("got %+v, want a prompt of 10 chunks", items)
+	}
+	update(9, 0)
+	tree.Close(v)
+	for i := range 10 {
+		update(i, 0)
+	}
+	if numObjects(tree) != 0 {
+		t.Errorf("the closed view keeps %d objects alive", numObjects(tree))
+	}
+	for i := 10; i < 20; i++ {
+		update(i, routers.CPU)
+	}
+	items, _ := v.Read(0, true, 1<<20, nil)
+	for i, item := range items {
+		if item.Model != "m0" || item.Hash != hash(i) || item.Blocks != 16 || item.First == 0 || item.Stored != 0 {
+			t.Errorf("got %+v, want the removal of chunk %d", item, i)
+		}
+	}
+	if len(items) != 10 {
+		t.Errorf("got %d removals, want 10", len(items))
 	}
 }

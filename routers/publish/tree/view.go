@@ -3,6 +3,7 @@ package tree
 import (
 	"cmp"
 	"slices"
+	"strings"
 
 	"github.com/kvctrl/kvctrl/routers"
 )
@@ -17,6 +18,9 @@ const (
 	minTombstones = 64
 )
 
+// viewID identifies a view in its tree. IDs are not reused, and 0 means no view.
+type viewID uint32
+
 // View is the set of chunks that are published for one server or multi-node engine, with the tiers of each chunk.
 //
 // Every publication, tier change and retraction gets the next position. A chunk is published after its
@@ -26,28 +30,41 @@ type View struct {
 	tiers        routers.Tiers // the tiers that the view includes
 	bestTierOnly bool          // publish only the fastest tier of each chunk; see NewView
 	tree         *Tree         // nil until Tree.Open
-	end          uint64        // the last position that was assigned
+	id           viewID
+	end          uint64 // the last position that was assigned
 
 	entries       []entry // published chunks, by position
 	numTombstones int     // entries whose chunk was retracted
 
-	gaps map[*node]routers.Tiers // gap -> the tier of its bridge, or 0 if it has none
+	// overflow holds the publications of the chunks whose node is occupied by another view's publication.
+	overflow map[nodeID]publication
+
+	gaps map[nodeID]routers.Tiers // gap -> the tier of its bridge, or 0 if it has none
 
 	changes     []change // recent tier changes and retractions, by position
 	truncatedAt uint64   // position of the last change that was discarded
+
+	// retired is set by Close, and describes the chunks in entries and changes. Their nodes may have been reused.
+	retired map[nodeID]*Item
 }
 
-// entry records the position at which a chunk was published. node is nil if the chunk was retracted since.
+// publication records that a view publishes a chunk. The zero value means that it does not.
+type publication struct {
+	publishedAt uint64        // the view's position at which the chunk was published
+	tiers       routers.Tiers // the tiers in which the chunk is published now
+}
+
+// entry records the position at which a chunk was published. node is 0 if the chunk was retracted since.
 type entry struct {
 	position uint64
-	node     *node
+	node     nodeID
 }
 
 // change records that a published chunk changed its tiers or was retracted.
 type change struct {
 	position      uint64 // position of the change itself
-	node          *node
-	publishedAt   uint64        // position of the publication that changed
+	publishedAt   uint64 // position of the publication that changed
+	node          nodeID
 	previousTiers routers.Tiers // the tiers in which the chunk was published before the change
 	epoch         uint32        // Tree.epoch at the time of the change
 }
@@ -71,7 +88,8 @@ func NewMultiNodeView(servers []string, tiers routers.Tiers, bestTierOnly bool) 
 func (t *Tree) Open(views ...*View) {
 	toFill := map[string][]*View{} // server ID -> new views
 	for _, v := range views {
-		v.tree = t
+		t.lastViewID++
+		v.tree, v.id = t, t.lastViewID
 		t.views = append(t.views, v)
 		for _, id := range v.servers {
 			s := t.getOrCreateServer(id)
@@ -84,18 +102,17 @@ func (t *Tree) Open(views ...*View) {
 	if len(toFill) == 0 {
 		return
 	}
-	for _, ns := range t.namespaces {
-		for _, n := range ns.nodes {
-			if n.parent != nil && !t.tracksGaps {
-				continue
-			}
-			for _, c := range n.copies.list() {
-				for _, v := range toFill[c.Server] {
-					if n.parent == nil {
-						v.refresh(n)
-					} else if v.heldTiers(n) != 0 {
-						v.recordGapsAround(n)
-					}
+	for id := nodeID(1); id < t.nodes.Limit(); id++ {
+		isRoot := t.at(id).parent == 0
+		if !isRoot && !t.tracksGaps {
+			continue
+		}
+		for _, c := range t.copiesOf(id) {
+			for _, v := range toFill[c.Server] {
+				if isRoot {
+					v.refresh(id)
+				} else if v.heldTiers(id) != 0 {
+					v.recordGapsAround(id)
 				}
 			}
 		}
@@ -105,17 +122,32 @@ func (t *Tree) Open(views ...*View) {
 // Close stops updating a view. A reader that then resynchronizes from position 0 receives a removal for
 // every chunk that the view published.
 func (t *Tree) Close(v *View) {
+	if v.tree != t || v.retired != nil {
+		return
+	}
+	retired := make(map[nodeID]*Item, v.Published())
+	var hashes strings.Builder
+	retire := func(id nodeID) {
+		if retired[id] == nil {
+			retired[id] = new(t.describe(id, &hashes))
+		}
+	}
 	for _, e := range v.entries {
-		if e.node != nil {
-			e.node.clearPublication(v)
+		if e.node != 0 {
+			retire(e.node)
+			v.clearPublication(e.node)
 		}
 	}
-	for n, bridgeTiers := range v.gaps {
+	for _, c := range v.changes {
+		retire(c.node)
+		t.release(c.node)
+	}
+	for id, bridgeTiers := range v.gaps {
 		if bridgeTiers != 0 {
-			t.releaseBridge(n)
+			t.releaseBridge(id)
 		}
 	}
-	v.gaps = nil
+	v.retired, v.gaps, v.overflow = retired, nil, nil
 	t.numChanges -= len(v.changes)
 	isClosed := func(other *View) bool { return other == v }
 	t.views = slices.DeleteFunc(t.views, isClosed)
@@ -127,36 +159,70 @@ func (t *Tree) Close(v *View) {
 	}
 }
 
+// publicationOf returns the view's publication of a chunk, or the zero value.
+func (v *View) publicationOf(id nodeID) publication {
+	if n := v.tree.at(id); n.view == v.id {
+		return publication{publishedAt: n.publishedAt, tiers: n.tiers}
+	}
+	return v.overflow[id]
+}
+
+// publishes reports whether the view currently publishes a chunk.
+func (v *View) publishes(id nodeID) bool { return v.publicationOf(id).tiers != 0 }
+
+// setPublication adds or replaces the view's publication of a chunk.
+func (v *View) setPublication(id nodeID, p publication) {
+	if n := v.tree.at(id); n.view == 0 || n.view == v.id {
+		n.view, n.publishedAt, n.tiers = v.id, p.publishedAt, p.tiers
+		delete(v.overflow, id)
+		return
+	}
+	if v.overflow == nil {
+		v.overflow = map[nodeID]publication{}
+	}
+	v.overflow[id] = p
+}
+
+// clearPublication removes the view's publication of a chunk, if there is one.
+func (v *View) clearPublication(id nodeID) {
+	if n := v.tree.at(id); n.view == v.id {
+		n.view, n.publishedAt, n.tiers = 0, 0, 0
+	}
+	delete(v.overflow, id)
+}
+
 // refresh publishes, retracts or changes a chunk so that the view matches the chunk's current copies. Publishing or
 // retracting a chunk also publishes or retracts its descendants.
-func (v *View) refresh(n *node) {
-	v.recordGapsAround(n)
-	current := n.publicationIn(v)
-	desired := v.desiredTiers(n)
+func (v *View) refresh(id nodeID) {
+	v.recordGapsAround(id)
+	current := v.publicationOf(id)
+	desired := v.desiredTiers(id)
 	switch {
 	case current.tiers == desired:
 		// The publication is up to date.
 	case current.tiers == 0:
-		v.publishSubtree(n)
+		v.publishSubtree(id)
 	case desired == 0:
-		v.retractSubtree(n)
+		v.retractSubtree(id)
 	default:
-		v.logChange(n)
-		n.setPublication(publication{view: v, publishedAt: current.publishedAt, tiers: desired})
+		v.logChange(id)
+		v.setPublication(id, publication{publishedAt: current.publishedAt, tiers: desired})
 	}
 }
 
 // heldTiers returns the view's tiers in which its servers hold a chunk.
-func (v *View) heldTiers(n *node) routers.Tiers { return n.copies.commonTiers(v.servers) & v.tiers }
+func (v *View) heldTiers(id nodeID) routers.Tiers {
+	return v.tree.copiesOf(id).commonTiers(v.servers) & v.tiers
+}
 
 // desiredTiers returns the tiers in which the view should publish a chunk, or 0.
-func (v *View) desiredTiers(n *node) routers.Tiers {
-	if n.numBlocks == 0 || n.parent != nil && !n.parent.isPublishedIn(v) {
+func (v *View) desiredTiers(id nodeID) routers.Tiers {
+	if n := v.tree.at(id); n.numBlocks == 0 || n.parent != 0 && !v.publishes(n.parent) {
 		return 0
 	}
-	tiers := v.heldTiers(n)
+	tiers := v.heldTiers(id)
 	if tiers == 0 {
-		return v.gaps[n]
+		return v.gaps[id]
 	}
 	if v.bestTierOnly {
 		return fastestTier(tiers)
@@ -168,41 +234,46 @@ func (v *View) desiredTiers(n *node) routers.Tiers {
 func fastestTier(tiers routers.Tiers) routers.Tiers { return tiers & -tiers }
 
 // publishSubtree publishes root and the descendants that were waiting for it, parents first.
-func (v *View) publishSubtree(root *node) {
-	for stack := []*node{root}; len(stack) > 0; {
-		n := stack[len(stack)-1]
+func (v *View) publishSubtree(root nodeID) {
+	t := v.tree
+	stack := append(t.scratch[:0], root)
+	for len(stack) > 0 {
+		id := stack[len(stack)-1]
 		stack = stack[:len(stack)-1]
-		tiers := v.desiredTiers(n)
-		if tiers == 0 || !v.tree.computeBlockHashes(n) {
+		tiers := v.desiredTiers(id)
+		if tiers == 0 || !t.computeBlockHashes(id) {
 			continue
 		}
 		v.end++
-		v.entries = append(v.entries, entry{position: v.end, node: n})
-		n.setPublication(publication{view: v, publishedAt: v.end, tiers: tiers})
-		for child := n.firstChild; child != nil; child = child.nextSibling {
+		v.entries = append(v.entries, entry{position: v.end, node: id})
+		v.setPublication(id, publication{publishedAt: v.end, tiers: tiers})
+		for child := t.at(id).firstChild; child != 0; child = t.at(child).nextSibling {
 			stack = append(stack, child)
 		}
 	}
+	t.scratch = stack
 }
 
 // retractSubtree retracts root and its published descendants, children first.
-func (v *View) retractSubtree(root *node) {
-	subtree := []*node{root}
+func (v *View) retractSubtree(root nodeID) {
+	t := v.tree
+	subtree := append(t.scratch[:0], root)
 	for i := 0; i < len(subtree); i++ {
-		for child := subtree[i].firstChild; child != nil; child = child.nextSibling {
-			if child.isPublishedIn(v) {
+		for child := t.at(subtree[i]).firstChild; child != 0; child = t.at(child).nextSibling {
+			if v.publishes(child) {
 				subtree = append(subtree, child)
 			}
 		}
 	}
-	for _, n := range slices.Backward(subtree) {
-		v.logChange(n)
-		v.entries[v.searchEntries(n.publicationIn(v).publishedAt)].node = nil
+	for _, id := range slices.Backward(subtree) {
+		v.logChange(id)
+		v.entries[v.searchEntries(v.publicationOf(id).publishedAt)].node = 0
 		v.numTombstones++
-		n.clearPublication(v)
+		v.clearPublication(id)
 	}
+	t.scratch = subtree
 	if v.numTombstones > max(minTombstones, len(v.entries)/4) {
-		v.entries = slices.DeleteFunc(v.entries, func(e entry) bool { return e.node == nil })
+		v.entries = slices.DeleteFunc(v.entries, func(e entry) bool { return e.node == 0 })
 		v.numTombstones = 0
 	}
 }
@@ -224,12 +295,13 @@ func (v *View) searchChanges(position uint64) int {
 }
 
 // logChange appends a chunk's current publication to the change log. Call it before the publication is modified.
-func (v *View) logChange(n *node) {
-	p := n.publicationIn(v)
+func (v *View) logChange(id nodeID) {
+	p := v.publicationOf(id)
+	v.tree.at(id).refs++
 	v.end++
 	v.changes = append(v.changes, change{
 		position:      v.end,
-		node:          n,
+		node:          id,
 		publishedAt:   p.publishedAt,
 		previousTiers: p.tiers,
 		epoch:         v.tree.epoch,
@@ -255,6 +327,9 @@ func (t *Tree) truncateChanges(count func([]change) int) {
 	for _, v := range t.views {
 		if n := count(v.changes); n > 0 {
 			v.truncatedAt = v.changes[n-1].position
+			for _, c := range v.changes[:n] {
+				t.release(c.node)
+			}
 			v.changes = slices.Clone(v.changes[n:]) // releases the memory of a burst
 			t.numChanges -= n
 		}

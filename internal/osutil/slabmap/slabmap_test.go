@@ -1,0 +1,64 @@
+package slabmap
+
+import (
+	"encoding/binary"
+	"math/rand/v2"
+	"runtime"
+	"testing"
+)
+
+// The map grows past the pages on the Go heap, and is compared with a Go map throughout.
+func TestMap_MatchesAGoMap(t *testing.T) {
+	type name struct {
+		scope uint32
+		hash  string
+	}
+	var m Map[uint64]
+	listed, hidden := map[name]ID{}, map[ID]name{}
+	values := map[ID]uint64{}
+	random := rand.New(rand.NewPCG(1, 2))
+	for step := range uint64(300_000) {
+		// Hashes of different lengths that differ only in trailing zeros are different keys.
+		hash := append(binary.BigEndian.AppendUint16(nil, uint16(random.IntN(20_000))), make([]byte, 30)...)
+		n := name{scope: MaxScope * random.Uint32N(2), hash: string(hash[:31+random.IntN(2)])}
+		id, value := m.Find(KeyOf(n.scope, n.hash))
+		if id != listed[n] || id != 0 && *value != values[id] {
+			t.Fatalf("step %d: found record %d, want %d with value %d", step, id, listed[n], values[listed[n]])
+		}
+		switch action := random.IntN(10); {
+		case id == 0:
+			if id, value = m.Insert(KeyOf(n.scope, []byte(n.hash))); *value != 0 || values[id] != 0 {
+				t.Fatalf("step %d: the new record %d has the value %d or is in use", step, id, *value)
+			}
+			*value, values[id], listed[n] = step+1, step+1, id
+		case action == 0:
+			m.Unlist(id)
+			hidden[id] = n
+			delete(listed, n)
+		case action <= 2:
+			m.Delete(id)
+			delete(listed, n)
+			delete(values, id)
+		}
+	}
+	runtime.GC()
+	if m.region == nil || m.Len() != len(values) {
+		t.Fatalf("got %d records in %d pages, want %d in more than %d", m.Len(), len(m.pages), len(values), heapPages)
+	}
+	for id, n := range hidden {
+		k := m.Key(id)
+		if m.Listed(id) || k.Scope() != n.scope || string(k.Hash()) != n.hash || *m.At(id) != values[id] {
+			t.Fatalf("the unlisted record %d has changed", id)
+		}
+		m.Delete(id)
+	}
+	count := 0
+	for id := ID(1); id < m.Limit(); id++ {
+		if m.Listed(id) {
+			count++
+		}
+	}
+	if count != len(listed) || m.Len() != count {
+		t.Errorf("got %d listed records of %d, want %d", count, m.Len(), len(listed))
+	}
+}
