@@ -4,9 +4,9 @@ import (
 	"container/heap"
 	"context"
 	"encoding/json"
+	"errors"
 	"flag"
 	"fmt"
-	"io"
 	"io/fs"
 	"math"
 	"math/rand/v2"
@@ -26,6 +26,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
 var fleetChunks = flag.Int("fleet-chunks", 256_000, "chunks that the fleet of BenchmarkFleetAtRealSize caches")
@@ -173,26 +174,6 @@ func (f *chatFleet) drain(server int, via *Replica) (saved float64) {
 	return float64(held) / float64(f.chunks[server])
 }
 
-// metricSum adds up the samples of a replica that begin with prefix.
-func metricSum(t testing.TB, r *Replica, prefix string) (sum float64) {
-	response, err := http.Get(r.URL("/metrics"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer response.Body.Close()
-	body, err := io.ReadAll(response.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for line := range strings.Lines(string(body)) {
-		if fields := strings.Fields(line); strings.HasPrefix(line, prefix) {
-			value, _ := strconv.ParseFloat(fields[len(fields)-1], 64)
-			sum += value
-		}
-	}
-	return sum
-}
-
 // After each way in which a replica gets its state back, a drain that the replica leads saves the server's cache.
 func TestPrefixStore_DrainAfterRecovery(t *testing.T) {
 	t.Parallel()
@@ -275,8 +256,8 @@ func TestPrefixStore_DrainAfterRecovery(t *testing.T) {
 
 func TestFleetAtRealSize_Small(t *testing.T) {
 	t.Parallel()
-	if m := measureFleet(t, 4, 4000); m.published < 0.999 || m.saved < 0.99 {
-		t.Errorf("got %+v, want routers to know 99.9%% of the copies and the drain to save 99%%", m)
+	if m := measureFleet(t, 4, 4000); m.published != 1 || m.saved < 0.99 {
+		t.Errorf("got %+v, want routers to know exactly the copies and the drain to save 99%%", m)
 	}
 }
 
@@ -290,6 +271,8 @@ func BenchmarkFleetAtRealSize(b *testing.B) {
 		b.ReportMetric(100*m.published, "published-%")
 		b.ReportMetric(100*m.saved, "drain-saved-%")
 		b.ReportMetric(m.drainTime.Seconds(), "drain-s")
+		b.ReportMetric(float64(m.cpuPerChunk.Microseconds()), "cpu-us/chunk")
+		b.ReportMetric(m.readyTime.Seconds(), "ready-s")
 		b.ReportMetric(m.restartCPU.Seconds(), "restart-cpu-s")
 		b.ReportMetric(m.restartTime.Seconds(), "restart-s")
 		b.ReportMetric(float64(m.memoryBytes>>20), "anon-MiB")
@@ -360,6 +343,8 @@ type fleetMeasurement struct {
 	published, saved       float64       // shares of all copies, and of the drained server's chunks
 	restartCPU             time.Duration // from kill -9 until routers know the copies again
 	restartTime            time.Duration // wall-clock time of the same period
+	readyTime              time.Duration // from kill -9 until the replica is ready
+	cpuPerChunk            time.Duration // for each new chunk, with its accesses and its eviction
 	drainTime              time.Duration
 	memoryBytes, diskBytes int64
 }
@@ -376,7 +361,7 @@ func measureFleet(t testing.TB, servers, chunks int) (m fleetMeasurement) {
 	}
 	r := Start(t, Options{Coordinator: true,
 		Args: []string{"--kv-events-map", mapFile, "--health-check-interval", "0"}})
-	discardEvents(t, endpoints)
+	router := countEvents(t, endpoints)
 	f := startChatFleet(t, servers, r)
 	f.chat(chunks, 1024)
 
@@ -386,27 +371,28 @@ func measureFleet(t testing.TB, servers, chunks int) (m fleetMeasurement) {
 	}
 	patience := readyLimit + time.Duration(chunks)*100*time.Microsecond
 	awaitPublished := func() (share float64) {
-		for end := time.Now().Add(patience); share < 1 && time.Now().Before(end); {
-			share = metricSum(t, r, `kvctrl_kv_events_copies{state="told"}`) / float64(copies)
+		for end := time.Now().Add(patience); share != 1 && time.Now().Before(end); {
+			share = float64(router.count()) / float64(copies)
 			tick(t.Context(), 200*time.Millisecond)
 		}
 		return share
 	}
 	m.published = awaitPublished()
+	m.cpuPerChunk = processCPU(t, r) / time.Duration(chunks*3/2)
 	m.memoryBytes = 1024 * procField(t, r, "status", func(f []string) int { return slices.Index(f, "RssAnon:") + 1 })
 	m.diskBytes = directorySize(r.DataDir)
 
 	t.Logf("before the restart: %+v", m)
 	r.Kill()
 	killed := time.Now()
+	router.stop()
 	r.Relaunch()
+	router = countEvents(t, endpoints) // a router that knows nothing yet
 	Eventually(t, patience, "readiness after the restart", r.awaitReady)
+	m.readyTime = time.Since(killed)
 	m.published = min(m.published, awaitPublished())
 	m.restartTime = time.Since(killed)
-	for _, field := range []int{13, 14} { // utime and stime, in hundredths of a second
-		ticks := procField(t, r, "stat", func([]string) int { return field })
-		m.restartCPU += time.Duration(ticks) * 10 * time.Millisecond
-	}
+	m.restartCPU = processCPU(t, r)
 
 	t.Logf("after the restart: %+v", m)
 
@@ -414,6 +400,14 @@ func measureFleet(t testing.TB, servers, chunks int) (m fleetMeasurement) {
 	m.saved = f.drain(0, r)
 	m.drainTime = time.Since(began)
 	return m
+}
+
+// processCPU returns the CPU time that a replica has used since it started.
+func processCPU(t testing.TB, r *Replica) (used time.Duration) {
+	for _, field := range []int{13, 14} { // utime and stime, in hundredths of a second
+		used += time.Duration(procField(t, r, "stat", func([]string) int { return field })) * 10 * time.Millisecond
+	}
+	return used
 }
 
 // procField returns a number from a file in the replica's /proc directory. index selects it among the file's fields.
@@ -430,28 +424,73 @@ func procField(t testing.TB, r *Replica, file string, index func(fields []string
 	return n
 }
 
-// discardEvents subscribes to KV events as a router does, until the test ends.
-func discardEvents(t testing.TB, endpoints []string) {
-	must := func(err error) {
+// eventCounter follows KV events as a router does, and counts the chunks that it knows of.
+type eventCounter struct {
+	stop func()
+
+	mu    sync.Mutex
+	known map[podBlock]struct{} // the last block of each chunk
+}
+
+type podBlock struct {
+	pod   int
+	block uint64
+}
+
+// countEvents subscribes to the KV events of each pod until stop is called or the test ends.
+func countEvents(t testing.TB, endpoints []string) *eventCounter {
+	var readers sync.WaitGroup
+	ctx, cancel := context.WithCancel(t.Context())
+	c := &eventCounter{known: map[podBlock]struct{}{}, stop: func() {
+		cancel()
+		readers.Wait()
+	}}
+	t.Cleanup(c.stop)
+	for pod, endpoint := range endpoints {
+		socket, err := zmq4.NewSocket(zmq4.SUB)
+		if err == nil {
+			err = errors.Join(socket.SetSubscribe(""), socket.SetLinger(0), socket.SetRcvtimeo(100*time.Millisecond),
+				socket.Connect(endpoint))
+		}
 		if err != nil {
 			t.Fatal(err)
 		}
+		readers.Go(func() {
+			defer socket.Close()
+			var batch kvevents.Batch
+			for ctx.Err() == nil {
+				frames, err := socket.RecvMessageBytes(0)
+				if err != nil {
+					continue // A timeout only lets the loop check the context.
+				}
+				if err := batch.Read(frames[len(frames)-1]); err != nil || batch.Lost > 0 {
+					t.Errorf("the router cannot read %d events: %v", batch.Lost, err)
+				}
+				c.apply(pod, batch.Events)
+			}
+		})
 	}
-	socket, err := zmq4.NewSocket(zmq4.SUB)
-	must(err)
-	must(socket.SetSubscribe(""))
-	must(socket.SetLinger(0))
-	must(socket.SetRcvtimeo(100 * time.Millisecond))
-	for _, endpoint := range endpoints {
-		must(socket.Connect(endpoint))
-	}
-	var reader sync.WaitGroup
-	ctx := t.Context()
-	reader.Go(func() {
-		defer socket.Close()
-		for ctx.Err() == nil {
-			_, _ = socket.RecvBytes(0) // A timeout only lets the loop check the context.
+	return c
+}
+
+func (c *eventCounter) apply(pod int, events []kvevents.Event) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, e := range events {
+		for i, block := range e.Hashes {
+			switch {
+			case e.Medium != "CPU":
+			case e.Kind == kvevents.Removed:
+				delete(c.known, podBlock{pod, block})
+			case (i+1)*e.BlockSize%tokensPerChunk == 0:
+				c.known[podBlock{pod, block}] = struct{}{}
+			}
 		}
-	})
-	t.Cleanup(reader.Wait)
+	}
+}
+
+func (c *eventCounter) count() int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.known)
 }
