@@ -85,8 +85,8 @@ type chatFleet struct {
 
 func startChatFleet(t testing.TB, servers int, reports *Replica) *chatFleet {
 	fleet, err := simserver.NewFleet(simserver.FleetOptions{Servers: servers, Server: simserver.Options{
-		Coordinators: []string{reports.URL("")}, MemoryOnly: true, LocalLookups: true, PeerDiscovery: -1,
-		Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyLimit,
+		Coordinators: []string{reports.URL("")}, MemoryOnly: true, LocalLookups: true,
+		Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyLimit, PeerDiscovery: time.Second / 2,
 		Capacity: 1 << 24, // The test evicts, so that the other servers have room for a drain.
 	}})
 	if err == nil {
