@@ -1,4 +1,5 @@
-# Runs .ci/run for every pull request and every push to main. The release workflow calls it for tags.
+# Runs the stages of .ci/run in parallel for every pull request and every push to main. The release workflow calls it
+# for tags.
 name: ci
 on:
   push:
@@ -12,8 +13,18 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 jobs:
   ci:
+    strategy:
+      fail-fast: false
+      matrix:
+        stages:
+          - test
+          - lint vulncheck openapi
+          - test-long
+          - interop
+          - interop-routers interop-kubernetes
+          - walkthrough
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 90
     container:
       image: golang:1.26-bookworm
       # The tests create network namespaces and start systemd, which needs a privileged container. The init process
@@ -32,4 +43,4 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.stages }}
