@@ -83,6 +83,15 @@ class JobsStand:
         self._attach_engine(server)
         wait_until(f"the directory lists nothing on {server.name}", lambda: self.listed_keys(server) == 0, TIMEOUT_SECONDS)
 
+    def stop(self, server: Server) -> None:
+        """Stops a server as Kubernetes does, and waits until its process has ended."""
+        self._command("end", server, "SIGTERM")
+
+    def p2p_timeouts(self, server: Server) -> int:
+        """Returns how often the server has logged that a P2P peer did not respond."""
+        with open(os.path.join(self.coordinator.run_dir, server.name + ".log"), errors="replace") as log:
+            return sum("P2P" in line and "timed out" in line for line in log)
+
     def wait_for_peer(self, server: Server) -> None:
         wait_until(f"{server.name} has a P2P peer", lambda: server.status()["p2p_peers"], TIMEOUT_SECONDS)
 

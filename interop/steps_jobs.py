@@ -7,6 +7,7 @@ empties the other server, because an engine would otherwise hit through P2P.
 from __future__ import annotations
 
 import json
+import time
 from typing import Any
 
 from processes import wait_until
@@ -28,6 +29,9 @@ WORKING_SET = range(100, 140)  # larger than the small server's L1
 HOTTEST = WORKING_SET[-4:]
 MARKER = 199  # events arrive in order, so all earlier reads have been reported once the directory lists this prompt
 NEW_PROMPTS = range(200, 232)
+UNKNOWN_PROMPT = 300  # no server holds it, so each lookup asks the peer
+LOOKUP_INTERVAL_SECONDS = 0.25
+LOOKUPS_AFTER_STOP = 20
 
 
 @step("start", "two servers start and find each other: their P2P peers", [["mp-1"], ["mp-0"]])
@@ -133,6 +137,39 @@ def _(stand: JobsStand) -> Any:
         "hottest prompts missed": without(HOTTEST, hits),
         "listed, but missed": without(listed, hits),
     }
+
+
+@step("stop", "mp-0 is drained, and stopped as soon as kvctrl allows it, while mp-1 looks up an uncached prompt",
+      {"status": "done", "peers of mp-1 at the stop": [], "P2P timeouts on mp-1": 0})
+def _(stand: JobsStand) -> Any:
+    drained, other = stand.small, stand.large
+    stand.wait_for_peer(other)
+    earlier_timeouts = stand.p2p_timeouts(other)
+    lookup_seconds: list[float] = []
+
+    def look_up() -> None:
+        began = time.monotonic()
+        stand.hits(other, [UNKNOWN_PROMPT])
+        lookup_seconds.append(time.monotonic() - began)
+        time.sleep(LOOKUP_INTERVAL_SECONDS)
+
+    def reached(field: str) -> dict[str, Any]:
+        look_up()
+        job: dict[str, Any] = stand.request("GET", f"/events/{job_id}")
+        return job if job.get(field) else {}
+
+    job_id = stand.start_job("drain", drained)
+    job = wait_until("the drain has finished", lambda: reached("finished_us"), TIMEOUT_SECONDS)
+    finished = time.monotonic()
+    wait_until(f"{drained.name} can be stopped", lambda: reached("can_stop"), TIMEOUT_SECONDS)
+    waited = time.monotonic() - finished
+    peers = other.status()["p2p_peers"]
+    stand.stop(drained)
+    for _lookup in range(LOOKUPS_AFTER_STOP):
+        look_up()
+    stand.remarks.append(f"can_stop {waited:.0f} s after the drain; slowest of {len(lookup_seconds)} lookups: {max(lookup_seconds):.2f} s, "
+                         f"and {max(lookup_seconds[-LOOKUPS_AFTER_STOP:]):.2f} s after the stop")
+    return {"status": job["status"], "peers of mp-1 at the stop": peers, "P2P timeouts on mp-1": stand.p2p_timeouts(other) - earlier_timeouts}
 
 
 def without(prompts: range | list[int], excluded: range | list[int]) -> list[int]:
