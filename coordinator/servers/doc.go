@@ -11,7 +11,7 @@
 //   - job*.go: what moves, drains and warm-ups share; they are replicated and survive leader changes
 //   - move*.go: moves
 //   - copy*.go: what drains (drain*.go) and warm-ups (warm.go) share
-//   - evict*.go: quotas; pools.go: shared L2 pools
+//   - evict.go: runs the planner in coordinator/internal/evict; pools.go: shared L2 pools
 //   - leases.go, pins.go: the expiry of leases, and the pins of a forced delete
 //
 // The comments in this package use these terms:
