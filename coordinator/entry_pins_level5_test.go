@@ -125,9 +125,10 @@ func sessionRequest(d *directory.Directory, session, numChunks int) directory.Pi
 	for i := range numChunks {
 		binary.LittleEndian.PutUint64(hashes[32*i:], uint64(session)<<32|uint64(i))
 	}
+	space := chunks.Space{Model: "m", Salt: fmt.Sprint(session % 100)}
 	r := directory.PinRequest{
 		Request: rand.Uint64(), Revision: d.PinRevision(), Level5: true, ID: fmt.Sprint("session-", session),
-		Scope:  directory.PinScope{Space: chunks.Space{Model: "m", Salt: fmt.Sprint(session % 100)}, World: sessionWorld},
+		Scope:  directory.PinScope{Space: space, World: sessionWorld},
 		Prompt: directory.DigestPrompt([]int64{int64(session), int64(numChunks)}), ChunkSize: 256, Width: 32,
 		Until: pinEpoch + 600, LeaseShare: 0.5,
 	}
@@ -160,7 +161,7 @@ func withSessions(tb testing.TB, n int) (r *replica, heapBytes float64) {
 	return r, liveHeap() - before
 }
 
-// The limits grow linearly with the sessions, so 250 sessions show whether 10,000 fit. BenchmarkLeases creates them all.
+// Usage is linear in the sessions, so 250 show whether 10,000 fit. BenchmarkLeases creates them all.
 func TestPinsLevel5_TenThousandSessionsFit(t *testing.T) {
 	const sample, sessions = 250, 10_000
 	r, _ := withSessions(t, sample)

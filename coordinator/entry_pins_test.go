@@ -79,9 +79,9 @@ func (f *pinFixture) nextRequest() uint64 {
 
 func (f *pinFixture) pinRequest(prompt, id string, until int64) directory.PinRequest {
 	r := directory.PinRequest{
-		Request: f.nextRequest(), Revision: f.dir.PinRevision(), ID: id, Until: until, LeaseShare: 0.5, Level5: f.level5,
+		Request: f.nextRequest(), Revision: f.dir.PinRevision(), ID: id, Until: until, LeaseShare: 0.5,
 		Scope: testScope, Prompt: directory.DigestPrompt(promptOf(prompt)), ChunkSize: pinChunkSize, Width: 32,
-		Payload: directory.PinPayload{Inline: hashesOf(prompt, pinChunkSize)},
+		Payload: directory.PinPayload{Inline: hashesOf(prompt, pinChunkSize)}, Level5: f.level5,
 	}
 	if f.level5 {
 		r.Skipped = f.dir.SkippablePinChunks(id, r.Scope, r.Payload.Inline, r.Width)

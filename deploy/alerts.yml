@@ -275,6 +275,14 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMPServerUnreachable"
           summary: "The HTTP port of {{ $value }} MP servers is unreachable"
           description: "Quotas, prefetches, moves and drains fail on these servers. LMCache listens only on 127.0.0.1 unless it is started with --http-host. Run kvctrld status to list the servers."
+      - alert: KvctrlMPServerUnhealthy
+        expr: max by (kvctrl_cluster) (kvctrl_coordinator_server_problems{code="server_unhealthy"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMPServerUnhealthy"
+          summary: "{{ $value }} MP servers report themselves as unhealthy"
+          description: "Stores and loads may fail on these servers. Run kvctrld status to list them with the failing component."
       - alert: KvctrlMPServerMisconfigured
         expr: >-
           max by (kvctrl_cluster, code) (
@@ -312,6 +320,8 @@ groups:
             kvctrl_routing_problems{code="server_without_pods"}
             or kvctrl_routing_problems{code="event_port_failed"}
             or kvctrl_routing_problems{code="block_size_mismatch"}
+            or kvctrl_routing_problems{code="model_name_mismatch"}
+            or kvctrl_routing_problems{code="engine_detached"}
           ) > 0
         for: 15m
         labels: {severity: ticket}

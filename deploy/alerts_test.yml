@@ -355,11 +355,12 @@ tests:
       - {series: 'kvctrl_coordinator_server_problems{instance="a", code="http_port_unreachable"}', values: 0x10 2x20}
       - {series: 'kvctrl_coordinator_server_problems{instance="a", code="api_key_rejected"}', values: 0x30}
       - {series: 'kvctrl_coordinator_server_problems{instance="a", code="hash_mismatch"}', values: 0x10 1x20}
+      - {series: 'kvctrl_coordinator_server_problems{instance="a", code="server_unhealthy"}', values: 0x10 1x20}
     promql_expr_test:
       - {eval_time: 14m, expr: *firing}
       - eval_time: 25m
         expr: *firing
-        exp_samples: [{labels: '{alertname="KvctrlMPServerUnreachable"}', value: 1}, {labels: '{alertname="KvctrlMPServerMisconfigured"}', value: 1}]
+        exp_samples: [{labels: '{alertname="KvctrlMPServerUnreachable"}', value: 1}, {labels: '{alertname="KvctrlMPServerMisconfigured"}', value: 1}, {labels: '{alertname="KvctrlMPServerUnhealthy"}', value: 1}]
 
   - name: the routing path breaks
     interval: 1m

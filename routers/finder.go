@@ -13,6 +13,8 @@ type Query struct {
 	LoRA string
 	// Tags holds the LMCache key tags of the prompt's chunks, such as TagLoRA. It is empty for the base model.
 	Tags map[string]string
+	// WorldSize restricts a PrefixExtender to the chunks of engines with this many ranks. 0 means any number.
+	WorldSize int
 }
 
 // PrefixMatch is the length of the longest prefix of a prompt that one server or pod has cached.

@@ -19,6 +19,7 @@ import (
 const (
 	codePortUnreachable = "http_port_unreachable"
 	codeAPIKeyRejected  = "api_key_rejected"
+	codeUnhealthy       = "server_unhealthy"
 	codeHashMismatch    = "hash_mismatch"
 	codeNoEvents        = "no_events"
 	codeNoTokenIDs      = "no_token_ids"
@@ -29,7 +30,7 @@ const (
 
 // serverProblemCodes lists the codes that can be problems. The others are always notices.
 var serverProblemCodes = []string{
-	codePortUnreachable, codeAPIKeyRejected, codeHashMismatch, codeNoEvents, codeNoTokenIDs,
+	codePortUnreachable, codeAPIKeyRejected, codeUnhealthy, codeHashMismatch, codeNoEvents, codeNoTokenIDs,
 }
 
 // routingReport returns the health of the routing path. It is empty if no routing feature is configured.
@@ -106,7 +107,8 @@ func (s *Server) checkServers(sample *planeSample) []replica.Finding {
 func (c *serverCheck) findings() []replica.Finding {
 	var all []replica.Finding
 	for _, check := range []func() (replica.Problem, bool){
-		c.checkPort, c.checkAPIKey, c.checkHashAlgorithm, c.checkEvents, c.checkTokenIDs, c.checkEngines, c.checkID,
+		c.checkPort, c.checkAPIKey, c.checkHealth, c.checkHashAlgorithm, c.checkEvents, c.checkTokenIDs,
+		c.checkEngines, c.checkID,
 	} {
 		if problem, found := check(); found {
 			all = append(all, replica.Finding{Problem: problem, Kind: kindServer, Name: c.ID})
@@ -123,7 +125,11 @@ func (c *serverCheck) checkPort() (replica.Problem, bool) {
 	}
 	advice := "start the server with --http-host 0.0.0.0 (LMCache operator: add --http-host=0.0.0.0 to " +
 		"spec.extraArgs), and allow only the replicas to reach the port in the firewall or NetworkPolicy"
-	if c.probe.WasReachable {
+	switch {
+	case c.probe.BehindProxy:
+		advice = "a proxy or service mesh cannot reach the server or denies the request: check that the server runs " +
+			"with --http-host 0.0.0.0, and that the mesh's policies allow the replicas to reach this port"
+	case c.probe.WasReachable:
 		advice = "the port responded earlier: check that the server is running and not overloaded, and that no " +
 			"firewall or NetworkPolicy blocks the replicas"
 	}
@@ -143,6 +149,15 @@ func (c *serverCheck) checkAPIKey() (replica.Problem, bool) {
 		Advice: "give the replicas and the server the same key with --api-key-file (LMCache operator: " +
 			"LMCACHE_API_KEY in spec.env)",
 	}}, c.probe.KeyRejected
+}
+
+// checkHealth returns a problem and true if the MP server reports itself as unhealthy.
+func (c *serverCheck) checkHealth() (replica.Problem, bool) {
+	return replica.Problem{Urgent: true, Node: c.nodeID, Reason: replica.Reason{
+		Code:   codeUnhealthy,
+		Detail: fmt.Sprintf("reports itself as unhealthy (%s), so stores and loads may fail", c.probe.Unhealthy),
+		Advice: "check the server's log and its GET /status. If its storage is working, drain and restart it",
+	}}, c.probe.Unhealthy != "" && c.probe.PortError == ""
 }
 
 // checkHashAlgorithm returns a problem and true if exactly one of the MP server and this replica uses blake3. Other

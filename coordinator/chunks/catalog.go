@@ -17,6 +17,21 @@ func (t *Table) HasModel(model string) bool {
 	return false
 }
 
+// Models returns the names of the models for which HasModel is true, in no particular order.
+func (t *Table) Models() (names []string) {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	for model, shapes := range t.shapesByModel {
+		for _, stats := range shapes {
+			if stats.stored.keys > 0 {
+				names = append(names, model)
+				break
+			}
+		}
+	}
+	return names
+}
+
 // HasAdapterChunks reports whether any stored chunk of a model has the tag of a LoRA adapter.
 func (t *Table) HasAdapterChunks(model string) bool {
 	t.mu.RLock()

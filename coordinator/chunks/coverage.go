@@ -8,6 +8,8 @@ import "slices"
 type Coverage struct {
 	// Owners lists the servers and shared pools that hold any of the scanned chunks.
 	Owners []Owner
+	// World is the world size of the engines that stored the chunks.
+	World int
 
 	allGroups uint32 // mask of all object groups in the engine layout
 	numChunks int    // number of scanned chunks
@@ -78,6 +80,7 @@ func (t *Table) Cover(p Prompt, maxStart int, c *Coverage, visit func()) {
 		worldSize := int(layout[0].worldSize())
 		if layout[0].Width == p.Width && (p.World == 0 || worldSize == p.World) {
 			t.fillCoverage(c, layout, p.Hashes, maxStart)
+			c.World = worldSize
 			visit()
 		}
 	}

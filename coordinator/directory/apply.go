@@ -46,6 +46,9 @@ func (d *Directory) applyBatch(b *Batch, now int64, rule incarnationRule) Verdic
 	if verdict == Applied {
 		d.recordTokens(b)
 		d.notifyDeletes(b)
+		if b.Type == Store || b.Type == Access {
+			d.attached.Observe(b.Instance, b.Families)
+		}
 		b.applyTo(d.Chunks()) // The table has its own lock, which it releases between groups of chunks.
 		d.renewLegacyLeases(b, now)
 		d.renewPinObjects(b, now)

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -58,6 +59,7 @@ type Directory struct {
 	watch           atomic.Pointer[chunks.Watch]          // receives the changes of placements; see Watch
 	deleteObservers atomic.Pointer[[]DeleteObserver]
 	batchObserver   atomic.Pointer[BatchObserver]
+	attached        attached.Table // the engines of each server
 
 	// Numbers of tagged keys that this replica has kept out of the log. See OmittedKeys.
 	omittedForOldReplicas atomic.Uint64
@@ -105,6 +107,9 @@ func (d *Directory) Chunks() *chunks.Table {
 	d.table.CompareAndSwap(nil, chunks.New(d.TableOptions()))
 	return d.table.Load()
 }
+
+// Attached returns what this replica knows of the engines that are attached to each server. It is not replicated.
+func (d *Directory) Attached() *attached.Table { return &d.attached }
 
 // TableOptions returns the options with which a table of placements for this directory must be created.
 func (d *Directory) TableOptions() chunks.Options {

@@ -64,7 +64,7 @@ func (d *Directory) pinLimitUsage() []limits.Usage {
 		pinEffect   = "new pins are rejected"
 		pinAdvice   = "list the pins with kvctrld pins, and release those that are no longer needed"
 		leaseEffect = "new leases are rejected"
-		leaseAdvice = "list the leases with kvctrld pins; have the clients release finished sessions or use shorter TTLs"
+		leaseAdvice = "list the leases with kvctrld pins; have clients release finished sessions or use shorter TTLs"
 	)
 	t := &d.pinTable
 	keys := limits.Usage{Name: "pinned_keys", Used: int64(d.limitedKeys()), Max: MaxPins, Unit: "pinned keys",

@@ -3,11 +3,13 @@ package feed
 import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 )
 
 // chunkDirectory is the part of *directory.Directory that a Feed uses.
 type chunkDirectory interface {
+	Attached() *attached.Table
 	ChunkSize() int64
 	Chunks() *chunks.Table
 	Members() *directory.Members

@@ -23,7 +23,7 @@ func (f *Feed) Knows(model string) bool { return f.directory.Chunks().HasModel(m
 // Find appends nothing if the directory has no chunk of the model, or if q names a LoRA adapter without a LoRA tag
 // although the model has chunks with such a tag.
 //
-// The query does not identify an engine, so chunks of any world size match. A deployment tag (a tag that an engine
+// A server matches only with the world sizes of its attached engines, as far as those are known. A deployment tag (a tag that an engine
 // derives from its own settings) matches any value only if q.Tags omits that tag. A LoRA adapter's chunks are selected
 // by q.Tags, not by q.LoRA.
 func (f *Feed) Find(q *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
@@ -56,7 +56,8 @@ func (f *Feed) FindAndExtend(q *routers.Query, engines []routers.EnginePrefix,
 	}
 	space := chunks.Space{Model: q.Model, Salt: q.Salt, Tags: chunks.NewTags(q.Tags)}
 	f.prompts.Learn(space, tokens, search)
-	f.prompts.Match(prompts.Selector{Space: space}, engines, search)
+	selector := prompts.Selector{Space: space, World: q.WorldSize, Attached: f.directory.Attached()}
+	f.prompts.Match(selector, engines, search)
 	for i := range search.Servers {
 		if server := &search.Servers[i]; server.Registered && server.Usable > 0 {
 			into = append(into, routers.PrefixMatch{

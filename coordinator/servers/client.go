@@ -148,6 +148,10 @@ func (c *Client) roundTrip(ctx context.Context, server directory.Server, method,
 	if len(content) > maxResponseBytes {
 		return response{}, errorf(BadAnswer, "the response exceeds the limit of %d bytes", maxResponseBytes)
 	}
+	if isGatewayError(resp.StatusCode, content) {
+		return response{}, errorf(NoAnswer, "no response: a proxy responded with %d %s; the server may have executed "+
+			"the request", resp.StatusCode, http.StatusText(resp.StatusCode))
+	}
 	return response{status: resp.StatusCode, body: content, date: resp.Header.Get("Date")}, nil
 }
 
@@ -244,3 +248,11 @@ func asJSON(v any) []byte {
 	}
 	return encoded
 }
+
+// isGatewayError reports whether a response comes from a proxy that got none from the server, such as a service mesh's
+// sidecar. LMCache uses these statuses too, but always with a JSON object.
+func isGatewayError(status int, body []byte) bool {
+	return status >= http.StatusBadGateway && status <= http.StatusGatewayTimeout && !isJSONObject(body)
+}
+
+func isJSONObject(body []byte) bool { return json.Unmarshal(body, new(struct{})) == nil }

@@ -1,19 +1,18 @@
 package servers
 
 import (
+	"cmp"
 	"context"
-	"encoding/json"
-	"maps"
 	"net"
 	"net/http"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
 
@@ -33,7 +32,8 @@ const (
 	probeRetryInterval = 3 * time.Second
 	// failureThreshold is the number of consecutive failed health checks after which a port counts as unreachable.
 	failureThreshold = 3
-	// recheckInterval replaces the usual interval while a server is unreachable, rejects the API key or has no engine.
+	// recheckInterval replaces the usual interval while a server is unreachable, unhealthy, rejects the API key or has no
+	// engine.
 	recheckInterval = 10 * time.Second
 	// statusProbeInterval is the usual time between two status requests to one server.
 	statusProbeInterval = time.Minute
@@ -49,8 +49,12 @@ const (
 
 // ProbeResult is what a Prober knows about the HTTP port of one MP server. The zero value means that nothing is known.
 type ProbeResult struct {
-	// PortError is the error of the last health check if the port is unreachable, and otherwise empty.
+	// PortError says why the port is unreachable, and is otherwise empty.
 	PortError string
+	// BehindProxy is true if PortError is the response of a proxy, such as a service mesh's sidecar.
+	BehindProxy bool
+	// Unhealthy holds the reason if the server reports itself as unhealthy, and is otherwise empty.
+	Unhealthy string
 	// WasReachable is true if the port has responded since the server last registered.
 	WasReachable bool
 
@@ -79,6 +83,8 @@ type Prober struct {
 	listServers func() []directory.Server
 	// client sends the probes.
 	client *Client
+	// engines receives the engines that are attached to each server.
+	engines *attached.Table
 
 	// mu guards targets and the state of each target.
 	mu      sync.Mutex
@@ -89,9 +95,9 @@ type Prober struct {
 type probeTarget struct {
 	// server is the registration that is probed.
 	server directory.Server
-	// result is what the probes have found so far.
-	result   ProbeResult
-	failures int // consecutive failed health checks
+	// health and status are what the two kinds of probes have found so far.
+	health, status ProbeResult
+	failures       int // consecutive failed health checks
 	// inFlight is true while a probe of this server is running. No second probe starts meanwhile.
 	inFlight bool
 
@@ -111,15 +117,23 @@ func NewProber(listServers func() []directory.Server, apiKey string, transport h
 			MaxResponseHeaderBytes: 64 << 10,
 		}
 	}
-	return &Prober{listServers: listServers, client: NewClient(apiKey, transport), targets: map[string]*probeTarget{}}
+	return &Prober{
+		listServers: listServers,
+		client:      NewClient(apiKey, transport),
+		engines:     new(attached.Table),
+		targets:     map[string]*probeTarget{},
+	}
 }
+
+// TrackEngines makes the Prober record each server's engines in a directory's table. Call it before Serve.
+func (p *Prober) TrackEngines(table *attached.Table) { p.engines = table }
 
 // Result returns the latest probe result of a server.
 func (p *Prober) Result(serverID string) ProbeResult {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if target := p.targets[serverID]; target != nil {
-		return target.result
+		return target.result()
 	}
 	return ProbeResult{}
 }
@@ -172,11 +186,29 @@ func (p *Prober) updateTargets(servers []directory.Server) {
 		// A server registers again when its first engine starts. An unreachable port stays reported until it responds.
 		if previous != nil && previous.server.Address() == server.Address() {
 			target.failures = previous.failures
-			target.result.PortError = previous.result.PortError
+			target.health = previous.health
+			target.health.WasReachable = false
 		}
+		p.engines.Track(server.ID)
 		p.targets[server.ID] = target
 	}
-	maps.DeleteFunc(p.targets, func(id string, _ *probeTarget) bool { return !registered[id] })
+	for id := range p.targets {
+		if !registered[id] {
+			delete(p.targets, id)
+			p.engines.Forget(id)
+		}
+	}
+}
+
+// result combines the findings of both probes. Those of the health check are more recent.
+func (t *probeTarget) result() ProbeResult {
+	result := t.status
+	result.WasReachable = t.health.WasReachable
+	result.Unhealthy = cmp.Or(t.health.Unhealthy, result.Unhealthy)
+	if t.health.PortError != "" {
+		result.PortError, result.BehindProxy = t.health.PortError, t.health.BehindProxy
+	}
+	return result
 }
 
 // healthCheckTime returns when the server's next health check is due. wanted is always true.
@@ -185,7 +217,7 @@ func (t *probeTarget) healthCheckTime() (at time.Time, wanted bool) { return t.n
 // statusRequestTime returns when the server's next status request is due. wanted is true only if the server's latest
 // health check succeeded.
 func (t *probeTarget) statusRequestTime() (at time.Time, wanted bool) {
-	return t.nextStatusRequest, t.result.WasReachable && t.failures == 0
+	return t.nextStatusRequest, t.health.WasReachable && t.failures == 0
 }
 
 // claimDue returns up to limit targets whose probe is due, the most overdue first, and marks them as in flight.
@@ -211,86 +243,55 @@ func (p *Prober) claimDue(limit int, dueTime func(*probeTarget) (time.Time, bool
 	return due
 }
 
-// checkHealth requests GET /healthcheck, which needs no API key, updates the target's result and schedules the next
-// check. A response with any status counts as success. After failureThreshold consecutive failures, it sets
-// PortError.
+// checkHealth requests GET /healthcheck, which needs no API key, and schedules the next check. A failure is reported
+// once it has occurred failureThreshold times in a row.
 func (p *Prober) checkHealth(ctx context.Context, target *probeTarget) {
-	_, err := p.client.roundTrip(ctx, target.server, http.MethodGet, "/healthcheck", nil, nil)
+	resp, err := p.client.roundTrip(ctx, target.server, http.MethodGet, "/healthcheck", nil, nil)
+	result := parseHealthCheck(resp)
+	if err != nil {
+		result = portFailure(ctx, err)
+	}
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	target.inFlight = false
 	interval := healthInterval
 	switch {
-	case err == nil:
+	case result == ProbeResult{}:
 		target.failures = 0
-		target.result.PortError = ""
-		target.result.WasReachable = true
+		target.health = ProbeResult{WasReachable: true}
 	case target.failures+1 < failureThreshold:
 		target.failures++
 		interval = probeRetryInterval
 	default:
 		target.failures = failureThreshold
-		target.result.PortError = describePortError(ctx, err)
+		result.WasReachable = target.health.WasReachable
+		target.health = result
+		p.engines.Set(target.server.ID, nil, 0) // The status is no longer refreshed.
 		interval = recheckInterval
 	}
 	target.nextHealthCheck = time.Now().Add(interval)
 }
 
-// describePortError returns a short cause of a failed health check for display, such as "connection refused". It
-// returns "timed out" if ctx has ended, and otherwise the last segment of the error message.
-func describePortError(ctx context.Context, err error) string {
-	if ctx.Err() != nil {
-		return "timed out"
-	}
-	text := strings.TrimSuffix(err.Error(), "; the server may have executed the request")
-	if i := strings.LastIndex(text, ": "); i >= 0 {
-		return text[i+len(": "):]
-	}
-	return text
-}
-
-// requestStatus requests GET /status, replaces the target's result with the parsed response, and schedules the next
-// request. If no response arrives, the previous result stays.
+// requestStatus requests GET /status, records the parsed response, and schedules the next request. If no response
+// arrives, the previous findings stay, but the server's engines become unknown.
 func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
+	activity := p.engines.Activity(target.server.ID)
 	sample := p.client.sampleStatus(ctx, target.server)
-	resp, err := sample.Value, sample.Err
-	result := parseProbeStatus(resp)
+	result, engines := parseProbeStatus(sample.Value)
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	target.inFlight = false
-	if err == nil {
-		result.WasReachable = true
-		target.result = result
+	if sample.Err == nil {
+		target.status = result
+	}
+	if p.targets[target.server.ID] == target { // The server has not registered again meanwhile.
+		p.engines.Set(target.server.ID, engines, activity)
 	}
 	interval := statusProbeInterval
-	if target.result.KeyRejected || target.result.NoEngines {
+	if s := &target.status; s.KeyRejected || s.NoEngines || s.PortError != "" || s.Unhealthy != "" {
 		interval = recheckInterval
 	}
 	target.nextStatusRequest = time.Now().Add(interval)
-}
-
-// parseProbeStatus returns the fields of a ProbeResult that come from a response to GET /status.
-func parseProbeStatus(resp response) ProbeResult {
-	if resp.status == http.StatusUnauthorized || resp.status == http.StatusForbidden {
-		return ProbeResult{KeyRejected: true}
-	}
-	// A server omits the list of a transfer mode that it does not support.
-	var body struct {
-		HashAlgorithm string            `json:"hash_algorithm"`
-		LMCacheDriven []json.RawMessage `json:"registered_gpu_ids"`
-		EngineDriven  []json.RawMessage `json:"registered_non_cuda_instance_ids"`
-	}
-	if resp.status != http.StatusOK || json.Unmarshal(resp.body, &body) != nil {
-		return ProbeResult{}
-	}
-	listsEngines := body.LMCacheDriven != nil || body.EngineDriven != nil
-	return ProbeResult{
-		NoEngines:     listsEngines && len(body.LMCacheDriven)+len(body.EngineDriven) == 0,
-		EngineDriven:  len(body.EngineDriven) > 0,
-		LMCacheDriven: len(body.LMCacheDriven) > 0,
-		HasL1Keys:     parseStatus(resp.body).residentKeys > 0,
-		HashAlgorithm: body.HashAlgorithm,
-	}
 }

@@ -13,7 +13,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 )
 
 // probedFleet is a directory and a transport whose responses a test can change.
@@ -68,6 +70,7 @@ func withProbedFleet(t *testing.T, size int, test func(*testing.T, *probedFleet)
 			f.register(i, uint64(i+1))
 		}
 		f.prober = NewProber(func() []directory.Server { return f.dir.State().Servers }, "key", f)
+		f.prober.TrackEngines(f.dir.Attached())
 		ctx, cancel := context.WithCancel(t.Context())
 		var serving sync.WaitGroup
 		serving.Go(func() { _ = f.prober.Serve(ctx) })
@@ -178,6 +181,11 @@ func TestProber_ReadsTheServersStatus(t *testing.T) {
 		want   ProbeResult
 	}{
 		{401, `{"detail":"Unauthorized"}`, ProbeResult{KeyRejected: true}},
+		{401, `Jwt is missing`, ProbeResult{PortError: "a proxy responded with 401 Unauthorized", BehindProxy: true}},
+		{403, `RBAC: access denied`, ProbeResult{PortError: "a proxy responded with 403 Forbidden", BehindProxy: true}},
+		{200, `{"is_healthy":false}`, ProbeResult{Unhealthy: "is_healthy is false"}},
+		{200, `{"is_healthy":false,"storage_manager":{"is_healthy":false,"l1_manager":{"is_healthy":true},
+			"l2_adapters":[{"is_healthy":false}]}}`, ProbeResult{Unhealthy: `is_healthy is false in "l2_adapters"`}},
 		{503, `{"error":"engine not initialized"}`, ProbeResult{}},
 		{200, `<html>`, ProbeResult{}},
 		{200, `{}`, ProbeResult{}},
@@ -188,7 +196,7 @@ func TestProber_ReadsTheServersStatus(t *testing.T) {
 			ProbeResult{LMCacheDriven: true, HasL1Keys: true}},
 	} {
 		withProbedFleet(t, 1, func(t *testing.T, f *probedFleet) {
-			f.setResponder(fixedResponse(tt.status, tt.body))
+			f.setResponder(statusResponder(tt.status, tt.body))
 			time.Sleep(10 * time.Second)
 			tt.want.WasReachable = true
 			if got := f.prober.Result("mp-0"); got != tt.want {
@@ -196,4 +204,91 @@ func TestProber_ReadsTheServersStatus(t *testing.T) {
 			}
 		})
 	}
+}
+
+// statusResponder passes the health check, and responds to GET /status as given.
+func statusResponder(status int, body string) func(*http.Request) (*http.Response, error) {
+	return func(r *http.Request) (*http.Response, error) {
+		if r.URL.Path == "/healthcheck" {
+			return fixedResponse(200, `{"status":"healthy"}`)(r)
+		}
+		return fixedResponse(status, body)(r)
+	}
+}
+
+func TestProber_TellsAProxyFromTheServer(t *testing.T) {
+	for _, tt := range []struct {
+		status int
+		body   string
+		want   ProbeResult
+	}{
+		{503, "upstream connect error or disconnect/reset before headers", proxyFailure(503)},
+		{502, "<html><h1>502 Bad Gateway</h1></html>", proxyFailure(502)},
+		{504, "", proxyFailure(504)},
+		{503, `{"message":"failure to get a peer from the ring-balancer"}`, proxyFailure(503)},
+		{403, "RBAC: access denied", proxyFailure(403)},
+		{400, "Client sent an HTTP request to an HTTPS server.", proxyFailure(400)},
+		{503, `{"status":"unhealthy","reason":"engine not initialized"}`,
+			ProbeResult{Unhealthy: `"engine not initialized"`}},
+	} {
+		withProbedFleet(t, 1, func(t *testing.T, f *probedFleet) {
+			f.setResponder(fixedResponse(tt.status, tt.body))
+			time.Sleep(15 * time.Second)
+			if got := f.prober.Result("mp-0"); got != tt.want {
+				t.Errorf("%d %s: got %+v, want %+v", tt.status, tt.body, got, tt.want)
+			}
+			f.setResponder(fixedResponse(200, "{}"))
+			time.Sleep(15 * time.Second)
+			if got := f.prober.Result("mp-0"); got != (ProbeResult{WasReachable: true}) {
+				t.Errorf("after %d %s has ended: got %+v, want no finding", tt.status, tt.body, got)
+			}
+		})
+	}
+}
+
+// A proxy may time out after it has forwarded a request, so its error does not say that the server refused.
+func TestClient_GatewayErrorLeavesTheOutcomeUnknown(t *testing.T) {
+	withProbedFleet(t, 1, func(t *testing.T, f *probedFleet) {
+		server, _ := f.dir.Server("mp-0")
+		f.setResponder(fixedResponse(504, "upstream request timeout"))
+		client := NewClient("", f)
+		_, err := client.roundTrip(t.Context(), server, http.MethodPost, "/cache/prefetches", nil, nil)
+		if !failedWith(err, NoAnswer) {
+			t.Errorf("got %v, want an error without an answer", err)
+		}
+	})
+}
+
+func TestProber_TracksTheAttachedEngines(t *testing.T) {
+	engines := []attached.Engine{{Model: "a", World: 1}, {Model: "a", World: 2}, {Model: "b", World: 1}}
+	withProbedFleet(t, 1, func(t *testing.T, f *probedFleet) {
+		want := func(when string, loadable string) {
+			t.Helper()
+			var got []string
+			for _, e := range engines {
+				if f.dir.Attached().MayLoad("mp-0", e) {
+					got = append(got, fmt.Sprint(e.Model, e.World))
+				}
+			}
+			if strings.Join(got, " ") != loadable {
+				t.Errorf("%s: got %q, want %q", when, got, loadable)
+			}
+		}
+		for _, step := range []struct{ status, want string }{
+			{`{"registered_gpu_ids":[1],"cache_context_meta":{"1":{"model_name":"a","world_size":2}}}`, "a2"},
+			{`{"registered_gpu_ids":[1]}`, "a1 a2 b1"},
+			{`{"registered_non_cuda_instance_ids":[1],"non_cuda_context_meta":{"1":{"model_name":"b","world_size":1}}}`,
+				"b1"},
+			{`{"registered_gpu_ids":[]}`, ""},
+		} {
+			f.setResponder(statusResponder(200, step.status))
+			time.Sleep(statusProbeInterval + 5*time.Second)
+			want(step.status, step.want)
+		}
+		f.dir.Attached().Observe("mp-0", []chunks.Family{{Model: "a", Ranks: chunks.KVRank(1, 0)}})
+		want("after a store", "a1")
+		f.setResponder(refuseConnection)
+		time.Sleep(time.Minute)
+		want("while the port is closed", "a1 a2 b1")
+	})
 }

@@ -3,7 +3,6 @@ package app
 import (
 	"cmp"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/routehealth"
@@ -17,6 +16,7 @@ func (p *process) addProber() error {
 	registered := func() []directory.Server { return p.directory.State().Servers }
 	p.serverClient = servers.NewClient(cmp.Or(p.Coordinator.Keys...), nil) // MP servers take the same keys.
 	p.prober = p.serverClient.NewProber(registered)
+	p.prober.TrackEngines(p.directory.Attached())
 	if p.Coordinator.Addr != "" {
 		p.serve = append(p.serve, p.prober.Serve)
 	}
@@ -27,6 +27,8 @@ func (p *process) addProber() error {
 func (p *process) addRouteMonitor() error {
 	p.routing.Cluster = p.node
 	p.routing.Servers = p.serversInUse
+	p.routing.StoredModels = func() []string { return p.directory.Chunks().Models() }
+	p.routing.UnknownModels = p.query.UnknownModels
 	p.routeMonitor = routehealth.New(p.routing)
 	p.peers[routehealth.PeerPrefix] = p.routeMonitor.PeerHandler()
 	if p.routing.Pods != nil || p.routing.Engines != nil {
@@ -38,19 +40,18 @@ func (p *process) addRouteMonitor() error {
 
 // serversInUse returns the MP servers that the pod map should cover, and whether engines use each of them.
 func (p *process) serversInUse() []routehealth.Server {
-	hasL1Chunks := map[string]bool{}
-	for _, usage := range p.directory.Chunks().Usage() {
-		if usage.Tier == chunks.L1 && usage.Keys > 0 {
-			hasL1Chunks[usage.Instance] = true
-		}
-	}
 	var all []routehealth.Server
 	for _, server := range p.directory.State().Servers {
 		if server.Unverified() {
 			continue
 		}
-		inUse := hasL1Chunks[server.ID] && !p.prober.Result(server.ID).NoEngines && !p.directory.Draining(server.ID)
-		all = append(all, routehealth.Server{ID: server.ID, InUse: inUse})
+		noEngines, draining := p.prober.Result(server.ID).NoEngines, p.directory.Draining(server.ID)
+		all = append(all, routehealth.Server{
+			ID:        server.ID,
+			InUse:     !noEngines && !draining && p.directory.Chunks().L1Keys(server.ID) > 0,
+			NoEngines: noEngines && !draining,
+			Activity:  p.directory.Attached().Activity(server.ID),
+		})
 	}
 	return all
 }

@@ -126,7 +126,7 @@ func (p *process) addRouters() error {
 		}
 		// events.SpeaksFor stays unset. LMCache's connector announces only what its own engine has stored, never a
 		// chunk that was prefetched, so no tier can be left to it.
-		events.HasOnGPU = e.HasOnGPU
+		events.HasOnGPU, events.ModelOf = e.HasOnGPU, e.ModelOf
 		p.routing.Engines = e
 		finders, p.metrics, p.serve = append(finders, e), append(p.metrics, e.Metrics()), append(p.serve, e.Serve)
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/routers/engines"
@@ -23,12 +24,15 @@ const (
 	codeNoRouter          = "no_router"
 	codeEngineFileInvalid = "engine_file_invalid"
 	codeEventsUnreadable  = "engine_events_unreadable"
+	codeModelMismatch     = "model_name_mismatch"
+	codeEngineDetached    = "engine_detached"
 )
 
 // problemCodes lists the codes that can be problems.
 var problemCodes = []string{
 	codePodMapInvalid, codePodListFailed, codeServerWithoutPods, codeEventPortFailed, codeBlockSizeMismatch,
-	codeRouterUnreachable, codeNoRouter, codeEngineFileInvalid, codeEventsUnreadable,
+	codeRouterUnreachable, codeNoRouter, codeEngineFileInvalid, codeEventsUnreadable, codeModelMismatch,
+	codeEngineDetached,
 }
 
 type severity uint8
@@ -44,7 +48,8 @@ const (
 type condition struct {
 	replica.Reason
 	severity   severity
-	kind, name string // the subject; empty if there is no single one
+	grace      time.Duration // for problemIfLasting; 0 means gracePeriod
+	kind, name string        // the subject; empty if there is no single one
 }
 
 // observation is the state of the routing path at one moment. Its methods are pure.
@@ -52,6 +57,10 @@ type observation struct {
 	podStatus *podmap.Status // nil without a pod map
 	podMap    *podmap.Map    // nil until Kubernetes has listed the pods
 	servers   []Server
+	departed  map[string]bool // IDs of the servers whose engines have left
+
+	storedModels  []string // sorted
+	unknownModels []string
 
 	routers          routerState
 	peers            peerRouters
@@ -98,7 +107,8 @@ func (o *observation) vllmEngines() []replica.VLLMEngine {
 }
 
 func (o *observation) conditions() []condition {
-	return slices.Concat(o.podMapConditions(), o.serverConditions(), o.engineConditions(), o.routerConditions())
+	return slices.Concat(o.podMapConditions(), o.modelConditions(), o.serverConditions(), o.engineConditions(),
+		o.routerConditions())
 }
 
 func (o *observation) podMapConditions() []condition {
@@ -161,6 +171,10 @@ func (o *observation) serverConditions() []condition {
 	var all []condition
 	for _, server := range o.servers {
 		if len(o.podMap.Servers[server.ID].Pods) > 0 {
+			// The file also lists engines that are stopped or starting, but discovery finds only ready ones.
+			if server.NoEngines && o.podStatus.UsesKubernetes {
+				all = append(all, detachedEngines(server.ID))
+			}
 			continue
 		}
 		c := condition{severity: problemIfLasting, kind: "MP server", name: server.ID, Reason: replica.Reason{
@@ -168,7 +182,12 @@ func (o *observation) serverConditions() []condition {
 			Detail: "no engine pod in the pod map, so routers get no cache hits for the chunks cached there",
 			Advice: advice,
 		}}
-		if !server.InUse { // A DaemonSet also runs on nodes without engines.
+		switch {
+		case o.departed[server.ID]:
+			c.severity = notice
+			c.Detail = "its engine pods have left the pod map"
+			c.Advice = "no action needed after a scale-in, or while the engines restart; otherwise " + advice
+		case !server.InUse: // A DaemonSet also runs on nodes without engines.
 			c.severity = notice
 			c.Detail = "no engine pod in the pod map"
 			c.Advice = "no action needed if no engine uses the server yet; otherwise " + advice
@@ -176,6 +195,17 @@ func (o *observation) serverConditions() []condition {
 		all = append(all, c)
 	}
 	return all
+}
+
+// detachedEngines returns the condition of a server that has ready engine pods, but no connected engine.
+func detachedEngines(server string) condition {
+	return condition{severity: problemIfLasting, grace: probeGracePeriod, kind: "MP server", name: server,
+		Reason: replica.Reason{
+			Code:   codeEngineDetached,
+			Detail: "its engine pods are ready, but none is connected to it, so they cannot use its cache",
+			Advice: "if the server has restarted or dropped an idle engine, restart the engine; otherwise check the " +
+				"engines' --kv-transfer-config",
+		}}
 }
 
 func (o *observation) engineConditions() []condition {

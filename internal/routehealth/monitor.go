@@ -6,7 +6,9 @@
 package routehealth
 
 import (
+	"cmp"
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -25,6 +27,8 @@ const (
 	// gracePeriod is how long a condition that a restart or a failover also causes stays a notice. It covers the
 	// longest reconnect backoff, and the 5 s for which llm-d closes its socket after a publisher disconnects.
 	gracePeriod = 10 * time.Second
+	// probeGracePeriod replaces gracePeriod for a condition that depends on a server's status, a minute old at worst.
+	probeGracePeriod = 2 * time.Minute
 )
 
 // Server is a registered MP server.
@@ -32,9 +36,13 @@ type Server struct {
 	ID string
 	// InUse is true if the server holds chunks in L1 and is not known to be without engines.
 	InUse bool
+	// NoEngines is true if the server reports that no engine is connected to it, and is not draining.
+	NoEngines bool
+	// Activity changes whenever the server stores or reads chunks.
+	Activity uint64
 }
 
-// Options configure a Monitor. Cluster and Servers are required if Publisher is set.
+// Options configure a Monitor. Cluster and the functions are required if Pods is set.
 type Options struct {
 	// Pods and Publisher are nil without a pod map.
 	Pods      *podmap.Watcher
@@ -43,6 +51,9 @@ type Options struct {
 	Engines *engines.Engines
 	Cluster Cluster
 	Servers func() []Server
+	// StoredModels returns the names under which MP servers store chunks, and UnknownModels those for which routers
+	// have recently asked in vain.
+	StoredModels, UnknownModels func() []string
 }
 
 // Monitor tracks the health of the routing path.
@@ -51,9 +62,10 @@ type Options struct {
 type Monitor struct {
 	opts Options
 
-	mu        sync.Mutex
-	peers     peerRouters // from the last poll
-	firstSeen map[conditionKey]time.Time
+	mu         sync.Mutex
+	peers      peerRouters // from the last poll
+	firstSeen  map[conditionKey]time.Time
+	podHistory map[string]podHistory // by server ID
 }
 
 type conditionKey struct{ code, name string }
@@ -94,6 +106,9 @@ func (m *Monitor) observe() *observation {
 		o.podStatus = new(m.opts.Pods.Status())
 		o.podMap = m.opts.Pods.Current()
 		o.servers = m.opts.Servers()
+		o.departed = m.trackDepartures(o.podMap, o.servers, time.Now())
+		o.storedModels = slices.Sorted(slices.Values(m.opts.StoredModels()))
+		o.unknownModels = m.opts.UnknownModels()
 	}
 	if m.opts.Publisher != nil {
 		o.routers = m.localRouters()
@@ -121,7 +136,7 @@ func (m *Monitor) classify(conditions []condition, now time.Time) []replica.Find
 				since = now
 			}
 			firstSeen[key] = since
-			urgent = now.Sub(since) >= gracePeriod
+			urgent = now.Sub(since) >= cmp.Or(c.grace, gracePeriod)
 		}
 		findings = append(findings, replica.Finding{
 			Problem: replica.Problem{Reason: c.Reason, Urgent: urgent},

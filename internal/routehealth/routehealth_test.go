@@ -3,6 +3,7 @@ package routehealth
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -101,6 +102,79 @@ func TestConditions_BecomeProblemsOnlyIfTheyNeedAnOperator(t *testing.T) {
 		m.classify(healthy().conditions(), start.Add(2*gracePeriod))
 		if got := codes(m.classify(o.conditions(), start.Add(3*gracePeriod))); got != tt.wantFirst {
 			t.Errorf("%s, after a recovery: got %q, want %q with a new grace period", tt.name, got, tt.wantFirst)
+		}
+	}
+}
+
+func TestConditions_WrongModelEntriesAreReported(t *testing.T) {
+	const path = "/models/Llama-3.1-8B"
+	for _, tt := range []struct {
+		entry         string
+		stored, asked []string
+		want          string
+	}{
+		{path + ": llama-chat", []string{path}, nil, ""},
+		{path + ": llama-chat", nil, []string{"llama-chat"}, ""},
+		{path + ": llama-chat", []string{path}, []string{"mistral"}, ""},
+		{"llama-chat: " + path, []string{path}, nil, "model_name_mismatch!"},
+		{"/model/Llama-3.1-8B: llama-chat", []string{path}, nil, "model_name_mismatch!"},
+		{"/models/Lama-3.1-8B: llama-chat", []string{path}, nil, "model_name_mismatch!"},
+		{"/models/llama-3.1-8b/: llama-chat", []string{path}, nil, "model_name_mismatch!"},
+		{path + ": lama-chat", []string{path}, []string{"llama-chat"}, "model_name_mismatch!"},
+		{"/models/Llama-3.1-70B: llama-chat", []string{path}, nil, "model_name_mismatch"},
+		{"/models/mistral: mistral", []string{path}, nil, "model_name_mismatch"},
+	} {
+		for _, layout := range []string{"models: {%s}\nservers: {mp-1: {pods: [e:8000]}}",
+			"servers: {mp-1: {models: {%s}, pods: [e:8000]}}"} {
+			o := healthy()
+			var err error
+			if o.podMap, err = podmap.Parse(fmt.Appendf(nil, layout, tt.entry)); err != nil {
+				t.Fatal(err)
+			}
+			o.storedModels, o.unknownModels = tt.stored, tt.asked
+			m, start := New(Options{}), time.Unix(1, 0)
+			m.classify(o.conditions(), start)
+			if got := codes(m.classify(o.conditions(), start.Add(gracePeriod))); got != tt.want {
+				t.Errorf("%+v: got %q, want %q", tt, got, tt.want)
+			}
+		}
+	}
+}
+
+func TestConditions_LostPodsAreAProblemOnlyIfTheServerStaysBusy(t *testing.T) {
+	for name, tt := range map[string]struct {
+		busyUntil, wantProblemAt, wantNoticeAt time.Duration
+	}{
+		"scale-in":                      {},
+		"pod finishes its requests":     {busyUntil: time.Minute},
+		"selector no longer finds pods": {10 * time.Minute, 2*time.Minute + 20*time.Second, 12 * time.Minute},
+	} {
+		o, m, start := healthy(), New(Options{}), time.Unix(1, 0)
+		m.trackDepartures(o.podMap, o.servers, start)
+		o.podMap.Servers = nil
+		for elapsed := 10 * time.Second; elapsed < 15*time.Minute; elapsed += 10 * time.Second {
+			if elapsed <= tt.busyUntil {
+				o.servers[0].Activity++
+			}
+			o.departed = m.trackDepartures(o.podMap, o.servers, start.Add(elapsed))
+			want := "server_without_pods"
+			if elapsed >= tt.wantProblemAt && elapsed < tt.wantNoticeAt {
+				want += "!"
+			}
+			if got := codes(m.classify(o.conditions(), start.Add(elapsed))); got != want {
+				t.Fatalf("%s, after %v: got %q, want %q", name, elapsed, got, want)
+			}
+		}
+	}
+}
+
+func TestConditions_ReadyPodWithoutAnEngineBecomesAProblem(t *testing.T) {
+	o, m, start := healthy(), New(Options{}), time.Unix(1, 0)
+	o.podStatus.UsesKubernetes = true
+	o.servers[0] = Server{ID: "mp-1", NoEngines: true}
+	for i, want := range []string{"engine_detached", "engine_detached", "engine_detached!"} {
+		if got := codes(m.classify(o.conditions(), start.Add(time.Duration(i)*time.Minute))); got != want {
+			t.Errorf("after %d minutes: got %q, want %q", i, got, want)
 		}
 	}
 }

@@ -25,7 +25,7 @@ type Options struct {
 	// track chunks.
 	Texts PrefixStore
 	// Changed is called with a pod's address when routers need a resync of the pod: the engine has restarted, cleared
-	// its cache or been removed, or SelfPublishedTiers has changed for a tier other than the GPU. Changed must not
+	// its cache or been removed, or ModelOf or (other than for the GPU) SelfPublishedTiers has changed. It must not
 	// block.
 	Changed func(pod string)
 	// Log receives connection errors and warnings about events. The default discards them.
@@ -105,6 +105,16 @@ func (e *Engines) SelfPublishedTiers(pod string) routers.Tiers {
 	default:
 		return p.publishedTiers
 	}
+}
+
+// ModelOf returns the model name of a pod, from its configuration or its event topic, or "" if that is unknown.
+func (e *Engines) ModelOf(pod string) string {
+	e.index.mu.RLock()
+	defer e.index.mu.RUnlock()
+	if p := e.pods[pod]; p != nil {
+		return p.model
+	}
+	return ""
 }
 
 // Knows implements routers.Finder. It reports whether an engine that may run the model has published any blocks. An

@@ -160,8 +160,11 @@ func (e *Engines) subscribe(ctx context.Context, address string, config Pod) {
 	}
 
 	e.index.mu.Lock()
-	defer e.index.mu.Unlock()
 	e.pods[address] = p
+	e.index.mu.Unlock()
+	if config.Model != "" {
+		e.requestResync(address) // ModelOf has changed
+	}
 }
 
 // unsubscribe stops a pod's streams, and removes the pod and its blocks from the index.

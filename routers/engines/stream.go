@@ -189,6 +189,9 @@ func (s *stream) readModelFromTopic(frames [][]byte) {
 	if hasPrefix && hasModel {
 		s.sawTopicModel = true
 		s.index.setModelIfUnknown(s.cache.pod, string(model))
+		if s.cache.pod.Model == "" {
+			s.requestResync() // ModelOf has changed
+		}
 	}
 }
 

@@ -99,7 +99,7 @@ func (a *assigner) addEngines(group discoveredPods) {
 		}
 		a.usedAddresses[address] = true
 
-		pod := Pod{Address: address}
+		pod := Pod{Address: address, Model: config.model, WorldSize: config.worldSize}
 		if config.vllmEventsPort != 0 {
 			pod.VLLM = engine.eventEndpoint(config.vllmEventsPort)
 		}

@@ -21,6 +21,8 @@ type discoveryConfig struct {
 	serverSelector string // label selector of the MP server pods
 	namespace      string // "" means kvctrld's own namespace, and "*" means all namespaces
 	enginePort     int    // HTTP port of the engines, which is part of Pod.Address
+	model          string // Pod.Model of the engines
+	worldSize      int    // Pod.WorldSize of the engines
 
 	// eventsBasePort and replayBasePort are the ports at which kvctrl listens for routers on behalf of pod 0 of a
 	// StatefulSet, or 0 for none. Pod n uses the base port plus n, so a port refers to the same pod on every replica
@@ -48,6 +50,8 @@ func parseDiscoveryConfig(entry yamlfile.Value) discoveryConfig {
 		"servers":          func(v yamlfile.Value) { config.serverSelector = parseSelector(v) },
 		"namespace":        yamlfile.Text(&config.namespace),
 		"port":             port(&config.enginePort),
+		"model":            yamlfile.Text(&config.model),
+		"world_size":       yamlfile.Whole(&config.worldSize, 1, maxWorldSize),
 		"events_port":      port(&config.eventsBasePort),
 		"replay_port":      port(&config.replayBasePort),
 		"topic":            yamlfile.Text(&config.topic),

@@ -52,6 +52,20 @@ func (m *Map) StoredNames(requestName string) []string {
 	return m.storedNames[requestName]
 }
 
+// RenamedModels returns the sorted request names of each stored name that the map renames for any server. It leaves out
+// LoRA adapters.
+func (m *Map) RenamedModels() map[string][]string {
+	renamed := map[string][]string{}
+	for _, storedNames := range m.storedNames {
+		for _, storedName := range storedNames[1:] {
+			if _, adapter := routers.SplitLoRATag(storedName); adapter == "" {
+				renamed[storedName] = m.RequestNames(storedName)
+			}
+		}
+	}
+	return renamed
+}
+
 // AdapterName returns the name by which requests and engines refer to the LoRA adapter with the given tag, or "" if
 // the tag is empty. If the map does not name the adapter, the result matches no engine's adapter. The map may be nil.
 func (m *Map) AdapterName(model, tag string) string {

@@ -14,6 +14,8 @@ const (
 	defaultBlockSize = 16
 	// maxBlockSize is the largest block_size that the file may set.
 	maxBlockSize = 1 << 16
+	// maxWorldSize is the largest world_size that the file may set. LMCache's keys have 8 bits for it.
+	maxWorldSize = 255
 )
 
 // Parse parses and validates the content of a pod map file (--kv-events-map). It does not contact Kubernetes, so the
@@ -133,7 +135,9 @@ func (p *parser) parsePod(server string, item yamlfile.Value) Pod {
 				replayValue = v
 				pod.Replay = parseListenEndpoint(v)
 			},
-			"topic": yamlfile.Text(&pod.Topic),
+			"topic":      yamlfile.Text(&pod.Topic),
+			"model":      yamlfile.Text(&pod.Model),
+			"world_size": yamlfile.Whole(&pod.WorldSize, 1, maxWorldSize),
 		})
 		if !hasAddressKey {
 			item.Fault("a pod of %s has no address", server)
@@ -173,6 +177,12 @@ func (p *parser) addPodEntry(pod Pod, entry podEntry) {
 	merge("events", &listed.Events, pod.Events)
 	merge("replay", &listed.Replay, pod.Replay)
 	merge("topic", &listed.Topic, pod.Topic)
+	merge("model", &listed.Model, pod.Model)
+	listed.WorldSize = cmp.Or(listed.WorldSize, pod.WorldSize)
+	if pod.WorldSize != 0 && pod.WorldSize != listed.WorldSize {
+		entry.value.Fault("%s has world_size %d here and %d under another server", pod.Address, pod.WorldSize,
+			listed.WorldSize)
+	}
 }
 
 // reservePort records that a pod's events or replay setting uses the port of endpoint, and reports an error if the port

@@ -28,6 +28,8 @@ type Map struct {
 	storedNames map[string][]string // name in requests -> result of StoredNames, only for renamed models
 	podServers  map[string][]string // pod address -> sorted server IDs
 	multiNode   map[string][]string // pod address -> sorted server IDs, only for pods that span several servers
+	described   map[string]Pod      // by address, only the pods with a Model or a WorldSize
+	worldSizes  []int               // result of WorldSizes
 }
 
 // Server holds the pods and the settings of one instance, which is an MP server or an in-process engine.
@@ -57,6 +59,10 @@ func (s Server) withDefaults(defaults Server) Server {
 type Pod struct {
 	// Address is the HOST:PORT by which routers identify the engine.
 	Address string
+	// Model is the name of the engine's model in requests, or "" if the file does not say.
+	Model string
+	// WorldSize is the number of ranks under which LMCache stores the engine's chunks, or 0 if the file does not say.
+	WorldSize int
 
 	// Events is the endpoint at which kvctrl listens for routers that open one connection per pod, such as Dynamo and
 	// vllm-router. Its form is tcp://HOST:PORT, where the host * means all interfaces. If Events is empty, kvctrl opens
@@ -82,5 +88,6 @@ func (m Map) WithServers(servers map[string]Server) *Map {
 	m.storedNames = indexStoredNames(m.defaults, servers)
 	m.podServers = serversByPod(servers)
 	m.multiNode = multiNodePods(m.podServers)
+	m.described, m.worldSizes = indexDescribedPods(servers)
 	return &m
 }

@@ -34,6 +34,9 @@ type Options struct {
 	// SpeaksFor returns the tiers for which a pod publishes KV events itself. The Publisher omits these
 	// tiers on outbound connections. Call Publisher.Resync when the result changes. Default: no tiers.
 	SpeaksFor func(pod string) routers.Tiers
+	// ModelOf returns the model name that a pod's engine reports, or "". The pod then gets no chunks of the models
+	// that other pods run. Call Publisher.Resync when the result changes. Default: always "".
+	ModelOf func(pod string) string
 	// HasOnGPU reports whether a pod has a chunk and its prefix in GPU memory. If Source is a routers.AncestorSource,
 	// the Publisher then publishes the cached chunks that follow the chunk. Default: always false.
 	HasOnGPU func(pod string, chunk routers.EngineChunk) bool
@@ -63,6 +66,9 @@ func (o Options) Validate() error {
 func (o Options) withDefaults() Options {
 	if o.SpeaksFor == nil {
 		o.SpeaksFor = func(string) routers.Tiers { return 0 }
+	}
+	if o.ModelOf == nil {
+		o.ModelOf = func(string) string { return "" }
 	}
 	if o.HasOnGPU == nil {
 		o.HasOnGPU = func(string, routers.EngineChunk) bool { return false }

@@ -27,14 +27,18 @@ type podGroup struct {
 	tiers        routers.Tiers
 	bestTierOnly bool
 	models       map[string]string // model name in LMCache -> model name in requests
+	runs         modelFilter
 	form         kvevents.Form
 	blockSize    int
 	view         *tree.View
 }
 
 // requestModel returns the name by which requests refer to a model. It returns "" for a LoRA adapter that
-// the pod map does not name.
+// the pod map does not name, and for a model that the group's pods do not run.
 func (g *podGroup) requestModel(model string) string {
+	if !g.runs.accepts(model, g.models) {
+		return ""
+	}
 	if name, ok := g.models[model]; ok {
 		return name
 	}
@@ -48,7 +52,7 @@ func (g *podGroup) requestModel(model string) string {
 func findGroup(groups []*podGroup, want *podGroup) *podGroup {
 	for _, g := range groups {
 		if g.tiers == want.tiers && g.bestTierOnly == want.bestTierOnly && g.form == want.form &&
-			maps.Equal(g.models, want.models) {
+			maps.Equal(g.models, want.models) && g.runs.equal(want.runs) {
 			return g
 		}
 	}
@@ -99,6 +103,7 @@ func (p *Publisher) applyMap(m *podmap.Map) {
 	if m.Arrays {
 		form = kvevents.Arrays
 	}
+	filterOf := modelFilters(m, p.opts.ModelOf)
 	for id, server := range m.Servers {
 		for _, entry := range server.Pods {
 			servers := m.MultiNodeServers(entry.Address)
@@ -116,7 +121,7 @@ func (p *Publisher) applyMap(m *podmap.Map) {
 			}
 			want := podGroup{
 				servers: servers, key: strings.Join(servers, "\x00"), tiers: publishedTiers(server),
-				models: server.Models, form: form, blockSize: m.BlockSize,
+				models: server.Models, form: form, blockSize: m.BlockSize, runs: filterOf(entry),
 			}
 			// An inbound router gets all tiers. vllm-router has no other event source for the pod, and Dynamo discards
 			// the chunk-sized blocks that LMCache's connector publishes through the engine.

@@ -25,6 +25,7 @@ type Endpoint struct {
 	finders  []routers.Finder
 	podMap   func() *podmap.Map // returns the current pod map; nil if none is configured
 	counters tokenCounters
+	unknown  unknownModels
 }
 
 // New returns an Endpoint that merges the results of all finders. podMap returns the current pod map, which translates
@@ -70,6 +71,7 @@ type request struct {
 	finderMatches  []routers.PrefixMatch  // the result of one finder
 	allEngines     []routers.EnginePrefix // the prefixes of all engine ranks, whatever their model
 	matchedEngines []routers.EnginePrefix // the elements of allEngines that run the requested model
+	otherModel     map[string]bool        // addresses of the engines that run another model
 	singleRank     [1]rankPrefix          // backs the result of ranksOf for a pod without known ranks
 }
 

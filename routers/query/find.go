@@ -32,26 +32,27 @@ func (e *Endpoint) find(q *request) error {
 			e.findEngines(q, m)
 		}
 		engines := q.selectEngines(m, storedName)
+		e.findOtherModels(q, m, q.storedQuery.Model)
+		a := attribution{
+			podMap: m, storedName: storedName, baseModel: q.storedQuery.Model, requestName: q.Model,
+			world: anyWorld, otherModel: q.otherModel,
+		}
 		for _, f := range e.finders {
 			q.finderMatches = q.finderMatches[:0]
 			switch f := f.(type) {
 			case routers.EngineIndex: // findEngines has already queried the index
 			case routers.PrefixExtender:
-				q.finderMatches = f.FindAndExtend(&q.storedQuery, engines, q.finderMatches)
+				q.findByWorld(f, a, engines)
 			default:
 				q.finderMatches = f.Find(&q.storedQuery, q.finderMatches)
+				q.addMatches(&a)
 			}
 			isKnownModel = isKnownModel || len(q.finderMatches) > 0 || f.Knows(q.storedQuery.Model)
-			for _, match := range q.finderMatches {
-				q.results = appendPods(q.results, m, match, storedName, q.Model)
-			}
-			if m.HasMultiNode() {
-				q.results = appendMultiNodePods(q.results, m, q.finderMatches, storedName, q.Model)
-			}
 		}
 	}
 	q.addEngines()
 	if !isKnownModel && len(q.results) == 0 {
+		e.unknown.add(q.Model)
 		return &rest.Problem{Code: rest.CodeNotFound, Plain: true,
 			Detail: fmt.Sprintf("nothing is stored for the model %.200q", q.Model)}
 	}
@@ -153,12 +154,11 @@ func (q *request) addEngines() {
 	}
 }
 
-// appendPods expands one match of a finder into one match per pod of the match's server, and appends them. If the
-// server has no known pods, it appends the match itself. It appends nothing if the holder does not serve storedName
-// under requestName. It leaves the pods of multi-node engines to appendMultiNodePods.
-func appendPods(
-	into []routers.PrefixMatch, m *podmap.Map, match routers.PrefixMatch, storedName, requestName string,
-) []routers.PrefixMatch {
+// appendPods expands one match of a finder into one match for each pod of its server that a includes. If the server has
+// no known pods, it appends the match itself. It appends nothing if the holder does not serve the stored name under the
+// request name. It leaves the pods of multi-node engines to appendMultiNodePods.
+func appendPods(into []routers.PrefixMatch, match routers.PrefixMatch, a *attribution) []routers.PrefixMatch {
+	m, storedName, requestName := a.podMap, a.storedName, a.requestName
 	if match.Pod != "" { // the holder is an engine, and engines use request names
 		if _, adapter := routers.SplitLoRATag(storedName); storedName == requestName || adapter != "" {
 			match.Server = ""
@@ -172,8 +172,9 @@ func appendPods(
 	if m == nil || len(m.Servers[match.Server].Pods) == 0 {
 		return append(into, match)
 	}
-	for _, pod := range m.Servers[match.Server].Pods {
-		if m.MultiNodeServers(pod.Address) == nil {
+	server := match.Server
+	for _, pod := range m.Servers[server].Pods {
+		if m.MultiNodeServers(pod.Address) == nil && a.includes(server, &pod) {
 			match.Holder = routers.Holder{Pod: pod.Address}
 			into = append(into, match)
 		}
@@ -183,18 +184,17 @@ func appendPods(
 
 // appendMultiNodePods appends a match for each multi-node engine, with the prefix that all of the engine's servers
 // hold. found is the result of one finder; appendMultiNodePods sorts it in place.
-func appendMultiNodePods(
-	into []routers.PrefixMatch, m *podmap.Map, found []routers.PrefixMatch, storedName, requestName string,
-) []routers.PrefixMatch {
+func appendMultiNodePods(into, found []routers.PrefixMatch, a *attribution) []routers.PrefixMatch {
+	m := a.podMap
 	slices.SortFunc(found, func(a, b routers.PrefixMatch) int { return compareHolder(a, b.Holder) })
 	for _, match := range found {
-		if match.Pod != "" || m.RequestName(match.Server, storedName) != requestName {
+		if match.Pod != "" || m.RequestName(match.Server, a.storedName) != a.requestName {
 			continue
 		}
 		for _, pod := range m.Servers[match.Server].Pods {
 			servers := m.MultiNodeServers(pod.Address)
-			if servers == nil || servers[0] != match.Server { // Add each engine once, at its first server.
-				continue
+			if servers == nil || servers[0] != match.Server || !a.includes(match.Server, &pod) {
+				continue // Each engine is added once, at its first server.
 			}
 			if common, ok := intersectMatches(match, servers[1:], found); ok {
 				common.Holder = routers.Holder{Pod: pod.Address}

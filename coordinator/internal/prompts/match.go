@@ -5,6 +5,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -17,6 +18,8 @@ type Selector struct {
 	// ExactTags restricts the match to chunks with exactly Space.Tags. If it is false, variants with additional
 	// deployment tags also match (see chunks.Tags.Selects).
 	ExactTags bool
+	// Attached, if not nil, leaves out the chunks that a server cannot load because it has no engine for them.
+	Attached *attached.Table
 }
 
 // ServerMatch is the prefix that the engines of one MP server can load. All lengths are in chunks.
@@ -86,6 +89,8 @@ type matcher struct {
 	members *directory.Members
 	// engines holds the caller's engine prefixes, which Match updates in place.
 	engines []routers.EnginePrefix
+	// selector is the caller's selector.
+	selector Selector
 	// tags identifies the variant of the current coverage.
 	tags chunks.Tags
 }
@@ -104,7 +109,7 @@ func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Sea
 		s.serverIndex, s.longestL1 = map[string]int{}, map[int]int{}
 	}
 	clear(s.serverIndex)
-	m := matcher{Search: s, directory: f.directory, members: f.directory.Members(), engines: engines}
+	m := matcher{Search: s, directory: f.directory, members: f.directory.Members(), engines: engines, selector: selector}
 	m.distrustConnectors()
 	if s.Width == 0 {
 		return
@@ -171,8 +176,12 @@ func (m *matcher) addCoverage() {
 		return
 	}
 	m.assignSources()
+	engine := attached.Engine{Model: m.selector.Model, World: max(m.coverage.World, 1)}
 	for i := range m.Servers {
 		server := &m.Servers[i]
+		if m.selector.Attached != nil && !m.selector.Attached.MayLoad(server.ID, engine) {
+			server.own, server.pools = noOwner, server.pools[:0]
+		}
 		server.current = m.coverage.Extend(0, m.sourcesOf(server)...)
 	}
 	m.limitToMultiNodeEngines()

@@ -15,6 +15,13 @@ func Name(word string, names []string) (best string, ok bool) {
 	return best, bestDistance <= max(len(word)/3, 2)
 }
 
+// IsTypo reports whether two names are at most two edits apart, or one if they are short. It is stricter than Name,
+// for callers that have no other sign of a mistake.
+func IsTypo(a, b string) bool {
+	limit := min(min(len(a), len(b))/4, 2)
+	return max(len(a)-len(b), len(b)-len(a)) <= limit && distance(a, b) <= limit
+}
+
 // distance returns the Levenshtein distance in bytes.
 func distance(a, b string) int {
 	row := make([]int, len(b)+1)

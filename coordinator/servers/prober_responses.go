@@ -1,0 +1,149 @@
+package servers
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
+)
+
+// This file interprets the responses to probes. Not every response comes from the MP server: a proxy in front of it,
+// such as a service mesh's sidecar, responds even if the server is down.
+
+// proxyResponded begins the description of a proxy's response.
+const proxyResponded = "a proxy responded with "
+
+// portFailure returns the result of a health check without a response. Its PortError is a short cause for display, such
+// as "connection refused".
+func portFailure(ctx context.Context, err error) ProbeResult {
+	if ctx.Err() != nil {
+		return ProbeResult{PortError: "timed out"}
+	}
+	text := strings.TrimSuffix(err.Error(), "; the server may have executed the request")
+	if i := strings.LastIndex(text, ": "); i >= 0 {
+		text = text[i+len(": "):]
+	}
+	return ProbeResult{PortError: text, BehindProxy: strings.HasPrefix(text, proxyResponded)}
+}
+
+// proxyFailure returns the result of a probe to which a proxy has responded instead of the server.
+func proxyFailure(status int) ProbeResult {
+	text := strings.TrimSpace(fmt.Sprint(proxyResponded, status, " ", http.StatusText(status)))
+	return ProbeResult{PortError: text, BehindProxy: true}
+}
+
+// rejectsKey reports whether a response is LMCache's rejection of an API key. LMCache never responds with 403.
+func (r response) rejectsKey() bool {
+	var body struct{ Detail string }
+	return r.status == http.StatusUnauthorized && json.Unmarshal(r.body, &body) == nil && body.Detail != ""
+}
+
+// parseHealthCheck returns what is wrong according to a response to GET /healthcheck, or the zero value.
+func parseHealthCheck(resp response) ProbeResult {
+	var body struct{ Status, Reason string }
+	switch {
+	case resp.status/100 == 2, resp.status == http.StatusNotFound, resp.rejectsKey():
+		return ProbeResult{} // The status request will tell more.
+	case json.Unmarshal(resp.body, &body) == nil && body.Status == "unhealthy":
+		return ProbeResult{Unhealthy: fmt.Sprintf("%.100q", cmp.Or(body.Reason, body.Status))}
+	}
+	return proxyFailure(resp.status)
+}
+
+// probedStatus is the part of LMCache's GET /status that the Prober reads. A server omits the fields of a transfer mode
+// that it does not support.
+type probedStatus struct {
+	Healthy       *bool                      `json:"is_healthy"`
+	HashAlgorithm string                     `json:"hash_algorithm"`
+	Storage       map[string]json.RawMessage `json:"storage_manager"`
+
+	LMCacheDriven     []json.RawMessage       `json:"registered_gpu_ids"`
+	LMCacheDrivenMeta map[string]probedEngine `json:"cache_context_meta"`
+	EngineDriven      []json.RawMessage       `json:"registered_non_cuda_instance_ids"`
+	EngineDrivenMeta  map[string]probedEngine `json:"non_cuda_context_meta"`
+}
+
+// probedEngine describes one worker of an engine.
+type probedEngine struct {
+	Model string `json:"model_name"`
+	World int    `json:"world_size"`
+}
+
+// parseProbeStatus returns the findings in a response to GET /status, and the server's engines. These are nil unless
+// the response describes all of them.
+func parseProbeStatus(resp response) (ProbeResult, []attached.Engine) {
+	var body probedStatus
+	switch {
+	case resp.rejectsKey():
+		return ProbeResult{KeyRejected: true}, nil
+	case resp.status == http.StatusUnauthorized, resp.status == http.StatusForbidden:
+		return proxyFailure(resp.status), nil
+	case resp.status != http.StatusOK || json.Unmarshal(resp.body, &body) != nil:
+		return ProbeResult{}, nil
+	}
+	listsEngines := body.LMCacheDriven != nil || body.EngineDriven != nil
+	result := ProbeResult{
+		NoEngines:     listsEngines && len(body.LMCacheDriven)+len(body.EngineDriven) == 0,
+		EngineDriven:  len(body.EngineDriven) > 0,
+		LMCacheDriven: len(body.LMCacheDriven) > 0,
+		HasL1Keys:     parseStatus(resp.body).residentKeys > 0,
+		HashAlgorithm: body.HashAlgorithm,
+	}
+	if body.Healthy != nil && !*body.Healthy {
+		result.Unhealthy = cmp.Or(body.unhealthyParts(), "is_healthy is false")
+	}
+	if !listsEngines {
+		return result, nil
+	}
+	return result, body.engines()
+}
+
+// engines returns one element for each connected worker, or nil if the status does not describe all of them.
+func (s *probedStatus) engines() []attached.Engine {
+	engines := []attached.Engine{}
+	for _, workers := range []map[string]probedEngine{s.LMCacheDrivenMeta, s.EngineDrivenMeta} {
+		for _, worker := range workers {
+			if worker.Model == "" || worker.World < 1 {
+				return nil
+			}
+			engines = append(engines, attached.Engine(worker))
+		}
+	}
+	if len(engines) < len(s.LMCacheDriven)+len(s.EngineDriven) {
+		return nil
+	}
+	return engines
+}
+
+// unhealthyParts names the sections of the storage manager, such as l2_adapters, that contain an unhealthy component.
+func (s *probedStatus) unhealthyParts() string {
+	const maxParts = 5
+	var parts []string
+	for _, name := range slices.Sorted(maps.Keys(s.Storage)) {
+		var section any
+		if json.Unmarshal(s.Storage[name], &section) == nil && reportsUnhealthy(section) && len(parts) < maxParts {
+			parts = append(parts, fmt.Sprintf("%.40q", name))
+		}
+	}
+	if len(parts) == 0 {
+		return ""
+	}
+	return "is_healthy is false in " + strings.Join(parts, ", ")
+}
+
+// reportsUnhealthy reports whether a decoded JSON value contains "is_healthy": false at any depth.
+func reportsUnhealthy(value any) bool {
+	switch value := value.(type) {
+	case []any:
+		return slices.ContainsFunc(value, reportsUnhealthy)
+	case map[string]any:
+		return value["is_healthy"] == false || reportsUnhealthy(slices.Collect(maps.Values(value)))
+	}
+	return false
+}

@@ -1,0 +1,106 @@
+package routehealth
+
+import (
+	"fmt"
+	"maps"
+	"path"
+	"slices"
+	"strings"
+	"unicode"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
+)
+
+// This file compares the models section of the pod map with the names that MP servers, engines and routers use. An
+// entry for a model that is not deployed yet looks much like a wrong one, so only a reversed entry or a near miss is a
+// problem.
+
+const modelEntryAdvice = "each entry under models in the pod map has the form STORED_NAME: REQUEST_NAME; " +
+	"GET /directory/models lists the stored names"
+
+// modelConditions returns the entries of the pod map's models sections that match nothing.
+func (o *observation) modelConditions() []condition {
+	if o.podMap == nil {
+		return nil
+	}
+	entries := o.podMap.RenamedModels()
+	// unnamed holds the stored models that no entry renames, and unserved the names in use that lead to no chunks.
+	unnamed := slices.DeleteFunc(slices.Clone(o.storedModels), func(name string) bool { return entries[name] != nil })
+	unserved := slices.Clone(o.unknownModels)
+	for _, engine := range o.vllmEngines() {
+		unserved = append(unserved, engine.Model)
+	}
+	unserved = slices.DeleteFunc(unserved, func(name string) bool {
+		return name == "" || slices.ContainsFunc(o.podMap.StoredNames(name), o.isStored)
+	})
+
+	var all []condition
+	for _, stored := range slices.Sorted(maps.Keys(entries)) {
+		for _, request := range entries[stored] {
+			c, found := checkStoredName(stored, request, unnamed)
+			if o.isStored(stored) {
+				c, found = checkRequestName(request, unserved)
+			}
+			if found {
+				c.Code, c.Advice, c.kind, c.name = codeModelMismatch, modelEntryAdvice, "pod map entry", stored
+				all = append(all, c)
+			}
+		}
+	}
+	return all
+}
+
+func (o *observation) isStored(model string) bool { return slices.Contains(o.storedModels, model) }
+
+// checkStoredName explains an entry under whose stored name nothing is stored, if other stored models lack an entry.
+func checkStoredName(stored, request string, unnamed []string) (c condition, found bool) {
+	similar, isTypo := nearMiss(stored, unnamed)
+	switch {
+	case len(unnamed) == 0:
+		return c, false
+	case slices.Contains(unnamed, request):
+		return mismatch(problemIfLasting, "the entry seems to be reversed: MP servers store chunks under %q, so "+
+			"routers that ask for %q find nothing", request, stored), true
+	case isTypo:
+		return mismatch(problemIfLasting, "MP servers store no chunks under this name, but under %q, so routers "+
+			"that ask for %q find nothing", similar, request), true
+	}
+	return mismatch(notice, "nothing is stored under this name, which is normal if the model is not deployed yet; "+
+		"stored without an entry: %s", quoteAll(unnamed)), true
+}
+
+// checkRequestName explains an entry for a stored model, if routers or engines use names that lead to no chunks.
+func checkRequestName(request string, unserved []string) (c condition, found bool) {
+	if similar, isTypo := nearMiss(request, unserved); isTypo {
+		return mismatch(problemIfLasting, "the request name is %q, but routers or engines use %q, which finds nothing",
+			request, similar), true
+	}
+	return c, false
+}
+
+func mismatch(level severity, format string, args ...any) condition {
+	return condition{severity: level, Reason: replica.Reason{Detail: fmt.Sprintf(format, args...)}}
+}
+
+// nearMiss returns the candidate that is probably meant by name: it differs in case, in its directory or organization,
+// or by at most two edits. Names that differ only in digits are other sizes or versions of a model.
+func nearMiss(name string, candidates []string) (similar string, found bool) {
+	base := func(s string) string { return strings.ToLower(path.Base(s)) }
+	letters := func(s string) string { return strings.Join(strings.FieldsFunc(base(s), unicode.IsDigit), "") }
+	for _, candidate := range candidates {
+		if base(name) == base(candidate) ||
+			letters(name) != letters(candidate) && suggest.IsTypo(base(name), base(candidate)) {
+			return candidate, true
+		}
+	}
+	return "", false
+}
+
+func quoteAll(names []string) string {
+	quoted := make([]string, len(names))
+	for i, name := range names {
+		quoted[i] = fmt.Sprintf("%.200q", name)
+	}
+	return replica.List(quoted)
+}
