@@ -1,24 +1,31 @@
 // Package limits describes how much of a fixed limit of the replicated state is in use, so that operators hear of a
 // limit before it rejects anything.
 //
-// Callers: both planes measure their limits, and httpapi/replica reports them as metrics and in the status.
+// Callers: both planes measure their limits, and internal/limitreport turns the results into metrics and problems.
 package limits
 
 // HighPercent is the usage from which a limit is reported as a problem. The alert KvctrlLimitNearlyReached agrees.
 const HighPercent = 80
 
+// Group describes limits that protect the same kind of write.
+type Group struct {
+	Effect string // what happens at the limit, such as "new leases are rejected"
+	Advice string // how to make room
+}
+
 // Usage is the usage of one limit.
 type Usage struct {
+	Group
 	// Name identifies the limit in metrics and in the status, so it must not change. It ends in _bytes if Used and Max
 	// are sizes.
 	Name      string
+	Subject   string // what is counted, such as "leased chunks"
 	Used, Max int64
-	// Unit says what is counted, such as "leased chunks".
-	Unit string
-	// Effect says what happens at the limit, such as "new leases are rejected".
-	Effect string
-	// Advice says how to make room.
-	Advice string
+}
+
+// Usage returns the usage of one of the group's limits.
+func (g Group) Usage(name, subject string, used, limit int64) Usage {
+	return Usage{Group: g, Name: name, Subject: subject, Used: used, Max: limit}
 }
 
 // IsHigh reports whether at least HighPercent of the limit is in use.
