@@ -267,6 +267,18 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheIncomplete"
           summary: "{{ $value }} {{ $labels.tier }} indexes have been incomplete for three hours"
           description: "Lookups may return false hits or misses for the affected storage, which the healing section of GET /status on port 9300 lists. The leader's log shows why reconciliation fails."
+      - alert: KvctrlLimitNearlyReached
+        expr: >-
+          max by (kvctrl_cluster, limit) (
+            kvctrl_coordinator_limit_usage / kvctrl_coordinator_limit_max
+            or kvctrl_limit_usage / kvctrl_limit_max
+          ) >= 0.8
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlLimitNearlyReached"
+          summary: "The limit {{ $labels.limit }} is {{ $value | humanizePercentage }} used"
+          description: "Writes that would exceed the limit are rejected. Run kvctrld status to see how to make room."
       - alert: KvctrlMPServerUnreachable
         expr: max by (kvctrl_cluster) (kvctrl_coordinator_server_problems{code="http_port_unreachable"}) > 0
         for: 5m

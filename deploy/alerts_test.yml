@@ -362,6 +362,23 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlMPServerUnreachable"}', value: 1}, {labels: '{alertname="KvctrlMPServerMisconfigured"}', value: 1}, {labels: '{alertname="KvctrlMPServerUnhealthy"}', value: 1}]
 
+  - name: limits fill up
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_coordinator_limit_usage{instance="a", limit="leased_chunks"}', values: 79x10 80x30}
+      - {series: 'kvctrl_coordinator_limit_max{instance="a", limit="leased_chunks"}', values: 100x40}
+      - {series: 'kvctrl_limit_usage{instance="a", limit="workers"}', values: 10x25 99x15}
+      - {series: 'kvctrl_limit_max{instance="a", limit="workers"}', values: 100x40}
+    promql_expr_test:
+      - {eval_time: 14m, expr: *firing}
+      - eval_time: 20m
+        expr: count(ALERTS{alertname="KvctrlLimitNearlyReached", alertstate="firing"})
+        exp_samples: [{labels: '{}', value: 1}]
+      - eval_time: 35m
+        expr: count(ALERTS{alertname="KvctrlLimitNearlyReached", alertstate="firing"})
+        exp_samples: [{labels: '{}', value: 2}]
+
   - name: the routing path breaks
     interval: 1m
     input_series:

@@ -9,8 +9,10 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/ingest"
+	"github.com/kvctrl/kvctrl/internal/limitreport"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
+	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -21,8 +23,9 @@ func (s *Server) registerMetrics() {
 		.0005, .001, .0025, .005, .01, .025, .1)
 	s.lookupChunks = histogram.New(0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
 	s.lookupHits = s.HitCounter("/lookup")
+	limitUsage := func(*sample) []limits.Usage { return s.opts.State.Registry().LimitUsage() }
 	s.Metrics.MustRegister(scrape.New(s.sample, lmcacheMetrics(), ingestMetrics(),
-		registryMetrics(), commandMetrics(), hashMetrics(), []family{
+		registryMetrics(), commandMetrics(), hashMetrics(), limitreport.Metrics("kvctrl_", limitUsage), []family{
 			scrape.Spread("kvctrl_lookup_seconds",
 				"Time to hash a prompt and search for its chunks, excluding HTTP handling.",
 				func(*sample) histogram.Snapshot { return s.lookupSeconds.Snapshot() }),

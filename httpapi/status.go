@@ -7,6 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/internal/diagnose"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/limitreport"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -23,6 +24,7 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	totals := reg.Totals()
 	hash := s.opts.Finder.Stats(reg)
 	st.Workers, st.Keys, st.Hash = totals.Workers, totals.Keys, &hash
+	limitreport.AddProblems(reg.LimitUsage(), wrong)
 	for _, engine := range reg.Instances() {
 		lostEvents := hasLostEvents(engine)
 		diagnose.ReportProblems(engine, s.opts.Now(), func(kind, name string, p replica.Problem) {

@@ -86,6 +86,10 @@ func (c *clientCommand) engineOnlyModels(selection *modelSelection, searched []m
 			models = append(models, modelIdentity{Name: cmp.Or(name, "unknown"), Salt: s.Salt, Tags: s.Tags})
 		}
 	}
+	if len(models) > maxLookupModels {
+		warnf(c.Command, "searching the engines of only %d of %d models; narrow the lookup with --model",
+			maxLookupModels, len(models))
+	}
 	return models[:min(len(models), maxLookupModels)]
 }
 
@@ -96,6 +100,10 @@ func (c *clientCommand) lookupServers(tokens []int64, instance string) error {
 		return err
 	}
 	models := selection.selected
+	if len(models) > maxLookupModels { // One request finds the models that have the prompt.
+		holders := c.modelsWithPrompt()
+		models = preferModels(models, func(m modelIdentity) bool { return slices.ContainsFunc(holders, m.equal) })
+	}
 	switch {
 	case len(models) == 0 && len(selection.excluded) > 0:
 		warnf(c.Command, "no chunks are stored for %s; chunks exist for other values, such as %s",

@@ -35,7 +35,7 @@ func newEvents() *clientCommand {
 				return printResponse(c, response, err, printOperation)
 			}
 			status = strings.ReplaceAll(status, "-", "_") // This updates the flag, which queryFromFlags reads.
-			response, err := c.get(anyPlane, "/events"+c.queryFromFlags("kind", "status", "limit"))
+			response, err := c.get(anyPlane, "/events"+c.queryFromFlags("kind", "status", "offset", "limit"))
 			return printResponse(c, response, err, printOperations)
 		})
 	c.Aliases = []string{"operations"}
@@ -46,6 +46,7 @@ func newEvents() *clientCommand {
 	flags.StringVar(&status, "status", "",
 		"list only the cache operations (such as moves) with this status: pending, running, done, partial, failed, "+
 			"timed_out or interrupted")
+	flags.Int("offset", 0, "number of operations to skip")
 	flags.Int("limit", 100, "maximum number of operations to list, up to 1000")
 	return c.withWatchFlag()
 }
@@ -60,12 +61,18 @@ func newCheckFinish() *clientCommand {
 }
 
 // printOperations prints the response of GET /events as a table with one row per operation.
-func printOperations(w io.Writer, list struct{ Events []replica.Event }) {
+func printOperations(w io.Writer, list struct {
+	Events []replica.Event
+	More   bool
+}) {
 	row(w, "CREATED", "ID", "KIND", "TARGET", "STATUS", "CONFIRMED", "AMOUNT", "DURATION", "DETAIL")
 	for _, op := range list.Events {
 		row(w, formatTimestamp(int64(op.Created)), op.ID, op.Kind, formatOperationTarget(op), op.Status,
 			cmp.Or(op.Confirmed, "-"), formatOperationAmount(op, op.NumTokens),
 			formatOperationDuration(op), formatOperationDetail(op))
+	}
+	if list.More {
+		row(w, "older operations are not listed; use --offset or --limit")
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/url"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -30,17 +31,64 @@ type modelSelection struct {
 	matchesVariants bool
 }
 
+// modelList is the response of GET /directory/models.
+type modelList struct {
+	Models         []storedModel
+	Total          int      // on all pages; 0 from a replica before version 0.5
+	EngineModels   []string `json:"engine_models"`
+	DeploymentTags []string `json:"deployment_tags"`
+}
+
+// listModels returns the largest stored models. If there are more than one page holds, the result also has those with
+// the selector's name and tenant, and those that store the prompt.
+func (c *clientCommand) listModels() (modelList, error) {
+	const path = "/directory/models"
+	list, err := decodeResponse[modelList](c.get(replica.Servers, path))
+	if err != nil || list.Total <= len(list.Models) {
+		return list, err
+	}
+	filter := url.Values{}
+	if c.selector.hasName {
+		filter.Set("model_name", c.selector.Name)
+	}
+	if c.selector.hasSalt {
+		filter.Set("cache_salt", c.selector.Salt)
+	}
+	matching := list
+	if len(filter) > 0 {
+		if matching, err = decodeResponse[modelList](c.get(replica.Servers, path+"?"+filter.Encode())); err != nil {
+			return list, err
+		}
+	}
+	models := slices.Concat(matching.Models, list.Models)
+	if matching.Total > len(matching.Models) {
+		for _, m := range c.modelsWithPrompt() {
+			models = append(models, storedModel{modelIdentity: m})
+		}
+	}
+	list.Models = distinctModels(models, func(m storedModel) modelIdentity { return m.modelIdentity })
+	return list, nil
+}
+
+// distinctModels removes the elements whose identity an earlier element has, in place.
+func distinctModels[T any](models []T, identity func(T) modelIdentity) []T {
+	seen := map[string]bool{}
+	return slices.DeleteFunc(models, func(element T) bool {
+		m := identity(element)
+		key := fmt.Sprintf("%q %q %d %q", m.Name, m.Salt, m.WorldSize, map[string]string(m.Tags))
+		isDuplicate := seen[key]
+		seen[key] = true
+		return isDuplicate
+	})
+}
+
 // selectModels returns the models that the flags and the prompt file select. A selector with a model name and a world
 // size is complete, and is selected even if nothing is stored for it.
 func (c *clientCommand) selectModels() (modelSelection, error) {
 	if _, err := c.readPrompt(); err != nil {
 		return modelSelection{}, err
 	}
-	list, err := decodeResponse[struct {
-		Models         []storedModel
-		EngineModels   []string `json:"engine_models"`
-		DeploymentTags []string `json:"deployment_tags"`
-	}](c.get(replica.Servers, "/directory/models"))
+	list, err := c.listModels()
 	selection := modelSelection{engineModels: list.EngineModels, matchesVariants: len(list.DeploymentTags) > 0}
 	s := c.selector.withStoredName(list.Models)
 	if s.hasName && s.hasWorldSize {
@@ -112,11 +160,9 @@ func (c *clientCommand) selectOneModel(rule variantRule) (modelIdentity, error) 
 	}
 	var candidates []modelIdentity
 	for _, m := range selection.selected {
-		m = normalize(m)
-		if !slices.ContainsFunc(candidates, m.equal) {
-			candidates = append(candidates, m)
-		}
+		candidates = append(candidates, normalize(m))
 	}
+	candidates = distinctModels(candidates, func(m modelIdentity) modelIdentity { return m })
 	isBaseModel := func(m modelIdentity) bool { return len(modelSelector{}.stripDeploymentTags(m).Tags) == 0 }
 	candidates = preferModels(candidates, isBaseModel)
 	if len(candidates) > 1 {

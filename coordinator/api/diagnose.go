@@ -35,7 +35,8 @@ func (s *Server) diagnoseFeature() feature {
 	explain.Fields = s.handleDiagnose
 	return feature{routes: []replica.Route{
 		s.readRoute("/directory/models", s.handleListModels, "Models",
-			"List the stored combinations of model_name, cache_salt, tags and world_size"),
+			"List the stored combinations of model_name, cache_salt, tags and world_size",
+			"model_name", "cache_salt:models", "offset", "limit:list"),
 		explain,
 	}}
 }
@@ -93,7 +94,7 @@ func (s *Server) handleDiagnose(w http.ResponseWriter, r *http.Request, body res
 		server:   s,
 		request:  prompt,
 		instance: body["instance_id"].Str,
-		models:   s.storedModels(),
+		models:   s.storedModels(nil),
 		engines:  map[engineRank]EngineMatch{},
 		isRequested: func(identity cacheIdentity) bool {
 			return prompt.Tags.Selects(identity.Tags) &&
@@ -105,7 +106,9 @@ func (s *Server) handleDiagnose(w http.ResponseWriter, r *http.Request, body res
 	if err := s.prompts.Hash(prompt.Tokens, &d.Search); err != nil {
 		return err
 	}
+	omitted := d.limitModels()
 	d.explain()
+	d.explainOmittedModels(omitted)
 	return s.WriteJSON(w, http.StatusOK, Diagnosis{
 		ChunkSize: d.Size,
 		Tokens:    len(prompt.Tokens),

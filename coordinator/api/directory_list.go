@@ -119,7 +119,7 @@ func countIndex(dir indexReader) indexTotals {
 	for _, stream := range dir.Streams() {
 		totals.l1KeysByServer[stream.Instance] = 0
 	}
-	for _, usage := range table.Usage() {
+	for _, usage := range table.StorageUsage() {
 		totals.placementsByTier[usage.Tier.String()] += usage.Keys
 		totals.bytesByTier[usage.Tier.String()] += usage.Bytes
 		if usage.Tier == chunks.L1 && !usage.Shared {

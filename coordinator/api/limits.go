@@ -5,9 +5,17 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/limitreport"
+	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 )
 
 // This file reports the limits of the replicated state to the senders of rejected requests and to operators.
+
+// limitFeature returns the metrics of how much of each limit is in use.
+func limitFeature() feature {
+	return feature{metrics: limitreport.Metrics("kvctrl_coordinator_",
+		func(sample *planeSample) []limits.Usage { return sample.limits() })}
+}
 
 // rejectionVisibleFor is how long a rejected event batch is listed as a problem.
 const rejectionVisibleFor = 10 * time.Minute

@@ -46,6 +46,8 @@ var queryParamSchemas = map[string]map[string]any{
 		"description": "An idempotency key: a repeated request does not release a newer pin with the same ID."},
 	"cache_salt:pin": {"type": "string",
 		"description": "The pin's tenant; empty for the tenant without a salt. Default: the only tenant with this ID."},
+	"cache_salt:models": {"type": "string",
+		"description": "Only results for this tenant; empty for the tenant without a salt."},
 	"must_be_pinned": {"type": "boolean", "default": false,
 		"description": "Return 404 if no chunk of the prompt is pinned."},
 	"window": {"type": "integer", "minimum": 1, "maximum": maxWindowSeconds, "default": defaultWindowSeconds,

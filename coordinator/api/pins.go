@@ -2,6 +2,7 @@ package api
 
 import (
 	"cmp"
+	"context"
 	"net/http"
 	"regexp"
 	"slices"
@@ -15,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -172,6 +174,9 @@ func (s *Server) handlePin(w http.ResponseWriter, r *http.Request, body rest.Val
 		spec.requestKey = key
 	}
 	if ttl > 0 {
+		if err := s.awaitClusterTime(r); err != nil {
+			return err
+		}
 		spec.lease.Until = s.opts.Now().Add(time.Second-1).Unix() + ttl // rounded up to a whole second
 	}
 	if body["renew"].Boolean {
@@ -229,6 +234,23 @@ func (s *Server) validatePinRequest(body rest.Values, prefetchTo string, ttl int
 			"multi-node engine's KV cache; pin without prefetch_to, and send the prompt to the engine to load it")
 	}
 	return nil
+}
+
+// awaitClusterTime waits until a replica that has just started knows the cluster time. Its own clock may be wrong, and
+// would then end a lease early.
+func (s *Server) awaitClusterTime(r *http.Request) error {
+	clock := clustertime.Of(s.opts.Node)
+	if clock.Synced() {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), replica.DefaultHold)
+	defer cancel()
+	select {
+	case <-clock.WhenSynced():
+		return nil
+	case <-ctx.Done():
+		return rest.Problemf(rest.CodeNotReady, "nothing was pinned: this replica does not know the cluster time yet")
+	}
 }
 
 // usesLegacyPins reports whether the cluster is at format level 2 or 3, which store a pin count per key instead of one

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/limitreport"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
 
@@ -26,7 +27,6 @@ type serverProblem struct {
 	Advice string `json:"advice"` // the action that solves the problem
 }
 
-// duplicateIDWindow is how long a server that has changed its address may be two.
 const (
 	// duplicateIDWindow is how long an instance ID is reported as possibly shared by two MP servers, after the ID's
 	// address has changed or two processes have sent events under it.
@@ -109,7 +109,7 @@ func (s *Server) finishedDrainProblems() (problems []serverProblem) {
 // is still indexed.
 func (s *Server) orphanedStorageProblems() (problems []serverProblem) {
 	bytesByServer := map[string]int64{}
-	for _, usage := range s.opts.Directory.Chunks().Usage() {
+	for _, usage := range s.opts.Directory.Chunks().StorageUsage() {
 		if usage.Tier == chunks.L2 && !usage.Shared && !s.opts.Directory.IsTracked(usage.Instance) {
 			bytesByServer[usage.Instance] += usage.Bytes
 		}
@@ -150,6 +150,7 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	s.addMissedHeartbeats(sample, problems)
 	s.describeRouting(sample, status, problems)
 	s.addTenantsOverQuota(problems)
+	limitreport.AddProblems(sample.limits(), problems)
 	s.addIncompleteIndexes(sample.incomplete, problems)
 }
 
@@ -179,19 +180,27 @@ func (s *Server) addMissedHeartbeats(sample *planeSample, problems *replica.Prob
 // addTenantsOverQuota adds an urgent problem for each tenant whose L2 usage exceeds overQuotaFactor times its quota.
 func (s *Server) addTenantsOverQuota(problems *replica.Problems) {
 	evidence := sync.OnceValue(s.collectEvictionEvidence)
-	tenants, _ := s.tenantQuotas(chunks.L2.String())
-	for _, salt := range slices.Sorted(maps.Keys(tenants)) {
-		usedGiB := float64(tenants[salt].Usage)
-		quotaGiB := float64(s.opts.Directory.EffectiveQuota(salt)) / gib // negative if the tenant has no quota
-		if quotaGiB >= 0 && usedGiB > overQuotaFactor*quotaGiB {
-			consequence, advice := evidence().describe(salt, usedGiB-quotaGiB)
-			problems.Of(kindTenant, cmp.Or(salt, "_default"), replica.Problem{Urgent: true, Reason: replica.Reason{
-				Code: "tenant_over_quota",
-				Detail: fmt.Sprintf("uses %s GiB, over its quota of %s GiB%s",
-					replica.GiB(usedGiB), replica.GiB(quotaGiB), consequence),
-				Advice: advice + "if the quota is too low, raise it now: kvctrld quota NAME GIB",
-			}})
+	dir := s.opts.Directory
+	if !dir.HasQuotas() {
+		return
+	}
+	usage := dir.Chunks().BytesByTenant(chunks.L2)
+	var overQuota []string
+	for salt, bytes := range usage {
+		if quota := dir.EffectiveQuota(salt); quota >= 0 && float64(bytes) > overQuotaFactor*float64(quota) {
+			overQuota = append(overQuota, salt)
 		}
+	}
+	slices.Sort(overQuota)
+	for _, salt := range overQuota {
+		usedGiB, quotaGiB := float64(usage[salt])/gib, float64(dir.EffectiveQuota(salt))/gib
+		consequence, advice := evidence().describe(salt, usedGiB-quotaGiB)
+		problems.Of(kindTenant, cmp.Or(salt, "_default"), replica.Problem{Urgent: true, Reason: replica.Reason{
+			Code: "tenant_over_quota",
+			Detail: fmt.Sprintf("uses %s GiB, over its quota of %s GiB%s",
+				replica.GiB(usedGiB), replica.GiB(quotaGiB), consequence),
+			Advice: advice + "if the quota is too low, raise it now: kvctrld quota NAME GIB",
+		}})
 	}
 }
 

@@ -254,15 +254,10 @@ type TenantQuota struct {
 
 // tenantQuotas returns the tenants that have a quota or cached chunks in a tier, keyed by salt, and their total usage.
 func (s *Server) tenantQuotas(tier string) (bySalt map[string]TenantQuota, totalBytes int64) {
-	used := map[string]int64{}
-	for _, usage := range s.opts.Directory.Chunks().Usage() {
-		if usage.Tier.String() == tier {
-			used[usage.Salt] += usage.Bytes
-			totalBytes += usage.Bytes
-		}
-	}
+	used := s.opts.Directory.Chunks().BytesByTenant(map[string]chunks.Tier{"l1": chunks.L1, "l2": chunks.L2}[tier])
 	bySalt = make(map[string]TenantQuota, len(used))
 	for salt, bytes := range used {
+		totalBytes += bytes
 		bySalt[salt] = TenantQuota{Salt: salt, Usage: bytesToGiB(bytes)}
 	}
 	if tier == chunks.L2.String() {

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 )
 
@@ -45,6 +46,7 @@ type planeSample struct {
 	totals         func() indexTotals
 	routing        func() replica.RoutingReport
 	serverFindings func() []replica.Finding
+	limits         func() []limits.Usage
 }
 
 // takeSample collects the current statistics. It may block for up to heartbeatAgesTimeout while it queries the leader.
@@ -68,6 +70,7 @@ func (s *Server) takeSample() *planeSample {
 		prefixStore: s.prefixStoreStatus(),
 		totals:      sync.OnceValue(func() indexTotals { return countIndex(dir) }),
 		routing:     sync.OnceValue(s.routingReport),
+		limits:      sync.OnceValue(dir.LimitUsage),
 	}
 	sample.serverFindings = sync.OnceValue(func() []replica.Finding { return s.checkServers(sample) })
 	olderReplicas, tooManyTags := dir.OmittedKeys()

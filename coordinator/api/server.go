@@ -120,6 +120,7 @@ func (s *Server) features() []feature {
 		s.repairFeature(),
 		s.prefixStoreFeature(),
 		s.serverCheckFeature(),
+		limitFeature(),
 		{metrics: s.hitRateMetrics()},
 	}
 }

@@ -88,7 +88,7 @@ func storageUsage(dir usageReader) (byServer map[string]*Usage, sharedPools []st
 	}
 
 	usedBytes := map[chunks.Holder]int64{}
-	for _, usage := range dir.Chunks().Usage() {
+	for _, usage := range dir.Chunks().StorageUsage() {
 		usedBytes[moduleKey(usage.Holder)] += usage.Bytes
 	}
 	capacityBytes := map[chunks.Holder]int64{}

@@ -40,6 +40,8 @@ func (t *Table) accountRecord(familyID uint32, sum uint64, record rows.Record, o
 
 	keysDelta := int64(bits.OnesCount16(newRanks) - bits.OnesCount16(oldRanks))
 	t.accountFamily(family, keysDelta, keysDelta*size)
+	holder.total.keys += keysDelta
+	holder.total.bytes += keysDelta * size
 	usage.bytes += keysDelta * size
 	transition := adjustCount(&usage.keys, keysDelta)
 	if transition != 0 && len(holder.usage) == 1 { // The holder gained its first placement or lost its last.

@@ -38,6 +38,7 @@ type holderState struct {
 	*Holder                         // immutable, so readers may keep the pointer after they release the lock
 	digest  uint64                  // sum of the recordDigest of all of the holder's records
 	usage   map[uint32]*holderUsage // family ID -> totals; has only the families in which the holder has placements
+	total   totals                  // sum of usage
 
 	// A one-entry cache of usage, which avoids a map lookup for each chunk of a run.
 	cachedFamilyID uint32

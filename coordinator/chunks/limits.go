@@ -1,5 +1,7 @@
 package chunks
 
+import "github.com/kvctrl/kvctrl/internal/telemetry/limits"
+
 // Capacity limits of a table. They decide whether a Raft entry takes effect, so they must be the same on all replicas.
 // Dropped placements do not count toward the limits, whether or not they have been swept.
 const (
@@ -26,19 +28,19 @@ var defaultLimits = resourceCounts{holders: MaxHolders, families: MaxFamilies, s
 func (t *Table) HasCapacity(h Holder, families []Family, runs []Run) bool {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	limits := &t.limits
+	most := &t.limits
 	holdersAfter := t.live.holders
 	if len(t.holders.entries[t.holders.ids[h]].value.usage) == 0 {
 		holdersAfter++
 	}
-	if holdersAfter > limits.holders || t.live.keys >= limits.keys {
+	if holdersAfter > most.holders || t.live.keys >= most.keys {
 		return false
 	}
 	// The number of interned sizes is a cheap upper bound of the number of live sizes.
-	if len(t.sizes.ids) >= limits.sizes && t.countLiveSizes() >= limits.sizes {
+	if len(t.sizes.ids) >= most.sizes && t.countLiveSizes() >= most.sizes {
 		return false
 	}
-	if t.live.families+len(families) <= limits.families {
+	if t.live.families+len(families) <= most.families {
 		return true // In the common case, the families fit even if all of them are new.
 	}
 	newFamilies := map[Family]bool{}
@@ -47,7 +49,7 @@ func (t *Table) HasCapacity(h Holder, families []Family, runs []Run) bool {
 			newFamilies[f] = true
 		}
 	}
-	return t.live.families+len(newFamilies) <= limits.families
+	return t.live.families+len(newFamilies) <= most.families
 }
 
 // countLiveSizes returns the number of distinct sizes among the placements that have not been dropped. It reads all
@@ -131,5 +133,24 @@ func (t *Table) Admits(f *Family) bool {
 func (t *Table) accountTaggedFamily(f *Family, delta int) {
 	if f.Tags != "" {
 		t.taggedFamilyBytes += delta * (taggedFamilyOverheadBytes + len(f.Tags))
+	}
+}
+
+// LimitUsage returns the usage of the table's limits. The counts of sizes and of tags include entries that have no
+// placements any more, until those are swept.
+func (t *Table) LimitUsage() []limits.Usage {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	const advice = "delete unused chunks, forget departed servers, or split the fleet between two clusters"
+	index := limits.Group{Effect: "cache events are rejected", Advice: advice}
+	tags := limits.Group{Effect: "chunks with new tags are not indexed", Advice: advice}
+	return []limits.Usage{
+		index.Usage("placements", "placements", t.live.keys, t.limits.keys),
+		index.Usage("key_families", "combinations of model, tenant, tags and ranks",
+			int64(t.live.families), int64(t.limits.families)),
+		index.Usage("storage_backends", "storage backends", int64(t.live.holders), int64(t.limits.holders)),
+		index.Usage("key_sizes", "distinct key sizes", int64(len(t.sizes.ids)), int64(t.limits.sizes)),
+		index.Usage("name_bytes", "names in the index", int64(t.liveNameBytes), MaxNameBytes),
+		tags.Usage("tag_bytes", "tag sets", int64(t.taggedFamilyBytes), maxTaggedFamilyBytes),
 	}
 }

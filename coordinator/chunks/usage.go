@@ -36,6 +36,47 @@ func (t *Table) Usage() []Usage {
 	return result
 }
 
+// StorageUsage is like Usage, but adds up all tenants, and leaves Salt empty.
+//
+// Cost: linear in the number of holders.
+func (t *Table) StorageUsage() (result []Usage) {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	indexOf := map[storageKey]int{}
+	for holderID := range t.holders.entries {
+		holder := &t.holders.entries[holderID].value
+		if holder.total.keys == 0 || !t.isVisible(uint32(holderID)) {
+			continue
+		}
+		key := holder.storageKey()
+		i, seen := indexOf[key]
+		if !seen {
+			i = len(result)
+			indexOf[key] = i
+			storage := Holder{Instance: key.instance, Tier: key.tier, Backend: key.backend, Shared: key.shared}
+			result = append(result, Usage{Holder: storage})
+		}
+		result[i].Keys += holder.total.keys
+		result[i].Bytes += holder.total.bytes
+	}
+	return result
+}
+
+// BytesByTenant returns the size of each tenant's visible placements in a tier, by salt.
+//
+// Cost: linear in the number of (holder, key family) pairs.
+func (t *Table) BytesByTenant(tier Tier) map[string]int64 {
+	t.mu.RLock()
+	bySalt := make(map[string]int64, t.live.families)
+	t.mu.RUnlock()
+	t.forEachUsage(func(h *Holder, f *Family, usage totals) {
+		if h.Tier == tier {
+			bySalt[f.Salt] += usage.bytes
+		}
+	})
+	return bySalt
+}
+
 // FamilyUsage is the amount of data that all holders together store in one key family.
 type FamilyUsage struct {
 	Family
@@ -61,11 +102,8 @@ func (t *Table) L1Keys(instance string) (keys int64) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	for _, holderID := range t.privateHolders(instance) {
-		if t.holderAttrs[holderID].tier != L1 {
-			continue
-		}
-		for _, usage := range t.holders.entries[holderID].value.usage {
-			keys += usage.keys
+		if t.holderAttrs[holderID].tier == L1 {
+			keys += t.holders.entries[holderID].value.total.keys
 		}
 	}
 	return keys

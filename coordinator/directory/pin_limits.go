@@ -60,29 +60,20 @@ func (d *Directory) limitedKeys() int {
 
 // pinLimitUsage returns the usage of the limits on pins that currently apply. The caller holds d.mu.
 func (d *Directory) pinLimitUsage() []limits.Usage {
-	const (
-		pinEffect   = "new pins are rejected"
-		pinAdvice   = "list the pins with kvctrld pins, and release those that are no longer needed"
-		leaseEffect = "new leases are rejected"
-		leaseAdvice = "list the leases with kvctrld pins; have clients release finished sessions or use shorter TTLs"
-	)
+	pins := limits.Group{Effect: "new pins are rejected",
+		Advice: "list the pins with kvctrld pins, and release those that are no longer needed"}
+	leases := limits.Group{Effect: "new leases are rejected",
+		Advice: "list the leases with kvctrld pins; have clients release finished sessions or use shorter TTLs"}
 	t := &d.pinTable
-	keys := limits.Usage{Name: "pinned_keys", Used: int64(d.limitedKeys()), Max: MaxPins, Unit: "pinned keys",
-		Effect: pinEffect, Advice: pinAdvice}
-	size := limits.Usage{Name: "pin_bytes", Used: t.sizeBytes, Max: MaxPinBytes, Unit: "pins",
-		Effect: pinEffect, Advice: pinAdvice}
-	if !t.level5 {
-		return []limits.Usage{keys, size}
+	keys := pins.Usage("pinned_keys", "pinned keys", int64(d.limitedKeys()), MaxPins)
+	if !t.level5 && t.objects.len() > 0 { // An empty table is the same at all levels.
+		return []limits.Usage{keys, pins.Usage("pin_bytes", "pins and leases", t.sizeBytes, MaxPinBytes)}
 	}
-	size.Used = t.classBytes[classPermanent]
 	return []limits.Usage{
 		keys,
-		size,
-		{Name: "pinned_chunks", Used: int64(t.chunks.len()), Max: MaxPins, Unit: "chunks pinned without a TTL",
-			Effect: pinEffect, Advice: pinAdvice},
-		{Name: "leased_chunks", Used: int64(t.numLeased), Max: maxLeasedChunks, Unit: "leased chunks",
-			Effect: leaseEffect, Advice: leaseAdvice},
-		{Name: "lease_bytes", Used: t.classBytes[classLease], Max: MaxPinBytes, Unit: "leases",
-			Effect: leaseEffect, Advice: leaseAdvice},
+		pins.Usage("pin_bytes", "pins without a TTL", t.classBytes[classPermanent], MaxPinBytes),
+		pins.Usage("pinned_chunks", "chunks pinned without a TTL", int64(t.chunks.len()), MaxPins),
+		leases.Usage("leased_chunks", "leased chunks", int64(t.numLeased), maxLeasedChunks),
+		leases.Usage("lease_bytes", "leases", t.classBytes[classLease], MaxPinBytes),
 	}
 }

@@ -16,9 +16,11 @@ func (c *Client) Metrics(ctx context.Context, server directory.Server) (text []b
 	resp, err := c.roundTrip(ctx, server, http.MethodGet, "/metrics", nil, nil)
 	switch {
 	case err != nil:
-		return nil, time.Time{}, errors.New(describePortError(ctx, err))
-	case resp.status == http.StatusUnauthorized || resp.status == http.StatusForbidden:
+		return nil, time.Time{}, errors.New(portFailure(ctx, err).PortError)
+	case resp.rejectsKey():
 		return nil, time.Time{}, errors.New("the server rejects the API key")
+	case resp.status == http.StatusUnauthorized || resp.status == http.StatusForbidden:
+		return nil, time.Time{}, errors.New(proxyFailure(resp.status).PortError)
 	case resp.status != http.StatusOK:
 		return nil, time.Time{}, fmt.Errorf("GET /metrics returned %d %s", resp.status, http.StatusText(resp.status))
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -18,6 +19,9 @@ const leaseCheckInterval = 100 * time.Millisecond
 // pins. It runs until ctx ends and always returns nil.
 func (c *Commander) expireLeases(ctx context.Context, _ uint64) error {
 	for backoff.Sleep(ctx, leaseCheckInterval) {
+		if !clustertime.Of(c.opts.Log).Synced() {
+			continue
+		}
 		if now := c.opts.Now(); c.opts.Directory.HasExpiredLeases(now.Unix()) {
 			err := c.propose(ctx, coordinator.EncodeExpire(nil, nil, registry.Micros(now.UnixMicro())))
 			if err != nil && ctx.Err() == nil {

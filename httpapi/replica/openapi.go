@@ -46,6 +46,8 @@ func WithParams(own map[string]map[string]any) map[string]map[string]any {
 			"index, such as the X-Kvctrl-Index of an earlier response."},
 		"after": {"type": "integer", "minimum": 0, "default": 0,
 			"description": "Only samples newer than this time, in Unix milliseconds."},
+		"offset:operations": {"type": "integer", "minimum": 0, "maximum": 1<<31 - 1, "default": 0,
+			"description": "Number of operations to skip."},
 		"limit": {"type": "integer", "minimum": 1, "maximum": maxListLimit, "default": defaultListLimit,
 			"description": "Maximum number of commands to list."},
 		"kind": {"type": "string", "enum": toStrings(registry.CommandKinds),

@@ -2,6 +2,7 @@ package replica
 
 import (
 	"cmp"
+	"math"
 	"net/http"
 	"slices"
 	"time"
@@ -19,7 +20,7 @@ func (s *Server) EventRoutes() []Route {
 	return []Route{
 		{Method: "GET", Path: "/events", Handle: s.handleListOperations,
 			Summary: "List commands and their outcomes, newest first",
-			Params:  append(slices.Clone(ReadParams), "kind", "status", "limit"),
+			Params:  append(slices.Clone(ReadParams), "kind", "status", "offset:operations", "limit"),
 			Answer:  "Events", Errors: []int{422, 503}},
 		{Method: "GET", Path: "/events/{id:.+}", Handle: s.handleGetOperation,
 			Summary: "Get one command, with the outcome for each worker",
@@ -138,7 +139,8 @@ const (
 // handleListOperations handles GET /events.
 func (s *Server) handleListOperations(w http.ResponseWriter, r *http.Request) error {
 	q := rest.QueryOf(r)
-	limit := q.Within("limit", defaultListLimit, 1, maxListLimit)
+	limit := int(q.Within("limit", defaultListLimit, 1, maxListLimit))
+	offset := int(q.Within("offset", 0, 0, math.MaxInt32))
 	filter := registry.EventFilter{
 		Kind:  registry.CommandKind(q.Choice("kind", toStrings(registry.CommandKinds))),
 		State: registry.EventState(q.Choice("status", toStrings(eventStates))),
@@ -146,11 +148,15 @@ func (s *Server) handleListOperations(w http.ResponseWriter, r *http.Request) er
 	if err := s.WaitForConsistency(w, r, q); err != nil {
 		return err
 	}
-	rows := []Event{}
-	for _, e := range s.operations(filter, int(limit)) {
-		rows = append(rows, toEvent(e))
+	found := s.operations(filter, offset+limit+1)
+	response := struct {
+		Events []Event `json:"events"`
+		More   bool    `json:"more,omitempty"`
+	}{Events: []Event{}, More: len(found) > offset+limit}
+	for _, e := range found[min(offset, len(found)):min(offset+limit, len(found))] {
+		response.Events = append(response.Events, toEvent(e))
 	}
-	return s.WriteJSON(w, http.StatusOK, map[string][]Event{"events": rows})
+	return s.WriteJSON(w, http.StatusOK, response)
 }
 
 // Operation returns an operation of any plane from this replica's own state.

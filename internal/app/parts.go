@@ -116,7 +116,8 @@ func (p *process) addRouters() error {
 	if p.Routers.Engines != "" || pods != nil {
 		e, err := engines.New(engines.Options{
 			File: p.Routers.Engines, Pods: enginesOf(pods), Texts: servers,
-			Changed: func(pod string) { resync(pod) }, Log: p.log.Named("engines"),
+			Changed: func(pod string) { resync(pod) }, ModelLearned: func() { resync("") },
+			Log: p.log.Named("engines"),
 		})
 		if err != nil {
 			return Error{err}

@@ -25,9 +25,11 @@ type Options struct {
 	// track chunks.
 	Texts PrefixStore
 	// Changed is called with a pod's address when routers need a resync of the pod: the engine has restarted, cleared
-	// its cache or been removed, or ModelOf or (other than for the GPU) SelfPublishedTiers has changed. It must not
+	// its cache or been removed, or SelfPublishedTiers has changed for a tier other than the GPU. Changed must not
 	// block.
 	Changed func(pod string)
+	// ModelLearned is called when the model of a pod has become known to ModelOf. It must not block either.
+	ModelLearned func()
 	// Log receives connection errors and warnings about events. The default discards them.
 	Log hclog.Logger
 }
@@ -39,6 +41,9 @@ func (o Options) withDefaults() Options {
 	}
 	if o.Pods == nil {
 		o.Pods = func() map[string]Pod { return nil }
+	}
+	if o.ModelLearned == nil {
+		o.ModelLearned = func() {}
 	}
 	if o.Changed == nil {
 		o.Changed = func(string) {}
@@ -59,6 +64,7 @@ type Engines struct {
 	transport     transport
 	log           hclog.Logger
 	requestResync func(pod string) // Options.Changed
+	modelLearned  func()           // Options.ModelLearned
 	index         *index
 
 	// index.mu guards the following fields.
@@ -78,6 +84,7 @@ func newWithTransport(o Options, t transport) (*Engines, error) {
 		transport:     t,
 		log:           o.Log,
 		requestResync: o.Changed,
+		modelLearned:  o.ModelLearned,
 		index:         newIndex(o.Memory, o.Texts),
 		pods:          map[string]*pod{},
 	}

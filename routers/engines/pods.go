@@ -140,6 +140,7 @@ func (e *Engines) subscribe(ctx context.Context, address string, config Pod) {
 			log:           e.log.With("pod", address, "rank", rank),
 			cache:         e.index.addCache(p),
 			requestResync: func() { e.requestResync(address) },
+			modelLearned:  e.modelLearned,
 		}
 		// parsePod has validated the endpoints of the file.
 		s.eventsAddress, _ = rankAddress(config.Events, rank)
@@ -163,7 +164,7 @@ func (e *Engines) subscribe(ctx context.Context, address string, config Pod) {
 	e.pods[address] = p
 	e.index.mu.Unlock()
 	if config.Model != "" {
-		e.requestResync(address) // ModelOf has changed
+		e.modelLearned()
 	}
 }
 

@@ -37,6 +37,7 @@ type stream struct {
 	log           hclog.Logger
 	cache         *rankCache // this rank's part of the index
 	requestResync func()     // calls Options.Changed for the pod
+	modelLearned  func()     // Options.ModelLearned
 	eventsAddress string     // HOST:PORT of the PUB socket
 	replayAddress string     // HOST:PORT of the replay socket, or "" if the engine has none
 
@@ -189,9 +190,7 @@ func (s *stream) readModelFromTopic(frames [][]byte) {
 	if hasPrefix && hasModel {
 		s.sawTopicModel = true
 		s.index.setModelIfUnknown(s.cache.pod, string(model))
-		if s.cache.pod.Model == "" {
-			s.requestResync() // ModelOf has changed
-		}
+		s.modelLearned()
 	}
 }
 

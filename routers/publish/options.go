@@ -35,7 +35,7 @@ type Options struct {
 	// tiers on outbound connections. Call Publisher.Resync when the result changes. Default: no tiers.
 	SpeaksFor func(pod string) routers.Tiers
 	// ModelOf returns the model name that a pod's engine reports, or "". The pod then gets no chunks of the models
-	// that other pods run. Call Publisher.Resync when the result changes. Default: always "".
+	// that other pods run. Call Publisher.Resync("") when the result changes. Default: always "".
 	ModelOf func(pod string) string
 	// HasOnGPU reports whether a pod has a chunk and its prefix in GPU memory. If Source is a routers.AncestorSource,
 	// the Publisher then publishes the cached chunks that follow the chunk. Default: always false.

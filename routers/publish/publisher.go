@@ -70,7 +70,7 @@ func New(o Options) *Publisher {
 
 // Resync sends the full state of a pod to all connected routers again. Call it when the pod's engine has
 // restarted or cleared its cache, because routers then forget the pod, and when the result of
-// Options.SpeaksFor has changed.
+// Options.SpeaksFor has changed. If pod is "", Resync only applies the current results of Options.ModelOf.
 func (p *Publisher) Resync(pod string) {
 	p.mu.Lock()
 	p.pendingResyncs[pod] = true

@@ -48,7 +48,11 @@ func Explain(f *promptkeys.Finder, reg *registry.Registry, p promptkeys.Prompt, 
 	slices.SortStableFunc(x.Holders, func(a, b promptkeys.Holder) int {
 		return cmp.Compare(b.Prefix*b.ChunkSize, a.Prefix*a.ChunkSize)
 	})
-	x.Holders = x.Holders[:min(len(x.Holders), maxHolders)]
+	if omitted := len(x.Holders) - maxHolders; omitted > 0 {
+		x.Holders = x.Holders[:maxHolders]
+		x.Reasons.Add("holders_omitted", "Name an instance to see its holders.",
+			"%d more holders have a prefix that is no longer than these, and are not listed", omitted)
+	}
 	return x.Diagnosis
 }
 

@@ -27,8 +27,9 @@ var mayImport = map[string][]string{
 	"internal/encoding/msgpack": {},
 	"lmcache":                   {"internal/encoding/msgpack"},
 	"registry/index":            {},
-	"registry":                  {"internal/encoding/codec", "registry/index"},
-	"fsm":                       {"internal/encoding/codec", "lmcache", "registry"},
+	"registry": {"internal/encoding/codec", "registry/index",
+		"internal/telemetry/limits"},
+	"fsm": {"internal/encoding/codec", "lmcache", "registry"},
 	"cluster": {"lmcache", "registry", "fsm", "cluster/internal/disk", "cluster/internal/members",
 		"cluster/internal/partition", "cluster/internal/peer", "cluster/internal/raftnet"},
 	// cluster/internal/partition distinguishes a network partition from quorum loss.
@@ -57,7 +58,8 @@ var mayImport = map[string][]string{
 	"httpapi/internal/history": {},
 	// httpapi is one layer above the packages whose errors and counts it presents.
 	"httpapi": {"lmcache", "registry", "fsm", "cluster", "ingest", "executor", "httpapi/access", "httpapi/rest",
-		"httpapi/replica", "httpapi/scrape", "routers", "routers/query"},
+		"httpapi/replica", "httpapi/scrape", "routers", "routers/query",
+		"internal/telemetry/limits", "internal/limitreport"},
 	// routers defines the types and interfaces through which both planes serve routers.
 	"routers":          {},
 	"routers/kvevents": {"internal/encoding/msgpack", "routers"},
@@ -71,16 +73,19 @@ var mayImport = map[string][]string{
 	"routers/publish/tree": {"internal/osutil", "routers"},
 	// coordinator/internal/prompts is the way from a prompt to who has it, for port 9300 and for routers.
 	"coordinator/internal/prompts": {"coordinator/chunks", "coordinator/directory", "coordinator/tokens", "routers",
-		"coordinator/internal/prefixstore"},
+		"coordinator/internal/prefixstore",
+		"coordinator/internal/attached"},
 	// coordinator/internal/prefixstore has the token IDs and parents of chunks, outside the replicated state.
 	"coordinator/internal/prefixstore": {"internal/encoding/codec", "coordinator/blend"},
 	// coordinator/chunks/internal/rows has the memory of the table of placements.
 	"coordinator/chunks/internal/rows": {},
 	// Neither plane imports the other.
-	"coordinator/chunks": {"coordinator/chunks/internal/rows"},
-	"coordinator/blend":  {},
+	"coordinator/chunks": {"coordinator/chunks/internal/rows",
+		"internal/telemetry/limits"},
+	"coordinator/blend": {},
 	"coordinator/directory": {"registry", "coordinator/blend", "coordinator/chunks", "coordinator/tokens",
-		"coordinator/internal/prefixstore"},
+		"coordinator/internal/prefixstore",
+		"internal/telemetry/limits", "coordinator/internal/attached"},
 	"coordinator/tokens": {"lmcache"}, // for Python's hash, which servers of both planes use
 	"coordinator/wire":   {"registry", "fsm", "coordinator/chunks", "coordinator/directory", "httpapi/rest"},
 	"coordinator":        {"internal/encoding/codec", "registry", "fsm", "coordinator/chunks", "coordinator/directory"},
@@ -89,14 +94,16 @@ var mayImport = map[string][]string{
 		"coordinator/servers", "coordinator/tokens", "coordinator/wire", "executor/lifecycle", "httpapi/access",
 		"httpapi/rest", "httpapi/replica", "httpapi/scrape", "routers", "routers/podmap", "routers/query",
 		"coordinator/internal/prefixstore",
-		"coordinator/internal/evict"},
+		"coordinator/internal/evict",
+		"internal/telemetry/limits", "internal/limitreport"},
 	"coordinator/outbox": {"fsm", "cluster", "coordinator", "coordinator/directory",
 		"coordinator/internal/prefixstore"},
 	"coordinator/kafka": {"cluster", "coordinator/directory", "coordinator/outbox", "coordinator/wire"},
 	"coordinator/servers": {"registry", "fsm", "cluster", "executor/lifecycle", "coordinator", "coordinator/chunks",
 		"coordinator/internal/prefixstore", "coordinator/directory", "coordinator/internal/jobs",
 		"coordinator/internal/plan",
-		"coordinator/internal/evict", "coordinator/internal/sampler"},
+		"coordinator/internal/evict", "coordinator/internal/sampler",
+		"coordinator/internal/attached"},
 	// coordinator/internal/plan separates decisions from I/O, and coordinator/internal/jobs has the planners of jobs.
 	"coordinator/internal/plan": {"coordinator/chunks", "coordinator/directory",
 		"registry"},
@@ -115,7 +122,8 @@ var mayImport = map[string][]string{
 		"coordinator/internal/keybatch", "coordinator/internal/l1repair", "coordinator/internal/plan"},
 	"coordinator/relay": {"httpapi/rest", "httpapi/scrape"},
 	"coordinator/feed": {"registry", "coordinator/chunks", "coordinator/directory", "coordinator/internal/prompts",
-		"coordinator/internal/prefixstore", "coordinator/tokens", "routers"},
+		"coordinator/internal/prefixstore", "coordinator/tokens", "routers",
+		"coordinator/internal/attached"},
 	// internal/app connects the parts of a replica.
 	"internal/app": {"registry", "fsm", "cluster", "backup", "ingest", "executor", "httpapi", "httpapi/access",
 		"httpapi/rest", "internal/hitmeter", "internal/routehealth",
@@ -129,14 +137,18 @@ var mayImport = map[string][]string{
 
 	"internal/routehealth": {"httpapi/replica", "httpapi/scrape", "routers/engines", "routers/podmap",
 		"routers/publish"},
-	"internal/hitmeter":  {"coordinator/chunks", "coordinator/directory", "coordinator/tokens"},
-	"internal/leaderrpc": {"registry", "cluster"},
-	"internal/encoding":  {},
-	"internal/netutil":   {},
-	"internal/osutil":    {},
-	"internal/prompt":    {"lmcache", "registry"},
-	"internal/syncutil":  {},
-	"internal/telemetry": {},
+	"internal/hitmeter": {"coordinator/chunks", "coordinator/directory", "coordinator/tokens"},
+	"internal/limitreport": {"httpapi/replica", "httpapi/scrape",
+		"internal/telemetry/limits"},
+	"coordinator/internal/attached": {"coordinator/chunks"},
+	"internal/telemetry/limits":     {},
+	"internal/leaderrpc":            {"registry", "cluster"},
+	"internal/encoding":             {},
+	"internal/netutil":              {},
+	"internal/osutil":               {},
+	"internal/prompt":               {"lmcache", "registry"},
+	"internal/syncutil":             {},
+	"internal/telemetry":            {},
 	// The simulators are used by the simulate and bench commands, and by tests.
 	"internal/sim": {"lmcache", "registry", "coordinator/chunks", "coordinator/tokens", "routers/kvevents",
 		"internal/sim/mpmodel"},
@@ -151,7 +163,8 @@ var utilityGroups = []string{"internal/encoding", "internal/encoding/codec", "in
 	"internal/telemetry"}
 
 // pure are the packages that only compute.
-var pure = []string{"internal/encoding/codec", "internal/encoding/msgpack", "routers/kvevents", "routers/publish/tree",
+var pure = []string{"internal/telemetry/limits", "coordinator/internal/attached",
+	"internal/encoding/codec", "internal/encoding/msgpack", "routers/kvevents", "routers/publish/tree",
 	"lmcache", "registry", "registry/index", "coordinator/blend", "coordinator/chunks",
 	"coordinator/chunks/internal/rows", "coordinator/directory", "coordinator/tokens", "internal/sim/mpmodel"}
 

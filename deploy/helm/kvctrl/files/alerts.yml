@@ -267,6 +267,18 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheIncomplete"
           summary: "{{ $value }} {{ $labels.tier }} indexes have been incomplete for three hours"
           description: "Lookups may return false hits or misses for the affected storage, which the healing section of GET /status on port 9300 lists. The leader's log shows why reconciliation fails."
+      - alert: KvctrlLimitNearlyReached
+        expr: >-
+          max by (kvctrl_cluster, limit) (
+            kvctrl_coordinator_limit_usage / kvctrl_coordinator_limit_max
+            or kvctrl_limit_usage / kvctrl_limit_max
+          ) >= 0.8
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlLimitNearlyReached"
+          summary: "The limit {{ $labels.limit }} is {{ $value | humanizePercentage }} used"
+          description: "Writes that would exceed the limit are rejected. Run kvctrld status to see how to make room."
       - alert: KvctrlMPServerUnreachable
         expr: max by (kvctrl_cluster) (kvctrl_coordinator_server_problems{code="http_port_unreachable"}) > 0
         for: 5m
@@ -275,6 +287,14 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMPServerUnreachable"
           summary: "The HTTP port of {{ $value }} MP servers is unreachable"
           description: "Quotas, prefetches, moves and drains fail on these servers. LMCache listens only on 127.0.0.1 unless it is started with --http-host. Run kvctrld status to list the servers."
+      - alert: KvctrlMPServerUnhealthy
+        expr: max by (kvctrl_cluster) (kvctrl_coordinator_server_problems{code="server_unhealthy"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMPServerUnhealthy"
+          summary: "{{ $value }} MP servers report themselves as unhealthy"
+          description: "Stores and loads may fail on these servers. Run kvctrld status to list them with the failing component."
       - alert: KvctrlMPServerMisconfigured
         expr: >-
           max by (kvctrl_cluster, code) (
@@ -312,6 +332,8 @@ groups:
             kvctrl_routing_problems{code="server_without_pods"}
             or kvctrl_routing_problems{code="event_port_failed"}
             or kvctrl_routing_problems{code="block_size_mismatch"}
+            or kvctrl_routing_problems{code="model_name_mismatch"}
+            or kvctrl_routing_problems{code="engine_detached"}
           ) > 0
         for: 15m
         labels: {severity: ticket}

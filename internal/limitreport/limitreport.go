@@ -1,0 +1,50 @@
+// Package limitreport reports the usage of the replicated state's limits as metrics and as problems in the status.
+//
+// Callers: the REST APIs of both planes.
+package limitreport
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
+)
+
+// Metrics returns the gauges PREFIXlimit_usage and PREFIXlimit_max, with one series for each limit.
+func Metrics[Sample any](prefix string, usage func(Sample) []limits.Usage) []scrape.Family[Sample] {
+	gauge := func(name, help string, value func(limits.Usage) int64) scrape.Family[Sample] {
+		return scrape.Family[Sample]{Name: prefix + name, Help: help, Kind: scrape.Gauge, Labels: []string{"limit"},
+			Values: func(sample Sample, emit func(float64, ...string)) {
+				for _, u := range usage(sample) {
+					emit(float64(value(u)), u.Name)
+				}
+			}}
+	}
+	return []scrape.Family[Sample]{
+		gauge("limit_usage", "Current usage of each cluster-wide limit of this port's plane.",
+			func(u limits.Usage) int64 { return u.Used }),
+		gauge("limit_max", "Value of each cluster-wide limit of this port's plane. Writes beyond it are rejected.",
+			func(u limits.Usage) int64 { return u.Max }),
+	}
+}
+
+// AddProblems adds a problem for each limit that is nearly or fully used.
+func AddProblems(all []limits.Usage, problems *replica.Problems) {
+	for _, u := range all {
+		if !u.IsHigh() {
+			continue
+		}
+		amount := fmt.Sprintf("%d of %d %s", u.Used, u.Max, u.Subject)
+		if strings.HasSuffix(u.Name, "_bytes") {
+			amount = fmt.Sprintf("%.1f of %d MiB for %s", float64(u.Used)/(1<<20), u.Max>>20, u.Subject)
+		}
+		problems.Add(replica.Problem{Urgent: true, Reason: replica.Reason{
+			Code: "limit_nearly_reached",
+			Detail: fmt.Sprintf("the limit %s is %d%% used (%s); at the limit, %s",
+				u.Name, u.Used*100/u.Max, amount, u.Effect),
+			Advice: u.Advice,
+		}})
+	}
+}

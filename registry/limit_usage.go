@@ -1,0 +1,31 @@
+package registry
+
+import "github.com/kvctrl/kvctrl/internal/telemetry/limits"
+
+// LimitUsage returns the usage of the limits on workers and operations. For a limit per engine or per worker, it
+// returns the highest usage.
+func (r *Registry) LimitUsage() []limits.Usage {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	ranks, locations := 0, 0
+	for _, instance := range r.byID {
+		ranks = max(ranks, len(instance.workers))
+	}
+	for _, w := range r.workers {
+		locations = max(locations, len(w.Streams))
+	}
+	fleet := limits.Group{Effect: "new workers cannot register",
+		Advice: "remove departed engines with kvctrld forget, or split the fleet between two clusters"}
+	engine := limits.Group{Effect: "its new workers cannot register",
+		Advice: "give each engine its own lmcache_instance_id"}
+	worker := limits.Group{Effect: "its events for new locations are rejected",
+		Advice: "kvctrld instances lists the locations; restart the worker's engine with fewer storage backends"}
+	ops := limits.Group{Effect: "new operations are rejected",
+		Advice: "start fewer at a time; kvctrld events --status running lists them"}
+	return []limits.Usage{
+		fleet.Usage("workers", "in-process workers", int64(len(r.workers)), int64(r.opts.MaxWorkers)),
+		engine.Usage("workers_per_engine", "workers of one engine", int64(ranks), int64(r.opts.MaxRanks)),
+		worker.Usage("locations_per_worker", "locations of one worker", int64(locations), int64(r.opts.MaxLocations)),
+		ops.Usage("open_operations", "open operations", int64(r.events.openCount()), int64(r.opts.MaxOpenEvents)),
+	}
+}
