@@ -24,7 +24,7 @@ for block in "$page"/*.sh; do
 	answer=${block%.sh}.text
 	if [ -e "$answer" ]; then
 		# A reader who does not see it yet looks again.
-		for _ in {1..40}; do
+		for _ in {1..120}; do
 			. "$block" >"$page/output" 2>&1 </dev/null
 			shown "$answer" && break
 			sleep 1

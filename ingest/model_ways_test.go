@@ -51,7 +51,7 @@ func (p *modelPipe) deliver() {
 		e.haunted = e.haunted || e.ref == p.owner.ref && e != p.owner
 	}
 	p.frames = p.frames[1:]
-	p.to.pull.handleMessage(frame, origin{"model", "pull"})
+	p.to.pull.handleMessage(frame, origin{address: "model", socket: "pull"})
 }
 
 // question delivers a request to a replica.

@@ -31,7 +31,7 @@ func (p *puller) run() {
 			n.Pull.Active++
 			n.Pull.Pending = len(p.sock.Messages()) > 0
 		})
-		p.handleMessage(m.Parts[0], origin{m.From, p.name})
+		p.handleMessage(m.Parts[0], origin{address: m.From, local: m.To, socket: p.name})
 		count(func(n *Stats) { n.Pull.Active-- })
 	}
 	count(func(n *Stats) { n.Pull.Pending = false })

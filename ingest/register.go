@@ -23,7 +23,7 @@ func (s *Server) register(m *lmcache.RegisterMsg, from origin) responder {
 	err := s.registerNewProcess(registration(m, micros(s.opts.Now())), from, priorityRegistration, applied.notify)
 	ret := &lmcache.RegisterRetMsg{}
 	if port := s.ports.Heartbeat; port != 0 {
-		url := heartbeatURL(s.opts.AdvertiseHost, s.opts.Host, s.ownIP, m.IP, port)
+		url := heartbeatURL(s.opts.AdvertiseHost, s.opts.Host, addressFor(m.IP, from, s.ownIP), m.IP, port)
 		ret.ExtraConfig = []lmcache.StringPair{{Key: "heartbeat_url", Value: url}}
 	}
 	if err != nil {
@@ -197,6 +197,19 @@ func heartbeatURL(advertise, bind, own, worker string, port int) string {
 	}
 	return net.JoinHostPort(strings.Trim(host, "[]"), strconv.Itoa(port))
 }
+
+// addressFor returns the address of this machine at which a worker can reach it. LMCache always uses own, the address
+// on the default route. But a machine may have no default route, or its workers may be on another network, and their
+// heartbeats would then never arrive. In both cases, the address that the worker has just connected to is better.
+func addressFor(worker string, from origin, own string) string {
+	isDirect := from.address == worker // A proxy may reach addresses that its clients cannot.
+	if from.local == "" || isLoopbackIP(from.local) || !isDirect && !isLoopbackIP(own) {
+		return own
+	}
+	return from.local
+}
+
+func isLoopbackIP(address string) bool { return net.ParseIP(address).IsLoopback() }
 
 // anyHost reports whether a bind host means all interfaces.
 func anyHost(host string) bool {

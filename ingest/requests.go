@@ -73,7 +73,7 @@ var errLayout = errors.New("one frame, want an empty delimiter and the payload: 
 
 // handleRequest dispatches one request, and starts the goroutine that sends its response.
 func (r *router) handleRequest(ctx context.Context, m zmtp.Message) {
-	from := origin{m.From, r.name}
+	from := origin{address: m.From, local: m.To, socket: r.name}
 	if len(m.Parts) < 2 {
 		r.s.stats.count(func(*Stats) { r.counts.Messages++ })
 		r.s.rejectBadFrame(reasonLayout, from, errLayout)

@@ -14,6 +14,29 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// A worker that is told to send heartbeats to an address that it cannot reach is never asked for a full sync.
+func TestRegister_HeartbeatAddressIsReachableByTheWorker(t *testing.T) {
+	const noDefaultRoute = "127.0.0.1"
+	for _, tt := range []struct{ name, own, worker, from, local, want string }{
+		{"one network", "10.0.0.3", "10.0.0.9", "10.0.0.9", "10.0.0.3", "10.0.0.3"},
+		{"no default route", noDefaultRoute, "10.0.0.9", "10.0.0.9", "10.0.0.3", "10.0.0.3"},
+		{"no default route on either side", noDefaultRoute, noDefaultRoute, "10.0.0.9", "10.0.0.3", "10.0.0.3"},
+		{"workers on a second network", "192.0.2.3", "10.0.0.9", "10.0.0.9", "10.0.0.3", "10.0.0.3"},
+		{"proxy on a second network", "192.0.2.3", "192.0.2.9", "10.0.0.5", "10.0.0.3", "192.0.2.3"},
+		{"proxy on this machine", "10.0.0.3", "10.0.0.9", "127.0.0.1", "127.0.0.1", "10.0.0.3"},
+		{"worker on this machine", "10.0.0.3", "10.0.0.3", "10.0.0.3", "10.0.0.3", "127.0.0.1"},
+	} {
+		r := start(t, nil)
+		r.s.opts.Host, r.s.ownIP = "0.0.0.0", tt.own
+		m := registerMsg("i")
+		m.IP = tt.worker
+		ret := r.s.register(m, origin{address: tt.from, local: tt.local})(t.Context()).(*lmcache.RegisterRetMsg)
+		if got, want := ret.ExtraConfig[0].Value, fmt.Sprint(tt.want, ":", r.s.Ports().Heartbeat); got != want {
+			t.Errorf("%s: got heartbeat_url %s, want %s", tt.name, got, want)
+		}
+	}
+}
+
 func TestHeartbeatURL(t *testing.T) {
 	const own = "10.0.0.7"
 	for _, tt := range []struct {

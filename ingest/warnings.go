@@ -15,6 +15,7 @@ import (
 // origin identifies the source of a message, for warnings.
 type origin struct {
 	address string // the sender's network address
+	local   string // the address of this machine that the sender has connected to
 	socket  string // name of the receiving socket
 }
 

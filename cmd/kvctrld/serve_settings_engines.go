@@ -41,8 +41,8 @@ func engineSettings(c *config) optionGroup {
 			"time without a heartbeat after which a worker expires", atLeast(time.Second)),
 		setting(&c.AdvertiseHost, "advertise-host", "", "controller_advertise_host",
 			"host or host:port that workers send heartbeats to. Set this flag when replicas are behind a load "+
-				"balancer or a Kubernetes Service (default: --host, or this machine's primary "+
-				"address)", parseHeartbeatHost),
+				"balancer or a Kubernetes Service (default: --host, or the address at which the worker "+
+				"reaches this machine)", parseHeartbeatHost),
 	}, finish: func(s *loadState) {
 		if s.isSet("monitor-ports") && !s.isSet("monitor-port") {
 			legacyPort = 0 // An explicit list of ports is complete.

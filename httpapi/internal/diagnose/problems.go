@@ -61,8 +61,9 @@ func workerProblem(w registry.WorkerInfo, now time.Time) replica.Problem {
 			"no heartbeat or event for "+replica.Ago(now.Sub(time.UnixMicro(int64(w.LastHeard)))),
 			"check that the engine is running; if it is permanently gone, run kvctrld forget NAME")
 	case w.SyncState == registry.SyncUnrepaired:
-		return problem("unrepaired", "a full sync cannot be requested, because it has sent no heartbeat",
-			"set lmcache_worker_heartbeat_time on the engine, and restart it")
+		return problem("unrepaired", "a full sync cannot be requested, because none of its heartbeats has arrived",
+			"set lmcache_worker_heartbeat_time on the engine and restart it; if it is set, check that the engine can "+
+				"reach the heartbeat port at the replicas' --advertise-host")
 	case w.SyncFailures > 0:
 		return problem("syncing", "full syncs are failing",
 			"see the engine's log for the cause; the sync is retried automatically")

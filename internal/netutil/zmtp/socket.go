@@ -34,6 +34,7 @@ type Message struct {
 	Parts [][]byte
 	Peer  string // the connection, for Send; never used again
 	From  string // the peer's address, without its port
+	To    string // the local address that the peer has connected to, without its port
 }
 
 const (
@@ -197,6 +198,7 @@ func (s *Socket) serve(c *conn) {
 
 // read reads a connection until it ends.
 func (s *Socket) read(c *conn) error {
+	to, _, _ := net.SplitHostPort(c.LocalAddr().String()) // empty if the connection is not TCP
 	from, _, err := net.SplitHostPort(c.RemoteAddr().String())
 	if err != nil {
 		return err
@@ -226,7 +228,7 @@ func (s *Socket) read(c *conn) error {
 		}
 		c.busy.Store(true)
 		select {
-		case s.messages <- Message{Parts: parts, Peer: c.peer, From: from}:
+		case s.messages <- Message{Parts: parts, Peer: c.peer, From: from, To: to}:
 		case <-s.closing.Done():
 			return net.ErrClosed
 		}
