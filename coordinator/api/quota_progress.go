@@ -46,16 +46,18 @@ func (s *Server) collectEvictionEvidence() *evictionEvidence {
 		}
 	}
 
-	mounted := map[directory.Pool]bool{}
-	for _, usage := range s.opts.Directory.Chunks().Usage() {
-		if usage.Tier != chunks.L2 {
-			continue
+	dir := s.opts.Directory
+	stranded := map[directory.Pool]bool{}
+	for _, usage := range dir.Chunks().StorageUsage() {
+		if pool := directory.PoolOf(&usage.Holder); usage.Tier == chunks.L2 && len(dir.MountingServers(pool)) == 0 {
+			stranded[pool] = true
 		}
-		pool := directory.PoolOf(&usage.Holder)
-		if _, known := mounted[pool]; !known {
-			mounted[pool] = len(s.opts.Directory.MountingServers(pool)) > 0
-		}
-		if !mounted[pool] {
+	}
+	if len(stranded) == 0 { // The usage of each tenant is expensive.
+		return e
+	}
+	for _, usage := range dir.Chunks().Usage() {
+		if usage.Tier == chunks.L2 && stranded[directory.PoolOf(&usage.Holder)] {
 			e.strandedBytes[usage.Salt] += usage.Bytes
 		}
 	}

@@ -39,7 +39,7 @@ func (t *Table) accountRecord(familyID uint32, sum uint64, record rows.Record, o
 	t.accountRanks(family.shape, usage, oldRanks&^newRanks, -1)
 
 	keysDelta := int64(bits.OnesCount16(newRanks) - bits.OnesCount16(oldRanks))
-	t.accountFamily(family, keysDelta, keysDelta*size)
+	t.accountFamily(family, holder.Tier, keysDelta, keysDelta*size)
 	holder.total.keys += keysDelta
 	holder.total.bytes += keysDelta * size
 	usage.bytes += keysDelta * size
@@ -57,12 +57,16 @@ func (t *Table) accountRecord(familyID uint32, sum uint64, record rows.Record, o
 
 // accountFamily adds a number of placements and their bytes to the totals of a key family, of the family's shape and
 // variant, and of the table. The deltas are negative for a removal.
-func (t *Table) accountFamily(family *familyState, keysDelta, bytesDelta int64) {
+func (t *Table) accountFamily(family *familyState, tier Tier, keysDelta, bytesDelta int64) {
 	t.live.keys += keysDelta
 	transition := adjustCount(&family.stored.keys, keysDelta)
 	t.live.families += transition
 	t.liveNameBytes += transition * family.nameBytes
 	family.stored.bytes += bytesDelta
+	if tier == L2 {
+		family.inL2.keys += keysDelta
+		family.inL2.bytes += bytesDelta
+	}
 	family.shape.stored.keys += keysDelta
 	family.shape.stored.bytes += bytesDelta
 	if family.isAdapter {

@@ -73,6 +73,7 @@ type familyState struct {
 	isAdapter  bool          // true if the family has the tag of a LoRA adapter
 	nameBytes  int           // length of the family's model, salt and tags
 	stored     totals        // placements of all holders, including hidden ones
+	inL2       totals        // the part of stored that is in L2, which is never hidden
 }
 
 // New returns an empty table.

@@ -64,16 +64,29 @@ func (t *Table) StorageUsage() (result []Usage) {
 
 // BytesByTenant returns the size of each tenant's visible placements in a tier, by salt.
 //
-// Cost: linear in the number of (holder, key family) pairs.
+// Cost: linear in the number of key families for L2, and in the number of (holder, key family) pairs for L1.
 func (t *Table) BytesByTenant(tier Tier) map[string]int64 {
 	t.mu.RLock()
 	bySalt := make(map[string]int64, t.live.families)
 	t.mu.RUnlock()
-	t.forEachUsage(func(h *Holder, f *Family, usage totals) {
-		if h.Tier == tier {
-			bySalt[f.Salt] += usage.bytes
+	if tier != L2 {
+		t.forEachUsage(func(h *Holder, f *Family, usage totals) {
+			if h.Tier == tier {
+				bySalt[f.Salt] += usage.bytes
+			}
+		})
+		return bySalt
+	}
+	for id, more := 0, true; more; {
+		t.mu.RLock()
+		for end := min(id+usageEntriesPerLock, len(t.families.entries)); id < end; id++ {
+			if family := &t.families.entries[id]; family.value.inL2.keys > 0 {
+				bySalt[family.key.Salt] += family.value.inL2.bytes
+			}
 		}
-	})
+		more = id < len(t.families.entries)
+		t.mu.RUnlock()
+	}
 	return bySalt
 }
 

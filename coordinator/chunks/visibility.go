@@ -53,7 +53,7 @@ func (t *Table) dropHolders(instance string, includeL2 bool) {
 		holder := &entry.value
 		for familyID, usage := range holder.usage {
 			family := &t.families.entries[familyID].value
-			t.accountFamily(family, -usage.keys, -usage.bytes)
+			t.accountFamily(family, holder.Tier, -usage.keys, -usage.bytes)
 			for rankIndex, keys := range usage.keysByRank {
 				if keys != 0 {
 					t.accountRanks(family.shape, usage, 1<<rankIndex, -keys)
