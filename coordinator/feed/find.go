@@ -23,9 +23,9 @@ func (f *Feed) Knows(model string) bool { return f.directory.Chunks().HasModel(m
 // Find appends nothing if the directory has no chunk of the model, or if q names a LoRA adapter without a LoRA tag
 // although the model has chunks with such a tag.
 //
-// A server matches only with the world sizes of its attached engines, as far as those are known. A deployment tag (a tag that an engine
-// derives from its own settings) matches any value only if q.Tags omits that tag. A LoRA adapter's chunks are selected
-// by q.Tags, not by q.LoRA.
+// A server matches only with the world sizes of its attached engines, as far as those are known. A deployment tag (a
+// tag that an engine derives from its own settings) matches any value only if q.Tags omits that tag. A LoRA adapter's
+// chunks are selected by q.Tags, not by q.LoRA.
 func (f *Feed) Find(q *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
 	return f.FindAndExtend(q, nil, into)
 }

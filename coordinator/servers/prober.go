@@ -32,8 +32,8 @@ const (
 	probeRetryInterval = 3 * time.Second
 	// failureThreshold is the number of consecutive failed health checks after which a port counts as unreachable.
 	failureThreshold = 3
-	// recheckInterval replaces the usual interval while a server is unreachable, unhealthy, rejects the API key or has no
-	// engine.
+	// recheckInterval replaces the usual interval while a server is unreachable or unhealthy, rejects the API key or
+	// has no engine.
 	recheckInterval = 10 * time.Second
 	// statusProbeInterval is the usual time between two status requests to one server.
 	statusProbeInterval = time.Minute

@@ -109,7 +109,9 @@ func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Sea
 		s.serverIndex, s.longestL1 = map[string]int{}, map[int]int{}
 	}
 	clear(s.serverIndex)
-	m := matcher{Search: s, directory: f.directory, members: f.directory.Members(), engines: engines, selector: selector}
+	m := matcher{
+		Search: s, directory: f.directory, members: f.directory.Members(), engines: engines, selector: selector,
+	}
 	m.distrustConnectors()
 	if s.Width == 0 {
 		return
