@@ -109,6 +109,7 @@ function startCharts() {
   }
   createCharts();
   const resize = c => { if (c.box.clientWidth !== c.plot.width) c.plot.setSize({width: c.box.clientWidth, height: chartHeight}); };
-  new ResizeObserver(() => charts.forEach(resize)).observe($("top-charts"));
+  // The observer also runs once at the start, after uPlot has cleared the legends of the new charts.
+  new ResizeObserver(() => { charts.forEach(resize); drawCharts(); }).observe($("top-charts"));
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", createCharts);
 }

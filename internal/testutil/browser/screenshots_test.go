@@ -57,12 +57,13 @@ func TestPage_Screenshots(t *testing.T) {
 	save := func(p *Page, name string) {
 		t.Helper()
 		p.Await(`charts.length && $("health").className === "health good" && performance.now() - snapshot.at < 3000`)
+		p.Await(`document.querySelector(".u-legend tr:last-child .u-value").textContent !== "–"`)
 		if err := p.Screenshot(filepath.Join(*shots, name)); err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	p := b.Open(servers, 1440, 810)
+	p := b.Open(servers, 1440, 822)
 	save(p, "page.png")
 	p.Do(`$("fleet").rows[3].querySelector("button").click()`)
 	p.Await(`$("act").open`)
