@@ -24,6 +24,8 @@ import (
 // stores counts the L1 stores of one server.
 type stores struct {
 	p2p bool
+	// fromStart is true if the counts begin with the first batch of the server's process.
+	fromStart bool
 	// fresh and elsewhere count chunks by model: those that nobody held, and those that only other servers held.
 	fresh, elsewhere map[string]uint64
 	// elsewhereKeys and storageKeys count the keys, of all ranks, that were on other servers, and that were
@@ -50,19 +52,22 @@ func (w *storeWatcher) Observes(server string) bool { return !w.directory.MultiN
 func (w *storeWatcher) Deleted(string, chunks.Space, []byte) {}
 
 func (w *storeWatcher) BatchApplied(b *directory.Batch, _ directory.StreamState) {
-	if b.Type != directory.Store || b.Tier != chunks.L1 {
+	isFirst := b.Seq == 1 && b.Part == 0
+	isL1Store := b.Type == directory.Store && b.Tier == chunks.L1
+	if !isFirst && !isL1Store {
 		return
 	}
 	server, registered := w.directory.Server(b.Instance)
-	if !registered {
-		return
-	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	s := w.byServer[b.Instance]
-	if s == nil {
+	if s == nil || isFirst && s.p2p { // The loads of the previous process can no longer be scraped.
 		s = &stores{fresh: map[string]uint64{}, elsewhere: map[string]uint64{}}
 		w.byServer[b.Instance] = s
+	}
+	s.fromStart = s.fromStart || isFirst
+	if !isL1Store || !registered {
+		return
 	}
 	s.p2p = s.p2p || server.P2PURL != ""
 	for _, run := range b.Runs {
@@ -170,7 +175,9 @@ func (a *loadAccount) recomputedFraction(s *stores, r *reading) (fraction float6
 		return 0, false
 	}
 	restarted := a.open && (a.started != r.started || r.loadedKeys < a.loads)
-	if !a.open || restarted {
+	if s != nil && s.fromStart {
+		*a = loadAccount{open: true, started: r.started, settled: true}
+	} else if !a.open || restarted {
 		*a = loadAccount{open: true, started: r.started, loads: r.loadedKeys, settled: r.loadedKeys == 0}
 		if restarted || !a.settled { // The stores may be from the previous process, or from earlier loads.
 			return 0, false

@@ -42,6 +42,7 @@ func TestRecomputed(t *testing.T) {
 			f.report("b", l1, 0, 10)
 		}, 0, 0},
 		{"a load whose events reach the next leader", true, func(f *fixture) {
+			f.report("b", disk, 30, 1)
 			f.countLoad("b", 10)
 			f.elect(1)
 			f.report("b", l1, 0, 10)
@@ -52,6 +53,11 @@ func TestRecomputed(t *testing.T) {
 			f.settle()
 			f.load("b", 0, 7)
 			f.compute("b", 7, 5)
+		}, 5, 3},
+		{"loads and recomputations before the first scrape", true, func(f *fixture) {
+			f.start("c", true)
+			f.load("c", 0, 7)
+			f.compute("c", 7, 5)
 		}, 5, 3},
 		{"P2P without counters", true, func(f *fixture) {
 			f.change("b", func(s *fakeServer) { s.failure = errors.New("timed out") })

@@ -73,9 +73,9 @@ func TestPage_Screenshots(t *testing.T) {
 	phone.SetDarkMode(true)
 	save(phone, "page-phone.png")
 
-	p = b.Open(engines, 1440, 970)
+	p = b.Open(engines, 1440, 940)
 	p.Await(`snapshot`)
-	p.Do(`$("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
+	p.Do(`$("tokens").value = "0..1023"; $("prompt").requestSubmit()`)
 	p.Await(`$("found").querySelector("table")`)
 	save(p, "page-engines.png")
 }
