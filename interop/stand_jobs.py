@@ -79,6 +79,10 @@ class JobsStand:
     def restart(self, server: Server) -> None:
         """Kills a server and starts it again with an empty L1. The new process may not have found its peer yet."""
         self._command("end", server, "SIGKILL")
+        self.start_again(server)
+
+    def start_again(self, server: Server) -> None:
+        """Starts a server whose process has ended."""
         self._launch(server)
         self._attach_engine(server)
         wait_until(f"the directory lists nothing on {server.name}", lambda: self.listed_keys(server) == 0, TIMEOUT_SECONDS)

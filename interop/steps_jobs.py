@@ -23,6 +23,7 @@ QUEUE_SECONDS = 10
 MOVED_IDLE = 0  # no request reads this prompt during its move
 MOVED_AFTER_REPORT = 1  # the directory lists the target's temporary copy when the move starts
 MOVED_BEFORE_REPORT = 2  # the move starts right after the lookup, usually before the target reports its temporary copy
+STOPPED = range(5, 9)
 DRAINED = range(10, 18)
 DRAINED_WHILE_READ = DRAINED[:4]
 WORKING_SET = range(100, 140)  # larger than the small server's L1
@@ -69,6 +70,50 @@ def _(stand: JobsStand) -> Any:
         "reported as moved, but not on the target": without(moved, on_target),
         "not moved although idle": [MOVED_IDLE] if MOVED_IDLE not in moved else [],
     }
+
+
+@step("stop", "mp-0 is drained, and stopped as soon as kvctrl allows it, while mp-1 looks up an uncached prompt",
+      {"peers of mp-1 at the stop": [], "P2P timeouts on mp-1": 0, "lost": []})
+def _(stand: JobsStand) -> Any:
+    drained, other = stand.small, stand.large
+    stand.store(drained, STOPPED)
+    stand.wait_until_listed(drained, STOPPED)
+    earlier_timeouts = stand.p2p_timeouts(other)
+    lookup_seconds: list[float] = []
+
+    def look_up() -> None:
+        began = time.monotonic()
+        stand.hits(other, [UNKNOWN_PROMPT])
+        lookup_seconds.append(time.monotonic() - began)
+        time.sleep(LOOKUP_INTERVAL_SECONDS)
+
+    def reached(field: str) -> dict[str, Any]:
+        look_up()
+        job: dict[str, Any] = stand.request("GET", f"/events/{job_id}")
+        return job if job.get(field) else {}
+
+    job_id = stand.start_job("drain", drained)
+    job = wait_until("the drain has finished", lambda: reached("finished_us"), TIMEOUT_SECONDS)
+    if job["status"] != "done":
+        raise RuntimeError(f"the drain has failed: {job}")
+    finished = time.monotonic()
+    wait_until(f"{drained.name} can be stopped", lambda: reached("can_stop"), TIMEOUT_SECONDS)
+    waited = time.monotonic() - finished
+    peers = other.status()["p2p_peers"]
+    stand.stop(drained)
+    for _lookup in range(LOOKUPS_AFTER_STOP):
+        look_up()
+    stand.remarks.append(f"can_stop {waited:.0f} s after the drain; slowest of {len(lookup_seconds)} lookups: {max(lookup_seconds):.2f} s, "
+                         f"and {max(lookup_seconds[-LOOKUPS_AFTER_STOP:]):.2f} s after the stop")
+    result = {
+        "peers of mp-1 at the stop": peers,
+        "P2P timeouts on mp-1": stand.p2p_timeouts(other) - earlier_timeouts,
+        "lost": without(STOPPED, stand.hits(other, STOPPED)),
+    }
+    stand.start_again(drained)
+    for server in (drained, other):
+        stand.wait_for_peer(server)
+    return result
 
 
 @step("drain", "mp-0 is drained while mp-1 reads half of its prompts over P2P, and is then killed: the result against mp-1's hits",
@@ -137,39 +182,6 @@ def _(stand: JobsStand) -> Any:
         "hottest prompts missed": without(HOTTEST, hits),
         "listed, but missed": without(listed, hits),
     }
-
-
-@step("stop", "mp-0 is drained, and stopped as soon as kvctrl allows it, while mp-1 looks up an uncached prompt",
-      {"status": "done", "peers of mp-1 at the stop": [], "P2P timeouts on mp-1": 0})
-def _(stand: JobsStand) -> Any:
-    drained, other = stand.small, stand.large
-    stand.wait_for_peer(other)
-    earlier_timeouts = stand.p2p_timeouts(other)
-    lookup_seconds: list[float] = []
-
-    def look_up() -> None:
-        began = time.monotonic()
-        stand.hits(other, [UNKNOWN_PROMPT])
-        lookup_seconds.append(time.monotonic() - began)
-        time.sleep(LOOKUP_INTERVAL_SECONDS)
-
-    def reached(field: str) -> dict[str, Any]:
-        look_up()
-        job: dict[str, Any] = stand.request("GET", f"/events/{job_id}")
-        return job if job.get(field) else {}
-
-    job_id = stand.start_job("drain", drained)
-    job = wait_until("the drain has finished", lambda: reached("finished_us"), TIMEOUT_SECONDS)
-    finished = time.monotonic()
-    wait_until(f"{drained.name} can be stopped", lambda: reached("can_stop"), TIMEOUT_SECONDS)
-    waited = time.monotonic() - finished
-    peers = other.status()["p2p_peers"]
-    stand.stop(drained)
-    for _lookup in range(LOOKUPS_AFTER_STOP):
-        look_up()
-    stand.remarks.append(f"can_stop {waited:.0f} s after the drain; slowest of {len(lookup_seconds)} lookups: {max(lookup_seconds):.2f} s, "
-                         f"and {max(lookup_seconds[-LOOKUPS_AFTER_STOP:]):.2f} s after the stop")
-    return {"status": job["status"], "peers of mp-1 at the stop": peers, "P2P timeouts on mp-1": stand.p2p_timeouts(other) - earlier_timeouts}
 
 
 def without(prompts: range | list[int], excluded: range | list[int]) -> list[int]:

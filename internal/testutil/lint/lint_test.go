@@ -166,7 +166,8 @@ var utilityGroups = []string{"internal/encoding", "internal/encoding/codec", "in
 var pure = []string{"internal/telemetry/limits", "coordinator/internal/attached",
 	"internal/encoding/codec", "internal/encoding/msgpack", "routers/kvevents", "routers/publish/tree",
 	"lmcache", "registry", "registry/index", "coordinator/blend", "coordinator/chunks",
-	"coordinator/chunks/internal/rows", "coordinator/directory", "coordinator/tokens", "internal/sim/mpmodel"}
+	"coordinator/chunks/internal/rows", "coordinator/directory", "coordinator/tokens", "internal/sim/mpmodel",
+	"coordinator/internal/evict", "coordinator/internal/l1repair"}
 
 // impure are the packages whose import would give a pure package access to a clock, a disk,
 // a network, random numbers or a log.
