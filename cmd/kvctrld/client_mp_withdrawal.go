@@ -13,7 +13,7 @@ import (
 var withdrawalTimeout = 30 * time.Second
 
 // awaitWithdrawal waits until no server uses the drained one as a P2P peer, or withdrawalTimeout has passed. It updates
-// job.PeersLeft and returns the latest response.
+// job and returns the latest response.
 func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([]byte, error) {
 	fmt.Fprintf(c.ErrOrStderr(), "kvctrld: waiting until the other servers have dropped %q as a P2P peer\n", c.serverID)
 	deadline := time.Now().Add(withdrawalTimeout)
@@ -23,11 +23,16 @@ func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([
 		if err != nil {
 			return false, err
 		}
-		response, job.PeersLeft = body, latest.PeersLeft
+		latest.Copied = job.Copied // It includes the bytes of earlier operation IDs.
+		response, *job = body, latest
 		return len(job.PeersLeft) == 0 || time.Now().After(deadline), nil
 	})
-	if err != nil {
+	switch {
+	case err != nil:
 		err = fmt.Errorf("the drain has succeeded, but %s may still be a P2P peer: %w", c.serverID, err)
+	case len(job.PeersLeft) == 0 && !job.CanStop:
+		err = &exitError{code: exitFailed, err: fmt.Errorf(
+			"%s is no longer drained: the drain was cancelled or replaced, or the server has left", c.serverID)}
 	}
 	return response, err
 }

@@ -22,6 +22,11 @@ func TestDrain_ReportsCanBeStoppedOnlyAfterPeersHaveDroppedTheServer(t *testing.
 		t.Errorf("after the peer has dropped the server: got %q", got)
 	}
 
+	url := startScriptedCoordinator(t, map[string][]string{
+		"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": {waiting, done + `"copied_bytes":0}`},
+	})
+	checkExit(t, exitFailed, "a is no longer drained", "drain", "a", "--addr", url)
+
 	defer func(original time.Duration) { withdrawalTimeout = original }(withdrawalTimeout)
 	withdrawalTimeout = 0
 	got := drain(waiting)

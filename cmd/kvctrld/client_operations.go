@@ -22,6 +22,7 @@ type operationResponse struct {
 	replica.Event  // the operation's record
 	servers.Copied // progress of a drain or warm-up; zero for other operations
 
+	CanStop   bool     `json:"can_stop"`
 	PeersLeft []string `json:"p2p_peers_left"` // servers that still use a drained server as a P2P peer
 }
 

@@ -95,7 +95,7 @@ func TestMove_DoesNotWaitForDeleteOfEndedProcess(t *testing.T) {
 // The prompt has 128 chunks of 80 MiB, as 32,000 tokens of a 70B model do.
 func TestMove_SizesRequestsToFitTheLoadDeadline(t *testing.T) {
 	const mib = 1 << 20
-	for link, maxRequests := range map[int64]int{5 * mib: 130, 100 * mib: 16, 10_000 * mib: 7} {
+	for link, maxRequests := range map[int64]int{20 * mib: 130, 100 * mib: 40, 10_000 * mib: 12} {
 		configure := func(_ int, o *simserver.Options) { o.ChunkBytes, o.Link = 80*mib, link }
 		withJobFleet(t, 2, configure, func(f *jobFleet) {
 			prompt := longPrompt(1, 128)

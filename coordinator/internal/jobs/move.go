@@ -52,8 +52,8 @@ type move struct {
 
 	// targetLacksSource is true if the target did not list the source as a P2P peer during the survey.
 	targetLacksSource bool
-	// requestChunks is the number of new chunks that the next prefetch may load.
-	requestChunks int
+	sizer             requestSizer
+	chunkBytes        int64 // 0 if unknown
 
 	temporaryCounts temporarySamples
 	// newCopy is the evidence for the chunks that the move has loaded, and inheritedCopy that for the others.

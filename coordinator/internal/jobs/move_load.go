@@ -10,16 +10,10 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
-// This file has the target of a move load the prompt. LMCache fails a whole P2P load after 30 s, so a long prompt is
-// loaded as a series of growing prefixes, each of which adds what the link has been measured to carry in time.
+// This file has the target of a move load the prompt. A long prompt is loaded as a series of growing prefixes, each of
+// which adds as much as the requestSizer allows.
 
 const (
-	// firstMoveRequestBytes takes 13 s on a link of 10 MiB/s.
-	firstMoveRequestBytes = 128 << 20
-	// moveRequestTime is the intended duration of one request. It leaves room for other transfers on the link.
-	moveRequestTime = 10 * time.Second
-	// moveRequestGrowth limits the size of a request to a multiple of the previous one.
-	moveRequestGrowth = 4
 	// maxIncompletePrefetches is how many prefetches in a row may miss keys before a move fails.
 	maxIncompletePrefetches = 3
 	// movePeerWait is how long a move waits for a target that does not list the source as a P2P peer yet. It is
@@ -29,12 +23,7 @@ const (
 
 // load calls then once a prefetch has found all keys of the prompt on the target.
 func (m *move) load(then func()) {
-	if m.requestChunks == 0 {
-		m.requestChunks = len(m.chunks)
-		if bytes := m.chunkBytes(); bytes > 0 {
-			m.requestChunks = int(max(firstMoveRequestBytes/bytes, 1))
-		}
-	}
+	m.chunkBytes = max(m.chunkBytes, m.indexedChunkBytes())
 	m.loadAfter(0, 0, then)
 }
 
@@ -44,7 +33,7 @@ func (m *move) loadAfter(loaded, failures int, then func()) {
 	end, added := m.nextPrefix(loaded)
 	began := m.Now()
 	m.prefetchPrefix(end, m.newRetryBudget(), func(result plan.PrefetchResult, err error) {
-		took := m.Since(began)
+		took, bytes := m.Since(began), int64(added)*m.chunkBytes
 		switch failure := plan.FailureOf(err); {
 		case failure != 0 && failure != plan.Refused && m.progress.Accepted:
 			m.waitingFor = err.Error() // The target has responded before, so this may pass.
@@ -58,12 +47,11 @@ func (m *move) loadAfter(loaded, failures int, then func()) {
 			then()
 			return
 		case result.FoundAll():
-			fits := int(float64(added) * moveRequestTime.Seconds() / max(took.Seconds(), 0.001))
-			m.requestChunks = max(min(fits, moveRequestGrowth*added), 1)
+			m.sizer.succeeded(m.target.Lease, bytes, took)
 			m.loadAfter(end, 0, then)
 			return
-		case took > moveRequestTime && added > 1: // The load has probably exceeded LMCache's deadline.
-			m.requestChunks = added / 2
+		case took >= slowFailure && bytes > m.chunkBytes: // The load has probably exceeded LMCache's deadline.
+			m.sizer.failed(m.target.Lease, bytes)
 			m.waitingFor = "the transfers to " + Quote(m.target.ID) + " are too slow"
 		case m.peersMayBeMissing():
 			m.waitingFor = Quote(m.target.ID) + " may not have found its P2P peers yet"
@@ -79,11 +67,17 @@ func (m *move) loadAfter(loaded, failures int, then func()) {
 
 // nextPrefix returns the length in chunks of the next prefix to prefetch, and how many of them the target lacks.
 func (m *move) nextPrefix(loaded int) (end, added int) {
+	limit := len(m.chunks)
+	if m.chunkBytes > 0 {
+		limit = int(max(m.sizer.size(m.target.Lease)/m.chunkBytes, 1))
+	}
+	// After lost events, a chunk that the directory lists on the target may still need a transfer.
+	trustsIndex := m.Directory.IndexState(m.target.ID) == directory.IndexComplete
 	for end = loaded; end < len(m.chunks); end++ {
-		if len(m.keysInL1(m.target.ID, end)) >= len(m.job.Move.Prompt.KVRanks) && m.trustsTargetIndex() {
+		if trustsIndex && len(m.keysInL1(m.target.ID, end)) >= len(m.job.Move.Prompt.KVRanks) {
 			continue
 		}
-		if added == m.requestChunks {
+		if added == limit {
 			break
 		}
 		added++
@@ -91,13 +85,8 @@ func (m *move) nextPrefix(loaded int) (end, added int) {
 	return end, added
 }
 
-// trustsTargetIndex reports whether a chunk that the directory lists on the target can be expected to need no transfer.
-func (m *move) trustsTargetIndex() bool {
-	return m.Directory.IndexState(m.target.ID) == directory.IndexComplete
-}
-
-// chunkBytes returns the size of one chunk of the prompt with all ranks and object groups, or 0 if it is unknown.
-func (m *move) chunkBytes() (total int64) {
+// indexedChunkBytes returns the size of one chunk with all ranks and object groups, or 0 if it is unknown.
+func (m *move) indexedChunkBytes() (total int64) {
 	table := m.Directory.Chunks()
 	var entry chunks.Entry
 	for i := 0; i < len(m.chunks) && total == 0; i++ {
