@@ -103,7 +103,7 @@ func badStart(t *testing.T, b *badBench) {
 		words []string
 	}{
 		{"an unknown flag", []string{"--prot", "9000"}, nil, []string{"--prot"}},
-		{"an unknown short flag", []string{"-z"}, nil, []string{"'z'"}},
+		{"an unknown short flag", []string{"-z"}, nil, []string{"unknown flag: -z"}},
 		{"a flag without its value", []string{"--port"}, nil, []string{"--port"}},
 		{"a port of letters", []string{"--port", "http"}, nil, []string{"--port", "http"}},
 		{"a port below zero", []string{"--port", "-1"}, nil, []string{"port is -1"}},
