@@ -222,6 +222,10 @@ type NewDir = disk.NewDir
 // that is known to be committed, or all of it.
 func ReadDir(path string, state StateMachine) (*StoppedDir, error) { return disk.ReadDir(path, state) }
 
+// Detach turns the data directory of a stopped replica, usually a copy, into that of a new cluster of one. It returns
+// the new cluster ID. Like a restored backup, the new cluster sends no requests to the original's servers and workers.
+func Detach(dataDir string) (clusterID string, err error) { return disk.Detach(dataDir) }
+
 // markBackupLossy marks the state of a cluster that was created from a backup as incomplete, because the cache events
 // since the backup are missing. The first leader does this before any replica can join.
 func (n *Node) markBackupLossy(ctx context.Context) error {

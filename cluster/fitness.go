@@ -18,6 +18,8 @@ import (
 const (
 	// fitnessInterval is how often a replica checks itself.
 	fitnessInterval = 250 * time.Millisecond
+	// tickInterval is how long the log may be idle before a member writes to its disk anyway.
+	tickInterval = 2 * time.Second
 	// maxServingLag is how far a follower may be behind a live leader before it should lose its clients.
 	maxServingLag = 10 * time.Second
 	// minSpeedup is how many times faster a successor's disk must be than the leader's slow one. Replicas whose disks
@@ -53,8 +55,8 @@ func (n *Node) yieldWhileUnfit() {
 		n.log.Warn("transferring leadership because this replica has a slow disk or a wrong clock",
 			"to", successor, "slow_disk", own.SlowDisk, "log_write", own.Write.Round(time.Millisecond),
 			"clock_offset", own.offset.Round(time.Millisecond))
-		// Raft takes up the transfer only between two writes.
-		ctx, cancel := context.WithTimeout(n.lifetime, 2*n.leaderWait()+n.opts.StoreTimeout)
+		// Raft takes up the transfer only between two writes, and never answers if it stops first. So Close waits.
+		ctx, cancel := context.WithTimeout(n.abandoned, 2*n.leaderWait()+n.opts.StoreTimeout)
 		err := n.transferTo(ctx, successor)
 		cancel()
 		if err != nil && n.raft.State() == raft.Leader && n.lifetime.Err() == nil {
@@ -133,13 +135,21 @@ func (n *Node) watchLag() {
 	}
 }
 
-// probeDisk writes to an idle log store whose last writes were slow, to learn whether the disk is still slow. Owner:
-// Node, until it stops.
+// probeDisk writes to an idle log store. That shows whether a suspect disk is still slow, and it advances the ticks of
+// a working member, which leaves copies of its data directory behind. Owner: Node, until it stops.
 func (n *Node) probeDisk() {
 	for backoff.Sleep(n.lifetime, diskCheckInterval) {
-		if latency := n.store.Latency(); latency.Suspect && latency.Idle >= diskCheckInterval/2 {
-			// Close must not wait for a disk that hangs. The store reports its own errors.
-			_ = n.await(n.lifetime, n.store.Probe)
+		latency, ticks := n.store.Latency(), n.ticks.Load()
+		switch {
+		case latency.Idle >= tickInterval && len(n.configuration().Servers) > 1 &&
+			(n.IsLeader() || n.partition.HasRecentContact()):
+			ticks++
+		case !latency.Suspect || latency.Idle < diskCheckInterval/2:
+			continue
+		}
+		// Close must not wait for a disk that hangs. The store reports its own errors.
+		if n.await(n.lifetime, func() error { return n.store.Probe(ticks) }) == nil {
+			n.ticks.Store(ticks)
 		}
 	}
 }

@@ -84,6 +84,11 @@ func (m membershipNode) View() (leaderID string, leading bool, changed <-chan st
 	return s.leader.ID, s.leading, changed
 }
 
+func (m membershipNode) Progress() peer.Progress {
+	n := m.node
+	return peer.Progress{Applied: n.machine.Applied(), Last: n.raft.LastIndex(), Ticks: n.ticks.Load()}
+}
+
 func (m membershipNode) Propose(ctx context.Context, entry []byte) error {
 	_, err := m.node.apply(ctx, entry)
 	return err

@@ -41,16 +41,19 @@ type simCluster struct {
 	// refusedDials has a key [2]string{from, to} for each direction in which new connections are refused.
 	refusedDials sync.Map
 
-	mu   sync.Mutex
-	list []*simReplica
+	mu     sync.Mutex
+	list   []*simReplica
+	clones []*simReplica // replicas on copied disks; see sim_clone_test.go
 }
 
 // simReplica is one replica and what survives its crashes.
 type simReplica struct {
-	c    *simCluster
-	id   string
-	host *memnet.Host
-	disk *simDisk
+	c         *simCluster
+	id        string
+	place     string // the name of its host
+	advertise string // its peer address, if that differs from the one it listens on
+	host      *memnet.Host
+	disk      *simDisk
 	// founding: it is a member from the start. Else it joins or founds, by these.
 	founding bool
 	join     []string
@@ -125,7 +128,7 @@ func newSim(t testing.TB, o simOptions) *simCluster {
 func (c *simCluster) add(id string) *simReplica {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	r := &simReplica{c: c, id: id, host: c.net.Host(id), disk: newSimDisk(c.opts.seed + uint64(len(c.list))<<32)}
+	r := &simReplica{c: c, id: id, place: id, host: c.net.Host(id), disk: newSimDisk(c.opts.seed + uint64(len(c.list))<<32)}
 	r.disk.monotonic = c.opts.wal
 	c.list = append(c.list, r)
 	return r
@@ -136,6 +139,13 @@ func (c *simCluster) all() []*simReplica {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Clone(c.list)
+}
+
+// withClones returns the replicas and their clones.
+func (c *simCluster) withClones() []*simReplica {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Concat(c.list, c.clones)
 }
 
 // setDelay makes every link that slow.
@@ -149,8 +159,8 @@ func (c *simCluster) setDelay(d time.Duration) {
 	}
 }
 
-func (r *simReplica) addr() string { return r.id + ":9400" }
-func (r *simReplica) url() string  { return urlOf(r.id) }
+func (r *simReplica) addr() string { return r.place + ":9400" }
+func (r *simReplica) url() string  { return urlOf(r.place) }
 
 // wall reads the replica's wall clock.
 func (r *simReplica) wall() time.Time { return time.Now().Add(time.Duration(r.skew.Load())) }
@@ -226,6 +236,9 @@ func (r *simReplica) tryStart() error {
 	n.raft.RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
 		if state, ok := o.Data.(raft.RaftState); ok && state == raft.Leader {
 			r.c.h.leads(r.id, o.Raft.CurrentTerm())
+			if !slices.Contains(r.c.all(), r) {
+				r.c.h.failf("the clone at %s has won an election", r.place)
+			}
 		}
 		return false
 	}))
@@ -258,7 +271,8 @@ func (r *simReplica) parts(l *simLife, log hclog.Logger) (p resources, err error
 	if r.founding {
 		p.bootstrap = r.c.conf
 	}
-	p.port, err = peer.Listen(context.Background(), peer.Config{Network: simNetwork{l}, Listen: r.addr(), Log: log})
+	p.port, err = peer.Listen(context.Background(),
+		peer.Config{Network: simNetwork{l}, Listen: r.addr(), Advertise: r.advertise, Log: log})
 	if err != nil {
 		return resources{}, err
 	}
@@ -271,8 +285,8 @@ const simClusterID = "simulated"
 
 // discover asks for another replica's identity, as by REST.
 func (r *simReplica) discover(_ context.Context, url string) (Identity, error) {
-	for _, other := range r.c.all() {
-		if l := other.now(); l != nil && other.url() == url && r.c.net.Whole(r.id, other.id) {
+	for _, other := range r.c.withClones() {
+		if l := other.now(); l != nil && other.url() == url && r.c.net.Whole(r.place, other.place) {
 			return l.Identity(), nil
 		}
 	}
@@ -322,7 +336,7 @@ func (r *simReplica) stop() {
 		r.c.h.failf("close %s: %v", r.id, err)
 	}
 	close(l.dead)
-	if k := r.c.net.Conns(r.id); k != 0 {
+	if k := r.c.net.Conns(r.place); k != 0 {
 		r.c.h.failf("%s has left %d connections open", r.id, k)
 	}
 }
@@ -454,7 +468,7 @@ func (c *simCluster) stop() {
 	c.t.Helper()
 	c.load.stop()
 	c.net.HealAll()
-	for _, r := range c.all() {
+	for _, r := range c.withClones() {
 		r.stop()
 	}
 	c.closing.Wait()

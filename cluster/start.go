@@ -150,8 +150,14 @@ func (n *Node) start(o Options, p resources) error {
 	if err := n.ensureClusterID(); err != nil {
 		return errors.Join(err, n.raft.Shutdown().Error())
 	}
+	ticks, err := n.readStable(disk.TicksKey)
+	if err != nil {
+		return errors.Join(startError(n.opts.DataDir, n.resources, err), n.raft.Shutdown().Error())
+	}
+	n.ticks.Store(ticks)
 	n.snapshots.index = n.snapshotIndex() // the store counts the log since then
 	n.membership.Node = membershipNode{n}
+	n.membership.BeginProbation()
 	n.membership.WarnIgnored()
 	n.registerPeerHandlers()
 	n.lastAppendedAt = n.readLastAppendedAt()
@@ -160,7 +166,7 @@ func (n *Node) start(o Options, p resources) error {
 	n.applyCommitted()
 	n.started.Store(true)
 	n.port.Start(peer.Hooks{
-		Cluster: n.cluster, Address: n.membership.Address,
+		Cluster: n.cluster, Address: n.membership.Address, Guard: n.membership,
 		Connected: func(id string) { p.transport.PeerConnected(raft.ServerID(id)) },
 		Lost:      n.onConnectionLost,
 	})
@@ -244,10 +250,11 @@ func startError(dir string, p resources, cause error) error {
 // run starts the node's goroutines. Close ends them and waits for them.
 func (n *Node) run() {
 	join := func() { n.membership.Run(n.lifetime) }
+	watchForOriginal := func() { n.membership.WatchForOriginal(n.lifetime) }
 	detectPartitions := func() { n.partition.Run(n.lifetime) }
 	for _, loop := range []func(){
 		n.lead, n.observe, n.watchLeader, n.reportToLeader, n.runStartupGate, n.takeDueSnapshots, n.watchDisk,
-		n.pollVitals, n.yieldWhileUnfit, n.watchLag, n.probeDisk, join, detectPartitions,
+		n.pollVitals, n.yieldWhileUnfit, n.watchLag, n.probeDisk, join, watchForOriginal, detectPartitions,
 	} {
 		n.loops.Go(loop)
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
+	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
@@ -41,6 +42,8 @@ type vitals struct {
 	// Write and SlowDisk describe its recent log writes. Write is 0 if unknown.
 	Write    time.Duration `json:"write_ns,omitempty"`
 	SlowDisk bool          `json:"slow_disk,omitempty"`
+	// Process lets the others recognize a copy of its data directory.
+	Process peer.Process `json:"process"`
 }
 
 // memberVitals is what this replica knows about a member's health.
@@ -85,7 +88,9 @@ func (n *Node) ownVitals() memberVitals {
 }
 
 func (n *Node) serveVitals(context.Context, Identity, struct{}) (vitals, error) {
-	return n.ownVitals().vitals, nil
+	v := n.ownVitals().vitals
+	v.Process = n.membership.Process()
+	return v, nil
 }
 
 // vitalsOf returns a member's vitals, or false if it has not responded recently.
@@ -168,6 +173,7 @@ func (n *Node) poll(ctx context.Context, member raft.Server) {
 	v := memberVitals{sample: clustertime.Sample{At: sent.Add(halfTrip), Error: halfTrip}}
 	switch {
 	case err == nil && json.Unmarshal(body, &v.vitals) == nil:
+		n.membership.Observe(string(member.ID), v.Process)
 		v.sample.Wall = time.UnixMicro(v.Wall)
 		v.sample.Error += time.Microsecond
 		if v.Cluster != 0 {

@@ -58,6 +58,7 @@ func newClientCommands() []*clientCommand {
 	return []*clientCommand{
 		// Cluster administration.
 		newStatus(), newJoin(), newLeave(), newTransfer(), newSnapshot(), newDigest(), newBackup(), newRestore(),
+		newDetach(),
 		// Both planes.
 		newLookup(), newDiagnose(), newEvents(), newInstances(), newPin(), newMove(), newForget(),
 		// In-process engines only.

@@ -64,6 +64,9 @@ kvctrld backup kvctrl.backup
 # Stream the backup to another program
 kvctrld backup - | gzip >kvctrl.backup.gz`,
 
+	"detach": `
+kvctrld detach /var/lib/kvctrl-copy`,
+
 	"restore": `
 # Prepare the first replica of a new cluster
 kvctrld restore kvctrl.backup --data-dir /var/lib/kvctrl

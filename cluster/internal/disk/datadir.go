@@ -36,7 +36,9 @@ import (
 //
 //	founding   a promise to found a cluster, while it binds the node
 //	member     the node has certainly been a member
+//	join       the --join list with which it last ran as one
 //	removed    the node was removed from its cluster
+//	copied     the directory is a copy of a running member's (detach.go)
 const (
 	VersionFile   = "VERSION"
 	NodeIDFile    = "node-id"
@@ -45,6 +47,7 @@ const (
 	BoltFile      = "log.db"
 	WALDir        = "wal"
 	SnapshotDir   = "snapshots"
+	RemovedFile   = "removed"
 
 	// Version is the format of a new directory, and NewestVersion the newest that
 	// this program reads. Builds before the first release used 1; their bolt

@@ -21,6 +21,10 @@ import (
 // log.
 const RestoredFile = "restored"
 
+// placeholderAddr is the address of the only member of a cluster that is created offline. The replica replaces it with
+// its own when it leads.
+const placeholderAddr = "127.0.0.1:9400"
+
 // NewDir describes a data directory to create from a backup.
 type NewDir struct {
 	Path        string
@@ -74,14 +78,13 @@ func (d NewDir) Prepare(snapshot io.Reader) (clusterID string, err error) {
 	return clusterID, nil
 }
 
-// writeSnapshot writes raft's snapshot, whose configuration has this node alone. The node replaces
-// the address with its own when it leads.
+// writeSnapshot writes raft's snapshot, whose configuration has this node alone.
 func (d NewDir) writeSnapshot(from io.Reader) error {
 	store, err := raft.NewFileSnapshotStoreWithLogger(d.Path, 2, hclog.NewNullLogger())
 	if err != nil {
 		return err
 	}
-	address, transport := raft.NewInmemTransport("127.0.0.1:9400")
+	address, transport := raft.NewInmemTransport(placeholderAddr)
 	defer transport.Close()
 	only := raft.Configuration{Servers: []raft.Server{
 		{Suffrage: raft.Voter, ID: raft.ServerID(d.NodeID), Address: address},

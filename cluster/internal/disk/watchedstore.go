@@ -221,15 +221,15 @@ func (w *WatchedStore) StoreLogs(logs []*raft.Log) error {
 // Latency describes the recent appends and probes.
 func (w *WatchedStore) Latency() Latency { return w.meter.read() }
 
-// probeKey is the key in the stable store that Probe writes.
-var probeKey = []byte("kvctrl.probe")
+// TicksKey is the key in the stable store that Probe writes.
+var TicksKey = []byte("kvctrl.ticks")
 
-// Probe measures the disk with a small synced write.
-func (w *WatchedStore) Probe() error {
+// Probe measures the disk with a small synced write, which stores the given number.
+func (w *WatchedStore) Probe(ticks uint64) error {
 	if w.meter.begin(0) {
 		defer w.meter.end()
 	}
-	return w.call("probe", func() error { return w.Store.SetUint64(probeKey, 1) })
+	return w.call("probe", func() error { return w.Store.SetUint64(TicksKey, ticks) })
 }
 
 // RecordEntries records, once, that there are entries. From then on, an empty log counts as

@@ -85,14 +85,20 @@ func (m *Membership) freeAddress(ctx context.Context, addr raft.ServerAddress, n
 	return m.addNonvoter(ctx, old.ID, raft.ServerAddress(net.JoinHostPort(string(old.ID), movedPort)))
 }
 
-// checkOldAddressUnused returns an error if a second process responds with the member's ID at the member's old address.
-// run is the Description.Run of the process at the new address.
-func (m *Membership) checkOldAddressUnused(ctx context.Context, known raft.Server, run string) error {
-	description, err := m.Describe(ctx, peer.Target{ID: string(known.ID), Addr: string(known.Address)})
-	if err != nil || description.Run == run {
+// checkMoved returns an error unless the described process may take over from the member at its old address. An empty
+// replica may, because it replaces the member and gets its data anew.
+func (m *Membership) checkMoved(ctx context.Context, known raft.Server, moved Description) error {
+	old, err := m.Describe(ctx, peer.Target{ID: string(known.ID), Addr: string(known.Address)})
+	if err == nil && old.Run != moved.Run {
+		return conflict(
+			"node %q is still running at %s: stop it first, or give the new node a different --node-id",
+			known.ID, known.Address)
+	}
+	if err == nil || moved.ClusterID == "" {
 		return nil
 	}
-	return conflict(
-		"node %q is still running at %s: stop it first, or give the new node a different --node-id",
-		known.ID, known.Address)
+	if err := m.checkCurrent(known, peer.Claim{Identity: moved.Identity, Process: moved.process()}); err != nil {
+		return conflict("%v, so this data directory is an older copy: start with an empty --data-dir", err)
+	}
+	return nil
 }

@@ -39,6 +39,8 @@ type Description struct {
 	peer.Identity
 	// Run is a random ID that changes with every process start. Two addresses with the same Run belong to one replica.
 	Run string `json:"run"`
+	// Progress is nil for releases before 0.5.
+	Progress *peer.Progress `json:"progress,omitempty"`
 	// Expect is the replica's --bootstrap-expect, or 0 if the replica does not bootstrap a cluster.
 	Expect int `json:"expect"`
 	// WasMember is true if the replica's membership in its cluster was confirmed at some time.
@@ -49,6 +51,14 @@ type Description struct {
 	Sees []string `json:"sees"`
 	// Reads is the newest format level that the replica can read. Release 0.1 omits the field.
 	Reads int `json:"reads,omitempty"`
+}
+
+// process returns the described process. It is zero for releases before 0.5, like that of their hello.
+func (d Description) process() peer.Process {
+	if d.Progress == nil {
+		return peer.Process{}
+	}
+	return peer.Process{Run: d.Run, Progress: *d.Progress}
 }
 
 // Describe requests a replica's Description.
@@ -75,7 +85,7 @@ func (m *Membership) Ping(ctx context.Context, s raft.Server) error {
 func (m *Membership) handleDescribe(context.Context, peer.Identity, none) (Description, error) {
 	r := Description{
 		Identity: m.Identity(), Run: m.run, WasMember: m.wasMember.Load(), NoVote: m.NoVote,
-		Reads: registry.NewestLevel,
+		Reads: registry.NewestLevel, Progress: new(m.Progress()),
 	}
 	if len(m.JoinURLs) > 0 {
 		r.Expect = m.Expect

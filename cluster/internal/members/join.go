@@ -152,7 +152,7 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 		return JoinResult{}, fmt.Errorf("%w and still has its old data: start it with an empty --data-dir",
 			peer.ErrRemoved)
 	case isMember && known.Address != addr:
-		if err := m.checkOldAddressUnused(ctx, known, description.Run); err != nil {
+		if err := m.checkMoved(ctx, known, description); err != nil {
 			return JoinResult{}, err
 		}
 	}

@@ -102,14 +102,13 @@ func (m *Membership) refreshJoinList(ctx context.Context, leaderless bool) {
 	}
 }
 
-// recordMoved records a member's new address, unless another process responds with the member's ID at the old address.
-// Sending votes and entries to the new address is safe, because every handshake verifies the cluster ID and the node
-// ID.
+// recordMoved records a member's new address, unless the process there is a copy. Sending votes and entries to the
+// new address is safe, because every handshake verifies the cluster ID and the node ID.
 func (m *Membership) recordMoved(ctx context.Context, known raft.Server, addr string) {
 	to := raft.ServerAddress(addr)
 	if to != known.Address {
 		description, err := m.Describe(ctx, peer.Target{ID: string(known.ID), Addr: addr})
-		if err != nil || m.checkOldAddressUnused(ctx, known, description.Run) != nil {
+		if err != nil || m.checkMoved(ctx, known, description) != nil {
 			return
 		}
 	}

@@ -36,6 +36,8 @@ type Membership struct {
 	logLimit  loglimit.Limiter // rate-limits warnings, by kind
 	search    joinState
 	list      joinList
+	seats     seats
+	probation probation
 }
 
 // Config holds a replica's identity and its bootstrap settings. cluster.Options describes the fields that have the same
@@ -90,6 +92,8 @@ type Node interface {
 
 	// Applied returns the index of the last applied entry.
 	Applied() uint64
+	// Progress returns how far the data directory has advanced.
+	Progress() peer.Progress
 	// Level returns the format level of the state.
 	Level() int
 
@@ -110,12 +114,14 @@ type Files interface {
 }
 
 // Load restores a replica's membership state from the data directory. After Raft has started, the caller sets Node,
-// registers Handlers, and runs Run and Lead.
+// calls BeginProbation, registers Handlers, and runs Run, WatchForOriginal and Lead.
 func Load(c Config) (*Membership, error) {
 	m := &Membership{
 		Config: c, run: uuid.NewString(), changes: make(chan change),
-		logLimit: loglimit.Limiter{Every: time.Minute, Max: 64},
-		list:     joinList{moved: map[raft.ServerID]movedMember{}},
+		logLimit:  loglimit.Limiter{Every: time.Minute, Max: 64},
+		list:      joinList{moved: map[raft.ServerID]movedMember{}},
+		seats:     seats{byID: map[string]seat{}},
+		probation: probation{over: make(chan struct{})},
 	}
 	member, err := c.Files.Read(MemberFile)
 	if err != nil {
@@ -133,6 +139,7 @@ func (m *Membership) Handlers() map[string]peer.Handler {
 		pathPrepare:   peer.JSONHandler(m.handlePrepare),
 		pathAbort:     peer.JSONHandler(m.handleAbort),
 		pathAttempt:   peer.JSONHandler(m.handleAttemptStatus),
+		pathSeat:      peer.JSONHandler(m.handleSeat),
 		pathAdded:     peer.JSONHandler(m.handleAdded),
 		peer.PathJoin: peer.JSONHandler(m.handleJoin),
 		pathLeave:     peer.JSONHandler(m.handleLeave),

@@ -126,6 +126,8 @@ type leaderlessNode struct {
 	raft *raft.Raft
 }
 
+func (leaderlessNode) Progress() peer.Progress { return peer.Progress{} }
+
 func (n leaderlessNode) Raft() *raft.Raft                    { return n.raft }
 func (leaderlessNode) View() (string, bool, <-chan struct{}) { return "", false, nil }
 func (leaderlessNode) Leads() (uint64, bool)                 { return 0, false }
@@ -233,10 +235,10 @@ func testMovedAway(t *testing.T, net *memnet.Network) {
 	m, _ := empty(t, net, "n2")
 	old, _ := empty(t, net, "n3")
 	known := raft.Server{ID: "n3", Address: raft.ServerAddress(old.Port.Addr().String())}
-	if err := m.checkOldAddressUnused(t.Context(), known, old.run); err != nil {
+	if err := m.checkMoved(t.Context(), known, Description{Run: old.run}); err != nil {
 		t.Errorf("the same run: %v", err)
 	}
-	err := m.checkOldAddressUnused(t.Context(), known, "another")
+	err := m.checkMoved(t.Context(), known, Description{Run: "another"})
 	if !errors.Is(err, peer.ErrConflict) {
 		t.Errorf("another run: %v", err)
 	}

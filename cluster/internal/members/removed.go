@@ -8,12 +8,11 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 )
 
 const (
-	// removedFile marks the data directory of a replica that was removed from its cluster.
-	removedFile = "removed"
 	// MemberFile marks the data directory of a replica whose membership was confirmed. Without the marker, the entry
 	// that added the replica may have been lost with its leader. A replica that the next leader does not know has then
 	// not been removed, and requests to join again.
@@ -26,9 +25,14 @@ func removedError(dir, node, mark string) error {
 		"and start with an empty --data-dir and --join", peer.ErrRemoved, node, dir, mark)
 }
 
-// CheckNotRemoved returns an error if the data directory belongs to a removed replica.
+// CheckNotRemoved returns an error if the data directory belongs to a removed replica, or is a copy.
 func CheckNotRemoved(files Files, dir, node string) error {
-	mark, err := files.Read(removedFile)
+	if mark, err := files.Read(disk.CopiedFile); err != nil {
+		return err
+	} else if mark != "" {
+		return copiedError(dir, node, mark)
+	}
+	mark, err := files.Read(disk.RemovedFile)
 	if err != nil || mark == "" {
 		return err
 	}
@@ -66,7 +70,7 @@ func (m *Membership) handleRemoved(_ context.Context, from peer.Identity, c remo
 func (m *Membership) stopRemoved(by string, term uint64) {
 	mark := fmt.Sprintf("reported by node %q, the leader of term %d of cluster %q, on %s",
 		by, term, m.Cluster.ID(), time.Now().UTC().Format(time.RFC3339))
-	m.Fail(errors.Join(removedError(m.DataDir, m.NodeID, mark), m.Files.Write(removedFile, mark)))
+	m.Fail(errors.Join(removedError(m.DataDir, m.NodeID, mark), m.Files.Write(disk.RemovedFile, mark)))
 }
 
 // needsJoin queries the leader for this replica's membership, and reports whether the replica must send a join request.

@@ -43,10 +43,17 @@ type joinState struct {
 // the cluster, and notices when the cluster has removed it, until ctx ends or the replica
 // fails. It blocks on requests to other replicas, each of which has a timeout.
 func (m *Membership) Run(ctx context.Context) {
+	select {
+	case <-m.probation.over:
+	case <-ctx.Done():
+		return
+	}
+	recordJoinList := sync.OnceFunc(m.recordJoinList)
 	lastLeaderAt := time.Now() // the last time at which a leader was known
 	for m.Failed() == nil {
 		if _, leader := m.Raft().LeaderWithID(); leader != "" {
 			lastLeaderAt = time.Now()
+			recordJoinList()
 		}
 		switch conf := m.configuration(); {
 		case m.inConfiguration():
@@ -88,7 +95,7 @@ func (m *Membership) setWaitReason(format string, args ...any) {
 // the replica is in one.
 func (m *Membership) Waiting() error {
 	if m.inConfiguration() {
-		return nil
+		return m.Withheld()
 	}
 	s := &m.search
 	s.mu.Lock()

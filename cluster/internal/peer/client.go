@@ -76,6 +76,9 @@ func (p *Port) Forward(r *http.Request, to Target) (*http.Response, error) {
 }
 
 func (p *Port) send(pool *http.Transport, r *http.Request, to Target) (*http.Response, error) {
+	if err := p.hooks.Guard.Withheld(); err != nil && !strings.HasPrefix(r.URL.Path, PathFound) {
+		return nil, fmt.Errorf("%w: %v: %v", ErrUnreachable, to, err)
+	}
 	var sent atomic.Bool
 	ctx := httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
 		GotConn: func(httptrace.GotConnInfo) { sent.Store(true) },

@@ -15,7 +15,7 @@ type conn struct {
 	net.Conn          // the raw one, or TLS over it
 	raw      net.Conn // closing it never waits for the other side
 	port     *Port
-	from     Identity // the other side; set by the hello
+	from     Claim // the other side; set by the hello
 	began    time.Time
 	kind     connKind // guarded by port.mu
 

@@ -73,7 +73,7 @@ func (p *Port) acceptHandshake(c *conn) (kind byte, err error) {
 		refused = p.admit(c, kind, frame)
 	}
 	self := p.self()
-	answer := helloResponse{NodeID: self.NodeID, ClusterID: self.ClusterID}
+	answer := helloResponse{NodeID: self.NodeID, ClusterID: self.ClusterID, Run: p.hooks.Guard.Process().Run}
 	if refused != nil {
 		answer.Code, answer.Reason = refused.Code, refused.Reason
 		refused.helloResponse = answer
@@ -96,7 +96,13 @@ func (p *Port) admit(c *conn, kind byte, frame []byte) *Refusal {
 	if refused := p.hooks.Cluster.check(kind, h); refused != nil {
 		return refused
 	}
-	c.from = h.Identity
+	claim := Claim{h.Identity, h.Process}
+	if kind == streamRaft { // Requests are checked one by one.
+		if err := p.hooks.Guard.Admit(p.lifetime, claim); err != nil {
+			return refuse(notMember, "%v", err)
+		}
+	}
+	c.from = claim
 	if h.ClusterID != "" {
 		if n, _ := p.setKind(c, member); n > maxConns {
 			p.setKind(c, unverified) // A rejected connection must not use up a member's slot.
@@ -150,7 +156,8 @@ func (p *Port) dialHandshake(ctx context.Context, c *conn, kind byte, to Target)
 			return fmt.Errorf("TLS: %w", err)
 		}
 	}
-	if _, err := c.Write(append([]byte{kind}, hello{p.self(), to.ID}.frame()...)); err != nil {
+	h := hello{Identity: p.self(), Wanted: to.ID, Process: p.hooks.Guard.Process()}
+	if _, err := c.Write(append([]byte{kind}, h.frame()...)); err != nil {
 		return err
 	}
 	frame, err := readHelloFrame(c)

@@ -17,9 +17,10 @@ import (
 //	version  1 byte
 //	fields   each a length of 2 bytes, big endian, and that many bytes
 //
-// The dialer's fields are: cluster id, node id, peer address, expected node id. The
-// acceptor's fields are: refusal code ("" = ok), node id, cluster id, reason. Further
-// fields belong to a later version and are skipped. fsm/FORMATS.md specifies the bytes.
+// The dialer's fields are: cluster id, node id, peer address, expected node id, run, progress.
+// The acceptor's fields are: refusal code ("" = ok), node id, cluster id, reason, run. Releases
+// before 0.5 send only the first four. Further fields belong to a later version and are
+// skipped. fsm/FORMATS.md specifies the bytes.
 const (
 	helloVersion = 1
 	maxHello     = 1024
@@ -32,6 +33,7 @@ const (
 type hello struct {
 	Identity        // without the URL
 	Wanted   string // the expected node id, "" for any
+	Process  Process
 }
 
 // helloResponse is the acceptor's response to a hello.
@@ -40,6 +42,7 @@ type helloResponse struct {
 	NodeID    string
 	ClusterID string
 	Reason    string // message that explains a rejection
+	Run       string // see Process
 }
 
 // Codes with which an acceptor rejects a hello.
@@ -51,6 +54,7 @@ const (
 	WrongCluster = "wrong-cluster" // the dialer is in another cluster
 	noCluster    = "no-cluster"    // raft connection from a node in no cluster
 	notExpected  = "not-expected"  // raft connection to a node that has not agreed to be in that cluster
+	notMember    = "copy"          // raft connection from a process on a copy of a member's data
 	tooMany      = "full"          // too many connections
 )
 
@@ -76,10 +80,20 @@ func appendHelloFrame(fields ...string) []byte {
 	return b
 }
 
-func (h hello) frame() []byte { return appendHelloFrame(h.ClusterID, h.NodeID, h.PeerAddr, h.Wanted) }
+func (h hello) frame() []byte {
+	fields := []string{h.ClusterID, h.NodeID, h.PeerAddr, h.Wanted}
+	if h.Process.Run != "" {
+		fields = append(fields, h.Process.Run, h.Process.Progress.format())
+	}
+	return appendHelloFrame(fields...)
+}
 
 func (w helloResponse) frame() []byte {
-	return appendHelloFrame(w.Code, w.NodeID, w.ClusterID, w.Reason)
+	fields := []string{w.Code, w.NodeID, w.ClusterID, w.Reason}
+	if w.Run != "" {
+		fields = append(fields, w.Run)
+	}
+	return appendHelloFrame(fields...)
 }
 
 var errHelloSize = fmt.Errorf("the handshake message is empty or larger than %d bytes", maxHello)
@@ -131,7 +145,12 @@ func parseHello(frame []byte) (hello, *Refusal) {
 	if err != nil {
 		return hello{}, refuse(malformed, "%v", err)
 	}
-	h := hello{Identity{ClusterID: f[0], NodeID: f[1], PeerAddr: f[2]}, f[3]}
+	h := hello{Identity: Identity{ClusterID: f[0], NodeID: f[1], PeerAddr: f[2]}, Wanted: f[3]}
+	if f, err := helloFields(frame, 6); err == nil && disk.IDPattern.MatchString(f[4]) {
+		if progress, err := parseProgress(f[5]); err == nil {
+			h.Process = Process{Run: f[4], Progress: progress}
+		}
+	}
 	switch {
 	case h.ClusterID != "" && !disk.IDPattern.MatchString(h.ClusterID):
 		return hello{}, refuse(malformed, "cluster id %.64q is not valid", h.ClusterID)
@@ -154,6 +173,9 @@ func parseHelloResponse(frame []byte) (helloResponse, error) {
 		return helloResponse{}, err
 	}
 	w := helloResponse{Code: f[0], NodeID: f[1], ClusterID: f[2], Reason: f[3]}
+	if f, err := helloFields(frame, 5); err == nil {
+		w.Run = f[4]
+	}
 	if !disk.IDPattern.MatchString(w.NodeID) || w.ClusterID != "" && !disk.IDPattern.MatchString(w.ClusterID) {
 		return helloResponse{}, fmt.Errorf("response from node %.64q of cluster %.64q: want valid ids", w.NodeID,
 			w.ClusterID)

@@ -21,7 +21,7 @@ func TestHello_Formats(t *testing.T) {
 	}
 	want := map[string][]byte{
 		"hello": append([]byte{streamRaft},
-			hello{Identity{ClusterID: "c1", NodeID: "n1", PeerAddr: "host1:9400"}, "n2"}.frame()...),
+			hello{Identity: Identity{ClusterID: "c1", NodeID: "n1", PeerAddr: "host1:9400"}, Wanted: "n2"}.frame()...),
 		"answer": helloResponse{Code: wrongNode, NodeID: "n3", ClusterID: "c1",
 			Reason: `this is node "n3", not`}.frame(),
 	}
@@ -41,7 +41,7 @@ func TestHello_Formats(t *testing.T) {
 		t.Errorf("no example %q", name)
 	}
 	for _, code := range []string{
-		malformed, otherVersion, wrongNode, SameNode, WrongCluster, noCluster, notExpected, tooMany,
+		malformed, otherVersion, wrongNode, SameNode, WrongCluster, noCluster, notExpected, notMember, tooMany,
 	} {
 		if !bytes.Contains(text, []byte("| "+code+" |")) {
 			t.Errorf("code %q is not named", code)
@@ -54,7 +54,8 @@ func TestHello_Formats(t *testing.T) {
 
 // No bytes from a stranger do more than be refused.
 func FuzzHello(f *testing.F) {
-	f.Add(hello{Identity{ClusterID: "c", NodeID: "n1", PeerAddr: "a:1"}, "n2"}.frame())
+	f.Add(hello{Identity{ClusterID: "c", NodeID: "n1", PeerAddr: "a:1"}, "n2", Process{}}.frame())
+	f.Add(hello{Identity{NodeID: "n1", PeerAddr: "a:1"}, "", Process{"run", Progress{1, 2, 3}}}.frame())
 	f.Add(helloResponse{Code: tooMany, NodeID: "n1", Reason: "no"}.frame())
 	f.Add([]byte{0, 1, 1})
 	f.Add([]byte{4, 0, 1, 0xff, 0xff})

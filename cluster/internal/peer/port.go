@@ -84,6 +84,8 @@ type Hooks struct {
 	Connected, Lost func(id string)
 	// Address returns a member's current address, which may differ from its configured address.
 	Address func(raft.Server) string
+	// Guard is optional.
+	Guard Guard
 }
 
 var _ raft.StreamLayer = (*Port)(nil)
@@ -138,6 +140,9 @@ func (p *Port) warnIfUnprotected() {
 
 // Start begins to accept connections.
 func (p *Port) Start(h Hooks) {
+	if h.Guard == nil {
+		h.Guard = noGuard{}
+	}
 	p.hooks = h
 	close(p.started)
 	p.wg.Go(p.accept)
@@ -191,6 +196,9 @@ func (p *Port) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, e
 	case <-p.started:
 	case <-ctx.Done():
 		return nil, context.Cause(ctx)
+	}
+	if err := p.hooks.Guard.Withheld(); err != nil {
+		return nil, err
 	}
 	to := raftnet.MemberAt(addr)
 	return p.dial(ctx, streamRaft, Target{string(to.ID), p.hooks.Address(to)})

@@ -71,7 +71,8 @@ func TestPort_RaftConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if from := in.(*conn).from; from != (Identity{NodeID: "n2", PeerAddr: q.Addr().String(), ClusterID: "c"}) {
+	from := in.(*conn).from.Identity
+	if from != (Identity{NodeID: "n2", PeerAddr: q.Addr().String(), ClusterID: "c"}) {
 		t.Errorf("from %+v", from)
 	}
 	if _, err := io.WriteString(out, "hello\n"); err != nil {

@@ -8,7 +8,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"strings"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -72,8 +71,8 @@ type senderKey struct{}
 // Sender returns the replica that sent a request, as given in its hello (TLS or a private network
 // make that trustworthy). The URL is not set.
 func Sender(ctx context.Context) (Identity, bool) {
-	id, ok := ctx.Value(senderKey{}).(Identity)
-	return id, ok
+	c, ok := ctx.Value(senderKey{}).(Claim)
+	return c.Identity, ok
 }
 
 func (p *Port) newServer() (*http.ServeMux, *http.Server) {
@@ -113,7 +112,7 @@ func (p *Port) serve(w http.ResponseWriter, r *http.Request) {
 	from, _ := Sender(r.Context())
 	self := p.self()
 	same := from.ClusterID == self.ClusterID && self.ClusterID != ""
-	open := r.URL.Path == PathJoin || strings.HasPrefix(r.URL.Path, PathFound)
+	open := isOpen(r.URL.Path)
 	if !same && !(open && (from.ClusterID == "" || self.ClusterID == "")) {
 		// The other node may have joined our cluster meanwhile. Its next connection will
 		// show that.
@@ -123,6 +122,14 @@ func (p *Port) serve(w http.ResponseWriter, r *http.Request) {
 				"of the same cluster",
 			self.NodeID, self.ClusterID, from.ClusterID, r.URL.Path)})
 		return
+	}
+	if !open {
+		if err := p.hooks.Guard.Admit(r.Context(), ClaimOf(r.Context())); err != nil {
+			w.Header().Set("Connection", "close")
+			writeError(w, &Error{Status: http.StatusForbidden, Code: codeCluster,
+				Detail: "the sender is not a member of this cluster: " + err.Error()})
+			return
+		}
 	}
 	p.routes.ServeHTTP(w, r)
 }

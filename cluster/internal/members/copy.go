@@ -1,0 +1,211 @@
+package members
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// A replica that starts at a new address has either moved or been copied. It is withheld from the cluster until it has
+// asked the members at their recorded addresses. A copy can also have the original's address, so every replica asks
+// again while it has no leader. A copy marks its directory and stops, lest it take the seat when the original restarts.
+
+// copiedError returns the error for a data directory that is a copy.
+func copiedError(dir, node, mark string) error {
+	return disk.DirError(dir, "it is a copy of the data of node %q (%s). To make it an independent cluster, run "+
+		"\"kvctrld detach %s\" on one copy, start that replica, and let the others join it with empty data "+
+		"directories. To replace the original instead, stop it and start with an empty --data-dir and --join",
+		node, mark, dir)
+}
+
+// probation is the state of a replica that has started at a new address. It is safe for concurrent use.
+type probation struct {
+	formerAddr string        // the address in the configuration at the start; "" if the replica has not moved
+	over       chan struct{} // closed when the replica may act as a member
+
+	mu     sync.Mutex
+	reason string
+}
+
+// BeginProbation withholds this replica if the configuration has another address for it. It must be called once, after
+// Raft has started and before the port does.
+func (m *Membership) BeginProbation() {
+	conf := m.configuration()
+	listed, ok := Find(conf, m.NodeID)
+	if !ok || len(conf.Servers) == 1 || string(listed.Address) == m.Port.Addr().String() {
+		close(m.probation.over)
+		return
+	}
+	m.probation.formerAddr = string(listed.Address)
+	m.probation.reason = "checking that its data directory is not a copy"
+}
+
+// Withheld implements peer.Guard.
+func (m *Membership) Withheld() error {
+	p := &m.probation
+	select {
+	case <-p.over:
+		return nil
+	default:
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return fmt.Errorf("%w: its address has changed from %s: %s", peer.ErrForming, p.formerAddr, p.reason)
+}
+
+// WatchForOriginal ends the probation, or stops this replica if it is a copy. It runs until ctx ends.
+func (m *Membership) WatchForOriginal(ctx context.Context) {
+	for m.Failed() == nil {
+		leader, _, _ := m.View()
+		if withheld := m.Withheld() != nil; withheld || leader == "" && m.inConfiguration() {
+			answers := m.askSeats(ctx, withheld)
+			if reason := m.provenCopy(answers); reason != "" {
+				m.stopCopied(reason)
+				return
+			}
+			if withheld && ctx.Err() == nil && m.joinListAgrees(ctx, answers) {
+				close(m.probation.over)
+			}
+		}
+		if !backoff.Sleep(ctx, searchInterval) {
+			return
+		}
+	}
+}
+
+// seatAnswer is the result of asking at one member's address.
+type seatAnswer struct {
+	seatVerdict
+	member    raft.Server
+	responded bool
+}
+
+// askSeats asks all other members for their verdicts. If withheld, it also looks for the original at the former
+// address.
+func (m *Membership) askSeats(ctx context.Context, withheld bool) []seatAnswer {
+	return MapConcurrently(m.configuration().Servers, func(s raft.Server) seatAnswer {
+		if string(s.ID) != m.NodeID {
+			a := m.askSeat(ctx, m.Target(s))
+			a.member = s
+			return a
+		}
+		a := seatAnswer{member: s}
+		if !withheld {
+			return a
+		}
+		former := peer.Target{ID: m.NodeID, Addr: m.probation.formerAddr}
+		refused, ok := errors.AsType[*peer.Refusal](m.call(ctx, m.callbackTimeout(), former, pathDescribe, nil, nil))
+		if ok && refused.Code == peer.SameNode && refused.ClusterID == m.Cluster.ID() && refused.Run != m.run {
+			a.Copy = "the original is running at " + former.Addr
+		}
+		return a
+	})
+}
+
+func (m *Membership) askSeat(ctx context.Context, to peer.Target) (a seatAnswer) {
+	err := m.call(ctx, 2*m.callbackTimeout(), to, pathSeat, nil, &a.seatVerdict)
+	remote, ok := errors.AsType[*peer.Error](err)
+	a.responded = err == nil || ok && remote.Status == http.StatusNotFound // a release before 0.5
+	return a
+}
+
+// provenCopy returns why this replica is a copy, or "". One follower's verdict is not enough, because its configuration
+// may be outdated.
+func (m *Membership) provenCopy(answers []seatAnswer) (reason string) {
+	voters, against := 0, 0
+	for _, a := range answers {
+		isVoter := a.member.Suffrage == raft.Voter
+		if isVoter {
+			voters++
+		}
+		switch {
+		case a.Copy == "":
+		case string(a.member.ID) == m.NodeID:
+			return a.Copy
+		case a.Leading:
+			return fmt.Sprintf("the leader, %q, reports that %s", a.member.ID, a.Copy)
+		case isVoter:
+			against++
+			reason = a.Copy
+		}
+	}
+	if 2*against > voters {
+		return "a majority of the voters reports that " + reason
+	}
+	return ""
+}
+
+// joinListAgrees reports whether --join is consistent with a move. If members still run at their recorded addresses, a
+// list that leads to none of them belongs to a cloned deployment, even if this replica's original is down. If none
+// does, all may have moved, and the list must lead to another one that has.
+func (m *Membership) joinListAgrees(ctx context.Context, answers []seatAnswer) bool {
+	listed, _ := Find(m.configuration(), m.NodeID)
+	leader, _, _ := m.View()
+	if string(listed.Address) == m.Port.Addr().String() && leader != "" && leader != m.NodeID {
+		return true // An operator has added the new address.
+	}
+	d := m.discoverAll(ctx)
+	if len(d.members)+len(d.empty)+len(d.missing) == 0 || SoleVoter(m.configuration(), m.NodeID) {
+		return true
+	}
+	if previous, _ := m.Files.Read(joinFile); len(d.members) == 0 && previous == m.joinText() {
+		return true // The list is merely outdated.
+	}
+	found := MapConcurrently(slices.Collect(maps.Values(d.members)), func(other peer.Identity) seatAnswer {
+		return m.askSeat(ctx, other.Target())
+	})
+	isRunning := func(a seatAnswer) bool { return a.responded && !a.Withheld }
+	reason := "waiting for another member at the URLs in --join; " + d.missingText()
+	switch i := slices.IndexFunc(answers, isRunning); {
+	case slices.ContainsFunc(found, isRunning):
+		return true
+	case i >= 0:
+		reason = fmt.Sprintf("node %q is running at %s, but --join leads to no running member. If this replica has "+
+			"moved, list a running member in --join. If its data directory is a copy, stop it and run "+
+			"\"kvctrld detach %s\" to make it an independent cluster",
+			answers[i].member.ID, answers[i].member.Address, m.DataDir)
+	case slices.ContainsFunc(found, func(a seatAnswer) bool { return a.responded }):
+		return true
+	}
+	m.logLimit.Log(m.Log.Warn, "withheld", "this replica has a new address, and stays out of the cluster for now",
+		"reason", reason)
+	m.probation.mu.Lock()
+	defer m.probation.mu.Unlock()
+	m.probation.reason = reason
+	return false
+}
+
+// joinFile holds the --join list with which the replica last ran as a member.
+const joinFile = "join"
+
+func (m *Membership) joinText() string {
+	return strings.Join(slices.Sorted(slices.Values(m.JoinURLs)), ",")
+}
+
+// recordJoinList writes joinFile if the list has changed. Without the file, a replica that moves needs a current list.
+func (m *Membership) recordJoinList() {
+	if previous, _ := m.Files.Read(joinFile); len(m.JoinURLs) == 0 || previous == m.joinText() {
+		return
+	}
+	if err := m.Files.Write(joinFile, m.joinText()); err != nil {
+		m.Log.Warn("cannot record --join in the data directory", "error", err)
+	}
+}
+
+// stopCopied marks the data directory as a copy and stops this replica.
+func (m *Membership) stopCopied(reason string) {
+	mark := fmt.Sprintf("found on %s: %s", time.Now().UTC().Format(time.RFC3339), reason)
+	m.Fail(errors.Join(copiedError(m.DataDir, m.NodeID, mark), m.Files.Write(disk.CopiedFile, mark)))
+}
