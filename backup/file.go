@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 )
 
 // Contents describes a verified backup: its header and a summary of its snapshot.
@@ -51,8 +52,14 @@ func (w *errorTrackingWriter) Write(p []byte) (int, error) {
 const partialSuffix = ".partial"
 
 // Save verifies the backup in src and writes it atomically to path. A file that already exists at path is replaced
-// only after the new backup is complete and synced to disk.
+// only after the new backup is complete and synced to disk. Save fails rather than fill a disk that a replica
+// may be using.
 func Save(path string, src io.Reader) (c Contents, err error) {
+	return save(path, src, diskspace.ReserveAt(filepath.Dir(path)))
+}
+
+// save is Save with the space that must remain free.
+func save(path string, src io.Reader, reserve int64) (c Contents, err error) {
 	dir := filepath.Dir(path)
 	f, err := os.CreateTemp(dir, "."+filepath.Base(path)+".*"+partialSuffix)
 	if err != nil {
@@ -63,7 +70,7 @@ func Save(path string, src io.Reader) (c Contents, err error) {
 			err = errors.Join(err, f.Close(), os.Remove(f.Name()))
 		}
 	}()
-	if c, err = Copy(f, src); err != nil {
+	if c, err = Copy(&diskspace.Guard{Writer: f, Path: dir, Reserve: reserve}, src); err != nil {
 		return c, err
 	}
 	if err := f.Sync(); err != nil {

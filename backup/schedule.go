@@ -10,6 +10,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -23,9 +24,16 @@ type Schedule struct {
 	Keep   int           // number of backups to keep in addition to the newest one
 	Node   Source
 	Logger hclog.Logger
+	// DataDir is the replica's data directory. If Dir is on the same volume, backups leave room for the replica.
+	DataDir string
 
+	free func() int64 // replaces the measurement of free space in tests
+
+	filesMu sync.Mutex // held while files in Dir are listed or changed; guards owner and loggedForeign
+	// owner identifies the replica while Node cannot, because it has not started.
+	owner cluster.Identity
 	// loggedForeign is the number of backups of other clusters in the last directory listing. A warning is logged
-	// when the number grows. Only the goroutine of Serve uses this field.
+	// when the number grows.
 	loggedForeign int
 
 	mu        sync.Mutex // guards the following fields
@@ -77,7 +85,9 @@ func (s *Schedule) Serve(ctx context.Context) error {
 		if s.Node.NodeID() == "" {
 			continue // The replica is still starting.
 		}
+		s.filesMu.Lock()
 		newestAt := s.refreshNewest()
+		s.filesMu.Unlock()
 		if !newestAt.IsZero() && time.Since(newestAt) < s.Every {
 			wait = min(s.Every-time.Since(newestAt), s.Every)
 			continue
@@ -126,7 +136,10 @@ func (s *Schedule) writeBackup(ctx context.Context) error {
 	if err := os.MkdirAll(s.Dir, 0o700); err != nil {
 		return err
 	}
-	if err := s.prune(); err != nil {
+	s.filesMu.Lock()
+	err := s.prune(s.Keep)
+	s.filesMu.Unlock() // The snapshot for the backup may need MakeRoom.
+	if err != nil {
 		s.Logger.Warn("cannot delete old backups", "dir", s.Dir, "error", err)
 	}
 	stream, err := Take(ctx, s.Node)
@@ -134,6 +147,12 @@ func (s *Schedule) writeBackup(ctx context.Context) error {
 		return err
 	}
 	defer stream.Close()
+	s.filesMu.Lock()
+	defer s.filesMu.Unlock()
+	reserve, err := s.reserveSpace(stream.Size)
+	if err != nil {
+		return err
+	}
 	start := time.Now()
 	// If the clock was set back, another cluster's backup may have this timestamp. Use the next free second.
 	timestamp := start
@@ -141,7 +160,7 @@ func (s *Schedule) writeBackup(ctx context.Context) error {
 		timestamp = timestamp.Add(time.Second)
 	}
 	path := s.pathFor(timestamp)
-	contents, err := Save(path, stream)
+	contents, err := save(path, stream, reserve)
 	if err != nil {
 		return err
 	}

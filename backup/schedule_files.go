@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -17,7 +18,9 @@ const timestampLayout = "20060102T150405Z"
 
 // namePrefix returns the file name prefix of this replica's backups. The prefix contains the node ID, so that
 // several replicas can share a directory.
-func (s *Schedule) namePrefix() string { return "kvctrl-" + s.Node.NodeID() + "-" }
+func (s *Schedule) namePrefix() string {
+	return "kvctrl-" + cmp.Or(s.Node.NodeID(), s.owner.NodeID) + "-"
+}
 
 // pathFor returns the path of this replica's backup with the given creation time.
 func (s *Schedule) pathFor(at time.Time) string {
@@ -93,17 +96,18 @@ func (s *Schedule) isForeign(name string) bool {
 		return !errors.Is(err, ErrFormat)
 	}
 	node, hasIdentity := s.Node.(interface{ Identity() cluster.Identity })
-	return hasIdentity && header.ClusterID != "" && header.ClusterID != node.Identity().ClusterID
+	return hasIdentity && header.ClusterID != "" &&
+		header.ClusterID != cmp.Or(node.Identity().ClusterID, s.owner.ClusterID)
 }
 
 // isFutureDated reports whether a creation time is more than one interval in the future, which means that the clock
 // was wrong when the backup was written.
 func (s *Schedule) isFutureDated(at time.Time) bool { return time.Until(at) > s.Every }
 
-// prune deletes this replica's partial files and all of its backups except the newest s.Keep.
-func (s *Schedule) prune() error {
+// prune deletes this replica's partial files and all of its backups except the newest keep.
+func (s *Schedule) prune(keep int) error {
 	complete, partial, err := s.listFiles()
-	expired := complete[:max(0, len(complete)-s.Keep)]
+	expired := complete[:max(0, len(complete)-keep)]
 	for _, name := range slices.Concat(partial, expired) {
 		if removeErr := os.Remove(filepath.Join(s.Dir, name)); removeErr != nil {
 			err = errors.Join(err, fmt.Errorf("delete a backup: %w", removeErr))

@@ -87,6 +87,8 @@ const (
 	// replaceStepTimeout limits one step of a restore, including retries across elections.
 	replaceStepTimeout = 30 * time.Second
 	replaceStepBytes   = 256 << 10
+	// replaceUncheckedBytes is how much of a backup fits on any disk on which a replica runs.
+	replaceUncheckedBytes = 4 << 20
 )
 
 // ErrBackup means that a backup cannot be restored. The state is unchanged.
@@ -134,6 +136,10 @@ func (n *Node) ReplaceState(ctx context.Context, snapshot io.Reader) (index uint
 	for buf := make([]byte, replaceStepBytes); ; {
 		size, err := io.ReadFull(snapshot, buf)
 		if size > 0 {
+			if id, full := n.nearlyFullMember(); full && r.Offset >= replaceUncheckedBytes {
+				return 0, fmt.Errorf("%w: replica %q has too little free disk space to hold it in its log",
+					ErrBackup, id)
+			}
 			r.Data = buf[:size]
 			if _, err := n.replaceStep(ctx, r); err != nil {
 				return 0, notReplaced(err)
@@ -149,6 +155,16 @@ func (n *Node) ReplaceState(ctx context.Context, snapshot io.Reader) (index uint
 	}
 	r.Step, r.Data = fsm.ReplaceFinish, nil
 	return n.replaceStep(ctx, r)
+}
+
+// nearlyFullMember returns a member whose disk is nearly full.
+func (n *Node) nearlyFullMember() (id raft.ServerID, ok bool) {
+	for _, member := range n.configuration().Servers {
+		if v, _ := n.vitalsOf(member.ID); v.NearlyFull {
+			return member.ID, true
+		}
+	}
+	return "", false
 }
 
 // notReplaced converts the error of a step before the last one, after which the state is certainly unchanged.

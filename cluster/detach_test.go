@@ -15,8 +15,8 @@ func TestDetach(t *testing.T) {
 		v.open(v.options(id, 3, ids...))
 	}
 	v.ready(ids...)
-	v.propose("shared")
-	await(t, "replication", isTrue("n3 lacks the line", func() bool { return v.state["n3"].has("shared") }))
+	v.propose("x:shared")
+	await(t, "replication", isTrue("n3 lacks the line", func() bool { return v.state["n3"].has("x:shared") }))
 	if _, err := Detach(v.dirs["n3"]); !errors.Is(err, ErrDataDir) {
 		t.Errorf("detach of a directory in use: %v", err)
 	}
@@ -46,12 +46,12 @@ func TestDetach(t *testing.T) {
 	}
 	detached := mustOpen(t, copyOptions())
 	await(t, "ready", detached.Ready)
-	mustPropose(t, detached, "detached")
+	mustPropose(t, detached, "x:detached")
 	if got := detached.Identity().ClusterID; got != clusterID || got == v.leader().Identity().ClusterID {
 		t.Errorf("the detached replica is in cluster %q, want the new cluster %q", got, clusterID)
 	}
-	v.want("copy", "shared", "detached")
-	v.propose("original")
-	await(t, "replication", isTrue("n3 lacks the line", func() bool { return v.state["n3"].has("original") }))
-	v.want("n3", "shared", "original")
+	v.want("copy", "x:shared", "x:detached")
+	v.propose("x:original")
+	await(t, "replication", isTrue("n3 lacks the line", func() bool { return v.state["n3"].has("x:original") }))
+	v.want("n3", "x:shared", "x:original")
 }

@@ -25,6 +25,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
+	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -163,6 +164,9 @@ type Options struct {
 	// MinFreeBytes is the free disk space that the node needs. With less, it does not
 	// start, or hands over leadership and stops. Default 128 MiB, -1 for no minimum.
 	MinFreeBytes int64
+	// MakeRoom deletes files that the process can do without. It is called as soon as the data directory is locked,
+	// and whenever free space runs low. Only the IDs of the identity are set. Optional.
+	MakeRoom func(Identity)
 	// StoreTimeout is how long a call to the log store may take before the disk is
 	// considered dead. Default 10 s.
 	StoreTimeout time.Duration
@@ -195,7 +199,7 @@ func (o Options) withDefaults() Options {
 	o.TrailingLogs = cmp.Or(o.TrailingLogs, 3<<15)
 	o.MaxEntry = cmp.Or(o.MaxEntry, raft.SuggestedMaxDataSize)
 	o.MaxInFlight = cmp.Or(o.MaxInFlight, 256)
-	o.MinFreeBytes = cmp.Or(o.MinFreeBytes, 128<<20)
+	o.MinFreeBytes = cmp.Or(o.MinFreeBytes, diskspace.ReplicaMinimum)
 	o.StoreTimeout = cmp.Or(o.StoreTimeout, 10*time.Second)
 	o.FormatLevel = cmp.Or(o.FormatLevel, registry.NewestLevel)
 	o.Join = distinctURLs(o.Join)

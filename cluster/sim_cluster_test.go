@@ -128,7 +128,8 @@ func newSim(t testing.TB, o simOptions) *simCluster {
 func (c *simCluster) add(id string) *simReplica {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	r := &simReplica{c: c, id: id, place: id, host: c.net.Host(id), disk: newSimDisk(c.opts.seed + uint64(len(c.list))<<32)}
+	r := &simReplica{c: c, id: id, place: id, host: c.net.Host(id)}
+	r.disk = newSimDisk(c.opts.seed + uint64(len(c.list))<<32)
 	r.disk.monotonic = c.opts.wal
 	c.list = append(c.list, r)
 	return r

@@ -165,11 +165,26 @@ func (n *Node) takeDueSnapshots() {
 	}
 }
 
+// snapshotReserve is the free space that a snapshot must leave. The margin lets the log grow meanwhile.
+func (o Options) snapshotReserve() int64 { return o.MinFreeBytes + o.MinFreeBytes/16 }
+
+// makeRoom calls MakeRoom for the replica that owns dir.
+func (o Options) makeRoom(nodeID string, dir dataDir) {
+	if o.MakeRoom != nil {
+		clusterID, _ := dir.Read(disk.ClusterIDFile) // Without it, no backup counts as this replica's.
+		o.MakeRoom(Identity{NodeID: nodeID, ClusterID: clusterID})
+	}
+}
+
 // watchDisk stops the node when the disk is nearly full, while an orderly shutdown is still possible:
 // also while a snapshot is written, which may fill it. Owner: Node, until it stops.
 func (n *Node) watchDisk() {
 	for backoff.Sleep(n.lifetime, diskCheckInterval) {
 		free, err := disk.CheckSpace(n.opts.MinFreeBytes, n.opts.DataDir, n.resources.dir.FreeBytes)
+		if free < 2*n.opts.MinFreeBytes {
+			n.opts.makeRoom(n.id, n.resources.dir)
+			free, err = disk.CheckSpace(n.opts.MinFreeBytes, n.opts.DataDir, n.resources.dir.FreeBytes)
+		}
 		n.freeBytes.Store(free)
 		if errors.Is(err, ErrDiskSpace) {
 			n.fail(err)

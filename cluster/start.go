@@ -78,6 +78,8 @@ func openResources(ctx context.Context, o Options) (p resources, err error) {
 	if err := members.CheckNotRemoved(dir, dir.Path, dir.NodeID); err != nil {
 		return p, err
 	}
+	makeRoom := func() { o.makeRoom(dir.NodeID, dir) }
+	makeRoom()
 	if _, err := disk.CheckSpace(o.MinFreeBytes, dir.Path, dir.FreeBytes); err != nil {
 		return p, err
 	}
@@ -85,7 +87,7 @@ func openResources(ctx context.Context, o Options) (p resources, err error) {
 		return p, err
 	}
 	p.undo = append(p.undo, p.store.Close)
-	if p.snapshots, err = dir.OpenSnapshots(log.Named("snapshot")); err != nil {
+	if p.snapshots, err = dir.OpenSnapshots(o.snapshotReserve(), makeRoom, log.Named("snapshot")); err != nil {
 		return p, err
 	}
 	p.port, err = peer.Listen(ctx, peer.Config{

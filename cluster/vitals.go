@@ -42,6 +42,8 @@ type vitals struct {
 	// Write and SlowDisk describe its recent log writes. Write is 0 if unknown.
 	Write    time.Duration `json:"write_ns,omitempty"`
 	SlowDisk bool          `json:"slow_disk,omitempty"`
+	// NearlyFull is true if its free disk space is close to the minimum.
+	NearlyFull bool `json:"nearly_full,omitempty"`
 	// Process lets the others recognize a copy of its data directory.
 	Process peer.Process `json:"process"`
 }
@@ -76,6 +78,8 @@ func (n *Node) Clock() *clustertime.Clock { return n.clock }
 func (n *Node) ownVitals() memberVitals {
 	latency, sample := n.store.Latency(), n.clock.Sample()
 	v := vitals{Wall: sample.Wall.UnixMicro(), Write: latency.Write, SlowDisk: latency.Slow}
+	free := n.freeBytes.Load()
+	v.NearlyFull = free > 0 && free < 2*n.opts.MinFreeBytes
 	if !sample.Cluster.IsZero() {
 		v.Cluster = sample.Cluster.UnixMicro()
 	}

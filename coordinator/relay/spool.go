@@ -13,6 +13,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 )
 
 // errFull is returned if a body would exceed the spool's size limit.
@@ -26,6 +28,7 @@ type spool struct {
 	dir           string // directory of the queued entries
 	deadLetterDir string // directory of the entries that the coordinator rejected permanently
 	maxBytes      int64  // limit of usedBytes
+	diskReserve   int64  // free space that the spool leaves on its file system
 
 	// appendMu is held while a body is synced and numbered, which keeps the queue in sequence order. appendMu
 	// guards lastSeq and is acquired before mu.
@@ -66,6 +69,7 @@ func openSpool(dataDir string, maxBytes int64) (*spool, error) {
 			return nil, err
 		}
 	}
+	s.diskReserve = diskspace.ReserveAt(dataDir)
 	var err error
 	if s.waiting, err = loadEntries(s.dir); err != nil {
 		return nil, err
@@ -122,11 +126,14 @@ func entryPath(dir string, seq uint64) string {
 // append adds a body to the end of the queue. If err is nil, the body is durable. isReadError distinguishes a
 // failure to read the body from a full spool or a disk error.
 func (s *spool) append(body io.Reader) (isReadError bool, err error) {
+	if err := diskspace.Check(s.dir, 0, s.diskReserve); err != nil {
+		return false, err
+	}
 	f, err := os.CreateTemp(s.dir, "*"+partialSuffix)
 	if err != nil {
 		return false, err
 	}
-	out := &limitedFile{File: f, spool: s}
+	out := &limitedFile{file: &diskspace.Guard{Writer: f, Path: s.dir, Reserve: s.diskReserve}, spool: s}
 	defer func() {
 		if err != nil {
 			os.Remove(f.Name())
@@ -200,7 +207,7 @@ func writeGzipMember(out io.Writer, in io.Reader, level int, maxBytes int64) (in
 
 // limitedFile is a file whose writes count toward the spool's size limit, and fail with errFull beyond the limit.
 type limitedFile struct {
-	*os.File
+	file          io.Writer
 	spool         *spool
 	reservedBytes int64 // bytes that this file has added to spool.usedBytes
 	err           error // error of the last write
@@ -209,7 +216,7 @@ type limitedFile struct {
 func (f *limitedFile) Write(p []byte) (n int, err error) {
 	f.reservedBytes += int64(len(p))
 	if f.spool.reserve(int64(len(p))) {
-		n, f.err = f.File.Write(p)
+		n, f.err = f.file.Write(p)
 	} else {
 		f.err = errFull
 	}

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"testing/iotest"
 )
@@ -180,4 +181,14 @@ func TestSpool_CompressesOnlyStartOfLongBody(t *testing.T) {
 	if got := drain(t, s); len(got) != 1 || got[0] != body {
 		t.Error("got a different body, want the original")
 	}
+}
+
+func TestSpool_LeavesTheDiskReserve(t *testing.T) {
+	s := mustOpen(t, t.TempDir(), 1<<20)
+	s.diskReserve = 1 << 60
+	if isReadError, err := s.append(strings.NewReader("1")); isReadError || !errors.Is(err, syscall.ENOSPC) {
+		t.Errorf("got %v, want ENOSPC", err)
+	}
+	s.diskReserve = 1
+	mustAppend(t, s, "2")
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvctrl/kvctrl/backup"
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -52,6 +53,7 @@ type process struct {
 	state       *fsm.FSM
 	directory   *directory.Directory
 	access      *access.Authenticator // nil if authentication is disabled
+	backups     *backup.Schedule
 	rateLimiter *access.RateLimiter
 	planes      replica.Planes // lets each REST server report on both planes
 
@@ -106,7 +108,7 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 		FSM: p.state, Members: func() []registry.Member { return p.state.Registry().Members() },
 		Level: func() int { return p.state.Registry().Level() }, FormatLevel: c.FormatLevel, Version: c.Version,
 		LogStore: c.LogStore, SnapshotBytes: c.LogBytesSnapshot, TimingFactor: c.RaftMultiplier,
-		Logger: log, OnFatal: fail,
+		MakeRoom: p.makeRoom, Logger: log, OnFatal: fail,
 	}
 	return p, options
 }
@@ -179,7 +181,6 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		}
 		return errors.Join(err, servers.Wait())
 	}
-	p.directory.Prefixes().RemoveStaleFile()
 	log.Info("serving", slices.Concat([]any{"node", p.node.NodeID()}, p.listeners,
 		[]any{"peer", p.node.PeerAddr(), "data_dir", c.DataDir,
 			"took", time.Since(started).Round(time.Millisecond)})...)
@@ -209,6 +210,12 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		log.Info("stopped")
 	}
 	return err
+}
+
+// makeRoom implements cluster.Options.MakeRoom. It deletes what a killed process has left behind, and old backups.
+func (p *process) makeRoom(self cluster.Identity) {
+	p.directory.Prefixes().RemoveStaleFile()
+	p.backups.MakeRoom(self)
 }
 
 // raiseGOMAXPROCS sets GOMAXPROCS to the number of cores plus two, on a replica that serves MP servers. The Go runtime

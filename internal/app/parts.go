@@ -73,7 +73,10 @@ func (p *process) addAccess() (err error) {
 // all of them. The metrics are exported even without a schedule, because an alert depends on them.
 func (p *process) addBackups() error {
 	b := p.Backup
-	s := &backup.Schedule{Dir: b.Dir, Every: b.Every, Keep: b.Keep, Node: p.node, Logger: p.log.Named("backup")}
+	s := &backup.Schedule{
+		Dir: b.Dir, Every: b.Every, Keep: b.Keep, DataDir: p.DataDir, Node: p.node, Logger: p.log.Named("backup"),
+	}
+	p.backups = s
 	if s.Dir == "" {
 		s.Every = 0
 	} else {

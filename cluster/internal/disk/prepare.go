@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
+	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -93,7 +94,8 @@ func (d NewDir) writeSnapshot(from io.Reader) error {
 	if err != nil {
 		return err
 	}
-	if _, err := io.Copy(sink, from); err != nil {
+	guard := &diskspace.Guard{Writer: sink, Path: d.Path, Reserve: diskspace.ReserveAt(d.Path)}
+	if _, err := io.Copy(guard, from); err != nil {
 		return errors.Join(err, sink.Cancel())
 	}
 	if err := sink.Close(); err != nil {

@@ -41,7 +41,8 @@ func TestSnapshotFiles(t *testing.T) {
 			if full {
 				under = fullDisk{store}
 			}
-			sink, err := (&snapshotFiles{under, filepath.Join(dir, SnapshotDir)}).Create(1, uint64(i+1), 1,
+			files := &snapshotFiles{SnapshotStore: under, dir: filepath.Join(dir, SnapshotDir)}
+			sink, err := files.Create(1, uint64(i+1), 1,
 				raft.Configuration{}, 1, transport)
 			if err != nil {
 				t.Fatal(err)
