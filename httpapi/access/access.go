@@ -46,7 +46,13 @@ func RoleOf(name string) (Role, bool) {
 type Caller struct {
 	Name string // the token's name in the auth file; "" for an API key
 	Role Role
+	// QueryOnly is true for a token with the role "query". Its Role is Read, but it may use only the routes with which
+	// routers look up a prompt.
+	QueryOnly bool
 }
+
+// queryRole is the name of the role for routers. It is not a Role, because the values of those are fixed.
+const queryRole = "query"
 
 // HeaderKey is the header in which LMCache sends its API key. It is an alternative to "Authorization: Bearer".
 const HeaderKey = "X-LMCache-API-Key"
@@ -176,7 +182,12 @@ func parseToken(v yamlfile.Value) (hash tokenHash, caller Caller) {
 	hasHash := false
 	v.Keys(yamlfile.Keys{
 		"name": yamlfile.Text(&caller.Name),
-		"role": func(v yamlfile.Value) { caller.Role = Role(1 + v.Choice(roles[1:]...)) },
+		"role": func(v yamlfile.Value) {
+			choice := v.Choice(slices.Concat([]string{queryRole}, roles[Read:])...)
+			if choice >= 0 {
+				caller.Role, caller.QueryOnly = max(Role(choice), Read), choice == 0
+			}
+		},
 		"sha256": func(v yamlfile.Value) {
 			b, err := hex.DecodeString(v.Text())
 			if err != nil || len(b) != len(hash) {
@@ -191,7 +202,7 @@ func parseToken(v yamlfile.Value) (hash tokenHash, caller Caller) {
 		v.Fault("a token needs a name")
 	}
 	if caller.Role == Open {
-		v.Fault("a token needs a role: read, operate or admin")
+		v.Fault("a token needs a role: query, read, operate or admin")
 	}
 	if !hasHash {
 		v.Fault("a token needs its sha256")

@@ -21,7 +21,7 @@ func TestParse_Faults(t *testing.T) {
 	for text, want := range map[string]string{
 		"tokens:\n" + good + entry("router-a", "read", "b"): "line 3: duplicate token name router-a",
 		"tokens:\n" + good + entry("b", "admin", "a"):       "router-a and b have the same token",
-		"tokens:\n" + entry("b", "root", "a"):               `role is "root", want read, operate or admin`,
+		"tokens:\n" + entry("b", "root", "a"):               `role is "root", want query, read, operate or admin`,
 		"tokens:\n  - {name: b, role: read, sha256: a}":     "64 hexadecimal digits",
 		"tokens:\n  - {name: b, role: read}":                "a token needs its sha256",
 		"tokens:\n  - {role: read, token: secret}":          `unknown key "token"`,
@@ -62,22 +62,22 @@ func TestAuthenticator(t *testing.T) {
 			t.Errorf("%s: %s is %+v, want %+v", header, value, got, who)
 		}
 	}
-	want(Caller{"router-a", Read}, "Authorization", "Bearer a")
-	want(Caller{"router-a", Read}, "Authorization", "bearer a")
-	want(Caller{"boss", Admin}, "X-Lmcache-Api-Key", "b b")
-	want(Caller{"", Operate}, "X-Lmcache-Api-Key", "old key")
+	want(Caller{Name: "router-a", Role: Read}, "Authorization", "Bearer a")
+	want(Caller{Name: "router-a", Role: Read}, "Authorization", "bearer a")
+	want(Caller{Name: "boss", Role: Admin}, "X-Lmcache-Api-Key", "b b")
+	want(Caller{Name: "", Role: Operate}, "X-Lmcache-Api-Key", "old key")
 	for _, wrong := range []string{"a", "Basic a", "Bearer", "Bearer ", "Bearer  a", "Bearer A"} {
 		want(Caller{}, "Authorization", wrong)
 	}
 	write("tokens: what")
-	want(Caller{"router-a", Read}, "Authorization", "Bearer a")
+	want(Caller{Name: "router-a", Role: Read}, "Authorization", "Bearer a")
 	if len(failed) != 1 {
 		t.Errorf("%v", failed)
 	}
 	write("tokens:\n" + entry("router-a", "operate", "c"))
 	want(Caller{}, "Authorization", "Bearer a")
-	want(Caller{"router-a", Operate}, "Authorization", "Bearer c")
-	want(Caller{"", Operate}, "Authorization", "Bearer old key")
+	want(Caller{Name: "router-a", Role: Operate}, "Authorization", "Bearer c")
+	want(Caller{Name: "", Role: Operate}, "Authorization", "Bearer old key")
 
 	if k, err := New(Options{}); k != nil || err != nil {
 		t.Errorf("without tokens: %v %v", k, err)

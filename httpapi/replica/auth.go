@@ -40,6 +40,17 @@ func requiredRole(rt Route) access.Role {
 	return access.Operate
 }
 
+// queryRoutes are the routes that the role "query" may use. None of them returns keys, salts or stored token IDs.
+var queryRoutes = []string{"POST /query", "POST /directory/match", "POST /lookup", "POST /query_instance",
+	"POST /query_worker_info", "POST /tokenize", "GET /instances"}
+
+// permissionCheck returns a function that reports whether a client may use a route.
+func permissionCheck(rt Route) func(access.Caller) bool {
+	role := requiredRole(rt)
+	forRouters := role == access.Open || slices.Contains(queryRoutes, rt.Method+" "+rt.Path)
+	return func(caller access.Caller) bool { return caller.Role >= role && (forRouters || !caller.QueryOnly) }
+}
+
 // isRateLimited reports whether requests to a route count toward the per-client limit on writes.
 func isRateLimited(rt Route) bool { return requiredRole(rt) >= access.Operate && !rt.Fleet }
 
@@ -95,11 +106,11 @@ func (s *Server) authenticate(h http.Handler) http.Handler {
 // authorize wraps a route's handler with the role check, the DNS rebinding check and the rate limit.
 func (s *Server) authorize(rt Route) rest.Handler {
 	role := requiredRole(rt)
-	rateLimited := isRateLimited(rt)
+	permits, rateLimited := permissionCheck(rt), isRateLimited(rt)
 	return func(w http.ResponseWriter, r *http.Request) error {
 		caller := callerOf(r)
-		if err := checkRole(caller, role); err != nil {
-			return err
+		if !permits(caller) {
+			return forbidden(caller, role)
 		}
 		// DNS rebinding is possible only without authentication and without TLS.
 		unprotected := s.opts.Access == nil && r.TLS == nil
@@ -118,17 +129,17 @@ func (s *Server) authorize(rt Route) rest.Handler {
 	}
 }
 
-// checkRole returns a 403 error unless the caller has at least the required role.
-func checkRole(caller access.Caller, required access.Role) error {
-	if caller.Role >= required {
-		return nil
+// forbidden returns the 403 error for a caller that lacks the required role.
+func forbidden(caller access.Caller, required access.Role) error {
+	name, role := "an API key", caller.Role.String()
+	if caller.QueryOnly {
+		role = "query"
 	}
-	name := "an API key"
 	if caller.Name != "" {
 		name = fmt.Sprintf("the token %q", caller.Name)
 	}
 	return rest.Problemf(codeForbidden, "this request requires the role %s, but %s has the role %s", required, name,
-		caller.Role)
+		role)
 }
 
 // clientName identifies a client for rate limits and logs, by its token's name or else its IP address.
@@ -160,9 +171,9 @@ func setCallerHeaders(h http.Header, r *http.Request) {
 // release with different rules. Requests from older releases carry no role and are accepted.
 func authorizeForwarded(rt Route, r *http.Request) error {
 	role, ok := access.RoleOf(r.Header.Get(headerRole))
-	if !ok {
+	if !ok || role >= requiredRole(rt) {
 		return nil
 	}
 	name, _ := strconv.Unquote(r.Header.Get(headerCaller))
-	return checkRole(access.Caller{Name: name, Role: role}, requiredRole(rt))
+	return forbidden(access.Caller{Name: name, Role: role}, requiredRole(rt))
 }

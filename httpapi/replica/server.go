@@ -127,7 +127,7 @@ func (s *Server) Open() error {
 		var routes []quick.Route
 		for _, rt := range s.Routes {
 			if rt.Quick != nil {
-				role := requiredRole(rt)
+				permits := permissionCheck(rt)
 				routes = append(routes,
 					quick.Route{Path: rt.Path, Answer: rt.Quick, May: func(authorization, key string) bool {
 						if s.shedsClients() {
@@ -137,7 +137,7 @@ func (s *Server) Open() error {
 							return true
 						}
 						caller, ok := s.opts.Access.Authenticate(authorization, key)
-						return ok && caller.Role >= role
+						return ok && permits(caller)
 					}})
 			}
 		}
