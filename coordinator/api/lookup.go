@@ -190,7 +190,14 @@ func (s *Server) serveLookupByKeys(w http.ResponseWriter, bufs *lookupBuffers) e
 			hits++
 		}
 		bufs.tokenIDsJSON = bufs.tokenIDsJSON[:0]
-		if content, known := s.opts.Directory.ChunkTokens(key.Hash); known && (hit || table.MayContain(key.Hash)) {
+		// LMCache also returns the token IDs of a chunk that is cached under another key. An evicted chunk's must
+		// not be returned, so a table that is too large to search has only those of hits.
+		isCached := hit
+		if !hit {
+			families, _ := table.FamiliesWith(key.Hash, nil)
+			isCached = len(families) > 0
+		}
+		if content, known := s.opts.Directory.ChunkTokens(key.Hash); known && isCached {
 			bufs.tokenIDsJSON = wire.AppendTokens(bufs.tokenIDsJSON, content.Tokens)
 		}
 		out.buf = wire.AppendKey(append(out.buf, `{"key":`...), key.Digits, key.Key)

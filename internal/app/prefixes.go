@@ -27,6 +27,7 @@ func (p *process) addPrefixStore() error {
 		return Error{fmt.Errorf("hash-algorithm: %w", err)}
 	}
 	options := directory.PrefixStoreOptions{Budget: c.TokenDisk, Memory: c.TokenMemory, Hash: hasher.Next}
+	options.Discard = c.TokenMemory <= 0
 	if p.DataDir != "" {
 		options.Path = filepath.Join(p.DataDir, prefixStoreFile)
 	}
@@ -38,9 +39,7 @@ func (p *process) addPrefixStore() error {
 		}
 	})
 	p.serve = append(p.serve, func(ctx context.Context) error {
-		return store.Serve(ctx, directory.PrefixServeOptions{
-			Source: p.directory, Peers: p.prefixPeers, Learn: c.TokenMemory > 0, Logger: log,
-		})
+		return store.Serve(ctx, directory.PrefixServeOptions{Source: p.directory, Peers: p.prefixPeers, Logger: log})
 	})
 	p.peers[prefixesPath] = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, directory.MaxPrefixRequestBytes))

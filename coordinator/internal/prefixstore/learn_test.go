@@ -51,12 +51,12 @@ func (c *cache) query(s *Store, prompt []Chunk) bool {
 	return true
 }
 
-func withServedStore(t *testing.T, learn bool, test func(t *testing.T, s *Store, c *cache)) {
+func withServedStore(t *testing.T, discard bool, test func(t *testing.T, s *Store, c *cache)) {
 	synctest.Test(t, func(t *testing.T) {
-		s, c := New(Options{Hash: blake3.Next}), &cache{}
+		s, c := New(Options{Hash: blake3.Next, Discard: discard}), &cache{}
 		ctx, cancel := context.WithCancel(t.Context())
 		var served sync.WaitGroup
-		served.Go(func() { _ = s.Serve(ctx, ServeOptions{Source: c, Learn: learn}) })
+		served.Go(func() { _ = s.Serve(ctx, ServeOptions{Source: c}) })
 		defer served.Wait()
 		defer cancel()
 		test(t, s, c)
@@ -72,7 +72,7 @@ func wantTraceable(t *testing.T, s *Store, c *cache, want int64) {
 }
 
 func TestOffer_TracesConversationsBehindAnUnreportedSystemPrompt(t *testing.T) {
-	withServedStore(t, true, func(t *testing.T, s *Store, c *cache) {
+	withServedStore(t, false, func(t *testing.T, s *Store, c *cache) {
 		random := seeded()
 		system := extend(random, nil, 2)
 		report := func(conversation []Chunk) {
@@ -105,7 +105,7 @@ func TestOffer_TracesConversationsBehindAnUnreportedSystemPrompt(t *testing.T) {
 }
 
 func TestOffer_LearnsWhatAServerStoresWithoutTokenIDs(t *testing.T) {
-	withServedStore(t, true, func(t *testing.T, s *Store, c *cache) {
+	withServedStore(t, false, func(t *testing.T, s *Store, c *cache) {
 		prompt := extend(seeded(), nil, 6)
 		c.add(prompt[:2])
 		time.Sleep(minCollectInterval + time.Second) // The count finds the gap.
@@ -129,8 +129,8 @@ func TestOffer_LearnsWhatAServerStoresWithoutTokenIDs(t *testing.T) {
 	})
 }
 
-func TestOffer_IsNotWantedUnlessLearningIsEnabled(t *testing.T) {
-	withServedStore(t, false, func(t *testing.T, s *Store, c *cache) {
+func TestOffer_IsNotWantedByAStoreThatDiscardsTokenIDs(t *testing.T) {
+	withServedStore(t, true, func(t *testing.T, s *Store, c *cache) {
 		s.ExpectGaps()
 		if c.query(s, extend(seeded(), nil, 1)) {
 			t.Error("the store wants prompts")

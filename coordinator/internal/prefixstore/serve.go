@@ -54,8 +54,6 @@ type ServeOptions struct {
 	Source Source
 	// Peers returns the other replicas, from which missing content is fetched. nil disables fetching.
 	Peers func() []Peer
-	// Learn enables learning from the prompts of requests. See Store.Offer.
-	Learn bool
 	// Logger receives changes of the store's Condition and the results of fetches. nil discards them.
 	Logger hclog.Logger
 }
@@ -89,10 +87,10 @@ func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
 	loops.Go(func() { s.collectLoop(ctx, &o) })
 	loops.Go(func() { s.searchLoop(ctx) })
 	loops.Go(func() { s.fragmentLoop(ctx) })
-	if o.Learn {
+	if !s.opts.Discard {
 		loops.Go(func() { s.learnLoop(ctx) })
 	}
-	if o.Peers != nil {
+	if o.Peers != nil && !s.opts.Discard {
 		loops.Go(func() { s.fetchLoop(ctx, &o) })
 	}
 	loops.Wait()

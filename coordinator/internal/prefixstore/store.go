@@ -35,8 +35,8 @@ type Options struct {
 	// In a store with a file, 0 disables the cache and the fragment index. A store without a file keeps all segments in
 	// memory, and 0 means that the fragment index has no limit.
 	Memory int64
-	// Discard makes the store drop all content. Import still validates its input. A state with such a store must not
-	// be written to a snapshot, because the snapshot would have no token IDs.
+	// Discard makes the store drop all content. Import still validates its input. A snapshot of a state with such
+	// a store has no token IDs.
 	Discard bool
 	// Hash is the chunk hash function, with which the store verifies parents. It may be nil. See Store.SetHash.
 	Hash HashFunc
