@@ -112,7 +112,8 @@ type MoveProgress struct {
 	// BaselineTemporary is the number of temporary copies that the target had before the move, or
 	// UnknownCount.
 	BaselineTemporary int64
-	// ClaimsSource is true once the move may delete from its source. See ConflictsWith.
+	// ClaimsSource is true once the move may delete from its source. See ConflictsWith. In a finished move, it means
+	// that a leader change interrupted a delete, which the source may still execute.
 	ClaimsSource bool
 	// DeleteStarted is true once the move has reached the delete phase.
 	DeleteStarted bool

@@ -83,6 +83,7 @@ const (
 // startMove runs a move once its entire prompt is committed.
 func startMove(r *Run) {
 	began := r.Now()
+	r.keepsClaim = r.job.MoveProgress.ClaimsSource && r.job.MoveProgress.DeleteStarted
 	ready := func() bool { return r.job.Move.PromptComplete() || r.Since(began) > promptUploadWait }
 	r.waitUntil(ready, time.Time{}, func() {
 		if !r.job.Move.PromptComplete() {

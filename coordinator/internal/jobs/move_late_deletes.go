@@ -13,6 +13,9 @@ const lateDeleteWindow = 2 * time.Minute
 // lateDeletes holds, by job ID, the moves whose source may execute a delete after the move has finished. A move to
 // such a server must not rely on its copy yet.
 //
+// Those are the moves whose delete has timed out, and those that a leader change interrupted while they were deleting.
+// The latter keep their claim when they finish, so that every later leader knows of them.
+//
 // The wait counts from the moment at which this leader first saw the move, by its own monotonic clock. The job's
 // timestamps come from other machines, so a new leader starts every wait again.
 //
@@ -45,13 +48,14 @@ func (l lateDeletes) update(d Directory, now time.Time) lateDeletes {
 	}
 	isLate := func(job *directory.Job) bool {
 		_, known := l[job.ID]
-		return known || timedOut(job)
+		interrupted := !job.Running() && job.MoveProgress.DeleteStarted && job.MoveProgress.ClaimsSource
+		return known || timedOut(job) || interrupted
 	}
 	updated := lateDeletes{}
 	for _, job := range d.NewestJobs(isLate, 0) {
-		late := l[job.ID]
-		if timedOut(&job) && !late.timedOut {
-			late = lateDelete{source: job.Server, since: now, timedOut: true}
+		late, known := l[job.ID]
+		if !known || (timedOut(&job) && !late.timedOut) {
+			late = lateDelete{source: job.Server, since: now, timedOut: timedOut(&job)}
 		}
 		updated[job.ID] = late
 	}

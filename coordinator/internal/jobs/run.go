@@ -39,6 +39,8 @@ type Run struct {
 	// stop ends the job with an error. It is finish, unless the job must clean up first.
 	stop     func(error)
 	finished bool
+	// keepsClaim leaves a move's claim in its final record. See lateDeletes.
+	keepsClaim bool
 
 	saved   directory.JobStatus // the status that was last stored
 	savedAt time.Time           // when the latest update began
@@ -91,7 +93,7 @@ func (r *Run) finish(err error) {
 	r.Forget()
 	r.job.Result = r.result(err)
 	r.job.Sequence++
-	r.job.MoveProgress.ClaimsSource = false // A claim could be rejected, and the job needs none any more.
+	r.job.MoveProgress.ClaimsSource = r.keepsClaim // A new claim could be rejected.
 	// If the update fails, the job is still running in the state, and is started again.
 	r.record.Update(r.Agenda, r.job.JobStatus, func(directory.JobVerdict, error) { r.Exit() })
 }
