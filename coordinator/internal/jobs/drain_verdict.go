@@ -13,6 +13,8 @@ import (
 type indexCheck struct {
 	// mismatches counts the consecutive comparisons in which the idle server's key count differed from the directory's.
 	mismatches int
+	// failedSamples counts the consecutive passes in which the server did not respond.
+	failedSamples int
 	// comparedInPass is the latest pass in which the server was idle, and provokedInPass the pass after which it was
 	// made to report. Both are 0 until then.
 	comparedInPass, provokedInPass int
@@ -31,7 +33,12 @@ func (d *drain) assessIndex(before directory.Standing, indexed totals) {
 			check.mismatches = 0
 		}
 	}
-	d.progress.IndexIncomplete = check.mismatches > 0 || d.Directory.IndexState(d.server.ID) != directory.IndexComplete
+	// A server that cannot be reached has probably lost its reports too.
+	if check.failedSamples++; status.Reachable {
+		check.failedSamples = 0
+	}
+	d.progress.IndexIncomplete = check.mismatches > 0 || check.failedSamples > 0 ||
+		d.Directory.IndexState(d.server.ID) != directory.IndexComplete
 
 	check.notIndexed = totals{}
 	surplus := status.ResidentKeys - max(status.TemporaryKeys, 0) - indexed.keys
@@ -42,9 +49,9 @@ func (d *drain) assessIndex(before directory.Standing, indexed totals) {
 }
 
 // indexUnsettled reports whether another pass may change the assessment of the index. One mismatch may be a late
-// report, and equal counts may hide as many lost stores as lost deletes.
+// report, one failed sample a lost request, and equal counts may hide as many lost stores as lost deletes.
 func (d *drain) indexUnsettled() bool {
-	return d.index.mismatches == 1 && d.index.comparedInPass == d.pass || d.needsReport()
+	return d.index.mismatches == 1 && d.index.comparedInPass == d.pass || d.index.failedSamples == 1 || d.needsReport()
 }
 
 // needsReport reports whether a minimum saved fraction rests on the index of a server that may have lost its last
