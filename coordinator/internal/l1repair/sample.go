@@ -34,6 +34,9 @@ type statusSample struct {
 // countRange is an inclusive range of key counts. It is empty if min > max.
 type countRange struct{ min, max int64 }
 
+// unboundedKeys is the range before any sample has narrowed it.
+var unboundedKeys = countRange{min: 0, max: math.MaxInt64 / 2}
+
 func (r countRange) intersect(other countRange) countRange {
 	return countRange{min: max(r.min, other.min), max: min(r.max, other.max)}
 }
@@ -86,7 +89,7 @@ type initialKeyCounter struct {
 }
 
 func newInitialKeyCounter() *initialKeyCounter {
-	return &initialKeyCounter{initialKeys: countRange{min: 0, max: math.MaxInt64 / 2}}
+	return &initialKeyCounter{initialKeys: unboundedKeys}
 }
 
 // addSample opens a window for a sample. netStores covers the batches that were applied before its request.

@@ -167,7 +167,8 @@ func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.
 		inferred.survivors = verified
 	case keys.hasFullTurnover() && minSurvivors > int64(len(keys.candidates)):
 		keys.resetEvictionEvidence() // Some survivors have escaped eviction.
-	case keys.hasFullTurnover() && minSurvivors == int64(len(keys.candidates)):
+	case keys.hasFullTurnover() && minSurvivors == int64(len(keys.candidates)) && initialKeys != unboundedKeys:
+		// Explicit deletes can look like a turnover, so the key count must have had a chance to object.
 		inferred.kind = inferredExactSet
 		inferred.survivors = keys.candidates
 	case keys.unlockedEvictedBefore > 0 && minSurvivors <= int64(len(recent)):
