@@ -82,7 +82,8 @@ func (r *RollingRestart) steps(f *Fleet, i int) []step {
 	return steps
 }
 
-// jobStep starts a job on a server and polls it until it has finished. kind is "drain" or "warm".
+// jobStep starts a job on a server and polls it until it has finished, and a drain until the server can be
+// stopped. kind is "drain" or "warm".
 func (r *RollingRestart) jobStep(kind string, s *server) step {
 	var jobID string
 	var start time.Time
@@ -98,10 +99,14 @@ func (r *RollingRestart) jobStep(kind string, s *server) step {
 		var job struct {
 			Status, Detail string
 			CopiedBytes    int64 `json:"copied_bytes"`
+			PeersLeft []string `json:"p2p_peers_left"`
 		}
 		path := "/events/" + url.PathEscape(jobID)
 		if err := r.Client.call(ctx, writeTimeout, http.MethodGet, path, nil, &job); err != nil {
 			return false, err
+		}
+		if len(job.PeersLeft) > 0 { // Stopping the server now would stall the lookups of those peers.
+			return false, nil
 		}
 		switch job.Status {
 		case "pending", "running", "": // The status is empty if this replica does not know the job yet.
