@@ -15,6 +15,9 @@ BUILD_VERSION = $(or $(VERSION:v%=%),$(shell sed -n 's/^next=//p' scripts/versio
 LDFLAGS      = -X main.version=$(BUILD_VERSION) -X main.commit=$(COMMIT)
 FUZZTIME    ?= 60s
 SIMRUNS     ?= 200
+SEEDS       ?= 10000
+FIRST       ?= 1
+REPLAY      ?= 0
 MODELSTEPS  ?= 1000000
 LMCACHE     ?= 0.5.7.post1
 PART        ?=
@@ -27,7 +30,7 @@ COUNT       ?= 1
 GOTESTFLAGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim bench microbench e2e failover visibility idle demo interop interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners bench microbench e2e failover visibility idle demo interop interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
 .PHONY: image chart wheel
 
 help: ## list the targets
@@ -104,6 +107,9 @@ vulncheck: go ## check Go and the dependencies for known vulnerabilities with go
 fuzz: go ## run each fuzz target for FUZZTIME (60s), and the model test for MODELSTEPS (1000000) steps
 	scripts/fuzz.sh $(FUZZTIME)
 	go test -count=1 -timeout 20m -run '^TestModel$$' ./ingest -model.steps $(MODELSTEPS)
+
+sim-planners: go ## run the deterministic simulation with SEEDS (10000) seeds from FIRST (1); REPLAY=N prints the trace of one
+	go test -count=1 -timeout 60m -run Seeds $(GOTESTFLAGS) ./coordinator/internal/simulation -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
 
 sim: go ## run the simulated cluster with SIMRUNS (200) seeds
 	go test -run 'TestSim_' -timeout 60m $(GOTESTFLAGS) ./cluster -sim.runs $(SIMRUNS)

@@ -198,3 +198,19 @@ func (s *Server) Evict(now time.Time, prompt Prompt, keepTokens int) {
 		}
 	}
 }
+
+// Arrange adds objects to L1 and puts them in an LRU order, least recently used first. It evicts the oldest objects
+// that would bring L1 to its watermark. LMCache cannot do this. It models an ideal drain in benchmarks.
+func (s *Server) Arrange(now time.Time, parts []Part) {
+	s.Advance(now)
+	for _, p := range parts {
+		if s.l1.entries[p.Object] == nil {
+			s.add(s.l1, p, s.cfg.Shard, false)
+		}
+		s.l1.touch(p.Object)
+	}
+	limit := int(float64(s.allocatedObjects(s.now))*s.cfg.Watermark) - 1
+	for _, o := range s.l1.evictionCandidates(s.usedObjects() - limit) {
+		s.remove(s.l1, o)
+	}
+}

@@ -1,0 +1,152 @@
+package simulation
+
+import "time"
+
+// injectFault starts a random fault. Each fault ends by itself.
+func (s *scenario) injectFault() {
+	r := s.faults
+	server := pick(r, s.servers)
+	seconds := func(low, high time.Duration) time.Duration { return r.between(low*time.Second, high*time.Second) }
+	switch r.IntN(16) {
+	case 0, 1, 2:
+		s.changeLeader()
+	case 3:
+		replica, offset := r.IntN(replicas), r.clockOffset()
+		s.tracef("the clock of replica %d jumps to an offset of %v", replica, offset)
+		s.count("clock jumps of a replica")
+		s.cluster.skew(replica, offset)
+	case 4:
+		server.clockOffset = r.clockOffset()
+		s.tracef("the clock of %s jumps to an offset of %v", server.id, server.clockOffset)
+		s.count("clock jumps of a server")
+	case 5:
+		delay := r.between(100*time.Millisecond, 500*time.Millisecond)
+		s.temporarily("slow disks", "the log", seconds(2, 20), func(on bool) {
+			s.cluster.commitDelay = 0
+			if on {
+				s.cluster.commitDelay = delay
+			}
+		})
+	case 6:
+		for range 3 {
+			s.damageTokenIDs()
+		}
+	case 7:
+		s.restart(server, r.oneIn(3), seconds(1, 45))
+	case 8:
+		s.failReports(server, reportsLost, seconds(1, 4))
+	case 9:
+		s.failReports(server, reportsHeldBack, seconds(1, 8))
+	case 10:
+		if p := s.promptInL1(r, server); p != nil {
+			s.evictSilently(server, p)
+		}
+	case 11:
+		s.temporarily("partitions", server.id, seconds(2, 45), func(on bool) { server.partitioned = on })
+	default:
+		if server.process != nil {
+			s.injectProcessFault(server.process, seconds(5, 60))
+		}
+	}
+}
+
+func (s *scenario) injectProcessFault(p *process, duration time.Duration) {
+	switch r := s.faults; r.IntN(4) {
+	case 0:
+		s.temporarily("hanging prefetches", p.id, duration/2, func(on bool) { p.cache.HangPrefetches(s.time(), on) })
+	case 1:
+		model := pick(r, s.engines).Model
+		s.temporarily("disconnected engines", p.id, duration, func(on bool) { p.cache.SetConnected(model, !on) })
+	default:
+		slow := p.config.Link / pick(r, []int64{16, 256, 1024})
+		s.temporarily("slow links", p.id, duration, func(on bool) {
+			rate := p.config.Link
+			if on {
+				rate = slow
+			}
+			p.cache.SetLink(s.time(), rate)
+		})
+	}
+}
+
+// temporarily switches a fault on, and off again after a while.
+func (s *scenario) temporarily(fault, where string, duration time.Duration, set func(on bool)) {
+	s.tracef("fault at %s for %v: %s", where, duration, fault)
+	s.count(fault)
+	set(true)
+	s.after(duration, func() { set(false) })
+}
+
+// changeLeader deposes the leader. A third of the new leaders are new processes that start from a snapshot.
+func (s *scenario) changeLeader() {
+	c, r := s.cluster, s.faults
+	if c.leader == nil {
+		return
+	}
+	s.count("leader changes")
+	c.depose()
+	replica, restarted := r.IntN(replicas), r.oneIn(3)
+	s.after(r.between(100*time.Millisecond, 3*time.Second), func() {
+		if restarted {
+			c.restart(replica)
+			c.synchronize()
+			c.restoreFromSnapshot()
+		}
+		c.elect(replica)
+	})
+}
+
+// damageTokenIDs damages the record of one chunk in the leader's prefix store. The first chunk of a prompt is the
+// likeliest, because most others depend on it.
+func (s *scenario) damageTokenIDs() {
+	chunks := s.recentPrompt(s.faults).Chunks
+	hash := chunks[s.faults.IntN(2)*s.faults.IntN(len(chunks))].Hash
+	if leader := s.cluster.leader; leader != nil {
+		s.tracef("the token IDs of %s are damaged", s.chunkName(hash))
+		leader.damaged[hash] = unnoticed
+	}
+}
+
+// restart ends a server's process and starts a new one, unless the server is down.
+func (s *scenario) restart(server *server, graceful bool, downtime time.Duration) {
+	if server.process == nil {
+		return
+	}
+	s.count("server restarts")
+	server.stop(graceful)
+	s.after(downtime, server.start)
+}
+
+func (s *scenario) failReports(server *server, fault reportFault, duration time.Duration) {
+	if server.reportFault != reportsDelivered {
+		return
+	}
+	name := "periods of lost reports"
+	if fault == reportsHeldBack {
+		name = "periods of delayed reports"
+	}
+	s.temporarily(name, server.id, duration, func(on bool) {
+		server.reportFault = reportsDelivered
+		if on {
+			server.reportFault = fault
+		}
+	})
+}
+
+// evictSilently evicts a prompt and loses the report, so the index still lists the prompt.
+func (s *scenario) evictSilently(server *server, p *prompt) {
+	if server.process != nil {
+		s.failReports(server, reportsLost, flushInterval*3/2)
+		s.tracef("%s evicts %v", server.id, p)
+		server.process.cache.Evict(s.time(), p.Prompt, 0)
+	}
+}
+
+// loseLastReport makes a server store one prompt and evict another, and loses the report. If the server then stays
+// idle, no gap reveals the loss.
+func (s *scenario) loseLastReport(server *server) {
+	if evicted := s.promptInL1(s.operator.random, server); evicted != nil {
+		s.evictSilently(server, evicted)
+		s.serve(server, s.nextPrompt(), 0)
+	}
+}

@@ -1,0 +1,91 @@
+package simulation
+
+import (
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/l1repair"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+)
+
+// This file drives the L1 repair, as package heal does in production.
+
+const (
+	readLockTTL       = 300 * time.Second
+	probePollInterval = 100 * time.Millisecond
+)
+
+func (l *leader) startL1Repair() {
+	l.inbox = l1repair.NewInbox(l.directory)
+	observe := func(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {
+		l.inbox.Observe(l.monotonic(), b, verdict, stream)
+		l.signalBatch()
+	}
+	l.stopObserving = l.directory.ObserveBatches(observe)
+	l.run("l1", l1repair.New(l1repair.Env{Directory: l.directory, Inbox: l.inbox, Logger: l.logger("l1")}))
+}
+
+func (s *session) awaitBatch(c *call) {
+	s.onBatch = func() { s.finishAfter(0, c, nil) }
+	s.signalBatch()
+}
+
+// signalBatch ends the running plan.AwaitBatch if a batch has been queued.
+func (l *leader) signalBatch() {
+	if l.onBatch != nil && len(l.inbox.Arrived()) > 0 {
+		<-l.inbox.Arrived()
+		l.onBatch()
+		l.onBatch = nil
+	}
+}
+
+func (s *session) startCountL1(c *call, a *plan.CountL1) {
+	s.send(c, request{
+		to: s.w.server(a.Server.ID), timeout: statusTimeout,
+		handle: func(p *process) func() {
+			status := p.cache.Status(s.w.time())
+			// The server refreshes its Date header once a second.
+			date := p.clock().Add(-p.network.between(0, time.Second)).Truncate(time.Second)
+			census := plan.L1Census{
+				ResidentKeys: int64(status.Objects - status.Staging), LockedKeys: int64(status.ReadLocked),
+				LockTTL: readLockTTL, LRU: !p.config.BufferOnly, ServerTime: date,
+			}
+			s.w.tracef("%s counts %d keys on %s, %d locked", s.name, census.ResidentKeys, p.id, census.LockedKeys)
+			return func() { a.Census = census }
+		},
+		fail: func(err *plan.Error) { a.Err = err },
+	})
+}
+
+// startProbeL1 runs a planner that prefetches the prompt and polls for the result, as Client.ProbeL1 does.
+func (s *session) startProbeL1(c *call, a *plan.ProbeL1) {
+	s.w.count("probes of the L1 repair")
+	var agenda *plan.Agenda
+	var foundAll bool
+	var err error
+	prefetch := &plan.Prefetch{Server: a.Server, Prompt: a.Prompt}
+	var poll func()
+	poll = func() {
+		if err = prefetch.Err; err != nil || prefetch.ID == "" {
+			agenda.Exit()
+			return
+		}
+		request := &plan.Poll{Server: a.Server, ID: prefetch.ID}
+		agenda.Do(request, func() {
+			if foundAll = request.Ended && request.Result.FoundAll(); request.Ended {
+				agenda.Exit()
+			} else {
+				agenda.After(probePollInterval, poll)
+			}
+		})
+	}
+	agenda = plan.NewAgenda(func() {
+		agenda.Do(prefetch, poll)
+		agenda.After(servers.DefaultDeadline, func() {
+			err = errNoAnswer
+			agenda.Exit()
+		})
+	})
+	s.spawn(c, s.name, agenda, func() { a.FoundAll, a.Err = foundAll, err })
+}

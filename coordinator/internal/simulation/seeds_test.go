@@ -1,0 +1,95 @@
+package simulation
+
+import (
+	"flag"
+	"fmt"
+	"runtime"
+	"runtime/debug"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+)
+
+var (
+	runsFlag   = flag.Int("sim.runs", 0, "number of seeds; the default is 300, or 60 with -short")
+	firstFlag  = flag.Uint64("sim.first", 1, "first seed")
+	replayFlag = flag.Uint64("sim.replay", 0, "run only this seed, and print its trace")
+)
+
+// inBubble runs a function that creates a world.
+func inBubble(t *testing.T, run func() *world) (w *world) {
+	synctest.Test(t, func(*testing.T) { w = run() })
+	return w
+}
+
+func runSeed(t *testing.T, seed uint64, tracing bool) *world {
+	return inBubble(t, func() *world { return runScenario(seed, tracing) })
+}
+
+func TestSeeds(t *testing.T) {
+	if *replayFlag != 0 {
+		w := runSeed(t, *replayFlag, true)
+		fmt.Print(w.trace.String())
+		if w.violation != "" {
+			t.Error(w.violation)
+		}
+		return
+	}
+	runs := *runsFlag
+	if runs == 0 {
+		runs = 300
+		if testing.Short() {
+			runs = 60
+		}
+	}
+	// The live heap is tiny, so the default setting would collect garbage far too often.
+	defer debug.SetGCPercent(debug.SetGCPercent(1600))
+
+	var mu sync.Mutex
+	runsWith := map[string]int{} // what has happened -> in how many runs
+	t.Run("workers", func(t *testing.T) {
+		workers := runtime.GOMAXPROCS(0)
+		for worker := range workers {
+			t.Run(fmt.Sprint(worker), func(t *testing.T) {
+				t.Parallel()
+				for n := worker; n < runs; n += workers {
+					seed := *firstFlag + uint64(n)
+					w := runSeed(t, seed, false)
+					if w.violation != "" {
+						t.Errorf("seed %d: %s\nreplay it with -run Seeds -sim.replay %d", seed, w.violation, seed)
+					}
+					mu.Lock()
+					for what, count := range w.counts {
+						runsWith[what] += min(count, 1)
+					}
+					mu.Unlock()
+				}
+			})
+		}
+	})
+	checkCoverage(t, runsWith, runs)
+}
+
+func TestSameSeedGivesSameTrace(t *testing.T) {
+	seeds := max(*runsFlag/10, 20)
+	if testing.Short() {
+		seeds = 6
+	}
+	for seed := *firstFlag; seed < *firstFlag+uint64(seeds); seed++ {
+		first, second := runSeed(t, seed, true), runSeed(t, seed, true)
+		lines, again := strings.Split(first.trace.String(), "\n"), strings.Split(second.trace.String(), "\n")
+		for i := range min(len(lines), len(again)) {
+			if lines[i] != again[i] {
+				t.Fatalf("seed %d: line %d of the trace differs:\n%s\n%s", seed, i+1, lines[i], again[i])
+			}
+		}
+		// A failure is found without a trace and replayed with one, so tracing must not change the run either.
+		silent := runSeed(t, seed, false)
+		_, want := first.cluster.state.Digest()
+		if _, got := silent.cluster.state.Digest(); got != want || silent.scheduled != first.scheduled {
+			t.Fatalf("seed %d: without a trace, the run has %d events and digest %v, want %d and %v",
+				seed, silent.scheduled, got, first.scheduled, want)
+		}
+	}
+}

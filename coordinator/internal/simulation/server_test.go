@@ -1,0 +1,294 @@
+package simulation
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/wire"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
+)
+
+// LMCache's defaults.
+const (
+	heartbeatInterval = 5 * time.Second
+	flushInterval     = time.Second
+	reportTimeout     = 2 * time.Second
+	loadTimeout       = 30 * time.Second
+)
+
+// server is an MP server across its restarts.
+type server struct {
+	w      *world
+	id     string
+	config mpmodel.Config
+	// network decides the fate of the leader's requests, and reporting that of the server's own.
+	network, reporting random
+	replica            int // the replica that the server talks to
+
+	process *process // nil while the server is down
+	latest  *process // the running process, or else the last one
+
+	// The current faults.
+	clockOffset time.Duration
+	partitioned bool // from the replicas, but not from its peers
+	reportFault reportFault
+	deleteDelay time.Duration // holds back the next delete request
+
+	// lastHeartbeat and lastEvent are when the cluster last heard from the server.
+	lastHeartbeat, lastEvent time.Duration
+	// outOfService is true while routers send no requests to the server.
+	outOfService bool
+}
+
+// reportFault is what happens to all event reports of a server for a while.
+type reportFault int
+
+const (
+	reportsDelivered reportFault = iota
+	reportsLost
+	reportsHeldBack
+)
+
+// process is one run of a server.
+type process struct {
+	*server
+	cache *mpmodel.Server
+	// registered is true while the process believes that it is registered.
+	registered bool
+	// busyUntil is when the report in flight ends. LMCache sends one at a time.
+	busyUntil time.Duration
+}
+
+// baseConfig returns the settings of a server with LMCache's defaults, P2P and no L2.
+func baseConfig(engines []mpmodel.Engine, l1Objects int, objectBytes int64) mpmodel.Config {
+	return mpmodel.Config{
+		Engines: engines, L1Objects: l1Objects, ObjectBytes: objectBytes, P2P: true,
+		Watermark: 0.8, EvictionRatio: 0.2, EvictionInterval: time.Second, LoadTimeout: loadTimeout,
+	}
+}
+
+// addServer adds a server that is down.
+func (w *world) addServer(config mpmodel.Config) *server {
+	id := fmt.Sprint("mp-", len(w.servers))
+	config.ID = id
+	s := &server{
+		w: w, id: id, config: config, replica: len(w.servers) % replicas,
+		network: w.random(id + " network"), reporting: w.random(id + " reporting"),
+	}
+	w.servers = append(w.servers, s)
+	return s
+}
+
+// advanceCaches brings all caches up to the present, so that the oracle knows their contents.
+func (w *world) advanceCaches() {
+	now := w.time()
+	for _, s := range w.servers {
+		if s.process != nil {
+			s.process.cache.Advance(now)
+		}
+	}
+}
+
+func (s *server) clock() time.Time { return s.w.time().Add(s.clockOffset) }
+
+func (s *server) ranks() int { return s.config.Engines[0].Ranks }
+
+// hasInL1 reports whether the server has a permanent copy of a prompt in L1.
+func (s *server) hasInL1(p *prompt) bool {
+	inL1 := func(r mpmodel.Residency) bool { return r.L1 }
+	return s.process != nil && s.process.cache.HeldChunks(s.w.time(), p.Prompt, inL1) == len(p.Chunks)
+}
+
+// engine returns the engine of a model. If the server has none, it returns one that the server rejects.
+func (s *server) engine(model string) mpmodel.Engine {
+	for _, e := range s.config.Engines {
+		if e.Model == model {
+			return e
+		}
+	}
+	return mpmodel.Engine{Model: model}
+}
+
+// start starts a process with an empty L1 and the previous L2.
+func (s *server) start() {
+	w, config := s.w, s.config
+	config.Incarnation = s.clock().Unix()
+	if s.latest != nil && config.Incarnation == s.latest.cache.Config().Incarnation {
+		config.Incarnation++
+	}
+	if w.oracle != nil {
+		config.OnChange = func(change mpmodel.Change) { w.oracle.recordChange(s, change) }
+	}
+	p := &process{server: s, cache: mpmodel.New(w.time(), config)}
+	if s.latest != nil {
+		p.cache.InheritL2(s.latest.cache)
+	}
+	s.process, s.latest = p, p
+	w.tracef("%s starts with incarnation %d", s.id, config.Incarnation)
+	w.oracle.recordStart(s)
+	p.cache.Start()
+	p.heartbeat()
+	p.repeat(heartbeatInterval, p.heartbeat)
+	p.repeat(heartbeatInterval, p.discoverPeers)
+	p.repeat(flushInterval, p.report)
+}
+
+// repeat calls step at slightly more than an interval, until the process ends.
+func (p *process) repeat(interval time.Duration, step func()) {
+	p.w.every(p.reporting.delays(interval, interval+interval/50), func() bool {
+		if p.process == p {
+			step()
+		}
+		return p.process == p
+	})
+}
+
+// stop ends the process. A graceful stop deregisters and then reports the remaining events, in LMCache's order.
+func (s *server) stop(graceful bool) {
+	w, p := s.w, s.process
+	w.tracef("%s stops (graceful: %v)", s.id, graceful)
+	w.advanceCaches()
+	p.cache.Stop(w.time())
+	w.oracle.recordStop(s)
+	s.process = nil
+	if graceful && !s.partitioned && w.cluster.leader != nil {
+		registration, _ := w.directory().Server(s.id)
+		at := w.directory().NextChangeTime(s.id, w.cluster.stamp(s.replica))
+		w.cluster.submit(func() []byte { return coordinator.EncodeDeregister(s.id, registration.Lease, at) }, nil)
+		p.report()
+	}
+	p.addCounters()
+}
+
+// addCounters adds what the process's cache has counted to the counts of the run.
+func (p *process) addCounters() {
+	counters, counts := p.cache.Counters(), p.w.counts
+	counts["lost cache events"] += counters.LostEvents
+	counts["temporary copies"] += counters.TemporaryCopies
+	counts["objects evicted from a full L1"] += counters.Evicted
+	counts["locked keys skipped by deletes"] += counters.SkippedKeys
+	counts["P2P lookups that timed out"] += counters.PeerTimeouts
+	counts["P2P loads that timed out"] += counters.LoadTimeouts
+}
+
+// heartbeat sends a heartbeat, or registers if the previous heartbeat was rejected.
+func (p *process) heartbeat() {
+	c := p.w.cluster
+	if p.partitioned || c.leader == nil {
+		return
+	}
+	if p.registered {
+		if _, p.registered = c.directory.Server(p.id); p.registered {
+			p.lastHeartbeat = p.w.now
+		}
+		return
+	}
+	registration := directory.Registration{
+		ID: p.id, IP: p.id, HTTPPort: 8080, P2PURL: p.id + ":7600", MQPort: 5555, Lease: p.reporting.Uint64(),
+		At: c.directory.NextChangeTime(p.id, c.stamp(p.replica)),
+	}
+	p.lastHeartbeat = p.w.now
+	entry := coordinator.EncodeRegister(registration, int64(p.w.hasher.ChunkSize()))
+	c.submit(func() []byte { return entry }, func(result any) {
+		outcome, err := coordinator.DecodeRegistered(result)
+		p.w.tracef("%s registers: %+v, error %v", p.id, outcome, err)
+		if p.registered = err == nil && !outcome.Late; p.registered {
+			p.cache.DeclareCapacities()
+			p.w.oracle.recordRegistration(p)
+		}
+	})
+}
+
+// discoverPeers polls GET /instances.
+func (p *process) discoverPeers() {
+	d := p.w.directory()
+	_, registered := d.Server(p.id)
+	var offered []*mpmodel.Server
+	for _, peer := range p.w.servers {
+		if peer != p.server && peer.latest != nil && !d.WithdrawnFromP2P(peer.id) {
+			offered = append(offered, peer.latest.cache)
+		}
+	}
+	p.cache.Discover(registered && !p.partitioned, offered)
+}
+
+// report sends the pending events. A report that fails is lost, but one that only times out still arrives.
+func (p *process) report() {
+	w := p.w
+	if p.reportFault == reportsHeldBack || w.now < p.busyUntil {
+		return
+	}
+	report := p.cache.TakeReport(w.time())
+	if report == nil {
+		return
+	}
+	record := w.oracle.recordReport(p, report)
+	first, last := report.Batches[0].Seq, report.Batches[len(report.Batches)-1].Seq
+	if p.partitioned || p.reportFault == reportsLost || (w.flaky && p.reporting.oneIn(300)) {
+		w.tracef("%s loses batches %d to %d", p.id, first, last)
+		w.count("lost reports")
+		p.cache.ReportFailed(report)
+		return
+	}
+
+	if w.tracing {
+		for _, b := range report.Batches {
+			w.tracef("%s sends batch %d: %s %s %v", p.id, b.Seq, b.Type, b.Tier, w.names(objectsOf(b.Parts)...))
+		}
+	}
+	sent := p.clock()
+	deliver := func() {
+		p.lastEvent = w.now
+		p.commitBatches(w.readReport(p, report, sent), func() { w.oracle.reportApplied(record) })
+	}
+	delay := p.reporting.between(time.Millisecond, 30*time.Millisecond)
+	if w.flaky && p.reporting.oneIn(300) {
+		delay = p.reporting.between(reportTimeout, 3*reportTimeout)
+		w.count("late reports")
+		w.after(reportTimeout, func() { p.cache.ReportFailed(report) })
+	}
+	p.busyUntil = w.now + min(delay, reportTimeout)
+	w.after(delay, deliver)
+	if w.flaky && p.reporting.oneIn(100) {
+		w.count("duplicated reports")
+		w.after(delay+p.reporting.between(0, 5*time.Second), deliver)
+	}
+}
+
+// commitBatches does what the outbox of the server's replica does. It calls applied after the last entry.
+func (p *process) commitBatches(batches []directory.Batch, applied func()) {
+	c := p.w.cluster
+	c.directory.ResolveParents(batches)
+	submit := func(parts []directory.Batch, then func()) {
+		entry := func() []byte { return coordinator.EncodeReportsAt(c.directory, c.clusterTime(p.replica), 0, parts) }
+		c.submit(entry, func(result any) {
+			verdicts, _ := coordinator.DecodeVerdicts(result)
+			p.w.tracef("%s: batches from %d on are committed with verdicts %v", p.id, parts[0].Seq, verdicts)
+			then()
+		})
+	}
+	var parts []directory.Batch
+	size := 0
+	for _, batch := range batches {
+		for _, part := range coordinator.SplitBatch(batch, coordinator.PartSize) {
+			if size += coordinator.EventsSize(&part); size > coordinator.PartSize && len(parts) > 0 {
+				submit(parts, func() {})
+				parts, size = nil, coordinator.EventsSize(&part)
+			}
+			parts = append(parts, part)
+		}
+	}
+	submit(parts, applied)
+}
+
+// parseReport passes a report through its JSON form and the production parser.
+func parseReport(p *process, report *mpmodel.Report, sent time.Time) []directory.Batch {
+	body := report.AppendJSON(make([]byte, 0, 256*(report.Events+len(report.Batches))), sent)
+	batches, err := wire.ReadEvents(body, p.w.directory().Prefixes().Needs)
+	if err != nil {
+		p.w.violate("valid reports", "%v in %s", err, body)
+	}
+	return batches
+}
