@@ -78,7 +78,6 @@ type simLife struct {
 	machine *recorder
 	clock   *clustertime.Clock // Node's clock, which exists before Node is set
 	outbox  SimOutbox          // nil without simOptions.fleet
-	copies  SimCommander       // nil if that is no SimMemory
 	begun   chan struct{}      // closed when Node is set
 	dead    chan struct{}      // closed when nothing that it says counts any more
 }
@@ -214,10 +213,6 @@ func (r *simReplica) tryStart() error {
 	}
 	if r.c.opts.fleet != nil {
 		opts.LeaderTasks = append(opts.LeaderTasks, NewSimTasks(lateLog{l}, l.machine.directory, r.c.opts.fleet)...)
-	}
-	if memory, ok := r.c.opts.fleet.(SimMemory); ok {
-		l.copies = NewSimCommander(lateLog{l}, l.machine.Registry, l.machine.directory, memory)
-		opts.LeaderTasks = l.copies.LeaderTasks()
 	}
 	n := New()
 	n.clock = l.clock

@@ -19,7 +19,6 @@ const (
 	fleetChunkSize  = 4
 	fleetChunkBytes = 1 << 20
 	ordinaryModel   = "dense"
-	hybridModel     = "hybrid"
 )
 
 // jobFleet is the MP servers of a scenario, with their engines and their faults.
@@ -28,7 +27,6 @@ type jobFleet struct {
 	servers *simserver.Fleet
 	slots   []*serverSlot
 	hasher  *tokens.Hasher
-	hybrid  bool           // some prompts are for hybridModel
 	tasks   sync.WaitGroup // waiting requests, and faults that have not ended
 
 	mu         sync.Mutex
@@ -55,7 +53,7 @@ type prompt struct {
 }
 
 func newJobFleet(s *jobScenario) *jobFleet {
-	f := &jobFleet{s: s, hybrid: s.oneIn(5), nextToken: 1000, chunkNames: map[string]string{}}
+	f := &jobFleet{s: s, nextToken: 1000, chunkNames: map[string]string{}}
 	var err error
 	if f.hasher, err = tokens.New(tokens.Blake3, fleetChunkSize); err != nil {
 		s.t.Fatal(err)
@@ -72,22 +70,15 @@ func newJobFleet(s *jobScenario) *jobFleet {
 		Capacity:   400,
 		Link:       8 * fleetChunkBytes,
 		MemoryOnly: true,
+		Transport:  s.replicas,
 	}
 	for _, id := range replicaIDs {
 		template.Coordinators = append(template.Coordinators, "http://"+id)
 	}
-	if f.hybrid {
-		template.HybridModels = []string{hybridModel}
-	}
 	f.servers, err = simserver.NewFleet(simserver.FleetOptions{
-		Servers: fleetSize,
-		Server:  template,
-		Configure: func(i int, o *simserver.Options) {
-			o.Transport = roundTripFunc(func(req *http.Request) (*http.Response, error) {
-				return s.oracle.observeReport(i, req, s.replicas)
-			})
-			variants[i](o)
-		},
+		Servers:   fleetSize,
+		Server:    template,
+		Configure: func(i int, o *simserver.Options) { variants[i](o) },
 	})
 	if err != nil {
 		s.t.Fatal(err)
@@ -119,6 +110,9 @@ func (f *jobFleet) chooseVariant(i int) func(*simserver.Options) {
 		lots = append(lots, slices.Repeat([]int{n}, v.weight)...)
 	}
 	chosen := variants[lots[f.s.rand.IntN(len(lots))]]
+	if i == 0 {
+		chosen = variants[1] // The quota needs an L2.
+	}
 	f.s.tracef("mp-%d: %s", i, chosen.name)
 	return chosen.apply
 }
@@ -197,9 +191,6 @@ func (f *jobFleet) namesOf(ids []simserver.ChunkID) []string {
 // newPrompt returns a new prompt. Half of all prompts start with one of three system prompts of two chunks.
 func (f *jobFleet) newPrompt() prompt {
 	base := prompt{model: ordinaryModel}
-	if f.hybrid && f.s.oneIn(4) {
-		base.model = hybridModel
-	}
 	if f.s.oneIn(2) {
 		first := int64(100 * f.s.rand.IntN(3))
 		for i := range int64(2 * fleetChunkSize) {
@@ -321,7 +312,6 @@ func (f *jobFleet) kill(slot *serverSlot) {
 	stats := server.Stats()
 	f.s.counters.add("lost cache events", stats.Lost)
 	f.s.counters.add("temporary copies", stats.TemporaryCopies)
-	f.s.counters.add("locked keys skipped by deletes", stats.SkippedKeys)
 }
 
 // restart ends a server's process and starts a new one, unless another restart is in progress.

@@ -23,14 +23,11 @@ type jobOperator struct {
 
 // jobStatus has the fields of GET /events/{id} and GET /cache/moves/{id}.
 type jobStatus struct {
-	Status        string
-	CreatedMicros int64    `json:"created_us"`
-	EndedMicros   int64    `json:"finished_us"`
-	CopiedBytes   int64    `json:"copied_bytes"`
-	SavedFraction *float64 `json:"saved_fraction"`
-	Phase         string
-	Loaded        int64
-	Deleted       int64
+	Status      string
+	CopiedBytes int64 `json:"copied_bytes"`
+	Phase       string
+	Loaded      int64
+	Deleted     int64
 }
 
 func (j jobStatus) ended() bool { return j.Status != "pending" && j.Status != "running" }
@@ -118,16 +115,15 @@ func (o *jobOperator) drain(slot *serverSlot) {
 		time.Sleep(o.s.duration(0, 2*time.Second))
 	}
 
-	record := drainRecord{id: o.newID("drain"), slot: slot, listedAtStart: o.s.oracle.listedChunks(slot)}
-	o.s.tracef("%s: %s", record.id, slot.id)
+	id := o.newID("drain")
+	o.s.tracef("%s: %s", id, slot.id)
 	path := "/instances/" + slot.id + "/drain"
 	request := map[string]any{}
 	if o.s.oneIn(2) {
 		request["max_bytes_per_second"] = 2 * fleetChunkBytes
 	}
-	record.started = time.Now()
-	if status, ok := o.runJob("drain", record.id, path, "/events/", request); ok {
-		o.checkDrainResult(record, status)
+	if status, ok := o.runJob("drain", id, path, "/events/", request); ok && status.CopiedBytes > 0 {
+		o.s.counters.add("drains that copied chunks", 1)
 	}
 
 	upgrade := o.s.oneIn(2)
@@ -135,28 +131,11 @@ func (o *jobOperator) drain(slot *serverSlot) {
 		fleet.restart(slot, true, time.Second)
 	} else {
 		response, _ := o.s.replicas.retry(http.MethodDelete, path, nil, nil)
-		o.s.tracef("%s: returning %s to service: %s", record.id, slot.id, response)
+		o.s.tracef("%s: returning %s to service: %s", id, slot.id, response)
 	}
 	slot.draining.Store(false)
 	if upgrade {
 		o.warm(slot)
-	}
-}
-
-func (o *jobOperator) checkDrainResult(record drainRecord, status jobStatus) {
-	if created := time.UnixMicro(status.CreatedMicros); created.Before(record.started) {
-		record.started = created // the request has joined a drain that a restore brought back
-	}
-	record.ended = time.UnixMicro(status.EndedMicros)
-	switch {
-	case status.SavedFraction != nil:
-		record.claimedFraction = *status.SavedFraction
-	case status.Status == "done":
-		record.claimedFraction = 1
-	}
-	o.s.oracle.checkDrain(record)
-	if record.claimedFraction == 1 && status.CopiedBytes > 0 {
-		o.s.counters.add("drains that copied everything", 1)
 	}
 }
 

@@ -54,23 +54,19 @@ func (p *modelPin) request() map[string]any {
 
 func hexOf(hash string) []byte { return hex.AppendEncode(nil, []byte(hash)) }
 
-// run sends random requests until ctx ends. A third of the runs have a quota, and up to half restore a backup.
+// run sets a quota, and sends random requests until ctx ends. It also takes a backup, and restores it in place or on a
+// spare machine.
 func (c *pinClient) run(ctx context.Context) {
-	if c.s.oneIn(3) {
-		const limitGiB = 8.0 * fleetChunkBytes / (1 << 30)
-		response, _ := c.s.replicas.retry(http.MethodPut, "/quota/_default", map[string]any{"limit_gb": limitGiB}, nil)
-		c.s.tracef("quota set: %s", response)
-	}
-	var restoreSteps []func() (done bool)
-	switch c.s.rand.IntN(6) {
-	case 0, 1:
-		restoreSteps = append(restoreSteps, c.takeBackup, c.restoreInPlace)
-	case 2:
-		restoreSteps = append(restoreSteps, c.takeBackup, c.restoreOnSpare)
+	const limitGiB = 8.0 * fleetChunkBytes / (1 << 30)
+	response, _ := c.s.replicas.retry(http.MethodPut, "/quota/_default", map[string]any{"limit_gb": limitGiB}, nil)
+	c.s.tracef("quota set: %s", response)
+	restoreSteps := []func() (done bool){c.takeBackup, c.restoreOnSpare}
+	if c.s.seed%2 == 0 {
+		restoreSteps[1] = c.restoreInPlace
 	}
 	c.s.repeat(ctx, 200*time.Millisecond, 2*time.Second, func() {
 		switch {
-		case len(restoreSteps) > 0 && c.s.oneIn(8):
+		case len(restoreSteps) > 0 && c.s.oneIn(4):
 			if restoreSteps[0]() {
 				restoreSteps = restoreSteps[1:]
 			}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/api"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
 	"github.com/kvctrl/kvctrl/coordinator/heal"
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
@@ -78,7 +79,9 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 		Eviction: servers.Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1},
 		Logger:   p.Logger,
 	})
-	healer := heal.New(heal.Options{Log: p.Node, Directory: p.Directory, Servers: client, Logger: p.Logger})
+	healer := heal.New(heal.Options{
+		Log: p.Node, Directory: p.Directory, Servers: client, L1Servers: client, Logger: p.Logger,
+	})
 	server, err := api.New(api.Options{
 		Node: p.Node, State: p.State, Directory: p.Directory,
 		Heard: tracker.RecordHeartbeat, Silence: tracker.HeartbeatAges,
@@ -93,9 +96,43 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 			"/rest/":          server.PeerHandler(),
 			"/coordinator/":   tracker.PeerHandler(),
 			servers.MovesPath: commander.PeerHandler(),
+			prefixesPath:      prefixHandler(p.Directory),
 		},
-		Services: []func(context.Context) error{tracker.Serve, events.Serve},
+		Services: []func(context.Context) error{tracker.Serve, events.Serve, prefixService(p)},
 	}
+}
+
+const prefixesPath = "/prefixes/"
+
+// prefixService returns the background work of the prefix store: garbage collection, the search for parents, and
+// fetches from other replicas.
+func prefixService(p cluster.SimProcess) func(context.Context) error {
+	peers := func() (peers []func(context.Context, []byte) ([]byte, error)) {
+		for _, id := range p.Node.OtherMembers() {
+			peers = append(peers, func(ctx context.Context, request []byte) ([]byte, error) {
+				return p.Node.AskMember(ctx, id, prefixesPath, request)
+			})
+		}
+		return peers
+	}
+	return func(ctx context.Context) error {
+		options := directory.PrefixServeOptions{Source: p.Directory, Peers: peers, Logger: p.Logger}
+		return p.Directory.Prefixes().Serve(ctx, options)
+	}
+}
+
+func prefixHandler(d *directory.Directory) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, err := io.ReadAll(r.Body)
+		if err == nil {
+			body, err = d.Prefixes().ServePeer(body)
+		}
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusBadRequest)
+			return
+		}
+		_, _ = w.Write(body)
+	})
 }
 
 // running returns the process of a replica, or nil if the replica is down.

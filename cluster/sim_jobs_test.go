@@ -23,10 +23,12 @@ import (
 //
 // The invariants are checked against the servers' true contents and against what clients were told:
 //   - No job deletes the last copy of a chunk (sim_jobs_oracle_test.go).
-//   - No drain overstates saved_fraction (sim_jobs_oracle_test.go).
 //   - No acknowledged pin is missing or evicted, and no release affects another pin (sim_jobs_pins_test.go).
 //   - A job keeps its ID, its progress never goes backwards, and it ends (sim_jobs_operator_test.go).
 //   - A backup that is restored on a spare machine sends nothing to the servers (sim_jobs_pins_test.go).
+//
+// This is the integration test of the production wiring on real Raft. The decisions of the planners are tested far more
+// densely, and reproducibly, in coordinator/internal/simulation.
 //
 // A seed fixes the fleet and the random choices, but not the scheduling of goroutines. A failure therefore prints the
 // trace of its run.
@@ -39,7 +41,7 @@ func TestSim_Jobs(t *testing.T) {
 	t.Cleanup(func() { debug.SetGCPercent(gcPercent) })
 	var total jobCounters
 	t.Cleanup(func() { checkJobCoverage(t, &total) })
-	cluster.RunSimSeeds(t, 6, func(t *testing.T, seed uint64) {
+	cluster.RunSimSeeds(t, minCoverageRuns, func(t *testing.T, seed uint64) {
 		s := newJobScenario(t, seed)
 		s.run()
 		total.addRun(&s.counters)
@@ -108,7 +110,36 @@ func (s *jobScenario) run() {
 	s.pins.releaseAll()
 	s.operator.jobs.Wait()
 	s.fleet.tasks.Wait()
+	s.checkL1Repair()
 	s.cluster.Settle()
+}
+
+// checkL1Repair checks that the leader repairs an index after a lost report. The report empties L1, so the repair need
+// not wait for a turnover.
+func (s *jobScenario) checkL1Repair() {
+	slot := s.fleet.slots[0]
+	server := s.fleet.server(slot)
+	server.LoseReports(true)
+	server.Store(s.fleet.newPrompt().tokens)
+	for _, p := range s.fleet.knownPrompts() {
+		server.Evict(p.tokens)
+	}
+	server.Report(context.Background())
+	server.LoseReports(false)
+	server.Store(s.fleet.newPrompt().tokens)
+	server.Report(context.Background())
+	for deadline := time.Now().Add(2 * time.Minute); !s.t.Failed(); {
+		time.Sleep(time.Second)
+		if leader := s.replicas.leader(); leader != nil {
+			stream, _ := leader.Directory.StreamState(slot.id)
+			if !stream.Gap && leader.Directory.Chunks().L1Keys(slot.id) == int64(server.Stats().L1) {
+				return
+			}
+		}
+		if time.Now().After(deadline) {
+			s.violation("an index is repaired", "the index of %s is still incomplete", slot.id)
+		}
+	}
 }
 
 func (s *jobScenario) injectClusterFault() {
@@ -193,39 +224,40 @@ func (c *jobCounters) addRun(run *jobCounters) {
 	}
 }
 
-// expectedCoverage is the share of runs in which each thing happens, measured with 500 seeds and rounded down. Without
+// expectedCoverage is the share of runs in which each thing happens, rounded down. Without
 // such a check, a coordinator that fails every job would satisfy all invariants.
 var expectedCoverage = map[string]float64{
 	"move completed":                         0.8,
 	"chunks deleted by jobs":                 0.8,
 	"drain done":                             0.8,
-	"drains that copied everything":          0.55,
-	"drains that truly left chunks unsaved":  0.15,
+	"drains that copied chunks":              0.7,
 	"warm-ups that copied chunks":            0.7,
 	"jobs that succeeded under a new leader": 0.75,
 	"pins acknowledged":                      0.95,
 	"pins released":                          0.95,
-	"chunks evicted by the quota":            0.2,
+	"chunks evicted by the quota":            0.9,
 	"temporary copies":                       0.95,
-	"locked keys skipped by deletes":         0.15,
 	"lost cache events":                      0.8,
 	"server restarts":                        0.9,
-	"restores in place":                      0.2,
-	"restores on a spare machine":            0.1,
+	"restores in place":                      0.45,
+	"restores on a spare machine":            0.45,
 }
 
+// minCoverageRuns is the fewest runs for which coverage is checked.
+const minCoverageRuns = 6
+
 // checkJobCoverage fails if something has happened in less than half as many runs as expected. With few runs, the
-// threshold is four standard deviations below the expectation, if that is lower.
+// threshold is four standard deviations below the expectation if that is lower, but always at least 1.
 func checkJobCoverage(t *testing.T, total *jobCounters) {
 	for _, name := range slices.Sorted(maps.Keys(total.counts)) {
 		t.Logf("%-40s %6d times, in %d of %d runs", name, total.counts[name], total.inRuns[name], total.runs)
 	}
-	if t.Failed() {
+	if t.Failed() || total.runs < minCoverageRuns {
 		return // a failed run ends early
 	}
 	for name, share := range expectedCoverage {
 		expected := share * float64(total.runs)
-		want := int(min(expected/2, expected-4*math.Sqrt(expected*(1-share))))
+		want := max(1, int(min(expected/2, expected-4*math.Sqrt(expected*(1-share)))))
 		if got := total.inRuns[name]; got < want {
 			t.Errorf("%s: got %d of %d runs, want at least %d", name, got, total.runs, want)
 		}

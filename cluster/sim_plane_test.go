@@ -7,12 +7,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/heal"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // The simulated replicas have the real outbox, the real repairs, and leases that really end. Both import package
@@ -23,40 +21,11 @@ func init() {
 			outbox.New(outbox.Options{Log: n, Directory: d, TokenMemory: 2 << 10, DrainTimeout: time.Millisecond}),
 		}
 	}
-	cluster.NewSimCommander = newSimCommander
 	cluster.NewSimTasks = func(log cluster.SimLog, d *directory.Directory, f cluster.SimFleet) []cluster.LeaderTask {
 		tasks := servers.NewCommander(servers.Options{Log: log, Directory: d}).LeaderTasks()
 		tasks = slices.DeleteFunc(tasks, func(t cluster.LeaderTask) bool { return t.Name != "leases" })
 		return append(tasks, heal.New(heal.Options{Log: log, Directory: d, Servers: simServers{f}}).LeaderTask())
 	}
-}
-
-// simCommander has the drains, warm-ups and moves of one replica.
-type simCommander struct {
-	*servers.Commander
-	directory *directory.Directory
-}
-
-func newSimCommander(log cluster.SimLog, r func() *registry.Registry, d *directory.Directory,
-	f cluster.SimMemory) cluster.SimCommander {
-	o := servers.Options{Log: log, Registry: r, Directory: d, Client: servers.NewClient("", f),
-		Texts: func() (servers.TokenReader, error) { return f, nil }}
-	return simCommander{servers.NewCommander(o), d}
-}
-
-func (c simCommander) Move(ctx context.Context, event, from, to string, prompt chunks.Prompt, tokens []rune) error {
-	m := servers.Move{EventID: event, From: from, To: to, Timeout: time.Minute}
-	m.Prompt = servers.Prompt{Model: prompt.Model, WorldSize: int64(prompt.World)}
-	for _, token := range tokens {
-		chunk := make([]int64, max(c.directory.ChunkSize(), 1)) // one letter, padded with zeros
-		chunk[0] = int64(token)
-		m.Prompt.Tokens = append(m.Prompt.Tokens, chunk...)
-	}
-	m.Chunks = prompt
-	for hash := range slices.Chunk(prompt.Hashes, prompt.Width) {
-		m.Keys = append(m.Keys, chunks.Key{Hash: hash, Model: prompt.Model, Rank: chunks.KVRank(prompt.World, 0)})
-	}
-	return c.Commander.Move(ctx, m)
 }
 
 type simOutbox struct{ *outbox.Outbox }

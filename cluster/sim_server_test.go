@@ -23,7 +23,6 @@ type mpServer struct {
 
 	incarnation, seq int64
 	slow             registry.Micros // how far its clock was set back
-	punctual         bool            // that never happens
 	left             bool            // it has deregistered and not come back
 	heard            bool            // a report of it is in the log
 	absent           bool            // it was taken for silent since it began
@@ -74,7 +73,7 @@ var mpFamily = chunks.Family{Model: "model", Salt: "tenant", Ranks: 2<<24 | 2<<8
 // begin starts a process: it registers, and has an empty L1.
 func (s *mpServer) begin() {
 	s.slow, s.heard = 0, false
-	if s.rand.IntN(3) == 0 && !s.punctual {
+	if s.rand.IntN(3) == 0 {
 		s.slow = registry.Micros(s.rand.Int64N(3600e6))
 	}
 	s.incarnation, s.seq, s.left, s.absent = int64(s.clock()), 0, false, false
