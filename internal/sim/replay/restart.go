@@ -98,8 +98,8 @@ func (r *RollingRestart) jobStep(kind string, s *server) step {
 		}
 		var job struct {
 			Status, Detail string
-			CopiedBytes    int64 `json:"copied_bytes"`
-			PeersLeft []string `json:"p2p_peers_left"`
+			CopiedBytes    int64    `json:"copied_bytes"`
+			PeersLeft      []string `json:"p2p_peers_left"`
 		}
 		path := "/events/" + url.PathEscape(jobID)
 		if err := r.Client.call(ctx, writeTimeout, http.MethodGet, path, nil, &job); err != nil {
