@@ -34,7 +34,8 @@ func idleServerRules() []*mpRule {
 func withMoveFixture(t *testing.T, f func(m *moveFixture)) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
 		full := append(idleServerRules(),
-			&mpRule{"POST", regexp.MustCompile("^/cache/prefetches$"), []mpReply{{Status: 503, Text: "no room"}}})
+			&mpRule{"POST", regexp.MustCompile("^/cache/prefetches$"),
+				[]mpReply{{Status: 503, JSON: map[string]any{"detail": "no room"}}}})
 		rulesOfB := idleServerRules()
 		m := &moveFixture{c, t, startServers(t, c.net,
 			map[string]mpNode{"a": {Port: 8080}, "b": {Port: 8081, Rules: rulesOfB},
