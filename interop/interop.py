@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Runs real LMCache engines with kvctrld and with LMCache's own controller, and compares the answers. Then it runs them
 with an engine that is gone, and with a link that loses messages; MP servers with three coordinators of which some are
-killed, and with LMCache's own; MP servers that share storages; moves, drains and warm-ups; event gaps; the hit rate; and engines with three replicas of
-kvctrld behind HAProxy of which some are killed, and again with all replicas running and the engines busy.
+killed, and with LMCache's own; MP servers that share storages; moves, drains and warm-ups; event gaps; the hit rate; and engines with three
+replicas of kvctrld behind HAProxy of which some are killed, and again with all replicas running and the engines busy.
 """
 
 import argparse
@@ -172,8 +172,8 @@ def arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=list(STEPS), help="run one of the parts: one replica, LMCache's controller, one "
                         "replica and an engine that is gone, one replica with losses, MP servers with three coordinators, the same with "
-                        "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), the hit rate, "
-                        "three replicas behind the front, or those with busy engines")
+                        "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
+                        "the hit rate, three replicas behind the front, or those with busy engines")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without faults too")
     return parser.parse_args()
 

@@ -57,7 +57,8 @@ class HitRateStand(JobsStand):
                 if self._command("retrieve", server, tokens.start, tokens.stop, "") < len(tokens):
                     self._command("store", server, tokens.start, tokens.stop, "")
                 sent.append((server, tokens))
-            wait_until("the directory lists the turn", lambda: all(self.cached(s, t) == len(t) for s, t in sent), TIMEOUT_SECONDS)
+            for server, tokens in sent:
+                self._wait_until_cached(server, tokens)
 
     def cached(self, server: Server, tokens: range) -> int:
         """Returns the length of the prefix that the directory lists on a server."""
@@ -74,6 +75,9 @@ class HitRateStand(JobsStand):
             return first if agrees and first["computed"] >= computed else Counter()
 
         return wait_until("all replicas report the sum of the servers' counters", totals, TIMEOUT_SECONDS)
+
+    def _wait_until_cached(self, server: Server, tokens: range) -> None:
+        wait_until(f"the directory lists a turn on {server.name}", lambda: self.cached(server, tokens) == len(tokens), TIMEOUT_SECONDS)
 
     def _launch(self, server: Server) -> None:
         arguments = server.arguments(url(self.coordinator.endpoint))
