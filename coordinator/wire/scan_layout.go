@@ -19,7 +19,7 @@ const (
 	slotTokens
 	slotOffset
 	slotParent
-	slotOtherEntryField // an unknown field, or one that a repetition overrides
+	slotOtherEntryField // an unknown field
 	slotOtherKeyField
 )
 
@@ -52,8 +52,12 @@ type layoutPart struct {
 	slot slot
 }
 
-// maxLayouts bounds a layoutCache. When it is full, it is emptied.
-const maxLayouts = 4096
+const (
+	// maxLayouts bounds a layoutCache. When it is full, it is emptied.
+	maxLayouts = 4096
+	// maxEntryValues bounds the unknown fields of a layout.
+	maxEntryValues = 32
+)
 
 // layoutCache holds the layouts that a body has used.
 type layoutCache struct {
@@ -120,20 +124,16 @@ func (s *scanner) findLayout(i int) *layout {
 func (s *scanner) locateValues(i int) (key span, end int, ok bool) {
 	c := &s.layouts
 	c.values = c.values[:0]
-	var positions [slotParent + 1]int // slot -> its index in c.values, plus 1
-	override := func(kind slot) {
-		if n := positions[kind]; n > 0 {
-			c.values[n-1].slot = slotOtherEntryField
-			if kind == slotHash {
-				c.values[n-1].slot = slotOtherKeyField
-			}
-		}
-		positions[kind] = 0
+	// A value that is not listed counts as fixed text. That is always correct, and only makes the layout fit fewer
+	// entries.
+	forget := func(kind slot) {
+		c.values = slices.DeleteFunc(c.values, func(v entryValue) bool { return v.slot == kind })
 	}
 	add := func(kind slot, i, next int) {
-		if kind <= slotParent {
-			override(kind)
-			positions[kind] = len(c.values) + 1
+		if isKnown := kind <= slotParent; isKnown {
+			forget(kind) // Of a repeated field, the last value counts.
+		} else if len(c.values) >= maxEntryValues {
+			return
 		}
 		c.values = append(c.values, entryValue{span{i, next}, kind})
 	}
@@ -149,7 +149,7 @@ func (s *scanner) locateValues(i int) (key span, end int, ok bool) {
 	}
 	end, ok = s.scanObject(i, func(name []byte, i int) (next int, ok bool) {
 		if string(name) == entryFields[entryKey].Name {
-			override(slotHash)
+			forget(slotHash)
 			if bytes.HasPrefix(s.body[i:], []byte("{")) {
 				next, ok = s.scanObject(i, scanKeyField)
 				key = span{i, next}

@@ -144,6 +144,7 @@ var bodyMutations = [][2]string{
 	{`,"size_bytes"`, `,"key":{"model_name":"m","kv_rank":1},"size_bytes"`},
 	{`,"size_bytes"`, `,"key":[],"size_bytes"`},
 	{`"size_bytes":4194304,`, ``},
+	{`"size_bytes":4194304,`, strings.Repeat(`"":0,"size_bytes":1,`, 2*maxEntryValues)},
 	{`"size_bytes":4194304`, `"size_bytes":null,"size_bytes":4e2`},
 	{`"token_ids":[`, `"token_ids":null,"token_ids":[`},
 	{`"token_ids":[`, `"token_ids":[1,42949672960,`},
