@@ -109,7 +109,7 @@ func (v *View) changedSince(from uint64, maxTokens int) (changed []changedChunk,
 // eventSize returns the number of token IDs in a chunk's events. A removal has only block hashes, and counts those.
 func (v *View) eventSize(id nodeID) int {
 	if v.retired != nil {
-		return v.retired[id].Blocks
+		return int(v.retired.chunks[id].numBlocks)
 	}
 	n := v.tree.at(id)
 	if n.isLinked() {
@@ -132,7 +132,7 @@ func (v *View) itemFor(c changedChunk, resync bool, next uint64, hashes *strings
 	t := v.tree
 	var current publication
 	if v.retired != nil {
-		item = *v.retired[c.node]
+		item = v.retired.describe(c.node)
 	} else {
 		item, current = t.describe(c.node, hashes), v.publicationOf(c.node)
 	}

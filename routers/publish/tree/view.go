@@ -3,7 +3,6 @@ package tree
 import (
 	"cmp"
 	"slices"
-	"strings"
 
 	"github.com/kvctrl/kvctrl/routers"
 )
@@ -44,8 +43,8 @@ type View struct {
 	changes     []change // recent tier changes and retractions, by position
 	truncatedAt uint64   // position of the last change that was discarded
 
-	// retired is set by Close, and describes the chunks in entries and changes. Their nodes may have been reused.
-	retired map[nodeID]*Item
+	// retired is set by Close. From then on, entries and changes refer to its chunks instead of the tree's nodes.
+	retired *retiredChunks
 }
 
 // publication records that a view publishes a chunk. The zero value means that it does not.
@@ -125,21 +124,15 @@ func (t *Tree) Close(v *View) {
 	if v.tree != t || v.retired != nil {
 		return
 	}
-	retired := make(map[nodeID]*Item, v.Published())
-	var hashes strings.Builder
-	retire := func(id nodeID) {
-		if retired[id] == nil {
-			retired[id] = new(t.describe(id, &hashes))
-		}
-	}
-	for _, e := range v.entries {
+	retired := &retiredChunks{chunks: make([]retiredChunk, 1, 1+v.Published()+len(v.changes))}
+	for i, e := range v.entries {
 		if e.node != 0 {
-			retire(e.node)
+			v.entries[i].node = retired.add(t, e.node)
 			v.clearPublication(e.node)
 		}
 	}
-	for _, c := range v.changes {
-		retire(c.node)
+	for i, c := range v.changes {
+		v.changes[i].node = retired.add(t, c.node)
 		t.release(c.node)
 	}
 	for id, bridgeTiers := range v.gaps {
