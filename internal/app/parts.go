@@ -393,7 +393,7 @@ func (p *process) prepareCheckpointImport() (func(ctx context.Context), error) {
 		ChunkSize: p.Coordinator.ChunkSize, TokenMemory: p.Coordinator.TokenMemory, Logger: p.log.Named("warm-start"),
 	}
 	if err := o.CheckMissing(); o.New && err != nil {
-		if len(p.Join) == 0 {
+		if isOther := func(url string) bool { return url != p.AdvertiseURL }; !slices.ContainsFunc(p.Join, isOther) {
 			return nil, Error{err}
 		}
 		o.Logger.Warn("cannot read the LMCache checkpoint; the import succeeds only if another replica has the files",

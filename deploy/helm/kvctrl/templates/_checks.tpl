@@ -12,7 +12,7 @@ one records its claims in .Release, which they share.
 {{- range $claim := list (printf "selector app.kubernetes.io/name=%s" (include "kvctrl.name" .)) (printf "name %s" (include "kvctrl.fullname" .)) -}}
   {{- $owner := get $owners $claim | default $chart -}}
   {{- if ne $owner $chart -}}
-    {{- fail (printf "%s and %s have the same %s, which would mix their clusters. Give each alias its own nameOverride, such as %s.nameOverride=%s" $chart $owner $claim $.Chart.Name (kebabcase $.Chart.Name)) -}}
+    {{- fail (printf "%s and %s have the same %s, which would mix their clusters. Give each alias its own nameOverride, such as %s.nameOverride=%s. If its StatefulSet exists already, delete that first" $chart $owner $claim $.Chart.Name (kebabcase $.Chart.Name)) -}}
   {{- end -}}
   {{- $_ := set $owners $claim $chart -}}
 {{- end -}}

@@ -70,7 +70,7 @@ own. It recognizes itself by its advertised URL, so this does not work with a cu
   {{- $_ := set $config "tls-key" "/etc/kvctrl-tls/tls.key" -}}
   {{- $_ := set $config "join-ca" "/etc/kvctrl-tls/ca.crt" -}}
   {{- if not (kindIs "bool" .Values.tls.peer) -}}
-    {{- fail "tls.peer is blank: set it to true, or to false to leave the Raft port without TLS" -}}
+    {{- $_ := set $config "peer-tls-cert" "" -}}
   {{- else if .Values.tls.peer -}}
     {{- $_ := set $config "peer-tls-cert" "/etc/kvctrl-tls/tls.crt" -}}
     {{- $_ := set $config "peer-tls-key" "/etc/kvctrl-tls/tls.key" -}}
