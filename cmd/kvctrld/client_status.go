@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // This file has the status command.
@@ -234,9 +235,13 @@ func printPrefixStore(w io.Writer, status replica.Status) {
 	if store == nil || store.CachedChunks == 0 {
 		return
 	}
+	traceable := store.Traceable
+	if traceable == 0 && status.FormatLevel < registry.Level5 { // The replica may be too old to count them.
+		traceable = store.WithParent
+	}
 	percent := func(n int64) float64 { return float64(n*1000/store.CachedChunks) / 10 } // rounds down
 	rowf(w, "Prefix store on %s: token IDs for %.1f%% and whole prefixes for %.1f%% of %s, %s of %s used",
-		status.NodeID, percent(store.WithTokenIDs), percent(store.Traceable),
+		status.NodeID, percent(store.WithTokenIDs), percent(traceable),
 		formatCount(store.CachedChunks, "cached chunk"), formatBytes(store.UsedBytes), formatBytes(store.BudgetBytes))
 }
 

@@ -57,7 +57,7 @@ func (s *subscription) computeChunkState(ns *namespace, hash string) (state chun
 	if !resolved {
 		s.hasUnresolved = true
 	}
-	// A partial chunk ends a prompt, so no lookup can match it. No hash algorithm has longer hashes than a key holds.
+	// A partial chunk ends a prompt, so no lookup can match it. No supported algorithm has hashes above 32 bytes.
 	if !resolved || info.NumTokens < s.feed.ChunkSize() || len(hash) > slabmap.MaxHash {
 		state.parent, affectsParent = ns.hybrid.clearResumePaths(hash)
 		return state, affectsParent

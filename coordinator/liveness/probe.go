@@ -37,11 +37,11 @@ func (t *Tracker) findExpired(ctx context.Context) ([]directory.Server, []direct
 		expires[server.Lease] = true
 	}
 	candidates := slices.DeleteFunc(timedOut, func(s directory.Server) bool { return expires[s.Lease] })
-	failed := t.probe(ctx, candidates)
+	failed, kept := t.probe(ctx, candidates)
 	for _, server := range failed {
 		expires[server.Lease] = true
 	}
-	if kept := len(candidates) - len(failed); kept > 0 {
+	if kept > 0 {
 		t.opts.Logger.Warn("MP servers have missed heartbeats, but stay registered while their HTTP ports respond",
 			"servers", kept, "limit", maxSilenceFactor*t.opts.Timeout,
 			"hint", "check whether their coordinator URL leads to a replica that is down")
@@ -51,8 +51,9 @@ func (t *Tracker) findExpired(ctx context.Context) ([]directory.Server, []direct
 	return slices.DeleteFunc(timedOut, func(s directory.Server) bool { return !expires[s.Lease] }), stalledStreams
 }
 
-// probe probes as many servers as fit into probeWindow, and returns those that failed.
-func (t *Tracker) probe(ctx context.Context, servers []directory.Server) (failed []directory.Server) {
+// probe probes as many servers as fit into probeWindow. It returns those that failed, and how many responded.
+func (t *Tracker) probe(ctx context.Context, servers []directory.Server) (failed []directory.Server, responded int) {
+	hasResponded := make([]bool, len(servers))
 	hasFailed := make([]bool, len(servers))
 	var probes errgroup.Group
 	probes.SetLimit(maxProbesInFlight)
@@ -62,7 +63,8 @@ func (t *Tracker) probe(ctx context.Context, servers []directory.Server) (failed
 			if time.Since(started) < probeWindow {
 				probeCtx, cancel := context.WithTimeout(ctx, probeTimeout)
 				defer cancel()
-				hasFailed[i] = !t.opts.Probe(probeCtx, server) && ctx.Err() == nil
+				hasResponded[i] = t.opts.Probe(probeCtx, server)
+				hasFailed[i] = !hasResponded[i] && ctx.Err() == nil
 			}
 			return nil
 		})
@@ -71,7 +73,9 @@ func (t *Tracker) probe(ctx context.Context, servers []directory.Server) (failed
 	for i, server := range servers {
 		if hasFailed[i] {
 			failed = append(failed, server)
+		} else if hasResponded[i] {
+			responded++
 		}
 	}
-	return failed
+	return failed, responded
 }

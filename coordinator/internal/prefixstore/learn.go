@@ -21,9 +21,9 @@ const (
 	maxOfferBytes = 32 << 20
 	// learnDutyCycle limits learnLoop to 1/learnDutyCycle of a core.
 	learnDutyCycle = 10
-	// cleanCountsToStop is the number of consecutive coverage counts without a gap after which the store stops asking
+	// gapFreeScansToStop is the number of consecutive coverage scans without a gap after which the store stops asking
 	// for prompts.
-	cleanCountsToStop = 3
+	gapFreeScansToStop = 3
 )
 
 // recheckDelays are the waits between the attempts to learn a prompt. A router queries before its engine computes the
@@ -62,29 +62,29 @@ func (p *Prompt) bytes() int64 { return int64(4*len(p.Tokens) + len(p.Hashes)) }
 type learner struct {
 	// running is true while learnLoop runs.
 	running atomic.Bool
-	// countsLeft is positive while the store may have gaps. See cleanCountsToStop.
-	countsLeft atomic.Int32
-	offers     chan *offer
+	// scansLeft is positive while the store may have gaps. See gapFreeScansToStop.
+	scansLeft atomic.Int32
+	offers    chan *offer
 	// offerBytes is the size of the offers in the channel.
 	offerBytes atomic.Int64
 }
 
 // ExpectGaps makes the store ask for prompts, because chunks may be cached whose content it lacks.
-func (s *Store) ExpectGaps() { s.learner.countsLeft.Store(cleanCountsToStop) }
+func (s *Store) ExpectGaps() { s.learner.scansLeft.Store(gapFreeScansToStop) }
 
-// recordCoverage starts or stops asking for prompts, after a complete count.
+// recordCoverage starts or stops asking for prompts, after a complete scan.
 func (s *Store) recordCoverage(c Coverage) {
 	if c.Traceable < c.Cached {
 		s.ExpectGaps()
-	} else if left := s.learner.countsLeft.Load(); left > 0 {
-		s.learner.countsLeft.CompareAndSwap(left, left-1)
+	} else if left := s.learner.scansLeft.Load(); left > 0 {
+		s.learner.scansLeft.CompareAndSwap(left, left-1)
 	}
 }
 
 // WantsPrompts reports whether Offer is worth calling. It takes no lock.
 func (s *Store) WantsPrompts() bool {
 	l := &s.learner
-	return l.countsLeft.Load() > 0 && l.running.Load() && len(l.offers) < cap(l.offers)
+	return l.scansLeft.Load() > 0 && l.running.Load() && len(l.offers) < cap(l.offers)
 }
 
 // Offer hands a prompt to the background task that fills the store's gaps. It never waits, and drops the prompt if that

@@ -97,7 +97,7 @@ func TestOffer_TracesConversationsBehindAnUnreportedSystemPrompt(t *testing.T) {
 			t.Errorf("learned %d chunks, want the system prompt and the orphan after it", got)
 		}
 
-		time.Sleep((cleanCountsToStop + 1) * minCollectInterval)
+		time.Sleep((gapFreeScansToStop + 1) * minCollectInterval)
 		if c.query(s, next) {
 			t.Error("a store without gaps still wants prompts")
 		}
