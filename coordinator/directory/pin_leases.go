@@ -71,7 +71,7 @@ func (t *pinTable) untouchedChunks(o, old *PinObject) int {
 	return t.sharedLeaseChunks(o, old)
 }
 
-// commonPinChunks returns the number of leading chunks that two objects share, given that they share the first known ones.
+// commonPinChunks returns the number of leading chunks that two objects share. It skips the first known chunks.
 func commonPinChunks(a, b *PinObject, known int) int {
 	n := known
 	for end := min(a.numChunks(), b.numChunks()); n < end && bytes.Equal(a.hash(n), b.hash(n)); {

@@ -1,7 +1,7 @@
 #! line 6: unknown key "blocksize"; did you mean "block_size"?
 #! line 9: unknown key "pod"; did you mean "pods"?
 #! line 8: mp-1 has no pods; for an empty list, write pods: []
-#! line 12: unknown key "port", want address, events, replay, topic
+#! line 12: unknown key "port", want address, events, model, replay, topic, world_size
 #! line 13: mp-3 has no pods; for an empty list, write pods: []
 blocksize: 16
 servers:
