@@ -199,6 +199,8 @@ func formatJobState(server api.Instance) string {
 	switch {
 	case server.DrainFailed:
 		return "could not be drained"
+	case server.NewUniqueBytes > 0:
+		return "no longer drained (" + formatBytes(server.NewUniqueBytes) + " new)"
 	case server.Drained:
 		return "drained"
 	case server.Draining:

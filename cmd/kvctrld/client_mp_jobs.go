@@ -53,18 +53,18 @@ const jobRerunHelp = "The job runs in the cluster and survives leader changes. R
 func newDrain() *clientCommand {
 	c := newJobCommand(registry.CommandDrain,
 		"copy the chunks that only one MP server holds to other servers before shutdown")
-	c.Long = "Copy the chunks that only this MP server holds to other servers, the most used first. The server keeps " +
-		"serving, but receives no copies and ranks last among equal matches. When the drain has succeeded, kvctrl " +
-		"publishes KV events that remove the server's blocks from the routers. It also withdraws the server from " +
-		"P2P, and the command waits up to 30 s until the other servers have dropped it. The server stays drained " +
-		"until it restarts or the drain is cancelled with --stop.\n\n" + jobRerunHelp + "\n\n" +
+	c.Long = "Copy the chunks that only this MP server holds to other servers, pinned and most used chunks first. " +
+		"The server keeps serving, but receives no copies and ranks last among equal matches. When the drain has " +
+		"succeeded, kvctrl publishes KV events that remove the server's blocks from the routers. It also withdraws " +
+		"the server from P2P, and the command waits up to 30 s until the other servers have dropped it. The server " +
+		"stays out of service until it restarts or the drain is cancelled with --stop.\n\n" + jobRerunHelp + "\n\n" +
 		"Exit codes: 0 if the drain succeeded, or has started with --wait=false. " +
 		"1 if it failed: nothing could be saved, less than --min-saved was saved, the server reports no events " +
 		"or has left, or the drain was cancelled. 2 if it has not started or is still running. " +
 		"130 after Ctrl-C; the drain continues."
 	c.Flags().Float64Var(&c.minSavedFraction, "min-saved", 0,
 		"minimum fraction (0 to 1) of the data held only by this server that must be confirmed on other servers for "+
-			"the drain to succeed")
+			"the drain to succeed; a drain with a minimum also fails if events of the server were lost")
 	return c.clientCommand
 }
 
@@ -107,7 +107,7 @@ func newJobCommand(kind registry.CommandKind, short string) *jobCommand {
 	flags.Int64Var(&c.bytesPerSecond, "max-rate", 0, "maximum bytes to copy per second, such as 500MB; 0 is unlimited")
 	flags.IntVar(&c.maxRequests, "max-requests", 4, "maximum number of prefetch requests in flight")
 	flags.DurationVar(&c.window, "window", time.Hour,
-		"time window for selecting chunks; only chunks that were stored or read within this window are copied")
+		"time window for selecting chunks; only chunks that are pinned or were used within this window are copied")
 	flags.BoolVar(&c.wait, "wait", true,
 		"wait for the job and show its progress; with --wait=false, return once it has started")
 	flags.BoolVar(&stop, "stop", false, "cancel the "+c.jobName())
@@ -238,7 +238,8 @@ func (c *jobCommand) latestOperationID() (string, error) {
 	}
 	for _, server := range fleet.Instances {
 		if server.ID == c.serverID && server.EventID != "" && server.Warming == (c.kind == registry.CommandWarm) {
-			if server.EventID == c.operationID && !server.Drained && !server.DrainFailed {
+			finished := server.Drained || server.DrainFailed || server.NewUniqueBytes > 0
+			if server.EventID == c.operationID && !finished {
 				err = errors.New("the new leader has not resumed the job yet")
 			}
 			return server.EventID, err
@@ -270,7 +271,7 @@ func (c *jobCommand) jobError(job operationResponse) error {
 
 // skipReasonExplanations maps the reason codes for chunks that a job skipped to explanations for the user.
 var skipReasonExplanations = map[string]string{
-	"tokens_forgotten": "the prefix store lacks the token IDs of these chunks; " +
+	"tokens_forgotten": "no replica has the token IDs of these chunks; " +
 		"kvctrld status shows whether the store is degraded",
 	"parent_unknown": "an earlier chunk of the prompt was never reported with token IDs, " +
 		"or --hash-algorithm differs from that of the MP servers",
@@ -278,8 +279,11 @@ var skipReasonExplanations = map[string]string{
 		"this happens in LMCache's transfer mode engine_driven",
 	"no_other_server": "no eligible MP server has an engine for the model " +
 		"(drained, unreachable and buffer-only servers are not eligible)",
-	"no_room":    "the other servers have no room in L1",
+	"no_room":    "the other servers are full of chunks that are worth more",
 	"not_loaded": "the prefetches failed or found nothing; servers need P2P or shared storage, and free L1 memory",
+	"no_source_engine": "no engine for the model is connected to the drained server, so it cannot read its L2; " +
+		"drain it before stopping its engines",
+	"not_staged": "the drained server did not load these chunks from its L2; check its log and its disk",
 	"prefetch_unsupported": "LMCache cannot prefetch this model " +
 		"(sliding-window or recurrent layers with --separate-object-groups)",
 	"unconfirmed": "the copies on other servers may be temporary; --l2-prefetch-policy retain avoids that",
@@ -342,6 +346,10 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 		rowf(w, "  %s: stored while the %s was finishing; run the command again to copy it",
 			formatBytes(job.Left), c.jobName())
 	}
+	if job.OutsideWindowBytes > 0 {
+		rowf(w, "  %s: last used before the window and not counted; raise --window to copy it",
+			formatBytes(job.OutsideWindowBytes))
+	}
 	if job.IndexIncomplete {
 		rowf(w, "warning: the index of %s is incomplete because events were lost, so it may hold more chunks",
 			c.serverID)
@@ -351,6 +359,9 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 		rowf(w, "drain succeeded, but %s is still a P2P peer of %s. Stopping it now can delay lookups there; "+
 			"kvctrld events %s --json shows when it can be stopped",
 			c.serverID, strings.Join(job.PeersLeft, ", "), job.ID)
+	case isDrain && succeeded && job.NewUniqueBytes > 0:
+		rowf(w, "drain succeeded: %s can be stopped, but would lose %s that it has gained since. "+
+			"To save that too, stop its traffic and drain it again", c.serverID, formatBytes(job.NewUniqueBytes))
 	case isDrain && succeeded:
 		rowf(w, "drain succeeded: %s can be stopped. To keep it in service, run kvctrld drain %[1]s --stop", c.serverID)
 	}

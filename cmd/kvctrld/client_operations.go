@@ -24,6 +24,9 @@ type operationResponse struct {
 
 	CanStop   bool     `json:"can_stop"`
 	PeersLeft []string `json:"p2p_peers_left"` // servers that still use a drained server as a P2P peer
+	// The unique data of a drained server that it has gained since, and that is older than the window.
+	NewUniqueBytes     int64 `json:"new_unique_bytes"`
+	OutsideWindowBytes int64 `json:"outside_window_bytes"`
 }
 
 // newEvents returns the events command, which lists recent operations or shows one operation.

@@ -61,7 +61,7 @@ func (d *diagnoser) explainDraining(serverIDs ...string) {
 		if !mark.Drain {
 			continue
 		}
-		_, description, nextStep := describeDrain(mark)
+		_, description, nextStep := d.server.describeDrain(id, mark)
 		advice := nextStep + ", or return it to service: kvctrld drain " + id + " --stop."
 		d.Add("draining", strings.ToUpper(advice[:1])+advice[1:],
 			"MP server %q %s: it is not used as a copy target, and ranks last among equal matches", id, description)

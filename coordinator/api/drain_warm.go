@@ -24,7 +24,7 @@ var bodyWarm = rest.Schema{
 	{Name: "max_requests", Kind: rest.KindInt, Least: 1, Most: servers.MaxRequests,
 		Doc: "Maximum number of prefetch requests in flight. Default: 4."},
 	{Name: "window_seconds", Kind: rest.KindInt, Least: 1, Most: maxWindowSeconds,
-		Doc: "Copy the chunks that were stored or read within this many seconds. Default: 3600."},
+		Doc: "Copy the chunks that are pinned or were used within this many seconds. Default: 3600."},
 	fieldEventID,
 	rest.Closed, // A misspelled limit would otherwise be ignored.
 }
@@ -32,7 +32,7 @@ var bodyWarm = rest.Schema{
 // bodyDrain is the body of POST /instances/{id}/drain. It has all fields of bodyWarm.
 var bodyDrain = slices.Concat(rest.Schema{
 	{Name: "min_saved", Kind: rest.KindFloat, Most: 1,
-		Doc: "The drain fails if its saved_fraction is lower. Default: 0."},
+		Doc: "The drain fails if its saved_fraction is lower, or if the server's index is incomplete. Default: 0."},
 }, bodyWarm)
 
 // codeDraining is the error code of a request that would copy chunks to a draining or drained MP server.
@@ -160,11 +160,13 @@ const (
 
 // describeDrain returns the state of an MP server's drain for a status message: a problem code, a description such as
 // "is drained", and the operator's next step.
-func describeDrain(mark directory.CopyMark) (code, description, advice string) {
+func (s *Server) describeDrain(id string, mark directory.CopyMark) (code, description, advice string) {
 	switch {
 	case mark.Failed:
 		return codeDrainFailed, "could not be drained",
 			"find the cause with kvctrld events --kind drain and drain it again"
+	case mark.Ended && s.residues.get(s.Life)[id].NewBytes > 0:
+		return codeDrained, "was drained and has gained unique data since", "drain it again before you restart it"
 	case mark.Ended:
 		return codeDrained, "is drained", "restart it"
 	}
@@ -180,11 +182,14 @@ type copyJobResponse struct {
 	CanStop *bool `json:"can_stop,omitempty"`
 	// PeersLeft lists the servers that may still use the drained one as a P2P peer.
 	PeersLeft []string `json:"p2p_peers_left,omitempty"`
+	drainResidue
 }
 
 // operationResponder returns the function that builds the response of GET /events/{id} from the fields of every
 // operation. For a drain or warm-up, it adds the job's progress.
-func (o *Options) operationResponder() func(context.Context, *registry.Event, replica.Event) any {
+func (o *Options) operationResponder(
+	residues *residueCache,
+) func(context.Context, *registry.Event, replica.Event) any {
 	tracker := &withdrawalTracker{directory: o.Directory, client: o.Servers, withdrawals: map[string]*withdrawal{}}
 	return func(ctx context.Context, operation *registry.Event, common replica.Event) any {
 		if operation.Kind != registry.CommandDrain && operation.Kind != registry.CommandWarm {
@@ -194,6 +199,7 @@ func (o *Options) operationResponder() func(context.Context, *registry.Event, re
 		server := operation.Source.Instance
 		if mark := o.Directory.CopyMark(server); mark.Drain && mark.Event == operation.ID && operation.State.Final() {
 			response.PeersLeft = tracker.peersLeft(ctx, server, operation.ID)
+			response.drainResidue = residues.get(ctx)[server]
 			response.CanStop = new(mark.Ended && !mark.Failed && len(response.PeersLeft) == 0)
 		}
 		return response

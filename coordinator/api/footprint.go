@@ -49,8 +49,8 @@ func (s *Server) footprintFeature() feature {
 			Name:   "kvctrl_coordinator_only_here_bytes",
 			Kind:   scrape.Gauge,
 			Labels: []string{"instance", "tier"},
-			Help: "Size of the cache chunks on an MP server that were used within the last hour and have no " +
-				"confirmed copy elsewhere. The series is absent while the value is unknown.",
+			Help: "Size of the cache chunks on an MP server that are pinned or were used within the last hour, and " +
+				"have no confirmed copy elsewhere. The series is absent while the value is unknown.",
 			Values: func(_ *planeSample, emit func(float64, ...string)) {
 				scan := s.scanFootprints(defaultWindowSeconds, time.Now(), false)
 				for id := range scan.byServer {

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"maps"
 	"net/http"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -21,8 +22,10 @@ type Instance struct {
 
 	// Draining is true from the start of a drain until the server returns to service, even after the drain has ended.
 	Draining bool `json:"draining,omitempty"`
-	// Drained is true if the server's drain has succeeded.
+	// Drained is true if the server's drain has succeeded and it has gained no unique data since.
 	Drained bool `json:"drained,omitempty"`
+	// NewUniqueBytes is the unique data that the server has gained since its drain succeeded.
+	NewUniqueBytes int64 `json:"new_unique_bytes,omitempty"`
 	// DrainFailed is true if the server's drain has failed.
 	DrainFailed bool `json:"drain_failed,omitempty"`
 	// Warming is true while a warm-up copies chunks to the server.
@@ -40,6 +43,8 @@ type cachedInstanceList struct {
 	body         []byte
 	// drained tells whether each drained server was withdrawn from P2P. A move changes that without a new version.
 	drained map[string]bool
+	// residues changes with the contents of drained servers.
+	residues map[string]drainResidue
 }
 
 // current reports whether the list still describes the fleet.
@@ -59,7 +64,9 @@ func (c *cachedInstanceList) current(d *directory.Directory, version directory.V
 func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) error {
 	// Read the version before the servers, so that a concurrent change invalidates the cached response.
 	version := s.opts.Directory.Version()
-	if cached := s.instanceListCache.Load(); cached.current(s.opts.Directory, version) {
+	residues := s.residues.get(s.Life)
+	cached := s.instanceListCache.Load()
+	if cached.current(s.opts.Directory, version) && maps.Equal(cached.residues, residues) {
 		s.Write(w, http.StatusOK, "application/json", cached.body)
 		return nil
 	}
@@ -77,26 +84,27 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 			drained[server.ID] = withdrawn
 		}
 		instances = append(instances, Instance{
-			ID:          server.ID,
-			IP:          server.IP,
-			HTTPPort:    server.HTTPPort,
-			Registered:  rest.Seconds(server.At),
-			Metadata:    server.ClientMetadata(),
-			P2PURL:      server.P2PURL,
-			MQPort:      server.MQPort,
-			Draining:    job.Drain,
-			Drained:     job.Ended && !job.Failed,
-			DrainFailed: job.Failed,
-			Warming:     job.Event != "" && !job.Drain,
-			EventID:     job.Event,
-			Unverified:  server.Unverified(),
+			ID:             server.ID,
+			IP:             server.IP,
+			HTTPPort:       server.HTTPPort,
+			Registered:     rest.Seconds(server.At),
+			Metadata:       server.ClientMetadata(),
+			P2PURL:         server.P2PURL,
+			MQPort:         server.MQPort,
+			Draining:       job.Drain,
+			Drained:        job.Ended && !job.Failed && residues[server.ID].NewBytes == 0,
+			NewUniqueBytes: residues[server.ID].NewBytes,
+			DrainFailed:    job.Failed,
+			Warming:        job.Event != "" && !job.Drain,
+			EventID:        job.Event,
+			Unverified:     server.Unverified(),
 		})
 	}
 	body, err := rest.PlainJSON(map[string][]Instance{"instances": instances})
 	if err != nil {
 		return err
 	}
-	s.instanceListCache.Store(&cachedInstanceList{fleetVersion: version, body: body, drained: drained})
+	s.instanceListCache.Store(&cachedInstanceList{fleetVersion: version, body: body, drained: drained, residues: residues})
 	s.Write(w, http.StatusOK, "application/json", body)
 	return nil
 }

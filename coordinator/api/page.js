@@ -27,6 +27,7 @@ const usageMeters = (modules, tier) => modules.filter(m => m.tier === tier && !i
 function jobState(server, job) {
   let state = mark("busy", server.warming ? "warming up" : "draining");
   if (server.drain_failed) state = mark("bad", "drain failed");
+  else if (server.new_unique_bytes) state = mark("busy", `no longer drained: ${bytes(server.new_unique_bytes)} of new unique data`);
   else if (server.drained) state = mark("good", "drained, ready to stop");
   return [el("div", state), ...job ? jobProgress(job) : []];
 }

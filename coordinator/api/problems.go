@@ -94,7 +94,7 @@ func (s *Server) finishedDrainProblems() (problems []serverProblem) {
 		if !mark.Ended {
 			continue
 		}
-		code, description, nextStep := describeDrain(mark)
+		code, description, nextStep := s.describeDrain(id, mark)
 		problems = append(problems, serverProblem{
 			ID:     id,
 			Code:   code,

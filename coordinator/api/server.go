@@ -28,6 +28,7 @@ type Server struct {
 
 	// Caches of expensive responses.
 	footprintCache    footprintCache
+	residues          *residueCache
 	instanceListCache atomic.Pointer[cachedInstanceList]
 
 	// Statistics of this replica. They are not replicated, and are reset by a restart.
@@ -56,14 +57,16 @@ func New(o Options) (*Server, error) {
 		Metrics:  o.Metrics,
 		Profiler: o.Profiler,
 	}
+	residues := &residueCache{opts: &o}
 	if o.Commander != nil {
 		replicaOpts.Busy = o.Commander.InFlightOperations
-		replicaOpts.Event = o.operationResponder()
+		replicaOpts.Event = o.operationResponder(residues)
 	}
 	cores := min(runtime.NumCPU(), runtime.GOMAXPROCS(0))
 	s := &Server{
 		Server:           replica.New(replicaOpts),
 		opts:             o,
+		residues:         residues,
 		prompts:          prompts.New(o.Directory, o.HashAlgorithm, int(o.ChunkSize)),
 		lookupCounters:   newLookupCounters(),
 		eventCommits:     histogram.New(commitBuckets...),
@@ -72,6 +75,7 @@ func New(o Options) (*Server, error) {
 	if hasher, err := tokens.New(o.HashAlgorithm, tokens.DefaultChunkSize); err == nil { // The options were validated.
 		o.Directory.Prefixes().SetHash(hasher.Next)
 	}
+	residues.operation = s.Operation
 	s.hitCounters = newHitCounters(s.Server)
 	s.prefetches = newPrefetchTracker(promauto.With(s.Server.Metrics))
 

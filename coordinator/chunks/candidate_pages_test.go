@@ -86,3 +86,20 @@ func formatCandidatePage(page CandidatePage) string {
 	}
 	return fmt.Sprintf("%d keys, %d bytes: %s", page.Keys, page.Bytes, strings.Join(candidates, ", "))
 }
+
+func TestCandidates_LimitOfZeroReturnsOnlyTotals(t *testing.T) {
+	table := New(Options{})
+	families := []Family{{Model: "m", Ranks: KVRank(1, 0), Width: 2}}
+	table.Store(Holder{Instance: "a", Tier: L1}, families, []Run{{Ranks: 1, Size: 10, Hashes: []byte("aabbcc")}})
+	servers := map[string]bool{"a": true}
+	for _, limit := range []int{0, -1} {
+		page := table.PageCandidates("a", true, CandidateQuery{Servers: servers, Most: limit})
+		if len(page.Wanted) != 0 || page.More || page.Bytes != 30 {
+			t.Errorf("limit %d: got the page %+v, want 30 bytes and no candidates", limit, page)
+		}
+		found, omitted := table.Candidates("a", PresentInL1, fullyTrustedScope(servers, 0, 0), limit)
+		if len(found) != 0 || omitted != 30 {
+			t.Errorf("limit %d: got %d candidates and %d omitted bytes, want 0 and 30", limit, len(found), omitted)
+		}
+	}
+}

@@ -118,8 +118,10 @@ const unsavedReasons = {
   parent_unknown: "an earlier chunk of the prompt is unknown",
   no_tokens: "the server does not report token IDs",
   no_other_server: "no other MP server can take this model's chunks",
-  no_room: "not enough free L1 memory on the target",
+  no_room: "the other servers are full of more valuable chunks",
   not_loaded: "the target did not load the chunks (it needs P2P or a shared L2)",
+  no_source_engine: "the drained server needs an engine of this model to read its L2",
+  not_staged: "the drained server did not load the chunks from its L2",
   prefetch_unsupported: "LMCache cannot prefetch this model",
   unconfirmed: "the copy on another server may be temporary",
   not_indexed: "the chunks are missing from the index because events were lost",
@@ -135,6 +137,7 @@ function jobProgress(job) {
   return [
     el("div", figures.join(", ")),
     ...job.index_incomplete ? [el("div.dim", "The server's index may be incomplete (events were lost).")] : [],
+    ...job.outside_window_bytes ? [el("div.dim", `${bytes(job.outside_window_bytes)} not copied: last used before the window`)] : [],
     ...job.error ? [el("div.dim", job.error)] : [],
     ...(job.unsaved || []).map(u => el("div.dim", `${bytes(u.bytes)} not copied: ${unsavedReasons[u.reason] || u.reason.replaceAll("_", " ")}`)),
   ];

@@ -70,7 +70,7 @@ async def latest(asker: Asker, kind: str, instance_id: str, event_id: str) -> st
     for server in fleet["instances"]:
         noted = server.get("event_id")
         if server["instance_id"] == instance_id and noted and server.get("warming", False) == (kind == "warm"):
-            if noted == event_id and not (server.get("drained") or server.get("drain_failed")):
+            if noted == event_id and not any(map(server.get, ("drained", "drain_failed", "new_unique_bytes"))):
                 raise NoAnswer("the leader has not yet recorded whether the job continues")
             return str(noted)
     _, known = await ask(asker, "GET", f"/events?kind={kind}&limit=1000&consistency=linearizable")  # the newest first
