@@ -7,7 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
 )
 
-// Selection determines which chunks Table.Candidates returns for a server.
+// Selection determines which chunks Table.Candidates and Table.EachCandidate return for a server.
 type Selection uint8
 
 const (

@@ -8,9 +8,9 @@
 //   - prober.go: background checks of the servers' HTTP ports, for kvctrld status
 //   - gate.go: the check before every delete
 //   - command*.go: deletes and prefetches, which are sent at most once
-//   - job*.go: what moves, drains and warm-ups share; they are replicated and survive leader changes
-//   - move*.go: moves
-//   - copy*.go: what drains (drain*.go) and warm-ups (warm.go) share
+//   - move.go, copy.go: starting moves, drains and warm-ups, whose planners are in coordinator/internal/jobs
+//   - job*.go: running those planners, and their records below format level 4
+//   - perform.go: the actions of planners
 //   - evict.go: runs the planner in coordinator/internal/evict; pools.go: shared L2 pools
 //   - leases.go, pins.go: the expiry of leases, and the pins of a forced delete
 //
