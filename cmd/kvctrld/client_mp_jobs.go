@@ -331,7 +331,11 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 			formatBytes(job.Copied.Copied), direction, c.serverID, formatOperationDuration(job.Event),
 			formatBytes(notCopied))
 		if job.SavedFraction != nil {
-			summary += "; " + formatPercent(*job.SavedFraction) + " of its unique bytes are saved"
+			unique := "unique"
+			if job.IndexIncomplete {
+				unique = "known unique"
+			}
+			summary += "; " + formatPercent(*job.SavedFraction) + " of its " + unique + " bytes are saved"
 		}
 		row(w, summary)
 	case succeeded && isDrain:

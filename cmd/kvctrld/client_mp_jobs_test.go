@@ -39,7 +39,7 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 				`"saved_fraction":0.99999,"index_incomplete":true,"unsaved":[{"reason":"no_tokens","bytes":1024},` +
 				`{"reason":"new","bytes":1}]`),
 			wantRequest: `"min_saved":0.5}`,
-			stdout: "1.0 KiB not copied; 99.9% of its unique bytes are saved\n  1.0 KiB: " +
+			stdout: "1.0 KiB not copied; 99.9% of its known unique bytes are saved\n  1.0 KiB: " +
 				skipReasonExplanations["no_tokens"] + "\n  1 B: new\nwarning: the index of a/b is incomplete",
 		},
 		{

@@ -1,7 +1,9 @@
 package servers
 
 import (
+	"net/http"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -39,6 +41,37 @@ func TestDrain_KeepsOldLastCopiesBeforeNewSecondCopies(t *testing.T) {
 		f.wantResult(f.drain(0), "done, copied 3200, saved 1.00")
 		f.wantHeld(1, 14, 12, 1)
 		f.wantHeld(21, 37, 17, 2)
+	})
+}
+
+func TestDrain_DoesNotTakeSharedBeginningsForRoom(t *testing.T) {
+	withJobFleet(t, 3, withCapacities(100, 100, 100), func(f *jobFleet) {
+		f.store(0, 1, 8)
+		for server := 1; server <= 2; server++ {
+			for n := range 8 {
+				f.sim.Server(server).Store(append(longPrompt(50, 32), testPrompt(100*server+n)...))
+			}
+		}
+		f.awaitReports()
+		f.wantResult(f.drain(0), "failed nothing_copied, copied 0, no_room 3200, saved 0.00")
+		if sent := f.prefetchesTo(1) + f.prefetchesTo(2); sent != 0 {
+			t.Errorf("got %d prefetches, want 0", sent)
+		}
+	})
+}
+
+func TestDrain_RetryOfFailedLoadNeedsRoom(t *testing.T) {
+	withJobFleet(t, 2, withCapacities(100, 14), func(f *jobFleet) {
+		f.store(0, 1, 4)
+		var attempts atomic.Int64
+		f.setIntercept(func(_ string, _ *http.Request, prefetch *Prompt) (*http.Response, error) {
+			if prefetch != nil && attempts.Add(1) == 1 {
+				return cannedResponse(http.StatusAccepted, `{"status":"noop"}`), nil
+			}
+			return nil, nil
+		})
+		id := f.start(registry.CommandDrain, 0, CopyRequest{MaxRequests: 1})
+		f.wantResult(id, "done, copied 800, no_room 800, saved 0.50")
 	})
 }
 

@@ -41,10 +41,11 @@ type load struct {
 	source directory.Server
 
 	target *target
-	// presentChunks is the number of leading chunks that the target has, and transferBytes the size of the others.
-	presentChunks int
-	transferBytes int64
-	displaces     displacement
+	// presentChunks is the number of leading chunks that the target has, and expectedChunks includes those that it is
+	// receiving. transferBytes is the size of the others.
+	presentChunks, expectedChunks int
+	transferBytes                 int64
+	displaces                     displacement
 	// hasAlternative is true if another target could take the prefix.
 	hasAlternative bool
 	// absentBefore is true for the wanted chunks that the target lacked when the load started.

@@ -210,6 +210,16 @@ func (c *copier) start(l *load) {
 	})
 }
 
+// releaseRoom undoes the reservation of a load that has not delivered its chunks.
+func (c *copier) releaseRoom(l *load) {
+	l.target.assignedBytes -= l.transferBytes
+	for _, hash := range l.hashes[l.expectedChunks:] {
+		if ref := (chunkRef{engineKind: l.last.engineKind, hash: hash}); c.queue.assignedTo[ref] == l.target {
+			delete(c.queue.assignedTo, ref)
+		}
+	}
+}
+
 // probeModel finds out whether a load has failed because of its model. LMCache finds nothing for a model that it
 // cannot prefetch, not even on the server that has the prompt.
 func (c *copier) probeModel(l *load, loadErr error, then func()) {
@@ -265,7 +275,7 @@ func (c *copier) checkReports() {
 		switch {
 		case len(l.loaded) == 0 || slices.ContainsFunc(l.loaded, deleted):
 			// The prefetch found a temporary copy, or the target has evicted it. The next pass retries.
-			l.target.assignedBytes -= l.transferBytes
+			c.releaseRoom(l)
 		case !slices.ContainsFunc(l.loaded, unlisted):
 			c.handleReported(l)
 		case c.reportOverdue(l):
@@ -336,7 +346,7 @@ func (c *copier) handleReported(l *load) {
 func (c *copier) handleFailure(l *load, err error) {
 	t := l.target
 	c.Logger.Debug("prefetch failed", "event_id", c.job.ID, "target", t.ID, "error", err)
-	t.assignedBytes -= l.transferBytes
+	c.releaseRoom(l)
 
 	failure := plan.FailureOf(err)
 	prefetchable, probed := c.prefetchable[l.last.Model]
@@ -352,7 +362,9 @@ func (c *copier) handleFailure(l *load, err error) {
 	case errors.Is(err, errTargetLeft), failure != 0 && failure != plan.Refused:
 		c.countTargetFailure(l, true) // The target may be restarting.
 	default:
-		if !errors.Is(err, errFoundPart) && !l.sourceFellShort {
+		// An incomplete index lists chunks that the drained server has evicted, which a working target cannot find.
+		mayBeGone := c.progress.IndexIncomplete && t.reportedBytes > 0 && errors.Is(err, errFoundNothing)
+		if !errors.Is(err, errFoundPart) && !l.sourceFellShort && !mayBeGone {
 			c.countTargetFailure(l, failure != 0)
 		}
 		history := c.historyOf(l.prefix)

@@ -40,12 +40,23 @@ func ageOf(c *chunks.Candidate) int64 {
 
 // occupancy describes the chunks in a target's L1 that are pinned or were used within the job's window.
 type occupancy struct {
-	ages []int64 // ascending
-	// upTo holds, for each age, the size of the chunks that are at most that old.
+	byAge map[int64]*occupied
+	// upTo holds, for each of the ascending ages, the size of the chunks that are at most that old.
+	ages []int64
 	upTo []occupied
 }
 
 type occupied struct{ last, spare int64 }
+
+// accumulate derives ages and upTo from byAge.
+func (o *occupancy) accumulate() {
+	o.ages, o.upTo = slices.Sorted(maps.Keys(o.byAge)), nil
+	var sum occupied
+	for _, age := range o.ages {
+		sum = occupied{last: addBytes(sum.last, o.byAge[age].last), spare: addBytes(sum.spare, o.byAge[age].spare)}
+		o.upTo = append(o.upTo, sum)
+	}
+}
 
 // atMost returns the size of the chunks that are at most age minutes old.
 func (o *occupancy) atMost(age int64) occupied {
@@ -79,26 +90,21 @@ func (c *copier) surveyTargets() {
 		}
 	}
 	var ids []string
-	byAge := map[string]map[int64]*occupied{}
+	byID := map[string]*target{}
 	for _, t := range c.targets {
-		ids = append(ids, t.ID)
-		byAge[t.ID] = map[int64]*occupied{}
+		ids, byID[t.ID] = append(ids, t.ID), t
+		t.contents = occupancy{byAge: map[int64]*occupied{}}
 	}
 	for id, held := range table.EachCandidate(ids, chunks.PresentInL1, c.scope) {
-		if sum := entryOf(byAge[id], ageOf(held)); held.Spare {
+		t := byID[id]
+		if sum := entryOf(t.contents.byAge, ageOf(held)); held.Spare && !t.history.ancestors[chunkRefOf(held)] {
 			sum.spare = addBytes(sum.spare, held.Bytes())
 		} else {
 			sum.last = addBytes(sum.last, held.Bytes())
 		}
 	}
 	for _, t := range c.targets {
-		t.contents = occupancy{ages: slices.Sorted(maps.Keys(byAge[t.ID]))}
-		var sum occupied
-		for _, age := range t.contents.ages {
-			add := byAge[t.ID][age]
-			sum = occupied{last: addBytes(sum.last, add.last), spare: addBytes(sum.spare, add.spare)}
-			t.contents.upTo = append(t.contents.upTo, sum)
-		}
+		t.contents.accumulate()
 	}
 }
 
@@ -175,18 +181,50 @@ func (c *copier) needsReordering(l *load) bool {
 // protectLastCopies moves a target's last copies to the end of its LRU order, the most recent last. LMCache knows
 // nothing of other servers' copies, and would otherwise evict an old last copy before a newer spare one.
 func (c *copier) protectLastCopies(t *target, then func()) {
+	spare := map[chunkRef][]chunks.Candidate{}
+	prefixes := c.prefixesInL1(t.ID, c.scope, func(held *chunks.Candidate) (omit bool) {
+		if ref := chunkRefOf(held); held.Spare && !t.history.ancestors[ref] {
+			spare[ref] = append(spare[ref], *held)
+		}
+		return held.Spare
+	})
+	c.discountAncestors(t, prefixes, spare)
+	if !t.hasSpareRoom() {
+		then() // Most of the spare copies were shared beginnings, such as system prompts.
+		return
+	}
 	t.history.reordered = true
-	prefixes := c.prefixesInL1(t.ID, func(held *chunks.Candidate) bool { return !held.Spare })
 	slices.SortStableFunc(prefixes, func(a, b *prefix) int { return cmp.Compare(a.age, b.age) })
 	c.touch(t.Server, prefixes, then)
 }
 
-// prefixesInL1 returns prefixes that cover a page of the selected chunks in a server's L1, the most valuable first.
-func (c *copier) prefixesInL1(server string, selected func(*chunks.Candidate) bool) []*prefix {
+// discountAncestors stops counting a target's spare copies as room if they are part of the given prefixes.
+func (c *copier) discountAncestors(t *target, prefixes []*prefix, spare map[chunkRef][]chunks.Candidate) {
+	if t.history.ancestors == nil {
+		t.history.ancestors = map[chunkRef]bool{}
+	}
+	visited := map[chunkRef]bool{}
+	for _, p := range prefixes {
+		for at := p.last; at.hash != "" && !visited[at]; at.hash, _ = c.tokens().Parent(at.hash) {
+			visited[at] = true
+			for _, held := range spare[at] {
+				t.history.ancestors[at] = true
+				sum := entryOf(t.contents.byAge, ageOf(&held))
+				moved := min(held.Bytes(), sum.spare)
+				sum.spare, sum.last = sum.spare-moved, sum.last+moved
+			}
+		}
+	}
+	t.contents.accumulate()
+}
+
+// prefixesInL1 returns prefixes that cover a page of the chunks in a server's L1, the most valuable first. omit may be
+// nil.
+func (c *copier) prefixesInL1(server string, scope chunks.Scope, omit func(*chunks.Candidate) bool) []*prefix {
 	present := page{size: c.pageSize()}
 	order := 0
-	for _, held := range c.Directory.Chunks().EachCandidate([]string{server}, chunks.PresentInL1, c.scope) {
-		if order++; selected(held) {
+	for _, held := range c.Directory.Chunks().EachCandidate([]string{server}, chunks.PresentInL1, scope) {
+		if order++; omit == nil || !omit(held) {
 			present.add(&wantedChunk{Candidate: *held, scanOrder: order})
 		}
 	}

@@ -72,6 +72,8 @@ type serverHistory struct {
 	busy bool
 	// reordered is true once the job has moved the server's last copies to the end of its LRU order.
 	reordered bool
+	// ancestors holds its spare copies that precede a last copy in a prompt, and are therefore not evicted first.
+	ancestors map[chunkRef]bool
 
 	// The highest number of P2P peers and the largest L1 that the server has reported, and when they last grew.
 	peers                    int
@@ -344,7 +346,8 @@ func (c *copier) chooseTarget(l *load) (reason string) {
 		}
 		if l.target == nil || score.compare(best) > 0 {
 			best = score
-			l.target, l.presentChunks, l.transferBytes, l.displaces = t, has, bytes, displaces
+			l.target, l.displaces = t, displaces
+			l.presentChunks, l.expectedChunks, l.transferBytes = has, expected, bytes
 		}
 	}
 	switch {

@@ -1,6 +1,7 @@
 package jobs
 
 import (
+	"maps"
 	"math"
 	"slices"
 	"time"
@@ -186,21 +187,40 @@ func (d *drain) currentScope() chunks.Scope {
 	scope := d.Directory.Scope(d.timestamp(), time.Duration(setting)*time.Second+max(d.age(d.job.Created), 0))
 	w := &d.window
 	if w.fixedAt.IsZero() || w.seconds != setting {
-		newest := int64(math.MaxInt64)
-		own := []string{d.job.Server.ID}
-		for _, c := range d.Directory.Chunks().EachCandidate(own, chunks.WithoutDurableCopy, withoutWindow(scope)) {
-			if c.Holder == "" && c.IdleMinutes < newest && !IsPartial(d.Directory, c.Hash) {
-				newest = c.IdleMinutes
-			}
-		}
-		if newest != math.MaxInt64 {
-			scope.WindowMinutes = max(scope.WindowMinutes, newest+setting/60)
+		if idle, found := d.idleMinutesOfUniqueData(scope); found {
+			scope.WindowMinutes = max(scope.WindowMinutes, idle+setting/60)
 		}
 		*w = drainWindow{fixedAt: d.Now(), nowMinute: scope.NowMinute, minutes: scope.WindowMinutes, seconds: setting}
 	}
 	elapsed := max(scope.NowMinute-w.nowMinute, int64(d.Since(w.fixedAt)/time.Minute))
 	scope.NowMinute, scope.WindowMinutes = w.nowMinute+elapsed, w.minutes+elapsed
 	return scope
+}
+
+// idleMinutesOfUniqueData returns the time since the last use of a chunk that only the drained server holds. If there
+// is none, it considers the chunks whose other copies are not confirmed.
+func (d *drain) idleMinutesOfUniqueData(scope chunks.Scope) (idle int64, found bool) {
+	scope = withoutWindow(scope)
+	scope.Servers = maps.Clone(scope.Servers)
+	for id, trust := range scope.Servers {
+		if trust.L1 {
+			trust.Preference = 1
+			scope.Servers[id] = trust
+		}
+	}
+	const none = math.MaxInt64
+	unique, doubtful := int64(none), int64(none)
+	for _, c := range d.Directory.Chunks().EachCandidate([]string{d.job.Server.ID}, chunks.WithoutDurableCopy, scope) {
+		if c.Holder == "" && c.IdleMinutes < unique && !IsPartial(d.Directory, c.Hash) {
+			unique = c.IdleMinutes
+		} else if c.Holder != "" && !scope.Servers[c.Holder].L1 {
+			doubtful = min(doubtful, c.IdleMinutes)
+		}
+	}
+	if unique != none {
+		return unique, true
+	}
+	return doubtful, doubtful != none
 }
 
 // withoutWindow returns a scope that covers chunks of any age.
@@ -311,9 +331,10 @@ func (d *drain) hasIncomingMoveDelete() (found bool) {
 			continue
 		}
 		// The move's own timestamps may come from another leader's clock.
-		if _, seen := d.moveDeletes[j.ID]; !seen || j.Running() {
+		if _, seen := d.moveDeletes[j.ID]; !seen && !j.Running() {
 			d.moveDeletes[j.ID] = d.Now()
 		}
+		found = found || j.Running()
 	}
 	for _, seenAt := range d.moveDeletes {
 		found = found || d.Since(seenAt) < 2*directory.ReportLag

@@ -1,10 +1,6 @@
 package jobs
 
-import (
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
-)
+import "github.com/kvctrl/kvctrl/coordinator/directory"
 
 // This file computes a drain's progress and its result, neither of which may be better than the evidence.
 
@@ -32,6 +28,8 @@ func (d *drain) assessIndex(before directory.Standing, indexed totals) {
 		if check.mismatches++; status.ResidentKeys == indexed.keys {
 			check.mismatches = 0
 		}
+	} else if !idle && check.mismatches == 1 {
+		check.mismatches = 0 // The report was late, or its loss now shows as a gap.
 	}
 	// A server that cannot be reached has probably lost its reports too.
 	if check.failedSamples++; status.Reachable {
@@ -70,7 +68,7 @@ func (d *drain) provokeReport(then func()) {
 	}
 	d.index.provokedInPass = d.pass
 	const attempts = 3 // The server may have evicted a prompt without our knowledge.
-	prefixes := d.prefixesInL1(d.server.ID, func(*chunks.Candidate) bool { return true })
+	prefixes := d.prefixesInL1(d.server.ID, withoutWindow(d.scope), nil)
 	d.touch(d.server, prefixes[:min(len(prefixes), attempts)], then)
 }
 
@@ -107,9 +105,11 @@ func (d *drain) confirmByTemporaryCount() {
 			if w.state != chunkReported || w.copy.evidence.NewCopy != loadedByJob {
 				continue
 			}
-			if status := &d.peers[w.copy.server].status; !countCovers(status, w.copy) {
+			status := &d.peers[w.copy.server].status
+			if status.TemporaryKeys == directory.UnknownCount || status.Requested.Before(w.copy.since) {
 				continue
-			} else if suspected[w.copy.server] < status.TemporaryKeys {
+			}
+			if suspected[w.copy.server] < status.TemporaryKeys {
 				suspected[w.copy.server] += w.Keys()
 			} else {
 				w.state = chunkConfirmed
@@ -117,11 +117,6 @@ func (d *drain) confirmByTemporaryCount() {
 			}
 		}
 	}
-}
-
-// countCovers reports whether a status has a count of temporary keys from the lifetime of a copy.
-func countCovers(status *plan.Status, observed *observedCopy) bool {
-	return status.TemporaryKeys != directory.UnknownCount && !status.Requested.Before(observed.since)
 }
 
 // updateProgress recomputes the job's progress from the states of the chunks.

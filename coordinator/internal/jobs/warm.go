@@ -78,8 +78,7 @@ func (w *warmUp) conclude() {
 	w.updateProgress()
 	server := w.targets[0]
 	if w.progress.CopiedBytes > 0 {
-		all := func(*chunks.Candidate) bool { return true }
-		w.touch(server.Server, w.prefixesInL1(server.ID, all), func() { w.finish(nil) })
+		w.touch(server.Server, w.prefixesInL1(server.ID, w.scope, nil), func() { w.finish(nil) })
 		return
 	}
 	failed := slices.ContainsFunc(w.progress.Unsaved, func(u directory.UnsavedChunks) bool {
