@@ -104,7 +104,8 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 	if err != nil {
 		return err
 	}
-	s.instanceListCache.Store(&cachedInstanceList{fleetVersion: version, body: body, drained: drained, residues: residues})
+	cached = &cachedInstanceList{fleetVersion: version, body: body, drained: drained, residues: residues}
+	s.instanceListCache.Store(cached)
 	s.Write(w, http.StatusOK, "application/json", body)
 	return nil
 }
