@@ -27,7 +27,7 @@ const (
 	minSpeedup = 4
 	// The pause between handovers doubles from firstHandoverPause to maxHandoverPause, in case the fault follows the
 	// leadership. It starts over after twice the maximum without a handover.
-	firstHandoverPause = 2 * time.Second
+	firstHandoverPause = 500 * time.Millisecond
 	maxHandoverPause   = 5 * time.Minute
 )
 
@@ -55,15 +55,36 @@ func (n *Node) yieldWhileUnfit() {
 		n.log.Warn("transferring leadership because this replica has a slow disk or a wrong clock",
 			"to", successor, "slow_disk", own.SlowDisk, "log_write", own.Write.Round(time.Millisecond),
 			"clock_offset", own.offset.Round(time.Millisecond))
-		// Raft takes up the transfer only between two writes, and never answers if it stops first. So Close waits.
-		ctx, cancel := context.WithTimeout(n.abandoned, 2*n.leaderWait()+n.opts.StoreTimeout)
-		err := n.transferTo(ctx, successor)
-		cancel()
-		if err != nil && n.raft.State() == raft.Leader && n.lifetime.Err() == nil {
+		if err := n.yieldTo(successor); err != nil && n.raft.State() == raft.Leader && n.lifetime.Err() == nil {
 			n.log.Warn("leadership transfer failed; will retry", "error", err)
 		}
 		backoff.Sleep(n.lifetime, pause.Next())
 	}
+}
+
+// yieldTo transfers leadership, and holds back proposals meanwhile. Between two writes, Raft chooses at random between
+// the transfer and more entries, so under load the transfer could wait for many slow writes.
+func (n *Node) yieldTo(successor string) error {
+	done := make(chan struct{})
+	n.yielding.Store(&done)
+	defer close(done)
+	defer n.yielding.Store(nil)
+	// Raft never answers if it stops before it has taken up the transfer, so Close waits for this.
+	ctx, cancel := context.WithTimeout(n.abandoned, 2*n.leaderWait()+n.opts.StoreTimeout)
+	defer cancel()
+	return n.transferTo(ctx, successor)
+}
+
+// awaitYield waits until yieldTo has returned, if it is running.
+func (n *Node) awaitYield(ctx context.Context) error {
+	if done := n.yielding.Load(); done != nil {
+		select {
+		case <-*done:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	return nil
 }
 
 // betterLeader returns the most up-to-date voter that would lead better than this replica, whose vitals are own. A slow

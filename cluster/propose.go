@@ -106,6 +106,9 @@ func (n *Node) apply(ctx context.Context, entry []byte) (Applied, error) {
 	if err := n.machine.Check(entry); err != nil {
 		return Applied{}, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
+	if err := n.awaitYield(ctx); err != nil {
+		return Applied{}, err
+	}
 	select {
 	case n.slots <- struct{}{}:
 	case <-ctx.Done():

@@ -3,10 +3,12 @@ package cluster
 import (
 	"context"
 	"errors"
+	"sync"
 	"testing"
 	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -24,6 +26,18 @@ func (c *simCluster) timeWrite() time.Duration {
 	return time.Since(began)
 }
 
+// flood proposes an entry every 100 ms without waiting for the previous ones, so that Raft always has more to write.
+func (l *simLife) flood() (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var all sync.WaitGroup
+	all.Go(func() {
+		for backoff.Sleep(ctx, 100*time.Millisecond) && l.IsLeader() {
+			all.Go(func() { _, _ = l.Propose(ctx, fsm.EncodeLivenessReport(registry.LivenessReport{At: now()})) })
+		}
+	})
+	return func() { cancel(); all.Wait() }
+}
+
 // A bolt append takes two fsyncs, so a stall of 2 s stands for an fsync of 1 s.
 func TestSim_SlowLeaderHandsOver(t *testing.T) {
 	for _, tc := range []struct {
@@ -31,8 +45,8 @@ func TestSim_SlowLeaderHandsOver(t *testing.T) {
 		stall, within time.Duration
 		busy          bool
 	}{
-		{"fsync of 1s", 2 * time.Second, 10 * time.Second, true},
-		{"fsync of 3s", 6 * time.Second, 30 * time.Second, true},
+		{"fsync of 1s", 2 * time.Second, 15 * time.Second, true},
+		{"fsync of 3s", 6 * time.Second, 45 * time.Second, true},
 		{"fsync of 200ms", 400 * time.Millisecond, 10 * time.Second, true},
 		{"fsync of 1s and a single write", 2 * time.Second, 15 * time.Second, false},
 	} {
@@ -42,6 +56,9 @@ func TestSim_SlowLeaderHandsOver(t *testing.T) {
 				c.settle()
 				slow, began := c.mustLead(), time.Now()
 				slow.replica.disk.stallFor(tc.stall)
+				if tc.busy {
+					defer slow.flood()()
+				}
 				for c.timeWrite() > 50*time.Millisecond && tc.busy && time.Since(began) < tc.within {
 				}
 				await(t, "handover", isTrue("the slow replica leads", func() bool { return c.mustLead() != slow }))

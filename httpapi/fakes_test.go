@@ -31,6 +31,7 @@ type fakeNode struct {
 	id       string // n1
 	identity cluster.Identity
 	ready    error
+	lagging  error
 	read     func(ctx context.Context, r cluster.Read) (cluster.Freshness, error)
 	snapshot func(ctx context.Context) error
 	join     func(ctx context.Context, r cluster.JoinRequest) (cluster.JoinResult, error)
@@ -42,6 +43,8 @@ type fakeNode struct {
 
 	connectivity atomic.Int32 // a cluster.Connectivity
 }
+
+func (n *fakeNode) Lagging() error { return n.lagging }
 
 func (n *fakeNode) Connectivity() cluster.Connectivity {
 	return cluster.Connectivity(n.connectivity.Load())

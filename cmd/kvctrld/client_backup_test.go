@@ -70,6 +70,8 @@ func TestInspect_Golden(t *testing.T) {
 		}
 		checkSuccess(t, report.Digest, "inspect", dir)
 		checkExit(t, exitDataDir, "empty directory", "restore", file, "--data-dir", dir)
+		checkSuccess(t, "now belongs to the new cluster", "detach", dir, "--yes")
+		checkSuccess(t, report.Digest, "inspect", dir)
 	}
 }
 

@@ -120,6 +120,8 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 func addMemberProblem(n cluster.NodeStatus, oneFailureFromQuorumLoss bool, problems *Problems) {
 	var reason Reason
 	switch {
+	case n.DiskSlow:
+		return // The replica responds, and its disk explains why Raft's messages time out.
 	case n.Reachable != nil && !*n.Reachable:
 		reason = Reason{
 			Code:   "replica_silent",
