@@ -23,8 +23,8 @@ func newDetach() *clientCommand {
 			if c.jsonOutput {
 				return printJSON(c.OutOrStdout(), map[string]any{"data_dir": dir, "cluster_id": clusterID})
 			}
-			fmt.Fprintf(c.OutOrStdout(), "%s now belongs to the new cluster %s.\n"+
-				"Start a replica on it, then join the others with empty data directories.\n", dir, clusterID)
+			fmt.Fprintf(c.OutOrStdout(), "%s now belongs to the new cluster %s.\n", dir, clusterID)
+			fmt.Fprintln(c.OutOrStdout(), "Start a replica on it, then join the others with empty data directories.")
 			return nil
 		})
 	c.SuggestFor = []string{"clone", "fork"}
