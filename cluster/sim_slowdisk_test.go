@@ -46,7 +46,7 @@ func TestSim_SlowLeaderHandsOver(t *testing.T) {
 		busy          bool
 	}{
 		{"fsync of 1s", 2 * time.Second, 15 * time.Second, true},
-		{"fsync of 3s", 6 * time.Second, 45 * time.Second, true},
+		{"fsync of 3s", 6 * time.Second, 35 * time.Second, true},
 		{"fsync of 200ms", 400 * time.Millisecond, 10 * time.Second, true},
 		{"fsync of 1s and a single write", 2 * time.Second, 15 * time.Second, false},
 	} {
@@ -58,13 +58,13 @@ func TestSim_SlowLeaderHandsOver(t *testing.T) {
 				slow.replica.disk.stallFor(tc.stall)
 				if tc.busy {
 					defer slow.flood()()
-				}
-				for c.timeWrite() > 50*time.Millisecond && tc.busy && time.Since(began) < tc.within {
+				} else {
+					c.timeWrite()
 				}
 				await(t, "handover", isTrue("the slow replica leads", func() bool { return c.mustLead() != slow }))
-				t.Logf("writes were slow for %v", time.Since(began))
+				t.Logf("another replica leads after %v", time.Since(began))
 				if took := time.Since(began); took > tc.within {
-					t.Errorf("writes were slow for %v, want at most %v", took, tc.within)
+					t.Errorf("another replica leads after %v, want at most %v", took, tc.within)
 				}
 				term := c.mustLead().Term()
 				for range 20 {

@@ -9,6 +9,7 @@ import (
 	"os"
 	"runtime"
 	"slices"
+	"sync"
 	"syscall"
 	"time"
 
@@ -79,6 +80,8 @@ type process struct {
 	peers     map[string]http.Handler       // handlers of the peer port, by path prefix
 	tasks     []cluster.LeaderTask
 	closers   []func()
+	// removeLeftovers runs once, when the data directory has been locked.
+	removeLeftovers sync.Once
 	// disconnects close the long-lived connections of workers and routers while the replica is partitioned.
 	disconnects []func()
 }
@@ -214,7 +217,8 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 
 // makeRoom implements cluster.Options.MakeRoom. It deletes what a killed process has left behind, and old backups.
 func (p *process) makeRoom(self cluster.Identity) {
-	p.directory.Prefixes().RemoveStaleFile()
+	// Later calls can come from a snapshot that is reading the prefix store.
+	p.removeLeftovers.Do(p.directory.Prefixes().RemoveStaleFile)
 	p.backups.MakeRoom(self)
 }
 

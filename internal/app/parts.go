@@ -103,7 +103,8 @@ func (p *process) addRouters() error {
 	}
 	finders := []routers.Finder{&httpapi.Engines{State: p.state, Prompts: p.prompts}, servers}
 	events := publish.Options{
-		Source: servers, Connect: p.Routers.Connect, Ready: p.node.Ready, Logger: p.log.Named("routers"),
+		Source: servers, Connect: p.Routers.Connect, Ready: p.node.Ready, Now: p.node.Clock().Now,
+		Logger: p.log.Named("routers"),
 	}
 	var pods *podmap.Watcher
 	if p.Routers.Map != "" {

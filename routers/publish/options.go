@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/netip"
 	"strings"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 
@@ -42,6 +43,8 @@ type Options struct {
 	HasOnGPU func(pod string, chunk routers.EngineChunk) bool
 	// Ready returns nil while this replica has a leader and is caught up. Default: always nil.
 	Ready func() error
+	// Now returns the time from which sequence numbers start. Replicas must agree on it. Default: time.Now.
+	Now func() time.Time
 	// Logger receives log messages. Default: they are discarded.
 	Logger hclog.Logger
 
@@ -72,6 +75,9 @@ func (o Options) withDefaults() Options {
 	}
 	if o.HasOnGPU == nil {
 		o.HasOnGPU = func(string, routers.EngineChunk) bool { return false }
+	}
+	if o.Now == nil {
+		o.Now = time.Now
 	}
 	if o.Ready == nil {
 		o.Ready = func() error { return nil }

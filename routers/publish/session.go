@@ -69,7 +69,8 @@ func (p *Publisher) runSession(
 	}
 	s := &session{
 		publisher: p, inboundPod: inboundPod, link: link, subscriptions: newSubscriptions(),
-		seq: p.stats.initialSeq(), catchUpUntil: time.Now().Add(catchUpPeriod), hadLeader: p.opts.Ready() == nil,
+		seq:          p.stats.initialSeq(p.opts.Now()),
+		catchUpUntil: time.Now().Add(catchUpPeriod), hadLeader: p.opts.Ready() == nil,
 		podsVersion: staleVersion,
 	}
 	connections := &p.stats.outbound

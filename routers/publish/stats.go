@@ -23,8 +23,8 @@ type stats struct {
 
 // initialSeq returns the sequence number after which a new session starts: the Unix time in microseconds, or
 // maxSeq if that is higher. Sequence numbers thus increase when a router reconnects, even to another replica.
-func (s *stats) initialSeq() uint64 {
-	s.observeSeq(uint64(time.Now().UnixMicro()))
+func (s *stats) initialSeq(now time.Time) uint64 {
+	s.observeSeq(uint64(now.UnixMicro()))
 	return s.maxSeq.Load()
 }
 
