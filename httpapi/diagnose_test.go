@@ -331,7 +331,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.ops("a", 0, 0, false, 7)
 			r.ops("a", 0, 5, false, 8)
 		}, want: []string{"unrepaired", "unknown_profile", "not_stored"}, miss: "unrepaired",
-			words: "engine a: a full sync cannot be requested, because it has sent no heartbeat; " +
+			words: "engine a: a full sync cannot be requested, because none of its heartbeats has arrived; " +
 				"events were lost for LocalCPUBackend"},
 		{name: "worker_unregistered", fleet: func(r *rig, keys []lmcache.Key) {
 			r.state.Registry().RaiseLevel(registry.Level2)

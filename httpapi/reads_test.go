@@ -222,7 +222,9 @@ func TestEvents(t *testing.T) {
 		`"destination":{"instance_id":"b","location":"M"},` +
 		`"num_tokens":0,"detail":"","created_us":20,"finished_us":0,"workers":[]}`
 	want(t, r.get("/events"), 200, `{"events":[`+second+`,`+first+`]}`)
-	want(t, r.get("/events?limit=1"), 200, `{"events":[`+second+`]}`)
+	want(t, r.get("/events?limit=1"), 200, `{"events":[`+second+`],"more":true}`)
+	want(t, r.get("/events?limit=1&offset=1"), 200, `{"events":[`+first+`]}`)
+	want(t, r.get("/events?offset=2147483647"), 200, `{"events":[]}`)
 	want(t, r.get("/events?limit=1001"), 422, "")
 	want(t, r.get("/events?kind=clear"), 200, `{"events":[`+first+`]}`)
 	want(t, r.get("/events?kind=move&status=pending"), 200, `{"events":[`+second+`]}`)

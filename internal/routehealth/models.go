@@ -16,7 +16,7 @@ import (
 // entry for a model that is not deployed yet looks much like a wrong one, so only a reversed entry or a near miss is a
 // problem.
 
-const modelEntryAdvice = "each entry under models in the pod map has the form STORED_NAME: REQUEST_NAME; " +
+const modelEntryAdvice = "each entry under models in the pod map maps LMCache's name to the name in requests; " +
 	"GET /directory/models lists the stored names"
 
 // modelConditions returns the entries of the pod map's models sections that match nothing.
