@@ -13,6 +13,8 @@ import (
 const (
 	// maxBatchTokens is the approximate number of token IDs in a full batch, which encodes to 200 to 330 kB.
 	maxBatchTokens = 1 << 16
+	// maxMessageEvents is vllm-router's limit. It drops a longer message, and so all descendants of its chunks.
+	maxMessageEvents = 4096
 	// maxCachedBatches and maxCachedTokens bound the batch cache. The cache can be small because streams that
 	// share a batch request it at about the same time.
 	maxCachedBatches = 64
@@ -138,7 +140,7 @@ func splitByModel(items []tree.Item) (same, others []tree.Item) {
 	return same, others
 }
 
-// encodeMessage appends the message for items of one model that are all salted or all unsalted.
+// encodeMessage appends the messages for items of one model that are all salted or all unsalted.
 func (b *batch) encodeMessage(items []tree.Item) {
 	model := b.group.requestModel(items[0].Model)
 	if model == "" {
@@ -161,14 +163,13 @@ func (b *batch) encodeMessage(items []tree.Item) {
 	} else {
 		events = builder.updateEvents(items, b.group.blockSize)
 	}
-	if len(events) == 0 {
-		return
-	}
 	timestamp := float64(time.Now().UnixMicro()) / 1e6
-	b.messages = append(b.messages, message{
-		model: model, scoped: items[0].Salt != "" || adapter != "", numEvents: len(events),
-		payload: kvevents.AppendBatch(make([]byte, 0, estimateSize(events)), timestamp, events, b.group.form),
-	})
+	for events := range slices.Chunk(events, maxMessageEvents) {
+		b.messages = append(b.messages, message{
+			model: model, scoped: items[0].Salt != "" || adapter != "", numEvents: len(events),
+			payload: kvevents.AppendBatch(make([]byte, 0, estimateSize(events)), timestamp, events, b.group.form),
+		})
+	}
 }
 
 // estimateSize returns roughly how many bytes the encoded events take.

@@ -35,6 +35,24 @@ func TestInbound_NewRouterGetsCurrentStateAfterChangesExpire(t *testing.T) {
 	connectRouter(t, address).await(chunksByTopic{"": {a0, b0}})
 }
 
+// A batch of small chunks has more events than vllm-router accepts in one message.
+func TestInbound_NewRouterGetsManySmallChunks(t *testing.T) {
+	t.Parallel()
+	source := newFakeSource()
+	var chunks []routers.Chunk
+	for i := range 2100 {
+		chunks = append(chunks, chunk("a", i, on("s1", routers.CPU|routers.Disk)))
+		chunks[i].Text.Packed = chunks[i].Text.Packed[:16]
+	}
+	source.update(chunks...)
+	o := Options{Source: source, Map: newFakeMap(mapWithPort(""))}
+	nextPorts := watchPorts(&o)
+	p := startLeader(t, o)
+	address, _ := nextPorts()
+	awaitPublished(t, p, len(chunks))
+	connectRouter(t, address).await(chunksByTopic{"": chunks})
+}
+
 func TestInbound_PublishesNothingUntilReplicaIsReady(t *testing.T) {
 	t.Parallel()
 	source := newFakeSource()

@@ -121,6 +121,9 @@ func (r *fakeRouter) read() {
 	if err := b.Read(frames[2]); err != nil || b.Lost > 0 || b.Rank != 0 {
 		r.t.Fatalf("got batch %+v and error %v, want a valid batch of rank 0", b, err)
 	}
+	if len(b.Events) > 4096 {
+		r.t.Fatalf("got a batch of %d events, which vllm-router would drop", len(b.Events))
+	}
 	pod := r.index[string(frames[0])]
 	if pod == nil {
 		pod = map[block]int{}
