@@ -140,10 +140,10 @@ VLLM_EXACT = "predictions equal to cached_tokens"
 VLLM_LAST_BLOCK = "predictions that differ by the recomputed last block"
 VLLM_P2P_HITS = "predictions that differ by a P2P hit"
 
-TTFT_POLICIES = ("round_robin", "cache_aware", "consistent_hash", "kv_aware")
+TTFT_POLICIES = ("round_robin", "cache_aware", "cache_aware, restarted", "cache_aware, 3 replicas", "consistent_hash", "kv_aware")
 TTFT_MISSING = """
-**Round robin is a weak baseline.** This run did not include {policies}, which the benchmark also measures. With a single router,
-expect them to do [as well as `kv_aware`](#cache-hit-rate-by-routing-policy) without kvctrl.
+**Round robin is a weak baseline.** The benchmark also measures `cache_aware` and `consistent_hash`, but this run did not include them.
+With a single router, expect both to do [at least as well as `kv_aware`](#cache-hit-rate-with-vllm-router) without kvctrl.
 """
 TTFT_LABELS = {
     "median_seconds": "TTFT, median",
@@ -267,7 +267,6 @@ def real_engines(leg: dict[str, Any]) -> str:
     """Returns the section about the benchmark with real vLLM engines."""
     rows = {row["what"]: row for row in leg["rows"]}
     policies = [policy for policy in TTFT_POLICIES if ttft_row_name("without P2P", policy, "turns") in rows]
-    missing = " and ".join(f"`{policy}`" for policy in TTFT_POLICIES if policy not in policies)
     lines = ["| Follow-up turns | P2P | " + " | ".join(f"`{policy}`" for policy in policies) + " |", "|---" * (2 + len(policies)) + "|"]
     for setup, p2p in (("without P2P", "Off"), ("with P2P", "On")):
         for statistic, label in TTFT_LABELS.items():
@@ -275,7 +274,7 @@ def real_engines(leg: dict[str, Any]) -> str:
             lines.append(f"| {label} | {p2p} | " + " | ".join(value(row["ours"], row["unit"]) for row in found) + " |")
     return VLLM.format(
         rows="\n".join(lines),
-        missing=TTFT_MISSING.format(policies=missing) if missing else "",
+        missing=TTFT_MISSING if len(policies) < len(TTFT_POLICIES) else "",
         notes=" ".join(leg["notes"]),
         turns=rows[ttft_row_name("without P2P", "kv_aware", "turns")]["ours"],
         requests=rows[VLLM_REQUESTS]["ours"],

@@ -60,12 +60,17 @@ and with `consistent_hash` a session ID that the client sends.
 |---|---|---|---|
 {wait_p90_seconds}
 
+With one router, `kv_aware` has fewer hits than the router's own policies, but shorter waits: it weighs hits against
+load. It is ahead of `cache_aware` with three routers and after a restart. `consistent_hash` has the most hits throughout, and the
+longest waits with one router. The hit rates are lower than in the previous section, because the caches start empty and the run is short.
+
 - `cache_aware` runs with `--balance-abs-threshold 8 --cache-threshold 0.1`, which had the best hit rate of five settings on these
   requests. The other policies use their defaults. Every request has an `X-Session-ID` header.
 - Each engine's MP server has an L1 of 16,000 chunks with LMCache's eviction defaults, no L2 and no P2P. There is no GPU cache.
 - An engine prefills 20,000 tokens per second, one prompt at a time, and then keeps the request open for 5 s.
 - The trace runs at up to 30 times its speed, with prompts and chunks shrunk 16-fold. Each figure comes from a single run.
 - A restarted router gets its first request 5 s after it is ready, so that it has time to receive the index.
+- {notes}
 
 Command: `make bench LEGS=routers TRACE=FILE`
 """
@@ -95,8 +100,8 @@ def trace_section(leg: dict[str, Any]) -> str:
     rows = ["| {} | {:.1f}% | {:.2f} | {:.2f} s |".format(
         label, *(found[trace_row_name(label, figure)] for figure in ("hit rate", "load imbalance", "p90 wait")))
         for label in TRACE_RUNS.values()]
-    return TRACE.format(notes=" ".join(leg["notes"]), rows="\n".join(rows), kvctrl=found[ESTIMATED + "kvctrl"], unlimited=found[ESTIMATED + "unlimited"],
-                        p2p=found[ESTIMATED + "round_robin with P2P"])
+    return TRACE.format(notes=" ".join(leg["notes"]), rows="\n".join(rows), kvctrl=found[ESTIMATED + "kvctrl"],
+                        unlimited=found[ESTIMATED + "unlimited"], p2p=found[ESTIMATED + "round_robin with P2P"])
 
 
 def routers_section(leg: dict[str, Any]) -> str:
@@ -107,4 +112,5 @@ def routers_section(leg: dict[str, Any]) -> str:
             " | ".join([f"| {scenario}", *(cell.format(found[router_row_name(scenario, policy, figure)]) for policy in ROUTER_POLICIES)]) + " |"
             for scenario in ROUTER_SCENARIOS)
 
-    return ROUTERS.format(requests=ROUTER_REQUESTS, hit_rate=table("hit_rate", "{:.1f}%"), wait_p90_seconds=table("wait_p90_seconds", "{:.2f} s"))
+    return ROUTERS.format(requests=ROUTER_REQUESTS, notes=" ".join(leg["notes"]),
+                          hit_rate=table("hit_rate", "{:.1f}%"), wait_p90_seconds=table("wait_p90_seconds", "{:.2f} s"))

@@ -35,7 +35,9 @@ def compare(leg: Leg) -> list[Row]:
         return [Row("R6", router_row_name(scenario, policy, figure), unit, scale * figures[figure])
                 for figure, (unit, scale) in FIGURES.items()]
 
-    return [row for scenario in ROUTER_SCENARIOS for policy in ROUTER_POLICIES for row in run(scenario, policy)]
+    rows = [row for scenario in ROUTER_SCENARIOS for policy in ROUTER_POLICIES for row in run(scenario, policy)]
+    leg.notes.append(f"The machine's load average was {os.getloadavg()[2]:.0f}.")
+    return rows
 
 
 ALONE = {"routers": compare}

@@ -197,9 +197,9 @@ def report_predictions(samples: list[vllm_predictions.Sample]) -> list[str]:
 def report_ttft(name: str, summary: dict[str, vllm_ttft.Statistics]) -> list[str]:
     """Prints the statistics of all policies, and returns the failed checks. Times are reported but not checked."""
     cache_aware = summary[CACHE_AWARE]
-    print(f"\n{'Follow-up turns ' + name:<30}", *(f"{policy:>16}" for policy in summary))
+    print(f"\n{'Follow-up turns ' + name:<30}", *(f"{policy:>23}" for policy in summary))
     for statistic in cache_aware:
-        print(f"{statistic:<30}", *(f"{figures[statistic]:>16.3g}" for figures in summary.values()))
+        print(f"{statistic:<30}", *(f"{figures[statistic]:>23.3g}" for figures in summary.values()))
     if cache_aware["new_engine_turns"] > MAX_MISROUTED_SHARE * cache_aware["turns"]:
         return [f"cache-aware routing {name} sent {cache_aware['new_engine_turns']} of {cache_aware['turns']} follow-up turns to a new engine"]
     return []

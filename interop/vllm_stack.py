@@ -19,7 +19,10 @@ from vllm_recipe import COORDINATOR_PORT, NODES, PEER_PORT, PROXY_HOST, REPLICA_
 COORDINATOR_URL = f"http://{PROXY_HOST}:{COORDINATOR_PORT}"
 CACHE_AWARE, ROUND_ROBIN = "kv_aware", "round_robin"  # vllm-router's policies
 ROUTER_HISTORY, SESSION_AFFINITY = "cache_aware", "consistent_hash"  # its policies that follow the cache without kvctrl
-ROUTER_PORTS = {CACHE_AWARE: 30000, ROUND_ROBIN: 30010, ROUTER_HISTORY: 30020, SESSION_AFFINITY: 30030}
+HISTORY_REPLICAS, HISTORY_RESTARTED = "cache_aware, 3 replicas", "cache_aware, restarted"
+# The ports of the router replicas of each setup. A setup's name begins with its policy.
+ROUTER_PORTS = {CACHE_AWARE: [30000], ROUND_ROBIN: [30010], ROUTER_HISTORY: [30020], SESSION_AFFINITY: [30030],
+                HISTORY_RESTARTED: [30040], HISTORY_REPLICAS: [30050, 30060, 30070]}
 START_TIMEOUT_SECONDS = 1800  # An engine takes six minutes to start on two busy cores.
 
 # LMCache's connector logs these lines when its heartbeat to the MP server fails, and when the heartbeat succeeds again.
@@ -88,8 +91,8 @@ def shared_memory_paths(process_groups: set[int]) -> set[str]:
     return paths
 
 
-def router_url(policy: str) -> str:
-    return f"http://{PROXY_HOST}:{ROUTER_PORTS[policy]}"
+def router_url(setup: str, replica: int = 0) -> str:
+    return f"http://{PROXY_HOST}:{ROUTER_PORTS[setup][replica]}"
 
 
 class Replica(Kvctrld):
@@ -139,6 +142,7 @@ class Stack:
         self._env = {**inherited, **ENVIRONMENT}
         self._servers: dict[Node, Process] = {}
         self._engines: dict[Node, Process] = {}
+        self._routers: dict[int, Process] = {}  # by port
         self.cluster = Replicas(programs.kvctrld, recipe, run_dir)
         self.p2p = False
 
@@ -152,9 +156,17 @@ class Stack:
             self._engines[node] = self._launch(f"engine-{i}", [self._programs.vllm, *self._recipe.engine(node)[1:]])
         for node, engine in self._engines.items():
             self._wait_healthy(engine, f"{node.engine_url}/health")
-        for policy, port in ROUTER_PORTS.items():
-            router = self._launch(f"router-{policy}", [self._programs.router, *self._recipe.router(policy, port)[1:]])
-            self._wait_healthy(router, f"{router_url(policy)}/health")
+        for setup in ROUTER_PORTS:
+            self.restart_routers(setup)
+
+    def restart_routers(self, setup: str) -> None:
+        """Kills the router replicas of a setup, if they are running, and starts them."""
+        for replica, port in enumerate(ROUTER_PORTS[setup]):
+            if port in self._routers:
+                self._routers[port].kill()
+            arguments = self._recipe.router(setup.split(",")[0], port)[1:]
+            self._routers[port] = self._launch(f"router-{port}", [self._programs.router, *arguments])
+            self._wait_healthy(self._routers[port], f"{router_url(setup, replica)}/health")
 
     def stop(self) -> None:
         """Stops all processes, and removes the shared memory that the engines leave behind."""

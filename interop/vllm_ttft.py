@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from processes import GaveUp, wait_until
 from vllm_chat import Conversation, random_text
 from vllm_recipe import NODES, Node
-from vllm_stack import CACHE_AWARE, ROUND_ROBIN, ROUTER_HISTORY, SESSION_AFFINITY, Stack, metric_sum, router_url
+from vllm_stack import CACHE_AWARE, HISTORY_RESTARTED, ROUND_ROBIN, ROUTER_PORTS, Stack, metric_sum, router_url
 
-POLICIES = (CACHE_AWARE, ROUTER_HISTORY, SESSION_AFFINITY, ROUND_ROBIN)
+POLICIES = tuple(ROUTER_PORTS)
 
-L1_GIB = 1.0  # enough for the active conversations of all policies
+L1_GIB = 1.5  # enough for the active conversations of all policies
 BATCHES = 3  # The leader is killed during the second batch, so the third batch depends entirely on the new leader.
 CONVERSATIONS_PER_BATCH = 6
 TURNS = 3
@@ -66,6 +66,7 @@ def measure(stack: Stack, seed: int) -> dict[str, list[FollowUp]]:
     """Returns the follow-up turns of each policy. The lists have the same order, so equal indexes are the same turn."""
     workload = random.Random(seed)
     words = random.Random(f"ttft-{seed}-{stack.p2p}")
+    balancer = random.Random(f"replicas-{seed}")
     order = schedule(workload)
     sessions = {(policy, number): Session(f"{stack.p2p}-{number}", Conversation(), set()) for policy in POLICIES for number in order}
     follow_ups: dict[str, list[FollowUp]] = {policy: [] for policy in POLICIES}
@@ -77,19 +78,20 @@ def measure(stack: Stack, seed: int) -> dict[str, list[FollowUp]]:
             leader = stack.cluster.leader()
             leader.kill()
             print(f"killed the leader, {leader.name}", flush=True)
+            stack.restart_routers(HISTORY_RESTARTED)
         first_turn = number not in order[:position]
         tokens = workload.randint(*(FIRST_TURN_TOKENS if first_turn else FOLLOW_UP_TOKENS))
         for policy in POLICIES if position % 2 else POLICIES[::-1]:
             session = sessions[policy, number]
             session.conversation.user_messages.append(random_text(words, tokens))
+            url = router_url(policy, balancer.randrange(len(ROUTER_PORTS[policy])))
             if first_turn:
-                # Two policies must place a conversation themselves in order to find it again. The others get an even placement.
-                places_itself = policy in (ROUTER_HISTORY, SESSION_AFFINITY)
-                send_turn(router_url(policy) if places_itself else NODES[number % len(NODES)].engine_url, session)
+                # Most policies must place a conversation themselves in order to find it again. The others get an even placement.
+                send_turn(NODES[number % len(NODES)].engine_url if policy in (CACHE_AWARE, ROUND_ROBIN) else url, session)
                 continue
-            turn = send_turn(router_url(policy), session)
+            turn = send_turn(url, session)
             follow_ups[policy].append(turn)
-            print(f"{policy:<15}  conversation {number:>2}: {turn.cached_tokens:>4} of {turn.prompt_tokens:>4} tokens cached, "
+            print(f"{policy:<23}  conversation {number:>2}: {turn.cached_tokens:>4} of {turn.prompt_tokens:>4} tokens cached, "
                   f"TTFT {turn.ttft_seconds:.2f} s{', new engine' if turn.new_engine else ''}", flush=True)
     stack.cluster.start()
     return follow_ups

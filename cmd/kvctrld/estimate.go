@@ -38,7 +38,7 @@ func newEstimate() *cobra.Command {
 		RunE: func(cmd *cobra.Command, paths []string) error {
 			options.CapacityTokens = int64(capacityTokens)
 			err := configError(options.Validate(), checkPositive("chunk-size", input.chunkSize),
-				rejectZero(cmd, "servers", "capacity", "capacity-tokens", "chunk-bytes"))
+				rejectZero(cmd, "servers", "capacity", "capacity-tokens", "chunk-bytes"), checkChartPath(svgPath))
 			if err != nil {
 				return err
 			}
@@ -94,6 +94,15 @@ func rejectZero(cmd *cobra.Command, names ...string) error {
 	return errors.Join(errs...)
 }
 
+// checkChartPath protects an input file that --svg has taken for its value, because the user left that out.
+func checkChartPath(path string) error {
+	info, err := os.Stat(path)
+	if err == nil && (info.IsDir() || strings.Contains(info.Name(), ".json")) {
+		return fmt.Errorf("--svg is %q, want the name of the chart to write, such as estimate.svg", path)
+	}
+	return nil
+}
+
 func runEstimate(
 	cmd *cobra.Command, paths []string, input traceFlags, options estimate.Options,
 ) (*estimate.Report, error) {
@@ -107,7 +116,11 @@ func runEstimate(
 	if err != nil {
 		return nil, configError(err)
 	}
-	return planned.Run(cmd.Context(), progress.stage("simulating"))
+	report, err := planned.Run(cmd.Context(), progress.stage("simulating"))
+	if cmd.Context().Err() != nil {
+		return nil, errInterrupted
+	}
+	return report, err
 }
 
 func printEstimate(cmd *cobra.Command, r *estimate.Report) error {

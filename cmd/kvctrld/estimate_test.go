@@ -82,6 +82,7 @@ func TestEstimate_RejectsInvalidOptions(t *testing.T) {
 	} {
 		checkExit(t, exitConfig, want, append([]string{"estimate", path}, strings.Fields(flags)...)...)
 	}
+	checkExit(t, exitConfig, "want the name of the chart", "estimate", "--svg", path, path)
 	checkExit(t, exitConfig, "missing argument PATH", "estimate")
 }
 

@@ -104,6 +104,8 @@ type Report struct {
 	Curve      []CurvePoint `json:"curve"`
 	Verdict    Verdict      `json:"verdict"`
 	Notes      []string     `json:"notes"`
+
+	isLoggedFleet bool // the servers are those that wrote the logs, so Observed is comparable with the other policies
 }
 
 // Setup is how the routers and servers are run.
@@ -166,7 +168,7 @@ func New(t *trace.Trace, o Options) (*Estimate, error) {
 	}
 	if len(t.Servers) > 0 {
 		report.Policies = slices.Insert(report.Policies, 0, routing.Observed)
-		if report.Servers != len(t.Servers) {
+		if report.isLoggedFleet = report.Servers == len(t.Servers); !report.isLoggedFleet {
 			report.notef("observed is the result of the %d servers that wrote the logs, not of %d",
 				len(t.Servers), report.Servers)
 		}

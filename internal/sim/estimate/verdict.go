@@ -24,9 +24,9 @@ type Verdict struct {
 
 func (r *Report) judge() Verdict {
 	rates := r.HitRates
-	observed, hasLogs := rates[routing.Observed]
+	observed := rates[routing.Observed]
 	v := Verdict{Baseline: routing.RouterHistory}
-	if hasLogs && observed >= rates[routing.RouterHistory] {
+	if r.isLoggedFleet && observed >= rates[routing.RouterHistory] {
 		v.Baseline = routing.Observed
 	}
 	v.Gain = rates[routing.KVCtrl] - rates[v.Baseline]
@@ -60,7 +60,7 @@ func (r *Report) judge() Verdict {
 	default:
 		say("%s: it reaches %s, and %s reaches %s.",
 			no, Percent(rates[routing.KVCtrl]), baseline, Percent(rates[v.Baseline]))
-		if hasLogs && rates[routing.RouterHistory]-observed >= minGain {
+		if r.isLoggedFleet && rates[routing.RouterHistory]-observed >= minGain {
 			say("Such a router would improve on your current %s, and does not need kvctrl.", Percent(observed))
 		}
 		for _, other := range r.Variations {

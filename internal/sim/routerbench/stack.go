@@ -55,7 +55,9 @@ func (s *stack) start(ctx context.Context) (err error) {
 	s.eventAddrs = addrs[1:]
 	server := simserver.Options{
 		Model: model, ChunkSize: chunkSize, Capacity: s.capacity, MemoryOnly: true, EvictionInterval: -1,
-		LocalLookups: true, Coordinators: []string{"http://" + coordinator}, Clock: s.clock, Patience: requestTimeout,
+		LocalLookups: true, Coordinators: []string{"http://" + coordinator}, Patience: requestTimeout,
+		// The servers report in real time. The trace clock is set back after a pause, which would delay their events.
+		Flush: time.Duration(float64(time.Second) / s.speed),
 	}
 	if !s.usesKVCtrl() {
 		server.Flush = -1
