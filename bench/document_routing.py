@@ -60,9 +60,9 @@ and with `consistent_hash` a session ID that the client sends.
 |---|---|---|---|
 {wait_p90_seconds}
 
-With one router, `kv_aware` has fewer hits than the router's own policies, but shorter waits: it weighs hits against
-load. It is ahead of `cache_aware` with three routers and after a restart. `consistent_hash` has the most hits throughout, and the
-longest waits with one router. The hit rates are lower than in the previous section, because the caches start empty and the run is short.
+With one router, `kv_aware` has fewer hits than the router's own policies, but shorter waits, because it weighs hits against load.
+It has more hits than `cache_aware` with three routers and after a restart, and never as many as `consistent_hash`. By default, it
+counts a hit in L1 as 0.8 of a GPU hit; `--kv-penalty-host 1` added about 1.5 points in one run.
 
 - `cache_aware` runs with `--balance-abs-threshold 8 --cache-threshold 0.1`, which had the best hit rate of five settings on these
   requests. The other policies use their defaults. Every request has an `X-Session-ID` header.
