@@ -89,6 +89,20 @@ func TestJob_CopiesPromptWhoseBeginningIsMissing(t *testing.T) {
 	}
 }
 
+func TestDrain_SpendsNoTimeOnChunksEvictedSinceTheScan(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		f.store(0, 1, 100)
+		id := f.start(registry.CommandDrain, 0, slowCopy())
+		f.wantRunning(id, 5*time.Second)
+		for n := 11; n <= 100; n++ {
+			f.sim.Server(0).Evict(testPrompt(n))
+		}
+		if took := f.wantResult(id, "done, copied 4000, evicted 36000, saved 0.10"); took > 20*time.Second {
+			t.Errorf("the drain took another %v, want at most 20s", took)
+		}
+	})
+}
+
 func TestDrain_LostReportCannotSatisfyMinSaved(t *testing.T) {
 	for _, reveal := range []bool{false, true} {
 		for evictions := range 3 { // The index then lists fewer keys than the server, as many, or more.

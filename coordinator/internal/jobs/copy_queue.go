@@ -137,6 +137,8 @@ func (c *copier) prepare(l *load) (reason string) {
 		return reasonPrefetchUnsupported
 	case history.loads >= maxLoadsPerPrefix:
 		return reasonUnconfirmed
+	case !slices.ContainsFunc(l.wanted, c.heldAnywhere):
+		return reasonDeferred // The chunks have been evicted since the scan. The next one accounts for them.
 	case l.stagingObstacle != "" && !slices.ContainsFunc(l.wanted, inL1):
 		return reasonDeferred // The next pass reports the obstacle if it persists.
 	case l.needsStaging && l.stagingObstacle == "" && c.staging.failedInPass == c.pass:
@@ -362,9 +364,7 @@ func (c *copier) handleFailure(l *load, err error) {
 	case errors.Is(err, errTargetLeft), failure != 0 && failure != plan.Refused:
 		c.countTargetFailure(l, true) // The target may be restarting.
 	default:
-		// An incomplete index lists chunks that the drained server has evicted, which a working target cannot find.
-		mayBeGone := c.progress.IndexIncomplete && t.reportedBytes > 0 && errors.Is(err, errFoundNothing)
-		if !errors.Is(err, errFoundPart) && !l.sourceFellShort && !mayBeGone {
+		if !errors.Is(err, errFoundPart) && !l.sourceFellShort {
 			c.countTargetFailure(l, failure != 0)
 		}
 		history := c.historyOf(l.prefix)

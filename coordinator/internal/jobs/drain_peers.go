@@ -79,7 +79,7 @@ func (d *drain) sharedBytes() map[string]int64 {
 // own L1.
 func (env *Env) indexedL1() map[string]totals {
 	indexed := map[string]totals{}
-	for _, usage := range env.Directory.Chunks().Usage() {
+	for _, usage := range env.Directory.Chunks().StorageUsage() {
 		if usage.Tier == chunks.L1 && !usage.Shared {
 			sum := indexed[usage.Instance]
 			sum.add(usage.Keys, usage.Bytes)

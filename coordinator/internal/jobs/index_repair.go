@@ -215,7 +215,7 @@ func (env *Env) soleL1Backend(server string) (backend string, known bool) {
 	for _, capacity := range env.Directory.Capacities() {
 		add(capacity.Holder)
 	}
-	for _, usage := range env.Directory.Chunks().Usage() {
+	for _, usage := range env.Directory.Chunks().StorageUsage() {
 		add(usage.Holder)
 	}
 	if len(backends) != 1 || shared {
