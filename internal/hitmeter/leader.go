@@ -28,6 +28,7 @@ const (
 // leadership is the state that a leader keeps between rounds, and does not pass on.
 type leadership struct {
 	*Meter
+	term    uint64
 	watcher *storeWatcher
 	targets map[string]*target
 }
@@ -44,8 +45,8 @@ type target struct {
 }
 
 // Lead measures the fleet until ctx ends. It is a leader task.
-func (m *Meter) Lead(ctx context.Context, _ uint64) error {
-	l := &leadership{Meter: m, watcher: newStoreWatcher(m.opts.Directory)}
+func (m *Meter) Lead(ctx context.Context, term uint64) error {
+	l := &leadership{Meter: m, term: term, watcher: newStoreWatcher(m.opts.Directory)}
 	defer m.opts.Directory.ObserveDeletes(l.watcher)()
 
 	// This replica may have just restarted, or missed the last rounds.
@@ -105,6 +106,7 @@ func (l *leadership) runRound(ctx context.Context) (responseBytes int) {
 		previous, length = p.ledger, time.Since(p.at)
 	}
 	next := previous.next()
+	next.Term = l.term
 	for i, server := range fleet.Servers {
 		targets[server.ID].enter(next, server.ID, fleet.ChunkSize)
 		responseBytes += sizes[i]

@@ -23,6 +23,7 @@ const (
 
 // ledger is the state of the measurement after a round. A published ledger is immutable.
 type ledger struct {
+	Term     uint64                   `json:"term"`  // of the leader that wrote the ledger
 	Round    uint64                   `json:"round"` // increases across leaders
 	Totals   byModel                  `json:"totals"`
 	Servers  map[string]serverReading `json:"servers"`

@@ -2,9 +2,9 @@ package hitmeter
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net/http"
-	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -82,17 +82,26 @@ func (m *Meter) Report() *hitrate.Report {
 func (m *Meter) publish(l *ledger, encoded []byte) {
 	m.publishing.Lock()
 	defer m.publishing.Unlock()
-	if l.Round > m.round() {
+	if l.version().after(m.version()) {
 		m.current.Store(&publication{ledger: l, encoded: encoded, report: l.report(false), at: time.Now()})
 	}
 }
 
-// round returns the round of the current ledger, or 0.
-func (m *Meter) round() uint64 {
+// version orders ledgers. The Raft term comes first, because a leader that found no ledger starts again at round 1.
+type version struct{ term, round uint64 }
+
+func (v version) after(other version) bool {
+	return v.term > other.term || v.term == other.term && v.round > other.round
+}
+
+func (l *ledger) version() version { return version{l.Term, l.Round} }
+
+// version returns the version of the current ledger, or the zero value.
+func (m *Meter) version() version {
 	if p := m.current.Load(); p != nil {
-		return p.ledger.Round
+		return p.ledger.version()
 	}
-	return 0
+	return version{}
 }
 
 // Follow copies the leader's ledger until ctx ends.
@@ -110,7 +119,8 @@ func (m *Meter) Follow(ctx context.Context) error {
 func (m *Meter) fetch(ctx context.Context, ask func(context.Context, string, []byte) ([]byte, error)) {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
-	encoded, err := ask(ctx, ledgerPath, strconv.AppendUint(nil, m.round(), 10))
+	known := m.version()
+	encoded, err := ask(ctx, ledgerPath, fmt.Appendln(nil, known.term, known.round))
 	if err != nil || len(encoded) == 0 {
 		return
 	}
@@ -119,14 +129,14 @@ func (m *Meter) fetch(ctx context.Context, ask func(context.Context, string, []b
 	}
 }
 
-// PeerHandler serves this replica's ledger. A request names the round that the sender has, and the response is empty
-// unless this replica has a later one.
+// PeerHandler serves this replica's ledger. A request names the version that the sender has, and the response is
+// empty unless this replica has a later one.
 func (m *Meter) PeerHandler() http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc(ledgerPath, func(w http.ResponseWriter, r *http.Request) {
-		body, _ := io.ReadAll(io.LimitReader(r.Body, 32))
-		known, _ := strconv.ParseUint(string(body), 10, 64) // An unreadable round counts as 0.
-		if p := m.current.Load(); p != nil && p.ledger.Round > known {
+		var known version
+		_, _ = fmt.Fscan(io.LimitReader(r.Body, 64), &known.term, &known.round) // An unreadable version counts as 0.
+		if p := m.current.Load(); p != nil && p.ledger.version().after(known) {
 			_, _ = w.Write(p.encoded) // After an error, the other replica asks again.
 		}
 	})

@@ -1,9 +1,13 @@
 package hitmeter
 
 import (
+	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
 	"slices"
 	"testing"
 	"time"
@@ -134,5 +138,28 @@ func TestLedger_ForgetsTheLongestAbsentServers(t *testing.T) {
 	l.finishRound(time.Second, map[string]bool{"registered": true})
 	if _, kept := l.Servers["oldest"]; kept || len(l.Servers) != maxAbsentServers+1 {
 		t.Errorf("got %d servers (oldest kept: %v), want all but the oldest", len(l.Servers), kept)
+	}
+}
+
+// A replica that was cut off while the others restarted has a later round than the new leader.
+func TestMeter_AdoptsALedgerOfALaterTermWithAnEarlierRound(t *testing.T) {
+	meterAt := func(term, round uint64) *Meter {
+		m, l := New(Options{}), (&ledger{}).next()
+		l.Term, l.Round = term, round
+		m.publish(l, l.encode())
+		return m
+	}
+	fetch := func(m, from *Meter) {
+		m.fetch(t.Context(), func(_ context.Context, path string, body []byte) ([]byte, error) {
+			response := httptest.NewRecorder()
+			from.PeerHandler().ServeHTTP(response, httptest.NewRequest(http.MethodPost, path, bytes.NewReader(body)))
+			return response.Body.Bytes(), nil
+		})
+	}
+	returning, leader := meterAt(3, 1000), meterAt(5, 2)
+	fetch(leader, returning)
+	fetch(returning, leader)
+	if want := (version{5, 2}); returning.version() != want || leader.version() != want {
+		t.Errorf("got versions %v and %v, want %v on both replicas", returning.version(), leader.version(), want)
 	}
 }
