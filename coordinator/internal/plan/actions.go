@@ -47,11 +47,10 @@ type ResolveParents struct {
 	Err error
 }
 
-// Sample obtains a server's GET /status. It never fails; see Status.Reachable.
+// Sample obtains a response to GET /status that is requested after the action starts. It never fails; see
+// Status.Reachable.
 type Sample struct {
 	Server directory.Server
-	// MaxAge allows a sample that was requested up to this long before the action started.
-	MaxAge time.Duration
 
 	Status Status
 }

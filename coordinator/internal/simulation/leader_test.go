@@ -35,7 +35,7 @@ type leader struct {
 	inbox         *l1repair.Inbox
 	onBatch       func()
 	stopObserving func()
-	// samples holds the latest status of each server, for plan.Sample.MaxAge.
+	// samples holds the latest status of each server, for the spacing of the requests.
 	samples map[string]plan.Status
 }
 

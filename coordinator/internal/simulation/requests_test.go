@@ -77,10 +77,6 @@ func (s *session) send(c *call, r request) {
 }
 
 func (s *session) startSample(c *call, a *plan.Sample) {
-	if cached, ok := s.samples[a.Server.ID]; ok && s.monotonic().Sub(cached.Requested) < a.MaxAge {
-		s.finishAfter(0, c, func() { a.Status = cached })
-		return
-	}
 	server := s.w.server(a.Server.ID)
 	var requested time.Time
 	setStatus := func(status plan.Status) {
