@@ -28,3 +28,37 @@ func TestPinTable_ByteLimitCountsHashesAndTags(t *testing.T) {
 		}
 	}
 }
+
+// At level 5, a full limit rejects only what adds to it, and is reported.
+func TestPinTable_LeasesAndPinsHaveSeparateLimits(t *testing.T) {
+	for limit, fill := range map[string]func(*pinTable){
+		"leased_chunks": func(t *pinTable) { t.numLeased = maxLeasedChunks },
+		"lease_bytes":   func(t *pinTable) { t.classBytes[classLease] = MaxPinBytes },
+	} {
+		d := &Directory{}
+		d.BindChunkSize(1)
+		pin := func(id, hashes string, until int64, want PinStatus) {
+			t.Helper()
+			got := d.ApplyPin(&PinRequest{
+				Request: d.PinRevision(), Revision: d.PinRevision(), Level5: true, Replace: true, ID: id, Until: until,
+				Scope: PinScope{World: MaxPinWorld}, Prompt: DigestPrompt([]uint32{uint32(hashes[len(hashes)-1])}),
+				ChunkSize: 1, Width: 1, Payload: PinPayload{Inline: []byte(hashes)},
+			})
+			if got.Status != want {
+				t.Errorf("%s is full: pin %s of %q: got status %d, want %d", limit, id, hashes, got.Status, want)
+			}
+		}
+		pin("session", "ab", 100, PinOK)
+		fill(&d.pinTable)
+		pin("other", "x", 100, PinFull)
+		pin("session", "abc", 100, PinFull)
+		pin("session", "ab", 200, PinOK)
+		pin("session", "ad", 200, PinOK)
+		pin("permanent", "x", 0, PinOK)
+		for _, usage := range d.LimitUsage() {
+			if usage.IsHigh() != (usage.Name == limit) {
+				t.Errorf("%s is full: got %d of %d for %s", limit, usage.Used, usage.Max, usage.Name)
+			}
+		}
+	}
+}
