@@ -118,6 +118,7 @@ func TestSim_LeaderStaysWithoutABetterOne(t *testing.T) {
 				if got := c.mustLead().Term(); got != term {
 					t.Errorf("term %d, want %d", got, term)
 				}
+				c.mustLead().replica.disk.stallFor(0) // for the shutdown
 			})
 		})
 	}
