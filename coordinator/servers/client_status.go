@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"net/http"
-	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -187,17 +186,4 @@ func parseStatus(body []byte) serverStatus {
 func addCount(count *int64, n int64) {
 	const limit = 1 << 50
 	*count = min(max(*count, 0)+min(max(n, 0), limit), limit)
-}
-
-// safeFill returns the share of L1, from 0 to 1, that is still filled right after the server evicts. Chunks loaded
-// up to this level do not displace each other.
-func (s *serverStatus) safeFill() float64 { return s.watermark * (1 - s.evictionRatio) }
-
-// awaitsPeer reports whether the server has P2P enabled but does not list the server id as a peer yet. If id is
-// empty, it reports whether the server has P2P enabled and no peers at all.
-func (s *serverStatus) awaitsPeer(id string) bool {
-	if id == "" {
-		return s.p2pEnabled && len(s.peers) == 0
-	}
-	return s.p2pEnabled && !slices.Contains(s.peers, id)
 }
