@@ -158,6 +158,10 @@ func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.
 		}
 	}
 
+	// Explicit deletes can look like a turnover, so the key count must have had a chance to object. A running prefetch
+	// locks keys long before it reports their access, so after any lock, the count must leave no room for others.
+	countsAgree := initialKeys != unboundedKeys && (t.locks.lockSeenAt.IsZero() || maxSurvivors == minSurvivors)
+
 	inferred := inference{maxSurvivors: maxSurvivors}
 	switch {
 	case maxSurvivors < max(minSurvivors, int64(len(verified))):
@@ -167,8 +171,7 @@ func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.
 		inferred.survivors = verified
 	case keys.hasFullTurnover() && minSurvivors > int64(len(keys.candidates)):
 		keys.resetEvictionEvidence() // Some survivors have escaped eviction.
-	case keys.hasFullTurnover() && minSurvivors == int64(len(keys.candidates)) && initialKeys != unboundedKeys:
-		// Explicit deletes can look like a turnover, so the key count must have had a chance to object.
+	case keys.hasFullTurnover() && minSurvivors == int64(len(keys.candidates)) && countsAgree:
 		inferred.kind = inferredExactSet
 		inferred.survivors = keys.candidates
 	case keys.unlockedEvictedBefore > 0 && minSurvivors <= int64(len(recent)):
