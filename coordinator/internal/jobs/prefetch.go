@@ -49,6 +49,10 @@ func (r *Run) prefetch(server directory.Server, prompt plan.Prompt, timeout time
 	p := &prefetch{server: server, pending: submit, done: done}
 	r.prefetches = append(r.prefetches, p)
 	p.deadline = r.After(timeout, func() { r.endPrefetch(p, plan.PrefetchResult{}, errPrefetchTimeout) })
+	if !r.stillRegistered(server) {
+		p.pending = r.After(0, func() { r.endPrefetch(p, plan.PrefetchResult{}, errTargetLeft) })
+		return p
+	}
 	r.Do(submit, func() {
 		switch {
 		case submit.Err != nil:

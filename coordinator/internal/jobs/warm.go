@@ -9,6 +9,10 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
+// growthPassDelay is the pause between passes while the server allocates its L1. That can take minutes, and each pass
+// scans the index of the whole fleet.
+const growthPassDelay = 15 * time.Second
+
 // warmUp is the planner that makes one server prefetch the fleet's most used chunks. It fills the server's L1 only up
 // to the level that remains after one of the server's own evictions.
 type warmUp struct{ *copier }
@@ -69,7 +73,11 @@ func (w *warmUp) endPass() {
 		return
 	}
 	// Let the reports of temporary copies arrive, and give a server that is not ready some time.
-	w.wait(directory.ReportLag, w.beginPass)
+	delay := directory.ReportLag
+	if w.targets[0].growingBytes > 0 {
+		delay = growthPassDelay
+	}
+	w.wait(delay, w.beginPass)
 }
 
 // conclude ends the warm-up. The most used chunks were loaded first, so it prefetches everything once more in reverse
