@@ -151,6 +151,29 @@ func TestDrain_CannotSatisfyMinSavedAfterBalancedLostReport(t *testing.T) {
 	}
 }
 
+// The lost report has more deletes than stores. The drain has nothing to copy, so no later report reveals the gap.
+func TestDrain_DoubtsIndexWithMoreKeysThanItsServer(t *testing.T) {
+	s := newScript(t, "")
+	var evicted []*prompt
+	for number := range int64(2) {
+		evicted = append(evicted, s.store(s.a, dense, number))
+		s.store(s.b, dense, number)
+	}
+	s.runFor(3 * time.Second)
+	s.a.reportFault = reportsLost
+	for _, p := range evicted {
+		s.a.process.cache.Evict(s.time(), p.Prompt, 0)
+	}
+	s.store(s.a, dense, 2)
+	s.runFor(3 * time.Second)
+
+	done, await := s.finished()
+	s.operator.copy(registry.CommandDrain, s.a, defaultCopySpec, done)
+	if job := await(); !job.CopyProgress.IndexIncomplete {
+		t.Errorf("got %+v, want an incomplete index", job.JobStatus)
+	}
+}
+
 // A server that is cut off from the replicas loses its reports without a gap, and cannot be asked for its key count.
 func TestDrain_CannotSatisfyMinSavedOnUnreachableServer(t *testing.T) {
 	s := newScript(t, "")

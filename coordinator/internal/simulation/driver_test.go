@@ -2,12 +2,12 @@ package simulation
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"hash/crc32"
 	"slices"
 	"time"
 
-	raftcluster "github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
@@ -181,7 +181,7 @@ func (s *session) startPropose(c *call, a *plan.Propose) {
 		case !outcomeUnknown:
 			s.finishAfter(0, c, func() { a.Result = result })
 		case !a.Retry:
-			s.finishAfter(0, c, func() { a.Err = raftcluster.ErrUnknownOutcome })
+			s.finishAfter(0, c, func() { a.Err = errors.New("the outcome of the proposal is unknown") })
 		case !c.ended:
 			s.w.count("entries that a planner repeated")
 			s.propose(a.Entry, func(result any) {

@@ -6,7 +6,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/l1repair"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 )
 
 // This file drives the L1 repair, as package heal does in production.
@@ -82,7 +81,7 @@ func (s *session) startProbeL1(c *call, a *plan.ProbeL1) {
 	}
 	agenda = plan.NewAgenda(func() {
 		agenda.Do(prefetch, poll)
-		agenda.After(servers.DefaultDeadline, func() {
+		agenda.After(requestTimeout, func() {
 			err = errNoAnswer
 			agenda.Exit()
 		})

@@ -49,24 +49,28 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 	}
 
 	var saved, unsaved, unindexed []mpmodel.Object
-	counted := map[mpmodel.Object]bool{}
-	for _, c := range o.history(s).ordered {
-		elsewhere := o.anyCopy(c.Object, func(holder *server, other *copyHistory) bool {
+	h := o.history(s)
+	for _, object := range h.seen {
+		elsewhere := o.anyCopy(object, func(holder *server, other *copyHistory) bool {
 			return holder != s && (other.lost == nil || other.lost.knownAt >= w.now-raceWindow)
 		})
-		switch {
-		case counted[c.Object]:
-			continue
-		case elsewhere:
-			saved = append(saved, c.Object)
-		case c.lost != nil || c.stored.at >= d.created:
-			continue
-		case o.isIndexed(s, c.Object):
-			unsaved = append(unsaved, c.Object)
-		default:
-			unindexed = append(unindexed, c.Object)
+		var held []*copyHistory // since before the drain
+		for _, tier := range []mpmodel.Tier{mpmodel.L1, mpmodel.L2} {
+			if c := h.copies[copyID{Object: object, tier: tier}]; c != nil && c.lost == nil && c.stored.at < d.created {
+				held = append(held, c)
+			}
 		}
-		counted[c.Object] = true
+		switch {
+		case elsewhere:
+			saved = append(saved, object)
+		case len(held) == 0:
+		case o.isIndexed(s, object):
+			unsaved = append(unsaved, object)
+		case slices.ContainsFunc(held, func(c *copyHistory) bool { return o.leftEvidence(d.id, s, c) }):
+			unindexed = append(unindexed, object)
+		default:
+			w.count("drains of objects that left no evidence")
+		}
 	}
 	if len(unindexed) > 0 {
 		w.count("drains of objects that the index never saw")
@@ -89,6 +93,22 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 	if claimed := progress.SavedBytes / size; claimed > int64(len(saved)) {
 		w.violate(invariant, "%s reports %d objects of %s as saved, but other servers have only these %d: %v",
 			job.ID, claimed, s.id, len(saved), w.names(saved...))
+	}
+}
+
+// leftEvidence reports whether anything told the leader that the index may lack a copy. Nothing does if the process has
+// ended before its store event or a gap arrived. Nor does it if the server's last report was lost, and the report's
+// deletes have kept the key count equal to that of the index.
+func (o *oracle) leftEvidence(drainID string, s *server, c *copyHistory) bool {
+	revealedByGap := c.stored.knownAt < never
+	revealedByCount := o.history(s).sampledKeys[drainID] != o.w.directory().Chunks().L1Keys(s.id)
+	return !c.stored.undelivered && (revealedByGap || revealedByCount)
+}
+
+// recordSample records the key count that a job learns from a server, or directory.UnknownCount.
+func (o *oracle) recordSample(jobID string, s *server, keys int64) {
+	if o != nil {
+		o.history(s).sampledKeys[jobID] = keys
 	}
 }
 

@@ -33,6 +33,11 @@ type oracle struct {
 type serverHistory struct {
 	copies  map[copyID]*copyHistory
 	ordered []*copyHistory // in the order of their first appearance
+	// seen lists every object that the server has ever had, even as a temporary copy.
+	seen    []mpmodel.Object
+	hasSeen map[mpmodel.Object]bool
+	// sampledKeys is, by job ID, the key count in the latest status that the job has received.
+	sampledKeys map[string]int64
 	// unreported holds the changes that no report has carried yet.
 	unreported []*change
 	// inFlight holds the changes of the reports that were sent or lost, until a report arrives that is at least as new.
@@ -62,6 +67,8 @@ type change struct {
 	knownAt time.Duration
 	report  int  // the number of the report that carries the event
 	byJob   bool // a move or a drain has deleted the copy
+	// undelivered is true if the process ended before the event or a later one had arrived.
+	undelivered bool
 }
 
 // deletion is a delete request.
@@ -77,17 +84,23 @@ func newOracle(w *world) *oracle { return &oracle{w: w, servers: map[*server]*se
 
 func (o *oracle) history(s *server) *serverHistory {
 	if o.servers[s] == nil {
-		o.servers[s] = &serverHistory{copies: map[copyID]*copyHistory{}}
+		o.servers[s] = &serverHistory{
+			copies: map[copyID]*copyHistory{}, hasSeen: map[mpmodel.Object]bool{}, sampledKeys: map[string]int64{},
+		}
 	}
 	return o.servers[s]
 }
 
 // recordChange is the model's OnChange hook. Temporary copies do not count as copies.
 func (o *oracle) recordChange(s *server, event mpmodel.Change) {
+	h, id := o.history(s), copyID{Object: event.Object, tier: event.Tier}
+	if !h.hasSeen[event.Object] {
+		h.hasSeen[event.Object] = true
+		h.seen = append(h.seen, event.Object)
+	}
 	if event.Temporary {
 		return
 	}
-	h, id := o.history(s), copyID{Object: event.Object, tier: event.Tier}
 	c := h.copies[id]
 	if c == nil {
 		c = &copyHistory{copyID: id}
@@ -128,6 +141,9 @@ func (o *oracle) recordStart(s *server) {
 	}
 	h := o.history(s)
 	undelivered := slices.Concat(h.unreported, h.inFlight)
+	for _, c := range undelivered {
+		c.undelivered = true
+	}
 	h.ended = append(h.ended, undelivered...)
 	h.unreported, h.inFlight = nil, nil
 	h.reported.restart(s, len(undelivered) > 0)

@@ -7,14 +7,14 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
 
 // This file carries the leader's requests to the servers.
 
 const (
-	statusTimeout = 5 * time.Second
+	requestTimeout = 30 * time.Second
+	statusTimeout  = 5 * time.Second
 	// samplerSpacing is the longest time for which the shared status sampler holds a request back.
 	samplerSpacing = 300 * time.Millisecond
 	// maxRequestDelay is the longest time for which a request can wait in a server. A move assumes two minutes.
@@ -83,6 +83,7 @@ func (s *session) startSample(c *call, a *plan.Sample) {
 		status.Requested, status.Received = requested, s.monotonic()
 		a.Status = status
 		s.samples[server.id] = status
+		s.w.oracle.recordSample(s.name, server, status.ResidentKeys)
 	}
 	c.abort = func() { a.Status = plan.UnknownStatus() }
 	wait := min(s.samples[server.id].Requested.Add(samplerSpacing).Sub(s.monotonic()), samplerSpacing)
@@ -130,7 +131,7 @@ func (s *session) startPrefetch(c *call, a *plan.Prefetch) {
 	engine.Ranks = int(a.Prompt.WorldSize)
 	requested := s.w.newPrompt(engine, a.Prompt.Salt, a.Prompt.Tokens)
 	s.send(c, request{
-		to: server, timeout: servers.DefaultDeadline,
+		to: server, timeout: requestTimeout,
 		handle: func(p *process) func() {
 			id, err := p.cache.Prefetch(s.w.time(), requested.Prompt)
 			s.w.tracef("%s makes %s prefetch %v: %q, error %v", s.name, server.id, requested, id, err)
@@ -147,7 +148,7 @@ func (s *session) startPrefetch(c *call, a *plan.Prefetch) {
 
 func (s *session) startPoll(c *call, a *plan.Poll) {
 	s.send(c, request{
-		to: s.w.server(a.Server.ID), timeout: servers.DefaultDeadline,
+		to: s.w.server(a.Server.ID), timeout: requestTimeout,
 		handle: func(p *process) func() {
 			result, known := p.cache.PollPrefetch(s.w.time(), a.ID)
 			if result.Completed {
@@ -208,7 +209,7 @@ func (s *session) sendDelete(c *call, a *plan.Delete, to directory.Server) {
 		s.w.after(extraDelay+time.Second, func() { s.w.lateDeletes-- })
 	}
 	s.send(c, request{
-		to: server, timeout: servers.DefaultDeadline, extraDelay: extraDelay,
+		to: server, timeout: requestTimeout, extraDelay: extraDelay,
 		handle: func(p *process) func() {
 			var deleted, skipped int
 			execute := func() { deleted, skipped = p.cache.Delete(s.w.time(), d.objects, d.tier, force) }

@@ -259,9 +259,7 @@ func (s *scenario) startMove(source *server) {
 		return
 	}
 	moveBack := func(directory.Job) {
-		if s.active {
-			s.operator.move(p, target, source, false, s.track(func(directory.Job) {}))
-		}
+		s.operator.move(p, target, source, false, s.track(func(directory.Job) {}))
 	}
 	done := func(directory.Job) {}
 	switch r.IntN(6) {
@@ -271,6 +269,9 @@ func (s *scenario) startMove(source *server) {
 		s.after(r.between(0, 4*time.Second), func() { moveBack(directory.Job{}) })
 	case 2, 3: // The second move may overtake a late delete of the first.
 		done = moveBack
+		if s.flaky && r.oneIn(2) {
+			source.deleteDelay = r.between(requestTimeout, maxRequestDelay)
+		}
 	case 4: // The target evicts the prompt, and the report is lost.
 		s.after(r.between(0, 4*time.Second), func() { s.evictSilently(target, p) })
 	}
