@@ -6,6 +6,7 @@ import json
 import os
 from typing import Any
 
+import document_restarts
 import document_routing
 import plot
 
@@ -103,36 +104,6 @@ The followers wait for the [election timeout](configuration.md#election-timeout)
 
 SHOWN = (*THREE_REPLICAS, *ONE_REPLICA, (*FAILOVER_ROW, "Failover time"))
 
-# Prefix of the hit rate rows in benchmarks.json, and the labels of their variants on the page.
-HAD = "prompt tokens that the chosen server had: "
-VARIANT_LABELS = {
-    "no restart": "No restart",
-    "a rolling restart": "Rolling restart",
-    "each server drained before": "Rolling restart with drain",
-    "drained before, and warmed after": "Rolling restart with drain and warm-up",
-}
-
-RESTARTS = """
-## Cache hit rate during a rolling restart
-
-The rolling restart benchmark replays the Mooncake trace while one MP server is restarted every 6 minutes and stays down for 30 s.
-The simulated MP servers have no L2, so a restarted server loses its whole cache.
-
-{notes}
-
-| Scenario | Token hit rate |
-|---|---|
-{rows}
-
-- The hit rate counts only chunks on the server that the router selects, not chunks that the server could load from a peer.
-- Each server's L1 has room for 20,000 chunks of 256 tokens, which is 625 GiB at 128 KiB per token.
-- Each simulated server transfers chunks to its peers at 100 Gbit/s.
-- The trace runs at 30x speed, but at 1x during drains and warm-ups, so that copies get a realistic amount of time.
-- The drains copied {copied} in total, and the longest took {longest}.
-
-Command: `make bench LEGS=restarts TRACE=FILE`
-"""
-COPIED, LONGEST = "copied for eight servers that were drained", "the longest drain"
 
 # Names of the rows of the vllm benchmark in benchmarks.json.
 VLLM_REQUESTS = "chat requests compared with POST /query"
@@ -228,7 +199,7 @@ def page(legs):
     if "vllm" in legs:
         sections.append(real_engines(legs["vllm"]))
     if "restarts" in legs:
-        sections.append(restarts(legs["restarts"]))
+        sections.append(document_restarts.restarts(legs["restarts"]))
     if FAILOVER_ROW in named:
         sections.append(FAILOVER.format(crash=value(named[FAILOVER_ROW]["ours"], "s"),
                                         freeze=value(named.get(FREEZE_ROW, {}).get("ours"), "s")))
@@ -243,19 +214,6 @@ def comparison(title: str, rows: tuple[tuple[str, str, str], ...], named: dict[t
     lines += ["| " + " | ".join([label, *figures(named[leg, what]), f"`make bench LEGS={leg}`"]) + " |"
               for leg, what, label in rows if (leg, what) in named]
     return "\n".join(lines) + "\n"
-
-
-def hit_rates(leg: dict[str, Any]) -> dict[str, float]:
-    """Returns the hit rate of each variant of a trace benchmark, by its label."""
-    rates = {row["what"].removeprefix(HAD): row["ours"] for row in leg["rows"] if row["what"].startswith(HAD)}
-    return {VARIANT_LABELS.get(variant, variant): rate for variant, rate in rates.items()}
-
-
-def restarts(leg):
-    """Returns the section about a rolling restart."""
-    found = {row["what"]: value(row["ours"], row["unit"]) for row in leg["rows"]}
-    return RESTARTS.format(rows="\n".join(f"| {scenario} | {rate:.1f}% |" for scenario, rate in hit_rates(leg).items()),
-                           copied=found[COPIED], longest=found[LONGEST], notes=" ".join(leg["notes"]))
 
 
 def ttft_row_name(setup: str, policy: str, statistic: str) -> str:

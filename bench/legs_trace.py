@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 from coordinators import Coordinators
-from document import COPIED, HAD, LONGEST, VARIANT_LABELS
+from document_restarts import METRICS, restart_row_name
 from document_routing import ESTIMATED, TRACE_RUNS, trace_row_name
 from legs import Leg, Row
 from processes import GaveUp, wait_until
@@ -68,37 +68,18 @@ def estimate(leg: Leg, path: str) -> Any:
 
 
 def restarts(leg: Leg) -> list[Row]:
-    """R4: the hit rate while all MP servers, which have no L2, are restarted one at a time."""
-    path = path_of_trace()
-    common = {"speed": SPEED, "servers": SERVERS, "capacity": 20_000, "memory_only": True, **trial_flags(leg, path)}
-    rolling = {"restart_every": f"{leg.part_of(360)}s"}
-    scenarios: dict[str, dict[str, object]] = {
-        "no restart": {"restart_every": "2h"},  # longer than the trace
-        "a rolling restart": {**rolling},
-        "each server drained before": {**rolling, "drain": True},
-        "drained before, and warmed after": {**rolling, "drain": True, "warm": True},
-    }
-    # Jobs run in real time and leave the machine almost idle. The longest scenario therefore runs on a second cluster,
-    # at the same time as the others.
-    *short, longest = scenarios
-    coordinators = Coordinators(leg.systems)
-    with coordinators.replicas(3) as first, coordinators.replicas(3) as second:
-        background = second.start_load(f"trace {path}", **common, **scenarios[longest])
-        try:
-            results = {name: first.load(f"trace {path}", **common, **scenarios[name])[0] for name in short}
-            results[longest] = background.figures()[0]
-        finally:
-            if background.running():
-                background.end()
-    leg.commands += [command.replace(path, "$TRACE") for command in first.commands + second.commands]
-    leg.notes.append("kvctrl runs as three replicas with the default prefix store settings.")
-    for name, result in results.items():
-        if name != "no restart" and (result["restarted"] < SERVERS or result["failed_jobs"]):
-            leg.notes.append(f"{VARIANT_LABELS[name]}: {result['restarted']} of {SERVERS} servers were restarted, "
-                             f"and {result['failed_jobs']} jobs failed.")
-    drained = results["each server drained before"]
-    return [*(Row("R4", HAD + name, "%", result["had_percent"]) for name, result in results.items()),
-            Row("R4", COPIED, "GB", drained["copied_bytes"] / 1e9), Row("R4", LONGEST, "s", drained["longest_copying_s"])]
+    """R4: the hit rate during a rolling restart and after a scale-out, in virtual time. RESTART_SEEDS sets the number of runs."""
+    path, seeds = os.path.abspath(path_of_trace()), int(os.environ.get("RESTART_SEEDS", 1))
+    figures = leg.go("./coordinator/internal/simulation", "Restart|ScaleOut", "-benchtime", f"{seeds}x", "-sim.requests", path)
+    leg.commands[-1] = leg.commands[-1].replace(path, "$TRACE")
+    leg.notes.append("Each scenario ran once." if seeds == 1 else f"Each figure is the mean of {seeds} runs.")
+    return restart_rows(figures)
+
+
+def restart_rows(figures: dict[str, dict[str, float]]) -> list[Row]:
+    """Returns one row for each metric of each Go benchmark."""
+    return [Row("R4", restart_row_name(name, metric), unit, results[metric])
+            for name, results in figures.items() for metric, unit in METRICS.items()]
 
 
 ALONE = {"trace": trace, "restarts": restarts}
