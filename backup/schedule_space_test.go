@@ -26,7 +26,7 @@ func scheduleOnVolume(t *testing.T, capacity *int64) (s *Schedule, files func() 
 	return &Schedule{
 		Dir: dir, DataDir: t.TempDir(), Every: time.Hour, Keep: 24, Logger: hclog.NewNullLogger(),
 		Node: &fakeSource{snapshot: goldenSnapshot(t), clusterID: "c"},
-		free: func() int64 { return *capacity - int64(len(files()))*fileCost },
+		free: new(func() int64 { return *capacity - int64(len(files()))*fileCost }),
 	}, files
 }
 

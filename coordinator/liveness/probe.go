@@ -25,10 +25,17 @@ const (
 	probeWindow = 5 * time.Second
 )
 
+// SetProbe sets a function that reports whether a server responds on its HTTP port. A server that has timed out stays
+// registered while it does, for up to three times Options.Timeout. Without a probe, it expires at once. Call SetProbe
+// before the tracker's leader task starts.
+func (t *Tracker) SetProbe(responds func(context.Context, directory.Server) bool) {
+	t.responds = responds
+}
+
 // findExpired returns the servers that have timed out and fail a probe, and the streams that have stalled.
 func (t *Tracker) findExpired(ctx context.Context) ([]directory.Server, []directory.Reporter) {
 	timedOut, stalledStreams := t.checkTimeouts(t.opts.Timeout)
-	if len(timedOut) == 0 || t.opts.Probe == nil {
+	if len(timedOut) == 0 || t.responds == nil {
 		return timedOut, stalledStreams
 	}
 	expires := map[uint64]bool{} // by registration ID
@@ -63,7 +70,7 @@ func (t *Tracker) probe(ctx context.Context, servers []directory.Server) (failed
 			if time.Since(started) < probeWindow {
 				probeCtx, cancel := context.WithTimeout(ctx, probeTimeout)
 				defer cancel()
-				hasResponded[i] = t.opts.Probe(probeCtx, server)
+				hasResponded[i] = t.responds(probeCtx, server)
 				hasFailed[i] = !hasResponded[i] && ctx.Err() == nil
 			}
 			return nil

@@ -16,7 +16,7 @@ import (
 func newProbingFleet(t *testing.T, probe func(context.Context, directory.Server) bool) *fleet {
 	f := newFleet(t)
 	for _, n := range f.nodes {
-		n.opts.Probe = probe
+		n.SetProbe(probe)
 	}
 	return f
 }

@@ -49,9 +49,6 @@ type Options struct {
 	// CheckInterval is how often the leader checks for servers that have timed out. If it is not positive, servers
 	// never expire.
 	CheckInterval time.Duration
-	// Probe reports whether a server responds on its HTTP port. A server that has timed out stays registered while it
-	// does, for up to three times Timeout. If Probe is nil, the server expires at once.
-	Probe func(context.Context, directory.Server) bool
 	// Logger receives log messages. By default, they are discarded.
 	Logger hclog.Logger
 }
@@ -60,6 +57,8 @@ type Options struct {
 //
 // Concurrency: any goroutine may call the methods.
 type Tracker struct {
+	// responds is the function of SetProbe, or nil.
+	responds func(context.Context, directory.Server) bool
 	// Checks counts the leader's checks for servers that have timed out.
 	Checks loopstats.Loop
 

@@ -11,7 +11,7 @@ import (
 // probeTransport opens a new connection for each probe, ignores HTTP_PROXY and follows no redirect.
 var probeTransport = &http.Transport{DisableKeepAlives: true, MaxResponseHeaderBytes: 64 << 10}
 
-// isServerHealthy implements liveness.Options.Probe with LMCache's GET /healthcheck, which needs no API key. Only
+// isServerHealthy is the liveness probe. It uses LMCache's GET /healthcheck, which needs no API key. Only
 // status 200 counts, because a sidecar proxy responds with an error status in place of a dead server.
 func isServerHealthy(ctx context.Context, server directory.Server) bool {
 	if server.Unverified() || loopback.IsRemote(server.Annotations().From, server.IP) {

@@ -298,8 +298,9 @@ func (p *process) addCoordinator() error {
 	c := p.Coordinator
 	tracker := liveness.New(liveness.Options{
 		Log: p.node, Leader: p.node, Directory: p.directory, Timeout: c.Timeout, CheckInterval: c.CheckInterval,
-		Probe: isServerHealthy, Logger: p.log.Named("liveness"),
+		Logger: p.log.Named("liveness"),
 	})
+	tracker.SetProbe(isServerHealthy)
 	events := outbox.New(outbox.Options{
 		Log: p.node, Directory: p.directory, TokenMemory: c.TokenMemory, Logger: p.log.Named("outbox"),
 	})
