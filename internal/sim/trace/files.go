@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 )
 
 const logPattern = "lookup_hashes_*.jsonl*"
@@ -100,19 +99,20 @@ func findLogs(dir string) ([]file, error) {
 		return nil, err
 	}
 	var logs []file
-	previousStem := ""
+	compressedCopies := map[string]bool{}
 	for _, entry := range entries {
-		// While a file is being compressed, it exists under two names. The original sorts first.
-		stem, _, _ := strings.Cut(entry.Name(), ".jsonl")
-		if !isLogName(entry.Name()) || stem == previousStem {
+		if !isLogName(entry.Name()) || compressedCopies[entry.Name()] {
 			continue
+		}
+		// While a file is being compressed, it exists under two names. The original sorts first.
+		for _, extension := range []string{".gz", ".zst", ".bz2"} {
+			compressedCopies[entry.Name()+extension] = true
 		}
 		path := filepath.Join(dir, entry.Name())
 		info, err := os.Stat(path)
 		if err != nil {
 			return nil, err
 		}
-		previousStem = stem
 		logs = append(logs, file{path: path, info: info, server: dir, inDirectory: true})
 	}
 	if len(logs) == 0 && len(entries) > 0 {

@@ -90,3 +90,22 @@ func TestReadFiles_RejectsWithTheCause(t *testing.T) {
 		}
 	}
 }
+
+func TestReadFiles_SkipsOnlyCompressedCopies(t *testing.T) {
+	inTree(t, map[string]string{
+		"a/lookup_hashes_1.jsonl":       lookup(3, "m", "0xa"),
+		"a/lookup_hashes_1.jsonl.1":     lookup(2, "m", "0xb"),
+		"a/lookup_hashes_1.jsonl.1.zst": "not finished",
+		"a/lookup_hashes_1.jsonl.2.gz":  gzipped(lookup(1, "m", "0xc")),
+		"a/lookup_hashes_1.jsonl-old":   lookup(0, "m", "0xd"),
+		"a/lookup_hashes_1.jsonl.bz2":   "not finished",
+		"a/lookup_hashes_1.jsonl.gz":    "not finished",
+	})
+	trace, err := ReadFiles(t.Context(), []string{"a"}, Format{}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if len(trace.Requests) != 4 {
+		t.Errorf("got %d requests, want 4", len(trace.Requests))
+	}
+}
