@@ -2,7 +2,6 @@ package main
 
 import (
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 	"time"
@@ -28,18 +27,16 @@ func newBenchTrace() *cobra.Command {
 			"POST /query, and reports the token hit rate. For comparison, it runs the policies of kvctrld estimate " +
 			"on a model of the same fleet: the same router with perfect knowledge, round robin, session affinity, " +
 			"and the router's own history with one replica, with restarts and with three replicas.\n\n" +
-			"Without --addr or KVCTRL_ADDR, the command starts a temporary replica of its own.\n\n" +
-			"FILE is anything that kvctrld estimate reads. If its block size or time unit is ambiguous, set " +
-			"--block-size or --time-unit.\n\n" +
+			"Without --addr or --pid, the command starts a temporary replica of its own. It ignores KVCTRL_ADDR, " +
+			"so that it never registers simulated servers with a production cluster by accident.\n\n" +
+			"FILE is a request trace, or a lookup log with a chunk size of 256. If a trace's block size or time " +
+			"unit is ambiguous, set --block-size or --time-unit.\n\n" +
 			"With --restart-every, only POST /query is measured, during a rolling restart of the MP servers. --drain " +
 			"and --warm drain each server before its restart and warm it afterwards. The trace runs in real time " +
 			"during drains and warm-ups.",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if !cmd.Flags().Changed("addr") {
-				b.addrs = parseList(os.Getenv("KVCTRL_ADDR"))
-				if len(b.addrs) == 0 && len(b.pids) > 0 { // These are the processes of a cluster that is running.
-					b.addrs = []string{"http://127.0.0.1:9300"}
-				}
+			if !cmd.Flags().Changed("addr") && len(b.pids) > 0 { // These are the processes of a running cluster.
+				b.addrs = []string{"http://127.0.0.1:9300"}
 			}
 			ownReplica := len(b.addrs) == 0 && !cmd.Flags().Changed("addr")
 			var addrErr error
@@ -54,6 +51,9 @@ func newBenchTrace() *cobra.Command {
 			recorded, err := input.read(cmd.Context(), args, progress.stage("reading"))
 			if err != nil {
 				return err
+			}
+			if err := replay.CheckTrace(recorded); err != nil {
+				return usageErrorf("%w", err)
 			}
 			progress.clear()
 			replayAt := func(addrs []string) error {
@@ -79,7 +79,7 @@ func newBenchTrace() *cobra.Command {
 	}
 	f := cmd.Flags()
 	f.StringSliceVar(&b.addrs, "addr", nil,
-		"comma-separated REST URLs of all replicas (env KVCTRL_ADDR; default: start a temporary replica)")
+		"comma-separated REST URLs of all replicas (default: a temporary replica, or http://127.0.0.1:9300 with --pid)")
 	f.IntSliceVar(&b.pids, "pid", nil,
 		"comma-separated process IDs of local replicas; the output includes the CPU time that these processes use "+
 			"per request")
@@ -90,9 +90,10 @@ func newBenchTrace() *cobra.Command {
 		"L1 capacity of each server, in chunks of 256 tokens; L2 holds four times as many")
 	f.Float64Var(&benchmark.PrefillSpeed, "compute", 20_000, "prefill speed of each engine, in tokens per second")
 	f.Float64Var(&benchmark.ReplaySpeed, "speed", 20, "replay speed, as a multiple of real time")
-	f.IntVar(&benchmark.Routers, "routers", 1, "number of router replicas, which receive requests at random")
+	f.IntVar(&benchmark.Routers, "routers", 1,
+		"number of router replicas; they share their load estimates, so this affects only the baselines")
 	f.IntVar(&benchmark.RouterRestarts, "restarts", 0,
-		"number of router restarts during the trace; each restart clears the router's routing history")
+		"number of router restarts during the trace; each restart clears the router's history and load estimates")
 	f.DurationVar(&benchmark.Rollout.Interval, "restart-every", 0,
 		"interval between MP server restarts, in trace time; the servers restart one at a time, as in a rollout")
 	f.BoolVar(&benchmark.Rollout.Drain, "drain", false, "with --restart-every, drain each server before its restart")

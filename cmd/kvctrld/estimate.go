@@ -58,10 +58,11 @@ func newEstimate() *cobra.Command {
 		},
 	}
 	f := cmd.Flags()
-	f.IntVar(&options.Servers, "servers", 0, "number of MP servers (default: the number of logs, or 8 for a trace)")
+	f.IntVar(&options.Servers, "servers", 0,
+		"number of MP servers (default: as many as wrote logs at the same time, or 8 for a trace)")
 	f.IntVar(&options.Routers, "routers", 1, "number of router replicas, which receive requests at random")
 	f.DurationVar(&options.RouterRestartInterval, "router-restart-every", 0,
-		"interval at which the router replicas restart and lose their history (default: never)")
+		"interval at which the router replicas restart and lose their history and load estimates (default: never)")
 	f.BoolVar(&options.P2P, "p2p", false, "the MP servers load missing chunks from each other")
 	f.Int64Var(&options.CapacityBytes, "capacity", 0, "configured cache of one server, such as 60GiB")
 	f.IntVar(&capacityTokens, "capacity-tokens", 0, fmt.Sprintf(

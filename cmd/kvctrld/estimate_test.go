@@ -3,8 +3,11 @@ package main
 import (
 	"encoding/json"
 	"encoding/xml"
+	"fmt"
 	"math"
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"slices"
@@ -87,7 +90,11 @@ func TestEstimate_RejectsInvalidOptions(t *testing.T) {
 }
 
 func TestBenchTrace_StartsItsOwnReplicaAndAgreesWithEstimate(t *testing.T) {
-	t.Setenv("KVCTRL_ADDR", "")
+	production := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		t.Errorf("got %s %s at KVCTRL_ADDR, want no requests", r.Method, r.URL)
+	}))
+	defer production.Close()
+	t.Setenv("KVCTRL_ADDR", production.URL)
 	path := writeTrace(t, tracetest.Options{Requests: 100, Active: 20})
 	fleet := []string{path, "--servers", "3", "--routers", "2", "--compute", "20000"}
 	estimated := runForJSON[estimateOutput](t, append([]string{"estimate", "--capacity-tokens", "15360"}, fleet...)...)
@@ -116,8 +123,59 @@ func TestBenchTrace_FailsAtOnceIfTheClusterIsUnreachable(t *testing.T) {
 	listener.Close()
 	addr, path := listener.Addr().String(), writeTrace(t, tracetest.Options{Requests: 20, Active: 2})
 	checkExit(t, exitFailed, addr, "bench", "trace", path, "--addr", addr)
-	t.Setenv("KVCTRL_ADDR", addr)
-	checkExit(t, exitFailed, addr, "bench", "trace", path)
+}
+
+// writeLog writes a lookup log with a request in every even or odd second from start up to end. The prompts have one
+// chunk each, and repeat after 40 seconds.
+func writeLog(t *testing.T, chunkSize, start, end, parity int) string {
+	var log strings.Builder
+	for second := start + parity; second < end; second += 2 {
+		fmt.Fprintf(&log, `{"timestamp": %d, "request_id": "r%[1]d", "model_name": "m", "chunk_size": %d, `+
+			`"seq_len": %[2]d, "chunk_hashes": ["0x%x"]}`+"\n", 1_790_000_000+second, chunkSize, second%40)
+	}
+	dir := t.TempDir()
+	if err := os.WriteFile(filepath.Join(dir, "lookup_hashes_1.jsonl"), []byte(log.String()), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}
+
+// The prompts would fit into four caches, but only two servers ever ran at the same time.
+func TestEstimate_DoesNotCountReplacedServersAsExtraCapacity(t *testing.T) {
+	args := []string{
+		"estimate", "--capacity-tokens", "4096", "--routers", "3", writeLog(t, 256, 0, 400, 0),
+		writeLog(t, 256, 0, 400, 1), writeLog(t, 256, 400, 800, 0), writeLog(t, 256, 400, 800, 1),
+	}
+	type output struct {
+		Servers int
+		Notes   []string
+		Verdict struct{ Improves bool }
+	}
+	const note = "2 of the 4 logged servers ran at the same time"
+	got := runForJSON[output](t, args...)
+	if got.Servers != 2 || got.Verdict.Improves || !strings.Contains(fmt.Sprint(got.Notes), note) {
+		t.Errorf("got %+v, want two servers, no gain and the note %q", got, note)
+	}
+	got = runForJSON[output](t, append(args, "--servers", "4")...)
+	if got.Servers != 4 || !got.Verdict.Improves || !strings.Contains(fmt.Sprint(got.Notes), "size was 2 and not 4") {
+		t.Errorf("--servers 4: got %+v, want four servers, a gain and a note about the logged fleet", got)
+	}
+}
+
+func TestBenchTrace_RejectsOtherChunkSizes(t *testing.T) {
+	for _, size := range []int{16, 512} {
+		checkExit(t, exitConfig, fmt.Sprintf("chunks of %d tokens", size), "bench", "trace", writeLog(t, size, 0, 9, 0))
+	}
+}
+
+// The engines are so slow that only a router that has forgotten its load estimates uses one of them for everything.
+func TestBenchTrace_RestartsTheLiveRouter(t *testing.T) {
+	rows := runForJSON[[]struct {
+		Busiest float64 `json:"busiest_percent"`
+	}](t, "bench", "trace", writeLog(t, 256, 0, 8, 0), "--servers", "2", "--compute", "1", "--restarts", "3")
+	if rows[0].Busiest != 100 || rows[1].Busiest != 100 {
+		t.Errorf("got the rows %+v, want all requests on one server, both live and in the model", rows)
+	}
 }
 
 // testdata/lookup-logs/README.md has the counters of the servers that wrote the logs.

@@ -36,7 +36,7 @@ var curveFactors = []float64{0.125, 0.25, 0.5, 1, 2, 4}
 
 // Options describe the fleet. The messages of Validate name the flags of kvctrld estimate.
 type Options struct {
-	Servers               int // 0 for the number of logs
+	Servers               int // 0 to derive it from the logs
 	Routers               int
 	RouterRestartInterval time.Duration
 	P2P                   bool
@@ -105,7 +105,8 @@ type Report struct {
 	Verdict    Verdict      `json:"verdict"`
 	Notes      []string     `json:"notes"`
 
-	isLoggedFleet bool // the servers are those that wrote the logs, so Observed is comparable with the other policies
+	isLoggedFleet bool // the fleet is as large as the logged one, so Observed is comparable with the other policies
+	fleetChanged  bool // servers were replaced, added or removed while the logs were written
 }
 
 // Setup is how the routers and servers are run.
@@ -153,7 +154,7 @@ type runKey struct {
 func New(t *trace.Trace, o Options) (*Estimate, error) {
 	report := &Report{
 		Requests: len(t.Requests), Tokens: t.Tokens(), Models: len(t.Models), DurationSeconds: t.Duration().Seconds(),
-		Servers:  cmp.Or(o.Servers, len(t.Servers), DefaultServers),
+		Servers:  cmp.Or(o.Servers, t.ConcurrentServers(), DefaultServers),
 		Setup:    Setup{Routers: o.Routers, RouterRestartSeconds: o.RouterRestartInterval.Seconds(), P2P: o.P2P},
 		Capacity: Capacity{Bytes: o.CapacityBytes, Tokens: o.CapacityTokens},
 		Policies: []routing.Policy{routing.RoundRobin, routing.SessionAffinity, routing.RouterHistory, routing.KVCtrl,
@@ -168,10 +169,7 @@ func New(t *trace.Trace, o Options) (*Estimate, error) {
 	}
 	if len(t.Servers) > 0 {
 		report.Policies = slices.Insert(report.Policies, 0, routing.Observed)
-		if report.isLoggedFleet = report.Servers == len(t.Servers); !report.isLoggedFleet {
-			report.notef("observed is the result of the %d servers that wrote the logs, not of %d",
-				len(t.Servers), report.Servers)
-		}
+		report.compareWithLoggedFleet(t)
 	} else if o.Servers == 0 {
 		report.notef("a fleet of %d servers is assumed; set --servers", DefaultServers)
 	}
@@ -201,6 +199,23 @@ func New(t *trace.Trace, o Options) (*Estimate, error) {
 
 func (r *Report) notef(format string, args ...any) {
 	r.Notes = append(r.Notes, fmt.Sprintf(format, args...))
+}
+
+// compareWithLoggedFleet notes how the modeled fleet differs from the servers that wrote the logs.
+func (r *Report) compareWithLoggedFleet(t *trace.Trace) {
+	concurrent := t.ConcurrentServers()
+	r.isLoggedFleet, r.fleetChanged = r.Servers == concurrent, concurrent < len(t.Servers)
+	if r.fleetChanged {
+		r.notef("on average, %d of the %d logged servers ran at the same time; if that is wrong, set --servers",
+			concurrent, len(t.Servers))
+		r.notef("only observed includes the misses from replacing, adding or removing servers")
+	}
+	if !r.isLoggedFleet {
+		r.notef("observed is the result of the logged fleet, whose size was %d and not %d", concurrent, r.Servers)
+	}
+	if len(t.Models) > 1 && r.Servers != len(t.Servers) {
+		r.notef("every server is assumed to serve every model; otherwise, estimate each model's logs separately")
+	}
 }
 
 // cacheSize resolves the size of a server's cache, and records it in the report.
@@ -285,6 +300,8 @@ func newRunKey(policy routing.Policy, setup Setup, capacity int64) runKey {
 	case routing.Unlimited:
 		return runKey{policy: policy}
 	case routing.RouterHistory:
+	case routing.KVCtrl:
+		setup.Routers = 0
 	case routing.RoundRobin:
 		setup.RouterRestartSeconds = 0
 	default:

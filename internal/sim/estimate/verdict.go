@@ -60,7 +60,7 @@ func (r *Report) judge() Verdict {
 	default:
 		say("%s: it reaches %s, and %s reaches %s.",
 			no, Percent(rates[routing.KVCtrl]), baseline, Percent(rates[v.Baseline]))
-		if r.isLoggedFleet && rates[routing.RouterHistory]-observed >= minGain {
+		if r.isLoggedFleet && !r.fleetChanged && rates[routing.RouterHistory]-observed >= minGain {
 			say("Such a router would improve on your current %s, and does not need kvctrl.", Percent(observed))
 		}
 		for _, other := range r.Variations {

@@ -60,6 +60,17 @@ func (b *Benchmark) Validate() error {
 	return nil
 }
 
+// CheckTrace returns an error if the simulated servers cannot replay a trace, because it has another chunk size.
+func CheckTrace(t *trace.Trace) error {
+	for _, model := range t.Models {
+		if model.ChunkSize != trace.DefaultChunkSize {
+			return fmt.Errorf("model %q has chunks of %d tokens, but bench trace supports only %d; "+
+				"use kvctrld estimate instead", model.Name, model.ChunkSize, trace.DefaultChunkSize)
+		}
+	}
+	return nil
+}
+
 // Baseline is the result of a policy in the model of package routing.
 type Baseline struct {
 	*routing.Result
@@ -144,7 +155,7 @@ func (b *Benchmark) RunQuery(
 		err = errors.Join(err, fleet.Stop(), client.removeServers(ctx, fleet))
 	}()
 	start := clock.Now()
-	scenario := b.scenario(t, Baseline{Policy: routing.KVCtrl, Routers: b.Routers})
+	scenario := b.scenario(t, Baseline{Policy: routing.KVCtrl, Routers: b.Routers, RouterRestarts: b.RouterRestarts})
 	index, routed := &Query{Client: client, Model: model}, 0
 	result, err = fleet.Replay(ctx, t, scenario, index, func(arrival time.Duration) error {
 		progress(float64(routed) / float64(len(t.Requests)))

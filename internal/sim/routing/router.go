@@ -33,8 +33,9 @@ const (
 // so that a conversation stays on its server.
 const workWeight = 0.05
 
-// Router is all replicas of a router. They share their view of the load, as routers do that read the engines' metrics,
-// so RouterHistory and KVCtrl differ only in what they know about the caches.
+// Router is all replicas of a router. They share their estimate of the load, so RouterHistory and KVCtrl differ only in
+// what they know about the caches, and the number of replicas does not affect KVCtrl. A restart clears the estimate
+// and the histories.
 //
 // Concurrency: one goroutine at a time.
 type Router struct {
@@ -110,6 +111,7 @@ func newPools(t *trace.Trace, s Scenario) []*pool {
 // Route returns the server for the next request, whose prompt consists of path. For KVCtrl, cached has the length of
 // the prefix that each server holds.
 func (r *Router) Route(request *trace.Request, path []trace.Segment, cached []int32) int {
+	r.restartIfDue(request.Arrival)
 	pool := r.pools[request.Model]
 	switch r.scenario.Policy {
 	case Observed:
@@ -123,7 +125,6 @@ func (r *Router) Route(request *trace.Request, path []trace.Segment, cached []in
 		hash.Seed(uint64(request.Session), 0)
 		return pool.servers[hash.Uint64()%uint64(len(pool.servers))]
 	case RouterHistory:
-		r.restartIfDue(request.Arrival)
 		history := r.histories[r.random.IntN(r.scenario.Routers)]
 		history.match(path, r.remembered)
 		server := r.cheapest(request, pool.servers, r.remembered)
@@ -138,6 +139,7 @@ func (r *Router) Route(request *trace.Request, path []trace.Segment, cached []in
 func (r *Router) restartIfDue(now time.Duration) {
 	if interval := r.scenario.RouterRestartInterval; interval > 0 && now >= r.nextRestart {
 		r.nextRestart = now.Truncate(interval) + interval
+		clear(r.load)
 		for _, history := range r.histories {
 			history.clear()
 		}

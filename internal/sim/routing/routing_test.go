@@ -151,3 +151,20 @@ func TestRouter_SendsAModelOnlyToServersThatLoggedIt(t *testing.T) {
 		}
 	}
 }
+
+func TestRouter_ForgetsTheLoadWhenItRestarts(t *testing.T) {
+	requests := mustRead(t, `{"timestamp":0,"input_length":1024,"hash_ids":[1,2]}
+		{"timestamp":2000,"input_length":1024,"hash_ids":[3,4]}`)
+	for _, policy := range []Policy{RouterHistory, KVCtrl} {
+		// The first server is still busy when the second request arrives, but a restarted router does not know that.
+		for interval, want := range map[time.Duration]string{0: "[1024 1024]", time.Second: "[2048 0]"} {
+			result := mustRun(t, requests, Scenario{
+				Policy: policy, Servers: 2, Cache: CacheSize{Capacity: 1 << 20, Watermark: 1}, PrefillSpeed: 100,
+				RouterRestartInterval: interval,
+			})
+			if got := fmt.Sprint(result.Routed); got != want {
+				t.Errorf("%s, restart interval %s: got the routed tokens %s, want %s", policy, interval, got, want)
+			}
+		}
+	}
+}

@@ -371,6 +371,7 @@ func (r *reader) finish() (*Trace, error) {
 	}
 	t.nodes = r.tree.compact(t.Requests)
 	t.numberSessions(int(r.sessionIDs))
+	t.findLifetimes()
 
 	if share := float64(r.repeats) / float64(len(r.rows)); share >= 0.01 {
 		t.Notes = append(t.Notes, fmt.Sprintf("%.0f%% of the lookups repeat an earlier request, which inflates the "+

@@ -7,9 +7,10 @@
 //   - files.go, text.go, scanner.go: finding the files, decompressing them, and splitting them into JSON objects
 //   - record.go, read.go: the supported formats
 //   - detect.go, turns.go: what a trace does not state: its block size, its time unit and its conversations
+//   - lifetime.go: what logs do not state: which servers ran at the same time
 //   - tree.go: the prefix tree
 //
-// Callers: kvctrld estimate and kvctrld bench trace, through the packages estimate, model and replay.
+// Callers: kvctrld estimate and kvctrld bench trace, through the packages estimate, routing and replay.
 package trace
 
 import (
@@ -27,7 +28,8 @@ type Trace struct {
 	// Notes tell the user what was skipped or assumed.
 	Notes []string
 
-	nodes []node
+	nodes     []node
+	lifetimes []lifetime // by server
 }
 
 // Request is one request of a trace.
