@@ -4,12 +4,12 @@ from typing import Any
 
 # The runs of kvctrld bench trace on the page, by policy, router replicas and router restarts.
 TRACE_RUNS = {
-    ("kvctrl", 1, 3): "kvctrl, 3 router restarts",
-    ("session_affinity", 1, 3): "Session affinity",
+    ("kvctrl", 1, 0): "kvctrl",
+    ("session_affinity", 1, 0): "Session affinity",
     ("router_history", 1, 0): "Router's own history",
     ("router_history", 1, 3): "Own history, 3 router restarts",
     ("router_history", 3, 0): "Own history, 3 router replicas",
-    ("round_robin", 1, 3): "Round robin",
+    ("round_robin", 1, 0): "Round robin",
 }
 ESTIMATED = "estimated hit rate: "
 
@@ -17,7 +17,7 @@ TRACE = """
 ## Cache hit rate by routing policy
 
 A router sends one hour of real requests ([Mooncake](https://github.com/kvcache-ai/Mooncake)'s conversation trace) to eight
-servers, each of which caches 4.1 million tokens. In the first row, it asks three live replicas. {notes}
+servers, each of which caches 4.1 million tokens. In the first row, one router that never restarts asks three live replicas. {notes}
 The other rows use the [model of `kvctrld estimate`](reference/estimate.md#the-model).
 
 ![Token hit rate by routing policy, as in the table below](routing.svg)
@@ -29,7 +29,9 @@ The other rows use the [model of `kvctrld estimate`](reference/estimate.md#the-m
 A single router that never restarts does not need kvctrl. Session affinity has the best hit rate, and pays for it with longer
 waits, because it ignores load. Its conversations are inferred from the prefixes, since the trace has no session IDs.
 
-For the first row, `kvctrld estimate` predicts {kvctrl:.1f}%, with any number of router replicas and restarts. It also finds that no policy can
+For the first row, `kvctrld estimate` predicts {kvctrl:.1f}%, or {restarted:.1f}% if the router restarts every 15 minutes. The model's
+router replicas share their load estimates, so their number does not change these figures; the next section measures
+real replicas. The model also finds that no policy can
 exceed {unlimited:.1f}%, and that with P2P between the servers even round robin reaches {p2p:.1f}%.
 
 Command: `make bench LEGS=trace TRACE=FILE`
@@ -101,6 +103,7 @@ def trace_section(leg: dict[str, Any]) -> str:
         label, *(found[trace_row_name(label, figure)] for figure in ("hit rate", "load imbalance", "p90 wait")))
         for label in TRACE_RUNS.values()]
     return TRACE.format(notes=" ".join(leg["notes"]), rows="\n".join(rows), kvctrl=found[ESTIMATED + "kvctrl"],
+                        restarted=found[ESTIMATED + "kvctrl with router restarts"],
                         unlimited=found[ESTIMATED + "unlimited"], p2p=found[ESTIMATED + "round_robin with P2P"])
 
 

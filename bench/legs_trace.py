@@ -34,7 +34,7 @@ def trace(leg):
     """R3: how much of the prompts the chosen server had, beside the policies that need no kvctrl."""
     path = path_of_trace()
     with Coordinators(leg.systems).replicas(3) as system:
-        load = system.start_load(f"trace {path}", speed=SPEED, servers=SERVERS, restarts=3, **trial_flags(leg, path))
+        load = system.start_load(f"trace {path}", speed=SPEED, servers=SERVERS, **trial_flags(leg, path))
         first = system.controllers[0].endpoint
         wait_until("the servers are registered", lambda: len(first.request("GET", "/instances")[1]["instances"]) == SERVERS, 600)
         time.sleep(leg.part_of(40))
@@ -50,12 +50,15 @@ def trace(leg):
     rows[0].want, rows[0].reached = "95 % of perfect knowledge", asked["perfect_percent"] >= 95
     estimated = estimate(leg, path)
     with_p2p = next(variation for variation in estimated["variations"] if variation["p2p"])
+    # A trial run is too short for a restart, so its report has no such variation.
+    with_restarts = next((variation for variation in estimated["variations"] if variation["router_restart_seconds"]), estimated)
     error = max(abs(100 * estimated["hit_rates"][policy] - way["had_percent"])
                 for (policy, routers, restarts), way in runs.items()
                 if policy in estimated["hit_rates"] and (policy != "router_history" or (routers, restarts) == (1, 0)))
     return [*rows, Row.most("R3", "requests for which no replica answered", "", asked["blind"], 0),
             *(Row("R3", ESTIMATED + policy, "%", 100 * rate) for policy, rate in estimated["hit_rates"].items()),
             Row("R3", ESTIMATED + "round_robin with P2P", "%", 100 * with_p2p["hit_rates"]["round_robin"]),
+            Row("R3", ESTIMATED + "kvctrl with router restarts", "%", 100 * with_restarts["hit_rates"]["kvctrl"]),
             Row.most("R3", "largest difference between estimate and bench trace", "points", error, 2)]
 
 
