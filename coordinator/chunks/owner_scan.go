@@ -17,7 +17,7 @@ type Scope struct {
 	NowMinute, WindowMinutes int64
 	// Pinned, if not nil, names chunks that the scan covers however long they have been idle. It runs under the table's
 	// lock, and must not keep the hash.
-	Pinned func(model, salt string, hash []byte) bool
+	Pinned func(space Space, hash []byte) bool
 }
 
 // Trust describes how far a scan may rely on the copies of one server.
@@ -123,7 +123,7 @@ func (s *ownerScan) isPinned(rowNum uint32, row *rows.Row) bool {
 	}
 	family := &s.table.families.entries[row.Family].key
 	s.hash = s.table.appendHash(s.hash[:0], row, s.table.longHashes[rowNum])
-	return s.scope.Pinned(family.Model, family.Salt, s.hash)
+	return s.scope.Pinned(Space{Model: family.Model, Salt: family.Salt, Tags: family.Tags}, s.hash)
 }
 
 // groupByOwner sets s.rowOwners, and each owner's ranks and sizes, from the visible records of a new current row.

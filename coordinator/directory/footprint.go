@@ -51,9 +51,9 @@ func (d *Directory) Scope(now registry.Micros, window time.Duration) chunks.Scop
 	return scope
 }
 
-// pinnedChunks returns a predicate for the chunks that have a pin or a lease now, or nil if there are none. It ignores
-// ranks and tags, so it errs on the side of including a chunk.
-func (d *Directory) pinnedChunks() func(model, salt string, hash []byte) bool {
+// pinnedChunks returns a predicate for the chunks that have a pin or a lease now, or nil if there are none. It errs on
+// the side of including a chunk: it ignores ranks, and compares tags only for indexed leases.
+func (d *Directory) pinnedChunks() func(space chunks.Space, hash []byte) bool {
 	type pinnedChunk struct{ model, salt, hash string }
 	pinned := map[pinnedChunk]bool{}
 	for chunk := range captureMap(d, &d.pinTable.chunks).each() {
@@ -62,10 +62,13 @@ func (d *Directory) pinnedChunks() func(model, salt string, hash []byte) bool {
 	for pin := range captureMap(d, &d.legacyPins).each() {
 		pinned[pinnedChunk{pin.Model, pin.Salt, string(pin.Hash)}] = true
 	}
-	if len(pinned) == 0 {
+	leases := d.viewLeases() // last, because the upgrade to level 5 moves leases out of pinTable.chunks
+	if len(pinned) == 0 && len(leases) == 0 {
 		return nil
 	}
-	return func(model, salt string, hash []byte) bool { return pinned[pinnedChunk{model, salt, string(hash)}] }
+	return func(space chunks.Space, hash []byte) bool {
+		return pinned[pinnedChunk{space.Model, space.Salt, string(hash)}] || leases.contains(space, hash)
+	}
 }
 
 // windowInMinutes converts a time window that ends at now to the resolution of the table of placements: the Unix minute

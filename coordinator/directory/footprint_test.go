@@ -1,6 +1,7 @@
 package directory
 
 import (
+	"sync"
 	"testing"
 	"time"
 
@@ -70,6 +71,52 @@ func TestFootprints_CountsOnlyConfirmedCopies(t *testing.T) {
 			if got := d.Footprints(0, time.Hour)["a"][0].Only; got != want {
 				t.Errorf("%+v, %s: got %d unique bytes, want %d", otherCopy, name, got, want)
 			}
+		}
+	}
+}
+
+func TestScope_IncludesIndexedLeases(t *testing.T) {
+	space := func(salt string, tags map[string]string) chunks.Space {
+		return chunks.Space{Model: "m", Salt: salt, Tags: chunks.NewTags(tags)}
+	}
+	d := &Directory{}
+	d.BindChunkSize(1)
+	turn := func(last byte) {
+		result := d.ApplyPin(&PinRequest{
+			Request: d.PinRevision(), Revision: d.PinRevision(), Level5: true, Replace: true, ID: "s", Until: 100,
+			Scope: PinScope{Space: space("t", nil), World: 8}, Prompt: PromptDigest{last},
+			ChunkSize: 1, Width: 1, Payload: PinPayload{Inline: []byte{'a', last}},
+		})
+		if result.Status != PinOK {
+			t.Errorf("turn %d: got status %d, want %d", last, result.Status, PinOK)
+		}
+	}
+	turn(0)
+	pinned := d.Scope(0, 0).Pinned
+	if pinned == nil {
+		t.Fatal("the scope has no pinned chunks")
+	}
+
+	var turns sync.WaitGroup // The lease moves during the scan.
+	defer turns.Wait()
+	turns.Go(func() {
+		for last := range byte(50) {
+			turn(last)
+		}
+	})
+	for name, test := range map[string]struct {
+		space chunks.Space
+		hash  string
+		want  bool
+	}{
+		"leased chunk":   {space("t", nil), "a", true},
+		"any revision":   {space("t", map[string]string{"revision": "2"}), "a", true},
+		"another chunk":  {space("t", nil), "b", false},
+		"another tenant": {space("u", nil), "a", false},
+		"another tag":    {space("t", map[string]string{"lora": "x"}), "a", false},
+	} {
+		if got := pinned(test.space, []byte(test.hash)); got != test.want {
+			t.Errorf("%s: got %t, want %t", name, got, test.want)
 		}
 	}
 }

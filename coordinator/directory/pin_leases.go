@@ -6,6 +6,8 @@ import (
 	"slices"
 
 	"github.com/zeebo/xxh3"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
 // This file indexes the chunks of leases from format level 5 on. Agents lease millions of chunks, so the index has no
@@ -49,6 +51,48 @@ func (t *pinTable) leasesOf(scope *PinScope) leasedChunks {
 		return use.leased
 	}
 	return nil
+}
+
+// leaseView gives scans of the table of placements access to the lease indexes. A scan holds that table's lock, so it
+// must not take Directory.mu, and the indexes are too large to copy. The set of scopes is fixed when the view is
+// created, but their chunks are current.
+type leaseView map[chunks.Space][]*scopeUse
+
+// viewLeases returns a view of the scopes that have indexed leases. The caller must not hold d.mu.
+func (d *Directory) viewLeases() leaseView {
+	var uses []*scopeUse
+	d.mu.RLock()
+	for _, use := range d.pinTable.scopes {
+		if len(use.leased) > 0 {
+			uses = append(uses, use)
+		}
+	}
+	d.mu.RUnlock()
+	view := make(leaseView, len(uses))
+	for _, use := range uses {
+		view[use.scope.Space] = append(view[use.scope.Space], use)
+	}
+	return view
+}
+
+// contains reports whether a lease of any world size covers a chunk.
+func (v leaseView) contains(space chunks.Space, hash []byte) bool {
+	if len(v) == 0 {
+		return false
+	}
+	var buffer [4]chunks.Tags
+	for _, tags := range space.Tags.AppendSelectors(buffer[:0]) {
+		space.Tags = tags
+		for _, use := range v[space] {
+			use.leasedMu.RLock()
+			chunk := use.leased.get(hash)
+			use.leasedMu.RUnlock()
+			if chunk != 0 {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // isIndexedLease reports whether the object's chunks are in a leasedChunks index instead of pinTable.chunks.
@@ -135,6 +179,8 @@ func (t *pinTable) hasValidWeights(o *PinObject) bool {
 
 // referenceLease adds (+1) or removes (-1) a lease's references to its chunks, starting at the given position.
 func (t *pinTable) referenceLease(use *scopeUse, o *PinObject, sign int64, from int) {
+	use.leasedMu.Lock()
+	defer use.leasedMu.Unlock()
 	if use.leased == nil {
 		use.leased = leasedChunks{}
 	}

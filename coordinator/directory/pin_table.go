@@ -3,6 +3,7 @@ package directory
 import (
 	"math"
 	"slices"
+	"sync"
 )
 
 // pinTable holds the pin objects of format level 4 and the indexes derived from them. The zero value is empty.
@@ -38,6 +39,9 @@ type scopeUse struct {
 	scope   *PinScope
 	objects [numPinClasses]int
 	leased  leasedChunks // from format level 5 on
+	// leasedMu lets a leaseView read leased without Directory.mu. The writer holds both locks to change it, and takes
+	// no other lock while it holds this one.
+	leasedMu sync.RWMutex
 }
 
 // chunkRef identifies a pinned chunk by its interned scope and its hash.

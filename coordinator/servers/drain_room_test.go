@@ -146,19 +146,38 @@ func TestWarm_LeavesRoomForRunningDrain(t *testing.T) {
 }
 
 func TestDrain_IncludesPinnedPromptsOfAnyAge(t *testing.T) {
-	withJobFleet(t, 2, withCapacities(100, 16), func(f *jobFleet) {
-		f.store(0, 1, 2)
-		f.state.Commit(f.t, coordinator.EncodePins(1, f.newMove("", 0, 1, testPrompt(1)).Keys, 1))
-		time.Sleep(62 * time.Minute)
-		f.store(0, 3, 3)
-		f.store(1, 5, 6)
-		if only := f.dir.Footprints(nowMicros(), time.Hour)["mp-0"][0].Only; only != 2*promptBytes {
-			t.Errorf("got %d unique bytes, want those of the recent and the pinned prompt", only)
+	pinObject := func(level5 bool, until int64) func(Move) []byte {
+		return func(m Move) []byte {
+			return coordinator.EncodePin(directory.PinRequest{
+				Request: 1, ID: "session", Level5: level5, Until: until, LeaseShare: 0.5,
+				Scope: directory.PinScope{Space: m.Chunks.Space, World: 1}, ChunkSize: testChunkSize,
+				Width: m.Chunks.Width, Payload: directory.PinPayload{Inline: m.Chunks.Hashes},
+			})
 		}
-		f.await(f.drain(0))
-		f.wantHeld(1, 1, 1, 1)
-		f.wantHeld(2, 2, 0, 1)
-	})
+	}
+	tomorrow := time.Now().Add(24 * time.Hour).Unix()
+	for name, encode := range map[string]func(Move) []byte{
+		"legacy pin":    func(m Move) []byte { return coordinator.EncodePins(1, m.Keys, 1) },
+		"level 4 lease": pinObject(false, tomorrow),
+		"level 5 pin":   pinObject(true, 0),
+		"level 5 lease": pinObject(true, tomorrow),
+	} {
+		t.Run(name, func(t *testing.T) {
+			withJobFleet(t, 2, withCapacities(100, 16), func(f *jobFleet) {
+				f.store(0, 1, 2)
+				f.state.Commit(f.t, encode(f.newMove("", 0, 1, testPrompt(1))))
+				time.Sleep(62 * time.Minute)
+				f.store(0, 3, 3)
+				f.store(1, 5, 6)
+				if only := f.dir.Footprints(nowMicros(), time.Hour)["mp-0"][0].Only; only != 2*promptBytes {
+					t.Errorf("got %d unique bytes, want those of the recent and the pinned prompt", only)
+				}
+				f.await(f.drain(0))
+				f.wantHeld(1, 1, 1, 1)
+				f.wantHeld(2, 2, 0, 1)
+			})
+		})
+	}
 }
 
 func TestDrain_WindowDoesNotDependOnClocks(t *testing.T) {
