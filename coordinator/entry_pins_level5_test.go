@@ -74,6 +74,25 @@ func TestPinsLevel5_DelayedTurnCannotMoveThePinBack(t *testing.T) {
 	f.wantUsage(0)
 }
 
+func TestPinsLevel5_ReleaseOfEarlierTurnLeavesOtherPins(t *testing.T) {
+	for _, until := range []int64{0, pinEpoch + 60} {
+		f := newPinFixture(t, pinChunkSize)
+		f.level5 = true
+		f.pin(f.pinRequest("a", "", 0), directory.PinOK) // an operator's system prompt
+		for _, prompt := range []string{"ab", "abc", "ax"} {
+			turn := f.pinRequest(prompt, "s", until)
+			turn.Replace = prompt == "ax"
+			f.pin(turn, directory.PinOK)
+		}
+		f.restart()
+		f.release(f.releasePrompt("ab"), directory.PinNotFound)
+		f.release(f.releasePrompt("abc"), directory.PinNotFound)
+		f.wantPinned("ax", 2, 1)
+		f.release(f.releasePrompt("ax"), directory.PinOK)
+		f.wantPinned("ax", 1, 0)
+	}
+}
+
 func TestPinsLevel5_RenewalAndLeaseShareFollowThePin(t *testing.T) {
 	f := newPinFixture(t, pinChunkSize)
 	f.level5 = true

@@ -28,7 +28,7 @@ type pinModel struct {
 	now     int64
 	pins    []*modelPin      // oldest first
 	counts  map[string]int64 // chunk -> LMCache's pin count
-	expired map[string]bool  // prompts with an expired lease that no release has been matched to
+	expired map[string]bool  // prompts with an expired lease or a moved pin that no release has been matched to
 	late    [][]byte         // duplicates, and first attempts of requests whose retries succeeded
 }
 
@@ -114,6 +114,7 @@ func (m *pinModel) pinObject(prompt, id string, until int64) {
 	firstAttempt.Replace = m.level5 && id != "" && m.rand.IntN(2) == 0
 	retry.Replace = firstAttempt.Replace
 	if p != nil && m.level5 && (retry.Replace || strings.HasPrefix(prompt, p.prompt)) {
+		m.expired[p.prompt] = m.expired[p.prompt] || p.prompt != prompt
 		p.prompt = prompt
 	}
 	if p != nil && p.prompt != prompt {

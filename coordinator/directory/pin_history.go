@@ -84,8 +84,8 @@ func (t *pinTable) lastRelease(salt, id string) (revision uint64, ended bool) {
 // leaseKey returns the history key under which the release of a prompt's PinLease object is recorded.
 func leaseKey(s *PinScope, prompt PromptDigest) [16]byte { return promptKey("lease", s, prompt) }
 
-// expiryKey returns the history key under which the expiry of a prompt's lease is recorded. The record's status is
-// PinOK until a release of the prompt has been matched to the expiry, and PinNotFound afterwards.
+// expiryKey returns the history key that records that a prompt's lease has expired, or that its pin has moved to
+// another prompt. The status is PinOK until a release of the prompt has been matched to it, and PinNotFound afterwards.
 func expiryKey(s *PinScope, prompt PromptDigest) [16]byte { return promptKey("expiry", s, prompt) }
 
 // promptKey returns the history key for one kind of record about a prompt in a scope.

@@ -163,7 +163,7 @@ func (d *Directory) releaseKeys(r *ReleaseRequest, hashes [][]byte) PinStatus {
 	if d.endLegacyLease(&r.Scope, hashes, r.SharedChunks) {
 		return PinOK
 	}
-	// A client that releases its lease just after the expiry does not mean the counted pins of other prompts.
+	// A client that releases its lease just after it has expired or moved does not mean other prompts' counted pins.
 	expiry := expiryKey(&r.Scope, r.Prompt)
 	if status, _ := t.history.find(expiry); status == PinOK {
 		t.history.add(expiry, PinNotFound)

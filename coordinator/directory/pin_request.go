@@ -94,8 +94,13 @@ func (d *Directory) ApplyPin(r *PinRequest) PinResult {
 		if !complete || d.isStalePin(r) {
 			return PinResult{Status: PinStale}
 		}
+		old := t.objectFor(r)
 		result = d.pinPrompt(r, payload)
 		t.history.add(requestKey(r.Request), result.Status)
+		if result.Status == PinOK && old != nil && !r.isForPromptOf(old) {
+			// The pin has moved. As after an expiry, a release of its old prompt must not take other pins' counts.
+			t.history.add(expiryKey(old.Scope, old.Prompt), PinOK)
+		}
 	}
 	if o := t.objectFor(r); o != nil && result.Status == PinOK {
 		result.ID = o.ID
