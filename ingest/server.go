@@ -16,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 	"github.com/kvctrl/kvctrl/registry"
@@ -146,6 +147,7 @@ func (s *Server) Serve(ctx context.Context) error {
 			// Close the socket as soon as nobody reads it: what a worker sends from then on
 			// waits at the worker, and is not lost in our socket.
 			defer p.sock.Close()
+			s.awaitClusterTime(ctx)
 			p.run()
 		})
 	}
@@ -181,13 +183,29 @@ const catchUpTimeout = 5 * time.Second
 
 // awaitCaughtUp leaves requests in their sockets until the state has caught up after a restart. With a partial state, a
 // peer lookup would find nothing, and a heartbeat would register a known worker again.
+// It also waits for cluster time, within the same timeout.
 func (s *Server) awaitCaughtUp(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
+	defer cancel()
+	s.awaitClusterTime(ctx)
 	if s.opts.Whole == nil {
 		return
 	}
 	select {
 	case <-s.opts.Whole:
-	case <-time.After(catchUpTimeout):
+	case <-ctx.Done():
+	}
+}
+
+// awaitClusterTime blocks until the replica has cluster time or ctx ends. A message that is read earlier would be
+// stamped with the local wall clock, which may be wrong.
+func (s *Server) awaitClusterTime(ctx context.Context) {
+	clock := clustertime.Of(s.opts.Leader)
+	if clock.Synced() {
+		return
+	}
+	select {
+	case <-clock.WhenSynced():
 	case <-ctx.Done():
 	}
 }
