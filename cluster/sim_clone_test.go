@@ -163,8 +163,11 @@ func TestSim_MovedReplicaIsNoCopy(t *testing.T) {
 	for name, tc := range map[string]struct {
 		moving   int
 		withJoin bool
+		// sameJoin is true if the moved replicas list only each other, by names that have moved with them.
+		sameJoin bool
 	}{
-		"one": {1, true}, "one without a join list": {1, false}, "two": {2, true}, "all": {3, true},
+		"one": {1, true, false}, "one without a join list": {1, false, false}, "two": {2, true, false},
+		"two that list only each other": {2, false, true}, "all": {3, true, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			simulated(t, func(t *testing.T) {
@@ -186,6 +189,11 @@ func TestSim_MovedReplicaIsNoCopy(t *testing.T) {
 						if tc.withJoin {
 							l.replica.join = append(l.replica.join, r.place)
 						}
+					}
+					if tc.sameJoin {
+						l.replica.join = slices.Sorted(slices.Values([]string{first.place, moving[1].replica.place}))
+						l.replica.disk.vars[string(fileKey("join"))] =
+							urlOf(l.replica.join[0]) + "," + urlOf(l.replica.join[1])
 					}
 					l.replica.start()
 				}

@@ -160,8 +160,8 @@ func (m *Membership) joinListAgrees(ctx context.Context, answers []seatAnswer) b
 	if len(d.members)+len(d.empty)+len(d.missing) == 0 || SoleVoter(m.configuration(), m.NodeID) {
 		return true
 	}
-	if previous, _ := m.Files.Read(joinFile); len(d.members) == 0 && previous == m.joinText() {
-		return true // The list is merely outdated.
+	if previous, _ := m.Files.Read(joinFile); previous == m.joinText() {
+		return true // The list is outdated, or its names have moved with their replicas.
 	}
 	found := MapConcurrently(slices.Collect(maps.Values(d.members)), func(other peer.Identity) seatAnswer {
 		return m.askSeat(ctx, other.Target())
