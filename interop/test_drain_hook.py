@@ -181,10 +181,11 @@ class DrainTest(HookTest):
     def test_hook_waits_until_the_peers_have_dropped_the_server(self):
         for outcome in (DONE, (200, {"status": "failed"})):
             with self.subTest(outcome[1]["status"]):
-                still_peer = (200, {**outcome[1], "p2p_peers_left": ["node-2"]})
-                server = self.serve(ACCEPTED, still_peer, RUNNING, (404, {}), still_peer, outcome)
+                still_peer = (200, {**outcome[1], "can_stop": False, "p2p_peers_left": ["node-2"]})
+                from_old_replica, dropped = outcome, (200, {**outcome[1], "can_stop": outcome == DONE})
+                server = self.serve(ACCEPTED, still_peer, RUNNING, (404, {}), from_old_replica, still_peer, dropped)
                 self.assertNotIn("p2p_peers_left", self.run_hook(server.url))
-                self.assertEqual(len(server.requests), 6)
+                self.assertEqual(len(server.requests), 7)
 
     def test_hook_names_the_peers_that_keep_the_server(self):
         self.hook.WITHDRAWAL_WAIT_SECONDS = 0.05

@@ -23,6 +23,12 @@ func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([
 		if err != nil {
 			return false, err
 		}
+		if !latest.CanStop && len(latest.PeersLeft) == 0 {
+			// Either the drain no longer marks the server, or the replica runs a release without these fields.
+			if drained, err := c.stillDrained(); err != nil || drained {
+				return time.Now().After(deadline), err
+			}
+		}
 		latest.Copied = job.Copied // It includes the bytes of earlier operation IDs.
 		response, *job = body, latest
 		return len(job.PeersLeft) == 0 || time.Now().After(deadline), nil
@@ -35,4 +41,15 @@ func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([
 			"%s is no longer drained: the drain was cancelled or replaced, or the server has left", c.serverID)}
 	}
 	return response, err
+}
+
+// stillDrained reports whether the command's drain still marks its server.
+func (c *jobCommand) stillDrained() (bool, error) {
+	fleet, err := decodeResponse[serverList](c.get(replica.Servers, "/instances?consistency=linearizable"))
+	for _, server := range fleet.Instances {
+		if server.ID == c.serverID && server.EventID == c.operationID {
+			return true, err
+		}
+	}
+	return false, err
 }

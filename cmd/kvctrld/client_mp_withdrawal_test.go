@@ -9,27 +9,31 @@ import (
 func TestDrain_ReportsCanBeStoppedOnlyAfterPeersHaveDroppedTheServer(t *testing.T) {
 	const done = `{"event_id":"1","kind":"drain","status":"done","finished_us":1,`
 	const waiting, dropped = done + `"can_stop":false,"p2p_peers_left":["b"]}`, done + `"can_stop":true}`
+	const fromOldReplica = done + `"copied_bytes":0}`
 	drain := func(states ...string) string {
-		url := startScriptedCoordinator(t,
-			map[string][]string{"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": states})
+		url := startScriptedCoordinator(t, map[string][]string{
+			"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": states,
+			"GET /instances": {`{"instances":[{"instance_id":"a","draining":true,"event_id":"1"}]}`},
+		})
 		code, stdout, stderr := kvctrld("drain", "a", "--addr", url)
 		if code != 0 || !strings.Contains(stderr, "waiting until") {
 			t.Errorf("got exit code %d and %q, want 0 and a note about the wait", code, stderr)
 		}
 		return stdout
 	}
-	if got := drain(waiting, waiting, dropped); !strings.Contains(got, "a can be stopped") {
+	if got := drain(waiting, fromOldReplica, waiting, dropped); !strings.Contains(got, "a can be stopped") {
 		t.Errorf("after the peer has dropped the server: got %q", got)
 	}
 
 	url := startScriptedCoordinator(t, map[string][]string{
 		"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": {waiting, done + `"copied_bytes":0}`},
+		"GET /instances": {`{"instances":[{"instance_id":"a"}]}`},
 	})
 	checkExit(t, exitFailed, "a is no longer drained", "drain", "a", "--addr", url)
 
 	defer func(original time.Duration) { withdrawalTimeout = original }(withdrawalTimeout)
 	withdrawalTimeout = 0
-	got := drain(waiting)
+	got := drain(waiting, fromOldReplica)
 	if strings.Contains(got, "a can be stopped") || !strings.Contains(got, "a is still a P2P peer of b") {
 		t.Errorf("with a peer that keeps the server: got %q", got)
 	}

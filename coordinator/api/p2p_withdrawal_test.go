@@ -1,18 +1,22 @@
 package api
 
 import (
+	"context"
 	"fmt"
 	"regexp"
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 // withP2PFixture runs a test with the P2P servers a, b and c, whose P2P ports are 7000, 7001 and 7002. Server a holds
-// a prompt. setPeersOfB changes the status of b; c has no status.
+// a prompt. setPeersOfB changes the status of b; c has no status. Only a fails health probes.
 func withP2PFixture(t *testing.T, f func(m *moveFixture, setPeersOfB func(...string))) {
-	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
+	config := replicas{level: registry.NewestLevel}
+	config.probe = func(_ context.Context, s directory.Server) bool { return s.ID != "a" }
+	withCluster(t, config, 3, func(t *testing.T, c *replicas) {
 		status := &mpRule{"GET", regexp.MustCompile("^/status$"), nil}
 		m := &moveFixture{c, t, startServers(t, c.net, map[string]mpNode{
 			"a": {Port: 8080}, "b": {Port: 8081, Rules: []*mpRule{status}}, "c": {Port: 8082},
@@ -90,10 +94,10 @@ func TestDrain_FailedDrainWithdrawsServerButNeverReportsCanStop(t *testing.T) {
 	})
 }
 
-func TestInstances_SuspectServerIsNoP2PPeer(t *testing.T) {
+func TestInstances_SuspectServerIsNoP2PPeerUnlessItResponds(t *testing.T) {
 	withP2PFixture(t, func(m *moveFixture, _ func(...string)) {
 		m.wantBodyOnAll("at first", "/instances", offeredA)
-		m.keepAlive(15, "b", "c")
+		m.keepAlive(18, "c")
 		m.wantBodyOnAll("without heartbeats", "/instances", withdrawnA, `"mq_port":7001`)
 		m.keepAlive(3, "a", "b", "c")
 		m.wantBodyOnAll("with heartbeats", "/instances", offeredA)

@@ -41,6 +41,7 @@ type replicas struct {
 	eviction servers.Eviction // The zero value disables eviction.
 	keys     []string         // API keys
 	authFile string           // path for --auth-file
+	probe    func(context.Context, directory.Server) bool
 	change   []func(*Options)
 	urls     []string
 	all      []*testReplica
@@ -143,6 +144,7 @@ func (c *replicas) build(r *testReplica) {
 	log := hclog.New(&hclog.LoggerOptions{Output: r.log})
 	r.tracker = liveness.New(liveness.Options{Log: r.node, Leader: r.node, Directory: r.dir, Timeout: c.timing.Timeout,
 		CheckInterval: c.timing.CheckInterval, Logger: log})
+	r.tracker.SetProbe(c.probe)
 	o := Options{Node: r.node, State: r.state, Directory: r.dir, Addr: "127.0.0.1:0", Version: "test", Logger: log,
 		TokenMemory: 1 << 20,
 		Loops:       map[string]*loopstats.Loop{"health": &r.tracker.Checks}, Silence: r.tracker.HeartbeatAges,

@@ -52,6 +52,7 @@ type Directory struct {
 
 	// Configuration and helpers that are local to this replica.
 	suspects        atomic.Pointer[map[uint64]bool]       // registration IDs of the servers that miss heartbeats
+	unresponsive    atomic.Pointer[map[uint64]bool]       // those of them whose HTTP port does not respond
 	multiNode       atomic.Pointer[map[string]bool]       // IDs of the servers of multi-node engines
 	enginesByServer atomic.Pointer[map[string][][]string] // server ID -> server IDs of each of its engines
 	prefixes        atomic.Pointer[prefixstore.Store]     // token IDs and parent of each chunk

@@ -12,5 +12,6 @@ type serverDirectory interface {
 	RestoredBelowLevel4() []uint64
 	Server(id string) (directory.Server, bool)
 	SetSuspects(registrationIDs map[uint64]bool)
+	SetUnresponsive(registrationIDs map[uint64]bool)
 	State() directory.State
 }

@@ -6,6 +6,8 @@ import (
 	"encoding/binary"
 	"fmt"
 	"net/http"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -67,6 +69,8 @@ type Tracker struct {
 	// unreported maps a server ID to the registration ID of the latest heartbeat that the leader has not received.
 	unreported leaderrpc.Buffer[string, uint64]
 	lastSeen   lastSeenTable
+	// suspects holds the registration IDs in the leader's latest response.
+	suspects atomic.Pointer[map[uint64]bool]
 }
 
 // New returns a Tracker, which is idle until Serve is called.
@@ -84,8 +88,13 @@ func (t *Tracker) RecordHeartbeat(serverID string, registrationID uint64) {
 	t.unreported.Add(serverID, registrationID)
 }
 
-// Serve reports heartbeats to the leader once per second until ctx ends.
+// Serve reports heartbeats to the leader once per second, and probes the suspect servers, until ctx ends.
 func (t *Tracker) Serve(ctx context.Context) error {
+	var probing sync.WaitGroup
+	defer probing.Wait()
+	if t.responds != nil {
+		probing.Go(func() { t.probeSuspects(ctx) })
+	}
 	for backoff.Sleep(ctx, reportInterval) {
 		t.lastSeen.advanceClock()
 		t.sendReport(ctx)
@@ -120,6 +129,7 @@ func (t *Tracker) sendReport(ctx context.Context) {
 	for _, registrationID := range decodeRegistrationIDs(response) { // Leaders of older releases list none.
 		suspects[registrationID] = true
 	}
+	t.suspects.Store(&suspects)
 	t.directory.SetSuspects(suspects)
 }
 
