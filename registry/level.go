@@ -12,7 +12,7 @@ const (
 	Level2 = 2 // the state has its level; events register their worker
 	Level3 = 3 // keys of MP servers have tags
 	Level4 = 4 // jobs and pins are objects with ids; writes carry their preconditions
-	Level5 = 5 // see fsm/FORMATS.md
+	Level5 = 5 // pin IDs belong to a tenant, and a lease can follow a conversation
 
 	// NewestLevel is the highest level that this build reads.
 	NewestLevel = Level5

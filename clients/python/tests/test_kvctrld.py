@@ -8,6 +8,7 @@ import re
 import sys
 import time
 import unittest
+from typing import Any
 from collections.abc import Awaitable, Callable
 
 import kvctrl
@@ -88,7 +89,7 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
         await self.whole()
         async with kvctrl.AsyncClient(self.replicas.servers, deadline=FOREVER) as client:
 
-            async def lease(tokens, salt, **more):
+            async def lease(tokens: list[int], salt: str, **more: Any) -> Any:
                 return await client.lease(tokens, "sim", 60, pin_id="chat", cache_salt=salt, deadline=FOREVER, **more)
 
             for salt in "a+b", "":
