@@ -8,8 +8,8 @@ import re
 import sys
 import time
 import unittest
-from typing import Any
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import kvctrl
 from fakes import FOREVER
