@@ -83,8 +83,14 @@ func (r *repair) probeNext(p *probing) {
 		}
 		p.sent++
 		probe := &plan.ProbeL1{Server: p.server, Prompt: prompt}
-		r.request(probe, allowed, func(time.Time) {
+		r.request(probe, allowed, func(began time.Time) {
 			switch {
+			case r.Since(began) > slowSampleInterval:
+				// The probe has kept its keys locked while no sample could show that, so evictions have skipped them.
+				r.applyQueuedBatches()
+				r.restartTracker()
+				p.done(probe.Err)
+				return
 			case probe.Err != nil:
 				setProbed(plan.FailureOf(probe.Err) == plan.Refused)
 				p.done(fmt.Errorf("cannot verify a cached prompt with a prefetch: %w", probe.Err))
