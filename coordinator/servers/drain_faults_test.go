@@ -126,6 +126,56 @@ func TestDrain_LostReportCannotSatisfyMinSaved(t *testing.T) {
 	}
 }
 
+func TestDrain_MinSavedRequiresReportFromIdleServer(t *testing.T) {
+	for name, fault := range map[string]func(f *jobFleet){
+		"the engine has disconnected": func(f *jobFleet) { f.sim.Server(0).Engine("m").Disconnect() },
+		"all reports are lost":        func(f *jobFleet) { f.sim.Server(0).LoseReports(true) },
+		"the first requested report is lost": func(f *jobFleet) {
+			f.sim.Server(0).LoseReports(true)
+			time.AfterFunc(5*time.Second, func() { f.sim.Server(0).LoseReports(false) })
+		},
+		"the server has no status": func(f *jobFleet) { f.setIntercept(withoutStatus) },
+	} {
+		withJobFleet(t, 2, nil, func(f *jobFleet) {
+			f.store(0, 1, 4)
+			f.store(1, 1, 4)
+			f.loseReports(0, false, func(s *simserver.Server) { // The key count stays the same.
+				s.Store(testPrompt(5))
+				s.Evict(testPrompt(4))
+			})
+			fault(f)
+			id := f.start(registry.CommandDrain, 0, CopyRequest{MinSaved: new(1.0)})
+			f.await(id)
+			if event, _ := f.state.Operation(id); !strings.Contains(event.Detail, "cannot be verified") {
+				t.Errorf("%s: got %s (%s), want an unverifiable minimum", name, f.describe(id), event.Detail)
+			}
+		})
+	}
+}
+
+func TestDrain_MinSavedRetriesRefusedRequestForReport(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		f.store(0, 1, 1)
+		f.store(1, 1, 1)
+		f.setIntercept(func(_ string, _ *http.Request, prefetch *Prompt) (*http.Response, error) {
+			if prefetch != nil && f.prefetchesTo(0) <= 2 {
+				return cannedResponse(http.StatusServiceUnavailable, `{"detail":"busy"}`), nil
+			}
+			return nil, nil
+		})
+		f.wantResult(f.start(registry.CommandDrain, 0, CopyRequest{MinSaved: new(1.0)}), "done, copied 0, saved 1.00")
+		if sent := f.prefetchesTo(0); sent != 3 {
+			t.Errorf("got %d prefetches, want 3", sent)
+		}
+	})
+}
+
+func TestDrain_EmptyServerSatisfiesMinSaved(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		f.wantResult(f.start(registry.CommandDrain, 0, CopyRequest{MinSaved: new(1.0)}), "done, copied 0, saved 1.00")
+	})
+}
+
 func TestDrain_LateReportDoesNotFailMinSaved(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
 		f.store(0, 1, 1)

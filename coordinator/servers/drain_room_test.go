@@ -2,6 +2,7 @@ package servers
 
 import (
 	"net/http"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -41,6 +42,99 @@ func TestDrain_KeepsOldLastCopiesBeforeNewSecondCopies(t *testing.T) {
 		f.wantResult(f.drain(0), "done, copied 3200, saved 1.00")
 		f.wantHeld(1, 14, 12, 1)
 		f.wantHeld(21, 37, 17, 2)
+	})
+}
+
+// prefetched returns the numbers of the prompts that a server has been asked to prefetch, in order.
+func (f *jobFleet) prefetched(server int) (prompts []int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, first := range f.prefetches[serverID(server)] {
+		prompts = append(prompts, int(first/1000))
+	}
+	return prompts
+}
+
+// storeSpareCopies stores prompts on server 1 whose last copies are on server 2, which takes no loads.
+func (f *jobFleet) storeSpareCopies(first, last int) {
+	f.store(1, first, last)
+	f.store(2, first, last)
+	f.store(2, 10_000, 10_000+5*(last-first)) // Server 2 has the higher share of unique data.
+	f.sim.Server(2).Engine("m").Disconnect()
+}
+
+func TestDrain_DoesNotReorderChunksOlderThanItsOwn(t *testing.T) {
+	withJobFleet(t, 3, withCapacities(100, 100, 16_000), func(f *jobFleet) {
+		f.store(1, 11, 14)
+		time.Sleep(40 * time.Minute)
+		f.store(0, 1, 4)
+		f.store(1, 15, 16)
+		f.storeSpareCopies(21, 30)
+		f.wantResult(f.drain(0), "done, copied 1600, saved 1.00")
+		if got := f.prefetched(1); !slices.Contains(got, 15) || slices.Contains(got, 11) {
+			t.Errorf("got prefetches of %v, want the recent prompt 15 and not the old prompt 11", got)
+		}
+	})
+}
+
+func TestDrain_RemembersAgesOfReorderedChunks(t *testing.T) {
+	withJobFleet(t, 3, withCapacities(100, 100, 16_000), func(f *jobFleet) {
+		f.store(0, 1, 1)
+		time.Sleep(10 * time.Minute)
+		f.store(1, 31, 42)
+		time.Sleep(40 * time.Minute)
+		f.store(0, 2, 3)
+		f.storeSpareCopies(21, 24)
+		var stored atomic.Bool
+		f.setIntercept(func(server string, _ *http.Request, prefetch *Prompt) (*http.Response, error) {
+			if server == serverID(1) && prefetch != nil && !stored.Swap(true) { // The second pass finds these.
+				f.sim.Server(0).Store(testPrompt(4))
+				f.sim.Server(0).Store(testPrompt(5))
+			}
+			return nil, nil
+		})
+		f.await(f.drain(0))
+		if got := f.prefetched(1); !slices.Contains(got, 31) {
+			t.Fatalf("got prefetches of %v, want the old prompts to be reordered", got)
+		}
+		f.wantHeld(2, 5, 4, 1)
+	})
+}
+
+func TestDrain_ReordersMostRecentChunksWithinBudget(t *testing.T) {
+	withJobFleet(t, 3, withCapacities(100, 16_000, 20_000), func(f *jobFleet) {
+		f.store(0, 1, 2)
+		f.store(1, 1001, 2900)
+		time.Sleep(time.Minute)
+		f.store(1, 2901, 3000)
+		f.storeSpareCopies(5001, 5600)
+		if took := f.wantResult(f.drain(0), "done, copied 800, saved 1.00"); took > 12*time.Second {
+			t.Errorf("the drain took %v, want at most 12s", took)
+		}
+		got := f.prefetched(1)
+		for n := 2901; n <= 3000; n++ {
+			if !slices.Contains(got[max(len(got)-110, 0):], n) {
+				t.Fatalf("the recent prompt %d is not among the last to be reordered: %v", n, got)
+			}
+		}
+	})
+}
+
+func TestDrain_KeepsLoadingWhileTargetIsReordered(t *testing.T) {
+	withJobFleet(t, 4, withCapacities(100, 4000, 16_000, 7), func(f *jobFleet) {
+		f.sim.Server(0).Store(longPrompt(1, 8)) // It comes first, and does not fit on server 3.
+		f.sim.Server(0).Serve(longPrompt(1, 8))
+		f.store(0, 2, 2)
+		f.store(1, 1001, 1500)
+		f.storeSpareCopies(5001, 5150)
+		id := f.drain(0)
+		for f.countHeld(2, 2, 3) == 0 && !f.finished(id) {
+			time.Sleep(10 * time.Millisecond)
+		}
+		if sent := f.prefetchesTo(1); sent > 100 {
+			t.Errorf("server 3 got its prompt after %d prefetches on server 1, want it not to wait for them", sent)
+		}
+		f.wantResult(id, "done, copied 1200, saved 1.00")
 	})
 }
 

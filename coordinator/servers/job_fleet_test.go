@@ -271,6 +271,9 @@ func longPrompt(n, chunkCount int) []int64 {
 func (f *jobFleet) store(server, first, last int) {
 	for n := first; n <= last; n++ {
 		f.sim.Server(server).Store(testPrompt(n))
+		if (n-first+1)%1000 == 0 {
+			f.awaitReports() // Each report must fit into one log entry.
+		}
 	}
 	f.awaitReports()
 }

@@ -64,6 +64,8 @@ type copier struct {
 	prefixes map[chunkRef]*prefixHistory // by last chunk
 	servers  map[uint64]*serverHistory   // by registration ID
 	engines  map[targetEngine]*engineHistory
+	// touched holds the chunks that the job has prefetched to reorder their targets.
+	touched map[chunkRef]touchedChunk
 	// prefetchable records, by model, whether LMCache can prefetch it, once that is known.
 	prefetchable map[string]bool
 	// availableTargets holds the registration IDs of the targets that were available in the latest pass.
@@ -94,6 +96,7 @@ func newCopier(run *Run) *copier {
 		prefixes:     map[chunkRef]*prefixHistory{},
 		servers:      map[uint64]*serverHistory{},
 		engines:      map[targetEngine]*engineHistory{},
+		touched:      map[chunkRef]touchedChunk{},
 		prefetchable: map[string]bool{},
 	}
 	c.limiter = &rateLimiter{agenda: run.Agenda, bytesPerSecond: func() int64 { return run.job.Copy.BytesPerSecond }}

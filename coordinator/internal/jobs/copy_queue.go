@@ -35,17 +35,18 @@ type loadQueue struct {
 	prefixes   []*prefix // not requested yet, in the order of loading
 	running    []*load
 	unreported []*load // successful loads whose store events have not arrived, oldest first
+	// postponed holds the prefixes that wait for a reordering. One is running exactly if it is not empty.
+	postponed []*prefix
 	// assignedTo maps each chunk of a load to the target that receives it.
 	assignedTo map[chunkRef]*target
 
-	endsAt     time.Time
-	tick       plan.Action
-	done       func() // nil unless the pass is running
-	reordering bool   // loads wait until a target's LRU order has been changed
-	started    int    // loads
-	repairs    int    // running index repairs
-	deferred   bool   // a prefix was left to a later pass
-	full       bool   // a warm-up's server has no room left
+	endsAt   time.Time
+	tick     plan.Action
+	done     func() // nil unless the pass is running
+	started  int    // loads
+	repairs  int    // running index repairs
+	deferred bool   // a prefix was left to a later pass
+	full     bool   // a warm-up's server has no room left
 }
 
 // runQueue loads the queued prefixes, waits for the targets' store events, stores the progress, and calls then.
@@ -76,28 +77,22 @@ func (c *copier) maxRequests() int { return int(min(max(c.job.Copy.MaxRequests, 
 // dispatch starts as many loads as the limits allow, and ends the pass if nothing is left.
 func (c *copier) dispatch() {
 	q := &c.queue
-	if c.stopping || q.done == nil || q.reordering {
+	if c.stopping || q.done == nil {
 		return
 	}
 	if c.Now().After(q.endsAt) {
 		q.prefixes = nil
 	}
-	for len(q.prefixes) > 0 && len(q.running) < c.maxRequests() && len(q.unreported) < maxUnreported {
+	for len(q.prefixes) > 0 && len(q.running) < c.maxRequests() && len(q.unreported) < maxUnreported && q.mayOvertake() {
 		l := &load{prefix: q.prefixes[0]}
 		reason := c.prepare(l)
 		if reason == reasonNoRoom && !c.isDrain && len(q.running) > 0 {
 			return // A running load that fails releases its reserved bytes.
 		}
-		if reason == "" && c.needsReordering(l) {
-			q.reordering = true
-			c.protectLastCopies(l.target, func() {
-				q.reordering = false
-				c.dispatch()
-			})
-			return
-		}
 		q.prefixes = q.prefixes[1:]
 		switch {
+		case reason == "" && c.needsReordering(l):
+			c.postpone(l)
 		case reason == "":
 			c.start(l)
 		case reason == reasonDeferred:
@@ -108,7 +103,7 @@ func (c *copier) dispatch() {
 			c.giveUp(l.prefix, reason)
 		}
 	}
-	if len(q.prefixes)+len(q.running)+len(q.unreported) == 0 {
+	if len(q.prefixes)+len(q.postponed)+len(q.running)+len(q.unreported) == 0 {
 		done := q.done
 		q.done = nil
 		c.Cancel(q.tick)

@@ -1,13 +1,11 @@
 package jobs
 
 import (
-	"cmp"
 	"maps"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -46,12 +44,13 @@ type occupancy struct {
 	upTo []occupied
 }
 
-type occupied struct{ last, spare int64 }
+// occupied is the size of last copies and of spare ones. drained is the part of last that a drained server holds too.
+type occupied struct{ last, spare, drained int64 }
 
 // accumulate derives ages and upTo from byAge.
 func (o *occupancy) accumulate() {
 	o.ages, o.upTo = slices.Sorted(maps.Keys(o.byAge)), nil
-	var sum occupied
+	var sum occupied // without drained, which is needed only by age
 	for _, age := range o.ages {
 		sum = occupied{last: addBytes(sum.last, o.byAge[age].last), spare: addBytes(sum.spare, o.byAge[age].spare)}
 		o.upTo = append(o.upTo, sum)
@@ -97,10 +96,14 @@ func (c *copier) surveyTargets() {
 	}
 	for id, held := range table.EachCandidate(ids, chunks.PresentInL1, c.scope) {
 		t := byID[id]
-		if sum := entryOf(t.contents.byAge, ageOf(held)); held.Spare && !t.history.ancestors[chunkRefOf(held)] {
+		sum := entryOf(t.contents.byAge, c.ageOnTarget(held))
+		if held.Spare && !t.history.ancestors[chunkRefOf(held)] {
 			sum.spare = addBytes(sum.spare, held.Bytes())
-		} else {
-			sum.last = addBytes(sum.last, held.Bytes())
+			continue
+		}
+		sum.last = addBytes(sum.last, held.Bytes())
+		if c.byID[candidateID{family: held.Family, hash: held.Hash}] != nil {
+			sum.drained = addBytes(sum.drained, held.Bytes())
 		}
 	}
 	for _, t := range c.targets {
@@ -140,9 +143,10 @@ func (c *copier) displacement(t *target, p *prefix, bytes int64) displacement {
 		return held.last + held.spare
 	}
 	protected := keep(p.age)
-	if t.history.busy && p.age != pinnedAge {
+	if sameAge := t.contents.byAge[p.age]; sameAge != nil && t.history.busy && p.age != pinnedAge {
 		// Ages are whole minutes, and a busy cache can turn over in one. Half of the chunks of the same age are older.
-		protected -= (protected - keep(p.age-1)) / 2
+		// The drain's own copies are exempt, because replacing one with another saves nothing.
+		protected -= (protected - keep(p.age-1) - sameAge.drained) / 2
 	}
 	if protected <= room {
 		return displacesOlder
@@ -171,114 +175,4 @@ func (env *Env) jobsInMemory() []directory.Job {
 		return nil
 	}
 	return env.InMemory()
-}
-
-// needsReordering reports whether a load relies on its target evicting spare copies first, which it does not yet.
-func (c *copier) needsReordering(l *load) bool {
-	return l.displaces != displacesNothing && l.target.hasSpareRoom() && !l.target.history.reordered
-}
-
-// protectLastCopies moves a target's last copies to the end of its LRU order, the most recent last. LMCache knows
-// nothing of other servers' copies, and would otherwise evict an old last copy before a newer spare one.
-func (c *copier) protectLastCopies(t *target, then func()) {
-	spare := map[chunkRef][]chunks.Candidate{}
-	prefixes := c.prefixesInL1(t.ID, c.scope, func(held *chunks.Candidate) (omit bool) {
-		if ref := chunkRefOf(held); held.Spare && !t.history.ancestors[ref] {
-			spare[ref] = append(spare[ref], *held)
-		}
-		return held.Spare
-	})
-	c.discountAncestors(t, prefixes, spare)
-	if !t.hasSpareRoom() {
-		then() // Most of the spare copies were shared beginnings, such as system prompts.
-		return
-	}
-	t.history.reordered = true
-	slices.SortStableFunc(prefixes, func(a, b *prefix) int { return cmp.Compare(a.age, b.age) })
-	c.touch(t.Server, prefixes, then)
-}
-
-// discountAncestors stops counting a target's spare copies as room if they are part of the given prefixes.
-func (c *copier) discountAncestors(t *target, prefixes []*prefix, spare map[chunkRef][]chunks.Candidate) {
-	if t.history.ancestors == nil {
-		t.history.ancestors = map[chunkRef]bool{}
-	}
-	visited := map[chunkRef]bool{}
-	for _, p := range prefixes {
-		for at := p.last; at.hash != "" && !visited[at]; at.hash, _ = c.tokens().Parent(at.hash) {
-			visited[at] = true
-			for _, held := range spare[at] {
-				t.history.ancestors[at] = true
-				sum := entryOf(t.contents.byAge, ageOf(&held))
-				moved := min(held.Bytes(), sum.spare)
-				sum.spare, sum.last = sum.spare-moved, sum.last+moved
-			}
-		}
-	}
-	t.contents.accumulate()
-}
-
-// prefixesInL1 returns prefixes that cover a page of the chunks in a server's L1, the most valuable first. omit may be
-// nil.
-func (c *copier) prefixesInL1(server string, scope chunks.Scope, omit func(*chunks.Candidate) bool) []*prefix {
-	present := page{size: c.pageSize()}
-	order := 0
-	for _, held := range c.Directory.Chunks().EachCandidate([]string{server}, chunks.PresentInL1, scope) {
-		if order++; omit == nil || !omit(held) {
-			present.add(&wantedChunk{Candidate: *held, scanOrder: order})
-		}
-	}
-	present.trim()
-	slices.SortFunc(present.chunks, byValue)
-	prefixes, _ := groupIntoPrefixes(present.chunks, c.tokens())
-	return prefixes
-}
-
-// touch has a server prefetch prefixes that it already holds, in reverse order, so that it evicts the first one last.
-// This is best effort: it ends at the first request that the server does not answer.
-func (c *copier) touch(server directory.Server, prefixes []*prefix, then func()) {
-	running := 0
-	var next func()
-	next = func() {
-		if err := c.refresh(); err != nil {
-			c.stop(err)
-			return
-		}
-		for len(prefixes) > 0 && running < c.maxRequests() {
-			l := &load{prefix: prefixes[len(prefixes)-1]}
-			prefixes = prefixes[:len(prefixes)-1]
-			request, held := c.heldPart(server.ID, l)
-			if !held {
-				continue
-			}
-			running++
-			c.prefetch(server, request, shortPrefetchTimeout, func(_ plan.PrefetchResult, err error) {
-				running--
-				if err != nil && !plan.Refuses(err, "") && len(prefixes) > 0 {
-					c.Logger.Warn("cannot update the LRU order of an MP server's chunks",
-						"event_id", c.job.ID, "instance", server.ID, "error", err)
-					prefixes = nil
-				}
-				next()
-			})
-		}
-		if running == 0 {
-			then()
-		}
-	}
-	next()
-}
-
-// heldPart returns a request for the leading chunks of a prefix that a server has in L1, which transfers nothing.
-func (c *copier) heldPart(server string, l *load) (request plan.Prompt, held bool) {
-	if l.hashes, held = c.chain(l.last.hash); !held {
-		return request, false
-	}
-	if l.hashes = l.hashes[:c.leadingChunks(l)[server]]; len(l.hashes) == 0 {
-		return request, false
-	}
-	if l.tokens, held = c.tokenIDs(l.hashes); !held {
-		return request, false
-	}
-	return l.request(len(l.hashes)), true
 }

@@ -316,7 +316,7 @@ func (d *drain) needsAnotherPass(movesSettled bool) bool {
 		return w.copy != nil && w.state != chunkConfirmed && d.foundBeforeConvergence(w)
 	})
 	unsettled := awaitsConfirmation || !movesSettled || d.indexUnsettled()
-	return hasWork || unsettled && d.Since(d.lastWorkAt) < confirmationWait
+	return hasWork || d.needsReport() || unsettled && d.Since(d.lastWorkAt) < confirmationWait
 }
 
 // hasIncomingMoveDelete reports whether a move to the drained server is deleting from its source, or has done so too

@@ -1,8 +1,17 @@
 package jobs
 
-import "github.com/kvctrl/kvctrl/coordinator/directory"
+import (
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+)
 
 // This file computes a drain's progress and its result, neither of which may be better than the evidence.
+
+// maxReportRequests is how many passes try to make an idle server report before the drain gives up.
+const maxReportRequests = 5
 
 // indexCheck is what a drain knows about the completeness of its server's index. A lost report leaves no gap until the
 // server reports again, and a drained server is often idle.
@@ -11,9 +20,14 @@ type indexCheck struct {
 	mismatches int
 	// failedSamples counts the consecutive passes in which the server did not respond.
 	failedSamples int
-	// comparedInPass is the latest pass in which the server was idle, and provokedInPass the pass after which it was
-	// made to report. Both are 0 until then.
-	comparedInPass, provokedInPass int
+	// comparedInPass is the latest pass in which the counts were compared, or 0.
+	comparedInPass int
+	// idleAt is the position of the server's event stream when it was first found idle, or nil.
+	idleAt *directory.StreamPosition
+	// unverified is true while the server is idle at that position, so that its last report may have been lost.
+	unverified bool
+	// reportRequests counts the passes that have tried to make it report.
+	reportRequests int
 	// notIndexed estimates what the server holds beyond what the directory lists.
 	notIndexed totals
 }
@@ -22,7 +36,12 @@ type indexCheck struct {
 // that, because lost deletes hide lost stores. before is the server's standing before its status was requested.
 func (d *drain) assessIndex(before directory.Standing, indexed totals) {
 	status, check := &d.ownStatus, &d.index
-	idle := d.Directory.Standing(d.server.ID).Position == before.Position
+	position := d.Directory.Standing(d.server.ID).Position
+	idle := position == before.Position
+	if idle && check.idleAt == nil {
+		check.idleAt = &position
+	}
+	check.unverified = idle && position == *check.idleAt && !d.holdsNothing()
 	if idle && status.ResidentKeys != directory.UnknownCount {
 		check.comparedInPass = d.pass + 1
 		if check.mismatches++; status.ResidentKeys == indexed.keys {
@@ -46,30 +65,46 @@ func (d *drain) assessIndex(before directory.Standing, indexed totals) {
 	}
 }
 
-// indexUnsettled reports whether another pass may change the assessment of the index. One mismatch may be a late
-// report, one failed sample a lost request, and equal counts may hide as many lost stores as lost deletes.
-func (d *drain) indexUnsettled() bool {
-	return d.index.mismatches == 1 && d.index.comparedInPass == d.pass || d.index.failedSamples == 1 || d.needsReport()
+// holdsNothing reports whether the drained server's L1 is empty by its own count, and it has no known private L2.
+func (d *drain) holdsNothing() bool {
+	return d.ownStatus.ResidentKeys == 0 &&
+		!slices.ContainsFunc(d.Directory.Chunks().StorageUsage(), func(usage chunks.Usage) bool {
+			return usage.Instance == d.server.ID && !usage.Shared && usage.Keys > 0
+		})
 }
 
-// needsReport reports whether a minimum saved fraction rests on the index of a server that may have lost its last
-// report.
+// indexUnsettled reports whether another pass may change the assessment of the index. One mismatch may be a late
+// report, and one failed sample a lost request.
+func (d *drain) indexUnsettled() bool {
+	return d.index.mismatches == 1 && d.index.comparedInPass == d.pass || d.index.failedSamples == 1
+}
+
+// needsReport reports whether the drain should ask for a report before it judges a minimum saved fraction. Equal key
+// counts are not enough, because a lost report may hold as many stores as deletes.
 func (d *drain) needsReport() bool {
-	idle := d.index.comparedInPass == d.pass
-	return d.job.Copy.MinSavedPPM > 0 && idle && d.index.provokedInPass == 0 && !d.progress.IndexIncomplete
+	return d.job.Copy.MinSavedPPM > 0 && d.index.unverified && !d.progress.IndexIncomplete &&
+		d.index.reportRequests < maxReportRequests
 }
 
 // provokeReport has the drained server prefetch a prompt that it holds, if needsReport is true. The sequence number of
-// the resulting access event reveals lost reports.
+// the resulting access event reveals lost reports. The next pass checks that the event has arrived.
 func (d *drain) provokeReport(then func()) {
 	if !d.needsReport() {
 		then()
 		return
 	}
-	d.index.provokedInPass = d.pass
-	const attempts = 3 // The server may have evicted a prompt without our knowledge.
-	prefixes := d.prefixesInL1(d.server.ID, withoutWindow(d.scope), nil)
-	d.touch(d.server, prefixes[:min(len(prefixes), attempts)], then)
+	d.index.reportRequests++
+	// If the first attempt has failed, only other replicas may have the token IDs.
+	resolve := &plan.ResolveParents{Fetch: d.index.reportRequests == 2}
+	d.Do(resolve, func() {
+		if resolve.Err != nil {
+			d.stop(resolve.Err)
+			return
+		}
+		const prompts = 3 // The server may have evicted one without our knowledge.
+		prefixes := d.prefixesInL1(d.server.ID, withoutWindow(d.scope), nil)
+		d.touch(d.server, prefixes[:min(len(prefixes), prompts)], shortPrefetchTimeout, func([]*prefix) { then() })
+	})
 }
 
 // conclude stores the result of a drain that has nothing left to do.
@@ -91,6 +126,10 @@ func (d *drain) conclude() {
 	case minimum > 0 && d.progress.IndexIncomplete:
 		d.finish(errorf(CauseBelowMinSaved, "events of MP server %s were lost, so it may hold chunks that were not "+
 			"copied, and the required minimum of %.4g cannot be verified", Quote(d.server.ID), minimum))
+	case minimum > 0 && d.index.unverified:
+		d.finish(errorf(CauseBelowMinSaved, "the required minimum of %.4g cannot be verified: MP server %s is idle "+
+			"and did not report when asked, so its last events may have been lost; drain it while its engine is "+
+			"connected, or without a minimum", minimum, Quote(d.server.ID)))
 	default:
 		d.finish(nil)
 	}

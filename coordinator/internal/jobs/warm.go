@@ -13,6 +13,9 @@ import (
 // scans the index of the whole fleet.
 const growthPassDelay = 15 * time.Second
 
+// warmReorderBudget is how long a warm-up spends on its server's LRU order. Nothing waits for it, unlike in a drain.
+const warmReorderBudget = 30 * time.Second
+
 // warmUp is the planner that makes one server prefetch the fleet's most used chunks. It fills the server's L1 only up
 // to the level that remains after one of the server's own evictions.
 type warmUp struct{ *copier }
@@ -86,7 +89,7 @@ func (w *warmUp) conclude() {
 	w.updateProgress()
 	server := w.targets[0]
 	if w.progress.CopiedBytes > 0 {
-		w.touch(server.Server, w.prefixesInL1(server.ID, w.scope, nil), func() { w.finish(nil) })
+		w.touch(server.Server, w.prefixesInL1(server.ID, w.scope, nil), warmReorderBudget, func([]*prefix) { w.finish(nil) })
 		return
 	}
 	failed := slices.ContainsFunc(w.progress.Unsaved, func(u directory.UnsavedChunks) bool {

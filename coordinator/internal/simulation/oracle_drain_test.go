@@ -66,7 +66,7 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 		case len(held) == 0:
 		case o.isIndexed(s, object):
 			unsaved = append(unsaved, object)
-		case slices.ContainsFunc(held, func(c *copyHistory) bool { return o.leftEvidence(d.id, s, c) }):
+		case slices.ContainsFunc(held, func(c *copyHistory) bool { return o.leftEvidence(job, s, c) }):
 			unindexed = append(unindexed, object)
 		default:
 			w.count("drains of objects that left no evidence")
@@ -98,11 +98,11 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 
 // leftEvidence reports whether anything told the leader that the index may lack a copy. Nothing does if the process has
 // ended before its store event or a gap arrived. Nor does it if the server's last report was lost, and the report's
-// deletes have kept the key count equal to that of the index.
-func (o *oracle) leftEvidence(drainID string, s *server, c *copyHistory) bool {
+// deletes have kept the key count equal to that of the index, unless the drain has a minimum and must ask for a report.
+func (o *oracle) leftEvidence(drain *directory.Job, s *server, c *copyHistory) bool {
 	revealedByGap := c.stored.knownAt < never
-	revealedByCount := o.history(s).sampledKeys[drainID] != o.w.directory().Chunks().L1Keys(s.id)
-	return !c.stored.undelivered && (revealedByGap || revealedByCount)
+	revealedByCount := o.history(s).sampledKeys[drain.ID] != o.w.directory().Chunks().L1Keys(s.id)
+	return !c.stored.undelivered && (revealedByGap || revealedByCount || drain.Copy.MinSavedPPM > 0)
 }
 
 // recordSample records the key count that a job learns from a server, or directory.UnknownCount.
