@@ -364,7 +364,7 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 			"kvctrld events %s --json shows when it can be stopped",
 			c.serverID, strings.Join(job.PeersLeft, ", "), job.ID)
 	case isDrain && succeeded && job.NewUniqueBytes > 0:
-		rowf(w, "drain succeeded: %s can be stopped, but would lose %s that it has gained since. "+
+		rowf(w, "drain succeeded, but stopping %s now would lose %s that it has gained since. "+
 			"To save that too, stop its traffic and drain it again", c.serverID, formatBytes(job.NewUniqueBytes))
 	case isDrain && succeeded:
 		rowf(w, "drain succeeded: %s can be stopped. To keep it in service, run kvctrld drain %[1]s --stop", c.serverID)

@@ -57,7 +57,7 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 			finalState: finishedJob(`"status":"done","copied_bytes":1,"unsaved":[],` +
 				`"outside_window_bytes":2048,"new_unique_bytes":1024`),
 			stdout: "  2.0 KiB: last used before the window and not counted; raise --window to copy it\n" +
-				"drain succeeded: a/b can be stopped, but would lose 1.0 KiB that it has gained since.",
+				"drain succeeded, but stopping a/b now would lose 1.0 KiB that it has gained since.",
 		},
 		{
 			name:   "invalid minimum",

@@ -36,7 +36,7 @@ func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([
 	switch {
 	case err != nil:
 		err = fmt.Errorf("the drain has succeeded, but %s may still be a P2P peer: %w", c.serverID, err)
-	case len(job.PeersLeft) == 0 && !job.CanStop:
+	case len(job.PeersLeft) == 0 && !job.CanStop && job.NewUniqueBytes == 0:
 		err = &exitError{code: exitFailed, err: fmt.Errorf(
 			"%s is no longer drained: the drain was cancelled or replaced, or the server has left", c.serverID)}
 	}

@@ -24,6 +24,10 @@ func TestDrain_ReportsCanBeStoppedOnlyAfterPeersHaveDroppedTheServer(t *testing.
 	if got := drain(waiting, fromOldReplica, waiting, dropped); !strings.Contains(got, "a can be stopped") {
 		t.Errorf("after the peer has dropped the server: got %q", got)
 	}
+	gained := done + `"can_stop":false,"new_unique_bytes":1024}`
+	if got := drain(waiting, gained); !strings.Contains(got, "stopping a now would lose 1.0 KiB") {
+		t.Errorf("after the server has gained unique data: got %q", got)
+	}
 
 	url := startScriptedCoordinator(t, map[string][]string{
 		"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": {waiting, done + `"copied_bytes":0}`},

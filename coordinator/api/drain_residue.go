@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -76,8 +77,8 @@ func (c *residueCache) get(ctx context.Context) map[string]drainResidue {
 	return scan.byServer
 }
 
-// scan compares the unique data of drained servers with the results of their drains. Any copy on another server
-// counts, because a drain has more evidence than the directory and may have confirmed it.
+// scan compares the unique data of drained servers with the results of their drains. A copy on a server that has
+// lost events counts, because the drain may have confirmed it. One on a drained or suspect server does not.
 func (c *residueCache) scan(ctx context.Context, drains map[string]string) map[string]drainResidue {
 	type tally struct{ windowMinutes, uncopied, inWindow, outside int64 }
 	dir, now := c.opts.Directory, c.opts.Now()
@@ -100,10 +101,16 @@ func (c *residueCache) scan(ctx context.Context, drains map[string]string) map[s
 
 	scope := dir.Scope(registry.Micros(now.UnixMicro()), 0)
 	scope.WindowMinutes = math.MaxInt64
+	for id, trust := range scope.Servers {
+		if state := dir.Standing(id).State; state == directory.CopyConfirmed || state == directory.CopyUnproven {
+			trust.Preference = 1 // The scan names such a server as the holder if there is one.
+			scope.Servers[id] = trust
+		}
+	}
 	servers := slices.Collect(maps.Keys(tallies))
 	for id, chunk := range dir.Chunks().EachCandidate(servers, chunks.WithoutDurableCopy, scope) {
 		switch t := tallies[id]; {
-		case chunk.Holder != "" || jobs.IsPartial(dir, chunk.Hash):
+		case chunk.Holder != "" && scope.Servers[chunk.Holder].Preference > 0, jobs.IsPartial(dir, chunk.Hash):
 		case chunk.Pinned || chunk.IdleMinutes <= t.windowMinutes:
 			t.inWindow += chunk.Bytes()
 		default:

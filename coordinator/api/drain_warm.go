@@ -177,8 +177,8 @@ func (s *Server) describeDrain(id string, mark directory.CopyMark) (code, descri
 type copyJobResponse struct {
 	replica.Event
 	servers.Copied
-	// CanStop is true if the drain has succeeded and no other server uses the drained one as a P2P peer. It is present
-	// only while a finished drain marks its server.
+	// CanStop is true if the drain has succeeded, the server has gained no unique data since, and no other server uses
+	// it as a P2P peer. It is present only while a finished drain marks its server.
 	CanStop *bool `json:"can_stop,omitempty"`
 	// PeersLeft lists the servers that may still use the drained one as a P2P peer.
 	PeersLeft []string `json:"p2p_peers_left,omitempty"`
@@ -200,7 +200,7 @@ func (o *Options) operationResponder(
 		if mark := o.Directory.CopyMark(server); mark.Drain && mark.Event == operation.ID && operation.State.Final() {
 			response.PeersLeft = tracker.peersLeft(ctx, server, operation.ID)
 			response.drainResidue = residues.get(ctx)[server]
-			response.CanStop = new(mark.Ended && !mark.Failed && len(response.PeersLeft) == 0)
+			response.CanStop = new(mark.Ended && !mark.Failed && response.NewBytes == 0 && len(response.PeersLeft) == 0)
 		}
 		return response
 	}
