@@ -83,7 +83,8 @@ func (c *copier) dispatch() {
 	if c.Now().After(q.endsAt) {
 		q.prefixes = nil
 	}
-	for len(q.prefixes) > 0 && len(q.running) < c.maxRequests() && len(q.unreported) < maxUnreported && q.mayOvertake() {
+	for len(q.prefixes) > 0 && len(q.running) < c.maxRequests() && len(q.unreported) < maxUnreported &&
+		q.mayOvertake() {
 		l := &load{prefix: q.prefixes[0]}
 		reason := c.prepare(l)
 		if reason == reasonNoRoom && !c.isDrain && len(q.running) > 0 {

@@ -89,7 +89,8 @@ func (w *warmUp) conclude() {
 	w.updateProgress()
 	server := w.targets[0]
 	if w.progress.CopiedBytes > 0 {
-		w.touch(server.Server, w.prefixesInL1(server.ID, w.scope, nil), warmReorderBudget, func([]*prefix) { w.finish(nil) })
+		prefixes := w.prefixesInL1(server.ID, w.scope, nil)
+		w.touch(server.Server, prefixes, warmReorderBudget, func([]*prefix) { w.finish(nil) })
 		return
 	}
 	failed := slices.ContainsFunc(w.progress.Unsaved, func(u directory.UnsavedChunks) bool {
