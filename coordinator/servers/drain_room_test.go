@@ -127,11 +127,11 @@ func TestDrain_KeepsLoadingWhileTargetIsReordered(t *testing.T) {
 		f.store(0, 2, 2)
 		f.store(1, 1001, 1500)
 		f.storeSpareCopies(5001, 5150)
-		id := f.drain(0)
+		id := f.start(registry.CommandDrain, 0, CopyRequest{MaxRequests: 1})
 		for f.countHeld(2, 2, 3) == 0 && !f.finished(id) {
 			time.Sleep(10 * time.Millisecond)
 		}
-		if sent := f.prefetchesTo(1); sent > 100 {
+		if sent := f.prefetchesTo(1); sent > 20 {
 			t.Errorf("server 3 got its prompt after %d prefetches on server 1, want it not to wait for them", sent)
 		}
 		f.wantResult(id, "done, copied 1200, saved 1.00")
