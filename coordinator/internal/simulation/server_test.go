@@ -2,6 +2,7 @@ package simulation
 
 import (
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator"
@@ -257,7 +258,8 @@ func (p *process) report() {
 	}
 }
 
-// commitBatches does what the outbox of the server's replica does. It calls applied after the last entry.
+// commitBatches does what the outbox of the server's replica does. It calls applied after the last entry, unless
+// the directory has taken the process for one that has ended.
 func (p *process) commitBatches(batches []directory.Batch, applied func()) {
 	c := p.w.cluster
 	c.directory.ResolveParents(batches)
@@ -266,7 +268,9 @@ func (p *process) commitBatches(batches []directory.Batch, applied func()) {
 		c.submit(entry, func(result any) {
 			verdicts, _ := coordinator.DecodeVerdicts(result)
 			p.w.tracef("%s: batches from %d on are committed with verdicts %v", p.id, parts[0].Seq, verdicts)
-			then()
+			if !slices.Contains(verdicts, directory.Stale) {
+				then()
+			}
 		})
 	}
 	var parts []directory.Batch
