@@ -51,8 +51,8 @@ type rig struct {
 	zctx *zmq.Context
 }
 
-// start runs a Server; change may alter its options.
-func start(t testing.TB, change func(*Options)) *rig {
+// start runs a Server; change may alter its options, and opened the Server before it serves.
+func start(t testing.TB, change func(*Options), opened ...func(*Server)) *rig {
 	t.Helper()
 	log := memlog.New()
 	o := Options{
@@ -66,6 +66,9 @@ func start(t testing.TB, change func(*Options)) *rig {
 	r := &rig{t: t, s: New(o), log: log}
 	if err := r.s.Open(); err != nil {
 		t.Fatal(err)
+	}
+	for _, f := range opened {
+		f(r.s)
 	}
 	served := make(chan error, 1)
 	ctx, cancel := context.WithCancel(context.Background())

@@ -26,8 +26,7 @@ func TestRegister_HeartbeatAddressIsReachableByTheWorker(t *testing.T) {
 		{"proxy on this machine", "10.0.0.3", "10.0.0.9", "127.0.0.1", "127.0.0.1", "10.0.0.3"},
 		{"worker on this machine", "10.0.0.3", "10.0.0.3", "10.0.0.3", "10.0.0.3", "127.0.0.1"},
 	} {
-		r := start(t, nil)
-		r.s.opts.Host, r.s.ownIP = "0.0.0.0", tt.own
+		r := start(t, nil, func(s *Server) { s.opts.Host, s.ownIP = "0.0.0.0", tt.own })
 		m := registerMsg("i")
 		m.IP = tt.worker
 		ret := r.s.register(m, origin{address: tt.from, local: tt.local})(t.Context()).(*lmcache.RegisterRetMsg)
