@@ -140,8 +140,9 @@ func accessSettings(c *config) optionGroup {
 	a := &c.Access
 	return optionGroup{title: "access", options: []*option{
 		setting(&a.AuthFile, "auth-file", "", "",
-			"YAML file with API tokens and roles, to enable authentication. Roles are read, operate and admin. The "+
-				"file is reloaded when it changes. Without this file or an API key, every client has full access"),
+			"YAML file with API tokens and roles, to enable authentication. Roles are query, read, operate and "+
+				"admin. The file is reloaded when it changes. Without this file or an API key, every client has "+
+				"full access"),
 		setting(&c.TokenFile, "token-file", "", "", "file with the API token that this replica sends to the --join "+
 			"replicas; the read role is sufficient. Alternatively, set KVCTRL_TOKEN to the token"),
 		setting(&a.Changes, "changes-per-second", 0, "",
