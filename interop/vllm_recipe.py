@@ -1,4 +1,4 @@
-"""Reads the commands and files of docs/vllm.md, and adapts them to a single machine.
+"""Reads the commands and files of docs/reference/vllm.md, and adapts them to a single machine.
 
 The test runs the documented text, so the page cannot drift from what is tested. Every adaptation is in this file, and an
 adaptation that no longer matches the page is an error.
@@ -12,7 +12,7 @@ import shlex
 from dataclasses import dataclass
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-PAGE = os.path.join(ROOT, "docs", "vllm.md")
+PAGE = os.path.join(ROOT, "docs", "reference", "vllm.md")
 
 DOCUMENTED_NETWORK = "10.0.0."
 NETWORK = "127.0.1."
@@ -141,11 +141,11 @@ class Recipe:
         """Returns the only code block that begins with start, after the replacements and with loopback addresses."""
         matches = [block for block in self._blocks if block.startswith(start)]
         if len(matches) != 1:
-            raise RecipeError(f"docs/vllm.md has {len(matches)} code blocks that begin with {start!r}, want 1")
+            raise RecipeError(f"docs/reference/vllm.md has {len(matches)} code blocks that begin with {start!r}, want 1")
         text = matches[0]
         for old in replacements:
             if old not in text:
-                raise RecipeError(f"the code block {start!r} of docs/vllm.md does not contain {old!r}")
+                raise RecipeError(f"the code block {start!r} of docs/reference/vllm.md does not contain {old!r}")
         # A single pass keeps one replacement from rewriting the result of another.
         replacements = {**replacements, DOCUMENTED_NETWORK: NETWORK}
         return re.sub("|".join(map(re.escape, replacements)), lambda match: replacements[match[0]], text)

@@ -82,7 +82,7 @@ func manualPages(t *testing.T) []string {
 }
 
 func TestDocs_ExampleConfigFormsAThreeNodeCluster(t *testing.T) {
-	page, err := os.ReadFile("../../docs/configuration.md")
+	page, err := os.ReadFile("../../docs/operating.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -121,7 +121,7 @@ func allGoSource(t *testing.T) string {
 }
 
 func TestDocs_ExamplePodMapsAndEngineListsParse(t *testing.T) {
-	b, err := os.ReadFile("../../docs/routers.md")
+	b, err := os.ReadFile("../../docs/routing.md")
 	if err != nil {
 		t.Fatal(err)
 	}
