@@ -128,7 +128,7 @@ func TestFront_TLSEverywhere(t *testing.T) {
 	}
 }
 
-// TestFront_CertificatesOfTheGuide runs the commands in docs/tls.md that create
+// TestFront_CertificatesOfTheGuide runs the commands in docs/security.md that create
 // certificates, and checks that they suit replicas and the proxy.
 func TestFront_CertificatesOfTheGuide(t *testing.T) {
 	t.Parallel()
@@ -139,7 +139,7 @@ func TestFront_CertificatesOfTheGuide(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	guide, err := os.ReadFile(filepath.Join(root, "docs", "tls.md"))
+	guide, err := os.ReadFile(filepath.Join(root, "docs", "security.md"))
 	if err != nil {
 		t.Fatal(err)
 	}
