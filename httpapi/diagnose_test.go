@@ -412,7 +412,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 	if err := json.Unmarshal(responseSchemas, &schemas); err != nil {
 		t.Fatal(err)
 	}
-	page, err := os.ReadFile("../docs/cache-misses.md")
+	page, err := os.ReadFile("../docs/reference/codes.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -424,7 +424,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 			t.Errorf("nothing leads to %s", code)
 		}
 		if !strings.Contains(string(page), "`"+code+"`") {
-			t.Errorf("docs/cache-misses.md does not say what to do about %s", code)
+			t.Errorf("docs/reference/codes.md does not say what to do about %s", code)
 		}
 		delete(provoked, code)
 	}
