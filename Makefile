@@ -154,7 +154,7 @@ interop-kubernetes: build netns ## test the Helm chart, the kustomize manifests 
 interop-llmd: build ## test with llm-d's KV event index (needs Go 1.27; the first build takes several minutes)
 	interop/llmd/run.sh
 
-interop-vllm: build haproxy ## run the setup of docs/vllm.md with your own vLLM, VLLM=/path/to/bin/vllm (not part of CI)
+interop-vllm: build haproxy ## run the setup of docs/reference/vllm.md with your own vLLM, VLLM=/path/to/bin/vllm (not part of CI)
 	@VLLM='$(VLLM)' interop/run_vllm.py
 
 kafka: go ## test the Kafka transport with a real broker and LMCache's producer while leaders fail

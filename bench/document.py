@@ -99,7 +99,7 @@ interrupted. Plan for the loss of a machine.
 |---|---|---|
 | The leader's process crashes (`kill -9`) | {crash} | Median of 20 runs, `make bench LEGS=failover` |
 | The leader's machine is lost, frozen or partitioned | {freeze} | Median of 20 runs in which the leader is frozen with `SIGSTOP`. \
-The followers wait for the [election timeout](configuration.md#election-timeout) of 0.5 to 1 s |
+The followers wait for the [election timeout](reference/configuration.md#election-timeout) of 0.5 to 1 s |
 """
 
 SHOWN = (*THREE_REPLICAS, *ONE_REPLICA, (*FAILOVER_ROW, "Failover time"))
@@ -128,7 +128,7 @@ TTFT_LABELS = {
 VLLM = """
 ## Time to first token with real engines
 
-Two vLLM engines run on the CPU in the [documented setup](vllm.md), with two MP servers, three replicas and vllm-router. The table
+Two vLLM engines run on the CPU in the [documented setup](reference/vllm.md), with two MP servers, three replicas and vllm-router. The table
 compares the time to first token (TTFT) of follow-up turns under the router's policies, of which `kv_aware` uses kvctrl. Halfway
 through each run, the leader is killed with `kill -9` while it publishes KV events to the router.
 
@@ -148,7 +148,7 @@ turns to an engine that already has the conversation. With N engines, it displac
 
 The same benchmark compares `POST /query` with the `cached_tokens` that the engine reports, over {requests} chat requests with evictions,
 two tenants and a restarted MP server. The prediction was exact for {exact} requests. The other requests differed by the
-[recomputed last block](vllm.md#predicted-and-actual-hits) ({last_block}) or by a P2P hit ({p2p_hits}).
+[recomputed last block](reference/vllm.md#predicted-and-actual-hits) ({last_block}) or by a P2P hit ({p2p_hits}).
 
 Command: `make bench LEGS=vllm VLLM=/path/to/vllm`
 """

@@ -30,7 +30,7 @@ time of the [deterministic simulation](../coordinator/internal/simulation/DESIGN
 Drains avoid {avoided:.0f}% of the loss in hit rate. Capacity is the main limit: a restart takes an eighth of a full fleet's memory away,
 so something must be evicted. An ideal drain, which takes no time and displaces only the least recently used chunks, avoids {ideal:.0f}%.
 The real drains saved {saved:.0f}% of each server's unique data on average, and the longest took {longest:.0f} s. They also prevent the
-stalls that a [stopped P2P peer](servers.md#stopping-a-p2p-server) causes, which the ideal drain does not.
+stalls that a [stopped P2P peer](reference/drains.md#stopping-a-p2p-server) causes, which the ideal drain does not.
 
 With caches that never fill (`-sim.capacity 100000`, measured separately), drains saved everything and avoided 81% of the loss. They took up
 to 214 s, during which the router did not use the server.

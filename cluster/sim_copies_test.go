@@ -157,7 +157,7 @@ func copies(t *testing.T, seed uint64) {
 }
 
 // A message of the leader brings 64 entries and the next waits for its answer, so a copy
-// that is too far away for the number of entries falls behind (docs/scaling.md). It says so,
+// that is too far away for the number of entries falls behind (docs/sizing.md#scaling). It says so,
 // holds nobody up, and has everything soon after the load ends.
 func TestSim_CopyTooFarAway(t *testing.T) {
 	simulated(t, func(t *testing.T) {

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the setup of docs/vllm.md with your own vLLM, checks the predictions of POST /query, and measures the time to first token.
+"""Runs the setup of docs/reference/vllm.md with your own vLLM, checks the predictions of POST /query, and measures the time to first token.
 
 VLLM is the path of the vllm program. Its Python environment must also contain lmcache, nixl and vllm-router. This program
 installs none of them. All processes run in a network namespace with only a loopback interface, because vLLM binds its KV
@@ -100,7 +100,7 @@ def prepare() -> dict[str, Any]:
     """Finds the programs and downloads the model. Raises CannotHave with the remedy if a prerequisite is missing."""
     requested = os.environ.get("VLLM")
     if not requested:
-        raise CannotHave("VLLM is not set. Run: make interop-vllm VLLM=/path/to/bin/vllm (see docs/vllm.md)")
+        raise CannotHave("VLLM is not set. Run: make interop-vllm VLLM=/path/to/bin/vllm (see docs/reference/vllm.md)")
     vllm = shutil.which(os.path.expanduser(requested))
     if not vllm:
         raise CannotHave(f"VLLM={requested} is not an executable file. Set VLLM to the vllm program, such as venv/bin/vllm")

@@ -216,4 +216,4 @@ for n in 1 2 3; do
 	alive "$n" || fail "replica $n exited"
 done
 
-say "Real engines and MP servers are configured with one address, so put a load balancer in front of the replicas (deploy/haproxy.cfg, or docker-compose.yml for a complete setup). Next steps: docs/coordinator.md for MP servers, docs/engines.md for in-process engines."
+say "Real engines and MP servers are configured with one address, so put a load balancer in front of the replicas (deploy/haproxy.cfg, or docker-compose.yml for a complete setup). Next steps: docs/mp-servers.md for MP servers, docs/in-process.md for in-process engines."

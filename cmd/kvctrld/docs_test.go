@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -78,7 +79,16 @@ func manualPages(t *testing.T) []string {
 	if err != nil || len(pages) < 10 {
 		t.Fatalf("got pages %v and error %v, want at least 10 pages", pages, err)
 	}
-	return append(pages, "../../README.md", "../../docs/reference/limits.md", "../../docs/reference/pod-map.md")
+	reference, err := filepath.Glob("../../docs/reference/*.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	generated := []string{"serve.md", "coordinator.md", "commands.md", "metrics.md", "rest-engines.md",
+		"rest-mp-servers.md"}
+	reference = slices.DeleteFunc(reference, func(p string) bool {
+		return slices.Contains(generated, filepath.Base(p))
+	})
+	return slices.Concat(pages, reference, []string{"../../README.md"})
 }
 
 func TestDocs_ExampleConfigFormsAThreeNodeCluster(t *testing.T) {

@@ -21,7 +21,7 @@ func settingsPage(sc serverCommand) string {
 			"arguments, for example `controller_port` and `LMCACHE_CONTROLLER_PORT`.")
 	}
 	fmt.Fprintf(&p,
-		" [Configuration](../configuration.md) has an example file.\n\n"+
+		" [Configuration](../operating.md#configuration) has an example file.\n\n"+
 			"Most deployments need only these settings: ")
 	for i, name := range sc.commonFlags {
 		if i > 0 {

@@ -173,7 +173,7 @@ func (c *serverCheck) checkHashAlgorithm() (replica.Problem, bool) {
 		Detail: fmt.Sprintf("chunks are hashed with %.40s, but kvctrl uses %s, so lookups find nothing",
 			theirs, c.hashAlgorithm),
 		Advice: "restart the replicas with the server's --hash-algorithm, or change the server's (LMCache operator: " +
-			"spec.server.hashAlgorithm): docs/coordinator.md#hash-algorithm",
+			"spec.server.hashAlgorithm): docs/mp-servers.md#hash-algorithm",
 	}}, true
 }
 

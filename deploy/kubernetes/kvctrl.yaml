@@ -160,7 +160,6 @@ metadata: {name: kvctrl-routers}
 data:
   map.yaml: |
     kubernetes: {selector: app=vllm, port: 8000}
-    # tiers: [l2] # if engines publish their own L1 events; see docs/routers.md
 ---
 apiVersion: v1
 kind: ServiceAccount

@@ -13,7 +13,7 @@ import (
 	"testing"
 )
 
-// The exit codes of docs/runbook.md.
+// The exit codes of docs/reference/codes.md.
 const (
 	codeConfig  = 2
 	codeDataDir = 3

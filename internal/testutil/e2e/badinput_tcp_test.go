@@ -209,7 +209,7 @@ func badTCP(t *testing.T, b *badBench) {
 }
 
 // badPeer sends data to the peer port that no replica sends. Anything that begins with a
-// replica's own first byte is trusted (docs/guarantees.md), so only connections that end
+// replica's own first byte is trusted (docs/reference/guarantees.md), so only connections that end
 // early are tried with it.
 func badPeer(t *testing.T, b *badBench) {
 	peer := addr(b.r.Ports.Peer)

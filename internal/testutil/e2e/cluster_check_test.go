@@ -111,7 +111,8 @@ func (l *clusterLoad) losses(views map[string]workerView, drained bool) (gaps ma
 		gaps[w.String()] = true
 		if home := l.homes[w.String()]; drained || !l.lost(home) {
 			say := l.t.Errorf
-			// On a busy machine, a replica may not keep up after a pause, and then it is overtaken: docs/guarantees.md.
+			// On a busy machine, a replica may not keep up after a pause, and then it is overtaken. See
+			// docs/reference/guarantees.md.
 			if l.admitted() < 0.9*l.want.admits {
 				say = l.t.Logf
 			}
