@@ -84,7 +84,7 @@ The benchmarks `mp-reports` and `mp-query` report every chunk with 256 token IDs
 Both benchmarks fail unless every replica ends up with the token IDs and the parent of every chunk. Event throughput is timed until
 all replicas have applied all events.
 
-To plan memory, use the figures under [Requirements and sizing](sizing.md#memory-and-disk).
+To plan memory, use the figures under [Sizing](sizing.md#memory-and-disk).
 """
 
 FAILOVER_ROW = ("failover", "kill -9 of the leader, until a mutation is taken again: p50")
