@@ -34,6 +34,12 @@ tests:
       - {series: 'lmcache_coordinator_ingest_events_dropped_by_servers_total{instance="a"}', values: 5x300}
       - {series: 'kvctrl_coordinator_incomplete_holders{instance="a", tier="l2", repaired_by="listing"}', values: 0x60 1x20 0x220}
       - {series: 'kvctrl_coordinator_prefix_store_degraded{instance="a", condition="disk_slow"}', values: 0x60 1x5 0x235}
+      - {series: 'kvctrl_clock_offset_seconds{instance="a"}', values: 0.3x60 -5 0.3x239}
+      - {series: 'kvctrl_disk_slow{instance="a"}', values: 0x60 1 0x239}
+      - {series: 'kvctrl_coordinator_limit_usage{instance="a", limit="leased_chunks"}', values: 70x300}
+      - {series: 'kvctrl_coordinator_limit_max{instance="a", limit="leased_chunks"}', values: 100x300}
+      - {series: 'kvctrl_limit_usage{instance="a", limit="workers"}', values: 70x300}
+      - {series: 'kvctrl_limit_max{instance="a", limit="workers"}', values: 100x300}
       - {series: 'kvctrl_coordinator_incomplete_holders{instance="a", tier="l1", repaired_by="turnover"}', values: 0x10 1x290}
       - {series: 'kvctrl_coordinator_server_problems{instance="a", code="http_port_unreachable"}', values: 0x60 1x2 0x238}
       - {series: 'kvctrl_coordinator_server_problems{instance="a", code="no_events"}', values: 0x300}
@@ -373,8 +379,8 @@ tests:
     promql_expr_test:
       - {eval_time: 14m, expr: *firing}
       - eval_time: 20m
-        expr: count(ALERTS{alertname="KvctrlLimitNearlyReached", alertstate="firing"})
-        exp_samples: [{labels: '{}', value: 1}]
+        expr: *firing
+        exp_samples: [{labels: '{alertname="KvctrlLimitNearlyReached"}', value: 1}]
       - eval_time: 35m
         expr: count(ALERTS{alertname="KvctrlLimitNearlyReached", alertstate="firing"})
         exp_samples: [{labels: '{}', value: 2}]
