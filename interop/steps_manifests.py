@@ -117,7 +117,6 @@ def _(stand: KubernetesStand) -> Any:
         "tag": {"image": {"tag": 1234567}},
         "config.monitor-ports": {"config": {"monitor-ports": "8300"}},
         "size": {"persistence": {"size": "20GB"}},
-        "peer": {"tls": {"existingSecret": "tls", "peer": None}},
         "backup.enabled": {"backup": {"existingClaim": "backups"}},
         "llmd.routerSelector": {"llmd": {"enabled": True}},
         "podMap": {"llmd": {"enabled": True, "routerSelector": {"app": "router"}}},
