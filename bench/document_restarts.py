@@ -32,7 +32,7 @@ so something must be evicted. An ideal drain, which takes no time and displaces 
 The real drains saved {saved:.0f}% of each server's unique data on average, and the longest took {longest:.0f} s. They also prevent the
 stalls that a [stopped P2P peer](reference/drains.md#stopping-a-p2p-server) causes, which the ideal drain does not.
 
-With caches that never fill (`-sim.capacity 100000`, measured separately), drains saved everything and avoided 81% of the loss. They took up
+With caches that never fill (`-sim.capacity 100000`, one separate run), drains saved everything and avoided 81% of the loss. They took up
 to 214 s, during which the router did not use the server.
 
 - The figures cover the requests from minute 15 on. A hit is a chunk on the server that the router selects, not one on a peer.
@@ -47,7 +47,8 @@ Four full servers are joined by four new ones at minute 15. The figures cover th
 |---|---|---|---|---|
 {scale_outs}
 
-Workloads with large shared prefixes were not measured.
+Warm-ups lowered the hit rate slightly in both scenarios. Runs with different seeds vary by about 0.2 points. Workloads with large shared
+prefixes were not measured.
 
 Command: `make bench LEGS=restarts TRACE=FILE`
 """
