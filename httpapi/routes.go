@@ -186,7 +186,7 @@ var paramDocs = replica.WithParams(map[string]map[string]any{
 	"wait": {"type": "boolean", "default": true,
 		"description": "If false, respond with 202 and the event id without waiting for the command to finish."},
 	"instance_id": {"type": "string"},
-	"worker_id":   {"type": "integer"},
+	"worker_id":   {"type": "integer", "minimum": math.MinInt64, "maximum": math.MaxInt64},
 	"name":        {"type": "string", "description": "Only goroutines whose stack contains this text."},
 	"thread_id": {"type": "integer", "minimum": math.MinInt64, "maximum": math.MaxInt64,
 		"description": "Only the goroutine with this number."},

@@ -10,6 +10,9 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
+// maxHistoryAfter is the largest value of the "after" parameter, in Unix milliseconds.
+const maxHistoryAfter = math.MaxInt32 * 1000
+
 // HistoryCounters are the cumulative counters from which the history is sampled.
 type HistoryCounters = history.Counters
 
@@ -46,7 +49,7 @@ func (f chartValue) MarshalJSON() ([]byte, error) {
 // handleHistory handles GET /admin/history, which returns one array per time series.
 func (s *Server) handleHistory(w http.ResponseWriter, r *http.Request) error {
 	q := rest.QueryOf(r)
-	after := q.Within("after", 0, 0, math.MaxInt32*1000)
+	after := q.Within("after", 0, 0, maxHistoryAfter)
 	if err := q.Err(); err != nil {
 		return err
 	}

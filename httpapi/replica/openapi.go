@@ -4,6 +4,7 @@ import (
 	_ "embed"
 	"encoding/json"
 	"maps"
+	"math"
 	"net/http"
 	"regexp"
 	"slices"
@@ -42,9 +43,10 @@ func WithParams(own map[string]map[string]any) map[string]map[string]any {
 				"from a state no older than max_staleness; linearizable: from a state as recent as the leader's."},
 		"max_staleness": {"type": "string", "pattern": stalenessPattern, "examples": []string{"250ms"},
 			"description": "Maximum age of the state, up to 24 hours. Requires consistency=bounded."},
-		"min_index": {"type": "integer", "minimum": 0, "description": "Wait until this replica has applied this log " +
-			"index, such as the X-Kvctrl-Index of an earlier response."},
-		"after": {"type": "integer", "minimum": 0, "default": 0,
+		"min_index": {"type": "integer", "minimum": 0, "maximum": math.MaxInt64,
+			"description": "Wait until this replica has applied this log index, such as the X-Kvctrl-Index of an " +
+				"earlier response."},
+		"after": {"type": "integer", "minimum": 0, "maximum": maxHistoryAfter, "default": 0,
 			"description": "Only samples newer than this time, in Unix milliseconds."},
 		"offset:operations": {"type": "integer", "minimum": 0, "maximum": 1<<31 - 1, "default": 0,
 			"description": "Number of operations to skip."},

@@ -48,7 +48,7 @@ def ask(query):
     elif "consistency" in query:
         query.pop("max_staleness", None)
     # Nobody waits for an index that never comes.
-    if isinstance(query.get("min_index"), int) and query["min_index"] > 1:
+    if isinstance(query.get("min_index"), int) and 1 < query["min_index"] < 2**63:
         query["min_index"] = 1
     # More durations are taken than are documented. One that is none stands for them.
     for name in ("timeout", "max_staleness"):
