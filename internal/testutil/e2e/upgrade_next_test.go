@@ -16,7 +16,7 @@ import (
 // number of terms since its format level, which an existing entry changes. The steps are
 // those in fsm/FORMATS.md, "Changing a format".
 var nextFormat = []struct{ file, line, becomes string }{
-	{"registry/level.go", "	NewestLevel = Level5\n", "	Level6 = 5\n	NewestLevel = Level6\n"},
+	{"registry/level.go", "	NewestLevel = Level5\n", "	Level6 = 6\n	NewestLevel = Level6\n"},
 	{"registry/state.go", "	Late       int64\n", "	Late       int64\n	Terms      int64 // from Level6 on\n"},
 	{"registry/state.go", "	codec.List(f, \"sessions\",",
 		"	if f.Version >= Level6 {\n		f.Int(&s.Terms)\n	}\n	codec.List(f, \"sessions\","},
