@@ -37,6 +37,8 @@ def before_call(context, case, kwargs):
                 case.body[name] = own
         if not case.body.get("ttl_seconds"):
             case.body.pop("renew", None)  # a pin without an end cannot be renewed
+        if case.path == "/directory/blend-lookup" and case.body.get("model_name", "") == "":
+            case.body["model_name"] = "model"  # required if the request has tokens
     if case.query:
         ask(case.query)
 
