@@ -158,10 +158,6 @@ func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.
 		}
 	}
 
-	// Explicit deletes can look like a turnover, so the key count must have had a chance to object. A running prefetch
-	// locks keys long before it reports their access, so after any lock, the count must leave no room for others.
-	countsAgree := initialKeys != unboundedKeys && (t.locks.lockSeenAt.IsZero() || maxSurvivors == minSurvivors)
-
 	inferred := inference{maxSurvivors: maxSurvivors}
 	switch {
 	case maxSurvivors < max(minSurvivors, int64(len(verified))):
@@ -171,7 +167,9 @@ func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.
 		inferred.survivors = verified
 	case keys.hasFullTurnover() && minSurvivors > int64(len(keys.candidates)):
 		keys.resetEvictionEvidence() // Some survivors have escaped eviction.
-	case keys.hasFullTurnover() && minSurvivors == int64(len(keys.candidates)) && countsAgree:
+	case keys.hasFullTurnover() && minSurvivors == int64(len(keys.candidates)) && maxSurvivors == minSurvivors:
+		// Explicit deletes can look like a turnover, and a running prefetch locks keys long before it reports their
+		// access, so the key count must leave no room for other survivors.
 		inferred.kind = inferredExactSet
 		inferred.survivors = keys.candidates
 	case keys.unlockedEvictedBefore > 0 && minSurvivors <= int64(len(recent)):
