@@ -68,7 +68,7 @@ func (c *simCluster) wantKeptOut(clone *simReplica) {
 	}
 }
 
-// wantRefused checks that a clone has stopped for good, with advice.
+// wantRefused checks that a clone has stopped with an error that says what to do.
 func (c *simCluster) wantRefused(clone *simReplica) {
 	c.t.Helper()
 	if clone.now() != nil {

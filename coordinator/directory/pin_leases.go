@@ -39,7 +39,7 @@ func (c leasedChunk) leases() int64 { return int64(c >> weightBits) }
 func (c leasedChunk) weight() int64 { return int64(c & maxChunkWeight) }
 
 // leasedChunks indexes the leased chunks of one scope by a 64-bit fingerprint of their hashes. A collision is the same
-// on all replicas, and at worst protects a chunk that nobody has leased.
+// on all replicas, and at worst protects a chunk that has no lease.
 type leasedChunks map[uint64]leasedChunk
 
 // get returns the entry of a chunk, which is zero if no lease names it.

@@ -10,8 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
-// An MP server reports a chunk that it has loaded exactly like one that its engine has computed. The two are told apart
-// by where the chunk was at the time:
+// An MP server reports a chunk that it has loaded exactly like one that its engine has computed. The difference is
+// where the chunk was at the time:
 //
 //   - In the server's own L2 or in shared storage: it was loaded.
 //   - Nowhere: it was computed.
@@ -26,7 +26,7 @@ type stores struct {
 	p2p bool
 	// fromStart is true if the counts begin with the first batch of the server's process.
 	fromStart bool
-	// fresh and elsewhere count chunks by model: those that nobody held, and those that only other servers held.
+	// fresh and elsewhere count chunks by model: those that no server held, and those that only others held.
 	fresh, elsewhere map[string]uint64
 	// elsewhereKeys and storageKeys count the keys, of all ranks, that were on other servers, and that were
 	// in storage or on a draining peer.

@@ -51,8 +51,8 @@ type Options struct {
 	Engines *engines.Engines
 	Cluster Cluster
 	Servers func() []Server
-	// StoredModels returns the names under which MP servers store chunks, and UnknownModels those for which routers
-	// have recently asked in vain.
+	// StoredModels returns the names under which MP servers store chunks, and UnknownModels the names in recent
+	// lookups that match none of them.
 	StoredModels, UnknownModels func() []string
 }
 
