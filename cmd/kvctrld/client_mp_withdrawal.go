@@ -23,7 +23,7 @@ func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([
 		if err != nil {
 			return false, err
 		}
-		if !latest.CanStop && len(latest.PeersLeft) == 0 {
+		if !latest.CanStop && len(latest.PeersLeft) == 0 && latest.NewUniqueBytes == 0 {
 			// Either the drain no longer marks the server, or the replica runs a release without these fields.
 			if drained, err := c.stillDrained(); err != nil || drained {
 				return time.Now().After(deadline), err
