@@ -52,13 +52,18 @@ type node struct {
 	cut    bool          // requests to the leader fail
 }
 
-func newFleet(t *testing.T) *fleet {
+// newFleet returns a fleet without a leader, whose replicas do not probe.
+func newFleet(t *testing.T) *fleet { return newProbingFleet(t, nil) }
+
+// newProbingFleet returns a fleet without a leader, whose replicas use the given probe.
+func newProbingFleet(t *testing.T, probe func(context.Context, directory.Server) bool) *fleet {
 	ctx, cancel := context.WithCancel(t.Context())
 	f := &fleet{t: t, ctx: ctx}
 	for i := range f.nodes {
 		n := &node{fleet: f, directory: &directory.Directory{}}
 		n.log = memlog.New(coordinator.Plane{Directory: n.directory})
 		n.Tracker = New(Options{Log: n, Leader: n, Directory: n.directory, Timeout: timeout, CheckInterval: check})
+		n.SetProbe(probe)
 		f.nodes[i] = n
 		f.running.Go(func() { _ = n.Serve(ctx) })
 	}

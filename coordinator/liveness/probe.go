@@ -27,7 +27,7 @@ const (
 
 // SetProbe sets a function that reports whether a server responds on its HTTP port. A server that has timed out stays
 // registered while it does, for up to three times Options.Timeout. Without a probe, it expires at once. Call SetProbe
-// before the tracker's leader task starts.
+// before Serve and the leader task start.
 //
 // A suspect server that fails the probe is also withdrawn from P2P.
 func (t *Tracker) SetProbe(responds func(context.Context, directory.Server) bool) {

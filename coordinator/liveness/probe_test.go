@@ -12,15 +12,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// newProbingFleet returns a fleet without a leader, whose replicas use the given probe.
-func newProbingFleet(t *testing.T, probe func(context.Context, directory.Server) bool) *fleet {
-	f := newFleet(t)
-	for _, n := range f.nodes {
-		n.SetProbe(probe)
-	}
-	return f
-}
-
 // probeByName succeeds for servers whose ID starts with "healthy", and hangs for those that start with "frozen".
 func probeByName(ctx context.Context, server directory.Server) bool {
 	if strings.HasPrefix(server.ID, "frozen") {
