@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/telemetry/skipreason"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -269,28 +270,6 @@ func (c *jobCommand) jobError(job operationResponse) error {
 	return &exitError{code: exitFailed, err: fmt.Errorf("%s of %s failed: %s", c.jobName(), c.serverID, reason)}
 }
 
-// skipReasonExplanations maps the reason codes for chunks that a job skipped to explanations for the user.
-var skipReasonExplanations = map[string]string{
-	"tokens_forgotten": "no replica has the token IDs of these chunks; " +
-		"kvctrld status shows whether the store is degraded",
-	"parent_unknown": "an earlier chunk of the prompt was never reported with token IDs, " +
-		"or --hash-algorithm differs from that of the MP servers",
-	"no_tokens": "the server reports no token IDs, so its chunks cannot be prefetched; " +
-		"this happens in LMCache's transfer mode engine_driven",
-	"no_other_server": "no eligible MP server has an engine for the model " +
-		"(drained, unreachable and buffer-only servers are not eligible)",
-	"no_room":    "the other servers are full of chunks that are worth more",
-	"not_loaded": "the prefetches failed or found nothing; servers need P2P or shared storage, and free L1 memory",
-	"no_source_engine": "no engine for the model is connected to the drained server, so it cannot read its L2; " +
-		"drain it before stopping its engines",
-	"not_staged": "the drained server did not load these chunks from its L2; check its log and its disk",
-	"prefetch_unsupported": "LMCache cannot prefetch this model " +
-		"(sliding-window or recurrent layers with --separate-object-groups)",
-	"unconfirmed": "the copies on other servers may be temporary; --l2-prefetch-policy retain avoids that",
-	"not_indexed": "the server holds chunks whose events were lost, so kvctrl cannot copy them",
-	"evicted":     "the server deleted these chunks before they were copied; stop its traffic or raise --max-rate",
-}
-
 // notCopiedBytes returns the bytes that a job has not copied: those still pending plus those skipped.
 func notCopiedBytes(progress servers.Copied) int64 {
 	total := progress.Left
@@ -344,7 +323,8 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 		row(w, "nothing to copy: "+c.serverID+" is full, or already has the fleet's recently used chunks")
 	}
 	for _, skipped := range job.Unsaved {
-		rowf(w, "  %s: %s", formatBytes(skipped.Bytes), cmp.Or(skipReasonExplanations[skipped.Reason], skipped.Reason))
+		explanation := cmp.Or(skipreason.Explanations[skipped.Reason], skipped.Reason)
+		rowf(w, "  %s: %s", formatBytes(skipped.Bytes), explanation)
 	}
 	if job.Left > 0 && succeeded {
 		rowf(w, "  %s: stored while the %s was finishing; run the command again to copy it",

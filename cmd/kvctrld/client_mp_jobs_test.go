@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/telemetry/skipreason"
 )
 
 func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
@@ -40,7 +42,7 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 				`{"reason":"new","bytes":1}]`),
 			wantRequest: `"min_saved":0.5}`,
 			stdout: "1.0 KiB not copied; 99.9% of its known unique bytes are saved\n  1.0 KiB: " +
-				skipReasonExplanations["no_tokens"] + "\n  1 B: new\nwarning: the index of a/b is incomplete",
+				skipreason.Explanations["no_tokens"] + "\n  1 B: new\nwarning: the index of a/b is incomplete",
 		},
 		{
 			name: "below the minimum",
