@@ -24,7 +24,7 @@ func TestAccess_Follower(t *testing.T) {
 	port := FreePorts(t, 1)
 	follower := Start(t,
 		Options{Args: append(flags, "--join", leader.URL(""), "--no-vote", "--coordinator-port", strconv.Itoa(port))})
-	client := &http.Client{Timeout: readyLimit, Transport: &http.Transport{}}
+	client := &http.Client{Timeout: readyTimeout, Transport: &http.Transport{}}
 	defer client.CloseIdleConnections()
 	for _, base := range []string{follower.URL(""), "http://" + addr(port)} {
 		ask := func(method, path, token string) (status int, body []byte) {

@@ -55,7 +55,7 @@ func TestAlerts_UseOnlyExportedSeries(t *testing.T) {
 	}
 	var lines []string
 	for r, keep := range ports {
-		Eventually(t, readyLimit, "all metrics are there", func() error {
+		Eventually(t, readyTimeout, "all metrics are there", func() error {
 			resp, err := r.client.Get(r.URL("/metrics"))
 			if err != nil {
 				return err

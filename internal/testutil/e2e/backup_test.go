@@ -20,7 +20,7 @@ import (
 func simulateBeside(t *testing.T, args ...string) (stop func()) {
 	t.Helper()
 	cmd := exec.Command(Binary(t), append([]string{"simulate"}, args...)...)
-	cmd.SysProcAttr = attributes()
+	cmd.SysProcAttr = sysProcAttr()
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -58,14 +58,14 @@ func TestBackup_RoundTrips(t *testing.T) {
 		"--capacity", "0")
 	found := func(r *Replica) func() error {
 		return func() error {
-			code, out, errs := runVerb(t, r.URL(""), "lookup", "--tokens", "0..1023")
+			code, out, errs := runCLI(t, r.URL(""), "lookup", "--tokens", "0..1023")
 			if code != 0 || !strings.Contains(out, "vllm-0") {
 				return fmt.Errorf("the prompt is not found: %s%s", out, errs)
 			}
 			return nil
 		}
 	}
-	Eventually(t, readyLimit, "the engines have stored the prompt", found(c.Followers()[0]))
+	Eventually(t, readyTimeout, "the engines have stored the prompt", found(c.Followers()[0]))
 	file := filepath.Join(t.TempDir(), "kvctrl.backup")
 	var saved struct {
 		ClusterID string `json:"cluster_id"`
@@ -73,8 +73,8 @@ func TestBackup_RoundTrips(t *testing.T) {
 		Bytes     int64
 		Workers   int
 	}
-	Eventually(t, readyLimit, "a backup of more than one step", func() error {
-		code, out, errs := runVerb(t, c.Followers()[0].URL(""), "backup", file, "--json")
+	Eventually(t, readyTimeout, "a backup of more than one step", func() error {
+		code, out, errs := runCLI(t, c.Followers()[0].URL(""), "backup", file, "--json")
 		if code != 0 {
 			return fmt.Errorf("backup: %s", errs)
 		}
@@ -110,7 +110,7 @@ func TestBackup_RoundTrips(t *testing.T) {
 		t.Fatalf("restore: %d %s", resp.StatusCode, answer)
 	}
 	leader.Restart()
-	Eventually(t, formLimit, "engines are asked for what they hold", func() error {
+	Eventually(t, formTimeout, "engines are asked for what they hold", func() error {
 		resp, err := http.Get(c.Await().URL("/metrics"))
 		if err != nil {
 			return err
@@ -134,7 +134,7 @@ func TestBackup_RoundTrips(t *testing.T) {
 	// One replica, and three.
 	restored := func() string {
 		dir := filepath.Join(t.TempDir(), "data")
-		wantVerb(t, "", 0, []string{saved.Digest}, "restore", file, "--data-dir", dir)
+		wantCLI(t, "", 0, []string{saved.Digest}, "restore", file, "--data-dir", dir)
 		out, err := exec.Command(Binary(t), "inspect", dir).CombinedOutput()
 		if err != nil || !bytes.Contains(out, []byte(saved.Digest)) {
 			t.Errorf("inspect: %v %s, want digest %s", err, out, saved.Digest)
@@ -142,7 +142,7 @@ func TestBackup_RoundTrips(t *testing.T) {
 		return dir
 	}
 	one := Start(t, Options{DataDir: restored()})
-	Eventually(t, readyLimit, "a cluster of one", found(one))
+	Eventually(t, readyTimeout, "a cluster of one", found(one))
 	three := StartCluster(t, 3, ClusterOptions{DataDir: func(i int) string {
 		if i == 0 {
 			return restored()
@@ -151,7 +151,7 @@ func TestBackup_RoundTrips(t *testing.T) {
 	}})
 	three.Converge()
 	for _, r := range three.Replicas() {
-		Eventually(t, readyLimit, "a cluster of three", found(r))
+		Eventually(t, readyTimeout, "a cluster of three", found(r))
 	}
 	s, err := three.Status(three.Leader())
 	if err != nil || len(s.Nodes) != 3 {
@@ -175,7 +175,7 @@ func TestBackup_CommandsOfThePage(t *testing.T) {
 	var status struct {
 		ClusterID string `json:"cluster_id"`
 	}
-	_, out, errs := runVerb(t, r.URL(""), "status", "--json")
+	_, out, errs := runCLI(t, r.URL(""), "status", "--json")
 	if err := json.Unmarshal([]byte(out), &status); err != nil {
 		t.Fatalf("%v %s", err, errs)
 	}
@@ -194,7 +194,7 @@ func TestBackup_CommandsOfThePage(t *testing.T) {
 			}
 			cmd := exec.Command("sh", "-c", line)
 			cmd.Dir = dir
-			cmd.Env = append(plainEnvironment(), "PATH="+bin+":"+os.Getenv("PATH"), "KVCTRL_ADDR="+r.URL(""))
+			cmd.Env = append(cleanEnv(), "PATH="+bin+":"+os.Getenv("PATH"), "KVCTRL_ADDR="+r.URL(""))
 			if out, err := cmd.CombinedOutput(); err != nil {
 				t.Errorf("%s: %v %s", line, err, out)
 			}
@@ -203,7 +203,7 @@ func TestBackup_CommandsOfThePage(t *testing.T) {
 	if ran < 5 {
 		t.Errorf("%d commands found", ran)
 	}
-	Eventually(t, readyLimit, "old backups are deleted", func() error {
+	Eventually(t, readyTimeout, "old backups are deleted", func() error {
 		resp, err := http.Get(r.URL("/metrics"))
 		if err != nil {
 			return err

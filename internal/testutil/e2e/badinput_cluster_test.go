@@ -110,8 +110,8 @@ func (b *badCluster) try(t *testing.T, name string, f func(t *testing.T)) {
 			if raceEnabled { // beside other packages a leader may starve for a moment
 				tell = t.Logf
 			}
-			tell("replica %d led in term %d, now replica %d leads in term %d", b.c.number(b.leader), b.term,
-				b.c.number(leader), term)
+			tell("replica %d led in term %d, now replica %d leads in term %d", b.c.indexOf(b.leader), b.term,
+				b.c.indexOf(leader), term)
 			b.leader, b.term = leader, term
 		}
 		if state := b.view(t); state != b.state {
@@ -264,7 +264,7 @@ func (b *badCluster) peerPort(t *testing.T) {
 					open++
 				}
 			}
-			b.c.must(b.leader, http.StatusOK, "/lookup", map[string]any{"tokens": []int64{1}})
+			b.c.mustPost(b.leader, http.StatusOK, "/lookup", map[string]any{"tokens": []int64{1}})
 		}
 		t.Logf("all are closed after %s", time.Since(began).Round(time.Second))
 	})
@@ -381,7 +381,7 @@ func (b *badCluster) refused(t *testing.T, path string, body map[string]any, wan
 			t.Errorf("POST %s %v is answered %s, want %q in it", path, body, answer, w)
 		}
 	}
-	if took := time.Since(began); took > answerLimit {
+	if took := time.Since(began); took > requestTimeout {
 		t.Errorf("POST %s %v is answered after %s", path, body, took)
 	}
 }
@@ -481,7 +481,7 @@ func (b *badCluster) refusals(t *testing.T, r *Replica, metric string) (await fu
 	}
 	return func(what string) {
 		t.Helper()
-		Eventually(t, readyLimit, what, func() error {
+		Eventually(t, readyTimeout, what, func() error {
 			now, err := at.metric(metric)
 			if err == nil && now <= before {
 				err = fmt.Errorf("%s is still %v", metric, now)
@@ -536,7 +536,7 @@ func (b *badCluster) foreign(t *testing.T) {
 		refused := b.refusals(t, ours, "kvctrl_peer_connections_refused_total")
 		other.Relaunch()
 		refused("ours refuses the stranger")
-		Eventually(t, readyLimit, "the refusal in the stranger's log", func() error {
+		Eventually(t, readyTimeout, "the refusal in the stranger's log", func() error {
 			if !other.Running() {
 				return fmt.Errorf("it has ended: %s", tail(other.Log(), 1000))
 			}

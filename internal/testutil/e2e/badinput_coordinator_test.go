@@ -131,7 +131,7 @@ func TestBadInput_Coordinator(t *testing.T) {
 		t.Run(q.name, func(t *testing.T) {
 			began := time.Now()
 			q.refused(t, c)
-			if took := time.Since(began); took > answerLimit {
+			if took := time.Since(began); took > requestTimeout {
 				t.Errorf("refused after %v", took)
 			}
 			if i%20 == 0 || t.Failed() {
@@ -341,7 +341,7 @@ func (s *badServer) answers(t *testing.T, c *client) {
 			if n := s.asks.Load() - asked; n != 1 || s.led.Load() != 0 {
 				t.Errorf("the server was asked %d times, and %d times elsewhere", n, s.led.Load())
 			}
-			if took := time.Since(began); took > answerLimit {
+			if took := time.Since(began); took > requestTimeout {
 				t.Errorf("answered after %v", took)
 			}
 			if status, _, err := c.do(http.MethodPut, "/instances/good/heartbeat", nil); err != nil ||

@@ -25,13 +25,13 @@ type usedData struct {
 	prompt []int64 // held by the worker "kept"
 }
 
-func newUsedData(t *testing.T, b *badBench) *usedData {
+func newUsedData(t *testing.T, b *badInputEnv) *usedData {
 	t.Helper()
-	r := Start(t, Options{Args: []string{"--hash", "builtin@0", "--chunk-size", fmt.Sprint(crashChunk)}})
+	r := Start(t, Options{Args: []string{"--hash", "builtin@0", "--chunk-size", fmt.Sprint(testChunkSize)}})
 	u := &usedData{dir: r.DataDir}
 	c := newClient(t, r)
 	w, err := simworker.New(simworker.Options{Instance: "kept", Pull: r.PullAddr(), Reply: r.ReplyAddr(),
-		ChunkSize: crashChunk, Context: b.zctx})
+		ChunkSize: testChunkSize, Context: b.zctx})
 	if err == nil {
 		err = w.Start(t.Context())
 	}
@@ -39,9 +39,9 @@ func newUsedData(t *testing.T, b *badBench) *usedData {
 		t.Fatal(err)
 	}
 	for part := range 6 {
-		u.prompt = append(u.prompt, slices.Repeat([]int64{int64(part)}, crashChunk)...)
+		u.prompt = append(u.prompt, slices.Repeat([]int64{int64(part)}, testChunkSize)...)
 		w.Store(u.prompt)
-		Eventually(t, readyLimit, "the prompt", func() error { return u.found(c) })
+		Eventually(t, readyTimeout, "the prompt", func() error { return u.found(c) })
 		if part >= 2 {
 			continue // entries above the snapshots
 		}
@@ -109,7 +109,7 @@ func fileInfo(t *testing.T, path string) os.FileInfo {
 }
 
 // badDataDir are directories that a replica cannot or must not use: exit code 3.
-func badDataDir(t *testing.T, b *badBench) {
+func badDataDir(t *testing.T, b *badInputEnv) {
 	used := newUsedData(t, b)
 	edit := func(name, text string) func(*testing.T) string {
 		return func(t *testing.T) string {
@@ -178,7 +178,7 @@ func badDataDir(t *testing.T, b *badBench) {
 		b.separate(t, c.name, func(t *testing.T) {
 			dir := c.dir(t)
 			code, output := startOnce(t, nil, append(freeArgs(t, dir), c.args...)...)
-			wantEnd(t, code, output, codeDataDir, append(c.words, filepath.Base(dir))...)
+			wantExit(t, code, output, codeDataDir, append(c.words, filepath.Base(dir))...)
 		})
 	}
 }
@@ -229,7 +229,7 @@ func editBolt(t *testing.T, dir string, f func(logs *bbolt.Bucket) error) {
 
 // badDamage starts replicas with damaged logs and snapshots. Each must end with a message
 // that names the file and what to do or, if another copy is intact, start with all data.
-func badDamage(t *testing.T, b *badBench) {
+func badDamage(t *testing.T, b *badInputEnv) {
 	used := newUsedData(t, b)
 	const logFile = "log.db"
 	edit := func(change func([]byte) []byte) func(*testing.T, string) {
@@ -319,7 +319,7 @@ func badDamage(t *testing.T, b *badBench) {
 			c.damage(t, dir)
 			if c.code == 0 {
 				r := Start(t, Options{DataDir: dir,
-					Args: []string{"--hash", "builtin@0", "--chunk-size", fmt.Sprint(crashChunk)}})
+					Args: []string{"--hash", "builtin@0", "--chunk-size", fmt.Sprint(testChunkSize)}})
 				if err := used.found(newClient(t, r)); err != nil {
 					t.Error(err)
 				}
@@ -329,7 +329,7 @@ func badDamage(t *testing.T, b *badBench) {
 				return
 			}
 			code, output := startOnce(t, nil, freeArgs(t, dir)...)
-			wantEnd(t, code, output, c.code, c.words...)
+			wantExit(t, code, output, c.code, c.words...)
 		})
 	}
 }
@@ -386,11 +386,11 @@ func cutLog(t *testing.T, dir string) {
 
 // badDisk uses full disks: the exit code must be 5, and everything must be there once there
 // is space.
-func badDisk(t *testing.T, b *badBench) {
+func badDisk(t *testing.T, b *badInputEnv) {
 	b.separate(t, "full at the start", func(t *testing.T) {
 		dir := filepath.Join(mountTmpfs(t, "16m"), "data")
 		code, output := startOnce(t, nil, freeArgs(t, dir)...)
-		wantEnd(t, code, output, codeStorage, "not enough disk space", dir)
+		wantExit(t, code, output, codeStorage, "not enough disk space", dir)
 	})
 	for _, c := range []struct {
 		name string
@@ -400,13 +400,13 @@ func badDisk(t *testing.T, b *badBench) {
 	}
 }
 
-func (b *badBench) fillsUp(t *testing.T, left int64) {
+func (b *badInputEnv) fillsUp(t *testing.T, left int64) {
 	mount := mountTmpfs(t, "176m")
 	r := Start(t, Options{DataDir: filepath.Join(mount, "data"),
-		Args: []string{"--hash", "builtin@0", "--chunk-size", fmt.Sprint(crashChunk)}})
+		Args: []string{"--hash", "builtin@0", "--chunk-size", fmt.Sprint(testChunkSize)}})
 	c := newClient(t, r)
 	w, err := simworker.New(simworker.Options{Instance: "full", Pull: r.PullAddr(), Reply: r.ReplyAddr(),
-		ChunkSize: crashChunk, Context: b.zctx})
+		ChunkSize: testChunkSize, Context: b.zctx})
 	if err == nil {
 		err = w.Start(t.Context())
 	}
@@ -414,7 +414,7 @@ func (b *badBench) fillsUp(t *testing.T, left int64) {
 		t.Fatal(err)
 	}
 	defer w.Kill()
-	prompt := slices.Repeat([]int64{5}, 2*crashChunk)
+	prompt := slices.Repeat([]int64{5}, 2*testChunkSize)
 	found := func() error {
 		hits, err := c.lookup(prompt)
 		if err == nil && hits["full"] != len(prompt) {
@@ -423,14 +423,14 @@ func (b *badBench) fillsUp(t *testing.T, left int64) {
 		return err
 	}
 	w.Store(prompt)
-	Eventually(t, readyLimit, "the prompt", found)
+	Eventually(t, readyTimeout, "the prompt", found)
 
 	filler := filepath.Join(mount, "filler")
 	fillDisk(t, filler, mount, left)
 	n := int64(0)
 	err = Poll(30*time.Second, func() error { // events keep coming, so that a write meets the end
 		n++
-		more := slices.Repeat([]int64{1000 + n}, 64*crashChunk)
+		more := slices.Repeat([]int64{1000 + n}, 64*testChunkSize)
 		w.Store(more)
 		if r.Running() {
 			return errors.New("the replica still runs")
@@ -440,14 +440,14 @@ func (b *badBench) fillsUp(t *testing.T, left int64) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	code := r.AwaitEnd()
-	wantEnd(t, code, r.Log(), codeStorage, "restart this replica")
+	code := r.AwaitExit()
+	wantExit(t, code, r.Log(), codeStorage, "restart this replica")
 
 	if err := os.Remove(filler); err != nil {
 		t.Fatal(err)
 	}
 	r.Restart()
-	Eventually(t, readyLimit, "the prompt, after room was made", found)
+	Eventually(t, readyTimeout, "the prompt, after room was made", found)
 	if code := r.Terminate(); code != 0 {
 		t.Errorf("exit code %d, want 0", code)
 	}

@@ -33,7 +33,7 @@ type asker struct {
 	to   string
 }
 
-func (b *badBench) asker(t *testing.T, to string) *asker {
+func (b *badInputEnv) asker(t *testing.T, to string) *asker {
 	t.Helper()
 	a := &asker{b.socket(t, zmq.DEALER, to), to}
 	if err := a.sock.SetRcvtimeo(10 * time.Second); err != nil {
@@ -43,7 +43,7 @@ func (b *badBench) asker(t *testing.T, to string) *asker {
 }
 
 // socket connects; the test's cleanup closes it, when what was sent has left.
-func (b *badBench) socket(t *testing.T, kind zmq.Type, to string) *zmq.Socket {
+func (b *badInputEnv) socket(t *testing.T, kind zmq.Type, to string) *zmq.Socket {
 	t.Helper()
 	sock, err := b.zctx.NewSocket(kind)
 	if err != nil {
@@ -84,7 +84,7 @@ func (a *asker) ask(frames ...[]byte) (lmcache.Message, error) {
 }
 
 // push sends one message with several parts on its own connection.
-func (b *badBench) push(t *testing.T, parts ...[]byte) {
+func (b *badInputEnv) push(t *testing.T, parts ...[]byte) {
 	t.Helper()
 	if _, err := b.socket(t, zmq.PUSH, b.r.PullAddr()).SendMessage(parts); err != nil {
 		t.Fatal(err)
@@ -173,7 +173,7 @@ func badFrames(t *testing.T) []badFrame {
 }
 
 // badPull sends these frames to PULL, which has no answers: they must be counted by reason.
-func badPull(t *testing.T, b *badBench) {
+func badPull(t *testing.T, b *badInputEnv) {
 	sock := b.socket(t, zmq.PUSH, b.r.PullAddr())
 	send := func(parts ...[]byte) func() error {
 		return func() error {
@@ -189,7 +189,7 @@ func badPull(t *testing.T, b *badBench) {
 		case lmcache.IsOrchestrator(f.kind):
 			metric = refusedMetric("orchestrator")
 		}
-		b.try(t, f.name, false, func(t *testing.T) { b.counted(t, metric, 1, send(f.bytes)) })
+		b.try(t, f.name, false, func(t *testing.T) { b.wantCounted(t, metric, 1, send(f.bytes)) })
 	}
 	long := strings.Repeat("x", 2000)
 	for _, c := range []struct {
@@ -213,7 +213,7 @@ func badPull(t *testing.T, b *badBench) {
 		{"a question", refusedMetric("wrong_socket"), 1,
 			[][]byte{lmcache.Append(nil, &lmcache.BatchedP2PLookupMsg{InstanceID: "good", Hashes: []lmcache.Key{1}})}},
 	} {
-		b.try(t, c.name, false, func(t *testing.T) { b.counted(t, c.metric, c.n, send(c.parts...)) })
+		b.try(t, c.name, false, func(t *testing.T) { b.wantCounted(t, c.metric, c.n, send(c.parts...)) })
 	}
 	// The events of a worker that nobody has registered make it known, until somebody removes
 	// it. When that has happened, what was sent before them has been processed, too.
@@ -223,7 +223,7 @@ func badPull(t *testing.T, b *badBench) {
 		if err := send(parts...)(); err != nil {
 			t.Fatal(err)
 		}
-		Eventually(t, readyLimit, "the worker that nobody has registered", func() error {
+		Eventually(t, readyTimeout, "the worker that nobody has registered", func() error {
 			views, err := b.c.workers()
 			if _, known := views["nobody/0"]; err == nil && !known {
 				err = errors.New("it is not known")
@@ -265,7 +265,7 @@ func badPull(t *testing.T, b *badBench) {
 
 // badRouter sends these frames to a socket with answers: each must be answered with
 // ErrorMsg, in order.
-func badRouter(t *testing.T, b *badBench, name, to string) {
+func badRouter(t *testing.T, b *badInputEnv, name, to string) {
 	a := b.asker(t, to)
 	delimiter := []byte{}
 	refused := func(t *testing.T, m lmcache.Message, err error, words string) {
@@ -289,10 +289,10 @@ func badRouter(t *testing.T, b *badBench, name, to string) {
 		})
 	}
 	b.try(t, "no delimiter", false, func(t *testing.T) {
-		b.counted(t, badFrameMetric("layout"), 1, func() error { return a.send([]byte("\xc1")) })
+		b.wantCounted(t, badFrameMetric("layout"), 1, func() error { return a.send([]byte("\xc1")) })
 	})
 	b.try(t, "a delimiter only", false, func(t *testing.T) {
-		b.counted(t, badFrameMetric("layout"), 1, func() error { return a.send(delimiter) })
+		b.wantCounted(t, badFrameMetric("layout"), 1, func() error { return a.send(delimiter) })
 	})
 	b.try(t, "100 frames", false, func(t *testing.T) {
 		m, err := a.ask(make([][]byte, 100)...)
@@ -317,7 +317,7 @@ func badRouter(t *testing.T, b *badBench, name, to string) {
 		}
 	})
 	b.try(t, "an asker that does not wait", false, func(t *testing.T) {
-		b.counted(t, badFrameMetric(lmcache.ReasonSyntax), 50, func() error {
+		b.wantCounted(t, badFrameMetric(lmcache.ReasonSyntax), 50, func() error {
 			var faults []error
 			for range 50 {
 				sock, err := b.zctx.NewSocket(zmq.DEALER)
@@ -345,7 +345,7 @@ func badRouter(t *testing.T, b *badBench, name, to string) {
 			})
 		}
 		b.try(t, "an instance of 2000 bytes", false, func(t *testing.T) {
-			b.counted(t, badFrameMetric("too_long"), 1, func() error {
+			b.wantCounted(t, badFrameMetric("too_long"), 1, func() error {
 				m, err := a.ask(delimiter,
 					lmcache.Append(nil, &lmcache.HeartbeatMsg{InstanceID: long, IP: "127.0.0.1", Port: 1}))
 				if err == nil && m.Type() != "HeartbeatRetMsg" {

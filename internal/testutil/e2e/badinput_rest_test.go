@@ -85,14 +85,14 @@ func badRequests() []badRequest {
 	}
 }
 
-func badREST(t *testing.T, b *badBench) {
+func badREST(t *testing.T, b *badInputEnv) {
 	for _, r := range badRequests() {
 		b.try(t, r.name, false, func(t *testing.T) { r.check(t, b) })
 	}
 	b.try(t, "a client that leaves before the answer", false, func(t *testing.T) { b.leaveEarly(t) })
 }
 
-func (r badRequest) check(t *testing.T, b *badBench) {
+func (r badRequest) check(t *testing.T, b *badInputEnv) {
 	t.Helper()
 	req, err := http.NewRequest(r.method, b.r.URL(""), strings.NewReader(r.body))
 	if err != nil {
@@ -143,7 +143,7 @@ func (r badRequest) check(t *testing.T, b *badBench) {
 
 // leaveEarly disconnects while its command waits for a hung worker. The command must
 // continue, and end like any other whose worker does not answer.
-func (b *badBench) leaveEarly(t *testing.T) {
+func (b *badInputEnv) leaveEarly(t *testing.T) {
 	t.Helper()
 	req, err := http.NewRequest(http.MethodPost, b.r.URL("/lookup?min_index=999999999&timeout=20s"),
 		strings.NewReader(`{"tokens":[1]}`))
@@ -170,7 +170,7 @@ func (b *badBench) leaveEarly(t *testing.T) {
 
 // badWorkers are workers with unusable answers to commands. Their commands are recorded as
 // events; nothing else may change.
-func badWorkers(t *testing.T, b *badBench) {
+func badWorkers(t *testing.T, b *badInputEnv) {
 	const location = simworker.LocalCPU
 	unused := FreePorts(t, 1)
 	for _, c := range []struct {
@@ -203,7 +203,7 @@ func badWorkers(t *testing.T, b *badBench) {
 			c.worker.Instance = "bad"
 			w := b.worker(t, c.worker)
 			w.Script("*", c.script)
-			patience := answerLimit // for one that answers, on however busy a machine
+			patience := requestTimeout // for one that answers, on however busy a machine
 			if c.status == http.StatusGatewayTimeout {
 				patience = 300 * time.Millisecond
 			}
@@ -234,11 +234,11 @@ func badWorkers(t *testing.T, b *badBench) {
 			if err != nil || status != 200 && status != 504 {
 				t.Errorf("health is answered %d %s: %v", status, answer, err)
 			}
-			if took := time.Since(began); took > answerLimit {
+			if took := time.Since(began); took > requestTimeout {
 				t.Errorf("health took %s with a timeout of 300ms", took)
 			}
 			b.leave(t, w)
-			b.settle(t)
+			b.recordBaseline(t)
 		})
 	}
 	// Addresses to which no command can be sent.
@@ -277,14 +277,14 @@ func badWorkers(t *testing.T, b *badBench) {
 				t.Errorf("health is answered %d %s: %v, want 504", status, answer, err)
 			}
 			b.push(t, lmcache.Append(nil, &lmcache.DeRegisterMsg{InstanceID: "bad", IP: c.ip, Port: c.port}))
-			Eventually(t, readyLimit, "the worker to be gone", func() error {
+			Eventually(t, readyTimeout, "the worker to be gone", func() error {
 				views, err := b.c.workers()
 				if _, known := views["bad/0"]; err == nil && known {
 					err = fmt.Errorf("it is still there")
 				}
 				return err
 			})
-			b.settle(t)
+			b.recordBaseline(t)
 		})
 	}
 }

@@ -27,10 +27,10 @@ const (
 // successfully, the test fails and kills it.
 func startOnce(t *testing.T, env []string, args ...string) (code int, output string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), readyLimit)
+	ctx, cancel := context.WithTimeout(t.Context(), readyTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, Binary(t), append([]string{"serve"}, args...)...)
-	cmd.Env, cmd.SysProcAttr, cmd.Dir = append(plainEnvironment(), env...), attributes(), t.TempDir()
+	cmd.Env, cmd.SysProcAttr, cmd.Dir = append(cleanEnv(), env...), sysProcAttr(), t.TempDir()
 	var out bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &out
 	err := cmd.Run()
@@ -55,8 +55,8 @@ func wantNoFaults(t *testing.T, r *Replica) {
 	}
 }
 
-// wantEnd checks the exit code and the last line of output, which is meant for people.
-func wantEnd(t *testing.T, code int, output string, wantCode int, words ...string) {
+// wantExit checks the exit code and the last line of output, which is meant for people.
+func wantExit(t *testing.T, code int, output string, wantCode int, words ...string) {
 	t.Helper()
 	if code != wantCode {
 		t.Errorf("exit code %d, want %d", code, wantCode)
@@ -84,7 +84,7 @@ func freeArgs(t *testing.T, dir string) []string {
 }
 
 // separate runs a case that needs its own process.
-func (b *badBench) separate(t *testing.T, name string, f func(t *testing.T)) {
+func (b *badInputEnv) separate(t *testing.T, name string, f func(t *testing.T)) {
 	t.Helper()
 	b.cases++
 	t.Run(name, f)
@@ -92,7 +92,7 @@ func (b *badBench) separate(t *testing.T, name string, f func(t *testing.T)) {
 
 // badStart uses command lines, environments and files with missing names or impossible
 // values: the exit code must be 2, every error must be named, and nothing may be written.
-func badStart(t *testing.T, b *badBench) {
+func badStart(t *testing.T, b *badInputEnv) {
 	file := func(text string) []string {
 		return []string{"--config", mustFile(t, filepath.Join(t.TempDir(), "kvctrl.yaml"), text)}
 	}
@@ -183,7 +183,7 @@ func badStart(t *testing.T, b *badBench) {
 		b.separate(t, c.name, func(t *testing.T) {
 			dir := filepath.Join(t.TempDir(), "data")
 			code, output := startOnce(t, c.env, append([]string{"--data-dir", dir}, c.args...)...)
-			wantEnd(t, code, output, codeConfig, c.words...)
+			wantExit(t, code, output, codeConfig, c.words...)
 			if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
 				t.Errorf("the data directory was made: %v", err)
 			}
@@ -202,7 +202,7 @@ func mustFile(t *testing.T, path, text string) string {
 
 // badAddresses uses ports that are taken and addresses of other machines: the exit code
 // must be 4, and the data directory must not change.
-func badAddresses(t *testing.T, b *badBench) {
+func badAddresses(t *testing.T, b *badInputEnv) {
 	taken := b.r.Ports
 	replace := func(args []string, flag, value string) []string {
 		return append(args, flag, value) // the last one counts
@@ -231,7 +231,7 @@ func badAddresses(t *testing.T, b *badBench) {
 		b.separate(t, c.name, func(t *testing.T) {
 			dir := filepath.Join(t.TempDir(), "data")
 			code, output := startOnce(t, nil, replace(freeArgs(t, dir), c.flag, c.value)...)
-			wantEnd(t, code, output, codeAddress, c.words...)
+			wantExit(t, code, output, codeAddress, c.words...)
 			if _, err := os.Stat(dir); c.flag != "--peer-addr" && !errors.Is(err, os.ErrNotExist) {
 				t.Errorf("the data directory was made: %v", err)
 			}
@@ -245,6 +245,6 @@ func badAddresses(t *testing.T, b *badBench) {
 		defer l.Close()
 		_, port, _ := net.SplitHostPort(l.Addr().String())
 		code, output := startOnce(t, nil, append(freeArgs(t, filepath.Join(t.TempDir(), "data")), "--port", port)...)
-		wantEnd(t, code, output, codeAddress, port, "in use")
+		wantExit(t, code, output, codeAddress, port, "in use")
 	})
 }

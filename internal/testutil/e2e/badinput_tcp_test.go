@@ -49,7 +49,7 @@ func closes(t *testing.T, conn net.Conn) {
 }
 
 // badHTTP sends data that is not HTTP, or only barely.
-func badHTTP(t *testing.T, b *badBench) {
+func badHTTP(t *testing.T, b *badInputEnv) {
 	const host = "Host: x\r\n"
 	post := "POST /lookup HTTP/1.1\r\n" + host + "Content-Type: application/json\r\n"
 	for _, c := range []struct {
@@ -150,7 +150,7 @@ func zmtpReady(socketType string) []byte {
 }
 
 // badTCP sends raw bytes to the ports of the workers.
-func badTCP(t *testing.T, b *badBench) {
+func badTCP(t *testing.T, b *badInputEnv) {
 	huge := binary.BigEndian.AppendUint64([]byte{2}, 1<<40) // a frame of a terabyte
 	join := func(parts ...[]byte) []byte { return bytes.Join(parts, nil) }
 	greeting := zmtpGreeting("NULL")
@@ -203,7 +203,7 @@ func badTCP(t *testing.T, b *badBench) {
 			for range 200 {
 				rawConn(t, port.addr, greeting)
 			}
-			b.works(t)
+			b.checkHealthy(t)
 		})
 	}
 }
@@ -211,7 +211,7 @@ func badTCP(t *testing.T, b *badBench) {
 // badPeer sends data to the peer port that no replica sends. Anything that begins with a
 // replica's own first byte is trusted (docs/reference/guarantees.md), so only connections that end
 // early are tried with it.
-func badPeer(t *testing.T, b *badBench) {
+func badPeer(t *testing.T, b *badInputEnv) {
 	peer := addr(b.r.Ports.Peer)
 	for _, c := range []struct {
 		name   string
@@ -271,7 +271,7 @@ func newSlowClients(t *testing.T, r *Replica) *slowClients {
 
 // badSlow checks that the server does not wait forever for the rest of the headers, and
 // that half a body does not delay other requests.
-func badSlow(t *testing.T, b *badBench) {
+func badSlow(t *testing.T, b *badInputEnv) {
 	b.try(t, "100 clients with half the headers", false, func(t *testing.T) {
 		for _, conn := range b.slow.headers {
 			if err := conn.SetDeadline(time.Now().Add(30 * time.Second)); err != nil {

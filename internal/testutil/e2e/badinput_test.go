@@ -20,8 +20,8 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-// leastBadInputs is the minimum number of cases.
-const leastBadInputs = 200
+// minBadInputs is the minimum number of cases.
+const minBadInputs = 200
 
 // maxBadBody is --max-body of the replica under test.
 const maxBadBody = 64 << 10
@@ -31,17 +31,17 @@ const maxBadBody = 64 << 10
 // never start one, have their own.
 func TestBadInput(t *testing.T) {
 	t.Parallel()
-	b := newBadBench(t)
+	b := newBadInputEnv(t)
 	groups := []struct {
 		name string
-		run  func(*testing.T, *badBench)
+		run  func(*testing.T, *badInputEnv)
 	}{
 		{"rest", badREST},
 		{"workers", badWorkers},
 		{"http", badHTTP},
 		{"pull", badPull},
-		{"reply", func(t *testing.T, b *badBench) { badRouter(t, b, "reply", b.r.ReplyAddr()) }},
-		{"heartbeat", func(t *testing.T, b *badBench) { badRouter(t, b, "heartbeat", b.r.HeartbeatAddr()) }},
+		{"reply", func(t *testing.T, b *badInputEnv) { badRouter(t, b, "reply", b.r.ReplyAddr()) }},
+		{"heartbeat", func(t *testing.T, b *badInputEnv) { badRouter(t, b, "heartbeat", b.r.HeartbeatAddr()) }},
 		{"tcp", badTCP},
 		{"peer", badPeer},
 		{"start", badStart},
@@ -56,19 +56,19 @@ func TestBadInput(t *testing.T) {
 			ran++
 			began, before := time.Now(), b.cases
 			g.run(t, b)
-			b.works(t)
+			b.checkHealthy(t)
 			t.Logf("%d cases in %s", b.cases-before, time.Since(began).Round(time.Millisecond))
 		})
 	}
-	b.end(t)
-	if ran == len(groups) && b.cases < leastBadInputs {
-		t.Errorf("%d cases, want at least %d", b.cases, leastBadInputs)
+	b.stopAndCheckLog(t)
+	if ran == len(groups) && b.cases < minBadInputs {
+		t.Errorf("%d cases, want at least %d", b.cases, minBadInputs)
 	}
 	t.Logf("%d cases", b.cases)
 }
 
-// badBench is the running replica, with the state that must not change.
-type badBench struct {
+// badInputEnv is the running replica, with the state that must not change.
+type badInputEnv struct {
 	r     *Replica
 	c     *client
 	zctx  *zmq.Context
@@ -90,11 +90,12 @@ type entrySpan struct {
 	commits  bool // the case's own entries may be among them
 }
 
-func newBadBench(t *testing.T) *badBench {
+func newBadInputEnv(t *testing.T) *badInputEnv {
 	t.Helper()
-	b := &badBench{r: Start(t, Options{Args: []string{"--worker-deadline", "1s", "--max-body", fmt.Sprint(maxBadBody),
+	b := &badInputEnv{r: Start(t, Options{Args: []string{"--worker-deadline", "1s", "--max-body",
+		fmt.Sprint(maxBadBody),
 		"--health-check-interval", "1",
-		"--hash", "builtin@0", "--chunk-size", fmt.Sprint(crashChunk)}})}
+		"--hash", "builtin@0", "--chunk-size", fmt.Sprint(testChunkSize)}})}
 	b.c = newClient(t, b.r)
 	zctx, err := zmq.NewContext()
 	if err != nil {
@@ -107,30 +108,30 @@ func newBadBench(t *testing.T) *badBench {
 		}
 	})
 	b.slow = newSlowClients(t, b.r)
-	for i := range 2 * crashChunk {
+	for i := range 2 * testChunkSize {
 		b.prompt = append(b.prompt, int64(i))
 	}
 	b.good = b.worker(t, simworker.Options{Instance: "good"})
 	b.worker(t, simworker.Options{Instance: "pair", Rank: 0})
 	b.worker(t, simworker.Options{Instance: "pair", Rank: 1})
 	b.good.Store(b.prompt)
-	Eventually(t, readyLimit, "the good prompt", b.goodLookup)
-	if status, answer, err := b.c.post("/pin", map[string]any{"instance_id": "good", "location": simworker.LocalCPU,
+	Eventually(t, readyTimeout, "the good prompt", b.goodLookup)
+	if status, respBody, err := b.c.post("/pin", map[string]any{"instance_id": "good", "location": simworker.LocalCPU,
 		"tokens": b.prompt, "event_id": "used"}); err != nil || status != http.StatusOK {
-		t.Fatalf("pin is answered %d %s: %v", status, answer, err)
+		t.Fatalf("pin is answered %d %s: %v", status, respBody, err)
 	}
-	b.settle(t)
+	b.recordBaseline(t)
 	return b
 }
 
 // worker starts a simulated worker without heartbeats; the test's cleanup stops it.
-func (b *badBench) worker(t *testing.T, o simworker.Options) *simworker.Worker {
+func (b *badInputEnv) worker(t *testing.T, o simworker.Options) *simworker.Worker {
 	t.Helper()
 	o.Context = b.zctx
 	return startWorker(t, b.r, o)
 }
 
-func (b *badBench) goodLookup() error {
+func (b *badInputEnv) goodLookup() error {
 	hits, err := b.c.lookup(b.prompt)
 	if err == nil && hits["good"] != len(b.prompt) {
 		err = fmt.Errorf("a lookup of the good prompt answers %v", hits)
@@ -138,8 +139,8 @@ func (b *badBench) goodLookup() error {
 	return err
 }
 
-// settle records the current state as the expected one.
-func (b *badBench) settle(t *testing.T) {
+// recordBaseline records the current state as the expected one.
+func (b *badInputEnv) recordBaseline(t *testing.T) {
 	t.Helper()
 	b.last = b.c.mustDigest(t)
 	known, err := b.view()
@@ -150,15 +151,15 @@ func (b *badBench) settle(t *testing.T) {
 }
 
 // view returns everything that REST shows of the state, without times.
-func (b *badBench) view() (string, error) {
+func (b *badInputEnv) view() (string, error) {
 	var out strings.Builder
 	for _, path := range []string{"/instances", "/events"} {
-		status, answer, err := b.c.do(http.MethodGet, path, nil)
+		status, respBody, err := b.c.do(http.MethodGet, path, nil)
 		if err != nil || status != http.StatusOK {
-			return "", fmt.Errorf("GET %s answers %d %s: %w", path, status, answer, err)
+			return "", fmt.Errorf("GET %s answers %d %s: %w", path, status, respBody, err)
 		}
 		var v any
-		if err := json.Unmarshal(answer, &v); err != nil {
+		if err := json.Unmarshal(respBody, &v); err != nil {
 			return "", err
 		}
 		shown, err := json.Marshal(withoutTimes(v))
@@ -190,19 +191,19 @@ func withoutTimes(v any) any {
 
 // try runs a case and then checks that the state has not changed. A case that commits may
 // add its own entries to the log, but they must not be visible anywhere.
-func (b *badBench) try(t *testing.T, name string, commits bool, f func(t *testing.T)) {
+func (b *badInputEnv) try(t *testing.T, name string, commits bool, f func(t *testing.T)) {
 	t.Helper()
 	b.cases++
 	t.Run(name, func(t *testing.T) {
 		f(t)
-		b.unchanged(t, name, commits)
+		b.checkUnchanged(t, name, commits)
 	})
 }
 
-func (b *badBench) unchanged(t *testing.T, name string, commits bool) {
+func (b *badInputEnv) checkUnchanged(t *testing.T, name string, commits bool) {
 	t.Helper()
 	if !b.r.Running() {
-		t.Fatalf("the replica has ended with exit code %d", b.r.AwaitEnd())
+		t.Fatalf("the replica has ended with exit code %d", b.r.AwaitExit())
 	}
 	d := b.c.mustDigest(t)
 	switch {
@@ -219,9 +220,9 @@ func (b *badBench) unchanged(t *testing.T, name string, commits bool) {
 	}
 }
 
-// works uses every socket as intended: registration, heartbeat, admits, lookup, a command,
+// checkHealthy uses every socket as intended: registration, heartbeat, admits, lookup, a command,
 // deregistration. Afterwards, the changed state is the expected one.
-func (b *badBench) works(t *testing.T) {
+func (b *badInputEnv) checkHealthy(t *testing.T) {
 	t.Helper()
 	if err := b.goodLookup(); err != nil {
 		t.Fatal(err)
@@ -233,19 +234,19 @@ func (b *badBench) works(t *testing.T) {
 	prompt := slices.Clone(b.prompt)
 	prompt[0] = 1_000_000 + int64(b.probe)
 	w.Store(prompt)
-	Eventually(t, readyLimit, "a prompt stored after bad input", func() error {
+	Eventually(t, readyTimeout, "a prompt stored after bad input", func() error {
 		hits, err := b.c.lookup(prompt)
 		if err == nil && hits[name] != len(prompt) {
 			err = fmt.Errorf("a lookup answers %v", hits)
 		}
 		return err
 	})
-	status, answer, err := b.c.post("/clear", map[string]any{"instance_id": name, "location": simworker.LocalCPU})
+	status, respBody, err := b.c.post("/clear", map[string]any{"instance_id": name, "location": simworker.LocalCPU})
 	if err != nil || status != http.StatusOK ||
-		!bytes.Contains(answer, []byte(fmt.Sprintf(`"num_tokens":%d`, len(prompt)))) {
-		t.Errorf("clear of %s is answered %d %s: %v", name, status, answer, err)
+		!bytes.Contains(respBody, []byte(fmt.Sprintf(`"num_tokens":%d`, len(prompt)))) {
+		t.Errorf("clear of %s is answered %d %s: %v", name, status, respBody, err)
 	}
-	Eventually(t, readyLimit, "a heartbeat after bad input", func() error {
+	Eventually(t, readyTimeout, "a heartbeat after bad input", func() error {
 		if w.Stats().Heartbeats == 0 {
 			return errors.New("none is answered")
 		}
@@ -257,17 +258,17 @@ func (b *badBench) works(t *testing.T) {
 		conn.Close()
 	}
 	b.leave(t, w)
-	b.settle(t)
+	b.recordBaseline(t)
 }
 
 // leave ends a worker and waits until the replica has removed it.
-func (b *badBench) leave(t *testing.T, w *simworker.Worker) {
+func (b *badInputEnv) leave(t *testing.T, w *simworker.Worker) {
 	t.Helper()
 	w.Deregister()
 	if err := w.Stop(); err != nil {
 		t.Error(err)
 	}
-	Eventually(t, readyLimit, "worker "+w.String()+" to be gone", func() error {
+	Eventually(t, readyTimeout, "worker "+w.String()+" to be gone", func() error {
 		views, err := b.c.workers()
 		if _, known := views[w.String()]; err == nil && known {
 			err = errors.New("it is still there")
@@ -276,9 +277,9 @@ func (b *badBench) leave(t *testing.T, w *simworker.Worker) {
 	})
 }
 
-// end stops the replica and checks its log: while cases ran that commit nothing, only
+// stopAndCheckLog stops the replica and checks its log: while cases ran that commit nothing, only
 // leases may have been added, and the no-ops by which a replica knows that it is up to date.
-func (b *badBench) end(t *testing.T) {
+func (b *badInputEnv) stopAndCheckLog(t *testing.T) {
 	t.Helper()
 	digest := b.c.mustDigest(t)
 	if code := b.r.Terminate(); code != 0 {
@@ -305,8 +306,8 @@ func (b *badBench) end(t *testing.T) {
 	}
 }
 
-// counted runs f and waits until a metric has grown by n.
-func (b *badBench) counted(t *testing.T, metric string, n float64, f func() error) {
+// wantCounted runs f and waits until a metric has grown by n.
+func (b *badInputEnv) wantCounted(t *testing.T, metric string, n float64, f func() error) {
 	t.Helper()
 	before, err := b.c.metric(metric)
 	if err == nil {
@@ -315,7 +316,7 @@ func (b *badBench) counted(t *testing.T, metric string, n float64, f func() erro
 	if err != nil {
 		t.Fatal(err)
 	}
-	Eventually(t, readyLimit, metric, func() error {
+	Eventually(t, readyTimeout, metric, func() error {
 		now, err := b.c.metric(metric)
 		if err == nil && now != before+n {
 			err = fmt.Errorf("was %v, is %v, want %v more", before, now, n)

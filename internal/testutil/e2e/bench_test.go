@@ -16,7 +16,7 @@ func TestBench(t *testing.T) {
 	bench := func(figures any, args ...string) {
 		t.Helper()
 		args = append(append([]string{"bench"}, args...), "--json", "--pull", r.PullAddr(), "--reply", r.ReplyAddr())
-		code, out, errs := runVerb(t, r.URL(""), args...)
+		code, out, errs := runCLI(t, r.URL(""), args...)
 		if code != 0 {
 			t.Fatalf("kvctrld %q: exit code %d: %s", args, code, errs)
 		}
@@ -44,7 +44,7 @@ func TestBench(t *testing.T) {
 		t.Errorf("one worker sends 10000 operations in %.1f s, want at most 10000 a second", slow.Sending)
 	}
 	at := newClient(t, r)
-	Eventually(t, readyLimit, "no worker is left", func() error {
+	Eventually(t, readyTimeout, "no worker is left", func() error {
 		views, err := at.workers()
 		if err == nil && len(views) > 0 {
 			err = fmt.Errorf("%d workers", len(views))
@@ -59,7 +59,7 @@ func TestBench_Coordinator(t *testing.T) {
 	r := Start(t, Options{Coordinator: true})
 	bench := func(args ...string) (out string) {
 		t.Helper()
-		code, out, errs := runVerb(t, r.URL(""), append([]string{"bench"}, append(args, "--json")...)...)
+		code, out, errs := runCLI(t, r.URL(""), append([]string{"bench"}, append(args, "--json")...)...)
 		if code != 0 {
 			t.Fatalf("kvctrld bench %q: exit code %d: %s", args, code, errs)
 		}
@@ -75,7 +75,7 @@ func TestBench_Coordinator(t *testing.T) {
 	stored := func() (s struct {
 		Keys int `json:"num_keys"`
 	}) {
-		_, answer := ask(t, http.MethodGet, r.URL("/directory/stats"), "")
+		_, answer := doRequest(t, http.MethodGet, r.URL("/directory/stats"), "")
 		if json.Unmarshal([]byte(answer), &s) != nil {
 			t.Fatal(answer)
 		}

@@ -21,19 +21,20 @@ type client struct {
 
 func newClient(t *testing.T, r *Replica) *client {
 	t.Helper()
-	transport := &http.Transport{MaxIdleConnsPerHost: 16, IdleConnTimeout: keepIdle}
+	transport := &http.Transport{MaxIdleConnsPerHost: 16, IdleConnTimeout: idleConnTimeout}
 	t.Cleanup(transport.CloseIdleConnections)
-	return &client{r: r, http: &http.Client{Timeout: readyLimit, Transport: transport}}
+	return &client{r: r, http: &http.Client{Timeout: readyTimeout, Transport: transport}}
 }
 
 // do is like exchange, but does not return the header.
-func (c *client) do(method, path string, body []byte) (status int, answer []byte, err error) {
-	status, _, answer, err = c.exchange(method, path, body)
-	return status, answer, err
+func (c *client) do(method, path string, body []byte) (status int, respBody []byte, err error) {
+	status, _, respBody, err = c.exchange(method, path, body)
+	return status, respBody, err
 }
 
 // exchange sends a request and reads the whole answer.
-func (c *client) exchange(method, path string, body []byte) (status int, header http.Header, answer []byte, err error) {
+func (c *client) exchange(method, path string, body []byte) (status int, header http.Header, respBody []byte,
+	err error) {
 	req, err := http.NewRequest(method, c.r.URL(path), bytes.NewReader(body))
 	if err != nil {
 		return 0, nil, nil, err
@@ -46,12 +47,12 @@ func (c *client) exchange(method, path string, body []byte) (status int, header 
 		return 0, nil, nil, err
 	}
 	defer resp.Body.Close()
-	answer, err = io.ReadAll(resp.Body)
-	return resp.StatusCode, resp.Header, answer, err
+	respBody, err = io.ReadAll(resp.Body)
+	return resp.StatusCode, resp.Header, respBody, err
 }
 
 // post sends v as JSON.
-func (c *client) post(path string, v any) (status int, answer []byte, err error) {
+func (c *client) post(path string, v any) (status int, respBody []byte, err error) {
 	body, err := json.Marshal(v)
 	if err != nil {
 		return 0, nil, err
@@ -59,43 +60,43 @@ func (c *client) post(path string, v any) (status int, answer []byte, err error)
 	return c.do(http.MethodPost, path, body)
 }
 
-// into requests path and decodes the body of a 200 answer into v.
-func (c *client) into(path string, v any) error {
-	status, answer, err := c.do(http.MethodGet, path, nil)
+// getJSON requests path and decodes the body of a 200 answer into v.
+func (c *client) getJSON(path string, v any) error {
+	status, respBody, err := c.do(http.MethodGet, path, nil)
 	if err != nil {
 		return err
 	}
 	if status != http.StatusOK {
-		return fmt.Errorf("GET %s answers %d: %s", path, status, answer)
+		return fmt.Errorf("GET %s answers %d: %s", path, status, respBody)
 	}
-	return json.Unmarshal(answer, v)
+	return json.Unmarshal(respBody, v)
 }
 
 // lookup returns how many tokens of a prompt each instance holds.
 func (c *client) lookup(tokens []int64) (map[string]int, error) {
-	status, answer, err := c.post("/lookup", map[string]any{"tokens": tokens})
+	status, respBody, err := c.post("/lookup", map[string]any{"tokens": tokens})
 	if err != nil {
 		return nil, err
 	}
 	if status != http.StatusOK {
-		return nil, fmt.Errorf("POST /lookup answers %d: %s", status, answer)
+		return nil, fmt.Errorf("POST /lookup answers %d: %s", status, respBody)
 	}
-	return hitsOf(answer)
+	return parseHits(respBody)
 }
 
-// hitsOf reads the answer to a lookup.
-func hitsOf(answer []byte) (map[string]int, error) {
+// parseHits reads the answer to a lookup.
+func parseHits(respBody []byte) (map[string]int, error) {
 	var found struct {
 		Layout map[string][2]any `json:"layout_info"`
 	}
-	if err := json.Unmarshal(answer, &found); err != nil {
+	if err := json.Unmarshal(respBody, &found); err != nil {
 		return nil, err
 	}
 	hits := make(map[string]int, len(found.Layout))
 	for instance, at := range found.Layout {
 		n, ok := at[1].(float64)
 		if !ok {
-			return nil, fmt.Errorf("POST /lookup answers %s", answer)
+			return nil, fmt.Errorf("POST /lookup answers %s", respBody)
 		}
 		hits[instance] = int(n)
 	}
@@ -103,7 +104,7 @@ func hitsOf(answer []byte) (map[string]int, error) {
 }
 
 func (c *client) digest() (d Digest, err error) {
-	err = c.into("/admin/digest", &d)
+	err = c.getJSON("/admin/digest", &d)
 	if err == nil && (d.Index == 0 || len(d.Digest) != 32) {
 		err = fmt.Errorf("/admin/digest answers index %d and digest %q", d.Index, d.Digest)
 	}
@@ -113,7 +114,7 @@ func (c *client) digest() (d Digest, err error) {
 // mustDigest requests the digest until no entry is added between the digest and its index.
 func (c *client) mustDigest(t *testing.T) (d Digest) {
 	t.Helper()
-	Eventually(t, readyLimit, "a digest", func() (err error) { d, err = c.digest(); return err })
+	Eventually(t, readyTimeout, "a digest", func() (err error) { d, err = c.digest(); return err })
 	return d
 }
 
@@ -152,7 +153,7 @@ func (c *client) workers() (map[string]workerView, error) {
 			Workers  []workerView `json:"workers"`
 		} `json:"instances"`
 	}
-	if err := c.into("/instances", &view); err != nil {
+	if err := c.getJSON("/instances", &view); err != nil {
 		return nil, err
 	}
 	out := map[string]workerView{}
@@ -172,16 +173,16 @@ type eventView struct {
 
 // event requests a command; known is false for 404.
 func (c *client) event(id string) (e eventView, known bool, err error) {
-	status, answer, err := c.do(http.MethodGet, "/events/"+url.PathEscape(id), nil)
+	status, respBody, err := c.do(http.MethodGet, "/events/"+url.PathEscape(id), nil)
 	switch {
 	case err != nil:
 		return e, false, err
 	case status == http.StatusNotFound:
 		return e, false, nil
 	case status != http.StatusOK:
-		return e, false, fmt.Errorf("/events/%s answers %d: %s", id, status, answer)
+		return e, false, fmt.Errorf("/events/%s answers %d: %s", id, status, respBody)
 	}
-	return e, true, json.Unmarshal(answer, &e)
+	return e, true, json.Unmarshal(respBody, &e)
 }
 
 // metric returns one sample of /metrics by its name with labels as printed.
@@ -199,15 +200,15 @@ func (c *client) metric(name string) (float64, error) {
 
 // samples returns all of /metrics.
 func (c *client) samples() (map[string]float64, error) {
-	status, answer, err := c.do(http.MethodGet, "/metrics", nil)
+	status, respBody, err := c.do(http.MethodGet, "/metrics", nil)
 	if err != nil {
 		return nil, err
 	}
 	if status != http.StatusOK {
-		return nil, fmt.Errorf("/metrics answers %d: %s", status, answer)
+		return nil, fmt.Errorf("/metrics answers %d: %s", status, respBody)
 	}
 	out := map[string]float64{}
-	for line := range strings.Lines(string(answer)) {
+	for line := range strings.Lines(string(respBody)) {
 		name, value, ok := cutLastSpace(strings.TrimSpace(line))
 		if !ok || strings.HasPrefix(line, "#") {
 			continue

@@ -14,11 +14,11 @@ import (
 
 const (
 	// until a cluster has formed or is complete again; generous, for the race detector on a busy machine
-	formLimit = 2 * time.Minute
-	// keepIdle is well below the 10 s after which a replica closes a connection that has never had a request. net/http
-	// keeps such ones, and does not repeat a POST that meets their end.
-	keepIdle    = 3 * time.Second
-	digestLimit = 2 * time.Minute // until all replicas have applied the same entries
+	formTimeout = 2 * time.Minute
+	// idleConnTimeout is well below the 10 s after which a replica closes a connection that has never had a request.
+	// net/http keeps such ones, and does not repeat a POST that meets their end.
+	idleConnTimeout = 3 * time.Second
+	digestTimeout   = 2 * time.Minute // until all replicas have applied the same entries
 )
 
 // ClusterOptions are the differences from a default cluster.
@@ -44,16 +44,16 @@ type Cluster struct {
 	o        ClusterOptions
 	net      *network // nil if all replicas use loopback
 	replicas []*Replica
-	asks     *http.Client
-	digests  digestBook
+	client   *http.Client
+	digests  digestLog
 }
 
 // StartCluster forms a cluster of n replicas, and returns when all are ready and name the
 // same leader.
 func StartCluster(t testing.TB, n int, o ClusterOptions) *Cluster {
 	t.Helper()
-	transport := &http.Transport{MaxIdleConnsPerHost: 4, IdleConnTimeout: keepIdle}
-	c := &Cluster{t: t, o: o, asks: &http.Client{Timeout: endLimit, Transport: transport}}
+	transport := &http.Transport{MaxIdleConnsPerHost: 4, IdleConnTimeout: idleConnTimeout}
+	c := &Cluster{t: t, o: o, client: &http.Client{Timeout: exitTimeout, Transport: transport}}
 	t.Cleanup(transport.CloseIdleConnections)
 	if o.Namespaces {
 		c.net = newNetwork(t)
@@ -63,7 +63,7 @@ func StartCluster(t testing.TB, n int, o ClusterOptions) *Cluster {
 	}
 	for try := 0; ; try++ {
 		c.form()
-		_, err := c.await(formLimit)
+		_, err := c.await(formTimeout)
 		if err == nil {
 			return c
 		}
@@ -73,7 +73,7 @@ func StartCluster(t testing.TB, n int, o ClusterOptions) *Cluster {
 		}
 		for _, r := range c.replicas {
 			r.Kill()
-			r.takePorts()
+			r.allocatePorts()
 			if err := os.RemoveAll(r.DataDir); err != nil {
 				t.Fatal(err)
 			}
@@ -136,15 +136,15 @@ func (c *Cluster) Host() string {
 // returns. From then on, these replicas are live.
 func (c *Cluster) Await() *Replica {
 	c.t.Helper()
-	leader, err := c.await(formLimit)
+	leader, err := c.await(formTimeout)
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	return leader
 }
 
-func (c *Cluster) await(limit time.Duration) (leader *Replica, err error) {
-	deadline := time.Now().Add(limit)
+func (c *Cluster) await(timeout time.Duration) (leader *Replica, err error) {
+	deadline := time.Now().Add(timeout)
 	running := c.Running()
 	for _, r := range running {
 		if err := r.awaitReady(); err != nil {
@@ -152,19 +152,19 @@ func (c *Cluster) await(limit time.Duration) (leader *Replica, err error) {
 		}
 	}
 	err = Poll(time.Until(deadline), func() (err error) {
-		leader, err = c.agree(running)
+		leader, err = c.agreedLeader(running)
 		return err
 	})
 	return leader, err
 }
 
-// agree asks replicas which of them leads.
-func (c *Cluster) agree(of []*Replica) (leader *Replica, err error) {
-	if len(of) == 0 {
+// agreedLeader asks replicas which of them leads.
+func (c *Cluster) agreedLeader(replicas []*Replica) (leader *Replica, err error) {
+	if len(replicas) == 0 {
 		return nil, errors.New("no replica runs")
 	}
 	var name string
-	for i, r := range of {
+	for i, r := range replicas {
 		s, err := c.Status(r)
 		if err != nil {
 			return nil, err
@@ -182,25 +182,25 @@ func (c *Cluster) agree(of []*Replica) (leader *Replica, err error) {
 	}
 	if leader == nil {
 		return nil, fmt.Errorf("%s leads, and is none of the %d replicas that were asked or does not know it", name,
-			len(of))
+			len(replicas))
 	}
 	return leader, nil
 }
 
 // Running returns the replicas whose processes are running and not paused.
 func (c *Cluster) Running() []*Replica {
-	return c.where(func(r *Replica) bool {
+	return c.filter(func(r *Replica) bool {
 		if !r.Running() {
 			return false
 		}
-		still, err := standsStill(r.Pid())
-		return err == nil && !still
+		stopped, err := isStopped(r.Pid())
+		return err == nil && !stopped
 	})
 }
 
 // Live returns the replicas that are expected to answer.
 func (c *Cluster) Live() []*Replica {
-	return c.where(func(r *Replica) bool { _, live := r.Life(); return live })
+	return c.filter(func(r *Replica) bool { _, live := r.Epoch(); return live })
 }
 
 // Followers returns the live replicas other than the leader.
@@ -214,12 +214,12 @@ func (c *Cluster) Followers() []*Replica {
 func (c *Cluster) Roles() (leader *Replica, others []*Replica) {
 	c.t.Helper()
 	leader = c.Leader()
-	return leader, c.where(func(r *Replica) bool { _, live := r.Life(); return live && r != leader })
+	return leader, c.filter(func(r *Replica) bool { _, live := r.Epoch(); return live && r != leader })
 }
 
-func (c *Cluster) where(is func(*Replica) bool) (out []*Replica) {
+func (c *Cluster) filter(match func(*Replica) bool) (out []*Replica) {
 	for _, r := range c.replicas {
-		if is(r) {
+		if match(r) {
 			out = append(out, r)
 		}
 	}
@@ -230,8 +230,8 @@ func (c *Cluster) where(is func(*Replica) bool) (out []*Replica) {
 func (c *Cluster) Leader() *Replica {
 	c.t.Helper()
 	var leader *Replica
-	Eventually(c.t, formLimit, "a leader", func() (err error) {
-		leader, err = c.agree(c.Live())
+	Eventually(c.t, formTimeout, "a leader", func() (err error) {
+		leader, err = c.agreedLeader(c.Live())
 		return err
 	})
 	return leader
@@ -268,7 +268,7 @@ func (c *Cluster) Forget(r *Replica) {
 // Cut drops everything that one replica sends to another, in this direction only.
 func (c *Cluster) Cut(from, to *Replica) {
 	c.t.Helper()
-	c.net.drop(c.number(from), c.number(to))
+	c.net.drop(c.indexOf(from), c.indexOf(to))
 }
 
 // Isolate cuts a replica off from all others, in both directions. Clients and workers still
@@ -289,8 +289,8 @@ func (c *Cluster) Heal() {
 	c.net.heal()
 }
 
-// number returns a replica's position in the order of starts.
-func (c *Cluster) number(r *Replica) int {
+// indexOf returns a replica's position in the order of starts.
+func (c *Cluster) indexOf(r *Replica) int {
 	i := slices.Index(c.replicas, r)
 	if i < 0 {
 		c.t.Fatalf("bug: the replica on %s is none of this cluster", r.PeerAddr())

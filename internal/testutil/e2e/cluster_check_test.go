@@ -8,50 +8,50 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// settle ends the load and checks that the cluster has kept its promises. All replicas must
+// stopAndVerify ends the load and checks that the cluster has kept its promises. All replicas must
 // be running. If drained is set, nothing was in flight to a replica that ended, and no
 // worker may show a loss.
-func (l *clusterLoad) settle(drained bool) {
+func (l *clusterLoad) stopAndVerify(drained bool) {
 	l.t.Helper()
-	digest, gaps := l.keptPromises(drained)
-	l.statesHold(digest, gaps)
+	digest, gaps := l.checkGuarantees(drained)
+	l.checkStoredState(digest, gaps)
 }
 
-// keptPromises is settle without a look at the replicas' disks.
-func (l *clusterLoad) keptPromises(drained bool) (digest Digest, gaps map[string]bool) {
+// checkGuarantees is settle without a look at the replicas' disks.
+func (l *clusterLoad) checkGuarantees(drained bool) (digest Digest, gaps map[string]bool) {
 	t := l.t
 	t.Helper()
 	l.stop()
 	l.c.Await()
 	awaitHeartbeats(t, l.workers()) // those with losses that show are asked for a full sync
-	sayMore(t, l.workers(), l.random(3))
-	l.shownEverywhere("all that was said")
+	exposeTailLosses(t, l.workers(), l.random(3))
+	l.awaitIndexed("all that was said")
 	awaitHeartbeats(t, l.workers())
-	l.shownEverywhere("all that was said, and what was made good")
+	l.awaitIndexed("all that was said, and what was made good")
 	digest = l.c.Converge()
 
-	l.promptsFound()
-	commands := l.commandsKept()
-	l.registrationsKept()
-	gaps = l.syncsAskedRightly(drained)
+	l.checkPrompts()
+	commands := l.checkCommands()
+	l.checkRegistrations()
+	gaps = l.checkFullSyncs(drained)
 	began := time.Now()
-	checked := l.registers.check(t, registerModel) + l.commanded.check(t, commandModel)
+	checked := l.registers.check(t, registerModel) + l.commandHistory.check(t, commandModel)
 	l.report(commands, gaps, checked, time.Since(began))
 	l.stopFleets()
 	l.mu.Lock()
-	for _, err := range l.faults {
+	for _, err := range l.errs {
 		t.Error(err)
 	}
 	l.mu.Unlock()
 	return digest, gaps
 }
 
-// promptsFound checks that every replica finds everything that any replica has ever found.
-func (l *clusterLoad) promptsFound() {
+// checkPrompts checks that every replica finds everything that any replica has ever found.
+func (l *clusterLoad) checkPrompts() {
 	l.t.Helper()
-	for i := range l.at {
+	for i := range l.clients {
 		for _, k := range l.prompts.everSeen() {
-			hits, err := l.at[i].lookup(k.tokens)
+			hits, err := l.clients[i].lookup(k.tokens)
 			if err != nil {
 				l.t.Fatal(err)
 			}
@@ -63,12 +63,12 @@ func (l *clusterLoad) promptsFound() {
 	}
 }
 
-// registrationsKept checks that every worker whose registration was confirmed is registered
+// checkRegistrations checks that every worker whose registration was confirmed is registered
 // on every replica, at the same address.
-func (l *clusterLoad) registrationsKept() {
+func (l *clusterLoad) checkRegistrations() {
 	l.t.Helper()
-	for i, at := range l.at {
-		views, err := at.workers()
+	for i, cl := range l.clients {
+		views, err := cl.workers()
 		if err != nil {
 			l.t.Fatal(err)
 		}
@@ -86,20 +86,20 @@ func (l *clusterLoad) registrationsKept() {
 	}
 }
 
-// losesNothing checks that so far no worker shows a gap unless its replica's process has
+// checkNoLoss checks that so far no worker shows a gap unless its replica's process has
 // ended.
-func (l *clusterLoad) losesNothing() {
+func (l *clusterLoad) checkNoLoss() {
 	l.t.Helper()
-	views, err := l.at[l.c.number(l.c.Leader())].workers()
+	views, err := l.clients[l.c.indexOf(l.c.Leader())].workers()
 	if err != nil {
 		l.t.Fatal(err)
 	}
-	l.losses(views, false)
+	l.checkGaps(views, false)
 }
 
-// losses returns the workers that show a gap. A worker may only have one if its replica has
+// checkGaps returns the workers that show a gap. A worker may only have one if its replica has
 // ended under load, because everything in flight on PUSH is then lost.
-func (l *clusterLoad) losses(views map[string]workerView, drained bool) (gaps map[string]bool) {
+func (l *clusterLoad) checkGaps(views map[string]workerView, drained bool) (gaps map[string]bool) {
 	l.t.Helper()
 	gaps = map[string]bool{}
 	for _, w := range l.workers() {
@@ -109,31 +109,31 @@ func (l *clusterLoad) losses(views map[string]workerView, drained bool) (gaps ma
 			continue
 		}
 		gaps[w.String()] = true
-		if home := l.homes[w.String()]; drained || !l.lost(home) {
-			say := l.t.Errorf
+		if home := l.homes[w.String()]; drained || !l.restarted(home) {
+			report := l.t.Errorf
 			// On a busy machine, a replica may not keep up after a pause, and then it is overtaken. See
 			// docs/reference/guarantees.md.
-			if l.admitted() < 0.9*l.want.admits {
-				say = l.t.Logf
+			if l.admitRate() < 0.9*l.target.admits {
+				report = l.t.Logf
 			}
-			say("worker %s at replica %d shows losses (gaps %d and %d, lossy %v and %v), and nothing was on its way "+
-				"to a process that ended",
+			report("worker %s at replica %d lost events (gaps %d and %d, lossy %v and %v), but nothing was in flight "+
+				"to a process that exited",
 				w, home, gap, diskGap, lossy, diskLossy)
 		}
 	}
 	return gaps
 }
 
-// syncsAskedRightly checks that only workers with a gap are asked for a full sync, and not
+// checkFullSyncs checks that only workers with a gap are asked for a full sync, and not
 // more often than they have gaps. It returns the workers with a gap.
-func (l *clusterLoad) syncsAskedRightly(drained bool) (gaps map[string]bool) {
+func (l *clusterLoad) checkFullSyncs(drained bool) (gaps map[string]bool) {
 	t := l.t
 	t.Helper()
-	views, err := l.at[0].workers()
+	views, err := l.clients[0].workers()
 	if err != nil {
 		t.Fatal(err)
 	}
-	gaps = l.losses(views, drained)
+	gaps = l.checkGaps(views, drained)
 	for _, w := range l.workers() {
 		v := views[w.String()]
 		_, gap, _ := v.at(simworker.LocalCPU)
@@ -150,17 +150,17 @@ func (l *clusterLoad) syncsAskedRightly(drained bool) (gaps map[string]bool) {
 	return gaps
 }
 
-// statesHold stops all replicas, as an operator does, and checks the data on one replica's
+// checkStoredState stops all replicas, as an operator does, and checks the data on one replica's
 // disk: it must have the digest that all reported, and every chunk that the workers hold.
-func (l *clusterLoad) statesHold(told Digest, gaps map[string]bool) {
+func (l *clusterLoad) checkStoredState(want Digest, gaps map[string]bool) {
 	t := l.t
 	t.Helper()
-	ended := make([]int, len(l.c.replicas))
+	exitCodes := make([]int, len(l.c.replicas))
 	for i, r := range l.c.replicas {
 		r.ExpectDown()
-		ended[i] = r.Terminate()
+		exitCodes[i] = r.Terminate()
 	}
-	for i, code := range ended {
+	for i, code := range exitCodes {
 		if code != 0 {
 			t.Errorf("SIGTERM ended replica %d with exit code %d, want 0", i, code)
 		}
@@ -168,12 +168,12 @@ func (l *clusterLoad) statesHold(told Digest, gaps map[string]bool) {
 	for _, r := range l.c.replicas {
 		wantNoFaults(t, r)
 	}
-	i := l.random(6).IntN(len(l.at))
-	log := openOffline(t, l.at[i].r.DataDir)
+	i := l.random(6).IntN(len(l.clients))
+	log := openOffline(t, l.clients[i].r.DataDir)
 	defer log.close(t)
-	state := log.sameAsReplays(t, told, l.random(7))
-	if len(l.at) == 1 {
-		l.lossesProven(log.loggedOps(t), gaps)
+	state := log.checkReplays(t, want, l.random(7))
+	if len(l.clients) == 1 {
+		l.checkGapsAgainstLog(log.loggedOps(t), gaps)
 	}
 	for _, w := range l.workers() {
 		for _, location := range w.Locations() {
@@ -192,10 +192,10 @@ func (l *clusterLoad) statesHold(told Digest, gaps map[string]bool) {
 	}
 }
 
-// lossesProven compares the gaps with a whole log. A worker with a gap must really have lost
+// checkGapsAgainstLog compares the gaps with a whole log. A worker with a gap must really have lost
 // operations between its socket and the log. For a worker without one, the log must contain
 // each operation once.
-func (l *clusterLoad) lossesProven(logged map[string]uint64, gaps map[string]bool) {
+func (l *clusterLoad) checkGapsAgainstLog(logged map[string]uint64, gaps map[string]bool) {
 	l.t.Helper()
 	for _, w := range l.workers() {
 		name, sent := w.String(), w.Stats().Sent.Operations
@@ -215,16 +215,16 @@ func (l *clusterLoad) report(commands map[string]int, gaps map[string]bool, chec
 	t := l.t
 	t.Helper()
 	took := l.ended.Sub(l.began).Seconds()
-	admits := l.admitted()
+	admits := l.admitRate()
 	t.Logf("%.1f s: %.0f admits/s of %.0f asked for, %d commands (%.1f/s): %v, %d registrations, %d workers with "+
 		"losses, %d full syncs",
-		took, admits, l.want.admits, len(l.commands), float64(len(l.commands))/took, commands, len(l.registered),
-		len(gaps), syncsOf(l.workers()))
+		took, admits, l.target.admits, len(l.commands), float64(len(l.commands))/took, commands, len(l.registered),
+		len(gaps), countSyncs(l.workers()))
 	for i := range l.lookups {
 		f := &l.lookups[i]
 		slices.Sort(f.took)
 		t.Logf("replica %d: %.0f lookups/s while live, p50 %s, p99 %s, worst %s", i, float64(len(f.took))/took,
-			part(f.took, 0.5), part(f.took, 0.99), part(f.took, 1))
+			quantile(f.took, 0.5), quantile(f.took, 0.99), quantile(f.took, 1))
 	}
 	var answered []time.Duration
 	for _, s := range l.commands {
@@ -235,7 +235,8 @@ func (l *clusterLoad) report(commands map[string]int, gaps map[string]bool, chec
 	slices.Sort(answered)
 	t.Logf("commands: p50 %s, p99 %s, worst %s; %d linearizability-checked operations in %s (%d reads, %d failed); "+
 		"%d digests compared under load",
-		part(answered, 0.5), part(answered, 0.99), part(answered, 1), checked, checking.Round(time.Millisecond),
+		quantile(answered, 0.5), quantile(answered, 0.99), quantile(answered,
+			1), checked, checking.Round(time.Millisecond),
 		l.reads.Load(), l.readFailures.Load(), l.c.Compared())
 	// Without operations there can be no errors, and a register that is always empty is
 	// linearizable.
@@ -250,14 +251,14 @@ func (l *clusterLoad) report(commands map[string]int, gaps map[string]bool, chec
 			t.Errorf("no lookup was made on replica %d while it was live", i)
 		}
 	}
-	if *long && !l.shared && !raceEnabled && admits < 0.9*l.want.admits {
+	if *long && !l.busyMachine && !raceEnabled && admits < 0.9*l.target.admits {
 		t.Errorf("%.0f admits/s were stored, want %.0f: the workers or the cluster cannot carry it", admits,
-			l.want.admits)
+			l.target.admits)
 	}
 }
 
-// admitted returns how many chunks a second the workers have stored. On a busy machine, it is less than they want.
-func (l *clusterLoad) admitted() float64 {
+// admitRate returns how many chunks a second the workers have stored. On a busy machine, it is less than they want.
+func (l *clusterLoad) admitRate() float64 {
 	until := l.ended
 	if until.IsZero() { // it goes on
 		until = time.Now()
@@ -265,8 +266,8 @@ func (l *clusterLoad) admitted() float64 {
 	return float64(l.admits.Load()) / until.Sub(l.began).Seconds()
 }
 
-// part returns a quantile of sorted durations.
-func part(sorted []time.Duration, q float64) time.Duration {
+// quantile returns a quantile of sorted durations.
+func quantile(sorted []time.Duration, q float64) time.Duration {
 	if len(sorted) == 0 {
 		return 0
 	}

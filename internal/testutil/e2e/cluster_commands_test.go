@@ -12,35 +12,35 @@ import (
 	"time"
 )
 
-// commandPatience is how long a client tries to get the outcome of a command.
-const commandPatience = 20 * time.Second
+// commandTimeout is how long a client tries to get the outcome of a command.
+const commandTimeout = 20 * time.Second
 
-// commandOn sends commands at the given rate, each through a random replica. They do not
+// commandLoop sends commands at the given rate, each through a random replica. They do not
 // wait for each other.
-func (l *clusterLoad) commandOn(ctx context.Context) {
+func (l *clusterLoad) commandLoop(ctx context.Context) {
 	rng := l.random(5)
 	var waiting sync.WaitGroup
 	defer waiting.Wait()
-	for n := 0; tick(ctx, time.Duration(float64(time.Second)/l.want.commands)); n++ {
+	for n := 0; tick(ctx, time.Duration(float64(time.Second)/l.target.commands)); n++ {
 		s := l.newCommand(rng, n)
 		seed := rng.Uint64()
-		waiting.Go(func() { l.follow(ctx, s, rand.New(rand.NewPCG(seed, 0))) })
+		waiting.Go(func() { l.runCommand(ctx, s, rand.New(rand.NewPCG(seed, 0))) })
 	}
 }
 
 // newCommand creates a random command to one of the workers reserved for commands, and
 // records it.
 func (l *clusterLoad) newCommand(rng *rand.Rand, n int) *sentCommand {
-	s := drawCommand(rng, l.cmd, fmt.Sprintf("%s-%d", l.name, n), n)
+	s := randomCommand(rng, l.cmd, fmt.Sprintf("%s-%d", l.name, n), n)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.commands = append(l.commands, s)
 	return s
 }
 
-// commandAnswer contains the fields that are read from the answer to a command, successful
+// commandResponse contains the fields that are read from the answer to a command, successful
 // or not.
-type commandAnswer struct {
+type commandResponse struct {
 	EventID   string `json:"event_id"`
 	NumTokens int64  `json:"num_tokens"`
 	Status    string `json:"status"`
@@ -48,48 +48,49 @@ type commandAnswer struct {
 	Detail    string `json:"detail"`
 }
 
-// follow sends a command with the same event id through one live replica after the other,
+// runCommand sends a command with the same event id through one live replica after the other,
 // until one of them returns how it ended.
-func (l *clusterLoad) follow(ctx context.Context, s *sentCommand, rng *rand.Rand) {
-	s.call = l.commanded.now()
+func (l *clusterLoad) runCommand(ctx context.Context, s *sentCommand, rng *rand.Rand) {
+	s.call = l.commandHistory.now()
 	l.mu.Lock()
-	l.asked = append(l.asked, s.id)
+	l.commandIDs = append(l.commandIDs, s.id)
 	l.mu.Unlock()
 	s.began = time.Now()
 	end := int64(never)
-	for deadline := s.began.Add(commandPatience); time.Now().Before(deadline); {
-		i, life, ok := l.live(rng)
+	for deadline := s.began.Add(commandTimeout); time.Now().Before(deadline); {
+		i, epoch, ok := l.pickLive(rng)
 		if !ok {
 			tick(context.Background(), 20*time.Millisecond)
 			continue
 		}
 		sent := time.Now()
-		status, header, answer, err := l.sendCommand(i, s)
-		if err == nil && status != http.StatusServiceUnavailable && !l.excused(i, life) {
+		status, header, result, err := l.sendCommand(i, s)
+		if err == nil && status != http.StatusServiceUnavailable && !l.wentDown(i, epoch) {
 			l.mu.Lock()
-			l.answers = append(l.answers, commandTook{s.id, i, sent, time.Since(sent)})
+			l.latencies = append(l.latencies, commandLatency{s.id, i, sent, time.Since(sent)})
 			l.mu.Unlock()
 		}
 		if err != nil {
-			if !l.excused(i, life) {
-				l.fault(fmt.Errorf("%s %s through live replica %d: %w", s.path, s.id, i, err))
+			if !l.wentDown(i, epoch) {
+				l.recordError(fmt.Errorf("%s %s through live replica %d: %w", s.path, s.id, i, err))
 			}
 			tick(context.Background(), 20*time.Millisecond)
 			continue
 		}
-		over := status == http.StatusOK || answer.EventID == s.id && commandOver(answer.Status)
+		over := status == http.StatusOK || result.EventID == s.id && isTerminal(result.Status)
 		if !over {
 			if status != http.StatusServiceUnavailable && status != http.StatusGatewayTimeout {
-				l.fault(fmt.Errorf("%s %s through replica %d is answered %d %+v", s.path, s.id, i, status, answer))
+				l.recordError(fmt.Errorf("%s %s through replica %d is answered %d %+v", s.path, s.id, i, status,
+					result))
 				break
 			}
 			tick(context.Background(), 50*time.Millisecond)
 			continue
 		}
-		end = l.commanded.now()
+		end = l.commandHistory.now()
 		l.mu.Lock()
 		s.took = time.Since(s.began)
-		s.status, s.state, s.tokens = status, answer.Status, answer.NumTokens
+		s.status, s.state, s.tokens = status, result.Status, result.NumTokens
 		if status == http.StatusOK {
 			s.state = "done"
 		}
@@ -97,37 +98,37 @@ func (l *clusterLoad) follow(ctx context.Context, s *sentCommand, rng *rand.Rand
 		l.readYourWrite(rng, s, header.Get("X-Kvctrl-Index"))
 		break
 	}
-	l.commanded.add(s.id, commandMade{}, nil, s.call, end)
-	l.commanded.add(s.id, commandSent{}, nil, s.call, end)
+	l.commandHistory.add(s.id, commandCreated{}, nil, s.call, end)
+	l.commandHistory.add(s.id, commandSent{}, nil, s.call, end)
 	if s.status != 0 {
-		l.commanded.add(s.id, commandEnded{}, s.state, s.call, end)
+		l.commandHistory.add(s.id, commandEnded{}, s.state, s.call, end)
 	}
 }
 
-// commandTook is the latency of one command through a replica that was live.
-type commandTook struct {
+// commandLatency is the latency of one command through a replica that was live.
+type commandLatency struct {
 	id      string
 	replica int
 	sent    time.Time
 	took    time.Duration
 }
 
-// commandsFlow checks that commands sent through live replicas since from are answered. The
+// checkCommandProgress checks that commands sent through live replicas since from are answered. The
 // long form, which has the machine to itself, also reports how many and how fast.
-func (l *clusterLoad) commandsFlow(from time.Time) {
+func (l *clusterLoad) checkCommandProgress(from time.Time) {
 	l.t.Helper()
-	spell := time.Since(from).Seconds()
-	if *long && !l.shared {
-		answered, slowest := l.answeredSince(from)
-		if float64(answered) < spell*l.want.commands/4 || slowest.took > 4*time.Second {
+	elapsed := time.Since(from).Seconds()
+	if *long && !l.busyMachine {
+		answered, slowest := l.completedSince(from)
+		if float64(answered) < elapsed*l.target.commands/4 || slowest.took > 4*time.Second {
 			l.t.Errorf("%d commands were answered in %.1f s, of %.0f a second that were sent; the slowest, %s "+
 				"through live replica %d, took %s",
-				answered, spell, l.want.commands, slowest.id, slowest.replica, slowest.took)
+				answered, elapsed, l.target.commands, slowest.id, slowest.replica, slowest.took)
 		}
 		return
 	}
-	err := Poll(readyLimit, func() error {
-		if n, _ := l.answeredSince(from); n == 0 {
+	err := Poll(readyTimeout, func() error {
+		if n, _ := l.completedSince(from); n == 0 {
 			return fmt.Errorf("no command has been answered since %s ago", time.Since(from))
 		}
 		return nil
@@ -137,12 +138,12 @@ func (l *clusterLoad) commandsFlow(from time.Time) {
 	}
 }
 
-// answeredSince returns how many commands sent since then were answered, and the slowest
+// completedSince returns how many commands sent since then were answered, and the slowest
 // one.
-func (l *clusterLoad) answeredSince(from time.Time) (n int, slowest commandTook) {
+func (l *clusterLoad) completedSince(from time.Time) (n int, slowest commandLatency) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, a := range l.answers {
+	for _, a := range l.latencies {
 		if a.sent.Before(from) {
 			continue
 		}
@@ -156,48 +157,48 @@ func (l *clusterLoad) answeredSince(from time.Time) (n int, slowest commandTook)
 
 // sendCommand makes one attempt.
 func (l *clusterLoad) sendCommand(i int,
-	s *sentCommand) (status int, header http.Header, answer commandAnswer, err error) {
+	s *sentCommand) (status int, header http.Header, result commandResponse, err error) {
 	body, err := json.Marshal(s.body)
 	if err != nil {
-		return 0, nil, answer, err
+		return 0, nil, result, err
 	}
-	status, header, raw, err := l.at[i].exchange(http.MethodPost, s.path, body)
+	status, header, raw, err := l.clients[i].exchange(http.MethodPost, s.path, body)
 	if err != nil {
-		return 0, nil, answer, err
+		return 0, nil, result, err
 	}
-	if err := json.Unmarshal(raw, &answer); err != nil {
-		return 0, nil, answer, fmt.Errorf("answered %d %q: %w", status, raw, err)
+	if err := json.Unmarshal(raw, &result); err != nil {
+		return 0, nil, result, fmt.Errorf("answered %d %q: %w", status, raw, err)
 	}
-	return status, header, answer, nil
+	return status, header, result, nil
 }
 
 // readYourWrite requests the command from another replica, with the index of the answer as
 // min_index: the outcome must be the same.
 func (l *clusterLoad) readYourWrite(rng *rand.Rand, s *sentCommand, index string) {
-	i, life, ok := l.live(rng)
+	i, epoch, ok := l.pickLive(rng)
 	if !ok || index == "" {
 		return
 	}
 	req, err := http.NewRequest(http.MethodGet,
-		l.at[i].r.URL("/events/"+url.PathEscape(s.id)+"?timeout=5s&min_index="+index), nil)
+		l.clients[i].r.URL("/events/"+url.PathEscape(s.id)+"?timeout=5s&min_index="+index), nil)
 	if err != nil {
-		l.fault(err)
+		l.recordError(err)
 		return
 	}
-	state, err := l.stateOf(l.at[i], req)
+	state, err := l.stateOf(l.clients[i], req)
 	if err == nil && state != s.state {
-		l.fault(fmt.Errorf("%s %s was answered as %s at index %s, and replica %d, asked for no less than that, says %s",
+		l.recordError(fmt.Errorf("%s %s returned %s at index %s, but replica %d reports %s with that min_index",
 			s.path, s.id, s.state, index, i, state))
 	}
-	if err != nil && l.c.net == nil && !l.excused(i, life) { // a cut-off replica may not get there
-		l.fault(fmt.Errorf("replica %d, asked for %s at index %s: %w", i, s.id, index, err))
+	if err != nil && l.c.net == nil && !l.wentDown(i, epoch) { // a cut-off replica may not get there
+		l.recordError(fmt.Errorf("replica %d, asked for %s at index %s: %w", i, s.id, index, err))
 	}
 }
 
-// commandsKept checks on every replica that an answered command has the outcome in its
+// checkCommands checks on every replica that an answered command has the outcome in its
 // answer, that one without an answer has ended or never begun, and that none reached its
 // worker twice.
-func (l *clusterLoad) commandsKept() (states map[string]int) {
+func (l *clusterLoad) checkCommands() (states map[string]int) {
 	t := l.t
 	t.Helper()
 	got := countDeliveries(l.cmd.Workers())
@@ -211,11 +212,11 @@ func (l *clusterLoad) commandsKept() (states map[string]int) {
 			t.Errorf("%s %s was answered 200 and reached worker %s %d times", s.path, s.id, s.worker, n)
 		}
 		state, first := "", true
-		for i, at := range l.at {
-			if _, live := at.r.Life(); !live {
+		for i, cl := range l.clients {
+			if _, live := cl.r.Epoch(); !live {
 				continue
 			}
-			e, known, err := at.event(s.id)
+			e, known, err := cl.event(s.id)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -237,29 +238,29 @@ func (l *clusterLoad) commandsKept() (states map[string]int) {
 			}
 		}
 		if s.status == 0 {
-			if commandOver(state) { // for the history: who asked may have been told
-				l.commanded.add(s.id, commandEnded{}, state, s.call, never)
+			if isTerminal(state) { // for the history: who asked may have been told
+				l.commandHistory.add(s.id, commandEnded{}, state, s.call, never)
 			}
 			state += ", no answer"
 		}
 		states[state]++
 	}
-	l.answeredFromLog(got)
+	l.checkIdempotency(got)
 	return states
 }
 
-// answeredFromLog sends the last commands again, and wants the same outcome without another
+// checkIdempotency sends the last commands again, and wants the same outcome without another
 // delivery.
-func (l *clusterLoad) answeredFromLog(delivered map[string]int) {
+func (l *clusterLoad) checkIdempotency(delivered map[string]int) {
 	l.t.Helper()
 	for _, s := range l.commands[max(0, len(l.commands)-8):] {
 		if s.status == 0 {
 			continue
 		}
-		status, _, answer, err := l.sendCommand(0, s)
+		status, _, result, err := l.sendCommand(0, s)
 		if err != nil || (status == http.StatusOK) != (s.state == "done") {
 			l.t.Errorf("%s %s was answered as %s; sent again it is answered %d %+v: %v", s.path, s.id, s.state,
-				status, answer, err)
+				status, result, err)
 		}
 	}
 	for id, n := range countDeliveries(l.cmd.Workers()) {

@@ -61,42 +61,42 @@ var slowRates = rates{admits: 8_000, lookups: 100, commands: 20}
 //
 // It continues until stop, whatever happens to the replicas.
 type clusterLoad struct {
-	t      *testing.T
-	c      *Cluster
-	name   string
-	seed   uint64
-	want   rates
-	shared bool // the long form: others use much of this machine, and how fast the load is proves nothing
+	t           *testing.T
+	c           *Cluster
+	name        string
+	seed        uint64
+	target      rates
+	busyMachine bool // the long form: others use much of this machine, and how fast the load is proves nothing
 
-	at        []*client // of each replica that was there at the start
-	starts    []int     // of each replica's processes, before the load
-	lastWords uint64    // how often workers have said lastWord
-	zctx      *zmq.Context
-	churn     *simworker.Fleet
-	cmd       *simworker.Fleet
-	regs      *simworker.Fleet
-	idle      *simworker.Fleet
-	homes     map[string]int // replica that a worker talks to, by worker
-	prompts   *prompts
+	clients []*client // of each replica that was there at the start
+	starts  []int     // of each replica's processes, before the load
+	markers uint64    // how often workers have said markerLocation
+	zctx    *zmq.Context
+	churn   *simworker.Fleet
+	cmd     *simworker.Fleet
+	regs    *simworker.Fleet
+	idle    *simworker.Fleet
+	homes   map[string]int // replica that a worker talks to, by worker
+	prompts *prompts
 
-	registers *history
-	commanded *history
+	registers      *history
+	commandHistory *history
 
-	running             sync.WaitGroup
-	endStore, endAsk    context.CancelFunc
-	began, ended        time.Time
-	admits              atomic.Int64
-	lookups             []lookupFigures // of each replica
-	reads, readFailures atomic.Int64    // of registers and events
-	hits                atomic.Int64    // reads that found some of a register
+	running                  sync.WaitGroup
+	stopStores, stopRequests context.CancelFunc
+	began, ended             time.Time
+	admits                   atomic.Int64
+	lookups                  []lookupLatencies // of each replica
+	reads, readFailures      atomic.Int64      // of registers and events
+	hits                     atomic.Int64      // reads that found some of a register
 
 	mu         sync.Mutex
-	now        []register // that each of regs writes
+	current    []register // that each of regs writes
 	commands   []*sentCommand
-	answers    []commandTook
-	asked      []string // ids of commands that somebody may ask for
-	registered []registered
-	faults     []error // of goroutines, told at the end
+	latencies  []commandLatency
+	commandIDs []string // ids of commands that somebody may ask for
+	registered []registration
+	errs       []error // of goroutines, told at the end
 }
 
 // startClusterLoad starts the fleets and lets every stream begin, because a stream's
@@ -104,20 +104,20 @@ type clusterLoad struct {
 // these events, and then starts the load.
 func startClusterLoad(t *testing.T, c *Cluster, want rates) *clusterLoad {
 	t.Helper()
-	l := &clusterLoad{t: t, c: c, name: "load", seed: uint64(time.Now().UnixNano()), want: want,
-		homes: map[string]int{}, registers: newHistory(), commanded: newHistory()}
+	l := &clusterLoad{t: t, c: c, name: "load", seed: uint64(time.Now().UnixNano()), target: want,
+		homes: map[string]int{}, registers: newHistory(), commandHistory: newHistory()}
 	t.Logf("seed %d", l.seed)
 	if *long {
-		used := processorsInUse(t)
-		l.shared = used > 0.2
+		used := cpuUtilization(t)
+		l.busyMachine = used > 0.2
 		t.Logf("%.0f%% of the processors are in use before the load begins", 100*used)
 	}
 	for _, r := range c.replicas {
-		l.at = append(l.at, newClient(t, r))
+		l.clients = append(l.clients, newClient(t, r))
 		l.starts = append(l.starts, r.Starts())
 	}
-	n := len(l.at)
-	l.lookups = make([]lookupFigures, n)
+	n := len(l.clients)
+	l.lookups = make([]lookupLatencies, n)
 	l.prompts = newPrompts(t, n)
 	zctx, err := zmq.NewContext()
 	if err != nil {
@@ -135,21 +135,21 @@ func startClusterLoad(t *testing.T, c *Cluster, want rates) *clusterLoad {
 		w.StoreKeys(simworker.LocalDisk, randomKeys(rng, 5))
 	}
 	for range 20 {
-		l.keep(rng)
+		l.storePrompt(rng)
 	}
-	l.shownEverywhere("the fleets' first events")
-	for i, at := range l.at {
-		life, _ := at.r.Life()
+	l.awaitIndexed("the fleets' first events")
+	for i, cl := range l.clients {
+		epoch, _ := cl.r.Epoch()
 		for _, p := range l.prompts.all() {
-			l.prompts.found(p, i, life)
+			l.prompts.found(p, i, epoch)
 		}
 	}
 	l.start()
 	return l
 }
 
-// processorsInUse returns the share of a second that the machine's processors worked.
-func processorsInUse(t *testing.T) float64 {
+// cpuUtilization returns the share of a second that the machine's processors worked.
+func cpuUtilization(t *testing.T) float64 {
 	t.Helper()
 	count := func() (busy, all float64) {
 		b, err := os.ReadFile("/proc/stat")
@@ -184,15 +184,15 @@ func (l *clusterLoad) fleet(kind string, instances, ranks int, seed uint64) *sim
 	o := simworker.FleetOptions{
 		Instances: instances, Ranks: ranks, Seed: l.seed + seed, Name: l.name + "-" + kind + "-", Parallel: 8,
 		Worker: simworker.Options{
-			IP: l.c.Host(), ChunkSize: crashChunk, Capacity: workerCapacity, MaxQueued: 100_000,
+			IP: l.c.Host(), ChunkSize: testChunkSize, Capacity: workerCapacity, MaxQueued: 100_000,
 			HeartbeatEvery: 200 * time.Millisecond, HeartbeatDelay: 20 * time.Millisecond,
 			AnswerTimeout: 2 * time.Second,
 			Sync: simworker.SyncOptions{Delay: -1, Poll: 20 * time.Millisecond, Pause: -1, Retry: 50 * time.Millisecond,
 				Starts: 100, Polls: 10_000},
 		},
 	}
-	for _, at := range l.at {
-		o.Endpoints = append(o.Endpoints, simworker.Endpoint{Pull: at.r.PullAddr(), Reply: at.r.ReplyAddr()})
+	for _, cl := range l.clients {
+		o.Endpoints = append(o.Endpoints, simworker.Endpoint{Pull: cl.r.PullAddr(), Reply: cl.r.ReplyAddr()})
 	}
 	f, err := simworker.NewFleet(o)
 	if err == nil {
@@ -202,7 +202,7 @@ func (l *clusterLoad) fleet(kind string, instances, ranks int, seed uint64) *sim
 		l.t.Fatalf("start fleet %s: %v", kind, err)
 	}
 	for i, w := range f.Workers() {
-		l.homes[w.String()] = i % len(l.at)
+		l.homes[w.String()] = i % len(l.clients)
 	}
 	return f
 }
@@ -247,70 +247,70 @@ func (l *clusterLoad) stopFleets() {
 // start starts everything that runs until stop.
 func (l *clusterLoad) start() {
 	storing, endStore := context.WithCancel(context.Background())
-	asking, endAsk := context.WithCancel(context.Background())
-	l.endStore, l.endAsk = endStore, endAsk
+	requesting, endAsk := context.WithCancel(context.Background())
+	l.stopStores, l.stopRequests = endStore, endAsk
 	l.began = time.Now()
 	for i, w := range l.churn.Workers() {
-		l.running.Go(func() { l.store(storing, w, uint64(i)) })
+		l.running.Go(func() { l.storeLoop(storing, w, uint64(i)) })
 	}
-	l.startRegisters(storing, asking)
-	l.running.Go(func() { l.keepOn(asking) })
-	for i := range l.at {
-		l.running.Go(func() { l.lookOn(asking, i) })
-		l.running.Go(func() { l.askDigests(asking, i) })
+	l.startRegisters(storing, requesting)
+	l.running.Go(func() { l.promptLoop(requesting) })
+	for i := range l.clients {
+		l.running.Go(func() { l.lookupLoop(requesting, i) })
+		l.running.Go(func() { l.digestLoop(requesting, i) })
 	}
-	l.running.Go(func() { l.commandOn(asking) })
+	l.running.Go(func() { l.commandLoop(requesting) })
 	for i := range 2 {
-		l.running.Go(func() { l.askEvents(asking, i) })
+		l.running.Go(func() { l.readEvents(requesting, i) })
 	}
-	l.running.Go(func() { l.registerOn(asking) })
+	l.running.Go(func() { l.registerLoop(requesting) })
 }
 
 // stop ends the load and waits for commands in progress. The fleets remain.
 func (l *clusterLoad) stop() {
-	if l.endStore == nil {
+	if l.stopStores == nil {
 		return
 	}
-	l.endAsk()
-	l.endStore()
+	l.stopRequests()
+	l.stopStores()
 	l.running.Wait()
 	if l.ended.IsZero() {
 		l.ended = time.Now()
 	}
 }
 
-// fault records an error that a goroutine has found.
-func (l *clusterLoad) fault(err error) {
+// recordError records an error that a goroutine has found.
+func (l *clusterLoad) recordError(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if len(l.faults) < 100 {
-		l.faults = append(l.faults, fmt.Errorf("after %s: %w", time.Since(l.began).Round(time.Millisecond), err))
+	if len(l.errs) < 100 {
+		l.errs = append(l.errs, fmt.Errorf("after %s: %w", time.Since(l.began).Round(time.Millisecond), err))
 	}
 }
 
-// live returns a random replica that is expected to answer, and its life.
-func (l *clusterLoad) live(rng *rand.Rand) (i int, life uint64, ok bool) {
+// pickLive returns a random replica that is expected to answer, and its life.
+func (l *clusterLoad) pickLive(rng *rand.Rand) (i int, epoch uint64, ok bool) {
 	for range 20 {
-		i = rng.IntN(len(l.at))
-		if life, ok = l.at[i].r.Life(); ok {
-			return i, life, true
+		i = rng.IntN(len(l.clients))
+		if epoch, ok = l.clients[i].r.Epoch(); ok {
+			return i, epoch, true
 		}
 	}
 	return 0, 0, false
 }
 
-// excused reports whether a request to a replica that began in the given life was allowed
+// wentDown reports whether a request to a replica that began in the given life was allowed
 // to fail.
-func (l *clusterLoad) excused(i int, life uint64) bool {
-	now, _ := l.at[i].r.Life()
-	return now != life
+func (l *clusterLoad) wentDown(i int, epoch uint64) bool {
+	now, _ := l.clients[i].r.Epoch()
+	return now != epoch
 }
 
-// store admits chunks on one worker at its share of the rate; the worker evicts what
+// storeLoop admits chunks on one worker at its share of the rate; the worker evicts what
 // exceeds its capacity.
-func (l *clusterLoad) store(ctx context.Context, w *simworker.Worker, seed uint64) {
+func (l *clusterLoad) storeLoop(ctx context.Context, w *simworker.Worker, seed uint64) {
 	rng := l.random(1000 + seed)
-	share := l.want.admits / float64(len(l.churn.Workers()))
+	share := l.target.admits / float64(len(l.churn.Workers()))
 	done, began := 0.0, time.Now()
 	for tick(ctx, 10*time.Millisecond) {
 		due := share*time.Since(began).Seconds() - done
@@ -338,10 +338,10 @@ func (l *clusterLoad) growLog() {
 		if !l.churn.Flush(60 * time.Second) {
 			return errors.New("what makes the log grow is not sent within 60s")
 		}
-		for _, at := range l.at {
-			l.c.must(at.r, http.StatusOK, "/admin/snapshot", nil)
-			if !strings.Contains(at.r.Log(), "compacting logs") {
-				return fmt.Errorf("the log of the replica on %s has not been cut", at.r.PeerAddr())
+		for _, cl := range l.clients {
+			l.c.mustPost(cl.r, http.StatusOK, "/admin/snapshot", nil)
+			if !strings.Contains(cl.r.Log(), "compacting logs") {
+				return fmt.Errorf("the log of the replica on %s has not been cut", cl.r.PeerAddr())
 			}
 		}
 		return nil
@@ -351,58 +351,58 @@ func (l *clusterLoad) growLog() {
 	}
 }
 
-// registerOn lets new workers register one after the other, at any live replica, and
+// registerLoop lets new workers register one after the other, at any live replica, and
 // disappear without deregistering.
-func (l *clusterLoad) registerOn(ctx context.Context) {
+func (l *clusterLoad) registerLoop(ctx context.Context) {
 	rng := l.random(2)
 	for n := 0; tick(ctx, 100*time.Millisecond); n++ {
-		i, life, ok := l.live(rng)
+		i, epoch, ok := l.pickLive(rng)
 		if !ok {
 			continue
 		}
-		r := l.at[i].r
+		r := l.clients[i].r
 		// Real workers wait for 30 s and go silent for good if there is no answer. A busy machine may need more.
 		w, err := simworker.New(simworker.Options{Instance: fmt.Sprintf("%s-reg-%d", l.name, n), Pull: r.PullAddr(),
 			Reply: r.ReplyAddr(),
-			IP:    l.c.Host(), AnswerTimeout: endLimit, Context: l.zctx})
+			IP:    l.c.Host(), AnswerTimeout: exitTimeout, Context: l.zctx})
 		if err != nil {
-			l.fault(err)
+			l.recordError(err)
 			return
 		}
 		giveUp, cancel := context.WithCancel(context.Background())
-		stopWatch := l.whenDown(i, life, cancel)
+		stopWatch := l.whenDown(i, epoch, cancel)
 		err = w.Start(giveUp)
 		stopWatch()
 		cancel()
 		switch {
-		case err != nil && l.excused(i, life):
+		case err != nil && l.wentDown(i, epoch):
 			continue
 		case err != nil:
-			l.fault(fmt.Errorf("a registration at live replica %d: %w", i, err))
+			l.recordError(fmt.Errorf("a registration at live replica %d: %w", i, err))
 			continue
 		case w.HeartbeatURL() == "":
-			l.fault(fmt.Errorf("worker %s was not answered with a heartbeat address", w))
+			l.recordError(fmt.Errorf("worker %s was not answered with a heartbeat address", w))
 		}
 		if err := w.Kill(); err != nil {
-			l.fault(err)
+			l.recordError(err)
 			return
 		}
-		if holdPort(l.t, l.c.Host(), w.Port()) {
+		if reservePort(l.t, l.c.Host(), w.Port()) {
 			l.mu.Lock()
-			l.registered = append(l.registered, registered{w.Instance(), w.Port()})
+			l.registered = append(l.registered, registration{w.Instance(), w.Port()})
 			l.mu.Unlock()
 		}
 	}
 }
 
 // whenDown calls f when a replica's life ends, until the returned function is called.
-func (l *clusterLoad) whenDown(i int, life uint64, f func()) (stop func()) {
+func (l *clusterLoad) whenDown(i int, epoch uint64, f func()) (stop func()) {
 	watching, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
 	go func() { // ends with stop, or with the life
 		defer close(done)
 		for tick(watching, 20*time.Millisecond) {
-			if l.excused(i, life) {
+			if l.wentDown(i, epoch) {
 				f()
 				return
 			}
@@ -414,52 +414,52 @@ func (l *clusterLoad) whenDown(i int, life uint64, f func()) (stop func()) {
 	}
 }
 
-// askDigests collects digests under load: any two of the same index must be equal.
-func (l *clusterLoad) askDigests(ctx context.Context, i int) {
+// digestLoop collects digests under load: any two of the same index must be equal.
+func (l *clusterLoad) digestLoop(ctx context.Context, i int) {
 	for tick(ctx, 50*time.Millisecond) {
-		life, live := l.at[i].r.Life()
+		epoch, live := l.clients[i].r.Epoch()
 		if !live {
 			continue
 		}
-		if _, err := l.c.Digest(l.at[i].r, 0); err != nil && !l.excused(i, life) {
-			l.fault(fmt.Errorf("digest of live replica %d: %w", i, err))
+		if _, err := l.c.Digest(l.clients[i].r, 0); err != nil && !l.wentDown(i, epoch) {
+			l.recordError(fmt.Errorf("digest of live replica %d: %w", i, err))
 		}
 	}
 }
 
-// lost reports whether a replica's process has ended since the load began, which loses
+// restarted reports whether a replica's process has ended since the load began, which loses
 // everything in flight to it.
-func (l *clusterLoad) lost(i int) bool { return l.at[i].r.Starts() != l.starts[i] }
+func (l *clusterLoad) restarted(i int) bool { return l.clients[i].r.Starts() != l.starts[i] }
 
-// lastWord is a location for what a worker says last. In the others, a full worker that stores and
+// markerLocation is a location for what a worker says last. In the others, a full worker that stores and
 // evicts holds as many chunks as before, so their number does not show whether its last events have arrived.
-const lastWord = "LastWord"
+const markerLocation = "LastWord"
 
-// shownEverywhere waits until nothing is in flight: no worker has anything left to send,
+// awaitIndexed waits until nothing is in flight: no worker has anything left to send,
 // and all live replicas show what the workers hold.
-func (l *clusterLoad) shownEverywhere(what string) {
+func (l *clusterLoad) awaitIndexed(what string) {
 	l.t.Helper()
-	l.lastWords++
-	rng := l.random(20_000 + l.lastWords)
+	l.markers++
+	rng := l.random(20_000 + l.markers)
 	for _, w := range l.workers() {
-		storeOne(l.t, w, lastWord, rng)
+		storeOne(l.t, w, markerLocation, rng)
 	}
 	for _, f := range l.fleets() {
 		if !f.Flush(60 * time.Second) {
 			l.t.Fatalf("%s: not handed to the sockets within 60s", what)
 		}
 	}
-	for i, at := range l.at {
-		if _, live := at.r.Life(); !live {
+	for i, cl := range l.clients {
+		if _, live := cl.r.Epoch(); !live {
 			continue
 		}
-		Eventually(l.t, readyLimit, fmt.Sprintf("%s, on replica %d", what, i), func() error {
-			views, err := at.workers()
+		Eventually(l.t, readyTimeout, fmt.Sprintf("%s, on replica %d", what, i), func() error {
+			views, err := cl.workers()
 			if err != nil {
 				return err
 			}
 			for _, w := range l.workers() {
-				if err := shown(w, views[w.String()]); err != nil {
+				if err := compareChunkCounts(w, views[w.String()]); err != nil {
 					return err
 				}
 			}

@@ -28,9 +28,9 @@ type prompts struct {
 // seenPrompts are the prompts that a replica has found in its current life. It must find
 // them from then on.
 type seenPrompts struct {
-	life uint64
-	list []*keptPrompt
-	is   map[*keptPrompt]bool // in list
+	epoch  uint64
+	list   []*keptPrompt
+	inList map[*keptPrompt]bool // in list
 }
 
 func newPrompts(t *testing.T, replicas int) *prompts {
@@ -39,7 +39,7 @@ func newPrompts(t *testing.T, replicas int) *prompts {
 	if err != nil {
 		t.Fatal(err)
 	}
-	hasher, err := profile.NewHasher(crashChunk)
+	hasher, err := profile.NewHasher(testChunkSize)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -63,15 +63,15 @@ func (p *prompts) all() []*keptPrompt {
 }
 
 // found records that replica i has found a prompt, in a given life.
-func (p *prompts) found(k *keptPrompt, i int, life uint64) {
+func (p *prompts) found(k *keptPrompt, i int, epoch uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	s := &p.seen[i]
-	if s.life != life {
-		*s = seenPrompts{life: life, is: map[*keptPrompt]bool{}}
+	if s.epoch != epoch {
+		*s = seenPrompts{epoch: epoch, inList: map[*keptPrompt]bool{}}
 	}
-	if !s.is[k] {
-		s.is[k] = true
+	if !s.inList[k] {
+		s.inList[k] = true
 		s.list = append(s.list, k)
 	}
 	p.ever[k] = true
@@ -79,20 +79,20 @@ func (p *prompts) found(k *keptPrompt, i int, life uint64) {
 
 // pick returns a random prompt that replica i has found in this life or, if known is false,
 // any prompt.
-func (p *prompts) pick(rng *rand.Rand, i int, life uint64) (k *keptPrompt, known bool) {
+func (p *prompts) pick(rng *rand.Rand, i int, epoch uint64) (k *keptPrompt, known bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	s := p.seen[i]
-	if s.life == life && len(s.list) > 0 && rng.IntN(4) > 0 {
+	if s.epoch == epoch && len(s.list) > 0 && rng.IntN(4) > 0 {
 		return s.list[rng.IntN(len(s.list))], true
 	}
 	return p.kept[rng.IntN(len(p.kept))], false
 }
 
-// keep stores one more prompt on all ranks of some instance.
-func (l *clusterLoad) keep(rng *rand.Rand) *keptPrompt {
+// storePrompt stores one more prompt on all ranks of some instance.
+func (l *clusterLoad) storePrompt(rng *rand.Rand) *keptPrompt {
 	k := &keptPrompt{tokens: randomTokens(rng, keptChunks)}
-	instance := rng.IntN(2 * len(l.at))
+	instance := rng.IntN(2 * len(l.clients))
 	k.instance = l.churn.Worker(instance, 0).Instance()
 	for rank := range 2 {
 		l.churn.Worker(instance, rank).StoreKeys(simworker.LocalDisk, l.chunksOf(k.tokens))
@@ -106,28 +106,28 @@ func (l *clusterLoad) keep(rng *rand.Rand) *keptPrompt {
 // maxKept is how many prompts are kept for each instance, so that none is evicted.
 const maxKept = workerCapacity / keptChunks / 2
 
-// keepOn stores prompts as long as the load goes on.
-func (l *clusterLoad) keepOn(ctx context.Context) {
+// promptLoop stores prompts as long as the load goes on.
+func (l *clusterLoad) promptLoop(ctx context.Context) {
 	rng := l.random(4)
-	for n := 0; n < maxKept*2*len(l.at) && tick(ctx, 100*time.Millisecond); n++ {
-		l.keep(rng)
+	for n := 0; n < maxKept*2*len(l.clients) && tick(ctx, 100*time.Millisecond); n++ {
+		l.storePrompt(rng)
 	}
 }
 
-// lookupFigures are the latencies of lookups on one replica.
-type lookupFigures struct {
+// lookupLatencies are the latencies of lookups on one replica.
+type lookupLatencies struct {
 	mu   sync.Mutex
 	took []time.Duration
 }
 
-// lookOn looks prompts up on one replica, at the rate, while it is live.
-func (l *clusterLoad) lookOn(ctx context.Context, i int) {
-	const askers = 4
-	var asking sync.WaitGroup
-	for a := range askers {
-		asking.Go(func() {
-			rng := l.random(5000 + uint64(i*askers+a))
-			every := time.NewTicker(time.Duration(askers / l.want.lookups * float64(time.Second)))
+// lookupLoop looks prompts up on one replica, at the rate, while it is live.
+func (l *clusterLoad) lookupLoop(ctx context.Context, i int) {
+	const clients = 4
+	var wg sync.WaitGroup
+	for a := range clients {
+		wg.Go(func() {
+			rng := l.random(5000 + uint64(i*clients+a))
+			every := time.NewTicker(time.Duration(clients / l.target.lookups * float64(time.Second)))
 			defer every.Stop()
 			for {
 				select {
@@ -135,23 +135,23 @@ func (l *clusterLoad) lookOn(ctx context.Context, i int) {
 					return
 				case <-every.C:
 				}
-				if life, live := l.at[i].r.Life(); live {
-					l.look(rng, i, life)
+				if epoch, live := l.clients[i].r.Epoch(); live {
+					l.checkLookup(rng, i, epoch)
 				}
 			}
 		})
 	}
-	asking.Wait()
+	wg.Wait()
 }
 
-// look runs one lookup, which must succeed and find at least what the same replica found
+// checkLookup runs one lookup, which must succeed and find at least what the same replica found
 // before.
-func (l *clusterLoad) look(rng *rand.Rand, i int, life uint64) {
-	k, known := l.prompts.pick(rng, i, life)
+func (l *clusterLoad) checkLookup(rng *rand.Rand, i int, epoch uint64) {
+	k, known := l.prompts.pick(rng, i, epoch)
 	began := time.Now()
-	hits, err := l.at[i].lookup(k.tokens)
+	hits, err := l.clients[i].lookup(k.tokens)
 	took := time.Since(began)
-	if l.excused(i, life) {
+	if l.wentDown(i, epoch) {
 		return
 	}
 	f := &l.lookups[i]
@@ -161,11 +161,11 @@ func (l *clusterLoad) look(rng *rand.Rand, i int, life uint64) {
 	all := hits[k.instance] == len(k.tokens)
 	switch {
 	case err != nil:
-		l.fault(fmt.Errorf("a lookup on live replica %d, after %s: %w", i, took.Round(time.Millisecond), err))
+		l.recordError(fmt.Errorf("a lookup on live replica %d, after %s: %w", i, took.Round(time.Millisecond), err))
 	case known && !all:
-		l.fault(fmt.Errorf("replica %d has found a prompt on %s before, and answers %v now", i, k.instance, hits))
+		l.recordError(fmt.Errorf("replica %d has found a prompt on %s before, and answers %v now", i, k.instance, hits))
 	case all:
-		l.prompts.found(k, i, life)
+		l.prompts.found(k, i, epoch)
 	}
 }
 

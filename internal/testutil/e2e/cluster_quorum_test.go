@@ -21,7 +21,7 @@ func TestCluster_LostQuorum(t *testing.T) {
 	last := c.Followers()[0]
 	at := newClient(t, last)
 	w := startWorker(t, last, simworker.Options{Instance: "kept", HeartbeatEvery: 200 * time.Millisecond})
-	prompt := make([]int64, 2*crashChunk)
+	prompt := make([]int64, 2*testChunkSize)
 	w.Store(prompt)
 	found := func() error {
 		hits, err := at.lookup(prompt)
@@ -30,9 +30,9 @@ func TestCluster_LostQuorum(t *testing.T) {
 		}
 		return err
 	}
-	Eventually(t, readyLimit, "the prompt", found)
+	Eventually(t, readyTimeout, "the prompt", found)
 	pin := map[string]any{"instance_id": "kept", "location": simworker.LocalCPU, "tokens": prompt, "event_id": "pin-1"}
-	c.must(last, http.StatusOK, "/pin", pin)
+	c.mustPost(last, http.StatusOK, "/pin", pin)
 	s, err := c.Status(last)
 	if err != nil {
 		t.Fatal(err)
@@ -53,7 +53,7 @@ func TestCluster_LostQuorum(t *testing.T) {
 	if err != nil || status != http.StatusServiceUnavailable || !refused {
 		t.Errorf("a command without a quorum is answered %d %s: %v, want 503 no_leader", status, answer, err)
 	}
-	if took := time.Since(began); took > answerLimit {
+	if took := time.Since(began); took > requestTimeout {
 		t.Errorf("a command without a quorum is answered after %s", took)
 	}
 	if err := found(); err != nil {
@@ -63,7 +63,7 @@ func TestCluster_LostQuorum(t *testing.T) {
 	// Killed and started again, it still has no leader. Its first answer includes what it knew.
 	last.Kill()
 	last.Relaunch()
-	Eventually(t, readyLimit, "an answer without a leader, after a restart", func() error {
+	Eventually(t, readyTimeout, "an answer without a leader, after a restart", func() error {
 		hits, err := at.lookup(prompt)
 		if err == nil && hits["kept"] != len(prompt) {
 			t.Fatalf("its first answer is %v: a part of its state", hits)
@@ -93,12 +93,12 @@ func TestCluster_LostQuorum(t *testing.T) {
 	}
 	last.Restart()
 	c.AwaitMembers(1)
-	Eventually(t, readyLimit, "the prompt, after the recovery", found)
+	Eventually(t, readyTimeout, "the prompt, after the recovery", found)
 	if e, known, err := at.event("pin-1"); err != nil || !known || e.Status != "done" {
 		t.Errorf("after the recovery the answered command is %+v, known %v, %v", e, known, err)
 	}
 	pin["event_id"] = "pin-3"
-	c.must(last, http.StatusOK, "/pin", pin)
+	c.mustPost(last, http.StatusOK, "/pin", pin)
 	for _, r := range c.replicas {
 		if r != last {
 			c.Replace(r)
@@ -108,7 +108,7 @@ func TestCluster_LostQuorum(t *testing.T) {
 	c.Await()
 	c.Converge()
 	if newcomer != nil {
-		Eventually(t, readyLimit, "who registered without a quorum", func() error {
+		Eventually(t, readyTimeout, "who registered without a quorum", func() error {
 			views, err := at.workers()
 			if _, known := views["newcomer/0"]; err == nil && !known {
 				err = fmt.Errorf("the workers are %v", views)
@@ -132,7 +132,7 @@ func TestCluster_LostQuorum(t *testing.T) {
 // startWorker starts a simulated worker at a replica; the test's cleanup kills it.
 func startWorker(t testing.TB, at *Replica, o simworker.Options) *simworker.Worker {
 	t.Helper()
-	o.Pull, o.Reply, o.ChunkSize = at.PullAddr(), at.ReplyAddr(), crashChunk
+	o.Pull, o.Reply, o.ChunkSize = at.PullAddr(), at.ReplyAddr(), testChunkSize
 	w, err := simworker.New(o)
 	if err == nil {
 		err = w.Start(t.Context())

@@ -38,16 +38,16 @@ var freshReads = []freshRead{
 
 // startRegisters lets one worker at each replica write registers, and readers at all
 // replicas read them, including paused and cut-off replicas.
-func (l *clusterLoad) startRegisters(storing, asking context.Context) {
+func (l *clusterLoad) startRegisters(storing, requesting context.Context) {
 	ws := l.regs.Workers()
-	l.now = make([]register, len(ws))
+	l.current = make([]register, len(ws))
 	for i, w := range ws {
-		l.now[i] = l.newRegister(i, 0, w)
+		l.current[i] = l.newRegister(i, 0, w)
 		l.running.Go(func() { l.writeRegisters(storing, i, w) })
 	}
-	for i := range l.at {
+	for i := range l.clients {
 		for k := range 2 {
-			l.running.Go(func() { l.readRegisters(asking, i, k) })
+			l.running.Go(func() { l.readRegisters(requesting, i, k) })
 		}
 	}
 }
@@ -61,7 +61,7 @@ func (l *clusterLoad) newRegister(i, n int, w *simworker.Worker) register {
 func (l *clusterLoad) writeRegisters(ctx context.Context, i int, w *simworker.Worker) {
 	for n := 1; ; n++ {
 		l.mu.Lock()
-		reg := l.now[i]
+		reg := l.current[i]
 		l.mu.Unlock()
 		keys := l.chunksOf(reg.tokens)
 		for op := 1; op <= 2*registerChunks; op++ {
@@ -84,7 +84,7 @@ func (l *clusterLoad) writeRegisters(ctx context.Context, i int, w *simworker.Wo
 			l.registers.add(reg.name, registerWrite(op), nil, call, never)
 		}
 		l.mu.Lock()
-		l.now[i] = l.newRegister(i, n, w)
+		l.current[i] = l.newRegister(i, n, w)
 		l.mu.Unlock()
 	}
 }
@@ -95,28 +95,28 @@ func (l *clusterLoad) readRegisters(ctx context.Context, i, k int) {
 	rng := l.random(uint64(20_000 + 10*i + k))
 	for tick(ctx, time.Duration(rng.IntN(40))*time.Millisecond) {
 		l.mu.Lock()
-		reg := l.now[rng.IntN(len(l.now))]
+		reg := l.current[rng.IntN(len(l.current))]
 		l.mu.Unlock()
 		how := freshReads[max(0, rng.IntN(4)-1)] // linearizable is twice as likely
 		if err := l.readRegister(ctx, i, reg, how); err != nil {
-			l.fault(err)
+			l.recordError(err)
 		}
 	}
 }
 
-// askPaused sends many linearizable reads to a paused replica at once. They wait in its
+// readFromPaused sends many linearizable reads to a paused replica at once. They wait in its
 // connections, and when it continues, it reads them before it learns what it has missed.
-func (l *clusterLoad) askPaused(r *Replica) {
+func (l *clusterLoad) readFromPaused(r *Replica) {
 	l.t.Helper()
-	i := slices.IndexFunc(l.at, func(at *client) bool { return at.r == r })
+	i := slices.IndexFunc(l.clients, func(cl *client) bool { return cl.r == r })
 	l.mu.Lock()
-	registers := slices.Clone(l.now)
+	registers := slices.Clone(l.current)
 	l.mu.Unlock()
 	for range 16 {
 		for _, reg := range registers {
 			l.running.Go(func() { // ends with the answer or the client's patience
 				if err := l.readRegister(context.Background(), i, reg, freshReads[0]); err != nil {
-					l.fault(err)
+					l.recordError(err)
 				}
 			})
 		}
@@ -128,53 +128,53 @@ func (l *clusterLoad) askPaused(r *Replica) {
 // it to be. An error in the answer is a fault; a read that fails proves nothing and is not
 // one.
 func (l *clusterLoad) readRegister(ctx context.Context, i int, reg register, how freshRead) error {
-	at := l.at[i]
+	cl := l.clients[i]
 	body, err := json.Marshal(map[string]any{"tokens": reg.tokens})
 	if err != nil {
 		return err
 	}
 	call := l.registers.now()
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, at.r.URL("/lookup?"+how.query), bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, cl.r.URL("/lookup?"+how.query), bytes.NewReader(body))
 	if err != nil {
 		return err
 	}
 	req.Header.Set("Content-Type", "application/json")
-	resp, err := at.http.Do(req)
+	resp, err := cl.http.Do(req)
 	if err != nil {
 		l.readFailures.Add(1)
 		return nil
 	}
-	answer, err := io.ReadAll(resp.Body)
+	respBody, err := io.ReadAll(resp.Body)
 	resp.Body.Close()
 	end := l.registers.now()
 	if err != nil || resp.StatusCode != http.StatusOK {
 		l.readFailures.Add(1)
 		return nil
 	}
-	hits, err := hitsOf(answer)
+	hits, err := parseHits(respBody)
 	if err != nil {
 		return err
 	}
-	told := resp.Header.Get("X-Kvctrl-Staleness-Ms")
+	header := resp.Header.Get("X-Kvctrl-Staleness-Ms")
 	staleness := time.Duration(never)
-	if told != "" {
-		ms, err := strconv.ParseInt(told, 10, 64)
+	if header != "" {
+		ms, err := strconv.ParseInt(header, 10, 64)
 		if err != nil {
-			return fmt.Errorf("%s read on replica %d: X-Kvctrl-Staleness-Ms is %q", how.consistency, i, told)
+			return fmt.Errorf("%s read on replica %d: X-Kvctrl-Staleness-Ms is %q", how.consistency, i, header)
 		}
 		staleness = time.Duration(ms) * time.Millisecond
 	}
 	if staleness > how.bound {
 		return fmt.Errorf("%s read on replica %d: X-Kvctrl-Staleness-Ms is %q, want at most %s", how.consistency, i,
-			told, how.bound)
+			header, how.bound)
 	}
 	since := int64(0)
 	if staleness < time.Duration(call) {
 		since = call - int64(staleness)
 	}
 	by := fmt.Sprintf("%s read on replica %d asked at %.3fs, staleness %q", how.consistency, i,
-		time.Duration(call).Seconds(), told)
-	l.registers.add(reg.name, registerRead{by}, hits[reg.instance]/crashChunk, since, end)
+		time.Duration(call).Seconds(), header)
+	l.registers.add(reg.name, registerRead{by}, hits[reg.instance]/testChunkSize, since, end)
 	l.reads.Add(1)
 	if hits[reg.instance] > 0 {
 		l.hits.Add(1)
@@ -182,52 +182,53 @@ func (l *clusterLoad) readRegister(ctx context.Context, i int, reg register, how
 	return nil
 }
 
-// askEvents requests the outcome of a recent command from a random replica, with a
+// readEvents requests the outcome of a recent command from a random replica, with a
 // linearizable read.
-func (l *clusterLoad) askEvents(ctx context.Context, k int) {
+func (l *clusterLoad) readEvents(ctx context.Context, k int) {
 	rng := l.random(uint64(30_000 + k))
 	for tick(ctx, 40*time.Millisecond) {
 		l.mu.Lock()
-		recent := l.asked[max(0, len(l.asked)-10):]
+		recent := l.commandIDs[max(0, len(l.commandIDs)-10):]
 		l.mu.Unlock()
 		if len(recent) == 0 {
 			continue
 		}
-		id, i := recent[rng.IntN(len(recent))], rng.IntN(len(l.at))
-		call := l.commanded.now()
+		id, i := recent[rng.IntN(len(recent))], rng.IntN(len(l.clients))
+		call := l.commandHistory.now()
 		req, err := http.NewRequestWithContext(ctx, http.MethodGet,
-			l.at[i].r.URL("/events/"+url.PathEscape(id)+"?consistency=linearizable&timeout=5s"), nil)
+			l.clients[i].r.URL("/events/"+url.PathEscape(id)+"?consistency=linearizable&timeout=5s"), nil)
 		if err != nil {
-			l.fault(err)
+			l.recordError(err)
 			return
 		}
-		state, err := l.stateOf(l.at[i], req)
+		state, err := l.stateOf(l.clients[i], req)
 		if err != nil {
 			l.readFailures.Add(1)
 			continue
 		}
-		l.commanded.add(id, commandAsked{fmt.Sprintf("asked on replica %d", i)}, state, call, l.commanded.now())
+		l.commandHistory.add(id, commandRead{fmt.Sprintf("asked on replica %d", i)}, state, call,
+			l.commandHistory.now())
 		l.reads.Add(1)
 	}
 }
 
 // stateOf requests an event and returns its state.
-func (l *clusterLoad) stateOf(at *client, req *http.Request) (string, error) {
-	resp, err := at.http.Do(req)
+func (l *clusterLoad) stateOf(cl *client, req *http.Request) (string, error) {
+	resp, err := cl.http.Do(req)
 	if err != nil {
 		return "", err
 	}
 	defer resp.Body.Close()
-	answer, err := io.ReadAll(resp.Body)
+	respBody, err := io.ReadAll(resp.Body)
 	switch {
 	case err != nil:
 		return "", err
 	case resp.StatusCode == http.StatusNotFound:
 		return commandAbsent, nil
 	case resp.StatusCode != http.StatusOK:
-		return "", fmt.Errorf("%s answers %d: %s", req.URL, resp.StatusCode, answer)
+		return "", fmt.Errorf("%s answers %d: %s", req.URL, resp.StatusCode, respBody)
 	}
 	var e eventView
-	err = json.Unmarshal(answer, &e)
+	err = json.Unmarshal(respBody, &e)
 	return e.Status, err
 }

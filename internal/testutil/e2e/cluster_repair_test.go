@@ -48,13 +48,13 @@ func TestCluster_LossesAreRepaired(t *testing.T) {
 			return err
 		}
 		for _, w := range of {
-			if err := shown(w, views[w.String()]); err != nil {
+			if err := compareChunkCounts(w, views[w.String()]); err != nil {
 				return err
 			}
 		}
 		return nil
 	}
-	Eventually(t, readyLimit, "all that was stored", func() error { return known(all) })
+	Eventually(t, readyTimeout, "all that was stored", func() error { return known(all) })
 
 	for _, w := range all {
 		w.Flush(time.Second)
@@ -90,7 +90,7 @@ func TestCluster_LossesAreRepaired(t *testing.T) {
 	if v := views[mute.String()]; v.SyncState != "unrepaired" {
 		t.Errorf("the worker without heartbeats is %s, want unrepaired", v.SyncState)
 	}
-	Eventually(t, readyLimit, "the sync that died is given up", func() error {
+	Eventually(t, readyTimeout, "the sync that died is given up", func() error {
 		views, err := at.workers()
 		if v := views[dead.String()]; err == nil && (v.Failures != 1 || v.SyncState != "wanted") {
 			err = fmt.Errorf("it is %s with %d failures", v.SyncState, v.Failures)

@@ -62,7 +62,7 @@ func (c *Cluster) term(r *Replica) uint64 {
 // their REST address.
 func (c *Cluster) AwaitMembers(n int) {
 	c.t.Helper()
-	Eventually(c.t, formLimit, fmt.Sprintf("%d voters", n), func() error {
+	Eventually(c.t, formTimeout, fmt.Sprintf("%d voters", n), func() error {
 		s, err := c.Status(c.Leader())
 		if err != nil {
 			return err
@@ -82,44 +82,44 @@ func (c *Cluster) AwaitMembers(n int) {
 
 // get decodes the body of a 200 answer into v.
 func (c *Cluster) get(r *Replica, path string, v any) error {
-	resp, err := c.asks.Get(r.URL(path))
+	resp, err := c.client.Get(r.URL(path))
 	if err != nil {
 		return err
 	}
 	defer resp.Body.Close()
-	answer, err := io.ReadAll(resp.Body)
+	respBody, err := io.ReadAll(resp.Body)
 	if err != nil {
 		return err
 	}
 	if resp.StatusCode != http.StatusOK {
-		return fmt.Errorf("GET %s answers %d: %s", r.URL(path), resp.StatusCode, answer)
+		return fmt.Errorf("GET %s answers %d: %s", r.URL(path), resp.StatusCode, respBody)
 	}
-	return json.Unmarshal(answer, v)
+	return json.Unmarshal(respBody, v)
 }
 
 // Post sends v as JSON to a replica and returns the answer.
-func (c *Cluster) Post(r *Replica, path string, v any) (status int, answer []byte, err error) {
+func (c *Cluster) Post(r *Replica, path string, v any) (status int, respBody []byte, err error) {
 	body, err := json.Marshal(v)
 	if err != nil {
 		return 0, nil, err
 	}
-	resp, err := c.asks.Post(r.URL(path), "application/json", bytes.NewReader(body))
+	resp, err := c.client.Post(r.URL(path), "application/json", bytes.NewReader(body))
 	if err != nil {
 		return 0, nil, err
 	}
 	defer resp.Body.Close()
-	answer, err = io.ReadAll(resp.Body)
-	return resp.StatusCode, answer, err
+	respBody, err = io.ReadAll(resp.Body)
+	return resp.StatusCode, respBody, err
 }
 
-// must posts v and fails the test unless the answer has the status want.
-func (c *Cluster) must(r *Replica, want int, path string, v any) (answer []byte) {
+// mustPost posts v and fails the test unless the answer has the status want.
+func (c *Cluster) mustPost(r *Replica, want int, path string, v any) (respBody []byte) {
 	c.t.Helper()
-	status, answer, err := c.Post(r, path, v)
+	status, respBody, err := c.Post(r, path, v)
 	if err != nil || status != want {
-		c.t.Fatalf("POST %s %v is answered %d %s (%v), want %d", r.URL(path), v, status, answer, err, want)
+		c.t.Fatalf("POST %s %v is answered %d %s (%v), want %d", r.URL(path), v, status, respBody, err, want)
 	}
-	return answer
+	return respBody
 }
 
 // Digest is the digest of a replica's state at an index.
@@ -140,7 +140,7 @@ func (c *Cluster) Digest(r *Replica, minIndex uint64) (d Digest, err error) {
 		return d, fmt.Errorf("GET /admin/digest?min_index=%d answers index %d and digest %q", minIndex, d.Index,
 			d.Digest)
 	}
-	if err := c.digests.note(r.URL(""), d); err != nil {
+	if err := c.digests.record(r.URL(""), d); err != nil {
 		c.t.Error(err)
 	}
 	return d, nil
@@ -151,7 +151,7 @@ func (c *Cluster) Digest(r *Replica, minIndex uint64) (d Digest, err error) {
 func (c *Cluster) Converge() Digest {
 	c.t.Helper()
 	var last Digest
-	Eventually(c.t, digestLimit, "the same digest on all replicas", func() error {
+	Eventually(c.t, digestTimeout, "the same digest on all replicas", func() error {
 		live := c.Live()
 		if len(live) == 0 {
 			return errors.New("no replica is live")
@@ -175,29 +175,30 @@ func (c *Cluster) Converge() Digest {
 	return last
 }
 
-// digestBook keeps every reported digest. The zero value is empty.
-type digestBook struct {
+// digestLog keeps every reported digest. The zero value is empty.
+type digestLog struct {
 	mu       sync.Mutex
-	byIndex  map[uint64]toldDigest
+	byIndex  map[uint64]reportedDigest
 	compared int // answers with an index that another replica had also reported
 }
 
-type toldDigest struct{ digest, by string }
+type reportedDigest struct{ digest, by string }
 
-func (b *digestBook) note(by string, d Digest) error {
+func (b *digestLog) record(by string, d Digest) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.byIndex == nil {
-		b.byIndex = map[uint64]toldDigest{}
+		b.byIndex = map[uint64]reportedDigest{}
 	}
-	told, known := b.byIndex[d.Index]
-	if known && told.digest != d.Digest {
-		return fmt.Errorf("at index %d %s has digest %s, %s had %s", d.Index, by, d.Digest, told.by, told.digest)
+	previous, known := b.byIndex[d.Index]
+	if known && previous.digest != d.Digest {
+		return fmt.Errorf("at index %d %s has digest %s, %s had %s", d.Index, by, d.Digest, previous.by,
+			previous.digest)
 	}
-	if known && told.by != by {
+	if known && previous.by != by {
 		b.compared++
 	}
-	b.byIndex[d.Index] = toldDigest{d.Digest, by}
+	b.byIndex[d.Index] = reportedDigest{d.Digest, by}
 	return nil
 }
 

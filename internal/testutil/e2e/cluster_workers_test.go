@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	crashChunk = 16 // tokens in a chunk: short prompts
-	keptChunks = 3  // chunks of a prompt that is looked up
+	testChunkSize = 16 // tokens in a chunk: short prompts
+	keptChunks    = 3  // chunks of a prompt that is looked up
 )
 
 // keptPrompt is a prompt whose chunks every rank of an instance holds and never evicts.
@@ -41,16 +41,16 @@ type sentCommand struct {
 	took  time.Duration
 }
 
-// registered is a worker that got its RegisterRetMsg.
-type registered struct {
+// registration is a worker that got its RegisterRetMsg.
+type registration struct {
 	instance string
 	port     int
 }
 
-// holdPort keeps the port of a worker that has ended for the rest of the test, and reports
+// reservePort keeps the port of a worker that has ended for the rest of the test, and reports
 // whether it could. Otherwise the system may give it to another worker, and an address belongs
 // to whoever registers it last.
-func holdPort(t *testing.T, host string, port int) bool {
+func reservePort(t *testing.T, host string, port int) bool {
 	return nil == Poll(time.Second, func() error { // libzmq closes it a moment later
 		l, err := net.Listen("tcp", net.JoinHostPort(host, strconv.Itoa(port)))
 		if err == nil {
@@ -60,8 +60,8 @@ func holdPort(t *testing.T, host string, port int) bool {
 	})
 }
 
-// syncsOf returns how many full syncs workers have run.
-func syncsOf(workers []*simworker.Worker) (n uint64) {
+// countSyncs returns how many full syncs workers have run.
+func countSyncs(workers []*simworker.Worker) (n uint64) {
 	for _, w := range workers {
 		n += w.Stats().Syncs
 	}
@@ -77,7 +77,7 @@ func randomKeys(rng *rand.Rand, n int) []lmcache.Key {
 }
 
 func randomTokens(rng *rand.Rand, chunks int) []int64 {
-	tokens := make([]int64, chunks*crashChunk)
+	tokens := make([]int64, chunks*testChunkSize)
 	for i := range tokens {
 		tokens[i] = rng.Int64N(128_000)
 	}
@@ -94,9 +94,9 @@ func tick(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// drawCommand returns a random clear, pin or move, the n-th of its sender, to one of three
+// randomCommand returns a random clear, pin or move, the n-th of its sender, to one of three
 // workers.
-func drawCommand(rng *rand.Rand, to *simworker.Fleet, id string, n int) *sentCommand {
+func randomCommand(rng *rand.Rand, to *simworker.Fleet, id string, n int) *sentCommand {
 	at := rng.IntN(3)
 	from := to.Worker(at, 0)
 	tokens := randomTokens(rng, 2)
@@ -117,10 +117,10 @@ func drawCommand(rng *rand.Rand, to *simworker.Fleet, id string, n int) *sentCom
 	return s
 }
 
-// shown compares how many chunks a worker holds with how many the replica shows. Where
+// compareChunkCounts compares how many chunks a worker holds with how many the replica shows. Where
 // events were lost, a full sync repairs that, but only in the one location that has syncs, and
 // only what had happened when it listed the chunks.
-func shown(w *simworker.Worker, view workerView) error {
+func compareChunkCounts(w *simworker.Worker, view workerView) error {
 	for _, location := range w.Locations() {
 		keys, gaps, lossy := view.at(location)
 		held := len(w.Holds(location))
@@ -136,9 +136,9 @@ func shown(w *simworker.Worker, view workerView) error {
 	return nil
 }
 
-// sayMore lets workers store one more chunk in each location, so that a loss at the end of
+// exposeTailLosses lets workers store one more chunk in each location, so that a loss at the end of
 // a stream becomes visible as a gap.
-func sayMore(t *testing.T, workers []*simworker.Worker, rng *rand.Rand) {
+func exposeTailLosses(t *testing.T, workers []*simworker.Worker, rng *rand.Rand) {
 	t.Helper()
 	for _, w := range workers {
 		for _, location := range w.Locations() {
@@ -149,7 +149,7 @@ func sayMore(t *testing.T, workers []*simworker.Worker, rng *rand.Rand) {
 
 func storeOne(t *testing.T, w *simworker.Worker, location string, rng *rand.Rand) {
 	t.Helper()
-	Eventually(t, readyLimit, "one more chunk on "+w.String(), func() error {
+	Eventually(t, readyTimeout, "one more chunk on "+w.String(), func() error {
 		if w.StoreKeys(location, randomKeys(rng, 1)) == 0 {
 			return errors.New("the worker is frozen by a full sync")
 		}
@@ -164,7 +164,7 @@ func awaitHeartbeats(t *testing.T, workers []*simworker.Worker) {
 	for _, w := range workers {
 		before[w.String()] = w.Stats().Heartbeats
 	}
-	Eventually(t, readyLimit, "heartbeats", func() error {
+	Eventually(t, readyTimeout, "heartbeats", func() error {
 		for _, w := range workers {
 			if n := w.Stats().Heartbeats; n < before[w.String()]+2 {
 				return fmt.Errorf("worker %s had %d answered, %d before", w, n, before[w.String()])

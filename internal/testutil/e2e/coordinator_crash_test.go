@@ -26,20 +26,20 @@ func TestCoordinator_AllKilled(t *testing.T) {
 		rounds = 1
 	}
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
-	status, answer := ask(t, http.MethodPut, c.Leader().URL("/config/chunk-size"), `{"chunk_size":16}`)
+	status, answer := doRequest(t, http.MethodPut, c.Leader().URL("/config/chunk-size"), `{"chunk_size":16}`)
 	if status != http.StatusOK {
 		t.Fatalf("chunk size: %d %s", status, answer)
 	}
 	rng := rand.New(rand.NewPCG(1, 9))
-	told := mpPromises{port: FreePorts(t, 1)}
+	acked := ackedWrites{port: FreePorts(t, 1)}
 	for round := range rounds {
 		load, stop := context.WithCancel(t.Context())
 		var clients sync.WaitGroup
 		for i, r := range c.Replicas() {
-			clients.Go(func() { told.load(load, t, r, i) })
+			clients.Go(func() { acked.load(load, t, r, i) })
 		}
 		<-time.After(time.Second + rand.N(time.Second))
-		told.await(t, 10*(round+1))
+		acked.await(t, 10*(round+1))
 		for _, r := range c.Replicas() {
 			clients.Go(r.Kill)
 		}
@@ -51,7 +51,7 @@ func TestCoordinator_AllKilled(t *testing.T) {
 		c.Await()
 		c.Converge()
 		for _, r := range c.Replicas() {
-			told.kept(t, r)
+			acked.verify(t, r)
 		}
 	}
 	last := c.Converge()
@@ -65,7 +65,7 @@ func TestCoordinator_AllKilled(t *testing.T) {
 		}
 		disk.close(t)
 	}
-	t.Logf("answered with success: %d changes", len(told.all))
+	t.Logf("answered with success: %d changes", len(acked.all))
 }
 
 // One replica of three is left. It answers what it knows, also after a restart, keeps events until
@@ -86,20 +86,21 @@ func TestCoordinator_OneIsLeft(t *testing.T) {
 	}
 	answers := func(method, path, body string, want int, words string) {
 		t.Helper()
-		if status, answer := ask(t, method, left.URL(path), body); status != want || !strings.Contains(answer, words) {
+		status, answer := doRequest(t, method, left.URL(path), body)
+		if status != want || !strings.Contains(answer, words) {
 			t.Errorf("%s %s: %d %s, want %d with %q", method, path, status, answer, want, words)
 		}
 	}
 	answers("PUT", "/config/chunk-size", size, 200, "16")
 	answers("POST", "/events", event(1), 200, "") // applied, or queued until there is a leader
-	Eventually(t, formLimit, "the event is applied", func() error {
-		_, answer := ask(t, http.MethodGet, left.URL("/directory/keys"), "")
+	Eventually(t, formTimeout, "the event is applied", func() error {
+		_, answer := doRequest(t, http.MethodGet, left.URL("/directory/keys"), "")
 		if !strings.Contains(answer, `"total":1`) {
 			return errors.New(answer)
 		}
 		return nil
 	})
-	others := c.where(func(r *Replica) bool { return r != left })
+	others := c.filter(func(r *Replica) bool { return r != left })
 	for _, r := range others {
 		r.Kill()
 	}
@@ -113,8 +114,8 @@ func TestCoordinator_OneIsLeft(t *testing.T) {
 	known()
 	left.Kill()
 	left.Relaunch()
-	Eventually(t, readyLimit, "answers after a restart without a leader", func() error {
-		if status, answer := ask(t, "GET", left.URL("/directory/keys"), ""); status != http.StatusOK {
+	Eventually(t, readyTimeout, "answers after a restart without a leader", func() error {
+		if status, answer := doRequest(t, "GET", left.URL("/directory/keys"), ""); status != http.StatusOK {
 			return fmt.Errorf("%d %s", status, answer)
 		}
 		return nil
@@ -129,8 +130,8 @@ func TestCoordinator_OneIsLeft(t *testing.T) {
 	}
 	c.Await()
 	for _, r := range c.Replicas() {
-		Eventually(t, formLimit, "the event that waited", func() error {
-			if _, answer := ask(t, "GET", r.URL("/directory/keys"), ""); !strings.Contains(answer, `"total":2`) {
+		Eventually(t, formTimeout, "the event that waited", func() error {
+			if _, answer := doRequest(t, "GET", r.URL("/directory/keys"), ""); !strings.Contains(answer, `"total":2`) {
 				return errors.New(answer)
 			}
 			return nil
@@ -146,31 +147,31 @@ func TestCoordinator_DiskFull(t *testing.T) {
 	mount := mountTmpfs(t, "176m")
 	r := Start(t,
 		Options{Coordinator: true, DataDir: filepath.Join(mount, "data"), Args: []string{"--instance-timeout", "600"}})
-	status, answer := ask(t, http.MethodPut, r.URL("/config/chunk-size"), `{"chunk_size":16}`)
+	status, answer := doRequest(t, http.MethodPut, r.URL("/config/chunk-size"), `{"chunk_size":16}`)
 	if status != http.StatusOK {
 		t.Fatalf("chunk size: %d %s", status, answer)
 	}
-	told := mpPromises{port: FreePorts(t, 1)}
+	acked := ackedWrites{port: FreePorts(t, 1)}
 	load, stop := context.WithCancel(t.Context())
 	defer stop()
 	var client sync.WaitGroup
-	client.Go(func() { told.load(load, t, r, 0) })
-	told.await(t, 10)
+	client.Go(func() { acked.load(load, t, r, 0) })
+	acked.await(t, 10)
 	filler := filepath.Join(mount, "filler")
 	fillDisk(t, filler, mount, 0)
-	wantEnd(t, r.AwaitEnd(), r.Log(), codeStorage, "restart this replica")
+	wantExit(t, r.AwaitExit(), r.Log(), codeStorage, "restart this replica")
 	stop()
 	client.Wait()
 	if err := os.Remove(filler); err != nil {
 		t.Fatal(err)
 	}
 	r.Restart()
-	told.kept(t, r)
+	acked.verify(t, r)
 }
 
-// mpPromises are changes of a coordinator's state that were answered with success: for each,
+// ackedWrites are changes of a coordinator's state that were answered with success: for each,
 // where it shows, and as what.
-type mpPromises struct {
+type ackedWrites struct {
 	port int // of servers that do not listen
 	mu   sync.Mutex
 	n    int
@@ -178,7 +179,7 @@ type mpPromises struct {
 }
 
 // load makes changes through one replica until the end.
-func (p *mpPromises) load(ctx context.Context, t *testing.T, r *Replica, home int) {
+func (p *ackedWrites) load(ctx context.Context, t *testing.T, r *Replica, home int) {
 	client := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{MaxIdleConnsPerHost: 1}}
 	defer client.CloseIdleConnections()
 	for ctx.Err() == nil {
@@ -231,9 +232,9 @@ func (p *mpPromises) load(ctx context.Context, t *testing.T, r *Replica, home in
 }
 
 // await waits for answers, without which a test would mean nothing.
-func (p *mpPromises) await(t *testing.T, answers int) {
+func (p *ackedWrites) await(t *testing.T, answers int) {
 	t.Helper()
-	Eventually(t, readyLimit, "answers", func() error {
+	Eventually(t, readyTimeout, "answers", func() error {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		if n := len(p.all); n < answers {
@@ -243,15 +244,15 @@ func (p *mpPromises) await(t *testing.T, answers int) {
 	})
 }
 
-// kept checks that a replica shows everything.
-func (p *mpPromises) kept(t *testing.T, r *Replica) {
+// verify checks that a replica shows everything.
+func (p *ackedWrites) verify(t *testing.T, r *Replica) {
 	t.Helper()
 	shown := map[string]string{}
 	for path := range maps.Values(p.all) {
 		if _, known := shown[path]; known {
 			continue
 		}
-		status, answer := ask(t, http.MethodGet, r.URL(path), "")
+		status, answer := doRequest(t, http.MethodGet, r.URL(path), "")
 		if status != http.StatusOK || !json.Valid([]byte(answer)) {
 			t.Fatalf("GET %s: %d %.300s", path, status, answer)
 		}

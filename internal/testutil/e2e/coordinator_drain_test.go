@@ -19,7 +19,7 @@ func TestCoordinator_Drain(t *testing.T) {
 	const prompts, tokens, chunk, bytes = 40, 64, 16, 1 << 20
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
 	o := simserver.Options{MemoryOnly: true, ChunkSize: chunk, ChunkBytes: bytes, Heartbeat: time.Second,
-		Flush: 100 * time.Millisecond, Patience: readyLimit, PeerDiscovery: -1}
+		Flush: 100 * time.Millisecond, Patience: readyTimeout, PeerDiscovery: -1}
 	for _, r := range c.Replicas() {
 		o.Coordinators = append(o.Coordinators, r.URL(""))
 	}
@@ -42,16 +42,16 @@ func TestCoordinator_Drain(t *testing.T) {
 	f.Server(1).Serve(prompt(prompts))
 	call := func(method, path, body string, into any) error {
 		r := c.Replicas()[rand.IntN(3)]
-		status, answer := ask(t, method, r.URL(path), body)
+		status, answer := doRequest(t, method, r.URL(path), body)
 		if status < 200 || status > 299 {
 			return fmt.Errorf("%s %s: %d %s", method, path, status, answer)
 		}
 		return json.Unmarshal([]byte(answer), into)
 	}
 	for id, want := range map[string]int64{"mp-0": prompts * tokens / chunk * bytes, "mp-1": tokens / chunk * bytes} {
-		Eventually(t, readyLimit, "what "+id+" has is known everywhere", func() error {
+		Eventually(t, readyTimeout, "what "+id+" has is known everywhere", func() error {
 			for _, r := range c.Replicas() {
-				_, answer := ask(t, http.MethodGet, r.URL("/instances/"+id+"/worth"), "")
+				_, answer := doRequest(t, http.MethodGet, r.URL("/instances/"+id+"/worth"), "")
 				var worth struct {
 					Only int64 `json:"only_here_bytes"`
 				}
@@ -68,7 +68,7 @@ func TestCoordinator_Drain(t *testing.T) {
 	}
 	const limits = `{"max_bytes_per_second":33554432}` // five seconds for all
 	drain := func() error { return call(http.MethodPost, "/instances/mp-0/drain", limits, &begun) }
-	Eventually(t, readyLimit, "a drain begins", drain)
+	Eventually(t, readyTimeout, "a drain begins", drain)
 	if err := call(http.MethodPost, "/cache/moves", fmt.Sprintf(
 		`{"source_instance_id":"mp-1","target_instance_id":"mp-2","model_name":"sim","token_ids":%s}`,
 		asJSON(t, prompt(prompts))), &struct{}{}); err != nil {
@@ -78,7 +78,7 @@ func TestCoordinator_Drain(t *testing.T) {
 	leader := c.Leader()
 	leader.Kill()
 	leader.Restart()
-	Eventually(t, readyLimit, "the drain ends", func() error {
+	Eventually(t, readyTimeout, "the drain ends", func() error {
 		var ev struct {
 			Status string
 			Copied int64 `json:"copied_bytes"`

@@ -24,12 +24,12 @@ func TestCoordinator_EventsSurviveKills(t *testing.T) {
 				for began := time.Now(); time.Since(began) < 4*time.Second; time.Sleep(20 * time.Millisecond) {
 					sent[i]++
 					asked := time.Now()
-					status, answer := ask(t, http.MethodPost, r.URL("/events"), fmt.Sprintf(`{"batches":[{
+					status, answer := doRequest(t, http.MethodPost, r.URL("/events"), fmt.Sprintf(`{"batches":[{
 						"instance_id":"server-%d-%d","incarnation":1,"seq":%d,"event_type":"store","tier":"l2",
 						"backend":"fs","entries":[
 						{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`,
 						round, i, sent[i], 1_000_000*(10*round+i)+sent[i]))
-					if took := time.Since(asked); status != http.StatusOK || took > answerLimit {
+					if took := time.Since(asked); status != http.StatusOK || took > requestTimeout {
 						t.Errorf("%d %s after %v", status, answer, took)
 					}
 				}
@@ -45,8 +45,8 @@ func TestCoordinator_EventsSurviveKills(t *testing.T) {
 		c.Converge()
 	}
 	for _, r := range append(c.Followers(), c.Leader()) {
-		Eventually(t, formLimit, "all chunks", func() error {
-			status, answer := ask(t, http.MethodGet, r.URL("/directory/keys?limit=1"), "")
+		Eventually(t, formTimeout, "all chunks", func() error {
+			status, answer := doRequest(t, http.MethodGet, r.URL("/directory/keys?limit=1"), "")
 			var list struct{ Total int }
 			if err := json.Unmarshal([]byte(answer), &list); err != nil || list.Total != total {
 				return fmt.Errorf("%d of %d keys: %d %.100s", list.Total, total, status, answer)

@@ -28,7 +28,7 @@ func TestCoordinator_EventGapsCloseAfterReplicaKills(t *testing.T) {
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
 	options := simserver.Options{
 		MemoryOnly: true, LocalLookups: true, ChunkSize: chunkSize, Capacity: capacityPrompts * promptChunks,
-		EvictionInterval: -1, Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyLimit,
+		EvictionInterval: -1, Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyTimeout,
 	}
 	for _, r := range c.Replicas() {
 		options.Coordinators = append(options.Coordinators, r.URL(""))
@@ -97,7 +97,7 @@ func TestCoordinator_EventGapsCloseAfterReplicaKills(t *testing.T) {
 	}
 	var before disruptions
 	var turnedOver time.Time
-	Eventually(t, readyLimit, "every replica's index equals the servers' contents, and no gap is left", func() error {
+	Eventually(t, readyTimeout, "every replica's index equals the servers' contents, and no gap is left", func() error {
 		leader, err := c.Status(c.Leader())
 		if err != nil {
 			return err
@@ -121,7 +121,7 @@ func TestCoordinator_EventGapsCloseAfterReplicaKills(t *testing.T) {
 	})
 	t.Logf("%d events were lost; %v after the second turnover, healing is %+v",
 		fleet.Stats().Lost, time.Since(turnedOver).Round(100*time.Millisecond), healingOf(t, c.Leader()))
-	Eventually(t, readyLimit, "kvctrld status --strict exits with 0", func() error {
+	Eventually(t, readyTimeout, "kvctrld status --strict exits with 0", func() error {
 		output, err := exec.Command(Binary(t), "status", "--strict", "--addr", c.Leader().URL("")).CombinedOutput()
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, output)
@@ -141,7 +141,7 @@ type healingStatus struct {
 
 func healingOf(t *testing.T, r *Replica) healingStatus {
 	var status struct{ Healing healingStatus }
-	_, body := ask(t, http.MethodGet, r.URL("/status"), "")
+	_, body := doRequest(t, http.MethodGet, r.URL("/status"), "")
 	_ = json.Unmarshal([]byte(body), &status) // A failed request shows as no repairs.
 	return status.Healing
 }
@@ -155,7 +155,7 @@ func indexEqualsL1(t *testing.T, r *Replica, server *simserver.Server) error {
 			}
 		}
 	}
-	_, body := ask(t, http.MethodGet, r.URL("/directory/keys?tier=l1&limit=10000&instance_id="+server.ID()), "")
+	_, body := doRequest(t, http.MethodGet, r.URL("/directory/keys?tier=l1&limit=10000&instance_id="+server.ID()), "")
 	if err := json.Unmarshal([]byte(body), &page); err != nil {
 		return err
 	}

@@ -19,15 +19,15 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
-// ask sends a request as LMCache's MP servers do: to one address, without following redirects.
-func ask(t *testing.T, method, url, body string) (status int, answer string) {
+// doRequest sends a request as LMCache's MP servers do: to one address, without following redirects.
+func doRequest(t *testing.T, method, url, body string) (status int, respBody string) {
 	t.Helper()
 	req, err := http.NewRequest(method, url, strings.NewReader(body))
 	if err != nil {
 		t.Fatal(err)
 	}
 	req.Header.Set("Content-Type", "application/json")
-	resp, err := (&http.Client{Timeout: answerLimit}).Do(req)
+	resp, err := (&http.Client{Timeout: requestTimeout}).Do(req)
 	if err != nil {
 		return 0, err.Error()
 	}
@@ -43,10 +43,10 @@ func ask(t *testing.T, method, url, body string) (status int, answer string) {
 func registerMP(t *testing.T, url, id string) {
 	t.Helper()
 	body := mpRegistration(id, FreePorts(t, 1))
-	Eventually(t, formLimit, "registration of "+id, func() error {
-		status, answer := ask(t, http.MethodPost, url+"/instances", body)
+	Eventually(t, formTimeout, "registration of "+id, func() error {
+		status, respBody := doRequest(t, http.MethodPost, url+"/instances", body)
 		if status != http.StatusOK {
-			return fmt.Errorf("answer %d %s", status, answer)
+			return fmt.Errorf("status %d: %s", status, respBody)
 		}
 		return nil
 	})
@@ -61,14 +61,14 @@ func mpRegistration(id string, port int) string {
 // listed returns the ids in GET /instances.
 func listed(t *testing.T, url string) (ids []string) {
 	t.Helper()
-	status, answer := ask(t, http.MethodGet, url+"/instances", "")
+	status, respBody := doRequest(t, http.MethodGet, url+"/instances", "")
 	var list struct {
 		Instances []struct {
 			ID string `json:"instance_id"`
 		}
 	}
-	if err := json.Unmarshal([]byte(answer), &list); err != nil || status != http.StatusOK {
-		t.Fatalf("GET %s/instances: %d %s", url, status, answer)
+	if err := json.Unmarshal([]byte(respBody), &list); err != nil || status != http.StatusOK {
+		t.Fatalf("GET %s/instances: %d %s", url, status, respBody)
 	}
 	for _, i := range list.Instances {
 		ids = append(ids, i.ID)
@@ -78,7 +78,7 @@ func listed(t *testing.T, url string) (ids []string) {
 
 func awaitListed(t *testing.T, url string, want ...string) {
 	t.Helper()
-	Eventually(t, formLimit, "the list of servers", func() error {
+	Eventually(t, formTimeout, "the list of servers", func() error {
 		if got := listed(t, url); !slices.Equal(got, want) {
 			return fmt.Errorf("%v, want %v", got, want)
 		}
@@ -96,7 +96,8 @@ func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	registerMP(t, leader.URL(""), "lives")
 	registerMP(t, others[0].URL(""), "dies")
 	const size = `{"chunk_size":256}`
-	if status, answer := ask(t, http.MethodPut, others[1].URL("/config/chunk-size"), size); status != http.StatusOK {
+	status, answer := doRequest(t, http.MethodPut, others[1].URL("/config/chunk-size"), size)
+	if status != http.StatusOK {
 		t.Fatalf("chunk size: %d %s", status, answer)
 	}
 	for _, r := range others {
@@ -116,7 +117,7 @@ func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	defer end()
 	beats.Go(func() {
 		for beat := 0; tick(living, 100*time.Millisecond); beat++ {
-			status, answer := ask(t, http.MethodPut, others[beat%2].URL("/instances/lives/heartbeat"), "")
+			status, answer := doRequest(t, http.MethodPut, others[beat%2].URL("/instances/lives/heartbeat"), "")
 			if status == http.StatusNotFound && !forgotten.Load() {
 				t.Errorf("heartbeat: %s", answer)
 			}
@@ -124,12 +125,13 @@ func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	})
 	for gone := false; !gone; {
 		for _, r := range others {
-			if status, answer := ask(t, http.MethodPut, r.URL("/config/chunk-size"), size); status != http.StatusOK {
+			status, answer := doRequest(t, http.MethodPut, r.URL("/config/chunk-size"), size)
+			if status != http.StatusOK {
 				t.Fatalf("%v after the kill, the chunk size is answered %d %s", time.Since(killed), status, answer)
 			}
 		}
 		gone = len(listed(t, others[0].URL(""))) == 1
-		if time.Since(killed) > formLimit {
+		if time.Since(killed) > formTimeout {
 			t.Fatal("the silent server does not expire")
 		}
 		time.Sleep(100 * time.Millisecond)
@@ -137,7 +139,7 @@ func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	for _, r := range others {
 		awaitListed(t, r.URL(""), "lives")
 	}
-	status, answer := ask(t, http.MethodPut, others[0].URL("/instances/dies/heartbeat"), "")
+	status, answer = doRequest(t, http.MethodPut, others[0].URL("/instances/dies/heartbeat"), "")
 	if status != http.StatusNotFound {
 		t.Errorf("heartbeat of the server that expired: %d %s", status, answer)
 	}
@@ -149,7 +151,7 @@ func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	} {
 		forgotten.Store(strings.HasPrefix(c[0], "forget"))
 		verb := append(strings.Fields(c[0]), "--addr", others[0].URL(""))
-		Eventually(t, formLimit, c[0], func() error { // a busy machine may have no leader for a moment
+		Eventually(t, formTimeout, c[0], func() error { // a busy machine may have no leader for a moment
 			if out, err := exec.Command(Binary(t), verb...).CombinedOutput(); !strings.Contains(string(out), c[1]) {
 				return fmt.Errorf("%v, %s", err, out)
 			}
@@ -189,8 +191,8 @@ func TestCoordinator_BesideServe(t *testing.T) {
 	awaitListed(t, third.URL(""), "mp")
 
 	var s Status
-	Eventually(t, formLimit, "three voters", func() error {
-		_, answer := ask(t, http.MethodGet, second.URL("/admin/status"), "")
+	Eventually(t, formTimeout, "three voters", func() error {
+		_, answer := doRequest(t, http.MethodGet, second.URL("/admin/status"), "")
 		if err := json.Unmarshal([]byte(answer), &s); err != nil {
 			return err
 		}
@@ -199,8 +201,9 @@ func TestCoordinator_BesideServe(t *testing.T) {
 		}
 		return nil
 	})
-	Eventually(t, formLimit, "leadership of a coordinator", func() error {
-		status, answer := ask(t, http.MethodPost, first.URL("/admin/transfer"), fmt.Sprintf(`{"node_id":%q}`, s.NodeID))
+	Eventually(t, formTimeout, "leadership of a coordinator", func() error {
+		status, answer := doRequest(t, http.MethodPost, first.URL("/admin/transfer"),
+			fmt.Sprintf(`{"node_id":%q}`, s.NodeID))
 		if status != http.StatusOK {
 			return fmt.Errorf("%d %s", status, answer)
 		}
@@ -208,8 +211,8 @@ func TestCoordinator_BesideServe(t *testing.T) {
 	})
 	w := startWorker(t, first, simworker.Options{Instance: "engine"})
 	w.StoreKeys(simworker.LocalCPU, randomKeys(rand.New(rand.NewPCG(1, 1)), 100))
-	Eventually(t, formLimit, "a command through the coordinator that leads", func() error {
-		status, answer := ask(t, http.MethodPost, first.URL("/clear"),
+	Eventually(t, formTimeout, "a command through the coordinator that leads", func() error {
+		status, answer := doRequest(t, http.MethodPost, first.URL("/clear"),
 			`{"instance_id":"engine","location":"LocalCPUBackend"}`)
 		if status != http.StatusOK {
 			return fmt.Errorf("%d %s", status, answer)

@@ -20,10 +20,10 @@ func TestCrash_UnderLoad(t *testing.T) {
 	if testing.Short() {
 		rounds = 1
 	}
-	leg{alone: true, o: wholeLog, hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
+	faultTest{single: true, options: wholeLog, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		r := c.Leader()
 		for range rounds {
-			c.must(r, http.StatusOK, "/admin/snapshot", nil) // the next start is from it and what follows
+			c.mustPost(r, http.StatusOK, "/admin/snapshot", nil) // the next start is from it and what follows
 			<-time.After(100*time.Millisecond + rand.N(400*time.Millisecond))
 			r.Kill()
 			for range 3 {
@@ -32,7 +32,7 @@ func TestCrash_UnderLoad(t *testing.T) {
 				r.Kill()
 			}
 			r.Restart()
-			killWhileSnapshotting(t, l.at[0])
+			killWhileSnapshotting(t, l.clients[0])
 			r.Restart()
 			if left := unfinishedSnapshots(t, r); len(left) > 0 {
 				t.Errorf("unfinished snapshots are left after the start: %q", left)
@@ -45,7 +45,7 @@ func TestCrash_UnderLoad(t *testing.T) {
 // asked for a sync.
 func TestCrash_AfterDrain(t *testing.T) {
 	t.Parallel()
-	leg{alone: true, o: wholeLog, drained: true, hurt: drainAndKillAll, rounds: 1}.run(t)
+	faultTest{single: true, options: wholeLog, drained: true, inject: drainAndKillAll, rounds: 1}.run(t)
 }
 
 func killWhileSnapshotting(t *testing.T, c *client) {
@@ -59,7 +59,7 @@ func killWhileSnapshotting(t *testing.T, c *client) {
 			}
 		}
 	}()
-	Eventually(t, readyLimit, "a snapshot that is being written", func() error {
+	Eventually(t, readyTimeout, "a snapshot that is being written", func() error {
 		for began := time.Now(); time.Since(began) < time.Second; { // without a pause: they last for milliseconds
 			if len(unfinishedSnapshots(t, c.r)) > 0 {
 				c.r.Kill()

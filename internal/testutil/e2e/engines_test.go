@@ -46,7 +46,7 @@ func prompt(first int64) []int64 {
 // found waits until a lookup names these instances.
 func (c *client) found(t *testing.T, tokens []int64, want ...string) {
 	t.Helper()
-	Eventually(t, readyLimit, fmt.Sprintf("lookup of %d… names %q", tokens[0], want), func() error {
+	Eventually(t, readyTimeout, fmt.Sprintf("lookup of %d… names %q", tokens[0], want), func() error {
 		hits, err := c.lookup(tokens)
 		if got := slices.Sorted(maps.Keys(hits)); err == nil && !slices.Equal(got, want) {
 			err = fmt.Errorf("it names %q", got)
@@ -97,7 +97,7 @@ func TestEngines_Unregistered(t *testing.T) {
 	r.Restart()
 	for i, how := range []string{"the data is lost", "removed by a person"} {
 		tokens := prompt(int64(1000 * (i + 1)))
-		Eventually(t, readyLimit, how, func() error { // until its connection is back
+		Eventually(t, readyTimeout, how, func() error { // until its connection is back
 			w.Evict(simworker.LocalCPU, w.Chunks(tokens))
 			w.Store(tokens)
 			hits, err := c.lookup(tokens)
@@ -114,7 +114,7 @@ func TestEngines_Unregistered(t *testing.T) {
 				Workers []struct{ Unregistered bool }
 			}
 		}
-		if err := c.into("/instances", &list); err != nil || len(list.Instances) != 1 ||
+		if err := c.getJSON("/instances", &list); err != nil || len(list.Instances) != 1 ||
 			!list.Instances[0].Workers[0].Unregistered {
 			t.Errorf("%s: %+v, %v; want one worker that is not registered", how, list, err)
 		}
@@ -151,7 +151,7 @@ func TestEngines_OneNameForTwo(t *testing.T) {
 		}
 		stores++
 	}
-	Eventually(t, readyLimit, "a warning with both addresses", func() error {
+	Eventually(t, readyTimeout, "a warning with both addresses", func() error {
 		store()
 		for line := range strings.Lines(r.Log()) {
 			if strings.Contains(line, "[WARN]") && strings.Contains(line, addresses[0]) &&
@@ -168,7 +168,7 @@ func TestEngines_OneNameForTwo(t *testing.T) {
 		t.Fatal(err)
 	}
 	began := both[0].Stats().Heartbeats
-	Eventually(t, readyLimit, "both go on", func() error {
+	Eventually(t, readyTimeout, "both go on", func() error {
 		store()
 		if n := both[0].Stats().Heartbeats - began; n < 10 {
 			return fmt.Errorf("%d heartbeats", n)

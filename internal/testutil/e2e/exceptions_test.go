@@ -2,7 +2,7 @@ package e2e
 
 // exceptions are the rows that are not defects, but in which kvctrl deliberately differs
 // from the recording. Each has its own expectation.
-var exceptions = []entry{
+var exceptions = []rule{
 	{[]string{"empty: /lookup content type: no content type"},
 		"a missing content type is taken as JSON, as FastAPI did for years",
 		expectation{status: 200, body: `{"event_id":"Lookup<uuid>","layout_info":{}}`}},

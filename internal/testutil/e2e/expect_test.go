@@ -23,37 +23,37 @@ type expectation struct {
 	// received are the commands that reached the workers, as "instance/rank Type"; nil: the
 	// same as in the recording.
 	received []string
-	// like means: as recorded, but with these metrics instead of the recorded values.
-	like    bool
-	metrics map[string]float64
+	// asRecorded means: as recorded, but with these metrics instead of the recorded values.
+	asRecorded bool
+	metrics    map[string]float64
 
-	reply string // to a ZMQ request
-	taken bool   // a message on PULL: read, and the socket goes on; later rows show the effect
+	reply    string // to a ZMQ request
+	consumed bool   // a message on PULL: read, and the socket goes on; later rows show the effect
 	// do executes the row instead of the usual way, and returns what is wrong.
 	do func(r *replay, row *row) []string
 }
 
-// entry is a rule for one or more rows: their names (or patterns, if they begin with ^) and
+// rule is a rule for one or more rows: their names (or patterns, if they begin with ^) and
 // the reason.
-type entry struct {
+type rule struct {
 	names  []string
 	reason string
 	want   expectation
 }
 
-// ruleBook finds the entry for a row and remembers which ones were used.
-type ruleBook struct {
+// ruleSet finds the entry for a row and remembers which ones were used.
+type ruleSet struct {
 	title string
-	exact map[string]*entry
-	re    map[*regexp.Regexp]*entry
+	exact map[string]*rule
+	re    map[*regexp.Regexp]*rule
 
 	mu   sync.Mutex
 	used map[string]bool // names and patterns
 }
 
-func newRuleBook(t *testing.T, title string, entries []entry) *ruleBook {
+func newRuleSet(t *testing.T, title string, entries []rule) *ruleSet {
 	t.Helper()
-	b := &ruleBook{title: title, exact: map[string]*entry{}, re: map[*regexp.Regexp]*entry{}, used: map[string]bool{}}
+	b := &ruleSet{title: title, exact: map[string]*rule{}, re: map[*regexp.Regexp]*rule{}, used: map[string]bool{}}
 	for i := range entries {
 		e := &entries[i]
 		if e.reason == "" {
@@ -74,10 +74,10 @@ func newRuleBook(t *testing.T, title string, entries []entry) *ruleBook {
 }
 
 // find returns the entry for a row, or nil if there is none; two are an error.
-func (b *ruleBook) find(name string) (*entry, error) {
+func (b *ruleSet) find(name string) (*rule, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	var found *entry
+	var found *rule
 	var by []string
 	if e := b.exact[name]; e != nil {
 		found, by = e, append(by, name)
@@ -97,7 +97,7 @@ func (b *ruleBook) find(name string) (*entry, error) {
 }
 
 // unused returns the names and patterns that matched no row.
-func (b *ruleBook) unused() []string {
+func (b *ruleSet) unused() []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	var out []string
@@ -115,38 +115,38 @@ func (b *ruleBook) unused() []string {
 	return out
 }
 
-// meets compares a REST answer with an expectation.
-func (r *replay) meets(w expectation, row *row, a answer, got []heard) []string {
-	if w.like || w.metrics != nil {
+// checkExpectation compares a REST answer with an expectation.
+func (r *replay) checkExpectation(w expectation, row *row, a response, got []receivedCommand) []string {
+	if w.asRecorded || w.metrics != nil {
 		recorded := row.rest.recorded(r.t)
-		faults := sameAnswer(row.rest, r.relocate(recorded), a, false)
+		diffs := diffResponse(row.rest, r.relocate(recorded), a, false)
 		if isMetrics(recorded) {
-			faults = append(faults, sameMetrics(recorded, string(a.raw), r.gauges(recorded, row.Verdict, w.metrics))...)
+			diffs = append(diffs, diffMetrics(recorded, string(a.raw), r.gauges(recorded, row.Verdict, w.metrics))...)
 		}
-		return faults
+		return diffs
 	}
 	if a.status != w.status {
 		return []string{fmt.Sprintf("want status %d, got %d: %s", w.status, a.status, shorten(string(a.raw), 400))}
 	}
-	var faults []string
+	var diffs []string
 	if w.body != "" {
-		faults = append(faults, differences(r.relocate(mustJSON(w.body)), a.body, false)...)
+		diffs = append(diffs, differences(r.relocate(mustJSON(w.body)), a.body, false)...)
 	}
 	if a.status >= http.StatusBadRequest {
-		faults = append(faults, r.saysWhy(w, a)...)
+		diffs = append(diffs, r.checkErrorBody(w, a)...)
 	}
 	if w.received == nil {
-		faults = append(faults, sameReceived(r.commandsOf(row), got)...)
-	} else if b := brief(got); !slices.Equal(b, w.received) {
-		faults = append(faults, fmt.Sprintf("want the commands %q at the workers, got %q", w.received, b))
+		diffs = append(diffs, diffReceived(r.commandsOf(row), got)...)
+	} else if b := summarize(got); !slices.Equal(b, w.received) {
+		diffs = append(diffs, fmt.Sprintf("want the commands %q at the workers, got %q", w.received, b))
 	}
-	return append(faults, sameEventID(a, got)...)
+	return append(diffs, diffEventID(a, got)...)
 }
 
-// saysWhy checks that an error is JSON that explains what happened.
-func (r *replay) saysWhy(w expectation, a answer) []string {
+// checkErrorBody checks that an error is JSON that explains what happened.
+func (r *replay) checkErrorBody(w expectation, a response) []string {
 	body, ok := a.body.(object)
-	if !ok || kindOf(a.header.Get("Content-Type")) != "application/json" {
+	if !ok || mediaType(a.header.Get("Content-Type")) != "application/json" {
 		return []string{fmt.Sprintf("an error is to be JSON, got %q", shorten(string(a.raw), 400))}
 	}
 	if w.list {
@@ -156,32 +156,32 @@ func (r *replay) saysWhy(w expectation, a answer) []string {
 		}
 		return nil
 	}
-	var faults []string
+	var diffs []string
 	detail := body.text("detail")
 	if detail == "" || body.text("code") == "" {
-		faults = append(faults, "want detail and code, got "+show(body))
+		diffs = append(diffs, "want detail and code, got "+show(body))
 	}
 	if w.code != "" && body.text("code") != w.code {
-		faults = append(faults, fmt.Sprintf("want code %q, got %q", w.code, body.text("code")))
+		diffs = append(diffs, fmt.Sprintf("want code %q, got %q", w.code, body.text("code")))
 	}
 	for _, text := range w.detail {
 		if !strings.Contains(detail, text) {
-			faults = append(faults, fmt.Sprintf("want %q in detail, got %q", text, detail))
+			diffs = append(diffs, fmt.Sprintf("want %q in detail, got %q", text, detail))
 		}
 	}
 	if w.workers > 0 {
 		v, _ := body.get("workers")
 		list, _ := v.([]any)
 		if len(list) != w.workers {
-			faults = append(faults, fmt.Sprintf("want the outcomes of %d workers, got %s", w.workers, show(v)))
+			diffs = append(diffs, fmt.Sprintf("want the outcomes of %d workers, got %s", w.workers, show(v)))
 		}
 		for _, item := range list {
 			o, _ := item.(object)
 			if len(differences(mustJSON(`{"instance_id":"<text>","worker_id":"<any>","status":"<text>"}`), o,
 				true)) > 0 {
-				faults = append(faults, "want instance_id, worker_id and status of every worker, got "+show(item))
+				diffs = append(diffs, "want instance_id, worker_id and status of every worker, got "+show(item))
 			}
 		}
 	}
-	return faults
+	return diffs
 }

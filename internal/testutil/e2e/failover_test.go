@@ -66,7 +66,7 @@ func failover(b *testing.B, p50, worst time.Duration, end func(*Replica)) {
 		ended := time.Now()
 		leader.ExpectDown()
 		end(leader)
-		Eventually(b, formLimit, "another leader", func() error {
+		Eventually(b, formTimeout, "another leader", func() error {
 			if t := c.term(survivor); t <= before {
 				return fmt.Errorf("still in term %d", t)
 			}
@@ -79,8 +79,8 @@ func failover(b *testing.B, p50, worst time.Duration, end func(*Replica)) {
 		}
 		pause := longestPause(answers, ended)
 		pauses = append(pauses, pause)
-		fmt.Printf("%s %2d: leader %d of 3, mutations through %d: %s\n", b.Name(), n+1, c.number(leader)+1,
-			c.number(survivor)+1, pause.Round(100*time.Microsecond))
+		fmt.Printf("%s %2d: leader %d of 3, mutations through %d: %s\n", b.Name(), n+1, c.indexOf(leader)+1,
+			c.indexOf(survivor)+1, pause.Round(100*time.Microsecond))
 		if leader.Running() {
 			leader.Kill()
 		}
@@ -91,7 +91,7 @@ func failover(b *testing.B, p50, worst time.Duration, end func(*Replica)) {
 			st.Heartbeats)
 	}
 	slices.Sort(pauses)
-	got50, gotWorst := part(pauses, 0.5), part(pauses, 1)
+	got50, gotWorst := quantile(pauses, 0.5), quantile(pauses, 1)
 	fmt.Printf("%s: %d times, p50 %s (want at most %s), worst %s (want at most %s)\n", b.Name(), len(pauses), got50,
 		p50, gotWorst, worst)
 	b.ReportMetric(float64(got50.Milliseconds()), "p50-ms")
@@ -167,7 +167,7 @@ func (m *mutations) run() {
 // awaitAnswers waits for n more answers.
 func (m *mutations) awaitAnswers(b *testing.B, n int) {
 	b.Helper()
-	limit := time.After(formLimit)
+	limit := time.After(formTimeout)
 	for range n {
 		select {
 		case at, more := <-m.answered:
@@ -176,7 +176,7 @@ func (m *mutations) awaitAnswers(b *testing.B, n int) {
 			}
 			m.answers = append(m.answers, at)
 		case <-limit:
-			b.Fatalf("no mutation is answered within %s", formLimit)
+			b.Fatalf("no mutation is answered within %s", formTimeout)
 		}
 	}
 }

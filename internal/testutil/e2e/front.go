@@ -87,9 +87,9 @@ func FrontConfig(t testing.TB) string {
 	return filepath.Join(root, "deploy", "haproxy.cfg")
 }
 
-// patientConfig returns the path of a copy of one of HAProxy's files, in which health checks may take
+// relaxedConfig returns the path of a copy of one of HAProxy's files, in which health checks may take
 // as long as on a busy machine.
-func patientConfig(t testing.TB, name string) string {
+func relaxedConfig(t testing.TB, name string) string {
 	t.Helper()
 	b, err := os.ReadFile(filepath.Join(filepath.Dir(FrontConfig(t)), name))
 	if err != nil {
@@ -129,10 +129,10 @@ func FrontNetwork(t testing.TB) FrontOptions {
 func StartFront(t testing.TB, o FrontOptions) *Front {
 	t.Helper()
 	f := &Front{FrontOptions: o, t: t, logPath: filepath.Join(t.TempDir(), "haproxy.log"),
-		client: &http.Client{Timeout: endLimit, Transport: &http.Transport{DisableKeepAlives: true}}}
+		client: &http.Client{Timeout: exitTimeout, Transport: &http.Transport{DisableKeepAlives: true}}}
 	args := []string{"-db", "-f", FrontConfig(t)}
 	if !o.Strict {
-		args[2] = patientConfig(t, "haproxy.cfg")
+		args[2] = relaxedConfig(t, "haproxy.cfg")
 	}
 	if o.Master {
 		args = append([]string{"-W"}, args...)
@@ -151,23 +151,23 @@ func StartFront(t testing.TB, o FrontOptions) *Front {
 			t.Logf("log of the front:\n%s", tail(f.Log(), 16<<10))
 		}
 	})
-	var ended error
-	err = Poll(readyLimit, func() error {
-		if p.ended() {
-			ended = fmt.Errorf("haproxy has ended: %w\n%s", p.err, f.Log())
+	var exited error
+	err = Poll(readyTimeout, func() error {
+		if p.exited() {
+			exited = fmt.Errorf("haproxy has ended: %w\n%s", p.err, f.Log())
 			return nil
 		}
 		_, err := f.State("replicas", "kv-1")
 		return err
 	})
-	if err := errors.Join(ended, err); err != nil {
+	if err := errors.Join(exited, err); err != nil {
 		t.Fatal(err)
 	}
 	return f
 }
 
 func (f *Front) environment() []string {
-	env := plainEnvironment()
+	env := cleanEnv()
 	for name, value := range map[string]string{
 		"FRONT_HOST":      f.Host,
 		"FRONT_REPLICA_1": f.Replicas[0], "FRONT_REPLICA_2": f.Replicas[1], "FRONT_REPLICA_3": f.Replicas[2],
@@ -226,7 +226,7 @@ func (f *Front) statistic(proxy, server string, column int) (string, error) {
 // AwaitState waits until a server has a state.
 func (f *Front) AwaitState(backend, server, want string) {
 	f.t.Helper()
-	Eventually(f.t, readyLimit, backend+"/"+server+" is "+want, func() error {
+	Eventually(f.t, readyTimeout, backend+"/"+server+" is "+want, func() error {
 		got, err := f.State(backend, server)
 		if err == nil && got != want && !strings.HasPrefix(got, want+" ") {
 			err = fmt.Errorf("it is %q", got)

@@ -26,11 +26,11 @@ func startCoordinatorFront(t *testing.T, o FrontOptions, port int) string {
 // startCoordinatorFrontWithLog is startCoordinatorFront, and also returns the path of HAProxy's log.
 func startCoordinatorFrontWithLog(t *testing.T, o FrontOptions, port int) (url, logPath string) {
 	logPath = filepath.Join(t.TempDir(), "haproxy.log")
-	env := append(plainEnvironment(), "FRONT_HOST="+o.Host, "FRONT_PORT="+strconv.Itoa(port))
+	env := append(cleanEnv(), "FRONT_HOST="+o.Host, "FRONT_PORT="+strconv.Itoa(port))
 	for i, r := range o.Replicas {
 		env = append(env, fmt.Sprintf("FRONT_REPLICA_%d=%s", i+1, r))
 	}
-	p, err := launch(HAProxy(t), []string{"-db", "-f", patientConfig(t, "haproxy-coordinator.cfg")}, env,
+	p, err := launch(HAProxy(t), []string{"-db", "-f", relaxedConfig(t, "haproxy-coordinator.cfg")}, env,
 		logPath, "")
 	if err != nil {
 		t.Fatal(err)
@@ -59,9 +59,9 @@ func serveAt(t *testing.T, o FrontOptions, port int, answer http.HandlerFunc) {
 	}
 }
 
-// TestFront_QuestionsLeaveAFrozenReplica: with either proxy, a router's question at port 9300 is answered by another
+// TestFront_QueriesAvoidAFrozenReplica: with either proxy, a router's question at port 9300 is answered by another
 // replica, also if no check notices that the first one hangs.
-func TestFront_QuestionsLeaveAFrozenReplica(t *testing.T) {
+func TestFront_QueriesAvoidAFrozenReplica(t *testing.T) {
 	t.Parallel()
 	for name, start := range map[string]func(t *testing.T, o FrontOptions) (url string){
 		"for MP servers": func(t *testing.T, o FrontOptions) string {
@@ -88,7 +88,7 @@ func TestFront_QuestionsLeaveAFrozenReplica(t *testing.T) {
 				}
 			})
 			front := start(t, o)
-			Eventually(t, readyLimit, "the proxy answers", func() error {
+			Eventually(t, readyTimeout, "the proxy answers", func() error {
 				resp, err := http.Get(front + "/healthz")
 				if err == nil {
 					err = resp.Body.Close()
@@ -114,9 +114,9 @@ func TestFront_QuestionsLeaveAFrozenReplica(t *testing.T) {
 	}
 }
 
-// TestFront_SaysWhoAsks: two MP servers with one address are two machines if they ask from different ones, and one
-// replaces the other if not. So the proxy for both kinds of LMCache has to say who asks.
-func TestFront_SaysWhoAsks(t *testing.T) {
+// TestFront_ForwardsClientAddress: two MP servers with one address are two machines if they ask from different ones,
+// and one replaces the other if not. So the proxy for both kinds of LMCache has to say who asks.
+func TestFront_ForwardsClientAddress(t *testing.T) {
 	t.Parallel()
 	o := FrontNetwork(t)
 	o.Env = []string{"FRONT_COORDINATOR_PORT=" + strconv.Itoa(o.Ports.peer)} // stand-ins do not use it
@@ -124,8 +124,8 @@ func TestFront_SaysWhoAsks(t *testing.T) {
 		fmt.Fprint(w, r.Header.Get("X-Forwarded-For"))
 	})
 	f, _ := startFrontWith(t, o)
-	Eventually(t, readyLimit, "a replica hears who asks", func() error {
-		status, who := ask(t, http.MethodGet, "http://"+f.Addr(o.Ports.peer)+"/instances", "")
+	Eventually(t, readyTimeout, "a replica hears who asks", func() error {
+		status, who := doRequest(t, http.MethodGet, "http://"+f.Addr(o.Ports.peer)+"/instances", "")
 		if net.ParseIP(who) == nil {
 			return fmt.Errorf("%d, X-Forwarded-For: %q", status, who)
 		}
@@ -143,7 +143,7 @@ func TestFront_MPServers(t *testing.T) {
 	front := startCoordinatorFront(t, o, o.Ports.REST)
 	f, err := simserver.NewFleet(simserver.FleetOptions{Servers: 6, Seed: 1,
 		Server: simserver.Options{Coordinators: []string{front}, Ranks: 2, Capacity: 1000, Heartbeat: time.Second,
-			Flush: 100 * time.Millisecond, Patience: readyLimit}})
+			Flush: 100 * time.Millisecond, Patience: readyTimeout}})
 	if err == nil {
 		err = f.Start(t.Context())
 	}
@@ -171,8 +171,8 @@ func TestFront_MPServers(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		Eventually(t, readyLimit, "a prompt is found through the proxy", func() error {
-			status, answer := ask(t, http.MethodPost, front+"/directory/match", string(body))
+		Eventually(t, readyTimeout, "a prompt is found through the proxy", func() error {
+			status, answer := doRequest(t, http.MethodPost, front+"/directory/match", string(body))
 			var v struct {
 				Instances []struct {
 					ID     string `json:"instance_id"`

@@ -103,9 +103,9 @@ func TestFront_Names(t *testing.T) {
 	names := startNameServer(t)
 	o := FrontNetwork(t)
 	addresses := o.Replicas
-	var replicas []*standIn
+	var replicas []*fakeReplica
 	for i := range addresses {
-		replicas = append(replicas, startStandIn(t, o, i))
+		replicas = append(replicas, startFakeReplica(t, o, i))
 	}
 	o.Replicas = [3]string{"kv-1.invalid", "kv-2.invalid", "kv-3.invalid"}
 	o.Env = []string{"FRONT_NAMESERVER=" + names.conn.LocalAddr().String()}
@@ -127,7 +127,7 @@ func TestFront_Names(t *testing.T) {
 	}
 
 	// Including the servers that are used when no replica is ready.
-	f.withNobodyReady(t, replicas)
+	f.withNoReplicaReady(t, replicas)
 
 	// kv-2 returns at another address.
 	moved := replicas[1]
@@ -147,7 +147,7 @@ func TestFront_Names(t *testing.T) {
 	names.conn.Close()
 	names.serving.Wait()
 	for i := range 9 {
-		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
+		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
 			t.Fatal(fmt.Errorf("lookup %d without a name server: %d %s", i, a.status, a.body))
 		}
 	}

@@ -25,12 +25,12 @@ func simulateBehind(t *testing.T, f *Front) (stop func() (heartbeats, syncs int)
 	cmd := exec.Command(Binary(t), "simulate", "--pull", f.Addr(f.Ports.Pull), "--reply", f.Addr(f.Ports.Reply),
 		"--prompt", "0..1023",
 		"--heartbeat", "100ms", "--instances", "3")
-	cmd.Env, cmd.SysProcAttr, cmd.Stdout, cmd.Stderr = plainEnvironment(), attributes(), &out, &out
+	cmd.Env, cmd.SysProcAttr, cmd.Stdout, cmd.Stderr = cleanEnv(), sysProcAttr(), &out, &out
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 	end := sync.OnceValue(func() error {
-		late := time.AfterFunc(endLimit, func() { _ = cmd.Process.Kill() })
+		late := time.AfterFunc(exitTimeout, func() { _ = cmd.Process.Kill() })
 		defer late.Stop()
 		return errors.Join(cmd.Process.Signal(syscall.SIGTERM), cmd.Wait())
 	})
@@ -111,14 +111,15 @@ func TestFront_ThreeReplicas(t *testing.T) {
 		f.AwaitState("workers", fmt.Sprintf("kv-%d", i+1), "UP")
 	}
 	stop := simulateBehind(t, f)
-	Eventually(t, readyLimit, "the prompt is found through the front", func() error { return f.finds(t.Context(), t) })
+	Eventually(t, readyTimeout, "the prompt is found through the front",
+		func() error { return f.finds(t.Context(), t) })
 	c.Converge() // so that every replica has it
-	workers := f.ask(t, http.MethodGet, "/controller/workers")
+	workers := f.request(t, http.MethodGet, "/controller/workers")
 	if workers.status != http.StatusOK || strings.Count(workers.body, `"sim-`) < 3 {
 		t.Errorf("workers through the front: %d %s", workers.status, workers.body)
 	}
 	// The third connection goes to the address that replicas return for heartbeats.
-	Eventually(t, readyLimit, "three workers with three connections each", func() error {
+	Eventually(t, readyTimeout, "three workers with three connections each", func() error {
 		const sessionsColumn = 4
 		open, err := f.statistic("workers", "FRONTEND", sessionsColumn)
 		if err == nil && open != "9" {
@@ -138,7 +139,7 @@ func TestFront_ThreeReplicas(t *testing.T) {
 		killed := time.Now()
 		pin := tokens0to1023(t,
 			map[string]any{"instance_id": "sim-0", "location": "LocalCPUBackend", "event_id": "after-" + name})
-		Eventually(t, readyLimit, "a command after the death of "+name, func() error {
+		Eventually(t, readyTimeout, "a command after the death of "+name, func() error {
 			pinned, err := f.post(t.Context(), "/pin", pin)
 			if err == nil && !strings.Contains(pinned, "1024") {
 				t.Errorf("pin through the front: %q", pinned)
@@ -183,7 +184,7 @@ func (f *Front) keepLooking(t *testing.T) (stop func() int64) {
 			lookups.Add(1)
 		}
 	})
-	Eventually(t, readyLimit, "the first lookup", func() error {
+	Eventually(t, readyTimeout, "the first lookup", func() error {
 		if lookups.Load() == 0 && !t.Failed() {
 			return errors.New("none is answered yet")
 		}

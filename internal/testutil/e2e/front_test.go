@@ -24,9 +24,9 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
-// standIn replaces a replica behind the front: a REST server with configurable answers, and
+// fakeReplica replaces a replica behind the front: a REST server with configurable answers, and
 // worker ports that send the stand-in's name.
-type standIn struct {
+type fakeReplica struct {
 	t         testing.TB
 	name      string
 	host      string
@@ -41,21 +41,21 @@ type standIn struct {
 	ended     context.Context // of stop
 	end       context.CancelFunc
 
-	mu    sync.Mutex
-	asked map[string]int // requests by path
+	mu       sync.Mutex
+	requests map[string]int // requests by path
 }
 
-// startStandIn listens on all ports of one replica.
-func startStandIn(t testing.TB, o FrontOptions, number int) *standIn {
+// startFakeReplica listens on all ports of one replica.
+func startFakeReplica(t testing.TB, o FrontOptions, number int) *fakeReplica {
 	t.Helper()
-	s := &standIn{t: t, name: fmt.Sprintf("kv-%d", number+1), host: o.Replicas[number], ports: o.Ports, tls: o.tls,
-		asked: map[string]int{}}
+	s := &fakeReplica{t: t, name: fmt.Sprintf("kv-%d", number+1), host: o.Replicas[number], ports: o.Ports, tls: o.tls,
+		requests: map[string]int{}}
 	s.start()
 	t.Cleanup(s.stop)
 	return s
 }
 
-func (s *standIn) start() {
+func (s *fakeReplica) start() {
 	s.t.Helper()
 	s.ended, s.end = context.WithCancel(context.Background())
 	rest := s.listen(s.ports.REST)
@@ -75,7 +75,7 @@ func (s *standIn) start() {
 	}
 }
 
-func (s *standIn) listen(port int) net.Listener {
+func (s *fakeReplica) listen(port int) net.Listener {
 	s.t.Helper()
 	l, err := net.Listen("tcp", net.JoinHostPort(s.host, strconv.Itoa(port)))
 	if err != nil {
@@ -86,7 +86,7 @@ func (s *standIn) listen(port int) net.Listener {
 }
 
 // greet sends this stand-in's name on every connection and keeps it open until stop.
-func (s *standIn) greet(l net.Listener) {
+func (s *fakeReplica) greet(l net.Listener) {
 	for {
 		conn, err := l.Accept()
 		if err != nil {
@@ -103,7 +103,7 @@ func (s *standIn) greet(l net.Listener) {
 }
 
 // stop closes everything, like the end of a process.
-func (s *standIn) stop() {
+func (s *fakeReplica) stop() {
 	s.end()
 	for _, l := range s.listeners {
 		l.Close()
@@ -112,7 +112,7 @@ func (s *standIn) stop() {
 	s.listeners = nil
 }
 
-func (s *standIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (s *fakeReplica) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if s.frozen.Load() {
 		select {
 		case <-r.Context().Done():
@@ -122,7 +122,7 @@ func (s *standIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	check := r.URL.Path == "/readyz" || r.URL.Path == "/healthz"
 	s.mu.Lock()
-	s.asked[r.URL.Path]++
+	s.requests[r.URL.Path]++
 	s.mu.Unlock()
 	switch {
 	case r.URL.Path == "/readyz" && s.notReady.Load():
@@ -142,7 +142,7 @@ func (s *standIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // reset closes a connection as the kernel does for a process that is killed before it has
 // read everything.
-func (s *standIn) reset(w http.ResponseWriter) {
+func (s *fakeReplica) reset(w http.ResponseWriter) {
 	conn, _, err := http.NewResponseController(w).Hijack()
 	if err != nil {
 		s.t.Errorf("stand-in %s: %v", s.name, err)
@@ -154,24 +154,24 @@ func (s *standIn) reset(w http.ResponseWriter) {
 	conn.Close()
 }
 
-func (s *standIn) count(path string) int {
+func (s *fakeReplica) count(path string) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.asked[path]
+	return s.requests[path]
 }
 
 // startFront starts three stand-ins and a front that has found all of them.
-func startFront(t *testing.T) (*Front, []*standIn) {
+func startFront(t *testing.T) (*Front, []*fakeReplica) {
 	t.Helper()
 	return startFrontWith(t, FrontNetwork(t))
 }
 
-func startFrontWith(t testing.TB, o FrontOptions) (*Front, []*standIn) {
+func startFrontWith(t testing.TB, o FrontOptions) (*Front, []*fakeReplica) {
 	t.Helper()
 	HAProxy(t)
-	var replicas []*standIn
+	var replicas []*fakeReplica
 	for i := range o.Replicas {
-		replicas = append(replicas, startStandIn(t, o, i))
+		replicas = append(replicas, startFakeReplica(t, o, i))
 	}
 	f := StartFront(t, o)
 	for _, r := range replicas {
@@ -199,13 +199,13 @@ func (f *Front) workerAt(t *testing.T, from string, port int) (net.Conn, string)
 }
 
 func (f *Front) dialWorker(from string, port int) (net.Conn, string, error) {
-	d := net.Dialer{Timeout: endLimit, LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}}
+	d := net.Dialer{Timeout: exitTimeout, LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}}
 	conn, err := d.Dial("tcp", f.Addr(port))
 	if err != nil {
 		return nil, "", err
 	}
 	who := make([]byte, len("kv-1\n"))
-	if err := conn.SetReadDeadline(time.Now().Add(endLimit)); err != nil {
+	if err := conn.SetReadDeadline(time.Now().Add(exitTimeout)); err != nil {
 		return nil, "", errors.Join(err, conn.Close())
 	}
 	if _, err := io.ReadFull(conn, who); err != nil {
@@ -229,7 +229,7 @@ func held(conn net.Conn) error {
 
 // awaitClosed waits until the other side has closed a connection.
 func awaitClosed(conn net.Conn) error {
-	if err := conn.SetReadDeadline(time.Now().Add(endLimit)); err != nil {
+	if err := conn.SetReadDeadline(time.Now().Add(exitTimeout)); err != nil {
 		return err
 	}
 	n, err := conn.Read(make([]byte, 1))
@@ -238,7 +238,7 @@ func awaitClosed(conn net.Conn) error {
 	case n > 0:
 		return errors.New("something arrived on a connection that should be closed")
 	case errors.As(err, &timeout) && timeout.Timeout():
-		return fmt.Errorf("the connection is still open after %s", endLimit)
+		return fmt.Errorf("the connection is still open after %s", exitTimeout)
 	}
 	return nil
 }
@@ -249,13 +249,13 @@ func (f *Front) fleetAddress(i int) string {
 	return f.Host[:strings.LastIndex(f.Host, ".")+1] + strconv.Itoa(20+i)
 }
 
-type frontAnswer struct {
+type frontResponse struct {
 	status int
 	header http.Header
 	body   string
 }
 
-func (f *Front) ask(t *testing.T, method, path string) frontAnswer {
+func (f *Front) request(t *testing.T, method, path string) frontResponse {
 	t.Helper()
 	var body io.Reader
 	if method == http.MethodPost {
@@ -274,7 +274,7 @@ func (f *Front) ask(t *testing.T, method, path string) frontAnswer {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return frontAnswer{resp.StatusCode, resp.Header, string(b)}
+	return frontResponse{resp.StatusCode, resp.Header, string(b)}
 }
 
 // TestFront_Config checks that haproxy accepts the file with every setting, without even a warning. Only
@@ -372,7 +372,7 @@ func TestFront_FrozenReplicaLosesItsWorkers(t *testing.T) {
 	// to another one in time.
 	f.awaitAlive(t, http.StatusOK)
 	for range len(replicas) {
-		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == frozen.name {
+		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == frozen.name {
 			t.Errorf("lookup while %s freezes: %d from %q", frozen.name, a.status, a.body)
 		}
 	}
@@ -406,7 +406,7 @@ func TestFront_FrozenReplicaLosesItsWorkers(t *testing.T) {
 		}
 	}
 	for range 6 {
-		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == frozen.name {
+		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == frozen.name {
 			t.Errorf("lookup: %d from %q", a.status, a.body)
 		}
 	}
@@ -433,12 +433,12 @@ func TestFront_ReplicaThatIsNotReady(t *testing.T) {
 		t.Errorf("a new connection reaches %s, which is not ready", who)
 	}
 	for range 6 {
-		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == at {
+		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == at {
 			t.Errorf("lookup while %s is not ready: %d from %q", at, a.status, a.body)
 		}
 	}
 
-	f.withNobodyReady(t, replicas)
+	f.withNoReplicaReady(t, replicas)
 	if err := held(conn); err != nil {
 		t.Error(err)
 	}
@@ -448,15 +448,15 @@ func TestFront_ReplicaThatIsNotReady(t *testing.T) {
 	dead.stop()
 	f.AwaitState("alive", dead.name, "DOWN")
 	for range 6 {
-		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == dead.name {
+		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == dead.name {
 			t.Errorf("lookup with one dead and nobody ready: %d from %q", a.status, a.body)
 		}
 	}
 }
 
-// withNobodyReady checks that if no replica is ready, all live ones answer, and a worker still has
+// withNoReplicaReady checks that if no replica is ready, all live ones answer, and a worker still has
 // a single one.
-func (f *Front) withNobodyReady(t *testing.T, replicas []*standIn) {
+func (f *Front) withNoReplicaReady(t *testing.T, replicas []*fakeReplica) {
 	t.Helper()
 	for _, r := range replicas {
 		r.notReady.Store(true)
@@ -467,7 +467,7 @@ func (f *Front) withNobodyReady(t *testing.T, replicas []*standIn) {
 	}
 	answered := map[string]bool{}
 	for range 9 {
-		a := f.ask(t, http.MethodPost, "/lookup")
+		a := f.request(t, http.MethodPost, "/lookup")
 		if a.status != http.StatusOK {
 			t.Fatalf("lookup while nobody is ready: %d %s", a.status, a.body)
 		}
@@ -493,7 +493,7 @@ func TestFront_DeadReplica(t *testing.T) {
 	f, replicas := startFront(t)
 	from := f.fleetAddress(3)
 	conn, at := f.workerAt(t, from, f.Ports.Heartbeat)
-	var dead *standIn
+	var dead *fakeReplica
 	for _, r := range replicas {
 		if r.name == at {
 			dead = r
@@ -507,7 +507,7 @@ func TestFront_DeadReplica(t *testing.T) {
 		t.Errorf("reached %s, which is dead", who)
 	}
 	for range 9 {
-		if a := f.ask(t, http.MethodPost, "/pin"); a.status != http.StatusOK || a.body == at {
+		if a := f.request(t, http.MethodPost, "/pin"); a.status != http.StatusOK || a.body == at {
 			t.Errorf("command after the death of %s: %d from %q", at, a.status, a.body)
 		}
 	}
@@ -538,7 +538,7 @@ func TestFront_RepeatsReadsOnly(t *testing.T) {
 		} {
 			before := breaking.count(read.path)
 			for range replicas { // one of three goes to the replica that fails
-				if a := f.ask(t, read.method, read.path); a.status != http.StatusOK || a.body == breaking.name {
+				if a := f.request(t, read.method, read.path); a.status != http.StatusOK || a.body == breaking.name {
 					t.Errorf("%s %s: %d %s", read.method, read.path, a.status, a.body)
 				}
 			}
@@ -551,7 +551,7 @@ func TestFront_RepeatsReadsOnly(t *testing.T) {
 		}
 		before, lost := sent(), 0
 		for range replicas {
-			a := f.ask(t, http.MethodPost, "/move")
+			a := f.request(t, http.MethodPost, "/move")
 			if a.status == failing.command {
 				lost++
 			} else if a.status != http.StatusOK {
@@ -570,7 +570,7 @@ func TestFront_RepeatsReadsOnly(t *testing.T) {
 
 	keeping := &http.Transport{}
 	defer keeping.CloseIdleConnections()
-	f.client = &http.Client{Timeout: answerLimit, Transport: keeping}
+	f.client = &http.Client{Timeout: requestTimeout, Transport: keeping}
 	for _, size := range []int{100, 5000, 50_000} {
 		before := breaking.count("/lookup")
 		for i := range 30 {
@@ -601,13 +601,13 @@ func TestFront_NoReplica(t *testing.T) {
 func wantNoReplica(t *testing.T, f *Front) {
 	t.Helper()
 	defer f.awaitAlive(t, http.StatusServiceUnavailable)
-	Eventually(t, readyLimit, "the front knows that there is no replica", func() error {
-		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusServiceUnavailable {
+	Eventually(t, readyTimeout, "the front knows that there is no replica", func() error {
+		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusServiceUnavailable {
 			return fmt.Errorf("%d %s", a.status, a.body)
 		}
 		return nil
 	})
-	a := f.ask(t, http.MethodPost, "/lookup")
+	a := f.request(t, http.MethodPost, "/lookup")
 	wantDetail(t, a, "no_replica")
 	if a.header.Get("Retry-After") == "" {
 		t.Error("no Retry-After")
@@ -617,7 +617,7 @@ func wantNoReplica(t *testing.T, f *Front) {
 // awaitAlive waits until the health check of the front's container gets a status.
 func (f *Front) awaitAlive(t *testing.T, want int) {
 	t.Helper()
-	Eventually(t, readyLimit, fmt.Sprintf("the front's own health is %d", want), func() error {
+	Eventually(t, readyTimeout, fmt.Sprintf("the front's own health is %d", want), func() error {
 		resp, err := f.client.Get("http://" + f.Addr(f.Ports.Stats) + "/alive")
 		if err != nil {
 			return err
@@ -631,7 +631,7 @@ func (f *Front) awaitAlive(t *testing.T, want int) {
 }
 
 // wantDetail checks detail, which LMCache's clients read, and code, which ours do.
-func wantDetail(t *testing.T, a frontAnswer, code string) {
+func wantDetail(t *testing.T, a frontResponse, code string) {
 	t.Helper()
 	var words struct{ Detail, Code string }
 	err := json.Unmarshal([]byte(a.body), &words)
@@ -693,7 +693,7 @@ func TestFront_Maintenance(t *testing.T) {
 		t.Errorf("maintenance: %v", err)
 	}
 	for range len(replicas) {
-		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == at {
+		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == at {
 			t.Errorf("lookup during the maintenance of %s: %d from %q", at, a.status, a.body)
 		}
 	}
@@ -715,7 +715,7 @@ func TestFront_Reload(t *testing.T) {
 	conn, at := f.workerAt(t, from, f.Ports.Pull)
 
 	// A master that has just started its first process may miss the signal.
-	Eventually(t, readyLimit, "the master reloads", func() error {
+	Eventually(t, readyTimeout, "the master reloads", func() error {
 		if strings.Contains(f.Log(), "Reloading HAProxy") {
 			return nil
 		}
@@ -728,7 +728,7 @@ func TestFront_Reload(t *testing.T) {
 		t.Errorf("after the reload, the worker reaches %s instead of %s", who, at)
 	}
 	for range replicas {
-		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
+		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
 			t.Errorf("lookup after the reload: %d %s", a.status, a.body)
 		}
 	}

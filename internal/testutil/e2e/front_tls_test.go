@@ -69,7 +69,7 @@ func TestFront_ReplicasWithTLS(t *testing.T) {
 		f.AwaitState("workers", r.name, "UP")
 	}
 	for range replicas {
-		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
+		if a := f.request(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
 			t.Errorf("lookup: %d %s", a.status, a.body)
 		}
 	}
@@ -85,7 +85,7 @@ func TestFront_ReplicasOfAnotherCA(t *testing.T) {
 	o.tls = trusting(t, testcert.New(t, "others"))
 	o.Env = []string{"FRONT_TLS_CA=" + testcert.New(t, "replicas").File}
 	for i := range o.Replicas {
-		startStandIn(t, o, i)
+		startFakeReplica(t, o, i)
 	}
 	wantNoReplica(t, StartFront(t, o))
 }

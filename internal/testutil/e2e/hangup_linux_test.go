@@ -42,7 +42,7 @@ func TestHangup(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer log.Close()
-			cmd.Env, cmd.Stdout, cmd.Stderr = plainEnvironment(), log, log
+			cmd.Env, cmd.Stdout, cmd.Stderr = cleanEnv(), log, log
 			cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
 			if tt.terminal {
 				cmd.Stdin, cmd.SysProcAttr.Setctty = terminal(t), true
@@ -61,7 +61,7 @@ func TestHangup(t *testing.T) {
 				}
 			}()
 			ready := func() error {
-				client := http.Client{Timeout: readyLimit}
+				client := http.Client{Timeout: readyTimeout}
 				defer client.CloseIdleConnections()
 				resp, err := client.Get("http://127.0.0.1:" + args[3] + "/readyz") // after --host and --port
 				if err != nil {
@@ -73,7 +73,7 @@ func TestHangup(t *testing.T) {
 				}
 				return nil
 			}
-			Eventually(t, readyLimit, "ready", ready)
+			Eventually(t, readyTimeout, "ready", ready)
 			if err := cmd.Process.Signal(syscall.SIGHUP); err != nil {
 				t.Fatal(err)
 			}
@@ -89,7 +89,7 @@ func TestHangup(t *testing.T) {
 				if err != nil {
 					t.Errorf("it ended with %v", err)
 				}
-			case <-time.After(readyLimit):
+			case <-time.After(readyTimeout):
 				t.Error("it goes on")
 			}
 		})

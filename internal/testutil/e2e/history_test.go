@@ -57,23 +57,23 @@ func (h *history) check(t *testing.T, model porcupine.Model) (operations int) {
 	t.Helper()
 	for _, name := range h.names() {
 		operations += len(h.parts[name])
-		part := withoutRepeats(h.parts[name])
+		part := dropRedundantReads(h.parts[name])
 		switch porcupine.CheckOperationsTimeout(model, part, time.Minute) {
 		case porcupine.Illegal:
-			t.Errorf("%s is not linearizable:\n%s", name, tellHistory(part, model))
+			t.Errorf("%s is not linearizable:\n%s", name, formatHistory(part, model))
 		case porcupine.Unknown:
 			t.Errorf("%s: whether it is linearizable was not found out within a minute:\n%s", name,
-				tellHistory(part, model))
+				formatHistory(part, model))
 		}
 	}
 	return operations
 }
 
-// withoutRepeats drops each read that adds no information: if another read returned the
+// dropRedundantReads drops each read that adds no information: if another read returned the
 // same within its time, it is right at that moment too. Otherwise there can be more
 // concurrent reads than the checker can order, for example those that waited in a paused
 // process.
-func withoutRepeats(part []porcupine.Operation) (out []porcupine.Operation) {
+func dropRedundantReads(part []porcupine.Operation) (out []porcupine.Operation) {
 	for i, op := range part {
 		repeats := func(j int) bool {
 			o := part[j]
@@ -81,11 +81,11 @@ func withoutRepeats(part []porcupine.Operation) (out []porcupine.Operation) {
 			same := op.Call == o.Call && o.Return == op.Return
 			return i != j && isRead(op) && isRead(o) && op.Output == o.Output && inside && (!same || j < i)
 		}
-		told := false
+		redundant := false
 		for j := range part {
-			told = told || repeats(j)
+			redundant = redundant || repeats(j)
 		}
-		if !told {
+		if !redundant {
 			out = append(out, op)
 		}
 	}
@@ -94,14 +94,14 @@ func withoutRepeats(part []porcupine.Operation) (out []porcupine.Operation) {
 
 func isRead(op porcupine.Operation) bool {
 	switch op.Input.(type) {
-	case registerRead, commandAsked:
+	case registerRead, commandRead:
 		return true
 	}
 	return false
 }
 
-// tellHistory prints a part, ordered by the time of the calls.
-func tellHistory(part []porcupine.Operation, model porcupine.Model) (text string) {
+// formatHistory prints a part, ordered by the time of the calls.
+func formatHistory(part []porcupine.Operation, model porcupine.Model) (text string) {
 	part = slices.Clone(part)
 	slices.SortFunc(part, func(a, b porcupine.Operation) int { return int(a.Call - b.Call) })
 	for _, op := range part {
@@ -153,45 +153,45 @@ var registerModel = porcupine.Model{
 // A command is an event in the log. While a client waits for it, it is created, sent and
 // ended. A request for it returns one of these steps, and never an earlier one afterwards.
 type (
-	commandMade   struct{}
-	commandSent   struct{}
-	commandEnded  struct{} // output: the state it ended in
-	commandAsked  struct{ by string }
-	commandStates = string
+	commandCreated struct{}
+	commandSent    struct{}
+	commandEnded   struct{} // output: the state it ended in
+	commandRead    struct{ by string }
+	commandState   = string
 )
 
 // commandAbsent is the answer to a request for an event that is not in the log.
-const commandAbsent commandStates = "unknown"
+const commandAbsent commandState = "unknown"
 
-func commandOver(state commandStates) bool {
-	return slices.Contains([]commandStates{"done", "partial", "failed", "timed_out", "interrupted"}, state)
+func isTerminal(state commandState) bool {
+	return slices.Contains([]commandState{"done", "partial", "failed", "timed_out", "interrupted"}, state)
 }
 
 var commandModel = porcupine.Model{
 	Init: func() any { return commandAbsent },
 	Step: func(state, input, output any) (bool, any) {
-		now := state.(commandStates)
+		now := state.(commandState)
 		switch input.(type) {
-		case commandMade:
+		case commandCreated:
 			return now == commandAbsent, "pending"
 		case commandSent:
 			return now == "pending", "running"
 		case commandEnded:
 			return now == "pending" || now == "running", output
-		case commandAsked:
+		case commandRead:
 			return output == now, now
 		}
 		panic(fmt.Sprintf("bug: %T in a command's history", input))
 	},
 	DescribeOperation: func(input, output any) string {
 		switch in := input.(type) {
-		case commandMade:
+		case commandCreated:
 			return "event made"
 		case commandSent:
 			return "sent to the worker"
 		case commandEnded:
 			return fmt.Sprintf("ended as %v", output)
-		case commandAsked:
+		case commandRead:
 			return fmt.Sprintf("%s: %v", in.by, output)
 		}
 		return fmt.Sprint(input, output)
@@ -213,10 +213,11 @@ func TestHistory_Checker(t *testing.T) {
 		return ops
 	}
 	asked := func(state string, call, end int64) op {
-		return op{Input: commandAsked{"somebody"}, Output: state, Call: call, Return: end}
+		return op{Input: commandRead{"somebody"}, Output: state, Call: call, Return: end}
 	}
 	command := func(end int64, more ...op) []op {
-		return append([]op{{Input: commandMade{}, Call: 10, Return: end}, {Input: commandSent{}, Call: 10, Return: end},
+		return append([]op{{Input: commandCreated{}, Call: 10, Return: end},
+			{Input: commandSent{}, Call: 10, Return: end},
 			{Input: commandEnded{}, Output: "done", Call: 10, Return: end}}, more...)
 	}
 	for _, c := range []struct {
@@ -251,9 +252,9 @@ func TestHistory_Checker(t *testing.T) {
 		{"ended twice", commandModel, command(never, asked("done", 100, 200), asked("running", 300, 400)), false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			for _, ops := range [][]op{c.ops, withoutRepeats(c.ops)} {
+			for _, ops := range [][]op{c.ops, dropRedundantReads(c.ops)} {
 				if got := porcupine.CheckOperations(c.model, ops); got != c.want {
-					t.Errorf("linearizable: %v, want %v:\n%s", got, c.want, tellHistory(ops, c.model))
+					t.Errorf("linearizable: %v, want %v:\n%s", got, c.want, formatHistory(ops, c.model))
 				}
 			}
 		})

@@ -16,8 +16,8 @@ func awaitHitRate(t *testing.T, r *Replica, model string, computedTokens uint64)
 	var status struct {
 		HitRate hitrate.Report `json:"hit_rate"`
 	}
-	Eventually(t, formLimit, "a hit rate for "+model, func() error {
-		_, body := ask(t, http.MethodGet, r.URL("/admin/status"), "")
+	Eventually(t, formTimeout, "a hit rate for "+model, func() error {
+		_, body := doRequest(t, http.MethodGet, r.URL("/admin/status"), "")
 		err := json.Unmarshal([]byte(body), &status)
 		got := status.HitRate.Models[model]
 		if err == nil && (got.Served == nil || got.Total.Computed < computedTokens) {
@@ -48,7 +48,7 @@ func TestHitRate_ShowsWhatRoutingGains(t *testing.T) {
 	if total := roundRobin.Total; total.Recomputed > total.HitL2/2 {
 		t.Errorf("got %d recomputed tokens, want far fewer than the %d loaded ones", total.Recomputed, total.HitL2)
 	}
-	wantVerb(t, followers[1].URL(""), 0, []string{"Served hit rate (last 5 min): ", "    round-robin: "}, "status")
+	wantCLI(t, followers[1].URL(""), 0, []string{"Served hit rate (last 5 min): ", "    round-robin: "}, "status")
 
 	leader.Kill()
 	awaitHitRate(t, followers[1], "round-robin", roundRobin.Total.Computed+enough/4)
@@ -60,15 +60,15 @@ func TestHitRate_PredictionLeavesOutOperators(t *testing.T) {
 	simulateBeside(t, "--pull", engines.PullAddr(), "--reply", engines.ReplyAddr(), "--prompt", "0..1023", "--rate=-1")
 	simulateBeside(t, "--coordinator", servers.URL(""), "--prompt", "0..1023", "--rate=-1")
 	for r, route := range map[*Replica]string{engines: "/lookup", servers: "/directory/match"} {
-		Eventually(t, formLimit, "the prompt is found", func() error {
-			_, stdout, stderr := runVerb(t, r.URL(""), "lookup", "--tokens", "0..1023")
+		Eventually(t, formTimeout, "the prompt is found", func() error {
+			_, stdout, stderr := runCLI(t, r.URL(""), "lookup", "--tokens", "0..1023")
 			if !strings.Contains(stdout, "-0 ") {
 				return fmt.Errorf("got %q and %q", stdout, stderr)
 			}
 			return nil
 		})
-		runVerb(t, r.URL(""), "diagnose", "--tokens", "0..1023")
-		ask(t, http.MethodPost, r.URL(route), `{"tokens":[1,2,3],"token_ids":[1,2,3],"model_name":"sim"}`)
+		runCLI(t, r.URL(""), "diagnose", "--tokens", "0..1023")
+		doRequest(t, http.MethodPost, r.URL(route), `{"tokens":[1,2,3],"token_ids":[1,2,3],"model_name":"sim"}`)
 		want := fmt.Sprintf("\nkvctrl_http_lookup_tokens_total{route=%q} 3\n", route)
 		if !strings.Contains(text(t, r, "/metrics"), want) {
 			t.Errorf("got no %q in /metrics, want only the router's lookup to count", want)

@@ -36,7 +36,7 @@ func BenchmarkIdleLeader(b *testing.B) {
 		go func() { _ = disks.Serve(l) }() // until Close
 	}
 	defer disks.Close()
-	client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 64, IdleConnTimeout: keepIdle}}
+	client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 64, IdleConnTimeout: idleConnTimeout}}
 	send := func(method, path, body string) {
 		req, err := http.NewRequestWithContext(b.Context(), method, r.URL(path), strings.NewReader(body))
 		if err != nil {

@@ -48,7 +48,7 @@ func TestInterrupt_EndsWhatReadsAPipe(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			cmd := exec.CommandContext(ctx, binary, strings.Fields(line)...)
-			cmd.Dir, cmd.Env, cmd.SysProcAttr = dir, plainEnvironment(), attributes()
+			cmd.Dir, cmd.Env, cmd.SysProcAttr = dir, cleanEnv(), sysProcAttr()
 			if err := cmd.Start(); err != nil {
 				t.Fatal(err)
 			}
@@ -78,7 +78,7 @@ func TestInterrupt_ReplicaHasTime(t *testing.T) {
 	defer cancel()
 	cmd := exec.CommandContext(ctx, Binary(t),
 		"--log-format=json", "coordinator", "--host=127.0.0.1", "--port=0", "--peer-addr=127.0.0.1:0")
-	cmd.Dir, cmd.Env, cmd.SysProcAttr = t.TempDir(), plainEnvironment(), attributes()
+	cmd.Dir, cmd.Env, cmd.SysProcAttr = t.TempDir(), cleanEnv(), sysProcAttr()
 	log, err := cmd.StderrPipe()
 	if err != nil || cmd.Start() != nil {
 		t.Fatal("it does not start: ", err)

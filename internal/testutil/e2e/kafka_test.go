@@ -76,7 +76,7 @@ func TestKafka_LeadersAreKilled(t *testing.T) {
 		produced <- result{out, err}
 	}()
 	applied := func(r *Replica) (n, duplicate, missing int) {
-		_, answer := ask(t, http.MethodGet, r.URL("/status"), "")
+		_, answer := doRequest(t, http.MethodGet, r.URL("/status"), "")
 		var s struct {
 			Ingest struct {
 				Applied   int `json:"batches_applied"`
@@ -111,7 +111,7 @@ func TestKafka_LeadersAreKilled(t *testing.T) {
 	}
 	want := strings.Fields(string(p.out))
 	for _, r := range append(c.Followers(), c.Leader()) {
-		Eventually(t, formLimit, "all records", func() error {
+		Eventually(t, formTimeout, "all records", func() error {
 			if n, duplicate, missing := applied(r); n != servers*batches || duplicate+missing != 0 {
 				return fmt.Errorf("%d batches applied, %d twice, %d missing, want %d", n, duplicate, missing,
 					servers*batches)
@@ -131,7 +131,8 @@ func placements(t *testing.T, r *Replica) (all []string) {
 	t.Helper()
 	var pairs [][2]string
 	for offset := 0; ; offset += 10_000 {
-		_, answer := ask(t, http.MethodGet, r.URL(fmt.Sprintf("/directory/keys?limit=10000&offset=%d", offset)), "")
+		_, answer := doRequest(t, http.MethodGet, r.URL(fmt.Sprintf("/directory/keys?limit=10000&offset=%d", offset)),
+			"")
 		var page struct {
 			Total int
 			Keys  []struct {

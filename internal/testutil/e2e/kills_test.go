@@ -55,7 +55,7 @@ func BenchmarkCoordinator_Kills(b *testing.B) {
 	count := func(of []*reporting) (sent, inFlight, lost int) {
 		for _, s := range of {
 			var missing int
-			Eventually(b, formLimit, "the stores of "+s.instance, func() error { // a relay may still deliver
+			Eventually(b, formTimeout, "the stores of "+s.instance, func() error { // a relay may still deliver
 				stored, err := s.stored(c.Leader())
 				if missing = 0; err != nil {
 					return err
@@ -91,7 +91,7 @@ func startRelay(b *testing.B, urls []string) string {
 	dir, at := b.TempDir(), addr(FreePorts(b, 1))
 	p, err := launch(Binary(b), []string{"relay", "--coordinator", strings.Join(urls, ","), "--listen", at,
 		"--data-dir", filepath.Join(dir, "data")},
-		plainEnvironment(), filepath.Join(dir, "log"), "")
+		cleanEnv(), filepath.Join(dir, "log"), "")
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -101,7 +101,7 @@ func startRelay(b *testing.B, urls []string) string {
 		}
 		<-p.done
 	})
-	Eventually(b, formLimit, "a relay", func() error {
+	Eventually(b, formTimeout, "a relay", func() error {
 		resp, err := http.Get("http://" + at + "/relay/healthz")
 		if err == nil {
 			resp.Body.Close()

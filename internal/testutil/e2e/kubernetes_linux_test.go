@@ -44,7 +44,7 @@ func TestKubernetes_FormsByNames(t *testing.T) {
 		namespace, host := n.add()
 		address[i], known[i] = host, host+" "+name+".kvctrl-peers"
 		env, args := container.of(name)
-		env = append(append(plainEnvironment(), "HOSTS="+hosts), env...)
+		env = append(append(cleanEnv(), "HOSTS="+hosts), env...)
 		// The last one counts.
 		env = append(env, "KVCTRL_DATA_DIR="+filepath.Join(dir, name),
 			"PATH="+filepath.Dir(binary)+":"+os.Getenv("PATH"))
@@ -78,12 +78,12 @@ func TestKubernetes_FormsByNames(t *testing.T) {
 	for i := range pods {
 		start(i)
 	}
-	Eventually(t, readyLimit, "the first pod answers", func() error {
+	Eventually(t, readyTimeout, "the first pod answers", func() error {
 		_, err := podStatus(address[0])
 		return err
 	})
 	tell()
-	Eventually(t, readyLimit, "one cluster of all pods", allWell)
+	Eventually(t, readyTimeout, "one cluster of all pods", allWell)
 
 	if err := running[0].killGroup(); err != nil {
 		t.Fatal(err)
@@ -91,7 +91,7 @@ func TestKubernetes_FormsByNames(t *testing.T) {
 	<-running[0].done
 	start(0)
 	tell()
-	Eventually(t, readyLimit, "the pod is back at another address", allWell)
+	Eventually(t, readyTimeout, "the pod is back at another address", allWell)
 }
 
 // container is what Kubernetes takes from the file to start a replica.

@@ -66,9 +66,9 @@ func recordedMetrics(recorded any) (map[string]family, error) {
 	return metrics(text.String())
 }
 
-// sameMetrics compares the families. override contains the values that differ from the
+// diffMetrics compares the families. override contains the values that differ from the
 // recording. The order of families is irrelevant to a scraper.
-func sameMetrics(recorded any, text string, override map[string]float64) []string {
+func diffMetrics(recorded any, text string, override map[string]float64) []string {
 	want, err := recordedMetrics(recorded)
 	if err != nil {
 		return []string{err.Error()}

@@ -41,15 +41,15 @@ func newNetwork(t testing.TB) *network {
 	t.Helper()
 	for _, program := range []string{"ip", "iptables"} {
 		if _, err := exec.LookPath(program); err != nil {
-			skipAloud(t, fmt.Sprintf("no %s (Debian: iproute2, iptables)", program))
+			skipPartitionTest(t, fmt.Sprintf("no %s (Debian: iproute2, iptables)", program))
 		}
 	}
-	sweepNetworks(t)
+	removeStaleNetworks(t)
 	n := &network{t: t, prefix: fmt.Sprintf("%s%d-%d-", networkPrefix, os.Getpid(), networks.Add(1)),
 		subnet: freeSubnet(t)}
 	outside := fmt.Sprintf("kve%d-%d", os.Getpid(), networks.Load())
 	t.Cleanup(n.remove)
-	for _, words := range []string{
+	for _, args := range []string{
 		"netns add " + n.hub(),
 		"-n " + n.hub() + " link add hub type bridge",
 		"-n " + n.hub() + " link set hub up",
@@ -58,14 +58,14 @@ func newNetwork(t testing.TB) *network {
 		"addr add " + n.host() + "/24 dev " + outside,
 		"link set " + outside + " up",
 	} {
-		if err := run("ip", words); err != nil {
-			skipAloud(t, "no network namespaces: "+err.Error())
+		if err := run("ip", args); err != nil {
+			skipPartitionTest(t, "no network namespaces: "+err.Error())
 		}
 	}
 	return n
 }
 
-func skipAloud(t testing.TB, why string) {
+func skipPartitionTest(t testing.TB, why string) {
 	t.Helper()
 	t.Skipf("NOT TESTED: network partitions: %s", why)
 }
@@ -77,7 +77,7 @@ func (n *network) add() (namespace, host string) {
 	n.nodes++
 	namespace, host = n.namespace(i), n.address(i)
 	port := "n" + strconv.Itoa(i)
-	for _, words := range []string{
+	for _, args := range []string{
 		"netns add " + namespace,
 		"-n " + namespace + " link set lo up",
 		"-n " + n.hub() + " link add " + port + " type veth peer name eth0 netns " + namespace,
@@ -85,7 +85,7 @@ func (n *network) add() (namespace, host string) {
 		"-n " + namespace + " addr add " + host + "/24 dev eth0",
 		"-n " + namespace + " link set eth0 up",
 	} {
-		if err := run("ip", words); err != nil {
+		if err := run("ip", args); err != nil {
 			n.t.Fatal(err)
 		}
 	}
@@ -123,8 +123,8 @@ func (n *network) remove() {
 	}
 }
 
-// sweepNetworks removes the networks of tests that were killed.
-func sweepNetworks(t testing.TB) {
+// removeStaleNetworks removes the networks of tests that were killed.
+func removeStaleNetworks(t testing.TB) {
 	t.Helper()
 	err := removeNamespaces(func(name string) bool {
 		rest, ours := strings.CutPrefix(name, networkPrefix)
@@ -133,7 +133,7 @@ func sweepNetworks(t testing.TB) {
 		return ours && err == nil && syscall.Kill(pid, 0) == syscall.ESRCH
 	})
 	if err != nil {
-		skipAloud(t, err.Error())
+		skipPartitionTest(t, err.Error())
 	}
 }
 
@@ -180,15 +180,15 @@ func freeSubnet(t testing.TB) string {
 			return subnet
 		}
 	}
-	skipAloud(t, "no free subnet in 10.200.0.0 to 10.249.255.255")
+	skipPartitionTest(t, "no free subnet in 10.200.0.0 to 10.249.255.255")
 	return ""
 }
 
 // run runs a program; the error includes its output.
-func run(program, words string) error {
-	out, err := exec.Command(program, strings.Fields(words)...).CombinedOutput()
+func run(program, args string) error {
+	out, err := exec.Command(program, strings.Fields(args)...).CombinedOutput()
 	if err != nil {
-		return fmt.Errorf("%s %s: %w: %s", program, words, err, bytes.TrimSpace(out))
+		return fmt.Errorf("%s %s: %w: %s", program, args, err, bytes.TrimSpace(out))
 	}
 	return nil
 }

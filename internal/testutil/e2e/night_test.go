@@ -39,10 +39,10 @@ func TestNight(t *testing.T) {
 	// says waits until status says all of these words, and none of the others. Its exit code may be any if code is -1.
 	says := func(when string, code int, words []string, not ...string) {
 		t.Helper()
-		Eventually(t, formLimit, when, func() error {
+		Eventually(t, formTimeout, when, func() error {
 			time.Sleep(200 * time.Millisecond) // each try is a process, and the replicas need the machine, too
 			beat()
-			got, out, errs := runVerb(t, addrs, "status")
+			got, out, errs := runCLI(t, addrs, "status")
 			for _, w := range words {
 				if !strings.Contains(out, w) {
 					return fmt.Errorf("status says\n%s%swant %q in it", out, errs, w)
@@ -70,9 +70,9 @@ func TestNight(t *testing.T) {
 	// does repeats a command that may be given twice until it succeeds: a busy machine may change its leader meanwhile.
 	does := func(says []string, args ...string) {
 		t.Helper()
-		Eventually(t, formLimit, strings.Join(args, " "), func() error {
+		Eventually(t, formTimeout, strings.Join(args, " "), func() error {
 			beat()
-			code, out, errs := runVerb(t, addrs, args...)
+			code, out, errs := runCLI(t, addrs, args...)
 			for _, w := range says {
 				if code != 0 || !strings.Contains(out+errs, w) {
 					return fmt.Errorf("exit code %d, %s%swant %q in it", code, out, errs, w)
@@ -107,9 +107,9 @@ func TestNight(t *testing.T) {
 			}
 		}
 	}
-	Eventually(t, formLimit, "certificates that are about to expire", func() error {
+	Eventually(t, formTimeout, "certificates that are about to expire", func() error {
 		put(20 * time.Second) // anew each time, because an expired one is not taken
-		_, out, errs := runVerb(t, addrs, "status")
+		_, out, errs := runCLI(t, addrs, "status")
 		for _, r := range all { // each knows of its own only, and status asks all
 			if !strings.Contains(out, "replica "+r.address(r.Ports.REST)+" has a certificate that expire") {
 				return errors.New(out + errs)
@@ -142,12 +142,13 @@ func TestNight(t *testing.T) {
 	// A typing error in a quota deletes what a tenant has. This server cannot be reached, so it is still there.
 	mp := "http://" + addr(ports+1)
 	beat = func() {
-		if status, _ := ask(t, http.MethodPut, mp+"/instances/mp-0/heartbeat", ""); status == http.StatusNotFound {
+		status, _ := doRequest(t, http.MethodPut, mp+"/instances/mp-0/heartbeat", "")
+		if status == http.StatusNotFound {
 			registerMP(t, mp, "mp-0")
 		}
 	}
 	beat()
-	if status, answer := ask(t, http.MethodPost, mp+"/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-0",
+	if status, answer := doRequest(t, http.MethodPost, mp+"/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-0",
 		"incarnation":1,"seq":1,"event_type":"store","tier":"l2","backend":"fs","entries":[
 		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":%d}]}]}`,
 		1, 3<<30)); status != http.StatusOK {

@@ -11,12 +11,12 @@ import (
 	zmq "github.com/pebbe/zmq4"
 )
 
-// before is what happened around the recording ahead of a row: workers that return,
+// beforeRow is what happened around the recording ahead of a row: workers that return,
 // requests that wait.
-var before = map[string]func(*replay){
+var beforeRow = map[string]func(*replay){
 	// The worker returns at the same address, and answers 9 from now on.
 	"stuck: silent: worker restarted at the same address": func(r *replay) {
-		r.ranks[0].answer(scripted{frame: mustPack(`{"type":"ClearWorkerRetMsg","num_tokens":9}`)})
+		r.ranks[0].setReply(scriptedReply{frame: mustPack(`{"type":"ClearWorkerRetMsg","num_tokens":9}`)})
 	},
 	// A request is waiting for silent-h when it deregisters.
 	"stuck: silent: deregisters while a request waits for it": func(r *replay) {
@@ -24,7 +24,7 @@ var before = map[string]func(*replay){
 	},
 	// The earlier heartbeats have restored the old address.
 	"registry: heartbeat with another address": func(r *replay) {
-		Eventually(r.t, settleLimit, "the address of the last heartbeat", func() error {
+		Eventually(r.t, settleTimeout, "the address of the last heartbeat", func() error {
 			a, err := r.get("/controller/workers?instance_id=inst-a")
 			if err == nil && !strings.Contains(string(a.raw), `"ip":"127.0.0.1"`) {
 				err = fmt.Errorf("workers are %s", a.raw)
@@ -34,7 +34,7 @@ var before = map[string]func(*replay){
 	},
 	// A third worker sends one heartbeat after its registration. When it has expired, the time is
 	// over after which LMCache would expire a worker that sends events and no heartbeats.
-	"reaping: key stats after 6 s": func(r *replay) { r.outlive() },
+	"reaping: key stats after 6 s": func(r *replay) { r.awaitExpiry() },
 }
 
 func mustPack(message string) []byte {
@@ -50,15 +50,15 @@ func (r *replay) inBackground(instance string, k *rank) context.CancelFunc {
 	r.t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	r.t.Cleanup(cancel)
-	answers := make(chan backgroundAnswer, 1)
+	answers := make(chan asyncResponse, 1)
 	r.background[instance] = answers
 	n := k.count()
-	go func() { // ends with the answer, answerLimit or cancel; its channel has room
+	go func() { // ends with the answer, requestTimeout or cancel; its channel has room
 		a, err := r.send(ctx, http.MethodPost, "/clear", map[string]string{"Content-Type": "application/json"},
 			strings.NewReader(`{"instance_id":"`+instance+`","location":"LocalCPUBackend"}`))
-		answers <- backgroundAnswer{a, err}
+		answers <- asyncResponse{a, err}
 	}()
-	Eventually(r.t, settleLimit, "a command reaches "+k.String(), func() error {
+	Eventually(r.t, settleTimeout, "a command reaches "+k.String(), func() error {
 		if k.count() == n {
 			return fmt.Errorf("nothing has reached it")
 		}
@@ -77,7 +77,7 @@ func (r *replay) observe(row *row) []string {
 		keep := strings.Contains(string(row.zmq.Observed), "true") || row.Scenario == "stuck"
 		return r.probe(row, keep)
 	case row.Name == "stuck: slow rank 0: rank 1 was reached":
-		return r.sideBySide()
+		return r.checkConcurrentDelivery()
 	case row.Scenario == "order":
 		marks := r.marks()
 		a, err := r.post("/clear", `{"instance_id":"tp4","location":"LocalCPUBackend"}`)
@@ -85,7 +85,7 @@ func (r *replay) observe(row *row) []string {
 			return []string{fmt.Sprintf("/clear of four ranks: %v, %d %s", err, a.status, a.raw)}
 		}
 		want := []string{"tp4/0 ClearWorkerMsg", "tp4/1 ClearWorkerMsg", "tp4/2 ClearWorkerMsg", "tp4/3 ClearWorkerMsg"}
-		if got := brief(r.received(marks)); !slices.Equal(got, want) {
+		if got := summarize(r.received(marks)); !slices.Equal(got, want) {
 			return []string{fmt.Sprintf("want the commands %q, got %q", want, got)}
 		}
 		return nil
@@ -123,10 +123,10 @@ func (r *replay) probe(row *row, keep bool) []string {
 		r.extraPushed-- // the recording has this one
 	}
 	for _, s := range steps {
-		if faults := r.event(instance, s.op, key+int64(row.Step)); faults != nil {
-			return faults
+		if diffs := r.event(instance, s.op, key+int64(row.Step)); diffs != nil {
+			return diffs
 		}
-		err := Poll(settleLimit, func() error {
+		err := Poll(settleTimeout, func() error {
 			n, err := r.totalKeys(instance)
 			if err == nil && n != s.want {
 				err = fmt.Errorf("%s has %d keys after an %s, want %d", instance, n, s.op, s.want)
@@ -140,42 +140,42 @@ func (r *replay) probe(row *row, keep bool) []string {
 	return nil
 }
 
-// sideBySide checks that rank 1 of slow0-f received its command before rank 0, which is
+// checkConcurrentDelivery checks that rank 1 of slow0-f received its command before rank 0, which is
 // slow, had answered.
-func (r *replay) sideBySide() []string {
+func (r *replay) checkConcurrentDelivery() []string {
 	slow, other := r.ranks[6].since(0), r.ranks[7].since(0)
 	if len(slow) != 1 || len(other) != 1 {
-		return []string{fmt.Sprintf("want one command at each rank, got %q and %q", brief(slow), brief(other))}
+		return []string{fmt.Sprintf("want one command at each rank, got %q and %q", summarize(slow), summarize(other))}
 	}
-	if !other[0].at.Before(slow[0].answered) {
+	if !other[0].at.Before(slow[0].replied) {
 		return []string{fmt.Sprintf("rank 1 was reached %s after rank 0 had answered",
-			other[0].at.Sub(slow[0].answered))}
+			other[0].at.Sub(slow[0].replied))}
 	}
 	return nil
 }
 
-// outlive sends what the recording's workers sent for six seconds, until a worker that
+// awaitExpiry sends what the recording's workers sent for six seconds, until a worker that
 // has stopped sending heartbeats has expired.
-func (r *replay) outlive() {
+func (r *replay) awaitExpiry() {
 	r.t.Helper()
 	const mute = `{"type":"RegisterMsg","instance_id":"mute","worker_id":0,"ip":"127.0.0.1","port":21409,` +
 		`"peer_init_url":null}`
 	const beat = `{"type":"HeartbeatMsg","instance_id":"beating","worker_id":0,"ip":"127.0.0.1","port":21401,` +
 		`"peer_init_url":null}`
-	if _, err := r.askExtra("DEALER/ROUTER", mute); err != nil {
+	if _, err := r.requestExtra("DEALER/ROUTER", mute); err != nil {
 		r.t.Fatal(err)
 	}
-	if _, err := r.askExtra("heartbeat DEALER/ROUTER",
+	if _, err := r.requestExtra("heartbeat DEALER/ROUTER",
 		strings.Replace(mute, "RegisterMsg", "HeartbeatMsg", 1)); err != nil {
 		r.t.Fatal(err)
 	}
 	every := time.NewTicker(200 * time.Millisecond)
 	defer every.Stop()
-	for deadline := time.Now().Add(readyLimit); ; <-every.C {
-		if faults := r.event("quiet", "admit", 1); faults != nil {
-			r.t.Fatal(faults)
+	for deadline := time.Now().Add(readyTimeout); ; <-every.C {
+		if diffs := r.event("quiet", "admit", 1); diffs != nil {
+			r.t.Fatal(diffs)
 		}
-		if _, err := r.askExtra("heartbeat DEALER/ROUTER", beat); err != nil {
+		if _, err := r.requestExtra("heartbeat DEALER/ROUTER", beat); err != nil {
 			r.t.Fatal(err)
 		}
 		a, err := r.get("/controller/workers?instance_id=mute")
@@ -187,7 +187,7 @@ func (r *replay) outlive() {
 		}
 		if time.Now().After(deadline) {
 			r.t.Fatalf("a worker that says nothing more is still there after %s, with a timeout of 10 s: %s",
-				readyLimit, a.raw)
+				readyTimeout, a.raw)
 		}
 	}
 }

@@ -152,10 +152,10 @@ func (l *offlineLog) replayWhole(t *testing.T, to uint64, useSnapshot bool, batc
 	return machine
 }
 
-// sameAsReplays compares a replica's digest with those of replays: from the snapshot, from
+// checkReplays compares a replica's digest with those of replays: from the snapshot, from
 // the whole log as long as it is complete, and with entries applied in batches of other
 // sizes. It returns the state of one replay.
-func (l *offlineLog) sameAsReplays(t *testing.T, want Digest, rng *rand.Rand) *registry.Registry {
+func (l *offlineLog) checkReplays(t *testing.T, want Digest, rng *rand.Rand) *registry.Registry {
 	t.Helper()
 	single := func() int { return 1 }
 	random := func() int { return 1 + rng.IntN(64) }

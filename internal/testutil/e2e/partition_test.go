@@ -18,8 +18,8 @@ import (
 // awaitStatus waits until a GET request returns the wanted status.
 func awaitStatus(t *testing.T, url string, want int) {
 	t.Helper()
-	Eventually(t, readyLimit, "GET "+url, func() error {
-		if got, body := ask(t, http.MethodGet, url, ""); got != want {
+	Eventually(t, readyTimeout, "GET "+url, func() error {
+		if got, body := doRequest(t, http.MethodGet, url, ""); got != want {
 			return fmt.Errorf("got %d %s, want %d", got, body, want)
 		}
 		return nil
@@ -38,7 +38,7 @@ func TestCluster_IsolatedReplicaDisconnectsWorkersAndRouters(t *testing.T) {
 		Namespaces: true, Args: []string{"--coordinator-port", coordinatorPort, "--kv-events-map", podMap},
 	})
 	isolated := c.Followers()[0]
-	ctx, cancel := context.WithTimeout(t.Context(), 2*readyLimit)
+	ctx, cancel := context.WithTimeout(t.Context(), 2*readyTimeout)
 	defer cancel()
 	var connections sync.WaitGroup
 	for address, kind := range map[string]zmtp.Type{
@@ -47,7 +47,7 @@ func TestCluster_IsolatedReplicaDisconnectsWorkersAndRouters(t *testing.T) {
 		net.JoinHostPort(isolated.Host, eventsPort): zmtp.Sub,
 	} {
 		var link *zmtp.Link
-		Eventually(t, readyLimit, "connect to "+address, func() (err error) {
+		Eventually(t, readyTimeout, "connect to "+address, func() (err error) {
 			link, err = zmtp.Dial(ctx, kind, address, 1<<20)
 			return err
 		})
@@ -87,9 +87,9 @@ func TestFront_CoordinatorPrefersReplicasWithALeaderAndFallsBackToAll(t *testing
 	// awaitReplica waits until a replica that satisfies the condition serves a request, and returns its host.
 	awaitReplica := func(what string, condition func(host string) bool) (host string) {
 		t.Helper()
-		Eventually(t, readyLimit, what, func() error {
+		Eventually(t, readyTimeout, what, func() error {
 			var status int
-			status, host = ask(t, http.MethodGet, front+"/instances", "")
+			status, host = doRequest(t, http.MethodGet, front+"/instances", "")
 			if status != http.StatusOK || !condition(host) {
 				return fmt.Errorf("got %d from %q", status, host)
 			}
@@ -105,13 +105,13 @@ func TestFront_CoordinatorPrefersReplicasWithALeaderAndFallsBackToAll(t *testing
 	for _, host := range o.Replicas {
 		probeStatus.Store(host, http.StatusServiceUnavailable)
 	}
-	Eventually(t, readyLimit, "the proxy notices that no replica has a leader", func() error {
+	Eventually(t, readyTimeout, "the proxy notices that no replica has a leader", func() error {
 		if log, err := os.ReadFile(logPath); err != nil || !strings.Contains(string(log), "Running on backup") {
 			return fmt.Errorf("got log %q and error %v", log, err)
 		}
 		return nil
 	})
-	if status, body := ask(t, http.MethodGet, front+"/instances", ""); status != http.StatusOK {
+	if status, body := doRequest(t, http.MethodGet, front+"/instances", ""); status != http.StatusOK {
 		t.Errorf("without any leader: got %d %s, want 200", status, body)
 	}
 

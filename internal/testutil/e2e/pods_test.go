@@ -42,9 +42,9 @@ func TestPods_NewAddress(t *testing.T) {
 		t.Fatal(err)
 	}
 	r := Start(t, Options{Coordinator: true, Args: []string{"--kv-events-map", file}})
-	Eventually(t, formLimit, "registration of the MP server on the pod's node", func() error {
+	Eventually(t, formTimeout, "registration of the MP server on the pod's node", func() error {
 		body := fmt.Sprintf(`{"instance_id":"mp","ip":%q,"http_port":%d}`, loopback, port+1)
-		if status, answer := ask(t, http.MethodPost, r.URL("/instances"), body); status != http.StatusOK {
+		if status, answer := doRequest(t, http.MethodPost, r.URL("/instances"), body); status != http.StatusOK {
 			return fmt.Errorf("%d %s", status, answer)
 		}
 		return nil
@@ -56,11 +56,11 @@ func TestPods_NewAddress(t *testing.T) {
 			t.Fatal(err)
 		}
 		address.Store(host)
-		Eventually(t, readyLimit, "the prompt on the GPU of the pod at "+host, func() error {
+		Eventually(t, readyTimeout, "the prompt on the GPU of the pod at "+host, func() error {
 			if err := engine.store(); err != nil { // again and again, because nobody may have subscribed before
 				return err
 			}
-			status, answer := ask(t, http.MethodPost, r.URL("/query"), `{"model_name":"m","token_ids":[1,2,3,4]}`)
+			status, answer := doRequest(t, http.MethodPost, r.URL("/query"), `{"model_name":"m","token_ids":[1,2,3,4]}`)
 			var found struct{ Instances map[string]struct{ GPU int } }
 			err := json.Unmarshal([]byte(answer), &found)
 			if err != nil || len(found.Instances) != 1 || found.Instances[host+":8000"].GPU != 4 {

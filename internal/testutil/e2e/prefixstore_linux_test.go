@@ -86,7 +86,7 @@ type chatFleet struct {
 func startChatFleet(t testing.TB, servers int, reports *Replica) *chatFleet {
 	fleet, err := simserver.NewFleet(simserver.FleetOptions{Servers: servers, Server: simserver.Options{
 		Coordinators: []string{reports.URL("")}, MemoryOnly: true, LocalLookups: true,
-		Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyLimit, PeerDiscovery: time.Second / 2,
+		Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyTimeout, PeerDiscovery: time.Second / 2,
 		Capacity: 1 << 24, // The test evicts, so that the other servers have room for a drain.
 	}})
 	if err == nil {
@@ -185,7 +185,7 @@ func TestPrefixStore_DrainAfterRecovery(t *testing.T) {
 	backup := filepath.Join(t.TempDir(), "kvctrl.backup")
 	mustRun := func(args ...string) string {
 		t.Helper()
-		code, out, errs := runVerb(t, stable.URL(""), args...)
+		code, out, errs := runCLI(t, stable.URL(""), args...)
 		if code != 0 {
 			t.Fatalf("%v: exit code %d: %s%s", args, code, out, errs)
 		}
@@ -200,7 +200,7 @@ func TestPrefixStore_DrainAfterRecovery(t *testing.T) {
 			victim.Kill()
 			f.chat(4000, 32)
 			for _, r := range c.Running() {
-				c.must(r, http.StatusOK, "/admin/snapshot", nil)
+				c.mustPost(r, http.StatusOK, "/admin/snapshot", nil)
 			}
 			victim.Restart()
 			c.Converge()
@@ -226,11 +226,11 @@ func TestPrefixStore_DrainAfterRecovery(t *testing.T) {
 				t.Fatal(err)
 			}
 			url := stable.URL("/admin/restore?replace=" + saved.ClusterID)
-			if status, response := ask(t, http.MethodPost, url, string(file)); status != http.StatusOK {
+			if status, response := doRequest(t, http.MethodPost, url, string(file)); status != http.StatusOK {
 				t.Fatalf("restore: %d %s", status, response)
 			}
-			Eventually(t, readyLimit, "the servers register again", func() error {
-				_, list := ask(t, http.MethodGet, stable.URL("/instances"), "")
+			Eventually(t, readyTimeout, "the servers register again", func() error {
+				_, list := doRequest(t, http.MethodGet, stable.URL("/instances"), "")
 				if strings.Contains(list, "unverified") {
 					return fmt.Errorf("instances: %s", list)
 				}
@@ -239,7 +239,7 @@ func TestPrefixStore_DrainAfterRecovery(t *testing.T) {
 		}},
 	} {
 		recovery.run()
-		Eventually(t, formLimit, "the recovered replica leads", func() error {
+		Eventually(t, formTimeout, "the recovered replica leads", func() error {
 			if leader := c.Await(); leader != victim {
 				status, _ := c.Status(victim)
 				_, response, err := c.Post(leader, "/admin/transfer", map[string]string{"node_id": status.NodeID})
@@ -369,7 +369,7 @@ func measureFleet(t testing.TB, servers, chunks int) (m fleetMeasurement) {
 	for _, n := range f.chunks {
 		copies += n
 	}
-	patience := readyLimit + time.Duration(chunks)*100*time.Microsecond
+	patience := readyTimeout + time.Duration(chunks)*100*time.Microsecond
 	awaitPublished := func() (share float64) {
 		for end := time.Now().Add(patience); share != 1 && time.Now().Before(end); {
 			share = float64(router.count()) / float64(copies)

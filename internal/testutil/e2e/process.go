@@ -25,7 +25,7 @@ func launch(binary string, args, env []string, logPath, namespace string) (*proc
 		return nil, err
 	}
 	cmd := exec.Command(binary, args...)
-	cmd.Env, cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = env, log, log, attributes()
+	cmd.Env, cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = env, log, log, sysProcAttr()
 	p := &process{cmd: cmd, done: make(chan struct{})}
 	started := make(chan error, 1)
 	go p.run(log, namespace, started)
@@ -66,19 +66,19 @@ func (p *process) signal(s os.Signal) error {
 
 // killGroup kills the process and those that it has started.
 func (p *process) killGroup() error {
-	if p.ended() {
+	if p.exited() {
 		return nil // its number may belong to another process by now
 	}
-	return syscall.Kill(-p.cmd.Process.Pid, syscall.SIGKILL) // see attributes
+	return syscall.Kill(-p.cmd.Process.Pid, syscall.SIGKILL) // see sysProcAttr
 }
 
 // awaitStopped waits until the process has stopped after SIGSTOP.
-func (p *process) awaitStopped(limit time.Duration) error {
-	return Poll(limit, func() error {
-		if p.ended() {
+func (p *process) awaitStopped(timeout time.Duration) error {
+	return Poll(timeout, func() error {
+		if p.exited() {
 			return fmt.Errorf("process %d has ended instead of being stopped", p.cmd.Process.Pid)
 		}
-		stopped, err := standsStill(p.cmd.Process.Pid)
+		stopped, err := isStopped(p.cmd.Process.Pid)
 		if err == nil && !stopped {
 			err = fmt.Errorf("process %d still runs", p.cmd.Process.Pid)
 		}
@@ -86,8 +86,8 @@ func (p *process) awaitStopped(limit time.Duration) error {
 	})
 }
 
-// ended reports whether the process has ended.
-func (p *process) ended() bool {
+// exited reports whether the process has ended.
+func (p *process) exited() bool {
 	select {
 	case <-p.done:
 		return true
@@ -96,5 +96,5 @@ func (p *process) ended() bool {
 	}
 }
 
-// code returns the exit code of an ended process, or -1 if a signal ended it.
-func (p *process) code() int { return p.cmd.ProcessState.ExitCode() }
+// exitCode returns the exit code of an ended process, or -1 if a signal ended it.
+func (p *process) exitCode() int { return p.cmd.ProcessState.ExitCode() }

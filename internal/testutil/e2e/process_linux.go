@@ -10,9 +10,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// attributes make the kernel kill the replica when the test process ends, for whatever
+// sysProcAttr makes the kernel kill the replica when the test process ends, for whatever
 // reason. The signal depends on the thread that started the replica: see process.run.
-func attributes() *syscall.SysProcAttr {
+func sysProcAttr() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }
 
@@ -36,8 +36,8 @@ func enterNamespace(name string) error {
 	return nil
 }
 
-// standsStill reports whether all threads of a process are stopped.
-func standsStill(pid int) (bool, error) {
+// isStopped reports whether all threads of a process are stopped.
+func isStopped(pid int) (bool, error) {
 	threads, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", pid))
 	if err != nil {
 		return false, err

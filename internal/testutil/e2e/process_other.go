@@ -10,9 +10,9 @@ import (
 	"syscall"
 )
 
-// attributes keep signals from the terminal away from the replica. The tests' cleanup must
+// sysProcAttr keeps signals from the terminal away from the replica. The tests' cleanup must
 // end it.
-func attributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
+func sysProcAttr() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
 
 // enterNamespace is for Linux only.
 func enterNamespace(name string) error {
@@ -22,8 +22,8 @@ func enterNamespace(name string) error {
 	return nil
 }
 
-// standsStill reports whether a process is stopped.
-func standsStill(pid int) (bool, error) {
+// isStopped reports whether a process is stopped.
+func isStopped(pid int) (bool, error) {
 	out, err := exec.Command("ps", "-o", "state=", "-p", strconv.Itoa(pid)).Output()
 	if err != nil {
 		return false, fmt.Errorf("state of process %d: %w", pid, err)

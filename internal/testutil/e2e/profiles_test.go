@@ -53,7 +53,7 @@ func TestProfiles_OneFleetOfMany(t *testing.T) {
 	}
 	keys := func(want int) {
 		t.Helper()
-		Eventually(t, readyLimit, "what the engines store", func() error {
+		Eventually(t, readyTimeout, "what the engines store", func() error {
 			var s struct{ Keys int }
 			status, answer, err := c.do(http.MethodGet, "/admin/status", nil)
 			if err == nil && status == http.StatusOK {

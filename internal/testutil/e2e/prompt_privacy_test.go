@@ -23,7 +23,7 @@ func TestAccess_QueryRole(t *testing.T) {
 	writeConfig(t, authFile, "tokens: [{name: r, role: query, sha256: %x}, {name: o, role: read, sha256: %x}]",
 		sha256.Sum256([]byte("router")), sha256.Sum256([]byte("operator")))
 	r := Start(t, Options{Args: []string{"--auth-file", authFile, "--coordinator-port", fmt.Sprint(port)}})
-	client := &http.Client{Timeout: readyLimit, Transport: &http.Transport{}}
+	client := &http.Client{Timeout: readyTimeout, Transport: &http.Transport{}}
 	defer client.CloseIdleConnections()
 	send := func(method, url, token string) (int, string) {
 		request, err := http.NewRequest(method, url, nil)
@@ -74,7 +74,7 @@ func TestTokenMemoryZero_DiscardsStoredPrompts(t *testing.T) {
 	}
 	must := func(method, path string, body any) string {
 		t.Helper()
-		status, response := ask(t, method, r.URL(path), asJSON(t, body))
+		status, response := doRequest(t, method, r.URL(path), asJSON(t, body))
 		if status != http.StatusOK {
 			t.Fatalf("%s %s: got %d %s, want 200", method, path, status, response)
 		}
@@ -97,7 +97,7 @@ func TestTokenMemoryZero_DiscardsStoredPrompts(t *testing.T) {
 	}
 	await := func(wantPrompts int) {
 		t.Helper()
-		Eventually(t, readyLimit, "the expected prompts", func() error {
+		Eventually(t, readyTimeout, "the expected prompts", func() error {
 			response := must(http.MethodPost, "/directory/lookup", map[string]any{"keys": keys})
 			cached, readable := strings.Count(response, `"dram"`), strings.Count(response, `"token_ids":[7`)
 			backup, inBackup := must(http.MethodGet, "/admin/backup", nil), 0

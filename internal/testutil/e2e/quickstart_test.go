@@ -60,7 +60,7 @@ func TestQuickStart(t *testing.T) {
 	// Each command gets its own process group, which is killed as a whole on timeout.
 	command := func(name string, args ...string) *exec.Cmd {
 		cmd := exec.CommandContext(ctx, name, args...)
-		cmd.Dir, cmd.Env, cmd.Stderr = dir, append(plainEnvironment(), "TMPDIR="+temporary), t.Output()
+		cmd.Dir, cmd.Env, cmd.Stderr = dir, append(cleanEnv(), "TMPDIR="+temporary), t.Output()
 		cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 		cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 		return cmd

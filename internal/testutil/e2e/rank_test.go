@@ -12,20 +12,20 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// scripted is a rank's answer to a type of command.
-type scripted struct {
+// scriptedReply is a rank's answer to a type of command.
+type scriptedReply struct {
 	frame  []byte
 	silent bool
 	delay  time.Duration
 }
 
-// heard is a command that has reached a rank.
-type heard struct {
+// receivedCommand is a command that has reached a rank.
+type receivedCommand struct {
 	instance string
 	worker   int64
 	message  any
 	at       time.Time
-	answered time.Time // zero while it is not
+	replied  time.Time // zero while it is not
 }
 
 // rank is a worker's command port with scripted answers. It executes one command at a time,
@@ -34,13 +34,13 @@ type rank struct {
 	instance string
 	worker   int64
 
-	mu      sync.Mutex
-	replies map[string]scripted
-	heard   []heard
+	mu       sync.Mutex
+	replies  map[string]scriptedReply
+	received []receivedCommand
 }
 
 // listen opens a rank's command port; the test's cleanup closes it.
-func listen(t *testing.T, instance string, worker int64, port int, replies map[string]scripted) *rank {
+func listen(t *testing.T, instance string, worker int64, port int, replies map[string]scriptedReply) *rank {
 	t.Helper()
 	sock, err := zmtp.Listen(zmtp.Router, "tcp", addr(port), 64<<20)
 	if err != nil {
@@ -51,7 +51,7 @@ func listen(t *testing.T, instance string, worker int64, port int, replies map[s
 	var running sync.WaitGroup
 	running.Go(func() {
 		for m := range sock.Messages() {
-			if reply, ok := k.take(ctx, m.Parts); ok {
+			if reply, ok := k.handle(ctx, m.Parts); ok {
 				_ = sock.Send(m.Peer, nil, reply)
 			}
 		}
@@ -64,9 +64,9 @@ func listen(t *testing.T, instance string, worker int64, port int, replies map[s
 	return k
 }
 
-// take records a command and returns its answer, after the scripted delay.
-func (k *rank) take(ctx context.Context, parts [][]byte) ([]byte, bool) {
-	h := heard{instance: k.instance, worker: k.worker, at: time.Now()}
+// handle records a command and returns its answer, after the scripted delay.
+func (k *rank) handle(ctx context.Context, parts [][]byte) ([]byte, bool) {
+	h := receivedCommand{instance: k.instance, worker: k.worker, at: time.Now()}
 	var err error
 	if len(parts) != 2 || len(parts[0]) != 0 {
 		h.message = fmt.Sprintf("%d frames where a REQ socket sends two", len(parts))
@@ -82,36 +82,36 @@ func (k *rank) take(ctx context.Context, parts [][]byte) ([]byte, bool) {
 	if !ok {
 		script, ok = k.replies["*"]
 	}
-	k.heard = append(k.heard, h)
-	n := len(k.heard) - 1
+	k.received = append(k.received, h)
+	n := len(k.received) - 1
 	k.mu.Unlock()
 	if !ok || script.silent || !backoff.Sleep(ctx, script.delay) {
 		return nil, false
 	}
 	k.mu.Lock()
-	k.heard[n].answered = time.Now()
+	k.received[n].replied = time.Now()
 	k.mu.Unlock()
 	return script.frame, true
 }
 
-// answer replaces all scripts by one.
-func (k *rank) answer(s scripted) {
+// setReply replaces all scripts by one.
+func (k *rank) setReply(s scriptedReply) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.replies = map[string]scripted{"*": s}
+	k.replies = map[string]scriptedReply{"*": s}
 }
 
 // since returns the commands after the first n.
-func (k *rank) since(n int) []heard {
+func (k *rank) since(n int) []receivedCommand {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return append([]heard(nil), k.heard[n:]...)
+	return append([]receivedCommand(nil), k.received[n:]...)
 }
 
 func (k *rank) count() int {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return len(k.heard)
+	return len(k.received)
 }
 
 func (k *rank) String() string { return k.instance + "/" + strconv.FormatInt(k.worker, 10) }

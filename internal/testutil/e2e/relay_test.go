@@ -28,8 +28,9 @@ func (r *relayed) start() {
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	Eventually(r.t, formLimit, "start of the relay", func() error {
-		if status, answer := ask(r.t, http.MethodGet, "http://"+r.addr+"/relay/healthz", ""); status != http.StatusOK {
+	Eventually(r.t, formTimeout, "start of the relay", func() error {
+		status, answer := doRequest(r.t, http.MethodGet, "http://"+r.addr+"/relay/healthz", "")
+		if status != http.StatusOK {
 			return errors.New(answer)
 		}
 		return nil
@@ -51,7 +52,7 @@ func streamOf(t *testing.T, url, id string) (s struct {
 	Missing int  `json:"missing_batches"`
 }) {
 	t.Helper()
-	_, answer := ask(t, http.MethodGet, url+"/status", "")
+	_, answer := doRequest(t, http.MethodGet, url+"/status", "")
 	var status struct {
 		Ingest struct{ Streams map[string]json.RawMessage }
 	}
@@ -74,7 +75,7 @@ func TestRelay_LosesNothing(t *testing.T) {
 	defer func() { r.kill() }()
 	url, seq := "http://"+r.addr, 0
 	post := func() bool {
-		status, _ := ask(t, http.MethodPost, url+"/events", fmt.Sprintf(
+		status, _ := doRequest(t, http.MethodPost, url+"/events", fmt.Sprintf(
 			`{"batches":[{"instance_id":"s1","incarnation":1750000000,"seq":%d,"event_type":"store","tier":"l1",`+
 				`"backend":"dram","entries":[{"key":{"chunk_hash_hex":"%064x","model_name":"m",`+
 				`"kv_rank":16777472}}]}]}`, seq+1, seq+1))
@@ -108,7 +109,7 @@ func TestRelay_LosesNothing(t *testing.T) {
 		}
 		c.Await()
 	}
-	Eventually(t, formLimit, "delivery", func() error {
+	Eventually(t, formTimeout, "delivery", func() error {
 		if s := streamOf(t, c.Leader().URL(""), "s1"); s.Last != seq || s.Gap || s.Missing != 0 {
 			return fmt.Errorf("%+v, want everything up to %d", s, seq)
 		}
@@ -144,8 +145,8 @@ func TestCoordinator_WarmStart(t *testing.T) {
 	leader.Restart()
 	c.Await()
 	for _, r := range c.Replicas() {
-		Eventually(t, formLimit, "warm start", func() error {
-			_, answer := ask(t, http.MethodGet, r.URL("/directory/keys"), "")
+		Eventually(t, formTimeout, "warm start", func() error {
+			_, answer := doRequest(t, http.MethodGet, r.URL("/directory/keys"), "")
 			if err := json.Unmarshal([]byte(answer), &got.Keys); err != nil || got.Keys.Total != want.Keys.Total {
 				return fmt.Errorf("%v, %.200s, want %d keys", err, answer, want.Keys.Total)
 			}
@@ -153,7 +154,7 @@ func TestCoordinator_WarmStart(t *testing.T) {
 		})
 	}
 	registerMP(t, c.Leader().URL(""), "mp-0") // without any server, another size would be taken
-	status, answer := ask(t, http.MethodPut, c.Leader().URL("/config/chunk-size"), `{"chunk_size":128}`)
+	status, answer := doRequest(t, http.MethodPut, c.Leader().URL("/config/chunk-size"), `{"chunk_size":128}`)
 	if status != http.StatusConflict || !strings.Contains(answer, "256") {
 		t.Errorf("another chunk size: %d %s", status, answer)
 	}

@@ -92,7 +92,7 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 			r.launch()
 			r.AwaitReady()
 			c := newClient(t, r)
-			Eventually(t, readyLimit, "what the release answered", func() error {
+			Eventually(t, readyTimeout, "what the release answered", func() error {
 				prompt, shown, err := answersOfRelease(c)
 				if err == nil && !reflect.DeepEqual(prompt, want.Prompt) {
 					err = fmt.Errorf("the prompt is found at %v, want %v", prompt, want.Prompt)
@@ -105,8 +105,8 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 				return err
 			})
 			for path, recorded := range want.Coordinator {
-				Eventually(t, readyLimit, "GET "+path, func() error {
-					status, body := ask(t, http.MethodGet, "http://"+addr(port)+path, "")
+				Eventually(t, readyTimeout, "GET "+path, func() error {
+					status, body := doRequest(t, http.MethodGet, "http://"+addr(port)+path, "")
 					if status != http.StatusOK || !has(parse(t, body), recorded) {
 						return fmt.Errorf("got %d %s, want at least %s", status, body, asJSON(t, recorded))
 					}
@@ -117,7 +117,7 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 			registerMP(t, "http://"+addr(port), "mp")
 			r.Kill()
 			r.Restart()
-			Eventually(t, readyLimit, "the MP servers", func() error {
+			Eventually(t, readyTimeout, "the MP servers", func() error {
 				got := slices.Sorted(slices.Values(listed(t, "http://"+addr(port))))
 				if !slices.Equal(got, append([]string{"mp"}, want.Servers...)) {
 					return fmt.Errorf("%v, want mp and %v", got, want.Servers)
@@ -170,7 +170,7 @@ func answersOfRelease(c *client) (prompt map[string]int, shown any, err error) {
 	all := map[string]any{}
 	for _, path := range []string{"/instances", "/events"} {
 		var v any
-		if err := c.into(path, &v); err != nil {
+		if err := c.getJSON(path, &v); err != nil {
 			return nil, nil, err
 		}
 		all[path] = lasting(v)

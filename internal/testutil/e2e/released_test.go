@@ -232,7 +232,7 @@ func hitOnce(t *testing.T, r *Replica) {
 	prompt := make([]int64, 256)
 	w.Store(prompt)
 	c := newClient(t, r)
-	Eventually(t, readyLimit, "a hit", func() error {
+	Eventually(t, readyTimeout, "a hit", func() error {
 		hits, err := c.lookup(prompt)
 		if err == nil && hits["e"] != len(prompt) {
 			err = fmt.Errorf("found %v", hits)

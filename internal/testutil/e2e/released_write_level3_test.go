@@ -28,7 +28,7 @@ const taggedServer = "mp-tagged"
 // run runs a client command of the release until it succeeds.
 func (w *level3Writer) run(args ...string) {
 	w.t.Helper()
-	Eventually(w.t, readyLimit, "kvctrld "+strings.Join(args, " "), func() error {
+	Eventually(w.t, readyTimeout, "kvctrld "+strings.Join(args, " "), func() error {
 		out, err := exec.Command(w.binary, append(args, "--addr", w.url)...).CombinedOutput()
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, out)
@@ -40,7 +40,7 @@ func (w *level3Writer) run(args ...string) {
 // post sends a request that must succeed, and returns the response body.
 func (w *level3Writer) post(path string, body any) string {
 	w.t.Helper()
-	status, response := ask(w.t, http.MethodPost, w.url+path, asJSON(w.t, body))
+	status, response := doRequest(w.t, http.MethodPost, w.url+path, asJSON(w.t, body))
 	if status != http.StatusOK {
 		w.t.Fatalf("POST %s: got %d %s, want 200", path, status, response)
 	}
@@ -143,7 +143,7 @@ func (w *level3Writer) responses() map[string]any {
 	all := map[string]any{}
 	for _, path := range []string{"/quota", "/quota/config", "/cache/pins?cache_salt=tenant-0",
 		"/directory/keys?instance_id=" + taggedServer + "&limit=20"} {
-		status, body := ask(w.t, http.MethodGet, w.url+path, "")
+		status, body := doRequest(w.t, http.MethodGet, w.url+path, "")
 		if status != http.StatusOK {
 			w.t.Fatalf("GET %s: got %d %s, want 200", path, status, body)
 		}

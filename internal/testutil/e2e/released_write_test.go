@@ -55,7 +55,7 @@ func TestReleased_WriteData(t *testing.T) {
 			rare.begin()
 			fleets = append(fleets, simulate(t, binary, c))
 			at := newClient(t, c.replicas[0])
-			Eventually(t, readyLimit, "the prompt", func() error {
+			Eventually(t, readyTimeout, "the prompt", func() error {
 				hits, err := at.lookup(releasedPrompt)
 				if err == nil && len(hits) == 0 {
 					err = errors.New("not found")
@@ -81,7 +81,7 @@ func TestReleased_WriteData(t *testing.T) {
 				level3.beforeSnapshot()
 			}
 			for _, r := range c.replicas {
-				c.must(r, http.StatusOK, "/admin/snapshot", nil)
+				c.mustPost(r, http.StatusOK, "/admin/snapshot", nil)
 			}
 			if level4 != nil {
 				level4.afterSnapshot()
@@ -151,7 +151,7 @@ func simulateMP(t *testing.T, binary string, c *Cluster) (*exec.Cmd, string) {
 	for _, args := range [][]string{
 		{"quota", "tenant", "1"}, {"quota", "_default", "2"}, {"pin", "--tokens", "0..1023"},
 	} {
-		Eventually(t, readyLimit, args[0], func() error {
+		Eventually(t, readyTimeout, args[0], func() error {
 			out, err := exec.Command(binary, append(args, "--addr", url)...).CombinedOutput()
 			if err != nil {
 				err = fmt.Errorf("%w: %s", err, out)
@@ -178,7 +178,7 @@ func simulate(t *testing.T, binary string, c *Cluster) *exec.Cmd {
 func start(t *testing.T, binary string, args ...string) *exec.Cmd {
 	t.Helper()
 	cmd := exec.Command(binary, args...)
-	cmd.Env, cmd.SysProcAttr = plainEnvironment(), attributes()
+	cmd.Env, cmd.SysProcAttr = cleanEnv(), sysProcAttr()
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -191,12 +191,12 @@ func (c *Cluster) everyCommand() {
 	c.t.Helper()
 	at := c.replicas[1]
 	first := releasedPrompt[:256]
-	c.must(at, http.StatusOK, "/pin",
+	c.mustPost(at, http.StatusOK, "/pin",
 		map[string]any{"event_id": "pin-1", "instance_id": "sim-0", "location": "LocalCPUBackend", "tokens": first})
-	c.must(at, http.StatusOK, "/move",
+	c.mustPost(at, http.StatusOK, "/move",
 		map[string]any{"event_id": "move-1", "old_position": []string{"sim-0", "LocalCPUBackend"},
 			"new_position": []string{"sim-1", "LocalCPUBackend"}, "tokens": first})
-	c.must(at, http.StatusOK, "/clear",
+	c.mustPost(at, http.StatusOK, "/clear",
 		map[string]any{"event_id": "clear-1", "instance_id": "sim-2", "location": "LocalCPUBackend"})
 }
 
@@ -233,7 +233,7 @@ func newRareWorker(t *testing.T, c *Cluster) *rareWorker {
 
 func (w *rareWorker) request(d *dealer, m lmcache.Message) {
 	w.t.Helper()
-	if _, err := d.ask(lmcache.Append(nil, m), 10*time.Second); err != nil {
+	if _, err := d.request(lmcache.Append(nil, m), 10*time.Second); err != nil {
 		w.t.Fatalf("%s: %v", m.Type(), err)
 	}
 }
@@ -260,7 +260,7 @@ func (w *rareWorker) push(at int, messages ...lmcache.Message) {
 			w.t.Fatal(err)
 		}
 	}
-	Eventually(w.t, readyLimit, "messages read", func() error {
+	Eventually(w.t, readyTimeout, "messages read", func() error {
 		if n := count() - before; n < float64(len(messages)) {
 			return fmt.Errorf("%v of %d", n, len(messages))
 		}
@@ -348,14 +348,14 @@ func (w *rareWorker) leavesOpen() {
 		}
 	})
 	mover.Store(releasedPrompt)
-	Eventually(w.t, readyLimit, "the mover's prompt", func() error {
+	Eventually(w.t, readyTimeout, "the mover's prompt", func() error {
 		hits, err := newClient(w.t, at).lookup(releasedPrompt)
 		if err == nil && hits["mover"] == 0 {
 			err = fmt.Errorf("found at %v", hits)
 		}
 		return err
 	})
-	w.c.must(w.c.replicas[1], http.StatusOK, "/move",
+	w.c.mustPost(w.c.replicas[1], http.StatusOK, "/move",
 		map[string]any{"event_id": "move-2", "old_position": []string{"mover", rareLocation},
 			"new_position": []string{"rare", rareLocation}, "tokens": releasedPrompt[:256]})
 }

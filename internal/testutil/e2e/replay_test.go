@@ -20,8 +20,8 @@ import (
 )
 
 const (
-	answerLimit = time.Minute      // beyond it a request hangs, also on a busy machine
-	settleLimit = 30 * time.Second // for the effect of an earlier message on PULL
+	requestTimeout = time.Minute      // beyond it a request hangs, also on a busy machine
+	settleTimeout  = 30 * time.Second // for the effect of an earlier message on PULL
 )
 
 // scenarioOptions are the differences of a scenario's replica from the default one.
@@ -53,10 +53,10 @@ var commandPorts = map[string][]fleetWorker{
 	},
 }
 
-func scriptedWorker(instance string, offset int, answer string) fleetWorker {
+func scriptedWorker(instance string, offset int, reply string) fleetWorker {
 	w := fleetWorker{Instance: instance, Offset: offset, Listen: true}
-	if err := json.Unmarshal([]byte(`{"*":{"msg":`+answer+`}}`), &w.Replies); err != nil {
-		panic(fmt.Sprintf("bug: answer %q: %v", answer, err))
+	if err := json.Unmarshal([]byte(`{"*":{"msg":`+reply+`}}`), &w.Replies); err != nil {
+		panic(fmt.Sprintf("bug: answer %q: %v", reply, err))
 	}
 	return w
 }
@@ -73,28 +73,28 @@ type replay struct {
 	ranks  map[int]*rank // by port offset
 	client *http.Client
 
-	replySide, beatSide *dealer
-	push                *zmq.Socket
+	replyDealer, heartbeatDealer *dealer
+	push                         *zmq.Socket
 
 	// What the harness has sent, and how much of it is not in the recording.
-	pushed, extraPushed int
-	asked, extraAsked   int
+	pushed, extraPushed       int
+	requested, extraRequested int
 
 	peersMu sync.Mutex
 	peers   map[string]string // addresses of P2P ports, by the recorded ones
 
 	nextSeq    map[string]int64 // of the probes, by instance
-	background map[string]chan backgroundAnswer
+	background map[string]chan asyncResponse
 	once       map[string]bool
 }
 
-type backgroundAnswer struct {
-	answer answer
-	err    error
+type asyncResponse struct {
+	response response
+	err      error
 }
 
 // rules are the tables with the expectations.
-type rules struct{ better, exceptions *ruleBook }
+type rules struct{ corrections, exceptions *ruleSet }
 
 func newReplay(t *testing.T, zctx *zmq.Context, scenario string, rows []*row, rl rules, tl *tally) *replay {
 	o := optionsOf[scenario]
@@ -102,18 +102,18 @@ func newReplay(t *testing.T, zctx *zmq.Context, scenario string, rows []*row, rl
 		peers: map[string]string{},
 		client: &http.Client{Transport: &http.Transport{DisableKeepAlives: true, DisableCompression: true},
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }},
-		nextSeq: map[string]int64{"inst-a": 1, "fine-e": 3, "quiet": 2}, background: map[string]chan backgroundAnswer{},
+		nextSeq: map[string]int64{"inst-a": 1, "fine-e": 3, "quiet": 2}, background: map[string]chan asyncResponse{},
 		once: map[string]bool{}}
 	r.replica = Start(t, Options{Args: o.args, NoHeartbeat: o.noHeartbeat})
-	r.replySide = &dealer{zctx: zctx, addr: r.replica.ReplyAddr()}
-	r.beatSide = &dealer{zctx: zctx, addr: r.replica.HeartbeatAddr()}
+	r.replyDealer = &dealer{zctx: zctx, addr: r.replica.ReplyAddr()}
+	r.heartbeatDealer = &dealer{zctx: zctx, addr: r.replica.HeartbeatAddr()}
 	push, err := connect(zctx, zmq.PUSH, r.replica.PullAddr())
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.push = push
 	t.Cleanup(func() {
-		if err := errors.Join(r.push.Close(), r.replySide.close(), r.beatSide.close()); err != nil {
+		if err := errors.Join(r.push.Close(), r.replyDealer.close(), r.heartbeatDealer.close()); err != nil {
 			t.Error(err)
 		}
 	})
@@ -142,18 +142,18 @@ func (r *replay) run(row *row) []string {
 	if err != nil {
 		return []string{err.Error()}
 	}
-	better, err := r.rules.better.find(row.Name)
+	correction, err := r.rules.corrections.find(row.Name)
 	if err != nil {
 		return []string{err.Error()}
 	}
 	var want *expectation
 	switch {
 	case row.Verdict == "defect":
-		if better == nil {
+		if correction == nil {
 			return []string{"no expectation for this defect"}
 		}
-		want = &better.want
-	case better != nil:
+		want = &correction.want
+	case correction != nil:
 		return []string{"bug: a better answer is expected where the recording is no defect"}
 	}
 	if exception != nil {
@@ -163,7 +163,7 @@ func (r *replay) run(row *row) []string {
 		want = &exception.want
 		r.tally.exception(row, exception.reason)
 	}
-	if hook := before[row.Name]; hook != nil {
+	if hook := beforeRow[row.Name]; hook != nil {
 		hook(r)
 	}
 	switch {
@@ -176,7 +176,7 @@ func (r *replay) run(row *row) []string {
 	case row.zmq.Socket == nil:
 		return []string{"bug: no socket and nothing observed"}
 	case *row.zmq.Socket == "PUSH/PULL":
-		if want != nil && !want.taken {
+		if want != nil && !want.consumed {
 			return []string{"bug: an expectation for PULL other than taken"}
 		}
 		return r.runPush(row)
@@ -185,63 +185,63 @@ func (r *replay) run(row *row) []string {
 	}
 }
 
-// settle repeats a request until nothing is wrong, if the request changes nothing and an
+// retryUntilSettled repeats a request until nothing is wrong, if the request changes nothing and an
 // earlier message may not have taken effect yet.
-func (r *replay) settle(again bool, try func() []string) []string {
-	var faults []string
+func (r *replay) retryUntilSettled(again bool, try func() []string) []string {
+	var diffs []string
 	if !again || r.pushed == 0 {
 		return try()
 	}
-	_ = Poll(settleLimit, func() error { // the faults of the last try tell
-		if faults = try(); len(faults) > 0 {
-			return errors.New(faults[0])
+	_ = Poll(settleTimeout, func() error { // the faults of the last try tell
+		if diffs = try(); len(diffs) > 0 {
+			return errors.New(diffs[0])
 		}
 		return nil
 	})
-	return faults
+	return diffs
 }
 
 var readOnly = regexp.MustCompile(`^(GET|HEAD) |^POST /(lookup|query_instance|query_worker_info)\b`)
 
 func (r *replay) runREST(row *row, want *expectation) []string {
 	req := row.rest.Request
-	return r.settle(readOnly.MatchString(req.Method+" "+req.Path), func() []string {
+	return r.retryUntilSettled(readOnly.MatchString(req.Method+" "+req.Path), func() []string {
 		marks := r.marks()
 		a, err := r.rest(context.Background(), row)
 		if err != nil {
 			return []string{"no answer: " + err.Error()}
 		}
-		return append(headersOfEveryAnswer(a), r.judge(row, want, a, r.received(marks))...)
+		return append(checkCommonHeaders(a), r.check(row, want, a, r.received(marks))...)
 	})
 }
 
-func (r *replay) judge(row *row, want *expectation, a answer, got []heard) []string {
+func (r *replay) check(row *row, want *expectation, a response, got []receivedCommand) []string {
 	if want != nil {
-		return r.meets(*want, row, a, got)
+		return r.checkExpectation(*want, row, a, got)
 	}
 	recorded := r.relocate(row.rest.recorded(r.t))
 	switch row.Verdict {
 	case "shape":
-		return append(sameShape(row.rest, recorded, a), sameReceived(r.commandsOf(row), got)...)
+		return append(diffShape(row.rest, recorded, a), diffReceived(r.commandsOf(row), got)...)
 	case "optional":
 		if a.status >= 500 && a.status != http.StatusNotImplemented {
 			return []string{fmt.Sprintf("status %d: %s", a.status, shorten(string(a.raw), 400))}
 		}
-		if d := sameAnswer(row.rest, recorded, a, false); len(d) > 0 {
+		if d := diffResponse(row.rest, recorded, a, false); len(d) > 0 {
 			r.tally.note(row, d[0])
 		}
 		return nil
 	case "contract", "superset":
-		var faults []string
+		var diffs []string
 		if o, ok := recorded.(object); ok && len(o) == 1 && o[0].key == "families" {
 			return familyNames(recorded, string(a.raw))
 		}
-		faults = append(faults, sameAnswer(row.rest, recorded, a, row.Verdict == "superset")...)
+		diffs = append(diffs, diffResponse(row.rest, recorded, a, row.Verdict == "superset")...)
 		if isMetrics(recorded) {
-			faults = append(faults, sameMetrics(recorded, string(a.raw), r.gauges(recorded, row.Verdict, nil))...)
+			diffs = append(diffs, diffMetrics(recorded, string(a.raw), r.gauges(recorded, row.Verdict, nil))...)
 		}
-		faults = append(faults, sameReceived(r.commandsOf(row), got)...)
-		return append(faults, sameEventID(a, got)...)
+		diffs = append(diffs, diffReceived(r.commandsOf(row), got)...)
+		return append(diffs, diffEventID(a, got)...)
 	}
 	return []string{"bug: verdict " + row.Verdict}
 }
@@ -256,10 +256,10 @@ func (r *replay) gauges(recorded any, verdict string, rule map[string]float64) m
 	}
 	out := map[string]float64{
 		"pull_socket_message_count":  fs["pull_socket_message_count"].value + float64(r.extraPushed),
-		"reply_socket_message_count": fs["reply_socket_message_count"].value + float64(r.extraAsked),
+		"reply_socket_message_count": fs["reply_socket_message_count"].value + float64(r.extraRequested),
 	}
 	if verdict == "defect" {
-		out["pull_socket_message_count"], out["reply_socket_message_count"] = float64(r.pushed), float64(r.asked)
+		out["pull_socket_message_count"], out["reply_socket_message_count"] = float64(r.pushed), float64(r.requested)
 	}
 	for name, v := range rule {
 		out[name] = v
@@ -268,7 +268,7 @@ func (r *replay) gauges(recorded any, verdict string, rule map[string]float64) m
 }
 
 // rest sends a row's request.
-func (r *replay) rest(ctx context.Context, row *row) (answer, error) {
+func (r *replay) rest(ctx context.Context, row *row) (response, error) {
 	var body io.Reader
 	if row.rest.Request.Body != nil || row.rest.Request.BodyHex != "" {
 		body = bytes.NewReader(row.rest.body(r.t))
@@ -277,24 +277,24 @@ func (r *replay) rest(ctx context.Context, row *row) (answer, error) {
 }
 
 func (r *replay) send(ctx context.Context, method, path string, headers map[string]string,
-	body io.Reader) (answer, error) {
-	ctx, cancel := context.WithTimeout(ctx, answerLimit)
+	body io.Reader) (response, error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, method, r.replica.URL(path), body)
 	if err != nil {
-		return answer{}, err
+		return response{}, err
 	}
 	for k, v := range headers {
 		req.Header.Set(k, v)
 	}
 	resp, err := r.client.Do(req)
 	if err != nil {
-		return answer{}, err
+		return response{}, err
 	}
 	defer resp.Body.Close()
-	a := answer{status: resp.StatusCode, header: resp.Header}
+	a := response{status: resp.StatusCode, header: resp.Header}
 	if a.raw, err = io.ReadAll(resp.Body); err != nil {
-		return answer{}, err
+		return response{}, err
 	}
 	if v, err := parseJSON(a.raw); err == nil {
 		a.body, a.json = v, true
@@ -302,12 +302,12 @@ func (r *replay) send(ctx context.Context, method, path string, headers map[stri
 	return a, nil
 }
 
-func (r *replay) post(path, body string) (answer, error) {
+func (r *replay) post(path, body string) (response, error) {
 	return r.send(context.Background(), http.MethodPost, path, map[string]string{"Content-Type": "application/json"},
 		strings.NewReader(body))
 }
 
-func (r *replay) get(path string) (answer, error) {
+func (r *replay) get(path string) (response, error) {
 	return r.send(context.Background(), http.MethodGet, path, nil, nil)
 }
 
@@ -329,8 +329,8 @@ func (r *replay) runPush(row *row) []string {
 		return r.pushFrames(frames)
 	}
 	for _, f := range frames {
-		if faults := r.pushFrames([][]byte{f}); faults != nil {
-			return faults
+		if diffs := r.pushFrames([][]byte{f}); diffs != nil {
+			return diffs
 		}
 	}
 	return nil
@@ -341,7 +341,7 @@ func (r *replay) pushFrames(parts [][]byte) []string {
 		return []string{err.Error()}
 	}
 	r.pushed += len(parts)
-	return r.allRead()
+	return r.awaitApplied()
 }
 
 // pushExtra sends a message that the recording does not have.
@@ -354,15 +354,15 @@ func (r *replay) pushExtra(message string) []string {
 	return r.pushFrames([][]byte{frame})
 }
 
-// allRead waits until PULL has read everything that was sent to it and the registry has
+// awaitApplied waits until PULL has read everything that was sent to it and the registry has
 // applied it, so that later requests on another socket come after it. It uses the status of
 // a full sync, which is answered after everything in the queue.
-func (r *replay) allRead() []string {
+func (r *replay) awaitApplied() []string {
 	for _, done := range []func(map[string]family) bool{
 		func(m map[string]family) bool { return int(m["pull_socket_message_count"].value) >= r.pushed },
 		func(m map[string]family) bool { return m["pull_socket_active_requests"].value == 0 },
 	} {
-		err := Poll(settleLimit, func() error {
+		err := Poll(settleTimeout, func() error {
 			a, err := r.get("/metrics")
 			if err != nil {
 				return err
@@ -382,7 +382,8 @@ func (r *replay) allRead() []string {
 			return []string{err.Error()}
 		}
 	}
-	_, err := r.askExtra("DEALER/ROUTER", `{"type":"FullSyncStatusMsg","instance_id":"-","worker_id":0,"sync_id":"-"}`)
+	_, err := r.requestExtra("DEALER/ROUTER",
+		`{"type":"FullSyncStatusMsg","instance_id":"-","worker_id":0,"sync_id":"-"}`)
 	if err != nil {
 		return []string{err.Error()}
 	}
@@ -398,12 +399,12 @@ func (r *replay) runDealer(row *row, want *expectation) []string {
 	}
 	o, _ := request.(object)
 	first := true
-	return r.settle(o.text("type") == "BatchedP2PLookupMsg", func() []string {
+	return r.retryUntilSettled(o.text("type") == "BatchedP2PLookupMsg", func() []string {
 		if !first {
-			r.extraAsked++
+			r.extraRequested++
 		}
 		first = false
-		got, err := r.ask(*row.zmq.Socket, frame)
+		got, err := r.request(*row.zmq.Socket, frame)
 		if err != nil {
 			return []string{err.Error()}
 		}
@@ -411,7 +412,7 @@ func (r *replay) runDealer(row *row, want *expectation) []string {
 		switch {
 		case want != nil && want.reply != "":
 			return differences(r.relocate(mustJSON(want.reply)), got, false)
-		case want != nil && !want.like:
+		case want != nil && !want.asRecorded:
 			return []string{"bug: an expectation without a reply"}
 		case row.Verdict == "optional":
 			if d := differences(recorded, got, false); len(d) > 0 {
@@ -419,31 +420,31 @@ func (r *replay) runDealer(row *row, want *expectation) []string {
 			}
 			return nil
 		}
-		return sameReply(row.Verdict, recorded, got)
+		return diffReply(row.Verdict, recorded, got)
 	})
 }
 
-func (r *replay) ask(socket string, frame []byte) (any, error) {
-	d := r.replySide
+func (r *replay) request(socket string, frame []byte) (any, error) {
+	d := r.replyDealer
 	if strings.HasPrefix(socket, "heartbeat") {
-		d = r.beatSide
+		d = r.heartbeatDealer
 	}
-	r.asked++
-	reply, err := d.ask(frame, settleLimit)
+	r.requested++
+	reply, err := d.request(frame, settleTimeout)
 	if err != nil {
 		return nil, err
 	}
 	return unpack(reply)
 }
 
-// askExtra sends a request that is not in the recording.
-func (r *replay) askExtra(socket, message string) (any, error) {
+// requestExtra sends a request that is not in the recording.
+func (r *replay) requestExtra(socket, message string) (any, error) {
 	frame, err := pack(r.relocate(mustJSON(message)))
 	if err != nil {
 		return nil, err
 	}
-	r.extraAsked++
-	return r.ask(socket, frame)
+	r.extraRequested++
+	return r.request(socket, frame)
 }
 
 func (r *replay) relocate(v any) any {
@@ -493,8 +494,8 @@ func (r *replay) marks() map[int]int {
 	return out
 }
 
-func (r *replay) received(marks map[int]int) []heard {
-	var out []heard
+func (r *replay) received(marks map[int]int) []receivedCommand {
+	var out []receivedCommand
 	for offset, k := range r.ranks {
 		out = append(out, k.since(marks[offset])...)
 	}

@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	readyLimit = 2 * time.Minute // generous, for the race detector on a busy machine
-	endLimit   = time.Minute
+	readyTimeout = 2 * time.Minute // generous, for the race detector on a busy machine
+	exitTimeout  = time.Minute
 )
 
 // Options are the differences from a default replica.
@@ -43,7 +43,7 @@ type Ports struct {
 
 // Replica is a running (or ended) kvctrld serve or coordinator.
 //
-// Concurrency: one goroutine, except for URL, the Addr methods, Log, Life and Starts.
+// Concurrency: one goroutine, except for URL, the Addr methods, Log, Epoch and Starts.
 type Replica struct {
 	Host    string
 	Ports   Ports
@@ -54,7 +54,7 @@ type Replica struct {
 	logPath string
 	client  *http.Client
 	proc    *process
-	life    atomic.Uint64 // odd while it is expected to answer; see Life
+	epoch   atomic.Uint64 // odd while it is expected to answer; see Epoch
 	starts  atomic.Int64
 }
 
@@ -76,7 +76,7 @@ func Start(t testing.TB, o Options) *Replica {
 		if !r.portTaken() {
 			t.Fatal(err)
 		}
-		r.takePorts()
+		r.allocatePorts()
 		r.launch()
 	}
 	if err := r.awaitReady(); err != nil {
@@ -101,7 +101,7 @@ func newReplica(t testing.TB, o Options) *Replica {
 		r.opts.Binary = Binary(t)
 	}
 	if r.Ports == (Ports{}) {
-		r.takePorts()
+		r.allocatePorts()
 	}
 	t.Cleanup(func() {
 		r.Kill()
@@ -116,10 +116,10 @@ func newReplica(t testing.TB, o Options) *Replica {
 // portTaken reports whether the replica has ended because another process has one of its
 // ports.
 func (r *Replica) portTaken() bool {
-	return r.proc.ended() && strings.Contains(strings.ToLower(r.Log()), "address already in use")
+	return r.proc.exited() && strings.Contains(strings.ToLower(r.Log()), "address already in use")
 }
 
-func (r *Replica) takePorts() {
+func (r *Replica) allocatePorts() {
 	r.t.Helper()
 	base := FreePorts(r.t, 5)
 	r.Ports = Ports{REST: base, Pull: base + 1, Reply: base + 2, Heartbeat: base + 3, Peer: base + 4}
@@ -146,7 +146,7 @@ func (r *Replica) CommandLine() []string {
 
 func (r *Replica) launch() {
 	r.t.Helper()
-	p, err := launch(r.opts.Binary, r.CommandLine(), append(plainEnvironment(), r.opts.Env...), r.logPath,
+	p, err := launch(r.opts.Binary, r.CommandLine(), append(cleanEnv(), r.opts.Env...), r.logPath,
 		r.opts.namespace)
 	if err != nil {
 		r.t.Fatal(err)
@@ -155,8 +155,8 @@ func (r *Replica) launch() {
 	r.starts.Add(1)
 }
 
-// plainEnvironment returns the test's environment without any settings of a controller.
-func plainEnvironment() []string {
+// cleanEnv returns the test's environment without any settings of a controller.
+func cleanEnv() []string {
 	var env []string
 	for _, kv := range os.Environ() {
 		if !strings.HasPrefix(kv, "KVCTRL_") && !strings.HasPrefix(kv, "LMCACHE_") &&
@@ -175,13 +175,13 @@ func (r *Replica) AwaitReady() {
 	}
 }
 
-var errEnded = errors.New("the replica has ended")
+var errExited = errors.New("the replica has ended")
 
 func (r *Replica) awaitReady() error {
-	var ended error
-	err := Poll(readyLimit, func() error {
-		if r.proc.ended() {
-			ended = fmt.Errorf("%w: %v", errEnded, r.proc.err)
+	var exited error
+	err := Poll(readyTimeout, func() error {
+		if r.proc.exited() {
+			exited = fmt.Errorf("%w: %v", errExited, r.proc.err)
 			return nil
 		}
 		resp, err := r.client.Get(r.URL("/readyz"))
@@ -198,19 +198,19 @@ func (r *Replica) awaitReady() error {
 		}
 		return nil
 	})
-	if err = errors.Join(ended, err); err != nil {
+	if err = errors.Join(exited, err); err != nil {
 		return fmt.Errorf("replica on %s is not ready: %w", r.address(r.Ports.REST), err)
 	}
 	r.setLive(true)
 	return nil
 }
 
-// Life reports whether the replica is expected to answer now: it was ready, and nobody has
-// killed, stopped or paused it since. A request must be answered if Life returns the same
+// Epoch reports whether the replica is expected to answer now: it was ready, and nobody has
+// killed, stopped or paused it since. A request must be answered if Epoch returns the same
 // life before and after it.
-func (r *Replica) Life() (life uint64, live bool) {
-	life = r.life.Load()
-	return life, life%2 == 1
+func (r *Replica) Epoch() (epoch uint64, live bool) {
+	epoch = r.epoch.Load()
+	return epoch, epoch%2 == 1
 }
 
 // Starts returns how many processes the replica has had.
@@ -220,8 +220,8 @@ func (r *Replica) Starts() int { return int(r.starts.Load()) }
 func (r *Replica) ExpectDown() { r.setLive(false) }
 
 func (r *Replica) setLive(live bool) {
-	if _, is := r.Life(); is != live {
-		r.life.Add(1)
+	if _, is := r.Epoch(); is != live {
+		r.epoch.Add(1)
 	}
 }
 
@@ -248,7 +248,7 @@ func (r *Replica) Use(binary string) { r.opts.Binary = binary }
 func (r *Replica) Pid() int { return r.proc.cmd.Process.Pid }
 
 // Running reports whether the process is still running.
-func (r *Replica) Running() bool { return r.proc != nil && !r.proc.ended() }
+func (r *Replica) Running() bool { return r.proc != nil && !r.proc.exited() }
 
 // Done is closed when the process of the last start has ended.
 func (r *Replica) Done() <-chan struct{} { return r.proc.done }
@@ -280,7 +280,7 @@ func (r *Replica) Pause() {
 	r.t.Helper()
 	r.setLive(false)
 	r.Signal(syscall.SIGSTOP)
-	if err := r.proc.awaitStopped(endLimit); err != nil {
+	if err := r.proc.awaitStopped(exitTimeout); err != nil {
 		r.t.Fatal(err)
 	}
 }
@@ -296,19 +296,19 @@ func (r *Replica) Terminate() int {
 	r.t.Helper()
 	r.setLive(false)
 	r.Signal(syscall.SIGTERM)
-	return r.AwaitEnd()
+	return r.AwaitExit()
 }
 
-// AwaitEnd waits for the process to end by itself and returns its exit code, or -1 if a
+// AwaitExit waits for the process to end by itself and returns its exit code, or -1 if a
 // signal ended it.
-func (r *Replica) AwaitEnd() int {
+func (r *Replica) AwaitExit() int {
 	r.t.Helper()
 	select {
 	case <-r.proc.done:
-	case <-time.After(endLimit):
-		r.t.Fatalf("replica on %s has not ended within %s", r.address(r.Ports.REST), endLimit)
+	case <-time.After(exitTimeout):
+		r.t.Fatalf("replica on %s has not ended within %s", r.address(r.Ports.REST), exitTimeout)
 	}
-	return r.proc.code()
+	return r.proc.exitCode()
 }
 
 // Restart starts the binary again with the same data directory and ports, and returns when
@@ -341,9 +341,9 @@ func (r *Replica) Log() string {
 	return string(b)
 }
 
-func tail(s string, most int) string {
-	if len(s) > most {
-		return "... " + s[len(s)-most:]
+func tail(s string, limit int) string {
+	if len(s) > limit {
+		return "... " + s[len(s)-limit:]
 	}
 	return s
 }

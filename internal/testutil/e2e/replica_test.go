@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// TestReplica_LifeOfAProcess checks what the helper promises to other tests.
-func TestReplica_LifeOfAProcess(t *testing.T) {
+// TestReplica_Lifecycle checks what the helper promises to other tests.
+func TestReplica_Lifecycle(t *testing.T) {
 	t.Parallel()
 	r := Start(t, Options{})
 	pid := r.Pid()
@@ -15,8 +15,8 @@ func TestReplica_LifeOfAProcess(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.Kill()
-	if r.Running() || r.AwaitEnd() != -1 {
-		t.Fatalf("after Kill: running %v, exit code %d, want false and -1", r.Running(), r.AwaitEnd())
+	if r.Running() || r.AwaitExit() != -1 {
+		t.Fatalf("after Kill: running %v, exit code %d, want false and -1", r.Running(), r.AwaitExit())
 	}
 	if err := get(r.URL("/healthz")); err == nil {
 		t.Fatal("a killed replica answers")

@@ -53,7 +53,7 @@ func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 			t.Parallel()
 			expect := func(r *Replica, method, path, body string, want int) string {
 				t.Helper()
-				status, response := ask(t, method, r.URL(path), body)
+				status, response := doRequest(t, method, r.URL(path), body)
 				if status != want {
 					t.Fatalf("%s %s: got %d %s, want %d", method, path, status, response, want)
 				}
@@ -81,7 +81,7 @@ func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 			}
 			expect(original, http.MethodPut, "/quota/t", `{"limit_gb":0}`, http.StatusOK)
 			backup := filepath.Join(t.TempDir(), "backup")
-			wantVerb(t, original.URL(""), 0, nil, "backup", backup)
+			wantCLI(t, original.URL(""), 0, nil, "backup", backup)
 			original.Kill()
 			for _, s := range restoredAddresses {
 				s.requests.Store(0)
@@ -90,7 +90,7 @@ func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 			restoredOptions := options(tt.clusterLevel, "100ms")
 			if !tt.replace {
 				restoredOptions.DataDir = filepath.Join(t.TempDir(), "data")
-				wantVerb(t, "", 0, nil, "restore", backup, "--data-dir", restoredOptions.DataDir)
+				wantCLI(t, "", 0, nil, "restore", backup, "--data-dir", restoredOptions.DataDir)
 			}
 			restored := Start(t, restoredOptions)
 			if tt.replace {
@@ -101,13 +101,13 @@ func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 				if err := json.Unmarshal([]byte(response), &status); err != nil {
 					t.Fatal(err)
 				}
-				wantVerb(t, restored.URL(""), 0, nil, "restore", backup, "--replace", status.ClusterID)
+				wantCLI(t, restored.URL(""), 0, nil, "restore", backup, "--replace", status.ClusterID)
 			}
 			wantListed := 2
 			if tt.clusterLevel < registry.Level4 {
 				wantListed = 0
 			}
-			Eventually(t, readyLimit, "the restored registrations are marked or removed", func() error {
+			Eventually(t, readyTimeout, "the restored registrations are marked or removed", func() error {
 				response := expect(restored, http.MethodGet, "/instances", "", http.StatusOK)
 				if strings.Count(response, `"instance_id"`) != wantListed ||
 					strings.Count(response, `"unverified":true`) != wantListed {
@@ -123,7 +123,7 @@ func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 			newAddress := startCountingMPServer(t)
 			register(restored, "moved", newAddress)
 			expect(restored, http.MethodPut, "/instances/moved/heartbeat", "", http.StatusOK)
-			Eventually(t, readyLimit, "an eviction at the new address", func() error {
+			Eventually(t, readyTimeout, "an eviction at the new address", func() error {
 				if newAddress.deletes.Load() == 0 {
 					return fmt.Errorf("got no delete on port %d", newAddress.port)
 				}

@@ -55,7 +55,7 @@ func TestSeedCurlLines(t *testing.T) {
 	const miss = `{"event_id":"Lookup<uuid>","layout_info":{}}`
 	lookup := func(want string) {
 		t.Helper()
-		Eventually(t, readyLimit, "lookup as the seed writes it", func() error {
+		Eventually(t, readyTimeout, "lookup as the seed writes it", func() error {
 			for _, a := range []any{curl(t, r, seedLookup), asked(t, r, seedLookup)} {
 				if d := differences(mustJSON(want), a, false); len(d) > 0 {
 					return errors.New(d[0])
@@ -105,7 +105,7 @@ func curl(t *testing.T, r *Replica, line string) any {
 		t.Log("no curl here: the same request without it")
 		return asked(t, r, line)
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), answerLimit)
+	ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "sh", "-c", atPort(r, line)+` -s -w '\n%{http_code}'`)
 	cmd.Env = append(cmd.Environ(), "no_proxy=localhost")
@@ -138,7 +138,7 @@ func asked(t *testing.T, r *Replica, line string) any {
 		t.Fatal(err)
 	}
 	req.Header.Set(part[3], part[4])
-	resp, err := (&http.Client{Timeout: answerLimit, Transport: &http.Transport{DisableKeepAlives: true}}).Do(req)
+	resp, err := (&http.Client{Timeout: requestTimeout, Transport: &http.Transport{DisableKeepAlives: true}}).Do(req)
 	if err != nil {
 		t.Fatal(err)
 	}

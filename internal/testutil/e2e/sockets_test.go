@@ -39,8 +39,8 @@ func connect(zctx *zmq.Context, kind zmq.Type, to string) (*zmq.Socket, error) {
 	return sock, nil
 }
 
-// ask sends a frame and waits for the answer.
-func (d *dealer) ask(frame []byte, limit time.Duration) ([]byte, error) {
+// request sends a frame and waits for the answer.
+func (d *dealer) request(frame []byte, timeout time.Duration) ([]byte, error) {
 	if d.sock == nil {
 		sock, err := connect(d.zctx, zmq.DEALER, d.addr)
 		if err != nil {
@@ -51,10 +51,10 @@ func (d *dealer) ask(frame []byte, limit time.Duration) ([]byte, error) {
 	if _, err := d.sock.SendMessage([][]byte{{}, frame}); err != nil {
 		return nil, err
 	}
-	if err := d.sock.SetRcvtimeo(limit); err != nil {
+	if err := d.sock.SetRcvtimeo(timeout); err != nil {
 		return nil, err
 	}
-	deadline := time.Now().Add(limit)
+	deadline := time.Now().Add(timeout)
 	for {
 		parts, err := d.sock.RecvMessageBytes(0)
 		if err == nil {
@@ -67,7 +67,7 @@ func (d *dealer) ask(frame []byte, limit time.Duration) ([]byte, error) {
 			return nil, err
 		}
 		if time.Now().After(deadline) {
-			return nil, errors.Join(fmt.Errorf("%w on %s within %s", errNoReply, d.addr, limit), d.close())
+			return nil, errors.Join(fmt.Errorf("%w on %s within %s", errNoReply, d.addr, timeout), d.close())
 		}
 	}
 }

@@ -32,7 +32,7 @@ func awaitProblems(t *testing.T, r *Replica, want ...string) {
 	slices.Sort(want)
 	Eventually(t, statusLimit, fmt.Sprintf("the problems %q", want), func() error {
 		time.Sleep(200 * time.Millisecond) // The checks take seconds, so faster polling only costs CPU time.
-		_, body := ask(t, http.MethodGet, r.URL("/status"), "")
+		_, body := doRequest(t, http.MethodGet, r.URL("/status"), "")
 		var status struct {
 			Problems []struct {
 				Code   string
@@ -71,8 +71,9 @@ func TestStatus_ReportsEachRoutingFaultOnAllReplicasUntilItIsFixed(t *testing.T)
 			"tier":"l1","backend":"dram","entries":[{"size_bytes":1,"token_ids":[],"token_offset":-1,
 			"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472}}]}]}`, 1)},
 	} {
-		Eventually(t, formLimit, "POST "+request[0], func() error {
-			if status, body := ask(t, http.MethodPost, first.URL(request[0]), request[1]); status != http.StatusOK {
+		Eventually(t, formTimeout, "POST "+request[0], func() error {
+			status, body := doRequest(t, http.MethodPost, first.URL(request[0]), request[1])
+			if status != http.StatusOK {
 				return fmt.Errorf("got %d %s, want 200", status, body)
 			}
 			return nil
@@ -93,7 +94,7 @@ func TestStatus_ReportsEachRoutingFaultOnAllReplicasUntilItIsFixed(t *testing.T)
 		awaitProblems(t, r, "http_port_unreachable", "no_token_ids", "server_without_pods", "router_unreachable",
 			"engine_events_unreadable")
 	}
-	code, out, _ := runVerb(t, c.urls(), "status", "--strict")
+	code, out, _ := runCLI(t, c.urls(), "status", "--strict")
 	if code != 1 || strings.Count(out, "--http-host 0.0.0.0") != 1 || !strings.Contains(out, "engine_driven") {
 		t.Errorf("got exit code %d and\n%swant 1, the closed port once, and the transfer mode", code, out)
 	}
@@ -123,7 +124,7 @@ func TestStatus_ReportsEachRoutingFaultOnAllReplicasUntilItIsFixed(t *testing.T)
 	for _, r := range c.Replicas() {
 		awaitProblems(t, r)
 	}
-	wantVerb(t, c.urls(), 0, []string{"vLLM engines: 1 of 1 connected"}, "status")
+	wantCLI(t, c.urls(), 0, []string{"vLLM engines: 1 of 1 connected"}, "status")
 }
 
 func TestStatus_ReportsThatKubernetesRefusesThePodList(t *testing.T) {
@@ -136,7 +137,7 @@ func TestStatus_ReportsThatKubernetesRefusesThePodList(t *testing.T) {
 	writeConfig(t, podMap, "kubernetes: {selector: app=vllm, namespace: llm, api_server: %q}", kubernetes.URL)
 	r := Start(t, Options{Coordinator: true, Args: []string{"--kv-events-map", podMap}})
 	awaitProblems(t, r, "pod_list_failed")
-	wantVerb(t, r.URL(""), 1, []string{"Kubernetes returned 403: pods is forbidden"}, "status", "--strict")
+	wantCLI(t, r.URL(""), 1, []string{"Kubernetes returned 403: pods is forbidden"}, "status", "--strict")
 
 	writeConfig(t, podMap, "servers: [")
 	awaitProblems(t, r, "pod_list_failed", "pod_map_invalid")
@@ -157,13 +158,13 @@ func TestStatus_ListsAFleetOfEnginesWithoutLMCache(t *testing.T) {
 		if err := engine.store(); err != nil {
 			return err
 		}
-		if _, body := ask(t, http.MethodGet, r.URL("/admin/status"), ""); !strings.Contains(body, `"blocks":1`) {
+		if _, body := doRequest(t, http.MethodGet, r.URL("/admin/status"), ""); !strings.Contains(body, `"blocks":1`) {
 			return fmt.Errorf("got %s, want one block", body)
 		}
 		return nil
 	})
-	wantVerb(t, r.URL(""), 0, []string{"vLLM engines: 1 of 1 connected for KV events, 1 block"}, "status", "--strict")
-	wantVerb(t, r.URL(""), 0, []string{"VLLM ENGINE", "engine:8000", "connected"}, "instances")
+	wantCLI(t, r.URL(""), 0, []string{"vLLM engines: 1 of 1 connected for KV events, 1 block"}, "status", "--strict")
+	wantCLI(t, r.URL(""), 0, []string{"VLLM ENGINE", "engine:8000", "connected"}, "instances")
 
 	writeConfig(t, engineFile, "pods: [")
 	awaitProblems(t, r, "engine_file_invalid")

@@ -17,40 +17,40 @@ type tally struct {
 
 var verdicts = []string{"contract", "shape", "superset", "defect", "optional"}
 
-func (y *tally) count(row *row, passed bool) {
-	y.mu.Lock()
-	defer y.mu.Unlock()
-	if y.rows == nil {
-		y.rows = map[string]map[string][2]int{}
+func (tl *tally) count(row *row, passed bool) {
+	tl.mu.Lock()
+	defer tl.mu.Unlock()
+	if tl.rows == nil {
+		tl.rows = map[string]map[string][2]int{}
 	}
-	if y.rows[row.Scenario] == nil {
-		y.rows[row.Scenario] = map[string][2]int{}
+	if tl.rows[row.Scenario] == nil {
+		tl.rows[row.Scenario] = map[string][2]int{}
 	}
-	n := y.rows[row.Scenario][row.Verdict]
+	n := tl.rows[row.Scenario][row.Verdict]
 	n[0]++
 	if passed {
 		n[1]++
 	}
-	y.rows[row.Scenario][row.Verdict] = n
+	tl.rows[row.Scenario][row.Verdict] = n
 }
 
 // exception records a row that is judged by its own expectation instead of the recording.
-func (y *tally) exception(row *row, reason string) {
-	y.mu.Lock()
-	defer y.mu.Unlock()
-	y.exceptions = append(y.exceptions, fmt.Sprintf("%s (%s): %s", row.Name, row.Verdict, reason))
+func (tl *tally) exception(row *row, reason string) {
+	tl.mu.Lock()
+	defer tl.mu.Unlock()
+	tl.exceptions = append(tl.exceptions, fmt.Sprintf("%s (%s): %s", row.Name, row.Verdict, reason))
 }
 
 // note records a difference in an answer that nobody relies on.
-func (y *tally) note(row *row, difference string) {
-	y.mu.Lock()
-	defer y.mu.Unlock()
-	y.notes = append(y.notes, fmt.Sprintf("%s: %s", row.Name, difference))
+func (tl *tally) note(row *row, difference string) {
+	tl.mu.Lock()
+	defer tl.mu.Unlock()
+	tl.notes = append(tl.notes, fmt.Sprintf("%s: %s", row.Name, difference))
 }
 
-func (y *tally) String() string {
-	y.mu.Lock()
-	defer y.mu.Unlock()
+func (tl *tally) String() string {
+	tl.mu.Lock()
+	defer tl.mu.Unlock()
 	var b strings.Builder
 	line := func(name string, of map[string][2]int) {
 		fmt.Fprintf(&b, "%-22s", name)
@@ -69,14 +69,14 @@ func (y *tally) String() string {
 	}
 	b.WriteByte('\n')
 	total := map[string][2]int{}
-	scenarios := make([]string, 0, len(y.rows))
-	for s := range y.rows {
+	scenarios := make([]string, 0, len(tl.rows))
+	for s := range tl.rows {
 		scenarios = append(scenarios, s)
 	}
 	slices.Sort(scenarios)
 	for _, s := range scenarios {
-		line(s, y.rows[s])
-		for v, n := range y.rows[s] {
+		line(s, tl.rows[s])
+		for v, n := range tl.rows[s] {
 			total[v] = [2]int{total[v][0] + n[0], total[v][1] + n[1]}
 		}
 	}
@@ -88,7 +88,7 @@ func (y *tally) String() string {
 			fmt.Fprintf(&b, "  %s\n", l)
 		}
 	}
-	section("exceptions, judged by an expectation of their own", y.exceptions)
-	section("optional answers that differ", slices.Compact(y.notes))
+	section("exceptions, judged by an expectation of their own", tl.exceptions)
+	section("optional answers that differ", slices.Compact(tl.notes))
 	return b.String()
 }

@@ -48,20 +48,20 @@ func TestRouter_ReceivesChunksThatOnlyARequestHasIdentified(t *testing.T) {
 	registerMP(t, r.URL(""), "mp")
 	post := func(path string, body any) {
 		t.Helper()
-		if status, response := ask(t, http.MethodPost, r.URL(path), asJSON(t, body)); status != http.StatusOK {
+		if status, response := doRequest(t, http.MethodPost, r.URL(path), asJSON(t, body)); status != http.StatusOK {
 			t.Fatalf("POST %s: got %d %s, want 200", path, status, response)
 		}
 	}
 
 	announced := kvevents.AppendBatch(nil, 1, []kvevents.Event{{Kind: kvevents.Stored, Hashes: []uint64{7},
 		Tokens: make([]uint32, chunkSize), BlockSize: chunkSize, Medium: "CPU"}}, kvevents.Maps)
-	Eventually(t, readyLimit, "the engine's own L1 event", func() error {
+	Eventually(t, readyTimeout, "the engine's own L1 event", func() error {
 		engine.number++
 		if _, err := engine.socket.SendMessage("", binary.BigEndian.AppendUint64(nil, engine.number),
 			announced); err != nil {
 			return err
 		}
-		if _, body := ask(t, http.MethodGet, r.URL("/admin/status"), ""); !strings.Contains(body, `"blocks":1`) {
+		if _, body := doRequest(t, http.MethodGet, r.URL("/admin/status"), ""); !strings.Contains(body, `"blocks":1`) {
 			return fmt.Errorf("got %s, want one block", body)
 		}
 		return nil
@@ -84,7 +84,7 @@ func TestRouter_ReceivesChunksThatOnlyARequestHasIdentified(t *testing.T) {
 		post("/events", map[string]any{"batches": []map[string]any{{"instance_id": "mp", "incarnation": 1,
 			"seq": n + 1, "event_type": "store", "tier": "l1", "backend": "dram", "entries": entries}}})
 
-		Eventually(t, readyLimit, "the prompt of POST "+path+" at the router", func() error {
+		Eventually(t, readyTimeout, "the prompt of POST "+path+" at the router", func() error {
 			post(path, map[string]any{"model_name": "m", "world_size": 1, "token_ids": prompt})
 			for {
 				frames, err := router.RecvMessageBytes(0)

@@ -118,7 +118,7 @@ func startUpgrade(t *testing.T, binary string) *upgrade {
 	}
 	u.fleet, err = simserver.NewFleet(simserver.FleetOptions{Servers: 3, Server: simserver.Options{
 		Coordinators: u.urls, MemoryOnly: true, ChunkSize: upgradeChunkSize, ChunkBytes: upgradeChunkBytes,
-		Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyLimit, PeerDiscovery: -1,
+		Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyTimeout, PeerDiscovery: -1,
 	}})
 	if err == nil {
 		err = u.fleet.Start(t.Context())
@@ -138,7 +138,7 @@ func startUpgrade(t *testing.T, binary string) *upgrade {
 		u.fleet.Server(0).Store(upgradePrompt(n))
 	}
 	u.awaitIndexed(drainBacklog - 1)
-	Eventually(t, readyLimit, "the start of the drain", func() error {
+	Eventually(t, readyTimeout, "the start of the drain", func() error {
 		limit := map[string]any{"max_bytes_per_second": upgradePromptChunks * upgradeChunkBytes}
 		return u.call(c.Leader().URL(""), http.MethodPost, "/instances/"+drainedServer+"/drain", limit, nil)
 	})
@@ -173,7 +173,7 @@ func (u *upgrade) call(base, method, path string, request, response any) error {
 			return err
 		}
 	}
-	status, text := ask(u.t, method, base+path, string(body))
+	status, text := doRequest(u.t, method, base+path, string(body))
 	if status < 200 || status > 299 {
 		return fmt.Errorf("%s %s: %d %.500s", method, path, status, text)
 	}
@@ -253,7 +253,7 @@ func (u *upgrade) restartAll(binary string, level int) {
 // first, so the next binary reads both a snapshot and log entries of the previous one.
 func (u *upgrade) restart(r *Replica, binary string, level int) {
 	u.t.Helper()
-	u.cluster.must(r, http.StatusOK, "/admin/snapshot", nil)
+	u.cluster.mustPost(r, http.StatusOK, "/admin/snapshot", nil)
 	u.awaitWrites()
 	if code := r.Terminate(); code != 0 {
 		u.t.Fatalf("SIGTERM ended the replica on %s with exit code %d, want 0", r.PeerAddr(), code)
@@ -270,7 +270,7 @@ func (u *upgrade) restart(r *Replica, binary string, level int) {
 // makeLeader transfers the leadership to a replica, and verifies the cluster.
 func (u *upgrade) makeLeader(r *Replica) {
 	u.t.Helper()
-	Eventually(u.t, formLimit, "a leadership transfer", func() error {
+	Eventually(u.t, formTimeout, "a leadership transfer", func() error {
 		status, err := u.cluster.Status(r)
 		if err != nil {
 			return err
@@ -291,7 +291,7 @@ func (u *upgrade) awaitWrites() {
 		return [4]int{len(u.pinned), len(u.unpinned), len(u.leased), len(u.quotas)}
 	}
 	before := counts()
-	Eventually(u.t, formLimit, "acknowledged pins, unpins, leases and quotas", func() error {
+	Eventually(u.t, formTimeout, "acknowledged pins, unpins, leases and quotas", func() error {
 		for i, n := range counts() {
 			if n == before[i] && u.drainID == "" {
 				return fmt.Errorf("no new write of kind %d after %v", i, before)
@@ -304,7 +304,7 @@ func (u *upgrade) awaitWrites() {
 // awaitIndexed waits until every replica finds a prompt in the index.
 func (u *upgrade) awaitIndexed(prompt int) {
 	u.t.Helper()
-	Eventually(u.t, readyLimit, fmt.Sprintf("prompt %d in the index", prompt), func() error {
+	Eventually(u.t, readyTimeout, fmt.Sprintf("prompt %d in the index", prompt), func() error {
 		for _, base := range u.urls {
 			var match struct{ Instances []json.RawMessage }
 			if err := u.call(base, http.MethodPost, "/directory/match", promptRequest(prompt), &match); err != nil {
@@ -326,7 +326,7 @@ func (u *upgrade) verify(when string) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	// A server loses the report that it sends to a stopped replica, so each attempt stores a new prompt.
-	Eventually(u.t, readyLimit, when+": a delivered event report", func() error {
+	Eventually(u.t, readyTimeout, when+": a delivered event report", func() error {
 		lost := u.fleet.Server(1).Stats().Lost
 		u.nextPrompt += 2
 		u.fleet.Server(1).Store(upgradePrompt(u.nextPrompt - 1))
@@ -342,7 +342,7 @@ func (u *upgrade) verify(when string) {
 		u.verifyPins(when, base)
 		u.verifyQuotas(when, base)
 	}
-	Eventually(u.t, readyLimit, when+": the state of the drain", func() error {
+	Eventually(u.t, readyTimeout, when+": the state of the drain", func() error {
 		got, err := u.drainState()
 		if err == nil && (!got.Draining || got.Failed || got.Drained != (u.drainID != "")) {
 			err = fmt.Errorf("got %+v, want a drain that has finished: %t", got, u.drainID != "")
@@ -463,7 +463,7 @@ func (u *upgrade) finishDrain(binary string) {
 	readEvent := func() error {
 		return u.call(u.urls[0], http.MethodGet, "/events/"+id+"?consistency=linearizable", nil, &event)
 	}
-	Eventually(u.t, readyLimit, "progress of the drain at level 4", func() error {
+	Eventually(u.t, readyTimeout, "progress of the drain at level 4", func() error {
 		state, err := u.drainState()
 		if err != nil {
 			return err
@@ -485,7 +485,7 @@ func (u *upgrade) finishDrain(binary string) {
 	}
 
 	source := u.fleet.Server(0)
-	Eventually(u.t, readyLimit, "the eviction of the backlog", func() error {
+	Eventually(u.t, readyTimeout, "the eviction of the backlog", func() error {
 		for n := drainKept; n < drainBacklog; n++ {
 			source.Evict(upgradePrompt(n))
 		}
@@ -494,7 +494,7 @@ func (u *upgrade) finishDrain(binary string) {
 		}
 		return nil
 	})
-	Eventually(u.t, formLimit, "the end of the drain", func() error {
+	Eventually(u.t, formTimeout, "the end of the drain", func() error {
 		if err := readEvent(); err != nil {
 			return err
 		}

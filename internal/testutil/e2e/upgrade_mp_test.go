@@ -32,7 +32,7 @@ func TestUpgrade_MPServers(t *testing.T) {
 			"backend":"fs","entries":[
 			{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472%s},"size_bytes":0,"token_ids":[1],
 			"token_offset":0}]}]}`, seq, chunks, tags)
-		if status, answer := ask(t, http.MethodPost, r.URL("/events"), body); status != http.StatusOK {
+		if status, answer := doRequest(t, http.MethodPost, r.URL("/events"), body); status != http.StatusOK {
 			t.Errorf("events: %d %s", status, answer)
 		}
 	}
@@ -40,7 +40,7 @@ func TestUpgrade_MPServers(t *testing.T) {
 		t.Helper()
 		c.Converge()
 		for _, r := range c.Live() {
-			_, answer := ask(t, http.MethodGet, r.URL("/directory/keys?limit=1"), "")
+			_, answer := doRequest(t, http.MethodGet, r.URL("/directory/keys?limit=1"), "")
 			if !strings.Contains(answer, fmt.Sprintf(`"total":%d,`, want)) {
 				t.Errorf("%s: %.300s, want %d keys", when, answer, want)
 			}
@@ -66,7 +66,7 @@ func TestUpgrade_MPServers(t *testing.T) {
 		}
 	}
 	roll(today, registry.Level2)
-	_, answer := ask(t, http.MethodGet, c.Leader().URL("/status"), "")
+	_, answer := doRequest(t, http.MethodGet, c.Leader().URL("/status"), "")
 	if !strings.Contains(answer, `"gap_detected":true`) {
 		t.Errorf("nothing says that chunks are left out: %s", answer)
 	}
@@ -106,8 +106,8 @@ func upgradeBothPlanes(t *testing.T, release string, oldLevel int) {
 				"event_type":"store","tier":"l2","backend":"fs","entries":[{"size_bytes":100,
 				"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472}}]}]}`, id, servers)},
 		} {
-			Eventually(t, formLimit, r[1], func() error {
-				if status, answer := ask(t, r[0], url+r[1], r[2]); status != http.StatusOK {
+			Eventually(t, formTimeout, r[1], func() error {
+				if status, answer := doRequest(t, r[0], url+r[1], r[2]); status != http.StatusOK {
 					return fmt.Errorf("%d %s", status, answer)
 				}
 				return nil
@@ -126,9 +126,9 @@ func upgradeBothPlanes(t *testing.T, release string, oldLevel int) {
 		c.awaitLevel(level)
 		for i := range 3 {
 			at := "http://" + addr(ports+i)
-			Eventually(t, formLimit, "all that MP servers have said", func() error {
-				_, keys := ask(t, http.MethodGet, at+"/directory/keys?limit=1", "")
-				_, quotas := ask(t, http.MethodGet, at+"/quota", "")
+			Eventually(t, formTimeout, "all that MP servers have said", func() error {
+				_, keys := doRequest(t, http.MethodGet, at+"/directory/keys?limit=1", "")
+				_, quotas := doRequest(t, http.MethodGet, at+"/quota", "")
 				if !strings.Contains(keys, fmt.Sprintf(`"total":%d,`, servers)) ||
 					strings.Count(quotas, `"mp-`) != servers {
 					return fmt.Errorf("want %d keys and quotas: %.200s, %s", servers, keys, quotas)
@@ -141,5 +141,5 @@ func upgradeBothPlanes(t *testing.T, release string, oldLevel int) {
 	roll(today, oldLevel)
 	roll(old, oldLevel)
 	roll(today, registry.NewestLevel)
-	l.settle(false)
+	l.stopAndVerify(false)
 }

@@ -43,11 +43,11 @@ func TestUpgrade_NextFormat(t *testing.T) {
 	c.awaitLevel(registry.NewestLevel + 1)
 
 	for _, r := range c.replicas {
-		c.must(r, http.StatusOK, "/admin/snapshot", nil)
+		c.mustPost(r, http.StatusOK, "/admin/snapshot", nil)
 	}
 	c.roll(next) // from snapshots with the new field
 	c.tooOld(today)
-	l.keptPromises(false)
+	l.checkGuarantees(false)
 }
 
 // nextRelease builds this checkout with nextFormat.

@@ -38,7 +38,7 @@ func TestUpgrade_Rolling(t *testing.T) {
 	mp.served()
 
 	c.tooOld(old)
-	l.settle(false)
+	l.stopAndVerify(false)
 }
 
 // tooOld checks what a replica of an older release says when the cluster writes a newer
@@ -46,12 +46,12 @@ func TestUpgrade_Rolling(t *testing.T) {
 func (c *Cluster) tooOld(old string) {
 	c.t.Helper()
 	member := c.Followers()[0]
-	c.must(member, http.StatusOK, "/admin/snapshot", nil)
+	c.mustPost(member, http.StatusOK, "/admin/snapshot", nil)
 	member.Terminate()
 	today, told := member.opts.Binary, len(member.Log())
 	member.Use(old)
 	member.Relaunch(c.o.Args...) // none that it does not know
-	code := member.AwaitEnd()
+	code := member.AwaitExit()
 	if code == 0 || !strings.Contains(member.Log()[told:], "was written by a newer kvctrld") {
 		c.t.Errorf("a replica of an older release ended with exit code %d, and does not say that it is too old", code)
 	}
@@ -61,7 +61,7 @@ func (c *Cluster) tooOld(old string) {
 	r := c.newReplica()
 	r.Use(old)
 	r.Relaunch("--join", c.urls())
-	Eventually(c.t, formLimit, "a refusal to add a replica of an older release", func() error {
+	Eventually(c.t, formTimeout, "a refusal to add a replica of an older release", func() error {
 		if !strings.Contains(r.Log(), "start it with the release that this cluster runs") {
 			return errors.New(tail(r.Log(), 1000))
 		}
@@ -90,7 +90,7 @@ func (c *Cluster) rollEach(binary string, args func(i int) []string) {
 		r.Restart(append(append([]string{}, c.o.Args...), args(i)...)...)
 		c.Await()
 		told := c.Compared()
-		Eventually(c.t, formLimit, "digests of both builds for the same entries", func() error {
+		Eventually(c.t, formTimeout, "digests of both builds for the same entries", func() error {
 			if n := c.Compared() - told; n < 3 {
 				return fmt.Errorf("%d compared", n)
 			}
@@ -102,7 +102,7 @@ func (c *Cluster) rollEach(binary string, args func(i int) []string) {
 // awaitLevel waits until all replicas show a format level and the version of each other.
 func (c *Cluster) awaitLevel(level int) {
 	c.t.Helper()
-	Eventually(c.t, formLimit, fmt.Sprintf("format level %d", level), func() error {
+	Eventually(c.t, formTimeout, fmt.Sprintf("format level %d", level), func() error {
 		for _, r := range c.Live() {
 			s, err := c.Status(r)
 			if err != nil {
@@ -139,7 +139,7 @@ func (u *upgradeMP) arrive(i int) []string {
 		status, answer := 0, "unknown_outcome"
 		// the leader ended meanwhile: send it again
 		for tries := 0; tries < 5 && strings.Contains(answer, "unknown_outcome"); tries++ {
-			status, answer = ask(u.t, http.MethodPost, u.url(0)+"/instances", mpRegistration("mp-0", u.ports+3))
+			status, answer = doRequest(u.t, http.MethodPost, u.url(0)+"/instances", mpRegistration("mp-0", u.ports+3))
 		}
 		if status != http.StatusServiceUnavailable || !strings.Contains(answer, "finish the upgrade first") {
 			u.t.Errorf("a registration while replicas are older: %d %s", status, answer)
@@ -152,7 +152,7 @@ func (u *upgradeMP) arrive(i int) []string {
 }
 
 func (u *upgradeMP) report(i, seq int) (status int, answer string) {
-	return ask(u.t, http.MethodPost, u.url(i)+"/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-%d",
+	return doRequest(u.t, http.MethodPost, u.url(i)+"/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-%d",
 		"incarnation":1,"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[
 		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, i, seq, 100*i+seq))
 }
@@ -162,7 +162,7 @@ func (u *upgradeMP) report(i, seq int) (status int, answer string) {
 func (u *upgradeMP) served() {
 	u.t.Helper()
 	for i := range 3 {
-		if status, answer := ask(u.t, http.MethodPost, u.url(i)+"/instances",
+		if status, answer := doRequest(u.t, http.MethodPost, u.url(i)+"/instances",
 			mpRegistration(fmt.Sprint("mp-", i), u.ports+3)); status != http.StatusOK {
 			u.t.Errorf("registration after the upgrade: %d %s", status, answer)
 		}
@@ -172,8 +172,8 @@ func (u *upgradeMP) served() {
 	}
 	for i := range 3 {
 		awaitListed(u.t, u.url(i), "mp-0", "mp-1", "mp-2")
-		Eventually(u.t, formLimit, "the events of MP servers", func() error {
-			status, answer := ask(u.t, http.MethodGet, u.url(i)+"/directory/keys", "")
+		Eventually(u.t, formTimeout, "the events of MP servers", func() error {
+			status, answer := doRequest(u.t, http.MethodGet, u.url(i)+"/directory/keys", "")
 			if !strings.Contains(answer, `"total":5`) {
 				return fmt.Errorf("%d %s, want 5 keys", status, answer)
 			}

@@ -11,7 +11,7 @@ import (
 // binary: requests, worker messages and workers' answers over real sockets.
 func TestVectors(t *testing.T) {
 	rows, scenarios := loadRows(t)
-	rl := rules{newRuleBook(t, "better", better), newRuleBook(t, "exceptions", exceptions)}
+	rl := rules{newRuleSet(t, "better", corrections), newRuleSet(t, "exceptions", exceptions)}
 	counts := &tally{}
 	zctx, err := zmq.NewContext()
 	if err != nil {
@@ -26,7 +26,7 @@ func TestVectors(t *testing.T) {
 		if ran < len(scenarios) {
 			return // a part was asked for
 		}
-		for _, b := range []*ruleBook{rl.better, rl.exceptions} {
+		for _, b := range []*ruleSet{rl.corrections, rl.exceptions} {
 			for _, name := range b.unused() {
 				t.Errorf("%s: no row has the name %q", b.title, name)
 			}

@@ -151,11 +151,11 @@ type fleetWorker struct {
 }
 
 // scripts are the worker's answers, with their delays scaled.
-func (w fleetWorker) scripts(t *testing.T, scale float64) map[string]scripted {
+func (w fleetWorker) scripts(t *testing.T, scale float64) map[string]scriptedReply {
 	t.Helper()
-	out := map[string]scripted{}
+	out := map[string]scriptedReply{}
 	for kind, r := range w.Replies {
-		s := scripted{silent: r.Silent, delay: time.Duration(r.DelayS * scale * float64(time.Second))}
+		s := scriptedReply{silent: r.Silent, delay: time.Duration(r.DelayS * scale * float64(time.Second))}
 		var err error
 		switch {
 		case r.Hex != nil:

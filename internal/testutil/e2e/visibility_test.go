@@ -30,7 +30,8 @@ func BenchmarkVisibility(b *testing.B) {
 	stop := heavyAdmits(b, c, float64(*admitsBeside))
 	w := startWorker(b, followers[0], simworker.Options{Instance: "probe", BatchOps: 1})
 	// the last to know first
-	asked := []*client{{r: followers[1], http: c.asks}, {r: c.Leader(), http: c.asks}, {r: followers[0], http: c.asks}}
+	asked := []*client{{r: followers[1], http: c.client}, {r: c.Leader(), http: c.client},
+		{r: followers[0], http: c.client}}
 	rng := rand.New(rand.NewPCG(uint64(time.Now().UnixNano()), 0))
 	var took, third, lookups []time.Duration
 	for range probes {
@@ -72,10 +73,11 @@ func BenchmarkVisibility(b *testing.B) {
 		"for %d) admits/s and as many evicts:\n", b.Name(), probes, rate, *admitsBeside)
 	fmt.Printf("  p50 %s (want at most %s), p90 %s, p99 %s (want at most %s), worst %s; on the third alone p50 %s, "+
 		"p99 %s; of that a lookup itself: p50 %s\n",
-		part(took, 0.5), p50, part(took, 0.9), part(took, 0.99), p99, part(took, 1), part(third, 0.5),
-		part(third, 0.99), part(lookups, 0.5))
-	b.ReportMetric(float64(part(took, 0.5).Microseconds())/1000, "p50-ms")
-	b.ReportMetric(float64(part(took, 0.99).Microseconds())/1000, "p99-ms")
+		quantile(took, 0.5), p50, quantile(took, 0.9), quantile(took, 0.99), p99, quantile(took, 1), quantile(third,
+			0.5),
+		quantile(third, 0.99), quantile(lookups, 0.5))
+	b.ReportMetric(float64(quantile(took, 0.5).Microseconds())/1000, "p50-ms")
+	b.ReportMetric(float64(quantile(took, 0.99).Microseconds())/1000, "p99-ms")
 	b.ReportMetric(rate, "admits/s")
 	b.ReportMetric(0, "ns/op")
 }

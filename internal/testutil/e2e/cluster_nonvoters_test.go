@@ -15,12 +15,12 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
-// TestCluster_Copies runs two non-voting replicas next to three voters, with workers and
+// TestCluster_NonVoters runs two non-voting replicas next to three voters, with workers and
 // clients at all five. First a copy is killed. Then both copies and a voter are killed,
 // which leaves two of five replicas but two of three votes. Then the leader is killed, and
 // another voter takes over.
-func TestCluster_Copies(t *testing.T) {
-	leg{copies: 2, rounds: 2, hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
+func TestCluster_NonVoters(t *testing.T) {
+	faultTest{nonVoters: 2, rounds: 2, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		copies := c.Replicas()[3:]
 		voter := func() *Replica {
 			return c.Followers()[slices.IndexFunc(c.Followers(),
@@ -34,9 +34,9 @@ func TestCluster_Copies(t *testing.T) {
 			if slices.Contains(copies, c.Leader()) {
 				t.Error("a replica without a vote leads")
 			}
-			<-time.After(spell())
-			l.commandsFlow(from)
-			l.losesNothing()
+			<-time.After(loadInterval())
+			l.checkCommandProgress(from)
+			l.checkNoLoss()
 			for _, r := range kill {
 				r.Restart()
 			}
@@ -68,9 +68,9 @@ func (c *Cluster) wantVotes(voters int, copies []*Replica) {
 	}
 }
 
-// withCopies starts three voters under admits and evicts, and two copies that have caught
+// withNonVoters starts three voters under admits and evicts, and two copies that have caught
 // up.
-func withCopies(b *testing.B, admits float64) (c *Cluster, background *admitting, copies []*Replica) {
+func withNonVoters(b *testing.B, admits float64) (c *Cluster, background *admitLoad, copies []*Replica) {
 	b.Helper()
 	c = StartCluster(b, 3, ClusterOptions{Args: []string{"--chunk-size", "16", "--hash", "builtin@0"}})
 	background = backgroundAdmits(b, c, admits) // at the voters
@@ -80,12 +80,12 @@ func withCopies(b *testing.B, admits float64) (c *Cluster, background *admitting
 	return c, background, copies
 }
 
-// BenchmarkCopies_Age measures the staleness that copies report while workers at three
+// BenchmarkNonVoters_Age measures the staleness that copies report while workers at three
 // voters admit 20 000 chunks per second and evict as many, and the real time from an admit
 // at a voter until a lookup at a copy finds it.
-func BenchmarkCopies_Age(b *testing.B) {
+func BenchmarkNonVoters_Age(b *testing.B) {
 	const admits, probes = 20_000, 500
-	c, background, copies := withCopies(b, admits)
+	c, background, copies := withNonVoters(b, admits)
 	w := startWorker(b, c.Followers()[0], simworker.Options{Instance: "probe", BatchOps: 1})
 	rng := rand.New(rand.NewPCG(1, 0))
 	var mu sync.Mutex
@@ -98,7 +98,7 @@ func BenchmarkCopies_Age(b *testing.B) {
 		var asking sync.WaitGroup
 		for _, r := range copies {
 			asking.Go(func() {
-				at := &client{r: r, http: c.asks}
+				at := &client{r: r, http: c.client}
 				for found := false; !found; {
 					old, hits, err := at.agedLookup(tokens)
 					if err != nil || time.Since(pushed) > 30*time.Second {
@@ -126,27 +126,28 @@ func BenchmarkCopies_Age(b *testing.B) {
 	slices.Sort(took)
 	slices.Sort(stale)
 	fmt.Printf("%s: three voters, two copies, %.0f admits/s and as many evicts:\n", b.Name(), rate)
-	fmt.Printf("  X-Kvctrl-Staleness-Ms of the copies: p50 %s, p99 %s, worst %s\n", part(stale, 0.5), part(stale, 0.99),
-		part(stale, 1))
+	fmt.Printf("  X-Kvctrl-Staleness-Ms of the copies: p50 %s, p99 %s, worst %s\n", quantile(stale, 0.5),
+		quantile(stale, 0.99),
+		quantile(stale, 1))
 	fmt.Printf("  an admit pushed to a voter, until a lookup at a copy finds it: p50 %s, p99 %s, worst %s\n",
-		part(took, 0.5), part(took, 0.99), part(took, 1))
-	b.ReportMetric(float64(part(stale, 0.99).Milliseconds()), "stale-p99-ms")
-	b.ReportMetric(float64(part(took, 0.5).Microseconds())/1000, "visible-p50-ms")
-	b.ReportMetric(float64(part(took, 0.99).Microseconds())/1000, "visible-p99-ms")
+		quantile(took, 0.5), quantile(took, 0.99), quantile(took, 1))
+	b.ReportMetric(float64(quantile(stale, 0.99).Milliseconds()), "stale-p99-ms")
+	b.ReportMetric(float64(quantile(took, 0.5).Microseconds())/1000, "visible-p50-ms")
+	b.ReportMetric(float64(quantile(took, 0.99).Microseconds())/1000, "visible-p99-ms")
 	b.ReportMetric(0, "ns/op")
 }
 
-// BenchmarkCopies_Cost measures the CPU time per admit or evict on each kind of replica, at
+// BenchmarkNonVoters_Cost measures the CPU time per admit or evict on each kind of replica, at
 // full speed. It includes what a replica uses without any load, which matters if the
 // machine is so busy that the rate is low; the output says how much that is.
-func BenchmarkCopies_Cost(b *testing.B) {
+func BenchmarkNonVoters_Cost(b *testing.B) {
 	const operations, round, still = 4_000_000, 1000, 5 * time.Second
-	c, background, copies := withCopies(b, 0)
+	c, background, copies := withNonVoters(b, 0)
 	leader := c.Leader()
 	kinds := []struct {
 		name string
 		r    *Replica
-	}{{"leader", leader}, {"voter", c.replicas[(c.number(leader)+1)%3]}, {"copy", copies[0]}}
+	}{{"leader", leader}, {"voter", c.replicas[(c.indexOf(leader)+1)%3]}, {"copy", copies[0]}}
 	used := func() (all []time.Duration) {
 		for _, k := range kinds {
 			all = append(all, busyTime(b, k.r))
@@ -193,7 +194,7 @@ func (c *client) agedLookup(tokens []int64) (old time.Duration, hits map[string]
 		return 0, nil,
 			fmt.Errorf("POST /lookup answers %d, staleness %q: %s", status, header.Get("X-Kvctrl-Staleness-Ms"), answer)
 	}
-	hits, err = hitsOf(answer)
+	hits, err = parseHits(answer)
 	return time.Duration(ms) * time.Millisecond, hits, err
 }
 

@@ -14,13 +14,13 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-// runVerb runs a client command of the binary against replicas.
-func runVerb(t *testing.T, addrs string, args ...string) (code int, stdout, stderr string) {
+// runCLI runs a client command of the binary against replicas.
+func runCLI(t *testing.T, addrs string, args ...string) (code int, stdout, stderr string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, Binary(t), append(args, "--addr", addrs)...)
-	cmd.Env, cmd.SysProcAttr = plainEnvironment(), attributes()
+	cmd.Env, cmd.SysProcAttr = cleanEnv(), sysProcAttr()
 	var out, errs bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &errs
 	err := cmd.Run()
@@ -31,10 +31,10 @@ func runVerb(t *testing.T, addrs string, args ...string) (code int, stdout, stde
 	return cmd.ProcessState.ExitCode(), out.String(), errs.String()
 }
 
-// wantVerb checks an exit code and the output on both streams.
-func wantVerb(t *testing.T, addrs string, code int, words []string, args ...string) {
+// wantCLI checks an exit code and the output on both streams.
+func wantCLI(t *testing.T, addrs string, code int, words []string, args ...string) {
 	t.Helper()
-	got, out, errs := runVerb(t, addrs, args...)
+	got, out, errs := runCLI(t, addrs, args...)
 	if got != code {
 		t.Errorf("kvctrld %q: exit code %d, want %d", args, got, code)
 	}
@@ -45,15 +45,15 @@ func wantVerb(t *testing.T, addrs string, code int, words []string, args ...stri
 	}
 }
 
-// TestVerbs_OfACluster runs an operator's commands against three replicas, one of which is
+// TestCLI_AgainstCluster runs an operator's commands against three replicas, one of which is
 // lost, and checks their effect and output: workers' messages, leadership, leaving.
-func TestVerbs_OfACluster(t *testing.T) {
+func TestCLI_AgainstCluster(t *testing.T) {
 	t.Parallel()
 	c := StartCluster(t, 3, ClusterOptions{Args: clusterArgs})
 	addrs := c.urls()
 	leader, followers := c.Roles()
 	var peers simworker.Peers
-	prompt := make([]int64, 2*crashChunk)
+	prompt := make([]int64, 2*testChunkSize)
 	const dest = "org/model 100%2F é" // instances may be called anything
 	from := startWorker(t, leader, simworker.Options{Instance: "from", Peers: &peers})
 	to := startWorker(t, followers[0], simworker.Options{Instance: dest, Peers: &peers})
@@ -62,7 +62,7 @@ func TestVerbs_OfACluster(t *testing.T) {
 	}})
 	from.Store(prompt)
 	at := newClient(t, leader)
-	Eventually(t, readyLimit, "the prompt is known", func() error {
+	Eventually(t, readyTimeout, "the prompt is known", func() error {
 		hits, err := at.lookup(prompt)
 		if err == nil && hits["from"] != len(prompt) {
 			err = fmt.Errorf("a lookup answers %v", hits)
@@ -76,7 +76,7 @@ func TestVerbs_OfACluster(t *testing.T) {
 	ended := func(name string, args ...string) (id string) {
 		for n := 1; ; n++ {
 			id = fmt.Sprint(name, "-", n)
-			_, out, errs := runVerb(t, addrs, append(args, "--event-id", id)...)
+			_, out, errs := runCLI(t, addrs, append(args, "--event-id", id)...)
 			if !strings.Contains(out+errs, "leader was lost") {
 				return id
 			}
@@ -84,27 +84,27 @@ func TestVerbs_OfACluster(t *testing.T) {
 	}
 	mv := ended("mv", verb("move", "from", dest)...)
 	// not done twice
-	wantVerb(t, addrs, 0, []string{"moved 32 tokens (operation " + mv + ")"},
+	wantCLI(t, addrs, 0, []string{"moved 32 tokens (operation " + mv + ")"},
 		verb("move", "from", dest, "--event-id", mv)...)
-	Eventually(t, readyLimit, "the move is seen to have arrived", func() error {
-		_, out, errs := runVerb(t, addrs, "events", mv)
+	Eventually(t, readyTimeout, "the move is seen to have arrived", func() error {
+		_, out, errs := runCLI(t, addrs, "events", mv)
 		if !strings.Contains(out, "instance "+dest+" has reported the chunks") {
 			return errors.New(out + errs)
 		}
 		return nil
 	})
-	wantVerb(t, addrs, 1, []string{"are both"}, verb("move", "from", "from")...)
+	wantCLI(t, addrs, 1, []string{"are both"}, verb("move", "from", "from")...)
 	for _, kind := range []string{"compress", "decompress"} { // in the worker's own words
 		id := ended(kind, verb(kind, "broken")...)
-		wantVerb(t, addrs, 1, []string{"the disk is on fire", "worker_error", id},
+		wantCLI(t, addrs, 1, []string{"the disk is on fire", "worker_error", id},
 			verb(kind, "broken", "--event-id", id)...)
-		wantVerb(t, leader.URL(""), 0,
+		wantCLI(t, leader.URL(""), 0,
 			[]string{id + ": " + kind + " on broken/LocalCPUBackend: failed", "the disk is on fire"}, "events", id)
 	}
 	cl := "cl"
-	wantVerb(t, addrs, 0, []string{"operation cl is in progress"}, "clear", dest, "--event-id", cl, "--wait=false")
-	Eventually(t, readyLimit, "what was not waited for is done", func() error {
-		_, out, _ := runVerb(t, addrs, "check-finish", cl)
+	wantCLI(t, addrs, 0, []string{"operation cl is in progress"}, "clear", dest, "--event-id", cl, "--wait=false")
+	Eventually(t, readyTimeout, "what was not waited for is done", func() error {
+		_, out, _ := runCLI(t, addrs, "check-finish", cl)
 		if out == "interrupted\n" {
 			cl = ended("cl", "clear", dest)
 		}
@@ -113,15 +113,15 @@ func TestVerbs_OfACluster(t *testing.T) {
 		}
 		return nil
 	})
-	code, out, errs := runVerb(t, addrs, "events", "--status", "done")
+	code, out, errs := runCLI(t, addrs, "events", "--status", "done")
 	if code != 0 || !strings.Contains(out, "from/LocalCPUBackend -> "+dest+"/LocalCPUBackend") ||
 		!strings.Contains(out, " "+cl+" ") || strings.Contains(out, "compress-") {
 		t.Errorf("events that are done: %d\n%s%s", code, out, errs)
 	}
-	wantVerb(t, addrs, 0, []string{"from", dest, "broken", "alive"}, "instances")
+	wantCLI(t, addrs, 0, []string{"from", dest, "broken", "alive"}, "instances")
 	if *long { // what the destination says is lost: half a minute later it is called unconfirmed
 		from.Store(prompt)
-		Eventually(t, readyLimit, "the prompt is known again", func() error {
+		Eventually(t, readyTimeout, "the prompt is known again", func() error {
 			hits, err := at.lookup(prompt)
 			if err == nil && hits["from"] != len(prompt) {
 				err = fmt.Errorf("a lookup answers %v", hits)
@@ -129,11 +129,11 @@ func TestVerbs_OfACluster(t *testing.T) {
 			return err
 		})
 		to.LoseNext(1)
-		wantVerb(t, addrs, 0, []string{"moved 32 tokens"}, verb("move", "from", dest, "--event-id", "lost")...)
-		wantVerb(t, leader.URL(""), 0, []string{"instance " + dest + " has not reported the chunks yet"},
+		wantCLI(t, addrs, 0, []string{"moved 32 tokens"}, verb("move", "from", dest, "--event-id", "lost")...)
+		wantCLI(t, leader.URL(""), 0, []string{"instance " + dest + " has not reported the chunks yet"},
 			"events", "lost")
-		Eventually(t, readyLimit, "the move is unconfirmed", func() error {
-			_, out, _ := runVerb(t, addrs, "events", "lost")
+		Eventually(t, readyTimeout, "the move is unconfirmed", func() error {
+			_, out, _ := runCLI(t, addrs, "events", "lost")
 			if !strings.Contains(out,
 				`instance "`+dest+`" has not reported the moved chunks within 30s: rank 0 does not hold`) {
 				return errors.New(out)
@@ -141,7 +141,7 @@ func TestVerbs_OfACluster(t *testing.T) {
 			return nil
 		})
 	}
-	wantVerb(t, addrs, 1, []string{"no event", "nothing"}, "events", "nothing")
+	wantCLI(t, addrs, 1, []string{"no event", "nothing"}, "events", "nothing")
 
 	lost, err := c.Status(followers[0])
 	if err != nil {
@@ -155,8 +155,8 @@ func TestVerbs_OfACluster(t *testing.T) {
 	// says repeats a command until it says something: a busy machine may have no leader for a moment.
 	says := func(code int, words string, args ...string) {
 		t.Helper()
-		Eventually(t, formLimit, strings.Join(args, " "), func() error {
-			if got, out, errs := runVerb(t, addrs, args...); got != code || !strings.Contains(out+errs, words) {
+		Eventually(t, formTimeout, strings.Join(args, " "), func() error {
+			if got, out, errs := runCLI(t, addrs, args...); got != code || !strings.Contains(out+errs, words) {
 				return fmt.Errorf("exit code %d, want %d with %q:\n%s%s", got, code, words, out, errs)
 			}
 			return nil
@@ -168,8 +168,8 @@ func TestVerbs_OfACluster(t *testing.T) {
 	c.Forget(followers[0])
 	followers[1].ExpectDown()
 	says(0, `node "`+needed.NodeID+`" has left`, "leave", needed.NodeID) // it leads
-	wantEnd(t, followers[1].AwaitEnd(), followers[1].Log(), codeRemoved, "removed")
+	wantExit(t, followers[1].AwaitExit(), followers[1].Log(), codeRemoved, "removed")
 	c.Forget(followers[1])
 	c.AwaitMembers(1)
-	wantVerb(t, addrs, 1, []string{"pinned 0 tokens"}, verb("pin", "from")...) // it has moved them away
+	wantCLI(t, addrs, 1, []string{"pinned 0 tokens"}, verb("pin", "from")...) // it has moved them away
 }

@@ -15,84 +15,84 @@ import (
 var clusterArgs = []string{"--chunk-size", "16", "--hash", "builtin@0", "--max-syncs", "64", "--worker-deadline", "5s",
 	"--log-bytes-snapshot", "4194304"}
 
-// spell is how long the load runs before each fault, and again after it.
-func spell() time.Duration {
+// loadInterval is how long the load runs before each fault, and again after it.
+func loadInterval() time.Duration {
 	if *long {
 		return 20 * time.Second
 	}
 	return 2 * time.Second
 }
 
-// leg is a test that injects one kind of fault into a cluster under load.
-type leg struct {
-	o      ClusterOptions
-	alone  bool // one replica instead of three
-	copies int  // replicas without a vote, beside the three
+// faultTest is a test that injects one kind of fault into a cluster under load.
+type faultTest struct {
+	options   ClusterOptions
+	single    bool // one replica instead of three
+	nonVoters int  // replicas without a vote, beside the three
 	// drained means that nothing is in flight to a process when it ends.
 	drained bool
 	// rounds is the maximum number of faults in the long form. Default: -e2e.rounds; the
 	// short form has one.
 	rounds int
-	// hurt injects the fault and repairs the cluster: afterwards all replicas are running.
-	hurt func(t *testing.T, c *Cluster, l *clusterLoad)
+	// inject injects the fault and repairs the cluster: afterwards all replicas are running.
+	inject func(t *testing.T, c *Cluster, l *clusterLoad)
 }
 
-func (g leg) run(t *testing.T) {
+func (ft faultTest) run(t *testing.T) {
 	t.Helper()
-	if raceEnabled && !*long && !g.alone {
+	if raceEnabled && !*long && !ft.single {
 		t.Skip("three replicas with the race detector want a machine for themselves: make test-long runs this " +
 			"without it, make e2e GOTESTFLAGS=-race with it")
 	}
-	g.o.Args = append(slices.Clone(clusterArgs), g.o.Args...) // the last of two counts
+	ft.options.Args = append(slices.Clone(clusterArgs), ft.options.Args...) // the last of two counts
 	began := time.Now()
 	size, want := 3, fullRates()
-	if g.alone {
+	if ft.single {
 		size, want = 1, slowRates
 	}
-	c := StartCluster(t, size, g.o)
-	for range g.copies {
+	c := StartCluster(t, size, ft.options)
+	for range ft.nonVoters {
 		c.Add("--no-vote")
 	}
 	l := startClusterLoad(t, c, want)
 	rounds := 1
 	if *long {
 		rounds = *longRounds
-		if g.rounds > 0 {
-			rounds = min(rounds, g.rounds)
+		if ft.rounds > 0 {
+			rounds = min(rounds, ft.rounds)
 		}
 	}
 	forming := time.Since(began)
 	for range rounds {
-		<-time.After(spell())
-		g.hurt(t, c, l)
+		<-time.After(loadInterval())
+		ft.inject(t, c, l)
 		c.Await()
-		<-time.After(spell() / 2)
+		<-time.After(loadInterval() / 2)
 	}
-	hurting := time.Since(began) - forming
-	l.settle(g.drained)
+	underLoad := time.Since(began) - forming
+	l.stopAndVerify(ft.drained)
 	t.Logf("took %s: %s to form and start the load, %s under load, the rest to settle and check",
-		time.Since(began).Round(time.Millisecond), forming.Round(time.Millisecond), hurting.Round(time.Millisecond))
+		time.Since(began).Round(time.Millisecond), forming.Round(time.Millisecond), underLoad.Round(time.Millisecond))
 }
 
-// TestCluster_Calm runs the load without any fault.
-func TestCluster_Calm(t *testing.T) {
-	leg{drained: true, hurt: func(*testing.T, *Cluster, *clusterLoad) {}}.run(t)
+// TestCluster_NoFaults runs the load without any fault.
+func TestCluster_NoFaults(t *testing.T) {
+	faultTest{drained: true, inject: func(*testing.T, *Cluster, *clusterLoad) {}}.run(t)
 }
 
 // TestCluster_Kill kills the leader, and then a follower, with kill -9.
 func TestCluster_Kill(t *testing.T) {
-	leg{hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
+	faultTest{inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		for _, pick := range []func() *Replica{c.Leader, func() *Replica { return c.Followers()[0] }} {
 			r := pick()
 			r.Kill()
 			from := time.Now()
 			c.Leader() // of the two others
-			<-time.After(spell())
-			l.commandsFlow(from)
-			l.losesNothing()
+			<-time.After(loadInterval())
+			l.checkCommandProgress(from)
+			l.checkNoLoss()
 			r.Restart()
 			c.Await()
-			<-time.After(spell() / 2)
+			<-time.After(loadInterval() / 2)
 		}
 	}}.run(t)
 }
@@ -103,24 +103,24 @@ func TestCluster_Kill(t *testing.T) {
 // frozen replica after 6 s, and it reads what they had sent when it continues. The load is such that
 // this fits into the kernel's buffers, so every gap is a fault.
 func TestCluster_Pause(t *testing.T) {
-	leg{drained: true, hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
+	faultTest{drained: true, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		for _, pick := range []func() *Replica{c.Leader, func() *Replica { return c.Followers()[1] }} {
 			r := pick()
 			r.Pause()
 			from := time.Now()
 			c.Leader()
-			<-time.After(spell())
-			l.commandsFlow(from)
-			l.askPaused(r)
+			<-time.After(loadInterval())
+			l.checkCommandProgress(from)
+			l.readFromPaused(r)
 			r.Resume()
 			c.Await()
-			<-time.After(spell() / 2)
+			<-time.After(loadInterval() / 2)
 		}
 	}}.run(t)
 }
 
 func TestCluster_RestartAll(t *testing.T) {
-	leg{hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
+	faultTest{inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		for _, r := range c.Replicas() {
 			r.Kill()
 		}
@@ -133,12 +133,12 @@ func TestCluster_RestartAll(t *testing.T) {
 // TestCluster_RestartAllDrained checks that ending all replicas loses nothing if nothing
 // was in flight.
 func TestCluster_RestartAllDrained(t *testing.T) {
-	leg{drained: true, hurt: drainAndKillAll, rounds: 1}.run(t)
+	faultTest{drained: true, inject: drainAndKillAll, rounds: 1}.run(t)
 }
 
 func drainAndKillAll(_ *testing.T, c *Cluster, l *clusterLoad) {
 	l.stop()
-	l.shownEverywhere("all that was said before the kill")
+	l.awaitIndexed("all that was said before the kill")
 	for _, r := range c.Replicas() {
 		r.Kill()
 	}
@@ -150,7 +150,7 @@ func drainAndKillAll(_ *testing.T, c *Cluster, l *clusterLoad) {
 // TestCluster_RollingRestart stops and starts one replica after the other, as an upgrade
 // does.
 func TestCluster_RollingRestart(t *testing.T) {
-	leg{hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
+	faultTest{inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		from := time.Now()
 		for _, r := range c.Replicas() {
 			if code := r.Terminate(); code != 0 {
@@ -158,9 +158,9 @@ func TestCluster_RollingRestart(t *testing.T) {
 			}
 			r.Restart()
 			c.Await()
-			l.losesNothing()
+			l.checkNoLoss()
 		}
-		l.commandsFlow(from)
+		l.checkCommandProgress(from)
 	}}.run(t)
 }
 
@@ -171,18 +171,19 @@ func TestCluster_DiskFull(t *testing.T) {
 	for range 3 {
 		mounts = append(mounts, mountTmpfs(t, "512m"))
 	}
-	leg{o: ClusterOptions{DataDir: func(i int) string { return filepath.Join(mounts[i], "data") }}, rounds: 2,
-		hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
+	dataDir := func(i int) string { return filepath.Join(mounts[i], "data") }
+	faultTest{options: ClusterOptions{DataDir: dataDir}, rounds: 2,
+		inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 			fill := func(r *Replica) {
 				t.Helper()
 				mount := filepath.Dir(r.DataDir)
 				filler := filepath.Join(mount, "filler")
 				r.ExpectDown()
 				fillDisk(t, filler, mount, 0)
-				wantEnd(t, r.AwaitEnd(), r.Log(), codeStorage, "restart this replica")
+				wantExit(t, r.AwaitExit(), r.Log(), codeStorage, "restart this replica")
 				c.Leader()
-				<-time.After(spell() / 2)
-				l.losesNothing()
+				<-time.After(loadInterval() / 2)
+				l.checkNoLoss()
 				if err := os.Remove(filler); err != nil {
 					t.Fatal(err)
 				}
@@ -199,8 +200,8 @@ func TestCluster_DiskFull(t *testing.T) {
 // detector, making the log long enough takes too much, and the replica may get the log
 // instead.
 func TestCluster_ReplaceNode(t *testing.T) {
-	leg{o: ClusterOptions{Args: []string{"--log-bytes-snapshot", "1048576"}},
-		hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
+	faultTest{options: ClusterOptions{Args: []string{"--log-bytes-snapshot", "1048576"}},
+		inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 			replace := func(r *Replica) {
 				t.Helper()
 				if !raceEnabled {
@@ -214,8 +215,8 @@ func TestCluster_ReplaceNode(t *testing.T) {
 				}
 			}
 			replace(c.Followers()[0])
-			<-time.After(spell() / 2)
-			l.losesNothing()
+			<-time.After(loadInterval() / 2)
+			l.checkNoLoss()
 			replace(c.Leader())
 		}}.run(t)
 }
@@ -223,7 +224,7 @@ func TestCluster_ReplaceNode(t *testing.T) {
 // TestCluster_JoinAndLeave lets a fourth replica join, lead, and leave, and another one
 // join and leave as a follower.
 func TestCluster_JoinAndLeave(t *testing.T) {
-	leg{drained: true, hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
+	faultTest{drained: true, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		leave := func(r *Replica, by *Replica) {
 			t.Helper()
 			s, err := c.Status(r)
@@ -231,8 +232,8 @@ func TestCluster_JoinAndLeave(t *testing.T) {
 				t.Fatal(err)
 			}
 			r.ExpectDown()
-			c.must(by, http.StatusOK, "/admin/leave", map[string]any{"node_id": s.NodeID})
-			wantEnd(t, r.AwaitEnd(), r.Log(), codeRemoved, "removed")
+			c.mustPost(by, http.StatusOK, "/admin/leave", map[string]any{"node_id": s.NodeID})
+			wantExit(t, r.AwaitExit(), r.Log(), codeRemoved, "removed")
 			c.Forget(r)
 			c.AwaitMembers(3)
 		}
@@ -243,7 +244,7 @@ func TestCluster_JoinAndLeave(t *testing.T) {
 			t.Fatal(err)
 		}
 		for tries := 1; ; tries++ { // a busy machine may elect another one right after
-			c.must(c.Followers()[0], http.StatusOK, "/admin/transfer", map[string]any{"node_id": s.NodeID})
+			c.mustPost(c.Followers()[0], http.StatusOK, "/admin/transfer", map[string]any{"node_id": s.NodeID})
 			leader := c.Leader()
 			if leader == fourth {
 				break
@@ -252,7 +253,7 @@ func TestCluster_JoinAndLeave(t *testing.T) {
 				t.Fatalf("after %d transfers to %s the replica on %s leads", tries, s.NodeID, leader.PeerAddr())
 			}
 		}
-		<-time.After(spell() / 2)
+		<-time.After(loadInterval() / 2)
 		leave(fourth, fourth)
 		fifth := c.Add()
 		c.AwaitMembers(4)
@@ -263,7 +264,8 @@ func TestCluster_JoinAndLeave(t *testing.T) {
 // TestCluster_Partition cuts the network: the leader alone, a follower alone, and single
 // directions of a leader's links.
 func TestCluster_Partition(t *testing.T) {
-	leg{drained: true, o: ClusterOptions{Namespaces: true}, hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
+	options := ClusterOptions{Namespaces: true}
+	faultTest{drained: true, options: options, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		for _, cut := range []struct {
 			name   string
 			elects bool // the two others must elect another leader

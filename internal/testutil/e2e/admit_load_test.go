@@ -10,8 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
-// admitting is a fleet that admits chunks at a given rate.
-type admitting struct {
+// admitLoad is a fleet that admits chunks at a given rate.
+type admitLoad struct {
 	fleet   *simworker.Fleet
 	cancel  context.CancelFunc
 	running sync.WaitGroup
@@ -20,11 +20,11 @@ type admitting struct {
 }
 
 // backgroundAdmits starts workers at all replicas, fills their caches, and starts the load.
-func backgroundAdmits(b *testing.B, c *Cluster, perSecond float64) *admitting {
+func backgroundAdmits(b *testing.B, c *Cluster, perSecond float64) *admitLoad {
 	b.Helper()
 	const workers, capacity = 12, 1000
 	o := simworker.FleetOptions{Instances: workers, Seed: 1, Parallel: 4,
-		Worker: simworker.Options{ChunkSize: crashChunk, Capacity: capacity}}
+		Worker: simworker.Options{ChunkSize: testChunkSize, Capacity: capacity}}
 	for _, r := range c.replicas {
 		o.Endpoints = append(o.Endpoints, simworker.Endpoint{Pull: r.PullAddr(), Reply: r.ReplyAddr()})
 	}
@@ -35,7 +35,7 @@ func backgroundAdmits(b *testing.B, c *Cluster, perSecond float64) *admitting {
 	if err != nil {
 		b.Fatal(err)
 	}
-	a := &admitting{fleet: fleet}
+	a := &admitLoad{fleet: fleet}
 	b.Cleanup(func() {
 		if a.cancel != nil {
 			a.cancel()
@@ -68,7 +68,7 @@ func backgroundAdmits(b *testing.B, c *Cluster, perSecond float64) *admitting {
 
 // stop ends the load and returns the number of admits per second. Each admit has evicted
 // another chunk.
-func (a *admitting) stop(b *testing.B) float64 {
+func (a *admitLoad) stop(b *testing.B) float64 {
 	b.Helper()
 	a.cancel()
 	a.running.Wait()

@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// answer is the answer to a REST request.
-type answer struct {
+// response is the answer to a REST request.
+type response struct {
 	status int
 	header http.Header
 	raw    []byte
@@ -18,8 +18,8 @@ type answer struct {
 	json   bool
 }
 
-// kindOf is the media type without Prometheus' own parameters.
-func kindOf(contentType string) string {
+// mediaType is the media type without Prometheus' own parameters.
+func mediaType(contentType string) string {
 	kind, params, err := mime.ParseMediaType(contentType)
 	if err != nil {
 		return contentType
@@ -30,88 +30,88 @@ func kindOf(contentType string) string {
 	return kind
 }
 
-// headersOfEveryAnswer are the headers that the interface promises for every status.
-func headersOfEveryAnswer(a answer) []string {
-	var faults []string
+// checkCommonHeaders are the headers that the interface promises for every status.
+func checkCommonHeaders(a response) []string {
+	var diffs []string
 	for _, name := range []string{
 		"X-Kvctrl-Node", "X-Kvctrl-Role", "X-Kvctrl-Leader", "X-Kvctrl-Index", "X-Kvctrl-Staleness-Ms",
 	} {
 		if a.header.Values(name) == nil {
-			faults = append(faults, "no header "+name)
+			diffs = append(diffs, "no header "+name)
 		}
 	}
-	return faults
+	return diffs
 }
 
-// sameAnswer compares an answer with the recorded one: contract and superset.
-func sameAnswer(r *restRow, recorded any, a answer, superset bool) []string {
-	var faults []string
+// diffResponse compares an answer with the recorded one: contract and superset.
+func diffResponse(r *restRow, recorded any, a response, superset bool) []string {
+	var diffs []string
 	if r.Response.Status == nil {
 		return []string{"bug: a row without an answer cannot be a contract"}
 	}
 	if a.status != *r.Response.Status {
-		faults = append(faults,
+		diffs = append(diffs,
 			fmt.Sprintf("want status %d, got %d: %s", *r.Response.Status, a.status, shorten(string(a.raw), 400)))
-		return faults
+		return diffs
 	}
-	faults = append(faults, sameKind(r, a)...)
+	diffs = append(diffs, diffMediaType(r, a)...)
 	if isMetrics(recorded) {
-		return faults // judged by metrics_test.go
+		return diffs // judged by metrics_test.go
 	}
 	if want, ok := recorded.(string); ok && !a.json {
 		if want != string(a.raw) {
-			faults = append(faults, fmt.Sprintf("want the text %q, got %q", want, shorten(string(a.raw), 400)))
+			diffs = append(diffs, fmt.Sprintf("want the text %q, got %q", want, shorten(string(a.raw), 400)))
 		}
-		return faults
+		return diffs
 	}
-	return append(faults, differences(recorded, a.body, superset)...)
+	return append(diffs, differences(recorded, a.body, superset)...)
 }
 
-func sameKind(r *restRow, a answer) []string {
+func diffMediaType(r *restRow, a response) []string {
 	if r.Response.ContentType == nil {
 		return nil
 	}
-	want, got := kindOf(*r.Response.ContentType), kindOf(a.header.Get("Content-Type"))
+	want, got := mediaType(*r.Response.ContentType), mediaType(a.header.Get("Content-Type"))
 	if want != got {
 		return []string{fmt.Sprintf("want content type %q, got %q", want, a.header.Get("Content-Type"))}
 	}
 	return nil
 }
 
-// sameShape compares an answer with the recorded one where the wording may differ.
-func sameShape(r *restRow, recorded any, a answer) []string {
+// diffShape compares an answer with the recorded one where the wording may differ.
+func diffShape(r *restRow, recorded any, a response) []string {
 	if a.status != *r.Response.Status {
 		return []string{fmt.Sprintf("want status %d, got %d: %s", *r.Response.Status, a.status,
 			shorten(string(a.raw), 400))}
 	}
-	faults := sameKind(r, a)
+	diffs := diffMediaType(r, a)
 	if want, ok := r.Response.Headers["allow"]; ok {
-		faults = append(faults, sameAllow(want, a.header.Values("Allow"))...)
+		diffs = append(diffs, diffAllow(want, a.header.Values("Allow"))...)
 	}
 	if want, ok := r.Response.Headers["location"]; ok {
 		_, path, _ := strings.Cut(want, "<host>")
 		if got := a.header.Get("Location"); !strings.HasSuffix(got, path) {
-			faults = append(faults, fmt.Sprintf("want the location %q, got %q", want, got))
+			diffs = append(diffs, fmt.Sprintf("want the location %q, got %q", want, got))
 		}
 	}
 	body, ok := recorded.(object)
 	if !ok { // HEAD and redirects
-		return faults
+		return diffs
 	}
 	got, ok := a.body.(object)
 	if !ok {
-		return append(faults, fmt.Sprintf("want an object, got %q", shorten(string(a.raw), 400)))
+		return append(diffs, fmt.Sprintf("want an object, got %q", shorten(string(a.raw), 400)))
 	}
 	if a.status != http.StatusUnprocessableEntity {
 		if got.text("detail") == "" {
-			faults = append(faults, "detail says nothing: "+show(got))
+			diffs = append(diffs, "detail says nothing: "+show(got))
 		}
-		return faults
+		return diffs
 	}
-	return append(faults, differences(body, got, false)...) // clients show these texts
+	return append(diffs, differences(body, got, false)...) // clients show these texts
 }
 
-func sameAllow(want string, got []string) []string {
+func diffAllow(want string, got []string) []string {
 	var methods []string
 	for _, line := range got {
 		for m := range strings.SplitSeq(line, ",") {
@@ -124,8 +124,8 @@ func sameAllow(want string, got []string) []string {
 	return nil
 }
 
-// sameReply compares a ZMQ reply with the recorded one.
-func sameReply(verdict string, want, got any) []string {
+// diffReply compares a ZMQ reply with the recorded one.
+func diffReply(verdict string, want, got any) []string {
 	if verdict != "shape" {
 		return differences(want, got, false)
 	}
@@ -141,7 +141,7 @@ func sameReply(verdict string, want, got any) []string {
 }
 
 // received has one line for each command that reached a worker.
-func brief(hs []heard) []string {
+func summarize(hs []receivedCommand) []string {
 	out := make([]string, len(hs))
 	for i, h := range hs {
 		kind := show(h.message)
@@ -153,8 +153,8 @@ func brief(hs []heard) []string {
 	return out
 }
 
-// sameReceived compares what reached the workers with the recording.
-func sameReceived(recorded json.RawMessage, got []heard) []string {
+// diffReceived compares what reached the workers with the recording.
+func diffReceived(recorded json.RawMessage, got []receivedCommand) []string {
 	var want []any
 	if len(recorded) > 0 {
 		v, err := parseJSON(recorded)
@@ -164,9 +164,9 @@ func sameReceived(recorded json.RawMessage, got []heard) []string {
 		want, _ = v.([]any)
 	}
 	if len(want) != len(got) {
-		return []string{fmt.Sprintf("want %d commands at the workers, got %q", len(want), brief(got))}
+		return []string{fmt.Sprintf("want %d commands at the workers, got %q", len(want), summarize(got))}
 	}
-	var faults []string
+	var diffs []string
 	for i, w := range want {
 		w, _ := w.(object)
 		instance, worker := w.text("instance_id"), int64(-1)
@@ -176,30 +176,31 @@ func sameReceived(recorded json.RawMessage, got []heard) []string {
 			}
 		}
 		if got[i].instance != instance || got[i].worker != worker {
-			faults = append(faults, fmt.Sprintf("want command %d at %s/%d, got %s", i, instance, worker, brief(got)[i]))
+			diffs = append(diffs, fmt.Sprintf("want command %d at %s/%d, got %s", i, instance, worker,
+				summarize(got)[i]))
 			continue
 		}
 		message, _ := w.get("message")
 		for _, d := range differences(message, got[i].message, false) {
-			faults = append(faults, fmt.Sprintf("command to %s/%d: %s", instance, worker, d))
+			diffs = append(diffs, fmt.Sprintf("command to %s/%d: %s", instance, worker, d))
 		}
 	}
-	return faults
+	return diffs
 }
 
-// sameEventID checks that a worker's event id contains the answer's, if LMCache's does.
-func sameEventID(a answer, got []heard) []string {
+// diffEventID checks that a worker's event id contains the answer's, if LMCache's does.
+func diffEventID(a response, got []receivedCommand) []string {
 	body, _ := a.body.(object)
 	id := body.text("event_id")
-	var faults []string
+	var diffs []string
 	for _, h := range got {
 		m, _ := h.message.(object)
 		switch m.text("type") {
 		case "ClearWorkerMsg", "PinWorkerMsg":
 			if want := fmt.Sprintf("Worker%d%s", h.worker, id); id != "" && m.text("worker_event_id") != want {
-				faults = append(faults, fmt.Sprintf("want worker_event_id %q, got %q", want, m.text("worker_event_id")))
+				diffs = append(diffs, fmt.Sprintf("want worker_event_id %q, got %q", want, m.text("worker_event_id")))
 			}
 		}
 	}
-	return faults
+	return diffs
 }

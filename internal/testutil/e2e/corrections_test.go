@@ -49,9 +49,9 @@ const (
 	commandVerb = `(clear|pin|compress|decompress)`
 )
 
-// better is how kvctrl answers, by rule, where the Python controller is wrong, blind or
+// corrections is how kvctrl answers, by rule, where the Python controller is wrong, blind or
 // stuck. Every defect in the recording has exactly one entry.
-var better = []entry{
+var corrections = []rule{
 	// Errors that state their cause.
 	{[]string{`^empty: /(clear|pin|compress|decompress|move) (nobody registered|extra field)$`,
 		`^empty: /(compress|decompress|move) (without tokens|tokens null|without should_copy|should_copy null)$`},
@@ -124,7 +124,7 @@ var better = []entry{
 	// Registration and lists.
 	{[]string{"registry: disk without numbers"},
 		"a stream whose first two numbers are 0 has none: not judged (the gauge of the next row)",
-		expectation{taken: true}},
+		expectation{consumed: true}},
 	{[]string{"registry: metrics: gaps"}, "three gaps: the unnumbered stream is none; nobody is in a sync",
 		gauge("kv_op_seq_discontinuity_count", 3.0, "full_sync_global_progress", 1.0)},
 	{[]string{"registry: metrics: no further gap"}, "still three; a new process numbers from 0: what came first is " +
@@ -148,9 +148,9 @@ var better = []entry{
 	{[]string{"registry: workers: a worker that has gone, from the cache"}, "who has gone is not listed",
 		expectation{status: 200, body: `{"workers":[` + instB("0") + `],"total_count":1}`}},
 	{[]string{"registry: KVAdmitMsg", "registry: KVAdmitMsg as JSON"},
-		"events of older workers count (key stats: inst-b only)", expectation{taken: true}},
+		"events of older workers count (key stats: inst-b only)", expectation{consumed: true}},
 	{[]string{"registry: RegisterMsg on PUSH"}, "older workers register on PULL (key stats: inst-b only)",
-		expectation{taken: true}},
+		expectation{consumed: true}},
 	{[]string{"registry: ClearMsg on PUSH", "stuck: ClearMsg on PUSH for a worker that takes 2.5 s"},
 		"a command on PULL is read and not carried out", expectation{do: notCarriedOut}},
 	{[]string{"registry: worker received because of the ClearMsg on PUSH"}, "nothing",
@@ -163,9 +163,9 @@ var better = []entry{
 		"a worker that starts anew has given up the sync before",
 		expectation{do: syncAccepted}},
 	{[]string{"full_sync: event during the sync"}, "events count during a sync (key stats after the end)",
-		expectation{taken: true}},
+		expectation{consumed: true}},
 	{[]string{"full_sync: end with missing batches", "full_sync: batch 0 after the end"},
-		"the end waits for what is missing (the status after it)", expectation{taken: true}},
+		"the end waits for what is missing (the status after it)", expectation{consumed: true}},
 	{[]string{"full_sync: status after the end"},
 		"two batches never came: not complete, and they are named; of the workers that sync none is done",
 		expectation{reply: `{"type":"FullSyncStatusRetMsg","sync_id":"inst-a_0_00000001","is_complete":false,` +
@@ -174,22 +174,22 @@ var better = []entry{
 		"batch 2 is missing: the keys from before and the events since (1 2 3 60; disk 50 51 61)",
 		expectation{status: 200, body: syncStats(7)}},
 	{[]string{"full_sync: event on disk after the end"}, "taken; number 3 was never sent: a gap (the gauge)",
-		expectation{taken: true}},
+		expectation{consumed: true}},
 	{[]string{"full_sync: heartbeat inst-b which never synced"}, "nothing was lost there: no sync is asked for",
-		expectation{like: true}},
+		expectation{asRecorded: true}},
 	{[]string{"full_sync: metrics after the sync"}, "the sync still waits for batch 2",
 		gauge("kv_pool_keys_count", 9.0, "full_sync_workers_syncing", 1.0, "full_sync_workers_completed", 0.0,
 			"full_sync_global_progress", 0.0, "full_sync_missing_batches_total", 1.0)},
 	{[]string{"full_sync: register during a sync", "full_sync: event after registering again"},
 		"registering ends the sync; the event counts (key stats of the locked-out worker)", expectation{do: taken}},
-	{[]string{"full_sync: heartbeat of the restarted worker"}, "it syncs: no command", expectation{like: true}},
+	{[]string{"full_sync: heartbeat of the restarted worker"}, "it syncs: no command", expectation{asRecorded: true}},
 	{[]string{"full_sync: key stats of the locked-out worker"}, "not locked out: its event after registering is in",
 		expectation{status: 200, body: syncStats(1)}},
 	{[]string{"sync_flag: status before anybody registered", "sync_flag: register inst-a", "sync_flag: register inst-b",
 		"sync_flag: start",
 		"sync_flag_status_only: register", "sync_flag_status_only: heartbeat after it",
-		"sync_flag: heartbeat of inst-b"}, asRecorded, expectation{like: true}},
-	{[]string{"sync_flag: batch and end"}, asRecorded, expectation{taken: true}},
+		"sync_flag: heartbeat of inst-b"}, asRecorded, expectation{asRecorded: true}},
+	{[]string{"sync_flag: batch and end"}, asRecorded, expectation{consumed: true}},
 	{[]string{"sync_flag: status after the end", "sync_flag: status 31 s later"},
 		"complete: the worker may go on at once",
 		expectation{reply: `{"type":"FullSyncStatusRetMsg","sync_id":"x","is_complete":true,"global_progress":1.0,` +
@@ -201,10 +201,10 @@ var better = []entry{
 			`"global_progress":1.0,"can_exit_freeze":false,"missing_batches":[]}`}},
 
 	// Bad frames stop nothing.
-	{[]string{`^bad_pull_\w+: register inst-a/0$`}, asRecorded, expectation{like: true}},
-	{[]string{`^bad_pull_\w+: events 0$`}, asRecorded, expectation{taken: true}},
+	{[]string{`^bad_pull_\w+: register inst-a/0$`}, asRecorded, expectation{asRecorded: true}},
+	{[]string{`^bad_pull_\w+: events 0$`}, asRecorded, expectation{consumed: true}},
 	{[]string{`^bad_pull_\w+: bad frame: (empty|truncated|unknown_tag|utf8)$`},
-		"read and counted (PULL after, metrics after)", expectation{taken: true}},
+		"read and counted (PULL after, metrics after)", expectation{consumed: true}},
 	{[]string{"bad_pull_json: bad frame: json"},
 		"older workers send JSON; this one is not registered, and holds a chunk",
 		expectation{do: strangerIsFound("m", 0)}},
@@ -220,8 +220,8 @@ var better = []entry{
 	{[]string{"old_worker: RegisterMsg of 0.3.9.post2"}, "registers the worker", expectation{do: oldWorkerIsThere}},
 
 	// Silence.
-	{[]string{"reaping: register quiet", "reaping: register beating"}, asRecorded, expectation{like: true}},
-	{[]string{"reaping: keys"}, asRecorded, expectation{taken: true}},
+	{[]string{"reaping: register quiet", "reaping: register beating"}, asRecorded, expectation{asRecorded: true}},
+	{[]string{"reaping: keys"}, asRecorded, expectation{consumed: true}},
 	{[]string{"reaping: key stats after 6 s", "reaping: key stats then"}, "a worker that sends events lives",
 		expectation{status: 200,
 			body: `{"total_key_count":3,"total_instance_count":2,"total_worker_count":2,"instances":[` +
@@ -269,7 +269,7 @@ var better = []entry{
 			detail: []string{"absent-g"}}},
 	{[]string{"stuck: silent: the request that was waiting"}, "504 that names the worker",
 		expectation{do: waitingRequestEnds}},
-	{[]string{"stuck: PULL after the answer"}, "as recorded, without having waited", expectation{like: true}},
+	{[]string{"stuck: PULL after the answer"}, "as recorded, without having waited", expectation{asRecorded: true}},
 }
 
 func p2pHit(instance string, chunks, peer int) string {
@@ -289,7 +289,7 @@ func taken(r *replay, row *row) []string {
 	if *row.zmq.Socket == "PUSH/PULL" {
 		return r.runPush(row)
 	}
-	return r.runDealer(row, &expectation{like: true})
+	return r.runDealer(row, &expectation{asRecorded: true})
 }
 
 func eventTaken(r *replay, row *row) []string { return r.observe(row) }
@@ -309,9 +309,9 @@ func moveWithCopy(r *replay, row *row, want bool) []string {
 	if err != nil {
 		return []string{err.Error()}
 	}
-	faults := sameAnswer(row.rest, row.rest.recorded(r.t), a, false)
+	faults := diffResponse(row.rest, row.rest.recorded(r.t), a, false)
 	got := r.received(marks)
-	if b := brief(got); !slices.Equal(b, []string{"tp1-a/0 MoveWorkerMsg"}) {
+	if b := summarize(got); !slices.Equal(b, []string{"tp1-a/0 MoveWorkerMsg"}) {
 		return append(faults, fmt.Sprintf("want one MoveWorkerMsg at tp1-a, got %q", b))
 	}
 	sent, err := parseJSON(r.commandsOf(row))
@@ -333,7 +333,7 @@ func moveWithCopy(r *replay, row *row, want bool) []string {
 func heartbeatTimes(r *replay, _ *row) []string {
 	var faults []string
 	for _, path := range []string{"/controller/workers?instance_id=inst-a&worker_id=0", "/controller/workers"} {
-		err := Poll(settleLimit, func() error { return heartbeatLater(r, path) })
+		err := Poll(settleTimeout, func() error { return heartbeatLater(r, path) })
 		if err != nil {
 			faults = append(faults, path+": "+err.Error())
 		}
@@ -389,7 +389,7 @@ func notCarriedOut(r *replay, row *row) []string {
 	if err != nil {
 		return append(faults, err.Error())
 	}
-	if got := brief(r.received(marks)); !slices.Equal(got, []string{instance + "/0 HealthWorkerMsg"}) {
+	if got := summarize(r.received(marks)); !slices.Equal(got, []string{instance + "/0 HealthWorkerMsg"}) {
 		faults = append(faults, fmt.Sprintf("want only our /health at %s, got %q (answer %s)", instance, got, a.raw))
 	}
 	return faults
@@ -412,7 +412,7 @@ func oldWorkerIsThere(r *replay, row *row) []string {
 	}
 	want := r.relocate(mustJSON(`{"workers":[` + worker("old", "127.0.0.1", 1, "127.0.0.1:2", "0") +
 		`],"total_count":1}`))
-	return r.settle(true, func() []string {
+	return r.retryUntilSettled(true, func() []string {
 		a, err := r.get("/controller/workers?instance_id=old")
 		if err != nil {
 			return []string{err.Error()}
@@ -429,10 +429,10 @@ func clientGivesUp(r *replay, row *row) []string {
 	cancel()
 	got := <-r.background["late-c"]
 	if !errors.Is(got.err, context.Canceled) {
-		return []string{fmt.Sprintf("want no answer to a client that has gone, got %d %s, %v", got.answer.status,
-			got.answer.raw, got.err)}
+		return []string{fmt.Sprintf("want no answer to a client that has gone, got %d %s, %v", got.response.status,
+			got.response.raw, got.err)}
 	}
-	return sameReceived(r.commandsOf(row), r.received(marks))
+	return diffReceived(r.commandsOf(row), r.received(marks))
 }
 
 func twoAtATime(r *replay, _ *row) []string {
@@ -440,7 +440,7 @@ func twoAtATime(r *replay, _ *row) []string {
 	var wg sync.WaitGroup
 	var faults [2]string
 	for i := range faults {
-		wg.Go(func() { // ends with the answer or answerLimit
+		wg.Go(func() { // ends with the answer or requestTimeout
 			a, err := r.post("/clear", `{"instance_id":"late-c","location":"LocalCPUBackend"}`)
 			if err != nil {
 				faults[i] = err.Error()
@@ -454,9 +454,9 @@ func twoAtATime(r *replay, _ *row) []string {
 	out := slices.DeleteFunc(faults[:], func(s string) bool { return s == "" })
 	got := r.received(marks)
 	if len(got) != 2 {
-		return append(out, fmt.Sprintf("want two commands at late-c, got %q", brief(got)))
+		return append(out, fmt.Sprintf("want two commands at late-c, got %q", summarize(got)))
 	}
-	if got[1].at.Before(got[0].answered) {
+	if got[1].at.Before(got[0].replied) {
 		out = append(out, "the second command was sent before the first was answered")
 	}
 	return out
@@ -465,13 +465,13 @@ func twoAtATime(r *replay, _ *row) []string {
 // appearsLater lets the worker open its port after its command was given up. The next
 // command must be the first that it receives.
 func appearsLater(r *replay, _ *row) []string {
-	r.ranks[4] = listen(r.t, "absent-d", 0, r.base+4, map[string]scripted{
+	r.ranks[4] = listen(r.t, "absent-d", 0, r.base+4, map[string]scriptedReply{
 		"*": {frame: mustPack(`{"type":"ClearWorkerRetMsg","num_tokens":4}`)}})
 	a, err := r.post("/health", `{"instance_id":"absent-d"}`)
 	if err != nil {
 		return []string{err.Error()}
 	}
-	if got := brief(r.ranks[4].since(0)); !slices.Equal(got, []string{"absent-d/0 HealthWorkerMsg"}) {
+	if got := summarize(r.ranks[4].since(0)); !slices.Equal(got, []string{"absent-d/0 HealthWorkerMsg"}) {
 		return []string{fmt.Sprintf("want only our /health at absent-d, got %q (answer %s)", got, a.raw)}
 	}
 	return nil
@@ -483,11 +483,11 @@ func waitingRequestEnds(r *replay, _ *row) []string {
 		if got.err != nil {
 			return []string{"no answer: " + got.err.Error()}
 		}
-		if got.answer.status != http.StatusGatewayTimeout {
-			return []string{fmt.Sprintf("want 504, got %d %s", got.answer.status, got.answer.raw)}
+		if got.response.status != http.StatusGatewayTimeout {
+			return []string{fmt.Sprintf("want 504, got %d %s", got.response.status, got.response.raw)}
 		}
-		return r.saysWhy(expectation{code: "timeout", detail: []string{"silent-h"}}, got.answer)
-	case <-time.After(answerLimit):
+		return r.checkErrorBody(expectation{code: "timeout", detail: []string{"silent-h"}}, got.response)
+	case <-time.After(requestTimeout):
 		return []string{"no answer"}
 	}
 }

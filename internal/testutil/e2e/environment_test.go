@@ -15,9 +15,9 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
-// TestSurroundings_LogReaderEnds checks that a replica keeps running when the program to
+// TestEnvironment_LogReaderExits checks that a replica keeps running when the program to
 // which its log is piped ends.
-func TestSurroundings_LogReaderEnds(t *testing.T) {
+func TestEnvironment_LogReaderExits(t *testing.T) {
 	t.Parallel()
 	r := Start(t, Options{})
 	if code := r.Terminate(); code != 0 {
@@ -28,20 +28,20 @@ func TestSurroundings_LogReaderEnds(t *testing.T) {
 		t.Fatal(err)
 	}
 	cmd := exec.Command(Binary(t), r.CommandLine()...)
-	cmd.Env, cmd.Stdout, cmd.Stderr = plainEnvironment(), write, write
+	cmd.Env, cmd.Stdout, cmd.Stderr = cleanEnv(), write, write
 	err = cmd.Start()
 	write.Close()
 	read.Close()
 	if err != nil {
 		t.Fatal(err)
 	}
-	ended := make(chan error, 1)
-	go func() { ended <- cmd.Wait() }() // ends with the process
+	exited := make(chan error, 1)
+	go func() { exited <- cmd.Wait() }() // ends with the process
 	t.Cleanup(func() { cmd.Process.Kill() })
 	c := newClient(t, r)
-	Eventually(t, readyLimit, "a replica without a reader of its log", func() error {
+	Eventually(t, readyTimeout, "a replica without a reader of its log", func() error {
 		select {
-		case err := <-ended:
+		case err := <-exited:
 			t.Fatalf("the replica has ended: %v", err)
 		default:
 		}
@@ -55,18 +55,18 @@ func TestSurroundings_LogReaderEnds(t *testing.T) {
 		t.Fatal(err)
 	}
 	select {
-	case err := <-ended:
+	case err := <-exited:
 		if err != nil {
 			t.Errorf("a clean stop without a reader of the log: %v", err)
 		}
-	case <-time.After(endLimit):
+	case <-time.After(exitTimeout):
 		t.Error("the replica does not stop")
 	}
 }
 
-// TestSurroundings_IPv6 uses REST, the worker sockets, the heartbeat address and a command
+// TestEnvironment_IPv6 uses REST, the worker sockets, the heartbeat address and a command
 // with IPv6 only.
-func TestSurroundings_IPv6(t *testing.T) {
+func TestEnvironment_IPv6(t *testing.T) {
 	t.Parallel()
 	probe, err := net.Listen("tcp", "[::1]:0")
 	if err != nil {
@@ -75,7 +75,7 @@ func TestSurroundings_IPv6(t *testing.T) {
 	probe.Close()
 	r := Start(t, Options{NoWait: true, Args: []string{"--host", "::1"}})
 	at := func(port int) string { return fmt.Sprintf("[::1]:%d", port) }
-	Eventually(t, readyLimit, "a replica on ::1", func() error {
+	Eventually(t, readyTimeout, "a replica on ::1", func() error {
 		resp, err := http.Get("http://" + at(r.Ports.REST) + "/readyz")
 		if err != nil {
 			return err
@@ -88,7 +88,7 @@ func TestSurroundings_IPv6(t *testing.T) {
 	})
 	w, err := simworker.New(simworker.Options{Instance: "six", Pull: at(r.Ports.Pull),
 		Reply: at(r.Ports.Reply), IP: "::1",
-		ChunkSize: crashChunk, HeartbeatEvery: 50 * time.Millisecond})
+		ChunkSize: testChunkSize, HeartbeatEvery: 50 * time.Millisecond})
 	if err == nil {
 		err = w.Start(context.Background())
 	}
@@ -99,7 +99,7 @@ func TestSurroundings_IPv6(t *testing.T) {
 	if want := at(r.Ports.Heartbeat); w.HeartbeatURL() != want {
 		t.Errorf("heartbeat address %q, want %q", w.HeartbeatURL(), want)
 	}
-	Eventually(t, readyLimit, "heartbeats by IPv6", func() error {
+	Eventually(t, readyTimeout, "heartbeats by IPv6", func() error {
 		if w.Stats().Heartbeats == 0 {
 			return fmt.Errorf("none is answered")
 		}
