@@ -66,17 +66,20 @@ func (r *repair) commitCorrections(stale []indexedKey, conflicts int, done func(
 // partitionSurvivors divides the survivors into those that the index lists in the server's own L1 and the others, each
 // in no particular order.
 func (r *repair) partitionSurvivors(inferred inference) (indexed, missing []*candidate) {
-	table := r.Directory.Chunks()
-	inOwnL1 := func(p chunks.Placement) bool { return p.Instance == r.id && p.Tier == chunks.L1 && !p.Shared }
-	var entry chunks.Entry
 	for _, survivor := range inferred.survivors {
-		if table.Find(survivor.key, &entry) && slices.ContainsFunc(entry.Placements, inOwnL1) {
+		if r.isIndexed(survivor.key) {
 			indexed = append(indexed, survivor)
 		} else {
 			missing = append(missing, survivor)
 		}
 	}
 	return indexed, missing
+}
+
+// isIndexed reports whether the index lists a key in the server's own L1.
+func (r *repair) isIndexed(key chunks.Key) bool {
+	inOwnL1 := func(p chunks.Placement) bool { return p.Instance == r.id && p.Tier == chunks.L1 && !p.Shared }
+	return r.Directory.Chunks().Find(key, &r.entry) && slices.ContainsFunc(r.entry.Placements, inOwnL1)
 }
 
 // nextCorrection builds the next entry. It removes the leading stale keys, and returns their number. When none is left

@@ -41,8 +41,15 @@ type eviction struct {
 	unlockedBefore batchNumber
 }
 
+// turnover says that the evictions up to a batch would have removed every key that was last used before a bound, unless
+// a prefetch had locked the key and not yet reported its access.
+type turnover struct{ bound, batch batchNumber }
+
 // minEvictionEvidence is the least number of evictions that shows a turnover. It matters only for very small caches.
 const minEvictionEvidence = 4
+
+// maxPendingTurnovers limits the turnovers that wait for locks to end. Further ones are ignored meanwhile.
+const maxPendingTurnovers = 1024
 
 // keyClassifier sorts keys into stored keys, deleted keys and candidates, and detects turnovers from the order of the
 // deletes.
@@ -70,6 +77,12 @@ type keyClassifier struct {
 	unlockedEvictedBefore batchNumber
 	// allEvictedBefore is the same for a full turnover, which includes the keys that were locked.
 	allEvictedBefore batchNumber
+	// pendingTurnovers holds, oldest first, the turnovers that become full once the locks of their time have ended.
+	pendingTurnovers []turnover
+
+	// sparseModels holds the models with several object groups. LMCache reports accesses to every group of a chunk, but
+	// does not store a group for which the engine has no data, as with most chunks of recurrent layers.
+	sparseModels map[string]bool
 }
 
 // cacheConditions describes L1 at about the time when a batch was sent.
@@ -83,10 +96,11 @@ type cacheConditions struct {
 
 func newKeyClassifier() *keyClassifier {
 	return &keyClassifier{
-		seed:       maphash.MakeSeed(),
-		stored:     map[keyID]batchNumber{},
-		deleted:    map[keyID]struct{}{},
-		candidates: map[keyID]*candidate{},
+		seed:         maphash.MakeSeed(),
+		sparseModels: map[string]bool{},
+		stored:       map[keyID]batchNumber{},
+		deleted:      map[keyID]struct{}{},
+		candidates:   map[keyID]*candidate{},
 	}
 }
 
@@ -101,6 +115,17 @@ func (k *keyClassifier) size() int64 {
 
 // hasFullTurnover reports whether every survivor is known to be a candidate.
 func (k *keyClassifier) hasFullTurnover() bool { return k.allEvictedBefore > 0 }
+
+// hasDoubtfulCandidate reports whether a candidate may be an object group that LMCache never stores. Such keys are so
+// common that their number can equal that of some unknown survivors by chance.
+func (k *keyClassifier) hasDoubtfulCandidate(isIndexed func(chunks.Key) bool) bool {
+	for _, c := range k.candidates {
+		if k.sparseModels[c.key.Model] && !isIndexed(c.key) {
+			return true
+		}
+	}
+	return false
+}
 
 // handleStores records a batch of store events.
 func (k *keyClassifier) handleStores(families []chunks.Family, runs []chunks.Run) {
@@ -120,6 +145,11 @@ func (k *keyClassifier) handleStores(families []chunks.Family, runs []chunks.Run
 // that it is resident. Too many candidates reset the evidence.
 func (k *keyClassifier) handleAccesses(families []chunks.Family, runs []chunks.Run, conditions cacheConditions) {
 	k.currentBatch++
+	for i := range families {
+		if families[i].Group != 0 {
+			k.sparseModels[families[i].Model] = true
+		}
+	}
 	for key := range chunks.Keys(families, runs) {
 		id := k.id(key)
 		_, resident := k.stored[id]
@@ -212,8 +242,17 @@ func (k *keyClassifier) inferEvictions(lastUses []batchNumber, conditions cacheC
 		allBound = min(allBound, e.lastUse, e.unlockedBefore)
 	}
 	k.unlockedEvictedBefore = max(k.unlockedEvictedBefore, unlockedBound)
-	if allBound > k.candidatesCompleteAfter {
-		k.allEvictedBefore = max(k.allEvictedBefore, allBound)
+	if allBound > k.candidatesCompleteAfter && len(k.pendingTurnovers) < maxPendingTurnovers {
+		k.pendingTurnovers = append(k.pendingTurnovers, turnover{bound: allBound, batch: k.currentBatch})
+	}
+}
+
+// confirmTurnovers completes the turnovers before a batch. All locks from before that batch must have ended, and their
+// accesses must have been handled, so that every key that they saved from eviction is a candidate.
+func (k *keyClassifier) confirmTurnovers(unlockedBefore batchNumber) {
+	for len(k.pendingTurnovers) > 0 && k.pendingTurnovers[0].batch < unlockedBefore {
+		k.allEvictedBefore = max(k.allEvictedBefore, k.pendingTurnovers[0].bound)
+		k.pendingTurnovers = k.pendingTurnovers[1:]
 	}
 	if k.hasFullTurnover() && len(k.deleted) > 0 {
 		k.deleted = map[keyID]struct{}{}
@@ -224,6 +263,7 @@ func (k *keyClassifier) inferEvictions(lastUses []batchNumber, conditions cacheC
 func (k *keyClassifier) resetEvictionEvidence() {
 	k.candidatesCompleteAfter = k.currentBatch
 	k.evictions = nil
+	k.pendingTurnovers = nil
 	k.unlockedEvictedBefore = 0
 	k.allEvictedBefore = 0
 }

@@ -9,6 +9,9 @@ import (
 // reports an access to the key. A key therefore has no lock if it was last used before a status sample that shows no
 // locks, or if its last use is older than the lock TTL. This inference applies only to evictions after the sample, so
 // it must wait until all earlier reports have arrived.
+//
+// A prefetch reports its accesses only when it ends, so an eviction can still skip a key whose last known use is old.
+// A turnover is therefore full only once the locks that existed during its evictions have ended too.
 
 // batchCheckpoint pairs the time of a sample with the number of the first batch that the sample does not cover.
 type batchCheckpoint struct {

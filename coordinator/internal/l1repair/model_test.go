@@ -28,6 +28,8 @@ func modelKey(n int) chunks.Key {
 	return modelFamily.Key(binary.BigEndian.AppendUint32(nil, uint32(n)), modelFamily.Ranks)
 }
 
+func nothingIndexed(chunks.Key) bool { return false }
+
 // modelRequest holds a read lock on one key.
 type modelRequest struct {
 	key  int
@@ -45,7 +47,7 @@ type modelReport struct {
 }
 
 // lruModel is LMCache's L1 with numbered keys: LRU order, eviction at a watermark, dropped stores, read
-// locks, temporary copies, explicit deletes, and accesses to keys that L1 lacks.
+// locks, slow prefetches, temporary copies, explicit deletes, and accesses to keys that L1 lacks.
 type lruModel struct {
 	rnd       *rand.Rand
 	now       time.Time
@@ -60,6 +62,7 @@ type lruModel struct {
 	hotKeys []int
 	// Probabilities per step.
 	lockRate, deleteRate, droppedStoreRate float64
+	slowPrefetches                         bool
 
 	pending  []observedBatch
 	inFlight []modelReport
@@ -77,6 +80,7 @@ func newLRUModel(seed uint64) *lruModel {
 		lockRate:         sometimes(0.3),
 		deleteRate:       sometimes(0.2),
 		droppedStoreRate: sometimes(0.1),
+		slowPrefetches:   seed%3 == 1,
 	}
 }
 
@@ -137,6 +141,11 @@ func (m *lruModel) serve() {
 	}
 	if m.rnd.Float64() < m.lockRate {
 		m.startRequest(m.recentKey())
+	}
+	if m.slowPrefetches && len(m.order) > 0 && m.rnd.IntN(100) == 0 {
+		// A prefetch locks a key that is about to be evicted, and reports the access only when it ends.
+		ends := m.now.Add(time.Duration(m.rnd.IntN(120)) * modelStep)
+		m.requests = append(m.requests, modelRequest{key: m.order[m.rnd.IntN(len(m.order)/5+1)], ends: ends})
 	}
 	if m.rnd.Float64() < m.deleteRate {
 		m.remove(m.recentKey())
@@ -260,7 +269,7 @@ func trackModel(t *testing.T, seed uint64) (concluded, decidable bool) {
 		tracker.addSample(m.sample(), arrived)
 		arrived = nil
 
-		inference := tracker.inferResidentKeys()
+		inference := tracker.inferResidentKeys(nothingIndexed)
 		if inference.kind == inferredContradiction {
 			t.Fatalf("seed %d, step %d: got an inconsistency, but no event was lost", seed, step)
 		}
@@ -294,8 +303,9 @@ func trackModel(t *testing.T, seed uint64) (concluded, decidable bool) {
 func TestL1Tracker_NeverConcludesWrongly(t *testing.T) {
 	decidableRuns, concludedRuns := 0, 0
 	// In these runs, an eviction skips a locked key, and the lock ends before the next eviction (2448) or
-	// before the report of the eviction arrives (6162).
-	seeds := []uint64{2448, 6162}
+	// before the report of the eviction arrives (6162). In 562 and 724, a prefetch that has not reported its access
+	// hides as many survivors as there are absent candidates.
+	seeds := []uint64{2448, 6162, 562, 724}
 	for seed := range uint64(*modelSeeds) {
 		seeds = append(seeds, seed)
 	}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
@@ -42,7 +43,8 @@ type repair struct {
 
 	fastSamplingUntil  time.Time
 	sawPartialTurnover bool
-	failedSamples      int // in a row
+	failedSamples      int          // in a row
+	entry              chunks.Entry // scratch space
 }
 
 // iterate runs one iteration, and schedules the next.
@@ -174,7 +176,7 @@ func (r *repair) applyQueuedBatches() {
 
 // infer returns the tracker's inference, and restarts the tracker after a contradiction.
 func (r *repair) infer() inference {
-	inferred := r.tracker.inferResidentKeys()
+	inferred := r.tracker.inferResidentKeys(r.isIndexed)
 	if inferred.kind == inferredContradiction {
 		r.Logger.Debug("the key count of an MP server contradicts its cache events; restarting the L1 repair",
 			"server", r.id)

@@ -112,20 +112,22 @@ func (i inference) allowsCorrections() bool {
 }
 
 // inferResidentKeys returns what the batches and samples so far show. It also drops the candidates and the eviction
-// evidence that they disprove.
+// evidence that they disprove. isIndexed reports whether the index lists a key in the server's L1.
 //
 // If the proven bounds do not decide and the server is idle, it assumes that all events have arrived, which makes the
 // initial number of keys exact.
-func (t *tracker) inferResidentKeys() inference {
+func (t *tracker) inferResidentKeys(isIndexed func(chunks.Key) bool) inference {
+	t.locks.confirmUntil(t.counter.syncedUntil)
+	t.keys.confirmTurnovers(t.locks.confirmed.batch)
 	t.keys.pruneCandidates()
-	inferred := t.inferFromInitialKeys(t.counter.initialKeys, t.counter.syncedUntil)
+	inferred := t.inferFromInitialKeys(t.counter.initialKeys, t.counter.syncedUntil, isIndexed)
 	idle := t.counter.idleSample()
 	if idle == nil || inferred.kind == inferredExactSet || inferred.kind == inferredContradiction {
 		return inferred
 	}
 	initialKeys := idle.ResidentKeys - t.keys.netStores
 	exact := t.counter.initialKeys.intersect(countRange{min: initialKeys, max: initialKeys})
-	inferred = t.inferFromInitialKeys(exact, idle.requested)
+	inferred = t.inferFromInitialKeys(exact, idle.requested, isIndexed)
 	if inferred.kind == inferredContradiction {
 		// The server's last report may be lost or late, which its next report will show.
 		return inference{kind: inferredNothing}
@@ -137,7 +139,8 @@ func (t *tracker) inferResidentKeys() inference {
 // inferFromInitialKeys compares the candidates with the number of survivors, given bounds on the number of keys when
 // tracking began. All events up to syncedUntil must have arrived. The table in coordinator/heal/DESIGN.md lists the
 // cases.
-func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.Time) inference {
+func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.Time,
+	isIndexed func(chunks.Key) bool) inference {
 	keys := t.keys
 	offset := keys.netStores - int64(len(keys.stored))
 	minSurvivors := max(initialKeys.min+offset, 0)
@@ -167,9 +170,9 @@ func (t *tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.
 		inferred.survivors = verified
 	case keys.hasFullTurnover() && minSurvivors > int64(len(keys.candidates)):
 		keys.resetEvictionEvidence() // Some survivors have escaped eviction.
-	case keys.hasFullTurnover() && minSurvivors == int64(len(keys.candidates)) && maxSurvivors == minSurvivors:
-		// Explicit deletes can look like a turnover, and a running prefetch locks keys long before it reports their
-		// access, so the key count must leave no room for other survivors.
+	case keys.hasFullTurnover() && minSurvivors == int64(len(keys.candidates)) && maxSurvivors == minSurvivors &&
+		!keys.hasDoubtfulCandidate(isIndexed):
+		// Explicit deletes can look like a turnover, so the key count must leave no room for other survivors.
 		inferred.kind = inferredExactSet
 		inferred.survivors = keys.candidates
 	case keys.unlockedEvictedBefore > 0 && minSurvivors <= int64(len(recent)):
