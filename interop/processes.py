@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import random
 import select
@@ -46,23 +47,39 @@ class Ports:
 
     They are below the kernel's range for outgoing connections. Otherwise, when a port is bound again after a kill, a
     reconnecting socket on the same machine could have been given that port in between.
+
+    Ports come in blocks, and a block belongs to the process that listens on its first port. The Go tests follow the same
+    rule (internal/testutil/e2e/ports.go), so that test runs on one machine never take each other's ports.
     """
 
-    def __init__(self) -> None:
-        with open("/proc/sys/net/ipv4/ip_local_port_range") as f:
-            low = int(f.read().split()[0])
-        self._candidates = list(range(max(1025, low - 12000), low)) or list(range(20000, 32000))
-        random.shuffle(self._candidates)
+    FIRST, END, BLOCK = 12000, 32000, 250
+    _unused: ClassVar[list[int]] = []
 
     def take(self) -> int:
-        while self._candidates:
-            port = self._candidates.pop()
+        while True:
+            if not Ports._unused:
+                self._take_block()
+            port = Ports._unused.pop()
             with socket.socket() as s:
                 try:
                     s.bind(("0.0.0.0", port))
                     return port
                 except OSError:
                     continue
+
+    def _take_block(self) -> None:
+        with open("/proc/sys/net/ipv4/ip_local_port_range") as f:
+            low = int(f.read().split()[0])
+        blocks = list(range(self.FIRST, self.END, self.BLOCK))
+        blocks = [first for first in blocks if first + self.BLOCK <= low] or blocks
+        for first in random.sample(blocks, len(blocks)):
+            try:
+                holder = socket.create_server(("127.0.0.1", first))
+            except OSError:
+                continue
+            atexit.register(holder.close)  # holds the block until this process ends
+            Ports._unused.extend(random.sample(range(first + 1, first + self.BLOCK), self.BLOCK - 1))
+            return
         raise GaveUp("no free port left")
 
 
