@@ -51,8 +51,7 @@ THREE_REPLICAS = (
 )
 THREE_REPLICAS_NOTES = """
 Event visibility latency is the time from sending an event to a follower until lookups on all three replicas find it, under a
-load of 200,000 stores/s and as many evictions. The measured visibility latency misses the
-project's targets of 5 ms (p50) and 25 ms (p99).
+load of 200,000 stores/s and as many evictions.
 """
 
 ONE_REPLICA = (
