@@ -72,18 +72,23 @@ docs: go ## regenerate docs/reference (settings, commands, REST API, metrics) an
 
 test: tools format build ## run gofmt, vet and the short form of all tests (about 10 minutes on a fresh machine)
 	go vet ./...
+	go test -short -vet=off -p 4 -timeout 40m $(filter-out -race,$(GOTESTFLAGS)) $(NORACE)
 	go test -short -vet=off -p 4 -timeout 40m -skip '^TestCluster_' $(GOTESTFLAGS) $(QUICKFIRST)
 	cd bench && python3 -m unittest -q
 	cd interop && python3 -m unittest -q
 	scripts/test-python-client.sh
 
 test-long: tools ## run the long tests: the simulated cluster with 20 seeds, and three replicas under load
-	go test -vet=off -timeout 40m $(GOTESTFLAGS) $$(scripts/long-tests.sh packages)
-	go test -vet=off -timeout 40m -run "$$(scripts/long-tests.sh e2e)" $(GOTESTFLAGS) ./internal/testutil/e2e
+	scripts/long-tests.sh $(GOTESTFLAGS)
+
+# These packages run without the race detector. The first four are slow with it and have no concurrency to check, and
+# the browser tests are not built with it.
+NORACE = ./coordinator/internal/simulation ./coordinator/wire ./internal/testutil/lint ./lmcache ./internal/testutil/browser
 
 # The packages whose tests take long come last, so that results appear from the start. Four at a time,
 # because tests wait more than they compute.
-QUICKFIRST = $$(go list ./... | grep -v -e '/cluster$$' -e '/e2e$$') ./cluster ./internal/testutil/e2e
+SLOW = ./cluster ./internal/testutil/e2e
+QUICKFIRST = $$(go list ./... | grep -v -x -F "$$(go list $(NORACE) $(SLOW))") $(SLOW)
 
 format: go
 	@unformatted=$$(gofmt -l $$(find . -name '*.go' -not -path './.*')); if [ -n "$$unformatted" ]; then echo "not formatted with gofmt:"; echo "$$unformatted"; exit 1; fi
