@@ -1,8 +1,10 @@
 package simulation
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
+	"math"
 	"runtime/debug"
 	"slices"
 	"testing"
@@ -43,7 +45,8 @@ const (
 )
 
 // BenchmarkRestart replays a request trace while all servers are restarted one at a time. Time is virtual, so the
-// results do not depend on the machine. Each iteration is one seed, and the metrics are means.
+// results do not depend on the machine. Each iteration is one seed, and the metrics are means. hit-error-% is the
+// standard error of the mean hit rate.
 func BenchmarkRestart(b *testing.B) {
 	for _, scenario := range []struct {
 		name string
@@ -94,8 +97,9 @@ type replay struct {
 	operator *client
 	engines  []engine
 	result   *routing.Result
-	// lastUsed is when each chunk was last in a request, for the ideal drain.
+	// For the ideal drain, lastUsed is when each chunk was last in a request, apart from the requests in finished.
 	lastUsed map[string]chunkUse
+	finished []chunkUse
 
 	failedJobs, drains     int
 	savedFractions         float64
@@ -127,11 +131,12 @@ func measure(b *testing.B, initialServers int, until time.Duration, change func(
 	requests, prompts := loadTrace(b)
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	sums, runs := map[string]float64{}, 0
+	var hitRates []float64
 	for b.Loop() {
 		runs++
 		r := newReplay(*firstFlag+uint64(runs-1), requests, initialServers)
 		r.after(fillTime, func() { change(r) })
-		for i := range requests.Requests {
+		for _, i := range arrivalOrder(requests, r.random("arrivals")) {
 			request := &requests.Requests[i]
 			if request.Arrival > until {
 				break
@@ -144,6 +149,7 @@ func measure(b *testing.B, initialServers int, until time.Duration, change func(
 		if r.violation != "" {
 			b.Fatal(r.violation)
 		}
+		hitRates = append(hitRates, 100*r.result.HitRate())
 		sums["hit-%"] += 100 * r.result.HitRate()
 		sums["p90-s"] += r.result.Wait(90).Seconds()
 		sums["failed-jobs"] += float64(r.failedJobs)
@@ -155,6 +161,26 @@ func measure(b *testing.B, initialServers int, until time.Duration, change func(
 	for unit, sum := range sums {
 		b.ReportMetric(sum/float64(runs), unit)
 	}
+	if runs > 1 {
+		var squares float64
+		for _, rate := range hitRates {
+			squares += math.Pow(rate-sums["hit-%"]/float64(runs), 2)
+		}
+		b.ReportMetric(math.Sqrt(squares/float64(runs*(runs-1))), "hit-error-%")
+	}
+	if testing.Verbose() {
+		fmt.Printf("hit rates: %.2f\n", hitRates)
+	}
+}
+
+// arrivalOrder returns the indexes of the requests, with those of equal timestamps in random order. The router is
+// deterministic, so without this, all seeds of a scenario without jobs would repeat one lucky or unlucky run.
+func arrivalOrder(requests *trace.Trace, r random) []int {
+	order := r.Perm(len(requests.Requests))
+	slices.SortStableFunc(order, func(a, b int) int {
+		return cmp.Compare(requests.Requests[a].Arrival, requests.Requests[b].Arrival)
+	})
+	return order
 }
 
 func newReplay(seed uint64, requests *trace.Trace, initialServers int) *replay {
@@ -181,8 +207,7 @@ func newReplay(seed uint64, requests *trace.Trace, initialServers int) *replay {
 }
 
 // route sends a request to the server that the router chooses from the index.
-func (r *replay) route(request *trace.Request, tokens []int64) {
-	p := r.newPrompt(benchEngine, "", tokens)
+func (r *replay) route(request *trace.Request, p *prompt) {
 	cached := make([]int32, benchServers)
 	space := chunks.Space{Model: benchEngine.Model}
 	query := chunks.Prompt{Space: space, World: 1, Width: hashBytes, Hashes: p.hashes()}
@@ -214,9 +239,7 @@ func (r *replay) prefillNext(i int) {
 	}
 	r.after(prefill, func() {
 		lookup.Finish(r.time())
-		for n, c := range next.prompt.Chunks {
-			r.lastUsed[c.Hash] = chunkUse{at: r.now, prompt: next.prompt, index: n}
-		}
+		r.finished = append(r.finished, chunkUse{at: r.now, prompt: next.prompt})
 		r.prefillNext(i)
 	})
 }
@@ -299,6 +322,12 @@ func (r *replay) runJob(kind registry.CommandKind, s *server, then func()) {
 // drainIdeally moves a server's conversations to the others at once. Together they keep the most recently used chunks
 // of the whole fleet, in their true order of use.
 func (r *replay) drainIdeally(source *server) {
+	for _, use := range r.finished {
+		for n, c := range use.prompt.Chunks {
+			r.lastUsed[c.Hash] = chunkUse{at: use.at, prompt: use.prompt, index: n}
+		}
+	}
+	r.finished = nil
 	targets := slices.DeleteFunc(slices.Clone(r.servers), func(s *server) bool { return s == source })
 	uses := map[*server][]chunkUse{}
 	for _, s := range r.servers {

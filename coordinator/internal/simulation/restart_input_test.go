@@ -16,11 +16,11 @@ import (
 
 var loaded struct {
 	trace   *trace.Trace
-	prompts [][]int64
+	prompts []*prompt
 }
 
-// loadTrace reads the trace once, and returns it with the shortened token IDs of each request.
-func loadTrace(b *testing.B) (*trace.Trace, [][]int64) {
+// loadTrace reads the trace once, and returns it with the shortened prompt of each request.
+func loadTrace(b *testing.B) (*trace.Trace, []*prompt) {
 	if *traceFlag == "" {
 		b.Skip("name a request trace with -sim.requests")
 	}
@@ -35,6 +35,7 @@ func loadTrace(b *testing.B) (*trace.Trace, [][]int64) {
 	if loaded.trace, err = trace.Read(file, trace.Format{}); err != nil {
 		b.Fatal(err)
 	}
+	w := newWorld(0, benchChunkSize, false)
 	for i := range loaded.trace.Requests {
 		tokens := loaded.trace.Prompt(&loaded.trace.Requests[i])
 		var short []int64
@@ -45,7 +46,7 @@ func loadTrace(b *testing.B) (*trace.Trace, [][]int64) {
 			}
 			short = append(short, int64(digest>>33), int64(digest&(1<<31-1)))
 		}
-		loaded.prompts = append(loaded.prompts, short)
+		loaded.prompts = append(loaded.prompts, w.newPrompt(benchEngine, "", short))
 	}
 	return loaded.trace, loaded.prompts
 }
