@@ -139,3 +139,53 @@ func TestWarm_IsReplacedByDrain(t *testing.T) {
 		}
 	})
 }
+
+// Copies are loaded after the server's own chunks, so plain LRU would evict the own ones first.
+func TestWarm_SecondCopiesAreEvictedBeforeLastCopies(t *testing.T) {
+	withJobFleet(t, 2, withCapacities(10_000, 101), func(f *jobFleet) {
+		f.storeByUse(0, 30)
+		f.store(1, 51, 54)
+		f.wantResult(f.warm(1), "done, copied 4800")
+		for n := 100; f.sim.Server(1).Stats().Evicted == 0; n++ {
+			f.store(1, n, n)
+		}
+		f.wantHeld(51, 54, 4, 1)
+		f.wantHeld(1, 4, 4, 1)
+	})
+}
+
+func TestWarm_PrefersPromptsThatAreStillInUse(t *testing.T) {
+	withJobFleet(t, 2, withCapacities(10_000, 7), func(f *jobFleet) {
+		use := func(n, times int) {
+			for range times {
+				f.sim.Server(0).Serve(testPrompt(n))
+			}
+			f.awaitReports()
+		}
+		use(1, 10)
+		time.Sleep(30 * time.Minute)
+		use(2, 3)
+		use(3, 1)
+		f.wantResult(f.warm(1), "done, copied 400")
+		f.wantHeld(2, 2, 1, 1)
+	})
+}
+
+func TestWarm_FillsAnL1ThatIsStillGrowing(t *testing.T) {
+	configure := func(i int, o *simserver.Options) {
+		if i == 1 {
+			o.Capacity, o.InitialCapacity, o.Growth = 101, 10, 0.5
+		}
+	}
+	withJobFleet(t, 2, configure, func(f *jobFleet) {
+		f.storeByUse(0, 30)
+		f.check(f.sim.Restart(f.t.Context(), 1))
+		id := f.warm(1)
+		f.wantRunning(id, time.Minute)
+		f.wantHeld(1, 1, 1, 1)
+		if took := f.wantResult(id, "done, copied 6400"); took > 3*time.Minute {
+			t.Errorf("the warm-up took another %v, want it to end soon after L1 has its full size", took)
+		}
+		f.wantHeld(1, 16, 16, 1)
+	})
+}

@@ -41,6 +41,7 @@ type copier struct {
 	*Run
 	progress *directory.CopyProgress // in the working copy of the job
 	isDrain  bool
+	order    chunkOrder // in which chunks are copied
 	// updateProgress recomputes progress from the wanted chunks.
 	updateProgress func()
 	stopping       bool
@@ -89,6 +90,7 @@ func newCopier(run *Run) *copier {
 		Run:          run,
 		progress:     &run.job.CopyProgress,
 		isDrain:      run.job.Kind == registry.CommandDrain,
+		order:        byValue,
 		startedAt:    run.Now(),
 		lastProgress: run.Now(),
 		staging:      stagingArea{chunks: map[chunkRef]*stagedChunk{}, noEngineAt: map[engineModel]time.Time{}},

@@ -48,6 +48,8 @@ type load struct {
 	displaces                     displacement
 	// hasAlternative is true if another target could take the prefix.
 	hasAlternative bool
+	// awaitsRoom is true if a target has no room for the prefix yet, but will have.
+	awaitsRoom bool
 	// absentBefore is true for the wanted chunks that the target lacked when the load started.
 	absentBefore map[*wantedChunk]bool
 	// probeModel is true if the drained server has the whole prefix in L1, and the model has not been tried yet.

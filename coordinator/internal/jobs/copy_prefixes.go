@@ -1,6 +1,7 @@
 package jobs
 
 import (
+	"cmp"
 	"math"
 	"slices"
 
@@ -200,90 +201,102 @@ func (p *prefix) bytesPerChunk() int64 { return max(p.bytes/int64(p.wantedHashes
 // wanted descendants, so that one prefetch loads as many chunks as possible. The prefixes follow the order of
 // wanted. orphans are the chunks that cannot be traced to the start of a prompt; no prefix contains them.
 func groupIntoPrefixes(wanted []*wantedChunk, reader Tokens) (all []*prefix, orphans []*wantedChunk) {
-	parts := map[chunkRef][]*wantedChunk{} // chunk -> its rank blocks and object groups
-	var order []chunkRef
+	trees := map[engineKind]*prefixTree{}
+	var order []*prefixNode
 	for _, w := range wanted {
-		ref := chunkRefOf(&w.Candidate)
-		if parts[ref] == nil {
-			order = append(order, ref)
+		kind := engineKindOf(&w.Family)
+		tree := trees[kind]
+		if tree == nil {
+			tree = &prefixTree{kind: kind, reader: reader, nodes: map[string]*prefixNode{}}
+			trees[kind] = tree
 		}
-		parts[ref] = append(parts[ref], w)
+		node := tree.add(w.Hash)
+		if node.wanted == nil {
+			order = append(order, node)
+		}
+		node.wanted = append(node.wanted, w)
 	}
 
-	tree := prefixTree{
-		reader: reader, parent: map[string]string{}, rooted: map[chunkRef]bool{}, firstChild: map[chunkRef]string{},
-	}
-	for _, ref := range order {
-		if !tree.add(ref) {
-			orphans = append(orphans, parts[ref]...)
-			delete(parts, ref)
+	for _, node := range order {
+		if !node.rooted {
+			orphans = append(orphans, node.wanted...)
+			continue
 		}
-	}
-
-	for _, ref := range order {
-		if parts[ref] == nil {
-			continue // The chunk is an orphan, or part of an earlier prefix.
+		if node.wanted == nil {
+			continue // The chunk is part of an earlier prefix.
 		}
-		p := &prefix{last: tree.firstLeaf(ref), age: math.MaxInt64}
-		for at := p.last; at.hash != ""; at.hash = tree.parent[at.hash] {
-			if parts[at] != nil {
+		for node.firstChild != nil {
+			node = node.firstChild
+		}
+		p := &prefix{last: chunkRef{engineKind: node.tree.kind, hash: node.hash}, age: math.MaxInt64}
+		for ; node != nil; node = node.parent {
+			if node.wanted != nil {
 				p.wantedHashes++
 			}
-			for _, w := range parts[at] {
+			for _, w := range node.wanted {
 				p.wanted = append(p.wanted, w)
 				p.bytes += w.Bytes()
 				p.age = min(p.age, ageOf(&w.Candidate))
 				p.needsStaging = p.needsStaging || !w.InL1
 			}
-			delete(parts, at)
+			node.wanted = nil
 		}
 		all = append(all, p)
 	}
 	return all, orphans
 }
 
-// prefixTree is the tree that wanted chunks form with their ancestors. Each root is the first chunk of a prompt.
+// prefixTree is the tree that the wanted chunks of one kind of engine form with their ancestors.
 type prefixTree struct {
-	// reader provides the parent of each chunk.
-	reader     Tokens
-	parent     map[string]string   // as it was read; the store may change meanwhile
-	rooted     map[chunkRef]bool   // chunk -> whether all of its ancestors are known
-	firstChild map[chunkRef]string // chunk -> hash of the child that was added first
+	kind   engineKind
+	reader Tokens
+	nodes  map[string]*prefixNode // by hash
 }
 
-// add inserts a chunk and its ancestors into the tree. It reports whether the chain of parents reaches the first
-// chunk of a prompt.
-func (t *prefixTree) add(chunk chunkRef) (rooted bool) {
-	var visited []chunkRef
-	for at := chunk; ; {
-		if known, seen := t.rooted[at]; seen {
-			rooted = known
-			break
-		}
-		visited = append(visited, at)
-		parent, found := t.reader.Parent(at.hash)
-		if !found || parent == "" {
+// prefixNode is a chunk in a prefixTree.
+type prefixNode struct {
+	tree *prefixTree
+	hash string
+	// parent is as it was read, although the store may change meanwhile. firstChild is the child that was added first.
+	parent, firstChild *prefixNode
+	// rooted is true if the chain of parents reaches the first chunk of a prompt.
+	rooted bool
+	// wanted holds the chunk's rank blocks and object groups that no prefix contains yet.
+	wanted []*wantedChunk
+}
+
+// add inserts a chunk and its ancestors into the tree, and returns the chunk's node.
+func (t *prefixTree) add(hash string) *prefixNode {
+	first := t.nodes[hash]
+	if first != nil {
+		return first
+	}
+	first = t.newNode(hash)
+	var rooted bool
+	last := first // the topmost new node
+	for {
+		parentHash, found := t.reader.Parent(last.hash)
+		if !found || parentHash == "" {
 			rooted = found
 			break
 		}
-		child := at.hash
-		t.parent[child] = parent
-		at.hash = parent
-		if t.firstChild[at] == "" {
-			t.firstChild[at] = child
+		if parent := t.nodes[parentHash]; parent != nil {
+			last.parent, parent.firstChild = parent, cmp.Or(parent.firstChild, last)
+			rooted = parent.rooted
+			break
 		}
+		parent := t.newNode(parentHash)
+		last.parent, parent.firstChild = parent, last
+		last = parent
 	}
-	for _, at := range visited {
-		t.rooted[at] = rooted
+	for node := first; node != last; node = node.parent {
+		node.rooted = rooted
 	}
-	return rooted
+	last.rooted = rooted
+	return first
 }
 
-// firstLeaf descends from a chunk, always to the child that was added first, and returns the leaf that it reaches.
-// It returns the chunk itself if the chunk has no children.
-func (t *prefixTree) firstLeaf(chunk chunkRef) chunkRef {
-	for t.firstChild[chunk] != "" {
-		chunk.hash = t.firstChild[chunk]
-	}
-	return chunk
+func (t *prefixTree) newNode(hash string) *prefixNode {
+	t.nodes[hash] = &prefixNode{tree: t, hash: hash}
+	return t.nodes[hash]
 }

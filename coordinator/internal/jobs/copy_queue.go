@@ -47,6 +47,8 @@ type loadQueue struct {
 	repairs  int    // running index repairs
 	deferred bool   // a prefix was left to a later pass
 	full     bool   // a warm-up's server has no room left
+	// awaitsRoom is true if a warm-up's server will have more room, once its L1 has grown or a drain has finished.
+	awaitsRoom bool
 }
 
 // runQueue loads the queued prefixes, waits for the targets' store events, stores the progress, and calls then.
@@ -96,6 +98,8 @@ func (c *copier) dispatch() {
 			c.postpone(l)
 		case reason == "":
 			c.start(l)
+		case l.awaitsRoom && !c.isDrain: // Less valuable prefixes must not take the room.
+			q.prefixes, q.deferred, q.awaitsRoom = nil, true, true
 		case reason == reasonDeferred:
 			q.deferred = true
 		case reason == reasonNoRoom && !c.isDrain:

@@ -71,7 +71,7 @@ func (c *copier) protectLastCopies(t *target, then func()) {
 		oldest = max(oldest, l.age)
 	}
 	spare := map[chunkRef][]chunks.Candidate{}
-	prefixes := c.prefixesInL1(t.ID, c.scope, func(held *chunks.Candidate) (omit bool) {
+	prefixes := c.prefixesInL1(t.ID, c.scope, byValue, func(held *chunks.Candidate) (omit bool) {
 		if ref := chunkRefOf(held); held.Spare && !t.history.ancestors[ref] {
 			spare[ref] = append(spare[ref], *held)
 		}
@@ -116,18 +116,18 @@ func (c *copier) discountAncestors(t *target, prefixes []*prefix, spare map[chun
 	t.contents.accumulate()
 }
 
-// prefixesInL1 returns prefixes that cover a page of the chunks in a server's L1, the most valuable first. omit may be
-// nil.
-func (c *copier) prefixesInL1(server string, scope chunks.Scope, omit func(*chunks.Candidate) bool) []*prefix {
-	present := page{size: c.pageSize()}
-	order := 0
+// prefixesInL1 returns prefixes that cover a page of the chunks in a server's L1, in the given order. omit may be nil.
+func (c *copier) prefixesInL1(server string, scope chunks.Scope, order chunkOrder,
+	omit func(*chunks.Candidate) bool) []*prefix {
+	present := page{size: c.pageSize(), order: order}
+	position := 0
 	for _, held := range c.Directory.Chunks().EachCandidate([]string{server}, chunks.PresentInL1, scope) {
-		if order++; omit == nil || !omit(held) {
-			present.add(&wantedChunk{Candidate: *held, scanOrder: order})
+		if position++; omit == nil || !omit(held) {
+			present.add(&wantedChunk{Candidate: *held, scanOrder: position})
 		}
 	}
 	present.trim()
-	slices.SortFunc(present.chunks, byValue)
+	slices.SortFunc(present.chunks, order)
 	prefixes, _ := groupIntoPrefixes(present.chunks, c.tokens())
 	return prefixes
 }

@@ -65,6 +65,9 @@ func (w *wantedChunk) id() candidateID { return candidateID{family: w.Family, ha
 
 func (w *wantedChunk) name() plan.Chunk { return plan.Chunk{Space: w.Family.Space(), Hash: w.Hash} }
 
+// chunkOrder sorts the most valuable chunks first.
+type chunkOrder func(a, b *wantedChunk) int
+
 // byValue orders chunks by what the fleet loses without them: pinned chunks first, then the most used, and among
 // those the most recently used.
 func byValue(a, b *wantedChunk) int {
@@ -145,7 +148,7 @@ func (c *copier) scan(candidates iter.Seq2[string, *chunks.Candidate], eligible 
 		return true
 	})
 	c.scanned = append(known, page.chunks...)
-	slices.SortFunc(c.scanned, byValue)
+	slices.SortFunc(c.scanned, c.order)
 	for _, w := range c.scanned {
 		c.byID[w.id()] = w
 		if w.copy == nil {
@@ -158,6 +161,7 @@ func (c *copier) scan(candidates iter.Seq2[string, *chunks.Candidate], eligible 
 // page selects the most valuable chunks of a stream.
 type page struct {
 	size    int
+	order   chunkOrder
 	chunks  []*wantedChunk
 	omitted totals
 }
@@ -172,7 +176,7 @@ func (p *page) trim() {
 	if len(p.chunks) <= p.size {
 		return
 	}
-	slices.SortFunc(p.chunks, byValue)
+	slices.SortFunc(p.chunks, p.order)
 	for _, w := range p.chunks[p.size:] {
 		p.omitted.add(w.Keys(), w.Bytes())
 	}
@@ -192,9 +196,9 @@ func (c *copier) nextPage() *page {
 		}
 	}
 	if c.outOfRoom && c.omitted.keys > 0 {
-		return &page{}
+		return &page{order: c.order}
 	}
-	return &page{size: max(min(size, maxPages*c.pageSize()-len(c.byID)), 0)}
+	return &page{size: max(min(size, maxPages*c.pageSize()-len(c.byID)), 0), order: c.order}
 }
 
 // watchWanted subscribes to the deletes of the tracked chunks. A delete invalidates the evidence about a copy, even if

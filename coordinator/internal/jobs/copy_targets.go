@@ -172,8 +172,8 @@ func (c *copier) updateHistory(t *target) {
 // background, and its watermark applies to the part that exists.
 func (c *copier) setCapacity(t *target, configured int64) {
 	current := configured
-	if status := &t.status; status.AllocatedBytes > 0 && status.AllocatedBytes < status.CapacityBytes/100*99 {
-		current = min(status.AllocatedBytes, configured)
+	if isAllocating(&t.status) {
+		current = min(t.status.AllocatedBytes, configured)
 	}
 	t.usableBytes = int64(t.status.SafeFill() * float64(current))
 	t.maxRequestBytes = int64(maxRequestShare * float64(current))
@@ -190,6 +190,11 @@ func (c *copier) setCapacity(t *target, configured int64) {
 		}
 		return headroom
 	}}
+}
+
+// isAllocating reports whether a server has allocated only part of its L1.
+func isAllocating(status *plan.Status) bool {
+	return status.AllocatedBytes > 0 && status.AllocatedBytes < status.CapacityBytes/100*99
 }
 
 // available reports whether a new copy on the target could become confirmed.
@@ -322,7 +327,7 @@ func (c *copier) chooseTarget(l *load) (reason string) {
 		case rejected != "":
 			roomComing = roomComing || rejected == reasonDeferred && displaces == displacesNothing && c.isAttaching(t)
 		case displaces != displacesNothing && c.willHaveRoom(t, bytes):
-			rejected, roomComing = reasonDeferred, true
+			rejected, roomComing, l.awaitsRoom = reasonDeferred, true, true
 		case displaces == displacesTooMuch:
 			rejected = reasonNoRoom
 		}

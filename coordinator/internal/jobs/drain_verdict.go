@@ -102,7 +102,7 @@ func (d *drain) provokeReport(then func()) {
 			return
 		}
 		const prompts = 3 // The server may have evicted one without our knowledge.
-		prefixes := d.prefixesInL1(d.server.ID, withoutWindow(d.scope), nil)
+		prefixes := d.prefixesInL1(d.server.ID, withoutWindow(d.scope), byValue, nil)
 		d.touch(d.server, prefixes[:min(len(prefixes), prompts)], shortPrefetchTimeout, func([]*prefix) { then() })
 	})
 }

@@ -1,6 +1,8 @@
 package jobs
 
 import (
+	"cmp"
+	"maps"
 	"slices"
 	"time"
 
@@ -9,9 +11,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
-// growthPassDelay is the pause between passes while the server allocates its L1. That can take minutes, and each pass
-// scans the index of the whole fleet.
-const growthPassDelay = 15 * time.Second
+// growthCheckInterval is how often a warm-up looks at an L1 that its server is still allocating.
+const growthCheckInterval = 15 * time.Second
 
 // warmReorderBudget is how long a warm-up spends on its server's LRU order. Nothing waits for it, unlike in a drain.
 const warmReorderBudget = 30 * time.Second
@@ -23,7 +24,35 @@ type warmUp struct{ *copier }
 func startWarmUp(run *Run) {
 	w := &warmUp{copier: newCopier(run)}
 	w.copier.updateProgress = w.updateProgress
+	w.order = byDemand
 	w.beginPass()
+}
+
+// byDemand orders chunks by how likely a second copy is to be used: pinned chunks first, then by their accesses per
+// minute of idleness.
+//
+// Accesses alone would favor finished conversations. Copying also counts as an access and renews a chunk on its source,
+// so each warm-up of a rolling restart would select the same chunks again, and keep them cached at the cost of others.
+func byDemand(a, b *wantedChunk) int {
+	demand := func(w *wantedChunk) float64 { return float64(w.Accesses) / float64(max(w.IdleMinutes, 1)) }
+	if a.Pinned == b.Pinned && demand(a) != demand(b) {
+		return cmp.Compare(demand(b), demand(a))
+	}
+	return byValue(a, b)
+}
+
+// byRetention orders the chunks of a warmed server by how long it should keep them: pinned chunks first, then last
+// copies by age, and then second copies by demand.
+func byRetention(a, b *wantedChunk) int {
+	switch {
+	case a.Pinned != b.Pinned:
+		return compareBools(b.Pinned, a.Pinned)
+	case a.Spare != b.Spare:
+		return compareBools(a.Spare, b.Spare)
+	case !a.Spare && a.IdleMinutes != b.IdleMinutes:
+		return cmp.Compare(a.IdleMinutes, b.IdleMinutes)
+	}
+	return byDemand(a, b)
 }
 
 func (w *warmUp) beginPass() {
@@ -71,26 +100,44 @@ func (w *warmUp) whyNoTokens() (reason string) {
 }
 
 func (w *warmUp) endPass() {
-	if w.queue.full {
+	switch server := w.targets[0]; {
+	case w.queue.full:
 		w.conclude()
-		return
+	case server.growingBytes > 0:
+		w.awaitGrowth(server, server.status.AllocatedBytes)
+	default:
+		// Let the reports of temporary copies arrive, and give a server that is not ready some time.
+		w.wait(directory.ReportLag, w.beginPass)
 	}
-	// Let the reports of temporary copies arrive, and give a server that is not ready some time.
-	delay := directory.ReportLag
-	if w.targets[0].growingBytes > 0 {
-		delay = growthPassDelay
-	}
-	w.wait(delay, w.beginPass)
 }
 
-// conclude ends the warm-up. The most used chunks were loaded first, so it prefetches everything once more in reverse
-// order. A warm-up that has copied nothing fails if it skipped chunks, unless the server is warm already.
+// awaitGrowth delays the next pass while the server allocates its L1. That can take minutes, and each pass scans the
+// index of the whole fleet. So after a pass that has run out of room, it waits until L1 has doubled or stopped growing.
+func (w *warmUp) awaitGrowth(server *target, previousBytes int64) {
+	w.wait(growthCheckInterval, func() {
+		if !w.queue.awaitsRoom {
+			w.beginPass()
+			return
+		}
+		w.sampleStatus([]directory.Server{server.Server}, func(statuses map[string]plan.Status) {
+			status := statuses[server.ID]
+			growing := status.AllocatedBytes > previousBytes && isAllocating(&status)
+			if !growing || status.AllocatedBytes >= 2*server.status.AllocatedBytes {
+				w.beginPass()
+				return
+			}
+			w.lastProgress = w.Now()
+			w.awaitGrowth(server, status.AllocatedBytes)
+		})
+	})
+}
+
+// conclude ends the warm-up. One that has copied nothing fails if it skipped chunks, unless the server is warm already.
 func (w *warmUp) conclude() {
 	w.updateProgress()
 	server := w.targets[0]
 	if w.progress.CopiedBytes > 0 {
-		prefixes := w.prefixesInL1(server.ID, w.scope, nil)
-		w.touch(server.Server, prefixes, warmReorderBudget, func([]*prefix) { w.finish(nil) })
+		w.reorder(server.Server, func() { w.finish(nil) })
 		return
 	}
 	failed := slices.ContainsFunc(w.progress.Unsaved, func(u directory.UnsavedChunks) bool {
@@ -101,6 +148,17 @@ func (w *warmUp) conclude() {
 		return
 	}
 	w.finish(nil)
+}
+
+// reorder corrects the server's LRU order. The loads have left the most used copies at its old end, and have pushed the
+// chunks that the server's engines stored toward eviction, although no other server has those.
+func (w *warmUp) reorder(server directory.Server, then func()) {
+	scope := w.scope
+	scope.Servers = maps.Clone(scope.Servers)
+	trust := scope.Servers[server.ID]
+	trust.L1, trust.Preference = true, -1 // Of several copies, this server's is the spare one.
+	scope.Servers[server.ID] = trust
+	w.touch(server, w.prefixesInL1(server.ID, scope, byRetention, nil), warmReorderBudget, func([]*prefix) { then() })
 }
 
 // updateProgress recomputes the skipped chunks, and the bytes that are left as far as the server has room for them.
