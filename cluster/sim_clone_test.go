@@ -158,7 +158,7 @@ func TestSim_CloneIsNotTheMember(t *testing.T) {
 	}
 }
 
-// A replica that really moves keeps its seat, and its old volume becomes the copy.
+// A replica that really moves remains a member, and its old volume becomes the copy.
 func TestSim_MovedReplicaIsNoCopy(t *testing.T) {
 	movesMember(t)
 	for name, tc := range map[string]struct {

@@ -20,7 +20,8 @@ import (
 
 // A replica that starts at a new address has either moved or been copied. It is withheld from the cluster until it has
 // asked the members at their recorded addresses. A copy can also have the original's address, so every replica asks
-// again while it has no leader. A copy marks its directory and stops, lest it take the seat when the original restarts.
+// again while it has no leader. A copy marks its directory and stops, so that it cannot replace the original while
+// that restarts.
 
 // copiedError returns the error for a data directory that is a copy.
 func copiedError(dir, node, mark string) error {
@@ -70,12 +71,12 @@ func (m *Membership) WatchForOriginal(ctx context.Context) {
 	for m.Failed() == nil {
 		leader, _, _ := m.View()
 		if withheld := m.Withheld() != nil; withheld || leader == "" && m.inConfiguration() {
-			answers := m.askSeats(ctx, withheld)
-			if reason := m.provenCopy(answers); reason != "" {
+			results := m.checkWithMembers(ctx, withheld)
+			if reason := m.provenCopy(results); reason != "" {
 				m.stopCopied(reason)
 				return
 			}
-			if withheld && ctx.Err() == nil && m.joinListAgrees(ctx, answers) {
+			if withheld && ctx.Err() == nil && m.joinListAgrees(ctx, results) {
 				close(m.probation.over)
 			}
 		}
@@ -85,23 +86,23 @@ func (m *Membership) WatchForOriginal(ctx context.Context) {
 	}
 }
 
-// seatAnswer is the result of asking at one member's address.
-type seatAnswer struct {
-	seatVerdict
+// copyCheckResult is the result of a copy check at one member's address.
+type copyCheckResult struct {
+	copyCheckResponse
 	member    raft.Server
 	responded bool
 }
 
-// askSeats asks all other members for their verdicts. If withheld, it also looks for the original at the former
+// checkWithMembers asks all other members for their verdicts. If withheld, it also looks for the original at the former
 // address.
-func (m *Membership) askSeats(ctx context.Context, withheld bool) []seatAnswer {
-	return MapConcurrently(m.configuration().Servers, func(s raft.Server) seatAnswer {
+func (m *Membership) checkWithMembers(ctx context.Context, withheld bool) []copyCheckResult {
+	return MapConcurrently(m.configuration().Servers, func(s raft.Server) copyCheckResult {
 		if string(s.ID) != m.NodeID {
-			a := m.askSeat(ctx, m.Target(s))
+			a := m.requestCopyCheck(ctx, m.Target(s))
 			a.member = s
 			return a
 		}
-		a := seatAnswer{member: s}
+		a := copyCheckResult{member: s}
 		if !withheld {
 			return a
 		}
@@ -114,8 +115,8 @@ func (m *Membership) askSeats(ctx context.Context, withheld bool) []seatAnswer {
 	})
 }
 
-func (m *Membership) askSeat(ctx context.Context, to peer.Target) (a seatAnswer) {
-	err := m.call(ctx, 2*m.callbackTimeout(), to, pathSeat, nil, &a.seatVerdict)
+func (m *Membership) requestCopyCheck(ctx context.Context, to peer.Target) (a copyCheckResult) {
+	err := m.call(ctx, 2*m.callbackTimeout(), to, pathCopyCheck, nil, &a.copyCheckResponse)
 	remote, ok := errors.AsType[*peer.Error](err)
 	a.responded = err == nil || ok && remote.Status == http.StatusNotFound // a release before 0.5
 	return a
@@ -123,9 +124,9 @@ func (m *Membership) askSeat(ctx context.Context, to peer.Target) (a seatAnswer)
 
 // provenCopy returns why this replica is a copy, or "". One follower's verdict is not enough, because its configuration
 // may be outdated.
-func (m *Membership) provenCopy(answers []seatAnswer) (reason string) {
+func (m *Membership) provenCopy(results []copyCheckResult) (reason string) {
 	voters, against := 0, 0
-	for _, a := range answers {
+	for _, a := range results {
 		isVoter := a.member.Suffrage == raft.Voter
 		if isVoter {
 			voters++
@@ -150,7 +151,7 @@ func (m *Membership) provenCopy(answers []seatAnswer) (reason string) {
 // joinListAgrees reports whether --join is consistent with a move. If members still run at their recorded addresses, a
 // list that leads to none of them belongs to a cloned deployment, even if this replica's original is down. If none
 // does, all may have moved, and the list must lead to another one that has.
-func (m *Membership) joinListAgrees(ctx context.Context, answers []seatAnswer) bool {
+func (m *Membership) joinListAgrees(ctx context.Context, results []copyCheckResult) bool {
 	listed, _ := Find(m.configuration(), m.NodeID)
 	leader, _, _ := m.View()
 	if string(listed.Address) == m.Port.Addr().String() && leader != "" && leader != m.NodeID {
@@ -163,20 +164,20 @@ func (m *Membership) joinListAgrees(ctx context.Context, answers []seatAnswer) b
 	if previous, _ := m.Files.Read(joinFile); previous == m.joinText() {
 		return true // The list is outdated, or its names have moved with their replicas.
 	}
-	found := MapConcurrently(slices.Collect(maps.Values(d.members)), func(other peer.Identity) seatAnswer {
-		return m.askSeat(ctx, other.Target())
+	found := MapConcurrently(slices.Collect(maps.Values(d.members)), func(other peer.Identity) copyCheckResult {
+		return m.requestCopyCheck(ctx, other.Target())
 	})
-	isRunning := func(a seatAnswer) bool { return a.responded && !a.Withheld }
+	isRunning := func(a copyCheckResult) bool { return a.responded && !a.Withheld }
 	reason := "waiting for another member at the URLs in --join; " + d.missingText()
-	switch i := slices.IndexFunc(answers, isRunning); {
+	switch i := slices.IndexFunc(results, isRunning); {
 	case slices.ContainsFunc(found, isRunning):
 		return true
 	case i >= 0:
 		reason = fmt.Sprintf("node %q is running at %s, but --join leads to no running member. If this replica has "+
 			"moved, list a running member in --join. If its data directory is a copy, stop it and run "+
 			"\"kvctrld detach %s\" to make it an independent cluster",
-			answers[i].member.ID, answers[i].member.Address, m.DataDir)
-	case slices.ContainsFunc(found, func(a seatAnswer) bool { return a.responded }):
+			results[i].member.ID, results[i].member.Address, m.DataDir)
+	case slices.ContainsFunc(found, func(a copyCheckResult) bool { return a.responded }):
 		return true
 	}
 	m.logLimit.Log(m.Log.Warn, "withheld", "this replica has a new address, and stays out of the cluster for now",

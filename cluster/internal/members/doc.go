@@ -4,6 +4,7 @@
 //     detects its own removal (removed.go).
 //   - changes.go: the leader's loop, which makes one change at a time (join.go, leave.go, promote.go).
 //   - joinlist.go: detects members with a new address, and replicas in --join that belong to another cluster.
+//   - identity_check.go, copy.go: detect processes that run on a copy of a member's data directory.
 //   - describe.go: the requests for a replica's identity and membership status.
 //
 // Package cluster starts a Membership for each replica, and exposes Join and Leave. The section "Joining and leaving a

@@ -36,7 +36,7 @@ type Membership struct {
 	logLimit  loglimit.Limiter // rate-limits warnings, by kind
 	search    joinState
 	list      joinList
-	seats     seats
+	processes processTable
 	probation probation
 }
 
@@ -120,7 +120,7 @@ func Load(c Config) (*Membership, error) {
 		Config: c, run: uuid.NewString(), changes: make(chan change),
 		logLimit:  loglimit.Limiter{Every: time.Minute, Max: 64},
 		list:      joinList{moved: map[raft.ServerID]movedMember{}},
-		seats:     seats{byID: map[string]seat{}},
+		processes: processTable{byID: map[string]memberProcess{}},
 		probation: probation{over: make(chan struct{})},
 	}
 	member, err := c.Files.Read(MemberFile)
@@ -139,7 +139,7 @@ func (m *Membership) Handlers() map[string]peer.Handler {
 		pathPrepare:   peer.JSONHandler(m.handlePrepare),
 		pathAbort:     peer.JSONHandler(m.handleAbort),
 		pathAttempt:   peer.JSONHandler(m.handleAttemptStatus),
-		pathSeat:      peer.JSONHandler(m.handleSeat),
+		pathCopyCheck: peer.JSONHandler(m.handleCopyCheck),
 		pathAdded:     peer.JSONHandler(m.handleAdded),
 		peer.PathJoin: peer.JSONHandler(m.handleJoin),
 		pathLeave:     peer.JSONHandler(m.handleLeave),

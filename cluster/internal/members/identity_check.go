@@ -13,24 +13,24 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 )
 
-// A data directory can be copied, so it does not prove that a process is the member. The process that responds at the
-// member's address holds the member's seat. While nobody responds there, another process may stand in, unless its data
-// is older than what the member was last seen with. This file has the side of the running replicas, and copy.go that
-// of the copy.
+// A data directory can be copied, so it does not prove that a process is the member. The member is the process that
+// responds at its address in the Raft configuration. While no process responds there, another one is admitted
+// provisionally, unless its data is older than what the member last reported. This file has the checks that running
+// replicas make, and copy.go those that a suspected copy makes.
 
-// seat is what this replica knows about the process of another member.
-type seat struct {
-	holder  peer.Process // the process that last responded at the member's address
-	standIn string       // the claim that was admitted while the holder did not respond; see claimKey
+// memberProcess is what this replica knows about the process of another member.
+type memberProcess struct {
+	current     peer.Process // the process that last responded at the member's address
+	provisional string       // the claim that was admitted while current did not respond; see claimKey
 }
 
-// seats is safe for concurrent use.
-type seats struct {
+// processTable maps node IDs to their processes. It is safe for concurrent use.
+type processTable struct {
 	mu   sync.Mutex
-	byID map[string]seat
+	byID map[string]memberProcess
 }
 
-func (s *seats) get(id string) seat {
+func (s *processTable) get(id string) memberProcess {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.byID[id]
@@ -51,13 +51,14 @@ func (e *copyError) Error() string { return e.reason }
 // Process implements peer.Guard.
 func (m *Membership) Process() peer.Process { return peer.Process{Run: m.run, Progress: m.Progress()} }
 
-// Observe records the process that has responded at a member's address. A stand-in loses its connections.
+// Observe records the process that has responded at a member's address, and disconnects any other process that was
+// admitted provisionally.
 func (m *Membership) Observe(id string, p peer.Process) {
-	m.seats.mu.Lock()
-	standIn := m.seats.byID[id].standIn
-	m.seats.byID[id] = seat{holder: p}
-	m.seats.mu.Unlock()
-	if standIn != "" && standIn != p.Run {
+	m.processes.mu.Lock()
+	provisional := m.processes.byID[id].provisional
+	m.processes.byID[id] = memberProcess{current: p}
+	m.processes.mu.Unlock()
+	if provisional != "" && provisional != p.Run {
 		m.Port.Disconnect(id, p.Run)
 	}
 }
@@ -68,29 +69,29 @@ func (m *Membership) Admit(ctx context.Context, c peer.Claim) error {
 	if !isMember || c.ClusterID == "" {
 		return nil
 	}
-	at, s := m.Target(known), m.seats.get(c.NodeID)
-	if key := claimKey(c); key == at.Addr || key == s.holder.Run || key == s.standIn {
+	at, s := m.Target(known), m.processes.get(c.NodeID)
+	if key := claimKey(c); key == at.Addr || key == s.current.Run || key == s.provisional {
 		return nil
 	}
 
 	calling, cancel := context.WithTimeout(ctx, m.callbackTimeout())
 	defer cancel()
-	holder, err := m.Describe(calling, at)
+	current, err := m.Describe(calling, at)
 	switch {
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
-	case err == nil && holder.Run != c.Run && (c.Run != "" || holder.PeerAddr != c.PeerAddr):
+	case err == nil && current.Run != c.Run && (c.Run != "" || current.PeerAddr != c.PeerAddr):
 		return &copyError{reason: fmt.Sprintf("node %q is running at %s", c.NodeID, at.Addr), certain: true}
 	case err == nil && c.Run != "":
-		m.Observe(c.NodeID, holder.process())
+		m.Observe(c.NodeID, current.process())
 		return nil
 	}
 	if err := m.checkCurrent(known, c); err != nil {
 		return err
 	}
-	m.seats.mu.Lock()
-	defer m.seats.mu.Unlock()
-	m.seats.byID[c.NodeID] = seat{holder: m.seats.byID[c.NodeID].holder, standIn: claimKey(c)}
+	m.processes.mu.Lock()
+	defer m.processes.mu.Unlock()
+	m.processes.byID[c.NodeID] = memberProcess{current: m.processes.byID[c.NodeID].current, provisional: claimKey(c)}
 	return nil
 }
 
@@ -99,8 +100,8 @@ func (m *Membership) callbackTimeout() time.Duration { return min(m.LeaderWait, 
 
 // checkCurrent returns an error if the data of a claim is older than what the member was last seen with.
 func (m *Membership) checkCurrent(known raft.Server, c peer.Claim) error {
-	holder := m.seats.get(c.NodeID).holder
-	if c.Run == "" || c.Run == holder.Run || !c.Progress.Behind(holder.Progress) {
+	current := m.processes.get(c.NodeID).current
+	if c.Run == "" || c.Run == current.Run || !c.Progress.Behind(current.Progress) {
 		return nil
 	}
 	addr := m.Address(known)
@@ -110,11 +111,12 @@ func (m *Membership) checkCurrent(known raft.Server, c peer.Claim) error {
 	}
 }
 
-// pathSeat is the peer route at which a replica asks whether the responder takes it for a copy.
-const pathSeat = peer.PathFound + "seat"
+// pathCopyCheck is the peer route at which a replica asks whether the responder considers it a copy. The path is part
+// of the peer protocol, and must not change.
+const pathCopyCheck = peer.PathFound + "seat"
 
-// seatVerdict is the response to pathSeat.
-type seatVerdict struct {
+// copyCheckResponse is the response to pathCopyCheck.
+type copyCheckResponse struct {
 	// Copy is the reason why the sender is certainly a copy, or "".
 	Copy string `json:"copy,omitempty"`
 	// Leading and Withheld describe the responder.
@@ -122,11 +124,11 @@ type seatVerdict struct {
 	Withheld bool `json:"withheld"`
 }
 
-func (m *Membership) handleSeat(ctx context.Context, from peer.Identity, _ none) (seatVerdict, error) {
+func (m *Membership) handleCopyCheck(ctx context.Context, from peer.Identity, _ none) (copyCheckResponse, error) {
 	if m.Cluster.ID() == "" {
-		return seatVerdict{}, m.Waiting()
+		return copyCheckResponse{}, m.Waiting()
 	}
-	v := seatVerdict{Withheld: m.Withheld() != nil}
+	v := copyCheckResponse{Withheld: m.Withheld() != nil}
 	_, v.Leading = m.Leads()
 	if refused, ok := errors.AsType[*copyError](m.Admit(ctx, peer.ClaimOf(ctx))); ok && refused.certain {
 		v.Copy = refused.reason
