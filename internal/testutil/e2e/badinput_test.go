@@ -26,7 +26,7 @@ const minBadInputs = 200
 // maxBadBody is --max-body of the replica under test.
 const maxBadBody = 64 << 10
 
-// TestBadInput sends a replica everything that it must not accept, and checks its promises:
+// TestBadInput sends a replica everything that it must not accept, and checks its guarantees:
 // a clear error, an unchanged state, and working sockets. Cases that end a process, or
 // never start one, have their own.
 func TestBadInput(t *testing.T) {
@@ -48,7 +48,7 @@ func TestBadInput(t *testing.T) {
 		{"datadir", badDataDir},
 		{"damage", badDamage},
 		{"disk", badDisk},
-		{"slow", badSlow}, // last: by now the slow have waited long
+		{"slow", badSlow}, // last: the slow clients have been waiting since the start
 	}
 	ran := 0
 	for _, g := range groups {
@@ -118,7 +118,7 @@ func newBadInputEnv(t *testing.T) *badInputEnv {
 	Eventually(t, readyTimeout, "the good prompt", b.goodLookup)
 	if status, respBody, err := b.c.post("/pin", map[string]any{"instance_id": "good", "location": simworker.LocalCPU,
 		"tokens": b.prompt, "event_id": "used"}); err != nil || status != http.StatusOK {
-		t.Fatalf("pin is answered %d %s: %v", status, respBody, err)
+		t.Fatalf("pin returned %d %s: %v", status, respBody, err)
 	}
 	b.recordBaseline(t)
 	return b
@@ -134,7 +134,7 @@ func (b *badInputEnv) worker(t *testing.T, o simworker.Options) *simworker.Worke
 func (b *badInputEnv) goodLookup() error {
 	hits, err := b.c.lookup(b.prompt)
 	if err == nil && hits["good"] != len(b.prompt) {
-		err = fmt.Errorf("a lookup of the good prompt answers %v", hits)
+		err = fmt.Errorf("a lookup of the good prompt returned %v", hits)
 	}
 	return err
 }
@@ -156,7 +156,7 @@ func (b *badInputEnv) view() (string, error) {
 	for _, path := range []string{"/instances", "/events"} {
 		status, respBody, err := b.c.do(http.MethodGet, path, nil)
 		if err != nil || status != http.StatusOK {
-			return "", fmt.Errorf("GET %s answers %d %s: %w", path, status, respBody, err)
+			return "", fmt.Errorf("GET %s: status %d %s: %w", path, status, respBody, err)
 		}
 		var v any
 		if err := json.Unmarshal(respBody, &v); err != nil {
@@ -203,7 +203,7 @@ func (b *badInputEnv) try(t *testing.T, name string, commits bool, f func(t *tes
 func (b *badInputEnv) checkUnchanged(t *testing.T, name string, commits bool) {
 	t.Helper()
 	if !b.r.Running() {
-		t.Fatalf("the replica has ended with exit code %d", b.r.AwaitExit())
+		t.Fatalf("the replica exited with code %d", b.r.AwaitExit())
 	}
 	d := b.c.mustDigest(t)
 	switch {
@@ -211,7 +211,7 @@ func (b *badInputEnv) checkUnchanged(t *testing.T, name string, commits bool) {
 		t.Errorf("digest %s has become %s at the same index %d", b.last.Digest, d.Digest, d.Index)
 	case d.Index < b.last.Index:
 		t.Errorf("index %d has become %d", b.last.Index, d.Index)
-	case d.Index > b.last.Index: // the leader's word on who was heard, or the case's own; end looks
+	case d.Index > b.last.Index: // a liveness report or the case's own entry; see stopAndCheckLog
 		b.spans = append(b.spans, entrySpan{name, b.last.Index + 1, d.Index, commits})
 	}
 	b.last = d
@@ -237,18 +237,18 @@ func (b *badInputEnv) checkHealthy(t *testing.T) {
 	Eventually(t, readyTimeout, "a prompt stored after bad input", func() error {
 		hits, err := b.c.lookup(prompt)
 		if err == nil && hits[name] != len(prompt) {
-			err = fmt.Errorf("a lookup answers %v", hits)
+			err = fmt.Errorf("a lookup returned %v", hits)
 		}
 		return err
 	})
 	status, respBody, err := b.c.post("/clear", map[string]any{"instance_id": name, "location": simworker.LocalCPU})
 	if err != nil || status != http.StatusOK ||
 		!bytes.Contains(respBody, []byte(fmt.Sprintf(`"num_tokens":%d`, len(prompt)))) {
-		t.Errorf("clear of %s is answered %d %s: %v", name, status, respBody, err)
+		t.Errorf("clear of %s returned %d %s: %v", name, status, respBody, err)
 	}
 	Eventually(t, readyTimeout, "a heartbeat after bad input", func() error {
 		if w.Stats().Heartbeats == 0 {
-			return errors.New("none is answered")
+			return errors.New("no heartbeat response")
 		}
 		return nil
 	})
@@ -261,7 +261,7 @@ func (b *badInputEnv) checkHealthy(t *testing.T) {
 	b.recordBaseline(t)
 }
 
-// leave ends a worker and waits until the replica has removed it.
+// leave stops a worker and waits until the replica has removed it.
 func (b *badInputEnv) leave(t *testing.T, w *simworker.Worker) {
 	t.Helper()
 	w.Deregister()
@@ -278,19 +278,19 @@ func (b *badInputEnv) leave(t *testing.T, w *simworker.Worker) {
 }
 
 // stopAndCheckLog stops the replica and checks its log: while cases ran that commit nothing, only
-// leases may have been added, and the no-ops by which a replica knows that it is up to date.
+// liveness reports may have been added, and the no-ops by which a replica knows that it is up to date.
 func (b *badInputEnv) stopAndCheckLog(t *testing.T) {
 	t.Helper()
 	digest := b.c.mustDigest(t)
 	if code := b.r.Terminate(); code != 0 {
-		t.Errorf("SIGTERM ended the replica with exit code %d, want 0", code)
+		t.Errorf("exit code %d after SIGTERM, want 0", code)
 	}
 	wantNoFaults(t, b.r)
 	offline := openOffline(t, b.r.DataDir)
 	defer offline.close(t)
 	single := func() int { return 1 }
 	if got := offline.replay(t, digest.Index, true, single).Digest().String(); got != digest.Digest {
-		t.Errorf("digest at index %d is %s by a replay, the replica said %s", digest.Index, got, digest.Digest)
+		t.Errorf("digest at index %d is %s by a replay, the replica reported %s", digest.Index, got, digest.Digest)
 	}
 	for _, span := range b.spans {
 		if span.commits {
@@ -299,7 +299,7 @@ func (b *badInputEnv) stopAndCheckLog(t *testing.T) {
 		offline.entries(t, span.from, span.to, func(entry *raft.Log) {
 			e, err := fsm.Decode(entry.Data)
 			if err != nil || e.Type != fsm.TypeLivenessReport && e.Type != fsm.TypeTermBegin {
-				t.Errorf("case %q: entry %d is a %v (%v), want nothing but leases and no-ops", span.name,
+				t.Errorf("case %q: entry %d is a %v (%v), want only liveness reports and no-ops", span.name,
 					entry.Index, e.Type, err)
 			}
 		})

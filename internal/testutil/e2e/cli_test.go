@@ -40,7 +40,7 @@ func wantCLI(t *testing.T, addrs string, code int, words []string, args ...strin
 	}
 	for _, w := range words {
 		if !strings.Contains(out+errs, w) {
-			t.Errorf("kvctrld %q says\n%s%swant %q in it", args, out, errs, w)
+			t.Errorf("kvctrld %q printed\n%s%swant %q in it", args, out, errs, w)
 		}
 	}
 }
@@ -65,7 +65,7 @@ func TestCLI_AgainstCluster(t *testing.T) {
 	Eventually(t, readyTimeout, "the prompt is known", func() error {
 		hits, err := at.lookup(prompt)
 		if err == nil && hits["from"] != len(prompt) {
-			err = fmt.Errorf("a lookup answers %v", hits)
+			err = fmt.Errorf("a lookup returned %v", hits)
 		}
 		return err
 	})
@@ -124,7 +124,7 @@ func TestCLI_AgainstCluster(t *testing.T) {
 		Eventually(t, readyTimeout, "the prompt is known again", func() error {
 			hits, err := at.lookup(prompt)
 			if err == nil && hits["from"] != len(prompt) {
-				err = fmt.Errorf("a lookup answers %v", hits)
+				err = fmt.Errorf("a lookup returned %v", hits)
 			}
 			return err
 		})

@@ -13,7 +13,7 @@ import (
 )
 
 // client sends requests to a replica's REST interface in the few ways that the cluster and
-// bad-input tests need. Concurrency: any goroutine.
+// bad-input tests need. It is safe for concurrent use.
 type client struct {
 	r    *Replica
 	http *http.Client
@@ -32,7 +32,7 @@ func (c *client) do(method, path string, body []byte) (status int, respBody []by
 	return status, respBody, err
 }
 
-// exchange sends a request and reads the whole answer.
+// exchange sends a request and reads the whole response.
 func (c *client) exchange(method, path string, body []byte) (status int, header http.Header, respBody []byte,
 	err error) {
 	req, err := http.NewRequest(method, c.r.URL(path), bytes.NewReader(body))
@@ -60,14 +60,14 @@ func (c *client) post(path string, v any) (status int, respBody []byte, err erro
 	return c.do(http.MethodPost, path, body)
 }
 
-// getJSON requests path and decodes the body of a 200 answer into v.
+// getJSON requests path and decodes the body of a 200 response into v.
 func (c *client) getJSON(path string, v any) error {
 	status, respBody, err := c.do(http.MethodGet, path, nil)
 	if err != nil {
 		return err
 	}
 	if status != http.StatusOK {
-		return fmt.Errorf("GET %s answers %d: %s", path, status, respBody)
+		return fmt.Errorf("GET %s: status %d: %s", path, status, respBody)
 	}
 	return json.Unmarshal(respBody, v)
 }
@@ -79,12 +79,12 @@ func (c *client) lookup(tokens []int64) (map[string]int, error) {
 		return nil, err
 	}
 	if status != http.StatusOK {
-		return nil, fmt.Errorf("POST /lookup answers %d: %s", status, respBody)
+		return nil, fmt.Errorf("POST /lookup: status %d: %s", status, respBody)
 	}
 	return parseHits(respBody)
 }
 
-// parseHits reads the answer to a lookup.
+// parseHits parses a lookup response.
 func parseHits(respBody []byte) (map[string]int, error) {
 	var found struct {
 		Layout map[string][2]any `json:"layout_info"`
@@ -96,7 +96,7 @@ func parseHits(respBody []byte) (map[string]int, error) {
 	for instance, at := range found.Layout {
 		n, ok := at[1].(float64)
 		if !ok {
-			return nil, fmt.Errorf("POST /lookup answers %s", respBody)
+			return nil, fmt.Errorf("POST /lookup: unexpected response %s", respBody)
 		}
 		hits[instance] = int(n)
 	}
@@ -106,12 +106,12 @@ func parseHits(respBody []byte) (map[string]int, error) {
 func (c *client) digest() (d Digest, err error) {
 	err = c.getJSON("/admin/digest", &d)
 	if err == nil && (d.Index == 0 || len(d.Digest) != 32) {
-		err = fmt.Errorf("/admin/digest answers index %d and digest %q", d.Index, d.Digest)
+		err = fmt.Errorf("/admin/digest returned index %d and digest %q", d.Index, d.Digest)
 	}
 	return d, err
 }
 
-// mustDigest requests the digest until no entry is added between the digest and its index.
+// mustDigest retries until the replica returns a digest.
 func (c *client) mustDigest(t *testing.T) (d Digest) {
 	t.Helper()
 	Eventually(t, readyTimeout, "a digest", func() (err error) { d, err = c.digest(); return err })
@@ -135,7 +135,7 @@ type workerView struct {
 	} `json:"locations"`
 }
 
-// keys, gaps and lossy are of one location; all zero when it is not known.
+// at returns the statistics of one location, or zero values if it is unknown.
 func (w workerView) at(location string) (keys, gaps int, lossy bool) {
 	for _, l := range w.Locations {
 		if l.Location == location {
@@ -180,7 +180,7 @@ func (c *client) event(id string) (e eventView, known bool, err error) {
 	case status == http.StatusNotFound:
 		return e, false, nil
 	case status != http.StatusOK:
-		return e, false, fmt.Errorf("/events/%s answers %d: %s", id, status, respBody)
+		return e, false, fmt.Errorf("/events/%s: status %d: %s", id, status, respBody)
 	}
 	return e, true, json.Unmarshal(respBody, &e)
 }
@@ -205,7 +205,7 @@ func (c *client) samples() (map[string]float64, error) {
 		return nil, err
 	}
 	if status != http.StatusOK {
-		return nil, fmt.Errorf("/metrics answers %d: %s", status, respBody)
+		return nil, fmt.Errorf("/metrics: status %d: %s", status, respBody)
 	}
 	out := map[string]float64{}
 	for line := range strings.Lines(string(respBody)) {
@@ -215,7 +215,7 @@ func (c *client) samples() (map[string]float64, error) {
 		}
 		v, err := strconv.ParseFloat(value, 64)
 		if err != nil {
-			return nil, fmt.Errorf("/metrics has the line %q", line)
+			return nil, fmt.Errorf("/metrics: invalid line %q", line)
 		}
 		out[name] = v
 	}

@@ -13,18 +13,18 @@ import (
 )
 
 const (
-	// until a cluster has formed or is complete again; generous, for the race detector on a busy machine
+	// formTimeout limits the wait for a cluster to form or recover. It allows for the race detector on a busy machine.
 	formTimeout = 2 * time.Minute
 	// idleConnTimeout is well below the 10 s after which a replica closes a connection that has never had a request.
-	// net/http keeps such ones, and does not repeat a POST that meets their end.
+	// net/http pools such connections, and does not retry a POST that finds one closed.
 	idleConnTimeout = 3 * time.Second
-	digestTimeout   = 2 * time.Minute // until all replicas have applied the same entries
+	digestTimeout   = 2 * time.Minute // limits the wait for replicas to converge
 )
 
 // ClusterOptions are the differences from a default cluster.
 type ClusterOptions struct {
 	Args        []string // additional flags for every replica
-	Binary      string   // "": that of this checkout
+	Binary      string   // default: built from this checkout
 	Coordinator bool     // as in Options
 	// Namespaces gives each replica its own network namespace and address, so that Cut and
 	// Isolate work. If that is not possible, the test is skipped with a message.
@@ -32,13 +32,13 @@ type ClusterOptions struct {
 	// DataDir is where replica i keeps its data. Default: a new directory.
 	DataDir func(i int) string
 
-	// front sets the replicas' addresses and ports to those that a front expects.
+	// front sets the replicas' addresses and ports to those that the proxy expects.
 	front *FrontOptions
 }
 
-// Cluster is a number of replicas that form one controller.
+// Cluster is a set of replicas that form one Raft cluster.
 //
-// Concurrency: one goroutine, except for the methods of Replica that say otherwise.
+// It is not safe for concurrent use, except where a method says so.
 type Cluster struct {
 	t        testing.TB
 	o        ClusterOptions
@@ -48,8 +48,8 @@ type Cluster struct {
 	digests  digestLog
 }
 
-// StartCluster forms a cluster of n replicas, and returns when all are ready and name the
-// same leader.
+// StartCluster forms a cluster of n replicas, and returns when all are ready and agree on
+// the leader.
 func StartCluster(t testing.TB, n int, o ClusterOptions) *Cluster {
 	t.Helper()
 	transport := &http.Transport{MaxIdleConnsPerHost: 4, IdleConnTimeout: idleConnTimeout}
@@ -121,10 +121,10 @@ func (c *Cluster) urls() string {
 	return strings.Join(urls, ",")
 }
 
-// Replicas returns all replicas, running or not, in the order of their start.
+// Replicas returns all replicas, running or not, in the order in which they were added.
 func (c *Cluster) Replicas() []*Replica { return slices.Clone(c.replicas) }
 
-// Host returns the address at which replicas reach what the test listens on.
+// Host returns the address at which replicas can reach the test's listeners.
 func (c *Cluster) Host() string {
 	if c.net != nil {
 		return c.net.host()
@@ -132,7 +132,7 @@ func (c *Cluster) Host() string {
 	return loopback
 }
 
-// Await waits until every running replica is ready and all name the same leader, which it
+// Await waits until every running replica is ready and all agree on the leader, which it
 // returns. From then on, these replicas are live.
 func (c *Cluster) Await() *Replica {
 	c.t.Helper()
@@ -158,10 +158,10 @@ func (c *Cluster) await(timeout time.Duration) (leader *Replica, err error) {
 	return leader, err
 }
 
-// agreedLeader asks replicas which of them leads.
+// agreedLeader returns the leader on which the replicas agree, which must be one of them.
 func (c *Cluster) agreedLeader(replicas []*Replica) (leader *Replica, err error) {
 	if len(replicas) == 0 {
-		return nil, errors.New("no replica runs")
+		return nil, errors.New("no replica is running")
 	}
 	var name string
 	for i, r := range replicas {
@@ -171,9 +171,10 @@ func (c *Cluster) agreedLeader(replicas []*Replica) (leader *Replica, err error)
 		}
 		switch {
 		case s.Leader.NodeID == "":
-			return nil, fmt.Errorf("replica %s knows no leader", s.NodeID)
+			return nil, fmt.Errorf("replica %s has no leader", s.NodeID)
 		case i > 0 && s.Leader.NodeID != name:
-			return nil, fmt.Errorf("replica %s says that %s leads, others say %s", s.NodeID, s.Leader.NodeID, name)
+			return nil, fmt.Errorf("replica %s reports the leader %s, others report %s", s.NodeID, s.Leader.NodeID,
+				name)
 		}
 		name = s.Leader.NodeID
 		if s.NodeID == name && s.Role == "leader" {
@@ -181,7 +182,8 @@ func (c *Cluster) agreedLeader(replicas []*Replica) (leader *Replica, err error)
 		}
 	}
 	if leader == nil {
-		return nil, fmt.Errorf("%s leads, and is none of the %d replicas that were asked or does not know it", name,
+		return nil, fmt.Errorf("the leader %s is not among the %d replicas, or does not consider itself the leader",
+			name,
 			len(replicas))
 	}
 	return leader, nil
@@ -198,7 +200,7 @@ func (c *Cluster) Running() []*Replica {
 	})
 }
 
-// Live returns the replicas that are expected to answer.
+// Live returns the replicas that are expected to respond.
 func (c *Cluster) Live() []*Replica {
 	return c.filter(func(r *Replica) bool { _, live := r.Epoch(); return live })
 }
@@ -226,7 +228,7 @@ func (c *Cluster) filter(match func(*Replica) bool) (out []*Replica) {
 	return out
 }
 
-// Leader waits until the live replicas name the same leader and returns it.
+// Leader waits until the live replicas agree on the leader, and returns it.
 func (c *Cluster) Leader() *Replica {
 	c.t.Helper()
 	var leader *Replica
@@ -260,7 +262,7 @@ func (c *Cluster) Add(args ...string) *Replica {
 	return r
 }
 
-// Forget removes a replica that has left the cluster and ended from the list.
+// Forget stops tracking a replica that has left the cluster and exited.
 func (c *Cluster) Forget(r *Replica) {
 	c.replicas = slices.DeleteFunc(c.replicas, func(other *Replica) bool { return other == r })
 }
@@ -289,11 +291,11 @@ func (c *Cluster) Heal() {
 	c.net.heal()
 }
 
-// indexOf returns a replica's position in the order of starts.
+// indexOf returns a replica's index in Replicas.
 func (c *Cluster) indexOf(r *Replica) int {
 	i := slices.Index(c.replicas, r)
 	if i < 0 {
-		c.t.Fatalf("bug: the replica on %s is none of this cluster", r.PeerAddr())
+		c.t.Fatalf("bug: the replica on %s is not in this cluster", r.PeerAddr())
 	}
 	return i
 }

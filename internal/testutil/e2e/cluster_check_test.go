@@ -8,26 +8,26 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// stopAndVerify ends the load and checks that the cluster has kept its promises. All replicas must
-// be running. If drained is set, nothing was in flight to a replica that ended, and no
-// worker may show a loss.
+// stopAndVerify stops the load and checks the cluster's guarantees. All replicas must
+// be running. If drained is set, nothing was in flight to a replica that exited, and no
+// worker may have lost events.
 func (l *clusterLoad) stopAndVerify(drained bool) {
 	l.t.Helper()
 	digest, gaps := l.checkGuarantees(drained)
 	l.checkStoredState(digest, gaps)
 }
 
-// checkGuarantees is settle without a look at the replicas' disks.
+// checkGuarantees is stopAndVerify without the checks of the replicas' disks.
 func (l *clusterLoad) checkGuarantees(drained bool) (digest Digest, gaps map[string]bool) {
 	t := l.t
 	t.Helper()
 	l.stop()
 	l.c.Await()
-	awaitHeartbeats(t, l.workers()) // those with losses that show are asked for a full sync
+	awaitHeartbeats(t, l.workers()) // workers with a detected gap are told to run a full sync
 	exposeTailLosses(t, l.workers(), l.random(3))
-	l.awaitIndexed("all that was said")
+	l.awaitIndexed("all events")
 	awaitHeartbeats(t, l.workers())
-	l.awaitIndexed("all that was said, and what was made good")
+	l.awaitIndexed("all events and full syncs")
 	digest = l.c.Converge()
 
 	l.checkPrompts()
@@ -56,7 +56,7 @@ func (l *clusterLoad) checkPrompts() {
 				l.t.Fatal(err)
 			}
 			if hits[k.instance] != len(k.tokens) {
-				l.t.Errorf("a prompt was found on %s by some replica, and replica %d answers %v in the end",
+				l.t.Errorf("some replica found a prompt on %s, but the final lookup on replica %d returned %v",
 					k.instance, i, hits)
 			}
 		}
@@ -87,7 +87,7 @@ func (l *clusterLoad) checkRegistrations() {
 }
 
 // checkNoLoss checks that so far no worker shows a gap unless its replica's process has
-// ended.
+// exited.
 func (l *clusterLoad) checkNoLoss() {
 	l.t.Helper()
 	views, err := l.clients[l.c.indexOf(l.c.Leader())].workers()
@@ -98,7 +98,7 @@ func (l *clusterLoad) checkNoLoss() {
 }
 
 // checkGaps returns the workers that show a gap. A worker may only have one if its replica has
-// ended under load, because everything in flight on PUSH is then lost.
+// exited under load, because everything in flight on PUSH is then lost.
 func (l *clusterLoad) checkGaps(views map[string]workerView, drained bool) (gaps map[string]bool) {
 	l.t.Helper()
 	gaps = map[string]bool{}
@@ -111,8 +111,8 @@ func (l *clusterLoad) checkGaps(views map[string]workerView, drained bool) (gaps
 		gaps[w.String()] = true
 		if home := l.homes[w.String()]; drained || !l.restarted(home) {
 			report := l.t.Errorf
-			// On a busy machine, a replica may not keep up after a pause, and then it is overtaken. See
-			// docs/reference/guarantees.md.
+			// On a busy machine, a replica may not keep up after a pause, and newer events then overtake its backlog.
+			// See docs/reference/guarantees.md.
 			if l.admitRate() < 0.9*l.target.admits {
 				report = l.t.Logf
 			}
@@ -124,7 +124,7 @@ func (l *clusterLoad) checkGaps(views map[string]workerView, drained bool) (gaps
 	return gaps
 }
 
-// checkFullSyncs checks that only workers with a gap are asked for a full sync, and not
+// checkFullSyncs checks that only workers with a gap are told to run a full sync, and not
 // more often than they have gaps. It returns the workers with a gap.
 func (l *clusterLoad) checkFullSyncs(drained bool) (gaps map[string]bool) {
 	t := l.t
@@ -138,7 +138,7 @@ func (l *clusterLoad) checkFullSyncs(drained bool) (gaps map[string]bool) {
 		v := views[w.String()]
 		_, gap, _ := v.at(simworker.LocalCPU)
 		if asked := w.Stats().Syncs; asked > uint64(gap) || gap == 0 && v.SyncState != registry.SyncNone {
-			t.Errorf("worker %s lost something %d times and was asked for %d full syncs (state %s)", w, gap,
+			t.Errorf("worker %s had %d gaps and ran %d full syncs (state %s)", w, gap,
 				asked, v.SyncState)
 		}
 	}
@@ -162,7 +162,7 @@ func (l *clusterLoad) checkStoredState(want Digest, gaps map[string]bool) {
 	}
 	for i, code := range exitCodes {
 		if code != 0 {
-			t.Errorf("SIGTERM ended replica %d with exit code %d, want 0", i, code)
+			t.Errorf("replica %d exited with code %d after SIGTERM, want 0", i, code)
 		}
 	}
 	for _, r := range l.c.replicas {
@@ -178,13 +178,13 @@ func (l *clusterLoad) checkStoredState(want Digest, gaps map[string]bool) {
 	for _, w := range l.workers() {
 		for _, location := range w.Locations() {
 			if gaps[w.String()] && (location != simworker.LocalCPU || w.Outdated()) {
-				continue // no full sync makes that good
+				continue // a full sync cannot repair this
 			}
 			ref := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: w.Instance(), Worker: w.Rank()},
 				Location: location}
 			for _, key := range w.Holds(location) {
 				if !holds(state, registry.Key(key), ref) {
-					t.Errorf("worker %s holds chunk %x in %s, replica %d does not know", w, key, location, i)
+					t.Errorf("worker %s holds chunk %x in %s, but replica %d does not list it", w, key, location, i)
 					break
 				}
 			}
@@ -200,7 +200,7 @@ func (l *clusterLoad) checkGapsAgainstLog(logged map[string]uint64, gaps map[str
 	for _, w := range l.workers() {
 		name, sent := w.String(), w.Stats().Sent.Operations
 		if logged[name] > sent || gaps[name] == (logged[name] == sent) {
-			l.t.Errorf("worker %s has sent %d operations, the log has %d, and its losses are %v", name, sent,
+			l.t.Errorf("worker %s has sent %d operations, the log has %d, and its gap flag is %v", name, sent,
 				logged[name], gaps[name])
 		}
 	}
@@ -216,7 +216,7 @@ func (l *clusterLoad) report(commands map[string]int, gaps map[string]bool, chec
 	t.Helper()
 	took := l.ended.Sub(l.began).Seconds()
 	admits := l.admitRate()
-	t.Logf("%.1f s: %.0f admits/s of %.0f asked for, %d commands (%.1f/s): %v, %d registrations, %d workers with "+
+	t.Logf("%.1f s: %.0f admits/s (target %.0f), %d commands (%.1f/s): %v, %d registrations, %d workers with "+
 		"losses, %d full syncs",
 		took, admits, l.target.admits, len(l.commands), float64(len(l.commands))/took, commands, len(l.registered),
 		len(gaps), countSyncs(l.workers()))
@@ -243,7 +243,7 @@ func (l *clusterLoad) report(commands map[string]int, gaps map[string]bool, chec
 	if admits == 0 || commands["done"] == 0 || len(l.registered) == 0 || l.hits.Load() == 0 ||
 		len(l.prompts.everSeen()) == 0 {
 		t.Errorf("%.0f admits/s, %d commands done, %d registrations, %d reads that found something, %d prompts "+
-			"found: too little for this run to mean anything",
+			"found: too little load for a meaningful run",
 			admits, commands["done"], len(l.registered), l.hits.Load(), len(l.prompts.everSeen()))
 	}
 	for i := range l.lookups {
@@ -252,15 +252,15 @@ func (l *clusterLoad) report(commands map[string]int, gaps map[string]bool, chec
 		}
 	}
 	if *long && !l.busyMachine && !raceEnabled && admits < 0.9*l.target.admits {
-		t.Errorf("%.0f admits/s were stored, want %.0f: the workers or the cluster cannot carry it", admits,
+		t.Errorf("%.0f admits/s were stored, want %.0f: the workers or the cluster cannot keep up", admits,
 			l.target.admits)
 	}
 }
 
-// admitRate returns how many chunks a second the workers have stored. On a busy machine, it is less than they want.
+// admitRate returns the chunks stored per second. On a busy machine, it is below the target.
 func (l *clusterLoad) admitRate() float64 {
 	until := l.ended
-	if until.IsZero() { // it goes on
+	if until.IsZero() { // still running
 		until = time.Now()
 	}
 	return float64(l.admits.Load()) / until.Sub(l.began).Seconds()

@@ -38,8 +38,8 @@ func (l *clusterLoad) newCommand(rng *rand.Rand, n int) *sentCommand {
 	return s
 }
 
-// commandResponse contains the fields that are read from the answer to a command, successful
-// or not.
+// commandResponse contains the fields of a command's response that the tests read, whether it
+// succeeded or not.
 type commandResponse struct {
 	EventID   string `json:"event_id"`
 	NumTokens int64  `json:"num_tokens"`
@@ -49,7 +49,7 @@ type commandResponse struct {
 }
 
 // runCommand sends a command with the same event id through one live replica after the other,
-// until one of them returns how it ended.
+// until one of them returns its outcome.
 func (l *clusterLoad) runCommand(ctx context.Context, s *sentCommand, rng *rand.Rand) {
 	s.call = l.commandHistory.now()
 	l.mu.Lock()
@@ -80,7 +80,7 @@ func (l *clusterLoad) runCommand(ctx context.Context, s *sentCommand, rng *rand.
 		over := status == http.StatusOK || result.EventID == s.id && isTerminal(result.Status)
 		if !over {
 			if status != http.StatusServiceUnavailable && status != http.StatusGatewayTimeout {
-				l.recordError(fmt.Errorf("%s %s through replica %d is answered %d %+v", s.path, s.id, i, status,
+				l.recordError(fmt.Errorf("%s %s through replica %d returned %d %+v", s.path, s.id, i, status,
 					result))
 				break
 			}
@@ -113,15 +113,15 @@ type commandLatency struct {
 	took    time.Duration
 }
 
-// checkCommandProgress checks that commands sent through live replicas since from are answered. The
-// long form, which has the machine to itself, also reports how many and how fast.
+// checkCommandProgress checks that commands sent through live replicas since from complete. On an
+// idle machine, the long form also checks their number and latency.
 func (l *clusterLoad) checkCommandProgress(from time.Time) {
 	l.t.Helper()
 	elapsed := time.Since(from).Seconds()
 	if *long && !l.busyMachine {
 		answered, slowest := l.completedSince(from)
 		if float64(answered) < elapsed*l.target.commands/4 || slowest.took > 4*time.Second {
-			l.t.Errorf("%d commands were answered in %.1f s, of %.0f a second that were sent; the slowest, %s "+
+			l.t.Errorf("%d commands completed in %.1f s, with %.0f sent per second; the slowest, %s "+
 				"through live replica %d, took %s",
 				answered, elapsed, l.target.commands, slowest.id, slowest.replica, slowest.took)
 		}
@@ -129,7 +129,7 @@ func (l *clusterLoad) checkCommandProgress(from time.Time) {
 	}
 	err := Poll(readyTimeout, func() error {
 		if n, _ := l.completedSince(from); n == 0 {
-			return fmt.Errorf("no command has been answered since %s ago", time.Since(from))
+			return fmt.Errorf("no command has completed in the last %s", time.Since(from))
 		}
 		return nil
 	})
@@ -138,7 +138,7 @@ func (l *clusterLoad) checkCommandProgress(from time.Time) {
 	}
 }
 
-// completedSince returns how many commands sent since then were answered, and the slowest
+// completedSince returns how many commands sent since from have completed, and the slowest
 // one.
 func (l *clusterLoad) completedSince(from time.Time) (n int, slowest commandLatency) {
 	l.mu.Lock()
@@ -167,12 +167,12 @@ func (l *clusterLoad) sendCommand(i int,
 		return 0, nil, result, err
 	}
 	if err := json.Unmarshal(raw, &result); err != nil {
-		return 0, nil, result, fmt.Errorf("answered %d %q: %w", status, raw, err)
+		return 0, nil, result, fmt.Errorf("response %d %q: %w", status, raw, err)
 	}
 	return status, header, result, nil
 }
 
-// readYourWrite requests the command from another replica, with the index of the answer as
+// readYourWrite requests the command from another replica, with the index of the response as
 // min_index: the outcome must be the same.
 func (l *clusterLoad) readYourWrite(rng *rand.Rand, s *sentCommand, index string) {
 	i, epoch, ok := l.pickLive(rng)
@@ -190,13 +190,13 @@ func (l *clusterLoad) readYourWrite(rng *rand.Rand, s *sentCommand, index string
 		l.recordError(fmt.Errorf("%s %s returned %s at index %s, but replica %d reports %s with that min_index",
 			s.path, s.id, s.state, index, i, state))
 	}
-	if err != nil && l.c.net == nil && !l.wentDown(i, epoch) { // a cut-off replica may not get there
-		l.recordError(fmt.Errorf("replica %d, asked for %s at index %s: %w", i, s.id, index, err))
+	if err != nil && l.c.net == nil && !l.wentDown(i, epoch) { // a cut-off replica may not reach that index
+		l.recordError(fmt.Errorf("replica %d: reading %s at index %s: %w", i, s.id, index, err))
 	}
 }
 
-// checkCommands checks on every replica that an answered command has the outcome in its
-// answer, that one without an answer has ended or never begun, and that none reached its
+// checkCommands checks on every replica that a command has the outcome that its client
+// received, that one without a response has finished or never started, and that none reached its
 // worker twice.
 func (l *clusterLoad) checkCommands() (states map[string]int) {
 	t := l.t
@@ -209,7 +209,7 @@ func (l *clusterLoad) checkCommands() (states map[string]int) {
 			t.Errorf("%s %s reached worker %s %d times", s.path, s.id, s.worker, n)
 		}
 		if s.status == http.StatusOK && n != 1 {
-			t.Errorf("%s %s was answered 200 and reached worker %s %d times", s.path, s.id, s.worker, n)
+			t.Errorf("%s %s returned 200 and reached worker %s %d times", s.path, s.id, s.worker, n)
 		}
 		state, first := "", true
 		for i, cl := range l.clients {
@@ -229,19 +229,19 @@ func (l *clusterLoad) checkCommands() (states map[string]int) {
 			state, first = e.Status, false
 			switch {
 			case s.status != 0 && (e.Status != s.state || e.NumTokens != s.tokens):
-				t.Errorf("%s %s was answered %d, %s with %d tokens; replica %d says %s with %d", s.path, s.id, s.status,
+				t.Errorf("%s %s returned %d, %s with %d tokens; replica %d reports %s with %d", s.path, s.id, s.status,
 					s.state, s.tokens, i, e.Status, e.NumTokens)
 			case s.status == 0 && !slices.Contains([]string{"done", "interrupted", "failed", commandAbsent}, e.Status):
-				t.Errorf("%s %s had no answer and is %q on replica %d", s.path, s.id, e.Status, i)
+				t.Errorf("%s %s got no response and is %q on replica %d", s.path, s.id, e.Status, i)
 			case e.Status == commandAbsent && n != 0:
 				t.Errorf("%s %s reached worker %s and is not in the log", s.path, s.id, s.worker)
 			}
 		}
 		if s.status == 0 {
-			if isTerminal(state) { // for the history: who asked may have been told
+			if isTerminal(state) { // a reader may have seen this outcome
 				l.commandHistory.add(s.id, commandEnded{}, state, s.call, never)
 			}
-			state += ", no answer"
+			state += ", no response"
 		}
 		states[state]++
 	}
@@ -249,7 +249,7 @@ func (l *clusterLoad) checkCommands() (states map[string]int) {
 	return states
 }
 
-// checkIdempotency sends the last commands again, and wants the same outcome without another
+// checkIdempotency sends the last commands again, and expects the same outcome without another
 // delivery.
 func (l *clusterLoad) checkIdempotency(delivered map[string]int) {
 	l.t.Helper()
@@ -259,7 +259,7 @@ func (l *clusterLoad) checkIdempotency(delivered map[string]int) {
 		}
 		status, _, result, err := l.sendCommand(0, s)
 		if err != nil || (status == http.StatusOK) != (s.state == "done") {
-			l.t.Errorf("%s %s was answered as %s; sent again it is answered %d %+v: %v", s.path, s.id, s.state,
+			l.t.Errorf("%s %s returned %s, but its retry returned %d %+v: %v", s.path, s.id, s.state,
 				status, result, err)
 		}
 	}

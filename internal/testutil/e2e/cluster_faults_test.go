@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// clusterArgs make a test quick: small chunks, concurrent full syncs, and frequent
-// snapshots, so that some fall into the test.
+// clusterArgs speed up a test with small chunks and concurrent full syncs. Snapshots are
+// frequent, so that some happen during the test.
 var clusterArgs = []string{"--chunk-size", "16", "--hash", "builtin@0", "--max-syncs", "64", "--worker-deadline", "5s",
 	"--log-bytes-snapshot", "4194304"}
 
@@ -27,8 +27,8 @@ func loadInterval() time.Duration {
 type faultTest struct {
 	options   ClusterOptions
 	single    bool // one replica instead of three
-	nonVoters int  // replicas without a vote, beside the three
-	// drained means that nothing is in flight to a process when it ends.
+	nonVoters int  // non-voting replicas, in addition to the three voters
+	// drained means that nothing is in flight to a process when it exits.
 	drained bool
 	// rounds is the maximum number of faults in the long form. Default: -e2e.rounds; the
 	// short form has one.
@@ -40,10 +40,10 @@ type faultTest struct {
 func (ft faultTest) run(t *testing.T) {
 	t.Helper()
 	if raceEnabled && !*long && !ft.single {
-		t.Skip("three replicas with the race detector want a machine for themselves: make test-long runs this " +
-			"without it, make e2e GOTESTFLAGS=-race with it")
+		t.Skip("three replicas with the race detector need an idle machine: make test-long runs this test " +
+			"without it, and make e2e GOTESTFLAGS=-race with it")
 	}
-	ft.options.Args = append(slices.Clone(clusterArgs), ft.options.Args...) // the last of two counts
+	ft.options.Args = append(slices.Clone(clusterArgs), ft.options.Args...) // a repeated flag overrides the earlier one
 	began := time.Now()
 	size, want := 3, fullRates()
 	if ft.single {
@@ -70,7 +70,7 @@ func (ft faultTest) run(t *testing.T) {
 	}
 	underLoad := time.Since(began) - forming
 	l.stopAndVerify(ft.drained)
-	t.Logf("took %s: %s to form and start the load, %s under load, the rest to settle and check",
+	t.Logf("took %s: %s to form and start the load, %s under load, the rest to verify",
 		time.Since(began).Round(time.Millisecond), forming.Round(time.Millisecond), underLoad.Round(time.Millisecond))
 }
 
@@ -86,7 +86,7 @@ func TestCluster_Kill(t *testing.T) {
 			r := pick()
 			r.Kill()
 			from := time.Now()
-			c.Leader() // of the two others
+			c.Leader() // the other two elect one
 			<-time.After(loadInterval())
 			l.checkCommandProgress(from)
 			l.checkNoLoss()
@@ -97,11 +97,11 @@ func TestCluster_Kill(t *testing.T) {
 	}}.run(t)
 }
 
-// TestCluster_Pause pauses the leader for longer than its lease. When it continues, it
-// believes for a moment that it still leads, with readers waiting for it. Then the test
-// pauses a follower. Neither pause may delay the other replicas or lose anything: workers leave a
-// frozen replica after 6 s, and it reads what they had sent when it continues. The load is such that
-// this fits into the kernel's buffers, so every gap is a fault.
+// TestCluster_Pause pauses the leader for longer than its lease. When it resumes, it briefly
+// considers itself the leader, and has reads waiting. Then the test pauses a follower. Neither
+// pause may delay the other replicas or lose events. Workers disconnect from a paused replica after
+// 6 s, and it reads their pending messages when it resumes. At this load, those fit into the
+// kernel's buffers, so any event gap fails the test.
 func TestCluster_Pause(t *testing.T) {
 	faultTest{drained: true, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		for _, pick := range []func() *Replica{c.Leader, func() *Replica { return c.Followers()[1] }} {
@@ -130,7 +130,7 @@ func TestCluster_RestartAll(t *testing.T) {
 	}}.run(t)
 }
 
-// TestCluster_RestartAllDrained checks that ending all replicas loses nothing if nothing
+// TestCluster_RestartAllDrained checks that killing all replicas loses nothing if nothing
 // was in flight.
 func TestCluster_RestartAllDrained(t *testing.T) {
 	faultTest{drained: true, inject: drainAndKillAll, rounds: 1}.run(t)
@@ -138,7 +138,7 @@ func TestCluster_RestartAllDrained(t *testing.T) {
 
 func drainAndKillAll(_ *testing.T, c *Cluster, l *clusterLoad) {
 	l.stop()
-	l.awaitIndexed("all that was said before the kill")
+	l.awaitIndexed("the events sent before the kill")
 	for _, r := range c.Replicas() {
 		r.Kill()
 	}
@@ -154,7 +154,7 @@ func TestCluster_RollingRestart(t *testing.T) {
 		from := time.Now()
 		for _, r := range c.Replicas() {
 			if code := r.Terminate(); code != 0 {
-				t.Errorf("SIGTERM ended the replica on %s with exit code %d, want 0", r.PeerAddr(), code)
+				t.Errorf("the replica on %s exited with code %d after SIGTERM, want 0", r.PeerAddr(), code)
 			}
 			r.Restart()
 			c.Await()
@@ -165,7 +165,7 @@ func TestCluster_RollingRestart(t *testing.T) {
 }
 
 // TestCluster_DiskFull fills the disk of the leader and then that of a follower. Each must
-// end by itself while the others continue, and return when there is space.
+// exit by itself while the others continue, and rejoin when there is space.
 func TestCluster_DiskFull(t *testing.T) {
 	var mounts []string
 	for range 3 {
@@ -197,7 +197,7 @@ func TestCluster_DiskFull(t *testing.T) {
 
 // TestCluster_ReplaceNode replaces a dead follower and then the dead leader with an empty
 // replica. The log has been truncated, so the new replica needs a snapshot. With the race
-// detector, making the log long enough takes too much, and the replica may get the log
+// detector, growing the log takes too long, and the replica may get the log
 // instead.
 func TestCluster_ReplaceNode(t *testing.T) {
 	faultTest{options: ClusterOptions{Args: []string{"--log-bytes-snapshot", "1048576"}},
@@ -211,7 +211,7 @@ func TestCluster_ReplaceNode(t *testing.T) {
 				c.Replace(r)
 				c.AwaitMembers(3)
 				if !raceEnabled && !strings.Contains(r.Log()[before:], "Installed remote snapshot") {
-					t.Errorf("the empty replica on %s was not given a snapshot", r.PeerAddr())
+					t.Errorf("the empty replica on %s did not receive a snapshot", r.PeerAddr())
 				}
 			}
 			replace(c.Followers()[0])
@@ -243,14 +243,15 @@ func TestCluster_JoinAndLeave(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for tries := 1; ; tries++ { // a busy machine may elect another one right after
+		for tries := 1; ; tries++ { // a busy machine may elect another leader immediately
 			c.mustPost(c.Followers()[0], http.StatusOK, "/admin/transfer", map[string]any{"node_id": s.NodeID})
 			leader := c.Leader()
 			if leader == fourth {
 				break
 			}
 			if tries == 5 {
-				t.Fatalf("after %d transfers to %s the replica on %s leads", tries, s.NodeID, leader.PeerAddr())
+				t.Fatalf("after %d transfers to %s, the leader is the replica on %s", tries, s.NodeID,
+					leader.PeerAddr())
 			}
 		}
 		<-time.After(loadInterval() / 2)
@@ -261,8 +262,8 @@ func TestCluster_JoinAndLeave(t *testing.T) {
 	}}.run(t)
 }
 
-// TestCluster_Partition cuts the network: the leader alone, a follower alone, and single
-// directions of a leader's links.
+// TestCluster_Partition isolates the leader, isolates a follower, and cuts the leader's links in
+// one direction.
 func TestCluster_Partition(t *testing.T) {
 	options := ClusterOptions{Namespaces: true}
 	faultTest{drained: true, options: options, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
@@ -271,13 +272,13 @@ func TestCluster_Partition(t *testing.T) {
 			elects bool // the two others must elect another leader
 			cut    func(leader *Replica, followers []*Replica)
 		}{
-			{"the leader alone", true, func(leader *Replica, _ []*Replica) { c.Isolate(leader) }},
-			{"a follower alone", false, func(_ *Replica, followers []*Replica) { c.Isolate(followers[0]) }},
-			{"the leader is not heard", true, func(leader *Replica, followers []*Replica) {
+			{"isolated leader", true, func(leader *Replica, _ []*Replica) { c.Isolate(leader) }},
+			{"isolated follower", false, func(_ *Replica, followers []*Replica) { c.Isolate(followers[0]) }},
+			{"the leader cannot send", true, func(leader *Replica, followers []*Replica) {
 				c.Cut(leader, followers[0])
 				c.Cut(leader, followers[1])
 			}},
-			{"the leader hears nobody", true, func(leader *Replica, followers []*Replica) {
+			{"the leader cannot receive", true, func(leader *Replica, followers []*Replica) {
 				c.Cut(followers[0], leader)
 				c.Cut(followers[1], leader)
 			}},
@@ -285,7 +286,7 @@ func TestCluster_Partition(t *testing.T) {
 				c.Cut(leader, followers[1])
 				c.Cut(followers[1], leader)
 			}},
-			{"one follower is not heard by the leader", false,
+			{"one follower cannot send to the leader", false,
 				func(leader *Replica, followers []*Replica) { c.Cut(followers[0], leader) }},
 		} {
 			leader := c.Leader()
@@ -296,7 +297,7 @@ func TestCluster_Partition(t *testing.T) {
 			c.Heal()
 			t.Logf("%6.2fs: healed", time.Since(l.began).Seconds())
 			if now := c.term(c.Await()); cut.elects && now <= term {
-				t.Errorf("%s: the term was %d and is %d: the cut was none", cut.name, term, now)
+				t.Errorf("%s: the term was %d and is %d, so the partition had no effect", cut.name, term, now)
 			}
 		}
 	}}.run(t)

@@ -24,23 +24,23 @@ import (
 // long selects the form of the cluster tests that runs before a release: more load, for
 // longer.
 var long = flag.Bool("e2e.long", false,
-	"the long form of the cluster tests: each hurts its cluster several times, with more load around it")
+	"the long form of the cluster tests: each injects its fault several times, under a longer load")
 
-var longRounds = flag.Int("e2e.rounds", 5, "how often the long form hurts each cluster")
+var longRounds = flag.Int("e2e.rounds", 5, "how many times the long form injects each fault")
 
 // workerCapacity is how many chunks a worker holds in each location.
 const workerCapacity = 2000
 
 // rates are the rates that a load tries to reach.
 type rates struct {
-	admits   float64 // a second, by all workers together; once they are full each evicts one chunk
-	lookups  float64 // a second, on every replica
-	commands float64 // a second, through any replica
+	admits   float64 // per second, over all workers; once they are full, each admit evicts a chunk
+	lookups  float64 // per second, on every replica
+	commands float64 // per second, through any replica
 }
 
 // fullRates are the rates that a cluster must reach. The race detector makes everything
-// many times slower, including the workers and clients, so runs with it only report what
-// they reached, and try less.
+// many times slower, including the workers and clients, so runs with it use lower rates,
+// and only report what they reached.
 func fullRates() rates {
 	if raceEnabled {
 		return slowRates
@@ -53,11 +53,11 @@ var slowRates = rates{admits: 8_000, lookups: 100, commands: 20}
 // clusterLoad is the load on a cluster while faults are injected. The ranks of every
 // instance are at different replicas. Its fleets:
 //
-//	churn  stores and evicts at the rate, in LocalCPUBackend, and stores prompts for
+//	churn  stores and evicts at the target rate in LocalCPUBackend, and stores prompts for
 //	       lookups in LocalDiskBackend, where nothing evicts them
 //	cmd    receives commands: clear, pin, move
 //	regs   stores and evicts the registers (history_test.go), one worker at each replica
-//	idle   holds something and only sends heartbeats
+//	idle   holds a few chunks and only sends heartbeats
 //
 // It continues until stop, whatever happens to the replicas.
 type clusterLoad struct {
@@ -66,17 +66,17 @@ type clusterLoad struct {
 	name        string
 	seed        uint64
 	target      rates
-	busyMachine bool // the long form: others use much of this machine, and how fast the load is proves nothing
+	busyMachine bool // in the long form: other processes load the machine, so rates are not checked
 
-	clients []*client // of each replica that was there at the start
-	starts  []int     // of each replica's processes, before the load
-	markers uint64    // how often workers have said markerLocation
+	clients []*client // one for each initial replica
+	starts  []int     // each replica's Starts before the load
+	markers uint64    // how many markers each worker has stored
 	zctx    *zmq.Context
 	churn   *simworker.Fleet
 	cmd     *simworker.Fleet
 	regs    *simworker.Fleet
 	idle    *simworker.Fleet
-	homes   map[string]int // replica that a worker talks to, by worker
+	homes   map[string]int // index of each worker's replica
 	prompts *prompts
 
 	registers      *history
@@ -86,21 +86,21 @@ type clusterLoad struct {
 	stopStores, stopRequests context.CancelFunc
 	began, ended             time.Time
 	admits                   atomic.Int64
-	lookups                  []lookupLatencies // of each replica
+	lookups                  []lookupLatencies // by replica
 	reads, readFailures      atomic.Int64      // of registers and events
-	hits                     atomic.Int64      // reads that found some of a register
+	hits                     atomic.Int64      // register reads that found at least one chunk
 
 	mu         sync.Mutex
-	current    []register // that each of regs writes
+	current    []register // the register that each worker in regs is writing
 	commands   []*sentCommand
 	latencies  []commandLatency
-	commandIDs []string // ids of commands that somebody may ask for
+	commandIDs []string // IDs of the commands that readEvents may request
 	registered []registration
-	errs       []error // of goroutines, told at the end
+	errs       []error // from background goroutines, reported at the end
 }
 
-// startClusterLoad starts the fleets and lets every stream begin, because a stream's
-// numbers do not show whether its first events were lost. It waits until all replicas show
+// startClusterLoad starts the fleets and sends the first events of every stream, because
+// sequence numbers do not show whether its first events were lost. It waits until all replicas show
 // these events, and then starts the load.
 func startClusterLoad(t *testing.T, c *Cluster, want rates) *clusterLoad {
 	t.Helper()
@@ -110,7 +110,7 @@ func startClusterLoad(t *testing.T, c *Cluster, want rates) *clusterLoad {
 	if *long {
 		used := cpuUtilization(t)
 		l.busyMachine = used > 0.2
-		t.Logf("%.0f%% of the processors are in use before the load begins", 100*used)
+		t.Logf("%.0f%% CPU utilization before the load starts", 100*used)
 	}
 	for _, r := range c.replicas {
 		l.clients = append(l.clients, newClient(t, r))
@@ -148,13 +148,13 @@ func startClusterLoad(t *testing.T, c *Cluster, want rates) *clusterLoad {
 	return l
 }
 
-// cpuUtilization returns the share of a second that the machine's processors worked.
+// cpuUtilization measures the machine's CPU utilization for one second, from 0 to 1.
 func cpuUtilization(t *testing.T) float64 {
 	t.Helper()
 	count := func() (busy, all float64) {
 		b, err := os.ReadFile("/proc/stat")
 		if err != nil {
-			t.Logf("how busy this machine is cannot be said: %v", err)
+			t.Logf("cannot measure the CPU utilization: %v", err)
 			return 0, 0
 		}
 		first, _, _ := strings.Cut(string(b), "\n")
@@ -218,7 +218,7 @@ func (l *clusterLoad) workers() (all []*simworker.Worker) {
 	return all
 }
 
-// stopFleets ends what remains of the load. It may be called twice.
+// stopFleets stops the load and its workers. It may be called twice.
 func (l *clusterLoad) stopFleets() {
 	l.t.Helper()
 	l.stop()
@@ -226,7 +226,7 @@ func (l *clusterLoad) stopFleets() {
 		return
 	}
 	for _, f := range l.fleets() {
-		if f == nil { // newer than a fleet that did not start
+		if f == nil { // an earlier fleet failed to start
 			continue
 		}
 		for _, w := range f.Workers() {
@@ -288,7 +288,7 @@ func (l *clusterLoad) recordError(err error) {
 	}
 }
 
-// pickLive returns a random replica that is expected to answer, and its life.
+// pickLive returns a random replica that is expected to respond, and its epoch.
 func (l *clusterLoad) pickLive(rng *rand.Rand) (i int, epoch uint64, ok bool) {
 	for range 20 {
 		i = rng.IntN(len(l.clients))
@@ -299,8 +299,8 @@ func (l *clusterLoad) pickLive(rng *rand.Rand) (i int, epoch uint64, ok bool) {
 	return 0, 0, false
 }
 
-// wentDown reports whether a request to a replica that began in the given life was allowed
-// to fail.
+// wentDown reports whether replica i has left the given epoch, in which case a request from that
+// epoch may have failed.
 func (l *clusterLoad) wentDown(i int, epoch uint64) bool {
 	now, _ := l.clients[i].r.Epoch()
 	return now != epoch
@@ -314,7 +314,7 @@ func (l *clusterLoad) storeLoop(ctx context.Context, w *simworker.Worker, seed u
 	done, began := 0.0, time.Now()
 	for tick(ctx, 10*time.Millisecond) {
 		due := share*time.Since(began).Seconds() - done
-		n := min(int(due), int(share/10)+1) // what is late beyond a tenth of a second is given up
+		n := min(int(due), int(share/10)+1) // a backlog of more than 100 ms is dropped
 		if n <= 0 {
 			continue
 		}
@@ -336,12 +336,12 @@ func (l *clusterLoad) growLog() {
 			}
 		}
 		if !l.churn.Flush(60 * time.Second) {
-			return errors.New("what makes the log grow is not sent within 60s")
+			return errors.New("the admits that grow the log were not sent within 60s")
 		}
 		for _, cl := range l.clients {
 			l.c.mustPost(cl.r, http.StatusOK, "/admin/snapshot", nil)
 			if !strings.Contains(cl.r.Log(), "compacting logs") {
-				return fmt.Errorf("the log of the replica on %s has not been cut", cl.r.PeerAddr())
+				return fmt.Errorf("the log of the replica on %s has not been truncated", cl.r.PeerAddr())
 			}
 		}
 		return nil
@@ -361,7 +361,7 @@ func (l *clusterLoad) registerLoop(ctx context.Context) {
 			continue
 		}
 		r := l.clients[i].r
-		// Real workers wait for 30 s and go silent for good if there is no answer. A busy machine may need more.
+		// Real workers give up permanently after 30 s without a response. A busy machine may need longer.
 		w, err := simworker.New(simworker.Options{Instance: fmt.Sprintf("%s-reg-%d", l.name, n), Pull: r.PullAddr(),
 			Reply: r.ReplyAddr(),
 			IP:    l.c.Host(), AnswerTimeout: exitTimeout, Context: l.zctx})
@@ -381,7 +381,7 @@ func (l *clusterLoad) registerLoop(ctx context.Context) {
 			l.recordError(fmt.Errorf("a registration at live replica %d: %w", i, err))
 			continue
 		case w.HeartbeatURL() == "":
-			l.recordError(fmt.Errorf("worker %s was not answered with a heartbeat address", w))
+			l.recordError(fmt.Errorf("worker %s received no heartbeat address", w))
 		}
 		if err := w.Kill(); err != nil {
 			l.recordError(err)
@@ -395,11 +395,11 @@ func (l *clusterLoad) registerLoop(ctx context.Context) {
 	}
 }
 
-// whenDown calls f when a replica's life ends, until the returned function is called.
+// whenDown calls f when a replica's epoch ends, until the returned function is called.
 func (l *clusterLoad) whenDown(i int, epoch uint64, f func()) (stop func()) {
 	watching, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
-	go func() { // ends with stop, or with the life
+	go func() { // exits on stop, or when the epoch ends
 		defer close(done)
 		for tick(watching, 20*time.Millisecond) {
 			if l.wentDown(i, epoch) {
@@ -427,13 +427,13 @@ func (l *clusterLoad) digestLoop(ctx context.Context, i int) {
 	}
 }
 
-// restarted reports whether a replica's process has ended since the load began, which loses
+// restarted reports whether a replica has been restarted since the load began, which loses
 // everything in flight to it.
 func (l *clusterLoad) restarted(i int) bool { return l.clients[i].r.Starts() != l.starts[i] }
 
-// markerLocation is a location for what a worker says last. In the others, a full worker that stores and
-// evicts holds as many chunks as before, so their number does not show whether its last events have arrived.
-const markerLocation = "LastWord"
+// markerLocation is where a worker stores a marker chunk after its other events. In the other locations, a full
+// worker evicts a chunk for each that it stores, so the count does not show whether its last events have arrived.
+const markerLocation = "Marker"
 
 // awaitIndexed waits until nothing is in flight: no worker has anything left to send,
 // and all live replicas show what the workers hold.

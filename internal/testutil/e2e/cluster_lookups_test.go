@@ -16,7 +16,7 @@ import (
 // prompts are the prompts that are stored once, on every rank of an instance, and never
 // evicted.
 //
-// Concurrency: any goroutine.
+// It is safe for concurrent use.
 type prompts struct {
 	mu     sync.Mutex
 	hasher *lmcache.Hasher
@@ -25,7 +25,7 @@ type prompts struct {
 	ever   map[*keptPrompt]bool
 }
 
-// seenPrompts are the prompts that a replica has found in its current life. It must find
+// seenPrompts are the prompts that a replica has found in its current epoch. It must find
 // them from then on.
 type seenPrompts struct {
 	epoch  uint64
@@ -62,7 +62,7 @@ func (p *prompts) all() []*keptPrompt {
 	return slices.Clone(p.kept)
 }
 
-// found records that replica i has found a prompt, in a given life.
+// found records that replica i has found a prompt, in a given epoch.
 func (p *prompts) found(k *keptPrompt, i int, epoch uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -77,7 +77,7 @@ func (p *prompts) found(k *keptPrompt, i int, epoch uint64) {
 	p.ever[k] = true
 }
 
-// pick returns a random prompt that replica i has found in this life or, if known is false,
+// pick returns a random prompt that replica i has found in this epoch or, if known is false,
 // any prompt.
 func (p *prompts) pick(rng *rand.Rand, i int, epoch uint64) (k *keptPrompt, known bool) {
 	p.mu.Lock()
@@ -106,7 +106,7 @@ func (l *clusterLoad) storePrompt(rng *rand.Rand) *keptPrompt {
 // maxKept is how many prompts are kept for each instance, so that none is evicted.
 const maxKept = workerCapacity / keptChunks / 2
 
-// promptLoop stores prompts as long as the load goes on.
+// promptLoop stores prompts until the load stops.
 func (l *clusterLoad) promptLoop(ctx context.Context) {
 	rng := l.random(4)
 	for n := 0; n < maxKept*2*len(l.clients) && tick(ctx, 100*time.Millisecond); n++ {
@@ -120,7 +120,7 @@ type lookupLatencies struct {
 	took []time.Duration
 }
 
-// lookupLoop looks prompts up on one replica, at the rate, while it is live.
+// lookupLoop looks prompts up on one replica, at the target rate, while it is live.
 func (l *clusterLoad) lookupLoop(ctx context.Context, i int) {
 	const clients = 4
 	var wg sync.WaitGroup
@@ -163,13 +163,13 @@ func (l *clusterLoad) checkLookup(rng *rand.Rand, i int, epoch uint64) {
 	case err != nil:
 		l.recordError(fmt.Errorf("a lookup on live replica %d, after %s: %w", i, took.Round(time.Millisecond), err))
 	case known && !all:
-		l.recordError(fmt.Errorf("replica %d has found a prompt on %s before, and answers %v now", i, k.instance, hits))
+		l.recordError(fmt.Errorf("replica %d found a prompt on %s earlier, but now returns %v", i, k.instance, hits))
 	case all:
 		l.prompts.found(k, i, epoch)
 	}
 }
 
-// everSeen returns what any replica has found in any life.
+// everSeen returns what any replica has found in any epoch.
 func (p *prompts) everSeen() (seen []*keptPrompt) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

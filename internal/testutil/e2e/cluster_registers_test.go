@@ -23,11 +23,11 @@ type register struct {
 	tokens   []int64
 }
 
-// freshRead is a read that specifies how fresh the answer must be.
+// freshRead is a read that specifies how fresh the response must be.
 type freshRead struct {
 	consistency string
 	query       string
-	bound       time.Duration // largest staleness that the answer may admit to
+	bound       time.Duration // maximum staleness that the response may report
 }
 
 var freshReads = []freshRead{
@@ -105,7 +105,7 @@ func (l *clusterLoad) readRegisters(ctx context.Context, i, k int) {
 }
 
 // readFromPaused sends many linearizable reads to a paused replica at once. They wait in its
-// connections, and when it continues, it reads them before it learns what it has missed.
+// connections, and when it resumes, it reads them before it learns what it has missed.
 func (l *clusterLoad) readFromPaused(r *Replica) {
 	l.t.Helper()
 	i := slices.IndexFunc(l.clients, func(cl *client) bool { return cl.r == r })
@@ -114,7 +114,7 @@ func (l *clusterLoad) readFromPaused(r *Replica) {
 	l.mu.Unlock()
 	for range 16 {
 		for _, reg := range registers {
-			l.running.Go(func() { // ends with the answer or the client's patience
+			l.running.Go(func() { // exits on the response or the client's timeout
 				if err := l.readRegister(context.Background(), i, reg, freshReads[0]); err != nil {
 					l.recordError(err)
 				}
@@ -124,9 +124,9 @@ func (l *clusterLoad) readFromPaused(r *Replica) {
 	<-time.After(100 * time.Millisecond) // for the connections
 }
 
-// readRegister runs one read and records it with the time from which its staleness allows
-// it to be. An error in the answer is a fault; a read that fails proves nothing and is not
-// one.
+// readRegister runs one read and records it, with its start backdated by the reported
+// staleness. It returns an error for an invalid response, but not for a failed read, which
+// proves nothing.
 func (l *clusterLoad) readRegister(ctx context.Context, i int, reg register, how freshRead) error {
 	cl := l.clients[i]
 	body, err := json.Marshal(map[string]any{"tokens": reg.tokens})
@@ -172,7 +172,7 @@ func (l *clusterLoad) readRegister(ctx context.Context, i int, reg register, how
 	if staleness < time.Duration(call) {
 		since = call - int64(staleness)
 	}
-	by := fmt.Sprintf("%s read on replica %d asked at %.3fs, staleness %q", how.consistency, i,
+	by := fmt.Sprintf("%s read on replica %d sent at %.3fs, staleness %q", how.consistency, i,
 		time.Duration(call).Seconds(), header)
 	l.registers.add(reg.name, registerRead{by}, hits[reg.instance]/testChunkSize, since, end)
 	l.reads.Add(1)
@@ -206,7 +206,7 @@ func (l *clusterLoad) readEvents(ctx context.Context, k int) {
 			l.readFailures.Add(1)
 			continue
 		}
-		l.commandHistory.add(id, commandRead{fmt.Sprintf("asked on replica %d", i)}, state, call,
+		l.commandHistory.add(id, commandRead{fmt.Sprintf("read on replica %d", i)}, state, call,
 			l.commandHistory.now())
 		l.reads.Add(1)
 	}
@@ -226,7 +226,7 @@ func (l *clusterLoad) stateOf(cl *client, req *http.Request) (string, error) {
 	case resp.StatusCode == http.StatusNotFound:
 		return commandAbsent, nil
 	case resp.StatusCode != http.StatusOK:
-		return "", fmt.Errorf("%s answers %d: %s", req.URL, resp.StatusCode, respBody)
+		return "", fmt.Errorf("%s: status %d: %s", req.URL, resp.StatusCode, respBody)
 	}
 	var e eventView
 	err = json.Unmarshal(respBody, &e)

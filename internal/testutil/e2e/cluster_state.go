@@ -10,7 +10,7 @@ import (
 	"sync"
 )
 
-// Status is the answer to GET /admin/status.
+// Status is the response to GET /admin/status.
 type Status struct {
 	NodeID            string         `json:"node_id"`
 	Role              string         `json:"role"`
@@ -32,7 +32,7 @@ type StatusLeader struct {
 	URL    string `json:"url"`
 }
 
-// StatusMember is a replica as seen by the one that was asked.
+// StatusMember is a replica as seen by the responding one.
 type StatusMember struct {
 	NodeID       string  `json:"node_id"`
 	PeerAddr     string  `json:"peer_addr"`
@@ -49,7 +49,7 @@ func (c *Cluster) Status(r *Replica) (s Status, err error) {
 	return s, c.get(r, "/admin/status", &s)
 }
 
-// term returns the term that a replica is in, or 0 if it does not answer.
+// term returns the term that a replica is in, or 0 if it does not respond.
 func (c *Cluster) term(r *Replica) uint64 {
 	s, err := c.Status(r)
 	if err != nil {
@@ -80,7 +80,7 @@ func (c *Cluster) AwaitMembers(n int) {
 	})
 }
 
-// get decodes the body of a 200 answer into v.
+// get decodes the body of a 200 response into v.
 func (c *Cluster) get(r *Replica, path string, v any) error {
 	resp, err := c.client.Get(r.URL(path))
 	if err != nil {
@@ -92,12 +92,12 @@ func (c *Cluster) get(r *Replica, path string, v any) error {
 		return err
 	}
 	if resp.StatusCode != http.StatusOK {
-		return fmt.Errorf("GET %s answers %d: %s", r.URL(path), resp.StatusCode, respBody)
+		return fmt.Errorf("GET %s: status %d: %s", r.URL(path), resp.StatusCode, respBody)
 	}
 	return json.Unmarshal(respBody, v)
 }
 
-// Post sends v as JSON to a replica and returns the answer.
+// Post sends v as JSON to a replica and returns the response.
 func (c *Cluster) Post(r *Replica, path string, v any) (status int, respBody []byte, err error) {
 	body, err := json.Marshal(v)
 	if err != nil {
@@ -112,12 +112,12 @@ func (c *Cluster) Post(r *Replica, path string, v any) (status int, respBody []b
 	return resp.StatusCode, respBody, err
 }
 
-// mustPost posts v and fails the test unless the answer has the status want.
+// mustPost posts v and fails the test unless the response has the status want.
 func (c *Cluster) mustPost(r *Replica, want int, path string, v any) (respBody []byte) {
 	c.t.Helper()
 	status, respBody, err := c.Post(r, path, v)
 	if err != nil || status != want {
-		c.t.Fatalf("POST %s %v is answered %d %s (%v), want %d", r.URL(path), v, status, respBody, err, want)
+		c.t.Fatalf("POST %s %v: got %d %s (%v), want %d", r.URL(path), v, status, respBody, err, want)
 	}
 	return respBody
 }
@@ -131,13 +131,13 @@ type Digest struct {
 // Digest requests a replica's digest once it has applied minIndex. The test fails if two
 // replicas, or one replica twice, ever report different digests for the same index.
 //
-// Concurrency: any goroutine.
+// It is safe for concurrent use.
 func (c *Cluster) Digest(r *Replica, minIndex uint64) (d Digest, err error) {
 	if err := c.get(r, fmt.Sprintf("/admin/digest?min_index=%d&timeout=5s", minIndex), &d); err != nil {
 		return d, err
 	}
 	if d.Index < minIndex || d.Index == 0 || len(d.Digest) != 32 {
-		return d, fmt.Errorf("GET /admin/digest?min_index=%d answers index %d and digest %q", minIndex, d.Index,
+		return d, fmt.Errorf("GET /admin/digest?min_index=%d returned index %d and digest %q", minIndex, d.Index,
 			d.Digest)
 	}
 	if err := c.digests.record(r.URL(""), d); err != nil {
@@ -179,7 +179,7 @@ func (c *Cluster) Converge() Digest {
 type digestLog struct {
 	mu       sync.Mutex
 	byIndex  map[uint64]reportedDigest
-	compared int // answers with an index that another replica had also reported
+	compared int // responses with an index that another replica had also reported
 }
 
 type reportedDigest struct{ digest, by string }

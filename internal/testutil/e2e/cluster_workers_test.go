@@ -26,18 +26,18 @@ type keptPrompt struct {
 	tokens   []int64
 }
 
-// sentCommand is a command, which is sent until there is an answer, and that answer.
+// sentCommand is a command that is retried until it gets a response, together with that response.
 type sentCommand struct {
 	id, path string
 	body     map[string]any
-	worker   string // the one worker that may get it
+	worker   string // the only worker that may receive it
 
-	status int    // 0: no answer came
-	state  string // the event's, as the answer tells it
+	status int    // 0 if there was no response
+	state  string // the operation's state in the response
 	tokens int64
 
 	began time.Time
-	call  int64 // began, in the history
+	call  int64 // began, on the history's clock
 	took  time.Duration
 }
 
@@ -47,7 +47,7 @@ type registration struct {
 	port     int
 }
 
-// reservePort keeps the port of a worker that has ended for the rest of the test, and reports
+// reservePort keeps the port of a stopped worker for the rest of the test, and reports
 // whether it could. Otherwise the system may give it to another worker, and an address belongs
 // to whoever registers it last.
 func reservePort(t *testing.T, host string, port int) bool {
@@ -157,7 +157,7 @@ func storeOne(t *testing.T, w *simworker.Worker, location string, rng *rand.Rand
 	})
 }
 
-// awaitHeartbeats waits until every worker has had two more heartbeats answered.
+// awaitHeartbeats waits until every worker has received two more heartbeat responses.
 func awaitHeartbeats(t *testing.T, workers []*simworker.Worker) {
 	t.Helper()
 	before := map[string]uint64{}
@@ -167,7 +167,7 @@ func awaitHeartbeats(t *testing.T, workers []*simworker.Worker) {
 	Eventually(t, readyTimeout, "heartbeats", func() error {
 		for _, w := range workers {
 			if n := w.Stats().Heartbeats; n < before[w.String()]+2 {
-				return fmt.Errorf("worker %s had %d answered, %d before", w, n, before[w.String()])
+				return fmt.Errorf("worker %s has %d heartbeat responses, up from %d", w, n, before[w.String()])
 			}
 		}
 		return nil
@@ -196,7 +196,7 @@ func countDeliveries(to []*simworker.Worker) map[string]int {
 // event id of a move does not contain the event's id.
 func moveKey(tokens *[]lmcache.Token) string {
 	if tokens == nil {
-		return "move of nothing"
+		return "move without tokens"
 	}
 	return fmt.Sprint("move ", *tokens)
 }

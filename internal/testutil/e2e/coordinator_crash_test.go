@@ -169,16 +169,15 @@ func TestCoordinator_DiskFull(t *testing.T) {
 	acked.verify(t, r)
 }
 
-// ackedWrites are changes of a coordinator's state that were answered with success: for each,
-// where it shows, and as what.
+// ackedWrites records the writes that a coordinator has acknowledged, and how to check for each.
 type ackedWrites struct {
 	port int // of servers that do not listen
 	mu   sync.Mutex
 	n    int
-	all  map[string]string // what shows it, by path
+	all  map[string]string // maps the expected text to the path whose response must contain it
 }
 
-// load makes changes through one replica until the end.
+// load sends writes through one replica until ctx ends.
 func (p *ackedWrites) load(ctx context.Context, t *testing.T, r *Replica, home int) {
 	client := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{MaxIdleConnsPerHost: 1}}
 	defer client.CloseIdleConnections()
@@ -231,20 +230,20 @@ func (p *ackedWrites) load(ctx context.Context, t *testing.T, r *Replica, home i
 	}
 }
 
-// await waits for answers, without which a test would mean nothing.
-func (p *ackedWrites) await(t *testing.T, answers int) {
+// await waits for a number of acknowledged writes, without which a test proves nothing.
+func (p *ackedWrites) await(t *testing.T, writes int) {
 	t.Helper()
-	Eventually(t, readyTimeout, "answers", func() error {
+	Eventually(t, readyTimeout, "acknowledged writes", func() error {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		if n := len(p.all); n < answers {
-			return fmt.Errorf("%d so far, want %d", n, answers)
+		if n := len(p.all); n < writes {
+			return fmt.Errorf("%d so far, want %d", n, writes)
 		}
 		return nil
 	})
 }
 
-// verify checks that a replica shows everything.
+// verify checks that a replica has every acknowledged write.
 func (p *ackedWrites) verify(t *testing.T, r *Replica) {
 	t.Helper()
 	shown := map[string]string{}
@@ -260,7 +259,7 @@ func (p *ackedWrites) verify(t *testing.T, r *Replica) {
 	}
 	for what, path := range p.all {
 		if !strings.Contains(shown[path], what) {
-			t.Errorf("%s was answered with success, and is not in %s after all replicas were killed", what, r.URL(path))
+			t.Errorf("%s was acknowledged, but is missing from %s after all replicas were killed", what, r.URL(path))
 		}
 	}
 }

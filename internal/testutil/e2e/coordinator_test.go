@@ -39,7 +39,7 @@ func doRequest(t *testing.T, method, url, body string) (status int, respBody str
 	return resp.StatusCode, string(b)
 }
 
-// registerMP registers an MP server, of which nothing listens, at a coordinator's address.
+// registerMP registers an MP server with the coordinator at url. Nothing listens on the server's port.
 func registerMP(t *testing.T, url, id string) {
 	t.Helper()
 	body := mpRegistration(id, FreePorts(t, 1))
@@ -52,7 +52,7 @@ func registerMP(t *testing.T, url, id string) {
 	})
 }
 
-// mpRegistration gives each server an address of its own: the next one there would end it.
+// mpRegistration gives each server its own address, because a new server replaces any other at the same one.
 func mpRegistration(id string, port int) string {
 	at := crc32.ChecksumIEEE([]byte(id))
 	return fmt.Sprintf(`{"instance_id":%q,"ip":"127.%d.%d.%d","http_port":%d}`, id, at>>16&255, at>>8&255, at&255, port)

@@ -9,16 +9,16 @@ import (
 	"strings"
 )
 
-// response is the answer to a REST request.
+// response is a REST response.
 type response struct {
 	status int
 	header http.Header
 	raw    []byte
-	body   any // parsed JSON; nil when it is none
+	body   any // parsed JSON; nil if the body is not JSON
 	json   bool
 }
 
-// mediaType is the media type without Prometheus' own parameters.
+// mediaType returns the media type without Prometheus' own parameters.
 func mediaType(contentType string) string {
 	kind, params, err := mime.ParseMediaType(contentType)
 	if err != nil {
@@ -30,7 +30,7 @@ func mediaType(contentType string) string {
 	return kind
 }
 
-// checkCommonHeaders are the headers that the interface promises for every status.
+// checkCommonHeaders checks for the headers that every response must have.
 func checkCommonHeaders(a response) []string {
 	var diffs []string
 	for _, name := range []string{
@@ -43,11 +43,11 @@ func checkCommonHeaders(a response) []string {
 	return diffs
 }
 
-// diffResponse compares an answer with the recorded one: contract and superset.
+// diffResponse compares a response with the recorded one, for the verdicts contract and superset.
 func diffResponse(r *restRow, recorded any, a response, superset bool) []string {
 	var diffs []string
 	if r.Response.Status == nil {
-		return []string{"bug: a row without an answer cannot be a contract"}
+		return []string{"bug: a row without a response cannot be a contract"}
 	}
 	if a.status != *r.Response.Status {
 		diffs = append(diffs,
@@ -56,7 +56,7 @@ func diffResponse(r *restRow, recorded any, a response, superset bool) []string 
 	}
 	diffs = append(diffs, diffMediaType(r, a)...)
 	if isMetrics(recorded) {
-		return diffs // judged by metrics_test.go
+		return diffs // compared in metrics_test.go
 	}
 	if want, ok := recorded.(string); ok && !a.json {
 		if want != string(a.raw) {
@@ -78,7 +78,7 @@ func diffMediaType(r *restRow, a response) []string {
 	return nil
 }
 
-// diffShape compares an answer with the recorded one where the wording may differ.
+// diffShape compares a response with the recorded one where the wording may differ.
 func diffShape(r *restRow, recorded any, a response) []string {
 	if a.status != *r.Response.Status {
 		return []string{fmt.Sprintf("want status %d, got %d: %s", *r.Response.Status, a.status,
@@ -104,7 +104,7 @@ func diffShape(r *restRow, recorded any, a response) []string {
 	}
 	if a.status != http.StatusUnprocessableEntity {
 		if got.text("detail") == "" {
-			diffs = append(diffs, "detail says nothing: "+show(got))
+			diffs = append(diffs, "detail is empty: "+show(got))
 		}
 		return diffs
 	}
@@ -135,12 +135,12 @@ func diffReply(verdict string, want, got any) []string {
 		return []string{fmt.Sprintf("want %s with any text, got %s", show(want), show(got))}
 	}
 	if g.text("type") == "ErrorMsg" && g.text("error") == "" {
-		return []string{"ErrorMsg says nothing"}
+		return []string{"ErrorMsg has no text"}
 	}
 	return nil
 }
 
-// received has one line for each command that reached a worker.
+// summarize returns one line for each command that reached a worker.
 func summarize(hs []receivedCommand) []string {
 	out := make([]string, len(hs))
 	for i, h := range hs {
@@ -188,7 +188,7 @@ func diffReceived(recorded json.RawMessage, got []receivedCommand) []string {
 	return diffs
 }
 
-// diffEventID checks that a worker's event id contains the answer's, if LMCache's does.
+// diffEventID checks that a worker's event id contains the response's, if LMCache's does.
 func diffEventID(a response, got []receivedCommand) []string {
 	body, _ := a.body.(object)
 	id := body.text("event_id")

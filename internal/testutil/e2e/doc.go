@@ -8,7 +8,7 @@
 //
 //	r := e2e.Start(t, e2e.Options{Args: []string{"--worker-deadline", "2s"}})
 //	...            // r.URL("/lookup"), r.PullAddr(), r.ReplyAddr(), r.HeartbeatAddr()
-//	r.Kill()       // SIGKILL, waits for the end
+//	r.Kill()       // SIGKILL, waits for the process to exit
 //	r.Restart()    // same data directory, same ports; returns when it is ready
 //	r.Terminate()  // SIGTERM, returns the exit code
 //
@@ -18,15 +18,15 @@
 //	leader := c.Leader()
 //	c.Isolate(leader)   // c.Cut for one direction; c.Heal undoes it
 //	leader.Pause()      // SIGSTOP; leader.Resume()
-//	c.Await()           // all running replicas are ready and name the same leader
+//	c.Await()           // all running replicas are ready and agree on the leader
 //	c.Converge()        // the same digest at the same index on all
 //
-// The package's own tests replay LMCache's recorded answers (testdata/rest.jsonl,
-// zmq.jsonl, fleets.json) against the binary; DESIGN.md says how they are judged.
+// The package's own tests replay LMCache's recorded responses (testdata/rest.jsonl,
+// zmq.jsonl, fleets.json) against the binary; DESIGN.md says how they are compared.
 //
 // Cluster tests have a long form: -e2e.long. BenchmarkRestart fills a replica with
 // -e2e.keys keys.
 //
-// Goroutines: one for each running process, which ends with the process; Kill, Terminate
+// Goroutines: one for each running process, which exits with the process; Kill, Terminate
 // and the test's cleanup wait for it.
 package e2e

@@ -16,7 +16,7 @@ import (
 )
 
 // TestEnvironment_LogReaderExits checks that a replica keeps running when the program to
-// which its log is piped ends.
+// which its log is piped exits.
 func TestEnvironment_LogReaderExits(t *testing.T) {
 	t.Parallel()
 	r := Start(t, Options{})
@@ -36,18 +36,18 @@ func TestEnvironment_LogReaderExits(t *testing.T) {
 		t.Fatal(err)
 	}
 	exited := make(chan error, 1)
-	go func() { exited <- cmd.Wait() }() // ends with the process
+	go func() { exited <- cmd.Wait() }() // exits with the process
 	t.Cleanup(func() { cmd.Process.Kill() })
 	c := newClient(t, r)
 	Eventually(t, readyTimeout, "a replica without a reader of its log", func() error {
 		select {
 		case err := <-exited:
-			t.Fatalf("the replica has ended: %v", err)
+			t.Fatalf("the replica exited: %v", err)
 		default:
 		}
 		status, _, err := c.do(http.MethodGet, "/readyz", nil)
 		if err == nil && status != http.StatusOK {
-			err = fmt.Errorf("/readyz answers %d", status)
+			err = fmt.Errorf("/readyz: status %d", status)
 		}
 		return err
 	})
@@ -60,7 +60,7 @@ func TestEnvironment_LogReaderExits(t *testing.T) {
 			t.Errorf("a clean stop without a reader of the log: %v", err)
 		}
 	case <-time.After(exitTimeout):
-		t.Error("the replica does not stop")
+		t.Error("the replica did not stop")
 	}
 }
 
@@ -70,7 +70,7 @@ func TestEnvironment_IPv6(t *testing.T) {
 	t.Parallel()
 	probe, err := net.Listen("tcp", "[::1]:0")
 	if err != nil {
-		t.Skip("no IPv6 here: ", err)
+		t.Skip("IPv6 is unavailable: ", err)
 	}
 	probe.Close()
 	r := Start(t, Options{NoWait: true, Args: []string{"--host", "::1"}})
@@ -82,7 +82,7 @@ func TestEnvironment_IPv6(t *testing.T) {
 		}
 		resp.Body.Close()
 		if resp.StatusCode != http.StatusOK {
-			return fmt.Errorf("/readyz answers %s", resp.Status)
+			return fmt.Errorf("/readyz: status %s", resp.Status)
 		}
 		return nil
 	})
@@ -99,9 +99,9 @@ func TestEnvironment_IPv6(t *testing.T) {
 	if want := at(r.Ports.Heartbeat); w.HeartbeatURL() != want {
 		t.Errorf("heartbeat address %q, want %q", w.HeartbeatURL(), want)
 	}
-	Eventually(t, readyTimeout, "heartbeats by IPv6", func() error {
+	Eventually(t, readyTimeout, "heartbeats over IPv6", func() error {
 		if w.Stats().Heartbeats == 0 {
-			return fmt.Errorf("none is answered")
+			return fmt.Errorf("no heartbeat response")
 		}
 		return nil
 	})
@@ -112,6 +112,6 @@ func TestEnvironment_IPv6(t *testing.T) {
 	}
 	resp.Body.Close()
 	if resp.StatusCode != http.StatusOK || len(w.Received()) != 1 {
-		t.Errorf("a command to a worker by IPv6 is answered %s and reached it %d times", resp.Status, len(w.Received()))
+		t.Errorf("a command to a worker over IPv6 returned %s and reached it %d times", resp.Status, len(w.Received()))
 	}
 }

@@ -10,38 +10,38 @@ import (
 	"testing"
 )
 
-// expectation is the answer of kvctrl where it is better than the recording, or different.
+// expectation is kvctrl's expected response where it deliberately differs from the recording.
 // Fields that are not set are not checked, except received.
 type expectation struct {
-	status int    // of a REST answer
+	status int    // of a REST response
 	body   string // its JSON, with placeholders and recorded ports
-	list   bool   // its detail is a list of faults, as FastAPI's
+	list   bool   // its detail is a list of validation errors, as in FastAPI
 	code   string
-	detail []string // texts in detail
-	// workers is the number of workers whose outcome is in the answer.
+	detail []string // substrings of detail
+	// workers is the number of workers whose outcome is in the response.
 	workers int
 	// received are the commands that reached the workers, as "instance/rank Type"; nil: the
 	// same as in the recording.
 	received []string
-	// asRecorded means: as recorded, but with these metrics instead of the recorded values.
+	// asRecorded expects the recorded response, except for the values in metrics.
 	asRecorded bool
 	metrics    map[string]float64
 
 	reply    string // to a ZMQ request
-	consumed bool   // a message on PULL: read, and the socket goes on; later rows show the effect
-	// do executes the row instead of the usual way, and returns what is wrong.
+	consumed bool   // a PULL message is read and the socket keeps working; later rows check the effect
+	// do replaces the normal execution of the row, and returns the differences.
 	do func(r *replay, row *row) []string
 }
 
-// rule is a rule for one or more rows: their names (or patterns, if they begin with ^) and
-// the reason.
+// rule is the expectation for one or more rows, with its reason. A name that begins with ^
+// is a regular expression.
 type rule struct {
 	names  []string
 	reason string
 	want   expectation
 }
 
-// ruleSet finds the entry for a row and remembers which ones were used.
+// ruleSet finds the rule for a row and remembers which ones were used.
 type ruleSet struct {
 	title string
 	exact map[string]*rule
@@ -65,7 +65,7 @@ func newRuleSet(t *testing.T, title string, entries []rule) *ruleSet {
 				continue
 			}
 			if b.exact[n] != nil {
-				t.Fatalf("bug: %s: %q stands there twice", title, n)
+				t.Fatalf("bug: %s: %q is listed twice", title, n)
 			}
 			b.exact[n] = e
 		}
@@ -73,7 +73,7 @@ func newRuleSet(t *testing.T, title string, entries []rule) *ruleSet {
 	return b
 }
 
-// find returns the entry for a row, or nil if there is none; two are an error.
+// find returns the rule for a row, or nil if there is none. It is an error if several match.
 func (b *ruleSet) find(name string) (*rule, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -88,7 +88,7 @@ func (b *ruleSet) find(name string) (*rule, error) {
 		}
 	}
 	if len(by) > 1 {
-		return nil, fmt.Errorf("bug: %s: row %q has the entries %q", b.title, name, by)
+		return nil, fmt.Errorf("bug: %s: row %q matches the rules %q", b.title, name, by)
 	}
 	for _, n := range by {
 		b.used[n] = true
@@ -115,7 +115,7 @@ func (b *ruleSet) unused() []string {
 	return out
 }
 
-// checkExpectation compares a REST answer with an expectation.
+// checkExpectation compares a REST response with an expectation.
 func (r *replay) checkExpectation(w expectation, row *row, a response, got []receivedCommand) []string {
 	if w.asRecorded || w.metrics != nil {
 		recorded := row.rest.recorded(r.t)
@@ -147,12 +147,12 @@ func (r *replay) checkExpectation(w expectation, row *row, a response, got []rec
 func (r *replay) checkErrorBody(w expectation, a response) []string {
 	body, ok := a.body.(object)
 	if !ok || mediaType(a.header.Get("Content-Type")) != "application/json" {
-		return []string{fmt.Sprintf("an error is to be JSON, got %q", shorten(string(a.raw), 400))}
+		return []string{fmt.Sprintf("want a JSON error, got %q", shorten(string(a.raw), 400))}
 	}
 	if w.list {
 		detail, _ := body.get("detail")
 		if items, ok := detail.([]any); !ok || len(items) == 0 {
-			return []string{"want a list of faults in detail, got " + show(detail)}
+			return []string{"want a list of validation errors in detail, got " + show(detail)}
 		}
 		return nil
 	}

@@ -16,20 +16,19 @@ import (
 	"testing"
 )
 
-// FrontOptions configure a front.
+// FrontOptions configure a Front.
 type FrontOptions struct {
 	Host     string    // the address that it listens on
 	Replicas [3]string // the addresses of the replicas
 	Ports    FrontPorts
 	Env      []string // additional environment variables, NAME=value
-	// Master starts haproxy as services do: with a master process that SIGUSR2 makes start
-	// the proxy again.
+	// Master runs HAProxy in master-worker mode, as its systemd service does. SIGUSR2 then reloads it.
 	Master bool
-	// Strict has replicas checked as strictly as in production. Otherwise, one that a busy machine
-	// stops for some seconds stays in use.
+	// Strict keeps the production timeouts of the health checks. By default, they are relaxed, so that a replica that
+	// a busy machine stalls for a few seconds stays in use.
 	Strict bool
 
-	tls *tls.Config // of the REST port of stand-ins
+	tls *tls.Config // for the REST port of fake replicas
 }
 
 // FrontPorts are the ports of the front and of every replica.
@@ -42,9 +41,9 @@ type FrontPorts struct {
 // Worker returns the ports that LMCache's workers connect to.
 func (p FrontPorts) Worker() []int { return []int{p.Pull, p.OldPull, p.Reply, p.Heartbeat} }
 
-// Front is a running haproxy with deploy/haproxy.cfg.
+// Front is the proxy in front of the replicas: a running HAProxy with deploy/haproxy.cfg.
 //
-// Concurrency: one goroutine, except URL, Addr and State.
+// Only URL, Addr and State are safe for concurrent use.
 type Front struct {
 	FrontOptions
 
@@ -87,8 +86,8 @@ func FrontConfig(t testing.TB) string {
 	return filepath.Join(root, "deploy", "haproxy.cfg")
 }
 
-// relaxedConfig returns the path of a copy of one of HAProxy's files, in which health checks may take
-// as long as on a busy machine.
+// relaxedConfig returns the path of a copy of one of HAProxy's files, with health check timeouts
+// that allow for a busy machine.
 func relaxedConfig(t testing.TB, name string) string {
 	t.Helper()
 	b, err := os.ReadFile(filepath.Join(filepath.Dir(FrontConfig(t)), name))
@@ -98,7 +97,7 @@ func relaxedConfig(t testing.TB, name string) string {
 	text := string(b)
 	for _, c := range [][2]string{{"timeout connect 1s", "timeout connect 3s"},
 		{"timeout check   1s", "timeout check 10s"},
-		{" inter 500ms ", " inter 3s fastinter 500ms downinter 500ms "}} { // which limits a check's connection, too
+		{" inter 500ms ", " inter 3s fastinter 500ms downinter 500ms "}} { // inter also limits a check's connect time
 		if !strings.Contains(text, c[0]) {
 			t.Fatalf("bug: no %q in %s", c[0], name)
 		}
@@ -154,7 +153,7 @@ func StartFront(t testing.TB, o FrontOptions) *Front {
 	var exited error
 	err = Poll(readyTimeout, func() error {
 		if p.exited() {
-			exited = fmt.Errorf("haproxy has ended: %w\n%s", p.err, f.Log())
+			exited = fmt.Errorf("haproxy exited: %w\n%s", p.err, f.Log())
 			return nil
 		}
 		_, err := f.State("replicas", "kv-1")
@@ -197,7 +196,7 @@ func (f *Front) Log() string {
 }
 
 // State returns the state of a server as in haproxy's statistics: UP, DOWN or NOLB (keeps
-// its connections, gets no new ones), with any additions.
+// its connections, gets no new ones), possibly with a suffix.
 func (f *Front) State(backend, server string) (string, error) {
 	const statusColumn = 17
 	return f.statistic(backend, server, statusColumn)
@@ -229,7 +228,7 @@ func (f *Front) AwaitState(backend, server, want string) {
 	Eventually(f.t, readyTimeout, backend+"/"+server+" is "+want, func() error {
 		got, err := f.State(backend, server)
 		if err == nil && got != want && !strings.HasPrefix(got, want+" ") {
-			err = fmt.Errorf("it is %q", got)
+			err = fmt.Errorf("the state is %q", got)
 		}
 		return err
 	})

@@ -119,7 +119,7 @@ func TestFront_QueriesAvoidAFrozenReplica(t *testing.T) {
 func TestFront_ForwardsClientAddress(t *testing.T) {
 	t.Parallel()
 	o := FrontNetwork(t)
-	o.Env = []string{"FRONT_COORDINATOR_PORT=" + strconv.Itoa(o.Ports.peer)} // stand-ins do not use it
+	o.Env = []string{"FRONT_COORDINATOR_PORT=" + strconv.Itoa(o.Ports.peer)} // fake replicas do not use it
 	serveAt(t, o, o.Ports.peer, func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, r.Header.Get("X-Forwarded-For"))
 	})

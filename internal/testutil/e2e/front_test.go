@@ -24,21 +24,21 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
-// fakeReplica replaces a replica behind the front: a REST server with configurable answers, and
-// worker ports that send the stand-in's name.
+// fakeReplica replaces a replica behind the front: a REST server with configurable responses, and
+// worker ports that send its name.
 type fakeReplica struct {
 	t         testing.TB
 	name      string
 	host      string
 	ports     FrontPorts
 	notReady  atomic.Bool
-	frozen    atomic.Bool // takes connections and says nothing
-	dropping  atomic.Bool // closes the connection where an answer should be
+	frozen    atomic.Bool // accepts connections and never responds
+	dropping  atomic.Bool // closes the connection instead of responding
 	listeners []net.Listener
-	starting  atomic.Bool // answers everything except checks with 503, like a replica that has just been started
+	starting  atomic.Bool // returns 503 except for health checks, like a replica that has just started
 	tls       *tls.Config
 	serving   sync.WaitGroup
-	ended     context.Context // of stop
+	ended     context.Context // canceled by stop
 	end       context.CancelFunc
 
 	mu       sync.Mutex
@@ -65,7 +65,7 @@ func (s *fakeReplica) start() {
 	server := &http.Server{Handler: s, ReadHeaderTimeout: 5 * time.Second, ErrorLog: log.New(io.Discard, "", 0)}
 	s.serving.Go(func() {
 		if err := server.Serve(rest); !errors.Is(err, http.ErrServerClosed) && s.ended.Err() == nil {
-			s.t.Errorf("stand-in %s: %v", s.name, err)
+			s.t.Errorf("fake replica %s: %v", s.name, err)
 		}
 	})
 	context.AfterFunc(s.ended, func() { server.Close() })
@@ -85,7 +85,7 @@ func (s *fakeReplica) listen(port int) net.Listener {
 	return l
 }
 
-// greet sends this stand-in's name on every connection and keeps it open until stop.
+// greet sends the fake replica's name on every connection and keeps it open until stop.
 func (s *fakeReplica) greet(l net.Listener) {
 	for {
 		conn, err := l.Accept()
@@ -145,11 +145,11 @@ func (s *fakeReplica) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (s *fakeReplica) reset(w http.ResponseWriter) {
 	conn, _, err := http.NewResponseController(w).Hijack()
 	if err != nil {
-		s.t.Errorf("stand-in %s: %v", s.name, err)
+		s.t.Errorf("fake replica %s: %v", s.name, err)
 		return
 	}
 	if err := conn.(*net.TCPConn).SetLinger(0); err != nil {
-		s.t.Errorf("stand-in %s: %v", s.name, err)
+		s.t.Errorf("fake replica %s: %v", s.name, err)
 	}
 	conn.Close()
 }
@@ -160,7 +160,7 @@ func (s *fakeReplica) count(path string) int {
 	return s.requests[path]
 }
 
-// startFront starts three stand-ins and a front that has found all of them.
+// startFront starts three fake replicas and a front that has found all of them.
 func startFront(t *testing.T) (*Front, []*fakeReplica) {
 	t.Helper()
 	return startFrontWith(t, FrontNetwork(t))

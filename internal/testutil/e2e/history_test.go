@@ -11,10 +11,10 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// history records the clients' requests and answers for the linearizability checker. It is
+// history records the clients' requests and responses for the linearizability checker. It is
 // divided into independent parts: one for each register or command.
 //
-// Concurrency: any goroutine.
+// It is safe for concurrent use.
 type history struct {
 	began time.Time
 
@@ -62,15 +62,15 @@ func (h *history) check(t *testing.T, model porcupine.Model) (operations int) {
 		case porcupine.Illegal:
 			t.Errorf("%s is not linearizable:\n%s", name, formatHistory(part, model))
 		case porcupine.Unknown:
-			t.Errorf("%s: whether it is linearizable was not found out within a minute:\n%s", name,
+			t.Errorf("%s: the linearizability check timed out after a minute:\n%s", name,
 				formatHistory(part, model))
 		}
 	}
 	return operations
 }
 
-// dropRedundantReads drops each read that adds no information: if another read returned the
-// same within its time, it is right at that moment too. Otherwise there can be more
+// dropRedundantReads drops each read that adds no information: if another read within its
+// interval returned the same value, both can be linearized at the same point. Otherwise there can be more
 // concurrent reads than the checker can order, for example those that waited in a paused
 // process.
 func dropRedundantReads(part []porcupine.Operation) (out []porcupine.Operation) {
@@ -127,7 +127,7 @@ func registerValue(n int) int { return min(n, 2*registerChunks-n) }
 // registerWrite is the n-th operation of the worker, from 1. Its outcome is never reported.
 type registerWrite int
 
-// registerRead is a lookup; its output is the length of the prefix. by is only for people.
+// registerRead is a lookup; its output is the length of the prefix. by is only for messages.
 type registerRead struct{ by string }
 
 var registerModel = porcupine.Model{
@@ -160,7 +160,7 @@ type (
 	commandState   = string
 )
 
-// commandAbsent is the answer to a request for an event that is not in the log.
+// commandAbsent is the result of a request for an event that is not in the log.
 const commandAbsent commandState = "unknown"
 
 func isTerminal(state commandState) bool {
@@ -186,7 +186,7 @@ var commandModel = porcupine.Model{
 	DescribeOperation: func(input, output any) string {
 		switch in := input.(type) {
 		case commandCreated:
-			return "event made"
+			return "event created"
 		case commandSent:
 			return "sent to the worker"
 		case commandEnded:
@@ -204,7 +204,7 @@ func TestHistory_Checker(t *testing.T) {
 	type op = porcupine.Operation
 	write := func(n int, call, end int64) op { return op{Input: registerWrite(n), Call: call, Return: end} }
 	read := func(v int, call, end int64) op {
-		return op{Input: registerRead{"somebody"}, Output: v, Call: call, Return: end}
+		return op{Input: registerRead{"client"}, Output: v, Call: call, Return: end}
 	}
 	full := func() (ops []op) {
 		for n := 1; n <= 2*registerChunks; n++ {
@@ -213,7 +213,7 @@ func TestHistory_Checker(t *testing.T) {
 		return ops
 	}
 	asked := func(state string, call, end int64) op {
-		return op{Input: commandRead{"somebody"}, Output: state, Call: call, Return: end}
+		return op{Input: commandRead{"client"}, Output: state, Call: call, Return: end}
 	}
 	command := func(end int64, more ...op) []op {
 		return append([]op{{Input: commandCreated{}, Call: 10, Return: end},
@@ -229,25 +229,25 @@ func TestHistory_Checker(t *testing.T) {
 		{"nothing written is seen", registerModel, []op{write(1, 1, never), read(0, 5, 6)}, true},
 		{"seen at once", registerModel, []op{write(1, 1, never), read(1, 1, 2)}, true},
 		{"seen before it was written", registerModel, []op{write(1, 5, never), read(1, 1, 2)}, false},
-		{"a later look sees less", registerModel,
+		{"a later read sees less", registerModel,
 			[]op{write(1, 1, never), write(2, 2, never), read(2, 3, 4), read(1, 5, 6)}, false},
-		{"looks beside each other", registerModel,
+		{"concurrent reads", registerModel,
 			[]op{write(1, 1, never), write(2, 2, never), read(2, 3, 8), read(1, 5, 6)}, true},
 		{"more than was written", registerModel, []op{write(1, 1, never), read(2, 3, 4)}, false},
 		{"all stored, all evicted", registerModel,
 			append(full(), read(registerChunks, 100, 101), read(3, 102, 103), read(0, 104, 105)), true},
 		{"an evicted chunk is back", registerModel,
 			append(full(), read(registerChunks, 100, 101), read(3, 102, 103), read(4, 104, 105)), false},
-		{"told the same twice, rightly once", registerModel,
+		{"the same value twice, once stale", registerModel,
 			[]op{write(1, 1, never), write(2, 2, never), read(1, 1, 20), read(2, 3, 4), read(1, 5, 6)}, false},
-		{"a command's life", commandModel, command(20, asked("unknown", 1, 2), asked("pending", 10, 12),
+		{"a command's lifecycle", commandModel, command(20, asked("unknown", 1, 2), asked("pending", 10, 12),
 			asked("running", 13, 14), asked("done", 13, 15), asked("done", 25, 26)), true},
-		{"answered, and still running", commandModel, command(20, asked("running", 21, 22)), false},
-		{"answered, and not there", commandModel, command(20, asked("unknown", 21, 22)), false},
+		{"acknowledged but still running", commandModel, command(20, asked("running", 21, 22)), false},
+		{"acknowledged but missing", commandModel, command(20, asked("unknown", 21, 22)), false},
 		{"known before it was sent", commandModel, command(20, asked("pending", 1, 2)), false},
-		{"no answer, running for long", commandModel,
+		{"no response, long-running", commandModel,
 			command(never, asked("running", 100, 200), asked("done", 300, 400)), true},
-		{"no answer, another end than was seen", commandModel,
+		{"no response, conflicting outcomes", commandModel,
 			command(never, asked("interrupted", 100, 200), asked("done", 300, 400)), false},
 		{"ended twice", commandModel, command(never, asked("done", 100, 200), asked("running", 300, 400)), false},
 	} {

@@ -21,7 +21,7 @@ import (
 //	test (host) ── hub namespace: bridge ─┬─ namespace 0: eth0
 //	                                      ├─ namespace 1: eth0
 //
-// Concurrency: one goroutine.
+// It is not safe for concurrent use.
 type network struct {
 	t      testing.TB
 	prefix string // common prefix of the names of the namespaces

@@ -11,10 +11,10 @@ import (
 	zmq "github.com/pebbe/zmq4"
 )
 
-// beforeRow is what happened around the recording ahead of a row: workers that return,
-// requests that wait.
+// beforeRow reproduces what happened during the recording before a row, such as a worker's restart
+// or a pending request.
 var beforeRow = map[string]func(*replay){
-	// The worker returns at the same address, and answers 9 from now on.
+	// The worker returns at the same address, and replies with 9 from now on.
 	"stuck: silent: worker restarted at the same address": func(r *replay) {
 		r.ranks[0].setReply(scriptedReply{frame: mustPack(`{"type":"ClearWorkerRetMsg","num_tokens":9}`)})
 	},
@@ -32,8 +32,8 @@ var beforeRow = map[string]func(*replay){
 			return err
 		})
 	},
-	// A third worker sends one heartbeat after its registration. When it has expired, the time is
-	// over after which LMCache would expire a worker that sends events and no heartbeats.
+	// A third worker sends one heartbeat after its registration. Once it has expired, LMCache
+	// would also have expired a worker that sends events but no heartbeats.
 	"reaping: key stats after 6 s": func(r *replay) { r.awaitExpiry() },
 }
 
@@ -53,7 +53,7 @@ func (r *replay) inBackground(instance string, k *rank) context.CancelFunc {
 	answers := make(chan asyncResponse, 1)
 	r.background[instance] = answers
 	n := k.count()
-	go func() { // ends with the answer, requestTimeout or cancel; its channel has room
+	go func() { // exits on the response, requestTimeout or cancel; its channel has room
 		a, err := r.send(ctx, http.MethodPost, "/clear", map[string]string{"Content-Type": "application/json"},
 			strings.NewReader(`{"instance_id":"`+instance+`","location":"LocalCPUBackend"}`))
 		answers <- asyncResponse{a, err}
@@ -67,7 +67,7 @@ func (r *replay) inBackground(instance string, k *rank) context.CancelFunc {
 	return cancel
 }
 
-// observe handles the rows that are not a single request and answer.
+// observe handles the rows that are not a single request and response.
 func (r *replay) observe(row *row) []string {
 	_, what, _ := strings.Cut(row.Name, ": ")
 	switch {
@@ -90,7 +90,7 @@ func (r *replay) observe(row *row) []string {
 		}
 		return nil
 	}
-	return []string{"bug: nobody observes this"}
+	return []string{"bug: no observer for this row"}
 }
 
 // probe sends an event and waits until its key is counted. If the key should not remain, it
@@ -107,7 +107,7 @@ func (r *replay) probe(row *row, keep bool) []string {
 		}
 		old := r.push
 		r.push = sock
-		defer func() { r.push = old; _ = sock.Close() }() // nothing of it is waited for any more
+		defer func() { r.push = old; _ = sock.Close() }() // all its messages have been read
 	}
 	had, err := r.totalKeys(instance)
 	if err != nil {
@@ -141,14 +141,14 @@ func (r *replay) probe(row *row, keep bool) []string {
 }
 
 // checkConcurrentDelivery checks that rank 1 of slow0-f received its command before rank 0, which is
-// slow, had answered.
+// slow, had replied.
 func (r *replay) checkConcurrentDelivery() []string {
 	slow, other := r.ranks[6].since(0), r.ranks[7].since(0)
 	if len(slow) != 1 || len(other) != 1 {
 		return []string{fmt.Sprintf("want one command at each rank, got %q and %q", summarize(slow), summarize(other))}
 	}
 	if !other[0].at.Before(slow[0].replied) {
-		return []string{fmt.Sprintf("rank 1 was reached %s after rank 0 had answered",
+		return []string{fmt.Sprintf("rank 1 was reached %s after rank 0 had replied",
 			other[0].at.Sub(slow[0].replied))}
 	}
 	return nil
@@ -186,7 +186,7 @@ func (r *replay) awaitExpiry() {
 			return
 		}
 		if time.Now().After(deadline) {
-			r.t.Fatalf("a worker that says nothing more is still there after %s, with a timeout of 10 s: %s",
+			r.t.Fatalf("a silent worker is still registered after %s, with a timeout of 10 s: %s",
 				readyTimeout, a.raw)
 		}
 	}

@@ -48,8 +48,8 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// openOffline opens the data directory of a replica that has ended. The test's cleanup
-// closes it.
+// openOffline opens the data directory of a stopped replica. The caller must
+// close it.
 func openOffline(t *testing.T, dir string) *offlineLog {
 	t.Helper()
 	l := &offlineLog{dir: dir}
@@ -131,7 +131,7 @@ func (l *offlineLog) replayWhole(t *testing.T, to uint64, useSnapshot bool, batc
 		t.Fatalf("the log begins at %d, a replay needs it from %d on", l.first, next)
 	}
 	if l.last < to {
-		t.Fatalf("the log ends at %d, index %d was answered", l.last, to)
+		t.Fatalf("the log ends at %d, but the replica reported index %d", l.last, to)
 	}
 	var pending []*raft.Log
 	flush := func() {
@@ -172,7 +172,7 @@ func (l *offlineLog) checkReplays(t *testing.T, want Digest, rng *rand.Rand) *re
 	for _, w := range ways {
 		whole := l.replayWhole(t, want.Index, w.snapshot, w.batch)
 		if _, got := whole.Digest(); got.String() != want.Digest {
-			t.Errorf("%s: digest at index %d is %s, the replica said %s", w.name, want.Index, got, want.Digest)
+			t.Errorf("%s: digest at index %d is %s, the replica reported %s", w.name, want.Index, got, want.Digest)
 		}
 		state = whole.Registry()
 	}

@@ -13,7 +13,7 @@ import (
 // process is one run of the binary.
 type process struct {
 	cmd  *exec.Cmd
-	done chan struct{} // closed when the process has ended
+	done chan struct{} // closed when the process has exited
 	err  error         // from Wait; only read it after done
 }
 
@@ -36,7 +36,7 @@ func launch(binary string, args, env []string, logPath, namespace string) (*proc
 	return p, nil
 }
 
-// run is owned by the replica and ends with the process, for which it waits. It stays on
+// run starts the process and waits for it to exit. It stays on
 // its thread, because the kernel kills the child when the thread that started it ends. A
 // thread that has entered a network namespace is never reused.
 func (p *process) run(log *os.File, namespace string, started chan<- error) {
@@ -64,10 +64,10 @@ func (p *process) signal(s os.Signal) error {
 	return nil
 }
 
-// killGroup kills the process and those that it has started.
+// killGroup kills the process and its children.
 func (p *process) killGroup() error {
 	if p.exited() {
-		return nil // its number may belong to another process by now
+		return nil // its PID may belong to another process by now
 	}
 	return syscall.Kill(-p.cmd.Process.Pid, syscall.SIGKILL) // see sysProcAttr
 }
@@ -76,17 +76,17 @@ func (p *process) killGroup() error {
 func (p *process) awaitStopped(timeout time.Duration) error {
 	return Poll(timeout, func() error {
 		if p.exited() {
-			return fmt.Errorf("process %d has ended instead of being stopped", p.cmd.Process.Pid)
+			return fmt.Errorf("process %d exited instead of stopping", p.cmd.Process.Pid)
 		}
 		stopped, err := isStopped(p.cmd.Process.Pid)
 		if err == nil && !stopped {
-			err = fmt.Errorf("process %d still runs", p.cmd.Process.Pid)
+			err = fmt.Errorf("process %d is still running", p.cmd.Process.Pid)
 		}
 		return err
 	})
 }
 
-// exited reports whether the process has ended.
+// exited reports whether the process has exited.
 func (p *process) exited() bool {
 	select {
 	case <-p.done:
@@ -96,5 +96,5 @@ func (p *process) exited() bool {
 	}
 }
 
-// exitCode returns the exit code of an ended process, or -1 if a signal ended it.
+// exitCode returns the exit code of a process that has exited, or -1 if a signal killed it.
 func (p *process) exitCode() int { return p.cmd.ProcessState.ExitCode() }

@@ -16,7 +16,7 @@ func sysProcAttr() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }
 
-// namespaces is the directory in which ip netns keeps them by name.
+// namespaces is the directory in which ip netns keeps named network namespaces.
 const namespaces = "/run/netns"
 
 // enterNamespace moves the calling thread, which must be locked, into a network namespace.
@@ -50,7 +50,7 @@ func isStopped(pid int) (bool, error) {
 		if err != nil {
 			return false, err
 		}
-		// pid (name) state ...; a name may hold anything
+		// pid (name) state ...; the name may contain any character
 		if !bytes.HasPrefix(stat[bytes.LastIndexByte(stat, ')'):], []byte(") T")) {
 			return false, nil
 		}

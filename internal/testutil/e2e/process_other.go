@@ -10,14 +10,14 @@ import (
 	"syscall"
 )
 
-// sysProcAttr keeps signals from the terminal away from the replica. The tests' cleanup must
-// end it.
+// sysProcAttr keeps signals from the terminal away from the replica. The test's cleanup must
+// kill it.
 func sysProcAttr() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
 
 // enterNamespace is for Linux only.
 func enterNamespace(name string) error {
 	if name != "" {
-		return fmt.Errorf("network namespace %s: only Linux has those", name)
+		return fmt.Errorf("network namespace %s: supported only on Linux", name)
 	}
 	return nil
 }

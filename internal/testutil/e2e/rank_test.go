@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// scriptedReply is a rank's answer to a type of command.
+// scriptedReply is a rank's reply to a type of command.
 type scriptedReply struct {
 	frame  []byte
 	silent bool
@@ -25,10 +25,10 @@ type receivedCommand struct {
 	worker   int64
 	message  any
 	at       time.Time
-	replied  time.Time // zero while it is not
+	replied  time.Time // zero until the rank has replied
 }
 
-// rank is a worker's command port with scripted answers. It executes one command at a time,
+// rank is a worker's command port with scripted replies. It executes one command at a time,
 // as LMCache's worker does.
 type rank struct {
 	instance string
@@ -64,7 +64,7 @@ func listen(t *testing.T, instance string, worker int64, port int, replies map[s
 	return k
 }
 
-// handle records a command and returns its answer, after the scripted delay.
+// handle records a command and returns its reply, after the scripted delay.
 func (k *rank) handle(ctx context.Context, parts [][]byte) ([]byte, bool) {
 	h := receivedCommand{instance: k.instance, worker: k.worker, at: time.Now()}
 	var err error

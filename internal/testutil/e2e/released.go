@@ -28,7 +28,7 @@ func Released(t testing.TB, commit string) string {
 	if path := releases.built[commit]; path != "" {
 		return path
 	}
-	Binary(t) // makes the directory, which Run removes
+	Binary(t) // creates the directory, which Run removes
 	root, err := moduleRoot()
 	if err != nil {
 		t.Fatal(err)
@@ -41,8 +41,8 @@ func Released(t testing.TB, commit string) string {
 	if err := extract(root, commit, source); err != nil {
 		t.Fatal(err)
 	}
-	// Without the paths in it, the build is found in Go's cache next time. There is no
-	// repository to take a version from.
+	// -trimpath lets Go's build cache serve later builds from other directories. The extracted
+	// tree has no repository to take a version from.
 	if err := goBuild(source, path, "-trimpath", "-buildvcs=false", "-ldflags", "-X main.version="+commit); err != nil {
 		t.Fatalf("build kvctrld of commit %s: %v", commit, err)
 	}

@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	requestTimeout = time.Minute      // beyond it a request hangs, also on a busy machine
+	requestTimeout = time.Minute      // long enough for a busy machine
 	settleTimeout  = 30 * time.Second // for the effect of an earlier message on PULL
 )
 
@@ -34,7 +34,7 @@ type scenarioOptions struct {
 
 // stuck: LMCache's clients waited 0.8 to 1.5 s for workers that take 1 to 2.5 s. Here
 // everything is five times as fast, with a deadline that is long enough for two late
-// answers. registry: LMCache asks all workers for a full sync at the same moment.
+// replies. registry: LMCache asks all workers for a full sync at the same moment.
 var optionsOf = map[string]scenarioOptions{
 	"stuck":             {args: []string{"--worker-deadline", "8s"}, scale: 0.2},
 	"reaping":           {args: []string{"--health-check-interval", "1", "--lmcache-worker-timeout", "10"}},
@@ -43,7 +43,7 @@ var optionsOf = map[string]scenarioOptions{
 }
 
 // commandPorts are the ports of the workers in scenarios that register them by themselves:
-// workers with the answers in the recording, and another one for an address that the Python
+// workers with the replies in the recording, and another one for an address that the Python
 // controller never used.
 var commandPorts = map[string][]fleetWorker{
 	"registry": {
@@ -56,7 +56,7 @@ var commandPorts = map[string][]fleetWorker{
 func scriptedWorker(instance string, offset int, reply string) fleetWorker {
 	w := fleetWorker{Instance: instance, Offset: offset, Listen: true}
 	if err := json.Unmarshal([]byte(`{"*":{"msg":`+reply+`}}`), &w.Replies); err != nil {
-		panic(fmt.Sprintf("bug: answer %q: %v", reply, err))
+		panic(fmt.Sprintf("bug: reply %q: %v", reply, err))
 	}
 	return w
 }
@@ -136,7 +136,7 @@ func newReplay(t *testing.T, zctx *zmq.Context, scenario string, rows []*row, rl
 	return r
 }
 
-// run executes a row and returns what is wrong.
+// run executes a row and returns the differences.
 func (r *replay) run(row *row) []string {
 	exception, err := r.rules.exceptions.find(row.Name)
 	if err != nil {
@@ -154,7 +154,7 @@ func (r *replay) run(row *row) []string {
 		}
 		want = &correction.want
 	case correction != nil:
-		return []string{"bug: a better answer is expected where the recording is no defect"}
+		return []string{"bug: a correction is listed for a row that is not a defect"}
 	}
 	if exception != nil {
 		if want != nil {
@@ -177,7 +177,7 @@ func (r *replay) run(row *row) []string {
 		return []string{"bug: no socket and nothing observed"}
 	case *row.zmq.Socket == "PUSH/PULL":
 		if want != nil && !want.consumed {
-			return []string{"bug: an expectation for PULL other than taken"}
+			return []string{"bug: an expectation for PULL other than consumed"}
 		}
 		return r.runPush(row)
 	default:
@@ -185,14 +185,14 @@ func (r *replay) run(row *row) []string {
 	}
 }
 
-// retryUntilSettled repeats a request until nothing is wrong, if the request changes nothing and an
+// retryUntilSettled repeats a request until there are no differences, if the request changes nothing and an
 // earlier message may not have taken effect yet.
 func (r *replay) retryUntilSettled(again bool, try func() []string) []string {
 	var diffs []string
 	if !again || r.pushed == 0 {
 		return try()
 	}
-	_ = Poll(settleTimeout, func() error { // the faults of the last try tell
+	_ = Poll(settleTimeout, func() error { // diffs holds the result of the last attempt
 		if diffs = try(); len(diffs) > 0 {
 			return errors.New(diffs[0])
 		}
@@ -209,7 +209,7 @@ func (r *replay) runREST(row *row, want *expectation) []string {
 		marks := r.marks()
 		a, err := r.rest(context.Background(), row)
 		if err != nil {
-			return []string{"no answer: " + err.Error()}
+			return []string{"no response: " + err.Error()}
 		}
 		return append(checkCommonHeaders(a), r.check(row, want, a, r.received(marks))...)
 	})
@@ -356,7 +356,7 @@ func (r *replay) pushExtra(message string) []string {
 
 // awaitApplied waits until PULL has read everything that was sent to it and the registry has
 // applied it, so that later requests on another socket come after it. It uses the status of
-// a full sync, which is answered after everything in the queue.
+// a full sync, whose reply follows everything in the queue.
 func (r *replay) awaitApplied() []string {
 	for _, done := range []func(map[string]family) bool{
 		func(m map[string]family) bool { return int(m["pull_socket_message_count"].value) >= r.pushed },
@@ -372,7 +372,7 @@ func (r *replay) awaitApplied() []string {
 				return err
 			}
 			if !done(m) {
-				return fmt.Errorf("PULL has counted %v of %d messages and works on %v",
+				return fmt.Errorf("PULL has counted %v of %d messages and is processing %v",
 					m["pull_socket_message_count"].value,
 					r.pushed, m["pull_socket_active_requests"].value)
 			}
@@ -390,7 +390,7 @@ func (r *replay) awaitApplied() []string {
 	return nil
 }
 
-// runDealer sends a request to a ROUTER socket and judges the reply.
+// runDealer sends a request to a ROUTER socket and checks the reply.
 func (r *replay) runDealer(row *row, want *expectation) []string {
 	request := r.relocate(mustJSON(string(row.zmq.Request)))
 	frame, err := pack(request)
@@ -462,8 +462,8 @@ func (r *replay) commandsOf(row *row) json.RawMessage {
 	return json.RawMessage(recordedPeer.ReplaceAllStringFunc(string(row.rest.WorkersReceived), r.peerPort))
 }
 
-// peerPort returns the address that stands for a recorded P2P port: a socket that greets, as an
-// engine that runs does.
+// peerPort returns the address that stands for a recorded P2P port: a socket that sends a ZMTP
+// greeting, as a running engine does.
 func (r *replay) peerPort(recorded string) string {
 	r.peersMu.Lock()
 	defer r.peersMu.Unlock()

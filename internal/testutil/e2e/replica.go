@@ -17,14 +17,14 @@ import (
 )
 
 const (
-	readyTimeout = 2 * time.Minute // generous, for the race detector on a busy machine
+	readyTimeout = 2 * time.Minute // allows for the race detector on a busy machine
 	exitTimeout  = time.Minute
 )
 
 // Options are the differences from a default replica.
 type Options struct {
-	DataDir     string   // "": a new one, deleted after the test
-	Binary      string   // "": that of this checkout
+	DataDir     string   // default: a temporary directory
+	Binary      string   // default: built from this checkout
 	Args        []string // additional flags
 	Coordinator bool     // kvctrld coordinator instead of serve; Ports.REST is its port
 	Env         []string // additional environment variables, NAME=value
@@ -41,9 +41,9 @@ type Ports struct {
 	REST, Pull, Reply, Heartbeat, Peer int // Heartbeat is 0 if there is no such port
 }
 
-// Replica is a running (or ended) kvctrld serve or coordinator.
+// Replica is a kvctrld serve or kvctrld coordinator process, which can be stopped and restarted.
 //
-// Concurrency: one goroutine, except for URL, the Addr methods, Log, Epoch and Starts.
+// Only URL, the Addr methods, Log, Epoch and Starts are safe for concurrent use.
 type Replica struct {
 	Host    string
 	Ports   Ports
@@ -54,7 +54,7 @@ type Replica struct {
 	logPath string
 	client  *http.Client
 	proc    *process
-	epoch   atomic.Uint64 // odd while it is expected to answer; see Epoch
+	epoch   atomic.Uint64 // odd while it is expected to respond; see Epoch
 	starts  atomic.Int64
 }
 
@@ -113,7 +113,7 @@ func newReplica(t testing.TB, o Options) *Replica {
 	return r
 }
 
-// portTaken reports whether the replica has ended because another process has one of its
+// portTaken reports whether the replica exited because another process has one of its
 // ports.
 func (r *Replica) portTaken() bool {
 	return r.proc.exited() && strings.Contains(strings.ToLower(r.Log()), "address already in use")
@@ -155,7 +155,7 @@ func (r *Replica) launch() {
 	r.starts.Add(1)
 }
 
-// cleanEnv returns the test's environment without any settings of a controller.
+// cleanEnv returns the test's environment without the variables that configure kvctrld.
 func cleanEnv() []string {
 	var env []string
 	for _, kv := range os.Environ() {
@@ -175,7 +175,7 @@ func (r *Replica) AwaitReady() {
 	}
 }
 
-var errExited = errors.New("the replica has ended")
+var errExited = errors.New("the replica exited")
 
 func (r *Replica) awaitReady() error {
 	var exited error
@@ -194,7 +194,7 @@ func (r *Replica) awaitReady() error {
 			return err
 		}
 		if resp.StatusCode != http.StatusOK {
-			return fmt.Errorf("/readyz answers %d: %s", resp.StatusCode, body)
+			return fmt.Errorf("/readyz: status %d: %s", resp.StatusCode, body)
 		}
 		return nil
 	})
@@ -205,18 +205,18 @@ func (r *Replica) awaitReady() error {
 	return nil
 }
 
-// Epoch reports whether the replica is expected to answer now: it was ready, and nobody has
-// killed, stopped or paused it since. A request must be answered if Epoch returns the same
-// life before and after it.
+// Epoch reports whether the replica is live: it has become ready, and has not been killed, stopped or paused since.
+// The epoch increases whenever that changes, so a request must succeed if the replica is live in the same epoch before
+// and after it.
 func (r *Replica) Epoch() (epoch uint64, live bool) {
 	epoch = r.epoch.Load()
 	return epoch, epoch%2 == 1
 }
 
-// Starts returns how many processes the replica has had.
+// Starts returns how many times the replica has been started.
 func (r *Replica) Starts() int { return int(r.starts.Load()) }
 
-// ExpectDown declares that the replica may end at any time from now on.
+// ExpectDown declares that the replica may exit at any time from now on.
 func (r *Replica) ExpectDown() { r.setLive(false) }
 
 func (r *Replica) setLive(live bool) {
@@ -244,17 +244,17 @@ func addr(port int) string { return net.JoinHostPort(loopback, strconv.Itoa(port
 // Use selects the binary for the next start.
 func (r *Replica) Use(binary string) { r.opts.Binary = binary }
 
-// Pid returns the process id of the last start.
+// Pid returns the ID of the current process.
 func (r *Replica) Pid() int { return r.proc.cmd.Process.Pid }
 
 // Running reports whether the process is still running.
 func (r *Replica) Running() bool { return r.proc != nil && !r.proc.exited() }
 
-// Done is closed when the process of the last start has ended.
+// Done is closed when the current process has exited.
 func (r *Replica) Done() <-chan struct{} { return r.proc.done }
 
-// Kill ends the process like kill -9 and waits until it is gone. It does nothing if the
-// process has ended already.
+// Kill sends SIGKILL and waits for the process to exit. It does nothing if the process has
+// already exited.
 func (r *Replica) Kill() {
 	r.t.Helper()
 	r.setLive(false)
@@ -299,21 +299,21 @@ func (r *Replica) Terminate() int {
 	return r.AwaitExit()
 }
 
-// AwaitExit waits for the process to end by itself and returns its exit code, or -1 if a
-// signal ended it.
+// AwaitExit waits for the process to exit by itself and returns its exit code, or -1 if a
+// signal killed it.
 func (r *Replica) AwaitExit() int {
 	r.t.Helper()
 	select {
 	case <-r.proc.done:
 	case <-time.After(exitTimeout):
-		r.t.Fatalf("replica on %s has not ended within %s", r.address(r.Ports.REST), exitTimeout)
+		r.t.Fatalf("replica on %s did not exit within %s", r.address(r.Ports.REST), exitTimeout)
 	}
 	return r.proc.exitCode()
 }
 
 // Restart starts the binary again with the same data directory and ports, and returns when
 // it is ready. If args are given, they replace Options.Args. The previous process must have
-// ended.
+// exited.
 func (r *Replica) Restart(args ...string) {
 	r.t.Helper()
 	r.Relaunch(args...)
@@ -324,7 +324,7 @@ func (r *Replica) Restart(args ...string) {
 func (r *Replica) Relaunch(args ...string) {
 	r.t.Helper()
 	if r.Running() {
-		r.t.Fatalf("restart of the replica on %s, which still runs", r.address(r.Ports.REST))
+		r.t.Fatalf("restart of the replica on %s, which is still running", r.address(r.Ports.REST))
 	}
 	if len(args) > 0 {
 		r.opts.Args = args

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// TestReplica_Lifecycle checks what the helper promises to other tests.
+// TestReplica_Lifecycle checks the behavior of Replica that other tests rely on.
 func TestReplica_Lifecycle(t *testing.T) {
 	t.Parallel()
 	r := Start(t, Options{})
@@ -19,14 +19,14 @@ func TestReplica_Lifecycle(t *testing.T) {
 		t.Fatalf("after Kill: running %v, exit code %d, want false and -1", r.Running(), r.AwaitExit())
 	}
 	if err := get(r.URL("/healthz")); err == nil {
-		t.Fatal("a killed replica answers")
+		t.Fatal("a killed replica responds")
 	}
 	r.Restart()
 	if r.Pid() == pid {
 		t.Fatalf("restart kept process %d", pid)
 	}
 	if code := r.Terminate(); code != 0 {
-		t.Fatalf("SIGTERM ended the replica with exit code %d, want 0", code)
+		t.Fatalf("exit code %d after SIGTERM, want 0", code)
 	}
 	if _, err := os.Stat(r.DataDir); err != nil {
 		t.Fatal(err)

@@ -19,8 +19,8 @@ func interruptedCall(err error) bool {
 
 var errNoReply = errors.New("no reply")
 
-// dealer sends requests to one of the ROUTER sockets. After a request without an answer it
-// uses a new connection, so that a late answer is not taken for the next one.
+// dealer sends requests to one of the ROUTER sockets. After a request without a reply it
+// uses a new connection, so that a late reply is not mistaken for the next one.
 type dealer struct {
 	zctx *zmq.Context
 	addr string
@@ -39,7 +39,7 @@ func connect(zctx *zmq.Context, kind zmq.Type, to string) (*zmq.Socket, error) {
 	return sock, nil
 }
 
-// request sends a frame and waits for the answer.
+// request sends a frame and waits for the reply.
 func (d *dealer) request(frame []byte, timeout time.Duration) ([]byte, error) {
 	if d.sock == nil {
 		sock, err := connect(d.zctx, zmq.DEALER, d.addr)

@@ -34,14 +34,14 @@ func (tl *tally) count(row *row, passed bool) {
 	tl.rows[row.Scenario][row.Verdict] = n
 }
 
-// exception records a row that is judged by its own expectation instead of the recording.
+// exception records a row that is compared with its own expectation instead of the recording.
 func (tl *tally) exception(row *row, reason string) {
 	tl.mu.Lock()
 	defer tl.mu.Unlock()
 	tl.exceptions = append(tl.exceptions, fmt.Sprintf("%s (%s): %s", row.Name, row.Verdict, reason))
 }
 
-// note records a difference in an answer that nobody relies on.
+// note records a difference in an optional response.
 func (tl *tally) note(row *row, difference string) {
 	tl.mu.Lock()
 	defer tl.mu.Unlock()
@@ -88,7 +88,7 @@ func (tl *tally) String() string {
 			fmt.Fprintf(&b, "  %s\n", l)
 		}
 	}
-	section("exceptions, judged by an expectation of their own", tl.exceptions)
-	section("optional answers that differ", slices.Compact(tl.notes))
+	section("exceptions with their own expectation", tl.exceptions)
+	section("optional responses that differ", slices.Compact(tl.notes))
 	return b.String()
 }
