@@ -16,11 +16,12 @@ func (s *Server) CommonRoutes() []Route {
 		{Method: "GET", Path: "/openapi.json", Handle: s.serveDocument,
 			Summary: "Get this OpenAPI 3.1 document", Answer: "Object"},
 		{Method: "GET", Path: "/readyz", Handle: s.readyz,
-			Summary: "Readiness probe: succeeds if this replica has a leader and has caught up", Answer: "Object",
+			Summary: "Startup probe: succeeds if this replica has a leader and has caught up", Answer: "Object",
 			Errors: []int{503}},
 		{Method: "GET", Path: "/servingz", Handle: s.servingz,
-			Summary: "Load balancer probe: fails if this replica is starting, stopping, partitioned or far behind",
-			Params:  []string{"require_leader"}, Answer: "Object", Errors: []int{422, 503}},
+			Summary: "Readiness probe, also for load balancers: fails if this replica is starting, stopping, " +
+				"partitioned or far behind",
+			Params: []string{"require_leader"}, Answer: "Object", Errors: []int{422, 503}},
 		{Method: "GET", Path: logLevelPath, Role: access.Admin, Handle: s.logLevel,
 			Summary: "Get or set the log level of the process",
 			Params:  []string{"logger_name", "level:log"}, Errors: []int{400}},
@@ -54,7 +55,8 @@ func (s *Server) CommonRoutes() []Route {
 	return append(routes, s.profileRoutes()...)
 }
 
-// readyz handles the readiness probe, which fails while this replica is stopping, has no leader or has not caught up.
+// readyz fails while this replica is stopping, has no leader or has not caught up. It suits startup probes and rolling
+// restarts, but not readiness probes, because it fails on all replicas during an election.
 func (s *Server) readyz(w http.ResponseWriter, r *http.Request) error {
 	if s.stopping.Load() {
 		return &rest.Problem{Code: rest.CodeStopping, Detail: "this replica is stopping"}

@@ -44,10 +44,20 @@ func requiredRole(rt Route) access.Role {
 var queryRoutes = []string{"POST /query", "POST /directory/match", "POST /lookup", "POST /query_instance",
 	"POST /query_worker_info", "POST /tokenize", "GET /instances"}
 
+func isQueryRoute(rt Route) bool { return slices.Contains(queryRoutes, rt.Method+" "+rt.Path) }
+
+// minimumRoleName returns the name of the lowest role that may use a route, as written in the auth file.
+func minimumRoleName(rt Route) string {
+	if isQueryRoute(rt) {
+		return "query"
+	}
+	return requiredRole(rt).String()
+}
+
 // permissionCheck returns a function that reports whether a client may use a route.
 func permissionCheck(rt Route) func(access.Caller) bool {
 	role := requiredRole(rt)
-	forRouters := role == access.Open || slices.Contains(queryRoutes, rt.Method+" "+rt.Path)
+	forRouters := role == access.Open || isQueryRoute(rt)
 	return func(caller access.Caller) bool { return caller.Role >= role && (forRouters || !caller.QueryOnly) }
 }
 

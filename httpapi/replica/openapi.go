@@ -164,9 +164,9 @@ func (d Document) operation(rt Route) map[string]any {
 		"operationId": strings.Trim(regexp.MustCompile(`\W+`).ReplaceAllString(id, "_"), "_"),
 		"responses":   responseDocs(rt),
 	}
-	if role := requiredRole(rt); role != access.Open {
+	if requiredRole(rt) != access.Open {
 		op["security"] = []any{map[string]any{}, map[string]any{"token": []string{}}}
-		op["description"] = "If authentication is enabled, this operation needs the role " + role.String() + "."
+		op["description"] = "If authentication is enabled, this operation needs the role " + minimumRoleName(rt) + "."
 	}
 	var params []map[string]any
 	for _, v := range PathVariable.FindAllStringSubmatch(rt.Path, -1) {

@@ -11,10 +11,10 @@ import (
 	"testing"
 )
 
-// roles are those of --auth-file, each of which may do what the ones before it may.
-var roles = []string{"read", "operate", "admin"}
+// roles are the roles of --auth-file in ascending order. Each includes the permissions of the previous ones.
+var roles = []string{"query", "read", "operate", "admin"}
 
-// AuthFile writes a file for --auth-file in which each role has its name for a token.
+// AuthFile writes a file for --auth-file with one token per role. The token is the name of its role.
 func AuthFile(t testing.TB) string {
 	t.Helper()
 	text := "tokens:\n"
@@ -34,27 +34,27 @@ func (o *Operation) Role() string {
 	return strings.TrimSuffix(role, ".")
 }
 
-// Access checks a server that has the tokens of AuthFile. Without one, no documented path
-// answers, whatever the method, unless it is open. With one, the operations for its role do, and
-// those for the roles below. ask sends a request without a body and returns the status.
-func (d *Document) Access(t testing.TB, ask func(method, path, token string) int) {
+// Access checks that a server with the tokens of AuthFile enforces the documented roles. Without a token, every path
+// that is not public must return 401, whatever the method. With a token, exactly the operations that need a higher role
+// must return 403. send sends a request without a body and returns the status.
+func (d *Document) Access(t testing.TB, send func(method, path, token string) int) {
 	t.Helper()
 	for _, each := range append(d.Operations(), "GET /nowhere") {
 		method, path, _ := strings.Cut(each, " ")
-		needed := "read"
+		needed := roles[0] // an unknown path needs any valid token
 		if op := d.Operation(each); op != nil {
 			needed = op.Role()
 		}
 		path = strings.NewReplacer("{", "", "}", "").Replace(path)
 		for _, tried := range []string{method, "GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "PATCH"} {
 			for _, token := range []string{"", "nobody"} {
-				if status := ask(tried, path, token); (status == http.StatusUnauthorized) == (needed == "") {
+				if status := send(tried, path, token); (status == http.StatusUnauthorized) == (needed == "") {
 					t.Errorf("%s %s with token %q: %d", tried, path, token, status)
 				}
 			}
 		}
 		for i, role := range roles {
-			status := ask(method, path, role)
+			status := send(method, path, role)
 			refused := status == http.StatusForbidden
 			if refused != (i < slices.Index(roles, needed)) || status == http.StatusUnauthorized {
 				t.Errorf("%s as %s, which needs %q: %d", each, role, needed, status)
