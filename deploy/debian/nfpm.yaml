@@ -28,6 +28,9 @@ contents:
   - {src: deploy/debian/kvctrld.default, dst: /usr/share/kvctrld/kvctrld.default}
   - {src: "${FILES}/deploy/*.*", dst: /usr/share/kvctrld/deploy/, expand: true}
   - {src: "${FILES}/deploy/grafana/*", dst: /usr/share/kvctrld/deploy/grafana/, expand: true}
+  - {src: "${FILES}/docs/*.md", dst: /usr/share/doc/kvctrld/docs/, expand: true}
+  - {src: "${FILES}/docs/reference/*.md", dst: /usr/share/doc/kvctrld/docs/reference/, expand: true}
+  - {src: "${FILES}/docs/design/*.md", dst: /usr/share/doc/kvctrld/docs/design/, expand: true}
   - {src: deploy/debian/copyright, dst: /usr/share/doc/kvctrld/copyright}
 scripts:
   postinstall: deploy/debian/postinst
