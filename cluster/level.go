@@ -64,7 +64,7 @@ func (n *Node) raiseLevel(ctx context.Context) {
 		n.log.Warn("cannot raise the cluster's data format level; will retry", "level", level, "error", err)
 		return
 	}
-	n.log.Info("data format level raised; releases that do not support this level can no longer join", "level", level)
+	n.log.Info("data format level raised to the newest that all replicas support", "level", level)
 }
 
 // persistLevel records the state's format level in the data directory, so that a build that does not know the level

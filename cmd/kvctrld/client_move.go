@@ -116,12 +116,12 @@ func (c *clientCommand) moveBetweenServers(source, target string, keepSource boo
 		status, err = decodeResponse[moveStatus](response, nil)
 	}
 	if err == nil && status.Status == "failed" {
-		return fmt.Errorf("event %q: %s", status.ID, status.Error)
+		return fmt.Errorf("operation %q: %s", status.ID, status.Error)
 	}
 	return printResponse(c, response, err, func(w io.Writer, move moveStatus) {
 		switch {
 		case !wait:
-			rowf(w, "move of %d chunks started (event %s)", move.Requested, move.ID)
+			rowf(w, "move of %d chunks started (operation %s)", move.Requested, move.ID)
 		case keepSource:
 			rowf(w, "copied %d chunks: %s has them in L1", move.Requested, target)
 			if move.Unconfirmed > 0 {

@@ -173,7 +173,8 @@ func (c *jobCommand) run() error {
 	response, err := c.start()
 	if err != nil || !c.wait {
 		return printResponse(c.clientCommand, response, err, func(w io.Writer, _ any) {
-			rowf(w, "%s started (event %s); run kvctrld events %[2]s to see its progress", c.jobName(), c.operationID)
+			rowf(w, "%s started (operation %s); run kvctrld events %[2]s to see its progress",
+				c.jobName(), c.operationID)
 		})
 	}
 	response, job, err := c.follow()

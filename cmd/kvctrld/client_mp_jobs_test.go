@@ -136,7 +136,7 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 		{
 			name:   "without waiting",
 			args:   "drain a/b --wait=false",
-			stdout: "drain started (event e); run kvctrld events e to see its progress\n",
+			stdout: "drain started (operation e); run kvctrld events e to see its progress\n",
 		},
 		{
 			name:        "cancel a drain",

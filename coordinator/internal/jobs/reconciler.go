@@ -95,8 +95,11 @@ func (env *Env) LogResult(job *directory.Job) {
 	fields := []any{"event_id", job.ID, "instance", job.Server.ID}
 	switch job.Kind {
 	case registry.CommandMove:
-		fields = append(fields, "target", job.Move.Target.ID,
-			"keys_deleted", job.MoveProgress.DeletedKeys, "keys_skipped", job.MoveProgress.SkippedKeys)
+		fields = append(fields, "target", job.Move.Target.ID, "keep_source", job.Move.KeepSource)
+		if !job.Move.KeepSource {
+			fields = append(fields,
+				"keys_deleted", job.MoveProgress.DeletedKeys, "keys_skipped", job.MoveProgress.SkippedKeys)
+		}
 	case registry.CommandDrain:
 		fields = append(fields, "copied_bytes", job.CopyProgress.CopiedBytes,
 			"saved_fraction", job.CopyProgress.SavedFraction(), "index_incomplete", job.CopyProgress.IndexIncomplete)
