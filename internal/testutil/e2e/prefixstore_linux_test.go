@@ -2,9 +2,7 @@ package e2e
 
 import (
 	"container/heap"
-	"context"
 	"encoding/json"
-	"errors"
 	"flag"
 	"fmt"
 	"io/fs"
@@ -14,19 +12,12 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime/debug"
 	"slices"
-	"strconv"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
-	"github.com/pebbe/zmq4"
-
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
-	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
 var fleetChunks = flag.Int("fleet-chunks", 256_000, "chunks that the fleet of BenchmarkFleetAtRealSize caches")
@@ -81,6 +72,8 @@ type chatFleet struct {
 	rounds  uint64 // number of calls of chat; each call serves different conversations
 	// reportTicker paces the reports, and thereby the rate of new chunks. nil means no limit.
 	reportTicker *time.Ticker
+	// onTurn, if not nil, is called before a server serves a prompt with that many new chunks.
+	onTurn func(prompt []int64, newChunks int)
 }
 
 func startChatFleet(t testing.TB, servers int, reports *Replica) *chatFleet {
@@ -119,7 +112,11 @@ func (f *chatFleet) chat(capacity, reportEvery int) {
 		}
 		c.chunks += more
 		f.chunks[c.server] += more
-		f.Server(c.server).Serve(c.prompt())
+		prompt := c.prompt()
+		if f.onTurn != nil {
+			f.onTurn(prompt, more)
+		}
+		f.Server(c.server).Serve(prompt)
 		f.evict(c.server, capacity/servers)
 
 		stored += more
@@ -148,6 +145,15 @@ func (f *chatFleet) evict(server, capacity int) {
 		// The system prompt is too hot to be evicted.
 		f.Server(server).EvictSuffix(oldest.prompt(), systemChunks*tokensPerChunk)
 	}
+}
+
+// copies returns the number of chunks that the servers hold, counted once for each server.
+func (f *chatFleet) copies() int {
+	copies := len(f.chunks) * systemChunks
+	for _, n := range f.chunks {
+		copies += n
+	}
+	return copies
 }
 
 func (f *chatFleet) report() {
@@ -254,32 +260,6 @@ func TestPrefixStore_DrainAfterRecovery(t *testing.T) {
 	c.Converge()
 }
 
-func TestFleetAtRealSize_Small(t *testing.T) {
-	t.Parallel()
-	if m := measureFleet(t, 4, 4000); m.published != 1 || m.saved < 0.99 {
-		t.Errorf("got %+v, want routers to know exactly the copies and the drain to save 99%%", m)
-	}
-}
-
-// BenchmarkFleetAtRealSize runs 16 MP servers with interleaved conversations against one replica with default flags.
-// Run it with -benchtime 1x, and set the size with -fleet-chunks.
-func BenchmarkFleetAtRealSize(b *testing.B) {
-	// The simulated servers run in this process, whose garbage collector would take CPU time from the replica.
-	defer debug.SetGCPercent(debug.SetGCPercent(400))
-	for b.Loop() {
-		m := measureFleet(b, 16, *fleetChunks)
-		b.ReportMetric(100*m.published, "published-%")
-		b.ReportMetric(100*m.saved, "drain-saved-%")
-		b.ReportMetric(m.drainTime.Seconds(), "drain-s")
-		b.ReportMetric(float64(m.cpuPerChunk.Microseconds()), "cpu-us/chunk")
-		b.ReportMetric(m.readyTime.Seconds(), "ready-s")
-		b.ReportMetric(m.restartCPU.Seconds(), "restart-cpu-s")
-		b.ReportMetric(m.restartTime.Seconds(), "restart-s")
-		b.ReportMetric(float64(m.memoryBytes>>20), "anon-MiB")
-		b.ReportMetric(float64(m.diskBytes>>20), "disk-MiB")
-	}
-}
-
 // BenchmarkDiskUnderChurn stores 2,000 new chunks per second for five phases, and fails if the data directory still
 // grows in the last two. Each phase stores 4.5 times the fleet's capacity. Run it with -benchtime 1x, and set the size
 // with -fleet-chunks.
@@ -295,11 +275,11 @@ func BenchmarkDiskUnderChurn(b *testing.B) {
 		f.reportTicker = time.NewTicker(reportInterval)
 		var peaks [5]int64
 		for phase := range peaks {
-			peaks[phase] = peakDirectorySize(b.Context(), r.DataDir, func() {
+			peaks[phase] = peakUsage(b, r, func() {
 				for range roundsPerPhase {
 					f.chat(*fleetChunks, chunksPerReport)
 				}
-			})
+			}).disk
 			b.Logf("phase %d ended after %v with a peak of %d MiB", phase+1, b.Elapsed(), peaks[phase]>>20)
 			b.ReportMetric(float64(peaks[phase]>>20), fmt.Sprintf("phase%d-peak-MiB", phase+1))
 		}
@@ -308,22 +288,6 @@ func BenchmarkDiskUnderChurn(b *testing.B) {
 			b.Errorf("peak disk usage by phase is %d bytes, want at most 10%% growth in the last two phases", peaks)
 		}
 	}
-}
-
-// peakDirectorySize returns the largest size that a directory has while work runs.
-func peakDirectorySize(ctx context.Context, dir string, work func()) (peakBytes int64) {
-	ctx, stop := context.WithCancel(ctx)
-	var sampler sync.WaitGroup
-	defer stop()
-	sampler.Go(func() {
-		for backoff.Sleep(ctx, 500*time.Millisecond) {
-			peakBytes = max(peakBytes, directorySize(dir))
-		}
-	})
-	work()
-	stop()
-	sampler.Wait()
-	return peakBytes
 }
 
 func directorySize(dir string) (bytes int64) {
@@ -337,160 +301,4 @@ func directorySize(dir string) (bytes int64) {
 		return nil
 	})
 	return bytes
-}
-
-type fleetMeasurement struct {
-	published, saved       float64       // shares of all copies, and of the drained server's chunks
-	restartCPU             time.Duration // from kill -9 until routers know the copies again
-	restartTime            time.Duration // wall-clock time of the same period
-	readyTime              time.Duration // from kill -9 until the replica is ready
-	cpuPerChunk            time.Duration // for each new chunk, with its accesses and its eviction
-	drainTime              time.Duration
-	memoryBytes, diskBytes int64
-}
-
-func measureFleet(t testing.TB, servers, chunks int) (m fleetMeasurement) {
-	podMap, endpoints := "servers:\n", []string{}
-	for i, port := 0, FreePorts(t, servers); i < servers; i++ {
-		endpoints = append(endpoints, "tcp://"+addr(port+i))
-		podMap += fmt.Sprintf("  mp-%d:\n    pods:\n      - {address: %q, events: %q}\n", i, addr(port+i), endpoints[i])
-	}
-	mapFile := filepath.Join(t.TempDir(), "map.yml")
-	if err := os.WriteFile(mapFile, []byte(podMap), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	r := Start(t, Options{Coordinator: true,
-		Args: []string{"--kv-events-map", mapFile, "--health-check-interval", "0"}})
-	router := countEvents(t, endpoints)
-	f := startChatFleet(t, servers, r)
-	f.chat(chunks, 1024)
-
-	copies := servers * systemChunks
-	for _, n := range f.chunks {
-		copies += n
-	}
-	patience := readyTimeout + time.Duration(chunks)*100*time.Microsecond
-	awaitPublished := func() (share float64) {
-		for end := time.Now().Add(patience); share != 1 && time.Now().Before(end); {
-			share = float64(router.count()) / float64(copies)
-			tick(t.Context(), 200*time.Millisecond)
-		}
-		return share
-	}
-	m.published = awaitPublished()
-	m.cpuPerChunk = processCPU(t, r) / time.Duration(chunks*3/2)
-	m.memoryBytes = 1024 * procField(t, r, "status", func(f []string) int { return slices.Index(f, "RssAnon:") + 1 })
-	m.diskBytes = directorySize(r.DataDir)
-
-	t.Logf("before the restart: %+v", m)
-	r.Kill()
-	killed := time.Now()
-	router.stop()
-	r.Relaunch()
-	router = countEvents(t, endpoints) // a router that knows nothing yet
-	Eventually(t, patience, "readiness after the restart", r.awaitReady)
-	m.readyTime = time.Since(killed)
-	m.published = min(m.published, awaitPublished())
-	m.restartTime = time.Since(killed)
-	m.restartCPU = processCPU(t, r)
-
-	t.Logf("after the restart: %+v", m)
-
-	began := time.Now()
-	m.saved = f.drain(0, r)
-	m.drainTime = time.Since(began)
-	return m
-}
-
-// processCPU returns the CPU time that a replica has used since it started.
-func processCPU(t testing.TB, r *Replica) (used time.Duration) {
-	for _, field := range []int{13, 14} { // utime and stime, in hundredths of a second
-		used += time.Duration(procField(t, r, "stat", func([]string) int { return field })) * 10 * time.Millisecond
-	}
-	return used
-}
-
-// procField returns a number from a file in the replica's /proc directory. index selects it among the file's fields.
-func procField(t testing.TB, r *Replica, file string, index func(fields []string) int) int64 {
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/%s", r.Pid(), file))
-	if err != nil {
-		t.Fatal(err)
-	}
-	fields := strings.Fields(string(text))
-	n, err := strconv.ParseInt(fields[index(fields)], 10, 64)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return n
-}
-
-// eventCounter follows KV events as a router does, and counts the chunks that it knows of.
-type eventCounter struct {
-	stop func()
-
-	mu    sync.Mutex
-	known map[podBlock]struct{} // the last block of each chunk
-}
-
-type podBlock struct {
-	pod   int
-	block uint64
-}
-
-// countEvents subscribes to the KV events of each pod until stop is called or the test ends.
-func countEvents(t testing.TB, endpoints []string) *eventCounter {
-	var readers sync.WaitGroup
-	ctx, cancel := context.WithCancel(t.Context())
-	c := &eventCounter{known: map[podBlock]struct{}{}, stop: func() {
-		cancel()
-		readers.Wait()
-	}}
-	t.Cleanup(c.stop)
-	for pod, endpoint := range endpoints {
-		socket, err := zmq4.NewSocket(zmq4.SUB)
-		if err == nil {
-			err = errors.Join(socket.SetSubscribe(""), socket.SetLinger(0), socket.SetRcvtimeo(100*time.Millisecond),
-				socket.Connect(endpoint))
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
-		readers.Go(func() {
-			defer socket.Close()
-			var batch kvevents.Batch
-			for ctx.Err() == nil {
-				frames, err := socket.RecvMessageBytes(0)
-				if err != nil {
-					continue // A timeout only lets the loop check the context.
-				}
-				if err := batch.Read(frames[len(frames)-1]); err != nil || batch.Lost > 0 {
-					t.Errorf("the router cannot read %d events: %v", batch.Lost, err)
-				}
-				c.apply(pod, batch.Events)
-			}
-		})
-	}
-	return c
-}
-
-func (c *eventCounter) apply(pod int, events []kvevents.Event) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, e := range events {
-		for i, block := range e.Hashes {
-			switch {
-			case e.Medium != "CPU":
-			case e.Kind == kvevents.Removed:
-				delete(c.known, podBlock{pod, block})
-			case (i+1)*e.BlockSize%tokensPerChunk == 0:
-				c.known[podBlock{pod, block}] = struct{}{}
-			}
-		}
-	}
-}
-
-func (c *eventCounter) count() int {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return len(c.known)
 }
