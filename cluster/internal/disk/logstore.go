@@ -10,7 +10,6 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
-	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	wal "github.com/hashicorp/raft-wal"
 	"github.com/hashicorp/raft-wal/metadb"
 
@@ -117,6 +116,6 @@ func Guard(f func() error) (err error) {
 // NotFound reports whether a store's error only means that the item does not exist.
 func NotFound(err error) bool {
 	return errors.Is(err, raft.ErrLogNotFound) ||
-		errors.Is(err, raftboltdb.ErrKeyNotFound) || errors.Is(err, wal.ErrNotFound) ||
+		errors.Is(err, boltlog.ErrKeyNotFound) || errors.Is(err, wal.ErrNotFound) ||
 		err.Error() == "not found" // the text that raft itself checks for
 }

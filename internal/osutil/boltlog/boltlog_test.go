@@ -2,12 +2,15 @@ package boltlog
 
 import (
 	"bytes"
+	"errors"
 	"math/rand/v2"
 	"path/filepath"
 	"testing"
 	"time"
 
+	"github.com/google/go-cmp/cmp"
 	"github.com/hashicorp/raft"
+	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 )
 
 // entries returns entries with sizes around those of one and two pieces.
@@ -92,36 +95,62 @@ func TestStore_EndsAreCutOff(t *testing.T) {
 	}
 }
 
-// TestStore_OfOneTerm replaces an entry with another leader's while it is read.
-func TestStore_OfOneTerm(t *testing.T) {
-	s, err := Open(filepath.Join(t.TempDir(), "log.db"), false)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer s.Close()
-	store := func(term uint64) {
+// Released versions use raft-boltdb. After an upgrade or a rollback, each library must read what the other has written.
+func TestStore_SharesFormatWithRaftBoltDB(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "log.db")
+	must := func(err error) {
 		t.Helper()
-		if err := s.StoreLog(&raft.Log{Index: 7, Term: term, Data: make([]byte, 3*PieceBytes)}); err != nil {
+		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	store(3)
-	var first raft.Log
-	if err := s.BoltStore.GetLog(7<<indexBits, &first); err != nil {
-		t.Fatal(err)
+	data := bytes.Repeat([]byte("0123456"), PieceBytes/4)
+	entry := raft.Log{Index: 7, Term: 3, Type: raft.LogBarrier, Data: data, Extensions: []byte("x"),
+		AppendedAt: time.Unix(1_700_000_000, 5)}
+	head := entry
+	head.Index, head.Data = 7<<indexBits, data[:PieceBytes]
+	pieces := []*raft.Log{&head, {Index: 7<<indexBits | 1, Term: 3, Data: data[PieceBytes:]}}
+
+	s, err := Open(path, false)
+	must(err)
+	must(errors.Join(s.StoreLog(&entry), s.SetUint64([]byte("term"), 3), s.Close()))
+	released, err := raftboltdb.New(raftboltdb.Options{Path: path, MsgpackUseNewTimeFormat: true})
+	must(err)
+	for _, want := range pieces {
+		var got raft.Log
+		must(released.GetLog(want.Index, &got))
+		if diff := cmp.Diff(*want, got); diff != "" {
+			t.Errorf("raft-boltdb reads another piece (-want +got):\n%s", diff)
+		}
 	}
-	store(4)
-	if err := s.BoltStore.StoreLog(&first); err != nil { // as the reader has it
-		t.Fatal(err)
+	if term, err := released.GetUint64([]byte("term")); term != 3 {
+		t.Errorf("raft-boltdb reads term %d, %v, want 3", term, err)
 	}
-	if err := s.GetLog(7, new(raft.Log)); err != raft.ErrLogNotFound {
-		t.Errorf("an entry of two terms' pieces is read: %v", err)
+	// Entry 7 is written again, entry 8 has pieces of two terms, and entry 9 lacks its end.
+	must(errors.Join(released.StoreLogs(append(pieces,
+		&raft.Log{Index: 8 << indexBits, Term: 3, Data: head.Data}, &raft.Log{Index: 8<<indexBits | 1, Term: 4},
+		&raft.Log{Index: 9 << indexBits, Term: 4, Data: head.Data},
+		&raft.Log{Index: 10 << indexBits, Term: 4, Data: data[:5000]},
+	)), released.SetUint64([]byte("term"), 4), released.Close()))
+
+	s, err = Open(path, true)
+	must(err)
+	var large, small raft.Log
+	must(errors.Join(s.GetLog(7, &large), s.GetLog(10, &small)))
+	for _, index := range []uint64{8, 9} {
+		if err := s.GetLog(index, new(raft.Log)); err != raft.ErrLogNotFound {
+			t.Errorf("incomplete entry %d: got %v, want %v", index, err, raft.ErrLogNotFound)
+		}
 	}
-	if err := s.BoltStore.DeleteRange(7<<indexBits|1, 8<<indexBits); err != nil {
-		t.Fatal(err)
+	if term, err := s.GetUint64([]byte("term")); term != 4 {
+		t.Errorf("got term %d, %v, want 4", term, err)
 	}
-	if err := s.GetLog(7, new(raft.Log)); err != raft.ErrLogNotFound {
-		t.Errorf("an entry whose end is deleted is read: %v", err)
+	if _, err := s.Get([]byte("vote")); err == nil || err.Error() != raftboltdb.ErrKeyNotFound.Error() {
+		t.Errorf("missing key: got %v, want %v", err, raftboltdb.ErrKeyNotFound)
+	}
+	must(s.Close()) // The entries must not refer to the file's memory map.
+	if diff := cmp.Diff(entry, large); diff != "" || !bytes.Equal(small.Data, data[:5000]) {
+		t.Errorf("the entries differ from those that raft-boltdb has written (-want +got):\n%s", diff)
 	}
 }
 

@@ -2,12 +2,15 @@ package boltlog
 
 import (
 	"fmt"
+	"io"
 	"path/filepath"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/hashicorp/raft"
+	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
+	"go.etcd.io/bbolt"
 )
 
 // BenchmarkStore appends one entry at a time and compares CPU time and bytes written with
@@ -67,15 +70,17 @@ func BenchmarkStore_Delete(b *testing.B) {
 
 func benchLog(b *testing.B, name string) (s raft.LogStore) {
 	path := filepath.Join(b.TempDir(), "log.db")
-	pieces, err := Open(path, false)
-	s = pieces
-	if name != "pieces" {
-		s = pieces.BoltStore
+	var err error
+	if name == "pieces" {
+		s, err = Open(path, false)
+	} else {
+		s, err = raftboltdb.New(raftboltdb.Options{Path: path,
+			BoltOptions: &bbolt.Options{NoFreelistSync: true, FreelistType: bbolt.FreelistMapType}})
 	}
 	if err != nil {
 		b.Fatal(err)
 	}
-	b.Cleanup(func() { pieces.Close() })
+	b.Cleanup(func() { s.(io.Closer).Close() })
 	return s
 }
 
