@@ -178,6 +178,16 @@ func (r *Region) Free(mem []byte) {
 	r.zero(s, from, from+len(mem))
 }
 
+// freeIfOwned frees the block at start that was allocated for size bytes, unless that memory is on the Go heap.
+func (r *Region) freeIfOwned(start unsafe.Pointer, size int) {
+	r.mu.Lock()
+	owned := slices.ContainsFunc(r.mappings, func(e []byte) bool { return uintptr(start)-address(e) < uintptr(len(e)) })
+	r.mu.Unlock()
+	if owned {
+		r.Free(unsafe.Slice((*byte)(start), (size+pageSize-1)&^(pageSize-1)))
+	}
+}
+
 // zero clears the byte range [from, to) of an extent. The range must lie within the free span s. Huge pages that have
 // become completely free are returned to the kernel, which zeroes them before their next use.
 func (e *extents) zero(s span, from, to int) {

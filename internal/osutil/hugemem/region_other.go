@@ -2,6 +2,8 @@
 
 package hugemem
 
+import "unsafe"
+
 // Region is a stub on systems other than Linux. It never allocates, so callers fall back to the Go heap.
 type Region struct{}
 
@@ -13,3 +15,5 @@ func (*Region) Alloc(int) []byte { return nil }
 
 // Free is never called, because Alloc returns nothing.
 func (*Region) Free([]byte) {}
+
+func (*Region) freeIfOwned(unsafe.Pointer, int) {}

@@ -15,7 +15,7 @@ const (
 
 	recordsPerPage = 2048
 	// heapPages is the number of pages that are allocated on the Go heap, so that a small Map maps no memory.
-	heapPages = 16
+	heapPages = 4
 )
 
 // The bits of Key.meta, from the lowest: the length of the hash, the flag of a record that Unlist has hidden, and the
@@ -75,7 +75,7 @@ type Map[V any] struct {
 	seed     maphash.Seed // random, because clients choose the hashes
 	shards   [256]shard
 	pages    []*[recordsPerPage]record[V]
-	region   *hugemem.Region // owns the pages after heapPages
+	region   *hugemem.Region // owns the pages after heapPages, and the buckets of large shards
 	last     ID              // the highest ID that has been allocated
 	freeList ID
 	count    int
@@ -151,14 +151,11 @@ func (m *Map[V]) allocate() ID {
 }
 
 func (m *Map[V]) addPage() {
-	switch len(m.pages) {
-	case 0:
-		m.seed = maphash.MakeSeed()
-	case heapPages:
-		m.region = hugemem.New()
+	if len(m.pages) == 0 {
+		m.seed, m.region = maphash.MakeSeed(), hugemem.New()
 	}
 	var page *[recordsPerPage]record[V]
-	if m.region != nil {
+	if len(m.pages) >= heapPages {
 		page = (*[recordsPerPage]record[V])(unsafe.Pointer(unsafe.SliceData(m.region.Alloc(int(unsafe.Sizeof(*page))))))
 	}
 	if page == nil {
@@ -170,7 +167,9 @@ func (m *Map[V]) addPage() {
 // grow doubles the number of buckets of a shard.
 func (m *Map[V]) grow(s *shard) {
 	old := s.buckets
-	s.buckets = make([]ID, max(2*len(old), 4))
+	defer hugemem.Release(m.region, old)
+	size := max(2*len(old), 4)
+	s.buckets = hugemem.Resize[ID](m.region, nil, size)[:size]
 	for _, id := range old {
 		for id != 0 {
 			r := m.record(id)

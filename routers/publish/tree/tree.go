@@ -3,6 +3,7 @@ package tree
 import (
 	"cmp"
 
+	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 	"github.com/kvctrl/kvctrl/internal/osutil/slabmap"
 	"github.com/kvctrl/kvctrl/routers"
 )
@@ -16,6 +17,7 @@ type Tree struct {
 	loadTokens TokenLoader // nil if updates carry their token IDs
 
 	nodes      slabmap.Map[node] // the scope of a key is the number of the chunk's namespace
+	region     *hugemem.Region   // holds the entries and changes of large views
 	extras     map[nodeID]*nodeExtra
 	namespaces interner[namespace, namespace]
 	copySets   copyInterner
@@ -61,6 +63,7 @@ func NewLazy(blockSize int, hasher BlockHasher, load TokenLoader) *Tree {
 		blockSize:  blockSize,
 		hasher:     hasher,
 		loadTokens: load,
+		region:     hugemem.New(),
 		extras:     map[nodeID]*nodeExtra{},
 		servers:    map[string]*server{},
 		maxChanges: defaultMaxChanges,

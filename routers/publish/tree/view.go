@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -32,7 +33,7 @@ type View struct {
 	id           viewID
 	end          uint64 // the last position that was assigned
 
-	entries       []entry // published chunks, by position
+	entries       []entry // published chunks, by position; in Tree.region
 	numTombstones int     // entries whose chunk was retracted
 
 	// overflow holds the publications of the chunks whose node is occupied by another view's publication.
@@ -40,7 +41,7 @@ type View struct {
 
 	gaps map[nodeID]routers.Tiers // gap -> the tier of its bridge, or 0 if it has none
 
-	changes     []change // recent tier changes and retractions, by position
+	changes     []change // recent tier changes and retractions, by position; in Tree.region
 	truncatedAt uint64   // position of the last change that was discarded
 
 	// retired is set by Close. From then on, entries and changes refer to its chunks instead of the tree's nodes.
@@ -141,6 +142,11 @@ func (t *Tree) Close(v *View) {
 		}
 	}
 	v.retired, v.gaps, v.overflow = retired, nil, nil
+	// No call marks the end of a closed view's life, so its memory is left to the garbage collector.
+	entries, changes := v.entries, v.changes
+	v.entries, v.changes = append([]entry(nil), entries...), append([]change(nil), changes...)
+	hugemem.Release(t.region, entries)
+	hugemem.Release(t.region, changes)
 	t.numChanges -= len(v.changes)
 	isClosed := func(other *View) bool { return other == v }
 	t.views = slices.DeleteFunc(t.views, isClosed)
@@ -238,7 +244,7 @@ func (v *View) publishSubtree(root nodeID) {
 			continue
 		}
 		v.end++
-		v.entries = append(v.entries, entry{position: v.end, node: id})
+		v.entries = hugemem.Append(t.region, v.entries, entry{position: v.end, node: id})
 		v.setPublication(id, publication{publishedAt: v.end, tiers: tiers})
 		for child := t.at(id).firstChild; child != 0; child = t.at(child).nextSibling {
 			stack = append(stack, child)
@@ -292,7 +298,7 @@ func (v *View) logChange(id nodeID) {
 	p := v.publicationOf(id)
 	v.tree.at(id).refs++
 	v.end++
-	v.changes = append(v.changes, change{
+	v.changes = hugemem.Append(v.tree.region, v.changes, change{
 		position:      v.end,
 		node:          id,
 		publishedAt:   p.publishedAt,
@@ -323,7 +329,8 @@ func (t *Tree) truncateChanges(count func([]change) int) {
 			for _, c := range v.changes[:n] {
 				t.release(c.node)
 			}
-			v.changes = slices.Clone(v.changes[n:]) // releases the memory of a burst
+			v.changes = slices.Delete(v.changes, 0, n)
+			v.changes = hugemem.Resize(t.region, v.changes, len(v.changes)) // releases the memory of a burst
 			t.numChanges -= n
 		}
 	}
