@@ -1,8 +1,10 @@
 package publish
 
 import (
+	"math/bits"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvctrl/kvctrl/routers"
@@ -18,7 +20,7 @@ const (
 	// maxCachedBatches and maxCachedTokens bound the batch cache. The cache can be small because streams that
 	// share a batch request it at about the same time.
 	maxCachedBatches = 64
-	maxCachedTokens  = 16 * maxBatchTokens
+	maxCachedTokens  = 8 * maxBatchTokens
 )
 
 // batchKey identifies the events that a stream needs next.
@@ -34,6 +36,7 @@ type batch struct {
 	next       uint64 // the position after this batch
 	reachedEnd bool   // next was the end of the view when the batch was read
 	numTokens  int
+	refs       atomic.Int32 // the cache and the sessions that use the batch; see release
 
 	encodeOnce    sync.Once
 	items         []tree.Item // released by encode
@@ -59,17 +62,19 @@ type batchCache struct {
 	numTokens int
 }
 
-// get returns the batch for a key, and reads it from the view if it is not cached.
+// get returns the batch for a key, and reads it from the view if it is not cached. The caller must release the batch.
 func (c *batchCache) get(key batchKey) *batch {
 	view := key.group.view
 	for _, b := range c.batches {
 		// A cached batch may store chunks that were removed since. It is valid only while the view still has
 		// all later changes, which the stream sends next.
 		if b.batchKey == key && b.next >= view.TruncatedAt() {
+			b.refs.Add(1)
 			return b
 		}
 	}
 	b := &batch{batchKey: key}
+	b.refs.Add(1)
 	b.items, b.next = view.Read(key.from, key.mode != modeDelta, maxBatchTokens, nil)
 	b.reachedEnd = b.next == view.End()
 	if b.next == key.from {
@@ -80,13 +85,39 @@ func (c *batchCache) get(key batchKey) *batch {
 			b.numTokens += b.items[i].Blocks * key.group.blockSize
 		}
 	}
+	b.refs.Add(1)
 	c.batches = append(c.batches, b)
 	c.numTokens += b.numTokens
 	for len(c.batches) > maxCachedBatches || c.numTokens > maxCachedTokens {
 		c.numTokens -= c.batches[0].numTokens
+		c.batches[0].release()
 		c.batches = slices.Delete(c.batches, 0, 1)
 	}
 	return b
+}
+
+// payloadPools holds unused payload buffers. The capacity of those in pool i is at least 1<<i bytes.
+var payloadPools [bits.UintSize]sync.Pool
+
+// newPayload returns an empty buffer with a capacity of at least size bytes.
+func newPayload(size int) []byte {
+	class := bits.Len(uint(size))
+	if pooled, ok := payloadPools[class].Get().(*[]byte); ok {
+		return (*pooled)[:0]
+	}
+	return make([]byte, 0, 1<<class)
+}
+
+// release drops a reference to the batch. After the last one, other batches reuse the memory of the payloads.
+func (b *batch) release() {
+	if b.refs.Add(-1) > 0 {
+		return
+	}
+	for i := range b.messages {
+		payload := b.messages[i].payload
+		payloadPools[bits.Len(uint(cap(payload)))-1].Put(&payload)
+	}
+	b.messages = nil
 }
 
 // encode loads the token IDs and fills b.messages. Only the first call has an effect. It may read from disk,
@@ -167,7 +198,7 @@ func (b *batch) encodeMessage(items []tree.Item) {
 	for events := range slices.Chunk(events, maxMessageEvents) {
 		b.messages = append(b.messages, message{
 			model: model, scoped: items[0].Salt != "" || adapter != "", numEvents: len(events),
-			payload: kvevents.AppendBatch(make([]byte, 0, estimateSize(events)), timestamp, events, b.group.form),
+			payload: kvevents.AppendBatch(newPayload(estimateSize(events)), timestamp, events, b.group.form),
 		})
 	}
 }

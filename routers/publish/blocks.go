@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"slices"
+	"sync"
 
 	"lukechampine.com/blake3"
 
@@ -68,11 +69,15 @@ func parentBlockHash(item *tree.Item) uint64 {
 // hashesPerDigest is the number of 8-byte block hashes that one 64-byte BLAKE3 digest yields.
 const hashesPerDigest = 8
 
+// hashInputs holds the buffers of appendDerivedHashes, which would otherwise escape to the heap.
+var hashInputs = sync.Pool{New: func() any { return new([256]byte) }}
+
 // appendDerivedHashes appends the hashes of the blocks [from, to) of a chunk. The hashes depend only on the
 // arguments, so they are the same on all replicas and after a restart. A hash is never 0, which some routers
 // treat as "no block".
 func appendDerivedHashes(dst []uint64, model, salt, chunkHash string, from, to int) []uint64 {
-	var buffer [256]byte
+	buffer := hashInputs.Get().(*[256]byte)
+	defer hashInputs.Put(buffer)
 	input := buffer[:0]
 	for _, field := range []string{chunkHash, model, salt} {
 		input = append(binary.AppendUvarint(input, uint64(len(field))), field...)

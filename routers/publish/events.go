@@ -21,6 +21,11 @@ type eventBuilder struct {
 	events []kvevents.Event
 	tokens []uint32 // backing memory of the events' token IDs
 	hashes []uint64 // backing memory of the events' block hashes
+
+	// previous is the most recently stored chunk, which is usually the parent of the next one, and previousBlock is the
+	// hash of its last block.
+	previous      routers.ChunkID
+	previousBlock uint64
 }
 
 var eventBuilderPool = sync.Pool{New: func() any { return new(eventBuilder) }}
@@ -29,6 +34,7 @@ func (b *eventBuilder) reset() {
 	b.events = b.events[:0]
 	b.tokens = b.tokens[:0]
 	b.hashes = b.hashes[:0]
+	b.previous = routers.ChunkID{}
 }
 
 // retractionEvents returns the events that remove the items from every tier in which a router may have them.
@@ -67,9 +73,13 @@ func (b *eventBuilder) addStores(item *tree.Item, blockSize int) {
 	stored := kvevents.Event{Kind: kvevents.Stored, BlockSize: blockSize, Salt: item.Salt,
 		Tokens: slices.Clip(b.tokens[firstToken:]), Hashes: slices.Clip(b.hashes[firstHash:])}
 	if item.Parent != "" {
-		stored.Parent = parentBlockHash(item)
-		stored.HasParent = true
+		stored.Parent, stored.HasParent = b.previousBlock, true
+		if b.previous != (routers.ChunkID{Model: item.Model, Salt: item.Salt, Hash: item.Parent}) {
+			stored.Parent = parentBlockHash(item)
+		}
 	}
+	b.previous = routers.ChunkID{Model: item.Model, Salt: item.Salt, Hash: item.Hash}
+	b.previousBlock = b.hashes[len(b.hashes)-1]
 	for _, medium := range media {
 		if item.Stored&medium.tier != 0 {
 			stored.Medium = medium.name

@@ -192,6 +192,7 @@ func (s *session) sendRound(pending []*stream) error {
 // sendBatch sends the next batch of a stream and advances the stream.
 func (s *session) sendBatch(st *stream) error {
 	b, reachedEnd := s.nextBatch(st)
+	defer b.release()
 	b.encode(s.publisher.loadTokens)
 	for _, m := range b.messages {
 		if err := s.send(st, m); err != nil {
