@@ -25,9 +25,15 @@ func Pack(dst []byte, tokens []uint32) (packed []byte, width int) {
 	at := len(dst)
 	end := at + width*len(tokens)
 	dst = slices.Grow(dst, end-at+4)[:end+4] // Each write below stores four bytes.
-	for _, t := range tokens {
-		binary.LittleEndian.PutUint32(dst[at:], t)
-		at += width
+	out := dst[at:]
+	if width == 3 { // the width for all vocabularies from 65,537 to 16 million tokens
+		for ; len(tokens) >= 4 && len(out) >= 12; tokens, out = tokens[4:], out[12:] {
+			binary.LittleEndian.PutUint64(out, uint64(tokens[0])|uint64(tokens[1])<<24|uint64(tokens[2])<<48)
+			binary.LittleEndian.PutUint32(out[8:], tokens[2]>>16|tokens[3]<<8)
+		}
+	}
+	for i, t := range tokens {
+		binary.LittleEndian.PutUint32(out[i*width:], t)
 	}
 	return dst[:end], width
 }
@@ -39,6 +45,13 @@ func (c *Chunk) Len() int { return len(c.Tokens) / c.Width }
 func (c *Chunk) Append(dst []uint32) []uint32 {
 	mask := uint32(1<<(8*c.Width) - 1)
 	p := c.Tokens
+	if c.Width == 3 {
+		dst = slices.Grow(dst, len(p)/3)
+		for ; len(p) >= 12; p = p[12:] {
+			low, high := binary.LittleEndian.Uint64(p), binary.LittleEndian.Uint64(p[4:])
+			dst = append(dst, uint32(low)&mask, uint32(low>>24)&mask, uint32(high>>16)&mask, uint32(high>>40))
+		}
+	}
 	for ; len(p) >= 4; p = p[c.Width:] {
 		dst = append(dst, binary.LittleEndian.Uint32(p)&mask)
 	}

@@ -2,6 +2,7 @@ package directory
 
 import (
 	"iter"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
@@ -120,7 +121,10 @@ func (d *Directory) ResolveParents(batches []Batch) {
 				resolver.Used(b.Instance, run.Hashes, b.Families[run.Family].Width)
 			}
 		}
-		chunks = chunks[:0]
+		if len(b.Contents) == 0 {
+			continue
+		}
+		chunks = slices.Grow(chunks[:0], len(b.Contents))
 		for j := range b.Contents {
 			chunks = append(chunks, b.Contents[j].prefixChunk())
 		}

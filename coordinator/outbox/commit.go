@@ -27,7 +27,7 @@ const (
 
 // proposal is one in-flight log entry.
 type proposal struct {
-	parts   []part
+	parts   []*part
 	streams []*stream // the streams that the parts belong to
 	started time.Time
 }
@@ -111,7 +111,7 @@ func (o *Outbox) finishProposal(p *proposal) {
 
 // commit proposes the parts as one entry, and records the verdicts in the parts' requests. If the log rejects the entry
 // permanently, commit proposes each part separately, so that one invalid part does not fail the others.
-func (o *Outbox) commit(ctx context.Context, parts []part) {
+func (o *Outbox) commit(ctx context.Context, parts []*part) {
 	var entry []byte
 	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
 		if !clustertime.Of(o.opts.Log).Synced() { // The entry's time decides which chunks count as recently used.

@@ -77,7 +77,7 @@ type Outbox struct {
 // stream is the FIFO queue of one instance (Put, Try) or one source (Feed).
 type stream struct {
 	name     string
-	waiting  []part
+	waiting  []*part
 	inFlight bool // true while a proposal contains parts of this stream
 }
 
@@ -183,8 +183,13 @@ func (o *Outbox) Feed(source string, positions []directory.Position, batches []d
 // split divides the batches into parts that fit into an entry, and initializes r to track these parts.
 func (r *request) split(batches []directory.Batch) (parts []part) {
 	r.Verdicts = make([]directory.Verdict, len(batches))
-	for i, b := range batches {
-		for _, b := range coordinator.SplitBatch(b, coordinator.PartSize) {
+	parts = make([]part, 0, len(batches))
+	for i := range batches {
+		pieces := batches[i : i+1]
+		if coordinator.EventsSize(&batches[i]) > coordinator.PartSize {
+			pieces = coordinator.SplitBatch(batches[i], coordinator.PartSize)
+		}
+		for _, b := range pieces {
 			size := int64(coordinator.EventsSize(&b))
 			parts = append(parts, part{Batch: b, stream: b.Instance, size: size, request: r, batchIndex: i})
 		}
@@ -216,7 +221,8 @@ func (o *Outbox) enqueue(parts []part, wait bool) error {
 		return ErrClosed
 	}
 	o.queuedBytes += size
-	for _, p := range parts {
+	for i := range parts {
+		p := &parts[i]
 		s := o.streams[p.stream]
 		if s == nil {
 			s = &stream{name: p.stream}

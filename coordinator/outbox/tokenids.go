@@ -1,6 +1,7 @@
 package outbox
 
 import (
+	"hash/maphash"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator"
@@ -24,12 +25,14 @@ func (o *Outbox) TokenIDFilter() func(hash []byte) bool {
 	if o.directory.KnowsLevel4() {
 		needed = o.directory.Prefixes().Needs
 	}
-	seen := map[string]bool{} // An MP server reports a chunk once per tier.
+	// An MP server reports a chunk once per tier. A collision of the random 64-bit sums is negligible.
+	seen, seed := map[uint64]bool{}, maphash.MakeSeed()
 	return func(hash []byte) bool {
-		if seen[string(hash)] || !needed(hash) {
+		sum := maphash.Bytes(seed, hash)
+		if seen[sum] || !needed(hash) {
 			return false
 		}
-		seen[string(hash)] = true
+		seen[sum] = true
 		return true
 	}
 }
@@ -57,7 +60,7 @@ func (o *Outbox) tooEarlyToRotate() bool {
 }
 
 // encode returns the log entry that contains the parts and their source positions.
-func (o *Outbox) encode(parts []part) []byte {
+func (o *Outbox) encode(parts []*part) []byte {
 	batches, nextOffsets := make([]directory.Batch, len(parts)), map[string]int64{}
 	for i, p := range parts {
 		batches[i] = p.Batch

@@ -108,15 +108,22 @@ func (h *Hasher) appendChain(dst, parent []byte, ids []uint32, chunkSize int) []
 	dst = slices.Grow(dst, len(ids)/max(chunkSize, 1)*blake3Size)
 	for ; len(ids) >= chunkSize && chunkSize > 0; ids = ids[chunkSize:] {
 		copy(b, hash[:])
-		words := b[blake3Size:]
-		for _, id := range ids[:chunkSize] {
-			binary.BigEndian.PutUint32(words, id)
-			words = words[4:]
-		}
+		putBigEndian(b[blake3Size:], ids[:chunkSize])
 		hash = blake3.Sum256(b)
 		dst = append(dst, hash[:]...)
 	}
 	return dst
+}
+
+// putBigEndian writes four bytes for each ID to dst.
+func putBigEndian(dst []byte, ids []uint32) {
+	for ; len(ids) >= 4 && len(dst) >= 16; ids, dst = ids[4:], dst[16:] {
+		binary.BigEndian.PutUint64(dst, uint64(ids[0])<<32|uint64(ids[1]))
+		binary.BigEndian.PutUint64(dst[8:], uint64(ids[2])<<32|uint64(ids[3]))
+	}
+	for i, id := range ids {
+		binary.BigEndian.PutUint32(dst[4*i:], id)
+	}
 }
 
 const (
@@ -131,16 +138,32 @@ var buffers = sync.Pool{New: func() any { return new([]byte) }}
 // blake3RootHash is the parent hash of a first chunk: the hash of (0, (0,)), encoded as 8 and 4 zero bytes.
 var blake3RootHash = blake3.Sum256(make([]byte, 12))
 
+// pythonChain is the reusable state of appendPythonChain for one Hasher and chunk size.
+type pythonChain struct {
+	*lmcache.Hasher
+	owner     *Hasher
+	chunkSize int
+	ids       []int64
+}
+
+var pythonChains = sync.Pool{New: func() any { return new(pythonChain) }}
+
 // appendPythonChain is appendChain for the algorithms that hash Python's representation of numbers and tuples.
 func (h *Hasher) appendPythonChain(dst, parent []byte, ids []uint32, chunkSize int) []byte {
-	chain, err := h.profile.NewHasher(chunkSize)
-	if err != nil {
-		return dst // No server supports this chunk size.
+	chain := pythonChains.Get().(*pythonChain)
+	defer pythonChains.Put(chain)
+	if chain.owner != h || chain.chunkSize != chunkSize {
+		hasher, err := h.profile.NewHasher(chunkSize)
+		if err != nil {
+			return dst // No server supports this chunk size.
+		}
+		chain.Hasher, chain.owner, chain.chunkSize = hasher, h, chunkSize
 	}
-	wide := make([]int64, len(ids))
+	wide := slices.Grow(chain.ids[:0], len(ids))[:len(ids)]
 	for i, id := range ids {
 		wide[i] = int64(id)
 	}
+	chain.ids = wide
 	chain.Start(wide, false)
 	if len(parent) > 0 {
 		chain.Continue(parent)

@@ -182,7 +182,6 @@ type decoder struct {
 
 	wantTokens func(hash []byte) bool  // see ReadEvents
 	contents   []directory.ChunkTokens // of the current batch
-	packer     tokenPacker
 }
 
 // findFields locates the given fields in the object raw. If raw is not an object, findFields records pydantic's
@@ -298,7 +297,10 @@ func (d *decoder) decodeEntry(loc []any, raw []byte, g *chunkGrouper) {
 		ids, invalidAt := rest.TokenIDs(v[entryTokens].Ints, nil)
 		usable := len(ids) > 0 && invalidAt < 0 && !v[entryTokens].OverflowsInt64()
 		if usable && d.wantTokens != nil && g.claimTokens(c) && d.wantTokens(key.Hash) {
-			d.contents = append(d.contents, d.packer.pack(key.Hash, offset, ids, parentField.Find(raw)[0].Raw))
+			content := directory.ChunkTokens{Hash: key.Hash, Offset: offset,
+				Parent: claimedParent(parentField.Find(raw)[0].Raw)}
+			content.Packed, content.Width = directory.PackTokens(nil, ids)
+			d.contents = append(d.contents, content)
 		}
 	case d.invalidKey == nil:
 		d.invalidKey = keyErr

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"hash/maphash"
 	"math"
+	"slices"
 	"sync"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -17,9 +18,8 @@ import (
 type chunkGrouper struct {
 	event directory.EventType
 
-	// Results, which finish hands over to the batch.
-	families    []chunks.Family
-	familyIndex map[chunks.Family]int32 // family -> index in families
+	families    []chunks.Family         // finish hands them over to the batch
+	familyIndex map[chunks.Family]int32 // family -> index in families; nil while there are at most maxListedFamilies
 
 	// Scratch buffers, which are reused for the next batch.
 	chunks     []groupedChunk // in order of first appearance
@@ -28,8 +28,16 @@ type chunkGrouper struct {
 	table      []int32        // open-addressing hash table of indexes in chunks, plus 1; 0 is an empty slot
 	rankValues [][16]int64    // per-rank values of the chunks whose ranks differ
 	seed       maphash.Seed
-	lastRun    []int32 // for buildRuns: family index -> index of its last run, plus 1; 0 if it has none
+
+	// Scratch buffers of buildRuns.
+	lastRun  []int32      // family index -> index of its last run, plus 1; 0 if it has none
+	runs     []chunks.Run // without their hashes
+	runBytes []int        // the length of each run's hashes
+	members  []runMember
 }
+
+// runMember assigns a chunk to a run, by their indexes.
+type runMember struct{ chunk, run int32 }
 
 // groupedChunk holds the keys of one chunk in one family. The type has no pointers, so that the garbage collector
 // need not scan large batches.
@@ -58,7 +66,6 @@ func newChunkGrouper(event directory.EventType) *chunkGrouper {
 	}
 	clear(g.table)
 	g.event = event
-	g.familyIndex = map[chunks.Family]int32{}
 	g.lastChunk = 0
 	g.chunks = g.chunks[:0]
 	g.hashes = g.hashes[:0]
@@ -85,15 +92,26 @@ func (g *chunkGrouper) claimTokens(c *groupedChunk) bool {
 	return first
 }
 
+// maxListedFamilies is the number of families up to which a linear search is cheaper than a map.
+const maxListedFamilies = 8
+
 // internFamily returns the index of a family in g.families, adding it if it is new.
 func (g *chunkGrouper) internFamily(family chunks.Family) int32 {
-	index, known := g.familyIndex[family]
-	if !known {
-		index = int32(len(g.families))
-		g.familyIndex[family] = index
-		g.families = append(g.families, family)
+	if g.familyIndex == nil {
+		if index := slices.Index(g.families, family); index >= 0 {
+			return int32(index)
+		}
+	} else if index, known := g.familyIndex[family]; known {
+		return index
 	}
-	return index
+	g.families = append(g.families, family)
+	if g.familyIndex == nil && len(g.families) > maxListedFamilies {
+		g.familyIndex = map[chunks.Family]int32{}
+	}
+	for i := len(g.familyIndex); g.familyIndex != nil && i < len(g.families); i++ {
+		g.familyIndex[g.families[i]] = int32(i)
+	}
+	return int32(len(g.families) - 1)
 }
 
 // addKey adds one key, and returns its chunk. The pointer is valid until the next call of addKey.
@@ -208,35 +226,47 @@ func (g *chunkGrouper) mergeRank(c *groupedChunk, rank int, value int64) {
 // run. The order of the chunks within a family is preserved.
 func (g *chunkGrouper) buildRuns() (runs []chunks.Run) {
 	g.lastRun = append(g.lastRun[:0], make([]int32, len(g.families))...)
-	g.eachRankSet(func(c *groupedChunk, ranks uint16, value int64) {
-		run := chunks.Run{Family: int(c.family), Ranks: ranks}
+	g.runs, g.runBytes, g.members = g.runs[:0], g.runBytes[:0], g.members[:0]
+	totalBytes := 0
+	g.eachRankSet(func(chunk int, ranks uint16, value int64) {
+		family := g.chunks[chunk].family
+		run := chunks.Run{Family: int(family), Ranks: ranks}
 		switch g.event {
 		case directory.Store:
 			run.Size = value
 		case directory.Access:
 			run.Times = uint32(min(value, math.MaxUint32))
 		}
-		last := g.lastRun[c.family] - 1
-		if last < 0 || runs[last].Ranks != ranks || runs[last].Size != run.Size || runs[last].Times != run.Times {
-			if len(runs) == 0 { // Most batches have a single run, so the first run reserves space for all hashes.
-				run.Hashes = make([]byte, 0, len(g.hashes))
-			}
-			last = int32(len(runs))
-			runs = append(runs, run)
-			g.lastRun[c.family] = last + 1
+		last := g.lastRun[family] - 1
+		if last < 0 || g.runs[last].Ranks != ranks || g.runs[last].Size != run.Size || g.runs[last].Times != run.Times {
+			last = int32(len(g.runs))
+			g.runs, g.runBytes = append(g.runs, run), append(g.runBytes, 0)
+			g.lastRun[family] = last + 1
 		}
-		r := &runs[last]
-		r.Hashes = append(r.Hashes, g.hashes[c.hashOffset:][:g.families[c.family].Width]...)
+		g.members = append(g.members, runMember{chunk: int32(chunk), run: last})
+		g.runBytes[last] += g.families[family].Width
+		totalBytes += g.families[family].Width
 	})
+
+	// All runs share one allocation.
+	runs = append(runs, g.runs...)
+	hashes := make([]byte, totalBytes)
+	for i, n := range g.runBytes {
+		runs[i].Hashes, hashes = hashes[:0:n], hashes[n:]
+	}
+	for _, m := range g.members {
+		c, run := &g.chunks[m.chunk], &runs[m.run]
+		run.Hashes = append(run.Hashes, g.hashes[c.hashOffset:][:g.families[c.family].Width]...)
+	}
 	return runs
 }
 
-// eachRankSet calls f once for each chunk and each set of its ranks that have the same value.
-func (g *chunkGrouper) eachRankSet(f func(c *groupedChunk, ranks uint16, value int64)) {
+// eachRankSet calls f once for the index of each chunk and each set of its ranks that have the same value.
+func (g *chunkGrouper) eachRankSet(f func(chunk int, ranks uint16, value int64)) {
 	for i := range g.chunks {
 		c := &g.chunks[i]
 		if c.rankValuesRef == 0 {
-			f(c, c.ranks, c.value)
+			f(i, c.ranks, c.value)
 			continue
 		}
 		values := &g.rankValues[c.rankValuesRef-1]
@@ -249,7 +279,7 @@ func (g *chunkGrouper) eachRankSet(f func(c *groupedChunk, ranks uint16, value i
 					value = values[rank]
 				}
 			}
-			f(c, ranks, value)
+			f(i, ranks, value)
 			remaining &^= ranks
 		}
 	}

@@ -3,6 +3,7 @@ package wire
 import (
 	"bytes"
 	"slices"
+	"sync"
 	"unicode/utf8"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -13,7 +14,7 @@ import (
 // scanner parses a POST /events body in one pass. It accepts every valid body, with fields in any order, but reports
 // no errors: the decoder explains why a body is invalid.
 //
-// Scanning has no side effects. Token IDs are only located and validated, and decoded once the whole body is known
+// Scanning has no side effects. Token IDs are decoded into a scratch buffer, and selected once the whole body is known
 // to be valid.
 //
 // By convention, a method takes the offset i in body at which to start, and returns the offset next of the first
@@ -25,9 +26,17 @@ type scanner struct {
 	lists   int // the number of entryLists so far
 
 	keepTokens bool
+
+	*scanBuffers
+}
+
+// scanBuffers is the memory that successive scanners reuse. It does not refer to a body.
+type scanBuffers struct {
+	batches []directory.Batch
 	// tokenSources lists, in the order of the body, the first usable token IDs of each chunk of a store batch.
 	tokenSources []tokenSource
 	sourceHashes []byte // the concatenated hashes of tokenSources
+	packed       []byte // the token IDs of every tokenArray
 	// prevTokens holds the token ID arrays of the previous batch, by chunk index. An L2 batch often repeats the
 	// chunks of the preceding L1 batch.
 	prevTokens []tokenArray
@@ -38,8 +47,16 @@ type scanner struct {
 	hashBuf [chunks.MaxHash]byte
 }
 
-// span is a range of byte offsets in the request body. A span whose end is 0 is unset.
+var scanBufferPool = sync.Pool{New: func() any { return new(scanBuffers) }}
+
+// maxPooledBodyBytes is the size of the largest body whose scanBuffers are reused.
+const maxPooledBodyBytes = 8 << 20
+
+// span is a range of byte offsets, by default in the request body. A span whose end is 0 is unset.
 type span struct{ start, end int }
+
+func (s span) len() int           { return s.end - s.start }
+func (s span) in(b []byte) []byte { return b[s.start:s.end] }
 
 // The number of arrays and objects that enclose the fields of the body, a batch, an entry and a key.
 const (
@@ -51,7 +68,13 @@ const (
 
 // scanEvents parses a valid body for ReadEvents. If the body is invalid, ok is false and wantTokens was not called.
 func scanEvents(body []byte, wantTokens func(hash []byte) bool) (batches []directory.Batch, ok bool) {
-	s := scanner{body: bytes.TrimPrefix(body, []byte("\ufeff")), keepTokens: wantTokens != nil}
+	s := scanner{body: bytes.TrimPrefix(body, []byte("\ufeff")), keepTokens: wantTokens != nil,
+		scanBuffers: scanBufferPool.Get().(*scanBuffers)}
+	if len(body) <= maxPooledBodyBytes {
+		defer scanBufferPool.Put(s.scanBuffers)
+	}
+	s.tokenSources, s.sourceHashes = s.tokenSources[:0], s.sourceHashes[:0]
+	s.packed, s.prevTokens = s.packed[:0], s.prevTokens[:0]
 	valid := true
 	next, ok := s.scanObject(rest.Blanks(s.body, 0), func(name []byte, i int) (next int, ok bool) {
 		if string(name) == "batches" {
@@ -73,10 +96,13 @@ func scanEvents(body []byte, wantTokens func(hash []byte) bool) (batches []direc
 func (s *scanner) scanBatches(i int) (batches []directory.Batch, next int, ok bool) {
 	s.tokenSources = s.tokenSources[:0]
 	next, ok = s.scanArray(i, func(i int) (next int, ok bool) {
-		b, next, ok := s.scanBatch(i, len(batches))
-		batches = append(batches, b)
+		b, next, ok := s.scanBatch(i, len(s.batches))
+		s.batches = append(s.batches, b)
 		return next, ok
 	})
+	batches = append(batches, s.batches...)
+	clear(s.batches)
+	s.batches = s.batches[:0]
 	return batches, next, ok
 }
 

@@ -139,12 +139,12 @@ func (s *scanner) addEntry(list *entryList, l *layout, e *entry) {
 		c.hashTextOffset = e.hashText
 	}
 	c.tokens = e.tokens
-	if s.keepTokens && e.tokens.usable && g.claimTokens(c) {
+	if e.tokens.packed.len() > 0 && g.claimTokens(c) {
 		start := len(s.sourceHashes)
 		s.sourceHashes = append(s.sourceHashes, e.hash...)
 		s.tokenSources = append(s.tokenSources, tokenSource{
 			batch: list.batch, hash: span{start, len(s.sourceHashes)},
-			tokens: e.tokens.span, parent: e.parent, offset: e.offset,
+			tokens: e.tokens.packed, width: e.tokens.width, parent: e.parent, offset: e.offset,
 		})
 	}
 	list.count++

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"math/bits"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -14,16 +15,18 @@ import (
 // tokenArray is the position of a valid token_ids value in the body.
 type tokenArray struct {
 	span
-	// usable is true if the array is not empty and all its IDs fit into 32 bits. LMCache accepts any integers, but
-	// ignores other arrays.
-	usable bool
+	// packed is the position of the IDs in scanner.packed, with width bytes each. It is empty unless the scanner keeps
+	// token IDs, the array has any, and all fit into 32 bits. LMCache accepts any integers, but ignores other arrays.
+	packed span
+	width  int
 }
 
 // tokenSource is an entry that can supply a chunk's token IDs.
 type tokenSource struct {
 	batch  int  // index of the batch in the body
 	hash   span // in scanner.sourceHashes
-	tokens span
+	tokens span // in scanner.packed
+	width  int
 	parent span
 	offset int64
 }
@@ -33,20 +36,31 @@ func (s *scanner) repeats(i int, earlier tokenArray) bool {
 	return earlier.end > 0 && bytes.HasPrefix(s.body[i:], s.body[earlier.start:earlier.end])
 }
 
-// scanTokenArray validates a token_ids value.
+// scanTokenArray validates a token_ids value and, if the scanner keeps token IDs, packs them.
 func (s *scanner) scanTokenArray(i int) (a tokenArray, next int, ok bool) {
 	if bytes.HasPrefix(s.body[i:], []byte("[]")) {
 		return tokenArray{}, rest.Blanks(s.body, i+2), true
 	}
-	if end, ok := skipCompactIDs(s.body, i); ok {
-		return tokenArray{span{i, end}, true}, rest.Blanks(s.body, end), true
+	if !s.keepTokens {
+		if end, ok := skipCompactIDs(s.body, i); ok {
+			return tokenArray{span: span{i, end}}, rest.Blanks(s.body, end), true
+		}
 	}
 	ids, next, ok := s.scanTokenIDs(i)
-	return tokenArray{span{i, next}, len(ids) > 0}, next, ok
+	a.span = span{i, next}
+	if s.keepTokens && len(ids) > 0 {
+		start := len(s.packed)
+		s.packed, a.width = directory.PackTokens(s.packed, ids)
+		a.packed = span{start, len(s.packed)}
+	}
+	return a, next, ok
 }
 
 // scanTokenIDs decodes a token_ids value. The IDs are empty unless they are usable, and valid until the next call.
 func (s *scanner) scanTokenIDs(i int) (ids []uint32, next int, ok bool) {
+	if s.tokens, next, ok = appendCompactIDs(s.tokens[:0], s.body, i); ok {
+		return s.tokens, rest.Blanks(s.body, next), true
+	}
 	s.rawIDs, next, ok = rest.ScanInts(s.body, i, s.rawIDs[:0])
 	if !ok {
 		var v rest.Value
@@ -62,49 +76,40 @@ func (s *scanner) scanTokenIDs(i int) (ids []uint32, next int, ok bool) {
 	return s.tokens, next, true
 }
 
-// addTokenIDs decodes the token IDs that wantTokens selects into the Contents of their batches.
+// addTokenIDs copies the token IDs that wantTokens selects into the Contents of their batches.
 func (s *scanner) addTokenIDs(batches []directory.Batch, wantTokens func(hash []byte) bool) {
-	var packer tokenPacker
+	wanted, size := s.tokenSources[:0], 0
 	for _, source := range s.tokenSources {
-		hash := s.sourceHashes[source.hash.start:source.hash.end]
-		if !wantTokens(hash) {
-			continue
+		if wantTokens(source.hash.in(s.sourceHashes)) {
+			wanted = append(wanted, source)
+			size += source.hash.len() + source.tokens.len()
 		}
-		ids, _, _ := s.scanTokenIDs(source.tokens.start)
-		b := &batches[source.batch]
-		parent := s.body[source.parent.start:source.parent.end]
-		b.Contents = append(b.Contents, packer.pack(hash, source.offset, ids, parent))
+	}
+	arena, contents := make([]byte, 0, size), make([]directory.ChunkTokens, len(wanted))
+	keep := func(b []byte) []byte {
+		arena = append(arena, b...)
+		return slices.Clip(arena[len(arena)-len(b):])
+	}
+	for i, source := range wanted {
+		contents[i] = directory.ChunkTokens{
+			Hash: keep(source.hash.in(s.sourceHashes)), Offset: source.offset,
+			Packed: keep(source.tokens.in(s.packed)), Width: source.width,
+			Parent: claimedParent(source.parent.in(s.body)),
+		}
+		b := &batches[source.batch] // The sources of a batch are adjacent.
+		b.Contents = slices.Clip(contents[i-len(b.Contents) : i+1])
 	}
 }
 
-// tokenPacker packs the token IDs of successive chunks into few allocations.
-type tokenPacker struct{ arena []byte }
-
-// maxArenaBytes is the size up to which the successive arenas of a tokenPacker double.
-const maxArenaBytes = 32 << 10
-
-// pack returns a copy of a chunk's hash and token IDs. offset is the position of the first token in the prompt, or
-// -1 if unknown. parent is the JSON value of parent_hash_hex, or empty. It is only a hint that is verified later, so
-// an invalid value is ignored, as LMCache ignores it.
-func (p *tokenPacker) pack(hash []byte, offset int64, tokens []uint32, parent []byte) directory.ChunkTokens {
-	c := directory.ChunkTokens{Offset: offset}
-	if need := len(hash) + 4*len(tokens) + 4; cap(p.arena)-len(p.arena) < need {
-		// Most reports have only a few new chunks, so the first arena is small.
-		size := min(max(2*cap(p.arena), 2*need), maxArenaBytes)
-		p.arena = make([]byte, 0, max(size, need))
-	}
-	start := len(p.arena)
-	p.arena = append(p.arena, hash...)
-	p.arena, c.Width = directory.PackTokens(p.arena, tokens)
-	added := p.arena[start:len(p.arena):len(p.arena)]
-	c.Hash = added[:len(hash):len(hash)]
-	c.Packed = added[len(hash):]
-	if len(parent) > 2 && len(parent) <= 2+hex.EncodedLen(chunks.MaxHash) && parent[0] == '"' {
-		if decoded, err := hex.AppendDecode(nil, parent[1:len(parent)-1]); err == nil {
-			c.Parent = decoded
+// claimedParent decodes the JSON value of parent_hash_hex, which may be empty. The parent is only a hint that is
+// verified later, so an invalid value is ignored, as LMCache ignores it.
+func claimedParent(raw []byte) []byte {
+	if len(raw) > 2 && len(raw) <= 2+hex.EncodedLen(chunks.MaxHash) && raw[0] == '"' {
+		if decoded, err := hex.AppendDecode(nil, raw[1:len(raw)-1]); err == nil {
+			return decoded
 		}
 	}
-	return c
+	return nil
 }
 
 // Masks for processing eight characters at a time in one uint64 (SWAR).
@@ -120,6 +125,32 @@ func nonZeroBytes(x uint64) uint64 { return ((x&^highBits + 0x7f*lowBits) | x) &
 func nonDigitBytes(x uint64) uint64 {
 	x ^= '0' * lowBits
 	return ((x&^highBits + (0x80-10)*lowBits) | x) & highBits
+}
+
+// appendCompactIDs decodes an array of integers with one to seven digits and without whitespace at b[i:], and returns
+// the offset after it. ok is false for any other text, which may still be valid.
+func appendCompactIDs(dst []uint32, b []byte, i int) (ids []uint32, end int, ok bool) {
+	if i >= len(b) || b[i] != '[' {
+		return dst, i, false
+	}
+	for at := i + 1; at <= len(b)-8; {
+		word := binary.LittleEndian.Uint64(b[at : at+8])
+		digits := word ^ '0'*lowBits
+		// The sum may carry, but only past the first byte that is not a digit. The last byte always counts as one.
+		numBits := uint(bits.TrailingZeros64((digits+(0x80-10)*lowBits|digits)&highBits|1<<63)) & 56
+		if numBits == 0 || byte(digits) == 0 && numBits > 8 { // no number, or a leading zero
+			break
+		}
+		digits <<= (64 - numBits) & 63
+		digits = digits * (10<<8 + 1) >> 8 & 0x00ff00ff00ff00ff    // four numbers of two digits
+		digits = digits * (100<<16 + 1) >> 16 & 0x0000ffff0000ffff // two numbers of four digits
+		dst = append(dst, uint32(digits*(10_000<<32+1)>>32))
+		at += int(numBits/8) + 1
+		if terminator := byte(word >> numBits); terminator != ',' {
+			return dst, at, terminator == ']'
+		}
+	}
+	return dst, i, false
 }
 
 // maxCompactDigits is the length up to which every number fits into 32 bits.

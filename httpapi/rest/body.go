@@ -80,14 +80,17 @@ func (s *Server) WithBodyUpTo(w http.ResponseWriter, r *http.Request, maxBytes i
 	return f(buf.Bytes())
 }
 
-// readBody reads a request body into buf. For a large body, the full Content-Length is allocated in one step, but
-// only after KeepBody bytes have arrived, so that a client cannot reserve memory with a header alone.
+// readBody reads a request body into buf. It grows buf to the Content-Length in few steps, but takes each step only
+// after a part of the body has arrived, so that a client cannot reserve memory with a header alone.
 func readBody(buf *bytes.Buffer, in io.Reader, contentLength int64) error {
-	if contentLength > KeepBody {
-		if _, err := io.CopyN(buf, in, KeepBody); err != nil {
+	for _, step := range [...]struct{ after, upTo int64 }{{KeepBody / 32, KeepBody}, {KeepBody, contentLength}} {
+		if contentLength <= step.after {
+			break
+		}
+		if _, err := io.CopyN(buf, in, step.after-int64(buf.Len())); err != nil {
 			return err
 		}
-		buf.Grow(int(contentLength-KeepBody) + bytes.MinRead)
+		buf.Grow(int(min(contentLength, step.upTo)-step.after) + bytes.MinRead)
 	}
 	_, err := buf.ReadFrom(in)
 	return err

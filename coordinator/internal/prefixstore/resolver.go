@@ -2,6 +2,7 @@ package prefixstore
 
 import (
 	"bytes"
+	"hash/maphash"
 	"sync"
 )
 
@@ -26,41 +27,64 @@ type Resolver struct {
 	// store provides the hash function and the offsets of stored chunks.
 	store *Store
 
-	// mu guards current, previous and numCurrent.
+	// seed randomizes the results of endKey.
+	seed maphash.Seed
+
+	// mu guards current and previous.
 	mu sync.Mutex
-	// current maps a server and an end offset to the hashes of recently used chunks, the most recent last.
-	current map[prefixEnd][]string
-	// previous is the former value of current. It is replaced when current reaches recentPerGeneration hashes.
-	previous map[prefixEnd][]string
-	// numCurrent is the total number of hashes in current.
-	numCurrent int
+	// current holds the most recently used chunks. At recentPerGeneration chunks, it replaces previous.
+	current, previous recentChunks
 }
 
-// prefixEnd identifies the recent chunks of a server that end at the same offset.
-type prefixEnd struct {
-	// server is the ID of the MP server that used the chunks.
-	server string
-	// offset is the position in the prompt that follows the last token of the chunks.
-	offset int64
+// recentChunks lists chunks by Resolver.endKey, the most recent first. It has no pointers for each chunk.
+type recentChunks struct {
+	// newest maps a key to the number of the first chunk in its list. Numbers are indexes in chunks, plus 1.
+	newest map[uint64]uint32
+	chunks []recentChunk
+	hashes []byte // the concatenated hashes of chunks
+}
+
+type recentChunk struct {
+	older              uint32 // number of the next chunk in the list, or 0
+	hashStart, hashEnd uint32
+}
+
+func (g *recentChunks) hash(number uint32) []byte {
+	c := &g.chunks[number-1]
+	return g.hashes[c.hashStart:c.hashEnd]
+}
+
+// endKey identifies the recent chunks of a server whose last token is followed by the position offset. A collision only
+// adds candidates.
+func (r *Resolver) endKey(server string, offset int64) uint64 {
+	return maphash.String(r.seed, server) + uint64(offset)
 }
 
 // NewResolver returns a Resolver that verifies with the store's hash function.
 func NewResolver(s *Store) *Resolver {
-	return &Resolver{store: s, current: map[prefixEnd][]string{}}
+	return &Resolver{store: s, seed: maphash.MakeSeed(),
+		current: recentChunks{newest: map[uint64]uint32{}}, previous: recentChunks{newest: map[uint64]uint32{}}}
 }
 
 // Used records that a server has accessed or stored chunks, which makes them possible parents of the chunks that the
 // server reports next. hashes holds the concatenated chunk hashes, of width bytes each. Chunks whose token IDs or
 // offset the store lacks are ignored.
 func (r *Resolver) Used(server string, hashes []byte, width int) {
-	for ; len(hashes) >= width; hashes = hashes[width:] {
-		end := int64(-1)
+	var ends [32]int64 // The cache misses of consecutive lookups overlap.
+	for len(hashes) >= width {
+		count := min(len(hashes)/width, len(ends))
 		r.store.mu.RLock()
-		if _, n := r.store.index.find(hashes[:width]); n != nil {
-			end = n.endOffset()
+		for i := range count {
+			ends[i] = -1
+			if _, n := r.store.index.find(hashes[i*width:][:width]); n != nil {
+				ends[i] = n.endOffset()
+			}
 		}
 		r.store.mu.RUnlock()
-		r.remember(server, end, hashes[:width])
+		for _, end := range ends[:count] {
+			r.remember(server, end, hashes[:width])
+			hashes = hashes[width:]
+		}
 	}
 }
 
@@ -72,15 +96,35 @@ func (r *Resolver) remember(server string, end int64, hash []byte) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	key := prefixEnd{server, end}
-	recent := r.current[key]
-	if len(recent) > 0 && recent[len(recent)-1] == string(hash) {
+	g, key := &r.current, r.endKey(server, end)
+	newest := g.newest[key]
+	if newest != 0 && bytes.Equal(g.hash(newest), hash) {
 		return
 	}
-	r.current[key] = append(recent, string(hash))
-	if r.numCurrent++; r.numCurrent >= recentPerGeneration {
-		r.current, r.previous, r.numCurrent = map[prefixEnd][]string{}, r.current, 0
+	start := len(g.hashes)
+	g.hashes = append(g.hashes, hash...)
+	g.chunks = append(g.chunks, recentChunk{older: newest, hashStart: uint32(start), hashEnd: uint32(len(g.hashes))})
+	g.newest[key] = uint32(len(g.chunks))
+	if len(g.chunks) >= recentPerGeneration {
+		r.current, r.previous = r.previous, r.current
+		clear(g.newest)
+		g.chunks, g.hashes = g.chunks[:0], g.hashes[:0]
 	}
+}
+
+// appendRecent appends the hashes of up to limit recent chunks with the given key and hash width to dst, the most
+// recent first.
+func (r *Resolver) appendRecent(dst []byte, key uint64, width, limit int) []byte {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, g := range [...]*recentChunks{&r.current, &r.previous} {
+		for number := g.newest[key]; number != 0 && limit > 0; number = g.chunks[number-1].older {
+			if limit--; len(g.hash(number)) == width {
+				dst = append(dst, g.hash(number)...)
+			}
+		}
+	}
+	return dst
 }
 
 // Resolve sets Parent and ParentKnown for the chunks that a server has reported as stored in one report. chunks must be
@@ -142,18 +186,15 @@ func endOf(c *Chunk) int64 {
 // the number of hash computations left for the report. The search ends when *allowance is 0, or after maxCandidates
 // attempts.
 func (r *Resolver) searchRecent(server string, c *Chunk, v *verifier, allowance *int) {
-	key := prefixEnd{server, c.Offset}
-	r.mu.Lock()
-	generations := [][]string{r.current[key], r.previous[key]} // Appends do not change these elements.
-	r.mu.Unlock()
-	tries := 0
-	var parent []byte
-	for _, recent := range generations {
-		for i := len(recent) - 1; i >= 0 && tries < maxCandidates && *allowance > 0; i-- {
-			tries++
+	const likelyCandidates = 4 // Nearly always, the parent is among these, and the others need not be copied.
+	key, width, tried := r.endKey(server, c.Offset), len(c.Hash), 0
+	var candidates []byte
+	for _, limit := range [...]int{likelyCandidates, maxCandidates} {
+		candidates = r.appendRecent(candidates[:0], key, width, min(limit, *allowance+tried))
+		for ; (tried+1)*width <= len(candidates); tried++ {
 			*allowance--
-			if parent = append(parent[:0], recent[i]...); v.isChildOf(c.Hash, parent) {
-				c.Parent, c.ParentKnown = parent, true
+			if parent := candidates[tried*width:][:width]; v.isChildOf(c.Hash, parent) {
+				c.Parent, c.ParentKnown = bytes.Clone(parent), true
 				return
 			}
 		}
