@@ -22,7 +22,7 @@ func (h *Healer) repairL1(ctx context.Context, inbox *l1repair.Inbox) {
 		case *plan.ProbeL1:
 			a.FoundAll, a.Err = h.opts.L1Servers.ProbeL1(ctx, a.Server, servers.Prompt(a.Prompt))
 			if requestErr, ok := errors.AsType[*servers.Error](a.Err); ok {
-				a.Err = &plan.Error{Failure: plan.Failure(requestErr.Failure), Message: a.Err.Error()}
+				a.Err = &plan.Error{Failure: requestErr.Failure, Message: a.Err.Error()}
 			}
 		case *plan.AwaitBatch:
 			select {

@@ -7,20 +7,22 @@ import (
 	"net"
 	"net/url"
 	"strings"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
 // Failure classifies a failed request to an MP server.
-type Failure uint8
+type Failure = plan.Failure
 
 const (
 	// Unreachable means that the request was not sent.
-	Unreachable Failure = iota + 1
+	Unreachable = plan.Unreachable
 	// NoAnswer means that no response arrived. The server may have executed the request, or may still do so.
-	NoAnswer
+	NoAnswer = plan.NoAnswer
 	// Refused means that the server responded that it did not execute the request, or only part of it.
-	Refused
+	Refused = plan.Refused
 	// BadAnswer means that the response was invalid.
-	BadAnswer
+	BadAnswer = plan.BadAnswer
 )
 
 // Error is a failed request to an MP server.

@@ -178,7 +178,7 @@ func commandOutcome(serverID, action string, result []byte, affected int64, err 
 		outcome.Error = err.Error()
 	case len(result) > fsm.MaxText:
 		finish.State = registry.EventPartial
-		finish.Cause = plan.BadAnswer.Cause()
+		finish.Cause = plan.Cause(plan.BadAnswer)
 		finish.Detail = fmt.Sprintf("%s: the response is too long to be recorded: %.200s", prefix, result)
 	}
 	outcome.State = finish.State

@@ -110,8 +110,8 @@ func (m *Move) rejection(event *registry.Event) error {
 	}
 	progress := moveResultFromEvent(event)
 	requestFailed := event.Cause == lifecycle.CauseUnsent
-	for _, failure := range []plan.Failure{plan.Unreachable, plan.NoAnswer, plan.Refused, plan.BadAnswer} {
-		requestFailed = requestFailed || event.Cause == failure.Cause()
+	for _, failure := range []Failure{Unreachable, NoAnswer, Refused, BadAnswer} {
+		requestFailed = requestFailed || event.Cause == plan.Cause(failure)
 	}
 	if !requestFailed || progress.Phase != jobview.PhaseLoad {
 		return nil

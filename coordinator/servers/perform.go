@@ -73,7 +73,7 @@ func planError(err error) error {
 		return err
 	}
 	return &plan.Error{
-		Failure:  plan.Failure(requestErr.Failure),
+		Failure:  requestErr.Failure,
 		Withheld: errors.Is(err, errGateClosed),
 		Message:  err.Error(),
 	}

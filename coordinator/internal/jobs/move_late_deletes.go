@@ -44,7 +44,7 @@ func inheritLateDeletes(d Directory, now time.Time) lateDeletes {
 // update returns a copy with the moves whose delete has timed out, and without those whose record has expired.
 func (l lateDeletes) update(d Directory, now time.Time) lateDeletes {
 	timedOut := func(job *directory.Job) bool {
-		return job.MoveProgress.DeleteStarted && job.Result.Cause == plan.NoAnswer.Cause()
+		return job.MoveProgress.DeleteStarted && job.Result.Cause == plan.Cause(plan.NoAnswer)
 	}
 	isLate := func(job *directory.Job) bool {
 		_, known := l[job.ID]

@@ -66,7 +66,7 @@ func (r *reconciler) startJob(id string) {
 		delete(r.working, id)
 		if job, known := r.Directory.Job(id); known && !job.Running() {
 			r.LogResult(&job)
-			if job.Result.Cause == plan.NoAnswer.Cause() {
+			if job.Result.Cause == plan.Cause(plan.NoAnswer) {
 				r.lateDeletes = r.lateDeletes.update(r.Directory, r.Now())
 			}
 		}

@@ -2,8 +2,8 @@ package plan
 
 import "github.com/kvctrl/kvctrl/registry"
 
-// Cause returns the stable code with which an operation records the failure.
-func (f Failure) Cause() string {
+// Cause returns the stable code with which an operation records a failure.
+func Cause(f Failure) string {
 	switch f {
 	case Unreachable:
 		return "unreachable"
@@ -21,10 +21,10 @@ func Outcome(err error, affected int64) (registry.EventState, string) {
 	case failure == 0: // The requests succeeded, but a follow-up entry was not committed.
 		return registry.EventPartial, "partial"
 	case affected > 0:
-		return registry.EventPartial, failure.Cause()
+		return registry.EventPartial, Cause(failure)
 	case failure == NoAnswer:
-		return registry.EventTimedOut, failure.Cause()
+		return registry.EventTimedOut, Cause(failure)
 	default:
-		return registry.EventFailed, failure.Cause()
+		return registry.EventFailed, Cause(failure)
 	}
 }
