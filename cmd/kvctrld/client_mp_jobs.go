@@ -185,8 +185,8 @@ func (c *jobCommand) run() error {
 		}
 		return err
 	}
-	if len(job.PeersLeft) > 0 && c.jobError(job) == nil {
-		if response, err = c.awaitWithdrawal(response, &job); err != nil {
+	if c.kind == registry.CommandDrain && c.jobError(job) == nil {
+		if response, err = c.confirmDrain(response, &job); err != nil {
 			return err
 		}
 	}

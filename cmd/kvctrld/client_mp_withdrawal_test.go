@@ -42,3 +42,34 @@ func TestDrain_ReportsCanBeStoppedOnlyAfterPeersHaveDroppedTheServer(t *testing.
 		t.Errorf("with a peer that keeps the server: got %q", got)
 	}
 }
+
+func TestDrain_VerdictCoversWhatHappenedAfterTheJob(t *testing.T) {
+	const done = `{"event_id":"1","kind":"drain","status":"done","finished_us":1,"copied_bytes":9000,"saved_fraction":1`
+	const waiting = done + `,"can_stop":false,"p2p_peers_left":["b"]}`
+	const gained = done + `,"can_stop":false,"new_unique_bytes":1000}`
+	const lostEvents = done + `,"can_stop":true,"index_incomplete":true}`
+	for _, tt := range []struct {
+		name, minSaved string
+		states         []string
+		code           int
+		output         string
+		canStop        bool
+	}{
+		{"cancelled right away", "0", []string{done + "}"}, exitFailed, "a is no longer drained", false},
+		{"new data within the minimum", "0.85", []string{waiting, gained}, 0, "would lose 1.0 KiB", false},
+		{"new data beyond the minimum", "0.95", []string{waiting, gained}, exitFailed, "has gained 1.0 KiB", false},
+		{"new data without P2P", "1", []string{gained}, exitFailed, "has gained 1.0 KiB", false},
+		{"lost events", "0", []string{waiting, lostEvents}, 0, "the index of a is incomplete", true},
+		{"lost events with a minimum", "0.5", []string{waiting, lostEvents}, exitFailed, "cannot be verified", false},
+	} {
+		url := startScriptedCoordinator(t, map[string][]string{
+			"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": tt.states,
+			"GET /instances": {`{"instances":[{"instance_id":"a"}]}`},
+		})
+		code, stdout, stderr := kvctrld("drain", "a", "--min-saved", tt.minSaved, "--addr", url)
+		if code != tt.code || !strings.Contains(stdout+stderr, tt.output) ||
+			strings.Contains(stdout, "a can be stopped") != tt.canStop {
+			t.Errorf("%s: got exit code %d and %q, want %d and %q", tt.name, code, stdout+stderr, tt.code, tt.output)
+		}
+	}
+}

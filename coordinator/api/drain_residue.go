@@ -34,7 +34,7 @@ type residueScan struct {
 // residueCache computes the residues of drained servers. Like a footprint, a scan is cached for about 100 times its
 // cost.
 //
-// Concurrency: get may be called from any goroutine.
+// Concurrency: get and getCurrent may be called from any goroutine.
 type residueCache struct {
 	opts *Options
 	// operation looks up the record of a drain.
@@ -44,8 +44,18 @@ type residueCache struct {
 	last     atomic.Pointer[residueScan]
 }
 
+// maxVerdictAge is the age of the oldest scan from which a drained server may be declared safe to stop.
+const maxVerdictAge = time.Second
+
 // get returns the residue of each server whose drain has succeeded. The map must not be modified.
-func (c *residueCache) get(ctx context.Context) map[string]drainResidue {
+func (c *residueCache) get(ctx context.Context) map[string]drainResidue { return c.lookUp(ctx, false) }
+
+// getCurrent is like get, but uses no scan that is older than maxVerdictAge, however large the table is.
+func (c *residueCache) getCurrent(ctx context.Context) map[string]drainResidue {
+	return c.lookUp(ctx, true)
+}
+
+func (c *residueCache) lookUp(ctx context.Context, current bool) map[string]drainResidue {
 	dir := c.opts.Directory
 	drains := map[string]string{}
 	for _, id := range dir.MarkedServers() {
@@ -58,21 +68,27 @@ func (c *residueCache) get(ctx context.Context) map[string]drainResidue {
 	}
 	requestedAt := time.Now()
 	ttl := time.Duration(float64(dir.Chunks().Bytes()) / tableBytesPerCacheSecond * float64(time.Second))
+	if current {
+		ttl = min(ttl, maxVerdictAge)
+	}
 	last := c.last.Load()
 	sameDrains := last != nil && maps.Equal(last.drains, drains)
 	switch {
 	case sameDrains && requestedAt.Sub(last.startedAt) < ttl:
 		return last.byServer
-	case !sameDrains:
+	case !sameDrains, current:
 		c.scanning.Lock()
 	case !c.scanning.TryLock():
 		return last.byServer // The whole fleet polls GET /instances, and should not queue behind a scan.
 	}
 	defer c.scanning.Unlock()
-	if newer := c.last.Load(); newer != last && maps.Equal(newer.drains, drains) {
+	newer := c.last.Load()
+	if newer != last && maps.Equal(newer.drains, drains) &&
+		(!current || requestedAt.Sub(newer.startedAt) < maxVerdictAge) {
 		return newer.byServer
 	}
-	scan := &residueScan{drains: drains, byServer: c.scan(ctx, drains), startedAt: requestedAt}
+	scan := &residueScan{drains: drains, startedAt: time.Now()}
+	scan.byServer = c.scan(ctx, drains)
 	c.last.Store(scan)
 	return scan.byServer
 }

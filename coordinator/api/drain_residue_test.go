@@ -1,9 +1,13 @@
 package api
 
 import (
+	"encoding/binary"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
 func TestDrain_EndsWhenServerGainsUniqueData(t *testing.T) {
@@ -62,5 +66,48 @@ func TestDrain_ReportsUniqueDataOutsideItsWindow(t *testing.T) {
 		m.reportPromptWithTokens("b", 1)
 		m.keepAlive(20, "a", "b")
 		m.wantBodyOnAll("after the drain", "/events/1", `"status":"done"`, `"outside_window_bytes":20`, "!new_unique")
+	})
+}
+
+func TestDrain_ReportsEventsThatWereLostAfterIt(t *testing.T) {
+	withP2PFixture(t, func(m *moveFixture, _ func(...string)) {
+		m.storePrefix("b", 1, 8)
+		want(m.t, m.all[0].send(m.t, "POST", "/instances/a/drain", `{"event_id":"1"}`), 202, "")
+		m.keepAlive(40, "a", "b", "c")
+		m.wantBodyOnAll("after the drain", "/events/1", `"status":"done"`, `!"index_incomplete":true`)
+		m.storePrefix("a", 3, 8) // Batch 2 is lost.
+		m.keepAlive(2, "a", "b", "c")
+		m.wantBodyOnAll("after a gap", "/events/1", `"status":"done"`, `"index_incomplete":true`)
+	})
+}
+
+// The scans of a large table are cached for several seconds, which is too long for can_stop.
+func TestDrain_CanStopDoesNotRelyOnAnOldScan(t *testing.T) {
+	withP2PFixture(t, func(m *moveFixture, setPeersOfB func(...string)) {
+		setPeersOfB()
+		m.storePrefix("b", 1, 8)
+		want(m.t, m.all[0].send(m.t, "POST", "/instances/a/drain", `{"event_id":"1"}`), 202, "")
+		m.keepAlive(40, "a", "b", "c")
+		m.wantBodyOnAll("after the drain", "/events/1", "p2p_peers_left")
+		m.keepAlive(26, "a", "b", "c")
+		var hashes []byte
+		for i := range uint64(2 * tableBytesPerCacheSecond / 64) {
+			hashes = binary.LittleEndian.AppendUint64(hashes, i)
+		}
+		replica := m.all[0]
+		replica.dir.Apply(&directory.Batch{
+			Holder: chunks.Holder{Instance: "large", Tier: chunks.L1, Backend: "dram"}, Seq: 1, Type: directory.Store,
+			Families: []chunks.Family{{Model: "other", Ranks: chunks.KVRank(1, 0), Width: 8}},
+			Runs:     []chunks.Run{{Ranks: 1, Size: 1, Hashes: hashes}},
+		})
+		wantCanStop := func(field string) {
+			if body := replica.send(m.t, "GET", "/events/1", "").Body.String(); !strings.Contains(body, field) {
+				m.t.Errorf("got %s, want %s", body, field)
+			}
+		}
+		wantCanStop(`"can_stop":true`)
+		m.storePrefix("a", 2, 12)
+		time.Sleep(maxVerdictAge)
+		wantCanStop(`"can_stop":false`)
 	})
 }

@@ -200,6 +200,13 @@ func (o *Options) operationResponder(
 		if mark := o.Directory.CopyMark(server); mark.Drain && mark.Event == operation.ID && operation.State.Final() {
 			response.PeersLeft = tracker.peersLeft(ctx, server, operation.ID)
 			response.drainResidue = residues.get(ctx)[server]
+			if response.NewBytes == 0 && len(response.PeersLeft) == 0 {
+				response.drainResidue = residues.getCurrent(ctx)[server]
+			}
+			// Events that were lost since the drain may hide new data.
+			if o.Directory.IndexState(server) == directory.IndexIncomplete {
+				response.IndexIncomplete = true
+			}
 			response.CanStop = new(mark.Ended && !mark.Failed && response.NewBytes == 0 && len(response.PeersLeft) == 0)
 		}
 		return response

@@ -23,8 +23,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// fleet is MP servers without sockets, and a replica in memory that leads: the real state
-// machine, no raft. It lives in a synctest bubble.
+// fleet is a leader with the real state machine, and scripted MP servers, in a synctest bubble. It serves the tests of
+// deletes in L2, which need shared pools, several adapters per server, or arbitrary responses. simserver models none of
+// those; use jobFleet for everything else.
 type fleet struct {
 	*Commander
 	t     *testing.T

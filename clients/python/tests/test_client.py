@@ -130,6 +130,16 @@ class CopyingTest(unittest.IsolatedAsyncioTestCase):
         asked = json.loads(fleet.asked[0].content)
         self.assertEqual((asked.pop("event_id")[:5], asked), ("Drain", {"max_bytes_per_second": 7}))
 
+    async def test_drain_waits_for_peers(self) -> None:
+        done = {"event_id": "1", "status": "done", "saved_fraction": 1}
+        waiting = done | {"can_stop": False, "p2p_peers_left": ["c"]}
+        started = {"event_id": "1"}
+        got, _ = await self.drained({"/instances/a%2Fb/drain": [started], "/events/1": [waiting, done, None, done | {"can_stop": True}]})
+        self.assertEqual((got.error, got.can_stop, got.p2p_peers_left), ("", True, ()))
+        with patch("kvctrl._copying.WITHDRAWAL_TIMEOUT", 0):
+            got, _ = await self.drained({"/instances/a%2Fb/drain": [started], "/events/1": [waiting]})
+        self.assertEqual((got.error, got.can_stop, got.p2p_peers_left), ("", False, ("c",)))
+
     async def test_drain_in_vain(self) -> None:
         """Nothing could be copied, or the server has restarted while there was no leader."""
         failed = {"status": "failed", "unsaved": [{"reason": "no_other_server", "bytes": 9}]}

@@ -160,7 +160,10 @@ class Copied(Answer):
     """The result of a drain or warm-up. error says why the job failed, or that it is still running after the deadline.
 
     saved_fraction is, of the bytes that only the drained server held, the share that is confirmed elsewhere. It is None
-    for a warm-up. index_incomplete is true if events of the drained server were lost, so it may hold more."""
+    for a warm-up. index_incomplete is true if events of the drained server were lost, so it may hold more.
+
+    can_stop is true if the drained server can be stopped, and None if the replica does not say. It is false while the
+    servers in p2p_peers_left still use it as a P2P peer, or if it has gained new_unique_bytes since the drain."""
 
     copied_bytes: int = 0
     left_bytes: int = 0
@@ -169,6 +172,9 @@ class Copied(Answer):
     status: str = ""  # running, done, partial, failed or interrupted
     saved_fraction: float | None = None
     index_incomplete: bool = False
+    can_stop: bool | None = None
+    p2p_peers_left: tuple[str, ...] = ()
+    new_unique_bytes: int = 0
 
     @classmethod
     def read(cls, replica: str, body: Any) -> Copied:
@@ -182,6 +188,9 @@ class Copied(Answer):
             status=body.get("status", "running"),
             saved_fraction=body.get("saved_fraction"),
             index_incomplete=body.get("index_incomplete", False),
+            can_stop=body.get("can_stop"),
+            p2p_peers_left=tuple(body.get("p2p_peers_left", ())),
+            new_unique_bytes=body.get("new_unique_bytes", 0),
         )
 
 

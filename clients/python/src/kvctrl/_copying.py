@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import time
 import uuid
@@ -17,6 +18,7 @@ from ._ask import Asker, reason
 REQUEST_TIMEOUT = 10.0  # seconds
 POLL_INTERVAL = 1.0  # seconds
 UNKNOWN_EVENT_GRACE = 60.0  # seconds for which a replica may not know a new event
+WITHDRAWAL_TIMEOUT = 30.0  # seconds for which a drain waits until the other servers have dropped its server as a P2P peer
 
 
 async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, float], deadline: float) -> Copied:
@@ -45,6 +47,7 @@ async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, f
             else:
                 now = seen
                 if now.status not in ("pending", "running"):
+                    now = await await_withdrawal(asker, now, min(end, time.monotonic() + WITHDRAWAL_TIMEOUT))
                     return replace(now, copied_bytes=before + now.copied_bytes, error=now.error or failure_message(now))
         except NoAnswer as e:
             why = f": {e}"
@@ -56,6 +59,17 @@ async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, f
             why = f"event {now.event_id} has not ended after {deadline:g} s, and is still running{why}"
             return replace(now, copied_bytes=before + now.copied_bytes, error=why)
         await asyncio.sleep(min(POLL_INTERVAL, left))
+
+
+async def await_withdrawal(asker: Asker, now: Copied, end: float) -> Copied:
+    """Returns the result of a finished job once no server uses the drained one as a P2P peer, or at the time end."""
+    while now.p2p_peers_left and now.status != "failed" and time.monotonic() < end:
+        await asyncio.sleep(min(POLL_INTERVAL, end - time.monotonic()))
+        with contextlib.suppress(NoAnswer, ValueError):
+            seen = Copied.read(*await ask(asker, "GET", f"/events/{quote(now.event_id, safe='')}?consistency=linearizable"))
+            if seen.can_stop is not None:  # Otherwise the replica runs an older release, or the drain was cancelled.
+                now = seen
+    return now
 
 
 def failure_message(now: Copied) -> str:
