@@ -24,6 +24,8 @@ const (
 	blockKindsEnd        = 7 // the first kind of an optional section
 
 	blockTags = 0x80 // flag in the kind byte: the body is encoded as version2, which can hold tags
+	// blockLongStamps is a flag in the kind byte of placements: the body is encoded as version5.
+	blockLongStamps = 0x40
 )
 
 // optionalSection is a part of the state that format level 4 added. Its blocks follow the placements, are encoded as
@@ -51,6 +53,8 @@ type captured struct {
 	*directory.Captured
 	// prefixes yields the content of the prefix store as it is when the snapshot is written.
 	prefixes iter.Seq[[]byte]
+	// longStamps is true if the cluster has reached format level 5.
+	longStamps bool
 }
 
 // Capture implements fsm.Plane. It returns nil if the state is empty.
@@ -59,7 +63,8 @@ func (p Plane) Capture() fsm.PlaneState {
 	if c == nil {
 		return nil
 	}
-	return captured{Captured: c, prefixes: p.Directory.Prefixes().Export()}
+	longStamps := p.Directory.Level == nil || p.Directory.Level() >= registry.Level5
+	return captured{Captured: c, prefixes: p.Directory.Prefixes().Export(), longStamps: longStamps}
 }
 
 // Digest implements fsm.PlaneState.
@@ -114,8 +119,11 @@ func (s captured) Parts() iter.Seq[[]byte] {
 			}
 			f := codec.Fields{Out: buffer[:0], Version: version}
 			write(&f)
-			if version == version2 {
+			switch {
+			case version == version2:
 				kind |= blockTags
+			case version == version5 && kind == blockPlacements:
+				kind |= blockLongStamps
 			}
 			buffer = f.Out
 			stopped = !yield(codec.AppendUint([]byte{kind}, uint64(len(buffer)))) || !yield(buffer)
@@ -132,7 +140,7 @@ func (s captured) Parts() iter.Seq[[]byte] {
 			}
 		}
 		for p := range s.Pages() {
-			emit(blockPlacements, pageVersion(p), func(f *codec.Fields) { placementPageFields(f, p) })
+			emit(blockPlacements, s.pageVersion(p), func(f *codec.Fields) { placementPageFields(f, p) })
 			if stopped {
 				return
 			}
@@ -162,7 +170,10 @@ func pinsVersion(all []directory.Pin) int {
 }
 
 // pageVersion returns the oldest block version that can encode a page of placements.
-func pageVersion(p *chunks.Page) int {
+func (s captured) pageVersion(p *chunks.Page) int {
+	if p.Latest != 0 && s.longStamps {
+		return version5
+	}
 	if p.Since != 0 {
 		return version2
 	}

@@ -83,6 +83,9 @@ func (l *loader) decodeBlock(kind byte, body []byte) error {
 			return errors.New("this kind of block cannot have tags")
 		}
 	}
+	if kind == blockPlacements|blockLongStamps && f.Version == version1 {
+		kind, f.Version = blockPlacements, version5
+	}
 	optionalIndex := slices.IndexFunc(optionalSections, func(s optionalSection) bool { return s.kind == kind })
 	isKnown := kind < blockKindsEnd || optionalIndex >= 0 || kind == blockPrefixes && l.whole.PrefixStoreOnly
 	if !isKnown || !l.isInOrder(kind) {

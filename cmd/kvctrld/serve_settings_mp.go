@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/app"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
 // This file has the settings for MP servers. Both kvctrld serve and kvctrld coordinator accept them.
@@ -33,7 +34,7 @@ func (c *config) mpName(name string) string {
 	return name
 }
 
-// mpSettings returns one setting for each flag of `lmcache coordinator`, with LMCache's default, and --lease-share.
+// mpSettings returns one setting for each flag of `lmcache coordinator`, with LMCache's default, and kvctrl's own.
 func mpSettings(c *config) optionGroup {
 	var (
 		mp                 = &c.Coordinator
@@ -44,6 +45,8 @@ func mpSettings(c *config) optionGroup {
 		extraConfig        string
 		transport, brokers string
 		kafka              app.Kafka
+		limits             []string
+		policy             l2policy.Policy
 
 		// These settings exist only for compatibility with LMCache.
 		checkpointInterval time.Duration
@@ -97,11 +100,20 @@ func mpSettings(c *config) optionGroup {
 		extraConfigOption,
 
 		setting(&mp.Eviction.Every, "eviction-check-interval", 5*time.Second, "",
-			"interval between checks for tenants over their quota; 0 disables eviction", nonNegative),
+			"interval between checks for tenants over their quota and for idle chunks; 0 disables eviction",
+			nonNegative),
 		setting(&mp.Eviction.Ratio, "eviction-ratio", 0.2, "",
 			"fraction of an over-quota tenant's keys to evict in each round, from 0 to 1", between(0.0, 1)),
 		setting(&mp.Eviction.Watermark, "trigger-watermark", 1, "",
 			"fraction of a tenant's quota at which eviction starts, up to 1", fraction),
+		setting(&limits, "l2-limit", nil, "", "limit of each L2 pool, as [ADAPTER=]SIZE; repeatable. A pool is one "+
+			"server's disk or one shared store. The size \"declared\" uses the capacity that the MP server "+
+			"declares. Use the same value on all replicas (default: no limit)"),
+		setting(&policy.MaxIdle, "l2-max-idle", 0, "", "delete L2 chunks that were not stored or used, in any tier, "+
+			"for this long, from 2m to 365d; 0 disables expiry. Use the same value on all replicas",
+			satisfies("0 (off), or 2m to 365d", func(d time.Duration) bool {
+				return d >= l2policy.MinIdle && d <= l2policy.MaxIdle
+			})),
 		setting(&mp.LeaseShare, "lease-share", 0.5, "",
 			"fraction of a tenant's quota that its leases (pins with a TTL) may use", fraction),
 		setting(&algorithm, "hash-algorithm", tokens.Blake3, "", "chunk hash algorithm of the MP servers; use "+
@@ -152,6 +164,7 @@ func mpSettings(c *config) optionGroup {
 		for _, err := range applyExtraConfig(mp, extraConfig) {
 			s.invalid(extraConfigOption, err)
 		}
+		loadL2Policy(s, mp, policy, limits)
 		checkImportPath(s, c, "checkpoint-path", mp.Files.Checkpoint)
 		checkImportPath(s, c, "metadata-path", mp.Files.Metadata)
 		if disableMetrics {

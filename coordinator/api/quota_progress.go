@@ -12,7 +12,8 @@ import (
 
 const (
 	// recentEvictions is the number of eviction operations from which the status judges a tenant's progress.
-	recentEvictions = 32
+	// Pool limits can add one operation per second.
+	recentEvictions = 1500
 	// evictionMaxAge is how long a successful eviction counts as progress, unless quotas are checked less often.
 	evictionMaxAge = 2 * time.Minute
 	// evictionFailureMaxAge is the same for a failure. It exceeds the longest pause between two attempts.

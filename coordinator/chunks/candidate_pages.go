@@ -86,11 +86,11 @@ func (t *Table) PageCandidates(server string, draining bool, query CandidateQuer
 		for _, c := range batch {
 			page.Next = c.Cursor
 			row := t.rows.At(c.rowNum)
-			if row.Family == 0 { // The row was freed after the scan.
+			if row.Family() == 0 { // The row was freed after the scan.
 				continue
 			}
 			page.Wanted = append(page.Wanted, PagedCandidate{
-				Family: t.families.entries[row.Family].key,
+				Family: t.families.entries[row.Family()].key,
 				Hash:   string(t.appendHash(nil, row, t.longHashes[c.rowNum])),
 				Idle:   c.idleMinutes,
 				Keys:   c.keys,

@@ -46,7 +46,7 @@ func (t *Table) EachCandidate(servers []string, selection Selection, scope Scope
 			hash, pinned := string(t.appendHash(nil, row, t.longHashes[rowNum])), scan.isPinned(rowNum, row)
 			for i := first; i < len(batch); i++ {
 				c := &batch[i].Candidate
-				c.Family, c.Hash, c.Pinned = t.families.entries[row.Family].key, hash, pinned
+				c.Family, c.Hash, c.Pinned = t.families.entries[row.Family()].key, hash, pinned
 				c.Accesses, c.IdleMinutes = row.Accesses, t.idleMinutes(row, scope.NowMinute)
 			}
 		}

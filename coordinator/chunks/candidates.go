@@ -87,7 +87,7 @@ func (t *Table) Candidates(
 		c.IdleMinutes = t.idleMinutes(row, scope.NowMinute)
 		c.position = Cursor{invertedAccesses: ^row.Accesses, idleMinutes: c.IdleMinutes, rowNum: rowNum}
 		if best.accepts(c) { // Allocate the hash only for a candidate that is kept.
-			c.Family = t.families.entries[row.Family].key
+			c.Family = t.families.entries[row.Family()].key
 			c.Hash = string(t.appendHash(nil, row, t.longHashes[rowNum]))
 			best.add(c)
 		}

@@ -1,54 +1,84 @@
 package chunks
 
-import "github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
+import (
+	"cmp"
 
-// Each row has a minute stamp: the wall-clock minute at which its chunk was last stored or read, in any tier. The stamp
-// has 14 bits and wraps around after eleven days. To keep old stamps from looking recent, Sweep makes an aging pass
-// once a day, which clears the stamps that are older than MaxWindow.
+	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
+)
 
-// MaxWindow is the longest idle time, in minutes, that the table can measure for a chunk: one week.
+// Each row has a stamp: the minute at which its chunk was last stored or read, in any tier. A stamp wraps around after
+// eight years. Snapshots below format level 5 have only short stamps, which wrap around after eleven days. The table
+// interprets those relative to the first minute that it learns after loading them.
+
+// MaxWindow is the longest time window of a query, in minutes: one week.
 const MaxWindow = 7 * minutesPerDay
 
-// minutesPerDay is the interval between aging passes, and also the largest clock skew that minute stamps tolerate.
+// minutesPerDay is also the largest clock skew that short stamps tolerate.
 const minutesPerDay = 24 * 60
+
+// minutes holds the Unix minutes that give the stamps their meaning. Each is 0 until the table learns the time.
+type minutes struct {
+	first     int64 // the first minute that the table knew
+	reference int64 // the first minute that it knew since it loaded short stamps
+	latest    int64
+}
 
 // SetMinute sets the time that the following Store and Access calls record as their chunks' last use. now is in Unix
 // minutes, or 0 if the time is unknown, in which case those calls leave the recorded times unchanged. Only the writer
 // may call SetMinute.
 func (t *Table) SetMinute(now int64) {
 	if now <= 0 {
-		t.minuteStamp = 0
+		t.stamp = 0
 		return
 	}
-	t.minuteStamp = uint16(now%rows.MaxMinute) + 1
-	if t.firstMinute == 0 {
+	t.stamp = rows.StampOf(now)
+	if m := t.minutes; now > m.latest {
 		t.mu.Lock()
-		t.firstMinute = now
+		t.minutes = minutes{first: cmp.Or(m.first, now), reference: cmp.Or(m.reference, now), latest: now}
 		t.mu.Unlock()
-	}
-	elapsed := now - t.agingMinute // Negative if the clock was set back.
-	if elapsed >= minutesPerDay || elapsed <= -minutesPerDay {
-		t.agingMinute = now
-		t.rowsToAge = t.rows.End() - 1
 	}
 }
 
-// stampMinute records the current minute as the time of a row's last use, if the current minute is known.
+// stampMinute records the current minute as the time of a row's last use. If the time is unknown, as in a repair, a new
+// row gets an estimate: the latest known minute.
 func (t *Table) stampMinute(row *rows.Row) {
-	if t.minuteStamp != 0 {
-		row.SetMinute(t.minuteStamp)
+	switch {
+	case t.stamp != 0:
+		row.SetStamp(t.stamp)
+	case row.Empty() && t.minutes.latest != 0:
+		row.SetStamp(rows.StampOf(t.minutes.latest) | rows.Estimated)
 	}
+}
+
+// lastUse returns the latest Unix minute in which a chunk with the given stamp can have been used. now is the current
+// minute.
+func (m minutes) lastUse(stamp rows.Stamp, now int64) int64 {
+	reference := cmp.Or(m.reference, now)
+	switch {
+	case stamp.IsLong():
+		return stamp.Nearest(now)
+	case stamp != 0:
+		return reference - ((reference+minutesPerDay-int64(stamp)+1)%rows.MaxMinute - minutesPerDay)
+	case m.first != 0: // Either the chunk is older than the first minute, or its short stamp has been cleared.
+		return max(m.first, reference-MaxWindow-1)
+	}
+	return now
+}
+
+// shorten returns a stamp as snapshots below format level 5 store it: 0 for an estimate or after MaxWindow.
+func (m minutes) shorten(stamp rows.Stamp) uint16 {
+	if stamp&rows.Estimated != 0 || m.latest != 0 && m.latest-m.lastUse(stamp, m.latest) > MaxWindow {
+		return 0
+	}
+	return stamp.Short()
 }
 
 // idleMinutes returns the number of minutes from the last store or read of a row's chunk until nowMinute, a Unix
-// minute. The result is negative, by up to a day, if the stamp came from a clock that is ahead. A row without a stamp
-// counts as idle since the first minute that the table knew, or as just used if the table has never known the time.
+// minute. The result is negative if the stamp came from a clock that is ahead. A chunk without a known use counts as
+// idle since the first minute that the table knew, or as just used if the table has never known the time.
 func (t *Table) idleMinutes(row *rows.Row, nowMinute int64) int64 {
-	switch stamp := int64(row.Minute()); {
-	case stamp != 0:
-		return (nowMinute+minutesPerDay-stamp+1)%rows.MaxMinute - minutesPerDay
-	case t.firstMinute != 0:
-		return nowMinute - t.firstMinute
+	if stamp := row.Stamp(); stamp != 0 && stamp&rows.Estimated == 0 {
+		return nowMinute - t.minutes.lastUse(stamp, nowMinute)
 	}
-	return 0
+	return nowMinute - cmp.Or(t.minutes.first, nowMinute)
 }

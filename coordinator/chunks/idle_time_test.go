@@ -2,8 +2,8 @@ package chunks
 
 import "testing"
 
-// Minute stamps wrap around after eleven days. Unless Sweep clears its stamp, a chunk that old looks recently used.
-func TestSweep_KeepsOldChunksOutOfWindowWhenMinuteStampsWrap(t *testing.T) {
+// Short stamps wrap around after eleven days, which must not make an old chunk look recently used.
+func TestFootprints_KeepOldChunksOutOfWindow(t *testing.T) {
 	const chunkBytes = 10
 	table := New(Options{})
 	families := []Family{{Model: "m", Ranks: KVRank(1, 0), Width: 2}}
@@ -11,7 +11,6 @@ func TestSweep_KeepsOldChunksOutOfWindowWhenMinuteStampsWrap(t *testing.T) {
 		table.SetMinute(minute)
 		runs := []Run{{Ranks: 1, Size: chunkBytes, Hashes: []byte(hashes)}}
 		table.Store(Holder{Instance: "a", Tier: L1}, families, runs)
-		table.Sweep(allRows)
 	}
 	checkChunksInWindow := func(now, window, wantChunks int64) {
 		t.Helper()
@@ -35,4 +34,62 @@ func TestSweep_KeepsOldChunksOutOfWindowWhenMinuteStampsWrap(t *testing.T) {
 			checkChunksInWindow(now, window, wantChunks)
 		}
 	}
+}
+
+// reload restores a table from its snapshot. Unless long is true, it keeps only what format level 4 stores.
+func reload(t *testing.T, table *Table, long bool) *Table {
+	snapshot := table.Snapshot()
+	defer snapshot.Release()
+	loader := NewLoader(Options{})
+	for page := range snapshot.Pages() {
+		for i := range page.Rows {
+			if long {
+				page.Rows[i].Minute = 0
+			} else {
+				page.Rows[i].Stamp, page.Reference, page.Latest = 0, 0, 0
+			}
+		}
+		if err := loader.Load(page); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return loader.Table()
+}
+
+func TestLastUseMinute_IsNeverEarlyAndSurvivesSnapshots(t *testing.T) {
+	const day = minutesPerDay
+	table := New(Options{})
+	store := func(minute int64, hash string) {
+		table.SetMinute(minute)
+		table.Store(Holder{Instance: "a", Tier: L2}, []Family{{Model: "m", Ranks: KVRank(1, 0), Width: 2}},
+			[]Run{{Ranks: 1, Size: 1, Hashes: []byte(hash)}})
+	}
+	check := func(when string, now int64, want map[string]int64) {
+		t.Helper()
+		for hash, minute := range want {
+			key := Key{Hash: []byte(hash), Model: "m", Rank: KVRank(1, 0)}
+			if got := table.LastUseMinute(key, startMinute+now) - startMinute; got != minute {
+				t.Errorf("%s: chunk %s was last used in minute %d, want %d", when, hash, got, minute)
+			}
+		}
+	}
+
+	store(0, "im") // an import, before the table knows the time
+	check("without a time", 5*day, map[string]int64{"im": 5 * day})
+	store(startMinute, "aa")
+	store(startMinute+40*day, "bb")
+	store(0, "rp") // a repair
+	store(0, "aa")
+	exact := map[string]int64{"im": 0, "aa": 0, "bb": 40 * day, "rp": 40 * day}
+	check("after a quiet year", 400*day, exact)
+	table = reload(t, table, true)
+	check("after a restart", 400*day, exact)
+
+	table = reload(t, table, false)
+	store(startMinute+41*day, "cc")
+	upgraded := map[string]int64{"aa": 34*day - 1, "bb": 40 * day, "cc": 41 * day}
+	check("after an upgrade", 90*day, upgraded)
+	store(startMinute+90*day, "dd")
+	table = reload(t, table, true)
+	check("after an upgrade and a restart", 100*day, upgraded)
 }

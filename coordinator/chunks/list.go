@@ -87,7 +87,7 @@ func (t *Table) smallestKeys(filter Filter, minPrefix uint64, count int) []Key {
 		if prefix := t.rowHashPrefix(rowNum, row); prefix < minPrefix || prefix > maxPrefix {
 			return
 		}
-		family := &t.families.entries[row.Family].key
+		family := &t.families.entries[row.Family()].key
 		hash := t.appendHash(nil, row, t.longHashes[rowNum])
 		for ; ranks != 0; ranks &= ranks - 1 {
 			smallest.add(family.Key(hash, JoinRank(family.Ranks, bits.TrailingZeros16(ranks))))

@@ -48,6 +48,8 @@ const (
 //
 // Cost: each pass reads all rows, without blocking the writer for long. The first pass finds 16,384 chunks in total,
 // and each further pass finds four times as many, up to about a million.
+//
+// Deprecated: kvctrl no longer calls Oldest, because its cost does not follow the number of keys that it yields.
 func (t *Table) Oldest(salts map[string]bool, keepGoing func() bool) iter.Seq[Entry] {
 	type tenantScan struct {
 		minLastUsed uint64            // rows with an earlier last use were yielded in a previous pass
@@ -67,7 +69,7 @@ func (t *Table) Oldest(salts map[string]bool, keepGoing func() bool) iter.Seq[En
 				tenant.oldest = smallestN[lruRow]{limit: tenantBudget, compare: lruRow.compare}
 			}
 			t.scanRows(isL2, func(rowNum uint32, row *rows.Row, _ uint16) {
-				tenant := tenants[t.families.entries[row.Family].key.Salt]
+				tenant := tenants[t.families.entries[row.Family()].key.Salt]
 				if tenant != nil && row.LastUsed() >= tenant.minLastUsed && row.LastUsed() <= startClock {
 					tenant.oldest.add(lruRow{lastUsed: row.LastUsed(), rowNum: rowNum})
 				}
@@ -111,10 +113,10 @@ func (t *Table) l2EntriesIfUnchanged(candidate lruRow, salt string) (entries []E
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	row := t.rows.At(candidate.rowNum)
-	if row.Family == 0 || row.LastUsed() != candidate.lastUsed || t.families.entries[row.Family].key.Salt != salt {
+	if row.Family() == 0 || row.LastUsed() != candidate.lastUsed || t.families.entries[row.Family()].key.Salt != salt {
 		return nil
 	}
-	family := t.families.entries[row.Family].key
+	family := t.families.entries[row.Family()].key
 	hash := t.appendHash(nil, row, t.longHashes[candidate.rowNum])
 	var ranks uint16
 	for _, record := range t.rows.Records(row) {

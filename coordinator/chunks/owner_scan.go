@@ -121,7 +121,7 @@ func (s *ownerScan) isPinned(rowNum uint32, row *rows.Row) bool {
 	if s.scope.Pinned == nil {
 		return false
 	}
-	family := &s.table.families.entries[row.Family].key
+	family := &s.table.families.entries[row.Family()].key
 	s.hash = s.table.appendHash(s.hash[:0], row, s.table.longHashes[rowNum])
 	return s.scope.Pinned(Space{Model: family.Model, Salt: family.Salt, Tags: family.Tags}, s.hash)
 }

@@ -65,7 +65,7 @@ func (t *Table) findRowForUpdate(key *rows.Chunk) uint32 {
 func (t *Table) allocRow(key *rows.Chunk, hash []byte) uint32 {
 	rowNum := t.rows.Alloc()
 	t.copyOnWrite(rowNum) // Open snapshots must still see a free row.
-	*t.rows.At(rowNum) = rows.Row{Hash: key.Hash, Family: key.Family}
+	*t.rows.At(rowNum) = rows.NewRow(key)
 	t.families.entries[key.Family].refs++
 	if len(hash) > inlineHashBytes {
 		t.longHashes[rowNum] = string(hash)
@@ -75,7 +75,7 @@ func (t *Table) allocRow(key *rows.Chunk, hash []byte) uint32 {
 
 // freeRow removes a row that has no records from the hash index, and frees the row. sum is the row's chunkSum.
 func (t *Table) freeRow(rowNum uint32, sum uint64) {
-	t.families.release(t.rows.At(rowNum).Family)
+	t.families.release(t.rows.At(rowNum).Family())
 	if len(t.longHashes) > 0 {
 		delete(t.longHashes, rowNum)
 	}
@@ -98,7 +98,7 @@ func (t *Table) purgeDeadRecords(rowNum uint32) (exists bool) {
 	if !row.Empty() {
 		return true
 	}
-	seed := t.families.entries[row.Family].value.seed
+	seed := t.families.entries[row.Family()].value.seed
 	if longHash := t.longHashes[rowNum]; longHash != "" {
 		t.freeRow(rowNum, longChunkSum([]byte(longHash), seed))
 	} else {
@@ -130,5 +130,5 @@ func (t *Table) appendHash(dst []byte, row *rows.Row, longHash string) []byte {
 	if longHash != "" {
 		return append(dst, longHash...)
 	}
-	return row.Hash.Append(dst)[:len(dst)+t.families.entries[row.Family].key.Width]
+	return row.Hash.Append(dst)[:len(dst)+t.families.entries[row.Family()].key.Width]
 }

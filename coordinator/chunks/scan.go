@@ -65,7 +65,7 @@ func (t *Table) scanChunks(match func(*Holder) bool) iter.Seq[*scannedChunk] {
 	return func(yield func(*scannedChunk) bool) {
 		var batch []scannedChunk
 		collect := func(rowNum uint32, row *rows.Row, ranks uint16) {
-			batch = append(batch, scannedChunk{Family: t.families.entries[row.Family].key, rankMask: ranks})
+			batch = append(batch, scannedChunk{Family: t.families.entries[row.Family()].key, rankMask: ranks})
 			t.appendHash(batch[len(batch)-1].hash[:0], row, t.longHashes[rowNum]) // Fills the array in place.
 		}
 		yieldBatch := func() bool {

@@ -17,6 +17,10 @@ type Page struct {
 	Holders  []Holder // holders that this page introduces
 	Rows     []Row
 
+	// Reference is the Unix minute relative to which short stamps are read, and Latest is the latest minute that the
+	// table knew. Both are the same in every page, and 0 in a snapshot without Row.Stamp.
+	Reference, Latest int64
+
 	// The following columns hold the variable-length data of Rows, concatenated in row order.
 	Hashes   []byte       // one chunk hash per row, of its family's Width
 	Held     []PageRecord // Row.Held records per row
@@ -30,7 +34,8 @@ type Row struct {
 	Held    uint32 // number of the row's records in Page.Held; at least 1
 	Counted uint16 // mask of the ranks that have an access count in Page.Accesses; 0 if the chunk was never read
 	Used    uint64 // LRU clock value at the chunk's last use in L2; less than 1<<48
-	Minute  uint16 // cyclic wall-clock minute of the chunk's last store or read, or 0 if unknown
+	Minute  uint16 // cyclic wall-clock minute of the chunk's last store or read, or 0 if unknown or over a week ago
+	Stamp   uint32 // the same minute with a cycle of eight years; replaces Minute unless it is 0
 }
 
 // PageRecord states, in a snapshot Page, that one holder stores some ranks of a row's chunk, all with the same size.
@@ -48,7 +53,7 @@ type Snapshot struct {
 	// Copies of the table's state at the time of the snapshot.
 	digestInput digestInput
 	holderAttrs []holderAttrs
-	firstMinute int64
+	minutes     minutes
 
 	// Read progress, guarded by table.mu.
 	nextRow, endRow uint32               // the row numbers from nextRow up to, but excluding, endRow are unread
@@ -82,7 +87,7 @@ func (t *Table) Snapshot() *Snapshot {
 		table:       t,
 		digestInput: t.captureDigestInput(),
 		holderAttrs: slices.Clone(t.holderAttrs),
-		firstMinute: t.firstMinute,
+		minutes:     t.minutes,
 		nextRow:     1,
 		endRow:      t.rows.End(),
 		savedRows:   map[uint32]*savedRow{},
@@ -134,8 +139,10 @@ const (
 // only once, and only before Release.
 func (s *Snapshot) Pages() iter.Seq[*Page] {
 	return func(yield func(*Page) bool) {
-		page := &Page{Clock: s.digestInput.lruClock, Since: s.firstMinute, Hidden: s.digestInput.hidden}
+		page := &Page{Hidden: s.digestInput.hidden}
 		for more := true; more; {
+			page.Clock = s.digestInput.lruClock
+			page.Since, page.Reference, page.Latest = s.minutes.first, s.minutes.reference, s.minutes.latest
 			more = s.readBatch(page)
 			for more && len(page.Rows) < pageTargetRows && len(page.Held) < pageTargetRecords {
 				more = s.readBatch(page)
@@ -144,8 +151,6 @@ func (s *Snapshot) Pages() iter.Seq[*Page] {
 				return
 			}
 			*page = Page{
-				Clock:    s.digestInput.lruClock,
-				Since:    s.firstMinute,
 				Families: page.Families[:0],
 				Holders:  page.Holders[:0],
 				Rows:     page.Rows[:0],
@@ -181,7 +186,7 @@ func (s *Snapshot) readBatch(page *Page) (more bool) {
 // records of holders that were dropped before the snapshot, and omits the row if no record remains.
 func (s *Snapshot) appendRow(page *Page, row *savedRow) {
 	t := s.table
-	pageRow := Row{Used: row.LastUsed(), Minute: row.Minute()}
+	pageRow := Row{Used: row.LastUsed(), Minute: s.minutes.shorten(row.Stamp()), Stamp: uint32(row.Stamp())}
 	records := row.overflowRecords
 	if records == nil {
 		records = t.rows.Records(&row.Row)
@@ -203,10 +208,10 @@ func (s *Snapshot) appendRow(page *Page, row *savedRow) {
 	if pageRow.Held == 0 {
 		return
 	}
-	familyIndex, isNew := assignPageIndex(&s.familyIndexes, &s.numFamilies, row.Family)
+	familyIndex, isNew := assignPageIndex(&s.familyIndexes, &s.numFamilies, row.Family())
 	pageRow.Family = familyIndex
 	if isNew {
-		page.Families = append(page.Families, t.families.entries[row.Family].key)
+		page.Families = append(page.Families, t.families.entries[row.Family()].key)
 	}
 	page.Hashes = t.appendHash(page.Hashes, &row.Row, row.longHash)
 	if row.Accesses != 0 { // The format has a count per rank, but the table has one per row.

@@ -1,6 +1,7 @@
 package chunks
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -42,7 +43,7 @@ func (l *Loader) Table() *Table {
 func (l *Loader) Load(page *Page) error {
 	t := l.table
 	t.lruClock = page.Clock
-	t.firstMinute = page.Since
+	t.minutes = minutes{first: page.Since, reference: page.Reference, latest: page.Latest}
 	if len(page.Hidden) > 0 && len(l.familyIDs)+len(l.holderIDs) > 0 {
 		return errors.New("a page other than the first lists hidden instances")
 	}
@@ -96,7 +97,9 @@ func (l *Loader) loadRow(pageRow Row, unread *Page) error {
 	if width > len(unread.Hashes) || int(pageRow.Held) > len(unread.Held) || numCounts > len(unread.Accesses) {
 		return fmt.Errorf("row %+v needs more data than the page has left: %s", pageRow, unread.describeColumns())
 	}
-	if pageRow.Used > t.lruClock || pageRow.Used>>lruClockBits != 0 || pageRow.Minute > rows.MaxMinute {
+	stamp := rows.Stamp(cmp.Or(pageRow.Stamp, uint32(pageRow.Minute)))
+	if pageRow.Used > t.lruClock || pageRow.Used>>lruClockBits != 0 || pageRow.Minute > rows.MaxMinute ||
+		!stamp.Valid() {
 		return fmt.Errorf("row %+v has an invalid time of last use (the LRU clock is %d)", pageRow, t.lruClock)
 	}
 
@@ -131,7 +134,7 @@ func (l *Loader) loadRow(pageRow Row, unread *Page) error {
 	unread.Held = unread.Held[pageRow.Held:]
 
 	row.SetLastUsed(pageRow.Used)
-	row.SetMinute(pageRow.Minute)
+	row.SetStamp(stamp)
 	if numCounts > 0 { // The format has a count per rank, but the table has one per row.
 		row.Accesses = uint32(min(slices.Max(unread.Accesses[:numCounts]), math.MaxUint32))
 		unread.Accesses = unread.Accesses[numCounts:]

@@ -4,8 +4,8 @@ package chunks
 const sweepRowsPerLock = 256
 
 // Sweep runs one step of incremental garbage collection over the next n rows. It removes the records of dropped
-// holders, and clears minute stamps that are older than MaxWindow. If the garbage could exhaust the ID space, Sweep
-// visits all rows regardless of n. Sweep does not change the result of any query. Only the writer may call it.
+// holders. If the garbage could exhaust the ID space, Sweep visits all rows regardless of n. Sweep does not change the
+// result of any query. Only the writer may call it.
 //
 // Sweep does nothing while a snapshot is open, because each changed row would have to be copied for the snapshot.
 func (t *Table) Sweep(n int) {
@@ -14,8 +14,7 @@ func (t *Table) Sweep(n int) {
 	}
 	for ; n > 0; n -= sweepRowsPerLock {
 		t.mu.Lock()
-		hasWork := t.deadRecords != 0 || t.rowsToAge != 0
-		if !hasWork || len(t.snapshots) > 0 {
+		if t.deadRecords == 0 || len(t.snapshots) > 0 {
 			t.mu.Unlock()
 			return
 		}
@@ -24,14 +23,8 @@ func (t *Table) Sweep(n int) {
 			if t.sweepCursor >= t.rows.End() {
 				t.sweepCursor = 1
 			}
-			t.rowsToAge = max(t.rowsToAge, 1) - 1
-			row := t.rows.At(t.sweepCursor)
-			if row.Family == 0 { // The row is free.
-				continue
-			}
-			exists := t.purgeDeadRecords(t.sweepCursor)
-			if exists && t.idleMinutes(row, t.agingMinute) > MaxWindow {
-				row.SetMinute(0)
+			if t.rows.At(t.sweepCursor).Family() != 0 { // The row is not free.
+				t.purgeDeadRecords(t.sweepCursor)
 			}
 		}
 		t.reclaimIDs()
@@ -39,14 +32,15 @@ func (t *Table) Sweep(n int) {
 	}
 }
 
-// idHeadroom is the factor by which the ID spaces of holders, sizes and rows exceed the table's limits, at least. The
-// headroom is for dropped data that has not been swept yet.
+// idHeadroom is the factor by which the ID spaces of holders, families, sizes and rows exceed the table's limits, at
+// least. The headroom is for dropped data that has not been swept yet.
 const idHeadroom = 3
 
-// isLowOnIDs reports whether unswept garbage occupies so many holder IDs, size IDs or rows that they could run out.
+// isLowOnIDs reports whether unswept garbage occupies so many IDs or rows that they could run out.
 func (t *Table) isLowOnIDs() bool {
 	limits := &t.limits
 	return t.holders.numAssigned() > idHeadroom*limits.holders ||
+		t.families.numAssigned() > idHeadroom*limits.families ||
 		t.sizes.numAssigned() > idHeadroom*limits.sizes ||
 		int64(t.rows.Len()) > idHeadroom*limits.keys
 }

@@ -51,10 +51,8 @@ type Table struct {
 	sweepCursor       uint32 // number of the last row that Sweep visited
 
 	// Wall-clock time, which only the writer changes. See SetMinute.
-	minuteStamp uint16 // current minute in the cyclic form of rows.Row.Minute, or 0 if unknown
-	firstMinute int64  // Unix minute of the first SetMinute call with a known time, or 0
-	agingMinute int64  // Unix minute at which the latest aging pass began, in which Sweep clears old minute stamps
-	rowsToAge   uint32 // number of rows that the aging pass has yet to visit
+	stamp   rows.Stamp // of the current minute, or 0 if unknown
+	minutes minutes
 
 	snapshots []*Snapshot // open snapshots; while there are any, Sweep does nothing and no ID is reused
 
@@ -108,6 +106,9 @@ func (t *Table) Bytes() int64 {
 func (t *Table) internFamily(f Family) uint32 {
 	id, created := t.families.intern(f)
 	if created {
+		if id >= rows.MaxFamilies {
+			panic("bug: placements have more than 8 million key families")
+		}
 		_, isAdapter := f.Tags.Get(tagLoRA)
 		t.families.entries[id].value = familyState{
 			seed:       f.seed(),

@@ -56,7 +56,7 @@ func (t *Table) WalkL1(instances map[string]bool, visit func(holder *Holder, key
 			if !t.isVisible(record.Holder()) || !match(holder) {
 				continue
 			}
-			chunk := scannedChunk{Family: t.families.entries[row.Family].key, rankMask: record.Ranks()}
+			chunk := scannedChunk{Family: t.families.entries[row.Family()].key, rankMask: record.Ranks()}
 			t.appendHash(chunk.hash[:0], row, t.longHashes[rowNum]) // Fills the array in place.
 			batch = append(batch, heldChunk{scannedChunk: chunk, holder: holder})
 		}

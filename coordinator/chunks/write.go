@@ -188,7 +188,7 @@ func (t *Table) putRecord(row *rows.Row, sum uint64, record rows.Record) {
 	if oldRanks == 0 {
 		t.addRecord(row, record)
 	}
-	t.accountRecord(row.Family, sum, record, oldRanks, newRanks)
+	t.accountRecord(row.Family(), sum, record, oldRanks, newRanks)
 	if len(t.rows.Records(row)) > 1 {
 		t.removeRanks(row, sum, t.holderAttrs[record.Holder()].storageID, record.Ranks(), record)
 	}
@@ -209,7 +209,7 @@ func (t *Table) putWithInferredSize(row *rows.Row, sum uint64, holderID uint32, 
 			}
 		}
 	}
-	if stored := &t.families.entries[row.Family].value.stored; fallbackSize == 0 && stored.keys > 0 {
+	if stored := &t.families.entries[row.Family()].value.stored; fallbackSize == 0 && stored.keys > 0 {
 		fallbackSize = max(stored.bytes/stored.keys, 0) // The total overflows if servers report absurd sizes.
 	}
 	for ; ranks != 0; ranks &= ranks - 1 {
@@ -237,7 +237,7 @@ func (t *Table) removeRanks(row *rows.Row, sum uint64, storageID uint32, ranks u
 			continue
 		}
 		remaining := record.Ranks() &^ ranks
-		t.accountRecord(row.Family, sum, record, record.Ranks(), remaining)
+		t.accountRecord(row.Family(), sum, record, record.Ranks(), remaining)
 		records[i] = record.WithRanks(remaining)
 		if remaining == 0 {
 			t.removeRecord(row, i)

@@ -27,7 +27,7 @@ type Options struct {
 	Directory *directory.Directory
 	// Client sends the HTTP requests to MP servers.
 	Client *Client
-	// Eviction configures the enforcement of tenants' L2 quotas. The zero value disables eviction.
+	// Eviction configures the enforcement of quotas, pool limits and expiry. The zero value disables eviction.
 	Eviction Eviction
 
 	// Texts returns the TokenReader from which drains and warm-ups get the token IDs for their prefetch requests.
@@ -57,7 +57,7 @@ const (
 )
 
 // Commander performs all changes to the caches of MP servers while this replica is the Raft leader. It runs commands
-// (single deletes and prefetches), jobs (moves, drains and warm-ups) and quota eviction.
+// (single deletes and prefetches), jobs (moves, drains and warm-ups) and eviction.
 type Commander struct {
 	// Looks holds the statistics of the eviction loop, for metrics. The loop records one pass each time it has
 	// compared the tenants' L2 usage with their quotas.
@@ -77,6 +77,8 @@ type Commander struct {
 	level3 *level3Jobs
 	// evicted counts the L2 copies in eviction requests that succeeded (confirmed) and that failed (failed).
 	evicted struct{ confirmed, failed atomic.Int64 }
+	// storage holds the parts of StorageReport while this replica leads.
+	storage storageState
 }
 
 // NewCommander returns a Commander and starts no goroutines. Commands and jobs execute only while the caller runs
@@ -113,6 +115,7 @@ func (c *Commander) LeaderTasks() []cluster.LeaderTask {
 	return []cluster.LeaderTask{
 		{Name: "commands to MP servers", Run: c.commands.Lead},
 		{Name: "eviction", Run: c.evict},
+		{Name: "storage settings", Run: c.comparePolicies},
 		{Name: "jobs", Run: c.jobs.lead},
 		{Name: "level 3 moves", Run: c.level3.moves.Lead},
 		{Name: "level 3 drains and warm-ups", Run: c.level3.copies.Lead},

@@ -7,17 +7,28 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/evict"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Eviction configures when a tenant's keys are evicted from L2, and how many at a time.
+// Eviction configures when keys are evicted from L2, and how many at a time.
 type Eviction struct {
-	// Every is the interval between two quota checks. 0 disables eviction.
+	// Every is the interval between two checks of quotas and idle times. 0 disables eviction.
 	Every time.Duration
 	// Ratio is the fraction of a tenant's L2 copies that one round evicts. A tenant with a quota of 0 loses all.
 	Ratio float64
 	// Watermark is the fraction of its quota that a tenant's usage must reach for eviction to start.
 	Watermark float64
+	// Policy holds the limits of pools and the maximum idle time. It may be nil.
+	Policy *l2policy.Policy
+}
+
+func (e Eviction) policy() l2policy.Policy {
+	if e.Policy == nil || e.Every <= 0 {
+		return l2policy.Policy{}
+	}
+	return *e.Policy
 }
 
 // evict is the leader task that runs the eviction planner until ctx ends.
@@ -26,6 +37,7 @@ func (c *Commander) evict(ctx context.Context, _ uint64) error {
 	if config.Every <= 0 {
 		return nil
 	}
+	defer c.storage.pools.Store(nil)
 	_, inherited := newestOperation(c.opts.Registry(), registry.CommandEvict)
 	c.driver().Run(ctx, evict.New(evict.Env{
 		Directory: c.opts.Directory,
@@ -33,9 +45,15 @@ func (c *Commander) evict(ctx context.Context, _ uint64) error {
 		Every:     config.Every,
 		Ratio:     config.Ratio,
 		Watermark: config.Watermark,
+		Policy:    config.policy(),
 		Inherited: inherited,
-		Stopping:  func() bool { return ctx.Err() != nil },
-		OnPass:    func() { c.Looks.Done(c.opts.Now(), nil) },
+		ClusterTime: func(time.Time) (time.Time, bool) {
+			synced := clustertime.Of(c.opts.Log).Synced()
+			return c.opts.Now(), synced
+		},
+		OnReport: func(pools []l2policy.PoolReport) { c.storage.pools.Store(&pools) },
+		Stopping: func() bool { return ctx.Err() != nil },
+		OnPass:   func() { c.Looks.Done(c.opts.Now(), nil) },
 		OnRequest: func(copies int, succeeded bool) {
 			if succeeded {
 				c.evicted.confirmed.Add(int64(copies))

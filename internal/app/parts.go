@@ -380,6 +380,7 @@ func (p *process) addCoordinator() error {
 	// The controller's REST server handles all forwarded requests except the commands for MP servers.
 	p.peers["/coordinator/"], p.peers["/rest/cache/"] = tracker.PeerHandler(), rest.PeerHandler()
 	p.peers["/rest/instances/"], p.peers[servers.MovesPath] = rest.PeerHandler(), commander.PeerHandler()
+	p.peers["/storage/"] = commander.StorageHandler()
 	p.tasks = append(append(p.tasks, tracker.LeaderTask(), healer.LeaderTask()), commander.LeaderTasks()...)
 	return nil
 }

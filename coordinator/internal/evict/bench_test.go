@@ -61,14 +61,18 @@ func BenchmarkEvictionPass(b *testing.B) {
 			}()
 			before := processorTime(b)
 			for b.Loop() {
-				round := e.planRound()
-				if round.victimCount == 0 {
+				e.queues = queues{}
+				rounds := e.planRounds(true)
+				if len(rounds) == 0 {
 					continue
 				}
 				b.StopTimer()
+				round := rounds[0]
+				e.release(round)
 				for _, r := range round.allRequests() {
 					r.state = succeeded
-					r.unreported = r.victims // With sentAtClock 0, all of them count as stored again.
+					// With sentAtClock 0, all victims count as stored again.
+					r.victims, r.unreported = r.selected, r.selected
 				}
 				if round.awaitsReports(time.Now()) || e.recordOutcome(round) != nil || len(e.histories) > 0 {
 					b.Fatalf("got %d pools with a history, want a complete round and none", len(e.histories))
@@ -87,8 +91,8 @@ func TestEvict_PlanningIsNotQuadraticInFleetSize(t *testing.T) {
 	for name, quota := range map[string]int64{"none": directory.NoQuota, "kept": 1 << 40, "exceeded": 1000} {
 		e.Directory.(*directory.Directory).SetDefaultQuota(quota)
 		began := processorTime(t)
-		if round := e.planRound(); len(round.requests) > 0 != (name == "exceeded") {
-			t.Errorf("quota %s: got requests for %d servers, want some only if exceeded", name, len(round.requests))
+		if rounds := e.planRounds(true); len(rounds) > 0 != (name == "exceeded") {
+			t.Errorf("quota %s: got %d rounds, want one only if exceeded", name, len(rounds))
 		}
 		if took := processorTime(t) - began; took > time.Second { // A few milliseconds are normal.
 			t.Errorf("quota %s: got %v of CPU time, want at most 1s", name, took)

@@ -1,13 +1,13 @@
 // Package evict is the planner that deletes data from L2 storage. It follows the rules of package plan.
 //
-// Each pass closes the rounds whose deletes have been reported (outcome.go), asks the reasons to evict for their goals
-// (quota.go), selects victims for those goals (selection.go), and sends the deletes as one round (round.go). Only the
-// goals know why data must go, so a further reason is another function that returns goals.
+// Each pass closes the rounds whose deletes have been reported (outcome.go). It then asks each reason to evict for its
+// goals: idle expiry and pool limits (pools.go), and tenant quotas (quota.go). It selects victims for those goals
+// (selection.go) from queues of old chunks (queue.go), and sends the deletes of each reason as one round (round.go).
 //
 // The planner remembers only its own requests, and a new leader starts without them. coordinator/servers/DESIGN.md
 // explains the decisions.
 //
-// Callers: coordinator/servers and the simulation run the planner, and coordinator/api calls Progress.
+// Callers: coordinator/servers and the simulation run the planner, and coordinator/api calls Progress and ListPools.
 package evict
 
 import (
@@ -19,38 +19,53 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
-// reportTimeout is how long the planner waits for the cache event that reports a delete. Servers send their events
-// every second, but an event may have to wait for a leader election.
-const reportTimeout = 15 * time.Second
+const (
+	// reportTimeout is how long the planner waits for the cache event that reports a delete. Servers send their events
+	// every second, but an event may have to wait for a leader election.
+	reportTimeout = 15 * time.Second
+	// limitInterval is the longest time between two checks of the pool limits.
+	limitInterval = time.Second
+)
 
 // Env holds what the planner reads, and its settings. The functions may be nil.
 type Env struct {
 	Directory Directory
 	Logger    hclog.Logger
 
-	// Every is the interval between two passes.
+	// Every is the interval between two checks of quotas and idle times.
 	Every time.Duration
 	// Ratio is the fraction of a tenant's copies that one round evicts. A tenant with a quota of 0 loses all.
 	Ratio float64
 	// Watermark is the fraction of its quota at which a tenant's eviction starts.
 	Watermark float64
+	// Policy holds the pool limits and the maximum idle time.
+	Policy l2policy.Policy
 	// Inherited is true if an earlier leader has evicted. Usage may then include copies that it has deleted, so the
-	// first pass waits for their reports.
+	// first check of quotas waits for their reports.
 	Inherited bool
 
+	// ClusterTime converts the time of a step to cluster time, or returns false if that is not known yet. The default
+	// returns it unchanged.
+	ClusterTime func(now time.Time) (time.Time, bool)
 	// Stopping reports whether the leader term has ended. It interrupts a long scan of the index.
 	Stopping func() bool
 	// OnPass and OnRequest feed metrics. OnRequest may be called concurrently.
 	OnPass    func()
 	OnRequest func(copies int, succeeded bool)
+	// OnReport receives the state of the pools after each pass.
+	OnReport func([]l2policy.PoolReport)
 }
 
 // Directory is the read-only part of *directory.Directory that eviction uses.
 type Directory interface {
 	Pools
 	Chunks() *chunks.Table
+	Prefixes() *prefixstore.Store
+	Capacities() []directory.Capacity
 	HasQuotas() bool
 	EffectiveQuota(salt string) int64
 	Pinned(key chunks.Key) (count int64)
@@ -58,20 +73,49 @@ type Directory interface {
 	MountingServers(pool directory.Pool) []directory.Server
 }
 
-// goal is an amount of one tenant's least recently used data that a round must evict.
-type goal struct {
-	salt string
-	// copies is the number of copies that remain to be selected.
-	copies int64
-	// pools holds the pools from which to evict, each with its number of the tenant's copies.
-	pools map[directory.Pool]int64
-	// holds reports whether the reason for the goal is unchanged. It is checked again at the delete gate.
-	holds func() bool
+// reason says why data is evicted.
+type reason uint8
+
+const (
+	overQuota reason = iota
+	overLimit
+	idle
+)
+
+// goalID identifies a goal across passes. A quota has a salt, and the other reasons have a pool.
+type goalID struct {
+	reason reason
+	salt   string
+	pool   directory.Pool
 }
 
-// tenantPool identifies the copies of one tenant in one pool.
-type tenantPool struct {
-	salt string
+// goal is an amount of least recently used data that a round must evict.
+type goal struct {
+	goalID
+	want amount
+	// pools holds the pools from which to evict, each with its number of copies that the goal covers.
+	pools map[directory.Pool]int64
+	// lastIdleMinute is the latest Unix minute of a last use that has expired. Only the reason idle has one.
+	lastIdleMinute int64
+	// holds reports whether the reason for the goal is unchanged. It is checked again at the delete gate. It is nil
+	// for a policy, which does not change during a term.
+	holds func() bool
+	// probed holds the pools in which the goal repeats deletes that were not reported.
+	probed []directory.Pool
+}
+
+func (g *goal) stillHolds() bool { return g.holds == nil || g.holds() }
+
+// amount is a number of copies and of bytes. A goal is met when it has reached both.
+type amount struct{ copies, bytes int64 }
+
+func (a *amount) add(v *victim) { a.copies, a.bytes = a.copies+1, a.bytes+v.size }
+
+func (a amount) covers(want amount) bool { return a.copies >= want.copies && a.bytes >= want.bytes }
+
+// goalPool identifies the copies of one goal in one pool.
+type goalPool struct {
+	goal goalID
 	directory.Pool
 }
 
@@ -80,16 +124,23 @@ type planner struct {
 	*plan.Agenda
 	*Env
 
-	// busy holds the salts of the tenants with an open round. Their usage is not judged while deletes are in flight.
-	busy map[string]bool
+	// nextCheck is when quotas and idle times are due. expiryBegins is the earliest time at which chunks expire.
+	nextCheck, expiryBegins time.Time
+	// busy holds the quotas and expiries with an open round. They get no other until its deletes are reported.
+	busy map[goalID]bool
+	// inFlight holds the victims of open rounds that are still indexed.
+	inFlight map[copyID]victim
 	// sent holds the open rounds whose requests have all returned.
 	sent []*round
 	// failing holds the adapters whose latest request failed.
-	failing map[Adapter]*suspension
+	failing map[Adapter]*adapterFailure
 	// histories holds the pools in which deletes were confirmed but not reported.
-	histories map[tenantPool]*poolHistory
+	histories map[goalPool]*poolHistory
 	// warnedAt is the time of the latest warning about such deletes.
 	warnedAt time.Time
+
+	queues queues
+	pools  map[directory.Pool]*poolState
 }
 
 // New returns the planner for one leader term. It never exits.
@@ -98,9 +149,11 @@ func New(env Env) plan.Planner { return newPlanner(&env) }
 func newPlanner(env *Env) *planner {
 	p := &planner{
 		Env:       env,
-		busy:      map[string]bool{},
-		failing:   map[Adapter]*suspension{},
-		histories: map[tenantPool]*poolHistory{},
+		busy:      map[goalID]bool{},
+		inFlight:  map[copyID]victim{},
+		failing:   map[Adapter]*adapterFailure{},
+		histories: map[goalPool]*poolHistory{},
+		pools:     map[directory.Pool]*poolState{},
 	}
 	p.Agenda = plan.NewAgenda(func() {
 		// The time of the last eviction comes from another machine's clock, so the whole wait starts now.
@@ -108,53 +161,86 @@ func newPlanner(env *Env) *planner {
 		if p.Inherited {
 			delay = max(delay, reportTimeout)
 		}
-		p.After(delay, p.pass)
+		p.nextCheck = p.Now().Add(delay)
+		p.expiryBegins = p.Now().Add(reportTimeout) // Reports of recent uses may have waited for this leader.
+		p.After(p.pause(delay), p.pass)
 	})
 	return p
 }
 
-// pass closes the complete rounds, and then starts the next one.
+// pause returns the time until the next pass, given the time until the next check of quotas.
+func (p *planner) pause(untilCheck time.Duration) time.Duration {
+	if len(p.Policy.Limits) > 0 {
+		return min(untilCheck, limitInterval)
+	}
+	return untilCheck
+}
+
+// pass closes the complete rounds, and then starts the next ones.
 func (p *planner) pass() {
-	var missing []removal
+	var closed []*round
 	p.sent = slices.DeleteFunc(p.sent, func(r *round) bool {
 		if r.awaitsReports(p.Now()) {
 			return false
 		}
-		missing = append(missing, p.recordOutcome(r)...)
-		p.release(r)
+		closed = append(closed, r)
 		return true
 	})
+	p.countEvictions()
+	var missing []removal
+	for _, r := range closed {
+		missing = append(missing, p.recordOutcome(r)...)
+		p.release(r)
+	}
 	// Usage must not include the missing keys any more. If their removal fails, a later round finds them again.
 	removeFromIndex(p.Agenda, missing, func(error) {
-		r := p.planRound()
+		checksAll := !p.Now().Before(p.nextCheck)
+		rounds := p.planRounds(checksAll)
 		if p.stopping() {
 			return
 		}
-		if p.OnPass != nil {
-			p.OnPass()
-		}
-		if r.victimCount > 0 {
+		for _, r := range rounds {
 			p.start(r)
 		}
-		p.After(p.Every, p.pass)
+		if checksAll {
+			p.nextCheck = p.Now().Add(p.Every)
+			if p.OnPass != nil {
+				p.OnPass()
+			}
+		}
+		p.report()
+		p.After(p.pause(p.nextCheck.Sub(p.Now())), p.pass)
 	})
 }
 
-// planRound selects the victims of all current goals.
-func (p *planner) planRound() *round {
-	s := newSelection(p)
-	s.selectVictims(p.quotaGoals(s))
-	return s.round
+// planRounds selects the victims of all current goals. Each reason accounts for the victims of the earlier ones, so a
+// pool first loses its expired chunks, then those of tenants over their quota, and only then any others.
+func (p *planner) planRounds(checksAll bool) (rounds []*round) {
+	p.queues.beginPass(p.Directory.Chunks(), p.Now())
+	reasons := []func(*selection) []*goal{p.limitGoals}
+	if checksAll {
+		reasons = []func(*selection) []*goal{p.idleGoals, p.quotaGoals, p.limitGoals}
+	}
+	for _, goals := range reasons {
+		s := newSelection(p)
+		if s.selectVictims(goals(s)); s.round.victimCount > 0 {
+			rounds = append(rounds, s.round)
+		}
+	}
+	return rounds
 }
 
 // start hands a round to its own planner, which owns it until the operation is done.
 func (p *planner) start(r *round) {
 	for _, g := range r.goals {
-		p.busy[g.salt] = true
+		if g.reason != overLimit {
+			p.busy[g.goalID] = true
+		}
 	}
 	operation := r.operation()
 	p.Do(operation, func() {
 		if operation.Started {
+			p.recordRequests(r)
 			p.sent = append(p.sent, r)
 			return
 		}
@@ -163,10 +249,39 @@ func (p *planner) start(r *round) {
 	})
 }
 
+// release closes a round.
 func (p *planner) release(r *round) {
 	for _, g := range r.goals {
-		delete(p.busy, g.salt)
+		delete(p.busy, g.goalID)
 	}
+	for _, q := range r.allRequests() {
+		p.releaseVictims(q)
+	}
+}
+
+// releaseVictims returns those of a request's victims that are still indexed to their queues.
+func (p *planner) releaseVictims(q *request) {
+	for i := range q.selected {
+		v := &q.selected[i]
+		if id := v.id(); p.inFlight[id].goal == v.goal {
+			delete(p.inFlight, id)
+			p.queues.putBack(v)
+		}
+	}
+}
+
+// clusterTime returns the cluster time of a step, or false if it is not known yet.
+func (env *Env) clusterTime(now time.Time) (time.Time, bool) {
+	if env.ClusterTime == nil {
+		return now, true
+	}
+	return env.ClusterTime(now)
+}
+
+// minute returns the Unix minute of a step, in cluster time.
+func (env *Env) minute(now time.Time) int64 {
+	now, _ = env.clusterTime(now)
+	return now.Unix() / 60
 }
 
 func (env *Env) stopping() bool { return env.Stopping != nil && env.Stopping() }

@@ -24,20 +24,20 @@ func TestPlanRound_LargeTenantDoesNotStarveOthers(t *testing.T) {
 		Runs:     []chunks.Run{{Ranks: 0xff, Size: 100, Hashes: hashes}},
 	})
 	d.SetDefaultQuota(0)
-	if r := p.planRound(); len(r.goals) != 2 || r.victimCount < maxVictimsPerRound {
+	if r := p.planRounds(true)[0]; len(r.goals) != 2 || r.victimCount < maxVictimsPerRound {
 		t.Errorf("got %d victims of %d tenants, want a full round for 2", r.victimCount, len(r.goals))
 	}
 }
 
 func TestRecordOutcome_FailedRequestKeepsPoolSuspended(t *testing.T) {
 	p := plannerWithLocalDisks(0)
-	pool := tenantPool{salt: "t", Pool: directory.Pool{Backend: "s3"}}
+	pool := goalPool{goal: goalID{salt: "t"}, Pool: directory.Pool{Backend: "s3"}}
 	p.histories[pool] = &poolHistory{}
 	p.histories[pool].extend(p.Now())
 
 	q := &request{victims: []victim{{Key: chunks.Key{Salt: "t"}, pool: pool.Pool}}, state: failed}
 	p.recordOutcome(&round{requests: map[string][]*request{"a": {q}}})
-	if history := p.histories[pool]; history == nil || !history.active(p.Now()) {
+	if history := p.histories[pool]; history == nil || !history.active(p.Now(), overQuota) {
 		t.Error("a failed request ended the pool's suspension, want it to continue")
 	}
 }
@@ -46,7 +46,7 @@ func TestProgress_ReadsTheLatestOperationOfTheTenant(t *testing.T) {
 	operation := func(failure string, salts ...string) registry.Event {
 		r := &round{}
 		for _, salt := range salts {
-			r.goals = append(r.goals, &goal{salt: salt})
+			r.goals = append(r.goals, &goal{goalID: goalID{salt: salt}})
 		}
 		finish := r.summarize([]registry.WorkerOutcome{{WorkerRef: registry.WorkerRef{Instance: "mp"}, Error: failure}})
 		return registry.Event{State: finish.State, Detail: finish.Detail}

@@ -2,9 +2,12 @@ package evict
 
 import (
 	"maps"
+	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
 // This file learns from complete rounds. LMCache confirms every delete, so a delete that no cache event reports has two
@@ -18,6 +21,8 @@ const (
 	maxSuspension = 15 * time.Minute
 	// historyTTL is how long a failure is remembered after its suspension has ended.
 	historyTTL = time.Hour
+	// attemptsTTL is how long the unreported deletes of a key are remembered while no round repeats them.
+	attemptsTTL = 20 * time.Minute
 	// maxUnreportedDeletes is how many rounds in a row may fail to report a key, while they report others, before the
 	// key is assumed not to exist. One round is enough if an entire round went unreported before.
 	maxUnreportedDeletes = 3
@@ -30,28 +35,56 @@ var probePositions = [...]float64{1.0 / 2, 15.0 / 16, 1}
 // suspension pauses deletes after consecutive failures.
 type suspension struct {
 	delay time.Duration
-	until time.Time
+	since time.Time
 }
 
 func (s *suspension) extend(now time.Time) {
 	s.delay = min(max(2*s.delay, minSuspension), maxSuspension)
-	s.until = now.Add(s.delay)
+	s.since = now
 }
 
-// active reports whether deletes are suspended. s may be nil.
-func (s *suspension) active(now time.Time) bool { return s != nil && now.Before(s.until) }
+// urgency divides the length of a suspension. A pool above its limit may fill a disk, so it waits 2 s to 30 s.
+var urgency = [...]time.Duration{overQuota: 1, overLimit: 30, idle: 6}
 
-func (s *suspension) expired(now time.Time) bool { return now.Sub(s.until) > historyTTL }
+// active reports whether deletes for a reason are suspended.
+func (s *suspension) active(now time.Time, why reason) bool {
+	return now.Sub(s.since) < s.delay/urgency[why]
+}
 
-// poolHistory tracks the deletes of one tenant in one pool that were confirmed but not reported.
+func (s *suspension) expired(now time.Time) bool { return now.Sub(s.since) > s.delay+historyTTL }
+
+// adapterFailure suspends an adapter, but only until its server restarts.
+type adapterFailure struct {
+	suspension
+	process process
+}
+
+// process identifies one run of a server.
+type process struct {
+	registration uint64
+	incarnation  int64
+}
+
+func (p *planner) processOf(server directory.Server) process {
+	return process{registration: server.Lease, incarnation: p.Directory.Incarnation(server.ID)}
+}
+
+// poolHistory tracks the deletes of one goal in one pool that were confirmed but not reported.
 type poolHistory struct {
 	suspension
 	// silentServer is the ID of a server that reported none of its ordinary victims in the latest round, or empty.
 	silentServer string
 	// failedProbes counts the consecutive rounds in which that server did not report a probe either.
 	failedProbes int
-	// unreported counts, by key, the consecutive rounds that reported other deletes but not this one.
-	unreported map[chunks.Name]int
+	// unreported holds the keys whose deletes were not reported. The rounds of a limit overlap, so a round without
+	// the key leaves its entry alone.
+	unreported map[chunks.Name]attempts
+}
+
+// attempts counts the consecutive rounds that reported other deletes, but not that of one key.
+type attempts struct {
+	count  int
+	latest time.Time
 }
 
 func (h *poolHistory) probePosition() float64 {
@@ -73,29 +106,49 @@ func (r *round) reportsByAdapter() map[Adapter]adapterReports {
 	return reports
 }
 
-// recordOutcome updates the suspensions and histories with a complete round, and returns the keys that are gone.
-func (p *planner) recordOutcome(r *round) []removal {
-	now := p.Now()
-	var pools []tenantPool // with a successful request, in order of first occurrence
-	requestsOf := map[tenantPool][]*request{}
+// recordRequests updates the suspensions of adapters with a round whose requests have returned. Victims that were not
+// deleted need not wait for the reports of the others.
+func (p *planner) recordRequests(r *round) {
 	for _, q := range r.allRequests() {
 		switch q.state {
-		case failed:
-			if p.failing[q.Adapter] == nil {
-				p.failing[q.Adapter] = &suspension{}
-			}
-			p.failing[q.Adapter].extend(now)
 		case succeeded:
 			delete(p.failing, q.Adapter)
-			for _, v := range q.victims {
-				pool := tenantPool{salt: v.Salt, Pool: v.pool}
-				known := requestsOf[pool]
-				if len(known) == 0 {
-					pools = append(pools, pool)
-				}
-				if len(known) == 0 || known[len(known)-1] != q {
-					requestsOf[pool] = append(known, q)
-				}
+			continue
+		case failed:
+			failure, process := p.failing[q.Adapter], p.processOf(q.server)
+			if failure == nil || failure.process != process {
+				failure = &adapterFailure{process: process}
+				p.failing[q.Adapter] = failure
+			}
+			failure.extend(p.Now())
+			stall := &l2policy.Stall{Cause: l2policy.RequestsFail, Error: q.err.Error()}
+			for i := range q.victims {
+				p.recordFailure(&q.victims[i], stall)
+			}
+		}
+		p.releaseVictims(q)
+	}
+}
+
+// recordOutcome updates the histories with a complete round, and returns the keys that are gone.
+func (p *planner) recordOutcome(r *round) []removal {
+	now := p.Now()
+	var pools []goalPool // with a successful request, in order of first occurrence
+	requestsOf := map[goalPool][]*request{}
+	probed := map[goalPool]bool{}
+	for _, q := range r.allRequests() {
+		if q.state != succeeded {
+			continue
+		}
+		for _, v := range q.victims {
+			pool := goalPool{goal: v.goal.goalID, Pool: v.pool}
+			known := requestsOf[pool]
+			if len(known) == 0 {
+				pools = append(pools, pool)
+				probed[pool] = slices.Contains(v.goal.probed, v.pool)
+			}
+			if len(known) == 0 || known[len(known)-1] != q {
+				requestsOf[pool] = append(known, q)
 			}
 		}
 	}
@@ -103,10 +156,10 @@ func (p *planner) recordOutcome(r *round) []removal {
 	reports := r.reportsByAdapter()
 	var missing []victim
 	for _, pool := range pools {
-		missing = append(missing, p.updateHistory(pool, requestsOf[pool], reports)...)
+		missing = append(missing, p.updateHistory(pool, requestsOf[pool], reports, probed[pool])...)
 	}
-	maps.DeleteFunc(p.failing, func(_ Adapter, s *suspension) bool { return s.expired(now) })
-	maps.DeleteFunc(p.histories, func(_ tenantPool, h *poolHistory) bool { return h.expired(now) })
+	maps.DeleteFunc(p.failing, func(_ Adapter, f *adapterFailure) bool { return f.expired(now) })
+	maps.DeleteFunc(p.histories, func(_ goalPool, h *poolHistory) bool { return h.expired(now) })
 
 	removals := groupByPool(missing)
 	for _, gone := range removals {
@@ -117,23 +170,26 @@ func (p *planner) recordOutcome(r *round) []removal {
 }
 
 // updateHistory records which of a pool's deletes were not reported, and returns those whose keys are gone.
-func (p *planner) updateHistory(pool tenantPool, requests []*request,
-	reports map[Adapter]adapterReports) (missing []victim) {
+func (p *planner) updateHistory(pool goalPool, requests []*request, reports map[Adapter]adapterReports,
+	probed bool) (missing []victim) {
 	previous := p.histories[pool]
 	if previous == nil {
 		previous = &poolHistory{}
 	}
-	history := &poolHistory{suspension: suspension{until: p.Now()}}
+	history := &poolHistory{suspension: suspension{since: p.Now()}, unreported: map[chunks.Name]attempts{}}
+	inPool := func(v *victim) bool { return v.goal.goalID == pool.goal && v.pool == pool.Pool }
+	stall := &l2policy.Stall{Cause: l2policy.Unreported}
 	var unproven *request // a request to an adapter that has reported nothing
 	for _, q := range requests {
 		reported := reports[q.Adapter]
 		for _, v := range q.unreported {
-			if v.Salt != pool.salt || v.pool != pool.Pool {
+			if !inPool(&v) {
 				continue
 			}
-			count := previous.unreported[v.Name()]
+			count := previous.unreported[v.Name()].count
 			if reported.all == 0 {
 				unproven = q
+				p.recordFailure(&v, stall)
 			} else if count++; count >= maxUnreportedDeletes || previous.silentServer == q.Server {
 				missing = append(missing, v)
 				if reported.all == reported.probes { // The next round probably meets missing files too.
@@ -141,22 +197,31 @@ func (p *planner) updateHistory(pool tenantPool, requests []*request,
 				}
 				continue
 			}
-			if history.unreported == nil {
-				history.unreported = map[chunks.Name]int{}
+			history.unreported[v.Name()] = attempts{count: count, latest: p.Now()}
+		}
+		for i := 0; i < len(q.victims) && len(previous.unreported) > 0; i++ {
+			if inPool(&q.victims[i]) {
+				delete(previous.unreported, q.victims[i].Name())
 			}
-			history.unreported[v.Name()] = count
+		}
+	}
+	for name, earlier := range previous.unreported {
+		if p.Since(earlier.latest) < attemptsTTL {
+			history.unreported[name] = earlier
 		}
 	}
 
 	if unproven != nil {
 		history.silentServer, history.failedProbes = unproven.Server, 0
 		if previous.silentServer != "" {
-			history.failedProbes = previous.failedProbes + 1
+			history.failedProbes, history.suspension = previous.failedProbes, previous.suspension
 		}
-		if history.failedProbes >= len(probePositions)-1 {
-			history.delay = previous.delay
+		if probed {
+			history.failedProbes++
+		}
+		if probed && history.failedProbes >= len(probePositions)-1 {
 			history.extend(p.Now())
-			p.warnUnreported(unproven, history.delay)
+			p.warnUnreported(unproven, history.delay/urgency[pool.goal.reason])
 		}
 	}
 	if history.silentServer == "" && len(history.unreported) == 0 {

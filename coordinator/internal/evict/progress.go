@@ -12,6 +12,8 @@ import (
 // This file writes the operation record of a round, and reads it back on any replica for kvctrld status.
 
 const (
+	maxNamedPools = 10
+
 	detailPrefix    = "over quota: "
 	detailSeparator = " servers failed: "
 	unreportedError = "the server confirmed the deletes but reported none: " +
@@ -24,14 +26,11 @@ func (r *round) summarize(outcomes []registry.WorkerOutcome) registry.EventFinis
 	if r.isRetry {
 		r.markSilentServers(outcomes)
 	}
-	var tenants, failures []string
-	for _, g := range r.goals {
-		tenants = append(tenants, jobs.Quote(g.salt))
-	}
+	var failures []string
 	finish := registry.EventFinish{
 		State:   registry.EventDone,
 		Workers: outcomes,
-		Detail:  detailPrefix + strings.Join(tenants, ", "),
+		Detail:  r.describeGoals(),
 	}
 	for _, outcome := range outcomes {
 		finish.NumTokens += outcome.NumTokens
@@ -49,6 +48,23 @@ func (r *round) summarize(outcomes []registry.WorkerOutcome) registry.EventFinis
 	finish.Detail += fmt.Sprintf("; %d of %d%s%s",
 		len(failures), len(outcomes), detailSeparator, strings.Join(failures, "; "))
 	return finish
+}
+
+// describeGoals returns the reason for the round, followed by its tenants or pools.
+func (r *round) describeGoals() string {
+	var names []string
+	for i, g := range r.goals {
+		switch {
+		case g.reason == overQuota:
+			names = append(names, jobs.Quote(g.salt))
+		case i < maxNamedPools:
+			names = append(names, jobs.Quote(PoolName(g.pool)))
+		case i == maxNamedPools:
+			names = append(names, fmt.Sprintf("and %d more", len(r.goals)-i))
+		}
+	}
+	prefixes := [...]string{overQuota: detailPrefix, overLimit: "over limit: ", idle: "idle: "}
+	return prefixes[r.goals[0].reason] + strings.Join(names, ", ")
 }
 
 // markSilentServers fails the outcome of each server with an adapter that has reported none of its deletes.

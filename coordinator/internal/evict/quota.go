@@ -9,7 +9,8 @@ import (
 )
 
 // quotaGoals returns a goal for each tenant whose L2 usage has reached its watermark, sorted by salt. Copies that
-// cannot be deleted now do not count as usage, because other copies would be evicted in their place.
+// cannot be deleted now do not count as usage, because other copies would be evicted in their place. Neither do
+// those that are being deleted for another reason.
 func (p *planner) quotaGoals(s *selection) (goals []*goal) {
 	d := p.Directory
 	if !d.HasQuotas() {
@@ -21,22 +22,25 @@ func (p *planner) quotaGoals(s *selection) (goals []*goal) {
 		totalBytes[u.Salt] += u.Bytes
 	}
 	maps.DeleteFunc(totalBytes, func(salt string, bytes int64) bool {
-		return p.busy[salt] || !p.exceeds(d.EffectiveQuota(salt), bytes)
+		return p.busy[goalID{reason: overQuota, salt: salt}] || !p.exceeds(d.EffectiveQuota(salt), bytes)
 	})
 
 	bySalt := map[string]*goal{}
 	deletableBytes := map[string]int64{}
+	for _, v := range p.inFlight {
+		deletableBytes[v.Salt] -= v.size
+	}
 	for _, u := range usage {
-		pool := directory.PoolOf(&u.Holder)
-		if totalBytes[u.Salt] == 0 || !s.canDelete(tenantPool{salt: u.Salt, Pool: pool}, u.Instance) {
+		id, pool := goalID{reason: overQuota, salt: u.Salt}, directory.PoolOf(&u.Holder)
+		if totalBytes[u.Salt] == 0 || !s.canDelete(goalPool{goal: id, Pool: pool}, u.Instance) {
 			continue
 		}
 		g := bySalt[u.Salt]
 		if g == nil {
-			g = &goal{salt: u.Salt, pools: map[directory.Pool]int64{}}
+			g = &goal{goalID: id, pools: map[directory.Pool]int64{}}
 			bySalt[u.Salt] = g
 		}
-		g.copies += u.Keys
+		g.want.copies += u.Keys
 		g.pools[pool] += u.Keys
 		deletableBytes[u.Salt] += u.Bytes
 	}
@@ -47,7 +51,7 @@ func (p *planner) quotaGoals(s *selection) (goals []*goal) {
 			continue
 		}
 		if quota > 0 {
-			g.copies = max(int64(p.Ratio*float64(g.copies)), 1)
+			g.want.copies = max(int64(p.Ratio*float64(g.want.copies)), 1)
 		}
 		g.holds = func() bool { return d.EffectiveQuota(salt) == quota }
 		goals = append(goals, g)

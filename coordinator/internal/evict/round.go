@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -18,12 +19,12 @@ import (
 // reportPollInterval is how often a retry checks whether its deletes have been reported.
 const reportPollInterval = 500 * time.Millisecond
 
-// round is the set of delete requests that one pass has selected, and the planner that sends them. The log records it
-// as one operation.
+// round is the set of delete requests that one pass has selected for one reason, and the planner that sends them. The
+// log records it as one operation.
 type round struct {
 	*plan.Agenda
 	*Env
-	goals       []*goal               // sorted by salt
+	goals       []*goal               // sorted by salt or by pool
 	requests    map[string][]*request // by server ID, in the order of sending
 	victimCount int
 	// isRetry is true if the round repeats deletes that were not reported. Its operation then waits for the reports,
@@ -36,9 +37,11 @@ type round struct {
 // request is one delete request to one adapter.
 type request struct {
 	Adapter
-	server  directory.Server
-	victims []victim
-	state   requestState
+	server directory.Server
+	// selected holds the planned victims, and victims those of them that have passed the gate.
+	selected, victims []victim
+	state             requestState
+	err               error
 
 	// sentAtClock is the directory's LRU clock at the time of sending. A key with a later use has been stored again.
 	sentAtClock uint64
@@ -59,13 +62,26 @@ const (
 // victim is one L2 copy of a key.
 type victim struct {
 	chunks.Key
-	pool directory.Pool
-	goal *goal
+	pool    directory.Pool
+	size    int64
+	goal    *goal
+	deleter *directory.Server
+	// candidate is the copy's row in table.
+	table     *chunks.Table
+	candidate oldest.Candidate
 	// noReport is true if the server will send no cache event for the delete.
 	noReport bool
 	// isProbe is true if the copy is deleted only to learn whether the adapter can delete.
 	isProbe bool
 }
+
+// copyID identifies a copy.
+type copyID struct {
+	chunks.Name
+	pool directory.Pool
+}
+
+func (v *victim) id() copyID { return copyID{Name: v.Name(), pool: v.pool} }
 
 // serverIDs returns the sorted IDs of the servers that get requests.
 func (r *round) serverIDs() []string { return slices.Sorted(maps.Keys(r.requests)) }
@@ -130,13 +146,19 @@ func (r *round) sendAll(requests []*request, outcome *registry.WorkerOutcome, th
 	})
 }
 
-// send sends one request through the gate. A round can take minutes, so it first drops the victims that have been
-// pinned or whose goal no longer holds.
+// isSpared reports whether a victim must no longer be deleted: it has been pinned, its goal no longer holds, or it has
+// been used since it expired.
+func (r *round) isSpared(v victim) bool {
+	return !v.goal.stillHolds() || r.Directory.Pinned(v.Key) > 0 ||
+		v.goal.reason == idle && r.Directory.Chunks().LastUseMinute(v.Key, r.minute(r.Now())) > v.goal.lastIdleMinute
+}
+
+// send sends one request through the gate. A round can take minutes, so it checks the victims again.
 func (r *round) send(q *request, done func(deleted int64, err error)) {
 	decide := func() (plan.Deletion, error) {
-		q.victims = slices.DeleteFunc(q.victims, func(v victim) bool {
-			return !v.goal.holds() || r.Directory.Pinned(v.Key) > 0
-		})
+		q.victims = slices.DeleteFunc(slices.Clone(q.selected), r.isSpared)
+		// Within a request, the order has no effect. LMCache's coordinator sends the oldest key first.
+		slices.SortStableFunc(q.victims, func(a, b victim) int { return a.candidate.Compare(b.candidate) })
 		q.sentAtClock = r.Directory.Chunks().Clock()
 		deletion := plan.Deletion{Adapter: q.Parameter(r.Directory)}
 		for _, v := range q.victims {
@@ -155,7 +177,7 @@ func (r *round) send(q *request, done func(deleted int64, err error)) {
 			r.OnRequest(len(q.victims), action.Err == nil)
 		}
 		if action.Err != nil {
-			q.state = failed
+			q.state, q.err = failed, action.Err
 			done(action.Deleted, action.Err)
 			return
 		}
@@ -183,7 +205,7 @@ func (r *round) awaitsReports(now time.Time) bool {
 			q.unreported = slices.DeleteFunc(q.unreported, func(v victim) bool {
 				if v.pool.Has(table, v.Key, &scratch) {
 					// A key that was used after the delete exists again. A changed goal needs a new round.
-					return table.LastUsed(v.Key) > q.sentAtClock || !v.goal.holds()
+					return table.LastUsed(v.Key) > q.sentAtClock || !v.goal.stillHolds()
 				}
 				q.reported++
 				if v.isProbe {

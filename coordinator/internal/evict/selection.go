@@ -1,13 +1,13 @@
 package evict
 
 import (
-	"math"
 	"slices"
 
 	"github.com/zeebo/xxh3"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
 )
 
 const (
@@ -16,171 +16,254 @@ const (
 	maxVictimsPerRequest = 1000
 	// maxVictimsPerRound bounds the work of one pass. The next pass continues.
 	maxVictimsPerRound = 200_000
+	// lookahead is the number of candidates beyond a goal's amount in which the ends of its prompts are sought. It is a
+	// prompt of 256,000 tokens with the default chunk size.
+	lookahead = 1000
 )
 
 // selection builds one round.
 type selection struct {
 	*planner
-	round *round
+	round     *round
+	nowMinute int64
 	// poolServers caches, by backend, the servers that can delete in a shared pool.
 	poolServers map[string][]directory.Server
+	// deleters caches the server that deletes what a writer has stored, or nil if the writer cannot.
+	deleters map[writerPool]*directory.Server
 	// filling holds the newest request of each adapter.
 	filling map[Adapter]*request
 }
 
-// scan is the progress of the selection for one goal.
-type scan struct {
-	*goal
-	// lastChunk holds the hash and tags of the chunk that was selected last, or is empty.
-	lastChunk string
-	// searches holds the pools that need a probe, and unfinished counts those whose search continues.
-	searches   map[directory.Pool]*probeSearch
-	unfinished int
+type writerPool struct {
+	writer string
+	directory.Pool
 }
 
-// probeSearch looks for the probe of one pool: the newest deletable copy up to a position in the pool's LRU order.
-type probeSearch struct {
-	server    string // whose deletes were not reported
-	remaining int64  // copies up to the position that have not been visited
-	found     *victim
-	deleter   directory.Server
+// candidateRow holds the deletable copies of one candidate.
+type candidateRow struct {
+	oldest.Candidate
+	victims []victim
+	taken   bool
 }
 
 func newSelection(p *planner) *selection {
 	return &selection{
 		planner:     p,
 		round:       &round{Env: p.Env, requests: map[string][]*request{}},
+		nowMinute:   p.minute(p.Now()),
 		poolServers: map[string][]directory.Server{},
+		deleters:    map[writerPool]*directory.Server{},
 		filling:     map[Adapter]*request{},
 	}
 }
 
-// selectVictims fills the round with the least recently used copies of each goal. It rounds up to whole chunks, because
-// an engine cannot use part of one, and skips pinned keys.
+// selectVictims fills the round with the least recently used copies of goals that have the same reason.
 func (s *selection) selectVictims(goals []*goal) {
-	scans := make(map[string]*scan, len(goals))
-	salts := make(map[string]bool, len(goals)) // Oldest stops yielding a tenant that is removed here.
-	for _, g := range goals {
-		scans[g.salt] = s.newScan(g)
-		salts[g.salt] = true
-	}
-	for entry := range s.Directory.Chunks().Oldest(salts, func() bool { return !s.stopping() }) {
-		if !s.visit(scans[entry.Salt], &entry) {
-			delete(salts, entry.Salt)
-		}
+	if !s.queues.mayScan() { // A probe needs a scan.
+		goals = slices.DeleteFunc(goals, func(g *goal) bool { return len(s.silentPools(g)) > 0 })
 	}
 	for _, g := range goals {
+		s.queues.prepare(g)
+	}
+	for i, g := range goals {
+		share := max((maxVictimsPerRound-s.round.victimCount)/(len(goals)-i), 1)
 		// A goal without victims must not wait for this round. The next pass considers it again.
-		if sc := scans[g.salt]; sc.lastChunk != "" {
+		if s.take(g, s.candidatesFor(g, int64(share)), int64(share)) {
 			s.round.goals = append(s.round.goals, g)
-			s.addProbes(sc)
 		}
+	}
+	s.addProbes()
+}
+
+// candidatesFor returns the rows at the head of a goal's queue. It refills the queue as far as the budget allows.
+func (s *selection) candidatesFor(g *goal, maxCopies int64) []candidateRow {
+	q := s.queues.byGoal[g.goalID]
+	if s.queues.isOutdated(q) && s.queues.mayScan() {
+		s.queues.refill(q, s.Env)
+	}
+	for {
+		rows, enough := s.readQueue(q, maxCopies)
+		if enough || !q.canGrow() || !s.queues.mayScan() || s.stopping() {
+			return rows
+		}
+		s.queues.refill(q, s.Env)
 	}
 }
 
-func (s *selection) newScan(g *goal) *scan {
-	sc := &scan{goal: g}
-	for pool, copies := range g.pools {
-		history := s.histories[tenantPool{salt: g.salt, Pool: pool}]
-		if history == nil || history.silentServer == "" {
+// readQueue returns the first rows of a queue: those that meet its goal, and the lookahead. It removes the candidates
+// between them that are stale or cannot be deleted. enough is false if the queue was too short.
+func (s *selection) readQueue(q *queue, maxCopies int64) (rows []candidateRow, enough bool) {
+	g, scope := q.goal, q.goal.scope()
+	var sum amount
+	read, extra := 0, 0
+	for ; read < len(q.candidates) && extra < lookahead; read++ {
+		candidate := q.candidates[read]
+		if g.reason == idle && candidate.Used > g.lastIdleMinute {
+			break
+		}
+		victims, exists := s.victimsOf(g, &scope, candidate)
+		if len(victims) == 0 {
+			if exists {
+				q.skipped++
+			}
 			continue
 		}
-		if sc.searches == nil {
-			sc.searches = map[directory.Pool]*probeSearch{}
+		if sum.covers(g.want) || sum.copies >= maxCopies {
+			extra++
 		}
-		position := int64(math.Ceil(history.probePosition() * float64(copies)))
-		sc.searches[pool] = &probeSearch{server: history.silentServer, remaining: position}
-		sc.unfinished++
+		for i := range victims {
+			sum.add(&victims[i])
+		}
+		rows = append(rows, candidateRow{Candidate: candidate, victims: victims})
 	}
-	return sc
+	enough = read < len(q.candidates) || extra == lookahead
+	q.candidates = q.candidates[read-len(rows):]
+	for i := range rows {
+		q.candidates[i] = rows[i].Candidate
+	}
+	return rows, enough
 }
 
-// visit considers the copies of the tenant's next key, and reports whether the scan needs further keys.
-func (s *selection) visit(sc *scan, entry *chunks.Entry) bool {
-	chunk := string(entry.Hash) + string(entry.Tags)
-	hasEnough := chunk != sc.lastChunk && (sc.copies <= 0 || s.round.victimCount >= maxVictimsPerRound)
-	if hasEnough && sc.unfinished == 0 {
-		return false
-	}
-	pinned := s.Directory.Pinned(entry.Key) > 0
-	for i := range entry.Placements {
-		placement := &entry.Placements[i]
-		pool := directory.PoolOf(&placement.Holder)
-		search := sc.searches[pool]
-		searching := search != nil && (search.remaining > 0 || search.found == nil)
-		if _, included := sc.pools[pool]; !included || hasEnough && !searching {
+// victimsOf returns the copies of a candidate that a goal may delete now. exists is false if the candidate is stale.
+func (s *selection) victimsOf(g *goal, scope *oldest.Scope, c oldest.Candidate) (victims []victim, exists bool) {
+	entries := s.queues.table.CandidateEntries(scope, c, s.nowMinute)
+	for _, entry := range entries {
+		if s.Directory.Pinned(entry.Key) > 0 {
 			continue
 		}
-		server, deletable := s.chooseDeleter(placement.Instance, pool, entry.Hash)
-		v := victim{Key: entry.Key, pool: pool, goal: sc.goal}
-		v.noReport = deletable && DeletesWithoutReport(s.Directory, server.ID, placement)
-		switch {
-		case pinned || !deletable:
-		case !hasEnough:
-			sc.copies--
-			sc.lastChunk = chunk
-			s.add(server, v)
-		case server.ID == search.server && !v.noReport:
-			v.isProbe = true
-			search.found, search.deleter = &v, server
-		}
-		if searching {
-			if search.remaining--; search.remaining <= 0 && search.found != nil {
-				sc.unfinished--
+		for i := range entry.Placements {
+			placement := &entry.Placements[i]
+			v := victim{
+				Key: entry.Key, pool: directory.PoolOf(&placement.Holder), size: placement.Size,
+				goal: g, table: s.queues.table, candidate: c,
+			}
+			if _, included := g.pools[v.pool]; !included || s.inFlight[v.id()].goal != nil {
+				continue
+			}
+			if v.deleter = s.chooseDeleter(g.reason, placement.Instance, v.pool, entry.Hash); v.deleter != nil {
+				v.noReport = DeletesWithoutReport(s.Directory, v.deleter.ID, placement)
+				victims = append(victims, v)
 			}
 		}
 	}
-	return true
+	return victims, len(entries) > 0
 }
 
-// addProbes adds the probes that a scan has found to the round.
-func (s *selection) addProbes(sc *scan) {
-	var found []*probeSearch
-	for _, search := range sc.searches {
-		s.round.isRetry = true
-		if search.found != nil {
-			found = append(found, search)
+// take adds rows from the head of a goal's queue to the round until the goal is met, and reports whether it has added
+// any. It rounds up to whole chunks, because an engine cannot use part of one.
+func (s *selection) take(g *goal, rows []candidateRow, maxCopies int64) bool {
+	var sum amount
+	for _, chunk := range s.evictionOrder(rows) {
+		if sum.covers(g.want) || sum.copies >= maxCopies {
+			break
+		}
+		for _, row := range chunk.rows {
+			row.taken = true
+			for i := range row.victims {
+				sum.add(&row.victims[i])
+				s.add(row.victims[i])
+			}
 		}
 	}
-	slices.SortFunc(found, func(a, b *probeSearch) int { return comparePools(a.found.pool, b.found.pool) })
-	for _, search := range found {
-		s.add(search.deleter, *search.found)
+	q := s.queues.byGoal[g.goalID]
+	kept := slices.DeleteFunc(rows, func(row candidateRow) bool { return row.taken })
+	q.candidates = q.candidates[len(rows)-len(kept):]
+	for i := range kept {
+		q.candidates[i] = kept[i].Candidate
 	}
+	if g.reason == overLimit {
+		s.poolState(g.pool).onlyPinnedRemain = q.complete && len(q.candidates) == 0 && q.skipped > 0
+	}
+	return sum.copies > 0
 }
 
-// add appends a victim to the requests of a server.
-func (s *selection) add(server directory.Server, v victim) {
-	adapter := Adapter{Server: server.ID, Backend: v.pool.Backend}
-	r := s.filling[adapter]
-	if r == nil || len(r.victims) == maxVictimsPerRequest {
-		r = &request{Adapter: adapter, server: server}
-		s.filling[adapter] = r
-		s.round.requests[server.ID] = append(s.round.requests[server.ID], r)
+// candidateChunk holds the rows of one chunk. It has several if it has several object groups, or over 16 ranks.
+type candidateChunk struct {
+	rows   []*candidateRow
+	placed bool
+}
+
+// evictionOrder groups rows, oldest first, by chunk, and puts each chunk after its descendants: a lookup stops at the
+// first missing chunk, so the end of a prompt is useless without its beginning. The LRU order alone has it the other
+// way around, because servers report a prompt from its beginning.
+func (s *selection) evictionOrder(rows []candidateRow) []*candidateChunk {
+	type chunkID struct {
+		chunks.Space
+		hash string
 	}
-	r.victims = append(r.victims, v)
+	byID := make(map[chunkID]*candidateChunk, len(rows))
+	of := make([]*candidateChunk, len(rows))
+	for i := range rows {
+		key := &rows[i].victims[0].Key
+		id := chunkID{Space: key.Space(), hash: string(key.Hash)}
+		if of[i] = byID[id]; of[i] == nil {
+			of[i] = &candidateChunk{}
+			byID[id] = of[i]
+		}
+		of[i].rows = append(of[i].rows, &rows[i])
+	}
+
+	// Build the reverse order: the newest chunk first, preceded by those of its ancestors that have no place yet.
+	order := make([]*candidateChunk, 0, len(byID))
+	prefixes := s.Directory.Prefixes()
+	for _, chunk := range slices.Backward(of) {
+		start := len(order)
+		for chunk != nil && !chunk.placed {
+			chunk.placed = true
+			order = append(order, chunk)
+			key := &chunk.rows[0].victims[0].Key
+			info, _ := prefixes.Lookup(key.Hash)
+			chunk = byID[chunkID{Space: key.Space(), hash: string(info.Parent)}]
+		}
+		slices.Reverse(order[start:])
+	}
+	slices.Reverse(order)
+	return order
+}
+
+// add appends a victim to the requests of its server.
+func (s *selection) add(v victim) {
+	adapter := Adapter{Server: v.deleter.ID, Backend: v.pool.Backend}
+	q := s.filling[adapter]
+	if q == nil || len(q.selected) == maxVictimsPerRequest {
+		q = &request{Adapter: adapter, server: *v.deleter}
+		s.filling[adapter] = q
+		s.round.requests[adapter.Server] = append(s.round.requests[adapter.Server], q)
+	}
+	q.selected = append(q.selected, v)
+	s.inFlight[v.id()] = v
 	s.round.victimCount++
 }
 
-// canDelete reports whether the copies that a server has stored in a pool can be deleted now.
-func (s *selection) canDelete(pool tenantPool, writerID string) bool {
-	if history := s.histories[pool]; history != nil && history.active(s.Now()) {
+// canDelete reports whether a goal can now delete the copies that a server has stored in a pool.
+func (s *selection) canDelete(pool goalPool, writerID string) bool {
+	if history := s.histories[pool]; history != nil && history.active(s.Now(), pool.goal.reason) {
 		return false
 	}
-	_, found := s.chooseDeleter(writerID, pool.Pool, nil)
-	return found
+	return s.chooseDeleter(pool.goal.reason, writerID, pool.Pool, nil) != nil
 }
 
-// chooseDeleter returns the server that deletes a copy. It prefers the one that stored it. In a shared pool, it
+// canDeleteInPool is canDelete for a goal that covers one whole pool.
+func (s *selection) canDeleteInPool(g *goal) bool {
+	return s.canDelete(goalPool{goal: g.goalID, Pool: g.pool}, g.pool.Instance)
+}
+
+// chooseDeleter returns the server that deletes a copy, or nil. It prefers the one that stored it. In a shared pool, it
 // otherwise spreads the copies by their hash over the servers that mount the pool.
-func (s *selection) chooseDeleter(writerID string, pool directory.Pool, hash []byte) (directory.Server, bool) {
+func (s *selection) chooseDeleter(why reason, writerID string, pool directory.Pool, hash []byte) *directory.Server {
 	suspended := func(server directory.Server) bool {
-		return s.failing[Adapter{Server: server.ID, Backend: pool.Backend}].active(s.Now())
+		failure := s.failing[Adapter{Server: server.ID, Backend: pool.Backend}]
+		return failure != nil && failure.process == s.processOf(server) && failure.active(s.Now(), why)
 	}
-	if writer, mounts := s.Directory.MountingServer(writerID, pool); mounts && !suspended(writer) {
-		return writer, true
+	writer, cached := s.deleters[writerPool{writer: writerID, Pool: pool}]
+	if !cached {
+		if server, mounts := s.Directory.MountingServer(writerID, pool); mounts && !suspended(server) {
+			writer = &server
+		}
+		s.deleters[writerPool{writer: writerID, Pool: pool}] = writer
 	}
-	if isShared := pool.Instance == ""; !isShared {
-		return directory.Server{}, false
+	if isShared := pool.Instance == ""; writer != nil || !isShared {
+		return writer
 	}
 	candidates, cached := s.poolServers[pool.Backend]
 	if !cached {
@@ -188,8 +271,8 @@ func (s *selection) chooseDeleter(writerID string, pool directory.Pool, hash []b
 		s.poolServers[pool.Backend] = candidates
 	}
 	if len(candidates) == 0 {
-		return directory.Server{}, false
+		return nil
 	}
 	// The seed changes with each round, so a copy does not depend on one server that cannot delete it.
-	return candidates[xxh3.HashSeed(hash, uint64(s.Now().UnixNano()))%uint64(len(candidates))], true
+	return &candidates[xxh3.HashSeed(hash, uint64(s.Now().UnixNano()))%uint64(len(candidates))]
 }

@@ -80,7 +80,7 @@ var mayImport = map[string][]string{
 	// coordinator/chunks/internal/rows has the memory of the table of placements.
 	"coordinator/chunks/internal/rows": {},
 	// Neither plane imports the other.
-	"coordinator/chunks": {"coordinator/chunks/internal/rows",
+	"coordinator/chunks": {"coordinator/chunks/internal/rows", "coordinator/internal/oldest",
 		"internal/telemetry/limits"},
 	"coordinator/blend": {},
 	"coordinator/directory": {"registry", "coordinator/blend", "coordinator/chunks", "coordinator/tokens",
@@ -94,7 +94,7 @@ var mayImport = map[string][]string{
 		"coordinator/servers", "coordinator/tokens", "coordinator/wire", "executor/lifecycle", "httpapi/access",
 		"httpapi/rest", "httpapi/replica", "httpapi/scrape", "routers", "routers/podmap", "routers/query",
 		"coordinator/internal/prefixstore",
-		"coordinator/internal/evict",
+		"coordinator/internal/evict", "internal/l2policy",
 		"internal/telemetry/limits", "internal/limitreport",
 		"coordinator/internal/jobs"},
 	"coordinator/outbox": {"fsm", "cluster", "coordinator", "coordinator/directory",
@@ -103,14 +103,17 @@ var mayImport = map[string][]string{
 	"coordinator/servers": {"registry", "fsm", "cluster", "executor/lifecycle", "coordinator", "coordinator/chunks",
 		"coordinator/internal/prefixstore", "coordinator/directory", "coordinator/internal/jobs",
 		"coordinator/internal/plan",
-		"coordinator/internal/evict", "coordinator/internal/sampler",
+		"coordinator/internal/evict", "coordinator/internal/sampler", "internal/l2policy",
 		"coordinator/internal/attached"},
 	// coordinator/internal/plan separates decisions from I/O, and coordinator/internal/jobs has the planners of jobs.
 	"coordinator/internal/plan": {"coordinator/chunks", "coordinator/directory",
 		"registry"},
 	"coordinator/internal/jobs": {"registry", "coordinator", "coordinator/chunks", "coordinator/directory",
 		"coordinator/internal/plan", "coordinator/internal/prefixstore"},
+	"internal/l2policy":           {},
+	"coordinator/internal/oldest": {},
 	"coordinator/internal/evict": {"registry", "coordinator", "coordinator/chunks", "coordinator/directory",
+		"coordinator/internal/oldest", "coordinator/internal/prefixstore", "internal/l2policy",
 		"coordinator/internal/plan", "coordinator/internal/jobs"},
 	"coordinator/internal/l1repair": {"registry", "coordinator", "coordinator/chunks", "coordinator/directory",
 		"coordinator/internal/keybatch", "coordinator/internal/plan", "coordinator/internal/prefixstore"},
@@ -134,7 +137,7 @@ var mayImport = map[string][]string{
 		"routers/podmap", "routers/publish", "routers/query"},
 	"cmd": {"registry", "fsm", "cluster", "backup", "executor", "httpapi", "httpapi/replica", "coordinator",
 		"coordinator/api", "coordinator/directory", "coordinator/relay", "coordinator/servers", "coordinator/tokens",
-		"internal/app", "internal/sim"},
+		"internal/app", "internal/l2policy", "internal/sim"},
 
 	"internal/routehealth": {"httpapi/replica", "httpapi/scrape", "routers/engines", "routers/podmap",
 		"routers/publish"},
@@ -168,7 +171,7 @@ var pure = []string{"internal/telemetry/limits", "coordinator/internal/attached"
 	"internal/encoding/codec", "internal/encoding/msgpack", "routers/kvevents", "routers/publish/tree",
 	"lmcache", "registry", "registry/index", "coordinator/blend", "coordinator/chunks",
 	"coordinator/chunks/internal/rows", "coordinator/directory", "coordinator/tokens", "internal/sim/mpmodel",
-	"coordinator/internal/evict", "coordinator/internal/l1repair"}
+	"coordinator/internal/evict", "coordinator/internal/l1repair", "coordinator/internal/oldest", "internal/l2policy"}
 
 // impure are the packages whose import would give a pure package access to a clock, a disk,
 // a network, random numbers or a log.

@@ -28,9 +28,10 @@ func (h *Hash) Append(dst []byte) []byte {
 // Row is the state of one chunk in one key family. A Row is 64 bytes, the size of a cache line.
 type Row struct {
 	Hash     Hash   // in a free row, Hash[0] is the number of the next free row
-	Family   uint32 // family ID; 0 in a free row
+	family   uint32 // packs the high 9 bits of Stamp and, below them, the family ID
 	Accesses uint32 // access count of the chunk
-	// state packs, from the high bits to the low bits: LastUsed (48 bits), Minute (14) and inlineCount (2).
+	// state packs, from the high bits to the low bits: LastUsed (48 bits), the low 14 bits of Stamp, and
+	// inlineCount (2).
 	state uint64
 	// records holds up to two records. In an overflowed row, records[0] is a block ID and records[1] is the number
 	// of records in that block.
@@ -46,16 +47,27 @@ func (r *Row) inlineCount() uint64 { return r.state & 3 }
 // setInlineCount sets the value that inlineCount returns.
 func (r *Row) setInlineCount(count uint64) { r.state = r.state&^3 | count }
 
-// MaxMinute is the largest value that Row.SetMinute can store.
-const MaxMinute = 1<<14 - 1
+// MaxFamilies is the exclusive upper bound of a family ID.
+const MaxFamilies = 1 << familyBits
 
-// Minute returns the wall-clock minute of the chunk's last use, as a cyclic value from 1 to MaxMinute, or 0 if unknown.
-func (r *Row) Minute() uint16 { return uint16(r.state) >> 2 }
+const familyBits = 23
 
-// SetMinute sets the value that Minute returns.
-func (r *Row) SetMinute(minute uint16) {
-	if r.Minute() != minute { // Avoid dirtying the cache line if nothing changes.
-		r.state = r.state&^0xfffc | uint64(minute)<<2
+// NewRow returns the row of a chunk, without records.
+func NewRow(c *Chunk) Row { return Row{Hash: c.Hash, family: c.Family} }
+
+// Family returns the row's family ID, or 0 for a free row.
+func (r *Row) Family() uint32 { return r.family & (MaxFamilies - 1) }
+
+// Stamp returns the minute of the chunk's last use.
+func (r *Row) Stamp() Stamp {
+	return Stamp(r.family>>familyBits)<<shortStampBits | Stamp(uint16(r.state)>>2)
+}
+
+// SetStamp sets the value that Stamp returns.
+func (r *Row) SetStamp(s Stamp) {
+	if r.Stamp() != s { // Avoid dirtying the cache line if nothing changes.
+		r.family = uint32(s>>shortStampBits)<<familyBits | r.Family()
+		r.state = r.state&^0xfffc | uint64(s.Short())<<2
 	}
 }
 

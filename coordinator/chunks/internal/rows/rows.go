@@ -120,7 +120,7 @@ func (x *Rows) Find(c *Chunk) uint32 {
 	for i := s.homeSlot(tag); s.slots[i] != 0; i = s.nextSlot(i) {
 		if s.slots[i]>>32 == tag {
 			n := uint32(s.slots[i])
-			if r := x.At(n); r.Hash == c.Hash && r.Family == c.Family {
+			if r := x.At(n); r.Hash == c.Hash && r.Family() == c.Family {
 				return n
 			}
 		}

@@ -1,0 +1,134 @@
+package evict
+
+import (
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
+)
+
+// This file counts what each pool has lost, and finds the evictions that make no progress.
+
+const (
+	// stallAfter is how long an eviction may make no progress before it is reported. It exceeds reportTimeout, and the
+	// time in which a server usually restarts.
+	stallAfter = 30 * time.Second
+	// expiryFailureTTL is how long a failed expiry is reported. It exceeds the longest pause between two attempts.
+	expiryFailureTTL = 5 * time.Minute
+)
+
+// poolState is the progress of eviction in one pool.
+type poolState struct {
+	evicted l2policy.Evictions
+	// evictedAt is the time of the latest reported delete.
+	evictedAt time.Time
+
+	// isOver is true if the pool is above its limit, which it has been since overSince.
+	isOver           bool
+	overSince        time.Time
+	onlyPinnedRemain bool
+
+	// failure describes the latest failure since evictedAt, or is nil.
+	failure *l2policy.Stall
+	// Expiry has failed from expiryFailedFrom to expiryFailedAt, if those are not zero.
+	expiryFailedFrom, expiryFailedAt time.Time
+}
+
+func (p *planner) poolState(pool directory.Pool) *poolState {
+	state := p.pools[pool]
+	if state == nil {
+		state = &poolState{}
+		p.pools[pool] = state
+	}
+	return state
+}
+
+func (s *poolState) markOver(now time.Time) {
+	if s.isOver = true; s.overSince.IsZero() {
+		s.overSince = now
+	}
+}
+
+// recordFailure notes that a victim could not be deleted.
+func (p *planner) recordFailure(v *victim, failure *l2policy.Stall) {
+	state := p.poolState(v.pool)
+	state.failure = failure
+	if v.goal.reason == idle {
+		if p.Since(state.expiryFailedAt) > expiryFailureTTL {
+			state.expiryFailedFrom = p.Now()
+		}
+		state.expiryFailedAt = p.Now()
+	}
+}
+
+// countEvictions removes the victims that have left the index from inFlight, and counts them.
+func (p *planner) countEvictions() {
+	table := p.Directory.Chunks()
+	var scratch chunks.Entry
+	for id, v := range p.inFlight {
+		if v.pool.Has(table, v.Key, &scratch) {
+			continue
+		}
+		delete(p.inFlight, id)
+		state := p.poolState(v.pool)
+		state.evictedAt, state.failure, state.expiryFailedAt = p.Now(), nil, time.Time{}
+		sum := [...]*l2policy.Amount{
+			overQuota: &state.evicted.Quota, overLimit: &state.evicted.Limit, idle: &state.evicted.Idle,
+		}[v.goal.reason]
+		sum.Keys++
+		sum.Bytes += v.size
+	}
+	if len(p.inFlight) == 0 { // A map never shrinks, and iterating over it costs its largest size.
+		p.inFlight = map[copyID]victim{}
+	}
+}
+
+// report passes the state of the pools to OnReport, and forgets the pools that no longer exist.
+func (p *planner) report() {
+	clusterNow, _ := p.clusterTime(p.Now())
+	reports := make([]l2policy.PoolReport, 0, len(p.pools))
+	for pool, state := range p.pools {
+		if !state.isOver {
+			state.overSince = time.Time{}
+		}
+		if !state.isOver && pool.Instance != "" && p.Since(state.evictedAt) > historyTTL {
+			if _, mounted := p.Directory.MountingServer(pool.Instance, pool); !mounted {
+				delete(p.pools, pool)
+				continue
+			}
+		}
+		report := l2policy.PoolReport{
+			Instance: pool.Instance, Backend: pool.Backend, Evicted: state.evicted,
+			LimitStall: p.limitStall(pool, state),
+		}
+		if !state.evictedAt.IsZero() {
+			report.LastEvicted = clusterNow.Add(-p.Since(state.evictedAt))
+		}
+		if p.Since(state.expiryFailedAt) < expiryFailureTTL &&
+			state.expiryFailedAt.Sub(state.expiryFailedFrom) >= stallAfter {
+			report.ExpiryStall = state.failure
+		}
+		reports = append(reports, report)
+	}
+	if p.OnReport != nil {
+		p.OnReport(reports)
+	}
+}
+
+// limitStall returns why a pool stays above its limit, or nil if it does not or is still shrinking.
+func (p *planner) limitStall(pool directory.Pool, state *poolState) *l2policy.Stall {
+	switch {
+	case !state.isOver || p.Since(state.overSince) < stallAfter:
+		return nil
+	case len(p.Directory.MountingServers(pool)) == 0:
+		return &l2policy.Stall{Cause: l2policy.NoServer}
+	case state.onlyPinnedRemain && state.failure == nil:
+		return &l2policy.Stall{Cause: l2policy.Pinned}
+	case p.Since(state.evictedAt) < stallAfter:
+		return nil
+	case state.failure != nil:
+		return state.failure
+	}
+	return &l2policy.Stall{Cause: l2policy.Unreported}
+}

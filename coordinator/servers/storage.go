@@ -1,0 +1,117 @@
+package servers
+
+import (
+	"context"
+	"encoding/json"
+	"net/http"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// This file gives every replica the leader's report on eviction, and finds the replicas with different settings.
+
+const (
+	storageReportPath = "/storage/report"
+	storagePolicyPath = "/storage/policy"
+	// stallsOnly is the request for a report that lists only the pools in which eviction makes no progress.
+	stallsOnly = "stalls"
+	// policyCheckInterval is how often the leader asks the other replicas for their policies.
+	policyCheckInterval = 5 * time.Second
+)
+
+// storageState holds the results of the leader's tasks. Both are nil on a follower.
+type storageState struct {
+	pools   atomic.Pointer[[]l2policy.PoolReport]
+	dissent atomic.Pointer[map[string]string]
+}
+
+// members gives access to the other replicas; *cluster.Node implements it.
+type members interface {
+	NodeID() string
+	OtherMembers() []string
+	AskMember(ctx context.Context, id, path string, body []byte) ([]byte, error)
+}
+
+var _ members = (*cluster.Node)(nil)
+
+// LocalStorageReport returns this replica's policy and, if it is the leader, the state of eviction.
+func (c *Commander) LocalStorageReport() l2policy.Report {
+	report := l2policy.Report{Policy: c.opts.Eviction.policy()}
+	if node, ok := c.opts.Leader.(members); ok {
+		report.Leader = node.NodeID()
+	}
+	if pools := c.storage.pools.Load(); pools != nil {
+		report.Pools = *pools
+	}
+	if dissent := c.storage.dissent.Load(); dissent != nil {
+		report.Dissent = *dissent
+	}
+	return report
+}
+
+// StorageReport returns the leader's LocalStorageReport. Unless allPools is true, it may omit the pools without a
+// stall. It fails if there is no leader, or if the leader runs version 0.4 or older.
+func (c *Commander) StorageReport(ctx context.Context, allPools bool) (report l2policy.Report, err error) {
+	if c.opts.Leader == nil || c.opts.Leader.IsLeader() {
+		return c.LocalStorageReport(), nil
+	}
+	request := []byte(stallsOnly)
+	if allPools {
+		request = nil
+	}
+	response, err := leaderrpc.Call(ctx, c.opts.Leader, storageReportPath, request, c.encodeStorageReport)
+	if err == nil {
+		err = json.Unmarshal(response, &report)
+	}
+	return report, err
+}
+
+func (c *Commander) encodeStorageReport(request []byte) ([]byte, error) {
+	report := c.LocalStorageReport()
+	if string(request) == stallsOnly {
+		report.Pools = slices.DeleteFunc(slices.Clone(report.Pools), func(pool l2policy.PoolReport) bool {
+			return pool.LimitStall == nil && pool.ExpiryStall == nil
+		})
+	}
+	return json.Marshal(report)
+}
+
+// StorageHandler returns the handler for the paths below /storage/ on the peer port. Options.Leader must be set.
+func (c *Commander) StorageHandler() http.Handler {
+	mux := http.NewServeMux()
+	mux.Handle(storageReportPath,
+		leaderrpc.Handler(c.opts.Leader.IsLeader, int64(len(stallsOnly)), c.encodeStorageReport))
+	mux.HandleFunc(storagePolicyPath, func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = w.Write([]byte(c.opts.Eviction.policy().String())) // After an error, the leader asks again.
+	})
+	return mux
+}
+
+// comparePolicies is the leader task that finds the replicas whose policy differs from the leader's. A replica that
+// does not answer, because it is down or runs an older version, is reported elsewhere.
+func (c *Commander) comparePolicies(ctx context.Context, _ uint64) error {
+	node, ok := c.opts.Leader.(members)
+	if !ok {
+		return nil
+	}
+	defer c.storage.dissent.Store(nil)
+	own := c.opts.Eviction.policy().String()
+	for pause := time.Second; backoff.Sleep(ctx, pause); pause = policyCheckInterval {
+		dissent := map[string]string{}
+		for _, id := range node.OtherMembers() {
+			askCtx, cancel := context.WithTimeout(ctx, leaderrpc.Timeout)
+			if policy, err := node.AskMember(askCtx, id, storagePolicyPath, nil); err == nil && string(policy) != own {
+				dissent[id] = string(policy)
+			}
+			cancel()
+		}
+		c.storage.dissent.Store(&dissent)
+	}
+	return nil
+}
