@@ -62,12 +62,18 @@ func (p *planner) recordFailure(v *victim, failure *l2policy.Stall) {
 	}
 }
 
-// countEvictions removes the victims that have left the index from inFlight, and counts them.
+// countEvictions removes the victims that have left the index from inFlight, and counts them. It also removes those
+// whose server has restarted, because their round may still wait for another server.
 func (p *planner) countEvictions() {
 	table := p.Directory.Chunks()
 	var scratch chunks.Entry
 	for id, v := range p.inFlight {
 		if v.pool.Has(table, v.Key, &scratch) {
+			if server, mounts := p.Directory.MountingServer(v.deleter.ID, v.pool); mounts &&
+				server.Lease != v.deleter.Lease {
+				delete(p.inFlight, id)
+				p.queues.putBack(&v)
+			}
 			continue
 		}
 		delete(p.inFlight, id)
