@@ -102,6 +102,11 @@ func (n *Node) close(ctx context.Context) error {
 			return runUntil(ctx, n.resources.committed.Close)
 		})
 	}
+	if sidecars := n.opts.Sidecars; sidecars != nil {
+		step("prefix store", storeCloseTimeout, func(ctx context.Context) error {
+			return runUntil(ctx, sidecars.Release)
+		})
+	}
 	step("data directory", storeCloseTimeout, func(ctx context.Context) error {
 		return runUntil(ctx, n.resources.dir.Release)
 	})

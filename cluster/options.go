@@ -26,6 +26,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
+	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -167,6 +168,9 @@ type Options struct {
 	// MakeRoom deletes files that the process can do without. It is called as soon as the data directory is locked,
 	// and whenever free space runs low. Only the IDs of the identity are set. Optional.
 	MakeRoom func(Identity)
+	// Sidecars is the store in the data directory that local snapshots may refer to instead of copying its data.
+	// Optional.
+	Sidecars sidecar.Store
 	// StoreTimeout is how long a call to the log store may take before the disk is
 	// considered dead. Default 10 s.
 	StoreTimeout time.Duration

@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // shouldSnapshot reports whether the log since the last snapshot, with the given entries and bytes, justifies a new
@@ -27,8 +28,13 @@ func shouldSnapshot(o Options, entries uint64, bytes, state int64) bool {
 }
 
 // snapshotDue applies shouldSnapshot to the current log. The size of the last snapshot approximates the state's size.
+// A snapshot is also due after a large, self-contained one was loaded, because one with a sidecar is much smaller.
 func (n *Node) snapshotDue() bool {
 	entries, bytes := n.logSinceSnapshot()
+	if sidecars := n.opts.Sidecars; sidecars != nil && entries > 0 && n.starting() == nil &&
+		n.level() >= registry.Level5 && sidecars.TakeSnapshotHint() {
+		return true
+	}
 	if !shouldSnapshot(n.opts, entries, bytes, 0) {
 		return false
 	}

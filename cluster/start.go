@@ -78,6 +78,12 @@ func openResources(ctx context.Context, o Options) (p resources, err error) {
 	if err := members.CheckNotRemoved(dir, dir.Path, dir.NodeID); err != nil {
 		return p, err
 	}
+	if o.Sidecars != nil {
+		if err := o.Sidecars.Recover(dir.File(disk.SnapshotDir)); err != nil {
+			return p, disk.DirError(dir.Path, "%w", err)
+		}
+		p.undo = append(p.undo, o.Sidecars.Release)
+	}
 	makeRoom := func() { o.makeRoom(dir.NodeID, dir) }
 	makeRoom()
 	if _, err := disk.CheckSpace(o.MinFreeBytes, dir.Path, dir.FreeBytes); err != nil {
@@ -87,7 +93,8 @@ func openResources(ctx context.Context, o Options) (p resources, err error) {
 		return p, err
 	}
 	p.undo = append(p.undo, p.store.Close)
-	if p.snapshots, err = dir.OpenSnapshots(o.snapshotReserve(), makeRoom, log.Named("snapshot")); err != nil {
+	p.snapshots, err = dir.OpenSnapshots(o.snapshotReserve(), makeRoom, o.Sidecars, log.Named("snapshot"))
+	if err != nil {
 		return p, err
 	}
 	p.port, err = peer.Listen(ctx, peer.Config{

@@ -4,9 +4,11 @@ import (
 	"crypto/sha256"
 	"iter"
 	"slices"
+	"sync"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 	"github.com/kvctrl/kvctrl/registry"
@@ -51,8 +53,10 @@ var optionalSections = []optionalSection{
 // captured is a point-in-time view of the state, from which a snapshot or a digest is made.
 type captured struct {
 	*directory.Captured
-	// prefixes yields the content of the prefix store as it is when the snapshot is written.
-	prefixes iter.Seq[[]byte]
+	// fullState calls Captured.FullState once.
+	fullState func() *directory.FullState
+	// prefixes contributes its content as it is when the snapshot is written. It is nil if a sidecar has the content.
+	prefixes *prefixstore.Store
 	// longStamps is true if the cluster has reached format level 5.
 	longStamps bool
 }
@@ -64,11 +68,12 @@ func (p Plane) Capture() fsm.PlaneState {
 		return nil
 	}
 	longStamps := p.Directory.Level == nil || p.Directory.Level() >= registry.Level5
-	return captured{Captured: c, prefixes: p.Directory.Prefixes().Export(), longStamps: longStamps}
+	return &captured{Captured: c, fullState: sync.OnceValue(c.FullState), prefixes: p.Directory.Prefixes(),
+		longStamps: longStamps}
 }
 
 // Digest implements fsm.PlaneState.
-func (s captured) Digest() registry.Digest { return digest(s.FullState(), s.Captured.Digest()) }
+func (s *captured) Digest() registry.Digest { return digest(s.fullState(), s.Captured.Digest()) }
 
 // digest hashes the replicated state. It omits the counts of batches that were not applied, which duplicates
 // change, and the token IDs, which the chunk hashes determine.
@@ -109,7 +114,7 @@ const perBlock = 1000
 
 // Parts implements fsm.PlaneState. It yields the header and the body of each block. A yielded slice is valid only
 // until the next one is yielded.
-func (s captured) Parts() iter.Seq[[]byte] {
+func (s *captured) Parts() iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		var buffer []byte
 		stopped := false
@@ -128,7 +133,7 @@ func (s captured) Parts() iter.Seq[[]byte] {
 			buffer = f.Out
 			stopped = !yield(codec.AppendUint([]byte{kind}, uint64(len(buffer)))) || !yield(buffer)
 		}
-		w := s.FullState()
+		w := s.fullState()
 		emit(blockFleet, version1, func(f *codec.Fields) { fleetFields(f, w) })
 		emit(blockUnappliedCounts, version1, func(f *codec.Fields) { unappliedCountsFields(f, &w.Counts) })
 		for items := range slices.Chunk(w.Pins, perBlock) {
@@ -149,10 +154,10 @@ func (s captured) Parts() iter.Seq[[]byte] {
 			for write := range section.blocks(w) {
 				emit(section.kind, version3, write)
 			}
-			if section.kind != blockPrefixStore || !w.PrefixStoreOnly || stopped {
+			if section.kind != blockPrefixStore || !w.PrefixStoreOnly || s.prefixes == nil || stopped {
 				continue
 			}
-			for records := range s.prefixes {
+			for records := range s.prefixes.Export() {
 				if !yield(codec.AppendUint([]byte{blockPrefixes}, uint64(len(records)))) || !yield(records) {
 					return
 				}

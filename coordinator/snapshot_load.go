@@ -87,14 +87,15 @@ func (l *loader) decodeBlock(kind byte, body []byte) error {
 		kind, f.Version = blockPlacements, version5
 	}
 	optionalIndex := slices.IndexFunc(optionalSections, func(s optionalSection) bool { return s.kind == kind })
-	isKnown := kind < blockKindsEnd || optionalIndex >= 0 || kind == blockPrefixes && l.whole.PrefixStoreOnly
+	if kind == blockPrefixes && l.whole.PrefixStoreOnly {
+		l.lastKind = max(l.lastKind, kind) // A snapshot that was completed from its sidecar has these blocks last.
+		return l.target.Prefixes().Import(body)
+	}
+	isKnown := kind < blockKindsEnd || optionalIndex >= 0
 	if !isKnown || !l.isInOrder(kind) {
 		return fmt.Errorf("unexpected after a block of kind %d", l.lastKind)
 	}
 	l.lastKind = kind
-	if kind == blockPrefixes {
-		return l.target.Prefixes().Import(body)
-	}
 	if kind != blockPlacements {
 		f.In.Data = bytes.Clone(body) // The decoded values point into the data.
 	}

@@ -7,6 +7,8 @@ import (
 	"io"
 	"runtime/debug"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -25,7 +27,9 @@ func (f *FSM) Restore(source io.ReadCloser) error {
 		return fmt.Errorf("cannot restore a snapshot into a stopped state machine: %w", f.failure)
 	}
 	r := newSnapshotReader(&f.opts)
+	r.localDir = readLocally(source)
 	if err := r.readAll(source); err != nil {
+		_ = r.sidecarLoad.Wait() // The first error is enough.
 		return err
 	}
 	if r.Index < f.index {
@@ -85,6 +89,9 @@ type snapshotReader struct {
 	planes  []PlaneLoader    // parallel to opts.Planes
 	keys    uint64           // number of keys loaded
 	holders []uint32         // reused buffer for the holders of one key
+
+	localDir    string // the directory of a local snapshot with a sidecar, or ""
+	sidecarLoad errgroup.Group
 
 	// Set after the end section.
 	reg      *registry.Registry
@@ -184,6 +191,8 @@ func (r *snapshotReader) readPart(part []byte) (err error) {
 // readSection decodes the payload of a section whose checksum has been verified.
 func (r *snapshotReader) readSection(typ sectionType, payload []byte) error {
 	switch {
+	case typ == sectionSidecar:
+		return r.startSidecarLoad(payload)
 	case typ >= sectionIgnorable: // an optional section from a newer build
 		return nil
 	case typ == sectionState && r.State != nil:
@@ -281,6 +290,9 @@ func (r *snapshotReader) readEndSection(payload []byte) error {
 
 // finish builds the state, and compares its digest with the snapshot's.
 func (r *snapshotReader) finish() (err error) {
+	if err := r.sidecarLoad.Wait(); err != nil {
+		return err
+	}
 	if r.reg, err = r.loader.Finish(); err != nil {
 		return err
 	}

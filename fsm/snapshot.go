@@ -109,6 +109,9 @@ func (s *snapshot) write(w io.Writer) (err error) {
 		return err
 	}
 	out := newSectionWriter(w)
+	if err := s.writeSidecar(out); err != nil {
+		return err
+	}
 	state := s.reg.State()
 	out.write(sectionState, appendState(nil, &state))
 	out.flushIfNotEmpty(sectionState)

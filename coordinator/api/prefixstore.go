@@ -37,7 +37,7 @@ func (s *Server) prefixStoreStatus() replica.PrefixStore {
 // operator.
 var prefixStoreProblems = map[prefixstore.Condition]struct{ cause, advice string }{
 	prefixstore.BudgetReached: {"has reached its disk budget", "raise --token-disk"},
-	prefixstore.DiskFull: {"is out of disk space, and snapshots and backups may lack token IDs",
+	prefixstore.DiskFull: {"is out of disk space",
 		"free up space on the disk that holds the data directory"},
 	prefixstore.DiskError: {"cannot write its file", "check the disk that holds the data directory"},
 	prefixstore.DiskSlow: {"receives token IDs faster than its disk writes them",

@@ -9,7 +9,6 @@ import (
 	"os"
 	"runtime"
 	"slices"
-	"sync"
 	"syscall"
 	"time"
 
@@ -80,8 +79,6 @@ type process struct {
 	peers     map[string]http.Handler       // handlers of the peer port, by path prefix
 	tasks     []cluster.LeaderTask
 	closers   []func()
-	// removeLeftovers runs once, when the data directory has been locked.
-	removeLeftovers sync.Once
 	// disconnects close the long-lived connections of workers and routers while the replica is partitioned.
 	disconnects []func()
 }
@@ -175,6 +172,7 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	defer cancel()
 	defer context.AfterFunc(serversCtx, cancel)()
 	options.URL, options.LeaderTasks = advertisedURL(c, p.addr), p.tasks
+	options.Sidecars = p.directory.Prefixes()
 	err := p.node.Start(opening, options)
 	if err != nil {
 		endServers()
@@ -215,12 +213,8 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	return err
 }
 
-// makeRoom implements cluster.Options.MakeRoom. It deletes what a killed process has left behind, and old backups.
-func (p *process) makeRoom(self cluster.Identity) {
-	// Later calls can come from a snapshot that is reading the prefix store.
-	p.removeLeftovers.Do(p.directory.Prefixes().RemoveStaleFile)
-	p.backups.MakeRoom(self)
-}
+// makeRoom implements cluster.Options.MakeRoom. It deletes old backups.
+func (p *process) makeRoom(self cluster.Identity) { p.backups.MakeRoom(self) }
 
 // raiseGOMAXPROCS sets GOMAXPROCS to the number of cores plus two, on a replica that serves MP servers. The Go runtime
 // polls the network when a P is idle, and otherwise only every 10 ms. On two cores, large event reports keep both Ps

@@ -29,13 +29,13 @@ func (p *process) addPrefixStore() error {
 	options := directory.PrefixStoreOptions{Budget: c.TokenDisk, Memory: c.TokenMemory, Hash: hasher.Next}
 	options.Discard = c.TokenMemory <= 0
 	if p.DataDir != "" {
-		options.Path = filepath.Join(p.DataDir, prefixStoreFile)
+		options.Path, options.Durable = filepath.Join(p.DataDir, prefixStoreFile), true
 	}
 	p.directory.OpenPrefixStore(options)
 	store := p.directory.Prefixes()
 	p.closers = append(p.closers, func() {
 		if err := store.Close(); err != nil {
-			log.Warn("cannot delete the on-disk store of token IDs (prefix store) during shutdown", "error", err)
+			log.Warn("cannot close the on-disk store of token IDs (prefix store) during shutdown", "error", err)
 		}
 	})
 	p.serve = append(p.serve, func(ctx context.Context) error {

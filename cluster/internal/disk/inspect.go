@@ -83,7 +83,7 @@ func (d *StoppedDir) readSnapshot(files *Dir, state raft.BatchingFSM) (index uin
 	})
 	var faults []error
 	for _, m := range d.Snapshots {
-		f, err := dir.Open(m.ID + "/state.bin")
+		f, err := dir.Open(m.ID + "/" + stateFile)
 		if err == nil {
 			err = errors.Join(state.Restore(f), f.Close())
 		}

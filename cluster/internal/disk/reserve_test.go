@@ -13,7 +13,7 @@ func TestSnapshots_RespectTheReserve(t *testing.T) {
 	d := &Dir{Path: t.TempDir()}
 	madeRoom := 0
 	write := func(reserve int64, index uint64) error {
-		store, err := d.OpenSnapshots(reserve, func() { madeRoom++ }, hclog.NewNullLogger())
+		store, err := d.OpenSnapshots(reserve, func() { madeRoom++ }, nil, hclog.NewNullLogger())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -32,7 +32,7 @@ func TestSnapshots_RespectTheReserve(t *testing.T) {
 	if err := write(1<<60, 3); !errors.Is(err, syscall.ENOSPC) || madeRoom != 1 {
 		t.Errorf("without space: %v, and %d attempts to make room", err, madeRoom)
 	}
-	store, _ := d.OpenSnapshots(0, nil, hclog.NewNullLogger())
+	store, _ := d.OpenSnapshots(0, nil, nil, hclog.NewNullLogger())
 	if list, err := store.List(); err != nil || len(list) != 1 || list[0].Index != 2 {
 		t.Errorf("got the snapshots %v (%v), want only the newest complete one", list, err)
 	}

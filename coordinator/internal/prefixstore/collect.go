@@ -18,29 +18,44 @@ const (
 	// importGrace is how long garbage collection pauses after each call to Store.Import. A snapshot's content is
 	// imported before the snapshot's directory is installed, so the imported chunks do not appear to be in use yet.
 	importGrace = 2 * time.Minute
+	// nodesPerCheck is the number of nodes whose token IDs each collection cycle verifies.
+	nodesPerCheck = 2048
 )
 
 // Collect runs one collection cycle. It marks the chunks that inUse yields, which must be all cached and pinned chunks.
-// It then removes each chunk that has no children and whose retention period has expired (see removeIfUnused). Finally,
-// it compacts sparse segments and rebuilds the fragment index if necessary.
+// It then removes each chunk that has no children and whose retention period has expired. Finally, it compacts
+// sparse segments, rebuilds the fragment index if necessary, and verifies a part of the file.
 //
 // Collect does nothing while a snapshot is being imported (see Import), and returns early if ctx ends. Concurrent calls
 // run one at a time.
 func (s *Store) Collect(ctx context.Context, inUse iter.Seq[[]byte]) {
 	s.collectMu.Lock()
 	defer s.collectMu.Unlock()
-	s.mu.Lock()
-	skip := s.index.idLimit() == 1 || time.Since(s.lastImportAt) < importGrace
-	if !skip {
-		s.currentCycle++
-	}
-	s.mu.Unlock()
-	if skip {
+	s.mu.RLock()
+	skip := s.index.idLimit() == 1 || s.isImporting()
+	s.mu.RUnlock()
+	if skip || s.mark(ctx, inUse) != nil {
 		return
 	}
+	s.sweep(ctx, func(n *node, idleCycles uint32) bool {
+		return idleCycles > graceCycles && (!n.omittedFromReport || idleCycles > omittedGraceCycles)
+	})
+	s.compact(ctx)
+	s.refreshFragments(ctx)
+	s.checkFile()
+}
+
+// isImporting reports whether chunks may be stored for a state that is not installed yet. The caller holds Store.mu.
+func (s *Store) isImporting() bool { return time.Since(s.lastImportAt) < importGrace }
+
+// mark starts a collection cycle, and marks the chunks that inUse yields. The caller holds collectMu.
+func (s *Store) mark(ctx context.Context, inUse iter.Seq[[]byte]) error {
+	s.mu.Lock()
+	s.currentCycle++
+	s.mu.Unlock()
 	for hash := range inUse {
 		if ctx.Err() != nil {
-			return
+			return ctx.Err()
 		}
 		s.mu.Lock()
 		if _, n := s.index.find(hash); n != nil {
@@ -51,31 +66,52 @@ func (s *Store) Collect(ctx context.Context, inUse iter.Seq[[]byte]) {
 	s.mu.Lock()
 	s.lastMarkedCycle = s.currentCycle
 	s.mu.Unlock()
-	s.scan(&s.mu, func(id nodeID, _ *node) { s.removeIfUnused(id) }, func() bool { return ctx.Err() == nil })
-	s.compact(ctx)
-	s.refreshFragments(ctx)
+	return nil
 }
 
-// removeIfUnused removes the node id if it has no children and was last used more than graceCycles cycles ago, or more
-// than omittedGraceCycles if node.omittedFromReport is set. After a removal, it applies the same rule to the parent.
-// The caller holds Store.mu for writing.
-func (s *Store) removeIfUnused(id nodeID) {
-	for id != 0 {
-		n := s.index.at(id)
-		idle := s.currentCycle - n.lastUsedCycle
-		if n.numChildren > 0 || idle <= graceCycles || n.omittedFromReport && idle <= omittedGraceCycles {
+// sweep removes each node that has no children and whose retention period has expired. After a removal, it applies the
+// same rule to the parent. idleCycles is the number of cycles since the node's last use. The caller holds collectMu.
+func (s *Store) sweep(ctx context.Context, expired func(n *node, idleCycles uint32) bool) {
+	s.scan(&s.mu, func(id nodeID, _ *node) {
+		for id != 0 {
+			n := s.index.at(id)
+			if n.numChildren > 0 || !expired(n, s.currentCycle-n.lastUsedCycle) {
+				return
+			}
+			if n.hasTokens() {
+				s.counters.collected++
+			}
+			parent := n.parent
+			s.dropTokens(id, n)
+			s.index.remove(id)
+			if parent != 0 {
+				s.index.at(parent).numChildren--
+			}
+			id = parent
+		}
+	}, func() bool { return ctx.Err() == nil })
+}
+
+// checkFile verifies the token IDs of the next nodesPerCheck nodes. Local snapshots do not read the file, so damage to
+// a chunk that nobody asks for could otherwise go unnoticed until the peers have lost their copies too. The caller
+// holds collectMu.
+func (s *Store) checkFile() {
+	var hash, packed []byte
+	for range nodesPerCheck {
+		s.mu.RLock()
+		if s.checkCursor++; s.checkCursor >= s.index.idLimit() {
+			s.checkCursor = 0
+			s.mu.RUnlock()
 			return
 		}
-		if n.hasTokens() {
-			s.counters.collected++
+		hash = hash[:0]
+		if n := s.index.at(s.checkCursor); n.hasTokens() && s.byID[n.segment].data == nil {
+			hash = append(hash, s.index.borrowHash(s.checkCursor)...)
 		}
-		parent := n.parent
-		s.dropTokens(id, n)
-		s.index.remove(id)
-		if parent != 0 {
-			s.index.at(parent).numChildren--
+		s.mu.RUnlock()
+		if len(hash) > 0 {
+			packed, _, _ = s.AppendPacked(packed[:0], hash) // This drops damaged token IDs.
 		}
-		id = parent
 	}
 }
 
@@ -92,7 +128,7 @@ func (s *Store) compact(ctx context.Context) {
 		if !n.hasTokens() {
 			return
 		}
-		if segment := s.slots[n.slot]; segment != s.active && segment.liveBytes < segmentSize/2 {
+		if segment := s.byID[n.segment]; segment != s.active && segment.liveBytes < segmentSize/2 {
 			moves = append(moves, move{id, n.location})
 		}
 	}, nil)

@@ -1,8 +1,8 @@
 // Package prefixstore keeps the token IDs and the parent of chunks at one replica.
 //
-// The prefix tree is in memory (index.go). Token IDs are in a file of fixed-size segments (segments.go). The store is
-// derived data and is not covered by the state digest: the Raft log and the snapshots make its content durable, and a
-// replica rebuilds the store from them when it starts. See coordinator/DESIGN.md, "The prefix store".
+// The prefix tree is in memory (index.go). Token IDs are in a file of fixed-size segments (segments.go, file.go). The
+// store is not covered by the state digest. At startup, a replica restores it from the newest snapshot, which refers to
+// the file (checkpoint.go), and from the Raft log. See coordinator/DESIGN.md, "The prefix store".
 //
 // # Terms
 //
@@ -22,6 +22,9 @@
 //     use, and then removes the leaves that were not marked in recent cycles. Cycles are numbered, and retention is
 //     measured in cycles. Store.Serve starts a cycle 10 seconds to 2 minutes after the previous one.
 //   - The backlog is the queue of full segments that wait to be written to the file.
+//   - A slot is the space for one segment in the file.
+//   - A checkpoint is the list of the store's chunks in the sidecar of a local snapshot. It pins the slots that it
+//     refers to, which are not reused while the snapshot exists.
 //   - A fragment is a chunk that CacheBlend can match at any position of a prompt (fragments.go).
 //
 // Callers: coordinator, coordinator/directory, coordinator/outbox, coordinator/feed, coordinator/servers.

@@ -100,6 +100,14 @@ func (x *index) borrowHash(id nodeID) []byte {
 // find returns the ID and the node for a chunk hash, or 0 and nil if there is none. The node may be a placeholder.
 func (x *index) find(hash []byte) (nodeID, *node) { return x.nodes.Find(keyOf(hash)) }
 
+// findNear is like find, but avoids the hash table if the chunk is the node guess, which may be 0.
+func (x *index) findNear(hash []byte, guess nodeID) (nodeID, *node) {
+	if guess != 0 && bytes.Equal(x.borrowHash(guess), hash) {
+		return guess, x.at(guess)
+	}
+	return x.find(hash)
+}
+
 // insert adds a placeholder for a chunk hash that the index does not contain, and returns the new ID and node.
 func (x *index) insert(hash []byte) (nodeID, *node) {
 	id, n := x.nodes.Insert(keyOf(hash))

@@ -63,11 +63,8 @@ func (s *Store) put(c *Chunk, localOnly bool, diskTimeout time.Duration) (change
 		if n == nil {
 			id, n = s.index.insert(c.Hash)
 		}
-		if n.parentKnown() { // The link was verified for token IDs that were lost to damage.
-			likelyParent = cmp.Or(n.parent, likelyParent)
-			s.unlink(n)
-		}
-		s.setTokens(id, n, c)
+		likelyParent = cmp.Or(n.parent, likelyParent)
+		s.setTokens(id, n, c, s.appendTokens(c.Packed))
 		n.localOnly = localOnly
 		changed = true
 	}
@@ -80,6 +77,15 @@ func (s *Store) put(c *Chunk, localOnly bool, diskTimeout time.Duration) (change
 	if !changed {
 		return false
 	}
+	s.linkOrOrphan(id, n, c, likelyParent)
+	s.indexFragment(id, n, c.Packed)
+	s.notify(c.Hash)
+	return true
+}
+
+// linkOrOrphan links the changed node n, whose ID is id, to the parent of c, or else registers it as an orphan. The
+// caller holds Store.mu for writing.
+func (s *Store) linkOrOrphan(id nodeID, n *node, c *Chunk, likelyParent nodeID) {
 	if c.ParentKnown && !n.parentKnown() {
 		s.link(id, n, c.Parent)
 	}
@@ -89,9 +95,6 @@ func (s *Store) put(c *Chunk, localOnly bool, diskTimeout time.Duration) (change
 		s.ExpectGaps()
 	}
 	s.lastChanged = id
-	s.indexFragment(id, n, c.Packed)
-	s.notify(c.Hash)
-	return true
 }
 
 // replacesTokensOf reports whether the token IDs of c must be stored in n, the node with the same hash. That is the
@@ -121,11 +124,14 @@ func (s *Store) admit(size int) bool {
 	return false
 }
 
-// setTokens replaces the token IDs of node n, whose ID is id, with those of c. It also copies c.Offset if that is
-// known. The caller holds Store.mu for writing, and has called admit.
-func (s *Store) setTokens(id nodeID, n *node, c *Chunk) {
+// setTokens replaces the token IDs of node n, whose ID is id, with those of c, which are stored at the given location.
+// It also copies c.Offset if that is known. The caller holds Store.mu for writing.
+func (s *Store) setTokens(id nodeID, n *node, c *Chunk, at location) {
+	if n.parentKnown() { // The link was verified for token IDs that were lost to damage.
+		s.unlink(n)
+	}
 	s.dropTokens(id, n)
-	n.location = s.appendTokens(c.Packed)
+	n.location = at
 	n.width = uint8(c.Width)
 	if c.Offset >= 0 {
 		n.offset = c.Offset
@@ -154,7 +160,7 @@ func (s *Store) dropTokens(id nodeID, n *node) {
 func (s *Store) link(id nodeID, n *node, parentHash []byte) {
 	var offset int64
 	if len(parentHash) > 0 {
-		parentID, parent := s.index.find(parentHash)
+		parentID, parent := s.index.findNear(parentHash, s.lastChanged)
 		if parent == nil {
 			parentID, parent = s.index.insert(parentHash)
 			s.ExpectGaps()

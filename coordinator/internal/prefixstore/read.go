@@ -77,14 +77,19 @@ func (s *Store) dropIfUnmoved(hash []byte, at location) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	id, n := s.index.find(hash)
-	if n == nil || !n.hasTokens() || n.location != at || s.slots[at.slot].data != nil {
+	if n == nil || !n.hasTokens() || n.location != at || s.byID[at.segment].data != nil {
 		return
 	}
 	s.dropTokens(id, n)
+	s.recordDamage()
+	s.notify(hash)
+}
+
+// recordDamage counts a chunk whose token IDs were lost. The caller holds Store.mu for writing.
+func (s *Store) recordDamage() {
 	s.counters.damaged++
 	s.counters.setCondition(Damaged)
 	s.ExpectGaps()
-	s.notify(hash)
 }
 
 // packedBuffers pools the *[]byte buffers into which AppendTokens reads packed token IDs.

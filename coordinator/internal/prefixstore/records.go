@@ -1,8 +1,10 @@
 package prefixstore
 
 import (
+	"encoding/binary"
 	"iter"
 	"math"
+	"math/bits"
 	"slices"
 	"time"
 
@@ -21,13 +23,6 @@ const (
 	// flagParentKnown is the bit in the first byte of a record that holds Chunk.ParentKnown. The other bits hold
 	// Chunk.Width.
 	flagParentKnown = 0x80
-	// recordOverhead is the size of a record without its token IDs, for hashes of 32 bytes.
-	recordOverhead = 72
-	// exportReserve is the free disk space, in bytes, that an export leaves for the Raft log. A replica stops when less
-	// than 128 MiB is free.
-	exportReserve = 192 << 20
-	// exportCheckInterval is the number of exported bytes after which an export checks the free space again.
-	exportCheckInterval = 4 * recordBlockBytes
 )
 
 // appendBytes appends the length of b and then b to dst.
@@ -44,6 +39,16 @@ func appendRecord(dst []byte, c *Chunk) []byte {
 	dst = codec.AppendInt(dst, c.Offset)
 	return appendBytes(dst, c.Packed)
 }
+
+// recordSize returns the size of the record of a chunk with packedSize bytes of token IDs.
+func recordSize(c *Chunk, packedSize int) int {
+	var offset [binary.MaxVarintLen64]byte
+	return 1 + sizeWithLength(len(c.Hash)) + sizeWithLength(len(c.Parent)) + binary.PutVarint(offset[:], c.Offset) +
+		sizeWithLength(packedSize)
+}
+
+// sizeWithLength returns the number of bytes that appendBytes appends for size bytes.
+func sizeWithLength(size int) int { return (bits.Len(uint(size)|1)+6)/7 + size }
 
 // readRecords decodes a series of records and calls use for each valid chunk. It skips invalid chunks, and returns an
 // error if the encoding is malformed. The Chunk is reused between calls, and its slices point into records.
@@ -82,57 +87,25 @@ func (s *Store) appendStored(dst, hash []byte, scratch *[]byte) []byte {
 	return appendRecord(dst, &c)
 }
 
-// Export yields all chunks for a snapshot, in blocks of records. A block is valid until the next one.
-//
-// Export yields nothing if the disk has no room for the records, and ends early if the disk fills up meanwhile. A
-// snapshot with partial content is valid, whereas a failed snapshot keeps the log from being truncated. The store then
-// reports DiskFull until an export is complete.
+// Export yields all chunks for a self-contained snapshot, in blocks of records. A block is valid until the next one.
 func (s *Store) Export() iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
-		fits := func(size int64) bool { return s.opts.Path == "" || s.hasDiskSpace(size+exportReserve) }
-		stats := s.Stats()
-		size := stats.LiveBytes + int64(stats.Chunks)*recordOverhead
-		if size > segmentSize && !fits(size) {
-			s.setExportIncomplete(true)
-			return
-		}
-		e := exporter{store: s}
-		proceed, uncheckedBytes := true, 0
-		yieldBlock := func() {
-			if uncheckedBytes += len(e.block); uncheckedBytes > exportCheckInterval {
-				uncheckedBytes = 0
-				if proceed = fits(int64(len(e.block))); !proceed {
-					s.setExportIncomplete(true)
-					return
-				}
-			}
-			proceed = yield(e.block)
-			e.block = e.block[:0]
-		}
+		e, proceed := exporter{store: s}, true
+		refetch := func(c *exportedChunk) { e.block = s.appendStored(e.block, c.Hash, new([]byte)) }
 		s.scan(s.mu.RLocker(), e.add, func() bool {
-			if e.flush(); len(e.block) >= recordBlockBytes {
-				yieldBlock()
+			if e.flush(refetch); len(e.block) >= recordBlockBytes {
+				proceed, e.block = yield(e.block), e.block[:0]
 			}
 			return proceed
 		})
 		if proceed && len(e.block) > 0 {
-			yieldBlock()
-		}
-		if proceed {
-			s.setExportIncomplete(false)
+			yield(e.block)
 		}
 	}
 }
 
-// setExportIncomplete records whether the last export omitted content, which Stats reports as DiskFull.
-func (s *Store) setExportIncomplete(incomplete bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.exportIncomplete = incomplete
-}
-
-// exporter encodes batches of nodes as records for Store.Export. Chunks that were stored together are adjacent in the
-// file, so the exporter reads them with one system call.
+// exporter encodes batches of nodes as records. Chunks that were stored together are adjacent in the file,
+// so the exporter reads them with one system call.
 type exporter struct {
 	// store is the store that is exported.
 	store *Store
@@ -171,14 +144,14 @@ func (e *exporter) add(id nodeID, n *node) {
 	e.batch = append(e.batch, exportedChunk{c, e.store.refOf(n)})
 }
 
-// flush reads the token IDs of the batch in file order, appends the records to e.block, and empties the batch. Chunks
-// that can no longer be read are omitted. The caller must not hold Store.mu.
-func (e *exporter) flush() {
+// flush reads the token IDs of the batch in file order, appends the records to e.block, and empties the batch. For a
+// chunk that has moved or is damaged, it calls unreadable instead. The caller must not hold Store.mu.
+func (e *exporter) flush(unreadable func(*exportedChunk)) {
 	slices.SortFunc(e.batch, func(a, b exportedChunk) int { return a.ref.compare(b.ref.location) })
 	for rest := e.batch; len(rest) > 0; {
 		first := &rest[0].ref
 		n, size := 1, first.size
-		for n < len(rest) && rest[n].ref.slot == first.slot && rest[n].ref.position == first.position+size {
+		for n < len(rest) && rest[n].ref.segment == first.segment && rest[n].ref.position == first.position+size {
 			size += rest[n].ref.size
 			n++
 		}
@@ -187,15 +160,16 @@ func (e *exporter) flush() {
 			data = first.memory[:size] // The segment continues after the first chunk.
 		} else {
 			e.readBuffer = slices.Grow(e.readBuffer[:0], int(size))[:size]
-			_, _ = first.file.ReadAt(e.readBuffer, first.fileOffset()) // The checksums detect a failure.
+			_, _ = first.file.ReadAt(e.readBuffer, first.fileOffset) // The checksums detect a failure.
 			data = e.readBuffer
 		}
-		for _, c := range rest[:n] {
+		for i := range rest[:n] {
+			c := &rest[i]
 			c.Packed, data = data[:c.ref.size], data[c.ref.size:]
 			if c.ref.matchesChecksum(c.Packed) {
 				e.block = appendRecord(e.block, &c.Chunk)
-			} else { // The chunk has moved, or is damaged.
-				e.block = e.store.appendStored(e.block, c.Hash, new([]byte))
+			} else {
+				unreadable(c)
 			}
 		}
 		rest = rest[n:]
@@ -248,6 +222,8 @@ func (s *Store) eachHash(matches func(*node) bool, use func(hash []byte) bool) {
 func (s *Store) Import(records []byte) error {
 	s.mu.Lock()
 	s.lastImportAt = time.Now()
+	s.importedBytes += int64(len(records))
+	s.file.owe(len(s.file.slots) + len(s.backlog) + 2*len(records)/segmentSize + 2)
 	s.mu.Unlock()
 	return readRecords(records, func(c *Chunk) { s.put(c, false, importTimeout) })
 }

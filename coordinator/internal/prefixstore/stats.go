@@ -15,9 +15,9 @@ const (
 	Healthy Condition = "ok"
 	// BudgetReached means that chunks were rejected because the segments have reached Options.Budget.
 	BudgetReached Condition = "budget_reached"
-	// DiskFull means that the file cannot grow, or that an export was incomplete, for lack of free disk space.
+	// DiskFull means that the file cannot grow for lack of free disk space.
 	DiskFull Condition = "disk_full"
-	// DiskError means that writing the file fails for a reason other than lack of space.
+	// DiskError means that writing or syncing the file fails for a reason other than lack of space.
 	DiskError Condition = "disk_error"
 	// DiskSlow means that chunks were rejected because token IDs arrive faster than they can be written.
 	DiskSlow Condition = "disk_slow"
@@ -72,7 +72,7 @@ func conditionOf(writeErr error) Condition {
 // Stats describe a store at one moment.
 type Stats struct {
 	// Condition is Healthy, or the reason why the store is degraded. A failing write takes precedence over a rejection
-	// or damage in the last 5 minutes, which takes precedence over an incomplete export.
+	// or damage in the last 5 minutes.
 	Condition Condition
 	// Error is the error message of the last write to the file, or "" if that write succeeded.
 	Error string
@@ -112,12 +112,12 @@ func (s *Store) Stats() Stats {
 		LiveBytes: s.liveBytes, UsedBytes: int64(s.numSegments) * segmentSize, BudgetBytes: s.opts.Budget,
 		Rejected: c.rejected, Damaged: c.damaged, Fetched: c.fetched, Learned: c.learned, Collected: c.collected,
 	}
-	if s.writeErr != nil {
+	if s.file.syncErr != nil {
+		stats.Condition, stats.Error = DiskError, s.file.syncErr.Error()
+	} else if s.writeErr != nil {
 		stats.Condition, stats.Error = conditionOf(s.writeErr), s.writeErr.Error()
 	} else if c.condition != "" && time.Since(c.conditionAt) < conditionTTL {
 		stats.Condition = c.condition
-	} else if s.exportIncomplete {
-		stats.Condition = DiskFull
 	}
 	return stats
 }

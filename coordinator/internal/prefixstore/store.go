@@ -3,9 +3,7 @@ package prefixstore
 import (
 	"bytes"
 	"cmp"
-	"errors"
 	"math"
-	"os"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -25,8 +23,11 @@ type Options struct {
 	// Path is the file for the token IDs, or "" to keep them in memory. The file is created when the first segment is
 	// full, so the directory need not exist or be locked before content arrives.
 	Path string
-	// Budget limits the total size of the segments, and thus of the file, in bytes. The store rejects chunks that would
-	// exceed the limit. 0 selects DefaultBudget, and the minimum is two segments.
+	// Durable keeps the file across restarts, so that snapshots can refer to it. The store then writes only between
+	// Store.Recover and Store.Release. Otherwise, it replaces any existing file, and Close removes the file.
+	Durable bool
+	// Budget limits the total size of the segments, in bytes. The store rejects chunks that would exceed the limit.
+	// Slots that only snapshots refer to do not count. 0 selects DefaultBudget, and the minimum is two segments.
 	Budget int64
 	// Memory limits the token IDs in memory, in bytes. A sixteenth of Memory caches recently written segments. Three
 	// quarters, but at least 16 MiB, hold the segments that wait for the disk. The fragment index may use another
@@ -97,10 +98,16 @@ type Store struct {
 	// hash is the chunk hash function, or nil if none has been set.
 	hash atomic.Pointer[HashFunc]
 
-	// mu guards the fields from segments to exportIncomplete, including all nodes of the index.
+	// mu guards the fields from segments to importedBytes, including all nodes of the index.
 	mu sync.RWMutex
-	// segments holds the token IDs, in memory and in the file.
+	// segments holds the token IDs.
 	segments
+	// file holds the written segments.
+	file tokenFile
+	// checkpoints lists the snapshots that refer to the file.
+	checkpoints []*checkpoint
+	// erasures is the number of completed calls to Erase and Scrub.
+	erasures uint64
 	// index holds the nodes of the prefix tree and finds them by chunk hash.
 	index index
 	// numChunks is the number of nodes that have token IDs.
@@ -126,9 +133,8 @@ type Store struct {
 	// lastImportAt is the time of the last call to Import, or zero after ImportDone. Garbage collection is paused for
 	// importGrace after this time.
 	lastImportAt time.Time
-
-	// exportIncomplete is true if the last Export omitted content for lack of disk space.
-	exportIncomplete bool
+	// importedBytes is the size of the records that Import has read since the last checkpoint or snapshot hint.
+	importedBytes int64
 
 	// maintenance holds the state of Serve, CollectIfUnattended and RecentCoverage. It has its own mutex.
 	maintenance maintenance
@@ -136,6 +142,15 @@ type Store struct {
 	learner learner
 	// collectMu serializes collection cycles. It is acquired before rebuildMu and mu.
 	collectMu sync.Mutex
+	// checkCursor is the last node that checkFile has visited. collectMu guards it.
+	checkCursor nodeID
+	// fileSemaphore has capacity 1, and is held while the file is opened, written or truncated. It is acquired after
+	// collectMu and before mu.
+	fileSemaphore chan struct{}
+	// syncMu serializes syncs, because the kernel reports a failure to only one of them. It is acquired before mu.
+	syncMu sync.Mutex
+	// openFile is os.OpenFile. Tests replace it to inject faults.
+	openFile func(path string, flag int) (fileHandle, error)
 	// rebuildMu serializes calls to refreshFragments. It is acquired before mu.
 	rebuildMu sync.Mutex
 	// searchSemaphore has capacity 1 and serializes calls to ResolveOrphans. It is a channel instead of a mutex so that
@@ -167,6 +182,9 @@ func New(o Options) *Store {
 		orphans:         map[nodeID]orphan{},
 		learner:         learner{offers: make(chan *offer, maxOffers)},
 		searchSemaphore: make(chan struct{}, 1),
+		fileSemaphore:   make(chan struct{}, 1),
+		openFile:        openOSFile,
+		file:            tokenFile{writable: !o.Durable},
 		rebuildNeeded:   make(chan struct{}, 1),
 		writeNeeded:     make(chan struct{}, 1),
 		writeDone:       make(chan struct{}, 1),
@@ -180,29 +198,6 @@ func New(o Options) *Store {
 		go s.writeSegments() // Close ends it.
 	}
 	return s
-}
-
-// Close stops the writer goroutine and removes the file, which no later process reads. Close must be called at most
-// once. It does nothing for a store without a file.
-func (s *Store) Close() error {
-	if s.opts.Path == "" {
-		return nil
-	}
-	close(s.closing)
-	<-s.writerDone
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.writeErr = os.ErrClosed
-	if s.file == nil {
-		return nil
-	}
-	// Another process may own the data directory by now, and may have created a new file.
-	opened, _ := s.file.Stat()
-	named, err := os.Stat(s.opts.Path)
-	if err != nil || opened == nil || !os.SameFile(opened, named) {
-		return s.file.Close()
-	}
-	return errors.Join(os.Remove(s.opts.Path), s.file.Close())
 }
 
 // SetHash sets the chunk hash function. Without a hash function, the store cannot verify parents: it knows only the
@@ -237,20 +232,22 @@ func (v *verifier) isChildOf(hash, parent []byte) bool {
 	return bytes.Equal(v.sum, hash)
 }
 
-// Reset removes all chunks and reports an overflow to every Watcher. The cumulative counters of Stats are kept.
+// Reset removes all chunks and reports an overflow to every Watcher. The chunks count as collected.
 func (s *Store) Reset() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.segments = segments{file: s.file}
+	s.segments = segments{}
+	for i := range s.file.slots {
+		s.file.slots[i].segment = nil
+	}
+	s.counters.collected += uint64(s.numChunks)
+	s.importedBytes = 0
 	s.index = newIndex()
 	s.numChunks, s.lastChanged = 0, 0
 	s.orphans = map[nodeID]orphan{}
 	s.fragments.reset()
 	signal(s.writeNeeded)
-	for _, w := range s.watchers {
-		w.hashes, w.overflow = nil, true
-		w.wake()
-	}
+	s.notifyAll()
 }
 
 // scanBatch is how many nodes a scan visits each time that it holds the lock.

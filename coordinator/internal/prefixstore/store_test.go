@@ -190,21 +190,20 @@ func TestFullDiskDegradesTheStoreWithoutDelayingPut(t *testing.T) {
 		if stats.Condition != DiskFull || stats.Rejected == 0 || time.Since(began) != 0 {
 			t.Errorf("got %+v after %v, want rejections for a full disk at once", stats, time.Since(began))
 		}
-		for range s.Export() {
-			t.Fatal("got content for a snapshot, want none while the disk is full")
+		restored := New(Options{})
+		for block := range s.Export() {
+			if err := restored.Import(block); err != nil {
+				t.Fatal(err)
+			}
 		}
+		wantIntact(t, restored, prompt, stats.Chunks)
 
 		free.Store(1 << 40)
 		time.Sleep(conditionTTL)
 		putAll(s, prompt)
 		wantIntact(t, s, prompt, len(prompt))
-		if got := s.Stats().Condition; got != DiskFull {
-			t.Errorf("got condition %s while the last snapshot lacks the content, want %s", got, DiskFull)
-		}
-		for range s.Export() {
-		}
 		if got := s.Stats().Condition; got != Healthy {
-			t.Errorf("got condition %s after a complete export, want %s", got, Healthy)
+			t.Errorf("got condition %s after the disk has room again, want %s", got, Healthy)
 		}
 	})
 }

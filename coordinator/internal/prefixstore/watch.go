@@ -62,3 +62,11 @@ func (s *Store) notify(hash []byte) {
 		}
 	}
 }
+
+// notifyAll reports an overflow to each watcher, because any chunk may have changed. The caller holds mu.
+func (s *Store) notifyAll() {
+	for _, w := range s.watchers {
+		w.hashes, w.overflow = nil, true
+		w.wake()
+	}
+}

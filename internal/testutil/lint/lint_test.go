@@ -88,7 +88,8 @@ var mayImport = map[string][]string{
 		"internal/telemetry/limits", "coordinator/internal/attached"},
 	"coordinator/tokens": {"lmcache"}, // for Python's hash, which servers of both planes use
 	"coordinator/wire":   {"registry", "fsm", "coordinator/chunks", "coordinator/directory", "httpapi/rest"},
-	"coordinator":        {"internal/encoding/codec", "registry", "fsm", "coordinator/chunks", "coordinator/directory"},
+	"coordinator": {"internal/encoding/codec", "registry", "fsm", "coordinator/chunks", "coordinator/directory",
+		"coordinator/internal/prefixstore"},
 	"coordinator/api": {"registry", "fsm", "cluster", "coordinator", "coordinator/blend", "coordinator/chunks",
 		"coordinator/directory", "coordinator/internal/prompts", "coordinator/kafka", "coordinator/outbox",
 		"coordinator/servers", "coordinator/tokens", "coordinator/wire", "executor/lifecycle", "httpapi/access",

@@ -1,0 +1,75 @@
+// Package sidecar defines how a local snapshot shares bulk data with a store on the same disk, instead of copying it.
+//
+// Such a snapshot has a second file, the sidecar, which refers to the data in the store. The store keeps that data for
+// as long as the snapshot exists. A snapshot that leaves the replica is completed with the data on the way out. See
+// docs/design/snapshots.md.
+//
+// Callers: fsm, cluster and coordinator, which implement and use these interfaces without importing each other.
+package sidecar
+
+import (
+	"io"
+	"os"
+)
+
+const (
+	// FileName is the name of the sidecar in a snapshot's directory.
+	FileName = "prefixes.idx"
+	// UnfinishedSuffix ends the name of a snapshot's directory until the snapshot is complete.
+	UnfinishedSuffix = ".tmp"
+)
+
+// Store is the store that sidecars refer to. A snapshot is identified by the final path of its directory.
+type Store interface {
+	// Recover allows the store to write, once the data directory is locked. The store keeps the data that the snapshots
+	// in snapshotsDir refer to, and frees the rest.
+	Recover(snapshotsDir string) error
+	// Release ends all writes, before the data directory is unlocked.
+	Release() error
+	// Prune frees the data that only deleted snapshots refer to.
+	Prune()
+	// OpenContent returns the data that a snapshot refers to, as a continuation of its plane's state, and the size of
+	// that data. The content remains readable if the snapshot is deleted.
+	OpenContent(snapshot string) (content io.ReadCloser, size int64, err error)
+	// TakeSnapshotHint reports whether the store has copied much data from a complete snapshot since the last call, so
+	// that a new snapshot would save disk space and startup time.
+	TakeSnapshotHint() bool
+}
+
+// Sink is a raft.SnapshotSink that can have a sidecar.
+type Sink interface {
+	// WriteSidecar creates the sidecar, calls write to fill it, and syncs it.
+	WriteSidecar(write Writer) error
+}
+
+// Source is a reader of a snapshot that has a sidecar. It yields the complete snapshot unless ReadLocally is called.
+type Source interface {
+	// ReadLocally makes the reader omit the data that the sidecar refers to. It must be called before the first read.
+	ReadLocally() (snapshot string)
+}
+
+// Writer writes the sidecar of a snapshot. The data that the sidecar refers to is durable when it returns nil.
+type Writer = func(snapshot string, w io.Writer) error
+
+// State is an fsm.PlaneState that can keep its bulk data out of a snapshot.
+type State interface {
+	// UseSidecar removes the bulk data from the state's parts, and returns the writer of the sidecar. It returns nil
+	// and changes nothing if the state needs no sidecar.
+	UseSidecar() Writer
+}
+
+// Loader is an fsm.PlaneLoader that can read a sidecar.
+type Loader interface {
+	// LoadSidecar runs concurrently with Add, and returns before Finish is called.
+	LoadSidecar(snapshot string) error
+}
+
+// SyncDir makes the creation and removal of a directory's entries durable.
+func SyncDir(path string) error {
+	dir, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return dir.Sync()
+}
