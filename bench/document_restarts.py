@@ -1,5 +1,6 @@
 """The sections of docs/benchmarks.md about rolling restarts and scale-outs."""
 
+import math
 from typing import Any
 
 # The scenarios on the page, by the name of their Go benchmark.
@@ -12,8 +13,8 @@ RESTARTS = {
 }
 SCALE_OUTS = {"BenchmarkScaleOut/cold": "New servers start empty", "BenchmarkScaleOut/warm": "New servers are warmed up"}
 # The metrics of each scenario, with their units.
-METRICS = {"hit-%": "%", "p90-s": "s", "longest-stall-s": "s", "failed-jobs": "", "saved-%": "%", "copied-GB": "GB",
-           "longest-job-s": "s"}
+METRICS = {"hit-%": "%", "hit-error-%": "%", "p90-s": "s", "longest-stall-s": "s", "failed-jobs": "", "saved-%": "%",
+           "copied-GB": "GB", "longest-job-s": "s"}
 
 TEXT = """
 ## Cache hit rate during a rolling restart
@@ -21,7 +22,7 @@ TEXT = """
 This benchmark replays the Mooncake trace on eight MP servers without L2. From minute 15, when all caches are full, one server is
 restarted every 5 minutes and stays down for 30 s. It runs kvctrl's real index and planners against simulated servers in the virtual
 time of the [deterministic simulation](../coordinator/internal/simulation/DESIGN.md), so the results do not depend on the machine.
-{notes}
+{notes} Runs differ in their network delays and in the order of simultaneous requests, and ± is the standard error.
 
 | Scenario | Token hit rate | Time to first token, p90 | Longest lookup stall | Failed jobs |
 |---|---|---|---|---|
@@ -29,8 +30,9 @@ time of the [deterministic simulation](../coordinator/internal/simulation/DESIGN
 
 Drains avoid {avoided:.0f}% of the loss in hit rate. Capacity is the main limit: a restart takes an eighth of a full fleet's memory away,
 so something must be evicted. An ideal drain, which takes no time and displaces only the least recently used chunks, avoids {ideal:.0f}%.
-The real drains saved {saved:.0f}% of each server's unique data on average, and the longest took {longest:.0f} s. They also prevent the
-stalls that a [stopped P2P peer](reference/drains.md#stopping-a-p2p-server) causes, which the ideal drain does not.
+The real drains saved {saved:.0f}% of each server's unique data on average, and took up to {longest:.0f} s, during which the server was
+out of service. They also prevent the stalls that a [stopped P2P peer](reference/drains.md#stopping-a-p2p-server) causes,
+which the ideal drain does not. Adding warm-ups changed the hit rate by {warm_restart} points.
 
 With caches that never fill (`-sim.capacity 100000`, one separate run), drains saved everything and avoided 81% of the loss. They took up
 to 214 s, during which the router did not use the server.
@@ -47,7 +49,7 @@ Four full servers are joined by four new ones at minute 15. The figures cover th
 |---|---|---|---|---|
 {scale_outs}
 
-Warm-ups lowered the hit rate slightly in both scenarios. Runs with different seeds vary by about 0.2 points. Workloads with large shared
+Warm-ups changed the hit rate by {warm_scale_out} points, and copied {warm_copied:.0f} GB to do so. Workloads with large shared
 prefixes were not measured.
 
 Command: `make bench LEGS=restarts TRACE=FILE`
@@ -67,7 +69,7 @@ def restarts(leg: dict[str, Any]) -> str:
         return float(rows[restart_row_name(benchmark, metric)])
 
     def table(scenarios: dict[str, str]) -> str:
-        return "\n".join(f"| {label} | {figure(name, 'hit-%'):.1f}% | {figure(name, 'p90-s'):.2f} s | "
+        return "\n".join(f"| {label} | {figure(name, 'hit-%'):.2f}% ± {figure(name, 'hit-error-%'):.2f} | {figure(name, 'p90-s'):.2f} s | "
                          f"{figure(name, 'longest-stall-s'):.0f} s | {figure(name, 'failed-jobs'):g} |"
                          for name, label in scenarios.items())
 
@@ -75,7 +77,13 @@ def restarts(leg: dict[str, Any]) -> str:
         none, plain, rate = (figure(f"BenchmarkRestart/{name}", "hit-%") for name in ("none", "plain", scenario))
         return 100 * (rate - plain) / (none - plain)
 
+    def change(before: str, after: str) -> str:
+        error = math.hypot(figure(before, "hit-error-%"), figure(after, "hit-error-%"))
+        return f"{figure(after, 'hit-%') - figure(before, 'hit-%'):+.2f} ± {error:.2f}"
+
     drain = "BenchmarkRestart/drain"
+    cold, warm = SCALE_OUTS
     return TEXT.format(notes=" ".join(leg["notes"]), restarts=table(RESTARTS), scale_outs=table(SCALE_OUTS),
                        avoided=avoided("drain"), ideal=avoided("ideal"), saved=figure(drain, "saved-%"),
-                       longest=figure(drain, "longest-job-s"))
+                       longest=figure(drain, "longest-job-s"), warm_restart=change(drain, drain + "+warm"),
+                       warm_scale_out=change(cold, warm), warm_copied=figure(warm, "copied-GB"))

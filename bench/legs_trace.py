@@ -72,10 +72,10 @@ def estimate(leg: Leg, path: str) -> Any:
 
 def restarts(leg: Leg) -> list[Row]:
     """R4: the hit rate during a rolling restart and after a scale-out, in virtual time. RESTART_SEEDS sets the number of runs."""
-    path, seeds = os.path.abspath(path_of_trace()), int(os.environ.get("RESTART_SEEDS", 1))
+    path, seeds = os.path.abspath(path_of_trace()), max(int(os.environ.get("RESTART_SEEDS", 10)), 2)
     figures = leg.go("./coordinator/internal/simulation", "Restart|ScaleOut", "-benchtime", f"{seeds}x", "-sim.requests", path)
     leg.commands[-1] = leg.commands[-1].replace(path, "$TRACE")
-    leg.notes.append("Each scenario ran once." if seeds == 1 else f"Each figure is the mean of {seeds} runs.")
+    leg.notes.append(f"Each figure is the mean of {seeds} runs.")
     return restart_rows(figures)
 
 
