@@ -12,6 +12,9 @@ type repair struct{ directory.Repair }
 
 // EncodeRepair returns the entry for one step of an L2 pool repair. The entry must not exceed fsm.MaxEntry.
 func EncodeRepair(r directory.Repair) []byte {
+	if r.Scan {
+		return encode(TypeRepair, version5, &repair{r})
+	}
 	return encode(TypeRepair, oldestVersionFor(directory.Batch{Families: r.Families, Runs: r.Runs}), &repair{r})
 }
 
@@ -25,8 +28,6 @@ func (r *repair) fields(f *codec.Fields) {
 	if r.Step == directory.Begin {
 		f.Byte(&r.Bits)
 	}
-	err := r.Check()
-	f.Require(err == nil, "%v", err)
 	switch r.Step { // Only added keys carry their sizes.
 	case directory.Add:
 		f.Name("server", &r.Server)
@@ -35,6 +36,13 @@ func (r *repair) fields(f *codec.Fields) {
 		f.Name("server", &r.Server)
 		keysFields(f, directory.Delete, &r.Families, &r.Runs)
 	}
+	r.Scan = f.Version >= version5
+	if r.Scan && r.Step == directory.Add {
+		f.Count("time", &r.Now)
+		codec.List(f, "times", 1, &r.WrittenAt, func(at *int64) { f.Int(at) })
+	}
+	err := r.Check()
+	f.Require(err == nil, "%v", err)
 }
 
 func (r *repair) apply(d *directory.Directory) fsm.PlaneResult {

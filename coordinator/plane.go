@@ -81,7 +81,7 @@ var entryTypes = map[fsm.Type]struct {
 	TypePins:          {version2, func() entry { return new(changeKeyPins) }},
 	TypeWarm:          {version2, func() entry { return new(checkpointImport) }},
 	TypeLost:          {version2, func() entry { return new(removeLostKeys) }},
-	TypeRepair:        {version2, func() entry { return new(repair) }},
+	TypeRepair:        {version5, func() entry { return new(repair) }},
 	TypeForget:        {version1, func() entry { return new(forget) }},
 	TypeLease:         {version2, func() entry { return new(leaseKeys) }},
 	TypeCopying:       {version2, func() entry { return new(setCopyMark) }},
@@ -96,6 +96,7 @@ var entryTypes = map[fsm.Type]struct {
 	TypeIssueTicket:   {version3, func() entry { return new(issueTicket) }},
 	TypeTicketed:      {version3, func() entry { return new(ticketed) }},
 	TypeL1Repair:      {version3, func() entry { return new(l1Repair) }},
+	typeDisks:         {version5, func() entry { return new(changeDisks) }},
 	TypeAdoption:      {version3, func() entry { return new(adoption) }},
 }
 

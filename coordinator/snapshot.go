@@ -48,6 +48,7 @@ var optionalSections = []optionalSection{
 	ticketSection,
 	restoredSection,
 	prefixStoreSection,
+	disksSection,
 }
 
 // captured is a point-in-time view of the state, from which a snapshot or a digest is made.

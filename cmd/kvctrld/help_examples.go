@@ -33,6 +33,13 @@ kvctrld coordinator
 kvctrld coordinator --peer-addr 10.0.0.1:9400 --bootstrap-expect 3 \
   --join http://10.0.0.1:9300,http://10.0.0.2:9300,http://10.0.0.3:9300`,
 
+	"scan": `
+# Index the files that were on the disk before kvctrl was installed
+kvctrld scan /var/cache/lmcache --instance mp-1
+
+# Keep running beside the MP server
+kvctrld scan /var/cache/lmcache --instance mp-1 --every 1h`,
+
 	"relay": `
 kvctrld relay --coordinator http://10.0.0.1:9300,http://10.0.0.2:9300,http://10.0.0.3:9300`,
 

@@ -277,7 +277,8 @@ func (d *diagnoser) explainLostEvents(lost []string) {
 func (d *diagnoser) explainPreexistingChunks(tiers []string) {
 	if len(tiers) > 0 {
 		d.Add("from_before", "Backends that can be listed (s3) are indexed soon after a server starts. "+
-			"On other backends, a chunk is indexed when an engine stores it again.",
+			"For fs and fs_native, run kvctrld scan DIR --instance NAME on the server's machine. On other backends, "+
+			"such chunks stay unindexed, although engines can still load them.",
 			"MP servers do not report chunks that were already in L2 at startup: %s may have the prompt",
 			replica.List(tiers))
 	}

@@ -120,7 +120,8 @@ func (s *Server) orphanedStorageProblems() (problems []serverProblem) {
 			Code: "gone",
 			Detail: fmt.Sprintf("left long ago, but %s GiB on its local disks are still indexed",
 				replica.GiB(float64(bytesByServer[id])/gib)),
-			Advice: "if the disks are gone too, run kvctrld forget NAME --storage",
+			Advice: "if another server has the disks now, run kvctrld scan DIR --instance ID there; if they are " +
+				"gone, run kvctrld forget NAME --storage, or wait until their index expires after 7 days",
 		})
 	}
 	return problems
@@ -212,7 +213,7 @@ func (s *Server) addIncompleteIndexes(caches []Incomplete, problems *replica.Pro
 		reason := replica.Reason{
 			Code:   "incomplete",
 			Detail: tier + " index may be incomplete (" + cache.Why + ")",
-			Advice: repairAdvice[cache.Repair],
+			Advice: cache.advice(),
 		}
 		if !cache.eventsWereLost() {
 			reason.Detail = tier + " may hold more chunks than are indexed (stored before the server started)"

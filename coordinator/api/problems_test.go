@@ -43,23 +43,23 @@ func TestProblems_GroupsServersAndReportsTenantOverQuota(t *testing.T) {
 	})
 }
 
-// No server can list the disk of a deregistered server, so the status must not advise waiting for a reconciliation.
+// The disk of a deregistered server cannot be scanned, so the status must not advise it.
 func TestProblems_AdvisesForgettingStorageOfDeregisteredServer(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
-		const waitAdvice, forgetAdvice = "the next L2 reconciliation", "kvctrld forget mp-1 --storage"
+		const scanAdvice, forgetAdvice = "kvctrld scan DIR", "kvctrld forget mp-1 --storage"
 		statusContains := func(text string) bool {
 			return strings.Contains(r.send(t, "GET", "/admin/status", "").Body.String(), text)
 		}
 		want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
 		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
 			sequence(8), 4, 1, 1)
-		if !statusContains(waitAdvice) || statusContains(forgetAdvice) {
-			t.Errorf("registered server: got the wrong advice, want %q and not %q", waitAdvice, forgetAdvice)
+		if !statusContains(scanAdvice) || statusContains(forgetAdvice) {
+			t.Errorf("registered server: got the wrong advice, want %q and not %q", scanAdvice, forgetAdvice)
 		}
 		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
-		if statusContains(waitAdvice) || !statusContains(forgetAdvice) {
-			t.Errorf("deregistered server: got the wrong advice, want %q and not %q", forgetAdvice, waitAdvice)
+		if statusContains(scanAdvice) || !statusContains(forgetAdvice) {
+			t.Errorf("deregistered server: got the wrong advice, want %q and not %q", forgetAdvice, scanAdvice)
 		}
 		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), 200, "")
 		if statusContains("mp-1") {

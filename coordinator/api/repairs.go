@@ -1,8 +1,11 @@
 package api
 
 import (
+	"slices"
+
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/disks"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
 )
@@ -50,9 +53,19 @@ var repairAdvice = map[string]string{
 		"kvctrld relay next to each server",
 	repairRestart: "no action needed: automatic repair starts when all replicas run this release and the cluster " +
 		"has reached format level 4",
-	repairListing: "no action needed: the next L2 reconciliation will repair the index",
+	repairListing: "no action needed: the next L2 reconciliation will repair the index, if LMCache can list this " +
+		"backend",
 	repairNone: "no action needed: this backend cannot be listed for reconciliation, but newly stored " +
 		"chunks are indexed",
+}
+
+// advice returns the advice for the operator.
+func (i *Incomplete) advice() string {
+	if i.Backend != nil && slices.Contains(disks.Backends, *i.Backend) {
+		return "LMCache cannot list this backend; to index its files, run kvctrld scan DIR --instance ID on the " +
+			"server's machine"
+	}
+	return repairAdvice[i.Repair]
 }
 
 // lossReader is the part of directory.Directory that records lost events.

@@ -122,6 +122,7 @@ func (s *Server) features() []feature {
 		s.diagnoseFeature(),
 		s.kafkaFeature(),
 		s.repairFeature(),
+		{routes: s.scanRoutes()},
 		s.prefixStoreFeature(),
 		s.serverCheckFeature(),
 		limitFeature(),

@@ -232,8 +232,9 @@ func (c *serverCheck) checkID() (replica.Problem, bool) {
 	// LMCache generates a UUID, and kvctrl generates mp- and the hex digits of a UUID.
 	id, err := uuid.Parse(strings.TrimPrefix(c.ID, "mp-"))
 	return replica.Problem{Reason: replica.Reason{
-		Code:   codeRandomID,
-		Detail: "the instance ID is random, so a restart changes it and leaves the local L2 chunks under the old ID",
+		Code: codeRandomID,
+		Detail: "the instance ID is random, so if the server restarts at another IP address, its local L2 chunks " +
+			"stay under the old ID until kvctrld scan runs",
 		Advice: "at the next restart, give each server a stable --instance-id (LMCache operator: add " +
 			"--instance-id=$(KVCTRL_INSTANCE_ID) to spec.extraArgs, and set KVCTRL_INSTANCE_ID from " +
 			"spec.nodeName in spec.env)",

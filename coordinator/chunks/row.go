@@ -98,13 +98,18 @@ func (t *Table) purgeDeadRecords(rowNum uint32) (exists bool) {
 	if !row.Empty() {
 		return true
 	}
+	t.freeRow(rowNum, t.rowSum(rowNum))
+	return false
+}
+
+// rowSum returns the chunkSum of a row.
+func (t *Table) rowSum(rowNum uint32) uint64 {
+	row := t.rows.At(rowNum)
 	seed := t.families.entries[row.Family()].value.seed
 	if longHash := t.longHashes[rowNum]; longHash != "" {
-		t.freeRow(rowNum, longChunkSum([]byte(longHash), seed))
-	} else {
-		t.freeRow(rowNum, chunkSum(&row.Hash, seed))
+		return longChunkSum([]byte(longHash), seed)
 	}
-	return false
+	return chunkSum(&row.Hash, seed)
 }
 
 // addRecord appends a record to a row, and takes a reference to the record's holder ID and size ID. The row must not

@@ -159,6 +159,7 @@ func (d *Directory) removeStream(id string) {
 		d.unmarkPrivatePools(stream)
 	}
 	d.streams.remove(id)
+	delete(d.lastAddresses, id)
 	d.membersVersion.Add(1)
 	d.Chunks().Drop(id)
 }

@@ -40,6 +40,7 @@ type Directory struct {
 	tokenSenders    map[string]bool         // IDs of the servers that have sent token IDs
 	tokenlessChunks map[string][]byte       // server ID -> hash of a chunk that the server stored without token IDs
 	announcements   map[string]uint64       // server ID -> registration ID that a batch has confirmed
+	lastAddresses   map[string]Disk         // server ID -> address of a registration that has ended
 
 	// table is the replicated table of placements, which has its own lock. Chunks creates it on first use.
 	table atomic.Pointer[chunks.Table]
@@ -81,6 +82,7 @@ type state struct {
 	batchStats      BatchStats                       // counters of batches and of lost events
 	incompletePools orderedMap[Pool, IncompletePool] // L2 pools that need a repair
 	repairs         RepairState                      // repair counters, and the current pool repair
+	disks           orderedMap[Pool, Disk]           // locations of the private L2 pools
 
 	// Token IDs of chunks.
 	generations     tokenGenerations // empty once prefixStoreOnly is set

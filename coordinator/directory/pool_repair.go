@@ -9,7 +9,8 @@ import (
 )
 
 // This file applies the entries that repair an incomplete L2 pool. The leader (package heal) has a server list the
-// pool's keys, compares the list with the index, and commits the differences. One pool is repaired at a time.
+// pool's keys, compares the list with the index, and commits the differences. A scan of a directory (kvctrld scan)
+// commits the same entries. One pool is repaired at a time.
 
 // RepairState holds the counters of losses and repairs since the cluster was created, and the current pool repair.
 type RepairState struct {
@@ -75,12 +76,22 @@ type Repair struct {
 	// Families and Runs name the keys to add or remove.
 	Families []chunks.Family
 	Runs     []chunks.Run
+	// Scan is true for the steps of a scan, which need format level 5. A scan can begin on a pool that is not marked as
+	// incomplete, and adds keys even if other pools have them.
+	Scan bool
+	// WrittenAt has the time at which the files of each run were written, and Now the time of the entry, in Unix
+	// milliseconds of cluster time. Only the Add step of a scan uses them.
+	WrittenAt []int64
+	Now       int64
 }
 
-// Check returns an error if the entry is a Begin step with an unsupported filter size.
+// Check returns an error if the entry is a Begin step with an unsupported filter size, or lacks times.
 func (r *Repair) Check() error {
 	if r.Step == Begin && (r.Bits < minFilterLog2 || r.Bits > maxFilterLog2) {
 		return fmt.Errorf("a filter of 2^%d bits, want %d to %d", r.Bits, minFilterLog2, maxFilterLog2)
+	}
+	if r.Scan && r.Step == Add && len(r.WrittenAt) != len(r.Runs) {
+		return fmt.Errorf("%d times for %d runs", len(r.WrittenAt), len(r.Runs))
 	}
 	return nil
 }
@@ -113,7 +124,7 @@ func (d *Directory) Repair(r *Repair) RepairResult {
 	listing := &d.repairs.Listing
 	mark, incomplete := d.incompletePools.get(r.Pool)
 	isNewer := r.Term > listing.Term || r.Term == listing.Term && r.Number > listing.Number
-	if r.Step == Begin && isNewer && incomplete {
+	if r.Step == Begin && isNewer && (incomplete || r.Scan) {
 		*listing = Listing{
 			Term:   r.Term,
 			Number: r.Number,
@@ -165,25 +176,31 @@ func (d *Directory) applyCorrections(r *Repair) RepairResult {
 	var result RepairResult
 	var entry chunks.Entry
 	var corrections []chunks.Run // one key per run
-	for key, run := range chunks.Keys(r.Families, r.Runs) {
-		indexed := r.Has(d.Chunks(), key, &entry)
-		needsCorrection := indexed
-		if r.Step == Add {
-			needsCorrection = !indexed && !r.IndexedElsewhere(&entry)
-		}
-		if !needsCorrection {
-			continue
-		}
-		if d.repairs.Listing.mayHaveChanged(key.Hash) {
-			result.Spared++
-		} else {
-			corrections = append(corrections, run)
+	var writtenAt []int64        // of the corrections of a scan
+	for i := range r.Runs {
+		for key, run := range chunks.Keys(r.Families, r.Runs[i:i+1]) {
+			indexed := r.Has(d.Chunks(), key, &entry)
+			needsCorrection := indexed
+			if r.Step == Add {
+				needsCorrection = !indexed && (r.Scan || !r.IndexedElsewhere(&entry))
+			}
+			switch {
+			case !needsCorrection:
+			case d.repairs.Listing.mayHaveChanged(key.Hash):
+				result.Spared++
+			case r.Scan && r.Step == Add:
+				writtenAt = append(writtenAt, r.WrittenAt[i])
+				fallthrough
+			default:
+				corrections = append(corrections, run)
+			}
 		}
 	}
 
 	holder := r.Holder()
 	holder.Instance = cmp.Or(r.Instance, r.Server)
-	if stream, found := d.streams.get(holder.Instance); found {
+	// The files that a scan finds belong to no process, so its holder has incarnation 0.
+	if stream, found := d.streams.get(holder.Instance); found && !r.Scan {
 		holder.Incarnation = max(stream.Incarnation, 0)
 	}
 	switch {
@@ -193,6 +210,9 @@ func (d *Directory) applyCorrections(r *Repair) RepairResult {
 	case d.storeLimit(holder, r.Families, corrections) != "":
 		d.repairs.Listing.Filter = nil
 		return result
+	case r.Scan:
+		d.Chunks().StoreFound(holder, r.Families, corrections, writtenAt, r.Now)
+		d.repairs.Added += uint64(len(corrections))
 	default:
 		d.Chunks().Store(holder, r.Families, corrections)
 		d.repairs.Added += uint64(len(corrections))

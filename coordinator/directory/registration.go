@@ -129,6 +129,7 @@ func (d *Directory) Deregister(id string, registrationID uint64, at registry.Mic
 	d.detachCopyMark(server)
 	d.servers.remove(id)
 	d.markDeregistered(id, at)
+	d.rememberAddress(server)
 	return true
 }
 
@@ -158,6 +159,7 @@ func (d *Directory) Expire(registrationIDs []uint64, stalled []Reporter, at regi
 		d.membersVersion.Add(1)
 		d.detachCopyMark(server)
 		d.markExpired(server.ID, at)
+		d.rememberAddress(server)
 		d.servers.remove(server.ID)
 	}
 	for _, reporter := range stalled {

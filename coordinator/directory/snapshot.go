@@ -25,6 +25,7 @@ type FullState struct {
 	Young        []ChunkTokens    // current generation, with packed token IDs, in insertion order
 	Losses       []IncompletePool // in the order in which the pools were marked
 	Healing      RepairState      // repair counters, and the current pool repair
+	Disks        []Disk           // in the order in which they were first recorded
 	Jobs         []Job            // in order of creation
 	Tickets      Tickets          // the most recent write tickets
 	PinObjects   PinState         // pins and leases from format level 4 on
@@ -57,6 +58,7 @@ func (d *Directory) Capture() *Captured {
 	view.positions = d.positions.capture()
 	view.legacyPins = d.legacyPins.capture()
 	view.incompletePools = d.incompletePools.capture()
+	view.disks = d.disks.capture()
 	view.jobs = jobTable{byID: d.jobs.byID.capture()}
 	view.pinTable = d.pinTable.capture()
 	view.generations.previous.pages = slices.Clone(d.generations.previous.pages)
@@ -76,6 +78,7 @@ func (d *Directory) isInitial() bool {
 		d.batchStats == BatchStats{} &&
 		d.incompletePools.len() == 0 &&
 		d.repairs.isInitial() &&
+		d.disks.len() == 0 &&
 		d.generations.number == 0 &&
 		!d.prefixStoreOnly &&
 		d.quotas.len() == 0 &&
@@ -101,6 +104,7 @@ func (c *Captured) FullState() *FullState {
 		Young:           c.generations.current.pages.export(),
 		Losses:          c.incompletePools.toSlice(),
 		Healing:         c.repairs,
+		Disks:           c.disks.toSlice(),
 		Jobs:            c.jobs.byID.toSlice(),
 		Tickets:         c.tickets,
 		PinObjects:      c.pinTable.export(),
@@ -133,6 +137,7 @@ func (d *Directory) Load(full *FullState, table *chunks.Table) (install func(), 
 		loaded.incompletePools.load("incomplete pool", full.Losses, maxIncompletePools,
 			func(p *IncompletePool) Pool { return p.Pool }),
 		full.Healing.Listing.checkFilterSize(),
+		loaded.disks.load("disk", full.Disks, maxDisks, func(disk *Disk) Pool { return disk.Pool }),
 		loaded.jobs.load(full.Jobs),
 		loaded.pinTable.load(&full.PinObjects),
 		loaded.loadRestoreMarks(full.Restored),
@@ -171,6 +176,7 @@ func (d *Directory) replaceState(s state, table *chunks.Table) {
 	defer d.mu.Unlock()
 	d.state = s
 	d.detachedMarks = nil
+	d.lastAddresses = nil
 	d.membersVersion.Add(1)
 	d.marksVersion.Add(1)
 	d.tableVersion++

@@ -110,6 +110,9 @@ func (h *Healer) runRepairs(ctx context.Context, term uint64) error {
 	if repairsL1 {
 		tasks.Go(func() { h.repairL1(ctx, inbox) })
 	}
+	if lister, ok := h.opts.Servers.(pathLister); ok {
+		tasks.Go(func() { h.trackDisks(ctx, lister) })
+	}
 	h.repairPools(ctx, term)
 	return nil
 }

@@ -148,6 +148,9 @@ func none(directory.EventType) bool { return false }
 
 // RoundTrip answers for the servers. With faults, they are slow, refuse, or talk nonsense.
 func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
+	if r.URL.Path == "/status" { // Package disks has the tests of what the leader does with it.
+		return nil, io.EOF
+	}
 	f.mu.Lock()
 	s, fault := f.servers[r.URL.Hostname()], f.rnd.IntN(12)
 	if !f.faults {

@@ -20,6 +20,8 @@ const (
 	// pageDelay is the pause between two pages, and between two repairs. It limits S3, which returns 1,000 keys per
 	// page, to 20,000 keys per second.
 	pageDelay = 50 * time.Millisecond
+	// maxScanTurn is how long one repair of a scan may last. A scan begins a new one every few seconds.
+	maxScanTurn = 20 * time.Second
 )
 
 // poolBackoff also grows after a success, so a server that keeps losing events is not listed continuously.
@@ -44,7 +46,9 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 	h.abandonPreviousRepair(ctx)
 	schedules := map[directory.Pool]*poolSchedule{}
 	number := uint64(1) // of the next repair in this term
+	var scan scanWatch
 	for {
+		h.abandonStalledScan(ctx, &scan)
 		for _, loss := range h.pools.IncompletePools() {
 			if loss.Unlistable {
 				continue // A new process of one of the pool's servers resets this.
@@ -62,6 +66,14 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 			listers := h.pools.MountingServers(loss.Pool)
 			if !h.needsListing(loss.Pool) || len(listers) == 0 {
 				continue
+			}
+
+			current := h.pools.RepairState().Listing
+			if current.Changed >= 0 {
+				break // A scan is committing its corrections, which takes seconds.
+			}
+			if current.Term == term {
+				number = max(number, current.Number+1)
 			}
 
 			lister := listers[int(number)%len(listers)]
@@ -99,7 +111,25 @@ func (h *Healer) needsListing(pool directory.Pool) bool {
 	return incomplete && !loss.Unlistable
 }
 
-// abandonPreviousRepair ends the repair that an earlier leader left in progress, if any. The pool stays incomplete.
+// scanWatch is the repair that the leader has last seen in progress between its own repairs, and since when.
+type scanWatch struct {
+	term, number uint64
+	since        time.Time
+}
+
+// abandonStalledScan ends the repair of a scan that was interrupted, which would block all other repairs.
+func (h *Healer) abandonStalledScan(ctx context.Context, watch *scanWatch) {
+	switch listing := h.pools.RepairState().Listing; {
+	case listing.Changed < 0:
+	case listing.Term != watch.term || listing.Number != watch.number:
+		*watch = scanWatch{term: listing.Term, number: listing.Number, since: time.Now()}
+	case time.Since(watch.since) >= maxScanTurn:
+		h.abandonPreviousRepair(ctx)
+	}
+}
+
+// abandonPreviousRepair ends the repair that an earlier leader or a scan left in progress, if any. The pool stays
+// incomplete.
 func (h *Healer) abandonPreviousRepair(ctx context.Context) {
 	listing := h.pools.RepairState().Listing
 	if listing.Changed < 0 {

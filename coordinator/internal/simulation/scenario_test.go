@@ -55,6 +55,7 @@ func runScenario(seed uint64, tracing bool) *world {
 	s.repeat(s.operator.random, pace(4*time.Second, 8*time.Second), s.operate)
 	s.repeat(s.pinner.random, pace(3*time.Second, 10*time.Second), s.pinOrRelease)
 	s.repeat(s.faults, pace(3*time.Second, 8*time.Second, 30*time.Second), s.injectFault)
+	defer s.startScans()()
 	w.runFor(activePhase)
 
 	s.active = false

@@ -1,0 +1,317 @@
+package disks
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/encoding/codec"
+)
+
+// Backends are the adapters whose directories can be scanned.
+var Backends = []string{"fs", "fs_native"}
+
+// The errors of Scans wrap one of these, unless they come from Commit.
+var (
+	ErrUnknownServer = errors.New("no such MP server is registered")
+	ErrCannotScan    = errors.New("cannot scan")
+	ErrBadRequest    = errors.New("invalid scan request")
+)
+
+// Scans answers the requests of scans. It keeps no state between them, so a scan can continue at another replica. The
+// directory must have caught up with the leader before each call.
+type Scans struct {
+	Directory *directory.Directory
+	// Commit commits an idempotent entry, waits until Directory has applied it, and returns its result.
+	Commit func(entry []byte) (any, error)
+	// Now returns the cluster time.
+	Now func() time.Time
+}
+
+// Target selects the pool for a scan of dir. adapter may be empty. paths has the directories that the server reports,
+// by backend, and is nil if they are unknown.
+func (s Scans) Target(instance, adapter, dir string, paths map[string][]string) (diskscan.Target, error) {
+	server, err := s.server(instance)
+	if err != nil {
+		return diskscan.Target{}, err
+	}
+	all := s.Directory.Adapters(instance)
+	candidates := slices.DeleteFunc(slices.Clone(all), func(backend string) bool {
+		return !slices.Contains(Backends, backend) || adapter != "" && backend != adapter
+	})
+	if len(candidates) > 1 {
+		candidates = slices.DeleteFunc(candidates, func(backend string) bool {
+			return joinPaths(paths[backend]) != path.Clean(dir)
+		})
+		if len(candidates) != 1 {
+			return diskscan.Target{}, fmt.Errorf("%w: MP server %q has both an fs and an fs_native adapter; "+
+				"choose one with --adapter", ErrCannotScan, instance)
+		}
+	}
+	if len(candidates) == 0 {
+		return diskscan.Target{}, noAdapterError(instance, adapter, all)
+	}
+	adapter = candidates[0]
+	if len(paths[adapter]) > 1 {
+		return diskscan.Target{}, fmt.Errorf("%w: MP server %q has %d %s adapters, which the index cannot tell apart",
+			ErrCannotScan, instance, len(paths[adapter]), adapter)
+	}
+	pool, err := s.pool(instance, adapter)
+	target := diskscan.Target{
+		Adapter: adapter, Shared: pool.Instance == "", IP: server.IP, BasePath: joinPaths(paths[adapter]),
+		Losses: s.Directory.RepairState().Losses,
+	}
+	_, target.Incomplete = s.Directory.IncompletePool(pool)
+	return target, err
+}
+
+func noAdapterError(instance, adapter string, has []string) error {
+	if adapter == "" {
+		adapter = strings.Join(Backends, " or ")
+	}
+	if len(has) == 0 {
+		return fmt.Errorf("%w: MP server %q has reported no %s adapter; check that it sends cache events",
+			ErrCannotScan, instance, adapter)
+	}
+	return fmt.Errorf("%w: MP server %q has no %s adapter, only %s", ErrCannotScan, instance, adapter,
+		strings.Join(has, ", "))
+}
+
+func (s Scans) server(instance string) (directory.Server, error) {
+	server, registered := s.Directory.Server(instance)
+	if !registered || server.Unverified() {
+		return server, fmt.Errorf("%w: %q", ErrUnknownServer, instance)
+	}
+	if !supported(s.Directory) {
+		return server, fmt.Errorf("%w: scans need format level 5; finish the upgrade of all replicas", ErrCannotScan)
+	}
+	return server, nil
+}
+
+// pool returns the private or shared pool behind an adapter of a server.
+func (s Scans) pool(instance, adapter string) (directory.Pool, error) {
+	if _, err := s.server(instance); err != nil {
+		return directory.Pool{}, err
+	}
+	for _, pool := range []directory.Pool{{Instance: instance, Backend: adapter}, {Backend: adapter}} {
+		if _, mounts := s.Directory.MountingServer(instance, pool); mounts {
+			return pool, nil
+		}
+	}
+	return directory.Pool{}, noAdapterError(instance, adapter, s.Directory.Adapters(instance))
+}
+
+// keysPerGroup is the number of keys that Keys collects before it emits them.
+const keysPerGroup = 4096
+
+// Keys calls emit with the indexed keys of a target.
+func (s Scans) Keys(instance string, target diskscan.Target, emit func(*diskscan.Group)) {
+	pool := directory.Pool{Instance: instance, Backend: target.Adapter}
+	if target.Shared {
+		pool.Instance = ""
+	}
+	running := pool.Holder()
+	running.Instance, running.Incarnation = instance, s.Directory.Incarnation(instance)
+	isRunning := func(p chunks.Placement) bool { return p.Holder == running }
+
+	type groupID struct {
+		diskscan.Family
+		current bool
+	}
+	var groups []*diskscan.Group
+	byID := map[groupID]*diskscan.Group{}
+	pending := 0
+	flush := func() {
+		for _, group := range groups {
+			emit(group)
+		}
+		groups, pending = nil, 0
+		clear(byID)
+	}
+	table := s.Directory.Chunks()
+	var entry chunks.Entry
+	table.Walk(pool.Holder(), func(key chunks.Key) {
+		current := table.Find(key, &entry) && slices.ContainsFunc(entry.Placements, isRunning)
+		id := groupID{diskscan.FamilyOf(key), current}
+		group := byID[id]
+		if group == nil {
+			group = &diskscan.Group{Family: id.Family, Current: id.current}
+			byID[id] = group
+			groups = append(groups, group)
+		}
+		group.Hashes = append(group.Hashes, bytes.Clone(key.Hash))
+		if pending++; pending == keysPerGroup {
+			flush()
+		}
+	})
+	flush()
+}
+
+// Step performs one step of a scan.
+func (s Scans) Step(r diskscan.Request) (diskscan.Response, error) {
+	pool, err := s.pool(r.Instance, r.Adapter)
+	if err == nil {
+		err = checkKeys(r)
+	}
+	if err != nil {
+		return diskscan.Response{}, err
+	}
+	repair := directory.Repair{Term: r.Term, Number: r.Number, Pool: pool, Server: r.Instance, Scan: true}
+	switch r.Step {
+	case diskscan.StepIdentify:
+		return s.identify(pool, r)
+	case diskscan.StepBegin:
+		last := s.Directory.RepairState().Listing
+		if last.Changed >= 0 {
+			return diskscan.Response{}, nil
+		}
+		// Of several scans that begin at once, the log lets only the first take this number.
+		repair.Step, repair.Term, repair.Number = directory.Begin, last.Term, last.Number+1
+		repair.Bits = directory.FilterBits(0)
+		return s.commit(repair)
+	case diskscan.StepAdd, diskscan.StepRemove:
+		return s.correct(repair, r)
+	case diskscan.StepPause, diskscan.StepFinish:
+		return s.end(repair, r)
+	}
+	return diskscan.Response{}, fmt.Errorf("%w: unknown step %.40q", ErrBadRequest, r.Step)
+}
+
+// checkKeys returns an error unless the log can hold the keys of a request.
+func checkKeys(r diskscan.Request) error {
+	keys := 0
+	for _, g := range r.Keys {
+		keys += len(g.Hashes)
+		badHash := func(hash diskscan.Hash) bool { return len(hash) == 0 || len(hash) > chunks.MaxHash }
+		badSize := func(size int64) bool { return size < 0 || size > directory.MaxObjectBytes }
+		switch {
+		case keys > diskscan.MaxKeys:
+			return fmt.Errorf("%w: more than %d keys", ErrBadRequest, diskscan.MaxKeys)
+		case max(len(g.Model), len(g.Salt)) > codec.MaxName, min(g.Rank, g.Group) < 0, !g.Tags.Valid(),
+			slices.ContainsFunc(g.Hashes, badHash):
+			return fmt.Errorf("%w: a key of model %.80q is invalid", ErrBadRequest, g.Model)
+		case r.Step != diskscan.StepAdd:
+		case len(g.Sizes) != len(g.Hashes), len(g.Ages) != len(g.Hashes), slices.ContainsFunc(g.Sizes, badSize):
+			return fmt.Errorf("%w: each file needs an age, and a size of at most %d bytes", ErrBadRequest,
+				int64(directory.MaxObjectBytes))
+		}
+	}
+	return nil
+}
+
+func (s Scans) commit(repair directory.Repair) (diskscan.Response, error) {
+	entry := coordinator.EncodeRepair(repair)
+	if len(entry) > fsm.MaxEntry {
+		return diskscan.Response{}, fmt.Errorf("%w: the keys take more than %d bytes", ErrBadRequest, fsm.MaxEntry)
+	}
+	applied, err := s.Commit(entry)
+	if err != nil {
+		return diskscan.Response{}, err
+	}
+	result, err := coordinator.DecodeRepaired(applied)
+	return diskscan.Response{
+		Term: repair.Term, Number: repair.Number, Active: result.Active, Corrected: result.Corrected,
+		Spared: result.Spared,
+	}, err
+}
+
+// correct commits the keys of StepAdd or StepRemove, one run for each.
+func (s Scans) correct(repair directory.Repair, r diskscan.Request) (diskscan.Response, error) {
+	repair.Step, repair.Now = directory.Remove, s.Now().UnixMilli()
+	if r.Step == diskscan.StepAdd {
+		repair.Step = directory.Add
+	}
+	var rejected int64
+	indexOf := map[chunks.Family]int{}
+	for _, g := range r.Keys {
+		for i, hash := range g.Hashes {
+			key := g.Key(hash)
+			family, rankIndex := key.Family()
+			if repair.Step == directory.Add && !s.Directory.AdmitFamily(&family, 1) {
+				rejected++
+				continue
+			}
+			if _, known := indexOf[family]; !known {
+				indexOf[family] = len(repair.Families)
+				repair.Families = append(repair.Families, family)
+			}
+			run := chunks.Run{Family: indexOf[family], Ranks: 1 << rankIndex, Hashes: hash}
+			if repair.Step == directory.Add {
+				run.Size = g.Sizes[i]
+				repair.WrittenAt = append(repair.WrittenAt, repair.Now-min(max(g.Ages[i], 0), repair.Now))
+			}
+			repair.Runs = append(repair.Runs, run)
+		}
+	}
+	fits := s.Directory.Chunks().HasCapacity(repair.Holder(), repair.Families, repair.Runs)
+	if repair.Step == directory.Add && !fits {
+		return diskscan.Response{Active: true, Rejected: rejected + int64(len(repair.Runs))}, nil
+	}
+	response, err := s.commit(repair)
+	response.Rejected = rejected
+	return response, err
+}
+
+// end ends a scan's repair. StepFinish also clears the pool's mark, unless the pool has lost events since the scan
+// started, which was before the repair began.
+func (s Scans) end(repair directory.Repair, r diskscan.Request) (diskscan.Response, error) {
+	listing := s.Directory.RepairState().Listing
+	if listing.Changed < 0 || listing.Term != r.Term || listing.Number != r.Number || listing.Pool != repair.Pool {
+		return diskscan.Response{}, nil
+	}
+	repair.Step = directory.Abandon
+	if mark, _ := s.Directory.IncompletePool(repair.Pool); r.Step == diskscan.StepFinish && mark.Last <= r.Losses {
+		repair.Step = directory.Complete
+	}
+	response, err := s.commit(repair)
+	response.Active = true
+	return response, err
+}
+
+// identify looks for the pool under which a sample of unindexed files is indexed. A pool qualifies if it has a tenth of
+// the sample, and the directory seems to have four fifths of its keys.
+func (s Scans) identify(pool directory.Pool, r diskscan.Request) (response diskscan.Response, err error) {
+	hits := map[directory.Pool]int64{}
+	var sampled int64
+	var entry chunks.Entry
+	for _, g := range r.Keys {
+		for _, hash := range g.Hashes {
+			sampled++
+			if !s.Directory.Chunks().Find(g.Key(hash), &entry) {
+				continue
+			}
+			for _, p := range entry.Placements {
+				if p.Tier == chunks.L2 && !p.Shared && p.Backend == pool.Backend && p.Instance != pool.Instance {
+					hits[directory.PoolOf(&p.Holder)]++
+				}
+			}
+		}
+	}
+	keys := keysByPool(s.Directory)
+	var best directory.Pool
+	for other, n := range hits {
+		inDirectory := float64(n) / float64(sampled) * float64(r.Unindexed)
+		isBetter := n > hits[best] || n == hits[best] && other.Instance < best.Instance
+		if 10*n >= sampled && inDirectory >= 0.8*float64(keys[other]) && isBetter {
+			best = other
+		}
+	}
+	if best.Instance == "" || pool.Instance == "" {
+		return response, nil
+	}
+	if s.Directory.IsActive(best.Instance) {
+		return diskscan.Response{Other: best.Instance}, nil
+	}
+	move := directory.DiskChange{Action: directory.MoveDisk, Disk: directory.Disk{Pool: best, Successor: pool.Instance}}
+	_, err = s.Commit(coordinator.EncodeDiskChanges([]directory.DiskChange{move}))
+	return diskscan.Response{Previous: best.Instance}, err
+}

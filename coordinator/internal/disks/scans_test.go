@@ -1,0 +1,413 @@
+package disks
+
+import (
+	"encoding/json"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// disk is a server with a real directory. It implements diskscan.Cluster.
+type disk struct {
+	*server
+	force bool
+	// before, if not nil, runs before each step reaches the cluster, and can make it fail.
+	before func(diskscan.Request) error
+}
+
+func (f *fleet) startWithDisk(id string) *disk {
+	return &disk{server: f.start(id, "host-"+id, 8080, f.t.TempDir())}
+}
+
+func (d *disk) writeFile(name string, age time.Duration) {
+	d.t.Helper()
+	path, written := filepath.Join(d.path, name), time.Now().Add(-age)
+	err := errors.Join(os.WriteFile(path, make([]byte, fileBytes), 0o644), os.Chtimes(path, written, written))
+	if err != nil {
+		d.t.Fatal(err)
+	}
+}
+
+// write creates files without events, and store with them.
+func (d *disk) write(keys ...chunks.Key) {
+	for _, key := range keys {
+		d.writeFile(diskscan.FileName(key), time.Hour)
+	}
+}
+
+func (d *disk) store(keys ...chunks.Key) {
+	d.write(keys...)
+	d.report(directory.Store, keys...)
+}
+
+func (d *disk) unlink(keys ...chunks.Key) {
+	for _, key := range keys {
+		if err := os.Remove(filepath.Join(d.path, diskscan.FileName(key))); err != nil {
+			d.t.Fatal(err)
+		}
+	}
+}
+
+func (f *fleet) scans() Scans {
+	return Scans{
+		Directory: f.Directory, Now: func() time.Time { return f.now },
+		Commit: func(entry []byte) (any, error) { return f.apply(entry), nil },
+	}
+}
+
+func viaJSON[T any](t *testing.T, value T) (decoded T) {
+	text, err := json.Marshal(value)
+	if err = errors.Join(err, json.Unmarshal(text, &decoded)); err != nil {
+		t.Fatal(err)
+	}
+	return decoded
+}
+
+func (d *disk) ReadIndex(start func(diskscan.Target), keys func(*diskscan.Group)) error {
+	target, err := d.scans().Target(d.id, "", d.path, nil)
+	if err == nil {
+		start(target)
+	}
+	if err == nil && keys != nil {
+		d.scans().Keys(d.id, target, func(g *diskscan.Group) { keys(viaJSON(d.t, g)) })
+	}
+	return err
+}
+
+func (d *disk) Step(r diskscan.Request) (diskscan.Response, error) {
+	if d.before != nil {
+		if err := d.before(r); err != nil {
+			return diskscan.Response{}, err
+		}
+	}
+	return d.scans().Step(viaJSON(d.t, r))
+}
+
+// once runs a function before the first step of a kind.
+func (d *disk) once(step string, run func()) {
+	d.before = func(r diskscan.Request) error {
+		if r.Step == step {
+			d.before = nil
+			run()
+		}
+		return nil
+	}
+}
+
+func (d *disk) tryScan(path string) (diskscan.Result, error) {
+	dir, err := diskscan.Open(path)
+	if err != nil {
+		return diskscan.Result{}, err
+	}
+	scan := diskscan.Scan{
+		Directory: dir, Cluster: d, Instance: d.id, IsServersDirectory: func(diskscan.Target) bool { return d.force },
+		Now: func() time.Time { return d.now }, Sleep: func(pause time.Duration) { d.now = d.now.Add(pause) },
+	}
+	return scan.Run(d.t.Context())
+}
+
+func (d *disk) scan() diskscan.Result {
+	d.t.Helper()
+	result, err := d.tryScan(d.path)
+	if err != nil {
+		d.t.Fatal(err)
+	}
+	return result
+}
+
+func (d *disk) pool() directory.Pool {
+	return directory.PoolOf(&chunks.Holder{Instance: d.id, Backend: "fs", Shared: d.shared})
+}
+
+func (d *disk) wantIndex(want ...chunks.Key) {
+	d.t.Helper()
+	indexed := 0
+	d.Chunks().Walk(d.pool().Holder(), func(chunks.Key) { indexed++ })
+	isMissing := func(key chunks.Key) bool { return !d.pool().Has(d.Chunks(), key, new(chunks.Entry)) }
+	if missing := slices.IndexFunc(want, isMissing); indexed != len(want) || missing >= 0 {
+		d.t.Errorf("got %d indexed keys, want %d; the first missing one is number %d", indexed, len(want), missing)
+	}
+}
+
+func (d *disk) wantIncomplete(want bool) {
+	d.t.Helper()
+	if _, got := d.IncompletePool(d.pool()); got != want {
+		d.t.Errorf("got an incomplete mark: %t, want %t", got, want)
+	}
+}
+
+func TestScan_MakesTheIndexAgreeWithTheDirectory(t *testing.T) {
+	f := newFleet(t)
+	d := f.startWithDisk("a")
+	other := f.start("b", "host-b", 8080, "/cache")
+	other.report(directory.Store, append(keys(100, 200), key(10))...) // A copy on another disk is no obstacle.
+	ambiguous, tagged := key(30), key(31)
+	ambiguous.Model = "a-SEP-b"
+	tagged.Tags = chunks.NewTags(map[string]string{"lora": "5b0c"})
+	d.store(append(keys(0, 10), ambiguous)...)
+	d.unlink(keys(0, 4)...)
+	d.write(append(keys(10, 15), tagged)...)
+	d.writeFile("notes.txt", 0)
+	d.writeFile("m@0x01000100@0@ab.tmp", 0)
+	if err := os.Mkdir(filepath.Join(d.path, "m@0x01000100@0@ab.data"), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	d.writeFile("m@0x01000100@0@ab.data/m@0x01000100@0@cd.data", 0)
+
+	want := diskscan.Result{Instance: "a", Adapter: "fs", Files: 13, Temporary: 1, Foreign: 2, Added: 6, Removed: 4}
+	if got := d.scan(); got != want {
+		t.Errorf("got %+v, want %+v", got, want)
+	}
+	d.wantIndex(append(keys(4, 15), ambiguous, tagged)...)
+	d.wantIncomplete(false)
+	if got := f.Chunks().BytesByTenant(chunks.L2)["t"]; got != (13+101)*fileBytes {
+		t.Errorf("got a usage of %d bytes, want %d", got, (13+101)*fileBytes)
+	}
+
+	entries := f.entries
+	d.scan()
+	if f.entries != entries {
+		t.Errorf("got %d entries for an unchanged disk, want none", f.entries-entries)
+	}
+}
+
+func TestScan_SharedDirectory(t *testing.T) {
+	f := newFleet(t)
+	d := &disk{server: f.register(&server{id: "a", path: t.TempDir(), shared: true}, "host", 8080)}
+	d.store(keys(0, 5)...)
+	d.unlink(key(0))
+	d.write(key(5))
+	d.scan()
+	d.wantIndex(keys(1, 6)...)
+}
+
+func TestScan_KeepsKeysWhoseFileNamesItCannotRead(t *testing.T) {
+	d := newFleet(t).startWithDisk("a")
+	tagged := key(0)
+	tagged.Tags = chunks.NewTags(map[string]string{"a": "b"})
+	d.report(directory.Store, tagged)
+	d.writeFile("m@0x01000100@0@ab@t@x9-AAAA.data", 0)
+	d.scan()
+	d.wantIndex(tagged)
+}
+
+func TestScan_OrdersFilesByAgeBeforeUsedChunks(t *testing.T) {
+	f := newFleet(t) // The cluster's clock is years away from that of the files.
+	d := f.startWithDisk("a")
+	d.store(key(0), key(1))
+	d.writeFile(diskscan.FileName(key(2)), time.Hour)
+	d.writeFile(diskscan.FileName(key(3)), 400*24*time.Hour)
+	d.writeFile(diskscan.FileName(key(4)), -time.Hour)
+	d.writeFile(diskscan.FileName(key(5)), 500*24*time.Hour)
+	d.scan()
+	d.writeFile(diskscan.FileName(key(6)), 48*time.Hour)
+	d.scan()
+	d.report(directory.Access, key(5))
+
+	got := []int{0, 1, 2, 3, 4, 5, 6}
+	slices.SortFunc(got, func(a, b int) int {
+		return int(int64(f.Chunks().LastUsed(key(a))) - int64(f.Chunks().LastUsed(key(b))))
+	})
+	if want := []int{3, 6, 2, 4, 0, 1, 5}; !slices.Equal(got, want) {
+		t.Errorf("got the eviction order %v, want %v", got, want)
+	}
+}
+
+func TestScan_EventsWin(t *testing.T) {
+	for _, step := range []string{diskscan.StepBegin, diskscan.StepRemove, diskscan.StepAdd} {
+		t.Run("before "+step, func(t *testing.T) {
+			d := newFleet(t).startWithDisk("a")
+			d.store(keys(0, 10)...)
+			d.unlink(key(0), key(1))
+			d.write(key(10), key(11))
+			otherTenant := key(11)
+			otherTenant.Salt = "u"
+			d.once(step, func() {
+				d.store(key(0), otherTenant)
+				d.unlink(key(10))
+				d.report(directory.Delete, key(10))
+			})
+			d.scan()
+			d.wantIndex(append(keys(2, 10), key(0), key(11), otherTenant)...)
+			d.wantIncomplete(false)
+		})
+	}
+}
+
+func TestScan_EventsLostDuringTheScanKeepTheMark(t *testing.T) {
+	d := newFleet(t).startWithDisk("a")
+	d.write(key(0))
+	d.once(diskscan.StepBegin, func() {
+		d.write(key(1))
+		d.seq++
+		d.store(key(2))
+	})
+	d.scan()
+	d.wantIncomplete(true)
+	d.scan()
+	d.wantIndex(keys(0, 3)...)
+	d.wantIncomplete(false)
+}
+
+func (f *fleet) abandonRepair() {
+	l := f.RepairState().Listing
+	f.apply(coordinator.EncodeRepair(
+		directory.Repair{Term: l.Term, Number: l.Number, Pool: l.Pool, Step: directory.Abandon}))
+}
+
+func TestScan_LooksAgainAfterALeaderChange(t *testing.T) {
+	d := newFleet(t).startWithDisk("a")
+	d.write(keys(0, 3)...)
+	d.once(diskscan.StepAdd, func() {
+		d.abandonRepair()
+		d.unlink(key(0))
+		d.report(directory.Delete, key(0))
+	})
+	d.scan()
+	d.wantIndex(keys(1, 3)...)
+}
+
+func TestScan_InterruptedScanKeepsTheMarkAndOthersWait(t *testing.T) {
+	f := newFleet(t)
+	a, b := f.startWithDisk("a"), f.startWithDisk("b")
+	a.store(keys(0, 5)...)
+	a.unlink(key(0))
+	a.write(key(5))
+	b.write(key(9))
+	killed := errors.New("killed")
+	a.once(diskscan.StepRemove, func() { a.before = func(diskscan.Request) error { return killed } })
+	if result, err := a.tryScan(a.path); !errors.Is(err, killed) || result.Removed != 1 {
+		t.Fatalf("got %+v and the error %v, want one removal before the scan is killed", result, err)
+	}
+	a.wantIndex(keys(1, 5)...)
+	a.wantIncomplete(true)
+
+	attempts := 0
+	b.before = func(r diskscan.Request) error {
+		if r.Step == diskscan.StepBegin {
+			if attempts++; attempts == 4 {
+				f.abandonRepair()
+			}
+		}
+		return nil
+	}
+	b.scan()
+	b.wantIndex(key(9))
+	if attempts != 4 {
+		t.Errorf("got %d attempts to begin, want 4", attempts)
+	}
+}
+
+func TestScan_WrongDirectoryChangesNothing(t *testing.T) {
+	f := newFleet(t)
+	a, b, fresh := f.startWithDisk("a"), f.startWithDisk("b"), f.startWithDisk("fresh")
+	a.store(keys(0, 20)...)
+	b.store(keys(19, 40)...)
+	entries := f.entries
+	for _, tt := range []struct {
+		name string
+		as   *disk
+		path string
+		want error
+	}{
+		{"missing directory", a, filepath.Join(a.path, "nope"), os.ErrNotExist},
+		{"a file", a, filepath.Join(a.path, diskscan.FileName(key(0))), nil},
+		{"empty mount point", a, t.TempDir(), diskscan.ErrWrongDirectory},
+		{"wrong instance", a, b.path, diskscan.ErrWrongDirectory},
+		{"wrong instance without keys", fresh, b.path, diskscan.ErrWrongDirectory},
+		{"unknown instance", &disk{server: &server{fleet: f, id: "typo"}}, a.path, ErrUnknownServer},
+	} {
+		_, err := tt.as.tryScan(tt.path)
+		if err == nil || tt.want != nil && !errors.Is(err, tt.want) || f.entries != entries {
+			t.Errorf("%s: got the error %v and %d entries, want %v and none", tt.name, err, f.entries-entries, tt.want)
+		}
+	}
+
+	a.unlink(keys(0, 20)...)
+	a.force = true
+	a.scan()
+	a.wantIndex()
+}
+
+func TestScan_DirectoryThatIsUnmountedMidwayRemovesNothing(t *testing.T) {
+	d := newFleet(t).startWithDisk("a")
+	d.store(keys(0, 5)...)
+	d.unlink(key(0))
+	d.once(diskscan.StepBegin, func() {
+		d.store(key(0))
+		if err := errors.Join(os.Rename(d.path, filepath.Join(t.TempDir(), "d")), os.Mkdir(d.path, 0o755)); err != nil {
+			t.Fatal(err)
+		}
+	})
+	if _, err := d.tryScan(d.path); err == nil {
+		t.Error("got no error, want one about the replaced directory")
+	}
+	d.wantIndex(keys(0, 5)...)
+}
+
+func TestScan_EmptiedDiskIsTrustedOnceTheServerStoresInIt(t *testing.T) {
+	f := newFleet(t)
+	f.startWithDisk("a").store(keys(0, 50)...)
+	restarted := f.startWithDisk("a")
+	if _, err := restarted.tryScan(restarted.path); !errors.Is(err, diskscan.ErrWrongDirectory) {
+		t.Errorf("got the error %v, want %v", err, diskscan.ErrWrongDirectory)
+	}
+	restarted.store(key(50))
+	restarted.scan()
+	restarted.wantIndex(key(50))
+}
+
+func TestScan_RecognizesADiskAtANewAddress(t *testing.T) {
+	f := newFleet(t)
+	old, unrelated := f.startWithDisk("old"), f.startWithDisk("unrelated")
+	old.store(keys(0, 20)...)
+	unrelated.store(keys(15, 60)...)
+	old.unlink(key(0))
+	old.write(key(99))
+	old.stop()
+	unrelated.stop()
+	d := &disk{server: f.start("new", "10.0.0.9", 8080, old.path)}
+	if got := d.scan(); got.Previous != "old" || got.Added != 1 || got.Removed != 1 {
+		t.Errorf("got %+v, want the index of server old with one key added and one removed", got)
+	}
+	f.wantKeys(map[string]int64{"new": 20, "unrelated": 45})
+}
+
+func TestScans_RejectsWhatItCannotScan(t *testing.T) {
+	f := newFleet(t)
+	f.startWithDisk("a")
+	old := newFleetAt(t, registry.Level4)
+	old.startWithDisk("a")
+	target := func(f *fleet, adapter string, paths ...string) error {
+		_, err := f.scans().Target("a", adapter, "/x", map[string][]string{"fs": paths})
+		return err
+	}
+	add := func(g diskscan.Group) error {
+		_, err := f.scans().Step(
+			diskscan.Request{Instance: "a", Adapter: "fs", Step: diskscan.StepAdd, Keys: []diskscan.Group{g}})
+		return err
+	}
+	one := []int64{1}
+	for name, tt := range map[string]struct{ got, want error }{
+		"another adapter": {target(f, "fs_native"), ErrCannotScan},
+		"two directories": {target(f, "", "/x", "/y"), ErrCannotScan},
+		"level 4":         {target(old, ""), ErrCannotScan},
+		"empty hash":      {add(diskscan.Group{Hashes: []diskscan.Hash{{}}, Sizes: one, Ages: one}), ErrBadRequest},
+		"no age":          {add(diskscan.Group{Hashes: []diskscan.Hash{{1}}, Sizes: one}), ErrBadRequest},
+		"negative size": {
+			add(diskscan.Group{Hashes: []diskscan.Hash{{1}}, Sizes: []int64{-1}, Ages: one}), ErrBadRequest},
+	} {
+		if !errors.Is(tt.got, tt.want) {
+			t.Errorf("%s: got the error %v, want %v", name, tt.got, tt.want)
+		}
+	}
+}

@@ -1,0 +1,123 @@
+package diskscan
+
+import (
+	"bytes"
+	"encoding/base64"
+	"encoding/hex"
+	"encoding/json"
+	"fmt"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+)
+
+// This file converts between keys and the file names of LMCache's fs and fs_native adapters (key_codec.py):
+//
+//	MODEL@0xRANK@GROUP@HASH[@SALT].data
+//	MODEL@0xRANK@GROUP@HASH@SALT@x1-TAGS.data    from LMCache 0.5.8 on; SALT may be empty
+//
+// The numbers and the hash are in lowercase hexadecimal, and TAGS is a JSON object in base64url.
+
+const (
+	dataSuffix      = ".data"
+	temporarySuffix = ".tmp"
+	slashInName     = "-SEP-"
+	jsonTagsPrefix  = "x1-"
+)
+
+// nameKind classifies the name of a file.
+type nameKind uint8
+
+const (
+	foreignName   nameKind = iota
+	chunkName              // the file of a key
+	temporaryName          // a file that LMCache has not finished writing
+	unknownTags            // the file of a key whose tags are in an encoding that this release cannot read
+)
+
+// pattern is the file name of a family's keys, without the chunk hash.
+type pattern struct{ prefix, suffix string }
+
+func (p pattern) name(hash []byte) string { return p.prefix + hex.EncodeToString(hash) + p.suffix }
+
+// patternOf returns the pattern of a family. encodedTags is the last field of the name, if the family has tags.
+func patternOf(f Family, encodedTags string) pattern {
+	p := pattern{
+		prefix: fmt.Sprintf("%s@0x%08x@%x@", strings.ReplaceAll(f.Model, "/", slashInName), f.Rank, f.Group),
+		suffix: dataSuffix,
+	}
+	switch {
+	case f.Tags != "":
+		p.suffix = "@" + f.Salt + "@" + encodedTags + dataSuffix
+	case f.Salt != "":
+		p.suffix = "@" + f.Salt + dataSuffix
+	}
+	return p
+}
+
+// encodeTags returns the field of a file name for a family's tags.
+func encodeTags(tags chunks.Tags) string {
+	var text bytes.Buffer
+	encoder := json.NewEncoder(&text)
+	encoder.SetEscapeHTML(false)
+	_ = encoder.Encode(tags.Map()) // A map of strings always has an encoding.
+	return jsonTagsPrefix + base64.RawURLEncoding.EncodeToString(bytes.TrimSpace(text.Bytes()))
+}
+
+// FileName returns the name of a key's file.
+func FileName(key chunks.Key) string {
+	return patternOf(FamilyOf(key), encodeTags(key.Tags)).name(key.Hash)
+}
+
+// splitName splits a file name around its chunk hash, and appends the hash to dst.
+func splitName(dst []byte, name string) (p pattern, hash []byte, ok bool) {
+	if !strings.HasSuffix(name, dataSuffix) {
+		return p, nil, false
+	}
+	start := 0
+	for range 3 {
+		at := strings.IndexByte(name[start:], '@')
+		if at < 0 {
+			return p, nil, false
+		}
+		start += at + 1
+	}
+	digits, _, _ := strings.Cut(name[start:len(name)-len(dataSuffix)], "@")
+	if digits == "" || len(digits) > 2*chunks.MaxHash || strings.ContainsAny(digits, "ABCDEF") {
+		return p, nil, false
+	}
+	hash, err := hex.AppendDecode(dst, []byte(digits))
+	return pattern{prefix: name[:start], suffix: name[start+len(digits):]}, hash, err == nil
+}
+
+// parsePattern returns the family of a pattern from splitName, and the field that holds its tags. It accepts only the
+// spelling that LMCache writes, because a server could neither read nor delete a file with another one.
+func parsePattern(p pattern) (f Family, encodedTags string, kind nameKind) {
+	fields := strings.Split(p.prefix+strings.TrimSuffix(p.suffix, dataSuffix), "@")
+	if len(fields) > 6 || !utf8.ValidString(p.prefix) || !utf8.ValidString(p.suffix) {
+		return f, "", foreignName
+	}
+	f.Model = strings.ReplaceAll(fields[0], slashInName, "/")
+	// A number that does not parse gives another spelling below.
+	f.Rank, _ = strconv.ParseInt(strings.TrimPrefix(fields[1], "0x"), 16, 64)
+	f.Group, _ = strconv.ParseInt(fields[2], 16, 64)
+	if len(fields) > 4 {
+		f.Salt = fields[4]
+	}
+	if len(fields) > 5 {
+		encodedTags = fields[5]
+		encoded, isJSON := strings.CutPrefix(encodedTags, jsonTagsPrefix)
+		text, err := base64.RawURLEncoding.DecodeString(encoded)
+		if !isJSON || err != nil || f.Tags.UnmarshalJSON(text) != nil || f.Tags == "" || !f.Tags.Valid() {
+			return f, "", unknownTags
+		}
+	}
+	const maxSaltChars = 128 // LMCache rejects other salts.
+	validSalt := utf8.RuneCountInString(f.Salt) <= maxSaltChars && !strings.Contains(f.Salt, `\`)
+	if min(f.Rank, f.Group) < 0 || !validSalt || patternOf(f, encodedTags) != p {
+		return f, "", foreignName
+	}
+	return f, encodedTags, chunkName
+}

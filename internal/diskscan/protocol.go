@@ -1,0 +1,125 @@
+package diskscan
+
+import (
+	"encoding/hex"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+)
+
+// This file defines the messages of GET and POST /storage/scan.
+
+// Path is the route of both requests.
+const Path = "/storage/scan"
+
+// Target describes the pool that a scan compares with its directory.
+type Target struct {
+	Adapter string `json:"adapter"`
+	Shared  bool   `json:"shared"`
+	// IP is the server's address, and BasePath the directory of its adapter, or "" if the server did not respond.
+	IP       string `json:"ip"`
+	BasePath string `json:"base_path"`
+	// Incomplete is true if the pool is marked as incomplete.
+	Incomplete bool `json:"incomplete"`
+	// Losses is the cluster's count of lost events. A scan clears only the marks that are not newer.
+	Losses uint64 `json:"losses"`
+}
+
+// Line is one JSON line of the response to GET: first the target, then the indexed keys, and then the end.
+type Line struct {
+	Target *Target `json:"target,omitempty"`
+	Keys   *Group  `json:"keys,omitempty"`
+	End    bool    `json:"end,omitempty"`
+}
+
+// Family is what the keys of a Group have in common.
+type Family struct {
+	Model string      `json:"model_name"`
+	Salt  string      `json:"cache_salt"`
+	Tags  chunks.Tags `json:"tags,omitempty"`
+	Rank  int64       `json:"kv_rank"`
+	Group int64       `json:"object_group_id"`
+}
+
+// FamilyOf returns the family of a key.
+func FamilyOf(key chunks.Key) Family {
+	return Family{Model: key.Model, Salt: key.Salt, Tags: key.Tags, Rank: key.Rank, Group: key.Group}
+}
+
+// Key returns the family's key with a chunk hash.
+func (f Family) Key(hash []byte) chunks.Key {
+	return chunks.Key{Hash: hash, Model: f.Model, Salt: f.Salt, Tags: f.Tags, Rank: f.Rank, Group: f.Group}
+}
+
+// Group is a list of keys that differ only in their chunk hashes.
+type Group struct {
+	Family
+	Hashes []Hash `json:"chunk_hashes_hex"`
+	// Current is true for indexed keys that the server's running process has stored.
+	Current bool `json:"current,omitempty"`
+	// Sizes and Ages have one element for each file to add. An age is in milliseconds, by the clock of the scan's
+	// machine, so that no timestamp has to be compared across machines.
+	Sizes []int64 `json:"sizes_bytes,omitempty"`
+	Ages  []int64 `json:"ages_ms,omitempty"`
+}
+
+// Hash is a chunk hash, which is hexadecimal in JSON.
+type Hash []byte
+
+// MarshalText implements encoding.TextMarshaler.
+func (h Hash) MarshalText() ([]byte, error) { return hex.AppendEncode(nil, h), nil }
+
+// UnmarshalText implements encoding.TextUnmarshaler.
+func (h *Hash) UnmarshalText(text []byte) (err error) {
+	*h, err = hex.AppendDecode(nil, text)
+	return err
+}
+
+// The steps of a scan.
+const (
+	// StepIdentify looks for another server's pool that has a sample of the unindexed files. If that server has left,
+	// its index moves to the scanned pool.
+	StepIdentify = "identify"
+	// StepBegin starts a repair, unless another one is in progress. From then on, cache events override corrections.
+	StepBegin = "begin"
+	// StepAdd and StepRemove correct the index.
+	StepAdd    = "add"
+	StepRemove = "remove"
+	// StepPause ends the repair, so that other scans get their turn.
+	StepPause = "pause"
+	// StepFinish ends the repair and marks the pool as complete.
+	StepFinish = "finish"
+)
+
+// MaxKeys is the maximum number of keys in a Request.
+const MaxKeys = 4000
+
+// Request is the body of POST.
+type Request struct {
+	Instance string `json:"instance_id"`
+	Adapter  string `json:"adapter"`
+	Step     string `json:"step"`
+	// Term and Number are those of the response to StepBegin.
+	Term   uint64  `json:"term"`
+	Number uint64  `json:"number"`
+	Keys   []Group `json:"keys,omitempty"`
+	// Unindexed is the number of files that the keys of StepIdentify were drawn from.
+	Unindexed int64 `json:"unindexed,omitempty"`
+	// Losses is Target.Losses, for StepFinish.
+	Losses uint64 `json:"losses,omitempty"`
+}
+
+// Response is the response to POST.
+type Response struct {
+	Term   uint64 `json:"term"`
+	Number uint64 `json:"number"`
+	// Active is true if the repair was in progress for this step. Otherwise the step had no effect.
+	Active bool `json:"active"`
+	// Corrected is the number of keys that were added or removed, and Rejected the number that did not fit the index.
+	Corrected int64 `json:"corrected"`
+	Rejected  int64 `json:"rejected"`
+	// Spared is the number of keys that still differ, because an event has named their chunk hash during the repair.
+	Spared int64 `json:"spared"`
+	// Previous is the departed server whose index StepIdentify has moved, and Other a running server with those files.
+	Previous string `json:"previous_instance_id,omitempty"`
+	Other    string `json:"other_instance_id,omitempty"`
+}
