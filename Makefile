@@ -81,8 +81,8 @@ test: tools format build ## run gofmt, vet and the short form of all tests (abou
 test-long: tools ## run the long tests: the simulated cluster with 20 seeds, and three replicas under load
 	scripts/long-tests.sh $(GOTESTFLAGS)
 
-# These packages run without the race detector. The first four are slow with it and have no concurrency to check, and
-# the browser tests are not built with it.
+# These packages run without the race detector. They are slow with it and have no concurrency to check that other
+# tests do not cover.
 NORACE = ./coordinator/internal/simulation ./coordinator/wire ./internal/testutil/lint ./lmcache ./internal/testutil/browser
 
 # The packages whose tests take long come last, so that results appear from the start. Four at a time,

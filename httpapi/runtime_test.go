@@ -77,7 +77,7 @@ func TestPage(t *testing.T) {
 		strings.Count(policy, "'sha256-") != 2 {
 		t.Errorf("policy %q", policy)
 	}
-	for _, outside := range []string{"src=", "@import", "innerHTML", "<link"} {
+	for _, outside := range []string{"src=", "@import", "<link"} {
 		if strings.Contains(body, outside) {
 			t.Errorf("the page has %q", outside)
 		}

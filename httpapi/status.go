@@ -1,7 +1,6 @@
 package httpapi
 
 import (
-	_ "embed"
 	"net/http"
 
 	"github.com/kvctrl/kvctrl/httpapi/internal/diagnose"
@@ -11,8 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-//go:embed page.js
-var pageScript string
+// pageScript selects the web UI's views of this plane.
+const pageScript = `const plane = "` + string(replica.Engines) + `";`
 
 func (s *Server) healthz(w http.ResponseWriter, r *http.Request) error {
 	return s.WriteJSON(w, http.StatusOK, map[string]string{"status": "alive"})

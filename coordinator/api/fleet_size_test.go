@@ -93,6 +93,7 @@ func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 			{"POST", "/query", prompt + "}"}, {"GET", "/directory/keys"}, {"GET", "/directory/stats"},
 			{"GET", "/instances/usage"}, {"GET", "/instances/worth"}, {"GET", "/quota"},
 			{"GET", "/admin/status"}, {"GET", "/status"}, {"GET", "/metrics"},
+			{"GET", "/admin/status?problems=detailed"}, {"GET", "/fleet/totals"}, {"GET", "/fleet/servers"},
 		} {
 			costs[x[1]] = minCPUTime(t, func() { want(t, r.send(t, x[0], x[1], x[2]), 200, "") })
 		}

@@ -42,6 +42,8 @@ var queryParamSchemas = map[string]map[string]any{
 	"adapter:scan":     {"type": "string", "description": "fs or fs_native, if the server has both."},
 	"directory:scan":   {"type": "string", "description": "The scanned directory, which can select the adapter."},
 	"backend":          {"type": "string", "description": "Only placements in this backend."},
+	"instance_id:fleet": {"type": "string",
+		"description": "Only this MP server, with its details."},
 	"offset": {"type": "integer", "minimum": 0, "maximum": math.MaxInt64, "default": 0,
 		"description": "Number of results to skip."},
 	"limit:list": {"type": "integer", "minimum": 1, "maximum": maxPageSize, "default": defaultPageSize,

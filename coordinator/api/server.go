@@ -1,7 +1,6 @@
 package api
 
 import (
-	_ "embed"
 	"runtime"
 	"slices"
 	"sync/atomic"
@@ -109,6 +108,7 @@ func (s *Server) features() []feature {
 		{routes: s.chunkSizeRoutes()},
 		{routes: s.usageRoutes()},
 		s.footprintFeature(),
+		{routes: s.fleetRoutes()},
 		// An instance ID may contain slashes, so DELETE /instances/{id}/drain must precede DELETE /instances/{id}.
 		s.drainAndWarmFeature(),
 		{routes: s.instanceRoutes(), metrics: membershipMetrics()},
@@ -130,10 +130,8 @@ func (s *Server) features() []feature {
 	}
 }
 
-// pageScript is the JavaScript that renders the MP servers in the web UI.
-//
-//go:embed page.js
-var pageScript string
+// pageScript selects the web UI's views of this plane.
+const pageScript = `const plane = "` + string(replica.Servers) + `";`
 
 // processRoutes returns the routes that concern this replica and its cluster: the web UI, health checks, status,
 // the list of operations, and cluster administration.

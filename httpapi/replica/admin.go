@@ -29,6 +29,7 @@ func (s *Server) CommonRoutes() []Route {
 			Summary: "Convert text to token IDs for a lookup",
 			Body:    bodyTokenize, Answer: "Tokens", Errors: []int{400, 413, 422, 503}},
 		{Method: "GET", Path: "/admin/status", Handle: s.adminStatus, Answer: "Status",
+			Params: []string{"problems"}, Errors: []int{422},
 			Summary: "Get the status of this replica and the cluster, including problems with engines and MP servers"},
 		{Method: "GET", Path: "/admin/digest", Handle: s.handleDigest,
 			Summary: "Get the state digest, which is identical on all replicas at the same log index",

@@ -1,9 +1,9 @@
 package replica
 
 import (
+	"context"
 	"math"
 	"net/http"
-	"strconv"
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/internal/history"
@@ -31,63 +31,60 @@ func (s *Server) HistoryRoute(count func() HistoryCounters) Route {
 		return f
 	}
 	return Route{Method: "GET", Path: "/admin/history", Handle: s.handleHistory,
-		Summary: "Get this replica's event rate, lookup rate, hit rates and p99 latencies for the last hour",
-		Params:  []string{"after"}, Answer: "History", Errors: []int{422}}
+		Summary: "Get the event rate, lookup rate, hit rates and p99 latencies for the last hour",
+		Params:  []string{"after", "scope"}, Answer: "History", Errors: []int{422}}
 }
 
-// chartValue is a value in the activity history. Its JSON form has four significant digits, or is null for NaN.
-type chartValue float64
-
-// MarshalJSON is part of json.Marshaler.
-func (f chartValue) MarshalJSON() ([]byte, error) {
-	if math.IsNaN(float64(f)) {
-		return []byte("null"), nil
-	}
-	return strconv.AppendFloat(nil, float64(f), 'g', 4, 64), nil
-}
+// The values of the scope parameter.
+const (
+	scopeReplica = "replica"
+	scopeCluster = "cluster"
+)
 
 // handleHistory handles GET /admin/history, which returns one array per time series.
 func (s *Server) handleHistory(w http.ResponseWriter, r *http.Request) error {
 	q := rest.QueryOf(r)
-	after := q.Within("after", 0, 0, maxHistoryAfter)
+	after := time.UnixMilli(q.Within("after", 0, 0, maxHistoryAfter))
+	scope := q.Choice("scope", []string{scopeReplica, scopeCluster})
 	if err := q.Err(); err != nil {
 		return err
 	}
-	response := struct {
-		Time       []int64      `json:"time_ms"`
-		Events     []chartValue `json:"events_per_second"`
-		Lookups    []chartValue `json:"lookups_per_second"`
-		Lookup     []chartValue `json:"lookup_ms"`
-		Commit     []chartValue `json:"commit_ms"`
-		Tokens     []chartValue `json:"lookup_tokens_per_second"`
-		Found      []chartValue `json:"found_tokens_per_second"`
-		Served     []chartValue `json:"served_hit_rate"`
-		ServedL1   []chartValue `json:"served_l1_hit_rate"`
-		Recomputed []chartValue `json:"recomputed_share"`
-	}{
-		// Empty series are encoded as [], not null.
-		Time:       []int64{},
-		Events:     []chartValue{},
-		Lookups:    []chartValue{},
-		Lookup:     []chartValue{},
-		Commit:     []chartValue{},
-		Tokens:     []chartValue{},
-		Found:      []chartValue{},
-		Served:     []chartValue{},
-		ServedL1:   []chartValue{},
-		Recomputed: []chartValue{},
+	if scope == scopeCluster {
+		return s.WriteJSON(w, http.StatusOK, s.clusterHistory(r.Context(), after))
 	}
-	for _, p := range s.history.Since(time.UnixMilli(after)) {
-		response.Time = append(response.Time, p.At.UnixMilli())
-		response.Events = append(response.Events, chartValue(p.Events))
-		response.Lookups = append(response.Lookups, chartValue(p.Lookups))
-		response.Lookup = append(response.Lookup, chartValue(p.LookupMs))
-		response.Commit = append(response.Commit, chartValue(p.CommitMs))
-		response.Tokens = append(response.Tokens, chartValue(p.PromptTokens))
-		response.Found = append(response.Found, chartValue(p.FoundTokens))
-		response.Served = append(response.Served, chartValue(p.Served))
-		response.ServedL1 = append(response.ServedL1, chartValue(p.ServedL1))
-		response.Recomputed = append(response.Recomputed, chartValue(p.Recomputed))
+	return s.WriteJSON(w, http.StatusOK, history.SeriesOf(s.history.Since(after)))
+}
+
+// historyRequest asks another replica for the history of one plane. Both times are by the sender's clock, in Unix
+// milliseconds, and so are those of the response.
+type historyRequest struct {
+	Plane Plane `json:"plane"`
+	After int64 `json:"after_ms"`
+	Now   int64 `json:"now_ms"`
+}
+
+// clusterHistory returns the combined history of all replicas that respond.
+func (s *Server) clusterHistory(ctx context.Context, after time.Time) history.Series {
+	now, since := time.Now(), after.Add(-history.Lookback)
+	all := []history.Series{history.SeriesOf(s.history.Since(since))}
+	request := historyRequest{Plane: s.plane, After: since.UnixMilli(), Now: now.UnixMilli()}
+	nodes := s.opts.Node.Status().Nodes
+	for _, report := range collectReports[history.Series](ctx, s.opts.Node, nodes, historyReportPath, request) {
+		all = append(all, report.body)
 	}
-	return s.WriteJSON(w, http.StatusOK, response)
+	return history.Merge(all, after, now)
+}
+
+// reportHistory responds to a historyRequest, which may be for the other plane of this process.
+func (s *Server) reportHistory(_ context.Context, request historyRequest) history.Series {
+	clockOffset := time.Since(time.UnixMilli(request.Now))
+	var points []history.Point
+	for _, p := range s.opts.Planes.reporters {
+		if p.plane == request.Plane {
+			points = p.history.Since(time.UnixMilli(request.After).Add(clockOffset))
+		}
+	}
+	series := history.SeriesOf(points)
+	series.Shift(-clockOffset)
+	return series
 }

@@ -48,6 +48,12 @@ func WithParams(own map[string]map[string]any) map[string]map[string]any {
 				"earlier response."},
 		"after": {"type": "integer", "minimum": 0, "maximum": maxHistoryAfter, "default": 0,
 			"description": "Only samples newer than this time, in Unix milliseconds."},
+		"scope": {"type": "string", "enum": []string{scopeReplica, scopeCluster}, "default": scopeReplica,
+			"description": "cluster combines the replicas that respond: it adds up their lookups, and takes the " +
+				"latency of the slowest."},
+		"problems": {"type": "string", "enum": []string{problemsSummary, problemsDetailed}, "default": problemsSummary,
+			"description": "detailed lists the subjects of each problem, and adds the problems that only other " +
+				"replicas observe."},
 		"offset:operations": {"type": "integer", "minimum": 0, "maximum": 1<<31 - 1, "default": 0,
 			"description": "Number of operations to skip."},
 		"limit": {"type": "integer", "minimum": 1, "maximum": maxListLimit, "default": defaultListLimit,

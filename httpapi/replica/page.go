@@ -1,56 +1,23 @@
 package replica
 
 import (
-	"crypto/sha256"
-	"embed"
-	"encoding/base64"
-	"html"
 	"net/http"
 	"net/url"
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/kvctrl/kvctrl/httpapi/internal/webui"
 )
-
-// pageFiles are the parts of the web UI that both planes share: the API client, DOM helpers, the action dialog and the
-// charts. Each plane adds a script of its own.
-//
-//go:embed page
-var pageFiles embed.FS
-
-// pageFile returns the contents of an embedded file of the web UI, and panics if there is no such file.
-func pageFile(name string) string {
-	b, err := pageFiles.ReadFile("page/" + name)
-	if err != nil {
-		panic("bug: " + err.Error())
-	}
-	return string(b)
-}
 
 // Page is the web UI, served at GET /: a single file without external resources, which uses the same
 // endpoints as any other client.
-type Page struct {
-	html                  []byte
-	styleHash, scriptHash string // hashes of the inline style and script, for the Content-Security-Policy
-}
+type Page struct{ document webui.Document }
 
-// NewPage builds the web UI of a plane. planeScript must define the JavaScript constant "plane".
+// NewPage builds the web UI of a plane. fleet names the plane's instances, and planeScript must define the JavaScript
+// constant "plane" as the plane's name.
 func NewPage(fleet, planeScript, version string) Page {
-	style := pageFile("uplot/uPlot.min.css") + "\n" + pageFile("page.css")
-	script := "\n\"use strict\";\n"
-	for _, name := range []string{
-		"uplot/uPlot.iife.min.js", "api.js", "dom.js", "actions.js", "charts.js", "hitrate.js",
-	} {
-		script += pageFile(name) + "\n"
-	}
-	script += planeScript + "\n" + pageFile("main.js")
-	hash := func(s string) string {
-		sum := sha256.Sum256([]byte(s))
-		return "'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) + "'"
-	}
-	fill := strings.NewReplacer("{{version}}", html.EscapeString(version), "{{fleet}}", html.EscapeString(fleet),
-		"{{style}}", style, "{{script}}", script)
-	return Page{html: []byte(fill.Replace(pageFile("page.html"))), styleHash: hash(style), scriptHash: hash(script)}
+	return Page{document: webui.New(fleet, planeScript, version)}
 }
 
 // PageRoute returns the route of the web UI. A client without an API token also gets the page, so that the page can
@@ -67,11 +34,12 @@ func (s *Server) PageRoute(p Page) Route {
 // writePage writes the web UI. Its Content-Security-Policy allows the page's own script and style, requests to this
 // replica, and the health checks that the page sends to the other replicas when this one fails.
 func (s *Server) writePage(w http.ResponseWriter, status int) {
+	page := s.page.document
 	hosts := strings.Join(append([]string{"'self'"}, s.replicaHosts()...), " ")
 	w.Header().Set("Content-Security-Policy", "default-src 'none'; connect-src "+hosts+"; form-action 'none'; "+
-		"frame-ancestors 'none'; base-uri 'none'; style-src "+s.page.styleHash+"; script-src "+s.page.scriptHash)
+		"frame-ancestors 'none'; base-uri 'none'; style-src "+page.StyleSources+"; script-src "+page.ScriptSources)
 	w.Header().Set("Referrer-Policy", "no-referrer")
-	s.Write(w, status, "text/html; charset=utf-8", s.page.html)
+	s.Write(w, status, "text/html; charset=utf-8", page.HTML)
 }
 
 // safeHostPattern matches host names that can be placed in a Content-Security-Policy without escaping.

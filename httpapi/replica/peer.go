@@ -31,7 +31,8 @@ const (
 )
 
 // PeerHandler returns the peer port's handler for mutations that other replicas forward. A mutation is never
-// forwarded a second time: a follower responds with not_leader, and the sender retries.
+// forwarded a second time: a follower responds with not_leader, and the sender retries. The handler also reports this
+// replica's history and problems.
 func (s *Server) PeerHandler() http.Handler {
 	m := http.NewServeMux()
 	for _, rt := range s.Routes {
@@ -41,6 +42,8 @@ func (s *Server) PeerHandler() http.Handler {
 			m.Handle(rt.Method+" "+peerPath(rt), handler)
 		}
 	}
+	m.Handle("POST "+historyReportPath, reportHandler(s.reportHistory))
+	m.Handle("POST "+problemsReportPath, reportHandler(s.reportProblems))
 	// Any other path belongs to a route that only a newer release has.
 	m.Handle("/", s.Wrap(rest.RequestInfo{Route: "other", Peer: true}, s.forwardMetrics.receivedObserver("other"),
 		func(http.ResponseWriter, *http.Request) error {

@@ -38,10 +38,10 @@ type Problems struct{ groups []problemGroup }
 
 // problemGroup is one problem together with the instances that have it.
 type problemGroup struct {
-	Problem                // as reported for the first instance
-	kind          string   // type of the instances, such as "engine"; "" for a problem from Add
-	names         []string // names of the instances
-	detailsDiffer bool     // true if some instances reported a different Detail
+	Problem          // as reported for the first instance
+	kind    string   // type of the instances, such as "engine"; "" for a problem from Add
+	names   []string // names of the instances
+	details []string // the Detail that each instance reported
 }
 
 // Add adds a problem that is listed as it is and never merged.
@@ -55,40 +55,50 @@ func (p *Problems) Of(kind, name string, problem Problem) {
 			return s.kind == kind && s.Code == problem.Code && s.Advice == problem.Advice && s.Urgent == problem.Urgent
 		})
 	if i < 0 {
-		p.groups = append(p.groups, problemGroup{Problem: problem, kind: kind, names: []string{name}})
-		return
+		i = len(p.groups)
+		p.groups = append(p.groups, problemGroup{Problem: problem, kind: kind})
 	}
 	group := &p.groups[i]
 	group.names = append(group.names, name)
-	if group.Detail != problem.Detail {
-		group.detailsDiffer = true
-	}
+	group.details = append(group.details, problem.Detail)
 }
 
 // List returns the problems, urgent ones first.
 func (p *Problems) List() []Problem {
-	urgent, notices := []Problem{}, []Problem{}
-	for _, group := range p.groups {
-		switch len(group.names) {
-		case 0:
-		case 1:
-			group.Detail = fmt.Sprintf("%s %s: %s", group.kind, group.names[0], group.Detail)
-			group.Advice = strings.ReplaceAll(group.Advice, "NAME", group.names[0])
-		default:
-			example := ""
-			if group.detailsDiffer {
-				example = ", for example " + group.names[0]
-			}
-			group.Detail = fmt.Sprintf("%d %ss (%s)%s: %s",
-				len(group.names), group.kind, List(group.names), example, group.Detail)
-		}
-		if group.Urgent {
-			urgent = append(urgent, group.Problem)
-		} else {
-			notices = append(notices, group.Problem)
-		}
+	all := make([]Problem, len(p.groups))
+	for i, group := range p.groups {
+		all[i] = group.merged()
 	}
-	return append(urgent, notices...)
+	slices.SortStableFunc(all, urgentFirst)
+	return all
+}
+
+func urgentFirst(a, b Problem) int {
+	switch {
+	case a.Urgent == b.Urgent:
+		return 0
+	case a.Urgent:
+		return -1
+	}
+	return 1
+}
+
+// merged returns the group as one problem that names its instances.
+func (g problemGroup) merged() Problem {
+	problem := g.Problem
+	switch len(g.names) {
+	case 0:
+	case 1:
+		problem.Detail = fmt.Sprintf("%s %s: %s", g.kind, g.names[0], g.Detail)
+		problem.Advice = strings.ReplaceAll(g.Advice, "NAME", g.names[0])
+	default:
+		example := ""
+		if slices.ContainsFunc(g.details, func(detail string) bool { return detail != g.Detail }) {
+			example = ", for example " + g.names[0]
+		}
+		problem.Detail = fmt.Sprintf("%d %ss (%s)%s: %s", len(g.names), g.kind, List(g.names), example, g.Detail)
+	}
+	return problem
 }
 
 // Ago formats a duration with one rounded unit, such as "45 s", "12 min" or "3 days".

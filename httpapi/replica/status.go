@@ -7,6 +7,7 @@ import (
 	"strconv"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
@@ -84,13 +85,14 @@ type planeReporter struct {
 	plane    Plane
 	port     func() int
 	describe func(*Status, *Problems)
+	history  *activityHistory
 }
 
 // Describe registers this server's plane. For each status request to any server of the process, describe fills in
 // the plane's fields of the Status and adds its problems. Call Describe before any server starts serving.
 func (s *Server) Describe(plane Plane, describe func(*Status, *Problems)) {
 	s.plane = plane
-	reporter := planeReporter{plane: plane, port: s.port, describe: describe}
+	reporter := planeReporter{plane: plane, port: s.port, describe: describe, history: &s.history}
 	s.opts.Planes.reporters = append(s.opts.Planes.reporters, reporter)
 }
 
@@ -111,13 +113,38 @@ func (s *Server) Status() (cluster.Status, Whoami) {
 	return st, Whoami{ClusterID: me.ClusterID, PeerAddr: me.PeerAddr, URL: me.URL}
 }
 
+// The values of the problems parameter.
+const (
+	problemsSummary  = "summary"
+	problemsDetailed = "detailed"
+)
+
 // adminStatus handles GET /admin/status.
 func (s *Server) adminStatus(w http.ResponseWriter, r *http.Request) error {
-	return s.WriteJSON(w, http.StatusOK, s.FullStatus(r.Context()))
+	q := rest.QueryOf(r)
+	inDetail := q.Choice("problems", []string{problemsSummary, problemsDetailed}) == problemsDetailed
+	if err := q.Err(); err != nil {
+		return err
+	}
+	if !inDetail {
+		return s.WriteJSON(w, http.StatusOK, s.FullStatus(r.Context()))
+	}
+	st, problems := s.statusAndProblems(r.Context())
+	return s.WriteJSON(w, http.StatusOK, struct {
+		Status
+		Problems []detailedProblem `json:"problems"`
+	}{st, s.clusterProblems(r.Context(), problems, st.Nodes)})
 }
 
 // FullStatus returns the status of the cluster and of all planes, with the problems and notices.
 func (s *Server) FullStatus(ctx context.Context) Status {
+	st, problems := s.statusAndProblems(ctx)
+	st.Problems = problems.List()
+	return st
+}
+
+// statusAndProblems returns the status without its list of problems, and the problems separately.
+func (s *Server) statusAndProblems(ctx context.Context) (Status, *Problems) {
 	clusterStatus, me := s.Status()
 	st := Status{Status: clusterStatus, Whoami: me, Plane: s.plane}
 	problems := &Problems{}
@@ -135,6 +162,5 @@ func (s *Server) FullStatus(ctx context.Context) Status {
 			st.Ports.Servers = p.port()
 		}
 	}
-	st.Problems = problems.List()
-	return st
+	return st, problems
 }

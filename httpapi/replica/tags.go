@@ -34,7 +34,7 @@ var tags = []tag{
 	{"Configuration", "Settings that apply to the whole fleet.", []string{"/config/", "/admin/chunk-size"}},
 	{"Cluster", "Membership, leadership, snapshots and backups of the kvctrl cluster.", []string{"/admin/"}},
 	{"Monitoring", "Probes, metrics, status and debugging.",
-		[]string{"/", "/healthz", "/admin/status", "/admin/history"}},
+		[]string{"/", "/healthz", "/admin/status", "/admin/history", "/fleet/"}},
 }
 
 // tagOf returns the tag of a route.

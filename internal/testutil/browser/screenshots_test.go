@@ -1,5 +1,3 @@
-//go:build !race
-
 package browser
 
 import (
@@ -56,26 +54,28 @@ func TestPage_Screenshots(t *testing.T) {
 	b := Start(t)
 	save := func(p *Page, name string) {
 		t.Helper()
-		p.Await(`charts.length && $("health").className === "health good" && performance.now() - snapshot.at < 3000`)
-		p.Await(`document.querySelector(".u-legend tr:last-child .u-value").textContent !== "–"`)
+		p.Await(`$(".view") && !$(".plot-idle")`)
+		p.Do(`new Promise(resolve => requestAnimationFrame(() => requestAnimationFrame(resolve)))`)
 		if err := p.Screenshot(filepath.Join(*shots, name)); err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	p := b.Open(servers, 1440, 822)
+	p := b.Open(servers, 1440, 860)
 	save(p, "page.png")
-	p.Do(`$("fleet").rows[3].querySelector("button").click()`)
-	p.Await(`$("act").open`)
+	p.Resize(1440, 560)
+	visit(p, "servers")
+	save(p, "page-servers.png")
+	p.Click(`[aria-label="Actions for MP server mp-3"]`, "")
+	p.Await(`$("dialog").open`)
 	save(p, "page-command.png")
 
 	phone := b.Open(servers, 390, 844)
 	phone.SetDarkMode(true)
 	save(phone, "page-phone.png")
 
-	p = b.Open(engines, 1440, 940)
-	p.Await(`snapshot`)
-	p.Do(`$("tokens").value = "0..1023"; $("prompt").requestSubmit()`)
-	p.Await(`$("found").querySelector("table")`)
+	p = b.Open(engines+"/#/lookup", 1440, 680)
+	lookUpInPage(p, "0..1023")
+	p.Await(`$("tbody tr")`)
 	save(p, "page-engines.png")
 }

@@ -54,7 +54,8 @@ var mayImport = map[string][]string{
 	"httpapi/access":     {},
 	// httpapi/replica is what the REST servers of all planes have in common.
 	"httpapi/replica": {"registry", "fsm", "cluster", "backup", "httpapi/access", "httpapi/quick", "httpapi/rest",
-		"httpapi/scrape", "httpapi/internal/history"},
+		"httpapi/scrape", "httpapi/internal/history", "httpapi/internal/webui"},
+	"httpapi/internal/webui":   {},
 	"httpapi/internal/history": {},
 	// httpapi is one layer above the packages whose errors and counts it presents.
 	"httpapi": {"lmcache", "registry", "fsm", "cluster", "ingest", "executor", "httpapi/access", "httpapi/rest",

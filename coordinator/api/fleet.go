@@ -1,0 +1,185 @@
+package api
+
+import (
+	"maps"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+// This file summarizes the fleet for the web UI and other dashboards.
+
+// fleetRoutes returns the routes below /fleet.
+func (s *Server) fleetRoutes() []replica.Route {
+	return []replica.Route{
+		s.readRoute("/fleet/totals", s.handleFleetTotals, "FleetTotals",
+			"Get the number of MP servers in each state, and the fleet's total usage and capacity"),
+		withNotFound(s.readRoute("/fleet/servers", s.handleFleetServers, "FleetServers",
+			"List the state, usage and unique data of all MP servers, or describe one in detail", "instance_id:fleet")),
+		s.readRoute("/fleet/engines", s.handleFleetEngines, "FleetEngines",
+			"List the engines in the pod map and those whose KV events this replica reads"),
+	}
+}
+
+// tierUsage is the usage of one tier, summed over its backends.
+type tierUsage struct {
+	Used int64 `json:"used_bytes"`
+	// Capacity is nil unless every backend that holds data has declared a capacity.
+	Capacity *int64 `json:"capacity_bytes"`
+}
+
+// sumTier adds up the modules of one tier.
+func sumTier(modules []storageModule, tier chunks.Tier) (usage tierUsage) {
+	var capacity int64
+	allDeclared := true
+	for _, m := range modules {
+		if m.Tier == tier.String() {
+			usage.Used += m.Used
+			capacity += m.Capacity
+			allDeclared = allDeclared && (m.Capacity > 0 || m.Used == 0)
+		}
+	}
+	if allDeclared && capacity > 0 {
+		usage.Capacity = &capacity
+	}
+	return usage
+}
+
+// stateDeparted is the state of an MP server that is not registered, but whose storage is still indexed.
+const stateDeparted = "departed"
+
+// serverState returns the state of a registered MP server. The schema FleetServers lists the states.
+func serverState(server directory.Server, mark directory.CopyMark, residue drainResidue) string {
+	switch {
+	case server.Unverified():
+		return "unverified"
+	case mark.Failed:
+		return codeDrainFailed
+	case mark.Ended && residue.NewBytes > 0:
+		return "no_longer_drained"
+	case mark.Ended:
+		return codeDrained
+	case mark.Drain:
+		return "draining"
+	case mark.Event != "":
+		return "warming"
+	}
+	return "active"
+}
+
+// handleFleetTotals handles GET /fleet/totals. It does not scan the placement table unless a server is drained.
+func (s *Server) handleFleetTotals(w http.ResponseWriter, _ *http.Request) error {
+	dir, residues := s.opts.Directory, s.residues.get(s.Life)
+	states := map[string]int{}
+	for _, server := range dir.State().Servers {
+		states[serverState(server, dir.CopyMark(server.ID), residues[server.ID])]++
+	}
+	byServer, modules := storageUsage(dir)
+	for _, usage := range byServer {
+		modules = append(modules, usage.Modules...)
+		if !usage.Registered {
+			states[stateDeparted]++
+		}
+	}
+	return s.WriteJSON(w, http.StatusOK, struct {
+		States map[string]int `json:"servers_by_state"`
+		L1     tierUsage      `json:"l1"`
+		L2     tierUsage      `json:"l2"`
+	}{states, sumTier(modules, chunks.L1), sumTier(modules, chunks.L2)})
+}
+
+// fleetServer is one MP server in the response of GET /fleet/servers.
+type fleetServer struct {
+	ID      string `json:"instance_id"`
+	State   string `json:"state"`
+	Address string `json:"address,omitempty"`
+	// EventID is the operation ID of the server's drain or warm-up.
+	EventID      string        `json:"event_id,omitempty"`
+	RegisteredAt *rest.Seconds `json:"registration_time,omitempty"`
+	HeartbeatAge *float64      `json:"seconds_since_heartbeat"` // nil if unknown
+	L1           tierUsage     `json:"l1"`
+	L2           tierUsage     `json:"l2"`
+	UniqueBytes  *int64        `json:"only_here_bytes"` // nil if unknown
+	Contents     string        `json:"contents"`        // as in Footprint
+	// Details is set only if the request names the server.
+	Details *serverDetails `json:"details,omitempty"`
+}
+
+// serverDetails has the facts about one MP server that are too large for a list of the fleet.
+type serverDetails struct {
+	Modules  []storageModule   `json:"modules"`
+	P2PURL   string            `json:"p2p_advertised_url"`
+	Metadata map[string]string `json:"metadata,omitempty"`
+	Stream   *streamStatus     `json:"stream,omitempty"` // nil until the server has sent cache events
+	Engines  []fleetEngine     `json:"engines"`
+}
+
+// handleFleetServers handles GET /fleet/servers.
+func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) error {
+	dir := s.opts.Directory
+	usages, _ := storageUsage(dir)
+	ids := slices.Sorted(maps.Keys(usages))
+	only, inDetail := rest.QueryOf(r).Get("instance_id")
+	if inDetail {
+		if usages[only] == nil {
+			return rest.Problemf(codeUnknownServer, "unknown MP server %s", servers.Quote(only))
+		}
+		ids = []string{only}
+	}
+	all := dir.State().Servers
+	registered := make(map[string]*directory.Server, len(all))
+	for i := range all {
+		registered[all[i].ID] = &all[i]
+	}
+	heartbeatAges, residues := s.fetchHeartbeatAges(all), s.residues.get(s.Life)
+	footprints := s.scanFootprints(defaultWindowSeconds, time.Now(), false)
+
+	rows := make([]fleetServer, len(ids))
+	for i, id := range ids {
+		modules := usages[id].Modules
+		row := fleetServer{ID: id, State: stateDeparted, Contents: ContentsUnknown,
+			L1: sumTier(modules, chunks.L1), L2: sumTier(modules, chunks.L2)}
+		if server := registered[id]; server != nil {
+			mark := dir.CopyMark(id)
+			row.State, row.EventID = serverState(*server, mark, residues[id]), mark.Event
+			row.Address, row.RegisteredAt = server.Address(), optionalTimestamp(server.At)
+		}
+		if age, known := heartbeatAges[id]; known {
+			row.HeartbeatAge = new(float64(age.Milliseconds()) / 1000)
+		}
+		if _, scanned := footprints.byServer[id]; scanned {
+			footprint := footprints.response(id)
+			row.Contents = footprint.Contents
+			if footprint.Known() {
+				row.UniqueBytes = new(footprint.Only)
+			}
+		}
+		if inDetail {
+			row.Details = s.describeServer(usages[id], registered[id])
+		}
+		rows[i] = row
+	}
+	return s.WriteJSON(w, http.StatusOK, map[string][]fleetServer{"servers": rows})
+}
+
+// describeServer returns the details of an MP server. server is nil if it is not registered.
+func (s *Server) describeServer(usage *Usage, server *directory.Server) *serverDetails {
+	details := &serverDetails{Modules: usage.Modules}
+	if server != nil {
+		details.P2PURL, details.Metadata = server.P2PURL, server.ClientMetadata()
+	}
+	for _, stream := range s.opts.Directory.Streams() {
+		if stream.Instance == usage.ID {
+			details.Stream = new(s.arrivals.streamStatus(s.opts.Directory, stream, s.opts.Now()))
+		}
+	}
+	details.Engines = slices.DeleteFunc(s.fleetEngines(),
+		func(e fleetEngine) bool { return !slices.Contains(e.Servers, usage.ID) })
+	return details
+}

@@ -1,0 +1,60 @@
+// The actions on an in-process engine, and on a prompt that it holds.
+
+import {chunksByLocation, cpuLocation} from "../lib/engines.js";
+import {list, plural} from "../lib/format.js";
+
+export function engineActions({instance_id: id, key_count: keys, workers}) {
+  const chunks = chunksByLocation(workers);
+  const check = {
+    name: "Check health", confirm: "Check",
+    describe: () => `Runs a health check on each worker of ${id}. The cache is not changed.`,
+    request: () => ({path: "/health", body: {instance_id: id}}),
+    result: body => list(Object.entries(body.error_codes)
+      .map(([worker, code]) => `worker ${worker}: ${code ? "error " + code : "healthy"}`)),
+  };
+  const clear = { // LMCache cannot clear any other location.
+    name: "Clear CPU cache", confirm: "Clear", danger: true,
+    describe: () => `Deletes ${plural(chunks.get(cpuLocation), "chunk")} from the CPU memory of ${id} `
+      + `(${plural(workers.length, "worker")}), except chunks that are pinned or in use. `
+      + "Prompts that need the deleted chunks are recomputed or read from another tier.",
+    request: () => ({path: "/clear", body: {instance_id: id, location: cpuLocation}}),
+    result: body => `Cleared ${plural(body.num_tokens, "token")}.`,
+  };
+  const forget = {
+    name: "Forget", confirm: "Forget", danger: true,
+    describe: () => `Removes ${id} and its ${plural(keys, "chunk")} from the index. Use this for an engine that is `
+      + "permanently gone. The engine is not notified. If it is still running, it reappears with its next message.",
+    request: () => ({path: "/admin/forget", body: {instance_id: id}}),
+    result: () => `Removed ${id} from the index.`,
+  };
+  return chunks.has(cpuLocation) ? [check, clear, forget] : [check, forget];
+}
+
+// enginePromptActions takes the prompt's token IDs, a holder from POST /diagnose, and the IDs of all engines.
+export function enginePromptActions(tokens, {instance_id: source, location}, engineIds) {
+  const targets = engineIds.filter(id => id !== source).map(id => [id]);
+  const transfer = (verb, pastTense, keepsSource) => ({
+    name: verb + " to another engine", confirm: verb,
+    fields: [{name: "to", label: "Destination", options: targets}],
+    describe: ({to}) => `Copies this prompt's chunks from ${location} on ${source} to the CPU memory of ${to}. `
+      + `${source} ${keepsSource ? "keeps" : "then deletes"} its copy.`,
+    request: ({to}) => ({
+      path: "/move",
+      body: {old_position: [source, location], new_position: [to, cpuLocation], tokens, should_copy: keepsSource},
+    }),
+    result: body => `${pastTense} ${plural(body.num_tokens, "token")}.`,
+  });
+  const inPlace = (verb, pastTense, description, options) => ({
+    name: verb, confirm: verb, describe: () => description,
+    request: () => ({path: "/" + verb.toLowerCase(), body: {instance_id: source, location, tokens, ...options}}),
+    result: body => `${pastTense} ${plural(body.num_tokens, "token")}.`,
+  });
+  const chunks = `this prompt's chunks in ${location} on ${source}`, cachegen = {method: "cachegen"};
+  return [
+    inPlace("Pin", "Pinned", `Protects ${chunks} from eviction. Since LMCache 0.5.7, a pin lasts until the engine `
+      + "restarts. In earlier versions, it expires after the engine's pin_timeout_sec (default: 5 minutes)."),
+    ...targets.length ? [transfer("Copy", "Copied", true), transfer("Move", "Moved", false)] : [],
+    inPlace("Compress", "Compressed", `Compresses ${chunks} with CacheGen. The compression is lossy.`, cachegen),
+    inPlace("Decompress", "Decompressed", `Decompresses ${chunks}.`, cachegen),
+  ];
+}

@@ -1,0 +1,67 @@
+// The frame around the current view, with its loading, stale and error states.
+
+import {el, joined} from "../lib/dom.js";
+import {clock, plural} from "../lib/format.js";
+import {isUrgent} from "../lib/problems.js";
+import {failedOverFrom, otherReplicas, replicaName} from "../lib/replicas.js";
+import {hrefWith, route} from "../lib/route.js";
+import {state, viewState} from "../lib/store.js";
+import {viewOf, views} from "../views/index.js";
+import {Dialog} from "./dialog.js";
+import {Sidebar} from "./sidebar.js";
+import {SignIn} from "./sign-in.js";
+import {banner, link} from "./widgets.js";
+
+function healthPrefix({status, connectionError}) {
+  if (connectionError) return "✗ Disconnected";
+  const urgent = status?.problems.filter(isUrgent).length;
+  return urgent > 0 && "⚠ " + plural(urgent, "problem");
+}
+
+function connection({status, connectionError, updatedAt}) {
+  if (!status) return null;
+  const switched = status.nodes.some(n => n.node_id === failedOverFrom)
+    && `switched from ${replicaName(status, failedOverFrom)}, which stopped responding`;
+  return el("p.connection", {class: connectionError && "lost"},
+    joined([`Replica ${replicaName(status, status.node_id)}`, switched, `updated ${clock(updatedAt)}`]));
+}
+
+// failure explains why the view is stale or missing, or returns null if it is up to date.
+function failure({status, connectionError}, {error, updatedAt}, hasContent) {
+  if (!connectionError && !error) return null;
+  const age = hasContent && ` The data below is from ${clock(updatedAt ?? state.updatedAt)}.`;
+  if (!connectionError) return banner("bad", "Cannot load this view.", error, age, " Retrying.");
+  const others = (status ? otherReplicas(status) : [])
+    .map(({id, page}) => el("a", {href: page + hrefWith({})}, replicaName(status, id)));
+  return banner("bad", "Disconnected.", connectionError, age, " Retrying.",
+    others.length > 0 && [" Other replicas: ", joined(others, ", ")]);
+}
+
+const skeleton = el("div.skeleton", {role: "status"},
+  el("span.visually-hidden", "Loading"), el("div"), el("div"), el("div"));
+
+export function App() {
+  if (state.signIn) {
+    document.title = "Sign in · kvctrl";
+    return el(SignIn, state.signIn);
+  }
+  const view = viewOf(route), loaded = viewState(), title = view.title ?? route.id;
+  const hasContent = Boolean(state.status && (!view.load || loaded.updatedAt));
+  const error = failure(state, loaded, hasContent);
+  document.title = joined([healthPrefix(state), title, "kvctrl"]).join("");
+  return el("div.app",
+    el("button.skip", {type: "button", onClick: () => document.querySelector("h1").focus()}, "Skip to content"),
+    el(Sidebar, {status: state.status}),
+    el("main",
+      el("div.page-head",
+        el("div.page-title",
+          !view.title && el("span.breadcrumb", link(views[route.name].title, route.name), " /"),
+          el("h1", {tabindex: -1}, title)),
+        connection(state)),
+      error,
+      hasContent
+        ? el("div.view", {key: route.name + "/" + route.id, class: error && "stale"},
+          el(view.render, {data: loaded.data, status: state.status, problemsOf: state.problemsOf}))
+        : !error && skeleton),
+    state.dialog && el(Dialog, state.dialog));
+}

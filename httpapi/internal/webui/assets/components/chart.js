@@ -1,0 +1,107 @@
+// Draws a chart of the cluster's history with uPlot. A chart's specification has these properties:
+//   title, hint  its heading, and what it measures
+//   lines        maps the label of each line to a function that returns its values
+//   format       formats a value
+//   max(high)    returns the top of the y axis, given the highest value
+//   log          true for a logarithmic y axis
+//   idle         the text to show if it has no values
+
+import {useLayoutEffect, useRef, useState} from "preact/hooks";
+import {el} from "../lib/dom.js";
+import {clock, isKnown} from "../lib/format.js";
+import {samples, series} from "../lib/history.js";
+
+const height = 124;
+const darkMode = matchMedia("(prefers-color-scheme: dark)");
+const color = name => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
+
+// timeRange spans at least two minutes, so that the first few samples do not fill the chart.
+function timeRange() {
+  const times = series("time_ms"), last = (times.at(-1) ?? Date.now()) / 1000;
+  return [Math.min((times[0] ?? Infinity) / 1000, last - 120), last];
+}
+
+// timeTicks returns round times in a range, as many as fit on the axis.
+function timeTicks(plot, _, low, high) {
+  const maxTicks = plot.bbox.width / devicePixelRatio / 64;
+  const step = [30, 60, 120, 300, 600, 900, 1800].find(s => (high - low) / s <= maxTicks) ?? 3600;
+  const first = Math.ceil(low / step);
+  return Array.from({length: Math.floor(high / step) - first + 1}, (_, i) => (first + i) * step);
+}
+
+const timeLabels = (_, times) => times.map(t => clock(t * 1000).slice(0, times.some(t => t % 60) ? 8 : 5));
+
+const logRange = (_, low, high) =>
+  [10 ** Math.floor(Math.log10(low || 0.1)), 10 ** Math.ceil(Math.log10((high || 10) * 1.01))];
+
+// logTicks returns the powers of ten in a range, or every second one if the range is wide.
+function logTicks(_, axis, low, high) {
+  const first = Math.round(Math.log10(low)), last = Math.round(Math.log10(high)), step = last - first > 4 ? 2 : 1;
+  return Array.from({length: Math.floor((last - first) / step) + 1}, (_, i) => 10 ** (first + i * step));
+}
+
+// isolatedPoints returns the indexes of values between two gaps. A line cannot show them, so they are drawn as dots.
+const isolatedPoints = (plot, line) =>
+  plot.data[line].flatMap((v, i, all) => isKnown(v) && !isKnown(all[i - 1] ?? all[i + 1]) ? [i] : []);
+
+function plotOptions(spec, width, onCursor) {
+  const {format, log, max = high => Math.max(high * 1.15, 1)} = spec;
+  const keepAll = (_, ticks) => ticks;
+  const grid = {stroke: () => color("--line"), width: 1, filter: keepAll};
+  const font = "11px " + getComputedStyle(document.body).fontFamily;
+  const axis = {stroke: () => color("--dim"), grid, ticks: {show: false}, font};
+  const lines = Object.keys(spec.lines).map((_, i) => {
+    const stroke = () => color("--plot" + i);
+    return {
+      stroke, width: 1.5, fill: log || i > 0 ? undefined : () => stroke() + "1c",
+      points: {show: false, size: 4, fill: stroke, filter: isolatedPoints},
+    };
+  });
+  return {
+    width, height, padding: [8, 20, 0, 0], series: [{}, ...lines], legend: {show: false},
+    cursor: {y: false, drag: {x: false, y: false}},
+    hooks: {setCursor: [plot => onCursor(plot.cursor.idx ?? null)]},
+    scales: {x: {range: timeRange}, y: log ? {distr: 3, range: logRange} : {range: (_, low, high) => [0, max(high)]}},
+    axes: [
+      {...axis, size: 22, grid: {show: false}, splits: timeTicks, values: timeLabels},
+      {...axis, size: 50, space: 22, values: (_, ticks) => ticks.map(format),
+        ...log && {splits: logTicks, filter: keepAll}},
+    ],
+  };
+}
+
+export function Chart({spec}) {
+  const box = useRef(), plot = useRef();
+  const [cursor, setCursor] = useState(null);
+  const times = series("time_ms"), lines = Object.entries(spec.lines).map(([label, values]) => [label, values()]);
+
+  useLayoutEffect(() => {
+    plot.current = new uPlot(plotOptions(spec, box.current.clientWidth, setCursor), [], box.current);
+    const resizes = new ResizeObserver(([{contentRect}]) => {
+      const width = Math.round(contentRect.width);
+      if (width && width !== plot.current.width) plot.current.setSize({width, height});
+    });
+    const redraw = () => plot.current.redraw();
+    resizes.observe(box.current);
+    darkMode.addEventListener("change", redraw);
+    return () => {
+      resizes.disconnect();
+      darkMode.removeEventListener("change", redraw);
+      plot.current.destroy();
+    };
+  }, [spec]);
+  useLayoutEffect(() => {
+    plot.current.setData([times.map(t => t / 1000), ...lines.map(([, values]) => values)]);
+  }, [spec, samples]);
+
+  const shown = cursor ?? times.length - 1;
+  const isIdle = !lines.some(([, values]) => values.some(isKnown));
+  return el("figure.card.chart",
+    el("figcaption", el("h2", spec.title), el("p.note", spec.hint)),
+    el("div.plot",
+      el("div", {ref: box, role: "img", "aria-label": spec.title + " in the last hour"}),
+      isIdle && el("p.plot-idle", el("span", spec.idle ?? "No samples yet"))),
+    el("p.legend",
+      lines.map(([label, values], i) => el("span.line" + i, label + " ", el("b", spec.format(values[shown])))),
+      times[cursor] && el("span.dim", clock(times[cursor]))));
+}

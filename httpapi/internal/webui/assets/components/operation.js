@@ -1,0 +1,94 @@
+// Shows the state and the results of an operation.
+
+import {skipReasons} from "../generated/skip-reasons.js";
+import {el, joined} from "../lib/dom.js";
+import {bytes, isKnown, list, percent, plural, words} from "../lib/format.js";
+import {amount, errorOf, isCopyJob, reportOf, statusOf, toneOf, unitOf} from "../lib/operations.js";
+import {badge, dim, link, meter, note, tenantName} from "./widgets.js";
+
+export const operationBadge = operation => badge(toneOf(statusOf(operation)), words(statusOf(operation)));
+
+// instanceLink links to an instance of an operation, if this plane has a page for it.
+function instanceLink(operation, id) {
+  const isOnEngine = unitOf(operation) === "token";
+  if (!id || isOnEngine !== (plane === "engines")) return id;
+  return link(id, isOnEngine ? "engines" : "servers", id);
+}
+
+// operationTarget shows where an operation ran.
+export function operationTarget(operation) {
+  if (operation.purge) {
+    const {cache_salt: salt, model_name: model} = operation.purge;
+    return joined([isKnown(salt) && ["tenant ", tenantName(salt)], model && `model ${model}`], ", ");
+  }
+  const place = p => joined([instanceLink(operation, p.instance_id), p.location && dim(p.location)], " ");
+  return [place(operation.source), operation.destination && [" → ", place(operation.destination)]];
+}
+
+// jobSummary shows how much a drain or warm-up has copied.
+export function jobSummary(job) {
+  if (!isKnown(job.copied_bytes)) return job.num_tokens > 0 && el("div", `${bytes(job.num_tokens)} copied`);
+  const text = joined([
+    `${bytes(job.copied_bytes)} copied`,
+    job.left_bytes > 0 && `${bytes(job.left_bytes)} ${job.finished_us ? "not copied" : "remaining"}`,
+    isKnown(job.saved_fraction) && `${percent(job.saved_fraction)} saved`,
+  ], ", ");
+  return el("div", job.finished_us ? text : meter(job.copied_bytes / (job.copied_bytes + job.left_bytes) || 0, text));
+}
+
+// jobResults shows the progress of a drain or warm-up, why it has skipped chunks, and whether its server can stop.
+const jobResults = job => [
+  jobSummary(job),
+  errorOf(job) && note(errorOf(job)),
+  job.index_incomplete && note("The server's index may be incomplete (events were lost)."),
+  job.outside_window_bytes > 0 && note(`${bytes(job.outside_window_bytes)} not copied: last used before the window`),
+  (job.unsaved ?? []).map(u => note(`${bytes(u.bytes)} not copied: ${skipReasons[u.reason] ?? words(u.reason)}`)),
+  job.new_unique_bytes > 0 && el("div.text-bad", `${bytes(job.new_unique_bytes)} of new unique data since the drain`),
+  job.p2p_peers_left?.length > 0 && note(`Still a P2P peer of ${plural(job.p2p_peers_left.length, "server")}.`),
+  job.can_stop && el("div.text-good", "The server can be stopped."),
+];
+
+const purgePhases = {survey: "checking the index", delete: "deleting", erase: "erasing token IDs"};
+
+// purgeResults shows what a purge has deleted, and what holds it up.
+const purgeResults = ({purge, finished_us: finished}) => [
+  el("div", joined([
+    !finished && (purgePhases[purge.phase] ?? purge.phase),
+    `${plural(purge.deleted_keys, "key")} (${bytes(purge.deleted_bytes)}) deleted`,
+    purge.left_keys > 0 && `${plural(purge.left_keys, "key")} left`,
+    purge.released_pins > 0 && `${plural(purge.released_pins, "pin")} released`,
+  ], ", ")),
+  purge.error && el("div.text-bad", purge.error),
+  [...purge.obstacles ?? [], ...purge.warnings ?? []].map(finding => note(`${finding.detail}: ${finding.advice}`)),
+];
+
+// workerResults shows an operation's result on each worker. Workers of one instance with equal results share a line.
+function workerResults(operation) {
+  const groups = new Map();
+  for (const w of operation.workers) {
+    const result = words(w.status) + (w.num_tokens ? ", " + amount(w.num_tokens, operation) : "")
+      + (w.error ? ": " + w.error : "");
+    const key = w.instance_id + "\n" + result;
+    if (!groups.has(key)) groups.set(key, {instance: w.instance_id, result, tone: toneOf(w.status), ids: []});
+    groups.get(key).ids.push(w.worker_id);
+  }
+  const label = ({instance, ids}) => unitOf(operation) === "token"
+    ? `${instance}, worker${ids.length > 1 ? "s" : ""} ${list(ids)}` : instance;
+  return [...groups.values()].map(group =>
+    el("div", dim(label(group) + ": "), el("span", {class: group.tone === "bad" && "text-bad"}, group.result)));
+}
+
+// operationResults shows everything that is known about the outcome of an operation.
+export function operationResults(operation) {
+  if (operation.purge) return purgeResults(operation);
+  if (isCopyJob(operation)) return jobResults(operation);
+  const skipped = operation.kind === "move" && reportOf(operation)?.skipped;
+  const showsError = statusOf(operation) !== "done" || operation.kind === "evict";
+  return [
+    operation.workers.length ? workerResults(operation)
+      : operation.num_tokens > 0 && el("div", amount(operation.num_tokens, operation)),
+    showsError && errorOf(operation) && note(errorOf(operation)),
+    operation.confirmed === "unconfirmed" && el("div.text-bad", "not confirmed by the destination"),
+    skipped > 0 && note(`${plural(skipped, "key")} kept on the source: in use, or not confirmed on the destination`),
+  ];
+}

@@ -1,0 +1,37 @@
+// The navigation, which is a sidebar on a wide screen and a row of tabs on a phone.
+
+import {useLayoutEffect, useRef} from "preact/hooks";
+import {token} from "../lib/api.js";
+import {el} from "../lib/dom.js";
+import {number} from "../lib/format.js";
+import {isUrgent} from "../lib/problems.js";
+import {otherPlane} from "../lib/replicas.js";
+import {href, route} from "../lib/route.js";
+import {views} from "../views/index.js";
+import {icon} from "./icons.js";
+
+function signOut() {
+  token.set(null);
+  location.reload();
+}
+
+export function Sidebar({status}) {
+  const nav = useRef();
+  useLayoutEffect(() => { // On a phone, the current tab may be out of sight.
+    const current = nav.current.querySelector("[aria-current]");
+    if (current) nav.current.scrollLeft = current.offsetLeft - (nav.current.clientWidth - current.clientWidth) / 2;
+  }, [route.name]);
+  const urgent = status?.problems.filter(isUrgent).length;
+  const other = status && otherPlane(status);
+  return el("header.sidebar",
+    el("a.brand", {href: href("")}, "kvctrl ", el("small", document.body.dataset.version)),
+    el("nav", {ref: nav, "aria-label": "Views"},
+      Object.entries(views).map(([name, view]) =>
+        el("a", {key: name, href: href(name), "aria-current": name === route.name ? "page" : null},
+          icon(view.icon), view.title, name === "problems" && urgent > 0 && el("span.pill", number(urgent)))),
+      other?.page && other.count > 0 && el("a.other-plane", {href: other.page}, icon("external"), other.name)),
+    el("div.sidebar-foot",
+      el("a", {href: "metrics"}, "Metrics"),
+      el("a", {href: "openapi.json"}, "OpenAPI"),
+      token.get() && el("button.link", {type: "button", onClick: signOut}, "Sign out")));
+}

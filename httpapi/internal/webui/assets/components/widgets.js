@@ -1,0 +1,67 @@
+// Small building blocks of the views.
+
+import {el} from "../lib/dom.js";
+import {bytes, bytesOf, dateTime, duration, isKnown, unknown} from "../lib/format.js";
+import {href} from "../lib/route.js";
+import {now} from "../lib/store.js";
+
+export const dim = (...children) => el("span.dim", ...children);
+export const note = (...children) => el("div.note", ...children);
+export const link = (text, ...target) => el("a", {href: href(...target)}, text);
+
+// badge shows a state. Its tone is good, busy, warn, bad or neutral.
+export const badge = (tone, text) => el("span.badge." + tone, text);
+
+export const bar = (ratio, tone) => el("span.bar", {"aria-hidden": "true", class: tone},
+  el("i", {style: {width: Math.min(100, 100 * ratio) + "%"}}));
+
+// meter shows text above a bar that is filled to the given ratio.
+export const meter = (ratio, text, tone) => el("span.meter", text, bar(ratio, tone));
+
+// usage shows used bytes, as a meter if there is a limit. A full cache is normal, so only an excess stands out.
+export function usage(used, limit) {
+  if (!isKnown(limit)) return used ? bytes(used) : dim(bytes(used));
+  return meter(used ? used / limit : 0, bytesOf(used, limit), used > limit && "warn");
+}
+
+// relativeTime shows a Unix time in seconds as "5 min ago" or "in 5 min".
+export function relativeTime(seconds, {future = false} = {}) {
+  if (!seconds) return dim(unknown);
+  const text = future ? "in " + duration(seconds - now()) : duration(now() - seconds) + " ago";
+  return el("span.nowrap", {title: dateTime(seconds * 1000)}, text);
+}
+
+export const tenantName = salt => salt || dim("(no cache salt)");
+
+// card is a titled section. aside is shown opposite the title.
+export const card = (title, aside, ...children) =>
+  el("section.card", el("div.card-head", el("h2", title), aside), ...children);
+
+// tile shows one figure. With a target, which is a list of arguments for href, the whole tile is a link.
+export const tile = ({label, value, detail, ratio, target}) =>
+  el(target ? "a.tile" : "div.tile", {href: target && href(...target)},
+    el("span.tile-label", label),
+    el("span.tile-value", value),
+    isKnown(ratio) && bar(ratio),
+    el("span.tile-detail", detail));
+
+export const tiles = (...all) => el("div.tiles", all.filter(Boolean).map(tile));
+
+// usageTile shows the usage of a tier.
+export const usageTile = (label, {used_bytes: used, capacity_bytes: capacity}, target) => ({
+  label, target, value: bytes(used), ratio: capacity ? used / capacity : null,
+  detail: capacity ? "of " + bytes(capacity) : used ? "capacity not declared" : "nothing stored",
+});
+
+// facts lists [name, value] pairs, and omits those without a value.
+export const facts = (...pairs) => el("dl.facts",
+  pairs.filter(pair => pair?.[1]).map(([name, value]) => el("div", {key: name}, el("dt", name), el("dd", value))));
+
+// emptyState explains why there is nothing to show, and what to do about it.
+export const emptyState = (title, ...explanation) => el("div.empty", el("strong", title), el("p", ...explanation));
+
+export const evictionDisabled = feature =>
+  el("section.card", emptyState(`${feature} are disabled`, "This replica runs without the eviction controller."));
+
+export const banner = (tone, title, ...children) =>
+  el("div.banner." + tone, {role: tone === "bad" ? "alert" : null}, el("strong", title), " ", ...children);

@@ -1,0 +1,15 @@
+// Interprets the in-process engines of GET /instances.
+
+export const cpuLocation = "LocalCPUBackend";
+
+const tierNames = {LocalCPUBackend: "CPU", LocalDiskBackend: "disk", RemoteBackend: "remote", P2PBackend: "P2P"};
+export const tierName = location => Object.hasOwn(tierNames, location) ? tierNames[location] : location;
+
+// chunksByLocation returns the number of chunks that some workers hold in each location.
+export function chunksByLocation(workers) {
+  const counts = new Map();
+  for (const {location, key_count: keys} of workers.flatMap(worker => worker.locations)) {
+    counts.set(location, (counts.get(location) ?? 0) + keys);
+  }
+  return new Map([...counts].sort());
+}

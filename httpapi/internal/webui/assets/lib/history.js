@@ -1,0 +1,37 @@
+// Keeps the cluster's activity in the last hour, for the charts.
+
+import {get} from "./api.js";
+
+const historyMs = 3600_000;
+const overlapMs = 15_000; // The newest samples are requested again, in case a replica was slow to contribute.
+
+// samples holds the series of GET /admin/history by name, or null before the first response.
+export let samples = null;
+
+// fetchHistory gets the whole history once, and afterwards only the newest samples.
+export async function fetchHistory() {
+  const after = Math.max((samples?.time_ms.at(-1) ?? 0) - overlapMs, 0);
+  const update = await get("/admin/history", {scope: "cluster", after});
+  if (!update.replicas) return; // During an upgrade, an older replica responds with only its own history.
+  const times = samples?.time_ms ?? [];
+  const first = times.filter(t => t < update.time_ms.at(-1) - historyMs).length;
+  const end = update.time_ms.length ? times.filter(t => t < update.time_ms[0]).length : times.length;
+  samples = Object.fromEntries(Object.entries(update).map(([name, values]) =>
+    [name, [...samples?.[name]?.slice(first, end) ?? [], ...values]]));
+}
+
+export const series = name => samples?.[name] ?? [];
+
+// predictedHitRates returns the hit rate of each sample's lookups, or null for a sample without lookups.
+export function predictedHitRates() {
+  const found = series("found_tokens_per_second");
+  return series("lookup_tokens_per_second").map((tokens, i) => tokens ? Math.min(found[i] / tokens, 1) : null);
+}
+
+// recentPredictedHitRate returns the hit rate of the lookups in the last five minutes, or null if there were none.
+export function recentPredictedHitRate() {
+  const times = series("time_ms"), since = times.at(-1) - 300_000;
+  const sum = name => series(name).reduce((total, value, i) => times[i] > since ? total + value : total, 0);
+  const tokens = sum("lookup_tokens_per_second");
+  return tokens ? Math.min(sum("found_tokens_per_second") / tokens, 1) : null;
+}

@@ -1,0 +1,53 @@
+// Interprets the operations of GET /events.
+
+import {getOptional} from "./api.js";
+import {bytes, plural} from "./format.js";
+
+export const isCopyJob = operation => operation.kind === "drain" || operation.kind === "warm";
+
+// The field num_tokens counts these units for operations on MP servers, and tokens for operations on engines.
+const units = {prefetch: "chunk", delete: "key", evict: "key", purge: "key", drain: "byte", warm: "byte"};
+export const unitOf = operation => units[operation.kind] ?? (operation.source.location === "l1" ? "key" : "token");
+export const amount = (n, operation) => unitOf(operation) === "byte" ? bytes(n) : plural(n, unitOf(operation));
+
+// reportOf returns the final report of a job, which its detail holds as JSON. Other operations have none.
+export function reportOf(operation) {
+  try {
+    return operation.detail.startsWith("{") ? JSON.parse(operation.detail) : null;
+  } catch {
+    return null;
+  }
+}
+
+// errorOf returns the error message of an operation, or "".
+export function errorOf(operation) {
+  const report = reportOf(operation);
+  return operation.error || (report ? report.error ?? "" : operation.detail);
+}
+
+// statusOf returns the status of an operation. A drain or warm-up is either done or failed, as in the CLI's exit code.
+// Releases up to 0.3.0 recorded both outcomes as "partial" if only a part was copied.
+export function statusOf(operation) {
+  if (isCopyJob(operation) && operation.status === "partial") return errorOf(operation) ? "failed" : "done";
+  return operation.status;
+}
+
+export const toneOf = status => ({done: "good", pending: "busy", running: "busy"})[status] ?? "bad";
+
+export const getOperation = (id, params) => getOptional("/events/" + encodeURIComponent(id), params);
+
+// maxJobRequests limits the requests for progress in one refresh. Every job's own page shows its progress.
+const maxJobRequests = 20;
+
+// getProgress returns the first few of the given jobs with their progress, by ID. The list of operations lacks it.
+export async function getProgress(ids) {
+  const jobs = await Promise.all(ids.slice(0, maxJobRequests).map(id => getOperation(id)));
+  return new Map(jobs.filter(Boolean).map(job => [job.event_id, job]));
+}
+
+// withProgress adds the progress to the jobs in a list of operations.
+export async function withProgress(operations) {
+  const lacksProgress = op => op.kind === "purge" || isCopyJob(op) && !op.finished_us;
+  const jobs = await getProgress(operations.filter(lacksProgress).map(op => op.event_id));
+  return operations.map(op => jobs.get(op.event_id) ?? (isCopyJob(op) ? {...reportOf(op), ...op} : op));
+}

@@ -1,0 +1,63 @@
+// Names the replicas and finds their web UIs.
+
+import {hrefWith, route, setParams} from "./route.js";
+
+// failedOverFrom is the ID of the replica whose UI sent the browser here, if any.
+export const failedOverFrom = route.params.from;
+if (failedOverFrom) setParams({from: ""}, {replace: true});
+
+// replicaName returns the display name of a replica: its ID, or its address if the ID is a generated UUID.
+export function replicaName(status, id) {
+  if (!/^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/.test(id)) return id;
+  try {
+    return new URL(status.nodes.find(n => n.node_id === id).url).host;
+  } catch {
+    return id;
+  }
+}
+
+const portOf = url => Number(url.port || (url.protocol === "https:" ? 443 : 80));
+
+// otherReplicas returns the ID and the UI address of every other replica, the leader first. A replica's advertised URL
+// may be that of the other plane, so this replica's port offset is applied to all of them.
+export function otherReplicas(status) {
+  const replicas = [];
+  try {
+    const self = new URL(status.url);
+    const portOffset = self.hostname === location.hostname ? portOf(location) - portOf(self) : 0;
+    const seen = new Set([location.host, self.host]);
+    for (const node of [...status.nodes].sort((a, b) => (b.role === "leader") - (a.role === "leader"))) {
+      if (!node.url || node.node_id === status.node_id) continue;
+      const url = new URL(node.url);
+      url.port = portOf(url) + portOffset;
+      if (/^https?:$/.test(url.protocol) && !seen.has(url.host)) {
+        replicas.push({id: node.node_id, page: url.origin + "/"});
+      }
+      seen.add(url.host);
+    }
+  } catch { /* a replica advertises an invalid URL */ }
+  return replicas;
+}
+
+// failOver opens the current view on the first other replica that is reachable.
+export async function failOver(status) {
+  for (const {page} of otherReplicas(status)) {
+    try {
+      await fetch(page + "healthz", {mode: "no-cors", cache: "no-store", signal: AbortSignal.timeout(2000)});
+    } catch {
+      continue;
+    }
+    location.replace(page + hrefWith({from: status.node_id}));
+    return;
+  }
+}
+
+// otherPlane describes the plane that this port does not serve. Its page is null if the address is unknown, as it is
+// behind a proxy.
+export function otherPlane({ports, workers, servers}) {
+  const [ownPort, other] = plane === "engines"
+    ? [ports.engines, {name: "MP servers", noun: "MP server", count: servers, port: ports.mp_servers}]
+    : [ports.mp_servers, {name: "In-process engines", noun: "in-process worker", count: workers, port: ports.engines}];
+  const isDirect = other.port && portOf(location) === ownPort;
+  return {...other, page: isDirect ? `${location.protocol}//${location.hostname}:${other.port}/` : null};
+}

@@ -1,0 +1,69 @@
+// The list of in-process engines, and the page of one engine.
+
+import {engineActions} from "../actions/engine.js";
+import {actionBar, actionsButton} from "../components/dialog.js";
+import {healthBadge, problemCard, problemFilter, problemText, statusColumn} from "../components/problems.js";
+import {simpleTable, Table} from "../components/table.js";
+import {badge, card, dim, emptyState, link, note, relativeTime} from "../components/widgets.js";
+import {get} from "../lib/api.js";
+import {el, joined} from "../lib/dom.js";
+import {chunksByLocation, tierName} from "../lib/engines.js";
+import {hostPort, number} from "../lib/format.js";
+
+function cachedChunks(workers) {
+  const counts = [...chunksByLocation(workers)].map(([location, n]) => [number(n), " ", dim(tierName(location))]);
+  return counts.length ? joined(counts, ", ") : dim("none");
+}
+
+function workerCount({workers}) {
+  const alive = workers.filter(worker => worker.liveness === "alive").length;
+  return alive === workers.length ? number(alive) : `${alive} of ${workers.length}`;
+}
+
+const hostsOf = engine => [...new Set(engine.workers.map(worker => worker.ip))].join(", ");
+
+const columns = [
+  {id: "name", label: "Engine", value: e => e.instance_id,
+    cell: e => [link(e.instance_id, "engines", e.instance_id), note(hostsOf(e))]},
+  statusColumn,
+  {id: "workers", label: "Workers", numeric: true, value: e => e.workers.length, cell: workerCount},
+  {id: "chunks", label: "Cached chunks", numeric: true, value: e => e.key_count, cell: e => cachedChunks(e.workers)},
+];
+
+const workerColumns = [
+  {label: "Worker", value: w => `worker ${w.worker_id}`},
+  {label: "Address", value: w => w.unregistered ? "not registered" : hostPort(w.ip, w.port)},
+  {label: "Liveness", cell: w => badge(w.liveness === "alive" ? "good" : "bad", w.liveness)},
+  {label: "Full sync", value: w => w.sync_state},
+  {label: "Registered", cell: w => relativeTime(w.registration_time)},
+  {label: "Cached chunks", numeric: true, cell: w => cachedChunks([w])},
+];
+
+const engine = {
+  load: async ({id}) => (await get("/instances")).instances.find(e => e.instance_id === id),
+  render({data: found, problemsOf}) {
+    if (!found) return el("section.card", emptyState("No such engine", "No engine with this ID is registered."));
+    const id = found.instance_id, problems = problemsOf("engine", id);
+    return [
+      actionBar(`Engine ${id}`, engineActions(found), healthBadge(problems),
+        link("Operations", "operations", null, {instance: id})),
+      problemCard(problems),
+      card("Workers", null,
+        simpleTable({label: "Workers", columns: workerColumns, rows: found.workers, keyOf: w => w.worker_id})),
+    ];
+  },
+};
+
+export const engines = {
+  title: document.body.dataset.fleet, icon: "servers", detail: engine,
+  load: () => get("/instances"),
+  render({data, problemsOf}) {
+    const rows = data.instances.map(e => ({...e, problems: problemsOf("engine", e.instance_id)}));
+    return el(Table, {
+      label: "Engines", noun: "engine", columns, rows, defaultSort: "-status", keyOf: e => e.instance_id,
+      textOf: e => [e.instance_id, hostsOf(e), problemText(e)].join(" "), filters: [problemFilter(rows)],
+      actions: e => actionsButton(`Engine ${e.instance_id}`, () => engineActions(e)),
+      empty: emptyState("No in-process engines are registered", "Start LMCache with this cluster as its controller."),
+    });
+  },
+};

@@ -1,0 +1,106 @@
+// Finds a prompt in the fleet's caches, and explains misses.
+
+import {useState} from "preact/hooks";
+import {enginePromptActions} from "../actions/engine.js";
+import {serverPromptActions} from "../actions/server-prompt.js";
+import {actionsButton} from "../components/dialog.js";
+import {Table} from "../components/table.js";
+import {badge, banner, card, emptyState, link, meter, note} from "../components/widgets.js";
+import {get, query} from "../lib/api.js";
+import {el, joined} from "../lib/dom.js";
+import {tierName} from "../lib/engines.js";
+import {clock, number, plural, tagList} from "../lib/format.js";
+import {parseTokenIds, tokenize} from "../lib/prompt.js";
+import {compareText} from "../lib/rows.js";
+
+const sortedIds = instances => instances.map(instance => instance.instance_id).sort(compareText);
+
+async function diagnoseOnServers(ids) {
+  const [{reasons, holders}, {instances}] =
+    await Promise.all([query("/directory/diagnose", {token_ids: ids}), get("/instances")]);
+  const targets = sortedIds(instances.filter(server => !server.draining));
+  return {reasons, holders: holders.map(h => ({
+    name: h.instance_id || "shared " + h.backend, view: h.instance_id && "servers", tokens: h.tokens,
+    detail: joined([`model ${h.model_name}`, plural(h.world_size, "rank"), h.cache_salt && `tenant ${h.cache_salt}`,
+      tagList(h.tags)], ", ").join(""),
+    actions: () => serverPromptActions(ids, h, targets),
+  }))};
+}
+
+async function diagnoseOnEngines(ids) {
+  const [{reasons, profiles}, {instances}] = await Promise.all([query("/diagnose", {tokens: ids}), get("/instances")]);
+  return {reasons, holders: profiles.flatMap(profile => profile.instances).map(h => ({
+    name: h.instance_id, view: "engines", tokens: h.tokens, detail: tierName(h.location),
+    warning: h.suspect ? "unresponsive" : h.lossy && "events lost",
+    actions: () => enginePromptActions(ids, h, sortedIds(instances)),
+  }))};
+}
+
+const diagnose = plane === "engines" ? diagnoseOnEngines : diagnoseOnServers;
+
+const results = ({length, holders, reasons, time}) => [
+  el(Table, {
+    label: "Locations", noun: "location", defaultSort: "-tokens",
+    rows: holders.map((holder, i) => ({...holder, key: `${holder.name} ${i}`})), keyOf: h => h.key,
+    textOf: h => `${h.name} ${h.detail}`,
+    columns: [
+      {id: "name", label: "Location", wide: true, value: h => h.name,
+        cell: h => [h.view ? link(h.name, h.view, h.name) : h.name, h.warning && [" ", badge("bad", h.warning)],
+          note(h.detail)]},
+      {id: "tokens", label: "Cached tokens", descending: true, value: h => h.tokens,
+        cell: h => meter(h.tokens / length, `${number(h.tokens)} of ${number(length)}`)},
+    ],
+    actions: h => actionsButton(`Prompt of ${plural(length, "token")} on ${h.name}`, h.actions),
+    empty: emptyState("Cache miss", "No prefix of this prompt is cached."),
+  }),
+  reasons.length > 0 && card("Diagnosis", el("span.dim", clock(time)), el("ul.problems", reasons.map(reason =>
+    el("li.notice", el("p.problem-detail", reason.detail), el("p.problem-advice", reason.advice))))),
+];
+
+// The form and its result outlive the view, so that the back button returns to them. A prompt is not put in the URL,
+// because it may be confidential.
+let saved = {text: "", asText: false, file: null, hasSpecialTokens: false};
+
+function Lookup() {
+  const [, redraw] = useState();
+  const set = changes => redraw(saved = {...saved, ...changes});
+  const {text, asText, file, hasSpecialTokens, busy, error, result} = saved;
+
+  const onSubmit = async event => {
+    event.preventDefault();
+    if (saved.busy) return;
+    set({busy: true, error: null});
+    try {
+      const ids = saved.asText ? await tokenize(saved.text, saved.file, !saved.hasSpecialTokens)
+        : parseTokenIds(saved.text);
+      set({result: {...await diagnose(ids), length: ids.length, time: Date.now()}, busy: false});
+    } catch (failure) {
+      set({error: failure.message, result: null, busy: false});
+    }
+  };
+  const format = (label, value) => el("label.check",
+    el("input", {type: "radio", name: "format", checked: asText === value, onChange: () => set({asText: value})}),
+    label);
+
+  return [
+    el("form.card.lookup", {onSubmit},
+      el("label.field", "Prompt", el("textarea", {rows: 3, spellcheck: false, value: text,
+        placeholder: asText ? "<|begin_of_text|>…" : "0..1023", onInput: event => set({text: event.target.value})})),
+      el("div.inline", format("Token IDs", false), format("Text", true)),
+      asText ? [
+        el("label.field", "The model's tokenizer.json" + (file ? ` (using ${file.name})` : ""), el("input",
+          {type: "file", accept: ".json,application/json", onChange: event => set({file: event.target.files[0]})})),
+        el("label.check", el("input", {type: "checkbox", checked: hasSpecialTokens,
+          onChange: event => set({hasSpecialTokens: event.target.checked})}),
+        "The text already contains special tokens (from a chat template)"),
+        note("The text must match the engine's prompt exactly, including the chat template."),
+      ] : note("Enter a list (", el("code", "1, 2, 3"), "), a range (", el("code", "0..1023"),
+        "), or the response of an engine's ", el("code", "/tokenize"), "."),
+      el("div.inline", el("button.primary", "Look up"), el("span.dim", {role: "status"},
+        busy ? "Looking up…" : result && `Found in ${plural(result.holders.length, "location")}.`))),
+    error && banner("bad", "Lookup failed.", error),
+    result && results(result),
+  ];
+}
+
+export const lookup = {title: "Prompt lookup", icon: "lookup", render: Lookup};

@@ -1,0 +1,59 @@
+// The hit rates and the cached data of each model.
+
+import {Table} from "../components/table.js";
+import {banner, dim, emptyState, meter, tiles} from "../components/widgets.js";
+import {getPages} from "../lib/api.js";
+import {el} from "../lib/dom.js";
+import {bytes, isKnown, number, plural, rate, unknown} from "../lib/format.js";
+import {servedTile} from "./overview.js";
+
+const rateColumn = (id, label) => ({id, label, numeric: true, value: m => m[id], cell: m => rate(m[id])});
+
+const columns = [
+  {id: "name", label: "Model", wide: true, value: m => m.name},
+  {id: "served", label: "Served hit rate", descending: true, value: m => m.served,
+    cell: m => isKnown(m.served) ? meter(m.served, rate(m.served)) : dim(unknown)},
+  rateColumn("l1", "L1"),
+  rateColumn("l2", "L2 and peers"),
+  rateColumn("with_gpu", "With GPU caches"),
+  rateColumn("recomputed_share", "Recomputed"),
+  {id: "cached", label: "Cached", hint: "All copies in all tiers", numeric: true, value: m => m.bytes,
+    cell: m => bytes(m.bytes)},
+  {id: "tenants", label: "Tenants", numeric: true, value: m => m.salts.size, cell: m => number(m.salts.size)},
+];
+
+// modelRows joins the hit rates with the stored data, which is listed for each tenant, world size and set of tags.
+function modelRows(stored, report) {
+  const models = new Map();
+  const modelOf = name => {
+    if (!models.has(name)) models.set(name, {name, bytes: 0, salts: new Set()});
+    return models.get(name);
+  };
+  for (const [name, rates] of Object.entries(report?.models ?? {})) Object.assign(modelOf(name), rates);
+  for (const entry of stored) {
+    modelOf(entry.model_name).bytes += entry.bytes;
+    modelOf(entry.model_name).salts.add(entry.cache_salt);
+  }
+  return [...models.values()];
+}
+
+const scrapeErrors = ({failed, errors = []}) => failed > 0
+  && banner("warn", `The hit rates lack ${plural(failed, "server")}.`, failed > errors.length && "For example:",
+    errors.map(e => el("div", `${e.instance_id}: ${e.error}`)));
+
+export const models = {
+  title: "Models", icon: "models",
+  load: () => getPages("/directory/models", "models", {limit: 10000, maxPages: Infinity}),
+  render: ({data, status: {hit_rate: report}}) => [
+    report && scrapeErrors(report.servers),
+    tiles({...servedTile(report), target: null},
+      {label: "From L1", value: rate(report?.l1), detail: "of the requested tokens"},
+      {label: "From L2 and peers", value: rate(report?.l2), detail: "of the requested tokens"},
+      {label: "Recomputed share", value: rate(report?.recomputed_share), detail: "of the computed tokens"}),
+    el(Table, {
+      label: "Models", noun: "model", columns, rows: modelRows(data.items, report), defaultSort: "-cached",
+      keyOf: m => m.name, textOf: m => m.name,
+      empty: emptyState("No models", "A model appears when an MP server stores its first chunk."),
+    }),
+  ],
+};

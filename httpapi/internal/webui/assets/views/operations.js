@@ -1,0 +1,68 @@
+// The list of operations, and the page of one operation.
+
+import {operationBadge, operationResults, operationTarget} from "../components/operation.js";
+import {pagesToLoad, Table} from "../components/table.js";
+import {card, dim, emptyState, facts, link, relativeTime} from "../components/widgets.js";
+import {getPages} from "../lib/api.js";
+import {el} from "../lib/dom.js";
+import {dateTime, duration, latency, words} from "../lib/format.js";
+import {errorOf, getOperation, statusOf, withProgress} from "../lib/operations.js";
+import {route} from "../lib/route.js";
+import {now} from "../lib/store.js";
+
+const kinds = [
+  "clear", "compress", "decompress", "delete", "drain", "evict", "move", "pin", "prefetch", "purge", "warm",
+];
+const statuses = ["pending", "running", "done", "partial", "failed", "timed_out", "interrupted"];
+
+const secondsOf = op => Math.max((op.finished_us ? op.finished_us / 1e6 : now()) - op.created_us / 1e6, 0);
+const durationOf = op => secondsOf(op) < 10 ? latency(secondsOf(op) * 1000) : duration(secondsOf(op));
+const instancesOf = op => [op.source, op.destination, ...op.workers].map(place => place?.instance_id);
+
+const columns = [
+  {id: "kind", label: "Operation", value: op => op.kind, cell: op => link(op.kind, "operations", op.event_id)},
+  {id: "target", label: "Target", value: op => op.source.instance_id, cell: operationTarget},
+  {id: "status", label: "Status", value: statusOf, cell: operationBadge},
+  {label: "Result", wide: true, cell: operationResults},
+  {id: "started", label: "Started", numeric: true, value: op => op.created_us,
+    cell: op => dim(relativeTime(op.created_us / 1e6))},
+  {id: "duration", label: "Duration", numeric: true, value: secondsOf, cell: op => dim(durationOf(op))},
+];
+
+const instanceFilter = {
+  param: "instance", label: "Instance", all: "Any instance", options: [],
+  test: (op, id) => instancesOf(op).includes(id),
+};
+
+const operation = {
+  load: ({id}) => getOperation(id),
+  render: ({data: op}) => op ? [
+    card("Operation", operationBadge(op), facts(
+      ["Kind", op.kind],
+      ["Target", operationTarget(op)],
+      ["Started", dateTime(op.created_us / 1000)],
+      ["Finished", op.finished_us > 0 && dateTime(op.finished_us / 1000)],
+      ["Duration", durationOf(op)])),
+    card("Result", null, el("div.card-body.result", operationResults(op))),
+  ] : el("section.card", emptyState("No such operation", "Finished operations are kept for one day at most.")),
+};
+
+export const operations = {
+  title: "Operations", icon: "operations", detail: operation, loadParams: ["kind", "status", "load"],
+  async load() {
+    const {kind, status} = route.params;
+    const list = await getPages("/events", "events", {kind, status, limit: 1000, maxPages: pagesToLoad(route)});
+    return {...list, items: await withProgress(list.items)};
+  },
+  render: ({data}) => el(Table, {
+    label: "Operations", noun: "operation", columns, rows: data.items, partial: data, defaultSort: "-started",
+    keyOf: op => op.event_id,
+    textOf: op => [op.event_id, op.kind, words(statusOf(op)), errorOf(op), ...instancesOf(op)].join(" "),
+    filters: [
+      {param: "kind", label: "Kind", all: "Any kind", options: kinds.map(kind => [kind])},
+      {param: "status", label: "Status", all: "Any status", options: statuses.map(status => [status, words(status)])},
+      ...route.params.instance ? [instanceFilter] : [],
+    ],
+    empty: emptyState("No operations in the last day", "Drains, moves, deletes and other operations appear here."),
+  }),
+};

@@ -1,0 +1,125 @@
+// The first screen: fleet totals, what needs attention, and the charts.
+
+import {
+  charts, eventsChart, latencyChart, lookupsChart, predictedChart, recomputedChart, servedChart,
+} from "../components/charts.js";
+import {icon} from "../components/icons.js";
+import {operationBadge, operationTarget} from "../components/operation.js";
+import {problemList} from "../components/problems.js";
+import {banner, bar, card, link, relativeTime, tiles, usageTile} from "../components/widgets.js";
+import {get} from "../lib/api.js";
+import {el, joined} from "../lib/dom.js";
+import {isKnown, number, plural, rate, words} from "../lib/format.js";
+import {fetchHistory, recentPredictedHitRate} from "../lib/history.js";
+import {withProgress} from "../lib/operations.js";
+import {countAffected, isUrgent} from "../lib/problems.js";
+import {otherPlane, replicaName} from "../lib/replicas.js";
+
+const maxProblems = 4;
+const maxModels = 4;
+const maxOperations = 5;
+
+// servedTile shows the served hit rate, or why it is unknown.
+export function servedTile(report) {
+  const shown = {label: "Served hit rate", value: rate(report?.served), target: ["models"]};
+  if (!report) return {...shown, detail: "not measured yet"};
+  if (report.stale) return {...shown, detail: el("span.text-bad", "no recent figures from the leader")};
+  const {scraped, failed} = report.servers;
+  if (failed) {
+    const text = `cannot scrape ${number(failed)} of ${plural(scraped + failed, "server")}`;
+    return {...shown, detail: el("span.text-bad", text)};
+  }
+  if (!isKnown(report.served)) return {...shown, detail: scraped ? "no lookups by engines" : "no servers to measure"};
+  const withGpu = isKnown(report.with_gpu) && rate(report.with_gpu) !== shown.value;
+  return {...shown, detail: withGpu ? `${rate(report.with_gpu)} with GPU caches` : "last 5 min"};
+}
+
+function serversTile(status, states) {
+  const affected = countAffected(status.problems, "MP server");
+  const parts = joined([
+    affected > 0 && el("span.text-bad", `${number(affected)} with problems`),
+    ...Object.entries(states).map(([state, n]) => state !== "active" && `${number(n)} ${words(state)}`),
+  ]);
+  const fine = status.servers ? "no problems" : "none registered";
+  return {label: "MP servers", value: number(status.servers), detail: parts.length ? parts : fine, target: ["servers"]};
+}
+
+function clusterTile(status) {
+  const {nodes, leader} = status, up = nodes.filter(n => n.reachable).length;
+  return {
+    label: "Replicas up", target: ["cluster"],
+    value: el("span", {class: nodes.some(n => n.reachable === false) && "text-bad"}, `${up} of ${nodes.length}`),
+    detail: leader.node_id ? `leader ${replicaName(status, leader.node_id)}` : el("span.text-bad", "no leader"),
+  };
+}
+
+function engineTiles(status) {
+  const predicted = recentPredictedHitRate();
+  const problems = status.problems.filter(p => p.urgent && (p.kind === "engine" || p.kind === "worker")).length;
+  const fine = status.workers ? "no problems" : "none registered";
+  return [
+    {label: "Predicted hit rate", value: rate(predicted),
+      detail: isKnown(predicted) ? "last 5 min" : "no lookups by routers"},
+    {label: "In-process workers", value: number(status.workers), target: ["engines"],
+      detail: problems ? el("span.text-bad", plural(problems, "problem")) : fine},
+    {label: "Cached chunks", value: number(status.keys), detail: "counted per worker", target: ["engines"]},
+  ];
+}
+
+function attention(problems) {
+  const urgent = problems.filter(isUrgent).length, hidden = problems.length - maxProblems;
+  const notices = problems.length - urgent;
+  const counts = joined([urgent > 0 && plural(urgent, "problem"), notices > 0 && plural(notices, "notice")], ", ");
+  return el("div.attention", card(urgent ? "Needs attention" : "Health",
+    counts.length > 0 && link(counts, "problems"),
+    el("div", {role: "status"}, !urgent && el("p.all-well", icon("check"), "All is well")),
+    problemList(problems.slice(0, maxProblems)),
+    hidden > 0 && el("p.card-foot", link(`View ${number(hidden)} more`, "problems"))));
+}
+
+// busiestModels shows the served hit rates of the models with the most lookups.
+function busiestModels(report) {
+  const models = Object.entries(report?.models ?? {}).filter(([, model]) => isKnown(model.served))
+    .sort(([, a], [, b]) => b.total_tokens.requested - a.total_tokens.requested);
+  const linkText = models.length > maxModels ? `View all ${number(models.length)}` : "Details";
+  return models.length > 0 && card("Served hit rate by model", link(linkText, "models"),
+    el("ul.feed", models.slice(0, maxModels).map(([name, {served}]) =>
+      el("li.model-rate", {key: name}, el("span", name), bar(served), el("span", rate(served))))));
+}
+
+const recentOperations = operations => card("Recent operations", link("View all", "operations"),
+  operations.length ? el("ul.feed", operations.map(op => el("li", {key: op.event_id},
+    el("span", el("b", link(op.kind, "operations", op.event_id)), " ", operationTarget(op)),
+    operationBadge(op),
+    el("span.dim", relativeTime(op.created_us / 1e6)))))
+    : el("p.card-foot.dim", "No operations in the last day."));
+
+// otherPlaneBanner points to the fleet on the other port, if that is the only one or the navigation cannot link to it.
+function otherPlaneBanner(status) {
+  const {name, noun, count, port, page} = otherPlane(status);
+  const ownCount = plane === "engines" ? status.workers : status.servers;
+  return count > 0 && (!ownCount || !page) && banner("info", `This cluster has ${plural(count, noun)}.`,
+    page ? el("a", {href: page}, "View them") : port > 0 && `${name} are shown on port ${port}.`);
+}
+
+export const overview = {
+  title: "Overview", icon: "overview",
+  async load() {
+    const [{events}, totals] = await Promise.all([
+      get("/events", {limit: maxOperations}), plane !== "engines" && get("/fleet/totals"), fetchHistory()]);
+    return {events: await withProgress(events), totals};
+  },
+  render: ({status, data: {events, totals}}) => [
+    otherPlaneBanner(status),
+    totals
+      ? tiles(servedTile(status.hit_rate), serversTile(status, totals.servers_by_state),
+        usageTile("Memory (L1)", totals.l1, ["servers", null, {sort: "-l1"}]),
+        usageTile("Storage (L2)", totals.l2, ["servers", null, {sort: "-l2"}]), clusterTile(status))
+      : tiles(...engineTiles(status), clusterTile(status)),
+    el("div.overview",
+      attention(status.problems),
+      charts(status, ...totals ? [servedChart, recomputedChart] : [],
+        predictedChart, lookupsChart, eventsChart, latencyChart),
+      el("div.recent", totals && busiestModels(status.hit_rate), recentOperations(events))),
+  ],
+};

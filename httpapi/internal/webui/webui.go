@@ -1,0 +1,81 @@
+// Package webui holds the web UI of both planes, and assembles it into one HTML document. See DESIGN.md.
+//
+// Callers: httpapi/replica.
+package webui
+
+import (
+	"crypto/sha256"
+	"embed"
+	"encoding/base64"
+	"encoding/json"
+	"html"
+	"io/fs"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/internal/telemetry/skipreason"
+)
+
+//go:embed assets
+var assets embed.FS
+
+// Document is the web UI of one plane. It needs no other resources.
+type Document struct {
+	HTML []byte
+	// StyleSources and ScriptSources are the Content-Security-Policy sources that allow its style and its scripts.
+	StyleSources, ScriptSources string
+}
+
+// New assembles the web UI. fleet is the name of the plane's instances in the navigation, and planeScript defines the
+// JavaScript constant "plane" as the plane's name in GET /admin/status.
+func New(fleet, planeScript, version string) Document {
+	style := read("vendor/uplot/uPlot.min.css")
+	for _, name := range glob("styles/*.css") {
+		style += "\n" + read(name)
+	}
+	script := strings.Join([]string{
+		read("vendor/uplot/uPlot.iife.min.js"),
+		planeScript,
+		"const moduleSources = " + literal(modules()) + ";",
+		read("loader.js"),
+	}, "\n")
+	fill := strings.NewReplacer("{{version}}", html.EscapeString(version), "{{fleet}}", html.EscapeString(fleet),
+		"{{style}}", style, "{{script}}", script)
+	return Document{
+		HTML:          []byte(fill.Replace(read("index.html"))),
+		StyleSources:  hashSource(style),
+		ScriptSources: hashSource(script) + " blob:", // Only a script that is already running can create a blob.
+	}
+}
+
+// modules returns the source of each ES module, by path.
+func modules() map[string]string {
+	sources := map[string]string{
+		"main.js":                   read("main.js"),
+		"preact":                    read("vendor/preact/preact.module.js"),
+		"preact/hooks":              read("vendor/preact/hooks.module.js"),
+		"generated/skip-reasons.js": "export const skipReasons = " + literal(skipreason.Explanations) + ";",
+	}
+	for _, name := range glob("*/*.js") {
+		sources[name] = read(name)
+	}
+	return sources
+}
+
+// literal returns a map as a JavaScript literal that is safe inside a script element.
+func literal(m map[string]string) string { return string(must(json.Marshal(m))) }
+
+func hashSource(text string) string {
+	sum := sha256.Sum256([]byte(text))
+	return "'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) + "'"
+}
+
+func read(name string) string { return string(must(assets.ReadFile("assets/" + name))) }
+
+func glob(pattern string) []string { return must(fs.Glob(must(fs.Sub(assets, "assets")), pattern)) }
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic("bug: web UI: " + err.Error())
+	}
+	return value
+}

@@ -1,0 +1,84 @@
+package browser
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+)
+
+// awaitPredictedHitRate repeats a lookup until the tile of the predicted hit rate shows a percentage. A single lookup
+// is not enough, because the history drops a sample that a starved replica takes too late.
+func awaitPredictedHitRate(t *testing.T, p *Page, want, url string, body object) {
+	t.Helper()
+	e2e.Eventually(t, awaitTimeout, "the page shows a predicted hit rate of "+want, func() error {
+		send(t, "POST", url, body)
+		var tiles string
+		err := p.Eval(`text(".tiles")`, &tiles)
+		if err == nil && !strings.Contains(tiles, "Predicted hit rate "+want) {
+			return fmt.Errorf("got the tiles %q", tiles)
+		}
+		return err
+	})
+}
+
+// TestPage_Engines checks the views of the controller plane on three replicas. It pins a prompt, and then kills the
+// replica that serves the UI.
+func TestPage_Engines(t *testing.T) {
+	t.Parallel()
+	b := Start(t)
+	c := e2e.StartCluster(t, 3, e2e.ClusterOptions{})
+	all := append(c.Followers(), c.Leader()) // The UI uses a follower, which applies each write late.
+	const name = "<b>sim</b>-"
+	simulate(t, "--instances", "4", "--ranks", "2", "--name", name, "--prompt", "0..1023", "--heartbeat", "500ms",
+		"--pull", all[1].PullAddr()+","+all[2].PullAddr(), "--reply", all[1].ReplyAddr()+","+all[2].ReplyAddr())
+
+	p := b.Open(all[0].URL("/"), 1440, 900)
+	awaitText(p, ".tiles", "In-process workers 8 no problems")
+	p.Expect(`text(".attention").includes("All is well") === !$(".pill")`, "true") // A busy machine has slow disks.
+	visit(p, "engines")
+	p.Await(`texts("tbody tr").filter(row => /^<b>sim.* healthy 2 [\d,]+ CPU/.test(row)).length === 4`)
+	checkLayout(p)
+	p.Click("tbody a", name+"1")
+	awaitRow(p, "^worker 1 .* alive")
+	checkLayout(p)
+	p.Click("button", "Check health")
+	confirmAction(p, "worker 0: healthy and worker 1: healthy")
+
+	visit(p, "lookup")
+	p.Click("label", "Text")
+	lookUpInPage(p, "a b")
+	awaitText(p, ".banner", "Select the model's tokenizer.json")
+	p.SetInputFile("[type=file]", "../../prompt/tokenizer/testdata/gpt2.json")
+	p.Click("button", "Look up")
+	awaitText(p, ".problems", "2 tokens")
+	p.Click("label", "Token IDs")
+	lookUpInPage(p, "0..1099")
+	awaitRow(p, name+"0 CPU 1,024 of 1,100")
+	chooseAction(p, name+"0", "Pin")
+	awaitText(p, ".description", "Protects this prompt's chunks in LocalCPUBackend on "+name+"0 from eviction")
+	confirmAction(p, name+"0, workers 0 and 1: done, 1,024 tokens")
+	visit(p, "operations")
+	awaitRow(p, "^pin "+name+"0 LocalCPUBackend done .*0, workers 0 and 1: done, 1,024 tokens")
+
+	// The charts include the lookups of another replica. 1,024 of the tokens are cached.
+	visit(p, "")
+	awaitPredictedHitRate(t, p, "50%", all[1].URL("/lookup"), object{"tokens": tokenRange(0, 2048)})
+
+	proxy := startProxy(t, all[0], "")
+	proxied := b.Open(proxy.URL+"/#/cluster", 390, 844)
+	proxied.Await(`texts("tbody .badge").join() === "up,up,up"`)
+	visit(p, "cluster")
+	all[0].Kill()
+	awaitText(p, ".connection", "which stopped responding")
+	p.Expect(`location.hash`, "#/cluster")
+	awaitRow(p, "voter unreachable")
+	awaitText(p, ".problems", "is unreachable")
+	visit(p, "")
+	awaitText(p, ".charts-note", "cover 2 of 3 replicas")
+
+	awaitText(proxied, ".banner", "The data below is from")
+	proxy.use(all[1])
+	proxied.Await(`$(".view:not(.stale)") && location.href.startsWith(` + Quote(proxy.URL) + `)`)
+}

@@ -1,0 +1,243 @@
+package browser
+
+import (
+	"bytes"
+	"compress/gzip"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"os/exec"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+)
+
+func TestMain(m *testing.M) { os.Exit(e2e.Run(m)) }
+
+// simulate runs a fleet until the test ends.
+func simulate(t *testing.T, args ...string) {
+	t.Helper()
+	cmd := exec.Command(e2e.Binary(t), append([]string{"simulate", "--rate", "5"}, args...)...)
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait()
+	})
+}
+
+type object = map[string]any
+
+var client = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 64}, Timeout: awaitTimeout}
+
+// trySend sends a request with a JSON body, and returns an error unless it succeeds.
+func trySend(method, url string, body any) error {
+	encoded, err := json.Marshal(body)
+	if err != nil {
+		return err
+	}
+	req, err := http.NewRequest(method, url, bytes.NewReader(encoded))
+	if err != nil {
+		return err
+	}
+	req.Header.Set("Content-Type", "application/json")
+	response, err := client.Do(req)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	if text, err := io.ReadAll(response.Body); err != nil || response.StatusCode >= 300 {
+		return fmt.Errorf("%s %s: got status %d (error %v): %.300s", method, url, response.StatusCode, err, text)
+	}
+	return nil
+}
+
+// send is like trySend, but reports an error to the test. Any goroutine may call it.
+func send(t testing.TB, method, url string, body any) {
+	t.Helper()
+	if err := trySend(method, url, body); err != nil {
+		t.Error(err)
+	}
+}
+
+// tokenRange returns the token IDs from first to first+length-1.
+func tokenRange(first, length int) []int {
+	ids := make([]int, length)
+	for i := range ids {
+		ids[i] = first + i
+	}
+	return ids
+}
+
+// proxy is a reverse proxy that can change its replica, and respond to some paths itself.
+type proxy struct {
+	URL string
+
+	mu        sync.Mutex
+	target    *url.URL
+	overrides map[string]http.HandlerFunc // by path
+}
+
+// startProxy starts a proxy that serves a replica below a path prefix.
+func startProxy(t *testing.T, r *e2e.Replica, prefix string) *proxy {
+	p := &proxy{overrides: map[string]http.HandlerFunc{}}
+	p.use(r)
+	badGateway := func(w http.ResponseWriter, _ *http.Request, _ error) { w.WriteHeader(http.StatusBadGateway) }
+	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		p.mu.Lock()
+		target, override := p.target, p.overrides[r.URL.Path]
+		p.mu.Unlock()
+		if override != nil {
+			override(w, r)
+			return
+		}
+		(&httputil.ReverseProxy{
+			Rewrite:      func(r *httputil.ProxyRequest) { r.SetURL(target); r.Out.Host = r.In.Host },
+			ErrorHandler: badGateway,
+		}).ServeHTTP(w, r)
+	})
+	server := httptest.NewServer(http.StripPrefix(prefix, handler))
+	t.Cleanup(server.Close)
+	p.URL = server.URL + prefix
+	return p
+}
+
+func (p *proxy) use(r *e2e.Replica) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.target = &url.URL{Scheme: "http", Host: strings.TrimPrefix(r.URL(""), "http://")}
+}
+
+// override handles a path with handler, or passes it to the replica again if handler is nil.
+func (p *proxy) override(path string, handler http.HandlerFunc) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.overrides[path] = handler
+}
+
+// respond returns a handler with a fixed response.
+func respond(status int, body string) http.HandlerFunc {
+	return func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(status)
+		_, _ = io.WriteString(w, body)
+	}
+}
+
+// navigate goes to a view, such as "servers?q=a", and waits until the UI has noticed.
+func navigate(p *Page, view string) {
+	p.b.t.Helper()
+	p.Await(`$(".app")`)
+	p.Do(`(hash => location.hash === hash || new Promise(resolve => {
+		addEventListener("hashchange", () => resolve(), {once: true});
+		location.hash = hash;
+	}))(` + Quote("#/"+view) + `)`)
+}
+
+// visit goes to a view and waits for its content.
+func visit(p *Page, view string) {
+	p.b.t.Helper()
+	navigate(p, view)
+	p.Await(`$(".view:not(.stale)")`)
+}
+
+// awaitText waits until the elements that match a CSS selector contain a text.
+func awaitText(p *Page, selector, text string) {
+	p.b.t.Helper()
+	p.Await(fmt.Sprintf(`text(%s).includes(%s)`, Quote(selector), Quote(text)))
+}
+
+// awaitRow waits for a table row whose text matches a JavaScript regular expression.
+func awaitRow(p *Page, pattern string) {
+	p.b.t.Helper()
+	p.Await(`texts("tbody tr").some(row => new RegExp(` + Quote(pattern) + `).test(row))`)
+}
+
+// call returns an expression that calls an exported function of one of the UI's modules.
+func call(module, invocation string) string {
+	return `import(moduleUrl("` + module + `")).then(m => m.` + invocation + `)`
+}
+
+func lookUpInPage(p *Page, prompt string) {
+	p.b.t.Helper()
+	p.Fill("textarea", prompt)
+	p.Click("button", "Look up")
+}
+
+// chooseAction opens the action dialog of the row that contains a text, and selects an action by name.
+func chooseAction(p *Page, row, action string) {
+	p.b.t.Helper()
+	p.Await(`(b => b && (b.focus(), b.click(), true))($$("tbody tr").find(r => r.textContent.includes(` + Quote(row) +
+		`))?.querySelector("button.more"))`)
+	p.Await(`$("dialog")?.open`)
+	p.Do(`(menu => {
+		if (!menu) return;
+		menu.selectedIndex = [...menu.options].findIndex(option => option.text === ` + Quote(action) + `);
+		menu.dispatchEvent(new Event("input"));
+	})($("select[name=action]"))`)
+}
+
+// confirmAction confirms the dialog's action, waits for an outcome that matches a pattern, and closes the dialog.
+func confirmAction(p *Page, pattern string) {
+	p.b.t.Helper()
+	p.Click("dialog [type=submit]", "")
+	p.Await(`new RegExp(` + Quote(pattern) + `).test(text(".outcome"))`)
+	p.Click("dialog button", "Close")
+	p.Await(`!$("dialog")`)
+}
+
+var axeSource = sync.OnceValues(func() ([]byte, error) {
+	packed, err := os.ReadFile("testdata/axe.min.js.gz")
+	if err != nil {
+		return nil, err
+	}
+	z, err := gzip.NewReader(bytes.NewReader(packed))
+	if err != nil {
+		return nil, err
+	}
+	return io.ReadAll(z)
+})
+
+// checkAccessibility runs all rules of axe-core in light mode, and the contrast rule in dark mode.
+func checkAccessibility(t *testing.T, p *Page) {
+	t.Helper()
+	var loaded bool
+	if err := p.Eval(`"axe" in window`, &loaded); err != nil || !loaded {
+		axe, err := axeSource()
+		if err != nil {
+			t.Fatal(err)
+		}
+		p.Do(string(axe) + "; 0")
+	}
+	for options, dark := range map[string]bool{`{}`: false, `{runOnly: ["color-contrast"]}`: true} {
+		p.SetDarkMode(dark)
+		var violations []string
+		err := p.Eval(`axe.run({...`+options+`, resultTypes: ["violations"]}).then(result => result.violations.flatMap(
+			v => v.nodes.map(n => [location.hash, v.id, n.html, n.failureSummary].join(" "))))`, &violations)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if len(violations) > 0 {
+			t.Errorf("dark mode %v: got %d violations:\n%s", dark, len(violations), strings.Join(violations, "\n"))
+		}
+	}
+	p.SetDarkMode(false)
+}
+
+// checkLayout checks that the view needs no horizontal scrolling on a phone, a tablet and a laptop, and that no name
+// has become markup.
+func checkLayout(p *Page) {
+	p.b.t.Helper()
+	for _, width := range []int{360, 900, 1440} {
+		p.Resize(width, 900)
+		p.Expect(fmt.Sprintf(`document.documentElement.scrollWidth <= %d || location.hash`, width), "true")
+	}
+	p.Expect(`$$("#app :is(img, script, marquee)").length + Number("injected" in window)`, "0")
+}

@@ -1,0 +1,159 @@
+package browser
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/telemetry/skipreason"
+	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+)
+
+// TestPage_States checks the empty, loading, stale and error states, and responses that a simulated fleet does not
+// produce on demand. The UI is behind a proxy that adds a path prefix.
+func TestPage_States(t *testing.T) {
+	t.Parallel()
+	b := Start(t)
+	proxy := startProxy(t, e2e.Start(t, e2e.Options{Coordinator: true}), "/tools/kvctrl")
+	p := b.Open(proxy.URL+"#/cluster", 1440, 900) // without the trailing slash
+	awaitRow(p, "leader up")
+	p.Expect(`Promise.all($$(".sidebar-foot a").map(a => fetch(a.href).then(response => response.status)))`, "200,200")
+
+	for view, want := range map[string]string{
+		"": "Served hit rate –", "servers": "No MP servers are registered", "servers/x": "No such MP server",
+		"tenants": "No tenants", "models": "No models", "pins": "No pins",
+		"routers": "No engines are mapped", "operations": "No operations", "operations/x": "No such operation",
+		"constructor": "no such view", "cluster/%": "no such view", "servers?q=x&sort=x&page=-1": "No server matches",
+	} {
+		visit(p, view)
+		awaitText(p, ".view", want)
+	}
+
+	visit(p, "lookup")
+	proxy.override("/directory/diagnose", func(http.ResponseWriter, *http.Request) {
+		proxy.override("/directory/diagnose", nil)
+		panic(http.ErrAbortHandler) // The UI retries after a lost connection.
+	})
+	lookUpInPage(p, "0..1023")
+	awaitText(p, ".view", "Cache miss")
+	lookUpInPage(p, "1, x")
+	awaitText(p, ".banner", "“x” is not a token ID")
+
+	proxy.override("/events", func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() })
+	navigate(p, "operations?kind=move")
+	p.Await(`$(".skeleton")`)
+	proxy.override("/events", respond(503, `{"detail": "no leader"}`))
+	navigate(p, "operations?kind=pin")
+	p.Await(`/^Cannot load this view.*no leader/.test(text(".banner")) && !$(".view")`)
+	checkOperations(p, proxy)
+	checkUnknownValuesAndRowOrder(p, proxy)
+
+	proxy.override("/fleet/servers", respond(503, `{"detail": "no leader"}`))
+	p.Await(`/no leader.*The data below is from/.test(text(".banner")) && $(".stale tbody tr")`)
+	checkAccessibility(t, p)
+	proxy.override("/fleet/servers", nil)
+	p.Await(`!$(".banner") && $(".view:not(.stale)")`)
+
+	for report, want := range map[string]string{
+		`undefined`:     "– not measured yet",
+		`{stale: true}`: "– no recent figures from the leader",
+		`{served: 0, with_gpu: 0.5, servers: {scraped: 1}}`: "0% 50% with GPU caches",
+		`{served: null, servers: {scraped: 1}}`:             "– no lookups by engines",
+		`{served: null, servers: {scraped: 0, failed: 1}}`:  "– cannot scrape 1 of 1 server",
+	} {
+		p.Expect(call("views/overview.js", "servedTile("+report+")")+
+			`.then(({value, detail}) => value + " " + [detail.props?.children ?? detail].flat().join(""))`, want)
+	}
+}
+
+func checkOperations(p *Page, proxy *proxy) {
+	operation := func(id, fields string) string {
+		return `{"event_id": "` + id + `", "source": {"instance_id": "` + id + `", "location": ""}, "workers": [],
+			"created_us": 1000000, "finished_us": 2000000, ` + fields + `}`
+	}
+	drain := func(id, status, report string) string {
+		return operation(id, `"kind": "drain", "status": "`+status+`", "detail": `+
+			Quote(`{"copied_bytes": 3072, "left_bytes": 0`+report+`}`))
+	}
+	purge := strings.Replace(operation("purge", `"kind": "purge", "status": "running", "detail": "", "purge": {
+		"cache_salt": "", "model_name": "m", "phase": "delete", "deleted_keys": 2, "deleted_bytes": 9, "left_keys": 1,
+		"obstacles": [{"detail": "a cannot be reached", "advice": "start it"}]}`), "2000000", "0", 1)
+	proxy.override("/events", func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Query().Get("offset") != "0" {
+			respond(200, `{"events": [`+drain("oldest", "done", "")+`]}`)(w, r)
+			return
+		}
+		respond(200, `{"more": true, "events": [`+strings.Join([]string{
+			drain("a", "done", `, "saved_fraction": 0.999, "unsaved": [{"reason": "no_room", "bytes": 1024}]`),
+			// Releases up to 0.3.0 recorded "partial", and their CLI exited with 0 unless there was an error.
+			drain("b", "partial", ""),
+			drain("c", "partial", `, "error": "why"`),
+			operation("d", `"kind": "move", "status": "done", "detail": "{\"skipped\": 8}"`),
+			purge,
+		}, ",")+`]}`)(w, r)
+	})
+	proxy.override("/events/purge", respond(200, purge))
+	visit(p, "operations")
+	awaitRow(p, "^drain a done 3.0 KiB copied, 99% saved 1.0 KiB not copied: "+skipreason.Explanations["no_room"])
+	awaitRow(p, "^drain b done 3.0 KiB copied")
+	awaitRow(p, "^drain c failed 3.0 KiB copied why")
+	awaitRow(p, "^move d done 8 keys kept on the source")
+	awaitText(p, "tbody", "purge tenant (no cache salt), model m running deleting, 2 keys (9 B) deleted, 1 key left "+
+		"a cannot be reached: start it")
+	p.Click(".partial a", "Load more")
+	awaitRow(p, "^drain oldest")
+	p.Expect(`$(".partial")`, "null")
+}
+
+func checkUnknownValuesAndRowOrder(p *Page, proxy *proxy) {
+	setUniqueData := func(a, b string) {
+		const server = `{"instance_id": %q, "state": "active", "contents": "complete", "only_here_bytes": %s,
+			"seconds_since_heartbeat": null, "l1": {"used_bytes": 0}, "l2": {"used_bytes": 0}}`
+		proxy.override("/fleet/servers",
+			respond(200, fmt.Sprintf(`{"servers": [`+server+`,`+server+`]}`, "a", a, "b", b)))
+	}
+	const cells = `texts("tbody a, [data-label='Unique data']").join()`
+	setUniqueData("null", "0")
+	visit(p, "servers?sort=-unique")
+	p.Await(cells + ` === "b,0 B,a,unknown"`)
+
+	// Rows keep their order while one of them has the focus.
+	p.Do(`$("tbody a").focus()`)
+	setUniqueData("5", "0")
+	p.Await(cells + ` === "b,0 B,a,5 B" && document.activeElement.textContent === "b"`)
+	p.Do(`document.activeElement.blur()`)
+	p.Await(cells + ` === "a,5 B,b,0 B"`)
+}
+
+// TestPage_Tokens checks the UI with no API token, with an invalid one, and with one that lacks the required role.
+func TestPage_Tokens(t *testing.T) {
+	t.Parallel()
+	b := Start(t)
+	file := filepath.Join(t.TempDir(), "tokens.yaml")
+	tokens := fmt.Appendf(nil, "tokens:\n- {name: viewer, role: read, sha256: %x}\n", sha256.Sum256([]byte("view")))
+	if err := os.WriteFile(file, tokens, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	proxy := startProxy(t, e2e.Start(t, e2e.Options{Args: []string{"--auth-file", file}}), "/kvctrl")
+	p := b.Open(proxy.URL+"/#/cluster", 390, 844)
+	signIn := func(token string) {
+		p.Fill("[type=password]", token)
+		p.Click("button", "Sign in")
+	}
+	signIn("wrong")
+	awaitText(p, "[role=alert]", "Invalid API token.")
+	checkAccessibility(t, p)
+	signIn("view")
+	p.Await(`$("tbody tr")`)
+	checkAccessibility(t, p)
+	chooseAction(p, "leader", "Transfer leadership")
+	confirmAction(p, "requires the role admin.*viewer")
+	p.Do(`window.reloaded = false; location.reload()`)
+	p.Await(`!("reloaded" in window) && $("tbody tr")`) // The tab remembers the token.
+	p.Click("button", "Sign out")
+	p.Await(`$("[type=password]")`)
+}
