@@ -17,7 +17,7 @@ import (
 )
 
 // A port that stops responding is reported after at most healthInterval plus failureThreshold times the sum of
-// probeTimeout and probeRetryInterval, which is 44 s.
+// probeTimeout and probeRetryInterval, which is 44 s. In a large fleet, maxQuietChecksPerTick can delay the first check.
 const (
 	// probeTick is how often the Prober looks for probes that are due.
 	probeTick = time.Second
@@ -42,6 +42,9 @@ const (
 	maxProbesInFlight = 128
 	// maxHealthChecksPerTick limits the health checks that start in one probeTick.
 	maxHealthChecksPerTick = 1000
+	// maxQuietChecksPerTick replaces maxHealthChecksPerTick for repeated checks while no result has changed for
+	// healthInterval. Ports tend to fail together, so the first change speeds up the checks of all others.
+	maxQuietChecksPerTick = 20
 	// maxStatusRequestsPerTick is low because each status lists all P2P peers of the server. Requesting the status of
 	// all servers at a fixed interval would be quadratic in the fleet.
 	maxStatusRequestsPerTick = 4
@@ -86,9 +89,12 @@ type Prober struct {
 	// engines receives the engines that are attached to each server.
 	engines *attached.Table
 
-	// mu guards targets and the state of each target.
+	// mu guards the following fields and the state of each target.
 	mu      sync.Mutex
 	targets map[string]*probeTarget // by server ID
+	updates uint64                  // number of calls to updateTargets
+	// lastChange is when a health check last changed a target's number of failures.
+	lastChange time.Time
 }
 
 // probeTarget is the probe state of one registration. Prober.mu guards all fields but server, which does not change.
@@ -97,7 +103,9 @@ type probeTarget struct {
 	server directory.Server
 	// health and status are what the two kinds of probes have found so far.
 	health, status ProbeResult
-	failures       int // consecutive failed health checks
+	failures       int    // consecutive failed health checks
+	listedIn       uint64 // the last of Prober.updates in which the server was registered
+	checked        bool   // true once a health check has ended
 	// inFlight is true while a probe of this server is running. No second probe starts meanwhile.
 	inFlight bool
 
@@ -161,7 +169,9 @@ func (p *Prober) Serve(ctx context.Context) error {
 		case <-ticker.C:
 		}
 		p.updateTargets(p.listServers())
-		start(p.claimDue(maxHealthChecksPerTick, (*probeTarget).healthCheckTime), p.checkHealth)
+		checks := p.claimDue(maxHealthChecksPerTick, (*probeTarget).firstCheckTime)
+		limit := min(p.repeatedCheckLimit(), maxHealthChecksPerTick-len(checks))
+		start(append(checks, p.claimDue(limit, (*probeTarget).healthCheckTime)...), p.checkHealth)
 		start(p.claimDue(maxStatusRequestsPerTick, (*probeTarget).statusRequestTime), p.requestStatus)
 	}
 }
@@ -172,17 +182,18 @@ func (p *Prober) Serve(ctx context.Context) error {
 func (p *Prober) updateTargets(servers []directory.Server) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	registered := make(map[string]bool, len(servers))
-	for _, server := range servers {
+	p.updates++
+	for i := range servers {
+		server := &servers[i]
 		if server.Unverified() || loopback.IsRemote(server.Annotations().From, server.IP) {
 			continue
 		}
-		registered[server.ID] = true
 		previous := p.targets[server.ID]
 		if previous != nil && previous.server.Lease == server.Lease {
+			previous.listedIn = p.updates
 			continue
 		}
-		target := &probeTarget{server: server, nextHealthCheck: time.Now().Add(firstProbeDelay)}
+		target := &probeTarget{server: *server, listedIn: p.updates, nextHealthCheck: time.Now().Add(firstProbeDelay)}
 		// A server registers again when its first engine starts. An unreachable port stays reported until it responds.
 		if previous != nil && previous.server.Address() == server.Address() {
 			target.failures = previous.failures
@@ -192,8 +203,8 @@ func (p *Prober) updateTargets(servers []directory.Server) {
 		p.engines.Track(server.ID)
 		p.targets[server.ID] = target
 	}
-	for id := range p.targets {
-		if !registered[id] {
+	for id, target := range p.targets {
+		if target.listedIn != p.updates {
 			delete(p.targets, id)
 			p.engines.Forget(id)
 		}
@@ -209,6 +220,21 @@ func (t *probeTarget) result() ProbeResult {
 		result.PortError, result.BehindProxy = t.health.PortError, t.health.BehindProxy
 	}
 	return result
+}
+
+// repeatedCheckLimit returns how many health checks of servers that were checked before may start in this tick.
+func (p *Prober) repeatedCheckLimit() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if time.Since(p.lastChange) < healthInterval {
+		return maxHealthChecksPerTick
+	}
+	return maxQuietChecksPerTick
+}
+
+// firstCheckTime is healthCheckTime for a server that has not been checked yet.
+func (t *probeTarget) firstCheckTime() (at time.Time, wanted bool) {
+	return t.nextHealthCheck, !t.checked
 }
 
 // healthCheckTime returns when the server's next health check is due. wanted is always true.
@@ -254,8 +280,8 @@ func (p *Prober) checkHealth(ctx context.Context, target *probeTarget) {
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	target.inFlight = false
-	interval := healthInterval
+	target.inFlight, target.checked = false, true
+	interval, failuresBefore := healthInterval, target.failures
 	switch {
 	case result == ProbeResult{}:
 		target.failures = 0
@@ -269,6 +295,9 @@ func (p *Prober) checkHealth(ctx context.Context, target *probeTarget) {
 		target.health = result
 		p.engines.Set(target.server.ID, nil, 0) // The status is no longer refreshed.
 		interval = recheckInterval
+	}
+	if target.failures != failuresBefore {
+		p.lastChange = time.Now()
 	}
 	target.nextHealthCheck = time.Now().Add(interval)
 }

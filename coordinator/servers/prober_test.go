@@ -159,6 +159,11 @@ func TestProber_BoundsItsLoadInALargeFleet(t *testing.T) {
 		if got, _ := f.counts("/status"); got == 0 || got > 30*maxStatusRequestsPerTick {
 			t.Errorf("got %d status requests in 30 s, want 1 to %d", got, 30*maxStatusRequestsPerTick)
 		}
+		before, _ := f.counts("/healthcheck")
+		time.Sleep(200 * time.Second)
+		if got, _ := f.counts("/healthcheck"); got-before < size || got-before > 201*maxQuietChecksPerTick {
+			t.Errorf("got %d health checks in 200 quiet seconds, want %d per second", got-before, maxQuietChecksPerTick)
+		}
 		f.setResponder(refuseConnection)
 		time.Sleep(45 * time.Second)
 		for i := range size {
@@ -166,8 +171,15 @@ func TestProber_BoundsItsLoadInALargeFleet(t *testing.T) {
 				t.Fatalf("mp-%d: got no error after 45 s, want all closed ports reported", i)
 			}
 		}
-		f.setResponder(neverRespond)
+		f.setResponder(fixedResponse(200, "{}"))
 		time.Sleep(15 * time.Second)
+		for i := range size {
+			if got := f.prober.Result(fmt.Sprint("mp-", i)).PortError; got != "" {
+				t.Fatalf("mp-%d: got the error %q 15 s after all ports opened, want none", i, got)
+			}
+		}
+		f.setResponder(neverRespond)
+		time.Sleep(30 * time.Second)
 		if _, got := f.counts(""); got != maxProbesInFlight {
 			t.Errorf("got up to %d concurrent requests, want %d", got, maxProbesInFlight)
 		}

@@ -19,12 +19,15 @@ func BenchmarkIdleLeader(b *testing.B) {
 	const fleet, heartbeat = 3000, 5 * time.Second
 	r := Start(b, Options{Coordinator: true})
 	disks := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, q *http.Request) {
-		if q.URL.Path == "/config/adapters" {
+		switch q.URL.Path {
+		case "/config/adapters":
 			_, _ = io.WriteString(w, `{"adapters":[{"type_name":"fs"}]}`)
-			return
+		case "/healthcheck":
+			_, _ = io.WriteString(w, `{"status":"healthy"}`)
+		default:
+			w.WriteHeader(http.StatusNotImplemented)
+			_, _ = io.WriteString(w, `{"detail":"adapter fs does not support listing"}`)
 		}
-		w.WriteHeader(http.StatusNotImplemented)
-		_, _ = io.WriteString(w, `{"detail":"adapter fs does not support listing"}`)
 	})}
 	var ports []int
 	for range fleet { // each at an address of its own
