@@ -23,14 +23,15 @@ func (s *Server) Router(m *mux.Router, endpoints []Endpoint) http.Handler {
 	var paths []string
 	allow := map[string][]string{}
 	for _, e := range endpoints {
-		m.Path(e.Path).Methods(e.Methods...).Handler(s.instrument(e.Path, e.Handle)).Name(e.Methods[0] + " " + e.Path)
+		addPath(m, e.Path).Methods(e.Methods...).Handler(s.instrument(e.Path, e.Handle)).
+			Name(e.Methods[0] + " " + e.Path)
 		if allow[e.Path] == nil {
 			paths = append(paths, e.Path)
 		}
 		allow[e.Path] = append(allow[e.Path], e.Methods...)
 	}
 	for _, path := range paths { // matched after the routes above
-		m.Path(path).Handler(s.instrument(path, methodNotAllowed(allow[path])))
+		addPath(m, path).Handler(s.instrument(path, methodNotAllowed(allow[path])))
 	}
 	m.NotFoundHandler = s.instrument("other", func(w http.ResponseWriter, r *http.Request) error {
 		if r.Method == http.MethodOptions && r.URL.Path == "*" { // a load balancer's health check
@@ -46,6 +47,15 @@ func (s *Server) Router(m *mux.Router, endpoints []Endpoint) http.Handler {
 		return &Problem{Code: CodeNotFound, Detail: "Not Found", Plain: true}
 	})
 	return m
+}
+
+// addPath adds a route for a path template. The router tries all routes in turn, so the route compares the start of
+// the path before it runs the template's regular expression.
+func addPath(m *mux.Router, template string) *mux.Route {
+	prefix, _, _ := strings.Cut(template, "{")
+	prefix = strings.TrimSuffix(prefix, "/")
+	hasPrefix := func(r *http.Request, _ *mux.RouteMatch) bool { return strings.HasPrefix(r.URL.Path, prefix) }
+	return m.MatcherFunc(hasPrefix).Path(template)
 }
 
 // methodNotAllowed returns a handler that responds with 405 and lists the allowed methods.
