@@ -2,6 +2,7 @@ package chunks
 
 import (
 	"math/bits"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
 )
@@ -49,11 +50,11 @@ type ownerScan struct {
 	table  *Table
 	scope  Scope
 	owners []ownerState // indexed by owner ID
-	// evaluatedRow is a copy of the row that the per-row fields of owners were computed from. The following rows reuse
+	// evaluated is a copy of the records that the per-row fields of owners were computed from. The following rows reuse
 	// those results as long as they have the same records.
-	evaluatedRow rows.Row
-	rowOwners    []uint32 // IDs of the owners in the scope that hold any rank of the current row
-	hash         []byte   // scratch space
+	evaluated []rows.Record
+	rowOwners []uint32 // IDs of the owners in the scope that hold any rank of the current row
+	hash      []byte   // scratch space
 }
 
 // ownerState is an ownerScan's state for one server or shared pool.
@@ -63,8 +64,11 @@ type ownerState struct {
 	outOfScope     bool      // true for a server that is not in Scope.Servers
 	trust          Trust     // for a shared pool, derived from Scope.DoubtfulPools
 	totalFootprint Footprint // sum of rowFootprint over all rows; only Table.FootprintsIn maintains it
+	ownerRow
+}
 
-	// The following fields describe the current row. The arrays are indexed by anyTier, L1 and L2.
+// ownerRow describes what an owner holds of an ownerScan's current row. The arrays are indexed by anyTier, L1 and L2.
+type ownerRow struct {
 	ranks        [numTierSlots]uint16 // mask of the ranks that the owner holds
 	bytesPerRank [numTierSlots]int64  // the largest size if the ranks differ in size
 	uniqueKeys   int64                // number of held ranks that have no confirmed copy at another owner
@@ -106,9 +110,10 @@ func (t *Table) scanOwnersInBatches(scope Scope, visit func(scan *ownerScan, row
 		if t.idleMinutes(row, scope.NowMinute) > scope.WindowMinutes && !scan.isPinned(rowNum, row) {
 			return
 		}
-		if !row.SameInlineRecords(&scan.evaluatedRow) { // Chunks that were stored together have the same records.
-			scan.evaluatedRow = *row
-			scan.groupByOwner(t.rows.Records(row))
+		// Chunks that were stored together have the same records.
+		if records := t.rows.Records(row); !slices.Equal(records, scan.evaluated) {
+			scan.evaluated = append(scan.evaluated[:0], records...)
+			scan.groupByOwner(records)
 			scan.computeRowFootprints()
 		}
 		visit(scan, rowNum, row)
@@ -130,14 +135,7 @@ func (s *ownerScan) isPinned(rowNum uint32, row *rows.Row) bool {
 func (s *ownerScan) groupByOwner(records []rows.Record) {
 	t := s.table
 	for _, ownerID := range s.rowOwners { // Clear the per-row fields of the previous row.
-		owner := &s.owners[ownerID]
-		*owner = ownerState{
-			instance:       owner.instance,
-			resolved:       owner.resolved,
-			outOfScope:     owner.outOfScope,
-			trust:          owner.trust,
-			totalFootprint: owner.totalFootprint,
-		}
+		s.owners[ownerID].ownerRow = ownerRow{}
 	}
 	s.rowOwners = s.rowOwners[:0]
 	s.owners = append(s.owners, make([]ownerState, len(t.storages.entries)-len(s.owners))...)

@@ -10,6 +10,7 @@ import (
 // Store records that a holder has stored the keys of the runs. An existing placement of a key in the same storage is
 // replaced. A store in L2 also makes each chunk the most recently used. Only the writer may call Store.
 func (t *Table) Store(h Holder, families []Family, runs []Run) {
+	t.rows.PrepareMemory()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	holderID := t.internHolder(h)
@@ -160,6 +161,7 @@ func (t *Table) forEachChunk(families []Family, runs []Run, intern bool, apply f
 			if pending == len(t.batchKeys) {
 				flush()
 				t.mu.Unlock() // Let waiting readers in.
+				t.rows.PrepareMemory()
 				t.mu.Lock()
 			}
 		}

@@ -25,6 +25,7 @@ func (d *Directory) setChunkSize(size int64) {
 		d.generations = d.generations.reindexed(filter)
 	}
 	d.chunkSize = size
+	d.sharedChunkSize.Store(size)
 	d.indexPrefixFragments(size)
 }
 
@@ -73,8 +74,4 @@ func (d *Directory) dropAllChunks() {
 }
 
 // ChunkSize returns the fleet's chunk size in tokens, or 0 if the fleet has none yet.
-func (d *Directory) ChunkSize() int64 {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	return d.chunkSize
-}
+func (d *Directory) ChunkSize() int64 { return d.sharedChunkSize.Load() }

@@ -45,6 +45,10 @@ type Directory struct {
 	// table is the replicated table of placements, which has its own lock. Chunks creates it on first use.
 	table atomic.Pointer[chunks.Table]
 
+	// sharedChunkSize is a copy of state.chunkSize. Lookups avoid mu, which snapshots and large pins hold for
+	// milliseconds.
+	sharedChunkSize atomic.Int64
+
 	// Caches of derived values. A cache is valid while its version equals the counter.
 	members        atomic.Pointer[Members]
 	membersVersion atomic.Uint64 // increases whenever the result of Members may have changed

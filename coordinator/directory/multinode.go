@@ -54,7 +54,7 @@ func (d *Directory) LimitToEngines(found []chunks.Prefix) ([]chunks.Prefix, []Sh
 		if enginesByServer[prefix.Instance] == nil {
 			continue
 		}
-		if _, registered := d.Server(prefix.Instance); registered {
+		if d.Members().IDs[prefix.Instance] {
 			held[prefix.Instance] = prefix
 		}
 	}

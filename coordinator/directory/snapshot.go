@@ -175,6 +175,7 @@ func (d *Directory) replaceState(s state, table *chunks.Table) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.state = s
+	d.sharedChunkSize.Store(s.chunkSize)
 	d.detachedMarks = nil
 	d.lastAddresses = nil
 	d.membersVersion.Add(1)

@@ -39,6 +39,14 @@ func New(memory Memory) *Rows {
 	return &Rows{memory: memory, end: 1, overflow: blockAllocator{memory: memory}}
 }
 
+// PrepareMemory has the Memory fault in the pages of the next allocation, if it can. A fault on a huge page can take
+// milliseconds, so the writer calls PrepareMemory while it does not block readers. It needs no lock.
+func (x *Rows) PrepareMemory() {
+	if memory, ok := x.memory.(interface{ Prepare() }); ok {
+		memory.Prepare()
+	}
+}
+
 // At returns the row with number n. The pointer remains valid, because rows never move.
 func (x *Rows) At(n uint32) *Row { return &x.segments[n/rowsPerSegment][n%rowsPerSegment] }
 
