@@ -13,7 +13,7 @@ from processes import GaveUp, wait_until
 
 SERVERS, CHUNKS_PER_REQUEST = 64, 100
 LOAD = {"servers": SERVERS, "entries": 2 * CHUNKS_PER_REQUEST, "token_ids": 256}  # each chunk is stored in L1 and in L2
-TARGET_RATIOS = {1: 20, 3: 10}  # number of replicas -> multiple of LMCache's throughput
+TARGET_RATIOS = {1: 25, 3: 12}  # number of replicas -> multiple of LMCache's throughput
 LMCACHE_DEFAULT_CHECKPOINT_INTERVAL = 60
 PREFIX_STORE_FORMAT_LEVEL = 4
 MAX_QUERY_P99_MS = 5
