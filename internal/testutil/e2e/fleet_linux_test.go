@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -9,11 +10,11 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"runtime/debug"
 	"strconv"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -25,7 +26,10 @@ import (
 	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
-var fleetBinary = flag.String("fleet-binary", "", "kvctrld that BenchmarkFleetAtRealSize runs instead of this checkout")
+var (
+	fleetBinary   = flag.String("fleet-binary", "", "another kvctrld for BenchmarkFleetAtRealSize to measure")
+	fleetProfiles = flag.String("fleet-profiles", "", "directory in which BenchmarkFleetAtRealSize keeps CPU profiles")
+)
 
 // chunksPerQuery is the number of new chunks for each query of the fleet benchmark. The ratio is fixed, so that the CPU
 // time per chunk does not depend on the speed of the machine.
@@ -34,9 +38,9 @@ const chunksPerQuery = 100
 func TestFleetAtRealSize_Small(t *testing.T) {
 	t.Parallel()
 	m := measureFleet(t, 4, 4000)
-	if m.published != 1 || m.saved < 0.99 || m.queries == 0 || m.gcShare == 0 {
+	if m.published != 1 || m.saved < 0.99 || m.queries == 0 {
 		t.Errorf("got %+v, want routers to know exactly the copies, the drain to save 99%%, "+
-			"and measurements of queries and garbage collection", m)
+			"and successful queries", m)
 	}
 }
 
@@ -51,7 +55,7 @@ func BenchmarkFleetAtRealSize(b *testing.B) {
 		b.ReportMetric(100*m.published, "published-%")
 		b.ReportMetric(m.chunksPerSecond, "chunks/s")
 		b.ReportMetric(m.cpuPerChunk.Seconds()*1e6, "cpu-us/chunk")
-		b.ReportMetric(100*m.gcShare, "gc-%")
+		b.ReportMetric(gcPercent(b, m.profiles), "gc-%")
 		b.ReportMetric(m.queryP99.Seconds()*1e3, "query-p99-ms")
 		b.ReportMetric(float64(m.settled.memory>>20), "anon-MiB")
 		b.ReportMetric(float64(m.peak.memory>>20), "peak-anon-MiB")
@@ -71,7 +75,7 @@ type fleetMeasurement struct {
 	// Under load.
 	chunksPerSecond float64
 	cpuPerChunk     time.Duration // for each new chunk, with its accesses, its eviction and its share of the queries
-	gcShare         float64       // of the CPU time
+	profiles        []string      // paths of CPU profiles
 	queries         uint64
 	queryP99        time.Duration
 	settled, peak   resourceUsage // when the load has ended, and the highest during the load
@@ -86,24 +90,25 @@ type fleetMeasurement struct {
 
 func measureFleet(t testing.TB, servers, chunks int) (m fleetMeasurement) {
 	mapFile, endpoints := writeEventsMap(t, servers)
-	r := Start(t, Options{Binary: *fleetBinary, Coordinator: true, Env: []string{"GODEBUG=gctrace=1"},
+	r := Start(t, Options{Binary: *fleetBinary, Coordinator: true,
 		Args: []string{"--kv-events-map", mapFile, "--health-check-interval", "0"}})
 	router := countEvents(t, endpoints)
 	f := startChatFleet(t, servers, r)
 
-	began, newChunks := time.Now(), chunks*3/2
-	var latencies *loadgen.Latencies
-	m.peak = peakUsage(t, r, func() { latencies = f.withQueries(r, func() { f.chat(chunks, 1024) }) })
-	m.chunksPerSecond = float64(newChunks) / time.Since(began).Seconds()
-	m.queries, m.queryP99 = latencies.Count(), latencies.Percentile(99)
+	newChunks := chunks * 3 / 2
+	load := func() {
+		began := time.Now()
+		latencies := f.withQueries(r, func() { f.chat(chunks, 1024) })
+		m.chunksPerSecond = float64(newChunks) / time.Since(began).Seconds()
+		m.queries, m.queryP99 = latencies.Count(), latencies.Percentile(99)
+	}
+	m.profiles = profileCPU(t, r, cmp.Or(*fleetProfiles, t.TempDir()), func() { m.peak = peakUsage(t, r, load) })
 
-	patience := readyTimeout + time.Duration(chunks)*100*time.Microsecond
+	patience := fleetTimeout(chunks)
 	m.published = router.await(t.Context(), f.copies(), patience)
-	cpu := processCPU(t, r)
-	m.cpuPerChunk = cpu / time.Duration(newChunks)
-	m.gcShare = gcCPU(r.Log()).Seconds() / cpu.Seconds()
+	m.cpuPerChunk = processCPU(t, r) / time.Duration(newChunks)
 	m.settled = usageOf(r)
-	t.Logf("before the restart: %+v", m)
+	t.Logf("under load: %v of CPU time per chunk, %+v", m.cpuPerChunk, m.settled)
 
 	r.Kill()
 	killed := time.Now()
@@ -115,12 +120,17 @@ func measureFleet(t testing.TB, servers, chunks int) (m fleetMeasurement) {
 	m.published = min(m.published, router.await(t.Context(), f.copies(), patience))
 	m.restartTime = time.Since(killed)
 	m.restartCPU = processCPU(t, r)
-	t.Logf("after the restart: %+v", m)
+	t.Logf("restart: ready after %v, %v of CPU time", m.readyTime, m.restartCPU)
 
-	began = time.Now()
+	began := time.Now()
 	m.saved = f.drain(0, r)
 	m.drainTime = time.Since(began)
 	return m
+}
+
+// fleetTimeout limits the wait for a step whose duration grows with the number of chunks.
+func fleetTimeout(chunks int) time.Duration {
+	return readyTimeout + time.Duration(chunks)*100*time.Microsecond
 }
 
 // writeEventsMap writes a pod map with one pod for each server, and returns the endpoints of their KV events.
@@ -214,19 +224,49 @@ func peakUsage(t testing.TB, r *Replica, work func()) (peak resourceUsage) {
 	return peak
 }
 
-// gcTraceLine matches the CPU times of one cycle's phases in the output of GODEBUG=gctrace=1.
-var gcTraceLine = regexp.MustCompile(`(?m)^gc \d+ @.* ms clock, ([\d.+/]+) ms cpu`)
-
-// gcCPU returns the time that the garbage collection cycles in a replica's log took. The runtime includes the time for
-// which its threads waited for a core, so the result is too high on a busy machine.
-func gcCPU(log string) (total time.Duration) {
-	for _, cycle := range gcTraceLine.FindAllStringSubmatch(log, -1) {
-		for _, phase := range strings.FieldsFunc(cycle[1], func(c rune) bool { return c == '+' || c == '/' }) {
-			took, _ := time.ParseDuration(phase + "ms")
-			total += took
+// profileCPU records CPU profiles of a replica in dir while work runs, and returns their paths.
+func profileCPU(t testing.TB, r *Replica, dir string, work func()) (paths []string) {
+	ctx, stop := context.WithCancel(t.Context())
+	var recorder sync.WaitGroup
+	defer stop()
+	recorder.Go(func() {
+		for ctx.Err() == nil { // A canceled request would lose its samples, so the profiles are short.
+			path := filepath.Join(dir, fmt.Sprintf("cpu-%04d.pprof", len(paths)))
+			response, err := r.client.Get(r.URL("/debug/pprof/profile?seconds=5"))
+			if err != nil {
+				t.Errorf("profile: %v", err)
+				return
+			}
+			profile, err := io.ReadAll(response.Body)
+			response.Body.Close()
+			if err = errors.Join(err, os.WriteFile(path, profile, 0o600)); err != nil ||
+				response.StatusCode != http.StatusOK {
+				t.Errorf("profile: status %d, %v", response.StatusCode, err)
+				return
+			}
+			paths = append(paths, path)
 		}
+	})
+	work()
+	stop()
+	recorder.Wait()
+	return paths
+}
+
+var focusedShare = regexp.MustCompile(`Showing nodes accounting for \S+, ([\d.]+)% of`)
+
+// gcPercent returns the share of the samples in CPU profiles that belong to the garbage collector. The runtime's own
+// figures are not used, because they include the time for which its threads waited for a core.
+func gcPercent(t testing.TB, profiles []string) float64 {
+	const collector = `^runtime\.(gcBgMarkWorker|gcAssistAlloc|gcStart|bgsweep|bgscavenge|wbBufFlush|sweepone|.*\.sweep)`
+	args := append([]string{"tool", "pprof", "-top", "-nodefraction=0", "-focus", collector}, profiles...)
+	out, err := exec.Command("go", args...).CombinedOutput()
+	match := focusedShare.FindSubmatch(out)
+	if err != nil || match == nil {
+		t.Fatalf("go tool pprof: %v: %s", err, tail(string(out), 1000))
 	}
-	return total
+	percent, _ := strconv.ParseFloat(string(match[1]), 64)
+	return percent
 }
 
 // processCPU returns the CPU time that a replica has used since it started.
