@@ -17,7 +17,7 @@ import (
 )
 
 // A port that stops responding is reported after at most healthInterval plus failureThreshold times the sum of
-// probeTimeout and probeRetryInterval, which is 44 s. In a large fleet, maxQuietChecksPerTick can delay the first check.
+// probeTimeout and probeRetryInterval, which is 44 s. In a large fleet, see also maxQuietChecksPerTick.
 const (
 	// probeTick is how often the Prober looks for probes that are due.
 	probeTick = time.Second

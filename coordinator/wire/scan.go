@@ -3,12 +3,12 @@ package wire
 import (
 	"bytes"
 	"slices"
-	"sync"
 	"unicode/utf8"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 )
 
 // scanner parses a POST /events body in one pass. It accepts every valid body, with fields in any order, but reports
@@ -47,10 +47,7 @@ type scanBuffers struct {
 	hashBuf [chunks.MaxHash]byte
 }
 
-var scanBufferPool = sync.Pool{New: func() any { return new(scanBuffers) }}
-
-// maxPooledBodyBytes is the size of the largest body whose scanBuffers are reused.
-const maxPooledBodyBytes = 8 << 20
+var scanBufferPool warmpool.Pool[scanBuffers]
 
 // span is a range of byte offsets, by default in the request body. A span whose end is 0 is unset.
 type span struct{ start, end int }
@@ -69,9 +66,9 @@ const (
 // scanEvents parses a valid body for ReadEvents. If the body is invalid, ok is false and wantTokens was not called.
 func scanEvents(body []byte, wantTokens func(hash []byte) bool) (batches []directory.Batch, ok bool) {
 	s := scanner{body: bytes.TrimPrefix(body, []byte("\ufeff")), keepTokens: wantTokens != nil,
-		scanBuffers: scanBufferPool.Get().(*scanBuffers)}
-	if len(body) <= maxPooledBodyBytes {
-		defer scanBufferPool.Put(s.scanBuffers)
+		scanBuffers: scanBufferPool.Get()}
+	if len(body) <= warmpool.MaxWarmBytes { // The buffers grow with the largest body.
+		defer scanBufferPool.Put(s.scanBuffers, len(body))
 	}
 	s.tokenSources, s.sourceHashes = s.tokenSources[:0], s.sourceHashes[:0]
 	s.packed, s.prevTokens = s.packed[:0], s.prevTokens[:0]

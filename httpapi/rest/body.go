@@ -11,13 +11,15 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 )
 
 // bodyPool holds request body buffers of up to KeepBody bytes, and largeBodyPool holds larger ones. Allocating a
-// large buffer costs more than decoding its contents. The garbage collector empties idle pools.
+// large buffer costs more than decoding its contents.
 var (
 	bodyPool      = sync.Pool{New: func() any { return new(bytes.Buffer) }}
-	largeBodyPool sync.Pool
+	largeBodyPool warmpool.Pool[bytes.Buffer]
 )
 
 // KeepBody is the size in bytes above which a body buffer is pooled separately, as a large buffer.
@@ -29,9 +31,7 @@ func GetBody() *bytes.Buffer { return bodyPool.Get().(*bytes.Buffer) }
 // getBodyFor returns an empty pooled buffer that suits a request's declared Content-Length.
 func getBodyFor(contentLength int64) *bytes.Buffer {
 	if contentLength > KeepBody {
-		if large, ok := largeBodyPool.Get().(*bytes.Buffer); ok {
-			return large
-		}
+		return largeBodyPool.Get()
 	}
 	return GetBody()
 }
@@ -42,7 +42,7 @@ func PutBody(buf *bytes.Buffer) {
 	if buf.Cap() <= KeepBody {
 		bodyPool.Put(buf)
 	} else {
-		largeBodyPool.Put(buf)
+		largeBodyPool.Put(buf, buf.Cap())
 	}
 }
 
@@ -90,7 +90,10 @@ func readBody(buf *bytes.Buffer, in io.Reader, contentLength int64) error {
 		if _, err := io.CopyN(buf, in, step.after-int64(buf.Len())); err != nil {
 			return err
 		}
-		buf.Grow(int(min(contentLength, step.upTo)-step.after) + bytes.MinRead)
+		// Buffer.Grow would double a pooled buffer that is slightly too small.
+		if size := int(min(contentLength, step.upTo)) + bytes.MinRead; size > buf.Cap() {
+			*buf = *bytes.NewBuffer(append(make([]byte, 0, size+min(size/8, KeepBody)), buf.Bytes()...))
+		}
 	}
 	_, err := buf.ReadFrom(in)
 	return err

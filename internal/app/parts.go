@@ -278,7 +278,7 @@ func zmqPorts(ports []int) []int {
 
 // NewDirectory returns a directory whose large tables are outside of Go's heap.
 func NewDirectory(c Coordinator) *directory.Directory {
-	table := func() chunks.Options { return chunks.Options{Memory: hugemem.New()} }
+	table := func() chunks.Options { return chunks.Options{Memory: hugemem.NewFineGrained()} }
 	return &directory.Directory{Blend: c.Blend, BlendSize: int(c.ChunkSize), Table: table}
 }
 

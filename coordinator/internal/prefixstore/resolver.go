@@ -138,6 +138,7 @@ func (r *Resolver) Resolve(server string, chunks []Chunk) {
 	// Each chunk adds to the allowance of hashes. Chunks that match no parent, as with a wrong hash algorithm, thus
 	// cost a constant amount each.
 	allowance := 4 * maxCandidates
+	var candidates []byte
 	for i := range chunks {
 		c := &chunks[i]
 		claimed := c.Parent
@@ -165,7 +166,7 @@ func (r *Resolver) Resolve(server string, chunks []Chunk) {
 			r.remember(server, endOf(before), before.Hash)
 		}
 		if !c.ParentKnown && c.Offset > 0 {
-			r.searchRecent(server, c, &v, &allowance)
+			candidates = r.searchRecent(server, c, &v, &allowance, candidates)
 		}
 	}
 	if last := len(chunks) - 1; last >= 0 && chunks[last].ParentKnown {
@@ -184,19 +185,18 @@ func endOf(c *Chunk) int64 {
 // searchRecent tries the server's recent chunks that end at c.Offset as the parent of c, the most recent first. On a
 // match, it sets c.Parent and c.ParentKnown. v.tokens must hold the token IDs of c. Each attempt decrements *allowance,
 // the number of hash computations left for the report. The search ends when *allowance is 0, or after maxCandidates
-// attempts.
-func (r *Resolver) searchRecent(server string, c *Chunk, v *verifier, allowance *int) {
-	const likelyCandidates = 4 // Nearly always, the parent is among these, and the others need not be copied.
+// attempts. candidates is a scratch buffer, which searchRecent returns for reuse.
+func (r *Resolver) searchRecent(server string, c *Chunk, v *verifier, allowance *int, candidates []byte) []byte {
 	key, width, tried := r.endKey(server, c.Offset), len(c.Hash), 0
-	var candidates []byte
-	for _, limit := range [...]int{likelyCandidates, maxCandidates} {
+	for _, limit := range [...]int{4, 32, maxCandidates} { // The parent is usually among the first few.
 		candidates = r.appendRecent(candidates[:0], key, width, min(limit, *allowance+tried))
 		for ; (tried+1)*width <= len(candidates); tried++ {
 			*allowance--
 			if parent := candidates[tried*width:][:width]; v.isChildOf(c.Hash, parent) {
 				c.Parent, c.ParentKnown = bytes.Clone(parent), true
-				return
+				return candidates
 			}
 		}
 	}
+	return candidates
 }

@@ -11,12 +11,13 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/go-msgpack/v2/codec"
 	"github.com/hashicorp/raft"
 	"go.etcd.io/bbolt"
+
+	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 )
 
 const (
@@ -46,8 +47,8 @@ var ErrKeyNotFound = errors.New("not found")
 
 var msgpackHandle codec.MsgpackHandle
 
-// encodeBuffers holds the *bytes.Buffer values into which StoreLogs encodes.
-var encodeBuffers = sync.Pool{New: func() any { return new(bytes.Buffer) }}
+// encodeBuffers holds the buffers into which StoreLogs encodes.
+var encodeBuffers warmpool.Pool[bytes.Buffer]
 
 // Store implements raft.LogStore and raft.StableStore. It is safe for concurrent use; writers wait for each other.
 type Store struct{ db *bbolt.DB }
@@ -166,8 +167,8 @@ func (s Store) StoreLogs(logs []*raft.Log) error {
 		size += len(l.Data) + len(l.Extensions) + (len(l.Data)/PieceBytes+1)*maxPieceOverhead
 	}
 	// bbolt refers to the values until the transaction has ended.
-	values := encodeBuffers.Get().(*bytes.Buffer)
-	defer encodeBuffers.Put(values)
+	values := encodeBuffers.Get()
+	defer func() { encodeBuffers.Put(values, values.Cap()) }()
 	values.Reset()
 	values.Grow(size)
 	encoder := codec.NewEncoder(values, &msgpackHandle)

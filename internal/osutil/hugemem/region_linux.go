@@ -14,8 +14,8 @@ const (
 	pageSize     = 4 << 10 // blocks begin and end at page boundaries
 	hugePageSize = 2 << 20 // on x86-64, and on arm64 with 4 KB base pages
 
-	// minBlockSize is the smallest allocation that a Region serves, in bytes. An index with 256 tables reaches this
-	// table size at about half a million keys.
+	// minBlockSize is the smallest allocation that a Region from New serves, in bytes. An index with 256 tables
+	// reaches this table size at about half a million keys.
 	minBlockSize = 64 << 10
 
 	// extentSize is the minimum size of one mapping, in bytes. Mapped address space uses no physical memory until it
@@ -34,7 +34,9 @@ type Region struct {
 	mu sync.Mutex // guards all fields, including those of extents
 	*extents
 
-	// lastBlockSize is the size of the most recently requested block, in bytes.
+	// minBlockSize is the smallest allocation that the Region serves, in bytes. It never changes.
+	minBlockSize int
+	// lastBlockSize is the size of the most recently requested block, in bytes, and at least 64 KB.
 	lastBlockSize int
 	// prefaultedBytes counts the bytes that Prepare has pre-faulted at the start of the free span that the next
 	// block is expected to use. A negative value makes the next call of Prepare skip pre-faulting.
@@ -52,8 +54,14 @@ type extents struct {
 type span struct{ extent, from, to int }
 
 // New creates an empty Region. Its memory is unmapped when the Region is garbage collected.
-func New() *Region {
-	r := &Region{extents: new(extents)}
+func New() *Region { return newRegion(minBlockSize) }
+
+// NewFineGrained is like New, but the Region serves blocks from 4 KB on. It suits an index of many small shards, which
+// would otherwise count twice: on the Go heap, and in the garbage collector's headroom.
+func NewFineGrained() *Region { return newRegion(pageSize) }
+
+func newRegion(minBlockSize int) *Region {
+	r := &Region{extents: new(extents), minBlockSize: minBlockSize}
 	runtime.AddCleanup(r, (*extents).unmap, r.extents)
 	return r
 }
@@ -68,15 +76,15 @@ func (e *extents) unmap() {
 }
 
 // Alloc returns a zeroed block of size bytes, rounded up to a whole number of pages. It returns nil if size is below
-// 64 KB or if mmap fails. The caller should then use the Go heap.
+// the Region's minimum or if mmap fails. The caller should then use the Go heap.
 func (r *Region) Alloc(size int) []byte {
-	if size < minBlockSize {
+	if size < r.minBlockSize {
 		return nil
 	}
 	size = (size + pageSize - 1) &^ (pageSize - 1)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.lastBlockSize = size
+	r.lastBlockSize = max(size, minBlockSize)
 	// The caller's current task already pays for this allocation, so the next call of Prepare does no work.
 	r.prefaultedBytes = -hugePageSize
 	i := r.findOrMapSpan(size)
@@ -94,9 +102,9 @@ func (r *Region) Alloc(size int) []byte {
 }
 
 // Prepare pre-faults part of the memory that the next calls of Alloc are expected to return. Each call faults in at
-// most one huge page, which takes up to a few milliseconds. The first call after Alloc has been asked for a block of at
-// least 64 KB faults in nothing. Later calls continue until twice the size of that block, but at most maxPrefaultBytes,
-// is covered. Calling Prepare between tasks avoids several page faults in the middle of one task.
+// most one huge page, which takes up to a few milliseconds. The first call after an allocation faults in nothing.
+// Later calls continue until twice the size of that block, but at most maxPrefaultBytes, is covered.
+// Calling Prepare between tasks avoids several page faults in the middle of one task.
 func (r *Region) Prepare() {
 	r.mu.Lock()
 	var toPrefault []byte

@@ -10,6 +10,9 @@ type Region struct{}
 // New creates a region.
 func New() *Region { return &Region{} }
 
+// NewFineGrained creates a region.
+func NewFineGrained() *Region { return New() }
+
 // Alloc returns nil.
 func (*Region) Alloc(int) []byte { return nil }
 

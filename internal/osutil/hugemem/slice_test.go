@@ -8,7 +8,7 @@ import (
 func TestAppend_KeepsInterleavedSlicesApart(t *testing.T) {
 	const count = 100_000
 	type value [3]uint32 // Its size does not divide the page size.
-	r := New()
+	r := NewFineGrained()
 	var all [3][]value
 	for n := range uint32(count) {
 		for i := range all {

@@ -152,7 +152,7 @@ func (m *Map[V]) allocate() ID {
 
 func (m *Map[V]) addPage() {
 	if len(m.pages) == 0 {
-		m.seed, m.region = maphash.MakeSeed(), hugemem.New()
+		m.seed, m.region = maphash.MakeSeed(), hugemem.NewFineGrained()
 	}
 	var page *[recordsPerPage]record[V]
 	if len(m.pages) >= heapPages {

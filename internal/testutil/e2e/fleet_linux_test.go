@@ -258,7 +258,7 @@ var focusedShare = regexp.MustCompile(`Showing nodes accounting for \S+, ([\d.]+
 // gcPercent returns the share of the samples in CPU profiles that belong to the garbage collector. The runtime's own
 // figures are not used, because they include the time for which its threads waited for a core.
 func gcPercent(t testing.TB, profiles []string) float64 {
-	const collector = `^runtime\.(gcBgMarkWorker|gcAssistAlloc|gcStart|bgsweep|bgscavenge|wbBufFlush|sweepone|.*\.sweep)`
+	const collector = `^runtime\.(gcBgMarkWorker|gcAssistAlloc|gcStart|bgscavenge|wbBufFlush|.*sweep)`
 	args := append([]string{"tool", "pprof", "-top", "-nodefraction=0", "-focus", collector}, profiles...)
 	out, err := exec.Command("go", args...).CombinedOutput()
 	match := focusedShare.FindSubmatch(out)
