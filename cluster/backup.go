@@ -46,6 +46,11 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 		n.log.Warn("no leader confirmed the commit index; backing up this replica's local state",
 			"applied", n.machine.Applied(), "error", err)
 	}
+	if n.opts.BeforeBackup != nil {
+		if err := n.opts.BeforeBackup(ctx); err != nil && ctx.Err() == nil {
+			n.log.Warn("the backup may contain the token IDs of recently deleted chunks", "error", err)
+		}
+	}
 	if err := n.takeSnapshot(ctx); err != nil {
 		return nil, err
 	}

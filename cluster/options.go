@@ -165,6 +165,8 @@ type Options struct {
 	// MinFreeBytes is the free disk space that the node needs. With less, it does not
 	// start, or hands over leadership and stops. Default 128 MiB, -1 for no minimum.
 	MinFreeBytes int64
+	// BeforeBackup, if not nil, is called before the snapshot for a backup. Its error is only logged.
+	BeforeBackup func(context.Context) error
 	// MakeRoom deletes files that the process can do without. It is called as soon as the data directory is locked,
 	// and whenever free space runs low. Only the IDs of the identity are set. Optional.
 	MakeRoom func(Identity)

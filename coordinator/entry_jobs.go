@@ -11,7 +11,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file has the log entries and the snapshot section of jobs. All of them need format level 4.
+// This file has the log entries and the snapshot section of jobs. All of them need format level 4, and those of
+// purges level 5.
 
 // Limits of what one entry can say about a job.
 const (
@@ -26,7 +27,9 @@ const (
 	maxJobCount       = 1 << 60 // bytes or keys; a sum of a few such counts cannot overflow
 )
 
-var jobKinds = []registry.CommandKind{registry.CommandMove, registry.CommandDrain, registry.CommandWarm}
+var jobKinds = []registry.CommandKind{
+	registry.CommandMove, registry.CommandDrain, registry.CommandWarm, registry.CommandPurge,
+}
 
 // blockJob is the kind of the snapshot blocks that hold one job each.
 const blockJob = 7
@@ -56,9 +59,13 @@ func jobFields(f *codec.Fields, j *directory.Job) {
 	codec.Ints(f, &j.Created)
 	processFields(f, &j.Server)
 	f.Bool(&j.MarksServer)
-	if j.Kind == registry.CommandMove {
+	switch j.Kind {
+	case registry.CommandMove:
 		moveSpecFields(f, &j.Move)
-	} else {
+	case registry.CommandPurge:
+		purgeSpecFields(f, &j.Purge)
+		purgeProgressFields(f, &j.PurgeProgress)
+	default:
 		copySpecFields(f, &j.Copy)
 	}
 	jobStatusFields(f, &j.JobStatus)
@@ -162,12 +169,16 @@ type createJob struct{ job directory.Job }
 // EncodeCreateJob returns the entry for directory.Directory.CreateJob. A move's prompt must be cut to
 // MaxPartTokens and MaxPartHashBytes; EncodeJobPrompt adds the rest.
 func EncodeCreateJob(job directory.Job) []byte {
+	if job.Kind == registry.CommandPurge {
+		return encode(TypeCreateJob, version5, &createJob{job: job})
+	}
 	return encode(TypeCreateJob, version3, &createJob{job: job})
 }
 
 func (e *createJob) fields(f *codec.Fields) {
 	jobFields(f, &e.job)
 	f.Require(e.job.ID != "", "a job without an id")
+	f.Require(e.job.Kind != registry.CommandPurge || f.Version >= version5, "a purge in version %d", f.Version)
 }
 
 func (e *createJob) apply(d *directory.Directory) fsm.PlaneResult {
@@ -205,6 +216,9 @@ func EncodeUpdateJob(id string, status directory.JobStatus) []byte {
 func (e *updateJob) fields(f *codec.Fields) {
 	f.Name("job id", &e.id)
 	jobStatusFields(f, &e.status)
+	if f.Version >= version5 {
+		purgeProgressFields(f, &e.status.PurgeProgress)
+	}
 }
 
 func (e *updateJob) apply(d *directory.Directory) fsm.PlaneResult {

@@ -41,6 +41,7 @@ const (
 	TypeControlJob    = fsm.TypePlane + 24
 	TypeL1Repair      = fsm.TypePlane + 25
 	TypeAdoption      = fsm.TypePlane + 26
+	typePurgeStep     = fsm.TypePlane + 30
 )
 
 const (
@@ -86,9 +87,9 @@ var entryTypes = map[fsm.Type]struct {
 	TypeLease:         {version2, func() entry { return new(leaseKeys) }},
 	TypeCopying:       {version2, func() entry { return new(setCopyMark) }},
 	TypeGuarded:       {version2, func() entry { return new(guarded) }},
-	TypeCreateJob:     {version3, func() entry { return new(createJob) }},
+	TypeCreateJob:     {version5, func() entry { return new(createJob) }},
 	TypeJobPrompt:     {version3, func() entry { return new(jobPrompt) }},
-	TypeUpdateJob:     {version3, func() entry { return new(updateJob) }},
+	TypeUpdateJob:     {version5, func() entry { return new(updateJob) }},
 	TypeControlJob:    {version3, func() entry { return new(controlJob) }},
 	TypePin:           {version5, func() entry { return new(pinRequest) }},
 	TypePinRelease:    {version5, func() entry { return new(releaseRequest) }},
@@ -98,6 +99,7 @@ var entryTypes = map[fsm.Type]struct {
 	TypeL1Repair:      {version3, func() entry { return new(l1Repair) }},
 	typeDisks:         {version5, func() entry { return new(changeDisks) }},
 	TypeAdoption:      {version3, func() entry { return new(adoption) }},
+	typePurgeStep:     {version5, func() entry { return new(purgeStep) }},
 }
 
 // encode returns the complete log entry for a body, in the given version of its type.

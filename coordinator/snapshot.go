@@ -48,6 +48,7 @@ var optionalSections = []optionalSection{
 	ticketSection,
 	restoredSection,
 	prefixStoreSection,
+	erasureSection,
 	disksSection,
 }
 

@@ -19,6 +19,7 @@ const (
 	CommandEvict    CommandKind = "evict"
 	CommandDrain    CommandKind = "drain" // drain and warm count bytes
 	CommandWarm     CommandKind = "warm"
+	CommandPurge    CommandKind = "purge"
 )
 
 // CommandKinds lists all kinds. A kind's index is its encoding in log entries, so the list is append-only. Check the
@@ -27,6 +28,7 @@ var CommandKinds = []CommandKind{
 	CommandClear, CommandPin, CommandCompress, CommandDecompress, CommandMove,
 	CommandDelete, CommandPrefetch, CommandEvict, // since Level2
 	CommandDrain, CommandWarm, // since Level3
+	CommandPurge, // since Level5
 }
 
 // EventState is the state of an operation. EventPending and EventRunning are open states, and all others are final.

@@ -22,6 +22,8 @@ type operationResponse struct {
 	replica.Event  // the operation's record
 	servers.Copied // progress of a drain or warm-up; zero for other operations
 
+	Purge *purgeReport // only for a purge
+
 	CanStop   bool     `json:"can_stop"`
 	PeersLeft []string `json:"p2p_peers_left"` // servers that still use a drained server as a P2P peer
 	// The unique data of a drained server that it has gained since, and that is older than the window.
@@ -46,7 +48,7 @@ func newEvents() *clientCommand {
 	flags := c.Flags()
 	flags.String("kind", "",
 		"kind of operation to list: clear, pin, compress, decompress or move for engines; delete, "+
-			"prefetch, move, evict, drain or warm for MP servers")
+			"prefetch, move, evict, drain, warm or purge for MP servers")
 	flags.StringVar(&status, "status", "",
 		"list only the cache operations (such as moves) with this status: pending, running, done, partial, failed, "+
 			"timed_out or interrupted")
@@ -89,6 +91,9 @@ func printOperation(w io.Writer, response operationResponse) {
 	if op.Finished == 0 && (op.Kind == registry.CommandDrain || op.Kind == registry.CommandWarm) {
 		detail = formatJobProgress(response.Copied)
 	}
+	if op.Finished == 0 && response.Purge != nil {
+		detail = response.Purge.progress()
+	}
 	if detail != "" {
 		row(w, detail)
 	}
@@ -100,6 +105,11 @@ func printOperation(w io.Writer, response operationResponse) {
 		rowf(w, "instance %s has reported the chunks", op.Destination.Instance)
 	}
 	rowf(w, "created %s, took %s", formatTimestamp(int64(op.Created)), formatOperationDuration(op))
+	if response.Purge != nil {
+		printFindings(w, "obstacle", response.Purge.Obstacles)
+		printFindings(w, "warning", response.Purge.Warnings)
+		return
+	}
 	row(w)
 	row(w, "INSTANCE", "WORKER", "STATUS", "AMOUNT", "ERROR")
 	for _, worker := range op.Workers {
@@ -116,6 +126,9 @@ func formatOperationTarget(op replica.Event) string {
 		}
 		return target.Instance + "/" + target.Location
 	}
+	if op.Kind == registry.CommandPurge {
+		return "all servers"
+	}
 	if op.Destination == nil {
 		return format(op.Source)
 	}
@@ -128,7 +141,8 @@ func formatOperationAmount(op replica.Event, n int64) string {
 	switch {
 	case op.Kind == registry.CommandDrain, op.Kind == registry.CommandWarm:
 		return formatBytes(n)
-	case op.Kind == registry.CommandDelete, op.Kind == registry.CommandEvict, op.Source.Location == "l1":
+	case op.Kind == registry.CommandDelete, op.Kind == registry.CommandEvict, op.Kind == registry.CommandPurge,
+		op.Source.Location == "l1":
 		return fmt.Sprintf("%d keys", n)
 	case op.Kind == registry.CommandPrefetch:
 		return fmt.Sprintf("%d chunks", n)

@@ -9,7 +9,7 @@ import (
 // progressLogInterval is the time between two progress lines in a log. Tests shorten it.
 var progressLogInterval = time.Minute
 
-// progressLine shows the progress of a drain or warm-up. On a terminal, it rewrites one line of stdout in place.
+// progressLine shows the progress of a job. On a terminal, it rewrites one line of stdout in place.
 // Otherwise it logs a line to stderr once per progressLogInterval.
 type progressLine struct {
 	stdout, stderr io.Writer
@@ -35,6 +35,12 @@ func (p *progressLine) update(copiedBytes, leftBytes int64) {
 		text = fmt.Sprintf("%s copied, %s left, %s/s",
 			formatBytes(copiedBytes), formatBytes(leftBytes), formatBytes(int64(speed)))
 	}
+	p.show(text)
+}
+
+// show displays one line of progress.
+func (p *progressLine) show(text string) {
+	now := time.Now()
 	if p.loggedAt.IsZero() {
 		p.loggedAt = now
 	}

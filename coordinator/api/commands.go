@@ -45,6 +45,9 @@ func (s *Server) newMutation(opts replica.RequestOptions, kind registry.CommandK
 	if kind == registry.CommandDrain || kind == registry.CommandWarm {
 		minLevel, featureName = registry.Level3, "drains and warm-ups"
 	}
+	if kind == registry.CommandPurge {
+		minLevel, featureName = registry.Level5, "purges"
+	}
 	if s.opts.State.Registry().Level() < minLevel {
 		return nil, rest.Problemf(rest.CodeNotReady, "some replicas run a version that does not support %s",
 			featureName)

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -186,12 +187,15 @@ type copyJobResponse struct {
 }
 
 // operationResponder returns the function that builds the response of GET /events/{id} from the fields of every
-// operation. For a drain or warm-up, it adds the job's progress.
+// operation. For a drain, warm-up or purge, it adds the job's progress.
 func (o *Options) operationResponder(
 	residues *residueCache,
 ) func(context.Context, *registry.Event, replica.Event) any {
 	tracker := &withdrawalTracker{directory: o.Directory, client: o.Servers, withdrawals: map[string]*withdrawal{}}
 	return func(ctx context.Context, operation *registry.Event, common replica.Event) any {
+		if job, _ := o.Directory.Job(operation.ID); job.Kind == registry.CommandPurge {
+			return purgeOperationResponse{Event: common, Purge: jobview.Purge(&job)}
+		}
 		if operation.Kind != registry.CommandDrain && operation.Kind != registry.CommandWarm {
 			return common
 		}

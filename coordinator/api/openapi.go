@@ -101,6 +101,8 @@ func amendOperation(path string, operation map[string]any) {
 // bodyConstraints maps a path to the JSON Schema keywords that state which fields of its request body must or must not
 // be combined. For example, model_name is required only together with token IDs.
 var bodyConstraints = map[string]map[string]any{
+	pathPurges:       purgeConstraints,
+	pathPurgePreview: purgeConstraints,
 	"/directory/lookup": {
 		"oneOf": []any{requireNonEmpty("keys"), requireNonEmpty("token_ids", "model_name")},
 	},

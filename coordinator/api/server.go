@@ -116,6 +116,7 @@ func (s *Server) features() []feature {
 		{routes: s.directoryRoutes(), metrics: slices.Concat(indexMetrics(), s.lookupMetrics())},
 		{routes: s.prefetchRoutes(), metrics: s.prefetchMetrics()},
 		s.moveFeature(),
+		s.purgeFeature(),
 		s.quotaFeature(),
 		s.blendFeature(),
 		s.routerFeature(),

@@ -91,6 +91,7 @@ type state struct {
 	// Token IDs of chunks.
 	generations     tokenGenerations // empty once prefixStoreOnly is set
 	prefixStoreOnly bool             // true after DropGenerations: only the prefix store holds token IDs
+	erasure         int64            // see RequestedErasure
 
 	// Quotas, pins and jobs.
 	quotas              orderedMap[string, Quota]    // by salt
@@ -98,7 +99,7 @@ type state struct {
 	pinTable            pinTable                     // pins and leases from format level 4 on
 	legacyPins          orderedMap[chunks.Name, Pin] // per-key pins and leases, by legacyPinName
 	legacyLeases        leaseIndex                   // derived from legacyPins
-	jobs                jobTable                     // moves, drains and warm-ups
+	jobs                jobTable                     // moves, drains, warm-ups and purges
 
 	// Protection against duplicate and delayed entries.
 	idempotencyKeys []uint64 // keys of the newest maxIdempotencyKeys changes, oldest first

@@ -4,24 +4,26 @@ import (
 	"bytes"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Job is a move, a drain or a warm-up. The leader works on every running job and records its
+// Job is a move, drain, warm-up or purge. The leader works on every running job and records its
 // progress, so the next leader continues the same job.
 //
 // Ownership: the slices of a Job are shared with the state and must not be modified.
 type Job struct {
 	ID   string               // operation ID
-	Kind registry.CommandKind // CommandMove, CommandDrain or CommandWarm
+	Kind registry.CommandKind // CommandMove, CommandDrain, CommandWarm or CommandPurge
 	// Fingerprint identifies the request, which distinguishes a retry from a reused ID.
 	Fingerprint [16]byte
 	Created     registry.Micros
 
-	// Server is the source of a move, or the server that is drained or warmed.
+	// Server is the source of a move, or the server that is drained or warmed. A purge has none.
 	Server ServerProcess
-	Move   MoveSpec // only for a move
-	Copy   CopySpec // only for a drain or warm-up
+	Move   MoveSpec   // only for a move
+	Copy   CopySpec   // only for a drain or warm-up
+	Purge  purge.Spec // only for a purge
 
 	// MarksServer is true while the job marks its server as draining, drained or warming. The mark
 	// of a drain outlives the job: it ends when the drain is cancelled or the server restarts.
@@ -94,10 +96,11 @@ type CopySpec struct {
 // JobStatus is the part of a job that the leader updates.
 type JobStatus struct {
 	// Sequence counts the updates. An update with a lower or equal number is ignored.
-	Sequence     int64
-	MoveProgress MoveProgress // only for a move
-	CopyProgress CopyProgress // only for a drain or warm-up
-	Result       JobResult    // the zero value while the job runs
+	Sequence      int64
+	MoveProgress  MoveProgress   // only for a move
+	CopyProgress  CopyProgress   // only for a drain or warm-up
+	PurgeProgress purge.Progress // only for a purge
+	Result        JobResult      // the zero value while the job runs
 }
 
 // MoveProgress is the progress of a move.

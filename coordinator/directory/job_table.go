@@ -122,7 +122,10 @@ func (d *Directory) CreateJob(j Job) JobVerdict {
 	j.Sequence = 0
 	j.Result = JobResult{}
 	j.MoveProgress = MoveProgress{}
-	j.MarksServer = j.Kind != registry.CommandMove
+	j.MarksServer = j.Kind == registry.CommandDrain || j.Kind == registry.CommandWarm
+	if j.Kind == registry.CommandPurge {
+		d.cancelMovesIn(j.Purge.Filter, j.Created)
+	}
 	if j.MarksServer {
 		if previous := d.jobs.markingJob(j.Server.ID); previous != nil {
 			d.cancelJob(*previous, CauseCancelled, j.Created)
@@ -143,6 +146,8 @@ func (d *Directory) admitJob(j *Job) JobVerdict {
 	switch {
 	case d.jobs.byID.has(j.ID):
 		return JobExists
+	case j.Kind == registry.CommandPurge:
+		return d.admitPurge()
 	case !d.isRegistered(j.Server), isMove && !d.isRegistered(j.Move.Target):
 		return JobStale
 	case isMove && d.chunkSize != 0 && d.chunkSize != j.Move.ChunkSize:
@@ -160,7 +165,7 @@ func (d *Directory) admitJob(j *Job) JobVerdict {
 	for id := range d.jobs.active {
 		other, _ := d.jobs.byID.get(id)
 		switch {
-		case !other.Running():
+		case !other.Running(), other.Kind == registry.CommandPurge:
 		case other.Kind == registry.CommandMove:
 			moves++
 			tokens += other.Move.TokenCount
@@ -237,6 +242,7 @@ func (d *Directory) UpdateJob(id string, status JobStatus) JobVerdict {
 	status.CopyProgress.CopiedBytes = max(status.CopyProgress.CopiedBytes, j.CopyProgress.CopiedBytes)
 	status.MoveProgress.LoadedKeys = max(status.MoveProgress.LoadedKeys, j.MoveProgress.LoadedKeys)
 	status.MoveProgress.DeletedKeys = max(status.MoveProgress.DeletedKeys, j.MoveProgress.DeletedKeys)
+	status.PurgeProgress.ReleasedPins = j.PurgeProgress.ReleasedPins // ApplyPurgeStep counts them.
 	j.JobStatus = status
 	if j.Running() {
 		d.jobs.put(j)

@@ -32,6 +32,8 @@ type FullState struct {
 	Restored     Restored         // what a restore from a backup has left unverified
 	// PrefixStoreOnly is true after Directory.DropGenerations. Old and Young are then empty.
 	PrefixStoreOnly bool
+	// Erasure is the result of Directory.RequestedErasure.
+	Erasure int64
 }
 
 // Captured is an immutable point-in-time view of a Directory. Any goroutine may read it while the directory changes.
@@ -84,6 +86,7 @@ func (d *Directory) isInitial() bool {
 		d.quotas.len() == 0 &&
 		d.defaultQuotaPlusOne == 0 &&
 		d.pinTable.isInitial() &&
+		d.jobs.byID.len() == 0 &&
 		len(d.idempotencyKeys) == 0 &&
 		len(d.tickets.Recent) == 0
 }
@@ -110,6 +113,7 @@ func (c *Captured) FullState() *FullState {
 		PinObjects:      c.pinTable.export(),
 		Restored:        c.replicatedRestoreMarks(),
 		PrefixStoreOnly: c.prefixStoreOnly,
+		Erasure:         c.erasure,
 	}
 	slices.SortFunc(full.Cursors, func(a, b Cursor) int { return strings.Compare(a.Instance, b.Instance) })
 	slices.SortFunc(full.Positions, func(a, b Position) int { return strings.Compare(a.Source, b.Source) })
@@ -125,6 +129,7 @@ func (d *Directory) Load(full *FullState, table *chunks.Table) (install func(), 
 		batchStats:          full.Counts,
 		repairs:             full.Healing,
 		prefixStoreOnly:     full.PrefixStoreOnly,
+		erasure:             full.Erasure,
 		defaultQuotaPlusOne: full.DefaultQuota + 1,
 		idempotencyKeys:     full.Once,
 		tickets:             full.Tickets,

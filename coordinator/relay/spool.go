@@ -78,6 +78,9 @@ func openSpool(dataDir string, maxBytes int64) (*spool, error) {
 	if err != nil {
 		return nil, err
 	}
+	for _, letter := range deadLetters { // An earlier release, or a crash, may have left token IDs in it.
+		_ = redact(entryPath(s.deadLetterDir, letter.seq)) // On failure, the letter is deleted.
+	}
 	if err := syncDir(dataDir); err != nil {
 		return nil, err
 	}
@@ -274,11 +277,15 @@ func (s *spool) remove(entry spoolEntry) error {
 }
 
 // moveToDeadLetter dequeues the oldest entry, which the caller passes in, and moves its file to the dead-letter
-// directory for an operator to inspect. The oldest dead letters are deleted if the directory exceeds its limit.
+// directory for an operator to inspect, without its token IDs. The oldest dead letters are deleted if the directory
+// exceeds its limit.
 func (s *spool) moveToDeadLetter(entry spoolEntry) (path string, err error) {
 	s.pop(entry)
 	path = entryPath(s.deadLetterDir, entry.seq)
 	if err := os.Rename(entryPath(s.dir, entry.seq), path); err != nil {
+		return "", err
+	}
+	if err := redact(path); err != nil {
 		return "", err
 	}
 	deadLetters, err := loadEntries(s.deadLetterDir)

@@ -2,6 +2,7 @@ package servers
 
 import (
 	"cmp"
+	"context"
 	"sync/atomic"
 	"time"
 
@@ -10,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/erasure"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
@@ -36,6 +38,9 @@ type Options struct {
 	// Leader lets a follower request the progress of a running job from the leader. Followers need this below format
 	// level 4, where progress is not replicated. If Leader is nil, only final results are reported there.
 	Leader leaderrpc.Leader
+	// ConfirmErasure asks the replicas whether they have erased the token IDs of a purge. If it is nil, a purge waits
+	// for no replica.
+	ConfirmErasure func(ctx context.Context, request int64) []erasure.Confirmation
 	// Deadline is the timeout of one request to an MP server. The default is DefaultDeadline.
 	Deadline time.Duration
 	// Logger receives the Commander's log messages. The default discards them.

@@ -38,6 +38,10 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 		a.Result, a.Ended = client.pollPrefetch(ctx, a.Server, a.ID)
 	case *plan.Operation:
 		c.performOperation(ctx, a)
+	case *plan.ConfirmErasure:
+		if c.opts.ConfirmErasure != nil {
+			a.Replicas = c.opts.ConfirmErasure(ctx, a.Request)
+		}
 	case *plan.Abandon:
 		c.cleaner.add(a.ServerID, a.ID)
 	case *plan.Delete:

@@ -25,6 +25,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/erasure"
 	"github.com/kvctrl/kvctrl/internal/hitmeter"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
@@ -56,6 +57,8 @@ type process struct {
 	backups     *backup.Schedule
 	rateLimiter *access.RateLimiter
 	planes      replica.Planes // lets each REST server report on both planes
+
+	eraser *erasure.Eraser
 
 	// Components that serve routers.
 	query   *query.Endpoint        // handles POST /query
@@ -108,7 +111,7 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 		FSM: p.state, Members: func() []registry.Member { return p.state.Registry().Members() },
 		Level: func() int { return p.state.Registry().Level() }, FormatLevel: c.FormatLevel, Version: c.Version,
 		LogStore: c.LogStore, SnapshotBytes: c.LogBytesSnapshot, TimingFactor: c.RaftMultiplier,
-		MakeRoom: p.makeRoom, Logger: log, OnFatal: fail,
+		BeforeBackup: p.beforeBackup, MakeRoom: p.makeRoom, Logger: log, OnFatal: fail,
 	}
 	return p, options
 }
@@ -117,7 +120,7 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 // ports. It must not change the data directory, which another process may be using.
 func (p *process) addComponents() error {
 	for _, add := range []func() error{
-		p.addAccess, p.addBackups, p.addPrefixStore, p.addRouters, p.addProber, p.addRouteMonitor,
+		p.addAccess, p.addBackups, p.addPrefixStore, p.addEraser, p.addRouters, p.addProber, p.addRouteMonitor,
 		p.addHitMeter, p.addController, p.addCoordinator,
 	} {
 		if err := add(); err != nil {

@@ -307,7 +307,7 @@ func (p *process) addCoordinator() error {
 	client := p.serverClient
 	commander := servers.NewCommander(servers.Options{
 		Log: p.node, Registry: p.state.Registry, Directory: p.directory, Client: client, Eviction: c.Eviction,
-		Leader: p.node, Logger: p.log.Named("servers"),
+		Leader: p.node, ConfirmErasure: p.eraser.Confirm, Logger: p.log.Named("servers"),
 	})
 	healer := heal.New(heal.Options{
 		Log: p.node, Directory: p.directory, Servers: client, L1Servers: client, NoPrefetch: c.NoPrefetch,

@@ -52,6 +52,11 @@ func (d *Dir) openLog(name string, readOnly bool, log hclog.Logger) (store LogSt
 		tree = filepath.Join(path, "wal-meta.db")
 	}
 	err = Guard(func() error {
+		if name == WAL && !readOnly {
+			if err := settleWAL(path); err != nil {
+				return err
+			}
+		}
 		if err := d.mustExist(tree); err != nil {
 			return err
 		}
@@ -60,7 +65,9 @@ func (d *Dir) openLog(name string, readOnly bool, log hclog.Logger) (store LogSt
 			return err
 		}
 		if name == WAL {
-			store, err = openWAL(path, log)
+			if store, err = openWAL(path, log); err == nil {
+				store = &walStore{LogStore: store, log: log}
+			}
 		} else {
 			store, err = boltlog.Open(path, readOnly)
 		}

@@ -45,6 +45,8 @@ type WatchedStore struct {
 	Nanos   atomic.Int64 // time spent in appends
 
 	meter latencyMeter
+	// pause is held for reading by every call to the store, and for writing while Scrub works on its files.
+	pause sync.RWMutex
 }
 
 // gapless reports whether the store accepts no entry after a gap, as raft-wal does.
@@ -84,7 +86,9 @@ func (w *WatchedStore) call(name string, f func() error) error {
 			"check the kernel log, replace or remount the disk, and restart this replica",
 			ErrStore, name, w.Path, w.Limit))
 	})
+	w.pause.RLock()
 	err := Guard(f)
+	w.pause.RUnlock()
 	hang.stop()
 	took := time.Since(start)
 	w.Calls.Add(1)

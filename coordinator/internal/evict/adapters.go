@@ -1,44 +1,15 @@
 package evict
 
-import "github.com/kvctrl/kvctrl/coordinator/chunks"
-
-// LMCache's L2 adapters remember the keys that their own process has stored, and some know no others. If another
-// server deletes such a key from a shared pool, the writer still considers it stored, and does not report it when it is
-// stored again. A delete therefore goes to the server that stored the copy.
+import "github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
 
 // Adapter identifies one L2 adapter of one server.
-type Adapter struct{ Server, Backend string }
+type Adapter = l2adapter.Adapter
 
 // Pools describes how servers access their L2 pools.
-type Pools interface {
-	// Adapters returns the backend names of a server's L2 adapters.
-	Adapters(id string) (backends []string)
-	// Incarnation returns the number that identifies a server's current process in its cache events.
-	Incarnation(id string) int64
-}
+type Pools = l2adapter.Pools
 
-// IsNative reports whether a backend uses LMCache's native connector. Such an adapter deletes any key, but reports only
-// the deletion of keys that its own process has stored.
-func IsNative(backend string) bool {
-	switch backend {
-	case "fs_native", "resp", "mooncake_store", "hf3fs", "aerospike", "nixl_native", "native_plugin":
-		return true
-	}
-	return false
-}
-
-// DeletesWithoutReport reports whether a server sends no cache event when it deletes the copy. Its response is then the
-// only confirmation.
-func DeletesWithoutReport(pools Pools, serverID string, placement *chunks.Placement) bool {
-	return IsNative(placement.Backend) &&
-		(placement.Instance != serverID || placement.Incarnation != pools.Incarnation(serverID))
-}
-
-// Parameter returns the adapter's name for a request. It is empty if the server has only one adapter, so that the
-// request equals that of LMCache's coordinator.
-func (a Adapter) Parameter(pools Pools) string {
-	if len(pools.Adapters(a.Server)) > 1 {
-		return a.Backend
-	}
-	return ""
-}
+// See package l2adapter.
+var (
+	IsNative             = l2adapter.IsNative
+	DeletesWithoutReport = l2adapter.DeletesWithoutReport
+)

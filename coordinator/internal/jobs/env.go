@@ -44,6 +44,8 @@ type Tokens interface {
 
 // Directory is the read-only part of *directory.Directory that jobs use.
 type Directory interface {
+	purgeDirectory
+
 	// Server returns the registration of the server with the given ID.
 	Server(id string) (server directory.Server, registered bool)
 

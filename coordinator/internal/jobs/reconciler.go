@@ -103,6 +103,9 @@ func (env *Env) LogResult(job *directory.Job) {
 	case registry.CommandDrain:
 		fields = append(fields, "copied_bytes", job.CopyProgress.CopiedBytes,
 			"saved_fraction", job.CopyProgress.SavedFraction(), "index_incomplete", job.CopyProgress.IndexIncomplete)
+	case registry.CommandPurge:
+		fields = []any{"event_id", job.ID, "keys_deleted", job.PurgeProgress.DeletedKeys,
+			"keys_left", job.PurgeProgress.LeftKeys, "pins_released", job.PurgeProgress.ReleasedPins}
 	default:
 		fields = append(fields, "copied_bytes", job.CopyProgress.CopiedBytes)
 	}
@@ -128,7 +131,11 @@ func (j replicatedJob) Load() (directory.Job, bool) {
 
 // Update implements Record. Updates are idempotent, so it retries until the entry is committed.
 func (j replicatedJob) Update(a *plan.Agenda, status directory.JobStatus, done func(directory.JobVerdict, error)) {
-	proposal := &plan.Propose{Entry: coordinator.EncodeUpdateJob(j.id, status), Retry: true}
+	encode := coordinator.EncodeUpdateJob
+	if job, _ := j.directory.Job(j.id); job.Kind == registry.CommandPurge {
+		encode = coordinator.EncodeUpdatePurge
+	}
+	proposal := &plan.Propose{Entry: encode(j.id, status), Retry: true}
 	a.Do(proposal, func() {
 		if proposal.Err != nil {
 			done(0, proposal.Err)

@@ -29,7 +29,7 @@ type Record interface {
 	Update(a *plan.Agenda, status directory.JobStatus, done func(directory.JobVerdict, error))
 }
 
-// Run is the planner of one job during one leader term. It holds what moves, drains and warm-ups have in common.
+// Run is the planner of one job during one leader term. It holds what all kinds of jobs have in common.
 type Run struct {
 	*plan.Agenda
 	*Env
@@ -73,6 +73,8 @@ func New(env *Env, record Record) *Run {
 			startMove(r)
 		case registry.CommandDrain:
 			startDrain(r)
+		case registry.CommandPurge:
+			startPurge(r)
 		default:
 			startWarmUp(r)
 		}
@@ -123,6 +125,9 @@ func (r *Run) refresh() error {
 	}
 	current.JobStatus = r.job.JobStatus
 	r.job = current
+	if r.job.Kind == registry.CommandPurge { // It has no server of its own.
+		return nil
+	}
 
 	state, _ := r.Directory.ProcessState(r.job.Server)
 	switch {

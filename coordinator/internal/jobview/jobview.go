@@ -1,5 +1,5 @@
 // Package jobview presents a job in the forms that the REST API uses: as an operation in GET /events,
-// and as the progress report of a move, drain or warm-up.
+// and as the progress report of a move, drain, warm-up or purge.
 //
 // Callers: coordinator lists jobs as operations; coordinator/servers reports their progress.
 package jobview
@@ -9,6 +9,7 @@ import (
 	"encoding/json"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -85,12 +86,15 @@ func Message(j *directory.Job) string {
 	return j.Result.Message
 }
 
-// Report returns the progress report of a job: a Move or a Copy, as JSON.
+// Report returns the progress report of a job: a Move, a Copy or a purge.Report, as JSON.
 func Report(j *directory.Job) []byte {
 	var report any
-	if j.Kind == registry.CommandMove {
+	switch j.Kind {
+	case registry.CommandMove:
 		report = moveReport(j)
-	} else {
+	case registry.CommandPurge:
+		report = Purge(j)
+	default:
 		report = copyReport(j)
 	}
 	encoded, err := json.Marshal(report)
@@ -98,6 +102,13 @@ func Report(j *directory.Job) []byte {
 		panic("bug: cannot encode a job report: " + err.Error())
 	}
 	return encoded
+}
+
+// Purge returns the progress report of a job of kind registry.CommandPurge.
+func Purge(j *directory.Job) purge.Report {
+	report := purge.NewReport(j.Purge, &j.PurgeProgress)
+	report.FailureReason, report.Error = j.Result.Cause, Message(j)
+	return report
 }
 
 // moveReport returns the progress report of a job of kind registry.CommandMove.
@@ -147,7 +158,7 @@ func State(j *directory.Job) registry.EventState {
 }
 
 // Event converts a job to the operation record that GET /events lists. For a finished job, Detail holds the job's
-// Report. The NumTokens fields do not count tokens: they hold bytes for a drain or warm-up, and keys for a move. For a
+// Report. The NumTokens fields do not count tokens: they hold bytes for a drain or warm-up, and keys otherwise. For a
 // move, Workers lists the target with its loaded keys and then the source with its deleted keys.
 func Event(j *directory.Job) registry.Event {
 	event := registry.Event{
@@ -163,6 +174,10 @@ func Event(j *directory.Job) registry.Event {
 	}
 	if !j.Running() {
 		event.Detail = string(Report(j))
+	}
+	if j.Kind == registry.CommandPurge {
+		event.NumTokens = j.PurgeProgress.DeletedKeys
+		return event
 	}
 	outcome := func(server string, amount int64, failure string) registry.WorkerOutcome {
 		return registry.WorkerOutcome{

@@ -154,6 +154,8 @@ func (s *session) start(action plan.Action) {
 		s.startCountL1(c, a)
 	case *plan.ProbeL1:
 		s.startProbeL1(c, a)
+	case *plan.ConfirmErasure:
+		s.startConfirmErasure(c, a)
 	case *plan.Delete:
 		s.startDelete(c, a)
 	default:

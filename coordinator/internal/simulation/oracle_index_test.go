@@ -89,7 +89,7 @@ func (o *oracle) compareTier(s *server, tier mpmodel.Tier, holder chunks.Holder)
 		}
 	})
 	for id := range contents {
-		if id.tier == tier {
+		if id.tier == tier && !o.removedByPurge(s, id) {
 			held++
 		}
 	}

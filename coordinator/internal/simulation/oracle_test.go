@@ -26,6 +26,7 @@ type oracle struct {
 	removed  []mpmodel.Change // by that request
 
 	pins   []*pin
+	purges []*purgeRecord
 	drains []*drainRecord // those that are running
 }
 
@@ -115,7 +116,7 @@ func (o *oracle) recordChange(s *server, event mpmodel.Change) {
 	}
 	c.lost = latest
 	if o.deleting != nil {
-		latest.byJob = event.Tier == mpmodel.L1
+		latest.byJob = event.Tier == mpmodel.L1 && o.purgeNamed(o.deleting.by) == nil
 		o.removed = append(o.removed, event)
 	}
 }
@@ -217,6 +218,7 @@ func (o *oracle) afterCommit() {
 	for _, s := range o.w.servers {
 		o.checkIndex(s)
 	}
+	o.checkPurges()
 	o.checkPins()
 	o.checkDrains()
 }
@@ -233,8 +235,8 @@ func (o *oracle) anyCopy(object mpmodel.Object, match func(*server, *copyHistory
 	return false
 }
 
-// checkDelete lets a server execute a delete request, and checks what it has removed. Only jobs delete from L1, and
-// only eviction deletes from L2.
+// checkDelete lets a server execute a delete request, and checks what it has removed. Apart from purges, only jobs
+// delete from L1, and only eviction deletes from L2.
 func (o *oracle) checkDelete(d deletion, execute func()) {
 	if o == nil {
 		execute()
@@ -244,7 +246,9 @@ func (o *oracle) checkDelete(d deletion, execute func()) {
 	execute()
 	o.deleting = nil
 	for _, removed := range o.removed {
-		if removed.Tier == mpmodel.L1 {
+		if p := o.purgeNamed(d.by); p != nil {
+			o.checkPurgeDelete(p, d, removed.Object)
+		} else if removed.Tier == mpmodel.L1 {
 			o.checkJobDelete(d, removed.Object)
 		} else {
 			o.checkEviction(d, removed.Object)

@@ -27,6 +27,7 @@ type world struct {
 	lateDeletes int
 
 	cluster *cluster
+	erasers erasers
 	servers []*server
 	oracle  *oracle // nil in benchmarks
 

@@ -1,0 +1,53 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/kvctrl/kvctrl/fsm"
+)
+
+// EraseHistory removes from this replica's files everything that its state no longer contains: it takes a snapshot,
+// deletes the older ones, and deletes and overwrites the log entries that were applied before the call. The newest of
+// them stays, because Raft compares it with the leader's log.
+//
+// A follower that lacks the deleted entries needs a snapshot afterwards, and until the next snapshot there is no older
+// one to fall back on.
+func (n *Node) EraseHistory(ctx context.Context) error {
+	if err := n.enter(); err != nil {
+		return err
+	}
+	defer n.calls.Leave()
+	if r, ok := n.opts.FSM.(replaceable); ok {
+		if _, _, on := r.Replacing(); on {
+			return fmt.Errorf("%w: %w", ErrBusy, fsm.ErrReplacing)
+		}
+	}
+	if err := n.persistLevel(); err != nil {
+		return err
+	}
+	applied := n.machine.Applied()
+	// Unlike takeSnapshot, this fails if Raft has applied nothing since the start, and would keep the old snapshot.
+	if err := n.await(ctx, n.writeSnapshot); err != nil {
+		return fmt.Errorf("snapshot: %w", err)
+	}
+
+	n.snapshots.writing.Lock() // Raft truncates the log at the end of each snapshot.
+	defer n.snapshots.writing.Unlock()
+	if files, ok := n.resources.snapshots.(interface{ DeleteOlder() error }); ok {
+		if err := files.DeleteOlder(); err != nil {
+			return fmt.Errorf("delete old snapshots: %w", err)
+		}
+	}
+	first, err := n.store.FirstIndex()
+	if keep := min(applied, n.snapshotIndex()); err == nil && first != 0 && first < keep {
+		err = n.store.DeleteRange(first, keep-1)
+	}
+	if err == nil {
+		err = n.store.Scrub(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("erase old log entries: %w", err)
+	}
+	return nil
+}

@@ -1,0 +1,275 @@
+package api
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+
+	"github.com/gorilla/mux"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+const (
+	pathPurges       = "/cache/purges"
+	pathPurgePreview = pathPurges + "/preview"
+	pathPurge        = pathPurges + "/{purge_id:(?s:.+)}"
+)
+
+// bodyPurgeFilter is the body of POST /cache/purges/preview.
+var bodyPurgeFilter = rest.Schema{
+	{Name: "cache_salt", Kind: rest.KindString, MaxBytes: fsm.MaxName,
+		Doc: "The tenant to delete; empty for the tenant without a salt. Default: all tenants of the model."},
+	{Name: "model_name", Kind: rest.KindString, MaxBytes: fsm.MaxName,
+		Doc: "The model to delete. Default: all models of the tenant."},
+	rest.Closed, // A misspelled filter would widen the purge.
+}
+
+// bodyPurge is the body of POST /cache/purges.
+var bodyPurge = slices.Concat(rest.Schema{
+	{Name: "force", Kind: rest.KindBool, Doc: "Also release the matching pins, and delete keys that stay locked."},
+	fieldEventID,
+}, bodyPurgeFilter)
+
+// purgeConstraints states in the OpenAPI document that a purge needs a filter.
+var purgeConstraints = map[string]any{
+	"anyOf": []any{requireFields("cache_salt"), requireFields("model_name")},
+	"allOf": []any{map[string]any{"properties": map[string]any{"model_name": map[string]any{"minLength": 1}}}},
+}
+
+// codePinned is the error code of a purge without force that matches pins.
+var codePinned = rest.Define("pinned", rest.ErrorClass{Status: http.StatusConflict,
+	Advice: "release the pins, or purge with force"})
+
+// purgeFeature returns the routes and the metric of purges. It is empty if deletes are disabled.
+func (s *Server) purgeFeature() feature {
+	if s.opts.Commander == nil || s.opts.NoEviction {
+		return feature{}
+	}
+	preview := postReadRoute(pathPurgePreview, nil, bodyPurgeFilter, "PurgePreview", "Show what a purge would delete")
+	preview.Fields = s.handlePurgePreview
+	return feature{
+		routes: []replica.Route{
+			{
+				Method: "POST", Path: pathPurges, Mutate: s.purgeMutation, Body: bodyPurge, Params: commandParams,
+				Answer: "Purge", Errors: commandErrorStatuses,
+				Summary: "Delete a tenant or a model from every server, and erase its token IDs",
+			},
+			preview,
+			withNotFound(s.readRoute(pathPurge, s.handlePurgeStatus, "Purge", "Get the status of a purge")),
+			{
+				Method: "DELETE", Path: pathPurge, Mutate: s.cancelPurgeMutation, Params: commandParams,
+				Answer: "Purge", Errors: commandErrorStatuses, Summary: "Cancel a purge",
+			},
+		},
+		metrics: []metricFamily{{
+			Name:   "kvctrl_coordinator_purges",
+			Kind:   scrape.Gauge,
+			Labels: []string{"status"},
+			Help:   "Purges whose records are retained, by status: pending, completed or failed.",
+			Values: func(_ *planeSample, emit func(float64, ...string)) {
+				counts := map[string]float64{}
+				isPurge := func(j *directory.Job) bool { return j.Kind == registry.CommandPurge }
+				for _, job := range s.opts.Directory.NewestJobs(isPurge, 0) {
+					counts[purgeStatus(&job)]++
+				}
+				for _, status := range []string{"pending", "completed", "failed"} {
+					emit(counts[status], status)
+				}
+			},
+		}},
+	}
+}
+
+// parsePurgeFilter returns the filter in the body of a request.
+func parsePurgeFilter(body rest.Values) (purge.Filter, error) {
+	salt, model := body["cache_salt"], body["model_name"]
+	filter := purge.Filter{BySalt: salt.Present, Salt: salt.Str, Model: model.Str}
+	switch {
+	case model.Present && model.Str == "":
+		return filter, valueError("must not be empty; leave it out to select all models", nil, "body", "model_name")
+	case !filter.Valid():
+		return filter, valueError("supply 'cache_salt', 'model_name' or both", nil, "body")
+	}
+	return filter, nil
+}
+
+// describePurge names what a filter selects, for messages and the audit log.
+func describePurge(f purge.Filter) string {
+	tenant := fmt.Sprintf("tenant %q", f.Salt)
+	if f.Salt == "" {
+		tenant = "the tenant without a salt"
+	}
+	switch {
+	case !f.BySalt:
+		return fmt.Sprintf("model %q", f.Model)
+	case f.Model == "":
+		return tenant
+	}
+	return fmt.Sprintf("%s in model %q", tenant, f.Model)
+}
+
+// purgeResponse is the response of the routes that start, show and cancel a purge.
+type purgeResponse struct {
+	ID     string `json:"purge_id"` // the operation ID
+	Status string `json:"status"`
+	purge.Report
+}
+
+func purgeStatus(job *directory.Job) string {
+	switch {
+	case job.Running():
+		return "pending"
+	case job.Result.State == registry.EventDone:
+		return "completed"
+	}
+	return "failed"
+}
+
+// findPurge returns the response for the purge with an ID.
+func (s *Server) findPurge(id string) (purgeResponse, error) {
+	job, known := s.opts.Directory.Job(id)
+	if !known || job.Kind != registry.CommandPurge {
+		return purgeResponse{}, rest.Problemf(rest.CodeNotFound,
+			"unknown purge %q: it was never started, or its record has expired", id)
+	}
+	return purgeResponse{ID: id, Status: purgeStatus(&job), Report: jobview.Purge(&job)}, nil
+}
+
+// purgeMutation returns the mutation for POST /cache/purges. The response does not wait for the job to finish.
+func (s *Server) purgeMutation(opts replica.RequestOptions, body rest.Values) (*replica.Mutation, error) {
+	filter, err := parsePurgeFilter(body)
+	if err != nil {
+		return nil, err
+	}
+	spec := purge.Spec{Filter: filter, Force: body["force"].Boolean}
+	mutation, err := s.newMutation(opts, registry.CommandPurge, "a purge of "+describePurge(filter))
+	if err != nil {
+		return nil, err
+	}
+	id := s.AssignOperationID(mutation, opts, body["event_id"].Str, servers.NewEventID(registry.CommandPurge))
+	mutation.Recorded = func() (int, any, bool, error) {
+		operation, known := s.Operation(id)
+		if !known {
+			return 0, nil, false, nil
+		}
+		if job, _ := s.opts.Directory.Job(id); job.Purge != spec {
+			return 0, nil, true, &lifecycle.ConflictError{Event: operation}
+		}
+		response, err := s.findPurge(id)
+		return http.StatusOK, response, true, err
+	}
+	mutation.Act = func(ctx context.Context) (int, any, error) {
+		if status, response, known, err := mutation.Recorded(); known {
+			return status, response, err
+		}
+		if pins := s.opts.Directory.CountPinsIn(filter); pins > 0 && !spec.Force {
+			return 0, nil, rest.Problemf(codePinned, "%s has pins or leases (%d), so nothing was deleted",
+				describePurge(filter), pins)
+		}
+		startedID, err := s.opts.Commander.StartPurge(ctx, id, spec)
+		if err != nil {
+			return 0, nil, err
+		}
+		response, err := s.findPurge(startedID)
+		return http.StatusOK, response, err
+	}
+	return mutation, nil
+}
+
+// handlePurgeStatus handles GET /cache/purges/{id}.
+func (s *Server) handlePurgeStatus(w http.ResponseWriter, r *http.Request) error {
+	id := mux.Vars(r)["purge_id"]
+	if _, _, err := s.EventOf(r, id); err != nil { // It waits for a purge that another replica has just started.
+		return err
+	}
+	response, err := s.findPurge(id)
+	if err != nil {
+		return err
+	}
+	return s.WriteJSON(w, http.StatusOK, response)
+}
+
+// cancelPurgeMutation returns the idempotent mutation for DELETE /cache/purges/{id}.
+func (s *Server) cancelPurgeMutation(opts replica.RequestOptions, _ rest.Values) (*replica.Mutation, error) {
+	id := opts.Var("purge_id")
+	mutation, err := s.newMutation(opts, registry.CommandPurge, fmt.Sprintf("cancellation of purge %q", id))
+	if err != nil {
+		return nil, err
+	}
+	mutation.Repeats = true
+	mutation.Act = func(ctx context.Context) (int, any, error) {
+		_, err := s.findPurge(id)
+		if err == nil {
+			err = s.opts.Commander.CancelPurge(ctx, id)
+		}
+		if err != nil {
+			return 0, nil, err
+		}
+		response, err := s.findPurge(id)
+		return http.StatusOK, response, err
+	}
+	return mutation, nil
+}
+
+// purgePreview is the response of POST /cache/purges/preview.
+type purgePreview struct {
+	Keys      int64                 `json:"keys"`
+	Bytes     int64                 `json:"bytes"`
+	Pins      int64                 `json:"pins"`
+	Storages  []previewedStorage    `json:"storages"`
+	Obstacles []purge.FindingReport `json:"obstacles"`
+}
+
+// previewedStorage is what a purge would delete in one L1 or one L2 pool.
+type previewedStorage struct {
+	Name  string `json:"name"`
+	Tier  string `json:"tier"`
+	Keys  int64  `json:"keys"`
+	Bytes int64  `json:"bytes"`
+}
+
+// handlePurgePreview handles POST /cache/purges/preview.
+func (s *Server) handlePurgePreview(w http.ResponseWriter, r *http.Request, body rest.Values) error {
+	filter, err := parsePurgeFilter(body)
+	if err != nil {
+		return err
+	}
+	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
+		return err
+	}
+	d := s.opts.Directory
+	preview := purgePreview{Pins: d.CountPinsIn(filter), Storages: []previewedStorage{}}
+	var obstacles []purge.Finding
+	for _, usage := range d.Chunks().UsageIn(filter.Matches) {
+		name := purge.StorageName(usage.Holder)
+		preview.Keys, preview.Bytes = preview.Keys+usage.Keys, preview.Bytes+usage.Bytes
+		preview.Storages = append(preview.Storages,
+			previewedStorage{Name: name, Tier: usage.Tier.String(), Keys: usage.Keys, Bytes: usage.Bytes})
+		if !jobs.CanDeleteFrom(d, usage.Holder) {
+			obstacles = append(obstacles, purge.Finding{Reason: purge.ServerUnreachable, Subject: name, Keys: usage.Keys})
+		}
+	}
+	slices.SortFunc(preview.Storages, func(a, b previewedStorage) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(obstacles, func(a, b purge.Finding) int { return cmp.Compare(a.Subject, b.Subject) })
+	preview.Obstacles = purge.Explain(append(obstacles, jobs.IndexDoubts(d)...))
+	return s.WriteJSON(w, http.StatusOK, preview)
+}
+
+// purgeOperationResponse is the response of GET /events/{id} for a purge.
+type purgeOperationResponse struct {
+	replica.Event
+	Purge purge.Report `json:"purge"`
+}

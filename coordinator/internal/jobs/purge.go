@@ -1,0 +1,253 @@
+package jobs
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/internal/erasure"
+)
+
+const (
+	// purgePatience is how long a purge retries without progress, once for the servers and once for the replicas. It
+	// outlasts the restart of a process, and the expiry of a dead server.
+	purgePatience = 45 * time.Second
+	// maxErasureTime is how long a replica that is erasing counts as making progress.
+	maxErasureTime = 30 * time.Minute
+	// maxErasures is how often a purge erases if matching chunks appear during each erasure.
+	maxErasures = 3
+)
+
+// purgeDirectory is the part of Directory that only purges use.
+type purgeDirectory interface {
+	l2adapter.Pools
+	MountingServers(pool directory.Pool) []directory.Server
+	IncompletePool(pool directory.Pool) (directory.IncompletePool, bool)
+	IncompletePools() []directory.IncompletePool
+	ActiveReporters() []directory.Reporter
+	Pinned(key chunks.Key) int64
+	CountPinsIn(filter purge.Filter) int64
+	RequestedErasure() int64
+}
+
+// purger is the planner of a purge. It checks that the index is complete (purge_survey.go), deletes in passes until the
+// index lists nothing that matches (purge_delete.go), and then has every replica erase the unused token IDs. A purge
+// that cannot delete everything still erases what it can.
+//
+// Success means that every chunk that was cached when the purge began is gone, and that the index listed no newer one
+// after the erasure.
+type purger struct {
+	*Run
+	spec     purge.Spec
+	progress *purge.Progress // of Run.job
+
+	// fewestKeys is the lowest number of matching copies so far, and progressAt the time at which it was reached.
+	fewestKeys int64
+	progressAt time.Time
+	// lastDeleteAt is when the latest delete request ended.
+	lastDeleteAt time.Time
+	erasures     int
+
+	storages map[chunks.Holder]*purgedStorage
+	// failedAt holds the time of the latest failed request of each adapter.
+	failedAt map[l2adapter.Adapter]time.Time
+	// reporting holds the adapters that have reported one of the purge's deletes.
+	reporting map[l2adapter.Adapter]bool
+	// lostDeletes holds the servers that lacked keys in L1 without having reported their deletion.
+	lostDeletes map[string]bool
+	// doubts is the result of the latest survey.
+	doubts []purge.Finding
+}
+
+func startPurge(r *Run) {
+	p := &purger{
+		Run: r, spec: r.job.Purge, progress: &r.job.PurgeProgress,
+		fewestKeys: math.MaxInt64, progressAt: r.Now(), lastDeleteAt: r.Now(),
+		storages: map[chunks.Holder]*purgedStorage{}, failedAt: map[l2adapter.Adapter]time.Time{},
+		reporting: map[l2adapter.Adapter]bool{}, lostDeletes: map[string]bool{},
+	}
+	if p.progress.Phase == purge.PhaseSurvey {
+		p.survey(p.pass)
+	} else {
+		p.pass()
+	}
+}
+
+// count returns the storages with matching keys in a fixed order, and records the progress.
+func (p *purger) count() []chunks.Usage {
+	left := p.Directory.Chunks().UsageIn(p.spec.Matches)
+	slices.SortFunc(left, func(a, b chunks.Usage) int {
+		return cmp.Or(cmp.Compare(a.Instance, b.Instance), cmp.Compare(a.Tier, b.Tier), cmp.Compare(a.Backend, b.Backend))
+	})
+	var keys, bytes int64
+	for _, usage := range left {
+		keys, bytes = keys+usage.Keys, bytes+usage.Bytes
+	}
+	p.progress.DeletedKeys += max(p.progress.LeftKeys-keys, 0)
+	p.progress.DeletedBytes += max(p.progress.LeftBytes-bytes, 0)
+	p.progress.LeftKeys, p.progress.LeftBytes = keys, bytes
+	if keys < p.fewestKeys {
+		p.fewestKeys, p.progressAt = keys, p.Now()
+	}
+	return left
+}
+
+// pass decides what comes next: releasing pins, deleting, waiting for the index to be repaired, or erasing.
+func (p *purger) pass() {
+	left := p.count()
+	pins := p.Directory.CountPinsIn(p.spec.Filter)
+	p.progress.Phase = purge.PhaseDelete
+	p.progress.Obstacles = limitFindings(slices.DeleteFunc(p.obstacles(left, pins), func(f purge.Finding) bool {
+		return f.Reason == purge.StoredAgain // It may only be that storage's turn.
+	}))
+	p.save(func(directory.JobVerdict) {
+		switch {
+		case p.Since(p.progressAt) >= purgePatience:
+			p.erase(true)
+		case pins > 0 && p.spec.Force:
+			p.apply(directory.PurgeStep{ReleasePins: true}, func() { p.deletePage(left, p.pass) })
+		case len(left) > 0 || pins > 0:
+			p.deletePage(left, p.pass)
+		case !p.progress.IndexWasComplete:
+			p.survey(p.pass)
+		default:
+			p.erase(false)
+		}
+	})
+}
+
+// apply commits a step. It stops the job instead if that fails.
+func (p *purger) apply(step directory.PurgeStep, then func()) {
+	step.JobID = p.job.ID
+	proposal := &plan.Propose{Entry: coordinator.EncodePurgeStep(step), Retry: true}
+	p.Do(proposal, func() {
+		if err := cmp.Or(proposal.Err, p.refresh()); err != nil {
+			p.stop(err)
+			return
+		}
+		then()
+	})
+}
+
+// obstacles explains why each of the storages still has matching keys, and adds the other reasons not to succeed.
+func (p *purger) obstacles(left []chunks.Usage, pins int64) (found []purge.Finding) {
+	if pins > 0 {
+		finding := purge.Finding{Reason: purge.Pinned}
+		if p.spec.Force {
+			finding = purge.Finding{Reason: purge.StoredAgain, Subject: "the pin table"}
+		}
+		found = append(found, finding)
+	}
+	for _, usage := range left {
+		s := p.storage(usage.Holder)
+		finding := purge.Finding{Subject: purge.StorageName(usage.Holder), Keys: usage.Keys, Error: s.lastError}
+		if finding.Reason = cmp.Or(s.obstacle, purge.StoredAgain); finding.Reason != purge.Pinned {
+			found = append(found, finding)
+		}
+	}
+	if len(found) == 0 && len(left) > 0 { // The pins have just been released.
+		found = append(found, purge.Finding{Reason: purge.Pinned})
+	}
+	if !p.progress.IndexWasComplete {
+		found = append(found, p.doubts...)
+	}
+	return found
+}
+
+// erase requests an erasure and waits for every replica. gaveUp is true if the deletes have stopped making progress.
+func (p *purger) erase(gaveUp bool) {
+	p.erasures++
+	p.progress.Phase = purge.PhaseErase
+	p.save(func(directory.JobVerdict) {
+		p.apply(directory.PurgeStep{EraseAt: max(p.timestamp(), 1)}, func() {
+			p.awaitReplicas(p.Directory.RequestedErasure(), func(replicas []purge.Finding) {
+				// A copy that was being made during the last delete must have had time to be reported.
+				p.wait(directory.ReportLag-p.Since(p.lastDeleteAt), func() { p.conclude(gaveUp, replicas) })
+			})
+		})
+	})
+}
+
+// awaitReplicas polls until all replicas have fulfilled a request, or make no progress. then gets the remaining ones.
+func (p *purger) awaitReplicas(request int64, then func([]purge.Finding)) {
+	began, progressAt := p.Now(), p.Now()
+	erased := map[string]bool{} // A replica that stops after its confirmation stays erased.
+	var poll func()
+	poll = func() {
+		ask := &plan.ConfirmErasure{Request: request}
+		p.Do(ask, func() {
+			var pending []purge.Finding
+			for _, answer := range ask.Replicas {
+				finding := purge.Finding{Reason: purge.ReplicaUnreachable, Subject: answer.Replica, Error: answer.Error}
+				switch {
+				case erased[answer.Replica]:
+					continue
+				case answer.State == erasure.Erased:
+					erased[answer.Replica], progressAt = true, p.Now()
+					continue
+				case answer.State == erasure.Working && p.Since(began) < maxErasureTime:
+					progressAt = p.Now()
+				case answer.State == erasure.Failing:
+					finding.Reason = purge.ErasureFailed
+				}
+				pending = append(pending, finding)
+			}
+			if len(pending) == 0 || p.Since(progressAt) >= purgePatience {
+				then(pending)
+				return
+			}
+			p.wait(pollInterval, poll)
+		})
+	}
+	poll()
+}
+
+// conclude checks the index once more after an erasure, and finishes the purge or starts over.
+func (p *purger) conclude(gaveUp bool, replicas []purge.Finding) {
+	before := p.progress.Obstacles
+	remaining := p.obstacles(p.count(), p.Directory.CountPinsIn(p.spec.Filter))
+	// If the last chunks have gone during the erasure, their token IDs may have survived it.
+	changed := gaveUp == (len(remaining) == 0)
+	if changed && len(replicas) == 0 && p.erasures < maxErasures {
+		p.progressAt = p.Now()
+		p.pass()
+		return
+	}
+	if gaveUp && len(remaining) == 0 && len(replicas) == 0 {
+		if remaining = before; len(before) == 0 {
+			remaining = []purge.Finding{{Reason: purge.StoredAgain, Subject: "the fleet"}}
+		}
+	}
+	obstacles := slices.Concat(replicas, remaining)
+	p.progress.Obstacles, p.progress.Warnings = limitFindings(obstacles), limitFindings(p.warnings())
+	if len(obstacles) == 0 {
+		p.finish(nil)
+		return
+	}
+	const maxNamed = 4
+	var named []string
+	for _, finding := range obstacles[:min(len(obstacles), maxNamed)] {
+		named = append(named, finding.String())
+	}
+	if len(obstacles) > maxNamed {
+		named = append(named, fmt.Sprintf("and %d more", len(obstacles)-maxNamed))
+	}
+	p.finish(&Error{Cause: obstacles[0].Reason, Message: strings.Join(named, "; ")})
+}
+
+// limitFindings returns as many findings as the record of a purge can hold, and nil if there are none.
+func limitFindings(findings []purge.Finding) []purge.Finding {
+	if len(findings) == 0 {
+		return nil
+	}
+	return findings[:min(len(findings), purge.MaxFindings)]
+}

@@ -1,0 +1,299 @@
+package jobs
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/keybatch"
+	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+)
+
+const (
+	// purgePageKeys is the number of keys that one pass deletes. All storages get an equal share, but at least
+	// minPurgeShare.
+	purgePageKeys = 1 << 18
+	minPurgeShare = 1 << 10
+	// purgeReportWait is how long a pass waits for the reports of its deletes before the next pass repeats them.
+	purgeReportWait = 2 * directory.ReportLag
+	// purgeRetryDelay is the pause after a pass that has deleted nothing.
+	purgeRetryDelay = time.Second
+	// lockPatience is how long a forced purge lets engines finish with locked keys. Deleting such a key frees memory
+	// that a request is still reading.
+	lockPatience = 15 * time.Second
+)
+
+// purgedStorage is what a purge has learned about one L1 or one L2 pool.
+type purgedStorage struct {
+	// obstacle is the reason why the latest pass left keys, or empty. lastError is the error behind it.
+	obstacle, lastError string
+	// lockedSince is when the server began to skip keys, or zero.
+	lockedSince time.Time
+	// overdue is true if the latest pass deleted keys without getting their reports.
+	overdue bool
+}
+
+// storageOf returns the holder without the fields that differ within one storage.
+func storageOf(h chunks.Holder) chunks.Holder {
+	h.Incarnation = 0
+	if h.Shared {
+		h.Instance = ""
+	}
+	return h
+}
+
+func (p *purger) storage(storage chunks.Holder) *purgedStorage {
+	if p.storages[storage] == nil {
+		p.storages[storage] = &purgedStorage{}
+	}
+	return p.storages[storage]
+}
+
+// purgeRequest is the delete of one holder's keys through one server.
+type purgeRequest struct {
+	holder chunks.Holder
+	server directory.Server
+	keys   []chunks.Key
+	// unreported holds the deleted keys that the index still lists.
+	unreported []chunks.Key
+}
+
+func (q *purgeRequest) adapter() l2adapter.Adapter {
+	return l2adapter.Adapter{Server: q.server.ID, Backend: q.holder.Backend}
+}
+
+// deletePage deletes a page of the keys in the given storages, and waits for the reports.
+func (p *purger) deletePage(left []chunks.Usage, then func()) {
+	requests := p.selectPage(left)
+	sent := joinAll(len(requests), func() {
+		awaited := slices.DeleteFunc(slices.Clone(requests), func(q *purgeRequest) bool { return len(q.unreported) == 0 })
+		if len(awaited) == 0 {
+			p.wait(purgeRetryDelay, then)
+			return
+		}
+		p.awaitReports(awaited, then)
+	})
+	for _, q := range requests {
+		p.send(q, sent)
+	}
+}
+
+// selectPage returns the requests of one pass.
+func (p *purger) selectPage(left []chunks.Usage) (requests []*purgeRequest) {
+	share := max(int64(cmp.Or(p.PageSize, purgePageKeys)/max(len(left), 1)), minPurgeShare)
+	wanted := map[chunks.Holder]int64{} // by storage
+	for _, usage := range left {
+		s := p.storage(usage.Holder)
+		if !CanDeleteFrom(p.Directory, usage.Holder) {
+			s.obstacle, s.lastError = purge.ServerUnreachable, "no registered MP server has this storage"
+			continue
+		}
+		wanted[usage.Holder] = min(usage.Keys, share)
+		s.obstacle, s.lastError = "", ""
+	}
+	if len(wanted) == 0 {
+		return nil
+	}
+
+	byHolder := map[chunks.Holder]*purgeRequest{}
+	p.Directory.Chunks().WalkIn(p.spec.Matches, func(holder *chunks.Holder, key chunks.Key) bool {
+		storage := storageOf(*holder)
+		if wanted[storage] == 0 {
+			return true
+		}
+		if p.Directory.Pinned(key) > 0 {
+			p.storage(storage).obstacle = purge.Pinned
+			return true
+		}
+		q, seen := byHolder[*holder]
+		if !seen {
+			if server, reachable := p.deleter(*holder); reachable {
+				q = &purgeRequest{holder: *holder, server: server}
+				requests = append(requests, q)
+			} else {
+				p.storage(storage).obstacle = purge.ServerUnreachable
+			}
+			byHolder[*holder] = q
+		}
+		if q == nil {
+			return true
+		}
+		key.Hash = bytes.Clone(key.Hash)
+		q.keys = append(q.keys, key)
+		if wanted[storage]--; wanted[storage] == 0 {
+			delete(wanted, storage)
+		}
+		return len(wanted) > 0
+	})
+	return requests
+}
+
+// CanDeleteFrom reports whether a registered server has access to a storage.
+func CanDeleteFrom(d Directory, storage chunks.Holder) bool {
+	if storage.Tier == chunks.L2 {
+		return len(d.MountingServers(directory.PoolOf(&storage))) > 0
+	}
+	server, registered := d.Server(storage.Instance)
+	return storage.Shared || registered && !server.Unverified()
+}
+
+// deleter returns the server through which a holder's keys are deleted. In a shared pool, that is the server that
+// stored them (see l2adapter.Adapter), or if its requests fail, the one whose last failure is oldest.
+func (p *purger) deleter(h chunks.Holder) (directory.Server, bool) {
+	if h.Tier == chunks.L1 {
+		server, registered := p.Directory.Server(h.Instance)
+		return server, registered && !server.Unverified()
+	}
+	candidates := p.Directory.MountingServers(directory.PoolOf(&h))
+	if len(candidates) == 0 {
+		return directory.Server{}, false
+	}
+	if i := slices.IndexFunc(candidates, func(s directory.Server) bool { return s.ID == h.Instance }); i > 0 {
+		candidates[0], candidates[i] = candidates[i], candidates[0]
+	}
+	failedAt := func(s directory.Server) time.Time {
+		return p.failedAt[l2adapter.Adapter{Server: s.ID, Backend: h.Backend}]
+	}
+	return slices.MinFunc(candidates, func(a, b directory.Server) int { return failedAt(a).Compare(failedAt(b)) }), true
+}
+
+// send sends a request through the gate, and records what its response proves.
+func (p *purger) send(q *purgeRequest, then func()) {
+	s := p.storage(storageOf(q.holder))
+	adapter := q.adapter()
+	decide := func() (plan.Deletion, error) {
+		if _, running := p.record.Load(); !running {
+			return plan.Deletion{}, errJobEnded
+		}
+		q.keys = slices.DeleteFunc(q.keys, func(key chunks.Key) bool { return p.Directory.Pinned(key) > 0 })
+		deletion := plan.Deletion{Keys: q.keys, Tier: q.holder.Tier.String()}
+		if q.holder.Tier == chunks.L2 {
+			deletion.Adapter = adapter.Parameter(p.Directory)
+		} else {
+			deletion.Force = new(p.spec.Force && !s.lockedSince.IsZero() && p.Since(s.lockedSince) >= lockPatience)
+		}
+		return deletion, nil
+	}
+	action := &plan.Delete{Server: q.server}
+	p.Delete(action, decide, func() {
+		p.lastDeleteAt = p.Now()
+		switch failure := plan.FailureOf(action.Err); {
+		case action.Err != nil:
+			p.failedAt[adapter] = p.Now()
+			s.obstacle, s.lastError = purge.ServerUnreachable, action.Err.Error()
+			if failure == plan.Refused || failure == plan.BadAnswer {
+				s.obstacle = purge.DeleteFailed
+			}
+			then()
+		case len(q.keys) == 0:
+			then()
+		case q.holder.Tier == chunks.L1:
+			p.deletedFromL1(q, s, action, then)
+		case action.Deleted < int64(len(q.keys)):
+			p.failedAt[adapter] = p.Now()
+			s.obstacle, s.lastError = purge.DeleteFailed, "the server does not have this L2 adapter"
+			then()
+		default:
+			p.deletedFromL2(q, s, then)
+		}
+	})
+}
+
+// deletedFromL1 handles a response, whose counts are exact for L1.
+func (p *purger) deletedFromL1(q *purgeRequest, s *purgedStorage, response *plan.Delete, then func()) {
+	switch {
+	case response.Skipped > 0:
+		s.obstacle = purge.Locked
+		if s.lockedSince.IsZero() {
+			s.lockedSince = p.Now()
+		}
+	case response.Deleted > 0:
+		s.lockedSince, q.unreported = time.Time{}, q.keys
+	case s.overdue: // The server still lacks all keys, and has had the time to say so.
+		p.lostDeletes[q.server.ID], s.overdue = true, false
+		p.removeFromIndex(q.holder, q.keys, then)
+		return
+	default:
+		q.unreported = q.keys
+	}
+	then()
+}
+
+// deletedFromL2 handles a response, which for L2 does not prove that anything was deleted. An adapter that cannot
+// delete a file only logs that, and it is just as silent about a file that is already gone. Unreported keys therefore
+// count as gone only if the adapter has reported other deletes, or if the server's reports were demonstrably lost.
+func (p *purger) deletedFromL2(q *purgeRequest, s *purgedStorage, then func()) {
+	mark, _ := p.Directory.IncompletePool(directory.PoolOf(&q.holder))
+	reportsLost := p.lostDeletes[q.server.ID] || mark.Certain && p.progress.IndexWasComplete
+	if l2adapter.DeletesWithoutReport(p.Directory, q.server.ID, &chunks.Placement{Holder: q.holder}) ||
+		s.overdue && (p.reporting[q.adapter()] || reportsLost) {
+		p.removeFromIndex(q.holder, q.keys, then)
+		return
+	}
+	if s.overdue {
+		s.obstacle = purge.Unconfirmed
+		p.failedAt[q.adapter()] = p.Now()
+	}
+	q.unreported = q.keys
+	then()
+}
+
+// removeFromIndex removes keys that are gone from a storage although no report says so.
+func (p *purger) removeFromIndex(holder chunks.Holder, keys []chunks.Key, then func()) {
+	if len(keys) == 0 {
+		then()
+		return
+	}
+	var batch keybatch.Batch
+	count := 0
+	for ; count < min(len(keys), coordinator.MaxLost) && !batch.Full(); count++ {
+		batch.Add(keys[count], 0)
+	}
+	next := func() { p.removeFromIndex(holder, keys[count:], then) }
+	if holder.Tier == chunks.L1 {
+		p.apply(directory.PurgeStep{Holder: holder, Absent: batch.Take()}, next)
+		return
+	}
+	// If this fails, the next pass deletes the keys again.
+	p.Do(&plan.Propose{Entry: coordinator.EncodeLost(directory.PoolOf(&holder).Holder(), keys[:count])}, next)
+}
+
+// awaitReports waits until the index no longer lists the deleted keys, or the reports are overdue.
+func (p *purger) awaitReports(requests []*purgeRequest, then func()) {
+	deadline := p.Now().Add(purgeReportWait)
+	var entry chunks.Entry
+	isListed := func(q *purgeRequest, key chunks.Key) bool {
+		inStorage := func(found chunks.Placement) bool { return storageOf(found.Holder) == storageOf(q.holder) }
+		return p.Directory.Chunks().Find(key, &entry) && slices.ContainsFunc(entry.Placements, inStorage)
+	}
+	allReported := func() bool {
+		for _, q := range requests {
+			for len(q.unreported) > 0 && !isListed(q, q.unreported[0]) {
+				q.unreported = q.unreported[1:]
+			}
+			if len(q.unreported) > 0 {
+				return !p.Now().Before(deadline)
+			}
+		}
+		return true
+	}
+	p.waitUntil(allReported, deadline, func() {
+		for _, q := range requests {
+			p.storage(storageOf(q.holder)).overdue = false
+		}
+		for _, q := range requests {
+			s := p.storage(storageOf(q.holder))
+			s.overdue = s.overdue || slices.ContainsFunc(q.unreported, func(k chunks.Key) bool { return isListed(q, k) })
+			if slices.ContainsFunc(q.keys, func(k chunks.Key) bool { return !isListed(q, k) }) {
+				p.reporting[q.adapter()] = true
+			}
+		}
+		then()
+	})
+}

@@ -1,0 +1,94 @@
+package jobs
+
+import (
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+)
+
+// A purge deletes only what the index lists, so it succeeds only if the index was complete at some moment while it ran.
+
+// survey checks whether any report is missing. A lost report leaves a gap only when a later one arrives, so a server
+// that reports nothing during the survey must have no more keys than its index.
+func (p *purger) survey(then func()) {
+	servers := p.Directory.State().Servers
+	servers = slices.DeleteFunc(servers, func(s directory.Server) bool { return s.Unverified() })
+	samples := make([]*plan.Sample, len(servers))
+	positions := make([]directory.StreamRef, len(servers))
+	conclude := func() {
+		p.doubts = IndexDoubts(p.Directory)
+		for i, server := range servers {
+			stream, _ := p.Directory.StreamState(server.ID)
+			unlisted := samples[i].Status.ResidentKeys - p.Directory.Chunks().L1Keys(server.ID)
+			if unlisted > 0 && !stream.Gap && stream.StreamRef == positions[i] {
+				p.doubts = append(p.doubts, purge.Finding{Reason: purge.IndexIncomplete, Subject: l1Name(server.ID)})
+			}
+		}
+		p.progress.IndexWasComplete = len(p.doubts) == 0
+		then()
+	}
+
+	sampled := joinAll(len(servers), func() { p.wait(directory.ReportLag, conclude) })
+	for i, server := range servers {
+		stream, _ := p.Directory.StreamState(server.ID)
+		positions[i], samples[i] = stream.StreamRef, &plan.Sample{Server: server}
+		p.Do(samples[i], sampled)
+	}
+}
+
+// joinAll returns a function whose nth call calls then. If n is 0, joinAll calls then itself.
+func joinAll(n int, then func()) func() {
+	if n == 0 {
+		then()
+	}
+	return func() {
+		if n--; n == 0 {
+			then()
+		}
+	}
+}
+
+func l1Name(server string) string {
+	return purge.StorageName(chunks.Holder{Instance: server, Tier: chunks.L1})
+}
+
+// IndexDoubts lists the storages about which reports are known to be lost.
+func IndexDoubts(d Directory) (doubts []purge.Finding) {
+	var ids []string
+	for _, server := range d.State().Servers {
+		ids = append(ids, server.ID)
+	}
+	for _, reporter := range d.ActiveReporters() {
+		ids = append(ids, reporter.Instance)
+	}
+	slices.Sort(ids)
+	for _, id := range slices.Compact(ids) {
+		if stream, _ := d.StreamState(id); stream.Gap {
+			doubts = append(doubts, purge.Finding{Reason: purge.IndexIncomplete, Subject: l1Name(id)})
+		}
+	}
+	for _, pool := range d.IncompletePools() {
+		if pool.Certain {
+			doubts = append(doubts, purge.Finding{Reason: purge.IndexIncomplete, Subject: purge.StorageName(pool.Holder())})
+		}
+	}
+	return doubts
+}
+
+// warnings lists what the index may lack, other than the doubts that keep the purge from succeeding.
+func (p *purger) warnings() (found []purge.Finding) {
+	if p.progress.IndexWasComplete {
+		for _, doubt := range IndexDoubts(p.Directory) {
+			found = append(found, purge.Finding{Reason: purge.ReportsLost, Subject: doubt.Subject})
+		}
+	}
+	for _, pool := range p.Directory.IncompletePools() {
+		if !pool.Certain {
+			found = append(found, purge.Finding{Reason: purge.NotListed, Subject: purge.StorageName(pool.Holder())})
+		}
+	}
+	return found
+}

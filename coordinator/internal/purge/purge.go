@@ -1,0 +1,116 @@
+// Package purge defines the replicated record of a purge, which deletes a tenant or a model from the whole fleet and
+// then erases its token IDs from the replicas. The planner is in package jobs.
+//
+// Callers: coordinator/directory stores the record, and coordinator/internal/jobview presents it.
+package purge
+
+import "github.com/kvctrl/kvctrl/coordinator/chunks"
+
+// Limits of purges. All replicas must use the same values.
+const (
+	// MaxRunning is the maximum number of running purges.
+	MaxRunning = 16
+	// MaxFindings is the maximum number of obstacles, and of warnings, in one record.
+	MaxFindings = 64
+)
+
+// Filter selects the chunks and pins of a tenant, of a model, or of one tenant in one model.
+type Filter struct {
+	// BySalt distinguishes the tenant without a salt from all tenants.
+	BySalt bool
+	Salt   string
+	// Model is empty for all models.
+	Model string
+}
+
+// Valid reports whether the filter names a tenant or a model.
+func (f Filter) Valid() bool { return f.BySalt || f.Model != "" && f.Salt == "" }
+
+// Matches reports whether the filter selects a namespace, whatever its tags.
+func (f Filter) Matches(s chunks.Space) bool {
+	return f.Valid() && (!f.BySalt || s.Salt == f.Salt) && (f.Model == "" || s.Model == f.Model)
+}
+
+// Spec is the request for a purge.
+type Spec struct {
+	Filter
+	// Force releases the matching pins, and deletes keys that stay locked.
+	Force bool
+}
+
+// Phase is the stage that a purge has reached.
+type Phase string
+
+const (
+	// PhaseSurvey checks whether the index is complete. It is the zero value.
+	PhaseSurvey Phase = ""
+	// PhaseDelete deletes chunks on the MP servers.
+	PhaseDelete Phase = "delete"
+	// PhaseErase waits for the replicas to erase the token IDs.
+	PhaseErase Phase = "erase"
+)
+
+// Progress is the part of the record that the leader updates.
+type Progress struct {
+	Phase Phase
+	// IndexWasComplete is true once no report was missing at some moment of the purge. Reports that are lost afterwards
+	// cannot hide a chunk from before the purge.
+	IndexWasComplete bool
+	// DeletedKeys and DeletedBytes count the copies that have left the index, and LeftKeys and LeftBytes the others.
+	DeletedKeys, DeletedBytes, LeftKeys, LeftBytes int64
+	ReleasedPins                                   int64
+	// Obstacles are what keeps the purge from succeeding. Warnings are limits of its evidence that do not.
+	Obstacles, Warnings []Finding
+}
+
+// Finding is an obstacle or a warning.
+type Finding struct {
+	Reason string
+	// Subject is a replica, an MP server, or a storage such as "mp-1/fs" or "shared/s3". It may be empty.
+	Subject string
+	// Keys is the number of affected copies, or 0 if that is unknown.
+	Keys int64
+	// Error is the error of the last request, if there was one.
+	Error string
+}
+
+// Reasons of obstacles. The first obstacle's reason is the job's failure_reason.
+const (
+	// ServerUnreachable means that no registered server can delete from a storage, or that its requests fail.
+	ServerUnreachable = "server_unreachable"
+	// DeleteFailed means that a server has refused a delete.
+	DeleteFailed = "delete_failed"
+	// Locked means that a server keeps keys because an engine is using them.
+	Locked = "locked"
+	// Unconfirmed means that an L2 adapter accepts deletes but reports none.
+	Unconfirmed = "unconfirmed"
+	// Pinned means that a matching pin was created while the purge ran.
+	Pinned = "pinned"
+	// StoredAgain means that engines keep storing matching chunks.
+	StoredAgain = "stored_again"
+	// IndexIncomplete means that a storage may hold chunks whose reports were lost before the purge.
+	IndexIncomplete = "index_incomplete"
+	// ReplicaUnreachable means that a replica has not confirmed its erasure.
+	ReplicaUnreachable = "replica_unreachable"
+	// ErasureFailed means that a replica cannot erase.
+	ErasureFailed = "erasure_failed"
+)
+
+// Reasons of warnings.
+const (
+	// NotListed means that a pool may hold files from before kvctrl, because it has not been listed.
+	NotListed = "not_listed"
+	// ReportsLost means that reports were lost while the purge ran.
+	ReportsLost = "reports_lost"
+)
+
+// StorageName returns the name of a storage in findings.
+func StorageName(h chunks.Holder) string {
+	switch {
+	case h.Shared:
+		return "shared/" + h.Backend
+	case h.Tier == chunks.L1:
+		return h.Instance + "/l1"
+	}
+	return h.Instance + "/" + h.Backend
+}

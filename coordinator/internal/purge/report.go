@@ -1,0 +1,100 @@
+package purge
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+)
+
+// Report is a purge as the REST API presents it.
+type Report struct {
+	// Salt and Model are nil if the purge does not filter by them.
+	Salt  *string `json:"cache_salt"`
+	Model *string `json:"model_name"`
+	Force bool    `json:"force"`
+	// Phase is "survey", "delete" or "erase".
+	Phase        Phase           `json:"phase"`
+	DeletedKeys  int64           `json:"deleted_keys"`
+	DeletedBytes int64           `json:"deleted_bytes"`
+	LeftKeys     int64           `json:"left_keys"`
+	LeftBytes    int64           `json:"left_bytes"`
+	ReleasedPins int64           `json:"released_pins"`
+	Obstacles    []FindingReport `json:"obstacles"`
+	Warnings     []FindingReport `json:"warnings"`
+	// FailureReason and Error are empty unless the purge has failed.
+	FailureReason string `json:"failure_reason,omitempty"`
+	Error         string `json:"error,omitempty"`
+}
+
+// FindingReport is a Finding with its explanation.
+type FindingReport struct {
+	Reason  string `json:"reason"`
+	Subject string `json:"subject"`
+	Keys    int64  `json:"keys"`
+	Detail  string `json:"detail"`
+	Advice  string `json:"advice"`
+}
+
+// NewReport returns the report of a purge, without its failure.
+func NewReport(spec Spec, p *Progress) Report {
+	r := Report{
+		Force: spec.Force, Phase: cmp.Or(p.Phase, "survey"), ReleasedPins: p.ReleasedPins,
+		DeletedKeys: p.DeletedKeys, DeletedBytes: p.DeletedBytes, LeftKeys: p.LeftKeys, LeftBytes: p.LeftBytes,
+		Obstacles: Explain(p.Obstacles), Warnings: Explain(p.Warnings),
+	}
+	if spec.BySalt {
+		r.Salt = &spec.Salt
+	}
+	if spec.Model != "" {
+		r.Model = &spec.Model
+	}
+	return r
+}
+
+// explanations holds, by reason, the text that follows the subject, and the advice.
+var explanations = map[string]struct{ detail, advice string }{
+	ServerUnreachable: {"cannot be reached",
+		"start the MP server, or run kvctrld forget ID --storage if its disk has been destroyed"},
+	DeleteFailed: {"refuses deletes", "check the MP server's log"},
+	Locked:       {"keeps keys that an engine is using", "stop the traffic, or use --force"},
+	Unconfirmed: {"accepts deletes but reports none",
+		"check that the MP server may delete its files and can send events; if the files are gone, run kvctrld scan"},
+	Pinned:      {"pins protect some of the chunks", "release the pins, or use --force"},
+	StoredAgain: {"keeps receiving matching chunks", "stop the traffic of the tenant or model"},
+	IndexIncomplete: {"may hold chunks whose reports were lost",
+		"wait until the index is repaired, or restart the MP server (for L1) or run kvctrld scan (for a disk)"},
+	ReplicaUnreachable: {"has not confirmed that it has erased the token IDs",
+		"start the replica, which then erases them by itself, or remove it and destroy its data directory"},
+	ErasureFailed: {"cannot erase the token IDs", "check the replica's log and its free disk space"},
+	NotListed: {"has not been listed, so files that were never reported are not covered",
+		"if it has files from before kvctrl, run kvctrld scan and purge again"},
+	ReportsLost: {"lost reports during the purge, so chunks that were stored meanwhile may remain",
+		"if the traffic had not stopped, purge again when the index is repaired"},
+}
+
+// String describes the finding in one line.
+func (f Finding) String() string {
+	subject := f.Subject
+	if f.Reason == ReplicaUnreachable || f.Reason == ErasureFailed {
+		subject = "replica " + subject
+	}
+	text := strings.TrimSpace(subject + " " + cmp.Or(explanations[f.Reason].detail, f.Reason))
+	if f.Keys > 0 {
+		text += fmt.Sprintf(" (%d keys)", f.Keys)
+	}
+	return text
+}
+
+// Explain adds the explanations to findings. The result is never nil.
+func Explain(findings []Finding) []FindingReport {
+	reports := make([]FindingReport, len(findings))
+	for i, f := range findings {
+		reports[i] = FindingReport{
+			Reason: f.Reason, Subject: f.Subject, Keys: f.Keys, Detail: f.String(), Advice: explanations[f.Reason].advice,
+		}
+		if f.Error != "" {
+			reports[i].Detail += ": " + f.Error
+		}
+	}
+	return reports
+}

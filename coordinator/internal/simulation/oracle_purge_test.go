@@ -1,0 +1,110 @@
+package simulation
+
+import (
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// purgeRecord is a purge as its client knows it, in true time.
+type purgeRecord struct {
+	id    string
+	spec  purge.Spec
+	began time.Duration
+	ended bool
+}
+
+func matchesObject(f purge.Filter, o mpmodel.Object) bool {
+	return f.Matches(chunks.Space{Model: o.Model, Salt: o.Salt})
+}
+
+// purgeNamed returns the purge whose planner has a name, or nil.
+func (o *oracle) purgeNamed(name string) *purgeRecord {
+	if i := slices.IndexFunc(o.purges, func(p *purgeRecord) bool { return p.id == name }); i >= 0 {
+		return o.purges[i]
+	}
+	return nil
+}
+
+// checkPurgeDelete checks an object that a purge has deleted.
+func (o *oracle) checkPurgeDelete(p *purgeRecord, d deletion, object mpmodel.Object) {
+	o.w.count("objects deleted by purges")
+	if !matchesObject(p.spec.Filter, object) {
+		o.w.violate("a purge deletes only what it names", "%s has deleted %v", p.id, o.w.names(object))
+	}
+	for _, pin := range o.pins {
+		protects := slices.ContainsFunc(pin.prompt.Parts, func(part mpmodel.Part) bool { return part.Object == object })
+		if protects && pin.acknowledgedAt < d.decidedAt && pin.endsAt > d.decidedAt {
+			o.w.violate("no pinned chunk is evicted", "%s has deleted %v, which %s protects",
+				p.id, o.w.names(object), pin.id)
+		}
+	}
+}
+
+// removedByPurge reports whether a purge may have removed a copy from the index ahead of the report of its deletion.
+func (o *oracle) removedByPurge(s *server, id copyID) bool {
+	purged := slices.ContainsFunc(o.purges, func(p *purgeRecord) bool { return matchesObject(p.spec.Filter, id.Object) })
+	if !purged {
+		return false
+	}
+	var entry chunks.Entry
+	o.w.directory().Chunks().Find(keyOf(id.Object, s.ranks()), &entry)
+	indexed := slices.ContainsFunc(entry.Placements, func(p chunks.Placement) bool {
+		return p.Instance == s.id && p.Tier.String() == string(id.tier)
+	})
+	// The deletion itself is unreported, or else the object has been stored again since.
+	h := o.history(s)
+	c := h.copies[id]
+	return !indexed && (c == nil || c.lost != nil || slices.Contains(h.unreported, c.stored))
+}
+
+// checkPurges accepts the releases of forced purges, and checks the verdict of each purge that has just succeeded.
+func (o *oracle) checkPurges() {
+	d := o.w.directory()
+	for _, p := range o.purges {
+		job, created := d.Job(p.id)
+		if p.ended || !created {
+			continue
+		}
+		for _, pin := range o.pins {
+			if !p.spec.Force || pin.endsAt <= o.w.now || !matchesObject(p.spec.Filter, pin.prompt.Parts[0].Object) {
+				continue
+			}
+			if _, exists := d.PinByID(pin.id); !exists {
+				pin.endsAt = o.w.now
+				o.w.count("pins released by purges")
+			}
+		}
+		if p.ended = !job.Running(); job.Result.State == registry.EventDone {
+			o.checkPurged(p)
+		}
+	}
+}
+
+// checkPurged checks that nothing is left that was cached or pinned when a successful purge began.
+func (o *oracle) checkPurged(p *purgeRecord) {
+	const invariant = "no purge overstates"
+	w := o.w
+	w.advanceCaches()
+	for _, s := range w.servers {
+		for _, c := range o.history(s).ordered {
+			if c.lost == nil && c.stored.at < p.began && matchesObject(p.spec.Filter, c.Object) && !c.stored.undelivered {
+				w.violate(invariant, "%s has left %v in the %s of %s", p.id, w.names(c.Object), c.tier, s.id)
+			}
+		}
+	}
+	for _, pin := range o.pins {
+		if pin.acknowledgedAt < p.began && pin.endsAt > w.now && matchesObject(p.spec.Filter, pin.prompt.Parts[0].Object) {
+			w.violate(invariant, "%s has left %s", p.id, pin.id)
+		}
+	}
+	for i, request := range w.erasers.request {
+		if request == 0 || request != w.directory().RequestedErasure() || w.erasers.doneAt[i] > w.now {
+			w.violate(invariant, "%s has succeeded before replica %d has erased", p.id, i)
+		}
+	}
+}

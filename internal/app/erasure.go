@@ -1,0 +1,33 @@
+package app
+
+import (
+	"context"
+
+	"github.com/kvctrl/kvctrl/internal/erasure"
+)
+
+// addEraser adds the component that removes unused token IDs from this replica's files.
+func (p *process) addEraser() error {
+	d := p.directory
+	p.eraser = &erasure.Eraser{
+		Node:      p.node,
+		DataDir:   p.DataDir,
+		Requested: d.RequestedErasure,
+		InUse:     func() bool { return d.ChunkSize() != 0 || d.PinRevision() != 0 || len(d.ActiveReporters()) > 0 },
+		Forget:    func(ctx context.Context) error { return d.Prefixes().Erase(ctx, d.ChunksInUse()) },
+		Wipe:      d.Prefixes().Wipe,
+		Logger:    p.log.Named("erasure"),
+	}
+	p.serve = append(p.serve, p.eraser.Serve)
+	p.peers[erasure.PeerPath] = p.eraser
+	return nil
+}
+
+// beforeBackup keeps the token IDs of deleted chunks out of a backup. The prefix store holds them for a grace period,
+// and again after the replay of the log.
+func (p *process) beforeBackup(ctx context.Context) error {
+	if p.directory.Prefixes().Stats().Chunks == 0 {
+		return nil
+	}
+	return p.eraser.Forget(ctx)
+}
