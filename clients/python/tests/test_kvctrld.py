@@ -110,6 +110,17 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
             self.assertEqual((copied.status, copied.copied_bytes, copied.unsaved), ("done", 0, ()))
             self.assertIn("mp-9", (await client.drain("mp-9")).error)
 
+    async def test_purge(self) -> None:
+        await self.whole()
+        async with kvctrl.AsyncClient(self.replicas.servers, deadline=FOREVER) as client:
+            everything = (await client.preview_purge(model_name="sim", deadline=FOREVER)).raise_for_status()
+            self.assertGreater(everything.keys, 0)
+            self.assertIn("cache_salt", (await client.purge()).error)
+            (await client.lease([9] * 256, "sim", 600, cache_salt="leaver", deadline=FOREVER)).raise_for_status()
+            self.assertEqual((await client.preview_purge(cache_salt="leaver", deadline=FOREVER)).pins, 1)
+            self.assertIn("pinned", (await client.purge(cache_salt="leaver")).error)
+            self.assertEqual((await client.preview_purge(model_name="sim", deadline=FOREVER)).keys, everything.keys)
+
     async def test_a_replica_is_killed(self) -> None:
         """Every question is answered, and the replica is asked again when it is back."""
         await self.whole()

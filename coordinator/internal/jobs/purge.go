@@ -34,6 +34,8 @@ type purgeDirectory interface {
 	IncompletePool(pool directory.Pool) (directory.IncompletePool, bool)
 	IncompletePools() []directory.IncompletePool
 	ActiveReporters() []directory.Reporter
+	Cursors() []directory.Cursor
+	IsActive(id string) bool
 	Pinned(key chunks.Key) int64
 	CountPinsIn(filter purge.Filter) int64
 	RequestedErasure() int64
@@ -213,6 +215,11 @@ func (p *purger) awaitReplicas(request int64, then func([]purge.Finding)) {
 
 // conclude checks the index once more after an erasure, and finishes the purge or starts over.
 func (p *purger) conclude(gaveUp bool, replicas []purge.Finding) {
+	if !gaveUp && len(replicas) == 0 && p.expiredServerReturned() {
+		p.progress.IndexWasComplete, p.progressAt = false, p.Now()
+		p.survey(p.pass)
+		return
+	}
 	before := p.progress.Obstacles
 	remaining := p.obstacles(p.count(), p.Directory.CountPinsIn(p.spec.Filter))
 	// If the last chunks have gone during the erasure, their token IDs may have survived it.

@@ -136,7 +136,7 @@ func (p *purger) selectPage(left []chunks.Usage) (requests []*purgeRequest) {
 
 // CanDeleteFrom reports whether a registered server has access to a storage.
 func CanDeleteFrom(d Directory, storage chunks.Holder) bool {
-	if storage.Tier == chunks.L2 {
+	if storage.Tier == chunks.L2 && storage.Shared {
 		return len(d.MountingServers(directory.PoolOf(&storage))) > 0
 	}
 	server, registered := d.Server(storage.Instance)
@@ -146,7 +146,7 @@ func CanDeleteFrom(d Directory, storage chunks.Holder) bool {
 // deleter returns the server through which a holder's keys are deleted. In a shared pool, that is the server that
 // stored them (see l2adapter.Adapter), or if its requests fail, the one whose last failure is oldest.
 func (p *purger) deleter(h chunks.Holder) (directory.Server, bool) {
-	if h.Tier == chunks.L1 {
+	if h.Tier == chunks.L1 || !h.Shared {
 		server, registered := p.Directory.Server(h.Instance)
 		return server, registered && !server.Unverified()
 	}
@@ -173,10 +173,10 @@ func (p *purger) send(q *purgeRequest, then func()) {
 		}
 		q.keys = slices.DeleteFunc(q.keys, func(key chunks.Key) bool { return p.Directory.Pinned(key) > 0 })
 		deletion := plan.Deletion{Keys: q.keys, Tier: q.holder.Tier.String()}
-		if q.holder.Tier == chunks.L2 {
-			deletion.Adapter = adapter.Parameter(p.Directory)
-		} else {
+		if q.holder.Tier == chunks.L1 {
 			deletion.Force = new(p.spec.Force && !s.lockedSince.IsZero() && p.Since(s.lockedSince) >= lockPatience)
+		} else if !slices.Equal(p.Directory.Adapters(adapter.Server), []string{adapter.Backend}) {
+			deletion.Adapter = adapter.Backend // Also if the server has dropped the adapter, so that it refuses.
 		}
 		return deletion, nil
 	}

@@ -12,10 +12,17 @@ import (
 // A purge deletes only what the index lists, so it succeeds only if the index was complete at some moment while it ran.
 
 // survey checks whether any report is missing. A lost report leaves a gap only when a later one arrives, so a server
-// that reports nothing during the survey must have no more keys than its index.
+// that reports nothing during the survey must answer, and must have no more keys than its index. A server that has
+// expired is usually gone for good, so it only gets a warning.
 func (p *purger) survey(then func()) {
 	servers := p.Directory.State().Servers
 	servers = slices.DeleteFunc(servers, func(s directory.Server) bool { return s.Unverified() })
+	var expired []purge.Finding
+	for _, stream := range p.Directory.Cursors() {
+		if stream.Silent && !stream.Left {
+			expired = append(expired, purge.Finding{Reason: purge.ServerExpired, Subject: stream.Instance})
+		}
+	}
 	samples := make([]*plan.Sample, len(servers))
 	positions := make([]directory.StreamRef, len(servers))
 	conclude := func() {
@@ -23,11 +30,16 @@ func (p *purger) survey(then func()) {
 		for i, server := range servers {
 			stream, _ := p.Directory.StreamState(server.ID)
 			unlisted := samples[i].Status.ResidentKeys - p.Directory.Chunks().L1Keys(server.ID)
-			if unlisted > 0 && !stream.Gap && stream.StreamRef == positions[i] {
+			switch {
+			case stream.Gap, stream.StreamRef != positions[i] && stream.RegistrationID == positions[i].RegistrationID:
+			case !samples[i].Status.Reachable:
+				p.doubts = append(p.doubts, purge.Finding{Reason: purge.ServerUnreachable, Subject: server.ID})
+			case unlisted > 0:
 				p.doubts = append(p.doubts, purge.Finding{Reason: purge.IndexIncomplete, Subject: l1Name(server.ID)})
 			}
 		}
 		p.progress.IndexWasComplete = len(p.doubts) == 0
+		p.progress.Warnings = limitFindings(expired)
 		then()
 	}
 
@@ -37,6 +49,13 @@ func (p *purger) survey(then func()) {
 		positions[i], samples[i] = stream.StreamRef, &plan.Sample{Server: server}
 		p.Do(samples[i], sampled)
 	}
+}
+
+// expiredServerReturned reports whether a server is back that the latest survey could not check.
+func (p *purger) expiredServerReturned() bool {
+	return slices.ContainsFunc(p.progress.Warnings, func(f purge.Finding) bool {
+		return f.Reason == purge.ServerExpired && p.Directory.IsActive(f.Subject)
+	})
 }
 
 // joinAll returns a function whose nth call calls then. If n is 0, joinAll calls then itself.
@@ -80,6 +99,7 @@ func IndexDoubts(d Directory) (doubts []purge.Finding) {
 
 // warnings lists what the index may lack, other than the doubts that keep the purge from succeeding.
 func (p *purger) warnings() (found []purge.Finding) {
+	found = slices.Clone(p.progress.Warnings)
 	if p.progress.IndexWasComplete {
 		for _, doubt := range IndexDoubts(p.Directory) {
 			found = append(found, purge.Finding{Reason: purge.ReportsLost, Subject: doubt.Subject})

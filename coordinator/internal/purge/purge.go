@@ -100,6 +100,8 @@ const (
 const (
 	// NotListed means that a pool may hold files from before kvctrl, because it has not been listed.
 	NotListed = "not_listed"
+	// ServerExpired means that a server has stopped its heartbeats, so it may hold chunks that it has not reported.
+	ServerExpired = "server_expired"
 	// ReportsLost means that reports were lost while the purge ran.
 	ReportsLost = "reports_lost"
 )

@@ -68,6 +68,8 @@ var explanations = map[string]struct{ detail, advice string }{
 	ErasureFailed: {"cannot erase the token IDs", "check the replica's log and its free disk space"},
 	NotListed: {"has not been listed, so files that were never reported are not covered",
 		"if it has files from before kvctrl, run kvctrld scan and purge again"},
+	ServerExpired: {"has expired, so chunks that it has not reported are not covered",
+		"if the server is still running, purge again when it is back"},
 	ReportsLost: {"lost reports during the purge, so chunks that were stored meanwhile may remain",
 		"if the traffic had not stopped, purge again when the index is repaired"},
 }

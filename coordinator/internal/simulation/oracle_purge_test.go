@@ -80,19 +80,21 @@ func (o *oracle) checkPurges() {
 			}
 		}
 		if p.ended = !job.Running(); job.Result.State == registry.EventDone {
-			o.checkPurged(p)
+			o.checkPurged(p, job.PurgeProgress.Warnings)
 		}
 	}
 }
 
 // checkPurged checks that nothing is left that was cached or pinned when a successful purge began.
-func (o *oracle) checkPurged(p *purgeRecord) {
+func (o *oracle) checkPurged(p *purgeRecord, warnings []purge.Finding) {
 	const invariant = "no purge overstates"
 	w := o.w
 	w.advanceCaches()
 	for _, s := range w.servers {
+		warned := slices.Contains(warnings, purge.Finding{Reason: purge.ServerExpired, Subject: s.id})
 		for _, c := range o.history(s).ordered {
-			if c.lost == nil && c.stored.at < p.began && matchesObject(p.spec.Filter, c.Object) && !c.stored.undelivered {
+			excused := c.stored.undelivered || warned && c.stored.knownAt == never
+			if c.lost == nil && c.stored.at < p.began && matchesObject(p.spec.Filter, c.Object) && !excused {
 				w.violate(invariant, "%s has left %v in the %s of %s", p.id, w.names(c.Object), c.tier, s.id)
 			}
 		}

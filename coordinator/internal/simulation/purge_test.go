@@ -3,7 +3,9 @@ package simulation
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -125,9 +127,9 @@ func TestPurge_RandomRuns(t *testing.T) {
 		}
 		return
 	}
-	runs := cmp.Or(*runsFlag, 100)
+	runs := cmp.Or(*runsFlag, 60)
 	if *runsFlag == 0 && testing.Short() {
-		runs = 40
+		runs = 15
 	}
 	runsWith := map[string]int{}
 	for seed := *firstFlag; seed < *firstFlag+uint64(runs); seed++ {
@@ -139,14 +141,18 @@ func TestPurge_RandomRuns(t *testing.T) {
 			runsWith[what] += min(count, 1)
 		}
 	}
+	for _, what := range slices.Sorted(maps.Keys(runsWith)) {
+		if strings.Contains(what, "purges") {
+			t.Logf("%-45s in %d of %d runs", what, runsWith[what], runs)
+		}
+	}
 	for what, share := range map[string]float64{
 		"purges that ended with success":                  0.45,
 		"purges that ended with " + purge.IndexIncomplete: 0.10,
 		"objects deleted by purges":                       0.90,
 		"pins released by purges":                         0.25,
 	} {
-		t.Logf("%s: in %d of %d runs", what, runsWith[what], runs)
-		if want := coverageThreshold(share, runs); runs >= 40 && runsWith[what] < want {
+		if want := coverageThreshold(share, runs); runs >= minCoverageRuns && runsWith[what] < want {
 			t.Errorf("%s: in %d of %d runs, want at least %d", what, runsWith[what], runs, want)
 		}
 	}

@@ -2,6 +2,7 @@
 
 from ._answers import Answer, Copied, Holder, Lease, Lookup, Match, NoAnswer, Pool, Query, Reach, Release, Server, Unsaved, Worth, Worths
 from ._client import AsyncClient
+from ._storage import Finding, Purged, PurgePreview, Storage, StoragePool, StorageProblem
 from ._tokens import Tokens
 
 __version__ = "0.5.0.dev0"
@@ -10,16 +11,22 @@ __all__ = [
     "Answer",
     "AsyncClient",
     "Copied",
+    "Finding",
     "Holder",
     "Lease",
     "Lookup",
     "Match",
     "NoAnswer",
     "Pool",
+    "PurgePreview",
+    "Purged",
     "Query",
     "Reach",
     "Release",
     "Server",
+    "Storage",
+    "StoragePool",
+    "StorageProblem",
     "Tokens",
     "Unsaved",
     "Worth",

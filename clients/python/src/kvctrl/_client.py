@@ -17,6 +17,7 @@ from ._addresses import Addresses
 from ._answers import A, Copied, Lease, Lookup, Match, NoAnswer, Query, Release, Worths
 from ._ask import Asker, reason
 from ._copying import copy
+from ._storage import Purged, PurgePreview, Storage, purge, purge_filter
 from ._tokens import Tokens, as_base64, as_json
 
 LIST = 5.0  # seconds for what no user waits for
@@ -214,6 +215,25 @@ class AsyncClient:
     ) -> Copied:
         """Has an MP server load what the fleet uses most, and returns as drain does (port 9300)."""
         return await copy(self._asker, "warm", instance_id, limits(max_bytes_per_second, max_requests, window), deadline)
+
+    async def storage(self, *, deadline: float = LIST) -> Storage:
+        """Lists the L2 pools with their usage, limits, evictions and problems (port 9300)."""
+        return await self._ask(Storage, "GET", "/storage", lambda: None, deadline, LIST / 5)
+
+    async def purge(self, *, cache_salt: str | None = None, model_name: str | None = None, force: bool = False, deadline: float = HOUR) -> Purged:
+        """Deletes a tenant, a model, or one tenant in one model from every MP server, and returns when every replica has
+        erased the token IDs (port 9300). If the result has no error, they are gone: raise_for_status() checks that.
+        Earlier backups are not changed. The purge continues after the deadline; the same call attaches to it.
+
+        cache_salt: the tenant. An empty string is the tenant without a salt, and None selects all tenants of the model
+        force: also releases the matching pins and leases. Without it, a purge that matches any is refused
+        """
+        return await purge(self._asker, purge_filter(cache_salt, model_name), force, deadline)
+
+    async def preview_purge(self, *, cache_salt: str | None = None, model_name: str | None = None, deadline: float = LIST) -> PurgePreview:
+        """Returns what purge() would delete, and changes nothing (port 9300)."""
+        body = json.dumps(purge_filter(cache_salt, model_name))
+        return await self._ask(PurgePreview, "POST", "/cache/purges/preview?consistency=linearizable", lambda: body, deadline, LIST / 5)
 
     async def instance(self, address: str, *, deadline: float | None = None) -> str | None:
         """The engine or MP server at ip, ip:port or a URL. None if it is not known, or if several share the ip
