@@ -125,3 +125,14 @@ func (d *Directory) RequestedErasure() int64 {
 	defer d.mu.RUnlock()
 	return d.erasure
 }
+
+// ExpiredServers returns the sorted IDs of the tracked servers that have timed out without deregistering.
+func (d *Directory) ExpiredServers() (ids []string) {
+	for stream := range captureMap(d, &d.streams).each() {
+		if stream.Silent && !stream.Left {
+			ids = append(ids, stream.Instance)
+		}
+	}
+	slices.Sort(ids)
+	return ids
+}

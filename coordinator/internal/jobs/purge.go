@@ -34,7 +34,7 @@ type purgeDirectory interface {
 	IncompletePool(pool directory.Pool) (directory.IncompletePool, bool)
 	IncompletePools() []directory.IncompletePool
 	ActiveReporters() []directory.Reporter
-	Cursors() []directory.Cursor
+	ExpiredServers() []string
 	IsActive(id string) bool
 	Pinned(key chunks.Key) int64
 	CountPinsIn(filter purge.Filter) int64

@@ -18,10 +18,8 @@ func (p *purger) survey(then func()) {
 	servers := p.Directory.State().Servers
 	servers = slices.DeleteFunc(servers, func(s directory.Server) bool { return s.Unverified() })
 	var expired []purge.Finding
-	for _, stream := range p.Directory.Cursors() {
-		if stream.Silent && !stream.Left {
-			expired = append(expired, purge.Finding{Reason: purge.ServerExpired, Subject: stream.Instance})
-		}
+	for _, id := range p.Directory.ExpiredServers() {
+		expired = append(expired, purge.Finding{Reason: purge.ServerExpired, Subject: id})
 	}
 	samples := make([]*plan.Sample, len(servers))
 	positions := make([]directory.StreamRef, len(servers))

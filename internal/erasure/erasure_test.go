@@ -1,0 +1,140 @@
+package erasure
+
+import (
+	"context"
+	"errors"
+	"net/http/httptest"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+)
+
+// replica is an Eraser whose steps are recorded. It implements Node.
+type replica struct {
+	*Eraser
+	id    string
+	peers map[string]*replica // a nil replica is down
+	stop  func()
+
+	mu      sync.Mutex
+	request int64
+	steps   []string
+	failure error
+}
+
+func startReplica(t *testing.T, id, dir string, request int64, inUse bool, peers map[string]*replica) *replica {
+	r := &replica{id: id, request: request, peers: peers}
+	r.Eraser = &Eraser{
+		Node: r, DataDir: dir, InUse: func() bool { return inUse }, Logger: hclog.NewNullLogger(),
+		Requested: func() int64 {
+			r.mu.Lock()
+			defer r.mu.Unlock()
+			return r.request
+		},
+		Forget: func(context.Context) error { return r.step("forget") },
+		Wipe:   func(context.Context) error { return r.step("wipe") },
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	var serving sync.WaitGroup
+	serving.Go(func() { _ = r.Serve(ctx) })
+	r.stop = func() {
+		cancel()
+		serving.Wait()
+	}
+	t.Cleanup(r.stop)
+	return r
+}
+
+func (r *replica) step(name string) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.steps = append(r.steps, name)
+	return r.failure
+}
+
+func (r *replica) set(request int64, failure error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.request, r.failure = request, failure
+}
+
+// wantErasures lets time pass, and checks the number of erasures since the previous call.
+func (r *replica) wantErasures(t *testing.T, after time.Duration, want int) {
+	t.Helper()
+	time.Sleep(after)
+	synctest.Wait()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if got := strings.Join(r.steps, ""); got != strings.Repeat("forget"+"history"+"wipe", want) {
+		t.Errorf("got the steps %v, want %d erasures", r.steps, want)
+	}
+	r.steps = nil
+}
+
+func (r *replica) NodeID() string                     { return r.id }
+func (r *replica) EraseHistory(context.Context) error { return r.step("history") }
+
+func (r *replica) OtherMembers() (ids []string) {
+	for id := range r.peers {
+		ids = append(ids, id)
+	}
+	return ids
+}
+
+func (r *replica) AskMember(_ context.Context, id, _ string, _ []byte) ([]byte, error) {
+	if r.peers[id] == nil {
+		return nil, errors.New("down")
+	}
+	response := httptest.NewRecorder()
+	r.peers[id].ServeHTTP(response, nil)
+	return response.Body.Bytes(), nil
+}
+
+func TestEraser_FulfillsEachRequestOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		r := startReplica(t, "a", dir, 0, false, nil)
+		r.wantErasures(t, 3*time.Hour, 0)
+		r.set(5, nil)
+		r.wantErasures(t, time.Minute, 1)
+		r.stop()
+		r = startReplica(t, "a", dir, 5, false, nil)
+		r.wantErasures(t, time.Minute, 0)
+		r.set(3, nil) // A backup has been restored.
+		r.wantErasures(t, time.Minute, 1)
+	})
+}
+
+func TestEraser_ErasesHourly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := startReplica(t, "a", t.TempDir(), 0, true, nil)
+		r.wantErasures(t, 50*time.Minute, 0)
+		r.wantErasures(t, 11*time.Minute, 1)
+		r.wantErasures(t, time.Hour, 1)
+	})
+}
+
+func TestEraser_Confirm(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		behind, failing := startReplica(t, "b", t.TempDir(), 4, false, nil), startReplica(t, "c", t.TempDir(), 0, false, nil)
+		failing.set(5, errors.New("disk full"))
+		leader := startReplica(t, "a", t.TempDir(), 5, false, map[string]*replica{"b": behind, "c": failing, "d": nil})
+		check := func(want ...State) {
+			t.Helper()
+			time.Sleep(2 * time.Minute)
+			for i, got := range leader.Confirm(t.Context(), 5) {
+				if got.Replica != string(rune('a'+i)) || got.State != want[i] {
+					t.Errorf("answer %d: got %+v, want state %d", i, got, want[i])
+				}
+			}
+		}
+		check(Erased, Behind, Failing, Unreachable)
+		behind.set(6, nil)
+		failing.set(5, nil)
+		check(Erased, Erased, Erased, Unreachable)
+	})
+}
