@@ -81,7 +81,7 @@ func TestDecode_Refusals(t *testing.T) {
 			return append(b[:len(b)-1], 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f)
 		}), false, "beyond 64 bits"},
 		{"kind 0", reseal(create, set(6, 0)), false, "command kind 0"},
-		{"kind of a newer build", reseal(create, set(6, 11)), true, "command kind 11, this build knows 1 to 10"},
+		{"kind of a newer build", reseal(create, set(6, 12)), true, "command kind 12, this build knows 1 to 11"},
 		{"long name", EncodeRemoveMember(strings.Repeat("n", MaxName+1)), false, "node of 1025 bytes, limit 1024"},
 		{"level of a newer build", EncodeRaiseLevel(registry.NewestLevel + 1), true,
 			"format level 6, this build knows 1 to 5"},

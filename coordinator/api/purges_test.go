@@ -1,0 +1,80 @@
+package api
+
+import (
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func wantPurgeResponse(t *testing.T, w *httptest.ResponseRecorder, status int, parts ...string) {
+	t.Helper()
+	want(t, w, status, "")
+	for _, part := range parts {
+		if !strings.Contains(w.Body.String(), part) {
+			t.Errorf("got %s, want %s in it", w.Body, part)
+		}
+	}
+}
+
+func TestPurges_SelectByTenantAndModel(t *testing.T) {
+	withMoveFixture(t, func(m *moveFixture) {
+		for body, keys := range map[string]string{
+			`{"cache_salt":""}`:                   `{"keys":4,`,
+			`{"model_name":"m"}`:                  `{"keys":4,`,
+			`{"cache_salt":"","model_name":"m"}`:  `{"keys":4,`,
+			`{"cache_salt":"t"}`:                  `{"keys":0,`,
+			`{"cache_salt":"t","model_name":"m"}`: `{"keys":0,`,
+			`{"cache_salt":"","model_name":"n"}`:  `{"keys":0,`,
+		} {
+			w := m.all[1].send(m.t, "POST", "/cache/purges/preview?consistency=linearizable", body)
+			wantPurgeResponse(m.t, w, 200, keys)
+		}
+		// None of these may be taken for a wider filter.
+		for _, body := range []string{
+			`{}`, `{"model_name":""}`, `{"cache_salt":"t","model_name":""}`, `{"cache_salt":null,"model_name":"m"}`,
+			`{"salt":"t","model_name":"m"}`, `{"cache_salt":7,"model_name":"m"}`,
+		} {
+			want(m.t, m.all[1].send(m.t, "POST", "/cache/purges", body), 422, "")
+			want(m.t, m.all[1].send(m.t, "POST", "/cache/purges/preview", body), 422, "")
+		}
+	})
+}
+
+func TestPurges_StartAttachAndCancel(t *testing.T) {
+	withMoveFixture(t, func(m *moveFixture) {
+		t := m.t
+		send := func(replica int, method, path, body string) *httptest.ResponseRecorder {
+			return m.all[replica].send(t, method, path, body)
+		}
+		want(t, send(0, "POST", "/cache/pins", `{"model_name":"m","world_size":2,"token_ids":[0,1,2,3]}`), 200, "")
+		wantPurgeResponse(t, send(1, "POST", "/cache/purges", `{"model_name":"m"}`), 409, `"code":"pinned"`)
+
+		const request = `{"model_name":"m","force":true,"event_id":"p"}`
+		for replica := range 3 {
+			wantPurgeResponse(t, send(replica, "POST", "/cache/purges", request), 200,
+				`"purge_id":"p","status":"pending","cache_salt":null,"model_name":"m"`)
+		}
+		wantPurgeResponse(t, send(2, "POST", "/cache/purges", `{"model_name":"m","force":true}`), 200, `"purge_id":"p"`)
+		want(t, send(2, "POST", "/cache/purges", `{"model_name":"n","event_id":"p"}`), 409, "")
+		time.Sleep(5 * time.Second)
+		wantPurgeResponse(t, send(1, "GET", "/events/p", ""), 200, `"kind":"purge"`, `"released_pins":1`)
+		wantPurgeResponse(t, send(1, "GET", "/events?kind=purge", ""), 200, `"event_id":"p"`)
+		wantPurgeResponse(t, send(1, "GET", "/metrics", ""), 200, `kvctrl_coordinator_purges{status="pending"} 1`)
+
+		for range 2 {
+			wantPurgeResponse(t, send(1, "DELETE", "/cache/purges/p", ""), 200, `"failure_reason":"cancelled"`)
+		}
+		wantPurgeResponse(t, send(2, "GET", "/cache/purges/p?consistency=linearizable", ""), 200, `"status":"failed"`)
+		want(t, send(1, "GET", "/cache/purges/other", ""), 404, "")
+		want(t, send(1, "DELETE", "/cache/purges/other", ""), 404, "")
+	})
+}
+
+func TestPurges_WaitForTheUpgradeOfAllReplicas(t *testing.T) {
+	withCluster(t, replicas{level: registry.Level4}, 1, func(t *testing.T, c *replicas) {
+		wantPurgeResponse(t, c.all[0].send(t, "POST", "/cache/purges", `{"model_name":"m"}`), 503, "support purges")
+	})
+}
