@@ -33,15 +33,17 @@ func newPurge() *clientCommand {
 		"server. Every replica then erases the token IDs that no other tenant or model uses from its files. Backups " +
 		"that were written earlier are not changed. Stop the tenant's or the model's traffic first.\n\n" +
 		"The job runs in the cluster and survives leader changes. Running the command again attaches to the running " +
-		"job. A purge that makes no progress gives up, and names the servers and replicas that it could not reach.\n\n" +
-		"Exit codes: 0 if the chunks and their token IDs are gone. 1 if the purge failed or was refused, or if its " +
-		"outcome is unknown. 130 after Ctrl-C; the purge continues."
+		"job. A purge that makes no progress gives up, and names the servers and replicas that it could not " +
+		"reach.\n\n" +
+		"Exit codes: 0 if the chunks and their token IDs are gone. 1 if the purge failed or was refused, or if " +
+		"its outcome is unknown. 130 after Ctrl-C; the purge continues."
 	flags := c.Flags()
 	flags.StringVar(&c.salt, "salt", "",
 		"cache salt of the tenant to delete; "+unsaltedTenant+" stands for requests without a salt")
 	flags.StringVar(&c.model, "model", "", "name of the model to delete, as the MP servers report it")
 	flags.BoolVar(&c.dryRun, "dry-run", false, "show what would be deleted, and change nothing")
-	flags.BoolVar(&c.force, "force", false, "also release the matching pins and leases, and delete keys that stay locked")
+	flags.BoolVar(&c.force, "force", false,
+		"also release the matching pins and leases, and delete keys that stay locked")
 	return c.withYesFlag()
 }
 
@@ -51,7 +53,8 @@ func (c *purgeCommand) filter() (fields map[string]any, description string, err 
 	bySalt, byModel := c.Flags().Changed("salt"), c.Flags().Changed("model")
 	switch {
 	case bySalt && c.salt == "":
-		return nil, "", usageErrorf("--salt is empty; to purge the requests without a salt, use --salt %s", unsaltedTenant)
+		return nil, "", usageErrorf("--salt is empty; to purge the requests without a salt, use --salt %s",
+			unsaltedTenant)
 	case byModel && c.model == "":
 		return nil, "", usageErrorf("--model is empty; leave it out to purge a tenant in all models")
 	case !bySalt && !byModel:
@@ -60,17 +63,31 @@ func (c *purgeCommand) filter() (fields map[string]any, description string, err 
 		return nil, "", usageErrorf("--salt and --model must be valid UTF-8")
 	}
 	fields = map[string]any{}
-	var parts []string
+	var salt, model *string
 	if bySalt {
-		fields["cache_salt"], parts = c.salt, []string{fmt.Sprintf("tenant %q", c.salt)}
-	}
-	if c.salt == unsaltedTenant {
-		fields["cache_salt"], parts = "", []string{"the tenant without a salt"}
+		if salt = new(c.salt); c.salt == unsaltedTenant {
+			*salt = ""
+		}
+		fields["cache_salt"] = *salt
 	}
 	if byModel {
-		fields["model_name"], parts = c.model, append(parts, fmt.Sprintf("model %q", c.model))
+		model, fields["model_name"] = &c.model, c.model
 	}
-	return fields, strings.Join(parts, " in "), nil
+	return fields, describePurge(salt, model), nil
+}
+
+// describePurge names what a purge selects. A nil salt or model selects all.
+func describePurge(salt, model *string) string {
+	var parts []string
+	if salt != nil && *salt == "" {
+		parts = append(parts, "the tenant without a salt")
+	} else if salt != nil {
+		parts = append(parts, fmt.Sprintf("tenant %q", *salt))
+	}
+	if model != nil {
+		parts = append(parts, fmt.Sprintf("model %q", *model))
+	}
+	return strings.Join(parts, " in ")
 }
 
 // purgeFinding is an obstacle or a warning of a purge.
@@ -90,10 +107,12 @@ type purgePreview struct {
 type purgeReport struct {
 	ID                  string `json:"purge_id"`
 	Status, Phase       string
-	DeletedKeys         int64 `json:"deleted_keys"`
-	DeletedBytes        int64 `json:"deleted_bytes"`
-	LeftKeys            int64 `json:"left_keys"`
-	ReleasedPins        int64 `json:"released_pins"`
+	Salt                *string `json:"cache_salt"`
+	Model               *string `json:"model_name"`
+	DeletedKeys         int64   `json:"deleted_keys"`
+	DeletedBytes        int64   `json:"deleted_bytes"`
+	LeftKeys            int64   `json:"left_keys"`
+	ReleasedPins        int64   `json:"released_pins"`
 	Obstacles, Warnings []purgeFinding
 	FailureReason       string `json:"failure_reason"`
 	Error               string
@@ -118,7 +137,7 @@ func (c *purgeCommand) run() error {
 		return err
 	}
 	if preview.Pins > 0 && !c.force {
-		return fmt.Errorf("%s has %s, so nothing was deleted; release pinned prompts with kvctrld unpin, or add --force",
+		return fmt.Errorf("%s has %s, so nothing was deleted; release them with kvctrld unpin, or add --force",
 			what, formatCount(preview.Pins, "pin"))
 	}
 	if preview.Keys == 0 && preview.Pins == 0 {

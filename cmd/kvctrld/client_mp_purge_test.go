@@ -46,7 +46,8 @@ func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
 			})
 			code, stdout, stderr := kvctrld(append([]string{"purge", "--addr", url}, tt.args...)...)
 			if code != tt.code || !strings.Contains(stdout+stderr, tt.output) ||
-				!strings.Contains(requests(), tt.wantRequest) || strings.Contains(requests(), "event_id") != tt.started {
+				!strings.Contains(requests(), tt.wantRequest) ||
+				strings.Contains(requests(), "event_id") != tt.started {
 				t.Errorf("got exit code %d, stdout %q, stderr %q and requests\n%s\nwant %d, %q and %q",
 					code, stdout, stderr, requests(), tt.code, tt.output, tt.wantRequest)
 			}

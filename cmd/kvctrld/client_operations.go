@@ -157,6 +157,10 @@ func formatOperationDetail(op replica.Event) string {
 	if json.Unmarshal([]byte(op.Detail), &fields) != nil {
 		return op.Detail
 	}
+	if op.Kind == registry.CommandPurge {
+		report, _ := decodeResponse[purgeReport]([]byte(op.Detail), nil)
+		return strings.TrimSuffix(describePurge(report.Salt, report.Model)+": "+report.Error, ": ")
+	}
 	if message, _ := fields["error"].(string); message != "" {
 		return message
 	}

@@ -20,8 +20,9 @@ func TestAccess_EveryRouteRequiresItsDocumentedRole(t *testing.T) {
 		})
 		// By default, a GET route requires the read role, and any other route requires the operate role.
 		exceptions := map[string][]string{
-			"":      {"GET /healthz", "GET /metrics", "GET /readyz", "GET /servingz"},
-			"read":  {"POST /directory/blend-lookup", "POST /directory/diagnose", "POST /directory/lookup"},
+			"": {"GET /healthz", "GET /metrics", "GET /readyz", "GET /servingz"},
+			"read": {"POST /cache/purges/preview", "POST /directory/blend-lookup", "POST /directory/diagnose",
+				"POST /directory/lookup"},
 			"query": {"GET /instances", "POST /directory/match", "POST /tokenize"},
 			"admin": {"GET /admin/backup", "GET /loglevel", "POST /admin/chunk-size", "POST /admin/join",
 				"POST /admin/leave", "POST /admin/restore", "POST /admin/snapshot", "POST /admin/transfer"},

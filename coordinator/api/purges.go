@@ -259,7 +259,8 @@ func (s *Server) handlePurgePreview(w http.ResponseWriter, r *http.Request, body
 		preview.Storages = append(preview.Storages,
 			previewedStorage{Name: name, Tier: usage.Tier.String(), Keys: usage.Keys, Bytes: usage.Bytes})
 		if !jobs.CanDeleteFrom(d, usage.Holder) {
-			obstacles = append(obstacles, purge.Finding{Reason: purge.ServerUnreachable, Subject: name, Keys: usage.Keys})
+			obstacles = append(obstacles,
+				purge.Finding{Reason: purge.ServerUnreachable, Subject: name, Keys: usage.Keys})
 		}
 	}
 	slices.SortFunc(preview.Storages, func(a, b previewedStorage) int { return cmp.Compare(a.Name, b.Name) })

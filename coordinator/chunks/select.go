@@ -50,7 +50,7 @@ func (t *Table) WalkIn(match func(Space) bool, visit func(holder *Holder, key Ke
 	}
 	var batch []heldChunk
 	collect := func(rowNum uint32, row *rows.Row, _ uint16) {
-		family := &t.families.entries[row.Family].key
+		family := &t.families.entries[row.Family()].key
 		if !match(family.Space()) {
 			return
 		}

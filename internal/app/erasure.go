@@ -15,6 +15,7 @@ func (p *process) addEraser() error {
 		Requested: d.RequestedErasure,
 		InUse:     func() bool { return d.ChunkSize() != 0 || d.PinRevision() != 0 || len(d.ActiveReporters()) > 0 },
 		Forget:    func(ctx context.Context) error { return d.Prefixes().Erase(ctx, d.ChunksInUse()) },
+		Scrub:     d.Prefixes().Scrub,
 		Wipe:      d.Prefixes().Wipe,
 		Logger:    p.log.Named("erasure"),
 	}

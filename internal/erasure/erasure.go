@@ -61,10 +61,10 @@ type Eraser struct {
 	Requested func() int64
 	// InUse reports whether the cluster has ever handled token IDs. If not, there are no routine erasures.
 	InUse func() bool
-	// Forget removes the unused token IDs from the prefix store. Wipe overwrites them in its file, which is possible
-	// only when no snapshot refers to them.
-	Forget, Wipe func(context.Context) error
-	Logger       hclog.Logger
+	// Forget removes the unused token IDs from the prefix store, and marks their bytes. Scrub marks only those whose
+	// grace period has ended. Wipe overwrites the marked bytes, which is possible only when no snapshot refers to them.
+	Forget, Scrub, Wipe func(context.Context) error
+	Logger              hclog.Logger
 
 	mu       sync.Mutex
 	progress progress
@@ -109,7 +109,7 @@ func (e *Eraser) Serve(ctx context.Context) error {
 		}
 		began := time.Now()
 		e.update(func(p *progress) { p.Working = true })
-		err := e.erase(ctx)
+		err := e.erase(ctx, requested)
 		if err == nil {
 			err = os.WriteFile(record, []byte(strconv.FormatInt(request, 10)+"\n"), 0o600)
 		}
@@ -133,8 +133,12 @@ func (e *Eraser) Serve(ctx context.Context) error {
 	return nil
 }
 
-func (e *Eraser) erase(ctx context.Context) error {
-	if err := e.Forget(ctx); err != nil {
+func (e *Eraser) erase(ctx context.Context, requested bool) error {
+	mark := e.Scrub
+	if requested {
+		mark = e.Forget
+	}
+	if err := mark(ctx); err != nil {
 		return err
 	}
 	if err := e.Node.EraseHistory(ctx); err != nil {

@@ -36,6 +36,7 @@ func startReplica(t *testing.T, id, dir string, request int64, inUse bool, peers
 			return r.request
 		},
 		Forget: func(context.Context) error { return r.step("forget") },
+		Scrub:  func(context.Context) error { return r.step("scrub") },
 		Wipe:   func(context.Context) error { return r.step("wipe") },
 	}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -62,14 +63,14 @@ func (r *replica) set(request int64, failure error) {
 	r.request, r.failure = request, failure
 }
 
-// wantErasures lets time pass, and checks the number of erasures since the previous call.
-func (r *replica) wantErasures(t *testing.T, after time.Duration, want int) {
+// wantErasures lets time pass, and checks the number of erasures since the previous call, and their first step.
+func (r *replica) wantErasures(t *testing.T, after time.Duration, first string, want int) {
 	t.Helper()
 	time.Sleep(after)
 	synctest.Wait()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if got := strings.Join(r.steps, ""); got != strings.Repeat("forget"+"history"+"wipe", want) {
+	if got := strings.Join(r.steps, ""); got != strings.Repeat(first+"history"+"wipe", want) {
 		t.Errorf("got the steps %v, want %d erasures", r.steps, want)
 	}
 	r.steps = nil
@@ -98,29 +99,30 @@ func TestEraser_FulfillsEachRequestOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		r := startReplica(t, "a", dir, 0, false, nil)
-		r.wantErasures(t, 3*time.Hour, 0)
+		r.wantErasures(t, 3*time.Hour, "forget", 0)
 		r.set(5, nil)
-		r.wantErasures(t, time.Minute, 1)
+		r.wantErasures(t, time.Minute, "forget", 1)
 		r.stop()
 		r = startReplica(t, "a", dir, 5, false, nil)
-		r.wantErasures(t, time.Minute, 0)
+		r.wantErasures(t, time.Minute, "forget", 0)
 		r.set(3, nil) // A backup has been restored.
-		r.wantErasures(t, time.Minute, 1)
+		r.wantErasures(t, time.Minute, "forget", 1)
 	})
 }
 
 func TestEraser_ErasesHourly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startReplica(t, "a", t.TempDir(), 0, true, nil)
-		r.wantErasures(t, 50*time.Minute, 0)
-		r.wantErasures(t, 11*time.Minute, 1)
-		r.wantErasures(t, time.Hour, 1)
+		r.wantErasures(t, 50*time.Minute, "scrub", 0)
+		r.wantErasures(t, 11*time.Minute, "scrub", 1)
+		r.wantErasures(t, time.Hour, "scrub", 1)
 	})
 }
 
 func TestEraser_Confirm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		behind, failing := startReplica(t, "b", t.TempDir(), 4, false, nil), startReplica(t, "c", t.TempDir(), 0, false, nil)
+		behind := startReplica(t, "b", t.TempDir(), 4, false, nil)
+		failing := startReplica(t, "c", t.TempDir(), 0, false, nil)
 		failing.set(5, errors.New("disk full"))
 		leader := startReplica(t, "a", t.TempDir(), 5, false, map[string]*replica{"b": behind, "c": failing, "d": nil})
 		check := func(want ...State) {

@@ -90,7 +90,8 @@ func TestScrub_RemovesDeletedEntriesWhileRaftAppends(t *testing.T) {
 			defer w.Close()
 			for index := uint64(deleted + 1); index <= last; index++ {
 				var got raft.Log
-				if err := w.GetLog(index, &got); err != nil || !bytes.Equal(got.Data, markedEntry(index, "<public>").Data) {
+				err := w.GetLog(index, &got)
+				if err != nil || !bytes.Equal(got.Data, markedEntry(index, "<public>").Data) {
 					t.Fatalf("entry %d is damaged: %v", index, err)
 				}
 			}

@@ -88,7 +88,8 @@ func startPurge(r *Run) {
 func (p *purger) count() []chunks.Usage {
 	left := p.Directory.Chunks().UsageIn(p.spec.Matches)
 	slices.SortFunc(left, func(a, b chunks.Usage) int {
-		return cmp.Or(cmp.Compare(a.Instance, b.Instance), cmp.Compare(a.Tier, b.Tier), cmp.Compare(a.Backend, b.Backend))
+		return cmp.Or(cmp.Compare(a.Instance, b.Instance), cmp.Compare(a.Tier, b.Tier),
+			cmp.Compare(a.Backend, b.Backend))
 	})
 	var keys, bytes int64
 	for _, usage := range left {

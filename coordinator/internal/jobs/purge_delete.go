@@ -72,7 +72,9 @@ func (q *purgeRequest) adapter() l2adapter.Adapter {
 func (p *purger) deletePage(left []chunks.Usage, then func()) {
 	requests := p.selectPage(left)
 	sent := joinAll(len(requests), func() {
-		awaited := slices.DeleteFunc(slices.Clone(requests), func(q *purgeRequest) bool { return len(q.unreported) == 0 })
+		awaited := slices.DeleteFunc(slices.Clone(requests), func(q *purgeRequest) bool {
+			return len(q.unreported) == 0
+		})
 		if len(awaited) == 0 {
 			p.wait(purgeRetryDelay, then)
 			return
@@ -289,7 +291,9 @@ func (p *purger) awaitReports(requests []*purgeRequest, then func()) {
 		}
 		for _, q := range requests {
 			s := p.storage(storageOf(q.holder))
-			s.overdue = s.overdue || slices.ContainsFunc(q.unreported, func(k chunks.Key) bool { return isListed(q, k) })
+			if slices.ContainsFunc(q.unreported, func(k chunks.Key) bool { return isListed(q, k) }) {
+				s.overdue = true
+			}
 			if slices.ContainsFunc(q.keys, func(k chunks.Key) bool { return !isListed(q, k) }) {
 				p.reporting[q.adapter()] = true
 			}

@@ -89,7 +89,8 @@ func IndexDoubts(d Directory) (doubts []purge.Finding) {
 	}
 	for _, pool := range d.IncompletePools() {
 		if pool.Certain {
-			doubts = append(doubts, purge.Finding{Reason: purge.IndexIncomplete, Subject: purge.StorageName(pool.Holder())})
+			doubts = append(doubts,
+				purge.Finding{Reason: purge.IndexIncomplete, Subject: purge.StorageName(pool.Holder())})
 		}
 	}
 	return doubts

@@ -92,7 +92,8 @@ func Explain(findings []Finding) []FindingReport {
 	reports := make([]FindingReport, len(findings))
 	for i, f := range findings {
 		reports[i] = FindingReport{
-			Reason: f.Reason, Subject: f.Subject, Keys: f.Keys, Detail: f.String(), Advice: explanations[f.Reason].advice,
+			Reason: f.Reason, Subject: f.Subject, Keys: f.Keys, Detail: f.String(),
+			Advice: explanations[f.Reason].advice,
 		}
 		if f.Error != "" {
 			reports[i].Detail += ": " + f.Error

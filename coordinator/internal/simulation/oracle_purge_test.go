@@ -47,8 +47,7 @@ func (o *oracle) checkPurgeDelete(p *purgeRecord, d deletion, object mpmodel.Obj
 
 // removedByPurge reports whether a purge may have removed a copy from the index ahead of the report of its deletion.
 func (o *oracle) removedByPurge(s *server, id copyID) bool {
-	purged := slices.ContainsFunc(o.purges, func(p *purgeRecord) bool { return matchesObject(p.spec.Filter, id.Object) })
-	if !purged {
+	if !slices.ContainsFunc(o.purges, func(p *purgeRecord) bool { return matchesObject(p.spec.Filter, id.Object) }) {
 		return false
 	}
 	var entry chunks.Entry
@@ -100,7 +99,8 @@ func (o *oracle) checkPurged(p *purgeRecord, warnings []purge.Finding) {
 		}
 	}
 	for _, pin := range o.pins {
-		if pin.acknowledgedAt < p.began && pin.endsAt > w.now && matchesObject(p.spec.Filter, pin.prompt.Parts[0].Object) {
+		matches := matchesObject(p.spec.Filter, pin.prompt.Parts[0].Object)
+		if matches && pin.acknowledgedAt < p.began && pin.endsAt > w.now {
 			w.violate(invariant, "%s has left %s", p.id, pin.id)
 		}
 	}

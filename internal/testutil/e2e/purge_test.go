@@ -163,7 +163,8 @@ func TestPurge_ErasesATenant(t *testing.T) {
 	if len(filesWithTokens(t, secret, f.backup("before"))) == 0 {
 		t.Fatal("before the purge, the search finds no token IDs in a backup")
 	}
-	wantCLI(t, f.urls(), 0, []string{"mp-0/fs", "88 keys", "1 pin", "--force"}, "purge", "--salt", "leaver", "--dry-run")
+	wantCLI(t, f.urls(), 0, []string{"mp-0/fs", "88 keys", "1 pin", "--force"},
+		"purge", "--salt", "leaver", "--dry-run")
 	wantCLI(t, f.urls(), 1, []string{"nothing was deleted", "--force"}, "purge", "--salt", "leaver", "--yes")
 	f.awaitKeys("leaver", 2*keys)
 
@@ -241,7 +242,8 @@ func TestPurge_ReplicaErasesWhenItReturns(t *testing.T) {
 	f.awaitKeys("stayer", 4)
 	f.fleet.Server(1).Evict(evicted[0])
 	f.awaitKeys("stayer", 0)
-	if backup := f.backup("b"); len(filesWithTokens(t, evicted, backup)) > 0 || len(filesWithTokens(t, secret, backup)) == 0 {
+	backup := f.backup("b")
+	if len(filesWithTokens(t, evicted, backup)) > 0 || len(filesWithTokens(t, secret, backup)) == 0 {
 		t.Error("want a backup with the token IDs of the cached prompts, and none of the evicted one")
 	}
 
