@@ -31,7 +31,8 @@ func newPurge() *clientCommand {
 		func(*clientCommand, []string) error { return c.run() })
 	c.Long = "Delete the chunks of a tenant, of a model, or of one tenant in one model from every tier of every MP " +
 		"server. Every replica then erases the token IDs that no other tenant or model uses from its files. Backups " +
-		"that were written earlier are not changed. Stop the tenant's or the model's traffic first.\n\n" +
+		"that were written earlier are not changed. Stop the tenant's or the model's traffic first. If a disk has " +
+		"files that kvctrl does not know, run kvctrld scan before the purge.\n\n" +
 		"The job runs in the cluster and survives leader changes. Running the command again attaches to the running " +
 		"job. A purge that makes no progress gives up, and names the servers and replicas that it could not " +
 		"reach.\n\n" +
