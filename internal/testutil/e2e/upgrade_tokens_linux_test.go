@@ -50,14 +50,14 @@ func TestUpgrade_KeepsTokenIDsUnderLoad(t *testing.T) {
 			Eventually(t, formTimeout, "the token IDs of all chunks", func() error {
 				var status struct {
 					Store struct {
-						Cached    int `json:"cached_chunks"`
-						Traceable int `json:"traceable"`
+						Cached     int `json:"cached_chunks"`
+						WithParent int `json:"with_parent"`
 					} `json:"prefix_store"`
 				}
 				if err := c.get(r, "/admin/status", &status); err != nil {
 					return err
 				}
-				if s := status.Store; s.Cached != want || s.Traceable != want {
+				if s := status.Store; s.Cached != want || s.WithParent != want {
 					return fmt.Errorf("%s at level %d: got %+v, want %d chunks", r.URL(""), level, s, want)
 				}
 				return nil
