@@ -385,6 +385,31 @@ tests:
         expr: count(ALERTS{alertname="KvctrlLimitNearlyReached", alertstate="firing"})
         exp_samples: [{labels: '{}', value: 2}]
 
+  - name: storage fills up
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_coordinator_storage_problems{instance="a", code="l2_stores_failing"}', values: 0x10 1x40}
+      - {series: 'kvctrl_coordinator_storage_problems{instance="a", code="pool_over_limit"}', values: 0x10 1x40}
+      - {series: 'kvctrl_coordinator_storage_problems{instance="a", code="pool_over_capacity"}', values: 0x10 2x40}
+      - {series: 'kvctrl_coordinator_storage_problems{instance="a", code="storage_settings_differ"}', values: 0x10 1x40}
+      - {series: 'kvctrl_coordinator_pool_used_bytes{instance="a", pool="mp-1/fs"}', values: 101x10 130x40}
+      - {series: 'kvctrl_coordinator_pool_limit_bytes{instance="a", pool="mp-1/fs"}', values: 100x50}
+      - {series: 'kvctrl_coordinator_pool_used_bytes{instance="a", pool="shared/s3"}', values: 900x50}
+    promql_expr_test:
+      - {eval_time: 14m, expr: *firing}
+      - eval_time: 20m
+        expr: *firing
+        exp_samples: [{labels: '{alertname="KvctrlL2StoresFail"}', value: 1}, {labels: '{alertname="KvctrlEvictionStalled"}', value: 1}]
+      - eval_time: 45m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="KvctrlL2StoresFail"}', value: 1}
+          - {labels: '{alertname="KvctrlEvictionStalled"}', value: 1}
+          - {labels: '{alertname="KvctrlPoolOverLimit"}', value: 1}
+          - {labels: '{alertname="KvctrlPoolOverCapacity"}', value: 1}
+          - {labels: '{alertname="KvctrlStorageMisconfigured"}', value: 1}
+
   - name: the routing path breaks
     interval: 1m
     input_series:

@@ -65,7 +65,7 @@ func newClientCommands() []*clientCommand {
 		newHealth(), newCheckFinish(), newWorkers(), newClear(), newCompress("compress"), newCompress("decompress"),
 		// MP servers only.
 		newDelete(), newPrefetch(), newUnpin(), newPins(), newQuota(), newChunkSize(), newDrain(), newWarm(),
-		newPurge(), newScan(),
+		newStorage(), newPurge(), newScan(),
 	}
 }
 

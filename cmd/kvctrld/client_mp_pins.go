@@ -33,9 +33,9 @@ type pinFlags struct {
 // the coordinator, which covers all MP servers.
 func newPin() *clientCommand {
 	c := newEngineOperation("pin [INSTANCE[/LOCATION]] --tokens ...",
-		"protect a prompt's chunks from quota eviction and deletes", "pinned", (*clientCommand).locationRequest)
-	c.Long = "Pin protects a prompt's chunks from quota eviction and deletes.\n\n" +
-		"Without an INSTANCE, the pin covers all MP servers: quota eviction skips the chunks until kvctrld unpin, or " +
+		"protect a prompt's chunks from L2 eviction and deletes", "pinned", (*clientCommand).locationRequest)
+	c.Long = "Pin protects a prompt's chunks from L2 eviction and deletes.\n\n" +
+		"Without an INSTANCE, the pin covers all MP servers: L2 eviction skips the chunks until kvctrld unpin, or " +
 		"until the --ttl expires. A pin does not keep chunks in a server's memory (L1). With --id, the command is " +
 		"idempotent: repeating it extends the TTL, and repeating it with a longer prompt extends the pin to that " +
 		"prompt. Without --id or --ttl, pins are counted as in LMCache: each one needs its own unpin.\n\n" +

@@ -178,6 +178,12 @@ kvctrld delete mp-1 --tokens @prompt.json --salt tenant-a --tier l1`,
 	"prefetch": `
 kvctrld prefetch mp-1 --tokens @prompt.json`,
 
+	"storage": `
+kvctrld storage
+
+# Show the usage of each pool in bytes
+kvctrld storage --json | jq -r '.pools[] | [.name, .used_bytes] | @tsv'`,
+
 	"quota": `
 # List usage and quotas
 kvctrld quota

@@ -96,7 +96,7 @@ func startRealReplica(t *testing.T) (engines, servers string) {
 			"serve", "--host", "127.0.0.1", "--port", strconv.Itoa(port), "--coordinator-port", strconv.Itoa(port + 1),
 			"--peer-addr", fmt.Sprint("127.0.0.1:", port+2),
 			"--monitor-ports", fmt.Sprintf(`{"pull":%d,"reply":%d,"heartbeat":%d}`, port+3, port+4, port+5),
-			"--data-dir", t.TempDir(), "--kv-events-map", pods,
+			"--data-dir", t.TempDir(), "--kv-events-map", pods, "--l2-limit", "fs=1TiB",
 		}, io.Discard, &log)
 	}()
 	t.Cleanup(func() {
@@ -129,7 +129,7 @@ func pollUntilContains(t *testing.T, url, text string) []byte {
 	return nil
 }
 
-// registerMPServer registers an MP server and sends one event batch for it, so that the per-server metrics appear.
+// registerMPServer registers an MP server and sends events for it, so that the metrics of servers and pools appear.
 func registerMPServer(t *testing.T, servers string) {
 	t.Helper()
 	mpServer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -137,10 +137,17 @@ func registerMPServer(t *testing.T, servers string) {
 	}))
 	t.Cleanup(mpServer.Close)
 	port := strings.TrimPrefix(mpServer.URL, "http://127.0.0.1:")
+	const l2Batch = `{"batches":[{"instance_id":"mp-1","incarnation":1,"seq":%d,"tier":"l2","backend":%q,"ts":1,%s}]}`
+	const l2Store = `"event_type":"store","entries":[{"key":{"chunk_hash_hex":"01","model_name":"m",` +
+		`"kv_rank":16777472},"size_bytes":3221225472}]`
 	for _, request := range [][2]string{
 		{"/instances", `{"instance_id":"mp-1","ip":"127.0.0.1","http_port":` + port + `}`},
 		{"/events", `{"batches":[{"instance_id":"mp-1","incarnation":1,"seq":1,"event_type":"config","tier":"l1",` +
 			`"backend":"dram","ts":1,"capacity_bytes":1}]}`},
+		{"/events", fmt.Sprintf(l2Batch, 2, "fs", l2Store)},
+		{"/events", fmt.Sprintf(l2Batch, 3, "fs", `"event_type":"config"`)},
+		{"/events", fmt.Sprintf(l2Batch, 4, "s3", `"event_type":"config","capacity_bytes":1073741824`)},
+		{"/events", fmt.Sprintf(l2Batch, 5, "s3", l2Store)},
 	} {
 		response, err := http.Post(servers+request[0], "application/json", strings.NewReader(request[1]))
 		if err != nil {

@@ -151,6 +151,7 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	s.addMissedHeartbeats(sample, problems)
 	s.describeRouting(sample, status, problems)
 	s.addTenantsOverQuota(problems)
+	s.addStorageProblems(sample.storage(), problems)
 	limitreport.AddProblems(sample.limits(), problems)
 	s.addIncompleteIndexes(sample.incomplete, problems)
 }

@@ -48,7 +48,7 @@ const pathDefaultQuota = "/quota/config"
 // eviction metric. Writes go through the log, and reads are served from this replica's state.
 func (s *Server) quotaFeature() feature {
 	quotas := feature{metrics: []metricFamily{counterVec("kvctrl_coordinator_evicted_keys_total", "result",
-		"Number of L2 keys that MP servers were asked to evict to enforce a quota, by result: the server confirmed "+
+		"Number of L2 keys that MP servers were asked to evict, for any reason, by result: the server confirmed "+
 			"the eviction, or the request failed.",
 		func(sample *planeSample) map[string]int64 { return sample.evictedKeys })}}
 	if s.opts.NoEviction {

@@ -47,6 +47,7 @@ type planeSample struct {
 	routing        func() replica.RoutingReport
 	serverFindings func() []replica.Finding
 	limits         func() []limits.Usage
+	storage        func() *storageView
 }
 
 // takeSample collects the current statistics. It may block for up to heartbeatAgesTimeout while it queries the leader.
@@ -73,6 +74,7 @@ func (s *Server) takeSample() *planeSample {
 		limits:      sync.OnceValue(dir.LimitUsage),
 	}
 	sample.serverFindings = sync.OnceValue(func() []replica.Finding { return s.checkServers(sample) })
+	sample.storage = sync.OnceValue(func() *storageView { return s.viewStorage(s.Life, heartbeatAgesTimeout, false) })
 	olderReplicas, tooManyTags := dir.OmittedKeys()
 	sample.unindexedKeys = map[string]uint64{"older_replicas": olderReplicas, "too_many_tags": tooManyTags}
 	if s.opts.Commander != nil {

@@ -118,6 +118,7 @@ func (s *Server) features() []feature {
 		s.moveFeature(),
 		s.purgeFeature(),
 		s.quotaFeature(),
+		s.storageFeature(),
 		s.blendFeature(),
 		s.routerFeature(),
 		s.diagnoseFeature(),

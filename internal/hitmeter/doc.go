@@ -9,5 +9,7 @@
 // The recomputed share comes from the store events that the leader applies. Only a leader watches them, and it starts
 // after it has applied the log, so a replay counts nothing.
 //
+// The same scrapes show which servers fail to store chunks in L2.
+//
 // Callers: internal/app.
 package hitmeter

@@ -36,6 +36,7 @@ type leadership struct {
 // target is a registered server.
 type target struct {
 	account  loadAccount
+	l2Stores storeHistory
 	failures int // consecutive failed scrapes
 
 	// The results of the current round.
@@ -137,6 +138,9 @@ func (t *target) enter(l *ledger, id string, chunkSize int64) {
 		t.failures = 0
 		l.record(id, t.reading)
 		l.Coverage.Scraped++
+		if failures, failing := t.l2Stores.add(time.Now(), r); failing {
+			l.FailingStores[id] = failures
+		}
 	} else if t.failures++; t.failures > 1 {
 		l.Coverage.Failed++
 		if len(l.Coverage.Errors) < maxReportedErrors {

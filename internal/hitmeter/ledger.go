@@ -29,6 +29,8 @@ type ledger struct {
 	Servers  map[string]serverReading `json:"servers"`
 	Recent   []period                 `json:"recent"` // the rounds of the last hitrate.Window, oldest first
 	Coverage hitrate.Coverage         `json:"coverage"`
+
+	FailingStores map[string]hitrate.StoreFailures `json:"failing_stores,omitempty"` // by server
 }
 
 // serverReading is the last reading of a server, which Totals includes.
@@ -51,6 +53,8 @@ func (l *ledger) next() *ledger {
 		Totals:  byModel{},
 		Servers: make(map[string]serverReading, len(l.Servers)),
 		Recent:  append(slices.Clone(l.Recent), period{Models: byModel{}}),
+
+		FailingStores: map[string]hitrate.StoreFailures{},
 	}
 	maps.Copy(next.Totals, l.Totals)
 	maps.Copy(next.Servers, l.Servers)
@@ -148,6 +152,7 @@ func (l *ledger) report(stale bool) *hitrate.Report {
 		fleet, recent = l.sum(hitrate.Window)
 		lastMinute, _ := l.sum(time.Minute)
 		report.Rates, report.LastMinute, report.Servers = fleet.Rates(), lastMinute.Rates(), l.Coverage
+		report.FailingStores = l.FailingStores
 	}
 	for model, total := range l.Totals {
 		report.Total = report.Total.Plus(total)

@@ -46,6 +46,7 @@ type reading struct {
 	// It is valid if countsLoads is true.
 	loadedKeys  uint64
 	countsLoads bool
+	l2Stores    storeCounters
 }
 
 const (
@@ -94,8 +95,8 @@ func parseReading(text []byte, now time.Time) (reading, error) {
 		fromLMCache = fromLMCache || bytes.HasPrefix(name, []byte(lmcachePrefix))
 		hasWrites = hasWrites || string(name) == writesMetric
 		var tokens hitrate.Tokens
-		field := tokenField(&tokens, name)
-		if field == nil && string(name) != loadsMetric && string(name) != startTimeMetric {
+		field, storeField := tokenField(&tokens, name), r.l2Stores.field(name)
+		if field == nil && storeField == nil && string(name) != loadsMetric && string(name) != startTimeMetric {
 			continue
 		}
 		model, value, ok := parseSample(string(line[nameEnd:]))
@@ -105,6 +106,8 @@ func parseReading(text []byte, now time.Time) (reading, error) {
 		case field != nil:
 			*field = uint64(value)
 			r.models.add(modelLabel(model), tokens)
+		case storeField != nil:
+			*storeField += int64(value)
 		case string(name) == loadsMetric:
 			r.loadedKeys += uint64(value)
 		default:

@@ -66,6 +66,7 @@ type Directory interface {
 	Chunks() *chunks.Table
 	Prefixes() *prefixstore.Store
 	Capacities() []directory.Capacity
+	RepairState() directory.RepairState
 	HasQuotas() bool
 	EffectiveQuota(salt string) int64
 	Pinned(key chunks.Key) (count int64)
@@ -217,6 +218,7 @@ func (p *planner) pass() {
 // pool first loses its expired chunks, then those of tenants over their quota, and only then any others.
 func (p *planner) planRounds(checksAll bool) (rounds []*round) {
 	p.queues.beginPass(p.Directory.Chunks(), p.Now())
+	p.queues.observeRepairs(p.Directory.RepairState())
 	reasons := []func(*selection) []*goal{p.limitGoals}
 	if checksAll {
 		reasons = []func(*selection) []*goal{p.idleGoals, p.quotaGoals, p.limitGoals}

@@ -57,6 +57,7 @@ type queues struct {
 	rows   int64         // its approximate length
 	now    time.Time     // of the current pass
 	credit int64         // rows that may be scanned; a scan can make it negative
+	added  uint64        // directory.RepairState.Added in the previous pass
 }
 
 func (qs *queues) beginPass(table *chunks.Table, now time.Time) {
@@ -67,6 +68,15 @@ func (qs *queues) beginPass(table *chunks.Table, now time.Time) {
 	qs.credit = min(qs.credit+earned, scanRowsPerSecond)
 	qs.rows, qs.now = table.Bytes()/indexBytesPerRow, now
 	maps.DeleteFunc(qs.byGoal, func(_ goalID, q *queue) bool { return now.Sub(q.neededAt) > queueTTL })
+}
+
+// observeRepairs discards the queues of a pool to which a repair has added keys, which may be older than all others.
+func (qs *queues) observeRepairs(repairs directory.RepairState) {
+	if repairs.Added == qs.added {
+		return
+	}
+	qs.added = repairs.Added
+	maps.DeleteFunc(qs.byGoal, func(_ goalID, q *queue) bool { return q.goal.pools[repairs.Listing.Pool] > 0 })
 }
 
 // prepare returns the queue of a goal, and includes it in the next scans.

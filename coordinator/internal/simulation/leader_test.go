@@ -7,7 +7,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/evict"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/l1repair"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
@@ -57,10 +56,7 @@ func (l *leader) start() {
 		Directory: l.directory, Tokens: damagedTokens{l}, Logger: l.logger("jobs"),
 		ClusterTime: func(time.Time) time.Time { return l.now() },
 	}))
-	l.run("evict", evict.New(evict.Env{
-		Directory: l.directory, Logger: l.logger("evict"),
-		Every: 5 * time.Second, Ratio: 0.2, Watermark: 1, Inherited: l.evicted,
-	}))
+	l.run("evict", l.evictionPlanner())
 	l.startL1Repair()
 	l.w.every(fixed(time.Second), func() bool {
 		if !l.ended {

@@ -42,7 +42,6 @@ func (o *oracle) checkPins() {
 
 // checkEviction checks that an object was not pinned when the leader decided to evict it.
 func (o *oracle) checkEviction(d deletion, object mpmodel.Object) {
-	o.w.count("objects evicted by a quota")
 	for _, p := range o.pins {
 		if p.acknowledgedAt >= d.decidedAt || p.endsAt <= d.decidedAt || p.prompt.salt != object.Salt {
 			continue

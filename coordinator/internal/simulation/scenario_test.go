@@ -42,6 +42,7 @@ func runScenario(seed uint64, tracing bool) *world {
 		operator: w.newClient("operator"), pinner: w.newClient("pinner"), nextToken: 1000, active: true,
 	}
 	setup := w.random("setup")
+	s.chooseStoragePolicy()
 	s.createFleet(setup)
 	w.runFor(2 * time.Second)
 	for range 4 * len(w.servers) {
@@ -68,6 +69,7 @@ func runScenario(seed uint64, tracing bool) *world {
 		}
 		w.violate("every job ends", "still running: %v", running)
 	}
+	s.awaitLimits()
 	w.await(maxRequestDelay, func() bool { return w.lateDeletes == 0 })
 	for _, server := range w.servers {
 		if server.process != nil {

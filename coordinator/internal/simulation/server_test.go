@@ -265,8 +265,10 @@ func (p *process) commitBatches(batches []directory.Batch, applied func()) {
 	c.directory.ResolveParents(batches)
 	submit := func(parts []directory.Batch, then func()) {
 		entry := func() []byte { return coordinator.EncodeReportsAt(c.directory, c.clusterTime(p.replica), 0, parts) }
+		submittedAt := p.w.time()
 		c.submit(entry, func(result any) {
 			verdicts, _ := coordinator.DecodeVerdicts(result)
+			p.w.recordUses(parts, verdicts, submittedAt)
 			p.w.tracef("%s: batches from %d on are committed with verdicts %v", p.id, parts[0].Seq, verdicts)
 			if !slices.Contains(verdicts, directory.Stale) {
 				then()

@@ -30,6 +30,7 @@ type world struct {
 	erasers erasers
 	servers []*server
 	oracle  *oracle // nil in benchmarks
+	storage storagePolicy
 
 	counts    map[string]int // what has happened, for the coverage check
 	violation string         // the first one, which ends the run

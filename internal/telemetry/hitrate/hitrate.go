@@ -110,6 +110,14 @@ type Report struct {
 	Stale bool `json:"stale"`
 	// LastMinute is for charts, which need a shorter period than Window.
 	LastMinute Rates `json:"-"`
+	// FailingStores holds the MP servers whose L2 stores fail, by ID. The same scrapes reveal them.
+	FailingStores map[string]StoreFailures `json:"-"`
+}
+
+// StoreFailures counts the objects that a server has recently tried to store in L2, and those that have failed.
+type StoreFailures struct {
+	Submitted int64 `json:"submitted"`
+	Failed    int64 `json:"failed"`
 }
 
 // Coverage describes the latest scrape of the fleet.

@@ -45,9 +45,10 @@ func TestAlerts_UseOnlyExportedSeries(t *testing.T) {
 	if err := os.WriteFile(podMap, []byte("servers: {}\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	coordinator := Start(t, Options{Coordinator: true})
+	coordinator := Start(t, Options{Coordinator: true, Args: []string{"--l2-limit", "1GiB"}})
 	simulateBeside(t, "--coordinator", coordinator.URL(""), "--instances", "1", "--rate", "2")
 	awaitHitRate(t, coordinator, "sim", 1)
+	reportPool(t, coordinator, 1)
 	// The patterns are those of the metrics that deploy/prometheus.yml keeps of each port.
 	ports := map[*Replica]*regexp.Regexp{
 		Start(t, Options{Args: []string{"--kv-events-map", podMap}}): regexp.MustCompile(`.`),

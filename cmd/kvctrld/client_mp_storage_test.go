@@ -1,0 +1,67 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestL2Policy_IsTheSameInEverySpelling(t *testing.T) {
+	const want = "--l2-limit 500GiB --l2-limit s3=10TB --l2-limit valkey=declared --l2-max-idle 30d"
+	file := func(limits string) []string {
+		path := filepath.Join(t.TempDir(), "kvctrl.yaml")
+		if err := os.WriteFile(path, []byte("l2-max-idle: 30d\nl2-limit: "+limits+"\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		return []string{"--config", path}
+	}
+	for _, c := range []struct{ environ, args []string }{
+		{args: strings.Fields(want)},
+		{args: []string{"--l2-limit=Valkey=Declared,S3 = 10 TB", "--l2-limit", "500 Gi", "--l2-max-idle", "720h"}},
+		{environ: []string{"KVCTRL_L2_LIMIT=500GiB,s3=10TB,valkey=declared", "KVCTRL_L2_MAX_IDLE=2592000"}},
+		{args: file("[500GiB, s3=10TB, valkey=declared]")},
+		{args: file("\n  - 536870912000\n  - s3=10 TB\n  - valkey=declared")},
+	} {
+		got, err := loadCoordinator(t, c.environ, c.args...)
+		if policy := got.Coordinator.Eviction.Policy; err != nil || policy == nil || policy.String() != want {
+			t.Errorf("%q: got %v and error %v, want %s", c, policy, err, want)
+		}
+	}
+}
+
+func TestL2Policy_RejectsValuesThatWouldDeleteByMistake(t *testing.T) {
+	for args, want := range map[string]string{
+		"--l2-limit 500":                        "add a unit, such as 500GiB",
+		"--l2-limit fs=0":                       "want a size above 0",
+		"--l2-limit 80%":                        "want [ADAPTER=]SIZE",
+		"--l2-limit fs=":                        "want [ADAPTER=]SIZE",
+		"--l2-limit 1,5TB":                      "add a unit",
+		"--l2-limit mp-1/fs=1TB":                "want the type of an L2 adapter",
+		"--l2-limit fs=1TB --l2-limit fs=2TB":   "another limit for the same pools",
+		"--l2-max-idle 7":                       "2m to 365d",
+		"--l2-max-idle 366d":                    "2m to 365d",
+		"--l2-limit 1TB --eviction-check-int 0": "need eviction",
+	} {
+		if _, err := loadCoordinator(t, nil, strings.Fields(args)...); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got error %v, want %q", args, err, want)
+		}
+	}
+}
+
+func TestStorage_ListsPoolsWithTheirProblems(t *testing.T) {
+	_, servers := startRealReplica(t)
+	pollUntilContains(t, servers+"/storage", "mp-1/s3")
+	_, table, _ := kvctrld("storage", "--addr", servers)
+	_, status, _ := kvctrld("status", "--addr", servers)
+	for _, want := range []string{
+		"mp-1/fs 1 1 3.0 GiB 1.0 TiB - -",
+		"mp-1/s3 1 1 3.0 GiB - 1.0 GiB -",
+		"mp-1/s3: L2 (s3) holds 3 GiB, over its declared capacity of 1 GiB",
+		"MP server mp-1: L2 (s3) holds 3 GiB",
+	} {
+		if !strings.Contains(strings.Join(strings.Fields(table+status), " "), want) {
+			t.Errorf("got\n%s%s\nwant %q", table, status, want)
+		}
+	}
+}

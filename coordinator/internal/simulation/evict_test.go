@@ -1,0 +1,147 @@
+package simulation
+
+import (
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/evict"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+)
+
+// settleDeadline is how long after the last fault every pool must be within its limit.
+const settleDeadline = 10 * time.Minute
+
+// storagePolicy is the limit and the expiry of a run, and what the oracle needs to check them.
+type storagePolicy struct {
+	l2policy.Policy
+	// lastUse holds, for each object, when the latest of its stores and reads that the leader has applied was reported.
+	lastUse map[mpmodel.Object]time.Time
+}
+
+// chooseStoragePolicy gives half of the runs a limit, and a third an idle time. That is shorter than an operator may
+// set, so that chunks expire within a run.
+func (s *scenario) chooseStoragePolicy() {
+	r := s.random("storage policy")
+	s.storage.lastUse = map[mpmodel.Object]time.Time{}
+	if r.oneIn(2) {
+		s.storage.Limits = map[string]int64{"fs": int64(20+r.IntN(20)) * objectBytes}
+	}
+	if r.oneIn(3) {
+		s.storage.MaxIdle = r.between(5*time.Second, 30*time.Second)
+	}
+	s.tracef("storage policy: %v", s.storage.Policy)
+}
+
+// recordUses records the stores and reads of applied batches.
+func (w *world) recordUses(batches []directory.Batch, verdicts []directory.Verdict, submittedAt time.Time) {
+	for i, b := range batches {
+		if w.storage.MaxIdle == 0 || verdicts[i] != directory.Applied || b.Type == directory.Delete {
+			continue
+		}
+		for key := range chunks.Keys(b.Families, b.Runs) {
+			w.storage.lastUse[objectOf(key)] = submittedAt
+		}
+	}
+}
+
+// evictionPlanner returns the planner of a term, with an oracle that sees each round begin.
+func (l *leader) evictionPlanner() plan.Planner {
+	planner := evict.New(evict.Env{
+		Directory: l.directory, Logger: l.logger("evict"), Policy: l.w.storage.Policy,
+		Every: 5 * time.Second, Ratio: 0.2, Watermark: 1, Inherited: l.evicted,
+		ClusterTime: func(time.Time) (time.Time, bool) { return l.now(), true },
+	})
+	return stepFunc(func(now time.Time, o plan.Observation) []plan.Action {
+		actions := planner.Step(now, o)
+		for _, action := range actions {
+			if round, ok := action.(*plan.Operation); ok {
+				round.Planner = l.w.checkRound(round.Planner)
+			}
+		}
+		return actions
+	})
+}
+
+type stepFunc func(time.Time, plan.Observation) []plan.Action
+
+func (f stepFunc) Step(now time.Time, o plan.Observation) []plan.Action { return f(now, o) }
+
+// checkRound returns a round's planner with a check that each delete has a reason: the tenant was at its quota or the
+// pool above its limit when the round was planned, or the object is idle at the gate.
+func (w *world) checkRound(round plan.Planner) plan.Planner {
+	d, limit := w.directory(), w.storage.Limit("fs", 0)
+	tenantBytes, poolBytes := d.Chunks().BytesByTenant(chunks.L2), map[string]int64{}
+	atQuota := map[string]bool{}
+	for salt, bytes := range tenantBytes {
+		atQuota[salt] = d.EffectiveQuota(salt) != directory.NoQuota && bytes >= d.EffectiveQuota(salt)
+	}
+	overLimit := map[string]bool{}
+	for _, pool := range evict.ListPools(d.Chunks(), nil) {
+		poolBytes[pool.Instance], overLimit[pool.Instance] = pool.Bytes, limit > 0 && pool.Bytes > limit
+	}
+	for _, s := range w.servers {
+		if bytes := poolBytes[s.id]; bytes > 0 && bytes <= limit && slices.ContainsFunc(w.servers,
+			func(other *server) bool { return overLimit[other.id] }) {
+			w.count("pools below their limit while another was above")
+		}
+	}
+	return stepFunc(func(now time.Time, o plan.Observation) []plan.Action {
+		actions := round.Step(now, o)
+		barrier, ok := o.(plan.Barrier)
+		if !ok {
+			return actions
+		}
+		id := barrier.Delete.Server.ID
+		for _, key := range barrier.Delete.Deletion.Keys {
+			object := objectOf(key)
+			idleFor := w.time().Sub(w.storage.lastUse[object]) + 2*clustertime.MaxSkew
+			switch {
+			case atQuota[key.Salt]:
+				w.count("objects evicted by a quota")
+			case w.storage.MaxIdle > 0 && idleFor >= w.storage.MaxIdle:
+				w.count("objects that expired")
+			case overLimit[id]:
+				w.count("objects evicted by a limit")
+				if poolBytes[id] -= objectBytes; poolBytes[id] < limit*7/10 {
+					w.violate("a limit leaves 70% of a pool", "a round leaves %d of %d bytes on %s", poolBytes[id], limit, id)
+				}
+			default:
+				w.violate("every eviction has a reason", "%v is to be deleted from %s, which has %d bytes",
+					w.names(object), id, poolBytes[id])
+			}
+		}
+		return actions
+	})
+}
+
+// awaitLimits checks that every pool ends within its limit, unless only pinned objects are left. It counts the objects
+// that both exist and are indexed.
+func (s *scenario) awaitLimits() {
+	limit := s.storage.Limit("fs", 0)
+	if limit == 0 {
+		return
+	}
+	over := ""
+	isOver := func(server *server) bool {
+		pool, bytes, deletable := directory.Pool{Instance: server.id, Backend: "fs"}, int64(0), false
+		for object := range server.latest.cache.Objects(mpmodel.L2) {
+			if key := keyOf(object, server.ranks()); pool.Has(s.directory().Chunks(), key, new(chunks.Entry)) {
+				bytes += objectBytes
+				deletable = deletable || s.directory().Pinned(key) == 0
+			}
+		}
+		over = server.id
+		return bytes > limit && deletable
+	}
+	for deadline := s.now + settleDeadline; s.violation == "" && slices.ContainsFunc(s.servers, isOver); {
+		if s.now > deadline {
+			s.violate("every limit is reached", "%s is still above its limit", over)
+		}
+		s.runFor(5 * time.Second)
+	}
+}

@@ -1,0 +1,49 @@
+package hitmeter
+
+import (
+	"fmt"
+	"testing"
+	"time"
+)
+
+func TestStoreHistory_TellsFailuresFromStoresInFlight(t *testing.T) {
+	type second struct{ submitted, completed, inFlight int64 }
+	busy := func(s int64) second { return second{100 * s, 100 * max(s-10, 0), 1} }
+	for name, c := range map[string]struct {
+		at          func(s int64) second
+		from, until int64 // the seconds between which failures must be reported, give or take 25
+	}{
+		"stores take 10 s": {at: busy},
+		"a burst": {at: func(s int64) second {
+			return second{5000 * min(s/100, 1), 5000 * min(s/110, 1), min(s/100, 1) - min(s/110, 1)}
+		}},
+		"old failures":  {at: func(s int64) second { return second{9000 + 10*s, 10 * s, 0} }},
+		"rare failures": {at: func(s int64) second { return second{1000 * s, 999 * s, 0} }},
+		"a disk is full for 200 s": {from: 100, until: 360, at: func(s int64) second {
+			return second{10 * s, 10 * (s - min(max(s-100, 0), 200)), 1}
+		}},
+		"a full disk beside 20 peers": {from: 0, until: 1000, at: func(s int64) second {
+			return second{210 * s, 200 * s, 0}
+		}},
+	} {
+		var h storeHistory
+		for s := int64(0); s < 600; s += 5 {
+			counts := c.at(s)
+			r, err := parseReading(fmt.Appendf(nil, `
+				lmcache_mp_l2_store_submitted_objects_chunks_total{cache_salt="t"} %d.0
+				lmcache_mp_l2_store_completed_objects_chunks_total{cache_salt="t"} %d.0
+				lmcache_mp_l2_store_submitted_requests_total %d.0
+				lmcache_mp_l2_store_completed_requests_total{l2_name="fs"} %d.0`,
+				counts.submitted, counts.completed, s+counts.inFlight, s), time.Time{})
+			if err != nil {
+				t.Fatal(err)
+			}
+			failures, failing := h.add(time.Unix(s, 0), &r)
+			must, may := s > c.from+25 && s < c.until-25, c.until > 0 && s > c.from && s < c.until+25
+			if failing && !may || !failing && must {
+				t.Errorf("%s: got failing = %v with %+v after %d s", name, failing, failures, s)
+				break
+			}
+		}
+	}
+}
