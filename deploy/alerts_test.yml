@@ -43,6 +43,10 @@ tests:
       - {series: 'kvctrl_coordinator_incomplete_holders{instance="a", tier="l1", repaired_by="turnover"}', values: 0x10 1x290}
       - {series: 'kvctrl_coordinator_server_problems{instance="a", code="http_port_unreachable"}', values: 0x60 1x2 0x238}
       - {series: 'kvctrl_coordinator_server_problems{instance="a", code="no_events"}', values: 0x300}
+      - {series: 'kvctrl_coordinator_storage_problems{instance="a", code="l2_stores_failing"}', values: 0x60 1x2 0x238}
+      - {series: 'kvctrl_coordinator_storage_problems{instance="a", code="storage_settings_differ"}', values: 0x60 1x10 0x230}
+      - {series: 'kvctrl_coordinator_pool_used_bytes{instance="a", pool="mp-1/fs"}', values: 101x60 200x10 95x230}
+      - {series: 'kvctrl_coordinator_pool_limit_bytes{instance="a", pool="mp-1/fs"}', values: 100x300}
       - {series: 'kvctrl_routing_problems{instance="a", code="pod_list_failed"}', values: 0x60 1x2 0x238}
       - {series: 'kvctrl_routing_problems{instance="a", code="server_without_pods"}', values: 0x60 1x10 0x230}
       - {series: 'kvctrl_routing_problems{instance="a", code="engine_events_unreadable"}', values: 0x60 1x10 0x230}

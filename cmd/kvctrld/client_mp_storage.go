@@ -55,7 +55,8 @@ func printPools(w io.Writer, list poolList) {
 			optional(pool.Capacity), formatEvictions(pool.Evicted))
 	}
 	if list.MaxIdleSeconds > 0 {
-		rowf(w, "chunks expire after %s without use", l2policy.FormatIdle(time.Duration(list.MaxIdleSeconds)*time.Second))
+		maxIdle := time.Duration(list.MaxIdleSeconds) * time.Second
+		rowf(w, "chunks expire after %s without use", l2policy.FormatIdle(maxIdle))
 	}
 	for _, pool := range list.Pools {
 		for _, problem := range pool.Problems {

@@ -43,7 +43,8 @@ func TestL2Policy_RejectsValuesThatWouldDeleteByMistake(t *testing.T) {
 		"--l2-max-idle 366d":                    "2m to 365d",
 		"--l2-limit 1TB --eviction-check-int 0": "need eviction",
 	} {
-		if _, err := loadCoordinator(t, nil, strings.Fields(args)...); err == nil || !strings.Contains(err.Error(), want) {
+		_, err := loadCoordinator(t, nil, strings.Fields(args)...)
+		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got error %v, want %q", args, err, want)
 		}
 	}

@@ -90,7 +90,7 @@ func (h *storeHistory) add(now time.Time, r *reading) (failures hitrate.StoreFai
 	h.started, h.failed = r.started, failed
 	h.samples = append(h.samples, storeSample{storeCounters: current, at: now})
 
-	failures = hitrate.StoreFailures{Failed: failed - failedBefore, Submitted: current.submitted - h.samples[0].submitted}
+	failures.Failed, failures.Submitted = failed-failedBefore, current.submitted-h.samples[0].submitted
 	return failures, now.Sub(h.failedAt) < storeRecovery && failures.Failed >= minFailedStores &&
 		100*failures.Failed >= minFailedStorePercent*failures.Submitted
 }

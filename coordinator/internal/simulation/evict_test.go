@@ -99,16 +99,17 @@ func (w *world) checkRound(round plan.Planner) plan.Planner {
 		id := barrier.Delete.Server.ID
 		for _, key := range barrier.Delete.Deletion.Keys {
 			object := objectOf(key)
-			idleFor := w.time().Sub(w.storage.lastUse[object]) + 2*clustertime.MaxSkew
+			idleAt := w.storage.lastUse[object].Add(w.storage.MaxIdle - 2*clustertime.MaxSkew)
 			switch {
 			case atQuota[key.Salt]:
 				w.count("objects evicted by a quota")
-			case w.storage.MaxIdle > 0 && idleFor >= w.storage.MaxIdle:
+			case w.storage.MaxIdle > 0 && !w.time().Before(idleAt):
 				w.count("objects that expired")
 			case overLimit[id]:
 				w.count("objects evicted by a limit")
 				if poolBytes[id] -= objectBytes; poolBytes[id] < limit*7/10 {
-					w.violate("a limit leaves 70% of a pool", "a round leaves %d of %d bytes on %s", poolBytes[id], limit, id)
+					w.violate("a limit leaves 70% of a pool", "a round leaves %d of %d bytes on %s",
+						poolBytes[id], limit, id)
 				}
 			default:
 				w.violate("every eviction has a reason", "%v is to be deleted from %s, which has %d bytes",

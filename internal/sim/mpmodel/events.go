@@ -111,7 +111,7 @@ func (s *Server) TakeReport(now time.Time) *Report {
 	if q.declare {
 		q.revision++
 		for _, t := range s.tiers {
-			if t.capacity > 0 {
+			if t.capacity > 0 || s.l1.capacity > 0 { // An adapter without a limit declares 0.
 				r.Batches = append(r.Batches, Batch{
 					Type: ConfigEvent, Tier: t.name, Backend: t.backend,
 					CapacityBytes: int64(t.capacity) * s.cfg.ObjectBytes, Revision: q.revision,

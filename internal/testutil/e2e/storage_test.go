@@ -23,9 +23,10 @@ func reportPool(t *testing.T, r *Replica, chunks int) {
 		entries = append(entries, fmt.Sprintf(
 			`{"key":{"chunk_hash_hex":"%04x","model_name":"pool","kv_rank":16777472},"size_bytes":1048576}`, i))
 	}
+	store := `"incarnation":1,"event_type":"store","entries":[` + strings.Join(entries, ",") + `]`
 	const batch = `{"batches":[{"instance_id":"disk","seq":1,"tier":"l2","backend":"fs_native","ts":1,%s}]}`
 	for _, request := range [][2]string{
-		{"/events", fmt.Sprintf(batch, `"incarnation":1,"event_type":"store","entries":[`+strings.Join(entries, ",")+`]`)},
+		{"/events", fmt.Sprintf(batch, store)},
 		{"/events", fmt.Sprintf(batch, `"incarnation":2,"event_type":"config","capacity_bytes":10485760`)},
 		{"/instances", fmt.Sprintf(`{"instance_id":"disk","ip":"127.0.0.1","http_port":%d}`,
 			server.Listener.Addr().(*net.TCPAddr).Port)},
@@ -69,6 +70,6 @@ func TestStorage_EveryReplicaReportsLimitsAndDifferentSettings(t *testing.T) {
 
 	follower := c.Followers()[0]
 	follower.Kill()
-	follower.Restart("--l2-max-idle", "7d")
+	follower.Restart(append(follower.opts.Args, "--l2-max-idle", "7d")...)
 	awaitOnAll("/admin/status", "storage_settings_differ", "has --l2-limit declared --l2-max-idle 7d")
 }

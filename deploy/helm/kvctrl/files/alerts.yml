@@ -310,6 +310,57 @@ groups:
           summary: "{{ $value }} MP servers have a wrong setting: {{ $labels.code }}"
           description: "Lookups, KV events or commands do not work for these servers. Run kvctrld status to see the servers and the setting to change."
 
+  - name: kvctrl-storage
+    rules:
+      - alert: KvctrlL2StoresFail
+        expr: max by (kvctrl_cluster) (kvctrl_coordinator_storage_problems{code="l2_stores_failing"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlL2StoresFail"
+          summary: "{{ $value }} MP servers fail to store chunks in L2"
+          description: "Their storage is probably full or unreachable. Run kvctrld status to list the servers."
+      - alert: KvctrlEvictionStalled
+        expr: >-
+          max by (kvctrl_cluster, code) (
+            kvctrl_coordinator_storage_problems{code="pool_over_limit"}
+            or kvctrl_coordinator_storage_problems{code="pool_expiry_stalled"}
+          ) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlEvictionStalled"
+          summary: "Eviction makes no progress in {{ $value }} L2 pools: {{ $labels.code }}"
+          description: "The storage may fill up. Run kvctrld storage to see the pools and the cause."
+      - alert: KvctrlPoolOverLimit
+        expr: max by (kvctrl_cluster, pool) (kvctrl_coordinator_pool_used_bytes / kvctrl_coordinator_pool_limit_bytes) > 1.2
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlPoolOverLimit"
+          summary: "The L2 pool {{ $labels.pool }} is at {{ $value | humanizePercentage }} of its limit"
+          description: "Eviction does not keep up with the writes, or cannot reach the pool. Run kvctrld storage."
+      - alert: KvctrlPoolOverCapacity
+        expr: max by (kvctrl_cluster) (kvctrl_coordinator_storage_problems{code="pool_over_capacity"}) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlPoolOverCapacity"
+          summary: "{{ $value }} L2 pools hold more than their declared capacity"
+          description: "LMCache forgets its usage when it restarts. Start the replicas with --l2-limit declared to enforce the capacity."
+      - alert: KvctrlStorageMisconfigured
+        expr: >-
+          max by (kvctrl_cluster, code) (
+            kvctrl_coordinator_storage_problems{code="pool_limit_unknown"}
+            or kvctrl_coordinator_storage_problems{code="storage_settings_differ"}
+          ) > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlStorageMisconfigured"
+          summary: "The storage limits do not apply as configured: {{ $labels.code }}"
+          description: "A pool has no limit, or the limits would change with the next election. Run kvctrld status to see the setting to change."
+
   - name: kvctrl-routing
     rules:
       - alert: KvctrlRoutingConfigStale
