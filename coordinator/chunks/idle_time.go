@@ -20,7 +20,9 @@ const minutesPerDay = 24 * 60
 type minutes struct {
 	first     int64 // the first minute that the table knew
 	reference int64 // the first minute that it knew since it loaded short stamps
-	latest    int64
+	latest    int64 // the minute of the latest entry that had one
+	// No entry had a minute after silentFrom and before silentUntil. Snapshots do not keep these.
+	silentFrom, silentUntil int64
 }
 
 // SetMinute sets the time that the following Store and Access calls record as their chunks' last use. now is in Unix
@@ -32,11 +34,26 @@ func (t *Table) SetMinute(now int64) {
 		return
 	}
 	t.stamp = rows.StampOf(now)
-	if m := t.minutes; now > m.latest {
+	if m := t.minutes; now != m.latest {
+		if m.latest != 0 && now > m.latest+1 {
+			m.silentFrom, m.silentUntil = m.latest, now
+		}
+		m.first, m.reference, m.latest = cmp.Or(m.first, now), cmp.Or(m.reference, now), now
 		t.mu.Lock()
-		t.minutes = minutes{first: cmp.Or(m.first, now), reference: cmp.Or(m.reference, now), latest: now}
+		t.minutes = m
 		t.mu.Unlock()
 	}
+}
+
+// LastSilence returns the two Unix minutes between which the table has most recently recorded no use at all, or zeros.
+// until is nowMinute if the silence continues.
+func (t *Table) LastSilence(nowMinute int64) (from, until int64) {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if m := t.minutes; m.latest != 0 && nowMinute > m.latest+1 {
+		return m.latest, nowMinute
+	}
+	return t.minutes.silentFrom, t.minutes.silentUntil
 }
 
 // stampMinute records the current minute as the time of a row's last use. If the time is unknown, as in a repair, a new
@@ -59,10 +76,8 @@ func (m minutes) lastUse(stamp rows.Stamp, now int64) int64 {
 		return stamp.Nearest(now)
 	case stamp != 0:
 		return reference - ((reference+minutesPerDay-int64(stamp)+1)%rows.MaxMinute - minutesPerDay)
-	case m.first != 0: // Either the chunk is older than the first minute, or its short stamp has been cleared.
-		return max(m.first, reference-MaxWindow-1)
 	}
-	return now
+	return reference // The chunk was indexed without a time, or its short stamp has been cleared.
 }
 
 // shorten returns a stamp as snapshots below format level 5 store it: 0 for an estimate or after MaxWindow.

@@ -87,9 +87,20 @@ func TestLastUseMinute_IsNeverEarlyAndSurvivesSnapshots(t *testing.T) {
 
 	table = reload(t, table, false)
 	store(startMinute+41*day, "cc")
-	upgraded := map[string]int64{"aa": 34*day - 1, "bb": 40 * day, "cc": 41 * day}
+	upgraded := map[string]int64{"aa": 41 * day, "rp": 41 * day, "bb": 40 * day, "cc": 41 * day}
 	check("after an upgrade", 90*day, upgraded)
 	store(startMinute+90*day, "dd")
 	table = reload(t, table, true)
 	check("after an upgrade and a restart", 100*day, upgraded)
+}
+
+func TestSnapshot_KeepsShortStampsAfterAWrongClock(t *testing.T) {
+	table := New(Options{})
+	table.SetMinute(startMinute + 100*minutesPerDay)
+	table.SetMinute(startMinute)
+	storeNumberedChunks(table, "", 1)
+	key := Key{Hash: []byte("00000000"), Model: "m", Rank: KVRank(1, 0)}
+	if got := reload(t, table, false).LastUseMinute(key, startMinute+5); got != startMinute {
+		t.Errorf("got a last use in minute %d, want 0", got-startMinute)
+	}
 }

@@ -125,8 +125,10 @@ type planner struct {
 	*plan.Agenda
 	*Env
 
-	// nextCheck is when quotas and idle times are due. expiryBegins is the earliest time at which chunks expire.
-	nextCheck, expiryBegins time.Time
+	// nextCheck is when quotas and idle times are due.
+	nextCheck time.Time
+	// No chunk expires before expiryBegins. At that time, the planner looks for an outage and sets holdEnds.
+	expiryBegins, holdEnds time.Time
 	// busy holds the quotas and expiries with an open round. They get no other until its deletes are reported.
 	busy map[goalID]bool
 	// inFlight holds the victims of open rounds that are still indexed.

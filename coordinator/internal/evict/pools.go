@@ -3,6 +3,7 @@ package evict
 import (
 	"math"
 	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -16,6 +17,8 @@ const (
 	targetPercent = 90
 	// preparePercent is the share of its limit from which a pool's queue is filled, along with those of other pools.
 	preparePercent = 75
+	// maxOutageHold bounds the pause of expiry after an outage.
+	maxOutageHold = 6 * time.Hour
 )
 
 // PoolUsage is the size of one L2 pool.
@@ -116,6 +119,12 @@ func (p *planner) idleGoals(s *selection) (goals []*goal) {
 	if p.Policy.MaxIdle == 0 || !known || p.Now().Before(p.expiryBegins) {
 		return nil
 	}
+	if p.holdEnds.IsZero() {
+		p.holdEnds = p.Now().Add(p.outageHold(now))
+	}
+	if p.Now().Before(p.holdEnds) {
+		return nil
+	}
 	for _, usage := range ListPools(p.Directory.Chunks(), nil) {
 		g := &goal{
 			goalID:         goalID{reason: idle, pool: usage.Pool},
@@ -128,4 +137,15 @@ func (p *planner) idleGoals(s *selection) (goals []*goal) {
 		}
 	}
 	return goals
+}
+
+// outageHold returns how long a new leader must hold back expiry. After a long outage or a restore from a backup, every
+// chunk looks idle only because no use was recorded. Chunks that are in use get time to show it. The state cannot tell
+// an outage from a fleet without requests, whose chunks therefore expire later.
+func (p *planner) outageHold(clusterNow time.Time) time.Duration {
+	from, until := p.Directory.Chunks().LastSilence(clusterNow.Unix() / 60)
+	if time.Duration(until-from-1)*time.Minute < p.Policy.MaxIdle {
+		return 0
+	}
+	return time.Unix(60*(until+1), 0).Add(min(p.Policy.MaxIdle, maxOutageHold)).Sub(clusterNow)
 }

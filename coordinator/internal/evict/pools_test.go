@@ -193,6 +193,28 @@ func TestExpiry_DeletesOnlyIdleChunks(t *testing.T) {
 	}
 }
 
+func TestExpiry_GivesChunksTimeToBeUsedAfterAnOutage(t *testing.T) {
+	const hot, cold = 1, 2
+	for _, reportDelay := range []time.Duration{0, time.Minute} {
+		f := newFleet(t, l2policy.Policy{MaxIdle: time.Hour})
+		s := f.addServer("a", "fs")
+		s.storeEach(hot, cold+1)
+		f.runFor(90 * time.Minute)
+		f.elect(0)
+		f.after(reportDelay, s.restart)
+		for minute := 1; minute <= 50; minute++ {
+			f.after(time.Duration(minute)*time.Minute, func() { s.store(100) })
+		}
+		f.runFor(20 * time.Minute)
+		f.elect(time.Second)
+		f.runFor(20 * time.Minute)
+		s.send(s.batch(chunks.L1, directory.Access, hot))
+		if f.runFor(25 * time.Minute); !s.has(hot) || s.has(cold) {
+			t.Errorf("got the files %v, want the hot one but not the cold one", s.files)
+		}
+	}
+}
+
 func TestExpiry_WaitsForClusterTime(t *testing.T) {
 	f := newFleet(t, l2policy.Policy{MaxIdle: time.Hour})
 	f.env.ClusterTime = func(now time.Time) (time.Time, bool) { return now.Add(48 * time.Hour), false }
