@@ -36,11 +36,10 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 		},
 		{
 			name: "partly saved",
-			args: "drain a/b --min-saved 0.5",
+			args: "drain a/b",
 			finalState: finishedJob(`"status":"done","copied_bytes":3072,` +
 				`"saved_fraction":0.99999,"index_incomplete":true,"unsaved":[{"reason":"no_tokens","bytes":1024},` +
 				`{"reason":"new","bytes":1}]`),
-			wantRequest: `"min_saved":0.5}`,
 			stdout: "1.0 KiB not copied; 99.9% of its known unique bytes are saved\n  1.0 KiB: " +
 				skipreason.Explanations["no_tokens"] + "\n  1 B: new\nwarning: the index of a/b is incomplete",
 		},
@@ -49,9 +48,10 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 			args: "drain a/b --min-saved 0.5",
 			finalState: finishedJob(`"status":"failed","copied_bytes":1,"left_bytes":3,"saved_fraction":0.25,` +
 				`"failure_reason":"below_min_saved","error":"too little"`),
-			code:   1,
-			stdout: "25% of its unique bytes are saved\n",
-			stderr: "drain of a/b failed: too little",
+			wantRequest: `"min_saved":0.5}`,
+			code:        1,
+			stdout:      "25% of its unique bytes are saved\n",
+			stderr:      "drain of a/b failed: too little",
 		},
 		{
 			name: "data outside the window, and new data",

@@ -15,7 +15,6 @@ var withdrawalTimeout = 30 * time.Second
 // confirmDrain checks that a successful drain still holds once the other servers have dropped its server. It updates
 // job, whose Error it sets if --min-saved is no longer met, and returns the latest response.
 func (c *jobCommand) confirmDrain(response []byte, job *operationResponse) (_ []byte, err error) {
-	wasIncomplete := job.IndexIncomplete
 	switch {
 	case len(job.PeersLeft) > 0:
 		response, err = c.awaitWithdrawal(response, job)
@@ -30,8 +29,8 @@ func (c *jobCommand) confirmDrain(response []byte, job *operationResponse) (_ []
 	}
 	switch {
 	case err != nil || c.minSavedFraction == 0:
-	case job.IndexIncomplete && !wasIncomplete:
-		job.Error = "events of the server were lost after it was drained, so --min-saved cannot be verified"
+	case job.IndexIncomplete:
+		job.Error = "events of the server were lost, so --min-saved cannot be verified"
 	case job.NewUniqueBytes > 0 && currentSavedFraction(job) < c.minSavedFraction:
 		job.Error = fmt.Sprintf("the server has gained %s of unique data since it was drained, so less than "+
 			"--min-saved is saved; stop its traffic and drain it again", formatBytes(job.NewUniqueBytes))

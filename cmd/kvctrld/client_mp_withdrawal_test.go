@@ -61,6 +61,7 @@ func TestDrain_VerdictCoversWhatHappenedAfterTheJob(t *testing.T) {
 		{"new data without P2P", "1", []string{gained}, exitFailed, "has gained 1.0 KiB", false},
 		{"lost events", "0", []string{waiting, lostEvents}, 0, "the index of a is incomplete", true},
 		{"lost events with a minimum", "0.5", []string{waiting, lostEvents}, exitFailed, "cannot be verified", false},
+		{"lost events without P2P", "0.5", []string{lostEvents}, exitFailed, "cannot be verified", false},
 	} {
 		url := startScriptedCoordinator(t, map[string][]string{
 			"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": tt.states,

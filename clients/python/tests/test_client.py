@@ -102,7 +102,7 @@ class QuestionsTest(unittest.IsolatedAsyncioTestCase):
 
 
 class CopyingTest(unittest.IsolatedAsyncioTestCase):
-    async def drained(self, answers: dict[str, list[Any]]) -> tuple[Copied, Fleet]:
+    async def drained(self, answers: dict[str, list[Any]], **limits: Any) -> tuple[Copied, Fleet]:
         """Drains a/b at a replica that has these answers, one after the other. None is an unknown event."""
 
         async def answer(request: httpx.Request) -> httpx.Response:
@@ -112,7 +112,7 @@ class CopyingTest(unittest.IsolatedAsyncioTestCase):
         fleet = Fleet(a=answer)
         with patch("kvctrl._copying.POLL_INTERVAL", 0):
             async with fleet.client() as client:
-                return await client.drain("a/b", max_bytes_per_second=7), fleet
+                return await client.drain("a/b", max_bytes_per_second=7, **limits), fleet
 
     async def test_drain(self) -> None:
         """It ends with the event with which another leader goes on, and counts what the first one has copied."""
@@ -139,6 +139,12 @@ class CopyingTest(unittest.IsolatedAsyncioTestCase):
         with patch("kvctrl._copying.WITHDRAWAL_TIMEOUT", 0):
             got, _ = await self.drained({"/instances/a%2Fb/drain": [started], "/events/1": [waiting]})
         self.assertEqual((got.error, got.can_stop, got.p2p_peers_left), ("", False, ("c",)))
+
+    async def test_drain_with_minimum_fails_after_lost_events(self) -> None:
+        done = {"event_id": "1", "status": "done", "saved_fraction": 1, "can_stop": True, "index_incomplete": True}
+        for min_saved, can_stop in ((None, True), (1, False)):
+            got, _ = await self.drained({"/instances/a%2Fb/drain": [{"event_id": "1"}], "/events/1": [done]}, min_saved=min_saved)
+            self.assertEqual((got.can_stop, not got.error), (can_stop, can_stop))
 
     async def test_drain_in_vain(self) -> None:
         """Nothing could be copied, or the server has restarted while there was no leader."""

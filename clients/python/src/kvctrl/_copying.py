@@ -48,6 +48,8 @@ async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, f
                 now = seen
                 if now.status not in ("pending", "running"):
                     now = await await_withdrawal(asker, now, min(end, time.monotonic() + WITHDRAWAL_TIMEOUT))
+                    if limits.get("min_saved") and now.index_incomplete and not now.error:
+                        now = replace(now, error=f"events of {instance_id} were lost, so min_saved cannot be verified", can_stop=False)
                     return replace(now, copied_bytes=before + now.copied_bytes, error=now.error or failure_message(now))
         except NoAnswer as e:
             why = f": {e}"
