@@ -8,7 +8,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
-	"github.com/kvctrl/kvctrl/internal/osutil/slabmap"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -71,12 +70,11 @@ func (f *Feed) subscribe(ctx context.Context, update func([]routers.Chunk), onWa
 		return ErrFollowed
 	}
 	defer f.directory.Unwatch()
-	store := f.directory.Prefixes()
 	s := &subscription{
-		feed: f, store: store, deliver: update, placementWatch: watch, storeWatch: store.Watch(watch.Wake),
-		namespaces: map[chunks.Space]*namespace{}, copies: newCopyBuilder(),
+		feed: f, deliver: update, placementWatch: watch, storeWatch: f.directory.Prefixes().Watch(watch.Wake),
+		namespaces: map[chunks.Space]*namespace{}, published: newPublishedChunks(), copies: newCopyBuilder(),
 	}
-	defer s.storeWatch.Close()
+	defer s.close()
 
 	for ctx.Err() == nil {
 		onWake()
@@ -108,11 +106,9 @@ func (f *Feed) subscribe(ctx context.Context, update func([]routers.Chunk), onWa
 type subscription struct {
 	// feed is the Feed that was subscribed to.
 	feed *Feed
-	// store provides the parent and the token count of each chunk.
-	store *prefixstore.Store
 	// placementWatch collects the chunks that were stored or deleted.
 	placementWatch *chunks.Watch
-	// storeWatch collects the chunks whose token IDs or parent became known.
+	// storeWatch collects the chunks whose token IDs or parent became known, and looks up chunks in the prefix store.
 	storeWatch *prefixstore.Watcher
 
 	// table is the directory's chunk table as of the last requestRescanIfStale. Installing a snapshot replaces it.
@@ -138,8 +134,8 @@ type subscription struct {
 	// byScope holds the same namespaces by their scope. The scopes of deleted ones are nil, and listed in freeScopes.
 	byScope    []*namespace
 	freeScopes []uint32
-	// published maps each published chunk to the checksum of its published copies, which is never 0.
-	published slabmap.Map[uint64]
+	// published holds the checksum of each published chunk's copies.
+	published *publishedChunks
 	// pruneThreshold is the number of namespaces above which pruneNamespaces deletes the empty ones.
 	pruneThreshold int
 
@@ -158,6 +154,14 @@ type subscription struct {
 	holders [1][]chunks.CompleteGroups
 	// copies converts the holders of a chunk into the copies to publish.
 	copies *copyBuilder
+}
+
+// close releases the nodes of the published chunks, and stops watching the prefix store.
+func (s *subscription) close() {
+	for key := range s.published.all() {
+		s.storeWatch.ReleaseID(key.node)
+	}
+	s.storeWatch.Close()
 }
 
 // processChanges sends the subscriber the current state of the chunks that were stored or deleted since the last call,
@@ -214,10 +218,15 @@ func (s *subscription) reconcileResolved(hashes []string) {
 			return
 		}
 		for i := range families {
-			if ns := s.getOrCreateNamespace(&families[i]); ns != nil && !s.isPublished(ns, hash) {
-				s.reconcile(ns, hash)
-			}
+			s.reconcileUnpublished(s.getOrCreateNamespace(&families[i]), []byte(hash))
 		}
+	}
+}
+
+// reconcileUnpublished calls reconcile unless the chunk is published or ns is nil.
+func (s *subscription) reconcileUnpublished(ns *namespace, hash []byte) {
+	if ns != nil && !s.isPublished(ns, s.storeWatch.IDOf(hash)) {
+		s.reconcile(ns, string(hash))
 	}
 }
 
@@ -251,26 +260,20 @@ func (s *subscription) reconcileAll(ctx context.Context) {
 	}
 	for _, ns := range s.namespaces {
 		for hash := range ns.hybrid {
-			if !s.isPublished(ns, hash) {
-				s.reconcile(ns, hash)
-			}
+			s.reconcileUnpublished(ns, []byte(hash))
 			if !proceed() {
 				return
 			}
 		}
 	}
-	for id := slabmap.ID(1); id < s.published.Limit(); id++ {
-		if key := s.published.Key(id); s.published.Listed(id) {
-			s.reconcile(s.byScope[key.Scope()], string(key.Hash()))
-		}
+	for key := range s.published.all() {
+		s.reconcile(s.byScope[key.scope], s.storeWatch.HashOf(key.node))
 		if !proceed() {
 			return
 		}
 	}
 	for family, hash := range table.Rows() {
-		if ns := s.getOrCreateNamespace(family); ns != nil && !s.isPublished(ns, string(hash)) {
-			s.reconcile(ns, string(hash))
-		}
+		s.reconcileUnpublished(s.getOrCreateNamespace(family), hash)
 		if !proceed() {
 			return
 		}

@@ -6,6 +6,8 @@ import (
 	"maps"
 	"math/rand/v2"
 	"reflect"
+	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -397,5 +399,62 @@ func TestFollowPlacements_ReportsNewChunksDuringRescan(t *testing.T) {
 	}
 	if newChunkIndex > 2*rescanChangeCheckInterval {
 		t.Errorf("got the new chunk after %d others, want at most %d", newChunkIndex, 2*rescanChangeCheckInterval)
+	}
+}
+
+// The subscription knows a published chunk only by its node in the prefix store.
+func TestFollowPlacements_RetractsChunksThatWereCollectedMeanwhile(t *testing.T) {
+	const numChunks = 5
+	f := newFleet(t, size)
+	f.register("a")
+	models := []location{{server: "a", model: "m"}, {server: "a", model: "n"}} // Both have the same hashes.
+	for _, at := range models {
+		f.store(at, prompt(1, numChunks))
+	}
+	store := f.Prefixes()
+	collect := func() {
+		for range 3 {
+			store.Collect(t.Context(), f.ChunksInUse())
+		}
+	}
+	sub := &subscriber{t: t, chunks: map[routers.ChunkID]routers.Chunk{}}
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
+	defer cancel()
+	newHashes, replaced := string(f.hashes(prompt(2, numChunks+1))), false
+	err := f.feed().Follow(ctx, func(batch []routers.Chunk) {
+		sub.update(batch)
+		if len(sub.chunks) == 2*numChunks && !replaced { // The subscription is blocked until this call returns.
+			replaced = true
+			for _, at := range models {
+				f.delete(at, prompt(1, numChunks))
+			}
+			collect()
+			if got := store.Stats().Chunks; got != 0 {
+				t.Errorf("got token IDs for %d evicted chunks, want none although they are still published", got)
+			}
+			f.store(models[0], prompt(2, numChunks+1))
+			f.NotifyWatcher()
+		}
+		if len(sub.chunks) == numChunks+1 {
+			cancel()
+		}
+	})
+	if err != nil || len(sub.chunks) != numChunks+1 {
+		t.Fatalf("got %d chunks and error %v, want %d chunks", len(sub.chunks), err, numChunks+1)
+	}
+	for id := range sub.chunks {
+		if !strings.Contains(newHashes, id.Hash) {
+			t.Errorf("got the evicted chunk %x of model %s, want only the new prompt", id.Hash, id.Model)
+		}
+	}
+
+	f.delete(models[0], prompt(2, numChunks+1))
+	collect()
+	watcher := store.Watch(func() {})
+	defer watcher.Close()
+	for hash := range slices.Chunk(append(f.hashes(prompt(1, numChunks)), newHashes...), len(newHashes)/(numChunks+1)) {
+		if watcher.IDOf(hash) != 0 {
+			t.Errorf("the store still has a node for chunk %x after the subscription has ended", hash)
+		}
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/internal/osutil/slabmap"
 	"github.com/kvctrl/kvctrl/routers"
 )
@@ -12,8 +13,12 @@ import (
 type chunkState struct {
 	// hash is the chunk hash without tags.
 	hash string
+	// node refers to the chunk in the prefix store, if the store knows it. reconcile releases it.
+	node prefixstore.Handle
 	// parent is the hash of the preceding chunk, or "" if there is none or it is unknown.
 	parent string
+	// parentNode is the parent's node. It is valid only if the chunk has copies.
+	parentNode prefixstore.ID
 	// numTokens is the number of tokens in the chunk, or 0 if the chunk is partial or unresolved.
 	numTokens int
 	// copies lists the servers that can serve the chunk. It is empty if the chunk must not be published.
@@ -33,14 +38,16 @@ func (s *subscription) reconcile(ns *namespace, hash string) {
 	for hash != "" {
 		state, affectsParent := s.computeChunkState(ns, hash)
 		chain = append(chain, state)
-		parentGoesFirst := state.checksum != 0 && !s.isPublished(ns, hash) && !s.isPublished(ns, state.parent)
+		parentGoesFirst := state.checksum != 0 && !s.isPublished(ns, state.node.ID) &&
+			!s.isPublished(ns, state.parentNode)
 		if !affectsParent && !parentGoesFirst {
 			break
 		}
 		hash = state.parent
 	}
-	for _, state := range slices.Backward(chain) {
-		s.publishIfChanged(ns, state)
+	for i := range slices.Backward(chain) {
+		s.publishIfChanged(ns, &chain[i])
+		chain[i].node.Release()
 	}
 	s.chain = chain
 }
@@ -51,18 +58,17 @@ func (s *subscription) reconcile(ns *namespace, hash string) {
 // resume paths. affectsParent is true if they changed, so that the parent's state must be computed again.
 func (s *subscription) computeChunkState(ns *namespace, hash string) (state chunkState, affectsParent bool) {
 	rawHash := []byte(hash)
-	state.hash = hash
-	info, found := s.store.Lookup(rawHash)
-	resolved := found && info.ParentKnown
-	if !resolved {
+	info := s.storeWatch.Acquire(rawHash)
+	state.hash, state.node = hash, info.Handle
+	if !info.Resolved {
 		s.hasUnresolved = true
 	}
 	// A partial chunk ends a prompt, so no lookup can match it. No supported algorithm has hashes above 32 bytes.
-	if !resolved || info.NumTokens < s.feed.ChunkSize() || len(hash) > slabmap.MaxHash {
+	if !info.Resolved || info.NumTokens < s.feed.ChunkSize() || len(hash) > slabmap.MaxHash {
 		state.parent, affectsParent = ns.hybrid.clearResumePaths(hash)
 		return state, affectsParent
 	}
-	state.parent, state.numTokens = string(info.Parent), info.NumTokens
+	state.parent, state.parentNode, state.numTokens = info.Parent, info.ParentID, info.NumTokens
 
 	var paths []resumePath
 	for layout, parts := range ns.layouts {
@@ -95,36 +101,26 @@ func (s *subscription) findHolders(parts []chunks.RankSet,
 	return s.holders[0], allGroups
 }
 
-// findPublished returns the record of a published chunk and the checksum of its copies, or 0 and nil.
-func (s *subscription) findPublished(ns *namespace, hash string) (slabmap.ID, *uint64) {
-	if len(hash) > slabmap.MaxHash {
-		return 0, nil
-	}
-	return s.published.Find(slabmap.KeyOf(ns.scope, hash))
-}
-
-// isPublished reports whether the latest update for a chunk had at least one copy.
-func (s *subscription) isPublished(ns *namespace, hash string) bool {
-	id, _ := s.findPublished(ns, hash)
-	return id != 0
+// isPublished reports whether the latest update for the chunk with a node in the prefix store had at least one copy.
+func (s *subscription) isPublished(ns *namespace, node prefixstore.ID) bool {
+	return node != 0 && s.published.get(publishedKey{node, ns.scope}) != 0
 }
 
 // publishIfChanged queues an update for the subscriber if a chunk's copies differ from the published ones. An update
-// without copies retracts the chunk.
-func (s *subscription) publishIfChanged(ns *namespace, state chunkState) {
-	switch id, checksum := s.findPublished(ns, state.hash); {
-	case id == 0 && state.checksum == 0, id != 0 && *checksum == state.checksum:
+// without copies retracts the chunk. Each publication retains the chunk's node.
+func (s *subscription) publishIfChanged(ns *namespace, state *chunkState) {
+	key := publishedKey{state.node.ID, ns.scope}
+	switch previous := s.published.get(key); {
+	case previous == state.checksum:
 		return
-	case id == 0:
-		_, checksum = s.published.Insert(slabmap.KeyOf(ns.scope, state.hash))
-		*checksum = state.checksum
+	case previous == 0:
+		state.node.Retain()
 		ns.numPublished++
 	case state.checksum == 0:
-		s.published.Delete(id)
+		state.node.Release()
 		ns.numPublished--
-	default:
-		*checksum = state.checksum
 	}
+	s.published.set(key, state.checksum)
 	s.enqueue(routers.Chunk{
 		ChunkID: routers.ChunkID{Model: ns.model, Salt: ns.space.Salt, Hash: ns.chunkKey(state.hash)},
 		Parent:  ns.chunkKey(state.parent), NumTokens: state.numTokens, Copies: state.copies,

@@ -62,10 +62,7 @@ func (f Form) appendStored(dst []byte, e *Event) []byte {
 	} else {
 		dst = msgpack.AppendNil(dst)
 	}
-	dst = msgpack.AppendArray(f.appendKey(dst, "token_ids"), len(e.Tokens))
-	for _, token := range e.Tokens {
-		dst = msgpack.AppendUint(dst, uint64(token))
-	}
+	dst = msgpack.AppendUint32s(f.appendKey(dst, "token_ids"), e.Tokens)
 	dst = msgpack.AppendUint(f.appendKey(dst, "block_size"), uint64(e.BlockSize))
 	dst = msgpack.AppendNil(f.appendKey(dst, "lora_id"))
 	dst = appendStringOrNil(f.appendKey(dst, "medium"), e.Medium)

@@ -58,3 +58,26 @@ func cpuTime(b *testing.B) time.Duration {
 	}
 	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }
+
+// BenchmarkCheckpoint writes and loads a checkpoint of prompts with 10 chunks. The cost does not depend on the number
+// of tokens, so a chunk has only 4. Run it with -benchtime 3000000x.
+func BenchmarkCheckpoint(b *testing.B) {
+	d, random := newDataDir(b), seeded()
+	s := d.start(Options{Memory: 64 << 20}, "")
+	c := Chunk{Hash: make([]byte, 32), Packed: make([]byte, 12), Width: 3, ParentKnown: true}
+	for i := range b.N {
+		if c.Parent = append(c.Parent[:0], c.Hash...); i%10 == 0 {
+			c.Parent = c.Parent[:0]
+		}
+		binary.LittleEndian.PutUint64(c.Hash, random.Uint64())
+		s.Put(&c)
+	}
+	began := cpuTime(b)
+	takeSnapshot(b, s, d.file("a"), nil)
+	written := cpuTime(b)
+	if got := d.start(Options{}, "a").Stats().Chunks; got != b.N {
+		b.Fatalf("got %d chunks, want %d", got, b.N)
+	}
+	b.ReportMetric(float64(written-began)/float64(b.N), "write-cpu-ns/op")
+	b.ReportMetric(float64(cpuTime(b)-written)/float64(b.N), "load-cpu-ns/op")
+}

@@ -136,8 +136,8 @@ func (s *Store) WriteCheckpoint(snapshot string, w io.Writer) (err error) {
 		return err
 	}
 	cw.endFrame()
-	end := summary{contentSize: cw.contentSize, pinned: cw.checkpoint.pinned}
-	if _, err := w.Write(appendSummary(cw.frames, end, written+int64(len(cw.frames)))); err != nil {
+	cw.pinned = cw.checkpoint.pinned
+	if _, err := w.Write(appendSummary(cw.frames, cw.summary, written+int64(len(cw.frames)))); err != nil {
 		return err
 	}
 	return s.syncFile()
@@ -154,8 +154,7 @@ type checkpointWriter struct {
 	recordBytes int
 	// previous is the node of the current frame's last entry, or 0.
 	previous nodeID
-	// contentSize is summary.contentSize for the complete frames.
-	contentSize int64
+	summary
 }
 
 // add encodes node n, whose ID is id, unless it is a placeholder. The caller holds Store.mu.
@@ -178,6 +177,7 @@ func (cw *checkpointWriter) add(id nodeID, n *node) {
 	}
 	cw.entries = appendEntry(cw.entries, &e, n.parent != 0 && n.parent == cw.previous)
 	cw.previous = id
+	cw.numEntries++
 	if cw.recordBytes += recordSize(&e.Chunk, int(n.size)); cw.recordBytes >= recordBlockBytes {
 		cw.endFrame()
 	}
@@ -205,6 +205,7 @@ func (s *Store) LoadCheckpoint(snapshot string) error {
 	defer r.file.Close()
 	s.mu.Lock()
 	c := s.findCheckpoint(snapshot)
+	s.index.nodes.Reserve(r.numEntries)
 	s.mu.Unlock()
 	if c == nil {
 		return errUnknownSnapshot

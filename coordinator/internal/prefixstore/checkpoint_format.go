@@ -128,6 +128,7 @@ func (set *slotSet) add(slot int) {
 
 // summary is the last frame of a checkpoint.
 type summary struct {
+	numEntries int
 	// contentSize is the size of the snapshot blocks that the entries stand for, one block for each frame.
 	contentSize int64
 	// pinned holds the slots that the entries refer to.
@@ -143,7 +144,7 @@ func appendFrame(dst, payload []byte) []byte {
 
 // appendSummary appends the end of a checkpoint to dst. offset is the position of that end in the file.
 func appendSummary(dst []byte, s summary, offset int64) []byte {
-	payload := codec.AppendUint([]byte(checkpointMagic), uint64(s.contentSize))
+	payload := codec.AppendUint(codec.AppendUint([]byte(checkpointMagic), uint64(s.numEntries)), uint64(s.contentSize))
 	bitmap := make([]byte, (len(s.pinned)+7)/8)
 	for slot, pinned := range s.pinned {
 		if pinned {
@@ -200,6 +201,7 @@ func (r *checkpointReader) readSummary() error {
 	if magic := fields.Bytes(len(checkpointMagic)); string(magic) != checkpointMagic {
 		return errors.New("it has no summary")
 	}
+	r.numEntries = int(min(fields.Uint(), uint64(offset)))
 	r.contentSize = int64(fields.Uint() & math.MaxInt64)
 	for i, bits := range fields.RawString("slots", maxSlots/8) {
 		for bit := range 8 {

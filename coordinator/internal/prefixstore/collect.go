@@ -53,12 +53,13 @@ func (s *Store) mark(ctx context.Context, inUse iter.Seq[[]byte]) error {
 	s.mu.Lock()
 	s.currentCycle++
 	s.mu.Unlock()
+	var cursor nodeID
 	for hash := range inUse {
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
 		s.mu.Lock()
-		if _, n := s.index.find(hash); n != nil {
+		if _, n := s.index.findNear(hash, &cursor); n != nil {
 			n.lastUsedCycle, n.omittedFromReport = s.currentCycle, false
 		}
 		s.mu.Unlock()
@@ -78,13 +79,8 @@ func (s *Store) sweep(ctx context.Context, expired func(n *node, idleCycles uint
 			if n.numChildren > 0 || !expired(n, s.currentCycle-n.lastUsedCycle) {
 				return
 			}
-			if n.hasTokens() {
-				s.counters.collected++
-			}
 			parent := n.parent
-			s.dropTokens(id, n)
-			s.index.remove(id)
-			if parent != 0 {
+			if s.forget(id, n); parent != 0 {
 				s.index.at(parent).numChildren--
 			}
 			id = parent

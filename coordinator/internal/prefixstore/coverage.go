@@ -18,13 +18,14 @@ type Coverage struct {
 // measureCoverage returns the Coverage of the first limit chunk hashes that cached yields.
 func (s *Store) measureCoverage(cached iter.Seq[[]byte], limit int64) (c Coverage) {
 	var t tracer
+	var cursor nodeID
 	for hash := range cached {
 		if c.Cached == limit {
 			break
 		}
 		c.Cached++
 		s.mu.RLock()
-		if id, n := s.index.find(hash); n != nil && n.hasTokens() {
+		if id, n := s.index.findNear(hash, &cursor); n != nil && n.hasTokens() {
 			c.WithTokens++
 			if n.parentKnown() {
 				c.WithParent++

@@ -3,6 +3,7 @@ package prefixstore
 import (
 	"bytes"
 	"crypto/sha256"
+	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/slabmap"
 )
@@ -31,6 +32,8 @@ type node struct {
 	fragmentGenID uint32
 	// location is the position of the token IDs in the segments. It is zero for a placeholder.
 	location
+	// handles is the number of references from watchers. See Handle.
+	handles atomic.Uint32
 	// width is the number of bytes per stored token, or 0 for a placeholder.
 	width uint8
 	// localOnly is true if the chunk has arrived only through Learn or Offer, so that other replicas may lack it.
@@ -91,7 +94,10 @@ func (x *index) hash(id nodeID) []byte { return bytes.Clone(x.borrowHash(id)) }
 // borrowHash returns a node's hash without copying it, or nil for a free node. The result is valid while the store's
 // lock is held.
 func (x *index) borrowHash(id nodeID) []byte {
-	if key := x.nodes.Key(id); x.nodes.Listed(id) && key.Scope() != longHashScope {
+	if !x.nodes.Listed(id) {
+		return nil
+	}
+	if key := x.nodes.Key(id); key.Scope() != longHashScope {
 		return key.Hash()
 	}
 	return x.longHashes[id]
@@ -100,12 +106,21 @@ func (x *index) borrowHash(id nodeID) []byte {
 // find returns the ID and the node for a chunk hash, or 0 and nil if there is none. The node may be a placeholder.
 func (x *index) find(hash []byte) (nodeID, *node) { return x.nodes.Find(keyOf(hash)) }
 
-// findNear is like find, but avoids the hash table if the chunk is the node guess, which may be 0.
-func (x *index) findNear(hash []byte, guess nodeID) (nodeID, *node) {
-	if guess != 0 && bytes.Equal(x.borrowHash(guess), hash) {
-		return guess, x.at(guess)
+// findNear is like find, but first tries the node *cursor and its neighbors, and then moves the cursor to the result.
+// The chunks of a prompt usually have consecutive IDs, so a walk along a prompt avoids the hash table's cache misses.
+func (x *index) findNear(hash []byte, cursor *nodeID) (id nodeID, n *node) {
+	if len(hash) > 0 {
+		for _, id := range [...]nodeID{*cursor, *cursor + 1, *cursor - 1} {
+			if id != 0 && id < x.idLimit() && bytes.Equal(x.borrowHash(id), hash) {
+				*cursor = id
+				return id, x.at(id)
+			}
+		}
 	}
-	return x.find(hash)
+	if id, n = x.find(hash); id != 0 {
+		*cursor = id
+	}
+	return id, n
 }
 
 // insert adds a placeholder for a chunk hash that the index does not contain, and returns the new ID and node.

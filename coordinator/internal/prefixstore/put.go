@@ -160,7 +160,8 @@ func (s *Store) dropTokens(id nodeID, n *node) {
 func (s *Store) link(id nodeID, n *node, parentHash []byte) {
 	var offset int64
 	if len(parentHash) > 0 {
-		parentID, parent := s.index.findNear(parentHash, s.lastChanged)
+		cursor := s.lastChanged
+		parentID, parent := s.index.findNear(parentHash, &cursor)
 		if parent == nil {
 			parentID, parent = s.index.insert(parentHash)
 			s.ExpectGaps()

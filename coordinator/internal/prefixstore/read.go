@@ -1,6 +1,9 @@
 package prefixstore
 
-import "sync"
+import (
+	"slices"
+	"sync"
+)
 
 // Lookup returns the offset, length and parent of a chunk, without disk I/O. It returns false if the store lacks the
 // chunk's token IDs.
@@ -54,20 +57,57 @@ func (s *Store) Needs(hash []byte) bool {
 // of bytes per token. It may read the file. ok is false if the store lacks the token IDs. Token IDs that cannot be read
 // or fail their checksum are dropped from the store, so that Fetch requests them from a peer.
 func (s *Store) AppendPacked(dst, hash []byte) (packed []byte, width int, ok bool) {
+	r := s.readers.Get().(*reader)
+	defer s.readers.Put(r)
 	for {
 		s.mu.RLock()
-		_, n := s.index.find(hash)
+		_, n := s.index.findNear(hash, &r.cursor)
 		if n == nil || !n.hasTokens() {
 			s.mu.RUnlock()
 			return dst, 0, false
 		}
 		ref := s.refOf(n)
 		s.mu.RUnlock()
-		if packed, ok = ref.read(dst); ok {
+		if packed, ok = r.read(dst, &ref); ok {
 			return packed, ref.width, true
 		}
 		s.dropIfUnmoved(hash, ref.location)
 	}
+}
+
+// readAheadBytes is how much a reader reads at once when it finds that its reads are sequential.
+const readAheadBytes = 8 << 10
+
+// reader speeds up the reading of a prompt's chunks, which are usually adjacent in the index and in the file.
+type reader struct {
+	cursor nodeID
+	// ahead is a copy of the file from aheadOffset on. It may be out of date, which a chunk's checksum reveals.
+	ahead       []byte
+	aheadOffset int64
+	// end is the offset in the file at which the last chunk ended.
+	end int64
+}
+
+// read is like tokenRef.read.
+func (r *reader) read(dst []byte, ref *tokenRef) ([]byte, bool) {
+	if ref.memory != nil || ref.size > readAheadBytes/2 {
+		return ref.read(dst)
+	}
+	sequential, start := ref.fileOffset == r.end, ref.fileOffset-r.aheadOffset
+	r.end = ref.fileOffset + int64(ref.size)
+	if start < 0 || start+int64(ref.size) > int64(len(r.ahead)) {
+		if !sequential {
+			return ref.read(dst)
+		}
+		r.ahead = slices.Grow(r.ahead[:0], readAheadBytes)[:readAheadBytes]
+		_, _ = ref.file.ReadAt(r.ahead, ref.fileOffset) // The checksum detects a failure.
+		r.aheadOffset, start = ref.fileOffset, 0
+	}
+	if packed := r.ahead[start : start+int64(ref.size)]; ref.matchesChecksum(packed) {
+		return append(dst, packed...), true
+	}
+	r.ahead = r.ahead[:0]
+	return ref.read(dst)
 }
 
 // dropIfUnmoved handles a failed read of a chunk's token IDs from the location at. If the token IDs have since moved,

@@ -138,6 +138,8 @@ type Store struct {
 
 	// maintenance holds the state of Serve, CollectIfUnattended and RecentCoverage. It has its own mutex.
 	maintenance maintenance
+	// readers pools the *reader values of AppendPacked.
+	readers sync.Pool
 	// learner holds the prompts that requests have offered.
 	learner learner
 	// collectMu serializes collection cycles. It is acquired before rebuildMu and mu.
@@ -183,6 +185,7 @@ func New(o Options) *Store {
 		learner:         learner{offers: make(chan *offer, maxOffers)},
 		searchSemaphore: make(chan struct{}, 1),
 		fileSemaphore:   make(chan struct{}, 1),
+		readers:         sync.Pool{New: func() any { return new(reader) }},
 		openFile:        openOSFile,
 		file:            tokenFile{writable: !o.Durable},
 		rebuildNeeded:   make(chan struct{}, 1),
@@ -236,13 +239,20 @@ func (v *verifier) isChildOf(hash, parent []byte) bool {
 func (s *Store) Reset() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if len(s.watchers) == 0 {
+		s.counters.collected += uint64(s.numChunks)
+		s.index = newIndex()
+	}
+	for id := nodeID(1); id < s.index.idLimit(); id++ { // The handles of watchers must stay valid.
+		if s.index.nodes.Listed(id) {
+			s.forget(id, s.index.at(id))
+		}
+	}
 	s.segments = segments{}
 	for i := range s.file.slots {
 		s.file.slots[i].segment = nil
 	}
-	s.counters.collected += uint64(s.numChunks)
 	s.importedBytes = 0
-	s.index = newIndex()
 	s.numChunks, s.lastChanged = 0, 0
 	s.orphans = map[nodeID]orphan{}
 	s.fragments.reset()

@@ -12,6 +12,8 @@ type Watcher struct {
 	store *Store
 	// wake is the callback that was passed to Store.Watch.
 	wake func()
+	// cursor is the node that Acquire, IDOf or HashOf found last.
+	cursor nodeID
 
 	// hashes lists the chunks that changed since the last Take, oldest first. It may contain duplicates.
 	hashes []string

@@ -3,6 +3,7 @@ package msgpack
 import (
 	"encoding/binary"
 	"math"
+	"slices"
 )
 
 // The Append functions write what msgspec writes: the shortest forms, and unsigned ones for all numbers from 0 on.
@@ -21,6 +22,28 @@ func AppendUint(dst []byte, v uint64) []byte {
 		return append(dst, byte(v))
 	}
 	return appendSized(dst, 0xcc, v)
+}
+
+// AppendUint32s appends an array of numbers. It is faster than calling AppendUint for each.
+func AppendUint32s(dst []byte, values []uint32) []byte {
+	dst = AppendArray(dst, len(values))
+	end := len(dst)
+	dst = slices.Grow(dst, 5*len(values))[:end+5*len(values)]
+	for _, v := range values {
+		switch out := (*[5]byte)(dst[end:]); {
+		case v > math.MaxUint16:
+			out[0], end = 0xce, end+5
+			binary.BigEndian.PutUint32(out[1:], v)
+		case v > math.MaxUint8:
+			out[0], end = 0xcd, end+3
+			binary.BigEndian.PutUint16(out[1:], uint16(v))
+		case v >= 0x80:
+			out[0], out[1], end = 0xcc, byte(v), end+2
+		default:
+			out[0], end = byte(v), end+1
+		}
+	}
+	return dst[:end]
 }
 
 func AppendInt(dst []byte, v int64) []byte {

@@ -167,3 +167,14 @@ func TestAppendTokens(t *testing.T) {
 		}
 	}
 }
+
+func TestAppendUint32s(t *testing.T) {
+	values := []uint32{0, 0x7f, 0x80, math.MaxUint8, 1 << 8, math.MaxUint16, 1 << 16, math.MaxUint32}
+	want := AppendArray([]byte("prefix"), len(values))
+	for _, v := range values {
+		want = AppendUint(want, uint64(v))
+	}
+	if got := AppendUint32s([]byte("prefix"), values); !bytes.Equal(got, want) {
+		t.Errorf("got %x, want %x", got, want)
+	}
+}

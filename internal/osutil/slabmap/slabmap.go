@@ -2,6 +2,7 @@ package slabmap
 
 import (
 	"hash/maphash"
+	"math/bits"
 	"unsafe"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
@@ -130,7 +131,7 @@ func (m *Map[V]) Insert(k Key) (ID, *V) {
 	id := m.allocate()
 	s, sum := m.locate(&k)
 	if s.count >= len(s.buckets) {
-		m.grow(s)
+		m.grow(s, max(2*len(s.buckets), 4))
 	}
 	r, bucket := m.record(id), s.bucket(sum)
 	r.key, r.next, *bucket = k, *bucket, id
@@ -150,10 +151,14 @@ func (m *Map[V]) allocate() ID {
 	return m.last
 }
 
-func (m *Map[V]) addPage() {
-	if len(m.pages) == 0 {
+func (m *Map[V]) init() {
+	if m.region == nil {
 		m.seed, m.region = maphash.MakeSeed(), hugemem.NewFineGrained()
 	}
+}
+
+func (m *Map[V]) addPage() {
+	m.init()
 	var page *[recordsPerPage]record[V]
 	if len(m.pages) >= heapPages {
 		page = (*[recordsPerPage]record[V])(unsafe.Pointer(unsafe.SliceData(m.region.Alloc(int(unsafe.Sizeof(*page))))))
@@ -164,11 +169,21 @@ func (m *Map[V]) addPage() {
 	m.pages = append(m.pages, page)
 }
 
-// grow doubles the number of buckets of a shard.
-func (m *Map[V]) grow(s *shard) {
+// Reserve enlarges the hash table for a total of n records, so that inserting them causes hardly any rehashing.
+func (m *Map[V]) Reserve(n int) {
+	m.init()
+	size := 1 << bits.Len(uint(n/len(m.shards)))
+	for i := range m.shards {
+		if s := &m.shards[i]; size > len(s.buckets) {
+			m.grow(s, size)
+		}
+	}
+}
+
+// grow raises the number of buckets of a shard to size, which is a power of two.
+func (m *Map[V]) grow(s *shard, size int) {
 	old := s.buckets
 	defer hugemem.Release(m.region, old)
-	size := max(2*len(old), 4)
 	s.buckets = hugemem.Resize[ID](m.region, nil, size)[:size]
 	for _, id := range old {
 		for id != 0 {

@@ -18,6 +18,9 @@ func TestMap_MatchesAGoMap(t *testing.T) {
 	values := map[ID]uint64{}
 	random := rand.New(rand.NewPCG(1, 2))
 	for step := range uint64(300_000) {
+		if step%50_000 == 0 {
+			m.Reserve(int(step))
+		}
 		// Hashes of different lengths that differ only in trailing zeros are different keys.
 		hash := append(binary.BigEndian.AppendUint16(nil, uint16(random.IntN(20_000))), make([]byte, 30)...)
 		n := name{scope: MaxScope * random.Uint32N(2), hash: string(hash[:31+random.IntN(2)])}

@@ -76,11 +76,16 @@ func (t *Tree) find(chunk routers.ChunkID) nodeID {
 
 // getOrCreate returns the node of a chunk. A new node is a placeholder.
 func (t *Tree) getOrCreate(chunk routers.ChunkID) nodeID {
-	id := t.find(chunk)
-	if id == 0 {
-		ns, hash := splitID(chunk)
-		id, _ = t.nodes.Insert(slabmap.KeyOf(t.namespaces.acquire(ns, func() namespace { return ns }), hash))
+	if id := t.find(chunk); id != 0 {
+		return id
 	}
+	return t.create(chunk)
+}
+
+// create adds a placeholder for a chunk that has no node.
+func (t *Tree) create(chunk routers.ChunkID) nodeID {
+	ns, hash := splitID(chunk)
+	id, _ := t.nodes.Insert(slabmap.KeyOf(t.namespaces.acquire(ns, func() namespace { return ns }), hash))
 	return id
 }
 
@@ -131,8 +136,13 @@ func (t *Tree) hasParent(id nodeID, hash string) bool {
 	if parent == 0 {
 		return hash == ""
 	}
+	return t.hasHash(parent, hash)
+}
+
+// hasHash reports whether a node's chunk has the given hash.
+func (t *Tree) hasHash(id nodeID, hash string) bool {
 	ns, start := splitID(routers.ChunkID{Hash: hash})
-	return string(t.nodes.Key(parent).Hash()) == start && t.namespaceOf(parent).hashSuffix == ns.hashSuffix
+	return string(t.nodes.Key(id).Hash()) == start && t.namespaceOf(id).hashSuffix == ns.hashSuffix
 }
 
 // link makes a placeholder the child of its parent, and creates a placeholder for the parent if necessary. An empty
@@ -142,7 +152,11 @@ func (t *Tree) link(id nodeID, parentHash string) {
 		return
 	}
 	n, ns := t.at(id), t.namespaceOf(id)
-	n.parent = t.getOrCreate(routers.ChunkID{Model: ns.model, Salt: ns.salt, Hash: parentHash})
+	// The parent was usually inserted just before its child, which saves a lookup.
+	n.parent = t.lastInserted
+	if n.parent == 0 || !t.nodes.Listed(n.parent) || t.namespaceOf(n.parent) != ns || !t.hasHash(n.parent, parentHash) {
+		n.parent = t.getOrCreate(routers.ChunkID{Model: ns.model, Salt: ns.salt, Hash: parentHash})
+	}
 	parent := t.at(n.parent)
 	if n.nextSibling = parent.firstChild; n.nextSibling != 0 {
 		t.at(n.nextSibling).prevSibling = id

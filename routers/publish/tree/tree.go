@@ -26,6 +26,8 @@ type Tree struct {
 	lastViewID viewID
 	scratch    []nodeID // reused by walks over a subtree
 
+	lastInserted nodeID // may have been deleted since
+
 	numChunks     int // chunks that have at least one copy
 	numMisaligned int // chunks whose size is not a multiple of blockSize
 
@@ -97,8 +99,13 @@ func (t *Tree) updateChunk(c *routers.Chunk) {
 	if copies == 0 {
 		return
 	}
+	if id == 0 {
+		id = t.create(c.ChunkID)
+	} else if !isCached {
+		id = t.getOrCreate(c.ChunkID) // remove may have deleted the node
+	}
 	if !isCached {
-		id = t.insert(c)
+		t.insert(id, c)
 	}
 	if c.Text.Len() > 0 {
 		t.editExtra(id).tokens = c.Text
@@ -106,9 +113,8 @@ func (t *Tree) updateChunk(c *routers.Chunk) {
 	t.setCopies(id, copies)
 }
 
-// insert adds a chunk to the tree, without its copies.
-func (t *Tree) insert(c *routers.Chunk) nodeID {
-	id := t.getOrCreate(c.ChunkID)
+// insert turns the node of a chunk that is not cached into that of a cached chunk, apart from its copies.
+func (t *Tree) insert(id nodeID, c *routers.Chunk) {
 	n := t.at(id)
 	n.numBlocks = 0
 	if numTokens := cmp.Or(c.Text.Len(), c.NumTokens); numTokens%t.blockSize == 0 {
@@ -121,7 +127,7 @@ func (t *Tree) insert(c *routers.Chunk) nodeID {
 	if !n.isLinked() {
 		t.link(id, c.Parent)
 	}
-	return id
+	t.lastInserted = id
 }
 
 // remove retracts a chunk from all views and removes it. If the chunk has children, its node remains as
