@@ -39,7 +39,16 @@ func (n *Node) snapshotDue() bool {
 		return false
 	}
 	list, err := n.resources.snapshots.List()
-	return err != nil || len(list) == 0 || shouldSnapshot(n.opts, entries, bytes, list[0].Size)
+	if err != nil || len(list) == 0 {
+		return true
+	}
+	// A follower receives the complete snapshot, which is several times larger than the local one. If the log were
+	// truncated at the usual pace meanwhile, the follower would need another snapshot when it has finished.
+	size := list[0].Size
+	if files, ok := n.resources.snapshots.(interface{ TransferSize() int64 }); ok {
+		size = max(size, files.TransferSize())
+	}
+	return shouldSnapshot(n.opts, entries, bytes, size)
 }
 
 // minTrailing is for a log with a few very large entries: raft does not work well if none

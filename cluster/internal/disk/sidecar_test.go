@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
@@ -99,11 +101,18 @@ func TestSnapshotWithSidecar(t *testing.T) {
 		}
 		wantRestored("peer", openTokenReplica(t, t.TempDir()), io.NopCloser(bytes.NewReader(complete)))
 
+		if got := r.snapshots.(*snapshotFiles).TransferSize(); (got == meta.Size) != (c.level >= registry.Level5) {
+			t.Errorf("%+v: got a transfer size of %d after sending %d bytes", c, got, meta.Size)
+		}
+
 		mustSucceed(t, r.directory.Prefixes().Release())
 		restarted := openTokenReplica(t, path)
 		_, source, err = restarted.snapshots.Open(sink.ID())
 		mustSucceed(t, err)
 		wantRestored("restart", restarted, source)
+		if got := restarted.snapshots.(*snapshotFiles).TransferSize(); got != 0 {
+			t.Errorf("%+v: got a transfer size of %d after a restart, want 0", c, got)
+		}
 
 		if os.Remove(sidecarPath) == nil {
 			if _, _, err := restarted.snapshots.Open(sink.ID()); err == nil {
@@ -111,4 +120,65 @@ func TestSnapshotWithSidecar(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestTransferCountsUntilTheReceiverHasHadTimeToCatchUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var all transfers
+		endLarge, endSmall := all.begin(100), all.begin(10)
+		for _, step := range []struct {
+			do   func()
+			want int64
+		}{
+			{func() { time.Sleep(5 * minCatchUpTime) }, 100},
+			{func() { endLarge(true) }, 100},
+			{func() { time.Sleep(4 * minCatchUpTime) }, 100},
+			{func() { time.Sleep(2 * minCatchUpTime) }, 10},
+			{func() { endSmall(false) }, 0},
+		} {
+			if step.do(); all.largest() != step.want {
+				t.Fatalf("got size %d, want %d", all.largest(), step.want)
+			}
+		}
+	})
+}
+
+// writeEmptySnapshot writes a snapshot at the given index, and returns its directory.
+func writeEmptySnapshot(t *testing.T, files *snapshotFiles, index uint64) string {
+	_, transport := raft.NewInmemTransport("")
+	sink, err := files.Create(1, index, 1, raft.Configuration{}, 1, transport)
+	mustSucceed(t, err)
+	mustSucceed(t, sink.Close())
+	return filepath.Join(files.dir, sink.ID())
+}
+
+func TestNewSnapshotRemovesOneThatLostItsMetadata(t *testing.T) {
+	files := openTokenReplica(t, t.TempDir()).snapshots.(*snapshotFiles)
+	broken, foreign := writeEmptySnapshot(t, files, 1), filepath.Join(files.dir, "1-1-1.copy")
+	mustSucceed(t, os.Remove(filepath.Join(broken, "meta.json")))
+	mustSucceed(t, os.Mkdir(foreign, 0o700))
+	want := []string{foreign, writeEmptySnapshot(t, files, 2), writeEmptySnapshot(t, files, 3)}
+	if got, _ := filepath.Glob(filepath.Join(files.dir, "*")); !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func TestFullDiskKeepsTheSnapshotThatTheReplicaFellBackTo(t *testing.T) {
+	files := openTokenReplica(t, t.TempDir()).snapshots.(*snapshotFiles)
+	files.reclaim, files.reserve = func() {}, 1<<60
+	wantAfterMakeRoom := func(want int) {
+		t.Helper()
+		files.makeRoom()
+		if list, err := files.List(); len(list) != want {
+			t.Errorf("got %d snapshots and error %v, want %d", len(list), err, want)
+		}
+	}
+	older := writeEmptySnapshot(t, files, 1)
+	writeEmptySnapshot(t, files, 2)
+	_, source, err := files.Open(filepath.Base(older))
+	mustSucceed(t, err)
+	mustSucceed(t, source.Close())
+	wantAfterMakeRoom(2)
+	writeEmptySnapshot(t, files, 3)
+	wantAfterMakeRoom(1)
 }

@@ -7,6 +7,10 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"sync/atomic"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
@@ -28,6 +32,11 @@ type snapshotFiles struct {
 	reserve  int64
 	reclaim  func()
 	sidecars sidecar.Store // nil if snapshots are always self-contained
+
+	transfers transfers
+	// usedFallback is true if the older snapshot was opened after the newer one was written, which means that the
+	// newer one may be damaged.
+	usedFallback atomic.Bool
 }
 
 // OpenSnapshots opens the directory's snapshots, of which it keeps the newest two. A snapshot that would leave less
@@ -38,7 +47,8 @@ func (d *Dir) OpenSnapshots(reserve int64, reclaim func(), sidecars sidecar.Stor
 	if err != nil {
 		return nil, DirError(d.Path, "%w", err)
 	}
-	return &snapshotFiles{store, d.File(SnapshotDir), reserve, reclaim, sidecars}, nil
+	return &snapshotFiles{SnapshotStore: store, dir: d.File(SnapshotDir), reserve: reserve, reclaim: reclaim,
+		sidecars: sidecars}, nil
 }
 
 func (s *snapshotFiles) Create(
@@ -66,10 +76,49 @@ func (s *snapshotFiles) guard(w io.Writer) *diskspace.Guard {
 func (s *snapshotFiles) makeRoom() {
 	s.reclaim()
 	list, _ := s.List()
-	if len(list) > 1 && diskspace.Check(s.dir, 1<<20, s.reserve) != nil {
+	if len(list) > 1 && !s.usedFallback.Load() && diskspace.Check(s.dir, 1<<20, s.reserve) != nil {
 		_ = os.RemoveAll(filepath.Join(s.dir, list[1].ID)) // The write reports the lack of space.
 		s.prune()
 	}
+}
+
+// removeUnlisted deletes the directories of snapshots that are older than the snapshot newID and that Raft does not
+// list, because their metadata is damaged or their deletion was interrupted. Raft would keep them forever.
+func (s *snapshotFiles) removeUnlisted(newID string) {
+	list, err := s.SnapshotStore.List()
+	if err != nil {
+		return
+	}
+	newIndex, _ := snapshotIndex(newID)
+	entries, _ := os.ReadDir(s.dir) // The next snapshot tries again.
+	for _, e := range entries {
+		listed := slices.ContainsFunc(list, func(m *raft.SnapshotMeta) bool { return m.ID == e.Name() })
+		if index, ok := snapshotIndex(e.Name()); ok && index < newIndex && !listed {
+			_ = os.RemoveAll(filepath.Join(s.dir, e.Name()))
+		}
+	}
+}
+
+// snapshotID matches the name of a complete snapshot: its term, its index and a timestamp.
+var snapshotID = regexp.MustCompile(`^\d+-(\d+)-\d+$`)
+
+func snapshotIndex(id string) (index uint64, ok bool) {
+	match := snapshotID.FindStringSubmatch(id)
+	if match == nil {
+		return 0, false
+	}
+	index, err := strconv.ParseUint(match[1], 10, 64)
+	return index, err == nil
+}
+
+// TransferSize returns the complete size of the largest snapshot with a sidecar that is being sent, or whose receiver
+// may still be catching up. It returns 0 if there is none, or if the disk is too full to postpone the next snapshot.
+func (s *snapshotFiles) TransferSize() int64 {
+	size := s.transfers.largest()
+	if size > 0 && diskspace.Check(s.dir, size/4, 2*s.reserve) != nil {
+		return 0
+	}
+	return size
 }
 
 func (s *snapshotFiles) prune() {
@@ -96,6 +145,9 @@ func (s *snapshotFiles) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 	if err != nil {
 		return nil, nil, err
 	}
+	if list, _ := s.SnapshotStore.List(); len(list) > 1 && list[0].ID != id {
+		s.usedFallback.Store(true)
+	}
 	r := &sidecarSource{dir: filepath.Join(s.dir, id), state: state, opened: []io.Closer{state}}
 	file, err := os.Open(filepath.Join(r.dir, stateFile)) // Raft's reader has no random access.
 	if err != nil {
@@ -119,7 +171,7 @@ func (s *snapshotFiles) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 		_ = file.Close() // The file was only read.
 		return meta, state, nil
 	}
-	r.Reader, meta.Size = complete, size
+	r.Reader, r.endTransfer, meta.Size = complete, s.transfers.begin(size), size
 	return meta, r, nil
 }
 
@@ -129,19 +181,25 @@ type sidecarSource struct {
 	dir    string
 	state  io.Reader // the snapshot without the data that the sidecar refers to
 	opened []io.Closer
+	// endTransfer is nil unless the complete snapshot is being read.
+	endTransfer func(sent bool)
 }
 
 // ReadLocally implements sidecar.Source.
 func (r *sidecarSource) ReadLocally() string {
-	r.Reader = r.state
+	r.endTransfer(false)
+	r.Reader, r.endTransfer = r.state, nil
 	return r.dir
 }
 
 func (r *sidecarSource) Close() (err error) {
+	if r.endTransfer != nil {
+		r.endTransfer(true)
+	}
 	for _, c := range r.opened {
 		err = errors.Join(err, c.Close())
 	}
-	r.opened = nil
+	r.opened, r.endTransfer = nil, nil
 	return err
 }
 
@@ -155,7 +213,14 @@ type snapshotFile struct {
 
 func (s *snapshotFile) Write(p []byte) (int, error) { return s.guard.Write(p) }
 
-func (s *snapshotFile) Close() error { return s.clean(s.SnapshotSink.Close()) }
+func (s *snapshotFile) Close() error {
+	err := s.SnapshotSink.Close()
+	if _, missing := os.Stat(s.dir); err == nil && missing == nil { // Close also succeeds after Cancel.
+		s.files.usedFallback.Store(false)
+		s.files.removeUnlisted(s.ID())
+	}
+	return s.clean(err)
+}
 
 func (s *snapshotFile) Cancel() error { return s.clean(s.SnapshotSink.Cancel()) }
 

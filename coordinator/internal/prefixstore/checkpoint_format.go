@@ -105,7 +105,7 @@ func readEntries(frame []byte, pinned slotSet, use func(*entry)) error {
 			return r.Err
 		}
 		size := e.packedSize()
-		if len(e.Hash) == 0 || e.Width < 1 || e.Width > 4 || size == 0 || size%e.Width != 0 || e.Offset < -1 ||
+		if len(e.Hash) == 0 || e.Width < 1 || e.Width > 4 || size == 0 || size%e.Width != 0 ||
 			int(e.at.position)+size > segmentSize || flags&flagInline == 0 && !pinned.has(int(e.at.segment)) {
 			return fmt.Errorf("invalid entry before byte %d of a frame", r.Off)
 		}

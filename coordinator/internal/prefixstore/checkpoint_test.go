@@ -5,8 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -16,6 +18,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/blend"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
 )
@@ -397,5 +400,41 @@ func TestSnapshotsAndErasureRunBesideIngest(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 		wantIntact(t, d.start(Options{}, "3"), kept, len(kept))
+	})
+}
+
+func TestWhateverPutAcceptsCanBeRestored(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDataDir(t)
+		s, serial := d.start(Options{}, ""), byte(0)
+		for _, offset := range []int64{math.MinInt64, -2, -1, 0, maxOffset - 1, maxOffset, math.MaxInt64} {
+			for _, c := range []Chunk{
+				{Hash: make([]byte, 1), Packed: make([]byte, 1), Width: 1, ParentKnown: true},
+				{Hash: make([]byte, 32), Packed: make([]byte, 6), Width: 3, Parent: []byte("an unverified claim")},
+				{Hash: make([]byte, 255), Packed: make([]byte, segmentSize), Width: 4, Parent: make([]byte, 255),
+					ParentKnown: true},
+			} {
+				serial++
+				c.Hash[0], c.Offset = serial, offset
+				s.Put(&c)
+				child := Chunk{Hash: []byte{serial, 1}, Offset: -1, Packed: c.Packed[:c.Width], Width: c.Width,
+					Parent: c.Hash, ParentKnown: true}
+				s.put(&child, true, 0) // A learned chunk inherits its offset.
+			}
+		}
+		synctest.Wait()
+		sorted := func(s *Store) []blend.Chunk {
+			return slices.SortedFunc(slices.Values(s.All()), func(a, b blend.Chunk) int {
+				return strings.Compare(a.Hash, b.Hash)
+			})
+		}
+		want := sorted(s)
+		takeSnapshot(t, s, d.file("a"), nil)
+		s = d.start(Options{}, "a")
+		for _, restored := range []*Store{s, send(t, s, d.file("a"))} {
+			if got := sorted(restored); len(got) != 2*int(serial) || !reflect.DeepEqual(got, want) {
+				t.Errorf("got %d chunks, want the same %d as before the snapshot", len(got), 2*serial)
+			}
+		}
 	})
 }

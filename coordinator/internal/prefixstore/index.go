@@ -3,10 +3,14 @@ package prefixstore
 import (
 	"bytes"
 	"crypto/sha256"
+	"math"
 	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/slabmap"
 )
+
+// maxOffset is the largest offset of a chunk. The store treats a larger one as unknown.
+const maxOffset = math.MaxInt64 - segmentSize
 
 // nodeID identifies a node of the index. The zero value means no node.
 type nodeID = slabmap.ID
@@ -52,10 +56,10 @@ func (n *node) parentKnown() bool { return n.linkedAt != 0 }
 // numTokens returns the number of tokens in the chunk. The node must not be a placeholder.
 func (n *node) numTokens() int { return int(n.size) / int(n.width) }
 
-// endOffset returns the offset at which a child of the chunk begins. It returns -1 for a placeholder and for a chunk
-// with an unknown offset.
+// endOffset returns the offset at which a child of the chunk begins. It returns -1 for a placeholder, and for a chunk
+// whose offset is unknown or absurdly large.
 func (n *node) endOffset() int64 {
-	if !n.hasTokens() || n.offset < 0 {
+	if !n.hasTokens() || n.offset < 0 || n.offset > maxOffset-segmentSize {
 		return -1
 	}
 	return n.offset + int64(n.numTokens())

@@ -70,7 +70,7 @@ func (s *Store) put(c *Chunk, localOnly bool, diskTimeout time.Duration) (change
 	}
 	n.lastUsedCycle = s.currentCycle
 	n.localOnly = n.localOnly && localOnly
-	if n.offset < 0 && c.Offset >= 0 {
+	if n.offset < 0 && c.hasOffset() {
 		n.offset = c.Offset
 		changed = true
 	}
@@ -133,7 +133,7 @@ func (s *Store) setTokens(id nodeID, n *node, c *Chunk, at location) {
 	s.dropTokens(id, n)
 	n.location = at
 	n.width = uint8(c.Width)
-	if c.Offset >= 0 {
+	if c.hasOffset() {
 		n.offset = c.Offset
 	}
 	s.numChunks++

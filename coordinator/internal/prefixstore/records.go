@@ -3,7 +3,6 @@ package prefixstore
 import (
 	"encoding/binary"
 	"iter"
-	"math"
 	"math/bits"
 	"slices"
 	"time"
@@ -62,7 +61,7 @@ func readRecords(records []byte, use func(*Chunk)) error {
 		c.Parent = r.Bytes(r.Count("bytes of a parent", 1))
 		c.Offset = r.Int()
 		c.Packed = r.Bytes(r.Count("bytes of token IDs", 1))
-		if r.Err == nil && (!c.valid() || c.Offset < -1 || c.Offset > math.MaxInt64-segmentSize) {
+		if r.Err == nil && (!c.valid() || c.Offset < -1 || c.Offset > maxOffset) {
 			continue // Content is derived data, so an invalid record must not make a snapshot unreadable.
 		}
 		if r.Err == nil {

@@ -65,6 +65,9 @@ type Chunk struct {
 // appendTokens decodes the chunk's token IDs and appends them to dst.
 func (c *Chunk) appendTokens(dst []uint32) []uint32 { return unpack(dst, c.Packed, c.Width) }
 
+// hasOffset reports whether the chunk's offset is known and in range.
+func (c *Chunk) hasOffset() bool { return c.Offset >= 0 && c.Offset <= maxOffset }
+
 // unpack decodes packed token IDs of width bytes each and appends them to dst.
 func unpack(dst []uint32, packed []byte, width int) []uint32 {
 	return (&blend.Chunk{Tokens: packed, Width: width}).Append(dst)
