@@ -68,6 +68,8 @@ type purger struct {
 	lostDeletes map[string]bool
 	// doubts is the result of the latest survey.
 	doubts []purge.Finding
+	// silent holds the positions of the servers that have sent no report since the latest survey began.
+	silent []directory.StreamRef
 }
 
 func startPurge(r *Run) {
@@ -77,6 +79,7 @@ func startPurge(r *Run) {
 		storages: map[chunks.Holder]*purgedStorage{}, failedAt: map[l2adapter.Adapter]time.Time{},
 		reporting: map[l2adapter.Adapter]bool{}, lostDeletes: map[string]bool{},
 	}
+	p.watchSilentServers()
 	if p.progress.Phase == purge.PhaseSurvey {
 		p.survey(p.pass)
 	} else {
@@ -221,6 +224,7 @@ func (p *purger) conclude(gaveUp bool, replicas []purge.Finding) {
 		p.survey(p.pass)
 		return
 	}
+	p.checkSilentServers()
 	before := p.progress.Obstacles
 	remaining := p.obstacles(p.count(), p.Directory.CountPinsIn(p.spec.Filter))
 	// If the last chunks have gone during the erasure, their token IDs may have survived it.

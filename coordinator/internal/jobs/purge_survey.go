@@ -24,7 +24,7 @@ func (p *purger) survey(then func()) {
 	samples := make([]*plan.Sample, len(servers))
 	positions := make([]directory.StreamRef, len(servers))
 	conclude := func() {
-		p.doubts = IndexDoubts(p.Directory)
+		p.doubts, p.silent = IndexDoubts(p.Directory), nil
 		for i, server := range servers {
 			stream, _ := p.Directory.StreamState(server.ID)
 			unlisted := samples[i].Status.ResidentKeys - p.Directory.Chunks().L1Keys(server.ID)
@@ -34,6 +34,9 @@ func (p *purger) survey(then func()) {
 				p.doubts = append(p.doubts, purge.Finding{Reason: purge.ServerUnreachable, Subject: server.ID})
 			case unlisted > 0:
 				p.doubts = append(p.doubts, purge.Finding{Reason: purge.IndexIncomplete, Subject: l1Name(server.ID)})
+			default:
+				stream.Instance = server.ID // It may have no stream yet.
+				p.silent = append(p.silent, stream.StreamRef)
 			}
 		}
 		p.progress.IndexWasComplete = len(p.doubts) == 0
@@ -47,6 +50,28 @@ func (p *purger) survey(then func()) {
 		positions[i], samples[i] = stream.StreamRef, &plan.Sample{Server: server}
 		p.Do(samples[i], sampled)
 	}
+}
+
+// checkSilentServers withdraws the survey's result if the next report of a server that was silent has revealed a gap.
+// The key count has then proved nothing, because the lost report may have had as many deletes as stores. A new leader
+// does not check this: the change of leaders explains a gap.
+func (p *purger) checkSilentServers() {
+	p.silent = slices.DeleteFunc(p.silent, func(surveyed directory.StreamRef) bool {
+		stream, _ := p.Directory.StreamState(surveyed.Instance)
+		if stream.Gap {
+			p.progress.IndexWasComplete, p.doubts = false, IndexDoubts(p.Directory)
+		}
+		return stream.Next != surveyed.Next
+	})
+}
+
+// watchSilentServers stores a withdrawal at once, because a pass can take long and the leader can change meanwhile.
+func (p *purger) watchSilentServers() {
+	wasComplete := p.progress.IndexWasComplete
+	if p.checkSilentServers(); wasComplete && !p.progress.IndexWasComplete {
+		p.save(func(directory.JobVerdict) {})
+	}
+	p.After(pollInterval, p.watchSilentServers)
 }
 
 // expiredServerReturned reports whether a server is back that the latest survey could not check.

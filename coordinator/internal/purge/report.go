@@ -70,8 +70,8 @@ var explanations = map[string]struct{ detail, advice string }{
 		"if it has files from before kvctrl, run kvctrld scan and purge again"},
 	ServerExpired: {"has expired, so chunks that it has not reported are not covered",
 		"if the server is still running, purge again when it is back"},
-	ReportsLost: {"lost reports during the purge, so chunks that were stored meanwhile may remain",
-		"if the traffic had not stopped, purge again when the index is repaired"},
+	ReportsLost: {"has lost reports since the survey, so the chunks in those reports may remain",
+		"to be certain, purge again when the index is repaired"},
 }
 
 // String describes the finding in one line.

@@ -16,6 +16,11 @@ type purgeRecord struct {
 	spec  purge.Spec
 	began time.Duration
 	ended bool
+	// surveyedAt is when the purge last took the index for complete, in the term surveyedIn. countAgreed holds the
+	// servers that then had no more keys than their index.
+	surveyedAt  time.Duration
+	surveyedIn  uint64
+	countAgreed map[*server]bool
 }
 
 func matchesObject(f purge.Filter, o mpmodel.Object) bool {
@@ -78,6 +83,15 @@ func (o *oracle) checkPurges() {
 				o.w.count("pins released by purges")
 			}
 		}
+		if !job.PurgeProgress.IndexWasComplete {
+			p.countAgreed = nil
+		} else if p.countAgreed == nil {
+			p.surveyedAt, p.surveyedIn, p.countAgreed = o.w.now, o.w.cluster.term, map[*server]bool{}
+			for _, s := range o.w.servers {
+				sampled, asked := o.history(s).sampledKeys[p.id]
+				p.countAgreed[s] = asked && sampled >= 0 && sampled <= d.Chunks().L1Keys(s.id)
+			}
+		}
 		if p.ended = !job.Running(); job.Result.State == registry.EventDone {
 			o.checkPurged(p, job.PurgeProgress.Warnings)
 		}
@@ -92,7 +106,8 @@ func (o *oracle) checkPurged(p *purgeRecord, warnings []purge.Finding) {
 	for _, s := range w.servers {
 		warned := slices.Contains(warnings, purge.Finding{Reason: purge.ServerExpired, Subject: s.id})
 		for _, c := range o.history(s).ordered {
-			excused := c.stored.undelivered || warned && c.stored.knownAt == never
+			unnoticed := c.stored.knownAt == never || c.stored.knownAt > p.surveyedAt && w.cluster.term > p.surveyedIn
+			excused := c.stored.undelivered || warned && c.stored.knownAt == never || unnoticed && p.countAgreed[s]
 			if c.lost == nil && c.stored.at < p.began && matchesObject(p.spec.Filter, c.Object) && !excused {
 				w.violate(invariant, "%s has left %v in the %s of %s", p.id, w.names(c.Object), c.tier, s.id)
 			}

@@ -147,7 +147,7 @@ func TestPurge_RandomRuns(t *testing.T) {
 		}
 	}
 	for what, share := range map[string]float64{
-		"purges that ended with success":                  0.45,
+		"purges that ended with success":                  0.40,
 		"purges that ended with " + purge.IndexIncomplete: 0.10,
 		"objects deleted by purges":                       0.90,
 		"pins released by purges":                         0.25,
@@ -208,6 +208,13 @@ func TestPurge_Verdicts(t *testing.T) {
 			before: func(s *script, _ *prompt) {
 				s.b.reportFault = reportsLost
 				s.store(s.b, dense, 2)
+			}},
+		{name: "last report is lost, but the counts agree", spec: unsalted, wantObstacle: "index_incomplete mp-0/l1",
+			before: func(s *script, p *prompt) {
+				s.a.reportFault = reportsLost
+				s.a.process.cache.Evict(s.time(), p.Prompt, 0)
+				s.store(s.a, dense, 2)
+				s.after(2*time.Second, func() { s.a.reportFault = reportsDelivered })
 			}},
 		{name: "stored again once", spec: unsalted, before: func(s *script, _ *prompt) {
 			s.after(5*time.Second, func() { s.store(s.b, dense, 1) })
