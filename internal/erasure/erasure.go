@@ -98,7 +98,7 @@ func (e *Eraser) Serve(ctx context.Context) error {
 		age := min(max(time.Since(info.ModTime()), 0), routineInterval-routineInterval/10-minUptime)
 		routineAt = routineAt.Add(-age)
 	}
-	retries := backoff.Exponential{Initial: time.Second, Max: time.Minute}
+	retries := backoff.Exponential{Initial: time.Second, Max: 30 * time.Second}
 	for wait := pollInterval; backoff.Sleep(ctx, wait); {
 		wait = pollInterval
 		// The number is lower than fulfilled after the restore of a backup.
