@@ -81,4 +81,23 @@ func TestPage_Engines(t *testing.T) {
 	awaitText(proxied, ".banner", "The data below is from")
 	proxy.use(all[1])
 	proxied.Await(`$(".view:not(.stale)") && location.href.startsWith(` + Quote(proxy.URL) + `)`)
+	checkManyEngines(proxied, proxy)
+}
+
+// checkManyEngines lists 3,000 engines, of which the last has a problem with one worker.
+func checkManyEngines(p *Page, proxy *proxy) {
+	var engines []string
+	for i := range largeFleet {
+		engines = append(engines, fmt.Sprintf(`{"instance_id": %s, "key_count": 0, "workers": [
+			{"worker_id": 1, "ip": "10.0.0.1", "liveness": "alive", "locations": []}]}`,
+			Quote(fmt.Sprint(markup, "/", i))))
+	}
+	proxy.override("/instances", respond(200, `{"instances": [`+strings.Join(engines, ",")+`]}`))
+	proxy.override("/admin/status", respond(200, `{"node_id": "n1", "nodes": [], "ports": {}, "problems": [
+		{"code": "c", "urgent": true, "kind": "worker", "detail": "", "advice": "",
+		 "subjects": [{"name": `+Quote(markup+"/2999/1")+`, "detail": "no heartbeat"}]}]}`))
+	visit(p, "engines")
+	awaitText(p, ".count", "3,000 engines")
+	awaitText(p, "tbody tr:first-child", markup+"/2999 10.0.0.1 1 problem worker 1: no heartbeat")
+	checkLayout(p)
 }

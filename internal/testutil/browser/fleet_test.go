@@ -1,6 +1,7 @@
 package browser
 
 import (
+	"encoding/hex"
 	"fmt"
 	"io"
 	"net"
@@ -13,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
 )
 
@@ -20,6 +22,8 @@ const (
 	largeFleet = 3000
 	// duplicates is the number of servers, from gpu-100 on, that have the problem same_id.
 	duplicates = 45
+
+	kvRank = 0x01000100 // LMCache's kv_rank of the only rank of an engine
 
 	markup        = `<img src=x onerror="injected=1">`
 	hostileModel  = markup + "/model"
@@ -66,7 +70,8 @@ func listenAsServers(t testing.TB, n int) (ports []int) {
 }
 
 // startFleet starts a coordinator with n mock MP servers, named gpu-0, gpu-1 and so on, and then hostileIDs. Server i
-// has i+1 MiB in L1, a disk, and an engine in the pod map. There are two models, 200 tenants and 200 pins.
+// has i+1 MiB in L1, a disk, and an engine in the pod map. All servers hold the prompt 0..255. There are two models,
+// 200 tenants and 200 pins.
 func startFleet(t testing.TB, n int) *e2e.Replica {
 	var ids []string
 	for i := range n - len(hostileIDs) {
@@ -97,17 +102,23 @@ func startFleet(t testing.TB, n int) *e2e.Replica {
 		return "llama", fmt.Sprint("team-", i%tenants)
 	}
 	forEach(n, func(i int) { register(ids[i], ports[i]) })
+	hasher, err := tokens.New(tokens.Blake3, 256)
+	if err != nil {
+		t.Fatal(err)
+	}
+	sharedChunk := object{"size_bytes": 1, "key": object{"model_name": "llama", "kv_rank": kvRank,
+		"cache_salt": "team-1", "chunk_hash_hex": hex.EncodeToString(hasher.Hashes(nil, tokenRange(0, 256)))}}
 	const serversPerRequest = 100
 	for first := 0; first < n; first += serversPerRequest {
 		var batches []object
 		for i := first; i < min(first+serversPerRequest, n); i++ {
 			model, salt := scope(i)
-			key := object{"chunk_hash_hex": fmt.Sprintf("%064x", i), "model_name": model, "kv_rank": 16777472,
+			key := object{"chunk_hash_hex": fmt.Sprintf("%064x", i), "model_name": model, "kv_rank": kvRank,
 				"cache_salt": salt}
 			for k, holder := range [][2]string{{"l1", "dram"}, {"l2", "fs"}} {
 				batches = append(batches, object{"instance_id": ids[i], "incarnation": 1, "seq": k + 1,
 					"event_type": "store", "tier": holder[0], "backend": holder[1],
-					"entries": []object{{"key": key, "size_bytes": (i + 1) << 20}}})
+					"entries": []object{{"key": key, "size_bytes": (i + 1) << 20}, sharedChunk}})
 			}
 		}
 		send(t, "POST", r.URL("/events"), object{"batches": batches})
@@ -225,9 +236,10 @@ func TestPage_LargeFleetWithHostileNames(t *testing.T) {
 	chooseAction(p, "pin-0", "Release")
 	confirmAction(p, "Unpinned")
 	awaitText(p, ".card", "0 of 199 pins No pin matches")
-	visit(p, "lookup")
-	lookUpInPage(p, "0..1023")
-	awaitText(p, ".view", "Cache miss")
+	visit(p, "lookup?sort=name")
+	lookUpInPage(p, "0..299")
+	awaitText(p, ".count", "3,000 locations")
+	awaitText(p, "tbody", markup+" model llama, 1 rank, tenant team-1 256 of 300")
 	checkLayout(p)
 }
 

@@ -69,10 +69,10 @@ func send(t testing.TB, method, url string, body any) {
 }
 
 // tokenRange returns the token IDs from first to first+length-1.
-func tokenRange(first, length int) []int {
-	ids := make([]int, length)
+func tokenRange(first, length int) []uint32 {
+	ids := make([]uint32, length)
 	for i := range ids {
-		ids[i] = first + i
+		ids[i] = uint32(first + i)
 	}
 	return ids
 }

@@ -56,14 +56,14 @@ func TestPage_Servers(t *testing.T) {
 
 	// The dialog works with the keyboard, and returns the focus to its button.
 	visit(p, "servers?sort=name")
-	p.Do(`$$("tbody a")[2].focus()`)
-	p.Press("Tab")
+	p.Do(`$$("button.more")[2].focus()`)
 	p.Press("Enter")
 	awaitText(p, ".description", "Copies the chunks that only "+name+"2 holds")
 	p.Press("Escape")
 	p.Await(`!$("dialog") && document.activeElement.ariaLabel === "Actions for MP server ` + name + `2"`)
 	p.Press("Enter")
 	confirmAction(p, `done .*B copied.* \d+% saved`)
+	visit(p, "servers?problem=drained")
 	awaitRow(p, "^"+name+"2 .*drained.* so it is not used as a copy target")
 	checkAccessibility(t, p)
 	p.Click("tbody a", name+"2")

@@ -21,6 +21,8 @@ func TestPage_States(t *testing.T) {
 	proxy := startProxy(t, e2e.Start(t, e2e.Options{Coordinator: true}), "/tools/kvctrl")
 	p := b.Open(proxy.URL+"#/cluster", 1440, 900) // without the trailing slash
 	awaitRow(p, "leader up")
+	p.Press("Tab")
+	p.Expect(`document.activeElement.textContent`, "Skip to content")
 	p.Expect(`Promise.all($$(".sidebar-foot a").map(a => fetch(a.href).then(response => response.status)))`, "200,200")
 
 	for view, want := range map[string]string{

@@ -64,7 +64,7 @@ function plotOptions(spec, width, onCursor) {
     scales: {x: {range: timeRange}, y: log ? {distr: 3, range: logRange} : {range: (_, low, high) => [0, max(high)]}},
     axes: [
       {...axis, size: 22, grid: {show: false}, splits: timeTicks, values: timeLabels},
-      {...axis, size: 50, space: 22, values: (_, ticks) => ticks.map(format),
+      {...axis, size: 56, space: 22, values: (_, ticks) => ticks.map(format),
         ...log && {splits: logTicks, filter: keepAll}},
     ],
   };

@@ -3,6 +3,7 @@
 import {el} from "../lib/dom.js";
 import {number, plural, words} from "../lib/format.js";
 import {isUrgent, severity} from "../lib/problems.js";
+import {route} from "../lib/route.js";
 import {badge, card, link} from "./widgets.js";
 
 // The views that list each kind of subject on this plane. Those with hasDetail have a page for each subject.
@@ -36,15 +37,24 @@ export const problemList = problems => el("ul.problems", problems.map(p =>
 export const problemCard = problems => problems.length > 0
   && card(problems.some(isUrgent) ? "Needs attention" : "Notices", null, problemList(problems));
 
-// problemLines shows the problems of one table row.
-export const problemLines = problems => problems.map(p =>
-  el("div.problem-line", {class: p.urgent ? "urgent" : "notice", title: p.advice}, p.detail));
+const problemLine = p => el("div.problem-line", {class: p.urgent && "urgent", title: p.advice}, p.detail);
+
+// problemLines shows the problems of one table row. Notices often apply to the whole fleet, so they are folded unless
+// the table is filtered by one of them.
+export function problemLines(problems) {
+  const notices = problems.filter(p => !p.urgent);
+  return [
+    problems.filter(isUrgent).map(problemLine),
+    notices.length > 0 && el("details.notices", {open: notices.some(p => p.code === route.params.problem)},
+      el("summary", plural(notices.length, "notice")), notices.map(problemLine)),
+  ];
+}
 
 // healthBadge summarizes the problems of one subject.
 export function healthBadge(problems) {
   const urgent = problems.filter(isUrgent).length;
   if (urgent) return badge("bad", plural(urgent, "problem"));
-  return problems.length ? badge("neutral", plural(problems.length, "notice")) : badge("good", "healthy");
+  return problems.length ? badge("neutral", "no problems") : badge("good", "healthy");
 }
 
 // statusColumn is the table column for rows that have the property problems.

@@ -1,5 +1,6 @@
 // The hit rates and the cached data of each model.
 
+import {adviceText} from "../components/problems.js";
 import {Table} from "../components/table.js";
 import {banner, dim, emptyState, meter, tiles} from "../components/widgets.js";
 import {getPages} from "../lib/api.js";
@@ -37,9 +38,13 @@ function modelRows(stored, report) {
   return [...models.values()];
 }
 
-const scrapeErrors = ({failed, errors = []}) => failed > 0
-  && banner("warn", `The hit rates lack ${plural(failed, "server")}.`, failed > errors.length && "For example:",
-    errors.map(e => el("div", `${e.instance_id}: ${e.error}`)));
+// scrapeErrors explains why some servers are not measured. The replica reports the first few.
+function scrapeErrors({failed, errors = []}) {
+  const serversWith = error => errors.filter(e => e.error === error).map(e => e.instance_id).join(", ");
+  return failed > 0 && banner("warn", `Cannot scrape ${plural(failed, "server")}.`,
+    failed > errors.length && "For example:",
+    [...new Set(errors.map(e => e.error))].map(error => el("div", serversWith(error), ": ", adviceText(error))));
+}
 
 export const models = {
   title: "Models", icon: "models",

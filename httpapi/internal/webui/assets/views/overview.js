@@ -37,9 +37,10 @@ export function servedTile(report) {
 function serversTile(status, states) {
   const affected = countAffected(status.problems, "MP server");
   const parts = joined([
-    affected > 0 && el("span.text-bad", `${number(affected)} with problems`),
-    ...Object.entries(states).map(([state, n]) => state !== "active" && `${number(n)} ${words(state)}`),
-  ]);
+    affected > 0 && el("span.text-bad.nowrap", `${number(affected)} with problems`),
+    ...Object.entries(states).filter(([state]) => state !== "active")
+      .map(([state, n]) => el("span.nowrap", `${number(n)} ${words(state)}`)),
+  ], ", ");
   const fine = status.servers ? "no problems" : "none registered";
   return {label: "MP servers", value: number(status.servers), detail: parts.length ? parts : fine, target: ["servers"]};
 }

@@ -41,7 +41,7 @@ export const tenants = {
     if (data.includes(null)) return evictionDisabled("Quotas");
     const rows = tenantRows(data, problemsOf);
     return el(Table, {
-      label: "Tenants", noun: "tenant", columns, rows, defaultSort: "-l2", keyOf: t => t.cache_salt,
+      label: "Tenants", noun: "tenant", columns, rows, defaultSort: "-status", keyOf: t => t.cache_salt,
       textOf: t => `${t.cache_salt} ${problemText(t)}`, filters: [problemFilter(rows)],
       actions: t => actionsButton(t.cache_salt ? `Tenant ${t.cache_salt}` : "Tenant without a cache salt",
         () => quotaActions(t)),
