@@ -15,12 +15,14 @@ type detailedProblem struct {
 	Problem
 	Kind     string    `json:"kind,omitempty"` // type of the subjects, such as "MP server"
 	Subjects []subject `json:"subjects,omitempty"`
+	// SubjectDetail is the default for subject.Detail. Repeating it for a large fleet would take a megabyte.
+	SubjectDetail string `json:"subject_detail,omitempty"`
 }
 
 // subject is an instance, a tenant or a pool that has a problem.
 type subject struct {
 	Name   string `json:"name"`
-	Detail string `json:"detail"`
+	Detail string `json:"detail,omitempty"`
 	// Advice is set only if it differs from the problem's advice, because it contains the name.
 	Advice string `json:"advice,omitempty"`
 }
@@ -31,7 +33,11 @@ func (p *Problems) detailed() []detailedProblem {
 	for i, group := range p.groups {
 		all[i] = detailedProblem{Problem: group.merged(), Kind: group.kind}
 		for k, name := range group.names {
-			s := subject{Name: name, Detail: group.details[k]}
+			all[i].SubjectDetail = group.Detail
+			s := subject{Name: name}
+			if group.details[k] != group.Detail {
+				s.Detail = group.details[k]
+			}
 			if advice := strings.ReplaceAll(group.Advice, "NAME", name); advice != all[i].Advice {
 				s.Advice = advice
 			}

@@ -28,11 +28,11 @@ func TestDetailedProblems_NameEverySubjectOnceAndKeepTheWording(t *testing.T) {
 		{from: cluster.NodeStatus{NodeID: "n2"}, body: second.detailed()},
 		{from: cluster.NodeStatus{NodeID: "n3"}, body: third.detailed()},
 	}) {
-		got = append(got, fmt.Sprint(p.Detail, " ", p.Subjects))
+		got = append(got, fmt.Sprint(p.Detail, " ", p.Subjects, p.SubjectDetail))
 	}
 	want := []string{
-		own.List()[0].Detail + " [{a port of a restart a} {b port of b restart b}]",
-		"MP server c: port of c (reported by replica n3) [{c port of c }]",
+		own.List()[0].Detail + " [{a  restart a} {b port of b restart b}]port of a",
+		"MP server c: port of c (reported by replica n3) [{c  }]port of c",
 		"a full disk (reported by replica n3) []",
 		"a notice []",
 	}

@@ -159,6 +159,9 @@ const firstScreenReady = `$$(".tile").length === 5 && $$("canvas").length === 6 
 // servers, in a new tab with an empty cache. It also reports the CPU time of the tab's process.
 func BenchmarkFirstScreen(b *testing.B) {
 	browser, r := Start(b), startFleet(b, largeFleet)
+	warmUp := browser.Open(r.URL("/"), 1440, 900) // The browser and the replica are still starting.
+	warmUp.Await(firstScreenReady + ` && !text(".tiles").includes("not measured yet")`)
+	warmUp.Close()
 	var elapsedMs float64
 	var cpu time.Duration
 	for b.Loop() {

@@ -7,9 +7,9 @@ export function indexProblems(problems) {
     const key = kind + "\n" + name;
     bySubject.set(key, [...bySubject.get(key) ?? [], problem]);
   };
-  for (const {kind, subjects = [], code, urgent, advice} of problems) {
+  for (const {kind, subjects = [], code, urgent, advice, subject_detail: detail} of problems) {
     for (const subject of subjects) {
-      const problem = {code, urgent, advice: subject.advice ?? advice, detail: subject.detail};
+      const problem = {code, urgent, advice: subject.advice ?? advice, detail: subject.detail ?? detail};
       if (kind === "worker") { // A worker's problem also belongs to its engine.
         const [, engine, worker] = /^(.*)\/(.*)$/s.exec(subject.name);
         add("engine", engine, {...problem, detail: `worker ${worker}: ${problem.detail}`});
