@@ -217,6 +217,7 @@ func TestPage_LargeFleetWithHostileNames(t *testing.T) {
 	confirmAction(p, "Started")
 	for _, tt := range []struct{ view, count, row string }{
 		{"servers?sort=-l1", "3,000 servers", markup},
+		{"storage?sort=-used", "3,000 pools", markup + "/fs"},
 		{"tenants?sort=name", "200 tenants", hostileTenant},
 		{"models", "2 models", hostileModel},
 		{"pins", "200 pins", "pin-0 named " + hostileModel + " " + hostileTenant},

@@ -88,7 +88,7 @@ func TestPage_Servers(t *testing.T) {
 		object{"model_name": "sim", "token_ids": tokenRange(5, 4096)})
 	visit(p, "")
 	p.Await(`/^Served hit rate [\d.]+%/.test(text(".tiles")) && /all tiers [\d.]+%/.test(text(".legend"))`)
-	for _, view := range []string{"", "problems", "tenants", "models", "routers", "cluster"} {
+	for _, view := range []string{"", "problems", "storage", "tenants", "models", "routers", "cluster"} {
 		visit(p, view)
 		checkAccessibility(t, p)
 	}

@@ -27,7 +27,7 @@ func TestPage_States(t *testing.T) {
 
 	for view, want := range map[string]string{
 		"": "Served hit rate –", "servers": "No MP servers are registered", "servers/x": "No such MP server",
-		"tenants": "No tenants", "models": "No models", "pins": "No pins",
+		"storage": "No L2 storage", "tenants": "No tenants", "models": "No models", "pins": "No pins",
 		"routers": "No engines are mapped", "operations": "No operations", "operations/x": "No such operation",
 		"constructor": "no such view", "cluster/%": "no such view", "servers?q=x&sort=x&page=-1": "No server matches",
 	} {

@@ -11,6 +11,7 @@ const subjectViews = plane === "engines"
   ? {"engine": {name: "engines", hasDetail: true}, "worker": {name: "engines"}}
   : {
     "MP server": {name: "servers", hasDetail: true}, "tenant": {name: "tenants"}, "vLLM engine": {name: "routers"},
+    "shared pool": {name: "storage"},
   };
 
 // subjectLink links to everything that has a problem, or returns null if no view lists it.

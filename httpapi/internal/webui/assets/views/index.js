@@ -17,12 +17,13 @@ import {pins} from "./pins.js";
 import {problems} from "./problems.js";
 import {routers} from "./routers.js";
 import {servers} from "./servers.js";
+import {storage} from "./storage.js";
 import {tenants} from "./tenants.js";
 
 export const views = {
   "": overview,
   problems,
-  ...plane === "engines" ? {engines} : {servers, tenants, models, pins, routers},
+  ...plane === "engines" ? {engines} : {servers, storage, tenants, models, pins, routers},
   lookup,
   operations,
   cluster,

@@ -115,7 +115,7 @@ export const overview = {
     totals
       ? tiles(servedTile(status.hit_rate), serversTile(status, totals.servers_by_state),
         usageTile("Memory (L1)", totals.l1, ["servers", null, {sort: "-l1"}]),
-        usageTile("Storage (L2)", totals.l2, ["servers", null, {sort: "-l2"}]), clusterTile(status))
+        usageTile("Storage (L2)", totals.l2, ["storage"]), clusterTile(status))
       : tiles(...engineTiles(status), clusterTile(status)),
     el("div.overview",
       attention(status.problems),

@@ -1,0 +1,69 @@
+// The L2 pools: each server's own backends, and shared storage.
+
+import {problemFilter, problemText, statusColumn} from "../components/problems.js";
+import {Table} from "../components/table.js";
+import {dim, emptyState, link, note, relativeTime, tiles, usage} from "../components/widgets.js";
+import {get} from "../lib/api.js";
+import {el, joined} from "../lib/dom.js";
+import {bytes, duration, isKnown, number, plural, unknown} from "../lib/format.js";
+
+const sum = values => values.reduce((total, value) => total + value, 0);
+const evictedBytes = pool => pool.evicted && sum(Object.values(pool.evicted).map(evicted => evicted.bytes));
+const sizeOf = pool => pool.limit_bytes ?? pool.capacity_bytes;
+
+function evictions(pool) {
+  if (!evictedBytes(pool)) return dim(pool.evicted ? "none" : unknown);
+  const causes = Object.entries(pool.evicted).map(([cause, e]) => e.bytes > 0 && `${bytes(e.bytes)} ${cause}`);
+  return [joined(causes, ", "), pool.last_evicted_at && note("last ", relativeTime(pool.last_evicted_at))];
+}
+
+const columns = [
+  {id: "name", label: "Pool", value: p => p.name,
+    cell: p => p.shared ? [p.name, note(plural(p.servers, "server"))] : link(p.name, "servers", p.instance_id)},
+  statusColumn,
+  {id: "used", label: "Used", descending: true, value: p => p.used_bytes, cell: p => usage(p.used_bytes, sizeOf(p))},
+  {id: "limit", label: "Limit", numeric: true, value: p => p.limit_bytes,
+    cell: p => isKnown(p.limit_bytes) ? bytes(p.limit_bytes) : dim("none")},
+  {id: "keys", label: "Keys", numeric: true, value: p => p.keys, cell: p => number(p.keys)},
+  {id: "evicted", label: "Evicted", hint: "By cause, since the leader was elected", numeric: true,
+    value: evictedBytes, cell: evictions},
+];
+
+// poolProblems returns the problems of a pool. The status reports those of a local pool under its server, and says
+// which are urgent. For a shared pool, it also reports gaps in the index.
+function poolProblems(pool, problemsOf) {
+  const reported = pool.shared ? problemsOf("shared pool", pool.backend) : problemsOf("MP server", pool.instance_id);
+  const own = pool.problems.map(p => ({...p, urgent: reported.find(other => other.code === p.code)?.urgent ?? true}));
+  return pool.shared ? [...own, ...reported.filter(p => !own.some(other => other.code === p.code))] : own;
+}
+
+function totals({pools, max_idle_seconds: maxIdle}) {
+  const limited = pools.filter(pool => isKnown(pool.limit_bytes)).length;
+  return tiles(
+    {label: "Stored in L2", value: bytes(sum(pools.map(p => p.used_bytes))),
+      detail: plural(sum(pools.map(p => p.keys)), "key")},
+    {label: "Pools with a limit", value: `${number(limited)} of ${number(pools.length)}`,
+      detail: ["set with ", el("code", "--l2-limit")]},
+    {label: "Idle expiry", value: maxIdle ? duration(maxIdle) : "off",
+      detail: ["set with ", el("code", "--l2-max-idle")]},
+    {label: "Evicted", value: pools.every(p => p.evicted) ? bytes(sum(pools.map(evictedBytes))) : unknown,
+      detail: "since the leader was elected"});
+}
+
+export const storage = {
+  title: "Storage", icon: "storage",
+  load: () => get("/storage"),
+  render({data, problemsOf}) {
+    const rows = data.pools.map(pool => ({...pool, problems: poolProblems(pool, problemsOf)}));
+    return [
+      rows.length > 0 && totals(data),
+      el(Table, {
+        label: "Pools", noun: "pool", columns, rows, defaultSort: "-status",
+        keyOf: p => JSON.stringify([p.instance_id ?? "", p.backend]), textOf: p => `${p.name} ${problemText(p)}`,
+        filters: [problemFilter(rows), {param: "type", label: "Type", all: "Any type", options: [["local"], ["shared"]],
+          test: (p, type) => p.shared === (type === "shared")}],
+        empty: emptyState("No L2 storage", "A pool appears when an MP server reports a disk or shared storage."),
+      }),
+    ];
+  },
+};
