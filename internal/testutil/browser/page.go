@@ -168,7 +168,8 @@ func (p *Page) Press(key string) {
 		"key": key, "windowsVirtualKeyCode": map[string]int{"Tab": 9, "Enter": 13, "Escape": 27}[key],
 		"text": map[string]string{"Enter": "\r"}[key],
 	}
-	for _, event["type"] = range []string{"keyDown", "keyUp"} {
+	for _, kind := range []string{"keyDown", "keyUp"} {
+		event["type"] = kind
 		p.b.mustCall(p.session, "Input.dispatchKeyEvent", event, nil)
 	}
 }

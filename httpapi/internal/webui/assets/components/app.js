@@ -1,5 +1,6 @@
 // The frame around the current view, with its loading, stale and error states.
 
+import {useErrorBoundary} from "preact/hooks";
 import {el, joined} from "../lib/dom.js";
 import {clock, plural} from "../lib/format.js";
 import {isUrgent} from "../lib/problems.js";
@@ -8,6 +9,7 @@ import {hrefWith, route} from "../lib/route.js";
 import {state, viewState} from "../lib/store.js";
 import {viewOf, views} from "../views/index.js";
 import {Dialog} from "./dialog.js";
+import {problemCard} from "./problems.js";
 import {Sidebar} from "./sidebar.js";
 import {SignIn} from "./sign-in.js";
 import {banner, link} from "./widgets.js";
@@ -40,6 +42,14 @@ function failure({status, connectionError}, {error, updatedAt}, hasContent) {
 const skeleton = el("div.skeleton", {role: "status"},
   el("span.visually-hidden", "Loading"), el("div"), el("div"), el("div"));
 
+// View draws a view. If that fails, the navigation keeps working.
+function View({view, data, isStale}) {
+  const [error] = useErrorBoundary(thrown => reportError(thrown));
+  if (error) return banner("bad", "Cannot show this view.", `${error.message}. Reload the page after an upgrade.`);
+  return el("div.view", {class: isStale && "stale"},
+    el(view.render, {data, status: state.status, problemsOf: state.problemsOf}));
+}
+
 export function App() {
   if (state.signIn) {
     document.title = "Sign in · kvctrl";
@@ -59,9 +69,7 @@ export function App() {
           el("h1", {tabindex: -1}, title)),
         connection(state)),
       error,
-      hasContent
-        ? el("div.view", {key: route.name + "/" + route.id, class: error && "stale"},
-          el(view.render, {data: loaded.data, status: state.status, problemsOf: state.problemsOf}))
-        : !error && skeleton),
+      hasContent ? el(View, {key: route.name + "/" + route.id, view, data: loaded.data, isStale: Boolean(error)})
+        : error ? problemCard(state.status?.problems.filter(isUrgent) ?? []) : skeleton),
     state.dialog && el(Dialog, state.dialog));
 }
