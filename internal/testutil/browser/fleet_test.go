@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -20,8 +21,8 @@ import (
 
 const (
 	largeFleet = 3000
-	// duplicates is the number of servers, from gpu-100 on, that have the problem same_id.
-	duplicates = 45
+	// The servers gpu-100 to gpu-144 have the problem same_id.
+	firstDuplicate, duplicates = 100, 45
 
 	kvRank = 0x01000100 // LMCache's kv_rank of the only rank of an engine
 
@@ -69,6 +70,20 @@ func listenAsServers(t testing.TB, n int) (ports []int) {
 	return ports
 }
 
+// memoryDir returns a temporary directory that is in memory if possible, so that a busy disk cannot stall writes.
+func memoryDir(t testing.TB) string {
+	var shm syscall.Statfs_t
+	if err := syscall.Statfs("/dev/shm", &shm); err != nil || shm.Bavail*uint64(shm.Bsize) < 1<<30 {
+		return t.TempDir()
+	}
+	dir, err := os.MkdirTemp("/dev/shm", "kvctrl-browser-")
+	if err != nil {
+		return t.TempDir()
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	return dir
+}
+
 // startFleet starts a coordinator with n mock MP servers, named gpu-0, gpu-1 and so on, and then hostileIDs. Server i
 // has i+1 MiB in L1, a disk, and an engine in the pod map. All servers hold the prompt 0..255. There are two models,
 // 200 tenants and 200 pins.
@@ -87,11 +102,11 @@ func startFleet(t testing.TB, n int) *e2e.Replica {
 		t.Fatal(err)
 	}
 	ports := listenAsServers(t, n+duplicates)
-	r := e2e.Start(t, e2e.Options{Coordinator: true,
+	r := e2e.Start(t, e2e.Options{Coordinator: true, DataDir: memoryDir(t),
 		Args: []string{"--instance-timeout", "3600", "--kv-events-map", podMapFile}})
 
-	register := func(id string, port int) {
-		send(t, "POST", r.URL("/instances"), object{"instance_id": id, "ip": "127.0.0.1", "http_port": port,
+	register := func(id string, port int) error {
+		return trySend("POST", r.URL("/instances"), object{"instance_id": id, "ip": "127.0.0.1", "http_port": port,
 			"p2p_advertised_url": fmt.Sprint("127.0.0.1:", port), "metadata": object{markup: markup}})
 	}
 	const tenants = 200
@@ -101,7 +116,15 @@ func startFleet(t testing.TB, n int) *e2e.Replica {
 		}
 		return "llama", fmt.Sprint("team-", i%tenants)
 	}
-	forEach(n, func(i int) { register(ids[i], ports[i]) })
+	forEach(n, func(i int) {
+		retry(t, func() error {
+			err := register(ids[i], ports[i])
+			if k := i - firstDuplicate; err == nil && k >= 0 && k < duplicates {
+				err = register(ids[i], ports[n+k])
+			}
+			return err
+		})
+	})
 	hasher, err := tokens.New(tokens.Blake3, 256)
 	if err != nil {
 		t.Fatal(err)
@@ -123,7 +146,6 @@ func startFleet(t testing.TB, n int) *e2e.Replica {
 		}
 		send(t, "POST", r.URL("/events"), object{"batches": batches})
 	}
-	forEach(duplicates, func(i int) { register(ids[100+i], ports[n+i]) })
 	send(t, "PUT", r.URL("/config/chunk-size"), object{"chunk_size": 256})
 	forEach(tenants, func(i int) {
 		model, salt := scope(i)

@@ -15,6 +15,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
 )
@@ -60,12 +61,23 @@ func trySend(method, url string, body any) error {
 	return nil
 }
 
-// send is like trySend, but reports an error to the test. Any goroutine may call it.
+// retry repeats idempotent requests until they succeed, because a starved replica rejects writes for a while. Any
+// goroutine may call it.
+func retry(t testing.TB, requests func() error) {
+	t.Helper()
+	deadline := time.Now().Add(awaitTimeout)
+	for err := requests(); err != nil && !t.Failed(); err = requests() {
+		if time.Now().After(deadline) {
+			t.Error(err)
+		}
+		time.Sleep(100 * time.Millisecond)
+	}
+}
+
+// send sends an idempotent request until it succeeds.
 func send(t testing.TB, method, url string, body any) {
 	t.Helper()
-	if err := trySend(method, url, body); err != nil {
-		t.Error(err)
-	}
+	retry(t, func() error { return trySend(method, url, body) })
 }
 
 // tokenRange returns the token IDs from first to first+length-1.

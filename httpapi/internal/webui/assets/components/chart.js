@@ -15,10 +15,10 @@ const height = 124;
 const darkMode = matchMedia("(prefers-color-scheme: dark)");
 const color = name => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 
-// timeRange spans at least two minutes, so that the first few samples do not fill the chart.
+// timeRange spans at least a minute, so that the first few samples do not fill the chart.
 function timeRange() {
   const times = series("time_ms"), last = (times.at(-1) ?? Date.now()) / 1000;
-  return [Math.min((times[0] ?? Infinity) / 1000, last - 120), last];
+  return [Math.min((times[0] ?? Infinity) / 1000, last - 60), last];
 }
 
 // timeTicks returns round times in a range, as many as fit on the axis.
