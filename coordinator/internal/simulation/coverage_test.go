@@ -39,7 +39,7 @@ var expectedCoverage = map[string]float64{
 	"move done":                                       0.80,
 	"objects deleted by jobs":                         0.80,
 	"objects evicted by a limit":                      0.20,
-	"objects that expired":                            0.10,
+	"objects that expired":                            0.20,
 	"pools below their limit while another was above": 0.15,
 	"objects evicted by a quota":                      0.65,
 	"objects evicted from a full L1":                  0.90,

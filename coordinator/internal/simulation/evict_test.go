@@ -103,7 +103,7 @@ func (w *world) checkRound(round plan.Planner) plan.Planner {
 			switch {
 			case atQuota[key.Salt]:
 				w.count("objects evicted by a quota")
-			case w.storage.MaxIdle > 0 && !w.time().Before(idleAt):
+			case w.storage.MaxIdle > 0 && (!w.time().Before(idleAt) || w.isOnlyScanned(key)):
 				w.count("objects that expired")
 			case overLimit[id]:
 				w.count("objects evicted by a limit")
@@ -118,6 +118,14 @@ func (w *world) checkRound(round plan.Planner) plan.Planner {
 		}
 		return actions
 	})
+}
+
+// isOnlyScanned reports whether a scan has indexed a key, and no event has named it in L2 since. Such a key is as old
+// as its file, because the index forgets the uses of a chunk of which it lists no copy.
+func (w *world) isOnlyScanned(key chunks.Key) bool {
+	const firstTickAfterScan = 1 << 40
+	table := w.directory().Chunks()
+	return table.Clock() >= firstTickAfterScan && table.LastUsed(key) < firstTickAfterScan
 }
 
 // awaitLimits checks that every pool ends within its limit, unless only pinned objects are left. It counts the objects
