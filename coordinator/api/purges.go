@@ -106,7 +106,7 @@ func parsePurgeFilter(body rest.Values) (purge.Filter, error) {
 	return filter, nil
 }
 
-// describePurge names what a filter selects, for messages and the audit log.
+// describePurge names what a filter selects, for messages.
 func describePurge(f purge.Filter) string {
 	tenant := fmt.Sprintf("tenant %q", f.Salt)
 	if f.Salt == "" {

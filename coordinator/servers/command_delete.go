@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/evict"
+	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
 )
 
 // Removed is the result of a delete command.
@@ -65,7 +65,7 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 		})
 	}
 
-	// In a shared pool, the server that stored a copy deletes it first; see evict.Adapter. A failure is not
+	// In a shared pool, the server that stored a copy deletes it first; see l2adapter.Adapter. A failure is not
 	// fatal, because the command's own server deletes the copy as well.
 	for writer, keys := range copies.byOtherWriter {
 		other, registered := c.opts.Directory.Server(writer.Server)
@@ -118,7 +118,7 @@ type l2Copies struct {
 	// byBackend holds the keys in each L2 adapter of the command's server, by backend name.
 	byBackend map[string][]chunks.Key
 	// byOtherWriter holds the keys that other servers stored in a shared pool, by that server and adapter.
-	byOtherWriter map[evict.Adapter][]chunks.Key
+	byOtherWriter map[l2adapter.Adapter][]chunks.Key
 	// unreported holds, by pool, the keys for whose deletion no server will send a cache event.
 	unreported map[chunks.Holder][]chunks.Key
 }
@@ -128,7 +128,7 @@ type l2Copies struct {
 func findL2Copies(d *directory.Directory, serverID string, keys []chunks.Key) l2Copies {
 	copies := l2Copies{
 		byBackend:     map[string][]chunks.Key{},
-		byOtherWriter: map[evict.Adapter][]chunks.Key{},
+		byOtherWriter: map[l2adapter.Adapter][]chunks.Key{},
 		unreported:    map[chunks.Holder][]chunks.Key{},
 	}
 	var entry chunks.Entry
@@ -146,10 +146,10 @@ func findL2Copies(d *directory.Directory, serverID string, keys []chunks.Key) l2
 			deleter := serverID
 			if _, mounts := d.MountingServer(placement.Instance, pool); mounts && placement.Instance != serverID {
 				deleter = placement.Instance
-				writer := evict.Adapter{Server: deleter, Backend: placement.Backend}
+				writer := l2adapter.Adapter{Server: deleter, Backend: placement.Backend}
 				copies.byOtherWriter[writer] = append(copies.byOtherWriter[writer], key)
 			}
-			if evict.DeletesWithoutReport(d, deleter, &placement) {
+			if l2adapter.DeletesWithoutReport(d, deleter, &placement) {
 				copies.unreported[pool.Holder()] = append(copies.unreported[pool.Holder()], key)
 			}
 		}

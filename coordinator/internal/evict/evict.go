@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
@@ -62,7 +63,7 @@ type Env struct {
 
 // Directory is the read-only part of *directory.Directory that eviction uses.
 type Directory interface {
-	Pools
+	l2adapter.Pools
 	Chunks() *chunks.Table
 	Prefixes() *prefixstore.Store
 	Capacities() []directory.Capacity
@@ -136,7 +137,7 @@ type planner struct {
 	// sent holds the open rounds whose requests have all returned.
 	sent []*round
 	// failing holds the adapters whose latest request failed.
-	failing map[Adapter]*adapterFailure
+	failing map[l2adapter.Adapter]*adapterFailure
 	// histories holds the pools in which deletes were confirmed but not reported.
 	histories map[goalPool]*poolHistory
 	// warnedAt is the time of the latest warning about such deletes.
@@ -154,7 +155,7 @@ func newPlanner(env *Env) *planner {
 		Env:       env,
 		busy:      map[goalID]bool{},
 		inFlight:  map[copyID]victim{},
-		failing:   map[Adapter]*adapterFailure{},
+		failing:   map[l2adapter.Adapter]*adapterFailure{},
 		histories: map[goalPool]*poolHistory{},
 		pools:     map[directory.Pool]*poolState{},
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
@@ -211,7 +212,8 @@ func (s *server) delete(a *plan.Delete) time.Duration {
 			continue
 		}
 		delete(s.files, chunk)
-		if s.files == nil || s.Backend == "s3" || exists && (!IsNative(s.Backend) || storedBy == s.Incarnation) {
+		if s.files == nil || s.Backend == "s3" ||
+			exists && (!l2adapter.IsNative(s.Backend) || storedBy == s.Incarnation) {
 			reported = append(reported, chunk)
 		}
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
@@ -95,8 +96,8 @@ func (h *poolHistory) probePosition() float64 {
 type adapterReports struct{ all, probes int }
 
 // reportsByAdapter sums the reports of the round's requests.
-func (r *round) reportsByAdapter() map[Adapter]adapterReports {
-	reports := map[Adapter]adapterReports{}
+func (r *round) reportsByAdapter() map[l2adapter.Adapter]adapterReports {
+	reports := map[l2adapter.Adapter]adapterReports{}
 	for _, requests := range r.requests {
 		for _, q := range requests {
 			sum := reports[q.Adapter]
@@ -158,7 +159,7 @@ func (p *planner) recordOutcome(r *round) []removal {
 	for _, pool := range pools {
 		missing = append(missing, p.updateHistory(pool, requestsOf[pool], reports, probed[pool])...)
 	}
-	maps.DeleteFunc(p.failing, func(_ Adapter, f *adapterFailure) bool { return f.expired(now) })
+	maps.DeleteFunc(p.failing, func(_ l2adapter.Adapter, f *adapterFailure) bool { return f.expired(now) })
 	maps.DeleteFunc(p.histories, func(_ goalPool, h *poolHistory) bool { return h.expired(now) })
 
 	removals := groupByPool(missing)
@@ -170,8 +171,8 @@ func (p *planner) recordOutcome(r *round) []removal {
 }
 
 // updateHistory records which of a pool's deletes were not reported, and returns those whose keys are gone.
-func (p *planner) updateHistory(pool goalPool, requests []*request, reports map[Adapter]adapterReports,
-	probed bool) (missing []victim) {
+func (p *planner) updateHistory(pool goalPool, requests []*request,
+	reports map[l2adapter.Adapter]adapterReports, probed bool) (missing []victim) {
 	previous := p.histories[pool]
 	if previous == nil {
 		previous = &poolHistory{}

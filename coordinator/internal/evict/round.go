@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/registry"
@@ -36,7 +37,7 @@ type round struct {
 
 // request is one delete request to one adapter.
 type request struct {
-	Adapter
+	l2adapter.Adapter
 	server directory.Server
 	// selected holds the planned victims, and victims those of them that have passed the gate.
 	selected, victims []victim

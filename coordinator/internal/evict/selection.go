@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
 )
 
@@ -31,7 +32,7 @@ type selection struct {
 	// deleters caches the server that deletes what a writer has stored, or nil if the writer cannot.
 	deleters map[writerPool]*directory.Server
 	// filling holds the newest request of each adapter.
-	filling map[Adapter]*request
+	filling map[l2adapter.Adapter]*request
 }
 
 type writerPool struct {
@@ -53,7 +54,7 @@ func newSelection(p *planner) *selection {
 		nowMinute:   p.minute(p.Now()),
 		poolServers: map[string][]directory.Server{},
 		deleters:    map[writerPool]*directory.Server{},
-		filling:     map[Adapter]*request{},
+		filling:     map[l2adapter.Adapter]*request{},
 	}
 }
 
@@ -141,7 +142,7 @@ func (s *selection) victimsOf(g *goal, scope *oldest.Scope, c oldest.Candidate) 
 				continue
 			}
 			if v.deleter = s.chooseDeleter(g.reason, placement.Instance, v.pool, entry.Hash); v.deleter != nil {
-				v.noReport = DeletesWithoutReport(s.Directory, v.deleter.ID, placement)
+				v.noReport = l2adapter.DeletesWithoutReport(s.Directory, v.deleter.ID, placement)
 				victims = append(victims, v)
 			}
 		}
@@ -223,7 +224,7 @@ func (s *selection) evictionOrder(rows []candidateRow) []*candidateChunk {
 
 // add appends a victim to the requests of its server.
 func (s *selection) add(v victim) {
-	adapter := Adapter{Server: v.deleter.ID, Backend: v.pool.Backend}
+	adapter := l2adapter.Adapter{Server: v.deleter.ID, Backend: v.pool.Backend}
 	q := s.filling[adapter]
 	if q == nil || len(q.selected) == maxVictimsPerRequest {
 		q = &request{Adapter: adapter, server: *v.deleter}
@@ -252,7 +253,7 @@ func (s *selection) canDeleteInPool(g *goal) bool {
 // otherwise spreads the copies by their hash over the servers that mount the pool.
 func (s *selection) chooseDeleter(why reason, writerID string, pool directory.Pool, hash []byte) *directory.Server {
 	suspended := func(server directory.Server) bool {
-		failure := s.failing[Adapter{Server: server.ID, Backend: pool.Backend}]
+		failure := s.failing[l2adapter.Adapter{Server: server.ID, Backend: pool.Backend}]
 		return failure != nil && failure.process == s.processOf(server) && failure.active(s.Now(), why)
 	}
 	writer, cached := s.deleters[writerPool{writer: writerID, Pool: pool}]

@@ -106,6 +106,12 @@ func (env *Env) LogResult(job *directory.Job) {
 	case registry.CommandPurge:
 		fields = []any{"event_id", job.ID, "keys_deleted", job.PurgeProgress.DeletedKeys,
 			"keys_left", job.PurgeProgress.LeftKeys, "pins_released", job.PurgeProgress.ReleasedPins}
+		if job.Purge.BySalt {
+			fields = append(fields, "tenant", job.Purge.Salt)
+		}
+		if job.Purge.Model != "" {
+			fields = append(fields, "model", job.Purge.Model)
+		}
 	default:
 		fields = append(fields, "copied_bytes", job.CopyProgress.CopiedBytes)
 	}
