@@ -30,6 +30,7 @@ import steps_hitrate
 import steps_jobs
 import steps_repair
 import steps_soak
+import steps_storage
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld, LMCacheController
 from differences import REASONS
@@ -43,18 +44,21 @@ from stand_hitrate import HitRateStand
 from stand_jobs import JobsStand
 from stand_repair import RepairStand
 from stand_soak import SoakStand
+from stand_storage import Disk, StorageStand
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOT_REACHED = "not reached"
+STORES = ["storage-fs", "storage-fs_native", "storage-s3", "storage-valkey"]  # all but the first run only with --only
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
-         "hitrate": steps_hitrate.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
+         "hitrate": steps_hitrate.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
+         "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
 TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
-          ("hitrate",), ("cluster",), ("soak",)]
-MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate"}
+          ("hitrate",), *((name,) for name in STORES), ("cluster",), ("soak",)]
+MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", *STORES}
 BEHIND_THE_FRONT = {"cluster", "soak"}
 
 
@@ -62,7 +66,7 @@ def main():
     args = arguments()
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
-    names = [args.only] if args.only else list(STEPS)
+    names = [args.only] if args.only else [name for name in STEPS if name not in STORES[1:]]
     binary = os.path.abspath(os.environ.get("KVCTRLD") or os.path.join(ROOT, "bin", "kvctrld"))
     if not LMCACHES.issuperset(names) and not os.access(binary, os.X_OK):
         sys.exit(f"interop: no kvctrld at {binary}: build it first, or name it in KVCTRLD")
@@ -80,7 +84,7 @@ def main():
         names = [name for name in names if name not in MP_SERVERS]
     elif MP_SERVERS & set(names):
         try:
-            if (MP_SERVERS - {"jobs", "gaps", "hitrate"}) & set(names):
+            if {"coordinator", "lmcache-coordinator", "adapters", "storage-s3"} & set(names):
                 rclone = bucket.prepare(os.path.dirname(venv))
         except CannotHave as why:
             print(f"not tested: MP servers with a bucket: {why}")
@@ -93,12 +97,14 @@ def main():
                 missing = f"NOT TESTED, MOVES, DRAINS, WARM-UPS AND THE HIT RATE: {why}"
                 print(missing, flush=True)
                 names = [name for name in names if name not in ("jobs", "hitrate")]
-    if "adapters" in names:
+    if {"adapters", "storage-valkey"} & set(names):
         try:
             valkey = programs.install(os.path.join(os.path.dirname(venv), "valkey"), "valkey-server", "valkey-server")
             package.add_valkey()
         except CannotHave as why:
             print(f"not tested: MP servers with Valkey: {why}")
+    if (args.only, rclone) == ("storage-s3", None) or (args.only, valkey) == ("storage-valkey", None):
+        sys.exit(0 if optional else 3)
     if BEHIND_THE_FRONT & set(names):
         try:
             haproxy = front.prepare()
@@ -122,6 +128,11 @@ def main():
             shared += [pools.Valkey(valkey, ports, home)] if valkey else []
             replica = Coordinator(binary, None, Endpoint.take(ports), home, more=QUICK)
             return AdaptersStand(replica, package, ports, shared)
+        if name in STORES:
+            adapter = name.removeprefix("storage-")
+            pool = (bucket.Bucket(rclone, ports, home) if adapter == "s3" else
+                    pools.Valkey(valkey, ports, home) if adapter == "valkey" else Disk(adapter, os.path.join(home, "disk")))
+            return StorageStand(binary, package, ports, home, pool, quick=not args.only or args.quick)
         if name == "jobs":
             return JobsStand(Coordinator(binary, None, Endpoint.take(ports), home), package, ports)
         if name == "hitrate":
@@ -173,7 +184,8 @@ def arguments():
     parser.add_argument("--only", choices=list(STEPS), help="run one of the parts: one replica, LMCache's controller, one "
                         "replica and an engine that is gone, one replica with losses, MP servers with three coordinators, the same with "
                         "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
-                        "the hit rate, three replicas behind the front, or those with busy engines")
+                        "the hit rate, a storage limit on one of four stores, three replicas behind the front, or those with busy engines")
+    parser.add_argument("--quick", action="store_true", help="run a storage part at the pace that it has without --only")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without faults too")
     return parser.parse_args()
 
