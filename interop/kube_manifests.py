@@ -54,6 +54,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
         "extraEnv": [{"name": "GOMEMLIMIT", "value": "1GiB"}], "extraVolumes": [{"name": "backups", "emptyDir": {}}],
         "extraVolumeMounts": [{"name": "backups", "mountPath": "/backups"}]},
     "backup": {"backup": {"enabled": True, "size": "100Gi"}},
+    "l2-limit": {"l2": {"limit": "500Gi"}},
+    "l2-limits": {"l2": {"limit": ["fs=500GiB", "s3=declared"], "maxIdle": "7d"}},
     "shared-backup": {"backup": {"enabled": True, "existingClaim": "backups"}},
     "habits": {
         "global": {"imageRegistry": "mirror.example", "imagePullSecrets": ["mirror"]}, "image": {"tag": "1.0"},

@@ -87,6 +87,8 @@ def _(stand: KubernetesStand) -> Any:
         "backup volumes": ([[claim["metadata"]["name"] for claim in option(release, "StatefulSet")["spec"]["volumeClaimTemplates"]]
                             for release in ("backup", "shared-backup")], [["data", "backup"], ["data"]]),
         "backup directory": ([config(release).get("backup-dir") for release in ("defaults", "backup")], [None, "/backup/kvctrl"]),
+        "L2 limits": ([[config(release).get(key) for key in ("l2-limit", "l2-max-idle")] for release in ("defaults", "l2-limit", "l2-limits")],
+                      [[None, None], ["500Gi", None], [["fs=500GiB", "s3=declared"], "7d"]]),
         "registry": ([container_of(option(release, "StatefulSet"))["image"] for release in ("habits", "own-registry")],
                      ["mirror.example/kvctrld:1.0", "localhost:5000/kvctrld:1.0"]),
         "pull secrets": (template("habits")["spec"]["imagePullSecrets"], [{"name": "mirror"}]),
@@ -241,6 +243,17 @@ def _(stand: KubernetesStand) -> Any:
     stand.api.request("POST", path, daemon_set)
     stand.shell(stand.documented(f"{RECIPE}/daemonset-patch.yaml"))
     return describe_hook(stand.api.request("GET", f"{path}/own-servers")["spec"]["template"]["spec"])
+
+
+@step("scan", "the scan patch adds a sidecar that the restricted level admits: its mounts, and the rejection", [[True], ""])
+def _(stand: KubernetesStand) -> Any:
+    engine = {"apiVersion": "lmcache.lmcache.ai/v1alpha1", "kind": "LMCacheEngine", "metadata": {"name": "disks"},
+              "spec": {"volumes": [{"name": "l2-cache", "emptyDir": {}}]}}
+    patched = json.loads(stand.api.run("kubectl", "patch", "--local", "-f", "-", "-o", "json", "--type", "merge",
+                                       "--patch-file", f"{RECIPE}/engine-patch-scan.yaml", stdin=json.dumps(engine)))["spec"]
+    sidecar = patched["initContainers"][0]
+    server = {"name": "lmcache", "image": "lmcache", "securityContext": sidecar["securityContext"]}
+    return [[mount["readOnly"] for mount in sidecar["volumeMounts"]], stand.manifests.pod_rejection({**patched, "containers": [server]})]
 
 
 def describe_hook(pod_spec: Resource) -> list[Any]:

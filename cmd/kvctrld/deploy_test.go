@@ -19,6 +19,7 @@ import (
 func TestDeploy_UsesOnlyExistingSettingsAndFlags(t *testing.T) {
 	for _, file := range []string{"../../docker-compose.yml", "../../Dockerfile", "../../deploy/kvctrld.service",
 		"../../deploy/kubernetes/kvctrl.yaml", "../../deploy/kubernetes/backups/kustomization.yaml",
+		"../../deploy/kubernetes/l2-limit/kustomization.yaml",
 		"../../deploy/kubernetes/tokens/kustomization.yaml", "../../deploy/debian/kvctrld.default",
 		"../../docs/install.md"} {
 		text, err := os.ReadFile(file)
@@ -99,7 +100,7 @@ func TestDeploy_KustomizeOverlaysProduceConsistentManifests(t *testing.T) {
 		},
 		"openshift": {
 			overlay: "resources: [../base]\nnamePrefix: a-\ncomponents: " +
-				"[../base/tokens, ../base/backups, ../base/openshift]",
+				"[../base/tokens, ../base/backups, ../base/l2-limit, ../base/openshift]",
 			service: "a-kvctrl",
 			peers:   "a-kvctrl-peers",
 		},

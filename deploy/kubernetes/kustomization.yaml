@@ -15,6 +15,7 @@ resources:
 # components:
 #   - tokens         # enables authentication; see tokens/kustomization.yaml
 #   - backups        # schedules backups on a second volume of each replica
+#   - l2-limit       # limits the MP servers' L2 storage; set the size in l2-limit/kustomization.yaml
 #   - network-policy # allows only the replicas to connect to the Raft port
 #   - openshift      # lets OpenShift assign the pods' user ID
 

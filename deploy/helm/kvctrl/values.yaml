@@ -33,6 +33,15 @@ config: {}
 #  instance-timeout: 60s
 #  log-format: json
 
+# Limits on the MP servers' L2 storage, which kvctrl enforces by deleting chunks. Both are off by default.
+# docs/storage.md in the kvctrl repository explains them.
+l2:
+  # The limit of each disk or shared store, as [ADAPTER=]SIZE or a list of them: 500GiB, declared,
+  # or [fs=500GiB, s3=10TB].
+  limit: []
+  # Deletes the chunks that were not stored or used for this long, such as 7d.
+  maxIdle: ""
+
 # GOMEMLIMIT is set to 90% of the memory limit. There is no CPU limit, because throttling would
 # delay lookups.
 resources:

@@ -84,6 +84,12 @@ own. It recognizes itself by its advertised URL, so this does not work with a cu
 {{- else if (.Values.backup).existingClaim -}}
   {{- fail "backup.existingClaim requires backup.enabled=true" -}}
 {{- end -}}
+{{- with (.Values.l2).limit -}}
+  {{- $_ := set $config "l2-limit" . -}}
+{{- end -}}
+{{- with (.Values.l2).maxIdle -}}
+  {{- $_ := set $config "l2-max-idle" . -}}
+{{- end -}}
 {{- if .Values.podMap -}}
   {{- $_ := set $config "kv-events-map" "/etc/kvctrl/map.yaml" -}}
 {{- end -}}
