@@ -52,6 +52,7 @@ var bodyScanStep = rest.Schema{
 	{Name: "keys", Kind: rest.KindAny, Doc: "Keys as in the download; to add, with sizes_bytes and ages_ms.",
 		Shape: map[string]any{"type": "array", "items": map[string]any{"type": "object"}}},
 	{Name: "unindexed", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "identify: the number of unindexed files."},
+	{Name: "indexed", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "identify: the number of indexed files."},
 	{Name: "losses", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "finish: from the first line of the download."},
 }
 
@@ -113,7 +114,7 @@ func (s *Server) handleScanStep(w http.ResponseWriter, r *http.Request, body res
 	request := diskscan.Request{
 		Instance: body["instance_id"].Str, Adapter: body["adapter"].Str, Step: body["step"].Str,
 		Term: uint64(body["term"].Int()), Number: uint64(body["number"].Int()),
-		Unindexed: body["unindexed"].Int(), Losses: uint64(body["losses"].Int()),
+		Unindexed: body["unindexed"].Int(), Indexed: body["indexed"].Int(), Losses: uint64(body["losses"].Int()),
 	}
 	if keys := body["keys"]; keys.Present {
 		if err := json.Unmarshal(keys.Raw, &request.Keys); err != nil {

@@ -102,8 +102,9 @@ type Request struct {
 	Term   uint64  `json:"term"`
 	Number uint64  `json:"number"`
 	Keys   []Group `json:"keys,omitempty"`
-	// Unindexed is the number of files that the keys of StepIdentify were drawn from.
+	// Unindexed is the number of files that the keys of StepIdentify were drawn from, and Indexed that of the others.
 	Unindexed int64 `json:"unindexed,omitempty"`
+	Indexed   int64 `json:"indexed,omitempty"`
 	// Losses is Target.Losses, for StepFinish.
 	Losses uint64 `json:"losses,omitempty"`
 }

@@ -119,8 +119,9 @@ func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
 		return nil, err
 	}
 	// A directory with most of what the running process has stored is the right one, whatever else it lacks.
-	trusted := c.current.keys > 0 && 2*c.current.present > c.current.keys || s.IsServersDirectory(c.target)
-	if !trusted && 10*c.indexed.present < c.indexed.keys {
+	hasCurrent := 2*c.current.present > c.current.keys
+	known := s.IsServersDirectory(c.target)
+	if !known && !hasCurrent && 10*c.indexed.present < c.indexed.keys {
 		return nil, fmt.Errorf("%w: it has %d of the %d files that are indexed for %s", ErrWrongDirectory,
 			c.indexed.present, c.indexed.keys, s.Instance)
 	}
@@ -134,14 +135,18 @@ func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
 		sample.add(c.unindexed.at(i * unindexed / n))
 	}
 	s.result.Adapter = c.target.Adapter
-	identity, err := s.step(Request{Step: StepIdentify, Keys: sample.groups, Unindexed: int64(unindexed)})
+	identity, err := s.step(Request{
+		Step: StepIdentify, Keys: sample.groups, Unindexed: int64(unindexed), Indexed: c.indexed.present,
+	})
+	// Two disks can have much the same files, so another server's pool matters only if this one's is a poor match.
+	matches := hasCurrent && 10*c.indexed.present >= 9*c.indexed.keys
 	switch {
 	case err != nil:
 		return nil, err
 	case identity.Previous != "":
 		s.result.Previous = identity.Previous
 		return s.compare(ctx)
-	case identity.Other != "" && !trusted:
+	case identity.Other != "" && !known && !matches:
 		return nil, fmt.Errorf("%w: its files are those of %s, not of %s", ErrWrongDirectory, identity.Other,
 			s.Instance)
 	}

@@ -300,6 +300,11 @@ func (s Scans) identify(pool directory.Pool, r diskscan.Request) (response disks
 	var best directory.Pool
 	for other, n := range hits {
 		inDirectory := float64(n) / float64(sampled) * float64(r.Unindexed)
+		// With a wrong server ID, the files that both servers have look indexed, and nearly all others are in
+		// the right server's pool.
+		if s.Directory.IsActive(other.Instance) && 5*n >= 4*sampled && 10*r.Unindexed >= r.Indexed {
+			inDirectory += float64(r.Indexed)
+		}
 		isBetter := n > hits[best] || n == hits[best] && other.Instance < best.Instance
 		if 10*n >= sampled && inDirectory >= 0.8*float64(keys[other]) && isBetter {
 			best = other

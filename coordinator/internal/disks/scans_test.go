@@ -220,6 +220,20 @@ func TestScan_OrdersFilesByAgeBeforeUsedChunks(t *testing.T) {
 	if want := []int{3, 6, 2, 4, 0, 1, 5}; !slices.Equal(got, want) {
 		t.Errorf("got the eviction order %v, want %v", got, want)
 	}
+
+	// A chunk is idle since its newest copy was written or used.
+	other := f.startWithDisk("b")
+	other.force = true
+	other.writeFile(diskscan.FileName(key(0)), 90*24*time.Hour)
+	other.writeFile(diskscan.FileName(key(6)), 24*time.Hour)
+	other.writeFile(diskscan.FileName(key(7)), 30*365*24*time.Hour)
+	other.scan()
+	now := f.now.Unix() / 60
+	for n, wantHours := range map[int]int64{0: 0, 2: 1, 3: 400 * 24, 4: 0, 5: 0, 6: 24, 7: 2 * 365 * 24} {
+		if got := (now - f.Chunks().LastUseMinute(key(n), now)) / 60; got != wantHours {
+			t.Errorf("key %d: got an idle time of %d hours, want %d", n, got, wantHours)
+		}
+	}
 }
 
 func TestScan_EventsWin(t *testing.T) {
@@ -336,6 +350,26 @@ func TestScan_WrongDirectoryChangesNothing(t *testing.T) {
 	a.force = true
 	a.scan()
 	a.wantIndex()
+}
+
+// With round-robin routing, the disks of two servers have many files in common.
+func TestScan_WrongInstanceIsRejectedAlthoughTheDisksOverlap(t *testing.T) {
+	for _, common := range []int{15, 30, 60, 85} {
+		f := newFleet(t)
+		a, b := f.startWithDisk("a"), f.startWithDisk("b")
+		a.store(keys(0, 100)...)
+		b.store(keys(100-common, 200-common)...)
+		if _, err := b.tryScan(a.path); !errors.Is(err, diskscan.ErrWrongDirectory) {
+			t.Errorf("%d common files: got the error %v, want %v", common, err, diskscan.ErrWrongDirectory)
+		}
+
+		// The right directory is accepted, even if its unindexed files are on the other disk too.
+		b.write(keys(0, 3)...)
+		b.unlink(keys(100, 115)...)
+		if got := b.scan(); got.Added != 3 || got.Removed != 15 {
+			t.Errorf("%d common files: got %+v, want 3 keys added and 15 removed", common, got)
+		}
+	}
 }
 
 func TestScan_DirectoryThatIsUnmountedMidwayRemovesNothing(t *testing.T) {

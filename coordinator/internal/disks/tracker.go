@@ -97,7 +97,11 @@ func (t *Tracker) Step(now, clusterTime time.Time) (changes []directory.DiskChan
 	p.visitRegistered()
 	p.visitDeparted()
 	// Servers that may have a predecessor are asked first, because their limits do not hold until they have its index.
+	// Those that have not responded come last, so that they cannot starve the others.
 	ask = slices.Concat(p.askFirst, p.ask)
+	slices.SortStableFunc(ask, func(a, b directory.Server) int {
+		return cmp.Compare(t.answers[a.Lease].failures, t.answers[b.Lease].failures)
+	})
 	t.busy = p.waiting || len(p.changes)+len(ask) > 0
 	return p.changes[:min(len(p.changes), maxChanges)], ask[:min(len(ask), maxRequests)]
 }
