@@ -41,9 +41,12 @@ func (t *Table) StoreFound(h Holder, families []Family, runs []Run, writtenAt []
 		if rowNum == 0 {
 			rowNum = t.allocRow(key, op.hash)
 			t.rows.Index(rowNum, key.Sum)
-			t.rows.At(rowNum).SetStamp(rows.StampOf(max(written, now-maxFoundAgeMillis) / 60_000))
 		}
 		row := t.rows.At(rowNum)
+		minute := max(written, now-maxFoundAgeMillis) / 60_000
+		if row.Empty() || minute > t.minutes.lastUse(row.Stamp(), now/60_000) {
+			row.SetStamp(rows.StampOf(minute))
+		}
 		if op.sizeID != 0 {
 			t.putRecord(row, key.Sum, rows.NewRecord(holderID, op.sizeID, op.ranks))
 		} else {
