@@ -24,8 +24,8 @@ type scanner struct {
 	// suspend returns control to the event queue until resume is called. It returns false when the run has ended.
 	suspend func() bool
 	resume  func()
-	// files is the directory as of the time listedAt.
-	files    map[string]bool
+	// files is the directory as of the time listedAt, with the time at which each file was written.
+	files    map[string]time.Duration
 	listedAt time.Duration
 	// finishedFor is the latest process during which a scan has finished.
 	finishedFor *process
@@ -85,12 +85,13 @@ func (sc *scanner) scan() {
 	}
 }
 
-func (sc *scanner) currentFiles() map[string]bool {
+func (sc *scanner) currentFiles() map[string]time.Duration {
 	if sc.files == nil || sc.listedAt != sc.w.now {
 		sc.w.advanceCaches()
-		sc.files, sc.listedAt = map[string]bool{}, sc.w.now
+		sc.files, sc.listedAt = map[string]time.Duration{}, sc.w.now
 		for o := range sc.latest.cache.Objects(mpmodel.L2) {
-			sc.files[diskscan.FileName(sc.keyOf(o))] = true
+			history := sc.w.oracle.history(sc.server).copies[copyID{Object: o, tier: mpmodel.L2}]
+			sc.files[diskscan.FileName(sc.keyOf(o))] = history.stored.at
 		}
 	}
 	return sc.files
@@ -115,7 +116,8 @@ func (sc *scanner) List(visit func(name string, isFile bool) error) error {
 }
 
 func (sc *scanner) Stat(name string) (size int64, age time.Duration, found bool, err error) {
-	return objectBytes, time.Minute, sc.currentFiles()[name], nil
+	written, found := sc.currentFiles()[name]
+	return objectBytes, sc.w.now - written, found, nil
 }
 
 func (sc *scanner) Check() error { return nil }
