@@ -136,6 +136,7 @@ func (sc *scanner) request() (disks.Scans, error) {
 	commit := func(entry []byte) (result any, err error) {
 		c.submit(func() []byte { return entry }, func(applied any) {
 			result = applied
+			sc.forgetUses()
 			sc.w.after(0, sc.resume)
 		})
 		if !sc.suspend() {
@@ -190,6 +191,25 @@ func (sc *scanner) Step(r diskscan.Request) (diskscan.Response, error) {
 		})
 	}
 	return response, err
+}
+
+// forgetUses tells the oracle of expiry that a file which only scans have indexed counts as last used when it was
+// written. The index had no entry in which to remember later uses.
+func (sc *scanner) forgetUses() {
+	w := sc.w
+	if w.storage.MaxIdle == 0 {
+		return
+	}
+	byEvent := func(p chunks.Placement) bool { return p.Incarnation != 0 }
+	var entry chunks.Entry
+	for _, c := range w.oracle.history(sc.server).ordered {
+		written := epoch.Add(c.stored.at)
+		if c.tier == mpmodel.L2 && written.Before(w.storage.lastUse[c.Object]) &&
+			sc.pool().Has(w.directory().Chunks(), sc.keyOf(c.Object), &entry) &&
+			!slices.ContainsFunc(entry.Placements, byEvent) {
+			w.storage.lastUse[c.Object] = written
+		}
+	}
 }
 
 func (sc *scanner) pool() directory.Pool {
