@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -343,5 +344,34 @@ func TestEvict_NextLeaderWaitsForPendingReports(t *testing.T) {
 		f.after(14*time.Second, "next leader, while reports are due", "")
 		f.after(2*time.Second, "next leader, afterwards", "a: 01/0")
 		f.after(time.Minute, "in the end", "")
+	})
+}
+
+// Rounds of a limit run beside each other and beside the planner, and a new leader starts them without waiting.
+func TestEvict_HoldsLimitWhileDeletesAreSlow(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		eviction := eachSecond
+		eviction.Policy = &l2policy.Policy{Limits: map[string]int64{"fs": 2000}, MaxIdle: time.Hour}
+		f := newFleet(t, eviction, "a")
+		f.servers["a"].answer = func(http.ResponseWriter, *http.Request) bool {
+			time.Sleep(3 * time.Second)
+			return false
+		}
+		end := f.lead()
+		for n := range 99 {
+			f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, fmt.Sprintf("%02d", n))
+			if time.Sleep(time.Second); n == 50 {
+				end()
+				end = f.lead()
+			}
+			if held := f.held(); held > 30 || n > 20 && held < 14 {
+				t.Errorf("after %d s: got %d keys, want 14 to 30", n, held)
+			}
+		}
+		time.Sleep(time.Minute)
+		if pools := f.LocalStorageReport().Pools; len(pools) != 1 || pools[0].Evicted.Limit.Keys < 40 {
+			t.Errorf("got the report %+v, want the second leader's evictions", pools)
+		}
+		end()
 	})
 }
