@@ -11,11 +11,11 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
 )
 
@@ -72,8 +72,7 @@ func listenAsServers(t testing.TB, n int) (ports []int) {
 
 // memoryDir returns a temporary directory that is in memory if possible, so that a busy disk cannot stall writes.
 func memoryDir(t testing.TB) string {
-	var shm syscall.Statfs_t
-	if err := syscall.Statfs("/dev/shm", &shm); err != nil || shm.Bavail*uint64(shm.Bsize) < 1<<30 {
+	if free, err := diskspace.Free("/dev/shm"); err != nil || free < 1<<30 {
 		return t.TempDir()
 	}
 	dir, err := os.MkdirTemp("/dev/shm", "kvctrl-browser-")

@@ -50,7 +50,9 @@ func TestPage_Screenshots(t *testing.T) {
 		t.Skip("runs only with -shots")
 	}
 	servers, engines := startDemo(t)
-	time.Sleep(*shotsLoad) // The charts fill in real time.
+	time.Sleep(*shotsLoad / 2) // The charts fill in real time.
+	send(t, "POST", servers+"/instances/mp-1/drain", object{})
+	time.Sleep(*shotsLoad / 2)
 	b := Start(t)
 	save := func(p *Page, name string) {
 		t.Helper()
@@ -63,7 +65,7 @@ func TestPage_Screenshots(t *testing.T) {
 
 	p := b.Open(servers, 1440, 860)
 	save(p, "page.png")
-	p.Resize(1440, 560)
+	p.Resize(1440, 520)
 	visit(p, "servers")
 	save(p, "page-servers.png")
 	p.Click(`[aria-label="Actions for MP server mp-3"]`, "")

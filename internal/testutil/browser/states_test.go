@@ -96,6 +96,9 @@ func checkOperations(p *Page, proxy *proxy) {
 			drain("c", "partial", `, "error": "why"`),
 			operation("d", `"kind": "move", "status": "done", "detail": "{\"skipped\": 8}"`),
 			purge,
+			`{"event_id": "e", "kind": "evict", "status": "partial", "source": {}, "detail": "", "num_tokens": 9,
+				"created_us": 1, "workers": [{"instance_id": "a", "status": "failed"}, {"instance_id": "b",
+				"status": "done"}, {"instance_id": "c", "status": "done"}, {"instance_id": "d", "status": "done"}]}`,
 		}, ",")+`]}`)(w, r)
 	})
 	proxy.override("/events/purge", respond(200, purge))
@@ -106,6 +109,7 @@ func checkOperations(p *Page, proxy *proxy) {
 	awaitRow(p, "^move d done 8 keys kept on the source")
 	awaitText(p, "tbody", "purge tenant (no cache salt), model m running deleting, 2 keys (9 B) deleted, 1 key left "+
 		"a cannot be reached: start it")
+	awaitRow(p, "^evict 4 servers partial 9 keys · 1 failure · Results by server")
 	p.Click(".partial a", "Load more")
 	awaitRow(p, "^drain oldest")
 	p.Expect(`$(".partial")`, "null")

@@ -15,11 +15,17 @@ function instanceLink(operation, id) {
   return link(id, isOnEngine ? "engines" : "servers", id);
 }
 
+const instancesOf = operation => [...new Set(operation.workers.map(worker => worker.instance_id))];
+
 // operationTarget shows where an operation ran.
 export function operationTarget(operation) {
   if (operation.purge) {
     const {cache_salt: salt, model_name: model} = operation.purge;
     return joined([isKnown(salt) && ["tenant ", tenantName(salt)], model && `model ${model}`], ", ");
+  }
+  if (operation.kind === "evict") {
+    const ids = instancesOf(operation);
+    return ids.length === 1 ? instanceLink(operation, ids[0]) : plural(ids.length, "server");
   }
   const place = p => joined([instanceLink(operation, p.instance_id), p.location && dim(p.location)], " ");
   return [place(operation.source), operation.destination && [" → ", place(operation.destination)]];
@@ -91,4 +97,15 @@ export function operationResults(operation) {
     operation.confirmed === "unconfirmed" && el("div.text-bad", "not confirmed by the destination"),
     skipped > 0 && note(`${plural(skipped, "key")} kept on the source: in use, or not confirmed on the destination`),
   ];
+}
+
+const maxListedInstances = 3;
+
+// operationSummary is like operationResults, but links to the results of an operation on many servers.
+export function operationSummary(operation) {
+  if (operation.purge || instancesOf(operation).length <= maxListedInstances) return operationResults(operation);
+  const failures = operation.workers.filter(worker => toneOf(worker.status) === "bad").length;
+  return joined([amount(operation.num_tokens, operation),
+    failures > 0 && el("span.text-bad", plural(failures, "failure")),
+    link("Results by server", "operations", operation.event_id)]);
 }

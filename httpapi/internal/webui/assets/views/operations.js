@@ -1,6 +1,6 @@
 // The list of operations, and the page of one operation.
 
-import {operationBadge, operationResults, operationTarget} from "../components/operation.js";
+import {operationBadge, operationResults, operationSummary, operationTarget} from "../components/operation.js";
 import {pagesToLoad, Table} from "../components/table.js";
 import {card, dim, emptyState, facts, link, relativeTime} from "../components/widgets.js";
 import {getPages} from "../lib/api.js";
@@ -23,7 +23,7 @@ const columns = [
   {id: "kind", label: "Operation", value: op => op.kind, cell: op => link(op.kind, "operations", op.event_id)},
   {id: "target", label: "Target", value: op => op.source.instance_id, cell: operationTarget},
   {id: "status", label: "Status", value: statusOf, cell: operationBadge},
-  {label: "Result", wide: true, cell: operationResults},
+  {label: "Result", wide: true, cell: operationSummary},
   {id: "started", label: "Started", numeric: true, value: op => op.created_us,
     cell: op => dim(relativeTime(op.created_us / 1e6))},
   {id: "duration", label: "Duration", numeric: true, value: secondsOf, cell: op => dim(durationOf(op))},
@@ -51,7 +51,7 @@ export const operations = {
   title: "Operations", icon: "operations", detail: operation, loadParams: ["kind", "status", "load"],
   async load() {
     const {kind, status} = route.params;
-    const list = await getPages("/events", "events", {kind, status, limit: 1000, maxPages: pagesToLoad(route)});
+    const list = await getPages("/events", "events", {kind, status, limit: 500, maxPages: pagesToLoad(route)});
     return {...list, items: await withProgress(list.items)};
   },
   render: ({data}) => el(Table, {

@@ -88,6 +88,13 @@ function busiestModels(report) {
       el("li.model-rate", {key: name}, el("span", name), bar(served), el("span", rate(served))))));
 }
 
+// mostNotable selects the operations to show. Successful evictions run all day, so they only fill the remaining space.
+function mostNotable(operations) {
+  const isRoutine = op => op.kind === "evict" && op.status === "done";
+  const chosen = [...operations].sort((a, b) => isRoutine(a) - isRoutine(b)).slice(0, maxOperations);
+  return operations.filter(op => chosen.includes(op));
+}
+
 const recentOperations = operations => card("Recent operations", link("View all", "operations"),
   operations.length ? el("ul.feed", operations.map(op => el("li", {key: op.event_id},
     el("span", el("b", link(op.kind, "operations", op.event_id)), " ", operationTarget(op)),
@@ -107,8 +114,8 @@ export const overview = {
   title: "Overview", icon: "overview",
   async load() {
     const [{events}, totals] = await Promise.all([
-      get("/events", {limit: maxOperations}), plane !== "engines" && get("/fleet/totals"), fetchHistory()]);
-    return {events: await withProgress(events), totals};
+      get("/events", {limit: 5 * maxOperations}), plane !== "engines" && get("/fleet/totals"), fetchHistory()]);
+    return {events: await withProgress(mostNotable(events)), totals};
   },
   render: ({status, data: {events, totals}}) => [
     otherPlaneBanner(status),

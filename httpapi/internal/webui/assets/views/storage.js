@@ -4,17 +4,20 @@ import {problemFilter, problemText, statusColumn} from "../components/problems.j
 import {Table} from "../components/table.js";
 import {dim, emptyState, link, note, relativeTime, tiles, usage} from "../components/widgets.js";
 import {get} from "../lib/api.js";
-import {el, joined} from "../lib/dom.js";
+import {el} from "../lib/dom.js";
 import {bytes, duration, isKnown, number, plural, unknown} from "../lib/format.js";
 
 const sum = values => values.reduce((total, value) => total + value, 0);
 const evictedBytes = pool => pool.evicted && sum(Object.values(pool.evicted).map(evicted => evicted.bytes));
 const sizeOf = pool => pool.limit_bytes ?? pool.capacity_bytes;
 
+const causeNames = {limit: "over the limit", quota: "over a quota"};
+
 function evictions(pool) {
   if (!evictedBytes(pool)) return dim(pool.evicted ? "none" : unknown);
-  const causes = Object.entries(pool.evicted).map(([cause, e]) => e.bytes > 0 && `${bytes(e.bytes)} ${cause}`);
-  return [joined(causes, ", "), pool.last_evicted_at && note("last ", relativeTime(pool.last_evicted_at))];
+  const causes = Object.entries(pool.evicted).filter(([, evicted]) => evicted.bytes > 0)
+    .map(([cause, evicted]) => el("div", bytes(evicted.bytes), " ", dim(causeNames[cause] ?? cause)));
+  return [causes, pool.last_evicted_at && note("last ", relativeTime(pool.last_evicted_at))];
 }
 
 const columns = [
