@@ -68,7 +68,7 @@ func TestPage_Engines(t *testing.T) {
 
 	proxy := startProxy(t, all[0], "")
 	proxied := b.Open(proxy.URL+"/#/cluster", 390, 844)
-	proxied.Await(`texts("tbody .badge").join() === "up,up,up"`)
+	proxied.Await(`texts("tbody .badge.good").join() === "up,up,up"`)
 	visit(p, "cluster")
 	all[0].Kill()
 	awaitText(p, ".connection", "which stopped responding")
