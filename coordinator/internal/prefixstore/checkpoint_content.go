@@ -56,11 +56,8 @@ func (r *contentReader) Read(p []byte) (int, error) {
 			return 0, err
 		}
 		r.flush(r.replaceDamaged)
-		r.store.mu.RLock()
-		revoked := r.checkpoint.revoked
-		r.store.mu.RUnlock()
-		if revoked {
-			return 0, errErased
+		if err := r.checkValid(); err != nil {
+			return 0, err
 		}
 		r.encoded = appendBytes(append(r.encoded[:0], BlockKind), r.block)
 		r.unread = r.encoded
@@ -68,6 +65,22 @@ func (r *contentReader) Read(p []byte) (int, error) {
 	n := copy(p, r.unread)
 	r.unread = r.unread[n:]
 	return n, nil
+}
+
+// checkValid returns an error if reads from the file may have failed for another reason than damage. The transfer must
+// then fail, because it would lack token IDs.
+func (r *contentReader) checkValid() error {
+	select {
+	case <-r.store.closing:
+		return fs.ErrClosed
+	default:
+	}
+	r.store.mu.RLock()
+	defer r.store.mu.RUnlock()
+	if r.checkpoint.revoked {
+		return errErased
+	}
+	return nil
 }
 
 func (r *contentReader) addEntry(e *entry) {

@@ -207,6 +207,23 @@ func TestTransferOutlivesItsSnapshot(t *testing.T) {
 	})
 }
 
+func TestTransferFailsIfTheStoreIsClosed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDataDir(t)
+		s := d.start(Options{}, "")
+		putAll(s, segmentChunks(2))
+		synctest.Wait()
+		takeSnapshot(t, s, d.file("a"), nil)
+		content, _, err := s.OpenContent(d.file("a"))
+		must(t, err)
+		defer content.Close()
+		d.start(Options{}, "")
+		if _, err := io.ReadAll(content); !errors.Is(err, os.ErrClosed) {
+			t.Errorf("got error %v, want %v", err, os.ErrClosed)
+		}
+	})
+}
+
 func TestDamagedFileCostsOnlyTheAffectedChunks(t *testing.T) {
 	const chunksPerSegment = segmentSize / (3 * chunkSize)
 	for name, c := range map[string]struct {
