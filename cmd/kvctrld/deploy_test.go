@@ -26,7 +26,7 @@ func TestDeploy_UsesOnlyExistingSettingsAndFlags(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		names := regexp.MustCompile(`\bKVCTRL_([A-Z_]+)[:=,]`).FindAllStringSubmatch(string(text), -1)
+		names := regexp.MustCompile(`\bKVCTRL_([A-Z0-9_]+)[:=,]`).FindAllStringSubmatch(string(text), -1)
 		if len(names) == 0 {
 			t.Errorf("%s: got no KVCTRL_ variable, want at least one", file)
 		}
