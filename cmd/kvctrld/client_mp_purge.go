@@ -94,7 +94,7 @@ func describePurge(salt, model *string) string {
 // purgeFinding is an obstacle or a warning of a purge.
 type purgeFinding struct{ Reason, Detail, Advice string }
 
-// purgePreview is the response of POST /cache/purges/preview.
+// purgePreview is the response of POST /cache/purge-preview.
 type purgePreview struct {
 	Keys, Bytes, Pins int64
 	Storages          []struct {
@@ -124,7 +124,7 @@ func (c *purgeCommand) run() error {
 	if err != nil {
 		return err
 	}
-	response, err := c.postQuery(replica.Servers, purgesPath+"/preview?consistency=linearizable", body)
+	response, err := c.postQuery(replica.Servers, "/cache/purge-preview?consistency=linearizable", body)
 	if isUnknownRoute(err) {
 		return errors.New("this cluster cannot purge: it runs a release before 0.5, or has eviction disabled")
 	}

@@ -40,7 +40,7 @@ func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			url, requests := startFakeCoordinator(t, map[string]string{
-				"POST /cache/purges/preview": cmp.Or(tt.preview, preview),
+				"POST /cache/purge-preview": cmp.Or(tt.preview, preview),
 				"POST /cache/purges":         `{"purge_id":"p","status":"pending"}`,
 				"GET /cache/purges/p":        cmp.Or(tt.final, completed),
 			})

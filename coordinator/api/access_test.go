@@ -21,7 +21,7 @@ func TestAccess_EveryRouteRequiresItsDocumentedRole(t *testing.T) {
 		// By default, a GET route requires the read role, and any other route requires the operate role.
 		exceptions := map[string][]string{
 			"": {"GET /healthz", "GET /metrics", "GET /readyz", "GET /servingz"},
-			"read": {"POST /cache/purges/preview", "POST /directory/blend-lookup", "POST /directory/diagnose",
+			"read": {"POST /cache/purge-preview", "POST /directory/blend-lookup", "POST /directory/diagnose",
 				"POST /directory/lookup"},
 			"query": {"GET /instances", "POST /directory/match", "POST /tokenize"},
 			"admin": {"GET /admin/backup", "GET /loglevel", "POST /admin/chunk-size", "POST /admin/join",

@@ -24,11 +24,11 @@ import (
 
 const (
 	pathPurges       = "/cache/purges"
-	pathPurgePreview = pathPurges + "/preview"
+	pathPurgePreview = "/cache/purge-preview"
 	pathPurge        = pathPurges + "/{purge_id:(?s:.+)}"
 )
 
-// bodyPurgeFilter is the body of POST /cache/purges/preview.
+// bodyPurgeFilter is the body of POST /cache/purge-preview.
 var bodyPurgeFilter = rest.Schema{
 	{Name: "cache_salt", Kind: rest.KindString, MaxBytes: fsm.MaxName,
 		Doc: "The tenant to delete; empty for the tenant without a salt. Default: all tenants of the model."},
@@ -224,7 +224,7 @@ func (s *Server) cancelPurgeMutation(opts replica.RequestOptions, _ rest.Values)
 	return mutation, nil
 }
 
-// purgePreview is the response of POST /cache/purges/preview.
+// purgePreview is the response of POST /cache/purge-preview.
 type purgePreview struct {
 	Keys      int64                 `json:"keys"`
 	Bytes     int64                 `json:"bytes"`
@@ -241,7 +241,7 @@ type previewedStorage struct {
 	Bytes int64  `json:"bytes"`
 }
 
-// handlePurgePreview handles POST /cache/purges/preview.
+// handlePurgePreview handles POST /cache/purge-preview.
 func (s *Server) handlePurgePreview(w http.ResponseWriter, r *http.Request, body rest.Values) error {
 	filter, err := parsePurgeFilter(body)
 	if err != nil {

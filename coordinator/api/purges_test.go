@@ -29,7 +29,7 @@ func TestPurges_SelectByTenantAndModel(t *testing.T) {
 			`{"cache_salt":"t","model_name":"m"}`: `{"keys":0,`,
 			`{"cache_salt":"","model_name":"n"}`:  `{"keys":0,`,
 		} {
-			w := m.all[1].send(m.t, "POST", "/cache/purges/preview?consistency=linearizable", body)
+			w := m.all[1].send(m.t, "POST", "/cache/purge-preview?consistency=linearizable", body)
 			wantPurgeResponse(m.t, w, 200, keys)
 		}
 		// None of these may be taken for a wider filter.
@@ -38,7 +38,7 @@ func TestPurges_SelectByTenantAndModel(t *testing.T) {
 			`{"salt":"t","model_name":"m"}`, `{"cache_salt":7,"model_name":"m"}`,
 		} {
 			want(m.t, m.all[1].send(m.t, "POST", "/cache/purges", body), 422, "")
-			want(m.t, m.all[1].send(m.t, "POST", "/cache/purges/preview", body), 422, "")
+			want(m.t, m.all[1].send(m.t, "POST", "/cache/purge-preview", body), 422, "")
 		}
 	})
 }

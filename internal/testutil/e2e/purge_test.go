@@ -110,7 +110,7 @@ func (f purgeFleet) awaitKeys(salt string, want int) {
 	f.t.Helper()
 	Eventually(f.t, readyTimeout, fmt.Sprint(salt, " has ", want, " keys"), func() error {
 		for _, r := range f.Running() {
-			_, body := doRequest(f.t, http.MethodPost, r.URL("/cache/purges/preview"), `{"cache_salt":"`+salt+`"}`)
+			_, body := doRequest(f.t, http.MethodPost, r.URL("/cache/purge-preview"), `{"cache_salt":"`+salt+`"}`)
 			var preview struct{ Keys *int }
 			if json.Unmarshal([]byte(body), &preview) != nil || preview.Keys == nil || *preview.Keys != want {
 				return errors.New(body)

@@ -233,7 +233,7 @@ class AsyncClient:
     async def preview_purge(self, *, cache_salt: str | None = None, model_name: str | None = None, deadline: float = LIST) -> PurgePreview:
         """Returns what purge() would delete, and changes nothing (port 9300)."""
         body = json.dumps(purge_filter(cache_salt, model_name))
-        return await self._ask(PurgePreview, "POST", "/cache/purges/preview?consistency=linearizable", lambda: body, deadline, LIST / 5)
+        return await self._ask(PurgePreview, "POST", "/cache/purge-preview?consistency=linearizable", lambda: body, deadline, LIST / 5)
 
     async def instance(self, address: str, *, deadline: float | None = None) -> str | None:
         """The engine or MP server at ip, ip:port or a URL. None if it is not known, or if several share the ip
