@@ -41,8 +41,8 @@ func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			url, requests := startFakeCoordinator(t, map[string]string{
 				"POST /cache/purge-preview": cmp.Or(tt.preview, preview),
-				"POST /cache/purges":         `{"purge_id":"p","status":"pending"}`,
-				"GET /cache/purges/p":        cmp.Or(tt.final, completed),
+				"POST /cache/purges":        `{"purge_id":"p","status":"pending"}`,
+				"GET /cache/purges/p":       cmp.Or(tt.final, completed),
 			})
 			code, stdout, stderr := kvctrld(append([]string{"purge", "--addr", url}, tt.args...)...)
 			if code != tt.code || !strings.Contains(stdout+stderr, tt.output) ||

@@ -49,6 +49,7 @@ type Node interface {
 	OtherMembers() []string
 	AskMember(ctx context.Context, id, path string, body []byte) ([]byte, error)
 	EraseHistory(ctx context.Context) error
+	SendsSnapshot() bool
 }
 
 // Eraser erases on one replica. Set all exported fields before calling a method.
@@ -104,7 +105,7 @@ func (e *Eraser) Serve(ctx context.Context) error {
 		// The number is lower than fulfilled after the restore of a backup.
 		request := e.Requested()
 		requested := request != 0 && request != fulfilled
-		if !requested && (time.Now().Before(routineAt) || !e.InUse()) {
+		if !requested && !e.routineDue(time.Since(routineAt)) {
 			continue
 		}
 		began := time.Now()
@@ -131,6 +132,12 @@ func (e *Eraser) Serve(ctx context.Context) error {
 		routineAt = nextRoutine()
 	}
 	return nil
+}
+
+// routineDue reports whether to start a routine erasure that is overdue by the given time, which may be negative. An
+// erasure would abort a backup or the transfer of a snapshot, so it waits for those, but not indefinitely.
+func (e *Eraser) routineDue(overdue time.Duration) bool {
+	return overdue >= 0 && e.InUse() && (overdue >= routineInterval || !e.Node.SendsSnapshot())
 }
 
 func (e *Eraser) erase(ctx context.Context, requested bool) error {

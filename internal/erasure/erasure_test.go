@@ -6,6 +6,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -19,6 +20,7 @@ type replica struct {
 	id    string
 	peers map[string]*replica // a nil replica is down
 	stop  func()
+	sends atomic.Bool
 
 	mu      sync.Mutex
 	request int64
@@ -76,6 +78,7 @@ func (r *replica) wantErasures(t *testing.T, after time.Duration, first string, 
 	r.steps = nil
 }
 
+func (r *replica) SendsSnapshot() bool                { return r.sends.Load() }
 func (r *replica) NodeID() string                     { return r.id }
 func (r *replica) EraseHistory(context.Context) error { return r.step("history") }
 
@@ -116,6 +119,9 @@ func TestEraser_ErasesHourly(t *testing.T) {
 		r.wantErasures(t, 50*time.Minute, "scrub", 0)
 		r.wantErasures(t, 11*time.Minute, "scrub", 1)
 		r.wantErasures(t, time.Hour, "scrub", 1)
+		r.sends.Store(true)
+		r.wantErasures(t, 90*time.Minute, "scrub", 0)
+		r.wantErasures(t, 30*time.Minute, "scrub", 1)
 	})
 }
 
