@@ -52,7 +52,8 @@ def _(stand: StorageStand) -> Any:
     stand.cluster.without_leader(lambda: stand.write(next(fifths)))
     stand.replace_server("SIGTERM", "mp-2")
     stand.write(next(fifths))
-    wait_until("the index is within the limit", lambda: stand.ask("GET", f"/quota/{SALT}").get("usage_gb", 1) * 2**30 <= LIMIT)
+    samples = len(stand.usage)
+    wait_until("the last writes are measured", lambda: len(stand.usage) >= samples + 5)
 
     usage = list(stand.usage)
     reached = list(itertools.dropwhile(lambda used: used < LIMIT, usage)) or [0]
@@ -69,7 +70,7 @@ def _(stand: StorageStand) -> Any:
     return [stand.do("retrieve", stand.server, *span(number), SALT) for number in (PINNED, OLD[0])]
 
 
-@step("agree", "on a disk, a scan repairs what the killed server had not reported: where index and disk differ", {})
+@step("agree", "on a disk, a scan repairs what the stopped servers had not reported: where index and disk differ", {})
 def _(stand: StorageStand) -> Any:
     if not isinstance(stand.pool, Disk):
         return {}
