@@ -151,11 +151,9 @@ func (d *Directory) sortedCursors() []*Cursor {
 
 // Streams returns the streams of all servers that have neither expired nor deregistered, sorted by server ID.
 func (d *Directory) Streams() []Stream {
-	var streams []Stream
-	for _, cursor := range d.sortedCursors() {
-		if cursor.Silent || cursor.Incarnation < 0 {
-			continue
-		}
+	cursors := slices.DeleteFunc(d.sortedCursors(), func(c *Cursor) bool { return c.Silent || c.Incarnation < 0 })
+	streams := slices.Grow([]Stream(nil), len(cursors))
+	for _, cursor := range cursors {
 		newestSeq := cursor.Next.Seq
 		if cursor.Next.Part == 0 {
 			newestSeq--

@@ -3,6 +3,7 @@ package rest
 import (
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 
 	"github.com/gorilla/mux"
@@ -23,7 +24,7 @@ func (s *Server) Router(m *mux.Router, endpoints []Endpoint) http.Handler {
 	var paths []string
 	allow := map[string][]string{}
 	for _, e := range endpoints {
-		addPath(m, e.Path).Methods(e.Methods...).Handler(s.instrument(e.Path, e.Handle)).
+		addPath(m, e.Path, e.Methods...).Methods(e.Methods...).Handler(s.instrument(e.Path, e.Handle)).
 			Name(e.Methods[0] + " " + e.Path)
 		if allow[e.Path] == nil {
 			paths = append(paths, e.Path)
@@ -49,13 +50,17 @@ func (s *Server) Router(m *mux.Router, endpoints []Endpoint) http.Handler {
 	return m
 }
 
-// addPath adds a route for a path template. The router tries all routes in turn, so the route compares the start of
-// the path before it runs the template's regular expression.
-func addPath(m *mux.Router, template string) *mux.Route {
-	prefix, _, _ := strings.Cut(template, "{")
-	prefix = strings.TrimSuffix(prefix, "/")
-	hasPrefix := func(r *http.Request, _ *mux.RouteMatch) bool { return strings.HasPrefix(r.URL.Path, prefix) }
-	return m.MatcherFunc(hasPrefix).Path(template)
+// addPath adds a route for a path template and the given methods, or for all methods if there are none. The router
+// tries all routes in turn, so the route checks the method and both ends of the path before its regular expression.
+func addPath(m *mux.Router, template string, methods ...string) *mux.Route {
+	literal := strings.TrimSuffix(template, "/") // The router may ignore a trailing slash.
+	prefix, _, _ := strings.Cut(literal, "{")
+	suffix := literal[strings.LastIndexByte(literal, '}')+1:]
+	mayMatch := func(r *http.Request, _ *mux.RouteMatch) bool {
+		return strings.HasPrefix(r.URL.Path, prefix) && (len(methods) == 0 || slices.Contains(methods, r.Method)) &&
+			strings.HasSuffix(strings.TrimSuffix(r.URL.Path, "/"), suffix)
+	}
+	return m.MatcherFunc(mayMatch).Path(template)
 }
 
 // methodNotAllowed returns a handler that responds with 405 and lists the allowed methods.

@@ -15,8 +15,8 @@ const (
 	// minRoundLength is the scrape interval of a small fleet.
 	minRoundLength = 5 * time.Second
 	// scrapeSpacing is the time between two scrapes. It makes the cost per second independent of the fleet's size: a
-	// round of 3,000 servers takes a minute.
-	scrapeSpacing = 20 * time.Millisecond
+	// round of 3,000 servers takes two minutes.
+	scrapeSpacing = 40 * time.Millisecond
 	// maxBytesPerSecond lengthens the rounds if responses are large. LMCache has a series for each cache salt.
 	maxBytesPerSecond = 8 << 20
 

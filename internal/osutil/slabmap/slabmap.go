@@ -16,7 +16,7 @@ const (
 
 	recordsPerPage = 2048
 	// heapPages is the number of pages that are allocated on the Go heap, so that a small Map maps no memory.
-	heapPages = 4
+	heapPages = 2
 )
 
 // The bits of Key.meta, from the lowest: the length of the hash, the flag of a record that Unlist has hidden, and the

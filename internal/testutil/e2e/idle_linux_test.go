@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -18,13 +19,18 @@ import (
 func BenchmarkIdleLeader(b *testing.B) {
 	const fleet, heartbeat = 3000, 5 * time.Second
 	r := Start(b, Options{Coordinator: true})
+	var setupRequests atomic.Int64 // those that the leader sends once for each server
 	disks := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, q *http.Request) {
 		switch q.URL.Path {
 		case "/config/adapters":
+			setupRequests.Add(1)
 			_, _ = io.WriteString(w, `{"adapters":[{"type_name":"fs"}]}`)
 		case "/healthcheck":
 			_, _ = io.WriteString(w, `{"status":"healthy"}`)
+		case "/metrics", "/status":
+			w.WriteHeader(http.StatusNotFound)
 		default:
+			setupRequests.Add(1)
 			w.WriteHeader(http.StatusNotImplemented)
 			_, _ = io.WriteString(w, `{"detail":"adapter fs does not support listing"}`)
 		}
@@ -77,7 +83,15 @@ func BenchmarkIdleLeader(b *testing.B) {
 			{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, n, n))
 	})
 	beat := func() { each(heartbeat, func(n int) { send("PUT", fmt.Sprintf("/instances/mp-%d/heartbeat", n), "") }) }
-	beat()
+	for began := time.Now(); ; { // The leader is idle once it has examined the disks of all servers.
+		if beat(); setupRequests.Swap(0) == 0 {
+			b.Logf("the leader was idle %v after the last registration", time.Since(began).Round(time.Second))
+			break
+		}
+		if time.Since(began) > 10*time.Minute {
+			b.Fatal("the leader keeps examining the servers")
+		}
+	}
 	used := func() time.Duration {
 		t, err := loadgen.CPUTime([]int{r.Pid()})
 		if err != nil {
