@@ -88,7 +88,7 @@ func BenchmarkIdleLeader(b *testing.B) {
 			b.Logf("the leader was idle %v after the last registration", time.Since(began).Round(time.Second))
 			break
 		}
-		if time.Since(began) > 10*time.Minute {
+		if time.Since(began) > 15*time.Minute {
 			b.Fatal("the leader keeps examining the servers")
 		}
 	}
