@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/limitreport"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
@@ -199,9 +200,9 @@ func (s *Server) addTenantsOverQuota(problems *replica.Problems) {
 		consequence, advice := evidence().describe(salt, usedGiB-quotaGiB)
 		problems.Of(kindTenant, cmp.Or(salt, "_default"), replica.Problem{Urgent: true, Reason: replica.Reason{
 			Code: "tenant_over_quota",
-			Detail: fmt.Sprintf("uses %s GiB, over its quota of %s GiB%s",
-				replica.GiB(usedGiB), replica.GiB(quotaGiB), consequence),
-			Advice: advice + "if the quota is too low, raise it now: kvctrld quota NAME GIB",
+			Detail: fmt.Sprintf("uses %s, over its quota of %s%s",
+				l2policy.FormatBytes(usage[salt]), l2policy.FormatBytes(dir.EffectiveQuota(salt)), consequence),
+			Advice: advice + "if the quota is too low, raise it now: kvctrld quota NAME SIZE",
 		}})
 	}
 }
