@@ -33,6 +33,9 @@ func New(fleet, planeScript, version string) Document {
 		style += "\n" + read(name)
 	}
 	script := strings.Join([]string{
+		// The licenses are in the document, so that every copy of the libraries includes them.
+		"/* Preact\n" + read("vendor/preact/LICENSE") + "*/",
+		"/* uPlot\n" + read("vendor/uplot/LICENSE") + "*/",
 		read("vendor/uplot/uPlot.iife.min.js"),
 		planeScript,
 		"const moduleSources = " + literal(modules()) + ";",
