@@ -22,7 +22,7 @@ var commandGroups = []struct {
 	nameOnly  string // space-separated commands that are listed by name only
 }{
 	{title: "Servers", described: "coordinator serve relay", nameOnly: "alive check-config"},
-	{title: "Inspect", described: "status instances lookup diagnose", nameOnly: "events pins"},
+	{title: "Inspect", described: "status instances lookup diagnose", nameOnly: "events pins storage"},
 	{title: "Cache", described: "drain warm move prefetch delete pin unpin quota",
 		nameOnly: "chunk-size forget purge scan"},
 	{title: "Cluster", described: "backup restore", nameOnly: "detach digest inspect join leave snapshot transfer"},

@@ -2,6 +2,7 @@ package main
 
 import (
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -24,21 +25,41 @@ func TestHelp_MainPagesFitOneScreenAndNameEveryCommandAndFlag(t *testing.T) {
 				t.Errorf("%s --help: got a line of %d characters, want at most 100: %s", command, len(line), line)
 			}
 		}
-		checkMentioned := func(name string) {
-			if !regexp.MustCompile(` ` + name + `(,|\s)`).MatchString(stdout) {
-				t.Errorf("%s --help does not name %s", command, name)
+		checkListed := func(before, name string) {
+			if !regexp.MustCompile(before + name + `(,|\s)`).MatchString(stdout) {
+				t.Errorf("%s --help does not list %s", command, name)
 			}
 		}
 		if command == "" {
 			for _, cmd := range root.Commands() {
 				if !cmd.Hidden {
-					checkMentioned(cmd.Name())
+					checkListed(`\n  (also: )?([a-z-]+, )*`, cmd.Name()) // not a word of a description
 				}
 			}
 			continue
 		}
 		cmd, _, _ := root.Find([]string{command})
-		cmd.Flags().VisitAll(func(f *pflag.Flag) { checkMentioned("--" + f.Name) })
+		cmd.Flags().VisitAll(func(f *pflag.Flag) { checkListed(" --", f.Name) })
+	}
+}
+
+// The help and the CLI reference list only the commands in commandGroups.
+func TestCommandGroups_HaveEveryVisibleCommandOnce(t *testing.T) {
+	var got, want []string
+	for _, group := range commandGroups {
+		got = append(got, strings.Fields(group.described+" "+group.nameOnly)...)
+	}
+	root := newRootCommand()
+	root.InitDefaultHelpCmd()
+	root.InitDefaultCompletionCmd()
+	for _, cmd := range root.Commands() {
+		if !cmd.Hidden {
+			want = append(want, cmd.Name())
+		}
+	}
+	slices.Sort(got)
+	if slices.Sort(want); !slices.Equal(got, want) {
+		t.Errorf("got the commands\n%q in the groups, want\n%q", got, want)
 	}
 }
 
