@@ -112,14 +112,14 @@ func (s *scanCommand) scan() error {
 		return err
 	}
 	scan := diskscan.Scan{
-		Directory: dir, Cluster: s, Instance: s.instance, IsServersDirectory: s.isServersDirectory,
+		Directory: dir, Cluster: s, Instance: s.instance, Force: s.force, IsBasePath: s.isBasePath,
 		Now: time.Now, Sleep: func(d time.Duration) { backoff.Sleep(s.Context(), d/2+rand.N(d)) },
 	}
 	result, err := scan.Run(s.Context())
 	switch {
 	case errors.Is(err, diskscan.ErrWrongDirectory):
-		return fmt.Errorf("%s: %w. Nothing was changed. Check the mount and --instance, or use --force if both "+
-			"are right", s.dir, err)
+		return fmt.Errorf("%s: %w. Nothing was changed. Check the mount and --instance. If both are right, as "+
+			"on an emptied disk, use --force or wait until the server has stored more", s.dir, err)
 	case err != nil && result.Added+result.Removed > 0:
 		return fmt.Errorf("%w; the index keeps the %s so far, and the next scan does the rest", err,
 			formatCount(result.Added+result.Removed, "correction"))
@@ -139,12 +139,8 @@ func printScanResult(w io.Writer, r diskscan.Result) {
 		r.Instance, r.Adapter, formatCount(r.Files, "file"), r.Added, r.Removed, r.Temporary, r.Foreign)
 }
 
-// isServersDirectory reports whether the user vouches for the directory, or the server runs on this machine and uses
-// this very directory.
-func (s *scanCommand) isServersDirectory(target diskscan.Target) bool {
-	if s.force {
-		return true
-	}
+// isBasePath reports whether the server runs on this machine or in this pod, and its base_path names the directory.
+func (s *scanCommand) isBasePath(target diskscan.Target) bool {
 	scanned, err := os.Stat(s.dir)
 	used, usedErr := os.Stat(target.BasePath)
 	if err != nil || usedErr != nil || !filepath.IsAbs(target.BasePath) || !os.SameFile(scanned, used) {

@@ -12,6 +12,9 @@ import (
 // This file finds the differences between a directory and the index. It keeps 9 bytes for each file, and about 40 for
 // each difference.
 
+// maxUnlisted bounds comparison.unlisted.
+const maxUnlisted = 10_000
+
 // comparison holds the differences between a directory and the index of its pool.
 type comparison struct {
 	target Target
@@ -27,6 +30,8 @@ type comparison struct {
 	temporary, foreign, unknownTags int64
 	// indexed counts the pool's keys, and current those that the server's running process has stored.
 	indexed, current tally
+	// unlisted has the fingerprints of some current keys that the first listing lacks. They may be newer than it.
+	unlisted map[uint64]bool
 
 	unindexed, missing keyList
 }
@@ -40,6 +45,9 @@ func (t *tally) add(present bool) {
 		t.present++
 	}
 }
+
+func (t tally) hasMost() bool      { return 2*t.present > t.keys }
+func (t tally) hasNearlyAll() bool { return 10*t.present >= 9*t.keys }
 
 type parsedPattern struct {
 	family Family
@@ -107,7 +115,7 @@ func (s *Scan) compare(ctx context.Context) (*comparison, error) {
 	c.files = slices.Compact(c.files)
 
 	err = s.Cluster.ReadIndex(func(Target) {
-		c.indexed, c.current, c.missing = tally{}, tally{}, keyList{}
+		c.indexed, c.current, c.missing, c.unlisted = tally{}, tally{}, keyList{}, map[uint64]bool{}
 		c.isIndexed = make([]bool, len(c.files))
 	}, c.addIndexed)
 	if err != nil || c.indexed.present == int64(len(c.files)) && len(c.missing.keys) == 0 {
@@ -116,6 +124,9 @@ func (s *Scan) compare(ctx context.Context) (*comparison, error) {
 	return c, c.list(ctx, s.Directory, func(f Family, hash []byte, sum uint64) {
 		if i, listed := slices.BinarySearch(c.files, sum); listed && !c.isIndexed[i] {
 			c.unindexed.add(f, hash)
+		} else if c.unlisted[sum] {
+			delete(c.unlisted, sum)
+			c.current.present++
 		}
 	})
 }
@@ -180,7 +191,8 @@ func (c *comparison) fingerprint(familySum uint64, hash []byte) uint64 {
 func (c *comparison) addIndexed(g *Group) {
 	familySum := c.familySum(g.Family)
 	for _, hash := range g.Hashes {
-		i, present := slices.BinarySearch(c.files, c.fingerprint(familySum, hash))
+		sum := c.fingerprint(familySum, hash)
+		i, present := slices.BinarySearch(c.files, sum)
 		switch {
 		case present:
 			c.isIndexed[i] = true
@@ -188,6 +200,9 @@ func (c *comparison) addIndexed(g *Group) {
 			continue
 		default:
 			c.missing.add(g.Family, hash)
+			if g.Current && len(c.unlisted) < maxUnlisted {
+				c.unlisted[sum] = true
+			}
 		}
 		c.indexed.add(present)
 		if g.Current {

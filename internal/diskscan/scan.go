@@ -47,9 +47,11 @@ type Scan struct {
 	Cluster   Cluster
 	// Instance is the ID of the MP server.
 	Instance string
-	// IsServersDirectory reports whether the directory is known to be the target's. Otherwise a directory that looks
-	// wrong is rejected.
-	IsServersDirectory func(Target) bool
+	// Force accepts a directory that looks wrong.
+	Force bool
+	// IsBasePath reports whether the directory has the path of the target's, on the same host. That is only a hint,
+	// because a container can have another volume at that path. It may be nil.
+	IsBasePath func(Target) bool
 	// Now and Sleep are the scan's monotonic clock.
 	Now   func() time.Time
 	Sleep func(time.Duration)
@@ -118,12 +120,8 @@ func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
 	if err != nil {
 		return nil, err
 	}
-	// A directory with most of what the running process has stored is the right one, whatever else it lacks.
-	hasCurrent := 2*c.current.present > c.current.keys
-	known := s.IsServersDirectory(c.target)
-	if !known && !hasCurrent && 10*c.indexed.present < c.indexed.keys {
-		return nil, fmt.Errorf("%w: it has %d of the %d files that are indexed for %s", ErrWrongDirectory,
-			c.indexed.present, c.indexed.keys, s.Instance)
+	if err := s.checkOverlap(c); err != nil {
+		return nil, err
 	}
 	unindexed := len(c.unindexed.keys)
 	if unindexed == 0 || c.target.Shared {
@@ -139,18 +137,36 @@ func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
 		Step: StepIdentify, Keys: sample.groups, Unindexed: int64(unindexed), Indexed: c.indexed.present,
 	})
 	// Two disks can have much the same files, so another server's pool matters only if this one's is a poor match.
-	matches := hasCurrent && 10*c.indexed.present >= 9*c.indexed.keys
+	matches := c.current.hasMost() && c.indexed.hasNearlyAll()
 	switch {
 	case err != nil:
 		return nil, err
 	case identity.Previous != "":
 		s.result.Previous = identity.Previous
 		return s.compare(ctx)
-	case identity.Other != "" && !known && !matches:
+	case identity.Other != "" && !s.Force && !matches:
 		return nil, fmt.Errorf("%w: its files are those of %s, not of %s", ErrWrongDirectory, identity.Other,
 			s.Instance)
 	}
 	return c, nil
+}
+
+// checkOverlap returns ErrWrongDirectory if the directory has too few of the indexed files. The best evidence is what
+// the server's running process has stored, because its disk may have been emptied before it started.
+func (s *Scan) checkOverlap(c *comparison) error {
+	switch {
+	case s.Force, c.current.hasMost(), c.indexed.hasNearlyAll():
+		return nil
+	case c.current.present > 0 && s.IsBasePath != nil && s.IsBasePath(c.target):
+		return nil // The directory was emptied while the server ran, and the server has written to it since.
+	case 10*c.indexed.present < c.indexed.keys:
+		return fmt.Errorf("%w: it has %d of the %d files that are indexed for %s", ErrWrongDirectory,
+			c.indexed.present, c.indexed.keys, s.Instance)
+	case c.current.keys > 0 && c.current.present == 0:
+		return fmt.Errorf("%w: it has none of the files that %s has stored since it started", ErrWrongDirectory,
+			s.Instance)
+	}
+	return nil
 }
 
 // correct commits the keys of a list that still differ from the directory, and adds the corrections to count.

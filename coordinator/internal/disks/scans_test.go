@@ -20,6 +20,10 @@ import (
 type disk struct {
 	*server
 	force bool
+	// sidecar is true if every scanned directory seems to be the server's base_path.
+	sidecar bool
+	// beforeKeys, if not nil, runs between the listing of the directory and the download of the index.
+	beforeKeys func()
 	// before, if not nil, runs before each step reaches the cluster, and can make it fail.
 	before func(diskscan.Request) error
 }
@@ -78,6 +82,9 @@ func (d *disk) ReadIndex(start func(diskscan.Target), keys func(*diskscan.Group)
 		start(target)
 	}
 	if err == nil && keys != nil {
+		if d.beforeKeys != nil {
+			d.beforeKeys()
+		}
 		d.scans().Keys(d.id, target, func(g *diskscan.Group) { keys(viaJSON(d.t, g)) })
 	}
 	return err
@@ -109,8 +116,9 @@ func (d *disk) tryScan(path string) (diskscan.Result, error) {
 		return diskscan.Result{}, err
 	}
 	scan := diskscan.Scan{
-		Directory: dir, Cluster: d, Instance: d.id, IsServersDirectory: func(diskscan.Target) bool { return d.force },
-		Now: func() time.Time { return d.now }, Sleep: func(pause time.Duration) { d.now = d.now.Add(pause) },
+		Directory: dir, Cluster: d, Instance: d.id, Force: d.force,
+		IsBasePath: func(diskscan.Target) bool { return d.sidecar },
+		Now:        func() time.Time { return d.now }, Sleep: func(pause time.Duration) { d.now = d.now.Add(pause) },
 	}
 	return scan.Run(d.t.Context())
 }
@@ -326,6 +334,12 @@ func TestScan_WrongDirectoryChangesNothing(t *testing.T) {
 	a, b, fresh := f.startWithDisk("a"), f.startWithDisk("b"), f.startWithDisk("fresh")
 	a.store(keys(0, 20)...)
 	b.store(keys(19, 40)...)
+	f.startWithDisk("restarted").store(keys(50, 70)...)
+	restarted := f.startWithDisk("restarted")
+	outdated := f.startWithDisk("copied")
+	outdated.store(keys(70, 80)...)
+	copied := f.startWithDisk("copied")
+	copied.store(keys(80, 90)...)
 	entries := f.entries
 	for _, tt := range []struct {
 		name string
@@ -336,13 +350,19 @@ func TestScan_WrongDirectoryChangesNothing(t *testing.T) {
 		{"missing directory", a, filepath.Join(a.path, "nope"), os.ErrNotExist},
 		{"a file", a, filepath.Join(a.path, diskscan.FileName(key(0))), nil},
 		{"empty mount point", a, t.TempDir(), diskscan.ErrWrongDirectory},
+		{"empty mount point after a restart", restarted, t.TempDir(), diskscan.ErrWrongDirectory},
+		{"parent directory", a, filepath.Dir(a.path), diskscan.ErrWrongDirectory},
+		{"outdated copy", copied, outdated.path, diskscan.ErrWrongDirectory},
 		{"wrong instance", a, b.path, diskscan.ErrWrongDirectory},
 		{"wrong instance without keys", fresh, b.path, diskscan.ErrWrongDirectory},
 		{"unknown instance", &disk{server: &server{fleet: f, id: "typo"}}, a.path, ErrUnknownServer},
 	} {
-		_, err := tt.as.tryScan(tt.path)
-		if err == nil || tt.want != nil && !errors.Is(err, tt.want) || f.entries != entries {
-			t.Errorf("%s: got the error %v and %d entries, want %v and none", tt.name, err, f.entries-entries, tt.want)
+		for _, tt.as.sidecar = range []bool{false, true} {
+			_, err := tt.as.tryScan(tt.path)
+			if err == nil || tt.want != nil && !errors.Is(err, tt.want) || f.entries != entries {
+				t.Fatalf("%s (sidecar: %t): got the error %v and %d entries, want %v and none", tt.name,
+					tt.as.sidecar, err, f.entries-entries, tt.want)
+			}
 		}
 	}
 
@@ -398,6 +418,23 @@ func TestScan_EmptiedDiskIsTrustedOnceTheServerStoresInIt(t *testing.T) {
 	restarted.store(key(50))
 	restarted.scan()
 	restarted.wantIndex(key(50))
+}
+
+func TestScan_SidecarAcceptsADiskThatWasEmptiedWhileTheServerRan(t *testing.T) {
+	d := newFleet(t).startWithDisk("a")
+	d.sidecar = true
+	d.store(keys(0, 50)...)
+	d.unlink(keys(0, 50)...)
+	d.store(key(50))
+	d.scan()
+	d.wantIndex(key(50))
+}
+
+func TestScan_AcceptsADiskWhoseFirstFilesAreStoredDuringTheScan(t *testing.T) {
+	d := newFleet(t).startWithDisk("a")
+	d.beforeKeys = func() { d.store(keys(0, 5)...) }
+	d.scan()
+	d.wantIndex(keys(0, 5)...)
 }
 
 func TestScan_RecognizesADiskAtANewAddress(t *testing.T) {

@@ -73,7 +73,7 @@ func (sc *scanner) sleep(d time.Duration) error {
 func (sc *scanner) scan() {
 	w := sc.w
 	scan := diskscan.Scan{
-		Directory: sc, Cluster: sc, Instance: sc.id, IsServersDirectory: func(diskscan.Target) bool { return true },
+		Directory: sc, Cluster: sc, Instance: sc.id, Force: true,
 		Now: sc.w.time, Sleep: func(d time.Duration) { _ = sc.sleep(d) },
 	}
 	result, err := scan.Run(context.Background())

@@ -34,5 +34,5 @@ spec:
       volumeMounts:
         # The volume in spec.volumes that holds the adapter's base_path. If base_path is a subdirectory
         # of the volume, add it as subPath. Use base_path itself as mountPath and as the argument of
-        # scan: the sidecar then knows that it has the right directory even if that is empty.
+        # scan: the sidecar then accepts an emptied disk as soon as the server stores a chunk in it.
         - {name: l2-cache, mountPath: /cache, readOnly: true}
