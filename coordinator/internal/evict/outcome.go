@@ -14,7 +14,7 @@ import (
 // This file learns from complete rounds. LMCache confirms every delete, so a delete that no cache event reports has two
 // explanations: the file was already gone, or the storage has rejected the request. An adapter that reports other
 // deletes of the same round can delete, so its unreported keys are gone. If it reports none, the next round adds a
-// probe: one newer key, which probably exists.
+// probe: one newer key, which probably exists. In a shared pool, that key may be one that another server has stored.
 
 const (
 	// minSuspension doubles with each consecutive failure, up to maxSuspension.
@@ -73,10 +73,15 @@ func (p *planner) processOf(server directory.Server) process {
 // poolHistory tracks the deletes of one goal in one pool that were confirmed but not reported.
 type poolHistory struct {
 	suspension
-	// silentServer is the ID of a server that reported none of its ordinary victims in the latest round, or empty.
-	silentServer string
-	// failedProbes counts the consecutive rounds in which that server did not report a probe either.
+	// silent holds the IDs of the servers that reported none of their latest ordinary victims. Only a shared pool can
+	// have more than one.
+	silent []string
+	// failedProbes counts the consecutive rounds in which such a server did not report a probe either.
 	failedProbes int
+	// substitute is the ID of a server that takes over the deletes of the silent ones, or empty. A native adapter
+	// reports only the keys that it has stored, so it stays silent if those are all gone. The substitute has reported a
+	// delete in the same shared pool, so its response can be trusted for the keys of others.
+	substitute string
 	// unreported holds the keys whose deletes were not reported. The rounds of a limit overlap, so a round without
 	// the key leaves its entry alone.
 	unreported map[chunks.Name]attempts
@@ -86,6 +91,16 @@ type poolHistory struct {
 type attempts struct {
 	count  int
 	latest time.Time
+}
+
+func (h *poolHistory) needsProbes() bool { return len(h.silent) > 0 && h.substitute == "" }
+
+func (h *poolHistory) isSilent(serverID string) bool { return slices.Contains(h.silent, serverID) }
+
+func (h *poolHistory) markSilent(serverID string) {
+	if !h.isSilent(serverID) {
+		h.silent = append(h.silent, serverID)
+	}
 }
 
 func (h *poolHistory) probePosition() float64 {
@@ -181,8 +196,14 @@ func (p *planner) updateHistory(pool goalPool, requests []*request,
 	inPool := func(v *victim) bool { return v.goal.goalID == pool.goal && v.pool == pool.Pool }
 	stall := &l2policy.Stall{Cause: l2policy.Unreported}
 	var unproven *request // a request to an adapter that has reported nothing
+	var proven []string   // the servers that have reported something
+	// If the silent servers have all reported their probes, another one that falls silent is no reason to pause.
+	probeFailed := false
 	for _, q := range requests {
 		reported := reports[q.Adapter]
+		if reported.all > 0 {
+			proven = append(proven, q.Server)
+		}
 		for _, v := range q.unreported {
 			if !inPool(&v) {
 				continue
@@ -190,11 +211,14 @@ func (p *planner) updateHistory(pool goalPool, requests []*request,
 			count := previous.unreported[v.Name()].count
 			if reported.all == 0 {
 				unproven = q
+				probeFailed = probeFailed || probed && (previous.isSilent(q.Server) || len(previous.silent) == 0)
+				history.markSilent(q.Server)
 				p.recordFailure(&v, stall)
-			} else if count++; count >= maxUnreportedDeletes || previous.silentServer == q.Server {
+			} else if count++; count >= maxUnreportedDeletes || previous.isSilent(q.Server) {
 				missing = append(missing, v)
 				if reported.all == reported.probes { // The next round probably meets missing files too.
-					history.silentServer, history.failedProbes = q.Server, previous.failedProbes
+					history.markSilent(q.Server)
+					history.failedProbes = previous.failedProbes
 				}
 				continue
 			}
@@ -212,20 +236,29 @@ func (p *planner) updateHistory(pool goalPool, requests []*request,
 		}
 	}
 
-	if unproven != nil {
-		history.silentServer, history.failedProbes = unproven.Server, 0
-		if previous.silentServer != "" {
+	switch {
+	case unproven == nil:
+	case len(proven) > 0 && l2adapter.IsNative(pool.Backend):
+		history.substitute = proven[0]
+	default:
+		for _, id := range previous.silent {
+			if !slices.Contains(proven, id) { // It may have had no request in this round.
+				history.markSilent(id)
+			}
+		}
+		history.failedProbes = 0
+		if len(previous.silent) > 0 {
 			history.failedProbes, history.suspension = previous.failedProbes, previous.suspension
 		}
-		if probed {
+		if probeFailed {
 			history.failedProbes++
 		}
-		if probed && history.failedProbes >= len(probePositions)-1 {
+		if probeFailed && history.failedProbes >= len(probePositions)-1 {
 			history.extend(p.Now())
 			p.warnUnreported(unproven, history.delay/urgency[pool.goal.reason])
 		}
 	}
-	if history.silentServer == "" && len(history.unreported) == 0 {
+	if len(history.silent) == 0 && len(history.unreported) == 0 {
 		delete(p.histories, pool)
 	} else {
 		p.histories[pool] = history

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
 )
 
@@ -14,7 +15,7 @@ const probeSample = 1000
 // silentPools returns the sorted pools of a goal in which an adapter has reported none of its latest deletes.
 func (s *selection) silentPools(g *goal) (pools []directory.Pool) {
 	for pool := range g.pools {
-		if history := s.histories[goalPool{goal: g.goalID, Pool: pool}]; history != nil && history.silentServer != "" {
+		if history := s.histories[goalPool{goal: g.goalID, Pool: pool}]; history != nil && history.needsProbes() {
 			pools = append(pools, pool)
 		}
 	}
@@ -22,7 +23,7 @@ func (s *selection) silentPools(g *goal) (pools []directory.Pool) {
 	return pools
 }
 
-// addProbes adds one probe to the round for each silent pool of its goals. Expiry probes only with expired chunks.
+// addProbes adds probes to the round for the silent pools of its goals. Expiry probes only with expired chunks.
 func (s *selection) addProbes() {
 	var goals []*goal
 	var queries []*oldest.Query
@@ -35,7 +36,6 @@ func (s *selection) addProbes() {
 			if g.reason == idle {
 				query.Until = g.lastIdleMinute
 			}
-			g.probed = append(g.probed, pool)
 			goals, queries = append(goals, g), append(queries, query)
 		}
 	}
@@ -45,28 +45,54 @@ func (s *selection) addProbes() {
 	s.round.isRetry = true
 	s.queues.scan(queries, s.Env)
 	for i, query := range queries {
-		if probe, found := s.findProbe(goals[i], query); found {
-			probe.isProbe = true
-			s.add(probe)
-		}
+		s.probePool(goals[i], query)
 	}
 }
 
-// findProbe returns the newest copy up to the pool's probe position that the silent server should report. If there is
-// none, it returns the next one after that position.
-func (s *selection) findProbe(g *goal, query *oldest.Query) (probe victim, found bool) {
+// probePool adds a probe for each silent server of a pool. It takes the newest suitable copies up to the pool's probe
+// position, and then those after it.
+func (s *selection) probePool(g *goal, query *oldest.Query) {
 	pool := directory.Pool{Instance: query.Instance, Backend: query.Backend}
 	history := s.histories[goalPool{goal: g.goalID, Pool: pool}]
 	sample, _ := query.Result()
 	position := int(math.Ceil(history.probePosition() * float64(len(sample))))
 	slices.Reverse(sample[:position])
-	for _, candidate := range sample {
-		victims, _ := s.victimsOf(g, &query.Scope, candidate)
-		for _, v := range victims {
-			if v.deleter.ID == history.silentServer && !v.noReport {
-				return v, true
+	g.probed = append(g.probed, pool)
+	for _, id := range history.silent {
+		q := s.filling[l2adapter.Adapter{Server: id, Backend: pool.Backend}]
+		if q == nil && pool.Instance == "" {
+			continue // This round's victims go to other servers.
+		}
+		for found := false; !found && len(sample) > 0; sample = sample[1:] {
+			victims, _ := s.victimsOf(g, &query.Scope, sample[0])
+			i := slices.IndexFunc(victims, func(v victim) bool { return !v.noReport })
+			if found = i >= 0; !found {
+				continue
 			}
+			probe := victims[i]
+			probe.isProbe = true
+			// A native adapter would not report another server's copy. That server gets the probe, and can then become
+			// the substitute.
+			if q != nil && !l2adapter.IsNative(pool.Backend) {
+				probe.deleter = &q.server
+			}
+			s.add(probe)
 		}
 	}
-	return victim{}, false
+}
+
+// substituteFor returns the server that deletes in place of a silent one in a shared pool, or else the server itself.
+func (s *selection) substituteFor(server *directory.Server, pool goalPool) *directory.Server {
+	if pool.Instance != "" {
+		return server
+	}
+	history := s.histories[pool]
+	if history == nil || history.substitute == "" || !history.isSilent(server.ID) {
+		return server
+	}
+	other := s.chooseDeleter(pool.goal.reason, history.substitute, pool.Pool, nil)
+	if other == nil || other.ID != history.substitute {
+		return server
+	}
+	return other
 }

@@ -142,6 +142,7 @@ func (s *selection) victimsOf(g *goal, scope *oldest.Scope, c oldest.Candidate) 
 				continue
 			}
 			if v.deleter = s.chooseDeleter(g.reason, placement.Instance, v.pool, entry.Hash); v.deleter != nil {
+				v.deleter = s.substituteFor(v.deleter, goalPool{goal: g.goalID, Pool: v.pool})
 				v.noReport = l2adapter.DeletesWithoutReport(s.Directory, v.deleter.ID, placement)
 				victims = append(victims, v)
 			}
