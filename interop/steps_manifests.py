@@ -119,6 +119,8 @@ def _(stand: KubernetesStand) -> Any:
         "tag": {"image": {"tag": 1234567}},
         "config.monitor-ports": {"config": {"monitor-ports": "8300"}},
         "size": {"persistence": {"size": "20GB"}},
+        "months or minutes": {"l2": {"maxIdle": "3M"}},
+        "Use a unit": {"l2": {"maxIdle": "180"}},
         "backup.enabled": {"backup": {"existingClaim": "backups"}},
         "llmd.routerSelector": {"llmd": {"enabled": True}},
         "podMap": {"llmd": {"enabled": True, "routerSelector": {"app": "router"}}},

@@ -2,8 +2,11 @@ package main
 
 import (
 	"fmt"
+	"maps"
 	"regexp"
+	"slices"
 	"strings"
+	"time"
 
 	"github.com/kvctrl/kvctrl/internal/app"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
@@ -17,6 +20,41 @@ var (
 	adapterType = regexp.MustCompile(`^[a-z][a-z0-9_-]*$`)
 	sizeUnit    = regexp.MustCompile(`(?i)^([kmgtp]i?b?|b)$`)
 )
+
+// knownAdapters are the types of LMCache's L2 adapters. Later versions may have more.
+var knownAdapters = strings.Fields("aerospike bigtable dax fault_inject fs fs_native hf3fs hfbucket mock " +
+	"mooncake_store native_plugin nixl_native nixl_store nixl_store_dynamic plugin raw_block resp s3 " +
+	"sagemaker-hyperpod valkey")
+
+// maxIdleSetting returns the setting --l2-max-idle. It is stricter than other durations: reading 180 (days) as seconds
+// or 3M (months) as minutes would empty every pool.
+func maxIdleSetting(target *time.Duration) *option {
+	o := setting(target, "l2-max-idle", 0, "", "delete L2 chunks that were not stored or used, in any tier, for this "+
+		"long. It needs a unit, and ranges from 2m (minutes) to 365d; 0 disables expiry. Use the same value on all "+
+		"replicas",
+		satisfies("0 (off), or 2m to 365d", func(d time.Duration) bool {
+			return d >= l2policy.MinIdle && d <= l2policy.MaxIdle
+		}))
+	parse := o.parse
+	o.parse = func(texts []string) error {
+		if err := parse(texts); err != nil {
+			return err
+		}
+		text := unquote(texts[len(texts)-1])
+		var err error
+		if n, lacksUnit := parseNumber(unquote(text)); lacksUnit && n != 0 {
+			err = fmt.Errorf("%s is %q, which has no unit: add d for days, h for hours or m for minutes", o.name, text)
+		} else if strings.Contains(text, "M") {
+			err = fmt.Errorf("%s is %q, but M could mean months or minutes: write months as days, such as 90d, and "+
+				"minutes with a lowercase m", o.name, text)
+		}
+		if err != nil {
+			*target = 0 // The validator would add a misleading error about the range.
+		}
+		return err
+	}
+	return o
+}
 
 // loadL2Policy completes a policy with the values of --l2-limit, and stores it in mp.
 func loadL2Policy(s *loadState, mp *app.Coordinator, policy l2policy.Policy, limits []string) {
@@ -34,6 +72,7 @@ func loadL2Policy(s *loadState, mp *app.Coordinator, policy l2policy.Policy, lim
 		}
 		policy.Limits[adapter] = limit
 	}
+	checkL2Exceptions(s, policy.Limits)
 	if policy.Limits == nil && policy.MaxIdle == 0 {
 		return
 	}
@@ -41,6 +80,19 @@ func loadL2Policy(s *loadState, mp *app.Coordinator, policy l2policy.Policy, lim
 	if mp.Eviction.Every == 0 {
 		s.errorf("l2-limit and l2-max-idle need eviction, but eviction-check-interval is 0 or extra-config disables " +
 			"FleetEvictionController")
+	}
+}
+
+// checkL2Exceptions rejects an unknown adapter whose limit may be above the general one. If its name is misspelled, the
+// general limit would apply to the pool that was meant, and delete most of it.
+func checkL2Exceptions(s *loadState, limits map[string]int64) {
+	general, hasGeneral := limits[l2policy.AnyAdapter]
+	for _, adapter := range slices.Sorted(maps.Keys(limits)) {
+		isKnown := adapter == l2policy.AnyAdapter || slices.Contains(knownAdapters, adapter)
+		if limit := limits[adapter]; hasGeneral && !isKnown && (limit > general || limit == l2policy.Declared) {
+			s.errorf("l2-limit names the unknown adapter %q, want a type such as fs, fs_native, s3, valkey or resp. "+
+				"If the name is right, give each adapter its own limit instead of a general one", adapter)
+		}
 	}
 }
 

@@ -109,11 +109,7 @@ func mpSettings(c *config) optionGroup {
 		setting(&limits, "l2-limit", nil, "", "limit of each L2 pool, as [ADAPTER=]SIZE; repeatable. A pool is one "+
 			"server's disk or one shared store. The size \"declared\" uses the capacity that the MP server "+
 			"declares. Use the same value on all replicas (default: no limit)"),
-		setting(&policy.MaxIdle, "l2-max-idle", 0, "", "delete L2 chunks that were not stored or used, in any tier, "+
-			"for this long, from 2m to 365d; 0 disables expiry. Use the same value on all replicas",
-			satisfies("0 (off), or 2m to 365d", func(d time.Duration) bool {
-				return d >= l2policy.MinIdle && d <= l2policy.MaxIdle
-			})),
+		maxIdleSetting(&policy.MaxIdle),
 		setting(&mp.LeaseShare, "lease-share", 0.5, "",
 			"fraction of a tenant's quota that its leases (pins with a TTL) may use", fraction),
 		setting(&algorithm, "hash-algorithm", tokens.Blake3, "", "chunk hash algorithm of the MP servers; use "+

@@ -39,7 +39,7 @@ l2:
   # The limit of each disk or shared store, as [ADAPTER=]SIZE or a list of them: 500GiB, declared,
   # or [fs=500GiB, s3=10TB].
   limit: []
-  # Deletes the chunks that were not stored or used for this long, such as 7d.
+  # Deletes the chunks that were not stored or used for this long, such as 12h or 90d. The unit m is minutes.
   maxIdle: ""
 
 # GOMEMLIMIT is set to 90% of the memory limit. There is no CPU limit, because throttling would
