@@ -21,9 +21,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// These benchmarks measure how snapshots affect a cluster of three: how long entries wait
-// while one is taken, how long a replica takes to install one, and how much memory it
-// needs, while it goes on answering. DESIGN.md has the figures.
+// These benchmarks measure how snapshots affect a replica: how long entries wait while it takes one, and how much time
+// and memory it needs to install one while it serves reads.
 
 const fleetWorkers = 1000
 
