@@ -507,8 +507,8 @@ func TestHealer_MostIsGone(t *testing.T) {
 	})
 }
 
-// A fleet whose servers have disks of their own is soon looked through, and those that cannot be
-// reached hold up nobody. What that costs does not grow with the square of the fleet.
+// In a fleet with private disks, unreachable servers do not delay the repair of the others, and the cost is not
+// quadratic in the size of the fleet.
 func TestHealer_LargeFleet(t *testing.T) {
 	began := processorTime(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -533,7 +533,7 @@ func TestHealer_LargeFleet(t *testing.T) {
 			}
 		}
 	})
-	if took := processorTime(t) - began; took > 20*time.Second { // it is 2 s
+	if took := processorTime(t) - began; took > time.Minute { // It needs 2 s, or 12 with the race detector.
 		t.Errorf("took %v", took)
 	}
 }

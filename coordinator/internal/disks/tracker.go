@@ -45,9 +45,12 @@ type Tracker struct {
 	directory *directory.Directory
 	logger    hclog.Logger
 	answers   map[uint64]*answer // by registration ID
+	// unanswered lists the servers whose disks were unknown at the last pass. Those that may have a predecessor come
+	// first, because their limits do not hold until they have its index.
+	unanswered []directory.Server
 
 	started, lastPass time.Time
-	// members and changes describe the fleet at the last pass, and busy is true if that pass left work to do.
+	// members and changes describe the fleet at the last pass, and busy is true if the next pass has work to do.
 	members *directory.Members
 	changes directory.Changes
 	busy    bool
@@ -76,7 +79,7 @@ func (t *Tracker) Answered(now time.Time, server directory.Server, paths map[str
 	default:
 		a.paths = map[string][]string{}
 		maps.Copy(a.paths, paths)
-		a.at = now
+		a.at, t.busy = now, true
 	}
 }
 
@@ -86,24 +89,33 @@ func (t *Tracker) Step(now, clusterTime time.Time) (changes []directory.DiskChan
 	if t.started.IsZero() {
 		t.started = now
 	}
-	members, counts := t.directory.Members(), t.directory.Version().Changes
-	unchanged := members == t.members && counts == t.changes
-	if !supported(t.directory) || unchanged && !t.busy && now.Sub(t.lastPass) < quietInterval {
+	if !supported(t.directory) {
 		return nil, nil
 	}
-	t.members, t.changes, t.lastPass = members, counts, now
+	members, counts := t.directory.Members(), t.directory.Version().Changes
+	if t.busy || members != t.members || counts != t.changes || now.Sub(t.lastPass) >= quietInterval {
+		t.members, t.changes, t.lastPass = members, counts, now
+		p := t.newPass(now, clusterTime)
+		p.visitRegistered()
+		p.visitDeparted()
+		t.unanswered, t.busy = slices.Concat(p.askFirst, p.ask), p.waiting || len(p.changes) > 0
+		changes = p.changes[:min(len(p.changes), maxChanges)]
+	}
+	return changes, t.nextRequests(now)
+}
 
-	p := t.newPass(now, clusterTime)
-	p.visitRegistered()
-	p.visitDeparted()
-	// Servers that may have a predecessor are asked first, because their limits do not hold until they have its index.
-	// Those that have not responded come last, so that they cannot starve the others.
-	ask = slices.Concat(p.askFirst, p.ask)
+// nextRequests returns the servers to ask now. Those that have failed least often come first, so that servers that do
+// not respond cannot starve the others.
+func (t *Tracker) nextRequests(now time.Time) (ask []directory.Server) {
+	for _, server := range t.unanswered {
+		if !now.Before(t.answers[server.Lease].at) {
+			ask = append(ask, server)
+		}
+	}
 	slices.SortStableFunc(ask, func(a, b directory.Server) int {
 		return cmp.Compare(t.answers[a.Lease].failures, t.answers[b.Lease].failures)
 	})
-	t.busy = p.waiting || len(p.changes)+len(ask) > 0
-	return p.changes[:min(len(p.changes), maxChanges)], ask[:min(len(ask), maxRequests)]
+	return ask[:min(len(ask), maxRequests)]
 }
 
 // pass is one comparison of the disk records with the fleet.
@@ -171,8 +183,6 @@ func (p *pass) visitRegistered() {
 			case a.paths != nil:
 				p.locate(server, pool, a)
 			case visited:
-			case p.now.Before(a.at):
-				p.waiting = p.waiting || a.at.Sub(p.now) < quietInterval
 			case len(p.byHost[host{server.IP, backend}]) > 0:
 				p.askFirst = append(p.askFirst, server)
 			default:

@@ -169,3 +169,24 @@ func TestTracker_WritesNothingBelowLevel5(t *testing.T) {
 		t.Errorf("got %d entries, want none", f.entries-entries)
 	}
 }
+
+// A pass visits the whole fleet, so the retries of servers that do not respond must not cause one.
+func TestTracker_RetriesWithoutAPass(t *testing.T) {
+	f := newFleet(t)
+	for i := range 100 {
+		f.start(fmt.Sprint("s", i), fmt.Sprint("10.0.0.", i), 8080, "/cache").closed = true
+	}
+	passes := map[time.Time]bool{}
+	for range 2 * quietInterval / Interval {
+		f.run(Interval)
+		passes[f.tracker.lastPass] = true
+	}
+	if len(passes) != 2 {
+		t.Errorf("got %d passes in %v, want 2", len(passes), 2*quietInterval)
+	}
+	for _, a := range f.tracker.answers {
+		if a.failures < 2 {
+			t.Fatalf("a server was asked %d times, want a retry", a.failures)
+		}
+	}
+}
