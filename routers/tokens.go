@@ -26,6 +26,12 @@ func (t PackedTokens) Len() int {
 func (t PackedTokens) Append(dst []uint32) []uint32 {
 	dst = slices.Grow(dst, t.Len())
 	remaining := t.Packed
+	if t.Width == 3 { // Vocabularies of more than 65,536 tokens, which most models have.
+		for ; len(remaining) >= 12; remaining = remaining[12:] {
+			low, high := binary.LittleEndian.Uint64(remaining), binary.LittleEndian.Uint64(remaining[4:])
+			dst = append(dst, uint32(low&0xffffff), uint32(low>>24&0xffffff), uint32(high>>16&0xffffff), uint32(high>>40))
+		}
+	}
 	mask := uint32(1<<(8*t.Width) - 1)
 	for ; len(remaining) >= max(4, t.Width); remaining = remaining[t.Width:] {
 		dst = append(dst, binary.LittleEndian.Uint32(remaining)&mask)

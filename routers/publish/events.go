@@ -26,11 +26,14 @@ type eventBuilder struct {
 	// hash of its last block.
 	previous      routers.ChunkID
 	previousBlock uint64
+	// known holds the block hashes of each item, or nil until they are needed. A resync needs them at least twice.
+	known [][]uint64
 }
 
 var eventBuilderPool = sync.Pool{New: func() any { return new(eventBuilder) }}
 
-func (b *eventBuilder) reset() {
+func (b *eventBuilder) reset(numItems int) {
+	b.known = append(b.known[:0], make([][]uint64, numItems)...)
 	b.events = b.events[:0]
 	b.tokens = b.tokens[:0]
 	b.hashes = b.hashes[:0]
@@ -39,15 +42,15 @@ func (b *eventBuilder) reset() {
 
 // retractionEvents returns the events that remove the items from every tier in which a router may have them.
 func (b *eventBuilder) retractionEvents(items []tree.Item) []kvevents.Event {
-	b.reset()
-	b.addRemovals(items, func(item *tree.Item) routers.Tiers { return item.First | item.Stored | item.Last })
+	b.reset(len(items))
+	b.addRemovals(items, 0, func(item *tree.Item) routers.Tiers { return item.First | item.Stored | item.Last })
 	return b.events
 }
 
 // updateEvents returns the events that bring a router's state of the items up to date.
 func (b *eventBuilder) updateEvents(items []tree.Item, blockSize int) []kvevents.Event {
-	b.reset()
-	b.addRemovals(items, func(item *tree.Item) routers.Tiers {
+	b.reset(len(items))
+	b.addRemovals(items, 0, func(item *tree.Item) routers.Tiers {
 		if item.Stored != 0 {
 			return 0 // removed below
 		}
@@ -58,18 +61,29 @@ func (b *eventBuilder) updateEvents(items []tree.Item, blockSize int) []kvevents
 			continue
 		}
 		// Routers apply events one by one. Removing a chunk right before storing it keeps its absence short.
-		b.addRemovals(items[i:i+1], func(item *tree.Item) routers.Tiers { return item.First })
-		b.addStores(&items[i], blockSize)
+		b.addRemovals(items[i:i+1], i, func(item *tree.Item) routers.Tiers { return item.First })
+		b.addStores(&items[i], i, blockSize)
 	}
-	b.addRemovals(items, func(item *tree.Item) routers.Tiers { return item.Last })
+	b.addRemovals(items, 0, func(item *tree.Item) routers.Tiers { return item.Last })
 	return b.events
 }
 
+// addHashes appends the block hashes of an item to b.hashes. index is the item's position among all items.
+func (b *eventBuilder) addHashes(item *tree.Item, index int) {
+	if known := b.known[index]; known != nil {
+		b.hashes = append(b.hashes, known...)
+		return
+	}
+	first := len(b.hashes)
+	b.hashes = appendBlockHashes(b.hashes, item)
+	b.known[index] = b.hashes[first:]
+}
+
 // addStores adds one BlockStored event for each tier in item.Stored.
-func (b *eventBuilder) addStores(item *tree.Item, blockSize int) {
+func (b *eventBuilder) addStores(item *tree.Item, index, blockSize int) {
 	firstToken, firstHash := len(b.tokens), len(b.hashes)
 	b.tokens = item.Text.Append(b.tokens)
-	b.hashes = appendBlockHashes(b.hashes, item)
+	b.addHashes(item, index)
 	stored := kvevents.Event{Kind: kvevents.Stored, BlockSize: blockSize, Salt: item.Salt,
 		Tokens: slices.Clip(b.tokens[firstToken:]), Hashes: slices.Clip(b.hashes[firstHash:])}
 	if item.Parent != "" {
@@ -88,13 +102,14 @@ func (b *eventBuilder) addStores(item *tree.Item, blockSize int) {
 	}
 }
 
-// addRemovals adds one BlockRemoved event per tier. tiersOf selects the tiers to remove an item from.
-func (b *eventBuilder) addRemovals(items []tree.Item, tiersOf func(*tree.Item) routers.Tiers) {
+// addRemovals adds one BlockRemoved event per tier. tiersOf selects the tiers to remove an item from. firstIndex is
+// the position of items[0] among all items.
+func (b *eventBuilder) addRemovals(items []tree.Item, firstIndex int, tiersOf func(*tree.Item) routers.Tiers) {
 	for _, medium := range media {
 		firstHash := len(b.hashes)
 		for i := range items {
 			if tiersOf(&items[i])&medium.tier != 0 {
-				b.hashes = appendBlockHashes(b.hashes, &items[i])
+				b.addHashes(&items[i], firstIndex+i)
 			}
 		}
 		if hashes := slices.Clip(b.hashes[firstHash:]); len(hashes) > 0 {

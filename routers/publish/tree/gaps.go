@@ -99,7 +99,8 @@ func (v *View) setBridge(id nodeID, b Bridge) {
 			n.numBlocks = int32(b.NumTokens / v.tree.blockSize)
 			v.tree.link(id, b.Parent)
 		}
-		n.numBridges++
+		n.flags |= inBridges
+		v.tree.bridges[id]++
 	}
 	v.gaps[id] = tiers
 	v.refresh(id)
@@ -110,7 +111,10 @@ func (v *View) setBridge(id nodeID, b Bridge) {
 
 // releaseBridge drops one view's reference to a bridge. The last reference unlinks the node, unless it has copies.
 func (t *Tree) releaseBridge(id nodeID) {
-	t.at(id).numBridges--
+	if t.bridges[id]--; t.bridges[id] == 0 {
+		delete(t.bridges, id)
+		t.at(id).flags &^= inBridges
+	}
 	t.unlinkIfUnused(id)
 }
 

@@ -28,11 +28,21 @@ type node struct {
 
 	// view, publishedAt and tiers are the chunk's publication in one view. Any others are in View.overflow.
 	view        viewID
-	publishedAt uint64
+	publishedAt packedPosition
 	tiers       routers.Tiers
-	hasExtra    bool
-	numBridges  int32 // number of views that have a bridge for the chunk
+	flags       nodeFlags
 }
+
+// nodeFlags says which maps have an element for a node, so that most nodes need no lookup in them.
+type nodeFlags uint8
+
+const (
+	inExtras   nodeFlags = 1 << iota // Tree.extras
+	inBridges                        // Tree.bridges
+	inOverflow                       // possibly some View.overflow; never cleared
+)
+
+func (n *node) has(flag nodeFlags) bool { return n.flags&flag != 0 }
 
 // nodeExtra holds the optional fields of a node.
 type nodeExtra struct {
@@ -46,7 +56,7 @@ func (n *node) isCached() bool { return n.copies != 0 }
 
 // isLinked reports whether the node is a cached chunk or a bridge, so that its parent and size are valid. A node that
 // is not linked is a placeholder.
-func (n *node) isLinked() bool { return n.isCached() || n.numBridges > 0 }
+func (n *node) isLinked() bool { return n.isCached() || n.has(inBridges) }
 
 // namespace is the part of a routers.ChunkID that many chunks share. The rest is in the node's key.
 type namespace struct {
@@ -105,7 +115,7 @@ func (t *Tree) release(id nodeID) {
 
 func (t *Tree) freeIfUnreferenced(id nodeID) {
 	if n := t.at(id); n.refs == 0 && !t.nodes.Listed(id) {
-		if n.hasExtra {
+		if n.has(inExtras) {
 			delete(t.extras, id)
 		}
 		t.namespaces.release(t.nodes.Key(id).Scope())
@@ -180,7 +190,7 @@ func (t *Tree) detach(n *node) {
 
 // extra returns the optional fields of a node.
 func (t *Tree) extra(id nodeID) nodeExtra {
-	if !t.at(id).hasExtra {
+	if !t.at(id).has(inExtras) {
 		return nodeExtra{}
 	}
 	return *t.extras[id]
@@ -188,8 +198,8 @@ func (t *Tree) extra(id nodeID) nodeExtra {
 
 // editExtra returns the optional fields of a node for modification, and allocates them on first use.
 func (t *Tree) editExtra(id nodeID) *nodeExtra {
-	if n := t.at(id); !n.hasExtra {
-		n.hasExtra, t.extras[id] = true, &nodeExtra{}
+	if n := t.at(id); !n.has(inExtras) {
+		n.flags, t.extras[id] = n.flags|inExtras, &nodeExtra{}
 	}
 	return t.extras[id]
 }

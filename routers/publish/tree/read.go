@@ -82,15 +82,15 @@ func (v *View) changedSince(from uint64, maxTokens int) (changed []changedChunk,
 	for size := 0; size < maxTokens; {
 		var c changedChunk
 		switch {
-		case len(changes) > 0 && (len(entries) == 0 || changes[0].position < entries[0].position):
-			next = changes[0].position
+		case len(changes) > 0 && (len(entries) == 0 || changes[0].position.unpack() < entries[0].position.unpack()):
+			next = changes[0].position.unpack()
 			c.node = changes[0].node
-			if changes[0].publishedAt <= from {
+			if changes[0].publishedAt.unpack() <= from {
 				c.readerTiers = changes[0].previousTiers
 			}
 			changes = changes[1:]
 		case len(entries) > 0:
-			next = entries[0].position
+			next = entries[0].position.unpack()
 			c.node = entries[0].node
 			entries = entries[1:]
 		default:

@@ -19,6 +19,7 @@ type Tree struct {
 	nodes      slabmap.Map[node] // the scope of a key is the number of the chunk's namespace
 	region     *hugemem.Region   // holds the entries and changes of large views
 	extras     map[nodeID]*nodeExtra
+	bridges    map[nodeID]int // number of views that have a bridge for the chunk
 	namespaces interner[namespace, namespace]
 	copySets   copyInterner
 	servers    map[string]*server // servers that have copies or views, by ID
@@ -36,9 +37,9 @@ type Tree struct {
 	newGaps     []gap // gaps that have never been resolved, oldest first
 	checkedGaps []gap // gaps that have been resolved, least recently resolved first
 
-	epoch      uint32 // number of calls to AdvanceEpoch
-	numChanges int    // total length of the change logs of all views
-	maxChanges int    // limit for numChanges, above which the older half of each log is discarded
+	epoch      uint8 // number of calls to AdvanceEpoch; wraps around
+	numChanges int   // total length of the change logs of all views
+	maxChanges int   // limit for numChanges, above which the older half of each log is discarded
 }
 
 // server is the tree's state for one MP server.
@@ -67,6 +68,7 @@ func NewLazy(blockSize int, hasher BlockHasher, load TokenLoader) *Tree {
 		loadTokens: load,
 		region:     hugemem.New(),
 		extras:     map[nodeID]*nodeExtra{},
+		bridges:    map[nodeID]int{},
 		servers:    map[string]*server{},
 		maxChanges: defaultMaxChanges,
 	}
@@ -139,7 +141,7 @@ func (t *Tree) remove(id nodeID) {
 	if n.numBlocks == 0 {
 		t.numMisaligned--
 	}
-	if n.hasExtra {
+	if n.has(inExtras) {
 		t.extras[id].tokens = routers.PackedTokens{} // a change log may keep the node for minutes
 	}
 	t.unlinkIfUnused(id)

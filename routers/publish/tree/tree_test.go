@@ -265,6 +265,7 @@ func TestAdvanceEpoch_DiscardsOldRemovalsAndReportsTheLoss(t *testing.T) {
 	tree := New(16, nil)
 	v := NewView("a", allTiers, false)
 	tree.Open(v)
+	tree.epoch -= 2 // The counter wraps around while the removal is retained.
 	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: zeroTokens(32),
 		Copies: []routers.Copy{{Server: "a", Tiers: allTiers}}}
 	tree.Update([]routers.Chunk{c})
@@ -374,7 +375,7 @@ func TestRead_RemovalsCountTowardBatchSize(t *testing.T) {
 
 // The publisher's share of the memory budget depends on this bound. It includes the 32-byte hash.
 func TestUpdate_UsesBoundedMemoryPerChunk(t *testing.T) {
-	const numChunks, maxBytesPerChunk = 30_000, 130 // A larger tree would move its nodes off the heap.
+	const numChunks, maxBytesPerChunk = 30_000, 115 // A larger tree would move its nodes off the heap.
 	liveHeap := func() int64 {
 		var stats runtime.MemStats
 		runtime.GC()

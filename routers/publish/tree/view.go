@@ -11,7 +11,7 @@ import (
 const (
 	// retainedEpochs is the number of calls to AdvanceEpoch that a change survives.
 	retainedEpochs = 5
-	// defaultMaxChanges bounds the change logs of all views together. A change takes 32 bytes, and keeps
+	// defaultMaxChanges bounds the change logs of all views together. A change takes 20 bytes, and keeps
 	// the node of a removed chunk alive.
 	defaultMaxChanges = 1 << 20
 	// minTombstones is the number of retracted entries below which a view does not compact its entries.
@@ -54,19 +54,28 @@ type publication struct {
 	tiers       routers.Tiers // the tiers in which the chunk is published now
 }
 
+// packedPosition is a position in six bytes, which last for nine years at a million changes per second in one view.
+type packedPosition [3]uint16
+
+func pack(position uint64) packedPosition {
+	return packedPosition{uint16(position), uint16(position >> 16), uint16(position >> 32)}
+}
+
+func (p packedPosition) unpack() uint64 { return uint64(p[0]) | uint64(p[1])<<16 | uint64(p[2])<<32 }
+
 // entry records the position at which a chunk was published. node is 0 if the chunk was retracted since.
 type entry struct {
-	position uint64
+	position packedPosition
 	node     nodeID
 }
 
 // change records that a published chunk changed its tiers or was retracted.
 type change struct {
-	position      uint64 // position of the change itself
-	publishedAt   uint64 // position of the publication that changed
+	position      packedPosition // position of the change itself
+	publishedAt   packedPosition // position of the publication that changed
 	node          nodeID
 	previousTiers routers.Tiers // the tiers in which the chunk was published before the change
-	epoch         uint32        // Tree.epoch at the time of the change
+	epoch         uint8         // Tree.epoch at the time of the change
 }
 
 // NewView returns a view of a server's copies in the given tiers. The view is empty until Tree.Open.
@@ -160,10 +169,13 @@ func (t *Tree) Close(v *View) {
 
 // publicationOf returns the view's publication of a chunk, or the zero value.
 func (v *View) publicationOf(id nodeID) publication {
-	if n := v.tree.at(id); n.view == v.id {
-		return publication{publishedAt: n.publishedAt, tiers: n.tiers}
+	switch n := v.tree.at(id); {
+	case n.view == v.id:
+		return publication{publishedAt: n.publishedAt.unpack(), tiers: n.tiers}
+	case n.has(inOverflow):
+		return v.overflow[id]
 	}
-	return v.overflow[id]
+	return publication{}
 }
 
 // publishes reports whether the view currently publishes a chunk.
@@ -171,11 +183,13 @@ func (v *View) publishes(id nodeID) bool { return v.publicationOf(id).tiers != 0
 
 // setPublication adds or replaces the view's publication of a chunk.
 func (v *View) setPublication(id nodeID, p publication) {
-	if n := v.tree.at(id); n.view == 0 || n.view == v.id {
-		n.view, n.publishedAt, n.tiers = v.id, p.publishedAt, p.tiers
-		delete(v.overflow, id)
+	n := v.tree.at(id)
+	if n.view == 0 || n.view == v.id {
+		v.clearPublication(id)
+		n.view, n.publishedAt, n.tiers = v.id, pack(p.publishedAt), p.tiers
 		return
 	}
+	n.flags |= inOverflow
 	if v.overflow == nil {
 		v.overflow = map[nodeID]publication{}
 	}
@@ -185,9 +199,10 @@ func (v *View) setPublication(id nodeID, p publication) {
 // clearPublication removes the view's publication of a chunk, if there is one.
 func (v *View) clearPublication(id nodeID) {
 	if n := v.tree.at(id); n.view == v.id {
-		n.view, n.publishedAt, n.tiers = 0, 0, 0
+		n.view, n.publishedAt, n.tiers = 0, packedPosition{}, 0
+	} else if n.has(inOverflow) {
+		delete(v.overflow, id)
 	}
-	delete(v.overflow, id)
 }
 
 // refresh publishes, retracts or changes a chunk so that the view matches the chunk's current copies. Publishing or
@@ -244,7 +259,7 @@ func (v *View) publishSubtree(root nodeID) {
 			continue
 		}
 		v.end++
-		v.entries = hugemem.Append(t.region, v.entries, entry{position: v.end, node: id})
+		v.entries = hugemem.Append(t.region, v.entries, entry{position: pack(v.end), node: id})
 		v.setPublication(id, publication{publishedAt: v.end, tiers: tiers})
 		for child := t.at(id).firstChild; child != 0; child = t.at(child).nextSibling {
 			stack = append(stack, child)
@@ -280,7 +295,7 @@ func (v *View) retractSubtree(root nodeID) {
 // searchEntries returns the index of the first entry at or after a position.
 func (v *View) searchEntries(position uint64) int {
 	i, _ := slices.BinarySearchFunc(v.entries, position, func(e entry, position uint64) int {
-		return cmp.Compare(e.position, position)
+		return cmp.Compare(e.position.unpack(), position)
 	})
 	return i
 }
@@ -288,7 +303,7 @@ func (v *View) searchEntries(position uint64) int {
 // searchChanges returns the index of the first change at or after a position.
 func (v *View) searchChanges(position uint64) int {
 	i, _ := slices.BinarySearchFunc(v.changes, position, func(c change, position uint64) int {
-		return cmp.Compare(c.position, position)
+		return cmp.Compare(c.position.unpack(), position)
 	})
 	return i
 }
@@ -299,9 +314,9 @@ func (v *View) logChange(id nodeID) {
 	v.tree.at(id).refs++
 	v.end++
 	v.changes = hugemem.Append(v.tree.region, v.changes, change{
-		position:      v.end,
+		position:      pack(v.end),
 		node:          id,
-		publishedAt:   p.publishedAt,
+		publishedAt:   pack(p.publishedAt),
 		previousTiers: p.tiers,
 		epoch:         v.tree.epoch,
 	})
@@ -313,7 +328,7 @@ func (v *View) logChange(id nodeID) {
 func (t *Tree) AdvanceEpoch() {
 	t.epoch++
 	t.truncateChanges(func(changes []change) int {
-		firstKept := slices.IndexFunc(changes, func(c change) bool { return c.epoch+retainedEpochs >= t.epoch })
+		firstKept := slices.IndexFunc(changes, func(c change) bool { return t.epoch-c.epoch <= retainedEpochs })
 		if firstKept < 0 {
 			return len(changes)
 		}
@@ -325,7 +340,7 @@ func (t *Tree) AdvanceEpoch() {
 func (t *Tree) truncateChanges(count func([]change) int) {
 	for _, v := range t.views {
 		if n := count(v.changes); n > 0 {
-			v.truncatedAt = v.changes[n-1].position
+			v.truncatedAt = v.changes[n-1].position.unpack()
 			for _, c := range v.changes[:n] {
 				t.release(c.node)
 			}
