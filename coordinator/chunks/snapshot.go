@@ -58,6 +58,7 @@ type Snapshot struct {
 	// Read progress, guarded by table.mu.
 	nextRow, endRow uint32               // the row numbers from nextRow up to, but excluding, endRow are unread
 	savedRows       map[uint32]*savedRow // row number -> original of an unread row that has changed; nil after Release
+	isSaved         []uint64             // bit set of the row numbers that have been saved, which is much faster to test than savedRows
 
 	// Pages number families and holders densely, in order of first appearance. See assignPageIndex.
 	familyIndexes, holderIndexes []uint32 // ID in the table -> index in the pages plus 1, or 0 if not yet written
@@ -79,7 +80,7 @@ const inlineRecords = 2
 // The caller must call Release, and should do so soon. While a snapshot is open, the first change to each row is more
 // expensive, and no garbage is collected.
 //
-// Cost: linear in the number of holders. No rows are read.
+// Cost: linear in the number of holders, and one bit for each row. No rows are read.
 func (t *Table) Snapshot() *Snapshot {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -91,6 +92,7 @@ func (t *Table) Snapshot() *Snapshot {
 		nextRow:     1,
 		endRow:      t.rows.End(),
 		savedRows:   map[uint32]*savedRow{},
+		isSaved:     make([]uint64, t.rows.End()/64+1),
 	}
 	t.snapshots = append(t.snapshots, s)
 	return s
@@ -103,12 +105,14 @@ func (s *Snapshot) Release() {
 	s.table.snapshots = slices.DeleteFunc(s.table.snapshots, func(other *Snapshot) bool { return other == s })
 	s.nextRow = 0
 	s.endRow = 0
-	s.savedRows = nil
+	s.savedRows, s.isSaved = nil, nil
 	s.holderAttrs = nil
 }
 
 // Digest returns the table's digest at the time of the snapshot. It does not require reading the pages.
 func (s *Snapshot) Digest() Digest { return s.digestInput.compute() }
+
+func (s *Snapshot) hasSaved(rowNum uint32) bool { return s.isSaved[rowNum/64]>>(rowNum%64)&1 != 0 }
 
 // copyOnWrite saves a copy of a row for each open snapshot that has neither read nor saved the row yet. The writer must
 // call copyOnWrite before it modifies a row, with t.mu held for writing.
@@ -117,7 +121,8 @@ func (t *Table) copyOnWrite(rowNum uint32) {
 		if rowNum < s.nextRow || rowNum >= s.endRow {
 			continue
 		}
-		if s.savedRows[rowNum] == nil {
+		if !s.hasSaved(rowNum) {
+			s.isSaved[rowNum/64] |= 1 << (rowNum % 64)
 			saved := &savedRow{Row: *t.rows.At(rowNum), longHash: t.longHashes[rowNum]}
 			if records := t.rows.Records(&saved.Row); len(records) > inlineRecords {
 				saved.overflowRecords = slices.Clone(records)
@@ -172,12 +177,12 @@ func (s *Snapshot) readBatch(page *Page) (more bool) {
 		panic("bug: a snapshot is read after its release")
 	}
 	for batchEnd := min(s.endRow, s.nextRow+snapshotRowsPerLock); s.nextRow < batchEnd; s.nextRow++ {
-		row := s.savedRows[s.nextRow]
-		if row == nil { // The row is unchanged since the snapshot was taken.
-			row = &savedRow{Row: *t.rows.At(s.nextRow), longHash: t.longHashes[s.nextRow]}
+		if s.hasSaved(s.nextRow) {
+			s.appendRow(page, s.savedRows[s.nextRow])
+			delete(s.savedRows, s.nextRow)
+		} else {
+			s.appendRow(page, &savedRow{Row: *t.rows.At(s.nextRow), longHash: t.longHashes[s.nextRow]})
 		}
-		s.appendRow(page, row)
-		delete(s.savedRows, s.nextRow)
 	}
 	return s.nextRow < s.endRow
 }

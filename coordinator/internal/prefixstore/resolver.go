@@ -71,12 +71,13 @@ func NewResolver(s *Store) *Resolver {
 // offset the store lacks are ignored.
 func (r *Resolver) Used(server string, hashes []byte, width int) {
 	var ends [32]int64 // The cache misses of consecutive lookups overlap.
+	var cursor nodeID
 	for len(hashes) >= width {
 		count := min(len(hashes)/width, len(ends))
 		r.store.mu.RLock()
 		for i := range count {
 			ends[i] = -1
-			if _, n := r.store.index.find(hashes[i*width:][:width]); n != nil {
+			if _, n := r.store.index.findNear(hashes[i*width:][:width], &cursor); n != nil {
 				ends[i] = n.endOffset()
 			}
 		}

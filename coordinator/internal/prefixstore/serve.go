@@ -21,6 +21,8 @@ const (
 	// collectDutyCycle is the ratio of the pause after a collection cycle to the cycle's duration. Unless
 	// maxCollectInterval applies, garbage collection therefore uses at most 1/collectDutyCycle of a core.
 	collectDutyCycle = 30
+	// coverageDutyCycle is the same ratio for counting the coverage, which a large store skips after some cycles.
+	coverageDutyCycle = 200
 
 	// searchSlice is the timeout for each call that searchLoop makes to ResolveOrphans.
 	searchSlice = 2 * time.Second
@@ -97,16 +99,18 @@ func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
 	return nil
 }
 
-// collectLoop runs collection cycles until ctx ends. After each cycle, it updates the coverage and logs any change of
-// the store's Condition.
+// collectLoop runs collection cycles until ctx ends. After a cycle, it updates the coverage if that is due, and
+// logs any change of the store's Condition.
 func (s *Store) collectLoop(ctx context.Context, o *ServeOptions) {
 	logged := Healthy
+	var nextCount time.Time
 	for interval := minCollectInterval; backoff.Sleep(ctx, interval); {
 		began := time.Now()
 		s.Collect(ctx, o.Source.ChunksInUse())
 		interval = min(max(collectDutyCycle*time.Since(began), minCollectInterval), maxCollectInterval)
-		if ctx.Err() == nil {
+		if began = time.Now(); ctx.Err() == nil && began.After(nextCount) {
 			s.recordCoverage(s.countCoverage(o.Source, math.MaxInt64-1))
+			nextCount = began.Add(min(coverageDutyCycle*time.Since(began), maxCollectInterval))
 		}
 
 		stats := s.Stats()
@@ -211,8 +215,8 @@ func (s *Store) CollectIfUnattended(source Source) {
 }
 
 // RecentCoverage returns the Coverage of the cached chunks. Up to 2048 chunks (maxInlineCoverageChunks) are counted
-// during the call. For a larger cache, it returns the last complete count, which Serve updates after each collection
-// cycle, so that a status request never scans the whole directory.
+// during the call. For a larger cache, it returns the last complete count, which Serve updates after collection
+// cycles, so that a status request never scans the whole directory.
 func (s *Store) RecentCoverage(source Source) Coverage {
 	m := &s.maintenance
 	m.mu.Lock()
