@@ -24,7 +24,7 @@ type publishedChunks struct {
 }
 
 func newPublishedChunks() *publishedChunks {
-	return &publishedChunks{region: hugemem.New(), overflow: map[publishedKey]uint64{}}
+	return &publishedChunks{region: hugemem.NewWithBasePages(), overflow: map[publishedKey]uint64{}}
 }
 
 // inArrays reports whether the arrays hold a chunk.

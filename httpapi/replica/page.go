@@ -6,18 +6,21 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/kvctrl/kvctrl/httpapi/internal/webui"
 )
 
 // Page is the web UI, served at GET /: a single file without external resources, which uses the same
 // endpoints as any other client.
-type Page struct{ document webui.Document }
+type Page struct {
+	document func() webui.Document // builds the document when it is first requested
+}
 
 // NewPage builds the web UI of a plane. fleet names the plane's instances, and planeScript must define the JavaScript
 // constant "plane" as the plane's name.
 func NewPage(fleet, planeScript, version string) Page {
-	return Page{document: webui.New(fleet, planeScript, version)}
+	return Page{document: sync.OnceValue(func() webui.Document { return webui.New(fleet, planeScript, version) })}
 }
 
 // PageRoute returns the route of the web UI. A client without an API token also gets the page, so that the page can
@@ -34,7 +37,10 @@ func (s *Server) PageRoute(p Page) Route {
 // writePage writes the web UI. Its Content-Security-Policy allows the page's own script and style, requests to this
 // replica, and the health checks that the page sends to the other replicas when this one fails.
 func (s *Server) writePage(w http.ResponseWriter, status int) {
-	page := s.page.document
+	var page webui.Document
+	if s.page.document != nil {
+		page = s.page.document()
+	}
 	hosts := strings.Join(append([]string{"'self'"}, s.replicaHosts()...), " ")
 	w.Header().Set("Content-Security-Policy", "default-src 'none'; connect-src "+hosts+"; form-action 'none'; "+
 		"frame-ancestors 'none'; base-uri 'none'; style-src "+page.StyleSources+"; script-src "+page.ScriptSources)

@@ -48,6 +48,8 @@ type Region struct {
 type extents struct {
 	mappings [][]byte // one mmap result per extent
 	free     []span   // sorted by extent and offset; adjacent spans are always merged
+	// basePages is true if the mappings do not use huge pages. It never changes.
+	basePages bool
 }
 
 // span is the free byte range [from, to) of the mapping with the index extent.
@@ -59,6 +61,14 @@ func New() *Region { return newRegion(minBlockSize) }
 // NewFineGrained is like New, but the Region serves blocks from 4 KB on. It suits an index of many small shards, which
 // would otherwise count twice: on the Go heap, and in the garbage collector's headroom.
 func NewFineGrained() *Region { return newRegion(pageSize) }
+
+// NewWithBasePages is like New, but the Region does not use huge pages. It suits slices that grow with Append and are
+// read in order: neither their spare capacity nor the holes that they leave behind take any memory.
+func NewWithBasePages() *Region {
+	r := New()
+	r.basePages = true
+	return r
+}
 
 func newRegion(minBlockSize int) *Region {
 	r := &Region{extents: new(extents), minBlockSize: minBlockSize}
@@ -145,8 +155,12 @@ func (e *extents) mapExtent(size int) bool {
 	if err != nil {
 		return false
 	}
+	advice := unix.MADV_HUGEPAGE
+	if e.basePages {
+		advice = unix.MADV_NOHUGEPAGE
+	}
 	// The error is ignored: a kernel without transparent huge pages falls back to base pages.
-	_ = unix.Madvise(mem, unix.MADV_HUGEPAGE)
+	_ = unix.Madvise(mem, advice)
 	from := int(-address(mem) & (hugePageSize - 1))
 	e.mappings = append(e.mappings, mem)
 	e.free = append(e.free, span{extent: len(e.mappings) - 1, from: from, to: from + size})
@@ -200,6 +214,10 @@ func (r *Region) freeIfOwned(start unsafe.Pointer, size int) {
 // become completely free are returned to the kernel, which zeroes them before their next use.
 func (e *extents) zero(s span, from, to int) {
 	mem := e.mappings[s.extent]
+	// The kernel would round the range up to its own page size, and so clear a neighboring block.
+	if e.basePages && unix.Getpagesize() == pageSize && unix.Madvise(mem[from:to], unix.MADV_DONTNEED) == nil {
+		return
+	}
 	misalignment := int(address(mem) & (hugePageSize - 1)) // a mapping need not start on a huge page boundary
 	alignUp := func(n int) int { return (n+misalignment+hugePageSize-1)&^(hugePageSize-1) - misalignment }
 	alignDown := func(n int) int { return (n+misalignment)&^(hugePageSize-1) - misalignment }

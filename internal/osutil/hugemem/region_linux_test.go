@@ -3,6 +3,7 @@ package hugemem
 import (
 	"math/rand/v2"
 	"runtime"
+	"slices"
 	"testing"
 	"time"
 
@@ -53,6 +54,34 @@ func TestRegion_BlocksAreApartAndZero(t *testing.T) {
 	if len(r.free) != len(r.mappings) {
 		t.Errorf("%d free parts in %d extents that are all free", len(r.free), len(r.mappings))
 	}
+}
+
+func TestRegion_WithBasePagesReleasesExactlyTheFreedBlock(t *testing.T) {
+	if unix.Getpagesize() != pageSize {
+		t.Skip("the kernel's pages are larger")
+	}
+	r := NewWithBasePages()
+	var blocks [3][]byte
+	for i := range blocks {
+		blocks[i] = r.Alloc(minBlockSize)
+		for j := range blocks[i] {
+			blocks[i][j] = 1
+		}
+	}
+	r.Free(blocks[1])
+	resident := make([]byte, minBlockSize/pageSize)
+	if _, _, err := unix.Syscall(unix.SYS_MINCORE, address(blocks[1]), minBlockSize, address(resident)); err != 0 {
+		t.Fatal(err)
+	}
+	if slices.Max(resident)&1 != 0 {
+		t.Errorf("the freed block still has resident pages: %v", resident)
+	}
+	for i, want := range []byte{1, 0, 1} {
+		if slices.Min(blocks[i]) != want || slices.Max(blocks[i]) != want {
+			t.Errorf("block %d does not consist of the byte %d", i, want)
+		}
+	}
+	runtime.KeepAlive(r)
 }
 
 // TestRegion_FreedStaysReadable checks that a freed block can still be read while the

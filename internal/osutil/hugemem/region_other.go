@@ -13,6 +13,9 @@ func New() *Region { return &Region{} }
 // NewFineGrained creates a region.
 func NewFineGrained() *Region { return New() }
 
+// NewWithBasePages creates a region.
+func NewWithBasePages() *Region { return New() }
+
 // Alloc returns nil.
 func (*Region) Alloc(int) []byte { return nil }
 

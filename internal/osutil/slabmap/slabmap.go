@@ -107,6 +107,32 @@ func (m *Map[V]) locate(k *Key) (*shard, uint64) {
 
 func (s *shard) bucket(sum uint64) *ID { return &s.buckets[sum&uint64(len(s.buckets)-1)] }
 
+// Prefetch loads the memory that a Find of each key reads first. The cache misses overlap, so this is faster than
+// incurring them one by one. The result is meaningless; it only keeps the compiler from removing the loads.
+//
+//go:noinline
+func (m *Map[V]) Prefetch(keys []Key) (touched ID) {
+	const group = 32
+	for ; len(keys) > 0 && m.count > 0; keys = keys[min(group, len(keys)):] {
+		var buckets [group]*ID
+		var first [group]ID
+		count := 0
+		for i := range keys[:min(group, len(keys))] {
+			if s, sum := m.locate(&keys[i]); s.count > 0 {
+				buckets[count] = s.bucket(sum)
+				count++
+			}
+		}
+		for i, bucket := range buckets[:count] {
+			first[i] = *bucket
+		}
+		for _, id := range first[:count] {
+			touched += m.record(id).next
+		}
+	}
+	return touched
+}
+
 // Find returns the record with a key, or 0 and nil.
 func (m *Map[V]) Find(k Key) (ID, *V) {
 	if m.count == 0 {

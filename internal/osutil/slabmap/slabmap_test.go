@@ -24,6 +24,7 @@ func TestMap_MatchesAGoMap(t *testing.T) {
 		// Hashes of different lengths that differ only in trailing zeros are different keys.
 		hash := append(binary.BigEndian.AppendUint16(nil, uint16(random.IntN(20_000))), make([]byte, 30)...)
 		n := name{scope: MaxScope * random.Uint32N(2), hash: string(hash[:31+random.IntN(2)])}
+		m.Prefetch([]Key{KeyOf(n.scope, n.hash)})
 		id, value := m.Find(KeyOf(n.scope, n.hash))
 		if id != listed[n] || id != 0 && *value != values[id] {
 			t.Fatalf("step %d: found record %d, want %d with value %d", step, id, listed[n], values[listed[n]])

@@ -7,6 +7,9 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
+// maxPrefetch is the number of chunks whose nodes fit into the CPU's cache.
+const maxPrefetch = 1024
+
 // nodeID identifies a node of a Tree. 0 means no node.
 type nodeID = slabmap.ID
 
@@ -82,6 +85,21 @@ func (t *Tree) find(chunk routers.ChunkID) nodeID {
 	}
 	id, _ := t.nodes.Find(slabmap.KeyOf(scope, hash))
 	return id
+}
+
+// prefetch speeds up the lookups of chunks that are about to be updated.
+func (t *Tree) prefetch(chunks []routers.Chunk) {
+	var last namespace
+	var scope uint32
+	t.keys = t.keys[:0]
+	for i := range chunks[:min(len(chunks), maxPrefetch)] {
+		ns, hash := splitID(chunks[i].ChunkID)
+		if ns != last {
+			last, scope = ns, t.namespaces.ids[ns]
+		}
+		t.keys = append(t.keys, slabmap.KeyOf(scope, hash))
+	}
+	t.nodes.Prefetch(t.keys)
 }
 
 // getOrCreate returns the node of a chunk. A new node is a placeholder.

@@ -25,7 +25,8 @@ type Tree struct {
 	servers    map[string]*server // servers that have copies or views, by ID
 	views      []*View            // all open views
 	lastViewID viewID
-	scratch    []nodeID // reused by walks over a subtree
+	keys       []slabmap.Key // reused by prefetch
+	scratch    []nodeID      // reused by walks over a subtree
 
 	lastInserted nodeID // may have been deleted since
 
@@ -66,7 +67,7 @@ func NewLazy(blockSize int, hasher BlockHasher, load TokenLoader) *Tree {
 		blockSize:  blockSize,
 		hasher:     hasher,
 		loadTokens: load,
-		region:     hugemem.New(),
+		region:     hugemem.NewWithBasePages(),
 		extras:     map[nodeID]*nodeExtra{},
 		bridges:    map[nodeID]int{},
 		servers:    map[string]*server{},
@@ -79,6 +80,7 @@ func (t *Tree) BlockSize() int { return t.blockSize }
 
 // Update records the current state of the given chunks and updates all open views.
 func (t *Tree) Update(chunks []routers.Chunk) {
+	t.prefetch(chunks)
 	for i := range chunks {
 		t.updateChunk(&chunks[i])
 	}
