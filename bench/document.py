@@ -73,7 +73,7 @@ ONE_REPLICA = (
     ("mp-restart", "the same, 1 rank", "Steady-state memory per placement, MP servers, 1 rank"),
     ("mp", "memory of a placement, 8 ranks in L1 and L2", "Steady-state memory per placement, MP servers, 8 ranks"),
     ("memory", "kill -9 with 10 M keys, until /readyz again", "Restart after `kill -9`, 10 million in-process chunks"),
-    ("mp-restart", "the same with 10 M", "Restart after `kill -9`, 10 million MP placements"),
+    ("mp-restart", "the same with 10 M", "Restart after `kill -9`, 10 million MP placements, no token IDs"),
 )
 ONE_REPLICA_NOTES = """
 The one-replica figures are for a single-node cluster, which does not replicate. In a larger cluster, each replica serves lookups from
@@ -83,7 +83,8 @@ The benchmarks `mp-reports` and `mp-query` report every chunk with 256 token IDs
 Both benchmarks fail unless every replica ends up with the token IDs and the parent of every chunk. Event throughput is timed until
 all replicas have applied all events.
 
-To plan memory, use the figures under [Sizing](sizing.md#memory-and-disk).
+The memory and restart figures are for the bare index, without token IDs or routers. A replica that publishes KV events needs
+several times as much of both, so plan with the [measurements at fleet size](sizing.md#measured-at-fleet-size).
 """
 
 FAILOVER_ROW = ("failover", "kill -9 of the leader, until a mutation is taken again: p50")

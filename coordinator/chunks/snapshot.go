@@ -58,7 +58,7 @@ type Snapshot struct {
 	// Read progress, guarded by table.mu.
 	nextRow, endRow uint32               // the row numbers from nextRow up to, but excluding, endRow are unread
 	savedRows       map[uint32]*savedRow // row number -> original of an unread row that has changed; nil after Release
-	isSaved         []uint64             // bit set of the row numbers that have been saved, which is much faster to test than savedRows
+	isSaved         []uint64             // bit set of the rows that have been saved; faster than savedRows
 
 	// Pages number families and holders densely, in order of first appearance. See assignPageIndex.
 	familyIndexes, holderIndexes []uint32 // ID in the table -> index in the pages plus 1, or 0 if not yet written
