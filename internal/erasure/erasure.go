@@ -77,7 +77,7 @@ type progress struct {
 	Fulfilled int64 `json:"fulfilled"`
 	// Working is true during an erasure.
 	Working bool `json:"working"`
-	// Error is the error of the last erasure.
+	// Error is the error of the last attempt that has ended. It stays set during a retry.
 	Error string `json:"error,omitempty"`
 }
 
@@ -170,6 +170,9 @@ func (e *Eraser) current() progress {
 	return p
 }
 
+// Pending reports whether this replica has yet to fulfill the newest request.
+func (e *Eraser) Pending() bool { return e.current().Fulfilled != e.Requested() }
+
 // ServeHTTP reports this replica's progress at PeerPath.
 func (e *Eraser) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	_ = json.NewEncoder(w).Encode(e.current()) // The leader asks again.
@@ -185,8 +188,10 @@ const (
 	Behind
 	// Working means that the replica is erasing.
 	Working
-	// Failing means that the replica's last attempt has failed.
+	// Failing means that the replica's last attempt has failed, and the next has not begun.
 	Failing
+	// Retrying means that the replica is erasing after a failed attempt.
+	Retrying
 	// Erased means that the replica has fulfilled the request.
 	Erased
 )
@@ -195,7 +200,7 @@ const (
 type Confirmation struct {
 	Replica string
 	State   State
-	Error   string // only for Unreachable and Failing
+	Error   string // only for Unreachable, Failing and Retrying
 }
 
 // Confirm asks all members of the cluster, including this one, whether they have fulfilled a request. The result is
@@ -220,6 +225,8 @@ func (e *Eraser) Confirm(ctx context.Context, request int64) []Confirmation {
 				answer.State, answer.Error = Unreachable, err.Error()
 			case p.Fulfilled >= request:
 				answer.State = Erased
+			case p.Error != "" && p.Working:
+				answer.State, answer.Error = Retrying, p.Error
 			case p.Error != "":
 				answer.State, answer.Error = Failing, p.Error
 			case p.Working:

@@ -26,6 +26,8 @@ type replica struct {
 	request int64
 	steps   []string
 	failure error
+	// historyTime is how long EraseHistory takes, in nanoseconds.
+	historyTime atomic.Int64
 }
 
 func startReplica(t *testing.T, id, dir string, request int64, inUse bool, peers map[string]*replica) *replica {
@@ -78,9 +80,13 @@ func (r *replica) wantErasures(t *testing.T, after time.Duration, first string, 
 	r.steps = nil
 }
 
-func (r *replica) SendsSnapshot() bool                { return r.sends.Load() }
-func (r *replica) NodeID() string                     { return r.id }
-func (r *replica) EraseHistory(context.Context) error { return r.step("history") }
+func (r *replica) SendsSnapshot() bool { return r.sends.Load() }
+func (r *replica) NodeID() string      { return r.id }
+
+func (r *replica) EraseHistory(context.Context) error {
+	time.Sleep(time.Duration(r.historyTime.Load()))
+	return r.step("history")
+}
 
 func (r *replica) OtherMembers() (ids []string) {
 	for id := range r.peers {
@@ -144,5 +150,25 @@ func TestEraser_Confirm(t *testing.T) {
 		behind.set(6, nil)
 		failing.set(5, nil)
 		check(Erased, Erased, Erased, Unreachable)
+	})
+}
+
+func TestEraser_ReportsARetryInProgress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := startReplica(t, "a", t.TempDir(), 0, false, nil)
+		check := func(after time.Duration, want State) {
+			t.Helper()
+			time.Sleep(after)
+			synctest.Wait()
+			if got := r.Confirm(t.Context(), 5)[0]; got.State != want || r.Pending() != (want != Erased) {
+				t.Errorf("got %+v and pending %t, want state %d", got, r.Pending(), want)
+			}
+		}
+		r.set(5, errors.New("disk full"))
+		check(pollInterval+time.Millisecond, Failing)
+		r.historyTime.Store(int64(2 * time.Minute))
+		r.set(5, nil)
+		check(time.Minute, Retrying)
+		check(2*time.Minute, Erased)
 	})
 }

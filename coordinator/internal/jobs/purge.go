@@ -184,14 +184,19 @@ func (p *purger) erase(gaveUp bool) {
 }
 
 // awaitReplicas polls until all replicas have fulfilled a request, or make no progress. then gets the remaining ones.
+//
+// A retry is not progress, or a replica with a full disk would keep the purge waiting. It may succeed, though, so the
+// purge does not give up before the attempt has ended.
 func (p *purger) awaitReplicas(request int64, then func([]purge.Finding)) {
 	began, progressAt := p.Now(), p.Now()
 	erased := map[string]bool{} // A replica that stops after its confirmation stays erased.
+	failed := map[string]bool{} // These have failed after the purge ran out of patience.
 	var poll func()
 	poll = func() {
 		ask := &plan.ConfirmErasure{Request: request}
 		p.Do(ask, func() {
 			var pending []purge.Finding
+			retrying := false
 			for _, answer := range ask.Replicas {
 				finding := purge.Finding{Reason: purge.ReplicaUnreachable, Subject: answer.Replica, Error: answer.Error}
 				switch {
@@ -204,10 +209,14 @@ func (p *purger) awaitReplicas(request int64, then func([]purge.Finding)) {
 					progressAt = p.Now()
 				case answer.State == erasure.Failing:
 					finding.Reason = purge.ErasureFailed
+					failed[answer.Replica] = p.Since(progressAt) >= purgePatience
+				case answer.State == erasure.Retrying:
+					finding.Reason = purge.ErasureFailed
+					retrying = retrying || !failed[answer.Replica] && p.Since(began) < maxErasureTime
 				}
 				pending = append(pending, finding)
 			}
-			if len(pending) == 0 || p.Since(progressAt) >= purgePatience {
+			if len(pending) == 0 || p.Since(progressAt) >= purgePatience && !retrying {
 				then(pending)
 				return
 			}

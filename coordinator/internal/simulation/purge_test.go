@@ -27,6 +27,8 @@ type erasers struct {
 	// request is the newest request that each replica has seen, and doneAt when the replica has fulfilled it.
 	request [replicas]int64
 	doneAt  [replicas]time.Duration
+	// override, if set, replaces the state of the last replica, unless it returns erasure.Erased.
+	override func() erasure.State
 }
 
 func (s *session) startConfirmErasure(c *call, a *plan.ConfirmErasure) {
@@ -41,6 +43,9 @@ func (s *session) startConfirmErasure(c *call, a *plan.ConfirmErasure) {
 				if answer.State = erasure.Working; now >= e.doneAt[i] && e.request[i] >= a.Request {
 					answer.State = erasure.Erased
 				}
+			}
+			if i == replicas-1 && e.override != nil && e.override() != erasure.Erased {
+				answer.State = e.override()
 			}
 			a.Replicas = append(a.Replicas, answer)
 		}
@@ -196,6 +201,27 @@ func TestPurge_Verdicts(t *testing.T) {
 			before: func(s *script, _ *prompt) { s.erasers.downUntil[2] = never }},
 		{name: "replica returns", spec: unsalted,
 			before: func(s *script, _ *prompt) { s.erasers.downUntil[2] = s.now + 30*time.Second }},
+		{name: "replica succeeds in a long retry", spec: unsalted, before: func(s *script, _ *prompt) {
+			began := s.now
+			s.erasers.override = func() erasure.State {
+				switch elapsed := s.now - began; {
+				case elapsed < 10*time.Second:
+					return erasure.Failing
+				case elapsed < 2*time.Minute:
+					return erasure.Retrying
+				}
+				return erasure.Erased
+			}
+		}},
+		{name: "replica fails in every retry", spec: unsalted, wantObstacle: "erasure_failed n2",
+			before: func(s *script, _ *prompt) {
+				s.erasers.override = func() erasure.State {
+					if s.now%(10*time.Second) < time.Second {
+						return erasure.Failing
+					}
+					return erasure.Retrying
+				}
+			}},
 		{name: "all reports of the deletes are lost", spec: unsalted,
 			before: func(s *script, _ *prompt) { s.a.reportFault = reportsLost }},
 		{name: "disk reports no delete", spec: unsalted, wantObstacle: "unconfirmed mp-0/fs",
