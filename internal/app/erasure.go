@@ -25,10 +25,15 @@ func (p *process) addEraser() error {
 }
 
 // beforeBackup keeps the token IDs of deleted chunks out of a backup. The prefix store holds them for a grace period,
-// and again after the replay of the log.
+// and again after the replay of the log. Those that a queued report has omitted stay, unless a purge is waiting for
+// this replica: once it has erased, the store no longer has the purged ones.
 func (p *process) beforeBackup(ctx context.Context) error {
-	if p.directory.Prefixes().Stats().Chunks == 0 {
+	switch store := p.directory.Prefixes(); {
+	case store.Stats().Chunks == 0:
 		return nil
+	case p.eraser.Pending():
+		return p.eraser.Forget(ctx)
+	default:
+		return store.EraseUnlessOmitted(ctx, p.directory.ChunksInUse())
 	}
-	return p.eraser.Forget(ctx)
 }

@@ -38,11 +38,16 @@ func (s *Store) Collect(ctx context.Context, inUse iter.Seq[[]byte]) {
 		return
 	}
 	s.sweep(ctx, func(n *node, idleCycles uint32) bool {
-		return idleCycles > graceCycles && (!n.omittedFromReport || idleCycles > omittedGraceCycles)
+		return idleCycles > graceCycles && !n.awaitsReport(idleCycles)
 	})
 	s.compact(ctx)
 	s.refreshFragments(ctx)
 	s.checkFile()
+}
+
+// awaitsReport reports whether a report without the chunk's token IDs may still be queued.
+func (n *node) awaitsReport(idleCycles uint32) bool {
+	return n.omittedFromReport && idleCycles <= omittedGraceCycles
 }
 
 // isImporting reports whether chunks may be stored for a state that is not installed yet. The caller holds Store.mu.

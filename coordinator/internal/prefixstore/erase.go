@@ -42,6 +42,15 @@ type span struct{ start, end uint32 }
 //
 // Erase takes at least 2 seconds, and iterates over inUse twice. It fails while a snapshot is being imported.
 func (s *Store) Erase(ctx context.Context, inUse iter.Seq[[]byte]) error {
+	return s.erase(ctx, inUse, func(*node, uint32) bool { return false })
+}
+
+// EraseUnlessOmitted is like Erase, but keeps the chunks that a queued report may need (see Store.Needs).
+func (s *Store) EraseUnlessOmitted(ctx context.Context, inUse iter.Seq[[]byte]) error {
+	return s.erase(ctx, inUse, (*node).awaitsReport)
+}
+
+func (s *Store) erase(ctx context.Context, inUse iter.Seq[[]byte], keep func(n *node, idleCycles uint32) bool) error {
 	s.collectMu.Lock()
 	defer s.collectMu.Unlock()
 	for pass := range 2 {
@@ -59,7 +68,7 @@ func (s *Store) Erase(ctx context.Context, inUse iter.Seq[[]byte]) error {
 		}
 	}
 	// An import that starts now is safe, because it restarts the retention period of each of its chunks.
-	s.sweep(ctx, func(_ *node, idleCycles uint32) bool { return idleCycles >= 2 })
+	s.sweep(ctx, func(n *node, idleCycles uint32) bool { return idleCycles >= 2 && !keep(n, idleCycles) })
 
 	s.mu.Lock()
 	if _, _, stale := s.fragments.totals(); stale > 0 {

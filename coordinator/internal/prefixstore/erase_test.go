@@ -122,3 +122,20 @@ func TestEraseKeepsChunksThatAreAboutToBeUsed(t *testing.T) {
 		}
 	})
 }
+
+func TestEraseUnlessOmittedKeepsChunksOfQueuedReports(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, random := New(Options{}), seeded()
+		queued, deleted := extend(random, nil, 2), extend(random, nil, 2)
+		putAll(s, slices.Concat(queued, deleted))
+		if s.Needs(queued[1].Hash) {
+			t.Fatal("the report must include the token IDs, want it to omit them")
+		}
+		must(t, s.EraseUnlessOmitted(t.Context(), hashesOf(nil)))
+		wantIntact(t, s, queued, len(queued))
+		wantIntact(t, s, deleted, 0)
+
+		must(t, s.Erase(t.Context(), hashesOf(nil)))
+		wantIntact(t, s, queued, 0)
+	})
+}
