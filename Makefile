@@ -30,7 +30,7 @@ COUNT       ?= 1
 GOTESTFLAGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners bench microbench e2e failover visibility idle demo interop interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges bench microbench e2e failover visibility idle demo interop interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
 .PHONY: image chart wheel
 
 help: ## list the targets
@@ -115,6 +115,9 @@ fuzz: go ## run each fuzz target for FUZZTIME (60s), and the model test for MODE
 
 sim-planners: go ## run the deterministic simulation with SEEDS (10000) seeds from FIRST (1); REPLAY=N prints the trace of one
 	go test -count=1 -timeout 60m -run Seeds $(GOTESTFLAGS) ./coordinator/internal/simulation -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
+
+sim-purges: go ## like sim-planners, with a purge in every seed
+	go test -count=1 -timeout 60m -run Purge_Random $(GOTESTFLAGS) ./coordinator/internal/simulation -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
 
 sim: go ## run the simulated cluster with SIMRUNS (200) seeds
 	go test -run 'TestSim_' -timeout 60m $(GOTESTFLAGS) ./cluster -sim.runs $(SIMRUNS)

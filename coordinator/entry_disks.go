@@ -12,8 +12,9 @@ import (
 // This file holds the entry and the snapshot blocks that record the disks of MP servers. They need format level 5.
 
 const (
-	typeDisks  = fsm.TypePlane + 31
-	blockDisks = 16
+	typeDisks    = fsm.TypePlane + 31
+	blockDisks   = 16
+	blockScanned = 17
 )
 
 type changeDisks struct{ changes []directory.DiskChange }
@@ -65,4 +66,23 @@ var disksSection = optionalSection{
 
 func diskListFields(f *codec.Fields, disks *[]directory.Disk) {
 	codec.List(f, "disks", 15, disks, func(disk *directory.Disk) { diskFields(f, disk) })
+}
+
+// scannedSection has the pools that have been scanned since their last loss.
+var scannedSection = optionalSection{
+	kind: blockScanned,
+	blocks: func(w *directory.FullState) iter.Seq[func(*codec.Fields)] {
+		return func(yield func(func(*codec.Fields)) bool) {
+			for pools := range slices.Chunk(w.Scanned, perBlock) {
+				if !yield(func(f *codec.Fields) { poolListFields(f, &pools) }) {
+					return
+				}
+			}
+		}
+	},
+	read: func(f *codec.Fields, w *directory.FullState) { poolListFields(f, &w.Scanned) },
+}
+
+func poolListFields(f *codec.Fields, pools *[]directory.Pool) {
+	codec.List(f, "pools", 2, pools, func(pool *directory.Pool) { poolFields(f, pool) })
 }

@@ -41,4 +41,11 @@ func TestDisks_Golden(t *testing.T) {
 	state := r.plane.Capture()
 	defer state.Release()
 	golden(t, "section-disks.v5", slices.Concat(slices.Collect(cloned(state.Parts()))...))
+
+	for _, step := range []directory.RepairStep{directory.Begin, directory.Complete} {
+		r.apply(EncodeRepair(directory.Repair{Number: 1, Pool: pool, Step: step, Bits: 21, Scan: true}))
+	}
+	scanned := r.plane.Capture()
+	defer scanned.Release()
+	golden(t, "section-scanned.v5", slices.Concat(slices.Collect(cloned(scanned.Parts()))...))
 }

@@ -50,6 +50,7 @@ var optionalSections = []optionalSection{
 	prefixStoreSection,
 	erasureSection,
 	disksSection,
+	scannedSection,
 }
 
 // captured is a point-in-time view of the state, from which a snapshot or a digest is made.

@@ -1,5 +1,5 @@
 # Runs the deterministic simulation every night, with seeds that no earlier run has used. A failure prints its seed,
-# and `make sim-planners REPLAY=SEED` repeats it.
+# and `make sim-planners REPLAY=SEED` or `make sim-purges REPLAY=SEED` repeats it.
 name: nightly
 on:
   schedule:
@@ -18,3 +18,5 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
       - run: make sim-planners SEEDS=30000 FIRST=$((GITHUB_RUN_NUMBER * 30000))
+      - run: make sim-purges SEEDS=5000 FIRST=$((GITHUB_RUN_NUMBER * 5000))
+        if: ${{ !cancelled() }}

@@ -36,8 +36,8 @@ func newPurge() *clientCommand {
 		"The job runs in the cluster and survives leader changes. Running the command again attaches to the running " +
 		"job. A purge that makes no progress gives up, and names the servers and replicas that it could not " +
 		"reach.\n\n" +
-		"Exit codes: 0 if the chunks and their token IDs are gone. 1 if the purge failed or was refused, or if " +
-		"its outcome is unknown. 130 after Ctrl-C; the purge continues."
+		"Exit codes: 0 if the chunks and their token IDs are gone, except for those that a warning names. 1 if the " +
+		"purge failed or was refused, or if its outcome is unknown. 130 after Ctrl-C; the purge continues."
 	flags := c.Flags()
 	flags.StringVar(&c.salt, "salt", "",
 		"cache salt of the tenant to delete; "+unsaltedTenant+" stands for requests without a salt")
@@ -230,7 +230,11 @@ func (r *purgeReport) print(w io.Writer, what string) {
 	row(w, summary)
 	printFindings(w, "obstacle", r.Obstacles)
 	printFindings(w, "warning", r.Warnings)
-	if r.Status == "completed" {
+	if r.Status == "completed" && len(r.Warnings) > 0 {
+		rowf(w, "purge of %s succeeded with %s, so some chunks may remain", what,
+			formatCount(int64(len(r.Warnings)), "warning"))
+		row(w, "every replica has erased the token IDs that nothing else uses")
+	} else if r.Status == "completed" {
 		rowf(w, "purge of %s succeeded: every replica has erased the token IDs that nothing else uses", what)
 	}
 	row(w, "earlier backups are not changed, and still contain the token IDs")

@@ -33,6 +33,9 @@ func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
 		{name: "pins with force", args: []string{"--model", "m", "--force"}, preview: pinned, started: true,
 			wantRequest: `"force":true`},
 		{name: "no match", args: []string{"--model", "m"}, preview: `{"keys":0}`, started: true, output: "spelling"},
+		{name: "warning", args: []string{"--model", "m"}, started: true,
+			final:  `{"purge_id":"p","status":"completed","warnings":[{"reason":"r","detail":"d","advice":"a"}]}`,
+			output: "warning: d\n  hint: a\npurge of model \"m\" succeeded with 1 warning, so some chunks may remain"},
 		{name: "replica is down", args: []string{"--model", "m"}, started: true, code: 1,
 			final: `{"purge_id":"p","status":"failed","error":"e","obstacles":[{"reason":"r","detail":"replica n2 ` +
 				`is down","advice":"start it"},{"reason":"r","detail":"replica n3 is down","advice":"start it"}]}`,

@@ -86,6 +86,7 @@ type state struct {
 	batchStats      BatchStats                       // counters of batches and of lost events
 	incompletePools orderedMap[Pool, IncompletePool] // L2 pools that need a repair
 	repairs         RepairState                      // repair counters, and the current pool repair
+	scannedPools    orderedMap[Pool, Pool]           // see Scanned
 	disks           orderedMap[Pool, Disk]           // locations of the private L2 pools
 
 	// Token IDs of chunks.

@@ -91,8 +91,8 @@ func (d *Directory) moveDisk(disk Disk) bool {
 	mark := IncompletePool{}
 	if marked, found := d.incompletePools.get(disk.Pool); found {
 		mark = *marked
-		d.incompletePools.remove(disk.Pool)
 	}
+	d.unmarkPool(disk.Pool)
 	loss := poolLoss{certain: mark.Certain, at: mark.Since, batches: mark.Batches, events: mark.Events}
 	d.markPoolIncomplete(target, loss)
 	if listing := &d.repairs.Listing; listing.Pool == disk.Pool || listing.Pool == target {
@@ -111,7 +111,7 @@ func (d *Directory) dropDisk(p Pool) {
 	}
 	d.mu.Lock()
 	d.disks.remove(p)
-	d.incompletePools.remove(p)
+	d.unmarkPool(p)
 	d.mu.Unlock()
 	d.Chunks().Forget(p.Instance)
 }

@@ -43,6 +43,7 @@ type poolLoss struct {
 // markPoolIncomplete adds a loss to the mark of a pool, and creates the mark if necessary. The caller holds d.mu.
 func (d *Directory) markPoolIncomplete(p Pool, loss poolLoss) {
 	d.repairs.Losses++
+	d.scannedPools.remove(p)
 	if !d.incompletePools.has(p) {
 		if d.incompletePools.len() >= maxIncompletePools {
 			return
@@ -103,7 +104,7 @@ func (d *Directory) markPoolsAfterRestart(stream *Cursor, at registry.Micros) {
 func (d *Directory) unmarkPrivatePools(stream *Cursor) {
 	for _, mount := range stream.Mounts {
 		if !mount.Shared {
-			d.incompletePools.remove(stream.pool(mount))
+			d.unmarkPool(stream.pool(mount))
 		}
 	}
 }

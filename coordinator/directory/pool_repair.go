@@ -147,6 +147,9 @@ func (d *Directory) Repair(r *Repair) RepairResult {
 		if incomplete && mark.Last <= listing.Seen {
 			d.incompletePools.remove(r.Pool)
 		}
+		if r.Scan && !d.incompletePools.has(r.Pool) {
+			d.recordScan(r.Pool)
+		}
 		listing.Filter = nil
 	case Abandon:
 		listing.Filter = nil

@@ -26,6 +26,7 @@ type FullState struct {
 	Losses       []IncompletePool // in the order in which the pools were marked
 	Healing      RepairState      // repair counters, and the current pool repair
 	Disks        []Disk           // in the order in which they were first recorded
+	Scanned      []Pool           // in the order in which the scans completed
 	Jobs         []Job            // in order of creation
 	Tickets      Tickets          // the most recent write tickets
 	PinObjects   PinState         // pins and leases from format level 4 on
@@ -61,6 +62,7 @@ func (d *Directory) Capture() *Captured {
 	view.legacyPins = d.legacyPins.capture()
 	view.incompletePools = d.incompletePools.capture()
 	view.disks = d.disks.capture()
+	view.scannedPools = d.scannedPools.capture()
 	view.jobs = jobTable{byID: d.jobs.byID.capture()}
 	view.pinTable = d.pinTable.capture()
 	view.generations.previous.pages = slices.Clone(d.generations.previous.pages)
@@ -108,6 +110,7 @@ func (c *Captured) FullState() *FullState {
 		Losses:          c.incompletePools.toSlice(),
 		Healing:         c.repairs,
 		Disks:           c.disks.toSlice(),
+		Scanned:         c.scannedPools.toSlice(),
 		Jobs:            c.jobs.byID.toSlice(),
 		Tickets:         c.tickets,
 		PinObjects:      c.pinTable.export(),
@@ -143,6 +146,7 @@ func (d *Directory) Load(full *FullState, table *chunks.Table) (install func(), 
 			func(p *IncompletePool) Pool { return p.Pool }),
 		full.Healing.Listing.checkFilterSize(),
 		loaded.disks.load("disk", full.Disks, maxDisks, func(disk *Disk) Pool { return disk.Pool }),
+		loaded.scannedPools.load("scanned pool", full.Scanned, maxIncompletePools, func(p *Pool) Pool { return *p }),
 		loaded.jobs.load(full.Jobs),
 		loaded.pinTable.load(&full.PinObjects),
 		loaded.loadRestoreMarks(full.Restored),

@@ -33,3 +33,18 @@ func TestStatus_AllReadersTogetherSendFewRequestsToOneServer(t *testing.T) {
 		}
 	})
 }
+
+func TestStatus_HasTheServersTime(t *testing.T) {
+	withJobFleet(t, 3, nil, func(f *jobFleet) {
+		want := time.Date(2031, 2, 3, 4, 5, 6, 0, time.UTC)
+		f.setIntercept(func(string, *http.Request, *Prompt) (*http.Response, error) {
+			response := cannedResponse(http.StatusOK, `{}`)
+			response.Header = http.Header{"Date": {want.Format(http.TimeFormat)}}
+			return response, nil
+		})
+		server, _ := f.dir.Server(serverID(0))
+		if got := f.opts.Client.status(f.t.Context(), server).export().ServerTime; !got.Equal(want) {
+			f.t.Errorf("got %v, want %v", got, want)
+		}
+	})
+}

@@ -29,6 +29,8 @@ type serverStatus struct {
 	// requested and received are the local times at which the request was sent and ended. The server sampled its
 	// counts in between.
 	requested, received time.Time
+	// serverTime is the time of the response by the server's clock, or zero if unknown.
+	serverTime time.Time
 
 	// temporaryKeys is the number of L1 keys that the server will delete as soon as an engine has read them.
 	temporaryKeys int64
@@ -132,6 +134,7 @@ func (c *Client) status(ctx context.Context, server directory.Server) serverStat
 	status.reachable = sample.Err == nil
 	status.requested = sample.Requested
 	status.received = sample.Received
+	status.serverTime, _ = http.ParseTime(sample.Value.date)
 	return status
 }
 

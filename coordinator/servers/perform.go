@@ -86,7 +86,7 @@ func planError(err error) error {
 // export converts the status for planners.
 func (s serverStatus) export() plan.Status {
 	return plan.Status{
-		Reachable: s.reachable, Requested: s.requested, Received: s.received,
+		Reachable: s.reachable, Requested: s.requested, Received: s.received, ServerTime: s.serverTime,
 		TemporaryKeys: s.temporaryKeys, ResidentKeys: s.residentKeys,
 		UsedBytes: s.usedBytes, CapacityBytes: s.capacityBytes, AllocatedBytes: s.allocatedBytes,
 		Watermark: s.watermark, EvictionRatio: s.evictionRatio, BufferOnly: s.bufferOnly,

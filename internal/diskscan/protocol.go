@@ -18,7 +18,7 @@ type Target struct {
 	// IP is the server's address, and BasePath the directory of its adapter, or "" if the server did not respond.
 	IP       string `json:"ip"`
 	BasePath string `json:"base_path"`
-	// Incomplete is true if the pool is marked as incomplete.
+	// Incomplete is true unless a scan has completed since the pool was last marked as incomplete.
 	Incomplete bool `json:"incomplete"`
 	// Losses is the cluster's count of lost events. A scan clears only the marks that are not newer.
 	Losses uint64 `json:"losses"`

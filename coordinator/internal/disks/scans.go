@@ -70,7 +70,7 @@ func (s Scans) Target(instance, adapter, dir string, paths map[string][]string) 
 		Adapter: adapter, Shared: pool.Instance == "", IP: server.IP, BasePath: joinPaths(paths[adapter]),
 		Losses: s.Directory.RepairState().Losses,
 	}
-	_, target.Incomplete = s.Directory.IncompletePool(pool)
+	target.Incomplete = !s.Directory.Scanned(pool)
 	return target, err
 }
 

@@ -482,3 +482,17 @@ func TestScans_RejectsWhatItCannotScan(t *testing.T) {
 		}
 	}
 }
+
+func TestScan_IsRecordedEvenWithoutDifferences(t *testing.T) {
+	f := newFleet(t)
+	d := f.startWithDisk("a")
+	d.store(keys(0, 3)...)
+	f.apply(coordinator.EncodeRepair(directory.Repair{Pool: d.pool(), Step: directory.Unlistable}))
+	d.wantIncomplete(false)
+	if f.Scanned(d.pool()) {
+		t.Error("the disk counts as scanned before its first scan")
+	}
+	if d.scan(); !f.Scanned(d.pool()) {
+		t.Error("the scan was not recorded")
+	}
+}

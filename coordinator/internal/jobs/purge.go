@@ -33,6 +33,9 @@ type purgeDirectory interface {
 	MountingServers(pool directory.Pool) []directory.Server
 	IncompletePool(pool directory.Pool) (directory.IncompletePool, bool)
 	IncompletePools() []directory.IncompletePool
+	Pools() []directory.Pool
+	Scanned(pool directory.Pool) bool
+	Streams() []directory.Stream
 	ActiveReporters() []directory.Reporter
 	ExpiredServers() []string
 	IsActive(id string) bool
@@ -42,11 +45,11 @@ type purgeDirectory interface {
 }
 
 // purger is the planner of a purge. It checks that the index is complete (purge_survey.go), deletes in passes until the
-// index lists nothing that matches (purge_delete.go), and then has every replica erase the unused token IDs. A purge
-// that cannot delete everything still erases what it can.
+// index lists nothing that matches (purge_delete.go, purge_confirm.go), and then has every replica erase the unused
+// token IDs. A purge that cannot delete everything still erases what it can.
 //
-// Success means that every chunk that was cached when the purge began is gone, and that the index listed no newer one
-// after the erasure.
+// Success means that every chunk that was cached when the purge began is gone, except where a warning says otherwise,
+// and that the index listed no newer one after the erasure.
 type purger struct {
 	*Run
 	spec     purge.Spec
@@ -62,14 +65,20 @@ type purger struct {
 	storages map[chunks.Holder]*purgedStorage
 	// failedAt holds the time of the latest failed request of each adapter.
 	failedAt map[l2adapter.Adapter]time.Time
-	// reporting holds the adapters that have reported one of the purge's deletes.
-	reporting map[l2adapter.Adapter]bool
 	// lostDeletes holds the servers that lacked keys in L1 without having reported their deletion.
 	lostDeletes map[string]bool
 	// doubts is the result of the latest survey.
 	doubts []purge.Finding
 	// silent holds the positions of the servers that have sent no report since the latest survey began.
 	silent []directory.StreamRef
+	// checkpoints holds, by server ID, what the reports of a server must reach to cover the start of the purge.
+	checkpoints map[string]checkpoint
+	// hadBacklog holds the servers whose reports have arrived late during the purge.
+	hadBacklog map[string]bool
+	// warned holds the warnings so far. The record may have a condensed list.
+	warned []purge.Finding
+
+	entry chunks.Entry // scratch space
 }
 
 func startPurge(r *Run) {
@@ -77,7 +86,8 @@ func startPurge(r *Run) {
 		Run: r, spec: r.job.Purge, progress: &r.job.PurgeProgress,
 		fewestKeys: math.MaxInt64, progressAt: r.Now(), lastDeleteAt: r.Now(),
 		storages: map[chunks.Holder]*purgedStorage{}, failedAt: map[l2adapter.Adapter]time.Time{},
-		reporting: map[l2adapter.Adapter]bool{}, lostDeletes: map[string]bool{},
+		lostDeletes: map[string]bool{}, hadBacklog: map[string]bool{}, checkpoints: map[string]checkpoint{},
+		warned: slices.Clone(r.job.PurgeProgress.Warnings),
 	}
 	p.watchSilentServers()
 	if p.progress.Phase == purge.PhaseSurvey {
@@ -115,7 +125,7 @@ func (p *purger) pass() {
 	p.progress.Obstacles = limitFindings(slices.DeleteFunc(p.obstacles(left, pins), func(f purge.Finding) bool {
 		return f.Reason == purge.StoredAgain // It may only be that storage's turn.
 	}))
-	p.save(func(directory.JobVerdict) {
+	p.saveProgress(func() {
 		switch {
 		case p.Since(p.progressAt) >= purgePatience:
 			p.erase(true)
@@ -173,7 +183,7 @@ func (p *purger) obstacles(left []chunks.Usage, pins int64) (found []purge.Findi
 func (p *purger) erase(gaveUp bool) {
 	p.erasures++
 	p.progress.Phase = purge.PhaseErase
-	p.save(func(directory.JobVerdict) {
+	p.saveProgress(func() {
 		p.apply(directory.PurgeStep{EraseAt: max(p.timestamp(), 1)}, func() {
 			p.awaitReplicas(p.Directory.RequestedErasure(), func(replicas []purge.Finding) {
 				// A copy that was being made during the last delete must have had time to be reported.
@@ -249,7 +259,7 @@ func (p *purger) conclude(gaveUp bool, replicas []purge.Finding) {
 		}
 	}
 	obstacles := slices.Concat(replicas, remaining)
-	p.progress.Obstacles, p.progress.Warnings = limitFindings(obstacles), limitFindings(p.warnings())
+	p.progress.Obstacles, p.progress.Warnings = limitFindings(obstacles), p.finalWarnings()
 	if len(obstacles) == 0 {
 		p.finish(nil)
 		return

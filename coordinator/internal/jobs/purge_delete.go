@@ -6,10 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/keybatch"
 	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
@@ -35,8 +33,13 @@ type purgedStorage struct {
 	obstacle, lastError string
 	// lockedSince is when the server began to skip keys, or zero.
 	lockedSince time.Time
-	// overdue is true if the latest pass deleted keys without getting their reports.
-	overdue bool
+	// overdue holds the keys that the latest pass deleted without getting their reports. The value is true if the
+	// adapter reported other deletes of that pass.
+	overdue map[chunks.Name]bool
+	// skip is the number of keys that the next page passes over, so that keys that stay do not hold up the others.
+	skip int64
+	// markedByPurge is true if the pool needs a listing only because the purge has removed unconfirmed keys.
+	markedByPurge bool
 }
 
 // storageOf returns the holder without the fields that differ within one storage.
@@ -62,6 +65,8 @@ type purgeRequest struct {
 	keys   []chunks.Key
 	// unreported holds the deleted keys that the index still lists.
 	unreported []chunks.Key
+	// unconfirmed holds the L2 keys that are to leave the index without a report.
+	unconfirmed []chunks.Key
 }
 
 func (q *purgeRequest) adapter() l2adapter.Adapter {
@@ -71,16 +76,7 @@ func (q *purgeRequest) adapter() l2adapter.Adapter {
 // deletePage deletes a page of the keys in the given storages, and waits for the reports.
 func (p *purger) deletePage(left []chunks.Usage, then func()) {
 	requests := p.selectPage(left)
-	sent := joinAll(len(requests), func() {
-		awaited := slices.DeleteFunc(slices.Clone(requests), func(q *purgeRequest) bool {
-			return len(q.unreported) == 0
-		})
-		if len(awaited) == 0 {
-			p.wait(purgeRetryDelay, then)
-			return
-		}
-		p.awaitReports(awaited, then)
-	})
+	sent := joinAll(len(requests), func() { p.confirmPage(requests, then) })
 	for _, q := range requests {
 		p.send(q, sent)
 	}
@@ -89,14 +85,17 @@ func (p *purger) deletePage(left []chunks.Usage, then func()) {
 // selectPage returns the requests of one pass.
 func (p *purger) selectPage(left []chunks.Usage) (requests []*purgeRequest) {
 	share := max(int64(cmp.Or(p.PageSize, purgePageKeys)/max(len(left), 1)), minPurgeShare)
-	wanted := map[chunks.Holder]int64{} // by storage
+	wanted, skipped := map[chunks.Holder]int64{}, map[chunks.Holder]int64{} // by storage
 	for _, usage := range left {
 		s := p.storage(usage.Holder)
 		if !CanDeleteFrom(p.Directory, usage.Holder) {
 			s.obstacle, s.lastError = purge.ServerUnreachable, "no registered MP server has this storage"
 			continue
 		}
-		wanted[usage.Holder] = min(usage.Keys, share)
+		if s.skip >= usage.Keys || usage.Keys <= share {
+			s.skip = 0
+		}
+		wanted[usage.Holder], skipped[usage.Holder] = min(usage.Keys-s.skip, share), s.skip
 		s.obstacle, s.lastError = "", ""
 	}
 	if len(wanted) == 0 {
@@ -107,6 +106,10 @@ func (p *purger) selectPage(left []chunks.Usage) (requests []*purgeRequest) {
 	p.Directory.Chunks().WalkIn(p.spec.Matches, func(holder *chunks.Holder, key chunks.Key) bool {
 		storage := storageOf(*holder)
 		if wanted[storage] == 0 {
+			return true
+		}
+		if skipped[storage] > 0 {
+			skipped[storage]--
 			return true
 		}
 		if p.Directory.Pinned(key) > 0 {
@@ -201,8 +204,12 @@ func (p *purger) send(q *purgeRequest, then func()) {
 			p.failedAt[adapter] = p.Now()
 			s.obstacle, s.lastError = purge.DeleteFailed, "the server does not have this L2 adapter"
 			then()
+		case l2adapter.DeletesWithoutReport(p.Directory, q.server.ID, &chunks.Placement{Holder: q.holder}):
+			q.unconfirmed = q.keys
+			then()
 		default:
-			p.deletedFromL2(q, s, then)
+			q.unreported = q.keys
+			then()
 		}
 	})
 }
@@ -217,87 +224,13 @@ func (p *purger) deletedFromL1(q *purgeRequest, s *purgedStorage, response *plan
 		}
 	case response.Deleted > 0:
 		s.lockedSince, q.unreported = time.Time{}, q.keys
-	case s.overdue: // The server still lacks all keys, and has had the time to say so.
-		p.lostDeletes[q.server.ID], s.overdue = true, false
-		p.removeFromIndex(q.holder, q.keys, then)
+	case len(s.overdue) > 0: // The server still lacks all keys, and has had the time to say so.
+		p.lostDeletes[q.server.ID], s.overdue = true, nil
+		p.doubtSilence(q.server.ID)
+		p.saveProgress(func() { p.removeFromIndex(q.holder, q.keys, then) })
 		return
 	default:
 		q.unreported = q.keys
 	}
 	then()
-}
-
-// deletedFromL2 handles a response, which for L2 does not prove that anything was deleted. An adapter that cannot
-// delete a file only logs that, and it is just as silent about a file that is already gone. Unreported keys therefore
-// count as gone only if the adapter has reported other deletes, or if the server's reports were demonstrably lost.
-func (p *purger) deletedFromL2(q *purgeRequest, s *purgedStorage, then func()) {
-	mark, _ := p.Directory.IncompletePool(directory.PoolOf(&q.holder))
-	reportsLost := p.lostDeletes[q.server.ID] || mark.Certain && p.progress.IndexWasComplete
-	if l2adapter.DeletesWithoutReport(p.Directory, q.server.ID, &chunks.Placement{Holder: q.holder}) ||
-		s.overdue && (p.reporting[q.adapter()] || reportsLost) {
-		p.removeFromIndex(q.holder, q.keys, then)
-		return
-	}
-	if s.overdue {
-		s.obstacle = purge.Unconfirmed
-		p.failedAt[q.adapter()] = p.Now()
-	}
-	q.unreported = q.keys
-	then()
-}
-
-// removeFromIndex removes keys that are gone from a storage although no report says so.
-func (p *purger) removeFromIndex(holder chunks.Holder, keys []chunks.Key, then func()) {
-	if len(keys) == 0 {
-		then()
-		return
-	}
-	var batch keybatch.Batch
-	count := 0
-	for ; count < min(len(keys), coordinator.MaxLost) && !batch.Full(); count++ {
-		batch.Add(keys[count], 0)
-	}
-	next := func() { p.removeFromIndex(holder, keys[count:], then) }
-	if holder.Tier == chunks.L1 {
-		p.apply(directory.PurgeStep{Holder: holder, Absent: batch.Take()}, next)
-		return
-	}
-	// If this fails, the next pass deletes the keys again.
-	p.Do(&plan.Propose{Entry: coordinator.EncodeLost(directory.PoolOf(&holder).Holder(), keys[:count])}, next)
-}
-
-// awaitReports waits until the index no longer lists the deleted keys, or the reports are overdue.
-func (p *purger) awaitReports(requests []*purgeRequest, then func()) {
-	deadline := p.Now().Add(purgeReportWait)
-	var entry chunks.Entry
-	isListed := func(q *purgeRequest, key chunks.Key) bool {
-		inStorage := func(found chunks.Placement) bool { return storageOf(found.Holder) == storageOf(q.holder) }
-		return p.Directory.Chunks().Find(key, &entry) && slices.ContainsFunc(entry.Placements, inStorage)
-	}
-	allReported := func() bool {
-		for _, q := range requests {
-			for len(q.unreported) > 0 && !isListed(q, q.unreported[0]) {
-				q.unreported = q.unreported[1:]
-			}
-			if len(q.unreported) > 0 {
-				return !p.Now().Before(deadline)
-			}
-		}
-		return true
-	}
-	p.waitUntil(allReported, deadline, func() {
-		for _, q := range requests {
-			p.storage(storageOf(q.holder)).overdue = false
-		}
-		for _, q := range requests {
-			s := p.storage(storageOf(q.holder))
-			if slices.ContainsFunc(q.unreported, func(k chunks.Key) bool { return isListed(q, k) }) {
-				s.overdue = true
-			}
-			if slices.ContainsFunc(q.keys, func(k chunks.Key) bool { return !isListed(q, k) }) {
-				p.reporting[q.adapter()] = true
-			}
-		}
-		then()
-	})
 }

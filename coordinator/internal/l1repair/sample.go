@@ -15,8 +15,6 @@ import (
 // stream the server counted its keys. Each sample therefore yields a range, and the ranges are intersected.
 
 const (
-	// serverTimeError is how far the time in a sample can lag the server's clock.
-	serverTimeError = 2 * time.Second
 	// minIdleTime and maxIdleTime bound how long a server must be idle before all of its events are assumed to have
 	// arrived.
 	minIdleTime = 2 * directory.ReportLag
@@ -59,7 +57,7 @@ func (c *statusSample) sentAfter(b *observedBatch) bool {
 	if b.appliedAt.Sub(c.received) < directory.ReportLag {
 		return false
 	}
-	return c.ServerTime.IsZero() || b.sent == 0 || int64(b.sent) >= c.ServerTime.Add(serverTimeError).UnixMicro()
+	return c.ServerTime.IsZero() || b.sent == 0 || int64(b.sent) >= c.ServerTime.Add(plan.ServerTimeError).UnixMicro()
 }
 
 // endsBefore reports whether a batch follows the window's last report. The batches of a report share their send time.

@@ -37,6 +37,13 @@ func DeletesWithoutReport(pools Pools, serverID string, placement *chunks.Placem
 		(placement.Instance != serverID || placement.Incarnation != pools.Incarnation(serverID))
 }
 
+// ReportsAbsentKeys reports whether a backend also reports the deletion of a key that it lacks. A missing report
+// then never means that the key was already gone.
+func ReportsAbsentKeys(backend string) bool { return backend == "s3" }
+
+// CanList reports whether LMCache can list the keys of a backend.
+func CanList(backend string) bool { return backend == "s3" }
+
 // Parameter returns the adapter's name for a request. It is empty if the server has only one adapter, so that the
 // request equals that of LMCache's coordinator.
 func (a Adapter) Parameter(pools Pools) string {

@@ -82,7 +82,7 @@ const (
 	DeleteFailed = "delete_failed"
 	// Locked means that a server keeps keys because an engine is using them.
 	Locked = "locked"
-	// Unconfirmed means that an L2 adapter accepts deletes but reports none.
+	// Unconfirmed means that an L2 adapter accepts deletes but does not report them, so the keys stay in the index.
 	Unconfirmed = "unconfirmed"
 	// Pinned means that a matching pin was created while the purge ran.
 	Pinned = "pinned"
@@ -90,6 +90,8 @@ const (
 	StoredAgain = "stored_again"
 	// IndexIncomplete means that a storage may hold chunks whose reports were lost before the purge.
 	IndexIncomplete = "index_incomplete"
+	// ReportsDelayed means that a server's reports from before the purge are still arriving.
+	ReportsDelayed = "reports_delayed"
 	// ReplicaUnreachable means that a replica has not confirmed its erasure.
 	ReplicaUnreachable = "replica_unreachable"
 	// ErasureFailed means that a replica cannot erase.
@@ -98,8 +100,12 @@ const (
 
 // Reasons of warnings.
 const (
-	// NotListed means that a pool may hold files from before kvctrl, because it has not been listed.
+	// NotConfirmed means that L2 keys have left the index although their deletion was not reported.
+	NotConfirmed = "not_confirmed"
+	// NotListed means that a pool may hold files that were never reported, because it has not been listed or scanned.
 	NotListed = "not_listed"
+	// NotVerified means that the survey could not establish that a server's reports have arrived.
+	NotVerified = "not_verified"
 	// ServerExpired means that a server has stopped its heartbeats, so it may hold chunks that it has not reported.
 	ServerExpired = "server_expired"
 	// ReportsLost means that reports were lost while the purge ran.

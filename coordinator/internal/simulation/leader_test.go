@@ -53,7 +53,7 @@ func (l *leader) now() time.Time { return l.clusterTime(l.replica) }
 // start runs what Commander.LeaderTasks, Healer.LeaderTask and Tracker.LeaderTask run in production.
 func (l *leader) start() {
 	l.run("jobs", jobs.NewReconciler(&jobs.Env{
-		Directory: l.directory, Tokens: damagedTokens{l}, Logger: l.logger("jobs"),
+		Directory: l.directory, Tokens: damagedTokens{l}, Logger: l.logger("jobs"), PageSize: l.w.pageSize,
 		ClusterTime: func(time.Time) time.Time { return l.now() },
 	}))
 	l.run("evict", l.evictionPlanner())

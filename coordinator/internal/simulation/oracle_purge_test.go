@@ -104,10 +104,16 @@ func (o *oracle) checkPurged(p *purgeRecord, warnings []purge.Finding) {
 	w := o.w
 	w.advanceCaches()
 	for _, s := range w.servers {
-		warned := slices.Contains(warnings, purge.Finding{Reason: purge.ServerExpired, Subject: s.id})
+		warned := slices.Contains(warnings, purge.Finding{Reason: purge.ServerExpired, Subject: s.id}) ||
+			slices.Contains(warnings, purge.Finding{Reason: purge.NotVerified, Subject: s.id})
+		diskNamed := slices.ContainsFunc(warnings, func(f purge.Finding) bool {
+			return (f.Reason == purge.NotConfirmed || f.Reason == purge.NotListed) &&
+				f.Subject == s.id+"/"+s.config.Adapter
+		})
 		for _, c := range o.history(s).ordered {
 			unnoticed := c.stored.knownAt == never || c.stored.knownAt > p.surveyedAt && w.cluster.term > p.surveyedIn
 			excused := c.stored.undelivered || warned && c.stored.knownAt == never || unnoticed && p.countAgreed[s]
+			excused = excused || c.tier == mpmodel.L2 && diskNamed && slices.Contains(s.undeletable, c.Object)
 			if c.lost == nil && c.stored.at < p.began && matchesObject(p.spec.Filter, c.Object) && !excused {
 				w.violate(invariant, "%s has left %v in the %s of %s", p.id, w.names(c.Object), c.tier, s.id)
 			}

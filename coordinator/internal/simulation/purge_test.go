@@ -98,6 +98,9 @@ func runPurgeScenario(seed uint64, tracing bool) *world {
 			s.injectFault()
 		}
 	})
+	if relays := w.random("relays"); relays.oneIn(4) {
+		pick(relays, s.servers).backlog = relays.between(3*time.Second, 15*time.Second)
+	}
 	w.runFor(setup.between(10*time.Second, 30*time.Second))
 
 	purging, w.flaky = true, setup.oneIn(2)
@@ -110,6 +113,9 @@ func runPurgeScenario(seed uint64, tracing bool) *world {
 	purger.purge(spec, s.track(func(job directory.Job) {
 		s.active = false
 		w.count("purges that ended with " + cmp.Or(job.Result.Cause, "success"))
+		for _, warning := range job.PurgeProgress.Warnings {
+			w.count("purges that warned of " + warning.Reason)
+		}
 	}))
 	w.await(activePhase, func() bool { return !s.active })
 	s.active = false
@@ -119,6 +125,9 @@ func runPurgeScenario(seed uint64, tracing bool) *world {
 	w.await(maxRequestDelay, func() bool { return w.lateDeletes == 0 })
 	return w
 }
+
+// shortPurgeRuns is the number of runs in the short form, and the fewest for which coverage is checked.
+const shortPurgeRuns = 20
 
 func TestPurge_RandomRuns(t *testing.T) {
 	run := func(seed uint64, tracing bool) *world {
@@ -134,13 +143,13 @@ func TestPurge_RandomRuns(t *testing.T) {
 	}
 	runs := cmp.Or(*runsFlag, 60)
 	if *runsFlag == 0 && testing.Short() {
-		runs = 15
+		runs = shortPurgeRuns
 	}
 	runsWith := map[string]int{}
 	for seed := *firstFlag; seed < *firstFlag+uint64(runs); seed++ {
 		w := run(seed, false)
 		if w.violation != "" {
-			t.Errorf("seed %d: %s\nreplay it with -run Purge_Random -sim.replay %d", seed, w.violation, seed)
+			t.Errorf("seed %d: %s\nreplay it with make sim-purges REPLAY=%d", seed, w.violation, seed)
 		}
 		for what, count := range w.counts {
 			runsWith[what] += min(count, 1)
@@ -152,12 +161,13 @@ func TestPurge_RandomRuns(t *testing.T) {
 		}
 	}
 	for what, share := range map[string]float64{
-		"purges that ended with success":                  0.40,
-		"purges that ended with " + purge.IndexIncomplete: 0.10,
+		"purges that ended with success":                  0.35,
+		"purges that ended with " + purge.IndexIncomplete: 0.20,
+		"purges that warned of " + purge.NotListed:        0.55,
 		"objects deleted by purges":                       0.90,
 		"pins released by purges":                         0.25,
 	} {
-		if want := coverageThreshold(share, runs); runs >= minCoverageRuns && runsWith[what] < want {
+		if want := coverageThreshold(share, runs); runs >= shortPurgeRuns && runsWith[what] < want {
 			t.Errorf("%s: in %d of %d runs, want at least %d", what, runsWith[what], runs, want)
 		}
 	}

@@ -110,6 +110,7 @@ func (p *process) status() plan.Status {
 	status, config := p.cache.Status(p.w.time()), p.cache.Config()
 	return plan.Status{
 		Reachable:      true,
+		ServerTime:     p.clock().Add(-time.Second / 2).Truncate(time.Second), // The Date header is cached.
 		TemporaryKeys:  int64(status.Temporary),
 		ResidentKeys:   int64(status.Objects - status.Staging),
 		UsedBytes:      status.UsedBytes,

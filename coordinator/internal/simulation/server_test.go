@@ -35,7 +35,9 @@ type server struct {
 	clockOffset time.Duration
 	partitioned bool // from the replicas, but not from its peers
 	reportFault reportFault
-	deleteDelay time.Duration // holds back the next delete request
+	deleteDelay time.Duration    // holds back the next delete request
+	backlog     time.Duration    // delays every report, as a relay does that has fallen behind
+	undeletable []mpmodel.Object // stay in L2 when they are deleted
 
 	// lastHeartbeat and lastEvent are when the cluster last heard from the server.
 	lastHeartbeat, lastEvent time.Duration
@@ -120,7 +122,11 @@ func (s *server) start() {
 		config.Incarnation++
 	}
 	if w.oracle != nil {
-		config.OnChange = func(change mpmodel.Change) { w.oracle.recordChange(s, change) }
+		config.OnChange = func(change mpmodel.Change) {
+			if change.Tier == mpmodel.L1 || !config.SharedL2 { // The oracle knows only private pools.
+				w.oracle.recordChange(s, change)
+			}
+		}
 	}
 	p := &process{server: s, cache: mpmodel.New(w.time(), config)}
 	if s.latest != nil {
@@ -251,6 +257,7 @@ func (p *process) report() {
 		w.after(reportTimeout, func() { p.cache.ReportFailed(report) })
 	}
 	p.busyUntil = w.now + min(delay, reportTimeout)
+	delay += p.backlog
 	w.after(delay, deliver)
 	if w.flaky && p.reporting.oneIn(100) {
 		w.count("duplicated reports")

@@ -23,6 +23,8 @@ type world struct {
 	readReport func(p *process, report *mpmodel.Report, sent time.Time) []directory.Batch
 	// flaky makes the network and the log lose, delay and duplicate some messages.
 	flaky bool
+	// pageSize is jobs.Env.PageSize for the next leader.
+	pageSize int
 	// lateDeletes is the number of delete requests that are held back inside servers.
 	lateDeletes int
 

@@ -163,7 +163,8 @@ func (r *Report) AppendJSON(b []byte, sent time.Time) []byte {
 			}
 			b = appendTokens(b, p.Chunk)
 		}
-		b = strconv.AppendFloat(append(b, `],"shared":false,"ts":`...), float64(sent.UnixMicro())/1e6, 'f', 6, 64)
+		b = strconv.AppendBool(append(b, `],"shared":`...), batch.Tier == L2 && r.cfg.SharedL2)
+		b = strconv.AppendFloat(append(b, `,"ts":`...), float64(sent.UnixMicro())/1e6, 'f', 6, 64)
 		b = strconv.AppendInt(append(b, `,"capacity_bytes":`...), batch.CapacityBytes, 10)
 		b = strconv.AppendInt(append(b, `,"capacity_revision":`...), int64(batch.Revision), 10)
 		b = strconv.AppendInt(append(b, `,"dropped_events":`...), int64(r.dropped), 10)

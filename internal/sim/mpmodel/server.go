@@ -28,6 +28,8 @@ type Config struct {
 	L1Growth         float64
 	// Adapter is the type of the L2 adapter, or "" for a server without L2.
 	Adapter string
+	// SharedL2 makes the reports describe L2 as a shared pool. See also Server.ShareL2.
+	SharedL2 bool
 	// BufferOnly deletes stored chunks from L1 as soon as L2 has them, and never evicts from L1.
 	BufferOnly bool
 	// Watermark is the L1 usage at which eviction starts, and EvictionRatio the share of objects that it removes.
@@ -91,6 +93,7 @@ type Server struct {
 	staged       map[Object]int // object -> number of running loads that have reserved L1 memory for it
 	stagedCount  int            // sum of the values in staged
 	nextEviction time.Time
+	failsDelete  func(Object) bool // see FailL2Deletes; may be nil
 
 	peers        []attachedPeer // in the order of attachment
 	registered   bool           // the last poll of the coordinator listed this server
@@ -136,6 +139,13 @@ func (s *Server) Counters() Counters { return s.counters }
 
 // InheritL2 gives a new process the disk of its predecessor. Like LMCache, it does not announce the contents.
 func (s *Server) InheritL2(old *Server) { s.l2.copyFrom(old.l2) }
+
+// ShareL2 makes a server that has an adapter use the L2 of another. The two must not be used concurrently.
+func (s *Server) ShareL2(other *Server) { s.l2, s.tiers[1] = other.l2, other.l2 }
+
+// FailL2Deletes makes delete requests leave the L2 objects for which fails returns true. As in LMCache, the response
+// still counts them as deleted.
+func (s *Server) FailL2Deletes(fails func(Object) bool) { s.failsDelete = fails }
 
 // Start makes the server respond to its peers.
 func (s *Server) Start() { s.running = true }

@@ -178,6 +178,8 @@ func (s *Server) Delete(now time.Time, objects []Object, tier string, force bool
 		for _, o := range objects {
 			if t == s.l1 && s.isLocked(o) && !force {
 				skipped++
+			} else if t == s.l2 && s.failsDelete != nil && s.failsDelete(o) {
+				deleted++
 			} else if s.remove(t, o) || t == s.l2 {
 				deleted++
 			}

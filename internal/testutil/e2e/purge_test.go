@@ -173,8 +173,8 @@ func TestPurge_ErasesATenant(t *testing.T) {
 	finished := make(chan struct{})
 	go func() {
 		defer close(finished)
-		wantCLI(t, f.urls(), 0, []string{"deleted 88 keys", "released 1 pin", "succeeded", "earlier backups"},
-			"purge", "--salt", "leaver", "--force", "--yes")
+		wantCLI(t, f.urls(), 0, []string{"deleted 88 keys", "released 1 pin", "succeeded", "earlier backups",
+			"warning: mp-0/fs"}, "purge", "--salt", "leaver", "--force", "--yes")
 	}()
 	defer func() { <-finished }()
 	Eventually(t, readyTimeout, "the server has deleted the chunks", func() error {

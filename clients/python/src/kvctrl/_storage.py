@@ -99,7 +99,7 @@ class PurgePreview(Answer):
 class Purged(Answer):
     """The result of a purge. error says why it failed or was refused, or that it is still running after the deadline.
 
-    obstacles names the servers and replicas that kept it from succeeding. warnings says what the index may have lacked."""
+    obstacles names the servers and replicas that kept it from succeeding. warnings says what may remain nonetheless."""
 
     purge_id: str = ""
     status: str = ""  # pending, completed or failed

@@ -1,0 +1,91 @@
+package jobs
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+)
+
+// warn adds a warning, or adds its keys to the one with the same reason and subject.
+func (p *purger) warn(warning purge.Finding) {
+	i := slices.IndexFunc(p.warned, func(f purge.Finding) bool {
+		return f.Reason == warning.Reason && f.Subject == warning.Subject
+	})
+	if i < 0 {
+		p.warned = append(p.warned, warning)
+	} else {
+		p.warned[i].Keys += warning.Keys
+	}
+}
+
+// withdrawWarnings removes the warnings with a reason, about one subject or, if that is empty, about all.
+func (p *purger) withdrawWarnings(reason, subject string) {
+	p.warned = slices.DeleteFunc(p.warned, func(f purge.Finding) bool {
+		return f.Reason == reason && (subject == "" || f.Subject == subject)
+	})
+}
+
+// saveProgress stores the progress with the warnings so far, so that they survive a leader change.
+func (p *purger) saveProgress(then func()) {
+	p.progress.Warnings = condenseWarnings(p.warned)
+	p.save(func(directory.JobVerdict) { then() })
+}
+
+// finalWarnings lists what may remain, other than the obstacles.
+func (p *purger) finalWarnings() []purge.Finding {
+	found := slices.Clone(p.warned)
+	if p.progress.IndexWasComplete {
+		for _, doubt := range IndexDoubts(p.Directory) {
+			found = append(found, purge.Finding{Reason: purge.ReportsLost, Subject: doubt.Subject})
+		}
+	}
+	for _, pool := range p.Directory.Pools() {
+		if s := p.storages[pool.Holder()]; p.needsListing(pool) && (s == nil || !s.markedByPurge) {
+			found = append(found, purge.Finding{Reason: purge.NotListed, Subject: purge.StorageName(pool.Holder())})
+		}
+	}
+	return condenseWarnings(found)
+}
+
+// needsListing reports whether a pool may hold keys that were never reported. Lost reports have their own findings.
+func (p *purger) needsListing(pool directory.Pool) bool {
+	if mark, incomplete := p.Directory.IncompletePool(pool); incomplete {
+		return !mark.Certain
+	}
+	return !l2adapter.CanList(pool.Backend) && !p.Directory.Scanned(pool)
+}
+
+// condenseWarnings returns a copy that fits into the record of a purge. If there are too many warnings, the last one
+// for each frequent reason stands for the rest, so that no reason and no key goes unmentioned.
+func condenseWarnings(warnings []purge.Finding) (kept []purge.Finding) {
+	var reasons []string
+	byReason := map[string][]purge.Finding{}
+	for _, f := range warnings {
+		if byReason[f.Reason] == nil {
+			reasons = append(reasons, f.Reason)
+		}
+		byReason[f.Reason] = append(byReason[f.Reason], f)
+	}
+	for perReason := purge.MaxFindings; ; perReason-- {
+		kept = nil
+		for _, reason := range reasons {
+			group := byReason[reason]
+			if len(group) <= perReason {
+				kept = append(kept, group...)
+				continue
+			}
+			named, rest := group[:perReason-1], group[perReason-1:]
+			summary := purge.Finding{Reason: reason, Subject: fmt.Sprintf("each of %d others", len(rest))}
+			for _, f := range rest {
+				summary.Keys += f.Keys
+			}
+			kept = append(append(kept, named...), summary)
+		}
+		if len(kept) <= purge.MaxFindings || perReason == 1 {
+			return limitFindings(kept)
+		}
+	}
+}
