@@ -15,20 +15,45 @@ import (
 
 // Only a report proves that an L2 key is gone. An adapter that cannot delete a key only logs that, and most are just as
 // silent about a key that was already gone. If an adapter is known to work, a key that it has twice failed to report is
-// probably gone: the purge removes it from the index, and warns. Any other unreported key stays and is an obstacle.
+// presumed gone: the purge deletes it once more, removes it from the index, and warns. Any other unreported key stays
+// in the index, and is an obstacle.
 
-// confirmPage waits for the reports of a page's deletes, and deals with the keys that get none.
+// deletedFromL2 handles a response. Keys leave the index without a report only here, right after they were deleted,
+// because a key that is still listed later may have been stored again.
+func (p *purger) deletedFromL2(q *purgeRequest, s *purgedStorage, then func()) {
+	silent := l2adapter.DeletesWithoutReport(p.Directory, q.server.ID, &chunks.Placement{Holder: q.holder})
+	var unconfirmed []chunks.Key
+	q.keys = slices.DeleteFunc(q.keys, func(key chunks.Key) bool {
+		if !silent && !s.presumedGone[key.Name()] {
+			return false
+		}
+		if delete(s.presumedGone, key.Name()); p.isListed(q, key) {
+			unconfirmed = append(unconfirmed, key)
+		}
+		return true
+	})
+	if q.unreported = q.keys; len(unconfirmed) == 0 {
+		then()
+		return
+	}
+	p.warn(purge.Finding{
+		Reason: purge.NotConfirmed, Subject: purge.StorageName(q.holder), Keys: int64(len(unconfirmed)),
+	})
+	s.markedByPurge = s.markedByPurge || !p.needsListing(directory.PoolOf(&q.holder))
+	// The warning is stored first, because a new leader could not tell that the keys had existed.
+	p.saveProgress(func() { p.removeFromIndex(q.holder, unconfirmed, then) })
+}
+
+// confirmPage waits for the reports of a page's deletes.
 func (p *purger) confirmPage(requests []*purgeRequest, then func()) {
 	awaited := slices.DeleteFunc(slices.Clone(requests), func(q *purgeRequest) bool { return len(q.unreported) == 0 })
-	p.removeUnconfirmed(requests, func() {
-		if len(awaited) == 0 {
-			p.wait(purgeRetryDelay, then)
-			return
-		}
-		p.awaitReports(awaited, func() {
-			p.judgeUnreported(awaited)
-			p.removeUnconfirmed(awaited, then)
-		})
+	if len(awaited) == 0 {
+		p.wait(purgeRetryDelay, then)
+		return
+	}
+	p.awaitReports(awaited, func() {
+		p.judgeUnreported(awaited)
+		then()
 	})
 }
 
@@ -36,11 +61,6 @@ func (p *purger) confirmPage(requests []*purgeRequest, then func()) {
 func (p *purger) isListed(q *purgeRequest, key chunks.Key) bool {
 	inStorage := func(found chunks.Placement) bool { return storageOf(found.Holder) == storageOf(q.holder) }
 	return p.Directory.Chunks().Find(key, &p.entry) && slices.ContainsFunc(p.entry.Placements, inStorage)
-}
-
-// stillListed returns those keys that the index has in the storage of a request.
-func (p *purger) stillListed(q *purgeRequest, keys []chunks.Key) []chunks.Key {
-	return slices.DeleteFunc(slices.Clone(keys), func(key chunks.Key) bool { return !p.isListed(q, key) })
 }
 
 // awaitReports waits until the index no longer lists the deleted keys, or the reports are overdue.
@@ -60,18 +80,19 @@ func (p *purger) awaitReports(requests []*purgeRequest, then func()) {
 	p.waitUntil(allReported, deadline, then)
 }
 
-// judgeUnreported decides for each unreported key whether it is deleted again or leaves the index unconfirmed.
+// judgeUnreported decides for each unreported key whether it is presumed gone or must still be reported.
 func (p *purger) judgeUnreported(requests []*purgeRequest) {
 	reporting := map[l2adapter.Adapter]bool{}
 	earlier := map[*purgedStorage]map[chunks.Name]bool{}
 	for _, q := range requests {
-		q.unreported = p.stillListed(q, q.unreported)
+		isGone := func(key chunks.Key) bool { return !p.isListed(q, key) }
+		q.unreported = slices.DeleteFunc(slices.Clone(q.unreported), isGone)
 		if len(q.unreported) < len(q.keys) {
 			reporting[q.adapter()] = true
 		}
 		s := p.storage(storageOf(q.holder))
 		if _, seen := earlier[s]; !seen {
-			earlier[s], s.overdue = s.overdue, map[chunks.Name]bool{}
+			earlier[s], s.overdue, s.presumedGone = s.overdue, map[chunks.Name]bool{}, map[chunks.Name]bool{}
 		}
 	}
 	for _, q := range requests {
@@ -79,18 +100,19 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 		isL2, reports := q.holder.Tier == chunks.L2, reporting[q.adapter()]
 		mayBeGone := isL2 && !l2adapter.ReportsAbsentKeys(q.holder.Backend)
 		works := reports || isL2 && p.reportsWereLost(q)
-		var stuck int64
+		var stuck, presumed int64
 		for _, key := range q.unreported {
 			worked, repeated := earlier[s][key.Name()]
 			if repeated && mayBeGone && (worked || works) {
-				q.unconfirmed = append(q.unconfirmed, key)
+				s.presumedGone[key.Name()] = true
+				presumed++
 				continue
 			}
 			if s.overdue[key.Name()] = reports; repeated {
 				stuck++
 			}
 		}
-		if isL2 && (stuck > 0 || !reports && len(q.unconfirmed) == 0) {
+		if isL2 && (stuck > 0 || !reports && presumed == 0) {
 			s.obstacle = cmp.Or(s.obstacle, purge.Unconfirmed)
 		}
 		if isL2 && stuck > 0 {
@@ -104,37 +126,6 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 func (p *purger) reportsWereLost(q *purgeRequest) bool {
 	mark, _ := p.Directory.IncompletePool(directory.PoolOf(&q.holder))
 	return p.lostDeletes[q.server.ID] || mark.Certain && p.progress.IndexWasComplete
-}
-
-// removeUnconfirmed removes the unconfirmed keys of requests from the index. It stores the warnings first, because a
-// new leader could not tell that the keys had existed.
-func (p *purger) removeUnconfirmed(requests []*purgeRequest, then func()) {
-	requests = slices.DeleteFunc(slices.Clone(requests), func(q *purgeRequest) bool {
-		q.unconfirmed = p.stillListed(q, q.unconfirmed)
-		return len(q.unconfirmed) == 0
-	})
-	if len(requests) == 0 {
-		then()
-		return
-	}
-	for _, q := range requests {
-		p.warn(unconfirmedWarning(q.holder, len(q.unconfirmed)))
-		if !p.needsListing(directory.PoolOf(&q.holder)) {
-			p.storage(storageOf(q.holder)).markedByPurge = true
-		}
-	}
-	p.saveProgress(func() {
-		removed := joinAll(len(requests), then)
-		for _, q := range requests {
-			keys := q.unconfirmed
-			q.unconfirmed = nil
-			p.removeFromIndex(q.holder, keys, removed)
-		}
-	})
-}
-
-func unconfirmedWarning(holder chunks.Holder, keys int) purge.Finding {
-	return purge.Finding{Reason: purge.NotConfirmed, Subject: purge.StorageName(holder), Keys: int64(keys)}
 }
 
 // removeFromIndex removes keys although no report says that they are gone. It marks an L2 pool as incomplete.

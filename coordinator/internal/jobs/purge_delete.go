@@ -36,6 +36,8 @@ type purgedStorage struct {
 	// overdue holds the keys that the latest pass deleted without getting their reports. The value is true if the
 	// adapter reported other deletes of that pass.
 	overdue map[chunks.Name]bool
+	// presumedGone holds the L2 keys that leave the index without a report after their next delete.
+	presumedGone map[chunks.Name]bool
 	// skip is the number of keys that the next page passes over, so that keys that stay do not hold up the others.
 	skip int64
 	// markedByPurge is true if the pool needs a listing only because the purge has removed unconfirmed keys.
@@ -65,8 +67,6 @@ type purgeRequest struct {
 	keys   []chunks.Key
 	// unreported holds the deleted keys that the index still lists.
 	unreported []chunks.Key
-	// unconfirmed holds the L2 keys that are to leave the index without a report.
-	unconfirmed []chunks.Key
 }
 
 func (q *purgeRequest) adapter() l2adapter.Adapter {
@@ -204,12 +204,8 @@ func (p *purger) send(q *purgeRequest, then func()) {
 			p.failedAt[adapter] = p.Now()
 			s.obstacle, s.lastError = purge.DeleteFailed, "the server does not have this L2 adapter"
 			then()
-		case l2adapter.DeletesWithoutReport(p.Directory, q.server.ID, &chunks.Placement{Holder: q.holder}):
-			q.unconfirmed = q.keys
-			then()
 		default:
-			q.unreported = q.keys
-			then()
+			p.deletedFromL2(q, s, then)
 		}
 	})
 }

@@ -150,6 +150,22 @@ func TestPurge_UnreportedDeletes(t *testing.T) {
 		})
 		s.wantPurge("success, not_confirmed mp-2/fs 3, not_listed mp-2/fs")
 	})
+	t.Run("a key that is stored again is not left on the disk", func(t *testing.T) {
+		s := newScript(t, "")
+		server := s.addPool("fs", 1)[0]
+		s.fill(server, 1)
+		hot := s.store(server, dense, 1)
+		s.runFor(3 * time.Second)
+		until := s.now + 8*time.Second // This outlasts the second delete.
+		s.every(fixed(10*time.Millisecond), func() bool {
+			server.process.cache.Store(s.time(), hot.Prompt)
+			return s.now < until
+		})
+		done, await := s.finished()
+		s.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true}}, done)
+		await()
+		s.wantInL2(server, 0)
+	})
 	t.Run("a delete fails once", func(t *testing.T) {
 		s := newScript(t, "")
 		server := s.addPool("fs", 1)[0]
