@@ -15,13 +15,10 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/api"
-	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
-	"github.com/kvctrl/kvctrl/coordinator/heal"
-	"github.com/kvctrl/kvctrl/coordinator/liveness"
-	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/app"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 )
 
@@ -56,7 +53,7 @@ func (r *replicaSet) startProcess(p cluster.SimProcess) cluster.SimParts {
 	return parts
 }
 
-// buildCoordinator connects the components of the coordinator plane as internal/app does.
+// buildCoordinator builds the coordinator plane of a replica, without its listener and the controller plane.
 func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.RoundTripper,
 ) (http.Handler, cluster.SimParts) {
 	const tokenMemory = 1 << 20
@@ -67,72 +64,25 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 	if err != nil {
 		panic(err)
 	}
-	tracker := liveness.New(liveness.Options{
-		Log: p.Node, Leader: p.Node, Directory: p.Directory, CheckInterval: 10 * time.Second, Logger: p.Logger,
+	plane := app.NewCoordinatorPlane(app.PlaneOptions{
+		Coordinator: app.Coordinator{
+			CheckInterval: 10 * time.Second, TokenMemory: tokenMemory,
+			Eviction: servers.Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1},
+		},
+		Node: p.Node, State: p.State, Directory: p.Directory, Client: servers.NewClient("", toServers),
+		DrainTimeout: time.Millisecond, Logger: p.Logger,
 	})
-	events := outbox.New(outbox.Options{
-		Log: p.Node, Directory: p.Directory, TokenMemory: tokenMemory, DrainTimeout: time.Millisecond, Logger: p.Logger,
-	})
-	client := servers.NewClient("", toServers)
-	commander := servers.NewCommander(servers.Options{
-		Log: p.Node, Leader: p.Node, Registry: p.State.Registry, Directory: p.Directory, Client: client,
-		Eviction: servers.Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1},
-		Logger:   p.Logger,
-	})
-	healer := heal.New(heal.Options{
-		Log: p.Node, Directory: p.Directory, Servers: client, L1Servers: client, Logger: p.Logger,
-	})
-	server, err := api.New(api.Options{
-		Node: p.Node, State: p.State, Directory: p.Directory,
-		Heard: tracker.RecordHeartbeat, Silence: tracker.HeartbeatAges,
-		Outbox: events, Commander: commander, Servers: client, Logger: p.Logger,
-	})
+	server, err := plane.NewAPI(api.Options{})
 	if err != nil {
 		panic(err)
 	}
+	peerHandlers := plane.PeerHandlers(server)
+	peerHandlers["/rest/"] = server.PeerHandler() // in place of the controller's REST server
 	return server.Handler(), cluster.SimParts{
-		LeaderTasks: append(commander.LeaderTasks(), tracker.LeaderTask(), healer.LeaderTask()),
-		PeerHandlers: map[string]http.Handler{
-			"/rest/":          server.PeerHandler(),
-			"/coordinator/":   tracker.PeerHandler(),
-			servers.MovesPath: commander.PeerHandler(),
-			prefixesPath:      prefixHandler(p.Directory),
-		},
-		Services: []func(context.Context) error{tracker.Serve, events.Serve, prefixService(p)},
+		LeaderTasks:  plane.LeaderTasks(),
+		PeerHandlers: peerHandlers,
+		Services:     []func(context.Context) error{plane.Tracker.Serve, plane.Outbox.Serve, plane.ServePrefixes},
 	}
-}
-
-const prefixesPath = "/prefixes/"
-
-// prefixService returns the background work of the prefix store: garbage collection, the search for parents, and
-// fetches from other replicas.
-func prefixService(p cluster.SimProcess) func(context.Context) error {
-	peers := func() (peers []func(context.Context, []byte) ([]byte, error)) {
-		for _, id := range p.Node.OtherMembers() {
-			peers = append(peers, func(ctx context.Context, request []byte) ([]byte, error) {
-				return p.Node.AskMember(ctx, id, prefixesPath, request)
-			})
-		}
-		return peers
-	}
-	return func(ctx context.Context) error {
-		options := directory.PrefixServeOptions{Source: p.Directory, Peers: peers, Logger: p.Logger}
-		return p.Directory.Prefixes().Serve(ctx, options)
-	}
-}
-
-func prefixHandler(d *directory.Directory) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		body, err := io.ReadAll(r.Body)
-		if err == nil {
-			body, err = d.Prefixes().ServePeer(body)
-		}
-		if err != nil {
-			http.Error(w, err.Error(), http.StatusBadRequest)
-			return
-		}
-		_, _ = w.Write(body)
-	})
 }
 
 // running returns the process of a replica, or nil if the replica is down.

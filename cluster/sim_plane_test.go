@@ -13,8 +13,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 )
 
-// The simulated replicas have the real outbox, the real repairs, and leases that really end. Both import package
-// cluster, whose own tests therefore cannot.
+// The simulated replicas run the real outbox, L2 repair and lease expiry. Those import package cluster, so its internal
+// tests cannot import them. L1 repair is off, because these servers have no prompts to probe; TestSim_Jobs covers it.
 func init() {
 	cluster.NewSimOutbox = func(n *cluster.Node, d *directory.Directory) cluster.SimOutbox {
 		return simOutbox{

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"maps"
 	"math"
 	"net"
 	"os"
@@ -22,19 +23,14 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
-	"github.com/kvctrl/kvctrl/coordinator/heal"
 	"github.com/kvctrl/kvctrl/coordinator/kafka"
-	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/coordinator/lmckpt"
-	"github.com/kvctrl/kvctrl/coordinator/outbox"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
-	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/engines"
@@ -296,27 +292,11 @@ func unindexedChunkLogger(log hclog.Logger) func(*chunks.Family, string) {
 // addCoordinator adds the coordinator plane, which serves LMCache's MP servers.
 func (p *process) addCoordinator() error {
 	c := p.Coordinator
-	tracker := liveness.New(liveness.Options{
-		Log: p.node, Leader: p.node, Directory: p.directory, Timeout: c.Timeout, CheckInterval: c.CheckInterval,
-		Logger: p.log.Named("liveness"),
+	plane := NewCoordinatorPlane(PlaneOptions{
+		Coordinator: c, Node: p.node, State: p.state, Directory: p.directory, Client: p.serverClient,
+		ConfirmErasure: p.eraser.Confirm, Logger: p.log,
 	})
-	tracker.SetProbe(isServerHealthy)
-	events := outbox.New(outbox.Options{
-		Log: p.node, Directory: p.directory, TokenMemory: c.TokenMemory, Logger: p.log.Named("outbox"),
-	})
-	client := p.serverClient
-	commander := servers.NewCommander(servers.Options{
-		Log: p.node, Registry: p.state.Registry, Directory: p.directory, Client: client, Eviction: c.Eviction,
-		Leader: p.node, ConfirmErasure: p.eraser.Confirm, Logger: p.log.Named("servers"),
-	})
-	healer := heal.New(heal.Options{
-		Log: p.node, Directory: p.directory, Servers: client, L1Servers: client, NoPrefetch: c.NoPrefetch,
-		Logger: p.log.Named("healing"),
-	})
-	loops := map[string]*loopstats.Loop{"health": &tracker.Checks, "healing": &healer.Passes}
-	if !c.NoEviction {
-		loops["eviction"] = &commander.Looks
-	}
+	plane.Tracker.SetProbe(isServerHealthy)
 	imported := make(chan struct{})
 	var source *kafka.Consumer
 	if k := c.Kafka; k.Servers != nil {
@@ -329,24 +309,18 @@ func (p *process) addCoordinator() error {
 		}
 		p.tasks = append(p.tasks, source.LeaderTask())
 	}
-	rest, err := api.New(api.Options{
+	rest, err := plane.NewAPI(api.Options{
 		Addr: c.Addr, TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, PageNames: p.Access.PageNames,
-		Node: p.node, State: p.state, Directory: p.directory,
-		Heard: tracker.RecordHeartbeat, Silence: tracker.HeartbeatAges,
-		Outbox: events, Kafka: source, BlendStride: c.BlendStride, Commander: commander, Servers: client,
-		LeaseShare: c.LeaseShare, NoEviction: c.NoEviction, NoPrefetch: c.NoPrefetch, Loops: loops,
-		ChunkSize: c.ChunkSize, HashAlgorithm: c.HashAlgorithm, Access: p.access, Pace: p.rateLimiter,
-		Planes: &p.planes, HitRate: p.hitMeter.Report,
+		Kafka: source, Access: p.access, Pace: p.rateLimiter, Planes: &p.planes, HitRate: p.hitMeter.Report,
 		Query: p.query, Engines: p.engines, PodMap: p.podMap,
 		Metrics: p.metrics, MaxBody: p.MaxBody, MaxConns: p.maxConns(),
-		Probe: p.prober.Result, Routing: p.routeMonitor.Report, DiscardsTokenIDs: c.TokenMemory <= 0,
-		IdleTimeout: max(c.KeepAlive, 2*time.Minute), Version: p.Version, Logger: p.log.Named("coordinator"),
-		Profiler: newProfiler(),
+		Probe: p.prober.Result, Routing: p.routeMonitor.Report,
+		IdleTimeout: max(c.KeepAlive, 2*time.Minute), Version: p.Version, Profiler: newProfiler(),
 	})
 	if err != nil {
 		return Error{err}
 	}
-	p.closers = append(p.closers, client.Close, func() { rest.Close(context.Background()) })
+	p.closers = append(p.closers, p.serverClient.Close, func() { rest.Close(context.Background()) })
 	if c.Addr != "" {
 		importCheckpoint, err := p.prepareCheckpointImport()
 		if err != nil {
@@ -361,7 +335,7 @@ func (p *process) addCoordinator() error {
 			both.Go(func() error {
 				importCheckpoint(ctx)
 				close(imported)
-				return events.Serve(outboxCtx)
+				return plane.Outbox.Serve(outboxCtx)
 			})
 			both.Go(func() error {
 				defer end()
@@ -376,12 +350,9 @@ func (p *process) addCoordinator() error {
 		close(imported) // There is no checkpoint to import, so the Kafka consumer can start when this replica leads.
 	}
 	p.rest = append(p.rest, rest.Server) // Even without a listener, this replica may lead replicas that have one.
-	p.serve = append(p.serve, tracker.Serve)
-	// The controller's REST server handles all forwarded requests except the commands for MP servers.
-	p.peers["/coordinator/"], p.peers["/rest/cache/"] = tracker.PeerHandler(), rest.PeerHandler()
-	p.peers["/rest/instances/"], p.peers[servers.MovesPath] = rest.PeerHandler(), commander.PeerHandler()
-	p.peers["/storage/"] = commander.StorageHandler()
-	p.tasks = append(append(p.tasks, tracker.LeaderTask(), healer.LeaderTask()), commander.LeaderTasks()...)
+	p.serve = append(p.serve, plane.Tracker.Serve, plane.ServePrefixes)
+	maps.Copy(p.peers, plane.PeerHandlers(rest))
+	p.tasks = append(p.tasks, plane.LeaderTasks()...)
 	return nil
 }
 

@@ -38,29 +38,35 @@ func (p *process) addPrefixStore() error {
 			log.Warn("cannot close the on-disk store of token IDs (prefix store) during shutdown", "error", err)
 		}
 	})
-	p.serve = append(p.serve, func(ctx context.Context) error {
-		return store.Serve(ctx, directory.PrefixServeOptions{Source: p.directory, Peers: p.prefixPeers, Logger: log})
-	})
-	p.peers[prefixesPath] = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, directory.MaxPrefixRequestBytes))
-		if err == nil {
-			body, err = store.ServePeer(body)
-		}
-		if err != nil {
-			http.Error(w, err.Error(), http.StatusBadRequest)
-			return
-		}
-		_, _ = w.Write(body) // A peer that does not get the response asks again.
-	})
 	return nil
 }
 
+// ServePrefixes runs the background work of the prefix store until ctx ends: garbage collection, the search for
+// parents, and fetches from other replicas.
+func (c *CoordinatorPlane) ServePrefixes(ctx context.Context) error {
+	return c.opts.Directory.Prefixes().Serve(ctx, directory.PrefixServeOptions{
+		Source: c.opts.Directory, Peers: c.prefixPeers, Logger: c.opts.Logger.Named("prefix-store"),
+	})
+}
+
 // prefixPeers returns one function for each other replica, which requests token IDs from that replica.
-func (p *process) prefixPeers() (peers []func(context.Context, []byte) ([]byte, error)) {
-	for _, id := range p.node.OtherMembers() {
+func (c *CoordinatorPlane) prefixPeers() (peers []func(context.Context, []byte) ([]byte, error)) {
+	for _, id := range c.opts.Node.OtherMembers() {
 		peers = append(peers, func(ctx context.Context, request []byte) ([]byte, error) {
-			return p.node.AskMember(ctx, id, prefixesPath, request)
+			return c.opts.Node.AskMember(ctx, id, prefixesPath, request)
 		})
 	}
 	return peers
+}
+
+func (c *CoordinatorPlane) handlePrefixRequest(w http.ResponseWriter, r *http.Request) {
+	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, directory.MaxPrefixRequestBytes))
+	if err == nil {
+		body, err = c.opts.Directory.Prefixes().ServePeer(body)
+	}
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest)
+		return
+	}
+	_, _ = w.Write(body) // A peer that does not get the response asks again.
 }
