@@ -114,18 +114,20 @@ func (s *jobScenario) run() {
 	s.cluster.Settle()
 }
 
-// checkL1Repair checks that the leader repairs an index after a lost report. The report empties L1, so the repair need
-// not wait for a turnover.
+// checkL1Repair checks that the leader repairs an index after a lost report. L1 is replaced after the gap, because a
+// repair that is already in progress can drop the batch that reveals the gap, and then has to wait for a turnover.
 func (s *jobScenario) checkL1Repair() {
 	slot := s.fleet.slots[0]
 	server := s.fleet.server(slot)
 	server.LoseReports(true)
 	server.Store(s.fleet.newPrompt().tokens)
-	for _, p := range s.fleet.knownPrompts() {
-		server.Evict(p.tokens)
-	}
+	s.emptyL1(slot)
 	server.Report(context.Background())
 	server.LoseReports(false)
+	server.Store(s.fleet.newPrompt().tokens)
+	server.Report(context.Background())
+	time.Sleep(10 * time.Second) // the repair takes its first sample
+	s.emptyL1(slot)
 	server.Store(s.fleet.newPrompt().tokens)
 	server.Report(context.Background())
 	for deadline := time.Now().Add(2 * time.Minute); !s.t.Failed(); {
@@ -138,6 +140,23 @@ func (s *jobScenario) checkL1Repair() {
 		}
 		if time.Now().After(deadline) {
 			s.violation("an index is repaired", "the index of %s is still incomplete", slot.id)
+		}
+	}
+}
+
+// emptyL1 evicts everything from a server's L1. It waits for any read locks to end.
+func (s *jobScenario) emptyL1(slot *serverSlot) {
+	server := s.fleet.server(slot)
+	for deadline := time.Now().Add(15 * time.Minute); !s.t.Failed(); time.Sleep(time.Second) {
+		for _, p := range s.fleet.knownPrompts() {
+			server.Engine(p.model).Evict(p.tokens)
+		}
+		left := server.Stats().L1
+		if left == 0 {
+			return
+		}
+		if time.Now().After(deadline) {
+			s.violation("locks expire", "%s cannot evict %d objects", slot.id, left)
 		}
 	}
 }
