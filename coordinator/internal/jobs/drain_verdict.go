@@ -2,10 +2,12 @@ package jobs
 
 import (
 	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // This file computes a drain's progress and its result, neither of which may be better than the evidence.
@@ -30,6 +32,31 @@ type indexCheck struct {
 	reportRequests int
 	// notIndexed estimates what the server holds beyond what the directory lists.
 	notIndexed totals
+	backlog    backlogCheck
+}
+
+// backlogCheck detects that a relay or Kafka is still delivering reports from before the drain, which leaves no gap.
+// All of its times come from the server's own clock.
+type backlogCheck struct {
+	// sampledAt is the time in the server's first status, and position is where its stream was before that.
+	sampledAt time.Time
+	position  directory.StreamPosition
+	// seen is true once a report has arrived late, and pending while none from after sampledAt has followed.
+	seen, pending bool
+}
+
+// update takes the position of the stream before and after a status, and the time of the latest report, or 0.
+func (b *backlogCheck) update(status *plan.Status, before, after directory.StreamPosition, sent registry.Micros) {
+	// A clock that was set back would otherwise keep the reports behind sampledAt.
+	if now := status.ServerTime; !now.IsZero() && (b.sampledAt.IsZero() || now.Before(b.sampledAt)) {
+		b.sampledAt, b.position = now, before
+	}
+	if b.sampledAt.IsZero() || sent == 0 {
+		return
+	}
+	age := b.sampledAt.Sub(time.UnixMicro(int64(sent)))
+	b.seen = b.seen || after != b.position && age > directory.ReportLag/2
+	b.pending = b.seen && age > -plan.ServerTimeError
 }
 
 // assessIndex decides whether the index of the drained server is incomplete. Any difference between the counts shows
@@ -50,11 +77,12 @@ func (d *drain) assessIndex(before directory.Standing, indexed totals) {
 	} else if !idle && check.mismatches == 1 {
 		check.mismatches = 0 // The report was late, or its loss now shows as a gap.
 	}
+	check.backlog.update(status, before.Position, position, d.reportTimes()[d.server.ID])
 	// A server that cannot be reached has probably lost its reports too.
 	if check.failedSamples++; status.Reachable {
 		check.failedSamples = 0
 	}
-	d.progress.IndexIncomplete = check.mismatches > 0 || check.failedSamples > 0 ||
+	d.progress.IndexIncomplete = check.mismatches > 0 || check.failedSamples > 0 || check.backlog.pending ||
 		d.Directory.IndexState(d.server.ID) != directory.IndexComplete
 
 	check.notIndexed = totals{}
@@ -74,14 +102,18 @@ func (d *drain) holdsNothing() bool {
 }
 
 // indexUnsettled reports whether another pass may change the assessment of the index. One mismatch may be a late
-// report, and one failed sample a lost request.
+// report, and one failed sample a lost request. A backlog may still arrive.
 func (d *drain) indexUnsettled() bool {
-	return d.index.mismatches == 1 && d.index.comparedInPass == d.pass || d.index.failedSamples == 1
+	return d.index.mismatches == 1 && d.index.comparedInPass == d.pass || d.index.failedSamples == 1 ||
+		d.index.backlog.pending
 }
 
 // needsReport reports whether the drain should ask for a report before it judges a minimum saved fraction. Equal key
 // counts are not enough, because a lost report may hold as many stores as deletes.
 func (d *drain) needsReport() bool {
+	if d.index.backlog.pending { // Only a new report shows that the backlog has ended.
+		return d.index.reportRequests < maxReportRequests
+	}
 	return d.job.Copy.MinSavedPPM > 0 && d.index.unverified && !d.progress.IndexIncomplete &&
 		d.index.reportRequests < maxReportRequests
 }
@@ -123,6 +155,9 @@ func (d *drain) conclude() {
 	case fraction < minimum:
 		d.finish(errorf(CauseBelowMinSaved, "the saved fraction %.4g is below the required minimum of %.4g",
 			fraction, minimum))
+	case minimum > 0 && d.index.backlog.pending:
+		d.finish(errorf(CauseBelowMinSaved, "the required minimum of %.4g cannot be verified: the events of MP server "+
+			"%s arrive late; drain it again when its relay or Kafka has caught up", minimum, Quote(d.server.ID)))
 	case minimum > 0 && d.progress.IndexIncomplete:
 		d.finish(errorf(CauseBelowMinSaved, "events of MP server %s were lost, so it may hold chunks that were not "+
 			"copied, and the required minimum of %.4g cannot be verified", Quote(d.server.ID), minimum))

@@ -60,9 +60,9 @@ func (p *purger) position(id string) (position directory.StreamRef, gap bool) {
 }
 
 // reportTimes returns the time of each server's latest report, by its own clock.
-func (p *purger) reportTimes() map[string]registry.Micros {
+func (env *Env) reportTimes() map[string]registry.Micros {
 	sent := map[string]registry.Micros{}
-	for _, stream := range p.Directory.Streams() {
+	for _, stream := range env.Directory.Streams() {
 		sent[stream.Instance] = stream.Sent
 	}
 	return sent

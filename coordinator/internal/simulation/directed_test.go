@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"fmt"
 	"testing"
 	"time"
 
@@ -214,5 +215,34 @@ func TestMove_WaitsForInterruptedDeleteAfterTwoLeaderChanges(t *testing.T) {
 	s.mustReach("the delete is executed", func() bool { return s.lateDeletes == 0 })
 	if !s.a.hasInL1(p) && !s.b.hasInL1(p) {
 		t.Error("no server has the prompt")
+	}
+}
+
+// The stream of a busy server advances without a gap while a relay delivers its backlog.
+func TestDrain_WaitsForABacklogOfReports(t *testing.T) {
+	for _, offset := range []time.Duration{0, -time.Hour, time.Hour} {
+		for delay, wantSaved := range map[time.Duration]bool{0: true, 20 * time.Second: true, 5 * time.Minute: false} {
+			t.Run(fmt.Sprint("delay ", delay, ", clock offset ", offset), func(t *testing.T) {
+				s := newScript(t, "")
+				s.b.clockOffset, s.b.backlog = offset, delay
+				popular := s.store(s.b, dense, 1)
+				s.every(fixed(500*time.Millisecond), func() bool {
+					s.b.process.cache.Lookup(s.time(), popular.Prompt).Finish(s.time())
+					return true
+				})
+				s.runFor(delay + 5*time.Second)
+				latest := s.store(s.b, dense, 2)
+				s.runFor(time.Millisecond)
+				spec := defaultCopySpec
+				spec.MinSavedPPM = 1_000_000
+				done, await := s.finished()
+				s.operator.copy(registry.CommandDrain, s.b, spec, done)
+				job := await()
+				if succeeded := job.Result.State == registry.EventDone; succeeded != wantSaved ||
+					s.a.hasInL1(latest) != wantSaved || job.CopyProgress.IndexIncomplete == wantSaved {
+					t.Errorf("got %+v, want the latest prompt saved: %v", job.JobStatus, wantSaved)
+				}
+			})
+		}
 	}
 }

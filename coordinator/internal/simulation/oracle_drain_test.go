@@ -52,7 +52,9 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 	h := o.history(s)
 	for _, object := range h.seen {
 		elsewhere := o.anyCopy(object, func(holder *server, other *copyHistory) bool {
-			return holder != s && (other.lost == nil || other.lost.knownAt >= w.now-raceWindow)
+			// A restart empties the L1, but does not reveal which files a process deleted without reporting it.
+			return holder != s && (other.lost == nil || other.lost.knownAt >= w.now-raceWindow ||
+				other.tier == mpmodel.L2 && other.lost.undelivered)
 		})
 		var held []*copyHistory // since before the drain
 		for _, tier := range []mpmodel.Tier{mpmodel.L1, mpmodel.L2} {

@@ -287,9 +287,6 @@ func (s *scenario) startDrain(server *server) {
 	if _, marked := s.directory().MarkingJob(server.id); marked || server.outOfService {
 		return
 	}
-	if server.backlog > 0 { // Drains do not detect a backlog of reports, so they would violate their invariant.
-		return
-	}
 	if r.oneIn(3) {
 		spec.MinSavedPPM = pick(r, []int64{500_000, 1_000_000})
 	}
