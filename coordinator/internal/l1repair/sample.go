@@ -84,6 +84,8 @@ type initialKeyCounter struct {
 	lastSent registry.Micros
 	// flushInterval is the shortest time seen between two reports, or 0 if unknown.
 	flushInterval time.Duration
+	// delay is how long the latest batch was on its way, at least. A relay with a backlog makes a server seem idle.
+	delay time.Duration
 }
 
 func newInitialKeyCounter() *initialKeyCounter {
@@ -112,6 +114,10 @@ func (c *initialKeyCounter) addBatch(b *observedBatch, netStores int64) {
 		}
 	}
 	c.lastSent = b.sent
+	if s := c.latestSample; s != nil && !s.ServerTime.IsZero() && b.sent != 0 {
+		arrived := s.ServerTime.Add(b.appliedAt.Sub(s.received)) // by the server's clock
+		c.delay = min(max(arrived.Sub(time.UnixMicro(int64(b.sent))), 0), maxIdleTime)
+	}
 
 	c.openWindows = slices.DeleteFunc(c.openWindows, func(w *sampleWindow) bool {
 		if w.endsBefore(b) {
@@ -139,7 +145,7 @@ func (c *initialKeyCounter) closeWindow(w *sampleWindow) {
 // idleSample returns the first sample of the current idle period, once that has lasted longer than a report should
 // take, and otherwise nil. All events before the sample have then probably arrived, unless they are delayed.
 func (c *initialKeyCounter) idleSample() *statusSample {
-	needed := min(max(minIdleTime, c.flushInterval+directory.ReportLag), maxIdleTime)
+	needed := min(max(minIdleTime, c.flushInterval+directory.ReportLag), maxIdleTime) + c.delay
 	if c.firstIdleSample == nil || c.latestSample.requested.Sub(c.firstIdleSample.received) < needed {
 		return nil
 	}
