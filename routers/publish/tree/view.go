@@ -13,7 +13,7 @@ const (
 	retainedEpochs = 5
 	// defaultMaxChanges bounds the change logs of all views together. A change takes 20 bytes, and keeps
 	// the node of a removed chunk alive.
-	defaultMaxChanges = 1 << 20
+	defaultMaxChanges = 640_000
 	// minTombstones is the number of retracted entries below which a view does not compact its entries.
 	minTombstones = 64
 )
