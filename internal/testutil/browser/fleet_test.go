@@ -181,7 +181,15 @@ const firstScreenReady = `$$(".tile").length === 5 && $$("canvas").length === 6 
 func BenchmarkFirstScreen(b *testing.B) {
 	browser, r := Start(b), startFleet(b, largeFleet)
 	warmUp := browser.Open(r.URL("/"), 1440, 900) // The browser and the replica are still starting.
-	warmUp.Await(firstScreenReady + ` && !text(".tiles").includes("not measured yet")`)
+	warmUp.Await(firstScreenReady)
+	// Scraping 3,000 servers takes longer than Await waits.
+	e2e.Eventually(b, 10*time.Minute, "the hit rate is measured", func() error {
+		var tiles string
+		if err := warmUp.Eval(`text(".tiles")`, &tiles); err != nil || strings.Contains(tiles, "not measured yet") {
+			return fmt.Errorf("the tiles show %q, error %v", tiles, err)
+		}
+		return nil
+	})
 	warmUp.Close()
 	var elapsedMs float64
 	var cpu time.Duration
