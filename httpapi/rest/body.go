@@ -30,7 +30,7 @@ func GetBody() *bytes.Buffer { return bodyPool.Get().(*bytes.Buffer) }
 
 // getBodyFor returns an empty pooled buffer that suits a request's declared Content-Length.
 func getBodyFor(contentLength int64) *bytes.Buffer {
-	if contentLength > KeepBody {
+	if bodyCapacity(int(contentLength)+bytes.MinRead) > KeepBody { // the pool that PutBody will return it to
 		return largeBodyPool.Get()
 	}
 	return GetBody()
@@ -80,6 +80,9 @@ func (s *Server) WithBodyUpTo(w http.ResponseWriter, r *http.Request, maxBytes i
 	return f(buf.Bytes())
 }
 
+// bodyCapacity returns the capacity of a new buffer for size bytes, with room for a slightly larger body.
+func bodyCapacity(size int) int { return size + min(size/8, KeepBody) }
+
 // readBody reads a request body into buf. It grows buf to the Content-Length in few steps, but takes each step only
 // after a part of the body has arrived, so that a client cannot reserve memory with a header alone.
 func readBody(buf *bytes.Buffer, in io.Reader, contentLength int64) error {
@@ -92,7 +95,7 @@ func readBody(buf *bytes.Buffer, in io.Reader, contentLength int64) error {
 		}
 		// Buffer.Grow would double a pooled buffer that is slightly too small.
 		if size := int(min(contentLength, step.upTo)) + bytes.MinRead; size > buf.Cap() {
-			*buf = *bytes.NewBuffer(append(make([]byte, 0, size+min(size/8, KeepBody)), buf.Bytes()...))
+			*buf = *bytes.NewBuffer(append(make([]byte, 0, bodyCapacity(size)), buf.Bytes()...))
 		}
 	}
 	_, err := buf.ReadFrom(in)
