@@ -133,6 +133,12 @@ class Engine:
         if answer.get("status") != "success":
             raise RuntimeError(f"{self.instance} did not store tokens {start} to {end}: {answer}")
 
+    def load_compression(self) -> None:
+        """Imports and compiles what the engine would otherwise load during its first compression. In a new installation,
+        that takes seconds of CPU time, and on a busy machine longer than a command may take. The cache must not be empty.
+        """
+        self._post("/interop/load_compression", START)
+
     def p2p_lookup(self, start, end, timeout=60):
         return self._post(f"/interop/p2p_lookup?start={start}&end={end}", timeout)
 

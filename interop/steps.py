@@ -226,6 +226,7 @@ def _(stand):
 
 @step("compress", "inst0 compresses 1024 tokens with cachegen and stores 256; lookup", compressing("compressed"))
 def _(stand):
+    stand.engines[0].load_compression()
     compressed = stand.on_tokens("/compress", BEFORE_KILL, method="cachegen")
     stand.engines[0].store(*AFTER_COMPRESS)  # it is still known, with everything that it sent before
     stand.wait_keys("inst0", 13)

@@ -1,15 +1,16 @@
-"""Starts LMCache's own standalone engine, with three additional routes on its internal API.
+"""Starts LMCache's own standalone engine, with additional routes on its internal API.
 
 Runs inside the virtual environment. An engine sends P2P lookups to the controller only while it serves a request of a
-model server. One added route makes it do exactly that, with the engine's own code, for the tokens [start, end). The
+model server. One added route makes it do exactly that, with the engine's own code, for the tokens [start, end). Two
 others return the chunk hashes that its CPU cache holds, which are those that a full sync sends, and the chunk hashes of
-a prompt.
+a prompt. The last one compresses and decompresses a copy of one chunk, which loads the code for that.
 
 Engines on different hosts have different addresses. Here all of them are on one host: INTEROP_SOURCE is the loopback
 address from which this engine connects to the controller (INTEROP_CONTROLLER).
 """
 
 import asyncio
+import contextlib
 import importlib
 import os
 import runpy
@@ -64,6 +65,20 @@ async def keys(request: Request):
 async def hashes(request: Request, start: int, end: int):
     database = request.app.state.lmcache_adapter.lmcache_engine.token_database
     return {"hashes": [key.chunk_hash for _, _, key in database.process_tokens(list(range(start, end)))]}
+
+
+@cache_api.router.post("/interop/load_compression")
+def load_compression(request: Request) -> None:
+    engine = request.app.state.lmcache_adapter.lmcache_engine
+    serde = importlib.import_module(os.environ["INTEROP_MODULES"] + ".storage_backend.naive_serde")
+    with contextlib.suppress(RuntimeError):  # older releases need a GPU, and report that again for the command
+        serializer, deserializer = serde.CreateSerde("cachegen", engine.metadata, engine.config)
+        backend = engine.storage_manager.local_cpu_backend
+        chunk = backend.get_blocking(backend.get_keys()[0])
+        try:
+            deserializer.deserialize(serializer.serialize(chunk))
+        finally:
+            chunk.ref_count_down()
 
 
 source, controller = os.environ.get("INTEROP_SOURCE"), os.environ.get("INTEROP_CONTROLLER")
