@@ -73,7 +73,13 @@ def main():
     version = os.environ.get("LMCACHE") or release.BASE
     venv = os.path.abspath(os.environ.get("KVCTRL_INTEROP_VENV") or os.path.join(ROOT, ".interop", "venv"))
     optional = os.environ.get("INTEROP_OPTIONAL") == "1"
-    haproxy = rclone = valkey = missing = None
+    haproxy = rclone = valkey = None
+    missing = []
+
+    def skip(what, why):
+        missing.append(f"NOT TESTED, {what}: {why}")
+        print(missing[-1], flush=True)
+
     try:
         package = release.prepare(version, venv)
     except CannotHave as why:
@@ -87,30 +93,26 @@ def main():
             if {"coordinator", "lmcache-coordinator", "adapters", "storage-s3"} & set(names):
                 rclone = bucket.prepare(os.path.dirname(venv))
         except CannotHave as why:
-            print(f"not tested: MP servers with a bucket: {why}")
+            skip("MP SERVERS WITH A BUCKET", why)
         try:
             package.add_p2p()
         except CannotHave as why:
-            print(f"not tested: P2P between MP servers: {why}")
+            skip("P2P BETWEEN MP SERVERS, JOBS AND THE HIT RATE", why)
             steps_coordinator.STEPS[:] = [step for step in steps_coordinator.STEPS if not step.id.startswith("p2p")]
-            if {"jobs", "hitrate"} & set(names):
-                missing = f"NOT TESTED, MOVES, DRAINS, WARM-UPS AND THE HIT RATE: {why}"
-                print(missing, flush=True)
-                names = [name for name in names if name not in ("jobs", "hitrate")]
+            names = [name for name in names if name not in ("jobs", "hitrate")]
     if {"adapters", "storage-valkey"} & set(names):
         try:
             valkey = programs.install(os.path.join(os.path.dirname(venv), "valkey"), "valkey-server", "valkey-server")
             package.add_valkey()
         except CannotHave as why:
-            print(f"not tested: MP servers with Valkey: {why}")
+            skip("MP SERVERS WITH VALKEY", why)
     if (args.only, rclone) == ("storage-s3", None) or (args.only, valkey) == ("storage-valkey", None):
         sys.exit(0 if optional else 3)
     if BEHIND_THE_FRONT & set(names):
         try:
             haproxy = front.prepare()
         except CannotHave as why:
-            missing = f"NOT TESTED, THREE REPLICAS BEHIND THE FRONT: {why}"
-            print(missing, flush=True)
+            skip("THREE REPLICAS BEHIND THE FRONT", why)
             names = [name for name in names if name not in BEHIND_THE_FRONT]
 
     def stand(name, home):
@@ -174,8 +176,8 @@ def main():
         print(f"logs are in {run_dir}")
     else:
         shutil.rmtree(run_dir)
-    if missing:
-        print(missing)
+    for line in missing:
+        print(line)
     sys.exit(1 if faults else 3 if missing and not optional else 0)
 
 

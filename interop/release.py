@@ -1,10 +1,13 @@
 """The released package: a virtual environment with the newest release, and older releases next to it."""
 
+import fcntl
 import os
 import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from processes import CannotHave
 
@@ -53,9 +56,7 @@ class Release:
         """Installs packages next to the environment, if they are missing."""
         venv = os.path.dirname(os.path.dirname(self.python))
         home = os.path.join(os.path.dirname(venv), name)
-        if not os.path.isdir(home):
-            _install(venv, "--no-deps", "--target", home + ".part", *packages)
-            os.rename(home + ".part", home)
+        _install_beside(venv, home, *packages)
         self._packages.append(home)
 
     def hash_profile(self) -> str | None:
@@ -78,15 +79,35 @@ def prepare(version: str, venv: str) -> Release:
         oldest = (3, 12)
         if not installed(venv) or _python_version(os.path.join(venv, "bin", "python")) < oldest:
             venv += "-for-0.3"
-    if not installed(venv):
-        _install_base(venv, _find_python(oldest, version))
+    with _installing(venv):
+        if not installed(venv):
+            _install_base(venv, _find_python(oldest, version))
     packages = None
     if version != BASE:
         packages = os.path.join(os.path.dirname(venv), f"lmcache-{version}")
-        if not os.path.isdir(packages):
-            _install(venv, "--no-deps", "--target", packages + ".part", f"lmcache=={version}")
-            os.rename(packages + ".part", packages)
+        _install_beside(venv, packages, f"lmcache=={version}")
     return Release(version, venv, packages)
+
+
+@contextmanager
+def _installing(venv: str) -> Iterator[None]:
+    """Locks the directory that holds the environment, because several CI stages share it."""
+    parent = os.path.dirname(venv)
+    os.makedirs(parent, exist_ok=True)
+    directory = os.open(parent, os.O_RDONLY)
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(directory)
+
+
+def _install_beside(venv: str, home: str, *packages: str) -> None:
+    """Installs packages without their dependencies into the directory home, unless it exists."""
+    with _installing(venv):
+        if not os.path.isdir(home):
+            _install(venv, "--no-deps", "--target", home + ".part", *packages)
+            os.rename(home + ".part", home)
 
 
 def installed(venv: str) -> bool:
@@ -121,7 +142,6 @@ def _python_version(python: str) -> tuple[int, ...]:
 
 def _install_base(venv: str, python: str) -> None:
     parent = os.path.dirname(venv)
-    os.makedirs(parent, exist_ok=True)
     if os.path.basename(parent) == ".interop":
         with open(os.path.join(parent, ".gitignore"), "w") as f:
             f.write("*\n")

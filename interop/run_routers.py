@@ -26,20 +26,23 @@ def main() -> None:
     binary = os.path.abspath(os.environ.get("KVCTRLD") or os.path.join(interop.ROOT, "bin", "kvctrld"))
     if not os.access(binary, os.X_OK):
         sys.exit(f"interop: no kvctrld at {binary}: build it first, or name it in KVCTRLD")
+    venv = os.path.abspath(os.environ.get("KVCTRL_INTEROP_VENV") or os.path.join(interop.ROOT, ".interop", "venv"))
+    optional = os.environ.get("INTEROP_OPTIONAL") == "1"
     try:
         haproxy = front.prepare()
         if APART not in os.environ:
-            venv = os.environ.get("KVCTRL_ROUTERS_VENV") or os.path.join(interop.ROOT, ".interop", "routers")
-            namespace.enter({APART: routers.prepare(os.path.abspath(venv))})
+            if not optional:
+                release.prepare(release.BASE, venv)  # while the package index is still reachable
+            routers_venv = os.environ.get("KVCTRL_ROUTERS_VENV") or os.path.join(interop.ROOT, ".interop", "routers")
+            namespace.enter({APART: routers.prepare(os.path.abspath(routers_venv))})
     except CannotHave as why:
         print(f"NOT TESTED, ROUTERS: {why}")
-        sys.exit(0 if os.environ.get("INTEROP_OPTIONAL") == "1" else 3)
+        sys.exit(0 if optional else 3)
     namespace.loopback_up()
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     run_dir = tempfile.mkdtemp(prefix="kvctrl-routers-")
     steps, lmcache = steps_routers.STEPS, None
-    venv = os.path.abspath(os.environ.get("KVCTRL_INTEROP_VENV") or os.path.join(interop.ROOT, ".interop", "venv"))
     if release.installed(venv):
         lmcache = release.prepare(release.BASE, venv)
     else:
