@@ -220,7 +220,7 @@ func (p *purger) deletedFromL1(q *purgeRequest, s *purgedStorage, response *plan
 		}
 	case response.Deleted > 0:
 		s.lockedSince, q.unreported = time.Time{}, q.keys
-	case len(s.overdue) > 0: // The server still lacks all keys, and has had the time to say so.
+	case len(s.overdue) > 0: // The server has none of the keys, and its delete events are overdue.
 		p.lostDeletes[q.server.ID], s.overdue = true, nil
 		p.doubtSilence(q.server.ID)
 		p.saveProgress(func() { p.removeFromIndex(q.holder, q.keys, then) })
