@@ -77,7 +77,14 @@ func (d *drain) assessIndex(before directory.Standing, indexed totals) {
 	} else if !idle && check.mismatches == 1 {
 		check.mismatches = 0 // The report was late, or its loss now shows as a gap.
 	}
+	hadBacklog := check.backlog.pending
 	check.backlog.update(status, before.Position, position, d.reportTimes()[d.server.ID])
+	if hadBacklog || check.backlog.pending {
+		d.previousNewBytes = 0 // The chunks that this pass finds may predate the drain, so it must not converge.
+	}
+	if hadBacklog && !check.backlog.pending {
+		check.reportRequests = 0 // The drain may still have to verify the last report.
+	}
 	// A server that cannot be reached has probably lost its reports too.
 	if check.failedSamples++; status.Reachable {
 		check.failedSamples = 0
@@ -102,10 +109,12 @@ func (d *drain) holdsNothing() bool {
 }
 
 // indexUnsettled reports whether another pass may change the assessment of the index. One mismatch may be a late
-// report, and one failed sample a lost request. A backlog may still arrive.
+// report, and one failed sample a lost request. A backlog may still arrive, and may delay a requested report too.
 func (d *drain) indexUnsettled() bool {
-	return d.index.mismatches == 1 && d.index.comparedInPass == d.pass || d.index.failedSamples == 1 ||
-		d.index.backlog.pending
+	check := &d.index
+	awaitsLateReport := check.backlog.seen && check.unverified && check.reportRequests > 0
+	return check.mismatches == 1 && check.comparedInPass == d.pass || check.failedSamples == 1 ||
+		check.backlog.pending || awaitsLateReport
 }
 
 // needsReport reports whether the drain should ask for a report before it judges a minimum saved fraction. Equal key

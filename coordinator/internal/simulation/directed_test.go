@@ -246,3 +246,39 @@ func TestDrain_WaitsForABacklogOfReports(t *testing.T) {
 		}
 	}
 }
+
+// A backlog delivers old stores at the pace of new traffic, which would otherwise end the copying.
+func TestDrain_CopiesEveryStoreOfABacklog(t *testing.T) {
+	for _, busy := range []bool{false, true} {
+		for _, interval := range []time.Duration{500 * time.Millisecond, time.Second, 3 * time.Second} {
+			t.Run(fmt.Sprint("busy ", busy, ", a store every ", interval), func(t *testing.T) {
+				s := newScript(t, "")
+				prompts := []*prompt{s.store(s.b, dense, 0)}
+				s.runFor(5 * time.Second)
+				s.b.backlog = 40 * time.Second
+				s.every(fixed(500*time.Millisecond), func() bool {
+					s.b.process.cache.Lookup(s.time(), prompts[0].Prompt).Finish(s.time())
+					return busy || len(prompts) < 12
+				})
+				s.runFor(s.b.backlog)
+				for len(prompts) < 12 {
+					s.runFor(interval)
+					prompts = append(prompts, s.store(s.b, dense, int64(len(prompts))))
+				}
+				s.runFor(time.Millisecond)
+				spec := defaultCopySpec
+				spec.MinSavedPPM = 1_000_000
+				done, await := s.finished()
+				s.operator.copy(registry.CommandDrain, s.b, spec, done)
+				if job := await(); job.Result.State != registry.EventDone {
+					t.Errorf("got %+v, want a successful drain", job.JobStatus)
+				}
+				for i, p := range prompts {
+					if !s.a.hasInL1(p) {
+						t.Errorf("prompt %d was not saved", i)
+					}
+				}
+			})
+		}
+	}
+}
