@@ -40,7 +40,7 @@ type Tree struct {
 
 	epoch      uint8 // number of calls to AdvanceEpoch; wraps around
 	numChanges int   // total length of the change logs of all views
-	maxChanges int   // limit for numChanges, above which the oldest fifth of each log is discarded
+	maxChanges int   // limit for numChanges, above which the oldest fifth is discarded
 }
 
 // server is the tree's state for one MP server.
@@ -85,8 +85,7 @@ func (t *Tree) Update(chunks []routers.Chunk) {
 		t.updateChunk(&chunks[i])
 	}
 	if t.numChanges > t.maxChanges {
-		// Keep the newer changes, which even fast readers may not have consumed yet.
-		t.truncateChanges(func(changes []change) int { return len(changes) / 5 })
+		t.discardOldest(t.numChanges - t.maxChanges*4/5)
 	}
 }
 

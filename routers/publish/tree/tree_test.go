@@ -356,6 +356,32 @@ func TestUpdate_DiscardsOnlyOldestChangesAtTheLimit(t *testing.T) {
 	}
 }
 
+func TestUpdate_DiscardsOldChangesOfBusyViewsBeforeNewOnesOfOthers(t *testing.T) {
+	tree, quiet, r := New(16, nil), NewView("quiet", allTiers, false), newFakeRouter(t)
+	tree.maxChanges = 1000
+	tree.Open(quiet)
+	tree.Open(NewView("busy", allTiers, false))
+	update := func(server string, hash int, tiers routers.Tiers) {
+		tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(hash)},
+			Text: zeroTokens(16), Copies: []routers.Copy{{Server: server, Tiers: tiers}}}})
+	}
+	for i := range 100 {
+		update("quiet", i, allTiers)
+	}
+	r.read(quiet, 1<<20)
+	for i := range tree.maxChanges - 50 {
+		update("busy", -1, routers.CPU<<(i%2))
+	}
+	tree.AdvanceEpoch()
+	for i := range 100 {
+		update("quiet", i, 0)
+	}
+	r.read(quiet, 1<<20)
+	if known := len(r.contents()); known > 0 || tree.numChanges > tree.maxChanges {
+		t.Errorf("got %d chunks and %d changes, want none and at most %d", known, tree.numChanges, tree.maxChanges)
+	}
+}
+
 func TestRead_RemovalsCountTowardBatchSize(t *testing.T) {
 	tree, v := New(16, nil), NewView("s", allTiers, false)
 	tree.Open(v)

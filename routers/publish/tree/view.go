@@ -3,6 +3,7 @@ package tree
 import (
 	"cmp"
 	"slices"
+	"sort"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 	"github.com/kvctrl/kvctrl/routers"
@@ -334,6 +335,24 @@ func (t *Tree) AdvanceEpoch() {
 		}
 		return firstKept
 	})
+}
+
+// discardOldest discards about n changes, one epoch after the other. It keeps the newer changes of all views, which
+// even fast readers may not have consumed yet. In the last epoch that it reaches, every view loses the same share.
+func (t *Tree) discardOldest(n int) {
+	for age := retainedEpochs; age >= 0 && n > 0; age-- {
+		countOld := func(changes []change) int {
+			return sort.Search(len(changes), func(i int) bool { return int(t.epoch-changes[i].epoch) < age })
+		}
+		total := 0
+		for _, v := range t.views {
+			total += countOld(v.changes)
+		}
+		if total > 0 {
+			t.truncateChanges(func(changes []change) int { return countOld(changes) * min(n, total) / total })
+		}
+		n -= total
+	}
 }
 
 // truncateChanges discards the oldest changes of every view. count returns how many to discard.
