@@ -54,6 +54,7 @@ var bodyScanStep = rest.Schema{
 	{Name: "unindexed", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "identify: the number of unindexed files."},
 	{Name: "indexed", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "identify: the number of indexed files."},
 	{Name: "losses", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "finish: from the first line of the download."},
+	{Name: "processes", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "finish: from the first line of the download."},
 }
 
 // scans returns the service for one request, after this replica has caught up with the leader.
@@ -115,6 +116,7 @@ func (s *Server) handleScanStep(w http.ResponseWriter, r *http.Request, body res
 		Instance: body["instance_id"].Str, Adapter: body["adapter"].Str, Step: body["step"].Str,
 		Term: uint64(body["term"].Int()), Number: uint64(body["number"].Int()),
 		Unindexed: body["unindexed"].Int(), Indexed: body["indexed"].Int(), Losses: uint64(body["losses"].Int()),
+		Processes: body["processes"].Int(),
 	}
 	if keys := body["keys"]; keys.Present {
 		if err := json.Unmarshal(keys.Raw, &request.Keys); err != nil {

@@ -49,6 +49,16 @@ func (t *tally) add(present bool) {
 func (t tally) hasMost() bool      { return 2*t.present > t.keys }
 func (t tally) hasNearlyAll() bool { return 10*t.present >= 9*t.keys }
 
+// hasMostlyNewFiles reports whether the directory looks like a disk that was emptied while the server ran: the running
+// process has stored most of its files. In a shared pool, the other servers' files count too.
+func (c *comparison) hasMostlyNewFiles() bool {
+	known := c.current.present
+	if c.target.Shared {
+		known = max(known, c.indexed.present)
+	}
+	return c.current.present > 0 && 2*known > int64(len(c.files))
+}
+
 type parsedPattern struct {
 	family Family
 	kind   nameKind

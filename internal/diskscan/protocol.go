@@ -22,6 +22,8 @@ type Target struct {
 	Incomplete bool `json:"incomplete"`
 	// Losses is the cluster's count of lost events. A scan clears only the marks that are not newer.
 	Losses uint64 `json:"losses"`
+	// Processes is a fingerprint of the processes that mount the pool. A scan is complete only if it has not changed.
+	Processes int64 `json:"processes"`
 }
 
 // Line is one JSON line of the response to GET: first the target, then the indexed keys, and then the end.
@@ -105,8 +107,9 @@ type Request struct {
 	// Unindexed is the number of files that the keys of StepIdentify were drawn from, and Indexed that of the others.
 	Unindexed int64 `json:"unindexed,omitempty"`
 	Indexed   int64 `json:"indexed,omitempty"`
-	// Losses is Target.Losses, for StepFinish.
-	Losses uint64 `json:"losses,omitempty"`
+	// Losses and Processes are those of the Target, for StepFinish.
+	Losses    uint64 `json:"losses,omitempty"`
+	Processes int64  `json:"processes,omitempty"`
 }
 
 // Response is the response to POST.

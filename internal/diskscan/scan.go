@@ -104,7 +104,7 @@ func (s *Scan) Run(ctx context.Context) (Result, error) {
 	}
 	if err == nil && !s.leftDifferences {
 		_, err = s.commit(ctx, func() (Request, error) {
-			return Request{Step: StepFinish, Losses: c.target.Losses}, nil
+			return Request{Step: StepFinish, Losses: c.target.Losses, Processes: c.target.Processes}, nil
 		})
 	}
 	if err != nil || s.leftDifferences {
@@ -157,7 +157,7 @@ func (s *Scan) checkOverlap(c *comparison) error {
 	switch {
 	case s.Force, c.current.hasMost(), c.indexed.hasNearlyAll():
 		return nil
-	case c.current.present > 0 && s.IsBasePath != nil && s.IsBasePath(c.target):
+	case c.hasMostlyNewFiles() && s.IsBasePath != nil && s.IsBasePath(c.target):
 		return nil // The directory was emptied while the server ran, and the server has written to it since.
 	case 10*c.indexed.present < c.indexed.keys:
 		return fmt.Errorf("%w: it has %d of the %d files that are indexed for %s", ErrWrongDirectory,

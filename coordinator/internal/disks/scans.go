@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"hash/fnv"
 	"path"
 	"slices"
 	"strings"
@@ -68,10 +69,20 @@ func (s Scans) Target(instance, adapter, dir string, paths map[string][]string) 
 	pool, err := s.pool(instance, adapter)
 	target := diskscan.Target{
 		Adapter: adapter, Shared: pool.Instance == "", IP: server.IP, BasePath: joinPaths(paths[adapter]),
-		Losses: s.Directory.RepairState().Losses,
+		Losses: s.Directory.RepairState().Losses, Processes: s.processes(pool),
 	}
 	target.Incomplete = !s.Directory.Scanned(pool)
 	return target, err
+}
+
+// processes returns a fingerprint of the processes that mount a pool. It has 53 bits, so that any JSON client keeps it.
+func (s Scans) processes(pool directory.Pool) (fingerprint int64) {
+	for _, server := range s.Directory.MountingServers(pool) {
+		hash := fnv.New64a()
+		fmt.Fprint(hash, s.Directory.Incarnation(server.ID), " ", server.ID)
+		fingerprint ^= int64(hash.Sum64() >> 11)
+	}
+	return fingerprint
 }
 
 func noAdapterError(instance, adapter string, has []string) error {
@@ -262,14 +273,16 @@ func (s Scans) correct(repair directory.Repair, r diskscan.Request) (diskscan.Re
 }
 
 // end ends a scan's repair. StepFinish also clears the pool's mark, unless the pool has lost events since the scan
-// started, which was before the repair began.
+// started, which was before the repair began. A restart counts as a loss, even if its mark has been removed because
+// the pool cannot be listed.
 func (s Scans) end(repair directory.Repair, r diskscan.Request) (diskscan.Response, error) {
 	listing := s.Directory.RepairState().Listing
 	if listing.Changed < 0 || listing.Term != r.Term || listing.Number != r.Number || listing.Pool != repair.Pool {
 		return diskscan.Response{}, nil
 	}
 	repair.Step = directory.Abandon
-	if mark, _ := s.Directory.IncompletePool(repair.Pool); r.Step == diskscan.StepFinish && mark.Last <= r.Losses {
+	mark, _ := s.Directory.IncompletePool(repair.Pool)
+	if r.Step == diskscan.StepFinish && mark.Last <= r.Losses && s.processes(repair.Pool) == r.Processes {
 		repair.Step = directory.Complete
 	}
 	response, err := s.commit(repair)

@@ -280,6 +280,27 @@ func TestScan_EventsLostDuringTheScanKeepTheMark(t *testing.T) {
 	d.wantIncomplete(false)
 }
 
+// A pool that cannot be listed loses the mark of a restart, so the mark alone does not show the loss.
+func TestScan_RestartDuringTheScanLeavesThePoolUnscanned(t *testing.T) {
+	for restarted, wantScanned := range map[string]bool{"a": false, "other": true} {
+		f := newFleet(t)
+		d, pool := f.startWithDisk("a"), directory.Pool{Instance: "a", Backend: "fs"}
+		f.startWithDisk("other")
+		d.write(key(0))
+		d.once(diskscan.StepBegin, func() {
+			f.start(restarted, "host-"+restarted, 8080, f.servers[restarted].path)
+			f.apply(coordinator.EncodeRepair(directory.Repair{Pool: pool, Step: directory.Unlistable}))
+		})
+		d.scan()
+		if got := f.Scanned(pool); got != wantScanned {
+			t.Errorf("after a restart of %s: got scanned %t, want %t", restarted, got, wantScanned)
+		}
+		if d.scan(); !f.Scanned(pool) {
+			t.Errorf("after a restart of %s: the second scan was not recorded", restarted)
+		}
+	}
+}
+
 func (f *fleet) abandonRepair() {
 	l := f.RepairState().Listing
 	f.apply(coordinator.EncodeRepair(
@@ -428,6 +449,19 @@ func TestScan_SidecarAcceptsADiskThatWasEmptiedWhileTheServerRan(t *testing.T) {
 	d.store(key(50))
 	d.scan()
 	d.wantIndex(key(50))
+}
+
+// File names are content hashes, so any volume of the fleet may have a popular prompt.
+func TestScan_SidecarRejectsAVolumeThatSharesOneFileWithTheServer(t *testing.T) {
+	f := newFleet(t)
+	d, wrong := f.startWithDisk("a"), &disk{server: &server{fleet: f, path: t.TempDir()}}
+	d.sidecar = true
+	d.store(keys(0, 50)...)
+	wrong.write(keys(49, 80)...)
+	if _, err := d.tryScan(wrong.path); !errors.Is(err, diskscan.ErrWrongDirectory) {
+		t.Errorf("got the error %v, want %v", err, diskscan.ErrWrongDirectory)
+	}
+	d.wantIndex(keys(0, 50)...)
 }
 
 func TestScan_AcceptsADiskWhoseFirstFilesAreStoredDuringTheScan(t *testing.T) {
