@@ -16,7 +16,7 @@ import (
 
 const (
 	// minIdleTime and maxIdleTime bound how long a server must be idle before all of its events are assumed to have
-	// arrived.
+	// arrived. The observed delay of its reports is added, up to maxIdleTime again.
 	minIdleTime = 2 * directory.ReportLag
 	maxIdleTime = 30 * time.Second
 	// maxOpenWindows limits the samples that wait for later events. Further samples are ignored meanwhile.

@@ -62,8 +62,8 @@ func New() *Region { return newRegion(minBlockSize) }
 // would otherwise count twice: on the Go heap, and in the garbage collector's headroom.
 func NewFineGrained() *Region { return newRegion(pageSize) }
 
-// NewWithBasePages is like New, but the Region does not use huge pages. It suits slices that grow with Append and are
-// read in order: neither their spare capacity nor the holes that they leave behind take any memory.
+// NewWithBasePages is like New, but the Region does not use huge pages. It suits slices that grow with Append:
+// neither their spare capacity nor the holes that they leave behind take any memory.
 func NewWithBasePages() *Region {
 	r := New()
 	r.basePages = true
@@ -214,7 +214,7 @@ func (r *Region) freeIfOwned(start unsafe.Pointer, size int) {
 // become completely free are returned to the kernel, which zeroes them before their next use.
 func (e *extents) zero(s span, from, to int) {
 	mem := e.mappings[s.extent]
-	// The kernel would round the range up to its own page size, and so clear a neighboring block.
+	// With larger kernel pages, madvise would also clear a neighboring block.
 	if e.basePages && unix.Getpagesize() == pageSize && unix.Madvise(mem[from:to], unix.MADV_DONTNEED) == nil {
 		return
 	}
