@@ -21,6 +21,9 @@ const (
 	maxOfferBytes = 32 << 20
 	// learnDutyCycle limits learnLoop to 1/learnDutyCycle of a core.
 	learnDutyCycle = 10
+	// fruitlessPause is an extra pause after a millisecond of work that has learned nothing. Gaps in prompts that
+	// nobody queries can last indefinitely, and should not slow down all other queries.
+	fruitlessPause = 90 * time.Millisecond
 	// gapFreeScansToStop is the number of consecutive coverage scans without a gap after which the store stops asking
 	// for prompts.
 	gapFreeScansToStop = 3
@@ -154,6 +157,7 @@ func (s *Store) learnLoop(ctx context.Context) {
 	defer s.learner.running.Store(false)
 	var waiting rechecks
 	var worked time.Duration
+	extraPause := fruitlessPause
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
@@ -173,23 +177,26 @@ func (s *Store) learnLoop(ctx context.Context) {
 			o, rechecksDone = waiting.pop(queue), queue+1
 		}
 		began := time.Now()
-		s.learn(o)
+		if s.learn(o) {
+			extraPause = 0
+		}
 		waiting.add(o, rechecksDone, began)
 		if worked += time.Since(began); worked >= time.Millisecond {
-			backoff.Sleep(ctx, (learnDutyCycle-1)*worked)
-			worked = 0
+			backoff.Sleep(ctx, (learnDutyCycle-1)*worked+extraPause)
+			worked, extraPause = 0, fruitlessPause
 		}
 	}
 }
 
-// learn stores the missing content of o up to its last chunk that is in use, and leaves the rest in o.
-func (s *Store) learn(o *offer) {
+// learn stores the missing content of o up to its last chunk that is in use, and leaves the rest in o. It reports
+// whether it has stored anything.
+func (s *Store) learn(o *offer) (learned bool) {
 	end := o.numChunks()
 	for end > 0 && !s.isWanted(o.hash(end-1)) && !o.Cached(o.hash(end-1)) {
 		end--
 	}
 	if end == 0 {
-		return
+		return false
 	}
 	var packed []byte
 	for i := range end {
@@ -200,12 +207,14 @@ func (s *Store) learn(o *offer) {
 				s.mu.Lock()
 				s.counters.learned++
 				s.mu.Unlock()
+				learned = true
 			}
 		}
 		o.parent = o.hash(i)
 	}
 	o.Hashes = slices.Clone(o.Hashes[end*len(o.parent):])
 	o.Tokens, o.parent = slices.Clone(o.Tokens[end*o.ChunkSize:]), slices.Clone(o.parent)
+	return learned
 }
 
 // isWanted reports whether a chunk is the known parent of another one, which needs it even if no server holds it.
