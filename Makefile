@@ -73,7 +73,7 @@ docs: go ## regenerate docs/reference (settings, commands, REST API, metrics) an
 test: tools format build ## run gofmt, vet and the short form of all tests (about 10 minutes on a fresh machine)
 	go vet ./...
 	go test -short -vet=off -p 4 -timeout 40m $(filter-out -race,$(GOTESTFLAGS)) $(NORACE)
-	go test -short -vet=off -p 4 -timeout 60m -skip '^TestCluster_' $(GOTESTFLAGS) $(QUICKFIRST)
+	scripts/go-test.sh "$(QUICKFIRST)" -short -vet=off -p 4 -timeout 60m -skip '^TestCluster_' $(GOTESTFLAGS)
 	cd bench && python3 -m unittest -q
 	cd interop && python3 -m unittest -q
 	scripts/test-python-client.sh
