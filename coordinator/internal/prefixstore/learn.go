@@ -21,8 +21,8 @@ const (
 	maxOfferBytes = 32 << 20
 	// learnDutyCycle limits learnLoop to 1/learnDutyCycle of a core.
 	learnDutyCycle = 10
-	// fruitlessPause is an extra pause after a millisecond of work that has learned nothing. Gaps in prompts that
-	// nobody queries can last indefinitely, and should not slow down all other queries.
+	// fruitlessPause is an extra pause after a millisecond of work that has filled no gap. A gap in a prompt that is
+	// never queried again can last indefinitely, and should not slow down other queries.
 	fruitlessPause = 90 * time.Millisecond
 	// gapFreeScansToStop is the number of consecutive coverage scans without a gap after which the store stops asking
 	// for prompts.
