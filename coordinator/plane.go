@@ -7,6 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
+	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -57,6 +58,8 @@ const (
 	version4 = 4
 	// version5 is the version of entries and snapshot blocks that need format level 5.
 	version5 = 5
+	// version6 is the version of entries and snapshot blocks that need format level 6.
+	version6 = 6
 )
 
 // entry is the decoded body of a log entry.
@@ -135,6 +138,8 @@ func (Plane) Since(_ fsm.Type, v uint8) int {
 		return registry.Level4
 	case version5:
 		return registry.Level5
+	case version6:
+		return formatlevel.Level6
 	}
 	return fsm.PlaneLevel
 }

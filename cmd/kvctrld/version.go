@@ -14,7 +14,7 @@ import (
 )
 
 // devVersion is the version of every build that is not a release. CONTRIBUTING.md describes when to change it.
-const devVersion = "0.5.0-dev"
+const devVersion = "0.6.0-dev"
 
 // The Makefile, the Dockerfile and scripts/release.sh set these variables with -ldflags. They are empty after a plain
 // go build or go install.

@@ -16,13 +16,14 @@ import (
 // number of terms since its format level, which an existing entry changes. The steps are
 // those in fsm/FORMATS.md, "Changing a format".
 var nextFormat = []struct{ file, line, becomes string }{
-	{"registry/level.go", "	NewestLevel = Level5\n", "	Level6 = 6\n	NewestLevel = Level6\n"},
-	{"registry/state.go", "	Late       int64\n", "	Late       int64\n	Terms      int64 // from Level6 on\n"},
+	{"registry/level.go", "	NewestLevel = formatlevel.Level6\n",
+		"	nextLevel = formatlevel.Level6 + 1\n	NewestLevel = nextLevel\n"},
+	{"registry/state.go", "	Late       int64\n", "	Late       int64\n	Terms      int64 // from nextLevel on\n"},
 	{"registry/state.go", "	codec.List(f, \"sessions\",",
-		"	if f.Version >= Level6 {\n		f.Int(&s.Terms)\n	}\n	codec.List(f, \"sessions\","},
+		"	if f.Version >= nextLevel {\n		f.Int(&s.Terms)\n	}\n	codec.List(f, \"sessions\","},
 	{"registry/replicas.go", "	r.state.Term, r.state.Leader = t.Term, t.Node\n",
 		"	r.state.Term, r.state.Leader = t.Term, t.Node\n" +
-			"	if r.state.Level >= Level6 {\n		r.state.Terms++\n	}\n"},
+			"	if r.state.Level >= nextLevel {\n		r.state.Terms++\n	}\n"},
 }
 
 // TestUpgrade_NextFormat upgrades this build to one that has one more field in its state,

@@ -128,6 +128,7 @@ var mayImport = map[string][]string{
 		"coordinator/internal/keybatch", "coordinator/internal/plan", "coordinator/internal/prefixstore"},
 	"coordinator/internal/purge":    {"coordinator/chunks"},
 	"internal/erasure":              {},
+	"internal/formatlevel":          {},
 	"coordinator/internal/keybatch": {"coordinator", "coordinator/chunks", "coordinator/directory"},
 	"coordinator/internal/disks": {"registry", "fsm", "coordinator", "coordinator/chunks", "coordinator/directory",
 		"internal/diskscan"},
@@ -215,7 +216,7 @@ func TestImportsPointOneWay(t *testing.T) {
 			}
 			targetUnit := unitOf(target)
 			switch {
-			case targetUnit == unit:
+			case targetUnit == unit, target == "internal/formatlevel":
 			case slices.Contains(allowed, targetUnit):
 			case slices.Contains(utilityGroups, targetUnit) && !slices.Contains(pure, unit):
 			default:
