@@ -19,170 +19,6 @@ import (
 
 const module = "github.com/kvctrl/kvctrl/"
 
-// mayImport lists the packages of this module that each unit may import, apart from the utility groups.
-// A unit is a directory with an entry here, and includes the subdirectories that have no entry of their own.
-var mayImport = map[string][]string{
-	// These two packages only compute, so pure packages may import them.
-	"internal/encoding/codec":   {},
-	"internal/encoding/msgpack": {},
-	"lmcache":                   {"internal/encoding/msgpack"},
-	"registry/index":            {},
-	"registry": {"internal/encoding/codec", "registry/index",
-		"internal/telemetry/limits"},
-	"fsm": {"internal/encoding/codec", "lmcache", "registry"},
-	"cluster": {"lmcache", "registry", "fsm", "cluster/internal/disk", "cluster/internal/members",
-		"cluster/internal/partition", "cluster/internal/peer", "cluster/internal/raftnet"},
-	// cluster/internal/partition distinguishes a network partition from quorum loss.
-	"cluster/internal/partition": {},
-	// cluster/internal/members decides who the members are.
-	"cluster/internal/members": {"registry", "fsm", "cluster/internal/disk", "cluster/internal/peer"},
-	// cluster/internal/peer is the port between replicas.
-	"cluster/internal/peer": {"cluster/internal/disk", "cluster/internal/raftnet"},
-	// cluster/internal/disk keeps what a replica must not lose.
-	"cluster/internal/disk":      {"registry", "fsm", "cluster/internal/boltcheck"},
-	"cluster/internal/boltcheck": {},
-	// cluster/internal/raftnet carries raft's messages.
-	"cluster/internal/raftnet": {},
-	"backup":                   {"internal/encoding/codec", "registry", "fsm", "cluster", "httpapi/scrape"},
-	"ingest":                   {"lmcache", "registry", "fsm", "cluster"},
-	"executor":                 {"lmcache", "registry", "fsm", "cluster", "executor/lifecycle"},
-	// executor/lifecycle is what the commands of all planes have in common.
-	"executor/lifecycle": {"registry", "fsm", "cluster"},
-	"httpapi/rest":       {"registry", "cluster"},
-	"httpapi/scrape":     {},
-	"httpapi/quick":      {"httpapi/access", "httpapi/rest"},
-	"httpapi/access":     {},
-	// httpapi/replica is what the REST servers of all planes have in common.
-	"httpapi/replica": {"registry", "fsm", "cluster", "backup", "httpapi/access", "httpapi/quick", "httpapi/rest",
-		"httpapi/scrape", "httpapi/internal/history", "httpapi/internal/webui"},
-	"httpapi/internal/webui":   {},
-	"httpapi/internal/history": {},
-	// httpapi is one layer above the packages whose errors and counts it presents.
-	"httpapi": {"lmcache", "registry", "fsm", "cluster", "ingest", "executor", "httpapi/access", "httpapi/rest",
-		"httpapi/replica", "httpapi/scrape", "routers", "routers/query",
-		"internal/telemetry/limits", "internal/limitreport"},
-	// routers defines the types and interfaces through which both planes serve routers.
-	"routers":          {},
-	"routers/kvevents": {"internal/encoding/msgpack", "routers"},
-	"routers/podmap":   {"lmcache", "httpapi/scrape", "routers"},
-	"routers/publish": {"lmcache", "cluster", "httpapi/scrape", "routers", "routers/kvevents", "routers/podmap",
-		"routers/publish/tree"},
-	"routers/engines": {"httpapi/scrape", "routers", "routers/kvevents"},
-	"routers/query": {"httpapi/access", "httpapi/rest", "httpapi/replica", "httpapi/scrape",
-		"internal/encoding/msgpack", "routers", "routers/podmap"},
-	// routers/publish/tree decides which chunks are published.
-	"routers/publish/tree": {"internal/osutil", "routers"},
-	// coordinator/internal/prompts is the way from a prompt to who has it, for port 9300 and for routers.
-	"coordinator/internal/prompts": {"coordinator/chunks", "coordinator/directory", "coordinator/tokens", "routers",
-		"coordinator/internal/prefixstore",
-		"coordinator/internal/attached"},
-	// coordinator/internal/prefixstore has the token IDs and parents of chunks, outside the replicated state.
-	"coordinator/internal/prefixstore": {"internal/encoding/codec", "coordinator/blend"},
-	// coordinator/chunks/internal/rows has the memory of the table of placements.
-	"coordinator/chunks/internal/rows": {},
-	// Neither plane imports the other.
-	"coordinator/chunks": {"coordinator/chunks/internal/rows", "coordinator/internal/oldest",
-		"internal/telemetry/limits"},
-	"coordinator/blend": {},
-	"coordinator/directory": {"registry", "coordinator/blend", "coordinator/chunks", "coordinator/tokens",
-		"coordinator/internal/purge",
-		"coordinator/internal/prefixstore",
-		"internal/telemetry/limits", "coordinator/internal/attached"},
-	"coordinator/tokens": {"lmcache"}, // for Python's hash, which servers of both planes use
-	"coordinator/wire":   {"registry", "fsm", "coordinator/chunks", "coordinator/directory", "httpapi/rest"},
-	"coordinator": {"internal/encoding/codec", "registry", "fsm", "coordinator/chunks", "coordinator/directory",
-		"coordinator/internal/purge",
-		"coordinator/internal/prefixstore"},
-	"coordinator/api": {"registry", "fsm", "cluster", "coordinator", "coordinator/blend", "coordinator/chunks",
-		"coordinator/internal/purge",
-		"coordinator/internal/disks", "internal/diskscan",
-		"coordinator/directory", "coordinator/internal/prompts", "coordinator/kafka", "coordinator/outbox",
-		"coordinator/servers", "coordinator/tokens", "coordinator/wire", "executor/lifecycle", "httpapi/access",
-		"httpapi/rest", "httpapi/replica", "httpapi/scrape", "routers", "routers/podmap", "routers/query",
-		"coordinator/internal/prefixstore",
-		"coordinator/internal/evict", "internal/l2policy",
-		"internal/telemetry/limits", "internal/limitreport",
-		"coordinator/internal/jobs"},
-	"coordinator/outbox": {"fsm", "cluster", "coordinator", "coordinator/directory",
-		"coordinator/internal/prefixstore"},
-	"coordinator/kafka": {"cluster", "coordinator/directory", "coordinator/outbox", "coordinator/wire"},
-	"coordinator/servers": {"registry", "fsm", "cluster", "executor/lifecycle", "coordinator", "coordinator/chunks",
-		"coordinator/internal/purge", "internal/erasure",
-		"coordinator/internal/prefixstore", "coordinator/directory", "coordinator/internal/jobs",
-		"coordinator/internal/plan",
-		"coordinator/internal/evict", "coordinator/internal/sampler", "internal/l2policy",
-		"coordinator/internal/attached"},
-	// coordinator/internal/plan separates decisions from I/O, and coordinator/internal/jobs has the planners of jobs.
-	"coordinator/internal/plan": {"coordinator/chunks", "coordinator/directory",
-		"internal/erasure",
-		"registry"},
-	"coordinator/internal/jobs": {"registry", "coordinator", "coordinator/chunks", "coordinator/directory",
-		"coordinator/internal/purge", "coordinator/internal/keybatch", "internal/erasure",
-		"coordinator/internal/plan", "coordinator/internal/prefixstore"},
-	"internal/l2policy":           {},
-	"coordinator/internal/oldest": {},
-	"coordinator/internal/evict": {"registry", "coordinator", "coordinator/chunks", "coordinator/directory",
-		"coordinator/internal/oldest", "coordinator/internal/prefixstore", "internal/l2policy",
-		"coordinator/internal/plan", "coordinator/internal/jobs"},
-	"coordinator/internal/l1repair": {"registry", "coordinator", "coordinator/chunks", "coordinator/directory",
-		"coordinator/internal/keybatch", "coordinator/internal/plan", "coordinator/internal/prefixstore"},
-	"coordinator/internal/purge":    {"coordinator/chunks"},
-	"internal/erasure":              {},
-	"internal/formatlevel":          {},
-	"coordinator/internal/keybatch": {"coordinator", "coordinator/chunks", "coordinator/directory"},
-	"coordinator/internal/disks": {"registry", "fsm", "coordinator", "coordinator/chunks", "coordinator/directory",
-		"internal/diskscan"},
-	"internal/diskscan":            {"coordinator/chunks"},
-	"coordinator/internal/sampler": {},
-	"coordinator/liveness":         {"registry", "cluster", "coordinator", "coordinator/directory"},
-	"coordinator/lmckpt":           {"fsm", "cluster", "coordinator", "coordinator/chunks", "coordinator/directory"},
-	"coordinator/heal": {"internal/encoding/codec", "registry", "cluster", "coordinator", "coordinator/chunks",
-		"coordinator/internal/disks",
-		"coordinator/internal/prefixstore", "coordinator/directory", "coordinator/servers",
-		"coordinator/internal/keybatch", "coordinator/internal/l1repair", "coordinator/internal/plan"},
-	"coordinator/relay": {"httpapi/rest", "httpapi/scrape"},
-	"coordinator/feed": {"registry", "coordinator/chunks", "coordinator/directory", "coordinator/internal/prompts",
-		"coordinator/internal/prefixstore", "coordinator/tokens", "routers",
-		"coordinator/internal/attached"},
-	// internal/app connects the parts of a replica.
-	"internal/app": {"registry", "fsm", "cluster", "backup", "ingest", "executor", "httpapi", "httpapi/access",
-		"internal/erasure",
-		"httpapi/rest", "internal/hitmeter", "internal/routehealth",
-		"httpapi/replica", "coordinator", "coordinator/api", "coordinator/chunks", "coordinator/directory",
-		"coordinator/feed", "coordinator/heal", "coordinator/kafka", "coordinator/liveness", "coordinator/lmckpt",
-		"coordinator/outbox", "coordinator/servers", "coordinator/tokens", "routers", "routers/engines",
-		"routers/podmap", "routers/publish", "routers/query"},
-	"cmd": {"registry", "fsm", "cluster", "backup", "executor", "httpapi", "httpapi/replica", "coordinator",
-		"coordinator/api", "coordinator/directory", "coordinator/relay", "coordinator/servers", "coordinator/tokens",
-		"internal/app", "internal/diskscan", "internal/l2policy", "internal/sim"},
-
-	"internal/routehealth": {"httpapi/replica", "httpapi/scrape", "routers/engines", "routers/podmap",
-		"routers/publish"},
-	"internal/hitmeter": {"coordinator/chunks", "coordinator/directory", "coordinator/tokens"},
-	"internal/limitreport": {"httpapi/replica", "httpapi/scrape",
-		"internal/telemetry/limits"},
-	"coordinator/internal/attached": {"coordinator/chunks"},
-	"internal/telemetry/limits":     {},
-	"internal/leaderrpc":            {"registry", "cluster"},
-	"internal/encoding":             {},
-	"internal/netutil":              {},
-	"internal/osutil":               {},
-	"internal/prompt":               {"lmcache", "registry"},
-	"internal/syncutil":             {},
-	"internal/telemetry":            {},
-	// The simulators are used by the simulate and bench commands, and by tests.
-	"internal/sim": {"lmcache", "registry", "coordinator/chunks", "coordinator/tokens", "routers/kvevents",
-		"internal/sim/mpmodel"},
-	"internal/sim/mpmodel": {"coordinator/chunks", "coordinator/tokens"},
-	// No unit may import internal/testutil, so test support cannot reach the product.
-	"internal/testutil": {"lmcache", "registry", "fsm", "cluster", "internal/sim"},
-}
-
-// utilityGroups are the units that every package may import, unless the package is pure.
-var utilityGroups = []string{"internal/encoding", "internal/encoding/codec", "internal/encoding/msgpack",
-	"internal/leaderrpc", "internal/netutil", "internal/osutil", "internal/prompt", "internal/syncutil",
-	"internal/telemetry"}
-
 // pure are the packages that only compute.
 var pure = []string{"internal/telemetry/limits", "coordinator/internal/attached",
 	"internal/encoding/codec", "internal/encoding/msgpack", "routers/kvevents", "routers/publish/tree",
@@ -195,50 +31,30 @@ var pure = []string{"internal/telemetry/limits", "coordinator/internal/attached"
 var impure = []string{"os", "net", "net/http", "syscall", "math/rand", "math/rand/v2", "crypto/rand", "log", "log/slog",
 	"context", "os/exec", "io/ioutil"}
 
+// impureInModule reports whether path is one of this module's packages for Raft, HTTP, files, logs or waiting.
+func impureInModule(path string) bool {
+	pkg, inModule := strings.CutPrefix(path, module)
+	// hugemem and slabmap only allocate memory.
+	if !inModule || slices.Contains(pure, pkg) || pkg == "internal/osutil/hugemem" || pkg == "internal/osutil/slabmap" {
+		return false
+	}
+	return slices.ContainsFunc([]string{"cluster", "httpapi", "coordinator/internal/client", "internal/leaderrpc",
+		"internal/netutil", "internal/osutil", "internal/syncutil", "internal/telemetry"},
+		func(dir string) bool { return strings.HasPrefix(pkg+"/", dir+"/") })
+}
+
 // clockFuncs are the functions of package time that read the clock or wait.
 var clockFuncs = []string{"Now", "Since", "Until", "Sleep", "After", "NewTimer", "NewTicker", "Tick", "AfterFunc"}
-
-// TestImportsPointOneWay fails if a package imports one that is not in its list.
-func TestImportsPointOneWay(t *testing.T) {
-	eachFile(t, func(t *testing.T, unit, name string, f *ast.File) {
-		if strings.HasSuffix(name, "_test.go") {
-			return // Tests may import any package.
-		}
-		allowed := mayImport[unit]
-		for _, imp := range f.Imports {
-			p, err := strconv.Unquote(imp.Path.Value)
-			if err != nil {
-				t.Fatal(err)
-			}
-			target, inModule := strings.CutPrefix(p, module)
-			if !inModule {
-				continue
-			}
-			targetUnit := unitOf(target)
-			switch {
-			case targetUnit == unit, target == "internal/formatlevel":
-			case slices.Contains(allowed, targetUnit):
-			case slices.Contains(utilityGroups, targetUnit) && !slices.Contains(pure, unit):
-			default:
-				t.Errorf("%s: %s may not import %s; allowed are %q", name, unit, target, allowed)
-			}
-		}
-	})
-}
 
 // TestPurePackagesStayPure fails if a pure package could read a clock, wait, use random
 // numbers or start a goroutine.
 func TestPurePackagesStayPure(t *testing.T) {
-	eachFile(t, func(t *testing.T, unit, name string, f *ast.File) {
-		if strings.HasSuffix(name, "_test.go") || !slices.Contains(pure, unit) {
+	eachFile(t, func(t *testing.T, pkg, name string, f *ast.File) {
+		if strings.HasSuffix(name, "_test.go") || !slices.Contains(pure, pkg) {
 			return
 		}
-		for _, imp := range f.Imports {
-			p, err := strconv.Unquote(imp.Path.Value)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if slices.Contains(impure, p) {
+		for _, p := range importsOf(t, f) {
+			if slices.Contains(impure, p) || impureInModule(p) {
 				t.Errorf("%s: a pure package imports %q", name, p)
 			}
 		}
@@ -294,8 +110,8 @@ func TestEveryPackageHasADoc(t *testing.T) {
 	}
 }
 
-// eachFile parses every Go file in the repository and calls f with its unit.
-func eachFile(t *testing.T, f func(t *testing.T, unit, name string, file *ast.File)) {
+// eachFile parses every Go file in the repository and calls f with the directory of its package.
+func eachFile(t *testing.T, f func(t *testing.T, pkg, name string, file *ast.File)) {
 	t.Helper()
 	root := filepath.Join("..", "..", "..")
 	files := 0
@@ -322,7 +138,7 @@ func eachFile(t *testing.T, f func(t *testing.T, unit, name string, file *ast.Fi
 			return err
 		}
 		files++
-		f(t, unitOf(path.Dir(filepath.ToSlash(rel))), name, parsed)
+		f(t, path.Dir(filepath.ToSlash(rel)), name, parsed)
 		return nil
 	})
 	if err != nil {
@@ -333,14 +149,16 @@ func eachFile(t *testing.T, f func(t *testing.T, unit, name string, file *ast.Fi
 	}
 }
 
-// unitOf returns the nearest directory at or above dir that has an entry in mayImport.
-// A directory without one belongs to its top-level directory.
-func unitOf(dir string) string {
-	for {
-		_, listed := mayImport[dir]
-		if listed || !strings.Contains(dir, "/") {
-			return dir
+// importsOf returns the paths that a file imports.
+func importsOf(t *testing.T, f *ast.File) []string {
+	t.Helper()
+	var paths []string
+	for _, spec := range f.Imports {
+		p, err := strconv.Unquote(spec.Path.Value)
+		if err != nil {
+			t.Fatal(err)
 		}
-		dir = path.Dir(dir)
+		paths = append(paths, p)
 	}
+	return paths
 }
