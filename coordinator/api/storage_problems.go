@@ -5,7 +5,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/kvctrl/kvctrl/coordinator/internal/evict"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"

@@ -11,7 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/l1repair"
+	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
@@ -95,7 +95,7 @@ func (h *Healer) runRepairs(ctx context.Context, term uint64) error {
 	defer cancel()
 
 	adopter := newAdopter(h)
-	inbox := l1repair.NewInbox(h.opts.Directory)
+	inbox := repair.NewInbox(h.opts.Directory)
 	repairsL1 := h.opts.L1Servers != nil
 	stopObserving := h.opts.Directory.ObserveBatches(
 		func(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {

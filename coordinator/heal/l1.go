@@ -5,13 +5,13 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/kvctrl/kvctrl/coordinator/internal/l1repair"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 )
 
 // repairL1 runs the planner of the L1 repairs until ctx ends.
-func (h *Healer) repairL1(ctx context.Context, inbox *l1repair.Inbox) {
+func (h *Healer) repairL1(ctx context.Context, inbox *repair.Inbox) {
 	perform := func(ctx context.Context, action plan.Action, _ func(plan.Observation) bool) {
 		switch a := action.(type) {
 		case *plan.Propose:
@@ -33,6 +33,6 @@ func (h *Healer) repairL1(ctx context.Context, inbox *l1repair.Inbox) {
 			panic(fmt.Sprintf("bug: cannot perform an action of type %T", action))
 		}
 	}
-	env := l1repair.Env{Directory: h.opts.Directory, Inbox: inbox, Logger: h.opts.Logger, NoPrefetch: h.opts.NoPrefetch}
-	plan.Driver{Perform: perform}.Run(ctx, l1repair.New(env))
+	env := repair.Env{Directory: h.opts.Directory, Inbox: inbox, Logger: h.opts.Logger, NoPrefetch: h.opts.NoPrefetch}
+	plan.Driver{Perform: perform}.Run(ctx, repair.New(env))
 }

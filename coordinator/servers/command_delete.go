@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 )
 
 // Removed is the result of a delete command.

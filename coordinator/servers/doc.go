@@ -11,7 +11,7 @@
 //   - move.go, copy.go: starting moves, drains and warm-ups, whose planners are in coordinator/internal/jobs
 //   - job*.go: running those planners, and their records below format level 4
 //   - perform.go: the actions of planners
-//   - evict.go: runs the planner in coordinator/internal/evict; pools.go: shared L2 pools
+//   - evict.go: runs the planner in coordinator/internal/storage/evict; pools.go: shared L2 pools
 //   - leases.go, pins.go: the expiry of leases, and the pins of a forced delete
 //
 // The comments in this package use these terms:

@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/internal/evict"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"

@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 )
 
 // warn adds a warning, or adds its keys to the one with the same reason and subject.

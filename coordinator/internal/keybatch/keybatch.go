@@ -1,6 +1,6 @@
 // Package keybatch collects the keys for one log entry that corrects the index.
 //
-// Callers: coordinator/heal and coordinator/internal/l1repair.
+// Callers: coordinator/heal and coordinator/internal/repair.
 package keybatch
 
 import (

@@ -4,8 +4,8 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/l1repair"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 )
 
 // This file drives the L1 repair, as package heal does in production.
@@ -16,13 +16,13 @@ const (
 )
 
 func (l *leader) startL1Repair() {
-	l.inbox = l1repair.NewInbox(l.directory)
+	l.inbox = repair.NewInbox(l.directory)
 	observe := func(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {
 		l.inbox.Observe(l.monotonic(), b, verdict, stream)
 		l.signalBatch()
 	}
 	l.stopObserving = l.directory.ObserveBatches(observe)
-	l.run("l1", l1repair.New(l1repair.Env{Directory: l.directory, Inbox: l.inbox, Logger: l.logger("l1")}))
+	l.run("l1", repair.New(repair.Env{Directory: l.directory, Inbox: l.inbox, Logger: l.logger("l1")}))
 }
 
 func (s *session) awaitBatch(c *call) {

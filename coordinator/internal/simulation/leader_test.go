@@ -8,8 +8,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
-	"github.com/kvctrl/kvctrl/coordinator/internal/l1repair"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 )
 
 // The timeouts of package liveness, with LMCache's defaults.
@@ -31,7 +31,7 @@ type leader struct {
 	// damaged holds the damaged records of this replica's prefix store, by chunk hash.
 	damaged map[string]damage
 	// inbox passes batches to the L1 repair, and onBatch ends its plan.AwaitBatch.
-	inbox         *l1repair.Inbox
+	inbox         *repair.Inbox
 	onBatch       func()
 	stopObserving func()
 	// samples holds the latest status of each server, for the spacing of the requests.

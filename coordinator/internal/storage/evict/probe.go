@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 )
 
 // probeSample is the approximate number of chunks among which a probe is chosen.

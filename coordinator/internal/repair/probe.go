@@ -1,4 +1,4 @@
-package l1repair
+package repair
 
 import (
 	"cmp"

@@ -1,4 +1,4 @@
-// Package l1repair is the planner that corrects the index of an MP server's L1 after cache events were lost. It follows
+// Package repair is the planner that corrects the index of an MP server's L1 after cache events were lost. It follows
 // the rules of package plan.
 //
 // LMCache cannot list L1, so a tracker infers its contents from later events, from the order of evictions and from the
@@ -18,7 +18,7 @@
 // coordinator/heal/DESIGN.md explains the evidence that a repair relies on.
 //
 // Callers: coordinator/heal, and the simulation.
-package l1repair
+package repair
 
 import (
 	"slices"
