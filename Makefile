@@ -68,7 +68,7 @@ build: go ## build bin/kvctrld
 	@scripts/go-build.sh -ldflags '$(LDFLAGS)' -o bin/kvctrld ./cmd/kvctrld
 
 docs: go ## regenerate docs/reference (settings, commands, REST API, metrics) and the chart's copies of the alerts and dashboard
-	go test -count=1 -run '^TestReference' ./cmd/kvctrld -update
+	go test -count=1 -run '^TestReference' ./cmd/kvctrld/internal/cli -update
 
 test: tools format build ## run gofmt, vet and the short form of all tests (about 10 minutes on a fresh machine)
 	go vet ./...

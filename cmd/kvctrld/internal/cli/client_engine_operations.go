@@ -1,0 +1,148 @@
+package cli
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/httpapi"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+)
+
+// This file has the operations that the workers of an in-process engine execute: clear, compress and decompress, and
+// the shared implementation that pin and move use too.
+
+// requestBuilder converts a command's arguments to the JSON body of its request.
+type requestBuilder func(c *clientCommand, args []string) (body map[string]any, err error)
+
+// engineOperation is the state of a command that runs an operation on the workers of an in-process engine.
+type engineOperation struct {
+	buildRequest requestBuilder // returns the fields that identify the instance and the location; calls connect
+	pastTense    string         // verb for the result message, such as "cleared"
+
+	operationID    string        // --event-id; generated if empty
+	wait           bool          // --wait: respond only after the workers have finished
+	workerDeadline time.Duration // --deadline; 0 for the server's default
+}
+
+// newEngineOperation returns a command that posts an operation to the controller route with the command's name, such as
+// /clear. Every request carries an operation ID as its idempotency key, so it can fail over after a lost response. If
+// the usage line contains --tokens, the command requires a prompt.
+func newEngineOperation(use, short, pastTense string, buildRequest requestBuilder) *clientCommand {
+	op := &engineOperation{buildRequest: buildRequest, pastTense: pastTense}
+	c := newClientCommand(use, short, op.run)
+	flags := c.Flags()
+	flags.StringVar(&op.operationID, "event-id", "",
+		"ID and idempotency key of the operation; a request that reuses an ID returns the original outcome and does "+
+			"not run the operation again (default: generated)")
+	flags.BoolVar(&op.wait, "wait", true,
+		"wait for the operation to finish; with --wait=false, check its outcome with kvctrld events")
+	flags.DurationVar(&op.workerDeadline, "deadline", 0,
+		"timeout for each worker's response (default: the --worker-deadline of kvctrld serve)")
+	if strings.Contains(use, "--tokens") {
+		c.addTokensFlag()
+		must(c.MarkFlagRequired("tokens"))
+	}
+	return c
+}
+
+// run sends the operation and prints its result. An operation on a prompt fails if it affects no tokens.
+func (op *engineOperation) run(c *clientCommand, args []string) error {
+	body, err := op.buildRequest(c, args)
+	if err != nil {
+		return err
+	}
+	warnIgnored(c.Command, "it applies only to MP servers", "model", "salt", "tag", "ranks")
+	pastTense := op.pastTense
+	if body["should_copy"] == true {
+		pastTense = "copied"
+	}
+	body["event_id"] = cmp.Or(op.operationID, c.newOperationID())
+	var tokens []int64
+	if c.tokensArg != "" {
+		tokens, err = c.readPrompt()
+		if err != nil {
+			return err
+		}
+		if err := c.checkPromptForEngines(); err != nil {
+			return err
+		}
+		body["tokens"] = tokens
+	}
+	if !c.Flags().Changed("timeout") {
+		// Allow two worker deadlines, because the operation may be queued behind an earlier one.
+		deadline := cmp.Or(op.workerDeadline, executor.DefaultDeadline)
+		c.client.idleTimeout = max(c.timeout, 2*deadline+c.timeout/2)
+	}
+	query := url.Values{}
+	if op.workerDeadline != 0 {
+		query.Set("timeout", op.workerDeadline.String())
+	}
+	if !op.wait {
+		query.Set("wait", "false")
+	}
+
+	response, err := c.mutate(replica.Engines, http.MethodPost, "/"+c.Name()+"?"+query.Encode(), body)
+	err = c.explainWrongPlane(err, replica.Engines, body["instance_id"])
+	result, err := decodeResponse[struct {
+		OperationID string `json:"event_id"`
+		Tokens      int64  `json:"num_tokens"`
+	}](response, err)
+	if err == nil && op.wait && result.Tokens == 0 && tokens != nil {
+		return fmt.Errorf("%s 0 tokens (operation %s): %s",
+			pastTense, result.OperationID, c.explainNoEffect(tokens, body))
+	}
+	return printResponse(c, response, err, func(w io.Writer, _ any) {
+		if op.wait {
+			rowf(w, "%s %d tokens (operation %s)", pastTense, result.Tokens, result.OperationID)
+		} else {
+			rowf(w, "operation %s is in progress; kvctrld events shows its outcome", result.OperationID)
+		}
+	})
+}
+
+// explainNoEffect returns the most likely reason why an operation affected none of a prompt's tokens. It requests a
+// diagnosis for the source instance in the operation's request body.
+func (c *clientCommand) explainNoEffect(tokens []int64, body map[string]any) string {
+	instance, _ := body["instance_id"].(string)
+	if from, ok := body["old_position"].([]string); ok {
+		instance = from[0]
+	}
+	diagnosis, err := decodeResponse[httpapi.Diagnosis](c.queryEngines("/diagnose", tokens, instance))
+	if err != nil || len(diagnosis.Reasons) == 0 {
+		return "the instance has no chunk of the prompt; run kvctrld diagnose with the same --tokens for the cause"
+	}
+	return diagnosis.Reasons[0].Detail + ". " + diagnosis.Reasons[0].Advice
+}
+
+// locationRequest is the requestBuilder for a command whose only argument is INSTANCE[/LOCATION].
+func (c *clientCommand) locationRequest(args []string) (map[string]any, error) {
+	instance, location, err := c.parseTarget(args[0])
+	return map[string]any{"instance_id": instance, "location": location}, err
+}
+
+// newClear returns the clear command, which empties one storage backend of an in-process engine.
+func newClear() *clientCommand {
+	return newEngineOperation("clear INSTANCE[/LOCATION]",
+		"remove all chunks from one storage backend of an in-process engine",
+		"cleared", (*clientCommand).locationRequest)
+}
+
+// newCompress returns the command with the given name, which is "compress" or "decompress".
+func newCompress(name string) *clientCommand {
+	var method string
+	buildRequest := func(c *clientCommand, args []string) (map[string]any, error) {
+		body, err := c.locationRequest(args)
+		body["method"] = method
+		return body, err
+	}
+	c := newEngineOperation(name+" INSTANCE[/LOCATION] --tokens ...",
+		name+" a prompt's chunks on an in-process engine", name+"ed", buildRequest)
+	c.Flags().StringVar(&method, "method", "cachegen", "compression method")
+	return c
+}

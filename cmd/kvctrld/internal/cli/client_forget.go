@@ -1,0 +1,74 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+)
+
+// This file has the forget command.
+
+// newForget returns the forget command, which removes a stopped engine, worker or MP server from the index.
+func newForget() *clientCommand {
+	var includeStorage bool
+	send := func(c *clientCommand, args []string) ([]byte, error) { return c.forget(args[0], includeStorage) }
+	c := newRequestCommand("forget INSTANCE[/WORKER]",
+		"remove a permanently stopped engine, worker or MP server from the index", send, printForgotten)
+	c.Long = "Removes an engine, one worker of an engine, or an MP server from the index, together with its " +
+		"in-memory chunks. No cached data is deleted. An instance that is still running registers again with its " +
+		"next heartbeat or cache event."
+	c.Flags().BoolVar(&includeStorage, "storage", false,
+		"also remove the chunks on the MP server's local disks from the index; use this flag if the server's machine "+
+			"is permanently gone")
+	return c.withYesFlag()
+}
+
+// forget removes the named instance or worker from the index, and returns the response body. It asks for confirmation
+// if the instance is alive. includeStorage also removes the chunks on an MP server's local disks.
+func (c *clientCommand) forget(name string, includeStorage bool) ([]byte, error) {
+	instance, err := c.resolveInstance(name)
+	if err == nil && includeStorage && instance.plane != replica.Servers {
+		// --storage applies only to MP servers, even if an engine has the same name.
+		instance, err = c.resolveMPServer(name)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if instance.alive {
+		err := c.confirm("%s %s is alive: lookups will miss its chunks until it registers again", instance.kind, name)
+		if err != nil {
+			return nil, err
+		}
+	}
+	body := instance.idFields
+	if includeStorage {
+		body["storage"] = true
+	}
+	response, err := c.mutate(instance.plane, http.MethodPost, "/admin/forget", body)
+	if includeStorage {
+		return response, c.explainMPOnlyFlag(err, "--storage", name)
+	}
+	if oneOf(asResponseError(err).code, "unknown_instance", "unknown_server") {
+		return nil, fmt.Errorf("no engine or MP server is named %q; kvctrld instances lists them", name)
+	}
+	return response, err
+}
+
+// forgetResponse is the response of POST /admin/forget.
+type forgetResponse struct {
+	Instance string  `json:"instance_id"`
+	Workers  []int64 // IDs of the removed workers; empty for an MP server
+}
+
+// printForgotten prints one line with the instance and the workers that were removed from the index.
+func printForgotten(w io.Writer, removed forgetResponse) {
+	message := fmt.Sprintf("removed instance %q", removed.Instance)
+	separator := ": worker "
+	for _, worker := range removed.Workers {
+		message += fmt.Sprintf("%s%d", separator, worker)
+		separator = ", "
+	}
+	row(w, message)
+}

@@ -1,0 +1,124 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+)
+
+// This file has the commands delete and prefetch, and builds the requests that identify a prompt on MP servers.
+
+// errPromptTooShort is the error of a command whose prompt does not fill a single chunk.
+var errPromptTooShort = errors.New(
+	"nothing was done: the prompt is shorter than a chunk (kvctrld chunk-size shows the size)")
+
+// withPromptSelection adds the required --tokens flag and the flags that select a model, and returns the command.
+func (c *clientCommand) withPromptSelection() *clientCommand {
+	c.addModelFlags()
+	c.addTokensFlag()
+	must(c.MarkFlagRequired("tokens"))
+	return c
+}
+
+// promptRequest returns a coordinator request body with the prompt's token IDs, the single model that the flags select,
+// and extraFields.
+func (c *clientCommand) promptRequest(rule variantRule, extraFields map[string]any) (map[string]any, error) {
+	tokens, err := c.readPrompt()
+	if err != nil {
+		return nil, err
+	}
+	model, err := c.selectOneModel(rule)
+	body := model.requestBody(tokens)
+	maps.Copy(body, extraFields)
+	return body, err
+}
+
+// mutatePromptChunks posts an operation on the prompt's chunks, and returns the response body. extraFields must name
+// the MP server in "instance_id". The error is errPromptTooShort if the prompt has no chunk.
+func (c *clientCommand) mutatePromptChunks(path string, extraFields map[string]any) ([]byte, error) {
+	body, err := c.promptRequest(exactVariant, extraFields)
+	if err != nil {
+		return nil, err
+	}
+	body["event_id"] = c.newOperationID()
+	response, err := c.mutate(replica.Servers, http.MethodPost, path, body)
+	err = c.explainWrongPlane(err, replica.Servers, body["instance_id"])
+	// A delete reports the number of chunks in "requested", and a prefetch in "chunks".
+	result, err := decodeResponse[struct{ Requested, Chunks int }](response, err)
+	if err == nil && result.Requested+result.Chunks == 0 {
+		err = errPromptTooShort
+	}
+	return response, err
+}
+
+// newDelete returns the delete command, which deletes a prompt's chunks on one MP server.
+func newDelete() *clientCommand {
+	var tier string
+	var force bool
+	c := newRequestCommand("delete INSTANCE --tokens ...", "delete a prompt's chunks on an MP server",
+		func(c *clientCommand, args []string) ([]byte, error) {
+			return c.mutatePromptChunks("/cache/delete",
+				map[string]any{"instance_id": args[0], "tier": strings.ToLower(tier), "force": force})
+		}, func(w io.Writer, result struct{ Requested, Affected, Skipped int }) {
+			skippedNote := ""
+			if result.Skipped > 0 {
+				skippedNote = fmt.Sprintf("; skipped %d pinned or locked keys (--force deletes those too)",
+					result.Skipped)
+			}
+			rowf(w, "deleted %s of the prompt's %s%s",
+				formatCount(result.Affected, "key"), formatCount(result.Requested, "chunk"), skippedNote)
+		})
+	c.Flags().StringVar(&tier, "tier", "all",
+		"cache tier to delete from: l1 (memory), l2 (disk or remote storage) or all")
+	c.Flags().BoolVar(&force, "force", false, "also delete pinned and locked keys, and remove their pins")
+	return c.withPromptSelection()
+}
+
+// prefetchStatus is the response of POST /cache/prefetches, which sets ID and Chunks, or of the status route of a
+// prefetch, which sets the other fields.
+type prefetchStatus struct {
+	ID        string `json:"request_id"`
+	Chunks    int    // chunks of the prompt
+	Status    string // "pending" until the prefetch has finished
+	FoundKeys int    `json:"found_keys"` // keys of the prompt that are in L1
+	TotalKeys int    `json:"total_keys"` // all keys of the prompt
+}
+
+// newPrefetch returns the prefetch command, which makes one MP server load a prompt into L1.
+func newPrefetch() *clientCommand {
+	var wait bool
+	c := newRequestCommand("prefetch INSTANCE --tokens ...", "load a prompt's chunks into an MP server's memory (L1)",
+		func(c *clientCommand, args []string) ([]byte, error) { return c.prefetch(args[0], wait) },
+		func(w io.Writer, status prefetchStatus) {
+			if status.TotalKeys == 0 && status.Status == "" {
+				rowf(w, "started the prefetch of %d chunks", status.Chunks)
+				return
+			}
+			rowf(w, "%d of the prompt's %d keys are in L1", status.FoundKeys, status.TotalKeys)
+		})
+	c.Flags().BoolVar(&wait, "wait", true, "wait until the chunks are loaded")
+	return c.withPromptSelection()
+}
+
+// prefetch starts a prefetch of the prompt on an MP server, and returns the last response body. With wait, it polls
+// until the prefetch has finished, and fails if nothing was loaded.
+func (c *clientCommand) prefetch(serverID string, wait bool) ([]byte, error) {
+	response, err := c.mutatePromptChunks("/cache/prefetches", map[string]any{"instance_id": serverID})
+	started, err := decodeResponse[prefetchStatus](response, err)
+	if err != nil || !wait || started.ID == "" {
+		return response, err
+	}
+	response, err = c.awaitOperation("/cache/prefetches/" + url.PathEscape(serverID) + "/" + url.PathEscape(started.ID))
+	finished, err := decodeResponse[prefetchStatus](response, err)
+	if err == nil && finished.FoundKeys == 0 && finished.TotalKeys > 0 {
+		err = fmt.Errorf("nothing was loaded: %s found none of the prompt's %d keys, or has no free memory "+
+			"for them (kvctrld lookup shows where the prompt is cached)", serverID, finished.TotalKeys)
+	}
+	return response, err
+}

@@ -1,0 +1,309 @@
+package cli
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+)
+
+// This file has the commands pin, unpin and pins.
+
+// pinFlags are the flags of kvctrld pin that apply only to MP servers.
+type pinFlags struct {
+	id         string        // --id: name of the pin; "" for an anonymous pin
+	ttl        time.Duration // --ttl or --for; 0 for no expiry
+	replace    bool          // --replace: the pin may move to any prompt
+	renew      bool          // --renew: a read of the prompt resets the TTL
+	prefetchTo string        // --prefetch-to: ID of an MP server that loads the prompt into L1
+}
+
+// newPin returns the pin command. With an instance, it sends a command to that engine. Without one, it creates a pin in
+// the coordinator, which covers all MP servers.
+func newPin() *clientCommand {
+	c := newEngineOperation("pin [INSTANCE[/LOCATION]] --tokens ...",
+		"protect a prompt's chunks from L2 eviction and deletes", "pinned", (*clientCommand).locationRequest)
+	c.Long = "Pin protects a prompt's chunks from L2 eviction and deletes.\n\n" +
+		"Without an INSTANCE, the pin covers all MP servers: L2 eviction skips the chunks until kvctrld unpin, or " +
+		"until the --ttl expires. A pin does not keep chunks in a server's memory (L1). With --id, the command is " +
+		"idempotent: repeating it extends the TTL, and repeating it with a longer prompt extends the pin to that " +
+		"prompt. Without --id or --ttl, pins are counted as in LMCache: each one needs its own unpin.\n\n" +
+		"With an INSTANCE, the pin is sent to that engine, whose LMCache decides how long it lasts. Up to LMCache " +
+		"0.5.6, a pin expires after the engine's pin_timeout_sec (5 minutes by default), so repeat it as needed. " +
+		"From 0.5.7, a pin lasts until the engine restarts. No command releases it, and the engine has that much " +
+		"less cache for other prompts."
+	c.addModelFlags()
+	var pin pinFlags
+	flags := c.Flags()
+	flags.StringVar(&pin.id, "id", "",
+		"ID to assign to the pin, for use with kvctrld unpin --id; applies only to MP servers")
+	flags.DurationVar(&pin.ttl, "ttl", 0,
+		"time after which the pin expires, such as 10m; applies only to MP servers (default: no expiry)")
+	flags.DurationVar(&pin.ttl, "for", 0, "alias for --ttl")
+	flags.BoolVar(&pin.replace, "replace", false,
+		"move the pin with this --id to the prompt, even if the prompt does not continue the pinned one")
+	flags.BoolVar(&pin.renew, "renew", false, "reset the TTL whenever an engine reads the prompt; requires --ttl")
+	flags.StringVar(&pin.prefetchTo, "prefetch-to", "",
+		"ID of an MP server that prefetches the pinned chunks into its memory (L1); the prefetch runs only once")
+	pinOnEngine := c.RunE
+	c.RunE = func(cmd *cobra.Command, args []string) error {
+		switch {
+		case flags.Changed("id") && pin.id == "":
+			return usageErrorf("--id is empty")
+		case flags.Changed("ttl") && flags.Changed("for"):
+			return usageErrorf("--ttl and --for are the same flag: give only one of them")
+		case pin.replace && pin.id == "":
+			return usageErrorf("--replace needs the --id of the pin")
+		case len(args) == 1 && pin != pinFlags{}:
+			return usageErrorf("--id, --ttl, --for, --renew and --prefetch-to are for MP servers: omit the INSTANCE")
+		case pin.ttl < 0 || pin.renew && pin.ttl == 0:
+			return usageErrorf("--ttl or --for has to be a time such as 10m")
+		case len(args) == 1:
+			return pinOnEngine(cmd, args)
+		}
+		if pin.ttl == 0 {
+			warnIgnored(cmd, "a TTL of 0 means no expiry; kvctrld unpin releases a pin", "ttl", "for")
+		}
+		warnIgnored(cmd, "it is for engines; on MP servers, a pin takes effect at once and is named with --id",
+			"event-id", "wait", "deadline")
+		return c.explainMPOnlyFlag(c.pinOnServers(pin), "--prefetch-to", pin.prefetchTo)
+	}
+	return c
+}
+
+// pinResponse is the coordinator's response to creating or releasing a pin.
+type pinResponse struct {
+	Chunks    int     `json:"requested"`  // chunks that the pin covers
+	ID        string  `json:"pin_id"`     // "" if the replica's release has no pin IDs
+	ExpiresAt float64 `json:"expires_at"` // Unix time in seconds; 0 if the pin does not expire
+}
+
+// pinOnServers pins the prompt in the coordinator, which protects it on all MP servers, and prints the result. It fails
+// if an older replica has ignored the TTL or the ID.
+func (c *clientCommand) pinOnServers(flags pinFlags) error {
+	fields := map[string]any{}
+	if flags.ttl != 0 || flags.prefetchTo != "" {
+		fields["ttl_seconds"] = int64(math.Ceil(flags.ttl.Seconds()))
+		fields["renew"] = flags.renew
+		fields["prefetch_to"] = flags.prefetchTo
+	}
+	if flags.id != "" {
+		fields["pin_id"] = flags.id
+		fields["event_id"] = c.newOperationID() // The idempotency key keeps a delayed retry from undoing an unpin.
+	}
+	if flags.replace {
+		fields["replace"] = true
+	}
+	body, err := c.promptRequest(everyVariant, fields)
+	if err != nil {
+		return err
+	}
+	raw, pin, err := c.changePin(restRequest{
+		method:     http.MethodPost,
+		path:       "/cache/pins",
+		body:       body,
+		idempotent: flags.id != "",
+	})
+	switch {
+	case err != nil:
+		return err
+	case pin.Chunks == 0:
+		return errPromptTooShort
+	case flags.ttl > 0 && pin.ExpiresAt == 0 && pin.ID == "":
+		return errors.New("the prompt is pinned until kvctrld unpin: the replica is of a release without leases")
+	case flags.id != "" && pin.ID == "":
+		return errors.New("the prompt is pinned without an ID: the replica is of a release without pin IDs; " +
+			"kvctrld unpin --tokens releases the pin")
+	}
+
+	summary := fmt.Sprintf("pinned %d chunks on all MP servers", pin.Chunks)
+	if pin.ExpiresAt != 0 {
+		summary += " until " + formatExpiry(pin.ExpiresAt)
+	}
+	if pin.ID != "" {
+		summary += " (pin " + pin.ID + ")"
+	}
+	if flags.ttl > 0 && pin.ExpiresAt == 0 {
+		summary += "; the pin already existed without a TTL, and does not expire"
+	}
+	if c.isUncached(body["token_ids"].([]int64)) {
+		raw = withField(raw, "not_stored", true)
+		summary += "; no server has stored them yet, and they are protected as soon as one does"
+	}
+	return printResponse(c, raw, nil, func(w io.Writer, _ any) { row(w, summary) })
+}
+
+// changePin sends a request that creates or releases a pin to the coordinator, and returns the response, both raw and
+// decoded. If no response arrives, the error says whether it is safe to repeat the command.
+func (c *clientCommand) changePin(req restRequest) (raw []byte, response pinResponse, err error) {
+	req.plane = replica.Servers
+	raw, err = c.send(req)
+	if errors.Is(err, errNoResponse) {
+		advice := "check kvctrld pins before you repeat the command"
+		if req.idempotent {
+			advice = "it is safe to repeat the command"
+		}
+		return nil, response, fmt.Errorf("%w: the request may have been applied; %s", err, advice)
+	}
+	response, err = decodeResponse[pinResponse](raw, err)
+	return raw, response, err
+}
+
+// isUncached reports whether a lookup succeeds and finds no chunk of the prompt.
+func (c *clientCommand) isUncached(tokens []int64) bool {
+	model, err := c.selectOneModel(everyVariant)
+	if err != nil {
+		return false
+	}
+	result, err := c.matchPrompt(model, tokens, "")
+	return err == nil && !slices.ContainsFunc(result.holders, func(m serverMatch) bool { return m.Tokens > 0 })
+}
+
+// formatExpiry formats a pin's expiry time in the local time zone.
+func formatExpiry(unixSeconds float64) string {
+	return time.Unix(int64(unixSeconds), 0).Format(time.DateTime)
+}
+
+// newUnpin returns the unpin command, which releases a pin on MP servers by its ID or by its prompt.
+func newUnpin() *clientCommand {
+	var id string
+	c := newClientCommand("unpin --id ID | --tokens ...", "release a pin or a lease (a pin with a TTL) on MP servers",
+		func(c *clientCommand, _ []string) error {
+			switch {
+			case (id == "") == (c.tokensArg == ""):
+				return usageErrorf("give either --id or --tokens; kvctrld pins lists the IDs")
+			case id == "":
+				return c.unpinPrompt()
+			}
+			warnIgnored(c.Command, "--id selects the pin", "model", "tag", "ranks")
+			path := "/cache/pins/" + url.PathEscape(id) + "?event_id=" + url.QueryEscape(c.newOperationID())
+			if c.Flags().Changed("salt") {
+				path += "&cache_salt=" + url.QueryEscape(c.modelFlags.Salt)
+			}
+			raw, pin, err := c.changePin(restRequest{method: http.MethodDelete, path: path, idempotent: true})
+			return printResponse(c, raw, err, func(w io.Writer, _ any) {
+				rowf(w, "released pin %s of %d chunks", id, pin.Chunks)
+			})
+		})
+	c.Long = "Unpin releases one pin or lease on MP servers. " +
+		"Chunks stay protected while any other pin names them.\n\n" +
+		"With --id, unpin releases exactly that pin. IDs belong to a tenant, so add --salt if several tenants use " +
+		"the ID (--salt '' for the tenant without a salt). " +
+		"With --tokens, it releases the prompt's lease without an ID, or " +
+		"else one of its counted pins, or else its newest pin with an ID. If the prompt has none of these, it " +
+		"removes one count from each of the prompt's chunks, as LMCache does. It never releases another prompt's lease."
+	c.addModelFlags()
+	c.addTokensFlag()
+	c.Flags().StringVar(&id, "id", "", "ID of the pin, from kvctrld pin --id or kvctrld pins")
+	return c
+}
+
+// unpinPrompt releases one pin of the prompt in --tokens, and prints the result.
+func (c *clientCommand) unpinPrompt() error {
+	tokens, err := c.readPrompt()
+	if err != nil {
+		return err
+	}
+	model, err := c.selectOneModel(everyVariant)
+	if err != nil {
+		return err
+	}
+	release := func(m modelIdentity) ([]byte, pinResponse, error) {
+		const path = "/cache/pins?must_be_pinned=true"
+		return c.changePin(restRequest{method: http.MethodDelete, path: path, body: m.requestBody(tokens)})
+	}
+	isNotPinned := func(err error) bool { return asResponseError(err).code == "not_pinned" }
+	raw, pin, err := release(model)
+	if isNotPinned(err) {
+		// The pin may name a variant. Before version 0.4, kvctrld pin always added the stored deployment tags.
+		selection, _ := c.selectModels()
+		for _, variant := range selection.selected {
+			isOtherVariant := !variant.equal(model) && c.selector.stripDeploymentTags(variant).equal(model)
+			if isNotPinned(err) && isOtherVariant {
+				raw, pin, err = release(variant)
+			}
+		}
+	}
+	if err == nil && pin.Chunks == 0 {
+		err = errPromptTooShort
+	}
+	return printResponse(c, raw, err, func(w io.Writer, _ any) {
+		rowf(w, "unpinned %d chunks on all MP servers", pin.Chunks)
+	})
+}
+
+// pinList is one page of the response of GET /cache/pin-objects.
+type pinList struct {
+	Total int // number of pins on all pages
+	Pins  []struct {
+		modelIdentity
+		ID           string  `json:"pin_id"`
+		Kind         string  // "named", "lease", "counted" or "legacy"
+		Chunks       int     // chunks that the pin covers
+		Count        int64   `json:"pin_count"`     // reference count of a counted pin
+		ExpiresAt    float64 `json:"expires_at"`    // Unix time in seconds; 0 if the pin does not expire
+		RenewSeconds int64   `json:"renew_seconds"` // TTL after each read; 0 if reads do not renew the pin
+	}
+}
+
+// newPins returns the pins command, which lists the pins on MP servers.
+func newPins() *clientCommand {
+	var model, salt string
+	var offset, limit int
+	c := newRequestCommand("pins", "list the pins and leases (pins with a TTL) on MP servers",
+		func(c *clientCommand, _ []string) ([]byte, error) {
+			query := url.Values{"model_name": {model}, "cache_salt": {salt},
+				"offset": {strconv.Itoa(offset)}, "limit": {strconv.Itoa(limit)}}
+			return c.get(replica.Servers, "/cache/pin-objects?"+query.Encode())
+		}, func(w io.Writer, list pinList) { printPins(w, list, offset) })
+	c.Long = "Pins lists the pins and leases on MP servers, oldest first.\n\n" +
+		"KIND is named for a pin with an --id, lease for one with only a --ttl, and counted for one with neither. " +
+		"A legacy row stands for all pins of a model and tenant that were created before version 0.4 or imported " +
+		"from LMCache. kvctrld unpin --id releases any row."
+	flags := c.Flags()
+	flags.StringVar(&model, "model", "", "model name; only the pins of this model are listed")
+	flags.StringVar(&salt, "salt", "", "cache_salt of a tenant; only the pins of this tenant are listed")
+	flags.IntVar(&offset, "offset", 0, "number of pins to skip")
+	flags.IntVar(&limit, "limit", 1000, "maximum number of pins to list, up to 10000")
+	return c.withWatchFlag()
+}
+
+// printPins prints one page of pins as a table. offset is the number of pins before the page.
+func printPins(w io.Writer, list pinList, offset int) {
+	if list.Total == 0 {
+		row(w, "no pins")
+		return
+	}
+	row(w, "ID", "KIND", "MODEL", "RANKS", "TENANT", "CHUNKS", "COUNT", "EXPIRES", "TAGS")
+	for _, pin := range list.Pins {
+		ranks, count, expires := "-", "-", "never"
+		if pin.WorldSize > 0 {
+			ranks = strconv.Itoa(pin.WorldSize)
+		}
+		if pin.Count > 0 {
+			count = strconv.FormatInt(pin.Count, 10)
+		}
+		if pin.ExpiresAt != 0 {
+			expires = formatExpiry(pin.ExpiresAt)
+		}
+		if pin.RenewSeconds > 0 {
+			expires += fmt.Sprintf(" (renews for %s)", time.Duration(pin.RenewSeconds)*time.Second)
+		}
+		row(w, pin.ID, pin.Kind, pin.Name, ranks, cmp.Or(pin.Salt, unsaltedTenant), pin.Chunks, count, expires,
+			cmp.Or(strings.TrimSpace(pin.Tags.formatWithPrefix(" ")), "-"))
+	}
+	if next := offset + len(list.Pins); next < list.Total {
+		rowf(w, "%d more; continue with --offset %d", list.Total-next, next)
+	}
+}

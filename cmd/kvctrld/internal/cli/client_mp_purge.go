@@ -1,0 +1,258 @@
+package cli
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+)
+
+// This file has the purge command.
+
+const purgesPath = "/cache/purges"
+
+// purgeCommand is one invocation of purge.
+type purgeCommand struct {
+	*clientCommand
+	salt, model   string
+	force, dryRun bool
+}
+
+// newPurge returns the purge command, which deletes a tenant or a model everywhere and erases its token IDs.
+func newPurge() *clientCommand {
+	c := &purgeCommand{}
+	c.clientCommand = newClientCommand("purge", "delete a tenant or a model everywhere, and erase its token IDs",
+		func(*clientCommand, []string) error { return c.run() })
+	c.Long = "Delete the chunks of a tenant, of a model, or of one tenant in one model from every tier of every MP " +
+		"server. Every replica then erases the token IDs that no other tenant or model uses from its files. Backups " +
+		"that were written earlier are not changed. Stop the tenant's or the model's traffic first. If a disk has " +
+		"files that kvctrl does not know, run kvctrld scan before the purge.\n\n" +
+		"The job runs in the cluster and survives leader changes. Running the command again attaches to the running " +
+		"job. A purge that makes no progress gives up, and names the servers and replicas that it could not " +
+		"reach.\n\n" +
+		"Exit codes: 0 if the chunks and their token IDs are gone, except for those that a warning names. 1 if the " +
+		"purge failed or was refused, or if its outcome is unknown. 130 after Ctrl-C; the purge continues."
+	flags := c.Flags()
+	flags.StringVar(&c.salt, "salt", "",
+		"cache salt of the tenant to delete; "+unsaltedTenant+" stands for requests without a salt")
+	flags.StringVar(&c.model, "model", "", "name of the model to delete, as the MP servers report it")
+	flags.BoolVar(&c.dryRun, "dry-run", false, "show what would be deleted, and change nothing")
+	flags.BoolVar(&c.force, "force", false,
+		"also release the matching pins and leases, and delete keys that stay locked")
+	return c.withYesFlag()
+}
+
+// filter returns the request fields that select the chunks, and their description. An empty flag is an error, because
+// it usually comes from an unset shell variable.
+func (c *purgeCommand) filter() (fields map[string]any, description string, err error) {
+	bySalt, byModel := c.Flags().Changed("salt"), c.Flags().Changed("model")
+	switch {
+	case bySalt && c.salt == "":
+		return nil, "", usageErrorf("--salt is empty; to purge the requests without a salt, use --salt %s",
+			unsaltedTenant)
+	case byModel && c.model == "":
+		return nil, "", usageErrorf("--model is empty; leave it out to purge a tenant in all models")
+	case !bySalt && !byModel:
+		return nil, "", usageErrorf("say what to purge with --salt, --model or both")
+	case !utf8.ValidString(c.salt) || !utf8.ValidString(c.model): // JSON would carry a different name.
+		return nil, "", usageErrorf("--salt and --model must be valid UTF-8")
+	}
+	fields = map[string]any{}
+	var salt, model *string
+	if bySalt {
+		if salt = new(c.salt); c.salt == unsaltedTenant {
+			*salt = ""
+		}
+		fields["cache_salt"] = *salt
+	}
+	if byModel {
+		model, fields["model_name"] = &c.model, c.model
+	}
+	return fields, describePurge(salt, model), nil
+}
+
+// describePurge names what a purge selects. A nil salt or model selects all.
+func describePurge(salt, model *string) string {
+	var parts []string
+	if salt != nil && *salt == "" {
+		parts = append(parts, "the tenant without a salt")
+	} else if salt != nil {
+		parts = append(parts, fmt.Sprintf("tenant %q", *salt))
+	}
+	if model != nil {
+		parts = append(parts, fmt.Sprintf("model %q", *model))
+	}
+	return strings.Join(parts, " in ")
+}
+
+// purgeFinding is an obstacle or a warning of a purge.
+type purgeFinding struct{ Reason, Detail, Advice string }
+
+// purgePreview is the response of POST /cache/purge-preview.
+type purgePreview struct {
+	Keys, Bytes, Pins int64
+	Storages          []struct {
+		Name        string
+		Keys, Bytes int64
+	}
+	Obstacles []purgeFinding
+}
+
+// purgeReport is the response of GET /cache/purges/{id}.
+type purgeReport struct {
+	ID                  string `json:"purge_id"`
+	Status, Phase       string
+	Salt                *string `json:"cache_salt"`
+	Model               *string `json:"model_name"`
+	DeletedKeys         int64   `json:"deleted_keys"`
+	DeletedBytes        int64   `json:"deleted_bytes"`
+	LeftKeys            int64   `json:"left_keys"`
+	ReleasedPins        int64   `json:"released_pins"`
+	Obstacles, Warnings []purgeFinding
+	FailureReason       string `json:"failure_reason"`
+	Error               string
+}
+
+func (c *purgeCommand) run() error {
+	body, what, err := c.filter()
+	if err != nil {
+		return err
+	}
+	response, err := c.postQuery(replica.Servers, "/cache/purge-preview?consistency=linearizable", body)
+	if isUnknownRoute(err) {
+		return errors.New("this cluster cannot purge: it runs a release before 0.5, or has eviction disabled")
+	}
+	if c.dryRun {
+		return printResponse(c.clientCommand, response, err, func(w io.Writer, p purgePreview) {
+			c.printPreview(w, what, p)
+		})
+	}
+	preview, err := decodeResponse[purgePreview](response, err)
+	if err != nil {
+		return err
+	}
+	if preview.Pins > 0 && !c.force {
+		return fmt.Errorf("%s has %s, so nothing was deleted; release them with kvctrld unpin, or add --force",
+			what, formatCount(preview.Pins, "pin"))
+	}
+	if preview.Keys == 0 && preview.Pins == 0 {
+		warnf(c.Command, "the index lists no chunk of %s; check the spelling if you expected some", what)
+	} else if err := c.confirm("this permanently deletes %s: %s", what, preview.summary()); err != nil {
+		return err
+	}
+
+	body["force"], body["event_id"] = c.force, c.newOperationID()
+	report, err := decodeResponse[purgeReport](c.mutate(replica.Servers, http.MethodPost, purgesPath, body))
+	if err != nil {
+		return err
+	}
+	if response, err = c.follow(&report); err != nil {
+		return err
+	}
+	printErr := printResponse(c.clientCommand, response, nil, func(w io.Writer, _ any) { report.print(w, what) })
+	if report.Status != "completed" {
+		reason := report.Error
+		if report.FailureReason == "cancelled" {
+			reason = "it was cancelled"
+		}
+		err = fmt.Errorf("purge of %s failed: %s", what, reason)
+	}
+	return errors.Join(printErr, err)
+}
+
+// follow shows the progress of a purge until it has finished. It updates report, and returns the last response.
+func (c *purgeCommand) follow(report *purgeReport) (response []byte, err error) {
+	id := report.ID
+	line := progressLine{stdout: unescaped(c.OutOrStdout()), stderr: c.ErrOrStderr()}
+	defer line.clear()
+	err = c.pollUntilDone(jobPollInterval, func() (finished bool, err error) {
+		response, err = c.get(replica.Servers, purgesPath+"/"+url.PathEscape(id)+"?consistency=linearizable")
+		if *report, err = decodeResponse[purgeReport](response, err); err != nil {
+			return false, err
+		}
+		line.show(report.progress())
+		return report.Status != "pending", nil
+	})
+	switch {
+	case c.Context().Err() != nil:
+		return nil, fmt.Errorf("the purge continues: run kvctrld events %s to see its progress", id)
+	case err != nil:
+		return nil, unknownOutcomeError(id, err)
+	}
+	return response, nil
+}
+
+func (p *purgePreview) summary() string {
+	text := fmt.Sprintf("%s (%s)", formatCount(p.Keys, "key"), formatBytes(p.Bytes))
+	if p.Pins > 0 {
+		text += " and " + formatCount(p.Pins, "pin")
+	}
+	return text
+}
+
+func (c *purgeCommand) printPreview(w io.Writer, what string, p purgePreview) {
+	if len(p.Storages) > 0 {
+		row(w, "STORAGE", "KEYS", "SIZE")
+		for _, storage := range p.Storages {
+			row(w, storage.Name, storage.Keys, formatBytes(storage.Bytes))
+		}
+		row(w)
+	}
+	rowf(w, "a purge of %s would delete %s; nothing was changed", what, p.summary())
+	if p.Pins > 0 && !c.force {
+		row(w, "the pins need --force")
+	}
+	printFindings(w, "obstacle", p.Obstacles)
+}
+
+// progress summarizes a purge in one line.
+func (r *purgeReport) progress() string {
+	activity := map[string]string{"survey": "checking the index", "erase": "erasing token IDs"}[r.Phase]
+	return fmt.Sprintf("%s; %s deleted, %d left", cmp.Or(activity, "deleting"), formatCount(r.DeletedKeys, "key"),
+		r.LeftKeys)
+}
+
+// print prints the result of a finished purge.
+func (r *purgeReport) print(w io.Writer, what string) {
+	summary := fmt.Sprintf("deleted %s (%s)", formatCount(r.DeletedKeys, "key"), formatBytes(r.DeletedBytes))
+	if r.ReleasedPins > 0 {
+		summary += " and released " + formatCount(r.ReleasedPins, "pin")
+	}
+	if r.LeftKeys > 0 {
+		summary += "; " + formatCount(r.LeftKeys, "key") + " left"
+	}
+	row(w, summary)
+	printFindings(w, "obstacle", r.Obstacles)
+	printFindings(w, "warning", r.Warnings)
+	if r.Status == "completed" && len(r.Warnings) > 0 {
+		rowf(w, "purge of %s succeeded with %s, so some chunks may remain", what,
+			formatCount(int64(len(r.Warnings)), "warning"))
+		row(w, "every replica has erased the token IDs that nothing else uses")
+	} else if r.Status == "completed" {
+		rowf(w, "purge of %s succeeded: every replica has erased the token IDs that nothing else uses", what)
+	}
+	row(w, "earlier backups are not changed, and still contain the token IDs")
+}
+
+// printFindings prints one line for each finding, and each advice once after the findings that it applies to.
+func printFindings(w io.Writer, label string, findings []purgeFinding) {
+	printed := map[string]bool{}
+	for _, first := range findings {
+		if printed[first.Reason] {
+			continue
+		}
+		printed[first.Reason] = true
+		for _, finding := range findings {
+			if finding.Reason == first.Reason {
+				rowf(w, "%s: %s", label, finding.Detail)
+			}
+		}
+		rowf(w, "  hint: %s", first.Advice)
+	}
+}

@@ -1,0 +1,59 @@
+package cli
+
+import (
+	"cmp"
+	"strings"
+	"testing"
+)
+
+func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
+	const (
+		preview   = `{"keys":8,"bytes":2048,"pins":0,"storages":[{"name":"mp-1/fs","keys":8,"bytes":2048}]}`
+		pinned    = `{"keys":8,"bytes":2048,"pins":2}`
+		completed = `{"purge_id":"p","status":"completed","deleted_keys":8,"deleted_bytes":2048}`
+	)
+	for _, tt := range []struct {
+		name           string
+		args           []string
+		preview, final string
+		wantRequest    string // substring of the requests
+		started        bool
+		code           int
+		output         string
+	}{
+		{name: "tenant", args: []string{"--salt", "a"}, started: true, wantRequest: `{"cache_salt":"a"}`,
+			output: "deleted 8 keys (2.0 KiB)\npurge of tenant \"a\" succeeded"},
+		{name: "unsalted tenant in a model", args: []string{"--salt", "_default", "--model", "m"}, started: true,
+			wantRequest: `{"cache_salt":"","model_name":"m"}`, output: "earlier backups are not changed"},
+		{name: "no filter", code: 2, output: "--salt, --model or both"},
+		{name: "empty salt", args: []string{"--salt", "", "--model", "m"}, code: 2, output: "--salt _default"},
+		{name: "empty model", args: []string{"--salt", "a", "--model", ""}, code: 2, output: "--model is empty"},
+		{name: "dry run", args: []string{"--model", "m", "--dry-run"}, output: "mp-1/fs"},
+		{name: "pins", args: []string{"--model", "m"}, preview: pinned, code: 1, output: "2 pins, so nothing was"},
+		{name: "pins with force", args: []string{"--model", "m", "--force"}, preview: pinned, started: true,
+			wantRequest: `"force":true`},
+		{name: "no match", args: []string{"--model", "m"}, preview: `{"keys":0}`, started: true, output: "spelling"},
+		{name: "warning", args: []string{"--model", "m"}, started: true,
+			final:  `{"purge_id":"p","status":"completed","warnings":[{"reason":"r","detail":"d","advice":"a"}]}`,
+			output: "warning: d\n  hint: a\npurge of model \"m\" succeeded with 1 warning, so some chunks may remain"},
+		{name: "replica is down", args: []string{"--model", "m"}, started: true, code: 1,
+			final: `{"purge_id":"p","status":"failed","error":"e","obstacles":[{"reason":"r","detail":"replica n2 ` +
+				`is down","advice":"start it"},{"reason":"r","detail":"replica n3 is down","advice":"start it"}]}`,
+			output: "obstacle: replica n2 is down\nobstacle: replica n3 is down\n  hint: start it\nearlier backups"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			url, requests := startFakeCoordinator(t, map[string]string{
+				"POST /cache/purge-preview": cmp.Or(tt.preview, preview),
+				"POST /cache/purges":        `{"purge_id":"p","status":"pending"}`,
+				"GET /cache/purges/p":       cmp.Or(tt.final, completed),
+			})
+			code, stdout, stderr := kvctrld(append([]string{"purge", "--addr", url}, tt.args...)...)
+			if code != tt.code || !strings.Contains(stdout+stderr, tt.output) ||
+				!strings.Contains(requests(), tt.wantRequest) ||
+				strings.Contains(requests(), "event_id") != tt.started {
+				t.Errorf("got exit code %d, stdout %q, stderr %q and requests\n%s\nwant %d, %q and %q",
+					code, stdout, stderr, requests(), tt.code, tt.output, tt.wantRequest)
+			}
+		})
+	}
+}

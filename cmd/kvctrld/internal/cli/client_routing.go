@@ -1,0 +1,277 @@
+package cli
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file routes the requests of a client command: it selects a replica and a plane's port, and fails over.
+
+// connect creates the REST client and probes the addresses in --addr. If connect returns nil, c.replicas is not empty.
+// The addresses are probed only once; later calls return the first result.
+func (c *clientCommand) connect() error {
+	if c.client != nil {
+		return c.connectErr
+	}
+	client, addrs, err := c.clientFromFlags()
+	if err != nil {
+		return &exitError{code: exitConfig, err: err}
+	}
+	c.client = client
+	c.replicas, c.failedProbes = client.probeAll(c.Context(), addrs)
+	switch {
+	case len(c.replicas) == 0:
+		c.connectErr = noReplicaError(c.failedProbes)
+	case c.addrList == defaultAddrs:
+		c.failedProbes = nil // A local replica may serve only one of the two default ports.
+	}
+	return c.connectErr
+}
+
+// clientFromFlags validates the connection flags, and returns a REST client and the base URLs from --addr.
+func (c *clientCommand) clientFromFlags() (client *restClient, addrs []string, err error) {
+	tlsConfig, err := c.tls.loadConfig()
+	if err != nil {
+		return nil, nil, err
+	}
+	token, err := ownToken(c.tokenFile)
+	if err != nil {
+		return nil, nil, err
+	}
+	addrs, err = each(parseRESTURL)(parseList(c.addrList))
+	if err != nil {
+		return nil, nil, fmt.Errorf("--addr: %w", err)
+	}
+	if len(addrs) == 0 {
+		return nil, nil, errors.New("no address: set --addr or KVCTRL_ADDR")
+	}
+	transport := http.DefaultTransport.(*http.Transport).Clone()
+	transport.TLSClientConfig = tlsConfig
+	return &restClient{http: &http.Client{Transport: transport}, token: token, idleTimeout: c.idleTimeout()}, addrs, nil
+}
+
+// noReplicaError returns the error for a command that found no usable replica, with one line per failed probe.
+func noReplicaError(failedProbes []probeResult) error {
+	var errs []error
+	allUnreachable := true
+	for _, probe := range failedProbes {
+		allUnreachable = allUnreachable && isDialError(probe.err)
+		errs = append(errs, fmt.Errorf("%s. %s", probe.describeFailure(), connectionAdvice(probe.err)))
+	}
+	if allUnreachable {
+		const advice = "To start a local replica, run kvctrld serve. For a remote cluster, set --addr or KVCTRL_ADDR."
+		//lint:ignore ST1005 The advice is printed as a line of its own, and is never wrapped in another error.
+		errs = append(errs, errors.New(advice))
+	}
+	return errors.Join(errs...)
+}
+
+// preferredReplica returns the probe result of the replica that receives requests first. connect must have succeeded.
+func (c *clientCommand) preferredReplica() probeResult { return c.replicas[0] }
+
+// send sends req to the preferred replica and returns the response body. It fails over to the next replica after a 503,
+// an unknown route or a missing response. If the failed attempt may have taken effect, only an idempotent request
+// fails over. The error joins the errors of all attempts.
+func (c *clientCommand) send(req restRequest) ([]byte, error) {
+	if err := c.connect(); err != nil {
+		return nil, err
+	}
+	for _, probe := range c.failedProbes {
+		warnf(c.Command, "%s. %s", probe.describeFailure(), connectionAdvice(probe.err))
+	}
+	c.failedProbes = nil
+
+	var errs []error
+	for _, target := range c.replicas {
+		baseURL, err := c.planeURL(target, req.plane)
+		if err != nil {
+			errs = append(errs, err)
+			continue
+		}
+		response, err := c.client.send(c.Context(), baseURL, req)
+		if err == nil {
+			return response, nil
+		}
+		respErr := asResponseError(err)
+		rejected := respErr.status != 0 && respErr.status != http.StatusServiceUnavailable && !isUnknownRoute(err)
+		if rejected || isLocalFileError(err) { // Any other replica would give the same result.
+			return nil, errors.Join(append(errs, err)...)
+		}
+		if isUnknownRoute(err) {
+			err = explainUnknownRoute(err, req, target)
+		}
+		errs = append(errs, fmt.Errorf("%s: %w", baseURL, err))
+
+		mayHaveApplied := respErr.status == 0 && !isDialError(err) || respErr.code == "unknown_outcome"
+		// Without a leader, every other replica would also wait for an election and then fail.
+		leaderless := respErr.code == "no_leader" && !target.knowsLeader()
+		if c.Context().Err() != nil || mayHaveApplied && !req.idempotent || leaderless {
+			break
+		}
+	}
+	return nil, errors.Join(errs...)
+}
+
+// explainUnknownRoute adds the likely cause to a 404 for an unknown route: an older release, or the wrong port.
+func explainUnknownRoute(err error, req restRequest, target probeResult) error {
+	route, _, _ := strings.Cut(req.path, "?")
+	if req.plane == anyPlane || target.reportsPlane() { // The request went to the correct port.
+		return fmt.Errorf("%w: the replica does not support %s; it may run an older release", err, route)
+	}
+	return fmt.Errorf("%w: this port does not serve %s; use port 9000 for in-process engines and port 9300 "+
+		"for MP servers", err, route)
+}
+
+// get sends a GET request to the port of a plane, with failover, and returns the response body.
+func (c *clientCommand) get(plane replica.Plane, path string) ([]byte, error) {
+	return c.send(restRequest{plane: plane, method: http.MethodGet, path: path, idempotent: true})
+}
+
+// postQuery sends an idempotent POST request with a JSON body, such as a lookup, and returns the response body.
+func (c *clientCommand) postQuery(plane replica.Plane, path string, body any) ([]byte, error) {
+	return c.send(restRequest{plane: plane, method: http.MethodPost, path: path, body: body, idempotent: true})
+}
+
+// mutate sends a write request and returns the response body. If body has an "event_id", that operation ID is the
+// idempotency key: the request can then fail over, and errors name the operation if it exists or may exist.
+func (c *clientCommand) mutate(plane replica.Plane, method, path string, body map[string]any) ([]byte, error) {
+	operationID := body["event_id"]
+	response, err := c.send(restRequest{
+		plane:      plane,
+		method:     method,
+		path:       path,
+		body:       body,
+		idempotent: operationID != nil,
+	})
+	if err == nil && !json.Valid(response) { // The response may be a proxy's HTML page.
+		err = fmt.Errorf("%w: unexpected response: %.200q", errNoResponse, response)
+	}
+	if operationID == nil || err == nil {
+		return response, err
+	}
+	if errors.Is(err, errNoResponse) { // This holds even if another replica rejected the retry.
+		return nil, unknownOutcomeError(operationID, err)
+	}
+	respErr := asResponseError(err)
+	if respErr.status >= http.StatusInternalServerError || respErr.code == "no_location" {
+		return nil, fmt.Errorf("operation %q: %w", operationID, err)
+	}
+	return nil, err
+}
+
+// newOperationID returns a unique operation ID that starts with the command's name, such as "Move-<uuid>".
+func (c *clientCommand) newOperationID() string {
+	return servers.NewEventID(registry.CommandKind(c.Name()))
+}
+
+// runOnActivePlanes calls forEngines, forServers or both, depending on which planes have instances. If neither has any,
+// it prefers the in-process plane.
+func (c *clientCommand) runOnActivePlanes(forEngines, forServers func() error) error {
+	if err := c.connect(); err != nil {
+		return err
+	}
+	preferred := c.preferredReplica()
+	if !preferred.reportsPlane() {
+		if bytes.Contains(preferred.raw, []byte(`"servers":`)) { // Only the status of a coordinator has this field.
+			return forServers()
+		}
+		if err := forEngines(); !isUnknownRoute(err) {
+			return err
+		}
+		return forServers()
+	}
+
+	mpPlaneActive := preferred.Servers > 0 || preferred.Ports.Servers != 0 && hasVLLMEngines(preferred.Status)
+	switch {
+	case preferred.Ports.Engines == 0:
+		return forServers()
+	case c.jsonOutput && preferred.Plane == replica.Servers:
+		return c.printPlanesAsJSON(forServers, forEngines, replica.Engines, preferred.Workers > 0)
+	case c.jsonOutput:
+		return c.printPlanesAsJSON(forEngines, forServers, replica.Servers,
+			mpPlaneActive && preferred.Ports.Servers != 0)
+	case preferred.Workers == 0 && mpPlaneActive:
+		return forServers()
+	case preferred.Ports.Servers == 0 || !mpPlaneActive:
+		return forEngines()
+	}
+
+	// Both planes have instances.
+	if _, err := c.planeURL(preferred, replica.Servers); err != nil {
+		warnf(c.Command, "skipping MP servers: %v", err)
+		return forEngines()
+	}
+	if _, err := c.planeURL(preferred, replica.Engines); err != nil {
+		warnf(c.Command, "skipping engines: %v", err)
+		return forServers()
+	}
+	enginesErr := forEngines()
+	fmt.Fprintln(c.OutOrStdout())
+	return errors.Join(enginesErr, forServers())
+}
+
+// printPlanesAsJSON prints one JSON document. Its top level is the result for the port in --addr, on which scripts
+// rely. If the other plane has instances, its result is the field "mp_servers" or "in_process".
+func (c *clientCommand) printPlanesAsJSON(forOwn, forOther func() error, other replica.Plane, isActive bool) error {
+	if !isActive {
+		return forOwn()
+	}
+	key, instances := "mp_servers", "MP servers"
+	if other == replica.Engines {
+		key, instances = "in_process", "engines"
+	}
+	if _, err := c.planeURL(c.preferredReplica(), other); err != nil {
+		warnf(c.Command, "skipping %s: %v", instances, err)
+		return forOwn()
+	}
+	response, ownErr := c.captureJSON(forOwn)
+	otherResponse, otherErr := c.captureJSON(forOther)
+	if json.Valid(otherResponse) {
+		if ownErr != nil {
+			response = []byte("{}")
+		}
+		response = withField(response, key, json.RawMessage(otherResponse))
+	}
+	return errors.Join(ownErr, otherErr, c.printJSONResponse(response))
+}
+
+// planeURL returns the base URL at which the target replica serves a plane. It prefers an address from --addr.
+// Otherwise it combines the target's host with the port that the target reports, and probes that URL first: behind a
+// tunnel or an Ingress, the port may belong to another cluster.
+func (c *clientCommand) planeURL(target probeResult, plane replica.Plane) (string, error) {
+	for _, other := range c.replicas {
+		if other.Plane == plane && other.NodeID == target.NodeID && target.NodeID != "" {
+			return other.addr, nil
+		}
+	}
+	if plane == anyPlane || plane == target.Plane || !target.reportsPlane() {
+		return target.addr, nil
+	}
+	port := target.Ports.Engines
+	if plane == replica.Servers {
+		port = target.Ports.Servers
+	}
+	switch {
+	case port == 0 && plane == replica.Servers:
+		return "", fmt.Errorf("replica %s does not serve MP servers: start it with --coordinator-port", target.NodeID)
+	case port == 0:
+		return "", fmt.Errorf("replica %s serves MP servers only: in-process engines need kvctrld serve", target.NodeID)
+	}
+	addr := withPort(target.addr, port)
+	probe := c.client.probe(c.Context(), addr)
+	if probe.err != nil || probe.ClusterID != target.ClusterID {
+		cause := cmp.Or(probe.err, errors.New("the address belongs to another cluster"))
+		return "", fmt.Errorf("cannot reach %s, where replica %s reports port %d; add the correct address of that "+
+			"port to --addr (%w)", addr, target.NodeID, port, cause)
+	}
+	return addr, nil
+}

@@ -1,0 +1,231 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+)
+
+// This file completes a selector from what the MP servers have stored.
+
+// storedModel is an element of GET /directory/models: a model under which the MP servers have stored chunks.
+type storedModel struct {
+	modelIdentity
+	RequestNames []string `json:"request_names"` // the names that inference requests use for the model or its adapter
+}
+
+// modelSelection is the result of applying the flags and the prompt file to GET /directory/models.
+type modelSelection struct {
+	selected []modelIdentity // the models that the selector matches
+	excluded []modelIdentity // the stored models that the selector does not match, for error messages
+	// storedVariants is set only for a complete selector. It lists the stored models that differ from the selected
+	// model at most in deployment tags that the selector does not name.
+	storedVariants []modelIdentity
+	// engineModels are the model names of the engines whose KV events the replica reads; "" is an unknown model.
+	engineModels []string
+	// matchesVariants is true if pins and moves may leave out the deployment tags.
+	matchesVariants bool
+}
+
+// modelList is the response of GET /directory/models.
+type modelList struct {
+	Models         []storedModel
+	Total          int      // on all pages; 0 from a replica before version 0.5
+	EngineModels   []string `json:"engine_models"`
+	DeploymentTags []string `json:"deployment_tags"`
+}
+
+// listModels returns the largest stored models. If there are more than one page holds, the result also has those with
+// the selector's name and tenant, and those that store the prompt.
+func (c *clientCommand) listModels() (modelList, error) {
+	const path = "/directory/models"
+	list, err := decodeResponse[modelList](c.get(replica.Servers, path))
+	if err != nil || list.Total <= len(list.Models) {
+		return list, err
+	}
+	filter := url.Values{}
+	if c.selector.hasName {
+		filter.Set("model_name", c.selector.Name)
+	}
+	if c.selector.hasSalt {
+		filter.Set("cache_salt", c.selector.Salt)
+	}
+	matching := list
+	if len(filter) > 0 {
+		if matching, err = decodeResponse[modelList](c.get(replica.Servers, path+"?"+filter.Encode())); err != nil {
+			return list, err
+		}
+	}
+	models := slices.Concat(matching.Models, list.Models)
+	if matching.Total > len(matching.Models) {
+		for _, m := range c.modelsWithPrompt() {
+			models = append(models, storedModel{modelIdentity: m})
+		}
+	}
+	list.Models = distinctModels(models, func(m storedModel) modelIdentity { return m.modelIdentity })
+	return list, nil
+}
+
+// distinctModels removes the elements whose identity an earlier element has, in place.
+func distinctModels[T any](models []T, identity func(T) modelIdentity) []T {
+	seen := map[string]bool{}
+	return slices.DeleteFunc(models, func(element T) bool {
+		m := identity(element)
+		key := fmt.Sprintf("%q %q %d %q", m.Name, m.Salt, m.WorldSize, map[string]string(m.Tags))
+		isDuplicate := seen[key]
+		seen[key] = true
+		return isDuplicate
+	})
+}
+
+// selectModels returns the models that the flags and the prompt file select. A selector with a model name and a world
+// size is complete, and is selected even if nothing is stored for it.
+func (c *clientCommand) selectModels() (modelSelection, error) {
+	if _, err := c.readPrompt(); err != nil {
+		return modelSelection{}, err
+	}
+	list, err := c.listModels()
+	selection := modelSelection{engineModels: list.EngineModels, matchesVariants: len(list.DeploymentTags) > 0}
+	s := c.selector.withStoredName(list.Models)
+	if s.hasName && s.hasWorldSize {
+		selection.selected = []modelIdentity{s.modelIdentity}
+		// A complete selector defaults to the tenant without a salt, and to the base model.
+		s.hasSalt = true
+		s.hasTags = true
+		for _, m := range list.Models {
+			if s.matches(m.modelIdentity) {
+				selection.storedVariants = append(selection.storedVariants, m.modelIdentity)
+			}
+		}
+		return selection, nil // the list is optional here
+	}
+	for _, m := range list.Models {
+		if s.matches(m.modelIdentity) {
+			selection.selected = append(selection.selected, m.modelIdentity)
+		} else {
+			selection.excluded = append(selection.excluded, m.modelIdentity)
+		}
+	}
+	return selection, err
+}
+
+// withStoredName returns the selector with LMCache's model name and adapter tag in place of the name that inference
+// requests use. A name under which chunks are stored is left unchanged.
+func (s modelSelector) withStoredName(stored []storedModel) modelSelector {
+	if !s.hasName || slices.ContainsFunc(stored, func(m storedModel) bool { return m.Name == s.Name }) {
+		return s
+	}
+	i := slices.IndexFunc(stored, func(m storedModel) bool { return slices.Contains(m.RequestNames, s.Name) })
+	if i < 0 {
+		return s
+	}
+	s.Name = stored[i].Name
+	if adapter := stored[i].Tags[adapterTag]; adapter != "" {
+		merged := tagSet{adapterTag: adapter}
+		maps.Copy(merged, s.Tags)
+		s.Tags = merged
+		s.hasTags = true
+	}
+	return s
+}
+
+// variantRule says how a command treats the deployment tags that the user has not named.
+type variantRule bool
+
+const (
+	exactVariant variantRule = false // the request needs the tags of one stored variant
+	everyVariant variantRule = true  // the request leaves the tags out, and the coordinator matches any value
+)
+
+// selectOneModel returns the single model that a write applies to, or a usage error that lists the candidates. If the
+// selector leaves several models, the order of preference is: a base model before its adapters, a model under which the
+// prompt is stored, and a model without any tags.
+func (c *clientCommand) selectOneModel(rule variantRule) (modelIdentity, error) {
+	selection, err := c.selectModels()
+	if err != nil {
+		return modelIdentity{}, err
+	}
+	if rule == exactVariant && len(selection.storedVariants) > 0 {
+		selection.selected = selection.storedVariants
+	}
+	normalize := func(m modelIdentity) modelIdentity {
+		if rule == everyVariant && selection.matchesVariants {
+			return c.selector.stripDeploymentTags(m)
+		}
+		return m
+	}
+	var candidates []modelIdentity
+	for _, m := range selection.selected {
+		candidates = append(candidates, normalize(m))
+	}
+	candidates = distinctModels(candidates, func(m modelIdentity) modelIdentity { return m })
+	isBaseModel := func(m modelIdentity) bool { return len(modelSelector{}.stripDeploymentTags(m).Tags) == 0 }
+	candidates = preferModels(candidates, isBaseModel)
+	if len(candidates) > 1 {
+		holders := c.modelsWithPrompt()
+		candidates = preferModels(candidates, func(m modelIdentity) bool {
+			return slices.ContainsFunc(holders, func(holder modelIdentity) bool { return m.equal(normalize(holder)) })
+		})
+	}
+	candidates = preferModels(candidates, func(m modelIdentity) bool { return len(m.Tags) == 0 })
+
+	switch {
+	case len(candidates) == 1:
+		return candidates[0], nil
+	case len(candidates) > 1:
+		return modelIdentity{}, modelListError(candidates,
+			"%d combinations of model and tenant have stored chunks; select one with these flags:", len(candidates))
+	case len(selection.excluded) > 0:
+		return modelIdentity{}, modelListError(selection.excluded, "no chunks are stored for %s; "+
+			"pass both --model and --ranks to use it anyway. Chunks are stored for:", c.selector)
+	}
+	return modelIdentity{}, usageErrorf(
+		"no chunks are stored yet, so the model cannot be inferred: pass --model and --ranks")
+}
+
+// equal reports whether two identities have the same model name, salt, world size and tags.
+func (m modelIdentity) equal(other modelIdentity) bool {
+	return m.Name == other.Name && m.Salt == other.Salt && m.WorldSize == other.WorldSize &&
+		maps.Equal(m.Tags, other.Tags)
+}
+
+// preferModels returns the models that satisfy a condition, or all models if none does.
+func preferModels(models []modelIdentity, condition func(modelIdentity) bool) []modelIdentity {
+	preferred := slices.DeleteFunc(slices.Clone(models), func(m modelIdentity) bool { return !condition(m) })
+	if len(preferred) == 0 {
+		return models
+	}
+	return preferred
+}
+
+// modelsWithPrompt returns the selected models under which a prefix of the prompt is stored. It returns nil if the
+// request fails, so that the caller reports the ambiguity.
+func (c *clientCommand) modelsWithPrompt() []modelIdentity {
+	body := c.selector.requestFields()
+	body["token_ids"] = c.prompt.Tokens
+	response, err := c.postQuery(replica.Servers, "/directory/diagnose", body)
+	diagnosis, err := decodeResponse[struct{ Holders []modelIdentity }](response, err)
+	if err != nil {
+		return nil
+	}
+	return diagnosis.Holders
+}
+
+// maxListedModels is the number of models that an error message lists.
+const maxListedModels = 5
+
+// modelListError returns a usage error that lists models below its first line.
+func modelListError(models []modelIdentity, format string, args ...any) error {
+	lines := []error{usageErrorf(format, args...)}
+	for _, m := range models[:min(len(models), maxListedModels)] {
+		lines = append(lines, fmt.Errorf("  %s", m))
+	}
+	if more := len(models) - maxListedModels; more > 0 {
+		lines = append(lines, fmt.Errorf("  and %d more", more))
+	}
+	return errors.Join(lines...)
+}

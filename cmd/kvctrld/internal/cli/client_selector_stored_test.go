@@ -1,0 +1,76 @@
+package cli
+
+import (
+	"slices"
+	"strings"
+	"testing"
+)
+
+// variantModels has two revisions of a model that requests call "served", an adapter, and a second tenant.
+const variantModels = `{"deployment_tags":["revision","kv_dtype"],"models":[
+ {"model_name":"m","world_size":1,"tags":{"revision":"a"},"request_names":["served"]},
+ {"model_name":"m","world_size":1,"tags":{"revision":"b"},"request_names":["served"]},
+ {"model_name":"m","world_size":1,"tags":{"revision":"b","lora":"5b"},"request_names":["sql"]},
+ {"model_name":"m","world_size":1,"tags":{"revision":"b"},"cache_salt":"bob","request_names":["served"]}]}`
+
+func TestChangesSelectTheModelThatHoldsThePrompt(t *testing.T) {
+	const untagged, revisionB = `"token_ids":[1]`, `"tags":{"revision":"b"},"token_ids":[1]`
+	for _, test := range []struct {
+		route string
+		flags []string
+		want  string
+	}{
+		{route: "POST /cache/pins", want: untagged},
+		{route: "POST /cache/pins", flags: []string{"--model", "served", "--ranks", "1"}, want: untagged},
+		{route: "POST /cache/pins", flags: []string{"--tag", "revision=b"}, want: revisionB},
+		{route: "POST /cache/pins", flags: []string{"--model", "sql"}, want: `"tags":{"lora":"5b"},"token_ids":[1]`},
+		{route: "DELETE /cache/pins", want: untagged},
+		{route: "POST /cache/moves", want: untagged},
+		{route: "POST /cache/delete", flags: []string{"--model", "served"}, want: `"tags":{"revision":"b"}`},
+		{route: "POST /cache/prefetches", want: revisionB},
+		{
+			route: "POST /cache/delete",
+			flags: []string{"--model", "m", "--ranks", "1"},
+			want:  `"tags":{"revision":"b"}`,
+		},
+		{route: "POST /cache/prefetches", flags: []string{"--model", "served", "--ranks", "1"}, want: revisionB},
+		{
+			route: "POST /cache/prefetches",
+			flags: []string{"--model", "sql", "--ranks", "1"},
+			want:  `"tags":{"lora":"5b","revision":"b"}`,
+		},
+		{route: "POST /cache/prefetches", flags: []string{"--model", "m", "--ranks", "2"}, want: untagged},
+	} {
+		url, requests := startFakeCoordinator(t, map[string]string{
+			"GET /directory/models":    variantModels,
+			"POST /directory/diagnose": `{"holders":[{"model_name":"m","world_size":1,"tags":{"revision":"b"}}]}`,
+			"GET /status":              `{"registry":{"seconds_since_heartbeat":{"a":1,"b":1}}}`,
+			test.route:                 `{"requested":1,"chunks":1,"status":"submitted"}`,
+		})
+		args := slices.Concat(promptCommands[test.route], test.flags, []string{"--tokens", "1", "--addr", url})
+		_, _, stderr := kvctrld(args...)
+		_, request, _ := strings.Cut(requests(), test.route)
+		request, _, _ = strings.Cut(request, "\n")
+		hasWanted := strings.Contains(request, test.want) && strings.Contains(request, `"model_name":"m"`) &&
+			strings.Contains(request, `"cache_salt":""`)
+		if !hasWanted || test.want == untagged && strings.Contains(request, `"tags"`) {
+			t.Errorf("%q: got request %q (%s), want the default tenant of model m with %s",
+				args, request, stderr, test.want)
+		}
+	}
+}
+
+func TestLookupAndDiagnoseListEnginesWithoutMPServers(t *testing.T) {
+	const engines = `{"engines":[{"address":"10.0.0.5:8000","rank":1,"model_name":"m","tokens":48,"gpu":32}]}`
+	url, _ := startFakeCoordinator(t, map[string]string{
+		"GET /directory/models": `{"models":[],"engine_models":["","m"]}`,
+		"POST /directory/match": engines, "POST /directory/diagnose": engines,
+	})
+	for _, command := range []string{"lookup", "diagnose"} {
+		code, stdout, stderr := kvctrld(command, "--tokens", "0..63", "--salt", "", "--addr", url)
+		got := strings.Join(strings.Fields(stdout), " ")
+		if code != 0 || strings.Count(got, "10.0.0.5:8000 1 48 32") != 1 {
+			t.Errorf("%s: got exit code %d, %q and %q; want one row for the engine", command, code, stdout, stderr)
+		}
+	}
+}

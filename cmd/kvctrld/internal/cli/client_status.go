@@ -1,0 +1,301 @@
+package cli
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file has the status command.
+
+// newStatus returns the status command. It prints the probe responses and sends no further request.
+func newStatus() *clientCommand {
+	var strict bool
+	c := newClientCommand("status", "show cluster health, problems and members",
+		func(c *clientCommand, _ []string) error { return c.showStatus(strict) })
+	c.Aliases = []string{"members", "peers", "nodes"}
+	c.SuggestFor = []string{"leader", "cluster", "info"}
+	c.Long = "Shows the cluster's problems and notices with advice for each, then the replicas and a summary of the " +
+		"fleet. A problem needs an operator. A notice clears by itself, like an event gap, or results from a " +
+		"choice, like a single-node cluster.\n\n" +
+		"The exit code is 1 if no replica responds or the cluster has no leader. With --strict, it is also 1 if " +
+		"there is any problem."
+	c.Flags().BoolVar(&strict, "strict", false, "exit with code 1 if there is any problem; notices do not count")
+	return c.withWatchFlag()
+}
+
+// showStatus prints the status of the preferred replica. It returns an error if the cluster has no leader or, with
+// strict, if there is any problem.
+func (c *clientCommand) showStatus(strict bool) error {
+	if err := c.connect(); err != nil {
+		return err
+	}
+	status := c.preferredReplica()
+	reported := len(status.Problems)
+	status.Problems = c.collectProblems()
+	if c.jsonOutput && len(status.Problems) > reported {
+		response, _ := decodeResponse[jsonObject](status.raw, nil)
+		problems := fieldOf[[]json.RawMessage](response, "problems")
+		for _, problem := range status.Problems[reported:] {
+			problems = append(problems, encodeJSON(problem))
+		}
+		status.raw = withField(status.raw, "problems", problems)
+	}
+	err := printResponse(c, status.raw, status.err, func(w io.Writer, _ any) { printStatus(w, status.Status) })
+	if err != nil {
+		return err
+	}
+	if !status.knowsLeader() {
+		return errors.New("the cluster has no leader")
+	}
+	problems, _ := splitNotices(status.Problems)
+	if !strict || len(problems) == 0 {
+		return nil
+	}
+	return fmt.Errorf("the cluster has %s: %s", formatCount(len(problems), "problem"), problems[0].Detail)
+}
+
+// splitNotices separates problems, which need an operator, from notices, which clear by themselves or result from a
+// deliberate choice.
+func splitNotices(problemsAndNotices []replica.Problem) (problems, notices []replica.Problem) {
+	for _, p := range problemsAndNotices {
+		if p.Urgent {
+			problems = append(problems, p)
+		} else {
+			notices = append(notices, p)
+		}
+	}
+	return problems, notices
+}
+
+// collectProblems returns the problems and notices of the preferred replica, the local problems of the other replicas,
+// and one problem for each unreachable address.
+func (c *clientCommand) collectProblems() []replica.Problem {
+	preferred := c.preferredReplica()
+	problems := slices.Clone(preferred.Problems)
+	listed := map[replica.Reason]bool{} // All replicas report a closed port or a failed pod list in the same words.
+	for _, problem := range problems {
+		listed[problem.Reason] = true
+	}
+	for _, other := range c.replicas[1:] {
+		for _, problem := range other.Problems {
+			if problem.Node != other.NodeID || listed[problem.Reason] {
+				continue
+			}
+			listed[problem.Reason] = true
+			problem.Detail += " (reported by " + other.addr + ")"
+			problems = append(problems, problem)
+		}
+	}
+	for _, probe := range c.failedProbes {
+		i := preferred.nodeIndex(probe.addr)
+		isMember := i >= 0
+		knownUnreachable := isMember && preferred.Nodes[i].Reachable != nil && !*preferred.Nodes[i].Reachable
+		if knownUnreachable && (errors.Is(probe.err, errTimeout) || isDialError(probe.err)) {
+			continue // The cluster already reports this replica as unreachable.
+		}
+		advice := connectionAdvice(probe.err)
+		if !isMember && isDialError(probe.err) {
+			advice += " If it has left the cluster, remove it from --addr and KVCTRL_ADDR."
+		}
+		problems = append(problems, replica.Problem{
+			Reason: replica.Reason{Code: "address_unusable", Detail: probe.describeFailure(), Advice: advice},
+			Urgent: true,
+		})
+	}
+	return problems
+}
+
+// printStatus prints the output of the status command: the problems, the member table, and a summary of the cluster and
+// the fleet.
+func printStatus(w io.Writer, status replica.Status) {
+	if status.Problems != nil { // Older releases do not report problems.
+		printProblems(w, status.Problems)
+	}
+	printMembers(w, status.Status)
+	row(w)
+	switch {
+	case status.ClusterID == "":
+		rowf(w, "Cluster: replica %s has not joined a cluster yet", status.NodeID)
+	case status.Leader.NodeID == "":
+		rowf(w, "Cluster: %s, no leader (reported by replica %s)", status.ClusterID, status.NodeID)
+	default:
+		rowf(w, "Cluster: %s, leader %s", status.ClusterID, status.Leader.NodeID)
+	}
+	chunkSize := "chunk size not set yet"
+	if status.ChunkSize > 0 {
+		chunkSize = fmt.Sprintf("chunk size %d", status.ChunkSize)
+	}
+	rowf(w, "In-process engines: %s, %s", formatCount(status.Workers, "worker"), formatCount(status.Keys, "key"))
+	rowf(w, "MP servers: %d, %s", status.Servers, chunkSize)
+	if status.Ports.Servers != 0 && status.Servers == 0 && status.Workers == 0 && !hasVLLMEngines(status) {
+		row(w, "    to register an MP server, start it with --coordinator-url (LMCache operator: spec.coordinator.url)")
+	}
+	printHitRate(w, status)
+	printRouting(w, status.Routing)
+	printPrefixStore(w, status)
+	rowf(w, "Raft log on %s: %s, last snapshot at index %d",
+		status.NodeID, formatBytes(status.LogBytes), status.LastSnapshotIndex)
+	printFormatLevel(w, status.Status)
+	printHashProfiles(w, status)
+}
+
+// printProblems prints the number of problems, then each problem and each notice with its advice.
+func printProblems(w io.Writer, problemsAndNotices []replica.Problem) {
+	problems, notices := splitNotices(problemsAndNotices)
+	if len(problems) == 0 {
+		row(w, "All is well")
+	} else {
+		row(w, formatCount(len(problems), "problem"))
+	}
+	for _, p := range problems {
+		row(w, "! "+p.Detail)
+		row(w, "    "+p.Advice)
+	}
+	if len(notices) > 0 {
+		row(w, formatCount(len(notices), "notice"))
+	}
+	for _, p := range notices {
+		row(w, "- "+p.Detail)
+		row(w, "    "+p.Advice)
+	}
+	row(w)
+}
+
+// printMembers prints a table with the role, replication lag and health of each member of the cluster.
+func printMembers(w io.Writer, status cluster.Status) {
+	row(w, "NODE", "ROLE", "RAFT ADDRESS", "REST URL", "TERM", "APPLIED", "LAG", "HEALTH", "VERSION", "MAX FORMAT")
+	for _, node := range status.Nodes {
+		role := node.Role
+		switch {
+		case node.Joining:
+			role += " (catching up)"
+		case !node.Voter:
+			role += " (non-voting)"
+		}
+		applied, lag := "-", "-"
+		if node.AppliedIndex != nil {
+			applied = fmt.Sprint(*node.AppliedIndex)
+			lag = fmt.Sprint(status.CommitIndex - min(*node.AppliedIndex, status.CommitIndex))
+		}
+		if node.Lag != nil {
+			lag = fmt.Sprint(*node.Lag)
+		}
+		health := "unknown"
+		switch {
+		case node.Reachable != nil && *node.Reachable:
+			health = "ok"
+		case node.Reachable != nil:
+			health = "unreachable"
+			lag = "-" // The last reported lag is stale.
+			if node.LastContactMS != nil {
+				sinceContact := time.Duration(*node.LastContactMS) * time.Millisecond
+				health += " for " + sinceContact.Round(10*time.Millisecond).String()
+			}
+		}
+		maxFormat := "-"
+		if node.FormatLevel > 0 {
+			maxFormat = fmt.Sprint(node.FormatLevel)
+		}
+		row(w, node.NodeID, role, node.PeerAddr, node.URL, status.Term, applied, lag, health,
+			cmp.Or(node.Version, "-"), maxFormat)
+	}
+}
+
+// printRouting prints one line for each routing feature that is configured.
+func printRouting(w io.Writer, routing *replica.Routing) {
+	if routing == nil {
+		return
+	}
+	if engines := routing.Engines; engines != nil {
+		rowf(w, "vLLM engines: %d of %d connected for KV events, %s indexed",
+			engines.Connected, engines.Total, formatCount(engines.Blocks, "block"))
+	}
+	if podMap := routing.PodMap; podMap != nil {
+		rowf(w, "Pod map: %s, %s", formatCount(podMap.Servers, "server"), formatCount(podMap.Pods, "pod"))
+	}
+	if events := routing.KVEvents; events != nil {
+		rowf(w, "KV events for routers: %s", formatCount(events.RouterConnections, "connection"))
+	}
+}
+
+// printPrefixStore prints the prefix store's size, and the share of cached chunks whose whole prefix it has. KV
+// events and drains can use only those chunks.
+func printPrefixStore(w io.Writer, status replica.Status) {
+	store := status.PrefixStore
+	if store == nil || store.CachedChunks == 0 {
+		return
+	}
+	traceable := store.Traceable
+	if traceable == 0 && status.FormatLevel < registry.Level5 { // The replica may be too old to count them.
+		traceable = store.WithParent
+	}
+	percent := func(n int64) float64 { return float64(n*1000/store.CachedChunks) / 10 } // rounds down
+	rowf(w, "Prefix store on %s: token IDs for %.1f%% and whole prefixes for %.1f%% of %s, %s of %s used",
+		status.NodeID, percent(store.WithTokenIDs), percent(traceable),
+		formatCount(store.CachedChunks, "cached chunk"), formatBytes(store.UsedBytes), formatBytes(store.BudgetBytes))
+}
+
+// printFormatLevel prints the cluster's format level. During an upgrade, it also names the replicas that do not support
+// the next level yet.
+func printFormatLevel(w io.Writer, status cluster.Status) {
+	newestLevel := 0
+	var holdingBack []string
+	for _, node := range status.Nodes {
+		newestLevel = max(newestLevel, node.FormatLevel)
+		if node.FormatLevel <= status.FormatLevel {
+			holdingBack = append(holdingBack, node.NodeID)
+		}
+	}
+	switch {
+	case status.FormatLevel == 0: // Older releases do not report a format level.
+	case newestLevel > status.FormatLevel && len(holdingBack) > 0:
+		rowf(w, "Format level: %d (held back by %s)", status.FormatLevel, strings.Join(holdingBack, ", "))
+	default:
+		rowf(w, "Format level: %d", status.FormatLevel)
+	}
+}
+
+// maxListedInstances is the number of instances that the table lists for one hash profile.
+const maxListedInstances = 8
+
+// printHashProfiles prints the hash profiles (hash algorithm, seed and chunk size) with which lookups on the replica
+// have found chunks of in-process engines. Each replica detects the profiles independently.
+func printHashProfiles(w io.Writer, status replica.Status) {
+	switch {
+	case status.Hash == nil || status.Workers == 0 && status.Servers > 0:
+		return
+	case len(status.Hash.Profiles) == 0:
+		rowf(w, "Hash profile: %s, chunk size %d; no lookup on %s has had a hit yet",
+			status.Hash.Mode, status.Hash.ChunkSize, status.NodeID)
+		return
+	}
+	rowf(w, "Hash profile: %s; lookups on %s have had hits with these profiles:", status.Hash.Mode, status.NodeID)
+	row(w)
+	row(w, "PROFILE", "CHUNK SIZE", "HITS", "LAST HIT", "INSTANCES")
+	for _, profile := range status.Hash.Profiles {
+		name := profile.Name
+		if !profile.InUse {
+			name += " (inactive)"
+		}
+		lastHit := "never"
+		if profile.LastHit > 0 {
+			lastHit = formatTimestamp(profile.LastHit)
+		}
+		listed := profile.Instances[:min(len(profile.Instances), maxListedInstances)]
+		names := strings.Join(listed, ", ")
+		if more := profile.Count - len(listed); more > 0 {
+			names += fmt.Sprintf(" and %d more", more)
+		}
+		row(w, name, profile.ChunkSize, profile.Hits, lastHit, names)
+	}
+}

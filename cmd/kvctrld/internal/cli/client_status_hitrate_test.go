@@ -1,0 +1,49 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+)
+
+func TestStatus_PrintsHitRate(t *testing.T) {
+	figures := func(tokens hitrate.Tokens) hitrate.Figures {
+		return hitrate.Figures{Rates: tokens.Rates(), Total: tokens}
+	}
+	busy := hitrate.Tokens{
+		Requested: 1000, Hit: 621, HitL1: 550, HitL2: 71, Prompt: 2000, PromptHit: 1621, Computed: 500, Recomputed: 6,
+	}
+	refused := hitrate.Coverage{Failed: 2, Errors: []hitrate.ScrapeError{{Server: "mp-0", Error: "connection refused"}}}
+	const nothingComputed = "Recomputed share (last 5 min): unknown, no computed tokens were seen\n"
+	for want, report := range map[string]*hitrate.Report{
+		"Served hit rate: not measured yet\n":                                          nil,
+		"Served hit rate: unknown, because n1 has no recent figures from the leader\n": {Stale: true},
+
+		"Served hit rate (last 5 min): no lookups\n" + nothingComputed: {Servers: hitrate.Coverage{Scraped: 2}},
+
+		"Served hit rate (last 5 min): unknown\n" +
+			"    cannot scrape 2 of 2 MP servers (mp-0: connection refused)\n" + nothingComputed: {Servers: refused},
+
+		"Served hit rate (last 5 min): 62.1% (L1 55.0%, L2 and peers 7.1%); 81.0% including GPU caches\n" +
+			"    b: 62.1% (L1 55.0%, L2 and peers 7.1%), recomputed share 1.2%\n" +
+			"    a: 0.0% (L1 0.0%, L2 and peers 0.0%), recomputed share unknown\n" +
+			"Recomputed share (last 5 min): 1.2% of newly computed tokens were cached on another server\n": {
+			Figures: figures(busy),
+			Models: map[string]hitrate.Figures{
+				"a": figures(hitrate.Tokens{Requested: 1}), "b": figures(busy), "c": {},
+			},
+		},
+	} {
+		if report != nil {
+			report.WindowSeconds = 300
+		}
+		status := replica.Status{Servers: 2, HitRate: report}
+		status.NodeID = "n1"
+		var got strings.Builder
+		if printHitRate(&got, status); got.String() != want {
+			t.Errorf("got\n%s\nwant\n%s", got.String(), want)
+		}
+	}
+}

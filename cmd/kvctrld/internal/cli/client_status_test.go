@@ -1,0 +1,71 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestStatusStrictFailsOnProblemsButNotOnNotices(t *testing.T) {
+	const problem, notice = `{"detail":"disk is full","urgent":true}`, `{"detail":"one replica","urgent":false}`
+	for _, tt := range []struct {
+		problems   string
+		deadAddr   bool
+		wantStrict int
+		wantOutput string
+	}{
+		{problems: "", deadAddr: false, wantStrict: 0, wantOutput: "All is well\n\n"},
+		{problems: notice, deadAddr: false, wantStrict: 0, wantOutput: "All is well\n1 notice\n- one replica\n"},
+		{
+			problems:   problem + "," + notice,
+			deadAddr:   false,
+			wantStrict: exitFailed,
+			wantOutput: "1 problem\n! disk is full\n",
+		},
+		{problems: "", deadAddr: true, wantStrict: exitFailed, wantOutput: "1 problem\n! "},
+	} {
+		addr := startFakeReplica(t, 200, map[string]string{
+			"/admin/status": `{"node_id":"n1","leader":{"node_id":"n1"},"problems":[` + tt.problems + `]}`}).URL
+		if tt.deadAddr {
+			addr += "," + closedPortURL(t)
+		}
+		code, stdout, _ := kvctrld("status", "--addr", addr)
+		if code != 0 || !strings.HasPrefix(stdout, tt.wantOutput) {
+			t.Errorf("%+v: got exit code %d and %q, want 0 and the prefix %q", tt, code, stdout, tt.wantOutput)
+		}
+		for _, format := range []string{"--json=false", "--json"} {
+			if code, _, stderr := kvctrld("status", "--strict", format, "--addr", addr); code != tt.wantStrict {
+				t.Errorf("%+v --strict %s: got exit code %d (%s), want %d", tt, format, code, stderr, tt.wantStrict)
+			}
+		}
+	}
+}
+
+func TestStatus_NoLeaderIsAFailure(t *testing.T) {
+	r := startFakeReplica(t, 200, map[string]string{"/admin/status": `{"leader":{"node_id":"","url":""},"nodes":[]}`})
+	for _, args := range [][]string{{"status"}, {"status", "--json"}} {
+		code, stdout, stderr := kvctrld(append(args, "--addr", r.URL)...)
+		if code != 1 || !strings.Contains(stderr, "no leader") ||
+			len(args) == 1 && !strings.Contains(stdout, "has not joined a cluster yet") {
+			t.Errorf("%q: got exit code %d, %q and %q, want 1 and a report of the missing leader",
+				args, code, stdout, stderr)
+		}
+	}
+}
+
+func TestStatus_SuggestsRemovingTheAddressOfAFormerMember(t *testing.T) {
+	r := startFakeReplica(t, 200,
+		map[string]string{
+			"/admin/status": `{"node_id":"n1","leader":{"node_id":"n1"},"nodes":[{"node_id":"n1"}],"problems":[]}`,
+		})
+	checkSuccess(t, "If it has left the cluster", "status", "--addr", r.URL+","+closedPortURL(t))
+}
+
+// Older releases keep reporting the lag from an unreachable replica's last report.
+func TestStatus_HidesTheLagOfAnUnreachableReplica(t *testing.T) {
+	r := startFakeReplica(t, 200, map[string]string{"/admin/status": `{"leader":{"node_id":"n1"},"commit_index":8,` +
+		`"nodes":[{"node_id":"n2","voter":true,"reachable":false,"applied_index":8,"lag":0}]}`})
+	_, stdout, _ := kvctrld("status", "--addr", r.URL)
+	if !strings.Contains(strings.Join(strings.Fields(stdout), " "), " 8 - unreachable") {
+		t.Errorf("got output\n%s\nwant no lag for the unreachable replica", stdout)
+	}
+}

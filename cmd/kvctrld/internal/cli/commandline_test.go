@@ -1,0 +1,112 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestVersion_PrintsFormatLevelsAndGoVersion(t *testing.T) {
+	for _, args := range []string{"version", "--version"} {
+		code, stdout, _ := kvctrld(args)
+		if code != 0 || !strings.Contains(stdout, "format levels 1 to ") || !strings.Contains(stdout, "go1.") {
+			t.Errorf("%s: got exit code %d and %q, want 0, the format levels and the Go version", args, code, stdout)
+		}
+	}
+}
+
+func TestCommandLine_UsageErrorsExitWithCode2AndNameTheCause(t *testing.T) {
+	for _, tt := range []struct {
+		args       []string
+		wantStderr string
+	}{
+		{[]string{"lookup", "--tokens", "x"}, `token "x"`},
+		{[]string{"lookup", "--tokens", "3..1"}, "FIRST..LAST"},
+		{[]string{"lookup", "--tokens", "0..99999999"}, "more than"},
+		{[]string{"lookup", "--tokens", "@/nonexistent"}, "nonexistent"},
+		{[]string{"lookup", "--tokens", "[1,"}, "tokens"},
+		{[]string{"lookup"}, "missing --tokens or --text; see kvctrld lookup --help"},
+		{[]string{"move", "a", "--tokens", "1"},
+			"missing argument TO[/LOCATION]; usage: kvctrld move FROM"},
+		{[]string{"status", "extra"}, "extra"},
+		{[]string{"join"}, "missing --node-id and --peer-addr"},
+		{[]string{"join", "--node-id", "a", "--peer-addr", "b:1", "--url", "ftp://c"},
+			"--url: \"ftp://c\", want a URL"},
+		{[]string{"leave"}, "missing argument NODE"},
+		{[]string{"transfer", "a", "b"}, `unexpected argument "b"`},
+		{[]string{"serve", "--nope"}, "--nope"},
+		{[]string{"serve", "prot=1"}, `unknown setting "prot" (did you mean "port"`},
+		{[]string{"simulate", "--pull", "a,b"}, "want one of each"},
+		{[]string{"simulate", "--pull", "http://a:1"}, `--pull is "http://a:1", want host:port`},
+		{[]string{"bench", "events", "--reply", "a"}, `--reply is "a", want host:port`},
+		{[]string{"bench", "lookup", "--addr", "https://a:1"}, "want http://host:port"},
+		{[]string{"bench", "trace", "x", "--drain"}, "--drain and --warm need --restart-every"},
+		{[]string{"bench", "trace", "x", "--restart-every", "1m"}, "--restart-every needs --memory-only"},
+		{[]string{"bench", "trace", "x", "--time-unit", "h"}, `--time-unit is "h", want auto, s, ms`},
+		{[]string{"backup"}, "missing argument FILE"},
+		{[]string{"nonsense"}, "nonsense"},
+		{[]string{"clear", "i", "--wait", "no"}, "as in --flag=false"},
+		{[]string{"status", "--adr", "x"}, "unknown flag: --adr (did you mean --addr?)"},
+		{[]string{"status", "-addr", "x"}, "did you mean --addr"},
+		{[]string{"events", "--limit", "many"}, `--limit is "many", want an integer`},
+		{[]string{"status", "--timeout", "soon"}, `--timeout is "soon", want a duration such as 30s`},
+		{[]string{"join", "--node-id", "a", "--peer-addr", "http://b:1"},
+			`--peer-addr is "http://b:1", want host:port`},
+		{[]string{"bench", "lookup", "--tokens", "2k"}, `--tokens is "2k", want integers`},
+		{[]string{"remove"}, "leave"},
+	} {
+		checkExit(t, exitConfig, tt.wantStderr, tt.args...)
+	}
+}
+
+func TestCommandLine_CommandsOfSimilarToolsAreAliasesOrGetASuggestion(t *testing.T) {
+	r := startFakeReplica(t, 200,
+		map[string]string{
+			"/admin/status": `{"node_id":"n1","cluster_id":"c9","leader":{"node_id":"n1"},"nodes":[{"node_id":"n1"}]}`,
+		})
+	for _, word := range []string{"members", "peers", "nodes"} {
+		checkSuccess(t, "Cluster: c9", word, "--addr", r.URL)
+	}
+	for word, hint := range map[string]string{
+		"start": "serve", "run": "serve", "find": "lookup", "get": "lookup", "remove": "leave", "lokup": "lookup",
+		"leader": "status",
+	} {
+		checkExit(t, exitConfig, " "+hint, word)
+	}
+}
+
+func TestCommandLine_ServerFlagWithoutACommandSuggestsServe(t *testing.T) {
+	checkExit(t, exitConfig, "did you mean kvctrld serve --port", "--port", "9000")
+}
+
+func TestCommandLine_WarnsAboutFlagsWithoutEffect(t *testing.T) {
+	addr := " --addr " + startCountingReplica(t, statusJSON("c", "n1", "")).URL
+	const backup = repoRoot + "/testdata/backups/level2.backup"
+	for line, flag := range map[string]string{
+		"simulate --pull nowhere --cacert ca.pem":                  "cacert",
+		"simulate --pull nowhere --cert a.pem --key a.pem":         "key",
+		"restore " + backup + " --data-dir " + t.TempDir() + addr:  "addr",
+		"restore " + backup + " --replace c --node-id n" + addr:    "node-id",
+		"pin --tokens 1 --model m --ranks 1 --event-id e" + addr:   "event-id",
+		"pin a --tokens 1 --salt s" + addr:                         "salt",
+		"move a/local_cpu b/local_cpu --tokens 1 --model m" + addr: "model",
+	} {
+		if _, _, stderr := kvctrld(strings.Fields(line)...); !strings.Contains(stderr, "--"+flag+" has no effect") {
+			t.Errorf("%s: got stderr %q, want a warning about --%s", line, stderr, flag)
+		}
+	}
+}
+
+func TestUsageErrorsNameTheFlags(t *testing.T) {
+	for line, want := range map[string]string{
+		"join":                        "missing --node-id and --peer-addr;",
+		"lookup":                      "missing --tokens or --text;",
+		"lookup --tokens 1 --text a":  "--text and --tokens cannot be used together;",
+		"lookup --tokens":             "--tokens needs a value;",
+		"lookup --tokens 1 --tag a":   `--tag is "a", want name=value;`,
+		"lookup --tokens prompt.json": "write @prompt.json",
+		"status -o yaml":              `--output is "yaml", want table or json;`,
+		"status -x":                   "unknown flag: -x;",
+	} {
+		checkExit(t, exitConfig, want, strings.Fields(line)...)
+	}
+}

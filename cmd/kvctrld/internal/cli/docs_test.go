@@ -1,0 +1,160 @@
+package cli
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/routers/engines"
+	"github.com/kvctrl/kvctrl/routers/podmap"
+)
+
+func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
+	// cobra adds this flag and this command itself.
+	flags := map[string]bool{"version": true}
+	commands := map[string]bool{"completion": true}
+	for _, name := range strings.Fields("l1-size-gb eviction-policy l2-adapter instance-id http-host " +
+		"coordinator-url coordinator-event-reporting coordinator-event-flush-interval kv-transfer-config json " +
+		"block-size coordinator-advertise-ip revision lora-modules prefix-caching-hash-algo policy kv-event-model " +
+		"kv-event-block-size kv-event-source worker-urls routing-logic system home-dir no-create-home shell now " +
+		"profile latency l1-align-bytes p2p-advertise-url kv-events-config enable-scale-out separate-object-groups " +
+		"l2-prefetch-policy served-model-name enable-prompt-tokens-details supported-transfer-mode " +
+		"balance-abs-threshold cache-threshold kv-penalty-host lookup-hash-log-dir p2p-load-timeout") {
+		flags[name] = true // flags of LMCache, vLLM, curl, routers, useradd, systemctl, docker compose and wrk
+	}
+	for _, name := range strings.Fields("short build-arg push platform set reuse-values type patch-file from-file " +
+		"cascade") {
+		flags[name] = true // flags of git, docker buildx, helm and kubectl
+	}
+	for _, name := range strings.Fields("disable-metrics disable-observability otlp-endpoint") {
+		flags[name] = true // LMCache's flags that remove its counters from /metrics
+	}
+	for _, cmd := range allSubcommands(newRootCommand()) {
+		commands[cmd.Name()] = true
+		cmd.InitDefaultHelpFlag()
+		cmd.Flags().VisitAll(func(f *pflag.Flag) { flags[f.Name] = true })
+	}
+	source := allGoSource(t)
+	metricList, err := os.ReadFile(repoRoot + "/docs/reference/metrics.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, file := range append(manualPages(t), repoRoot+"/CHANGELOG.md", repoRoot+"/scripts/demo.sh") {
+		b, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		text := string(b)
+		for _, m := range regexp.MustCompile("(?:^|[ `])--([a-z][a-z0-9-]*[a-z])").FindAllStringSubmatch(text, -1) {
+			if !flags[m[1]] {
+				t.Errorf("%s mentions the unknown flag --%s", file, m[1])
+			}
+		}
+		for _, m := range regexp.MustCompile("(?:`|bin/|\\$ )kvctrld ([a-z][a-z-]*)").FindAllStringSubmatch(text, -1) {
+			if !commands[m[1]] {
+				t.Errorf("%s mentions the unknown command kvctrld %s", file, m[1])
+			}
+		}
+		// Metric names that the code builds from parts appear whole in the generated reference, or in tests.
+		for _, name := range regexp.MustCompile(`\b(?:kvctrl|lmcache:cache)_[a-z0-9_]*[a-z0-9]\b`).FindAllString(
+			text, -1) {
+			name = strings.TrimSuffix(name, "_bucket")
+			if !strings.Contains(source, `"`+name+`"`) && !strings.Contains(source, "`"+name+"{") &&
+				!strings.Contains(string(metricList), "`"+name+"`") {
+				t.Errorf("%s mentions the unknown metric %s", file, name)
+			}
+		}
+	}
+}
+
+// manualPages returns the paths of the README and the hand-written pages of the manual.
+func manualPages(t *testing.T) []string {
+	pages, err := filepath.Glob(repoRoot + "/docs/*.md")
+	if err != nil || len(pages) < 10 {
+		t.Fatalf("got pages %v and error %v, want at least 10 pages", pages, err)
+	}
+	reference, err := filepath.Glob(repoRoot + "/docs/reference/*.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	generated := []string{"serve.md", "coordinator.md", "commands.md", "metrics.md", "rest-engines.md",
+		"rest-mp-servers.md"}
+	reference = slices.DeleteFunc(reference, func(p string) bool {
+		return slices.Contains(generated, filepath.Base(p))
+	})
+	return slices.Concat(pages, reference, []string{repoRoot + "/README.md"})
+}
+
+func TestDocs_ExampleConfigFormsAThreeNodeCluster(t *testing.T) {
+	page, err := os.ReadFile(repoRoot + "/docs/operating.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	example := regexp.MustCompile("(?s)```yaml\n(.*?)```").FindSubmatch(page)
+	if example == nil {
+		t.Fatal("got no YAML block, want the example config file")
+	}
+	file := filepath.Join(t.TempDir(), "kvctrld.yaml")
+	if err := os.WriteFile(file, example[1], 0o600); err != nil {
+		t.Fatal(err)
+	}
+	config, err := serveCommand.parse([]string{"--config", file}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if len(config.Join) != 3 || config.BootstrapExpect != 3 {
+		t.Errorf("got join %q and bootstrap-expect %d, want three replicas", config.Join, config.BootstrapExpect)
+	}
+}
+
+// allGoSource returns the concatenated text of all Go files in the repository.
+func allGoSource(t *testing.T) string {
+	var all strings.Builder
+	err := filepath.WalkDir(repoRoot, func(path string, entry fs.DirEntry, err error) error {
+		if err != nil || filepath.Ext(path) != ".go" {
+			return err
+		}
+		b, err := os.ReadFile(path)
+		all.Write(b)
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return all.String()
+}
+
+func TestDocs_ExamplePodMapsAndEngineListsParse(t *testing.T) {
+	b, err := os.ReadFile(repoRoot + "/docs/routing.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	maps, files := 0, 0
+	for _, m := range regexp.MustCompile("(?s)```yaml\n(.*?)```").FindAllSubmatch(b, -1) {
+		text := m[1]
+		switch key, _, _ := strings.Cut(string(text), ":"); key {
+		case "block_size", "kubernetes", "vllm_hash":
+			maps++
+			_, err = podmap.Parse(text)
+		case "pods":
+			files++
+			name := filepath.Join(t.TempDir(), "engines.yml")
+			if err := os.WriteFile(name, text, 0o600); err != nil {
+				t.Fatal(err)
+			}
+			_, err = engines.Load(name)
+		}
+		if err != nil {
+			t.Errorf("got error %v, want none for the example\n%s", err, text)
+		}
+	}
+	if maps != 3 || files != 1 {
+		t.Errorf("got %d pod maps and %d engine lists, want 3 and 1", maps, files)
+	}
+}

@@ -1,0 +1,173 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvctrl/kvctrl/internal/sim/estimate"
+	"github.com/kvctrl/kvctrl/internal/sim/routing"
+	"github.com/kvctrl/kvctrl/internal/sim/trace"
+)
+
+// newEstimate returns the command estimate, which predicts from recorded traffic what kvctrl would gain.
+func newEstimate() *cobra.Command {
+	var input traceFlags
+	var options estimate.Options
+	var capacityTokens int
+	var svgPath string
+	var jsonOutput bool
+	cmd := &cobra.Command{
+		Use:   "estimate PATH...",
+		Short: "estimate from recorded traffic whether kvctrl would raise your cache hit rate",
+		Long: "Replays recorded traffic against a model of your fleet, and reports the cache hit rate and load " +
+			"imbalance of each routing policy, with and without kvctrl. It needs no cluster.\n\n" +
+			"Each directory is the lookup log of one MP server, which the server writes when it is started with " +
+			"--lookup-hash-log-dir. The server may still be running. A file can also be a request trace in the " +
+			"format of Mooncake, Qwen-Bailian, AIPerf or kv-cache-tester. Files may be compressed with gzip, zstd or " +
+			"bzip2.\n\n" +
+			"The policies are observed (the server that logged the request), round_robin, session_affinity, " +
+			"router_history (a cache-aware router that knows only its own earlier decisions), kvctrl (the same " +
+			"router with knowledge of all caches) and unlimited (the upper bound). docs/evaluating.md explains the " +
+			"results.",
+		Args: func(cmd *cobra.Command, args []string) error { return checkArguments(cmd, args[:min(len(args), 1)]) },
+		RunE: func(cmd *cobra.Command, paths []string) error {
+			options.CapacityTokens = int64(capacityTokens)
+			err := configError(options.Validate(), checkPositive("chunk-size", input.chunkSize),
+				rejectZero(cmd, "servers", "capacity", "capacity-tokens", "chunk-bytes"), checkChartPath(svgPath))
+			if err != nil {
+				return err
+			}
+			report, err := runEstimate(cmd, paths, input, options)
+			if err != nil {
+				return err
+			}
+			if jsonOutput {
+				err = printJSON(cmd.OutOrStdout(), report)
+			} else {
+				err = printEstimate(cmd, report)
+			}
+			if err == nil && svgPath != "" {
+				err = os.WriteFile(svgPath, report.Chart(), 0o666)
+			}
+			return err
+		},
+	}
+	f := cmd.Flags()
+	f.IntVar(&options.Servers, "servers", 0,
+		"number of MP servers (default: as many as wrote logs at the same time, or 8 for a trace)")
+	f.IntVar(&options.Routers, "routers", 1, "number of router replicas, which receive requests at random")
+	f.DurationVar(&options.RouterRestartInterval, "router-restart-every", 0,
+		"interval at which the router replicas restart and lose their history and load estimates (default: never)")
+	f.BoolVar(&options.P2P, "p2p", false, "the MP servers load missing chunks from each other")
+	f.Int64Var(&options.CapacityBytes, "capacity", 0, "configured cache of one server, such as 60GiB")
+	f.IntVar(&capacityTokens, "capacity-tokens", 0, fmt.Sprintf(
+		"configured cache of one server, in tokens (default %d, without --capacity)", estimate.DefaultCapacityTokens))
+	f.IntVar(&options.Ranks, "ranks", 1,
+		"number of ranks that each store a part of a chunk, usually the tensor-parallel size; a log does not tell")
+	f.Int64Var(&options.ChunkBytes, "chunk-bytes", 0,
+		"size of a chunk on all ranks together, for --capacity (default: from the log's shapes and dtypes)")
+	f.IntVar(&input.chunkSize, "chunk-size", trace.DefaultChunkSize, "tokens per chunk, for a trace")
+	f.Float64Var(&options.Watermark, "eviction-trigger-watermark", routing.DefaultWatermark,
+		"usage at which a server starts to evict, as in LMCache")
+	f.Float64Var(&options.EvictionRatio, "eviction-ratio", routing.DefaultEvictionRatio,
+		"share of its contents that a server evicts at once, as in LMCache; 0 for only the excess")
+	f.Float64Var(&options.PrefillSpeed, "compute", 0, fmt.Sprintf("prefill speed of each engine, in tokens per "+
+		"second (default: twice what the traffic needs, and at least %d)", estimate.MinPrefillSpeed))
+	input.addFlags(f)
+	f.StringVar(&svgPath, "svg", "", "write a chart of the hit rate against the cache size to this file")
+	f.BoolVar(&jsonOutput, "json", false, "print the results as JSON")
+	return cmd
+}
+
+// rejectZero returns an error for each of the flags that the user has set to 0, which internally means "not set".
+func rejectZero(cmd *cobra.Command, names ...string) error {
+	var errs []error
+	for _, name := range names {
+		if flag := cmd.Flag(name); flag.Changed && flag.Value.String() == "0" {
+			errs = append(errs, checkPositive(name, 0))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// checkChartPath protects an input file that --svg has taken for its value, because the user left that out.
+func checkChartPath(path string) error {
+	info, err := os.Stat(path)
+	if err == nil && (info.IsDir() || strings.Contains(info.Name(), ".json")) {
+		return fmt.Errorf("--svg is %q, want the name of the chart to write, such as estimate.svg", path)
+	}
+	return nil
+}
+
+func runEstimate(
+	cmd *cobra.Command, paths []string, input traceFlags, options estimate.Options,
+) (*estimate.Report, error) {
+	progress := percentLine{stderr: cmd.ErrOrStderr()}
+	defer progress.clear()
+	recorded, err := input.read(cmd.Context(), paths, progress.stage("reading"))
+	if err != nil {
+		return nil, err
+	}
+	planned, err := estimate.New(recorded, options)
+	if err != nil {
+		return nil, configError(err)
+	}
+	report, err := planned.Run(cmd.Context(), progress.stage("simulating"))
+	if cmd.Context().Err() != nil {
+		return nil, errInterrupted
+	}
+	return report, err
+}
+
+func printEstimate(cmd *cobra.Command, r *estimate.Report) error {
+	hitRateRow := func(w io.Writer, label any, hitRates estimate.ByPolicy) {
+		cells := []any{label}
+		for _, policy := range r.Policies {
+			switch {
+			case policy == routing.Unlimited:
+			case hitRates == nil:
+				cells = append(cells, strings.ToUpper(string(policy)))
+			default:
+				cells = append(cells, estimate.Percent(hitRates[policy]))
+			}
+		}
+		row(w, cells...)
+	}
+	return printTable(cmd, func(w io.Writer) {
+		rowf(w, "Traffic: %s in %s, with %s prompt tokens, %s and %s", formatCount(r.Requests, "request"),
+			estimate.Seconds(r.DurationSeconds), estimate.Count(r.Tokens), formatCount(r.Conversations, "conversation"),
+			formatCount(r.Models, "model"))
+		rowf(w, "Fleet:   %s with %s each, %s", formatCount(r.Servers, "server"), r.Capacity, r.Setup)
+		for _, note := range r.Notes {
+			row(w, "Note:    "+note)
+		}
+		row(w)
+		row(w, "POLICY", "ESTIMATED HIT RATE", "LOAD IMBALANCE", "PREFILL WAIT P90")
+		for _, policy := range r.Policies {
+			imbalance, wait := "-", "-"
+			if policy != routing.Unlimited {
+				imbalance, wait = fmt.Sprintf("%.2f", r.LoadImbalance[policy]), estimate.Seconds(r.WaitP90[policy])
+			}
+			row(w, policy, estimate.Percent(r.HitRates[policy]), imbalance, wait)
+		}
+		row(w)
+		hitRateRow(w, "INSTEAD WITH", nil)
+		for _, variation := range r.Variations {
+			hitRateRow(w, variation.Difference(r.Setup), variation.HitRates)
+		}
+		row(w)
+		hitRateRow(w, "CACHE PER SERVER", nil)
+		for _, point := range r.Curve {
+			hitRateRow(w, point.Capacity, point.HitRates)
+		}
+		row(w)
+		for line := range strings.SplitSeq(wrapWords(strings.Fields(r.Verdict.Text), helpWidth, "\n"), "\n") {
+			row(w, line)
+		}
+	})
+}

@@ -1,0 +1,154 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// This file formats the help of the root command and of the server commands so that each fits on one screen.
+
+// helpWidth is the maximum line length of help texts, in columns.
+const helpWidth = 98
+
+// commandGroups are the sections of kvctrld --help. Every visible command is in one section.
+var commandGroups = []struct {
+	title     string
+	described string // space-separated commands that are listed with their description
+	nameOnly  string // space-separated commands that are listed by name only
+}{
+	{title: "Servers", described: "coordinator serve relay", nameOnly: "alive check-config"},
+	{title: "Inspect", described: "status instances lookup diagnose", nameOnly: "events pins storage"},
+	{title: "Cache", described: "drain warm move prefetch delete pin unpin quota",
+		nameOnly: "chunk-size forget purge scan"},
+	{title: "Cluster", described: "backup restore", nameOnly: "detach digest inspect join leave snapshot transfer"},
+	{title: "Tools", described: "estimate", nameOnly: "bench completion help simulate version"},
+	{title: "In-process engines only", nameOnly: "check-finish clear compress decompress health workers"},
+}
+
+// installHelp replaces cobra's help: the root command lists commandGroups, and the help of every other command is
+// wrapped at helpWidth.
+func installHelp(root *cobra.Command) {
+	defaultHelp, defaultUsage := root.HelpFunc(), root.UsageFunc()
+	root.SetHelpFunc(func(cmd *cobra.Command, args []string) {
+		cmd.SetOut(unescaped(cmd.OutOrStdout())) // A running command can print its own help.
+		if cmd == root {
+			printRootHelp(cmd.OutOrStdout(), root)
+			return
+		}
+		cmd.Long = reflowParagraphs(longDescription(cmd))
+		defaultHelp(cmd, args)
+	})
+	root.SetUsageFunc(func(cmd *cobra.Command) error { // cobra calls this for an unknown help topic.
+		if cmd == root {
+			printRootHelp(cmd.OutOrStderr(), root)
+			return nil
+		}
+		return defaultUsage(cmd)
+	})
+	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages",
+		fmt.Sprintf(".FlagUsagesWrapped %d", helpWidth)))
+}
+
+// longDescription returns a command's long description, or its summary as a sentence.
+func longDescription(cmd *cobra.Command) string {
+	if cmd.Long != "" || cmd.Short == "" {
+		return cmd.Long
+	}
+	return strings.ToUpper(cmd.Short[:1]) + cmd.Short[1:] + "."
+}
+
+// printRootHelp prints the output of kvctrld --help: the commands, grouped as in commandGroups.
+func printRootHelp(w io.Writer, root *cobra.Command) {
+	fmt.Fprintf(w, "kvctrld is the server and the command-line client of kvctrl,\na %s.\n", root.Short)
+	for _, group := range commandGroups {
+		fmt.Fprintf(w, "\n%s\n", group.title)
+		for _, name := range strings.Fields(group.described) {
+			cmd, _, err := root.Find([]string{name})
+			must(err)
+			fmt.Fprintf(w, "  %-12s %s\n", name, cmd.Short)
+		}
+		names := strings.ReplaceAll(group.nameOnly, " ", ", ")
+		if group.described != "" {
+			names = "also: " + names
+		}
+		fmt.Fprintf(w, "  %s\n", names)
+	}
+	fmt.Fprintln(w, "\nRun \"kvctrld COMMAND --help\" for the flags and examples of a command.")
+}
+
+// setHelp makes --help of a server command describe the common flags and only name the others. It also adds --help-all,
+// which describes every flag, and returns a pointer to that flag's value.
+func (sc serverCommand) setHelp(cmd *cobra.Command) (helpAll *bool) {
+	helpAll = cmd.Flags().Bool("help-all", false, "show all flags with their descriptions")
+	cmd.SetHelpFunc(func(cmd *cobra.Command, _ []string) {
+		cmd.SetOut(unescaped(cmd.OutOrStdout()))
+		if *helpAll {
+			new(cobra.Command).HelpFunc()(cmd, nil)
+			return
+		}
+		w := cmd.OutOrStdout()
+		fmt.Fprintf(w, "%s\n\nUsage: %s\n\n", cmd.Long, cmd.UseLine())
+		for _, name := range sc.commonFlags {
+			printFlagSummary(w, cmd.Flags().Lookup(name))
+		}
+		fmt.Fprintf(w, "\nOther flags (%s --help-all describes them):\n", cmd.CommandPath())
+		indent := strings.Repeat(" ", 15) // the width of the title column
+		for _, group := range sc.groups {
+			var names []string
+			for _, o := range group.options {
+				if !slices.Contains(sc.commonFlags, o.name) {
+					names = append(names, "--"+o.name)
+				}
+			}
+			fmt.Fprintf(w, "  %-12s %s\n", group.title, wrapWords(names, helpWidth-len(indent), "\n"+indent))
+		}
+	})
+	return helpAll
+}
+
+// printFlagSummary prints one line for a flag: its name, its value type, the first clause of its description, and its
+// default.
+func printFlagSummary(w io.Writer, f *pflag.Flag) {
+	text := f.Usage
+	for _, end := range []string{"; ", ". "} {
+		text, _, _ = strings.Cut(text, end)
+	}
+	if f.DefValue != "" && f.DefValue != "0" {
+		text += " (default " + f.DefValue + ")"
+	}
+	fmt.Fprintf(w, "  --%-22s %s\n", f.Name+" "+f.Value.Type(), text)
+}
+
+// reflowParagraphs wraps each paragraph of text at helpWidth. Paragraphs with an indented line are left unchanged.
+func reflowParagraphs(text string) string {
+	parts := strings.Split(text, "\n\n")
+	for i, p := range parts {
+		if !strings.Contains("\n"+p, "\n ") {
+			parts[i] = wrapWords(strings.Fields(p), helpWidth, "\n")
+		}
+	}
+	return strings.Join(parts, "\n\n")
+}
+
+// wrapWords joins words with spaces into lines of at most width bytes, and joins the lines with separator.
+func wrapWords(words []string, width int, separator string) string {
+	var lines []string
+	line := ""
+	for _, word := range words {
+		switch {
+		case line == "":
+			line = word
+		case len(line)+1+len(word) > width:
+			lines = append(lines, line)
+			line = word
+		default:
+			line += " " + word
+		}
+	}
+	return strings.Join(append(lines, line), separator)
+}

@@ -1,0 +1,53 @@
+package cli
+
+import (
+	"fmt"
+	"math"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// This file formats numbers and times for messages and tables.
+
+// formatCount formats a number with a noun that takes a regular plural, such as "1 key" or "3 keys".
+func formatCount[N int | int64 | uint64](n N, noun string) string {
+	if n == 1 {
+		return "1 " + noun
+	}
+	return fmt.Sprintf("%d %ss", n, noun)
+}
+
+// formatBytes formats a number of bytes with a binary unit, such as "1.5 GiB".
+func formatBytes(n int64) string {
+	units := []string{"B", "KiB", "MiB", "GiB", "TiB", "PiB"}
+	v := float64(n)
+	unit := 0
+	for v >= 1000 && unit < len(units)-1 {
+		v /= 1024
+		unit++
+	}
+	digits := 0
+	if v < 10 && unit > 0 {
+		digits = 1
+	}
+	return strconv.FormatFloat(v, 'f', digits, 64) + " " + units[unit]
+}
+
+// formatPercent formats a fraction from 0 to 1 as a percentage. It rounds down, so that only 1 becomes "100%".
+func formatPercent(fraction float64) string {
+	return strings.TrimSuffix(fmt.Sprintf("%.1f", math.Floor(fraction*1000)/10), ".0") + "%"
+}
+
+// formatTimestamp formats a Unix time in microseconds as RFC 3339 in UTC, with millisecond precision.
+func formatTimestamp(micros int64) string {
+	return time.UnixMicro(micros).UTC().Format("2006-01-02T15:04:05.000Z")
+}
+
+// formatYesNo formats a boolean as "yes" or "no".
+func formatYesNo(b bool) string {
+	if b {
+		return "yes"
+	}
+	return "no"
+}

@@ -1,0 +1,44 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"io"
+
+	"github.com/hashicorp/go-hclog"
+
+	"github.com/kvctrl/kvctrl/internal/app"
+)
+
+// runReplica runs a replica until ctx ends or one of its components fails.
+func runReplica(ctx context.Context, c config, stderr io.Writer) error {
+	log := newLogger(c.LogLevel, c.LogFormat, stderr)
+	for _, text := range c.Warnings {
+		log.Warn("configuration warning", "detail", text)
+	}
+	if err := c.prepare(); err != nil {
+		return configError(err)
+	}
+	return app.Run(ctx, c.Config, c.discover, enableGracefulShutdown, log)
+}
+
+// prepare fills in the fields of app.Config that no setting provides. It returns an error if the files with which the
+// replica calls other replicas are invalid.
+func (c *config) prepare() error {
+	c.DataDir = cmp.Or(c.DataDir, defaultDataDir)
+	c.Access.PageNames = c.pageNames()
+	c.ReplicaClient = c.replicaHTTPClient
+	build := currentBuild()
+	c.Version, c.Commit = build.version, build.commit
+	_, err := c.client()
+	return err
+}
+
+// newLogger returns the log of a long-running command: level as in --log-level, and format text
+// or json.
+func newLogger(level, format string, to io.Writer) hclog.Logger {
+	return hclog.New(&hclog.LoggerOptions{
+		Name: "kvctrld", Level: hclog.LevelFromString(level), JSONFormat: format == "json",
+		Output: unescaped(to), TimeFormat: "2006-01-02T15:04:05.000Z0700",
+	})
+}

@@ -1,0 +1,101 @@
+package cli
+
+import (
+	"fmt"
+	"strings"
+)
+
+// This file reports blank settings. A template with an unset variable produces one, and the replica would then run
+// without the feature that its operator meant to configure. Blank settings are warnings rather than errors, because
+// Compose files and released configurations use them for "not set".
+
+// isBlank reports whether a value has nothing but whitespace and quotes.
+func isBlank(text string) bool { return strings.TrimSpace(unquote(text)) == "" }
+
+// isBlank reports whether the texts from one source give the option no value.
+func (o *option) isBlank(texts []string) bool {
+	if o.kind != "[]string" {
+		return isBlank(texts[len(texts)-1])
+	}
+	for _, text := range texts {
+		if len(parseList(trailingComment.Split(text, 2)[0])) > 0 {
+			return false
+		}
+	}
+	return true
+}
+
+// blankSetting is a setting that is blank in the source with the highest precedence.
+type blankSetting struct {
+	source  string // the prefix for messages, as in loadState.sources
+	ignored bool   // true if the setting keeps the value that it had before this source was read
+}
+
+// warnAboutBlanks records a warning with the effect of each blank setting. It runs after all sources have been merged.
+func (sc serverCommand) warnAboutBlanks(s *loadState, c *config) {
+	for _, o := range sc.options {
+		blank, found := s.blanks[o.name]
+		switch {
+		case !found:
+		case blank.ignored && s.isSet(o.name):
+			s.warnf("%s%s is empty and has no effect: the value from %s applies",
+				blank.source, o.name, strings.TrimSuffix(s.sources[o.name], ": "))
+		default:
+			s.warnf("%s%s is empty, so %s", blank.source, o.name, c.effectOfBlank(o, blank))
+		}
+	}
+	for _, name := range sortedKeys(s.environ) {
+		isKey := oneOf(strings.Replace(name, "_HTTP_", "_", 1), "LMCACHE_API_KEY", "LMCACHE_API_KEY_FILE")
+		if isKey && isBlank(s.environ[name]) && len(c.Coordinator.Keys) == 0 && c.Coordinator.Addr != "" {
+			s.warnf("environment %s is empty, so %s", name, c.effectOfNoAPIKey())
+		}
+	}
+}
+
+const authenticationIsOff = "authentication is off and every client has full access"
+
+// effectOfBlank completes the sentence "NAME is empty, so ...".
+func (c *config) effectOfBlank(o *option, blank blankSetting) string {
+	switch o.name {
+	case "auth-file":
+		if len(c.Coordinator.Keys) > 0 && c.Coordinator.Addr != "" {
+			return "only API keys are accepted"
+		}
+		return authenticationIsOff
+	case "api-key-file":
+		if len(c.Coordinator.Keys) == 0 {
+			return c.effectOfNoAPIKey()
+		}
+	case "tls-cert", "tls-key":
+		return "the REST ports do not use TLS"
+	case "tls-ca":
+		return "REST clients need no certificate"
+	case "peer-tls-cert", "peer-tls-key", "peer-tls-ca":
+		return "the Raft port has no TLS and accepts any peer"
+	case "host":
+		return "the replica listens on all interfaces"
+	case "data-dir":
+		return "the data is in ./" + defaultDataDir
+	case "join":
+		return "a new replica does not look for other replicas"
+	case "backup-dir":
+		return "there are no scheduled backups"
+	case "coordinator-port":
+		return "the replica does not serve MP servers"
+	case "monitor-ports":
+		if !blank.ignored {
+			return "only engines with LMCache older than 0.3.12 can connect"
+		}
+	}
+	if blank.ignored && o.String() != "" {
+		return fmt.Sprintf("the default %s applies", o)
+	}
+	return "it is not set"
+}
+
+func (c *config) effectOfNoAPIKey() string {
+	if c.Access.AuthFile == "" {
+		return authenticationIsOff
+	}
+	return "no API key is accepted or sent to MP servers"
+}

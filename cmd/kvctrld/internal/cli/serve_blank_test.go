@@ -1,0 +1,135 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+	"unicode/utf16"
+
+	"github.com/spf13/pflag"
+)
+
+// messagesOf returns the error and the warnings of a configuration as one text.
+func messagesOf(c config, err error) string {
+	if err != nil {
+		return err.Error()
+	}
+	return strings.Join(c.Warnings, "\n")
+}
+
+func TestBlank_EverySettingIsReportedFromEverySource(t *testing.T) {
+	for _, sc := range []serverCommand{serveCommand, coordinatorCommand} {
+		for _, o := range sc.options {
+			check := func(args, environ []string) {
+				t.Helper()
+				if got := messagesOf(sc.parse(args, environ)); !strings.Contains(got, o.name) {
+					t.Errorf("%s %q %q: got %q, want a message that names %s", sc.name, args, environ, got, o.name)
+				}
+			}
+			for _, blank := range []string{"", " ", `""`, `' '`} {
+				check([]string{"--" + o.name + "=" + blank}, nil)
+				check([]string{"--", o.name + "=" + blank}, nil)
+				check(nil, []string{variableOf(o.name) + "=" + blank})
+			}
+			for _, blank := range []string{"", "null", `""`, `" "`, "[]", "[~]", `[""]`, "# unset"} {
+				check([]string{"--config", tempFile(t, o.name+": "+blank+"\n")}, nil)
+			}
+		}
+	}
+}
+
+func TestBlank_WarningStatesTheEffect(t *testing.T) {
+	for _, tt := range []struct{ yaml, args, environ, want string }{
+		{yaml: "auth-file:", want: ":1: auth-file is empty, so authentication is off"},
+		{yaml: "auth-file:", environ: "LMCACHE_API_KEY=k", want: "only API keys are accepted"},
+		{yaml: "auth-file: a.yaml", environ: "KVCTRL_AUTH_FILE=", want: "authentication is off"},
+		{yaml: "auth-file: a.yaml", args: "--auth-file=", want: "--auth-file is empty, so authentication is off"},
+		{yaml: "auth-file:", args: "--auth-file=a.yaml"},
+		{environ: "LMCACHE_API_KEY=", want: "LMCACHE_API_KEY is empty, so authentication is off"},
+		{environ: "LMCACHE_HTTP_API_KEY_FILE=", want: "authentication is off"},
+		{environ: "LMCACHE_API_KEY_FILE= LMCACHE_API_KEY=k"},
+		{yaml: "tls-cert:\ntls-key:", want: "the REST ports do not use TLS"},
+		{args: "--peer-tls-ca=", want: "accepts any peer"},
+		{args: "--host=", want: "listens on all interfaces"},
+		{yaml: "host: 127.0.0.1", environ: "KVCTRL_HOST=", want: "has no effect: the value from "},
+		{yaml: "data-dir:", want: "the data is in ./kvctrl-data"},
+		{yaml: "token-memory:", want: "the default 67108864 applies"},
+		{args: "--join=http://:9300", want: "has an empty host"},
+		{args: "--config=", want: "--config is empty"},
+		{environ: "KVCTRL_CONFIG=", want: "KVCTRL_CONFIG is empty"},
+		{yaml: "# nothing was rendered\n", want: "has no settings"},
+		{yaml: "port: 1\n---\nauth-file: a.yaml", want: ":2: only the first YAML document is read"},
+		{yaml: "---\nport: 1\n---\n"},
+	} {
+		args := strings.Fields(tt.args)
+		if tt.yaml != "" {
+			args = append(args, "--config", tempFile(t, tt.yaml))
+		}
+		c, err := coordinatorCommand.parse(args, strings.Fields(tt.environ))
+		if got := messagesOf(c, err); err != nil || !strings.Contains(got, tt.want) || tt.want == "" && got != "" {
+			t.Errorf("%+v: got error %v and warnings %q", tt, err, c.Warnings)
+		}
+	}
+}
+
+func TestBlank_EveryFlagOfTheOtherCommandsIsReported(t *testing.T) {
+	for i, cmd := range allSubcommands(newRootCommand()) {
+		cmd.Flags().VisitAll(func(f *pflag.Flag) {
+			_, isSetting := f.Value.(*option)
+			if isSetting || f.Name == "config" || f.Annotations[emptyIsValid] != nil {
+				return
+			}
+			fresh := allSubcommands(newRootCommand())[i]
+			var stderr strings.Builder
+			fresh.SetErr(&stderr)
+			if fresh.ParseFlags([]string{"--" + f.Name + "="}) != nil {
+				return
+			}
+			warnAboutEmptyInput(fresh, nil)
+			if !strings.Contains(stderr.String(), "--"+f.Name+" is empty") {
+				t.Errorf("%s --%s= is accepted without a warning", cmd.CommandPath(), f.Name)
+			}
+		})
+	}
+}
+
+func TestBlank_EmptyAddressVariableIsReported(t *testing.T) {
+	t.Setenv("KVCTRL_ADDR", "")
+	cmd := newStatus()
+	var stderr strings.Builder
+	cmd.SetErr(&stderr)
+	warnAboutEmptyInput(cmd.Command, nil)
+	if !strings.Contains(stderr.String(), "KVCTRL_ADDR is empty") {
+		t.Errorf("got %q, want a warning about KVCTRL_ADDR", stderr.String())
+	}
+}
+
+func TestConfigFile_NamesCharactersThatLookLikeSpaces(t *testing.T) {
+	inUTF16 := func(text string) string {
+		encoded := []byte{0xff, 0xfe}
+		for _, unit := range utf16.Encode([]rune(text)) {
+			encoded = append(encoded, byte(unit), byte(unit>>8))
+		}
+		return string(encoded)
+	}
+	for content, want := range map[string]string{
+		"port:\u00a09000\n":                        ":1: the line has a no-break space (U+00A0)",
+		"port: 1\nauth-file:\u00a0a.yaml\n":        "no-break space",
+		"port: 1\n\u00a0host: a\n":                 ":2: the line has a no-break space",
+		"join:\n\u00a0\u00a0- a:1\n":               "no-break space",
+		"data-dir: d\u00a0# fast disk\n":           "no-break space",
+		"node-id: a\n  auth-file:\u00a0a.yaml\n":   ":2: the line has a no-break space",
+		"port:\u202f9000\n":                        "no-break space (U+202F)",
+		"port\u200b: 9000\n":                       "zero-width space (U+200B)",
+		"port:\u30009000\n":                        "typographic space (U+3000)",
+		inUTF16("port: 1\r\nhost:\u00a0a\r\n"):     "no-break space",
+		"port: 1\nhost:\xa0a\n":                    "line 2: not UTF-8",
+		"join:\n\t- a:1\n":                         "line 2: indented with a tab",
+		inUTF16("port: 1 # a\u00a0comment\r\n"):    "",
+		"\ufeffport: 1\n# a\u00a0comment\nhost: a": "",
+	} {
+		got := messagesOf(load(t, []string{"--config", tempFile(t, content)}, nil, nil))
+		if !strings.Contains(got, want) || want == "" && got != "" {
+			t.Errorf("%q: got %q, want %q", content, got, want)
+		}
+	}
+}

@@ -1,0 +1,74 @@
+package cli
+
+import (
+	"fmt"
+	"os"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/internal/app"
+)
+
+// This file has the check-config command.
+
+// newCheckConfig returns the check-config command, which validates the configuration of kvctrld serve. Its subcommand
+// does the same for kvctrld coordinator.
+func newCheckConfig() *cobra.Command {
+	cmd := serveCommand.attachCheckTo(&cobra.Command{
+		Use:        "check-config [key=value ...]",
+		SuggestFor: []string{"validate", "verify", "configtest"},
+		Short:      "validate the settings of kvctrld serve without starting a replica",
+		Long: "Takes the flags, environment variables and config file of kvctrld serve, and validates them and the " +
+			"files that they name. It opens no port and writes nothing, so it can run next to a replica.\n\n" +
+			"The exit code is 0 if the configuration is valid, and 2 if it is not.",
+		Example: "  kvctrld check-config --config /etc/kvctrl/kvctrld.yaml\n\n" +
+			"  # In a deployment pipeline: also fail on warnings, such as a setting that was left blank\n" +
+			"  kvctrld check-config --strict --config kvctrld.yaml",
+		Args: cobra.ArbitraryArgs,
+	})
+	cmd.AddCommand(coordinatorCommand.attachCheckTo(&cobra.Command{
+		Use:     "coordinator",
+		Short:   "validate the settings of kvctrld coordinator",
+		Long:    "Like kvctrld check-config, but takes the flags of kvctrld coordinator.",
+		Example: "  kvctrld check-config coordinator --config /etc/kvctrl/kvctrld.yaml",
+	}))
+	return cmd
+}
+
+// attachCheckTo gives cmd the flags of sc, makes it validate them, and returns it.
+func (sc serverCommand) attachCheckTo(cmd *cobra.Command) *cobra.Command {
+	c := new(config)
+	sc = sc.bind(c)
+	sc.addFlags(cmd.Flags())
+	// The help of the server command describes the settings.
+	cmd.Flags().VisitAll(func(f *pflag.Flag) { f.Hidden = f.Name != "config" })
+	strict := cmd.Flags().Bool("strict", false, "also exit with code 2 if there is any warning")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		err := sc.load(c, cmd.Flags(), os.Environ())
+		if err == nil {
+			err = c.prepare()
+		}
+		if err == nil {
+			var warnings []string
+			warnings, err = app.Check(c.Config, c.discover)
+			c.Warnings = append(c.Warnings, warnings...)
+		}
+		for _, text := range c.Warnings {
+			warnf(cmd, "%s", text)
+		}
+		switch {
+		case err != nil:
+			return configError(err)
+		case len(c.Warnings) == 0:
+			fmt.Fprintln(cmd.OutOrStdout(), "The configuration is valid.")
+		case *strict:
+			return usageErrorf("the configuration has %s", formatCount(len(c.Warnings), "warning"))
+		default:
+			fmt.Fprintf(cmd.OutOrStdout(), "The configuration is valid, with %s.\n",
+				formatCount(len(c.Warnings), "warning"))
+		}
+		return nil
+	}
+	return cmd
+}

@@ -1,0 +1,145 @@
+package cli
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"io"
+	"os"
+	"regexp"
+	"strings"
+
+	"github.com/spf13/pflag"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
+)
+
+// This file reads the config file of a server command.
+
+// configFile returns the path of the config file, and the flag or variable that names it. The path is empty if there
+// is no config file.
+func (sc serverCommand) configFile(s *loadState, flags *pflag.FlagSet) (path, source string) {
+	if path, _ := flags.GetString("config"); path != "" {
+		return path, "--config"
+	} else if flags.Changed("config") {
+		s.warnf("--config is empty and names no config file")
+	}
+	for _, name := range sc.configFileVariables {
+		value, isSet := s.environ[name]
+		if path := unquote(value); path != "" {
+			return path, name
+		}
+		if isSet {
+			s.warnf("environment %s is empty and names no config file", name)
+		}
+	}
+	return "", ""
+}
+
+// loadFile loads the settings in a YAML file. source is the flag or variable that names the file.
+func (sc serverCommand) loadFile(s *loadState, path, source string) {
+	content, err := os.ReadFile(path)
+	if err != nil {
+		s.errorf("%s %q: %w", source, path, err)
+		return
+	}
+	errorsBefore := len(s.errs)
+	sc.loadYAML(s, content, path, source)
+
+	// A lookalike space usually causes an error that does not explain it. Otherwise, it has become part of a value.
+	report := s.warnf
+	if len(s.errs) > errorsBefore {
+		report = s.errorf
+	}
+	if line, name := findLookalikeSpace(content); line > 0 {
+		report("%s:%d: the line has %s; replace it with an ordinary space", path, line, name)
+	}
+}
+
+// loadYAML loads the settings in the first YAML document of content.
+func (sc serverCommand) loadYAML(s *loadState, content []byte, path, source string) {
+	var values map[string]any
+	var document yaml.Node
+	decoder := yaml.NewDecoder(bytes.NewReader(content))
+	switch err := decoder.Decode(&document); {
+	case err == io.EOF:
+	case err != nil: // yamlfile recognizes the usual causes, such as a tab or another encoding.
+		s.errorf("%s %q: %w", source, path, cmp.Or(yamlfile.ReadFirst(content, func(yamlfile.Value) {}), err))
+		return
+	default:
+		if err := document.Decode(&values); err != nil {
+			s.errorf("%s %q: %w", source, path, err)
+			return
+		}
+	}
+	if len(values) == 0 {
+		s.warnf("the config file %s has no settings", path)
+	}
+	for next := new(yaml.Node); decoder.Decode(next) == nil; {
+		if next.Content[0].Tag != "!!null" {
+			s.warnf("%s:%d: only the first YAML document is read; remove the ---", path, next.Line)
+			break
+		}
+	}
+
+	lineOfKey := map[string]int{}
+	for _, mapping := range document.Content {
+		for i := 0; i < len(mapping.Content); i += 2 {
+			lineOfKey[mapping.Content[i].Value] = mapping.Content[i].Line
+		}
+	}
+	for _, key := range sortedKeys(values) {
+		line := cmp.Or(lineOfKey[key], lineOfKey["<<"]) // A merged key is reported at the merge.
+		source := fmt.Sprintf("%s:%d: ", path, line)
+		if o := sc.findOption(key); o != nil && values[key] == nil {
+			s.blanks[o.name] = blankSetting{source: source, ignored: true}
+			continue
+		}
+		sc.set(s, key, []string{yamlToFlagText(values[key])}, source)
+	}
+}
+
+// yamlToFlagText converts a YAML value to the text that the flag would have.
+func yamlToFlagText(value any) string {
+	switch value := value.(type) {
+	case []any:
+		var items []string
+		for _, item := range value {
+			if item != nil {
+				items = append(items, fmt.Sprint(item))
+			}
+		}
+		return strings.Join(items, ",")
+	case map[string]any:
+		if encoded, err := json.Marshal(value); err == nil {
+			return string(encoded)
+		}
+	}
+	return fmt.Sprint(value)
+}
+
+// lookalikeSpace matches a line up to a character that looks like a space, or like nothing, but that YAML treats as
+// text. Such characters come from web pages and word processors. They are harmless in comments.
+var lookalikeSpace = regexp.MustCompile(
+	`(?m)^[^#\n]*?([\x{a0}\x{2000}-\x{200b}\x{202f}\x{205f}\x{2060}\x{3000}])`)
+
+// findLookalikeSpace returns the line number and the name of the first lookalike space in a file, or 0.
+func findLookalikeSpace(content []byte) (line int, name string) {
+	text, _ := io.ReadAll(newUTF8Reader(bytes.NewReader(content)))
+	match := lookalikeSpace.FindSubmatchIndex(text)
+	if match == nil {
+		return 0, ""
+	}
+	character := bytes.Runes(text[match[2]:match[3]])[0]
+	switch character {
+	case '\u00a0', '\u2007', '\u202f':
+		name = "a no-break space"
+	case '\u200b', '\u2060':
+		name = "a zero-width space"
+	default:
+		name = "a typographic space"
+	}
+	return 1 + bytes.Count(text[:match[0]], []byte("\n")), fmt.Sprintf("%s (%U)", name, character)
+}

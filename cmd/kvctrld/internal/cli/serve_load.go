@@ -1,0 +1,240 @@
+package cli
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
+)
+
+// This file merges the config file, the environment, flags and key=value arguments into a configuration.
+
+// sourceFlag is the source of a setting that was given as a flag. See loadState.sources.
+const sourceFlag = "--"
+
+// loadState collects the origin of each setting, errors and warnings while a configuration is loaded.
+type loadState struct {
+	// sources maps the name of each explicitly set option to the source with the highest precedence. The value is
+	// the prefix for error messages about the option, such as "environment KVCTRL_PORT: ".
+	sources  map[string]string
+	blanks   map[string]blankSetting // by option name
+	environ  map[string]string       // the process's environment, by variable name
+	errs     []error
+	warnings []string
+}
+
+// isSet reports whether any source sets the named option.
+func (s *loadState) isSet(name string) bool { return s.sources[name] != "" }
+
+// errorf records an error. Loading continues, so that all errors are reported together.
+func (s *loadState) errorf(format string, args ...any) {
+	s.errs = append(s.errs, fmt.Errorf(format, args...))
+}
+
+// warnf records a warning, which the replica logs at startup.
+func (s *loadState) warnf(format string, args ...any) {
+	s.warnings = append(s.warnings, fmt.Sprintf(format, args...))
+}
+
+// invalid records that the value of an option is invalid, and names the source of the value.
+func (s *loadState) invalid(o *option, err error) {
+	source := s.sources[o.name]
+	if o.strictOnlyAsFlag && source != sourceFlag {
+		s.warnf("ignoring an invalid value: %s%v", source, err)
+		return
+	}
+	s.errorf("%s%w", source, err)
+}
+
+// parse returns the configuration that the command would run with, given its arguments and environment.
+func (sc serverCommand) parse(args, environ []string) (config, error) {
+	var c config
+	sc = sc.bind(&c)
+	flags := pflag.NewFlagSet(sc.name, pflag.ContinueOnError)
+	sc.addFlags(flags)
+	if err := flags.Parse(args); err != nil {
+		return c, err
+	}
+	err := sc.load(&c, flags, environ)
+	return c, err
+}
+
+// load merges all sources into c, to which sc must be bound. In order of increasing precedence, the sources are the
+// defaults, the config file, LMCache's environment variables, kvctrl's environment variables, flags, and key=value
+// arguments.
+func (sc serverCommand) load(c *config, flags *pflag.FlagSet, environ []string) error {
+	s := &loadState{sources: map[string]string{}, blanks: map[string]blankSetting{}, environ: environment(environ)}
+	if path, source := sc.configFile(s, flags); path != "" {
+		sc.loadFile(s, path, source)
+	}
+	sc.loadEnvironment(s)
+	for _, o := range sc.options {
+		if o.flagValues != nil {
+			sc.set(s, o.name, o.flagValues, sourceFlag)
+		}
+	}
+	sc.loadArguments(s, flags.Args())
+
+	for _, o := range sc.options {
+		if err := o.validate(); err != nil {
+			s.invalid(o, err)
+		}
+	}
+	for _, finish := range sc.finishers {
+		finish(s)
+	}
+	if len(s.errs) == 0 {
+		sc.warnAboutBlanks(s, c)
+	}
+	c.Warnings = append(s.warnings, environmentWarnings(s.environ)...)
+	return errors.Join(s.errs...)
+}
+
+// set parses the value that one source specifies for a key. source is the prefix for error messages.
+func (sc serverCommand) set(s *loadState, key string, texts []string, source string) {
+	o := sc.findOption(key)
+	if o == nil {
+		s.errorf("%s%w", source, sc.unknownKeyError(key))
+		return
+	}
+	s.sources[o.name] = source
+	delete(s.blanks, o.name)
+	if o.isBlank(texts) {
+		s.blanks[o.name] = blankSetting{source: source}
+	}
+	if err := o.parse(texts); err != nil {
+		s.invalid(o, err)
+	}
+}
+
+// unknownKeyError returns the error for an unknown setting, with a suggestion if there is one.
+func (sc serverCommand) unknownKeyError(key string) error {
+	if name := sc.nameInCoordinator(key); name != "" {
+		return fmt.Errorf("%q is a setting of kvctrld serve; in kvctrld coordinator, its name is %q", key, name)
+	}
+	if !sc.servesEngines && serveCommand.findOption(key) != nil {
+		return fmt.Errorf("%q is a setting for in-process engines: remove it, or run kvctrld serve "+
+			"--coordinator-port 9300", key)
+	}
+	if similar, ok := suggest.Name(dashed(key), optionNames(sc.options)); ok {
+		return fmt.Errorf("unknown setting %q (did you mean %q?)", key, similar)
+	}
+	return fmt.Errorf("unknown setting %q; kvctrld %s --help-all lists all settings", key, sc.name)
+}
+
+// nameInCoordinator returns the name that kvctrld coordinator uses for a setting that has another name in kvctrld
+// serve. It returns "" for all other keys, and if sc is serve.
+func (sc serverCommand) nameInCoordinator(key string) string {
+	for coordinatorName, serveName := range mpNamesInServe {
+		if !sc.servesEngines && serveName == dashed(key) {
+			return coordinatorName
+		}
+	}
+	return ""
+}
+
+// loadArguments loads the key=value arguments that lmcache_controller accepts after its flags. A repeated key is
+// treated like a repeated flag.
+func (sc serverCommand) loadArguments(s *loadState, args []string) {
+	valuesByName := map[string][]string{}
+	for _, arg := range args {
+		key, value, ok := strings.Cut(strings.TrimPrefix(arg, "--"), "=")
+		if !ok {
+			s.errorf("argument %q: want key=value%s", arg, argumentHint(arg))
+			continue
+		}
+		name := dashed(key)
+		valuesByName[name] = append(valuesByName[name], value)
+		sc.set(s, key, valuesByName[name], "argument "+arg+": ")
+	}
+}
+
+// loadEnvironment loads the settings in the variables that have one of the command's prefixes.
+func (sc serverCommand) loadEnvironment(s *loadState) {
+	for _, prefix := range sc.variablePrefixes {
+		for _, name := range sortedKeys(s.environ) {
+			key, hasPrefix := strings.CutPrefix(name, prefix)
+			value := s.environ[name]
+			if !hasPrefix || isReservedVariable(name) || isServiceLink(name, value) {
+				continue
+			}
+			source := "environment " + name + ": "
+			o := sc.findOption(key)
+			switch {
+			case o == nil || unquote(value) != "":
+				sc.set(s, strings.ToLower(key), []string{value}, source)
+			case o.kind == "[]string" || o.defaultValue == "":
+				// An empty variable, such as ${JOIN:-} in a Compose file, resets a setting whose default is empty.
+				// It is ignored for all other settings.
+				sc.set(s, o.name, []string{value}, source)
+				delete(s.sources, o.name)
+			default:
+				s.blanks[o.name] = blankSetting{source: source, ignored: true}
+			}
+		}
+	}
+}
+
+// isReservedVariable reports whether a variable has the prefix of a setting but another purpose.
+func isReservedVariable(name string) bool {
+	switch name {
+	case "KVCTRL_CONFIG", "KVCTRL_ADDR", "KVCTRL_TOKEN", "KVCTRL_CACERT", "KVCTRL_CERT", "KVCTRL_KEY",
+		"LMCACHE_CONTROLLER_CONFIG_FILE", "LMCACHE_CONTROLLER_EXTRA_CONFIG":
+		return true
+	case "LMCACHE_CONTROLLER_URL", "LMCACHE_CONTROLLER_PULL_URL", "LMCACHE_CONTROLLER_REPLY_URL":
+		return true // These variables configure engines, which may share the replica's environment.
+	}
+	return strings.HasPrefix(name, "KVCTRL_INTEROP_") || strings.HasPrefix(name, "KVCTRL_TEST_")
+}
+
+var serviceLinkSuffix = regexp.MustCompile(
+	`_(SERVICE_(HOST|PORT(_.*)?)|PORT_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$`)
+
+// isServiceLink reports whether a variable is one that Kubernetes injects into pods for each Service in the namespace.
+// The names start with the name of the Service, such as lmcache-controller or kvctrl-peers. NAME_PORT is a service
+// link only if its value is a URL.
+func isServiceLink(name, value string) bool {
+	return serviceLinkSuffix.MatchString(name) || strings.HasSuffix(name, "_PORT") && strings.Contains(value, "://")
+}
+
+// environmentWarnings returns warnings about misspelled variables and about secrets that include a comment.
+func environmentWarnings(environ map[string]string) []string {
+	var warnings []string
+	for _, name := range sortedKeys(environ) {
+		if key, ok := strings.CutPrefix(name, "KVCTRLD_"); ok && !isServiceLink(name, environ[name]) {
+			warnings = append(warnings, fmt.Sprintf("%s has no effect (did you mean KVCTRL_%s?)", name, key))
+		}
+		isAPIKey := strings.HasPrefix(name, "LMCACHE_") && strings.HasSuffix(name, "API_KEY")
+		usedLiterally := isAPIKey || name == "KVCTRL_TOKEN" || name == "PYTHONHASHSEED"
+		if usedLiterally && trailingComment.MatchString(environ[name]) {
+			warnings = append(warnings,
+				name+" ends with a comment, which becomes part of its value: move the comment to its own line")
+		}
+	}
+	return warnings
+}
+
+// environment converts the result of os.Environ to a map from name to value.
+func environment(environ []string) map[string]string {
+	values := map[string]string{}
+	for _, entry := range environ {
+		if name, value, ok := strings.Cut(entry, "="); ok {
+			values[name] = value
+		}
+	}
+	return values
+}
+
+// dashed converts a key or variable name to the spelling of a flag: lowercase, with dashes.
+func dashed(s string) string { return strings.ReplaceAll(strings.ToLower(s), "_", "-") }
+
+func oneOf(s string, choices ...string) bool { return slices.Contains(choices, s) }
+
+func sortedKeys[K cmp.Ordered, V any](m map[K]V) []K { return slices.Sorted(maps.Keys(m)) }

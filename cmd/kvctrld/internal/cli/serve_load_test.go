@@ -1,0 +1,137 @@
+package cli
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+)
+
+func TestSettings_TrailingCommentNeverBecomesPartOfAValue(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for _, o := range append(serveCommand.options, coordinatorCommand.options...) {
+		name := "KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.name, "-", "_"))
+		loads := func(environ ...string) error {
+			if serveCommand.findOption(o.name) != nil {
+				_, err := load(t, nil, nil, environ)
+				return err
+			}
+			_, err := loadCoordinator(t, environ)
+			return err
+		}
+		if _, list := o.defaultValue.([]string); list || o.name == "extra-config" { // serve only warns about the latter
+			continue
+		}
+		for _, value := range []string{"/srv/kvctrl # fast disk", "9100 #old", "a,b\t# c", "# none"} {
+			err := loads(name + "=" + value)
+			if err == nil || !strings.Contains(err.Error(), name) ||
+				!strings.Contains(err.Error(), "its own line") {
+				t.Errorf("%s=%s: %v", name, value, err)
+			}
+		}
+	}
+	if err := os.MkdirAll("kv # fast disk", 0o700); err != nil {
+		t.Fatal(err)
+	}
+	if c := mustLoad(t, nil, nil, []string{"KVCTRL_DATA_DIR=kv # fast disk"}); c.DataDir != "kv # fast disk" {
+		t.Errorf("the directory that is there is not used, but %q", c.DataDir)
+	}
+	if c := mustLoad(t, nil, nil, []string{"KVCTRL_DATA_DIR=kv#1"}); c.DataDir != "kv#1" {
+		t.Errorf("no comment: %q", c.DataDir)
+	}
+	// An item of a list cannot have a comment in it, so that is left out.
+	if c := mustLoad(t, nil, nil, []string{"KVCTRL_HASH_SEEDS=0,1 # engines",
+		"KVCTRL_CHUNK_SIZES=# 512"}); !slices.Equal(c.HashSeeds, []string{"0", "1"}) || len(c.ChunkSizes) != 1 {
+		t.Errorf("seeds %q, chunk sizes %d", c.HashSeeds, c.ChunkSizes)
+	}
+	c := mustLoad(t, nil, nil, []string{"PYTHONHASHSEED=0 # theirs", "KVCTRL_TOKEN=secret # mine",
+		"LMCACHE_API_KEY=secret # mine", "PATH=/bin # mine"})
+	if all := strings.Join(c.Warnings, "\n"); len(c.Warnings) != 3 || strings.Contains(all, "secret") {
+		t.Errorf("warnings: %s", all)
+	}
+}
+
+func TestSettings_ErrorInTheConfigFileNamesItsLine(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "c.yaml")
+	if err := os.WriteFile(file, []byte("# ours\nport: 70000\nmax-syncs: many\n\nlog_levle: info\nhost: 'http://a'\n"),
+		0o600); err != nil {
+		t.Fatal(err)
+	}
+	_, err := load(t, []string{"--config", file}, nil, nil)
+	for _, want := range []string{
+		":2: port is 70000, want 0 to 65535", `:3: max-syncs is "many"`, `:5: unknown setting "log_levle"`,
+		`:6: host is "http://a"`,
+	} {
+		if err == nil || !strings.Contains(err.Error(), file+want) {
+			t.Errorf("%v\nwant %q in it", err, want)
+		}
+	}
+	for text, want := range map[string]string{
+		"port: 1\nport: 2\n": "already defined", "- port\n": "cannot unmarshal", "": "",
+	} {
+		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		_, err := load(t, []string{"--config", file}, nil, nil)
+		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+			t.Errorf("%q: %v, want %q", text, err, want)
+		}
+	}
+}
+
+func TestSettings_AcceptsBrokerAddressesLikeKafkaClients(t *testing.T) {
+	for typed, want := range map[string]string{
+		"k1:9092": "k1:9092", "PLAINTEXT://k1:9092,plaintext://k2:9093": "k1:9092 k2:9093",
+		"k1, k2:9093":      "k1:9092 k2:9093",
+		`["k1:9092","k2"]`: "k1:9092 k2:9092", "PLAINTEXT://[fd00::1]:9092": "[fd00::1]:9092",
+		"SSL://k1:9093": "", "SASL_PLAINTEXT://k1:9092": "", "k1:9092;k2:9092": "", "http://k1:9092": "",
+		"k1:kafka9": "", "k1:9092/": "",
+	} {
+		c, err := loadCoordinator(t, nil, "--event-transport", "kafka", "--kafka-bootstrap-servers", typed)
+		got := strings.Join(c.Coordinator.Kafka.Servers, " ")
+		if (err == nil) != (want != "") || err == nil && got != want {
+			t.Errorf("%s: %s, %v, want %q", typed, got, err, want)
+		}
+	}
+}
+
+func TestSettings_AcceptsLMCachesNamesForTheAdvertisedHost(t *testing.T) {
+	want := mustLoad(t, []string{"--advertise-host", "kv"}, nil, nil)
+	for _, c := range []config{
+		mustLoad(t, nil, []string{"controller_advertise_host=kv"}, nil),
+		mustLoad(t, nil, nil, []string{"LMCACHE_CONTROLLER_CONTROLLER_ADVERTISE_HOST=kv"}),
+		mustLoad(t, nil, nil, []string{"LMCACHE_CONTROLLER_ADVERTISE_HOST=kv"}),
+	} {
+		if diff := cmp.Diff(want, c); diff != "" {
+			t.Error(diff)
+		}
+	}
+}
+
+func TestSettings_TrimsTheNewlineOfAnAPIKey(t *testing.T) {
+	for _, name := range []string{"LMCACHE_API_KEY", "LMCACHE_HTTP_API_KEY"} {
+		c, err := loadCoordinator(t, []string{name + "=k\n"})
+		if err != nil || !slices.Equal(c.Coordinator.Keys, []string{"k"}) {
+			t.Errorf("%s: %q, %v", name, c.Coordinator.Keys, err)
+		}
+	}
+}
+
+func TestSettings_WebUIIsAllowedUnderEveryConfiguredHostName(t *testing.T) {
+	c := mustLoad(t, []string{"--join", "http://kv-0.kv:9000,10.0.0.1:9000", "--advertise-url", "https://kv.example/a",
+		"--advertise-host", "engines.example:18082", "--page-names", "front.example, other.example"}, nil, nil)
+	for _, name := range []string{
+		"kv-0.kv", "10.0.0.1", "kv.example", "engines.example", "front.example", "other.example",
+	} {
+		if !slices.Contains(c.pageNames(), name) {
+			t.Errorf("%s is not in %q", name, c.pageNames())
+		}
+	}
+	_, err := load(t, []string{"--page-names", "https://front.example"}, nil, nil)
+	if err == nil || !strings.Contains(err.Error(), "without scheme or port, such as front.example") {
+		t.Errorf("a URL: %v", err)
+	}
+}

@@ -1,0 +1,135 @@
+package cli
+
+import (
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/app"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
+)
+
+// minPlainL2Limit is the smallest --l2-limit without a unit. A smaller number was probably meant in gigabytes, like
+// LMCache's max_capacity_gb, and would empty every pool.
+const minPlainL2Limit = 100_000
+
+var (
+	adapterType = regexp.MustCompile(`^[a-z][a-z0-9_-]*$`)
+	sizeUnit    = regexp.MustCompile(`(?i)^([kmgtp]i?b?|b)$`)
+)
+
+// knownAdapters are the types of LMCache's L2 adapters. Later versions may have more.
+var knownAdapters = strings.Fields("aerospike bigtable dax fault_inject fs fs_native hf3fs hfbucket mock " +
+	"mooncake_store native_plugin nixl_native nixl_store nixl_store_dynamic plugin raw_block resp s3 " +
+	"sagemaker-hyperpod valkey")
+
+// maxIdleSetting returns the setting --l2-max-idle. It is stricter than other durations: reading 180 (days) as seconds
+// or 3M (months) as minutes would empty every pool.
+func maxIdleSetting(target *time.Duration) *option {
+	o := setting(target, "l2-max-idle", 0, "", "delete L2 chunks that were not stored or used, in any tier, for this "+
+		"long. It needs a unit, and ranges from 2m (minutes) to 365d; 0 disables expiry. Use the same value on all "+
+		"replicas",
+		satisfies("0 (off), or 2m to 365d", func(d time.Duration) bool {
+			return d >= l2policy.MinIdle && d <= l2policy.MaxIdle
+		}))
+	parse := o.parse
+	o.parse = func(texts []string) error {
+		if err := parse(texts); err != nil {
+			return err
+		}
+		text := unquote(texts[len(texts)-1])
+		var err error
+		if n, lacksUnit := parseNumber(unquote(text)); lacksUnit && n != 0 {
+			err = fmt.Errorf("%s is %q, which has no unit: add d for days, h for hours or m for minutes", o.name, text)
+		} else if strings.Contains(text, "M") {
+			err = fmt.Errorf("%s is %q, but M could mean months or minutes: write months as days, such as 90d, and "+
+				"minutes with a lowercase m", o.name, text)
+		}
+		if err != nil {
+			*target = 0 // The validator would add a misleading error about the range.
+		}
+		return err
+	}
+	return o
+}
+
+// loadL2Policy completes a policy with the values of --l2-limit, and stores it in mp.
+func loadL2Policy(s *loadState, mp *app.Coordinator, policy l2policy.Policy, limits []string) {
+	for _, text := range rejoinL2Limits(limits) {
+		adapter, limit, err := parseL2Limit(text)
+		if earlier, repeated := policy.Limits[adapter]; err == nil && repeated && earlier != limit {
+			err = fmt.Errorf("%q, but an earlier value sets another limit for the same pools", text)
+		}
+		if err != nil {
+			s.errorf("l2-limit is %w", err)
+			continue
+		}
+		if policy.Limits == nil {
+			policy.Limits = map[string]int64{}
+		}
+		policy.Limits[adapter] = limit
+	}
+	checkL2Exceptions(s, policy.Limits)
+	if policy.Limits == nil && policy.MaxIdle == 0 {
+		return
+	}
+	mp.Eviction.Policy = &policy
+	if mp.Eviction.Every == 0 {
+		s.errorf("l2-limit and l2-max-idle need eviction, but eviction-check-interval is 0 or extra-config disables " +
+			"FleetEvictionController")
+	}
+}
+
+// checkL2Exceptions rejects an unknown adapter whose limit may be above the general one. If its name is misspelled, the
+// general limit would apply to the pool that was meant, and delete most of it.
+func checkL2Exceptions(s *loadState, limits map[string]int64) {
+	general, hasGeneral := limits[l2policy.AnyAdapter]
+	for _, adapter := range slices.Sorted(maps.Keys(limits)) {
+		isKnown := adapter == l2policy.AnyAdapter || slices.Contains(knownAdapters, adapter)
+		if limit := limits[adapter]; hasGeneral && !isKnown && (limit > general || limit == l2policy.Declared) {
+			s.errorf("l2-limit names the unknown adapter %q, want a type such as fs, fs_native, s3, valkey or resp. "+
+				"If the name is right, give each adapter its own limit instead of a general one", adapter)
+		}
+	}
+}
+
+// rejoinL2Limits reunites values such as "fs = 500 GiB", which the syntax of lists has split at their spaces.
+func rejoinL2Limits(words []string) (values []string) {
+	for _, word := range words {
+		last := len(values) - 1
+		continues := sizeUnit.MatchString(word) || strings.HasPrefix(word, "=")
+		if last >= 0 && (continues || strings.HasSuffix(values[last], "=")) {
+			values[last] += word
+		} else {
+			values = append(values, word)
+		}
+	}
+	return values
+}
+
+// parseL2Limit parses [ADAPTER=]SIZE.
+func parseL2Limit(text string) (adapter string, limit int64, err error) {
+	size := strings.ToLower(text)
+	if before, after, found := strings.Cut(size, "="); found {
+		if adapter, size = before, unquote(after); !adapterType.MatchString(adapter) {
+			return "", 0, fmt.Errorf("%q, want the type of an L2 adapter before the =, such as fs=500GiB", text)
+		}
+	}
+	if size == "declared" {
+		return adapter, l2policy.Declared, nil
+	}
+	limit, ok := parseByteSize(size)
+	_, lacksUnit := parseInteger(size)
+	switch {
+	case !ok:
+		return "", 0, fmt.Errorf("%q, want [ADAPTER=]SIZE, such as 500GiB, s3=10TB or declared", text)
+	case limit == 0:
+		return "", 0, fmt.Errorf("%q, want a size above 0; omit the setting for no limit", text)
+	case lacksUnit && limit < minPlainL2Limit:
+		return "", 0, fmt.Errorf("%q, which is only %d bytes: add a unit, such as %dGiB", text, limit, limit)
+	}
+	return adapter, limit, nil
+}

@@ -1,0 +1,330 @@
+package cli
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/app"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
+)
+
+// This file has the settings for MP servers. Both kvctrld serve and kvctrld coordinator accept them.
+
+// mpNamesInServe maps a setting of kvctrld coordinator to its name in kvctrld serve, where the original name is a
+// setting for in-process engines. All other settings have the same name in both commands.
+var mpNamesInServe = map[string]string{
+	"port":                  "coordinator-port",
+	"health-check-interval": "mp-health-check-interval",
+	"chunk-size":            "mp-chunk-size",
+}
+
+// mpName returns the name that the running command uses for a setting of kvctrld coordinator.
+func (c *config) mpName(name string) string {
+	if c.Controller {
+		return cmp.Or(mpNamesInServe[name], name)
+	}
+	return name
+}
+
+// mpSettings returns one setting for each flag of `lmcache coordinator`, with LMCache's default, and kvctrl's own.
+func mpSettings(c *config) optionGroup {
+	var (
+		mp                 = &c.Coordinator
+		host               string
+		port, chunkSize    int
+		keyFiles           []string
+		algorithm          string
+		extraConfig        string
+		transport, brokers string
+		kafka              app.Kafka
+		limits             []string
+		policy             l2policy.Policy
+
+		// These settings exist only for compatibility with LMCache.
+		checkpointInterval time.Duration
+		disableMetrics     bool
+		otlpEndpoint       string
+	)
+	nonNegative := satisfies("0 (off) or more", func(d time.Duration) bool { return d >= 0 })
+	positive := satisfies("more than 0", func(d time.Duration) bool { return d > 0 })
+	fraction := satisfies("more than 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })
+
+	var listener []*option
+	if c.Controller { // In serve, both REST ports use the --host of engineSettings.
+		listener = []*option{
+			setting(&port, c.mpName("port"), 0, "",
+				"additional REST port for MP servers, usually 9300 (default: off)", portNumber),
+		}
+	} else {
+		listener = []*option{
+			setting(&host, "host", "0.0.0.0", "", "address that the REST API listens on", parseListenHost),
+			setting(&port, "port", 9300, "", "port of the REST API and the web UI", portNumber),
+		}
+	}
+
+	extraConfigOption := setting(&extraConfig, "extra-config", "{}", "",
+		"additional settings, as a JSON object. The only supported key, disabled_controllers, can list "+
+			"FleetEvictionController (disables quotas, pins and deletes) and PrefetchManager (disables prefetches)")
+	// lmcache_controller accepts and ignores any extra_config, so an existing configuration of serve may contain one.
+	extraConfigOption.strictOnlyAsFlag = c.Controller
+
+	options := []*option{
+		setting(&mp.Timeout, "instance-timeout", 30*time.Second, "",
+			"time without a heartbeat after which an MP server expires; three times as long while its HTTP port "+
+				"still responds",
+			positive),
+		setting(&mp.CheckInterval, c.mpName("health-check-interval"), 10*time.Second, "",
+			"interval between checks for expired MP servers; 0 disables expiry", nonNegative),
+		setting(&chunkSize, c.mpName("chunk-size"), 256, "",
+			"minimum chunk size of MP servers in tokens, enforced only if you set this flag. The first engine to "+
+				"start sets the fleet's chunk size, and kvctrld chunk-size changes that size",
+			between(1, directory.MaxChunkSize)),
+		setting(&keyFiles, "api-key-file", nil, "http-api-key-file", "file with an API key that clients can "+
+			"authenticate with; repeatable. LMCACHE_API_KEY_FILE and LMCACHE_API_KEY each add one more key"),
+		setting(&mp.KeepAlive, "timeout-keep-alive", 10*time.Second, "",
+			"minimum time that idle connections to the port for MP servers stay open", positive),
+		setting(&mp.Files.Checkpoint, "checkpoint-path", "", "",
+			"checkpoint file of LMCache's coordinator to import into a new cluster. kvctrl never writes this file"),
+		setting(&checkpointInterval, "checkpoint-interval", 60*time.Second, "",
+			"ignored; accepted for compatibility with LMCache. kvctrl persists every write before it responds"),
+		setting(&mp.Files.Metadata, "metadata-path", "", "", "metadata file of LMCache's coordinator, with quotas and "+
+			"pins to import into a new cluster. kvctrl never writes this file"),
+		extraConfigOption,
+
+		setting(&mp.Eviction.Every, "eviction-check-interval", 5*time.Second, "",
+			"interval between checks for tenants over their quota and for idle chunks; 0 disables eviction",
+			nonNegative),
+		setting(&mp.Eviction.Ratio, "eviction-ratio", 0.2, "",
+			"fraction of an over-quota tenant's keys to evict in each round, from 0 to 1", between(0.0, 1)),
+		setting(&mp.Eviction.Watermark, "trigger-watermark", 1, "",
+			"fraction of a tenant's quota at which eviction starts, up to 1", fraction),
+		setting(&limits, "l2-limit", nil, "", "limit of each L2 pool, as [ADAPTER=]SIZE; repeatable. A pool is one "+
+			"server's disk or one shared store. The size \"declared\" uses the capacity that the MP server "+
+			"declares. Use the same value on all replicas (default: no limit)"),
+		maxIdleSetting(&policy.MaxIdle),
+		setting(&mp.LeaseShare, "lease-share", 0.5, "",
+			"fraction of a tenant's quota that its leases (pins with a TTL) may use", fraction),
+		setting(&algorithm, "hash-algorithm", tokens.Blake3, "", "chunk hash algorithm of the MP servers; use "+
+			"builtin for servers without vLLM. For sha256, sha256_cbor, xxhash and xxhash_cbor, set PYTHONHASHSEED "+
+			"to the servers' value"),
+		setting(&mp.Blend, "enable-blend-lookup", false, "",
+			"serve CacheBlend lookups, which find stored chunks at any position in a prompt. Set this flag on all "+
+				"replicas"),
+		setting(&mp.BlendStride, "blend-probe-stride", 1, "",
+			"step in tokens between the prompt positions that a CacheBlend lookup checks; 1 checks every "+
+				"position", atLeast(1)),
+		setting(&disableMetrics, "disable-metrics", false, "",
+			"ignored; accepted for compatibility with LMCache. /metrics is always served"),
+		setting(&otlpEndpoint, "otlp-endpoint", "", "",
+			"not supported: kvctrl does not export OpenTelemetry data",
+			func(text string) (string, error) { return "", fmt.Errorf("%q, but OTLP export is not supported", text) }),
+		setting(&transport, "event-transport", "http", "", "transport for cache events from MP servers: http or "+
+			"kafka. Use the same value on all replicas", choice("http", "kafka")),
+		setting(&brokers, "kafka-bootstrap-servers", "", "",
+			"comma-separated host:port addresses of Kafka brokers; required with --event-transport kafka"),
+		setting(&kafka.Topic, "kafka-topic", "lmcache-cache-events", "",
+			"Kafka topic that MP servers publish cache events to"),
+		setting(&kafka.Name, "kafka-group-id", "lmcache-coordinator", "",
+			"Kafka client ID. kvctrl uses no consumer group and stores its offsets in the Raft log"),
+	}
+
+	return optionGroup{title: "MP servers", options: slices.Concat(listener, options), finish: func(s *loadState) {
+		if !c.Controller {
+			mp.Addr = net.JoinHostPort(host, strconv.Itoa(port))
+			if level, err := logLevel(s.environ["LMCACHE_LOG_LEVEL"]); err == nil && !s.isSet("log-level") {
+				c.LogLevel = level
+			}
+		} else if port != 0 {
+			mp.Addr = net.JoinHostPort(c.Host, strconv.Itoa(port))
+		}
+		if s.isSet(c.mpName("chunk-size")) {
+			mp.ChunkSize = int64(chunkSize)
+		}
+		if transport == "kafka" {
+			kafka.Servers = kafkaBrokers(s, brokers)
+			mp.Kafka = kafka
+		}
+		loadAPIKeys(s, mp, keyFiles)
+		mp.HashAlgorithm = seededHashAlgorithm(algorithm, s.environ)
+		if _, err := tokens.New(mp.HashAlgorithm, max(chunkSize, 1)); err != nil {
+			s.errorf("hash-algorithm: %w", err)
+		}
+		for _, err := range applyExtraConfig(mp, extraConfig) {
+			s.invalid(extraConfigOption, err)
+		}
+		loadL2Policy(s, mp, policy, limits)
+		checkImportPath(s, c, "checkpoint-path", mp.Files.Checkpoint)
+		checkImportPath(s, c, "metadata-path", mp.Files.Metadata)
+		if disableMetrics {
+			s.warnf("disable-metrics has no effect: /metrics is always served")
+		}
+		if mp.Addr == "" {
+			warnWithoutMPPort(s, options)
+		}
+	}}
+}
+
+// warnWithoutMPPort warns about the MP settings of a replica that does not listen for MP servers. They are not errors,
+// because the replica uses them when it leads a cluster in which other replicas serve MP servers.
+func warnWithoutMPPort(s *loadState, options []*option) {
+	var names []string
+	for _, o := range options {
+		// An extra_config that is not a flag is probably meant for lmcache_controller.
+		forController := o.strictOnlyAsFlag && s.sources[o.name] != sourceFlag
+		if s.isSet(o.name) && !forController {
+			names = append(names, o.name)
+		}
+	}
+	if len(names) > 0 {
+		s.warnf("settings for MP servers are set (%s), but this replica does not serve MP servers: add "+
+			"--coordinator-port 9300", strings.Join(names, ", "))
+	}
+	if s.isSet("api-key-file") && !s.isSet("auth-file") {
+		s.warnf("authentication is off: api-key-file enables it only together with --coordinator-port. To protect " +
+			"the port for in-process engines, set --auth-file")
+	}
+}
+
+// checkImportPath reports the effect of a setting that names a file of LMCache's coordinator.
+func checkImportPath(s *loadState, c *config, name, path string) {
+	switch {
+	case path == "":
+	case c.Coordinator.Addr == "":
+		// Only a new cluster imports the file, so starting without the import would lose its contents.
+		s.errorf("%s needs --coordinator-port: only a replica that serves MP servers imports the file", name)
+	default:
+		s.warnf("%s is only imported and never written: each replica keeps its state in the data directory (%s)",
+			name, c.DataDir)
+	}
+}
+
+// prefixStoreSettings returns the memory and disk budgets for the token IDs of stored chunks.
+func prefixStoreSettings(c *config) optionGroup {
+	mp := &c.Coordinator
+	return optionGroup{title: "prefix store", options: []*option{
+		setting(&mp.TokenMemory, "token-memory", 64<<20, "", "memory for caching the token IDs of stored chunks, in "+
+			"bytes. With 0, this replica discards the token IDs in incoming cache events. Drains, warm-ups, KV "+
+			"events and CacheBlend need token IDs. With --enable-blend-lookup, the value also limits the blend "+
+			"index, and the default is 2 GiB",
+			satisfies("0 (none) or more", func(n int64) bool { return n >= 0 })),
+		setting(&mp.TokenDisk, "token-disk", directory.DefaultPrefixStoreBudget, "", "disk budget for the token IDs "+
+			"of stored chunks, in bytes. A chunk of 256 tokens needs 0.8 to 1.5 KiB. When the budget is reached, "+
+			"new chunks are omitted from KV events and drains",
+			satisfies("at least 4194304 (4 MiB)", func(n int64) bool { return n >= 4<<20 })),
+	}, finish: func(s *loadState) {
+		if mp.Blend && !s.isSet("token-memory") {
+			mp.TokenMemory = 2 << 30 // At 1 kB per chunk, each half of the cache holds one million chunks.
+		} else if mp.Blend && mp.TokenMemory == 0 {
+			s.errorf("enable-blend-lookup needs token IDs, but token-memory is 0")
+		}
+	}}
+}
+
+// kafkaBrokers returns the host:port addresses in the value of --kafka-bootstrap-servers.
+func kafkaBrokers(s *loadState, list string) []string {
+	brokers, err := each(kafkaBroker)(parseList(list))
+	if err != nil {
+		s.errorf("kafka-bootstrap-servers has %w", err)
+	} else if brokers == nil {
+		s.errorf("event-transport kafka needs kafka-bootstrap-servers")
+	}
+	return brokers
+}
+
+// kafkaBroker converts the address of a broker to host:port. Like Kafka's own clients, it accepts the prefix
+// PLAINTEXT:// and an address without a port.
+func kafkaBroker(text string) (string, error) {
+	addr := text
+	if protocol, rest, ok := strings.Cut(text, "://"); ok {
+		if !strings.EqualFold(protocol, "PLAINTEXT") {
+			return "", fmt.Errorf("%q, want a listener without TLS and SASL: PLAINTEXT://host:port", text)
+		}
+		addr = rest
+	}
+	if host, err := parseHost(addr); err == nil {
+		addr = net.JoinHostPort(host, "9092")
+	}
+	return parseHostPort(addr)
+}
+
+// seededHashAlgorithm returns the name of a hash algorithm as tokens.New expects it. The algorithms that MP servers
+// import from vLLM start the hash chain with PYTHONHASHSEED, so the seed becomes part of their name.
+func seededHashAlgorithm(name string, env map[string]string) string {
+	seed, set := env["PYTHONHASHSEED"]
+	if !set || strings.Contains(name, "@") || oneOf(name, tokens.Blake3, "builtin") {
+		return name
+	}
+	return name + "@seed=" + unquote(seed)
+}
+
+// applyExtraConfig disables the features that the JSON value of --extra-config lists. It returns one error for each
+// part of the value that kvctrl does not support.
+func applyExtraConfig(mp *app.Coordinator, text string) []error {
+	var extra map[string]any
+	if text != "" && json.Unmarshal([]byte(text), &extra) != nil {
+		return []error{fmt.Errorf("extra-config is %q, want a JSON object", text)}
+	}
+	var errs []error
+	for _, key := range sortedKeys(extra) {
+		disabled, isList := extra[key].([]any)
+		switch {
+		case key != "disabled_controllers":
+			errs = append(errs, fmt.Errorf("extra-config has %s, but kvctrl supports only disabled_controllers and "+
+				"cannot run Python controllers", key))
+		case !isList:
+			errs = append(errs, fmt.Errorf("extra-config has disabled_controllers %v, want a list", extra[key]))
+		default:
+			mp.NoPrefetch = slices.Contains(disabled, any("PrefetchManager"))
+			mp.NoEviction = slices.Contains(disabled, any("FleetEvictionController"))
+		}
+	}
+	if mp.NoEviction {
+		mp.Eviction.Every = 0
+	}
+	return errs
+}
+
+// loadAPIKeys sets mp.Keys from the key files and the environment.
+func loadAPIKeys(s *loadState, mp *app.Coordinator, files []string) {
+	keys, err := apiKeys(files, s.environ)
+	switch {
+	case err == nil:
+		mp.Keys = keys
+	case mp.Addr == "" && len(files) == 0:
+		// The variable may be meant for another process that shares the environment.
+		s.warnf("requests to MP servers will have no API key: %v", err)
+	default:
+		s.errorf("%w", err)
+	}
+}
+
+// apiKeys returns the API keys in the files, followed by those that LMCache's environment variables specify.
+func apiKeys(files []string, env map[string]string) ([]string, error) {
+	// LMCache accepts two names for each variable. A value from a Kubernetes Secret may end with a newline.
+	variable := func(suffix string) string {
+		return strings.TrimSpace(cmp.Or(env["LMCACHE_"+suffix], env["LMCACHE_HTTP_"+suffix]))
+	}
+	if file := variable("API_KEY_FILE"); file != "" {
+		files = append(slices.Clone(files), file)
+	}
+	var keys []string
+	for _, file := range files {
+		key, err := secretIn(file)
+		if err != nil {
+			return nil, fmt.Errorf("api-key-file %w", err)
+		}
+		keys = append(keys, key)
+	}
+	if key := variable("API_KEY"); key != "" {
+		keys = append(keys, key)
+	}
+	return keys, nil
+}

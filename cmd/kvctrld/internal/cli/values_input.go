@@ -1,0 +1,48 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"unicode/utf8"
+
+	utf "golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
+)
+
+// This file reads the arguments that can name a file or standard input.
+
+// readInput returns the content of a file for "@FILE", standard input for "-", and otherwise arg itself. The input must
+// be UTF-8, or UTF-16 with a byte-order mark as Windows saves it. Input of more than maxBytes is an error.
+func readInput(arg string, stdin io.Reader, maxBytes int64) (string, error) {
+	input := stdin
+	switch {
+	case strings.HasPrefix(arg, "@"):
+		f, err := os.Open(arg[1:])
+		if err != nil {
+			return "", err
+		}
+		defer f.Close()
+		input = f
+	case arg != "-":
+		input = strings.NewReader(arg)
+	}
+	content, err := io.ReadAll(io.LimitReader(newUTF8Reader(input), maxBytes+1))
+	switch {
+	case err != nil:
+		return "", err
+	case int64(len(content)) > maxBytes:
+		return "", fmt.Errorf("the input has more than %d bytes", maxBytes)
+	case !utf8.Valid(content) || strings.IndexByte(string(content), 0) >= 0: // NUL bytes indicate UTF-16.
+		return "", errors.New("not UTF-8: save it with that encoding")
+	}
+	return string(content), nil
+}
+
+// newUTF8Reader returns a reader that removes a byte-order mark from r, and converts UTF-16 to UTF-8 if the mark
+// indicates UTF-16. Input without a mark is unchanged.
+func newUTF8Reader(r io.Reader) io.Reader {
+	return transform.NewReader(r, utf.BOMOverride(transform.Nop))
+}
