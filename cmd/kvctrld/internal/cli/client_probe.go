@@ -200,14 +200,6 @@ func (p probeResult) describeFailure() string {
 	return fmt.Sprintf("replica at %s is unreachable (%v)%s", p.addr, cause, missingPortHint(p.addr))
 }
 
-// missingPortHint returns a suffix for a connection error that names the default ports, or "" if addr has a port.
-func missingPortHint(addr string) string {
-	if u, err := url.Parse(addr); err != nil || u.Port() != "" {
-		return ""
-	}
-	return "; the address has no port (the default ports are 9000 for kvctrld serve and 9300 for kvctrld coordinator)"
-}
-
 // connectionAdvice returns advice, in full sentences, for the error of a failed probe.
 func connectionAdvice(err error) string {
 	if certErr, ok := errors.AsType[x509.CertificateInvalidError](err); ok && certErr.Reason == x509.Expired {

@@ -234,14 +234,3 @@ func argumentNames(usageLine string) (names []string, required int) {
 	}
 	return names, required
 }
-
-// argumentHint returns a suggestion for an unexpected argument, or "".
-func argumentHint(arg string) string {
-	if _, ok := parseBool(arg); ok { // The user wrote "--wait no".
-		return "; a boolean flag takes its value after =, as in --flag=false"
-	}
-	if name := strings.TrimLeft(arg, "–—"); name != arg { // Word processors turn "--" into a dash.
-		return "; write --" + strings.TrimLeft(name, "-")
-	}
-	return ""
-}

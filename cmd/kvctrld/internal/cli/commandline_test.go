@@ -3,6 +3,8 @@ package cli
 import (
 	"strings"
 	"testing"
+
+	"github.com/spf13/pflag"
 )
 
 func TestVersion_PrintsFormatLevelsAndGoVersion(t *testing.T) {
@@ -108,5 +110,54 @@ func TestUsageErrorsNameTheFlags(t *testing.T) {
 		"status -x":                   "unknown flag: -x;",
 	} {
 		checkExit(t, exitConfig, want, strings.Fields(line)...)
+	}
+}
+
+func TestBlank_EveryFlagOfTheOtherCommandsIsReported(t *testing.T) {
+	for i, cmd := range allSubcommands(newRootCommand()) {
+		cmd.Flags().VisitAll(func(f *pflag.Flag) {
+			_, isSetting := f.Value.(*option)
+			if isSetting || f.Name == "config" || f.Annotations[emptyIsValid] != nil {
+				return
+			}
+			fresh := allSubcommands(newRootCommand())[i]
+			var stderr strings.Builder
+			fresh.SetErr(&stderr)
+			if fresh.ParseFlags([]string{"--" + f.Name + "="}) != nil {
+				return
+			}
+			warnAboutEmptyInput(fresh, nil)
+			if !strings.Contains(stderr.String(), "--"+f.Name+" is empty") {
+				t.Errorf("%s --%s= is accepted without a warning", cmd.CommandPath(), f.Name)
+			}
+		})
+	}
+}
+
+func TestBlank_EmptyAddressVariableIsReported(t *testing.T) {
+	t.Setenv("KVCTRL_ADDR", "")
+	cmd := newStatus()
+	var stderr strings.Builder
+	cmd.SetErr(&stderr)
+	warnAboutEmptyInput(cmd.Command, nil)
+	if !strings.Contains(stderr.String(), "KVCTRL_ADDR is empty") {
+		t.Errorf("got %q, want a warning about KVCTRL_ADDR", stderr.String())
+	}
+}
+
+func TestEverySizeAndDurationFlagAcceptsUnits(t *testing.T) {
+	for _, cmd := range allSubcommands(newRootCommand()) {
+		cmd.Flags().VisitAll(func(f *pflag.Flag) {
+			text := map[string]string{"duration": "1d", "size": "2GiB"}[f.Value.Type()]
+			if text == "" {
+				return
+			}
+			if _, isSetting := f.Value.(*option); isSetting {
+				return // Package settings parses and tests these.
+			}
+			if err := f.Value.Set(text); err != nil {
+				t.Errorf("%s --%s %s: %v", cmd.CommandPath(), f.Name, text, err)
+			}
+		})
 	}
 }

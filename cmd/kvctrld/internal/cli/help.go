@@ -81,9 +81,9 @@ func printRootHelp(w io.Writer, root *cobra.Command) {
 	fmt.Fprintln(w, "\nRun \"kvctrld COMMAND --help\" for the flags and examples of a command.")
 }
 
-// setHelp makes --help of a server command describe the common flags and only name the others. It also adds --help-all,
-// which describes every flag, and returns a pointer to that flag's value.
-func (sc serverCommand) setHelp(cmd *cobra.Command) (helpAll *bool) {
+// setServerHelp makes --help of a server command describe the common flags and only name the others. It also adds
+// --help-all, which describes every flag, and returns a pointer to that flag's value.
+func setServerHelp(cmd *cobra.Command, sc serverCommand) (helpAll *bool) {
 	helpAll = cmd.Flags().Bool("help-all", false, "show all flags with their descriptions")
 	cmd.SetHelpFunc(func(cmd *cobra.Command, _ []string) {
 		cmd.SetOut(unescaped(cmd.OutOrStdout()))

@@ -39,7 +39,7 @@ func settingsPage(sc serverCommand) string {
 				defaultValue = ""
 			}
 			text, upstream := o.usage, ""
-			if o.lmcacheKey != "" && dashed(o.lmcacheKey) != o.name {
+			if o.lmcacheKey != "" && strings.ReplaceAll(strings.ToLower(o.lmcacheKey), "_", "-") != o.name {
 				upstream = " LMCache name: " + inlineCode(o.lmcacheKey)
 			}
 			if upstream != "" {

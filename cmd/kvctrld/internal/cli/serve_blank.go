@@ -9,9 +9,6 @@ import (
 // without the feature that its operator meant to configure. Blank settings are warnings rather than errors, because
 // Compose files and released configurations use them for "not set".
 
-// isBlank reports whether a value has nothing but whitespace and quotes.
-func isBlank(text string) bool { return strings.TrimSpace(unquote(text)) == "" }
-
 // isBlank reports whether the texts from one source give the option no value.
 func (o *option) isBlank(texts []string) bool {
 	if o.kind != "[]string" {

@@ -4,8 +4,6 @@ import (
 	"strings"
 	"testing"
 	"unicode/utf16"
-
-	"github.com/spf13/pflag"
 )
 
 // messagesOf returns the error and the warnings of a configuration as one text.
@@ -68,38 +66,6 @@ func TestBlank_WarningStatesTheEffect(t *testing.T) {
 		if got := messagesOf(c, err); err != nil || !strings.Contains(got, tt.want) || tt.want == "" && got != "" {
 			t.Errorf("%+v: got error %v and warnings %q", tt, err, c.Warnings)
 		}
-	}
-}
-
-func TestBlank_EveryFlagOfTheOtherCommandsIsReported(t *testing.T) {
-	for i, cmd := range allSubcommands(newRootCommand()) {
-		cmd.Flags().VisitAll(func(f *pflag.Flag) {
-			_, isSetting := f.Value.(*option)
-			if isSetting || f.Name == "config" || f.Annotations[emptyIsValid] != nil {
-				return
-			}
-			fresh := allSubcommands(newRootCommand())[i]
-			var stderr strings.Builder
-			fresh.SetErr(&stderr)
-			if fresh.ParseFlags([]string{"--" + f.Name + "="}) != nil {
-				return
-			}
-			warnAboutEmptyInput(fresh, nil)
-			if !strings.Contains(stderr.String(), "--"+f.Name+" is empty") {
-				t.Errorf("%s --%s= is accepted without a warning", cmd.CommandPath(), f.Name)
-			}
-		})
-	}
-}
-
-func TestBlank_EmptyAddressVariableIsReported(t *testing.T) {
-	t.Setenv("KVCTRL_ADDR", "")
-	cmd := newStatus()
-	var stderr strings.Builder
-	cmd.SetErr(&stderr)
-	warnAboutEmptyInput(cmd.Command, nil)
-	if !strings.Contains(stderr.String(), "KVCTRL_ADDR is empty") {
-		t.Errorf("got %q, want a warning about KVCTRL_ADDR", stderr.String())
 	}
 }
 

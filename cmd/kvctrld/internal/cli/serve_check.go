@@ -15,7 +15,7 @@ import (
 // newCheckConfig returns the check-config command, which validates the configuration of kvctrld serve. Its subcommand
 // does the same for kvctrld coordinator.
 func newCheckConfig() *cobra.Command {
-	cmd := serveCommand.attachCheckTo(&cobra.Command{
+	cmd := newCheckCommand(serveCommand, &cobra.Command{
 		Use:        "check-config [key=value ...]",
 		SuggestFor: []string{"validate", "verify", "configtest"},
 		Short:      "validate the settings of kvctrld serve without starting a replica",
@@ -27,7 +27,7 @@ func newCheckConfig() *cobra.Command {
 			"  kvctrld check-config --strict --config kvctrld.yaml",
 		Args: cobra.ArbitraryArgs,
 	})
-	cmd.AddCommand(coordinatorCommand.attachCheckTo(&cobra.Command{
+	cmd.AddCommand(newCheckCommand(coordinatorCommand, &cobra.Command{
 		Use:     "coordinator",
 		Short:   "validate the settings of kvctrld coordinator",
 		Long:    "Like kvctrld check-config, but takes the flags of kvctrld coordinator.",
@@ -36,8 +36,8 @@ func newCheckConfig() *cobra.Command {
 	return cmd
 }
 
-// attachCheckTo gives cmd the flags of sc, makes it validate them, and returns it.
-func (sc serverCommand) attachCheckTo(cmd *cobra.Command) *cobra.Command {
+// newCheckCommand gives cmd the flags of sc, makes it validate them, and returns it.
+func newCheckCommand(sc serverCommand, cmd *cobra.Command) *cobra.Command {
 	c := new(config)
 	sc = sc.bind(c)
 	sc.addFlags(cmd.Flags())

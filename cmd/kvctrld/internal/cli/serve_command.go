@@ -1,15 +1,13 @@
 package cli
 
 import (
-	"os"
 	"slices"
 	"strings"
 
-	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 )
 
-// This file defines kvctrld serve and kvctrld coordinator. Both take their settings from settingsTable.
+// This file selects the settings of kvctrld serve and kvctrld coordinator from settingsTable, and defines their flags.
 
 // serverCommand describes a command that runs a replica.
 type serverCommand struct {
@@ -48,28 +46,6 @@ var coordinatorCommand = serverCommand{
 	configFileVariables: []string{"KVCTRL_CONFIG"},
 }.bind(new(config))
 
-func newServe() *cobra.Command {
-	return serveCommand.attachTo(&cobra.Command{
-		Use:        "serve [key=value ...]",
-		SuggestFor: []string{"start", "run", "server"},
-		Short:      "run a replica for in-process engines and, with --coordinator-port, for MP servers",
-		Long: "Runs a replica until SIGTERM or SIGINT. Without flags, it forms a single-node cluster.\n" +
-			"Every flag is also a key in the YAML file (--config) and an environment variable, such as\n" +
-			"KVCTRL_DATA_DIR. The flags, key=value arguments and variables of lmcache_controller work too.",
-		Args: cobra.ArbitraryArgs,
-	})
-}
-
-func newCoordinator() *cobra.Command {
-	return coordinatorCommand.attachTo(&cobra.Command{
-		Use:   "coordinator",
-		Short: "run a replica for MP servers only (replaces `lmcache coordinator`)",
-		Long: "Runs a replica until SIGTERM or SIGINT. Without flags, it forms a single-node cluster.\n" +
-			"Every flag is also a key in the YAML file (--config) and an environment variable, such as\n" +
-			"KVCTRL_DATA_DIR. The flags of `lmcache coordinator` work too.",
-	})
-}
-
 // bind sets c to the defaults, and returns a copy of sc whose options store their values in c.
 func (sc serverCommand) bind(c *config) serverCommand {
 	c.Controller = sc.servesEngines
@@ -84,25 +60,6 @@ func (sc serverCommand) bind(c *config) serverCommand {
 		}
 	}
 	return sc
-}
-
-// attachTo gives cmd the flags and help of sc, makes it run a replica, and returns it.
-func (sc serverCommand) attachTo(cmd *cobra.Command) *cobra.Command {
-	c := new(config)
-	sc = sc.bind(c)
-	sc.addFlags(cmd.Flags())
-	helpAll := sc.setHelp(cmd)
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		if *helpAll {
-			return cmd.Help()
-		}
-		if err := sc.load(c, cmd.Flags(), os.Environ()); err != nil {
-			return configError(err)
-		}
-		stopOnHangup()
-		return withExitCode(runReplica(cmd.Context(), *c, cmd.ErrOrStderr()))
-	}
-	return cmd
 }
 
 // addFlags adds --config and one flag for each option. As in LMCache, a flag can also be spelled like its config key

@@ -60,7 +60,7 @@ func (sc serverCommand) loadFile(s *loadState, path, source string) {
 
 // loadYAML loads the settings in the first YAML document of content.
 func (sc serverCommand) loadYAML(s *loadState, content []byte, path, source string) {
-	var values map[string]any
+	var byKey map[string]any
 	var document yaml.Node
 	decoder := yaml.NewDecoder(bytes.NewReader(content))
 	switch err := decoder.Decode(&document); {
@@ -69,12 +69,12 @@ func (sc serverCommand) loadYAML(s *loadState, content []byte, path, source stri
 		s.errorf("%s %q: %w", source, path, cmp.Or(yamlfile.ReadFirst(content, func(yamlfile.Value) {}), err))
 		return
 	default:
-		if err := document.Decode(&values); err != nil {
+		if err := document.Decode(&byKey); err != nil {
 			s.errorf("%s %q: %w", source, path, err)
 			return
 		}
 	}
-	if len(values) == 0 {
+	if len(byKey) == 0 {
 		s.warnf("the config file %s has no settings", path)
 	}
 	for next := new(yaml.Node); decoder.Decode(next) == nil; {
@@ -90,14 +90,14 @@ func (sc serverCommand) loadYAML(s *loadState, content []byte, path, source stri
 			lineOfKey[mapping.Content[i].Value] = mapping.Content[i].Line
 		}
 	}
-	for _, key := range sortedKeys(values) {
+	for _, key := range sortedKeys(byKey) {
 		line := cmp.Or(lineOfKey[key], lineOfKey["<<"]) // A merged key is reported at the merge.
 		source := fmt.Sprintf("%s:%d: ", path, line)
-		if o := sc.findOption(key); o != nil && values[key] == nil {
+		if o := sc.findOption(key); o != nil && byKey[key] == nil {
 			s.blanks[o.name] = blankSetting{source: source, ignored: true}
 			continue
 		}
-		sc.set(s, key, []string{yamlToFlagText(values[key])}, source)
+		sc.set(s, key, []string{yamlToFlagText(byKey[key])}, source)
 	}
 }
 

@@ -2,7 +2,6 @@ package cli
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"os"
 	"reflect"
@@ -173,20 +172,6 @@ func choice(words ...string) func(string) (string, error) {
 	want := strings.Join(words[:last], ", ") + " or " + words[last]
 	validate := satisfies(want, func(v string) bool { return slices.Contains(words, v) })
 	return func(text string) (string, error) { return validate(strings.ToLower(text)) }
-}
-
-// each returns a validator that applies validate to every item of a list and joins the errors.
-func each(validate func(string) (string, error)) func([]string) ([]string, error) {
-	return func(items []string) ([]string, error) {
-		var normalized []string
-		var errs []error
-		for _, item := range items {
-			value, err := validate(item)
-			normalized = append(normalized, value)
-			errs = append(errs, err)
-		}
-		return normalized, errors.Join(errs...)
-	}
 }
 
 // portNumber validates a TCP port. 0 is valid.

@@ -71,7 +71,7 @@ func (c *config) setWorkerPorts(ports string, legacyPort int) error {
 		return nil
 	}
 	portByName := map[string]int{}
-	normalized := portSeparator.ReplaceAllString(curlyQuoteReplacer.Replace(ports), ":")
+	normalized := portSeparator.ReplaceAllString(StraightenQuotes(ports), ":")
 	for _, item := range parseList(strings.Trim(normalized, "{}")) {
 		name, text, ok := strings.Cut(item, ":")
 		name, text = strings.ToLower(unquote(name)), unquote(text)

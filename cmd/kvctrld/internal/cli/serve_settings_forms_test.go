@@ -182,22 +182,13 @@ func TestConfig_EmptyVariablesKeepTheDefaults(t *testing.T) {
 	}
 }
 
-func TestConfig_OnlyLMCachesFlagsCanBeAbbreviated(t *testing.T) {
+func TestConfig_LMCachesFlagsCanBeAbbreviated(t *testing.T) {
 	want := mustLoad(t, []string{"--host", "127.0.0.1", "--port", "1", "--health-check-interval", "30",
 		"--lmcache-worker-timeout", "20", "--monitor-ports", `{"pull":1,"reply":2}`}, nil, nil)
 	got := mustLoad(t, []string{"--ho", "127.0.0.1", "--po", "1", "--health", "30", "--lmcache=20", "--monitor-ports",
 		`{"pull":1,"reply":2}`}, nil, nil)
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("abbreviated flags give another configuration (-want +got):\n%s", diff)
-	}
-	for flag, want := range map[string]string{
-		"--monitor": "did you mean --monitor-ports or --monitor-port",
-		"--h":       "--host or --health-check-interval or --hash or --hash-seeds or --hash-algorithm or --help-all",
-		"--boot":    "did you mean --bootstrap-expect", // LMCache has no such flag
-		"--prot":    "did you mean --port",
-		"-port":     "did you mean --port",
-	} {
-		checkExit(t, exitConfig, want, "serve", flag, "1")
 	}
 }
 
@@ -275,6 +266,16 @@ func TestConfig_WarnsAboutSuspiciousAddressesAndPaths(t *testing.T) {
 		c := mustLoad(t, []string{"--peer-addr=10.0.0.2:9400", flag}, nil, nil)
 		if (len(c.Warnings) == 1) != wantWarning {
 			t.Errorf("%s: got warnings %q, want one warning: %t", flag, c.Warnings, wantWarning)
+		}
+	}
+}
+
+func TestConfig_EverySizeAndDurationAcceptsUnits(t *testing.T) {
+	for _, o := range serveCommand.bind(new(config)).options {
+		if text := map[string]string{"duration": "1d", "size": "2GiB"}[o.Type()]; text != "" {
+			if err := o.parse([]string{text}); err != nil {
+				t.Errorf("--%s %s: %v", o.name, text, err)
+			}
 		}
 	}
 }

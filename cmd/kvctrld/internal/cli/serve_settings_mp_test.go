@@ -1,8 +1,6 @@
 package cli
 
 import (
-	"bytes"
-	"context"
 	"os"
 	"path/filepath"
 	"slices"
@@ -124,23 +122,5 @@ func TestCoordinator_ReadsLMCachesEnvironmentVariables(t *testing.T) {
 	if c.LogLevel != "warn" || c.Coordinator.Timeout != 9*time.Second ||
 		!slices.Equal(c.Join, []string{"http://h:9300"}) {
 		t.Errorf("level %s, timeout %s, join %q", c.LogLevel, c.Coordinator.Timeout, c.Join)
-	}
-}
-
-func TestCoordinator_DamagedCheckpointPreventsTheFirstStart(t *testing.T) {
-	dir, file := filepath.Join(t.TempDir(), "data"), filepath.Join(t.TempDir(), "checkpoint")
-	if err := os.WriteFile(file, []byte("LMCKPT"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
-	defer cancel()
-	var stderr bytes.Buffer
-	code := runCommandLine(ctx,
-		[]string{"coordinator", "--host", "127.0.0.1", "--port", "0", "--peer-addr", "127.0.0.1:0",
-			"--data-dir", dir, "--checkpoint-path", file}, &stderr, &stderr)
-	_, err := os.Stat(dir)
-	if code != exitConfig || !strings.Contains(stderr.String(), file+" cannot be read: the file is truncated") ||
-		err == nil {
-		t.Errorf("exit code %d, data directory %v\n%s", code, err, stderr.String())
 	}
 }

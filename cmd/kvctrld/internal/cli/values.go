@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"errors"
 	"math"
 	"net/netip"
 	"regexp"
@@ -41,15 +42,17 @@ func returningAny[T any](parse func(string) (T, bool)) func(string) (any, bool) 
 // normalizeList rewrites any list that parseList accepts as the comma-separated string that pflag expects.
 func normalizeList(text string) (any, bool) { return strings.Join(parseList(text), ","), true }
 
-// curlyQuoteReplacer replaces typographic quotes, which word processors insert, with ASCII quotes.
 var curlyQuoteReplacer = strings.NewReplacer("“", `"`, "”", `"`, "„", `"`, "‘", "'", "’", "'")
+
+// StraightenQuotes replaces typographic quotes, which word processors insert, with ASCII quotes.
+func StraightenQuotes(text string) string { return curlyQuoteReplacer.Replace(text) }
 
 // unquote removes surrounding whitespace and one pair of quotes from a value. Docker's --env-file, for example, passes
 // the quotes on to the process.
 func unquote(text string) string {
 	text = strings.TrimSpace(text)
 	if strings.IndexAny(text, "“„‘") == 0 {
-		text = curlyQuoteReplacer.Replace(text)
+		text = StraightenQuotes(text)
 	}
 	isQuoted := len(text) >= 2 && text[0] == text[len(text)-1] && (text[0] == '"' || text[0] == '\'')
 	if !isQuoted {
@@ -176,4 +179,32 @@ func trimListBrackets(text string) string {
 		return text
 	}
 	return inner
+}
+
+// isBlank reports whether a value has nothing but whitespace and quotes.
+func isBlank(text string) bool { return strings.TrimSpace(unquote(text)) == "" }
+
+// each returns a validator that applies validate to every item of a list and joins the errors.
+func each(validate func(string) (string, error)) func([]string) ([]string, error) {
+	return func(items []string) ([]string, error) {
+		var normalized []string
+		var errs []error
+		for _, item := range items {
+			value, err := validate(item)
+			normalized = append(normalized, value)
+			errs = append(errs, err)
+		}
+		return normalized, errors.Join(errs...)
+	}
+}
+
+// argumentHint returns a suggestion for an unexpected argument, or "".
+func argumentHint(arg string) string {
+	if _, ok := parseBool(arg); ok { // The user wrote "--wait no".
+		return "; a boolean flag takes its value after =, as in --flag=false"
+	}
+	if name := strings.TrimLeft(arg, "–—"); name != arg { // Word processors turn "--" into a dash.
+		return "; write --" + strings.TrimLeft(name, "-")
+	}
+	return ""
 }

@@ -31,7 +31,7 @@ func parseRESTURL(text string) (string, error) {
 		fullURL = "http://" + fullURL
 	}
 	u, err := url.Parse(fullURL)
-	valid := err == nil && u.Host != "" && oneOf(u.Scheme, "http", "https") &&
+	valid := err == nil && u.Host != "" && (u.Scheme == "http" || u.Scheme == "https") &&
 		u.RawQuery == "" && u.Fragment == "" && u.User == nil && (u.Port() == "" || isPort(u.Port()))
 	if !valid {
 		return "", fmt.Errorf("%q, want a URL such as http://10.0.0.1:9000", text)
@@ -98,4 +98,12 @@ func parseHostPort(text string) (string, error) {
 func isPort(text string) bool {
 	_, err := net.LookupPort("tcp", text)
 	return err == nil && text != ""
+}
+
+// missingPortHint returns a suffix for a connection error that names the default ports, or "" if addr has a port.
+func missingPortHint(addr string) string {
+	if u, err := url.Parse(addr); err != nil || u.Port() != "" {
+		return ""
+	}
+	return "; the address has no port (the default ports are 9000 for kvctrld serve and 9300 for kvctrld coordinator)"
 }

@@ -46,3 +46,16 @@ func readInput(arg string, stdin io.Reader, maxBytes int64) (string, error) {
 func newUTF8Reader(r io.Reader) io.Reader {
 	return transform.NewReader(r, utf.BOMOverride(transform.Nop))
 }
+
+// secretIn reads a token or key from a file that has a single line.
+func secretIn(file string) (string, error) {
+	text, err := readInput("@"+file, nil, 4096)
+	secret := strings.TrimSpace(text)
+	if err == nil && (secret == "" || strings.ContainsAny(secret, "\r\n")) {
+		err = errors.New("want a single line with the token or key")
+	}
+	if err != nil {
+		return "", fmt.Errorf("%s: %w", file, err)
+	}
+	return secret, nil
+}

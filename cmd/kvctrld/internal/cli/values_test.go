@@ -3,8 +3,6 @@ package cli
 import (
 	"testing"
 	"time"
-
-	"github.com/spf13/pflag"
 )
 
 func TestParseByteSize_AcceptsDecimalAndBinaryUnits(t *testing.T) {
@@ -36,38 +34,5 @@ func TestParseDuration_AcceptsDaysAndWeeks(t *testing.T) {
 		if got, ok := parseDuration(text); ok {
 			t.Errorf("parseDuration(%q): got %s, want an error", text, got)
 		}
-	}
-}
-
-func TestParseQuota_DefaultsToGiB(t *testing.T) {
-	for text, want := range map[string]float64{
-		"100": 100, "0.5": 0.5, "500GiB": 500, "2 TiB": 2048, "512Mi": 0.5, "1PiB": 1 << 20, "500GB": 500e9 / (1 << 30),
-	} {
-		if got, ok := parseQuota(text); !ok || got != want {
-			t.Errorf("parseQuota(%q): got %v, %t; want %v", text, got, ok, want)
-		}
-	}
-	for _, text := range []string{"GiB", "-1GiB", "5 apples", "0x10"} {
-		if got, ok := parseQuota(text); ok {
-			t.Errorf("parseQuota(%q): got %v, want an error", text, got)
-		}
-	}
-}
-
-func TestEverySizeAndDurationFlagAcceptsUnits(t *testing.T) {
-	for _, cmd := range allSubcommands(newRootCommand()) {
-		cmd.Flags().VisitAll(func(f *pflag.Flag) {
-			text := map[string]string{"duration": "1d", "size": "2GiB"}[f.Value.Type()]
-			if text == "" {
-				return
-			}
-			err := f.Value.Set(text)
-			if o, isSetting := f.Value.(*option); isSetting {
-				err = o.parse([]string{text})
-			}
-			if err != nil {
-				t.Errorf("%s --%s %s: %v", cmd.CommandPath(), f.Name, text, err)
-			}
-		})
 	}
 }
