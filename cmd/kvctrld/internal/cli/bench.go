@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/sim/loadgen"
 )
 
@@ -75,7 +76,7 @@ func (b *benchOptions) normalizeAddrs() error {
 		return errors.New("--addr is empty")
 	}
 	for i, addr := range b.addrs {
-		baseURL, err := parseRESTURL(addr)
+		baseURL, err := values.ParseRESTURL(addr)
 		parsed, _ := url.Parse(baseURL)
 		if err != nil || parsed.Scheme != "http" || parsed.Port() == "" {
 			return fmt.Errorf("address %q: want http://host:port", addr)

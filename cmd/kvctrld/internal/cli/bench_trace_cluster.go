@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
@@ -50,20 +51,20 @@ func withTemporaryReplica(ctx context.Context, use func(addrs []string) error) e
 	}
 	defer os.RemoveAll(dataDir)
 
-	var c config
-	command, flags := coordinatorCommand.bind(&c), pflag.NewFlagSet("", pflag.ContinueOnError)
-	command.addFlags(flags)
+	var c settings.Config
+	command, flags := settings.Coordinator.Bind(&c), pflag.NewFlagSet("", pflag.ContinueOnError)
+	command.AddFlags(flags)
 	must(flags.Parse([]string{
 		"--host=127.0.0.1", "--port=0", "--peer-addr=127.0.0.1:0", "--data-dir=" + dataDir, "--log-format=json",
 	}))
-	if err := command.load(&c, flags, nil); err != nil {
+	if err := command.Load(&c, flags, nil); err != nil {
 		return err
 	}
 	// The replica outlives an interrupt, because the simulated servers deregister from it.
 	replicaCtx, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
 	address, stopped := make(addressListener, 1), make(chan error, 1)
-	go func() { stopped <- runReplica(replicaCtx, c, address) }()
+	go func() { stopped <- runReplica(replicaCtx, replicaConfig(c), address) }()
 	select {
 	case err := <-stopped:
 		return fmt.Errorf("start a temporary replica: %w", err)

@@ -5,6 +5,7 @@ import (
 	"net/http"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 )
 
 // This file has the commands that administer the Raft cluster: join, leave, transfer, snapshot and digest.
@@ -16,12 +17,12 @@ func newJoin() *clientCommand {
 	c := newRequestCommand("join --node-id ID --peer-addr HOST:PORT",
 		"add a running replica to the cluster, or change its address",
 		func(c *clientCommand, _ []string) ([]byte, error) {
-			if _, err := parseHostPort(peerAddr); err != nil {
+			if _, err := values.ParseHostPort(peerAddr); err != nil {
 				return nil, usageErrorf("--peer-addr is %w", err)
 			}
 			body := map[string]any{"node_id": nodeID, "peer_addr": peerAddr, "voter": !noVote}
 			if restAddr != "" {
-				restURL, err := parseRESTURL(restAddr)
+				restURL, err := values.ParseRESTURL(restAddr)
 				if err != nil {
 					return nil, usageErrorf("--url: %w", err)
 				}

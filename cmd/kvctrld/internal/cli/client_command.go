@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
 )
 
@@ -167,7 +168,7 @@ func (c *clientCommand) confirm(format string, args ...any) error {
 	fmt.Fprint(c.ErrOrStderr(), "Continue? [y/N] ")
 	var reply string
 	_, _ = fmt.Fscanln(c.InOrStdin(), &reply)
-	if yes, _ := parseBool(strings.ToLower(reply)); !yes {
+	if yes, _ := values.ParseBool(strings.ToLower(reply)); !yes {
 		return errors.New("cancelled; nothing was changed")
 	}
 	return nil

@@ -3,8 +3,10 @@ package cli
 import (
 	"fmt"
 	"io"
+	"maps"
 	"net/url"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/kvctrl/kvctrl/httpapi"
@@ -163,7 +165,7 @@ func newHealth() *clientCommand {
 // printHealth prints a table with the error code of each worker, sorted by worker ID.
 func printHealth(w io.Writer, health healthResponse) {
 	row(w, "WORKER", "CODE")
-	for _, worker := range sortedKeys(health.ErrorCodes) {
+	for _, worker := range slices.Sorted(maps.Keys(health.ErrorCodes)) {
 		if code := health.ErrorCodes[worker]; code != 0 {
 			row(w, worker, code)
 		} else {

@@ -4,6 +4,7 @@ import (
 	"io"
 	"net/http"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
@@ -16,7 +17,7 @@ func newChunkSize() *clientCommand {
 		if err != nil || len(args) == 0 {
 			return response, err
 		}
-		size, isInteger := parseInteger(args[0])
+		size, isInteger := values.ParseInteger(args[0])
 		newSize := int64(size)
 		if !isInteger || newSize < 1 {
 			return nil, usageErrorf("invalid chunk size %q: want a positive number of tokens", args[0])

@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
@@ -87,11 +88,11 @@ func (q quotaTable) excessGiB(name string, limitGiB *float64) float64 {
 
 // parseQuota parses a size with a unit, or a plain number of GiB, and returns it in GiB.
 func parseQuota(text string) (gib float64, ok bool) {
-	if gib, ok := parseNumber(text); ok {
+	if gib, ok := values.ParseNumber(text); ok {
 		return gib, true
 	}
-	_, lacksUnit := parseInteger(text)
-	bytes, ok := parseByteSize(text)
+	_, lacksUnit := values.ParseInteger(text)
+	bytes, ok := values.ParseByteSize(text)
 	return float64(bytes) / bytesPerGiB, ok && !lacksUnit
 }
 

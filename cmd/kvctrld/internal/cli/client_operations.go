@@ -5,7 +5,9 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"maps"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
@@ -169,7 +171,7 @@ func formatOperationDetail(op replica.Event) string {
 		return formatJobProgress(progress)
 	}
 	var counts []string
-	for _, name := range sortedKeys(fields) {
+	for _, name := range slices.Sorted(maps.Keys(fields)) {
 		if n, _ := fields[name].(float64); n != 0 {
 			counts = append(counts, fmt.Sprintf("%s: %.0f", name, n))
 		}

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
@@ -197,7 +198,7 @@ func (p probeResult) describeFailure() string {
 	if syscallErr, ok := errors.AsType[*os.SyscallError](cause); ok {
 		cause = syscallErr.Err
 	}
-	return fmt.Sprintf("replica at %s is unreachable (%v)%s", p.addr, cause, missingPortHint(p.addr))
+	return fmt.Sprintf("replica at %s is unreachable (%v)%s", p.addr, cause, values.MissingPortHint(p.addr))
 }
 
 // connectionAdvice returns advice, in full sentences, for the error of a failed probe.

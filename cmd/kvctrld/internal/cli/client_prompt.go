@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
 )
 
@@ -79,7 +80,7 @@ func (c *clientCommand) parsePromptFlags() (tokenids.Prompt, error) {
 // parsePromptArg parses "1,2,3", a range such as "0..1023", "@FILE", or "-" for standard input. Package tokenids lists
 // the file formats.
 func parsePromptArg(arg string, stdin io.Reader) (prompt tokenids.Prompt, err error) {
-	text, err := readInput(arg, stdin, maxPromptFileBytes)
+	text, err := values.ReadInput(arg, stdin, maxPromptFileBytes)
 	if err != nil {
 		return prompt, err
 	}
@@ -135,7 +136,7 @@ func (c *clientCommand) checkSavedOptions(fields map[string]json.RawMessage) err
 		if flag == nil || saved == "" || saved == "null" {
 			continue
 		}
-		parse := valueTypes[flag.Value.Type()].parse
+		parse := values.Types[flag.Value.Type()].Parse
 		savedValue, _ := parse(strings.ToLower(saved))
 		flagValue, _ := parse(strings.ToLower(flag.Value.String()))
 		if savedValue != flagValue {

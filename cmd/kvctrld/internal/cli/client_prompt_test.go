@@ -10,6 +10,8 @@ import (
 	"unicode/utf16"
 
 	"github.com/google/go-cmp/cmp"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 )
 
 // readTokens returns only the token IDs of a --tokens argument.
@@ -85,11 +87,11 @@ func TestReadInput_DecodesToUTF8AndEnforcesTheSizeLimit(t *testing.T) {
 		"UTF-16":             string(encodeUTF16(binary.LittleEndian, want)),
 		"UTF-16, big endian": string(encodeUTF16(binary.BigEndian, want)),
 	} {
-		if got, err := readInput("-", strings.NewReader(content), 1000); err != nil || got != want {
+		if got, err := values.ReadInput("-", strings.NewReader(content), 1000); err != nil || got != want {
 			t.Errorf("%s: got %q and error %v, want %q", name, got, err, want)
 		}
 	}
-	_, err := readInput("-", strings.NewReader(want), 5)
+	_, err := values.ReadInput("-", strings.NewReader(want), 5)
 	if err == nil || !strings.Contains(err.Error(), "more than 5 bytes") {
 		t.Errorf("got error %v, want the size limit of 5 bytes", err)
 	}

@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"strings"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
 	"github.com/kvctrl/kvctrl/internal/prompt/tokenizer"
 )
@@ -48,7 +49,7 @@ func (c *clientCommand) addPromptFlags() {
 
 // readPrompt reads the value of --text and tokenizes it, either locally or on a vLLM server.
 func (t *textFlags) readPrompt(c *clientCommand) (tokenids.Prompt, error) {
-	text, err := readInput(t.text, c.InOrStdin(), maxTextBytes)
+	text, err := values.ReadInput(t.text, c.InOrStdin(), maxTextBytes)
 	if err != nil {
 		return tokenids.Prompt{}, usageErrorf("--text: %w", err)
 	}
@@ -92,7 +93,7 @@ func (t *textFlags) tokenizeLocally(text string, addSpecialTokens bool) ([]int64
 		return nil, usageErrorf("--tokenizer: %w", err)
 	}
 	defer f.Close()
-	model, err := tokenizer.Load(newUTF8Reader(f))
+	model, err := tokenizer.Load(values.NewUTF8Reader(f))
 	if err != nil {
 		return nil, usageErrorf("--tokenizer %s: %w; use --tokenize-url http://HOST:8000 to let a vLLM server "+
 			"tokenize the text", t.tokenizer, err)
@@ -105,7 +106,7 @@ func (t *textFlags) tokenizeLocally(text string, addSpecialTokens bool) ([]int64
 
 // tokenizeRemotely posts body to /tokenize on the vLLM server of --tokenize-url, and returns the token IDs.
 func (t *textFlags) tokenizeRemotely(c *clientCommand, body map[string]any) ([]int64, error) {
-	base, err := parseRESTURL(t.tokenizeURL)
+	base, err := values.ParseRESTURL(t.tokenizeURL)
 	if err != nil {
 		return nil, usageErrorf("--tokenize-url: %w", err)
 	}

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"strings"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/registry"
@@ -47,7 +48,7 @@ func (c *clientCommand) clientFromFlags() (client *restClient, addrs []string, e
 	if err != nil {
 		return nil, nil, err
 	}
-	addrs, err = each(parseRESTURL)(parseList(c.addrList))
+	addrs, err = values.Each(values.ParseRESTURL)(values.ParseList(c.addrList))
 	if err != nil {
 		return nil, nil, fmt.Errorf("--addr: %w", err)
 	}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"slices"
 	"strings"
 
 	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
@@ -49,7 +50,7 @@ type tagSet map[string]string
 // formatWithPrefix formats the tags as name=value, sorted by name, with a prefix before each.
 func (t tagSet) formatWithPrefix(prefix string) string {
 	var b strings.Builder
-	for _, name := range sortedKeys(t) {
+	for _, name := range slices.Sorted(maps.Keys(t)) {
 		b.WriteString(prefix + name + "=" + t[name])
 	}
 	return b.String()

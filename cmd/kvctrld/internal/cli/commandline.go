@@ -11,18 +11,20 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
 )
 
-// This file adapts cobra's parsing for all commands: flags accept the lenient syntax of values.go, and errors name the
-// flag or argument at fault and suggest a correction.
+// This file adapts cobra's parsing for all commands: flags accept the lenient syntax of package values, and errors
+// name the flag or argument at fault and suggest a correction.
 
 // configureParsing wraps each flag of cmd in a lenientValue, and validates its arguments with checkArguments unless the
 // command has its own validator.
 func configureParsing(cmd *cobra.Command) {
 	addOutputFlag(cmd)
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
-		if _, ok := f.Value.(*option); ok {
+		if _, ok := f.Value.(*settings.Option); ok {
 			return
 		}
 		f.Value = lenientValue{f.Value}
@@ -35,11 +37,11 @@ func configureParsing(cmd *cobra.Command) {
 	}
 }
 
-// lenientValue wraps a pflag.Value so that the flag accepts the syntax of valueTypes, such as "500MB" for a size or
+// lenientValue wraps a pflag.Value so that the flag accepts the syntax of values.Types, such as "500MB" for a size or
 // "yes" for a boolean.
 type lenientValue struct{ pflag.Value }
 
-// Type returns the type name for the help text and for valueTypes. Every int64 flag is a number of bytes, and has the
+// Type returns the type name for the help text and for values.Types. Every int64 flag is a number of bytes, and has the
 // type "size".
 func (v lenientValue) Type() string {
 	if v.Value.Type() == "int64" {
@@ -51,8 +53,8 @@ func (v lenientValue) Type() string {
 // Set converts text to pflag's syntax and stores it. Text that does not parse is passed on unchanged, so that pflag
 // reports the error.
 func (v lenientValue) Set(text string) error {
-	if valueType, known := valueTypes[v.Type()]; known {
-		if parsed, ok := valueType.parse(text); ok {
+	if valueType, known := values.Types[v.Type()]; known {
+		if parsed, ok := valueType.Parse(text); ok {
 			text = fmt.Sprint(parsed)
 		}
 	}
@@ -96,7 +98,7 @@ func rewordFlagRule(text string) string {
 func flagError(cmd *cobra.Command, err error) error {
 	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
 		flag := invalid.GetFlag()
-		if expected := valueTypes[flag.Value.Type()].expected; expected != "" {
+		if expected := values.Types[flag.Value.Type()].Expected; expected != "" {
 			return fmt.Errorf("--%s is %q, want %s", flag.Name, invalid.GetValue(), expected)
 		}
 		return fmt.Errorf("--%s is %q, %w", flag.Name, invalid.GetValue(), invalid.Unwrap())
@@ -135,7 +137,7 @@ func suggestFlag(cmd *cobra.Command, unknown *pflag.NotExistError) string {
 	if len(completions) > 0 {
 		return strings.Join(completions, " or ")
 	}
-	if !cmd.HasParent() && serveCommand.findOption(name) != nil { // The subcommand is missing: kvctrld --port 9000.
+	if !cmd.HasParent() && settings.Serve.FindOption(name) != nil { // The subcommand is missing: kvctrld --port 9000.
 		return "kvctrld serve --" + name
 	}
 	if closest, ok := suggest.Name(name, flagNames); ok {
@@ -180,7 +182,7 @@ func warnAboutEmptyInput(cmd *cobra.Command, args []string) {
 		if list, isList := value.Value.(pflag.SliceValue); isList {
 			text = strings.Join(list.GetSlice(), "")
 		}
-		if !isBlank(text) {
+		if !values.IsBlank(text) {
 			return
 		}
 		if effect := effectsOfEmptyFlags[f.Name]; effect != "" {
@@ -212,7 +214,7 @@ func checkArguments(cmd *cobra.Command, args []string) error {
 		return fmt.Errorf("missing argument %s; usage: %s %s",
 			names[len(args)], cmd.CommandPath(), strings.Join(names, " "))
 	case len(args) > len(names):
-		return fmt.Errorf("unexpected argument %q%s", args[len(names)], argumentHint(args[len(names)]))
+		return fmt.Errorf("unexpected argument %q%s", args[len(names)], values.ArgumentHint(args[len(names)]))
 	case slices.Contains(args, "") && cmd.Name() != "transfer": // For transfer, an empty NODE means any voter.
 		name, _, _ := strings.Cut(strings.Trim(names[slices.Index(args, "")], "[]"), "[")
 		return fmt.Errorf("argument %s is empty (is a shell variable unset?)", name)

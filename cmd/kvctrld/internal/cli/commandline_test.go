@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 )
 
 func TestVersion_PrintsFormatLevelsAndGoVersion(t *testing.T) {
@@ -116,7 +118,7 @@ func TestUsageErrorsNameTheFlags(t *testing.T) {
 func TestBlank_EveryFlagOfTheOtherCommandsIsReported(t *testing.T) {
 	for i, cmd := range allSubcommands(newRootCommand()) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
-			_, isSetting := f.Value.(*option)
+			_, isSetting := f.Value.(*settings.Option)
 			if isSetting || f.Name == "config" || f.Annotations[emptyIsValid] != nil {
 				return
 			}
@@ -152,7 +154,7 @@ func TestEverySizeAndDurationFlagAcceptsUnits(t *testing.T) {
 			if text == "" {
 				return
 			}
-			if _, isSetting := f.Value.(*option); isSetting {
+			if _, isSetting := f.Value.(*settings.Option); isSetting {
 				return // Package settings parses and tests these.
 			}
 			if err := f.Value.Set(text); err != nil {

@@ -13,11 +13,13 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/internal/app"
 )
 
 func TestDeploy_UsesOnlyExistingSettingsAndFlags(t *testing.T) {
-	for _, file := range []string{repoRoot + "/docker-compose.yml", repoRoot + "/Dockerfile", repoRoot + "/deploy/kvctrld.service",
+	for _, file := range []string{repoRoot + "/docker-compose.yml", repoRoot + "/Dockerfile",
+		repoRoot + "/deploy/kvctrld.service",
 		repoRoot + "/deploy/kubernetes/kvctrl.yaml", repoRoot + "/deploy/kubernetes/backups/kustomization.yaml",
 		repoRoot + "/deploy/kubernetes/l2-limit/kustomization.yaml",
 		repoRoot + "/deploy/kubernetes/tokens/kustomization.yaml", repoRoot + "/deploy/debian/kvctrld.default",
@@ -34,7 +36,7 @@ func TestDeploy_UsesOnlyExistingSettingsAndFlags(t *testing.T) {
 			if m[1] == "NAME" || m[1] == "TOKEN" { // a placeholder in an example, and the CLI's API token
 				continue
 			}
-			if serveCommand.findOption(m[1]) == nil {
+			if settings.Serve.FindOption(m[1]) == nil {
 				t.Errorf("%s sets KVCTRL_%s, which is not a setting of kvctrld serve", file, m[1])
 			}
 		}
@@ -161,7 +163,7 @@ func TestDeploy_ClusterSettingsComeBeforeTheFirstStart(t *testing.T) {
 			t.Errorf("%s: the settings do not come before the first start:\n%s", file, section)
 			continue
 		}
-		c, err := serveCommand.parse(nil, environ)
+		c, err := settings.Serve.Parse(nil, environ)
 		if err != nil || len(c.Join) != 3 || c.BootstrapExpect != 3 {
 			t.Errorf("%s: settings %q: got join %q, bootstrap-expect %d and error %v, want three replicas",
 				file, environ, c.Join, c.BootstrapExpect, err)

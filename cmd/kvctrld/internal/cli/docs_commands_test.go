@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 )
 
 var (
@@ -102,9 +104,9 @@ func validateCommandLine(args []string) error {
 	if err := cmd.ParseFlags(flagArgs); err != nil && !errors.Is(err, pflag.ErrHelp) {
 		return err
 	}
-	for _, sc := range []serverCommand{serveCommand, coordinatorCommand} {
-		if sc.name == cmd.Name() {
-			_, err := sc.parse(flagArgs, nil)
+	for _, sc := range []settings.Command{settings.Serve, settings.Coordinator} {
+		if sc.Name == cmd.Name() {
+			_, err := sc.Parse(flagArgs, nil)
 			if errors.Is(err, fs.ErrNotExist) { // The example names a file that exists only on the user's machine.
 				err = nil
 			}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/routers/engines"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
@@ -104,7 +105,7 @@ func TestDocs_ExampleConfigFormsAThreeNodeCluster(t *testing.T) {
 	if err := os.WriteFile(file, example[1], 0o600); err != nil {
 		t.Fatal(err)
 	}
-	config, err := serveCommand.parse([]string{"--config", file}, nil)
+	config, err := settings.Serve.Parse([]string{"--config", file}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -8,6 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 )
 
 // This file formats the help of the root command and of the server commands so that each fits on one screen.
@@ -83,7 +85,7 @@ func printRootHelp(w io.Writer, root *cobra.Command) {
 
 // setServerHelp makes --help of a server command describe the common flags and only name the others. It also adds
 // --help-all, which describes every flag, and returns a pointer to that flag's value.
-func setServerHelp(cmd *cobra.Command, sc serverCommand) (helpAll *bool) {
+func setServerHelp(cmd *cobra.Command, sc settings.Command) (helpAll *bool) {
 	helpAll = cmd.Flags().Bool("help-all", false, "show all flags with their descriptions")
 	cmd.SetHelpFunc(func(cmd *cobra.Command, _ []string) {
 		cmd.SetOut(unescaped(cmd.OutOrStdout()))
@@ -93,19 +95,19 @@ func setServerHelp(cmd *cobra.Command, sc serverCommand) (helpAll *bool) {
 		}
 		w := cmd.OutOrStdout()
 		fmt.Fprintf(w, "%s\n\nUsage: %s\n\n", cmd.Long, cmd.UseLine())
-		for _, name := range sc.commonFlags {
+		for _, name := range sc.CommonFlags {
 			printFlagSummary(w, cmd.Flags().Lookup(name))
 		}
 		fmt.Fprintf(w, "\nOther flags (%s --help-all describes them):\n", cmd.CommandPath())
 		indent := strings.Repeat(" ", 15) // the width of the title column
-		for _, group := range sc.groups {
+		for _, group := range sc.Groups {
 			var names []string
-			for _, o := range group.options {
-				if !slices.Contains(sc.commonFlags, o.name) {
-					names = append(names, "--"+o.name)
+			for _, o := range group.Options {
+				if !slices.Contains(sc.CommonFlags, o.Name) {
+					names = append(names, "--"+o.Name)
 				}
 			}
-			fmt.Fprintf(w, "  %-12s %s\n", group.title, wrapWords(names, helpWidth-len(indent), "\n"+indent))
+			fmt.Fprintf(w, "  %-12s %s\n", group.Title, wrapWords(names, helpWidth-len(indent), "\n"+indent))
 		}
 	})
 	return helpAll

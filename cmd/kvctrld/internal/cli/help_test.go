@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 )
 
 func TestHelp_MainPagesFitOneScreenAndNameEveryCommandAndFlag(t *testing.T) {
@@ -76,9 +78,9 @@ func TestHelp_NoLineIsWiderThan100Columns(t *testing.T) {
 
 func TestHelpAll_DescribesEveryFlag(t *testing.T) {
 	_, stdout, _ := kvctrld("serve", "--help-all")
-	for _, o := range serveCommand.options {
-		if !strings.Contains(stdout, "\n      --"+o.name+" ") {
-			t.Errorf("serve --help-all does not describe --%s", o.name)
+	for _, o := range settings.Serve.Options {
+		if !strings.Contains(stdout, "\n      --"+o.Name+" ") {
+			t.Errorf("serve --help-all does not describe --%s", o.Name)
 		}
 	}
 }

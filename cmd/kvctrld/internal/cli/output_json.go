@@ -11,6 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 )
 
 // This file has the --json output. It is the server's response, plus any fields that the table takes from other
@@ -134,7 +136,7 @@ func (f outputFormat) String() string {
 }
 
 func (f outputFormat) Set(text string) error {
-	format := strings.ToLower(unquote(text))
+	format := strings.ToLower(values.Unquote(text))
 	if !oneOf(format, "json", "table", "text") {
 		return errors.New("want table or json")
 	}

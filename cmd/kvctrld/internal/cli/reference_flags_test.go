@@ -7,46 +7,48 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 )
 
 // settingsPage generates the reference page with the settings of a server command.
-func settingsPage(sc serverCommand) string {
+func settingsPage(sc settings.Command) string {
 	var p markdownPage
-	fmt.Fprintf(&p, "# Settings of `kvctrld %s`\n\n", sc.name)
+	fmt.Fprintf(&p, "# Settings of `kvctrld %s`\n\n", sc.Name)
 	fmt.Fprintf(&p, "Set each setting with a flag, an environment variable, or a key in the YAML file that "+
 		"`--config` or `KVCTRL_CONFIG` names. The YAML key is the flag name without the leading dashes. Flags "+
 		"override environment variables, which override the file.")
-	if sc.name == "serve" {
+	if sc.Name == "serve" {
 		p.WriteString(" The setting names of LMCache's controller also work, in all three places and as `key=value` " +
 			"arguments, for example `controller_port` and `LMCACHE_CONTROLLER_PORT`.")
 	}
 	fmt.Fprintf(&p,
 		" [Configuration](../operating.md#configuration) has an example file.\n\n"+
 			"Most deployments need only these settings: ")
-	for i, name := range sc.commonFlags {
+	for i, name := range sc.CommonFlags {
 		if i > 0 {
 			p.WriteString(", ")
 		}
 		p.WriteString(inlineCode("--" + name))
 	}
 	p.WriteString(".\n")
-	for _, g := range sc.groups {
-		fmt.Fprintf(&p, "\n## %s\n", strings.ToUpper(g.title[:1])+g.title[1:])
+	for _, g := range sc.Groups {
+		fmt.Fprintf(&p, "\n## %s\n", strings.ToUpper(g.Title[:1])+g.Title[1:])
 		p.header("Flag", "Type", "Default", "Environment variable", "Description")
-		for _, o := range g.options {
+		for _, o := range g.Options {
 			defaultValue := o.String()
 			if defaultValue == "false" {
 				defaultValue = ""
 			}
-			text, upstream := o.usage, ""
-			if o.lmcacheKey != "" && strings.ReplaceAll(strings.ToLower(o.lmcacheKey), "_", "-") != o.name {
-				upstream = " LMCache name: " + inlineCode(o.lmcacheKey)
+			text, upstream := o.Usage, ""
+			if o.LMCacheKey != "" && strings.ReplaceAll(strings.ToLower(o.LMCacheKey), "_", "-") != o.Name {
+				upstream = " LMCache name: " + inlineCode(o.LMCacheKey)
 			}
 			if upstream != "" {
 				text += "." + upstream
 			}
-			p.row(inlineCode("--"+o.name), o.Type(), inlineCode(defaultValue),
-				inlineCode("KVCTRL_"+strings.ToUpper(strings.ReplaceAll(o.name, "-", "_"))), text)
+			p.row(inlineCode("--"+o.Name), o.Type(), inlineCode(defaultValue),
+				inlineCode("KVCTRL_"+strings.ToUpper(strings.ReplaceAll(o.Name, "-", "_"))), text)
 		}
 	}
 	return p.String()

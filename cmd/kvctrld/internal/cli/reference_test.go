@@ -17,6 +17,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
 )
 
@@ -29,8 +30,8 @@ func TestReference(t *testing.T) {
 	}
 	engines, servers := startRealReplica(t)
 	pages := map[string]string{
-		"serve.md":       settingsPage(serveCommand),
-		"coordinator.md": settingsPage(coordinatorCommand),
+		"serve.md":       settingsPage(settings.Serve),
+		"coordinator.md": settingsPage(settings.Coordinator),
 		"commands.md":    commandsPage(),
 		"rest-engines.md": restPage("REST API for in-process engines (port 9000)", "rest-mp-servers.md",
 			httpGet(t, engines+"/openapi.json")),

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 
 	"github.com/spf13/cobra"
 )
@@ -110,3 +111,5 @@ func must(err error) {
 		panic("bug: " + err.Error())
 	}
 }
+
+func oneOf(s string, choices ...string) bool { return slices.Contains(choices, s) }

@@ -3,6 +3,8 @@ package cli
 import (
 	"bytes"
 	"context"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 )
@@ -37,4 +39,14 @@ func checkExit(t *testing.T, wantCode int, wantStderr string, args ...string) {
 		t.Errorf("kvctrld %q: got exit code %d and stderr %q; want %d and %q in stderr",
 			args, code, stderr, wantCode, wantStderr)
 	}
+}
+
+// tempFile writes content to a temporary file and returns its path.
+func tempFile(t *testing.T, content string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "file")
+	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
 }

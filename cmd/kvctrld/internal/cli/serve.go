@@ -7,11 +7,15 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/internal/app"
 )
 
+// replicaConfig is a loaded configuration, with the methods that need the REST client of this package.
+type replicaConfig settings.Config
+
 // runReplica runs a replica until ctx ends or one of its components fails.
-func runReplica(ctx context.Context, c config, stderr io.Writer) error {
+func runReplica(ctx context.Context, c replicaConfig, stderr io.Writer) error {
 	log := newLogger(c.LogLevel, c.LogFormat, stderr)
 	for _, text := range c.Warnings {
 		log.Warn("configuration warning", "detail", text)
@@ -24,9 +28,9 @@ func runReplica(ctx context.Context, c config, stderr io.Writer) error {
 
 // prepare fills in the fields of app.Config that no setting provides. It returns an error if the files with which the
 // replica calls other replicas are invalid.
-func (c *config) prepare() error {
-	c.DataDir = cmp.Or(c.DataDir, defaultDataDir)
-	c.Access.PageNames = c.pageNames()
+func (c *replicaConfig) prepare() error {
+	c.DataDir = cmp.Or(c.DataDir, settings.DefaultDataDir)
+	c.Access.PageNames = settings.Config(*c).PageNames()
 	c.ReplicaClient = c.replicaHTTPClient
 	build := currentBuild()
 	c.Version, c.Commit = build.version, build.commit

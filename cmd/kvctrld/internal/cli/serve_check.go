@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/internal/app"
 )
 
@@ -15,7 +16,7 @@ import (
 // newCheckConfig returns the check-config command, which validates the configuration of kvctrld serve. Its subcommand
 // does the same for kvctrld coordinator.
 func newCheckConfig() *cobra.Command {
-	cmd := newCheckCommand(serveCommand, &cobra.Command{
+	cmd := newCheckCommand(settings.Serve, &cobra.Command{
 		Use:        "check-config [key=value ...]",
 		SuggestFor: []string{"validate", "verify", "configtest"},
 		Short:      "validate the settings of kvctrld serve without starting a replica",
@@ -27,7 +28,7 @@ func newCheckConfig() *cobra.Command {
 			"  kvctrld check-config --strict --config kvctrld.yaml",
 		Args: cobra.ArbitraryArgs,
 	})
-	cmd.AddCommand(newCheckCommand(coordinatorCommand, &cobra.Command{
+	cmd.AddCommand(newCheckCommand(settings.Coordinator, &cobra.Command{
 		Use:     "coordinator",
 		Short:   "validate the settings of kvctrld coordinator",
 		Long:    "Like kvctrld check-config, but takes the flags of kvctrld coordinator.",
@@ -37,15 +38,15 @@ func newCheckConfig() *cobra.Command {
 }
 
 // newCheckCommand gives cmd the flags of sc, makes it validate them, and returns it.
-func newCheckCommand(sc serverCommand, cmd *cobra.Command) *cobra.Command {
-	c := new(config)
-	sc = sc.bind(c)
-	sc.addFlags(cmd.Flags())
+func newCheckCommand(sc settings.Command, cmd *cobra.Command) *cobra.Command {
+	c := new(replicaConfig)
+	sc = sc.Bind((*settings.Config)(c))
+	sc.AddFlags(cmd.Flags())
 	// The help of the server command describes the settings.
 	cmd.Flags().VisitAll(func(f *pflag.Flag) { f.Hidden = f.Name != "config" })
 	strict := cmd.Flags().Bool("strict", false, "also exit with code 2 if there is any warning")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		err := sc.load(c, cmd.Flags(), os.Environ())
+		err := sc.Load((*settings.Config)(c), cmd.Flags(), os.Environ())
 		if err == nil {
 			err = c.prepare()
 		}

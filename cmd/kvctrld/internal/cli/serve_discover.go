@@ -19,11 +19,13 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 )
 
 // discover implements cluster.Options.Discover: it returns the identity of the replica at a REST URL. It is safe for
 // concurrent use.
-func (c config) discover(ctx context.Context, url string) (cluster.Identity, error) {
+func (c replicaConfig) discover(ctx context.Context, url string) (cluster.Identity, error) {
 	client, err := c.client()
 	if err != nil {
 		return cluster.Identity{}, err
@@ -46,7 +48,7 @@ func (c config) discover(ctx context.Context, url string) (cluster.Identity, err
 // client returns the REST client with which this replica calls other replicas. The client presents this replica's own
 // certificate and token, and trusts --join-ca, --tls-ca and the system CAs. The files are read on every call, because
 // they can be rotated.
-func (c config) client() (*restClient, error) {
+func (c replicaConfig) client() (*restClient, error) {
 	tlsConfig, err := tlsFiles{certFile: c.TLSCert, keyFile: c.TLSKey}.loadConfig()
 	if err != nil {
 		return nil, err
@@ -71,7 +73,7 @@ func (c config) client() (*restClient, error) {
 }
 
 // replicaHTTPClient implements app.Config.ReplicaClient.
-func (c config) replicaHTTPClient() (*http.Client, error) {
+func (c replicaConfig) replicaHTTPClient() (*http.Client, error) {
 	client, err := c.client()
 	if err != nil {
 		return nil, err
@@ -117,18 +119,19 @@ func newAlive() *cobra.Command {
 
 // configOf returns the configuration of a replica that was started with a command line, in
 // this environment.
-func configOf(commandLine []string) (config, error) {
-	line, args := serveCommand, []string(nil)
-	for _, l := range []serverCommand{serveCommand, coordinatorCommand} {
-		if i := slices.Index(commandLine, l.name); i > 0 && filepath.Base(commandLine[i-1]) == "kvctrld" {
+func configOf(commandLine []string) (replicaConfig, error) {
+	line, args := settings.Serve, []string(nil)
+	for _, l := range []settings.Command{settings.Serve, settings.Coordinator} {
+		if i := slices.Index(commandLine, l.Name); i > 0 && filepath.Base(commandLine[i-1]) == "kvctrld" {
 			line, args = l, commandLine[i+1:]
 		}
 	}
-	return line.parse(args, os.Environ())
+	c, err := line.Parse(args, os.Environ())
+	return replicaConfig(c), err
 }
 
 // ownURL returns the REST address at which a replica reaches itself.
-func (c config) ownURL() string {
+func (c replicaConfig) ownURL() string {
 	addr := c.Coordinator.Addr
 	if c.Controller {
 		addr = net.JoinHostPort(c.Host, strconv.Itoa(c.Port))
@@ -143,7 +146,7 @@ func ownToken(file string, keys ...string) (string, error) {
 		variable := func(name string) []string { return []string{strings.TrimSpace(os.Getenv(name))} }
 		return cmp.Or(slices.Concat(variable("KVCTRL_TOKEN"), keys, variable("LMCACHE_API_KEY"))...), nil
 	}
-	token, err := secretIn(file)
+	token, err := values.ReadSecret(file)
 	if err != nil {
 		return "", fmt.Errorf("token-file: %w", err)
 	}

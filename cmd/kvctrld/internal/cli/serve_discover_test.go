@@ -21,10 +21,10 @@ import (
 
 func TestDiscovery(t *testing.T) {
 	const me = `{"node_id":"n2","cluster_id":"c1","peer_addr":"10.0.0.2:9400","url":"http://10.0.0.2:9000","nodes":[]}`
-	if c, err := (config{}).client(); err != nil || c.http.Transport.(*http.Transport).Proxy != nil {
+	if c, err := (replicaConfig{}).client(); err != nil || c.http.Transport.(*http.Transport).Proxy != nil {
 		t.Error("requests to other replicas may go through a proxy")
 	}
-	got, err := config{}.discover(context.Background(),
+	got, err := replicaConfig{}.discover(context.Background(),
 		startFakeReplica(t, 200, map[string]string{"/admin/status": me}).URL)
 	want := (cluster.Identity{NodeID: "n2", ClusterID: "c1", PeerAddr: "10.0.0.2:9400", URL: "http://10.0.0.2:9000"})
 	if err != nil || got != want {
@@ -43,7 +43,7 @@ func TestDiscovery(t *testing.T) {
 			"--token-file"},
 		{closedPortURL(t), "connection refused"},
 	} {
-		got, err := (config{}).discover(context.Background(), tt.url)
+		got, err := (replicaConfig{}).discover(context.Background(), tt.url)
 		if err == nil || !strings.Contains(err.Error(), tt.has) || !strings.Contains(err.Error(), tt.url) ||
 			got != (cluster.Identity{}) {
 			t.Errorf("%s: %+v, %v; want %q", tt.url, got, err, tt.has)
@@ -64,7 +64,7 @@ func TestDiscovery_SendsThisReplicasAPIKey(t *testing.T) {
 		http.Redirect(w, r, strings.Replace(elsewhere.URL, "127.0.0.1", "localhost", 1), http.StatusTemporaryRedirect)
 	}))
 	defer there.Close()
-	for want, c := range map[string]config{
+	for want, c := range map[string]replicaConfig{
 		"of the environment": {},
 		"first":              {Config: app.Config{Coordinator: app.Coordinator{Keys: []string{"first", "second"}}}},
 	} {
@@ -84,17 +84,17 @@ func TestDiscovery_SendsThisReplicasAPIKey(t *testing.T) {
 func TestDiscovery_PresentsThisReplicasCertificate(t *testing.T) {
 	url, files := startMutualTLSServer(t, `{"node_id":"n2"}`)
 	for _, tt := range []struct {
-		c  config
+		c  replicaConfig
 		ok bool
 	}{
-		{config{Config: app.Config{TLSCert: files.certFile, TLSKey: files.keyFile, TLSCA: files.caFile}}, true},
-		{config{}, false},
+		{replicaConfig{Config: app.Config{TLSCert: files.certFile, TLSKey: files.keyFile, TLSCA: files.caFile}}, true},
+		{replicaConfig{}, false},
 	} {
 		if got, err := tt.c.discover(context.Background(), url); (err == nil) != tt.ok || tt.ok && got.NodeID != "n2" {
 			t.Errorf("%+v: %+v, %v", tt.c, got, err)
 		}
 	}
-	_, err := (config{Config: app.Config{TLSCert: "/nonexistent", TLSKey: files.keyFile}}).client()
+	_, err := (replicaConfig{Config: app.Config{TLSCert: "/nonexistent", TLSKey: files.keyFile}}).client()
 	if err == nil || !strings.Contains(err.Error(), "/nonexistent") {
 		t.Errorf("without its certificate: %v", err)
 	}
@@ -118,22 +118,22 @@ func TestDiscovery_TrustsJoinCAWithoutRequiringClientCertificates(t *testing.T) 
 	plain := startFakeReplica(t, 200, nil).URL
 	for _, tt := range []struct {
 		what, url string
-		c         config
+		c         replicaConfig
 		has       string // in the error; "" for none
 	}{
-		{"join-ca", there.URL, config{JoinCA: ca.File}, ""},
-		{"no CA", there.URL, config{}, "--join-ca"},
-		{"another CA", there.URL, config{JoinCA: files.caFile}, "--join-ca"},
-		{"client certificate", strict, config{JoinCA: files.caFile}, "--tls-cert"},
-		{"http for https", strings.Replace(there.URL, "https", "http", 1), config{}, "https://"},
-		{"https for http", strings.Replace(plain, "http", "https", 1), config{}, "http://"},
+		{"join-ca", there.URL, replicaConfig{JoinCA: ca.File}, ""},
+		{"no CA", there.URL, replicaConfig{}, "--join-ca"},
+		{"another CA", there.URL, replicaConfig{JoinCA: files.caFile}, "--join-ca"},
+		{"client certificate", strict, replicaConfig{JoinCA: files.caFile}, "--tls-cert"},
+		{"http for https", strings.Replace(there.URL, "https", "http", 1), replicaConfig{}, "https://"},
+		{"https for http", strings.Replace(plain, "http", "https", 1), replicaConfig{}, "http://"},
 	} {
 		_, err := tt.c.discover(context.Background(), tt.url)
 		if tt.has == "" && err != nil || tt.has != "" && (err == nil || !strings.Contains(err.Error(), tt.has)) {
 			t.Errorf("%s: %v, want %q", tt.what, err, tt.has)
 		}
 	}
-	if _, err := (config{JoinCA: key}).client(); err == nil || !strings.Contains(err.Error(), "no certificate") {
+	if _, err := (replicaConfig{JoinCA: key}).client(); err == nil || !strings.Contains(err.Error(), "no certificate") {
 		t.Errorf("a file without a certificate: %v", err)
 	}
 }

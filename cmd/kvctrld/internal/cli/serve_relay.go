@@ -9,6 +9,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/relay"
 	"github.com/kvctrl/kvctrl/internal/app"
 	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
@@ -31,16 +33,16 @@ func newRelay() *cobra.Command {
 			"available replica. It forwards all other requests to a replica.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
-			if o.Replicas, err = each(parseRESTURL)(replicas); err != nil {
+			if o.Replicas, err = values.Each(values.ParseRESTURL)(replicas); err != nil {
 				return configError(fmt.Errorf("coordinator: %w", err))
 			}
-			if level, err = logLevel(level); err != nil {
+			if level, err = settings.ParseLogLevel(level); err != nil {
 				return configError(fmt.Errorf("log-level is %w", err))
 			}
-			if format, err = logFormat(format); err != nil {
+			if format, err = settings.ParseLogFormat(format); err != nil {
 				return configError(fmt.Errorf("log-format is %w", err))
 			}
-			keys, err := apiKeys(keyFiles, environment(os.Environ()))
+			keys, err := settings.APIKeys(keyFiles, settings.Environment(os.Environ()))
 			if err != nil {
 				return configError(err)
 			}

@@ -4,12 +4,14 @@ import (
 	"os"
 
 	"github.com/spf13/cobra"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 )
 
 // This file defines kvctrld serve and kvctrld coordinator.
 
 func newServe() *cobra.Command {
-	return newServerCommand(serveCommand, &cobra.Command{
+	return newServerCommand(settings.Serve, &cobra.Command{
 		Use:        "serve [key=value ...]",
 		SuggestFor: []string{"start", "run", "server"},
 		Short:      "run a replica for in-process engines and, with --coordinator-port, for MP servers",
@@ -21,7 +23,7 @@ func newServe() *cobra.Command {
 }
 
 func newCoordinator() *cobra.Command {
-	return newServerCommand(coordinatorCommand, &cobra.Command{
+	return newServerCommand(settings.Coordinator, &cobra.Command{
 		Use:   "coordinator",
 		Short: "run a replica for MP servers only (replaces `lmcache coordinator`)",
 		Long: "Runs a replica until SIGTERM or SIGINT. Without flags, it forms a single-node cluster.\n" +
@@ -31,20 +33,20 @@ func newCoordinator() *cobra.Command {
 }
 
 // newServerCommand gives cmd the flags and help of sc, makes it run a replica, and returns it.
-func newServerCommand(sc serverCommand, cmd *cobra.Command) *cobra.Command {
-	c := new(config)
-	sc = sc.bind(c)
-	sc.addFlags(cmd.Flags())
+func newServerCommand(sc settings.Command, cmd *cobra.Command) *cobra.Command {
+	c := new(settings.Config)
+	sc = sc.Bind(c)
+	sc.AddFlags(cmd.Flags())
 	helpAll := setServerHelp(cmd, sc)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if *helpAll {
 			return cmd.Help()
 		}
-		if err := sc.load(c, cmd.Flags(), os.Environ()); err != nil {
+		if err := sc.Load(c, cmd.Flags(), os.Environ()); err != nil {
 			return configError(err)
 		}
 		stopOnHangup()
-		return withExitCode(runReplica(cmd.Context(), *c, cmd.ErrOrStderr()))
+		return withExitCode(runReplica(cmd.Context(), replicaConfig(*c), cmd.ErrOrStderr()))
 	}
 	return cmd
 }

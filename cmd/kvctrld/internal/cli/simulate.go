@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
@@ -213,7 +214,7 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	common := s.engines
 	opts := s.servers
 	var err error
-	opts.Coordinators, err = each(parseRESTURL)(opts.Coordinators)
+	opts.Coordinators, err = values.Each(values.ParseRESTURL)(opts.Coordinators)
 	if err != nil {
 		return configError(fmt.Errorf("--coordinator: %w", err))
 	}
@@ -225,7 +226,7 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	opts.EvictionInterval = -1 // At a high --rate, periodic eviction would drop most stores.
 	if opts.IP == "" && len(opts.Coordinators) > 0 {
 		const anyPort = "9" // Only the host determines the route.
-		opts.IP, err = defaultAdvertisedIP(net.JoinHostPort(hostOfURL(opts.Coordinators[0]), anyPort))
+		opts.IP, err = defaultAdvertisedIP(net.JoinHostPort(values.HostOfURL(opts.Coordinators[0]), anyPort))
 		if err != nil {
 			return err
 		}

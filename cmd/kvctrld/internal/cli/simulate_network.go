@@ -7,6 +7,8 @@ import (
 	"strings"
 
 	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 )
 
 // This file has the network addresses that simulated instances use, in the simulate and bench commands.
@@ -34,7 +36,7 @@ func (p *workerPorts) normalize() error {
 	}
 	normalizeFlag := func(flagName string, addrs []string) error {
 		for i, addr := range addrs {
-			hostPort, err := parseHostPort(strings.TrimPrefix(addr, "tcp://"))
+			hostPort, err := values.ParseHostPort(strings.TrimPrefix(addr, "tcp://"))
 			if err != nil {
 				return fmt.Errorf("--%s is %w", flagName, err)
 			}

@@ -8,6 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/sim/simrouter"
 )
 
@@ -30,7 +32,7 @@ func (s *simulation) addRoutingFlags(cmd *cobra.Command) {
 
 // checkRouting validates the routing flags, and fills in their defaults.
 func (s *simulation) checkRouting() (err error) {
-	if s.routing, err = choice(routingSticky, routingCacheAware, routingRoundRobin)(s.routing); err != nil {
+	if s.routing, err = settings.Choice(routingSticky, routingCacheAware, routingRoundRobin)(s.routing); err != nil {
 		return fmt.Errorf("--routing: %w", err)
 	}
 	switch {
@@ -41,7 +43,7 @@ func (s *simulation) checkRouting() (err error) {
 	case len(s.lookupURLs) == 0:
 		s.lookupURLs = []string{"http://127.0.0.1:9000"}
 	}
-	if s.lookupURLs, err = each(parseRESTURL)(s.lookupURLs); err != nil {
+	if s.lookupURLs, err = values.Each(values.ParseRESTURL)(s.lookupURLs); err != nil {
 		return fmt.Errorf("--lookup-url: %w", err)
 	}
 	return nil

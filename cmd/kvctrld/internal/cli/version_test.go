@@ -120,7 +120,8 @@ func TestReleaseNotesAcceptOnlyAVersionThatTheChangelogReleases(t *testing.T) {
 		"v0.4.0+1":    "",
 		"v0.4.0-foo":  "",
 	} {
-		out, err := exec.Command(repoRoot+"/scripts/release-notes.sh", tag, changelog, "https://host.example/blob").Output()
+		const script = repoRoot + "/scripts/release-notes.sh"
+		out, err := exec.Command(script, tag, changelog, "https://host.example/blob").Output()
 		if got := strings.TrimSpace(string(out)); got != want || (err != nil) != (want == "") {
 			t.Errorf("%s: got %q and error %v, want %q", tag, got, err, want)
 		}

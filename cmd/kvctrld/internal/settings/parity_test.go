@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"os"
@@ -34,28 +34,28 @@ func nameInServe(name string) string {
 }
 
 func TestServeAndCoordinatorLackNoSetting(t *testing.T) {
-	for _, command := range []serverCommand{serveCommand, coordinatorCommand} {
-		for _, o := range command.options {
-			if command.findOption(o.name) != o {
-				t.Errorf("kvctrld %s has two settings named %s, want an entry in mpNamesInServe", command.name, o.name)
+	for _, command := range []Command{Serve, Coordinator} {
+		for _, o := range command.Options {
+			if command.FindOption(o.Name) != o {
+				t.Errorf("kvctrld %s has two settings named %s, want an entry in mpNamesInServe", command.Name, o.Name)
 			}
 		}
 	}
 	shared := map[string]bool{}
-	for _, want := range coordinatorCommand.options {
-		got := serveCommand.findOption(nameInServe(want.name))
+	for _, want := range Coordinator.Options {
+		got := Serve.FindOption(nameInServe(want.Name))
 		if got == nil {
-			t.Errorf("kvctrld serve lacks --%s of kvctrld coordinator", want.name)
+			t.Errorf("kvctrld serve lacks --%s of kvctrld coordinator", want.Name)
 			continue
 		}
-		shared[got.name] = true
-		sameDefault := cmp.Equal(got.defaultValue, want.defaultValue) || want.name == "port" // off by default in serve
+		shared[got.Name] = true
+		sameDefault := cmp.Equal(got.defaultValue, want.defaultValue) || want.Name == "port" // off by default in serve
 		if got.kind != want.kind || !sameDefault {
-			t.Errorf("--%s of serve is a %s with default %v, want a %s with default %v", got.name, got.kind,
+			t.Errorf("--%s of serve is a %s with default %v, want a %s with default %v", got.Name, got.kind,
 				got.defaultValue, want.kind, want.defaultValue)
 		}
 	}
-	serveOnly := slices.DeleteFunc(optionNames(serveCommand.options), func(name string) bool { return shared[name] })
+	serveOnly := slices.DeleteFunc(optionNames(Serve.Options), func(name string) bool { return shared[name] })
 	engineOnly := []string{"port", "monitor-ports", "monitor-port", "health-check-interval", "lmcache-worker-timeout",
 		"advertise-host", "hash", "chunk-size", "chunk-sizes", "hash-seeds", "full-sync-completion-threshold",
 		"full-sync-timeout", "max-syncs", "worker-deadline"}
@@ -77,7 +77,7 @@ func TestMPSettingsHaveTheSameEffectInServeFromEverySource(t *testing.T) {
 	}
 	seed := []string{"PYTHONHASHSEED=7"}
 	var coordinatorFlags, flags, arguments, variables, yamlLines []string
-	for _, name := range coordinatorCommand.lmcacheFlags {
+	for _, name := range Coordinator.lmcacheFlags {
 		value, ok := values[name]
 		if !ok {
 			t.Fatalf("the test has no value for --%s", name)
@@ -92,12 +92,12 @@ func TestMPSettingsHaveTheSameEffectInServeFromEverySource(t *testing.T) {
 		variables = append(variables, variableOf(name)+"="+value)
 		yamlLines = append(yamlLines, name+": "+value)
 	}
-	want, err := coordinatorCommand.parse(coordinatorFlags, seed)
+	want, err := Coordinator.Parse(coordinatorFlags, seed)
 	if err != nil {
 		t.Fatal(err)
 	}
 	want.Controller, want.Host = true, "127.0.0.1"
-	for source, got := range map[string]config{
+	for source, got := range map[string]Config{
 		"flags":       mustLoad(t, flags, nil, seed),
 		"arguments":   mustLoad(t, nil, arguments, seed),
 		"environment": mustLoad(t, nil, nil, append(variables, seed...)),
@@ -110,7 +110,7 @@ func TestMPSettingsHaveTheSameEffectInServeFromEverySource(t *testing.T) {
 }
 
 func TestServeHasTheMPDefaultsOfCoordinator(t *testing.T) {
-	want, err := coordinatorCommand.parse(nil, nil)
+	want, err := Coordinator.Parse(nil, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -136,7 +136,7 @@ func TestServeReportsMPSettingsWithoutCoordinatorPort(t *testing.T) {
 		{args: "--token-memory 1MiB --token-disk 1GiB"},
 		{args: "--coordinator-port 9300 --instance-timeout 5 --api-key-file " + key},
 	} {
-		c, err := serveCommand.parse(strings.Fields(tt.args), nil)
+		c, err := Serve.Parse(strings.Fields(tt.args), nil)
 		if (err != nil) != (tt.wantError != "") || err != nil && !strings.Contains(err.Error(), tt.wantError) {
 			t.Errorf("%s: got error %v, want %q", tt.args, err, tt.wantError)
 		}
@@ -150,12 +150,12 @@ func TestServeReportsMPSettingsWithoutCoordinatorPort(t *testing.T) {
 func TestServeStillStartsWithTheExtraConfigOfLMCachesController(t *testing.T) {
 	want := mustLoad(t, nil, nil, nil)
 	for _, value := range []string{`{"a":1}`, `[1]`, `a # b`, `{}`} {
-		for source, got := range map[string]config{
+		for source, got := range map[string]Config{
 			"argument":    mustLoad(t, nil, []string{"extra_config=" + value}, nil),
 			"environment": mustLoad(t, nil, nil, []string{"KVCTRL_EXTRA_CONFIG=" + value}),
 			"config file": mustLoad(t, []string{"--config", tempFile(t, "extra_config: "+value)}, nil, nil),
 		} {
-			if diff := cmp.Diff(want, got, cmpopts.IgnoreFields(config{}, "Warnings")); diff != "" {
+			if diff := cmp.Diff(want, got, cmpopts.IgnoreFields(Config{}, "Warnings")); diff != "" {
 				t.Errorf("%s %s changed the configuration (-want +got):\n%s", source, value, diff)
 			}
 			if (len(got.Warnings) == 0) != (value == "{}") {
@@ -163,7 +163,7 @@ func TestServeStillStartsWithTheExtraConfigOfLMCachesController(t *testing.T) {
 			}
 		}
 	}
-	if _, err := serveCommand.parse([]string{"--coordinator-port=9300", `--extra-config={"a":1}`}, nil); err == nil {
+	if _, err := Serve.Parse([]string{"--coordinator-port=9300", `--extra-config={"a":1}`}, nil); err == nil {
 		t.Error("got no error for an unsupported key in --extra-config, want the error of kvctrld coordinator")
 	}
 }
@@ -174,7 +174,7 @@ func TestCoordinatorExplainsSettingsOfServe(t *testing.T) {
 		"KVCTRL_MP_CHUNK_SIZE=512":     `its name is "chunk-size"`,
 		"KVCTRL_ADVERTISE_HOST=kvctrl": "run kvctrld serve --coordinator-port 9300",
 	} {
-		_, err := coordinatorCommand.parse(nil, []string{variable})
+		_, err := Coordinator.Parse(nil, []string{variable})
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got error %v, want one that contains %q", variable, err, want)
 		}

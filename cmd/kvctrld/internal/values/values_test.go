@@ -1,4 +1,4 @@
-package cli
+package values
 
 import (
 	"testing"
@@ -10,12 +10,12 @@ func TestParseByteSize_AcceptsDecimalAndBinaryUnits(t *testing.T) {
 		"0": 0, "1_000": 1000, "500MB": 500e6, "500 m": 500e6, "2GiB": 2 << 30, "2gi": 2 << 30, "1.5k/s": 1500,
 		"1TB": 1e12, "7B": 7, "1000/s": 1000,
 	} {
-		if got, ok := parseByteSize(text); !ok || got != want {
+		if got, ok := ParseByteSize(text); !ok || got != want {
 			t.Errorf("parseByteSize(%q): got %d, %t; want %d", text, got, ok, want)
 		}
 	}
 	for _, text := range []string{"", "MB", "-1", "1.5", "1.5B", "1XB", "1MMB", "1e30", "inf", "nan", "1/s/s"} {
-		if got, ok := parseByteSize(text); ok {
+		if got, ok := ParseByteSize(text); ok {
 			t.Errorf("parseByteSize(%q): got %d, want an error", text, got)
 		}
 	}

@@ -1,4 +1,4 @@
-package cli
+package values
 
 import (
 	"fmt"
@@ -13,17 +13,17 @@ import (
 // This file parses hosts, ports and URLs. An address in the wrong form, such as a URL in place of a host, is rejected.
 // Each error has the form `"value", want ...`, so that the caller can put "--flag is" in front.
 
-// hostOfURL returns the host name of a URL. It returns "" for an invalid URL, or for a wildcard host such as 0.0.0.0.
-func hostOfURL(text string) string {
+// HostOfURL returns the host name of a URL. It returns "" for an invalid URL, or for a wildcard host such as 0.0.0.0.
+func HostOfURL(text string) string {
 	if u, err := url.Parse(text); err == nil && !loopback.IsWildcard(u.Hostname()) {
 		return u.Hostname()
 	}
 	return ""
 }
 
-// parseRESTURL parses an HTTP or HTTPS URL, or host:port for HTTP. It returns a base URL without a trailing slash.
-func parseRESTURL(text string) (string, error) {
-	fullURL := unquote(text)
+// ParseRESTURL parses an HTTP or HTTPS URL, or host:port for HTTP. It returns a base URL without a trailing slash.
+func ParseRESTURL(text string) (string, error) {
+	fullURL := Unquote(text)
 	if !strings.Contains(fullURL, "://") {
 		if ip, err := netip.ParseAddr(fullURL); err == nil && ip.Is6() {
 			return "", fmt.Errorf("%q, without a port or brackets: want a URL such as http://[%s]:9000", text, ip)
@@ -40,16 +40,16 @@ func parseRESTURL(text string) (string, error) {
 	return strings.TrimRight(u.String(), "/"), nil
 }
 
-// parseListenHost parses the host of a listen address. "*" and "" become 0.0.0.0.
-func parseListenHost(text string) (string, error) {
+// ParseListenHost parses the host of a listen address. "*" and "" become 0.0.0.0.
+func ParseListenHost(text string) (string, error) {
 	if text == "*" || text == "" {
 		return "0.0.0.0", nil
 	}
-	return parseHost(text)
+	return ParseHost(text)
 }
 
-// parseHost parses a host name or an IP address without a scheme or port. It removes the brackets of an IPv6 address.
-func parseHost(text string) (string, error) {
+// ParseHost parses a host name or an IP address without a scheme or port. It removes the brackets of an IPv6 address.
+func ParseHost(text string) (string, error) {
 	host := strings.TrimSuffix(strings.TrimPrefix(text, "["), "]")
 	if _, err := netip.ParseAddr(host); err == nil {
 		return host, nil
@@ -68,26 +68,26 @@ func parseHost(text string) (string, error) {
 	return "", fmt.Errorf("%q, want a host name or IP address without scheme or port, such as %s", text, suggestion)
 }
 
-// parseHeartbeatHost parses the host, with an optional port, that the controller advertises to workers for their
+// ParseHeartbeatHost parses the host, with an optional port, that the controller advertises to workers for their
 // heartbeats. A wildcard host such as 0.0.0.0 becomes "", which means that no host is configured.
 //
 // The check is strict because a worker keeps the address until its engine restarts, and stops reporting if it cannot
 // parse the address.
-func parseHeartbeatHost(text string) (string, error) {
+func ParseHeartbeatHost(text string) (string, error) {
 	text = strings.TrimPrefix(text, "tcp://") // LMCache's settings allow this prefix.
 	host, _, _ := net.SplitHostPort(text)
-	if _, err := parseHostPort(text); err == nil && !loopback.IsWildcard(host) {
+	if _, err := ParseHostPort(text); err == nil && !loopback.IsWildcard(host) {
 		return text, nil
 	}
-	host, err := parseHost(text)
+	host, err := ParseHost(text)
 	if loopback.IsWildcard(host) {
 		host = ""
 	}
 	return host, err
 }
 
-// parseHostPort returns text unchanged if it has the form host:port, and an error otherwise.
-func parseHostPort(text string) (string, error) {
+// ParseHostPort returns text unchanged if it has the form host:port, and an error otherwise.
+func ParseHostPort(text string) (string, error) {
 	if _, port, err := net.SplitHostPort(text); err != nil || !isPort(port) || strings.ContainsAny(text, "/@ ") {
 		return "", fmt.Errorf("%q, want host:port, such as 10.0.0.1:9400 or [fd00::1]:9400", text)
 	}
@@ -100,8 +100,8 @@ func isPort(text string) bool {
 	return err == nil && text != ""
 }
 
-// missingPortHint returns a suffix for a connection error that names the default ports, or "" if addr has a port.
-func missingPortHint(addr string) string {
+// MissingPortHint returns a suffix for a connection error that names the default ports, or "" if addr has a port.
+func MissingPortHint(addr string) string {
 	if u, err := url.Parse(addr); err != nil || u.Port() != "" {
 		return ""
 	}

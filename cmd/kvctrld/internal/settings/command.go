@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"slices"
@@ -9,11 +9,11 @@ import (
 
 // This file selects the settings of kvctrld serve and kvctrld coordinator from settingsTable, and defines their flags.
 
-// serverCommand describes a command that runs a replica.
-type serverCommand struct {
-	name          string
+// Command describes a command that runs a replica.
+type Command struct {
+	Name          string
 	servesEngines bool     // true if the replica listens for in-process engines
-	commonFlags   []string // flags that --help describes; it only names the others
+	CommonFlags   []string // flags that --help describes; it only names the others
 	// lmcacheFlags are the flags of the LMCache command that this command replaces. They can be abbreviated, as
 	// Python's argparse allows.
 	lmcacheFlags        []string
@@ -21,53 +21,53 @@ type serverCommand struct {
 	configFileVariables []string // variables that name the config file, in order of decreasing precedence
 
 	// The fields below are set by bind.
-	groups    []optionGroup      // the groups that the command accepts
-	options   []*option          // the options of all those groups
-	finishers []func(*loadState) // optionGroup.finish of the whole table
+	Groups    []Group            // the groups that the command accepts
+	Options   []*Option          // the options of all those groups
+	finishers []func(*loadState) // Group.finish of the whole table
 }
 
-var serveCommand = serverCommand{
-	name:          "serve",
+var Serve = Command{
+	Name:          "serve",
 	servesEngines: true,
-	commonFlags: []string{"config", "data-dir", "join", "bootstrap-expect", "peer-addr",
+	CommonFlags: []string{"config", "data-dir", "join", "bootstrap-expect", "peer-addr",
 		"advertise-host", "coordinator-port", "auth-file", "tls-cert", "tls-key"},
 	lmcacheFlags: []string{"config", "host", "port", "monitor-ports", "monitor-port",
 		"health-check-interval", "lmcache-worker-timeout"},
 	variablePrefixes:    []string{"LMCACHE_CONTROLLER_", "KVCTRL_"},
 	configFileVariables: []string{"KVCTRL_CONFIG", "LMCACHE_CONTROLLER_CONFIG_FILE"},
-}.bind(new(config))
+}.Bind(new(Config))
 
-var coordinatorCommand = serverCommand{
-	name: "coordinator",
-	commonFlags: []string{"config", "data-dir", "join", "bootstrap-expect", "peer-addr",
+var Coordinator = Command{
+	Name: "coordinator",
+	CommonFlags: []string{"config", "data-dir", "join", "bootstrap-expect", "peer-addr",
 		"port", "api-key-file", "auth-file", "tls-cert", "tls-key"},
-	lmcacheFlags:        optionNames(mpSettings(new(config)).options),
+	lmcacheFlags:        optionNames(mpSettings(new(Config)).Options),
 	variablePrefixes:    []string{"KVCTRL_"},
 	configFileVariables: []string{"KVCTRL_CONFIG"},
-}.bind(new(config))
+}.Bind(new(Config))
 
-// bind sets c to the defaults, and returns a copy of sc whose options store their values in c.
-func (sc serverCommand) bind(c *config) serverCommand {
+// Bind sets c to the defaults, and returns a copy of sc whose options store their values in c.
+func (sc Command) Bind(c *Config) Command {
 	c.Controller = sc.servesEngines
-	sc.groups, sc.options, sc.finishers = nil, nil, nil
+	sc.Groups, sc.Options, sc.finishers = nil, nil, nil
 	for _, group := range settingsTable(c) {
 		if group.finish != nil {
 			sc.finishers = append(sc.finishers, group.finish)
 		}
 		if sc.servesEngines || !group.serveOnly {
-			sc.groups = append(sc.groups, group)
-			sc.options = append(sc.options, group.options...)
+			sc.Groups = append(sc.Groups, group)
+			sc.Options = append(sc.Options, group.Options...)
 		}
 	}
 	return sc
 }
 
-// addFlags adds --config and one flag for each option. As in LMCache, a flag can also be spelled like its config key
+// AddFlags adds --config and one flag for each option. As in LMCache, a flag can also be spelled like its config key
 // (--controller_port=9000), and LMCache's own flags can be shortened to a unique prefix.
-func (sc serverCommand) addFlags(flags *pflag.FlagSet) {
+func (sc Command) AddFlags(flags *pflag.FlagSet) {
 	flags.SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
-		if o := sc.findOption(name); o != nil {
-			return pflag.NormalizedName(o.name)
+		if o := sc.FindOption(name); o != nil {
+			return pflag.NormalizedName(o.Name)
 		}
 		if matches := sc.flagsWithPrefix(name); len(matches) == 1 && slices.Contains(sc.lmcacheFlags, matches[0]) {
 			return pflag.NormalizedName(matches[0])
@@ -76,8 +76,8 @@ func (sc serverCommand) addFlags(flags *pflag.FlagSet) {
 	})
 	flags.SortFlags = false // --help-all lists the flags in the order of the table.
 	flags.String("config", "", "YAML configuration file, with flag names as keys")
-	for _, o := range sc.options {
-		flag := flags.VarPF(o, o.name, "", o.usage)
+	for _, o := range sc.Options {
+		flag := flags.VarPF(o, o.Name, "", o.Usage)
 		if _, isBool := o.defaultValue.(bool); isBool {
 			flag.NoOptDefVal = "true"
 		}
@@ -85,17 +85,17 @@ func (sc serverCommand) addFlags(flags *pflag.FlagSet) {
 }
 
 // flagsWithPrefix returns the names of the command's flags that start with prefix.
-func (sc serverCommand) flagsWithPrefix(prefix string) []string {
-	names := append(optionNames(sc.options), "config", "help")
+func (sc Command) flagsWithPrefix(prefix string) []string {
+	names := append(optionNames(sc.Options), "config", "help")
 	return slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(name, prefix) })
 }
 
-// findOption returns the option with the given name or LMCache key, or nil. It ignores case, and treats underscores
+// FindOption returns the option with the given name or LMCache key, or nil. It ignores case, and treats underscores
 // as dashes.
-func (sc serverCommand) findOption(key string) *option {
+func (sc Command) FindOption(key string) *Option {
 	key = dashed(key)
-	for _, o := range sc.options {
-		if key == o.name || o.lmcacheKey != "" && key == dashed(o.lmcacheKey) {
+	for _, o := range sc.Options {
+		if key == o.Name || o.LMCacheKey != "" && key == dashed(o.LMCacheKey) {
 			return o
 		}
 	}

@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"cmp"
@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/app"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/registry"
@@ -15,8 +16,8 @@ import (
 
 // This file has the table of server settings, and the groups that apply to both engines and MP servers.
 
-// config is the configuration of a replica, after all sources have been merged.
-type config struct {
+// Config is the configuration of a replica, after all sources have been merged.
+type Config struct {
 	app.Config
 
 	TokenFile string // file with the API token that this replica sends to other replicas; may be empty
@@ -29,8 +30,8 @@ type config struct {
 // settingsTable returns all settings of kvctrld serve and kvctrld coordinator, and sets c to their defaults. The caller
 // must set c.Controller first, because a few MP settings have another name in serve. The finish functions run in the
 // order of the table.
-func settingsTable(c *config) []optionGroup {
-	return []optionGroup{
+func settingsTable(c *Config) []Group {
+	return []Group{
 		engineSettings(c),
 		hashingSettings(c),
 		workerSettings(c),
@@ -45,28 +46,28 @@ func settingsTable(c *config) []optionGroup {
 	}
 }
 
-// defaultDataDir is the data directory if --data-dir is unset or empty.
-const defaultDataDir = "kvctrl-data"
+// DefaultDataDir is the data directory if --data-dir is unset or empty.
+const DefaultDataDir = "kvctrl-data"
 
 // maxReplicas limits --bootstrap-expect. Practical clusters are much smaller, because each replica slows down commits.
 const maxReplicas = 99
 
 // clusterSettings returns the settings for cluster membership and the Raft log.
-func clusterSettings(c *config) optionGroup {
-	return optionGroup{title: "cluster", options: []*option{
+func clusterSettings(c *Config) Group {
+	return Group{Title: "cluster", Options: []*Option{
 		setting(&c.NodeID, "node-id", "", "", "unique ID of this replica, independent of its address (default: "+
 			"generated on first start and stored in the data directory)"),
-		setting(&c.DataDir, "data-dir", defaultDataDir, "", "directory for the Raft log and snapshots"),
+		setting(&c.DataDir, "data-dir", DefaultDataDir, "", "directory for the Raft log and snapshots"),
 		setting(&c.PeerAddr, "peer-addr", "127.0.0.1:9400", "",
-			"listen address for Raft traffic", parseHostPort),
+			"listen address for Raft traffic", values.ParseHostPort),
 		setting(&c.PeerAdvertise, "peer-advertise", "", "",
 			"address that other replicas use for Raft traffic to this replica (default: --peer-addr)",
-			parseHostPort),
+			values.ParseHostPort),
 		setting(&c.AdvertiseURL, "advertise-url", "", "",
 			"REST URL at which clients and other replicas reach this replica (default: derived from --host and "+
-				"--port)", parseRESTURL),
+				"--port)", values.ParseRESTURL),
 		setting(&c.Join, "join", nil, "", "comma-separated REST URLs of the cluster's replicas; all replicas can use "+
-			"the same list, which may include the replica itself", each(parseRESTURL)),
+			"the same list, which may include the replica itself", values.Each(values.ParseRESTURL)),
 		setting(&c.JoinCA, "join-ca", "", "", "CA file for verifying the REST certificates of the --join replicas, "+
 			"in addition to the system CAs and --tls-ca. This flag does not enable client certificate checks"),
 		setting(&c.BootstrapExpect, "bootstrap-expect", 1, "", "number of replicas needed to bootstrap a new "+
@@ -76,10 +77,10 @@ func clusterSettings(c *config) optionGroup {
 			"next to a router) but never votes or becomes the leader"),
 		setting(&c.ReadyDNSName, "ready-dns-name", "", "", "DNS name that resolves to the replicas that pass "+
 			"their readiness probe, such as a headless Kubernetes Service. A replica that cannot reach the other "+
-			"replicas uses the name to distinguish a network partition from quorum loss", parseHost),
+			"replicas uses the name to distinguish a network partition from quorum loss", values.ParseHost),
 		setting(&c.LogStore, "log-store", "bolt", "",
 			"storage engine for the Raft log: bolt, or wal (faster, but its authors consider it experimental)",
-			choice("bolt", "wal")),
+			Choice("bolt", "wal")),
 		setting(&c.FormatLevel, "format-level", registry.NewestLevel, "",
 			"highest data format level that the cluster may write. Keep the previous release's level during an "+
 				"upgrade so that rollback stays possible", between(registry.Level1, registry.NewestLevel)),
@@ -94,20 +95,20 @@ func clusterSettings(c *config) optionGroup {
 			s.warnf("data-dir %q is used literally: ~ and variables are not expanded", c.DataDir)
 		}
 		for _, url := range c.Join {
-			if hint := missingPortHint(url); hint != "" {
+			if hint := values.MissingPortHint(url); hint != "" {
 				s.warnf("join: %s%s", url, hint)
 			}
 			if strings.Contains(url, "://:") {
 				s.warnf("join: %s has an empty host, which means this machine", url)
 			}
 		}
-		isLoopback := func(url string) bool { return loopback.Is(hostOfURL(url)) }
+		isLoopback := func(url string) bool { return loopback.Is(values.HostOfURL(url)) }
 		peerAddr := cmp.Or(c.PeerAdvertise, c.PeerAddr)
 		if isLoopback("http://"+peerAddr) && len(c.Join) > 0 && !slices.ContainsFunc(c.Join, isLoopback) {
 			s.warnf("the Raft address %s is reachable only from this machine; set peer-addr to an address that the "+
 				"other replicas can reach", peerAddr)
 		}
-		if hostOfURL(c.AdvertiseURL) == "" {
+		if values.HostOfURL(c.AdvertiseURL) == "" {
 			c.AdvertiseURL = "" // Clients cannot connect to a wildcard address, so the default applies.
 		}
 		if c.BootstrapExpect > 1 && len(c.Join) == 0 && !cluster.InCluster(c.DataDir) {
@@ -117,9 +118,9 @@ func clusterSettings(c *config) optionGroup {
 }
 
 // routerSettings returns the settings for publishing KV events to routers and for consuming those of vLLM.
-func routerSettings(c *config) optionGroup {
+func routerSettings(c *Config) Group {
 	r := &c.Routers
-	return optionGroup{title: "routers", options: []*option{
+	return Group{Title: "routers", Options: []*Option{
 		setting(&r.Connect, "kv-events-connect", nil, "", "comma-separated tcp://host:port addresses of routers that "+
 			"listen for KV events, such as llm-d. kvctrl publishes the MP servers' cache contents to these "+
 			"routers; needs --kv-events-map"),
@@ -136,9 +137,9 @@ func routerSettings(c *config) optionGroup {
 }
 
 // accessSettings returns the settings for authentication and rate limits on the REST ports.
-func accessSettings(c *config) optionGroup {
+func accessSettings(c *Config) Group {
 	a := &c.Access
-	return optionGroup{title: "access", options: []*option{
+	return Group{Title: "access", Options: []*Option{
 		setting(&a.AuthFile, "auth-file", "", "",
 			"YAML file with API tokens and roles, to enable authentication. Roles are query, read, operate and "+
 				"admin. The file is reloaded when it changes. Without this file or an API key, every client has "+
@@ -151,27 +152,27 @@ func accessSettings(c *config) optionGroup {
 				"address", satisfies("0 or more", func(v float64) bool { return v >= 0 })),
 		setting(&a.PageNames, "page-names", nil, "", "comma-separated additional host names, such as a proxy's, from "+
 			"which the web UI may send write requests when authentication is off. Names without a dot and the hosts "+
-			"in --join, --advertise-url and --advertise-host are always allowed", each(parseHost)),
+			"in --join, --advertise-url and --advertise-host are always allowed", values.Each(values.ParseHost)),
 	}}
 }
 
-// pageNames returns the host names under which a browser may open the web UI and send write requests.
-func (c config) pageNames() []string {
+// PageNames returns the host names under which a browser may open the web UI and send write requests.
+func (c Config) PageNames() []string {
 	host, _, err := net.SplitHostPort(c.AdvertiseHost)
 	if err != nil {
 		host = c.AdvertiseHost
 	}
-	names := append([]string{host, hostOfURL(c.AdvertiseURL)}, c.Access.PageNames...)
+	names := append([]string{host, values.HostOfURL(c.AdvertiseURL)}, c.Access.PageNames...)
 	for _, url := range c.Join {
-		names = append(names, hostOfURL(url))
+		names = append(names, values.HostOfURL(url))
 	}
 	return names
 }
 
 // backupSettings returns the settings for scheduled backups.
-func backupSettings(c *config) optionGroup {
+func backupSettings(c *Config) Group {
 	b := &c.Backup
-	return optionGroup{title: "backups", options: []*option{
+	return Group{Title: "backups", Options: []*Option{
 		setting(&b.Dir, "backup-dir", "", "", "directory for scheduled backups; setting this flag enables scheduled "+
 			"backups. Replicas can share a directory. Each replica deletes only its own backups, never those of "+
 			"another cluster"),
@@ -184,33 +185,33 @@ func backupSettings(c *config) optionGroup {
 }
 
 // processSettings returns the settings for logging and the size of requests.
-func processSettings(c *config) optionGroup {
-	return optionGroup{title: "process", options: []*option{
+func processSettings(c *Config) Group {
+	return Group{Title: "process", Options: []*Option{
 		setting(&c.MaxBody, "max-body", 32<<20, "",
 			"maximum size of a REST request body, in bytes", atLeast[int64](1024)),
 		setting(&c.LogLevel, "log-level", "info", "",
-			"log level: trace, debug, info, warn or error", logLevel),
-		setting(&c.LogFormat, "log-format", "text", "", "log format: text or json", logFormat),
+			"log level: trace, debug, info, warn or error", ParseLogLevel),
+		setting(&c.LogFormat, "log-format", "text", "", "log format: text or json", ParseLogFormat),
 	}}
 }
 
-// logFormat validates the name of a log format.
-var logFormat = choice("text", "json")
+// ParseLogFormat validates the name of a log format.
+var ParseLogFormat = Choice("text", "json")
 
-// logLevel validates the name of a log level. It also accepts the names of Python's levels.
-func logLevel(text string) (string, error) {
+// ParseLogLevel validates the name of a log level. It also accepts the names of Python's levels.
+func ParseLogLevel(text string) (string, error) {
 	switch strings.ToLower(text) {
 	case "warning":
 		return "warn", nil
 	case "critical", "fatal":
 		return "error", nil
 	}
-	return choice("trace", "debug", "info", "warn", "error")(text)
+	return Choice("trace", "debug", "info", "warn", "error")(text)
 }
 
 // tlsSettings returns the TLS settings of the REST ports and the Raft port.
-func tlsSettings(c *config) optionGroup {
-	return optionGroup{title: "TLS", options: []*option{
+func tlsSettings(c *Config) Group {
+	return Group{Title: "TLS", Options: []*Option{
 		setting(&c.TLSCert, "tls-cert", "", "", "certificate file that enables TLS on the REST ports"),
 		setting(&c.TLSKey, "tls-key", "", "", "private key file for --tls-cert"),
 		setting(&c.TLSCA, "tls-ca", "", "",

@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"bufio"
@@ -15,12 +15,12 @@ import (
 	"github.com/kvctrl/kvctrl/internal/app"
 )
 
-func load(t *testing.T, args, words, environ []string) (config, error) {
+func load(t *testing.T, args, words, environ []string) (Config, error) {
 	t.Helper()
-	return serveCommand.parse(append(append(args, "--"), words...), environ)
+	return Serve.Parse(append(append(args, "--"), words...), environ)
 }
 
-func mustLoad(t *testing.T, args, words, environ []string) config {
+func mustLoad(t *testing.T, args, words, environ []string) Config {
 	t.Helper()
 	c, err := load(t, args, words, environ)
 	if err != nil {
@@ -243,7 +243,7 @@ func TestConfig_ReportsAllErrorsTogether(t *testing.T) {
 
 // isMPSetting reports whether a setting of serve corresponds to a flag of `lmcache coordinator`.
 func isMPSetting(name string) bool {
-	return slices.Contains(optionNames(mpSettings(&config{Config: app.Config{Controller: true}}).options), name)
+	return slices.Contains(optionNames(mpSettings(&Config{Config: app.Config{Controller: true}}).Options), name)
 }
 
 func TestConfig_EveryOptionFromEverySource(t *testing.T) {
@@ -252,13 +252,13 @@ func TestConfig_EveryOptionFromEverySource(t *testing.T) {
 		"log-level": "debug", "log-format": "json", "full-sync-completion-threshold": "0.5",
 		"health-check-interval": "3", "bootstrap-expect": "0", "hash": "builtin@0", "chunk-sizes": "512",
 		"changes-per-second": "0.5", "raft-multiplier": "2"}
-	for _, o := range serveCommand.options {
-		v, ok := sample[o.name]
+	for _, o := range Serve.Options {
+		v, ok := sample[o.Name]
 		if !ok {
 			switch o.defaultValue.(type) {
 			case int, int64:
 				v = "5000000"
-				if strings.HasSuffix(o.name, "port") || o.name == "chunk-size" {
+				if strings.HasSuffix(o.Name, "port") || o.Name == "chunk-size" {
 					v = "5000"
 				}
 			case time.Duration:
@@ -270,17 +270,17 @@ func TestConfig_EveryOptionFromEverySource(t *testing.T) {
 			}
 		}
 		// these only go together, or with another one
-		if strings.Contains(o.name, "tls-") || o.name == "kv-events-connect" {
+		if strings.Contains(o.Name, "tls-") || o.Name == "kv-events-connect" {
 			continue
 		}
-		if o.name != "coordinator-port" && isMPSetting(o.name) { // serve_parity_test.go covers these settings.
+		if o.Name != "coordinator-port" && isMPSetting(o.Name) { // serve_parity_test.go covers these settings.
 			continue
 		}
-		t.Run(o.name, func(t *testing.T) {
-			byFlag := mustLoad(t, []string{"--" + o.name + "=" + v}, nil, nil)
+		t.Run(o.Name, func(t *testing.T) {
+			byFlag := mustLoad(t, []string{"--" + o.Name + "=" + v}, nil, nil)
 			byEnv := mustLoad(t, nil, nil,
-				[]string{"KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.name, "-", "_")) + "=" + v})
-			byWord := mustLoad(t, nil, []string{o.name + "=" + v}, nil)
+				[]string{"KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.Name, "-", "_")) + "=" + v})
+			byWord := mustLoad(t, nil, []string{o.Name + "=" + v}, nil)
 			if diff := cmp.Diff(byFlag, byEnv); diff != "" {
 				t.Errorf("environment differs from flag:\n%s", diff)
 			}
@@ -288,7 +288,7 @@ func TestConfig_EveryOptionFromEverySource(t *testing.T) {
 				t.Errorf("word differs from flag:\n%s", diff)
 			}
 			if cmp.Equal(byFlag, mustLoad(t, nil, nil, nil)) {
-				t.Errorf("--%s %s changes nothing", o.name, v)
+				t.Errorf("--%s %s changes nothing", o.Name, v)
 			}
 		})
 	}
@@ -325,7 +325,7 @@ func TestConfig_JoinListIsNormalizedInEverySource(t *testing.T) {
 		t.Fatal(err)
 	}
 	want := []string{"http://a:9000", "https://b:9001"}
-	for _, c := range []config{
+	for _, c := range []Config{
 		mustLoad(t, []string{"--config", file}, nil, nil),
 		mustLoad(t, []string{"--join", "http://a:9000,https://b:9001", "--bootstrap-expect=3"}, nil, nil),
 		mustLoad(t, nil, []string{"join=a:9000, https://b:9001"}, []string{"KVCTRL_BOOTSTRAP_EXPECT=3"}),
@@ -342,7 +342,7 @@ func TestConfig_JoinListIsNormalizedInEverySource(t *testing.T) {
 
 // Every setting that the first release accepted must keep its effect.
 func TestConfig_AsReleased(t *testing.T) {
-	f, err := os.Open(repoRoot + "/testdata/released/075946a/settings.jsonl")
+	f, err := os.Open("../../../../testdata/released/075946a/settings.jsonl")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -384,7 +384,7 @@ func TestConfig_AsReleased(t *testing.T) {
 	}
 }
 
-func fieldsOf(t *testing.T, c config) (fields map[string]any) {
+func fieldsOf(t *testing.T, c Config) (fields map[string]any) {
 	t.Helper()
 	b, err := json.Marshal(c)
 	if err == nil {

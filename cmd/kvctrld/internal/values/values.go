@@ -1,4 +1,8 @@
-package cli
+// Package values parses the values of settings, flags and arguments. The parsers are lenient, because shells, YAML
+// files and env files write and quote the same value in different ways.
+//
+// Callers: cmd/kvctrld/internal/cli and cmd/kvctrld/internal/settings.
+package values
 
 import (
 	"errors"
@@ -12,44 +16,41 @@ import (
 	"unicode"
 )
 
-// This file parses the values of settings and flags. The parsers are lenient, because shells, YAML files and env files
-// write and quote the same value in different ways.
-
-// valueType describes how the values of one flag type are parsed.
-type valueType struct {
-	expected string                                 // the valid form, for error messages; "" if any text is valid
-	parse    func(text string) (value any, ok bool) // ok is false if text is invalid
+// Type describes how the values of one flag type are parsed.
+type Type struct {
+	Expected string                                 // the valid form, for error messages; "" if any text is valid
+	Parse    func(text string) (value any, ok bool) // ok is false if text is invalid
 }
 
-// valueTypes maps the type names of flags, which are pflag's except for "size", to their parsers.
-var valueTypes = map[string]valueType{
-	"string":      {parse: func(text string) (any, bool) { return text, true }},
-	"int":         {expected: "an integer", parse: returningAny(parseInteger)},
-	"size":        {expected: "a size such as 500MB or 2GiB", parse: returningAny(parseByteSize)},
-	"uint64":      {expected: "a non-negative integer", parse: returningAny(parseInteger)},
-	"float64":     {expected: "a number", parse: returningAny(parseNumber)},
-	"bool":        {expected: "true or false", parse: returningAny(parseBool)},
-	"duration":    {expected: "a duration such as 30s, 5m or 7d", parse: returningAny(parseDuration)},
-	"stringSlice": {parse: normalizeList},
-	"intSlice":    {expected: "integers such as 1,2", parse: normalizeList},
+// Types maps the type names of flags, which are pflag's except for "size", to their parsers.
+var Types = map[string]Type{
+	"string":      {Parse: func(text string) (any, bool) { return text, true }},
+	"int":         {Expected: "an integer", Parse: returningAny(ParseInteger)},
+	"size":        {Expected: "a size such as 500MB or 2GiB", Parse: returningAny(ParseByteSize)},
+	"uint64":      {Expected: "a non-negative integer", Parse: returningAny(ParseInteger)},
+	"float64":     {Expected: "a number", Parse: returningAny(ParseNumber)},
+	"bool":        {Expected: "true or false", Parse: returningAny(ParseBool)},
+	"duration":    {Expected: "a duration such as 30s, 5m or 7d", Parse: returningAny(parseDuration)},
+	"stringSlice": {Parse: normalizeList},
+	"intSlice":    {Expected: "integers such as 1,2", Parse: normalizeList},
 }
 
-// returningAny adapts a typed parser to the signature of valueType.parse.
+// returningAny adapts a typed parser to the signature of Type.parse.
 func returningAny[T any](parse func(string) (T, bool)) func(string) (any, bool) {
 	return func(text string) (any, bool) { return parse(text) }
 }
 
-// normalizeList rewrites any list that parseList accepts as the comma-separated string that pflag expects.
-func normalizeList(text string) (any, bool) { return strings.Join(parseList(text), ","), true }
+// normalizeList rewrites any list that ParseList accepts as the comma-separated string that pflag expects.
+func normalizeList(text string) (any, bool) { return strings.Join(ParseList(text), ","), true }
 
 var curlyQuoteReplacer = strings.NewReplacer("“", `"`, "”", `"`, "„", `"`, "‘", "'", "’", "'")
 
 // StraightenQuotes replaces typographic quotes, which word processors insert, with ASCII quotes.
 func StraightenQuotes(text string) string { return curlyQuoteReplacer.Replace(text) }
 
-// unquote removes surrounding whitespace and one pair of quotes from a value. Docker's --env-file, for example, passes
+// Unquote removes surrounding whitespace and one pair of quotes from a value. Docker's --env-file, for example, passes
 // the quotes on to the process.
-func unquote(text string) string {
+func Unquote(text string) string {
 	text = strings.TrimSpace(text)
 	if strings.IndexAny(text, "“„‘") == 0 {
 		text = StraightenQuotes(text)
@@ -68,10 +69,10 @@ func unquote(text string) string {
 	return inner
 }
 
-// parseInteger parses an integer such as 9000, 9_000 or 0x2328. It also accepts 9000.0, which spreadsheets and scripts
+// ParseInteger parses an integer such as 9000, 9_000 or 0x2328. It also accepts 9000.0, which spreadsheets and scripts
 // produce.
-func parseInteger(text string) (int, bool) {
-	text = strings.ReplaceAll(unquote(text), "_", "")
+func ParseInteger(text string) (int, bool) {
+	text = strings.ReplaceAll(Unquote(text), "_", "")
 	if n, err := strconv.Atoi(text); err == nil {
 		return n, true
 	}
@@ -82,13 +83,13 @@ func parseInteger(text string) (int, bool) {
 	return int(f), err == nil && f == math.Trunc(f) && math.Abs(f) <= 1<<53
 }
 
-// parseByteSize parses a non-negative number of bytes with an optional decimal or binary unit, such as 1000000, 500MB
+// ParseByteSize parses a non-negative number of bytes with an optional decimal or binary unit, such as 1000000, 500MB
 // or 2GiB. The suffix "/s" is ignored, so that rates use the same syntax.
-func parseByteSize(text string) (int64, bool) {
-	if n, ok := parseInteger(text); ok {
+func ParseByteSize(text string) (int64, bool) {
+	if n, ok := ParseInteger(text); ok {
 		return int64(n), n >= 0
 	}
-	text = strings.ToLower(strings.ReplaceAll(unquote(text), " ", ""))
+	text = strings.ToLower(strings.ReplaceAll(Unquote(text), " ", ""))
 	text = strings.TrimSuffix(text, "/s")
 	digits := strings.TrimRight(text, "kmgtpib")
 	unit := strings.TrimSuffix(text[len(digits):], "b")
@@ -98,7 +99,7 @@ func parseByteSize(text string) (int64, bool) {
 		base = 1024
 	}
 	exponent := slices.Index([]string{"", "k", "m", "g", "t", "p"}, prefix)
-	size, isNumber := parseNumber(digits)
+	size, isNumber := ParseNumber(digits)
 	if exponent < 0 || !isNumber {
 		return 0, false
 	}
@@ -107,15 +108,15 @@ func parseByteSize(text string) (int64, bool) {
 	return int64(size), !isFractionOfByte && size >= 0 && size < math.MaxInt64
 }
 
-// parseNumber parses a floating-point number, which may contain underscores. It rejects NaN.
-func parseNumber(text string) (float64, bool) {
-	f, err := strconv.ParseFloat(strings.ReplaceAll(unquote(text), "_", ""), 64)
+// ParseNumber parses a floating-point number, which may contain underscores. It rejects NaN.
+func ParseNumber(text string) (float64, bool) {
+	f, err := strconv.ParseFloat(strings.ReplaceAll(Unquote(text), "_", ""), 64)
 	return f, err == nil && !math.IsNaN(f)
 }
 
-// parseBool parses true/false, yes/no, on/off, t/f, y/n or 1/0, in any letter case.
-func parseBool(text string) (yes, ok bool) {
-	switch strings.ToLower(unquote(text)) {
+// ParseBool parses true/false, yes/no, on/off, t/f, y/n or 1/0, in any letter case.
+func ParseBool(text string) (yes, ok bool) {
+	switch strings.ToLower(Unquote(text)) {
 	case "true", "t", "yes", "y", "on", "1":
 		return true, true
 	case "false", "f", "no", "n", "off", "0":
@@ -133,10 +134,10 @@ var daysOrWeeks = regexp.MustCompile(`[0-9.]+[dw]`)
 
 // parseDuration parses a duration such as 30s, 1m30s, 7d or 2w. A plain number means seconds, as in LMCache.
 func parseDuration(text string) (time.Duration, bool) {
-	if s, ok := parseNumber(text); ok {
+	if s, ok := ParseNumber(text); ok {
 		return time.Duration(s * float64(time.Second)), math.Abs(s) <= maxDurationSeconds
 	}
-	text = strings.ToLower(strings.ReplaceAll(unquote(text), " ", ""))
+	text = strings.ToLower(strings.ReplaceAll(Unquote(text), " ", ""))
 	d, err := time.ParseDuration(daysOrWeeks.ReplaceAllStringFunc(text, func(part string) string {
 		days, err := strconv.ParseFloat(part[:len(part)-1], 64)
 		if err != nil {
@@ -150,13 +151,13 @@ func parseDuration(text string) (time.Duration, bool) {
 	return d, err == nil
 }
 
-// parseList splits a list whose items are separated by commas or whitespace. The items may be quoted, and the list may
+// ParseList splits a list whose items are separated by commas or whitespace. The items may be quoted, and the list may
 // be in brackets: a,b and "a", "b" and [a, b] are the same list. Empty items are dropped.
-func parseList(text string) []string {
-	text = trimListBrackets(unquote(text))
+func ParseList(text string) []string {
+	text = trimListBrackets(Unquote(text))
 	items := []string{}
 	for _, item := range strings.FieldsFunc(text, func(r rune) bool { return r == ',' || unicode.IsSpace(r) }) {
-		item = unquote(item)
+		item = Unquote(item)
 		if item != "" {
 			items = append(items, item)
 		}
@@ -181,11 +182,11 @@ func trimListBrackets(text string) string {
 	return inner
 }
 
-// isBlank reports whether a value has nothing but whitespace and quotes.
-func isBlank(text string) bool { return strings.TrimSpace(unquote(text)) == "" }
+// IsBlank reports whether a value has nothing but whitespace and quotes.
+func IsBlank(text string) bool { return strings.TrimSpace(Unquote(text)) == "" }
 
-// each returns a validator that applies validate to every item of a list and joins the errors.
-func each(validate func(string) (string, error)) func([]string) ([]string, error) {
+// Each returns a validator that applies validate to every item of a list and joins the errors.
+func Each(validate func(string) (string, error)) func([]string) ([]string, error) {
 	return func(items []string) ([]string, error) {
 		var normalized []string
 		var errs []error
@@ -198,9 +199,9 @@ func each(validate func(string) (string, error)) func([]string) ([]string, error
 	}
 }
 
-// argumentHint returns a suggestion for an unexpected argument, or "".
-func argumentHint(arg string) string {
-	if _, ok := parseBool(arg); ok { // The user wrote "--wait no".
+// ArgumentHint returns a suggestion for an unexpected argument, or "".
+func ArgumentHint(arg string) string {
+	if _, ok := ParseBool(arg); ok { // The user wrote "--wait no".
 		return "; a boolean flag takes its value after =, as in --flag=false"
 	}
 	if name := strings.TrimLeft(arg, "–—"); name != arg { // Word processors turn "--" into a dash.

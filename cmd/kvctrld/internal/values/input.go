@@ -1,4 +1,4 @@
-package cli
+package values
 
 import (
 	"errors"
@@ -14,9 +14,9 @@ import (
 
 // This file reads the arguments that can name a file or standard input.
 
-// readInput returns the content of a file for "@FILE", standard input for "-", and otherwise arg itself. The input must
+// ReadInput returns the content of a file for "@FILE", standard input for "-", and otherwise arg itself. The input must
 // be UTF-8, or UTF-16 with a byte-order mark as Windows saves it. Input of more than maxBytes is an error.
-func readInput(arg string, stdin io.Reader, maxBytes int64) (string, error) {
+func ReadInput(arg string, stdin io.Reader, maxBytes int64) (string, error) {
 	input := stdin
 	switch {
 	case strings.HasPrefix(arg, "@"):
@@ -29,7 +29,7 @@ func readInput(arg string, stdin io.Reader, maxBytes int64) (string, error) {
 	case arg != "-":
 		input = strings.NewReader(arg)
 	}
-	content, err := io.ReadAll(io.LimitReader(newUTF8Reader(input), maxBytes+1))
+	content, err := io.ReadAll(io.LimitReader(NewUTF8Reader(input), maxBytes+1))
 	switch {
 	case err != nil:
 		return "", err
@@ -41,15 +41,15 @@ func readInput(arg string, stdin io.Reader, maxBytes int64) (string, error) {
 	return string(content), nil
 }
 
-// newUTF8Reader returns a reader that removes a byte-order mark from r, and converts UTF-16 to UTF-8 if the mark
+// NewUTF8Reader returns a reader that removes a byte-order mark from r, and converts UTF-16 to UTF-8 if the mark
 // indicates UTF-16. Input without a mark is unchanged.
-func newUTF8Reader(r io.Reader) io.Reader {
+func NewUTF8Reader(r io.Reader) io.Reader {
 	return transform.NewReader(r, utf.BOMOverride(transform.Nop))
 }
 
-// secretIn reads a token or key from a file that has a single line.
-func secretIn(file string) (string, error) {
-	text, err := readInput("@"+file, nil, 4096)
+// ReadSecret reads a token or key from a file that has a single line.
+func ReadSecret(file string) (string, error) {
+	text, err := ReadInput("@"+file, nil, 4096)
 	secret := strings.TrimSpace(text)
 	if err == nil && (secret == "" || strings.ContainsAny(secret, "\r\n")) {
 		err = errors.New("want a single line with the token or key")

@@ -1,8 +1,10 @@
-package cli
+package settings
 
 import (
 	"fmt"
 	"strings"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 )
 
 // This file reports blank settings. A template with an unset variable produces one, and the replica would then run
@@ -10,12 +12,12 @@ import (
 // Compose files and released configurations use them for "not set".
 
 // isBlank reports whether the texts from one source give the option no value.
-func (o *option) isBlank(texts []string) bool {
+func (o *Option) isBlank(texts []string) bool {
 	if o.kind != "[]string" {
-		return isBlank(texts[len(texts)-1])
+		return values.IsBlank(texts[len(texts)-1])
 	}
 	for _, text := range texts {
-		if len(parseList(trailingComment.Split(text, 2)[0])) > 0 {
+		if len(values.ParseList(trailingComment.Split(text, 2)[0])) > 0 {
 			return false
 		}
 	}
@@ -29,21 +31,21 @@ type blankSetting struct {
 }
 
 // warnAboutBlanks records a warning with the effect of each blank setting. It runs after all sources have been merged.
-func (sc serverCommand) warnAboutBlanks(s *loadState, c *config) {
-	for _, o := range sc.options {
-		blank, found := s.blanks[o.name]
+func (sc Command) warnAboutBlanks(s *loadState, c *Config) {
+	for _, o := range sc.Options {
+		blank, found := s.blanks[o.Name]
 		switch {
 		case !found:
-		case blank.ignored && s.isSet(o.name):
+		case blank.ignored && s.isSet(o.Name):
 			s.warnf("%s%s is empty and has no effect: the value from %s applies",
-				blank.source, o.name, strings.TrimSuffix(s.sources[o.name], ": "))
+				blank.source, o.Name, strings.TrimSuffix(s.sources[o.Name], ": "))
 		default:
-			s.warnf("%s%s is empty, so %s", blank.source, o.name, c.effectOfBlank(o, blank))
+			s.warnf("%s%s is empty, so %s", blank.source, o.Name, c.effectOfBlank(o, blank))
 		}
 	}
 	for _, name := range sortedKeys(s.environ) {
 		isKey := oneOf(strings.Replace(name, "_HTTP_", "_", 1), "LMCACHE_API_KEY", "LMCACHE_API_KEY_FILE")
-		if isKey && isBlank(s.environ[name]) && len(c.Coordinator.Keys) == 0 && c.Coordinator.Addr != "" {
+		if isKey && values.IsBlank(s.environ[name]) && len(c.Coordinator.Keys) == 0 && c.Coordinator.Addr != "" {
 			s.warnf("environment %s is empty, so %s", name, c.effectOfNoAPIKey())
 		}
 	}
@@ -52,8 +54,8 @@ func (sc serverCommand) warnAboutBlanks(s *loadState, c *config) {
 const authenticationIsOff = "authentication is off and every client has full access"
 
 // effectOfBlank completes the sentence "NAME is empty, so ...".
-func (c *config) effectOfBlank(o *option, blank blankSetting) string {
-	switch o.name {
+func (c *Config) effectOfBlank(o *Option, blank blankSetting) string {
+	switch o.Name {
 	case "auth-file":
 		if len(c.Coordinator.Keys) > 0 && c.Coordinator.Addr != "" {
 			return "only API keys are accepted"
@@ -72,7 +74,7 @@ func (c *config) effectOfBlank(o *option, blank blankSetting) string {
 	case "host":
 		return "the replica listens on all interfaces"
 	case "data-dir":
-		return "the data is in ./" + defaultDataDir
+		return "the data is in ./" + DefaultDataDir
 	case "join":
 		return "a new replica does not look for other replicas"
 	case "backup-dir":
@@ -90,7 +92,7 @@ func (c *config) effectOfBlank(o *option, blank blankSetting) string {
 	return "it is not set"
 }
 
-func (c *config) effectOfNoAPIKey() string {
+func (c *Config) effectOfNoAPIKey() string {
 	if c.Access.AuthFile == "" {
 		return authenticationIsOff
 	}

@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"cmp"
@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
 )
 
@@ -44,8 +45,8 @@ func (s *loadState) warnf(format string, args ...any) {
 }
 
 // invalid records that the value of an option is invalid, and names the source of the value.
-func (s *loadState) invalid(o *option, err error) {
-	source := s.sources[o.name]
+func (s *loadState) invalid(o *Option, err error) {
+	source := s.sources[o.Name]
 	if o.strictOnlyAsFlag && source != sourceFlag {
 		s.warnf("ignoring an invalid value: %s%v", source, err)
 		return
@@ -53,36 +54,36 @@ func (s *loadState) invalid(o *option, err error) {
 	s.errorf("%s%w", source, err)
 }
 
-// parse returns the configuration that the command would run with, given its arguments and environment.
-func (sc serverCommand) parse(args, environ []string) (config, error) {
-	var c config
-	sc = sc.bind(&c)
-	flags := pflag.NewFlagSet(sc.name, pflag.ContinueOnError)
-	sc.addFlags(flags)
+// Parse returns the configuration that the command would run with, given its arguments and environment.
+func (sc Command) Parse(args, environ []string) (Config, error) {
+	var c Config
+	sc = sc.Bind(&c)
+	flags := pflag.NewFlagSet(sc.Name, pflag.ContinueOnError)
+	sc.AddFlags(flags)
 	if err := flags.Parse(args); err != nil {
 		return c, err
 	}
-	err := sc.load(&c, flags, environ)
+	err := sc.Load(&c, flags, environ)
 	return c, err
 }
 
-// load merges all sources into c, to which sc must be bound. In order of increasing precedence, the sources are the
+// Load merges all sources into c, to which sc must be bound. In order of increasing precedence, the sources are the
 // defaults, the config file, LMCache's environment variables, kvctrl's environment variables, flags, and key=value
 // arguments.
-func (sc serverCommand) load(c *config, flags *pflag.FlagSet, environ []string) error {
-	s := &loadState{sources: map[string]string{}, blanks: map[string]blankSetting{}, environ: environment(environ)}
+func (sc Command) Load(c *Config, flags *pflag.FlagSet, environ []string) error {
+	s := &loadState{sources: map[string]string{}, blanks: map[string]blankSetting{}, environ: Environment(environ)}
 	if path, source := sc.configFile(s, flags); path != "" {
 		sc.loadFile(s, path, source)
 	}
 	sc.loadEnvironment(s)
-	for _, o := range sc.options {
+	for _, o := range sc.Options {
 		if o.flagValues != nil {
-			sc.set(s, o.name, o.flagValues, sourceFlag)
+			sc.set(s, o.Name, o.flagValues, sourceFlag)
 		}
 	}
 	sc.loadArguments(s, flags.Args())
 
-	for _, o := range sc.options {
+	for _, o := range sc.Options {
 		if err := o.validate(); err != nil {
 			s.invalid(o, err)
 		}
@@ -98,16 +99,16 @@ func (sc serverCommand) load(c *config, flags *pflag.FlagSet, environ []string) 
 }
 
 // set parses the value that one source specifies for a key. source is the prefix for error messages.
-func (sc serverCommand) set(s *loadState, key string, texts []string, source string) {
-	o := sc.findOption(key)
+func (sc Command) set(s *loadState, key string, texts []string, source string) {
+	o := sc.FindOption(key)
 	if o == nil {
 		s.errorf("%s%w", source, sc.unknownKeyError(key))
 		return
 	}
-	s.sources[o.name] = source
-	delete(s.blanks, o.name)
+	s.sources[o.Name] = source
+	delete(s.blanks, o.Name)
 	if o.isBlank(texts) {
-		s.blanks[o.name] = blankSetting{source: source}
+		s.blanks[o.Name] = blankSetting{source: source}
 	}
 	if err := o.parse(texts); err != nil {
 		s.invalid(o, err)
@@ -115,23 +116,23 @@ func (sc serverCommand) set(s *loadState, key string, texts []string, source str
 }
 
 // unknownKeyError returns the error for an unknown setting, with a suggestion if there is one.
-func (sc serverCommand) unknownKeyError(key string) error {
+func (sc Command) unknownKeyError(key string) error {
 	if name := sc.nameInCoordinator(key); name != "" {
 		return fmt.Errorf("%q is a setting of kvctrld serve; in kvctrld coordinator, its name is %q", key, name)
 	}
-	if !sc.servesEngines && serveCommand.findOption(key) != nil {
+	if !sc.servesEngines && Serve.FindOption(key) != nil {
 		return fmt.Errorf("%q is a setting for in-process engines: remove it, or run kvctrld serve "+
 			"--coordinator-port 9300", key)
 	}
-	if similar, ok := suggest.Name(dashed(key), optionNames(sc.options)); ok {
+	if similar, ok := suggest.Name(dashed(key), optionNames(sc.Options)); ok {
 		return fmt.Errorf("unknown setting %q (did you mean %q?)", key, similar)
 	}
-	return fmt.Errorf("unknown setting %q; kvctrld %s --help-all lists all settings", key, sc.name)
+	return fmt.Errorf("unknown setting %q; kvctrld %s --help-all lists all settings", key, sc.Name)
 }
 
 // nameInCoordinator returns the name that kvctrld coordinator uses for a setting that has another name in kvctrld
 // serve. It returns "" for all other keys, and if sc is serve.
-func (sc serverCommand) nameInCoordinator(key string) string {
+func (sc Command) nameInCoordinator(key string) string {
 	for coordinatorName, serveName := range mpNamesInServe {
 		if !sc.servesEngines && serveName == dashed(key) {
 			return coordinatorName
@@ -142,12 +143,12 @@ func (sc serverCommand) nameInCoordinator(key string) string {
 
 // loadArguments loads the key=value arguments that lmcache_controller accepts after its flags. A repeated key is
 // treated like a repeated flag.
-func (sc serverCommand) loadArguments(s *loadState, args []string) {
+func (sc Command) loadArguments(s *loadState, args []string) {
 	valuesByName := map[string][]string{}
 	for _, arg := range args {
 		key, value, ok := strings.Cut(strings.TrimPrefix(arg, "--"), "=")
 		if !ok {
-			s.errorf("argument %q: want key=value%s", arg, argumentHint(arg))
+			s.errorf("argument %q: want key=value%s", arg, values.ArgumentHint(arg))
 			continue
 		}
 		name := dashed(key)
@@ -157,7 +158,7 @@ func (sc serverCommand) loadArguments(s *loadState, args []string) {
 }
 
 // loadEnvironment loads the settings in the variables that have one of the command's prefixes.
-func (sc serverCommand) loadEnvironment(s *loadState) {
+func (sc Command) loadEnvironment(s *loadState) {
 	for _, prefix := range sc.variablePrefixes {
 		for _, name := range sortedKeys(s.environ) {
 			key, hasPrefix := strings.CutPrefix(name, prefix)
@@ -166,17 +167,17 @@ func (sc serverCommand) loadEnvironment(s *loadState) {
 				continue
 			}
 			source := "environment " + name + ": "
-			o := sc.findOption(key)
+			o := sc.FindOption(key)
 			switch {
-			case o == nil || unquote(value) != "":
+			case o == nil || values.Unquote(value) != "":
 				sc.set(s, strings.ToLower(key), []string{value}, source)
 			case o.kind == "[]string" || o.defaultValue == "":
 				// An empty variable, such as ${JOIN:-} in a Compose file, resets a setting whose default is empty.
 				// It is ignored for all other settings.
-				sc.set(s, o.name, []string{value}, source)
-				delete(s.sources, o.name)
+				sc.set(s, o.Name, []string{value}, source)
+				delete(s.sources, o.Name)
 			default:
-				s.blanks[o.name] = blankSetting{source: source, ignored: true}
+				s.blanks[o.Name] = blankSetting{source: source, ignored: true}
 			}
 		}
 	}
@@ -221,8 +222,8 @@ func environmentWarnings(environ map[string]string) []string {
 	return warnings
 }
 
-// environment converts the result of os.Environ to a map from name to value.
-func environment(environ []string) map[string]string {
+// Environment converts the result of os.Environ to a map from name to value.
+func Environment(environ []string) map[string]string {
 	values := map[string]string{}
 	for _, entry := range environ {
 		if name, value, ok := strings.Cut(entry, "="); ok {

@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"os"
@@ -12,17 +12,17 @@ import (
 
 func TestSettings_TrailingCommentNeverBecomesPartOfAValue(t *testing.T) {
 	t.Chdir(t.TempDir())
-	for _, o := range append(serveCommand.options, coordinatorCommand.options...) {
-		name := "KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.name, "-", "_"))
+	for _, o := range append(Serve.Options, Coordinator.Options...) {
+		name := "KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.Name, "-", "_"))
 		loads := func(environ ...string) error {
-			if serveCommand.findOption(o.name) != nil {
+			if Serve.FindOption(o.Name) != nil {
 				_, err := load(t, nil, nil, environ)
 				return err
 			}
 			_, err := loadCoordinator(t, environ)
 			return err
 		}
-		if _, list := o.defaultValue.([]string); list || o.name == "extra-config" { // serve only warns about the latter
+		if _, list := o.defaultValue.([]string); list || o.Name == "extra-config" { // serve only warns about the latter
 			continue
 		}
 		for _, value := range []string{"/srv/kvctrl # fast disk", "9100 #old", "a,b\t# c", "# none"} {
@@ -100,7 +100,7 @@ func TestSettings_AcceptsBrokerAddressesLikeKafkaClients(t *testing.T) {
 
 func TestSettings_AcceptsLMCachesNamesForTheAdvertisedHost(t *testing.T) {
 	want := mustLoad(t, []string{"--advertise-host", "kv"}, nil, nil)
-	for _, c := range []config{
+	for _, c := range []Config{
 		mustLoad(t, nil, []string{"controller_advertise_host=kv"}, nil),
 		mustLoad(t, nil, nil, []string{"LMCACHE_CONTROLLER_CONTROLLER_ADVERTISE_HOST=kv"}),
 		mustLoad(t, nil, nil, []string{"LMCACHE_CONTROLLER_ADVERTISE_HOST=kv"}),
@@ -126,8 +126,8 @@ func TestSettings_WebUIIsAllowedUnderEveryConfiguredHostName(t *testing.T) {
 	for _, name := range []string{
 		"kv-0.kv", "10.0.0.1", "kv.example", "engines.example", "front.example", "other.example",
 	} {
-		if !slices.Contains(c.pageNames(), name) {
-			t.Errorf("%s is not in %q", name, c.pageNames())
+		if !slices.Contains(c.PageNames(), name) {
+			t.Errorf("%s is not in %q", name, c.PageNames())
 		}
 	}
 	_, err := load(t, []string{"--page-names", "https://front.example"}, nil, nil)

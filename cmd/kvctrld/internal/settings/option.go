@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"cmp"
@@ -8,21 +8,23 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 )
 
 // This file defines the type of one server setting, and the validators that settings share.
 
-// option is one setting of a server command. Its name is also the flag and the key in the config file. Its environment
+// Option is one setting of a server command. Its name is also the flag and the key in the config file. Its environment
 // variable is KVCTRL_ followed by the name in upper case, with underscores.
 //
-// option implements pflag.Value but only records the flag's text. serverCommand.load parses that text like the text of
+// option implements pflag.Value but only records the flag's text. Command.load parses that text like the text of
 // any other source, so all sources accept the same syntax and all errors are reported together.
-type option struct {
-	name         string
+type Option struct {
+	Name         string
 	defaultValue any
-	kind         string   // type of the value: a key of valueTypes, or "[]string"
-	lmcacheKey   string   // LMCache's name for the setting, accepted as an alias; empty if there is none
-	usage        string   // help text
+	kind         string   // type of the value: a key of values.Types, or "[]string"
+	LMCacheKey   string   // LMCache's name for the setting, accepted as an alias; empty if there is none
+	Usage        string   // help text
 	flagValues   []string // text of each occurrence of the flag
 
 	// strictOnlyAsFlag turns an invalid value into a warning, unless the value comes from the flag.
@@ -35,15 +37,15 @@ type option struct {
 // setting returns an option that stores its value in *target, and sets *target to the default. A validator may also
 // normalize the value. Validators do not run on the default, and their errors complete the sentence "NAME is ...".
 func setting[T any](target *T, name string, defaultValue T, lmcacheKey, usage string,
-	validators ...func(T) (T, error)) *option {
+	validators ...func(T) (T, error)) *Option {
 	*target = defaultValue
 	kind := strings.NewReplacer("time.Duration", "duration", "int64", "size").Replace(fmt.Sprintf("%T", defaultValue))
-	return &option{
-		name:         name,
+	return &Option{
+		Name:         name,
 		defaultValue: defaultValue,
 		kind:         kind,
-		lmcacheKey:   lmcacheKey,
-		usage:        usage,
+		LMCacheKey:   lmcacheKey,
+		Usage:        usage,
 		parse: func(texts []string) error {
 			if err := parseInto(target, kind, texts); err != nil {
 				return fmt.Errorf("%s is %w", name, err)
@@ -67,13 +69,13 @@ func setting[T any](target *T, name string, defaultValue T, lmcacheKey, usage st
 }
 
 // Set implements pflag.Value. It records the flag's text without parsing it.
-func (o *option) Set(text string) error {
+func (o *Option) Set(text string) error {
 	o.flagValues = append(o.flagValues, text)
 	return nil
 }
 
 // String implements pflag.Value. It returns the default for the help text.
-func (o *option) String() string {
+func (o *Option) String() string {
 	switch value := o.defaultValue.(type) {
 	case nil, []string: // pflag also calls String on a zero option.
 		return ""
@@ -83,14 +85,14 @@ func (o *option) String() string {
 }
 
 // Type implements pflag.Value. It returns the name of the value's type for the help text.
-func (o *option) Type() string {
+func (o *Option) Type() string {
 	return strings.Replace(o.kind, "[]string", "strings", 1)
 }
 
-// optionGroup is a set of related settings with a heading in the help text.
-type optionGroup struct {
-	title   string
-	options []*option
+// Group is a set of related settings with a heading in the help text.
+type Group struct {
+	Title   string
+	Options []*Option
 	// serveOnly marks settings that kvctrld coordinator does not accept. Their defaults still apply to it, because any
 	// replica can become the leader of a cluster that also serves in-process engines.
 	serveOnly bool
@@ -100,10 +102,10 @@ type optionGroup struct {
 }
 
 // optionNames returns the name of each option.
-func optionNames(options []*option) []string {
+func optionNames(options []*Option) []string {
 	var names []string
 	for _, o := range options {
-		names = append(names, o.name)
+		names = append(names, o.Name)
 	}
 	return names
 }
@@ -121,7 +123,7 @@ func parseInto[T any](target *T, kind string, texts []string) error {
 		*target = nil
 		for _, text := range texts {
 			withoutComment := trailingComment.Split(text, 2)[0]
-			*target = append(*target, parseList(withoutComment)...)
+			*target = append(*target, values.ParseList(withoutComment)...)
 		}
 		return nil
 	case *string:
@@ -135,9 +137,9 @@ func parseInto[T any](target *T, kind string, texts []string) error {
 	if i := slices.IndexFunc(texts, trailingComment.MatchString); i >= 0 {
 		return fmt.Errorf("%q, which ends with a comment: move the comment to its own line", texts[i])
 	}
-	value, ok := valueTypes[kind].parse(unquote(last))
+	value, ok := values.Types[kind].Parse(values.Unquote(last))
 	if !ok {
-		return fmt.Errorf("%q, want %s", unquote(last), valueTypes[kind].expected)
+		return fmt.Errorf("%q, want %s", values.Unquote(last), values.Types[kind].Expected)
 	}
 	*target = value.(T)
 	return nil
@@ -166,8 +168,8 @@ func atLeast[T cmp.Ordered](low T) func(T) (T, error) {
 	return satisfies(fmt.Sprintf("at least %v", low), func(v T) bool { return v >= low })
 }
 
-// choice returns a validator that accepts one of the lowercase words, in any case, and returns it in lowercase.
-func choice(words ...string) func(string) (string, error) {
+// Choice returns a validator that accepts one of the lowercase words, in any case, and returns it in lowercase.
+func Choice(words ...string) func(string) (string, error) {
 	last := len(words) - 1
 	want := strings.Join(words[:last], ", ") + " or " + words[last]
 	validate := satisfies(want, func(v string) bool { return slices.Contains(words, v) })

@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"fmt"
@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/app"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
@@ -28,7 +29,7 @@ var knownAdapters = strings.Fields("aerospike bigtable dax fault_inject fs fs_na
 
 // maxIdleSetting returns the setting --l2-max-idle. It is stricter than other durations: reading 180 (days) as seconds
 // or 3M (months) as minutes would empty every pool.
-func maxIdleSetting(target *time.Duration) *option {
+func maxIdleSetting(target *time.Duration) *Option {
 	o := setting(target, "l2-max-idle", 0, "", "delete L2 chunks that were not stored or used, in any tier, for this "+
 		"long. It needs a unit, and ranges from 2m (minutes) to 365d; 0 disables expiry. Use the same value on all "+
 		"replicas",
@@ -40,13 +41,13 @@ func maxIdleSetting(target *time.Duration) *option {
 		if err := parse(texts); err != nil {
 			return err
 		}
-		text := unquote(texts[len(texts)-1])
+		text := values.Unquote(texts[len(texts)-1])
 		var err error
-		if n, lacksUnit := parseNumber(unquote(text)); lacksUnit && n != 0 {
-			err = fmt.Errorf("%s is %q, which has no unit: add d for days, h for hours or m for minutes", o.name, text)
+		if n, lacksUnit := values.ParseNumber(values.Unquote(text)); lacksUnit && n != 0 {
+			err = fmt.Errorf("%s is %q, which has no unit: add d for days, h for hours or m for minutes", o.Name, text)
 		} else if strings.Contains(text, "M") {
 			err = fmt.Errorf("%s is %q, but M could mean months or minutes: write months as days, such as 90d, and "+
-				"minutes with a lowercase m", o.name, text)
+				"minutes with a lowercase m", o.Name, text)
 		}
 		if err != nil {
 			*target = 0 // The validator would add a misleading error about the range.
@@ -114,15 +115,15 @@ func rejoinL2Limits(words []string) (values []string) {
 func parseL2Limit(text string) (adapter string, limit int64, err error) {
 	size := strings.ToLower(text)
 	if before, after, found := strings.Cut(size, "="); found {
-		if adapter, size = before, unquote(after); !adapterType.MatchString(adapter) {
+		if adapter, size = before, values.Unquote(after); !adapterType.MatchString(adapter) {
 			return "", 0, fmt.Errorf("%q, want the type of an L2 adapter before the =, such as fs=500GiB", text)
 		}
 	}
 	if size == "declared" {
 		return adapter, l2policy.Declared, nil
 	}
-	limit, ok := parseByteSize(size)
-	_, lacksUnit := parseInteger(size)
+	limit, ok := values.ParseByteSize(size)
+	_, lacksUnit := values.ParseInteger(size)
 	switch {
 	case !ok:
 		return "", 0, fmt.Errorf("%q, want [ADAPTER=]SIZE, such as 500GiB, s3=10TB or declared", text)

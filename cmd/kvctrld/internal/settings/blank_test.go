@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"strings"
@@ -7,7 +7,7 @@ import (
 )
 
 // messagesOf returns the error and the warnings of a configuration as one text.
-func messagesOf(c config, err error) string {
+func messagesOf(c Config, err error) string {
 	if err != nil {
 		return err.Error()
 	}
@@ -15,21 +15,21 @@ func messagesOf(c config, err error) string {
 }
 
 func TestBlank_EverySettingIsReportedFromEverySource(t *testing.T) {
-	for _, sc := range []serverCommand{serveCommand, coordinatorCommand} {
-		for _, o := range sc.options {
+	for _, sc := range []Command{Serve, Coordinator} {
+		for _, o := range sc.Options {
 			check := func(args, environ []string) {
 				t.Helper()
-				if got := messagesOf(sc.parse(args, environ)); !strings.Contains(got, o.name) {
-					t.Errorf("%s %q %q: got %q, want a message that names %s", sc.name, args, environ, got, o.name)
+				if got := messagesOf(sc.Parse(args, environ)); !strings.Contains(got, o.Name) {
+					t.Errorf("%s %q %q: got %q, want a message that names %s", sc.Name, args, environ, got, o.Name)
 				}
 			}
 			for _, blank := range []string{"", " ", `""`, `' '`} {
-				check([]string{"--" + o.name + "=" + blank}, nil)
-				check([]string{"--", o.name + "=" + blank}, nil)
-				check(nil, []string{variableOf(o.name) + "=" + blank})
+				check([]string{"--" + o.Name + "=" + blank}, nil)
+				check([]string{"--", o.Name + "=" + blank}, nil)
+				check(nil, []string{variableOf(o.Name) + "=" + blank})
 			}
 			for _, blank := range []string{"", "null", `""`, `" "`, "[]", "[~]", `[""]`, "# unset"} {
-				check([]string{"--config", tempFile(t, o.name+": "+blank+"\n")}, nil)
+				check([]string{"--config", tempFile(t, o.Name+": "+blank+"\n")}, nil)
 			}
 		}
 	}
@@ -62,7 +62,7 @@ func TestBlank_WarningStatesTheEffect(t *testing.T) {
 		if tt.yaml != "" {
 			args = append(args, "--config", tempFile(t, tt.yaml))
 		}
-		c, err := coordinatorCommand.parse(args, strings.Fields(tt.environ))
+		c, err := Coordinator.Parse(args, strings.Fields(tt.environ))
 		if got := messagesOf(c, err); err != nil || !strings.Contains(got, tt.want) || tt.want == "" && got != "" {
 			t.Errorf("%+v: got error %v and warnings %q", tt, err, c.Warnings)
 		}

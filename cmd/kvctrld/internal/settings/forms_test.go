@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"fmt"
@@ -111,7 +111,7 @@ func TestConfig_EquivalentFormsGiveTheSameValueInEverySource(t *testing.T) {
 		if tt.canonical == "" {
 			want.Warnings = nil // Only the blank form causes a warning.
 		}
-		checkSame := func(source string, got config) {
+		checkSame := func(source string, got Config) {
 			t.Helper()
 			if diff := cmp.Diff(want, got); diff != "" {
 				t.Errorf("%s differs from --%s %s (-want +got):\n%s", source, tt.name, tt.canonical, diff)
@@ -138,7 +138,7 @@ func TestConfig_EquivalentFormsGiveTheSameValueInEverySource(t *testing.T) {
 }
 
 func TestConfig_RepeatedListsAccumulateAndTheLastScalarWins(t *testing.T) {
-	for _, c := range []config{
+	for _, c := range []Config{
 		mustLoad(t, []string{"--hash-seeds", "7", "--hash-seeds", "8, 9", "--port", "1", "--port", "2"}, nil, nil),
 		mustLoad(t, nil, []string{"hash_seeds=7", "port=1", "hash-seeds=8,9", "controller_port=2"},
 			[]string{"KVCTRL_HASH_SEEDS=1"}),
@@ -167,10 +167,10 @@ func TestConfig_EmptyVariablesKeepTheDefaults(t *testing.T) {
 	some := []string{"KVCTRL_PORT=", "KVCTRL_NO_VOTE=", `KVCTRL_WORKER_DEADLINE=""`, "KVCTRL_JOIN=",
 		"KVCTRL_HEALTH_CHECK_INTERVAL= "}
 	var all []string
-	for _, o := range serveCommand.options {
-		all = append(all, variableOf(o.name)+"=")
-		if o.lmcacheKey != "" {
-			all = append(all, "LMCACHE_CONTROLLER_"+strings.ToUpper(o.lmcacheKey)+"=")
+	for _, o := range Serve.Options {
+		all = append(all, variableOf(o.Name)+"=")
+		if o.LMCacheKey != "" {
+			all = append(all, "LMCACHE_CONTROLLER_"+strings.ToUpper(o.LMCacheKey)+"=")
 		}
 	}
 	for _, environ := range [][]string{some, all} {
@@ -271,10 +271,10 @@ func TestConfig_WarnsAboutSuspiciousAddressesAndPaths(t *testing.T) {
 }
 
 func TestConfig_EverySizeAndDurationAcceptsUnits(t *testing.T) {
-	for _, o := range serveCommand.bind(new(config)).options {
+	for _, o := range Serve.Bind(new(Config)).Options {
 		if text := map[string]string{"duration": "1d", "size": "2GiB"}[o.Type()]; text != "" {
 			if err := o.parse([]string{text}); err != nil {
-				t.Errorf("--%s %s: %v", o.name, text, err)
+				t.Errorf("--%s %s: %v", o.Name, text, err)
 			}
 		}
 	}

@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"bytes"
@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
 )
 
@@ -20,7 +21,7 @@ import (
 
 // configFile returns the path of the config file, and the flag or variable that names it. The path is empty if there
 // is no config file.
-func (sc serverCommand) configFile(s *loadState, flags *pflag.FlagSet) (path, source string) {
+func (sc Command) configFile(s *loadState, flags *pflag.FlagSet) (path, source string) {
 	if path, _ := flags.GetString("config"); path != "" {
 		return path, "--config"
 	} else if flags.Changed("config") {
@@ -28,7 +29,7 @@ func (sc serverCommand) configFile(s *loadState, flags *pflag.FlagSet) (path, so
 	}
 	for _, name := range sc.configFileVariables {
 		value, isSet := s.environ[name]
-		if path := unquote(value); path != "" {
+		if path := values.Unquote(value); path != "" {
 			return path, name
 		}
 		if isSet {
@@ -39,7 +40,7 @@ func (sc serverCommand) configFile(s *loadState, flags *pflag.FlagSet) (path, so
 }
 
 // loadFile loads the settings in a YAML file. source is the flag or variable that names the file.
-func (sc serverCommand) loadFile(s *loadState, path, source string) {
+func (sc Command) loadFile(s *loadState, path, source string) {
 	content, err := os.ReadFile(path)
 	if err != nil {
 		s.errorf("%s %q: %w", source, path, err)
@@ -59,7 +60,7 @@ func (sc serverCommand) loadFile(s *loadState, path, source string) {
 }
 
 // loadYAML loads the settings in the first YAML document of content.
-func (sc serverCommand) loadYAML(s *loadState, content []byte, path, source string) {
+func (sc Command) loadYAML(s *loadState, content []byte, path, source string) {
 	var byKey map[string]any
 	var document yaml.Node
 	decoder := yaml.NewDecoder(bytes.NewReader(content))
@@ -93,8 +94,8 @@ func (sc serverCommand) loadYAML(s *loadState, content []byte, path, source stri
 	for _, key := range sortedKeys(byKey) {
 		line := cmp.Or(lineOfKey[key], lineOfKey["<<"]) // A merged key is reported at the merge.
 		source := fmt.Sprintf("%s:%d: ", path, line)
-		if o := sc.findOption(key); o != nil && byKey[key] == nil {
-			s.blanks[o.name] = blankSetting{source: source, ignored: true}
+		if o := sc.FindOption(key); o != nil && byKey[key] == nil {
+			s.blanks[o.Name] = blankSetting{source: source, ignored: true}
 			continue
 		}
 		sc.set(s, key, []string{yamlToFlagText(byKey[key])}, source)
@@ -127,7 +128,7 @@ var lookalikeSpace = regexp.MustCompile(
 
 // findLookalikeSpace returns the line number and the name of the first lookalike space in a file, or 0.
 func findLookalikeSpace(content []byte) (line int, name string) {
-	text, _ := io.ReadAll(newUTF8Reader(bytes.NewReader(content)))
+	text, _ := io.ReadAll(values.NewUTF8Reader(bytes.NewReader(content)))
 	match := lookalikeSpace.FindSubmatchIndex(text)
 	if match == nil {
 		return 0, ""

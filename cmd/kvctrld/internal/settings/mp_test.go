@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"os"
@@ -13,9 +13,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 )
 
-func loadCoordinator(t *testing.T, environ []string, args ...string) (config, error) {
+func loadCoordinator(t *testing.T, environ []string, args ...string) (Config, error) {
 	t.Helper()
-	return coordinatorCommand.parse(args, environ)
+	return Coordinator.Parse(args, environ)
 }
 
 func TestCoordinator_AcceptsEveryFlagOfLMCacheWithItsDefault(t *testing.T) {

@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"cmp"
@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/app"
@@ -27,7 +28,7 @@ var mpNamesInServe = map[string]string{
 }
 
 // mpName returns the name that the running command uses for a setting of kvctrld coordinator.
-func (c *config) mpName(name string) string {
+func (c *Config) mpName(name string) string {
 	if c.Controller {
 		return cmp.Or(mpNamesInServe[name], name)
 	}
@@ -35,7 +36,7 @@ func (c *config) mpName(name string) string {
 }
 
 // mpSettings returns one setting for each flag of `lmcache coordinator`, with LMCache's default, and kvctrl's own.
-func mpSettings(c *config) optionGroup {
+func mpSettings(c *Config) Group {
 	var (
 		mp                 = &c.Coordinator
 		host               string
@@ -57,15 +58,15 @@ func mpSettings(c *config) optionGroup {
 	positive := satisfies("more than 0", func(d time.Duration) bool { return d > 0 })
 	fraction := satisfies("more than 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })
 
-	var listener []*option
+	var listener []*Option
 	if c.Controller { // In serve, both REST ports use the --host of engineSettings.
-		listener = []*option{
+		listener = []*Option{
 			setting(&port, c.mpName("port"), 0, "",
 				"additional REST port for MP servers, usually 9300 (default: off)", portNumber),
 		}
 	} else {
-		listener = []*option{
-			setting(&host, "host", "0.0.0.0", "", "address that the REST API listens on", parseListenHost),
+		listener = []*Option{
+			setting(&host, "host", "0.0.0.0", "", "address that the REST API listens on", values.ParseListenHost),
 			setting(&port, "port", 9300, "", "port of the REST API and the web UI", portNumber),
 		}
 	}
@@ -76,7 +77,7 @@ func mpSettings(c *config) optionGroup {
 	// lmcache_controller accepts and ignores any extra_config, so an existing configuration of serve may contain one.
 	extraConfigOption.strictOnlyAsFlag = c.Controller
 
-	options := []*option{
+	options := []*Option{
 		setting(&mp.Timeout, "instance-timeout", 30*time.Second, "",
 			"time without a heartbeat after which an MP server expires; three times as long while its HTTP port "+
 				"still responds",
@@ -127,7 +128,7 @@ func mpSettings(c *config) optionGroup {
 			"not supported: kvctrl does not export OpenTelemetry data",
 			func(text string) (string, error) { return "", fmt.Errorf("%q, but OTLP export is not supported", text) }),
 		setting(&transport, "event-transport", "http", "", "transport for cache events from MP servers: http or "+
-			"kafka. Use the same value on all replicas", choice("http", "kafka")),
+			"kafka. Use the same value on all replicas", Choice("http", "kafka")),
 		setting(&brokers, "kafka-bootstrap-servers", "", "",
 			"comma-separated host:port addresses of Kafka brokers; required with --event-transport kafka"),
 		setting(&kafka.Topic, "kafka-topic", "lmcache-cache-events", "",
@@ -136,10 +137,10 @@ func mpSettings(c *config) optionGroup {
 			"Kafka client ID. kvctrl uses no consumer group and stores its offsets in the Raft log"),
 	}
 
-	return optionGroup{title: "MP servers", options: slices.Concat(listener, options), finish: func(s *loadState) {
+	return Group{Title: "MP servers", Options: slices.Concat(listener, options), finish: func(s *loadState) {
 		if !c.Controller {
 			mp.Addr = net.JoinHostPort(host, strconv.Itoa(port))
-			if level, err := logLevel(s.environ["LMCACHE_LOG_LEVEL"]); err == nil && !s.isSet("log-level") {
+			if level, err := ParseLogLevel(s.environ["LMCACHE_LOG_LEVEL"]); err == nil && !s.isSet("log-level") {
 				c.LogLevel = level
 			}
 		} else if port != 0 {
@@ -174,13 +175,13 @@ func mpSettings(c *config) optionGroup {
 
 // warnWithoutMPPort warns about the MP settings of a replica that does not listen for MP servers. They are not errors,
 // because the replica uses them when it leads a cluster in which other replicas serve MP servers.
-func warnWithoutMPPort(s *loadState, options []*option) {
+func warnWithoutMPPort(s *loadState, options []*Option) {
 	var names []string
 	for _, o := range options {
 		// An extra_config that is not a flag is probably meant for lmcache_controller.
-		forController := o.strictOnlyAsFlag && s.sources[o.name] != sourceFlag
-		if s.isSet(o.name) && !forController {
-			names = append(names, o.name)
+		forController := o.strictOnlyAsFlag && s.sources[o.Name] != sourceFlag
+		if s.isSet(o.Name) && !forController {
+			names = append(names, o.Name)
 		}
 	}
 	if len(names) > 0 {
@@ -194,7 +195,7 @@ func warnWithoutMPPort(s *loadState, options []*option) {
 }
 
 // checkImportPath reports the effect of a setting that names a file of LMCache's coordinator.
-func checkImportPath(s *loadState, c *config, name, path string) {
+func checkImportPath(s *loadState, c *Config, name, path string) {
 	switch {
 	case path == "":
 	case c.Coordinator.Addr == "":
@@ -207,9 +208,9 @@ func checkImportPath(s *loadState, c *config, name, path string) {
 }
 
 // prefixStoreSettings returns the memory and disk budgets for the token IDs of stored chunks.
-func prefixStoreSettings(c *config) optionGroup {
+func prefixStoreSettings(c *Config) Group {
 	mp := &c.Coordinator
-	return optionGroup{title: "prefix store", options: []*option{
+	return Group{Title: "prefix store", Options: []*Option{
 		setting(&mp.TokenMemory, "token-memory", 64<<20, "", "memory for caching the token IDs of stored chunks, in "+
 			"bytes. With 0, this replica discards the token IDs in incoming cache events. Drains, warm-ups, KV "+
 			"events and CacheBlend need token IDs. With --enable-blend-lookup, the value also limits the blend "+
@@ -230,7 +231,7 @@ func prefixStoreSettings(c *config) optionGroup {
 
 // kafkaBrokers returns the host:port addresses in the value of --kafka-bootstrap-servers.
 func kafkaBrokers(s *loadState, list string) []string {
-	brokers, err := each(kafkaBroker)(parseList(list))
+	brokers, err := values.Each(kafkaBroker)(values.ParseList(list))
 	if err != nil {
 		s.errorf("kafka-bootstrap-servers has %w", err)
 	} else if brokers == nil {
@@ -249,10 +250,10 @@ func kafkaBroker(text string) (string, error) {
 		}
 		addr = rest
 	}
-	if host, err := parseHost(addr); err == nil {
+	if host, err := values.ParseHost(addr); err == nil {
 		addr = net.JoinHostPort(host, "9092")
 	}
-	return parseHostPort(addr)
+	return values.ParseHostPort(addr)
 }
 
 // seededHashAlgorithm returns the name of a hash algorithm as tokens.New expects it. The algorithms that MP servers
@@ -262,7 +263,7 @@ func seededHashAlgorithm(name string, env map[string]string) string {
 	if !set || strings.Contains(name, "@") || oneOf(name, tokens.Blake3, "builtin") {
 		return name
 	}
-	return name + "@seed=" + unquote(seed)
+	return name + "@seed=" + values.Unquote(seed)
 }
 
 // applyExtraConfig disables the features that the JSON value of --extra-config lists. It returns one error for each
@@ -294,7 +295,7 @@ func applyExtraConfig(mp *app.Coordinator, text string) []error {
 
 // loadAPIKeys sets mp.Keys from the key files and the environment.
 func loadAPIKeys(s *loadState, mp *app.Coordinator, files []string) {
-	keys, err := apiKeys(files, s.environ)
+	keys, err := APIKeys(files, s.environ)
 	switch {
 	case err == nil:
 		mp.Keys = keys
@@ -306,8 +307,8 @@ func loadAPIKeys(s *loadState, mp *app.Coordinator, files []string) {
 	}
 }
 
-// apiKeys returns the API keys in the files, followed by those that LMCache's environment variables specify.
-func apiKeys(files []string, env map[string]string) ([]string, error) {
+// APIKeys returns the API keys in the files, followed by those that LMCache's environment variables specify.
+func APIKeys(files []string, env map[string]string) ([]string, error) {
 	// LMCache accepts two names for each variable. A value from a Kubernetes Secret may end with a newline.
 	variable := func(suffix string) string {
 		return strings.TrimSpace(cmp.Or(env["LMCACHE_"+suffix], env["LMCACHE_HTTP_"+suffix]))
@@ -317,7 +318,7 @@ func apiKeys(files []string, env map[string]string) ([]string, error) {
 	}
 	var keys []string
 	for _, file := range files {
-		key, err := secretIn(file)
+		key, err := values.ReadSecret(file)
 		if err != nil {
 			return nil, fmt.Errorf("api-key-file %w", err)
 		}

@@ -1,4 +1,4 @@
-package cli
+package settings
 
 import (
 	"cmp"
@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
@@ -18,12 +19,12 @@ import (
 const defaultLegacyPort = 9001
 
 // engineSettings returns the settings for the ports that engines use, and for the expiry of their workers.
-func engineSettings(c *config) optionGroup {
+func engineSettings(c *Config) Group {
 	var monitorPorts string
 	var legacyPort int
-	return optionGroup{title: "engines", serveOnly: true, options: []*option{
+	return Group{Title: "engines", serveOnly: true, Options: []*Option{
 		setting(&c.Host, "host", "0.0.0.0", "controller_host",
-			"address that the REST ports and the worker sockets listen on", parseListenHost),
+			"address that the REST ports and the worker sockets listen on", values.ParseListenHost),
 		setting(&c.Port, "port", 9000, "controller_port",
 			"port of the REST API and the web UI for in-process engines", portNumber),
 		setting(&monitorPorts, "monitor-ports", `{"pull":8300,"reply":8400,"heartbeat":8082}`,
@@ -42,7 +43,7 @@ func engineSettings(c *config) optionGroup {
 		setting(&c.AdvertiseHost, "advertise-host", "", "controller_advertise_host",
 			"host or host:port that workers send heartbeats to. Set this flag when replicas are behind a load "+
 				"balancer or a Kubernetes Service (default: --host, or the address at which the worker "+
-				"reaches this machine)", parseHeartbeatHost),
+				"reaches this machine)", values.ParseHeartbeatHost),
 	}, finish: func(s *loadState) {
 		if s.isSet("monitor-ports") && !s.isSet("monitor-port") {
 			legacyPort = 0 // An explicit list of ports is complete.
@@ -65,17 +66,17 @@ var portSeparator = regexp.MustCompile(`\s*[:=]\s*`)
 // with the keys pull, reply and optionally heartbeat. Python's quotes are accepted, and so are missing quotes, which a
 // shell may have removed. If ports is empty or null, only the legacy port is opened, as in LMCache. Workers since
 // LMCache 0.3.12 cannot register on that port.
-func (c *config) setWorkerPorts(ports string, legacyPort int) error {
+func (c *Config) setWorkerPorts(ports string, legacyPort int) error {
 	if oneOf(strings.ToLower(ports), "", "null", "none", "{}") {
 		c.PullPorts = []int{cmp.Or(legacyPort, defaultLegacyPort)}
 		return nil
 	}
 	portByName := map[string]int{}
-	normalized := portSeparator.ReplaceAllString(StraightenQuotes(ports), ":")
-	for _, item := range parseList(strings.Trim(normalized, "{}")) {
+	normalized := portSeparator.ReplaceAllString(values.StraightenQuotes(ports), ":")
+	for _, item := range values.ParseList(strings.Trim(normalized, "{}")) {
 		name, text, ok := strings.Cut(item, ":")
-		name, text = strings.ToLower(unquote(name)), unquote(text)
-		port, isNumber := parseInteger(text)
+		name, text = strings.ToLower(values.Unquote(name)), values.Unquote(text)
+		port, isNumber := values.ParseInteger(text)
 		switch {
 		case !ok:
 			return fmt.Errorf(`monitor-ports is %q, want JSON such as {"pull":8300,"reply":8400,"heartbeat":8082}`,
@@ -104,10 +105,10 @@ func (c *config) setWorkerPorts(ports string, legacyPort int) error {
 }
 
 // hashingSettings returns the settings that determine how lookups compute the chunk keys of a prompt.
-func hashingSettings(c *config) optionGroup {
+func hashingSettings(c *Config) Group {
 	var chunkSize int
 	var extraSizes []string
-	return optionGroup{title: "hashing", serveOnly: true, options: []*option{
+	return Group{Title: "hashing", serveOnly: true, Options: []*Option{
 		setting(&c.Hash, "hash", "auto", "",
 			"hash profile (algorithm and seed) that lookups use to compute chunk keys, such as builtin@0 or "+
 				"sha256_cbor@seed=0; auto detects the engines' profile", hashProfile),
@@ -119,12 +120,12 @@ func hashingSettings(c *config) optionGroup {
 			"auto to try; kvctrld's own PYTHONHASHSEED is always tried"),
 	}, finish: func(s *loadState) {
 		// Try this process's seed first. It often equals the engines' seed.
-		if seed := unquote(s.environ["PYTHONHASHSEED"]); seed != "" {
+		if seed := values.Unquote(s.environ["PYTHONHASHSEED"]); seed != "" {
 			c.HashSeeds = append([]string{seed}, c.HashSeeds...)
 		}
 		c.ChunkSizes = []int{chunkSize}
 		for _, text := range extraSizes {
-			n, ok := parseInteger(text)
+			n, ok := values.ParseInteger(text)
 			if !ok {
 				s.errorf("chunk-sizes names %q, want numbers of tokens such as 256,512", text)
 			} else if !slices.Contains(c.ChunkSizes, n) {
@@ -147,8 +148,8 @@ func hashProfile(text string) (string, error) {
 }
 
 // workerSettings returns the settings for full syncs and for cache operations on workers.
-func workerSettings(c *config) optionGroup {
-	return optionGroup{title: "workers", serveOnly: true, options: []*option{
+func workerSettings(c *Config) Group {
+	return Group{Title: "workers", serveOnly: true, Options: []*Option{
 		setting(&c.SyncThreshold, "full-sync-completion-threshold", 0.8, "full_sync_completion_threshold",
 			"fraction of workers that must finish a full sync before the slower workers resume caching. "+
 				"In a full sync, a worker resends all of its keys and stores no new chunks. A worker that is still "+
