@@ -3,6 +3,7 @@ package coordinator
 import (
 	"bytes"
 	"iter"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -27,8 +28,40 @@ const (
 	maxJobCount       = 1 << 60 // bytes or keys; a sum of a few such counts cannot overflow
 )
 
-var jobKinds = []registry.CommandKind{
-	registry.CommandMove, registry.CommandDrain, registry.CommandWarm, registry.CommandPurge,
+// jobFormat describes how entries and snapshots store one kind of job.
+type jobFormat struct {
+	kind registry.CommandKind
+	// version is the version of the entry that creates such a job.
+	version int
+	// fields encodes or decodes what only this kind of job has.
+	fields func(*codec.Fields, *directory.Job)
+}
+
+// jobFormats lists the kinds of job in the order of their numbers in entries. Only append to it.
+var jobFormats = []jobFormat{
+	{registry.CommandMove, version3, func(f *codec.Fields, j *directory.Job) { moveSpecFields(f, &j.Move) }},
+	{registry.CommandDrain, version3, func(f *codec.Fields, j *directory.Job) { copySpecFields(f, &j.Copy) }},
+	{registry.CommandWarm, version3, func(f *codec.Fields, j *directory.Job) { copySpecFields(f, &j.Copy) }},
+	{registry.CommandPurge, version5, func(f *codec.Fields, j *directory.Job) {
+		purgeSpecFields(f, &j.Purge)
+		purgeProgressFields(f, &j.PurgeProgress)
+	}},
+}
+
+// jobKinds holds the kinds in jobFormats.
+var jobKinds = func() (kinds []registry.CommandKind) {
+	for _, format := range jobFormats {
+		kinds = append(kinds, format.kind)
+	}
+	return kinds
+}()
+
+// jobFormatOf returns the format of a kind of job. An unknown kind is encoded as number 0, which no decoder accepts.
+func jobFormatOf(kind registry.CommandKind) jobFormat {
+	if i := slices.Index(jobKinds, kind); i >= 0 {
+		return jobFormats[i]
+	}
+	return jobFormat{kind: kind, version: version3, fields: func(*codec.Fields, *directory.Job) {}}
 }
 
 // blockJob is the kind of the snapshot blocks that hold one job each.
@@ -59,15 +92,7 @@ func jobFields(f *codec.Fields, j *directory.Job) {
 	codec.Ints(f, &j.Created)
 	processFields(f, &j.Server)
 	f.Bool(&j.MarksServer)
-	switch j.Kind {
-	case registry.CommandMove:
-		moveSpecFields(f, &j.Move)
-	case registry.CommandPurge:
-		purgeSpecFields(f, &j.Purge)
-		purgeProgressFields(f, &j.PurgeProgress)
-	default:
-		copySpecFields(f, &j.Copy)
-	}
+	jobFormatOf(j.Kind).fields(f, j)
 	jobStatusFields(f, &j.JobStatus)
 }
 
@@ -169,16 +194,13 @@ type createJob struct{ job directory.Job }
 // EncodeCreateJob returns the entry for directory.Directory.CreateJob. A move's prompt must be cut to
 // MaxPartTokens and MaxPartHashBytes; EncodeJobPrompt adds the rest.
 func EncodeCreateJob(job directory.Job) []byte {
-	if job.Kind == registry.CommandPurge {
-		return encode(TypeCreateJob, version5, &createJob{job: job})
-	}
-	return encode(TypeCreateJob, version3, &createJob{job: job})
+	return encode(TypeCreateJob, jobFormatOf(job.Kind).version, &createJob{job: job})
 }
 
 func (e *createJob) fields(f *codec.Fields) {
 	jobFields(f, &e.job)
 	f.Require(e.job.ID != "", "a job without an id")
-	f.Require(e.job.Kind != registry.CommandPurge || f.Version >= version5, "a purge in version %d", f.Version)
+	f.Require(f.Version >= jobFormatOf(e.job.Kind).version, "a %s in version %d", e.job.Kind, f.Version)
 }
 
 func (e *createJob) apply(d *directory.Directory) fsm.PlaneResult {

@@ -97,7 +97,7 @@ const (
 	JobApplied JobVerdict = iota
 	// JobExists means that a job with the ID exists already.
 	JobExists
-	// JobGone means that the job is unknown or has finished.
+	// JobGone means that the job is unknown, is of an unknown kind, or has finished.
 	JobGone
 	// JobStale means that a newer change has been applied, or that the server has registered again.
 	JobStale
@@ -116,13 +116,20 @@ const (
 func (d *Directory) CreateJob(j Job) JobVerdict {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if verdict := d.admitJob(&j); verdict != JobApplied {
+	kind, known := jobKinds[j.Kind]
+	switch {
+	case !known:
+		return JobGone
+	case d.jobs.byID.has(j.ID):
+		return JobExists
+	}
+	if verdict := kind.admit(d, &j); verdict != JobApplied {
 		return verdict
 	}
 	j.Sequence = 0
 	j.Result = JobResult{}
 	j.MoveProgress = MoveProgress{}
-	j.MarksServer = j.Kind == registry.CommandDrain || j.Kind == registry.CommandWarm
+	j.MarksServer = kind.marksServer
 	if j.Kind == registry.CommandPurge {
 		d.cancelMovesIn(j.Purge.Filter, j.Created)
 	}
@@ -135,51 +142,6 @@ func (d *Directory) CreateJob(j Job) JobVerdict {
 	}
 	d.jobs.prune(j.Created)
 	d.jobs.put(j)
-	return JobApplied
-}
-
-// admitJob returns JobApplied if a new job may be created, and otherwise the reason why not. It checks that the
-// proposer's view of the servers and the chunk size still holds, and that the job fits the limits. The caller holds
-// d.mu.
-func (d *Directory) admitJob(j *Job) JobVerdict {
-	isMove := j.Kind == registry.CommandMove
-	switch {
-	case d.jobs.byID.has(j.ID):
-		return JobExists
-	case j.Kind == registry.CommandPurge:
-		return d.admitPurge()
-	case !d.isRegistered(j.Server), isMove && !d.isRegistered(j.Move.Target):
-		return JobStale
-	case isMove && d.chunkSize != 0 && d.chunkSize != j.Move.ChunkSize:
-		return JobChunkSize
-	case isMove && d.replicatedCopyMark(j.Move.Target.ID).Drain,
-		j.Kind == registry.CommandWarm && d.replicatedCopyMark(j.Server.ID).Drain:
-		return JobDraining
-	case !isMove && !d.jobs.byID.has(d.jobs.marks[j.Server.ID]) && len(d.jobs.marks) >= MaxStreams:
-		return JobLimit
-	}
-
-	moves, copies := 0, 0
-	tokens := j.Move.TokenCount
-	hashBytes := j.Move.Chunks() * j.Move.Prompt.HashBytes
-	for id := range d.jobs.active {
-		other, _ := d.jobs.byID.get(id)
-		switch {
-		case !other.Running(), other.Kind == registry.CommandPurge:
-		case other.Kind == registry.CommandMove:
-			moves++
-			tokens += other.Move.TokenCount
-			hashBytes += other.Move.Chunks() * other.Move.Prompt.HashBytes
-		case other.Server.ID != j.Server.ID:
-			copies++
-		}
-	}
-	if isMove && (moves >= MaxRunningMoves || tokens > MaxMoveTokens || hashBytes > MaxMoveHashBytes) {
-		return JobLimit
-	}
-	if !isMove && copies >= MaxRunningCopies {
-		return JobLimit
-	}
 	return JobApplied
 }
 
@@ -247,7 +209,7 @@ func (d *Directory) UpdateJob(id string, status JobStatus) JobVerdict {
 	if j.Running() {
 		d.jobs.put(j)
 	} else {
-		j.MarksServer = j.MarksServer && j.Kind == registry.CommandDrain
+		j.MarksServer = j.MarksServer && jobKinds[j.Kind].keepsMark
 		d.storeFinished(j)
 	}
 	return JobApplied

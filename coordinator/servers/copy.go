@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"math"
 
 	"github.com/kvctrl/kvctrl/coordinator"
@@ -110,6 +111,9 @@ func (r *CopyRequest) mergeLimits(limits directory.CopySpec) directory.CopySpec 
 // Errors: *UnknownServerError, *DrainingError, ErrMinSavedUnsupported, lifecycle.ErrBusy, and those of
 // the log.
 func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID string, err error) {
+	if r.Kind != registry.CommandDrain && r.Kind != registry.CommandWarm {
+		return "", fmt.Errorf("job kind %q is neither a drain nor a warm-up", r.Kind)
+	}
 	if err := c.level3.markLock.Acquire(ctx, 1); err != nil {
 		return "", err
 	}

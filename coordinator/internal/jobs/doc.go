@@ -1,5 +1,5 @@
-// Package jobs holds the planners of moves, drains and warm-ups, and the reconciler that starts them. They follow the
-// rules of package plan: they read the directory and return actions, and a driver does all I/O.
+// Package jobs holds the planners of moves, drains, warm-ups and purges, and the reconciler that starts them. They
+// follow the rules of package plan: they read the directory and return actions, and a driver does all I/O.
 //
 // coordinator/servers/DESIGN.md explains the decisions, and docs/glossary.md the terms.
 //

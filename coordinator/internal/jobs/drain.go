@@ -27,6 +27,7 @@ const (
 // a confirmed copy elsewhere or has been skipped. Chunks that engines keep storing may remain; see copier.hasWork.
 type drain struct {
 	*copier
+	phase     drainPhase
 	server    directory.Server // the latest known registration of the drained server
 	ownStatus plan.Status
 	window    drainWindow
@@ -50,6 +51,7 @@ type drain struct {
 func startDrain(run *Run) {
 	d := &drain{
 		copier:      newCopier(run),
+		phase:       phaseStart,
 		samples:     map[string]temporarySamples{},
 		moveDeletes: map[string]time.Time{},
 		previous:    run.job.CopyProgress,
@@ -101,6 +103,7 @@ func (d *drain) awaitFirstEvents(then func()) {
 // beginPass samples the status of all servers involved, waits until the directory reflects everything that happened
 // before those samples, and plans the pass.
 func (d *drain) beginPass() {
+	d.enter(phaseSample)
 	d.hasIncomingMoveDelete() // This starts the wait for the moves that have finished already.
 	servers := d.selectPeers()
 	if server, registered := d.Directory.Server(d.job.Server.ID); registered {
@@ -124,6 +127,7 @@ func (d *drain) beginPass() {
 // usable copy. before holds the servers' standings from before their statuses were requested.
 func (d *drain) planPass(servers []directory.Server, before map[string]directory.Standing,
 	statuses map[string]plan.Status) {
+	d.enter(phasePlan)
 	scope := d.currentScope()
 	indexed := d.indexedL1()
 	peers := map[string]*peer{}
@@ -153,14 +157,17 @@ func (d *drain) planPass(servers []directory.Server, before map[string]directory
 	}
 	d.enqueue(toLoad, func() string { return d.whyNoTokens(toLoad) }, func() {
 		if d.needsAnotherPass(movesSettled) {
+			d.enter(phaseCopy)
 			d.saveProgress(func() { d.runQueue(d.endPass) })
 		} else {
+			d.enter(phaseConclude)
 			d.clearLeftoverStaging(d.conclude)
 		}
 	})
 }
 
 func (d *drain) endPass() {
+	d.enter(phaseProbe)
 	d.provokeReport(func() {
 		if d.queue.deferred && d.queue.started == 0 {
 			d.wait(idlePassDelay, d.beginPass)

@@ -63,11 +63,3 @@ func Quote(s string) string {
 	}
 	return "'" + strings.NewReplacer(`\`, `\\`, "'", `\'`, "\n", `\n`, "\r", `\r`, "\t", `\t`).Replace(s) + "'"
 }
-
-// Noun returns the name of a kind of job in messages.
-func Noun(kind registry.CommandKind) string {
-	if kind == registry.CommandWarm {
-		return "warm-up"
-	}
-	return string(kind)
-}

@@ -92,35 +92,14 @@ func (r *reconciler) reconcileMark(job *directory.Job) {
 
 // LogResult logs the outcome and the totals of a finished job.
 func (env *Env) LogResult(job *directory.Job) {
-	fields := []any{"event_id", job.ID, "instance", job.Server.ID}
-	switch job.Kind {
-	case registry.CommandMove:
-		fields = append(fields, "target", job.Move.Target.ID, "keep_source", job.Move.KeepSource)
-		if !job.Move.KeepSource {
-			fields = append(fields,
-				"keys_deleted", job.MoveProgress.DeletedKeys, "keys_skipped", job.MoveProgress.SkippedKeys)
-		}
-	case registry.CommandDrain:
-		fields = append(fields, "copied_bytes", job.CopyProgress.CopiedBytes,
-			"saved_fraction", job.CopyProgress.SavedFraction(), "index_incomplete", job.CopyProgress.IndexIncomplete)
-	case registry.CommandPurge:
-		fields = []any{"event_id", job.ID, "keys_deleted", job.PurgeProgress.DeletedKeys,
-			"keys_left", job.PurgeProgress.LeftKeys, "pins_released", job.PurgeProgress.ReleasedPins}
-		if job.Purge.BySalt {
-			fields = append(fields, "tenant", job.Purge.Salt)
-		}
-		if job.Purge.Model != "" {
-			fields = append(fields, "model", job.Purge.Model)
-		}
-	default:
-		fields = append(fields, "copied_bytes", job.CopyProgress.CopiedBytes)
-	}
+	kind := kindOf(job.Kind)
+	fields := append([]any{"event_id", job.ID}, kind.logFields(job)...)
 	if job.Result.State == registry.EventDone {
-		env.Logger.Info(Noun(job.Kind)+" succeeded", fields...)
+		env.Logger.Info(kind.noun+" succeeded", fields...)
 		return
 	}
 	fields = append(fields, "reason", job.Result.Cause, "error", jobview.Message(job))
-	env.Logger.Warn(Noun(job.Kind)+" failed", fields...)
+	env.Logger.Warn(kind.noun+" failed", fields...)
 }
 
 // replicatedJob is the Record of a job in the replicated state.
@@ -137,11 +116,8 @@ func (j replicatedJob) Load() (directory.Job, bool) {
 
 // Update implements Record. Updates are idempotent, so it retries until the entry is committed.
 func (j replicatedJob) Update(a *plan.Agenda, status directory.JobStatus, done func(directory.JobVerdict, error)) {
-	encode := coordinator.EncodeUpdateJob
-	if job, _ := j.directory.Job(j.id); job.Kind == registry.CommandPurge {
-		encode = coordinator.EncodeUpdatePurge
-	}
-	proposal := &plan.Propose{Entry: encode(j.id, status), Retry: true}
+	job, _ := j.directory.Job(j.id)
+	proposal := &plan.Propose{Entry: kindOf(job.Kind).encodeUpdate(j.id, status), Retry: true}
 	a.Do(proposal, func() {
 		if proposal.Err != nil {
 			done(0, proposal.Err)

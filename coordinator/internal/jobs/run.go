@@ -34,6 +34,7 @@ type Run struct {
 	*plan.Agenda
 	*Env
 	record Record
+	kind   kind
 	// job is the working copy. The planner changes its status, and refresh updates everything else.
 	job directory.Job
 	// stop ends the job with an error. It is finish, unless the job must clean up first.
@@ -68,16 +69,8 @@ func New(env *Env, record Record) *Run {
 			r.Exit()
 			return
 		}
-		switch r.job.Kind {
-		case registry.CommandMove:
-			startMove(r)
-		case registry.CommandDrain:
-			startDrain(r)
-		case registry.CommandPurge:
-			startPurge(r)
-		default:
-			startWarmUp(r)
-		}
+		r.kind = kindOf(r.job.Kind)
+		r.kind.start(r)
 	})
 	return r
 }
@@ -125,7 +118,7 @@ func (r *Run) refresh() error {
 	}
 	current.JobStatus = r.job.JobStatus
 	r.job = current
-	if r.job.Kind == registry.CommandPurge { // It has no server of its own.
+	if !r.kind.hasServer {
 		return nil
 	}
 

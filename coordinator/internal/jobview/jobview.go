@@ -7,6 +7,7 @@ package jobview
 import (
 	"cmp"
 	"encoding/json"
+	"fmt"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
@@ -86,18 +87,33 @@ func Message(j *directory.Job) string {
 	return j.Result.Message
 }
 
+// view describes how the REST API presents one kind of job.
+type view struct {
+	// report returns the job's progress report.
+	report func(*directory.Job) any
+	// describe sets the fields of the job's operation that depend on the kind.
+	describe func(*directory.Job, *registry.Event)
+}
+
+var views = map[registry.CommandKind]view{
+	registry.CommandMove:  {func(j *directory.Job) any { return moveReport(j) }, describeMove},
+	registry.CommandDrain: {func(j *directory.Job) any { return drainReport(j) }, describeCopy},
+	registry.CommandWarm:  {func(j *directory.Job) any { return copyReport(j) }, describeCopy},
+	registry.CommandPurge: {func(j *directory.Job) any { return Purge(j) }, describePurge},
+}
+
+// viewOf returns the view of a job. The state holds no job of an unknown kind.
+func viewOf(j *directory.Job) view {
+	v, known := views[j.Kind]
+	if !known {
+		panic(fmt.Sprintf("bug: job %q has the unknown kind %q", j.ID, j.Kind))
+	}
+	return v
+}
+
 // Report returns the progress report of a job: a Move, a Copy or a purge.Report, as JSON.
 func Report(j *directory.Job) []byte {
-	var report any
-	switch j.Kind {
-	case registry.CommandMove:
-		report = moveReport(j)
-	case registry.CommandPurge:
-		report = Purge(j)
-	default:
-		report = copyReport(j)
-	}
-	encoded, err := json.Marshal(report)
+	encoded, err := json.Marshal(viewOf(j).report(j))
 	if err != nil {
 		panic("bug: cannot encode a job report: " + err.Error())
 	}
@@ -145,9 +161,13 @@ func copyReport(j *directory.Job) Copy {
 	for _, u := range p.Unsaved {
 		report.Unsaved = append(report.Unsaved, Unsaved(u))
 	}
-	if j.Kind == registry.CommandDrain {
-		report.SavedFraction = new(p.SavedFraction())
-	}
+	return report
+}
+
+// drainReport adds the saved fraction to copyReport.
+func drainReport(j *directory.Job) Copy {
+	report := copyReport(j)
+	report.SavedFraction = new(j.CopyProgress.SavedFraction())
 	return report
 }
 
@@ -175,29 +195,35 @@ func Event(j *directory.Job) registry.Event {
 	if !j.Running() {
 		event.Detail = string(Report(j))
 	}
-	if j.Kind == registry.CommandPurge {
-		event.NumTokens = j.PurgeProgress.DeletedKeys
-		return event
-	}
-	outcome := func(server string, amount int64, failure string) registry.WorkerOutcome {
-		return registry.WorkerOutcome{
-			WorkerRef: registry.WorkerRef{Instance: server},
-			State:     event.State,
-			NumTokens: amount,
-			Error:     failure,
-		}
-	}
-	if j.Kind != registry.CommandMove {
-		event.NumTokens = j.CopyProgress.CopiedBytes
-		event.Workers = []registry.WorkerOutcome{outcome(j.Server.ID, event.NumTokens, "")}
-		return event
-	}
+	viewOf(j).describe(j, &event)
+	return event
+}
+
+func describeMove(j *directory.Job, event *registry.Event) {
 	event.Source.Location = "l1"
 	event.Dest = registry.Target{Instance: j.Move.Target.ID, Location: "l1"}
 	event.NumTokens = j.MoveProgress.LoadedKeys
 	event.Workers = []registry.WorkerOutcome{
-		outcome(j.Move.Target.ID, j.MoveProgress.LoadedKeys, Message(j)),
-		outcome(j.Server.ID, j.MoveProgress.DeletedKeys, ""),
+		outcome(j, j.Move.Target.ID, j.MoveProgress.LoadedKeys, Message(j)),
+		outcome(j, j.Server.ID, j.MoveProgress.DeletedKeys, ""),
 	}
-	return event
+}
+
+func describeCopy(j *directory.Job, event *registry.Event) {
+	event.NumTokens = j.CopyProgress.CopiedBytes
+	event.Workers = []registry.WorkerOutcome{outcome(j, j.Server.ID, event.NumTokens, "")}
+}
+
+func describePurge(j *directory.Job, event *registry.Event) {
+	event.NumTokens = j.PurgeProgress.DeletedKeys
+}
+
+// outcome returns one server's part in a job.
+func outcome(j *directory.Job, server string, amount int64, failure string) registry.WorkerOutcome {
+	return registry.WorkerOutcome{
+		WorkerRef: registry.WorkerRef{Instance: server},
+		State:     State(j),
+		NumTokens: amount,
+		Error:     failure,
+	}
 }

@@ -1,0 +1,88 @@
+package jobs
+
+import (
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// kind describes how the leader runs one kind of job.
+type kind struct {
+	// noun names the kind in messages.
+	noun string
+	// start is the first step of the job's planner.
+	start func(*Run)
+	// hasServer is true if the job belongs to one server, and fails when that server leaves.
+	hasServer bool
+	// encodeUpdate returns the log entry that stores the job's status.
+	encodeUpdate func(id string, status directory.JobStatus) []byte
+	// logFields returns the key-value pairs that describe a finished job in the log.
+	logFields func(*directory.Job) []any
+}
+
+// kinds describes every kind of job. The packages coordinator, directory and jobview have a table of their own.
+var kinds = map[registry.CommandKind]kind{
+	registry.CommandMove: {
+		noun: "move", start: startMove, hasServer: true,
+		encodeUpdate: coordinator.EncodeUpdateJob, logFields: moveLogFields,
+	},
+	registry.CommandDrain: {
+		noun: "drain", start: startDrain, hasServer: true,
+		encodeUpdate: coordinator.EncodeUpdateJob, logFields: drainLogFields,
+	},
+	registry.CommandWarm: {
+		noun: "warm-up", start: startWarmUp, hasServer: true,
+		encodeUpdate: coordinator.EncodeUpdateJob, logFields: warmUpLogFields,
+	},
+	registry.CommandPurge: {
+		noun: "purge", start: startPurge,
+		encodeUpdate: coordinator.EncodeUpdatePurge, logFields: purgeLogFields,
+	},
+}
+
+// kindOf returns the description of a kind of job. A job of an unknown kind fails as soon as it starts.
+func kindOf(name registry.CommandKind) kind {
+	if k, known := kinds[name]; known {
+		return k
+	}
+	return kind{
+		noun:         "job",
+		start:        func(r *Run) { r.finish(errorf(CauseUnsupported, "unknown kind of job %q", name)) },
+		encodeUpdate: coordinator.EncodeUpdateJob,
+		logFields:    func(*directory.Job) []any { return []any{"kind", name} },
+	}
+}
+
+// Noun returns the name of a kind of job in messages.
+func Noun(name registry.CommandKind) string { return kindOf(name).noun }
+
+func moveLogFields(job *directory.Job) []any {
+	fields := []any{"instance", job.Server.ID, "target", job.Move.Target.ID, "keep_source", job.Move.KeepSource}
+	if job.Move.KeepSource {
+		return fields
+	}
+	return append(fields, "keys_deleted", job.MoveProgress.DeletedKeys, "keys_skipped", job.MoveProgress.SkippedKeys)
+}
+
+func drainLogFields(job *directory.Job) []any {
+	progress := &job.CopyProgress
+	return []any{"instance", job.Server.ID, "copied_bytes", progress.CopiedBytes,
+		"saved_fraction", progress.SavedFraction(), "index_incomplete", progress.IndexIncomplete}
+}
+
+func warmUpLogFields(job *directory.Job) []any {
+	return []any{"instance", job.Server.ID, "copied_bytes", job.CopyProgress.CopiedBytes}
+}
+
+func purgeLogFields(job *directory.Job) []any {
+	progress := &job.PurgeProgress
+	fields := []any{"keys_deleted", progress.DeletedKeys, "keys_left", progress.LeftKeys,
+		"pins_released", progress.ReleasedPins}
+	if job.Purge.BySalt {
+		fields = append(fields, "tenant", job.Purge.Salt)
+	}
+	if job.Purge.Model != "" {
+		fields = append(fields, "model", job.Purge.Model)
+	}
+	return fields
+}
