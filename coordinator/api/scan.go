@@ -55,6 +55,8 @@ var bodyScanStep = rest.Schema{
 	{Name: "indexed", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "identify: the number of indexed files."},
 	{Name: "losses", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "finish: from the first line of the download."},
 	{Name: "processes", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "finish: from the first line of the download."},
+	{Name: "leftovers", Kind: rest.KindInt, Most: math.MaxInt64,
+		Doc: "finish: the number of chunk files that cannot be indexed."},
 }
 
 // scans returns the service for one request, after this replica has caught up with the leader.
@@ -116,7 +118,7 @@ func (s *Server) handleScanStep(w http.ResponseWriter, r *http.Request, body res
 		Instance: body["instance_id"].Str, Adapter: body["adapter"].Str, Step: body["step"].Str,
 		Term: uint64(body["term"].Int()), Number: uint64(body["number"].Int()),
 		Unindexed: body["unindexed"].Int(), Indexed: body["indexed"].Int(), Losses: uint64(body["losses"].Int()),
-		Processes: body["processes"].Int(),
+		Processes: body["processes"].Int(), Leftovers: body["leftovers"].Int(),
 	}
 	if keys := body["keys"]; keys.Present {
 		if err := json.Unmarshal(keys.Raw, &request.Keys); err != nil {

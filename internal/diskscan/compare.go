@@ -9,102 +9,43 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// This file finds the differences between a directory and the index. It keeps 9 bytes for each file, and about 40 for
-// each difference.
+// This file finds the differences between a directory and the index. It keeps 9 bytes for each file, and for each
+// difference its hash, its salt and 16 bytes more.
 
-// maxUnlisted bounds comparison.unlisted.
-const maxUnlisted = 10_000
+const (
+	// maxUnlisted bounds comparison.unlisted.
+	maxUnlisted = 10_000
+	// maxPatterns bounds comparison.patterns.
+	maxPatterns = 10_000
+)
 
 // comparison holds the differences between a directory and the index of its pool.
 type comparison struct {
-	target Target
-	seed   maphash.Seed
+	target   Target
+	location Location
+	seed     maphash.Seed
 
 	// files has the sorted fingerprints of the directory's keys, and isIndexed says which of them the index has.
 	files     []uint64
 	isIndexed []bool
-	// patterns caches the result of parsePattern, and spellings has the encodings of tags that the directory uses.
-	patterns  map[pattern]parsedPattern
+	others    others
+	// patterns caches the results of parsePattern for patterns without a salt.
+	patterns map[pattern]parsedPattern
+	// spellings has the encodings of tags in the directory that differ from the result of encodeTags.
 	spellings map[chunks.Tags][]string
 
-	temporary, foreign, unknownTags int64
-	// indexed counts the pool's keys, and current those that the server's running process has stored.
-	indexed, current tally
+	// indexed counts the pool's keys, reported those that a server has reported, and current those that the running
+	// process of the scanned server has reported.
+	indexed, reported, current tally
 	// unlisted has the fingerprints of some current keys that the first listing lacks. They may be newer than it.
 	unlisted map[uint64]bool
 
 	unindexed, missing keyList
 }
 
-// tally counts indexed keys, and how many of them have a file.
-type tally struct{ keys, present int64 }
-
-func (t *tally) add(present bool) {
-	t.keys++
-	if present {
-		t.present++
-	}
-}
-
-func (t tally) hasMost() bool      { return 2*t.present > t.keys }
-func (t tally) hasNearlyAll() bool { return 10*t.present >= 9*t.keys }
-
-// hasMostlyNewFiles reports whether the directory looks like a disk that was emptied while the server ran: the running
-// process has stored most of its files. In a shared pool, the other servers' files count too.
-func (c *comparison) hasMostlyNewFiles() bool {
-	known := c.current.present
-	if c.target.Shared {
-		known = max(known, c.indexed.present)
-	}
-	return c.current.present > 0 && 2*known > int64(len(c.files))
-}
-
 type parsedPattern struct {
 	family Family
 	kind   nameKind
-	sum    uint64 // familySum
-}
-
-// keyList is a compact list of keys.
-type keyList struct {
-	families []Family
-	indexOf  map[Family]uint32
-	pages    [][]byte // concatenated hashes; a page never grows, so that a long list is never copied
-	keys     []listedKey
-}
-
-type listedKey struct {
-	family uint32
-	page   uint16
-	width  uint8
-	offset uint32
-}
-
-const hashPageBytes = 1 << 20
-
-func (l *keyList) add(f Family, hash []byte) {
-	index, known := l.indexOf[f]
-	if !known {
-		if l.indexOf == nil {
-			l.indexOf = map[Family]uint32{}
-		}
-		index = uint32(len(l.families))
-		l.indexOf[f] = index
-		l.families = append(l.families, f)
-	}
-	last := len(l.pages) - 1
-	if last < 0 || len(l.pages[last])+len(hash) > hashPageBytes {
-		l.pages = append(l.pages, nil)
-		last++
-	}
-	key := listedKey{family: index, page: uint16(last), width: uint8(len(hash)), offset: uint32(len(l.pages[last]))}
-	l.keys = append(l.keys, key)
-	l.pages[last] = append(l.pages[last], hash...)
-}
-
-func (l *keyList) at(i int) (Family, Hash) {
-	key := l.keys[i]
-	return l.families[key.family], l.pages[key.page][key.offset:][:key.width]
 }
 
 // compare lists the directory, reads the index, and lists the directory again if the two differ. The second listing
@@ -117,73 +58,96 @@ func (s *Scan) compare(ctx context.Context) (*comparison, error) {
 	if err := s.Cluster.ReadIndex(func(target Target) { c.target = target }, nil); err != nil {
 		return nil, err
 	}
-	err := c.list(ctx, s.Directory, func(_ Family, _ []byte, sum uint64) { c.files = append(c.files, sum) })
-	if err != nil {
+	if s.Locate != nil {
+		c.location = s.Locate(c.target)
+	}
+	if err := c.listFiles(ctx, s.Directory); err != nil {
 		return nil, err
 	}
-	slices.Sort(c.files)
-	c.files = slices.Compact(c.files)
-
-	err = s.Cluster.ReadIndex(func(Target) {
-		c.indexed, c.current, c.missing, c.unlisted = tally{}, tally{}, keyList{}, map[uint64]bool{}
-		c.isIndexed = make([]bool, len(c.files))
+	err := s.Cluster.ReadIndex(func(Target) {
+		c.indexed, c.reported, c.current = tally{}, tally{}, tally{}
+		c.missing, c.unlisted, c.isIndexed = keyList{}, map[uint64]bool{}, make([]bool, len(c.files))
 	}, c.addIndexed)
 	if err != nil || c.indexed.present == int64(len(c.files)) && len(c.missing.keys) == 0 {
 		return c, err
 	}
-	return c, c.list(ctx, s.Directory, func(f Family, hash []byte, sum uint64) {
+	return c, c.listUnindexed(ctx, s.Directory)
+}
+
+// listFiles records the fingerprint of each chunk file, and counts the other entries.
+func (c *comparison) listFiles(ctx context.Context, dir Directory) error {
+	var buffer [chunks.MaxHash]byte
+	err := dir.List(func(name string, isFile bool) error {
+		e := entry{dir: dir, name: name}
+		if !isFile {
+			c.others.Foreign++
+			return c.others.addSubdirectory(ctx, e)
+		}
+		size, age, found, err := dir.Stat(name)
+		if !found {
+			return err
+		}
+		switch family, hash, kind := c.parse(buffer[:0], name); {
+		case kind != chunkName:
+			c.others.unknownTags = c.others.unknownTags || kind == unknownTags
+			c.others.addFile(e, size, age)
+		case size == 0:
+			c.others.Empty++
+			c.others.addLeftover(e)
+		default:
+			c.files = append(c.files, c.fingerprint(c.familySum(family), hash))
+		}
+		return ctx.Err()
+	})
+	slices.Sort(c.files)
+	c.files = slices.Compact(c.files)
+	return err
+}
+
+// listUnindexed records the keys of the listed files that the index lacks.
+func (c *comparison) listUnindexed(ctx context.Context, dir Directory) error {
+	var buffer [chunks.MaxHash]byte
+	return dir.List(func(name string, isFile bool) error {
+		family, hash, kind := c.parse(buffer[:0], name)
+		if !isFile || kind != chunkName {
+			return ctx.Err()
+		}
+		sum := c.fingerprint(c.familySum(family), hash)
 		if i, listed := slices.BinarySearch(c.files, sum); listed && !c.isIndexed[i] {
-			c.unindexed.add(f, hash)
+			c.unindexed.add(family, hash)
 		} else if c.unlisted[sum] {
 			delete(c.unlisted, sum)
 			c.current.present++
-		}
-	})
-}
-
-// list calls visit with the key and the fingerprint of each chunk file, and counts the other entries.
-func (c *comparison) list(ctx context.Context, dir Directory, visit func(f Family, hash []byte, sum uint64)) error {
-	c.temporary, c.foreign, c.unknownTags = 0, 0, 0
-	var buffer [chunks.MaxHash]byte
-	return dir.List(func(name string, isFile bool) error {
-		var parsed parsedPattern
-		p, hash, ok := splitName(buffer[:0], name)
-		switch {
-		case isFile && ok:
-			parsed = c.parse(p)
-		case isFile && strings.HasSuffix(name, temporarySuffix):
-			parsed.kind = temporaryName
-		}
-		switch parsed.kind {
-		case chunkName:
-			visit(parsed.family, hash, c.fingerprint(parsed.sum, hash))
-		case temporaryName:
-			c.temporary++
-		case unknownTags:
-			c.unknownTags++
-		default:
-			c.foreign++
 		}
 		return ctx.Err()
 	})
 }
 
-func (c *comparison) parse(p pattern) parsedPattern {
+// parse returns the key in a file name. It appends the hash to dst.
+func (c *comparison) parse(dst []byte, name string) (f Family, hash []byte, kind nameKind) {
+	p, hash, ok := splitName(dst, name)
+	if !ok {
+		return f, nil, foreignName
+	}
+	p, salt := p.cutSalt()
 	parsed, known := c.patterns[p]
-	if known {
-		return parsed
+	if !known {
+		var encodedTags string
+		parsed.family, encodedTags, parsed.kind = parsePattern(p)
+		if len(c.patterns) == maxPatterns {
+			clear(c.patterns)
+		}
+		c.patterns[p] = parsed
+		tags := parsed.family.Tags
+		if tags != "" && encodedTags != encodeTags(tags) && !slices.Contains(c.spellings[tags], encodedTags) {
+			c.spellings[tags] = append(c.spellings[tags], encodedTags)
+		}
 	}
-	var encodedTags string
-	parsed.family, encodedTags, parsed.kind = parsePattern(p)
-	if parsed.kind != chunkName {
-		return parsed
+	if !isValidSalt(salt) {
+		return f, nil, foreignName
 	}
-	parsed.sum = c.familySum(parsed.family)
-	c.patterns[p] = parsed
-	if tags := parsed.family.Tags; !slices.Contains(c.spellings[tags], encodedTags) {
-		c.spellings[tags] = append(c.spellings[tags], encodedTags)
-	}
-	return parsed
+	parsed.family.Salt = salt
+	return parsed.family, hash, parsed.kind
 }
 
 // familySum hashes a family as its files name it. A model whose name contains "-SEP-" has the same files as one with a
@@ -206,7 +170,7 @@ func (c *comparison) addIndexed(g *Group) {
 		switch {
 		case present:
 			c.isIndexed[i] = true
-		case g.Tags != "" && c.unknownTags > 0: // One of those files may be this key's.
+		case g.Tags != "" && c.others.unknownTags: // One of those files may be this key's.
 			continue
 		default:
 			c.missing.add(g.Family, hash)
@@ -215,6 +179,9 @@ func (c *comparison) addIndexed(g *Group) {
 			}
 		}
 		c.indexed.add(present)
+		if g.Reported {
+			c.reported.add(present)
+		}
 		if g.Current {
 			c.current.add(present)
 		}
@@ -222,12 +189,10 @@ func (c *comparison) addIndexed(g *Group) {
 }
 
 // patternsOf returns the patterns under which the directory could have a family's files.
-func (c *comparison) patternsOf(f Family) (patterns []pattern) {
+func (c *comparison) patternsOf(f Family) []pattern {
+	patterns := []pattern{patternOf(f, encodeTags(f.Tags))}
 	for _, encodedTags := range c.spellings[f.Tags] {
 		patterns = append(patterns, patternOf(f, encodedTags))
-	}
-	if patterns == nil {
-		patterns = append(patterns, patternOf(f, encodeTags(f.Tags)))
 	}
 	return patterns
 }

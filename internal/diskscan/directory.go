@@ -16,6 +16,8 @@ type Directory interface {
 	List(visit func(name string, isFile bool) error) error
 	// Stat returns the size of a file and the time since it was written. found is false if there is no such file.
 	Stat(name string) (size int64, age time.Duration, found bool, err error)
+	// Subdirectory opens an entry, and returns nil if it is not a directory. It does not follow links.
+	Subdirectory(name string) (Directory, error)
 	// Check returns an error if the directory is no longer the one that was opened.
 	Check() error
 }
@@ -79,6 +81,14 @@ func (d *localDirectory) Stat(name string) (size int64, age time.Duration, found
 		return 0, 0, false, err
 	}
 	return info.Size(), max(time.Since(info.ModTime()), 0), true, nil
+}
+
+func (d *localDirectory) Subdirectory(name string) (Directory, error) {
+	path := d.path + string(filepath.Separator) + name
+	if info, err := os.Lstat(path); err != nil || !info.IsDir() {
+		return nil, err
+	}
+	return Open(path)
 }
 
 func (d *localDirectory) Check() error {

@@ -31,16 +31,35 @@ const (
 type nameKind uint8
 
 const (
-	foreignName   nameKind = iota
-	chunkName              // the file of a key
-	temporaryName          // a file that LMCache has not finished writing
-	unknownTags            // the file of a key whose tags are in an encoding that this release cannot read
+	foreignName nameKind = iota
+	chunkName            // the file of a key
+	unknownTags          // the file of a key whose tags are in an encoding that this release cannot read
 )
 
 // pattern is the file name of a family's keys, without the chunk hash.
 type pattern struct{ prefix, suffix string }
 
 func (p pattern) name(hash []byte) string { return p.prefix + hex.EncodeToString(hash) + p.suffix }
+
+// cutSalt returns the salt, and the pattern of the same family without one.
+func (p pattern) cutSalt() (unsalted pattern, salt string) {
+	fields := strings.TrimPrefix(strings.TrimSuffix(p.suffix, dataSuffix), "@")
+	salt, encodedTags, hasTags := strings.Cut(fields, "@")
+	switch {
+	case salt == "":
+	case hasTags:
+		p.suffix = "@@" + encodedTags + dataSuffix
+	default:
+		p.suffix = dataSuffix
+	}
+	return p, salt
+}
+
+// isValidSalt reports whether LMCache accepts a salt.
+func isValidSalt(salt string) bool {
+	const maxChars = 128
+	return utf8.ValidString(salt) && utf8.RuneCountInString(salt) <= maxChars && !strings.Contains(salt, `\`)
+}
 
 // patternOf returns the pattern of a family. encodedTags is the last field of the name, if the family has tags.
 func patternOf(f Family, encodedTags string) pattern {
@@ -59,6 +78,9 @@ func patternOf(f Family, encodedTags string) pattern {
 
 // encodeTags returns the field of a file name for a family's tags.
 func encodeTags(tags chunks.Tags) string {
+	if tags == "" {
+		return ""
+	}
 	var text bytes.Buffer
 	encoder := json.NewEncoder(&text)
 	encoder.SetEscapeHTML(false)
@@ -114,9 +136,7 @@ func parsePattern(p pattern) (f Family, encodedTags string, kind nameKind) {
 			return f, "", unknownTags
 		}
 	}
-	const maxSaltChars = 128 // LMCache rejects other salts.
-	validSalt := utf8.RuneCountInString(f.Salt) <= maxSaltChars && !strings.Contains(f.Salt, `\`)
-	if min(f.Rank, f.Group) < 0 || !validSalt || patternOf(f, encodedTags) != p {
+	if min(f.Rank, f.Group) < 0 || !isValidSalt(f.Salt) || patternOf(f, encodedTags) != p {
 		return f, "", foreignName
 	}
 	return f, encodedTags, chunkName

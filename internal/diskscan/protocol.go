@@ -15,8 +15,10 @@ const Path = "/storage/scan"
 type Target struct {
 	Adapter string `json:"adapter"`
 	Shared  bool   `json:"shared"`
-	// IP is the server's address, and BasePath the directory of its adapter, or "" if the server did not respond.
+	// IP and HTTPPort are the server's address.
 	IP       string `json:"ip"`
+	HTTPPort int64  `json:"http_port"`
+	// BasePath is the directory of the adapter, or "" if the server did not respond.
 	BasePath string `json:"base_path"`
 	// Incomplete is true unless a scan has completed since the pool was last marked as incomplete.
 	Incomplete bool `json:"incomplete"`
@@ -58,6 +60,8 @@ type Group struct {
 	Hashes []Hash `json:"chunk_hashes_hex"`
 	// Current is true for indexed keys that the server's running process has stored.
 	Current bool `json:"current,omitempty"`
+	// Reported is true for indexed keys that a server has reported, as opposed to those that only a scan has found.
+	Reported bool `json:"reported,omitempty"`
 	// Sizes and Ages have one element for each file to add. An age is in milliseconds, by the clock of the scan's
 	// machine, so that no timestamp has to be compared across machines.
 	Sizes []int64 `json:"sizes_bytes,omitempty"`
@@ -110,6 +114,8 @@ type Request struct {
 	// Losses and Processes are those of the Target, for StepFinish.
 	Losses    uint64 `json:"losses,omitempty"`
 	Processes int64  `json:"processes,omitempty"`
+	// Leftovers, for StepFinish, is Unindexable.Leftovers. Unless it is 0, the pool does not count as scanned.
+	Leftovers int64 `json:"leftovers,omitempty"`
 }
 
 // Response is the response to POST.

@@ -49,9 +49,8 @@ type Scan struct {
 	Instance string
 	// Force accepts a directory that looks wrong.
 	Force bool
-	// IsBasePath reports whether the directory has the path of the target's, on the same host. That is only a hint,
-	// because a container can have another volume at that path. It may be nil.
-	IsBasePath func(Target) bool
+	// Locate compares the directory with the target's base_path. It may be nil.
+	Locate func(Target) Location
 	// Now and Sleep are the scan's monotonic clock.
 	Now   func() time.Time
 	Sleep func(time.Duration)
@@ -68,19 +67,17 @@ type Scan struct {
 type Result struct {
 	Instance string `json:"instance_id"`
 	Adapter  string `json:"adapter"`
-	// Files counts the files of chunks, Temporary the unfinished ones, and Foreign all other entries.
-	Files     int64 `json:"files"`
-	Temporary int64 `json:"temporary"`
-	Foreign   int64 `json:"foreign"`
+	// Confirmed is true if the scan has found evidence that the directory is the server's, or was forced.
+	Confirmed bool `json:"confirmed"`
+	// Files counts the files of chunks that have data.
+	Files int64 `json:"files"`
+	Unindexable
 	// Added and Removed count the keys that the scan has added to the index and removed from it.
 	Added   int64 `json:"added"`
 	Removed int64 `json:"removed"`
 	// Previous is the ID under which the disk was indexed before, if the scan has recognized it.
 	Previous string `json:"previous_instance_id,omitempty"`
 }
-
-// ErrWrongDirectory means that the directory does not seem to be the server's. Nothing was changed.
-var ErrWrongDirectory = errors.New("this does not look like the server's directory")
 
 // Run performs the scan. After an error, the result counts the corrections so far.
 func (s *Scan) Run(ctx context.Context) (Result, error) {
@@ -91,9 +88,10 @@ func (s *Scan) Run(ctx context.Context) (Result, error) {
 	}
 	s.result.Adapter = c.target.Adapter
 	s.result.Files = int64(len(c.files))
-	s.result.Temporary = c.temporary
-	s.result.Foreign = c.foreign + c.unknownTags
-	if len(c.missing.keys)+len(c.unindexed.keys) == 0 && !c.target.Incomplete {
+	c.others.settle(s.Sleep)
+	s.result.Unindexable = c.others.Unindexable
+	s.result.Confirmed = s.Force || c.isConfirmed()
+	if len(c.missing.keys)+len(c.unindexed.keys) == 0 && !c.target.Incomplete && c.others.Leftovers == 0 {
 		return s.result, nil
 	}
 
@@ -102,12 +100,14 @@ func (s *Scan) Run(ctx context.Context) (Result, error) {
 	if err == nil {
 		err = s.correct(ctx, c, StepAdd, &c.unindexed, &s.result.Added)
 	}
-	if err == nil && !s.leftDifferences {
-		_, err = s.commit(ctx, func() (Request, error) {
-			return Request{Step: StepFinish, Losses: c.target.Losses, Processes: c.target.Processes}, nil
-		})
+	complete := s.result.Confirmed && !s.leftDifferences
+	if err == nil && complete {
+		finish := Request{
+			Step: StepFinish, Losses: c.target.Losses, Processes: c.target.Processes, Leftovers: c.others.Leftovers,
+		}
+		_, err = s.commit(ctx, func() (Request, error) { return finish, nil })
 	}
-	if err != nil || s.leftDifferences {
+	if err != nil || !complete {
 		_ = s.endTurn() // If this fails, the leader ends the repair.
 	}
 	return s.result, err
@@ -120,7 +120,7 @@ func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkOverlap(c); err != nil {
+	if err := c.check(s.Instance); err != nil && !s.Force {
 		return nil, err
 	}
 	unindexed := len(c.unindexed.keys)
@@ -137,7 +137,7 @@ func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
 		Step: StepIdentify, Keys: sample.groups, Unindexed: int64(unindexed), Indexed: c.indexed.present,
 	})
 	// Two disks can have much the same files, so another server's pool matters only if this one's is a poor match.
-	matches := c.current.hasMost() && c.indexed.hasNearlyAll()
+	matches := c.current.hasMost() && c.indexed.lacksFew()
 	switch {
 	case err != nil:
 		return nil, err
@@ -151,37 +151,15 @@ func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
 	return c, nil
 }
 
-// checkOverlap returns ErrWrongDirectory if the directory has too few of the indexed files. The best evidence is what
-// the server's running process has stored, because its disk may have been emptied before it started.
-func (s *Scan) checkOverlap(c *comparison) error {
-	switch {
-	case s.Force, c.current.hasMost(), c.indexed.hasNearlyAll():
-		return nil
-	case c.hasMostlyNewFiles() && s.IsBasePath != nil && s.IsBasePath(c.target):
-		return nil // The directory was emptied while the server ran, and the server has written to it since.
-	case 10*c.indexed.present < c.indexed.keys:
-		return fmt.Errorf("%w: it has %d of the %d files that are indexed for %s", ErrWrongDirectory,
-			c.indexed.present, c.indexed.keys, s.Instance)
-	case c.current.keys > 0 && c.current.present == 0:
-		return fmt.Errorf("%w: it has none of the files that %s has stored since it started", ErrWrongDirectory,
-			s.Instance)
-	}
-	return nil
-}
-
 // correct commits the keys of a list that still differ from the directory, and adds the corrections to count.
 func (s *Scan) correct(ctx context.Context, c *comparison, step string, list *keyList, count *int64) error {
-	patterns := make([][]pattern, len(list.families))
-	for i, f := range list.families {
-		patterns[i] = c.patternsOf(f)
-	}
 	for start, end, attempts := 0, 0, 1; start < len(list.keys); start = end {
 		response, err := s.commit(ctx, func() (Request, error) {
 			var b batch
 			// The time limit is for slow disks, where the leader would otherwise end the repair first.
 			for end = start; end < len(list.keys) && !b.full() && (end == start || !s.turnIsOver()); end++ {
 				family, hash := list.at(end)
-				size, age, found, err := s.stat(patterns[list.keys[end].family], hash)
+				size, age, found, err := s.stat(c.patternsOf(family), hash)
 				switch {
 				case err != nil:
 					return Request{}, err
@@ -217,13 +195,14 @@ func (s *Scan) correct(ctx context.Context, c *comparison, step string, list *ke
 	return nil
 }
 
+// stat looks for the file of a key. An empty file counts as absent, because it would be a hit without data.
 func (s *Scan) stat(patterns []pattern, hash []byte) (size int64, age time.Duration, found bool, err error) {
 	for _, p := range patterns {
 		if size, age, found, err = s.Directory.Stat(p.name(hash)); found || err != nil {
 			break
 		}
 	}
-	return size, age, found, err
+	return size, age, found && size > 0, err
 }
 
 // commit sends the request that build returns within a repair. If the repair ends first, as after a leader change, it

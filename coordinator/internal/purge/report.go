@@ -70,8 +70,9 @@ var explanations = map[string]struct{ detail, advice string }{
 	ErasureFailed: {"cannot erase the token IDs", "check the replica's log and its free disk space"},
 	NotConfirmed: {"has not confirmed some deletes, so those chunks may remain",
 		"for a disk, run kvctrld scan and purge again; check any other storage yourself"},
-	NotListed: {"has not been listed or scanned, so files that were never reported are not covered",
-		"for a disk, run kvctrld scan and purge again; for s3, purge again when it has been listed"},
+	NotListed: {"has not been listed or scanned, or has leftover files, so unindexed files are not covered",
+		"for a disk, run kvctrld scan, delete the leftovers that it reports, and purge again; " +
+			"for s3, purge again when it has been listed"},
 	NotVerified: {"could not be checked for missing reports, so the chunks in those may remain",
 		"check that the server is registered and that its events arrive, and purge again"},
 	ServerExpired: {"has expired, so chunks that it has not reported are not covered",

@@ -120,6 +120,8 @@ func (sc *scanner) Stat(name string) (size int64, age time.Duration, found bool,
 	return objectBytes, sc.w.now - written, found, nil
 }
 
+func (sc *scanner) Subdirectory(string) (diskscan.Directory, error) { return nil, nil }
+
 func (sc *scanner) Check() error { return nil }
 
 // request waits for a request to reach a replica that has a leader. Some take long enough for events to overtake them.

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"crypto/sha256"
 	"encoding/json"
+	"errors"
 	"flag"
 	"fmt"
 	"net/http"
@@ -19,20 +20,26 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
-var scanFiles = flag.Int("scan.files", 1_000_000, "number of files in BenchmarkScan")
+var (
+	scanFiles   = flag.Int("scan.files", 1_000_000, "number of files in BenchmarkScan")
+	scanTenants = flag.Int("scan.tenants", 30_000, "number of tenants that the files belong to")
+)
 
 // scanResult is the output of kvctrld scan --json.
 type scanResult struct{ Files, Foreign, Added, Removed int }
 
 func chunkFile(dir string, n int) string {
-	const name = "meta-llama-SEP-Llama-3.1-8B-Instruct@0x01000100@0@%x@tenant-%d.data"
-	return filepath.Join(dir, fmt.Sprintf(name, sha256.Sum256(fmt.Append(nil, n)), n%10))
+	const name, ranks = "meta-llama-SEP-Llama-3.1-70B-Instruct@0x08%02x08%02[1]x@0@%x@tenant-%08d.data", 8
+	chunk := n / ranks
+	return filepath.Join(dir, fmt.Sprintf(name, n%ranks, sha256.Sum256(fmt.Append(nil, chunk)), chunk%*scanTenants))
 }
 
+// writeChunkFiles creates sparse files, so that a million of them take no space.
 func writeChunkFiles(t testing.TB, dir string, from, to int) {
 	t.Helper()
 	for n := from; n < to; n++ {
-		if err := os.WriteFile(chunkFile(dir, n), nil, 0o644); err != nil {
+		path := chunkFile(dir, n)
+		if err := errors.Join(os.WriteFile(path, nil, 0o644), os.Truncate(path, 4096)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -140,6 +147,36 @@ func TestScan_SidecarOutlivesTheLeader(t *testing.T) {
 	}
 	awaitKeys(149)
 	c.Converge()
+}
+
+// LMCache creates its directory when it starts, which in Kubernetes is after the sidecar has started.
+func TestScan_SidecarWaitsForItsDirectory(t *testing.T) {
+	t.Parallel()
+	r := Start(t, Options{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
+	registerDisk(t, &http.Client{Timeout: requestTimeout}, r.URL(""), "")
+	prepared, dir := t.TempDir(), filepath.Join(t.TempDir(), "l2")
+	writeChunkFiles(t, prepared, 0, 3)
+
+	sidecar := scanCommand(t, r.URL(""), dir, "--every=1s")
+	stdout, outErr := sidecar.StdoutPipe()
+	stderr, errErr := sidecar.StderrPipe()
+	if err := errors.Join(outErr, errErr, sidecar.Start()); err != nil {
+		t.Fatal(err)
+	}
+	defer time.AfterFunc(5*formTimeout, func() { _ = sidecar.Process.Kill() }).Stop()
+	defer func() {
+		_ = sidecar.Process.Kill()
+		_ = sidecar.Wait()
+	}()
+	if line, _ := bufio.NewReader(stderr).ReadString('\n'); !strings.Contains(line, "retrying") {
+		t.Fatalf("got the message %q, want one about a retry", line)
+	}
+	if err := syscall.Rename(prepared, dir); err != nil {
+		t.Fatal(err)
+	}
+	if line, _ := bufio.NewReader(stdout).ReadString('\n'); !strings.HasPrefix(line, "mp-1/fs: 3 files; 3 added") {
+		t.Errorf("got the output %q, want 3 added files", line)
+	}
 }
 
 func TestScan_WithAuthenticationAndTLS(t *testing.T) {

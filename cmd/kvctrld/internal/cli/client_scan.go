@@ -6,12 +6,11 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"net"
 	"net/http"
 	"net/url"
 	"os"
 	"path/filepath"
-	"slices"
+	"runtime/debug"
 	"strconv"
 	"strings"
 	"time"
@@ -25,6 +24,9 @@ import (
 
 // scanRetry spaces the attempts of kvctrld scan --every after a failure, such as a server that has yet to register.
 var scanRetry = backoff.Exponential{Initial: 2 * time.Second, Max: 5 * time.Minute}
+
+// scanGCPercent keeps the heap of a scan close to its live data, which has few pointers and is cheap to mark.
+const scanGCPercent = 30
 
 // scanCommand is the scan command with its flags. It implements diskscan.Cluster.
 type scanCommand struct {
@@ -64,21 +66,23 @@ func (s *scanCommand) run(_ *clientCommand, args []string) (err error) {
 	if s.dir, err = filepath.Abs(args[0]); err != nil {
 		return err
 	}
+	if os.Getenv("GOGC") == "" {
+		defer debug.SetGCPercent(debug.SetGCPercent(scanGCPercent))
+	}
 	if s.every == 0 {
-		return s.scan()
+		_, err := s.scan()
+		return err
 	}
 	return s.scanRepeatedly()
 }
 
-// scanRepeatedly scans until the command is interrupted. Only wrong flags, and a directory that cannot be opened at the
-// start, end it early.
+// scanRepeatedly scans until the command is interrupted. Only wrong flags end it early: a sidecar that exits would keep
+// its MP server from starting, and it is the server that creates the directory.
 func (s *scanCommand) scanRepeatedly() error {
-	if _, err := diskscan.Open(s.dir); err != nil {
-		return err
-	}
 	stopOnHangup()
 	for failures := 0; ; {
-		err := s.scan()
+		result, err := s.scan()
+		debug.FreeOSMemory()
 		delay := s.every - rand.N(s.every/10) // Sidecars that start together drift apart.
 		switch {
 		case s.Context().Err() != nil:
@@ -89,6 +93,9 @@ func (s *scanCommand) scanRepeatedly() error {
 			failures++
 			delay = min(delay, scanRetry.Delay(failures))
 			warnf(s.Command, "%s; retrying in %s", strings.Join(errorLines(err), " "), delay.Round(time.Second))
+		case !result.Confirmed:
+			failures++
+			delay = min(delay, scanRetry.Delay(failures))
 		default:
 			failures = 0
 		}
@@ -103,32 +110,33 @@ func (s *scanCommand) scanRepeatedly() error {
 }
 
 // scan scans the directory once, and prints the result.
-func (s *scanCommand) scan() error {
+func (s *scanCommand) scan() (result diskscan.Result, err error) {
 	dir, err := diskscan.Open(s.dir)
 	if err != nil {
-		return err
+		return result, err
 	}
 	if err := s.connect(); err != nil {
-		return err
+		return result, err
 	}
 	scan := diskscan.Scan{
-		Directory: dir, Cluster: s, Instance: s.instance, Force: s.force, IsBasePath: s.isBasePath,
-		Now: time.Now, Sleep: func(d time.Duration) { backoff.Sleep(s.Context(), d/2+rand.N(d)) },
+		Directory: dir, Cluster: s, Instance: s.instance, Force: s.force,
+		Locate: func(target diskscan.Target) diskscan.Location { return diskscan.Locate(s.dir, target) },
+		Now:    time.Now, Sleep: func(d time.Duration) { backoff.Sleep(s.Context(), d/2+rand.N(d)) },
 	}
-	result, err := scan.Run(s.Context())
+	result, err = scan.Run(s.Context())
 	switch {
 	case errors.Is(err, diskscan.ErrWrongDirectory):
-		return fmt.Errorf("%s: %w. Nothing was changed. Check the mount and --instance. If both are right, as "+
-			"on an emptied disk, use --force or wait until the server has stored more", s.dir, err)
+		return result, fmt.Errorf("%s: %w. Nothing was changed. Check the mount and --instance. If both are "+
+			"right, as on an emptied disk, use --force or wait until the server has stored more", s.dir, err)
 	case err != nil && result.Added+result.Removed > 0:
-		return fmt.Errorf("%w; the index keeps the %s so far, and the next scan does the rest", err,
+		return result, fmt.Errorf("%w; the index keeps the %s so far, and the next scan does the rest", err,
 			formatCount(result.Added+result.Removed, "correction"))
 	case asResponseError(err).code == "unknown_server":
-		return fmt.Errorf("no MP server named %q is registered; kvctrld instances lists them", s.instance)
+		return result, fmt.Errorf("no MP server named %q is registered; kvctrld instances lists them", s.instance)
 	case err != nil:
-		return err
+		return result, err
 	}
-	return printResponse(s.clientCommand, encodeJSON(result), nil, printScanResult)
+	return result, printResponse(s.clientCommand, encodeJSON(result), nil, printScanResult)
 }
 
 func printScanResult(w io.Writer, r diskscan.Result) {
@@ -137,21 +145,20 @@ func printScanResult(w io.Writer, r diskscan.Result) {
 	}
 	rowf(w, "%s/%s: %s; %d added to the index, %d removed from it; %d temporary and %d foreign left alone",
 		r.Instance, r.Adapter, formatCount(r.Files, "file"), r.Added, r.Removed, r.Temporary, r.Foreign)
-}
-
-// isBasePath reports whether the server runs on this machine or in this pod, and its base_path names the directory.
-func (s *scanCommand) isBasePath(target diskscan.Target) bool {
-	scanned, err := os.Stat(s.dir)
-	used, usedErr := os.Stat(target.BasePath)
-	if err != nil || usedErr != nil || !filepath.IsAbs(target.BasePath) || !os.SameFile(scanned, used) {
-		return false
+	if r.Temporary+r.Empty+r.Unparsable > 0 {
+		rowf(w, "not indexed: %s (%s), %s, %s (%s)",
+			formatCount(r.Temporary, "temporary file"), formatBytes(r.TemporaryBytes),
+			formatCount(r.Empty, "empty file"),
+			formatCount(r.Unparsable, "unparsable file"), formatBytes(r.UnparsableBytes))
 	}
-	ip := net.ParseIP(strings.Trim(target.IP, "[]"))
-	addrs, _ := net.InterfaceAddrs()
-	return ip.IsLoopback() || slices.ContainsFunc(addrs, func(addr net.Addr) bool {
-		network, ok := addr.(*net.IPNet)
-		return ok && network.IP.Equal(ip)
-	})
+	if r.Leftovers > 0 {
+		rowf(w, "warning: limits and purges cannot reach %s, such as %q; purges warn about this disk until you "+
+			"delete them and scan again", formatCount(r.Leftovers, "leftover"), r.Leftover)
+	}
+	if !r.Confirmed {
+		rowf(w, "warning: nothing shows yet that this is the directory of %s, so the disk does not count as "+
+			"scanned; scan again when the server has stored a chunk", r.Instance)
+	}
 }
 
 // ReadIndex implements diskscan.Cluster.

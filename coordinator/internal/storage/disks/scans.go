@@ -68,8 +68,8 @@ func (s Scans) Target(instance, adapter, dir string, paths map[string][]string) 
 	}
 	pool, err := s.pool(instance, adapter)
 	target := diskscan.Target{
-		Adapter: adapter, Shared: pool.Instance == "", IP: server.IP, BasePath: joinPaths(paths[adapter]),
-		Losses: s.Directory.RepairState().Losses, Processes: s.processes(pool),
+		Adapter: adapter, Shared: pool.Instance == "", IP: server.IP, HTTPPort: server.HTTPPort,
+		BasePath: joinPaths(paths[adapter]), Losses: s.Directory.RepairState().Losses, Processes: s.processes(pool),
 	}
 	target.Incomplete = !s.Directory.Scanned(pool)
 	return target, err
@@ -133,10 +133,13 @@ func (s Scans) Keys(instance string, target diskscan.Target, emit func(*diskscan
 	running := pool.Holder()
 	running.Instance, running.Incarnation = instance, s.Directory.Incarnation(instance)
 	isRunning := func(p chunks.Placement) bool { return p.Holder == running }
+	isReported := func(p chunks.Placement) bool {
+		return p.Tier == chunks.L2 && directory.PoolOf(&p.Holder) == pool && p.Incarnation != 0
+	}
 
 	type groupID struct {
 		diskscan.Family
-		current bool
+		current, reported bool
 	}
 	var groups []*diskscan.Group
 	byID := map[groupID]*diskscan.Group{}
@@ -151,11 +154,14 @@ func (s Scans) Keys(instance string, target diskscan.Target, emit func(*diskscan
 	table := s.Directory.Chunks()
 	var entry chunks.Entry
 	table.Walk(pool.Holder(), func(key chunks.Key) {
-		current := table.Find(key, &entry) && slices.ContainsFunc(entry.Placements, isRunning)
-		id := groupID{diskscan.FamilyOf(key), current}
+		id := groupID{Family: diskscan.FamilyOf(key)}
+		if table.Find(key, &entry) {
+			id.current = slices.ContainsFunc(entry.Placements, isRunning)
+			id.reported = slices.ContainsFunc(entry.Placements, isReported)
+		}
 		group := byID[id]
 		if group == nil {
-			group = &diskscan.Group{Family: id.Family, Current: id.current}
+			group = &diskscan.Group{Family: id.Family, Current: id.current, Reported: id.reported}
 			byID[id] = group
 			groups = append(groups, group)
 		}
@@ -283,9 +289,13 @@ func (s Scans) end(repair directory.Repair, r diskscan.Request) (diskscan.Respon
 	repair.Step = directory.Abandon
 	mark, _ := s.Directory.IncompletePool(repair.Pool)
 	if r.Step == diskscan.StepFinish && mark.Last <= r.Losses && s.processes(repair.Pool) == r.Processes {
-		repair.Step = directory.Complete
+		// With leftovers, the index is complete, but a purge must still warn that it does not cover every file.
+		repair.Step, repair.Scan = directory.Complete, r.Leftovers == 0
 	}
 	response, err := s.commit(repair)
+	if err == nil && r.Leftovers > 0 && s.Directory.Scanned(repair.Pool) {
+		_, err = s.Commit(coordinator.EncodeLost(repair.Holder(), nil)) // This ends the record of an earlier scan.
+	}
 	response.Active = true
 	return response, err
 }

@@ -20,8 +20,8 @@ import (
 type disk struct {
 	*server
 	force bool
-	// sidecar is true if every scanned directory seems to be the server's base_path.
-	sidecar bool
+	// location is how every scanned directory relates to the server's base_path.
+	location diskscan.Location
 	// beforeKeys, if not nil, runs between the listing of the directory and the download of the index.
 	beforeKeys func()
 	// before, if not nil, runs before each step reaches the cluster, and can make it fail.
@@ -29,7 +29,7 @@ type disk struct {
 }
 
 func (f *fleet) startWithDisk(id string) *disk {
-	return &disk{server: f.start(id, "host-"+id, 8080, f.t.TempDir())}
+	return &disk{server: f.start(id, "host-"+id, 8080, f.t.TempDir()), location: diskscan.SamePath}
 }
 
 func (d *disk) writeFile(name string, age time.Duration) {
@@ -117,8 +117,8 @@ func (d *disk) tryScan(path string) (diskscan.Result, error) {
 	}
 	scan := diskscan.Scan{
 		Directory: dir, Cluster: d, Instance: d.id, Force: d.force,
-		IsBasePath: func(diskscan.Target) bool { return d.sidecar },
-		Now:        func() time.Time { return d.now }, Sleep: func(pause time.Duration) { d.now = d.now.Add(pause) },
+		Locate: func(diskscan.Target) diskscan.Location { return d.location },
+		Now:    func() time.Time { return d.now }, Sleep: func(pause time.Duration) { d.now = d.now.Add(pause) },
 	}
 	return scan.Run(d.t.Context())
 }
@@ -165,13 +165,12 @@ func TestScan_MakesTheIndexAgreeWithTheDirectory(t *testing.T) {
 	d.unlink(keys(0, 4)...)
 	d.write(append(keys(10, 15), tagged)...)
 	d.writeFile("notes.txt", 0)
-	d.writeFile("m@0x01000100@0@ab.tmp", 0)
 	if err := os.Mkdir(filepath.Join(d.path, "m@0x01000100@0@ab.data"), 0o755); err != nil {
 		t.Fatal(err)
 	}
-	d.writeFile("m@0x01000100@0@ab.data/m@0x01000100@0@cd.data", 0)
 
-	want := diskscan.Result{Instance: "a", Adapter: "fs", Files: 13, Temporary: 1, Foreign: 2, Added: 6, Removed: 4}
+	want := diskscan.Result{Instance: "a", Adapter: "fs", Confirmed: true, Files: 13, Added: 6, Removed: 4}
+	want.Foreign, want.ForeignBytes = 2, fileBytes
 	if got := d.scan(); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
@@ -378,11 +377,11 @@ func TestScan_WrongDirectoryChangesNothing(t *testing.T) {
 		{"wrong instance without keys", fresh, b.path, diskscan.ErrWrongDirectory},
 		{"unknown instance", &disk{server: &server{fleet: f, id: "typo"}}, a.path, ErrUnknownServer},
 	} {
-		for _, tt.as.sidecar = range []bool{false, true} {
+		for _, tt.as.location = range []diskscan.Location{diskscan.UnknownLocation, diskscan.SamePath} {
 			_, err := tt.as.tryScan(tt.path)
 			if err == nil || tt.want != nil && !errors.Is(err, tt.want) || f.entries != entries {
-				t.Fatalf("%s (sidecar: %t): got the error %v and %d entries, want %v and none", tt.name,
-					tt.as.sidecar, err, f.entries-entries, tt.want)
+				t.Fatalf("%s (location %d): got the error %v and %d entries, want %v and none", tt.name,
+					tt.as.location, err, f.entries-entries, tt.want)
 			}
 		}
 	}
@@ -443,7 +442,7 @@ func TestScan_EmptiedDiskIsTrustedOnceTheServerStoresInIt(t *testing.T) {
 
 func TestScan_SidecarAcceptsADiskThatWasEmptiedWhileTheServerRan(t *testing.T) {
 	d := newFleet(t).startWithDisk("a")
-	d.sidecar = true
+	d.location = diskscan.SamePath
 	d.store(keys(0, 50)...)
 	d.unlink(keys(0, 50)...)
 	d.store(key(50))
@@ -455,7 +454,7 @@ func TestScan_SidecarAcceptsADiskThatWasEmptiedWhileTheServerRan(t *testing.T) {
 func TestScan_SidecarRejectsAVolumeThatSharesOneFileWithTheServer(t *testing.T) {
 	f := newFleet(t)
 	d, wrong := f.startWithDisk("a"), &disk{server: &server{fleet: f, path: t.TempDir()}}
-	d.sidecar = true
+	d.location = diskscan.SamePath
 	d.store(keys(0, 50)...)
 	wrong.write(keys(49, 80)...)
 	if _, err := d.tryScan(wrong.path); !errors.Is(err, diskscan.ErrWrongDirectory) {

@@ -1,0 +1,71 @@
+package diskscan
+
+import (
+	"errors"
+	"fmt"
+)
+
+// This file decides whether a directory is the server's. A scan has three outcomes: it rejects the directory, it
+// confirms it, or it finds no evidence either way. In the last case it indexes the files, but the pool does not count
+// as scanned.
+
+// ErrWrongDirectory means that the directory does not seem to be the server's. Nothing was changed.
+var ErrWrongDirectory = errors.New("this does not look like the server's directory")
+
+// tally counts indexed keys, and how many of them have a file.
+type tally struct{ keys, present int64 }
+
+func (t *tally) add(present bool) {
+	t.keys++
+	if present {
+		t.present++
+	}
+}
+
+func (t tally) hasMost() bool { return 2*t.present > t.keys }
+
+// lacksFew reports whether at most a tenth of the keys has no file. It is true without keys, so it is no evidence.
+func (t tally) lacksFew() bool { return 10*t.present >= 9*t.keys }
+
+// check returns ErrWrongDirectory if the directory looks wrong. The best evidence is what the server's running process
+// has stored, because its disk may have been emptied before it started.
+func (c *comparison) check(instance string) error {
+	wrong := func(format string, args ...any) error {
+		return fmt.Errorf("%w: %s", ErrWrongDirectory, fmt.Sprintf(format, args...))
+	}
+	noChunks := len(c.files) == 0 && c.current.present == 0
+	switch {
+	case c.current.hasMost():
+		return nil
+	case c.location.hasBasePath() && c.hasMostlyNewFiles():
+		return nil // The directory was emptied while the server ran, and the server has written to it since.
+	case noChunks && c.others.chunksIn != "" && c.location != SameDirectory:
+		return wrong("its chunk files are in the subdirectory %q", c.others.chunksIn)
+	case 10*c.indexed.present < c.indexed.keys:
+		return wrong("it has %d of the %d files that are indexed for %s", c.indexed.present, c.indexed.keys, instance)
+	case c.current.keys > 0 && c.current.present == 0 && !c.indexed.lacksFew():
+		return wrong("it has none of the files that %s has stored since it started", instance)
+	case c.location == OtherDirectory:
+		return wrong("the base_path of %s is %s", instance, c.target.BasePath)
+	case noChunks && !c.location.hasBasePath() && c.others.Empty+c.others.Unparsable == 0:
+		return wrong("it has no chunk files, and the index lists none for %s", instance)
+	}
+	return nil
+}
+
+// isConfirmed reports whether there is evidence that the directory is the server's. The keys that scans have added are
+// none, because they may have come from this directory.
+func (c *comparison) isConfirmed() bool {
+	return c.location == SameDirectory || c.location == SamePath && len(c.files) > 0 ||
+		c.current.hasMost() || c.reported.hasMost()
+}
+
+// hasMostlyNewFiles reports whether the directory looks like a disk that was emptied while the server ran: the running
+// process has stored most of its files. In a shared pool, the other servers' files count too.
+func (c *comparison) hasMostlyNewFiles() bool {
+	known := c.current.present
+	if c.target.Shared {
+		known = max(known, c.indexed.present)
+	}
+	return c.current.present > 0 && 2*known > int64(len(c.files))
+}
