@@ -103,6 +103,7 @@ var entryTypes = map[fsm.Type]struct {
 	typeDisks:         {version5, func() entry { return new(changeDisks) }},
 	TypeAdoption:      {version3, func() entry { return new(adoption) }},
 	typePurgeStep:     {version5, func() entry { return new(purgeStep) }},
+	typeVanished:      {version6, func() entry { return new(changeVanished) }},
 }
 
 // encode returns the complete log entry for a body, in the given version of its type.

@@ -51,6 +51,7 @@ var optionalSections = []optionalSection{
 	erasureSection,
 	disksSection,
 	scannedSection,
+	vanishedSection,
 }
 
 // captured is a point-in-time view of the state, from which a snapshot or a digest is made.

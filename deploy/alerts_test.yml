@@ -358,6 +358,19 @@ tests:
         exp_samples: [{labels: '{alertname="KvctrlCacheIncomplete"}', value: 1}]
       - {eval_time: 295m, expr: *firing}
 
+  - name: one MP server crashes and is restarted, and later six stay down
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_coordinator_servers_vanished{instance="a"}', values: 0x4 1x2 0x6 6x9 0x5}
+    promql_expr_test:
+      - {eval_time: 7m, expr: *firing}
+      - {eval_time: 12m, expr: *firing}
+      - eval_time: 22m
+        expr: *firing
+        exp_samples: [{labels: '{alertname="KvctrlMPServerVanished"}', value: 1}]
+      - {eval_time: 27m, expr: *firing}
+
   - name: MP servers with a closed HTTP port and a wrong hash algorithm
     interval: 1m
     input_series:

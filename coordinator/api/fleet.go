@@ -81,9 +81,12 @@ func (s *Server) handleFleetTotals(w http.ResponseWriter, _ *http.Request) error
 		states[serverState(server, dir.CopyMark(server.ID), residues[server.ID])]++
 	}
 	byServer, modules := storageUsage(dir)
-	for _, usage := range byServer {
+	lost := vanishedByID(dir, byServer)
+	for id, usage := range byServer {
 		modules = append(modules, usage.Modules...)
-		if !usage.Registered {
+		if _, hasVanished := lost[id]; hasVanished {
+			states[codeVanished]++
+		} else if !usage.Registered {
 			states[stateDeparted]++
 		}
 	}
@@ -124,6 +127,7 @@ type serverDetails struct {
 func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) error {
 	dir := s.opts.Directory
 	usages, _ := storageUsage(dir)
+	lost := vanishedByID(dir, usages)
 	ids := slices.Sorted(maps.Keys(usages))
 	only, inDetail := rest.QueryOf(r).Get("instance_id")
 	if inDetail {
@@ -149,6 +153,10 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 			mark := dir.CopyMark(id)
 			row.State, row.EventID = serverState(*server, mark, residues[id]), mark.Event
 			row.Address, row.RegisteredAt = server.Address(), optionalTimestamp(server.At)
+		} else if record, hasVanished := lost[id]; hasVanished {
+			row.State, row.Address = codeVanished, record.Address
+			row.RegisteredAt = optionalTimestamp(record.RegisteredAt)
+			heartbeatAges[id] = s.sinceLastSeen(record)
 		}
 		if age, known := heartbeatAges[id]; known {
 			row.HeartbeatAge = new(float64(age.Milliseconds()) / 1000)

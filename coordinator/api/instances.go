@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -216,7 +217,7 @@ func (s *Server) handleDeregister(w http.ResponseWriter, r *http.Request) error 
 		s.SetReplicaHeaders(w.Header())
 		server, _ := s.opts.Directory.Server(id)
 		registrationID = server.Lease
-		mayExist = s.opts.Directory.IsActive(id)
+		mayExist = s.isRemovable(id)
 	}
 	if mayExist {
 		if err := s.commitRemoval(w, r, replica.DefaultHold, id, registrationID, false); err != nil {
@@ -226,6 +227,11 @@ func (s *Server) handleDeregister(w http.ResponseWriter, r *http.Request) error 
 	}
 	w.WriteHeader(http.StatusNoContent)
 	return nil
+}
+
+// isRemovable reports whether deregistering an MP server has any effect, because it is active or has vanished.
+func (s *Server) isRemovable(id string) bool {
+	return s.opts.Directory.IsActive(id) || vanished.In(s.opts.Directory).Has(id)
 }
 
 // commitRemoval commits the removal of an MP server's registration. The entry names the registration ID, so that a
@@ -270,7 +276,7 @@ func (s *Server) handleForget(w http.ResponseWriter, r *http.Request, body rest.
 	id := body["instance_id"].Str
 	forgetStorage := body["storage"].Boolean
 	server, _ := s.opts.Directory.Server(id)
-	known := s.opts.Directory.IsActive(id)
+	known := s.isRemovable(id)
 	onlyStorageRemains := !known && s.opts.Directory.Chunks().Owns(id)
 	switch {
 	case body["worker_id"].Present || !known && !onlyStorageRemains:

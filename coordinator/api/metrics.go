@@ -132,6 +132,10 @@ func membershipMetrics() []metricFamily {
 		gauge("lmcache_coordinator_registry_servers_registered",
 			"Number of MP servers registered with the coordinator.",
 			func(sample *planeSample) int { return len(sample.Servers) }),
+		gauge("kvctrl_coordinator_servers_vanished",
+			"Number of MP servers that have expired without deregistering or being drained, and have not returned or "+
+				"been replaced or forgotten.",
+			func(sample *planeSample) int { return len(sample.vanished) }),
 		counterVec("lmcache_coordinator_registry_server_membership_changes_total", "change",
 			"Number of MP server membership changes, by type: registered, re_registered, deregistered, timed_out or "+
 				"unknown_heartbeat. A steady increase in re_registered or timed_out indicates flapping servers.",

@@ -42,11 +42,12 @@ const (
 	overQuotaFactor = 1.5
 )
 
-// serverProblems returns the problems of MP servers that are evident from the directory: rejected events, unusable or
-// conflicting addresses, finished drains, and storage that departed servers have left behind. The result is never nil.
-// checkServers finds the problems with the servers' settings.
+// serverProblems returns the problems of MP servers that are evident from the directory: rejected events, vanished
+// servers, unusable or conflicting addresses, finished drains, and storage that departed servers have left behind. The
+// result is never nil. checkServers finds the problems with the servers' settings.
 func (s *Server) serverProblems(sample *planeSample) []serverProblem {
 	problems := append([]serverProblem{}, s.limitProblems()...)
+	problems = append(problems, s.vanishedProblems(sample.vanished)...)
 	problems = append(problems, s.addressProblems(sample.Servers)...)
 	problems = append(problems, s.finishedDrainProblems()...)
 	return append(problems, s.orphanedStorageProblems()...)
@@ -106,6 +107,9 @@ func (s *Server) finishedDrainProblems() (problems []serverProblem) {
 	return problems
 }
 
+// codeGone is the code of orphanedStorageProblems. It is a notice, because every scale-in leaves such storage behind.
+const codeGone = "gone"
+
 // orphanedStorageProblems returns a problem for each MP server that left the fleet long ago, but whose local L2 storage
 // is still indexed.
 func (s *Server) orphanedStorageProblems() (problems []serverProblem) {
@@ -118,7 +122,7 @@ func (s *Server) orphanedStorageProblems() (problems []serverProblem) {
 	for _, id := range slices.Sorted(maps.Keys(bytesByServer)) {
 		problems = append(problems, serverProblem{
 			ID:   id,
-			Code: "gone",
+			Code: codeGone,
 			Detail: fmt.Sprintf("left long ago, but %s GiB on its local disks are still indexed",
 				replica.GiB(float64(bytesByServer[id])/gib)),
 			Advice: "if another server has the disks now, run kvctrld scan DIR --instance ID there; if they are " +
@@ -146,7 +150,7 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	for _, problem := range s.serverProblems(sample) {
 		problems.Of(kindServer, problem.ID, replica.Problem{
 			Reason: replica.Reason{Code: problem.Code, Detail: problem.Detail, Advice: problem.Advice},
-			Urgent: problem.Code != codeDrained && problem.Code != codeDrainFailed,
+			Urgent: problem.Code != codeDrained && problem.Code != codeDrainFailed && problem.Code != codeGone,
 		})
 	}
 	s.addMissedHeartbeats(sample, problems)
@@ -167,7 +171,7 @@ func (s *Server) loopEnabled(name string) bool {
 func (s *Server) addMissedHeartbeats(sample *planeSample, problems *replica.Problems) {
 	nextStep := "if it is permanently gone, run kvctrld forget NAME"
 	if s.loopEnabled("health") {
-		nextStep = "it will be removed soon, and registers again when it recovers"
+		nextStep = "it will expire soon, and registers again when it recovers"
 	}
 	for _, server := range sample.Servers {
 		if age := sample.heartbeatAges[server.ID]; age > heartbeatWarningAge {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/coordinator/kafka"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/fsm"
@@ -23,6 +24,7 @@ type planeSample struct {
 	incomplete      []Incomplete          // the caches whose index may be wrong
 	repairs         directory.RepairState // the progress and totals of index repairs
 	streams         []streamStatus
+	vanished        []vanished.Server
 	blendIndex      directory.FragmentCounts // zero unless CacheBlend lookups are enabled
 
 	// heartbeatAges maps an instance ID to the time since the server's last heartbeat. The map is empty if the leader
@@ -58,6 +60,7 @@ func (s *Server) takeSample() *planeSample {
 		batchCounts:       dir.BatchStats(),
 		incomplete:        listIncomplete(dir),
 		repairs:           dir.RepairState(),
+		vanished:          vanished.In(dir).List(),
 		unknownHeartbeats: s.unknownHeartbeats.Load(),
 		outbox:            s.opts.Outbox.Stats(),
 		evictedKeys:       map[string]int64{"confirmed": 0, "failed": 0},

@@ -7,6 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -79,6 +80,9 @@ type state struct {
 	servers         orderedMap[string, Server] // registered servers, by ID
 	changes         Changes                    // counters of registrations and removals
 	awaitingContact restoreMark                // set from a restore until the first registration; see AwaitingContact
+
+	// Servers that have expired unexpectedly, by ID.
+	vanished orderedMap[string, vanished.Server]
 
 	// Event ingest and repair.
 	streams         orderedMap[string, Cursor]       // event streams, by server ID

@@ -103,20 +103,22 @@ func (d *Directory) Register(r Registration, chunkSize int64) RegisterResult {
 	}
 	d.awaitingContact = notRestored
 	d.servers.set(r.ID, Server{Registration: r, Again: wasRegistered})
+	d.vanished.remove(r.ID)
 	d.markPresent(r.ID)
 	return RegisterResult{Again: wasRegistered}
 }
 
 // Deregister removes a server's registration and its L1 placements, and reports whether it removed a registration. It
 // has no effect if the server has another registration ID. A registrationID of 0 matches any registration, and also
-// removes the L1 placements of a server that reports events without being registered.
+// removes the L1 placements of a server that has vanished, or reports events without being registered.
 func (d *Directory) Deregister(id string, registrationID uint64, at registry.Micros) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	matchesAny := registrationID == 0
 	server, registered := d.servers.get(id)
 	if !registered {
-		if matchesAny && d.hasActiveStream(id) {
+		if matchesAny && (d.hasActiveStream(id) || d.vanished.has(id)) {
+			d.vanished.remove(id)
 			d.markDeregistered(id, at)
 		}
 		return false

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 )
 
 // This file exports the state for snapshots and digests, and loads it from snapshots. Package coordinator encodes it.
@@ -35,6 +36,8 @@ type FullState struct {
 	PrefixStoreOnly bool
 	// Erasure is the result of Directory.RequestedErasure.
 	Erasure int64
+
+	vanished []vanished.Server // oldest first
 }
 
 // Captured is an immutable point-in-time view of a Directory. Any goroutine may read it while the directory changes.
@@ -56,6 +59,7 @@ func (d *Directory) Capture() *Captured {
 
 	// Replace everything that later changes would modify in place.
 	view.servers = d.servers.capture()
+	view.vanished = d.vanished.capture()
 	view.streams = d.streams.capture()
 	view.quotas = d.quotas.capture()
 	view.positions = d.positions.capture()
@@ -117,6 +121,7 @@ func (c *Captured) FullState() *FullState {
 		Restored:        c.replicatedRestoreMarks(),
 		PrefixStoreOnly: c.prefixStoreOnly,
 		Erasure:         c.erasure,
+		vanished:        c.vanished.toSlice(),
 	}
 	slices.SortFunc(full.Cursors, func(a, b Cursor) int { return strings.Compare(a.Instance, b.Instance) })
 	slices.SortFunc(full.Positions, func(a, b Position) int { return strings.Compare(a.Source, b.Source) })
@@ -139,6 +144,8 @@ func (d *Directory) Load(full *FullState, table *chunks.Table) (install func(), 
 	}
 	err = errors.Join(
 		loaded.servers.load("server", full.Servers, MaxServers, func(s *Server) string { return s.ID }),
+		loaded.vanished.load("vanished server", full.vanished, maxVanished,
+			func(s *vanished.Server) string { return s.ID }),
 		loaded.streams.load("stream", full.Cursors, MaxStreams, func(c *Cursor) string { return c.Instance }),
 		loaded.quotas.load("quota", full.Quotas, MaxQuotas, func(q *Quota) string { return q.Salt }),
 		loaded.positions.load("position", full.Positions, MaxPositions, func(p *Position) string { return p.Source }),

@@ -3,11 +3,13 @@ package liveness
 import (
 	"context"
 	"errors"
+	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
@@ -27,6 +29,11 @@ func (t *Tracker) runOnLeader(ctx context.Context, _ uint64) error {
 	if !t.expireRestored(ctx) {
 		return nil
 	}
+	ctx, cancel := context.WithCancel(ctx)
+	var clearing sync.WaitGroup
+	defer clearing.Wait()
+	defer cancel()
+	clearing.Go(func() { t.clearReplaced(ctx) })
 	if t.opts.CheckInterval <= 0 {
 		t.trackWithoutExpiry(ctx)
 		return nil
@@ -89,7 +96,7 @@ func (t *Tracker) expireRestored(ctx context.Context) bool {
 	}
 }
 
-// expireTimedOut proposes one log entry that removes the servers that have timed out. The same entry makes the
+// expireTimedOut proposes the log entries that remove the servers that have timed out. These entries also make the
 // directory delete the data of servers that have been absent for long enough.
 func (t *Tracker) expireTimedOut(ctx context.Context) error {
 	expiredServers, stalledStreams := t.findExpired(ctx)
@@ -97,12 +104,16 @@ func (t *Tracker) expireTimedOut(ctx context.Context) error {
 	if len(expiredServers) == 0 && len(stalledStreams) == 0 && !t.directory.HasExpiredStreams(now) {
 		return nil
 	}
-	registrationIDs := make([]uint64, len(expiredServers)) // at most directory.MaxServers, which fit into one entry
-	for i, server := range expiredServers {
-		registrationIDs[i] = server.Lease
+	lost, expected := t.splitExpired(expiredServers, now) // at most directory.MaxServers, which fit into one entry
+	if len(lost) > 0 {
+		if _, err := t.opts.Log.Propose(ctx, vanished.Change{Add: lost, At: now}.Encode()); err != nil {
+			return err
+		}
 	}
-	if _, err := t.opts.Log.Propose(ctx, coordinator.EncodeExpire(registrationIDs, stalledStreams, now)); err != nil {
-		return err
+	if len(lost) == 0 || len(expected) > 0 || len(stalledStreams) > 0 {
+		if _, err := t.opts.Log.Propose(ctx, coordinator.EncodeExpire(expected, stalledStreams, now)); err != nil {
+			return err
+		}
 	}
 	for _, server := range expiredServers {
 		t.opts.Logger.Warn("MP server expired: no heartbeat or cache event within the timeout",

@@ -279,6 +279,15 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlLimitNearlyReached"
           summary: "The limit {{ $labels.limit }} is {{ $value | humanizePercentage }} used"
           description: "Writes that would exceed the limit are rejected. Run kvctrld status to see how to make room."
+      - alert: KvctrlMPServerVanished
+        # Leaves time for a supervisor to restart or replace the server.
+        expr: max by (kvctrl_cluster) (kvctrl_coordinator_servers_vanished) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMPServerVanished"
+          summary: "{{ $value }} MP servers have vanished"
+          description: "The servers stopped sending heartbeats without deregistering, and nothing has replaced them. Run kvctrld status to list them, and kvctrld forget for those that are permanently gone."
       - alert: KvctrlMPServerUnreachable
         expr: max by (kvctrl_cluster) (kvctrl_coordinator_server_problems{code="http_port_unreachable"}) > 0
         for: 5m

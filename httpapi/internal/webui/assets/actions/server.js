@@ -14,10 +14,10 @@ export function serverActions({instance_id: id, state}) {
     name, confirm: name, describe: () => description,
     request: () => ({path: path(kind), method: "DELETE"}), result: () => "Stopped.",
   });
-  const isGone = state === "departed";
+  const onlyStorageIsLeft = state === "departed";
   const forget = {
     name: "Forget", confirm: "Forget", danger: true,
-    fields: isGone ? [] : [{name: "storage", label: "Also forget its local L2", type: "checkbox"}],
+    fields: onlyStorageIsLeft ? [] : [{name: "storage", label: "Also forget its local L2", type: "checkbox"}],
     describe: ({storage = true}) => (storage
       ? `Removes ${id}, its L1 entries and the entries of its local L2 from the index.`
       : `Removes ${id} and its L1 entries from the index. Its L2 entries stay.`)
@@ -25,7 +25,7 @@ export function serverActions({instance_id: id, state}) {
     request: ({storage = true}) => ({path: "/admin/forget", body: {instance_id: id, storage}}),
     result: () => `Removed ${id} from the index.`,
   };
-  if (isGone) return [forget];
+  if (onlyStorageIsLeft || state === "vanished") return [forget];
 
   const drain = start("drain", "Drain", `Copies the chunks that only ${id} holds to other servers, hottest first. `
     + "The server keeps serving, but receives no copies until it restarts or the drain is stopped.");

@@ -9,6 +9,7 @@ const stateTones = {warming: "busy", draining: "busy", drained: "neutral", depar
 
 // serverBadges shows the health of a server, and its state unless it is in normal service.
 export function serverBadges({state, contents}, problems) {
+  if (state === "vanished") return badge("bad", "vanished");
   if (state !== "active") {
     return [problems.some(isUrgent) && healthBadge(problems), badge(stateTones[state] ?? "warn", words(state))];
   }

@@ -28,10 +28,14 @@ const jobCard = job => card(job.kind === "drain" ? "Drain" : "Warm-up", link("De
   el("div.card-body", operationBadge(job), operationResults(job)));
 
 const registrationCard = ({address, registration_time: registered, details}) => card("Registration", null, facts(
-  ["HTTP address", address ?? "not registered"],
-  ["Registered", registered && relativeTime(registered)],
-  ["P2P address", address && (details.p2p_advertised_url || "P2P is off")],
+  ["HTTP address", address],
+  ["Registered", relativeTime(registered)],
+  ["P2P address", details.p2p_advertised_url || "P2P is off"],
   ["Metadata", tagList(details.metadata)]));
+
+const lastRegistrationCard = ({address, registration_time: registered}) => card("Last registration", null, facts(
+  ["HTTP address", address],
+  ["Registered", relativeTime(registered)]));
 
 const eventsCard = ({contents, details: {stream}}) => card("Cache events", null, facts(
   ["Index", contents],
@@ -58,7 +62,8 @@ export const server = {
         {label: "Unique data", value: uniqueData(found), detail: "used in the last hour, and only here"},
         {label: "Last heartbeat", value: ago(found.seconds_since_heartbeat) || unknown}),
       job && jobCard(job),
-      el("div.columns", registrationCard(found), eventsCard(found)),
+      found.state === "vanished" && lastRegistrationCard(found),
+      !["vanished", "departed"].includes(found.state) && el("div.columns", registrationCard(found), eventsCard(found)),
       backends.length > 0 && card("Backends", null,
         simpleTable({label: "Backends", columns: backendColumns, rows: backends, keyOf: m => m.tier + m.backend})),
       engines.length > 0 && card("Engines", null,

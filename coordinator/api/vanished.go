@@ -1,0 +1,46 @@
+package api
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+)
+
+// codeVanished is the problem code and the state of an MP server that has expired without deregistering or being
+// drained, and has not been replaced.
+const codeVanished = "vanished"
+
+// sinceLastSeen returns the time since the last heartbeat of a vanished MP server.
+func (s *Server) sinceLastSeen(record vanished.Server) time.Duration {
+	return max(s.opts.Now().Sub(time.UnixMicro(int64(record.LastSeen))), 0)
+}
+
+// vanishedByID returns the records of the vanished MP servers, and adds those without indexed chunks to usages.
+func vanishedByID(dir *directory.Directory, usages map[string]*Usage) map[string]vanished.Server {
+	records := map[string]vanished.Server{}
+	for _, record := range vanished.In(dir).List() {
+		records[record.ID] = record
+		if usages[record.ID] == nil {
+			usages[record.ID] = &Usage{ID: record.ID, Modules: []storageModule{}}
+		}
+	}
+	return records
+}
+
+// vanishedProblems returns a problem for each vanished MP server.
+func (s *Server) vanishedProblems(records []vanished.Server) (problems []serverProblem) {
+	for _, record := range records {
+		age := replica.Ago(s.sinceLastSeen(record))
+		problems = append(problems, serverProblem{
+			ID:     record.ID,
+			Code:   codeVanished,
+			Detail: fmt.Sprintf("expired without deregistering, last seen %s ago at %s", age, record.Address),
+			Advice: "check whether the server has crashed or lost its network, and restart or replace it; if it is " +
+				"permanently gone, run kvctrld forget NAME",
+		})
+	}
+	return problems
+}

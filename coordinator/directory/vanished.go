@@ -1,0 +1,53 @@
+package directory
+
+import "github.com/kvctrl/kvctrl/coordinator/internal/vanished"
+
+// This file stores the records of vanished servers, which need format level 6. Package coordinator/internal/vanished
+// explains them.
+
+// maxVanished is the maximum number of records. The oldest is dropped first. All replicas must use the same value.
+const maxVanished = MaxServers
+
+func init() {
+	vanished.In = func(directory any) vanished.Table { return vanishedTable{directory.(*Directory)} }
+	vanished.InSnapshot = func(fullState any) *[]vanished.Server { return &fullState.(*FullState).vanished }
+}
+
+// vanishedTable implements vanished.Table.
+type vanishedTable struct{ d *Directory }
+
+func (t vanishedTable) List() []vanished.Server { return captureMap(t.d, &t.d.vanished).toSlice() }
+
+func (t vanishedTable) Has(id string) bool {
+	_, found := lookup(t.d, &t.d.vanished, id)
+	return found
+}
+
+func (t vanishedTable) Apply(change vanished.Change) {
+	timeouts := make(map[uint64]vanished.Timeout, len(change.Add))
+	for _, timeout := range change.Add {
+		timeouts[timeout.RegistrationID] = timeout
+	}
+	ended := make(map[uint64]bool, len(change.Remove))
+	for _, registrationID := range change.Remove {
+		ended[registrationID] = true
+	}
+
+	d := t.d
+	var expiring []uint64
+	d.mu.Lock()
+	for server := range d.servers.each() {
+		if timeout, found := timeouts[server.Lease]; found {
+			d.vanished.set(server.ID, vanished.Server{ID: server.ID, Address: server.Address(),
+				RegistrationID: server.Lease, RegisteredAt: server.At, LastSeen: timeout.LastSeen})
+			expiring = append(expiring, server.Lease)
+		}
+	}
+	for record := range d.vanished.each() {
+		if ended[record.RegistrationID] || d.vanished.len() > maxVanished {
+			d.vanished.remove(record.ID)
+		}
+	}
+	d.mu.Unlock()
+	d.Expire(expiring, nil, change.At)
+}

@@ -1,0 +1,79 @@
+package coordinator
+
+import (
+	"reflect"
+	"slices"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
+)
+
+var sampleVanished = vanished.Change{
+	Add:    []vanished.Timeout{{RegistrationID: sampleServer.Lease, LastSeen: 1_760_000_100e6}},
+	Remove: []uint64{7},
+	At:     1_760_000_140e6,
+}
+
+func TestVanished_Golden(t *testing.T) {
+	written := sampleVanished.Encode()
+	golden(t, "vanished.v6", written)
+	if got, err := decoded(written); err != nil || !reflect.DeepEqual(got, &changeVanished{sampleVanished}) {
+		t.Errorf("decoded as %+v (error %v), want %+v", got, err, sampleVanished)
+	}
+
+	r := newReplica()
+	r.apply(EncodeRegister(sampleServer, 0))
+	r.apply(written)
+	state := r.plane.Capture()
+	defer state.Release()
+	section := slices.Concat(slices.Collect(cloned(state.Parts()))...)
+	golden(t, "section-vanished.v6", section)
+
+	restored := &directory.Directory{}
+	loader := Plane{Directory: restored}.Loader()
+	if err := loader.Add(section); err != nil {
+		t.Fatal(err)
+	}
+	digest, install, err := loader.Finish()
+	if err != nil || digest != state.Digest() {
+		t.Fatalf("loading the snapshot: got digest %v (error %v), want %v", digest, err, state.Digest())
+	}
+	install()
+	want := []vanished.Server{{ID: sampleServer.ID, Address: "10.0.0.7:8080", RegistrationID: sampleServer.Lease,
+		RegisteredAt: sampleServer.At, LastSeen: 1_760_000_100e6}}
+	if got := vanished.In(restored).List(); !slices.Equal(got, want) {
+		t.Errorf("got records %+v, want %+v", got, want)
+	}
+}
+
+func TestVanished_RecordEnds(t *testing.T) {
+	again := sampleServer
+	again.Lease++
+	remove := vanished.Change{Remove: []uint64{sampleServer.Lease}}.Encode()
+	for name, tt := range map[string]struct {
+		entries              [][]byte
+		recorded, registered bool
+	}{
+		"duplicate entry":             {[][]byte{sampleVanished.Encode()}, true, false},
+		"barrier":                     {[][]byte{EncodeDeregister(sampleServer.ID, 1, 0)}, true, false},
+		"removal":                     {[][]byte{remove}, false, false},
+		"duplicate after the removal": {[][]byte{remove, sampleVanished.Encode()}, false, false},
+		"deregistration":              {[][]byte{EncodeDeregister(sampleServer.ID, 0, 9)}, false, false},
+		"forget":                      {[][]byte{EncodeForget(sampleServer.ID, 9)}, false, false},
+		"duplicate after the return":  {[][]byte{EncodeRegister(again, 0), sampleVanished.Encode()}, false, true},
+	} {
+		r := newReplica()
+		r.apply(EncodeRegister(sampleServer, 0))
+		r.apply(sampleVanished.Encode())
+		for _, entry := range tt.entries {
+			r.apply(entry)
+		}
+		_, registered := r.plane.Directory.Server(sampleServer.ID)
+		recorded := vanished.In(r.plane.Directory).Has(sampleServer.ID)
+		if recorded != tt.recorded || registered != tt.registered {
+			t.Errorf("%s: got recorded %t and registered %t, want %t and %t",
+				name, recorded, registered, tt.recorded, tt.registered)
+		}
+	}
+}

@@ -1,0 +1,80 @@
+package liveness
+
+import (
+	"context"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
+	"github.com/kvctrl/kvctrl/internal/formatlevel"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file maintains the records of vanished servers on the leader.
+
+// splitExpired separates the servers that have vanished from those whose end was to be expected: a drain announces that
+// a server will stop, and a server that is known only from a backup may be long gone. Below format level 6, it returns
+// the registration IDs of all servers as expected.
+func (t *Tracker) splitExpired(expired []directory.Server, now registry.Micros) (lost []vanished.Timeout,
+	expected []uint64) {
+	dir := t.opts.Directory
+	canRecord := dir.Level == nil || dir.Level() >= formatlevel.Level6
+	ages := t.lastSeen.heartbeatAges()
+	for _, server := range expired {
+		if !canRecord || server.Unverified() || dir.Draining(server.ID) {
+			expected = append(expected, server.Lease)
+			continue
+		}
+		lastSeen := now - registry.Micros(ages[server.Lease].duration().Microseconds())
+		lost = append(lost, vanished.Timeout{RegistrationID: server.Lease, LastSeen: lastSeen})
+	}
+	return lost, expected
+}
+
+// clearReplaced removes the records of the vanished servers that have been replaced, until ctx ends. It looks at the
+// fleet after each change, and otherwise once a minute.
+func (t *Tracker) clearReplaced(ctx context.Context) {
+	const idleTicks = 60
+	dir := t.opts.Directory
+	matcher := vanished.Matcher{Delay: maxSilenceFactor*t.opts.Timeout + t.opts.CheckInterval}
+	var seen directory.Changes
+	for due := 0; ; due-- {
+		if changes := dir.Version().Changes; changes != seen || due <= 0 {
+			seen, due = changes, idleTicks
+			if err := t.removeEndedRecords(ctx, &matcher); err != nil && ctx.Err() == nil {
+				t.opts.Logger.Warn("cannot clear vanished MP servers that have been replaced; will retry", "error", err)
+				due = 0
+			}
+		}
+		if !backoff.Sleep(ctx, reportInterval) {
+			return
+		}
+	}
+}
+
+// removeEndedRecords shows the fleet to the matcher, and commits its decision.
+func (t *Tracker) removeEndedRecords(ctx context.Context, matcher *vanished.Matcher) error {
+	// In this order, a server that has vanished cannot be missing from both lists.
+	servers := t.opts.Directory.State().Servers
+	records := vanished.In(t.opts.Directory).List()
+	members := make([]vanished.Member, len(servers))
+	for i, server := range servers {
+		members[i] = vanished.Member{ID: server.ID, Address: server.Address(), RegisteredAt: server.At}
+	}
+	change := vanished.Change{At: t.now()}
+	ended := matcher.Ended(members, records, change.At)
+	if len(ended) == 0 {
+		return nil
+	}
+	for _, record := range ended {
+		change.Remove = append(change.Remove, record.RegistrationID)
+	}
+	if _, err := t.opts.Log.Propose(ctx, change.Encode()); err != nil {
+		return err
+	}
+	for _, record := range ended {
+		t.opts.Logger.Info("vanished MP server has been replaced, or has been gone for a week",
+			"instance", record.ID, "address", record.Address)
+	}
+	return nil
+}
