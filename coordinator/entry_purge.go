@@ -10,9 +10,10 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
-// This file has the log entries and the snapshot block of purges. All of them need format level 5.
+// This file has the log entries and the snapshot block of purges. All of them need format level 5, and the
+// verification of a purge level 6.
 
-var purgePhases = []purge.Phase{purge.PhaseSurvey, purge.PhaseDelete, purge.PhaseErase}
+var purgePhases = []purge.Phase{purge.PhaseSurvey, purge.PhaseDelete, purge.PhaseErase, purge.PhaseVerify}
 
 func purgeSpecFields(f *codec.Fields, s *purge.Spec) {
 	f.Flags(&s.BySalt, &s.Force)
@@ -23,7 +24,8 @@ func purgeSpecFields(f *codec.Fields, s *purge.Spec) {
 
 func purgeProgressFields(f *codec.Fields, p *purge.Progress) {
 	codec.Enum(f, "purge phase", purgePhases, &p.Phase)
-	f.Flags(&p.IndexWasComplete)
+	hasUnverified := len(p.Unverified) > 0
+	f.Flags(&p.IndexWasComplete, &p.Verified, &hasUnverified)
 	for _, n := range []*int64{&p.DeletedKeys, &p.DeletedBytes, &p.LeftKeys, &p.LeftBytes, &p.ReleasedPins} {
 		boundedCount(f, "purge progress", maxJobCount, n)
 	}
@@ -35,6 +37,10 @@ func purgeProgressFields(f *codec.Fields, p *purge.Progress) {
 			f.Text("error", &finding.Error)
 		})
 		f.Require(len(*findings) <= purge.MaxFindings, "%d findings, limit %d", len(*findings), purge.MaxFindings)
+	}
+	if hasUnverified {
+		codec.List(f, "unverified stores", 1, &p.Unverified, func(store *string) { f.Text("store", store) })
+		f.Require(len(p.Unverified) > 0 && len(p.Unverified) <= purge.MaxFindings, "%d stores", len(p.Unverified))
 	}
 }
 

@@ -51,6 +51,20 @@ func TestPurgeEntries_MatchGoldenFiles(t *testing.T) {
 	}
 }
 
+func TestPurgeVerification_MatchesGoldenFiles(t *testing.T) {
+	for name, progress := range map[string]purge.Progress{
+		"verified":   {Phase: purge.PhaseVerify, IndexWasComplete: true, Verified: true},
+		"unverified": {Phase: purge.PhaseVerify, Unverified: []string{"mp-1/fs", "shared/valkey"}},
+	} {
+		want := &updateJob{id: "purge-1", status: directory.JobStatus{Sequence: 2, PurgeProgress: progress}}
+		entry := EncodeUpdatePurge(want.id, want.status)
+		golden(t, "update-purge-"+name+".v5", entry)
+		if got, err := decoded(entry); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("%s: decoded as %+v (%v), want %+v", name, got, err, want)
+		}
+	}
+}
+
 func TestPurge_ChangesOnlyWhatItSelects(t *testing.T) {
 	d := &directory.Directory{}
 	for n := 1; n <= 2; n++ {

@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm"
@@ -58,10 +59,11 @@ func (s *Server) purgeFeature() feature {
 	if s.opts.Commander == nil || s.opts.NoEviction {
 		return feature{}
 	}
+	inspect.Of(s.opts.Commander).SetEngines(s.purgedInEngines)
 	preview := postReadRoute(pathPurgePreview, nil, bodyPurgeFilter, "PurgePreview", "Show what a purge would delete")
 	preview.Fields = s.handlePurgePreview
 	return feature{
-		routes: []replica.Route{
+		routes: slices.Concat(s.purgeScanRoutes(), []replica.Route{
 			{
 				Method: "POST", Path: pathPurges, Mutate: s.purgeMutation, Body: bodyPurge, Params: commandParams,
 				Answer: "Purge", Errors: commandErrorStatuses,
@@ -73,7 +75,7 @@ func (s *Server) purgeFeature() feature {
 				Method: "DELETE", Path: pathPurge, Mutate: s.cancelPurgeMutation, Params: commandParams,
 				Answer: "Purge", Errors: commandErrorStatuses, Summary: "Cancel a purge",
 			},
-		},
+		}),
 		metrics: []metricFamily{{
 			Name:   "kvctrl_coordinator_purges",
 			Kind:   scrape.Gauge,

@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/enginecache"
+	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -76,5 +78,34 @@ func TestPurges_StartAttachAndCancel(t *testing.T) {
 func TestPurges_WaitForTheUpgradeOfAllReplicas(t *testing.T) {
 	withCluster(t, replicas{level: registry.Level4}, 1, func(t *testing.T, c *replicas) {
 		wantPurgeResponse(t, c.all[0].send(t, "POST", "/cache/purges", `{"model_name":"m"}`), 503, "support purges")
+	})
+}
+
+// A replica of release 0.5 cannot read the record of a verification.
+func TestPurges_AreVerifiedFromLevel6On(t *testing.T) {
+	for level, verdict := range map[int]string{
+		registry.Level5: `"verified":false`, formatlevel.Level6: `"verified":true`,
+	} {
+		withCluster(t, replicas{level: level}, 1, func(t *testing.T, c *replicas) {
+			want(t, c.all[0].send(t, "POST", "/cache/purges", `{"model_name":"m","event_id":"p"}`), 200, "")
+			wantPurgeResponse(t, c.all[0].send(t, "GET", "/cache/purge-scans", ""), 200, `"running":true`)
+			time.Sleep(time.Minute)
+			wantPurgeResponse(t, c.all[0].send(t, "GET", "/cache/purges/p", ""), 200, `"status":"completed"`, verdict,
+				`"reason":"nothing_matched"`)
+			wantPurgeResponse(t, c.all[0].send(t, "GET", "/cache/purge-scans", ""), 200, `"running":false`)
+		})
+	}
+}
+
+func TestPurges_WarnAboutEngines(t *testing.T) {
+	defer func(find func(any, *string) []enginecache.Holding) { enginecache.Find = find }(enginecache.Find)
+	enginecache.Find = func(any, *string) []enginecache.Holding {
+		return []enginecache.Holding{{Pod: "a:1", Model: "m", Blocks: 8}, {Pod: "b:1", Model: "n", Blocks: 8}}
+	}
+	withCluster(t, replicas{level: formatlevel.Level6}, 1, func(t *testing.T, c *replicas) {
+		want(t, c.all[0].send(t, "POST", "/cache/purges", `{"model_name":"m","event_id":"p"}`), 200, "")
+		time.Sleep(time.Minute)
+		wantPurgeResponse(t, c.all[0].send(t, "GET", "/cache/purges/p", ""), 200,
+			`"warnings":[{"reason":"engine_cache","subject":"a:1"`, `"advice":"restart the engine"}],"verified":true`)
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -32,7 +33,7 @@ type jobRunner struct {
 // newJobRunner returns a runner that executes no jobs until its lead method runs.
 func (c *Commander) newJobRunner() *jobRunner {
 	o := &c.opts
-	env := &jobs.Env{Directory: o.Directory, Logger: o.Logger}
+	env := &jobs.Env{Directory: o.Directory, Inspector: inspect.New(o.Directory), Logger: o.Logger}
 	env.ClusterTime = func(time.Time) time.Time { return o.Now() }
 	if o.Texts != nil {
 		env.Tokens = &customTokens{open: o.Texts}

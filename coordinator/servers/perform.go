@@ -36,6 +36,10 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 		a.ID, a.Err = submitted.ID, planError(err)
 	case *plan.Poll:
 		a.Result, a.Ended = client.pollPrefetch(ctx, a.Server, a.ID)
+	case *plan.List:
+		c.performList(ctx, a)
+	case *plan.ListAdapters:
+		c.performListAdapters(ctx, a)
 	case *plan.Operation:
 		c.performOperation(ctx, a)
 	case *plan.ConfirmErasure:

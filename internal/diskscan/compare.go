@@ -4,7 +4,6 @@ import (
 	"context"
 	"hash/maphash"
 	"slices"
-	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
@@ -23,7 +22,13 @@ const (
 type comparison struct {
 	target   Target
 	location Location
-	seed     maphash.Seed
+	// wasConfirmed is true if an earlier scan has confirmed the directory for the same server processes.
+	wasConfirmed bool
+	seed         maphash.Seed
+	progress     func()
+
+	searches []Search
+	results  []SearchResult
 
 	// files has the sorted fingerprints of the directory's keys, and isIndexed says which of them the index has.
 	files     []uint64
@@ -53,11 +58,15 @@ type parsedPattern struct {
 func (s *Scan) compare(ctx context.Context) (*comparison, error) {
 	c := &comparison{
 		seed: maphash.MakeSeed(), patterns: map[pattern]parsedPattern{}, spellings: map[chunks.Tags][]string{},
+		progress: s.progress, searches: s.searches, results: make([]SearchResult, len(s.searches)),
 	}
+	c.others.onLeftover = c.searchLeftover
 	// The target must be older than the listing, which misses the changes whose events are lost after it.
 	if err := s.Cluster.ReadIndex(func(target Target) { c.target = target }, nil); err != nil {
 		return nil, err
 	}
+	s.result.Adapter = c.target.Adapter
+	c.wasConfirmed = s.confirmedFor != nil && *s.confirmedFor == c.target.Processes
 	if s.Locate != nil {
 		c.location = s.Locate(c.target)
 	}
@@ -78,6 +87,7 @@ func (s *Scan) compare(ctx context.Context) (*comparison, error) {
 func (c *comparison) listFiles(ctx context.Context, dir Directory) error {
 	var buffer [chunks.MaxHash]byte
 	err := dir.List(func(name string, isFile bool) error {
+		c.progress()
 		e := entry{dir: dir, name: name}
 		if !isFile {
 			c.others.Foreign++
@@ -95,6 +105,7 @@ func (c *comparison) listFiles(ctx context.Context, dir Directory) error {
 			c.others.Empty++
 			c.others.addLeftover(e)
 		default:
+			c.searchFile(family, size)
 			c.files = append(c.files, c.fingerprint(c.familySum(family), hash))
 		}
 		return ctx.Err()
@@ -108,6 +119,7 @@ func (c *comparison) listFiles(ctx context.Context, dir Directory) error {
 func (c *comparison) listUnindexed(ctx context.Context, dir Directory) error {
 	var buffer [chunks.MaxHash]byte
 	return dir.List(func(name string, isFile bool) error {
+		c.progress()
 		family, hash, kind := c.parse(buffer[:0], name)
 		if !isFile || kind != chunkName {
 			return ctx.Err()
@@ -153,7 +165,7 @@ func (c *comparison) parse(dst []byte, name string) (f Family, hash []byte, kind
 // familySum hashes a family as its files name it. A model whose name contains "-SEP-" has the same files as one with a
 // slash in that place.
 func (c *comparison) familySum(f Family) uint64 {
-	f.Model = strings.ReplaceAll(f.Model, "/", slashInName)
+	f.Model = modelInName(f.Model)
 	return maphash.Comparable(c.seed, f)
 }
 
@@ -163,6 +175,7 @@ func (c *comparison) fingerprint(familySum uint64, hash []byte) uint64 {
 
 // addIndexed looks up indexed keys in the listing.
 func (c *comparison) addIndexed(g *Group) {
+	c.progress()
 	familySum := c.familySum(g.Family)
 	for _, hash := range g.Hashes {
 		sum := c.fingerprint(familySum, hash)

@@ -47,7 +47,7 @@ func (c *comparison) check(instance string) error {
 		return wrong("it has none of the files that %s has stored since it started", instance)
 	case c.location == OtherDirectory:
 		return wrong("the base_path of %s is %s", instance, c.target.BasePath)
-	case noChunks && !c.location.hasBasePath() && c.others.Empty+c.others.Unparsable == 0:
+	case noChunks && !c.location.hasBasePath() && !c.wasConfirmed && c.others.Empty+c.others.Unparsable == 0:
 		return wrong("it has no chunk files, and the index lists none for %s", instance)
 	}
 	return nil
@@ -56,7 +56,7 @@ func (c *comparison) check(instance string) error {
 // isConfirmed reports whether there is evidence that the directory is the server's. The keys that scans have added are
 // none, because they may have come from this directory.
 func (c *comparison) isConfirmed() bool {
-	return c.location == SameDirectory || c.location == SamePath && len(c.files) > 0 ||
+	return c.wasConfirmed || c.location == SameDirectory || c.location == SamePath && len(c.files) > 0 ||
 		c.current.hasMost() || c.reported.hasMost()
 }
 

@@ -50,7 +50,8 @@ type others struct {
 	// chunksIn is the first subdirectory with the file of a chunk, or "".
 	chunksIn string
 	// recent holds the temporary files that may still be being written.
-	recent []entry
+	recent     []entry
+	onLeftover func(entry)
 }
 
 // entry is an entry of the scanned directory, or of one below it.
@@ -60,13 +61,16 @@ type entry struct {
 	parent, name string
 }
 
+func (e entry) path() string { return path.Join(e.parent, e.name) }
+
 // mayBeChunk reports whether a name has the separators of a key. It also accepts names from later LMCache versions.
 func (e entry) mayBeChunk() bool { return strings.Count(e.name, "@") >= 2 }
 
 func (o *others) addLeftover(e entry) {
 	if o.Leftovers++; o.Leftovers == 1 {
-		o.Leftover = path.Join(e.parent, e.name)
+		o.Leftover = e.path()
 	}
+	o.onLeftover(e)
 }
 
 // addFile counts a file that is not indexed.
@@ -106,7 +110,7 @@ func (o *others) addTemporary(e entry, size int64, age time.Duration) {
 
 // addSubdirectory counts the chunk files below an entry that is not a file.
 func (o *others) addSubdirectory(ctx context.Context, e entry) error {
-	relative := path.Join(e.parent, e.name)
+	relative := e.path()
 	if relative == "lost+found" || strings.Count(relative, "/") >= maxDepth {
 		return nil
 	}

@@ -55,6 +55,15 @@ type Scan struct {
 	Now   func() time.Time
 	Sleep func(time.Duration)
 
+	// A Sidecar sets the next three fields. progress is called often during the scan. confirmedFor is the
+	// Target.Processes of an earlier scan that has confirmed the same directory.
+	searches     []Search
+	progress     func()
+	confirmedFor *int64
+	// results has one element for each search, and processes is the Target.Processes of this scan.
+	results   []SearchResult
+	processes int64
+
 	result Result
 	// repair identifies the repair in progress, which began at turnStart.
 	repair    *Response
@@ -82,11 +91,14 @@ type Result struct {
 // Run performs the scan. After an error, the result counts the corrections so far.
 func (s *Scan) Run(ctx context.Context) (Result, error) {
 	s.result = Result{Instance: s.Instance}
+	if s.progress == nil {
+		s.progress = func() {}
+	}
 	c, err := s.compareAndIdentify(ctx)
 	if err != nil {
 		return s.result, err
 	}
-	s.result.Adapter = c.target.Adapter
+	s.results, s.processes = c.results, c.target.Processes
 	s.result.Files = int64(len(c.files))
 	c.others.settle(s.Sleep)
 	s.result.Unindexable = c.others.Unindexable
@@ -132,7 +144,6 @@ func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
 	for i, n := 0, min(unindexed, sampleSize); i < n && !sample.full(); i++ {
 		sample.add(c.unindexed.at(i * unindexed / n))
 	}
-	s.result.Adapter = c.target.Adapter
 	identity, err := s.step(Request{
 		Step: StepIdentify, Keys: sample.groups, Unindexed: int64(unindexed), Indexed: c.indexed.present,
 	})
@@ -262,6 +273,7 @@ func (s *Scan) endTurn() (err error) {
 }
 
 func (s *Scan) step(r Request) (Response, error) {
+	s.progress()
 	r.Instance, r.Adapter = s.Instance, s.result.Adapter
 	if s.repair != nil {
 		r.Term, r.Number = s.repair.Term, s.repair.Number

@@ -19,9 +19,12 @@ const unknownScope = 0
 func (idx *index) promptStart(lora, salt string) promptPosition {
 	return promptPosition{
 		prefixHash: maphash.String(idx.seed, ""),
-		scope:      maphash.Comparable(idx.seed, [2]string{lora, salt}),
+		scope:      maphash.String(idx.seed, salt) ^ maphash.Comparable(idx.seed, [2]string{lora, salt})>>32,
 	}
 }
+
+// sameTenant compares the upper halves of two scopes, which depend only on the cache salt.
+func sameTenant(a, b uint64) bool { return a>>32 == b>>32 }
 
 // advance returns the position that results from appending tokens to the prefix p.
 func (p promptPosition) advance(tokens []uint32) promptPosition {

@@ -27,10 +27,10 @@ def replies(*bodies: Any) -> Fleet:
 @patch("kvctrl._storage.POLL_INTERVAL", 0)
 class PurgeTest(unittest.IsolatedAsyncioTestCase):
     async def test_waits_through_a_leader_change(self) -> None:
-        fleet = replies(PENDING, None, PENDING, PENDING | {"status": "completed", "deleted_keys": 8})
+        fleet = replies(PENDING, None, PENDING, PENDING | {"status": "completed", "deleted_keys": 8, "verified": True})
         async with fleet.client() as client:
             purged = (await client.purge(cache_salt="")).raise_for_status()
-        self.assertEqual((purged.status, purged.deleted_keys), ("completed", 8))
+        self.assertEqual((purged.status, purged.deleted_keys, purged.verified), ("completed", 8, True))
         request = json.loads(fleet.asked[0].content)
         self.assertEqual((request.pop("event_id")[:5], request), ("Purge", {"cache_salt": "", "force": False}))
         self.assertEqual(fleet.asked[-1].url.raw_path, b"/cache/purges/a%2Fb?consistency=linearizable")

@@ -8,6 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -18,6 +19,8 @@ type Env struct {
 	Tokens Tokens
 	// InMemory returns the jobs that run below format level 4, which are not in the directory. It may be nil.
 	InMemory func() []directory.Job
+	// Inspector lets purges verify their result. It may be nil.
+	Inspector *inspect.Inspector
 	// ClusterTime converts the time of a step to the cluster's time. The default returns it unchanged.
 	ClusterTime func(now time.Time) time.Time
 	// PageSize is the most chunks that a drain or warm-up takes on in one pass. The default is 524,288.

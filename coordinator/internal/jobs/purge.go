@@ -34,6 +34,7 @@ type purgeDirectory interface {
 	IncompletePool(pool directory.Pool) (directory.IncompletePool, bool)
 	IncompletePools() []directory.IncompletePool
 	Pools() []directory.Pool
+	Disks() (recorded, remembered []directory.Disk)
 	Scanned(pool directory.Pool) bool
 	Streams() []directory.Stream
 	ActiveReporters() []directory.Reporter
@@ -46,7 +47,8 @@ type purgeDirectory interface {
 
 // purger is the planner of a purge. It checks that the index is complete (purge_survey.go), deletes in passes until the
 // index lists nothing that matches (purge_delete.go, purge_confirm.go), and then has every replica erase the unused
-// token IDs. A purge that cannot delete everything still erases what it can.
+// token IDs. A purge that cannot delete everything still erases what it can. Finally it inspects the stores
+// (purge_verify.go), and starts over if they still have matching chunks.
 //
 // Success means that every chunk that was cached when the purge began is gone, except where a warning says otherwise,
 // and that the index listed no newer one after the erasure.
@@ -78,6 +80,13 @@ type purger struct {
 	// warned holds the warnings so far. The record may have a condensed list.
 	warned []purge.Finding
 
+	// searches counts the scans that this planner has requested, the first of them at firstSearchAt.
+	searches      int
+	firstSearchAt time.Time
+	sidecars      map[l2adapter.Adapter]sidecarContact
+	// verification is nil unless the stores have been inspected since the latest delete.
+	verification *verification
+
 	entry chunks.Entry // scratch space
 }
 
@@ -87,11 +96,12 @@ func startPurge(r *Run) {
 		fewestKeys: math.MaxInt64, progressAt: r.Now(), lastDeleteAt: r.Now(),
 		storages: map[chunks.Holder]*purgedStorage{}, failedAt: map[l2adapter.Adapter]time.Time{},
 		lostDeletes: map[string]bool{}, hadBacklog: map[string]bool{}, checkpoints: map[string]checkpoint{},
-		warned: slices.Clone(r.job.PurgeProgress.Warnings),
+		warned: slices.Clone(r.job.PurgeProgress.Warnings), sidecars: map[l2adapter.Adapter]sidecarContact{},
 	}
 	p.watchSilentServers()
 	if p.progress.Phase == purge.PhaseSurvey {
-		p.survey(p.pass)
+		awaitScans := p.scanBeforeDeletes()
+		p.survey(func() { awaitScans(p.pass) })
 	} else {
 		p.pass()
 	}
@@ -121,7 +131,7 @@ func (p *purger) count() []chunks.Usage {
 func (p *purger) pass() {
 	left := p.count()
 	pins := p.Directory.CountPinsIn(p.spec.Filter)
-	p.progress.Phase = purge.PhaseDelete
+	p.progress.Phase, p.verification = purge.PhaseDelete, nil
 	p.progress.Obstacles = limitFindings(slices.DeleteFunc(p.obstacles(left, pins), func(f purge.Finding) bool {
 		return f.Reason == purge.StoredAgain // It may only be that storage's turn.
 	}))
@@ -187,7 +197,7 @@ func (p *purger) erase(gaveUp bool) {
 		p.apply(directory.PurgeStep{EraseAt: max(p.timestamp(), 1)}, func() {
 			p.awaitReplicas(p.Directory.RequestedErasure(), func(replicas []purge.Finding) {
 				// A copy that was being made during the last delete must have had time to be reported.
-				p.wait(directory.ReportLag-p.Since(p.lastDeleteAt), func() { p.conclude(gaveUp, replicas) })
+				p.wait(directory.ReportLag-p.Since(p.lastDeleteAt), func() { p.erased(gaveUp, replicas) })
 			})
 		})
 	})
@@ -236,6 +246,17 @@ func (p *purger) awaitReplicas(request int64, then func([]purge.Finding)) {
 	poll()
 }
 
+// erased verifies the purge, unless it is already clear that it must fail or start over.
+func (p *purger) erased(gaveUp bool, replicas []purge.Finding) {
+	p.checkSilentServers()
+	remaining := p.obstacles(p.count(), p.Directory.CountPinsIn(p.spec.Filter))
+	if gaveUp || len(replicas)+len(remaining) > 0 || !p.canVerify() {
+		p.conclude(gaveUp, replicas)
+		return
+	}
+	p.verify(func() { p.conclude(false, nil) })
+}
+
 // conclude checks the index once more after an erasure, and finishes the purge or starts over.
 func (p *purger) conclude(gaveUp bool, replicas []purge.Finding) {
 	if !gaveUp && len(replicas) == 0 && p.expiredServerReturned() {
@@ -245,7 +266,7 @@ func (p *purger) conclude(gaveUp bool, replicas []purge.Finding) {
 	}
 	p.checkSilentServers()
 	before := p.progress.Obstacles
-	remaining := p.obstacles(p.count(), p.Directory.CountPinsIn(p.spec.Filter))
+	remaining := p.withFoundChunks(p.obstacles(p.count(), p.Directory.CountPinsIn(p.spec.Filter)))
 	// If the last chunks have gone during the erasure, their token IDs may have survived it.
 	changed := gaveUp == (len(remaining) == 0)
 	if changed && len(replicas) == 0 && p.erasures < maxErasures {
@@ -259,7 +280,7 @@ func (p *purger) conclude(gaveUp bool, replicas []purge.Finding) {
 		}
 	}
 	obstacles := slices.Concat(replicas, remaining)
-	p.progress.Obstacles, p.progress.Warnings = limitFindings(obstacles), p.finalWarnings()
+	p.recordVerdict(obstacles)
 	if len(obstacles) == 0 {
 		p.finish(nil)
 		return

@@ -34,20 +34,44 @@ func (p *purger) saveProgress(then func()) {
 	p.save(func(directory.JobVerdict) { then() })
 }
 
-// finalWarnings lists what may remain, other than the obstacles.
-func (p *purger) finalWarnings() []purge.Finding {
+// recordVerdict puts the obstacles, the final warnings and the result of the verification into the progress.
+func (p *purger) recordVerdict(obstacles []purge.Finding) {
+	c := p.coverage()
+	warnings := slices.DeleteFunc(p.indexWarnings(), c.settles)
+	warnings = append(warnings, c.warnings...)
+	p.progress.Verified = p.verification != nil && len(obstacles)+len(warnings)+len(c.unverified) == 0
+	if p.progress.Unverified = c.unverified; len(c.unverified) > purge.MaxFindings {
+		const named = purge.MaxFindings - 1
+		p.progress.Unverified = append(c.unverified[:named], fmt.Sprintf("%d others", len(c.unverified)-named))
+	}
+
+	// These two do not mean that anything may remain on an MP server.
+	if p.Inspector != nil {
+		warnings = append(warnings, p.Inspector.InEngines(p.spec.Filter)...)
+	}
+	isMatch := func(f purge.Finding) bool { return f.Reason == purge.LeftoverFiles || f.Reason == purge.EngineCache }
+	stored, _ := p.record.Load()
+	matched := p.progress.DeletedKeys+stored.PurgeProgress.ReleasedPins > 0 || slices.ContainsFunc(warnings, isMatch)
+	if !matched && len(obstacles) == 0 {
+		warnings = append(warnings, purge.Finding{Reason: purge.NothingMatched})
+	}
+	p.progress.Obstacles, p.progress.Warnings = limitFindings(obstacles), condenseWarnings(warnings)
+}
+
+// indexWarnings lists what may remain because the index may lack it, other than the obstacles.
+func (p *purger) indexWarnings() []purge.Finding {
 	found := slices.Clone(p.warned)
 	if p.progress.IndexWasComplete {
 		for _, doubt := range IndexDoubts(p.Directory) {
 			found = append(found, purge.Finding{Reason: purge.ReportsLost, Subject: doubt.Subject})
 		}
 	}
-	for _, pool := range p.Directory.Pools() {
+	for _, pool := range p.knownPools() {
 		if s := p.storages[pool.Holder()]; p.needsListing(pool) && (s == nil || !s.markedByPurge) {
-			found = append(found, purge.Finding{Reason: purge.NotListed, Subject: purge.StorageName(pool.Holder())})
+			found = append(found, purge.Finding{Reason: purge.NotListed, Subject: poolName(pool)})
 		}
 	}
-	return condenseWarnings(found)
+	return found
 }
 
 // needsListing reports whether a pool may hold keys that were never reported. Lost reports have their own findings.

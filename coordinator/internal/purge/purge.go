@@ -12,6 +12,8 @@ const (
 	MaxRunning = 16
 	// MaxFindings is the maximum number of obstacles, and of warnings, in one record.
 	MaxFindings = 64
+	// MaxFoundKeys bounds the counts that a sidecar reports.
+	MaxFoundKeys = 1 << 40
 )
 
 // Filter selects the chunks and pins of a tenant, of a model, or of one tenant in one model.
@@ -48,6 +50,8 @@ const (
 	PhaseDelete Phase = "delete"
 	// PhaseErase waits for the replicas to erase the token IDs.
 	PhaseErase Phase = "erase"
+	// PhaseVerify lists or scans every store. It needs format level 6.
+	PhaseVerify Phase = "verify"
 )
 
 // Progress is the part of the record that the leader updates.
@@ -61,6 +65,10 @@ type Progress struct {
 	ReleasedPins                                   int64
 	// Obstacles are what keeps the purge from succeeding. Warnings are limits of its evidence that do not.
 	Obstacles, Warnings []Finding
+	// Verified is true if every store was inspected after the deletes, and nothing remains on any MP server. Unverified
+	// names the stores that were not inspected. Both need format level 6.
+	Verified   bool
+	Unverified []string
 }
 
 // Finding is an obstacle or a warning.
@@ -88,6 +96,8 @@ const (
 	Pinned = "pinned"
 	// StoredAgain means that engines keep storing matching chunks.
 	StoredAgain = "stored_again"
+	// StillPresent means that a listing or a scan has found matching chunks after repeated deletes.
+	StillPresent = "still_present"
 	// IndexIncomplete means that a storage may hold chunks whose reports were lost before the purge.
 	IndexIncomplete = "index_incomplete"
 	// ReportsDelayed means that a server's reports from before the purge are still arriving.
@@ -110,6 +120,12 @@ const (
 	ServerExpired = "server_expired"
 	// ReportsLost means that reports were lost while the purge ran.
 	ReportsLost = "reports_lost"
+	// LeftoverFiles means that a disk has matching files that LMCache cannot delete, such as temporary ones.
+	LeftoverFiles = "leftover_files"
+	// EngineCache means that an engine holds matching blocks in its own caches.
+	EngineCache = "engine_cache"
+	// NothingMatched means that the purge has found no chunk and no pin.
+	NothingMatched = "nothing_matched"
 )
 
 // StorageName returns the name of a storage in findings.

@@ -12,7 +12,7 @@ type Report struct {
 	Salt  *string `json:"cache_salt"`
 	Model *string `json:"model_name"`
 	Force bool    `json:"force"`
-	// Phase is "survey", "delete" or "erase".
+	// Phase is "survey", "delete", "erase" or "verify".
 	Phase        Phase           `json:"phase"`
 	DeletedKeys  int64           `json:"deleted_keys"`
 	DeletedBytes int64           `json:"deleted_bytes"`
@@ -21,6 +21,8 @@ type Report struct {
 	ReleasedPins int64           `json:"released_pins"`
 	Obstacles    []FindingReport `json:"obstacles"`
 	Warnings     []FindingReport `json:"warnings"`
+	Verified     bool            `json:"verified"`
+	Unverified   []string        `json:"unverified"`
 	// FailureReason and Error are empty unless the purge has failed.
 	FailureReason string `json:"failure_reason,omitempty"`
 	Error         string `json:"error,omitempty"`
@@ -41,6 +43,7 @@ func NewReport(spec Spec, p *Progress) Report {
 		Force: spec.Force, Phase: cmp.Or(p.Phase, "survey"), ReleasedPins: p.ReleasedPins,
 		DeletedKeys: p.DeletedKeys, DeletedBytes: p.DeletedBytes, LeftKeys: p.LeftKeys, LeftBytes: p.LeftBytes,
 		Obstacles: Explain(p.Obstacles), Warnings: Explain(p.Warnings),
+		Verified: p.Verified, Unverified: append([]string{}, p.Unverified...),
 	}
 	if spec.BySalt {
 		r.Salt = &spec.Salt
@@ -61,6 +64,8 @@ var explanations = map[string]struct{ detail, advice string }{
 		"check that the MP server can delete from it and can send events; if the files are gone, run kvctrld scan"},
 	Pinned:      {"pins protect some of the chunks", "release the pins, or use --force"},
 	StoredAgain: {"keeps receiving matching chunks", "stop the traffic of the tenant or model"},
+	StillPresent: {"still has matching chunks after repeated deletes",
+		"stop the traffic, and check that the MP server can delete from this storage"},
 	IndexIncomplete: {"may hold chunks whose reports were lost",
 		"wait until the index is repaired, or restart the MP server (for L1) or run kvctrld scan (for a disk)"},
 	ReportsDelayed: {"has a backlog of reports, which may name more chunks",
@@ -69,23 +74,30 @@ var explanations = map[string]struct{ detail, advice string }{
 		"start the replica, which then erases them by itself, or remove it and destroy its data directory"},
 	ErasureFailed: {"cannot erase the token IDs", "check the replica's log and its free disk space"},
 	NotConfirmed: {"has not confirmed some deletes, so those chunks may remain",
-		"for a disk, run kvctrld scan and purge again; check any other storage yourself"},
+		"for a disk, purge again while kvctrld scan --every is running; check any other storage yourself"},
 	NotListed: {"has not been listed or scanned, or has leftover files, so unindexed files are not covered",
-		"for a disk, run kvctrld scan, delete the leftovers that it reports, and purge again; " +
-			"for s3, purge again when it has been listed"},
+		"for a disk, purge again while kvctrld scan --every is running; check any other storage yourself"},
 	NotVerified: {"could not be checked for missing reports, so the chunks in those may remain",
 		"check that the server is registered and that its events arrive, and purge again"},
 	ServerExpired: {"has expired, so chunks that it has not reported are not covered",
 		"if the server is still running, purge again when it is back"},
 	ReportsLost: {"has lost reports since the survey, so the chunks in those reports may remain",
 		"to be certain, purge again when the index is repaired"},
+	LeftoverFiles: {"has files that may hold matching data, and that the MP server cannot delete",
+		"delete them on the server's machine, and purge again"},
+	EngineCache: {"still holds matching blocks in its own caches", "restart the engine"},
+	NothingMatched: {"no chunk or pin matched",
+		"unless you have purged them before, check the spelling; names must match exactly"},
 }
 
 // String describes the finding in one line.
 func (f Finding) String() string {
 	subject := f.Subject
-	if f.Reason == ReplicaUnreachable || f.Reason == ErasureFailed {
+	switch f.Reason {
+	case ReplicaUnreachable, ErasureFailed:
 		subject = "replica " + subject
+	case EngineCache:
+		subject = "engine " + subject
 	}
 	text := strings.TrimSpace(subject + " " + cmp.Or(explanations[f.Reason].detail, f.Reason))
 	if f.Keys > 0 {

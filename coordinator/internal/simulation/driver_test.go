@@ -156,6 +156,10 @@ func (s *session) start(action plan.Action) {
 		s.startProbeL1(c, a)
 	case *plan.ConfirmErasure:
 		s.startConfirmErasure(c, a)
+	case *plan.ListAdapters:
+		s.startListAdapters(c, a)
+	case *plan.List:
+		s.startList(c, a)
 	case *plan.Delete:
 		s.startDelete(c, a)
 	default:

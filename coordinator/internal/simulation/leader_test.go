@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
 )
 
 // The timeouts of package liveness, with LMCache's defaults.
@@ -34,6 +35,8 @@ type leader struct {
 	inbox         *repair.Inbox
 	onBatch       func()
 	stopObserving func()
+	// inspector passes the searches of purges to the sidecars.
+	inspector *inspect.Inspector
 	// samples holds the latest status of each server, for the spacing of the requests.
 	samples map[string]plan.Status
 }
@@ -52,9 +55,10 @@ func (l *leader) now() time.Time { return l.clusterTime(l.replica) }
 
 // start runs what Commander.LeaderTasks, Healer.LeaderTask and Tracker.LeaderTask run in production.
 func (l *leader) start() {
+	l.inspector = inspect.New(l.directory)
 	l.run("jobs", jobs.NewReconciler(&jobs.Env{
 		Directory: l.directory, Tokens: damagedTokens{l}, Logger: l.logger("jobs"), PageSize: l.w.pageSize,
-		ClusterTime: func(time.Time) time.Time { return l.now() },
+		ClusterTime: func(time.Time) time.Time { return l.now() }, Inspector: l.inspector,
 	}))
 	l.run("evict", l.evictionPlanner())
 	l.startL1Repair()

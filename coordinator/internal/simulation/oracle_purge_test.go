@@ -95,6 +95,34 @@ func (o *oracle) checkPurges() {
 		if p.ended = !job.Running(); job.Result.State == registry.EventDone {
 			o.checkPurged(p, job.PurgeProgress.Warnings)
 		}
+		if job.PurgeProgress.Verified {
+			o.checkVerified(p)
+		}
+	}
+}
+
+// checkVerified reads the caches and the stores. It allows only the objects that were stored during the purge.
+func (o *oracle) checkVerified(p *purgeRecord) {
+	const invariant = "no verified purge leaves a byte"
+	w := o.w
+	w.count("purges that were verified")
+	for _, s := range w.servers {
+		for _, tier := range []mpmodel.Tier{mpmodel.L1, mpmodel.L2} {
+			if s.latest == nil || tier == mpmodel.L1 && s.process == nil {
+				continue
+			}
+			for object := range s.latest.cache.Objects(tier) {
+				c := o.history(s).copies[copyID{Object: object, tier: tier}]
+				if matchesObject(p.spec.Filter, object) && (c == nil || c.stored.at < p.began) {
+					w.violate(invariant, "%s has left %v in the %s of %s", p.id, w.names(object), tier, s.id)
+				}
+			}
+		}
+		for _, object := range o.temporaryFiles[s] {
+			if matchesObject(p.spec.Filter, object) {
+				w.violate(invariant, "%s has left a temporary file of %v on %s", p.id, w.names(object), s.id)
+			}
+		}
 	}
 }
 

@@ -27,7 +27,9 @@ type oracle struct {
 
 	pins   []*pin
 	purges []*purgeRecord
-	drains []*drainRecord // those that are running
+	// temporaryFiles holds the objects that a crash has left half written on each disk.
+	temporaryFiles map[*server][]mpmodel.Object
+	drains         []*drainRecord // those that are running
 }
 
 // serverHistory is the history of one server across its restarts.

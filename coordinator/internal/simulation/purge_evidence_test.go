@@ -15,7 +15,8 @@ import (
 
 // The tests in this file check that the verdict of a purge is no better, and no worse, than its evidence.
 
-// wantPurge purges the tenant without a salt, and compares its result and its findings with want.
+// wantPurge purges the tenant without a salt, and compares its result and its findings with want. It
+// ignores the warning that nothing has matched.
 func (s *script) wantPurge(want string) {
 	s.t.Helper()
 	done, await := s.finished()
@@ -26,7 +27,9 @@ func (s *script) wantPurge(want string) {
 		got[0] = "failure"
 	}
 	for _, f := range slices.Concat(job.PurgeProgress.Obstacles, job.PurgeProgress.Warnings) {
-		got = append(got, strings.TrimSuffix(fmt.Sprint(f.Reason, " ", f.Subject, " ", f.Keys), " 0"))
+		if f.Reason != purge.NothingMatched {
+			got = append(got, strings.TrimSuffix(fmt.Sprint(f.Reason, " ", f.Subject, " ", f.Keys), " 0"))
+		}
 	}
 	if got := strings.Join(got, ", "); got != want {
 		s.t.Errorf("got %q, want %q", got, want)

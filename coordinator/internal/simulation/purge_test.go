@@ -83,6 +83,8 @@ func runPurgeScenario(seed uint64, tracing bool) *world {
 		{Model: victim.Engine.Model},
 	})}
 
+	defer s.startSidecars(victim)()
+
 	// In most runs, the purged traffic stops first, and the faults begin with the purge.
 	keepsTraffic, earlyFaults, purging := setup.oneIn(4), setup.oneIn(3), false
 	s.repeat(s.workload, time.Second, func() {
@@ -163,7 +165,8 @@ func TestPurge_RandomRuns(t *testing.T) {
 	for what, share := range map[string]float64{
 		"purges that ended with success":                  0.35,
 		"purges that ended with " + purge.IndexIncomplete: 0.20,
-		"purges that warned of " + purge.NotListed:        0.55,
+		"purges that warned of " + purge.NotListed:        0.35,
+		"purges that were verified":                       0.08,
 		"objects deleted by purges":                       0.90,
 		"pins released by purges":                         0.25,
 	} {

@@ -21,6 +21,8 @@ import (
 type scanner struct {
 	*server
 	random random
+	// reliable is true if requests are neither slow nor interrupted.
+	reliable bool
 	// suspend returns control to the event queue until resume is called. It returns false when the run has ended.
 	suspend func() bool
 	resume  func()
@@ -127,7 +129,7 @@ func (sc *scanner) Check() error { return nil }
 // request waits for a request to reach a replica that has a leader. Some take long enough for events to overtake them.
 func (sc *scanner) request() (disks.Scans, error) {
 	delay := sc.random.between(time.Millisecond, 30*time.Millisecond)
-	if sc.random.oneIn(3) {
+	if !sc.reliable && sc.random.oneIn(3) {
 		delay = sc.random.between(time.Second, 4*time.Second)
 	}
 	err := sc.sleep(delay)
@@ -174,7 +176,7 @@ func (sc *scanner) Step(r diskscan.Request) (diskscan.Response, error) {
 	if err != nil {
 		return diskscan.Response{}, err
 	}
-	if sc.random.oneIn(40) {
+	if !sc.reliable && sc.random.oneIn(40) {
 		w.count("interrupted scans")
 		return diskscan.Response{}, errScanKilled
 	}

@@ -222,7 +222,7 @@ class AsyncClient:
 
     async def purge(self, *, cache_salt: str | None = None, model_name: str | None = None, force: bool = False, deadline: float = HOUR) -> Purged:
         """Deletes a tenant, a model, or one tenant in one model from every MP server, and returns when every replica has
-        erased the token IDs (port 9300). If the result has no error, they are gone: raise_for_status() checks that.
+        erased the token IDs (port 9300). For certainty, check that the result is verified and has no warnings.
         Earlier backups are not changed. The purge continues after the deadline; the same call attaches to it.
 
         cache_salt: the tenant. An empty string is the tenant without a salt, and None selects all tenants of the model

@@ -99,7 +99,8 @@ class PurgePreview(Answer):
 class Purged(Answer):
     """The result of a purge. error says why it failed or was refused, or that it is still running after the deadline.
 
-    obstacles names the servers and replicas that kept it from succeeding. warnings says what may remain nonetheless."""
+    obstacles names the servers and replicas that kept it from succeeding. warnings says what may remain nonetheless.
+    verified is true if every store was listed or scanned after the deletes and had nothing left. unverified names the others."""
 
     purge_id: str = ""
     status: str = ""  # pending, completed or failed
@@ -109,6 +110,8 @@ class Purged(Answer):
     released_pins: int = 0
     obstacles: tuple[Finding, ...] = ()
     warnings: tuple[Finding, ...] = ()
+    verified: bool = False
+    unverified: tuple[str, ...] = ()
 
     @classmethod
     def read(cls, replica: str, body: Any) -> Purged:
@@ -123,6 +126,8 @@ class Purged(Answer):
             released_pins=body["released_pins"],
             obstacles=findings(body["obstacles"]),
             warnings=findings(body["warnings"]),
+            verified=body.get("verified", False),
+            unverified=tuple(body.get("unverified", ())),
         )
 
 

@@ -31,8 +31,9 @@ func newPurge() *clientCommand {
 		func(*clientCommand, []string) error { return c.run() })
 	c.Long = "Delete the chunks of a tenant, of a model, or of one tenant in one model from every tier of every MP " +
 		"server. Every replica then erases the token IDs that no other tenant or model uses from its files. Backups " +
-		"that were written earlier are not changed. Stop the tenant's or the model's traffic first. If a disk has " +
-		"files that kvctrl does not know, run kvctrld scan before the purge.\n\n" +
+		"that were written earlier are not changed. Stop the tenant's or the model's traffic first, and restart " +
+		"its engines afterwards. The purge is verified if it has then inspected every store and found nothing; for a " +
+		"disk, that needs a running kvctrld scan --every.\n\n" +
 		"The job runs in the cluster and survives leader changes. Running the command again attaches to the running " +
 		"job. A purge that makes no progress gives up, and names the servers and replicas that it could not " +
 		"reach.\n\n" +
@@ -115,6 +116,8 @@ type purgeReport struct {
 	LeftKeys            int64   `json:"left_keys"`
 	ReleasedPins        int64   `json:"released_pins"`
 	Obstacles, Warnings []purgeFinding
+	Verified            bool
+	Unverified          []string
 	FailureReason       string `json:"failure_reason"`
 	Error               string
 }
@@ -213,7 +216,9 @@ func (c *purgeCommand) printPreview(w io.Writer, what string, p purgePreview) {
 
 // progress summarizes a purge in one line.
 func (r *purgeReport) progress() string {
-	activity := map[string]string{"survey": "checking the index", "erase": "erasing token IDs"}[r.Phase]
+	activity := map[string]string{
+		"survey": "checking the index", "erase": "erasing token IDs", "verify": "inspecting the stores",
+	}[r.Phase]
 	return fmt.Sprintf("%s; %s deleted, %d left", cmp.Or(activity, "deleting"), formatCount(r.DeletedKeys, "key"),
 		r.LeftKeys)
 }
@@ -230,13 +235,23 @@ func (r *purgeReport) print(w io.Writer, what string) {
 	row(w, summary)
 	printFindings(w, "obstacle", r.Obstacles)
 	printFindings(w, "warning", r.Warnings)
-	if r.Status == "completed" && len(r.Warnings) > 0 {
-		rowf(w, "purge of %s succeeded with %s, so some chunks may remain", what,
-			formatCount(int64(len(r.Warnings)), "warning"))
-		row(w, "every replica has erased the token IDs that nothing else uses")
-	} else if r.Status == "completed" {
-		rowf(w, "purge of %s succeeded: every replica has erased the token IDs that nothing else uses", what)
+	if len(r.Unverified) > 0 {
+		rowf(w, "not inspected after the deletes: %s", strings.Join(r.Unverified, ", "))
+		row(w, "  hint: a disk needs its server and a running kvctrld scan --every; other stores must be listable")
 	}
+	if r.Status == "completed" {
+		outcome := "succeeded"
+		if len(r.Warnings) > 0 {
+			outcome += " with " + formatCount(int64(len(r.Warnings)), "warning")
+		}
+		if r.Verified {
+			rowf(w, "purge of %s %s, and is verified: no MP server or store has its chunks", what, outcome)
+		} else {
+			rowf(w, "purge of %s %s, but is not verified, so some chunks may remain", what, outcome)
+		}
+		row(w, "every replica has erased the token IDs that nothing else uses")
+	}
+	row(w, "engines keep the prompts in their own GPU and CPU caches until they restart")
 	row(w, "earlier backups are not changed, and still contain the token IDs")
 }
 

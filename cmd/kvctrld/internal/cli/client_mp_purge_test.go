@@ -35,11 +35,17 @@ func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
 		{name: "no match", args: []string{"--model", "m"}, preview: `{"keys":0}`, started: true, output: "spelling"},
 		{name: "warning", args: []string{"--model", "m"}, started: true,
 			final:  `{"purge_id":"p","status":"completed","warnings":[{"reason":"r","detail":"d","advice":"a"}]}`,
-			output: "warning: d\n  hint: a\npurge of model \"m\" succeeded with 1 warning, so some chunks may remain"},
+			output: "warning: d\n  hint: a\npurge of model \"m\" succeeded with 1 warning, but is not verified"},
+		{name: "verified", args: []string{"--model", "m"}, started: true,
+			final:  `{"purge_id":"p","status":"completed","verified":true}`,
+			output: "purge of model \"m\" succeeded, and is verified"},
+		{name: "unverified stores", args: []string{"--model", "m"}, started: true,
+			final:  `{"purge_id":"p","status":"completed","unverified":["mp-1/fs","mp-2/fs"]}`,
+			output: "not inspected after the deletes: mp-1/fs, mp-2/fs\n  hint:"},
 		{name: "replica is down", args: []string{"--model", "m"}, started: true, code: 1,
 			final: `{"purge_id":"p","status":"failed","error":"e","obstacles":[{"reason":"r","detail":"replica n2 ` +
 				`is down","advice":"start it"},{"reason":"r","detail":"replica n3 is down","advice":"start it"}]}`,
-			output: "obstacle: replica n2 is down\nobstacle: replica n3 is down\n  hint: start it\nearlier backups"},
+			output: "obstacle: replica n2 is down\nobstacle: replica n3 is down\n  hint: start it\nengines keep"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			url, requests := startFakeCoordinator(t, map[string]string{

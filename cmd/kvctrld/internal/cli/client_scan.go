@@ -42,7 +42,8 @@ func newScan() *clientCommand {
 	s.clientCommand = newClientCommand("scan DIR", "make the index of an MP server's disk agree with its files", s.run)
 	s.Long = "Compares DIR, the base_path of an MP server's fs or fs_native adapter, with the index. It adds the " +
 		"files that are not indexed, so that lookups find them and limits apply to them, and removes the entries " +
-		"whose files are gone. It only reads DIR. Run it on the server's machine, while the server is running."
+		"whose files are gone. It only reads DIR. Run it on the server's machine, while the server is running.\n\n" +
+		"With --every, it also scans whenever a purge asks for it, so that the purge can verify its result."
 	flags := s.Flags()
 	flags.StringVar(&s.instance, "instance", "", "ID of the MP server that uses DIR (required)")
 	flags.StringVar(&s.adapter, "adapter", "", "fs or fs_native; needed only if the server has both")
@@ -69,19 +70,39 @@ func (s *scanCommand) run(_ *clientCommand, args []string) (err error) {
 	if os.Getenv("GOGC") == "" {
 		defer debug.SetGCPercent(debug.SetGCPercent(scanGCPercent))
 	}
-	if s.every == 0 {
-		_, err := s.scan()
+	scan := diskscan.Scan{
+		Cluster: s, Instance: s.instance, Force: s.force,
+		Locate: func(target diskscan.Target) diskscan.Location { return diskscan.Locate(s.dir, target) },
+		Now:    time.Now, Sleep: func(d time.Duration) { backoff.Sleep(s.Context(), d/2+rand.N(d)) },
+	}
+	if s.every > 0 {
+		return s.scanRepeatedly(scan)
+	}
+	if scan.Directory, err = s.open(); err != nil {
 		return err
 	}
-	return s.scanRepeatedly()
+	return s.report(scan.Run(s.Context()))
+}
+
+// open opens the directory and connects to the cluster.
+func (s *scanCommand) open() (diskscan.Directory, error) {
+	dir, err := diskscan.Open(s.dir)
+	if err != nil {
+		return nil, err
+	}
+	return dir, s.connect()
 }
 
 // scanRepeatedly scans until the command is interrupted. Only wrong flags end it early: a sidecar that exits would keep
 // its MP server from starting, and it is the server that creates the directory.
-func (s *scanCommand) scanRepeatedly() error {
+func (s *scanCommand) scanRepeatedly(scan diskscan.Scan) error {
 	stopOnHangup()
-	for failures := 0; ; {
-		result, err := s.scan()
+	sidecar := diskscan.Sidecar{
+		Scan: scan, Open: s.open, Adapter: s.adapter, Purges: &purgePoller{clientCommand: *s.clientCommand},
+	}
+	for failures := 0; s.Context().Err() == nil; {
+		result, err := sidecar.Run(s.Context())
+		err = s.report(result, err)
 		debug.FreeOSMemory()
 		delay := s.every - rand.N(s.every/10) // Sidecars that start together drift apart.
 		switch {
@@ -99,44 +120,27 @@ func (s *scanCommand) scanRepeatedly() error {
 		default:
 			failures = 0
 		}
-		if s.client != nil { // The next scan probes the replicas again, and reads the token and the certificates.
-			s.client.http.CloseIdleConnections()
-			s.client, s.connectErr = nil, nil
-		}
-		if !backoff.Sleep(s.Context(), delay) {
-			return nil
-		}
+		s.disconnect() // The next scan probes the replicas again, and reads the token and the certificates.
+		sidecar.Wait(s.Context(), delay)
 	}
+	return nil
 }
 
-// scan scans the directory once, and prints the result.
-func (s *scanCommand) scan() (result diskscan.Result, err error) {
-	dir, err := diskscan.Open(s.dir)
-	if err != nil {
-		return result, err
-	}
-	if err := s.connect(); err != nil {
-		return result, err
-	}
-	scan := diskscan.Scan{
-		Directory: dir, Cluster: s, Instance: s.instance, Force: s.force,
-		Locate: func(target diskscan.Target) diskscan.Location { return diskscan.Locate(s.dir, target) },
-		Now:    time.Now, Sleep: func(d time.Duration) { backoff.Sleep(s.Context(), d/2+rand.N(d)) },
-	}
-	result, err = scan.Run(s.Context())
+// report prints the result of a scan, or adds advice to its error.
+func (s *scanCommand) report(result diskscan.Result, err error) error {
 	switch {
 	case errors.Is(err, diskscan.ErrWrongDirectory):
-		return result, fmt.Errorf("%s: %w. Nothing was changed. Check the mount and --instance. If both are "+
+		return fmt.Errorf("%s: %w. Nothing was changed. Check the mount and --instance. If both are "+
 			"right, as on an emptied disk, use --force or wait until the server has stored more", s.dir, err)
 	case err != nil && result.Added+result.Removed > 0:
-		return result, fmt.Errorf("%w; the index keeps the %s so far, and the next scan does the rest", err,
+		return fmt.Errorf("%w; the index keeps the %s so far, and the next scan does the rest", err,
 			formatCount(result.Added+result.Removed, "correction"))
 	case asResponseError(err).code == "unknown_server":
-		return result, fmt.Errorf("no MP server named %q is registered; kvctrld instances lists them", s.instance)
+		return fmt.Errorf("no MP server named %q is registered; kvctrld instances lists them", s.instance)
 	case err != nil:
-		return result, err
+		return err
 	}
-	return result, printResponse(s.clientCommand, encodeJSON(result), nil, printScanResult)
+	return printResponse(s.clientCommand, encodeJSON(result), nil, printScanResult)
 }
 
 func printScanResult(w io.Writer, r diskscan.Result) {
@@ -152,8 +156,8 @@ func printScanResult(w io.Writer, r diskscan.Result) {
 			formatCount(r.Unparsable, "unparsable file"), formatBytes(r.UnparsableBytes))
 	}
 	if r.Leftovers > 0 {
-		rowf(w, "warning: limits and purges cannot reach %s, such as %q; purges warn about this disk until you "+
-			"delete them and scan again", formatCount(r.Leftovers, "leftover"), r.Leftover)
+		rowf(w, "warning: limits and purges cannot reach %s, such as %q; delete them by hand",
+			formatCount(r.Leftovers, "leftover"), r.Leftover)
 	}
 	if !r.Confirmed {
 		rowf(w, "warning: nothing shows yet that this is the directory of %s, so the disk does not count as "+
@@ -203,5 +207,35 @@ func (s *scanCommand) sendPatiently(request restRequest) (response []byte, err e
 		response, err = s.send(request)
 		return true, err
 	})
+	return response, err
+}
+
+// purgePoller implements diskscan.Purges. It has its own connection, because it also runs in the middle of a scan's
+// requests. It prints no errors: the scans report an unreachable cluster.
+type purgePoller struct{ clientCommand }
+
+func (p *purgePoller) Running() (bool, error) {
+	activity, err := decodeResponse[diskscan.PurgeActivity](p.request(restRequest{
+		method: http.MethodGet, path: diskscan.SearchPath + "?consistency=bounded&max_staleness=5s&timeout=1s",
+	}))
+	return activity.Running, err
+}
+
+func (p *purgePoller) CheckIn(checkIn diskscan.CheckIn) ([]diskscan.Search, error) {
+	searches, err := decodeResponse[diskscan.Searches](p.request(restRequest{
+		method: http.MethodPost, path: diskscan.SearchPath, body: checkIn,
+	}))
+	return searches.Open, err
+}
+
+func (p *purgePoller) request(request restRequest) (response []byte, err error) {
+	request.plane, request.idempotent = replica.Servers, true
+	if err = p.connect(); err == nil {
+		p.failedProbes = nil
+		response, err = p.send(request)
+	}
+	if err != nil && !isUnknownRoute(err) {
+		p.disconnect()
+	}
 	return response, err
 }

@@ -54,7 +54,9 @@ const jobResults = job => [
   job.can_stop && el("div.text-good", "The server can be stopped."),
 ];
 
-const purgePhases = {survey: "checking the index", delete: "deleting", erase: "erasing token IDs"};
+const purgePhases = {
+  survey: "checking the index", delete: "deleting", erase: "erasing token IDs", verify: "inspecting the stores",
+};
 
 // purgeResults shows what a purge has deleted, and what holds it up.
 const purgeResults = ({purge, finished_us: finished}) => [
@@ -63,7 +65,9 @@ const purgeResults = ({purge, finished_us: finished}) => [
     `${plural(purge.deleted_keys, "key")} (${bytes(purge.deleted_bytes)}) deleted`,
     purge.left_keys > 0 && `${plural(purge.left_keys, "key")} left`,
     purge.released_pins > 0 && `${plural(purge.released_pins, "pin")} released`,
+    finished > 0 && (purge.verified ? "verified" : "not verified"),
   ], ", ")),
+  purge.unverified?.length > 0 && note(`Not inspected: ${purge.unverified.join(", ")}`),
   purge.error && el("div.text-bad", purge.error),
   [...purge.obstacles ?? [], ...purge.warnings ?? []].map(finding => note(`${finding.detail}: ${finding.advice}`)),
 ];

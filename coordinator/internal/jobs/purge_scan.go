@@ -1,0 +1,97 @@
+package jobs
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
+)
+
+// A purge has the sidecars scan twice. The first scan indexes the files that were never reported, and lets a sidecar
+// confirm its directory while that still has files. The second one verifies the deletes.
+
+const (
+	// firstSidecarWait and sidecarWait are how long after its first search a purge assumes that a disk may have a
+	// sidecar, before and after the deletes.
+	firstSidecarWait = 2*diskscan.PollInterval + time.Second
+	sidecarWait      = 5 * diskscan.PollInterval
+	// maxFirstScanTime is how long the deletes wait for the first scan, and maxScanTime is the limit of the second.
+	maxFirstScanTime = time.Minute
+	maxScanTime      = 30 * time.Minute
+)
+
+// sidecarContact is the latest sign of life of a sidecar.
+type sidecarContact struct {
+	checkIns int64 // in the current search
+	at       time.Time
+}
+
+// openSearch asks the sidecars for a scan, and returns the inspections of disks.
+func (p *purger) openSearch(inspections []*inspection) []*inspection {
+	scans := slices.DeleteFunc(slices.Clone(inspections), func(i *inspection) bool { return !i.isDisk() })
+	if len(scans) == 0 {
+		return nil
+	}
+	if p.searches++; p.searches == 1 {
+		p.firstSearchAt = p.Now()
+	}
+	for adapter, contact := range p.sidecars {
+		p.sidecars[adapter] = sidecarContact{at: contact.at}
+	}
+	// The time keeps the ID apart from those of earlier leaders.
+	p.Inspector.Open(p.job.ID, fmt.Sprintf("%s/%d/%d", p.job.ID, p.timestamp(), p.searches), p.spec.Filter)
+	return scans
+}
+
+// scanBeforeDeletes starts the first scan, and returns a function that waits for it.
+func (p *purger) scanBeforeDeletes() (await func(then func())) {
+	var scans []*inspection
+	if p.canVerify() {
+		scans = p.openSearch(p.newInspections())
+	}
+	return func(then func()) {
+		began := p.Now()
+		p.waitUntil(func() bool {
+			return p.collectScans(scans, firstSidecarWait, true) || p.Since(began) >= maxFirstScanTime
+		}, time.Time{}, then)
+	}
+}
+
+// scanAfterDeletes completes the inspections of disks.
+func (p *purger) scanAfterDeletes(inspections []*inspection, then func()) {
+	scans, began := p.openSearch(inspections), p.Now()
+	p.waitUntil(func() bool {
+		// A sidecar repeats a failed scan by itself.
+		return p.collectScans(scans, sidecarWait, p.Since(began) >= inspectionPatience) || p.Since(began) >= maxScanTime
+	}, time.Time{}, func() {
+		p.Inspector.Close(p.job.ID)
+		then()
+	})
+}
+
+// collectScans copies the sidecars' results into the inspections, and reports whether no more are to be expected.
+func (p *purger) collectScans(scans []*inspection, firstContact time.Duration, acceptErrors bool) (complete bool) {
+	complete = true
+	for _, i := range scans {
+		adapter := l2adapter.Adapter{Server: i.server.ID, Backend: i.pool.Backend}
+		sidecar := p.Inspector.Sidecar(p.job.ID, adapter)
+		if sidecar.CheckIns != p.sidecars[adapter].checkIns {
+			p.sidecars[adapter] = sidecarContact{checkIns: sidecar.CheckIns, at: p.Now()}
+		}
+		contact, known := p.sidecars[adapter]
+		switch result := sidecar.Result; {
+		case result != nil:
+			i.done, i.err = result.Error == "", result.Error
+			i.keys, i.bytes, i.leftovers, i.leftover = result.Files, result.Bytes, result.Leftovers, result.Leftover
+			complete = complete && (i.done || acceptErrors)
+		case known:
+			i.err = "the sidecar has not finished its scan"
+			complete = complete && p.Since(contact.at) >= purgePatience
+		default:
+			complete = complete && p.Since(p.firstSearchAt) >= firstContact
+		}
+	}
+	return complete
+}

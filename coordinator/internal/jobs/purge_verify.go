@@ -1,0 +1,274 @@
+package jobs
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
+)
+
+// After its deletes, a purge inspects every L2 store without relying on the index: sidecars scan the disks
+// (purge_scan.go), and the servers list the other stores (purge_list.go). It looks through every server that mounts a
+// pool, because nothing proves that they all see the same store.
+
+// inspectionPatience is how long an inspection is retried after errors.
+const inspectionPatience = 15 * time.Second
+
+// inspection is a look at one pool through one server.
+type inspection struct {
+	pool   directory.Pool
+	server directory.Server
+	// done is true if the whole store was seen. Otherwise err says why not, or is empty if nothing can look there.
+	done bool
+	err  string
+	// keys and bytes count the matching chunks that were found.
+	keys, bytes int64
+	// leftovers counts the matching files that cannot be deleted, and leftover names one of them.
+	leftovers int64
+	leftover  string
+}
+
+func (i *inspection) isDisk() bool { return slices.Contains(disks.Backends, i.pool.Backend) }
+
+// verification holds the inspections that have followed the latest delete.
+type verification struct {
+	inspections []*inspection
+	// adapters holds, by server ID, the response to the request for its adapters.
+	adapters map[string]*plan.ListAdapters
+}
+
+func poolName(pool directory.Pool) string { return purge.StorageName(pool.Holder()) }
+
+func (p *purger) canVerify() bool { return p.Inspector != nil && p.Inspector.CanVerify() }
+
+// newInspections returns an inspection for each server of each pool.
+func (p *purger) newInspections() (all []*inspection) {
+	for _, pool := range p.Directory.Pools() {
+		for _, server := range p.Directory.MountingServers(pool) {
+			all = append(all, &inspection{pool: pool, server: server})
+		}
+	}
+	return all
+}
+
+// verify inspects all stores.
+func (p *purger) verify(then func()) {
+	p.progress.Phase = purge.PhaseVerify
+	p.saveProgress(func() {
+		v := &verification{inspections: p.newInspections(), adapters: map[string]*plan.ListAdapters{}}
+		servers := p.Directory.State().Servers
+		servers = slices.DeleteFunc(servers, func(s directory.Server) bool { return s.Unverified() })
+		finished := joinAll(len(servers)+2, func() {
+			p.verification = v
+			p.recount(v)
+			then()
+		})
+		for _, server := range servers {
+			p.listAdapters(v, server, p.Now(), finished)
+		}
+		p.scanAfterDeletes(v.inspections, finished)
+		p.listPools(v.inspections, finished)
+	})
+}
+
+// listAdapters asks a server for its adapters. The index knows neither those that have sent no event, nor a second one
+// of the same type.
+func (p *purger) listAdapters(v *verification, server directory.Server, began time.Time, then func()) {
+	ask := &plan.ListAdapters{Server: server}
+	p.Do(ask, func() {
+		if ask.Err != nil && plan.FailureOf(ask.Err) != plan.Refused && p.Since(began) < inspectionPatience {
+			p.wait(purgeRetryDelay, func() { p.listAdapters(v, server, began, then) })
+			return
+		}
+		v.adapters[server.ID] = ask
+		then()
+	})
+}
+
+// found returns, for each pool with matching chunks, the inspection that has found the most.
+func (v *verification) found() (most []*inspection) {
+	for _, i := range v.inspections {
+		switch last := len(most) - 1; {
+		case i.keys == 0:
+		case last < 0 || most[last].pool != i.pool:
+			most = append(most, i)
+		case i.keys > most[last].keys:
+			most[last] = i
+		}
+	}
+	return most
+}
+
+// recount corrects the progress for the chunks that were found: unconfirmed deletes have then not happened.
+func (p *purger) recount(v *verification) {
+	for _, i := range v.found() {
+		p.fewestKeys = math.MaxInt64
+		for n, warning := range p.warned {
+			if warning.Reason == purge.NotConfirmed && warning.Subject == poolName(i.pool) {
+				undone := min(warning.Keys, i.keys, p.progress.DeletedKeys)
+				p.progress.DeletedKeys -= undone
+				p.progress.DeletedBytes -= min(i.bytes/i.keys*undone, p.progress.DeletedBytes)
+				p.warned[n].Keys -= undone
+			}
+		}
+	}
+	p.warned = slices.DeleteFunc(p.warned, func(f purge.Finding) bool {
+		return f.Reason == purge.NotConfirmed && f.Keys == 0
+	})
+}
+
+// withFoundChunks adds an obstacle for each pool in which the verification has found chunks. It replaces the guesses
+// about why the index lists them.
+func (p *purger) withFoundChunks(obstacles []purge.Finding) []purge.Finding {
+	if p.verification == nil {
+		return obstacles
+	}
+	for _, i := range p.verification.found() {
+		name := poolName(i.pool)
+		obstacles = slices.DeleteFunc(obstacles, func(f purge.Finding) bool { return f.Subject == name })
+		obstacles = append(obstacles, purge.Finding{Reason: purge.StillPresent, Subject: name, Keys: i.keys})
+	}
+	return obstacles
+}
+
+// coverage is what a verification has and has not seen.
+type coverage struct {
+	// inspected holds the names of the pools that were seen through all their servers.
+	inspected map[string]bool
+	// unverified names the other stores.
+	unverified []string
+	warnings   []purge.Finding
+}
+
+// miss records a store that was not seen. With a cause, it also gets a warning.
+func (c *coverage) miss(store, cause string) {
+	c.unverified = append(c.unverified, store)
+	if cause != "" {
+		c.warnings = append(c.warnings, purge.Finding{Reason: purge.NotListed, Subject: store, Error: cause})
+	}
+}
+
+// settles reports whether a warning about the index of a pool is obsolete, because the pool was inspected or the
+// verification has a more precise warning.
+func (c *coverage) settles(warning purge.Finding) bool {
+	switch warning.Reason {
+	case purge.NotListed:
+		return c.inspected[warning.Subject] || slices.ContainsFunc(c.warnings, func(f purge.Finding) bool {
+			return f.Reason == purge.NotListed && f.Subject == warning.Subject
+		})
+	case purge.NotConfirmed, purge.ReportsLost:
+		return c.inspected[warning.Subject]
+	}
+	return false
+}
+
+// coverage compares the verification with the fleet as it is now, which may have gained servers since.
+func (p *purger) coverage() coverage {
+	c := coverage{inspected: map[string]bool{}}
+	v := p.verification
+	if v == nil {
+		return c
+	}
+	type mount struct {
+		pool   directory.Pool
+		server string
+	}
+	byMount := map[mount]*inspection{}
+	for _, i := range v.inspections {
+		byMount[mount{i.pool, i.server.ID}] = i
+	}
+	mounted := map[string][]string{} // the types of each server's pools
+	for _, pool := range p.knownPools() {
+		name, servers := poolName(pool), p.Directory.MountingServers(pool)
+		var missed []string
+		var cause string
+		var leftovers *inspection
+		for _, server := range servers {
+			mounted[server.ID] = append(mounted[server.ID], pool.Backend)
+			i := byMount[mount{pool, server.ID}]
+			if i == nil || !i.done {
+				missed = append(missed, server.ID)
+			}
+			if i != nil && i.err != "" {
+				cause = fmt.Sprintf("through %s: %s", server.ID, i.err)
+			}
+			if i != nil && i.leftovers > 0 {
+				leftovers = i
+			}
+		}
+		if leftovers != nil {
+			c.warnings = append(c.warnings, purge.Finding{
+				Reason: purge.LeftoverFiles, Subject: name,
+				Error: fmt.Sprintf("%d found, such as %q", leftovers.leftovers, leftovers.leftover),
+			})
+		}
+		switch {
+		case len(missed) == len(servers):
+			c.miss(name, cause)
+		case len(missed) == 0:
+			c.inspected[name] = true
+		default:
+			for _, id := range missed {
+				c.miss(name+" on "+id, "")
+			}
+			if cause != "" {
+				c.warnings = append(c.warnings, purge.Finding{Reason: purge.NotListed, Subject: name, Error: cause})
+			}
+		}
+	}
+	p.coverAdapters(&c, mounted)
+	return c
+}
+
+// coverAdapters records the adapters that are not among the mounted pools of their servers.
+func (p *purger) coverAdapters(c *coverage, mounted map[string][]string) {
+	declared := map[string]bool{}
+	for _, capacity := range p.Directory.Capacities() {
+		declared[capacity.Instance] = true
+	}
+	for _, server := range p.Directory.State().Servers {
+		ask := p.verification.adapters[server.ID]
+		switch {
+		case ask == nil:
+			c.miss(server.ID, "")
+			continue
+		case plan.FailureOf(ask.Err) == plan.Refused && declared[server.ID]: // Older servers lack the route.
+		case ask.Err != nil:
+			c.miss(server.ID, "cannot get its adapters: "+ask.Err.Error())
+		}
+		count := map[string]int{}
+		for _, backend := range ask.Types {
+			name := purge.StorageName(chunks.Holder{Instance: server.ID, Tier: chunks.L2, Backend: backend})
+			switch count[backend]++; {
+			case backend == "p2p":
+			case count[backend] == 2:
+				c.miss(name, "the server has several adapters of this type, and LMCache deletes only from the first")
+				delete(c.inspected, name)
+			case count[backend] == 1 && !slices.Contains(mounted[server.ID], backend):
+				c.miss(name, "the server has sent no event about this adapter")
+			}
+		}
+	}
+}
+
+// knownPools returns the pools of the directory, and the disks of departed servers that have no indexed key.
+func (p *purger) knownPools() []directory.Pool {
+	pools := p.Directory.Pools()
+	known := map[directory.Pool]bool{}
+	for _, pool := range pools {
+		known[pool] = true
+	}
+	recorded, remembered := p.Directory.Disks()
+	for _, disk := range slices.Concat(recorded, remembered) {
+		if !known[disk.Pool] && disk.Successor == "" && !p.Directory.IsActive(disk.Instance) {
+			known[disk.Pool], pools = true, append(pools, disk.Pool)
+		}
+	}
+	return pools
+}

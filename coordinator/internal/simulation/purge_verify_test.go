@@ -1,0 +1,233 @@
+package simulation
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
+)
+
+func (s *script) addSidecar(on *server, configure func(*sidecar)) *sidecar {
+	sc := on.startSidecar(configure)
+	s.t.Cleanup(sc.stop)
+	s.runFor(5 * time.Second)
+	return sc
+}
+
+// fillUnreported stores prompts that the index never learns of, as if they were from before kvctrl.
+func (s *script) fillUnreported(on *server, prompts int) []mpmodel.Object {
+	on.reportFault = reportsLost
+	objects := s.fill(on, prompts)
+	on.stop(false)
+	on.reportFault = reportsDelivered
+	on.start()
+	s.runFor(10 * time.Second)
+	return objects
+}
+
+// wantVerification compares the latest purge's verification with the stores that it should have missed.
+func (s *script) wantVerification(verified bool, unverified ...string) purge.Progress {
+	s.t.Helper()
+	job, _ := s.directory().Job(s.oracle.purges[len(s.oracle.purges)-1].id)
+	got := job.PurgeProgress
+	if got.Verified != verified || !slices.Equal(got.Unverified, unverified) {
+		s.t.Errorf("got verified %t with the unverified stores %q, want %t with %q", got.Verified, got.Unverified,
+			verified, unverified)
+	}
+	return got
+}
+
+// inPhase calls do once, when the latest purge has reached a phase.
+func (s *script) inPhase(phase purge.Phase, do func()) {
+	s.every(fixed(10*time.Millisecond), func() bool {
+		reached := func(job directory.Job) bool { return job.PurgeProgress.Phase == phase }
+		if !slices.ContainsFunc(s.directory().ActiveJobs(), reached) {
+			return true
+		}
+		do()
+		return false
+	})
+}
+
+func TestPurge_VerifiesDisks(t *testing.T) {
+	nothingMatched := []purge.Finding{{Reason: purge.NothingMatched}}
+	start := func(t *testing.T, adapter string) (*script, *server) {
+		s := newScript(t, "")
+		return s, s.addPool(adapter, 1)[0]
+	}
+	for _, adapter := range []string{"fs", "fs_native"} {
+		t.Run(adapter+" has files that were never reported", func(t *testing.T) {
+			s, server := start(t, adapter)
+			s.addSidecar(server, nil)
+			s.fillUnreported(server, 2)
+			s.fill(server, 1)
+			s.wantPurge("success")
+			if got := s.wantVerification(true); got.DeletedKeys != 300 || len(got.Warnings) > 0 {
+				t.Errorf("got %+v, want 300 deleted keys and no warning", got)
+			}
+			s.wantInL2(server, 0)
+
+			s.wantPurge("success")
+			if got := s.wantVerification(true).Warnings; !slices.Equal(got, nothingMatched) {
+				t.Errorf("got the warnings %v for a repeated purge, want %v", got, nothingMatched)
+			}
+		})
+		t.Run(adapter+" keeps some files", func(t *testing.T) {
+			s, server := start(t, adapter)
+			s.addSidecar(server, nil)
+			stuck := s.fillUnreported(server, 1)[:7]
+			s.fill(server, 1)
+			failDeletes(server, stuck)
+			done, await := s.finished()
+			s.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true}}, done)
+			if job := await(); job.Result.Cause == "" {
+				t.Errorf("got %+v, want a failure", job.PurgeProgress)
+			}
+			if got := s.wantVerification(false); got.DeletedKeys != 193 || got.LeftKeys != 7 {
+				t.Errorf("got %d deleted keys and %d left, want 193 and 7", got.DeletedKeys, got.LeftKeys)
+			}
+		})
+	}
+	t.Run("a scan before the purge verifies nothing", func(t *testing.T) {
+		s, server := start(t, "fs")
+		s.fill(server, 1)
+		s.wantPurge("success")
+		s.wantVerification(false, "mp-2/fs")
+	})
+	t.Run("the purge empties a directory that only its files have confirmed", func(t *testing.T) {
+		s, server := start(t, "fs")
+		s.addSidecar(server, func(sc *sidecar) { sc.location = diskscan.UnknownLocation })
+		s.runFor(10 * time.Minute)
+		s.fill(server, 1)
+		s.wantPurge("success")
+		s.wantVerification(true)
+	})
+	for _, location := range []diskscan.Location{diskscan.UnknownLocation, diskscan.SamePath} {
+		t.Run(fmt.Sprint("the sidecar has the wrong mount in location ", location), func(t *testing.T) {
+			s, server := start(t, "fs")
+			s.addSidecar(server, func(sc *sidecar) { sc.wrongMount, sc.location = true, location })
+			s.fillUnreported(server, 1)
+			s.fill(server, 1)
+			s.wantPurge("success, not_listed mp-2/fs")
+			s.wantVerification(false, "mp-2/fs")
+		})
+	}
+	t.Run("temporary files", func(t *testing.T) {
+		s, server := start(t, "fs")
+		s.addSidecar(server, nil)
+		object := s.fill(server, 1)[0]
+		others := object
+		others.Salt = "other"
+		server.leaveTemporaryFile(others)
+		s.wantPurge("success")
+		s.wantVerification(true)
+
+		server.leaveTemporaryFile(object)
+		s.wantPurge("success, leftover_files mp-2/fs")
+		s.wantVerification(false)
+	})
+	t.Run("a scan takes minutes", func(t *testing.T) {
+		s, server := start(t, "fs")
+		s.fill(server, 1)
+		kept := s.newPrompt(dense, "other", make([]int64, 100*chunkSize))
+		server.process.cache.Store(s.time(), kept.Prompt)
+		s.addSidecar(server, nil).listingTime = 2 * time.Minute
+		s.wantPurge("success")
+		s.wantVerification(true)
+		s.wantInL2(server, 100)
+	})
+	t.Run("the sidecar exits", func(t *testing.T) {
+		s, server := start(t, "fs")
+		s.fill(server, 1)
+		s.inPhase(purge.PhaseErase, s.addSidecar(server, nil).stop)
+		s.wantPurge("success, not_listed mp-2/fs")
+		s.wantVerification(false, "mp-2/fs")
+	})
+	t.Run("the leader changes", func(t *testing.T) {
+		s, server := start(t, "fs")
+		s.fill(server, 1)
+		s.addSidecar(server, nil)
+		s.inPhase(purge.PhaseVerify, s.restartLeaderSoon)
+		s.wantPurge("success")
+		s.wantVerification(true)
+	})
+	t.Run("a server of a shared pool has no sidecar", func(t *testing.T) {
+		s := newScript(t, "")
+		servers := s.addPool("fs", 2)
+		s.fill(servers[0], 1)
+		s.addSidecar(servers[0], nil)
+		s.wantPurge("success")
+		s.wantVerification(false, "shared/fs on mp-3")
+
+		s.fill(servers[0], 1)
+		s.addSidecar(servers[1], nil)
+		s.wantPurge("success")
+		s.wantVerification(true)
+	})
+}
+
+func (s *script) restartLeaderSoon() {
+	s.cluster.depose()
+	s.after(time.Second, func() { s.cluster.elect(1) })
+}
+
+func TestPurge_VerifiesListedStores(t *testing.T) {
+	t.Run("a bucket has objects that were never reported", func(t *testing.T) {
+		s := newScript(t, "")
+		server := s.addPool("s3", 1)[0]
+		s.fillUnreported(server, 25)
+		s.wantPurge("success")
+		if got := s.wantVerification(true); got.DeletedKeys != 2500 {
+			t.Errorf("got %d deleted keys, want 2500", got.DeletedKeys)
+		}
+		s.wantInL2(server, 0)
+	})
+	t.Run("a bucket keeps objects that were never reported", func(t *testing.T) {
+		s := newScript(t, "")
+		server := s.addPool("s3", 1)[0]
+		failDeletes(server, s.fillUnreported(server, 1)[:7])
+		s.wantPurge("failure, still_present mp-2/s3 7")
+		s.wantVerification(false)
+	})
+	t.Run("two buckets with the same objects look like one pool", func(t *testing.T) {
+		s := newScript(t, "")
+		config := baseConfig([]mpmodel.Engine{dense}, 1000, objectBytes)
+		config.Adapter, config.BufferOnly, config.SharedL2 = "s3", true, true
+		zones := []*server{s.addServer(config), s.addServer(config)}
+		for _, server := range zones {
+			s.oracle.history(server).diskUnknowable = true
+			server.start()
+			s.runFor(10 * time.Second)
+			s.store(server, dense, 1)
+		}
+		s.runFor(3 * time.Second)
+		s.wantPurge("success")
+		s.wantVerification(true)
+		s.wantInL2(zones[0], 0)
+		s.wantInL2(zones[1], 0)
+	})
+	t.Run("a store cannot be listed", func(t *testing.T) {
+		s := newScript(t, "")
+		s.fill(s.addPool("valkey", 1)[0], 1)
+		s.repairPool(directory.Pool{Instance: "mp-2", Backend: "valkey"}, false, directory.Unlistable)
+		done, await := s.finished()
+		s.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true}}, done)
+		await()
+		s.wantVerification(false, "mp-2/valkey")
+	})
+	t.Run("a server joins during the verification", func(t *testing.T) {
+		s := newScript(t, "fs")
+		s.store(s.a, dense, 1)
+		s.addSidecar(s.a, nil).listingTime = 10 * time.Second
+		kept := s.newPrompt(dense, "other", make([]int64, 2*chunkSize))
+		s.a.process.cache.Store(s.time(), kept.Prompt)
+		s.inPhase(purge.PhaseVerify, s.addServer(s.b.config).start)
+		s.wantPurge("success")
+		s.wantVerification(false, "mp-2")
+	})
+}

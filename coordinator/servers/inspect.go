@@ -1,0 +1,36 @@
+package servers
+
+import (
+	"context"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
+)
+
+// listPageSize is LMCache's maximum.
+const listPageSize = 5000
+
+func init() {
+	inspect.Of = func(commander any) *inspect.Inspector { return commander.(*Commander).jobs.env.Inspector }
+}
+
+func (c *Commander) performList(ctx context.Context, a *plan.List) {
+	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)
+	defer cancel()
+	page, err := c.opts.Client.List(ctx, a.Server, a.Adapter, a.Token, listPageSize)
+	if err == nil && (page.Adapter != a.Adapter || a.Token != "" && page.Next == a.Token) {
+		a.Err = &plan.Error{Failure: plan.BadAnswer, Message: "the server has not returned the requested page"}
+		return
+	}
+	a.Next, a.Err = page.Next, planError(err)
+	for _, object := range page.Entries {
+		a.Objects = append(a.Objects, plan.ListedObject(object))
+	}
+}
+
+func (c *Commander) performListAdapters(ctx context.Context, a *plan.ListAdapters) {
+	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)
+	defer cancel()
+	types, err := c.opts.Client.Adapters(ctx, a.Server)
+	a.Types, a.Err = types, planError(err)
+}

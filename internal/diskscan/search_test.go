@@ -1,0 +1,62 @@
+package diskscan
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+)
+
+// emptyIndex is a Cluster without keys that accepts every step.
+type emptyIndex struct{}
+
+func (emptyIndex) ReadIndex(start func(Target), _ func(*Group)) error {
+	start(Target{Adapter: "fs"})
+	return nil
+}
+
+func (emptyIndex) Step(Request) (Response, error) { return Response{Active: true}, nil }
+
+func TestSearch_FindsFilesAndLeftovers(t *testing.T) {
+	search := Search{Salt: new("a"), Model: "org/m"}
+	const file, leftover, neither = "file", "leftover", "neither"
+	for name, want := range map[string]string{
+		"org-SEP-m@0x01000100@0@ab@a.data":         file,
+		"org-SEP-m@0x01000100@0@ab@ab.data":        neither,
+		"org-SEP-m@0x01000100@0@ab.data":           neither,
+		"m@0x01000100@0@ab@a.data":                 neither,
+		"org-SEP-m@0x01000100@0@ab@a.tmp":          leftover,
+		"org-SEP-m@0x01000100@0@ab@b.tmp":          neither,
+		"tmp/org-SEP-m@0x01000100@0@ab@a.data":     leftover,
+		"tmp/org-SEP-m@0x01000100@0@ab@b.data":     neither,
+		"org-SEP-m@0x01000100@0@ab@a@x2-AAAA.data": leftover,
+		"org-SEP-m@0x01000100@0@ab@b@x2-AAAA.data": neither,
+		"org-SEP-m@0x01000100@0@ab@a.data.bak":     leftover,
+		"a later@format@of names.data":             leftover,
+		"notes.txt":                                neither,
+	} {
+		root := t.TempDir()
+		path := filepath.Join(root, name)
+		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+			t.Fatal(err)
+		}
+		if err := os.WriteFile(path, []byte("data"), 0o644); err != nil {
+			t.Fatal(err)
+		}
+		dir, err := Open(root)
+		if err != nil {
+			t.Fatal(err)
+		}
+		scan := Scan{
+			Directory: dir, Cluster: emptyIndex{}, Force: true, Now: time.Now, Sleep: func(time.Duration) {},
+			searches: []Search{search},
+		}
+		if _, err := scan.Run(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		result := map[string]SearchResult{file: {Files: 1, Bytes: 4}, leftover: {Leftovers: 1, Leftover: name}}[want]
+		if got := scan.results[0]; got != result {
+			t.Errorf("%s: got %+v, want %+v", name, got, result)
+		}
+	}
+}

@@ -1,0 +1,130 @@
+package diskscan
+
+import (
+	"context"
+	"slices"
+	"time"
+)
+
+// PollInterval is how often a sidecar asks whether a purge needs it.
+const PollInterval = 2 * time.Second
+
+// Purges sends a sidecar's requests about purges. It need not retry them.
+type Purges interface {
+	// Running reports whether any purge is running. It needs no leader, so idle sidecars cost little.
+	Running() (bool, error)
+	// CheckIn delivers results to the leader, and returns the open searches.
+	CheckIn(CheckIn) ([]Search, error)
+}
+
+// Sidecar scans one directory repeatedly, and answers the searches of purges. Its caller alternates Run and Wait.
+type Sidecar struct {
+	// Scan is the template of each scan. Open provides its Directory.
+	Scan Scan
+	Open func() (Directory, error)
+	// Adapter is the adapter that the user has chosen, or empty.
+	Adapter string
+	Purges  Purges
+
+	polledAt time.Time
+	searches []Search
+	results  map[string]SearchResult // by ID, for the open searches
+	// confirmed is the directory of the latest confirmed scan, and processes the Target.Processes of that scan.
+	confirmed Directory
+	processes int64
+}
+
+// Run performs one scan, and reports what it has found to the purges that were waiting when it began.
+func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
+	scan := s.Scan
+	scan.progress = s.pollIfDue
+	scan.searches = slices.DeleteFunc(slices.Clone(s.searches), func(search Search) bool {
+		earlier, answered := s.results[search.ID]
+		return answered && earlier.Error == ""
+	})
+	// A purge can empty the directory, and with it the evidence that it is the server's.
+	if s.confirmed != nil && s.confirmed.Check() == nil {
+		scan.confirmedFor = new(s.processes)
+	}
+	if scan.Directory, err = s.Open(); err == nil {
+		result, err = scan.Run(ctx)
+	}
+	if err == nil {
+		err = scan.Directory.Check()
+	}
+	if result.Adapter != "" {
+		s.Adapter = result.Adapter
+	}
+	if err == nil && result.Confirmed {
+		s.confirmed, s.processes = scan.Directory, scan.processes
+	}
+
+	if s.results == nil {
+		s.results = map[string]SearchResult{}
+	}
+	for i, search := range scan.searches {
+		var found SearchResult
+		switch {
+		case err != nil:
+			found.Error = err.Error()
+		case !result.Confirmed:
+			found.Error = "nothing shows that the scanned directory is the server's"
+		default:
+			found = scan.results[i]
+		}
+		found.ID = search.ID
+		s.results[search.ID] = found
+	}
+	if len(scan.searches) > 0 {
+		s.poll()
+	}
+	return result, err
+}
+
+// Wait returns after a delay, or as soon as a purge needs a scan or ctx ends.
+func (s *Sidecar) Wait(ctx context.Context, delay time.Duration) {
+	isNew := func(search Search) bool {
+		_, answered := s.results[search.ID]
+		return !answered
+	}
+	deadline := s.Scan.Now().Add(delay)
+	for s.pollIfDue(); ctx.Err() == nil && !slices.ContainsFunc(s.searches, isNew); s.pollIfDue() {
+		now := s.Scan.Now()
+		if !now.Before(deadline) {
+			return
+		}
+		s.Scan.Sleep(min(deadline.Sub(now), s.polledAt.Add(PollInterval).Sub(now)))
+	}
+}
+
+// pollIfDue also runs during a scan, so that a purge can tell a long scan from a sidecar that hangs or has exited.
+func (s *Sidecar) pollIfDue() {
+	if s.Scan.Now().Sub(s.polledAt) >= PollInterval {
+		s.poll()
+	}
+}
+
+// poll updates the open searches. It sends all results every time, so a failed request needs no other retry.
+func (s *Sidecar) poll() {
+	defer func() { s.polledAt = s.Scan.Now() }()
+	var open []Search
+	running, err := s.Purges.Running()
+	if running && err == nil {
+		checkIn := CheckIn{Instance: s.Scan.Instance, Adapter: s.Adapter}
+		for _, search := range s.searches {
+			if result, answered := s.results[search.ID]; answered {
+				checkIn.Results = append(checkIn.Results, result)
+			}
+		}
+		open, err = s.Purges.CheckIn(checkIn)
+	}
+	if err != nil {
+		return
+	}
+	s.searches = open
+	for id := range s.results {
+		if !slices.ContainsFunc(open, func(search Search) bool { return search.ID == id }) {
+			delete(s.results, id)
+		}
+	}
+}
