@@ -93,7 +93,9 @@ func (s *Sidecar) Wait(ctx context.Context, delay time.Duration) {
 		if !now.Before(deadline) {
 			return
 		}
-		s.Scan.Sleep(min(deadline.Sub(now), s.polledAt.Add(PollInterval).Sub(now)))
+		if pause := min(deadline.Sub(now), s.polledAt.Add(PollInterval).Sub(now)); pause > 0 {
+			s.Scan.Sleep(pause)
+		}
 	}
 }
 
