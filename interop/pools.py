@@ -24,14 +24,23 @@ def key_of(name: str) -> Key:
     return Key(model, int(rank, 16), int(group, 16), chunk, "".join(salt))
 
 
-def files(home: str) -> dict[Key, int]:
-    """Returns the bytes of each chunk in a directory."""
-    found = {}
+def file_sizes(home: str) -> dict[str, int]:
+    """Returns the size of each file in a directory, by name."""
+    sizes = {}
     for entry in os.scandir(home):
         with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
             if entry.is_file():
-                found[key_of(entry.name)] = entry.stat().st_size
-    return found
+                sizes[entry.name] = entry.stat().st_size
+    return sizes
+
+
+def files(home: str) -> dict[Key, int]:
+    """Returns the bytes of each chunk in a directory.
+
+    LMCache writes a chunk to a .tmp file and then renames it. A server that is killed in between leaves that file behind, and
+    never reports or reads it.
+    """
+    return {key_of(name): size for name, size in file_sizes(home).items() if not name.endswith(".tmp")}
 
 
 class Pool(Protocol):

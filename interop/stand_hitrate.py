@@ -5,15 +5,16 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from processes import Ports, wait_until
 from release import Release
 from stand_coordinator import Coordinators, url
-from stand_jobs import TIMEOUT_SECONDS, JobsStand, Server
+from stand_jobs import PROMPT_TOKENS, TIMEOUT_SECONDS, JobsStand, Server
 
 TURN_TOKENS = 512  # two chunks
+UNKNOWN_PROMPT = 99  # is never stored
 # The fields of total_tokens in GET /admin/status, and the counters of LMCache that they sum.
 COUNTERS = {"requested": "requested", "hit": "hit", "hit_l1": "hit_l1", "hit_l2": "hit_l2", "prompt": "prompt", "prompt_hit": "request_hit"}
 
@@ -27,6 +28,8 @@ class HitRateStand(JobsStand):
         self.servers = (self.small, self.large)
         self.p2p = False
         self._ended: Counter[str] = Counter()  # the final counters of killed servers
+        self._totals: Counter[str] = Counter()  # at the end of the previous step
+        self._requested = 0  # the tokens that the engines have looked up
 
     def start(self) -> None:
         for replica in self.cluster.replicas[1:]:
@@ -44,6 +47,12 @@ class HitRateStand(JobsStand):
     def kill_leader(self) -> None:
         self.cluster.transfer(self.cluster.replicas[-1]).kill()
         self.cluster.leader()
+
+    def store(self, server: Server, prompts: Iterable[int]) -> None:
+        """Also waits until the directory lists the prompts for both ranks."""
+        prompts = list(prompts)
+        super().store(server, prompts)
+        self.wait_until_listed(server, prompts)
 
     def converse(self, conversations: range, turns: int, route: Callable[[int, range], Server]) -> None:
         """Sends each turn of each conversation to route(request number, tokens), whose engine computes what it does not find."""
@@ -65,19 +74,40 @@ class HitRateStand(JobsStand):
         matches = self.request("POST", "/directory/match", {"model_name": "m", "world_size": 2, "token_ids": list(tokens)})["instances"]
         return max((int(match["tokens"]) for match in matches if match["instance_id"] == server.name), default=0)
 
-    def settled_totals(self, computed: int) -> Counter[str]:
-        """Waits until all replicas report the sum of the servers' counters and at least that many computed tokens."""
+    def added_totals(self) -> Counter[str]:
+        """Returns the increase of the fleet's totals since the last call, including every store that the directory lists by now.
+
+        The leader counts in rounds, and a round that is already under way may lack the latest stores. So this sends two lookups,
+        and waits for each to be counted. The round that counts the second one began after the first was sent.
+        """
+        lookups = 2
+        for _ in range(lookups):
+            self.hits(self.large, [UNKNOWN_PROMPT])
+            totals = self._wait_for_counters()
+        added, self._totals = totals - self._totals, totals
+        added["requested"] -= lookups * PROMPT_TOKENS
+        return added
+
+    def _wait_for_counters(self) -> Counter[str]:
+        """Waits until all replicas have counted every lookup and report the sum of the servers' counters. Returns their totals."""
         def totals() -> Counter[str]:
-            expected = sum(map(counters_of, self.servers), self._ended)
             reports = [status.get("hit_rate", {}).get("total_tokens", {}) for status in self.cluster.statuses().values()]
             first = Counter[str](reports[0])
-            agrees = all(report == reports[0] for report in reports) and all(first[name] == expected[name] for name in COUNTERS)
-            return first if agrees and first["computed"] >= computed else Counter()
+            if first["requested"] != self._requested or any(report != reports[0] for report in reports):
+                return Counter()
+            expected = sum(map(counters_of, self.servers), self._ended)
+            return first if all(first[name] == expected[name] for name in COUNTERS) else Counter()
 
         return wait_until("all replicas report the sum of the servers' counters", totals, TIMEOUT_SECONDS)
 
     def _wait_until_cached(self, server: Server, tokens: range) -> None:
         wait_until(f"the directory lists a turn on {server.name}", lambda: self.cached(server, tokens) == len(tokens), TIMEOUT_SECONDS)
+
+    def _command(self, command: str, server: Server, *arguments: Any) -> Any:
+        if command == "retrieve":
+            start, stop, _ = arguments
+            self._requested += stop - start
+        return super()._command(command, server, *arguments)
 
     def _launch(self, server: Server) -> None:
         arguments = server.arguments(url(self.coordinator.endpoint))

@@ -11,7 +11,7 @@ import time
 from typing import Any
 
 from engine import INSIDE
-from pools import Key, Pool, files
+from pools import Key, Pool, file_sizes, files
 from processes import START, Ports, Process, wait_until
 from release import Release
 from stand_adapters import CHUNK_KIB, CHUNKS, SALT, AdaptersStand, span
@@ -126,7 +126,9 @@ class StorageStand(AdaptersStand):
 
     def _measure(self) -> None:
         while not self._done.wait(0.2):
-            self.usage.append(sum(self.pool.stored().values()))
+            # Temporary files occupy a disk too.
+            sizes = file_sizes(self.pool.path) if isinstance(self.pool, Disk) else self.pool.stored()
+            self.usage.append(sum(sizes.values()))
 
     def close(self) -> None:
         self._done.set()

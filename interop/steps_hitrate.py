@@ -5,8 +5,6 @@ Every step also waits until all replicas report exactly the sum of the servers' 
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable
 from typing import Any
 
 from script import Script
@@ -23,11 +21,9 @@ READ_FROM_PEER, PREFETCHED, MOVED, DRAINED = range(20, 24), range(24, 26), 26, r
 STORED_TWICE = range(40, 43)
 
 
-def measure(stand: HitRateStand, computed: int, act: Callable[[], Any]) -> dict[str, int]:
-    """Runs act, which should compute that many tokens, and returns the increase of the fleet's totals."""
-    before = Counter[str](stand.request("GET", "/admin/status").get("hit_rate", {}).get("total_tokens", {}))
-    act()
-    added = stand.settled_totals(before["computed"] + computed) - before
+def measure(stand: HitRateStand) -> dict[str, int]:
+    """Returns what the current step has added to the fleet's totals."""
+    added = stand.added_totals()
     stand.remarks.append(f"hit rate {added['hit'] / max(added['requested'], 1):.1%} of {added['requested']} tokens, "
                          f"recomputed share {added['recomputed'] / max(added['computed'], 1):.1%}")
     return {name: added[name] for name in ("hit_l2", "computed", "recomputed")}
@@ -44,63 +40,55 @@ def _(stand: HitRateStand) -> Any:
     def route(request: int, tokens: range) -> Any:
         return max(stand.servers[::1 if request % 2 else -1], key=lambda server: stand.cached(server, tokens))
 
-    return measure(stand, NEW_TOKENS, lambda: stand.converse(range(CONVERSATIONS), TURNS, route))
+    stand.converse(range(CONVERSATIONS), TURNS, route)
+    return measure(stand)
 
 
 @step("round-robin", "conversations with round robin: tokens",
       {"hit_l2": 0, "computed": NEW_TOKENS + REPEATED_TOKENS, "recomputed": REPEATED_TOKENS})
 def _(stand: HitRateStand) -> Any:
-    return measure(stand, NEW_TOKENS + REPEATED_TOKENS,
-                   lambda: stand.converse(range(10, 10 + CONVERSATIONS), TURNS, lambda request, _: stand.servers[request % 2]))
+    stand.converse(range(10, 10 + CONVERSATIONS), TURNS, lambda request, _: stand.servers[request % 2])
+    return measure(stand)
 
 
 @step("restart", "both servers are killed and restart with P2P, and mp-0 computes prompts: tokens",
       {"hit_l2": 0, "computed": len(DRAINED) * PROMPT_TOKENS, "recomputed": 0})
 def _(stand: HitRateStand) -> Any:
-    def restart() -> None:
-        stand.p2p = True
-        for server in stand.servers:
-            stand.restart(server)
-        for server in stand.servers:
-            stand.wait_for_peer(server)
-        stand.hits(stand.small, DRAINED)
-        stand.store(stand.small, DRAINED)
-
-    return measure(stand, len(DRAINED) * PROMPT_TOKENS, restart)
+    stand.p2p = True
+    for server in stand.servers:
+        stand.restart(server)
+    for server in stand.servers:
+        stand.wait_for_peer(server)
+    stand.hits(stand.small, DRAINED)
+    stand.store(stand.small, DRAINED)
+    return measure(stand)
 
 
 @step("ignored-peer", "both servers compute the same prompts, although they have P2P: tokens",
       {"hit_l2": 0, "computed": 2 * len(STORED_TWICE) * PROMPT_TOKENS, "recomputed": len(STORED_TWICE) * PROMPT_TOKENS})
 def _(stand: HitRateStand) -> Any:
-    def store_twice() -> None:
-        for server in stand.servers:
-            stand.store(server, STORED_TWICE)
-
-    return measure(stand, 2 * len(STORED_TWICE) * PROMPT_TOKENS, store_twice)
+    for server in stand.servers:
+        stand.store(server, STORED_TWICE)
+    return measure(stand)
 
 
 @step("loads", "mp-1 reads prompts over P2P, gets others by a prefetch, a move and a drain, and computes one: tokens",
       {"hit_l2": len(READ_FROM_PEER) * PROMPT_TOKENS, "computed": PROMPT_TOKENS, "recomputed": 0})
 def _(stand: HitRateStand) -> Any:
     source, target = stand.servers
-
-    def load() -> None:
-        stand.hits(target, READ_FROM_PEER)
-        for prompt in PREFETCHED:
-            stand.request("POST", "/cache/prefetches", {"instance_id": target.name, **prompt_fields(prompt)})
-        stand.wait_for_job(stand.start_move(source, target, MOVED))
-        stand.wait_for_job(stand.start_job("drain", source))
-        stand.wait_until_listed(target, DRAINED)
-        stand.store(target, [39])  # Events arrive in order, so the loads have been counted once this prompt has.
-
-    return measure(stand, PROMPT_TOKENS, load)
+    stand.hits(target, READ_FROM_PEER)
+    for prompt in PREFETCHED:
+        stand.request("POST", "/cache/prefetches", {"instance_id": target.name, **prompt_fields(prompt)})
+    stand.wait_for_job(stand.start_move(source, target, MOVED))
+    stand.wait_for_job(stand.start_job("drain", source))
+    stand.wait_until_listed(target, DRAINED)
+    stand.store(target, [39])  # Events arrive in order, so all loads have been reported once this prompt is listed.
+    return measure(stand)
 
 
 @step("failover", "the leader is killed between two reads: tokens", {"hit_l2": 0, "computed": 0, "recomputed": 0})
 def _(stand: HitRateStand) -> Any:
-    def fail_over() -> None:
-        stand.hits(stand.large, DRAINED)
-        stand.kill_leader()
-        stand.hits(stand.large, DRAINED)
-
-    return measure(stand, 0, fail_over)
+    stand.hits(stand.large, DRAINED)
+    stand.kill_leader()
+    stand.hits(stand.large, DRAINED)
+    return measure(stand)
