@@ -47,6 +47,9 @@ func build() {
 		built.err = err
 		return
 	}
+	if built.err = trackSources(root); built.err != nil {
+		return
+	}
 	if built.dir, built.err = os.MkdirTemp("", "kvctrl-e2e-"); built.err != nil {
 		return
 	}
