@@ -14,9 +14,16 @@ fi
 echo "installing $* with apt-get (needed for $what_for)"
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
-install() { $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends "$@" >"$log" 2>&1; }
-# A machine that was just set up has no package lists yet.
-if ! install "$@" && ! { $sudo apt-get update >"$log" 2>&1 && install "$@"; }; then
+apt() { $sudo "$(dirname "$0")/apt-get.sh" "$@" >"$log"; }
+install() { apt install -y --no-install-recommends "$@"; }
+code=0
+install "$@" || code=$?
+# A machine that was just set up has no package lists yet. Code 75 means that apt is locked, which an update cannot fix.
+if [ "$code" != 0 ] && [ "$code" != 75 ]; then
+	code=0
+	{ apt update && install "$@"; } || code=$?
+fi
+if [ "$code" != 0 ]; then
 	tail -n 5 "$log" >&2
 	echo "error: apt-get could not install $*; see its output above" >&2
 	exit 1

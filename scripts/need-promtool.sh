@@ -22,7 +22,7 @@ fetch() { (cd "$dir" && apt-get download prometheus >log 2>&1); }
 if ! fetch; then
 	sudo=
 	[ "$(id -u)" = 0 ] || sudo=$(command -v sudo) || skip
-	if ! { $sudo apt-get update >"$dir/log" 2>&1 && fetch; }; then
+	if ! { $sudo scripts/apt-get.sh update >"$dir/log" && fetch; }; then
 		tail -n 5 "$dir/log" >&2
 		echo "error: apt-get could not download prometheus; see its output above" >&2
 		exit 1
