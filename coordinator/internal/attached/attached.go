@@ -10,6 +10,7 @@ package attached
 import (
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
@@ -33,6 +34,8 @@ type Engine struct {
 type Table struct {
 	mu      sync.RWMutex
 	servers map[string]*server
+
+	peersUseGRPC atomic.Bool
 }
 
 type server struct {
