@@ -337,6 +337,19 @@ tests:
           - {labels: '{alertname="KvctrlSyncsFail"}', value: 1}
           - {labels: '{alertname="KvctrlSyncsNotStarted"}', value: 1}
 
+  - name: a rollout expires workers, and later six engines crash
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_registry_instances{instance="a"}', values: 8x19 4x3 8x75 2x20}
+      - {series: 'kvctrl_ingest_expired_workers_total{instance="a"}', values: 0x19 4x79 10x20}
+    promql_expr_test:
+      - {eval_time: 75m, expr: *firing}
+      - {eval_time: 105m, expr: *firing}
+      - eval_time: 115m
+        expr: *firing
+        exp_samples: [{labels: '{alertname="KvctrlWorkersExpired"}', value: 1}]
+
   - name: events of MP servers are lost, reconciliation repairs L2, and a restart repairs L1
     interval: 1m
     input_series:

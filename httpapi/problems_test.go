@@ -116,3 +116,39 @@ func TestProblems_OfManyEngines(t *testing.T) {
 		t.Errorf("%s", got)
 	}
 }
+
+func TestProblems_OfExpiredEngines(t *testing.T) {
+	const minute = 60_000_000
+	const started, expired = 1_700_000_000_250_000, 1_700_000_000_250_000 + 30*minute
+	now := registry.Micros(expired + minute)
+	r := newRig(t, func(o *Options) { o.Now = func() time.Time { return time.UnixMicro(int64(now)) } })
+	reg := r.state.Registry()
+	register := func(instance string, at registry.Micros) {
+		reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: instance, At: at})
+	}
+	check := func(when, want string) {
+		t.Helper()
+		var got []string
+		for line := range strings.Lines(r.problems()) {
+			if summary, _, found := strings.Cut(line, " ago without deregistering"); found {
+				got = append(got, summary)
+			}
+		}
+		if strings.Join(got, "; ") != want {
+			t.Errorf("%s: got %q, want %q", when, got, want)
+		}
+	}
+	for _, instance := range []string{"lives", "leaves", "a", "b"} {
+		register(instance, started)
+	}
+	reg.Deregister(registry.WorkerRef{Instance: "leaves"}, expired)
+	reg.ApplyLivenessReport(registry.LivenessReport{At: expired,
+		Expired: []registry.WorkerRef{{Instance: "a"}, {Instance: "b"}}})
+	check("after the expiry", "true 2 engines (b, a): expired 60 s")
+	register("b", now)
+	check("after one has returned", "true engine a: expired 60 s")
+	register("new", now)
+	check("after a replacement", "false engine a: expired 60 s")
+	now += 60 * minute
+	check("an hour later", "")
+}

@@ -24,7 +24,9 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	hash := s.opts.Finder.Stats(reg)
 	st.Workers, st.Keys, st.Hash = totals.Workers, totals.Keys, &hash
 	limitreport.AddProblems(reg.LimitUsage(), wrong)
-	for _, engine := range reg.Instances() {
+	engines := reg.Instances()
+	diagnose.ReportExpired(reg, engines, s.opts.Now(), wrong.Of)
+	for _, engine := range engines {
 		lostEvents := hasLostEvents(engine)
 		diagnose.ReportProblems(engine, s.opts.Now(), func(kind, name string, p replica.Problem) {
 			if p.Urgent || lostEvents { // The routine full sync of a new worker is not worth a notice.

@@ -237,6 +237,17 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlWorkersSuspect"
           summary: "{{ $value }} workers are unresponsive"
           description: "The workers have stopped sending heartbeats, or their ports are unreachable. Lookups rank them last. Run kvctrld instances to list them."
+      - alert: KvctrlWorkersExpired
+        # A rollout also expires workers, but does not shrink the fleet.
+        expr: >-
+          max by (kvctrl_cluster) (kvctrl_registry_instances offset 1h) - max by (kvctrl_cluster) (kvctrl_registry_instances) > 0
+          and on (kvctrl_cluster) sum by (kvctrl_cluster) (increase(kvctrl_ingest_expired_workers_total[1h])) > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlWorkersExpired"
+          summary: "Workers have expired, and there are {{ $value }} fewer engines than an hour ago"
+          description: "The engines stopped without deregistering. Run kvctrld status to list them."
       - alert: KvctrlBadFrames
         expr: sum by (kvctrl_cluster, instance, reason) (increase(kvctrl_ingest_bad_frames_total[10m])) > 10
         labels: {severity: ticket}

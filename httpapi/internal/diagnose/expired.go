@@ -1,0 +1,64 @@
+package diagnose
+
+import (
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+const (
+	// expiredReportTime is how long an expired engine is reported. Engines rarely deregister, so a scale-in cannot be
+	// told from a crash, and the report must end by itself.
+	expiredReportTime = time.Hour
+	// replacementLead is how long before an engine expires its replacement may have registered. It is twice the
+	// default worker timeout.
+	replacementLead = 10 * time.Minute
+)
+
+// ReportExpired calls add for each engine that has recently lost a worker by expiry, unless the worker has returned.
+// engines are the registered engines. The problem is only a notice if one of them is new enough to be a replacement.
+func ReportExpired(reg *registry.Registry, engines []registry.InstanceInfo, now time.Time,
+	add func(kind, name string, p replica.Problem)) {
+	departures := reg.Departed()
+	if len(departures) == 0 {
+		return
+	}
+	var starts []registry.Micros // of the engines that have not been counted as replacements, in ascending order
+	for _, engine := range engines {
+		if slices.ContainsFunc(departures, func(d registry.Departed) bool { return d.Instance == engine.Instance }) {
+			continue // It has taken its own place.
+		}
+		start := engine.Workers[0].Registered
+		for _, w := range engine.Workers {
+			start = min(start, w.Registered)
+		}
+		starts = append(starts, start)
+	}
+	slices.Sort(starts)
+
+	seen := map[string]bool{}
+	for _, departure := range departures { // newest first
+		age := now.Sub(time.UnixMicro(int64(departure.At)))
+		_, hasReturned := reg.Worker(departure.WorkerRef)
+		if hasReturned || seen[departure.Instance] || age > expiredReportTime {
+			continue
+		}
+		seen[departure.Instance] = true
+		if departure.Why != registry.DepartedExpired {
+			continue
+		}
+		problem := replica.Problem{Urgent: true, Reason: replica.Reason{
+			Code:   "worker_expired",
+			Detail: "expired " + replica.Ago(age) + " ago without deregistering",
+			Advice: "if it was not stopped on purpose, check its log and restart it; this report ends after an hour",
+		}}
+		earliest := departure.At - registry.Micros(replacementLead.Microseconds())
+		if n := len(starts); n > 0 && starts[n-1] >= earliest {
+			starts = starts[:n-1]
+			problem.Urgent, problem.Advice = false, "no action needed if one of the new engines has replaced it"
+		}
+		add("engine", departure.Instance, problem)
+	}
+}
