@@ -121,7 +121,8 @@ func (s *simLeases) take(ctx context.Context, i int) {
 	if !l.Clock().Synced() {
 		return
 	}
-	end, lease := time.Now().Add(ttl), directory.Lease{Until: l.Clock().Now().Add(ttl).Unix() + 1}
+	from := l.Clock().NotBeforeWall(l.Clock().Now())
+	end, lease := time.Now().Add(ttl), directory.Lease{Until: from.Add(ttl).Unix() + 1}
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	entry := coordinator.EncodeLease(s.rand.Uint64(), []chunks.Key{leasedKey(i)}, lease, directory.NoQuota)

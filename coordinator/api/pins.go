@@ -177,7 +177,7 @@ func (s *Server) handlePin(w http.ResponseWriter, r *http.Request, body rest.Val
 		if err := s.awaitClusterTime(r); err != nil {
 			return err
 		}
-		spec.lease.Until = s.opts.Now().Add(time.Second-1).Unix() + ttl // rounded up to a whole second
+		spec.lease.Until = s.deadlineBase().Add(time.Second-1).Unix() + ttl // rounded up to a whole second
 	}
 	if body["renew"].Boolean {
 		spec.lease.Renew = ttl
@@ -234,6 +234,11 @@ func (s *Server) validatePinRequest(body rest.Values, prefetchTo string, ttl int
 			"multi-node engine's KV cache; pin without prefetch_to, and send the prompt to the engine to load it")
 	}
 	return nil
+}
+
+// deadlineBase returns the time from which new deadlines and ages count.
+func (s *Server) deadlineBase() time.Time {
+	return clustertime.Of(s.opts.Node).NotBeforeWall(s.opts.Now())
 }
 
 // awaitClusterTime waits until a replica that has just started knows the cluster time. Its own clock may be wrong, and

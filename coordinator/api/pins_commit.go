@@ -150,7 +150,7 @@ func (s *Server) retryWhileStale(r *http.Request, attempt func(caughtUp bool) (d
 // uploadPayload commits the parts of a large pin or release request, such as its chunk hashes, that do not fit into
 // one log entry. It returns the payload for the request's own entry, which refers to those parts.
 func (s *Server) uploadPayload(w http.ResponseWriter, r *http.Request, data []byte) (directory.PinPayload, error) {
-	uploads, payload := coordinator.SplitPinPayload(data, s.opts.Now())
+	uploads, payload := coordinator.SplitPinPayload(data, s.deadlineBase())
 	for _, entry := range uploads {
 		// An unknown outcome is a 503 here, because an upload alone changes no pin.
 		status, err := propose(s, w, r, replica.DefaultHold, "the upload of a large pin request", entry,

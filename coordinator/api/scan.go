@@ -65,7 +65,7 @@ func (s *Server) scans(w http.ResponseWriter, r *http.Request) (disks.Scans, err
 		asIs := func(result any) (any, error) { return result, nil }
 		return propose(s, w, r, replica.DefaultHold, "the step of the scan", entry, asIs)
 	}
-	scans := disks.Scans{Directory: s.opts.Directory, Commit: commit, Now: s.opts.Now}
+	scans := disks.Scans{Directory: s.opts.Directory, Commit: commit, Now: s.deadlineBase}
 	return scans, s.UpToDate(r, replica.DefaultHold)
 }
 

@@ -76,6 +76,7 @@ func (o *Outbox) encode(parts []*part) []byte {
 	if o.tooEarlyToRotate() {
 		memory = 0
 	}
-	now := clustertime.Of(o.opts.Log).Now()
+	clock := clustertime.Of(o.opts.Log)
+	now := clock.NotBeforeWall(clock.Now()) // Lease renewals and idle times count from it.
 	return coordinator.EncodeReportsAt(o.opts.Directory, now, memory, batches, read...)
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
 // releasePins releases the pins on a prompt's keys after a forced delete: the prompt's own pins that existed at the
@@ -76,7 +77,7 @@ func (c *Commander) releasePinsOfScope(ctx context.Context, prompt Prompt, keys 
 			hashes = append(hashes, k.Hash...)
 		}
 	}
-	uploads, payload := coordinator.SplitPinPayload(hashes, c.opts.Now())
+	uploads, payload := coordinator.SplitPinPayload(hashes, clustertime.Of(c.opts.Log).NotBeforeWall(c.opts.Now()))
 	release := coordinator.EncodeRelease(directory.ReleaseRequest{
 		Request: rand.Uint64(), Revision: revision, Mode: directory.ReleaseForced,
 		Scope:  directory.PinScope{Space: keys[0].Space(), World: int(prompt.WorldSize)},

@@ -22,8 +22,8 @@ func addVitalsProblems(nodes []cluster.NodeStatus, problems *Problems) {
 			advice := "correct the time synchronization of its machine; cluster time follows the majority of the " +
 				"replicas (docs/runbook.md#kvctrlclockskew)"
 			if len(nodes) == 1 {
-				advice = "correct the clock, or restart the replica if its new time is right; otherwise cluster " +
-					"time follows it an hour after the jump, which can end leases early"
+				advice = "if the clock is wrong, correct it before you restart the replica; cluster time follows " +
+					"it at a restart or an hour after the jump, and leases that are over by that clock then end"
 			}
 			add(true, "clock_skew", advice, "the clock of replica %s is %s cluster time",
 				displayName(n), signedDuration(*n.ClockOffsetMS, "%s ahead of", "%s behind"))

@@ -32,6 +32,7 @@ type Clock struct {
 	wall   func() time.Time
 	line   atomic.Pointer[timeline] // nil until the clock is synchronized
 	synced chan struct{}
+	alone  atomic.Bool // whether the cluster had a single voter at the last call of Adjust
 
 	mu            sync.Mutex // serializes changes of line, and guards the fields below
 	disputedSince time.Time  // when Adjust first had to put off a decision; zero if it has not
@@ -73,6 +74,21 @@ func (c *Clock) Now() time.Time {
 		return l.at(time.Now())
 	}
 	return c.Wall()
+}
+
+// NotBeforeWall returns the time from which a new deadline or age counts, given the cluster time now.
+//
+// That is now, unless the clock of a cluster of one has jumped forward, as it does after a suspend. Cluster time then
+// lags until SoleVoterHold ends or the replica restarts, and a deadline that counted from it would pass as soon as it
+// catches up. The result is therefore the wall clock. If that is wrong, the deadline is only late.
+func (c *Clock) NotBeforeWall(now time.Time) time.Time {
+	if c == nil || !c.alone.Load() {
+		return now
+	}
+	if wall := c.Wall(); wall.After(now) {
+		return wall
+	}
+	return now
 }
 
 // Wall returns the time of this machine's wall clock, without a monotonic reading.
@@ -123,6 +139,7 @@ func (c *Clock) Offset(s Sample) (offset time.Duration, skewed bool) {
 func (c *Clock) Adjust(voters []Sample, quorum int, notBefore time.Time) (step time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.alone.Store(quorum == 1)
 	now := time.Now()
 	earliest, latest, hasQuorum := majorityRange(voters, quorum, now)
 

@@ -83,3 +83,35 @@ func TestClock_ImpreciseSamples(t *testing.T) {
 		}
 	})
 }
+
+// A deadline that is set during a sole voter's hold does not pass early when the hold ends. With more voters, a wrong
+// local clock does not affect it.
+func TestClock_NotBeforeWall(t *testing.T) {
+	for _, tt := range []struct {
+		name       string
+		quorum     int
+		jump, want time.Duration
+	}{
+		{"one voter, forward", 1, 8 * time.Hour, 8 * time.Hour},
+		{"one voter, back", 1, -8 * time.Hour, 0},
+		{"three voters", 2, 8 * time.Hour, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var offset time.Duration
+			c := New(func() time.Time { return time.Now().Add(offset) })
+			adjust := func() { c.Adjust(samples(offset, 0, 0)[:2*tt.quorum-1], tt.quorum, time.Time{}) }
+			adjust()
+			offset = tt.jump
+			from := c.NotBeforeWall(c.Now())
+			if got := time.Until(from); got != tt.want {
+				t.Errorf("%s: deadlines count from %v ahead, want %v", tt.name, got, tt.want)
+			}
+			adjust()
+			time.Sleep(SoleVoterHold)
+			adjust()
+			if got := c.Now().Sub(from); got > SoleVoterHold {
+				t.Errorf("%s: %v have passed after the hold, want at most %v", tt.name, got, SoleVoterHold)
+			}
+		})
+	}
+}
