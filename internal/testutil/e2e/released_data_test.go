@@ -31,6 +31,14 @@ type releasedDir struct {
 	Servers  []string       `json:"servers,omitempty"` // MP servers that were registered
 	// Coordinator holds responses of the port for MP servers, by path.
 	Coordinator map[string]any `json:"coordinator,omitempty"`
+	// Chunks lists chunks whose token IDs the replica had.
+	Chunks []releasedChunk `json:"chunks,omitempty"`
+}
+
+// releasedChunk is a chunk of 256 consecutive token IDs.
+type releasedChunk struct {
+	Key        any   `json:"key"`
+	FirstToken int64 `json:"first_token"`
 }
 
 // fieldLevels gives the format level of the state's fields that the first release lacks. Data of a lower level cannot
@@ -38,12 +46,15 @@ type releasedDir struct {
 var fieldLevels = map[string]int{"State.Workers.Unverified": registry.Level4}
 
 // releasedPrompt is what kvctrld simulate stores at the start.
-var releasedPrompt = func() (tokens []int64) {
-	for i := range int64(1024) {
-		tokens = append(tokens, i)
+var releasedPrompt = tokenSequence(0, 1024)
+
+// tokenSequence returns count consecutive token IDs.
+func tokenSequence(first, count int64) (tokens []int64) {
+	for i := range count {
+		tokens = append(tokens, first+i)
 	}
 	return tokens
-}()
+}
 
 // TestReleased_DataOpensWhole opens data directories of all releases: every entry and
 // snapshot is read, the state has the digest that it had, and lookups and lists say what
@@ -109,6 +120,17 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 					status, body := doRequest(t, http.MethodGet, "http://"+addr(port)+path, "")
 					if status != http.StatusOK || !has(parse(t, body), recorded) {
 						return fmt.Errorf("got %d %s, want at least %s", status, body, asJSON(t, recorded))
+					}
+					return nil
+				})
+			}
+			for _, chunk := range want.Chunks {
+				request := asJSON(t, map[string]any{"keys": []any{chunk.Key}})
+				ids := tokenSequence(chunk.FirstToken, 256)
+				Eventually(t, readyTimeout, "the token IDs of a chunk", func() error {
+					_, body := doRequest(t, http.MethodPost, "http://"+addr(port)+"/directory/lookup", request)
+					if !strings.Contains(body, `"token_ids":`+asJSON(t, ids)) {
+						return fmt.Errorf("got %s, want the token IDs from %d on", body, chunk.FirstToken)
 					}
 					return nil
 				})

@@ -40,6 +40,7 @@ func TestReleased_WriteData(t *testing.T) {
 			var servers []string
 			var level3 *level3Writer
 			var level4 *level4Writer
+			var level5 *level5Writer
 			if *writeReleased != FirstRelease { // which knows no MP servers
 				fleet, url := simulateMP(t, binary, c)
 				fleets = append(fleets, fleet)
@@ -48,6 +49,10 @@ func TestReleased_WriteData(t *testing.T) {
 					level3 = &level3Writer{t: t, binary: binary, url: url}
 				}
 				if level3 != nil && *writeReleased != thirdRelease {
+					if *writeReleased != fourthRelease {
+						level5 = &level5Writer{level3}
+						level5.purge()
+					}
 					level4 = &level4Writer{level3}
 					level4.restore(c, rare)
 				}
@@ -80,8 +85,14 @@ func TestReleased_WriteData(t *testing.T) {
 			if level3 != nil {
 				level3.beforeSnapshot()
 			}
+			if level5 != nil {
+				level5.beforeSnapshot()
+			}
 			for _, r := range c.replicas {
 				c.mustPost(r, http.StatusOK, "/admin/snapshot", nil)
+			}
+			if level5 != nil {
+				level5.afterSnapshot()
 			}
 			if level4 != nil {
 				level4.afterSnapshot()
@@ -113,12 +124,17 @@ func TestReleased_WriteData(t *testing.T) {
 				responses = level3.responses()
 				servers = level3.serverIDs()
 			}
+			var chunks []releasedChunk
+			if level5 != nil {
+				level5.addResponses(responses)
+				chunks = level5.tokenIDs()
+			}
 			for _, r := range c.replicas {
 				r.Kill()
 			}
 			text, err := json.MarshalIndent(releasedDir{
 				LogStore: store, NodeID: s.NodeID, Index: digest.Index, Digest: digest.Digest, Prompt: prompt,
-				Shown: shown, Servers: servers, Coordinator: responses,
+				Shown: shown, Servers: servers, Coordinator: responses, Chunks: chunks,
 			}, "", " ")
 			if err != nil {
 				t.Fatal(err)

@@ -8,19 +8,24 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// TestUpgrade_KeepsTokenIDsUnderLoad upgrades release 0.4.0 one replica at a time while MP servers serve conversations,
+// TestUpgrade_KeepsTokenIDsUnderLoad upgrades a release one replica at a time while MP servers serve conversations,
 // rolls back before the format level rises, and upgrades again. After each pass, every replica must have the token IDs
-// and the parent of every chunk.
+// and the parent of every chunk. Release 0.4.0 keeps them in its snapshots, and 0.5.0 in sidecars.
 func TestUpgrade_KeepsTokenIDsUnderLoad(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds another release and upgrades to it twice: not in -short")
 	}
 	t.Parallel()
+	t.Run(fourthRelease, func(t *testing.T) { upgradeWithTokenIDs(t, fourthRelease, registry.Level4) })
+	t.Run(fifthRelease, func(t *testing.T) { upgradeWithTokenIDs(t, fifthRelease, registry.Level5) })
+}
+
+func upgradeWithTokenIDs(t *testing.T, release string, oldLevel int) {
 	const servers, capacity = 4, 600 // A status request counts so few chunks at once.
-	old, current := Released(t, fourthRelease), Binary(t)
+	old, current := Released(t, release), Binary(t)
 	c := StartCluster(t, 3, ClusterOptions{Binary: old, Coordinator: true,
 		Args: []string{"--instance-timeout", "600", "--log-bytes-snapshot", "1MiB"}})
-	c.awaitLevel(registry.Level4)
+	c.awaitLevel(oldLevel)
 	receiver := c.Leader()
 	f := startChatFleet(t, servers, receiver)
 	f.chat(capacity, 32)
@@ -64,7 +69,7 @@ func TestUpgrade_KeepsTokenIDsUnderLoad(t *testing.T) {
 			})
 		}
 	}
-	roll(current, registry.Level4)
-	roll(old, registry.Level4)
+	roll(current, oldLevel)
+	roll(old, oldLevel)
 	roll(current, registry.NewestLevel)
 }
