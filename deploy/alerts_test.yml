@@ -23,6 +23,9 @@ tests:
       - {series: 'kvctrl_raft_commit_seconds_bucket{instance="a", le="+Inf"}', values: 0+60000x300}
       - {series: 'kvctrl_certificate_end_seconds{instance="a", port="rest"}', values: 9e6x300}
       - {series: 'kvctrl_certificate_end_seconds{instance="a", port="peer"}', values: 0x300}
+      - {series: 'kvctrl_registry_instances{instance="a"}', values: 8x300}
+      - {series: 'kvctrl_ingest_expired_workers_total{instance="a"}', values: 0x100 2x200}
+      - {series: 'kvctrl_coordinator_servers_vanished{instance="a"}', values: 0x300}
       - {series: 'kvctrl_disk_free_bytes{instance="a"}', values: 50e9-10e6x300}
       - {series: 'kvctrl_disk_min_free_bytes{instance="a"}', values: 134217728x300}
       - {series: 'kvctrl_raft_snapshot_failures_total{instance="a"}', values: 0x300}

@@ -141,7 +141,7 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 			r.Restart()
 			Eventually(t, readyTimeout, "the MP servers", func() error {
 				got := slices.Sorted(slices.Values(listed(t, "http://"+addr(port))))
-				if !slices.Equal(got, append([]string{"mp"}, want.Servers...)) {
+				if !slices.Equal(got, slices.Sorted(slices.Values(append([]string{"mp"}, want.Servers...)))) {
 					return fmt.Errorf("%v, want mp and %v", got, want.Servers)
 				}
 				return nil
