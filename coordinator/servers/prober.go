@@ -308,9 +308,6 @@ func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
 	activity := p.engines.Activity(target.server.ID)
 	sample := p.client.sampleStatus(ctx, target.server)
 	result, engines := parseProbeStatus(sample.Value)
-	if scheme := peerScheme(sample.Value.body); scheme != "" {
-		attached.SetPeersUseGRPC(p.engines, scheme == "grpc")
-	}
 
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -104,18 +103,6 @@ func parseProbeStatus(resp response) (ProbeResult, []attached.Engine) {
 	}
 	return result, body.engines()
 }
-
-// peerScheme returns the scheme of the URLs of the P2P peers in a response to GET /status, or "" if it has none.
-func peerScheme(status []byte) string {
-	match := peerURLPattern.FindSubmatch(status)
-	if match == nil {
-		return ""
-	}
-	return string(match[1])
-}
-
-// peerURLPattern finds the first peer without decoding a status, which has an L2 adapter for each of them.
-var peerURLPattern = regexp.MustCompile(`"peer_mq_server_url":\s*"(\w+)://`)
 
 // engines returns one element for each connected worker, or nil if the status does not describe all of them.
 func (s *probedStatus) engines() []attached.Engine {

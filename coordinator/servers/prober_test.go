@@ -304,15 +304,3 @@ func TestProber_TracksTheAttachedEngines(t *testing.T) {
 		want("while the port is closed", "a1 a2 b1")
 	})
 }
-
-func TestPeerScheme(t *testing.T) {
-	for adapters, want := range map[string]string{
-		`{"type":"FSL2Adapter"}`: "",
-		`{"type":"FSL2Adapter"},{"peer_mq_server_url":"tcp://10.0.0.7:5555"}`: "tcp",
-		`{"peer_mq_server_url": "grpc://10.0.0.7:5555"}`:                      "grpc",
-	} {
-		if got := peerScheme([]byte(`{"storage_manager":{"l2_adapters":[` + adapters + `]}}`)); got != want {
-			t.Errorf("adapters %s: got %q, want %q", adapters, got, want)
-		}
-	}
-}

@@ -10,7 +10,6 @@ package attached
 import (
 	"slices"
 	"sync"
-	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
@@ -34,8 +33,6 @@ type Engine struct {
 type Table struct {
 	mu      sync.RWMutex
 	servers map[string]*server
-
-	peersUseGRPC atomic.Bool
 }
 
 type server struct {
