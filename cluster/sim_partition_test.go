@@ -273,7 +273,7 @@ func TestSim_AllLosePower(t *testing.T) {
 	simulated(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, events: true})
 		c.mustLead()
-		for range 10 {
+		for range 14 {
 			c.load.start()
 			c.wait(500*time.Millisecond + c.upTo(200*time.Millisecond))
 			for _, r := range c.all() {
