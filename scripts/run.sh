@@ -71,7 +71,7 @@ start_replicas() {
 	for n in 1 2 3; do
 		start "n$n" serve --node-id "n$n" --host "$1.$n" --port "$rest" --coordinator-port "$mp" --peer-addr "$1.$n:$peer" \
 			--monitor-ports "{\"pull\":$pull,\"reply\":$reply,\"heartbeat\":$beat}" --data-dir "$dir/n$n" \
-			--join "$urls" --bootstrap-expect 3
+			--join "$urls" --bootstrap-expect 3 --l2-limit 10GiB
 	done
 	n3_pid=$!
 	until "$kvctrld" status --addr "$urls" >/dev/null 2>&1; do
@@ -123,10 +123,11 @@ cat <<TEXT
 
 Web UI: http://$net.1:$mp (in-process engines: http://$net.1:$rest)
 
-In another terminal, look up a prompt, and drain the server that holds it:
+In another terminal, watch the storage limit, look up a prompt, and drain the server that holds it:
 
   export KVCTRL_ADDR=$mp_urls
-  $kvctrld lookup --tokens 0..1023
+  $kvctrld storage
+  $kvctrld lookup --model sim --tokens 0..1023
   $kvctrld drain mp-0
 
 Then kill the leader (n3), and see with "$kvctrld status" that the cluster keeps working:

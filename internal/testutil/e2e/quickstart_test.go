@@ -103,7 +103,7 @@ func TestQuickStart(t *testing.T) {
 		problems     int
 	}{
 		{"before the kill", printed[0] + beforeKill + "bin/kvctrld status\n",
-			[]string{`^sim-0 .* 1024$`, `^mp-0` + prompt, `^drain succeeded`, `^mp-[123]` + prompt, `^n3 `}, 0},
+			[]string{`^mp-0/fs .* 10 GiB `, `^mp-0` + prompt, `^drain succeeded`, `^mp-[123]` + prompt, `^n3 `}, 0},
 		{"after the kill", printed[0] + printed[len(printed)-1] + awaitDeadReplica + afterKill,
 			[]string{`^n[12] +leader`, `^Served hit rate .*: [1-9].*%`, `^Recomputed share .*%`, `copied 1024`}, 1},
 	} {
