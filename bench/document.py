@@ -14,9 +14,8 @@ RESULTS = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__)
 
 INTRO = """# Benchmarks
 
-All processes, including the replicas and the load generator, share one two-core machine. Comparisons with LMCache run on the
-same machine under the same load, one after the other. Absolute figures depend on the [hardware](#method), so the ratios between
-kvctrl and LMCache are more meaningful. No benchmark uses GPUs, and only the `vllm` benchmark uses real engines.
+All processes, including the load generator, share one two-core machine, so ratios mean more than absolute figures. No benchmark
+uses a GPU. See [Method](#method) to repeat them.
 """
 
 # New chunks per second that the mp-query benchmark offers.
@@ -40,51 +39,59 @@ def ingest_row_name(replicas: int, ranks: int) -> str:
 
 # Each table row is (leg, name of the row in benchmarks.json, label on the page).
 THREE_REPLICAS = (
+    ("mp-reports", ingest_row_name(3, 1), "Cache events, 64 MP servers, 1 rank"),
+    ("mp-reports", ingest_row_name(3, 8), "Cache events, 64 MP servers, 8 ranks"),
     ("events", "events taken in for a minute, 1000 lookups/s beside them, three replicas",
-     "Event throughput, in-process engines, with 1,000 lookups/s"),
-    ("mp-reports", ingest_row_name(3, 1), "Event throughput, 64 MP servers, 1 rank, all token IDs kept"),
-    ("mp-reports", ingest_row_name(3, 8), "Event throughput, 64 MP servers, 8 ranks, all token IDs kept"),
-    ("mp-three", "the same through three replicas, 1 rank", "Event throughput, MP servers, 1 rank, no token IDs"),
-    ("mp-three", "the same through three replicas, 8 ranks", "Event throughput, MP servers, 8 ranks, no token IDs"),
-    ("visibility", "admit at a follower until visible on all three, at 200 000 admits/s: p50", "Event visibility latency, p50"),
-    ("visibility", "admit at a follower until visible on all three, at 200 000 admits/s: p99", "Event visibility latency, p99"),
+     "Cache events, in-process engines, with 1,000 lookups/s"),
+    ("visibility", "admit at a follower until visible on all three, at 200 000 admits/s: p99",
+     "Time until all replicas show an event, p99, at 200,000 stores/s"),
 )
 THREE_REPLICAS_NOTES = """
-Event visibility latency is the time from sending an event to a follower until lookups on all three replicas find it, under a
-load of 200,000 stores/s and as many evictions.
+Throughput is timed until all replicas have applied all events. MP servers report each chunk with its 256 token IDs, for L1 and
+for L2, and every replica must keep them all.
 """
 
 ONE_REPLICA = (
-    ("lookup", "lookups that hit, 2048 tokens", "Lookup throughput, in-process engines, 2,048 tokens"),
-    ("lookup", "lookups that hit, 32768 tokens", "Lookup throughput, in-process engines, 32,768 tokens"),
-    ("lookup", "lookups of 2048 tokens at 1000/s: p99", "Lookup latency, p99, in-process engines, 2,048 tokens at 1,000/s"),
-    ("mp", "/directory/lookup by 2048 tokens, 8 ranks", "Lookup throughput, MP servers, 2,048 tokens, 8 ranks"),
-    ("mp", "/directory/lookup by 2048 tokens, 8 ranks: p50", "Lookup latency, p50, MP servers, 2,048 tokens, 8 ranks"),
-    ("query", "POST /query, 8192 tokens in JSON", "`POST /query` throughput, 8,192 tokens (baseline: NVIDIA Dynamo's indexer)"),
-    ("query", "500/s of them beside 100 000 events/s, in JSON: p99", "`POST /query` latency, p99, at 500/s with 100,000 events/s"),
-    *(("mp-query", query_row_name(rate), f"`POST /query` latency, p99, at 500/s with {rate:,} new chunks/s offered, all token IDs kept")
-      for rate in INGEST_RATES),
-    ("mp-query", achieved_rate_row_name(INGEST_RATES[-1]), f"New chunks accepted, of {INGEST_RATES[-1]:,}/s offered"),
-    ("events", "events taken in for a minute, 1000 lookups/s beside them, one replica",
-     "Event throughput, in-process engines, with 1,000 lookups/s"),
-    ("mp-reports", ingest_row_name(1, 1), "Event throughput, 64 MP servers, 1 rank, all token IDs kept"),
-    ("mp-reports", ingest_row_name(1, 8), "Event throughput, 64 MP servers, 8 ranks, all token IDs kept"),
-    ("memory", "memory of a (chunk, holder) at 10 M, one holder a chunk", "Steady-state memory per chunk, in-process engines"),
-    ("mp-restart", "the same, 1 rank", "Steady-state memory per placement, MP servers, 1 rank"),
-    ("mp", "memory of a placement, 8 ranks in L1 and L2", "Steady-state memory per placement, MP servers, 8 ranks"),
-    ("memory", "kill -9 with 10 M keys, until /readyz again", "Restart after `kill -9`, 10 million in-process chunks"),
-    ("mp-restart", "the same with 10 M", "Restart after `kill -9`, 10 million MP placements, no token IDs"),
+    ("mp", "/directory/lookup by 2048 tokens, 8 ranks", "Lookups, MP servers, 2,048 tokens, 8 ranks"),
+    ("mp", "/directory/lookup by 2048 tokens, 8 ranks: p50", "Their latency, p50"),
+    ("lookup", "lookups that hit, 2048 tokens", "Lookups, in-process engines, 2,048 tokens"),
+    ("lookup", "lookups of 2048 tokens at 1000/s: p99", "Their latency, p99, at 1,000/s"),
+    ("query", "POST /query, 8192 tokens in JSON", "`POST /query`, 8,192 tokens (baseline: NVIDIA Dynamo's indexer)"),
+    *(("mp-query", query_row_name(rate), f"`POST /query` latency, p99, at 500/s with {rate:,} new chunks/s")
+      for rate in (INGEST_RATES[0], INGEST_RATES[-1])),
 )
 ONE_REPLICA_NOTES = """
-The one-replica figures are for a single-node cluster, which does not replicate. In a larger cluster, each replica serves lookups from
-its own memory.
+These figures are for a single-node cluster. In a larger one, each replica serves lookups from its own memory.
+"""
 
-The benchmarks `mp-reports` and `mp-query` report every chunk with 256 token IDs and a correctly chained hash, for L1 and for L2.
-Both benchmarks fail unless every replica ends up with the token IDs and the parent of every chunk. Event throughput is timed until
-all replicas have applied all events.
+# make bench does not run the benchmarks of these two sections, so they are updated by hand.
+STORAGE = """
+## Storage limit
 
-The memory and restart figures are for the bare index, without token IDs or routers. A replica that publishes KV events needs
-several times as much of both, so plan with the [measurements at fleet size](sizing.md#measured-at-fleet-size).
+A real MP server (LMCache 0.5.7.post1) writes five times its limit of 8 MiB to an `fs` disk. Meanwhile, it restarts three times,
+twice under a new ID, and kvctrl's leader is killed. The size of the directory is sampled five times a second. At its peak, it
+exceeds the limit by 4.2 seconds of writes. The excess depends on the write rate, not on the size of the limit.
+
+Command: `interop/run.sh --only storage-fs`
+"""
+
+FLEET_SIZE = """
+## Resource usage
+
+One replica serves 16 simulated MP servers until a third of all chunks has been evicted, and publishes KV events to a router, which
+sends a query for every 100 new chunks. The replica is then killed and restarted. Times vary by half or more between runs, and grow with
+the number of servers. To provision a replica, use [Sizing](sizing.md), which adds headroom.
+
+| Cached chunks | 256,000 | 2,560,000 |
+|---|---|---|
+| Anonymous memory | 168 MiB | 949 MiB |
+| Data directory | 545 MiB | 3,577 MiB |
+| CPU time per new chunk, with its accesses, eviction and queries | 61 µs | 69 µs |
+| Ready after `kill -9` | 1.1 s | 3.7 s |
+| Until the router has the whole index again | 2.2 s | 21 s |
+
+Command: `go test -run '^$' -bench FleetAtRealSize -benchtime 1x -timeout 2h ./internal/testutil/e2e -fleet-chunks 256000`. With
+`-bench SnapshotInstallUnderMemoryLimit`, it checks that a follower can install a snapshot within the recommended memory.
 """
 
 FAILOVER_ROW = ("failover", "kill -9 of the leader, until a mutation is taken again: p50")
@@ -92,14 +99,15 @@ FREEZE_ROW = ("failover", "SIGSTOP of the leader, until a write succeeds: p50")
 FAILOVER = """
 ## Failover time
 
-Failover time is how long writes wait after the leader of three replicas fails. Lookups on the other replicas are not
-interrupted. Plan for the loss of a machine.
+Failover time is how long writes wait after the leader of three replicas fails. Lookups on the other replicas are not interrupted.
 
-| Failure | Failover time | Source |
-|---|---|---|
-| The leader's process crashes (`kill -9`) | {crash} | Median of 20 runs, `make bench LEGS=failover` |
-| The leader's machine is lost, frozen or partitioned | {freeze} | Median of 20 runs in which the leader is frozen with `SIGSTOP`. \
-The followers wait for the [election timeout](reference/configuration.md#election-timeout) of 0.5 to 1 s |
+| Failure | Median of 20 runs |
+|---|---|
+| The leader's process crashes (`kill -9`) | {crash} |
+| The leader stops responding (`SIGSTOP`), as when its machine is lost, so the followers wait for the \
+[election timeout](reference/configuration.md#election-timeout) | {freeze} |
+
+Command: `make bench LEGS=failover`
 """
 
 SHOWN = (*THREE_REPLICAS, *ONE_REPLICA, (*FAILOVER_ROW, "Failover time"))
@@ -156,17 +164,12 @@ Command: `make bench LEGS=vllm VLLM=/path/to/vllm`
 METHOD = """
 ## Method
 
-`make bench` runs the throughput, latency and failover benchmarks, and regenerates this page. Set `LEGS` to run only the
-named benchmarks.
-[benchmarks.json](benchmarks.json) has every result with its exact commands and target, and `python3 bench/document.py` prints
-them as a table.
+The machine is a virtual one, with an AMD EPYC or a 2.6 GHz Intel Xeon. Comparisons with LMCache run on the same machine under the
+same load, one after the other. Replicas use the default settings, except that the MP benchmarks set `--instance-timeout 3600`, and
+the visibility and failover benchmarks set `--chunk-size 16 --hash builtin@0`.
 
-Replicas use the default settings, with these exceptions: the MP benchmarks set `--instance-timeout 3600`, because the load
-generator sends no heartbeats, and the visibility and failover benchmarks set `--chunk-size 16 --hash builtin@0`.
-
-| Benchmarks | Date | Machine and versions |
-|---|---|---|
-{rows}
+`make bench` regenerates this page. [benchmarks.json](benchmarks.json) has further results, and the date, machine, versions and exact
+commands of each run. `python3 bench/document.py` prints them all.
 """
 
 
@@ -203,15 +206,15 @@ def page(legs):
     if FAILOVER_ROW in named:
         sections.append(FAILOVER.format(crash=value(named[FAILOVER_ROW]["ours"], "s"),
                                         freeze=value(named.get(FREEZE_ROW, {}).get("ours"), "s")))
-    sections += [comparison("Three replicas", THREE_REPLICAS, named), THREE_REPLICAS_NOTES,
-                 comparison("One replica", ONE_REPLICA, named), ONE_REPLICA_NOTES, method(legs)]
+    sections += [STORAGE, comparison("Event throughput with three replicas", THREE_REPLICAS, named), THREE_REPLICAS_NOTES,
+                 comparison("Lookup throughput", ONE_REPLICA, named), ONE_REPLICA_NOTES, FLEET_SIZE, METHOD]
     return "".join(sections)
 
 
 def comparison(title: str, rows: tuple[tuple[str, str, str], ...], named: dict[tuple[str, str], Any]) -> str:
     """Returns a section that compares LMCache with kvctrl. Rows that were not measured are omitted."""
-    lines = ["", f"## {title}", "", "| Measurement | LMCache | kvctrl | Ratio | Command |", "|---|---|---|---|---|"]
-    lines += ["| " + " | ".join([label, *figures(named[leg, what]), f"`make bench LEGS={leg}`"]) + " |"
+    lines = ["", f"## {title}", "", "| Measurement | LMCache | kvctrl | Ratio | `make bench` |", "|---|---|---|---|---|"]
+    lines += ["| " + " | ".join([label, *figures(named[leg, what]), f"`LEGS={leg}`"]) + " |"
               for leg, what, label in rows if (leg, what) in named]
     return "\n".join(lines) + "\n"
 
@@ -240,15 +243,6 @@ def real_engines(leg: dict[str, Any]) -> str:
         last_block=rows[VLLM_LAST_BLOCK]["ours"],
         p2p_hits=rows[VLLM_P2P_HITS]["ours"],
     )
-
-
-def method(legs: dict[str, Any]) -> str:
-    """Returns the section that lists the date and machine of each benchmark on the page."""
-    machines: dict[tuple[str, str], list[str]] = {}
-    for name in dict.fromkeys(["trace", "routers", "vllm", "restarts", *(leg for leg, _, _ in SHOWN)]):
-        if name in legs:
-            machines.setdefault((legs[name]["date"], legs[name]["machine"]), []).append(name)
-    return METHOD.format(rows="\n".join(f"| {', '.join(names)} | {date} | {machine} |" for (date, machine), names in sorted(machines.items())))
 
 
 def table(legs, baseline="LMCache"):
