@@ -194,3 +194,12 @@ func (c *Commander) propose(ctx context.Context, entry []byte) error {
 	_, err := c.opts.Log.Propose(ctx, entry)
 	return err
 }
+
+// asJSON returns the JSON encoding of v. It panics if v cannot be encoded, so use it only for types that always can.
+func asJSON(v any) []byte {
+	encoded, err := json.Marshal(v)
+	if err != nil {
+		panic("bug: cannot encode a value as JSON: " + err.Error())
+	}
+	return encoded
+}

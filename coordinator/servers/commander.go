@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/erasure"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
@@ -95,17 +96,16 @@ func NewCommander(o Options) *Commander {
 		pauseClock = time.Now
 		o.Now = clustertime.Of(o.Log).Now
 	}
+	var deleter *client.Deleter
 	if o.Client != nil {
-		limited := *o.Client // with the same connections
-		limited.deadline = cmp.Or(o.Deadline, DefaultDeadline)
-		o.Client = &limited
+		o.Client, deleter = client.ForCommands(o.Client, cmp.Or(o.Deadline, DefaultDeadline))
 	}
 	commands := lifecycle.Options{
 		Log: o.Log, Registry: o.Registry, Logger: o.Logger, Now: o.Now,
 		LogWait: commitTimeout, MaxOpen: maxCommandsInFlight, MaxTokens: maxTokensInFlight,
 	}
 	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: loopstats.Loop{Interval: o.Eviction.Every}}
-	c.gate = newGate(o.Log, o.Directory, o.Client, pauseClock)
+	c.gate = newGate(o.Log, o.Directory, deleter, pauseClock)
 	c.cleaner = &prefetchCleaner{client: o.Client, servers: o.Directory}
 
 	c.jobs = c.newJobRunner()

@@ -4,8 +4,7 @@
 // Client sends single requests, from any replica. Only the leader changes anything, through a Commander.
 // The directory does not change when a request is sent, but when the server reports what it has done.
 //
-//   - client*.go: requests to one server
-//   - prober.go: background checks of the servers' HTTP ports, for kvctrld status
+//   - aliases.go: the public names of coordinator/internal/client, which sends all requests to MP servers
 //   - gate.go: the check before every delete
 //   - command*.go: deletes and prefetches, which are sent at most once
 //   - move.go, copy.go: starting moves, drains and warm-ups, whose planners are in coordinator/internal/jobs
@@ -33,7 +32,7 @@
 //
 // DESIGN.md explains the decisions, and docs/glossary.md the terms.
 //
-// Callers: coordinator/api for operators, coordinator/heal for listings, and internal/app, which runs the
+// Callers: coordinator/api for operators, coordinator/heal for listings, and coordinator/plane, which runs the
 // leader's tasks.
 //
 // Concurrency: all exported methods may be called from any goroutine.

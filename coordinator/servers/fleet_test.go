@@ -116,7 +116,12 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 		return nil, err
 	}
 	var d struct {
-		Keys          []objectKey
+		Keys []struct {
+			Hash  string `json:"chunk_hash_hex"`
+			Rank  int64  `json:"kv_rank"`
+			Group int64  `json:"object_group_id"`
+			Salt  string `json:"cache_salt"`
+		}
 		Adapter, Tier string
 	}
 	w := httptest.NewRecorder()

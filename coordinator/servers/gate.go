@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 )
 
@@ -22,7 +23,7 @@ const maxGateAttempts = 10
 var (
 	// errGateClosed is wrapped by every error with which the gate itself withholds a request. Such an
 	// error says nothing about the health of the server.
-	errGateClosed = errorf(Unreachable, "delete withheld")
+	errGateClosed = &Error{Failure: Unreachable, Why: "delete withheld"}
 
 	// errPaused means that this process was suspended, for example by a VM pause, after it had confirmed its
 	// leadership. Another replica may lead by now, so the delete was not sent.
@@ -43,29 +44,18 @@ type gate struct {
 	servers serverFinder
 	// now is the clock with which pauses of the process are detected.
 	now func() time.Time
-
-	// shared is the Commander's client, which rejects deletes. The gate takes its request slots.
-	shared *Client
-	// sender uses the same connections. It accepts deletes and takes no request slots of its own.
-	sender *Client
+	// deleter sends the requests. The Commander's own client rejects deletes.
+	deleter *client.Deleter
 }
 
-// newGate returns a gate, and makes client reject every delete that does not pass through the gate.
-func newGate(log cluster.Log, servers serverFinder, client *Client, now func() time.Time) *gate {
-	g := &gate{servers: servers, now: now, shared: client}
+func newGate(log cluster.Log, servers serverFinder, deleter *client.Deleter, now func() time.Time) *gate {
+	g := &gate{servers: servers, now: now, deleter: deleter}
 	g.barrier = fence.NewBarrier(func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, commitTimeout)
 		defer cancel()
 		_, err := log.Propose(ctx, coordinator.EncodeBarrier())
 		return err
 	})
-	if client != nil {
-		sender := *client
-		sender.slots = nil
-		sender.rejectDeletes = false
-		g.sender = &sender
-		client.rejectDeletes = true
-	}
 	return g
 }
 
@@ -154,9 +144,7 @@ func nextBatch(keys []chunks.Key, sent map[chunks.Name]int) (batch []chunks.Key,
 // request, the error wraps errGateClosed.
 func (g *gate) send(ctx context.Context, serverID string, plan func() (Deletion, error)) (Deleted, error) {
 	// Take the slot first. A wait for it after the barrier would let the proof and the plan go stale.
-	slotCtx, cancel := g.shared.withDeadline(ctx)
-	release, err := g.shared.acquireSlot(slotCtx)
-	cancel()
+	release, err := g.deleter.Reserve(ctx)
 	if err != nil {
 		return Deleted{}, fmt.Errorf("%w: %w", errGateClosed, err)
 	}
@@ -209,7 +197,7 @@ func (g *gate) attempt(ctx context.Context, serverID string, plan func() (Deleti
 			_ = info.Conn.Close() // Cancellation is asynchronous; a closed connection cannot be written to.
 		}
 	}})
-	result, err := g.sender.Delete(ctx, server, deletion)
+	result, err := g.deleter.Delete(ctx, server, deletion)
 	if aborted.Load() {
 		return Deleted{}, errPaused
 	}

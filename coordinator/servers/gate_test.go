@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"slices"
 	"strings"
 	"sync"
@@ -213,18 +214,22 @@ func TestGate_ConcurrentDeletesShareBarriers(t *testing.T) {
 }
 
 func TestGate_PauseWhileConnectingSendsNothing(t *testing.T) {
-	mock := newHTTPMock(t, "a", respondWith(http.StatusOK, `{"deleted":1,"ok":true}`))
+	var requests atomic.Int64
+	mock := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { requests.Add(1) }))
+	defer mock.Close()
 	dir := &directory.Directory{}
-	dir.Register(mock.Registration, 0)
+	port := int64(mock.Listener.Addr().(*net.TCPAddr).Port)
+	dir.Register(directory.Registration{ID: "a", IP: "127.0.0.1", HTTPPort: port}, 0)
+	server, _ := dir.Server("a")
 
 	var clock pausableClock
 	var deposed atomic.Bool
-	client := newClient(t, "")
-	client.http.Transport.(*http.Transport).DialContext = func(ctx context.Context, _, addr string) (net.Conn, error) {
+	client := NewClient("", &http.Transport{DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) {
 		clock.pause()
 		deposed.Store(true)
 		return (&net.Dialer{}).DialContext(ctx, "tcp", addr)
-	}
+	}})
+	defer client.Close()
 	log := &gateLog{Log: memlog.New(coordinator.Plane{Directory: dir}), onBarrier: func(int64) error {
 		if deposed.Load() {
 			return &cluster.NotLeaderError{}
@@ -233,11 +238,11 @@ func TestGate_PauseWhileConnectingSendsNothing(t *testing.T) {
 	}}
 	c := NewCommander(Options{Log: log, Directory: dir, Client: client, Now: clock.now})
 
-	_, err := c.deleteGated(t.Context(), mock.Server, func() (Deletion, error) {
+	_, err := c.deleteGated(t.Context(), server, func() (Deletion, error) {
 		return Deletion{Keys: keysOf(1)}, nil
 	})
-	if !errors.Is(err, cluster.ErrNotLeader) || len(mock.requests()) > 0 {
-		t.Errorf("got %v and requests %q, want ErrNotLeader and no request", err, mock.requests())
+	if !errors.Is(err, cluster.ErrNotLeader) || requests.Load() > 0 {
+		t.Errorf("got %v and %d requests, want ErrNotLeader and no request", err, requests.Load())
 	}
 }
 

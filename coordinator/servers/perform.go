@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
@@ -18,7 +19,6 @@ func (c *Commander) driver() plan.Driver {
 
 // perform implements plan.Driver.Perform.
 func (c *Commander) perform(ctx context.Context, action plan.Action, step func(plan.Observation) bool) {
-	client := c.opts.Client
 	switch a := action.(type) {
 	case *plan.Propose:
 		c.performPropose(ctx, a)
@@ -30,12 +30,12 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 	case *plan.ResolveParents:
 		c.resolveParents(ctx, a)
 	case *plan.Sample:
-		a.Status = client.status(ctx, a.Server).export()
+		a.Status = client.Status(ctx, c.opts.Client, a.Server)
 	case *plan.Prefetch:
-		submitted, err := client.Prefetch(ctx, a.Server, Prompt(a.Prompt))
+		submitted, err := c.opts.Client.Prefetch(ctx, a.Server, Prompt(a.Prompt))
 		a.ID, a.Err = submitted.ID, planError(err)
 	case *plan.Poll:
-		a.Result, a.Ended = client.pollPrefetch(ctx, a.Server, a.ID)
+		a.Result, a.Ended = client.Poll(ctx, c.opts.Client, a.Server, a.ID)
 	case *plan.List:
 		c.performList(ctx, a)
 	case *plan.ListAdapters:
@@ -84,16 +84,5 @@ func planError(err error) error {
 		Failure:  requestErr.Failure,
 		Withheld: errors.Is(err, errGateClosed),
 		Message:  err.Error(),
-	}
-}
-
-// export converts the status for planners.
-func (s serverStatus) export() plan.Status {
-	return plan.Status{
-		Reachable: s.reachable, Requested: s.requested, Received: s.received, ServerTime: s.serverTime,
-		TemporaryKeys: s.temporaryKeys, ResidentKeys: s.residentKeys,
-		UsedBytes: s.usedBytes, CapacityBytes: s.capacityBytes, AllocatedBytes: s.allocatedBytes,
-		Watermark: s.watermark, EvictionRatio: s.evictionRatio, BufferOnly: s.bufferOnly,
-		P2PEnabled: s.p2pEnabled, Peers: s.peers, NoTokenIDs: s.noTokenIDs, HasEngine: s.hasEngine,
 	}
 }

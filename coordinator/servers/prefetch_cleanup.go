@@ -8,10 +8,13 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 const (
+	// cleanupPollTimeout limits one request for the status of a prefetch.
+	cleanupPollTimeout = 5 * time.Second
 	// cleanupInterval is the delay between two rounds in which the prefetchCleaner polls its queue.
 	cleanupInterval = time.Second
 	// cleanupTTL is how long the prefetchCleaner polls a prefetch that does not end, before dropping it.
@@ -102,9 +105,9 @@ func (c *prefetchCleaner) poll(ctx context.Context, prefetch unpolledPrefetch) {
 	if !registered || time.Now().After(prefetch.expires) {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cleanupPollTimeout)
 	defer cancel()
-	if _, ended := c.client.pollPrefetch(ctx, server, prefetch.requestID); !ended {
+	if _, ended := client.Poll(ctx, c.client, server, prefetch.requestID); !ended {
 		c.enqueue(prefetch)
 	}
 }

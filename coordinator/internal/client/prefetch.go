@@ -1,4 +1,4 @@
-package servers
+package client
 
 import (
 	"context"
@@ -9,9 +9,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
-// pollPrefetch asks a server whether a prefetch has ended. An error counts as not ended.
-func (c *Client) pollPrefetch(ctx context.Context, server directory.Server,
-	id string) (result plan.PrefetchResult, ended bool) {
+// Poll asks a server whether a prefetch has ended. An error counts as not ended.
+func Poll(ctx context.Context, c *Client, server directory.Server, id string) (result plan.PrefetchResult, ended bool) {
 	status, body, err := c.Prefetched(ctx, server, id)
 	if err != nil {
 		return result, false

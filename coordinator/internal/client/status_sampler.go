@@ -1,4 +1,4 @@
-package servers
+package client
 
 import (
 	"context"
@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/sampler"
 )
 
 // statusSpacing is the shortest time between two status requests of one replica to one server.
@@ -21,7 +20,7 @@ type statusSource struct {
 
 // sampleStatus returns a response to GET /status that was requested after the call. Every reader of the status goes
 // through it, and concurrent readers share a request. The sample's error is an *Error.
-func (c *Client) sampleStatus(ctx context.Context, server directory.Server) sampler.Sample[response] {
+func (c *Client) sampleStatus(ctx context.Context, server directory.Server) sample[response] {
 	source := statusSource{id: server.ID, registrationID: server.Lease}
 	sample := c.statuses.Sample(ctx, source, func(ctx context.Context) (response, error) {
 		ctx, cancel := context.WithTimeout(ctx, statusTimeout)

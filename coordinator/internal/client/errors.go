@@ -1,4 +1,4 @@
-package servers
+package client
 
 import (
 	"context"
@@ -44,12 +44,6 @@ func errorf(failure Failure, format string, args ...any) *Error {
 func Refuses(err error, substring string) bool {
 	requestErr, ok := errors.AsType[*Error](err)
 	return ok && requestErr.Failure == Refused && strings.Contains(requestErr.Why, substring)
-}
-
-// failedWith reports whether err is an *Error with the given Failure.
-func failedWith(err error, failure Failure) bool {
-	requestErr, ok := errors.AsType[*Error](err)
-	return ok && requestErr.Failure == failure
 }
 
 // transportError converts the error of a request that got no complete response into an *Error. A failure to connect

@@ -1,4 +1,4 @@
-package servers
+package client
 
 import (
 	"context"
@@ -92,7 +92,7 @@ func (c *Client) ProbeL1(ctx context.Context, server directory.Server, p Prompt)
 		return false, err
 	}
 	for range backoff.Attempts(ctx, 50*time.Millisecond, time.Second) {
-		if result, ended := c.pollPrefetch(ctx, server, submitted.ID); ended {
+		if result, ended := Poll(ctx, c, server, submitted.ID); ended {
 			return result.FoundAll() && result.TotalKeys > 0, nil
 		}
 	}

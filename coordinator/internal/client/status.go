@@ -1,4 +1,4 @@
-package servers
+package client
 
 import (
 	"cmp"
@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
 // statusTimeout limits one GET /status request.
@@ -123,9 +124,9 @@ func unknownStatus() serverStatus {
 	}
 }
 
-// status requests a server's GET /status, with a timeout of statusTimeout. It never fails: after an error the counts
-// are unknown, and reachable is false if no response arrived.
-func (c *Client) status(ctx context.Context, server directory.Server) serverStatus {
+// Status requests a server's GET /status, with a timeout of statusTimeout. It never fails: after an error the counts
+// are unknown, and Reachable is false if no response arrived.
+func Status(ctx context.Context, c *Client, server directory.Server) plan.Status {
 	sample := c.sampleStatus(ctx, server)
 	status := unknownStatus()
 	if sample.Err == nil && sample.Value.status == http.StatusOK {
@@ -135,7 +136,7 @@ func (c *Client) status(ctx context.Context, server directory.Server) serverStat
 	status.requested = sample.Requested
 	status.received = sample.Received
 	status.serverTime, _ = http.ParseTime(sample.Value.date)
-	return status
+	return status.export()
 }
 
 // parseStatus converts the body of a GET /status response to a serverStatus. It sums the counts of all L1 managers,
@@ -189,4 +190,15 @@ func parseStatus(body []byte) serverStatus {
 func addCount(count *int64, n int64) {
 	const limit = 1 << 50
 	*count = min(max(*count, 0)+min(max(n, 0), limit), limit)
+}
+
+// export converts the status for planners.
+func (s serverStatus) export() plan.Status {
+	return plan.Status{
+		Reachable: s.reachable, Requested: s.requested, Received: s.received, ServerTime: s.serverTime,
+		TemporaryKeys: s.temporaryKeys, ResidentKeys: s.residentKeys,
+		UsedBytes: s.usedBytes, CapacityBytes: s.capacityBytes, AllocatedBytes: s.allocatedBytes,
+		Watermark: s.watermark, EvictionRatio: s.evictionRatio, BufferOnly: s.bufferOnly,
+		P2PEnabled: s.p2pEnabled, Peers: s.peers, NoTokenIDs: s.noTokenIDs, HasEngine: s.hasEngine,
+	}
 }

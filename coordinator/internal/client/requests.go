@@ -1,4 +1,4 @@
-package servers
+package client
 
 import (
 	"cmp"
@@ -49,7 +49,7 @@ type objectKey struct {
 }
 
 // Delete deletes keys on one server. After an *Error, some of the keys may have been deleted.
-// Code in this package must use the gate instead.
+// A Commander must use its gate instead.
 func (c *Client) Delete(ctx context.Context, server directory.Server, d Deletion) (Deleted, error) {
 	request := struct {
 		Keys    []objectKey `json:"keys"`

@@ -1,4 +1,4 @@
-package servers
+package client
 
 import (
 	"bytes"
@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/sampler"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
 
@@ -53,12 +52,12 @@ type Client struct {
 	// rejectDeletes is set on a Commander's client, so that its deletes must pass through the gate.
 	rejectDeletes bool
 	// statuses serves all readers of GET /status. Copies of the client share it.
-	statuses *sampler.Sampler[statusSource, response]
+	statuses *sampler[statusSource, response]
 }
 
-// NewClient returns a client that sends key as a bearer token, unless key is empty. If transport is nil, the client
+// New returns a client that sends key as a bearer token, unless key is empty. If transport is nil, the client
 // uses its own connection pool. The caller must close the client.
-func NewClient(key string, transport http.RoundTripper) *Client {
+func New(key string, transport http.RoundTripper) *Client {
 	if transport == nil {
 		transport = &http.Transport{
 			DialContext:            (&net.Dialer{Timeout: dialTimeout}).DialContext,
@@ -72,7 +71,7 @@ func NewClient(key string, transport http.RoundTripper) *Client {
 	return &Client{
 		apiKey:   key,
 		slots:    make(chan struct{}, maxRequestsInFlight),
-		statuses: &sampler.Sampler[statusSource, response]{Spacing: statusSpacing},
+		statuses: &sampler[statusSource, response]{Spacing: statusSpacing},
 		http: &http.Client{
 			Transport: transport,
 			// Following a redirect would send the API key to another host.

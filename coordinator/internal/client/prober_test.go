@@ -1,7 +1,8 @@
-package servers
+package client
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -263,9 +264,9 @@ func TestClient_GatewayErrorLeavesTheOutcomeUnknown(t *testing.T) {
 	withProbedFleet(t, 1, func(t *testing.T, f *probedFleet) {
 		server, _ := f.dir.Server("mp-0")
 		f.setResponder(fixedResponse(504, "upstream request timeout"))
-		client := NewClient("", f)
+		client := New("", f)
 		_, err := client.roundTrip(t.Context(), server, http.MethodPost, "/cache/prefetches", nil, nil)
-		if !failedWith(err, NoAnswer) {
+		if e, ok := errors.AsType[*Error](err); !ok || e.Failure != NoAnswer {
 			t.Errorf("got %v, want an error without an answer", err)
 		}
 	})

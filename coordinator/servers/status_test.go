@@ -5,6 +5,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 )
 
 func TestStatus_AllReadersTogetherSendFewRequestsToOneServer(t *testing.T) {
@@ -43,7 +45,7 @@ func TestStatus_HasTheServersTime(t *testing.T) {
 			return response, nil
 		})
 		server, _ := f.dir.Server(serverID(0))
-		if got := f.opts.Client.status(f.t.Context(), server).export().ServerTime; !got.Equal(want) {
+		if got := client.Status(f.t.Context(), f.opts.Client, server).ServerTime; !got.Equal(want) {
 			f.t.Errorf("got %v, want %v", got, want)
 		}
 	})

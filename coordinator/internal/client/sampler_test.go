@@ -1,4 +1,4 @@
-package sampler
+package client
 
 import (
 	"context"
@@ -14,7 +14,7 @@ const spacing = 300 * time.Millisecond
 
 func TestSampler_ReadersShareRequestsAndNeverGetOlderValues(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := Sampler[string, int64]{Spacing: spacing}
+		s := sampler[string, int64]{Spacing: spacing}
 		var version, requests atomic.Int64
 		fetch := func(context.Context) (int64, error) {
 			requests.Add(1)
@@ -44,7 +44,7 @@ func TestSampler_ReadersShareRequestsAndNeverGetOlderValues(t *testing.T) {
 
 func TestSampler_HangingSourceCostsOneTimeoutAndDelaysNoOtherKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := Sampler[string, int]{Spacing: spacing}
+		s := sampler[string, int]{Spacing: spacing}
 		hang := func(context.Context) (int, error) {
 			time.Sleep(5 * time.Second)
 			return 0, errors.New("timed out")
@@ -64,7 +64,7 @@ func TestSampler_HangingSourceCostsOneTimeoutAndDelaysNoOtherKey(t *testing.T) {
 
 func TestSampler_CancelledReaderDoesNotFailOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := Sampler[string, int]{Spacing: spacing}
+		s := sampler[string, int]{Spacing: spacing}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		go s.Sample(ctx, "a", func(ctx context.Context) (int, error) {

@@ -1,10 +1,4 @@
-// Package sampler lets the concurrent readers of an expensive resource share their requests.
-//
-// An MP server answers GET /status by visiting all of its objects while it holds the lock of its L1, so each request
-// pauses the server's engines. Moves, drains, repairs and probes all read the status through one Sampler.
-//
-// Callers: coordinator/servers.
-package sampler
+package client
 
 import (
 	"context"
@@ -15,19 +9,19 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// Sample is the outcome of one request.
-type Sample[T any] struct {
+// sample is the outcome of one request.
+type sample[T any] struct {
 	Value T
 	Err   error
 	// Requested and Received are the local times at which the request began and ended.
 	Requested, Received time.Time
 }
 
-// Sampler runs one request per key at a time, and starts them at least Spacing apart. It has no goroutines: one of the
+// sampler runs one request per key at a time, and starts them at least Spacing apart. It has no goroutines: one of the
 // waiting readers sends each request.
 //
 // Concurrency: Sample may be called from any goroutine.
-type Sampler[K comparable, T any] struct {
+type sampler[K comparable, T any] struct {
 	Spacing time.Duration
 
 	mu       sync.Mutex
@@ -35,7 +29,7 @@ type Sampler[K comparable, T any] struct {
 	prunedAt time.Time
 }
 
-// source is the state of one key. Sampler.mu guards all fields but turn.
+// source is the state of one key. sampler.mu guards all fields but turn.
 type source[T any] struct {
 	turn      chan struct{} // holds a value while a reader waits for the spacing or runs a request
 	readers   int
@@ -43,7 +37,7 @@ type source[T any] struct {
 	startedAt time.Time
 
 	// latest is the outcome of request number latestNumber. It is dropped when the last reader leaves.
-	latest       *Sample[T]
+	latest       *sample[T]
 	latestNumber uint64
 }
 
@@ -51,11 +45,11 @@ type source[T any] struct {
 // already in flight counts only if it fails. The request is made by fetch, or by the function of a concurrent reader.
 //
 // Ownership: the value is shared between readers and must not be modified.
-func (s *Sampler[K, T]) Sample(ctx context.Context, key K, fetch func(context.Context) (T, error)) Sample[T] {
+func (s *sampler[K, T]) Sample(ctx context.Context, key K, fetch func(context.Context) (T, error)) sample[T] {
 	src, started, seen := s.join(key)
 	defer s.leave(src)
-	cancelled := func() Sample[T] {
-		return Sample[T]{Err: ctx.Err(), Requested: time.Now(), Received: time.Now()}
+	cancelled := func() sample[T] {
+		return sample[T]{Err: ctx.Err(), Requested: time.Now(), Received: time.Now()}
 	}
 	select {
 	case src.turn <- struct{}{}:
@@ -74,23 +68,23 @@ func (s *Sampler[K, T]) Sample(ctx context.Context, key K, fetch func(context.Co
 		return cancelled()
 	}
 
-	sample := Sample[T]{Requested: time.Now()}
+	result := sample[T]{Requested: time.Now()}
 	s.mu.Lock()
 	src.started++
-	src.startedAt = sample.Requested
+	src.startedAt = result.Requested
 	s.mu.Unlock()
-	sample.Value, sample.Err = fetch(ctx)
-	sample.Received = time.Now()
-	if sample.Err == nil || ctx.Err() == nil { // One reader's cancellation must not fail the others.
+	result.Value, result.Err = fetch(ctx)
+	result.Received = time.Now()
+	if result.Err == nil || ctx.Err() == nil { // One reader's cancellation must not fail the others.
 		s.mu.Lock()
-		src.latest, src.latestNumber = &sample, src.started
+		src.latest, src.latestNumber = &result, src.started
 		s.mu.Unlock()
 	}
-	return sample
+	return result
 }
 
 // join adds a reader to a key. It returns the numbers of the latest requests that have started and ended.
-func (s *Sampler[K, T]) join(key K) (src *source[T], started, ended uint64) {
+func (s *sampler[K, T]) join(key K) (src *source[T], started, ended uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if now := time.Now(); now.Sub(s.prunedAt) >= time.Minute {
@@ -111,7 +105,7 @@ func (s *Sampler[K, T]) join(key K) (src *source[T], started, ended uint64) {
 	return src, src.started, src.latestNumber
 }
 
-func (s *Sampler[K, T]) leave(src *source[T]) {
+func (s *sampler[K, T]) leave(src *source[T]) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if src.readers--; src.readers == 0 {

@@ -1,4 +1,4 @@
-package servers
+package client
 
 import (
 	"cmp"
@@ -127,7 +127,7 @@ func NewProber(listServers func() []directory.Server, apiKey string, transport h
 	}
 	return &Prober{
 		listServers: listServers,
-		client:      NewClient(apiKey, transport),
+		client:      New(apiKey, transport),
 		engines:     new(attached.Table),
 		targets:     map[string]*probeTarget{},
 	}

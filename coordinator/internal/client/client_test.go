@@ -1,4 +1,4 @@
-package servers
+package client
 
 import (
 	"bufio"
@@ -73,7 +73,7 @@ func respondWith(status int, body string) http.HandlerFunc {
 }
 
 func newClient(t testing.TB, key string) *Client {
-	c := NewClient(key, nil)
+	c := New(key, nil)
 	t.Cleanup(c.Close)
 	return c
 }
@@ -185,7 +185,7 @@ func TestClient_ClassifiesFailuresAndNeverRetries(t *testing.T) {
 // LMCache closes a connection after 5 s of idleness. A request that races with that has an unknown outcome.
 func TestClient_ClosesIdleConnectionsBeforeTheServerDoes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, idle := NewClient("", nil), make(chan time.Duration, 1)
+		c, idle := New("", nil), make(chan time.Duration, 1)
 		c.http.Transport.(*http.Transport).DialContext = func(context.Context, string, string) (net.Conn, error) {
 			here, there := net.Pipe()
 			go func() {

@@ -1,0 +1,37 @@
+package client
+
+import (
+	"context"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// ForCommands returns the two halves of a Commander's client. Both use the connections and request slots of c, and
+// limit each request to deadline. The first rejects deletes, so that none can bypass the gate, which holds the second.
+func ForCommands(c *Client, deadline time.Duration) (*Client, *Deleter) {
+	commands := *c
+	commands.deadline = deadline
+	sender := commands
+	sender.slots, sender.rejectDeletes = nil, false
+	commands.rejectDeletes = true
+	return &commands, &Deleter{commands: &commands, sender: &sender}
+}
+
+// Deleter sends delete requests in two steps, so that the wait for a request slot can precede the decision to delete.
+type Deleter struct {
+	commands *Client // owns the request slots
+	sender   *Client // takes none
+}
+
+// Reserve waits for a request slot. After success, the caller must call release.
+func (d *Deleter) Reserve(ctx context.Context) (release func(), err error) {
+	ctx, cancel := d.commands.withDeadline(ctx)
+	defer cancel()
+	return d.commands.acquireSlot(ctx)
+}
+
+// Delete is Client.Delete for a caller that has reserved a slot.
+func (d *Deleter) Delete(ctx context.Context, server directory.Server, deletion Deletion) (Deleted, error) {
+	return d.sender.Delete(ctx, server, deletion)
+}
