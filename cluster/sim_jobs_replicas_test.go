@@ -16,10 +16,11 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
+	"github.com/kvctrl/kvctrl/coordinator/plane"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	"github.com/kvctrl/kvctrl/internal/app"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/internal/wiring"
 )
 
 var replicaIDs = []string{"n1", "n2", "n3"}
@@ -64,24 +65,26 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 	if err != nil {
 		panic(err)
 	}
-	plane := app.NewCoordinatorPlane(app.PlaneOptions{
-		Coordinator: app.Coordinator{
+	coordinator, err := plane.New(wiring.Options{
+		Coordinator: wiring.Coordinator{
 			CheckInterval: 10 * time.Second, TokenMemory: tokenMemory,
 			Eviction: servers.Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1},
 		},
-		Node: p.Node, State: p.State, Directory: p.Directory, Client: servers.NewClient("", toServers),
-		DrainTimeout: time.Millisecond, Logger: p.Logger,
+		Node: p.Node, State: p.State, Directory: p.Directory, Logger: p.Logger,
+		Simulation: &wiring.Simulation{Transport: toServers, DrainTimeout: time.Millisecond},
 	})
-	server, err := plane.NewAPI(api.Options{})
 	if err != nil {
 		panic(err)
 	}
-	peerHandlers := plane.PeerHandlers(server)
-	peerHandlers["/rest/"] = server.PeerHandler() // in place of the controller's REST server
-	return server.Handler(), cluster.SimParts{
-		LeaderTasks:  plane.LeaderTasks(),
-		PeerHandlers: peerHandlers,
-		Services:     []func(context.Context) error{plane.Tracker.Serve, plane.Outbox.Serve, plane.ServePrefixes},
+	parts, err := coordinator.Assemble(api.Options{})
+	if err != nil {
+		panic(err)
+	}
+	parts.PeerHandlers["/rest/"] = parts.REST.PeerHandler() // in place of the controller's REST server
+	return parts.REST.Handler(), cluster.SimParts{
+		LeaderTasks:  parts.LeaderTasks,
+		PeerHandlers: parts.PeerHandlers,
+		Services:     parts.Serve,
 	}
 }
 

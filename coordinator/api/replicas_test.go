@@ -47,7 +47,7 @@ type replicas struct {
 	all      []*testReplica
 }
 
-// testReplica is one running replica, with its components wired as in internal/app.
+// testReplica is one running replica, with its components wired as in coordinator/plane.
 type testReplica struct {
 	id, dataDir string
 	node        *cluster.Node

@@ -9,5 +9,5 @@
 //
 // DESIGN.md explains the evidence that each repair relies on.
 //
-// Callers: internal/app runs a Healer's task on the leader, and coordinator/api shows its passes.
+// Callers: coordinator/plane runs a Healer's task on the leader, and coordinator/api shows its passes.
 package heal

@@ -26,5 +26,5 @@
 // Below format level 4, the state cannot record that a registration was restored from a backup. The leader therefore
 // expires such registrations at once, and running servers register again.
 //
-// Callers: internal/app runs a Tracker in every replica, and coordinator/api passes heartbeats to it.
+// Callers: coordinator/plane runs a Tracker in every replica, and coordinator/api passes heartbeats to it.
 package liveness

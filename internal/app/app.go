@@ -20,16 +20,14 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/erasure"
-	"github.com/kvctrl/kvctrl/internal/hitmeter"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/routehealth"
+	"github.com/kvctrl/kvctrl/internal/wiring"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
@@ -58,7 +56,7 @@ type process struct {
 	rateLimiter *access.RateLimiter
 	planes      replica.Planes // lets each REST server report on both planes
 
-	eraser *erasure.Eraser
+	coordinator wiring.Plane
 
 	// Components that serve routers.
 	query   *query.Endpoint        // handles POST /query
@@ -68,11 +66,8 @@ type process struct {
 	metrics []prometheus.Collector // exported on both REST ports
 
 	// The checks behind kvctrld status.
-	prober       *servers.Prober
-	serverClient *servers.Client
 	routing      routehealth.Options // the components that addRouters has created
 	routeMonitor *routehealth.Monitor
-	hitMeter     *hitmeter.Meter
 
 	// The add methods fill in the following fields, and Run uses them.
 	addr      string                        // address of the first REST listener
@@ -120,8 +115,8 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 // ports. It must not change the data directory, which another process may be using.
 func (p *process) addComponents() error {
 	for _, add := range []func() error{
-		p.addAccess, p.addBackups, p.addPrefixStore, p.addEraser, p.addRouters, p.addProber, p.addRouteMonitor,
-		p.addHitMeter, p.addController, p.addCoordinator,
+		p.addAccess, p.addBackups, p.newCoordinatorPlane, p.addRouters, p.addRouteMonitor, p.addController,
+		p.addCoordinator,
 	} {
 		if err := add(); err != nil {
 			return err
@@ -215,6 +210,9 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	}
 	return err
 }
+
+// beforeBackup implements cluster.Options.BeforeBackup.
+func (p *process) beforeBackup(ctx context.Context) error { return p.coordinator.BeforeBackup(ctx) }
 
 // makeRoom implements cluster.Options.MakeRoom. It deletes old backups.
 func (p *process) makeRoom(self cluster.Identity) { p.backups.MakeRoom(self) }

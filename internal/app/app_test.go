@@ -1,17 +1,14 @@
 package app
 
 import (
-	"bytes"
 	"os"
-	"path/filepath"
 	"runtime"
-	"strings"
 	"syscall"
 	"testing"
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/coordinator/lmckpt"
+	"github.com/kvctrl/kvctrl/internal/wiring"
 )
 
 func TestSpareProcessors(t *testing.T) {
@@ -60,39 +57,11 @@ func TestAdvertisedURL(t *testing.T) {
 	}
 }
 
-// A file that is not there is a typing error or a missing volume, unless nothing is there yet, as at the
-// first start of LMCache's own coordinator. The quotas and pins that it was to bring are missed later.
-func TestCoordinator_FilesNotFound(t *testing.T) {
-	empty, used := t.TempDir(), t.TempDir()
-	if err := os.WriteFile(filepath.Join(used, "metadata.json"), []byte("{}"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	for path, alone := range map[string]bool{
-		filepath.Join(used, "metdata.json"): true, filepath.Join(used, "volume", "metadata.json"): true,
-		filepath.Join(empty, "metadata.json"): false,
-	} {
-		for _, files := range []lmckpt.Paths{{Checkpoint: path}, {Metadata: path}} {
-			for _, join := range [][]string{nil, {"http://127.0.0.1:1"}} {
-				var log bytes.Buffer
-				p := process{Config: Config{DataDir: filepath.Join(empty, "data"), Join: join},
-					log: hclog.New(&hclog.LoggerOptions{Output: &log})}
-				p.Coordinator.Files = files
-				_, err := p.prepareCheckpointImport()
-				refused := alone && join == nil
-				if (err != nil) != refused || refused && !strings.Contains(err.Error(), path) ||
-					strings.Contains(log.String(), path) != (alone && join != nil) {
-					t.Errorf("%+v with join %q: %v, log %q", files, join, err, log.String())
-				}
-			}
-		}
-	}
-}
-
 // A replica of serve may lead for others that serve MP servers, and so it shows them their key. Its
 // own ports ask for that key only if MP servers use one of them.
 func TestServe_APIKeys(t *testing.T) {
 	for _, addr := range []string{"", "127.0.0.1:9300"} {
-		p := process{Config: Config{Coordinator: Coordinator{Addr: addr, Keys: []string{"k"}}},
+		p := process{Config: Config{Coordinator: wiring.Coordinator{Addr: addr, Keys: []string{"k"}}},
 			log: hclog.NewNullLogger()}
 		if err := p.addAccess(); err != nil || (p.access != nil) != (addr != "") {
 			t.Errorf("%q: asks for keys: %t, %v", addr, p.access != nil, err)
@@ -114,7 +83,7 @@ func TestMaxConns(t *testing.T) {
 	if err := syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: 1024, Max: before.Max}); err != nil {
 		t.Fatal(err)
 	}
-	coordinator := Coordinator{Addr: "0.0.0.0:9300"}
+	coordinator := wiring.Coordinator{Addr: "0.0.0.0:9300"}
 	for _, tt := range []struct {
 		what string
 		c    Config

@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"github.com/hashicorp/go-hclog"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/backup"
 	"github.com/kvctrl/kvctrl/cluster"
@@ -23,14 +22,15 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
-	"github.com/kvctrl/kvctrl/coordinator/kafka"
-	"github.com/kvctrl/kvctrl/coordinator/lmckpt"
+	"github.com/kvctrl/kvctrl/coordinator/plane"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
+	"github.com/kvctrl/kvctrl/internal/routehealth"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
+	"github.com/kvctrl/kvctrl/internal/wiring"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/engines"
@@ -148,6 +148,21 @@ func (p *process) addRouters() error {
 	p.metrics = append(p.metrics, pods.Metrics(), publisher.Metrics())
 	p.serve = append(p.serve, pods.Serve, publisher.Serve)
 	p.tasks = append(p.tasks, afterFirstContact(p.directory, events.Logger, publisher.LeaderTask()))
+	return nil
+}
+
+// addRouteMonitor adds the checks of the routing components, which addRouters has created.
+func (p *process) addRouteMonitor() error {
+	p.routing.Cluster = p.node
+	p.routing.Servers = p.coordinator.ServersInUse
+	p.routing.StoredModels = func() []string { return p.directory.Chunks().Models() }
+	p.routing.UnknownModels = p.query.UnknownModels
+	p.routeMonitor = routehealth.New(p.routing)
+	p.peers[routehealth.PeerPrefix] = p.routeMonitor.PeerHandler()
+	if p.routing.Pods != nil || p.routing.Engines != nil {
+		p.serve = append(p.serve, p.routeMonitor.Serve)
+		p.metrics = append(p.metrics, p.routeMonitor.Metrics())
+	}
 	return nil
 }
 
@@ -273,7 +288,7 @@ func zmqPorts(ports []int) []int {
 }
 
 // NewDirectory returns a directory whose large tables are outside of Go's heap.
-func NewDirectory(c Coordinator) *directory.Directory {
+func NewDirectory(c wiring.Coordinator) *directory.Directory {
 	table := func() chunks.Options { return chunks.Options{Memory: hugemem.NewFineGrained()} }
 	return &directory.Directory{Blend: c.Blend, BlendSize: int(c.ChunkSize), Table: table}
 }
@@ -289,99 +304,39 @@ func unindexedChunkLogger(log hclog.Logger) func(*chunks.Family, string) {
 	}
 }
 
-// addCoordinator adds the coordinator plane, which serves LMCache's MP servers.
-func (p *process) addCoordinator() error {
-	c := p.Coordinator
-	plane := NewCoordinatorPlane(PlaneOptions{
-		Coordinator: c, Node: p.node, State: p.state, Directory: p.directory, Client: p.serverClient,
-		ConfirmErasure: p.eraser.Confirm, Logger: p.log,
-	})
-	plane.Tracker.SetProbe(isServerHealthy)
-	imported := make(chan struct{})
-	var source *kafka.Consumer
-	if k := c.Kafka; k.Servers != nil {
-		var err error
-		if source, err = kafka.New(kafka.Options{
-			Servers: k.Servers, Topic: k.Topic, Name: k.Name, Log: p.node, Directory: p.directory,
-			TokenMemory: c.TokenMemory, After: imported, Logger: p.log.Named("kafka"),
-		}); err != nil {
-			return Error{err}
-		}
-		p.tasks = append(p.tasks, source.LeaderTask())
-	}
-	rest, err := plane.NewAPI(api.Options{
-		Addr: c.Addr, TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, PageNames: p.Access.PageNames,
-		Kafka: source, Access: p.access, Pace: p.rateLimiter, Planes: &p.planes, HitRate: p.hitMeter.Report,
-		Query: p.query, Engines: p.engines, PodMap: p.podMap,
-		Metrics: p.metrics, MaxBody: p.MaxBody, MaxConns: p.maxConns(),
-		Probe: p.prober.Result, Routing: p.routeMonitor.Report,
-		IdleTimeout: max(c.KeepAlive, 2*time.Minute), Version: p.Version, Profiler: newProfiler(),
+// newCoordinatorPlane creates the coordinator plane. It must precede every component that reads token IDs.
+func (p *process) newCoordinatorPlane() (err error) {
+	isOther := func(url string) bool { return url != p.AdvertiseURL }
+	p.coordinator, err = plane.New(wiring.Options{
+		Coordinator: p.Coordinator, Node: p.node, State: p.state, Directory: p.directory, DataDir: p.DataDir,
+		HasPeers: slices.ContainsFunc(p.Join, isOther), Logger: p.log,
 	})
 	if err != nil {
 		return Error{err}
 	}
-	p.closers = append(p.closers, p.serverClient.Close, func() { rest.Close(context.Background()) })
-	if c.Addr != "" {
-		importCheckpoint, err := p.prepareCheckpointImport()
-		if err != nil {
-			return err
-		}
-		// The outbox starts after the checkpoint import, because cache events are newer than the checkpoint. It stops
-		// after the REST server, so that it can commit the last events through the next leader.
-		serve := func(ctx context.Context) error {
-			outboxCtx, end := context.WithCancel(context.WithoutCancel(ctx))
-			defer end()
-			var both errgroup.Group
-			both.Go(func() error {
-				importCheckpoint(ctx)
-				close(imported)
-				return plane.Outbox.Serve(outboxCtx)
-			})
-			both.Go(func() error {
-				defer end()
-				return rest.Serve(ctx)
-			})
-			return both.Wait()
-		}
-		if err := p.listen(rest.Server, "coordinator", serve); err != nil {
-			return err
-		}
-	} else {
-		close(imported) // There is no checkpoint to import, so the Kafka consumer can start when this replica leads.
-	}
-	p.rest = append(p.rest, rest.Server) // Even without a listener, this replica may lead replicas that have one.
-	p.serve = append(p.serve, plane.Tracker.Serve, plane.ServePrefixes)
-	maps.Copy(p.peers, plane.PeerHandlers(rest))
-	p.tasks = append(p.tasks, plane.LeaderTasks()...)
+	p.closers = append(p.closers, p.coordinator.Close)
 	return nil
 }
 
-// prepareCheckpointImport returns a function that imports the checkpoint of LMCache's coordinator into a new cluster.
-// On a new replica, an invalid file is an error. A missing file is an error only on a single replica, because one
-// replica of a cluster is enough to provide the files.
-func (p *process) prepareCheckpointImport() (func(ctx context.Context), error) {
-	entries, err := os.ReadDir(p.DataDir)
-	o := lmckpt.Options{
-		Log: p.node, Directory: p.directory,
-		Paths: p.Coordinator.Files, New: err != nil || len(entries) == 0,
-		ChunkSize: p.Coordinator.ChunkSize, TokenMemory: p.Coordinator.TokenMemory, Logger: p.log.Named("warm-start"),
+// addCoordinator adds the parts of the coordinator plane, which serves LMCache's MP servers.
+func (p *process) addCoordinator() error {
+	parts, err := p.coordinator.Assemble(api.Options{
+		TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, PageNames: p.Access.PageNames,
+		Access: p.access, Pace: p.rateLimiter, Planes: &p.planes,
+		Query: p.query, Engines: p.engines, PodMap: p.podMap, Routing: p.routeMonitor.Report,
+		Metrics: p.metrics, MaxBody: p.MaxBody, MaxConns: p.maxConns(), Version: p.Version, Profiler: newProfiler(),
+	})
+	if err != nil {
+		return Error{err}
 	}
-	if err := o.CheckMissing(); o.New && err != nil {
-		if isOther := func(url string) bool { return url != p.AdvertiseURL }; !slices.ContainsFunc(p.Join, isOther) {
-			return nil, Error{err}
-		}
-		o.Logger.Warn("cannot read the LMCache checkpoint; the import succeeds only if another replica has the files",
-			"error", err)
-	}
-	if o.New && o.AnyExists() {
-		if o.Files, err = lmckpt.Read(o.Paths); err != nil {
-			return nil, Error{err}
+	if parts.ServeREST != nil {
+		if err := p.listen(parts.REST, "coordinator", parts.ServeREST); err != nil {
+			return err
 		}
 	}
-	return func(ctx context.Context) {
-		if err := lmckpt.Start(ctx, o); err != nil { // The cluster may already be in use.
-			o.Logger.Error("LMCache checkpoint import failed; continuing without it", "error", err)
-		}
-		o.Files = nil // Release the memory.
-	}, nil
+	p.rest = append(p.rest, parts.REST)
+	p.serve = append(p.serve, parts.Serve...)
+	p.tasks = append(p.tasks, parts.LeaderTasks...)
+	maps.Copy(p.peers, parts.PeerHandlers)
+	return nil
 }

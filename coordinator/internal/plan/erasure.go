@@ -1,6 +1,6 @@
 package plan
 
-import "github.com/kvctrl/kvctrl/internal/erasure"
+import "github.com/kvctrl/kvctrl/coordinator/internal/erasure"
 
 // ConfirmErasure asks every replica whether it has fulfilled a request to erase unused token IDs.
 type ConfirmErasure struct {

@@ -11,9 +11,9 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/erasure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
-	"github.com/kvctrl/kvctrl/internal/erasure"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

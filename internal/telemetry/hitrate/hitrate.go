@@ -1,6 +1,6 @@
 // Package hitrate defines how cache hit rates are counted and reported.
 //
-// Callers: internal/hitmeter produces the reports, and the REST servers and the CLI show them.
+// Callers: coordinator/internal/hitrate produces the reports, and the REST servers and the CLI show them.
 package hitrate
 
 import (

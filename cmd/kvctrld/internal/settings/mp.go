@@ -13,8 +13,8 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	"github.com/kvctrl/kvctrl/internal/app"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/wiring"
 )
 
 // This file has the settings for MP servers. Both kvctrld serve and kvctrld coordinator accept them.
@@ -45,7 +45,7 @@ func mpSettings(c *Config) Group {
 		algorithm          string
 		extraConfig        string
 		transport, brokers string
-		kafka              app.Kafka
+		kafka              wiring.Kafka
 		limits             []string
 		policy             l2policy.Policy
 
@@ -268,7 +268,7 @@ func seededHashAlgorithm(name string, env map[string]string) string {
 
 // applyExtraConfig disables the features that the JSON value of --extra-config lists. It returns one error for each
 // part of the value that kvctrl does not support.
-func applyExtraConfig(mp *app.Coordinator, text string) []error {
+func applyExtraConfig(mp *wiring.Coordinator, text string) []error {
 	var extra map[string]any
 	if text != "" && json.Unmarshal([]byte(text), &extra) != nil {
 		return []error{fmt.Errorf("extra-config is %q, want a JSON object", text)}
@@ -294,7 +294,7 @@ func applyExtraConfig(mp *app.Coordinator, text string) []error {
 }
 
 // loadAPIKeys sets mp.Keys from the key files and the environment.
-func loadAPIKeys(s *loadState, mp *app.Coordinator, files []string) {
+func loadAPIKeys(s *loadState, mp *wiring.Coordinator, files []string) {
 	keys, err := APIKeys(files, s.environ)
 	switch {
 	case err == nil:

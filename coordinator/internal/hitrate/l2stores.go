@@ -1,9 +1,9 @@
-package hitmeter
+package hitrate
 
 import (
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 // This file detects failing L2 stores. LMCache has no counter for them, and a server with a full disk reports itself as
@@ -65,7 +65,7 @@ type storeSample struct {
 }
 
 // add records a reading, and returns the recent failures if they are worth reporting.
-func (h *storeHistory) add(now time.Time, r *reading) (failures hitrate.StoreFailures, failing bool) {
+func (h *storeHistory) add(now time.Time, r *reading) (failures figures.StoreFailures, failing bool) {
 	current := r.l2Stores
 	if n := len(h.samples); n > 0 && (h.started != r.started || current.submitted < h.samples[n-1].submitted) {
 		*h = storeHistory{}

@@ -1,4 +1,4 @@
-package hitmeter
+package hitrate
 
 import (
 	"bytes"
@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 const (
@@ -199,7 +199,7 @@ func (f *fixture) load(id string, first, count int) {
 }
 
 // settle waits until every replica has the figures of a complete round, and returns the report that all agree on.
-func (f *fixture) settle() *hitrate.Report {
+func (f *fixture) settle() *figures.Report {
 	f.t.Helper()
 	time.Sleep(2*minRoundLength + 2*followInterval)
 	synctest.Wait()

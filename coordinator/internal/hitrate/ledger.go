@@ -1,4 +1,4 @@
-package hitmeter
+package hitrate
 
 import (
 	"bytes"
@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 const (
@@ -27,10 +27,10 @@ type ledger struct {
 	Round    uint64                   `json:"round"` // increases across leaders
 	Totals   byModel                  `json:"totals"`
 	Servers  map[string]serverReading `json:"servers"`
-	Recent   []period                 `json:"recent"` // the rounds of the last hitrate.Window, oldest first
-	Coverage hitrate.Coverage         `json:"coverage"`
+	Recent   []period                 `json:"recent"` // the rounds of the last figures.Window, oldest first
+	Coverage figures.Coverage         `json:"coverage"`
 
-	FailingStores map[string]hitrate.StoreFailures `json:"failing_stores,omitempty"` // by server
+	FailingStores map[string]figures.StoreFailures `json:"failing_stores,omitempty"` // by server
 }
 
 // serverReading is the last reading of a server, which Totals includes.
@@ -54,7 +54,7 @@ func (l *ledger) next() *ledger {
 		Servers: make(map[string]serverReading, len(l.Servers)),
 		Recent:  append(slices.Clone(l.Recent), period{Models: byModel{}}),
 
-		FailingStores: map[string]hitrate.StoreFailures{},
+		FailingStores: map[string]figures.StoreFailures{},
 	}
 	maps.Copy(next.Totals, l.Totals)
 	maps.Copy(next.Servers, l.Servers)
@@ -62,12 +62,12 @@ func (l *ledger) next() *ledger {
 }
 
 // add adds tokens to the totals and, if they were counted recently, to the current round.
-func (l *ledger) add(model string, tokens hitrate.Tokens, recent bool) {
+func (l *ledger) add(model string, tokens figures.Tokens, recent bool) {
 	l.Totals.add(model, tokens)
 	if _, named := l.Totals[model]; !named {
 		model = otherModels
 	}
-	if recent && tokens != (hitrate.Tokens{}) {
+	if recent && tokens != (figures.Tokens{}) {
 		current := l.Recent[len(l.Recent)-1].Models
 		current[model] = current[model].Plus(tokens)
 	}
@@ -81,7 +81,7 @@ func (l *ledger) record(server string, r reading) {
 	recent := known && l.Round-last.Round <= uint64(len(l.Recent))
 	if !known || !sameProcess {
 		increase = r.models
-		recent = recent || r.uptime <= hitrate.Window
+		recent = recent || r.uptime <= figures.Window
 	}
 	for model, tokens := range increase {
 		l.add(model, tokens, recent)
@@ -107,7 +107,7 @@ func (s serverReading) increaseTo(r reading) (byModel, bool) {
 // finishRound records the length of the current round, and drops old rounds and long-absent servers.
 func (l *ledger) finishRound(length time.Duration, registered map[string]bool) {
 	l.Recent[len(l.Recent)-1].Length = length
-	l.Recent = l.periods(hitrate.Window)
+	l.Recent = l.periods(figures.Window)
 
 	absent := slices.DeleteFunc(slices.Collect(maps.Keys(l.Servers)), func(id string) bool { return registered[id] })
 	if excess := len(absent) - maxAbsentServers; excess > 0 {
@@ -128,7 +128,7 @@ func (l *ledger) periods(d time.Duration) []period {
 }
 
 // sum returns the counts of the last d, for the fleet and by model.
-func (l *ledger) sum(d time.Duration) (fleet hitrate.Tokens, models byModel) {
+func (l *ledger) sum(d time.Duration) (fleet figures.Tokens, models byModel) {
 	models = byModel{}
 	for _, p := range l.periods(d) {
 		for model, tokens := range p.Models {
@@ -140,23 +140,23 @@ func (l *ledger) sum(d time.Duration) (fleet hitrate.Tokens, models byModel) {
 }
 
 // report returns the ledger's figures. A stale report has the totals, but no rates.
-func (l *ledger) report(stale bool) *hitrate.Report {
-	report := &hitrate.Report{
-		WindowSeconds: int(hitrate.Window.Seconds()),
-		Models:        map[string]hitrate.Figures{},
+func (l *ledger) report(stale bool) *figures.Report {
+	report := &figures.Report{
+		WindowSeconds: int(figures.Window.Seconds()),
+		Models:        map[string]figures.Figures{},
 		Stale:         stale,
 	}
 	var recent byModel
 	if !stale {
-		var fleet hitrate.Tokens
-		fleet, recent = l.sum(hitrate.Window)
+		var fleet figures.Tokens
+		fleet, recent = l.sum(figures.Window)
 		lastMinute, _ := l.sum(time.Minute)
 		report.Rates, report.LastMinute, report.Servers = fleet.Rates(), lastMinute.Rates(), l.Coverage
 		report.FailingStores = l.FailingStores
 	}
 	for model, total := range l.Totals {
 		report.Total = report.Total.Plus(total)
-		report.Models[model] = hitrate.Figures{Rates: recent[model].Rates(), Total: total}
+		report.Models[model] = figures.Figures{Rates: recent[model].Rates(), Total: total}
 	}
 	return report
 }

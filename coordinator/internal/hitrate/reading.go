@@ -1,4 +1,4 @@
-package hitmeter
+package hitrate
 
 import (
 	"bytes"
@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 const (
@@ -20,10 +20,10 @@ const (
 )
 
 // byModel holds token counts by model name.
-type byModel map[string]hitrate.Tokens
+type byModel map[string]figures.Tokens
 
 // add adds tokens to a model, or to otherModels if there is no room for another name.
-func (m byModel) add(model string, tokens hitrate.Tokens) {
+func (m byModel) add(model string, tokens figures.Tokens) {
 	if _, known := m[model]; !known && len(m) >= maxModels {
 		model = otherModels
 	}
@@ -59,7 +59,7 @@ const (
 
 // tokenField returns the field of t that one of LMCache's counters fills, or nil for any other metric. These counters
 // appear after the server's first lookup.
-func tokenField(t *hitrate.Tokens, metric []byte) *uint64 {
+func tokenField(t *figures.Tokens, metric []byte) *uint64 {
 	switch string(metric) {
 	case lmcachePrefix + "lookup_requested_tokens_total":
 		return &t.Requested
@@ -94,7 +94,7 @@ func parseReading(text []byte, now time.Time) (reading, error) {
 		name := line[:nameEnd]
 		fromLMCache = fromLMCache || bytes.HasPrefix(name, []byte(lmcachePrefix))
 		hasWrites = hasWrites || string(name) == writesMetric
-		var tokens hitrate.Tokens
+		var tokens figures.Tokens
 		field, storeField := tokenField(&tokens, name), r.l2Stores.field(name)
 		if field == nil && storeField == nil && string(name) != loadsMetric && string(name) != startTimeMetric {
 			continue

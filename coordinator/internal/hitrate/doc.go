@@ -1,4 +1,4 @@
-// Package hitmeter measures the served hit rate and the recomputed share of a fleet of MP servers.
+// Package hitrate measures the served hit rate and the recomputed share of a fleet of MP servers.
 //
 // The leader works in rounds. In each round, it scrapes the counters of every server, adds their increase to a ledger,
 // and publishes the ledger. Followers copy it over the peer port, so every replica reports the same figures, and a new
@@ -11,5 +11,5 @@
 //
 // The same scrapes show which servers fail to store chunks in L2.
 //
-// Callers: internal/app.
-package hitmeter
+// Callers: coordinator/plane.
+package hitrate

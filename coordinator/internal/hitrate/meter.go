@@ -1,4 +1,4 @@
-package hitmeter
+package hitrate
 
 import (
 	"context"
@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 const (
@@ -55,7 +55,7 @@ type Meter struct {
 type publication struct {
 	ledger  *ledger
 	encoded []byte
-	report  *hitrate.Report
+	report  *figures.Report
 	at      time.Time // when this replica got the ledger
 }
 
@@ -63,14 +63,14 @@ type publication struct {
 func New(o Options) *Meter { return &Meter{opts: o} }
 
 // Report returns the current figures, or nil if there are none yet.
-func (m *Meter) Report() *hitrate.Report {
+func (m *Meter) Report() *figures.Report {
 	p := m.current.Load()
 	if p == nil {
 		return nil
 	}
 	roundLength := time.Duration(len(p.ledger.Servers)) * scrapeSpacing
 	if recent := p.ledger.Recent; len(recent) > 0 {
-		roundLength = max(roundLength, min(recent[len(recent)-1].Length, hitrate.Window))
+		roundLength = max(roundLength, min(recent[len(recent)-1].Length, figures.Window))
 	}
 	if time.Since(p.at) > 2*roundLength+staleSlack {
 		return p.ledger.report(true)

@@ -1,4 +1,4 @@
-package hitmeter
+package hitrate
 
 import (
 	"context"
@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 const (
@@ -144,7 +144,7 @@ func (t *target) enter(l *ledger, id string, chunkSize int64) {
 	} else if t.failures++; t.failures > 1 {
 		l.Coverage.Failed++
 		if len(l.Coverage.Errors) < maxReportedErrors {
-			l.Coverage.Errors = append(l.Coverage.Errors, hitrate.ScrapeError{Server: id, Error: t.err.Error()})
+			l.Coverage.Errors = append(l.Coverage.Errors, figures.ScrapeError{Server: id, Error: t.err.Error()})
 		}
 	}
 	for model, tokens := range t.account.computedTokens(t.stores, r, chunkSize) {

@@ -1,4 +1,4 @@
-package hitmeter
+package hitrate
 
 import (
 	"math/bits"
@@ -7,7 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 // An MP server reports a chunk that it has loaded exactly like one that its engine has computed. The difference is
@@ -215,7 +215,7 @@ func (a *loadAccount) computedTokens(s *stores, r *reading, chunkSize int64) byM
 	computed := byModel{}
 	for model, fresh := range s.fresh {
 		recomputed := uint64(fraction*float64(s.elsewhere[model]) + 0.5)
-		computed.add(modelLabel(model), hitrate.Tokens{
+		computed.add(modelLabel(model), figures.Tokens{
 			Computed:   (fresh + recomputed) * uint64(chunkSize),
 			Recomputed: recomputed * uint64(chunkSize),
 		})

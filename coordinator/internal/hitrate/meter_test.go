@@ -1,4 +1,4 @@
-package hitmeter
+package hitrate
 
 import (
 	"bytes"
@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 func TestMeter_TotalsEqualTheServersCounters(t *testing.T) {
@@ -73,7 +73,7 @@ func TestMeter_RatesCoverOnlyRecentTraffic(t *testing.T) {
 		if got := f.settle(); got.Served == nil || got.LastMinute.Served != nil {
 			t.Errorf("got %+v after a minute, want a rate only for the whole window", got)
 		}
-		time.Sleep(hitrate.Window)
+		time.Sleep(figures.Window)
 		if got := f.settle(); got.Served != nil {
 			t.Errorf("got the rate %v after an idle window, want none", *got.Served)
 		}
@@ -91,7 +91,7 @@ func TestMeter_ReportsWhatItDoesNotKnow(t *testing.T) {
 		f.serve("a", 100, 50)
 		f.change("b", func(s *fakeServer) { s.failure = errors.New("connection refused") })
 		got := f.settle()
-		want := []hitrate.ScrapeError{{Server: "b", Error: "connection refused"}}
+		want := []figures.ScrapeError{{Server: "b", Error: "connection refused"}}
 		if c := got.Servers; *got.Served != 0.5 || c.Scraped != 1 || c.Failed != 1 || !slices.Equal(c.Errors, want) {
 			t.Errorf("got %+v, want the rate of a and the error of b", got)
 		}

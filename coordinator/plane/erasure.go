@@ -1,39 +1,38 @@
-package app
+package plane
 
 import (
 	"context"
 
-	"github.com/kvctrl/kvctrl/internal/erasure"
+	"github.com/kvctrl/kvctrl/coordinator/internal/erasure"
 )
 
 // addEraser adds the component that removes unused token IDs from this replica's files.
-func (p *process) addEraser() error {
-	d := p.directory
+func (p *plane) addEraser() {
+	d := p.opts.Directory
 	p.eraser = &erasure.Eraser{
-		Node:      p.node,
-		DataDir:   p.DataDir,
+		Node:      p.opts.Node,
+		DataDir:   p.opts.DataDir,
 		Requested: d.RequestedErasure,
 		InUse:     func() bool { return d.ChunkSize() != 0 || d.PinRevision() != 0 || len(d.ActiveReporters()) > 0 },
 		Forget:    func(ctx context.Context) error { return d.Prefixes().Erase(ctx, d.ChunksInUse()) },
 		Scrub:     d.Prefixes().Scrub,
 		Wipe:      d.Prefixes().Wipe,
-		Logger:    p.log.Named("erasure"),
+		Logger:    p.opts.Logger.Named("erasure"),
 	}
-	p.serve = append(p.serve, p.eraser.Serve)
-	p.peers[erasure.PeerPath] = p.eraser
-	return nil
+	p.serve(p.eraser.Serve)
+	p.parts.PeerHandlers[erasure.PeerPath] = p.eraser
 }
 
-// beforeBackup keeps the token IDs of deleted chunks out of a backup. The prefix store holds them for a grace period,
+// BeforeBackup keeps the token IDs of deleted chunks out of a backup. The prefix store holds them for a grace period,
 // and again after the replay of the log. Those that a queued report has omitted stay, unless a purge is waiting for
 // this replica: once it has erased, the store no longer has the purged ones.
-func (p *process) beforeBackup(ctx context.Context) error {
-	switch store := p.directory.Prefixes(); {
+func (p *plane) BeforeBackup(ctx context.Context) error {
+	switch store := p.opts.Directory.Prefixes(); {
 	case store.Stats().Chunks == 0:
 		return nil
 	case p.eraser.Pending():
 		return p.eraser.Forget(ctx)
 	default:
-		return store.EraseUnlessOmitted(ctx, p.directory.ChunksInUse())
+		return store.EraseUnlessOmitted(ctx, p.opts.Directory.ChunksInUse())
 	}
 }

@@ -4,7 +4,7 @@
 // removes them once an hour, and at once when a purge requests it. The request is a number in the replicated state, so
 // a replica that was down sees it when it has caught up. The leader asks each replica whether it has finished.
 //
-// Callers: internal/app runs an Eraser, and purges in coordinator/servers collect the confirmations.
+// Callers: coordinator/plane runs an Eraser, and purges in coordinator/servers collect the confirmations.
 package erasure
 
 import (

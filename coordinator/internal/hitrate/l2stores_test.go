@@ -1,4 +1,4 @@
-package hitmeter
+package hitrate
 
 import (
 	"fmt"

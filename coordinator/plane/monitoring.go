@@ -1,0 +1,57 @@
+package plane
+
+import (
+	"net/http"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
+	"github.com/kvctrl/kvctrl/coordinator/internal/hitrate"
+	"github.com/kvctrl/kvctrl/internal/routehealth"
+)
+
+// This file adds the components that watch MP servers.
+
+// addProber adds the probes of the MP servers' HTTP ports. A replica that does not serve the MP port lacks the settings
+// that the probes compare, so it sends none.
+func (p *plane) addProber() {
+	d := p.opts.Directory
+	p.prober = p.client.NewProber(func() []directory.Server { return d.State().Servers })
+	p.prober.TrackEngines(d.Attached())
+	if p.opts.Addr != "" {
+		p.serve(p.prober.Serve)
+	}
+}
+
+// addHitMeter adds the measurement of the served hit rate and the recomputed share.
+func (p *plane) addHitMeter() {
+	// The client is separate, so that unresponsive servers cannot use up the request slots of commands. Scrapes are too
+	// far apart for connections to be reused.
+	scraper := client.New(p.apiKey(),
+		&http.Transport{DisableKeepAlives: true, DisableCompression: true, MaxResponseHeaderBytes: 64 << 10})
+	p.hitMeter = hitrate.New(hitrate.Options{
+		Cluster: p.opts.Node, Directory: p.opts.Directory, Scrape: scraper.Metrics,
+	})
+	p.parts.PeerHandlers[hitrate.PeerPrefix] = p.hitMeter.PeerHandler()
+	p.serve(p.hitMeter.Follow)
+	p.lead(cluster.LeaderTask{Name: "hit rate", Run: p.hitMeter.Lead})
+}
+
+// ServersInUse implements wiring.Plane.
+func (p *plane) ServersInUse() []routehealth.Server {
+	d := p.opts.Directory
+	var all []routehealth.Server
+	for _, server := range d.State().Servers {
+		if server.Unverified() {
+			continue
+		}
+		noEngines, draining := p.prober.Result(server.ID).NoEngines, d.Draining(server.ID)
+		all = append(all, routehealth.Server{
+			ID:        server.ID,
+			InUse:     !noEngines && !draining && d.Chunks().L1Keys(server.ID) > 0,
+			NoEngines: noEngines && !draining,
+			Activity:  d.Attached().Activity(server.ID),
+		})
+	}
+	return all
+}

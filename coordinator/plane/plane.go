@@ -1,0 +1,188 @@
+// Package plane creates and connects the components of the coordinator plane, so that the program need not know them.
+// A new component is added here.
+//
+// New is the only export, and its types are internal: the package serves kvctrld, and is not a library.
+//
+// Callers: cmd/kvctrld/internal/app, and the Raft simulation in package cluster, which thus tests the real wiring.
+package plane
+
+import (
+	"cmp"
+	"context"
+	"net/http"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator/api"
+	"github.com/kvctrl/kvctrl/coordinator/heal"
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
+	"github.com/kvctrl/kvctrl/coordinator/internal/erasure"
+	"github.com/kvctrl/kvctrl/coordinator/internal/hitrate"
+	"github.com/kvctrl/kvctrl/coordinator/kafka"
+	"github.com/kvctrl/kvctrl/coordinator/liveness"
+	"github.com/kvctrl/kvctrl/coordinator/outbox"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
+	"github.com/kvctrl/kvctrl/internal/wiring"
+)
+
+// plane implements wiring.Plane.
+type plane struct {
+	opts wiring.Options
+
+	client    *client.Client
+	tracker   *liveness.Tracker
+	outbox    *outbox.Outbox
+	commander *servers.Commander
+	healer    *heal.Healer
+	rest      *api.Server // set by Assemble
+
+	// These are nil in a simulation.
+	eraser   *erasure.Eraser
+	prober   *client.Prober
+	hitMeter *hitrate.Meter
+
+	parts wiring.Parts
+}
+
+// New returns the coordinator plane of a replica. It starts nothing, and fails only if the options are invalid.
+func New(o wiring.Options) (wiring.Plane, error) {
+	p := &plane{opts: o, parts: wiring.Parts{PeerHandlers: map[string]http.Handler{}}}
+	simulation := cmp.Or(o.Simulation, &wiring.Simulation{})
+	p.client = client.New(p.apiKey(), simulation.Transport)
+	p.tracker = liveness.New(liveness.Options{
+		Log: o.Node, Leader: o.Node, Directory: o.Directory, Timeout: o.Timeout, CheckInterval: o.CheckInterval,
+		Logger: o.Logger.Named("liveness"),
+	})
+	commands := servers.Options{
+		Log: o.Node, Registry: o.State.Registry, Directory: o.Directory, Client: p.client, Eviction: o.Eviction,
+		Leader: o.Node, Logger: o.Logger.Named("servers"),
+	}
+	if o.Simulation == nil {
+		if err := p.openPrefixStore(); err != nil {
+			return nil, err
+		}
+		p.addEraser()
+		p.addProber()
+		p.addHitMeter()
+		p.tracker.SetProbe(isServerHealthy)
+		commands.ConfirmErasure = p.eraser.Confirm
+	}
+	p.outbox = outbox.New(outbox.Options{
+		Log: o.Node, Directory: o.Directory, TokenMemory: o.TokenMemory, DrainTimeout: simulation.DrainTimeout,
+		Logger: o.Logger.Named("outbox"),
+	})
+	p.commander = servers.NewCommander(commands)
+	p.healer = heal.New(heal.Options{
+		Log: o.Node, Directory: o.Directory, Servers: p.client, L1Servers: p.client, NoPrefetch: o.NoPrefetch,
+		Logger: o.Logger.Named("healing"),
+	})
+
+	p.serve(p.tracker.Serve, p.servePrefixes)
+	p.lead(p.tracker.LeaderTask(), p.healer.LeaderTask())
+	p.lead(p.commander.LeaderTasks()...)
+	p.parts.PeerHandlers["/coordinator/"] = p.tracker.PeerHandler()
+	p.parts.PeerHandlers["/storage/"] = p.commander.StorageHandler()
+	p.parts.PeerHandlers[servers.MovesPath] = p.commander.PeerHandler()
+	p.parts.PeerHandlers[prefixesPath] = http.HandlerFunc(p.handlePrefixRequest)
+	return p, nil
+}
+
+// apiKey returns the key for requests to MP servers, which accept the same keys as the plane.
+func (p *plane) apiKey() string { return cmp.Or(p.opts.Keys...) }
+
+// serve adds functions that run on every replica.
+func (p *plane) serve(run ...func(context.Context) error) {
+	p.parts.Serve = append(p.parts.Serve, run...)
+}
+
+// lead adds tasks that run on the leader.
+func (p *plane) lead(tasks ...cluster.LeaderTask) {
+	p.parts.LeaderTasks = append(p.parts.LeaderTasks, tasks...)
+}
+
+// Assemble implements wiring.Plane.
+func (p *plane) Assemble(shared api.Options) (wiring.Parts, error) {
+	o, apiOptions := p.opts, p.apiOptions(shared)
+	imported := make(chan struct{}) // closed after the import of LMCache's checkpoint
+	var err error
+	if k := o.Kafka; k.Servers != nil {
+		apiOptions.Kafka, err = kafka.New(kafka.Options{
+			Servers: k.Servers, Topic: k.Topic, Name: k.Name, Log: o.Node, Directory: o.Directory,
+			TokenMemory: o.TokenMemory, After: imported, Logger: o.Logger.Named("kafka"),
+		})
+		if err != nil {
+			return wiring.Parts{}, err
+		}
+		p.lead(apiOptions.Kafka.LeaderTask())
+	}
+	if p.rest, err = api.New(apiOptions); err != nil {
+		return wiring.Parts{}, err
+	}
+	p.parts.REST = p.rest.Server
+	// Of the forwarded requests, the plane takes only the commands for MP servers. The controller takes the others.
+	p.parts.PeerHandlers["/rest/cache/"] = p.rest.PeerHandler()
+	p.parts.PeerHandlers["/rest/instances/"] = p.rest.PeerHandler()
+
+	if o.Addr == "" {
+		close(imported) // There is no checkpoint to import, so the Kafka consumer can start when this replica leads.
+		if o.Simulation != nil {
+			p.serve(p.outbox.Serve) // The simulation calls the REST handler directly.
+		}
+		return p.parts, nil
+	}
+	importCheckpoint, err := p.prepareCheckpointImport()
+	if err != nil {
+		return wiring.Parts{}, err
+	}
+	// The outbox starts after the checkpoint import, because cache events are newer than the checkpoint. It stops
+	// after the REST server, so that it can commit the last events through the next leader.
+	p.parts.ServeREST = func(ctx context.Context) error {
+		outboxCtx, end := context.WithCancel(context.WithoutCancel(ctx))
+		defer end()
+		var both errgroup.Group
+		both.Go(func() error {
+			importCheckpoint(ctx)
+			close(imported)
+			return p.outbox.Serve(outboxCtx)
+		})
+		both.Go(func() error {
+			defer end()
+			return p.rest.Serve(ctx)
+		})
+		return both.Wait()
+	}
+	return p.parts, nil
+}
+
+// apiOptions completes the options of the REST server with the plane's components and settings.
+func (p *plane) apiOptions(a api.Options) api.Options {
+	o := p.opts
+	a.Node, a.State, a.Directory = o.Node, o.State, o.Directory
+	a.Addr, a.IdleTimeout = o.Addr, max(o.KeepAlive, 2*time.Minute)
+	a.Heard, a.Silence = p.tracker.RecordHeartbeat, p.tracker.HeartbeatAges
+	a.Outbox, a.Commander, a.Servers = p.outbox, p.commander, p.client
+	a.ChunkSize, a.HashAlgorithm, a.BlendStride = o.ChunkSize, o.HashAlgorithm, o.BlendStride
+	a.LeaseShare, a.NoEviction, a.NoPrefetch = o.LeaseShare, o.NoEviction, o.NoPrefetch
+	a.DiscardsTokenIDs = o.TokenMemory <= 0
+	a.Logger = o.Logger.Named("coordinator")
+	a.Loops = map[string]*loopstats.Loop{"health": &p.tracker.Checks, "healing": &p.healer.Passes}
+	if !o.NoEviction {
+		a.Loops["eviction"] = &p.commander.Looks
+	}
+	if o.Simulation == nil {
+		a.Probe, a.HitRate = p.prober.Result, p.hitMeter.Report
+	}
+	return a
+}
+
+// Close implements wiring.Plane.
+func (p *plane) Close() {
+	if p.rest != nil {
+		p.rest.Close(context.Background())
+	}
+	p.client.Close()
+	p.closePrefixStore()
+}
