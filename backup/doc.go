@@ -4,5 +4,5 @@
 // specifies the bytes, and docs/glossary.md defines the terms.
 //
 // Callers: httpapi/replica serves and restores backups over HTTP; cmd/kvctrld saves, inspects and restores files;
-// internal/app runs the Schedule.
+// cmd/kvctrld/internal/app runs the Schedule.
 package backup

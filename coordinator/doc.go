@@ -14,6 +14,6 @@
 // a *codec.Fields describes a wire format once for both directions: it decodes if the field In is set, and encodes
 // otherwise. fsm/FORMATS.md, "The coordinator plane", specifies the bytes, and docs/glossary.md defines the terms.
 //
-// Callers: internal/app passes the Plane to fsm. The subpackages api, heal, kafka, liveness, lmckpt, outbox and servers
-// propose entries.
+// Callers: cmd/kvctrld/internal/app passes the Plane to fsm. The subpackages api, heal, kafka, liveness, lmckpt, outbox
+// and servers propose entries.
 package coordinator

@@ -22,7 +22,7 @@
 //	err = s.Serve(ctx)  // until ctx ends; then drains what was accepted
 //	err = s.Close()
 //
-// Callers: internal/app (life cycle, LivenessTask), httpapi (Stats), cluster (PeerHandler, for
+// Callers: cmd/kvctrld/internal/app (life cycle, LivenessTask), httpapi (Stats), cluster (PeerHandler, for
 // the other replicas).
 //
 // Goroutines: Serve starts all of them and waits for them. There is one reader per socket, one goroutine per pending

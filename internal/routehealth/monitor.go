@@ -2,7 +2,7 @@
 // from vLLM engines, and the KV events that kvctrl publishes. It reports what is broken as problems and notices for
 // kvctrld status, and as metrics.
 //
-// Callers: internal/app.
+// Callers: cmd/kvctrld/internal/app.
 package routehealth
 
 import (

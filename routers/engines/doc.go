@@ -25,5 +25,6 @@
 // Goroutines: Serve starts one goroutine per stream, and waits for all of them before it returns. One RWMutex,
 // index.mu, guards the index and the set of pods. It is never held during network I/O.
 //
-// Callers: internal/app creates the Engines, and passes it to routers/query, routers/publish and coordinator/api.
+// Callers: cmd/kvctrld/internal/app creates the Engines, and passes it to routers/query, routers/publish and
+// coordinator/api.
 package engines

@@ -15,5 +15,6 @@
 //
 // Goroutines: Watcher.Serve starts two goroutines per entry of the kubernetes section, and waits for them.
 //
-// Callers: internal/app, routers/publish, routers/query and coordinator/api. docs/glossary.md defines the terms.
+// Callers: cmd/kvctrld/internal/app, routers/publish, routers/query and coordinator/api. docs/glossary.md defines the
+// terms.
 package podmap

@@ -13,7 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// replica is a cluster member with a Publisher, wired as in internal/app.
+// replica is a cluster member with a Publisher, wired as in cmd/kvctrld/internal/app.
 type replica struct {
 	node   *cluster.Node
 	events string // port of p1:80
@@ -49,7 +49,7 @@ func startReplicas(t *testing.T, size int, source routers.Source, connect string
 				t.Error(err)
 			}
 		})
-		r.stop = sync.OnceFunc(func() { // the node stops last, as in internal/app
+		r.stop = sync.OnceFunc(func() { // the node stops last, as in cmd/kvctrld/internal/app
 			stopServing()
 			serving.Wait()
 			limit, cancel := context.WithTimeout(context.Background(), testTimeout)

@@ -31,7 +31,7 @@ var layers = []struct {
 		"httpapi/replica", "httpapi/rest", "httpapi/scrape", "internal", "routers"}},
 	{"planes", slices.Concat(controllerPlane, coordinatorPlane)},
 	{"simulators", []string{"internal/sim"}},
-	{"program", []string{"cmd", "internal/app"}},
+	{"program", []string{"cmd"}},
 	{"test support", []string{"internal/testutil"}},
 }
 

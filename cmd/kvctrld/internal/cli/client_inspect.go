@@ -14,10 +14,10 @@ import (
 
 	"github.com/kvctrl/kvctrl/backup"
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/app"
 	"github.com/kvctrl/kvctrl/internal/wiring"
 )
 

@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
-	"github.com/kvctrl/kvctrl/internal/app"
 )
 
 func TestDeploy_UsesOnlyExistingSettingsAndFlags(t *testing.T) {

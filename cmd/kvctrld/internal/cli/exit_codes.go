@@ -6,8 +6,8 @@ import (
 	"syscall"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/app"
 )
 
 // This file defines the exit codes, and the errors that carry them.

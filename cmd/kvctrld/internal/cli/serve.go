@@ -7,8 +7,8 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
-	"github.com/kvctrl/kvctrl/internal/app"
 )
 
 // replicaConfig is a loaded configuration, with the methods that need the REST client of this package.

@@ -7,8 +7,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
-	"github.com/kvctrl/kvctrl/internal/app"
 )
 
 // This file has the check-config command.

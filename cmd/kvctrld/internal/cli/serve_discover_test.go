@@ -15,7 +15,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/app"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 	"github.com/kvctrl/kvctrl/internal/wiring"
 )

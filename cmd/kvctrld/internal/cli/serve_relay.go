@@ -9,10 +9,10 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/relay"
-	"github.com/kvctrl/kvctrl/internal/app"
 	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 )
 

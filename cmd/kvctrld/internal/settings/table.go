@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
-	"github.com/kvctrl/kvctrl/internal/app"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/registry"
 )

@@ -12,7 +12,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/kvctrl/kvctrl/internal/app"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 )
 
 func load(t *testing.T, args, words, environ []string) (Config, error) {
