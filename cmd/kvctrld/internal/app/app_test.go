@@ -1,7 +1,6 @@
 package app
 
 import (
-	"os"
 	"runtime"
 	"syscall"
 	"testing"
