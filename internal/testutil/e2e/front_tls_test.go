@@ -128,8 +128,8 @@ func TestFront_TLSEverywhere(t *testing.T) {
 	}
 }
 
-// TestFront_CertificatesOfTheGuide runs the commands in docs/security.md that create
-// certificates, and checks that they suit replicas and the proxy.
+// TestFront_CertificatesOfTheGuide runs the commands in docs/walkthrough.md that create
+// certificates, and checks that they suit both servers and clients.
 func TestFront_CertificatesOfTheGuide(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("openssl"); err != nil {
@@ -139,7 +139,7 @@ func TestFront_CertificatesOfTheGuide(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	guide, err := os.ReadFile(filepath.Join(root, "docs", "security.md"))
+	guide, err := os.ReadFile(filepath.Join(root, "docs", "walkthrough.md"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -156,12 +156,9 @@ func TestFront_CertificatesOfTheGuide(t *testing.T) {
 	}
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(authority)
-	for file, host := range map[string]string{"10.0.0.1": "10.0.0.1", "proxy.pem": "10.0.0.9"} {
-		cert, key := filepath.Join(cmd.Dir, file), filepath.Join(cmd.Dir, file)
-		if file == host {
-			cert, key = cert+".crt", key+".key"
-		}
-		pair, err := tls.LoadX509KeyPair(cert, key)
+	for _, host := range []string{"10.0.0.1", "10.0.0.4"} {
+		file := filepath.Join(cmd.Dir, host)
+		pair, err := tls.LoadX509KeyPair(file+".crt", file+".key")
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -74,6 +74,28 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 	}
 }
 
+func TestDocs_ExamplesForThePackageNameExistingSettings(t *testing.T) {
+	examples := 0
+	for _, file := range manualPages(t) {
+		page, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, m := range regexp.MustCompile("(?s)```sh\n# /etc/default/kvctrld\n(.*?)```").FindAllSubmatch(page, -1) {
+			examples++
+			for line := range strings.Lines(string(m[1])) {
+				name, _, _ := strings.Cut(strings.TrimPrefix(line, "KVCTRL_"), "=")
+				if strings.TrimSpace(line) != "" && line[0] != '#' && settings.Serve.FindOption(name) == nil {
+					t.Errorf("%s: %q is not a setting of kvctrld serve", file, line)
+				}
+			}
+		}
+	}
+	if examples < 5 {
+		t.Errorf("got %d examples for /etc/default/kvctrld, want at least 5", examples)
+	}
+}
+
 // manualPages returns the paths of the README and the hand-written pages of the manual.
 func manualPages(t *testing.T) []string {
 	pages, err := filepath.Glob(repoRoot + "/docs/*.md")
