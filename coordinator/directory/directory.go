@@ -35,13 +35,13 @@ type Directory struct {
 	tableVersion uint64
 
 	// Observations that this replica records while it applies entries. They are not in snapshots or in the digest.
-	detachedMarks   map[string]detachedMark // server ID -> copy mark of the server's previous registration
-	rejections      map[string]Rejection    // server ID -> newest batch that exceeded a limit
-	lastBatches     map[string]lastBatch    // server ID -> newest applied batch
-	tokenSenders    map[string]bool         // IDs of the servers that have sent token IDs
-	tokenlessChunks map[string][]byte       // server ID -> hash of a chunk that the server stored without token IDs
-	announcements   map[string]uint64       // server ID -> registration ID that a batch has confirmed
-	lastAddresses   map[string]Disk         // server ID -> address of a registration that has ended
+	detachedMarks map[string]detachedMark // server ID -> copy mark of the server's previous registration
+	rejections    map[string]Rejection    // server ID -> newest batch that exceeded a limit
+	lastBatches   map[string]lastBatch    // server ID -> newest applied batch
+	tokenSenders  map[string]bool         // IDs of the servers that have sent token IDs
+	tokenOmitters map[string]bool         // IDs of the servers that have stored a new chunk without token IDs
+	announcements map[string]uint64       // server ID -> registration ID that a batch has confirmed
+	lastAddresses map[string]Disk         // server ID -> address of a registration that has ended
 
 	// table is the replicated table of placements, which has its own lock. Chunks creates it on first use.
 	table atomic.Pointer[chunks.Table]

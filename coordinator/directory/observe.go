@@ -156,8 +156,9 @@ func (d *Directory) SentTokenIDs(server string) bool {
 	return d.tokenSenders[server]
 }
 
-// recordTokenlessChunk records one chunk of an L1 Store batch whose server has never sent token IDs. OmitsTokenIDs uses
-// that chunk as a sample. The caller holds d.mu.
+// recordTokenlessChunk records that a server which has never sent token IDs has stored a chunk without them. The log
+// omits the token IDs that are already known, so the chunk counts only if the prefix store lacks them. That must be
+// checked now, because the store may learn them from a query later. The caller holds d.mu.
 func (d *Directory) recordTokenlessChunk(b *Batch) {
 	if b.Type != Store || b.Tier != chunks.L1 || len(b.Runs) == 0 || d.tokenSenders[b.Instance] {
 		return
@@ -165,25 +166,22 @@ func (d *Directory) recordTokenlessChunk(b *Batch) {
 	d.Prefixes().ExpectGaps()
 	run := b.Runs[0]
 	width := b.Families[run.Family].Width
-	if len(run.Hashes) < width {
+	if len(run.Hashes) < width || d.tokenOmitters[b.Instance] {
 		return
 	}
-	if d.tokenlessChunks == nil || len(d.tokenlessChunks) >= MaxStreams {
-		d.tokenlessChunks = map[string][]byte{}
+	if _, known := d.Prefixes().Lookup(run.Hashes[:width]); known {
+		return
 	}
-	d.tokenlessChunks[b.Instance] = slices.Clone(run.Hashes[:width])
+	if d.tokenOmitters == nil || len(d.tokenOmitters) >= MaxStreams {
+		d.tokenOmitters = map[string]bool{}
+	}
+	d.tokenOmitters[b.Instance] = true
 }
 
-// OmitsTokenIDs reports whether a server has stored chunks, but has sent no token IDs since this replica started. The
-// log omits token IDs that are already known, so a chunk counts only if the prefix store lacks its token IDs.
+// OmitsTokenIDs reports whether a server has stored chunks whose token IDs were unknown, and has sent no token IDs
+// since this replica started.
 func (d *Directory) OmitsTokenIDs(server string) bool {
 	d.mu.RLock()
-	hash := d.tokenlessChunks[server]
-	sentTokenIDs := d.tokenSenders[server]
-	d.mu.RUnlock()
-	if hash == nil || sentTokenIDs {
-		return false
-	}
-	_, known := d.Prefixes().Lookup(hash)
-	return !known
+	defer d.mu.RUnlock()
+	return d.tokenOmitters[server] && !d.tokenSenders[server]
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -23,8 +24,9 @@ const (
 	// minReportSpacing is the least time between two batches that count as separate reports.
 	minReportSpacing = time.Second
 
-	// maxReportAge is the age, by the server's own clock, above which a batch is presumed to be delayed.
-	maxReportAge = 10 * time.Second
+	// maxReportDelay is the delay above which a batch is presumed to come from a backlog. It is generous, because a
+	// running process whose reports are a little late must get its stream back too.
+	maxReportDelay = 10 * time.Second
 
 	adoptionCheckInterval = time.Second
 	// claimTTL is how long an unproven claim is kept after its latest report.
@@ -42,7 +44,9 @@ type processID struct {
 type streamClaim struct {
 	// adoption is the entry to commit once the claim is proven. It describes the process's newest batch.
 	adoption directory.Adoption
-	reports  int
+	// newestArrived is when that batch arrived.
+	newestArrived time.Time
+	reports       int
 	// firstSeen and lastSeen are the leader's times of the first and the latest counted report.
 	firstSeen, lastSeen time.Time
 	// firstSent is the send time of the first batch by the server's clock, or 0 if unknown.
@@ -106,6 +110,7 @@ func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream 
 		c.reports++
 		c.lastSeen = now
 	}
+	c.newestArrived = now
 	c.adoption = directory.Adoption{
 		Stream: stream.StreamRef, Incarnation: b.Incarnation, Next: b.NextPosition(), Sent: b.Sent,
 	}
@@ -114,32 +119,36 @@ func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream 
 // run commits the proven adoptions until ctx ends. They need format level 4.
 func (a *adopter) run(ctx context.Context) {
 	for backoff.Sleep(ctx, adoptionCheckInterval) {
-		for _, adoption := range a.takeProvenAdoptions() {
-			if a.streams.KnowsLevel4() && !a.isNewestBatchTooOld(ctx, adoption) {
-				a.adopt(ctx, adoption)
+		for _, c := range a.takeProvenClaims() {
+			if a.streams.KnowsLevel4() && !a.isBacklog(ctx, c) {
+				a.adopt(ctx, c.adoption)
 			}
 		}
 	}
 }
 
-// isNewestBatchTooOld compares the send time of a rejected process's newest batch with the server's own current time.
-// This detects a backlog that a relay delivers at its original rate. It returns false if either time is unknown.
-func (a *adopter) isNewestBatchTooOld(ctx context.Context, adoption directory.Adoption) bool {
+// isBacklog reports whether the newest batch of a rejected process was delayed, by the server's own clock. This detects
+// a backlog that a relay delivers at its original rate. It returns false if the server does not reveal its time.
+func (a *adopter) isBacklog(ctx context.Context, c *streamClaim) bool {
+	adoption := c.adoption
 	server, registered := a.streams.Server(adoption.Stream.Instance)
 	ownsStream := adoption.Incarnation == adoption.Stream.Incarnation
 	if ownsStream || adoption.Sent == 0 || a.opts.L1Servers == nil || !registered || server.Unverified() {
 		return false
 	}
+	requested := time.Now()
 	status, err := a.opts.L1Servers.CountL1(ctx, server)
-	if err != nil || status.ServerTime.IsZero() {
+	if err != nil {
 		return false
 	}
-	return status.ServerTime.Sub(time.UnixMicro(int64(adoption.Sent))).Abs() > maxReportAge
+	var stream evidence.Tracker
+	stream.Reported(evidence.Report{Sent: adoption.Sent, Arrived: c.newestArrived})
+	stream.Sampled(evidence.Sample{Requested: requested, Received: time.Now(), ServerTime: status.ServerTime})
+	return stream.Delay() > maxReportDelay
 }
 
-// takeProvenAdoptions removes the claims that are decided or have expired, and returns the adoptions of the proven
-// ones.
-func (a *adopter) takeProvenAdoptions() (proven []directory.Adoption) {
+// takeProvenClaims removes the claims that are decided or have expired, and returns the proven ones.
+func (a *adopter) takeProvenClaims() (proven []*streamClaim) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	maps.DeleteFunc(a.claims, func(_ processID, c *streamClaim) bool {
@@ -147,7 +156,7 @@ func (a *adopter) takeProvenAdoptions() (proven []directory.Adoption) {
 			return time.Since(c.lastSeen) > claimTTL
 		}
 		if !c.hasSendRateMismatch() {
-			proven = append(proven, c.adoption)
+			proven = append(proven, c)
 		}
 		return true
 	})

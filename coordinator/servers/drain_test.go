@@ -135,7 +135,7 @@ func TestDrain_FailsIfNothingIsSavedOrKnown(t *testing.T) {
 			want:    "failed nothing_copied, copied 0, tokens_forgotten 800, saved 0.00"},
 		"the other server has crashed": {
 			prepare: func(f *jobFleet) { f.check(f.sim.Server(1).Kill()) },
-			want:    "failed nothing_copied, copied 0, no_other_server 800, saved 0.00"},
+			want:    "failed nothing_copied, copied 0, target_unreachable 800, saved 0.00"},
 		"the other server has another model": {
 			configure: func(i int, o *simserver.Options) { o.Model = []string{"m", "other"}[i] },
 			want:      "failed nothing_copied, copied 0, no_other_server 800, saved 0.00"},

@@ -19,12 +19,14 @@ const (
 	reasonParentUnknown       = "parent_unknown"       // the chunk cannot be traced to the start of its prompt
 	reasonNoTokens            = "no_tokens"            // the server never reports token IDs
 	reasonNoOtherServer       = "no_other_server"      // no eligible target has an engine for the model
+	reasonTargetUnreachable   = "target_unreachable"   // the eligible targets do not respond or miss heartbeats
 	reasonNoRoom              = "no_room"              // the targets are full of more valuable chunks
 	reasonNotLoaded           = "not_loaded"           // the target's prefetches failed or found nothing
 	reasonNoSourceEngine      = "no_source_engine"     // the drained server needs an engine to read its L2
 	reasonNotStaged           = "not_staged"           // the drained server failed to read its L2
 	reasonPrefetchUnsupported = "prefetch_unsupported" // LMCache cannot prefetch the model
 	reasonUnconfirmed         = "unconfirmed"          // the copy may be temporary, or keeps disappearing
+	reasonReportsDelayed      = "reports_delayed"      // the events of the server with the copy are late or missing
 	// ReasonNotIndexed means that the drained server holds chunks that the directory lacks.
 	ReasonNotIndexed = "not_indexed"
 	// ReasonEvicted means that the drained server deleted the chunk before it was copied.
@@ -140,30 +142,6 @@ func entryOf[K comparable, V any](m map[K]*V, key K) *V {
 func (c *copier) saveProgress(then func()) {
 	c.updateProgress()
 	c.save(func(directory.JobVerdict) { then() })
-}
-
-// sampleStatus obtains the status of each server, at most maxConcurrentSamples at a time, and passes them to then by
-// server ID.
-func (c *copier) sampleStatus(servers []directory.Server, then func(map[string]plan.Status)) {
-	const maxConcurrentSamples = 32
-	statuses := make(map[string]plan.Status, len(servers))
-	started := 0
-	var sampleNext func()
-	sampleNext = func() {
-		sample := &plan.Sample{Server: servers[started]}
-		started++
-		c.Do(sample, func() {
-			statuses[sample.Server.ID] = sample.Status
-			if started < len(servers) {
-				sampleNext()
-			} else if len(statuses) == len(servers) {
-				then(statuses)
-			}
-		})
-	}
-	for range min(len(servers), maxConcurrentSamples) {
-		sampleNext()
-	}
 }
 
 // totals is a number of keys and their size.

@@ -412,6 +412,8 @@ func (c *copier) blame(l *load, err error) (reason string) {
 	case hasGroups && !worked && errors.Is(err, errFoundNothing):
 		c.prefetchable[l.last.Model] = false
 		return reasonPrefetchUnsupported
+	case errors.Is(err, errNotReported) && l.target.delayed:
+		return reasonReportsDelayed
 	case l.sourceFellShort:
 		return reasonNotStaged
 	}

@@ -46,6 +46,8 @@ type wantedChunk struct {
 	skipReason string        // in state chunkSkipped
 	copy       *observedCopy // from state chunkLoaded on
 	credit     credit
+	// leftDelayedHolder is true once a drain has given up a copy because the events of its server were late.
+	leftDelayedHolder bool
 	// firstPass and lastPass are the first and the latest pass whose scan selected the chunk.
 	firstPass, lastPass int
 	// scanOrder breaks ties between chunks of equal value.

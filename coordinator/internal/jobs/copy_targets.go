@@ -44,6 +44,7 @@ type target struct {
 	directory.Server
 	status   plan.Status // at the start of the pass
 	standing directory.Standing
+	delayed  bool // its events arrive late, so a copy there cannot be confirmed for now
 	history  *serverHistory
 
 	// capacityKnown is false if the server has not reported its L1 size. The smallest in the fleet is then assumed.
@@ -146,7 +147,8 @@ func (c *copier) setTargets(servers []directory.Server, statuses map[string]plan
 	// progress retries.
 	if !slices.Equal(available, c.availableTargets) && c.Since(c.lastProgress) < warmEngineWait {
 		for _, history := range c.prefixes {
-			if history.skipReason == reasonNoOtherServer || history.skipReason == reasonNoRoom {
+			switch history.skipReason {
+			case reasonNoOtherServer, reasonTargetUnreachable, reasonNoRoom:
 				history.skipReason = ""
 			}
 		}
@@ -215,10 +217,12 @@ func (c *copier) rejectionReason(t *target, p *prefix) string {
 		return reasonNoOtherServer
 	case lacksEngine && !c.engineMayBeStarting(t):
 		return reasonNoOtherServer
+	case engine.failures >= failuresBeforeGivingUp && t.delayed:
+		return reasonReportsDelayed
 	case engine.failures >= failuresBeforeGivingUp:
 		return reasonNotLoaded
 	case !t.available() && c.Since(c.lastProgress) >= unavailableWait:
-		return reasonNoOtherServer
+		return reasonTargetUnreachable
 	case !t.available(), t.paused[p.last.Model], lacksEngine && c.Since(engine.missingAt) < engineRetryInterval:
 		return reasonDeferred
 	case history.failedOn == t.ID && history.failedInPass == c.pass:
@@ -277,6 +281,7 @@ func (c *copier) peersMayBeMissing(t *target) bool {
 
 // targetScore ranks the targets for one prefix. The fields are in order of importance.
 type targetScore struct {
+	timely     bool // the target's events are not known to arrive late
 	responsive bool // the target's last prefetch did not time out
 	untried    bool // the target has not failed to load this prefix
 	displaces  displacement
@@ -292,6 +297,7 @@ type targetScore struct {
 // compare returns a positive number if s is the better target.
 func (s targetScore) compare(other targetScore) int {
 	return cmp.Or(
+		compareBools(s.timely, other.timely),
 		compareBools(s.responsive, other.responsive),
 		compareBools(s.untried, other.untried),
 		cmp.Compare(other.displaces, s.displaces),
@@ -338,6 +344,7 @@ func (c *copier) chooseTarget(l *load) (reason string) {
 			continue
 		}
 		score := targetScore{
+			timely:         !t.delayed,
 			responsive:     !t.history.stalled,
 			untried:        t.ID != c.historyOf(l.prefix).failedOn,
 			displaces:      displaces,

@@ -31,7 +31,10 @@ type drain struct {
 	server    directory.Server // the latest known registration of the drained server
 	ownStatus plan.Status
 	window    drainWindow
-	index     indexCheck
+	streams   *streams
+	source    sourceIndex
+	// freshAfter is the time since which a peer must have reported to count as current in this pass.
+	freshAfter time.Time
 	// peers holds, by server ID, the other servers that the current pass works with.
 	peers map[string]*peer
 	// samples holds, by server ID, each peer's recent counts of temporary keys.
@@ -52,11 +55,13 @@ func startDrain(run *Run) {
 	d := &drain{
 		copier:      newCopier(run),
 		phase:       phaseStart,
+		streams:     run.watchStreams(""),
+		freshAfter:  run.Now(),
 		samples:     map[string]temporarySamples{},
 		moveDeletes: map[string]time.Time{},
 		previous:    run.job.CopyProgress,
 	}
-	d.copier.updateProgress = d.updateProgress
+	d.copier.updateProgress, d.staging.mayDelete = d.updateProgress, d.mayDeleteStaged
 	for _, unsaved := range d.previous.Unsaved {
 		if unsaved.Reason == ReasonEvicted {
 			d.evicted = totals{keys: unsaved.Keys, bytes: unsaved.Bytes}
@@ -67,7 +72,7 @@ func startDrain(run *Run) {
 		return
 	}
 	d.awaitFirstEvents(func() {
-		d.sampleStatus([]directory.Server{d.server}, func(statuses map[string]plan.Status) {
+		d.streams.sample([]directory.Server{d.server}, func(statuses map[string]plan.Status) {
 			d.ownStatus = statuses[d.server.ID]
 			d.clearLeftoverStaging(d.beginPass)
 		})
@@ -110,35 +115,34 @@ func (d *drain) beginPass() {
 		d.server = server
 	}
 	sampled := append(slices.Clone(servers), d.server)
-	before := map[string]directory.Standing{}
-	for _, server := range sampled {
-		before[server.ID] = d.Directory.Standing(server.ID)
-	}
-	d.sampleStatus(sampled, func(statuses map[string]plan.Status) {
+	began := d.Now()
+	d.streams.sample(sampled, func(statuses map[string]plan.Status) {
 		d.ownStatus = statuses[d.server.ID]
 		d.wait(directory.ReportLag, func() {
-			// The L1 of an expired server is hidden, which would look as if there were nothing to save.
-			d.awaitRegistered(func() { d.planPass(servers, before, statuses) })
+			d.awaitProbes(sampled, func() {
+				// The L1 of an expired server is hidden, which would look as if there were nothing to save.
+				d.awaitRegistered(func() { d.planPass(began, servers, statuses) })
+			})
 		})
 	})
 }
 
 // planPass scans the directory for chunks without a durable copy elsewhere, and queues those of which no peer has a
-// usable copy. before holds the servers' standings from before their statuses were requested.
-func (d *drain) planPass(servers []directory.Server, before map[string]directory.Standing,
-	statuses map[string]plan.Status) {
+// usable copy. began is the time at which the statuses were requested.
+func (d *drain) planPass(began time.Time, servers []directory.Server, statuses map[string]plan.Status) {
 	d.enter(phasePlan)
 	scope := d.currentScope()
-	indexed := d.indexedL1()
 	peers := map[string]*peer{}
 	for _, server := range servers {
-		p := d.assessPeer(server.ID, before[server.ID], statuses[server.ID], indexed[server.ID])
+		p := d.assessPeer(server.ID, statuses[server.ID])
 		peers[server.ID] = p
 		d.samples[server.ID] = d.samples[server.ID].add(&p.status)
 		scope.Servers[server.ID] = p.adjustTrust(scope.Servers[server.ID])
 	}
 	d.peers, d.scope = peers, scope
-	d.assessIndex(before[d.server.ID], indexed[d.server.ID])
+	d.assessSource()
+	d.doubtPoolsOfDelayedServers()
+	scope = d.scope
 	movesSettled := !d.hasIncomingMoveDelete() // before the scan, which must reflect their deletes
 
 	own := []string{d.server.ID}
@@ -146,9 +150,9 @@ func (d *drain) planPass(servers []directory.Server, before map[string]directory
 		func(c *chunks.Candidate) bool { return c.Pinned || c.IdleMinutes <= scope.WindowMinutes })
 	d.setTargets(servers, statuses)
 	for _, t := range d.targets {
-		t.standing = d.peers[t.ID].standing
+		t.standing, t.delayed = d.peers[t.ID].standing, d.peers[t.ID].delayed
 		if t.history.firstSeen.Equal(d.Now()) {
-			t.history.busy = t.standing.Position != before[t.ID].Position
+			t.history.busy = d.streams.tracker(t.ID).LastReport().After(began)
 		}
 	}
 	toLoad := d.classify()
@@ -167,8 +171,7 @@ func (d *drain) planPass(servers []directory.Server, before map[string]directory
 }
 
 func (d *drain) endPass() {
-	d.enter(phaseProbe)
-	d.provokeReport(func() {
+	d.probeServers(func() {
 		if d.queue.deferred && d.queue.started == 0 {
 			d.wait(idlePassDelay, d.beginPass)
 		} else {
@@ -271,8 +274,11 @@ func (d *drain) prefersHolder(w *wantedChunk, holder *peer) bool {
 	if w.copy == nil {
 		return true
 	}
-	return w.state != chunkConfirmed && holder.standing.State == directory.CopyConfirmed &&
-		holder.status.TemporaryKeys == 0 && d.peers[w.copy.server].status.TemporaryKeys != 0
+	if w.state == chunkConfirmed || holder.standing.State != directory.CopyConfirmed {
+		return false
+	}
+	observed := d.peers[w.copy.server]
+	return observed.delayed || holder.status.TemporaryKeys == 0 && observed.status.TemporaryKeys != 0
 }
 
 // confirmCopy updates a chunk's state from the evidence about its copy. A copy that cannot become confirmed is
@@ -289,7 +295,11 @@ func (d *drain) confirmCopy(w *wantedChunk) {
 	if d.repaired[plan.Copy{Server: w.copy.server, Chunk: w.name()}] {
 		w.copy.evidence.NewCopy = false
 	}
-	switch w.copy.confirm(holder.standing, d.samples[w.copy.server], d.Now()) {
+	if !holder.current {
+		d.deferConfirmation(w, holder)
+		return
+	}
+	switch w.copy.confirm(holder.standing, d.samples[w.copy.server], d.Now().Add(-holder.delay)) {
 	case directory.CopyConfirmed, directory.CopyPresumed:
 		w.state = chunkConfirmed
 		d.countCopied(w)
@@ -300,13 +310,28 @@ func (d *drain) confirmCopy(w *wantedChunk) {
 	}
 }
 
+// deferConfirmation handles a copy whose holder is not known to be current, and may have deleted it. The drain keeps
+// observing the copy, unless it could not rely on it anyway, or can try another server instead of a delayed one.
+func (d *drain) deferConfirmation(w *wantedChunk, holder *peer) {
+	isTimely := func(t *target) bool { return t.available() && !t.delayed }
+	switch {
+	case !w.copy.isPresent(holder.standing):
+		w.reset()
+	case holder.delayed && !w.leftDelayedHolder && slices.ContainsFunc(d.targets, isTimely):
+		w.leftDelayedHolder = true
+		w.reset()
+	default:
+		w.state = chunkReported
+	}
+}
+
 // whyNoTokens returns the reason to report for chunks whose token IDs are unknown.
 func (d *drain) whyNoTokens(toLoad []*wantedChunk) (reason string) {
 	hasTokens := func(w *wantedChunk) bool {
 		_, known := d.Directory.Prefixes().Lookup([]byte(w.Hash))
 		return known
 	}
-	if !d.ownStatus.NoTokenIDs && (d.Directory.SentTokenIDs(d.server.ID) || slices.ContainsFunc(toLoad, hasTokens)) {
+	if !d.omitsTokenIDs() && (d.Directory.SentTokenIDs(d.server.ID) || slices.ContainsFunc(toLoad, hasTokens)) {
 		return reasonTokensForgotten
 	}
 	return reasonNoTokens
@@ -322,8 +347,8 @@ func (d *drain) needsAnotherPass(movesSettled bool) bool {
 	awaitsConfirmation := slices.ContainsFunc(d.scanned, func(w *wantedChunk) bool {
 		return w.copy != nil && w.state != chunkConfirmed && d.foundBeforeConvergence(w)
 	})
-	unsettled := awaitsConfirmation || !movesSettled || d.indexUnsettled()
-	return hasWork || d.needsReport() || unsettled && d.Since(d.lastWorkAt) < confirmationWait
+	unsettled := awaitsConfirmation || !movesSettled || d.source.unsettled
+	return hasWork || d.sourceNeedsProbe() || unsettled && d.Since(d.lastWorkAt) < confirmationWait
 }
 
 // hasIncomingMoveDelete reports whether a move to the drained server is deleting from its source, or has done so too

@@ -2,12 +2,15 @@ package jobs
 
 import (
 	"cmp"
+	"maps"
 	"slices"
+	"time"
 
 	"github.com/zeebo/xxh3"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
@@ -21,10 +24,12 @@ type peer struct {
 	standing directory.Standing
 	// status is the server's response to GET /status in the current pass.
 	status plan.Status
-	// keySurplus is by how much the server's own key count exceeded the directory's when the server was last idle.
-	keySurplus int64
-	// unreportedChanges counts how often keySurplus has changed. Each change means lost or late events.
-	unreportedChanges int64
+	// current is true if the server's index is known to be up to date, and delayed if it is known not to be. delay is
+	// the least time that its latest report took.
+	current, delayed bool
+	delay            time.Duration
+	// cannotProbe is true if the latest attempt to make the server report was futile.
+	cannotProbe bool
 }
 
 // selectPeers returns the other registered, verified servers, sorted by ID. These are the drain's possible targets.
@@ -75,58 +80,62 @@ func (d *drain) sharedBytes() map[string]int64 {
 	return shared
 }
 
-// indexedL1 returns, by server ID, the number and total size of the keys that the directory lists in the server's
-// own L1.
-func (env *Env) indexedL1() map[string]totals {
-	indexed := map[string]totals{}
-	for _, usage := range env.Directory.Chunks().StorageUsage() {
-		if usage.Tier == chunks.L1 && !usage.Shared {
-			sum := indexed[usage.Instance]
-			sum.add(usage.Keys, usage.Bytes)
-			indexed[usage.Instance] = sum
-		}
-	}
-	return indexed
-}
-
 // assessPeer returns the state of a peer for the current pass. It downgrades the directory's assessment to
-// CopySuspect if the peer is unreachable, and to CopyUnproven if the idle peer's own key count differs from the
-// directory's. before is the peer's standing when status was requested. indexed is the directory's total for the
-// peer's L1, read at least directory.ReportLag later.
-func (d *drain) assessPeer(id string, before directory.Standing, status plan.Status, indexed totals) *peer {
-	var p peer
+// CopySuspect if the peer is unreachable, and to CopyUnproven if its events are missing or late.
+func (d *drain) assessPeer(id string, status plan.Status) *peer {
+	stream := d.streams.judge(id)
+	p := &peer{standing: d.Directory.Standing(id), status: status, delayed: stream.State() == evidence.Delayed}
 	if previous := d.peers[id]; previous != nil {
-		p = *previous
+		p.cannotProbe = previous.cannotProbe
 	}
-	p.standing = d.Directory.Standing(id)
-	p.status = status
-
-	// A lost report leaves no gap until the server reports again. Until then, only the counts show it. A
-	// surplus is no better than a deficit, because lost stores can outnumber lost deletes.
-	countsCompare := p.standing.Position == before.Position && status.ResidentKeys != directory.UnknownCount
-	if surplus := status.ResidentKeys - indexed.keys; countsCompare && surplus != p.keySurplus {
-		p.keySurplus = surplus
-		p.unreportedChanges++
+	p.current = d.isCurrent(p, stream)
+	if stream.TimelySince(d.freshAfter) {
+		p.delay = stream.Delay()
 	}
-	// A copy that was verified before the latest change must be verified again.
-	p.standing.Epoch.LostEvents += p.unreportedChanges
+	p.standing.Epoch.LostEvents += stream.Losses()
 
 	usable := p.standing.State == directory.CopyConfirmed || p.standing.State == directory.CopyUnproven
 	switch {
 	case usable && !status.Reachable:
 		p.standing.State = directory.CopySuspect
-	case usable && countsCompare && p.keySurplus != 0:
+	case usable && (p.delayed || stream.Incomplete()):
 		p.standing.State = directory.CopyUnproven
 	}
-	return &p
+	return p
+}
+
+// doubtPoolsOfDelayedServers stops counting the copies in a shared pool if the events of a server that mounts it are
+// late, because that server may have deleted them.
+func (d *drain) doubtPoolsOfDelayedServers() {
+	delayed := map[string]bool{}
+	for id, p := range d.peers {
+		if p.delayed {
+			delayed[id] = true
+		}
+	}
+	if d.streams.tracker(d.server.ID).State() == evidence.Delayed {
+		delayed[d.server.ID] = true
+	}
+	if len(delayed) == 0 {
+		return
+	}
+	doubtful := map[string]bool{}
+	maps.Copy(doubtful, d.scope.DoubtfulPools)
+	isDelayed := func(s directory.Server) bool { return delayed[s.ID] }
+	for _, pool := range d.Directory.Pools() {
+		if pool.Holder().Shared && slices.ContainsFunc(d.Directory.MountingServers(pool), isDelayed) {
+			doubtful[pool.Backend] = true
+		}
+	}
+	d.scope.DoubtfulPools = doubtful
 }
 
 // adjustTrust returns the scan's trust settings for this peer, updated with its status. The L2 copies of an
-// unreachable peer do not count. The preference for the peer as a chunk's holder is 3 if it is in state
+// unreachable or delayed peer do not count. The preference for the peer as a chunk's holder is 3 if it is in state
 // CopyConfirmed without temporary keys, 2 if it may have temporary keys, and 1 in state CopyUnproven.
 func (p *peer) adjustTrust(trust chunks.Trust) chunks.Trust {
 	trust.L1 = trust.L1 && p.standing.State == directory.CopyConfirmed
-	trust.L2 = trust.L2 && p.status.Reachable
+	trust.L2 = trust.L2 && p.status.Reachable && !p.delayed
 	switch {
 	case p.standing.State == directory.CopyConfirmed && p.status.TemporaryKeys == 0:
 		trust.Preference = 3

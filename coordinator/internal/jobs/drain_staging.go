@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
@@ -21,6 +22,9 @@ const maxStagingFailures = 4
 type stagingArea struct {
 	// chunks keeps an entry after its chunk is unstaged, because the directory may list it in L1 for another second.
 	chunks map[chunkRef]*stagedChunk
+
+	// mayDelete reports whether the directory is current enough to tell which keys the server has only in L2.
+	mayDelete func() bool
 
 	failures     int
 	failedInPass int
@@ -124,6 +128,9 @@ func (c *copier) deleteStaged(server directory.Server, staged []chunks.Key, targ
 		if !c.stillRegistered(server) || !targetLoaded && c.Directory.IndexState(server.ID) != directory.IndexComplete {
 			return deletion, nil
 		}
+		if !c.staging.mayDelete() {
+			return deletion, nil
+		}
 		for _, key := range staged {
 			family, rank := key.Family()
 			if c.Directory.Chunks().RanksAt(server.ID, chunks.L2, family, key.Hash)&(1<<rank) != 0 {
@@ -148,6 +155,12 @@ func (c *copier) deleteStaged(server directory.Server, staged []chunks.Key, targ
 		})
 	}
 	attempt(0)
+}
+
+// mayDeleteStaged reports whether the drain may delete what it has staged. If the server's events are late, the
+// original may be gone, so the copies are left to the server's LRU. A buffer-only server would never evict them.
+func (d *drain) mayDeleteStaged() bool {
+	return d.ownStatus.BufferOnly || d.streams.judge(d.server.ID).State() != evidence.Delayed
 }
 
 // clearLeftoverStaging deletes what a previous leader may have staged on a server that never evicts from L1. A resumed

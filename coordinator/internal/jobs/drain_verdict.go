@@ -2,101 +2,51 @@ package jobs
 
 import (
 	"slices"
-	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
-	"github.com/kvctrl/kvctrl/registry"
+	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 )
 
 // This file computes a drain's progress and its result, neither of which may be better than the evidence.
 
-// maxReportRequests is how many passes try to make an idle server report before the drain gives up.
-const maxReportRequests = 5
-
-// indexCheck is what a drain knows about the completeness of its server's index. A lost report leaves no gap until the
-// server reports again, and a drained server is often idle.
-type indexCheck struct {
-	// mismatches counts the consecutive comparisons in which the idle server's key count differed from the directory's.
-	mismatches int
-	// failedSamples counts the consecutive passes in which the server did not respond.
-	failedSamples int
-	// comparedInPass is the latest pass in which the counts were compared, or 0.
-	comparedInPass int
-	// idleAt is the position of the server's event stream when it was first found idle, or nil.
-	idleAt *directory.StreamPosition
-	// unverified is true while the server is idle at that position, so that its last report may have been lost.
+// sourceIndex is what the latest pass has concluded about the index of the drained server.
+type sourceIndex struct {
+	// behind is true if reports from before the drain are still on their way.
+	behind bool
+	// unverified is true if no report has shown yet that all earlier ones have arrived.
 	unverified bool
-	// reportRequests counts the passes that have tried to make it report.
-	reportRequests int
+	// unsettled is true if another pass may change these conclusions.
+	unsettled bool
 	// notIndexed estimates what the server holds beyond what the directory lists.
 	notIndexed totals
-	backlog    backlogCheck
+	// probes counts the passes that have tried to make the server report.
+	probes int
 }
 
-// backlogCheck detects that a relay or Kafka is still delivering reports from before the drain, which leaves no gap.
-// All of its times come from the server's own clock.
-type backlogCheck struct {
-	// sampledAt is the time in the server's first status, and position is where its stream was before that.
-	sampledAt time.Time
-	position  directory.StreamPosition
-	// seen is true once a report has arrived late, and pending while none from after sampledAt has followed.
-	seen, pending bool
-}
+// assessSource decides whether the index of the drained server is incomplete. A steady backlog is acceptable once it
+// has delivered everything from before the drain.
+func (d *drain) assessSource() {
+	id, status, source := d.server.ID, &d.ownStatus, &d.source
+	stream := d.streams.judge(id)
+	state, covered := stream.State(), stream.Covers(d.startedAt)
 
-// update takes the position of the stream before and after a status, and the time of the latest report, or 0.
-func (b *backlogCheck) update(status *plan.Status, before, after directory.StreamPosition, sent registry.Micros) {
-	// A clock that was set back would otherwise keep the reports behind sampledAt.
-	if now := status.ServerTime; !now.IsZero() && (b.sampledAt.IsZero() || now.Before(b.sampledAt)) {
-		b.sampledAt, b.position = now, before
-	}
-	if b.sampledAt.IsZero() || sent == 0 {
-		return
-	}
-	age := b.sampledAt.Sub(time.UnixMicro(int64(sent)))
-	b.seen = b.seen || after != b.position && age > directory.ReportLag/2
-	b.pending = b.seen && age > -plan.ServerTimeError
-}
-
-// assessIndex decides whether the index of the drained server is incomplete. Any difference between the counts shows
-// that, because lost deletes hide lost stores. before is the server's standing before its status was requested.
-func (d *drain) assessIndex(before directory.Standing, indexed totals) {
-	status, check := &d.ownStatus, &d.index
-	position := d.Directory.Standing(d.server.ID).Position
-	idle := position == before.Position
-	if idle && check.idleAt == nil {
-		check.idleAt = &position
-	}
-	check.unverified = idle && position == *check.idleAt && !d.holdsNothing()
-	if idle && status.ResidentKeys != directory.UnknownCount {
-		check.comparedInPass = d.pass + 1
-		if check.mismatches++; status.ResidentKeys == indexed.keys {
-			check.mismatches = 0
-		}
-	} else if !idle && check.mismatches == 1 {
-		check.mismatches = 0 // The report was late, or its loss now shows as a gap.
-	}
-	hadBacklog := check.backlog.pending
-	check.backlog.update(status, before.Position, position, d.reportTimes()[d.server.ID])
-	if hadBacklog || check.backlog.pending {
+	wasBehind := source.behind
+	source.behind = !covered && (state == evidence.Delayed || stream.WasDelayed())
+	if wasBehind || source.behind {
 		d.previousNewBytes = 0 // The chunks that this pass finds may predate the drain, so it must not converge.
 	}
-	if hadBacklog && !check.backlog.pending {
-		check.reportRequests = 0 // The drain may still have to verify the last report.
-	}
-	// A server that cannot be reached has probably lost its reports too.
-	if check.failedSamples++; status.Reachable {
-		check.failedSamples = 0
-	}
-	d.progress.IndexIncomplete = check.mismatches > 0 || check.failedSamples > 0 || check.backlog.pending ||
-		d.Directory.IndexState(d.server.ID) != directory.IndexComplete
+	source.unverified = !covered && !d.holdsNothing()
+	// A server that is reporting covers the start of the drain with one of its next reports.
+	source.unsettled = source.behind || stream.Tentative() || source.unverified && state == evidence.Current
+	d.progress.IndexIncomplete = source.behind || state == evidence.Unknown || stream.Incomplete() ||
+		d.Directory.IndexState(id) != directory.IndexComplete
 
-	check.notIndexed = totals{}
-	surplus := status.ResidentKeys - max(status.TemporaryKeys, 0) - indexed.keys
+	source.notIndexed = totals{}
+	surplus := status.ResidentKeys - max(status.TemporaryKeys, 0) - d.Directory.Chunks().L1Keys(id)
 	if d.progress.IndexIncomplete && surplus > 0 {
 		bytes := float64(status.UsedBytes) * float64(surplus) / float64(status.ResidentKeys)
-		check.notIndexed = totals{keys: surplus, bytes: max(int64(bytes), 1)}
+		source.notIndexed = totals{keys: surplus, bytes: max(int64(bytes), 1)}
 	}
 }
 
@@ -106,46 +56,6 @@ func (d *drain) holdsNothing() bool {
 		!slices.ContainsFunc(d.Directory.Chunks().StorageUsage(), func(usage chunks.Usage) bool {
 			return usage.Instance == d.server.ID && !usage.Shared && usage.Keys > 0
 		})
-}
-
-// indexUnsettled reports whether another pass may change the assessment of the index. One mismatch may be a late
-// report, and one failed sample a lost request. A backlog may still arrive, and may delay a requested report too.
-func (d *drain) indexUnsettled() bool {
-	check := &d.index
-	awaitsLateReport := check.backlog.seen && check.unverified && check.reportRequests > 0
-	return check.mismatches == 1 && check.comparedInPass == d.pass || check.failedSamples == 1 ||
-		check.backlog.pending || awaitsLateReport
-}
-
-// needsReport reports whether the drain should ask for a report before it judges a minimum saved fraction. Equal key
-// counts are not enough, because a lost report may hold as many stores as deletes.
-func (d *drain) needsReport() bool {
-	if d.index.backlog.pending { // Only a new report shows that the backlog has ended.
-		return d.index.reportRequests < maxReportRequests
-	}
-	return d.job.Copy.MinSavedPPM > 0 && d.index.unverified && !d.progress.IndexIncomplete &&
-		d.index.reportRequests < maxReportRequests
-}
-
-// provokeReport has the drained server prefetch a prompt that it holds, if needsReport is true. The sequence number of
-// the resulting access event reveals lost reports. The next pass checks that the event has arrived.
-func (d *drain) provokeReport(then func()) {
-	if !d.needsReport() {
-		then()
-		return
-	}
-	d.index.reportRequests++
-	// If the first attempt has failed, only other replicas may have the token IDs.
-	resolve := &plan.ResolveParents{Fetch: d.index.reportRequests == 2}
-	d.Do(resolve, func() {
-		if resolve.Err != nil {
-			d.stop(resolve.Err)
-			return
-		}
-		const prompts = 3 // The server may have evicted one without our knowledge.
-		prefixes := d.prefixesInL1(d.server.ID, withoutWindow(d.scope), byValue, nil)
-		d.touch(d.server, prefixes[:min(len(prefixes), prompts)], shortPrefetchTimeout, func([]*prefix) { then() })
-	})
 }
 
 // conclude stores the result of a drain that has nothing left to do.
@@ -159,24 +69,41 @@ func (d *drain) conclude() {
 	fraction, minimum := d.progress.SavedFraction(), float64(d.job.Copy.MinSavedPPM)/1e6
 	switch {
 	case d.progress.AtRiskBytes() > d.evicted.bytes && d.progress.SavedBytes == 0:
-		d.finish(errorf(CauseNothingCopied, "none of the chunks that only MP server %s holds could be saved",
-			Quote(d.server.ID)))
+		d.finish(errorf(CauseNothingCopied, "none of the chunks that only MP server %s holds could be saved%s",
+			Quote(d.server.ID), d.tokenHint()))
 	case fraction < minimum:
 		d.finish(errorf(CauseBelowMinSaved, "the saved fraction %.4g is below the required minimum of %.4g",
 			fraction, minimum))
-	case minimum > 0 && d.index.backlog.pending:
+	case minimum > 0 && d.source.behind:
 		d.finish(errorf(CauseBelowMinSaved, "the required minimum of %.4g cannot be verified: the events of MP server "+
 			"%s arrive late; drain it again when its relay or Kafka has caught up", minimum, Quote(d.server.ID)))
+	case minimum > 0 && !d.ownStatus.Reachable:
+		d.finish(errorf(CauseBelowMinSaved, "the required minimum of %.4g cannot be verified: MP server %s does not "+
+			"respond on its HTTP port", minimum, Quote(d.server.ID)))
 	case minimum > 0 && d.progress.IndexIncomplete:
 		d.finish(errorf(CauseBelowMinSaved, "events of MP server %s were lost, so it may hold chunks that were not "+
 			"copied, and the required minimum of %.4g cannot be verified", Quote(d.server.ID), minimum))
-	case minimum > 0 && d.index.unverified:
+	case minimum > 0 && d.source.unverified:
 		d.finish(errorf(CauseBelowMinSaved, "the required minimum of %.4g cannot be verified: MP server %s is idle "+
 			"and did not report when asked, so its last events may have been lost; drain it while its engine is "+
 			"connected, or without a minimum", minimum, Quote(d.server.ID)))
 	default:
 		d.finish(nil)
 	}
+}
+
+// tokenHint returns an addition to a failure message if the drained server reports no token IDs, and otherwise "".
+func (d *drain) tokenHint() string {
+	if !d.omitsTokenIDs() {
+		return ""
+	}
+	return "; it reports no token IDs, as in the transfer mode engine_driven, so only the prompts that kvctrl has " +
+		"seen in a query or a pin can be copied"
+}
+
+// omitsTokenIDs reports whether the drained server's status or its events show that it reports no token IDs.
+func (d *drain) omitsTokenIDs() bool {
+	return d.ownStatus.NoTokenIDs || d.Directory.OmitsTokenIDs(d.server.ID)
 }
 
 // confirmByTemporaryCount confirms copies that could still be temporary. A peer that reports n temporary keys cannot
@@ -188,8 +115,10 @@ func (d *drain) confirmByTemporaryCount() {
 			if w.state != chunkReported || w.copy.evidence.NewCopy != loadedByJob {
 				continue
 			}
-			status := &d.peers[w.copy.server].status
-			if status.TemporaryKeys == directory.UnknownCount || status.Requested.Before(w.copy.since) {
+			holder := d.peers[w.copy.server]
+			status := &holder.status
+			if !holder.current || status.TemporaryKeys == directory.UnknownCount ||
+				status.Requested.Before(w.copy.since) {
 				continue
 			}
 			if suspected[w.copy.server] < status.TemporaryKeys {
@@ -225,6 +154,8 @@ func (d *drain) updateProgress() {
 		case w.state == chunkConfirmed, w.state == chunkIgnored, w.lastPass != d.pass:
 		case w.state == chunkSkipped:
 			unsaved.add(w.skipReason, w.Keys(), w.Bytes())
+		case w.state == chunkReported && d.peers[w.copy.server].delayed:
+			unsaved.add(reasonReportsDelayed, w.Keys(), w.Bytes())
 		case w.state == chunkReported:
 			unsaved.add(reasonUnconfirmed, w.Keys(), w.Bytes())
 		default:
@@ -236,7 +167,7 @@ func (d *drain) updateProgress() {
 	} else {
 		left = addBytes(left, d.omitted.bytes)
 	}
-	unsaved.add(ReasonNotIndexed, d.index.notIndexed.keys, d.index.notIndexed.bytes)
+	unsaved.add(ReasonNotIndexed, d.source.notIndexed.keys, d.source.notIndexed.bytes)
 	unsaved.add(ReasonEvicted, d.evicted.keys, d.evicted.bytes)
 	d.progress.Surveyed = true
 	d.progress.SavedBytes = own.saved + min(d.maxInheritedBytes, inherited.saved)

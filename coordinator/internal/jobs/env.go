@@ -66,6 +66,8 @@ type Directory interface {
 	MarkedServers() []string
 	// SentTokenIDs reports whether this replica has received token IDs from a server.
 	SentTokenIDs(id string) bool
+	// OmitsTokenIDs reports whether a server has stored new chunks, and never with token IDs.
+	OmitsTokenIDs(id string) bool
 
 	// Chunks returns the index of where each chunk is stored.
 	Chunks() *chunks.Table

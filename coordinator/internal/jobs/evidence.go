@@ -25,8 +25,16 @@ func observeCopy(server string, baseline int64, now time.Time) *observedCopy {
 	}
 }
 
-// confirm updates the evidence, and returns whether the copy is confirmed or why not. Samples newer than
-// directory.ReportLag are ignored, because the matching delete events may not have arrived.
+// isPresent reports whether the server's reports, or a prefetch since its latest loss of events, show that it has the
+// copy. The copy may still be temporary.
+func (c *observedCopy) isPresent(standing directory.Standing) bool {
+	state := standing.Confirm(c.evidence)
+	return state == directory.CopyConfirmed || state == directory.CopyPresumed || state == directory.CopyMaybeTemporary
+}
+
+// confirm updates the evidence, and returns whether the copy is confirmed or why not. Call it only while the server's
+// stream is current, and subtract the stream's delay from now. Samples newer than directory.ReportLag are ignored,
+// because the matching delete events may not have arrived.
 func (c *observedCopy) confirm(standing directory.Standing, samples temporarySamples,
 	now time.Time) directory.CopyState {
 	c.evidence.Age = now.Sub(c.since)

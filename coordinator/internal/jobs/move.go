@@ -55,7 +55,10 @@ type move struct {
 	sizer             requestSizer
 	chunkBytes        int64 // 0 if unknown
 
+	streams         *streams
 	temporaryCounts temporarySamples
+	// loadBegan is when the latest attempt sent its first prefetch, which the target must report.
+	loadBegan time.Time
 	// newCopy is the evidence for the chunks that the move has loaded, and inheritedCopy that for the others.
 	newCopy, inheritedCopy *observedCopy
 }
@@ -107,6 +110,7 @@ func newMove(r *Run) *move {
 		Run:        r,
 		progress:   &r.job.MoveProgress,
 		source:     r.job.Server.ID,
+		streams:    r.watchStreams(spec.Target.ID),
 		began:      r.Now(),
 		deadline:   r.Now().Add(min(max(remaining, minResumedTimeout), timeout)),
 		waitingFor: "the target has not loaded the prompt",
@@ -149,6 +153,8 @@ func (m *move) startOver() { m.pause(pollInterval, func() { m.attempt(true) }) }
 
 func (m *move) loadAndConfirm() {
 	epoch := m.Directory.Standing(m.target.ID).Epoch
+	m.loadBegan = m.Now()
+	m.streams.tracker(m.target.ID) // It must see the report of the prefetch.
 	m.load(func() {
 		m.confirm(epoch, func() {
 			if m.job.Move.KeepSource {

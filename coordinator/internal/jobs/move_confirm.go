@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
@@ -37,9 +38,14 @@ func (m *move) watchTarget() {
 
 // sampleTarget passes the target's status to then.
 func (m *move) sampleTarget(then func(*plan.Status)) {
-	sample := &plan.Sample{Server: m.target}
-	m.Do(sample, func() { then(&sample.Status) })
+	target := m.target
+	m.streams.sample([]directory.Server{target}, func(statuses map[string]plan.Status) {
+		then(new(statuses[target.ID]))
+	})
 }
+
+// targetIsCurrent reports whether the target has sent a timely report since the prefetch.
+func (m *move) targetIsCurrent() bool { return m.streams.judge(m.target.ID).TimelySince(m.loadBegan) }
 
 // survey records which chunks the target has before the prefetch, and how many temporary keys. It stores both for the
 // next leader.
@@ -110,7 +116,8 @@ func (m *move) confirm(epoch directory.StreamEpoch, then func()) {
 }
 
 func (m *move) sampleAndAssess(c *confirmation) {
-	if m.Since(c.sampledAt) < moveSampleInterval || m.newCopy.evidence.FewestTemporary == 0 {
+	needsSample := m.newCopy.evidence.FewestTemporary != 0 || !m.targetIsCurrent()
+	if m.Since(c.sampledAt) < moveSampleInterval || !needsSample {
 		m.assess(c)
 		return
 	}
@@ -137,10 +144,18 @@ func (m *move) assess(c *confirmation) {
 		inheritedState == directory.CopyMaybeTemporary && (observed >= directory.BusyObservation || lastChance)
 	anyNew := slices.ContainsFunc(m.chunks, func(c movedChunk) bool { return c.origin == loadedByMove })
 	anyInherited := slices.ContainsFunc(m.chunks, func(c movedChunk) bool { return c.origin != loadedByMove })
+	delayed := m.streams.judge(m.target.ID).State() == evidence.Delayed
 
 	switch reported := m.targetReportedAll(); {
 	case !valid:
 		end(m.startOver)
+	case delayed || reported && !m.targetIsCurrent():
+		m.waitingFor = "the events of " + Quote(m.target.ID) + " arrive late or not at all; check its relay or Kafka"
+		if observed < eventReportTimeout {
+			again()
+		} else {
+			end(m.startOver) // The report may be lost, and only another prefetch makes an idle target send one.
+		}
 	case !reported && observed > 2*eventReportTimeout:
 		m.stop(fmt.Errorf("%s finished its prefetch but did not report all chunks, so %s keeps the prompt",
 			Quote(m.target.ID), Quote(m.source)))
@@ -173,16 +188,22 @@ func (m *move) assess(c *confirmation) {
 	}
 }
 
-// copyStates evaluates the target's copies of the chunks that the move has loaded, and of the others. valid is false
-// if the target has deleted a chunk or lost events since the prefetch.
+// copyStates evaluates the target's copies of the chunks that the move has loaded, and of the others. Both are unproven
+// while the target is not known to be current. valid is false if the target has deleted a chunk or lost events since
+// the prefetch.
 func (m *move) copyStates() (newState, inheritedState directory.CopyState, valid bool) {
 	if slices.ContainsFunc(m.chunks, func(c movedChunk) bool { return c.deleted }) {
 		m.waitingFor = Quote(m.target.ID) + " keeps deleting chunks of the prompt"
 		return 0, 0, false
 	}
 	standing := m.Directory.Standing(m.target.ID)
-	newState = m.newCopy.confirm(standing, m.temporaryCounts, m.Now())
-	inheritedState = m.inheritedCopy.confirm(standing, m.temporaryCounts, m.Now())
+	if !m.targetIsCurrent() {
+		valid = standing.Confirm(m.newCopy.evidence) != directory.CopyUnproven
+		return directory.CopyUnproven, directory.CopyUnproven, valid
+	}
+	indexedUntil := m.Now().Add(-m.streams.tracker(m.target.ID).Delay())
+	newState = m.newCopy.confirm(standing, m.temporaryCounts, indexedUntil)
+	inheritedState = m.inheritedCopy.confirm(standing, m.temporaryCounts, indexedUntil)
 	return newState, inheritedState, newState != directory.CopyUnproven
 }
 

@@ -71,12 +71,13 @@ type purger struct {
 	lostDeletes map[string]bool
 	// doubts is the result of the latest survey.
 	doubts []purge.Finding
-	// silent holds the positions of the servers that have sent no report since the latest survey began.
-	silent []directory.StreamRef
-	// checkpoints holds, by server ID, what the reports of a server must reach to cover the start of the purge.
-	checkpoints map[string]checkpoint
-	// hadBacklog holds the servers whose reports have arrived late during the purge.
-	hadBacklog map[string]bool
+	// streams judges whether the servers' reports cover began, which is when this leader started the job.
+	streams *streams
+	began   time.Time
+	// silent holds the IDs of the servers that passed the latest survey without a report, and have sent none since.
+	silent []string
+	// surveyedAt is when that survey ended.
+	surveyedAt time.Time
 	// warned holds the warnings so far. The record may have a condensed list.
 	warned []purge.Finding
 
@@ -95,8 +96,8 @@ func startPurge(r *Run) {
 		Run: r, spec: r.job.Purge, progress: &r.job.PurgeProgress,
 		fewestKeys: math.MaxInt64, progressAt: r.Now(), lastDeleteAt: r.Now(),
 		storages: map[chunks.Holder]*purgedStorage{}, failedAt: map[l2adapter.Adapter]time.Time{},
-		lostDeletes: map[string]bool{}, hadBacklog: map[string]bool{}, checkpoints: map[string]checkpoint{},
 		warned: slices.Clone(r.job.PurgeProgress.Warnings), sidecars: map[l2adapter.Adapter]sidecarContact{},
+		lostDeletes: map[string]bool{}, streams: r.watchStreams(""), began: r.Now(),
 	}
 	p.watchSilentServers()
 	if p.progress.Phase == purge.PhaseSurvey {

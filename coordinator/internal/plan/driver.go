@@ -85,7 +85,7 @@ func (s *session) start(action Action) {
 	s.cancels[action] = cancel
 	var stopWatch func()
 	if watch, ok := action.(*Watch); ok {
-		collector := NewCollector(watch)
+		collector := NewCollector(watch, time.Now)
 		s.collectors = append(s.collectors, collector)
 		stopWatch = s.Observe(collector)
 	}

@@ -15,7 +15,7 @@ type Status struct {
 	// Requested and Received are the leader's times at which the request was sent and ended. The server sampled its
 	// counts in between.
 	Requested, Received time.Time
-	// ServerTime is the time of the response by the server's clock, or zero if unknown. See ServerTimeError.
+	// ServerTime is the time of the response by the server's clock, or zero if unknown.
 	ServerTime time.Time
 
 	// TemporaryKeys is the number of L1 keys that the server will delete as soon as an engine has read them.
@@ -44,10 +44,6 @@ type Status struct {
 	// NoTokenIDs is true if an engine uses the transfer mode engine_driven, which reports no token IDs.
 	NoTokenIDs bool
 }
-
-// ServerTimeError is how far the time in a response can lag the server's clock. The server truncates it to seconds, and
-// refreshes it once a second.
-const ServerTimeError = 2 * time.Second
 
 // UnknownStatus returns a status with unknown counts and LMCache's default eviction settings.
 func UnknownStatus() Status {

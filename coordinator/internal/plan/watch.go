@@ -5,9 +5,11 @@ import (
 	"math/bits"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 )
 
 // Chunk names a chunk with all of its ranks and object groups. The hash alone is not enough, because models and
@@ -35,6 +37,14 @@ type Watch struct {
 	Chunks map[Chunk]bool
 	// Accesses also subscribes to access events and to the position of the event stream. It requires Server.
 	Accesses bool
+	// Reports subscribes to the arrival of reports, whichever chunks they name.
+	Reports bool
+}
+
+// Report is the latest report of one server.
+type Report struct {
+	Server string
+	evidence.Report
 }
 
 // Events holds what a Watch has seen since its previous Events. Each list is in order of first occurrence and has no
@@ -49,6 +59,8 @@ type Events struct {
 	Accessed []chunks.Key
 	// Stream is the state of the server's event stream after the last batch. It is nil if no batch has arrived.
 	Stream *directory.StreamState
+	// Reports lists the servers that have reported.
+	Reports []Report
 }
 
 // Collector gathers the Events of one Watch. A driver passes it to Directory.ObserveDeletes.
@@ -56,11 +68,13 @@ type Events struct {
 // Concurrency: all methods may be called from any goroutine.
 type Collector struct {
 	watch *Watch
+	now   func() time.Time
 
 	mu                sync.Mutex
 	events            Events
 	deleted, repaired map[Copy]bool
 	accessed          map[chunks.Name]bool
+	reported          map[string]int // server ID -> index in events.Reports
 }
 
 var (
@@ -68,16 +82,19 @@ var (
 	_ directory.StreamObserver = (*Collector)(nil)
 )
 
-// NewCollector returns a collector for a watch.
-func NewCollector(w *Watch) *Collector {
-	return &Collector{watch: w, deleted: map[Copy]bool{}, repaired: map[Copy]bool{}, accessed: map[chunks.Name]bool{}}
+// NewCollector returns a collector for a watch. now reads the clock that the planner's steps use.
+func NewCollector(w *Watch, now func() time.Time) *Collector {
+	return &Collector{
+		watch: w, now: now, deleted: map[Copy]bool{}, repaired: map[Copy]bool{},
+		accessed: map[chunks.Name]bool{}, reported: map[string]int{},
+	}
 }
 
 // Take returns the events that were collected since the previous call, and whether there are any.
 func (c *Collector) Take() (events Events, found bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.deleted)+len(c.repaired) == 0 && c.events.Stream == nil {
+	if len(c.deleted)+len(c.repaired)+len(c.reported) == 0 && c.events.Stream == nil {
 		return Events{}, false
 	}
 	events, c.events = c.events, Events{}
@@ -85,6 +102,7 @@ func (c *Collector) Take() (events Events, found bool) {
 	clear(c.deleted)
 	clear(c.repaired)
 	clear(c.accessed)
+	clear(c.reported)
 	return events, true
 }
 
@@ -117,6 +135,9 @@ func (c *Collector) record(list *[]Copy, listed map[Copy]bool, server string, sp
 
 // BatchApplied implements directory.StreamObserver.
 func (c *Collector) BatchApplied(b *directory.Batch, stream directory.StreamState) {
+	if c.watch.Reports {
+		c.recordReport(b)
+	}
 	if !c.watch.Accesses {
 		return
 	}
@@ -140,6 +161,18 @@ func (c *Collector) BatchApplied(b *directory.Batch, stream directory.StreamStat
 			}
 		}
 	}
+}
+
+func (c *Collector) recordReport(b *directory.Batch) {
+	report := Report{Server: b.Instance, Report: evidence.Report{Sent: b.Sent, Arrived: c.now()}}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if i, listed := c.reported[b.Instance]; listed {
+		c.events.Reports[i] = report
+		return
+	}
+	c.reported[b.Instance] = len(c.events.Reports)
+	c.events.Reports = append(c.events.Reports, report)
 }
 
 // AppendKeys appends one key of the given family and chunk hash for each bit that is set in ranks.

@@ -147,7 +147,7 @@ func (r *repair) reopenIfReportsWereDelayed(idle *statusSample, then func()) {
 		then()
 	case len(update.batches) == 0:
 		r.awaitBatch(r.feed, slowSampleInterval, func() { r.reopenIfReportsWereDelayed(idle, then) })
-	case update.batches[0].sent == 0 || int64(update.batches[0].sent) >= idle.ServerTime.UnixMicro():
+	case !idle.asEvidence().Follows(update.batches[0].asEvidence()):
 		then()
 	default:
 		r.reopenGap(then)

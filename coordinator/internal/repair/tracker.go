@@ -5,6 +5,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -18,6 +19,10 @@ type observedBatch struct {
 	sent registry.Micros
 	// appliedAt is the time by the leader's clock.
 	appliedAt time.Time
+}
+
+func (b *observedBatch) asEvidence() evidence.Report {
+	return evidence.Report{Sent: b.sent, Arrived: b.appliedAt}
 }
 
 // tracker infers the keys in one server's L1 from its batches and samples. Tracking begins when the tracker is created,
@@ -50,8 +55,8 @@ func (t *tracker) addSample(sample statusSample, earlier []observedBatch) {
 	t.addBatches(earlier)
 	t.counter.addSample(sample, t.keys.netStores)
 	t.locks.addSample(sample, t.keys.currentBatch+1)
-	if idle := t.counter.idleSample(); idle != nil {
-		t.locks.confirmUntil(idle.requested)
+	if idle, settled := t.counter.stream.Settled(); settled {
+		t.locks.confirmUntil(idle.Requested)
 	}
 }
 
@@ -121,13 +126,13 @@ func (t *tracker) inferResidentKeys(isIndexed func(chunks.Key) bool) inference {
 	t.keys.confirmTurnovers(t.locks.confirmed.batch)
 	t.keys.pruneCandidates()
 	inferred := t.inferFromInitialKeys(t.counter.initialKeys, t.counter.syncedUntil, isIndexed)
-	idle := t.counter.idleSample()
-	if idle == nil || inferred.kind == inferredExactSet || inferred.kind == inferredContradiction {
+	idle, settled := t.counter.stream.Settled()
+	if !settled || inferred.kind == inferredExactSet || inferred.kind == inferredContradiction {
 		return inferred
 	}
 	initialKeys := idle.ResidentKeys - t.keys.netStores
 	exact := t.counter.initialKeys.intersect(countRange{min: initialKeys, max: initialKeys})
-	inferred = t.inferFromInitialKeys(exact, idle.requested, isIndexed)
+	inferred = t.inferFromInitialKeys(exact, idle.Requested, isIndexed)
 	if inferred.kind == inferredContradiction {
 		// The server's last report may be lost or late, which its next report will show.
 		return inference{kind: inferredNothing}

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // Deletes by a move or drain can look like a turnover, so the key count must rule out unknown survivors.
@@ -58,28 +57,6 @@ func TestTracker_AccessDoesNotProveThatAnObjectGroupIsStored(t *testing.T) {
 		inferred := tracker.inferFromInitialKeys(count, time.Time{}, func(chunks.Key) bool { return tc.indexed })
 		if exact := inferred.kind == inferredExactSet; exact != tc.wantExact {
 			t.Errorf("%s: got exact = %v, want %v", tc.name, exact, tc.wantExact)
-		}
-	}
-}
-
-func TestInitialKeyCounter_WaitsLongerForIdlenessAfterALateBatch(t *testing.T) {
-	for _, delay := range []time.Duration{0, 10 * time.Second} {
-		leader := time.Unix(1760000000, 0)
-		server := leader.Add(time.Hour)
-		c := newInitialKeyCounter()
-		sample := func(after time.Duration) {
-			s := statusSample{requested: leader.Add(after), received: leader.Add(after)}
-			s.ServerTime = server.Add(after)
-			c.addSample(s, 0)
-		}
-		sample(0)
-		c.addBatch(&observedBatch{appliedAt: leader, sent: registry.Micros(server.Add(-delay).UnixMicro())}, 0)
-		idleAfter := time.Duration(0)
-		for sample(0); c.idleSample() == nil; sample(idleAfter) {
-			idleAfter += time.Second
-		}
-		if idleAfter != minIdleTime+delay {
-			t.Errorf("delay %v: idle after %v, want %v", delay, idleAfter, minIdleTime+delay)
 		}
 	}
 }

@@ -12,6 +12,7 @@ import (
 var expectedCoverage = map[string]float64{
 	"P2P loads that timed out":                        0.10,
 	"P2P lookups that timed out":                      0.75,
+	"backlogs of reports":                             0.65,
 	"clock jumps of a replica":                        0.45,
 	"clock jumps of a server":                         0.45,
 	"damaged token records that a job read":           0.30,

@@ -129,7 +129,7 @@ func (s *session) start(action plan.Action) {
 		s.evicted = true
 		s.spawn(c, string(a.Kind), a.Planner, func() { a.Started = true })
 	case *plan.Watch:
-		c.collector = plan.NewCollector(a)
+		c.collector = plan.NewCollector(a, s.monotonic)
 		c.release = s.directory.ObserveDeletes(c.collector)
 	case *plan.AwaitJob: // The reconciler also polls.
 	case *plan.Abandon:

@@ -1,13 +1,16 @@
 package simulation
 
-import "time"
+import (
+	"slices"
+	"time"
+)
 
 // injectFault starts a random fault. Each fault ends by itself.
 func (s *scenario) injectFault() {
 	r := s.faults
 	server := pick(r, s.servers)
 	seconds := func(low, high time.Duration) time.Duration { return r.between(low*time.Second, high*time.Second) }
-	switch r.IntN(16) {
+	switch r.IntN(18) {
 	case 0, 1, 2:
 		s.changeLeader()
 	case 3:
@@ -16,7 +19,7 @@ func (s *scenario) injectFault() {
 		s.count("clock jumps of a replica")
 		s.cluster.skew(replica, offset)
 	case 4:
-		server.clockOffset = r.clockOffset()
+		server.clockOffset, server.clockSetAt = r.clockOffset(), s.now
 		s.tracef("the clock of %s jumps to an offset of %v", server.id, server.clockOffset)
 		s.count("clock jumps of a server")
 	case 5:
@@ -43,6 +46,8 @@ func (s *scenario) injectFault() {
 		}
 	case 11:
 		s.temporarily("partitions", server.id, seconds(2, 45), func(on bool) { server.partitioned = on })
+	case 12, 13:
+		s.delayReports(server, seconds(3, 70), seconds(5, 90))
 	default:
 		if server.process != nil {
 			s.injectProcessFault(server.process, seconds(5, 60))
@@ -133,12 +138,39 @@ func (s *scenario) failReports(server *server, fault reportFault, duration time.
 	})
 }
 
+// delayReports gives a server a backlog for a while, unless it has one.
+func (s *scenario) delayReports(server *server, delay, duration time.Duration) {
+	if server.backlog != 0 {
+		return
+	}
+	s.temporarily("backlogs of reports", server.id, duration, func(on bool) {
+		server.backlog = 0
+		if on {
+			server.backlog = delay
+		}
+	})
+}
+
 // evictSilently evicts a prompt and loses the report, so the index still lists the prompt.
 func (s *scenario) evictSilently(server *server, p *prompt) {
 	if server.process != nil {
 		s.failReports(server, reportsLost, flushInterval*3/2)
 		s.tracef("%s evicts %v", server.id, p)
 		server.process.cache.Evict(s.time(), p.Prompt, 0)
+	}
+}
+
+// evictOnDelayedPeers makes each server with a backlog evict a prompt that it shares with another server. The index
+// keeps listing the copy for a while.
+func (s *scenario) evictOnDelayedPeers(server *server) {
+	for _, peer := range s.servers {
+		i := slices.IndexFunc(s.prompts, func(p *prompt) bool {
+			return peer != server && peer.backlog > 0 && peer.hasInL1(p) && server.hasInL1(p)
+		})
+		if i >= 0 {
+			s.tracef("%s evicts %v", peer.id, s.prompts[i])
+			peer.process.cache.Evict(s.time(), s.prompts[i].Prompt, 0)
+		}
 	}
 }
 

@@ -15,11 +15,57 @@ type drainRecord struct {
 	id      string
 	process *process
 	created time.Duration
+	// streams holds what the drain's planner can know about the servers that it has sampled.
+	streams map[*server]*visibleStream
+}
+
+// visibleDelay is the delay of a report that the leader can always detect, although it knows a server's clock only to
+// within two seconds.
+const visibleDelay = 5 * time.Second
+
+// visibleStream is the leader's view of one registration's reports during one term.
+type visibleStream struct {
+	term, registrationID uint64
+	// delayedSince is when the first of the latest reports that were all visibly late arrived, or else never.
+	delayedSince time.Duration
+}
+
+// visible returns the leader's current view of a server's reports, or nil if the drain has not sampled the server.
+func (d *drainRecord) visible(s *server) *visibleStream {
+	registration, _ := s.w.directory().Server(s.id)
+	if v := d.streams[s]; v != nil && v.term == s.w.cluster.term && v.registrationID == registration.Lease {
+		return v
+	}
+	return nil
+}
+
+// sawDelay reports whether the drain had time to notice that a server's reports arrive late.
+func (d *drainRecord) sawDelay(s *server) bool {
+	v := d.visible(s)
+	return v != nil && v.delayedSince < s.w.now-raceWindow
+}
+
+// recordDelay records whether a report that has just been applied was visibly late. A clock that was set recently can
+// hide that.
+func (o *oracle) recordDelay(r reportRecord) {
+	s, now := r.process.server, o.w.now
+	late := now-r.sentAt > visibleDelay && (s.clockSetAt == 0 || s.clockSetAt < r.sentAt-time.Minute)
+	for _, d := range o.drains {
+		switch v := d.visible(s); {
+		case v == nil:
+		case late:
+			v.delayedSince = min(v.delayedSince, now)
+		default:
+			v.delayedSince = never
+		}
+	}
 }
 
 func (o *oracle) watchDrain(id string, s *server) {
 	if o != nil && s.process != nil {
-		o.drains = append(o.drains, &drainRecord{id: id, process: s.process, created: o.w.now})
+		o.drains = append(o.drains, &drainRecord{
+			id: id, process: s.process, created: o.w.now, streams: map[*server]*visibleStream{},
+		})
 	}
 }
 
@@ -52,9 +98,7 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 	h := o.history(s)
 	for _, object := range h.seen {
 		elsewhere := o.anyCopy(object, func(holder *server, other *copyHistory) bool {
-			// A restart empties the L1, but does not reveal which files a process deleted without reporting it.
-			return holder != s && (other.lost == nil || other.lost.knownAt >= w.now-raceWindow ||
-				other.tier == mpmodel.L2 && other.lost.undelivered)
+			return holder != s && o.mayCount(d, holder, other)
 		})
 		var held []*copyHistory // since before the drain
 		for _, tier := range []mpmodel.Tier{mpmodel.L1, mpmodel.L2} {
@@ -68,7 +112,7 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 		case len(held) == 0:
 		case o.isIndexed(s, object):
 			unsaved = append(unsaved, object)
-		case slices.ContainsFunc(held, func(c *copyHistory) bool { return o.leftEvidence(job, s, c) }):
+		case slices.ContainsFunc(held, func(c *copyHistory) bool { return o.leftEvidence(d, job, c) }):
 			unindexed = append(unindexed, object)
 		default:
 			w.count("drains of objects that left no evidence")
@@ -98,19 +142,45 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 	}
 }
 
+// mayCount reports whether a drain may count a copy on another server: the copy exists, or the leader cannot know that
+// it is gone. A delay that the leader has seen is no excuse.
+func (o *oracle) mayCount(d *drainRecord, holder *server, c *copyHistory) bool {
+	recent := o.w.now - raceWindow
+	switch {
+	case c.lost == nil:
+		return true
+	case c.tier == mpmodel.L2 && c.lost.undelivered:
+		return true // A restart empties the L1, but does not reveal which files a process deleted without reporting it.
+	case c.lost.knownAt < recent:
+		return false
+	case c.lost.at < recent && d.sawDelay(holder):
+		o.w.count("drains whose peer had lost a copy in a backlog")
+		return false
+	}
+	return true
+}
+
 // leftEvidence reports whether anything told the leader that the index may lack a copy. Nothing does if the process has
 // ended before its store event or a gap arrived. Nor does it if the server's last report was lost, and the report's
 // deletes have kept the key count equal to that of the index, unless the drain has a minimum and must ask for a report.
-func (o *oracle) leftEvidence(drain *directory.Job, s *server, c *copyHistory) bool {
+func (o *oracle) leftEvidence(d *drainRecord, drain *directory.Job, c *copyHistory) bool {
+	s := d.process.server
 	revealedByGap := c.stored.knownAt < never
 	revealedByCount := o.history(s).sampledKeys[drain.ID] != o.w.directory().Chunks().L1Keys(s.id)
-	return !c.stored.undelivered && (revealedByGap || revealedByCount || drain.Copy.MinSavedPPM > 0)
+	return !c.stored.undelivered && (revealedByGap || revealedByCount || d.sawDelay(s) || drain.Copy.MinSavedPPM > 0)
 }
 
 // recordSample records the key count that a job learns from a server, or directory.UnknownCount.
 func (o *oracle) recordSample(jobID string, s *server, keys int64) {
-	if o != nil {
-		o.history(s).sampledKeys[jobID] = keys
+	if o == nil {
+		return
+	}
+	o.history(s).sampledKeys[jobID] = keys
+	for _, d := range o.drains {
+		if d.id == jobID && keys != directory.UnknownCount && d.visible(s) == nil {
+			registration, _ := o.w.directory().Server(s.id)
+			d.streams[s] = &visibleStream{term: o.w.cluster.term, registrationID: registration.Lease, delayedSince: never}
+		}
 	}
 }
 

@@ -181,6 +181,7 @@ func (o *oracle) markKnown(lists ...[]*change) {
 type reportRecord struct {
 	process *process
 	number  int
+	sentAt  time.Duration
 }
 
 // recordReport records that a process has taken its pending events.
@@ -195,7 +196,7 @@ func (o *oracle) recordReport(p *process, report *mpmodel.Report) reportRecord {
 	}
 	h.inFlight = append(h.inFlight, h.unreported...)
 	h.unreported = nil
-	return reportRecord{process: p, number: h.reports}
+	return reportRecord{process: p, number: h.reports, sentAt: o.w.now}
 }
 
 // reportApplied records that a report is in the state, which reveals the events or the loss of all earlier ones.
@@ -203,6 +204,7 @@ func (o *oracle) reportApplied(r reportRecord) {
 	if o == nil || r.process.latest != r.process {
 		return
 	}
+	o.recordDelay(r)
 	h := o.history(r.process.server)
 	h.inFlight = slices.DeleteFunc(h.inFlight, func(c *change) bool {
 		if c.report <= r.number {

@@ -277,8 +277,11 @@ func TestPurge_WaitsForABacklog(t *testing.T) {
 		s.b.process.cache.Lookup(s.time(), other.Prompt).Finish(s.time())
 		s.runFor(10 * time.Second)
 		s.b.process.cache.Evict(s.time(), other.Prompt, 0)
-		s.store(s.b, dense, 2)
-		s.wantPurge("success, not_verified mp-1")
+		p := s.store(s.b, dense, 2)
+		s.wantPurge("success")
+		if s.b.hasInL1(p) {
+			t.Error("the prompt is still cached")
+		}
 	})
 	t.Run("no report arrives", func(t *testing.T) {
 		s := newScript(t, "")

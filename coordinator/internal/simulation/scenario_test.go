@@ -56,6 +56,9 @@ func runScenario(seed uint64, tracing bool) *world {
 	s.repeat(s.operator.random, pace(4*time.Second, 8*time.Second), s.operate)
 	s.repeat(s.pinner.random, pace(3*time.Second, 10*time.Second), s.pinOrRelease)
 	s.repeat(s.faults, pace(3*time.Second, 8*time.Second, 30*time.Second), s.injectFault)
+	if relays := w.random("relays"); relays.oneIn(4) {
+		s.delayReports(pick(relays, s.servers), relays.between(3*time.Second, 30*time.Second), 2*activePhase)
+	}
 	defer s.startScans()()
 	w.runFor(activePhase)
 
@@ -293,6 +296,7 @@ func (s *scenario) startDrain(server *server) {
 	if r.oneIn(4) {
 		s.loseLastReport(server)
 	}
+	s.evictOnDelayedPeers(server)
 	server.outOfService = !r.oneIn(4)
 	s.operator.copy(registry.CommandDrain, server, spec, s.track(func(job directory.Job) {
 		server.outOfService = false

@@ -39,6 +39,10 @@ type server struct {
 	backlog     time.Duration    // delays every report, as a relay does that has fallen behind
 	undeletable []mpmodel.Object // stay in L2 when they are deleted
 
+	// relayedUntil is when the last report of a backlog arrives. No later report overtakes it.
+	relayedUntil time.Duration
+	// clockSetAt is when the server's clock last jumped.
+	clockSetAt time.Duration
 	// lastHeartbeat and lastEvent are when the cluster last heard from the server.
 	lastHeartbeat, lastEvent time.Duration
 	// outOfService is true while routers send no requests to the server.
@@ -257,7 +261,10 @@ func (p *process) report() {
 		w.after(reportTimeout, func() { p.cache.ReportFailed(report) })
 	}
 	p.busyUntil = w.now + min(delay, reportTimeout)
-	delay += p.backlog
+	if p.backlog > 0 || p.relayedUntil > w.now {
+		p.relayedUntil = max(p.relayedUntil, w.now+delay+p.backlog)
+		delay = p.relayedUntil - w.now
+	}
 	w.after(delay, deliver)
 	if w.flaky && p.reporting.oneIn(100) {
 		w.count("duplicated reports")

@@ -12,10 +12,15 @@ var Explanations = map[string]string{
 		"or --hash-algorithm differs from that of the MP servers",
 	"no_tokens": "the server reports no token IDs, so its chunks cannot be prefetched; " +
 		"this happens in LMCache's transfer mode engine_driven",
-	"no_other_server": "no eligible MP server has an engine for the model " +
-		"(drained, unreachable and buffer-only servers are not eligible)",
-	"no_room":    "the other servers are full of chunks that are worth more",
-	"not_loaded": "the prefetches failed or found nothing; servers need P2P or shared storage, and free L1 memory",
+	"no_other_server": "no other MP server can take these chunks: there is none, " +
+		"or the others are drained, buffer-only or without an engine for the model",
+	"target_unreachable": "the MP servers that could take these chunks do not respond or miss heartbeats; " +
+		"kvctrld status names them",
+	"no_room": "the other servers are full of chunks that are worth more",
+	"not_loaded": "the prefetches failed, found nothing or were never reported; " +
+		"servers need P2P or shared storage, free L1 memory and working event reporting",
+	"reports_delayed": "the events of the server with the other copy arrive late, so the copy cannot be confirmed; " +
+		"drain again when its relay or Kafka has caught up",
 	"no_source_engine": "no engine for the model is connected to the drained server, so it cannot read its L2; " +
 		"drain it before stopping its engines",
 	"not_staged": "the drained server did not load these chunks from its L2; check its log and its disk",

@@ -149,7 +149,8 @@ class Release(Answer):
 @dataclass(frozen=True)
 class Unsaved:
     """Bytes that were not copied, for one reason: tokens_forgotten, no_tokens, no_other_server, no_room, not_loaded,
-    no_source_engine, not_staged, prefetch_unsupported, unconfirmed, not_indexed, evicted or parent_unknown."""
+    no_source_engine, not_staged, prefetch_unsupported, unconfirmed, not_indexed, evicted, parent_unknown,
+    target_unreachable or reports_delayed."""
 
     reason: str
     bytes: int

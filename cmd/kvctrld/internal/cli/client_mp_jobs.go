@@ -336,7 +336,8 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 			formatBytes(job.OutsideWindowBytes))
 	}
 	if job.IndexIncomplete {
-		rowf(w, "warning: the index of %s is incomplete because events were lost, so it may hold more chunks",
+		rowf(w, "warning: the index of %s is incomplete, so it may hold more chunks: its events are lost or late, "+
+			"or it does not respond",
 			c.serverID)
 	}
 	switch {

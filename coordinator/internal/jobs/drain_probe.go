@@ -1,0 +1,138 @@
+package jobs
+
+import (
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+)
+
+// A silent server may be idle, but its last report may also be lost or stuck in a relay. A drain finds out with a
+// probe: it has the server prefetch a prompt that it holds, which transfers nothing but causes an access event. The
+// sequence number of that report reveals a loss, and its timestamp a delay.
+
+const (
+	// maxSourceProbes is how many passes probe the drained server before the drain gives up.
+	maxSourceProbes = 5
+	// promptsPerProbe is how many prompts a probe tries. The server may have evicted one without our knowledge.
+	promptsPerProbe = 3
+	// recentReport is the age up to which a peer's report makes a probe unnecessary.
+	recentReport = directory.ReportLag / 2
+)
+
+// probeServers probes the drained server if necessary, and the silent peers on whose copies the drain relies.
+func (d *drain) probeServers(then func()) {
+	d.enter(phaseProbe)
+	d.freshAfter = d.Now().Add(-recentReport)
+	held := map[string][]*wantedChunk{} // by server ID
+	for w := range d.tracked() {
+		if w.copy != nil {
+			held[w.copy.server] = append(held[w.copy.server], w)
+		}
+	}
+	var silent []*target
+	for _, t := range d.targets {
+		if len(held[t.ID]) > 0 && t.status.Reachable && d.streams.tracker(t.ID).LastReport().Before(d.freshAfter) {
+			silent = append(silent, t)
+		}
+	}
+	probed := joinAll(len(silent)+1, then)
+	for _, t := range silent {
+		d.probePeer(t, held[t.ID], probed)
+	}
+	d.probeSource(probed)
+}
+
+// probePeer probes a peer with the prompts of the chunks that it holds for the drained server. A peer that never
+// evicts is not probed, because a prompt that it lacks after all would stay in its buffer.
+func (d *drain) probePeer(t *target, held []*wantedChunk, then func()) {
+	var prefixes []*prefix
+	if !t.status.BufferOnly {
+		const maxChunks = 1024 // enough to find a few prompts
+		prefixes, _ = groupIntoPrefixes(held[:min(len(held), maxChunks)], d.tokens())
+	}
+	d.probe(t.Server, prefixes, func(possible bool) {
+		d.peers[t.ID].cannotProbe = !possible
+		then()
+	})
+}
+
+// probeSource probes the drained server if sourceNeedsProbe is true.
+func (d *drain) probeSource(then func()) {
+	if !d.sourceNeedsProbe() {
+		then()
+		return
+	}
+	d.source.probes++
+	// If the first attempt has failed, only other replicas may have the token IDs.
+	resolve := &plan.ResolveParents{Fetch: d.source.probes == 2}
+	d.Do(resolve, func() {
+		if resolve.Err != nil {
+			d.stop(resolve.Err)
+			return
+		}
+		d.probe(d.server, d.prefixesInL1(d.server.ID, withoutWindow(d.scope), byValue, nil), func(bool) { then() })
+	})
+}
+
+// sourceNeedsProbe reports whether only a new report can show that the drained server's earlier ones have arrived.
+// Equal key counts are enough for a drain without a minimum, unless the server has had a backlog.
+func (d *drain) sourceNeedsProbe() bool {
+	needsProof := d.job.Copy.MinSavedPPM > 0 && d.source.unverified && !d.progress.IndexIncomplete
+	return (needsProof || d.source.behind) && d.source.probes < maxSourceProbes
+}
+
+// probe has a server prefetch what it holds of the first few prefixes, until one is found. possible is false if the
+// server cannot be made to report: it has no engine, or there is no prompt that LMCache can prefetch.
+func (d *drain) probe(server directory.Server, prefixes []*prefix, then func(possible bool)) {
+	var requests []plan.Prompt
+	for _, p := range prefixes {
+		if request, held := d.heldPart(server.ID, &load{prefix: p}); held {
+			if requests = append(requests, request); len(requests) == promptsPerProbe {
+				break
+			}
+		}
+	}
+	var next func()
+	next = func() {
+		if len(requests) == 0 {
+			then(false)
+			return
+		}
+		request, began := requests[0], d.Now()
+		requests = requests[1:]
+		d.prefetch(server, request, shortPrefetchTimeout, func(result plan.PrefetchResult, err error) {
+			switch {
+			case plan.Refuses(err, ""), err == nil && !result.Forgotten && result.FoundKeys == 0:
+				next()
+			case err == nil && !result.Forgotten:
+				d.streams.tracker(server.ID).Probed(began, d.Now())
+				then(true)
+			default:
+				then(true) // The next pass tries again.
+			}
+		})
+	}
+	next()
+}
+
+// awaitProbes calls then once the probed servers have reported, or are known to be delayed.
+func (d *drain) awaitProbes(servers []directory.Server, then func()) {
+	answered := func() bool {
+		for _, server := range servers {
+			if d.streams.judge(server.ID).AwaitsProbe() {
+				return false
+			}
+		}
+		return true
+	}
+	d.waitUntil(answered, time.Time{}, then)
+}
+
+// isCurrent reports whether the index of a peer is known to be up to date. That takes a timely report from the latest
+// phaseProbe or later. If the peer cannot be probed, its silence and its key count have to suffice.
+func (d *drain) isCurrent(p *peer, stream *evidence.Tracker) bool {
+	_, silent := stream.Surplus()
+	return stream.TimelySince(d.freshAfter) || p.cannotProbe && silent && stream.State() != evidence.Delayed
+}
