@@ -61,7 +61,7 @@ func startDrain(run *Run) {
 		moveDeletes: map[string]time.Time{},
 		previous:    run.job.CopyProgress,
 	}
-	d.copier.updateProgress, d.staging.mayDelete = d.updateProgress, d.mayDeleteStaged
+	d.copier.updateProgress, d.staging.originals = d.updateProgress, d
 	for _, unsaved := range d.previous.Unsaved {
 		if unsaved.Reason == ReasonEvicted {
 			d.evicted = totals{keys: unsaved.Keys, bytes: unsaved.Bytes}

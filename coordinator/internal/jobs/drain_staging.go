@@ -23,13 +23,21 @@ type stagingArea struct {
 	// chunks keeps an entry after its chunk is unstaged, because the directory may list it in L1 for another second.
 	chunks map[chunkRef]*stagedChunk
 
-	// mayDelete reports whether the directory is current enough to tell which keys the server has only in L2.
-	mayDelete func() bool
+	// originals tells whether the server's L2 still has what was staged from it. It is nil in a warm-up.
+	originals originalChecker
 
 	failures     int
 	failedInPass int
 	// noEngineAt holds when the drained server last said that it has no engine for a model.
 	noEngineAt map[engineModel]time.Time
+}
+
+// originalChecker decides whether staged chunks may be deleted although no target has them.
+type originalChecker interface {
+	// awaitSourceReport has the server report a prefix, and calls then when the report has arrived or is overdue.
+	awaitSourceReport(p *prefix, then func())
+	// trustsOriginals reports whether the keys that the directory lists in the server's L2 can be taken to exist.
+	trustsOriginals() bool
 }
 
 type stagedChunk struct {
@@ -113,11 +121,16 @@ func (c *copier) releaseStaged(l *load) []chunks.Key {
 
 // unstage deletes what a finished load has staged.
 func (c *copier) unstage(l *load, targetLoaded bool, then func()) {
-	c.deleteStaged(l.source, c.releaseStaged(l), targetLoaded, then)
+	staged := c.releaseStaged(l)
+	if targetLoaded || len(staged) == 0 {
+		c.deleteStaged(l.source, staged, targetLoaded, then)
+		return
+	}
+	c.staging.originals.awaitSourceReport(l.prefix, func() { c.deleteStaged(l.source, staged, false, then) })
 }
 
 // deleteStaged deletes staged keys from a server's L1, but only those that the directory also lists in its L2. Unless a
-// target has just loaded the keys, that listing must be complete. Locked keys are retried, and errors are logged.
+// target has just loaded the keys, that listing must be reliable. Locked keys are retried, and errors are logged.
 func (c *copier) deleteStaged(server directory.Server, staged []chunks.Key, targetLoaded bool, then func()) {
 	if len(staged) == 0 {
 		then()
@@ -125,10 +138,7 @@ func (c *copier) deleteStaged(server directory.Server, staged []chunks.Key, targ
 	}
 	decide := func() (plan.Deletion, error) {
 		deletion := plan.Deletion{Tier: "l1", Force: new(false)}
-		if !c.stillRegistered(server) || !targetLoaded && c.Directory.IndexState(server.ID) != directory.IndexComplete {
-			return deletion, nil
-		}
-		if !c.staging.mayDelete() {
+		if !c.stillRegistered(server) || !targetLoaded && !c.staging.originals.trustsOriginals() {
 			return deletion, nil
 		}
 		for _, key := range staged {
@@ -157,10 +167,27 @@ func (c *copier) deleteStaged(server directory.Server, staged []chunks.Key, targ
 	attempt(0)
 }
 
-// mayDeleteStaged reports whether the drain may delete what it has staged. If the server's events are late, the
-// original may be gone, so the copies are left to the server's LRU. A buffer-only server would never evict them.
-func (d *drain) mayDeleteStaged() bool {
-	return d.ownStatus.BufferOnly || d.streams.judge(d.server.ID).State() != evidence.Delayed
+// awaitSourceReport implements originalChecker.
+func (d *drain) awaitSourceReport(p *prefix, then func()) {
+	if d.ownStatus.BufferOnly || d.streams.judge(d.server.ID).State() == evidence.Delayed {
+		then()
+		return
+	}
+	began := d.Now()
+	ended := func() bool {
+		// If there was nothing to probe with, the report of the staging itself may still be on its way.
+		stream := d.streams.judge(d.server.ID)
+		return !stream.LastReport().Before(began) || !stream.AwaitsProbe() && d.Since(began) >= directory.ReportLag
+	}
+	d.probe(d.server, []*prefix{p}, func(bool) { d.waitUntil(ended, time.Time{}, then) })
+}
+
+// trustsOriginals implements originalChecker. Without a recent, timely report, an original may have been evicted, so
+// its staged copy is left to the server's LRU. A buffer-only server would never evict it, and needs the room.
+func (d *drain) trustsOriginals() bool {
+	id := d.server.ID
+	return d.Directory.IndexState(id) == directory.IndexComplete &&
+		(d.ownStatus.BufferOnly || d.streams.judge(id).TimelySince(d.Now().Add(-directory.ReportLag)))
 }
 
 // clearLeftoverStaging deletes what a previous leader may have staged on a server that never evicts from L1. A resumed

@@ -96,3 +96,33 @@ func TestDrain_NamesAnUnreachableTarget(t *testing.T) {
 		t.Errorf("got unsaved chunks %+v, want the reason target_unreachable", unsaved)
 	}
 }
+
+// The link is too slow for the target, so the drain's load fails and its staged copy is the only one besides the
+// original. The server evicts the original behind a backlog, which begins before or after the staging.
+func TestDrain_KeepsStagedCopyIfOriginalMayBeGone(t *testing.T) {
+	for _, bufferOnly := range []bool{false, true} {
+		for _, backlogBegins := range []time.Duration{0, 15 * time.Second} {
+			t.Run(fmt.Sprint("buffer only ", bufferOnly, ", backlog after ", backlogBegins), func(t *testing.T) {
+				s := newScript(t, "")
+				config := s.a.config
+				config.Adapter, config.BufferOnly, config.Link = "fs", bufferOnly, objectBytes/1000
+				source := s.addServer(config)
+				source.start()
+				s.runFor(time.Minute)
+				p := s.store(source, dense, 1)
+				s.runFor(3 * time.Second)
+				source.process.cache.Evict(s.time(), p.Prompt, 0)
+				s.runFor(3 * time.Second)
+
+				s.after(backlogBegins, func() { source.backlog = 10 * time.Minute })
+				s.after(20*time.Second, func() { source.process.cache.Delete(s.time(), objectsOf(p.Parts), "l2", false) })
+				done, await := s.finished()
+				s.operator.copy(registry.CommandDrain, source, defaultCopySpec, done)
+				await()
+				if kept := source.hasInL1(p); kept == bufferOnly {
+					t.Errorf("staged copy kept: %t, want %t", kept, !bufferOnly)
+				}
+			})
+		}
+	}
+}

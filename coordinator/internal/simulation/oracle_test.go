@@ -275,7 +275,16 @@ func (o *oracle) checkJobDelete(d deletion, object mpmodel.Object) {
 		o.w.count(countRacedDeletes)
 		return
 	}
+	// A staged copy would stay in the buffer of a buffer-only server forever, so a backlog cannot hold up its delete.
+	original := o.history(d.server).copies[copyID{Object: object, tier: mpmodel.L2}]
+	if d.server.config.BufferOnly && original != nil && original.lost.knownAt >= d.decidedAt {
+		o.w.count(countUnstagedBuffers)
+		return
+	}
 	o.w.violate("no job deletes a last copy", "%s has deleted %v from %s", d.by, o.w.names(object), d.server.id)
 }
 
-const countRacedDeletes = "deletes that raced with the loss of the other copy"
+const (
+	countRacedDeletes    = "deletes that raced with the loss of the other copy"
+	countUnstagedBuffers = "deletes from a buffer whose original was lost in a backlog"
+)
