@@ -114,8 +114,8 @@ func (s *jobScenario) run() {
 	s.cluster.Settle()
 }
 
-// checkL1Repair checks that the leader repairs an index after a lost report. L1 is replaced after the gap, because a
-// repair that is already in progress can drop the batch that reveals the gap, and then has to wait for a turnover.
+// checkL1Repair checks that the leader repairs an index after a lost report. The report empties L1, so the repair need
+// not wait for a turnover.
 func (s *jobScenario) checkL1Repair() {
 	slot := s.fleet.slots[0]
 	server := s.fleet.server(slot)
@@ -124,10 +124,6 @@ func (s *jobScenario) checkL1Repair() {
 	s.emptyL1(slot)
 	server.Report(context.Background())
 	server.LoseReports(false)
-	server.Store(s.fleet.newPrompt().tokens)
-	server.Report(context.Background())
-	time.Sleep(10 * time.Second) // the repair takes its first sample
-	s.emptyL1(slot)
 	server.Store(s.fleet.newPrompt().tokens)
 	server.Report(context.Background())
 	for deadline := time.Now().Add(2 * time.Minute); !s.t.Failed(); {

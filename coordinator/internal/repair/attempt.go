@@ -49,10 +49,13 @@ type repair struct {
 
 // iterate runs one iteration, and schedules the next.
 func (r *repair) iterate() {
-	server, registered := r.Directory.Server(r.id)
-	if stream, _ := r.Directory.StreamState(r.id); !registered || !stream.Gap {
+	if r.feed.closeUnlessNeeded() {
 		r.discardTracker()
-		r.feed.close()
+		return
+	}
+	server, registered := r.Directory.Server(r.id)
+	if !registered { // It has only just left, which the next iteration will see.
+		r.scheduleNext(nil)
 		return
 	}
 	if r.trackedKeys > maxTrackedKeys {
@@ -124,9 +127,9 @@ func (r *repair) sample(server directory.Server, then func()) {
 	count := &plan.CountL1{Server: server}
 	r.request(count, nil, func(requested time.Time) {
 		if count.Err != nil {
-			// Without any sample, the batches are dropped, so keep them for a few more attempts.
-			if r.failedSamples++; r.tracker.hasSample() || r.failedSamples >= maxFailedSamples {
-				r.applyQueuedBatches()
+			r.applyQueuedBatches()
+			if r.failedSamples++; r.failedSamples >= maxFailedSamples && !r.tracker.hasSample() {
+				r.advanceStream(r.feed.take()) // The queue of an unreachable server would crowd out the others.
 			}
 			r.scheduleNext(fmt.Errorf("cannot get the server's status: %w", count.Err))
 			return
@@ -164,13 +167,20 @@ func (r *repair) advanceStream(update feedUpdate) {
 	r.stream = update.stream
 }
 
-// applyQueuedBatches passes the queued batches to the tracker, or drops them if it has no sample yet.
+// applyQueuedBatches passes the queued batches to the tracker. After an interruption, it restarts the tracker instead.
+// A new tracker needs a sample first, and the batches must wait for it: without them, the keys that they store would be
+// unknown survivors, and the gap of an idle server would never close.
 func (r *repair) applyQueuedBatches() {
-	update := r.feed.take()
-	r.advanceStream(update)
-	if r.tracker.hasSample() {
-		r.tracker.addBatches(update.batches)
+	if !r.tracker.hasSample() {
+		return
 	}
+	update, continues := r.feed.takeUnlessInterrupted()
+	if !continues {
+		r.restartTracker()
+		return
+	}
+	r.stream = update.stream
+	r.tracker.addBatches(update.batches)
 	r.account(r.tracker.keys.size())
 }
 

@@ -122,12 +122,17 @@ func (in *Inbox) takeNewFeeds() []*feed {
 	return feeds
 }
 
-// close removes the feed from the inbox.
-func (f *feed) close() {
+// closeUnlessNeeded removes the feed from the inbox, unless its server is registered and has a gap. The lock ensures
+// that the batch which reveals the next gap goes to a feed that stays.
+func (f *feed) closeUnlessNeeded() (closed bool) {
 	f.inbox.mu.Lock()
 	defer f.inbox.mu.Unlock()
+	if stream, _ := f.inbox.directory.StreamState(f.server); stream.Gap && stream.RegistrationID != 0 {
+		return false
+	}
 	f.clearLocked()
 	delete(f.inbox.feeds, f.server)
+	return true
 }
 
 // refresh interrupts the feed if the stream has changed without a batch, as it does with a new registration.
@@ -151,16 +156,26 @@ func (f *feed) takeActivity() bool {
 
 // take empties the queue and returns its contents.
 func (f *feed) take() feedUpdate {
-	update, _ := f.takeUnlessInterruptedSince(time.Time{})
+	update, _ := f.takeIf(func() bool { return true })
 	return update
 }
 
+// takeUnlessInterrupted is like take, but returns false and changes nothing if events are missing before the queue.
+func (f *feed) takeUnlessInterrupted() (feedUpdate, bool) {
+	return f.takeIf(func() bool { return !f.interrupted })
+}
+
 // takeUnlessInterruptedSince is like take, but returns false and changes nothing if the feed was interrupted at or
-// after a time that is not zero.
+// after a time.
 func (f *feed) takeUnlessInterruptedSince(since time.Time) (feedUpdate, bool) {
+	return f.takeIf(func() bool { return f.interruptedAt.Before(since) })
+}
+
+// takeIf calls allowed with the lock held, and empties the queue if it returns true.
+func (f *feed) takeIf(allowed func() bool) (feedUpdate, bool) {
 	f.inbox.mu.Lock()
 	defer f.inbox.mu.Unlock()
-	if !since.IsZero() && !f.interruptedAt.Before(since) {
+	if !allowed() {
 		return feedUpdate{}, false
 	}
 	update := feedUpdate{interrupted: f.interrupted, batches: f.queue, stream: f.stream}
