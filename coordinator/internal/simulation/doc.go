@@ -1,4 +1,4 @@
-// Package simulation tests the coordinator's planners in a deterministic simulation. It consists only of tests.
+// Package simulation tests the coordinator's planners in a deterministic simulation. Only tests import it.
 //
 // One event queue drives the real directory, the real planners and the cache model of package mpmodel through random
 // workloads and faults. An oracle that knows the true contents of every server checks each delete, each drain verdict,

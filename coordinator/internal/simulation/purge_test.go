@@ -12,45 +12,12 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/erasure"
-	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 // Purges have their own random runs. In those of TestSeeds, some index is nearly always incomplete, so that hardly any
 // purge could succeed.
-
-// erasers models the replicas' side of an erasure.
-type erasers struct {
-	// downUntil is when each replica can be reached again.
-	downUntil [replicas]time.Duration
-	// request is the newest request that each replica has seen, and doneAt when the replica has fulfilled it.
-	request [replicas]int64
-	doneAt  [replicas]time.Duration
-	// override, if set, replaces the state of the last replica, unless it returns erasure.Erased.
-	override func() erasure.State
-}
-
-func (s *session) startConfirmErasure(c *call, a *plan.ConfirmErasure) {
-	e, now := &s.w.erasers, s.w.now
-	s.finishAfter(10*time.Millisecond, c, func() {
-		for i := range replicas {
-			answer := erasure.Confirmation{Replica: fmt.Sprint("n", i), State: erasure.Unreachable}
-			if now >= e.downUntil[i] {
-				if request := s.directory.RequestedErasure(); e.request[i] != request {
-					e.request[i], e.doneAt[i] = request, now+time.Duration(i+2)*time.Second
-				}
-				if answer.State = erasure.Working; now >= e.doneAt[i] && e.request[i] >= a.Request {
-					answer.State = erasure.Erased
-				}
-			}
-			if i == replicas-1 && e.override != nil && e.override() != erasure.Erased {
-				answer.State = e.override()
-			}
-			a.Replicas = append(a.Replicas, answer)
-		}
-	})
-}
 
 // purge starts a purge. Unlike the REST API, it does not refuse one that matches pins.
 func (c *client) purge(spec purge.Spec, done func(directory.Job)) {

@@ -32,7 +32,7 @@ var layers = []struct {
 	{"planes", slices.Concat(controllerPlane, coordinatorPlane)},
 	{"simulators", []string{"internal/sim"}},
 	{"program", []string{"cmd"}},
-	{"test support", []string{"internal/testutil"}},
+	{"test support", []string{"internal/testutil", "coordinator/internal/simulation"}},
 }
 
 var (
