@@ -115,7 +115,9 @@ func TestDrain_KeepsStagedCopyIfOriginalMayBeGone(t *testing.T) {
 				s.runFor(3 * time.Second)
 
 				s.after(backlogBegins, func() { source.backlog = 10 * time.Minute })
-				s.after(20*time.Second, func() { source.process.cache.Delete(s.time(), objectsOf(p.Parts), "l2", false) })
+				s.after(20*time.Second, func() {
+					source.process.cache.Delete(s.time(), objectsOf(p.Parts), "l2", false)
+				})
 				done, await := s.finished()
 				s.operator.copy(registry.CommandDrain, source, defaultCopySpec, done)
 				await()

@@ -179,7 +179,9 @@ func (o *oracle) recordSample(jobID string, s *server, keys int64) {
 	for _, d := range o.drains {
 		if d.id == jobID && keys != directory.UnknownCount && d.visible(s) == nil {
 			registration, _ := o.w.directory().Server(s.id)
-			d.streams[s] = &visibleStream{term: o.w.cluster.term, registrationID: registration.Lease, delayedSince: never}
+			d.streams[s] = &visibleStream{
+				term: o.w.cluster.term, registrationID: registration.Lease, delayedSince: never,
+			}
 		}
 	}
 }
