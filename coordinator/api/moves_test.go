@@ -112,6 +112,8 @@ func TestMoves_DeleteSourceOnlyAfterTargetReportsWholePrompt(t *testing.T) {
 			m.t.Errorf("got deletes at %q, want one at a", all)
 		}
 		m.requestMove(1, `"target_instance_id":"b","event_id":"2","keep_source":true`, 200)
+		time.Sleep(time.Second)
+		m.storePrefix("b", 3, 8) // A real server reports the prefetch as an access.
 		m.wantMove("keep_source with a target that has the prompt", "2",
 			`"status":"completed","phase":"load","requested":2,"loaded":4,"missing":0,"deleted":0,`)
 		if all := m.takeDeletes(); all != "" {
