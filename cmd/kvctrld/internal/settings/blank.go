@@ -16,12 +16,7 @@ func (o *Option) isBlank(texts []string) bool {
 	if o.kind != "[]string" {
 		return values.IsBlank(texts[len(texts)-1])
 	}
-	for _, text := range texts {
-		if len(values.ParseList(trailingComment.Split(text, 2)[0])) > 0 {
-			return false
-		}
-	}
-	return true
+	return len(parseCommentedList(texts)) == 0
 }
 
 // blankSetting is a setting that is blank in the source with the highest precedence.

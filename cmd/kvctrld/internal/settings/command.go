@@ -21,9 +21,10 @@ type Command struct {
 	configFileVariables []string // variables that name the config file, in order of decreasing precedence
 
 	// The fields below are set by bind.
-	Groups    []Group            // the groups that the command accepts
-	Options   []*Option          // the options of all those groups
-	finishers []func(*loadState) // Group.finish of the whole table
+	Groups      []Group            // the groups that the command accepts
+	Options     []*Option          // the options of all those groups
+	finishers   []func(*loadState) // Group.finish of the whole table
+	configPaths *configFlag
 }
 
 var Serve = Command{
@@ -50,6 +51,7 @@ var Coordinator = Command{
 func (sc Command) Bind(c *Config) Command {
 	c.Controller = sc.servesEngines
 	sc.Groups, sc.Options, sc.finishers = nil, nil, nil
+	sc.configPaths = new(configFlag)
 	for _, group := range settingsTable(c) {
 		if group.finish != nil {
 			sc.finishers = append(sc.finishers, group.finish)
@@ -75,7 +77,7 @@ func (sc Command) AddFlags(flags *pflag.FlagSet) {
 		return pflag.NormalizedName(name)
 	})
 	flags.SortFlags = false // --help-all lists the flags in the order of the table.
-	flags.String("config", "", "YAML configuration file, with flag names as keys")
+	flags.Var(sc.configPaths, "config", "YAML configuration file, with flag names as keys")
 	for _, o := range sc.Options {
 		flag := flags.VarPF(o, o.Name, "", o.Usage)
 		if _, isBool := o.defaultValue.(bool); isBool {

@@ -19,10 +19,32 @@ import (
 
 // This file reads the config file of a server command.
 
+// configFlag is the pflag.Value of --config. It records every occurrence, and the last one counts.
+type configFlag []string
+
+func (f *configFlag) Set(path string) error {
+	*f = append(*f, path)
+	return nil
+}
+
+func (f *configFlag) String() string {
+	if len(*f) == 0 {
+		return ""
+	}
+	return (*f)[len(*f)-1]
+}
+
+func (f *configFlag) Type() string { return "string" }
+
 // configFile returns the path of the config file, and the flag or variable that names it. The path is empty if there
 // is no config file.
 func (sc Command) configFile(s *loadState, flags *pflag.FlagSet) (path, source string) {
 	if path, _ := flags.GetString("config"); path != "" {
+		for _, earlier := range *sc.configPaths {
+			if earlier != "" && values.Unquote(earlier) != values.Unquote(path) {
+				s.warnf("--config is given more than once: only %s is read, and %s is ignored", path, earlier)
+			}
+		}
 		return path, "--config"
 	} else if flags.Changed("config") {
 		s.warnf("--config is empty and names no config file")
@@ -85,25 +107,38 @@ func (sc Command) loadYAML(s *loadState, content []byte, path, source string) {
 		}
 	}
 
-	lineOfKey := map[string]int{}
+	lineOfKey, isFolded := map[string]int{}, map[string]bool{}
 	for _, mapping := range document.Content {
 		for i := 0; i < len(mapping.Content); i += 2 {
 			lineOfKey[mapping.Content[i].Value] = mapping.Content[i].Line
+			if i+1 < len(mapping.Content) {
+				isFolded[mapping.Content[i].Value] = mapping.Content[i+1].Style&yaml.FoldedStyle != 0
+			}
 		}
 	}
 	for _, key := range sortedKeys(byKey) {
 		line := cmp.Or(lineOfKey[key], lineOfKey["<<"]) // A merged key is reported at the merge.
 		source := fmt.Sprintf("%s:%d: ", path, line)
-		if o := sc.FindOption(key); o != nil && byKey[key] == nil {
+		o := sc.FindOption(key)
+		if o != nil && byKey[key] == nil {
 			s.blanks[o.Name] = blankSetting{source: source, ignored: true}
 			continue
 		}
-		sc.set(s, key, []string{yamlToFlagText(byKey[key])}, source)
+		if o == nil || o.kind != "[]string" {
+			sc.set(s, key, []string{yamlToFlagText(byKey[key], ",")}, source)
+			continue
+		}
+		text := yamlToFlagText(byKey[key], "\n") // A comment in one item must not extend to the next.
+		if isFolded[key] && listComment.MatchString(text) {
+			s.warnf("%s%s has a comment in a block that starts with >, which joins the following lines to the "+
+				"comment; start the block with | instead", source, key)
+		}
+		sc.set(s, key, []string{text}, source)
 	}
 }
 
-// yamlToFlagText converts a YAML value to the text that the flag would have.
-func yamlToFlagText(value any) string {
+// yamlToFlagText converts a YAML value to the text that the flag would have. separator joins the items of a list.
+func yamlToFlagText(value any, separator string) string {
 	switch value := value.(type) {
 	case []any:
 		var items []string
@@ -112,7 +147,7 @@ func yamlToFlagText(value any) string {
 				items = append(items, fmt.Sprint(item))
 			}
 		}
-		return strings.Join(items, ",")
+		return strings.Join(items, separator)
 	case map[string]any:
 		if encoded, err := json.Marshal(value); err == nil {
 			return string(encoded)

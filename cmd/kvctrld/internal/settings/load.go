@@ -29,6 +29,10 @@ type loadState struct {
 	environ  map[string]string       // the process's environment, by variable name
 	errs     []error
 	warnings []string
+
+	// layer identifies the level of precedence that is being read. Values within one layer must not conflict.
+	layer       string
+	assignments map[string][]assignment // by option name, in order of increasing precedence
 }
 
 // isSet reports whether any source sets the named option.
@@ -71,11 +75,13 @@ func (sc Command) Parse(args, environ []string) (Config, error) {
 // defaults, the config file, LMCache's environment variables, kvctrl's environment variables, flags, and key=value
 // arguments.
 func (sc Command) Load(c *Config, flags *pflag.FlagSet, environ []string) error {
-	s := &loadState{sources: map[string]string{}, blanks: map[string]blankSetting{}, environ: Environment(environ)}
+	s := &loadState{sources: map[string]string{}, blanks: map[string]blankSetting{}, environ: Environment(environ),
+		layer: "file", assignments: map[string][]assignment{}}
 	if path, source := sc.configFile(s, flags); path != "" {
 		sc.loadFile(s, path, source)
 	}
 	sc.loadEnvironment(s)
+	s.layer = "flags"
 	for _, o := range sc.Options {
 		if o.flagValues != nil {
 			sc.set(s, o.Name, o.flagValues, sourceFlag)
@@ -84,6 +90,7 @@ func (sc Command) Load(c *Config, flags *pflag.FlagSet, environ []string) error 
 	sc.loadArguments(s, flags.Args())
 
 	for _, o := range sc.Options {
+		s.reportConflicts(o)
 		if err := o.validate(); err != nil {
 			s.invalid(o, err)
 		}
@@ -106,6 +113,7 @@ func (sc Command) set(s *loadState, key string, texts []string, source string) {
 		return
 	}
 	s.sources[o.Name] = source
+	s.assignments[o.Name] = append(s.assignments[o.Name], assignment{layer: s.layer, source: source, texts: texts})
 	delete(s.blanks, o.Name)
 	if o.isBlank(texts) {
 		s.blanks[o.Name] = blankSetting{source: source}
@@ -144,7 +152,9 @@ func (sc Command) nameInCoordinator(key string) string {
 // loadArguments loads the key=value arguments that lmcache_controller accepts after its flags. A repeated key is
 // treated like a repeated flag.
 func (sc Command) loadArguments(s *loadState, args []string) {
-	valuesByName := map[string][]string{}
+	s.layer = "arguments"
+	var keys []string
+	valuesByName, sourceByName := map[string][]string{}, map[string]string{}
 	for _, arg := range args {
 		key, value, ok := strings.Cut(strings.TrimPrefix(arg, "--"), "=")
 		if !ok {
@@ -152,14 +162,20 @@ func (sc Command) loadArguments(s *loadState, args []string) {
 			continue
 		}
 		name := dashed(key)
-		valuesByName[name] = append(valuesByName[name], value)
-		sc.set(s, key, valuesByName[name], "argument "+arg+": ")
+		if valuesByName[name] == nil {
+			keys = append(keys, key)
+		}
+		valuesByName[name], sourceByName[name] = append(valuesByName[name], value), "argument "+arg+": "
+	}
+	for _, key := range keys {
+		sc.set(s, key, valuesByName[dashed(key)], sourceByName[dashed(key)])
 	}
 }
 
 // loadEnvironment loads the settings in the variables that have one of the command's prefixes.
 func (sc Command) loadEnvironment(s *loadState) {
 	for _, prefix := range sc.variablePrefixes {
+		s.layer = prefix
 		for _, name := range sortedKeys(s.environ) {
 			key, hasPrefix := strings.CutPrefix(name, prefix)
 			value := s.environ[name]

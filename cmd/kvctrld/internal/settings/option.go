@@ -114,17 +114,25 @@ func optionNames(options []*Option) []string {
 // pass such a comment on as part of the value.
 var trailingComment = regexp.MustCompile(`[\s\p{Zs}]#|^#\s`)
 
+// listComment matches a comment in a list. It ends at the line break.
+var listComment = regexp.MustCompile(`(?m)(?:[\s\p{Zs}]#|^#[\t ]|^#\r?$)[^\r\n]*`)
+
+// parseCommentedList returns the items of several lists, without their comments.
+func parseCommentedList(texts []string) []string {
+	var items []string
+	for _, text := range texts {
+		items = append(items, values.ParseList(listComment.ReplaceAllString(text, ""))...)
+	}
+	return items
+}
+
 // parseInto parses texts as a value of the given kind and stores the value in *target. If a setting is repeated, lists
 // are concatenated. For all other kinds, the last text wins.
 func parseInto[T any](target *T, kind string, texts []string) error {
 	last := texts[len(texts)-1]
 	switch target := any(target).(type) {
 	case *[]string:
-		*target = nil
-		for _, text := range texts {
-			withoutComment := trailingComment.Split(text, 2)[0]
-			*target = append(*target, values.ParseList(withoutComment)...)
-		}
+		*target = parseCommentedList(texts)
 		return nil
 	case *string:
 		// The path of an existing file is used literally, even if it contains quotes or a comment. It may be a data
