@@ -27,7 +27,7 @@ func configureParsing(cmd *cobra.Command) {
 		if _, ok := f.Value.(*settings.Option); ok {
 			return
 		}
-		f.Value = lenientValue{f.Value}
+		f.Value = lenientValue{rejectingRepeats(cmd, f)}
 		if f.DefValue == "0s" || f.DefValue == "[]" { // pflag recognizes zero defaults only for its own types.
 			f.DefValue = ""
 		}
@@ -98,6 +98,9 @@ func rewordFlagRule(text string) string {
 func flagError(cmd *cobra.Command, err error) error {
 	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
 		flag := invalid.GetFlag()
+		if repeated, ok := errors.AsType[*repeatedFlagError](err); ok {
+			return fmt.Errorf("--%s %w", flag.Name, repeated)
+		}
 		if expected := values.Types[flag.Value.Type()].Expected; expected != "" {
 			return fmt.Errorf("--%s is %q, want %s", flag.Name, invalid.GetValue(), expected)
 		}

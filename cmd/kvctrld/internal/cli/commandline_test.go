@@ -163,3 +163,39 @@ func TestEverySizeAndDurationFlagAcceptsUnits(t *testing.T) {
 		})
 	}
 }
+
+func TestCommandLine_CommandsThatDeleteRejectRepeatedFlags(t *testing.T) {
+	for args, want := range map[string]string{
+		"purge --salt a --salt b":                         `is given more than once, as "a" and "b"`,
+		"purge --model m --dry-run --dry-run=false":       "--dry-run is given more than once",
+		"delete mp --tokens 1 --tier l1 --tier all":       "--tier is given more than once",
+		"delete mp --tokens 1 --tokens 2":                 "--tokens is given more than once",
+		"delete mp --tokens 1 --tag lora=a --tag lora=b":  `--tag is given more than once, as "lora=a" and "lora=b"`,
+		"move a b --tokens 1 --copy --copy=no":            "--copy is given more than once",
+		"unpin --id a --id b":                             "--id is given more than once",
+		"drain mp --max-rate 1MB --max-rate 2MB":          "--max-rate is given more than once",
+		"scan /nonexistent --instance a --instance other": "--instance is given more than once",
+	} {
+		if code, _, stderr := kvctrld(strings.Fields(args)...); code != 2 || !strings.Contains(stderr, want) {
+			t.Errorf("%s: got exit code %d and %q, want 2 and %q", args, code, stderr, want)
+		}
+	}
+	for _, args := range []string{
+		"purge --salt a --salt a --timeout 1s --timeout 2s",
+		"delete mp --tag a=1 --tag b=2 --force --force=yes",
+		"lookup --tokens 1 --tokens 2",
+	} {
+		cmd, flags, err := newRootCommand().Find(strings.Fields(args))
+		if err == nil {
+			err = cmd.ParseFlags(flags)
+		}
+		if err != nil {
+			t.Errorf("%s: got %v, want no error", args, err)
+		}
+	}
+	for _, name := range destructiveCommands {
+		if cmd, _, err := newRootCommand().Find([]string{name}); err != nil || cmd.Name() != name {
+			t.Errorf("destructiveCommands lists the unknown command %q", name)
+		}
+	}
+}
