@@ -60,7 +60,7 @@ func (s *Server) pinRoutes() []replica.Route {
 			Handle:  s.handleDeletePin,
 			Answer:  "Pinned",
 			Params:  []string{"cache_salt:pin", "event_id:pin"},
-			Errors:  []int{404, 409, 503, 504},
+			Errors:  []int{404, 409, 422, 503, 504},
 			Summary: "Release a pin or lease by its ID. Other pins of the same chunks stay",
 		},
 		s.readRoute("/cache/pin-objects", s.handleListPinObjects, "PinObjects",

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/httpapi/internal/strict"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
@@ -99,8 +100,14 @@ func (s *Server) writeMutationResponse(w http.ResponseWriter, response *buffered
 
 // mutationHandler returns the handler for client requests to a route with a Mutator.
 func (s *Server) mutationHandler(rt Route) rest.Handler {
+	destructive := isDestructive(rt)
 	return func(w http.ResponseWriter, r *http.Request) error {
 		return s.readMutation(w, r, rt, "", func(m *Mutation, body []byte) error {
+			if destructive {
+				if err := strict.CheckBody(body, rt.Body); err != nil {
+					return err
+				}
+			}
 			response, err := s.executeOnLeader(r, rt, m, body)
 			return s.writeMutationResponse(w, response, err)
 		})

@@ -57,14 +57,19 @@ func (s *Server) Routed(routes []Route, d Document) http.Handler {
 	s.document = sync.OnceValue(func() []byte { return d.JSON(routes) })
 	var endpoints []rest.Endpoint
 	for _, rt := range routes {
-		if rt.Mutate != nil {
+		switch {
+		case rt.Mutate != nil:
 			s.forwardMetrics.initRoute(rt.Path)
 			rt.Handle = s.mutationHandler(rt)
-		}
-		if handleFields := rt.Fields; handleFields != nil {
+		case isDestructive(rt) && !rt.File:
+			rt.Handle = s.checkingBody(rt)
+		case rt.Fields != nil:
 			rt.Handle = func(w http.ResponseWriter, r *http.Request) error {
-				return s.Parsed(w, r, rt.Body, func(vs rest.Values) error { return handleFields(w, r, vs) })
+				return s.Parsed(w, r, rt.Body, func(vs rest.Values) error { return rt.Fields(w, r, vs) })
 			}
+		}
+		if isDestructive(rt) {
+			rt.Handle = checkingQuery(rt)
 		}
 		rt.Handle = s.authorize(rt)
 		methods := []string{rt.Method}
