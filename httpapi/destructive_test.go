@@ -14,7 +14,9 @@ func TestDestructiveRoutes_RejectInputThatTheyWouldIgnore(t *testing.T) {
 		clear = `{"instance_id":"a","location":"LocalCPUBackend"`
 		move  = `{"old_position":["a","LocalCPUBackend"],"new_position":["b","LocalCPUBackend"],"tokens":[1]`
 	)
-	r := newRig(t)
+	r := newRig(t, func(o *Options) {
+		o.Forget = func(context.Context, string, *int64) ([]int64, error) { return nil, nil }
+	})
 	r.register("a", 0)
 	executed := 0
 	r.exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {

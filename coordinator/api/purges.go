@@ -21,6 +21,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/registry"
+	"github.com/kvctrl/kvctrl/routers"
 )
 
 const (
@@ -34,7 +35,7 @@ var bodyPurgeFilter = rest.Schema{
 	{Name: "cache_salt", Kind: rest.KindString, MaxBytes: fsm.MaxName,
 		Doc: "The tenant to delete; empty for the tenant without a salt. Default: all tenants of the model."},
 	{Name: "model_name", Kind: rest.KindString, MaxBytes: fsm.MaxName,
-		Doc: "The model to delete. Default: all models of the tenant."},
+		Doc: "The model to delete, by its stored name or its name in the pod map. Default: all models of the tenant."},
 	rest.Closed, // A misspelled filter would widen the purge.
 }
 
@@ -108,6 +109,29 @@ func parsePurgeFilter(body rest.Values) (purge.Filter, error) {
 	return filter, nil
 }
 
+// resolvePurgeModel translates a served model name to the name under which LMCache stores the chunks. It refuses a
+// name that a filter cannot express: a purge would cover only one of several models, or more than one LoRA adapter.
+func (s *Server) resolvePurgeModel(name string) (string, error) {
+	if name == "" || s.opts.Directory.Chunks().HasModel(name) {
+		return name, nil
+	}
+	stored := s.opts.PodMap().StoredNames(name)[1:] // The first element is the name itself.
+	for _, storedName := range stored {
+		if model, lora := routers.SplitLoRATag(storedName); lora != "" {
+			return "", valueError(fmt.Sprintf("%q is a LoRA adapter, which can only be purged together with its "+
+				"model %q", name, model), nil, "body", "model_name")
+		}
+	}
+	switch len(stored) {
+	case 0:
+		return name, nil
+	case 1:
+		return stored[0], nil
+	}
+	return "", valueError(fmt.Sprintf("%q is the served name of several models; purge each of %q", name, stored),
+		nil, "body", "model_name")
+}
+
 // describePurge names what a filter selects, for messages.
 func describePurge(f purge.Filter) string {
 	tenant := fmt.Sprintf("tenant %q", f.Salt)
@@ -156,7 +180,11 @@ func (s *Server) purgeMutation(opts replica.RequestOptions, body rest.Values) (*
 	if err != nil {
 		return nil, err
 	}
-	spec := purge.Spec{Filter: filter, Force: body["force"].Boolean}
+	asGiven := purge.Spec{Filter: filter, Force: body["force"].Boolean}
+	if filter.Model, err = s.resolvePurgeModel(filter.Model); err != nil {
+		return nil, err
+	}
+	spec := purge.Spec{Filter: filter, Force: asGiven.Force}
 	mutation, err := s.newMutation(opts, registry.CommandPurge, "a purge of "+describePurge(filter))
 	if err != nil {
 		return nil, err
@@ -167,7 +195,8 @@ func (s *Server) purgeMutation(opts replica.RequestOptions, body rest.Values) (*
 		if !known {
 			return 0, nil, false, nil
 		}
-		if job, _ := s.opts.Directory.Job(id); job.Purge != spec {
+		// A name resolves differently once the chunks that were stored under it are gone.
+		if job, _ := s.opts.Directory.Job(id); job.Purge != spec && job.Purge != asGiven {
 			return 0, nil, true, &lifecycle.ConflictError{Event: operation}
 		}
 		response, err := s.findPurge(id)
@@ -233,6 +262,7 @@ type purgePreview struct {
 	Pins      int64                 `json:"pins"`
 	Storages  []previewedStorage    `json:"storages"`
 	Obstacles []purge.FindingReport `json:"obstacles"`
+	Model     string                `json:"model_name,omitempty"` // the stored name
 }
 
 // previewedStorage is what a purge would delete in one L1 or one L2 pool.
@@ -252,8 +282,11 @@ func (s *Server) handlePurgePreview(w http.ResponseWriter, r *http.Request, body
 	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 		return err
 	}
+	if filter.Model, err = s.resolvePurgeModel(filter.Model); err != nil {
+		return err
+	}
 	d := s.opts.Directory
-	preview := purgePreview{Pins: d.CountPinsIn(filter), Storages: []previewedStorage{}}
+	preview := purgePreview{Pins: d.CountPinsIn(filter), Storages: []previewedStorage{}, Model: filter.Model}
 	var obstacles []purge.Finding
 	for _, usage := range d.Chunks().UsageIn(filter.Matches) {
 		name := purge.StorageName(usage.Holder)

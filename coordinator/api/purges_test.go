@@ -9,6 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/enginecache"
 	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/registry"
+	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
 func wantPurgeResponse(t *testing.T, w *httptest.ResponseRecorder, status int, parts ...string) {
@@ -108,4 +109,25 @@ func TestPurges_WarnAboutEngines(t *testing.T) {
 		wantPurgeResponse(t, c.all[0].send(t, "GET", "/cache/purges/p", ""), 200,
 			`"warnings":[{"reason":"engine_cache","subject":"a:1"`, `"advice":"restart the engine"}],"verified":true`)
 	})
+}
+
+func TestPurges_ResolveServedModelNames(t *testing.T) {
+	pods, err := podmap.Parse([]byte(`adapters: {sql: {model: org/llama, path: /sql}}
+servers:
+  a: {pods: ["e:1"], models: {org/llama: llama, org/v1: chat}}
+  b: {pods: ["e:2"], models: {org/v2: chat}}`))
+	if err != nil {
+		t.Fatal(err)
+	}
+	withReplicasAt(t, 1, registry.NewestLevel, func(t *testing.T, c *replicas) {
+		for _, path := range []string{pathPurgePreview, pathPurges} {
+			send := func(model string) *httptest.ResponseRecorder {
+				return c.all[0].send(t, "POST", path, `{"model_name":"`+model+`"}`)
+			}
+			wantPurgeResponse(t, send("llama"), 200, `"model_name":"org/llama"`)
+			wantPurgeResponse(t, send("org/v1"), 200, `"model_name":"org/v1"`)
+			wantPurgeResponse(t, send("chat"), 422, "org/v1", "org/v2")
+			wantPurgeResponse(t, send("sql"), 422, "LoRA adapter")
+		}
+	}, func(o *Options) { o.PodMap = func() *podmap.Map { return pods } })
 }

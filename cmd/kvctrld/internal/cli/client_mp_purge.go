@@ -42,7 +42,8 @@ func newPurge() *clientCommand {
 	flags := c.Flags()
 	flags.StringVar(&c.salt, "salt", "",
 		"cache salt of the tenant to delete; "+unsaltedTenant+" stands for requests without a salt")
-	flags.StringVar(&c.model, "model", "", "name of the model to delete, as the MP servers report it")
+	flags.StringVar(&c.model, "model", "", "name of the model to delete, as the MP servers report it or the pod map "+
+		"names it")
 	flags.BoolVar(&c.dryRun, "dry-run", false, "show what would be deleted, and change nothing")
 	flags.BoolVar(&c.force, "force", false,
 		"also release the matching pins and leases, and delete keys that stay locked")
@@ -98,6 +99,7 @@ type purgeFinding struct{ Reason, Detail, Advice string }
 // purgePreview is the response of POST /cache/purge-preview.
 type purgePreview struct {
 	Keys, Bytes, Pins int64
+	Model             string `json:"model_name"`
 	Storages          []struct {
 		Name        string
 		Keys, Bytes int64
@@ -133,12 +135,16 @@ func (c *purgeCommand) run() error {
 	}
 	if c.dryRun {
 		return printResponse(c.clientCommand, response, err, func(w io.Writer, p purgePreview) {
-			c.printPreview(w, what, p)
+			c.printPreview(w, what+p.storedAs(c.model), p)
 		})
 	}
 	preview, err := decodeResponse[purgePreview](response, err)
 	if err != nil {
 		return err
+	}
+	if storedAs := preview.storedAs(c.model); storedAs != "" {
+		what += storedAs
+		body["model_name"] = preview.Model // Purge what the user confirms, even if the pod map changes.
 	}
 	if preview.Pins > 0 && !c.force {
 		return fmt.Errorf("%s has %s, so nothing was deleted; release them with kvctrld unpin, or add --force",
@@ -189,6 +195,14 @@ func (c *purgeCommand) follow(report *purgeReport) (response []byte, err error) 
 		return nil, unknownOutcomeError(id, err)
 	}
 	return response, nil
+}
+
+// storedAs returns a remark to append to a served model name, or "" if the chunks are stored under the name itself.
+func (p *purgePreview) storedAs(model string) string {
+	if p.Model == "" || p.Model == model {
+		return ""
+	}
+	return fmt.Sprintf(" (stored as %q)", p.Model)
 }
 
 func (p *purgePreview) summary() string {
