@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"maps"
 	"net/http"
 	"slices"
@@ -8,9 +9,11 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
 // This file summarizes the fleet for the web UI and other dashboards.
@@ -32,10 +35,29 @@ type tierUsage struct {
 	Used int64 `json:"used_bytes"`
 	// Capacity is nil unless every backend that holds data has declared a capacity.
 	Capacity *int64 `json:"capacity_bytes"`
+	// Size sums the results of sizeOf, and Unbounded the bytes in the backends that have no size.
+	Size      int64 `json:"size_bytes"`
+	Unbounded int64 `json:"unbounded_bytes"`
+}
+
+// sizeOf returns the bytes that a backend may hold: its limit, or else its declared capacity, or else 0.
+func sizeOf(m storageModule, policy l2policy.Policy) int64 {
+	if m.Tier != chunks.L2.String() || m.Backend == "p2p" { // LMCache lists each peer as an adapter.
+		return m.Capacity
+	}
+	return cmp.Or(policy.Limit(m.Backend, m.Capacity), m.Capacity)
+}
+
+// storagePolicy returns this replica's limits of L2 pools.
+func (s *Server) storagePolicy() l2policy.Policy {
+	if s.opts.Commander == nil {
+		return l2policy.Policy{}
+	}
+	return s.opts.Commander.LocalStorageReport().Policy
 }
 
 // sumTier adds up the modules of one tier.
-func sumTier(modules []storageModule, tier chunks.Tier) (usage tierUsage) {
+func sumTier(modules []storageModule, tier chunks.Tier, policy l2policy.Policy) (usage tierUsage) {
 	var capacity int64
 	allDeclared := true
 	for _, m := range modules {
@@ -43,6 +65,11 @@ func sumTier(modules []storageModule, tier chunks.Tier) (usage tierUsage) {
 			usage.Used += m.Used
 			capacity += m.Capacity
 			allDeclared = allDeclared && (m.Capacity > 0 || m.Used == 0)
+			if size := sizeOf(m, policy); size > 0 {
+				usage.Size += size
+			} else {
+				usage.Unbounded += m.Used
+			}
 		}
 	}
 	if allDeclared && capacity > 0 {
@@ -90,11 +117,12 @@ func (s *Server) handleFleetTotals(w http.ResponseWriter, _ *http.Request) error
 			states[stateDeparted]++
 		}
 	}
+	policy := s.storagePolicy()
 	return s.WriteJSON(w, http.StatusOK, struct {
 		States map[string]int `json:"servers_by_state"`
 		L1     tierUsage      `json:"l1"`
 		L2     tierUsage      `json:"l2"`
-	}{states, sumTier(modules, chunks.L1), sumTier(modules, chunks.L2)})
+	}{states, sumTier(modules, chunks.L1, policy), sumTier(modules, chunks.L2, policy)})
 }
 
 // fleetServer is one MP server in the response of GET /fleet/servers.
@@ -110,17 +138,25 @@ type fleetServer struct {
 	L2           tierUsage     `json:"l2"`
 	UniqueBytes  *int64        `json:"only_here_bytes"` // nil if unknown
 	Contents     string        `json:"contents"`        // as in Footprint
+	// Models has the models of the server's engines, as far as they are known.
+	Models []string `json:"models,omitempty"`
 	// Details is set only if the request names the server.
 	Details *serverDetails `json:"details,omitempty"`
 }
 
 // serverDetails has the facts about one MP server that are too large for a list of the fleet.
 type serverDetails struct {
-	Modules  []storageModule   `json:"modules"`
+	Modules  []fleetModule     `json:"modules"`
 	P2PURL   string            `json:"p2p_advertised_url"`
 	Metadata map[string]string `json:"metadata,omitempty"`
 	Stream   *streamStatus     `json:"stream,omitempty"` // nil until the server has sent cache events
 	Engines  []fleetEngine     `json:"engines"`
+}
+
+// fleetModule is a backend of an MP server, with the result of sizeOf.
+type fleetModule struct {
+	storageModule
+	Size int64 `json:"size_bytes"`
 }
 
 // handleFleetServers handles GET /fleet/servers.
@@ -143,12 +179,14 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 	}
 	heartbeatAges, residues := s.fetchHeartbeatAges(all), s.residues.get(s.Life)
 	footprints := s.scanFootprints(defaultWindowSeconds, time.Now(), false)
+	policy := s.storagePolicy()
 
 	rows := make([]fleetServer, len(ids))
 	for i, id := range ids {
 		modules := usages[id].Modules
 		row := fleetServer{ID: id, State: stateDeparted, Contents: ContentsUnknown,
-			L1: sumTier(modules, chunks.L1), L2: sumTier(modules, chunks.L2)}
+			Models: attached.Models(dir.Attached(), id),
+			L1:     sumTier(modules, chunks.L1, policy), L2: sumTier(modules, chunks.L2, policy)}
 		if server := registered[id]; server != nil {
 			mark := dir.CopyMark(id)
 			row.State, row.EventID = serverState(*server, mark, residues[id]), mark.Event
@@ -178,7 +216,11 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 
 // describeServer returns the details of an MP server. server is nil if it is not registered.
 func (s *Server) describeServer(usage *Usage, server *directory.Server) *serverDetails {
-	details := &serverDetails{Modules: usage.Modules}
+	details := &serverDetails{Modules: []fleetModule{}}
+	policy := s.storagePolicy()
+	for _, module := range usage.Modules {
+		details.Modules = append(details.Modules, fleetModule{module, sizeOf(module, policy)})
+	}
 	if server != nil {
 		details.P2PURL, details.Metadata = server.P2PURL, server.ClientMetadata()
 	}

@@ -2,20 +2,27 @@ package api
 
 import (
 	"encoding/json"
+	"slices"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
-func TestSumTier_HasNoCapacityIfABackendWithDataDeclaresNone(t *testing.T) {
+func TestSumTier(t *testing.T) {
 	memory, disk := storageModule{Tier: "l1", Used: 7}, storageModule{Tier: "l2", Used: 1, Capacity: 10}
+	limited := storageModule{Tier: "l2", Backend: "fs", Used: 2, Capacity: 10}
+	peer := storageModule{Tier: "l2", Backend: "p2p"}
+	policy := l2policy.Policy{Limits: map[string]int64{"fs": 4, "p2p": 4}}
 	for want, modules := range map[string][]storageModule{
-		`{"used_bytes":0,"capacity_bytes":null}`: {memory},
-		`{"used_bytes":2,"capacity_bytes":20}`:   {memory, disk, disk, {Tier: "l2", Backend: "p2p"}},
-		`{"used_bytes":4,"capacity_bytes":null}`: {disk, {Tier: "l2", Used: 3}},
+		`{"used_bytes":0,"capacity_bytes":null,"size_bytes":0,"unbounded_bytes":0}`:  {memory},
+		`{"used_bytes":2,"capacity_bytes":20,"size_bytes":20,"unbounded_bytes":0}`:   {memory, disk, disk, peer},
+		`{"used_bytes":4,"capacity_bytes":null,"size_bytes":10,"unbounded_bytes":3}`: {disk, {Tier: "l2", Used: 3}},
+		`{"used_bytes":3,"capacity_bytes":20,"size_bytes":14,"unbounded_bytes":0}`:   {disk, limited},
 	} {
-		if got, _ := json.Marshal(sumTier(modules, chunks.L2)); string(got) != want {
+		if got, _ := json.Marshal(sumTier(modules, chunks.L2, policy)); string(got) != want {
 			t.Errorf("%+v: got %s, want %s", modules, got, want)
 		}
 	}
@@ -28,9 +35,13 @@ func TestFleet_ListsSilentAndDepartedServers(t *testing.T) {
 		r.dir.Chunks().Store(chunks.Holder{Instance: "gone", Tier: chunks.L2, Backend: "fs"},
 			[]chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 8}},
 			[]chunks.Run{{Ranks: 1, Size: 5, Hashes: []byte("12345678")}})
+		r.dir.Attached().Track("new")
+		r.dir.Attached().Set("new",
+			[]attached.Engine{{Model: "qwen", World: 1}, {Model: "llama", World: 1}, {Model: "qwen", World: 2}}, 0)
 
 		want(t, r.send(t, "GET", "/fleet/totals", ""), 200, `{"servers_by_state":{"active":1,"departed":1},`+
-			`"l1":{"used_bytes":0,"capacity_bytes":null},"l2":{"used_bytes":5,"capacity_bytes":null}}`)
+			`"l1":{"used_bytes":0,"capacity_bytes":null,"size_bytes":0,"unbounded_bytes":0},`+
+			`"l2":{"used_bytes":5,"capacity_bytes":null,"size_bytes":0,"unbounded_bytes":5}}`)
 		want(t, r.send(t, "GET", "/fleet/servers?instance_id=other", ""), 404, "")
 
 		var list struct{ Servers []fleetServer }
@@ -40,6 +51,8 @@ func TestFleet_ListsSilentAndDepartedServers(t *testing.T) {
 		if s := list.Servers; len(s) != 2 || s[0].State != stateDeparted || s[0].L2.Used != 5 ||
 			s[1].Address != "10.0.0.1:8080" || s[1].UniqueBytes != nil || s[1].Details != nil {
 			t.Errorf("got %+v, want a departed server with 5 bytes, and one with unknown unique data", s)
+		} else if !slices.Equal(s[1].Models, []string{"llama", "qwen"}) {
+			t.Errorf("got models %q, want llama and qwen", s[1].Models)
 		}
 	})
 }

@@ -125,3 +125,17 @@ func (t *Table) MayLoad(id string, e Engine) bool {
 	s := t.servers[id]
 	return s == nil || !s.known || slices.ContainsFunc(s.engines, func(seen sighting) bool { return seen.Engine == e })
 }
+
+// Models returns the sorted names of the models that a server is known to have engines for. It is no method, because
+// the methods of Table are part of the public API.
+func Models(t *Table, id string) (models []string) {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if s := t.servers[id]; s != nil {
+		for _, seen := range s.engines {
+			models = append(models, seen.Model)
+		}
+	}
+	slices.Sort(models)
+	return slices.Compact(models)
+}

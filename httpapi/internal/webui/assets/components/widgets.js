@@ -47,11 +47,17 @@ export const tile = ({label, value, detail, ratio, target}) =>
 
 export const tiles = (...all) => el("div.tiles", all.filter(Boolean).map(tile));
 
+// tierUsage shows how full the backends of a tier are, and what is stored in those without a limit or a capacity.
+export const tierUsage = ({used_bytes: used, size_bytes: size, unbounded_bytes: unbounded}) => !size ? usage(used)
+  : [usage(used - unbounded, size), unbounded > 0 && note(`and ${bytes(unbounded)} without a limit`)];
+
 // usageTile shows the usage of a tier.
-export const usageTile = (label, {used_bytes: used, capacity_bytes: capacity}, target) => ({
-  label, target, value: bytes(used), ratio: capacity ? used / capacity : null,
-  detail: capacity ? "of " + bytes(capacity) : used ? "capacity not declared" : "nothing stored",
-});
+export function usageTile(label, {used_bytes: used, size_bytes: size, unbounded_bytes: unbounded}, target) {
+  const shown = {label, target, value: bytes(used)};
+  if (!size) return {...shown, detail: used ? "capacity not declared" : "nothing stored"};
+  const detail = unbounded ? `${bytesOf(used - unbounded, size)}; the rest has no limit` : "of " + bytes(size);
+  return {...shown, ratio: (used - unbounded) / size, detail};
+}
 
 // facts lists [name, value] pairs, and omits those without a value.
 export const facts = (...pairs) => el("dl.facts",

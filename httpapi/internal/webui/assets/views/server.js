@@ -18,7 +18,7 @@ const ago = seconds => isKnown(seconds) && duration(seconds) + " ago";
 const backendColumns = [
   {label: "Backend", value: m => m.backend},
   {label: "Tier", value: m => m.tier.toUpperCase()},
-  {label: "Usage", cell: m => usage(m.used_bytes, m.capacity_bytes || null)},
+  {label: "Usage", cell: m => usage(m.used_bytes, m.size_bytes || null)},
 ];
 
 // LMCache lists each P2P peer as an L2 adapter, although the adapter stores nothing.
@@ -27,9 +27,10 @@ const storesData = module => module.backend !== "p2p" || module.used_bytes > 0;
 const jobCard = job => card(job.kind === "drain" ? "Drain" : "Warm-up", link("Details", "operations", job.event_id),
   el("div.card-body", operationBadge(job), operationResults(job)));
 
-const registrationCard = ({address, registration_time: registered, details}) => card("Registration", null, facts(
+const registrationCard = ({address, registration_time: since, models, details}) => card("Registration", null, facts(
+  ["Models", models?.join(", ")],
   ["HTTP address", address],
-  ["Registered", relativeTime(registered)],
+  ["Registered", relativeTime(since)],
   ["P2P address", details.p2p_advertised_url || "P2P is off"],
   ["Metadata", tagList(details.metadata)]));
 

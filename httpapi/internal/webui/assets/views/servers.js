@@ -6,7 +6,7 @@ import {jobSummary} from "../components/operation.js";
 import {problemFilter, problemLines, problemText, statusColumn} from "../components/problems.js";
 import {serverBadges, uniqueData, uniqueDataHint} from "../components/server.js";
 import {Table} from "../components/table.js";
-import {dim, emptyState, link, note, usage} from "../components/widgets.js";
+import {dim, emptyState, link, note, tierUsage} from "../components/widgets.js";
 import {get} from "../lib/api.js";
 import {el} from "../lib/dom.js";
 import {duration, isKnown, unknown, words} from "../lib/format.js";
@@ -15,7 +15,7 @@ import {isUrgent} from "../lib/problems.js";
 import {server} from "./server.js";
 
 const tierColumn = (id, label) => ({
-  id, label, descending: true, value: s => s[id].used_bytes, cell: s => usage(s[id].used_bytes, s[id].capacity_bytes),
+  id, label, descending: true, value: s => s[id].used_bytes, cell: s => tierUsage(s[id]),
 });
 
 const columns = [
@@ -23,6 +23,8 @@ const columns = [
     cell: s => [link(s.instance_id, "servers", s.instance_id), note(s.address ?? "not registered")]},
   {...statusColumn, value: s => 2 * s.problems.some(isUrgent) + (s.state !== "active"),
     cell: s => [serverBadges(s, s.problems), s.job && jobSummary(s.job), problemLines(s.problems)]},
+  {id: "models", label: "Models", value: s => s.models?.join(" "),
+    cell: s => s.models?.map(model => el("div", {key: model}, model)) ?? dim(unknown)},
   tierColumn("l1", "Memory (L1)"),
   tierColumn("l2", "Storage (L2)"),
   {id: "unique", label: "Unique data", hint: uniqueDataHint, numeric: true, value: s => s.only_here_bytes,
@@ -47,7 +49,7 @@ export const servers = {
     const rows = all.map(s => ({...s, problems: problemsOf("MP server", s.instance_id), job: jobs.get(s.event_id)}));
     return el(Table, {
       label: "MP servers", noun: "server", columns, rows, defaultSort: "-status", keyOf: s => s.instance_id,
-      textOf: s => [s.instance_id, s.address, words(s.state), problemText(s)].join(" "),
+      textOf: s => [s.instance_id, s.address, ...s.models ?? [], words(s.state), problemText(s)].join(" "),
       filters: [problemFilter(rows), stateFilter(rows)],
       actions: s => actionsButton(`MP server ${s.instance_id}`, () => serverActions(s)),
       empty: emptyState("No MP servers are registered", "Start ", el("code", "lmcache server"), " with ",

@@ -11,7 +11,7 @@ const sum = values => values.reduce((total, value) => total + value, 0);
 const evictedBytes = pool => pool.evicted && sum(Object.values(pool.evicted).map(evicted => evicted.bytes));
 const sizeOf = pool => pool.limit_bytes ?? pool.capacity_bytes;
 
-const causeNames = {limit: "over the limit", quota: "over a quota"};
+const causeNames = {limit: "evicted for the limit", quota: "evicted for quotas", idle: "evicted as idle"};
 
 function evictions(pool) {
   if (!evictedBytes(pool)) return dim(pool.evicted ? "none" : unknown);
