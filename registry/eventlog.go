@@ -21,6 +21,8 @@ type eventLog struct {
 	created  []*EventEntry // in order of creation
 	finished []*EventEntry // in order of finish
 	awaited  []*EventEntry // moves to be confirmed, in order of finish
+
+	finishedEvictions int // eviction rounds in finished
 }
 
 // CreateEvent creates the record of an operation. It is idempotent: if the ID exists, it returns the existing record,
@@ -96,7 +98,7 @@ func (r *Registry) FinishEvent(e EventFinish) error {
 	if e.Workers != nil {
 		ev.Workers = slices.Clone(e.Workers)
 	}
-	r.events.finish(ev, e.State, e.At, r.opts)
+	r.events.finish(ev, e.State, e.At, r.state.Level, r.opts)
 	r.awaitConfirmation(ev, e.Confirm)
 	return nil
 }
@@ -135,17 +137,24 @@ func (l *eventLog) add(e *EventEntry) {
 // openCount returns the number of unfinished operations.
 func (l *eventLog) openCount() int { return len(l.byID) - len(l.finished) }
 
-// finish gives an operation its final state, and deletes the oldest finished operations beyond opts.MaxEvents.
-func (l *eventLog) finish(e *EventEntry, state EventState, at Micros, opts Options) {
+// finish gives an operation its final state, and deletes the finished operations beyond opts.MaxEvents.
+func (l *eventLog) finish(e *EventEntry, state EventState, at Micros, level int, opts Options) {
 	e.State, e.Finished = state, max(at, e.Created)
-	l.finished = append(l.finished, e)
+	l.addFinished(e)
 	for len(l.finished) > opts.MaxEvents {
-		l.dropOldest()
+		l.drop(l.leastValuable(level, opts))
+	}
+}
+
+func (l *eventLog) addFinished(e *EventEntry) {
+	l.finished = append(l.finished, e)
+	if e.Kind == CommandEvict {
+		l.finishedEvictions++
 	}
 }
 
 // interrupt marks all unfinished operations of earlier terms as interrupted, and returns their IDs.
-func (l *eventLog) interrupt(term uint64, at Micros, opts Options) (ids []string) {
+func (l *eventLog) interrupt(term uint64, at Micros, level int, opts Options) (ids []string) {
 	var open []*EventEntry // finish may drop some
 	for _, e := range l.created {
 		if !e.State.Final() && e.Term < term {
@@ -170,7 +179,7 @@ func (l *eventLog) interrupt(term uint64, at Micros, opts Options) (ids []string
 				e.Workers[i].State = EventInterrupted
 			}
 		}
-		l.finish(e, EventInterrupted, at, opts)
+		l.finish(e, EventInterrupted, at, level, opts)
 		ids = append(ids, e.ID)
 	}
 	return ids
@@ -180,18 +189,20 @@ func (l *eventLog) interrupt(term uint64, at Micros, opts Options) (ids []string
 // time came from a fast clock therefore also delays the deletion of later operations.
 func (l *eventLog) expire(now Micros, opts Options) {
 	for len(l.finished) > 0 && now-l.finished[0].Finished > opts.EventMaxAge {
-		l.dropOldest()
+		l.drop(l.finished[0])
 	}
 }
 
-// dropOldest deletes the operation that finished first.
-func (l *eventLog) dropOldest() {
-	e := l.finished[0]
+// drop deletes a finished operation.
+func (l *eventLog) drop(e *EventEntry) {
+	if e.Kind == CommandEvict {
+		l.finishedEvictions--
+	}
 	delete(l.byID, e.ID)
 	for _, list := range []*[]*EventEntry{&l.finished, &l.created, &l.awaited} {
 		switch i := slices.Index(*list, e); i {
 		case -1:
-		case 0: // nearly always
+		case 0: // the usual case
 			(*list)[0] = nil // Release the pointer; the backing array lives until the slice grows.
 			*list = (*list)[1:]
 		default:

@@ -158,7 +158,7 @@ func (l *Loader) loadEvents(st *State) {
 			return
 		}
 		delete(finished, n)
-		events.finished = append(events.finished, e)
+		events.addFinished(e)
 		if e.Confirm != nil {
 			events.awaited = append(events.awaited, e)
 		}
@@ -207,7 +207,7 @@ func (r *Registry) Succeed(old *Registry, at Micros) {
 	r.clock.store(r.state.Time)
 	r.members.Store(old.members.Load())
 	r.sessions = maps.Clone(old.sessions)
-	r.events.interrupt(math.MaxUint64, at, r.opts)
+	r.events.interrupt(math.MaxUint64, at, r.state.Level, r.opts)
 }
 
 // MarkAllLossy marks the index of every worker as incomplete, after a restore from a backup. Each stream then accepts

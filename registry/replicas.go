@@ -21,7 +21,7 @@ func (r *Registry) BeginTerm(t TermBegin) (interrupted []string) {
 		return nil
 	}
 	r.state.Term, r.state.Leader = t.Term, t.Node
-	return r.events.interrupt(t.Term, t.At, r.opts)
+	return r.events.interrupt(t.Term, t.At, r.state.Level, r.opts)
 }
 
 // Term returns the current term and the node that leads it; 0 before the first.

@@ -57,11 +57,14 @@ func WithParams(own map[string]map[string]any) map[string]map[string]any {
 		"offset:operations": {"type": "integer", "minimum": 0, "maximum": 1<<31 - 1, "default": 0,
 			"description": "Number of operations to skip."},
 		"limit": {"type": "integer", "minimum": 1, "maximum": maxListLimit, "default": defaultListLimit,
-			"description": "Maximum number of commands to list."},
+			"description": "Maximum number of operations to list."},
 		"kind": {"type": "string", "enum": toStrings(registry.CommandKinds),
-			"description": "Only commands of this kind."},
+			"description": "Only operations of this kind."},
 		"status": {"type": "string", "enum": toStrings(eventStates),
-			"description": "Only commands with this status."},
+			"description": "Only operations with this status."},
+		"evictions": {"type": "string", "enum": []string{evictionsList, evictionsSummary}, "default": evictionsList,
+			"description": "summary returns totals in place of the eviction rounds, and lists only the newest one " +
+				"that failed."},
 		"logger_name": {"type": "string"},
 		"level:log":   {"type": "string", "enum": []string{"TRACE", "DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"}},
 		"require_leader": {"type": "boolean", "default": false, "description": "Also fail if the whole cluster has " +

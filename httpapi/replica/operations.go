@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/telemetry/evictions"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -19,11 +20,11 @@ import (
 func (s *Server) EventRoutes() []Route {
 	return []Route{
 		{Method: "GET", Path: "/events", Handle: s.handleListOperations,
-			Summary: "List commands and their outcomes, newest first",
-			Params:  append(slices.Clone(ReadParams), "kind", "status", "offset:operations", "limit"),
+			Summary: "List operations and their outcomes, newest first",
+			Params:  append(slices.Clone(ReadParams), "kind", "status", "evictions", "offset:operations", "limit"),
 			Answer:  "Events", Errors: []int{422, 503}},
 		{Method: "GET", Path: "/events/{id:.+}", Handle: s.handleGetOperation,
-			Summary: "Get one command, with the outcome for each worker",
+			Summary: "Get one operation, with the outcome for each worker",
 			Params:  ReadParams, Answer: "Event", Errors: []int{404, 422, 503}},
 	}
 }
@@ -145,14 +146,22 @@ func (s *Server) handleListOperations(w http.ResponseWriter, r *http.Request) er
 		Kind:  registry.CommandKind(q.Choice("kind", toStrings(registry.CommandKinds))),
 		State: registry.EventState(q.Choice("status", toStrings(eventStates))),
 	}
+	summarize := q.Choice("evictions", []string{evictionsList, evictionsSummary}) == evictionsSummary
 	if err := s.WaitForConsistency(w, r, q); err != nil {
 		return err
 	}
-	found := s.operations(filter, offset+limit+1)
 	response := struct {
-		Events []Event `json:"events"`
-		More   bool    `json:"more,omitempty"`
-	}{Events: []Event{}, More: len(found) > offset+limit}
+		Events    []Event            `json:"events"`
+		More      bool               `json:"more,omitempty"`
+		Evictions *evictions.Summary `json:"evictions,omitempty"`
+	}{Events: []Event{}}
+	var found []registry.Event
+	if summarize {
+		found, response.Evictions = s.summarizedOperations(filter, offset+limit+1)
+	} else {
+		found = s.operations(filter, offset+limit+1)
+	}
+	response.More = len(found) > offset+limit
 	for _, e := range found[min(offset, len(found)):min(offset+limit, len(found))] {
 		response.Events = append(response.Events, toEvent(e))
 	}

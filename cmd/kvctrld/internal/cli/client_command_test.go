@@ -204,6 +204,21 @@ func TestClientCommands_SendTheRequestAndPrintTheResponse(t *testing.T) {
 			wantStdout:  []string{"E1", "clear", "i/L ", "done", "1970-01-01T00:00:00.001Z", " 30ms"},
 		},
 		{
+			name:        "evictions are summarized",
+			args:        []string{"events", "--limit", "5"},
+			path:        "/events",
+			response:    `{"events":[],"evictions":{"rounds":40,"failed_rounds":2,"keys":900,"first_us":1000}}`,
+			wantRequest: "/events?evictions=summary&limit=5 ",
+			wantStdout:  []string{"evicted 900 keys since 1970-01-01T00:00:00.001Z, in 40 rounds, of which 2 failed"},
+		},
+		{
+			name:        "JSON lists evictions",
+			args:        []string{"events", "--limit", "5", "--json"},
+			path:        "/events",
+			response:    `{"events":[]}`,
+			wantRequest: "/events?limit=5 ",
+		},
+		{
 			name: "confirmed move",
 			args: []string{"events", "E1"},
 			path: "/events/E1",

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/telemetry/evictions"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -35,7 +36,7 @@ type operationResponse struct {
 
 // newEvents returns the events command, which lists recent operations or shows one operation.
 func newEvents() *clientCommand {
-	var status string
+	var kind, status string
 	c := newClientCommand("events [ID]", "list recent operations and their outcomes, or show one in detail",
 		func(c *clientCommand, args []string) error {
 			if len(args) == 1 {
@@ -43,14 +44,18 @@ func newEvents() *clientCommand {
 				return printResponse(c, response, err, printOperation)
 			}
 			status = strings.ReplaceAll(status, "-", "_") // This updates the flag, which queryFromFlags reads.
-			response, err := c.get(anyPlane, "/events"+c.queryFromFlags("kind", "status", "offset", "limit"))
+			query := c.queryFromFlags("kind", "status", "offset", "limit")
+			if kind == "" && !c.jsonOutput { // Scripts rely on a complete list.
+				query = strings.TrimSuffix("?evictions=summary&"+query[1:], "&")
+			}
+			response, err := c.get(anyPlane, "/events"+query)
 			return printResponse(c, response, err, printOperations)
 		})
 	c.Aliases = []string{"operations"}
 	flags := c.Flags()
-	flags.String("kind", "",
+	flags.StringVar(&kind, "kind", "",
 		"kind of operation to list: clear, pin, compress, decompress or move for engines; delete, "+
-			"prefetch, move, evict, drain, warm or purge for MP servers")
+			"prefetch, move, evict, drain, warm or purge for MP servers. Without it, the table summarizes evictions")
 	flags.StringVar(&status, "status", "",
 		"list only the cache operations (such as moves) with this status: pending, running, done, partial, failed, "+
 			"timed_out or interrupted")
@@ -70,8 +75,9 @@ func newCheckFinish() *clientCommand {
 
 // printOperations prints the response of GET /events as a table with one row per operation.
 func printOperations(w io.Writer, list struct {
-	Events []replica.Event
-	More   bool
+	Events    []replica.Event
+	More      bool
+	Evictions *evictions.Summary
 }) {
 	row(w, "CREATED", "ID", "KIND", "TARGET", "STATUS", "CONFIRMED", "AMOUNT", "DURATION", "DETAIL")
 	for _, op := range list.Events {
@@ -81,6 +87,14 @@ func printOperations(w io.Writer, list struct {
 	}
 	if list.More {
 		row(w, "older operations are not listed; use --offset or --limit")
+	}
+	if e := list.Evictions; e != nil {
+		failed := ""
+		if e.Failed > 0 {
+			failed = fmt.Sprintf(", of which %d failed", e.Failed)
+		}
+		rowf(w, "evicted %s since %s, in %s%s; use --kind evict to list them", formatCount(e.Keys, "key"),
+			formatTimestamp(e.First), formatCount(e.Rounds, "round"), failed)
 	}
 }
 
