@@ -65,6 +65,12 @@ func TestAccess_EveryRoute(t *testing.T) {
 	if w.Code != http.StatusUnauthorized || !strings.Contains(w.Body.String(), "<html") {
 		t.Errorf("a browser gets %d %.100s, and no page that asks for a token", w.Code, w.Body)
 	}
+	for name, value := range map[string]string{"Authorization": "Basic b3BzOg==", "X-Forwarded-For": "10.0.0.1"} {
+		w := r.send("GET", "/", "", "Accept", "text/html", name, value)
+		if w.Code != http.StatusOK || !strings.Contains(w.Body.String(), `data-needs-token="true"`) {
+			t.Errorf("behind a proxy that sends %s: got %d %.100s, want the sign-in page", name, w.Code, w.Body)
+		}
+	}
 }
 
 // TestAccess_Forwarded: the leader knows for whom a follower asks, and checks it as well.

@@ -85,7 +85,7 @@ func (s *Server) authenticate(h http.Handler) http.Handler {
 				if p.Code == codeUnauthorized {
 					w.Header().Set("WWW-Authenticate", "Bearer")
 					if s.page != nil && r.URL.Path == "/" && strings.Contains(r.Header.Get("Accept"), "text/html") {
-						s.writePage(w, http.StatusUnauthorized) // The page shows its sign-in form.
+						s.writeSignInPage(w, r)
 						return nil
 					}
 				}

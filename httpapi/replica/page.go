@@ -29,14 +29,25 @@ func (s *Server) PageRoute(p Page) Route {
 	s.page = &p
 	return Route{Method: "GET", Path: "/", Summary: "Open the web UI",
 		Handle: func(w http.ResponseWriter, _ *http.Request) error {
-			s.writePage(w, http.StatusOK)
+			s.writePage(w, http.StatusOK, false)
 			return nil
 		}}
 }
 
+// writeSignInPage writes the web UI for a browser without an API token. Behind a proxy, the status is 200: a 401 would
+// make the browser forget its password for the proxy, or make the proxy substitute its own login page.
+func (s *Server) writeSignInPage(w http.ResponseWriter, r *http.Request) {
+	status := http.StatusUnauthorized
+	scheme, _, _ := strings.Cut(r.Header.Get("Authorization"), " ")
+	if hasProxyHeader(r) || scheme != "" && !strings.EqualFold(scheme, "Bearer") {
+		status = http.StatusOK
+	}
+	s.writePage(w, status, true)
+}
+
 // writePage writes the web UI. Its Content-Security-Policy allows the page's own script and style, requests to this
 // replica, and the health checks that the page sends to the other replicas when this one fails.
-func (s *Server) writePage(w http.ResponseWriter, status int) {
+func (s *Server) writePage(w http.ResponseWriter, status int, needsToken bool) {
 	var page webui.Document
 	if s.page.document != nil {
 		page = s.page.document()
@@ -45,7 +56,8 @@ func (s *Server) writePage(w http.ResponseWriter, status int) {
 	w.Header().Set("Content-Security-Policy", "default-src 'none'; connect-src "+hosts+"; form-action 'none'; "+
 		"frame-ancestors 'none'; base-uri 'none'; style-src "+page.StyleSources+"; script-src "+page.ScriptSources)
 	w.Header().Set("Referrer-Policy", "no-referrer")
-	s.Write(w, status, "text/html; charset=utf-8", page.HTML)
+	w.Header().Set("Cache-Control", "no-store") // The page depends on the request's credentials.
+	s.Write(w, status, "text/html; charset=utf-8", page.HTML(needsToken))
 }
 
 // safeHostPattern matches host names that can be placed in a Content-Security-Policy without escaping.

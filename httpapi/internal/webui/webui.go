@@ -10,6 +10,7 @@ import (
 	"encoding/json"
 	"html"
 	"io/fs"
+	"strconv"
 	"strings"
 
 	"github.com/kvctrl/kvctrl/internal/telemetry/skipreason"
@@ -20,9 +21,14 @@ var assets embed.FS
 
 // Document is the web UI of one plane. It needs no other resources.
 type Document struct {
-	HTML []byte
+	html string
 	// StyleSources and ScriptSources are the Content-Security-Policy sources that allow its style and its scripts.
 	StyleSources, ScriptSources string
+}
+
+// HTML returns the document. With needsToken, it asks for an API token before it sends any request.
+func (d Document) HTML(needsToken bool) []byte {
+	return []byte(strings.Replace(d.html, "{{needsToken}}", strconv.FormatBool(needsToken), 1))
 }
 
 // New assembles the web UI. fleet is the name of the plane's instances in the navigation, and planeScript defines the
@@ -44,7 +50,7 @@ func New(fleet, planeScript, version string) Document {
 	fill := strings.NewReplacer("{{version}}", html.EscapeString(version), "{{fleet}}", html.EscapeString(fleet),
 		"{{style}}", style, "{{script}}", script)
 	return Document{
-		HTML:          []byte(fill.Replace(read("index.html"))),
+		html:          fill.Replace(read("index.html")),
 		StyleSources:  hashSource(style),
 		ScriptSources: hashSource(script) + " blob:", // Only a script that is already running can create a blob.
 	}

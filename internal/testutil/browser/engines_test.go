@@ -79,6 +79,9 @@ func TestPage_Engines(t *testing.T) {
 	awaitText(p, ".charts-note", "cover 2 of 3 replicas")
 
 	awaitText(proxied, ".banner", "The data below is from")
+	proxied.Do(call("lib/store.js", "state.status") +
+		`.then(status => ` + call("lib/replicas.js", "failOver(status)") + `)`)
+	proxied.Expect(`$$("a").every(a => a.origin === location.origin) && location.origin`, proxy.URL)
 	proxy.use(all[1])
 	proxied.Await(`$(".view:not(.stale)") && location.href.startsWith(` + Quote(proxy.URL) + `)`)
 	checkManyEngines(proxied, proxy)

@@ -96,6 +96,7 @@ type proxy struct {
 	mu        sync.Mutex
 	target    *url.URL
 	overrides map[string]http.HandlerFunc // by path
+	admit     func(http.ResponseWriter, *http.Request) bool
 }
 
 // startProxy starts a proxy that serves a replica below a path prefix.
@@ -105,8 +106,11 @@ func startProxy(t *testing.T, r *e2e.Replica, prefix string) *proxy {
 	badGateway := func(w http.ResponseWriter, _ *http.Request, _ error) { w.WriteHeader(http.StatusBadGateway) }
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		p.mu.Lock()
-		target, override := p.target, p.overrides[r.URL.Path]
+		target, override, admit := p.target, p.overrides[r.URL.Path], p.admit
 		p.mu.Unlock()
+		if admit != nil && !admit(w, r) {
+			return
+		}
 		if override != nil {
 			override(w, r)
 			return
@@ -133,6 +137,13 @@ func (p *proxy) override(path string, handler http.HandlerFunc) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.overrides[path] = handler
+}
+
+// guard passes on only the requests for which admit returns true. It must respond to the others.
+func (p *proxy) guard(admit func(http.ResponseWriter, *http.Request) bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.admit = admit
 }
 
 // respond returns a handler with a fixed response.
@@ -247,7 +258,7 @@ func checkAccessibility(t *testing.T, p *Page) {
 // has become markup.
 func checkLayout(p *Page) {
 	p.b.t.Helper()
-	for _, width := range []int{360, 900, 1440} {
+	for _, width := range []int{360, 920, 1150, 1360, 1440} {
 		p.Resize(width, 900)
 		p.Expect(fmt.Sprintf(`document.documentElement.scrollWidth <= %d || location.hash`, width), "true")
 	}

@@ -1,11 +1,8 @@
 package browser
 
 import (
-	"crypto/sha256"
 	"fmt"
 	"net/http"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -52,6 +49,7 @@ func TestPage_States(t *testing.T) {
 	navigate(p, "operations?kind=pin")
 	p.Await(`/^Cannot load this view.*no leader/.test(text(".banner")) && !$(".view")`)
 	checkOperations(p, proxy)
+	checkEvictionSummary(p, proxy)
 	checkUnknownValuesAndRowOrder(p, proxy)
 
 	proxy.override("/fleet/servers", respond(503, `{"detail": "no leader"}`))
@@ -115,6 +113,23 @@ func checkOperations(p *Page, proxy *proxy) {
 	p.Expect(`$(".partial")`, "null")
 }
 
+func checkEvictionSummary(p *Page, proxy *proxy) {
+	proxy.override("/events", func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Query().Get("evictions") == "summary" {
+			respond(200, `{"events": [], "evictions": {"rounds": 1200, "failed_rounds": 2, "keys": 9}}`)(w, r)
+			return
+		}
+		respond(200, `{"events": [{"event_id": "e", "kind": "evict", "status": "done", "source": {}, "detail": "",
+			"created_us": 1, "workers": []}]}`)(w, r)
+	})
+	for _, view := range []string{"operations?status=done", ""} {
+		visit(p, view)
+		awaitText(p, ".view", "in 1,200 rounds, of which 2 failed.")
+		p.Click(".view a", "1,200 rounds")
+		awaitRow(p, "^evict")
+	}
+}
+
 func checkUnknownValuesAndRowOrder(p *Page, proxy *proxy) {
 	setUniqueData := func(a, b string) {
 		const server = `{"instance_id": %q, "state": "active", "contents": "complete", "only_here_bytes": %s,
@@ -139,21 +154,12 @@ func checkUnknownValuesAndRowOrder(p *Page, proxy *proxy) {
 func TestPage_Tokens(t *testing.T) {
 	t.Parallel()
 	b := Start(t)
-	file := filepath.Join(t.TempDir(), "tokens.yaml")
-	tokens := fmt.Appendf(nil, "tokens:\n- {name: viewer, role: read, sha256: %x}\n", sha256.Sum256([]byte("view")))
-	if err := os.WriteFile(file, tokens, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	proxy := startProxy(t, e2e.Start(t, e2e.Options{Args: []string{"--auth-file", file}}), "/kvctrl")
+	proxy := startProxy(t, startWithToken(t), "/kvctrl")
 	p := b.Open(proxy.URL+"/#/cluster", 390, 844)
-	signIn := func(token string) {
-		p.Fill("[type=password]", token)
-		p.Click("button", "Sign in")
-	}
-	signIn("wrong")
+	signIn(p, "wrong")
 	awaitText(p, "[role=alert]", "Invalid API token.")
 	checkAccessibility(t, p)
-	signIn("view")
+	signIn(p, "view")
 	p.Await(`$("tbody tr")`)
 	checkAccessibility(t, p)
 	chooseAction(p, "leader", "Transfer leadership")

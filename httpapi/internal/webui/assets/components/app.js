@@ -29,9 +29,13 @@ function connection({status, connectionError, updatedAt}) {
 }
 
 // failure explains why the view is stale or missing, or returns null if it is up to date.
-function failure({status, connectionError}, {error, updatedAt}, hasContent) {
+function failure({status, connectionError, needsLogin}, {error, updatedAt}, hasContent) {
   if (!connectionError && !error) return null;
   const age = hasContent && ` The data below is from ${clock(updatedAt ?? state.updatedAt)}.`;
+  if (needsLogin) {
+    return banner("bad", "Your session has expired.", connectionError, age, " ",
+      el("button", {type: "button", onClick: () => location.reload()}, "Reload"));
+  }
   if (!connectionError) return banner("bad", "Cannot load this view.", error, age, " Retrying.");
   const others = (status ? otherReplicas(status) : [])
     .map(({id, page}) => el("a", {href: page + hrefWith({})}, replicaName(status, id)));

@@ -19,17 +19,33 @@ export class ApiError extends Error {
   }
 }
 
+// ProxyError means that a proxy has refused a request or redirected it, usually because its session has expired.
+export class ProxyError extends Error {
+  constructor() {
+    super("A proxy did not pass the request on. Reload the page to log in again");
+  }
+}
+
+// isFromProxy recognizes the ways in which proxies ask for a login: a redirect, a refusal, or the form itself.
+function isFromProxy({type, status, ok, headers}) {
+  if (headers.has("X-Kvctrl-Node")) return false;
+  const isPage = ok && headers.get("Content-Type")?.startsWith("text/html");
+  return type === "opaqueredirect" || status === 401 || status === 403 || isPage;
+}
+
 // request returns the response body, with the log index and the clock of the replica that responded. If the connection
 // is lost, an idempotent request is retried once.
 export function request(path, {method = "GET", body, timeoutMs = 8000, idempotent = method === "GET"} = {}) {
   const headers = {Accept: "application/json"};
   if (body !== undefined) headers["Content-Type"] = "application/json";
-  if (token.get()) headers.Authorization = "Bearer " + token.get();
+  // Proxies remove the Authorization header, or use it for their own credentials.
+  if (token.get()) headers["X-LMCache-API-Key"] = token.get();
   const payload = body === undefined || body instanceof Blob ? body : JSON.stringify(body);
   const send = async () => {
-    // The path is relative, because a proxy may serve the UI below a prefix.
-    const response = await fetch("." + path,
-      {method, headers, body: payload, cache: "no-store", signal: AbortSignal.timeout(timeoutMs)});
+    // A proxy may serve the UI below a prefix. A relative URL would inherit a user:password@, which fetch rejects.
+    const response = await fetch(location.origin + location.pathname + path.slice(1),
+      {method, headers, body: payload, cache: "no-store", redirect: "manual", signal: AbortSignal.timeout(timeoutMs)});
+    if (isFromProxy(response)) throw new ProxyError();
     if (!response.ok) throw new ApiError(response, await response.json().catch(() => null), path);
     return {
       body: await response.json(),
@@ -60,13 +76,13 @@ export const query = async (path, body) =>
   (await request(path, {method: "POST", body, timeoutMs: 60000, idempotent: true})).body;
 
 // getPages gets up to maxPages pages of a list, which is in the given field of each response. It returns the items,
-// whether there are more, and their total number if the endpoint reports it.
+// whether there are more, and the other fields of the last response.
 export async function getPages(path, field, {limit, maxPages, ...params}) {
   const items = [];
   for (let pages = 1; ; pages++) {
     const body = await get(path, {...params, limit, offset: items.length});
     items.push(...body[field]);
     const more = body.more ?? items.length < body.total;
-    if (!more || pages >= maxPages) return {items, more, total: body.total};
+    if (!more || pages >= maxPages) return {...body, items, more};
   }
 }

@@ -18,13 +18,21 @@ export function replicaName(status, id) {
 
 const portOf = url => Number(url.port || (url.protocol === "https:" ? 443 : 80));
 
-// otherReplicas returns the ID and the UI address of every other replica, the leader first. A replica's advertised URL
-// may be that of the other plane, so this replica's port offset is applied to all of them.
+const hostOf = url => url.hostname === "localhost" ? "127.0.0.1" : url.hostname;
+
+// isOpenAt reports whether the page was opened at a replica's own address, rather than through a proxy or a tunnel.
+const isOpenAt = (url, ports) => location.pathname === "/" && location.protocol === url.protocol
+  && hostOf(location) === hostOf(url) && [portOf(url), ...Object.values(ports)].includes(portOf(location));
+
+// otherReplicas returns the ID and the UI address of every other replica, the leader first. Behind a proxy it returns
+// none, because their addresses would bypass it. A replica's advertised URL may be that of the other plane, so this
+// replica's port offset is applied to all of them.
 export function otherReplicas(status) {
   const replicas = [];
   try {
     const self = new URL(status.url);
-    const portOffset = self.hostname === location.hostname ? portOf(location) - portOf(self) : 0;
+    if (!isOpenAt(self, status.ports)) return [];
+    const portOffset = portOf(location) - portOf(self);
     const seen = new Set([location.host, self.host]);
     for (const node of [...status.nodes].sort((a, b) => (b.role === "leader") - (a.role === "leader"))) {
       if (!node.url || node.node_id === status.node_id) continue;
@@ -58,6 +66,6 @@ export function otherPlane({ports, workers, servers}) {
   const [ownPort, other] = plane === "engines"
     ? [ports.engines, {name: "MP servers", noun: "MP server", count: servers, port: ports.mp_servers}]
     : [ports.mp_servers, {name: "In-process engines", noun: "in-process worker", count: workers, port: ports.engines}];
-  const isDirect = other.port && portOf(location) === ownPort;
+  const isDirect = other.port && portOf(location) === ownPort && location.pathname === "/";
   return {...other, page: isDirect ? `${location.protocol}//${location.hostname}:${other.port}/` : null};
 }

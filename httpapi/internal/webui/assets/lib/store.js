@@ -1,6 +1,6 @@
 // Holds everything that the UI shows, and keeps it fresh. It polls the cluster's status and the current view's data.
 
-import {ApiError, request, sleep, token} from "./api.js";
+import {ApiError, ProxyError, request, sleep, token} from "./api.js";
 import {indexProblems} from "./problems.js";
 import {failOver} from "./replicas.js";
 import {route} from "./route.js";
@@ -15,9 +15,12 @@ export const state = {
   problemsOf: () => [],  // (kind, name) => the problems of that subject
   updatedAt: null,       // when the status arrived, by the browser's clock
   connectionError: null, // why the last request for the status failed
+  needsLogin: false,     // whether that was because a proxy wants the user to log in
   signIn: null,          // {error} while the UI asks for an API token
   dialog: null,          // {title, actions} while the action dialog is open
 };
+
+if (document.body.dataset.needsToken === "true" && !token.get()) state.signIn = {};
 
 let listener = () => {};
 let currentView;
@@ -49,8 +52,11 @@ export function viewState() {
   return entry;
 }
 
-const describe = error => error instanceof ApiError
-  ? `${location.host} returned an error: ${error.message}.` : `${location.host} is not responding.`;
+function describe(error) {
+  if (error instanceof ProxyError) return error.message + ".";
+  if (error instanceof ApiError) return `${location.host} returned an error: ${error.message}.`;
+  return `${location.host} is not responding.`;
+}
 
 async function refreshStatus() {
   const sentToken = token.get();
@@ -64,8 +70,10 @@ async function refreshStatus() {
       update({signIn: {error: sentToken ? "Invalid API token." : state.signIn?.error}});
       return;
     }
-    failingSince ??= performance.now();
-    update({connectionError: describe(error), signIn: null});
+    const needsLogin = error instanceof ProxyError;
+    failingSince = needsLogin ? null : failingSince ?? performance.now();
+    update({connectionError: describe(error), needsLogin, signIn: null});
+    if (needsLogin) return;
     if (state.status && performance.now() - failingSince > failOverAfterMs) await failOver(state.status);
     return;
   }
@@ -73,7 +81,7 @@ async function refreshStatus() {
   failingSince = null;
   clockOffsetMs = Math.abs(time - Date.now()) > 2000 ? time - Date.now() : 0; // The Date header has whole seconds.
   update({status, problemsOf: indexProblems(status.problems), updatedAt: Date.now(), connectionError: null,
-    signIn: null});
+    needsLogin: false, signIn: null});
 }
 
 // refreshView loads the current view's data. A call during a load returns the promise of that load.
