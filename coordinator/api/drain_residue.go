@@ -22,6 +22,8 @@ type drainResidue struct {
 	NewBytes int64 `json:"new_unique_bytes,omitempty"`
 	// OutsideWindowBytes is the unique data that was last used before the drain's window.
 	OutsideWindowBytes int64 `json:"outside_window_bytes,omitempty"`
+
+	uniqueBytes int64 // all unique data, including what the drain left uncopied
 }
 
 // residueScan holds the residues of all drained servers, from one scan of the placement table. It is immutable.
@@ -139,6 +141,7 @@ func (c *residueCache) scan(ctx context.Context, drains map[string]string) map[s
 		residues[id] = drainResidue{
 			NewBytes:           max(t.inWindow-t.uncopied, 0),
 			OutsideWindowBytes: max(t.outside-max(t.uncopied-t.inWindow, 0), 0),
+			uniqueBytes:        t.inWindow + t.outside,
 		}
 	}
 	return residues

@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 // This file summarizes the fleet for the web UI and other dashboards.
@@ -140,6 +141,8 @@ type fleetServer struct {
 	Contents     string        `json:"contents"`        // as in Footprint
 	// Models has the models of the server's engines, as far as they are known.
 	Models []string `json:"models,omitempty"`
+	// HitRate is the served hit rate of a registered server, or nil if it had no lookups or was not measured.
+	HitRate *float64 `json:"hit_rate"`
 	// Details is set only if the request names the server.
 	Details *serverDetails `json:"details,omitempty"`
 }
@@ -151,6 +154,7 @@ type serverDetails struct {
 	Metadata map[string]string `json:"metadata,omitempty"`
 	Stream   *streamStatus     `json:"stream,omitempty"` // nil until the server has sent cache events
 	Engines  []fleetEngine     `json:"engines"`
+	History  *hitrate.History  `json:"history,omitempty"`
 }
 
 // fleetModule is a backend of an MP server, with the result of sizeOf.
@@ -180,6 +184,10 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 	heartbeatAges, residues := s.fetchHeartbeatAges(all), s.residues.get(s.Life)
 	footprints := s.scanFootprints(defaultWindowSeconds, time.Now(), false)
 	policy := s.storagePolicy()
+	var activity hitrate.Activity
+	if report := s.hitRateReport(); report != nil {
+		activity = report.Activity
+	}
 
 	rows := make([]fleetServer, len(ids))
 	for i, id := range ids {
@@ -191,6 +199,7 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 			mark := dir.CopyMark(id)
 			row.State, row.EventID = serverState(*server, mark, residues[id]), mark.Event
 			row.Address, row.RegisteredAt = server.Address(), optionalTimestamp(server.At)
+			row.HitRate = activity.Served(id)
 		} else if record, hasVanished := lost[id]; hasVanished {
 			row.State, row.Address = codeVanished, record.Address
 			row.RegisteredAt = optionalTimestamp(record.RegisteredAt)
@@ -205,9 +214,14 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 			if footprint.Known() {
 				row.UniqueBytes = new(footprint.Only)
 			}
+			// A drain confirms copies that a footprint may not count, so its verdict takes precedence.
+			if residue, isDrained := residues[id]; isDrained && row.UniqueBytes != nil {
+				row.UniqueBytes = new(min(footprint.Only, residue.uniqueBytes))
+			}
 		}
 		if inDetail {
 			row.Details = s.describeServer(usages[id], registered[id])
+			row.Details.History = activity.History(id)
 		}
 		rows[i] = row
 	}

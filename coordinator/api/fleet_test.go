@@ -56,3 +56,22 @@ func TestFleet_ListsSilentAndDepartedServers(t *testing.T) {
 		}
 	})
 }
+
+// The page of a drained server must not say both that it can be stopped and that all its data is unique.
+func TestFleet_UniqueDataAgreesWithTheDrain(t *testing.T) {
+	withP2PFixture(t, func(m *moveFixture, _ func(...string)) {
+		m.storePrefix("b", 1, 8)
+		want(m.t, m.all[0].send(m.t, "POST", "/instances/a/drain", `{"event_id":"1"}`), 202, "")
+		m.keepAlive(40, "a", "b", "c")
+		m.storePrefix("b", 3, 4) // Batch 2 is lost.
+		m.keepAlive(2, "a", "b", "c")
+		var list struct{ Servers []fleetServer }
+		body := m.all[0].send(m.t, "GET", "/fleet/servers?instance_id=a", "").Body.Bytes()
+		if err := json.Unmarshal(body, &list); err != nil {
+			m.t.Fatal(err)
+		}
+		if a := list.Servers[0]; a.UniqueBytes == nil || (a.State == codeDrained) != (*a.UniqueBytes == 0) {
+			m.t.Errorf("got %s, want unique data only if the server is no longer drained", body)
+		}
+	})
+}

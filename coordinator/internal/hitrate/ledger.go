@@ -31,6 +31,10 @@ type ledger struct {
 	Coverage figures.Coverage         `json:"coverage"`
 
 	FailingStores map[string]figures.StoreFailures `json:"failing_stores,omitempty"` // by server
+
+	Clock     int64                       `json:"clock"` // the length of all rounds, in milliseconds
+	Samples   map[string][]figures.Sample `json:"samples,omitempty"`
+	increases map[string]serverIncrease   // of the current round
 }
 
 // serverReading is the last reading of a server, which Totals includes.
@@ -53,6 +57,8 @@ func (l *ledger) next() *ledger {
 		Totals:  byModel{},
 		Servers: make(map[string]serverReading, len(l.Servers)),
 		Recent:  append(slices.Clone(l.Recent), period{Models: byModel{}}),
+		Clock:   l.Clock,
+		Samples: l.Samples,
 
 		FailingStores: map[string]figures.StoreFailures{},
 	}
@@ -79,12 +85,18 @@ func (l *ledger) record(server string, r reading) {
 	increase, sameProcess := last.increaseTo(r)
 	// The rates must not include the history of a server that has run for hours without being scraped.
 	recent := known && l.Round-last.Round <= uint64(len(l.Recent))
+	var uptime *time.Duration
 	if !known || !sameProcess {
-		increase = r.models
+		increase, uptime = r.models, &r.uptime
 		recent = recent || r.uptime <= figures.Window
 	}
 	for model, tokens := range increase {
 		l.add(model, tokens, recent)
+	}
+	if recent {
+		l.noteIncrease(server, increase, uptime)
+	} else {
+		l.noteIncrease(server, nil, new(time.Duration)) // The server's history resumes from here.
 	}
 	l.Servers[server] = serverReading{Round: l.Round, Started: r.started, Models: r.models}
 }
@@ -108,6 +120,7 @@ func (s serverReading) increaseTo(r reading) (byModel, bool) {
 func (l *ledger) finishRound(length time.Duration, registered map[string]bool) {
 	l.Recent[len(l.Recent)-1].Length = length
 	l.Recent = l.periods(figures.Window)
+	l.sampleServers(length)
 
 	absent := slices.DeleteFunc(slices.Collect(maps.Keys(l.Servers)), func(id string) bool { return registered[id] })
 	if excess := len(absent) - maxAbsentServers; excess > 0 {
@@ -153,6 +166,7 @@ func (l *ledger) report(stale bool) *figures.Report {
 		lastMinute, _ := l.sum(time.Minute)
 		report.Rates, report.LastMinute, report.Servers = fleet.Rates(), lastMinute.Rates(), l.Coverage
 		report.FailingStores = l.FailingStores
+		report.Activity = figures.Activity{Samples: l.Samples, Clock: l.Clock, At: time.Now()}
 	}
 	for model, total := range l.Totals {
 		report.Total = report.Total.Plus(total)

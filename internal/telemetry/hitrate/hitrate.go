@@ -110,6 +110,8 @@ type Report struct {
 	Stale bool `json:"stale"`
 	// LastMinute is for charts, which need a shorter period than Window.
 	LastMinute Rates `json:"-"`
+	// Activity has the figures of each MP server.
+	Activity Activity `json:"-"`
 	// FailingStores holds the MP servers whose L2 stores fail, by ID. The same scrapes reveal them.
 	FailingStores map[string]StoreFailures `json:"-"`
 }

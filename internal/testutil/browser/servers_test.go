@@ -26,6 +26,11 @@ func TestPage_Servers(t *testing.T) {
 	p := b.Open(r.URL("/#/servers"), 1440, 900)
 	p.Await(`texts("tbody tr").filter(row => /^<b>mp.* of .* GiB .* of .* GiB/.test(row)).length === 3`)
 
+	p.Fill("[aria-label=Model]", "sim")
+	p.Await(`texts("tbody tr").filter(row => / sim [\d.]+% /.test(row)).length === 3`)
+	p.Click("tbody a", name+"0")
+	p.Await(`/^Served hit rate [\d.]+%/.test(text(".tiles")) && /tiers [\d.]+%.*requested \d/.test(text(".legend"))`)
+
 	visit(p, "lookup")
 	e2e.Eventually(t, awaitTimeout, "the prompt is cached", func() error {
 		lookUpInPage(p, "0..1099")

@@ -1,6 +1,6 @@
-// Draws a chart of the cluster's history with uPlot. A chart's specification has these properties:
+// Draws a chart with uPlot. Its samples are arrays by name, with the times in time_ms. Its specification has:
 //   title, hint  its heading, and what it measures
-//   lines        maps the label of each line to a function that returns its values
+//   lines        maps the label of each line to a function that selects its values from the samples
 //   format       formats a value
 //   max(high)    returns the top of the y axis, given the highest value
 //   log          true for a logarithmic y axis
@@ -9,16 +9,15 @@
 import {useLayoutEffect, useRef, useState} from "preact/hooks";
 import {el} from "../lib/dom.js";
 import {clock, isKnown} from "../lib/format.js";
-import {samples, series} from "../lib/history.js";
 
 const height = 124;
 const darkMode = matchMedia("(prefers-color-scheme: dark)");
 const color = name => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 
 // timeRange spans at least a minute, so that the first few samples do not fill the chart.
-function timeRange() {
-  const times = series("time_ms"), last = (times.at(-1) ?? Date.now()) / 1000;
-  return [Math.min((times[0] ?? Infinity) / 1000, last - 60), last];
+function timeRange(plot) {
+  const times = plot.data[0] ?? [], last = times.at(-1) ?? Date.now() / 1000;
+  return [Math.min(times[0] ?? Infinity, last - 60), last];
 }
 
 // timeTicks returns round times in a range, as many as fit on the axis.
@@ -70,10 +69,11 @@ function plotOptions(spec, width, onCursor) {
   };
 }
 
-export function Chart({spec}) {
+export function Chart({spec, samples}) {
   const box = useRef(), plot = useRef();
   const [cursor, setCursor] = useState(null);
-  const times = series("time_ms"), lines = Object.entries(spec.lines).map(([label, values]) => [label, values()]);
+  const times = samples?.time_ms ?? [];
+  const lines = Object.entries(spec.lines).map(([label, select]) => [label, times.length ? select(samples) : []]);
 
   useLayoutEffect(() => {
     plot.current = new uPlot(plotOptions(spec, box.current.clientWidth, setCursor), [], box.current);

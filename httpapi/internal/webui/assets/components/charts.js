@@ -2,14 +2,19 @@
 
 import {el} from "../lib/dom.js";
 import {compact, latency, plural, rate} from "../lib/format.js";
-import {predictedHitRates, series} from "../lib/history.js";
+import {predictedHitRates, samples, series} from "../lib/history.js";
 import {Chart} from "./chart.js";
 
-const line = name => () => series(name);
+const line = name => all => all[name] ?? [];
 
 export const servedChart = {
   title: "Served hit rate", hint: "Tokens that the MP servers found", format: rate, max: () => 1,
   lines: {"all tiers": line("served_hit_rate"), "L1": line("served_l1_hit_rate")}, idle: "No lookups by engines",
+};
+
+export const requestedChart = {
+  title: "Requested tokens", hint: "Per second, by the server's engines", format: compact,
+  lines: {requested: line("requested_tokens_per_second")},
 };
 
 export const recomputedChart = {
@@ -42,7 +47,7 @@ export const latencyChart = {
 export function charts(status, ...specs) {
   const reporting = series("replicas").at(-1);
   return el("section.charts", {"aria-label": "Charts"},
-    specs.map(spec => el(Chart, {key: spec.title, spec})),
+    specs.map(spec => el(Chart, {key: spec.title, spec, samples})),
     reporting > 0 && reporting < status.nodes.length && el("p.note.charts-note",
       `Lookups and latency currently cover ${reporting} of ${plural(status.nodes.length, "replica")}.`));
 }

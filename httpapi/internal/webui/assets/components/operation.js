@@ -2,8 +2,9 @@
 
 import {skipReasons} from "../generated/skip-reasons.js";
 import {el, joined} from "../lib/dom.js";
-import {bytes, isKnown, list, percent, plural, words} from "../lib/format.js";
+import {bytes, duration, isKnown, list, number, percent, plural, words} from "../lib/format.js";
 import {amount, errorOf, isCopyJob, reportOf, statusOf, toneOf, unitOf} from "../lib/operations.js";
+import {now} from "../lib/store.js";
 import {badge, dim, link, meter, note, tenantName} from "./widgets.js";
 
 export const operationBadge = operation => badge(toneOf(statusOf(operation)), words(statusOf(operation)));
@@ -49,7 +50,8 @@ const jobResults = job => [
   job.index_incomplete && note("The server's index may be incomplete (events were lost)."),
   job.outside_window_bytes > 0 && note(`${bytes(job.outside_window_bytes)} not copied: last used before the window`),
   (job.unsaved ?? []).map(u => note(`${bytes(u.bytes)} not copied: ${skipReasons[u.reason] ?? words(u.reason)}`)),
-  job.new_unique_bytes > 0 && el("div.text-bad", `${bytes(job.new_unique_bytes)} of new unique data since the drain`),
+  job.new_unique_bytes > 0 && el("div.text-bad",
+    `${bytes(job.new_unique_bytes)} has become unique since the drain: it is new, or its other copies are unavailable`),
   job.p2p_peers_left?.length > 0 && note(`Still a P2P peer of ${plural(job.p2p_peers_left.length, "server")}.`),
   job.can_stop && el("div.text-good", "The server can be stopped."),
 ];
@@ -102,6 +104,14 @@ export function operationResults(operation) {
     skipped > 0 && note(`${plural(skipped, "key")} kept on the source: in use, or not confirmed on the destination`),
   ];
 }
+
+// evictionSummary stands in for the eviction rounds in a list of operations. params are those of its link.
+export const evictionSummary = ({rounds, failed_rounds: failed, keys, first_us: first}, params) => [
+  `Evicted ${plural(keys, "key")} in the last ${duration(now() - first / 1e6)}, in `,
+  link(plural(rounds, "round"), "operations", null, {...params, kind: "evict"}),
+  failed > 0 && [", ", el("span.text-bad", `of which ${number(failed)} failed`)],
+  ".",
+];
 
 const maxListedInstances = 3;
 

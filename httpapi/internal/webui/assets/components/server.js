@@ -16,6 +16,8 @@ export function serverBadges({state, contents}, problems) {
   return contents === "unknown" && !problems.length ? badge("neutral", "no cache events yet") : healthBadge(problems);
 }
 
+export const hitRateHint = "Requested tokens that the server found, in the last 5 minutes";
+
 export const uniqueDataHint = "Pinned or used in the last hour, with no confirmed copy elsewhere";
 
 export const uniqueData = server => isKnown(server.only_here_bytes) ? bytes(server.only_here_bytes) : dim("unknown");

@@ -6,6 +6,7 @@
 //   numeric     aligns it to the right
 //   descending  sorts the largest value first at the first click; implied by numeric
 //   wide        gives it the spare width, and a line of its own on a phone
+//   minor       hides it if the table would otherwise be too wide
 
 import {useRef} from "preact/hooks";
 import {el} from "../lib/dom.js";
@@ -16,7 +17,8 @@ import {emptyState} from "./widgets.js";
 
 const pageSize = 100;
 
-const classOf = column => [column.numeric && "number", column.wide && "wide"].filter(Boolean).join(" ");
+const classOf = column =>
+  [column.numeric && "number", column.wide && "wide", column.minor && "minor"].filter(Boolean).join(" ");
 
 const plainHeading = column => el("th", {scope: "col", class: classOf(column), title: column.hint}, column.label);
 

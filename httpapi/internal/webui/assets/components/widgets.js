@@ -54,7 +54,7 @@ export const tierUsage = ({used_bytes: used, size_bytes: size, unbounded_bytes: 
 // usageTile shows the usage of a tier.
 export function usageTile(label, {used_bytes: used, size_bytes: size, unbounded_bytes: unbounded}, target) {
   const shown = {label, target, value: bytes(used)};
-  if (!size) return {...shown, detail: used ? "capacity not declared" : "nothing stored"};
+  if (!size) return {...shown, detail: used ? "no limit or declared capacity" : "nothing stored"};
   const detail = unbounded ? `${bytesOf(used - unbounded, size)}; the rest has no limit` : "of " + bytes(size);
   return {...shown, ratio: (used - unbounded) / size, detail};
 }

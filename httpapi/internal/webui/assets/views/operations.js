@@ -1,6 +1,8 @@
 // The list of operations, and the page of one operation.
 
-import {operationBadge, operationResults, operationSummary, operationTarget} from "../components/operation.js";
+import {
+  evictionSummary, operationBadge, operationResults, operationSummary, operationTarget,
+} from "../components/operation.js";
 import {pagesToLoad, Table} from "../components/table.js";
 import {card, dim, emptyState, facts, link, relativeTime} from "../components/widgets.js";
 import {getPages} from "../lib/api.js";
@@ -51,18 +53,24 @@ export const operations = {
   title: "Operations", icon: "operations", detail: operation, loadParams: ["kind", "status", "load"],
   async load() {
     const {kind, status} = route.params;
-    const list = await getPages("/events", "events", {kind, status, limit: 500, maxPages: pagesToLoad(route)});
+    const list = await getPages("/events", "events",
+      {kind, status, evictions: kind ? null : "summary", limit: 500, maxPages: pagesToLoad(route)});
     return {...list, items: await withProgress(list.items)};
   },
-  render: ({data}) => el(Table, {
-    label: "Operations", noun: "operation", columns, rows: data.items, partial: data, defaultSort: "-started",
-    keyOf: op => op.event_id,
-    textOf: op => [op.event_id, op.kind, words(statusOf(op)), errorOf(op), ...instancesOf(op)].join(" "),
-    filters: [
-      {param: "kind", label: "Kind", all: "Any kind", options: kinds.map(kind => [kind])},
-      {param: "status", label: "Status", all: "Any status", options: statuses.map(status => [status, words(status)])},
-      ...route.params.instance ? [instanceFilter] : [],
-    ],
-    empty: emptyState("No operations in the last day", "Drains, moves, deletes and other operations appear here."),
-  }),
+  render: ({data}) => [
+    data.evictions && el("p.card.evictions",
+      evictionSummary(data.evictions, {status: route.params.status, instance: route.params.instance})),
+    el(Table, {
+      label: "Operations", noun: "operation", columns, rows: data.items, partial: data, defaultSort: "-started",
+      keyOf: op => op.event_id,
+      textOf: op => [op.event_id, op.kind, words(statusOf(op)), errorOf(op), ...instancesOf(op)].join(" "),
+      filters: [
+        {param: "kind", label: "Kind", all: "Any kind", options: kinds.map(kind => [kind])},
+        {param: "status", label: "Status", all: "Any status", options: statuses.map(name => [name, words(name)])},
+        ...route.params.instance ? [instanceFilter] : [],
+      ],
+      empty: emptyState(`No ${data.evictions ? "other " : ""}operations in the last day`,
+        "Drains, moves, deletes and other operations appear here."),
+    }),
+  ],
 };

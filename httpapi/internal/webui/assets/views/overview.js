@@ -4,7 +4,7 @@ import {
   charts, eventsChart, latencyChart, lookupsChart, predictedChart, recomputedChart, servedChart,
 } from "../components/charts.js";
 import {icon} from "../components/icons.js";
-import {operationBadge, operationTarget} from "../components/operation.js";
+import {evictionSummary, operationBadge, operationTarget} from "../components/operation.js";
 import {problemList} from "../components/problems.js";
 import {banner, bar, card, link, relativeTime, tiles, usageTile} from "../components/widgets.js";
 import {get} from "../lib/api.js";
@@ -88,19 +88,13 @@ function busiestModels(report) {
       el("li.model-rate", {key: name}, el("span", name), bar(served), el("span", rate(served))))));
 }
 
-// mostNotable selects the operations to show. Successful evictions run all day, so they only fill the remaining space.
-function mostNotable(operations) {
-  const isRoutine = op => op.kind === "evict" && op.status === "done";
-  const chosen = [...operations].sort((a, b) => isRoutine(a) - isRoutine(b)).slice(0, maxOperations);
-  return operations.filter(op => chosen.includes(op));
-}
-
-const recentOperations = operations => card("Recent operations", link("View all", "operations"),
-  operations.length ? el("ul.feed", operations.map(op => el("li", {key: op.event_id},
+const recentOperations = (operations, evictions) => card("Recent operations", link("View all", "operations"),
+  el("ul.feed", operations.map(op => el("li", {key: op.event_id},
     el("span", el("b", link(op.kind, "operations", op.event_id)), " ", operationTarget(op)),
     operationBadge(op),
-    el("span.dim", relativeTime(op.created_us / 1e6)))))
-    : el("p.card-foot.dim", "No operations in the last day."));
+    el("span.dim", relativeTime(op.created_us / 1e6))))),
+  evictions ? el("p.card-foot.dim", evictionSummary(evictions))
+    : !operations.length && el("p.card-foot.dim", "No operations in the last day."));
 
 // otherPlaneBanner points to the fleet on the other port, if that is the only one or the navigation cannot link to it.
 function otherPlaneBanner(status) {
@@ -113,11 +107,14 @@ function otherPlaneBanner(status) {
 export const overview = {
   title: "Overview", icon: "overview",
   async load() {
-    const [{events}, totals] = await Promise.all([
-      get("/events", {limit: 5 * maxOperations}), plane !== "engines" && get("/fleet/totals"), fetchHistory()]);
-    return {events: await withProgress(mostNotable(events)), totals};
+    const [{events, evictions}, totals] = await Promise.all([
+      get("/events", {limit: maxOperations, evictions: "summary"}),
+      plane !== "engines" && get("/fleet/totals"),
+      fetchHistory(),
+    ]);
+    return {events: await withProgress(events), evictions, totals};
   },
-  render: ({status, data: {events, totals}}) => [
+  render: ({status, data: {events, evictions, totals}}) => [
     otherPlaneBanner(status),
     totals
       ? tiles(servedTile(status.hit_rate), serversTile(status, totals.servers_by_state),
@@ -128,6 +125,6 @@ export const overview = {
       attention(status.problems),
       charts(status, ...totals ? [servedChart, recomputedChart] : [],
         predictedChart, lookupsChart, eventsChart, latencyChart),
-      el("div.recent", totals && busiestModels(status.hit_rate), recentOperations(events))),
+      el("div.recent", totals && busiestModels(status.hit_rate), recentOperations(events, evictions))),
   ],
 };

@@ -1,6 +1,8 @@
 // The page of one MP server.
 
 import {serverActions} from "../actions/server.js";
+import {Chart} from "../components/chart.js";
+import {requestedChart, servedChart} from "../components/charts.js";
 import {actionBar} from "../components/dialog.js";
 import {engineColumns, withProblems} from "../components/engine-table.js";
 import {operationBadge, operationResults} from "../components/operation.js";
@@ -10,7 +12,7 @@ import {simpleTable} from "../components/table.js";
 import {card, emptyState, facts, link, relativeTime, tiles, usage, usageTile} from "../components/widgets.js";
 import {getOptional} from "../lib/api.js";
 import {el} from "../lib/dom.js";
-import {duration, isKnown, number, tagList, unknown} from "../lib/format.js";
+import {duration, isKnown, number, rate, tagList, unknown} from "../lib/format.js";
 import {getOperation} from "../lib/operations.js";
 
 const ago = seconds => isKnown(seconds) && duration(seconds) + " ago";
@@ -45,6 +47,17 @@ const eventsCard = ({contents, details: {stream}}) => card("Cache events", null,
   stream && ["Missing batches", number(stream.missing_batches)],
   stream && ["Dropped events", number(stream.events_dropped)]));
 
+const hitRateChart = {...servedChart, hint: "Tokens that this server found"};
+
+const hitRateTile = ({hit_rate: hitRate, details: {history}}) => ({
+  label: "Served hit rate", value: rate(hitRate),
+  detail: isKnown(hitRate) ? "last 5 min"
+    : isKnown(history?.requested_tokens_per_second.at(-1)) ? "no lookups by engines" : "not measured",
+});
+
+const serverCharts = samples => el("section.charts", {"aria-label": "Charts"},
+  [hitRateChart, requestedChart].map(spec => el(Chart, {key: spec.title, spec, samples})));
+
 export const server = {
   async load({id}) {
     const found = (await getOptional("/fleet/servers", {instance_id: id}))?.servers[0];
@@ -53,18 +66,21 @@ export const server = {
   render({data: {found, job}, problemsOf}) {
     if (!found) return el("section.card", emptyState("No such MP server", "It is not registered or indexed."));
     const id = found.instance_id, problems = problemsOf("MP server", id);
+    const isRegistered = !["vanished", "departed"].includes(found.state);
     const backends = found.details.modules.filter(storesData);
     const engines = withProblems(found.details.engines, problemsOf);
     return [
       actionBar(`MP server ${id}`, serverActions(found), serverBadges(found, problems),
         link("Operations", "operations", null, {instance: id})),
       problemCard(problems),
-      tiles(usageTile("Memory (L1)", found.l1), usageTile("Storage (L2)", found.l2),
-        {label: "Unique data", value: uniqueData(found), detail: "used in the last hour, and only here"},
+      tiles(isRegistered && hitRateTile(found),
+        usageTile("Memory (L1)", found.l1), usageTile("Storage (L2)", found.l2),
+        {label: "Unique data", value: uniqueData(found), detail: "recently used, with no confirmed copy"},
         {label: "Last heartbeat", value: ago(found.seconds_since_heartbeat) || unknown}),
       job && jobCard(job),
+      found.details.history && serverCharts(found.details.history),
       found.state === "vanished" && lastRegistrationCard(found),
-      !["vanished", "departed"].includes(found.state) && el("div.columns", registrationCard(found), eventsCard(found)),
+      isRegistered && el("div.columns", registrationCard(found), eventsCard(found)),
       backends.length > 0 && card("Backends", null,
         simpleTable({label: "Backends", columns: backendColumns, rows: backends, keyOf: m => m.tier + m.backend})),
       engines.length > 0 && card("Engines", null,
