@@ -23,11 +23,8 @@ gzip -9n "$FILES"/man/*.1
 for shell in bash zsh fish; do
 	"$FILES/kvctrld" completion $shell >"$FILES/completion/kvctrld.$shell"
 done
-cp LICENSE CHANGELOG.md deploy/kvctrld.service deploy/debian/kvctrld.default "$FILES"
-# The proxy and monitoring files keep their paths from the repository, which the manual refers to.
-cp --parents deploy/haproxy*.cfg deploy/prometheus.yml deploy/alerts.yml deploy/grafana/kvctrl.json "$FILES"
-# So does the manual, which kvctrld status and the help texts refer to.
-cp --parents docs/*.md docs/reference/*.md docs/design/*.md "$FILES"
+cp deploy/kvctrld.service deploy/debian/kvctrld.default "$FILES"
+scripts/package-manual.sh "$FILES" "$2"
 
 # The oldest C library that has all that the binary calls.
 LIBC=$(objdump -T "$FILES/kvctrld" | grep -o 'GLIBC_[0-9.]*' | sed 's/GLIBC_//' | sort -uV | tail -n 1)

@@ -26,11 +26,14 @@ contents:
   # Not a conffile: operators may write the file before installing the package, and dpkg would
   # then prompt about the differences.
   - {src: deploy/debian/kvctrld.default, dst: /usr/share/kvctrld/kvctrld.default}
-  - {src: "${FILES}/deploy/*.*", dst: /usr/share/kvctrld/deploy/, expand: true}
-  - {src: "${FILES}/deploy/grafana/*", dst: /usr/share/kvctrld/deploy/grafana/, expand: true}
-  - {src: "${FILES}/docs/*.md", dst: /usr/share/doc/kvctrld/docs/, expand: true}
-  - {src: "${FILES}/docs/reference/*.md", dst: /usr/share/doc/kvctrld/docs/reference/, expand: true}
-  - {src: "${FILES}/docs/design/*.md", dst: /usr/share/doc/kvctrld/docs/design/, expand: true}
+  - {src: "${FILES}/deploy", dst: /usr/share/kvctrld/deploy, type: tree, expand: true}
+  # The manual's relative links need the layout of the repository.
+  - {src: "${FILES}/docs", dst: /usr/share/doc/kvctrld/docs, type: tree, expand: true}
+  - {src: /usr/share/kvctrld/deploy, dst: /usr/share/doc/kvctrld/deploy, type: symlink}
+  - {src: "${FILES}/README.md", dst: /usr/share/doc/kvctrld/README.md, expand: true}
+  - {src: "${FILES}/CHANGELOG.md", dst: /usr/share/doc/kvctrld/CHANGELOG.md, expand: true}
+  - {src: "${FILES}/SECURITY.md", dst: /usr/share/doc/kvctrld/SECURITY.md, expand: true}
+  - {src: "${FILES}/LICENSE", dst: /usr/share/doc/kvctrld/LICENSE, expand: true}
   - {src: deploy/debian/copyright, dst: /usr/share/doc/kvctrld/copyright}
 scripts:
   postinstall: deploy/debian/postinst
