@@ -64,7 +64,7 @@ func (s *Server) routeTable() []replica.Route {
 		s.PageRoute(replica.NewPage("Engines", pageScript, s.opts.Version)),
 		s.HistoryRoute(s.historyCounters),
 
-		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Answer: "Object",
+		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Answer: "Probe",
 			Errors: []int{503}},
 		{Method: "GET", Path: "/instances", Handle: s.instances,
 			Summary: "List instances, workers and locations, with liveness and lost events",
@@ -185,14 +185,16 @@ var responseSchemas []byte
 var paramDocs = replica.WithParams(map[string]map[string]any{
 	"wait": {"type": "boolean", "default": true,
 		"description": "If false, respond with 202 and the event id without waiting for the command to finish."},
-	"instance_id": {"type": "string"},
-	"worker_id":   {"type": "integer", "minimum": math.MinInt64, "maximum": math.MaxInt64},
-	"name":        {"type": "string", "description": "Only goroutines whose stack contains this text."},
+	"instance_id": {"type": "string", "description": "Only the workers of this engine."},
+	"worker_id": {"type": "integer", "minimum": math.MinInt64, "maximum": math.MaxInt64,
+		"description": "Only the worker with this rank."},
+	"name": {"type": "string", "description": "Only goroutines whose stack contains this text."},
 	"thread_id": {"type": "integer", "minimum": math.MinInt64, "maximum": math.MaxInt64,
 		"description": "Only the goroutine with this number."},
-	"level":        {"type": "string", "enum": []string{"critical", "high", "medium", "low"}},
-	"running_only": {"type": "boolean"},
-	"active_only":  {"type": "boolean"},
+	"level": {"type": "string", "enum": []string{"critical", "high", "medium", "low"},
+		"description": noEffect},
+	"running_only": {"type": "boolean", "description": noEffect},
+	"active_only":  {"type": "boolean", "description": noEffect},
 })
 
 // document describes the API in /openapi.json.
@@ -228,3 +230,6 @@ func amend(path string, operation map[string]any) {
 		out["404"] = replica.Response(http.StatusText(404), "application/json", replica.SchemaRef("Object"))
 	}
 }
+
+// noEffect describes a parameter of a route whose result is always empty.
+const noEffect = "Accepted for compatibility with LMCache. It has no effect."

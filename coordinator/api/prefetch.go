@@ -43,7 +43,7 @@ func (s *Server) prefetchRoutes() []replica.Route {
 			Method:  "GET",
 			Path:    "/cache/prefetches/{instance_id:(?s:.+)}/{request_id:[^/]+}",
 			Handle:  s.handlePrefetchStatus,
-			Answer:  "Object",
+			Answer:  "Prefetched",
 			Errors:  []int{404, 502},
 			Summary: "Get the status of a prefetch (the MP server reports completion once, then discards the status)",
 		},

@@ -146,14 +146,14 @@ func (s *Server) processRoutes() []replica.Route {
 			Path:    "/healthz",
 			Handle:  s.handleHealthz,
 			Summary: "Liveness probe",
-			Answer:  "Object",
+			Answer:  "Probe",
 			Errors:  []int{503},
 		},
 		{
 			Method:  "GET",
 			Path:    "/status",
 			Handle:  s.handleStatus,
-			Answer:  "Object",
+			Answer:  "CoordinatorStatus",
 			Summary: "Get the coordinator's status: problems, event ingestion, index gaps and background tasks",
 		},
 	}, s.EventRoutes(), s.CommonRoutes())

@@ -102,6 +102,7 @@ func (m *forwardMetrics) initRoute(route string) {
 		m.attempts.WithLabelValues(route, o)
 	}
 	m.seconds.WithLabelValues(route)
+	m.received.WithLabelValues(route, "200")
 }
 
 // receivedObserver returns the observer that counts a route's requests from other replicas. The forwarding replica

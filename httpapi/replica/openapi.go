@@ -65,8 +65,9 @@ func WithParams(own map[string]map[string]any) map[string]map[string]any {
 		"evictions": {"type": "string", "enum": []string{evictionsList, evictionsSummary}, "default": evictionsList,
 			"description": "summary returns totals in place of the eviction rounds, and lists only the newest one " +
 				"that failed."},
-		"logger_name": {"type": "string"},
-		"level:log":   {"type": "string", "enum": []string{"TRACE", "DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"}},
+		"logger_name": {"type": "string", "description": "Name of the logger. All names share one level."},
+		"level:log": {"type": "string", "enum": []string{"TRACE", "DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"},
+			"description": "The level to set, together with logger_name."},
 		"require_leader": {"type": "boolean", "default": false, "description": "Also fail if the whole cluster has " +
 			"had no leader for several seconds. For load balancers that fall back to all replicas if none is healthy."},
 		"replace": {"type": "string", "description": "ID of the cluster whose state is replaced, as shown by " +

@@ -14,7 +14,7 @@ type tag struct {
 	prefixes []string
 }
 
-// eventsTag is the tag of POST /events. That operation shares its path with the command history.
+// eventsTag is the tag of POST /events. That operation shares its path with the list of operations.
 var eventsTag = tag{
 	Name:        "Cache events",
 	Description: "Reports from MP servers about stored, accessed and deleted chunks.",
@@ -26,11 +26,11 @@ var tags = []tag{
 		[]string{"/lookup", "/diagnose", "/query", "/directory/", "/tokenize", "/controller/key-stats"}},
 	{"Cache management", "Pin, move, prefetch, compress and delete cached chunks.",
 		[]string{"/cache/", "/clear", "/pin", "/compress", "/decompress", "/move"}},
-	{"Command history", "Status and outcome of commands.", []string{"/events", "/check_finish"}},
+	{"Operations", "Status and outcome of operations.", []string{"/events", "/check_finish"}},
 	{"Instances", "Register, inspect, drain and remove engines and MP servers.",
 		[]string{"/instances", "/query_instance", "/query_worker_info", "/controller/", "/health", "/admin/forget"}},
 	eventsTag,
-	{"Quotas", "Storage limits for tenants.", []string{"/quota"}},
+	{"Storage", "L2 pools, and the quotas of tenants.", []string{"/quota", "/storage"}},
 	{"Configuration", "Settings that apply to the whole fleet.", []string{"/config/", "/admin/chunk-size"}},
 	{"Cluster", "Membership, leadership, snapshots and backups of the kvctrl cluster.", []string{"/admin/"}},
 	{"Monitoring", "Probes, metrics, status and debugging.",

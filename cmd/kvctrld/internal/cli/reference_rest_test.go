@@ -1,279 +1,173 @@
 package cli
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/json"
+	"flag"
 	"fmt"
-	"maps"
+	"os"
 	"regexp"
 	"slices"
 	"strings"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 )
 
-// schema has the fields of a JSON Schema that the REST reference shows.
-type schema struct {
-	Ref                  string `json:"$ref"`
-	Type                 any
-	Description          string
-	Properties           map[string]schema
-	Required             []string
-	Items                *schema
-	PrefixItems          []schema
-	Enum                 []any
-	OneOf                []schema
-	Default              any
-	AdditionalProperties any `json:"additionalProperties"`
-}
+var recordExamples = flag.Bool("record", false, "with -update, record all responses of the REST reference again")
 
-// UnmarshalJSON also accepts true, which is the schema of any value.
-func (s *schema) UnmarshalJSON(b []byte) error {
-	type plain schema
-	if string(b) == "true" {
-		return nil
+const serverPage, enginePage = "rest-mp-servers.md", "rest-engines.md"
+
+// TestReference_REST runs every example of the REST reference, checks the responses against the OpenAPI documents, and
+// checks that the two pages match this build. make docs regenerates them.
+//
+// Responses contain times and random IDs. So that the pages do not change with every run, a recorded response stays
+// for as long as its request is the same and it matches the schema.
+func TestReference_REST(t *testing.T) {
+	c := startExampleCluster(t)
+	engines := restReference{port: 9000, file: enginePage, title: "in-process engines", other: serverPage}
+	servers := restReference{port: 9300, file: serverPage, title: "MP servers", other: enginePage}
+	engines.run(c, engineExamples)
+	servers.run(c, serverExamples)
+	engines.elsewhere = servers.examples
+	for _, reference := range []restReference{servers, engines} {
+		checkReferencePage(t, reference.file, reference.page(t))
 	}
-	return json.Unmarshal(b, (*plain)(s))
 }
 
-// parameterSpec is an OpenAPI parameter object.
-type parameterSpec struct {
-	Name, In, Description string
-	Required              bool
-	Schema                schema
+// restReference is the REST reference of one port.
+type restReference struct {
+	port               int
+	file, title, other string
+
+	api       openAPI
+	examples  map[string]recording // by route
+	elsewhere map[string]recording // the examples of the other page, if this one may refer to them
 }
 
-// bodySpec is an OpenAPI request body or response object.
-type bodySpec struct {
-	Content map[string]struct{ Schema schema }
+// recording is an example with its response.
+type recording struct {
+	example
+	position          int // among the examples
+	command, response string
+	language          string // of the response's code block
 }
 
-// operationSpec is an OpenAPI operation object: one method of one path.
-type operationSpec struct {
-	Summary, Description string
-	Parameters           []parameterSpec
-	RequestBody          bodySpec
-	Responses            map[string]bodySpec
-}
+// run sends the examples' requests, and records the responses that the page lacks.
+func (r *restReference) run(c *exampleCluster, examples []example) {
+	t := c.t
+	c.port = r.port
+	document := c.send("GET", "/openapi.json", "").body
+	validator := apidoc.Read(t, document)
+	r.api, r.examples = mustDecode[openAPI](document), map[string]recording{}
+	current, _ := os.ReadFile(repoRoot + "/docs/reference/" + r.file) // A missing page has no recordings.
 
-// openAPI has the parts of an OpenAPI document that the REST reference shows.
-type openAPI struct {
-	Info       struct{ Description string }
-	Paths      map[string]map[string]operationSpec
-	Components struct{ Schemas map[string]schema }
-}
-
-// commonReadParameters are the query parameters that every read endpoint accepts.
-var commonReadParameters = []string{"consistency", "max_staleness", "min_index", "timeout"}
-
-var rolePattern = regexp.MustCompile(`role (\w+)`)
-
-// restPage generates the REST reference of one port from its OpenAPI document. otherPage is the other port's page.
-func restPage(title, otherPage string, document []byte) string {
-	api := mustDecode[openAPI](document)
-	var p markdownPage
-	fmt.Fprintf(&p, "# %s\n\n"+
-		"%s `GET /openapi.json` returns the full OpenAPI document. See also the [API of the other "+
-		"port](%s).\n\n", title,
-		api.Info.Description, otherPage)
-	type route struct {
-		method, path string
-		operationSpec
-	}
-	var routes []route
-	for path, methods := range api.Paths {
-		for method, op := range methods {
-			routes = append(routes, route{method: strings.ToUpper(method), path: path, operationSpec: op})
+	for i, e := range examples {
+		method, path, _ := strings.Cut(e.route, " ")
+		target := cmp.Or(e.target, path)
+		if e.before != nil {
+			e.before(c)
 		}
-	}
-	slices.SortFunc(routes, func(a, b route) int {
-		return cmp.Or(cmp.Compare(a.path, b.path), cmp.Compare(a.method, b.method))
-	})
-	p.header("Endpoint", "Description", "Role")
-	reads := map[string]parameterSpec{}
-	for _, r := range routes {
-		requiredRole := "none"
-		if m := rolePattern.FindStringSubmatch(r.Description); m != nil {
-			requiredRole = m[1]
+		result := c.send(method, target, e.body)
+		check := func(body []byte) error {
+			return validator.Answer(method, path, result.status, result.contentType, body)
 		}
-		p.row(fmt.Sprintf("[%s %s](#%s)", r.method, r.path, anchorOf(r.method+" "+r.path)), r.Summary, requiredRole)
-		for _, param := range r.Parameters {
-			if slices.Contains(commonReadParameters, param.Name) {
-				reads[param.Name] = param
+		if err := check(result.body); err != nil || result.status >= 300 {
+			t.Errorf("%s: got %d %.1000s\nwant a success that matches openapi_schemas.json: %v",
+				e.route, result.status, result.body, err)
+			continue
+		}
+		if e.capture != "" {
+			c.variables[e.capture] = fmt.Sprint(mustDecode[map[string]any](result.body)[strings.ToLower(e.capture)])
+		}
+
+		recorded := recording{example: e, position: i, command: curlCommand(r.port, method, target, e)}
+		for prefix, language := range map[string]string{"application/json": "json", "text/": "text"} {
+			if strings.HasPrefix(result.contentType, prefix) {
+				recorded.language = language
 			}
 		}
+		_, rest, _ := strings.Cut(string(current), recorded.command+"\n```\n\n```"+recorded.language+"\n")
+		recorded.response, _, _ = strings.Cut(rest, "\n```\n")
+		isValid := recorded.response != "" && !*recordExamples && check([]byte(recorded.response)) == nil
+		if !isValid && recorded.language != "" {
+			if *updateReference && e.until != "" && !regexp.MustCompile(e.until).Match(result.body) {
+				result = c.await(method, target, e.body, e.until)
+			}
+			recorded.response = formatResponse(c.withDocumentedPorts(string(result.body)), recorded.language, e.grep)
+		}
+		r.examples[e.route] = recorded
 	}
-	p.WriteString("\n" +
-		"Roles apply only if [authentication](../security.md) is enabled.\n\n" +
-		"## Reads\n" +
-		"Endpoints marked *Read* accept these query parameters:\n\n")
-	p.header("Parameter", "Type", "Description")
-	for _, name := range commonReadParameters {
-		p.row(inlineCode(name), api.typeOf(reads[name].Schema), reads[name].Description)
-	}
-	p.WriteString("\n" +
-		"## Errors\n" +
-		"An error response has the form `{\"detail\": \"human-readable message\", \"code\": \"stable_error_code\"}`. " +
-		"For status 422, `detail` is a list of validation errors, as in FastAPI.\n\n")
-	p.header("Status", "Meaning")
-	for _, e := range [][2]string{
-		{"400, 413, 422", "Malformed request, body too large, or invalid field"},
-		{"401, 403", "Missing or invalid API token, or insufficient role"}, {"404", "The resource does not exist"},
-		{"409", "The request conflicts with the current state"}, {"429", "Write rate limit exceeded"},
-		{"502", "An engine or MP server returned an error"},
-		{"503", "No leader, or the replica is starting or overloaded. Retry after `Retry-After`"},
-		{"504", "Timeout. The operation may still run; check `GET /events/{id}`"},
-	} {
-		p.row(e[0], e[1])
-	}
-	for _, r := range routes {
-		fmt.Fprintf(&p, "\n## %s %s\n%s.", r.method, r.path, strings.TrimSuffix(r.Summary, "."))
-		var rows [][]string
-		shared := 0
-		for _, param := range r.Parameters {
-			if slices.Contains(commonReadParameters, param.Name) {
-				shared++
-			}
-		}
-		if shared == len(commonReadParameters) {
-			p.WriteString(" *Read.*")
-		}
-		for _, param := range r.Parameters {
-			if shared < len(commonReadParameters) || !slices.Contains(commonReadParameters, param.Name) {
-				text := param.Description
-				if param.Name == "timeout" {
-					text = "See [Reads](#reads)"
-				}
-				rows = append(rows, []string{inlineCode(param.Name), param.In, api.typeOf(param.Schema), text})
-			}
-		}
-		for _, media := range slices.Sorted(maps.Keys(r.RequestBody.Content)) {
-			content, in := r.RequestBody.Content[media], "body"
-			if len(r.RequestBody.Content) > 1 {
-				in = media
-			}
-			fields := content.Schema.Properties
-			for _, name := range slices.SortedFunc(maps.Keys(fields), content.Schema.requiredFirst) {
-				kind := api.typeOf(fields[name])
-				if slices.Contains(content.Schema.Required, name) {
-					kind += ", required"
-				}
-				rows = append(rows, []string{inlineCode(name), in, kind, fields[name].Description})
-			}
-		}
-		p.WriteString("\n")
-		if len(rows) > 0 {
-			p.WriteString("\n")
-			p.header("Field", "In", "Type", "Description")
-			for _, row := range rows {
-				p.row(row...)
-			}
-		}
-		success, isSynchronous := r.Responses["200"]
-		if !isSynchronous { // The operation continues after the response.
-			success = r.Responses["202"]
-		}
-		for _, kind := range slices.Sorted(maps.Keys(success.Content)) {
-			s := success.Content[kind].Schema
-			if shape := api.shape(s, "", 0); kind == "application/json" && !oneOf(shape, "{}", "string", "null") {
-				fmt.Fprintf(&p, "\n```\n%s\n```\n", shape)
-			}
-		}
-	}
-	return p.String()
 }
 
-var punctuationPattern = regexp.MustCompile(`[^\w -]+`)
-
-// anchorOf returns the URL fragment that GitHub generates for a Markdown heading.
-func anchorOf(heading string) string {
-	return strings.ReplaceAll(punctuationPattern.ReplaceAllString(strings.ToLower(heading), ""), " ", "-")
-}
-
-// requiredFirst compares two property names, so that required properties sort first, and then by name.
-func (s schema) requiredFirst(a, b string) int {
-	if x, y := slices.Contains(s.Required, a), slices.Contains(s.Required, b); x != y {
-		if x {
-			return -1
-		}
-		return 1
+// curlCommand returns the shell command for an example.
+func curlCommand(port int, method, target string, e example) string {
+	url := fmt.Sprint("localhost:", port, target)
+	if strings.ContainsAny(url, "?$") {
+		url = `"` + url + `"`
 	}
-	return cmp.Compare(a, b)
-}
-
-// resolve returns the schema that s refers to with $ref, or s itself.
-func (api openAPI) resolve(s schema) schema {
-	if s.Ref != "" {
-		return api.Components.Schemas[s.Ref[strings.LastIndexByte(s.Ref, '/')+1:]]
+	if method != "GET" && (method != "POST" || e.body == "") {
+		url = "-X " + method + " " + url
 	}
-	return s
-}
-
-// typeOf returns a short description of a schema's type, such as "list of integers".
-func (api openAPI) typeOf(s schema) string {
-	s = api.resolve(s)
-	if len(s.Enum) > 0 {
-		words := make([]string, len(s.Enum))
-		for i, e := range s.Enum {
-			words[i] = inlineCode(fmt.Sprint(e))
-		}
-		return strings.Join(words, ", ")
-	}
-	name, _ := s.Type.(string)
-	if several, ok := s.Type.([]any); ok {
-		name = fmt.Sprint(several[0]) // The second type is "null".
-	}
+	const isJSON = " -H 'Content-Type: application/json'"
 	switch {
-	case len(s.PrefixItems) > 0:
-		return fmt.Sprintf("list of %d", len(s.PrefixItems))
-	case name == "array" && s.Items != nil:
-		return "list of " + api.typeOf(*s.Items) + "s"
+	case e.route == "GET /admin/backup":
+		return "curl -f " + url + " -o kvctrl.backup"
+	case e.route == "POST /admin/restore":
+		return "curl " + url + " \\\n  -H 'Content-Type: application/octet-stream' --data-binary @kvctrl.backup"
+	case e.route == "POST /tokenize":
+		return "jq '" + e.body + "' tokenizer.json |\n  curl " + url + isJSON + " -d @-"
+	case e.grep != "":
+		return "curl -s " + url + " | grep ^" + e.grep
+	case e.body == "":
+		return "curl " + url
 	}
-	return name
+	body := strings.ReplaceAll(e.body, "$TOKENS", `'"$TOKENS"'`)
+	if len(body) > exampleWidth {
+		middle := strings.LastIndex(body[:exampleWidth], `, "`)
+		body = body[:middle] + ",\n      " + body[middle+2:]
+	}
+	return "curl " + url + isJSON + " \\\n  -d '" + body + "'"
 }
 
-// shape returns a JSON-like outline of a schema, with type names in place of values.
-func (api openAPI) shape(s schema, indent string, depth int) string {
-	s = api.resolve(s)
-	if len(s.OneOf) > 0 {
-		s = api.resolve(s.OneOf[0])
+// exampleWidth is the number of columns beyond which requests and responses are broken into lines.
+const exampleWidth = 100
+
+func formatResponse(body, language, grep string) string {
+	if language == "json" {
+		return formatJSON([]byte(body), "", 0)
 	}
-	name := api.typeOf(s)
-	switch {
-	case depth > 5:
-		return "…"
-	case len(s.Enum) > 0:
-		return strings.ReplaceAll(strings.ReplaceAll(name, "`", `"`), ", ", "|")
-	case s.Items != nil && strings.HasPrefix(name, "list"):
-		return "[" + api.shape(*s.Items, indent, depth+1) + ", …]"
-	case len(s.Properties) == 0:
-		if name == "object" {
-			return "{}"
+	isOmitted := func(line string) bool { return !strings.HasPrefix(line, grep) }
+	return strings.Join(slices.DeleteFunc(strings.Split(strings.TrimSpace(body), "\n"), isOmitted), "\n")
+}
+
+// formatJSON indents the objects and arrays that do not fit on their line, which has already used some columns. It
+// keeps only the first items of an array.
+func formatJSON(value json.RawMessage, indent string, used int) string {
+	value = bytes.TrimSpace(value)
+	var parts []string
+	switch value[0] {
+	case '[':
+		items, limit := mustDecode[[]json.RawMessage](value), 4
+		if len(items) > 0 && items[0][0] == '{' {
+			limit = 2
 		}
-		return name
-	}
-	var fields []string
-	for _, key := range slices.SortedFunc(maps.Keys(s.Properties), s.requiredFirst) {
-		optional := "?"
-		if slices.Contains(s.Required, key) {
-			optional = ""
+		for _, item := range items[:min(len(items), limit)] {
+			parts = append(parts, formatJSON(item, indent+"  ", 0))
 		}
-		fields = append(fields,
-			fmt.Sprintf("%q%s: %s", key, optional, api.shape(s.Properties[key], indent+" ", depth+1)))
+	case '{':
+		for _, field := range mustDecode[jsonObject](value) {
+			name := string(encodeJSON(field.key)) + ": "
+			parts = append(parts, name+formatJSON(field.value, indent+"  ", len(name)))
+		}
+	default:
+		return string(value)
 	}
-	if line := "{" + strings.Join(fields, ", ") + "}"; len(indent)+len(line) <= 110 && !strings.Contains(line, "\n") {
+	open, end := string(value[0]), string(value[len(value)-1])
+	line := open + strings.Join(parts, ", ") + end
+	if len(parts) == 0 || len(indent)+used+len(line) <= exampleWidth && !strings.Contains(line, "\n") {
 		return line
 	}
-	return "{" + wrapFields(fields, 110-len(indent), ",\n"+indent+" ") + "}"
-}
-
-// wrapFields joins fields into lines of at most width bytes. A multi-line field gets lines of its own.
-func wrapFields(fields []string, width int, newline string) string {
-	var lines []string
-	for _, f := range fields {
-		if n := len(lines); n > 0 && !strings.Contains(f+lines[n-1], "\n") && len(lines[n-1])+len(f)+2 <= width {
-			lines[n-1] += ", " + f
-		} else {
-			lines = append(lines, f)
-		}
-	}
-	return strings.Join(lines, newline)
+	return open + "\n  " + indent + strings.Join(parts, ",\n  "+indent) + "\n" + indent + end
 }

@@ -1,0 +1,159 @@
+package cli
+
+// This file has the examples of the REST reference. They run in order against one replica, so each can rely on the
+// effects of the earlier ones. The names are those of make run.
+
+// example is a request in the REST reference.
+type example struct {
+	route  string // the method and the path in the OpenAPI document
+	target string // the path and query to request, if they differ from the route's path
+	body   string // JSON
+	see    string // a Markdown link to the page that explains the route
+
+	// until is a regular expression. When the response is recorded, the request is repeated until it matches.
+	until string
+	// capture is a variable for later requests, which gets the value of the response's field with the same name.
+	capture string
+	// grep selects the lines of a text response that start with it.
+	grep string
+	// before prepares the cluster for the request.
+	before func(*exampleCluster)
+}
+
+const (
+	promptBody = `"model_name": "sim", "world_size": 1, "token_ids": [$TOKENS]`
+	engineBody = `"instance_id": "sim-0", "location": "LocalCPUBackend"`
+
+	seeLookups = "[Lookups](lookups.md)"
+	seePins    = "[Pins](pins.md)"
+	seeMoves   = "[Moves, prefetches and deletes](moves.md)"
+	seeDrains  = "[Drains and warm-ups](drains.md)"
+	seePurges  = "[Purges](purges.md)"
+	seeStorage = "[Storage](../storage.md)"
+	seeBackups = "[Backups](backup.md)"
+	seeStatus  = "[Status codes](codes.md#status-codes)"
+	seeMisses  = "[Cache miss codes](codes.md#cache-miss-codes)"
+	seeProbes  = "[Load balancing](load-balancing.md)"
+)
+
+// serverExamples are the examples of port 9300.
+var serverExamples = []example{
+	{route: "POST /query", body: `{"model_name": "sim", "token_ids": [$TOKENS]}`, see: seeLookups},
+	{route: "POST /directory/match", body: `{"model_name": "sim", "token_ids": [$TOKENS]}`, see: seeLookups},
+	{route: "POST /directory/lookup", body: "{" + promptBody + "}", see: seeLookups},
+	{route: "POST /directory/blend-lookup", body: `{"model_name": "sim", "token_ids": [7, 8, $TOKENS]}`,
+		see: "[CacheBlend](cacheblend.md)"},
+	{route: "POST /directory/diagnose", body: `{"instance_id": "mp-1", "token_ids": [$TOKENS]}`, see: seeMisses},
+	{route: "GET /directory/keys", target: "/directory/keys?tier=l1&limit=1"},
+	{route: "GET /directory/models"},
+	{route: "GET /directory/stats"},
+	{route: "POST /tokenize", body: `{text: "Hello, world", tokenizer: .}`},
+
+	{route: "GET /instances"},
+	{route: "GET /instances/usage"},
+	{route: "GET /instances/{instance_id}/usage", target: "/instances/mp-0/usage"},
+	{route: "GET /instances/worth", see: seeDrains},
+	{route: "GET /instances/{instance_id}/worth", target: "/instances/mp-0/worth", see: seeDrains},
+	{route: "GET /fleet/servers", until: `"hit_rate":0\.`},
+	{route: "GET /fleet/totals"},
+	{route: "GET /fleet/engines", see: "[Pod map](pod-map.md)"},
+	{route: "GET /storage", see: seeStorage},
+
+	{route: "POST /cache/pins", body: `{"pin_id": "system-prompt", "ttl_seconds": 3600, ` + promptBody + "}",
+		see: seePins},
+	{route: "GET /cache/pin-objects"},
+	{route: "GET /cache/pins", target: "/cache/pins?limit=1"},
+	{route: "GET /cache/pins/{pin_id}", target: "/cache/pins/system-prompt"},
+	{route: "DELETE /cache/pins/{pin_id}", target: "/cache/pins/system-prompt"},
+	{route: "DELETE /cache/pins", body: "{" + promptBody + "}", see: seePins,
+		before: func(c *exampleCluster) { c.mustSend("POST", "/cache/pins", "{"+promptBody+"}") }},
+
+	{route: "PUT /quota/config", body: `{"default_limit_gb": 100}`, see: seeStorage},
+	{route: "GET /quota/config"},
+	{route: "PUT /quota/{cache_salt}", target: "/quota/team-a", body: `{"limit_gb": 500}`, see: seeStorage},
+	{route: "GET /quota/{cache_salt}", target: "/quota/team-a"},
+	{route: "GET /quota"},
+	{route: "DELETE /quota/{cache_salt}", target: "/quota/team-a"},
+
+	{route: "POST /instances/{instance_id}/drain", target: "/instances/mp-0/drain", body: `{"event_id": "drain-1"}`,
+		see: seeDrains},
+	{route: "GET /events/{id}", target: "/events/drain-1", until: `"can_stop"`},
+	{route: "DELETE /instances/{instance_id}/drain", target: "/instances/mp-0/drain"},
+	{route: "POST /cache/moves", see: seeMoves, body: `{"event_id": "move-1", "source_instance_id": "mp-0", ` +
+		`"target_instance_id": "mp-1", "keep_source": true, ` + promptBody + "}"},
+	{route: "GET /cache/moves/{move_id}", target: "/cache/moves/move-1", until: `"completed"`},
+	{route: "POST /cache/prefetches", body: `{"instance_id": "mp-0", ` + promptBody + "}", capture: "REQUEST_ID",
+		see: seeMoves},
+	{route: "GET /cache/prefetches/{instance_id}/{request_id}", target: "/cache/prefetches/mp-0/$REQUEST_ID",
+		until: `"completed"`},
+	{route: "POST /cache/delete", body: `{"instance_id": "mp-1", "tier": "l1", ` + promptBody + "}", see: seeMoves},
+	{route: "POST /instances/{instance_id}/warm", target: "/instances/mp-1/warm",
+		body: `{"max_bytes_per_second": 10000000}`, see: seeDrains},
+	{route: "DELETE /instances/{instance_id}/warm", target: "/instances/mp-1/warm"},
+	{route: "GET /events", target: "/events?kind=delete"},
+
+	{route: "GET /admin/status", until: `"served":0\.`, capture: "CLUSTER_ID", see: seeStatus},
+	{route: "GET /status", see: seeStatus},
+	{route: "GET /admin/history", until: `"time_ms":\[\d`},
+	{route: "GET /healthz"},
+	{route: "GET /readyz", see: seeProbes},
+	{route: "GET /servingz", see: seeProbes},
+	{route: "GET /metrics", grep: "kvctrl_coordinator_served_hit", see: "[Metrics](metrics.md)"},
+	{route: "GET /loglevel"},
+
+	{route: "POST /cache/purge-preview", body: `{"cache_salt": "team-a"}`, see: seePurges},
+	{route: "POST /cache/purges", body: `{"event_id": "purge-1", "cache_salt": "team-a"}`, see: seePurges},
+	{route: "GET /cache/purges/{purge_id}", target: "/cache/purges/purge-1", until: `"completed"`},
+	{route: "DELETE /cache/purges/{purge_id}", target: "/cache/purges/purge-2", before: func(c *exampleCluster) {
+		c.mustSend("POST", "/cache/purges", `{"event_id": "purge-2", "cache_salt": "team-b"}`)
+	}},
+
+	{route: "POST /admin/forget", body: `{"instance_id": "mp-2", "storage": true}`},
+	{route: "GET /admin/chunk-size"},
+	{route: "GET /admin/digest"},
+	{route: "POST /admin/snapshot"},
+	{route: "GET /admin/backup", see: seeBackups},
+	{route: "POST /admin/chunk-size", body: `{"chunk_size": 512}`,
+		before: func(c *exampleCluster) { c.stopServers() }},
+	{route: "POST /admin/restore", target: "/admin/restore?replace=$CLUSTER_ID", see: seeBackups},
+	{route: "POST /admin/join", body: `{"node_id": "n2", "peer_addr": "127.0.0.1:9401"}`,
+		before: (*exampleCluster).startSecondReplica},
+	{route: "POST /admin/transfer", body: `{"node_id": "n2"}`},
+	{route: "POST /admin/leave", body: `{"node_id": "n2"}`},
+}
+
+// engineExamples are the examples of port 9000. For a route that only has an example on port 9300, the page links
+// there.
+var engineExamples = []example{
+	{route: "POST /lookup", body: `{"tokens": [$TOKENS]}`, see: "[In-process mode](../in-process.md#lookups)"},
+	{route: "POST /query", body: `{"model_name": "sim", "token_ids": [$TOKENS]}`, see: seeLookups},
+	{route: "POST /diagnose", body: `{"instance_id": "sim-1", "tokens": [$TOKENS]}`, see: seeMisses},
+	{route: "GET /controller/key-stats"},
+	{route: "GET /controller/workers"},
+	{route: "GET /instances"},
+	{route: "POST /query_instance", body: `{"event_id": "1", "ip": "127.0.0.1"}`},
+	{route: "POST /query_worker_info", body: `{"instance_id": "sim-0"}`},
+	{route: "POST /health", body: `{"instance_id": "sim-0"}`},
+	{route: "POST /pin", body: `{"event_id": "pin-1", ` + engineBody + `, "tokens": [$TOKENS]}`},
+	{route: "POST /check_finish", body: `{"event_id": "pin-1"}`},
+	{route: "POST /move", body: `{"old_position": ["sim-0", "LocalCPUBackend"], ` +
+		`"new_position": ["sim-1", "LocalCPUBackend"], "should_copy": true, "tokens": [$TOKENS]}`},
+	{route: "POST /compress", body: "{" + engineBody + `, "method": "cachegen", "tokens": [$TOKENS]}`},
+	{route: "POST /decompress", body: "{" + engineBody + `, "method": "cachegen", "tokens": [$TOKENS]}`},
+	{route: "POST /clear", body: `{"instance_id": "sim-1", "location": "LocalCPUBackend"}`},
+	{route: "GET /healthz"},
+	{route: "POST /admin/forget", body: `{"instance_id": "sim-1"}`},
+}
+
+// routesWithoutExample are those that users do not call by hand.
+var routesWithoutExample = []string{
+	"GET /", "GET /openapi.json",
+	// MP servers call these.
+	"POST /instances", "DELETE /instances/{instance_id}", "PUT /instances/{instance_id}/heartbeat", "POST /events",
+	"PUT /config/chunk-size",
+	// kvctrld scan calls these.
+	"GET /cache/purge-scans", "POST /cache/purge-scans", "GET /storage/scan", "POST /storage/scan",
+	// These exist for compatibility with LMCache's debugging tools.
+	"GET /env", "GET /threads", "POST /metrics/reset", "GET /periodic-threads", "GET /periodic-threads-health",
+	"GET /periodic-threads/{thread}",
+}
