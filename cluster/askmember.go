@@ -19,7 +19,7 @@ func (n *Node) otherTargets() (targets []peer.Target) {
 	if !n.started.Load() {
 		return nil
 	}
-	for _, server := range n.raft.GetConfiguration().Configuration().Servers {
+	for _, server := range n.raft().GetConfiguration().Configuration().Servers {
 		if id := string(server.ID); id != n.id {
 			targets = append(targets, peer.Target{ID: id, Addr: string(server.Address)})
 		}

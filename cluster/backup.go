@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -54,30 +53,14 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 	if err := n.takeSnapshot(ctx); err != nil {
 		return nil, err
 	}
-	for try := 0; ; try++ {
-		b, err := n.newestSnapshot()
-		// Retry if newer snapshots have replaced the file.
-		if err == nil || !errors.Is(err, fs.ErrNotExist) || try == 3 {
-			return b, err
-		}
-	}
-}
-
-func (n *Node) newestSnapshot() (*Backup, error) {
-	list, err := n.resources.snapshots.List()
+	meta, snapshot, err := n.openNewestSnapshot()
 	if err != nil {
-		return nil, fmt.Errorf("list snapshots: %w", err)
+		return nil, err
 	}
-	if len(list) == 0 {
-		return nil, fmt.Errorf("%w: there is no state yet", ErrStarting)
-	}
-	var meta *raft.SnapshotMeta
-	b := &Backup{ClusterID: n.cluster.ID(), NodeID: n.id, Version: n.opts.Version}
-	if meta, b.ReadCloser, err = n.resources.snapshots.Open(list[0].ID); err != nil {
-		return nil, fmt.Errorf("open snapshot %s: %w", list[0].ID, err)
-	}
-	b.Index, b.Term, b.Size = meta.Index, meta.Term, meta.Size
-	return b, nil
+	return &Backup{
+		ReadCloser: snapshot, Index: meta.Index, Term: meta.Term, Size: meta.Size,
+		ClusterID: n.cluster.ID(), NodeID: n.id, Version: n.opts.Version,
+	}, nil
 }
 
 // A backup replaces the state of a running cluster through the log (DESIGN.md, "A backup replaces

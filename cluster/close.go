@@ -76,7 +76,7 @@ func (n *Node) close(ctx context.Context) error {
 		// raft never answers proposals that are committed but not applied when it stops.
 		step("proposals", proposalDrainTimeout, func(ctx context.Context) error { n.futures.Wait(ctx); return nil })
 	}
-	shutdown := n.raft.Shutdown()
+	shutdown := n.raft().Shutdown()
 	n.abandon(ErrStopped)
 	// Before waiting for raft, because a stalled peer would block its goroutines.
 	step("peer port", raftShutdownTimeout, func(ctx context.Context) error {

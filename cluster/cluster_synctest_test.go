@@ -146,7 +146,7 @@ func TestCluster_LeaderTasks(t *testing.T) {
 				if s, _ := n.view.get(); !s.leading || s.term != term {
 					t.Errorf("n%d: task of term %d, the view is %+v", node, term, s)
 				}
-				if applied, commit := n.machine.Applied(), n.raft.CommitIndex(); c.states[node-1].lastTerm() != term {
+				if applied, commit := n.machine.Applied(), n.raft().CommitIndex(); c.states[node-1].lastTerm() != term {
 					t.Errorf("n%d: task runs before its term's entry is applied (%d of %d)", node, applied, commit)
 				}
 				if running[node].Add(1) > 2 {
@@ -291,7 +291,7 @@ func TestCluster_NextTermWaitsForTasks(t *testing.T) {
 		if err := b.Transfer(context.Background(), a.NodeID()); err != nil {
 			t.Fatal(err)
 		}
-		await(t, "a leads", isTrue("does not", func() bool { return a.raft.State() == raft.Leader }))
+		await(t, "a leads", isTrue("does not", func() bool { return a.raft().State() == raft.Leader }))
 		if took := time.Since(begin); took > time.Second {
 			t.Fatalf("there and back took %v: the test proves nothing", took)
 		}
@@ -404,7 +404,7 @@ func TestCluster_DeposedWhileTasksEnd(t *testing.T) {
 		old := c.mustLead()
 		mustPropose(t, old, "x:1")
 		c.memory.cut(old)
-		await(t, "deposed", isTrue("leads on", func() bool { return old.raft.State() != raft.Leader }))
+		await(t, "deposed", isTrue("leads on", func() bool { return old.raft().State() != raft.Leader }))
 		wait(5 * time.Second)
 		if f, err := old.Read(t.Context(), Read{}); err != nil || f.Staleness < 5*time.Second {
 			t.Errorf("read of a leader deposed 5s ago: %+v, %v", f, err)
@@ -468,7 +468,7 @@ func TestCluster_TransferToVotersOnly(t *testing.T) {
 			}
 		}
 		if err := leader.await(context.Background(), func() error {
-			return leader.raft.DemoteVoter(raft.ServerID(target.NodeID()), 0, time.Second).Error()
+			return leader.raft().DemoteVoter(raft.ServerID(target.NodeID()), 0, time.Second).Error()
 		}); err != nil {
 			t.Fatal(err)
 		}
@@ -476,7 +476,7 @@ func TestCluster_TransferToVotersOnly(t *testing.T) {
 			t.Errorf("transfer to a non-voter: %v", err)
 		}
 		if err := leader.await(context.Background(), func() error {
-			return leader.raft.AddVoter(raft.ServerID(target.NodeID()), target.resources.transport.LocalAddr(), 0,
+			return leader.raft().AddVoter(raft.ServerID(target.NodeID()), target.resources.transport.LocalAddr(), 0,
 				time.Second).Error()
 		}); err != nil {
 			t.Fatal(err)

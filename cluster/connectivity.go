@@ -62,10 +62,10 @@ type leaderStatus struct {
 }
 
 func (n *Node) serveLeaderStatus(context.Context, Identity, struct{}) (leaderStatus, error) {
-	_, id := n.raft.LeaderWithID()
+	_, id := n.raft().LeaderWithID()
 	leaderID := string(id)
 	return leaderStatus{
-		Term:            n.raft.CurrentTerm(),
+		Term:            n.raft().CurrentTerm(),
 		LeaderID:        leaderID,
 		LeaderConnected: leaderID == n.id || leaderID != "" && n.port.HasConnectionFrom(leaderID),
 		LeaderServing:   leaderID != "" && n.partition.HasRecentContact(),

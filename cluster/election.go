@@ -26,8 +26,8 @@ func (n *Node) watchLeader() {
 	var checkedContact time.Time // the last contact for which raft was made to check
 	late := false
 	for {
-		last := n.raft.LastContact()
-		silent := n.raft.State() == raft.Follower && !last.IsZero() && !last.Equal(checkedContact)
+		last := n.raft().LastContact()
+		silent := n.raft().State() == raft.Follower && !last.IsZero() && !last.Equal(checkedContact)
 		wait := timeout / 4
 		if silent && !late {
 			wait = max(0, time.Until(last)+timeout+time.Duration(n.electionRank())*timeout/8+rand.N(timeout/32))
@@ -43,7 +43,7 @@ func (n *Node) watchLeader() {
 		}
 		// If this node itself is late, heartbeats may be waiting to be read.
 		late = time.Since(due) > timeout/10
-		if silent && !late && n.raft.LastContact().Equal(last) {
+		if silent && !late && n.raft().LastContact().Equal(last) {
 			checkedContact = last
 			n.checkLeader()
 		}
@@ -68,7 +68,7 @@ func (n *Node) onConnectionLost(id string) {
 // this replica would raise its term, and depose a healthy leader when it reconnects.
 func (n *Node) replaceEndedLeader() {
 	leader, err := n.leaderTarget()
-	if err != nil || !members.IsVoter(n.configuration(), n.id) {
+	if err != nil || !members.IsVoter(n.configuration(), n.id) || n.monitor.Diverged().IsConflict() {
 		return
 	}
 	timeout := n.timeout
@@ -76,17 +76,17 @@ func (n *Node) replaceEndedLeader() {
 	ctx, cancel := context.WithTimeout(n.lifetime, timeout)
 	defer cancel()
 	for n.port.HasExited(ctx, leader) {
-		lastContact, term := n.raft.LastContact(), n.raft.CurrentTerm()
+		lastContact, term := n.raft().LastContact(), n.raft().CurrentTerm()
 		select {
 		case <-time.After(delay):
 		case <-ctx.Done():
 			return
 		}
 		confirmed := n.majorityLostLeader(ctx, leader.ID, term)
-		if s, _ := n.view.get(); s.leader.ID != "" && s.leader.ID != leader.ID || n.raft.State() != raft.Follower {
+		if s, _ := n.view.get(); s.leader.ID != "" && s.leader.ID != leader.ID || n.raft().State() != raft.Follower {
 			return // Another replica has won, or raft has started an ordinary election.
 		}
-		if !confirmed || !n.raft.LastContact().Equal(lastContact) || n.raft.CurrentTerm() != term {
+		if !confirmed || !n.raft().LastContact().Equal(lastContact) || n.raft().CurrentTerm() != term {
 			continue // The leader may be alive, or this replica may have voted for another candidate.
 		}
 		// If raft is busy with its disk, a late election would collide with that of the next voter.
@@ -130,7 +130,7 @@ func (n *Node) majorityLostLeader(ctx context.Context, leaderID string, term uin
 // electionRank returns the number of voters other than the leader that campaign before this node: the fitter ones, and
 // the equally fit ones that precede it in the member list.
 func (n *Node) electionRank() (rank int) {
-	_, leader := n.raft.LeaderWithID()
+	_, leader := n.raft().LeaderWithID()
 	own, precedes := n.handicap(raft.ServerID(n.id)), true
 	for _, s := range n.configuration().Servers {
 		if s.ID == raft.ServerID(n.id) {
@@ -162,7 +162,7 @@ func (n *Node) checkLeader() {
 func (n *Node) reload(change func(*raft.ReloadableConfig)) error {
 	n.reloading.Lock()
 	defer n.reloading.Unlock()
-	rc := n.raft.ReloadableConfig() // ReloadConfig sets all fields
+	rc := n.raft().ReloadableConfig() // ReloadConfig sets all fields
 	change(&rc)
-	return n.raft.ReloadConfig(rc)
+	return n.raft().ReloadConfig(rc)
 }

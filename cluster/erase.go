@@ -32,16 +32,16 @@ func (n *Node) EraseHistory(ctx context.Context) error {
 		return fmt.Errorf("snapshot: %w", err)
 	}
 
-	n.snapshots.writing.Lock() // Raft truncates the log at the end of each snapshot.
-	defer n.snapshots.writing.Unlock()
-	if files, ok := n.resources.snapshots.(interface{ DeleteOlder() error }); ok {
-		if err := files.DeleteOlder(); err != nil {
-			return fmt.Errorf("delete old snapshots: %w", err)
-		}
+	unlock, err := n.snapshots.lock(ctx) // Raft truncates the log at the end of each snapshot.
+	if err != nil {
+		return err
 	}
-	first, err := n.store.FirstIndex()
-	if keep := min(applied, n.snapshotIndex()); err == nil && first != 0 && first < keep {
-		err = n.store.DeleteRange(first, keep-1)
+	defer unlock()
+	if err := n.deleteOlderSnapshots(); err != nil {
+		return fmt.Errorf("delete old snapshots: %w", err)
+	}
+	if keep := min(applied, n.snapshotIndex()); keep > 0 {
+		err = n.deleteLogUpTo(keep - 1)
 	}
 	if err == nil {
 		err = n.store.Scrub(ctx)

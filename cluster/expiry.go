@@ -35,7 +35,7 @@ type leaderClock struct {
 func (n *Node) withExpiry(ctx context.Context, r *http.Request) *http.Request {
 	r = r.Clone(ctx)
 	clock := n.leaderInfo.clock.Load()
-	if clock == nil || clock.reading == 0 || clock.term != n.raft.CurrentTerm() {
+	if clock == nil || clock.reading == 0 || clock.term != n.raft().CurrentTerm() {
 		return r
 	}
 	validFor := maxTransit
@@ -76,5 +76,5 @@ func (n *Node) expired(header string) bool {
 	if _, err := fmt.Sscanf(header, "%d %d", &term, &expires); err != nil || !n.started.Load() {
 		return true
 	}
-	return term != n.raft.CurrentTerm() || time.Since(n.startedAt) > expires
+	return term != n.raft().CurrentTerm() || time.Since(n.startedAt) > expires
 }

@@ -37,7 +37,7 @@ func (n *Node) yieldWhileUnfit() {
 	pause := backoff.Exponential{Initial: firstHandoverPause, Max: maxHandoverPause}
 	var lastAttempt time.Time
 	for backoff.Sleep(n.lifetime, fitnessInterval) {
-		if n.raft.State() != raft.Leader {
+		if n.raft().State() != raft.Leader {
 			continue
 		}
 		own, _ := n.vitalsOf(raft.ServerID(n.id))
@@ -55,7 +55,7 @@ func (n *Node) yieldWhileUnfit() {
 		n.log.Warn("transferring leadership because this replica has a slow disk or a wrong clock",
 			"to", successor, "slow_disk", own.SlowDisk, "log_write", own.Write.Round(time.Millisecond),
 			"clock_offset", own.offset.Round(time.Millisecond))
-		if err := n.yieldTo(successor); err != nil && n.raft.State() == raft.Leader && n.lifetime.Err() == nil {
+		if err := n.yieldTo(successor); err != nil && n.raft().State() == raft.Leader && n.lifetime.Err() == nil {
 			n.log.Warn("leadership transfer failed; will retry", "error", err)
 		}
 		backoff.Sleep(n.lifetime, pause.Next())
@@ -98,7 +98,7 @@ func (n *Node) betterLeader(own memberVitals) (id string, ok bool) {
 			better = v.Write*minSpeedup < own.Write
 		}
 		c := n.candidate(voter.ID)
-		if responds && better && !v.SlowDisk && c.reporting && (!ok || c.betterThan(best)) {
+		if responds && better && c.handicap < slowDisk && c.reporting && (!ok || c.betterThan(best)) {
 			id, best, ok = string(voter.ID), c, true
 		}
 	}
@@ -122,13 +122,22 @@ func (c candidate) betterThan(other candidate) bool {
 	return c.handicap < other.handicap || c.handicap == other.handicap && c.lag < other.lag
 }
 
+// The handicaps, from the mildest.
+const (
+	wrongClock = iota + 1
+	slowDisk
+	divergedState
+)
+
 // handicap orders members by their fitness to lead. It is 0 for a member without a known fault.
 func (n *Node) handicap(id raft.ServerID) int {
 	switch v, _ := n.vitalsOf(id); {
+	case v.Health.Diverged != nil || string(id) == n.id && n.diverged() != nil:
+		return divergedState
 	case v.SlowDisk:
-		return 2
+		return slowDisk
 	case v.skewed:
-		return 1
+		return wrongClock
 	}
 	return 0
 }

@@ -75,6 +75,13 @@ func (f *freshnessTracker) addCheckpoint(at time.Time, commitIndex, appliedIndex
 	}
 }
 
+// reset forgets all checkpoints, after the log that they referred to has been replaced.
+func (f *freshnessTracker) reset() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.currentAsOf, f.pending, f.leaderTerm = time.Time{}, checkpoint{}, 0
+}
+
 // completePendingLocked advances currentAsOf to the pending checkpoint if its index is applied.
 func (f *freshnessTracker) completePendingLocked(appliedIndex uint64) {
 	if f.pending.at.IsZero() || appliedIndex < f.pending.index {
@@ -183,7 +190,7 @@ func (n *Node) commitPoint(now time.Time) (p raftnet.CommitPoint, ok bool) {
 	if !ok {
 		return p, false
 	}
-	p = raftnet.CommitPoint{Term: term, Index: n.raft.CommitIndex(), At: confirmedAt.Sub(n.startedAt)}
+	p = raftnet.CommitPoint{Term: term, Index: n.raft().CommitIndex(), At: confirmedAt.Sub(n.startedAt)}
 	n.freshness.addCheckpoint(confirmedAt, p.Index, n.machine.Applied())
 	return p, true
 }

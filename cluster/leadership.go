@@ -29,11 +29,14 @@ const taskRestartDelay = 2 * time.Second
 func (n *Node) lead() {
 	stop := func(cause error) {} // cancels the leader's work, and waits until all of it has ended
 	for {
+		instance := n.instance.Load()
 		select {
 		case <-n.lifetime.Done():
 			stop(errClosed)
 			return
-		case gained := <-n.raft.LeaderCh():
+		case <-instance.replaced:
+			stop(errLeadershipLost)
+		case gained := <-instance.LeaderCh():
 			stop(errLeadershipLost)
 			if !gained {
 				continue
@@ -51,7 +54,7 @@ func (n *Node) lead() {
 
 // keepLeading runs the leader's work, and restarts the work if it ends while this node is still the leader.
 func (n *Node) keepLeading(ctx context.Context) {
-	for ctx.Err() == nil && n.raft.State() == raft.Leader {
+	for ctx.Err() == nil && n.raft().State() == raft.Leader {
 		switch err := n.runTerm(ctx); {
 		case ctx.Err() != nil:
 		case errors.Is(err, errReplaced):
@@ -76,7 +79,7 @@ func (n *Node) now() registry.Micros { return registry.Micros(n.clock.Now().Unix
 
 // runTerm does the leader's work until ctx ends.
 func (n *Node) runTerm(ctx context.Context) error {
-	number := n.raft.CurrentTerm()
+	number := n.raft().CurrentTerm()
 	select {
 	case <-n.clock.WhenSynced(): // within maxClockWait
 	case <-ctx.Done():
@@ -89,7 +92,10 @@ func (n *Node) runTerm(ctx context.Context) error {
 	if err := n.machine.WaitApplied(ctx, applied.Index); err != nil {
 		return fmt.Errorf("begin term %d: %w", number, err)
 	}
-	if now := n.raft.CurrentTerm(); now != number {
+	if err := n.diverged(); err != nil {
+		return err
+	}
+	if now := n.raft().CurrentTerm(); now != number {
 		return fmt.Errorf("begin term %d: the current term is already %d", number, now)
 	}
 	n.raiseLevel(ctx) // at once in a cluster of one, so that a new one never writes old formats
@@ -106,8 +112,12 @@ func (n *Node) runTerm(ctx context.Context) error {
 // runTasks runs the leader tasks until ctx ends or one fails, and waits for all of them.
 func (n *Node) runTasks(ctx context.Context, number uint64) error {
 	tasks, ctx := errgroup.WithContext(ctx) // its goroutines end with ctx
-	own := LeaderTask{Name: "membership", Run: n.membership.Lead}
-	for _, task := range append([]LeaderTask{own, {Name: "backup", Run: n.watchReplace}}, n.opts.LeaderTasks...) {
+	own := []LeaderTask{
+		{Name: "membership", Run: n.membership.Lead},
+		{Name: "backup", Run: n.watchReplace},
+		{Name: "consistency checks", Run: n.commitChecks},
+	}
+	for _, task := range append(own, n.opts.LeaderTasks...) {
 		tasks.Go(func() error {
 			if err := task.Run(ctx, number); err != nil && ctx.Err() == nil {
 				return fmt.Errorf("leader task %q: %w", task.Name, err)

@@ -205,7 +205,7 @@ func TestRemoved_NotByLess(t *testing.T) {
 		rest := without([]*virtualReplica{n1, n2, n3}, leader)
 		f = rest[0]
 		w.net.Partition([]string{rest[1].host}, []string{leader.host, f.host})
-		leader.node.raft.RemoveServer(raft.ServerID(f.id), 0, 0)
+		leader.node.raft().RemoveServer(raft.ServerID(f.id), 0, 0)
 		at := peer.Target{ID: leader.id, Addr: leader.addr()}
 		if b, err := f.node.port.Call(context.Background(), at, "/cluster/member", nil); err == nil &&
 			strings.Contains(string(b), `"leading":true`) {

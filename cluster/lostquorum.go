@@ -25,6 +25,9 @@ func (n *Node) recoverQuorum(conf *raft.Config) error {
 	if err := raft.RecoverCluster(conf, machine, n.store, n.store, p.snapshots, p.transport, *peers); err != nil {
 		return fmt.Errorf("cannot apply %s: %w", disk.PeersFile, err)
 	}
+	if err := n.monitor.Trust(); err != nil {
+		return err
+	}
 	n.log.Warn("RECOVERED from peers.json",
 		"node", n.id, "members", members.IDs(*peers), "cluster", n.cluster.ID(),
 		"hint", "the cluster now has exactly the listed members, and uncommitted entries may now be committed. "+

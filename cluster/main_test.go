@@ -336,7 +336,7 @@ func (m *memory) parts(i int) resources {
 	return resources{
 		nodeID: string(s.ID), port: port, transport: raftnet.New(port, log),
 		store: &memStore{InmemStore: raft.NewInmemStore()}, storePath: "memory",
-		snapshots: raft.NewInmemSnapshotStore(), bootstrap: m.conf, committed: &memCommitted{},
+		snapshots: newMemSnapshots(), bootstrap: m.conf, committed: &memCommitted{},
 		dir: &memFiles{texts: map[string]string{disk.ClusterIDFile: "in-memory"}},
 	}
 }

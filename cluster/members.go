@@ -69,7 +69,7 @@ func (n *Node) loadMembership() error {
 // membershipNode implements members.Node, whose comments describe the methods. It keeps them out of Node's API.
 type membershipNode struct{ node *Node }
 
-func (m membershipNode) Raft() *raft.Raft               { return m.node.raft }
+func (m membershipNode) Raft() *raft.Raft               { return m.node.raft() }
 func (m membershipNode) Leads() (uint64, bool)          { return m.node.leads() }
 func (m membershipNode) NotLeading() error              { return m.node.notLeading() }
 func (m membershipNode) RaiseLevel(ctx context.Context) { m.node.raiseLevel(ctx) }
@@ -86,7 +86,7 @@ func (m membershipNode) View() (leaderID string, leading bool, changed <-chan st
 
 func (m membershipNode) Progress() peer.Progress {
 	n := m.node
-	return peer.Progress{Applied: n.machine.Applied(), Last: n.raft.LastIndex(), Ticks: n.ticks.Load()}
+	return peer.Progress{Applied: n.machine.Applied(), Last: n.raft().LastIndex(), Ticks: n.ticks.Load()}
 }
 
 func (m membershipNode) Propose(ctx context.Context, entry []byte) error {

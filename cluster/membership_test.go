@@ -153,7 +153,7 @@ func TestJoin_TwiceChangesNothing(t *testing.T) {
 			t.Errorf("again at once: %+v, %v", r, err)
 		}
 		w.together(n1, n2, n3, n4)
-		before := leader.node.raft.LastIndex()
+		before := leader.node.raft().LastIndex()
 		if r, err = leader.node.Join(context.Background(), request(n4)); err != nil || r.Changed || !r.Voter {
 			t.Errorf("as a voter: %+v, %v", r, err)
 		}
@@ -165,7 +165,7 @@ func TestJoin_TwiceChangesNothing(t *testing.T) {
 		if r, err = leader.node.Join(context.Background(), self); err != nil || r.Changed || !r.Voter {
 			t.Errorf("of the leader: %+v, %v", r, err)
 		}
-		if after := leader.node.raft.LastIndex(); after != before {
+		if after := leader.node.raft().LastIndex(); after != before {
 			t.Errorf("%d entries for nothing", after-before)
 		}
 		for _, h := range without([]*virtualReplica{n1, n2, n3}, leader) {
@@ -299,7 +299,7 @@ func TestJoin_Refusals(t *testing.T) {
 		free := w.virtualReplica("f1", 0).start()
 		busy := w.virtualReplica("f2", 3, "f2", "f3", "f4").start()
 		wait(5 * time.Second)
-		before := leader.raft.LastIndex()
+		before := leader.raft().LastIndex()
 		join := func(id, addr string) error {
 			_, err := leader.Join(context.Background(), JoinRequest{NodeID: id, PeerAddr: addr, Voter: true})
 			return err
@@ -320,7 +320,7 @@ func TestJoin_Refusals(t *testing.T) {
 				wantError(t, "address of the leader", join("f1", h.addr()), ErrUnreachable, h.id)
 			}
 		}
-		if after := leader.raft.LastIndex(); after != before {
+		if after := leader.raft().LastIndex(); after != before {
 			t.Errorf("%d entries by refused joins", after-before)
 		}
 		w.together(n1, n2, n3)
@@ -399,9 +399,9 @@ func TestJoin_VoterLostItsDisk(t *testing.T) {
 		wait(5 * time.Second)
 		lost.start()
 		wait(8 * time.Second)
-		if id := lost.node.Identity().ClusterID; id != "" || lost.node.raft.LastIndex() > 0 {
+		if id := lost.node.Identity().ClusterID; id != "" || lost.node.raft().LastIndex() > 0 {
 			t.Errorf("the empty one is in cluster %q with index %d, and its old vote still counts", id,
-				lost.node.raft.LastIndex())
+				lost.node.raft().LastIndex())
 		}
 		other.start()
 		await(t, "a member without a vote", isTrue("n is none", func() bool {
@@ -442,7 +442,7 @@ func TestJoin_LostWithItsLeader(t *testing.T) {
 				n4.start()
 				w.net.Partition([]string{old.host}, []string{rest[0].host, rest[1].host})
 				n4.node.cluster.Expect(old.node.Identity().ClusterID)
-				err := old.node.raft.AddNonvoter("n4", "n4:9400", 0, time.Second).Error()
+				err := old.node.raft().AddNonvoter("n4", "n4:9400", 0, time.Second).Error()
 				wantError(t, "addition without a quorum", err, raft.ErrLeadershipLost)
 				await(t, "entry", isTrue("n4 has not got it", func() bool { return n4.lists("n4") }))
 				w.leader(rest...)

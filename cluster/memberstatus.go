@@ -81,7 +81,7 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 				node.Version, node.FormatLevel = r.Version, r.Level
 			}
 		case id == s.Leader.NodeID: // The leader's list has not arrived yet.
-			if last := n.raft.LastContact(); !last.IsZero() {
+			if last := n.raft().LastContact(); !last.IsZero() {
 				node.Reachable, node.LastContactMS = new(true), new(now.Sub(last).Milliseconds())
 			}
 		}

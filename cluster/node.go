@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,10 +14,12 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/cluster/internal/divergence"
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/partition"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 )
@@ -34,9 +37,19 @@ type Node struct {
 	log       hclog.Logger
 	resources resources
 
-	raft    *raft.Raft
-	store   *disk.WatchedStore
-	machine StateMachine
+	instance  atomic.Pointer[raftInstance]
+	store     *disk.WatchedStore
+	cachedLog *raft.LogCache // Raft's view of store; all deletions go through it
+	machine   StateMachine
+	history   historyEnd
+
+	// Consistency checks and repairs.
+	checkSettings statecheck.Settings
+	checked       *checkedMachine // a layer of machine
+	monitor       *divergence.Monitor
+	hashing       atomic.Bool
+	repairing     atomic.Bool // from the replacement of the state until it has caught up again
+	progress      progressTable
 
 	// startedAt is the time of the start, and the zero of the clock that this node's commit points refer to.
 	startedAt time.Time
@@ -110,7 +123,7 @@ type resources struct {
 	transport *raftnet.Transport
 	store     disk.LogStore
 	storePath string
-	snapshots raft.SnapshotStore
+	snapshots disk.SnapshotStore
 	// bootstrap is the configuration of a cluster to form if there is no state yet. If it
 	// is empty, the node waits for another node to provide one.
 	bootstrap raft.Configuration
@@ -170,7 +183,7 @@ func (n *Node) Term() uint64 {
 	if !n.started.Load() {
 		return 0
 	}
-	return n.raft.CurrentTerm()
+	return n.raft().CurrentTerm()
 }
 
 // IsLeader reports whether this replica leads and has applied the first entry of its
@@ -188,7 +201,7 @@ func (n *Node) leads() (term uint64, ok bool) {
 		return 0, false
 	}
 	s, _ := n.view.get()
-	return s.term, s.leading && n.raft.State() == raft.Leader && n.raft.CurrentTerm() == s.term
+	return s.term, s.leading && n.raft().State() == raft.Leader && n.raft().CurrentTerm() == s.term
 }
 
 // Leader returns the current leader, as far as this replica knows.
@@ -196,7 +209,7 @@ func (n *Node) Leader() (Leader, bool) {
 	if !n.started.Load() {
 		return Leader{}, false
 	}
-	_, id := n.raft.LeaderWithID()
+	_, id := n.raft().LeaderWithID()
 	if id == "" {
 		return Leader{}, false
 	}
@@ -212,7 +225,7 @@ func (n *Node) urlOf(id string) string {
 
 // configuration returns the newest configuration in the log, committed or not.
 func (n *Node) configuration() raft.Configuration {
-	return n.raft.GetConfiguration().Configuration() // answered from a copy, no error, no wait
+	return n.raft().GetConfiguration().Configuration() // answered from a copy, no error, no wait
 }
 
 // PeerAddr returns the address that other replicas dial.
@@ -266,6 +279,7 @@ func (n *Node) registerPeerHandlers() {
 	for prefix, h := range n.opts.PeerHandlers {
 		n.port.HandleBelow(prefix, n.rejectExpired(h))
 	}
+	n.port.HandleBelow(pathSnapshot, http.HandlerFunc(n.serveSnapshot))
 	n.handlePeer(pathPropose, n.opts.MaxEntry, n.servePropose)
 	n.handlePeer(pathReadIndex, peer.MaxBody, n.serveReadIndex)
 	n.handlePeer(pathReport, peer.MaxBody, peer.JSONHandler(n.serveReport))

@@ -103,7 +103,12 @@ const maxEnqueue = 10 * time.Second
 // apply proposes one entry, whether or not this node leads. For a refused entry it
 // returns raft's error.
 func (n *Node) apply(ctx context.Context, entry []byte) (Applied, error) {
-	if err := n.machine.Check(entry); err != nil {
+	return n.applyLog(ctx, raft.Log{Data: entry})
+}
+
+// applyLog is apply for an entry with extensions.
+func (n *Node) applyLog(ctx context.Context, entry raft.Log) (Applied, error) {
+	if err := n.machine.Check(entry.Data); err != nil {
 		return Applied{}, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
 	if err := n.awaitYield(ctx); err != nil {
@@ -124,7 +129,7 @@ func (n *Node) apply(ctx context.Context, entry []byte) (Applied, error) {
 	var failed error
 	err := n.await(ctx, func() error {
 		defer func() { <-n.slots }()
-		f := n.raft.Apply(entry, timeout)
+		f := n.raft().ApplyLog(entry, timeout)
 		if failed = f.Error(); failed == nil {
 			applied.Result = f.Response()
 		}

@@ -58,6 +58,9 @@ func (n *Node) Read(ctx context.Context, r Read) (Freshness, error) {
 	}
 	defer n.calls.Leave()
 
+	if err := n.diverged(); err != nil {
+		return Freshness{}, err
+	}
 	if r.Consistency == Linearizable {
 		if err := n.barrier(ctx); err != nil {
 			return Freshness{}, err
@@ -88,6 +91,9 @@ func (n *Node) Read(ctx context.Context, r Read) (Freshness, error) {
 		if f.Staleness, err = n.waitFresh(ctx, r.MaxStaleness); err != nil {
 			return Freshness{}, err
 		}
+	}
+	if err := n.diverged(); err != nil { // It may have been found during a wait.
+		return Freshness{}, err
 	}
 	f.Index = n.machine.Applied()
 	return f, nil

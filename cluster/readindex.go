@@ -93,7 +93,7 @@ func (b *readIndexBatcher) fetchNextBatch() bool {
 
 // proposeNoop commits an entry that changes nothing, and returns its index. It works only on the leader.
 func (n *Node) proposeNoop(ctx context.Context) (uint64, error) {
-	applied, err := n.propose(ctx, n.termBegin(n.raft.CurrentTerm()), false)
+	applied, err := n.propose(ctx, n.termBegin(n.raft().CurrentTerm()), false)
 	return applied.Index, err
 }
 

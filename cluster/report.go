@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
+	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -161,13 +162,13 @@ func (n *Node) sendReport() time.Duration {
 		n.poll(ctx, server) // The response to the report lets this replica serve, so it needs cluster time first.
 	}
 
-	sentAt := time.Now()
+	sentAt, instance, applied := time.Now(), n.instance.Load(), n.history.get().Index
 	r := report{
 		Applied: n.machine.Applied(),
 		Version: n.opts.Version,
 		Level:   n.opts.FormatLevel,
 		Members: true,
-		Term:    n.raft.CurrentTerm(),
+		Term:    n.raft().CurrentTerm(),
 	}
 	r.Stamp = int64(n.freshness.lastLeaderTime(r.Term))
 	var response reportResponse
@@ -182,6 +183,15 @@ func (n *Node) sendReport() time.Duration {
 
 	n.partition.RecordLeaderContact()
 	n.leaderInfo.update(response, receivedAt)
+	if n.diverged() != nil || n.instance.Load() != instance {
+		return reportInterval
+	}
+	if response.Points && response.Term >= r.Term && response.Commit < applied {
+		// Restored replicas reuse term numbers, so the leader's Raft messages may not reveal the conflict.
+		n.monitor.Consider(raftnet.Leader{ID: leader.ID, Term: response.Term, Established: true}, response.Commit+1,
+			receivedAt)
+		return reportInterval
+	}
 	n.freshness.observeReportResponse(response.Term, response.Commit, sentAt, receivedAt, response.Clock)
 	if response.AgeNS != nil {
 		n.freshness.addCheckpoint(sentAt.Add(-time.Duration(*response.AgeNS)), response.Commit, n.machine.Applied())
@@ -200,7 +210,7 @@ func (n *Node) serveReport(_ context.Context, from Identity, r report) (reportRe
 	}
 	commitPoint, confirmed := n.commitPoint(time.Now())
 	now := time.Now()
-	response := reportResponse{Term: term, Commit: n.raft.CommitIndex(), Clock: now.Sub(n.startedAt), Points: true}
+	response := reportResponse{Term: term, Commit: n.raft().CommitIndex(), Clock: now.Sub(n.startedAt), Points: true}
 	if _, isMember := members.Find(n.configuration(), from.NodeID); isMember {
 		r.Level = max(r.Level, registry.Level1)
 		n.followerReports.add(from.NodeID, r, now, response.Commit)

@@ -96,6 +96,7 @@ type committedStore interface {
 	// Load returns the zero value if there is none.
 	Load() (disk.EntryID, error)
 	Save(disk.EntryID) error
+	Sync() error
 	Close() error
 }
 
@@ -104,13 +105,15 @@ type committedStore interface {
 type committedMachine struct {
 	StateMachine
 	store    committedStore
+	history  *historyEnd
 	log      hclog.Logger
 	warnings loglimit.Limiter
 }
 
 func (m *committedMachine) ApplyBatch(logs []*raft.Log) []any {
-	last := logs[len(logs)-1]
-	if err := m.store.Save(disk.EntryID{Index: last.Index, Term: last.Term}); err != nil {
+	last := disk.EntryID{Index: logs[len(logs)-1].Index, Term: logs[len(logs)-1].Term}
+	m.history.advance(last)
+	if err := m.store.Save(last); err != nil {
 		m.warnings.Log(m.log.Warn, "committed",
 			"cannot record the commit index; after a restart without a leader, this replica will not serve lookups",
 			"file", disk.CommittedFile, "error", err)
@@ -129,7 +132,7 @@ func (n *Node) loadCommitIndex() disk.EntryID {
 		if err = n.store.GetLog(e.Index, &entry); err == nil && entry.Term != e.Term {
 			err = fmt.Errorf("entry %d has term %d, not %d", e.Index, entry.Term, e.Term)
 		}
-	case e.Index < applied && n.raft.LastIndex() > n.snapshotIndex():
+	case e.Index < applied && n.raft().LastIndex() > n.snapshotIndex():
 		// The snapshot contains more than was recorded, so the record is old: a build that
 		// keeps none has run since, or the power failed. More of the log may be committed.
 		err = fmt.Errorf("entry %d is the newest recorded, and the snapshot has entry %d", e.Index, applied)
@@ -143,14 +146,12 @@ func (n *Node) loadCommitIndex() disk.EntryID {
 	return e
 }
 
-// applyCommitted makes raft apply the log up to the entry that was recorded before the
-// restart.
+// applyCommitted makes a new instance of Raft apply the log up to the end of the history.
 //
-// No other replica can connect yet, so no leader is known that the request could replace. If
-// an election raises the term first, raft ignores it.
+// No request of another replica has reached it yet, so no leader is known that the request could replace. If an
+// election raises the term first, raft ignores it.
 func (n *Node) applyCommitted() {
-	if n.recoveredCommit.Index <= n.machine.Applied() {
-		return
+	if end := n.history.get().Index; end > n.machine.Applied() {
+		n.resources.transport.Commit(n.raft().CurrentTerm(), end)
 	}
-	n.resources.transport.Commit(n.raft.CurrentTerm(), n.recoveredCommit.Index)
 }

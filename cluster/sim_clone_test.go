@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"errors"
-	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -19,12 +18,7 @@ import (
 // clone returns a replica on another host with a snapshot of r's disk. The clone is not started, and the cluster's
 // faults and checks ignore it. If it leads or applies a foreign entry, the history reports that.
 func (r *simReplica) clone(place string) *simReplica {
-	d := newSimDisk(r.c.opts.seed)
-	r.disk.mu.Lock()
-	d.log, d.vars, d.snaps = maps.Clone(r.disk.log), maps.Clone(r.disk.vars), slices.Clone(r.disk.snaps)
-	d.committed, d.monotonic = r.disk.committed, r.disk.monotonic
-	r.disk.mu.Unlock()
-
+	d := r.disk.snapshotVolume(r.c.opts.seed)
 	clone := &simReplica{c: r.c, id: r.id, place: place, host: r.c.net.Host(place), disk: d}
 	clone.fatal = func(error) { clone.crash() }
 	r.c.mu.Lock()
@@ -63,7 +57,7 @@ func (c *simCluster) wantKeptOut(clone *simReplica) {
 	ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
 	defer cancel()
 	_, err := l.Submit(ctx, fsm.EncodeLivenessReport(registry.LivenessReport{At: now()}))
-	if err == nil || l.raft.State() == raft.Leader || l.Ready() == nil {
+	if err == nil || l.raft().State() == raft.Leader || l.Ready() == nil {
 		c.t.Errorf("the clone at %s is a %s; write: %v; ready: %v", clone.place, l.Role(), err, l.Ready())
 	}
 }

@@ -90,6 +90,7 @@ type simOptions struct {
 	tune     func(*Options)
 	events   bool     // the leader opens and closes events
 	wal      bool     // the logs are monotonic
+	checks   bool     // the replicas run consistency checks
 	fleet    SimFleet // MP servers that report to the replicas
 	app      SimApp   // builds the rest of each replica's process
 }
@@ -216,6 +217,9 @@ func (r *simReplica) tryStart() error {
 	}
 	n := New()
 	n.clock = l.clock
+	if r.c.opts.checks {
+		n.checkSettings.Interval = simCheckInterval
+	}
 	if r.c.opts.app != nil {
 		r.startApp(l, n, &opts)
 	}
@@ -229,7 +233,7 @@ func (r *simReplica) tryStart() error {
 	if err := n.start(opts.withDefaults(), p); err != nil {
 		return errors.Join(err, p.transport.Close())
 	}
-	n.raft.RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
+	n.raft().RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
 		if state, ok := o.Data.(raft.RaftState); ok && state == raft.Leader {
 			r.c.h.leads(r.id, o.Raft.CurrentTerm())
 			if !slices.Contains(r.c.all(), r) {
@@ -454,7 +458,7 @@ func (c *simCluster) state() string {
 	var s string
 	for _, l := range c.up() {
 		s += fmt.Sprintf("%s: %v term %d, applied %d, last %d, leader %v\n", l.NodeID(), l.Role(), l.Term(),
-			l.machine.Applied(), l.raft.LastIndex(), l.Status().Leader.NodeID)
+			l.machine.Applied(), l.raft().LastIndex(), l.Status().Leader.NodeID)
 	}
 	return s
 }

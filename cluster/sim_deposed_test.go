@@ -38,7 +38,7 @@ func TestSim_DeposedLeaderDropsItsEntries(t *testing.T) {
 		// one is begun 5 to 10 ms after the first (CommitTimeout), and has its commit index
 		// 10 ms later, after the pause for a failure.
 		for _, l := range c.up() {
-			l.raft.RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
+			l.raft().RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
 				if o.Data == raft.Leader {
 					time.AfterFunc(12*time.Millisecond, l.replica.disk.hang())
 				}

@@ -315,7 +315,7 @@ type simSnapshots struct {
 	store *simStore
 }
 
-var _ raft.SnapshotStore = simSnapshots{}
+var _ disk.SnapshotStore = simSnapshots{}
 
 type simSnapshot struct {
 	meta raft.SnapshotMeta
@@ -361,6 +361,15 @@ func (s simSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error)
 	return nil, nil, fmt.Errorf("no snapshot %q", id)
 }
 
+func (s simSnapshots) DeleteFunc(del func(id string) bool) error {
+	s.disk.mu.Lock()
+	defer s.disk.mu.Unlock()
+	if s.disk.writer == s.store {
+		s.disk.snaps = slices.DeleteFunc(s.disk.snaps, func(snap *simSnapshot) bool { return del(snap.meta.ID) })
+	}
+	return nil
+}
+
 func (k *simSink) ID() string                  { return k.meta.ID }
 func (k *simSink) Write(b []byte) (int, error) { return k.buf.Write(b) }
 func (k *simSink) Cancel() error               { k.done = true; return nil }
@@ -404,4 +413,5 @@ func (s simCommitted) Save(e disk.EntryID) error {
 	return nil
 }
 
+func (simCommitted) Sync() error  { return nil }
 func (simCommitted) Close() error { return nil }

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"io"
+	"slices"
 	"sort"
 	"sync"
 	"sync/atomic"
@@ -16,6 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -25,23 +27,26 @@ import (
 type history struct {
 	t        testing.TB
 	failures atomic.Int64
+	// suspended is set while restored volumes make the replicas differ legitimately.
+	suspended atomic.Bool
 
-	mu      sync.Mutex
-	entries []historyEntry // by index - 1; raft's own entries leave a gap
-	firsts  []firstApplied // in the order of both
-	batches map[batchID]uint64
-	acked   uint64 // the highest index of an entry that a client knows to be applied
-	lastAck time.Time
-	gap     time.Duration // the longest between two acknowledgements since watchGap
-	leaders map[uint64]string
-	counts  historyCounts
+	mu        sync.Mutex
+	entries   []historyEntry // by index - 1; raft's own entries leave a gap
+	firsts    []firstApplied // in the order of both
+	batches   map[batchID]uint64
+	resumedAt uint64 // the index up to which batches are unknown
+	acked     uint64 // the highest index of an entry that a client knows to be applied
+	lastAck   time.Time
+	gap       time.Duration // the longest between two acknowledgements since watchGap
+	leaders   map[uint64]string
+	counts    historyCounts
 }
 
 // historyCounts say what a run has seen, so that a test can tell that it has
 // tested something.
 type historyCounts struct {
 	applied, duplicates, digests, terms             int
-	restores, keptStates                            int
+	restores, repairs                               int
 	acked, retried, events, finished                int
 	reads, refusedReads, bounded, stale, staleKnown int
 	staleness                                       time.Duration // the largest bound among those that were known
@@ -74,11 +79,24 @@ func newHistory(t testing.TB) *history {
 // index after it.
 func (h *history) failf(format string, args ...any) {
 	h.t.Helper()
+	if h.suspended.Load() {
+		return
+	}
 	if h.failures.Add(1) > 20 {
 		h.t.Fail()
 		return
 	}
 	h.t.Errorf("at %v: %s", time.Since(simStart).Round(time.Millisecond), fmt.Sprintf(format, args...))
+}
+
+// resume starts a new history once the replicas agree again, at the given index.
+func (h *history) resume(index uint64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.entries, h.firsts, h.acked, h.resumedAt = nil, nil, 0, index
+	clear(h.batches)
+	clear(h.leaders)
+	h.suspended.Store(false)
 }
 
 // simStart is when every bubble's clock begins.
@@ -111,7 +129,7 @@ func (h *history) applied(node string, log *raft.Log, result any) {
 			log.Index, log.Term, e.term)
 	}
 	id, ok := parseBatch(log.Data)
-	if !ok {
+	if !ok || log.Index <= h.resumedAt {
 		return
 	}
 	res, ok := result.(fsm.BatchResult)
@@ -263,9 +281,10 @@ type recorder struct {
 	// digestInterval is the number of entries between two periodic comparisons of the digest.
 	digestInterval uint64
 
-	// of raft's FSM goroutine
-	last  uint64
-	again uint64 // up to here entries may come once more, behind an old snapshot
+	// misread holds an entry and what this replica applies in its place. It is cleared by a repair.
+	misread atomic.Pointer[[2][]byte]
+
+	last uint64 // of raft's FSM goroutine
 }
 
 // newSimState returns a state machine with the planes that a replica has.
@@ -300,18 +319,16 @@ func (r *recorder) ApplyBatch(logs []*raft.Log) []any {
 		}
 		end = min(end+1, len(logs))
 		part := logs[begin:end]
-		results := r.FSM.ApplyBatch(part)
+		results := r.FSM.ApplyBatch(r.read(part))
 		for i, log := range part {
 			if log.Index <= r.last {
-				if log.Index > r.again || results[i] != nil {
-					r.h.failf("%s applies index %d after %d, result %v", r.node, log.Index, r.last, results[i])
-				}
+				r.h.failf("%s applies index %d after %d, result %v", r.node, log.Index, r.last, results[i])
 				continue
 			}
 			r.last = log.Index
 			r.h.applied(r.node, log, results[i])
 		}
-		if r.checkpoint(part[len(part)-1]) {
+		if r.checkpoint(part[len(part)-1]) && r.misread.Load() == nil {
 			index, d := r.FSM.Digest()
 			r.h.digest(r.node, index, d)
 		}
@@ -321,22 +338,39 @@ func (r *recorder) ApplyBatch(logs []*raft.Log) []any {
 	return out
 }
 
+// read returns the entries as this replica understands them.
+func (r *recorder) read(logs []*raft.Log) []*raft.Log {
+	misread := r.misread.Load()
+	if misread == nil {
+		return logs
+	}
+	logs = slices.Clone(logs)
+	for i, log := range logs {
+		if bytes.Equal(log.Data, misread[0]) {
+			logs[i] = &raft.Log{Index: log.Index, Term: log.Term, Type: log.Type, Data: misread[1]}
+		}
+	}
+	return logs
+}
+
 func (r *recorder) Apply(log *raft.Log) any { return r.ApplyBatch([]*raft.Log{log})[0] }
 
 func (r *recorder) Restore(from io.ReadCloser) error {
 	was := r.FSM.Stats().Restores
+	_, repair := from.(statecheck.Replacement)
 	if err := r.FSM.Restore(from); err != nil {
 		r.h.failf("%s cannot restore: %v", r.node, err)
 		return err
 	}
 	index, d := r.FSM.Digest()
 	switch {
-	case index < r.last:
-		r.h.failf("%s goes back from index %d to a snapshot at %d", r.node, r.last, index)
-	case r.FSM.Stats().Restores == was: // older than the state: what comes next it has
-		r.again = index
-		r.h.count(func(c *historyCounts) { c.keptStates++ })
-		return nil
+	case repair:
+		if r.misread.Swap(nil) == nil {
+			r.h.failf("%s is repaired at index %d without a cause", r.node, r.last)
+		}
+		r.h.count(func(c *historyCounts) { c.repairs++ })
+	case index < r.last || r.FSM.Stats().Restores == was:
+		r.h.failf("%s gets a snapshot that is older than its state at index %d", r.node, r.last)
 	}
 	r.last = index
 	r.h.digest(r.node, index, d)

@@ -29,7 +29,7 @@ func TestSim_RefusedLeaderStays(t *testing.T) {
 		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
 		c.settle()
 		leader := c.mustLead()
-		term := leader.raft.CurrentTerm()
+		term := leader.raft().CurrentTerm()
 		for _, l := range c.up() {
 			if l == leader {
 				continue
@@ -39,8 +39,8 @@ func TestSim_RefusedLeaderStays(t *testing.T) {
 			l.onConnectionLost(leader.NodeID()) // one of several
 		}
 		c.wait(2 * time.Second)
-		if now := c.mustLead(); now != leader || now.raft.CurrentTerm() != term {
-			t.Errorf("%s leads in term %d, %s did in term %d", now.NodeID(), now.raft.CurrentTerm(),
+		if now := c.mustLead(); now != leader || now.raft().CurrentTerm() != term {
+			t.Errorf("%s leads in term %d, %s did in term %d", now.NodeID(), now.raft().CurrentTerm(),
 				leader.NodeID(), term)
 		}
 	})

@@ -276,7 +276,7 @@ func TestCommitted_OlderThanTheSnapshot(t *testing.T) {
 				if err := alone.node.Snapshot(t.Context()); err != nil {
 					t.Fatal(err)
 				}
-				old := disk.EntryID{Index: alone.node.snapshotIndex() - 1, Term: alone.node.raft.CurrentTerm()}
+				old := disk.EntryID{Index: alone.node.snapshotIndex() - 1, Term: alone.node.raft().CurrentTerm()}
 				if goesOn {
 					has("x:2")
 				}

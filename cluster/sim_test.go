@@ -38,7 +38,7 @@ func simSeeds(runs int) (first, last uint64) {
 
 func partitionAndHeal(t *testing.T, seed uint64, cycles int) {
 	begin := time.Now()
-	o := simOptions{seed: seed, delay: time.Millisecond, events: true, wal: seed%2 == 0}
+	o := simOptions{seed: seed, delay: time.Millisecond, events: true, wal: seed%2 == 0, checks: true}
 	c := startSim(t, o)
 	c.load.pace = 2
 	c.mustLead()
@@ -56,6 +56,11 @@ func partitionAndHeal(t *testing.T, seed uint64, cycles int) {
 		c.load.stop()
 		index := c.settle()
 		c.load.verify(c.mustLead())
+		for _, l := range c.up() {
+			if totals := l.monitor.Totals(); totals.Divergences > 0 {
+				t.Errorf("%s has found a false divergence: %+v", l.NodeID(), totals)
+			}
+		}
 		if t.Failed() {
 			t.Fatalf("seed %d, cycle %d (%s), index %d\n%s", seed, cycle, strings.Join(faults, ", "), index, c.state())
 		}

@@ -128,6 +128,7 @@ func lateSnapshot(t *testing.T, wal bool) {
 	c.wait(time.Second)
 	c.load.stop()
 	c.settle()
+	snapshotIndex := follower.snapshotIndex()
 	was := follower.machine.Applied()
 	if was <= snap.meta.Index {
 		t.Fatalf("the snapshot is of index %d, the follower at %d", snap.meta.Index, was)
@@ -157,8 +158,8 @@ func lateSnapshot(t *testing.T, wal bool) {
 	c.load.stop()
 	c.settle()
 	c.load.verify(follower)
-	if n := c.h.seen(); n.keptStates != 1 {
-		t.Errorf("%+v: want one snapshot that changed nothing", n)
+	if index := follower.snapshotIndex(); index != snapshotIndex {
+		t.Errorf("the follower has installed the snapshot at index %d, want it only acknowledged", index)
 	}
 }
 

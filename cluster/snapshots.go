@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"io/fs"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -72,7 +74,7 @@ func trailingEntries(o Options, entries uint64, bytes int64) uint64 {
 
 // snapshotTracker serializes this replica's snapshots, and records their metrics and log position.
 type snapshotTracker struct {
-	writing  sync.Mutex           // held while a snapshot is written
+	writing  chan struct{}        // see lock
 	seconds  *histogram.Histogram // snapshot durations
 	failures atomic.Uint64
 
@@ -84,7 +86,49 @@ type snapshotTracker struct {
 // newSnapshotTracker uses buckets from an empty state, which takes a few fsyncs, to hundreds of millions
 // of keys, which take a minute or more.
 func newSnapshotTracker() *snapshotTracker {
-	return &snapshotTracker{seconds: histogram.New(.005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60, 120, 300)}
+	return &snapshotTracker{
+		writing: make(chan struct{}, 1),
+		seconds: histogram.New(.005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60, 120, 300),
+	}
+}
+
+// lock waits until no snapshot is being written, installed or deleted, and prevents that until unlock is called.
+func (s *snapshotTracker) lock(ctx context.Context) (unlock func(), err error) {
+	select {
+	case s.writing <- struct{}{}:
+		return func() { <-s.writing }, nil
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
+}
+
+// deleteOlderSnapshots deletes all snapshots but the newest. The caller holds the lock.
+func (n *Node) deleteOlderSnapshots() error {
+	list, err := n.resources.snapshots.List()
+	if err != nil || len(list) == 0 {
+		return err
+	}
+	return n.resources.snapshots.DeleteFunc(func(id string) bool { return id != list[0].ID })
+}
+
+// openNewestSnapshot opens the newest snapshot in its complete form.
+func (n *Node) openNewestSnapshot() (*raft.SnapshotMeta, io.ReadCloser, error) {
+	for try := 0; ; try++ {
+		list, err := n.resources.snapshots.List()
+		if err != nil {
+			return nil, nil, fmt.Errorf("list snapshots: %w", err)
+		}
+		if len(list) == 0 {
+			return nil, nil, fmt.Errorf("%w: there is no state yet", ErrStarting)
+		}
+		meta, snapshot, err := n.resources.snapshots.Open(list[0].ID)
+		if err == nil {
+			return meta, snapshot, nil
+		}
+		if !errors.Is(err, fs.ErrNotExist) || try == 3 { // Newer snapshots may have replaced the file.
+			return nil, nil, fmt.Errorf("open snapshot %s: %w", list[0].ID, err)
+		}
+	}
 }
 
 // logSinceSnapshot returns the number and size of the log entries after the newest snapshot.
@@ -96,7 +140,7 @@ func (n *Node) logSinceSnapshot() (entries uint64, bytes int64) {
 	if index := n.snapshotIndex(); index != s.index { // The snapshot was installed by a leader.
 		s.index, s.bytes = index, written
 	}
-	return n.raft.LastIndex() - s.index, int64(written - s.bytes)
+	return n.raft().LastIndex() - s.index, int64(written - s.bytes)
 }
 
 // Snapshot takes a snapshot of the state now, after which old log entries can be deleted.
@@ -135,20 +179,23 @@ func (n *Node) takeSnapshot(ctx context.Context) error {
 // writeSnapshot has raft take a snapshot and shorten the log.
 func (n *Node) writeSnapshot() error {
 	s := n.snapshots
-	s.writing.Lock()
-	defer s.writing.Unlock()
+	unlock, err := s.lock(n.abandoned)
+	if err != nil {
+		return err
+	}
+	defer unlock()
 	start, written := time.Now(), n.store.Bytes.Load()
 	entries, bytes := n.logSinceSnapshot()
 	keep := trailingEntries(n.opts, entries, bytes)
 	if err := n.reload(func(rc *raft.ReloadableConfig) { rc.TrailingLogs = keep }); err != nil {
 		return err
 	}
-	err := n.raft.Snapshot().Error()
+	err = n.raft().Snapshot().Error()
 	// While a configuration change is on its way to the state machine, raft refuses to
 	// take a snapshot and says so only in the error text. This lasts a few milliseconds.
 	for try := 0; try < 10 && err != nil && strings.HasPrefix(err.Error(), "cannot take snapshot now"); try++ {
 		backoff.Sleep(n.abandoned, 20*time.Millisecond)
-		err = n.raft.Snapshot().Error()
+		err = n.raft().Snapshot().Error()
 	}
 	switch {
 	case err == nil:

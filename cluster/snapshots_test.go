@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 )
 
 // Snapshots count with the time that they take, whoever wanted them.
@@ -43,7 +45,7 @@ var errNoRoom = errors.New("no room")
 
 // brokenSnapshots is a store that cannot begin snapshots, or cannot take their bytes.
 type brokenSnapshots struct {
-	raft.SnapshotStore
+	disk.SnapshotStore
 	create bool
 }
 
@@ -69,13 +71,13 @@ func TestSnapshots_Failures(t *testing.T) {
 	for _, tt := range []struct {
 		name string
 		fsm  StateMachine
-		wrap func(raft.SnapshotStore) raft.SnapshotStore
+		wrap func(disk.SnapshotStore) disk.SnapshotStore
 	}{
-		{"the state gives none", &stoppedLedger{}, func(s raft.SnapshotStore) raft.SnapshotStore { return s }},
+		{"the state gives none", &stoppedLedger{}, func(s disk.SnapshotStore) disk.SnapshotStore { return s }},
 		{"it cannot be begun", &ledger{},
-			func(s raft.SnapshotStore) raft.SnapshotStore { return brokenSnapshots{s, true} }},
+			func(s disk.SnapshotStore) disk.SnapshotStore { return brokenSnapshots{s, true} }},
 		{"it cannot be written", &ledger{},
-			func(s raft.SnapshotStore) raft.SnapshotStore { return brokenSnapshots{s, false} }},
+			func(s disk.SnapshotStore) disk.SnapshotStore { return brokenSnapshots{s, false} }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			simulated(t, func(t *testing.T) {
@@ -124,9 +126,9 @@ func TestSnapshots_DueAfterSeveralRestarts(t *testing.T) {
 			restarted.start()
 			store := restarted.node.store
 			snapshot, entries := restarted.node.snapshotIndex(), store.Entries.Load()
-			if snapshot == first && entries != restarted.node.raft.LastIndex()-snapshot {
+			if snapshot == first && entries != restarted.node.raft().LastIndex()-snapshot {
 				t.Errorf("%d entries of %d bytes are counted, and the log has %d to %d", entries, store.Bytes.Load(),
-					snapshot+1, restarted.node.raft.LastIndex())
+					snapshot+1, restarted.node.raft().LastIndex())
 			}
 			w.together(n1, n2, n3)
 			wait(10 * time.Second)

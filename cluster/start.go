@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/cluster/internal/divergence"
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
@@ -123,8 +124,10 @@ func (n *Node) start(o Options, p resources) error {
 	n.abandoned, n.abandon = context.WithCancelCause(context.Background())
 	n.closed, n.leaderLost = make(chan struct{}), make(chan struct{}, 1)
 	n.proposals, n.forwards = newProposalCounters(), newProposalCounters()
+	n.checked = &checkedMachine{StateMachine: o.FSM, wanted: n.wantsCheck, pending: make(chan pendingCheck, 1)}
 	n.machine = &committedMachine{
-		StateMachine: o.FSM, store: p.committed, log: n.log, warnings: loglimit.Limiter{Every: time.Minute, Max: 1},
+		StateMachine: n.checked, store: p.committed, history: &n.history,
+		log: n.log, warnings: loglimit.Limiter{Every: time.Minute, Max: 1},
 	}
 	n.port, n.snapshots = p.port, newSnapshotTracker()
 	n.startedAt = time.Now().Add(-time.Nanosecond) // so that the clock of the commit points never shows 0
@@ -134,10 +137,14 @@ func (n *Node) start(o Options, p resources) error {
 	n.startup.startedAt = n.startedAt
 	n.leaderReads = readIndexBatcher{fetch: n.proposeNoop, goroutines: &n.futures}
 	n.followerReads = readIndexBatcher{fetch: n.requestReadIndex, goroutines: &n.futures}
-	n.vitals.latest, n.vitals.polling = map[raft.ServerID]memberVitals{}, map[raft.ServerID]bool{}
+	n.vitals.init()
 	n.partition = n.newPartitionDetector()
 	if err := n.loadMembership(); err != nil {
 		return err
+	}
+	var err error
+	if n.monitor, err = divergence.Load(n.id, p.dir, n.log); err != nil {
+		return disk.DirError(o.DataDir, "%w: %w; %s", ErrDamaged, err, damageAdvice)
 	}
 	if n.membership.FormsAlone() {
 		n.resources.bootstrap = raft.Configuration{Servers: []raft.Server{{
@@ -147,21 +154,20 @@ func (n *Node) start(o Options, p resources) error {
 	n.store = &disk.WatchedStore{
 		Store: p.store, Path: p.storePath, Limit: o.StoreTimeout, Hook: o.Hooks.StoreCall, Fatal: n.fail,
 	}
-	p.transport.Serve(raftnet.Node{CommitPoint: n.commitPoint, Heard: n.handleCommitPoint})
-	cache, err := raft.NewLogCache(8, n.store) // 8 full batches take 3.5 MB
-	if err != nil {
+	p.transport.Serve(transportNode{n})
+	if n.cachedLog, err = raft.NewLogCache(8, n.store); err != nil { // 8 full batches take 3.5 MB
 		return err
 	}
-	formed, err := n.startRaft(cache)
+	formed, err := n.startRaft()
 	if err != nil {
 		return err
 	}
 	if err := n.ensureClusterID(); err != nil {
-		return errors.Join(err, n.raft.Shutdown().Error())
+		return errors.Join(err, n.raft().Shutdown().Error())
 	}
 	ticks, err := n.readStable(disk.TicksKey)
-	if err != nil {
-		return errors.Join(startError(n.opts.DataDir, n.resources, err), n.raft.Shutdown().Error())
+	if err = errors.Join(err, n.loadHistory()); err != nil {
+		return errors.Join(startError(n.opts.DataDir, n.resources, err), n.raft().Shutdown().Error())
 	}
 	n.ticks.Store(ticks)
 	n.snapshots.index = n.snapshotIndex() // the store counts the log since then
@@ -182,20 +188,19 @@ func (n *Node) start(o Options, p resources) error {
 	n.run()
 	n.log.Info("replica started",
 		"node", n.id, "peer", string(p.transport.LocalAddr()), "cluster", n.cluster.ID(), "formed", formed,
-		"last_index", n.raft.LastIndex(), "applied", n.machine.Applied())
+		"last_index", n.raft().LastIndex(), "applied", n.machine.Applied())
 	return nil
 }
 
 // startRaft starts raft, after forming a cluster if that is due. Where raft would panic
 // on damaged files, startRaft returns an error: no goroutine of raft runs yet at that
 // time.
-func (n *Node) startRaft(cache *raft.LogCache) (formed bool, err error) {
-	p := n.resources
-	conf := n.opts.raftConfig(n.id)
-	if p.commitTimeout != 0 {
-		conf.CommitTimeout = p.commitTimeout
-	}
+func (n *Node) startRaft() (formed bool, err error) {
+	p, conf := n.resources, n.raftConfig()
 	err = disk.Guard(func() error {
+		if err := n.settleRepair(); err != nil {
+			return err
+		}
 		if err := n.checkState(); err != nil {
 			return err
 		}
@@ -203,16 +208,13 @@ func (n *Node) startRaft(cache *raft.LogCache) (formed bool, err error) {
 			return err
 		}
 		if len(p.bootstrap.Servers) > 0 {
-			err := raft.BootstrapCluster(conf, cache, n.store, p.snapshots, p.transport, p.bootstrap)
+			err := raft.BootstrapCluster(conf, n.cachedLog, n.store, p.snapshots, p.transport, p.bootstrap)
 			if err != nil && !errors.Is(err, raft.ErrCantBootstrap) { // there is a log
 				return err
 			}
 			formed = err == nil
 		}
-		n.store.Replaying.Store(true)
-		defer n.store.Replaying.Store(false)
-		n.raft, err = raft.NewRaft(conf, n.machine, cache, n.store, p.snapshots, p.transport)
-		return err
+		return n.startInstance(conf)
 	})
 	if err != nil {
 		return false, startError(n.opts.DataDir, p, err)
@@ -233,14 +235,16 @@ func (n *Node) startRaft(cache *raft.LogCache) (formed bool, err error) {
 	return formed, nil
 }
 
+// damageAdvice ends the messages about a damaged data directory.
+const damageAdvice = "if this replica is one of several, move the directory away and let it join again; " +
+	"if it is the only one, restore the directory from a backup"
+
 // startError says what raft could not read: the log, a snapshot, or the entries between
 // them.
 func startError(dir string, p resources, cause error) error {
 	if errors.Is(cause, ErrDataDir) {
 		return cause
 	}
-	const way = "if this replica is one of several, move the directory away and let it join again; if it is the only " +
-		"one, restore the directory from a backup"
 	switch list, err := p.snapshots.List(); {
 	case errors.Is(cause, raft.ErrLogNotFound):
 		first, _ := p.store.FirstIndex()
@@ -248,12 +252,12 @@ func startError(dir string, p resources, cause error) error {
 		return disk.DirError(dir,
 			"%w: an entry is missing: the log %s has entries %d to %d and does not continue from a readable snapshot "+
 				"(%d found; earlier messages say whether the newest is damaged); %s",
-			ErrDamaged, p.storePath, first, last, len(list), way)
+			ErrDamaged, p.storePath, first, last, len(list), damageAdvice)
 	case err == nil && len(list) > 0 && cause.Error() == "failed to load any existing snapshots":
 		return disk.DirError(dir, "%w: none of the %d snapshots in %s can be read (the newest is %s); %s", ErrDamaged,
-			len(list), disk.SnapshotDir, list[0].ID, way)
+			len(list), disk.SnapshotDir, list[0].ID, damageAdvice)
 	}
-	return disk.DirError(dir, "%w: the log %s cannot be read: %w; %s", ErrDamaged, p.storePath, cause, way)
+	return disk.DirError(dir, "%w: the log %s cannot be read: %w; %s", ErrDamaged, p.storePath, cause, damageAdvice)
 }
 
 // run starts the node's goroutines. Close ends them and waits for them.
@@ -263,7 +267,8 @@ func (n *Node) run() {
 	detectPartitions := func() { n.partition.Run(n.lifetime) }
 	for _, loop := range []func(){
 		n.lead, n.observe, n.watchLeader, n.reportToLeader, n.runStartupGate, n.takeDueSnapshots, n.watchDisk,
-		n.pollVitals, n.yieldWhileUnfit, n.watchLag, n.probeDisk, join, watchForOriginal, detectPartitions,
+		n.pollVitals, n.yieldWhileUnfit, n.watchLag, n.probeDisk, n.hashAndRepair,
+		join, watchForOriginal, detectPartitions,
 	} {
 		n.loops.Go(loop)
 	}

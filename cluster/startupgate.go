@@ -73,8 +73,11 @@ func (n *Node) runStartupGate() {
 	n.startup.run(n.lifetime, n.recoveredCommit.Index, n.leaderlessLimit(), n.log)
 }
 
-// starting returns ErrStarting until the startup gate is open.
+// starting returns ErrStarting until the startup gate is open, and while the replica has diverged.
 func (n *Node) starting() error {
+	if err := n.diverged(); err != nil {
+		return err
+	}
 	if n.startup.isOpen() {
 		return nil
 	}

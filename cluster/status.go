@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strconv"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
 
@@ -37,9 +39,12 @@ func (n *Node) Role() string {
 	if !n.started.Load() {
 		return "follower"
 	}
-	state := n.raft.State()
-	if n.closing.Load() || state == raft.Shutdown {
+	state := n.raft().State()
+	switch {
+	case n.closing.Load():
 		return "stopped"
+	case state == raft.Shutdown: // during a repair
+		return "follower"
 	}
 	return strings.ToLower(state.String())
 }
@@ -53,8 +58,8 @@ func (n *Node) Status() Status {
 	s := Status{
 		NodeID:            n.id,
 		Role:              n.Role(),
-		Term:              n.raft.CurrentTerm(),
-		CommitIndex:       n.raft.CommitIndex(),
+		Term:              n.raft().CurrentTerm(),
+		CommitIndex:       n.raft().CommitIndex(),
 		AppliedIndex:      n.machine.Applied(),
 		LastSnapshotIndex: n.snapshotIndex(),
 		Foreign:           n.membership.Foreign(),
@@ -89,7 +94,7 @@ func (n *Node) Ready() error {
 	if n.closing.Load() {
 		return ErrStopped
 	}
-	if err := n.membership.Waiting(); err != nil {
+	if err := cmp.Or(n.membership.Waiting(), n.diverged()); err != nil {
 		return err
 	}
 	s, _ := n.view.get()
@@ -102,7 +107,7 @@ func (n *Node) Ready() error {
 	if s.leader.ID == "" {
 		return n.noLeader()
 	}
-	term, applied := n.raft.CurrentTerm(), n.machine.Applied()
+	term, applied := n.raft().CurrentTerm(), n.machine.Applied()
 	if s.leader.ID == n.id {
 		return fmt.Errorf("this replica has just become the leader and is still starting term %d", term)
 	}
@@ -123,13 +128,18 @@ func (n *Node) Ready() error {
 	return nil
 }
 
-// snapshotIndex returns the index of the newest snapshot, which raft provides only as text.
-func (n *Node) snapshotIndex() uint64 {
-	index, err := strconv.ParseUint(n.raft.Stats()["last_snapshot_index"], 10, 64)
-	if err != nil {
+// snapshotIndex returns the index of the newest snapshot.
+func (n *Node) snapshotIndex() uint64 { return n.newestSnapshotEntry().Index }
+
+// newestSnapshotEntry returns the last entry of the newest snapshot, which raft provides only as text.
+func (n *Node) newestSnapshotEntry() disk.EntryID {
+	stats := n.raft().Stats()
+	index, indexErr := strconv.ParseUint(stats["last_snapshot_index"], 10, 64)
+	term, termErr := strconv.ParseUint(stats["last_snapshot_term"], 10, 64)
+	if err := errors.Join(indexErr, termErr); err != nil {
 		panic("bug: raft's newest snapshot: " + err.Error())
 	}
-	return index
+	return disk.EntryID{Index: index, Term: term}
 }
 
 // Counters are totals since the start and some current values, for metrics.

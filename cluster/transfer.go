@@ -37,11 +37,10 @@ func (n *Node) Transfer(ctx context.Context, nodeID string) error {
 	if nodeID == n.id {
 		return nil
 	}
-	if target := raft.ServerID(nodeID); n.handicap(target) > n.handicap(raft.ServerID(n.id)) {
-		fault := "its clock is wrong"
-		if v, _ := n.vitalsOf(target); v.SlowDisk {
-			fault = "its disk is slow"
-		}
+	if handicap := n.handicap(raft.ServerID(nodeID)); handicap > n.handicap(raft.ServerID(n.id)) {
+		fault := map[int]string{
+			wrongClock: "its clock is wrong", slowDisk: "its disk is slow", divergedState: "its state has diverged",
+		}[handicap]
 		return peer.Errorf(ErrConflict, "node %q would give up leadership at once, because %s: see kvctrld status",
 			nodeID, fault)
 	}
@@ -80,7 +79,7 @@ func (n *Node) watchTransfer(err error) {
 		w.since = time.Time{}
 	case w.since.IsZero():
 		w.since = time.Now()
-	case time.Since(w.since) > 4*n.timeout && n.raft.State() == raft.Leader:
+	case time.Since(w.since) > 4*n.timeout && n.raft().State() == raft.Leader:
 		n.fail(fmt.Errorf("%w: raft has rejected every entry for %v; restart this replica",
 			ErrTransferStuck, time.Since(w.since).Round(time.Millisecond)))
 	}
@@ -96,7 +95,7 @@ func (n *Node) transferTo(ctx context.Context, id string) error {
 	if err != nil {
 		return err
 	}
-	return n.await(ctx, func() error { return n.raft.LeadershipTransferToServer(next.ID, next.Address).Error() })
+	return n.await(ctx, func() error { return n.raft().LeadershipTransferToServer(next.ID, next.Address).Error() })
 }
 
 // chooseSuccessor pings the other voters concurrently, or only the voter with the given ID, and returns the transfer
@@ -140,7 +139,7 @@ func (n *Node) chooseSuccessor(ctx context.Context, id string) (raft.Server, err
 // handOver transfers leadership to another voter, if one responds. It waits for as long
 // as raft tries, or until ctx ends.
 func (n *Node) handOver(ctx context.Context) {
-	if members.SoleVoter(n.configuration(), n.id) || n.raft.State() != raft.Leader {
+	if members.SoleVoter(n.configuration(), n.id) || n.raft().State() != raft.Leader {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*n.leaderWait())

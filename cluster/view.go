@@ -103,18 +103,27 @@ func (v *view) whileLeading(ctx context.Context, leader peer.Target) (_ context.
 // channel is full, but then there are others in it that make this loop look again. Owner:
 // Node, until it stops.
 func (n *Node) observe() {
+	for n.lifetime.Err() == nil {
+		n.observeInstance(n.instance.Load())
+	}
+}
+
+// observeInstance returns when the instance has been replaced, or the node stops.
+func (n *Node) observeInstance(instance *raftInstance) {
 	ch := make(chan raft.Observation, 64)
 	o := raft.NewObserver(ch, false, func(o *raft.Observation) bool {
 		_, ok := o.Data.(raft.LeaderObservation)
 		return ok
 	})
-	n.raft.RegisterObserver(o)
-	defer n.raft.DeregisterObserver(o)
+	instance.RegisterObserver(o)
+	defer instance.DeregisterObserver(o)
 	for {
-		addr, id := n.raft.LeaderWithID()
+		addr, id := instance.LeaderWithID()
 		n.view.update(func(s *viewState) { s.leader = peer.Target{ID: string(id), Addr: string(addr)} })
 		select {
 		case <-n.lifetime.Done():
+			return
+		case <-instance.replaced:
 			return
 		case o := <-ch:
 			n.followerReports.clear()
@@ -123,11 +132,11 @@ func (n *Node) observe() {
 			case "":
 				n.resources.transport.ResetContacts()
 				n.log.Warn("no leader: cache commands and worker events are delayed until a leader is elected",
-					"term", n.raft.CurrentTerm())
+					"term", n.raft().CurrentTerm())
 			case n.id:
 			default:
 				n.log.Info("leader elected",
-					"node", string(d.LeaderID), "peer", string(d.LeaderAddr), "term", n.raft.CurrentTerm())
+					"node", string(d.LeaderID), "peer", string(d.LeaderAddr), "term", n.raft().CurrentTerm())
 			}
 		}
 	}

@@ -49,12 +49,12 @@ type virtualReplica struct {
 type memDisk struct {
 	files     memFiles
 	store     *memStore
-	snapshots *raft.InmemSnapshotStore
+	snapshots memSnapshots
 	committed memCommitted
 }
 
 func newDisk() *memDisk {
-	return &memDisk{store: &memStore{InmemStore: raft.NewInmemStore()}, snapshots: raft.NewInmemSnapshotStore()}
+	return &memDisk{store: &memStore{InmemStore: raft.NewInmemStore()}, snapshots: newMemSnapshots()}
 }
 
 // memCommitted is a committedStore in memory.
@@ -62,6 +62,8 @@ type memCommitted struct {
 	mu sync.Mutex
 	e  disk.EntryID
 }
+
+func (*memCommitted) Sync() error { return nil }
 
 func (c *memCommitted) Load() (disk.EntryID, error) {
 	c.mu.Lock()
@@ -318,3 +320,10 @@ func (h *virtualReplica) lists(id string) bool {
 
 // wait lets virtual time pass.
 func wait(d time.Duration) { <-time.After(d) }
+
+// memSnapshots holds only the newest snapshot, so there are no older ones to delete.
+type memSnapshots struct{ *raft.InmemSnapshotStore }
+
+func newMemSnapshots() memSnapshots { return memSnapshots{raft.NewInmemSnapshotStore()} }
+
+func (memSnapshots) DeleteFunc(func(id string) bool) error { return nil }

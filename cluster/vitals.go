@@ -8,21 +8,23 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
-// Every replica polls every other member for its vitals: its clocks and the latency of its disk. Cluster time follows
-// from the clocks, and a replica whose clock or disk is wrong is reported and kept from leading. The poll bypasses the
-// leader, because the leader may be the one that is wrong.
+// Every replica polls every other member for its vitals: its clocks, the latency of its disk, its health and the digests
+// of its state. Cluster time follows from the clocks, and a replica whose clock, disk or state is wrong is reported and
+// kept from leading. The poll bypasses the leader, because the leader may be the one that is wrong.
 
 const (
 	pathVitals = "/cluster/vitals"
 
 	// vitalsInterval is the time between two polls of a member, and the timeout of one.
 	vitalsInterval = time.Second
-	// vitalsRetryInterval replaces it while this replica has no cluster time.
+	// vitalsRetryInterval replaces it while this replica has no cluster time, or waits for digests.
 	vitalsRetryInterval = 100 * time.Millisecond
 	// maxVitalsAge is how long a response stays valid.
 	maxVitalsAge = 3 * vitalsInterval
@@ -46,6 +48,10 @@ type vitals struct {
 	NearlyFull bool `json:"nearly_full,omitempty"`
 	// Process lets the others recognize a copy of its data directory.
 	Process peer.Process `json:"process"`
+	// History is the result of its offeredHistory.
+	History disk.EntryID      `json:"history,omitzero"`
+	Health  statecheck.Health `json:"health,omitzero"`
+	Checks  checkVitals       `json:"checks,omitzero"`
 }
 
 // memberVitals is what this replica knows about a member's health.
@@ -61,20 +67,30 @@ func (v memberVitals) unfit() bool { return v.skewed || v.SlowDisk }
 
 // vitalsTable holds the latest vitals of the other members, and the last jump of the local clock.
 //
-// Concurrency: mu guards all fields.
+// Concurrency: mu guards the fields after it.
 type vitalsTable struct {
-	mu       sync.Mutex
-	latest   map[raft.ServerID]memberVitals
-	polling  map[raft.ServerID]bool
-	jump     time.Duration
-	jumpedAt time.Time
+	wake chan struct{} // starts the next polls at once
+
+	mu         sync.Mutex
+	latest     map[raft.ServerID]memberVitals
+	polling    map[raft.ServerID]bool
+	polled     map[raft.ServerID]bool // the members that this replica has tried to reach since its start
+	digestsDue time.Time              // until when missing digests are worth frequent polls
+	jump       time.Duration
+	jumpedAt   time.Time
+}
+
+func (t *vitalsTable) init() {
+	t.wake = make(chan struct{}, 1)
+	t.latest = map[raft.ServerID]memberVitals{}
+	t.polling, t.polled = map[raft.ServerID]bool{}, map[raft.ServerID]bool{}
 }
 
 // Clock returns this replica's view of cluster time. Use it for every time that is written to the log or compared
 // with one from the log.
 func (n *Node) Clock() *clustertime.Clock { return n.clock }
 
-// ownVitals returns this replica's vitals.
+// ownVitals returns this replica's vitals as far as they describe its clocks and its disk.
 func (n *Node) ownVitals() memberVitals {
 	latency, sample := n.store.Latency(), n.clock.Sample()
 	v := vitals{Wall: sample.Wall.UnixMicro(), Write: latency.Write, SlowDisk: latency.Slow}
@@ -92,9 +108,17 @@ func (n *Node) ownVitals() memberVitals {
 }
 
 func (n *Node) serveVitals(context.Context, Identity, struct{}) (vitals, error) {
-	v := n.ownVitals().vitals
-	v.Process = n.membership.Process()
-	return v, nil
+	v, _ := n.fullVitalsOf(raft.ServerID(n.id))
+	return v.vitals, nil
+}
+
+// fullVitalsOf is vitalsOf, but returns all fields for this replica too.
+func (n *Node) fullVitalsOf(id raft.ServerID) (v memberVitals, ok bool) {
+	if v, ok = n.vitalsOf(id); string(id) == n.id {
+		v.Process, v.History = n.membership.Process(), n.offeredHistory()
+		v.Health, v.Checks = n.ownHealth(), n.ownCheckVitals()
+	}
+	return v, ok
 }
 
 // vitalsOf returns a member's vitals, or false if it has not responded recently.
@@ -113,7 +137,7 @@ func (n *Node) vitalsOf(id raft.ServerID) (v memberVitals, ok bool) {
 	return v, true
 }
 
-// pollVitals polls the other members and adjusts the clock. Owner: Node, until it stops.
+// pollVitals polls the other members, and evaluates their vitals. Owner: Node, until it stops.
 func (n *Node) pollVitals() {
 	var polls sync.WaitGroup
 	defer polls.Wait()
@@ -122,10 +146,13 @@ func (n *Node) pollVitals() {
 		_, leaderChanged := n.view.get()
 		for _, member := range n.beginPolls() {
 			polls.Go(func() {
+				withheld := n.membership.Withheld() != nil // It cannot reach any member then.
 				n.poll(n.lifetime, member)
+				n.judgeChecks()
 				n.vitals.mu.Lock()
 				defer n.vitals.mu.Unlock()
 				delete(n.vitals.polling, member.ID)
+				n.vitals.polled[member.ID] = !withheld
 			})
 		}
 		previous = n.detectJump(previous)
@@ -133,17 +160,36 @@ func (n *Node) pollVitals() {
 		if n.view.leaderKnownFor() > maxClockWait {
 			n.clock.Assume()
 		}
+		n.trackProgress()
 		interval := vitalsRetryInterval
-		if n.clock.Synced() {
+		if awaited := n.judgeChecks() && n.digestsDue(); n.clock.Synced() && !awaited {
 			interval, leaderChanged = vitalsInterval, nil
 		}
 		select {
 		case <-n.lifetime.Done():
 			return
 		case <-leaderChanged:
+		case <-n.vitals.wake:
 		case <-time.After(interval):
 		}
 	}
+}
+
+// awaitDigests polls the other members now, and for digestWait frequently until their digests have arrived.
+func (n *Node) awaitDigests() {
+	n.vitals.mu.Lock()
+	n.vitals.digestsDue = time.Now().Add(digestWait)
+	n.vitals.mu.Unlock()
+	select {
+	case n.vitals.wake <- struct{}{}:
+	default:
+	}
+}
+
+func (n *Node) digestsDue() bool {
+	n.vitals.mu.Lock()
+	defer n.vitals.mu.Unlock()
+	return time.Now().Before(n.vitals.digestsDue)
 }
 
 // beginPolls returns the other members that are not being polled, and forgets former members.
@@ -154,6 +200,7 @@ func (n *Node) beginPolls() (due []raft.Server) {
 	for id := range t.latest {
 		if _, ok := members.Find(configuration, string(id)); !ok {
 			delete(t.latest, id)
+			delete(t.polled, id)
 		}
 	}
 	for _, member := range configuration.Servers {

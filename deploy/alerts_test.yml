@@ -279,6 +279,20 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlReplicaBehind"}', value: 1}, {labels: '{alertname="KvctrlCommitSlow"}', value: 1}, {labels: '{alertname="KvctrlCertificateExpires"}', value: 1}]
 
+  - name: a replica diverges, and is repaired
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_state_uncertain{instance="a"}', values: 0x30}
+      - {series: 'kvctrl_state_divergences_total{instance="a"}', values: 0x10 1x20}
+    promql_expr_test:
+      - eval_time: 7m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 20m
+        expr: *firing
+        exp_samples: [{labels: '{alertname="KvctrlStateDiverged"}', value: 1}]
+
   - name: a clock that is an hour behind, and a disk that stays slow
     interval: 1m
     input_series:

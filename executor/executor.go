@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 	"github.com/kvctrl/kvctrl/registry"
@@ -84,6 +85,12 @@ func (e *Executor) execute(execution *lifecycle.Execution, c *Command, planned [
 	defer release()
 	if gone := e.checkPartners(termCtx, c, tasks); gone != "" {
 		return registry.EventFinish{State: registry.EventFailed, Cause: string(CauseUnreachable), Detail: gone}, nil
+	}
+	if c.Kind == registry.CommandClear || c.Kind == registry.CommandMove && (c.Copy == nil || !*c.Copy) {
+		if err := statecheck.Of(e.opts.Log).CheckDeletes(); err != nil {
+			f.State, f.Cause, f.Detail = registry.EventFailed, string(CauseUnsent), err.Error()
+			return f, nil
+		}
 	}
 	confirm := e.prepareConfirmation(c, tasks)
 	proof := &leadershipProof{execution: execution, workers: refsOf(tasks), pauses: fence.DetectPauses(e.pauseClock)}

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -21,7 +22,7 @@ import (
 // A snapshot older than the state changes nothing, because the applied index must never decrease. Such a snapshot
 // can arrive late over a connection that the leader has abandoned, or from a leader that does not yet know this
 // replica's progress. Raft continues after the snapshot's index, and ApplyBatch skips the entries that it then
-// repeats.
+// repeats. Only the repair of a diverged replica goes back to an older state.
 func (f *FSM) Restore(source io.ReadCloser) error {
 	if f.failure != nil {
 		return fmt.Errorf("cannot restore a snapshot into a stopped state machine: %w", f.failure)
@@ -32,7 +33,7 @@ func (f *FSM) Restore(source io.ReadCloser) error {
 		_ = r.sidecarLoad.Wait() // The first error is enough.
 		return err
 	}
-	if r.Index < f.index {
+	if _, repair := source.(statecheck.Replacement); r.Index < f.index && !repair {
 		f.logger.Info("ignored a snapshot that is older than the current state", "index", r.Index, "applied", f.index)
 		return nil
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 )
 
@@ -40,6 +41,8 @@ var (
 type gate struct {
 	// barrier commits an empty log entry to confirm leadership. Concurrent deletes share one entry.
 	barrier *fence.Barrier
+	// checks withholds deletes while the replicas disagree about the state.
+	checks statecheck.Node
 	// servers provides the current address of a server after each barrier.
 	servers serverFinder
 	// now is the clock with which pauses of the process are detected.
@@ -49,7 +52,7 @@ type gate struct {
 }
 
 func newGate(log cluster.Log, servers serverFinder, deleter *client.Deleter, now func() time.Time) *gate {
-	g := &gate{servers: servers, now: now, deleter: deleter}
+	g := &gate{checks: statecheck.Of(log), servers: servers, now: now, deleter: deleter}
 	g.barrier = fence.NewBarrier(func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, commitTimeout)
 		defer cancel()
@@ -173,6 +176,9 @@ func (g *gate) attempt(ctx context.Context, serverID string, plan func() (Deleti
 	}
 	if err != nil {
 		return Deleted{}, fmt.Errorf("%w: cannot confirm that this replica is the leader: %w", errGateClosed, err)
+	}
+	if err := g.checks.CheckDeletes(); err != nil {
+		return Deleted{}, fmt.Errorf("%w: %w", errGateClosed, err)
 	}
 	deletion, err := plan()
 	if err != nil || len(deletion.Keys) == 0 {

@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
 
@@ -23,6 +24,7 @@ type metricsSample struct {
 	rest           *rest.Server
 	node           cluster.Status
 	counters       cluster.Counters
+	checks         statecheck.Totals
 	leading        bool
 	partitioned    bool
 	fsm            fsm.Stats
@@ -40,7 +42,7 @@ func (s *Server) initMetrics() {
 	s.forwardMetrics = newForwardMetrics(auto)
 	s.Metrics.MustRegister(collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), s.Counts,
-		scrape.New(s.takeSample, httpMetrics(), raftMetrics(), vitalsMetrics()))
+		scrape.New(s.takeSample, httpMetrics(), raftMetrics(), vitalsMetrics(), consistencyMetrics()))
 	s.Metrics.MustRegister(s.opts.Metrics...)
 	// client_golang's process_start_time_seconds is missing where /proc/stat is hidden, as in
 	// services that see only their own processes.
@@ -57,6 +59,7 @@ func (s *Server) takeSample() *metricsSample {
 		rest:           s.Server,
 		node:           n.Status(),
 		counters:       n.Counters(),
+		checks:         statecheck.Of(n).Totals(),
 		leading:        n.IsLeader(),
 		partitioned:    s.partitioned(),
 		fsm:            s.opts.State.Stats(),

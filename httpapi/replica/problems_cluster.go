@@ -13,6 +13,7 @@ import (
 	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 )
 
 // Thresholds and texts of the cluster's problems.
@@ -95,6 +96,7 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 			"the cluster has no leader: commands and events wait until one is elected; lookups still work")
 	}
 	addVitalsProblems(st.Nodes, problems)
+	addHealthProblems(st, statecheck.Of(s.opts.Node).Health(), problems)
 	for _, f := range st.Foreign {
 		add(true, "foreign", "keep the data of one cluster: on each replica of the other, stop it, move its data "+
 			"directory away and start it again. If the clusters should stay separate, correct --join",

@@ -17,6 +17,11 @@ const CommittedFile = "committed"
 // leader had, if it has an entry with this index and term.
 type EntryID struct{ Index, Term uint64 }
 
+// Before reports whether a log that ends with e is less up to date, in Raft's sense, than one that ends with other.
+func (e EntryID) Before(other EntryID) bool {
+	return e.Term < other.Term || e.Term == other.Term && e.Index < other.Index
+}
+
 // Committed stores the ID of the newest committed entry in a data directory. Writes are not synced, because an fsync
 // here would double the cost of the log's own fsync.
 type Committed struct {
@@ -62,6 +67,9 @@ func (c *Committed) Save(e EntryID) error {
 	}
 	return err
 }
+
+// Sync makes the stored entry ID durable.
+func (c *Committed) Sync() error { return c.file.Sync() }
 
 // Close syncs the file and closes it.
 func (c *Committed) Close() error {

@@ -40,15 +40,17 @@ import (
 //	join       the --join list with which it last ran as one
 //	removed    the node was removed from its cluster
 //	copied     the directory is a copy of a running member's (detach.go)
+//	divergence what the consistency checks have found, and the latest repairs (internal/divergence)
 const (
-	VersionFile   = "VERSION"
-	NodeIDFile    = "node-id"
-	ClusterIDFile = "cluster-id"
-	LogStoreFile  = "log-store"
-	BoltFile      = "log.db"
-	WALDir        = "wal"
-	SnapshotDir   = "snapshots"
-	RemovedFile   = "removed"
+	VersionFile    = "VERSION"
+	NodeIDFile     = "node-id"
+	ClusterIDFile  = "cluster-id"
+	LogStoreFile   = "log-store"
+	BoltFile       = "log.db"
+	WALDir         = "wal"
+	SnapshotDir    = "snapshots"
+	RemovedFile    = "removed"
+	DivergenceFile = "divergence"
 
 	// Version is the format of a new directory, and NewestVersion the newest that
 	// this program reads. Builds before the first release used 1; their bolt

@@ -198,23 +198,3 @@ func settleWAL(path string) error {
 	}
 	return errors.Join(os.RemoveAll(path+oldWALSuffix), os.RemoveAll(path+newWALSuffix), syncDir(filepath.Dir(path)))
 }
-
-// DeleteOlder deletes all snapshots but the newest.
-func (s *snapshotFiles) DeleteOlder() error {
-	// List returns at most two snapshots, and skips damaged ones, so the directory is read instead. It is read first,
-	// so that a snapshot that arrives in between is not deleted.
-	entries, err := os.ReadDir(s.dir)
-	if err != nil {
-		return err
-	}
-	list, err := s.List()
-	if err != nil || len(list) == 0 {
-		return err
-	}
-	for _, entry := range entries {
-		if name := entry.Name(); name != list[0].ID && filepath.Ext(name) != ".tmp" {
-			err = errors.Join(err, os.RemoveAll(filepath.Join(s.dir, name)))
-		}
-	}
-	return errors.Join(err, syncDir(s.dir))
-}

@@ -23,6 +23,13 @@ import (
 // stateFile is the name that Raft gives to a snapshot's content.
 const stateFile = "state.bin"
 
+// SnapshotStore is a raft.SnapshotStore from which snapshots can be deleted.
+type SnapshotStore interface {
+	raft.SnapshotStore
+	// DeleteFunc deletes the complete snapshots for whose IDs del returns true, including those that List leaves out.
+	DeleteFunc(del func(id string) bool) error
+}
+
 // snapshotFiles is Raft's file snapshot store, with three extensions. It deletes the partial files of failed
 // snapshots, which Raft leaves behind. It keeps local and received snapshots out of the free-space reserve. It also
 // lets a snapshot have a sidecar, and completes such a snapshot when it is opened.
@@ -42,7 +49,7 @@ type snapshotFiles struct {
 // OpenSnapshots opens the directory's snapshots, of which it keeps the newest two. A snapshot that would leave less
 // than reserve free calls reclaim, and fails if that does not help. sidecars may be nil.
 func (d *Dir) OpenSnapshots(reserve int64, reclaim func(), sidecars sidecar.Store,
-	log hclog.Logger) (raft.SnapshotStore, error) {
+	log hclog.Logger) (SnapshotStore, error) {
 	store, err := raft.NewFileSnapshotStoreWithLogger(d.Path, 2, log)
 	if err != nil {
 		return nil, DirError(d.Path, "%w", err)
@@ -97,6 +104,17 @@ func (s *snapshotFiles) removeUnlisted(newID string) {
 			_ = os.RemoveAll(filepath.Join(s.dir, e.Name()))
 		}
 	}
+}
+
+func (s *snapshotFiles) DeleteFunc(del func(id string) bool) error {
+	entries, err := os.ReadDir(s.dir)
+	for _, entry := range entries {
+		if name := entry.Name(); filepath.Ext(name) != sidecar.UnfinishedSuffix && del(name) {
+			err = errors.Join(err, os.RemoveAll(filepath.Join(s.dir, name)))
+		}
+	}
+	s.prune()
+	return errors.Join(err, syncDir(s.dir))
 }
 
 // snapshotID matches the name of a complete snapshot: its term, its index and a timestamp.

@@ -262,12 +262,12 @@ func deleteStep(entries, bytes uint64) uint64 {
 // entry is a single call, because a crash between two steps would leave a gap. A gapless
 // store only records its new first index, so steps would not help there.
 func (w *WatchedStore) DeleteRange(lo, hi uint64) error {
+	first, err := w.FirstIndex()
+	if err != nil || first == 0 { // Raft compacts even a log that a snapshot has emptied.
+		return err
+	}
 	if w.gapless() {
 		return w.delete(lo, hi)
-	}
-	first, err := w.FirstIndex()
-	if err != nil {
-		return err
 	}
 	last, err := w.LastIndex()
 	if err != nil {

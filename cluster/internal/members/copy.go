@@ -72,7 +72,7 @@ func (m *Membership) WatchForOriginal(ctx context.Context) {
 		leader, _, _ := m.View()
 		if withheld := m.Withheld() != nil; withheld || leader == "" && m.inConfiguration() {
 			results := m.checkWithMembers(ctx, withheld)
-			if reason := m.provenCopy(results); reason != "" {
+			if reason := m.provenCopy(results, withheld); reason != "" {
 				m.stopCopied(reason)
 				return
 			}
@@ -122,11 +122,12 @@ func (m *Membership) requestCopyCheck(ctx context.Context, to peer.Target) (a co
 	return a
 }
 
-// provenCopy returns why this replica is a copy, or "". One follower's verdict is not enough, because its configuration
-// may be outdated.
-func (m *Membership) provenCopy(results []copyCheckResult) (reason string) {
-	voters, against := 0, 0
+// provenCopy returns why this replica is a copy, or "". A follower's configuration may be outdated, so its verdict
+// does not stop a replica that is already a member at its address, or that a leader accepts.
+func (m *Membership) provenCopy(results []copyCheckResult, withheld bool) (reason string) {
+	voters, against, leader := 0, 0, false
 	for _, a := range results {
+		leader = leader || a.Leading
 		isVoter := a.member.Suffrage == raft.Voter
 		if isVoter {
 			voters++
@@ -139,11 +140,11 @@ func (m *Membership) provenCopy(results []copyCheckResult) (reason string) {
 			return fmt.Sprintf("the leader, %q, reports that %s", a.member.ID, a.Copy)
 		case isVoter:
 			against++
-			reason = a.Copy
+			reason = fmt.Sprintf("voter %q reports that %s", a.member.ID, a.Copy)
 		}
 	}
-	if 2*against > voters {
-		return "a majority of the voters reports that " + reason
+	if 2*against > voters || withheld && !leader {
+		return reason
 	}
 	return ""
 }

@@ -24,8 +24,10 @@ type Progress struct {
 }
 
 // Behind reports whether p lacks something that was durable at seen. Stored entries can be overwritten, so only applied
-// ones count.
-func (p Progress) Behind(seen Progress) bool { return p.Last < seen.Applied || p.Ticks < seen.Ticks }
+// ones count. Ticks only break a tie, because those of a replacement start at 0.
+func (p Progress) Behind(seen Progress) bool {
+	return p.Last < seen.Applied || p.Last == seen.Applied && p.Ticks < seen.Ticks
+}
 
 const progressFormat = "%d %d %d"
 

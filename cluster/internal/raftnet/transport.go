@@ -9,6 +9,8 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 )
 
 // Transport is raft's network transport with the changes that the package comment lists.
@@ -21,16 +23,10 @@ type Transport struct {
 	requests  chan raft.RPC   // from other replicas, for raft
 	lifetime  context.Context // ends with Close
 	stop      context.CancelFunc
-	forwarder sync.WaitGroup // tracks the goroutine that runs commitFirst
+	forwarder sync.WaitGroup // tracks the goroutine that runs receive
 	node      Node
-}
-
-// Node holds the callbacks that the transport invokes for every AppendEntries message.
-type Node struct {
-	// CommitPoint returns the commit point to attach to a message. The bool is false unless this node is the leader.
-	CommitPoint func(now time.Time) (CommitPoint, bool)
-	// Heard is called with each commit point that arrives from a leader.
-	Heard func(CommitPoint)
+	// dispatching is a lock, held while a request is examined and passed on to Raft.
+	dispatching chan struct{}
 }
 
 // maxPool is how many idle connections raft keeps to each peer.
@@ -47,11 +43,9 @@ var (
 // New creates the transport over a stream layer, the peer port.
 func New(streams raft.StreamLayer, log hclog.Logger) *Transport {
 	t := &Transport{
-		requests: make(chan raft.RPC),
-		node: Node{
-			CommitPoint: func(time.Time) (p CommitPoint, ok bool) { return p, false },
-			Heard:       func(CommitPoint) {},
-		},
+		requests:    make(chan raft.RPC),
+		node:        noNode{},
+		dispatching: make(chan struct{}, 1),
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 			Stream:  streams,
 			MaxPool: maxPool,
@@ -68,14 +62,11 @@ func New(streams raft.StreamLayer, log hclog.Logger) *Transport {
 		}),
 	}
 	t.lifetime, t.stop = context.WithCancel(context.Background())
-	t.forwarder.Go(func() {
-		commitFirst(t.NetworkTransport.Consumer(), t.requests, t.lifetime.Done(),
-			func(p CommitPoint) { t.node.Heard(p) })
-	})
+	t.forwarder.Go(func() { t.receive(t.NetworkTransport.Consumer()) })
 	return t
 }
 
-// Close closes the listener, every accepted connection and the pooled ones. raft calls it too.
+// Close closes the listener, every accepted connection and the pooled ones.
 func (t *Transport) Close() error {
 	t.stop()
 	t.forwarder.Wait()
@@ -83,6 +74,14 @@ func (t *Transport) Close() error {
 	t.CloseStreams()
 	return err
 }
+
+// Lend returns the transport for one instance of Raft. Raft closes its transport when it stops, but this one stays open
+// for the next instance.
+func (t *Transport) Lend() raft.Transport { return lent{t} }
+
+type lent struct{ *Transport }
+
+func (lent) Close() error { return nil }
 
 // Consumer returns the channel from which raft reads the requests of other replicas.
 func (t *Transport) Consumer() <-chan raft.RPC { return t.requests }
@@ -150,6 +149,9 @@ func (t *Transport) InstallSnapshot(
 	if err := t.awaitPeer(id); err != nil {
 		return err
 	}
+	if err := t.node.CheckState(); err != nil {
+		return err
+	}
 	sent := time.Now()
 	err := t.NetworkTransport.InstallSnapshot(id, addressOf(id, addr), args, resp, data)
 	t.contacts.record(id, sent, 0, err)
@@ -160,6 +162,10 @@ func (t *Transport) InstallSnapshot(
 func (t *Transport) RequestVote(
 	id raft.ServerID, addr raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse,
 ) error {
+	if !t.node.Supports(string(args.ID), disk.EntryID{Index: args.LastLogIndex, Term: args.LastLogTerm}) {
+		resp.Term = args.Term // The vote counts as refused.
+		return nil
+	}
 	return t.voteWithRetry(id, func() error {
 		return t.NetworkTransport.RequestVote(id, addressOf(id, addr), args, resp)
 	})
@@ -169,6 +175,10 @@ func (t *Transport) RequestVote(
 func (t *Transport) RequestPreVote(
 	id raft.ServerID, addr raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse,
 ) error {
+	if !t.node.Supports(string(args.ID), disk.EntryID{Index: args.LastLogIndex, Term: args.LastLogTerm}) {
+		resp.Term = args.Term // The vote counts as refused.
+		return nil
+	}
 	return t.voteWithRetry(id, func() error {
 		return t.NetworkTransport.RequestPreVote(id, addressOf(id, addr), args, resp)
 	})

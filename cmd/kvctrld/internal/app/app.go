@@ -27,6 +27,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/routehealth"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/wiring"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
@@ -97,6 +98,8 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 		Logger:   log.Named("fsm"),
 		OnFatal:  fail,
 	})
+	statecheck.Of(p.node).Configure(
+		statecheck.Settings{Interval: c.ConsistencyCheckInterval, Save: p.saveDivergedState})
 	options := cluster.Options{
 		DataDir: c.DataDir, NodeID: c.NodeID, PeerAddr: c.PeerAddr, PeerAdvertise: c.PeerAdvertise, URL: c.AdvertiseURL,
 		PeerTLS:      c.PeerTLS,
@@ -160,7 +163,7 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		servers.Go(func() error { return serve(serversCtx) })
 	}
 	servers.Go(func() error {
-		disconnectWhilePartitioned(serversCtx, p.node.Connectivity, p.disconnects)
+		disconnectWhilePartitioned(serversCtx, p.connectivity, p.disconnects)
 		return nil
 	})
 

@@ -44,6 +44,8 @@ type Config struct {
 	LogBytesSnapshot int64
 	RaftMultiplier   float64
 	FormatLevel      int
+	// ConsistencyCheckInterval is the time between two comparisons of the replicas' states, or 0 for none.
+	ConsistencyCheckInterval time.Duration
 
 	Hash       string
 	HashSeeds  []string // candidate values of PYTHONHASHSEED; this process's own value is first

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -42,6 +43,14 @@ func disconnectWhilePartitioned(ctx context.Context, connectivity func() cluster
 			nextDisconnect = time.Now().Add(delay.Next())
 		}
 	}
+}
+
+// connectivity counts a diverged replica as partitioned, because its workers and routers should move too.
+func (p *process) connectivity() cluster.Connectivity {
+	if statecheck.Of(p.node).Health()[p.node.NodeID()].Diverged != nil {
+		return cluster.Partitioned
+	}
+	return p.node.Connectivity()
 }
 
 // checkReplicaReady implements cluster.Options.CheckReady with GET /readyz, which needs no API token.

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -90,6 +91,10 @@ func clusterSettings(c *Config) Group {
 		setting(&c.RaftMultiplier, "raft-multiplier", 1.0, "",
 			"multiplier for the Raft election timeout of 500ms, from 1 to 10. Use the same value on all replicas. "+
 				"Increase the value if machines stall or network latency is high", between(1.0, 10.0)),
+		setting(&c.ConsistencyCheckInterval, "consistency-check-interval", statecheck.DefaultInterval, "",
+			"interval at which the replicas compare their states, from 1s; 0 disables the checks. They also run soon "+
+				"after each election. Use the same value on all replicas",
+			satisfies("at least 1s, or 0", func(d time.Duration) bool { return d == 0 || d >= time.Second })),
 	}, finish: func(s *loadState) {
 		if strings.HasPrefix(c.DataDir, "~") || strings.ContainsAny(c.DataDir, "$:") {
 			s.warnf("data-dir %q is used literally: ~ and variables are not expanded", c.DataDir)

@@ -1,0 +1,260 @@
+package cluster
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"io"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/cluster/internal/divergence"
+	"github.com/kvctrl/kvctrl/cluster/internal/members"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// This file runs the consistency checks. The leader commits a check, every replica hashes its state as of that entry,
+// and the replicas exchange the digests with their vitals. Each one then judges for itself.
+
+const (
+	// checkMark, in the Extensions of a no-op entry, makes it a check. Releases without checks ignore the field, so
+	// checks need no format level.
+	checkMark = "check"
+
+	// minCheckInterval is the least time from an election, or from a check, to the next check.
+	minCheckInterval = time.Second
+	// recheckInterval is the longest time between two checks while a replica differs from the others.
+	recheckInterval = 30 * time.Second
+	// checkPollInterval is how often the leader decides whether a check is due.
+	checkPollInterval = 250 * time.Millisecond
+	// digestWait is how long after its own digest a replica polls the others quickly for theirs.
+	digestWait = time.Second
+)
+
+// checkVitals is the part of a replica's vitals that describes its checks.
+type checkVitals struct {
+	Results []divergence.Result `json:"results,omitempty"`
+	// Hashing is true while it computes a digest.
+	Hashing bool `json:"hashing,omitempty"`
+	// Able is true if it has caught up, and so would hash its state at the next check.
+	Able bool `json:"able,omitempty"`
+}
+
+// pendingCheck is a state that has been captured for a check.
+type pendingCheck struct {
+	index uint64
+	state raft.FSMSnapshot
+}
+
+// checkedMachine captures the state at each check.
+type checkedMachine struct {
+	StateMachine
+	// wanted reports whether to take part in the check at an index.
+	wanted func(index uint64) bool
+	// pending holds the newest check that is waiting to be hashed.
+	pending chan pendingCheck
+
+	mu sync.Mutex // held while the state changes or is captured, so that any goroutine can call Snapshot
+}
+
+func (m *checkedMachine) ApplyBatch(logs []*raft.Log) []any {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for i, log := range slices.Backward(logs) {
+		if string(log.Extensions) != checkMark || !m.wanted(log.Index) {
+			continue
+		}
+		results := m.StateMachine.ApplyBatch(logs[:i+1])
+		m.capture(log.Index)
+		if rest := logs[i+1:]; len(rest) > 0 {
+			results = append(results, m.StateMachine.ApplyBatch(rest)...)
+		}
+		return results
+	}
+	return m.StateMachine.ApplyBatch(logs)
+}
+
+// capture queues the current state. While a backup is being restored, there is none, and the digest is missing.
+func (m *checkedMachine) capture(index uint64) {
+	if m.Applied() != index {
+		return
+	}
+	if state, err := m.StateMachine.Snapshot(); err == nil {
+		m.discardPending()
+		m.pending <- pendingCheck{index, state}
+	}
+}
+
+func (m *checkedMachine) discardPending() {
+	select {
+	case check := <-m.pending:
+		check.state.Release()
+	default:
+	}
+}
+
+func (m *checkedMachine) Snapshot() (raft.FSMSnapshot, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.StateMachine.Snapshot()
+}
+
+func (m *checkedMachine) Restore(source io.ReadCloser) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.StateMachine.Restore(source)
+}
+
+// wantsCheck reports whether this replica takes part in the check at an index. It skips those from before its start,
+// whose digests the others no longer have.
+func (n *Node) wantsCheck(index uint64) bool {
+	return n.checkSettings.Interval > 0 && n.started.Load() && index > n.recoveredCommit.Index
+}
+
+// hashAndRepair hashes the state of each check, and repairs this replica when it has diverged. Doing both on one
+// goroutine keeps digests of the old state from appearing after a repair. Owner: Node, until it stops.
+func (n *Node) hashAndRepair() {
+	defer n.checked.discardPending()
+	retries := backoff.Exponential{Initial: checkPollInterval, Max: maxRepairPause}
+	var nextRepair time.Time
+	for {
+		var repairDue <-chan time.Time
+		if n.monitor.Diverged() != nil {
+			repairDue = time.After(time.Until(nextRepair))
+		} else {
+			retries.Reset()
+		}
+		select {
+		case <-n.lifetime.Done():
+			return
+		case check := <-n.checked.pending:
+			n.hash(check)
+		case <-n.monitor.Found():
+		case <-repairDue:
+			if !n.tryRepair() {
+				nextRepair = time.Now().Add(retries.Next())
+			}
+		}
+	}
+}
+
+// hash computes this replica's digest at a check.
+func (n *Node) hash(check pendingCheck) {
+	defer check.state.Release()
+	hasher, ok := check.state.(statecheck.Hasher)
+	if !ok {
+		return
+	}
+	n.hashing.Store(true)
+	defer n.hashing.Store(false)
+	var digest statecheck.Digest
+	if err := disk.Guard(func() error { digest = hasher.HashContents(); return nil }); err != nil {
+		n.log.Error("cannot read this replica's state for a consistency check", "index", check.index, "error", err)
+		rand.Read(digest[:]) // A state that cannot be read agrees with no other.
+	}
+	n.monitor.AddResult(
+		divergence.Result{Index: check.index, Scheme: statecheck.Scheme, Digest: hex.EncodeToString(digest[:])})
+	n.awaitDigests()
+}
+
+// ownCheckVitals returns this replica's part in the checks.
+func (n *Node) ownCheckVitals() checkVitals {
+	return checkVitals{
+		Results: n.monitor.Results(), Hashing: n.hashing.Load(), Able: n.checkSettings.Interval > 0 && n.hasCaughtUp(),
+	}
+}
+
+// judgeChecks compares this replica's digests with those in the other members' vitals. It reports whether a member that
+// can be expected to have the newest digest has not reported it yet.
+func (n *Node) judgeChecks() (awaited bool) {
+	configuration, own := n.configuration(), n.monitor.Results()
+	if len(configuration.Servers) == 1 || n.checkSettings.Interval == 0 {
+		n.monitor.EndDispute()
+	}
+	var ballots []divergence.Ballot
+	for _, member := range configuration.Servers {
+		if string(member.ID) == n.id {
+			continue
+		}
+		v, _ := n.vitalsOf(member.ID)
+		theirs := v.Checks.Results
+		ballots = append(ballots, divergence.Ballot{
+			Node: string(member.ID), Voter: member.Suffrage == raft.Voter, Diverged: v.Health.Diverged != nil,
+			Results: theirs,
+		})
+		awaited = awaited || v.Checks.Able && newestIndex(theirs) < newestIndex(own)
+	}
+	n.monitor.Judge(ballots, members.IsVoter(configuration, n.id), quorumSize(configuration))
+	return awaited
+}
+
+func newestIndex(results []divergence.Result) uint64 {
+	if len(results) == 0 {
+		return 0
+	}
+	return results[len(results)-1].Index
+}
+
+// stateOrigin identifies where a member's state has come from. It changes with each start and each repair.
+type stateOrigin struct {
+	run        string
+	repairedAt int64
+}
+
+// commitChecks is the leader task that commits a check at each interval, and soon after an election or after a member
+// has started or been repaired. It fails when this replica has diverged, which hands leadership over.
+func (n *Node) commitChecks(ctx context.Context, term uint64) error {
+	if n.checkSettings.Interval == 0 {
+		return nil
+	}
+	checked := map[raft.ServerID]stateOrigin{}
+	for last := time.Now(); backoff.Sleep(ctx, checkPollInterval); {
+		if err := n.diverged(); err != nil {
+			return err
+		}
+		if time.Since(last) < minCheckInterval {
+			continue
+		}
+		origins, interval, busy := n.surveyMembers()
+		due := time.Since(last) >= interval
+		for id, origin := range origins {
+			due = due || checked[id] != origin
+		}
+		// If checks came faster than a member can hash, it would skip other checks than the rest.
+		if !due || len(origins) < 2 || busy && time.Since(last) < interval+recheckInterval {
+			continue
+		}
+		last = time.Now()
+		if _, err := n.applyLog(ctx, raft.Log{Data: n.termBegin(term), Extensions: []byte(checkMark)}); err == nil {
+			maps.Copy(checked, origins)
+		}
+	}
+	return nil
+}
+
+// surveyMembers returns the members that would take part in a check, the interval that suits their condition, and
+// whether one of them is still hashing.
+func (n *Node) surveyMembers() (origins map[raft.ServerID]stateOrigin, interval time.Duration, busy bool) {
+	origins, interval = map[raft.ServerID]stateOrigin{}, n.checkSettings.Interval
+	for _, member := range n.configuration().Servers {
+		v, _ := n.fullVitalsOf(member.ID)
+		if !v.Checks.Able {
+			continue
+		}
+		origin := stateOrigin{run: v.Process.Run}
+		if repaired := v.Health.Repaired; repaired != nil {
+			origin.repairedAt = repaired.RepairedAt.UnixMicro()
+		}
+		if v.Health.Diverged != nil || v.Health.Dispute != nil {
+			interval = min(interval, recheckInterval)
+		}
+		origins[member.ID], busy = origin, busy || v.Checks.Hashing
+	}
+	return origins, interval, busy
+}

@@ -1,0 +1,159 @@
+package cluster
+
+import (
+	"cmp"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/internal/statecheck"
+)
+
+// This file finds the members that cannot serve or make no progress. Each member reports the former with its vitals.
+// The latter shows in their applied indexes, whatever the cause.
+
+const (
+	// notServingGrace is how long a replica may turn its clients away before it reports that. An ordinary restart takes
+	// less.
+	notServingGrace = 5 * time.Second
+	// stallLimit is how long a member may apply nothing while entries are waiting, or not respond to polls.
+	stallLimit = 10 * time.Second
+)
+
+// progressTable tracks since when members have had a fault. It is safe for concurrent use.
+type progressTable struct {
+	mu        sync.Mutex
+	byMember  map[raft.ServerID]memberProgress
+	servingAt time.Time // when this replica was last seen serving
+}
+
+type memberProgress struct {
+	applied     uint64
+	advancedAt  time.Time // when the member last applied an entry, or had none to apply
+	respondedAt time.Time
+}
+
+// notServing returns why this replica turns its clients away, or nil.
+func (n *Node) notServing() error {
+	if n.Connectivity() == Partitioned {
+		return ErrPartitioned
+	}
+	return cmp.Or(n.starting(), n.Lagging())
+}
+
+// trackProgress updates the progress table from the latest vitals.
+func (n *Node) trackProgress() {
+	now, serving, newest := time.Now(), n.notServing() == nil, n.raft().CommitIndex()
+	all := map[raft.ServerID]*memberVitals{} // nil for a member that does not respond
+	for _, member := range n.configuration().Servers {
+		all[member.ID] = nil
+		if v, ok := n.fullVitalsOf(member.ID); ok {
+			all[member.ID] = &v
+			if v.Health.Diverged == nil {
+				newest = max(newest, v.Process.Progress.Applied)
+			}
+		}
+	}
+	if n.monitor.Diverged() != nil {
+		newest = 0 // This replica's commit index may be wrong.
+	}
+
+	t := &n.progress
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if serving {
+		t.servingAt = now
+	}
+	previous := t.byMember
+	t.byMember = map[raft.ServerID]memberProgress{}
+	for id, v := range all {
+		p, known := previous[id]
+		if !known || v != nil {
+			p.respondedAt = now
+		}
+		// Releases before 0.5 do not report their progress.
+		if v == nil || v.Process.Run == "" || v.Process.Progress.Applied != p.applied || p.applied >= newest {
+			p.advancedAt = now
+		}
+		if v != nil {
+			p.applied = v.Process.Progress.Applied
+		}
+		if !known {
+			p.advancedAt = now
+		}
+		t.byMember[id] = p
+	}
+}
+
+// ownHealth returns what this replica reports about itself.
+func (n *Node) ownHealth() statecheck.Health {
+	h := n.monitor.Health(n.clock.Now())
+	if voter, end, _ := n.newestHistory(); n.history.get().Before(end) && !n.hasCaughtUp() {
+		h.AwaitedVoter = voter
+	}
+	n.progress.mu.Lock()
+	servingAt := cmp.Or(n.progress.servingAt, n.startedAt)
+	n.progress.mu.Unlock()
+	if err := n.notServing(); err != nil && time.Since(servingAt) >= notServingGrace {
+		h.NotServing = err.Error()
+	}
+	return h
+}
+
+func init() {
+	other := statecheck.Of
+	statecheck.Of = func(node any) statecheck.Node {
+		if n, ok := node.(*Node); ok && n != nil {
+			return checkedNode{n}
+		}
+		return other(node)
+	}
+}
+
+// checkedNode implements statecheck.Node, whose comments describe the methods. It keeps them out of Node's API.
+type checkedNode struct{ node *Node }
+
+func (c checkedNode) Configure(s statecheck.Settings) { c.node.checkSettings = s }
+
+func (c checkedNode) Totals() statecheck.Totals {
+	if !c.node.started.Load() {
+		return statecheck.Totals{}
+	}
+	return c.node.monitor.Totals()
+}
+
+func (c checkedNode) CheckDeletes() error {
+	if !c.node.started.Load() {
+		return nil // It cannot lead yet either.
+	}
+	if err := c.node.monitor.CheckState(); err != nil {
+		return fmt.Errorf("%w: %w; see kvctrld status", statecheck.ErrUncertain, err)
+	}
+	return nil
+}
+
+func (c checkedNode) Health() map[string]statecheck.Health {
+	n := c.node
+	if !n.started.Load() {
+		return nil
+	}
+	n.progress.mu.Lock()
+	progress := n.progress.byMember // The map is replaced, never modified.
+	n.progress.mu.Unlock()
+	all := map[string]statecheck.Health{}
+	for _, member := range n.configuration().Servers {
+		v, responds := n.fullVitalsOf(member.ID)
+		p, tracked := progress[member.ID]
+		switch silent, stalled := time.Since(p.respondedAt), time.Since(p.advancedAt); {
+		case !tracked:
+		case !responds && silent >= stallLimit:
+			v.Health.Silent = silent
+		case responds && stalled >= stallLimit && v.Process.Progress.Applied == p.applied:
+			v.Health.Stalled = stalled
+		}
+		all[string(member.ID)] = v.Health
+	}
+	return all
+}

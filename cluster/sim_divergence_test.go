@@ -1,0 +1,189 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/divergence"
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// registration returns an entry that registers a worker.
+func registration(session byte, instance string, at registry.Micros) []byte {
+	b := fsm.NewBatch(registry.SessionID{0xff, session})
+	b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: "10.0.0.1", Port: 1, At: at})
+	return b.Encode(1, at)
+}
+
+// corrupt commits an entry that each of the victims applies in its own way, as after a bug in Apply.
+func (c *simCluster) corrupt(session byte, victims ...*simLife) {
+	entry := registration(session, "right", now())
+	for _, l := range victims {
+		l.machine.misread.Store(&[2][]byte{entry, registration(session, "wrong-"+l.NodeID(), now())})
+	}
+	if _, err := c.mustLead().Propose(context.Background(), entry); err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+func TestSim_CorruptedReplicaIsRepaired(t *testing.T) {
+	for _, role := range []string{"follower", "leader"} {
+		t.Run(role, func(t *testing.T) {
+			simulated(t, func(t *testing.T) {
+				c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, checks: true})
+				c.load.pace = 4
+				c.load.start()
+				c.wait(3 * time.Second)
+				victim := c.mustLead()
+				if role == "follower" {
+					victim = c.followers()[0]
+				}
+				c.corrupt(1, victim)
+				err := c.within(2*simCheckInterval+time.Second, func() error {
+					if c.h.seen().repairs == 0 {
+						return errors.New("no repair")
+					}
+					return victim.Ready()
+				})
+				if err != nil {
+					t.Fatalf("%v\n%s", err, c.state())
+				}
+				c.load.stop()
+				c.settle()
+				c.wait(2 * simCheckInterval)
+				for _, l := range c.up() {
+					c.load.verify(l)
+					node := statecheck.Of(l.Node)
+					if h, totals := node.Health()[victim.NodeID()], node.Totals(); h.Repaired == nil || totals.Uncertain ||
+						l == victim && totals.Divergences != 1 {
+						t.Errorf("%s reports %+v and %+v, want one repair", l.NodeID(), h, totals)
+					}
+				}
+			})
+		})
+	}
+}
+
+func TestSim_NothingIsRepairedWithoutAMajority(t *testing.T) {
+	for _, replicas := range []int{2, 3} {
+		t.Run(fmt.Sprint(replicas, " replicas"), func(t *testing.T) {
+			simulated(t, func(t *testing.T) {
+				c := startSim(t, simOptions{seed: 1, replicas: replicas, delay: time.Millisecond, checks: true})
+				c.settle()
+				c.corrupt(1, c.followers()...)
+				c.wait(5 * simCheckInterval)
+				if repairs := c.h.seen().repairs; repairs != 0 {
+					t.Errorf("%d repairs, want none", repairs)
+				}
+				for _, l := range c.up() {
+					if err := statecheck.Of(l.Node).CheckDeletes(); !errors.Is(err, statecheck.ErrUncertain) {
+						t.Errorf("%s: deletes get %v, want them paused", l.NodeID(), err)
+					}
+				}
+				if err := c.allReady(); err != nil {
+					t.Error(err)
+				}
+			})
+		})
+	}
+}
+
+func TestSim_RepairsAreRateLimited(t *testing.T) {
+	simulated(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, checks: true})
+		c.settle()
+		victim := c.followers()[0]
+		for i := range byte(divergence.MaxRepairs + 1) {
+			c.corrupt(i, victim)
+			c.wait(3 * simCheckInterval)
+		}
+		_, err := victim.Read(context.Background(), Read{})
+		if repairs := c.h.seen().repairs; repairs != divergence.MaxRepairs || !errors.Is(err, ErrStarting) {
+			t.Errorf("%d repairs, and a read gets %v; want %d and a refusal", repairs, err, divergence.MaxRepairs)
+		}
+		if d := statecheck.Of(c.mustLead().Node).Health()[victim.NodeID()].Diverged; d == nil || d.Obstacle == "" {
+			t.Errorf("the leader reports %+v, want a divergence with its obstacle", d)
+		}
+	})
+}
+
+// The two older volumes elect a leader before the newest one starts.
+func TestSim_NewestVolumeStartsLast(t *testing.T) {
+	simulated(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
+		c.load.start()
+		c.wait(time.Second)
+		older := c.all()[:2]
+		volumes := []*simDisk{older[0].disk.snapshotVolume(1), older[1].disk.snapshotVolume(1)}
+		c.wait(time.Second)
+		c.load.stop()
+		c.settle()
+		c.h.suspended.Store(true)
+		for _, r := range c.all() {
+			r.crash()
+		}
+		c.closing.Wait()
+		for i, r := range older {
+			r.disk = volumes[i]
+			r.start()
+		}
+		c.mark()
+		c.heal()
+		if err := c.within(convergenceLimit, c.agree); err != nil || c.h.seen().repairs != 1 {
+			t.Errorf("%v after %d repairs, want agreement after one\n%s", err, c.h.seen().repairs, c.state())
+		}
+	})
+}
+
+func TestSim_OutdatedCopiesDoNotOutvoteTheSurvivor(t *testing.T) {
+	simulated(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
+		c.settle()
+		survivor, lost := c.mustLead(), c.followers()
+		copies := []*simReplica{lost[0].replica.clone("copy-a"), lost[1].replica.clone("copy-b")}
+		c.load.start()
+		c.wait(2 * time.Second)
+		c.load.stop()
+		c.wait(2 * time.Second)
+		for i, l := range lost {
+			l.replica.crash()
+			copies[i].join = []string{"copy-a", "copy-b", survivor.replica.place}
+		}
+		c.wait(3 * time.Second)
+		for _, r := range copies {
+			r.start()
+		}
+		c.wait(10 * time.Second)
+		for _, r := range copies {
+			c.wantRefused(r)
+		}
+		c.load.verify(survivor)
+	})
+}
+
+func TestSim_NonVoterMissesAReplacement(t *testing.T) {
+	simulated(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
+		c.settle()
+		replaced, nonVoter := c.followers()[0].replica, c.add("n4")
+		nonVoter.noVote = true
+		c.joinEmpty(nonVoter)
+		c.wait(time.Minute) // The replaced voter's ticks advance while the log is idle.
+
+		c.net.Partition([]string{nonVoter.id}, append(c.others(nonVoter.id), "new"))
+		replaced.crash()
+		replaced.disk.wipe()
+		replaced.place, replaced.host = "new", c.net.Host("new")
+		c.joinEmpty(replaced)
+		awaitLong(t, "the replacement leads", func() error {
+			return c.mustLead().Transfer(context.Background(), replaced.id)
+		})
+		c.heal()
+		c.settle()
+	})
+}

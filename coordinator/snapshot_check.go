@@ -1,0 +1,106 @@
+package coordinator
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"runtime"
+	"slices"
+
+	"github.com/zeebo/xxh3"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
+)
+
+var (
+	_ statecheck.Hasher   = (*captured)(nil)
+	_ statecheck.Redactor = (*captured)(nil)
+)
+
+// HashContents implements statecheck.Hasher. It covers what Digest covers, but reads the placements themselves.
+func (s *captured) HashContents() statecheck.Digest {
+	digest := s.Digest()
+	hash := sha256.Sum256(binary.LittleEndian.AppendUint64(digest[:], s.sumPlacements()))
+	return statecheck.Digest(hash[:])
+}
+
+// sumPlacements adds up the hashes of all placements. Their order, and the numbers of their families and holders,
+// differ between replicas.
+func (s *captured) sumPlacements() (sum uint64) {
+	type family struct {
+		hash  uint64
+		width int
+	}
+	var families []family
+	var holders []uint64
+	var input []byte
+	for page := range s.Pages() {
+		for _, f := range page.Families {
+			input = fmt.Appendf(input[:0], "%q %q %d %d %q", f.Model, f.Salt, f.Group, f.Ranks, string(f.Tags))
+			families = append(families, family{xxh3.Hash(input), f.Width})
+		}
+		for _, h := range page.Holders {
+			input = fmt.Appendf(input[:0], "%q %d %d %q %t", h.Instance, h.Incarnation, h.Tier, h.Backend, h.Shared)
+			holders = append(holders, xxh3.Hash(input))
+		}
+		hashes, records := page.Hashes, page.Held
+		for _, row := range page.Rows {
+			f := families[row.Family]
+			for _, record := range records[:row.Held] {
+				input = append(input[:0], hashes[:f.width]...)
+				for _, field := range [...]uint64{f.hash, holders[record.Holder], uint64(record.Size)} {
+					input = binary.LittleEndian.AppendUint64(input, field)
+				}
+				sum += xxh3.Hash(binary.LittleEndian.AppendUint16(input, record.Ranks))
+			}
+			hashes, records = hashes[f.width:], records[row.Held:]
+		}
+		runtime.Gosched() // A page takes a fraction of a millisecond, and lookups should not wait for longer.
+	}
+	return sum
+}
+
+// OmitTokenIDs implements statecheck.Redactor. It leaves out the prefix store, and replaces the token IDs in the
+// replicated state with as many zeros, so that the snapshot remains valid. It copies what the live state shares.
+func (s *captured) OmitTokenIDs() {
+	s.prefixes = nil
+	w := s.fullState()
+	w.Old, w.Young = withoutTokenIDs(w.Old), withoutTokenIDs(w.Young)
+
+	w.Jobs = slices.Clone(w.Jobs)
+	for i := range w.Jobs {
+		prompt := &w.Jobs[i].Move.Prompt
+		prompt.Tokens = zeroed(prompt.Tokens)
+	}
+
+	pins := &w.PinObjects
+	pins.Uploads, pins.Objects = slices.Clone(pins.Uploads), slices.Clone(pins.Objects)
+	for i := range pins.Uploads {
+		pins.Uploads[i].Data = zeroed(pins.Uploads[i].Data)
+	}
+	for i, object := range pins.Objects {
+		if object.Source != nil {
+			source := *object.Source
+			source.Tokens = zeroed(source.Tokens)
+			pins.Objects[i].Source = &source
+		}
+	}
+}
+
+func withoutTokenIDs(generation []directory.ChunkTokens) []directory.ChunkTokens {
+	generation = slices.Clone(generation)
+	for i := range generation {
+		c := &generation[i]
+		c.Tokens, c.Packed = zeroed(c.Tokens), zeroed(c.Packed)
+	}
+	return generation
+}
+
+// zeroed returns a new slice with as many zeros as s has elements, or nil if s is nil.
+func zeroed[T any](s []T) []T {
+	if s == nil {
+		return nil
+	}
+	return make([]T, len(s))
+}

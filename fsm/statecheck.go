@@ -1,0 +1,54 @@
+package fsm
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"runtime"
+
+	"github.com/kvctrl/kvctrl/internal/statecheck"
+	"github.com/kvctrl/kvctrl/registry"
+	"github.com/kvctrl/kvctrl/registry/index"
+)
+
+var (
+	_ statecheck.Hasher   = (*snapshot)(nil)
+	_ statecheck.Redactor = (*snapshot)(nil)
+)
+
+// HashContents implements statecheck.Hasher.
+func (s *snapshot) HashContents() statecheck.Digest {
+	var sum, keys uint64 // The order of keys and holders differs between replicas, so their hashes are added up.
+	for shard := range s.reg.Shards() {
+		s.reg.Shard(shard, func(k registry.Key, holders []uint32) {
+			if keys++; keys%keysPerYield == 0 {
+				runtime.Gosched()
+			}
+			key := index.KeySum(index.Key(k))
+			for _, holder := range holders {
+				sum += index.KeySum(index.Key(key + uint64(holder)))
+			}
+		})
+	}
+	digest := s.reg.Digest()
+	input := binary.LittleEndian.AppendUint64(digest[:], sum)
+	for _, p := range s.planes {
+		var plane statecheck.Digest
+		if hasher, ok := p.PlaneState.(statecheck.Hasher); ok {
+			plane = hasher.HashContents()
+		} else {
+			plane = p.Digest()
+		}
+		input = append(append(input, p.number), plane[:]...)
+	}
+	hash := sha256.Sum256(input)
+	return statecheck.Digest(hash[:])
+}
+
+// OmitTokenIDs implements statecheck.Redactor. The registry has none.
+func (s *snapshot) OmitTokenIDs() {
+	for _, p := range s.planes {
+		if redactor, ok := p.PlaneState.(statecheck.Redactor); ok {
+			redactor.OmitTokenIDs()
+		}
+	}
+}

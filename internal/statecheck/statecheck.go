@@ -1,0 +1,73 @@
+// Package statecheck defines how the parts of a replica cooperate to compare its state with that of the other replicas,
+// and to repair it. cluster/DESIGN.md describes the method.
+//
+// Callers: cluster runs the checks. fsm and the planes hash their state for them, the REST servers report the results,
+// and the code that deletes cached data pauses while the replicas disagree.
+package statecheck
+
+import (
+	"errors"
+	"io"
+	"time"
+)
+
+// Scheme identifies what a Digest covers and how it is computed. Digests of different schemes are never compared, so it
+// must change whenever two builds could hash the same state differently.
+const Scheme = 1
+
+// DefaultInterval is the default time between two checks.
+const DefaultInterval = 5 * time.Minute
+
+// Digest is the hash that replicas compare.
+type Digest = [16]byte
+
+// Hasher is a captured state, or a plane's part of it, that can be checked.
+type Hasher interface {
+	// HashContents hashes the state. Unlike the digest of a snapshot, which relies on running sums, it reads every key,
+	// and so notices a damaged table. The state cannot be written to a snapshot afterwards.
+	HashContents() Digest
+}
+
+// Redactor is a captured state, or a plane's part of it, that contains token IDs.
+type Redactor interface {
+	// OmitTokenIDs removes the token IDs, or replaces them with zeros. It must precede any other use of the state.
+	OmitTokenIDs()
+}
+
+// Replacement is a snapshot that replaces the state even if the state is newer.
+type Replacement struct{ io.ReadCloser }
+
+// Settings configure the checks of one replica.
+type Settings struct {
+	// Interval is the time between two checks while this replica leads. With 0, it takes no part in checks.
+	Interval time.Duration
+	// Save stores the snapshot of a diverged state before a repair replaces it, and returns the file's path. It may be
+	// nil.
+	Save func(snapshot io.Reader) (path string, err error)
+}
+
+// Node is the part of a *cluster.Node that is not in its public API.
+type Node interface {
+	// Configure must be called before the node starts.
+	Configure(Settings)
+	// Health returns the health of this replica, and of each member that has responded recently, by node ID.
+	Health() map[string]Health
+	// Totals returns this replica's figures for metrics.
+	Totals() Totals
+	// CheckDeletes returns an error that wraps ErrUncertain if this replica's state may be wrong.
+	CheckDeletes() error
+}
+
+// ErrUncertain means that the replicas disagree about the state, so that no cached data may be deleted.
+var ErrUncertain = errors.New("deletes are paused because the replicas' states have diverged")
+
+// Of returns the Node behind a *cluster.Node, and a Node that reports nothing for any other value. Package cluster
+// extends it at initialization, which keeps these methods out of the public API.
+var Of = func(node any) Node { return absent{} }
+
+type absent struct{}
+
+func (absent) Configure(Settings)        {}
+func (absent) Health() map[string]Health { return nil }
+func (absent) Totals() Totals            { return Totals{} }
+func (absent) CheckDeletes() error       { return nil }
