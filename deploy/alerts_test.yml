@@ -39,6 +39,8 @@ tests:
       - {series: 'kvctrl_coordinator_prefix_store_degraded{instance="a", condition="disk_slow"}', values: 0x60 1x5 0x235}
       - {series: 'kvctrl_clock_offset_seconds{instance="a"}', values: 0.3x60 -5 0.3x239}
       - {series: 'kvctrl_disk_slow{instance="a"}', values: 0x60 1 0x239}
+      - {series: 'kvctrl_state_uncertain{instance="a"}', values: 0x300}
+      - {series: 'kvctrl_state_divergences_total{instance="a"}', values: 0x300}
       - {series: 'kvctrl_coordinator_limit_usage{instance="a", limit="leased_chunks"}', values: 70x300}
       - {series: 'kvctrl_coordinator_limit_max{instance="a", limit="leased_chunks"}', values: 100x300}
       - {series: 'kvctrl_limit_usage{instance="a", limit="workers"}', values: 70x300}

@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -33,8 +34,17 @@ func (c *pausableClock) pause()         { c.skipped.Add(int64(2 * time.Second)) 
 // gateLog is a log that calls a hook with the number of each barrier, starting at 1.
 type gateLog struct {
 	*memlog.Log
+	statecheck.Node
 	barriers  atomic.Int64
 	onBarrier func(number int64) error
+	disputed  atomic.Bool
+}
+
+func (l *gateLog) CheckDeletes() error {
+	if l.disputed.Load() {
+		return statecheck.ErrUncertain
+	}
+	return nil
 }
 
 func (l *gateLog) Propose(ctx context.Context, entry []byte) (cluster.Applied, error) {
@@ -109,6 +119,10 @@ func TestGate_EverySenderRechecksLeadershipAndReason(t *testing.T) {
 			time.Sleep(3 * time.Second)
 			return nil
 		}, []string{"01", "02"}},
+		"the replicas disagree": {func(f *fleet, _ *pausableClock, _ int64) error {
+			f.opts.Log.(*gateLog).disputed.Store(true)
+			return nil
+		}, nil},
 		"restored": {func(f *fleet, _ *pausableClock, _ int64) error {
 			f.dir.MarkRestored()
 			return nil

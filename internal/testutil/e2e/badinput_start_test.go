@@ -48,7 +48,7 @@ func startOnce(t *testing.T, env []string, args ...string) (code int, output str
 func wantNoFaults(t *testing.T, r *Replica) {
 	t.Helper()
 	log := r.Log()
-	for _, word := range []string{"panic", "DATA RACE", "goroutine 1 [", "bug:"} {
+	for _, word := range []string{"panic", "DATA RACE", "goroutine 1 [", "bug:", "diverged", "states differ"} {
 		if strings.Contains(log, word) {
 			t.Errorf("the log of the replica on %s has %q", r.PeerAddr(), word)
 		}

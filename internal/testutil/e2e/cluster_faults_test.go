@@ -15,6 +15,9 @@ import (
 var clusterArgs = []string{"--chunk-size", "16", "--hash", "builtin@0", "--max-syncs", "64", "--worker-deadline", "5s",
 	"--log-bytes-snapshot", "4194304"}
 
+// frequentChecks make the replicas compare their states during every fault. wantNoFaults notices a divergence.
+var frequentChecks = []string{"--consistency-check-interval", "1s"}
+
 // loadInterval is how long the load runs before each fault, and again after it.
 func loadInterval() time.Duration {
 	if *long {
@@ -43,7 +46,7 @@ func (ft faultTest) run(t *testing.T) {
 		t.Skip("three replicas with the race detector need an idle machine: make test-long runs this test " +
 			"without it, and make e2e GOTESTFLAGS=-race with it")
 	}
-	ft.options.Args = append(slices.Clone(clusterArgs), ft.options.Args...) // a repeated flag overrides the earlier one
+	ft.options.Args = slices.Concat(clusterArgs, frequentChecks, ft.options.Args) // the last of repeated flags applies
 	began := time.Now()
 	size, want := 3, fullRates()
 	if ft.single {

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"errors"
 	"fmt"
 	"net/http"
 	"strings"
@@ -122,7 +123,11 @@ func upgradeBothPlanes(t *testing.T, release string, oldLevel int) {
 				arrive()
 			}
 			url = "http://" + addr(ports+i)
-			return []string{"--coordinator-port", fmt.Sprint(ports + i), "--format-level", fmt.Sprint(level)}
+			args := []string{"--coordinator-port", fmt.Sprint(ports + i), "--format-level", fmt.Sprint(level)}
+			if binary == today {
+				args = append(args, frequentChecks...)
+			}
+			return args
 		})
 		c.awaitLevel(level)
 		for i := range 3 {
@@ -142,5 +147,14 @@ func upgradeBothPlanes(t *testing.T, release string, oldLevel int) {
 	roll(today, oldLevel)
 	roll(old, oldLevel)
 	roll(today, registry.NewestLevel)
+	for _, r := range l.clients {
+		Eventually(t, formTimeout, "a consistency check", func() error {
+			checks, err := r.metric("kvctrl_state_checks_total")
+			if err == nil && checks == 0 {
+				err = errors.New("none has run")
+			}
+			return err
+		})
+	}
 	l.stopAndVerify(false)
 }

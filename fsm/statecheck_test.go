@@ -1,0 +1,26 @@
+package fsm
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/statecheck"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// Builds of one scheme compare their digests. If this test fails, increase statecheck.Scheme, and add the new digest.
+func TestHashContents_IsFixedByTheScheme(t *testing.T) {
+	want := map[int]string{1: "x"}[statecheck.Scheme]
+	for _, shards := range []int{1, 16} {
+		f := New(Options{Registry: registry.Options{Shards: shards}})
+		f.ApplyBatch(writeScript(1, 500))
+		state, err := f.Snapshot()
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := fmt.Sprintf("%x", state.(statecheck.Hasher).HashContents()); got != want {
+			t.Errorf("%d shards: got %s, want %s", shards, got, want)
+		}
+		state.Release()
+	}
+}

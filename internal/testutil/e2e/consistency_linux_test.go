@@ -1,0 +1,267 @@
+package e2e
+
+import (
+	"bytes"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/loadgen"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// storeEvents returns the body of POST /events for one batch that stores chunks in a server's L1.
+func storeEvents(server string, seq int, hashes ...[]byte) string {
+	var entries []string
+	for _, hash := range hashes {
+		entries = append(entries, fmt.Sprintf(
+			`{"key":{"chunk_hash_hex":"%x","model_name":"sim","kv_rank":16777472},"size_bytes":100}`, hash))
+	}
+	return fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,"event_type":"store","tier":"l1",
+		"backend":"dram","entries":[%s]}]}`, server, seq, strings.Join(entries, ","))
+}
+
+func randomHash(random *rand.ChaCha8) []byte {
+	hash := make([]byte, 32)
+	_, _ = random.Read(hash) // It never fails.
+	return hash
+}
+
+// flipBit imitates faulty memory: it changes one bit in each copy of a byte string in the replica's heap.
+func flipBit(t *testing.T, r *Replica, target []byte) {
+	t.Helper()
+	memory, err := os.OpenFile(fmt.Sprintf("/proc/%d/mem", r.Pid()), os.O_RDWR, 0)
+	if errors.Is(err, fs.ErrPermission) {
+		t.Skipf("NOT TESTED: this system does not let a test write to the memory of its child: %v", err)
+	}
+	regions, mapsErr := os.ReadFile(fmt.Sprintf("/proc/%d/maps", r.Pid()))
+	if err = errors.Join(err, mapsErr); err != nil {
+		t.Fatal(err)
+	}
+	defer memory.Close()
+
+	// The bit is changed after the search, so that the search cannot outlast a check.
+	var copies []int64
+	buffer := make([]byte, 1<<20)
+	for line := range strings.Lines(string(regions)) {
+		var start, end int64
+		if _, err := fmt.Sscanf(line, "%x-%x rw-p 00000000 00:00", &start, &end); err != nil {
+			continue // Only anonymous, writable memory matters.
+		}
+		for at := start; at < end; at += int64(len(buffer) - len(target) + 1) {
+			n, _ := memory.ReadAt(buffer[:min(int64(len(buffer)), end-at)], at) // The region may have been unmapped.
+			for from := 0; ; from++ {
+				i := bytes.Index(buffer[from:n], target)
+				if i < 0 {
+					break
+				}
+				from += i
+				copies = append(copies, at+int64(from))
+			}
+		}
+	}
+	if len(copies) == 0 {
+		t.Fatalf("the replica's memory does not contain %x", target)
+	}
+	r.Pause() // Buffers are reused, and only those that still hold a copy may be changed.
+	defer r.Resume()
+	for _, at := range copies {
+		if _, err := memory.ReadAt(buffer[:len(target)], at); err != nil || !bytes.Equal(buffer[:len(target)], target) {
+			continue
+		}
+		if _, err := memory.WriteAt([]byte{target[0] ^ 1}, at); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// TestCluster_CorruptedMemory corrupts the hash of a chunk in the memory of a follower, and then of the leader, under
+// load. Each must notice that, repair itself, and list the chunk again. No acknowledged write may be lost.
+func TestCluster_CorruptedMemory(t *testing.T) {
+	if raceEnabled {
+		t.Skip("the race detector's shadow memory is too large to search")
+	}
+	const interval = 2 * time.Second
+	args := append(slices.Clone(clusterArgs), "--consistency-check-interval", interval.String())
+	c := StartCluster(t, 3, ClusterOptions{Args: args})
+	mpURL := map[*Replica]string{}
+	for _, r := range c.Replicas() {
+		port := FreePorts(t, 1)
+		mpURL[r] = "http://" + addr(port)
+		r.Terminate()
+		r.Restart(slices.Concat(args, []string{"--coordinator-port", fmt.Sprint(port)})...)
+		c.Await()
+	}
+	c.awaitLevel(registry.NewestLevel)
+	l := startClusterLoad(t, c, upgradeRates())
+
+	random := rand.NewChaCha8([32]byte{})
+	for i, role := range []string{"follower", "leader"} {
+		hash := randomHash(random)
+		Eventually(t, formTimeout, "the report", func() error {
+			status, body := doRequest(t, http.MethodPost, mpURL[c.Leader()]+"/events", storeEvents("mp", i+1, hash))
+			if status != http.StatusOK {
+				return fmt.Errorf("%d %s", status, body)
+			}
+			return nil
+		})
+		lists := func(r *Replica) error {
+			_, body := doRequest(t, http.MethodGet, mpURL[r]+"/directory/keys", "")
+			if !strings.Contains(body, hex.EncodeToString(hash)) {
+				return fmt.Errorf("the chunk is missing from %.300s", body)
+			}
+			return nil
+		}
+		for _, r := range c.Replicas() {
+			Eventually(t, formTimeout, "the chunk at every replica", func() error { return lists(r) })
+		}
+
+		victim, followers := c.Roles()
+		if role == "follower" {
+			victim = followers[0]
+		}
+		const repaired = "has been repaired with the leader's state"
+		before := strings.Count(victim.Log(), repaired)
+		flipBit(t, victim, hash)
+		corrupted := time.Now()
+		Eventually(t, formTimeout, "the repair of the "+role, func() error {
+			if strings.Count(victim.Log(), repaired) == before {
+				return errors.New("it has not been repaired")
+			}
+			return lists(victim)
+		})
+		t.Logf("the %s gave the right answer again after %v, with checks every %v", role,
+			time.Since(corrupted).Round(time.Millisecond), interval)
+		victim.AwaitReady()
+		c.Await()
+
+		wantCLI(t, victim.URL(""), 0, []string{"had diverged", "was repaired"}, "status")
+		saved, _ := filepath.Glob(filepath.Join(victim.DataDir, "diverged", "*.backup"))
+		if len(saved) == 0 {
+			t.Errorf("the %s has not saved its state", role)
+		}
+	}
+	repairs := 0
+	for _, r := range c.Replicas() {
+		repairs += strings.Count(r.Log(), "this replica's state has diverged from the majority's; it stops")
+	}
+	if repairs != 2 {
+		t.Errorf("replicas have diverged %d times, want 2", repairs)
+	}
+	l.checkGuarantees(false)
+}
+
+// BenchmarkConsistencyCheck measures what checks cost a replica that holds -fleet-chunks chunks. It runs two replicas,
+// the fewest that check each other. Run it with -benchtime 1x.
+func BenchmarkConsistencyCheck(b *testing.B) {
+	const (
+		servers, chunksPerBatch = 16, 5000
+		checks                  = 10
+		queryInterval           = 2 * time.Millisecond
+	)
+	for b.Loop() {
+		args := []string{"--health-check-interval", "0", "--consistency-check-interval"}
+		c := StartCluster(b, 2, ClusterOptions{Coordinator: true, Args: append(args, "0")})
+		f := startChatFleet(b, 1, c.Leader())
+		prompt := (&conversation{id: 1, chunks: 14}).prompt()
+		f.Server(0).Store(prompt)
+		f.report()
+		random := rand.NewChaCha8([32]byte{})
+		for batch := range *fleetChunks / chunksPerBatch {
+			var hashes [][]byte
+			for range chunksPerBatch {
+				hashes = append(hashes, randomHash(random))
+			}
+			body := storeEvents(fmt.Sprint("bulk-", batch%servers), 1+batch/servers, hashes...)
+			mustPostText(b, c.Leader().URL("/events"), body)
+		}
+		c.Converge()
+		for _, r := range c.Replicas() {
+			r.Terminate()
+			r.Restart(append(args, "2s")...)
+			c.Await()
+		}
+
+		r := c.Leader()
+		awaitChecks := func(n int) {
+			want := checksOf(b, r) + n
+			for checksOf(b, r) < want {
+				tick(b.Context(), 250*time.Millisecond)
+			}
+		}
+		awaitChecks(2)
+		before := processCPU(b, r)
+		awaitChecks(checks)
+		perCheck := (processCPU(b, r) - before) / checks // This includes two seconds of an idle replica.
+
+		// Queries are sent on schedule, so that a stall delays all that fall into it.
+		body := fmt.Sprintf(`{"model_name":"sim","token_ids":%s}`, strings.ReplaceAll(fmt.Sprint(prompt), " ", ","))
+		latencies, began, done := new(loadgen.Latencies), time.Now(), make(chan struct{})
+		var router sync.WaitGroup
+		router.Go(func() {
+			for due := began; ; due = due.Add(queryInterval) {
+				sent := due
+				select {
+				case <-done:
+					return
+				default:
+				}
+				if wait := time.Until(due); wait > 0 {
+					<-time.After(wait)
+					sent = time.Now() // The timer's own delay is not the replica's.
+				}
+				mustPostText(b, r.URL("/query"), body)
+				latencies.Record(time.Since(sent))
+			}
+		})
+		awaitChecks(checks)
+		close(done)
+		router.Wait()
+
+		// If checks fill a share of the time, the slowest 1% of their queries are at most 1% of that share of all.
+		share := min(1, float64(checks*perCheck)/float64(time.Since(began)))
+		b.ReportMetric(perCheck.Seconds()*1e3, "cpu-ms/check")
+		b.ReportMetric(100*perCheck.Seconds()/statecheck.DefaultInterval.Seconds(), "default-%-of-a-core")
+		b.ReportMetric(latencies.Percentile(100-share).Seconds()*1e3, "query-p99-during-check-ms")
+	}
+}
+
+// checksOf returns the number of checks that a replica has completed.
+func checksOf(t testing.TB, r *Replica) (checks int) {
+	response, err := r.client.Get(r.URL("/metrics"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer response.Body.Close()
+	var text bytes.Buffer
+	_, err = text.ReadFrom(response.Body)
+	_, value, _ := strings.Cut(text.String(), "\nkvctrl_state_checks_total ")
+	if _, scanErr := fmt.Sscan(value, &checks); err != nil || scanErr != nil {
+		t.Fatalf("kvctrl_state_checks_total: %v", errors.Join(err, scanErr))
+	}
+	return checks
+}
+
+func mustPostText(t testing.TB, url, body string) {
+	response, err := http.Post(url, "application/json", strings.NewReader(body))
+	if err != nil {
+		t.Error(err)
+		return
+	}
+	defer response.Body.Close()
+	var text bytes.Buffer
+	if _, err := text.ReadFrom(response.Body); err != nil || response.StatusCode != http.StatusOK {
+		t.Errorf("POST %s: %d %.300s, %v", url, response.StatusCode, &text, err)
+	}
+}
