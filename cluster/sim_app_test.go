@@ -60,7 +60,9 @@ func (r *simReplica) startApp(l *simLife, n *Node, o *Options) {
 	})
 	// Digests and snapshots are costly, and the other scenarios cover them densely.
 	l.machine.digestInterval = 256
-	o.SnapshotInterval = 5 * time.Second
+	if !r.c.opts.everything {
+		o.SnapshotInterval = 5 * time.Second
+	}
 	o.LeaderTasks = parts.LeaderTasks
 	o.PeerHandlers = parts.PeerHandlers
 	for _, serve := range parts.Services {
@@ -94,7 +96,16 @@ func RunSimSeeds(t *testing.T, shortRuns int, scenario func(t *testing.T, seed u
 
 // StartSimCluster starts a cluster and waits until it writes the newest format level. It stops when the test ends.
 func StartSimCluster(t *testing.T, seed uint64, app SimApp) SimCluster {
-	c := startSim(t, simOptions{seed: seed, delay: time.Millisecond, wal: seed%2 == 0, app: app})
+	return startApps(t, simOptions{seed: seed, delay: time.Millisecond, wal: seed%2 == 0, app: app, checks: true})
+}
+
+// StartSoleReplica is StartSimCluster for a cluster of one.
+func StartSoleReplica(t *testing.T, app SimApp) SimCluster {
+	return startApps(t, simOptions{seed: 1, replicas: 1, app: app})
+}
+
+func startApps(t *testing.T, o simOptions) SimCluster {
+	c := startSim(t, o)
 	await(t, "the newest format level", isTrue("not reached", func() bool {
 		return c.mustLead().Status().FormatLevel == registry.NewestLevel
 	}))
@@ -110,6 +121,17 @@ func (s SimCluster) InjectFault() string {
 
 // Heal ends all faults and restarts the replicas that have crashed.
 func (s SimCluster) Heal() { s.c.heal() }
+
+// Suspend lets all machines sleep for a while.
+func (s SimCluster) Suspend(d time.Duration) { s.c.suspend(d) }
+
+// Restart kills all replicas, and starts them again.
+func (s SimCluster) Restart() {
+	for _, r := range s.c.all() {
+		r.crash()
+	}
+	s.c.heal()
+}
 
 // Settle waits until all replicas have applied the whole log, and compares their digests.
 func (s SimCluster) Settle() { s.c.settle() }

@@ -38,6 +38,7 @@ type simCluster struct {
 	opts    simOptions
 	conf    raft.Configuration // that the cluster begins with
 	closing sync.WaitGroup     // of lives that have crashed
+	slept   time.Duration      // how far suspends have put all wall clocks ahead of the virtual time
 	// refusedDials has a key [2]string{from, to} for each direction in which new connections are refused.
 	refusedDials sync.Map
 
@@ -93,6 +94,8 @@ type simOptions struct {
 	checks   bool     // the replicas run consistency checks
 	fleet    SimFleet // MP servers that report to the replicas
 	app      SimApp   // builds the rest of each replica's process
+	// everything keeps commits and snapshots frequent although there is an app.
+	everything bool
 }
 
 // startSim starts the replicas, all of them members from the start.
@@ -265,7 +268,7 @@ func (r *simReplica) parts(l *simLife, log hclog.Logger) (p resources, err error
 	if err := members.CheckNotRemoved(files, p.storePath, r.id); err != nil {
 		return resources{}, err
 	}
-	if r.c.opts.app != nil {
+	if r.c.opts.app != nil && !r.c.opts.everything {
 		p.commitTimeout = simAppCommitTimeout
 	}
 	if r.founding {

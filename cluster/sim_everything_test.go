@@ -1,182 +1,187 @@
-package cluster
+package cluster_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"maps"
-	"slices"
-	"strings"
+	"math/rand/v2"
+	"net/http"
+	"runtime/debug"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 )
 
-const (
-	// simCheckInterval is the time between two consistency checks in the simulations that run them.
-	simCheckInterval = 2 * time.Second
-	// convergenceLimit is how long the replicas may take to agree again after the faults have ended.
-	convergenceLimit = 30 * time.Second
-)
-
-// safetyFaults involve the safety mechanisms. Like simFaults, they must not lose a write or cause a divergence.
-var safetyFaults = []simFault{
-	{"a replica erases its history", func(c *simCluster) { c.pick().erase() }},
-	{"all erase their history", func(c *simCluster) {
-		for _, r := range c.all() {
-			r.erase()
-		}
-	}},
-	{"an erasure follows lost acknowledgments", func(c *simCluster) {
-		leader, follower := c.leaderOr(), c.pick()
-		c.net.Delay(follower.id, leader.id, 300*time.Millisecond, 0) // The follower then receives committed entries.
-		c.wait(time.Second + c.upTo(300*time.Millisecond))
-		c.net.Cut(follower.id, leader.id)
-		c.wait(50 * time.Millisecond)
-		follower.erase()
-		c.net.Reset(follower.id, leader.id)
-	}},
-	{"a clock jumps", func(c *simCluster) { c.pick().skew.Store(int64(c.upTo(8 * time.Hour))) }},
-}
-
-// erase does what the hourly erasure and a purge do.
-func (r *simReplica) erase() {
-	if l := r.now(); l != nil {
-		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-		defer cancel()
-		_ = l.EraseHistory(ctx) // It fails if the replica has applied nothing since its start.
-	}
-}
-
-// snapshotVolume returns an atomic copy of the disk.
-func (d *simDisk) snapshotVolume(seed uint64) *simDisk {
-	volume := newSimDisk(seed)
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	volume.log, volume.vars, volume.snaps = maps.Clone(d.log), maps.Clone(d.vars), slices.Clone(d.snaps)
-	volume.committed, volume.monotonic = d.committed, d.monotonic
-	return volume
-}
-
-// rollBack restores the volumes of some replicas from snapshots that were taken one after the other. That may lose
-// earlier writes, so it replaces the clients, and suspends the history's checks.
-func (c *simCluster) rollBack(count int) {
-	volumes := map[*simReplica]*simDisk{}
-	for _, i := range c.rand.Perm(len(c.all()))[:count] {
-		volumes[c.all()[i]] = c.all()[i].disk.snapshotVolume(c.opts.seed)
-		c.wait(c.upTo(time.Second))
-	}
-	c.load.stop()
-	c.h.suspended.Store(true)
-	for r := range volumes {
-		r.crash()
-	}
-	c.closing.Wait()
-	for r, volume := range volumes {
-		r.disk = volume
-	}
-	for _, i := range c.rand.Perm(len(c.all())) {
-		if r := c.all()[i]; r.now() == nil {
-			r.start()
-			c.wait(c.upTo(1500 * time.Millisecond))
-		}
-	}
-	for i, w := range c.load.writers {
-		c.load.writers[i] = newSimWriter(c, w.home+len(c.load.writers), c.opts.seed)
-	}
-	c.load.start()
-}
-
-// agree returns an error unless all replicas are ready, and have the same state at the same index.
-func (c *simCluster) agree() error {
-	if err := c.together(len(c.all())); err != nil {
-		return err
-	}
-	index, digest := c.up()[0].machine.Digest()
-	for _, l := range c.up() {
-		if err := l.monitor.CheckState(); err != nil {
-			return fmt.Errorf("%s: %w", l.NodeID(), err)
-		}
-		if i, d := l.machine.Digest(); i != index || d != digest {
-			return fmt.Errorf("%s has digest %s at index %d, want %s at %d", l.NodeID(), d, i, digest, index)
-		}
-	}
-	return nil
-}
-
-// within waits until check succeeds, and returns its last error if that takes longer than the limit.
-func (c *simCluster) within(limit time.Duration, check func() error) error {
-	for deadline := time.Now().Add(limit); ; c.wait(50 * time.Millisecond) {
-		if err := check(); err == nil || time.Now().After(deadline) {
-			return err
-		}
-	}
-}
-
-// TestSim_Everything combines the ordinary faults with erasures, replacements and restored volumes, while consistency
-// checks run. Only a restored volume may cause a repair, and no write that was acknowledged after it may be lost.
+// TestSim_Everything combines the ordinary faults with erasures, purges, replacements, suspends, lost acknowledgments
+// and restored volumes, while both planes are in use and consistency checks run. After each cycle of faults:
+//   - The replicas converge within a bound. Only a restored volume may cause a repair.
+//   - No write is lost that was acknowledged after the last restore.
+//   - The cycle's purge ends. If it is verified, nothing of the tenant is left, and other tenants lose nothing.
+//
+// sim_safety_test.go has the faults.
 func TestSim_Everything(t *testing.T) {
-	first, last := simSeeds(*simRuns / 4)
-	for seed := first; seed <= last; seed++ {
-		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				c := startSim(t, simOptions{seed: seed, delay: time.Millisecond, wal: seed%2 == 0, checks: true})
-				c.load.pace = 4
-				c.mustLead()
-				for cycle := range 8 { // Three rollbacks at most, because that many repairs are allowed in an hour.
-					c.everythingOnce(cycle, cycle%3 == 1)
-				}
+	gcPercent := debug.SetGCPercent(800)
+	var runs, verified atomic.Int64
+	t.Cleanup(func() {
+		debug.SetGCPercent(gcPercent)
+		t.Logf("%d purges were verified in %d runs", verified.Load(), runs.Load())
+		if !t.Failed() && verified.Load() < runs.Load() {
+			t.Error("too few purges were verified for the test to mean anything")
+		}
+	})
+	cluster.RunSimSeeds(t, 2, func(t *testing.T, seed uint64) {
+		s := newTenantScenario(t, seed, cluster.StartEverything)
+		for cycle := range 8 { // Three rollbacks at most, because that many repairs are allowed in an hour.
+			rollBack := cycle%3 == 1
+			id := s.storeAndNamePurge(cycle)
+			var operator sync.WaitGroup
+			operator.Go(func() {
+				time.Sleep(s.duration(0, 2*time.Second))
+				s.startPurge(id)
 			})
+			s.cluster.RunEverything(cycle, rollBack)
+			operator.Wait()
+			if s.checkPurge(id, rollBack) {
+				verified.Add(1)
+			}
+		}
+		runs.Add(1)
+	})
+}
+
+// A lease that is taken after the machine of a single replica has slept lasts for its TTL, although a restart makes
+// cluster time catch up. The same goes for a renewal.
+func TestSim_LeaseAfterSleep(t *testing.T) {
+	cluster.RunSimSeeds(t, 1, func(t *testing.T, seed uint64) {
+		s := newTenantScenario(t, seed, func(t *testing.T, _ uint64, app cluster.SimApp) cluster.SimCluster {
+			return cluster.StartSoleReplica(t, app)
 		})
+		lease := func(id string, ttl int) {
+			request := map[string]any{
+				"pin_id": id, "model_name": ordinaryModel, "world_size": 1, "token_ids": s.kept, "ttl_seconds": ttl,
+			}
+			if response, _ := s.replicas.retry(http.MethodPost, "/cache/pins", request, nil); !response.ok() {
+				t.Fatalf("lease %s: %s", id, response)
+			}
+		}
+		lease("old", 3600)
+		lease("renewed", 3600)
+		s.cluster.Suspend(s.duration(2*time.Hour, 100*time.Hour))
+		time.Sleep(s.duration(0, 3*time.Second))
+		lease("new", 60)
+		lease("renewed", 60)
+		s.cluster.Restart()
+		for _, step := range []struct {
+			wait time.Duration
+			want map[string]bool
+		}{
+			{40 * time.Second, map[string]bool{"old": false, "new": true, "renewed": true}},
+			{30 * time.Second, map[string]bool{"new": false, "renewed": false}},
+		} {
+			time.Sleep(step.wait)
+			for id, want := range step.want {
+				if response := s.replicas.read("/cache/pins/"+id, nil); response.ok() != want {
+					t.Errorf("lease %s: got %s, want it to exist: %v", id, response, want)
+				}
+			}
+		}
+	})
+}
+
+// tenantScenario is a cluster with two MP servers. The first holds the prompts of the tenant "leaver", which purges
+// delete, and the second a prompt of the default tenant.
+type tenantScenario struct {
+	*jobScenario
+	servers *simserver.Fleet
+	kept    []int64
+}
+
+func newTenantScenario(t *testing.T, seed uint64,
+	start func(*testing.T, uint64, cluster.SimApp) cluster.SimCluster,
+) *tenantScenario {
+	s := &tenantScenario{jobScenario: &jobScenario{t: t, seed: seed, start: time.Now()}, kept: twoChunks(-1)}
+	s.rand = rand.New(&lockedSource{source: rand.NewPCG(seed, 700)})
+	s.replicas = &replicaSet{s: s.jobScenario, erases: true, processes: map[string]*replicaProcess{}}
+	options := simserver.Options{
+		Model: ordinaryModel, ChunkSize: fleetChunkSize, ChunkBytes: fleetChunkBytes, Capacity: 400, MemoryOnly: true,
+		Transport: s.replicas,
+	}
+	for _, id := range replicaIDs {
+		options.Coordinators = append(options.Coordinators, "http://"+id)
+	}
+	var err error
+	s.servers, err = simserver.NewFleet(simserver.FleetOptions{Servers: 2, Server: options,
+		Configure: func(i int, o *simserver.Options) { o.Salt = []string{"leaver", ""}[i] }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.replicas.servers = s.servers
+	s.cluster = start(t, seed, s.replicas.startProcess)
+
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+	defer cancel()
+	t.Cleanup(func() {
+		for i := range 2 {
+			if err := s.servers.Server(i).Kill(); err != nil {
+				t.Error(err)
+			}
+		}
+	})
+	if err := s.servers.Start(ctx); err != nil {
+		t.Fatal(err)
+	}
+	s.servers.Server(1).Store(s.kept)
+	return s
+}
+
+// twoChunks returns the prompt with the given number.
+func twoChunks(number int) []int64 {
+	ids := make([]int64, 2*fleetChunkSize)
+	for i := range ids {
+		ids[i] = int64(1000*(number+2) + i)
+	}
+	return ids
+}
+
+// storeAndNamePurge stores the prompt of a cycle, and returns the ID of the purge that is to delete it.
+func (s *tenantScenario) storeAndNamePurge(cycle int) string {
+	s.servers.Server(0).Store(twoChunks(cycle))
+	return fmt.Sprint("purge-", cycle)
+}
+
+func (s *tenantScenario) startPurge(id string) {
+	request := map[string]any{"cache_salt": "leaver", "event_id": id}
+	if response, _ := s.replicas.retry(http.MethodPost, "/cache/purges", request, nil); !response.ok() {
+		s.violation("a purge starts", "%s: %s", id, response)
 	}
 }
 
-func (c *simCluster) everythingOnce(cycle int, rollBack bool) {
-	var faults []string
-	c.load.start()
-	switch {
-	case rollBack:
-		count := 1 + c.rand.IntN(len(c.all()))
-		faults = append(faults, fmt.Sprintf("%d volumes are restored", count))
-		c.rollBack(count)
-	case c.rand.IntN(4) == 0:
-		faults = append(faults, "a replica is replaced")
-		r := c.pick()
-		r.crash()
-		r.disk.wipe()
-		c.joinEmpty(r)
-	}
-	for _, list := range [][]simFault{safetyFaults, simFaults, safetyFaults} {
-		f := list[c.rand.IntN(len(list))]
-		faults = append(faults, f.name)
-		f.begin(c)
-		c.wait(c.upTo(time.Second))
-	}
-	c.heal()
-	for _, r := range c.all() {
-		r.skew.Store(0)
-	}
-	c.load.stop()
-	err := c.within(convergenceLimit, c.agree)
-	if err == nil && rollBack {
-		c.h.resume(c.settle())
-		for _, r := range c.all() {
-			r.answered.Store(0)
+// checkPurge waits for the end of a purge, and reports whether it was verified. A rollback may have lost the purge.
+func (s *tenantScenario) checkPurge(id string, rolledBack bool) bool {
+	for deadline := time.Now().Add(jobDeadline); !s.t.Failed(); time.Sleep(500 * time.Millisecond) {
+		var purge struct {
+			Status   string
+			Verified bool
+		}
+		response := s.replicas.read("/cache/purges/"+id, &purge)
+		left := len(s.servers.Server(0).Contents())
+		switch {
+		case response.status == http.StatusNotFound && rolledBack:
+			return false
+		case !response.ok():
+			s.violation("a job keeps its ID", "%s: %s", id, response)
+		case s.servers.Server(1).Holds(s.kept) != len(s.kept):
+			s.violation("a purge deletes only its selection", "%s has deleted another tenant's prompt", id)
+		case purge.Verified && left > 0:
+			s.violation("a verified purge leaves nothing", "%s has left %d chunks: %s", id, left, response)
+		case (jobStatus{Status: purge.Status}).ended():
+			return purge.Verified
+		case time.Now().After(deadline):
+			s.violation("a job ends", "%s is still running after %v: %s", id, jobDeadline, response)
 		}
 	}
-	if err == nil {
-		for _, l := range c.up() {
-			c.load.verify(l)
-		}
-	}
-	if err != nil || c.t.Failed() {
-		c.t.Fatalf("cycle %d (%s): %v\n%s", cycle, strings.Join(faults, ", "), err, c.state())
-	}
-}
-
-// allReady returns an error unless every running replica is ready.
-func (c *simCluster) allReady() (err error) {
-	for _, l := range c.up() {
-		err = errors.Join(err, l.Ready())
-	}
-	return err
+	return false
 }

@@ -28,6 +28,10 @@ var replicaIDs = []string{"n1", "n2", "n3"}
 // replicaSet routes HTTP requests to the current process of each replica.
 type replicaSet struct {
 	s *jobScenario
+	// servers carries the requests to MP servers.
+	servers http.RoundTripper
+	// erases is true if the replicas erase their history after a purge.
+	erases bool
 
 	mu        sync.Mutex
 	processes map[string]*replicaProcess // by replica ID
@@ -45,7 +49,7 @@ func (r *replicaSet) startProcess(p cluster.SimProcess) cluster.SimParts {
 		if p.Context.Err() != nil {
 			return nil, errors.New("the replica has crashed")
 		}
-		return r.s.fleet.RoundTrip(req)
+		return r.servers.RoundTrip(req)
 	})
 	handler, parts := r.buildCoordinator(p, toServers)
 	r.mu.Lock()
@@ -65,12 +69,16 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 	if err != nil {
 		panic(err)
 	}
+	var dataDir string
+	if r.erases {
+		dataDir = r.s.t.TempDir() // A new process does not know of earlier erasures, and repeats the last one.
+	}
 	coordinator, err := plane.New(wiring.Options{
 		Coordinator: wiring.Coordinator{
 			CheckInterval: 10 * time.Second, TokenMemory: tokenMemory,
 			Eviction: servers.Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1},
 		},
-		Node: p.Node, State: p.State, Directory: p.Directory, Logger: p.Logger,
+		Node: p.Node, State: p.State, Directory: p.Directory, DataDir: dataDir, Logger: p.Logger,
 		Simulation: &wiring.Simulation{Transport: toServers, DrainTimeout: time.Millisecond},
 	})
 	if err != nil {

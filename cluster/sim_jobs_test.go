@@ -74,6 +74,7 @@ func newJobScenario(t *testing.T, seed uint64) *jobScenario {
 	s.rand = rand.New(&lockedSource{source: rand.NewPCG(seed, 600)})
 	s.replicas = &replicaSet{s: s, processes: map[string]*replicaProcess{}}
 	s.fleet = newJobFleet(s)
+	s.replicas.servers = s.fleet
 	s.oracle = newCacheOracle(s)
 	s.operator = &jobOperator{s: s}
 	s.pins = &pinClient{s: s}

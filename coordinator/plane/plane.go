@@ -37,10 +37,10 @@ type plane struct {
 	outbox    *outbox.Outbox
 	commander *servers.Commander
 	healer    *heal.Healer
-	rest      *api.Server // set by Assemble
+	rest      *api.Server     // set by Assemble
+	eraser    *erasure.Eraser // nil in a simulation without a data directory
 
 	// These are nil in a simulation.
-	eraser   *erasure.Eraser
 	prober   *client.Prober
 	hitMeter *hitrate.Meter
 
@@ -64,10 +64,12 @@ func New(o wiring.Options) (wiring.Plane, error) {
 		if err := p.openPrefixStore(); err != nil {
 			return nil, err
 		}
-		p.addEraser()
 		p.addProber()
 		p.addHitMeter()
 		p.tracker.SetProbe(isServerHealthy)
+	}
+	if o.Simulation == nil || o.DataDir != "" {
+		p.addEraser()
 		commands.ConfirmErasure = p.eraser.Confirm
 	}
 	p.outbox = outbox.New(outbox.Options{

@@ -34,7 +34,8 @@ type Options struct {
 	Logger     hclog.Logger
 }
 
-// Simulation connects a plane to a simulated fleet. Such a plane opens no file or port, and sends no probes or scrapes.
+// Simulation connects a plane to a simulated fleet. Such a plane opens no port, keeps token IDs in memory, and sends no
+// probes or scrapes. It erases only if it has a data directory.
 type Simulation struct {
 	// Transport carries the requests to MP servers.
 	Transport http.RoundTripper
