@@ -57,6 +57,7 @@ func (s *Store) isImporting() bool { return time.Since(s.lastImportAt) < importG
 func (s *Store) mark(ctx context.Context, inUse iter.Seq[[]byte]) error {
 	s.mu.Lock()
 	s.currentCycle++
+	s.rejectedEnds.expire(s.currentCycle)
 	s.mu.Unlock()
 	var cursor nodeID
 	for hash := range inUse {

@@ -58,6 +58,7 @@ func (s *Store) put(c *Chunk, localOnly bool, diskTimeout time.Duration) (change
 	likelyParent := s.lastChanged
 	if c.replacesTokensOf(n) {
 		if !s.admit(len(c.Packed)) {
+			s.rejectedEnds.add(c, s.currentCycle)
 			return false
 		}
 		if n == nil {

@@ -67,8 +67,8 @@ func NewResolver(s *Store) *Resolver {
 }
 
 // Used records that a server has accessed or stored chunks, which makes them possible parents of the chunks that the
-// server reports next. hashes holds the concatenated chunk hashes, of width bytes each. Chunks whose token IDs or
-// offset the store lacks are ignored.
+// server reports next. hashes holds the concatenated chunk hashes, of width bytes each. Chunks whose offset and
+// length the store does not know are ignored.
 func (r *Resolver) Used(server string, hashes []byte, width int) {
 	var ends [32]int64 // The cache misses of consecutive lookups overlap.
 	var cursor nodeID
@@ -76,9 +76,11 @@ func (r *Resolver) Used(server string, hashes []byte, width int) {
 		count := min(len(hashes)/width, len(ends))
 		r.store.mu.RLock()
 		for i := range count {
-			ends[i] = -1
-			if _, n := r.store.index.findNear(hashes[i*width:][:width], &cursor); n != nil {
+			hash := hashes[i*width:][:width]
+			if _, n := r.store.index.findNear(hash, &cursor); n != nil && n.hasTokens() {
 				ends[i] = n.endOffset()
+			} else {
+				ends[i] = r.store.rejectedEnds.find(hash)
 			}
 		}
 		r.store.mu.RUnlock()

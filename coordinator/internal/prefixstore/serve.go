@@ -183,6 +183,7 @@ func (s *Store) fetchLoop(ctx context.Context, o *ServeOptions) {
 			intervals.Reset()
 			interval = intervals.Next()
 			o.Logger.Info("fetched missing token IDs from other replicas", "chunks", fetched)
+			s.countCoverage(o.Source, math.MaxInt64-1) // The next regular count may be two minutes away.
 		}
 		if err != nil && ctx.Err() == nil {
 			o.Logger.Debug("cannot fetch the missing token IDs from a replica; the prefix store remains incomplete",

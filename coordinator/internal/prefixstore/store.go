@@ -120,6 +120,8 @@ type Store struct {
 	linkClock uint64
 	// orphans maps each orphan to the progress of the search for its parent.
 	orphans map[nodeID]orphan
+	// rejectedEnds holds the end offsets of recently rejected chunks.
+	rejectedEnds rejectedEnds
 	// lastChanged is the node that put most recently added or changed, or 0. Chunks usually arrive in prompt order, so
 	// this node is the likely parent of the next chunk.
 	lastChanged nodeID
