@@ -31,7 +31,7 @@ func TestSumPlacements_IsFixedByTheScheme(t *testing.T) {
 	r.apply(EncodeEvents(0, []directory.Batch{stored(rand.New(rand.NewPCG(1, 1)), 1, 64, 2)}))
 	state := r.plane.Capture()
 	defer state.Release()
-	want := map[int]uint64{1: 0}[statecheck.Scheme]
+	want := map[int]uint64{1: 0xf6f4fb329281465a}[statecheck.Scheme]
 	if got := state.(*captured).sumPlacements(); got != want {
 		t.Errorf("got %#x, want %#x", got, want)
 	}

@@ -10,7 +10,7 @@ import (
 
 // Builds of one scheme compare their digests. If this test fails, increase statecheck.Scheme, and add the new digest.
 func TestHashContents_IsFixedByTheScheme(t *testing.T) {
-	want := map[int]string{1: "x"}[statecheck.Scheme]
+	want := map[int]string{1: "621713715a11a64dcbe1aeeeb505ec88"}[statecheck.Scheme]
 	for _, shards := range []int{1, 16} {
 		f := New(Options{Registry: registry.Options{Shards: shards}})
 		f.ApplyBatch(writeScript(1, 500))

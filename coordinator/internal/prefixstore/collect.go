@@ -29,8 +29,10 @@ const (
 // Collect does nothing while a snapshot is being imported (see Import), and returns early if ctx ends. Concurrent calls
 // run one at a time.
 func (s *Store) Collect(ctx context.Context, inUse iter.Seq[[]byte]) {
-	s.collectMu.Lock()
-	defer s.collectMu.Unlock()
+	if s.beginCollecting(ctx) != nil {
+		return
+	}
+	defer s.endCollecting()
 	s.mu.RLock()
 	skip := s.index.idLimit() == 1 || s.isImporting()
 	s.mu.RUnlock()
@@ -45,6 +47,18 @@ func (s *Store) Collect(ctx context.Context, inUse iter.Seq[[]byte]) {
 	s.checkFile()
 }
 
+// beginCollecting acquires Store.collecting, which an erasure holds for seconds, unless ctx ends first.
+func (s *Store) beginCollecting(ctx context.Context) error {
+	select {
+	case s.collecting <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (s *Store) endCollecting() { <-s.collecting }
+
 // awaitsReport reports whether a report without the chunk's token IDs may still be queued.
 func (n *node) awaitsReport(idleCycles uint32) bool {
 	return n.omittedFromReport && idleCycles <= omittedGraceCycles
@@ -53,7 +67,7 @@ func (n *node) awaitsReport(idleCycles uint32) bool {
 // isImporting reports whether chunks may be stored for a state that is not installed yet. The caller holds Store.mu.
 func (s *Store) isImporting() bool { return time.Since(s.lastImportAt) < importGrace }
 
-// mark starts a collection cycle, and marks the chunks that inUse yields. The caller holds collectMu.
+// mark starts a collection cycle, and marks the chunks that inUse yields. The caller holds collecting.
 func (s *Store) mark(ctx context.Context, inUse iter.Seq[[]byte]) error {
 	s.mu.Lock()
 	s.currentCycle++
@@ -77,7 +91,7 @@ func (s *Store) mark(ctx context.Context, inUse iter.Seq[[]byte]) error {
 }
 
 // sweep removes each node that has no children and whose retention period has expired. After a removal, it applies the
-// same rule to the parent. idleCycles is the number of cycles since the node's last use. The caller holds collectMu.
+// same rule to the parent. idleCycles is the number of cycles since the node's last use. The caller holds collecting.
 func (s *Store) sweep(ctx context.Context, expired func(n *node, idleCycles uint32) bool) {
 	s.scan(&s.mu, func(id nodeID, _ *node) {
 		for id != 0 {
@@ -96,7 +110,7 @@ func (s *Store) sweep(ctx context.Context, expired func(n *node, idleCycles uint
 
 // checkFile verifies the token IDs of the next nodesPerCheck nodes. Local snapshots do not read the file, so damage to
 // a chunk that nobody asks for could otherwise go unnoticed until the peers have lost their copies too. The caller
-// holds collectMu.
+// holds collecting.
 func (s *Store) checkFile() {
 	var hash, packed []byte
 	for range nodesPerCheck {

@@ -51,8 +51,10 @@ func (s *Store) EraseUnlessOmitted(ctx context.Context, inUse iter.Seq[[]byte]) 
 }
 
 func (s *Store) erase(ctx context.Context, inUse iter.Seq[[]byte], keep func(n *node, idleCycles uint32) bool) error {
-	s.collectMu.Lock()
-	defer s.collectMu.Unlock()
+	if err := s.beginCollecting(ctx); err != nil {
+		return err
+	}
+	defer s.endCollecting()
 	for pass := range 2 {
 		if pass > 0 && !backoff.Sleep(ctx, eraseSettleTime) {
 			return ctx.Err()
@@ -85,14 +87,16 @@ func (s *Store) erase(ctx context.Context, inUse iter.Seq[[]byte], keep func(n *
 
 // Scrub is like Erase, but removes no chunk. It covers the token IDs that garbage collection has already removed.
 func (s *Store) Scrub(ctx context.Context) error {
-	s.collectMu.Lock()
-	defer s.collectMu.Unlock()
+	if err := s.beginCollecting(ctx); err != nil {
+		return err
+	}
+	defer s.endCollecting()
 	s.recordDeadBytes(s.findDeadBytes())
 	return ctx.Err()
 }
 
 // findDeadBytes returns the ranges of each segment that no node refers to. Dead bytes never become live again, so the
-// result stays valid. The caller holds collectMu, which keeps chunks from moving.
+// result stays valid. The caller holds collecting, which keeps chunks from moving.
 func (s *Store) findDeadBytes() map[*segment][]span {
 	ends := map[*segment]uint32{} // Bytes that are appended during the scan are not examined.
 	s.mu.RLock()
@@ -165,8 +169,10 @@ func (s *Store) Wipe(ctx context.Context) error {
 	if s.opts.Path == "" {
 		return nil
 	}
-	s.collectMu.Lock() // Another call to Erase would add bytes that newer snapshots refer to.
-	defer s.collectMu.Unlock()
+	if err := s.beginCollecting(ctx); err != nil { // Erase would add bytes that newer snapshots refer to.
+		return err
+	}
+	defer s.endCollecting()
 	s.Prune()
 	if err := s.revokeOldCheckpoints(); err != nil {
 		return err

@@ -147,12 +147,12 @@ type Store struct {
 	readers sync.Pool
 	// learner holds the prompts that requests have offered.
 	learner learner
-	// collectMu serializes collection cycles. It is acquired before rebuildMu and mu.
-	collectMu sync.Mutex
-	// checkCursor is the last node that checkFile has visited. collectMu guards it.
+	// collecting has capacity 1, and serializes collection cycles and erasures. It is acquired before rebuildMu and mu.
+	collecting chan struct{}
+	// checkCursor is the last node that checkFile has visited. collecting guards it.
 	checkCursor nodeID
 	// fileSemaphore has capacity 1, and is held while the file is opened, written or truncated. It is acquired after
-	// collectMu and before mu.
+	// collecting and before mu.
 	fileSemaphore chan struct{}
 	// syncMu serializes syncs, because the kernel reports a failure to only one of them. It is acquired before mu.
 	syncMu sync.Mutex
@@ -188,6 +188,7 @@ func New(o Options) *Store {
 		index:           newIndex(),
 		orphans:         map[nodeID]orphan{},
 		learner:         learner{offers: make(chan *offer, maxOffers)},
+		collecting:      make(chan struct{}, 1),
 		searchSemaphore: make(chan struct{}, 1),
 		fileSemaphore:   make(chan struct{}, 1),
 		readers:         sync.Pool{New: func() any { return new(reader) }},
