@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"runtime/debug"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -19,7 +20,7 @@ import (
 // and restored volumes, while both planes are in use and consistency checks run. After each cycle of faults:
 //   - The replicas converge within a bound. Only a restored volume may cause a repair.
 //   - No write is lost that was acknowledged after the last restore.
-//   - The cycle's purge ends. If it is verified, nothing of the tenant is left, and other tenants lose nothing.
+//   - The cycle's purge is verified, unless reports were lost. Nothing of its tenant is left, and others lose nothing.
 //
 // sim_safety_test.go has the faults.
 func TestSim_Everything(t *testing.T) {
@@ -149,6 +150,9 @@ func twoChunks(number int) []int64 {
 // storeAndNamePurge stores the prompt of a cycle, and returns the ID of the purge that is to delete it.
 func (s *tenantScenario) storeAndNamePurge(cycle int) string {
 	s.servers.Server(0).Store(twoChunks(cycle))
+	for i := range 2 {
+		s.servers.Server(i).Report(s.t.Context())
+	}
 	return fmt.Sprint("purge-", cycle)
 }
 
@@ -160,16 +164,21 @@ func (s *tenantScenario) startPurge(id string) {
 }
 
 // checkPurge waits for the end of a purge, and reports whether it was verified. A rollback may have lost the purge.
+//
+// After a lost report, a purge would wait in vain for the repair of the index. The operator then cancels it, and
+// restarts the servers.
 func (s *tenantScenario) checkPurge(id string, rolledBack bool) bool {
-	for deadline := time.Now().Add(jobDeadline); !s.t.Failed(); time.Sleep(500 * time.Millisecond) {
+	for deadline := time.Now().Add(time.Minute); !s.t.Failed(); time.Sleep(500 * time.Millisecond) {
 		var purge struct {
-			Status   string
-			Verified bool
+			Status    string
+			Verified  bool
+			Obstacles []struct{ Reason string }
 		}
 		response := s.replicas.read("/cache/purges/"+id, &purge)
 		left := len(s.servers.Server(0).Contents())
 		switch {
 		case response.status == http.StatusNotFound && rolledBack:
+			s.restartServers()
 			return false
 		case !response.ok():
 			s.violation("a job keeps its ID", "%s: %s", id, response)
@@ -177,11 +186,28 @@ func (s *tenantScenario) checkPurge(id string, rolledBack bool) bool {
 			s.violation("a purge deletes only its selection", "%s has deleted another tenant's prompt", id)
 		case purge.Verified && left > 0:
 			s.violation("a verified purge leaves nothing", "%s has left %d chunks: %s", id, left, response)
-		case (jobStatus{Status: purge.Status}).ended():
-			return purge.Verified
-		case time.Now().After(deadline):
-			s.violation("a job ends", "%s is still running after %v: %s", id, jobDeadline, response)
+		case purge.Verified:
+			return true
+		case slices.ContainsFunc(purge.Obstacles, func(o struct{ Reason string }) bool {
+			return o.Reason == "index_incomplete"
+		}):
+			s.replicas.retry(http.MethodDelete, "/cache/purges/"+id, nil, nil)
+			s.restartServers()
+			return false
+		case purge.Status != "pending" || time.Now().After(deadline):
+			s.violation("a purge succeeds after the faults", "%s: %s", id, response)
 		}
 	}
 	return false
+}
+
+func (s *tenantScenario) restartServers() {
+	ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
+	defer cancel()
+	for i := range 2 {
+		if err := s.servers.Restart(ctx, i); err != nil {
+			s.t.Fatal(err)
+		}
+	}
+	s.servers.Server(1).Store(s.kept)
 }

@@ -83,7 +83,6 @@ func (c *simCluster) rollBack(count int) {
 	for r := range volumes {
 		r.crash()
 	}
-	c.closing.Wait()
 	for r, volume := range volumes {
 		r.disk = volume
 	}
