@@ -28,13 +28,15 @@ ADMITS      ?= 200000
 LEGS        ?=
 COUNT       ?= 1
 GOTESTFLAGS ?=
+PACKAGES    ?= ./...
+AT          ?=
 
 .DEFAULT_GOAL := help
 .PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges bench microbench e2e failover visibility idle demo interop interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
-.PHONY: image chart wheel
+.PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { line = sprintf("  make %-15s %s\n", $$1, $$2); if ($$1 ~ /^(run|test)$$/) first = first line; else others = others line } \
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { line = sprintf("  make %-19s %s\n", $$1, $$2); if ($$1 ~ /^(run|check|test)$$/) first = first line; else others = others line } \
 		END { printf "Start here (missing tools are installed automatically):\n%s\nOther targets:\n%s", first, others }' $(MAKEFILE_LIST)
 
 run: build ## run three replicas with simulated engines and MP servers until Ctrl-C
@@ -70,25 +72,29 @@ build: go ## build bin/kvctrld
 docs: go ## regenerate docs/reference (settings, commands, REST API, metrics) and the chart's copies of the alerts and dashboard
 	go test -count=1 -run '^TestReference' ./cmd/kvctrld/internal/cli -update
 
-test: tools format build ## run gofmt, vet and the short form of all tests (about 10 minutes on a fresh machine)
-	go vet ./...
-	go test -short -vet=off -p 4 -timeout 40m $(filter-out -race,$(GOTESTFLAGS)) $(NORACE)
-	scripts/go-test.sh "$(QUICKFIRST)" -short -vet=off -p 4 -timeout 60m -skip '^TestCluster_' $(GOTESTFLAGS)
-	cd bench && python3 -m unittest -q
-	cd interop && python3 -m unittest -q
-	scripts/test-python-client.sh
+check: go ## run gofmt and the unit tests; needs no tools beyond those of make build
+	@scripts/test.sh unit $(GOTESTFLAGS)
 
-test-long: tools ## run the long tests: the simulated cluster with 20 seeds, and three replicas under load
-	scripts/long-tests.sh $(GOTESTFLAGS)
+test: tools build ## run make check, vet, the simulations, the end-to-end and browser tests, and the Python tests
+	@scripts/test.sh short $(GOTESTFLAGS)
 
-# These packages run without the race detector. They are slow with it and have no concurrency to check that other
-# tests do not cover.
-NORACE = ./coordinator/internal/simulation ./coordinator/wire ./internal/testutil/lint ./lmcache ./internal/testutil/browser
+test-long: tools ## run the tests that make test skips: three replicas under load, and rolling upgrades
+	@scripts/test.sh long $(GOTESTFLAGS)
 
-# The packages whose tests take long come last, so that results appear from the start. Four at a time,
-# because tests wait more than they compute.
-SLOW = ./cluster ./internal/testutil/e2e
-QUICKFIRST = $$(go list ./... | grep -v -x -F "$$(go list $(NORACE) $(SLOW))") $(SLOW)
+test-long-all: tools ## run the unit tests and the simulations with all their seeds (nightly)
+	@scripts/test.sh long-all $(GOTESTFLAGS)
+
+test-race: tools ## run the tests of concurrent code with the race detector
+	@scripts/test.sh race $(GOTESTFLAGS)
+
+test-race-all: tools ## also run the other unit tests, cluster simulations and end-to-end tests with the race detector (nightly)
+	@scripts/test.sh race-all $(GOTESTFLAGS)
+
+test-times: tools ## list the slowest tests of PACKAGES (./...)
+	@scripts/test-times.sh $(GOTESTFLAGS) $(PACKAGES)
+
+coverage: go ## print the statement coverage of kvctrld by the unit tests and simulations; AT=COMMIT measures another commit
+	@scripts/coverage.sh $(AT)
 
 format: go
 	@unformatted=$$(gofmt -l $$(find . -name '*.go' -not -path './.*')); if [ -n "$$unformatted" ]; then echo "not formatted with gofmt:"; echo "$$unformatted"; exit 1; fi
@@ -152,6 +158,12 @@ demo: build ## run a scripted demo: bootstrap, lookups, operations and leader fa
 interop: build ## test with real LMCache engines and MP servers; LMCACHE (0.5.7.post1) selects the version, PART=kvctrld one part
 	cd interop && python3 -m unittest -q
 	LMCACHE=$(LMCACHE) interop/run.sh $(if $(PART),--only $(PART))
+
+interop-controller: build haproxy ## run the parts of make interop that CI runs for the controller
+	LMCACHE=$(LMCACHE) interop/run.sh --plane controller
+
+interop-coordinator: build ## run the parts of make interop that CI runs for the coordinator
+	LMCACHE=$(LMCACHE) interop/run.sh --plane coordinator
 
 interop-routers: build haproxy ## test with vllm-router and the NVIDIA Dynamo indexer while replicas fail
 	interop/run_routers.py

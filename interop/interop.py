@@ -60,13 +60,16 @@ TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("coordinator", "lmcac
           ("hitrate",), *((name,) for name in STORES), ("cluster",), ("soak",)]
 MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", *STORES}
 BEHIND_THE_FRONT = {"cluster", "soak"}
+# CI runs these parts for every change. The soak test and the side-by-side runs with LMCache's own controllers run nightly.
+PLANES = {"controller": [name for name in STEPS if name not in {*MP_SERVERS, *LMCACHES, "soak"}],
+          "coordinator": [name for name in STEPS if name in MP_SERVERS - {*LMCACHES, *STORES[1:]}]}
 
 
 def main():
     args = arguments()
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
-    names = [args.only] if args.only else [name for name in STEPS if name not in STORES[1:]]
+    names = [args.only] if args.only else PLANES[args.plane] if args.plane else [name for name in STEPS if name not in STORES[1:]]
     binary = os.path.abspath(os.environ.get("KVCTRLD") or os.path.join(ROOT, "bin", "kvctrld"))
     if not LMCACHES.issuperset(names) and not os.access(binary, os.X_OK):
         sys.exit(f"interop: no kvctrld at {binary}: build it first, or name it in KVCTRLD")
@@ -187,6 +190,7 @@ def arguments():
                         "replica and an engine that is gone, one replica with losses, MP servers with three coordinators, the same with "
                         "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
                         "the hit rate, a storage limit on one of four stores, three replicas behind the front, or those with busy engines")
+    parser.add_argument("--plane", choices=list(PLANES), help="run the parts that CI runs for this plane")
     parser.add_argument("--quick", action="store_true", help="run a storage part at the pace that it has without --only")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without faults too")
     return parser.parse_args()

@@ -38,6 +38,7 @@ class Release:
         # LMCache reads every LMCACHE_* variable as configuration, so the caller's must not be passed on.
         env = {k: v for k, v in os.environ.items() if not k.startswith(("LMCACHE", "PYTHON"))}
         env.update(PYTHONHASHSEED="0", LMCACHE_TRACK_USAGE="false", LMCACHE_DISABLE_BANNER="1", HF_HUB_OFFLINE="1", PYTHONUNBUFFERED="1")
+        env.update(OMP_NUM_THREADS="1")  # The tensors are tiny, and PyTorch's threads spin while they wait for a busy core.
         env.update(INTEROP_MODULES=self.modules, INTEROP_STANDALONE=self.standalone)  # for the scripts in inside/
         if self._packages:
             env["PYTHONPATH"] = ":".join(self._packages)

@@ -19,8 +19,10 @@ jobs:
         stages:
           - test
           - lint vulncheck openapi
+          - test-race
           - test-long
-          - interop
+          - interop-controller
+          - interop-coordinator
           - interop-routers interop-kubernetes
           - walkthrough
     runs-on: ubuntu-24.04
