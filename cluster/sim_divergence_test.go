@@ -16,7 +16,8 @@ import (
 // registration returns an entry that registers a worker.
 func registration(session byte, instance string, at registry.Micros) []byte {
 	b := fsm.NewBatch(registry.SessionID{0xff, session})
-	b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: "10.0.0.1", Port: 1, At: at})
+	worker := registry.WorkerRef{Instance: instance}
+	b.Register(registry.Registration{WorkerRef: worker, IP: "10.0.0.1", Port: 1, At: at})
 	return b.Encode(1, at)
 }
 
@@ -59,8 +60,8 @@ func TestSim_CorruptedReplicaIsRepaired(t *testing.T) {
 				for _, l := range c.up() {
 					c.load.verify(l)
 					node := statecheck.Of(l.Node)
-					if h, totals := node.Health()[victim.NodeID()], node.Totals(); h.Repaired == nil || totals.Uncertain ||
-						l == victim && totals.Divergences != 1 {
+					h, totals := node.Health()[victim.NodeID()], node.Totals()
+					if h.Repaired == nil || totals.Uncertain || l == victim && totals.Divergences != 1 {
 						t.Errorf("%s reports %+v and %+v, want one repair", l.NodeID(), h, totals)
 					}
 				}

@@ -37,7 +37,7 @@ var safetyFaults = []simFault{
 	}},
 	{"a clock jumps", func(c *simCluster) { c.pick().skew.Store(int64(c.slept + c.upTo(8*time.Hour))) }},
 	{"all machines are suspended", func(c *simCluster) { c.suspend(c.upTo(8 * time.Hour)) }},
-	{"a machine is suspended", func(c *simCluster) { // Its cluster time stays behind, while that of the others moves on.
+	{"a machine is suspended", func(c *simCluster) { // Its cluster time stays behind, while the others' moves on.
 		c.isolate(c.pick().id)
 		c.suspend(c.upTo(8 * time.Hour))
 	}},

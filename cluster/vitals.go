@@ -15,9 +15,9 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
-// Every replica polls every other member for its vitals: its clocks, the latency of its disk, its health and the digests
-// of its state. Cluster time follows from the clocks, and a replica whose clock, disk or state is wrong is reported and
-// kept from leading. The poll bypasses the leader, because the leader may be the one that is wrong.
+// Every replica polls every other member for its vitals: its clocks, the latency of its disk, its health and the
+// digests of its state. Cluster time follows from the clocks, and a replica whose clock, disk or state is wrong is
+// reported and kept from leading. The poll bypasses the leader, because the leader may be the one that is wrong.
 
 const (
 	pathVitals = "/cluster/vitals"

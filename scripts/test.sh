@@ -15,7 +15,7 @@ planner_simulation=./coordinator/internal/simulation
 
 # The race tier runs these end-to-end tests, and these simulations of the cluster.
 race_e2e='^Test(Coordinator|Crash|Purge|Relay|Router|Scan)_|^TestVectors$'
-race_simulations='^TestSim_(PartitionAndHeal|JoinAndLeaveUnderLoad|SnapshotInstall|LeaderChangesUnderLoad)$'
+race_simulations='^TestSim_(PartitionAndHeal|JoinAndLeaveUnderLoad|SnapshotInstall|LeaderChangesUnderLoad|Everything|CorruptedReplicaIsRepaired)$'
 
 # packages_except PACKAGE... prints the other packages that have tests.
 packages_except() {

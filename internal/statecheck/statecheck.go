@@ -61,8 +61,8 @@ type Node interface {
 // ErrUncertain means that the replicas disagree about the state, so that no cached data may be deleted.
 var ErrUncertain = errors.New("deletes are paused because the replicas' states have diverged")
 
-// Of returns the Node behind a *cluster.Node. For any other value that is not a Node itself, it returns one that reports
-// nothing. Package cluster extends Of at initialization, which keeps these methods out of its public API.
+// Of returns the Node behind a *cluster.Node. For any other value that is not a Node itself, it returns one that
+// reports nothing. Package cluster extends Of at initialization, which keeps these methods out of its public API.
 var Of = func(node any) Node {
 	if n, ok := node.(Node); ok {
 		return n

@@ -101,8 +101,8 @@ func TestPrefixStore_SoleReplicaKeepsTokenIDs(t *testing.T) {
 	})
 }
 
-// BenchmarkSlowPrefixFile makes the leader's prefixes.dat slow for 40 s with strace, while servers report 2,000 new chunks
-// a second to the leader. It measures how long afterwards its status shows all token IDs again. Run it with
+// BenchmarkSlowPrefixFile makes the leader's prefixes.dat slow for 40 s with strace, while servers report 2,000 new
+// chunks a second to the leader. It measures how long afterwards its status shows all token IDs again. Run it with
 // -benchtime 1x.
 func BenchmarkSlowPrefixFile(b *testing.B) {
 	const slowPeriod = 40 * time.Second
@@ -135,7 +135,8 @@ func BenchmarkSlowPrefixFile(b *testing.B) {
 		}
 		Eventually(b, 10*time.Minute, "all token IDs", func() error {
 			err := c.get(leader, "/admin/status", &status)
-			if s := status.Store; err == nil && (s.Traceable < s.CachedChunks || s.CachedChunks < int64(f.copies())*99/100) {
+			s := status.Store
+			if err == nil && (s.Traceable < s.CachedChunks || s.CachedChunks < int64(f.copies())*99/100) {
 				err = fmt.Errorf("got %+v", s)
 			}
 			return err

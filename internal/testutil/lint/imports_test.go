@@ -23,7 +23,7 @@ var layers = []struct {
 	dirs []string
 }{
 	{"utilities", []string{"internal/encoding", "internal/formatlevel", "internal/netutil", "internal/osutil",
-		"internal/syncutil", "internal/telemetry"}},
+		"internal/statecheck", "internal/syncutil", "internal/telemetry"}},
 	{"state", []string{"lmcache", "registry", "internal/prompt"}},
 	{"state machine", []string{"fsm"}},
 	{"Raft", []string{"cluster", "internal/leaderrpc"}},

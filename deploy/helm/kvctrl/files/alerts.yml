@@ -98,6 +98,13 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCommitSlow"
           summary: "p99 commit latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: "A commit waits for fsync on the leader and on the fastest follower. Check the disk latency of the replicas."
+      - alert: KvctrlStateDiverged
+        expr: kvctrl_state_uncertain == 1 or increase(kvctrl_state_divergences_total[1h]) > 0
+        labels: {severity: page}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlStateDiverged"
+          summary: "{{ $labels.instance }} has found that the replicas' states differ"
+          description: "A replica that differs from the majority repairs itself. Without a majority, deletes are paused. Run kvctrld status."
       - alert: KvctrlClockSkew
         expr: abs(kvctrl_clock_offset_seconds) > 2
         for: 2m
