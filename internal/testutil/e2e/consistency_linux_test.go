@@ -108,7 +108,10 @@ func TestCluster_CorruptedMemory(t *testing.T) {
 
 	random := rand.NewChaCha8([32]byte{})
 	for i, role := range []string{"follower", "leader"} {
+		// The index stores a hash as integers, so its first word must look the same in either byte order.
 		hash := randomHash(random)
+		copy(hash[4:8], hash[:4])
+		slices.Reverse(hash[4:8])
 		Eventually(t, formTimeout, "the report", func() error {
 			status, body := doRequest(t, http.MethodPost, mpURL[c.Leader()]+"/events", storeEvents("mp", i+1, hash))
 			if status != http.StatusOK {
@@ -133,7 +136,7 @@ func TestCluster_CorruptedMemory(t *testing.T) {
 		}
 		const repaired = "has been repaired with the leader's state"
 		before := strings.Count(victim.Log(), repaired)
-		flipBit(t, victim, hash)
+		flipBit(t, victim, hash[:8])
 		corrupted := time.Now()
 		Eventually(t, formTimeout, "the repair of the "+role, func() error {
 			if strings.Count(victim.Log(), repaired) == before {
