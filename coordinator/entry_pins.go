@@ -7,11 +7,13 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
-// This file has the entries for pin objects, which need format level 4. Their version 5 needs level 5.
+// This file has the entries for pin objects, which need format level 4. Their version 5 needs level 5, and
+// version 6, which covers every world size, needs level 6.
 
 const (
 	// maxInlinePayload is the number of payload bytes in one entry. It leaves room for the largest scope and ID.
@@ -67,7 +69,7 @@ type pinRequest directory.PinRequest
 
 // EncodePin returns the entry that creates or extends a pin object. SplitPinPayload provides the payload.
 func EncodePin(r directory.PinRequest) []byte {
-	return encode(TypePin, pinVersion(r.Level5), (*pinRequest)(&r))
+	return encode(TypePin, pinVersion(r.Level5, r.Scope.World == pinview.AnyWorld), (*pinRequest)(&r))
 }
 
 // DecodePinResult reads the result of an entry from EncodePin.
@@ -85,7 +87,7 @@ func (r *pinRequest) fields(f *codec.Fields) {
 	} else {
 		f.Flags(&r.SingleUse)
 	}
-	pinScope(f, &r.Scope)
+	entryScope(f, &r.Scope)
 	f.Array16((*[16]byte)(&r.Prompt))
 	pinTTL(f, &r.Until, &r.Renew)
 
@@ -112,7 +114,9 @@ type releaseRequest directory.ReleaseRequest
 
 // EncodeRelease returns the entry that releases pins. SplitPinPayload provides the payload, if the mode has one.
 func EncodeRelease(r directory.ReleaseRequest) []byte {
-	return encode(TypePinRelease, pinVersion(r.Level5), (*releaseRequest)(&r))
+	hasScope := r.Mode == directory.ReleaseKeys || r.Mode == directory.ReleaseForced
+	version := pinVersion(r.Level5, hasScope && r.Scope.World == pinview.AnyWorld)
+	return encode(TypePinRelease, version, (*releaseRequest)(&r))
 }
 
 func (r *releaseRequest) fields(f *codec.Fields) {
@@ -122,6 +126,7 @@ func (r *releaseRequest) fields(f *codec.Fields) {
 	f.Count("shared chunks", &r.SharedChunks)
 	smallEnum(f, "release mode", directory.ReleaseForced, &r.Mode)
 	if r.Mode == directory.ReleaseByID || r.Mode == directory.ReleaseTarget {
+		f.Require(f.Version < version6, "version %d of a release without a scope", f.Version)
 		f.String("pin ID", directory.MaxPinID, &r.ID)
 		if r.Level5 {
 			hasTenant := r.Tenant != nil
@@ -130,7 +135,7 @@ func (r *releaseRequest) fields(f *codec.Fields) {
 		}
 		return
 	}
-	pinScope(f, &r.Scope)
+	entryScope(f, &r.Scope)
 	f.Array16((*[16]byte)(&r.Prompt))
 	f.Count("chunk size", &r.ChunkSize)
 	pinPayload(f, &r.Width, &r.Payload, 0)
@@ -141,8 +146,11 @@ func (r *releaseRequest) apply(d *directory.Directory) fsm.PlaneResult {
 }
 
 // pinVersion returns the version in which a pin or release request is written.
-func pinVersion(level5 bool) int {
-	if level5 {
+func pinVersion(level5, anyWorld bool) int {
+	switch {
+	case level5 && anyWorld:
+		return version6
+	case level5:
 		return version5
 	}
 	return version3
@@ -167,7 +175,19 @@ func pinScope(f *codec.Fields, s *directory.PinScope) {
 	f.Name("model", &s.Model)
 	f.Name("salt", &s.Salt)
 	tagsFields(f, &s.Tags)
-	f.Small("world size", directory.MaxPinWorld, &s.World)
+	world := uint32(s.World)
+	f.Uint32("world size", &world)
+	f.Require(world <= directory.MaxPinWorld, "world size %d, limit %d", world, directory.MaxPinWorld)
+	if f.In != nil {
+		s.World = int(world)
+	}
+}
+
+// entryScope is the scope in an entry. It covers every world size in version 6, and names one in earlier versions.
+func entryScope(f *codec.Fields, s *directory.PinScope) {
+	pinScope(f, s)
+	f.Require((s.World == pinview.AnyWorld) == (f.Version >= version6), "world size %d in version %d", s.World,
+		f.Version)
 }
 
 func pinTTL(f *codec.Fields, until, renew *int64) {

@@ -39,7 +39,12 @@ func (s *Server) deleteMutation(opts replica.RequestOptions, body rest.Values) (
 		Force:  body["force"].Boolean,
 	}
 	execute := func(ctx context.Context, request servers.Request) (servers.Removed, error) {
-		keys, numChunks, err := s.promptKeys(&lookupBuffers{request: prompt})
+		// request keeps the client's name for the model, so that a retry has the same fingerprint.
+		bufs := lookupBuffers{request: prompt}
+		if err := cmp.Or(validatePrompt(&prompt), s.resolveModel(&bufs.request, request.Server)); err != nil {
+			return servers.Removed{}, err
+		}
+		keys, numChunks, err := s.promptKeys(&bufs)
 		if err != nil || numChunks == 0 {
 			return servers.Removed{}, err
 		}

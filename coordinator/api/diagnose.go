@@ -87,10 +87,15 @@ func (s *Server) handleDiagnose(w http.ResponseWriter, r *http.Request, body res
 	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 		return err
 	}
-	stored := s.storedSpace(prompt.Space())
+	var search prompts.Search
+	if err := s.prompts.Hash(prompt.Tokens, &search); err != nil {
+		return err
+	}
+	stored := s.lookupSpace(&prompt, &search)
 	prompt.Model = stored.Model
 	prompt.Tags = stored.Tags
 	d := diagnoser{
+		Search:   search,
 		server:   s,
 		request:  prompt,
 		instance: body["instance_id"].Str,
@@ -102,9 +107,6 @@ func (s *Server) handleDiagnose(w http.ResponseWriter, r *http.Request, body res
 				(!body["cache_salt"].Present || identity.Salt == prompt.Salt) &&
 				(!body["world_size"].Present || identity.World == prompt.World)
 		},
-	}
-	if err := s.prompts.Hash(prompt.Tokens, &d.Search); err != nil {
-		return err
 	}
 	omitted := d.limitModels()
 	d.explain()

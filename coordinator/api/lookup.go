@@ -109,6 +109,11 @@ func (s *Server) serveLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
 		return err
 	}
 
+	space := s.lookupSpace(&bufs.request, &bufs.search)
+	for i := range engineRanks {
+		engineRanks[i].Model, engineRanks[i].Tags = space.Model, space.Tags
+	}
+
 	// A hybrid model stores each kind of layer in its own object group, so the lookup covers every group.
 	table := s.opts.Directory.Chunks()
 	objectGroups := append([]int64{0}, table.GroupsOf(engineRanks[0].Family)...)

@@ -38,7 +38,7 @@ func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
 	if err := s.prompts.Hash(request.Tokens, search); err != nil {
 		return err
 	}
-	selector := prompts.Selector{Space: s.storedSpace(request.Space()), World: request.World}
+	selector := prompts.Selector{Space: s.lookupSpace(request, search), World: request.World}
 	bufs.engines = s.findEngines(selector.Space, request.Tokens, bufs.engines[:0])
 	s.prompts.Learn(selector.Space, request.Tokens, search)
 	s.prompts.Match(selector, bufs.engines, search)

@@ -79,31 +79,6 @@ func longestEnginesFirst(engines []routers.EnginePrefix) []routers.EnginePrefix 
 	return engines
 }
 
-// storedSpace translates the name that requests use for a model or a LoRA adapter into LMCache's model name and tag,
-// according to the pod map. A name under which chunks are stored is not translated.
-func (s *Server) storedSpace(space chunks.Space) chunks.Space {
-	pods, table := s.opts.PodMap(), s.opts.Directory.Chunks()
-	if pods == nil || table.HasModel(space.Model) {
-		return space
-	}
-	names := pods.StoredNames(space.Model)[1:] // The first element is the requested name itself.
-	if len(names) == 0 {
-		return space
-	}
-	hasChunks := func(name string) bool {
-		model, _ := routers.SplitLoRATag(name)
-		return table.HasModel(model)
-	}
-	var tag string
-	space.Model, tag = routers.SplitLoRATag(names[max(slices.IndexFunc(names, hasChunks), 0)])
-	if tag != "" {
-		tags := space.Tags.Map()
-		tags[routers.TagLoRA] = tag
-		space.Tags = chunks.NewTags(tags)
-	}
-	return space
-}
-
 // engineModels returns the sorted model names of the engines whose KV events this replica reads. The name of an
 // unknown model is "".
 func (s *Server) engineModels() []string {

@@ -5,11 +5,13 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/gorilla/mux"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/fsm"
@@ -30,8 +32,8 @@ var bodyMove = rest.Schema{
 		Doc: "The MP server that holds the prompt in L1."},
 	{Name: "target_instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
 		Doc: "The MP server that receives the prompt."},
-	requiredField(wire.FieldModel, "The model that stores the chunks."),
-	withDoc(wire.FieldWorld, "Number of ranks of the engine. Default: 1."),
+	fieldStoredModel,
+	withDoc(wire.FieldWorld, "Number of ranks of the engine. Default: that with which the source holds the prompt."),
 	wire.FieldTokens, wire.FieldPacked, wire.FieldSalt, wire.FieldTags,
 	{Name: "keep_source", Kind: rest.KindBool, Doc: "Copy instead of moving: the source keeps its chunks."},
 	{Name: "source_tier", Kind: rest.KindString, Doc: "Tier of the chunks. Only l1 is supported."},
@@ -137,19 +139,53 @@ func (s *Server) moveMutation(opts replica.RequestOptions, body rest.Values) (*r
 			response.Status = "noop"
 			return http.StatusOK, response, cmp.Or(sourceErr, targetErr)
 		}
+		// move.Prompt stays as the client sent it, so that a retry has the same fingerprint after the source is empty.
 		bufs := lookupBuffers{request: prompt}
+		bufs.request.World = int(body["world_size"].Int())
+		if err := s.resolveMovePrompt(&bufs, source); err != nil {
+			return 0, nil, err
+		}
 		keys, _, err := s.promptKeys(&bufs)
 		if err != nil {
 			return 0, nil, err
 		}
-		move.Chunks = bufs.search.Prompt(prompt.Space(), prompt.World)
-		// move.Prompt keeps the request's tags, so that a retry has the same fingerprint after the source is empty.
+		move.Chunks = bufs.search.Prompt(bufs.request.Space(), bufs.request.World)
 		move.Chunks.Tags = s.prompts.ChooseVariant(move.Chunks, source, target)
 		move.Keys = keys
 		move.ChunkSize = int64(bufs.search.Size)
 		return http.StatusOK, response, s.opts.Commander.Move(ctx, move)
 	}
 	return mutation, nil
+}
+
+// resolveMovePrompt sets the stored model name and the world size in bufs.request. Without a world size, the move
+// applies to the one with which the source holds the prompt in L1. If there are several, a single rank takes
+// precedence, as it did before version 0.6.
+func (s *Server) resolveMovePrompt(bufs *lookupBuffers, source string) error {
+	prompt := &bufs.request
+	if err := s.resolveModel(prompt, source); err != nil || prompt.World != 0 {
+		return err
+	}
+	if err := s.prompts.Hash(prompt.Tokens, &bufs.search); err != nil {
+		return err
+	}
+	worlds := s.worldSizesOf(prompt.Model, prompt.World)
+	worlds = best(worlds, func(world int) int {
+		s.prompts.Match(prompts.Selector{Space: prompt.Space(), World: world}, nil, &bufs.search)
+		return score(slices.ContainsFunc(bufs.search.Servers, func(server prompts.ServerMatch) bool {
+			return server.ID == source && server.L1 > 0
+		}))
+	})
+	switch {
+	case len(worlds) == 0 || worlds[0] == 1:
+		prompt.World = 1
+	case len(worlds) == 1:
+		prompt.World = worlds[0]
+	default:
+		return rest.Problemf(codeModelAmbiguous, "nothing was moved: model %q is stored with the world sizes %v",
+			prompt.Model, worlds)
+	}
+	return nil
 }
 
 // moveStatusResponse is the response of GET /cache/moves/{id}.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
@@ -93,7 +94,7 @@ var (
 	fieldPinID = rest.Field{Name: "pin_id", Kind: rest.KindString, Nullable: true, MaxChars: directory.MaxPinID,
 		Pattern: pinIDPattern}
 
-	bodyPin = slices.Concat(promptFields, rest.Schema{
+	bodyPin = slices.Concat(pinnedPromptFields, rest.Schema{
 		withDoc(fieldPinID, "An ID for the pin, unique within the tenant. Repeating the request pins nothing twice, "+
 			"and a request for a longer prompt extends the pin to it. Default: event_id, or else the "+
 			"Idempotency-Key header, or else the pin is unnamed."),
@@ -137,11 +138,18 @@ type pinResponse struct {
 	Status  string       `json:"status"`    // "pinned" or "unpinned"
 	ID      string       `json:"pin_id,omitempty"`
 	Expires rest.Seconds `json:"expires_at,omitempty"` // set only for a lease
+
+	// These fields are set only when a pin is created.
+	Model  string `json:"model_name,omitempty"` // the stored name
+	World  int    `json:"world_size,omitempty"` // omitted if the pin covers every world size
+	Stored *int   `json:"stored,omitempty"`     // the number of chunks that any server or pool stores
 }
 
 // pinSpec is a parsed request of POST /cache/pins.
 type pinSpec struct {
+	// prompt is as the client sent it, and scope is what its model and world size resolve to.
 	prompt wire.Lookup
+	scope  directory.PinScope
 	// id is the pin's ID, or "" for an unnamed pin.
 	id string
 	// singleUse is true if id comes from an idempotency key instead of pin_id. Such an ID cannot create a second pin.
@@ -196,17 +204,21 @@ func (s *Server) handlePin(w http.ResponseWriter, r *http.Request, body rest.Val
 				"some replicas are of a version that cannot replace a pin; finish the upgrade first")
 		}
 	}
+	if spec.scope, err = s.resolvePinScope(r, &spec.prompt, spec.id); err != nil {
+		return err
+	}
 	create := s.commitPinObject
 	if legacy {
 		create = s.pinLegacy
 	}
 	response, err := create(w, r, &spec)
 	if err == nil && prefetchTo != "" && response.Chunks > 0 {
-		err = s.prefetchPinned(r, prefetchTo, spec.prompt)
+		err = s.prefetchPinned(r, prefetchTo, inScope(spec.prompt, spec.scope))
 	}
 	if err != nil {
 		return err
 	}
+	response.Model, response.World = spec.scope.Model, spec.scope.World
 	return s.WriteJSON(w, http.StatusOK, response)
 }
 
@@ -328,12 +340,26 @@ func (s *Server) errLeaseShareExceeded(salt string, leasedBytes, limitBytes int6
 		tenant, float64(leasedBytes)/gib, float64(limitBytes)/gib, s.opts.LeaseShare)
 }
 
-// pinScopeOf returns the model, tenant, tags and world size that a pin of the prompt applies to.
-func pinScopeOf(prompt *wire.Lookup) directory.PinScope {
-	return directory.PinScope{
-		Space: chunks.Space{Model: prompt.Model, Salt: prompt.Salt, Tags: prompt.Tags},
-		World: max(prompt.World, 1),
+// inScope returns a prompt with the model, tags and world size of a scope.
+func inScope(prompt wire.Lookup, scope directory.PinScope) wire.Lookup {
+	prompt.Model, prompt.Tags, prompt.World = scope.Model, scope.Tags, scope.World
+	return prompt
+}
+
+// worldToPrefetch returns the world size with which an MP server prefetches a pinned prompt. If the pin has none, that
+// is the size of the server's engines, and among several the one that stores most of the prompt.
+func (s *Server) worldToPrefetch(prompt chunks.Prompt, serverID string) int {
+	worlds := best(s.worldSizesOf(prompt.Model, prompt.World), func(world int) int {
+		return score(s.opts.Directory.Attached().MayLoad(serverID, attached.Engine{Model: prompt.Model, World: world}))
+	})
+	worlds = best(worlds, func(world int) int {
+		prompt.World = world
+		return s.storedChunks(prompt)
+	})
+	if len(worlds) == 0 {
+		return 1
 	}
+	return worlds[0]
 }
 
 // prefetchPinned asks an MP server to prefetch one variant of a prompt that has just been pinned. An error states that
@@ -341,7 +367,8 @@ func pinScopeOf(prompt *wire.Lookup) directory.PinScope {
 func (s *Server) prefetchPinned(r *http.Request, serverID string, prompt wire.Lookup) error {
 	var search prompts.Search
 	if s.prompts.Hash(prompt.Tokens, &search) == nil { // the pin has just used the same hasher
-		prompt.Tags = s.prompts.ChooseVariant(search.Prompt(prompt.Space(), max(prompt.World, 1)), "", serverID)
+		prompt.World = s.worldToPrefetch(search.Prompt(prompt.Space(), prompt.World), serverID)
+		prompt.Tags = s.prompts.ChooseVariant(search.Prompt(prompt.Space(), prompt.World), "", serverID)
 	}
 	body, err := rest.PlainJSON(struct {
 		Server string `json:"instance_id"`

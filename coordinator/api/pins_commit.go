@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -27,8 +28,7 @@ func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *p
 		Request:    requestNumber("pin "+spec.id, spec.requestKey, &spec.prompt),
 		ID:         spec.id,
 		SingleUse:  spec.singleUse,
-		Replace:    spec.replace,
-		Scope:      pinScopeOf(&spec.prompt),
+		Scope:      spec.scope,
 		Prompt:     directory.DigestPrompt(spec.prompt.Tokens),
 		Until:      spec.lease.Until,
 		Renew:      spec.lease.Renew,
@@ -40,10 +40,11 @@ func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *p
 	}
 	var result directory.PinResult
 	var duplicate *directory.PinResult // the result of a duplicate, while its lease is being extended
-	var numChunks int
+	var numChunks, numStored int
 	err := s.retryWhileStale(r, func(caughtUp bool) (directory.PinStatus, error) {
 		request.Revision = s.opts.Directory.PinRevision()
-		request.Level5 = s.hasLevel5Pins()
+		request.Level5 = s.hasLevel5Pins() || spec.scope.World == pinview.AnyWorld
+		request.Replace = spec.replace
 		hasChunkSize := s.opts.Directory.ChunkSize() != 0
 		bufs := lookupBuffers{request: spec.prompt}
 		if _, err := s.hashPrompt(&bufs); err != nil {
@@ -54,7 +55,9 @@ func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *p
 			result.Status = s.emptyPinStatus(&request, caughtUp)
 			return result.Status, nil
 		}
-		s.prompts.Learn(spec.prompt.Space(), spec.prompt.Tokens, &bufs.search)
+		s.prompts.Learn(spec.scope.Space, spec.prompt.Tokens, &bufs.search)
+		numStored = s.storedChunks(bufs.search.Prompt(spec.scope.Space, spec.scope.World))
+		request.Replace = spec.replace || request.Level5 && s.followsResolution(spec, bufs.search.Hashes)
 		request.ChunkSize = int64(bufs.search.Size)
 		request.Width = bufs.search.Width
 		request.Algorithm = ""
@@ -97,7 +100,9 @@ func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *p
 	if err == nil {
 		err = s.pinError(spec, result)
 	}
-	response := pinResponse{Chunks: numChunks, Keys: numChunks * request.Scope.World, Status: "pinned"}
+	response := pinResponse{
+		Chunks: numChunks, Keys: s.numPinnedKeys(spec.scope, numChunks), Status: "pinned", Stored: &numStored,
+	}
 	if err != nil || numChunks == 0 {
 		return response, err
 	}

@@ -28,8 +28,10 @@ func (s *Server) pinLegacy(w http.ResponseWriter, r *http.Request, spec *pinSpec
 	if spec.id != "" && !spec.singleUse {
 		return pinResponse{}, errPinIDsNotReady()
 	}
-	keys, numChunks, err := s.promptKeys(&lookupBuffers{request: spec.prompt})
-	response := pinResponse{Chunks: numChunks, Keys: len(keys), Status: "pinned"}
+	bufs := lookupBuffers{request: inScope(spec.prompt, spec.scope)}
+	keys, numChunks, err := s.promptKeys(&bufs)
+	numStored := s.storedChunks(bufs.search.Prompt(spec.scope.Space, spec.scope.World))
+	response := pinResponse{Chunks: numChunks, Keys: len(keys), Status: "pinned", Stored: &numStored}
 	switch {
 	case err != nil:
 	case !s.opts.Directory.HasRoomForPins(keys): // checked here too, because the keys may take several entries
@@ -46,7 +48,11 @@ func (s *Server) pinLegacy(w http.ResponseWriter, r *http.Request, spec *pinSpec
 // key without a lease. key is the request's idempotency key, or "".
 func (s *Server) unpinLegacy(w http.ResponseWriter, r *http.Request, prompt *wire.Lookup, key string,
 	mustBePinned bool) (pinResponse, error) {
-	keys, numChunks, err := s.promptKeys(&lookupBuffers{request: *prompt})
+	scope, err := s.resolvePinScope(r, prompt, "")
+	if err != nil {
+		return pinResponse{}, err
+	}
+	keys, numChunks, err := s.promptKeys(&lookupBuffers{request: inScope(*prompt, scope)})
 	if err != nil {
 		return pinResponse{}, err
 	}

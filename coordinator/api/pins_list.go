@@ -4,12 +4,14 @@ import (
 	"fmt"
 	"math"
 	"net/http"
+	"slices"
 	"strconv"
 
 	"github.com/gorilla/mux"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
@@ -23,13 +25,19 @@ type pinObjectJSON struct {
 	Salt    string       `json:"cache_salt"`
 	Tags    chunks.Tags  `json:"tags"`
 	Chunks  int          `json:"chunks"`
+	Stored  *int         `json:"stored,omitempty"` // the chunks that are stored; omitted for legacy pins
 	Count   int64        `json:"pin_count"`
 	Expires rest.Seconds `json:"expires_at,omitempty"`    // omitted if the pin has no TTL
 	Renew   int64        `json:"renew_seconds,omitempty"` // the TTL that restarts whenever an engine reads the prompt
 }
 
-// newPinObjectJSON converts a pin to its form in a response.
-func newPinObjectJSON(pin directory.PinInfo) pinObjectJSON {
+// describePin converts a pin to its form in a response.
+func (s *Server) describePin(pin directory.PinInfo) pinObjectJSON {
+	var stored *int
+	if hashes, width := pinview.Of(s.opts.Directory).Hashes(pin.Scope.Salt, pin.ID); hashes != nil {
+		prompt := chunks.Prompt{Space: pin.Scope.Space, World: pin.Scope.World, Width: width, Hashes: hashes}
+		stored = new(min(s.storedChunks(prompt), pin.Chunks))
+	}
 	return pinObjectJSON{
 		ID:      pin.ID,
 		Kind:    pin.Kind.String(),
@@ -38,6 +46,7 @@ func newPinObjectJSON(pin directory.PinInfo) pinObjectJSON {
 		Salt:    pin.Scope.Salt,
 		Tags:    pin.Scope.Tags,
 		Chunks:  pin.Chunks,
+		Stored:  stored,
 		Count:   pin.Count,
 		Expires: rest.Seconds(pin.Until * 1e6),
 		Renew:   pin.Renew,
@@ -55,7 +64,7 @@ func (s *Server) handleGetPin(w http.ResponseWriter, r *http.Request) error {
 	if err := pinLookupError(id, status); err != nil {
 		return err
 	}
-	return s.WriteJSON(w, http.StatusOK, newPinObjectJSON(pin))
+	return s.WriteJSON(w, http.StatusOK, s.describePin(pin))
 }
 
 // pinFilter holds the query parameters of GET /cache/pins and GET /cache/pin-objects.
@@ -74,16 +83,34 @@ func parsePinFilter(r *http.Request) (filter pinFilter, err error) {
 	return filter, params.Err()
 }
 
+// listPins returns one page of a list of pins, and the length of the whole list. A served name selects the pins of all
+// models that it stands for, one model after the other.
+func listPins[T any](s *Server, filter pinFilter,
+	list func(model, salt string, offset, limit int) (int, []T)) (total int, page []T) {
+	var models []string
+	for _, space := range s.pinnedSpaces(chunks.Space{Model: filter.model}) {
+		if !slices.Contains(models, space.Model) {
+			models = append(models, space.Model)
+		}
+	}
+	for _, model := range models {
+		n, part := list(model, filter.salt, max(filter.offset-total, 0), filter.limit-len(page))
+		total += n
+		page = append(page, part...)
+	}
+	return total, page
+}
+
 // handleListPinObjects handles GET /cache/pin-objects. It lists one page of the pins and leases, oldest first.
 func (s *Server) handleListPinObjects(w http.ResponseWriter, r *http.Request) error {
 	filter, err := parsePinFilter(r)
 	if err != nil {
 		return err
 	}
-	total, page := s.opts.Directory.PinObjects(filter.model, filter.salt, filter.offset, filter.limit)
+	total, page := listPins(s, filter, s.opts.Directory.PinObjects)
 	pins := make([]pinObjectJSON, len(page))
 	for i, p := range page {
-		pins[i] = newPinObjectJSON(p)
+		pins[i] = s.describePin(p)
 	}
 	return s.WriteJSON(w, http.StatusOK, struct {
 		Total int             `json:"total"`
@@ -98,7 +125,7 @@ func (s *Server) handleListPinnedKeys(w http.ResponseWriter, r *http.Request) er
 	if err != nil {
 		return err
 	}
-	total, page := s.opts.Directory.Pins(filter.model, filter.salt, filter.offset, filter.limit)
+	total, page := listPins(s, filter, s.opts.Directory.Pins)
 	out := listWriter{server: s, w: w}
 	out.begin("total", total, "pins")
 	for _, pin := range page {

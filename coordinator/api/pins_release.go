@@ -9,13 +9,14 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
 // bodyUnpin is the body of DELETE /cache/pins.
-var bodyUnpin = slices.Concat(promptFields, rest.Schema{
+var bodyUnpin = slices.Concat(pinnedPromptFields, rest.Schema{
 	withDoc(fieldPinID, "Release only the pin with this ID, which must belong to the prompt."),
 	{Name: "event_id", Kind: rest.KindString, Nullable: true,
 		Doc: "An idempotency key: a repeated request releases nothing twice. Default: the Idempotency-Key header."},
@@ -98,8 +99,11 @@ func (s *Server) handleUnpin(w http.ResponseWriter, r *http.Request, body rest.V
 func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *wire.Lookup, key string,
 	mustBePinned bool) (pinResponse, error) {
 	dir := s.opts.Directory
-	scope := pinScopeOf(prompt)
 	digest := directory.DigestPrompt(prompt.Tokens)
+	scope, err := s.scopeToRelease(r, prompt, digest)
+	if err != nil {
+		return pinResponse{}, err
+	}
 	number := requestNumber("release", key, prompt)
 	retryAdvice := adviceRetry
 	if key == "" {
@@ -107,7 +111,7 @@ func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *w
 	}
 	var status directory.PinStatus
 	var numChunks int
-	err := s.retryWhileStale(r, func(bool) (directory.PinStatus, error) {
+	err = s.retryWhileStale(r, func(bool) (directory.PinStatus, error) {
 		bufs := lookupBuffers{request: *prompt}
 		if _, err := s.hashPrompt(&bufs); err != nil {
 			return 0, err
@@ -122,7 +126,7 @@ func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *w
 			return 0, err
 		}
 		request := directory.ReleaseRequest{Request: number, Mode: directory.ReleaseTarget}
-		if s.hasLevel5Pins() {
+		if s.hasLevel5Pins() || scope.World == pinview.AnyWorld {
 			request.Level5, request.Tenant = true, &scope.Salt
 		}
 		request.SharedChunks = dir.SharedLegacyChunks(scope, bufs.search.Hashes, bufs.search.Width, hasher.Next)
@@ -144,7 +148,18 @@ func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *w
 	if err == nil && mustBePinned && status == directory.PinNotFound {
 		err = errPromptNotPinned()
 	}
-	return pinResponse{Chunks: numChunks, Keys: numChunks * scope.World, Status: "unpinned"}, err
+	return pinResponse{Chunks: numChunks, Keys: s.numPinnedKeys(scope, numChunks), Status: "unpinned"}, err
+}
+
+// scopeToRelease returns the scope in which a prompt has a pin, or else the scope in which it would get one.
+func (s *Server) scopeToRelease(r *http.Request, prompt *wire.Lookup,
+	digest directory.PromptDigest) (directory.PinScope, error) {
+	for _, scope := range s.existingScopes(prompt) {
+		if id, _ := s.opts.Directory.FindReleaseTarget(scope, digest); id != "" {
+			return scope, nil
+		}
+	}
+	return s.resolvePinScope(r, prompt, "")
 }
 
 // handleDeletePin handles DELETE /cache/pins/{id}, which releases one pin or lease by its ID.
@@ -199,7 +214,7 @@ func (s *Server) releaseByID(w http.ResponseWriter, r *http.Request, sel pinSele
 	err := s.retryWhileStale(r, func(bool) (directory.PinStatus, error) {
 		request.Revision = s.opts.Directory.PinRevision()
 		pin, status = s.opts.Directory.FindPin(sel.id, sel.tenant)
-		if status == directory.PinOK && sel.owner != nil && !ownsPin(sel.owner, &pin) {
+		if status == directory.PinOK && sel.owner != nil && !s.ownsPin(sel.owner, &pin) {
 			return 0, errPinConflict(sel.id)
 		}
 		if !request.Level5 && status == directory.PinNotFound {
@@ -215,11 +230,13 @@ func (s *Server) releaseByID(w http.ResponseWriter, r *http.Request, sel pinSele
 	if err == nil {
 		err = pinLookupError(sel.id, status)
 	}
+	if pin.Kind != directory.PinLegacy {
+		pin.Keys = s.numPinnedKeys(pin.Scope, pin.Chunks)
+	}
 	return pinResponse{Chunks: pin.Chunks, Keys: pin.Keys, Status: "unpinned", ID: sel.id}, err
 }
 
-// ownsPin reports whether a pin was created for exactly this prompt: the same token IDs, model, tenant, tags and world
-// size.
-func ownsPin(prompt *wire.Lookup, pin *directory.PinInfo) bool {
-	return pin.Scope == pinScopeOf(prompt) && pin.Prompt == directory.DigestPrompt(prompt.Tokens)
+// ownsPin reports whether a pin was created for this prompt.
+func (s *Server) ownsPin(prompt *wire.Lookup, pin *directory.PinInfo) bool {
+	return s.mayHaveCreated(prompt, pin.Scope) && pin.Prompt == directory.DigestPrompt(prompt.Tokens)
 }

@@ -67,6 +67,9 @@ func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values)
 	if len(prompt.Tokens) > maxPromptTokens { // The MP server validates everything except the length.
 		return nil, validatePrompt(&prompt)
 	}
+	if err := s.resolveModel(&prompt, body["instance_id"].Str); err != nil {
+		return nil, err
+	}
 	request := servers.Request{
 		Kind:   registry.CommandPrefetch,
 		Server: body["instance_id"].Str,

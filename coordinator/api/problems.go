@@ -137,6 +137,7 @@ const (
 	kindServer = "MP server"
 	kindPool   = "shared pool"
 	kindTenant = "tenant"
+	kindModel  = "model"
 )
 
 // describePlane adds the coordinator plane's summary and problems to the replica's status, which every port of the
@@ -156,6 +157,7 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	s.addMissedHeartbeats(sample, problems)
 	s.describeRouting(sample, status, problems)
 	s.addTenantsOverQuota(problems)
+	s.addUnmatchedPins(problems)
 	s.addStorageProblems(sample.storage(), problems)
 	limitreport.AddProblems(sample.limits(), problems)
 	s.addIncompleteIndexes(sample.incomplete, problems)

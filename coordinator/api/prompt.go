@@ -12,17 +12,26 @@ import (
 
 // This file parses, validates and hashes the prompts in request bodies.
 
-// promptFields are the body fields that name a prompt in a write, such as a pin or a delete. Unlike a lookup, a write
-// must name the model and the world size.
+// promptFields are the body fields that name a prompt in a delete or a prefetch. As in LMCache, they include the model
+// and the world size.
 var promptFields = rest.Schema{
-	requiredField(wire.FieldModel, "Name of the model that stores the chunks."),
+	fieldStoredModel,
 	requiredField(wire.FieldWorld, "World size (number of ranks) of the engine."),
 	wire.FieldTokens,
 	wire.FieldSalt,
 	wire.FieldTags,
 }
 
-// fieldAnyWorldSize is the world_size field of a query that matches every world size by default.
+// pinnedPromptFields are the body fields that name the prompt of a pin.
+var pinnedPromptFields = rest.Schema{
+	fieldStoredModel, fieldAnyWorldSize, wire.FieldTokens, wire.FieldSalt, wire.FieldTags,
+}
+
+// fieldStoredModel is the model_name field of a write.
+var fieldStoredModel = requiredField(wire.FieldModel,
+	"Name under which LMCache stores the model, or a served name that the pod map translates.")
+
+// fieldAnyWorldSize is the world_size field of a request that applies to every world size by default.
 var fieldAnyWorldSize = withDoc(wire.FieldWorld, "World size (number of ranks) of the engine. Default: any.")
 
 // withDoc returns a copy of a body field with another OpenAPI description.

@@ -54,6 +54,9 @@ func (s *PinScope) covers(f *chunks.Family) bool {
 	if f.Model != s.Model || f.Salt != s.Salt || !s.Tags.Selects(f.Tags) {
 		return false
 	}
+	if s.anyWorld() {
+		return true
+	}
 	for world := range worldsOf(f.Ranks) {
 		if world == s.World {
 			return true

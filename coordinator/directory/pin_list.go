@@ -1,16 +1,19 @@
 package directory
 
 import (
+	"maps"
+	"slices"
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 )
 
 // PinInfo describes a pin object or a group of legacy pins.
 type PinInfo struct {
 	ID     string
 	Kind   PinKind
-	Scope  PinScope     // World is 0 for a legacy group
+	Scope  PinScope     // World is 0 for a legacy group, and for a pin of every world size
 	Prompt PromptDigest // zero for a legacy group
 	Chunks int          // number of protected chunks
 	Keys   int          // number of protected keys
@@ -33,7 +36,7 @@ func (o *PinObject) info() PinInfo {
 	default:
 		info.Chunks = o.numChunks()
 	}
-	info.Keys = info.Chunks * o.Scope.World
+	info.Keys = info.Chunks * o.Scope.keysPerChunk()
 	return info
 }
 
@@ -118,7 +121,8 @@ func (d *Directory) PinObjects(model, salt string, offset, limit int) (total int
 
 // Pins returns a page of the pinned keys in the order in which they were first pinned, and their total number. An empty
 // model or salt matches any. A key's Count is the sum of its pins without a TTL, and its Lease is the latest to expire.
-// From format level 5 on, the keys that only leases protect come last, in the order of the leases.
+// From format level 5 on, the keys that only leases protect come last, in the order of the leases. A pin of every
+// world size is listed with the sizes that are stored.
 func (d *Directory) Pins(model, salt string, offset, limit int) (total int, page []Pin) {
 	legacy, table := d.capturePins()
 	pager := pinPage{model: model, salt: salt, offset: offset, limit: limit}
@@ -134,20 +138,43 @@ func (d *Directory) Pins(model, salt string, offset, limit int) (total int, page
 			page = append(page, *pin)
 		}
 	}
-	listChunk := func(scope *PinScope, hash []byte) {
-		if len(listedAsLegacy) == 0 && pager.skipItems(scope.World) {
-			return
-		}
-		for key := range scope.Keys(hash) {
-			if (len(listedAsLegacy) == 0 || !listedAsLegacy[key.Name()]) && pager.countItem() {
-				page = append(page, Pin{Key: key})
-			}
-		}
-	}
 	listed := map[*PinScope]map[string]bool{} // the chunks of the scopes that have indexed leases
+	sized := map[*PinScope][]PinScope{}       // the result of sizedScopes
+	users := map[PinScope]int{}               // sized scope -> number of scopes that it belongs to
 	for o := range table.objects.each() {
 		if table.isIndexedLease(o) && listed[o.Scope] == nil {
 			listed[o.Scope] = map[string]bool{}
+		}
+		if sized[o.Scope] == nil {
+			sized[o.Scope] = o.Scope.sizedScopes(d.Chunks())
+			for _, scope := range sized[o.Scope] {
+				users[scope]++
+			}
+		}
+	}
+	shared := slices.ContainsFunc(slices.Collect(maps.Keys(sized)), (*PinScope).anyWorld) // saves a lookup per chunk
+	type sizedChunk struct {
+		scope PinScope
+		hash  string
+	}
+	seen := map[sizedChunk]bool{} // only for the sized scopes with several users
+	listChunk := func(pinned *PinScope, hash []byte) {
+		for _, scope := range sized[pinned] {
+			if shared && users[scope] > 1 {
+				chunk := sizedChunk{scope, string(hash)}
+				if seen[chunk] {
+					continue
+				}
+				seen[chunk] = true
+			}
+			if len(listedAsLegacy) == 0 && pager.skipItems(scope.World) {
+				continue
+			}
+			for key := range scope.Keys(hash) {
+				if (len(listedAsLegacy) == 0 || !listedAsLegacy[key.Name()]) && pager.countItem() {
+					page = append(page, Pin{Key: key})
+				}
+			}
 		}
 	}
 	for chunk := range table.chunks.each() {
@@ -179,7 +206,7 @@ func addObjectPins(page []Pin, objects *orderedMap[pinKey, PinObject]) {
 	rows := map[PinScope]map[string][]*Pin{} // scope -> hash -> keys on the page
 	for i := range page {
 		pin := &page[i]
-		for world := range worldsOf(pin.Rank) {
+		for _, world := range slices.AppendSeq([]int{pinview.AnyWorld}, worldsOf(pin.Rank)) {
 			scope := PinScope{Space: pin.Space(), World: world}
 			if rows[scope] == nil {
 				rows[scope] = map[string][]*Pin{}
@@ -215,7 +242,7 @@ func (d *Directory) PinUsage() (keys int, bytes int64) {
 	t := &d.pinTable
 	keys = d.legacyPins.len() + t.numKeys
 	for _, use := range t.scopes {
-		keys += len(use.leased) * use.scope.World
+		keys += len(use.leased) * use.scope.keysPerChunk()
 	}
 	return keys, t.sizeBytes
 }

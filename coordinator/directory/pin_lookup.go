@@ -1,6 +1,9 @@
 package directory
 
-import "github.com/kvctrl/kvctrl/coordinator/chunks"
+import (
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
+)
 
 // This file decides whether a key is protected from eviction, by a pin object or by a legacy pin.
 
@@ -50,10 +53,10 @@ func (t *pinTable) objectPins(key *chunks.Key) (sum PinnedChunk) {
 	if t.objects.len() == 0 {
 		return sum
 	}
-	for world := range worldsOf(key.Rank) {
+	add := func(world int) {
 		use := t.scopes[PinScope{Space: key.Space(), World: world}]
 		if use == nil {
-			continue
+			return
 		}
 		sum.leases += use.leased.get(key.Hash).leases()
 		if chunk, found := t.chunks.get(chunkRef{scope: use.scope, hash: string(key.Hash)}); found {
@@ -61,6 +64,10 @@ func (t *pinTable) objectPins(key *chunks.Key) (sum PinnedChunk) {
 			sum.exactPins += chunk.exactPins
 			sum.leases += chunk.leases
 		}
+	}
+	add(pinview.AnyWorld)
+	for world := range worldsOf(key.Rank) {
+		add(world)
 	}
 	return sum
 }

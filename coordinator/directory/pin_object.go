@@ -26,10 +26,10 @@ const (
 // Tags are stored as the client sent them and are matched when a key is checked.
 type PinScope struct {
 	chunks.Space
-	World int // world size of the engine
+	World int // world size of the engine, or 0 for every size
 }
 
-// Keys yields the keys of one chunk, one per rank, in object group 0.
+// Keys yields the keys of one chunk, one per rank, in object group 0. It yields none if World is 0.
 func (s *PinScope) Keys(hash []byte) iter.Seq[chunks.Key] {
 	return func(yield func(chunks.Key) bool) {
 		key := chunks.Key{Hash: hash, Model: s.Model, Salt: s.Salt, Tags: s.Tags}

@@ -188,7 +188,7 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 		return PinResult{Status: PinConflict}
 	}
 	o.Updated = revision
-	o.ExactTags = o.Kind == PinCounted && (old == nil || old.ExactTags) && d.storesAnyChunk(&o)
+	o.ExactTags = o.Kind == PinCounted && !o.Scope.anyWorld() && (old == nil || old.ExactTags) && d.storesAnyChunk(&o)
 	if !t.fits(&o, old, d.legacyPins.len()) {
 		return PinResult{Status: PinFull}
 	}
@@ -281,14 +281,24 @@ func extended(o PinObject, r *PinRequest) PinObject {
 }
 
 // chunkWeigher returns a function that gives the current size of a chunk in all ranks and variants that a scope covers.
-// A key that has a legacy lease is already counted, so it adds nothing.
+// A key that has a legacy lease is already counted, so it adds nothing. If the scope covers several world sizes, a
+// chunk counts in those that store it, or else in the smallest.
 func (d *Directory) chunkWeigher(scope *PinScope) func(hash []byte) int64 {
 	table := d.Chunks()
 	variants := table.Variants(scope.Space, nil)
+	sized := scope.sizedScopes(table)
 	return func(hash []byte) (weight int64) {
-		for key := range scope.Keys(hash) {
-			if d.legacyPin(key).Until == 0 {
-				weight += table.WeightOfVariants(key, variants)
+		charged := sized[:1]
+		if len(sized) > 1 {
+			if storing := d.scopesStoring(sized, variants, hash); len(storing) > 0 {
+				charged = storing
+			}
+		}
+		for i := range charged {
+			for key := range charged[i].Keys(hash) {
+				if d.legacyPin(key).Until == 0 {
+					weight += table.WeightOfVariants(key, variants)
+				}
 			}
 		}
 		return weight

@@ -77,7 +77,7 @@ func (t *pinTable) load(s *PinState) error {
 	}
 	for c := range t.chunks.each() {
 		*c = PinnedChunk{Scope: c.Scope, Hash: c.Hash} // the leased bytes are set once the leases are known
-		t.numKeys += c.Scope.World
+		t.numKeys += c.Scope.keysPerChunk()
 	}
 	var scopes []*PinScope
 	for _, o := range s.Objects {

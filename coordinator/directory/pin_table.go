@@ -195,7 +195,7 @@ func (t *pinTable) referenceChunks(o *PinObject, sign int64) {
 		ref := chunkRef{scope: o.Scope, hash: string(o.hash(i))}
 		if !t.chunks.has(ref) {
 			t.chunks.set(ref, PinnedChunk{Scope: ref.scope, Hash: ref.hash})
-			t.numKeys += o.Scope.World
+			t.numKeys += o.Scope.keysPerChunk()
 		}
 		chunk := t.chunks.edit(ref)
 		if o.Until != 0 {
@@ -211,7 +211,7 @@ func (t *pinTable) referenceChunks(o *PinObject, sign int64) {
 		}
 		if chunk.leases == 0 && chunk.pins == 0 {
 			t.chunks.remove(ref)
-			t.numKeys -= o.Scope.World
+			t.numKeys -= o.Scope.keysPerChunk()
 		}
 	}
 }

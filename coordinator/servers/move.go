@@ -167,7 +167,7 @@ func (c *Commander) moveJob(m *Move) (directory.Job, error) {
 
 	prompt := directory.MovePrompt{
 		Space:     m.Chunks.Space,
-		WorldSize: m.Prompt.WorldSize,
+		WorldSize: cmp.Or(int64(m.Chunks.World), m.Prompt.WorldSize),
 		HashBytes: int64(m.Chunks.Width),
 		Hashes:    slices.Clone(m.Chunks.Hashes),
 	}

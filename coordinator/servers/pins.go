@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
@@ -17,21 +18,43 @@ import (
 // given pin revision, and the keys' counted pins (LMCache's anonymous, reference-counted pins). Leases and named
 // pins of other prompts stay.
 //
-// A pin that omits a deployment tag of the keys also covers other variants. Such a pin is released only if none of
-// these variants stores a chunk of the prompt.
+// A pin that omits a deployment tag of the keys, or the world size, also covers other keys. Such a pin is released
+// only if none of these is stored.
 func (c *Commander) releasePins(ctx context.Context, prompt Prompt, keys []chunks.Key, revision uint64) error {
 	if len(keys) == 0 {
 		return nil
 	}
+	table, world := c.opts.Directory.Chunks(), int(prompt.WorldSize)
+	hasAnyWorldPins := pinview.Of(c.opts.Directory).Targets()[pinview.Target{Model: keys[0].Model}] > 0
 	for _, selector := range keys[0].Tags.AppendSelectors(nil) {
-		if selector != keys[0].Tags && selectsOtherVariant(c.opts.Directory.Chunks(), selector, keys) {
+		if selector != keys[0].Tags && selectsOtherVariant(table, selector, keys) {
 			continue
 		}
-		if err := c.releasePinsOfScope(ctx, prompt, withTags(keys, selector), revision); err != nil {
+		selected := withTags(keys, selector)
+		err := c.releasePinsOfScope(ctx, prompt, selected, world, revision)
+		if err == nil && hasAnyWorldPins && !isStoredWithOtherWorld(table, selected, world) {
+			err = c.releasePinsOfScope(ctx, prompt, selected, pinview.AnyWorld, revision)
+		}
+		if err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// isStoredWithOtherWorld reports whether an engine of another world size has stored the chunk of any of the keys.
+func isStoredWithOtherWorld(table *chunks.Table, keys []chunks.Key, world int) bool {
+	space := keys[0].Space()
+	var families []chunks.Family
+	for _, space.Tags = range table.Variants(space, nil) {
+		for _, other := range pinview.WorldSizes(table, space.Model) {
+			if other != world {
+				families = append(families, table.FamiliesIn(space, other)...)
+			}
+		}
+	}
+	families = slices.DeleteFunc(families, func(f chunks.Family) bool { return f.Width != len(keys[0].Hash) })
+	return slices.ContainsFunc(keys, func(key chunks.Key) bool { return table.Has(families, key.Hash) })
 }
 
 // selectsOtherVariant reports whether any of the keys is stored under other tags that the selector covers. It also
@@ -59,10 +82,11 @@ func withTags(keys []chunks.Key, tags chunks.Tags) []chunks.Key {
 	return keys
 }
 
-// releasePinsOfScope releases the pins of a force-deleted prompt that have exactly the tags of keys, and that
-// existed at the given pin revision. It does nothing if no key is pinned. Below format level 4, or if the prompt has
-// no world size, it calls removeLegacyPins instead.
-func (c *Commander) releasePinsOfScope(ctx context.Context, prompt Prompt, keys []chunks.Key, revision uint64) error {
+// releasePinsOfScope releases the pins of a force-deleted prompt that have exactly the tags of keys and the given
+// world size, and that existed at the given pin revision. It does nothing if no key is pinned. Below format level 4, or
+// if the prompt has no world size, it calls removeLegacyPins instead.
+func (c *Commander) releasePinsOfScope(ctx context.Context, prompt Prompt, keys []chunks.Key, world int,
+	revision uint64) error {
 	pinned := func(k chunks.Key) bool { return c.opts.Directory.Pinned(k) > 0 }
 	if !slices.ContainsFunc(keys, pinned) {
 		return nil
@@ -79,8 +103,8 @@ func (c *Commander) releasePinsOfScope(ctx context.Context, prompt Prompt, keys 
 	}
 	uploads, payload := coordinator.SplitPinPayload(hashes, clustertime.Of(c.opts.Log).NotBeforeWall(c.opts.Now()))
 	release := coordinator.EncodeRelease(directory.ReleaseRequest{
-		Request: rand.Uint64(), Revision: revision, Mode: directory.ReleaseForced,
-		Scope:  directory.PinScope{Space: keys[0].Space(), World: int(prompt.WorldSize)},
+		Request: rand.Uint64(), Revision: revision, Mode: directory.ReleaseForced, Level5: world == pinview.AnyWorld,
+		Scope:  directory.PinScope{Space: keys[0].Space(), World: world},
 		Prompt: directory.DigestPrompt(prompt.Tokens), Width: len(keys[0].Hash), Payload: payload,
 	})
 	for _, entry := range append(uploads, release) {

@@ -72,6 +72,7 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
             lease = (await client.lease(PROMPT, "sim", 600, renew=True, prefetch_to="mp-0", deadline=FOREVER)).raise_for_status()
             self.assertTrue(before + 600 <= lease.expires_at <= time.time() + 602, lease)
             self.assertGreater(lease.chunks, 0)
+            self.assertEqual(lease.stored, lease.chunks)
             again = (await client.lease(PROMPT, "sim", 60, deadline=FOREVER)).raise_for_status()
             self.assertEqual(again.expires_at, lease.expires_at)
             self.assertEqual(again.pin_id, lease.pin_id)
@@ -83,6 +84,8 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
             refused = await client.lease(PROMPT, "sim", 60, prefetch_to="mp-9", deadline=FOREVER)
             self.assertEqual((refused.expires_at, refused.replica), (0.0, lease.replica))
             self.assertIn("mp-9", refused.error)
+            misspelled = (await client.lease(PROMPT, "smi", 1, deadline=FOREVER)).raise_for_status()
+            self.assertEqual(misspelled.stored, 0)
             self.assertIn("a lease of 0 seconds", (await client.lease(PROMPT, "sim", 0)).error)
 
     async def test_lease_follows_a_conversation(self) -> None:

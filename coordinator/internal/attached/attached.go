@@ -8,6 +8,7 @@
 package attached
 
 import (
+	"maps"
 	"slices"
 	"sync"
 
@@ -138,4 +139,17 @@ func Models(t *Table, id string) (models []string) {
 	}
 	slices.Sort(models)
 	return slices.Compact(models)
+}
+
+// Engines returns the distinct engines that are attached to any server of a table, in no particular order.
+func Engines(t *Table) []Engine {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	engines := map[Engine]bool{}
+	for _, s := range t.servers {
+		for _, seen := range s.engines {
+			engines[seen.Engine] = true
+		}
+	}
+	return slices.Collect(maps.Keys(engines))
 }

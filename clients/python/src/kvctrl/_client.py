@@ -128,7 +128,7 @@ class AsyncClient:
         replace: bool = False,
         renew: bool = False,
         prefetch_to: str | None = None,
-        world_size: int = 1,
+        world_size: int | None = None,
         cache_salt: str = "",
         tags: Mapping[str, str] | None = None,
         deadline: float = LIST,
@@ -136,12 +136,15 @@ class AsyncClient:
         """Protects a prompt from eviction for a number of seconds (port 9300). Repeating the call extends the lease and
         never shortens it.
 
+        model_name: LMCache's name for the model, or a served name that kvctrl's pod map translates. Check the result's
+            stored field: it is 0 if the name is wrong
         seconds: the TTL, at least 1. The HTTP API would take 0 as a pin that never expires
         pin_id: names the lease within the tenant. A call with a longer prompt extends the lease to that prompt. Without an
             ID, all callers that lease the same prompt share one lease
         replace: move the lease with pin_id to this prompt even if it does not continue the leased one
         renew: restart the TTL whenever an engine reads the prompt
         prefetch_to: an MP server that prefetches the prompt into its memory, once
+        world_size: protect only the chunks of engines with this number of ranks. Replicas before version 0.6 require it
         """
 
         def body() -> str:

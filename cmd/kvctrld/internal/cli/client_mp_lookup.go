@@ -101,7 +101,7 @@ func (c *clientCommand) lookupServers(tokens []int64, instance string) error {
 	}
 	models := selection.selected
 	if len(models) > maxLookupModels { // One request finds the models that have the prompt.
-		holders := c.modelsWithPrompt()
+		holders := c.modelsWithPrompt(selection.promptSelector(c.selector))
 		models = preferModels(models, func(m modelIdentity) bool { return slices.ContainsFunc(holders, m.equal) })
 	}
 	switch {
@@ -110,7 +110,7 @@ func (c *clientCommand) lookupServers(tokens []int64, instance string) error {
 			c.selector, selection.excluded[0])
 	case len(models) > maxLookupModels:
 		warnf(c.Command, "searching only %d of %d combinations of model and tenant; "+
-			"narrow the lookup with --model or --salt", maxLookupModels, len(models))
+			"narrow the lookup with --model or --tenant", maxLookupModels, len(models))
 		models = models[:maxLookupModels]
 	}
 	var holders []serverMatch

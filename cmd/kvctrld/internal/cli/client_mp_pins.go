@@ -85,6 +85,7 @@ func newPin() *clientCommand {
 // pinResponse is the coordinator's response to creating or releasing a pin.
 type pinResponse struct {
 	Chunks    int     `json:"requested"`  // chunks that the pin covers
+	Stored    *int    `json:"stored"`     // those of them that are stored; nil from a replica before version 0.6
 	ID        string  `json:"pin_id"`     // "" if the replica's release has no pin IDs
 	ExpiresAt float64 `json:"expires_at"` // Unix time in seconds; 0 if the pin does not expire
 }
@@ -137,9 +138,12 @@ func (c *clientCommand) pinOnServers(flags pinFlags) error {
 	if flags.ttl > 0 && pin.ExpiresAt == 0 {
 		summary += "; the pin already existed without a TTL, and does not expire"
 	}
-	if c.isUncached(body["token_ids"].([]int64)) {
+	switch {
+	case pin.Stored == nil && c.isUncached(body["token_ids"].([]int64)), pin.Stored != nil && *pin.Stored == 0:
 		raw = withField(raw, "not_stored", true)
 		summary += "; no server has stored them yet, and they are protected as soon as one does"
+	case pin.Stored != nil && *pin.Stored < pin.Chunks:
+		summary += fmt.Sprintf("; %d of them are stored, and the others are protected as soon as they are", *pin.Stored)
 	}
 	return printResponse(c, raw, nil, func(w io.Writer, _ any) { row(w, summary) })
 }
@@ -251,6 +255,7 @@ type pinList struct {
 		ID           string  `json:"pin_id"`
 		Kind         string  // "named", "lease", "counted" or "legacy"
 		Chunks       int     // chunks that the pin covers
+		Stored       *int    // those of them that are stored; nil if unknown
 		Count        int64   `json:"pin_count"`     // reference count of a counted pin
 		ExpiresAt    float64 `json:"expires_at"`    // Unix time in seconds; 0 if the pin does not expire
 		RenewSeconds int64   `json:"renew_seconds"` // TTL after each read; 0 if reads do not renew the pin
@@ -272,7 +277,7 @@ func newPins() *clientCommand {
 		"A legacy row stands for all pins of a model and tenant that were created before version 0.4 or imported " +
 		"from LMCache. kvctrld unpin --id releases any row."
 	flags := c.Flags()
-	flags.StringVar(&model, "model", "", "model name; only the pins of this model are listed")
+	flags.StringVar(&model, "model", "", "model name, in LMCache or in requests; only the pins of this model are listed")
 	flags.StringVar(&salt, "salt", "", "cache_salt of a tenant; only the pins of this tenant are listed")
 	flags.IntVar(&offset, "offset", 0, "number of pins to skip")
 	flags.IntVar(&limit, "limit", 1000, "maximum number of pins to list, up to 10000")
@@ -285,11 +290,17 @@ func printPins(w io.Writer, list pinList, offset int) {
 		row(w, "no pins")
 		return
 	}
-	row(w, "ID", "KIND", "MODEL", "RANKS", "TENANT", "CHUNKS", "COUNT", "EXPIRES", "TAGS")
+	row(w, "ID", "KIND", "MODEL", "RANKS", "TENANT", "CHUNKS", "STORED", "COUNT", "EXPIRES", "TAGS")
 	for _, pin := range list.Pins {
-		ranks, count, expires := "-", "-", "never"
-		if pin.WorldSize > 0 {
+		ranks, stored, count, expires := "any", "-", "-", "never"
+		switch {
+		case pin.WorldSize > 0:
 			ranks = strconv.Itoa(pin.WorldSize)
+		case pin.Kind == "legacy":
+			ranks = "-"
+		}
+		if pin.Stored != nil {
+			stored = strconv.Itoa(*pin.Stored)
 		}
 		if pin.Count > 0 {
 			count = strconv.FormatInt(pin.Count, 10)
@@ -300,8 +311,8 @@ func printPins(w io.Writer, list pinList, offset int) {
 		if pin.RenewSeconds > 0 {
 			expires += fmt.Sprintf(" (renews for %s)", time.Duration(pin.RenewSeconds)*time.Second)
 		}
-		row(w, pin.ID, pin.Kind, pin.Name, ranks, cmp.Or(pin.Salt, unsaltedTenant), pin.Chunks, count, expires,
-			cmp.Or(strings.TrimSpace(pin.Tags.formatWithPrefix(" ")), "-"))
+		row(w, pin.ID, pin.Kind, pin.Name, ranks, cmp.Or(pin.Salt, unsaltedTenant), pin.Chunks, stored, count,
+			expires, cmp.Or(strings.TrimSpace(pin.Tags.formatWithPrefix(" ")), "-"))
 	}
 	if next := offset + len(list.Pins); next < list.Total {
 		rowf(w, "%d more; continue with --offset %d", list.Total-next, next)

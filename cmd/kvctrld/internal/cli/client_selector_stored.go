@@ -29,6 +29,15 @@ type modelSelection struct {
 	engineModels []string
 	// matchesVariants is true if pins and moves may leave out the deployment tags.
 	matchesVariants bool
+	// severalNames is true if the selector has a served name that stands for several stored models.
+	severalNames bool
+}
+
+// promptSelector returns the selector with which to search the selected models for the prompt. It leaves out a name
+// that stands for several models, because the replica would search only one of them.
+func (s modelSelection) promptSelector(selector modelSelector) modelSelector {
+	selector.hasName = selector.hasName && !s.severalNames
+	return selector
 }
 
 // modelList is the response of GET /directory/models.
@@ -62,7 +71,7 @@ func (c *clientCommand) listModels() (modelList, error) {
 	}
 	models := slices.Concat(matching.Models, list.Models)
 	if matching.Total > len(matching.Models) {
-		for _, m := range c.modelsWithPrompt() {
+		for _, m := range c.modelsWithPrompt(c.selector) {
 			models = append(models, storedModel{modelIdentity: m})
 		}
 	}
@@ -90,21 +99,24 @@ func (c *clientCommand) selectModels() (modelSelection, error) {
 	}
 	list, err := c.listModels()
 	selection := modelSelection{engineModels: list.EngineModels, matchesVariants: len(list.DeploymentTags) > 0}
-	s := c.selector.withStoredName(list.Models)
-	if s.hasName && s.hasWorldSize {
-		selection.selected = []modelIdentity{s.modelIdentity}
-		// A complete selector defaults to the tenant without a salt, and to the base model.
-		s.hasSalt = true
-		s.hasTags = true
-		for _, m := range list.Models {
-			if s.matches(m.modelIdentity) {
-				selection.storedVariants = append(selection.storedVariants, m.modelIdentity)
+	selectors := c.selector.withStoredNames(list.Models)
+	selection.severalNames = len(selectors) > 1
+	if c.selector.hasName && c.selector.hasWorldSize {
+		for _, s := range selectors {
+			selection.selected = append(selection.selected, s.modelIdentity)
+			// A complete selector defaults to the tenant without a salt, and to the base model.
+			s.hasSalt = true
+			s.hasTags = true
+			for _, m := range list.Models {
+				if s.matches(m.modelIdentity) {
+					selection.storedVariants = append(selection.storedVariants, m.modelIdentity)
+				}
 			}
 		}
 		return selection, nil // the list is optional here
 	}
 	for _, m := range list.Models {
-		if s.matches(m.modelIdentity) {
+		if slices.ContainsFunc(selectors, func(s modelSelector) bool { return s.matches(m.modelIdentity) }) {
 			selection.selected = append(selection.selected, m.modelIdentity)
 		} else {
 			selection.excluded = append(selection.excluded, m.modelIdentity)
@@ -113,24 +125,29 @@ func (c *clientCommand) selectModels() (modelSelection, error) {
 	return selection, err
 }
 
-// withStoredName returns the selector with LMCache's model name and adapter tag in place of the name that inference
-// requests use. A name under which chunks are stored is left unchanged.
-func (s modelSelector) withStoredName(stored []storedModel) modelSelector {
+// withStoredNames returns one selector for each stored model or adapter that inference requests call by the selector's
+// name. It returns the selector itself if there is none, or if chunks are stored under that name.
+func (s modelSelector) withStoredNames(stored []storedModel) (selectors []modelSelector) {
 	if !s.hasName || slices.ContainsFunc(stored, func(m storedModel) bool { return m.Name == s.Name }) {
-		return s
+		return []modelSelector{s}
 	}
-	i := slices.IndexFunc(stored, func(m storedModel) bool { return slices.Contains(m.RequestNames, s.Name) })
-	if i < 0 {
-		return s
+	for _, m := range stored {
+		if !slices.Contains(m.RequestNames, s.Name) {
+			continue
+		}
+		renamed := s
+		renamed.Name = m.Name
+		if adapter := m.Tags[adapterTag]; adapter != "" {
+			renamed.Tags = tagSet{adapterTag: adapter}
+			maps.Copy(renamed.Tags, s.Tags)
+			renamed.hasTags = true
+		}
+		selectors = append(selectors, renamed)
 	}
-	s.Name = stored[i].Name
-	if adapter := stored[i].Tags[adapterTag]; adapter != "" {
-		merged := tagSet{adapterTag: adapter}
-		maps.Copy(merged, s.Tags)
-		s.Tags = merged
-		s.hasTags = true
+	if len(selectors) == 0 {
+		return []modelSelector{s}
 	}
-	return s
+	return distinctModels(selectors, func(s modelSelector) modelIdentity { return s.modelIdentity })
 }
 
 // variantRule says how a command treats the deployment tags that the user has not named.
@@ -166,7 +183,7 @@ func (c *clientCommand) selectOneModel(rule variantRule) (modelIdentity, error) 
 	isBaseModel := func(m modelIdentity) bool { return len(modelSelector{}.stripDeploymentTags(m).Tags) == 0 }
 	candidates = preferModels(candidates, isBaseModel)
 	if len(candidates) > 1 {
-		holders := c.modelsWithPrompt()
+		holders := c.modelsWithPrompt(selection.promptSelector(c.selector))
 		candidates = preferModels(candidates, func(m modelIdentity) bool {
 			return slices.ContainsFunc(holders, func(holder modelIdentity) bool { return m.equal(normalize(holder)) })
 		})
@@ -202,10 +219,10 @@ func preferModels(models []modelIdentity, condition func(modelIdentity) bool) []
 	return preferred
 }
 
-// modelsWithPrompt returns the selected models under which a prefix of the prompt is stored. It returns nil if the
+// modelsWithPrompt returns the selector's models under which a prefix of the prompt is stored. It returns nil if the
 // request fails, so that the caller reports the ambiguity.
-func (c *clientCommand) modelsWithPrompt() []modelIdentity {
-	body := c.selector.requestFields()
+func (c *clientCommand) modelsWithPrompt(selector modelSelector) []modelIdentity {
+	body := selector.requestFields()
 	body["token_ids"] = c.prompt.Tokens
 	response, err := c.postQuery(replica.Servers, "/directory/diagnose", body)
 	diagnosis, err := decodeResponse[struct{ Holders []modelIdentity }](response, err)

@@ -74,3 +74,19 @@ func TestLookupAndDiagnoseListEnginesWithoutMPServers(t *testing.T) {
 		}
 	}
 }
+
+func TestPin_ServedNameOfSeveralModelsSelectsTheOneWithThePrompt(t *testing.T) {
+	const v1, v2 = `{"model_name":"v1","world_size":1,"request_names":["m"]}`,
+		`{"model_name":"v2","world_size":1,"request_names":["m"]}`
+	for holders, want := range map[string]string{v2: "1 of them are stored", v1 + "," + v2: "select one"} {
+		url, requests := startFakeCoordinator(t, map[string]string{
+			"GET /directory/models":    `{"models":[` + v1 + "," + v2 + `]}`,
+			"POST /directory/diagnose": `{"holders":[` + holders + `]}`,
+			"POST /cache/pins":         `{"requested":2,"stored":1}`,
+		})
+		code, stdout, stderr := kvctrld("pin", "--tokens", "1", "--model", "m", "--addr", url)
+		if !strings.Contains(stdout+stderr, want) || (code == 0) != strings.Contains(requests(), `"model_name":"v2"`) {
+			t.Errorf("holders %s: got exit code %d, %q and %q; want %q", holders, code, stdout, stderr, want)
+		}
+	}
+}

@@ -1,0 +1,158 @@
+package api
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"maps"
+	"net/http"
+	"slices"
+	"strconv"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
+	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
+	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
+	"github.com/kvctrl/kvctrl/coordinator/wire"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/formatlevel"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file decides which model and world size a pin applies to, and reports the pins that apply to none.
+
+// resolvePinScope returns the scope of a pin request. id is the pin's ID, or "". An existing pin keeps its model if the
+// name is ambiguous, and keeps covering every world size if it does.
+func (s *Server) resolvePinScope(r *http.Request, prompt *wire.Lookup, id string) (directory.PinScope, error) {
+	existing, status := s.opts.Directory.FindPin(id, &prompt.Salt)
+	spaces := s.storedSpaces(prompt.Space())
+	if len(spaces) > 1 {
+		var search prompts.Search
+		if err := s.prompts.Hash(prompt.Tokens, &search); err != nil {
+			return directory.PinScope{}, err
+		}
+		spaces = best(s.likeliestSpaces(prompt.Space(), prompt.World, "", &search),
+			func(space chunks.Space) int { return score(space == existing.Scope.Space) })
+	}
+	if len(spaces) > 1 {
+		return directory.PinScope{}, errAmbiguousModel(prompt.Model, spaces)
+	}
+	anyWorld := directory.PinScope{Space: spaces[0], World: pinview.AnyWorld}
+	if status == directory.PinOK && existing.Kind != directory.PinLegacy && existing.Scope == anyWorld {
+		return anyWorld, nil
+	}
+	world, err := s.resolvePinWorld(r, spaces[0].Model, prompt.World)
+	return directory.PinScope{Space: spaces[0], World: world}, err
+}
+
+// resolvePinWorld returns the world size of a pin. A request without one covers every size from format level 6 on.
+// Until then, it gets the only size with which the model is stored.
+func (s *Server) resolvePinWorld(r *http.Request, model string, requested int) (int, error) {
+	if requested != pinview.AnyWorld || s.opts.State.Registry().Level() >= formatlevel.Level6 {
+		return requested, nil
+	}
+	if err := s.UpToDate(r, replica.DefaultHold); err != nil { // the level may have risen without this replica
+		return 0, err
+	}
+	// Below level 2, a new cluster is about to raise its level, and the entry waits for that.
+	if level := s.opts.State.Registry().Level(); level >= formatlevel.Level6 || level < registry.Level2 {
+		return pinview.AnyWorld, nil
+	}
+	if worlds := s.worldSizesOf(model, requested); len(worlds) == 1 {
+		return worlds[0], nil
+	}
+	return 0, rest.Problemf(rest.CodeNotReady,
+		"some replicas are of a version whose pins need a world size; set world_size, or finish the upgrade first")
+}
+
+// pinnedSpaces returns the spaces in which a request may have created a pin earlier. Its model name may have resolved
+// differently at that time, or not at all before version 0.6.
+func (s *Server) pinnedSpaces(space chunks.Space) []chunks.Space {
+	return slices.Compact(append([]chunks.Space{space}, s.storedSpaces(space)...))
+}
+
+// existingScopes returns the scopes in which a prompt may have a pin, starting with the request's own.
+func (s *Server) existingScopes(prompt *wire.Lookup) (scopes []directory.PinScope) {
+	for _, space := range s.pinnedSpaces(prompt.Space()) {
+		worlds := []int{prompt.World, pinview.AnyWorld}
+		if prompt.World == pinview.AnyWorld {
+			worlds = append([]int{pinview.AnyWorld, 1}, s.worldSizesOf(space.Model, pinview.AnyWorld)...)
+		}
+		for _, world := range worlds {
+			scopes = append(scopes, directory.PinScope{Space: space, World: world})
+		}
+	}
+	return scopes
+}
+
+// mayHaveCreated reports whether a pin's scope agrees with everything that a request specifies.
+func (s *Server) mayHaveCreated(prompt *wire.Lookup, scope directory.PinScope) bool {
+	if prompt.World == pinview.AnyWorld {
+		scope.World = pinview.AnyWorld
+	}
+	return slices.Contains(s.existingScopes(prompt), scope)
+}
+
+// followsResolution reports whether a request continues the prompt of the pin with its ID, and only its scope resolves
+// differently than before. Such a pin moves to the new scope, so that a conversation survives an upgrade, a change of
+// the pod map or the rollout of a model.
+func (s *Server) followsResolution(spec *pinSpec, hashes []byte) bool {
+	if spec.id == "" || spec.singleUse {
+		return false
+	}
+	pin, status := s.opts.Directory.FindPin(spec.id, &spec.scope.Salt)
+	if status != directory.PinOK || pin.Scope == spec.scope || !s.mayHaveCreated(&spec.prompt, pin.Scope) {
+		return false
+	}
+	pinned, _ := pinview.Of(s.opts.Directory).Hashes(spec.scope.Salt, spec.id)
+	return len(pinned) > 0 && bytes.HasPrefix(hashes, pinned)
+}
+
+// numPinnedKeys returns the number of keys that a pin of numChunks chunks protects. For a pin without a world size,
+// it counts the sizes with which the model is stored.
+func (s *Server) numPinnedKeys(scope directory.PinScope, numChunks int) int {
+	ranks := 0
+	for _, world := range s.worldSizesOf(scope.Model, scope.World) {
+		ranks += world
+	}
+	return numChunks * max(ranks, 1)
+}
+
+// addUnmatchedPins adds a notice for each model whose pins protect nothing, because no server stores the model with
+// their world size, and no engine runs it.
+func (s *Server) addUnmatchedPins(problems *replica.Problems) {
+	targets := pinview.Of(s.opts.Directory).Targets()
+	if len(targets) == 0 {
+		return
+	}
+	running := map[string][]int{} // model -> the world sizes of its engines
+	for _, engine := range attached.Engines(s.opts.Directory.Attached()) {
+		running[engine.Model] = append(running[engine.Model], engine.World)
+	}
+	byName := func(a, b pinview.Target) int { return cmp.Or(cmp.Compare(a.Model, b.Model), a.World-b.World) }
+	for _, target := range slices.SortedFunc(maps.Keys(targets), byName) {
+		known := slices.Concat(s.worldSizesOf(target.Model, pinview.AnyWorld), running[target.Model])
+		if len(known) > 0 && (target.World == pinview.AnyWorld || slices.Contains(known, target.World)) {
+			continue
+		}
+		reason := replica.Reason{Code: "pins_unmatched"}
+		switch renamed := s.renamedSpaces(chunks.Space{Model: target.Model}); {
+		case len(known) > 0:
+			reason.Detail = fmt.Sprintf("they have world size %d, but the model is stored with %d", target.World,
+				slices.Min(known))
+			reason.Advice = "pin the prompts again without a world_size"
+		case len(renamed) > 0:
+			reason.Detail = "the MP servers store this model as " + strconv.Quote(renamed[0].Model)
+			reason.Advice = "pin the prompts again, which translates the name"
+		default:
+			reason.Detail = "no MP server stores or runs a model of this name"
+			reason.Advice = "compare the name with GET /directory/models; a served name needs a pod map " +
+				"(--kv-events-map) that translates it"
+		}
+		reason.Detail = fmt.Sprintf("its pins (%d) protect nothing: %s", targets[target], reason.Detail)
+		reason.Advice += "; kvctrld pins --model NAME lists them"
+		problems.Of(kindModel, target.Model, replica.Problem{Reason: reason})
+	}
+}

@@ -1,0 +1,161 @@
+package api
+
+import (
+	"net/http"
+	"slices"
+	"strconv"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
+	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
+	"github.com/kvctrl/kvctrl/coordinator/wire"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/routers"
+)
+
+// Clients know a model by its served name, and rarely know the world size of its engines. LMCache's keys contain the
+// stored name, which is often a path, and the world size. This file resolves the former to the latter.
+
+// codeModelAmbiguous means that a write could apply to several stored models or world sizes.
+var codeModelAmbiguous = rest.Define("model_ambiguous", rest.ErrorClass{Status: http.StatusConflict,
+	Advice: "set model_name and world_size as GET /directory/models lists them"})
+
+// errAmbiguousModel returns the 409 error for a served name that stands for several stored models.
+func errAmbiguousModel(name string, spaces []chunks.Space) error {
+	names := make([]string, len(spaces))
+	for i, space := range spaces {
+		tag, _ := space.Tags.Get(routers.TagLoRA)
+		names[i] = strconv.Quote(routers.JoinLoRATag(space.Model, tag))
+	}
+	return rest.Problemf(codeModelAmbiguous, "nothing was changed: %q is the served name of several models: %s",
+		name, replica.List(names))
+}
+
+// renamedSpaces returns the spaces that the pod map serves under the name space.Model. The name of a LoRA adapter
+// yields its base model with the adapter's tag.
+func (s *Server) renamedSpaces(space chunks.Space) (renamed []chunks.Space) {
+	pods := s.opts.PodMap()
+	if pods == nil {
+		return nil
+	}
+	for _, name := range pods.StoredNames(space.Model)[1:] { // The first element is the served name itself.
+		stored := space
+		var tag string
+		if stored.Model, tag = routers.SplitLoRATag(name); tag != "" {
+			tags := space.Tags.Map()
+			tags[routers.TagLoRA] = tag
+			stored.Tags = chunks.NewTags(tags)
+		}
+		renamed = append(renamed, stored)
+	}
+	return renamed
+}
+
+// storedSpaces returns every space that a request may mean, and at least one. A name under which chunks are stored is
+// never translated, so a request in LMCache's own form keeps its meaning.
+func (s *Server) storedSpaces(space chunks.Space) []chunks.Space {
+	if renamed := s.renamedSpaces(space); len(renamed) > 0 && !s.opts.Directory.Chunks().HasModel(space.Model) {
+		return renamed
+	}
+	return []chunks.Space{space}
+}
+
+// likeliestSpaces narrows storedSpaces down for the prompt in search, as when a rollout serves two versions of a model
+// under one name. It prefers a model that the pod map assigns to the given server, then the one that stores most of the
+// prompt, and then one that stores anything. server may be "". Several results mean that the request is ambiguous.
+func (s *Server) likeliestSpaces(space chunks.Space, world int, server string, search *prompts.Search) []chunks.Space {
+	spaces := s.storedSpaces(space)
+	if server != "" {
+		spaces = best(spaces, func(stored chunks.Space) int {
+			tag, _ := stored.Tags.Get(routers.TagLoRA)
+			return score(s.opts.PodMap().RequestName(server, routers.JoinLoRATag(stored.Model, tag)) == space.Model)
+		})
+	}
+	spaces = best(spaces, func(stored chunks.Space) int { return s.storedChunks(search.Prompt(stored, world)) })
+	return best(spaces, func(stored chunks.Space) int {
+		return score(s.opts.Directory.Chunks().HasModel(stored.Model))
+	})
+}
+
+// lookupSpace returns the space in which a lookup searches for the prompt in search.
+func (s *Server) lookupSpace(request *wire.Lookup, search *prompts.Search) chunks.Space {
+	if s.opts.PodMap() == nil { // saves an allocation
+		return request.Space()
+	}
+	return s.likeliestSpaces(request.Space(), request.World, "", search)[0]
+}
+
+// resolveModel replaces a served name in the prompt of a command to an MP server with the stored name. It fails if the
+// name is ambiguous.
+func (s *Server) resolveModel(prompt *wire.Lookup, server string) error {
+	spaces := s.storedSpaces(prompt.Space())
+	if len(spaces) > 1 {
+		var search prompts.Search
+		if err := s.prompts.Hash(prompt.Tokens, &search); err != nil {
+			return err
+		}
+		spaces = s.likeliestSpaces(prompt.Space(), prompt.World, server, &search)
+	}
+	if len(spaces) > 1 {
+		return errAmbiguousModel(prompt.Model, spaces)
+	}
+	prompt.Model, prompt.Tags = spaces[0].Model, spaces[0].Tags
+	return nil
+}
+
+// worldSizesOf returns the given world size, or else those with which a model is stored.
+func (s *Server) worldSizesOf(model string, world int) []int {
+	if world != pinview.AnyWorld {
+		return []int{world}
+	}
+	return pinview.WorldSizes(s.opts.Directory.Chunks(), model)
+}
+
+// storedChunks returns how many of a prompt's chunks are stored on any server or in any pool, in any variant that the
+// prompt's tags select.
+func (s *Server) storedChunks(prompt chunks.Prompt) (n int) {
+	if prompt.Width == 0 {
+		return 0
+	}
+	table := s.opts.Directory.Chunks()
+	worlds := s.worldSizesOf(prompt.Model, prompt.World)
+	var families []chunks.Family
+	for _, prompt.Tags = range table.Variants(prompt.Space, nil) {
+		for _, world := range worlds {
+			families = append(families, table.FamiliesIn(prompt.Space, world)...)
+		}
+	}
+	families = slices.DeleteFunc(families, func(f chunks.Family) bool { return f.Width != prompt.Width })
+	for hash := range slices.Chunk(prompt.Hashes, prompt.Width) {
+		if table.Has(families, hash) {
+			n++
+		}
+	}
+	return n
+}
+
+// best returns the candidates with the highest score, in their order. It does not score a single candidate.
+func best[T any](candidates []T, scoreOf func(T) int) (winners []T) {
+	if len(candidates) < 2 {
+		return candidates
+	}
+	var highest int
+	for _, candidate := range candidates {
+		switch n := scoreOf(candidate); {
+		case winners == nil || n > highest:
+			winners, highest = []T{candidate}, n
+		case n == highest:
+			winners = append(winners, candidate)
+		}
+	}
+	return winners
+}
+
+// score converts a condition to a score for best.
+func score(condition bool) int {
+	if condition {
+		return 1
+	}
+	return 0
+}
