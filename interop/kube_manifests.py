@@ -39,6 +39,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
                    "serviceMonitor": {"enabled": True}},
     "network-policy": {"networkPolicy": {"enabled": True}},
     "network-clients": {"networkPolicy": {"enabled": True, "clients": [{"podSelector": {}}]}, "service": {"kvEventPorts": [5601]}},
+    "mp-only": {"inProcess": {"enabled": False}, "networkPolicy": {"enabled": True}},
+    "external": {"httpService": {"enabled": True, "type": "NodePort"}, "service": {"kvEventPorts": [5601]}},
     "monitoring": {"serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}}, "prometheusRule": {"enabled": True},
                    "grafanaDashboard": {"enabled": True}},
     "llm-d": {"llmd": {"enabled": True, "routerSelector": {"llm-d-router-gateway": "llm-d-epp"}}, "podMap": POD_MAP},

@@ -33,6 +33,11 @@ config: {}
 #  instance-timeout: 60s
 #  log-format: json
 
+inProcess:
+  # Opens the ZeroMQ ports for engines with in-process LMCache, which have no authentication. Turn
+  # it off if you run only MP servers.
+  enabled: true
+
 # Limits on the MP servers' L2 storage, which kvctrl enforces by deleting chunks. Both are off by default.
 # docs/storage.md in the kvctrl repository explains them.
 l2:
@@ -86,7 +91,8 @@ networkPolicy:
   #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: llm}}
 
 service:
-  # Enable authentication before you expose the Service with NodePort or LoadBalancer.
+  # NodePort and LoadBalancer also expose the ZeroMQ ports and kvEventPorts, which authentication
+  # does not protect. To expose only the HTTP ports, use httpService.
   type: ClusterIP
   loadBalancerSourceRanges: []
   # For dual-stack clusters. Both values also apply to the headless Services.
@@ -95,6 +101,14 @@ service:
   annotations: {}
   # The pod map's KV event ports and replay ports, for Dynamo and vllm-router.
   kvEventPorts: []
+
+# A second Service, NAME-http, with only the HTTP ports, for clients outside of the Kubernetes
+# cluster. Enable authentication and TLS first.
+httpService:
+  enabled: false
+  type: LoadBalancer
+  loadBalancerSourceRanges: []
+  annotations: {}
 
 # The pod map, which assigns engine pods to MP servers. Replicas reload the pod map without a restart.
 podMap: {}

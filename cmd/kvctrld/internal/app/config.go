@@ -18,7 +18,7 @@ type Config struct {
 	Controller    bool
 	Host          string
 	Port          int
-	PullPorts     []int
+	PullPorts     []int // empty if the replica opens no ZeroMQ port
 	ReplyPort     int
 	HeartbeatPort int // 0 for none
 

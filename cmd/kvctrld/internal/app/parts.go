@@ -230,8 +230,12 @@ func (p *process) addController() error {
 		Host: p.Host, PullPorts: zmqPorts(p.PullPorts), ReplyPort: p.ReplyPort, HeartbeatPort: p.HeartbeatPort,
 		AdvertiseHost: p.AdvertiseHost, MaxSyncs: p.MaxSyncs, Logger: p.log.Named("ingest"),
 	}
-	if err := options.Validate(); err != nil {
-		return Error{err}
+	// Without worker ports, the replica still takes part in the plane: other replicas may have them.
+	listensForWorkers := len(p.PullPorts) > 0
+	if listensForWorkers {
+		if err := options.Validate(); err != nil {
+			return Error{err}
+		}
 	}
 	workers := ingest.New(options)
 	p.closers = append(p.closers, func() { workers.Close() })
@@ -249,14 +253,17 @@ func (p *process) addController() error {
 	}
 	p.closers = append(p.closers, func() { rest.Close(context.Background()) })
 	if p.Controller && !p.dryRun {
-		if err := workers.Open(); err != nil {
-			return err
+		if listensForWorkers {
+			if err := workers.Open(); err != nil {
+				return err
+			}
 		}
 		if err := p.listen(rest.Server, "rest", rest.Serve); err != nil {
 			return err
 		}
-		at := workers.Ports()
-		p.listeners = append(p.listeners, "pull", at.Pull, "reply", at.Reply, "heartbeat", at.Heartbeat)
+		if at := workers.Ports(); listensForWorkers {
+			p.listeners = append(p.listeners, "pull", at.Pull, "reply", at.Reply, "heartbeat", at.Heartbeat)
+		}
 	}
 	p.serve = append(p.serve, workers.Serve)
 	p.disconnects = append(p.disconnects, workers.DisconnectWorkers)

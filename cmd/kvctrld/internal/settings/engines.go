@@ -1,7 +1,6 @@
 package settings
 
 import (
-	"cmp"
 	"fmt"
 	"regexp"
 	"slices"
@@ -27,6 +26,9 @@ func engineSettings(c *Config) Group {
 			"address that the REST ports and the worker sockets listen on", values.ParseListenHost),
 		setting(&c.Port, "port", 9000, "controller_port",
 			"port of the REST API and the web UI for in-process engines", portNumber),
+		setting(&c.inProcess, "in-process", true, "",
+			"open the ZeroMQ ports for in-process engines. If you run only MP servers, set it to false, which also "+
+				"makes --coordinator-port default to 9300"),
 		setting(&monitorPorts, "monitor-ports", `{"pull":8300,"reply":8400,"heartbeat":8082}`,
 			"controller_monitor_ports",
 			"ZeroMQ ports for workers, as JSON; without a heartbeat port, workers send no heartbeats"),
@@ -45,7 +47,13 @@ func engineSettings(c *Config) Group {
 				"balancer or a Kubernetes Service (default: --host, or the address at which the worker "+
 				"reaches this machine)", values.ParseHeartbeatHost),
 	}, finish: func(s *loadState) {
-		if s.isSet("monitor-ports") && !s.isSet("monitor-port") {
+		if !c.inProcess {
+			if s.isSet("monitor-ports") || s.isSet("monitor-port") && legacyPort != 0 {
+				s.warnf("monitor-ports and monitor-port have no effect, because in-process is false")
+			}
+			return
+		}
+		if !s.isSet("monitor-port") && s.isSet("monitor-ports") && !isEmptyPortList(monitorPorts) {
 			legacyPort = 0 // An explicit list of ports is complete.
 		}
 		if err := c.setWorkerPorts(monitorPorts, legacyPort); err != nil {
@@ -62,13 +70,20 @@ func engineSettings(c *Config) Group {
 // portSeparator matches the colon or equals sign between a name and a port in --monitor-ports.
 var portSeparator = regexp.MustCompile(`\s*[:=]\s*`)
 
+// isEmptyPortList reports whether the value of --monitor-ports names no port.
+func isEmptyPortList(ports string) bool {
+	return oneOf(strings.ToLower(ports), "", "null", "none", "{}")
+}
+
 // setWorkerPorts sets the ZeroMQ ports from the values of --monitor-ports and --monitor-port. ports is a JSON object
 // with the keys pull, reply and optionally heartbeat. Python's quotes are accepted, and so are missing quotes, which a
-// shell may have removed. If ports is empty or null, only the legacy port is opened, as in LMCache. Workers since
-// LMCache 0.3.12 cannot register on that port.
+// shell may have removed. If ports is empty or null, only the legacy port is opened, as in LMCache, unless it is 0.
+// Workers since LMCache 0.3.12 cannot register on that port.
 func (c *Config) setWorkerPorts(ports string, legacyPort int) error {
-	if oneOf(strings.ToLower(ports), "", "null", "none", "{}") {
-		c.PullPorts = []int{cmp.Or(legacyPort, defaultLegacyPort)}
+	if isEmptyPortList(ports) {
+		if legacyPort != 0 {
+			c.PullPorts = []int{legacyPort}
+		}
 		return nil
 	}
 	portByName := map[string]int{}

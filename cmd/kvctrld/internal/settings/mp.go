@@ -19,6 +19,9 @@ import (
 
 // This file has the settings for MP servers. Both kvctrld serve and kvctrld coordinator accept them.
 
+// defaultMPPort is the port of LMCache's coordinator.
+const defaultMPPort = 9300
+
 // mpNamesInServe maps a setting of kvctrld coordinator to its name in kvctrld serve, where the original name is a
 // setting for in-process engines. All other settings have the same name in both commands.
 var mpNamesInServe = map[string]string{
@@ -62,12 +65,12 @@ func mpSettings(c *Config) Group {
 	if c.Controller { // In serve, both REST ports use the --host of engineSettings.
 		listener = []*Option{
 			setting(&port, c.mpName("port"), 0, "",
-				"additional REST port for MP servers, usually 9300 (default: off)", portNumber),
+				"additional REST port for MP servers, usually 9300 (default: off, or 9300 with --in-process=false)", portNumber),
 		}
 	} else {
 		listener = []*Option{
 			setting(&host, "host", "0.0.0.0", "", "address that the REST API listens on", values.ParseListenHost),
-			setting(&port, "port", 9300, "", "port of the REST API and the web UI", portNumber),
+			setting(&port, "port", defaultMPPort, "", "port of the REST API and the web UI", portNumber),
 		}
 	}
 
@@ -138,6 +141,9 @@ func mpSettings(c *Config) Group {
 	}
 
 	return Group{Title: "MP servers", Options: slices.Concat(listener, options), finish: func(s *loadState) {
+		if c.Controller && !c.inProcess && !s.isSet(c.mpName("port")) {
+			port = defaultMPPort
+		}
 		if !c.Controller {
 			mp.Addr = net.JoinHostPort(host, strconv.Itoa(port))
 			if level, err := ParseLogLevel(s.environ["LMCACHE_LOG_LEVEL"]); err == nil && !s.isSet("log-level") {

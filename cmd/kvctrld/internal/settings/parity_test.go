@@ -56,9 +56,9 @@ func TestServeAndCoordinatorLackNoSetting(t *testing.T) {
 		}
 	}
 	serveOnly := slices.DeleteFunc(optionNames(Serve.Options), func(name string) bool { return shared[name] })
-	engineOnly := []string{"port", "monitor-ports", "monitor-port", "health-check-interval", "lmcache-worker-timeout",
-		"advertise-host", "hash", "chunk-size", "chunk-sizes", "hash-seeds", "full-sync-completion-threshold",
-		"full-sync-timeout", "max-syncs", "worker-deadline"}
+	engineOnly := []string{"port", "in-process", "monitor-ports", "monitor-port", "health-check-interval",
+		"lmcache-worker-timeout", "advertise-host", "hash", "chunk-size", "chunk-sizes", "hash-seeds",
+		"full-sync-completion-threshold", "full-sync-timeout", "max-syncs", "worker-deadline"}
 	if diff := cmp.Diff(engineOnly, serveOnly); diff != "" {
 		t.Errorf("settings that kvctrld coordinator lacks (-want +got):\n%s", diff)
 	}

@@ -84,6 +84,9 @@ own. It recognizes itself by its advertised URL, so this does not work with a cu
 {{- else if (.Values.backup).existingClaim -}}
   {{- fail "backup.existingClaim requires backup.enabled=true" -}}
 {{- end -}}
+{{- if eq (toString (.Values.inProcess).enabled) "false" -}}
+  {{- $_ := set $config "in-process" false -}}
+{{- end -}}
 {{- with (.Values.l2).limit -}}
   {{- $_ := set $config "l2-limit" . -}}
 {{- end -}}
@@ -130,8 +133,15 @@ kvctrl.ports maps the name of each open port to its number, as JSON. The ports f
 {{- if hasKey $config "monitor-port" -}}
   {{- $_ := set $ports "old-pull" (get $config "monitor-port") -}}
 {{- end -}}
+{{- $inProcess := not (regexMatch "^(false|f|no|n|off|0)$" (get $config "in-process" | toString | lower)) -}}
+{{- if not $inProcess -}}
+  {{- $ports = dict -}}
+{{- end -}}
 {{- $_ := set $ports "rest" (get $config "port" | default 9000) -}}
 {{- $_ := set $ports "coordinator" (get $config "coordinator-port") -}}
+{{- if not (or $inProcess (hasKey $config "coordinator-port")) -}}
+  {{- $_ := set $ports "coordinator" 9300 -}}
+{{- end -}}
 {{- $_ := set $ports "peer" (get $config "peer-addr" | default ":9400" | splitList ":" | last) -}}
 {{- range .Values.service.kvEventPorts -}}
   {{- $_ := set $ports (printf "events-%d" (int .)) . -}}

@@ -19,6 +19,26 @@ spec:
     {{- range $portName, $port := omit $ports "peer" }}
     - {name: {{ $portName }}, port: {{ $port }}}
     {{- end }}
+{{- if (.Values.httpService).enabled }}
+---
+# The Service for clients outside of the Kubernetes cluster. It has only the ports that support authentication and TLS.
+apiVersion: v1
+kind: Service
+metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (printf "%s-http" $name) "annotations" .Values.httpService.annotations) | nindent 2 }}
+spec:
+  selector: {{- include "kvctrl.selectorLabels" . | nindent 4 }}
+  type: {{ .Values.httpService.type | default "LoadBalancer" }}
+  {{- with .Values.httpService.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
+  {{- include "kvctrl.ipFamilies" . }}
+  sessionAffinity: ClientIP
+  sessionAffinityConfig: {clientIP: {timeoutSeconds: 86400}}
+  ports:
+    {{- range $portName, $port := pick $ports "rest" "coordinator" }}
+    - {name: {{ $portName }}, port: {{ $port }}}
+    {{- end }}
+{{- end }}
 ---
 # This headless Service gives each replica a DNS name that resolves before the replica is ready.
 # Prometheus also discovers the replicas through this Service.
