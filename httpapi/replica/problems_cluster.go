@@ -45,7 +45,12 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 	s.addLocalProblems(st.NodeID, replicaName, problems)
 	notReady := s.opts.Node.Ready()
 	if errors.Is(notReady, cluster.ErrForming) {
-		add(true, "forming", "start the missing replicas; each replica must list all of them in --join", "%v", notReady)
+		advice := "start the missing replicas; each replica must list all of them in --join"
+		var advised interface{ Advice() string }
+		if errors.As(notReady, &advised) {
+			advice = advised.Advice()
+		}
+		add(true, "forming", advice, "%v", notReady)
 		return
 	}
 	if len(st.Nodes) == 0 {

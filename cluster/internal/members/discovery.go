@@ -12,9 +12,10 @@ import (
 
 // discovery is the result of querying all addresses of --join. Two addresses may belong to one replica.
 type discovery struct {
-	empty   map[string]Description   // node ID -> replica that is in no cluster
-	members map[string]peer.Identity // node ID -> replica that is in a cluster
-	missing []string                 // addresses without a usable response, each with the reason
+	localOnly *advisedError            // describes a replica whose Raft address is probably unreachable; see isLocalOnly
+	empty     map[string]Description   // node ID -> replica that is in no cluster
+	members   map[string]peer.Identity // node ID -> replica that is in a cluster
+	missing   []string                 // addresses without a usable response, each with the reason
 }
 
 // discoverAll queries all addresses of --join concurrently. The result excludes this replica.
@@ -28,7 +29,13 @@ func (m *Membership) discoverAll(ctx context.Context) discovery {
 		description, err := m.discover(ctx, url)
 		return answer{description, err}
 	}) {
-		switch url := m.JoinURLs[i]; {
+		url := m.JoinURLs[i]
+		// An empty replica that has responded on its Raft port is reachable, whatever its address.
+		isSuspect := a.NodeID != m.NodeID && (a.err != nil || a.ClusterID != "")
+		if d.localOnly == nil && isSuspect && isLocalOnly(url, a.PeerAddr) {
+			d.localOnly = new(localOnlyError(url, a.Identity))
+		}
+		switch {
 		case a.err != nil: // REST errors already begin with the URL
 			d.missing = append(d.missing, fmt.Sprintf("%s (%s)", url, strings.TrimPrefix(a.err.Error(), url+": ")))
 		case a.NodeID == m.NodeID:
@@ -42,7 +49,7 @@ func (m *Membership) discoverAll(ctx context.Context) discovery {
 }
 
 // discover identifies the replica at a REST URL. If that replica is in no cluster, discover also requests its
-// Description over the peer port.
+// Description over the peer port. If only that request fails, the result still has the identity.
 func (m *Membership) discover(ctx context.Context, url string) (Description, error) {
 	asking, cancel := context.WithTimeout(ctx, describeTimeout)
 	defer cancel()
@@ -62,7 +69,7 @@ func (m *Membership) discover(ctx context.Context, url string) (Description, err
 	}
 	description, err := m.Describe(ctx, who.Target())
 	if err != nil {
-		return Description{}, fmt.Errorf("node %q is unreachable on its peer port %s: %w",
+		return Description{Identity: who}, fmt.Errorf("node %q is unreachable on its peer port %s: %w",
 			who.NodeID, who.PeerAddr, err)
 	}
 	return description, nil

@@ -34,6 +34,7 @@ type joinState struct {
 	emptyPeers       []string  // the ids of the empty replicas found by the last discovery
 	cluster          string    // the cluster found by the last discovery, "" if none
 	waitReason       string    // description of what the replica waits for
+	waitAdvice       string    // the remedy for waitReason, or "" for the default
 	waitLoggedAt     time.Time // when waitReason was last logged
 
 	clusterSeenAt time.Time // when the cluster of the replica's attempt was first discovered; used only by Run
@@ -81,13 +82,23 @@ func (m *Membership) Run(ctx context.Context) {
 // setWaitReason records what this replica is waiting for. It logs the reason when the reason changes, and repeats it
 // every waitLogInterval.
 func (m *Membership) setWaitReason(format string, args ...any) {
+	m.setAdvisedWaitReason(advisedError{error: fmt.Errorf(format, args...)})
+}
+
+// setAdvisedWaitReason is like setWaitReason, for a reason that has its own remedy.
+func (m *Membership) setAdvisedWaitReason(reason advisedError) {
 	s := &m.search
-	text := strings.ReplaceAll(fmt.Sprintf(format, args...), "\n", "; ") // of errors that are joined
+	text := strings.ReplaceAll(reason.Error(), "\n", "; ") // of errors that are joined
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.waitAdvice = reason.advice
 	if text != s.waitReason || time.Since(s.waitLoggedAt) >= waitLogInterval {
 		s.waitReason, s.waitLoggedAt = text, time.Now()
-		m.Log.Info("not in a cluster yet", "node", m.NodeID, "reason", text)
+		fields := []any{"node", m.NodeID, "reason", text}
+		if reason.advice != "" {
+			fields = append(fields, "advice", reason.advice)
+		}
+		m.Log.Info("not in a cluster yet", fields...)
 	}
 }
 
@@ -100,14 +111,18 @@ func (m *Membership) Waiting() error {
 	s := &m.search
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return fmt.Errorf("%w: %s", peer.ErrForming, cmp.Or(s.waitReason, "starting up"))
+	err := fmt.Errorf("%w: %s", peer.ErrForming, cmp.Or(s.waitReason, "starting up"))
+	if s.waitAdvice != "" {
+		return advisedError{err, s.waitAdvice}
+	}
+	return err
 }
 
 // recordJoined records that this replica has become a member.
 func (m *Membership) recordJoined() {
 	s := &m.search
 	s.mu.Lock()
-	s.waitReason, s.requestedCluster, s.emptyPeers, s.cluster = "", "", nil, ""
+	s.waitReason, s.waitAdvice, s.requestedCluster, s.emptyPeers, s.cluster = "", "", "", nil, ""
 	s.mu.Unlock()
 	if leftover := m.preparedAttempt(); leftover != nil {
 		if err := m.release(leftover); err != nil {
@@ -142,7 +157,7 @@ func (m *Membership) findCluster(ctx context.Context) {
 	case bound != nil && id != "" && m.expectsLeader():
 		m.setWaitReason("cluster %q has been bootstrapped; waiting for the leader to contact this node", id)
 	case id != "":
-		m.askToJoin(ctx, id, d.members)
+		m.askToJoin(ctx, id, d)
 	case bound != nil:
 		m.setWaitReason("waiting for node %q at %s to finish bootstrapping cluster %q: %s",
 			bound.Founder().NodeID, bound.Founder().PeerAddr, bound.Cluster, bound.recoveryHint(m.DataDir))
@@ -166,8 +181,8 @@ func (m *Membership) expectsLeader() bool {
 	return time.Since(m.search.clusterSeenAt) < bootstrapLeaderTimeout
 }
 
-// askToJoin sends this replica's join request to the given members.
-func (m *Membership) askToJoin(ctx context.Context, cluster string, members map[string]peer.Identity) {
+// askToJoin sends this replica's join request to the discovered members.
+func (m *Membership) askToJoin(ctx context.Context, cluster string, d discovery) {
 	s := &m.search
 	s.mu.Lock()
 	s.requestedCluster = cluster
@@ -175,11 +190,11 @@ func (m *Membership) askToJoin(ctx context.Context, cluster string, members map[
 	self := m.Identity()
 	call := joinCall{JoinRequest: JoinRequest{self.NodeID, self.PeerAddr, self.URL, !m.NoVote}}
 	var through []peer.Target
-	for _, o := range members { // in any order
+	for _, o := range d.members { // in any order
 		through = append(through, o.Target())
 	}
 	if err := m.requestJoin(ctx, through, call); err != nil {
-		m.setWaitReason("trying to join cluster %q: %v", cluster, err)
+		m.setAdvisedWaitReason(explainFailedJoin(d, self, cluster, err))
 		return
 	}
 	m.setWaitReason("added to cluster %q; waiting for the leader to contact this node", cluster)
@@ -207,6 +222,8 @@ func (m *Membership) tryBootstrap(ctx context.Context, d discovery) {
 		m.setWaitReason(
 			"--bootstrap-expect=%d with %d replicas could form two clusters: set it to more than half of them",
 			m.Expect, total)
+	case len(candidates) < m.Expect && d.localOnly != nil:
+		m.setAdvisedWaitReason(*d.localOnly)
 	case len(candidates) < m.Expect:
 		m.setWaitReason("waiting until %d replicas can form a cluster; %s", m.Expect, d.summary(candidates))
 	case candidates[0].NodeID != m.NodeID:

@@ -1,0 +1,66 @@
+package members
+
+import (
+	"fmt"
+	"net"
+	"net/url"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+)
+
+// This file chooses the advice for a replica that cannot join a cluster.
+
+// adviceCheckPeers is the advice for a replica that has found its cluster, but was not added to it.
+const adviceCheckPeers = "check that the cluster has a leader, and that the leader and this replica can reach each " +
+	"other's Raft addresses (--peer-addr)"
+
+// advisedError is an error with a remedy. The status of a replica shows the remedy instead of its default advice.
+type advisedError struct {
+	error
+	advice string
+}
+
+func (e advisedError) Unwrap() error  { return e.error }
+func (e advisedError) Advice() string { return e.advice }
+
+// isLocalOnly reports whether a replica was found at the REST URL of another machine, but has a Raft address that only
+// that machine can reach. This is the state of a replica that was started with the default --peer-addr.
+func isLocalOnly(restURL, peerAddr string) bool {
+	u, err := url.Parse(restURL)
+	return err == nil && !loopback.Is(u.Hostname()) && hasLoopbackHost(peerAddr)
+}
+
+func hasLoopbackHost(addr string) bool {
+	host, _, err := net.SplitHostPort(addr)
+	return err == nil && loopback.Is(host)
+}
+
+// localOnlyError describes a replica for which isLocalOnly is true.
+func localOnlyError(restURL string, who peer.Identity) advisedError {
+	u, _ := url.Parse(restURL)
+	_, port, _ := net.SplitHostPort(who.PeerAddr)
+	addr := net.JoinHostPort(u.Hostname(), port)
+	return advisedError{
+		error: fmt.Errorf("the replica at %s has the Raft address %s, which only its own machine can reach",
+			restURL, who.PeerAddr),
+		advice: fmt.Sprintf("restart that replica with a reachable address, such as --peer-addr %s "+
+			"(KVCTRL_PEER_ADDR=%[1]s); it keeps its data, and this replica keeps trying", addr),
+	}
+}
+
+// explainFailedJoin returns the reason why a join request to a cluster has failed with err. A loopback address counts
+// as the cause only after a failure, because replicas on one machine may use it.
+func explainFailedJoin(d discovery, self peer.Identity, cluster string, err error) advisedError {
+	if d.localOnly != nil {
+		return *d.localOnly
+	}
+	reason := advisedError{fmt.Errorf("trying to join cluster %q: %w", cluster, err), adviceCheckPeers}
+	for _, member := range d.members {
+		if hasLoopbackHost(self.PeerAddr) && !hasLoopbackHost(member.PeerAddr) {
+			reason.advice = "restart this replica with a --peer-addr (KVCTRL_PEER_ADDR) that the other machines can " +
+				"reach, instead of " + self.PeerAddr
+		}
+	}
+	return reason
+}

@@ -1,0 +1,31 @@
+package members
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+)
+
+func TestExplainFailedJoin_NamesTheReplicaWithALoopbackAddress(t *testing.T) {
+	for _, test := range []struct{ joinURL, memberAddr, ownAddr, want string }{
+		{"http://10.0.0.1:9000", "127.0.0.1:9400", "10.0.0.2:9400", "--peer-addr 10.0.0.1:9400"},
+		{"http://[fd00::1]:9000", "[::1]:9401", "127.0.0.1:9400", "--peer-addr [fd00::1]:9401"},
+		{"http://10.0.0.1:9000", "10.0.0.1:9400", "127.0.0.1:9400", "restart this replica"},
+		{"http://10.0.0.1:9000", "10.0.0.1:9400", "10.0.0.2:9400", adviceCheckPeers},
+		{"http://localhost:9000", "127.0.0.1:9400", "127.0.0.1:9401", adviceCheckPeers},
+	} {
+		m := new(Membership)
+		m.JoinURLs = []string{test.joinURL}
+		m.Discover = func(context.Context, string) (peer.Identity, error) {
+			return peer.Identity{NodeID: "n1", PeerAddr: test.memberAddr, ClusterID: "c"}, nil
+		}
+		self := peer.Identity{NodeID: "n2", PeerAddr: test.ownAddr}
+		reason := explainFailedJoin(m.discoverAll(t.Context()), self, "c", errors.New("connection refused"))
+		if !strings.Contains(reason.Advice(), test.want) {
+			t.Errorf("%+v: got %q with the advice %q", test, reason, reason.Advice())
+		}
+	}
+}
