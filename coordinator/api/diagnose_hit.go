@@ -62,7 +62,7 @@ func (d *diagnoser) explainDraining(serverIDs ...string) {
 			continue
 		}
 		_, description, nextStep := d.server.describeDrain(id, mark)
-		advice := nextStep + ", or return it to service: kvctrld drain " + id + " --stop."
+		advice := nextStep + ", or return it to service: kvctrld undrain " + id + "."
 		d.Add("draining", strings.ToUpper(advice[:1])+advice[1:],
 			"MP server %q %s: it is not used as a copy target, and ranks last among equal matches", id, description)
 		return

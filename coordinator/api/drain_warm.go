@@ -38,7 +38,7 @@ var bodyDrain = slices.Concat(rest.Schema{
 
 // codeDraining is the error code of a request that would copy chunks to a draining or drained MP server.
 var codeDraining = rest.Define("draining", rest.ErrorClass{Status: http.StatusConflict,
-	Advice: "choose another server, or return this one to service: kvctrld drain ID --stop"})
+	Advice: "choose another server, or return this one to service: kvctrld undrain ID"})
 
 // drainAndWarmFeature returns the routes and the metric of drains and warm-ups. Both copy chunks with prefetches, so
 // the feature is empty if prefetches are disabled.

@@ -76,7 +76,7 @@ func TestDrain_EveryReplicaRejectsLoadsIntoServerUntilStopped(t *testing.T) {
 			"/instances/a/warm": ``,
 		} {
 			check(2, "POST", path, body, 409, `"code":"draining"`)
-			check(0, "POST", path, body, 409, `kvctrld drain ID --stop`)
+			check(0, "POST", path, body, 409, `kvctrld undrain ID`)
 		}
 		check(0, "POST", "/cache/moves",
 			`{"source_instance_id":"b","target_instance_id":"a","model_name":"m","token_ids":[0]}`, 409,
@@ -89,7 +89,7 @@ func TestDrain_EveryReplicaRejectsLoadsIntoServerUntilStopped(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		m.wantBodyOnAll("in the end", "/events/1", `"status":"done"`,
 			`"copied_bytes":40,"left_bytes":0,"unsaved":[],"saved_fraction":1,"can_stop":true}`)
-		m.wantBodyOnAll("in the end", "/admin/status", "MP server a: is drained", "kvctrld drain a --stop")
+		m.wantBodyOnAll("in the end", "/admin/status", "MP server a: is drained", "kvctrld undrain a")
 		m.wantBodyOnAll("in the end", "/status", `"code":"drained"`)
 		m.wantBodyOnAll("in the end", "/instances", `"draining":true`)
 

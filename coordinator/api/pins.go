@@ -125,7 +125,7 @@ var (
 		Advice: "choose another ID, release the existing pin first, or move it with replace"})
 	// codePinAmbiguous means that a request names no tenant, and several tenants use its pin ID.
 	codePinAmbiguous = rest.Define("pin_ambiguous", rest.ErrorClass{Status: http.StatusConflict,
-		Advice: "name the tenant with the parameter cache_salt, or with kvctrld unpin --salt"})
+		Advice: "name the tenant with the parameter cache_salt, or with kvctrld unpin --tenant"})
 	// codePinReleased means that the request repeats one whose pin has ended since.
 	codePinReleased = rest.Define("pin_released", rest.ErrorClass{Status: http.StatusConflict,
 		Advice: "to pin the prompt again, send a new event_id or Idempotency-Key"})

@@ -101,7 +101,7 @@ func (s *Server) finishedDrainProblems() (problems []serverProblem) {
 			ID:     id,
 			Code:   code,
 			Detail: description + ", so it is not used as a copy target",
-			Advice: nextStep + ", or return it to service: kvctrld drain NAME --stop",
+			Advice: nextStep + ", or return it to service: kvctrld undrain NAME",
 		})
 	}
 	return problems

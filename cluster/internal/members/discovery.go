@@ -12,7 +12,7 @@ import (
 
 // discovery is the result of querying all addresses of --join. Two addresses may belong to one replica.
 type discovery struct {
-	localOnly *advisedError            // describes a replica whose Raft address is probably unreachable; see isLocalOnly
+	localOnly *advisedError            // describes the first replica for which isLocalOnly is true
 	empty     map[string]Description   // node ID -> replica that is in no cluster
 	members   map[string]peer.Identity // node ID -> replica that is in a cluster
 	missing   []string                 // addresses without a usable response, each with the reason

@@ -72,7 +72,7 @@ func TestPage_Servers(t *testing.T) {
 	awaitRow(p, "^"+name+"2 .*drained.* so it is not used as a copy target")
 	checkAccessibility(t, p)
 	p.Click("tbody a", name+"2")
-	awaitText(p, ".view", "kvctrld drain "+name+"2 --stop")
+	awaitText(p, ".view", "kvctrld undrain "+name+"2")
 	awaitText(p, ".view", "B copied")
 	checkAccessibility(t, p)
 

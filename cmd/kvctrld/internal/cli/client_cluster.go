@@ -1,8 +1,12 @@
 package cli
 
 import (
+	"fmt"
 	"io"
 	"net/http"
+	"strings"
+
+	"github.com/spf13/cobra"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
@@ -46,6 +50,13 @@ func newJoin() *clientCommand {
 	flags.StringVar(&restAddr, "url", "",
 		"REST URL at which clients reach the replica (default: the replica's --advertise-url)")
 	flags.BoolVar(&noVote, "no-vote", false, "add the replica as a non-voting replica")
+	c.Args = func(cmd *cobra.Command, args []string) error {
+		if len(args) == 1 && strings.Contains(args[0], ":") {
+			return fmt.Errorf("unexpected argument %q: to join that cluster, start the new replica with --join %[1]s "+
+				"(or KVCTRL_JOIN)", args[0])
+		}
+		return checkArguments(cmd, args)
+	}
 	must(c.MarkFlagRequired("node-id"))
 	must(c.MarkFlagRequired("peer-addr"))
 	return c

@@ -65,8 +65,8 @@ func newClientCommands() []*clientCommand {
 		// In-process engines only.
 		newHealth(), newCheckFinish(), newWorkers(), newClear(), newCompress("compress"), newCompress("decompress"),
 		// MP servers only.
-		newDelete(), newPrefetch(), newUnpin(), newPins(), newQuota(), newChunkSize(), newDrain(), newWarm(),
-		newStorage(), newPurge(), newScan(),
+		newDelete(), newPrefetch(), newUnpin(), newPins(), newQuota(), newChunkSize(), newDrain(), newUndrain(),
+		newWarm(), newStorage(), newPurge(), newScan(),
 	}
 }
 

@@ -1,7 +1,10 @@
 package cli
 
 import (
+	"errors"
 	"fmt"
+	"io/fs"
+	"os"
 
 	"github.com/kvctrl/kvctrl/cluster"
 )
@@ -18,6 +21,10 @@ func newDetach() *clientCommand {
 			}
 			clusterID, err := cluster.Detach(dir)
 			if err != nil {
+				if _, statErr := os.Stat(dir); errors.Is(statErr, fs.ErrNotExist) {
+					err = fmt.Errorf("%w; detach takes a data directory. To remove a replica, run kvctrld leave, "+
+						"and for an MP server, kvctrld forget", err)
+				}
 				return withExitCode(err)
 			}
 			if c.jsonOutput {

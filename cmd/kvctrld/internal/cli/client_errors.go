@@ -146,6 +146,7 @@ var commandForRoute = map[string]string{
 	"GET /admin/status":       "kvctrld status",
 	"GET /status":             "kvctrld status",
 	"GET /cache/pins":         "kvctrld pins",
+	"GET /cache/pin-objects":  "kvctrld pins",
 	"GET /events":             "kvctrld events",
 	"GET /events/{id}":        "kvctrld events ID",
 	"GET /events/{event_id}":  "kvctrld events ID",

@@ -51,7 +51,8 @@ func (c *clientCommand) forget(name string, includeStorage bool) ([]byte, error)
 		return response, c.explainMPOnlyFlag(err, "--storage", name)
 	}
 	if oneOf(asResponseError(err).code, "unknown_instance", "unknown_server") {
-		return nil, fmt.Errorf("no engine or MP server is named %q; kvctrld instances lists them", name)
+		return nil, unknownNameError{
+			fmt.Errorf("no engine or MP server is named %q; kvctrld instances lists them", name)}
 	}
 	return response, err
 }

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
@@ -26,6 +28,7 @@ func newInstances() *clientCommand {
 		})
 	c.Long = "Lists the MP servers and engines with their cache usage and health. A PATTERN selects instances by " +
 		"their ID, and may contain the wildcards * and ?."
+	c.Aliases = []string{"servers"}
 	return c.withWatchFlag()
 }
 
@@ -156,10 +159,19 @@ func newHealth() *clientCommand {
 		if err := c.wrongPlaneError(replica.Engines, instance); err != nil {
 			return nil, err
 		}
-		return nil, fmt.Errorf("no engine %q is registered; kvctrld instances lists the registered engines", instance)
+		return nil, unknownNameError{
+			fmt.Errorf("no engine %q is registered; kvctrld instances lists the registered engines", instance)}
 	}
-	return newRequestCommand("health INSTANCE", "run a health check on every worker of an in-process engine",
+	c := newRequestCommand("health INSTANCE", "run a health check on every worker of an in-process engine",
 		send, printHealth)
+	c.Args = func(cmd *cobra.Command, args []string) error {
+		err := checkArguments(cmd, args)
+		if len(args) == 0 {
+			return fmt.Errorf("%w (to check the cluster and its MP servers, run kvctrld status)", err)
+		}
+		return err
+	}
+	return c
 }
 
 // printHealth prints a table with the error code of each worker, sorted by worker ID.

@@ -23,7 +23,13 @@ func newLookup() *clientCommand {
 			}
 			forEngines := func() error { return c.lookupEngines(tokens, instance) }
 			forServers := func() error { return c.lookupServers(tokens, instance) }
-			return c.runPromptQuery(forEngines, forServers)
+			if err := c.runPromptQuery(forEngines, forServers); err != nil || instance == "" || c.jsonOutput {
+				return err
+			}
+			if hint := c.listNames().instanceHint(c.Name(), instance); hint != "" {
+				warnf(c.Command, "no instance is named %q; %s", instance, hint)
+			}
+			return nil
 		})
 	c.Long = "Shows which in-process engines and MP servers have a prefix of the prompt cached, and how many " +
 		"tokens that prefix has. A miss is not an error: the exit code is 0.\n\n" +

@@ -18,7 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file has the commands drain and warm.
+// This file has the commands drain, undrain and warm.
 
 // exitJobUnfinished is the exit code of drain and warm if the job has not started or is still running. It tells a
 // script that the MP server must not be stopped yet.
@@ -58,7 +58,7 @@ func newDrain() *clientCommand {
 		"The server keeps serving, but receives no copies and ranks last among equal matches. When the drain has " +
 		"succeeded, kvctrl publishes KV events that remove the server's blocks from the routers. It also withdraws " +
 		"the server from P2P, and the command waits up to 30 s until the other servers have dropped it. The server " +
-		"stays out of service until it restarts or the drain is cancelled with --stop.\n\n" + jobRerunHelp + "\n\n" +
+		"stays out of service until it restarts or you run kvctrld undrain.\n\n" + jobRerunHelp + "\n\n" +
 		"Exit codes: 0 if the drain succeeded, or has started with --wait=false. " +
 		"1 if it failed: nothing could be saved, less than --min-saved was saved, the server reports no events " +
 		"or has left, or the drain was cancelled. 2 if it has not started or is still running. " +
@@ -66,6 +66,18 @@ func newDrain() *clientCommand {
 	c.Flags().Float64Var(&c.minSavedFraction, "min-saved", 0,
 		"minimum fraction (0 to 1) of the data held only by this server that must be confirmed on other servers for "+
 			"the drain to succeed; a drain with a minimum also fails if events of the server were lost")
+	return c.clientCommand
+}
+
+// newUndrain returns the undrain command, which is equivalent to drain --stop.
+func newUndrain() *clientCommand {
+	c := &jobCommand{kind: registry.CommandDrain}
+	c.clientCommand = newClientCommand("undrain INSTANCE", "cancel a drain and return the MP server to service",
+		func(_ *clientCommand, args []string) error {
+			c.serverID = args[0]
+			return c.cancel()
+		})
+	c.SuggestFor = []string{"uncordon", "resume"}
 	return c.clientCommand
 }
 
@@ -349,6 +361,6 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 		rowf(w, "drain succeeded, but stopping %s now would lose %s that it has gained since. "+
 			"To save that too, stop its traffic and drain it again", c.serverID, formatBytes(job.NewUniqueBytes))
 	case isDrain && succeeded:
-		rowf(w, "drain succeeded: %s can be stopped. To keep it in service, run kvctrld drain %[1]s --stop", c.serverID)
+		rowf(w, "drain succeeded: %s can be stopped. To keep it in service, run kvctrld undrain %[1]s", c.serverID)
 	}
 }

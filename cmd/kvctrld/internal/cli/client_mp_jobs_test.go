@@ -86,7 +86,7 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 				`"unsaved":[{"reason":"no_other_server","keys":3,"bytes":1024}]`),
 			fleet:  `{"instance_id":"a/b","draining":true,"drain_failed":true,"event_id":"e"}`,
 			code:   1,
-			stdout: "copied 0 B from a/b in 2s; 1.0 KiB not copied\n  1.0 KiB: no eligible MP server",
+			stdout: "copied 0 B from a/b in 2s; 1.0 KiB not copied\n  1.0 KiB: no other MP server",
 			stderr: "nothing could be copied",
 		},
 		{

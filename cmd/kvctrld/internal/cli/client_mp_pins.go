@@ -202,8 +202,8 @@ func newUnpin() *clientCommand {
 		})
 	c.Long = "Unpin releases one pin or lease on MP servers. " +
 		"Chunks stay protected while any other pin names them.\n\n" +
-		"With --id, unpin releases exactly that pin. IDs belong to a tenant, so add --salt if several tenants use " +
-		"the ID (--salt '' for the tenant without a salt). " +
+		"With --id, unpin releases exactly that pin. IDs belong to a tenant, so add --tenant if several tenants use " +
+		"the ID (--tenant _default for the tenant without a salt). " +
 		"With --tokens, it releases the prompt's lease without an ID, or " +
 		"else one of its counted pins, or else its newest pin with an ID. If the prompt has none of these, it " +
 		"removes one count from each of the prompt's chunks, as LMCache does. It never releases another prompt's lease."
@@ -268,6 +268,9 @@ func newPins() *clientCommand {
 	var offset, limit int
 	c := newRequestCommand("pins", "list the pins and leases (pins with a TTL) on MP servers",
 		func(c *clientCommand, _ []string) ([]byte, error) {
+			if salt == unsaltedTenant {
+				warnf(c.Command, "the pins of the tenant without a salt cannot be selected; omit --tenant to list them")
+			}
 			query := url.Values{"model_name": {model}, "cache_salt": {salt},
 				"offset": {strconv.Itoa(offset)}, "limit": {strconv.Itoa(limit)}}
 			return c.get(replica.Servers, "/cache/pin-objects?"+query.Encode())
@@ -277,7 +280,7 @@ func newPins() *clientCommand {
 		"A legacy row stands for all pins of a model and tenant that were created before version 0.4 or imported " +
 		"from LMCache. kvctrld unpin --id releases any row."
 	flags := c.Flags()
-	flags.StringVar(&model, "model", "", "model name, in LMCache or in requests; only the pins of this model are listed")
+	flags.StringVar(&model, "model", "", "stored or served model name; only the pins of this model are listed")
 	flags.StringVar(&salt, "salt", "", "cache_salt of a tenant; only the pins of this tenant are listed")
 	flags.IntVar(&offset, "offset", 0, "number of pins to skip")
 	flags.IntVar(&limit, "limit", 1000, "maximum number of pins to list, up to 10000")

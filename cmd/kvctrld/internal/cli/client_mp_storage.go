@@ -2,9 +2,14 @@ package cli
 
 import (
 	"cmp"
+	"errors"
+	"fmt"
 	"io"
 	"strings"
 	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
@@ -20,6 +25,14 @@ func newStorage() *clientCommand {
 	c.Long = "Lists each pool of L2 storage: one server's disk, or a store that several servers share.\n\n" +
 		"USED is the size of the indexed chunks. LIMIT comes from the replicas' --l2-limit, and CAPACITY is what the " +
 		"MP server declares. EVICTED is what the current leader has deleted since it was elected."
+	c.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
+		if unknown, ok := errors.AsType[*pflag.NotExistError](err); ok &&
+			strings.Contains(unknown.GetSpecifiedName(), "limit") {
+			return fmt.Errorf("%w: a limit is a setting of the replicas. Set KVCTRL_L2_LIMIT (--l2-limit, or l2.limit "+
+				"in the Helm chart) on each of them, and restart them one at a time", err)
+		}
+		return flagError(cmd, err)
+	})
 	return c
 }
 

@@ -69,7 +69,8 @@ func noReplicaError(failedProbes []probeResult) error {
 		errs = append(errs, fmt.Errorf("%s. %s", probe.describeFailure(), connectionAdvice(probe.err)))
 	}
 	if allUnreachable {
-		const advice = "To start a local replica, run kvctrld serve. For a remote cluster, set --addr or KVCTRL_ADDR."
+		const advice = "To start a local replica, run kvctrld coordinator (for in-process engines: kvctrld serve). " +
+			"For a remote cluster, set --addr or KVCTRL_ADDR."
 		//lint:ignore ST1005 The advice is printed as a line of its own, and is never wrapped in another error.
 		errs = append(errs, errors.New(advice))
 	}
@@ -191,7 +192,9 @@ func (c *clientCommand) runOnActivePlanes(forEngines, forServers func() error) e
 		return forServers()
 	}
 
-	mpPlaneActive := preferred.Servers > 0 || preferred.Ports.Servers != 0 && hasVLLMEngines(preferred.Status)
+	// A chunk size shows that the fleet has had MP servers, even if none is registered now.
+	mpPlaneActive := preferred.Servers > 0 || preferred.Ports.Servers != 0 &&
+		(hasVLLMEngines(preferred.Status) || preferred.ChunkSize > 0 && preferred.Workers == 0)
 	switch {
 	case preferred.Ports.Engines == 0:
 		return forServers()
@@ -263,7 +266,8 @@ func (c *clientCommand) planeURL(target probeResult, plane replica.Plane) (strin
 	}
 	switch {
 	case port == 0 && plane == replica.Servers:
-		return "", fmt.Errorf("replica %s does not serve MP servers: start it with --coordinator-port", target.NodeID)
+		return "", fmt.Errorf("replica %s does not serve MP servers: start it with --coordinator-port 9300, "+
+			"or as kvctrld coordinator", target.NodeID)
 	case port == 0:
 		return "", fmt.Errorf("replica %s serves MP servers only: in-process engines need kvctrld serve", target.NodeID)
 	}

@@ -131,22 +131,44 @@ func printStatus(w io.Writer, status replica.Status) {
 	default:
 		rowf(w, "Cluster: %s, leader %s", status.ClusterID, status.Leader.NodeID)
 	}
-	chunkSize := "chunk size not set yet"
-	if status.ChunkSize > 0 {
-		chunkSize = fmt.Sprintf("chunk size %d", status.ChunkSize)
-	}
-	rowf(w, "In-process engines: %s, %s", formatCount(status.Workers, "worker"), formatCount(status.Keys, "key"))
-	rowf(w, "MP servers: %d, %s", status.Servers, chunkSize)
-	if status.Ports.Servers != 0 && status.Servers == 0 && status.Workers == 0 && !hasVLLMEngines(status) {
-		row(w, "    to register an MP server, start it with --coordinator-url (LMCache operator: spec.coordinator.url)")
-	}
+	printPlanes(w, status)
 	printHitRate(w, status)
 	printRouting(w, status.Routing)
 	printPrefixStore(w, status)
 	rowf(w, "Raft log on %s: %s, last snapshot at index %d",
 		status.NodeID, formatBytes(status.LogBytes), status.LastSnapshotIndex)
 	printFormatLevel(w, status.Status)
-	printHashProfiles(w, status)
+	if showsEngines(status) {
+		printHashProfiles(w, status)
+	}
+}
+
+// showsEngines reports whether the status covers in-process engines: if there are any, or if the replica serves nothing
+// else.
+func showsEngines(status replica.Status) bool {
+	return status.Workers > 0 || status.Keys > 0 || status.Ports.Servers == 0 && status.Servers == 0
+}
+
+// printPlanes prints the size of the fleet in each plane that is in use. For an empty fleet, it says how to add MP
+// servers.
+func printPlanes(w io.Writer, status replica.Status) {
+	if showsEngines(status) {
+		rowf(w, "In-process engines: %s, %s", formatCount(status.Workers, "worker"), formatCount(status.Keys, "key"))
+	}
+	if status.Servers > 0 || status.ChunkSize > 0 || !showsEngines(status) {
+		chunkSize := "chunk size not set yet"
+		if status.ChunkSize > 0 {
+			chunkSize = fmt.Sprintf("chunk size %d", status.ChunkSize)
+		}
+		rowf(w, "MP servers: %d, %s", status.Servers, chunkSize)
+	}
+	switch {
+	case status.Servers > 0 || status.Workers > 0 || hasVLLMEngines(status):
+	case status.Ports.Servers != 0:
+		row(w, "    to register an MP server, start it with --coordinator-url (LMCache operator: spec.coordinator.url)")
+	case status.Ports.Engines != 0:
+		row(w, "    this replica serves no MP servers; for those, restart it with --coordinator-port 9300")
+	}
 }
 
 // printProblems prints the number of problems, then each problem and each notice with its advice.

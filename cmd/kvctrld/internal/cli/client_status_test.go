@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"slices"
 	"strings"
 	"testing"
 )
@@ -67,5 +68,26 @@ func TestStatus_HidesTheLagOfAnUnreachableReplica(t *testing.T) {
 	_, stdout, _ := kvctrld("status", "--addr", r.URL)
 	if !strings.Contains(strings.Join(strings.Fields(stdout), " "), " 8 - unreachable") {
 		t.Errorf("got output\n%s\nwant no lag for the unreachable replica", stdout)
+	}
+}
+
+func TestStatus_OmitsAPlaneThatIsNotInUse(t *testing.T) {
+	const bothPorts = `"ports":{"engines":9000,"mp_servers":9300}`
+	for fields, want := range map[string][]string{
+		bothPorts:                              {"MP servers:", "--coordinator-url"},
+		bothPorts + `,"servers":2`:             {"MP servers:"},
+		bothPorts + `,"workers":2`:             {"In-process engines:", "Hash profile:"},
+		bothPorts + `,"workers":2,"servers":2`: {"MP servers:", "In-process engines:", "Hash profile:"},
+		`"ports":{"engines":9000}`:             {"In-process engines:", "Hash profile:", "--coordinator-port"},
+	} {
+		r := startFakeReplica(t, 200, map[string]string{
+			"/admin/status": `{"leader":{"node_id":"n1"},"hash":{"mode":"auto"},` + fields + `}`})
+		_, stdout, _ := kvctrld("status", "--addr", r.URL)
+		got := slices.DeleteFunc(
+			[]string{"MP servers:", "In-process engines:", "Hash profile:", "--coordinator-url", "--coordinator-port"},
+			func(text string) bool { return !strings.Contains(stdout, text) })
+		if !slices.Equal(got, want) {
+			t.Errorf("%s: got %q, want %q in:\n%s", fields, got, want, stdout)
+		}
 	}
 }

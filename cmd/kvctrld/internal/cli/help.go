@@ -26,7 +26,7 @@ var commandGroups = []struct {
 	{title: "Servers", described: "coordinator serve relay", nameOnly: "alive check-config"},
 	{title: "Inspect", described: "status instances lookup diagnose", nameOnly: "events pins storage"},
 	{title: "Cache", described: "drain warm move prefetch delete pin unpin quota",
-		nameOnly: "chunk-size forget purge scan"},
+		nameOnly: "chunk-size forget purge scan undrain"},
 	{title: "Cluster", described: "backup restore", nameOnly: "detach digest inspect join leave snapshot transfer"},
 	{title: "Tools", described: "estimate", nameOnly: "bench completion help simulate version"},
 	{title: "In-process engines only", nameOnly: "check-finish clear compress decompress health workers"},

@@ -203,10 +203,10 @@ kvctrld chunk-size 512`,
 kvctrld drain mp-1 --max-rate 500MB
 
 # Fail unless 90 % of the cache that only mp-1 holds is saved
-kvctrld drain mp-1 --min-saved 0.9
+kvctrld drain mp-1 --min-saved 0.9`,
 
-# Cancel the drain and return the server to service
-kvctrld drain mp-1 --stop`,
+	"undrain": `
+kvctrld undrain mp-1`,
 
 	"warm": `
 kvctrld warm mp-4 --window 30m`,

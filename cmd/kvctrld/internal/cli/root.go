@@ -84,10 +84,12 @@ func newRootCommand() *cobra.Command {
 		newEstimate(), newBench(), newMan(), newAlive(), newInspect())
 	for _, c := range newClientCommands() {
 		c.addNameCompletions()
+		c.addNameSuggestions()
 		root.AddCommand(c.Command)
 	}
 	for _, cmd := range allSubcommands(root) {
 		configureParsing(cmd)
+		addTenantFlag(cmd)
 		addChoiceCompletions(cmd)
 		addExamples(cmd)
 	}

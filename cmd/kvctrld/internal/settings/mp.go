@@ -65,7 +65,7 @@ func mpSettings(c *Config) Group {
 	if c.Controller { // In serve, both REST ports use the --host of engineSettings.
 		listener = []*Option{
 			setting(&port, c.mpName("port"), 0, "",
-				"additional REST port for MP servers, usually 9300 (default: off, or 9300 with --in-process=false)", portNumber),
+				"additional REST port for MP servers, usually 9300 (default: off)", portNumber),
 		}
 	} else {
 		listener = []*Option{
