@@ -1,4 +1,4 @@
-// Package estimate answers whether kvctrl would raise a fleet's cache hit rate. It runs recorded traffic through the
+// Package estimate answers whether kvctrl would improve a fleet's routing. It runs recorded traffic through the
 // model of package routing with each policy, with other numbers of router replicas, and with other cache sizes.
 //
 // Callers: kvctrld estimate.
@@ -28,6 +28,9 @@ const (
 	MinPrefillSpeed       = 20_000
 )
 
+// maxCapacity leaves room for the largest of curveFactors.
+const maxCapacity = 1 << 58
+
 // maxParallelRuns bounds the memory: each run has its own caches.
 const maxParallelRuns = 4
 
@@ -36,22 +39,26 @@ var curveFactors = []float64{0.125, 0.25, 0.5, 1, 2, 4}
 
 // Options describe the fleet. The messages of Validate name the flags of kvctrld estimate.
 type Options struct {
-	Servers               int // 0 to derive it from the logs
-	Routers               int
-	RouterRestartInterval time.Duration
-	P2P                   bool
-	PrefillSpeed          float64 // in tokens per second; 0 to derive it from the traffic
+	Servers                int // 0 to derive it from the logs
+	Routers                int
+	RouterRestartInterval  time.Duration
+	P2P, SharedL2, Rollout bool
+	WarmUp                 time.Duration
+	// The speeds are in tokens per second, or 0 to derive them from the traffic.
+	PrefillSpeed, L2Speed, P2PSpeed float64
 
-	// At most one of the capacities is set.
+	// The capacities are either in bytes or in tokens.
 	CapacityBytes, CapacityTokens int64
+	L2Bytes, L2Tokens             int64
 	ChunkBytes                    int64 // of all ranks together; 0 to take it from the log
 	Ranks                         int
+	RanksAssumed                  bool // the user did not state Ranks
 	Watermark, EvictionRatio      float64
 }
 
 // Validate returns an error for invalid or conflicting options.
 func (o *Options) Validate() error {
-	const maxCapacity, maxChunkBytes, maxRanks = 1 << 58, 1 << 40, 1024
+	const maxChunkBytes, maxRanks = 1 << 40, 1024
 	var errs []error
 	check := func(ok bool, format string, args ...any) {
 		if !ok {
@@ -64,11 +71,19 @@ func (o *Options) Validate() error {
 		"--routers is %d, want 1 to %d", o.Routers, routing.MaxRouters)
 	check(o.Ranks >= 1 && o.Ranks <= maxRanks, "--ranks is %d, want 1 to %d", o.Ranks, maxRanks)
 	check(o.RouterRestartInterval >= 0, "--router-restart-every must not be negative")
-	check(o.PrefillSpeed == 0 || o.PrefillSpeed >= 1 && !math.IsInf(o.PrefillSpeed, 0),
-		"--compute is %v, want at least 1 token per second", o.PrefillSpeed)
+	check(o.WarmUp >= 0, "--warm-up must not be negative")
+	checkSpeed := func(flag string, speed float64) {
+		check(speed == 0 || speed >= 1 && !math.IsInf(speed, 0),
+			"%s is %v, want at least 1 token per second", flag, speed)
+	}
+	checkSpeed("--compute", o.PrefillSpeed)
+	checkSpeed("--l2-speed", o.L2Speed)
+	checkSpeed("--p2p-speed", o.P2PSpeed)
 	check(o.CapacityBytes == 0 || o.CapacityTokens == 0, "set either --capacity or --capacity-tokens, not both")
-	check(min(o.CapacityBytes, o.CapacityTokens) >= 0 && max(o.CapacityBytes, o.CapacityTokens) <= maxCapacity,
-		"the capacity is negative or too large")
+	check(o.L2Bytes == 0 || o.CapacityBytes != 0, "--l2-capacity needs --capacity, the size of L1 in bytes")
+	check(o.L2Tokens == 0 || o.CapacityBytes == 0, "with --capacity, set --l2-capacity and not --l2-capacity-tokens")
+	capacities := []int64{o.CapacityBytes, o.CapacityTokens, o.L2Bytes, o.L2Tokens}
+	check(slices.Min(capacities) >= 0 && slices.Max(capacities) <= maxCapacity, "the capacity is negative or too large")
 	check(o.ChunkBytes >= 0 && o.ChunkBytes <= maxChunkBytes, "--chunk-bytes is negative or too large")
 	check(o.Watermark > 0 && o.Watermark <= 1,
 		"--eviction-trigger-watermark is %v, want more than 0 and at most 1", o.Watermark)
@@ -79,7 +94,15 @@ func (o *Options) Validate() error {
 // ByPolicy has one figure for each routing policy.
 type ByPolicy map[routing.Policy]float64
 
-// Report is the result of an estimate, and the JSON output of kvctrld estimate. Hit rates are fractions of Tokens.
+// Figures are the results of all policies in one setup.
+type Figures struct {
+	HitRates ByPolicy `json:"hit_rates"`
+	// WaitP90 is the 90th percentile of the seconds from a request's arrival to the end of its prefill.
+	WaitP90 ByPolicy `json:"wait_p90_seconds"`
+}
+
+// Report is the result of an estimate, and the JSON output of kvctrld estimate. Hit rates are fractions of the
+// prompt tokens after the warm-up.
 type Report struct {
 	Requests        int     `json:"requests"`
 	Tokens          int64   `json:"tokens"`
@@ -90,15 +113,18 @@ type Report struct {
 	Servers int `json:"servers"`
 	Setup
 	Capacity
-	PrefillSpeed float64 `json:"prefill_tokens_per_second"`
+	SharedL2      bool    `json:"l2_shared"`
+	PrefillSpeed  float64 `json:"prefill_tokens_per_second"`
+	L2Speed       float64 `json:"l2_tokens_per_second"`
+	P2PSpeed      float64 `json:"p2p_tokens_per_second"`
+	WarmUpSeconds float64 `json:"warm_up_seconds"`
 
-	// Policies lists the keys of HitRates in the order for tables.
+	// Policies lists the keys of HitRates in the order for tables. It omits routing.KVAware, which runs only in the
+	// configured setup.
 	Policies []routing.Policy `json:"-"`
-	HitRates ByPolicy         `json:"hit_rates"`
+	Figures
 	// LoadImbalance is the tokens that the busiest server computes, as a multiple of the mean.
 	LoadImbalance ByPolicy `json:"load_imbalance"`
-	// WaitP90 is the 90th percentile of the seconds from a request's arrival to the end of its prefill.
-	WaitP90 ByPolicy `json:"wait_p90_seconds"`
 
 	Variations []Variation  `json:"variations"`
 	Curve      []CurvePoint `json:"curve"`
@@ -114,24 +140,35 @@ type Setup struct {
 	Routers              int     `json:"routers"`
 	RouterRestartSeconds float64 `json:"router_restart_seconds"` // 0 for no restarts
 	P2P                  bool    `json:"p2p"`
+	Rollout              bool    `json:"rollout"`
 }
 
-// Capacity is the size of one server's cache, in the unit in which the user gave it.
+// Capacity is the size of one server's L1 and of an L2, in the unit in which the user gave it.
 type Capacity struct {
-	Bytes  int64 `json:"capacity_bytes,omitempty"`
-	Tokens int64 `json:"capacity_tokens,omitempty"`
+	Bytes    int64 `json:"capacity_bytes,omitempty"`
+	Tokens   int64 `json:"capacity_tokens,omitempty"`
+	L2Bytes  int64 `json:"l2_capacity_bytes,omitempty"`
+	L2Tokens int64 `json:"l2_capacity_tokens,omitempty"`
 }
 
-// Variation has the hit rates with another setup.
+func (c Capacity) l1() int64 { return max(c.Bytes, c.Tokens) }
+func (c Capacity) l2() int64 { return max(c.L2Bytes, c.L2Tokens) }
+
+func (c Capacity) times(factor float64) Capacity {
+	scale := func(n int64) int64 { return int64(math.Ceil(float64(n) * factor)) }
+	return Capacity{scale(c.Bytes), scale(c.Tokens), scale(c.L2Bytes), scale(c.L2Tokens)}
+}
+
+// Variation has the results with another setup.
 type Variation struct {
 	Setup
-	HitRates ByPolicy `json:"hit_rates"`
+	Figures
 }
 
-// CurvePoint has the hit rates with one cache size.
+// CurvePoint has the results with one cache size.
 type CurvePoint struct {
 	Capacity
-	HitRates ByPolicy `json:"hit_rates"`
+	Figures
 }
 
 // Estimate is a planned set of runs.
@@ -139,7 +176,7 @@ type Estimate struct {
 	trace  *trace.Trace
 	base   routing.Scenario
 	report *Report
-	runs   map[runKey][]ByPolicy // with the tables that receive each run's hit rate
+	runs   map[runKey][]Figures // with the tables that receive each run's results
 	order  []runKey
 }
 
@@ -147,7 +184,7 @@ type Estimate struct {
 type runKey struct {
 	policy   routing.Policy
 	setup    Setup
-	capacity int64
+	capacity Capacity
 }
 
 // New plans an estimate. It returns an error if the options do not fit the trace.
@@ -155,11 +192,16 @@ func New(t *trace.Trace, o Options) (*Estimate, error) {
 	report := &Report{
 		Requests: len(t.Requests), Tokens: t.Tokens(), Models: len(t.Models), DurationSeconds: t.Duration().Seconds(),
 		Servers:  cmp.Or(o.Servers, t.ConcurrentServers(), DefaultServers),
-		Setup:    Setup{Routers: o.Routers, RouterRestartSeconds: o.RouterRestartInterval.Seconds(), P2P: o.P2P},
-		Capacity: Capacity{Bytes: o.CapacityBytes, Tokens: o.CapacityTokens},
+		Setup:    Setup{o.Routers, o.RouterRestartInterval.Seconds(), o.P2P, o.Rollout},
+		Capacity: Capacity{o.CapacityBytes, o.CapacityTokens, o.L2Bytes, o.L2Tokens},
+		SharedL2: o.SharedL2, WarmUpSeconds: o.WarmUp.Seconds(),
 		Policies: []routing.Policy{routing.RoundRobin, routing.SessionAffinity, routing.RouterHistory, routing.KVCtrl,
 			routing.Unlimited},
-		LoadImbalance: ByPolicy{}, WaitP90: ByPolicy{}, Notes: append([]string{}, t.Notes...),
+		LoadImbalance: ByPolicy{}, Notes: append([]string{}, t.Notes...),
+	}
+	if o.WarmUp > t.Duration() {
+		return nil, fmt.Errorf("--warm-up is %s, but the traffic ends after %s",
+			o.WarmUp, Seconds(report.DurationSeconds))
 	}
 	for _, request := range t.Requests {
 		report.Conversations = max(report.Conversations, int(request.Session)+1)
@@ -178,21 +220,24 @@ func New(t *trace.Trace, o Options) (*Estimate, error) {
 		return nil, err
 	}
 	report.PrefillSpeed = cmp.Or(o.PrefillSpeed, prefillSpeed(t, report.Servers))
+	report.L2Speed = cmp.Or(o.L2Speed, routing.DefaultL2Speedup*report.PrefillSpeed)
+	report.P2PSpeed = cmp.Or(o.P2PSpeed, routing.DefaultP2PSpeedup*report.PrefillSpeed)
 	e := &Estimate{
-		trace: t, report: report, runs: map[runKey][]ByPolicy{},
-		base: routing.Scenario{Servers: report.Servers, Cache: cache, PrefillSpeed: report.PrefillSpeed},
+		trace: t, report: report, runs: map[runKey][]Figures{},
+		base: routing.Scenario{
+			Servers: report.Servers, Cache: cache, SharedL2: o.SharedL2, WarmUp: o.WarmUp,
+			PrefillSpeed: report.PrefillSpeed, L2Speed: report.L2Speed, P2PSpeed: report.P2PSpeed,
+		},
 	}
 
-	report.HitRates = e.plan(report.Setup, cache.Capacity)
-	for _, setup := range variations(report.Setup, t.Duration()) {
-		report.Variations = append(report.Variations, Variation{Setup: setup, HitRates: e.plan(setup, cache.Capacity)})
+	report.Figures = e.plan(report.Setup, report.Capacity)
+	e.add(newRunKey(routing.KVAware, report.Setup, report.Capacity), report.Figures)
+	for _, setup := range report.variations(t.Duration()) {
+		report.Variations = append(report.Variations, Variation{setup, e.plan(setup, report.Capacity)})
 	}
 	for _, factor := range curveFactors {
-		scale := func(n int64) int64 { return int64(math.Ceil(float64(n) * factor)) }
-		report.Curve = append(report.Curve, CurvePoint{
-			Capacity: Capacity{Bytes: scale(report.Capacity.Bytes), Tokens: scale(report.Capacity.Tokens)},
-			HitRates: e.plan(report.Setup, scale(cache.Capacity)),
-		})
+		capacity := report.Capacity.times(factor)
+		report.Curve = append(report.Curve, CurvePoint{capacity, e.plan(report.Setup, capacity)})
 	}
 	return e, nil
 }
@@ -213,6 +258,9 @@ func (r *Report) compareWithLoggedFleet(t *trace.Trace) {
 	if !r.isLoggedFleet {
 		r.notef("observed is the result of the logged fleet, whose size was %d and not %d", concurrent, r.Servers)
 	}
+	if r.Rollout {
+		r.notef("observed keeps each request on its logged server during the rollout, which a router could not do")
+	}
 	if len(t.Models) > 1 && r.Servers != len(t.Servers) {
 		r.notef("every server is assumed to serve every model; otherwise, estimate each model's logs separately")
 	}
@@ -220,13 +268,14 @@ func (r *Report) compareWithLoggedFleet(t *trace.Trace) {
 
 // cacheSize resolves the size of a server's cache, and records it in the report.
 func (r *Report) cacheSize(t *trace.Trace, o Options) (routing.CacheSize, error) {
-	if r.Capacity == (Capacity{}) {
+	if r.Capacity.l1() == 0 {
 		r.Capacity.Tokens = DefaultCapacityTokens
 		r.notef("a cache of %s per server is assumed; set --capacity or --capacity-tokens", r.Capacity)
 	}
-	size := routing.CacheSize{
-		Capacity: max(r.Capacity.Bytes, r.Capacity.Tokens), Watermark: o.Watermark, EvictionRatio: o.EvictionRatio,
+	if o.SharedL2 && r.Capacity.l2() == 0 {
+		r.notef("the shared storage is assumed to have no limit; set --l2-capacity or --l2-capacity-tokens")
 	}
+	size := routing.CacheSize{Watermark: o.Watermark, EvictionRatio: o.EvictionRatio}
 	for _, model := range t.Models {
 		chunk := int64(model.ChunkSize)
 		if r.Capacity.Bytes > 0 {
@@ -237,13 +286,20 @@ func (r *Report) cacheSize(t *trace.Trace, o Options) (routing.CacheSize, error)
 			return size, errors.New("the input does not tell the size of a chunk in bytes, which --capacity needs; " +
 				"set --chunk-bytes, or use --capacity-tokens")
 		}
-		if size.Capacity < chunk {
+		if r.Capacity.l1() < chunk {
 			return size, fmt.Errorf("a cache of %s is smaller than one chunk; is a unit such as GiB missing?",
 				r.Capacity)
 		}
+		if l2 := r.Capacity.l2(); l2 > 0 && l2 < chunk {
+			return size, fmt.Errorf("an L2 of %s is smaller than one chunk; is a unit such as GiB missing?",
+				r.Capacity.l2Size())
+		}
 	}
-	if r.Capacity.Bytes > 0 && o.ChunkBytes == 0 && o.Ranks == 1 {
-		r.notef("the log has the size of a chunk on one rank; with tensor parallelism, set --ranks")
+	if r.Capacity.Bytes > 0 && o.ChunkBytes == 0 {
+		if o.RanksAssumed {
+			r.notef("the log has the size of a chunk on one rank; with tensor parallelism, set --ranks")
+		}
+		r.notef("for a hybrid model with --separate-object-groups, the log understates a chunk; set --chunk-bytes")
 	}
 	return size, nil
 }
@@ -267,45 +323,57 @@ func prefillSpeed(t *trace.Trace, servers int) float64 {
 }
 
 // variations returns the setups that differ from the configured one in a single respect. The last one switches P2P.
-func variations(configured Setup, duration time.Duration) []Setup {
+func (r *Report) variations(duration time.Duration) (setups []Setup) {
 	const restartInterval = 15 * time.Minute
-	var setups []Setup
-	for _, routers := range []int{1, 2, 3, 4} {
-		setups = append(setups, Setup{routers, configured.RouterRestartSeconds, configured.P2P})
-	}
-	if configured.RouterRestartSeconds > 0 {
-		setups = append(setups, Setup{configured.Routers, 0, configured.P2P})
-	} else if duration > restartInterval {
-		setups = append(setups, Setup{configured.Routers, restartInterval.Seconds(), configured.P2P})
-	}
-	setups = append(setups, Setup{configured.Routers, configured.RouterRestartSeconds, !configured.P2P})
-	return slices.DeleteFunc(setups, func(s Setup) bool { return s == configured })
-}
-
-// plan adds one run per policy, and returns the table that will receive their hit rates.
-func (e *Estimate) plan(setup Setup, capacity int64) ByPolicy {
-	hitRates := ByPolicy{}
-	for _, policy := range e.report.Policies {
-		key := newRunKey(policy, setup, capacity)
-		if e.runs[key] == nil {
-			e.order = append(e.order, key)
+	vary := func(change func(*Setup)) {
+		setup := r.Setup
+		if change(&setup); setup != r.Setup {
+			setups = append(setups, setup)
 		}
-		e.runs[key] = append(e.runs[key], hitRates)
 	}
-	return hitRates
+	for _, routers := range []int{1, 2, 3, 4} {
+		vary(func(s *Setup) { s.Routers = routers })
+	}
+	if r.RouterRestartSeconds > 0 {
+		vary(func(s *Setup) { s.RouterRestartSeconds = 0 })
+	} else if duration > restartInterval {
+		vary(func(s *Setup) { s.RouterRestartSeconds = restartInterval.Seconds() })
+	}
+	// Without a local L2, a rollout leaves nothing that kvctrl could know of.
+	if r.Rollout || r.Capacity.l2() > 0 && !r.SharedL2 {
+		vary(func(s *Setup) { s.Rollout = !s.Rollout })
+	}
+	vary(func(s *Setup) { s.P2P = !s.P2P })
+	return setups
 }
 
-func newRunKey(policy routing.Policy, setup Setup, capacity int64) runKey {
+// plan adds one run per policy, and returns the tables that will receive their results.
+func (e *Estimate) plan(setup Setup, capacity Capacity) Figures {
+	figures := Figures{HitRates: ByPolicy{}, WaitP90: ByPolicy{}}
+	for _, policy := range e.report.Policies {
+		e.add(newRunKey(policy, setup, capacity), figures)
+	}
+	return figures
+}
+
+func (e *Estimate) add(key runKey, figures Figures) {
+	if e.runs[key] == nil {
+		e.order = append(e.order, key)
+	}
+	e.runs[key] = append(e.runs[key], figures)
+}
+
+func newRunKey(policy routing.Policy, setup Setup, capacity Capacity) runKey {
 	switch policy {
 	case routing.Unlimited:
 		return runKey{policy: policy}
-	case routing.RouterHistory:
+	case routing.RouterHistory, routing.KVAware:
 	case routing.KVCtrl:
 		setup.Routers = 0
 	case routing.RoundRobin:
 		setup.RouterRestartSeconds = 0
 	default:
-		setup = Setup{P2P: setup.P2P}
+		setup.Routers, setup.RouterRestartSeconds = 0, 0
 	}
 	return runKey{policy: policy, setup: setup, capacity: capacity}
 }
@@ -322,14 +390,16 @@ func (e *Estimate) Run(ctx context.Context, progress func(float64)) (*Report, er
 			if err != nil {
 				return err
 			}
+			wait, isFleet := result.Wait(90).Seconds(), key.policy != routing.Unlimited
 			mu.Lock()
 			defer mu.Unlock()
-			for _, hitRates := range e.runs[key] {
-				hitRates[key.policy] = result.HitRate()
+			for _, figures := range e.runs[key] {
+				if figures.HitRates[key.policy] = result.HitRate(); isFleet {
+					figures.WaitP90[key.policy] = wait
+				}
 			}
-			if key == newRunKey(key.policy, e.report.Setup, e.base.Cache.Capacity) && key.policy != routing.Unlimited {
+			if isFleet && key == newRunKey(key.policy, e.report.Setup, e.report.Capacity) {
 				e.report.LoadImbalance[key.policy] = result.Imbalance()
-				e.report.WaitP90[key.policy] = result.Wait(90).Seconds()
 			}
 			done++
 			progress(float64(done) / float64(len(e.order)))
@@ -345,7 +415,11 @@ func (e *Estimate) Run(ctx context.Context, progress func(float64)) (*Report, er
 
 func (e *Estimate) scenario(key runKey) routing.Scenario {
 	s := e.base
-	s.Policy, s.Cache.Capacity, s.P2P, s.Routers = key.policy, key.capacity, key.setup.P2P, key.setup.Routers
+	s.Policy, s.Cache.Capacity, s.L2Capacity = key.policy, key.capacity.l1(), key.capacity.l2()
+	if s.SharedL2 {
+		s.L2Capacity = cmp.Or(s.L2Capacity, maxCapacity)
+	}
+	s.P2P, s.Rollout, s.Routers = key.setup.P2P, key.setup.Rollout, key.setup.Routers
 	s.RouterRestartInterval = time.Duration(key.setup.RouterRestartSeconds * float64(time.Second))
 	if key.policy == routing.Observed {
 		s.Servers = len(e.trace.Servers)

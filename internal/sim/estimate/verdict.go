@@ -2,154 +2,169 @@ package estimate
 
 import (
 	"fmt"
-	"strconv"
 	"strings"
-	"time"
 
 	"github.com/kvctrl/kvctrl/internal/sim/routing"
 )
 
-// minGain is the smallest difference in hit rate that counts. Smaller ones are within the error of the model.
-const minGain = 0.02
+// The smallest differences that count. Smaller ones are within the error of the model.
+const (
+	// minSaving is a share of the prefill work. Near a hit rate of 100%, a single point can be half of that work.
+	minSaving = 0.05
+	// A wait must differ both by a factor and by a number of seconds.
+	minWaitFactor, minWaitSeconds = 1.5, 0.25
+)
 
 // Verdict says whether kvctrl would improve the routing.
 type Verdict struct {
 	Improves bool `json:"improves"`
-	// Baseline is the better one of router_history and observed, and Gain is the hit rate of kvctrl minus that of the
-	// baseline. Session affinity is no baseline, because not every client can send a session ID.
+	// Baseline is the stronger one of router_history and observed. Session affinity is no baseline, because not every
+	// client can send a session ID.
 	Baseline routing.Policy `json:"baseline"`
-	Gain     float64        `json:"gain"`
-	Text     string         `json:"text"`
+	// Gain is the hit rate of kvctrl minus that of the baseline.
+	Gain float64 `json:"gain"`
+	// PrefillSaved is the share of the baseline's prefill work that kvctrl saves. It is negative if kvctrl adds work.
+	PrefillSaved float64 `json:"prefill_saved"`
+	Text         string  `json:"text"`
 }
 
-func (r *Report) judge() Verdict {
-	rates := r.HitRates
-	observed := rates[routing.Observed]
-	v := Verdict{Baseline: routing.RouterHistory}
-	if r.isLoggedFleet && observed >= rates[routing.RouterHistory] {
-		v.Baseline = routing.Observed
-	}
-	v.Gain = rates[routing.KVCtrl] - rates[v.Baseline]
-	v.Improves = v.Gain >= minGain
+// outcome is the result of one policy.
+type outcome struct{ hitRate, wait float64 }
 
-	var sentences []string
-	say := func(format string, args ...any) { sentences = append(sentences, fmt.Sprintf(format, args...)) }
+func (f Figures) of(policy routing.Policy) outcome {
+	return outcome{f.HitRates[policy], f.WaitP90[policy]}
+}
+
+// saving returns the share of another outcome's prefill work that o saves.
+func (o outcome) saving(other outcome) float64 {
+	if other.hitRate == 1 {
+		return 0
+	}
+	return (o.hitRate - other.hitRate) / (1 - other.hitRate)
+}
+
+func (o outcome) isFasterThan(other outcome) bool {
+	return other.wait >= max(minWaitFactor*o.wait, o.wait+minWaitSeconds)
+}
+
+// beats reports whether o has clearly shorter waits, or else clearly less prefill work without clearly longer waits.
+func (o outcome) beats(other outcome) bool {
+	return o.isFasterThan(other) || o.saving(other) >= minSaving && !other.isFasterThan(o)
+}
+
+func (o outcome) String() string {
+	return fmt.Sprintf("a hit rate of %s and a p90 wait of %s", Percent(o.hitRate), Seconds(o.wait))
+}
+
+// baseline returns the policy that kvctrl has to beat: one that it does not beat, or else the one with more hits.
+func (r *Report) baseline() routing.Policy {
+	if !r.isLoggedFleet || r.Rollout {
+		return routing.RouterHistory
+	}
+	ours, observed, history := r.of(routing.KVCtrl), r.of(routing.Observed), r.of(routing.RouterHistory)
+	isStronger := observed.hitRate >= history.hitRate
+	if ours.beats(observed) != ours.beats(history) {
+		isStronger = ours.beats(history)
+	}
+	if isStronger {
+		return routing.Observed
+	}
+	return routing.RouterHistory
+}
+
+// sentences collects the text of a verdict.
+type sentences []string
+
+func (s *sentences) addf(format string, args ...any) { *s = append(*s, fmt.Sprintf(format, args...)) }
+
+func (r *Report) judge() Verdict {
+	v := Verdict{Baseline: r.baseline()}
+	ours, theirs := r.of(routing.KVCtrl), r.of(v.Baseline)
+	v.Improves, v.Gain, v.PrefillSaved = ours.beats(theirs), ours.hitRate-theirs.hitRate, ours.saving(theirs)
+
 	baseline := "a router that uses its own history"
 	if v.Baseline == routing.Observed {
 		baseline = "your current routing"
 	}
+	var text sentences
 	const no = "kvctrl would not improve your routing"
 	switch {
 	case v.Improves:
-		say("kvctrl would raise the hit rate to %s, from %s with %s.",
-			Percent(rates[routing.KVCtrl]), Percent(rates[v.Baseline]), baseline)
-		if rates[routing.SessionAffinity] > rates[routing.KVCtrl]-minGain {
-			cost := ""
-			if wait, ours := r.WaitP90[routing.SessionAffinity], r.WaitP90[routing.KVCtrl]; wait > 1.2*ours {
-				cost = fmt.Sprintf(", but it ignores load: its p90 wait is %s instead of %s",
-					Seconds(wait), Seconds(ours))
-			}
-			say("If your clients send session IDs, session affinity reaches %s without kvctrl%s.",
-				Percent(rates[routing.SessionAffinity]), cost)
-		}
-	case rates[routing.Unlimited] < minGain:
-		say("%s: these prompts share so little that even an unlimited cache would hit %s.",
-			no, Percent(rates[routing.Unlimited]))
+		r.describeGain(&text, theirs, baseline)
 	case r.Servers == 1:
-		say("%s: with one server, a router has no choice.", no)
+		text.addf("%s: with one server, a router has no choice.", no)
+	case r.HitRates[routing.Unlimited] < minSaving/2:
+		text.addf("%s: these prompts share so little that even an unlimited cache would hit %s.",
+			no, Percent(r.HitRates[routing.Unlimited]))
+		r.describeOtherRouters(&text, v.Baseline)
 	default:
-		say("%s: it reaches %s, and %s reaches %s.",
-			no, Percent(rates[routing.KVCtrl]), baseline, Percent(rates[v.Baseline]))
-		if r.isLoggedFleet && !r.fleetChanged && rates[routing.RouterHistory]-observed >= minGain {
-			say("Such a router would improve on your current %s, and does not need kvctrl.", Percent(observed))
-		}
-		for _, other := range r.Variations {
-			gain := other.HitRates[routing.KVCtrl] - other.HitRates[routing.RouterHistory]
-			if v.Baseline == routing.RouterHistory && gain >= minGain {
-				say("With %s, kvctrl would gain %.1f points.", other.Difference(r.Setup), 100*gain)
-				break
-			}
-		}
+		text.addf("%s: it reaches %s, and %s reaches %s and %s.",
+			no, ours, baseline, Percent(theirs.hitRate), Seconds(theirs.wait))
+		r.describeOtherRouters(&text, v.Baseline)
 	}
-	withP2P := r.Variations[len(r.Variations)-1].HitRates[v.Baseline]
-	if !r.P2P && withP2P-rates[v.Baseline] >= max(minGain, v.Gain) {
-		say("P2P between the MP servers would reach %s without kvctrl, at the cost of network transfers.",
-			Percent(withP2P))
-	}
-	largest := r.Curve[len(r.Curve)-1]
-	if gain := largest.HitRates[v.Baseline] - rates[v.Baseline]; gain >= max(minGain, v.Gain) {
-		say("A cache of %s per server would add %.1f points without kvctrl.", largest.Capacity, 100*gain)
-	}
-	v.Text = strings.Join(sentences, " ")
+	r.describeOtherRemedies(&text, v.Baseline)
+	v.Text = strings.Join(text, " ")
 	return v
 }
 
-// Difference names the respect in which a variation differs from the configured setup.
-func (s Setup) Difference(configured Setup) string {
-	switch {
-	case s.Routers != configured.Routers:
-		return s.describeRouters()
-	case s.RouterRestartSeconds != configured.RouterRestartSeconds:
-		return s.describeRestarts()
+func (r *Report) describeGain(text *sentences, theirs outcome, baseline string) {
+	ours := r.of(routing.KVCtrl)
+	if saving := ours.saving(theirs); saving >= minSaving {
+		text.addf("kvctrl would raise the hit rate to %s, from %s with %s, and so save %.0f%% of the prefill work.",
+			Percent(ours.hitRate), Percent(theirs.hitRate), baseline, 100*saving)
+		text.addf("The p90 wait would be %s instead of %s.", Seconds(ours.wait), Seconds(theirs.wait))
+	} else {
+		text.addf("kvctrl would cut the p90 wait to %s, from %s with %s. The hit rate would be %s instead of %s.",
+			Seconds(ours.wait), Seconds(theirs.wait), baseline, Percent(ours.hitRate), Percent(theirs.hitRate))
 	}
-	return s.describeP2P()
+	if scored := r.of(routing.KVAware); ours.beats(scored) {
+		text.addf("With vllm-router's scoring, expect %s.", scored)
+	}
+	const affinityReaches = "If your clients send session IDs, session affinity reaches"
+	switch affinity := r.of(routing.SessionAffinity); {
+	case ours.saving(affinity) >= 2*minSaving:
+	case ours.isFasterThan(affinity):
+		text.addf("%s %s without kvctrl, but it ignores load: its p90 wait is %s.",
+			affinityReaches, Percent(affinity.hitRate), Seconds(affinity.wait))
+	default:
+		text.addf("%s %s without kvctrl.", affinityReaches, affinity)
+	}
 }
 
-func (s Setup) String() string {
-	return s.describeRouters() + ", " + s.describeRestarts() + ", " + s.describeP2P()
+// describeOtherRouters says whether a better router would help without kvctrl, and in which setup kvctrl would.
+func (r *Report) describeOtherRouters(text *sentences, baseline routing.Policy) {
+	if baseline != routing.RouterHistory {
+		return
+	}
+	observed := r.of(routing.Observed)
+	if r.isLoggedFleet && !r.fleetChanged && r.of(baseline).beats(observed) {
+		text.addf("Such a router needs no kvctrl, and would improve on your current routing, which has %s.", observed)
+	}
+	for _, other := range r.Variations {
+		ours, theirs := other.of(routing.KVCtrl), other.of(baseline)
+		if !ours.beats(theirs) {
+			continue
+		}
+		if setup := other.Difference(r.Setup); ours.saving(theirs) >= minSaving {
+			text.addf("With %s, kvctrl would gain %.1f points, or %.0f%% of the prefill work.",
+				setup, 100*(ours.hitRate-theirs.hitRate), 100*ours.saving(theirs))
+		} else {
+			text.addf("With %s, kvctrl would cut the p90 wait from %s to %s.",
+				setup, Seconds(theirs.wait), Seconds(ours.wait))
+		}
+		return
+	}
 }
 
-func (s Setup) describeRouters() string {
-	if s.Routers == 1 {
-		return "1 router replica"
+// describeOtherRemedies names the changes to the servers that would help at least as much as kvctrl.
+func (r *Report) describeOtherRemedies(text *sentences, baseline routing.Policy) {
+	ours, today := r.of(routing.KVCtrl), r.of(baseline)
+	helps := func(o outcome) bool { return o.saving(today) >= minSaving && o.beats(today) && !ours.beats(o) }
+	if withP2P := r.Variations[len(r.Variations)-1].of(baseline); !r.P2P && helps(withP2P) {
+		text.addf("P2P between the MP servers would reach %s without kvctrl.", withP2P)
 	}
-	return fmt.Sprintf("%d router replicas", s.Routers)
-}
-
-func (s Setup) describeRestarts() string {
-	if s.RouterRestartSeconds == 0 {
-		return "no router restarts"
+	if largest := r.Curve[len(r.Curve)-1]; helps(largest.of(baseline)) {
+		text.addf("A cache of %s per server would add %.1f points without kvctrl.",
+			largest.Capacity.Describe(r.SharedL2), 100*(largest.HitRates[baseline]-today.hitRate))
 	}
-	return "a router restart every " + Seconds(s.RouterRestartSeconds)
-}
-
-func (s Setup) describeP2P() string {
-	if s.P2P {
-		return "P2P"
-	}
-	return "no P2P"
-}
-
-func (c Capacity) String() string {
-	if c.Bytes > 0 {
-		return scaled(c.Bytes, 1024, " B", " KiB", " MiB", " GiB", " TiB", " PiB")
-	}
-	return Count(c.Tokens) + " tokens"
-}
-
-// Count formats a large number, such as 4.1M.
-func Count(n int64) string { return scaled(n, 1000, "", "k", "M", "G", "T") }
-
-func scaled(n int64, base float64, units ...string) string {
-	value := float64(n)
-	for ; value >= base && len(units) > 1; units = units[1:] {
-		value /= base
-	}
-	decimals := 1
-	if value >= 100 {
-		decimals = 0
-	}
-	return strings.TrimSuffix(strconv.FormatFloat(value, 'f', decimals, 64), ".0") + units[0]
-}
-
-// Percent formats a fraction as a percentage.
-func Percent(fraction float64) string { return fmt.Sprintf("%.1f%%", 100*fraction) }
-
-// Seconds formats a duration with a precision that suits its length, such as 0.25s or 1h5m.
-func Seconds(seconds float64) string {
-	if seconds < 60 {
-		return strconv.FormatFloat(seconds, 'f', 2, 64) + "s"
-	}
-	text := time.Duration(seconds * float64(time.Second)).Round(time.Second).String()
-	return strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(text)
 }

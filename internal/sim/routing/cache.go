@@ -32,6 +32,8 @@ type caches struct {
 	entries []entry
 	free    int32   // the first unused entry, linked by nextHolder
 	sources []int32 // scratch space of serve
+	// fromPeers is the part of the last hit of serve that peers supplied.
+	fromPeers int32
 }
 
 // none ends a list of entries. Entry 0 is the head of an LRU list, so it is in no other list.
@@ -66,6 +68,13 @@ func (c *caches) clear() {
 	clear(c.used)
 }
 
+// empty empties the cache of one server.
+func (c *caches) empty(server int) {
+	for c.used[server] > 0 {
+		c.evictOldest(int32(server), c.used[server])
+	}
+}
+
 // match sets cached to the length of the prefix that each server holds.
 func (c *caches) match(path []trace.Segment, cached []int32) {
 	clear(cached)
@@ -86,13 +95,16 @@ func (c *caches) match(path []trace.Segment, cached []int32) {
 // serve runs a request on a server, and returns the length of the prefix that was cached. The server stores what it
 // computes.
 func (c *caches) serve(server, model int32, path []trace.Segment, p2p bool) (hit int32) {
-	c.sources = c.sources[:0]
+	c.sources, c.fromPeers = c.sources[:0], 0
 	for _, segment := range path {
 		source, longest := c.find(segment.ID, server)
 		if hit == segment.Start {
 			length := segment.End - segment.Start
 			if !p2p || c.entries[source].tokens == length {
 				longest = source
+			}
+			if longest != source {
+				c.fromPeers += c.entries[longest].tokens - c.entries[source].tokens
 			}
 			if hit += c.entries[longest].tokens; hit == segment.End {
 				source = longest

@@ -24,6 +24,8 @@ const (
 	RouterHistory Policy = "router_history"
 	// KVCtrl chooses like RouterHistory, but knows what the servers hold.
 	KVCtrl Policy = "kvctrl"
+	// KVAware knows as much as KVCtrl, but scores like vllm-router. Only Run supports it.
+	KVAware Policy = "kvctrl_vllm_router"
 	// Unlimited sends everything to one server whose cache has no limit. No policy can do better.
 	Unlimited Policy = "unlimited"
 )
@@ -47,8 +49,10 @@ type Router struct {
 	random      *rand.Rand
 	histories   []*caches // by replica
 	remembered  []int32
+	kvAware     *kvAware
 	nextRestart time.Duration
-	load        []load // by server
+	load        []load   // by server
+	addresses   []uint64 // by server; a rollout changes them
 }
 
 // pool is the servers that can serve a model.
@@ -71,9 +75,19 @@ func NewRouter(t *trace.Trace, s Scenario) *Router {
 		remembered: make([]int32, s.Servers), nextRestart: s.RouterRestartInterval,
 	}
 	if s.Policy == RouterHistory {
-		for range s.Routers {
-			r.histories = append(r.histories, newCaches(t, s.Servers, s.Cache))
+		remembered := s.Cache
+		if s.hasLocalL2() && s.L2Capacity > s.Cache.Capacity {
+			remembered = s.l2Size()
 		}
+		for range s.Routers {
+			r.histories = append(r.histories, newCaches(t, s.Servers, remembered))
+		}
+	}
+	if s.Policy == KVAware {
+		r.kvAware = newKVAware(s)
+	}
+	for server := range s.Servers {
+		r.addresses = append(r.addresses, uint64(server))
 	}
 	return r
 }
@@ -121,9 +135,7 @@ func (r *Router) Route(request *trace.Request, path []trace.Segment, cached []in
 		*turn++
 		return pool.servers[(*turn-1)%len(pool.servers)]
 	case SessionAffinity:
-		var hash rand.PCG
-		hash.Seed(uint64(request.Session), 0)
-		return pool.servers[hash.Uint64()%uint64(len(pool.servers))]
+		return r.hash(request.Session, pool.servers)
 	case RouterHistory:
 		history := r.histories[r.random.IntN(r.scenario.Routers)]
 		history.match(path, r.remembered)
@@ -132,8 +144,35 @@ func (r *Router) Route(request *trace.Request, path []trace.Segment, cached []in
 		return server
 	case KVCtrl:
 		return r.cheapest(request, pool.servers, cached)
+	case KVAware:
+		return r.kvAware.choose(request, pool.servers, cached, r.random)
 	}
 	return 0
+}
+
+// hash returns the server of a conversation. Only a rollout needs a consistent hash of the addresses, which is slower.
+func (r *Router) hash(session int32, servers []int) (best int) {
+	var hash rand.PCG
+	if !r.scenario.Rollout {
+		hash.Seed(uint64(session), 0)
+		return servers[hash.Uint64()%uint64(len(servers))]
+	}
+	var highest uint64
+	for _, server := range servers {
+		hash.Seed(uint64(session), r.addresses[server])
+		if score := hash.Uint64(); score >= highest {
+			best, highest = server, score
+		}
+	}
+	return best
+}
+
+// replace gives a server a new address, under which the router has sent it nothing.
+func (r *Router) replace(server int) {
+	r.addresses[server] += MaxServers
+	for _, history := range r.histories {
+		history.empty(server)
+	}
 }
 
 func (r *Router) restartIfDue(now time.Duration) {

@@ -1,9 +1,9 @@
 // Package routing models a fleet of MP servers behind a router, and measures the cache hit rate of routing policies.
 //
-// Each server has one LRU cache and one engine, which prefills prompts in the order of their arrival. Because of that
-// order, a request can be applied to the cache as soon as it is routed, and Run needs no event queue. The price is that
-// the KVCtrl policy learns of a chunk slightly earlier than it would from real cache events. Package replay uses the
-// same Router with live replicas, and so measures what that delay costs.
+// Each server has an L1, optionally an L2, and one engine, which prefills prompts in the order of their arrival.
+// Because of that order, a request can be applied to the caches as soon as it is routed, and Run needs no event queue.
+// The price is that the KVCtrl policy learns of a chunk slightly earlier than it would from real cache events. Package
+// replay uses the same Router with live replicas, and so measures what that delay costs.
 //
 // Everything here is deterministic.
 //
@@ -11,8 +11,10 @@
 package routing
 
 import (
+	"cmp"
 	"context"
 	"math"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -29,14 +31,32 @@ const (
 type Scenario struct {
 	Policy  Policy
 	Servers int
-	Cache   CacheSize // of each server
+	Cache   CacheSize // the L1 of each server
+	// L2Capacity is the size of each server's L2 in the unit of Cache, or 0 for none. With SharedL2, it is the size of
+	// one store for all servers. A server keeps what it reads from L2 in L1.
+	L2Capacity int64
+	SharedL2   bool
 	// P2P lets a server load a prefix from its peers. As in LMCache 0.5.7, it does not keep the copy.
-	P2P          bool
-	PrefillSpeed float64 // of each engine, in tokens per second
+	P2P bool
+	// The speeds of each server, in tokens per second. The transfer speeds have defaults.
+	PrefillSpeed, L2Speed, P2PSpeed float64
+
+	// WarmUp is the beginning of the trace that the result leaves out.
+	WarmUp time.Duration
+	// Rollout replaces each server once, at even intervals after the warm-up. It gets a new address and an empty L1,
+	// and keeps its L2.
+	Rollout bool
 
 	Routers int // replicas of the router, which receive requests at random
 	// RouterRestartInterval is the time between restarts of all router replicas, or 0 for none.
 	RouterRestartInterval time.Duration
+}
+
+func (s *Scenario) hasLocalL2() bool { return s.L2Capacity > 0 && !s.SharedL2 }
+
+// l2Size describes an L2, which evicts only what exceeds its capacity.
+func (s *Scenario) l2Size() CacheSize {
+	return CacheSize{Capacity: s.L2Capacity, ChunkBytes: s.Cache.ChunkBytes, Watermark: 1}
 }
 
 // Result holds the measurements of one scenario.
@@ -73,40 +93,73 @@ func (r *Result) Imbalance() float64 {
 
 // Wait returns a percentile, from 0 to 100, of the time from a request's arrival to the end of its prefill.
 func (r *Result) Wait(percentile int) time.Duration {
-	slices.Sort(r.waits)
-	return r.waits[min(len(r.waits)*percentile/100, len(r.waits)-1)]
+	return nthSmallest(r.waits, min(len(r.waits)*percentile/100, len(r.waits)-1))
 }
 
-// PrefillTime returns the time that an engine needs for a number of tokens.
-func (s *Scenario) PrefillTime(tokens int) time.Duration {
-	const longest = 24 * time.Hour // keeps the sum of many prefills from overflowing
-	return time.Duration(min(float64(tokens)/s.PrefillSpeed*float64(time.Second), float64(longest)))
+// nthSmallest returns what values[n] would be after sorting, in linear time. It reorders values.
+func nthSmallest(values []time.Duration, n int) time.Duration {
+	var random rand.PCG
+	for {
+		pivot := values[random.Uint64()%uint64(len(values))]
+		less, greater := 0, len(values) // the ends of the values that equal the pivot
+		for i := 0; i < greater; {
+			switch {
+			case values[i] < pivot:
+				values[i], values[less] = values[less], values[i]
+				less, i = less+1, i+1
+			case values[i] > pivot:
+				greater--
+				values[i], values[greater] = values[greater], values[i]
+			default:
+				i++
+			}
+		}
+		switch {
+		case n < less:
+			values = values[:less]
+		case n >= greater:
+			values, n = values[greater:], n-greater
+		default:
+			return pivot
+		}
+	}
 }
 
 // Run replays a trace against the model.
 func Run(ctx context.Context, t *trace.Trace, s Scenario) (*Result, error) {
 	if s.Policy == Unlimited {
-		s.Servers, s.Cache.Capacity = 1, math.MaxInt64
+		s.Servers, s.Cache.Capacity, s.L2Capacity, s.Rollout = 1, math.MaxInt64, 0, false
 	}
-	router, fleet := NewRouter(t, s), newCaches(t, s.Servers, s.Cache)
+	s.L2Speed = cmp.Or(s.L2Speed, DefaultL2Speedup*s.PrefillSpeed)
+	s.P2PSpeed = cmp.Or(s.P2PSpeed, DefaultP2PSpeedup*s.PrefillSpeed)
+	router, fleet := NewRouter(t, s), newFleet(t, &s)
 	result := NewResult(s.Servers)
 	result.waits = make([]time.Duration, 0, len(t.Requests))
-	idleAt := make([]time.Duration, s.Servers)
 	cached := make([]int32, s.Servers)
+	rolloutStep, replaced := (t.Duration()-s.WarmUp)/time.Duration(s.Servers), 0
 	var path []trace.Segment
 	for i := range t.Requests {
 		if i%4096 == 0 && ctx.Err() != nil {
 			return nil, context.Cause(ctx)
 		}
 		request := &t.Requests[i]
+		for s.Rollout && replaced < s.Servers && request.Arrival >= s.WarmUp+time.Duration(replaced)*rolloutStep {
+			fleet.l1.empty(replaced)
+			router.replace(replaced)
+			replaced++
+		}
 		path = t.Path(path, request)
-		if s.Policy == KVCtrl {
+		if s.Policy == KVCtrl || s.Policy == KVAware {
 			fleet.match(path, cached)
 		}
 		server := router.Route(request, path, cached)
-		hit := fleet.serve(int32(server), request.Model, path, s.P2P)
-		idleAt[server] = max(idleAt[server], request.Arrival) + s.PrefillTime(int(request.Length-hit))
-		result.Add(server, int(request.Length), int(hit), idleAt[server]-request.Arrival)
+		hit, wait := fleet.serve(server, request, path)
+		if s.Policy == KVAware {
+			router.kvAware.started(openRequest{request.Arrival + wait, request.Length - cached[server]})
+		}
+		if request.Arrival >= s.WarmUp {
+			result.Add(server, int(request.Length), int(hit), wait)
+		}
 	}
 	return result, nil
 }

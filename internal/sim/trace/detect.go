@@ -37,6 +37,15 @@ func fitFullBlocksOnly(length, ids int) sizeRange {
 	return sizeRange{min: length/(ids+1) + 1, max: length / ids}
 }
 
+// fitWithTrailingID returns the block sizes for which a row has one ID per full block, and another one for the rest
+// even if that is empty.
+func fitWithTrailingID(length, ids int) sizeRange {
+	if ids == 0 {
+		return sizeRange{min: 1, max: 0}
+	}
+	return fitFullBlocksOnly(length, ids-1)
+}
+
 func ceilDiv(a, b int) int { return (a + b - 1) / b }
 
 // fitAll intersects the block sizes of all rows. If no size fits, it returns the first row that conflicts.
@@ -84,7 +93,7 @@ func (r *reader) detectBlockSize() (int, error) {
 	}
 	var ambiguous *sizeRange
 	var lastConflict *row
-	for _, fit := range []func(length, ids int) sizeRange{fitWithPartialBlock, fitFullBlocksOnly} {
+	for _, fit := range []func(length, ids int) sizeRange{fitWithPartialBlock, fitFullBlocksOnly, fitWithTrailingID} {
 		sizes, conflict := fitAll(r.rows, fit)
 		if conflict != nil {
 			if lastConflict == nil || conflict.order > lastConflict.order {
@@ -116,7 +125,7 @@ func (r *reader) checkBlockSize(size int) error {
 	for i := range r.rows {
 		at := &r.rows[i]
 		length, ids := int(at.Length), int(at.blocks)
-		if ids < length/size || ids > ceilDiv(length+int(at.outputLength), size) {
+		if ids < length/size || ids > max(ceilDiv(length+int(at.outputLength), size), length/size+1) {
 			return fmt.Errorf("%s: input_length is %d with %d hash_ids, but --block-size %d needs %d",
 				r.place(at), length, ids, size, ceilDiv(length, size))
 		}

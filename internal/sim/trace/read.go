@@ -82,6 +82,8 @@ type reader struct {
 
 	lookups map[uint64]struct{} // fingerprints of request IDs with their prompts
 	repeats int
+
+	subagents int // that were skipped
 }
 
 type rootModel struct {
@@ -270,7 +272,7 @@ func (r *reader) addConversation(rec *record, at row) error {
 		request.parse(&c, true)
 		switch {
 		case request.requests != nil:
-			c.err = errors.New("subagents are not supported, because producers disagree on their timestamps")
+			r.subagents++ // Producers disagree on the meaning of their timestamps.
 		case request.blocksField == "":
 			c.err = errors.New("hash_ids is missing")
 		default:
@@ -358,6 +360,7 @@ func (r *reader) finish() (*Trace, error) {
 	slices.SortFunc(r.rows, func(a, b row) int {
 		return cmp.Or(cmp.Compare(a.Arrival, b.Arrival), cmp.Compare(a.order, b.order))
 	})
+	r.separateServers()
 	if err := r.resolveTurns(); err != nil {
 		return nil, err
 	}
@@ -376,6 +379,9 @@ func (r *reader) finish() (*Trace, error) {
 	if share := float64(r.repeats) / float64(len(r.rows)); share >= 0.01 {
 		t.Notes = append(t.Notes, fmt.Sprintf("%.0f%% of the lookups repeat an earlier request, which inflates the "+
 			"hit rates; if an engine spans several MP servers, pass the log of only one of them", 100*share))
+	}
+	if r.subagents > 0 {
+		t.Notes = append(t.Notes, fmt.Sprintf("the requests of subagents were skipped (subagents: %d)", r.subagents))
 	}
 	if r.kind == conversationTrace && r.sessionIDs > 1 {
 		t.Notes = append(t.Notes, "the trace does not say when each conversation began, so all begin together")

@@ -234,7 +234,7 @@ func TestRead_RejectsWithTheCause(t *testing.T) {
 		{text: `{"a":` + strings.Repeat("[", 1000), want: "less nesting"},
 		{text: good + `{"chunk_hashes":[]}`, want: "line 2: this is a lookup log, which cannot be combined"},
 		{text: `{"timestamp":0,"chunk_size":256,"seq_len":300,"chunk_hashes":[1,2]}`, want: "too short for 2"},
-		{text: `{"block_size":64,"requests":[{"t":1,"requests":[]}]}`, want: "the conversation: subagents"},
+		{text: `{"block_size":64,"requests":[{"t":1,"requests":[]}]}`, want: "the input has no requests"},
 		{text: strings.ReplaceAll(good+line(900, 1024, "[2,3]"), "{", `{"session_id":"a",`), want: "set --turns"},
 		{text: good + "7", want: `line 2: "7" is not a JSON object`},
 		{text: `{"timestamp":0,"input_length":5}`, want: "line 1: hash_ids is missing"},
@@ -261,6 +261,25 @@ func TestRead_RejectsWithTheCause(t *testing.T) {
 		_, err := Read(strings.NewReader(tt.text), tt.format)
 		if err == nil || !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("%.200q: got the error %v, want %q in it", tt.text, err, tt.want)
+		}
+	}
+}
+
+func TestRead_SkipsSubagentsWithANote(t *testing.T) {
+	trace, err := Read(strings.NewReader(`{"block_size":64,"requests":[{"t":0,"in":128,"hash_ids":[1,2]},
+		{"t":1,"type":"subagent","requests":[{"t":0,"in":64,"hash_ids":[3]}]},
+		{"t":9,"in":128,"hash_ids":[1,2]}]}`), Format{})
+	if err != nil || len(trace.Requests) != 2 || !strings.Contains(fmt.Sprint(trace.Notes), "subagents: 1") {
+		t.Errorf("got %+v and the error %v, want two requests and a note", trace, err)
+	}
+}
+
+func TestRead_AcceptsAnIDForAnEmptyLastBlock(t *testing.T) {
+	const text = `{"timestamp":0,"input_length":1024,"hash_ids":[1,2,3]}
+		{"timestamp":1000,"input_length":1535,"hash_ids":[1,2,4]}`
+	for _, format := range []Format{{}, {BlockSize: 512}} {
+		if trace, err := Read(strings.NewReader(text), format); err != nil || trace.BlockSize != 512 {
+			t.Errorf("%+v: got %+v and the error %v, want blocks of 512 tokens", format, trace, err)
 		}
 	}
 }

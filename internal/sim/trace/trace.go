@@ -7,7 +7,7 @@
 //   - files.go, text.go, scanner.go: finding the files, decompressing them, and splitting them into JSON objects
 //   - record.go, read.go: the supported formats
 //   - detect.go, turns.go: what a trace does not state: its block size, its time unit and its conversations
-//   - lifetime.go: what logs do not state: which servers ran at the same time
+//   - lifetime.go, shared_logs.go: what logs do not state: which server wrote them, and which ran at the same time
 //   - tree.go: the prefix tree
 //
 // Callers: kvctrld estimate and kvctrld bench trace, through the packages estimate, routing and replay.

@@ -42,12 +42,14 @@ type estimateOutput struct {
 func TestEstimate_EndsWithAVerdictThatDependsOnTheSetup(t *testing.T) {
 	path := writeTrace(t, tracetest.Options{Requests: 1000, Active: 40})
 	for flags, want := range map[string]string{
-		"--routers 1":               "With 2 router replicas, kvctrl would gain",
-		"--routers 3":               "kvctrl would raise the hit rate",
-		"--router-restart-every 2m": "kvctrl would raise the hit rate",
-		"--routers 3 --p2p":         "kvctrl would not improve your routing",
-		"--routers 3 --servers 1":   "a router has no choice",
-		"--capacity-tokens 8000":    "A cache of 32k tokens per server would add",
+		"--routers 1":                            "With 2 router replicas, kvctrl would gain",
+		"--routers 3":                            "kvctrl would raise the hit rate",
+		"--router-restart-every 2m":              "kvctrl would raise the hit rate",
+		"--routers 3 --p2p":                      "kvctrl would not improve your routing",
+		"--routers 3 --l2-shared":                "kvctrl would not improve your routing",
+		"--l2-capacity-tokens 9000000 --rollout": "kvctrl would raise the hit rate",
+		"--routers 3 --servers 1":                "a router has no choice",
+		"--capacity-tokens 8000":                 "A cache of 32k tokens per server would add",
 	} {
 		code, stdout, stderr := kvctrld(append([]string{"estimate", path}, strings.Fields(flags)...)...)
 		verdict := strings.Join(strings.Fields(stdout[strings.LastIndex(stdout, "\n\n")+1:]), " ")
@@ -78,6 +80,10 @@ func TestEstimate_RejectsInvalidOptions(t *testing.T) {
 		"--capacity 60 --chunk-bytes 32MiB":      "is a unit such as GiB missing?",
 		"--capacity 1GiB --capacity-tokens 1000": "not both",
 		"--capacity-tokens 0":                    "--capacity-tokens 0: want at least 1",
+		"--l2-capacity 1TiB":                     "--l2-capacity needs --capacity",
+		"--l2-capacity-tokens 5":                 "an L2 of 5 tokens is smaller than one chunk",
+		"--p2p-speed -1":                         "--p2p-speed is -1",
+		"--warm-up 9h":                           "but the traffic ends after",
 		"--servers 0":                            "--servers 0: want at least 1",
 		"--routers 1000":                         "--routers is 1000",
 		"--eviction-ratio 2":                     "--eviction-ratio is 2",
@@ -189,6 +195,19 @@ func TestEstimate_ObservedMatchesRealMPServers(t *testing.T) {
 		const want = float64(hitTokens) / promptTokens
 		if got.Requests != 450 || got.Tokens != promptTokens || math.Abs(got.HitRates["observed"]-want) > 0.01 {
 			t.Errorf("%s: got %+v, want 450 requests, %d tokens and %.3f observed", capacity, got, promptTokens, want)
+		}
+	}
+}
+
+func TestEstimate_NotesWhatTheLogDoesNotSayAboutAChunk(t *testing.T) {
+	logs, _ := filepath.Glob("../../testdata/lookup-logs/mp-*")
+	for flags, want := range map[string][2]bool{
+		"": {true, true}, "--ranks 1": {false, true}, "--chunk-bytes 64KiB": {false, false},
+	} {
+		args := slices.Concat([]string{"estimate", "--capacity", "16MiB"}, logs, strings.Fields(flags))
+		notes := fmt.Sprint(runForJSON[struct{ Notes []string }](t, args...).Notes)
+		if got := [2]bool{strings.Contains(notes, "--ranks"), strings.Contains(notes, "hybrid")}; got != want {
+			t.Errorf("%q: got the notes %s, want those on ranks and on hybrid models: %t", flags, notes, want)
 		}
 	}
 }

@@ -1,0 +1,88 @@
+package routing
+
+import (
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/trace/tracetest"
+)
+
+// Round robin sends the second request to the other server, and the third one back to the first.
+func TestRun_ChargesForTransfers(t *testing.T) {
+	requests := mustRead(t, `{"timestamp":0,"input_length":1024,"hash_ids":[1,2]}
+		{"timestamp":20000,"input_length":1024,"hash_ids":[1,2]}
+		{"timestamp":40000,"input_length":1024,"hash_ids":[1,2]}`)
+	large, small := CacheSize{Capacity: 1024}, CacheSize{Capacity: 512}
+	for name, tt := range map[string]struct {
+		scenario Scenario
+		want     []time.Duration // in seconds
+	}{
+		"own L1":    {Scenario{Cache: large}, []time.Duration{8, 8, 0}},
+		"P2P":       {Scenario{Cache: large, P2P: true}, []time.Duration{8, 1, 0}},
+		"small L1":  {Scenario{Cache: small}, []time.Duration{8, 8, 4}},
+		"local L2":  {Scenario{Cache: small, L2Capacity: 1024}, []time.Duration{8, 8, 1}},
+		"shared L2": {Scenario{Cache: small, L2Capacity: 1024, SharedL2: true}, []time.Duration{8, 2, 1}},
+	} {
+		s := tt.scenario
+		s.Policy, s.Servers, s.Cache.Watermark = RoundRobin, 2, 1
+		s.PrefillSpeed, s.L2Speed, s.P2PSpeed = 128, 512, 1024
+		if got := mustRun(t, requests, s).waits; !slices.EqualFunc(got, tt.want, func(got, seconds time.Duration) bool {
+			return got == seconds*time.Second
+		}) {
+			t.Errorf("%s: got the waits %v, want %d seconds", name, got, tt.want)
+		}
+	}
+}
+
+func TestRun_OnlyKVCtrlFindsTheDisksAfterARollout(t *testing.T) {
+	requests := mustRead(t, tracetest.Conversations(tracetest.Options{Requests: 3000, Active: 500}))
+	loss := func(policy Policy, l2 int64) float64 {
+		s := Scenario{
+			Policy: policy, Servers: 6, Cache: CacheSize{Capacity: 1 << 29, Watermark: 1}, L2Capacity: l2,
+			PrefillSpeed: 1e6, WarmUp: requests.Duration() / 2,
+		}
+		before := mustRun(t, requests, s).HitRate()
+		s.Rollout = true
+		return before - mustRun(t, requests, s).HitRate()
+	}
+	const disk = 1 << 30
+	if got := loss(KVCtrl, disk); got > 0.01 {
+		t.Errorf("kvctrl with L2: got a loss of %.3f, want none", got)
+	}
+	for name, got := range map[string]float64{
+		"kvctrl without L2": loss(KVCtrl, 0), "history": loss(RouterHistory, disk),
+		"affinity": loss(SessionAffinity, disk),
+	} {
+		if got < 0.03 {
+			t.Errorf("%s: got a loss of %.3f, want at least 0.03", name, got)
+		}
+	}
+}
+
+func TestNthSmallest_AgreesWithSorting(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 1))
+	for range 200 {
+		values := make([]time.Duration, 1+random.IntN(50))
+		for i := range values {
+			values[i] = time.Duration(random.IntN(10))
+		}
+		sorted, n := slices.Sorted(slices.Values(values)), random.IntN(len(values))
+		if got := nthSmallest(values, n); got != sorted[n] {
+			t.Fatalf("got %d as element %d of %d", got, n, sorted)
+		}
+	}
+}
+
+// The second request shares 4 or 6 of its 10 blocks with the first, which is still decoding.
+func TestKVAware_LeavesABusyServerUnlessItHasHalfOfThePrompt(t *testing.T) {
+	for blocks, want := range map[string]int64{"1,2,3,4,15,16": 0, "1,2,3,4,5,6": 6 * 512} {
+		requests := mustRead(t, `{"timestamp":0,"input_length":3072,"hash_ids":[1,2,3,4,5,6]}
+			{"timestamp":2000,"input_length":5120,"hash_ids":[`+blocks+`,7,8,9,10]}`)
+		s := Scenario{Policy: KVAware, Servers: 2, Cache: CacheSize{Capacity: 1 << 20, Watermark: 1}, PrefillSpeed: 1e6}
+		if got := mustRun(t, requests, s).HitTokens; got != want {
+			t.Errorf("blocks %s: got %d cached tokens, want %d", blocks, got, want)
+		}
+	}
+}
