@@ -24,6 +24,7 @@ UNBUILT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "unbuilt")
 INSTALL_SECONDS = 600
 MODEL = "llama"  # as requests name it
 BLOCK = 16
+SCORING = ("--kv-penalty-host", "1", "--kv-penalty-disk", "1", "--router-temperature", "1")  # as docs/routing.md recommends
 # What they write into their logs when they cannot use a frame or an event: Dynamo's words, and vllm-router's.
 FAULTS = re.compile("Failed to |kv_index decode|WARN.*kv_index")
 
@@ -213,7 +214,8 @@ class VLLMRouter(Router):
     def command(self) -> list[str]:
         command = [os.path.join(os.path.dirname(self._python), "vllm-router"), "--host", "127.0.0.1", "--port", str(self._port),
                    "--prometheus-host", "127.0.0.1", "--prometheus-port", str(self._metrics), "--log-level", "debug",
-                   "--policy", "kv_aware", "--kv-event-model", MODEL, "--kv-event-block-size", str(BLOCK), "--worker-urls", *self._sources]
+                   *SCORING, "--policy", "kv_aware", "--kv-event-model", MODEL, "--kv-event-block-size", str(BLOCK),
+                   "--worker-urls", *self._sources]
         for worker, endpoint in self._sources.items():
             command += ["--kv-event-source", f"{worker}={endpoint}"]
         return command

@@ -41,11 +41,11 @@ def _(stand: RoutersStand) -> Any:
     return lambda: [stand.known(SECOND), stand.choices(SECOND)]
 
 
-@step("both", "mp-0 has the first one in L2, too: L1 is better",
-      [{"pod-0": {"disk": 1024}, "pod-1": {"cpu": 1024, "disk": 1024}}, ["pod-1"]])
+@step("both", "mp-0 has the first one in L2, too: vllm-router uses both",
+      [{"pod-0": {"disk": 1024}, "pod-1": {"cpu": 1024, "disk": 1024}}, ["pod-0", "pod-1"]])
 def _(stand: RoutersStand) -> Any:
     stand.servers[0].store("l2", FIRST)
-    return lambda: [stand.known(FIRST), stand.choices(FIRST)]
+    return lambda: [stand.known(FIRST), stand.choices(FIRST, 24)]
 
 
 @step("query", "the same question to kvctrld", {"pod-0": {"disk": 1024}, "pod-1": {"cpu": 1024, "disk": 1024}})
@@ -90,6 +90,7 @@ def _(stand: RoutersStand) -> Any:
         stand.known(prompt) for prompt in (FIRST, SECOND, THIRD)))
     stand.vllm_router.kill()
     stand.vllm_router.start()
+    stand.servers[0].evict("l2", FIRST)
     stand.servers[1].store("l1", FIRST)
     known["vllm-router"] = stand.seconds_until("vllm-router knows everything again", lambda: [
         stand.choices(prompt) for prompt in (FIRST, SECOND, THIRD)] == [["pod-1"], ["pod-0"], ["pod-0"]])

@@ -122,16 +122,16 @@ class Recipe:
                 "--num-gpu-blocks-override", str(ENGINE_CACHE_TOKENS // BLOCK_TOKENS)]
 
     def router(self, policy: str, port: int) -> list[str]:
-        """Returns the documented router command, or for another policy the same command without its KV event flags."""
+        """Returns the documented router command, or for another policy the same command without the flags of kv_aware."""
         command = self._command("vllm-router", {
             "--port 30000": f"--port {port}",
             "--policy kv_aware": f"--policy {policy}",
             "--kv-event-block-size 16": f"--kv-event-block-size {BLOCK_TOKENS}",
         })
         if policy != "kv_aware":
-            previous_words = ["", *command]
+            previous_words, flags = ["", *command], ("--kv-", "--router-temperature")
             command = [word for previous, word in zip(previous_words, command)
-                       if not word.startswith("--kv-event-") and not previous.startswith("--kv-event-")]
+                       if not word.startswith(flags) and not previous.startswith(flags)]
         return [*command, "--prometheus-port", str(port + 1)]
 
     def _command(self, start: str, replacements: dict[str, str]) -> list[str]:
