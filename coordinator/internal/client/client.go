@@ -52,7 +52,7 @@ type Client struct {
 	// rejectDeletes is set on a Commander's client, so that its deletes must pass through the gate.
 	rejectDeletes bool
 	// statuses serves all readers of GET /status. Copies of the client share it.
-	statuses *sampler[statusSource, response]
+	statuses *sampler[statusSource, *serverStatus]
 }
 
 // New returns a client that sends key as a bearer token, unless key is empty. If transport is nil, the client
@@ -71,13 +71,29 @@ func New(key string, transport http.RoundTripper) *Client {
 	return &Client{
 		apiKey:   key,
 		slots:    make(chan struct{}, maxRequestsInFlight),
-		statuses: &sampler[statusSource, response]{Spacing: statusSpacing},
+		statuses: newSampler[statusSource, *serverStatus](statusSpacing, maxStatusesInFlight),
 		http: &http.Client{
 			Transport: transport,
 			// Following a redirect would send the API key to another host.
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		},
 	}
+}
+
+// NewForMonitoring returns a client for probes and scrapes. Those are far apart, so it opens a connection for each
+// request: an idle one to every server would only use up file descriptors. The caller must limit the number
+// of concurrent requests.
+func NewForMonitoring(key string) *Client {
+	// A server that drops packets must fail as unreachable, before the request itself times out.
+	dialer := &net.Dialer{Timeout: dialTimeout - time.Second, KeepAlive: -1}
+	c := New(key, &http.Transport{
+		DialContext:            dialer.DialContext,
+		DisableKeepAlives:      true,
+		DisableCompression:     true,
+		MaxResponseHeaderBytes: 64 << 10,
+	})
+	c.slots = nil
+	return c
 }
 
 // Close closes idle connections.
@@ -110,10 +126,13 @@ func (r response) decode(result any) error {
 		return errorf(Refused, "the server responded with %d %s: %s", r.status, http.StatusText(r.status), r.detail())
 	}
 	if json.Unmarshal(r.body, result) != nil {
-		return errorf(BadAnswer, "the server responded with %d, but not with the expected JSON: %s",
-			r.status, r.detail())
+		return r.notExpectedJSON()
 	}
 	return nil
+}
+
+func (r response) notExpectedJSON() error {
+	return errorf(BadAnswer, "the server responded with %d, but not with the expected JSON: %s", r.status, r.detail())
 }
 
 // roundTrip sends a request and returns the response. Every request to an MP server passes through it.

@@ -2,9 +2,6 @@ package client
 
 import (
 	"context"
-	"maps"
-	"net/http"
-	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -38,24 +35,14 @@ type L1Census struct {
 // CountL1 requests a server's GET /status and returns the key counts of its L1. It fails with BadAnswer unless the
 // server reports exactly one L1 manager with a valid object count.
 func (c *Client) CountL1(ctx context.Context, server directory.Server) (L1Census, error) {
-	sample := c.sampleStatus(ctx, server)
-	if sample.Err != nil {
-		return L1Census{}, sample.Err
-	}
-	var body statusResponse
-	if err := sample.Value.decode(&body); err != nil {
+	status, err := c.validStatus(ctx, server)
+	if err != nil {
 		return L1Census{}, err
 	}
-
-	storage := &body.StorageManager
-	managers := slices.Collect(maps.Values(storage.L1s))
-	if len(managers) == 0 && storage.L1 != nil {
-		managers = append(managers, *storage.L1)
+	if len(status.l1s) != 1 {
+		return L1Census{}, errorf(BadAnswer, "the server's status lists %d L1 managers, want 1", len(status.l1s))
 	}
-	if len(managers) != 1 {
-		return L1Census{}, errorf(BadAnswer, "the server's status lists %d L1 managers, want 1", len(managers))
-	}
-	l1 := managers[0]
+	l1 := status.l1s[0]
 	const maxKeys = 1 << 40
 	if l1.Objects == nil || l1.Staging < 0 || *l1.Objects < l1.Staging || *l1.Objects > maxKeys {
 		return L1Census{}, errorf(BadAnswer, "the server's status has no valid count of L1 objects")
@@ -65,16 +52,14 @@ func (c *Client) CountL1(ctx context.Context, server directory.Server) (L1Census
 		ResidentKeys: *l1.Objects - l1.Staging,
 		LockedKeys:   min(max(l1.ReadLocked, 0), *l1.Objects),
 		LockTTL:      defaultReadTTL,
-		LRU:          storage.Eviction == nil || storage.Eviction.isLRU(),
+		LRU:          true,
+		ServerTime:   status.serverTime(),
 	}
 	if l1.ReadTTLSeconds > 0 {
 		census.LockTTL = time.Duration(min(l1.ReadTTLSeconds, maxReadTTL.Seconds()) * float64(time.Second))
 	}
-	for _, eviction := range storage.Evictions {
+	for _, eviction := range status.evictions {
 		census.LRU = census.LRU && eviction.isLRU()
-	}
-	if serverTime, err := http.ParseTime(sample.Value.date); err == nil {
-		census.ServerTime = serverTime
 	}
 	return census, nil
 }

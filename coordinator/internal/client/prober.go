@@ -3,7 +3,6 @@ package client
 import (
 	"cmp"
 	"context"
-	"net"
 	"net/http"
 	"slices"
 	"sync"
@@ -21,7 +20,7 @@ import (
 const (
 	// probeTick is how often the Prober looks for probes that are due.
 	probeTick = time.Second
-	// probeTimeout limits one health check or status request.
+	// probeTimeout limits one health check.
 	probeTimeout = 5 * time.Second
 
 	// firstProbeDelay lets a new server open its port. LMCache registers before it listens.
@@ -35,6 +34,9 @@ const (
 	// recheckInterval replaces the usual interval while a server is unreachable or unhealthy, rejects the API key or
 	// has no engine.
 	recheckInterval = 10 * time.Second
+	// maxHealthInterval limits the pacing of a slow server's health checks. They cost it little, and must notice when
+	// it fails or recovers.
+	maxHealthInterval = 40 * time.Second
 	// statusProbeInterval is the usual time between two status requests to one server.
 	statusProbeInterval = time.Minute
 
@@ -111,26 +113,37 @@ type probeTarget struct {
 
 	// nextHealthCheck and nextStatusRequest are the earliest times of the next probe of each kind.
 	nextHealthCheck, nextStatusRequest time.Time
+	healthPacer, statusPacer           Pacer
 }
 
 // NewProber returns a Prober for the servers that listServers returns. It sends apiKey as a bearer token, unless
 // apiKey is empty. If transport is nil, each probe opens a new connection. Probing starts when Serve is called.
 func NewProber(listServers func() []directory.Server, apiKey string, transport http.RoundTripper) *Prober {
-	if transport == nil {
-		// Probes are far apart, so an idle connection to each server would only use up file descriptors.
-		transport = &http.Transport{
-			DialContext:            (&net.Dialer{}).DialContext,
-			DisableKeepAlives:      true,
-			DisableCompression:     true,
-			MaxResponseHeaderBytes: 64 << 10,
-		}
+	client := NewForMonitoring(apiKey)
+	if transport != nil {
+		client = New(apiKey, transport)
 	}
 	return &Prober{
 		listServers: listServers,
-		client:      New(apiKey, transport),
+		client:      client,
 		engines:     new(attached.Table),
 		targets:     map[string]*probeTarget{},
 	}
+}
+
+// NewProber returns a Prober with the client's API key. It has its own connections, but shares its status requests
+// with the client.
+func (c *Client) NewProber(listServers func() []directory.Server) *Prober {
+	p := NewProber(listServers, c.apiKey, nil)
+	p.client.statuses = c.statuses
+	return p
+}
+
+// IsHealthy reports whether a server responds to GET /healthcheck. Only status 200 counts, because a sidecar proxy
+// responds with an error status in place of a dead server.
+func IsHealthy(ctx context.Context, c *Client, server directory.Server) bool {
+	resp, err := c.roundTrip(ctx, server, http.MethodGet, "/healthcheck", nil, nil)
+	return err == nil && resp.status == http.StatusOK
 }
 
 // TrackEngines makes the Prober record each server's engines in a directory's table. Call it before Serve.
@@ -153,8 +166,6 @@ func (p *Prober) Serve(ctx context.Context) error {
 	start := func(targets []*probeTarget, probe func(context.Context, *probeTarget)) {
 		for _, target := range targets {
 			probes.Go(func() error {
-				ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-				defer cancel()
 				probe(ctx, target)
 				return nil
 			})
@@ -272,7 +283,11 @@ func (p *Prober) claimDue(limit int, dueTime func(*probeTarget) (time.Time, bool
 // checkHealth requests GET /healthcheck, which needs no API key, and schedules the next check. A failure is reported
 // once it has occurred failureThreshold times in a row.
 func (p *Prober) checkHealth(ctx context.Context, target *probeTarget) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	began := time.Now()
 	resp, err := p.client.roundTrip(ctx, target.server, http.MethodGet, "/healthcheck", nil, nil)
+	took := time.Since(began)
 	result := parseHealthCheck(resp)
 	if err != nil {
 		result = portFailure(ctx, err)
@@ -296,6 +311,9 @@ func (p *Prober) checkHealth(ctx context.Context, target *probeTarget) {
 		p.engines.Set(target.server.ID, nil, 0) // The status is no longer refreshed.
 		interval = recheckInterval
 	}
+	if interval != probeRetryInterval {
+		interval = max(interval, min(target.healthPacer.Pause(took, err), maxHealthInterval))
+	}
 	if target.failures != failuresBefore {
 		p.lastChange = time.Now()
 	}
@@ -307,7 +325,11 @@ func (p *Prober) checkHealth(ctx context.Context, target *probeTarget) {
 func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
 	activity := p.engines.Activity(target.server.ID)
 	sample := p.client.sampleStatus(ctx, target.server)
-	result, engines := parseProbeStatus(sample.Value)
+	var result ProbeResult
+	var engines []attached.Engine
+	if sample.Err == nil {
+		result, engines = parseProbeStatus(sample.Value)
+	}
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -322,5 +344,6 @@ func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
 	if s := &target.status; s.KeyRejected || s.NoEngines || s.PortError != "" || s.Unhealthy != "" {
 		interval = recheckInterval
 	}
+	interval = max(interval, target.statusPacer.Pause(sample.Received.Sub(sample.Requested), sample.Err))
 	target.nextStatusRequest = time.Now().Add(interval)
 }

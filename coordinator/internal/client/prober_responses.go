@@ -22,7 +22,7 @@ const proxyResponded = "a proxy responded with "
 // portFailure returns the result of a health check without a response. Its PortError is a short cause for display, such
 // as "connection refused".
 func portFailure(ctx context.Context, err error) ProbeResult {
-	if ctx.Err() != nil {
+	if ctx.Err() != nil || strings.HasSuffix(err.Error(), "i/o timeout") {
 		return ProbeResult{PortError: "timed out"}
 	}
 	text := strings.TrimSuffix(err.Error(), "; the server may have executed the request")
@@ -56,58 +56,36 @@ func parseHealthCheck(resp response) ProbeResult {
 	return proxyFailure(resp.status)
 }
 
-// probedStatus is the part of LMCache's GET /status that the Prober reads. A server omits the fields of a transfer mode
-// that it does not support.
-type probedStatus struct {
-	Healthy       *bool                      `json:"is_healthy"`
-	HashAlgorithm string                     `json:"hash_algorithm"`
-	Storage       map[string]json.RawMessage `json:"storage_manager"`
-
-	LMCacheDriven     []json.RawMessage       `json:"registered_gpu_ids"`
-	LMCacheDrivenMeta map[string]probedEngine `json:"cache_context_meta"`
-	EngineDriven      []json.RawMessage       `json:"registered_non_cuda_instance_ids"`
-	EngineDrivenMeta  map[string]probedEngine `json:"non_cuda_context_meta"`
-}
-
-// probedEngine describes one worker of an engine.
-type probedEngine struct {
-	Model string `json:"model_name"`
-	World int    `json:"world_size"`
-}
-
-// parseProbeStatus returns the findings in a response to GET /status, and the server's engines. These are nil unless
-// the response describes all of them.
-func parseProbeStatus(resp response) (ProbeResult, []attached.Engine) {
-	var body probedStatus
+// parseProbeStatus returns the findings in a server's status, and its engines. These are nil unless the status
+// describes all of them.
+func parseProbeStatus(s *serverStatus) (ProbeResult, []attached.Engine) {
 	switch {
-	case resp.rejectsKey():
+	case s.rejectsKey():
 		return ProbeResult{KeyRejected: true}, nil
-	case resp.status == http.StatusUnauthorized, resp.status == http.StatusForbidden:
-		return proxyFailure(resp.status), nil
-	case resp.status != http.StatusOK || json.Unmarshal(resp.body, &body) != nil:
-		return ProbeResult{}, nil
+	case s.status == http.StatusUnauthorized, s.status == http.StatusForbidden:
+		return proxyFailure(s.status), nil
 	}
-	listsEngines := body.LMCacheDriven != nil || body.EngineDriven != nil
+	listsEngines := s.LMCacheDriven != nil || s.EngineDriven != nil
 	result := ProbeResult{
-		NoEngines:     listsEngines && len(body.LMCacheDriven)+len(body.EngineDriven) == 0,
-		EngineDriven:  len(body.EngineDriven) > 0,
-		LMCacheDriven: len(body.LMCacheDriven) > 0,
-		HasL1Keys:     parseStatus(resp.body).residentKeys > 0,
-		HashAlgorithm: body.HashAlgorithm,
+		NoEngines:     listsEngines && len(s.LMCacheDriven)+len(s.EngineDriven) == 0,
+		EngineDriven:  len(s.EngineDriven) > 0,
+		LMCacheDriven: len(s.LMCacheDriven) > 0,
+		HasL1Keys:     s.summary().ResidentKeys > 0,
+		HashAlgorithm: s.HashAlgorithm,
 	}
-	if body.Healthy != nil && !*body.Healthy {
-		result.Unhealthy = cmp.Or(body.unhealthyParts(), "is_healthy is false")
+	if healthy, known := s.Healthy.(bool); known && !healthy {
+		result.Unhealthy = cmp.Or(s.unhealthyParts(), "is_healthy is false")
 	}
 	if !listsEngines {
 		return result, nil
 	}
-	return result, body.engines()
+	return result, s.engines()
 }
 
 // engines returns one element for each connected worker, or nil if the status does not describe all of them.
-func (s *probedStatus) engines() []attached.Engine {
+func (s *serverStatus) engines() []attached.Engine {
 	engines := []attached.Engine{}
-	for _, workers := range []map[string]probedEngine{s.LMCacheDrivenMeta, s.EngineDrivenMeta} {
+	for _, workers := range []map[string]workerStatus{s.LMCacheDrivenMeta, s.EngineDrivenMeta} {
 		for _, worker := range workers {
 			if worker.Model == "" || worker.World < 1 {
 				return nil
@@ -122,7 +100,7 @@ func (s *probedStatus) engines() []attached.Engine {
 }
 
 // unhealthyParts names the sections of the storage manager, such as l2_adapters, that contain an unhealthy component.
-func (s *probedStatus) unhealthyParts() string {
+func (s *serverStatus) unhealthyParts() string {
 	const maxParts = 5
 	var parts []string
 	for _, name := range slices.Sorted(maps.Keys(s.Storage)) {

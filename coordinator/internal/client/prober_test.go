@@ -7,6 +7,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"sync"
 	"syscall"
@@ -17,6 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // probedFleet is a directory and a transport whose responses a test can change.
@@ -304,4 +306,50 @@ func TestProber_TracksTheAttachedEngines(t *testing.T) {
 		time.Sleep(time.Minute)
 		want("while the port is closed", "a1 a2 b1")
 	})
+}
+
+func TestProber_PacesASlowServer(t *testing.T) {
+	for _, c := range []struct {
+		name, path string
+		delay      time.Duration
+		most       int // requests in an hour
+	}{
+		{"slow status", "/status", 3 * time.Second, 20},
+		{"status times out", "/status", time.Hour, 12},
+		{"slow health check", "/healthcheck", 3 * time.Second, 90},
+		{"health check times out", "/healthcheck", time.Hour, 90},
+	} {
+		withProbedFleet(t, 1, func(t *testing.T, f *probedFleet) {
+			f.setResponder(func(r *http.Request) (*http.Response, error) {
+				if r.URL.Path == c.path && !backoff.Sleep(r.Context(), c.delay) {
+					return nil, r.Context().Err()
+				}
+				return fixedResponse(200, `{"registered_gpu_ids":[]}`)(r)
+			})
+			time.Sleep(time.Hour)
+			if got, _ := f.counts(c.path); got < 5 || got > c.most {
+				t.Errorf("%s: got %d requests in an hour, want 5 to %d", c.name, got, c.most)
+			}
+		})
+	}
+}
+
+func TestIsHealthy_AcceptsOnlyTheServersOwnSuccess(t *testing.T) {
+	c := NewForMonitoring("")
+	for _, status := range []int{200, 302, 403, 404, 503} {
+		mock := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.URL.Path == "/healthcheck" {
+				w.Header().Set("Location", "/login")
+				w.WriteHeader(status)
+			}
+		}))
+		server := serverAt(t, "mp", mock.Listener.Addr().String())
+		if got := IsHealthy(t.Context(), c, server); got != (status == 200) {
+			t.Errorf("status %d: got healthy = %t", status, got)
+		}
+		mock.Close()
+		if IsHealthy(t.Context(), c, server) {
+			t.Error("a closed port counts as healthy")
+		}
+	}
 }

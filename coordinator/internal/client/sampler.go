@@ -17,24 +17,36 @@ type sample[T any] struct {
 	Requested, Received time.Time
 }
 
-// sampler runs one request per key at a time, and starts them at least Spacing apart. It has no goroutines: one of the
-// waiting readers sends each request.
+// After a request, a source rests for restFactor times as long as the request took, but at most for maxRest. Its
+// readers are jobs that wait for the result, so this is much less than the pause of a Pacer.
+const (
+	restFactor = 4
+	maxRest    = 5 * time.Second
+)
+
+// sampler runs one request per key at a time, and a limited number in all. It has no goroutines: one of the waiting
+// readers sends each request.
 //
 // Concurrency: Sample may be called from any goroutine.
 type sampler[K comparable, T any] struct {
-	Spacing time.Duration
+	spacing time.Duration // the shortest time between the starts of two requests for one key
+	slots   chan struct{} // holds a value for each running request
 
 	mu       sync.Mutex
 	sources  map[K]*source[T]
 	prunedAt time.Time
 }
 
+func newSampler[K comparable, T any](spacing time.Duration, maxInFlight int) *sampler[K, T] {
+	return &sampler[K, T]{spacing: spacing, slots: make(chan struct{}, maxInFlight), sources: map[K]*source[T]{}}
+}
+
 // source is the state of one key. sampler.mu guards all fields but turn.
 type source[T any] struct {
-	turn      chan struct{} // holds a value while a reader waits for the spacing or runs a request
-	readers   int
-	started   uint64 // requests so far
-	startedAt time.Time
+	turn    chan struct{} // holds a value while a reader prepares or runs a request
+	readers int
+	started uint64    // requests so far
+	next    time.Time // the earliest start of the next request
 
 	// latest is the outcome of request number latestNumber. It is dropped when the last reader leaves.
 	latest       *sample[T]
@@ -59,7 +71,7 @@ func (s *sampler[K, T]) Sample(ctx context.Context, key K, fetch func(context.Co
 	}
 
 	s.mu.Lock()
-	latest, number, next := src.latest, src.latestNumber, src.startedAt.Add(s.Spacing)
+	latest, number, next := src.latest, src.latestNumber, src.next
 	s.mu.Unlock()
 	if number > started || number > seen && latest.Err != nil {
 		return *latest
@@ -67,18 +79,26 @@ func (s *sampler[K, T]) Sample(ctx context.Context, key K, fetch func(context.Co
 	if wait := time.Until(next); wait > 0 && !backoff.Sleep(ctx, wait) {
 		return cancelled()
 	}
+	select {
+	case s.slots <- struct{}{}:
+		defer func() { <-s.slots }()
+	case <-ctx.Done():
+		return cancelled()
+	}
 
-	result := sample[T]{Requested: time.Now()}
 	s.mu.Lock()
 	src.started++
-	src.startedAt = result.Requested
 	s.mu.Unlock()
+	result := sample[T]{Requested: time.Now()}
 	result.Value, result.Err = fetch(ctx)
 	result.Received = time.Now()
+
+	took := result.Received.Sub(result.Requested)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	src.next = result.Requested.Add(max(s.spacing, took+min(restFactor*took, maxRest)))
 	if result.Err == nil || ctx.Err() == nil { // One reader's cancellation must not fail the others.
-		s.mu.Lock()
 		src.latest, src.latestNumber = &result, src.started
-		s.mu.Unlock()
 	}
 	return result
 }
@@ -90,11 +110,8 @@ func (s *sampler[K, T]) join(key K) (src *source[T], started, ended uint64) {
 	if now := time.Now(); now.Sub(s.prunedAt) >= time.Minute {
 		s.prunedAt = now
 		maps.DeleteFunc(s.sources, func(_ K, src *source[T]) bool {
-			return src.readers == 0 && now.Sub(src.startedAt) >= s.Spacing
+			return src.readers == 0 && now.After(src.next)
 		})
-	}
-	if s.sources == nil {
-		s.sources = map[K]*source[T]{}
 	}
 	src = s.sources[key]
 	if src == nil {

@@ -14,7 +14,7 @@ const spacing = 300 * time.Millisecond
 
 func TestSampler_ReadersShareRequestsAndNeverGetOlderValues(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := sampler[string, int64]{Spacing: spacing}
+		s := newSampler[string, int64](spacing, 2)
 		var version, requests atomic.Int64
 		fetch := func(context.Context) (int64, error) {
 			requests.Add(1)
@@ -44,7 +44,7 @@ func TestSampler_ReadersShareRequestsAndNeverGetOlderValues(t *testing.T) {
 
 func TestSampler_HangingSourceCostsOneTimeoutAndDelaysNoOtherKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := sampler[string, int]{Spacing: spacing}
+		s := newSampler[string, int](spacing, 2)
 		hang := func(context.Context) (int, error) {
 			time.Sleep(5 * time.Second)
 			return 0, errors.New("timed out")
@@ -64,7 +64,7 @@ func TestSampler_HangingSourceCostsOneTimeoutAndDelaysNoOtherKey(t *testing.T) {
 
 func TestSampler_CancelledReaderDoesNotFailOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := sampler[string, int]{Spacing: spacing}
+		s := newSampler[string, int](spacing, 2)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		go s.Sample(ctx, "a", func(ctx context.Context) (int, error) {
@@ -77,4 +77,24 @@ func TestSampler_CancelledReaderDoesNotFailOthers(t *testing.T) {
 			t.Errorf("got %d and error %v, want 7", got.Value, got.Err)
 		}
 	})
+}
+
+func TestSampler_LetsASlowSourceRest(t *testing.T) {
+	for took, want := range map[time.Duration]time.Duration{
+		time.Millisecond:       spacing,
+		200 * time.Millisecond: time.Second,
+		statusTimeout:          statusTimeout + maxRest,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newSampler[string, int](spacing, 2)
+			fetch := func(context.Context) (int, error) {
+				time.Sleep(took)
+				return 0, nil
+			}
+			first, second := s.Sample(t.Context(), "a", fetch), s.Sample(t.Context(), "a", fetch)
+			if got := second.Requested.Sub(first.Requested); got != want {
+				t.Errorf("requests that take %v are %v apart, want %v", took, got, want)
+			}
+		})
+	}
 }
