@@ -1,7 +1,7 @@
 package plane
 
 import (
-	"net/http"
+	"context"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -23,15 +23,22 @@ func (p *plane) addProber() {
 	}
 }
 
+// addLivenessProbe lets the tracker probe servers that have missed heartbeats. The probes carry no API key, because the
+// address may belong to another process by now.
+func (p *plane) addLivenessProbe() {
+	c := client.NewForMonitoring("")
+	p.tracker.SetProbe(func(ctx context.Context, server directory.Server) bool {
+		return client.IsHealthy(ctx, c, server)
+	})
+}
+
 // addHitMeter adds the measurement of the served hit rate and the recomputed share.
 func (p *plane) addHitMeter() {
-	// The client is separate, so that unresponsive servers cannot use up the request slots of commands. Scrapes are too
-	// far apart for connections to be reused.
-	scraper := client.New(p.apiKey(),
-		&http.Transport{DisableKeepAlives: true, DisableCompression: true, MaxResponseHeaderBytes: 64 << 10})
-	p.hitMeter = hitrate.New(hitrate.Options{
-		Cluster: p.opts.Node, Directory: p.opts.Directory, Scrape: scraper.Metrics,
-	})
+	options := hitrate.Options{Cluster: p.opts.Node, Directory: p.opts.Directory}
+	if p.opts.ScrapeServers {
+		options.Scrape = client.NewForMonitoring(p.apiKey()).Metrics
+	}
+	p.hitMeter = hitrate.New(options)
 	p.parts.PeerHandlers[hitrate.PeerPrefix] = p.hitMeter.PeerHandler()
 	p.serve(p.hitMeter.Follow)
 	p.lead(cluster.LeaderTask{Name: "hit rate", Run: p.hitMeter.Lead})

@@ -66,7 +66,7 @@ func New(o wiring.Options) (wiring.Plane, error) {
 		}
 		p.addProber()
 		p.addHitMeter()
-		p.tracker.SetProbe(isServerHealthy)
+		p.addLivenessProbe()
 	}
 	if o.Simulation == nil || o.DataDir != "" {
 		p.addEraser()

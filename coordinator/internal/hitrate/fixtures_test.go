@@ -14,7 +14,10 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 const (
@@ -28,6 +31,8 @@ type fakeServer struct {
 	requested, hit   uint64
 	loadedKeys       uint64
 	failure          error
+	renderTime       time.Duration // of each scrape
+	reportDelay      time.Duration
 	lastSeq, scrapes int64
 }
 
@@ -36,12 +41,13 @@ type fixture struct {
 	t         *testing.T
 	directory *directory.Directory
 
-	mu       sync.Mutex
-	servers  map[string]*fakeServer
-	meters   [3]*Meter
-	stop     [3]func() // stops Follow
-	leader   int       // -1 for none
-	stepDown func()
+	mu        sync.Mutex
+	servers   map[string]*fakeServer
+	meters    [3]*Meter
+	stop      [3]func() // stops Follow
+	leader    int       // -1 for none
+	stepDown  func()
+	noScrapes bool
 }
 
 func withFixture(t *testing.T, test func(*testing.T, *fixture)) {
@@ -74,6 +80,9 @@ func background(run func(context.Context)) (stop func()) {
 func (f *fixture) restartReplica(i int) {
 	f.stop[i]()
 	m := New(Options{Cluster: f, Directory: f.directory, Scrape: f.scrape})
+	if f.noScrapes {
+		m.opts.Scrape = nil
+	}
 	f.locked(func() { f.meters[i] = m })
 	f.stop[i] = background(func(ctx context.Context) { _ = m.Follow(ctx) })
 }
@@ -113,14 +122,23 @@ func (f *fixture) AskLeader(ctx context.Context, path string, body []byte) ([]by
 	return f.AskMember(ctx, fmt.Sprint(leader), path, body)
 }
 
-func (f *fixture) scrape(_ context.Context, server directory.Server) ([]byte, time.Time, error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	s := f.servers[server.ID]
+func (f *fixture) scrape(ctx context.Context, server directory.Server) ([]byte, time.Time, error) {
+	var s *fakeServer
+	var renderTime time.Duration
+	f.locked(func() {
+		if s = f.servers[server.ID]; s != nil {
+			s.scrapes++
+			renderTime = s.renderTime
+		}
+	})
 	if s == nil {
 		return nil, time.Time{}, errors.New("no longer registered")
 	}
-	s.scrapes++
+	if renderTime > 0 && !backoff.Sleep(ctx, renderTime) {
+		return nil, time.Time{}, &client.Error{Failure: client.NoAnswer, Why: "timed out"}
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
 	return fmt.Appendf(nil, "%s %d\n%s 1\n%s %d\n"+
 		"lmcache_mp_lookup_requested_tokens_total{model_name=\"m\"} %d\n"+
 		"lmcache_mp_lookup_hit_l1_tokens_total{model_name=\"m\"} %d\n",
@@ -166,18 +184,26 @@ func storeBatch(holder chunks.Holder, seq int64, rankMask uint16, first, count i
 	}
 }
 
-// report applies the store events of a server, with one batch for each rank. Each batch is sent twice.
+// report applies the store events of a server, with one batch for each rank.
 func (f *fixture) report(id string, holder chunks.Holder, first, count int) {
-	holder.Instance, holder.Incarnation = id, 1
 	for rank := range ranks {
-		var seq int64
-		f.change(id, func(s *fakeServer) {
-			s.lastSeq++
-			seq = s.lastSeq
-		})
-		for range 2 {
-			f.directory.ApplyOrdered(storeBatch(holder, seq, 1<<rank, first, count), 0)
-		}
+		f.reportRank(id, holder, rank, first, count)
+	}
+}
+
+// reportRank applies one batch, which is sent twice.
+func (f *fixture) reportRank(id string, holder chunks.Holder, rank, first, count int) {
+	var seq int64
+	var sent time.Time
+	f.change(id, func(s *fakeServer) {
+		s.lastSeq++
+		seq, sent = s.lastSeq, time.Now().Add(-s.reportDelay)
+		holder.Instance, holder.Incarnation = id, s.started.Unix()
+	})
+	for range 2 {
+		batch := storeBatch(holder, seq, 1<<rank, first, count)
+		batch.Sent = registry.Micros(sent.UnixMicro())
+		f.directory.ApplyOrdered(batch, 0)
 	}
 }
 

@@ -1,28 +1,30 @@
 package hitrate
 
 import (
+	"cmp"
 	"context"
+	"maps"
 	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 const (
 	// minRoundLength is the scrape interval of a small fleet.
 	minRoundLength = 5 * time.Second
-	// scrapeSpacing is the time between two scrapes. It makes the cost per second independent of the fleet's size: a
-	// round of 3,000 servers takes two minutes.
+	// scrapeSpacing is the time that a round takes for each server. It makes the cost per second independent of the
+	// fleet's size: a round of 3,000 servers takes two minutes.
 	scrapeSpacing = 40 * time.Millisecond
 	// maxBytesPerSecond lengthens the rounds if responses are large. LMCache has a series for each cache salt.
 	maxBytesPerSecond = 8 << 20
-
-	scrapeTimeout      = 3 * time.Second
-	maxScrapesInFlight = int(scrapeTimeout / scrapeSpacing)
-	maxReportedErrors  = 5
+	// roundGrace is how long a round waits for its last scrapes. Slower ones count in a later round.
+	roundGrace         = 3 * time.Second
+	maxScrapesInFlight = 256
 )
 
 // leadership is the state that a leader keeps between rounds, and does not pass on.
@@ -31,23 +33,13 @@ type leadership struct {
 	term    uint64
 	watcher *storeWatcher
 	targets map[string]*target
-}
-
-// target is a registered server.
-type target struct {
-	account  loadAccount
-	l2Stores storeHistory
-	failures int // consecutive failed scrapes
-
-	// The results of the current round.
-	stores  *stores
-	reading reading
-	err     error
+	scrapes errgroup.Group
 }
 
 // Lead measures the fleet until ctx ends. It is a leader task.
 func (m *Meter) Lead(ctx context.Context, term uint64) error {
-	l := &leadership{Meter: m, term: term, watcher: newStoreWatcher(m.opts.Directory)}
+	l := &leadership{Meter: m, term: term, watcher: newStoreWatcher(m.opts.Directory), targets: map[string]*target{}}
+	l.scrapes.SetLimit(maxScrapesInFlight)
 	defer m.opts.Directory.ObserveDeletes(l.watcher)()
 
 	// This replica may have just restarted, or missed the last rounds.
@@ -67,87 +59,101 @@ func (m *Meter) Lead(ctx context.Context, term uint64) error {
 		length := max(minRoundLength, time.Duration(responseBytes/maxBytesPerSecond)*time.Second)
 		pause = length - time.Since(began)
 	}
-	return nil
+	return l.scrapes.Wait()
 }
 
-// runRound scrapes all servers and publishes the next ledger. It returns the total size of the responses.
+// runRound scrapes the servers that are due, and publishes the next ledger. It returns the total size of the responses.
 func (l *leadership) runRound(ctx context.Context) (responseBytes int) {
 	fleet := l.opts.Directory.State()
 	if len(fleet.Servers) == 0 && l.current.Load() == nil {
 		return 0
 	}
-	targets := make(map[string]*target, len(fleet.Servers))
-	registered := make(map[string]bool, len(fleet.Servers))
-	sizes := make([]int, len(fleet.Servers))
-	var scrapes errgroup.Group
-	scrapes.SetLimit(maxScrapesInFlight)
-	for i, server := range fleet.Servers {
-		if i > 0 && !backoff.Sleep(ctx, scrapeSpacing) {
-			break
-		}
-		t := l.targets[server.ID]
-		if t == nil {
-			t = &target{}
-		}
-		targets[server.ID], registered[server.ID] = t, true
-		scrapes.Go(func() error {
-			sizes[i] = l.scrape(ctx, server.ID, t)
-			return nil
-		})
-	}
-	_ = scrapes.Wait() // The scrapes keep their errors in the targets.
+	awaitScrapes(ctx, l.startScrapes(ctx, fleet.Servers))
 	if ctx.Err() != nil {
 		return 0
 	}
-	l.targets = targets
-	l.watcher.retain()
 
 	previous, length := &ledger{}, minRoundLength
 	if p := l.current.Load(); p != nil {
 		previous, length = p.ledger, time.Since(p.at)
 	}
 	next := previous.next()
-	next.Term = l.term
-	for i, server := range fleet.Servers {
-		targets[server.ID].enter(next, server.ID, fleet.ChunkSize)
-		responseBytes += sizes[i]
+	next.Term, next.Coverage.Off = l.term, l.opts.Scrape == nil
+	chunkSize := cmp.Or(fleet.ChunkSize, tokens.DefaultChunkSize) // Servers before LMCache 0.5.7 do not report it.
+	registered := make(map[string]bool, len(fleet.Servers))
+	for _, server := range fleet.Servers {
+		registered[server.ID] = true
+		responseBytes += l.enter(next, l.targets[server.ID], chunkSize)
 	}
 	next.finishRound(length, registered)
 	l.publish(next, next.encode())
+
+	l.watcher.retain()
+	// An overloaded server can expire and register again. That must not cut its pause short.
+	maps.DeleteFunc(l.targets, func(id string, t *target) bool {
+		if registered[id] {
+			return false
+		}
+		t.takeScrape()
+		return t.running == nil && time.Now().After(t.due)
+	})
 	return responseBytes
 }
 
-// scrape collects the results of one server for the current round, and returns the size of its response.
-func (l *leadership) scrape(ctx context.Context, id string, t *target) (responseBytes int) {
-	ctx, cancel := context.WithTimeout(ctx, scrapeTimeout)
-	defer cancel()
-	t.stores = l.watcher.take(id)
-	server, _ := l.opts.Directory.Server(id) // The address may have changed since the round began.
-	text, serverTime, err := l.opts.Scrape(ctx, server)
-	if t.err = err; err == nil {
-		t.reading, t.err = parseReading(text, serverTime)
+// startScrapes visits the servers at a constant rate, and starts a scrape of each one that is due.
+func (l *leadership) startScrapes(ctx context.Context, servers []directory.Server) (started []*scrape) {
+	for i := range servers {
+		if i > 0 && !backoff.Sleep(ctx, scrapeSpacing) {
+			break
+		}
+		id := servers[i].ID
+		t := l.targets[id]
+		if t == nil {
+			t = &target{id: id, countedAt: time.Now()}
+			l.targets[id] = t
+		}
+		if l.opts.Scrape == nil || t.running != nil || time.Now().Before(t.due) {
+			continue
+		}
+		s := &scrape{done: make(chan struct{})}
+		t.running, started = s, append(started, s)
+		l.scrapes.Go(func() error {
+			l.runScrape(ctx, id, s)
+			return nil
+		})
 	}
-	return len(text)
+	return started
 }
 
-// enter adds the target's results to the ledger.
-func (t *target) enter(l *ledger, id string, chunkSize int64) {
-	var r *reading
-	if t.err == nil {
-		r = &t.reading
-		t.failures = 0
-		l.record(id, t.reading)
-		l.Coverage.Scraped++
-		if failures, failing := t.l2Stores.add(time.Now(), r); failing {
-			l.FailingStores[id] = failures
-		}
-	} else if t.failures++; t.failures > 1 {
-		l.Coverage.Failed++
-		if len(l.Coverage.Errors) < maxReportedErrors {
-			l.Coverage.Errors = append(l.Coverage.Errors, figures.ScrapeError{Server: id, Error: t.err.Error()})
+// awaitScrapes waits until the scrapes have ended, but at most for roundGrace.
+func awaitScrapes(ctx context.Context, scrapes []*scrape) {
+	ctx, cancel := context.WithTimeout(ctx, roundGrace)
+	defer cancel()
+	for _, s := range scrapes {
+		select {
+		case <-s.done:
+		case <-ctx.Done():
+			return
 		}
 	}
-	for model, tokens := range t.account.computedTokens(t.stores, r, chunkSize) {
-		l.add(model, tokens, true)
+}
+
+// enter adds what is known about a server to the next ledger. It returns the size of the server's response, if any.
+func (l *leadership) enter(next *ledger, t *target, chunkSize int64) (responseBytes int) {
+	if s := t.takeScrape(); s != nil {
+		responseBytes = s.responseBytes
+		if s.err == nil {
+			t.enterReading(next, s, chunkSize)
+		} else {
+			t.scraped, t.failures, t.err = false, t.failures+1, s.err
+			l.watcher.putBack(t.id, s.stores) // The next reading will include their loads.
+		}
 	}
+	// A server with nowhere to load from needs no counters: it has computed all that it stores.
+	if (l.opts.Scrape == nil || t.unreadable()) && !t.hasLoaded && !l.watcher.canLoad(t.id) {
+		s := l.watcher.take(t.id)
+		t.enterComputed(next, computedTokens(s.fresh, s.elsewhere, chunkSize))
+	}
+	t.enterState(next)
+	return responseBytes
 }

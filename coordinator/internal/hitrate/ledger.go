@@ -84,7 +84,7 @@ func (l *ledger) record(server string, r reading) {
 	last, known := l.Servers[server]
 	increase, sameProcess := last.increaseTo(r)
 	// The rates must not include the history of a server that has run for hours without being scraped.
-	recent := known && l.Round-last.Round <= uint64(len(l.Recent))
+	recent := known && (r.followsScrape || l.Round-last.Round <= uint64(len(l.Recent)))
 	var uptime *time.Duration
 	if !known || !sameProcess {
 		increase, uptime = r.models, &r.uptime
@@ -99,6 +99,12 @@ func (l *ledger) record(server string, r reading) {
 		l.noteIncrease(server, nil, new(time.Duration)) // The server's history resumes from here.
 	}
 	l.Servers[server] = serverReading{Round: l.Round, Started: r.started, Models: r.models}
+}
+
+// isInWindow reports whether a server's last reading is from one of the rounds that the rates cover. The current round
+// has not displaced the oldest one yet.
+func (l *ledger) isInWindow(server string) bool {
+	return l.Round-l.Servers[server].Round < uint64(max(len(l.Recent)-1, 2))
 }
 
 // increaseTo returns the increase from s to a later reading. It returns false if the server has restarted.

@@ -34,11 +34,12 @@ type Cluster interface {
 	AskLeader(ctx context.Context, path string, body []byte) ([]byte, error)
 }
 
-// Options are the dependencies of a Meter. All are required.
+// Options are the dependencies of a Meter.
 type Options struct {
 	Cluster   Cluster
 	Directory *directory.Directory
-	// Scrape returns a server's GET /metrics, and the server's time, which is zero if unknown.
+	// Scrape returns a server's GET /metrics, and the server's time, which is zero if unknown. It is nil if
+	// scrapes are turned off.
 	Scrape func(context.Context, directory.Server) (text []byte, serverTime time.Time, err error)
 }
 

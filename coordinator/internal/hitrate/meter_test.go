@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -124,6 +125,88 @@ func TestMeter_ScrapesALargeFleetAtAConstantRate(t *testing.T) {
 		if scrapes > 51*int64(elapsed.Seconds()) || size > 200<<10 || report.Servers.Scraped != servers {
 			t.Errorf("got %d scrapes, a ledger of %d bytes and %+v", scrapes, size, report.Servers)
 		}
+	})
+}
+
+func TestMeter_TakesLittleOfASlowServersTime(t *testing.T) {
+	for _, renderTime := range []time.Duration{100 * time.Millisecond, time.Second, 4 * time.Second} {
+		withFixture(t, func(t *testing.T, f *fixture) {
+			f.start("quick", false)
+			f.start("slow", false)
+			f.change("slow", func(s *fakeServer) { s.renderTime = renderTime })
+			elapsed := 600 * renderTime
+			for began := time.Now(); time.Since(began) < elapsed; time.Sleep(time.Minute) {
+				f.serve("slow", 100, 25)
+			}
+			var quick, slow int64
+			f.locked(func() { quick, slow = f.servers["quick"].scrapes, f.servers["slow"].scrapes })
+			if share := float64(slow) * renderTime.Seconds() / elapsed.Seconds(); share > 0.02 || share < 0.005 {
+				t.Errorf("scrapes of %v take %.1f%% of the server's time, want 0.5%% to 2%%", renderTime, 100*share)
+			}
+			if want := int64(elapsed / minRoundLength); quick < want-1 {
+				t.Errorf("got %d scrapes of the other server, want %d", quick, want)
+			}
+			if got := f.meters[0].Report(); got.Servers.Scraped != 2 || got.Served == nil || *got.Served != 0.25 {
+				t.Errorf("got %+v between two scrapes of %v, want both servers and the rate", got, renderTime)
+			}
+		})
+	}
+}
+
+func TestMeter_ReportsAServerThatIsTooSlowForTheWindow(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		f.start("a", false)
+		f.change("a", func(s *fakeServer) { s.renderTime = 8 * time.Second })
+		time.Sleep(7 * time.Minute)
+		if c := f.settle().Servers; c.Scraped != 0 || c.Failed != 1 || !strings.Contains(c.Errors[0].Error, "takes 8s") {
+			t.Errorf("got %+v, want the response time as the cause", c)
+		}
+		f.serve("a", 100, 25)
+		time.Sleep(2 * time.Minute)
+		if got := f.settle(); got.Served == nil || *got.Served != 0.25 {
+			t.Errorf("got %+v after the next scrape, want a hit rate of 0.25", got)
+		}
+	})
+}
+
+func TestMeter_BacksOffFromAServerThatTimesOutAndExpires(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		f.start("a", false)
+		f.change("a", func(s *fakeServer) { s.renderTime = time.Hour })
+		for range 60 {
+			time.Sleep(45 * time.Second)
+			f.directory.Deregister("a", 0, 0)
+			time.Sleep(10 * time.Second)
+			f.register("a", false)
+		}
+		f.change("a", func(s *fakeServer) {
+			if s.scrapes > 12 {
+				t.Errorf("got %d scrapes in 55 minutes, want at most 12", s.scrapes)
+			}
+		})
+	})
+}
+
+func TestMeter_WithoutScrapesCountsOnlyServersThatCannotLoad(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		f.noScrapes = true
+		f.restartReplica(1)
+		f.elect(1)
+		f.start("a", false)
+		f.start("b", false)
+		f.start("peer", true)
+		f.compute("a", 0, 10)
+		f.compute("b", 0, 10)
+		f.load("peer", 0, 10)
+		got := f.settle()
+		if c := got.Servers; !c.Off || c.Scraped+c.Failed > 0 || got.Served != nil || *got.RecomputedShare != 0.5 {
+			t.Errorf("got %+v, want only a recomputed share of 0.5", got)
+		}
+		f.change("a", func(s *fakeServer) {
+			if s.scrapes > 0 {
+				t.Errorf("got %d scrapes, want none", s.scrapes)
+			}
+		})
 	})
 }
 

@@ -42,6 +42,10 @@ type reading struct {
 	started float64
 	// uptime is the age of the process by its own clock, or 0 if unknown.
 	uptime time.Duration
+	// serverTime is the time of the response by the server's clock, or zero if unknown.
+	serverTime time.Time
+	// followsScrape is true if this leader's previous scrape of the server succeeded, however long ago that was.
+	followsScrape bool
 	// loadedKeys counts the keys that the server began to load from L2 or from peers, for engines or for prefetches.
 	// It is valid if countsLoads is true.
 	loadedKeys  uint64
@@ -83,7 +87,7 @@ var errNoMetrics = errors.New("/metrics has no LMCache metrics; the server may b
 // parseReading extracts the counters from a response in the Prometheus text format. now is the server's time, or zero.
 // Most of a response is histograms, so only the lines with a wanted name are parsed.
 func parseReading(text []byte, now time.Time) (reading, error) {
-	r := reading{models: byModel{}}
+	r := reading{models: byModel{}, serverTime: now}
 	var fromLMCache, hasWrites bool
 	for line := range bytes.Lines(text) {
 		line = bytes.TrimSpace(line)

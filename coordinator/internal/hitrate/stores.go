@@ -1,36 +1,87 @@
 package hitrate
 
 import (
+	"cmp"
 	"math/bits"
 	"sync"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
-// An MP server reports a chunk that it has loaded exactly like one that its engine has computed. The difference is
-// where the chunk was at the time:
+// An MP server reports a chunk that it has loaded exactly like one that its engine has computed. This file sorts the
+// stores by where the index had the chunk at the time:
 //
 //   - In the server's own L2 or in shared storage: it was loaded.
-//   - Nowhere: it was computed.
-//   - Only on other servers: it was recomputed, unless the server uses P2P. In that case the server's count of loaded
-//     keys decides how many of these chunks were loaded, and the rest were recomputed.
+//   - Only on other servers: it was loaded or recomputed.
+//   - Nowhere: it was loaded or computed.
 //
-// Drains, warm-ups, moves and prefetches are all loads, so they need no special treatment. A copy on a server that is
-// draining or gone is no missed opportunity, because a router could not have used it.
+// The server's count of loads decides the last two cases; see loads.go. Drains, warm-ups, moves and prefetches are all
+// loads, so they need no special treatment. A copy on a server that is draining or gone is no missed opportunity,
+// because a router could not have used it.
+
+// tally counts stored keys. Each rank stands for an equal part of a chunk, so tallies add up to the same result however
+// the reports of the ranks are divided among them.
+type tally struct {
+	keys   uint64             // of all ranks and object groups, as servers count their loads
+	chunks map[string]float64 // by model
+}
+
+// count adds n chunks of a run.
+func (t *tally) count(family *chunks.Family, run chunks.Run, n uint64) {
+	keys := n * uint64(bits.OnesCount16(run.Ranks))
+	t.keys += keys
+	if keys > 0 && family.Group == 0 { // The other object groups hold the same tokens.
+		worldSize := max(family.Ranks>>24, 1) // See chunks.KVRank.
+		t.addChunks(family.Model, float64(keys)/float64(worldSize))
+	}
+}
+
+func (t *tally) addChunks(model string, n float64) {
+	if t.chunks == nil {
+		t.chunks = map[string]float64{}
+	}
+	t.chunks[model] += n
+}
+
+func (t *tally) add(other tally) {
+	t.keys += other.keys
+	for model, n := range other.chunks {
+		t.addChunks(model, n)
+	}
+}
+
+// split divides the tally into a part with at most the given number of keys, and the rest. Both have the same mix of
+// models.
+func (t tally) split(keys uint64) (part, rest tally) {
+	switch {
+	case keys >= t.keys:
+		return t, tally{}
+	case keys == 0:
+		return tally{}, t
+	}
+	part.keys, rest.keys = keys, t.keys-keys
+	for model, n := range t.chunks {
+		part.addChunks(model, n*float64(part.keys)/float64(t.keys))
+		rest.addChunks(model, n*float64(rest.keys)/float64(t.keys))
+	}
+	return part, rest
+}
 
 // stores counts the L1 stores of one server.
 type stores struct {
-	p2p bool
+	// canLoad is true if the server has P2P, or has been seen to use L2.
+	canLoad bool
 	// fromStart is true if the counts begin with the first batch of the server's process.
 	fromStart bool
-	// fresh and elsewhere count chunks by model: those that no server held, and those that only others held.
-	fresh, elsewhere map[string]uint64
-	// elsewhereKeys and storageKeys count the keys, of all ranks, that were on other servers, and that were
-	// in storage or on a draining peer.
-	elsewhereKeys, storageKeys uint64
+	// firstSent and lastSent are the times of the first and last batch by the server's clock, or zero if unknown.
+	firstSent, lastSent time.Time
+
+	// fresh counts what no server held, and elsewhere what only other servers held.
+	fresh, elsewhere tally
+	// inStorage counts the keys that were in storage or on a draining peer.
+	inStorage uint64
 }
 
 // storeWatcher classifies the L1 stores that the directory applies. It implements directory.StreamObserver.
@@ -54,42 +105,38 @@ func (w *storeWatcher) Deleted(string, chunks.Space, []byte) {}
 func (w *storeWatcher) BatchApplied(b *directory.Batch, _ directory.StreamState) {
 	isFirst := b.Seq == 1 && b.Part == 0
 	isL1Store := b.Type == directory.Store && b.Tier == chunks.L1
-	if !isFirst && !isL1Store {
+	usesL2 := b.Type != directory.Config && b.Tier == chunks.L2
+	if !isFirst && !isL1Store && !usesL2 {
 		return
 	}
-	server, registered := w.directory.Server(b.Instance)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	s := w.byServer[b.Instance]
-	if s == nil || isFirst && s.p2p { // The loads of the previous process can no longer be scraped.
-		s = &stores{fresh: map[string]uint64{}, elsewhere: map[string]uint64{}}
+	if s == nil || isFirst && s.canLoad { // The loads of the previous process can no longer be scraped.
+		s = &stores{}
 		w.byServer[b.Instance] = s
 	}
-	s.fromStart = s.fromStart || isFirst
-	if !isL1Store || !registered {
+	s.fromStart, s.canLoad = s.fromStart || isFirst, s.canLoad || usesL2
+	if !isL1Store {
 		return
 	}
-	s.p2p = s.p2p || server.P2PURL != ""
+	server, registered := w.directory.Server(b.Instance)
+	if !registered {
+		return
+	}
+	s.canLoad = s.canLoad || server.P2PURL != ""
+	if b.Sent != 0 {
+		s.lastSent = time.UnixMicro(int64(b.Sent))
+		s.firstSent = cmp.Or(s.firstSent, s.lastSent)
+	}
 	for _, run := range b.Runs {
 		family := &b.Families[run.Family]
-		// Every rank and object group stores the same tokens, so only the first of each counts chunks.
-		countsChunks := run.Ranks&1 != 0 && family.Group == 0 && isFirstRank(family.Ranks)
-		if !countsChunks && !s.p2p {
-			continue
-		}
 		fresh, elsewhere, inStorage := w.classify(&server, family, run)
-		ranks := uint64(bits.OnesCount16(run.Ranks))
-		s.elsewhereKeys += elsewhere * ranks
-		s.storageKeys += inStorage * ranks
-		if countsChunks {
-			s.fresh[family.Model] += fresh
-			s.elsewhere[family.Model] += elsewhere
-		}
+		s.fresh.count(family, run, fresh)
+		s.elsewhere.count(family, run, elsewhere)
+		s.inStorage += inStorage * uint64(bits.OnesCount16(run.Ranks))
 	}
 }
-
-// isFirstRank reports whether a packed kv_rank has the global rank 0. See chunks.KVRank.
-func isFirstRank(kvRank int64) bool { return kvRank>>16&0xff == 0 }
 
 // classify counts the chunks of a run by where they were before the server stored them in L1. The caller holds w.mu.
 func (w *storeWatcher) classify(server *directory.Server, family *chunks.Family, run chunks.Run) (
@@ -136,13 +183,37 @@ func (w *storeWatcher) classify(server *directory.Server, family *chunks.Family,
 	return fresh, elsewhere, inStorage
 }
 
-// take returns the stores of a server since the last call, or nil if there were none.
+// take returns the stores of a server since the last call.
 func (w *storeWatcher) take(server string) *stores {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s := w.byServer[server]
-	delete(w.byServer, server)
+	s := cmp.Or(w.byServer[server], &stores{})
+	w.byServer[server] = &stores{canLoad: s.canLoad}
 	return s
+}
+
+// putBack undoes a take.
+func (w *storeWatcher) putBack(server string, s *stores) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	later := cmp.Or(w.byServer[server], &stores{})
+	if later.fromStart && s.canLoad {
+		return // The loads of the previous process can no longer be scraped.
+	}
+	s.canLoad, s.fromStart = s.canLoad || later.canLoad, s.fromStart || later.fromStart
+	s.firstSent, s.lastSent = cmp.Or(s.firstSent, later.firstSent), cmp.Or(later.lastSent, s.lastSent)
+	s.fresh.add(later.fresh)
+	s.elsewhere.add(later.elsewhere)
+	s.inStorage += later.inStorage
+	w.byServer[server] = s
+}
+
+// canLoad reports whether a server has P2P, or has been seen to use L2.
+func (w *storeWatcher) canLoad(server string) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	s := w.byServer[server]
+	return s != nil && s.canLoad
 }
 
 // retain discards the stores of servers that are not registered.
@@ -154,71 +225,4 @@ func (w *storeWatcher) retain() {
 			delete(w.byServer, id)
 		}
 	}
-}
-
-// loadAccount matches the loads that one server process has counted with the stores that it has reported.
-type loadAccount struct {
-	open    bool
-	started float64 // identifies the process
-	loads   uint64  // reading.loadedKeys at the last scrape
-	credit  uint64  // loaded keys whose store events have not been seen yet
-	// settled is false until the events of the loads before the first scrape have had a round to arrive.
-	settled bool
-}
-
-// recomputedFraction returns the fraction of s.elsewhere that loads do not explain, or false if it is unknown. The
-// stores must have been taken before the server was scraped, so that r includes all of their loads. s may be nil, and r
-// is nil after a failed scrape.
-func (a *loadAccount) recomputedFraction(s *stores, r *reading) (fraction float64, known bool) {
-	if r == nil {
-		*a = loadAccount{}
-		return 0, false
-	}
-	restarted := a.open && (a.started != r.started || r.loadedKeys < a.loads)
-	if s != nil && s.fromStart {
-		*a = loadAccount{open: true, started: r.started, settled: true}
-	} else if !a.open || restarted {
-		*a = loadAccount{open: true, started: r.started, loads: r.loadedKeys, settled: r.loadedKeys == 0}
-		if restarted || !a.settled { // The stores may be from the previous process, or from earlier loads.
-			return 0, false
-		}
-	}
-	a.credit += r.loadedKeys - a.loads
-	a.loads = r.loadedKeys
-	known = a.settled && r.countsLoads
-	a.settled = true
-	if s == nil {
-		return 0, known
-	}
-	loaded := min(s.elsewhereKeys, a.credit)
-	a.credit -= loaded
-	a.credit -= min(s.storageKeys, a.credit)
-	if s.elsewhereKeys == 0 {
-		return 0, known
-	}
-	return 1 - float64(loaded)/float64(s.elsewhereKeys), known
-}
-
-// computedTokens returns the computed and recomputed tokens among a server's stores. It returns nothing for a server
-// with P2P whose loads are unknown.
-func (a *loadAccount) computedTokens(s *stores, r *reading, chunkSize int64) byModel {
-	fraction, known := a.recomputedFraction(s, r)
-	switch {
-	case s == nil || s.p2p && !known:
-		return nil
-	case !s.p2p:
-		fraction = 1
-	}
-	if chunkSize == 0 { // Servers before LMCache 0.5.7 do not report it.
-		chunkSize = tokens.DefaultChunkSize
-	}
-	computed := byModel{}
-	for model, fresh := range s.fresh {
-		recomputed := uint64(fraction*float64(s.elsewhere[model]) + 0.5)
-		computed.add(modelLabel(model), figures.Tokens{
-			Computed:   (fresh + recomputed) * uint64(chunkSize),
-			Recomputed: recomputed * uint64(chunkSize),
-		})
-	}
-	return computed
 }

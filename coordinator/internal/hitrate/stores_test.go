@@ -3,6 +3,7 @@ package hitrate
 import (
 	"errors"
 	"testing"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
@@ -35,6 +36,56 @@ func TestRecomputed(t *testing.T) {
 			f.report("a", bucket, 0, 10)
 			f.load("b", 0, 10)
 		}, 0, 0},
+		{"a load from storage that is not declared as shared", false, func(f *fixture) {
+			f.report("a", disk, 0, 10)
+			f.load("b", 0, 10)
+		}, 0, 0},
+		{"a load of files that the index lacks", false, func(f *fixture) {
+			f.load("b", 20, 10)
+			f.compute("b", 30, 2)
+		}, 2, 0},
+		{"a recomputation after a load of such files", false, func(f *fixture) {
+			f.load("b", 20, 10)
+			f.settle()
+			f.compute("b", 0, 4)
+		}, 4, 4},
+		{"a recomputation long after a failed load", false, func(f *fixture) {
+			f.report("b", disk, 30, 1)
+			f.countLoad("b", 10)
+			time.Sleep(2 * maxLoadTime)
+			f.compute("b", 0, 4)
+		}, 4, 4},
+		{"new chunks before a load in a backlog of reports", true, func(f *fixture) {
+			f.report("b", disk, 30, 1)
+			f.countLoad("b", 10)
+			time.Sleep(2 * maxLoadTime)
+			f.change("b", func(s *fakeServer) { s.reportDelay = 2 * maxLoadTime })
+			for chunk := range 6 {
+				f.compute("b", 10+chunk, 1)
+				time.Sleep(minRoundLength)
+			}
+			f.report("b", l1, 0, 10)
+		}, 6, 0},
+		{"stores while scrapes time out", true, func(f *fixture) {
+			f.change("b", func(s *fakeServer) { s.renderTime = time.Hour })
+			f.load("b", 0, 7)
+			f.compute("b", 7, 5)
+			time.Sleep(3 * time.Minute)
+			f.change("b", func(s *fakeServer) { s.renderTime = 0 })
+			time.Sleep(3 * time.Minute)
+		}, 5, 3},
+		{"a restart while scrapes fail", true, func(f *fixture) {
+			f.change("b", func(s *fakeServer) { s.failure = errors.New("connection refused") })
+			f.load("b", 0, 10)
+			f.settle()
+			f.start("b", true)
+			f.compute("b", 10, 5)
+		}, 5, 0},
+		{"L2 without counters", false, func(f *fixture) {
+			f.change("b", func(s *fakeServer) { s.failure = errors.New("connection refused") })
+			f.report("b", disk, 30, 1)
+			f.load("b", 0, 10)
+		}, 0, 0},
 		{"a load from a peer", true, func(f *fixture) { f.load("b", 0, 10) }, 0, 0},
 		{"a load whose events arrive late", true, func(f *fixture) {
 			f.countLoad("b", 10)
@@ -64,7 +115,7 @@ func TestRecomputed(t *testing.T) {
 			f.load("b", 0, 10)
 			f.compute("b", 10, 5)
 		}, 0, 0},
-		{"no P2P and no counters", false, func(f *fixture) {
+		{"no counters and nowhere to load from", false, func(f *fixture) {
 			f.change("b", func(s *fakeServer) { s.failure = errors.New("timed out") })
 			f.compute("b", 0, 10)
 		}, 10, 10},
@@ -94,6 +145,48 @@ func TestRecomputed(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+// The steps are those of a server that recomputes, computes and loads one prompt each. A round can end after any of
+// them, with a successful or a failed scrape.
+func TestRecomputed_DoesNotDependOnWhereRoundsEnd(t *testing.T) {
+	const recomputed, fresh, loaded = 0, 100, 10 // the first chunks of the prompts
+	report := func(rank, first, count int) func(*fixture) {
+		return func(f *fixture) { f.reportRank("b", l1, rank, first, count) }
+	}
+	countLoad := func(f *fixture) { f.countLoad("b", 8) }
+	for name, steps := range map[string][]func(*fixture){
+		"in order": {report(0, recomputed, 3), report(1, recomputed, 3), report(1, fresh, 5), report(0, fresh, 5),
+			countLoad, report(0, loaded, 8), report(1, loaded, 8)},
+		"interleaved": {report(0, recomputed, 3), report(0, fresh, 5), report(1, fresh, 5), countLoad,
+			func(f *fixture) {
+				report(1, recomputed, 3)(f)
+				report(0, loaded, 8)(f)
+			}, report(1, loaded, 8)},
+	} {
+		for ends := range 1 << len(steps) { // Each bit ends a round after one step.
+			withFixture(t, func(t *testing.T, f *fixture) {
+				f.start("a", true)
+				f.start("b", true)
+				f.compute("a", 0, 20)
+				f.settle()
+				for i, step := range steps {
+					if step(f); ends>>i&1 == 0 {
+						continue
+					}
+					if (ends+i)%3 == 0 {
+						f.change("b", func(s *fakeServer) { s.failure = errors.New("connection reset") })
+					}
+					time.Sleep(minRoundLength)
+					f.change("b", func(s *fakeServer) { s.failure = nil })
+				}
+				if got := f.settle().Total; got.Computed != (20+3+5)*chunkSize || got.Recomputed != 3*chunkSize {
+					t.Errorf("%s, round ends %07b: got %d computed and %d recomputed tokens, want %d and %d",
+						name, ends, got.Computed, got.Recomputed, (20+3+5)*chunkSize, 3*chunkSize)
+				}
+			})
+		}
 	}
 }
 

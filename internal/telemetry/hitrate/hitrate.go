@@ -125,9 +125,11 @@ type StoreFailures struct {
 // Coverage describes the latest scrape of the fleet.
 type Coverage struct {
 	Scraped int `json:"scraped"`
-	// Failed counts the servers whose last two scrapes failed. One failure is normal while a server starts.
+	// Failed counts the servers whose last two scrapes failed, or that are too slow to be scraped within Window.
 	Failed int           `json:"failed"`
 	Errors []ScrapeError `json:"errors,omitempty"` // the first few of the failed servers
+	// Off is true if the leader runs with --scrape-servers=false.
+	Off bool `json:"off,omitempty"`
 }
 
 // ScrapeError says why the counters of an MP server cannot be read.

@@ -62,6 +62,7 @@ func TestPage_States(t *testing.T) {
 		`undefined`:     "– not measured yet",
 		`{stale: true}`: "– no recent figures from the leader",
 		`{served: 0, with_gpu: 0.5, servers: {scraped: 1}}`: "0% 50% with GPU caches",
+		`{served: null, servers: {off: true}}`:              "– turned off by --scrape-servers=false",
 		`{served: null, servers: {scraped: 1}}`:             "– no lookups by engines",
 		`{served: null, servers: {scraped: 0, failed: 1}}`:  "– cannot scrape 1 of 1 server",
 	} {

@@ -41,6 +41,8 @@ func printHitRate(w io.Writer, status replica.Status) {
 	if share := report.RecomputedShare; share != nil {
 		rowf(w, "Recomputed share (%s): %s of newly computed tokens were cached on another server",
 			period, formatRate(share))
+	} else if report.Servers.Off || report.Servers.Failed > 0 { // Without counters, a load looks like a computation.
+		rowf(w, "Recomputed share (%s): unknown", period)
 	} else {
 		rowf(w, "Recomputed share (%s): unknown, no computed tokens were seen", period)
 	}
@@ -52,6 +54,8 @@ func describeServed(report *hitrate.Report) string {
 	switch {
 	case report.Served != nil:
 		text = formatRate(report.Served)
+	case report.Servers.Off:
+		return "not measured, because the leader runs with --scrape-servers=false"
 	case report.Servers.Scraped == 0:
 		return "unknown"
 	default:

@@ -17,6 +17,7 @@ func TestStatus_PrintsHitRate(t *testing.T) {
 	}
 	refused := hitrate.Coverage{Failed: 2, Errors: []hitrate.ScrapeError{{Server: "mp-0", Error: "connection refused"}}}
 	const nothingComputed = "Recomputed share (last 5 min): unknown, no computed tokens were seen\n"
+	const unknownShare = "Recomputed share (last 5 min): unknown\n"
 	for want, report := range map[string]*hitrate.Report{
 		"Served hit rate: not measured yet\n":                                          nil,
 		"Served hit rate: unknown, because n1 has no recent figures from the leader\n": {Stale: true},
@@ -24,7 +25,10 @@ func TestStatus_PrintsHitRate(t *testing.T) {
 		"Served hit rate (last 5 min): no lookups\n" + nothingComputed: {Servers: hitrate.Coverage{Scraped: 2}},
 
 		"Served hit rate (last 5 min): unknown\n" +
-			"    cannot scrape 2 of 2 MP servers (mp-0: connection refused)\n" + nothingComputed: {Servers: refused},
+			"    cannot scrape 2 of 2 MP servers (mp-0: connection refused)\n" + unknownShare: {Servers: refused},
+
+		"Served hit rate (last 5 min): not measured, because the leader runs with --scrape-servers=false\n" +
+			unknownShare: {Servers: hitrate.Coverage{Off: true}},
 
 		"Served hit rate (last 5 min): 62.1% (L1 55.0%, L2 and peers 7.1%); 81.0% including GPU caches\n" +
 			"    b: 62.1% (L1 55.0%, L2 and peers 7.1%), recomputed share 1.2%\n" +

@@ -125,6 +125,9 @@ func mpSettings(c *Config) Group {
 		setting(&mp.BlendStride, "blend-probe-stride", 1, "",
 			"step in tokens between the prompt positions that a CacheBlend lookup checks; 1 checks every "+
 				"position", atLeast(1)),
+		setting(&mp.ScrapeServers, "scrape-servers", true, "",
+			"read the MP servers' metrics, for the served hit rate, the recomputed share and failing L2 stores. Use "+
+				"the same value on all replicas"),
 		setting(&disableMetrics, "disable-metrics", false, "",
 			"ignored; accepted for compatibility with LMCache. /metrics is always served"),
 		setting(&otlpEndpoint, "otlp-endpoint", "", "",

@@ -24,7 +24,8 @@ export function servedTile(report) {
   const shown = {label: "Served hit rate", value: rate(report?.served), target: ["models"]};
   if (!report) return {...shown, detail: "not measured yet"};
   if (report.stale) return {...shown, detail: el("span.text-bad", "no recent figures from the leader")};
-  const {scraped, failed} = report.servers;
+  const {scraped, failed, off} = report.servers;
+  if (off) return {...shown, detail: "turned off by --scrape-servers=false"};
   if (failed) {
     const text = `cannot scrape ${number(failed)} of ${plural(scraped + failed, "server")}`;
     return {...shown, detail: el("span.text-bad", text)};

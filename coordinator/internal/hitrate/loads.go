@@ -1,0 +1,96 @@
+package hitrate
+
+import (
+	"math"
+	"time"
+
+	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+)
+
+// This file separates the keys that a server has loaded from those that its engines have computed. The server counts
+// its loads, but does not say which keys they were. Each counted load is therefore a credit that explains one stored
+// key, the most likely first: a key that the index has in the server's storage, then one that another server held, and
+// last one that the index did not know, such as a file that is older than the cluster.
+
+// maxLoadTime is how long after a load was counted its store event may be sent. A credit that is still unused by then
+// belongs to a load that failed or to an event that was lost.
+const maxLoadTime = time.Minute
+
+// loadAccount matches the loads that one server process has counted with the stores that it has reported.
+type loadAccount struct {
+	open    bool
+	started float64   // identifies the process
+	loads   uint64    // reading.loadedKeys at the last scrape
+	readAt  time.Time // of the last scrape, by the server's clock
+	// settled is false until the events of the loads before the first scrape have had a round to arrive.
+	settled bool
+
+	// credit counts the loads that explain no store yet. Of those, oldCredit were counted by oldCreditAt.
+	credit, oldCredit uint64
+	oldCreditAt       time.Time
+
+	// These stores are explained only provisionally. The server counts a load before it reports the store, so their
+	// credit may belong to stores that are still on their way.
+	elsewhere, fresh tally
+}
+
+// computed returns which stores were computed, including any that earlier calls have held back. known is false if the
+// reading cannot tell. The stores must have been taken before the scrape, so that r includes all of their loads.
+func (a *loadAccount) computed(s *stores, r *reading) (fresh, recomputed tally, known bool) {
+	restarted := a.open && (a.started != r.started || r.loadedKeys < a.loads)
+	if s.fromStart {
+		*a = loadAccount{open: true, started: r.started, settled: true}
+	} else if !a.open || restarted {
+		*a = loadAccount{open: true, started: r.started, loads: r.loadedKeys, settled: r.loadedKeys == 0}
+		if restarted || !a.settled { // The stores may be from the previous process, or from earlier loads.
+			return tally{}, tally{}, false
+		}
+	}
+	if !a.oldCreditAt.IsZero() && s.firstSent.Sub(a.oldCreditAt) > maxLoadTime {
+		a.credit, a.oldCredit = a.credit-a.oldCredit, 0
+	}
+	available := a.credit + r.loadedKeys - a.loads
+
+	a.credit = available + a.elsewhere.keys + a.fresh.keys
+	a.credit -= min(s.inStorage, a.credit)
+	// More stores for earlier credit may follow while reports are delayed, or if some have arrived just now.
+	delayed := !s.lastSent.IsZero() && s.lastSent.Before(a.readAt)
+	moreMayFollow := delayed || s.inStorage+s.elsewhere.keys > available
+	recomputed = a.explain(&a.elsewhere, s.elsewhere, moreMayFollow)
+	fresh = a.explain(&a.fresh, s.fresh, moreMayFollow)
+
+	if a.oldCredit -= min(available-a.credit, a.oldCredit); a.oldCredit == 0 {
+		a.oldCredit, a.oldCreditAt = a.credit, r.serverTime
+	}
+	known = a.settled && r.countsLoads
+	a.loads, a.readAt, a.settled = r.loadedKeys, r.serverTime, true
+	return fresh, recomputed, known
+}
+
+// explain spends credit on the provisional stores and then on the new ones, and returns those for which it did not
+// suffice. The explained new stores become provisional. The earlier ones are final, unless more may follow.
+func (a *loadAccount) explain(provisional *tally, stored tally, moreMayFollow bool) (computed tally) {
+	earlier, computed := provisional.split(a.credit)
+	a.credit -= earlier.keys
+	loaded, rest := stored.split(a.credit)
+	a.credit -= loaded.keys
+	computed.add(rest)
+	if moreMayFollow {
+		loaded.add(earlier)
+	}
+	*provisional = loaded
+	return computed
+}
+
+// computedTokens converts computed chunks to token counts.
+func computedTokens(fresh, recomputed tally, chunkSize int64) byModel {
+	tokens := func(chunks float64) uint64 { return uint64(math.Round(chunks * float64(chunkSize))) }
+	counts := byModel{}
+	for model, chunks := range fresh.chunks {
+		counts.add(modelLabel(model), figures.Tokens{Computed: tokens(chunks)})
+	}
+	for model, chunks := range recomputed.chunks {
+		counts.add(modelLabel(model), figures.Tokens{Computed: tokens(chunks), Recomputed: tokens(chunks)})
+	}
+	return counts
+}
