@@ -47,6 +47,9 @@ type simRig struct {
 	// portClosed makes the leader's requests to the server fail.
 	portClosed atomic.Bool
 	prefetches atomic.Int64
+	// slow makes each status request take half a second, and slowRequests counts those.
+	slow         atomic.Bool
+	slowRequests atomic.Int64
 
 	mu sync.Mutex
 	// held holds the reports that have been acknowledged but not committed. It is nil unless holdReports was called.
@@ -113,6 +116,10 @@ func (r *simRig) RoundTrip(request *http.Request) (*http.Response, error) {
 	}
 	if request.Method == http.MethodPost {
 		r.prefetches.Add(1)
+	}
+	if r.slow.Load() && request.URL.Path == "/status" {
+		r.slowRequests.Add(1)
+		time.Sleep(500 * time.Millisecond)
 	}
 	return r.server.RoundTrip(request)
 }
@@ -394,6 +401,21 @@ func TestL1Repair_ClosesTheGapOfAnEmptiedServerWithoutATurnover(t *testing.T) {
 				r.server.Evict(simPrompt(r.nextPrompt - n))
 			}
 		})
+		r.settle()
+		r.wantRepaired()
+	})
+}
+
+func TestL1Repair_SamplesASlowServerLessOften(t *testing.T) {
+	withSimRig(t, nil, func(r *simRig) {
+		r.slow.Store(true)
+		r.lose(func() { r.serve(5) })
+		before := r.slowRequests.Load()
+		time.Sleep(55 * time.Second)
+		if got := r.slowRequests.Load() - before; got < 5 || got > 11 {
+			r.t.Errorf("got %d status requests in 55 s, want 5 to 11", got)
+		}
+		r.serve(3 * simCapacity)
 		r.settle()
 		r.wantRepaired()
 	})

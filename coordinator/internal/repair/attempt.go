@@ -15,6 +15,10 @@ const (
 	fastSampleInterval = time.Second
 	slowSampleInterval = 5 * time.Second
 	fastSamplePeriod   = time.Minute
+	// A server that responds slowly or times out gets a pause of sampleRestFactor times its response time, but at most
+	// maxSampleInterval.
+	sampleRestFactor  = 10
+	maxSampleInterval = 20 * time.Second
 	// maxReportWait is how long a sample of an active server waits for the next report. Right after a report, few
 	// events are in flight, so the count says most.
 	maxReportWait = time.Second
@@ -43,8 +47,9 @@ type repair struct {
 
 	fastSamplingUntil  time.Time
 	sawPartialTurnover bool
-	failedSamples      int          // in a row
-	entry              chunks.Entry // scratch space
+	sampleTime         time.Duration // the response time of the latest sample
+	failedSamples      int           // in a row
+	entry              chunks.Entry  // scratch space
 }
 
 // iterate runs one iteration, and schedules the next.
@@ -112,6 +117,7 @@ func (r *repair) scheduleNext(err error) {
 	if r.Now().Before(r.fastSamplingUntil) && r.failedSamples < maxFailedSamples {
 		interval = fastSampleInterval
 	}
+	interval = max(interval, min(sampleRestFactor*r.sampleTime, maxSampleInterval))
 	r.After(interval, func() {
 		if r.feed.takeActivity() {
 			r.awaitBatch(r.feed, maxReportWait, r.iterate)
@@ -126,6 +132,7 @@ func (r *repair) sample(server directory.Server, then func()) {
 	r.feed.refresh(r.Now())
 	count := &plan.CountL1{Server: server}
 	r.request(count, nil, func(requested time.Time) {
+		r.sampleTime = r.Since(requested)
 		if count.Err != nil {
 			r.applyQueuedBatches()
 			if r.failedSamples++; r.failedSamples >= maxFailedSamples && !r.tracker.hasSample() {
