@@ -6,10 +6,10 @@ import (
 	"io"
 	"net/http"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 )
 
 // This file collects what only one replica knows, such as its lookup rate, from the other replicas.
@@ -23,11 +23,6 @@ const (
 	maxReportRequestBytes = 1 << 10
 )
 
-// memberAsker sends requests to other replicas; *cluster.Node implements it.
-type memberAsker interface {
-	AskMember(ctx context.Context, id, path string, body []byte) ([]byte, error)
-}
-
 // peerReport is the response of one other replica.
 type peerReport[T any] struct {
 	from cluster.NodeStatus
@@ -38,29 +33,27 @@ type peerReport[T any] struct {
 // omits the replicas that are unreachable, respond too late or run a release without that report.
 func collectReports[T any](ctx context.Context, node Node, nodes []cluster.NodeStatus, path string,
 	request any) []*peerReport[T] {
-	asker, ok := node.(memberAsker)
+	asker, ok := node.(leaderrpc.Asker)
 	body, err := json.Marshal(request)
 	if !ok || err != nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
-	reports := make([]*peerReport[T], len(nodes))
-	var requests sync.WaitGroup
+	nodes = slices.DeleteFunc(slices.Clone(nodes), func(n cluster.NodeStatus) bool {
+		return n.NodeID == node.NodeID() || n.Reachable != nil && !*n.Reachable
+	})
+	ids := make([]string, len(nodes))
 	for i, n := range nodes {
-		if n.NodeID == node.NodeID() || n.Reachable != nil && !*n.Reachable {
-			continue
-		}
-		requests.Go(func() {
-			report := &peerReport[T]{from: n}
-			response, err := asker.AskMember(ctx, n.NodeID, path, body)
-			if err == nil && json.Unmarshal(response, &report.body) == nil {
-				reports[i] = report
-			}
-		})
+		ids[i] = n.NodeID
 	}
-	requests.Wait()
-	return slices.DeleteFunc(reports, func(r *peerReport[T]) bool { return r == nil })
+	var reports []*peerReport[T]
+	for i, reply := range leaderrpc.AskAllJSON[T](ctx, asker, ids, path, body) {
+		if reply.Err == nil {
+			reports = append(reports, &peerReport[T]{from: nodes[i], body: reply.Value})
+		}
+	}
+	return reports
 }
 
 // reportHandler returns the peer port's handler for the requests of collectReports.

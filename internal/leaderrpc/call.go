@@ -21,7 +21,7 @@ type Leader interface {
 	AskLeader(ctx context.Context, path string, body []byte) ([]byte, error)
 }
 
-// Timeout limits one Call.
+// Timeout limits one Call or AskAll.
 const Timeout = 2 * time.Second
 
 // ServeFunc computes the leader's response to a request. It may retain the request.

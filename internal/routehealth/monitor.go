@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/routers/engines"
 	"github.com/kvctrl/kvctrl/routers/podmap"
@@ -49,7 +50,7 @@ type Options struct {
 	Publisher *publish.Publisher
 	// Engines is nil if the replica subscribes to no engine's KV events.
 	Engines *engines.Engines
-	Cluster Cluster
+	Cluster leaderrpc.Members
 	Servers func() []Server
 	// StoredModels returns the names under which MP servers store chunks, and UnknownModels the names in recent
 	// lookups that match none of them.

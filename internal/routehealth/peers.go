@@ -5,8 +5,8 @@ import (
 	"encoding/json"
 	"maps"
 	"net/http"
-	"sync"
-	"time"
+
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 )
 
 // A router may connect to any replica, and only the leader connects to routers. So the replicas exchange their router
@@ -17,14 +17,7 @@ const (
 	PeerPrefix = "/routers/"
 
 	connectionsPath = PeerPrefix + "connections"
-	peerTimeout     = 2 * time.Second
 )
-
-// Cluster gives access to the other replicas; *cluster.Node implements it.
-type Cluster interface {
-	OtherMembers() []string
-	AskMember(ctx context.Context, id, path string, body []byte) ([]byte, error)
-}
 
 // routerState describes the router connections of one replica.
 type routerState struct {
@@ -70,30 +63,13 @@ func (m *Monitor) PeerHandler() http.Handler {
 }
 
 // pollPeers requests the router connections of all other replicas.
-func pollPeers(ctx context.Context, cluster Cluster) peerRouters {
-	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
-	defer cancel()
+func pollPeers(ctx context.Context, cluster leaderrpc.Members) peerRouters {
 	sum := peerRouters{complete: true, errors: map[string]string{}}
-	var mu sync.Mutex
-	var requests sync.WaitGroup
-	for _, id := range cluster.OtherMembers() {
-		requests.Go(func() {
-			var state routerState
-			body, err := cluster.AskMember(ctx, id, connectionsPath, nil)
-			if err == nil {
-				err = json.Unmarshal(body, &state)
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			if err != nil { // The replica is down, or runs an earlier release.
-				sum.complete = false
-				return
-			}
-			sum.inbound += state.Inbound
-			sum.outbound += state.Outbound
-			maps.Copy(sum.errors, state.Errors)
-		})
+	for _, reply := range leaderrpc.AskAllJSON[routerState](ctx, cluster, cluster.OtherMembers(), connectionsPath, nil) {
+		sum.complete = sum.complete && reply.Err == nil
+		sum.inbound += reply.Value.Inbound
+		sum.outbound += reply.Value.Outbound
+		maps.Copy(sum.errors, reply.Value.Errors)
 	}
-	requests.Wait()
 	return sum
 }

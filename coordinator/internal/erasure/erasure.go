@@ -10,7 +10,6 @@ package erasure
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"math/rand/v2"
 	"net/http"
 	"os"
@@ -23,6 +22,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -40,14 +40,12 @@ const (
 	minUptime = 5 * time.Minute
 
 	pollInterval = 200 * time.Millisecond
-	askTimeout   = 3 * time.Second
 )
 
 // Node is the part of *cluster.Node that an Eraser uses.
 type Node interface {
+	leaderrpc.Members
 	NodeID() string
-	OtherMembers() []string
-	AskMember(ctx context.Context, id, path string, body []byte) ([]byte, error)
 	EraseHistory(ctx context.Context) error
 	SendsSnapshot() bool
 }
@@ -206,43 +204,25 @@ type Confirmation struct {
 // Confirm asks all members of the cluster, including this one, whether they have fulfilled a request. The result is
 // sorted by replica.
 func (e *Eraser) Confirm(ctx context.Context, request int64) []Confirmation {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
-	defer cancel()
-	self := e.Node.NodeID()
-	ids := append(e.Node.OtherMembers(), self)
-	slices.Sort(ids)
-	answers := make([]Confirmation, len(ids))
-	var asking sync.WaitGroup
-	for i, id := range ids {
-		asking.Go(func() {
-			p, err := e.current(), error(nil)
-			if id != self {
-				p, err = e.ask(ctx, id)
-			}
-			answer := Confirmation{Replica: id, State: Behind}
-			switch {
-			case err != nil:
-				answer.State, answer.Error = Unreachable, err.Error()
-			case p.Fulfilled >= request:
-				answer.State = Erased
-			case p.Error != "" && p.Working:
-				answer.State, answer.Error = Retrying, p.Error
-			case p.Error != "":
-				answer.State, answer.Error = Failing, p.Error
-			case p.Working:
-				answer.State = Working
-			}
-			answers[i] = answer
-		})
+	replies := leaderrpc.AskAllJSON[progress](ctx, e.Node, e.Node.OtherMembers(), PeerPath, nil)
+	replies = append(replies, leaderrpc.Reply[progress]{Member: e.Node.NodeID(), Value: e.current()})
+	answers := make([]Confirmation, len(replies))
+	for i, reply := range replies {
+		answer := Confirmation{Replica: reply.Member, State: Behind}
+		switch p := reply.Value; {
+		case reply.Err != nil:
+			answer.State, answer.Error = Unreachable, reply.Err.Error()
+		case p.Fulfilled >= request:
+			answer.State = Erased
+		case p.Error != "" && p.Working:
+			answer.State, answer.Error = Retrying, p.Error
+		case p.Error != "":
+			answer.State, answer.Error = Failing, p.Error
+		case p.Working:
+			answer.State = Working
+		}
+		answers[i] = answer
 	}
-	asking.Wait()
+	slices.SortFunc(answers, func(a, b Confirmation) int { return strings.Compare(a.Replica, b.Replica) })
 	return answers
-}
-
-func (e *Eraser) ask(ctx context.Context, id string) (p progress, err error) {
-	body, err := e.Node.AskMember(ctx, id, PeerPath, nil)
-	if err == nil && json.Unmarshal(body, &p) != nil {
-		err = errors.New("invalid response")
-	}
-	return p, err
 }

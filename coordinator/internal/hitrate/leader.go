@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"maps"
-	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -42,17 +41,7 @@ func (m *Meter) Lead(ctx context.Context, term uint64) error {
 	l.scrapes.SetLimit(maxScrapesInFlight)
 	defer m.opts.Directory.ObserveDeletes(l.watcher)()
 
-	// This replica may have just restarted, or missed the last rounds.
-	var fetches sync.WaitGroup
-	for _, id := range m.opts.Cluster.OtherMembers() {
-		fetches.Go(func() {
-			m.fetch(ctx, func(ctx context.Context, path string, body []byte) ([]byte, error) {
-				return m.opts.Cluster.AskMember(ctx, id, path, body)
-			})
-		})
-	}
-	fetches.Wait()
-
+	m.fetchFromAll(ctx) // This replica may have just restarted, or missed the last rounds.
 	for pause := followInterval; backoff.Sleep(ctx, pause); {
 		began := time.Now()
 		responseBytes := l.runRound(ctx)

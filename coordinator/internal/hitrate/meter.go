@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
@@ -21,15 +22,13 @@ const (
 
 	// followInterval is how often a follower asks the leader for a newer ledger.
 	followInterval = time.Second
-	fetchTimeout   = 2 * time.Second
 	// staleSlack is how much longer than two rounds a ledger may be old before its rates are withheld.
 	staleSlack = 20 * time.Second
 )
 
 // Cluster gives access to the other replicas; *cluster.Node implements it.
 type Cluster interface {
-	OtherMembers() []string
-	AskMember(ctx context.Context, id, path string, body []byte) ([]byte, error)
+	leaderrpc.Members
 	// AskLeader fails on the leader itself.
 	AskLeader(ctx context.Context, path string, body []byte) ([]byte, error)
 }
@@ -118,10 +117,27 @@ func (m *Meter) Follow(ctx context.Context) error {
 // fetch adopts the ledger of another replica if it is newer. Errors are expected, for example from a replica of an
 // earlier release, and show as a stale report.
 func (m *Meter) fetch(ctx context.Context, ask func(context.Context, string, []byte) ([]byte, error)) {
-	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+	ctx, cancel := context.WithTimeout(ctx, leaderrpc.Timeout)
 	defer cancel()
+	m.adopt(ask(ctx, ledgerPath, m.ledgerRequest()))
+}
+
+// fetchFromAll adopts the newest ledger of all replicas.
+func (m *Meter) fetchFromAll(ctx context.Context) {
+	c := m.opts.Cluster
+	for _, reply := range leaderrpc.AskAll(ctx, c, c.OtherMembers(), ledgerPath, m.ledgerRequest()) {
+		m.adopt(reply.Value, reply.Err)
+	}
+}
+
+// ledgerRequest returns the request for a ledger that is newer than this replica's.
+func (m *Meter) ledgerRequest() []byte {
 	known := m.version()
-	encoded, err := ask(ctx, ledgerPath, fmt.Appendln(nil, known.term, known.round))
+	return fmt.Appendln(nil, known.term, known.round)
+}
+
+// adopt publishes the ledger in a response, if there is one.
+func (m *Meter) adopt(encoded []byte, err error) {
 	if err != nil || len(encoded) == 0 {
 		return
 	}

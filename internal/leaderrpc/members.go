@@ -1,0 +1,59 @@
+package leaderrpc
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"sync"
+)
+
+// Asker sends requests to other replicas. *cluster.Node implements it.
+type Asker interface {
+	// AskMember posts a small request to a peer handler of the replica with the given ID.
+	AskMember(ctx context.Context, id, path string, body []byte) ([]byte, error)
+}
+
+// Members is an Asker that also lists the other replicas. *cluster.Node implements it.
+type Members interface {
+	Asker
+	OtherMembers() []string
+}
+
+// Reply is the response of one replica.
+type Reply[T any] struct {
+	Member string
+	Value  T
+	// Err is set if the replica is unreachable, responds too late, or runs a release without the handler.
+	Err error
+}
+
+var errInvalidResponse = errors.New("invalid response")
+
+// AskAll sends a request to the given replicas at once, and returns their replies in the same order. It waits at most
+// for Timeout.
+func AskAll(ctx context.Context, asker Asker, ids []string, path string, request []byte) []Reply[[]byte] {
+	ctx, cancel := context.WithTimeout(ctx, Timeout)
+	defer cancel()
+	replies := make([]Reply[[]byte], len(ids))
+	var requests sync.WaitGroup
+	for i, id := range ids {
+		requests.Go(func() {
+			response, err := asker.AskMember(ctx, id, path, request)
+			replies[i] = Reply[[]byte]{Member: id, Value: response, Err: err}
+		})
+	}
+	requests.Wait()
+	return replies
+}
+
+// AskAllJSON is AskAll for handlers that respond with JSON.
+func AskAllJSON[T any](ctx context.Context, asker Asker, ids []string, path string, request []byte) []Reply[T] {
+	replies := make([]Reply[T], len(ids))
+	for i, raw := range AskAll(ctx, asker, ids, path, request) {
+		replies[i].Member, replies[i].Err = raw.Member, raw.Err
+		if raw.Err == nil && json.Unmarshal(raw.Value, &replies[i].Value) != nil {
+			replies[i] = Reply[T]{Member: raw.Member, Err: errInvalidResponse}
+		}
+	}
+	return replies
+}
