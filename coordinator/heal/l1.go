@@ -17,10 +17,9 @@ func (h *Healer) repairL1(ctx context.Context, inbox *repair.Inbox) {
 		case *plan.Propose:
 			a.Result, a.Err = h.commit(ctx, a.Entry)
 		case *plan.CountL1:
-			census, err := h.opts.L1Servers.CountL1(ctx, a.Server)
-			a.Census, a.Err = plan.L1Census(census), err
+			a.Census, a.Err = h.opts.L1Servers.CountL1(ctx, a.Server)
 		case *plan.ProbeL1:
-			a.FoundAll, a.Err = h.opts.L1Servers.ProbeL1(ctx, a.Server, servers.Prompt(a.Prompt))
+			a.FoundAll, a.Err = h.opts.L1Servers.ProbeL1(ctx, a.Server, a.Prompt)
 			if requestErr, ok := errors.AsType[*servers.Error](a.Err); ok {
 				a.Err = &plan.Error{Failure: requestErr.Failure, Message: a.Err.Error()}
 			}

@@ -23,6 +23,9 @@ func TestAliases_HaveExactlyTheReleasedMembers(t *testing.T) {
 		{new(Prompt), "Model WorldSize Tokens Salt Tags"},
 		{new(Submitted), "ID Chunks Status"},
 		{new(L1Census), "ResidentKeys LockedKeys LockTTL LRU ServerTime"},
+		{new(Moved), "Phase Chunks Loaded Missing Deleted Skipped Error Unconfirmed"},
+		{new(Copied), "Copied Left Unsaved SavedFraction IndexIncomplete FailureReason Error"},
+		{new(Unsaved), "Reason Keys Bytes"},
 		{new(Error), "Failure Why Error"},
 	} {
 		pointer := reflect.TypeOf(tt.pointer)

@@ -10,6 +10,7 @@ import (
 	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm"
@@ -52,12 +53,7 @@ func Receiving(d *directory.Directory, id string) (directory.Server, error) {
 }
 
 // Quote formats a string like Python's repr, as LMCache's messages do.
-func Quote(s string) string {
-	if strings.Contains(s, "'") && !strings.Contains(s, `"`) {
-		return `"` + s + `"`
-	}
-	return "'" + strings.NewReplacer(`\`, `\\`, "'", `\'`, "\n", `\n`, "\r", `\r`, "\t", `\t`).Replace(s) + "'"
-}
+func Quote(s string) string { return jobs.Quote(s) }
 
 // NewEventID generates the ID of an operation: its kind, a hyphen and a UUID.
 func NewEventID(kind registry.CommandKind) string {

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -33,33 +34,10 @@ const (
 var ErrMinSavedUnsupported = errors.New("min_saved needs format level 4: finish the upgrade of all replicas")
 
 // Copied is the progress or the final result of a drain or warm-up, as the REST API returns it.
-type Copied struct {
-	// Copied is the number of bytes that targets have loaded and reported. It never decreases.
-	Copied int64 `json:"copied_bytes"`
-	// Left is the number of bytes that the job still intends to copy.
-	Left int64 `json:"left_bytes"`
-	// Unsaved lists the chunks that the job has skipped, with one total per reason.
-	Unsaved []Unsaved `json:"unsaved"`
-	// SavedFraction is the number of bytes with a confirmed copy elsewhere, divided by the bytes that only the
-	// drained server held. It is nil for a warm-up, and for a drain that an earlier release ran.
-	SavedFraction *float64 `json:"saved_fraction,omitempty"`
-	// IndexIncomplete is true if events of the drained server were lost, so it may hold more.
-	IndexIncomplete bool `json:"index_incomplete,omitempty"`
-	// FailureReason is a stable code for why the job failed, such as "below_min_saved". It is empty otherwise.
-	FailureReason string `json:"failure_reason,omitempty"`
-	// Error is the explanation of the failure for operators.
-	Error string `json:"error,omitempty"`
-}
+type Copied = jobview.Copy
 
 // Unsaved is the total of the chunks that a drain or warm-up could not copy for one reason.
-type Unsaved struct {
-	// Reason is a stable code, such as "no_room" or "tokens_forgotten".
-	Reason string `json:"reason"`
-	// Keys is the number of keys that were not copied.
-	Keys int64 `json:"keys"`
-	// Bytes is the total size of those keys.
-	Bytes int64 `json:"bytes"`
-}
+type Unsaved = jobview.Unsaved
 
 // DrainingError is returned when a request would copy chunks to a server that is drained.
 type DrainingError struct{ ID string }

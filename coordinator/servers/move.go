@@ -45,25 +45,7 @@ type Move struct {
 }
 
 // Moved is the progress or the final result of a move, as the REST API returns it.
-type Moved struct {
-	// Phase is "load" while the target prefetches the prompt, and "delete" once the source's keys are being deleted.
-	Phase string `json:"phase"`
-	// Chunks is the number of chunks in the prompt.
-	Chunks int64 `json:"requested"`
-	// Loaded is the number of the prompt's keys that the target has reported in its L1.
-	Loaded int64 `json:"loaded"`
-	// Missing is the number of the prompt's keys that the target lacks.
-	Missing int64 `json:"missing"`
-	// Deleted is the number of keys that the source has deleted.
-	Deleted int64 `json:"deleted"`
-	// Skipped is the number of keys that the source has kept, because they were locked or because the
-	// target's copy may be temporary.
-	Skipped int64 `json:"skipped"`
-	// Error explains why the move failed. It is empty otherwise.
-	Error string `json:"error"`
-	// Unconfirmed is the number of keys that the target had before the move and that may be temporary.
-	Unconfirmed int64 `json:"unconfirmed,omitempty"`
-}
+type Moved = jobview.Move
 
 // fingerprint hashes the move's servers, prompt and Keep flag. A different fingerprint under the same event ID shows
 // that the ID was reused for another request.
@@ -261,7 +243,7 @@ func moveResultFromEvent(event *registry.Event) Moved {
 // neither has the job, into is unchanged.
 func (c *Commander) readProgress(ctx context.Context, event *registry.Event, into any) {
 	if job, isJob := c.opts.Directory.Job(event.ID); isJob {
-		_ = json.Unmarshal(jobview.Report(&job), into) // The report has the same fields.
+		_ = json.Unmarshal(jobview.Report(&job), into)
 	} else if !event.State.Final() {
 		c.level3.fetchProgressFromLeader(ctx, event.ID, into)
 	}

@@ -32,7 +32,7 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 	case *plan.Sample:
 		a.Status = client.Status(ctx, c.opts.Client, a.Server)
 	case *plan.Prefetch:
-		submitted, err := c.opts.Client.Prefetch(ctx, a.Server, Prompt(a.Prompt))
+		submitted, err := c.opts.Client.Prefetch(ctx, a.Server, a.Prompt)
 		a.ID, a.Err = submitted.ID, planError(err)
 	case *plan.Poll:
 		a.Result, a.Ended = client.Poll(ctx, c.opts.Client, a.Server, a.ID)
@@ -53,7 +53,7 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 			if !step(plan.Barrier{Delete: a}) {
 				return Deletion{}, context.Canceled
 			}
-			return Deletion(a.Deletion), a.Veto
+			return a.Deletion, a.Veto
 		})
 		a.Deleted, a.Skipped, a.Err = result.Deleted, result.Skipped, planError(err)
 	default:

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -17,20 +18,8 @@ const (
 	maxReadTTL = 24 * time.Hour
 )
 
-// L1Census is a snapshot of the key counts and eviction settings of a server's L1, from its GET /status.
-type L1Census struct {
-	// ResidentKeys counts the readable keys, including temporary copies.
-	ResidentKeys int64
-	// LockedKeys counts the keys that have a read lock and therefore cannot be evicted.
-	LockedKeys int64
-	// LockTTL is the time after which a read lock expires.
-	LockTTL time.Duration
-	// LRU is false if the server has an eviction policy other than LRU.
-	LRU bool
-	// ServerTime is the time of the response by the server's clock, or zero if unknown. It can be up to
-	// two seconds early, because the server truncates it and refreshes it once a second.
-	ServerTime time.Time
-}
+// L1Census holds the key counts and eviction settings of a server's L1.
+type L1Census = plan.L1Census
 
 // CountL1 requests a server's GET /status and returns the key counts of its L1. It fails with BadAnswer unless the
 // server reports exactly one L1 manager with a valid object count.

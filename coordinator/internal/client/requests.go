@@ -11,23 +11,14 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
 // MaxDelete is the number of keys that an MP server accepts in one delete request.
 const MaxDelete = 10_000
 
-// Deletion is a delete request for one server. Empty fields are omitted; the server then deletes from
-// its first L2 adapter.
-type Deletion struct {
-	// Keys are the keys to delete. Client.Delete accepts at most MaxDelete.
-	Keys []chunks.Key
-	// Tier is the tier to delete from: "l1", "l2" or "all".
-	Tier string
-	// Force makes the server also delete locked keys from L1. If it is nil, the server's default applies.
-	Force *bool
-	// Adapter is the backend name of the L2 adapter to delete from.
-	Adapter string
-}
+// Deletion is a delete request for one server.
+type Deletion = plan.Deletion
 
 // Deleted is the result of a delete request.
 type Deleted struct {
@@ -155,20 +146,8 @@ func (c *Client) Adapters(ctx context.Context, server directory.Server) (types [
 	return types, nil
 }
 
-// Prompt is a token sequence with the fields that determine its keys. Its JSON form is the body of a
-// prefetch request.
-type Prompt struct {
-	// Model is the name of the model.
-	Model string `json:"model_name"`
-	// WorldSize is the number of GPU ranks across which the engine splits each chunk.
-	WorldSize int64 `json:"world_size"`
-	// Tokens holds the token IDs from the start of the prompt.
-	Tokens []int64 `json:"token_ids"`
-	// Salt is the cache salt, which identifies the tenant.
-	Salt string `json:"cache_salt"`
-	// Tags are the additional labels that are part of each key.
-	Tags chunks.Tags `json:"tags,omitempty"`
-}
+// Prompt is a token sequence with the fields that determine its keys.
+type Prompt = plan.Prompt
 
 // Submitted is a server's response to a prefetch request.
 type Submitted struct {

@@ -22,8 +22,8 @@ const (
 	PhaseDelete = "delete"
 )
 
-// Move is the progress report of a move, which transfers a prompt's chunks from a source MP server to a target. Its
-// JSON encoding matches servers.Moved.
+// Move is the progress report of a move, which transfers a prompt's chunks from a source MP server to a target.
+// It is public API as servers.Moved, so its fields are fixed.
 type Move struct {
 	// Phase is PhaseLoad or PhaseDelete.
 	Phase string `json:"phase"`
@@ -45,7 +45,7 @@ type Move struct {
 	Unconfirmed int64 `json:"unconfirmed,omitempty"`
 }
 
-// Copy is the progress report of a drain or warm-up. Its JSON encoding matches servers.Copied.
+// Copy is the progress report of a drain or warm-up. It is public API as servers.Copied, so its fields are fixed.
 type Copy struct {
 	// Copied is the number of bytes that target servers have loaded and reported. It never decreases.
 	Copied int64 `json:"copied_bytes"`
@@ -54,7 +54,7 @@ type Copy struct {
 	// Unsaved lists the data that the job has skipped, by reason.
 	Unsaved []Unsaved `json:"unsaved"`
 	// SavedFraction is the fraction of the bytes held only by the drained server that is now confirmed on other
-	// servers. It is nil for a warm-up.
+	// servers. It is nil for a warm-up, and for a drain that an earlier release ran.
 	SavedFraction *float64 `json:"saved_fraction,omitempty"`
 	// IndexIncomplete is true if cache events of the drained server were lost, so that the server may hold chunks that
 	// the directory does not list.
@@ -67,7 +67,7 @@ type Copy struct {
 
 // Unsaved is the amount of data that a drain or warm-up has skipped for one reason.
 type Unsaved struct {
-	// Reason states why the data was not copied.
+	// Reason is a stable code, such as "no_room" or "tokens_forgotten".
 	Reason string `json:"reason"`
 	// Keys is the number of skipped keys.
 	Keys int64 `json:"keys"`

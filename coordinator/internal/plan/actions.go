@@ -55,13 +55,19 @@ type Sample struct {
 	Status Status
 }
 
-// Prompt is a token sequence with the fields that determine its keys.
+// Prompt is a token sequence with the fields that determine its keys. Its JSON form is the body of a
+// prefetch request.
 type Prompt struct {
-	Model     string
-	WorldSize int64
-	Tokens    []int64
-	Salt      string
-	Tags      chunks.Tags
+	// Model is the name of the model.
+	Model string `json:"model_name"`
+	// WorldSize is the number of GPU ranks across which the engine splits each chunk.
+	WorldSize int64 `json:"world_size"`
+	// Tokens holds the token IDs from the start of the prompt.
+	Tokens []int64 `json:"token_ids"`
+	// Salt is the cache salt, which identifies the tenant.
+	Salt string `json:"cache_salt"`
+	// Tags are the additional labels that are part of each key.
+	Tags chunks.Tags `json:"tags,omitempty"`
 }
 
 // Prefetch asks a server to load a prompt into L1. The server loads it in the background.
@@ -98,12 +104,17 @@ func (r PrefetchResult) FoundAll() bool { return !r.Forgotten && r.FoundKeys >= 
 // exits in the same step.
 type Abandon struct{ ServerID, ID string }
 
-// Deletion selects the keys to delete on a server.
+// Deletion is a delete request for one server. Empty fields are omitted; the server then deletes from
+// its first L2 adapter.
 type Deletion struct {
-	Keys    []chunks.Key
-	Tier    string // "l1", "l2", "all", or empty for the server's first L2 adapter
-	Force   *bool  // also deletes locked keys from L1; nil leaves it to the server
-	Adapter string // the backend name of an L2 adapter, or empty
+	// Keys are the keys to delete. One request carries at most client.MaxDelete.
+	Keys []chunks.Key
+	// Tier is the tier to delete from: "l1", "l2" or "all".
+	Tier string
+	// Force makes the server also delete locked keys from L1. If it is nil, the server's default applies.
+	Force *bool
+	// Adapter is the backend name of the L2 adapter to delete from.
+	Adapter string
 }
 
 // Delete deletes keys on a server through the delete gate. Before each request, the driver commits a barrier and

@@ -8,7 +8,7 @@ import (
 
 // This file holds the actions of the L1 repair.
 
-// L1Census holds the key counts and eviction settings of a server's L1, from its GET /status.
+// L1Census is a snapshot of the key counts and eviction settings of a server's L1, from its GET /status.
 type L1Census struct {
 	// ResidentKeys counts the readable keys, including temporary copies.
 	ResidentKeys int64
@@ -18,7 +18,8 @@ type L1Census struct {
 	LockTTL time.Duration
 	// LRU is false if the server has an eviction policy other than LRU.
 	LRU bool
-	// ServerTime is the time of the response by the server's clock, or zero if unknown.
+	// ServerTime is the time of the response by the server's clock, or zero if unknown. It can be up to
+	// two seconds early, because the server truncates it and refreshes it once a second.
 	ServerTime time.Time
 }
 
