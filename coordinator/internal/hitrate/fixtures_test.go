@@ -87,6 +87,14 @@ func (f *fixture) restartReplica(i int) {
 	f.stop[i] = background(func(ctx context.Context) { _ = m.Follow(ctx) })
 }
 
+// useOneReplica stops the followers, which saves most of the time of a long test.
+func (f *fixture) useOneReplica() {
+	for i, stop := range f.stop {
+		stop()
+		f.locked(func() { f.meters[i] = f.meters[0] })
+	}
+}
+
 // elect makes replica i the leader, or none if i is -1.
 func (f *fixture) elect(i int) {
 	f.stepDown()

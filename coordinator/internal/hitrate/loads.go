@@ -49,13 +49,16 @@ func (a *loadAccount) computed(s *stores, r *reading) (fresh, recomputed tally, 
 	if !a.oldCreditAt.IsZero() && s.firstSent.Sub(a.oldCreditAt) > maxLoadTime {
 		a.credit, a.oldCredit = a.credit-a.oldCredit, 0
 	}
-	available := a.credit + r.loadedKeys - a.loads
+	newLoads := r.loadedKeys - a.loads
+	available := a.credit + newLoads
 
 	a.credit = available + a.elsewhere.keys + a.fresh.keys
 	a.credit -= min(s.inStorage, a.credit)
-	// More stores for earlier credit may follow while reports are delayed, or if some have arrived just now.
+	// More loaded keys may be on their way if reports are delayed, if some loads explain nothing yet, or if stores
+	// for the loads of an earlier round have arrived just now.
 	delayed := !s.lastSent.IsZero() && s.lastSent.Before(a.readAt)
-	moreMayFollow := delayed || s.inStorage+s.elsewhere.keys > available
+	indexed := s.inStorage + s.elsewhere.keys
+	moreMayFollow := delayed || available > indexed+s.fresh.keys || indexed > newLoads
 	recomputed = a.explain(&a.elsewhere, s.elsewhere, moreMayFollow)
 	fresh = a.explain(&a.fresh, s.fresh, moreMayFollow)
 

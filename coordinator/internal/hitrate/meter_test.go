@@ -131,6 +131,7 @@ func TestMeter_ScrapesALargeFleetAtAConstantRate(t *testing.T) {
 func TestMeter_TakesLittleOfASlowServersTime(t *testing.T) {
 	for _, renderTime := range []time.Duration{100 * time.Millisecond, time.Second, 4 * time.Second} {
 		withFixture(t, func(t *testing.T, f *fixture) {
+			f.useOneReplica()
 			f.start("quick", false)
 			f.start("slow", false)
 			f.change("slow", func(s *fakeServer) { s.renderTime = renderTime })
@@ -171,6 +172,7 @@ func TestMeter_ReportsAServerThatIsTooSlowForTheWindow(t *testing.T) {
 
 func TestMeter_BacksOffFromAServerThatTimesOutAndExpires(t *testing.T) {
 	withFixture(t, func(t *testing.T, f *fixture) {
+		f.useOneReplica()
 		f.start("a", false)
 		f.change("a", func(s *fakeServer) { s.renderTime = time.Hour })
 		for range 60 {

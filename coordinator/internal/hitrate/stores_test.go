@@ -167,10 +167,10 @@ func TestRecomputed_DoesNotDependOnWhereRoundsEnd(t *testing.T) {
 	} {
 		for ends := range 1 << len(steps) { // Each bit ends a round after one step.
 			withFixture(t, func(t *testing.T, f *fixture) {
+				f.useOneReplica()
 				f.start("a", true)
 				f.start("b", true)
 				f.compute("a", 0, 20)
-				f.settle()
 				for i, step := range steps {
 					if step(f); ends>>i&1 == 0 {
 						continue
