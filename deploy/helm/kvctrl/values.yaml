@@ -32,6 +32,7 @@ commonAnnotations: {}
 config: {}
 #  instance-timeout: 60s
 #  log-format: json
+#  scrape-servers: false  # Stops reading the MP servers' metrics, and with it the served hit rate.
 
 inProcess:
   # Opens the ZeroMQ ports for engines with in-process LMCache, which have no authentication. Turn
