@@ -13,7 +13,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
@@ -41,24 +40,23 @@ type tierUsage struct {
 	Unbounded int64 `json:"unbounded_bytes"`
 }
 
-// sizeOf returns the bytes that a backend may hold: its limit, or else its declared capacity, or else 0.
-func sizeOf(m storageModule, policy l2policy.Policy) int64 {
-	if m.Tier != chunks.L2.String() || m.Backend == "p2p" { // LMCache lists each peer as an adapter.
-		return m.Capacity
+// poolLimits holds the limit of each L2 pool in bytes, or 0.
+type poolLimits map[directory.Pool]int64
+
+// poolLimits returns the limits that GET /storage reports.
+func (s *Server) poolLimits() poolLimits {
+	view, limits := s.viewStorage(s.Life, heartbeatAgesTimeout, false), poolLimits{}
+	for _, pool := range view.pools {
+		limits[pool.Pool] = view.limit(pool)
 	}
-	return cmp.Or(policy.Limit(m.Backend, m.Capacity), m.Capacity)
+	return limits
 }
 
-// storagePolicy returns this replica's limits of L2 pools.
-func (s *Server) storagePolicy() l2policy.Policy {
-	if s.opts.Commander == nil {
-		return l2policy.Policy{}
-	}
-	return s.opts.Commander.LocalStorageReport().Policy
-}
+// sizeOf returns the bytes that a backend may hold: its limit, or else its declared capacity, or else 0.
+func sizeOf(m storageModule, limits poolLimits) int64 { return cmp.Or(limits[m.pool], m.Capacity) }
 
 // sumTier adds up the modules of one tier.
-func sumTier(modules []storageModule, tier chunks.Tier, policy l2policy.Policy) (usage tierUsage) {
+func sumTier(modules []storageModule, tier chunks.Tier, limits poolLimits) (usage tierUsage) {
 	var capacity int64
 	allDeclared := true
 	for _, m := range modules {
@@ -66,7 +64,7 @@ func sumTier(modules []storageModule, tier chunks.Tier, policy l2policy.Policy) 
 			usage.Used += m.Used
 			capacity += m.Capacity
 			allDeclared = allDeclared && (m.Capacity > 0 || m.Used == 0)
-			if size := sizeOf(m, policy); size > 0 {
+			if size := sizeOf(m, limits); size > 0 {
 				usage.Size += size
 			} else {
 				usage.Unbounded += m.Used
@@ -118,12 +116,12 @@ func (s *Server) handleFleetTotals(w http.ResponseWriter, _ *http.Request) error
 			states[stateDeparted]++
 		}
 	}
-	policy := s.storagePolicy()
+	limits := s.poolLimits()
 	return s.WriteJSON(w, http.StatusOK, struct {
 		States map[string]int `json:"servers_by_state"`
 		L1     tierUsage      `json:"l1"`
 		L2     tierUsage      `json:"l2"`
-	}{states, sumTier(modules, chunks.L1, policy), sumTier(modules, chunks.L2, policy)})
+	}{states, sumTier(modules, chunks.L1, limits), sumTier(modules, chunks.L2, limits)})
 }
 
 // fleetServer is one MP server in the response of GET /fleet/servers.
@@ -183,7 +181,7 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 	}
 	heartbeatAges, residues := s.fetchHeartbeatAges(all), s.residues.get(s.Life)
 	footprints := s.scanFootprints(defaultWindowSeconds, time.Now(), false)
-	policy := s.storagePolicy()
+	limits := s.poolLimits()
 	var activity hitrate.Activity
 	if report := s.hitRateReport(); report != nil {
 		activity = report.Activity
@@ -194,7 +192,7 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 		modules := usages[id].Modules
 		row := fleetServer{ID: id, State: stateDeparted, Contents: ContentsUnknown,
 			Models: attached.Models(dir.Attached(), id),
-			L1:     sumTier(modules, chunks.L1, policy), L2: sumTier(modules, chunks.L2, policy)}
+			L1:     sumTier(modules, chunks.L1, limits), L2: sumTier(modules, chunks.L2, limits)}
 		if server := registered[id]; server != nil {
 			mark := dir.CopyMark(id)
 			row.State, row.EventID = serverState(*server, mark, residues[id]), mark.Event
@@ -220,7 +218,7 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 			}
 		}
 		if inDetail {
-			row.Details = s.describeServer(usages[id], registered[id])
+			row.Details = s.describeServer(usages[id], registered[id], limits)
 			row.Details.History = activity.History(id)
 		}
 		rows[i] = row
@@ -229,11 +227,10 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 }
 
 // describeServer returns the details of an MP server. server is nil if it is not registered.
-func (s *Server) describeServer(usage *Usage, server *directory.Server) *serverDetails {
+func (s *Server) describeServer(usage *Usage, server *directory.Server, limits poolLimits) *serverDetails {
 	details := &serverDetails{Modules: []fleetModule{}}
-	policy := s.storagePolicy()
 	for _, module := range usage.Modules {
-		details.Modules = append(details.Modules, fleetModule{module, sizeOf(module, policy)})
+		details.Modules = append(details.Modules, fleetModule{module, sizeOf(module, limits)})
 	}
 	if server != nil {
 		details.P2PURL, details.Metadata = server.P2PURL, server.ClientMetadata()

@@ -8,21 +8,20 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
-	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
 func TestSumTier(t *testing.T) {
 	memory, disk := storageModule{Tier: "l1", Used: 7}, storageModule{Tier: "l2", Used: 1, Capacity: 10}
-	limited := storageModule{Tier: "l2", Backend: "fs", Used: 2, Capacity: 10}
+	limited := storageModule{Tier: "l2", Used: 2, Capacity: 10, pool: directory.Pool{Instance: "a", Backend: "fs"}}
 	peer := storageModule{Tier: "l2", Backend: "p2p"}
-	policy := l2policy.Policy{Limits: map[string]int64{"fs": 4, "p2p": 4}}
+	limits := poolLimits{limited.pool: 4}
 	for want, modules := range map[string][]storageModule{
 		`{"used_bytes":0,"capacity_bytes":null,"size_bytes":0,"unbounded_bytes":0}`:  {memory},
 		`{"used_bytes":2,"capacity_bytes":20,"size_bytes":20,"unbounded_bytes":0}`:   {memory, disk, disk, peer},
 		`{"used_bytes":4,"capacity_bytes":null,"size_bytes":10,"unbounded_bytes":3}`: {disk, {Tier: "l2", Used: 3}},
 		`{"used_bytes":3,"capacity_bytes":20,"size_bytes":14,"unbounded_bytes":0}`:   {disk, limited},
 	} {
-		if got, _ := json.Marshal(sumTier(modules, chunks.L2, policy)); string(got) != want {
+		if got, _ := json.Marshal(sumTier(modules, chunks.L2, limits)); string(got) != want {
 			t.Errorf("%+v: got %s, want %s", modules, got, want)
 		}
 	}

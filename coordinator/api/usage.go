@@ -38,6 +38,8 @@ type storageModule struct {
 	Capacity int64 `json:"capacity_bytes"`
 	// Ratio is Used divided by Capacity, or nil if Capacity is 0.
 	Ratio *float64 `json:"usage_ratio"`
+
+	pool directory.Pool // only in L2
 }
 
 // Usage is the storage usage of one MP server. It excludes shared pools.
@@ -117,6 +119,9 @@ func storageUsage(dir usageReader) (byServer map[string]*Usage, sharedPools []st
 		}
 		if module.Capacity > 0 {
 			module.Ratio = new(float64(module.Used) / float64(module.Capacity))
+		}
+		if key.Tier == chunks.L2 {
+			module.pool = directory.PoolOf(&key)
 		}
 		if module.Shared {
 			sharedPools = append(sharedPools, module)

@@ -55,6 +55,11 @@ const hitRateTile = ({hit_rate: hitRate, details: {history}}) => ({
     : isKnown(history?.requested_tokens_per_second.at(-1)) ? "no lookups by engines" : "not measured",
 });
 
+// storageTile shows the server's own L2. Shared pools belong to no server.
+const storageTile = l2 => ({
+  ...usageTile("Storage (L2)", l2), ...!l2.used_bytes && !l2.size_bytes && {detail: "nothing stored locally"},
+});
+
 const serverCharts = samples => el("section.charts", {"aria-label": "Charts"},
   [hitRateChart, requestedChart].map(spec => el(Chart, {key: spec.title, spec, samples})));
 
@@ -74,7 +79,7 @@ export const server = {
         link("Operations", "operations", null, {instance: id})),
       problemCard(problems),
       tiles(isRegistered && hitRateTile(found),
-        usageTile("Memory (L1)", found.l1), usageTile("Storage (L2)", found.l2),
+        usageTile("Memory (L1)", found.l1), storageTile(found.l2),
         {label: "Unique data", value: uniqueData(found), detail: "recently used, with no confirmed copy"},
         {label: "Last heartbeat", value: ago(found.seconds_since_heartbeat) || unknown}),
       job && jobCard(job),
@@ -82,7 +87,7 @@ export const server = {
       found.state === "vanished" && lastRegistrationCard(found),
       isRegistered && el("div.columns", registrationCard(found), eventsCard(found)),
       backends.length > 0 && card("Backends", null,
-        simpleTable({label: "Backends", columns: backendColumns, rows: backends, keyOf: m => m.tier + m.backend})),
+        simpleTable({label: "Backends", columns: backendColumns, rows: backends, keyOf: m => backends.indexOf(m)})),
       engines.length > 0 && card("Engines", null,
         simpleTable({label: "Engines", columns: engineColumns, rows: engines, keyOf: e => e.pod})),
     ];

@@ -35,7 +35,8 @@ const columns = [
 // poolProblems returns the problems of a pool. The status reports those of a local pool under its server, and says
 // which are urgent. For a shared pool, it also reports gaps in the index.
 function poolProblems(pool, problemsOf) {
-  const reported = pool.shared ? problemsOf("shared pool", pool.backend) : problemsOf("MP server", pool.instance_id);
+  const reported = pool.shared
+    ? problemsOf("shared pool", pool.name.replace(/^shared\//, "")) : problemsOf("MP server", pool.instance_id);
   const own = pool.problems.map(p => ({...p, urgent: reported.find(other => other.code === p.code)?.urgent ?? true}));
   return pool.shared ? [...own, ...reported.filter(p => !own.some(other => other.code === p.code))] : own;
 }
@@ -62,7 +63,7 @@ export const storage = {
       rows.length > 0 && totals(data),
       el(Table, {
         label: "Pools", noun: "pool", columns, rows, defaultSort: "-status",
-        keyOf: p => JSON.stringify([p.instance_id ?? "", p.backend]), textOf: p => `${p.name} ${problemText(p)}`,
+        keyOf: p => `${p.shared} ${p.name}`, textOf: p => `${p.name} ${problemText(p)}`,
         filters: [problemFilter(rows), {param: "type", label: "Type", all: "Any type", options: [["local"], ["shared"]],
           test: (p, type) => p.shared === (type === "shared")}],
         empty: emptyState("No L2 storage", "A pool appears when an MP server reports a disk or shared storage."),
