@@ -159,7 +159,8 @@ func TestMeter_ReportsAServerThatIsTooSlowForTheWindow(t *testing.T) {
 		f.start("a", false)
 		f.change("a", func(s *fakeServer) { s.renderTime = 8 * time.Second })
 		time.Sleep(7 * time.Minute)
-		if c := f.settle().Servers; c.Scraped != 0 || c.Failed != 1 || !strings.Contains(c.Errors[0].Error, "takes 8s") {
+		c := f.settle().Servers
+		if c.Scraped != 0 || c.Failed != 1 || !strings.Contains(c.Errors[0].Error, "takes 8s") {
 			t.Errorf("got %+v, want the response time as the cause", c)
 		}
 		f.serve("a", 100, 25)
