@@ -134,7 +134,8 @@ class Lease(Answer):
     def read(cls, replica: str, body: Any) -> Lease:
         if body["requested"] and "expires_at" not in body and "pin_id" not in body:
             raise ValueError(f"{replica} is of a release without leases: the prompt is pinned until kvctrld unpin")
-        return cls(replica=replica, expires_at=body.get("expires_at", 0.0), chunks=body["requested"], pin_id=body.get("pin_id", ""), stored=body.get("stored"))
+        expires_at, pin_id = body.get("expires_at", 0.0), body.get("pin_id", "")
+        return cls(replica=replica, expires_at=expires_at, chunks=body["requested"], pin_id=pin_id, stored=body.get("stored"))
 
 
 @dataclass(frozen=True)
