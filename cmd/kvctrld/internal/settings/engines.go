@@ -26,7 +26,7 @@ func engineSettings(c *Config) Group {
 			"address that the REST ports and the worker sockets listen on", values.ParseListenHost),
 		setting(&c.Port, "port", 9000, "controller_port",
 			"port of the REST API and the web UI for in-process engines", portNumber),
-		setting(&c.inProcess, "in-process", true, "",
+		setting(&c.InProcess, "in-process", true, "",
 			"open the ZeroMQ ports for in-process engines. If you run only MP servers, set it to false, which also "+
 				"makes --coordinator-port default to 9300"),
 		setting(&monitorPorts, "monitor-ports", `{"pull":8300,"reply":8400,"heartbeat":8082}`,
@@ -47,7 +47,7 @@ func engineSettings(c *Config) Group {
 				"balancer or a Kubernetes Service (default: --host, or the address at which the worker "+
 				"reaches this machine)", values.ParseHeartbeatHost),
 	}, finish: func(s *loadState) {
-		if !c.inProcess {
+		if !c.InProcess {
 			if s.isSet("monitor-ports") || s.isSet("monitor-port") && legacyPort != 0 {
 				s.warnf("monitor-ports and monitor-port have no effect, because in-process is false")
 			}

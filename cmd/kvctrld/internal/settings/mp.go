@@ -144,7 +144,7 @@ func mpSettings(c *Config) Group {
 	}
 
 	return Group{Title: "MP servers", Options: slices.Concat(listener, options), finish: func(s *loadState) {
-		if c.Controller && !c.inProcess && !s.isSet(c.mpName("port")) {
+		if c.Controller && !c.InProcess && !s.isSet(c.mpName("port")) {
 			port = defaultMPPort
 		}
 		if !c.Controller {

@@ -27,7 +27,7 @@ type Config struct {
 	LogFormat string
 	Warnings  []string // problems that do not prevent the start, such as a setting that has no effect
 
-	inProcess bool // false if the replica opens no ports for in-process workers
+	InProcess bool // false if the replica opens no ports for in-process workers
 }
 
 // settingsTable returns all settings of kvctrld serve and kvctrld coordinator, and sets c to their defaults. The caller

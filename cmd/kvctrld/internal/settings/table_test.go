@@ -251,7 +251,7 @@ func TestConfig_EveryOptionFromEverySource(t *testing.T) {
 		"log-store": "wal", "format-level": "1",
 		"log-level": "debug", "log-format": "json", "full-sync-completion-threshold": "0.5",
 		"health-check-interval": "3", "bootstrap-expect": "0", "hash": "builtin@0", "chunk-sizes": "512",
-		"changes-per-second": "0.5", "raft-multiplier": "2"}
+		"changes-per-second": "0.5", "raft-multiplier": "2", "in-process": "false"}
 	for _, o := range Serve.Options {
 		v, ok := sample[o.Name]
 		if !ok {
