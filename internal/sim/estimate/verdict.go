@@ -120,6 +120,9 @@ func (r *Report) describeGain(text *sentences, theirs outcome, baseline string) 
 	if scored := r.of(routing.KVAware); ours.beats(scored) {
 		text.addf("With vllm-router's scoring, expect %s.", scored)
 	}
+	if r.Capacity.l2() == 0 && !r.SharedL2 {
+		text.addf("Without L2, a router that follows the engines' own KV events can gain as much.")
+	}
 	const affinityReaches = "If your clients send session IDs, session affinity reaches"
 	switch affinity := r.of(routing.SessionAffinity); {
 	case ours.saving(affinity) >= 2*minSaving:
