@@ -34,17 +34,21 @@ router:
             indexerConfig:
               kvBlockIndexConfig:
                 inMemoryConfig: {podCacheSize: 64} # the default drops entries if more than 10 pods share a prefix
+              # With the default weights of 0.8 and 0.6, a prompt in LMCache rarely passes the affinity filter.
+              kvCacheBackendConfigs: [{name: gpu, weight: 1}, {name: cpu, weight: 1}, {name: storage, weight: 1}]
             kvEventsConfig:
               zmqEndpoint: tcp://0.0.0.0:5557 # receives kvctrl's events
               topicFilter: kv@
               discoverPods: true # subscribes to the engines' own events
               podDiscoveryConfig: {socketPort: 5557, replaySocketPort: 5657}
-        - type: prefix-cache-scorer
+        # Without prefixMatchInfoProducerName, these two silently use an approximate index and ignore all KV events.
+        - type: inflight-load-producer
+          parameters: {prefixMatchInfoProducerName: precise-prefix-cache-producer}
+        - type: prefix-cache-affinity-filter
           parameters:
-            # Without this parameter, the scorer silently uses an approximate index and ignores all KV events.
             prefixMatchInfoProducerName: precise-prefix-cache-producer
-        - type: queue-scorer
-        - type: kv-cache-utilization-scorer
+            peakPrefillThroughput: 10000 # set this to the prefill speed of one engine, in tokens per second
+        - type: token-load-scorer
         - type: endpoint-notification-source
         - type: metrics-data-source
         - type: core-metrics-extractor
@@ -57,6 +61,5 @@ router:
       schedulingProfiles:
         - name: default
           plugins:
-            - {pluginRef: prefix-cache-scorer, weight: 3}
-            - {pluginRef: queue-scorer, weight: 2}
-            - {pluginRef: kv-cache-utilization-scorer, weight: 2}
+            - {pluginRef: prefix-cache-affinity-filter}
+            - {pluginRef: token-load-scorer, weight: 1}
