@@ -119,44 +119,13 @@ VLLM_EXACT = "predictions equal to cached_tokens"
 VLLM_LAST_BLOCK = "predictions that differ by the recomputed last block"
 VLLM_P2P_HITS = "predictions that differ by a P2P hit"
 
-TTFT_POLICIES = ("round_robin", "cache_aware", "cache_aware, restarted", "cache_aware, 3 replicas", "consistent_hash", "kv_aware")
-TTFT_MISSING = """
-**Round robin is a weak baseline.** The benchmark also measures `cache_aware` and `consistent_hash`, but this run did not include them.
-With a single router, expect both to do [at least as well as `kv_aware`](#cache-hit-rate-with-vllm-router) without kvctrl.
-"""
-TTFT_LABELS = {
-    "median_seconds": "TTFT, median",
-    "mean_seconds": "TTFT, mean",
-    "p90_seconds": "TTFT, p90",
-    "median_displaced_seconds": "TTFT, median of the displaced turns",
-    "hit_rate_percent": "Token hit rate",
-    "new_engine_turns": "Turns sent to a new engine",
-}
-
 VLLM = """
-## Time to first token with real engines
+## Predicted hits with real engines
 
-Two vLLM engines run on the CPU in the [documented setup](reference/vllm.md), with two MP servers, three replicas and vllm-router. The table
-compares the time to first token (TTFT) of follow-up turns under the router's policies, of which `kv_aware` uses kvctrl. Halfway
-through each run, the leader is killed with `kill -9` while it publishes KV events to the router.
-
-{rows}
-{missing}
-A new engine is an engine that has served no earlier turn of the conversation. The displaced turns are the turns that round robin
-sent to a new engine, compared with the same turns under the other policies. With two engines, round robin sends most follow-up
-turns to an engine that already has the conversation. With N engines, it displaces (N-1)/N of all second turns.
-
-- Each policy serves {turns} follow-up turns per run, two per conversation. A first turn has 550 to 950 tokens, and a
-  follow-up turn adds 20 to 60 tokens. Six conversations at a time take turns in random order.
-- All policies get the same prompt lengths in the same order, with different words. One request is in flight at a time, and the
-  policies alternate, so that other load slows them alike. Each figure comes from a single run.
-- Each engine's own cache holds 2,048 tokens, so many hits come from LMCache. TTFT includes the router's tokenization request.
-- {notes}
-- The times depend on the machine's load, so compare only the ratios. Prefill on a GPU is much faster, so expect different ratios there.
-
-The same benchmark compares `POST /query` with the `cached_tokens` that the engine reports, over {requests} chat requests with evictions,
-two tenants and a restarted MP server. The prediction was exact for {exact} requests. The other requests differed by the
-[recomputed last block](reference/vllm.md#predicted-and-actual-hits) ({last_block}) or by a P2P hit ({p2p_hits}).
+Two vLLM engines run on the CPU in the [documented setup](reference/vllm.md). The benchmark compares `POST /query` with the `cached_tokens`
+that the engine reports, over {requests} chat requests with evictions, two tenants and a restarted MP server. The prediction was exact
+for {exact} requests. The others differed by the [recomputed last block](reference/vllm.md#predicted-and-actual-hits) ({last_block}) or by a
+P2P hit ({p2p_hits}).
 
 Command: `make bench LEGS=vllm VLLM=/path/to/vllm`
 """
@@ -186,19 +155,19 @@ def save(path, legs):
         f.write("\n")
     with open(os.path.splitext(path)[0] + ".md", "w") as f:
         f.write(page(legs))
-    if "trace" in legs:
+    if "routers" in legs:
         with open(os.path.join(os.path.dirname(path), "routing.svg"), "w") as f:
-            f.write(plot.bars(document_routing.trace_hit_rates(legs["trace"]), "%"))
+            f.write(plot.bars(document_routing.rollout_goodputs(legs["routers"]), "/s"))
 
 
 def page(legs):
     """Returns docs/benchmarks.md."""
     named = {(name, row["what"]): row for name, leg in legs.items() for row in leg["rows"]}
     sections = [INTRO]
-    if "trace" in legs:
-        sections.append(document_routing.trace_section(legs["trace"]))
     if "routers" in legs:
         sections.append(document_routing.routers_section(legs["routers"]))
+    if "trace" in legs:
+        sections.append(document_routing.trace_section(legs["trace"]))
     if "vllm" in legs:
         sections.append(real_engines(legs["vllm"]))
     if "restarts" in legs:
@@ -227,17 +196,7 @@ def ttft_row_name(setup: str, policy: str, statistic: str) -> str:
 def real_engines(leg: dict[str, Any]) -> str:
     """Returns the section about the benchmark with real vLLM engines."""
     rows = {row["what"]: row for row in leg["rows"]}
-    policies = [policy for policy in TTFT_POLICIES if ttft_row_name("without P2P", policy, "turns") in rows]
-    lines = ["| Follow-up turns | P2P | " + " | ".join(f"`{policy}`" for policy in policies) + " |", "|---" * (2 + len(policies)) + "|"]
-    for setup, p2p in (("without P2P", "Off"), ("with P2P", "On")):
-        for statistic, label in TTFT_LABELS.items():
-            found = (rows[ttft_row_name(setup, policy, statistic)] for policy in policies)
-            lines.append(f"| {label} | {p2p} | " + " | ".join(value(row["ours"], row["unit"]) for row in found) + " |")
     return VLLM.format(
-        rows="\n".join(lines),
-        missing=TTFT_MISSING if len(policies) < len(TTFT_POLICIES) else "",
-        notes=" ".join(leg["notes"]),
-        turns=rows[ttft_row_name("without P2P", "kv_aware", "turns")]["ours"],
         requests=rows[VLLM_REQUESTS]["ours"],
         exact=rows[VLLM_EXACT]["ours"],
         last_block=rows[VLLM_LAST_BLOCK]["ours"],

@@ -1,8 +1,9 @@
-"""The sections of docs/benchmarks.md that compare routing policies on a trace."""
+"""The sections of docs/benchmarks.md that compare routing policies."""
 
+from statistics import mean
 from typing import Any
 
-# The runs of kvctrld bench trace on the page, by policy, router replicas and router restarts.
+# The runs of kvctrld bench trace that are recorded, by policy, router replicas and router restarts.
 TRACE_RUNS = {
     ("kvctrl", 1, 0): "kvctrl",
     ("session_affinity", 1, 0): "Session affinity",
@@ -14,67 +15,100 @@ TRACE_RUNS = {
 ESTIMATED = "estimated hit rate: "
 
 TRACE = """
-## Cache hit rate by routing policy
+## Routing through a failover
 
-A router sends one hour of real requests ([Mooncake](https://github.com/kvcache-ai/Mooncake)'s conversation trace) to eight
-servers, each of which caches 4.1 million tokens. In the first row, one router that never restarts asks three live replicas. {notes}
-The other rows use the [model of `kvctrld estimate`](reference/estimate.md#the-model).
-
-![Token hit rate by routing policy, as in the table below](routing.svg)
-
-| Routing | Token hit rate | Load imbalance | Prefill wait, p90 |
-|---|---|---|---|
-{rows}
-
-A single router that never restarts does not need kvctrl. Session affinity has the best hit rate, and pays for it with longer
-waits, because it ignores load. Its conversations are inferred from the prefixes, since the trace has no session IDs.
-
-For the first row, `kvctrld estimate` predicts {kvctrl:.1f}%, or {restarted:.1f}% if the router restarts every 15 minutes. The model's
-router replicas share their load estimates, so their number does not change these figures; the next section measures
-real replicas. The model also finds that no policy can
-exceed {unlimited:.1f}%, and that with P2P between the servers even round robin reaches {p2p:.1f}%.
+`kvctrld bench trace` replays Mooncake's conversation trace with a model router that asks three live replicas through `POST /query`,
+and the leader is killed meanwhile. Its hit rate was {live:.1f}%, against {perfect:.1f}% with perfect knowledge of the caches.
 
 Command: `make bench LEGS=trace TRACE=FILE`
 """
 
-# The policies of vllm-router with their flags, and the scenarios with the flags of routerbench.
-ROUTER_POLICIES = ("kv_aware", "cache_aware --balance-abs-threshold 8 --cache-threshold 0.1", "consistent_hash")
-ROUTER_REQUESTS = 3000
-ROUTER_SCENARIOS = {
-    "One router": "",
-    "Three routers": "-routers 3",
-    "One router, restarted halfway": "-restarts 1",
-    "One router, scale-out from 6 to 8 engines": "-scale-out 2",
+# The cases and the setups of routerbench, with their names on the page.
+CASES = {"rollout": "Agents, L2, rollout", "agents-l2": "Agents, L2", "agents": "Agents", "chat-l2": "Chat, L2", "chat": "Chat"}
+SETUPS = {
+    "kv_aware+kvctrl": "`kv_aware` with kvctrl",
+    "kv_aware+kvctrl:affinity": "`kv_aware` with kvctrl and affinity",
+    "kv_aware": "`kv_aware`",
+    "kv_aware:affinity": "`kv_aware` with affinity",
+    "cache_aware": "`cache_aware`",
+    "consistent_hash": "`consistent_hash`",
+    "precise+kvctrl": "llm-d precise with kvctrl",
+    "approximate": "llm-d approximate",
+}
+STATELESS = "consistent_hash"  # chooses alike on every replica, and is measured with one
+
+# The flags of kvctrld estimate for routerbench's fleet.
+FLEET_FLAGS = "--servers 4 --capacity-tokens 2048000 --compute 10000 --warm-up 15m"
+L2_FLAGS = "--l2-capacity-tokens 16384000 --l2-speed 45000"
+ESTIMATE_FLAGS = {
+    "rollout": f"--chunk-size 1024 {L2_FLAGS} --rollout",
+    "agents-l2": f"--chunk-size 1024 {L2_FLAGS}",
+    "agents": "--chunk-size 1024",
+    "chat-l2": f"--chunk-size 512 {L2_FLAGS}",
+    "chat": "--chunk-size 512",
 }
 
 ROUTERS = """
-## Cache hit rate with vllm-router
+## Routing with real routers
 
-The real vllm-router 0.1.17 sends the first {requests:,} requests of the same trace, about a quarter of an hour, to eight simulated
-engines. With `kv_aware`, it subscribes to the KV events of one kvctrl replica. With `cache_aware` it uses its own history,
-and with `consistent_hash` a session ID that the client sends.
+vllm-router 0.1.17 and llm-d's endpoint picker 1.0.0 route public traces to four simulated engines, with and without a real kvctrl
+replica. **Goodput** is the highest request rate at which 90% of the requests get their first token within 5 s. It ranks policies better
+than the hit rate, which ignores queues. The hit rate and the p90 wait for the first token are measured at one rate per case.
 
-| Token hit rate | `kv_aware` with kvctrl | `cache_aware` | `consistent_hash` |
-|---|---|---|---|
-{hit_rate}
+![Goodput during a rollout, by setup and number of router replicas, as in the first table](routing.svg)
 
-| Prefill wait, p90 | `kv_aware` with kvctrl | `cache_aware` | `consistent_hash` |
-|---|---|---|---|
-{wait_p90_seconds}
+{tables}
 
-With one router, `kv_aware` has fewer hits than the router's own policies, but shorter waits, because it weighs hits against load.
-It has more hits than `cache_aware` with three routers and after a restart, and never as many as `consistent_hash`. By default, it
-counts a hit in L1 as 0.8 of a GPU hit; `--kv-penalty-host 1` added about 1.5 points in one run.
+Each figure is the mean over workloads that were drawn with different seeds, followed by their range. All setups get the same
+workloads. Routers break ties at random, so even the same workload varies by about half a point and one second. A figure without
+a range is from the first seed alone. A goodput of 0 means that even a quarter of the table's rate missed the objective,
+and a dash that it was not measured. [Evaluating kvctrl](evaluating.md#when-kvctrl-helps) draws the conclusions.
 
-- `cache_aware` runs with `--balance-abs-threshold 8 --cache-threshold 0.1`, which had the best hit rate of five settings on these
-  requests. The other policies use their defaults. Every request has an `X-Session-ID` header.
-- Each engine's MP server has an L1 of 16,000 chunks with LMCache's eviction defaults, no L2 and no P2P. There is no GPU cache.
-- An engine prefills 20,000 tokens per second, one prompt at a time, and then keeps the request open for 5 s.
-- The trace runs at up to 30 times its speed, with prompts and chunks shrunk 16-fold. Each figure comes from a single run.
-- A restarted router gets its first request 5 s after it is ready, so that it has time to receive the index.
-- {notes}
+| Setup | What the router knows | Settings |
+|---|---|---|
+| `kv_aware` with kvctrl | L1 and L2 | `--kv-penalty-host 1 --kv-penalty-disk 1 --router-temperature 1` |
+| `kv_aware` | L1, from the engines' own KV events | The same |
+| Either, with affinity | Also session IDs | Also `--kv-aware-session-affinity-ttl-secs 3600` |
+| `cache_aware` | Its own history | `--balance-abs-threshold 8 --cache-threshold 0.1`. Thresholds of 4 and the defaults did worse, and 16 the same |
+| `consistent_hash` | Session IDs | The defaults |
+| llm-d precise with kvctrl | L1 and L2 | The affinity filter and the token load scorer, as in [our values file](kubernetes.md#llm-d) |
+| llm-d approximate | Its own history | The same plugins, with an index as large as the caches |
 
-Command: `make bench LEGS=routers TRACE=FILE`
+**Traffic.** The agents are the Claude Code sessions of [kv-cache-tester](https://github.com/callanjfox/kv-cache-tester), without those that
+have subagents or files of 4 MiB or more. The chats are [Mooncake](https://github.com/kvcache-ai/Mooncake)'s conversation trace, whose
+session IDs are inferred from prefixes. The rate grows by adding conversations, in steps of 40%, and the goodput is interpolated
+between two steps. A run measures 20 minutes, after 15 minutes of warm-up. Router replicas get requests at random.
+
+**Fleet.** An engine prefills 10,000 tokens per second, one prompt at a time, and then keeps the request open for 5 s. Its MP server has an
+L1 of 2 million tokens, and optionally a disk of 16 million, which reads 45,000 tokens per second with `--l2-prefetch-policy retain`.
+There is no GPU cache and no P2P, and decoding takes no capacity. In the rollout, one engine and its MP server are replaced every five
+minutes. They get a new address and an empty L1, and keep the disk. vllm-router takes its event sources only at startup, so it is told
+the new addresses in advance.
+
+**Method.** The engines run in virtual time, in lockstep with the routers, so other load on the machine only makes a run longer. {notes}
+Routers learn of a change within one second of virtual time. A chunk has 1,024 tokens for agents and 512 for chats. It is sent
+as 4 tokens, and settings that count tokens shrink with it. llm-d is called through Envoy's ext_proc protocol, without Envoy.
+
+Command: `make bench LEGS=routers TRACE=FILE AGENT_TRACE='traces/*.json'`
+
+### Estimated and measured hit rates
+
+Each cell has the hit rate that `kvctrld estimate` predicts for the workload of the first seed, and the one that vllm-router reached.
+Here, `kv_aware` uses kvctrl.
+
+| Case | Replicas | `kvctrl_vllm_router` / `kv_aware` | `router_history` / `cache_aware` | `session_affinity` / `consistent_hash` | Positive verdict |
+|---|---|---|---|---|---|
+{estimates}
+
+`router_history` and the verdict assume a history router that weighs load as well as `kvctrl` does. `cache_aware` stays with its cache
+for longer, so it can have 5 points more hits, and yet lower goodput than `kv_aware`.
+
+These commands print the estimates of the first row:
+
+```sh
+go run ./internal/sim/routerbench -chat FILE -agents 'traces/*.json' -write-workloads .
+kvctrld estimate rollout-1.jsonl {flags}
+```
 """
 
 
@@ -83,37 +117,73 @@ def trace_row_name(label: str, figure: str) -> str:
     return f"{label}: {figure}"
 
 
-def router_row_name(scenario: str, policy: str, figure: str) -> str:
+def router_row_name(case: str, replicas: int, setup: str, seed: int, figure: str) -> str:
     """Returns the name of a row of the routers benchmark in benchmarks.json."""
-    return f"{scenario}, {policy}: {figure}"
+    return f"{case}/{replicas}/{setup}: {figure}, seed {seed}"
 
 
 def by_name(leg: dict[str, Any]) -> dict[str, float]:
     return {row["what"]: row["ours"] for row in leg["rows"]}
 
 
-def trace_hit_rates(leg: dict[str, Any]) -> dict[str, float]:
-    """Returns the hit rate of each run of the trace benchmark, by its label."""
-    return {label: by_name(leg)[trace_row_name(label, "hit rate")] for label in TRACE_RUNS.values()}
+def samples(leg: dict[str, Any], case: str, replicas: int, setup: str, figure: str) -> list[float]:
+    """Returns a figure of the routers benchmark for each seed."""
+    prefix = router_row_name(case, replicas, setup, 0, figure).removesuffix("0")
+    return [value for name, value in by_name(leg).items() if name.startswith(prefix)]
 
 
 def trace_section(leg: dict[str, Any]) -> str:
     found = by_name(leg)
-    rows = ["| {} | {:.1f}% | {:.2f} | {:.2f} s |".format(
-        label, *(found[trace_row_name(label, figure)] for figure in ("hit rate", "load imbalance", "p90 wait")))
-        for label in TRACE_RUNS.values()]
-    return TRACE.format(notes=" ".join(leg["notes"]), rows="\n".join(rows), kvctrl=found[ESTIMATED + "kvctrl"],
-                        restarted=found[ESTIMATED + "kvctrl with router restarts"],
-                        unlimited=found[ESTIMATED + "unlimited"], p2p=found[ESTIMATED + "round_robin with P2P"])
+    return TRACE.format(live=found[trace_row_name("kvctrl", "hit rate")], perfect=found[ESTIMATED + "kvctrl"])
+
+
+def rollout_goodputs(leg: dict[str, Any]) -> dict[str, float]:
+    """Returns the mean goodput in the rollout, by the name of the setup and its number of replicas."""
+    found = {label.replace("`", "") + ("" if setup == STATELESS else f" ({replicas})"): samples(leg, "rollout", replicas, setup, "goodput")
+             for setup, label in SETUPS.items() for replicas in (1, 3)}
+    return dict(sorted(((label, mean(values)) for label, values in found.items() if values), key=lambda item: -item[1]))
+
+
+def with_range(values: list[float], decimals: int, unit: str) -> str:
+    """Formats the mean of some values, followed by their range if there are several."""
+    if not values:
+        return "-"
+    spread = f" ({min(values):.{decimals}f} to {max(values):.{decimals}f})" if len(values) > 1 else ""
+    return f"{mean(values):.{decimals}f}{unit}{spread}"
+
+
+def case_table(leg: dict[str, Any], case: str) -> str:
+    """Returns the results of one case, or nothing if it was not measured."""
+    lines, rates = [], []
+    for setup, label in SETUPS.items():
+        for replicas in (1, 3):
+            goodput, hits, wait, rate = (samples(leg, case, replicas, setup, figure)
+                                         for figure in ("goodput", "hit_rate", "wait_p90_seconds", "requests_per_second"))
+            if hits:
+                rates += rate
+                cells = [label, "any" if setup == STATELESS else str(replicas),
+                         with_range(goodput, 2, "/s"), with_range(hits, 1, "%"), with_range(wait, 1, " s")]
+                lines.append("| " + " | ".join(cells) + " |")
+    if not lines:
+        return ""
+    return "\n".join([f"| {CASES[case]} | Replicas | Goodput | Hit rate at {mean(rates):.1f}/s | p90 wait |", "|---" * 5 + "|", *lines, "", ""])
+
+
+def estimate_table(leg: dict[str, Any]) -> str:
+    """Returns the rows that compare kvctrld estimate with vllm-router on the workloads of the first seed."""
+    found, lines = by_name(leg), []
+    pairs = (("kvctrl_vllm_router", "kv_aware+kvctrl"), ("router_history", "cache_aware"), ("session_affinity", STATELESS))
+    for case, label in CASES.items():
+        for replicas in (1, 3):
+            names = [(router_row_name(case, replicas, "estimate", 1, policy),
+                      router_row_name(case, 1 if setup == STATELESS else replicas, setup, 1, "hit_rate")) for policy, setup in pairs]
+            if all(name in found for pair in names for name in pair):
+                improves = found[router_row_name(case, replicas, "estimate", 1, "improves")]
+                cells = [label, str(replicas), *(f"{found[ours]:.1f}% / {found[real]:.1f}%" for ours, real in names), "Yes" if improves else "No"]
+                lines.append("| " + " | ".join(cells) + " |")
+    return "\n".join(lines)
 
 
 def routers_section(leg: dict[str, Any]) -> str:
-    found = by_name(leg)
-
-    def table(figure: str, cell: str) -> str:
-        return "\n".join(
-            " | ".join([f"| {scenario}", *(cell.format(found[router_row_name(scenario, policy, figure)]) for policy in ROUTER_POLICIES)]) + " |"
-            for scenario in ROUTER_SCENARIOS)
-
-    return ROUTERS.format(requests=ROUTER_REQUESTS, notes=" ".join(leg["notes"]),
-                          hit_rate=table("hit_rate", "{:.1f}%"), wait_p90_seconds=table("wait_p90_seconds", "{:.2f} s"))
+    return ROUTERS.format(tables="".join(case_table(leg, case) for case in CASES).rstrip(), estimates=estimate_table(leg),
+                          notes=" ".join(leg["notes"]), flags=f"{FLEET_FLAGS} \\\n  {ESTIMATE_FLAGS['rollout']}")

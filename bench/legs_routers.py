@@ -1,43 +1,71 @@
-"""The comparison of vllm-router's policies, R6: real routers, simulated engines, and a trace of real requests."""
+"""The comparison of routing policies, R6: real routers, simulated engines, and traces of real requests."""
 
 import json
 import os
 import subprocess
+import sys
+from typing import Any
 
+import namespace
 import routers
-from document_routing import ROUTER_POLICIES, ROUTER_REQUESTS, ROUTER_SCENARIOS, router_row_name
+from document_routing import ESTIMATE_FLAGS, FLEET_FLAGS, router_row_name
 from legs import ROOT, Leg, Row
 from legs_trace import path_of_trace
 from processes import GaveUp
 
+PICKER = "github.com/llm-d/llm-d-router/cmd/epp@v1.0.0"
 # The unit and the scale of each figure that routerbench prints.
-FIGURES = {"hit_rate": ("%", 100), "load_imbalance": ("", 1), "wait_p90_seconds": ("s", 1)}
+FIGURES = {"goodput": ("/s", 1), "requests_per_second": ("/s", 1), "hit_rate": ("%", 100), "wait_p90_seconds": ("s", 1)}
+WITH_LOOPBACK = "import namespace, os, sys; namespace.loopback_up(); os.execv(sys.argv[1], sys.argv[1:])"
 
 
 def compare(leg: Leg) -> list[Row]:
-    """Runs each policy in each scenario."""
-    path = path_of_trace()
-    python = routers.prepare(os.path.join(ROOT, ".interop", "routers"))
-    program = os.path.join(leg.systems.home(), "routerbench")
+    """Runs routerbench, and kvctrld estimate on the same workloads. A trial runs only the rollout, at one load."""
+    if not os.environ.get("AGENT_TRACE"):
+        raise GaveUp("name the traces of https://github.com/callanjfox/kv-cache-tester in AGENT_TRACE, such as 'traces/*.json'")
+    home = leg.systems.home()
+    program = os.path.join(home, "routerbench")
     subprocess.run(["go", "build", "-o", program, "./internal/sim/routerbench"], cwd=ROOT, check=True)
-    programs = ["-kvctrld", leg.systems.binary, "-vllm-router", os.path.join(os.path.dirname(python), "vllm-router")]
+    flags = ["-chat", os.path.abspath(path_of_trace()), "-agents", os.path.abspath(os.environ["AGENT_TRACE"])]
+    if leg.part_of(100) < 100:
+        flags += ["-run", r"^rollout/3/kv_aware\+kvctrl$", "-seeds", "1", "-goodput=false"]
+    else:
+        flags += ["-epp", install_picker()]
+    python = routers.prepare(os.environ.get("KVCTRL_ROUTERS_VENV") or os.path.join(ROOT, ".interop", "routers"))
 
-    def run(scenario: str, policy: str) -> list[Row]:
-        name, *router_flags = policy.split()
-        arguments = ["-policy", name, *ROUTER_SCENARIOS[scenario].split(), "-requests", str(leg.part_of(ROUTER_REQUESTS)), path, *router_flags]
-        done = subprocess.run([program, *programs, *arguments], capture_output=True, text=True)
-        command = " ".join(["go run ./internal/sim/routerbench", *arguments]).replace(path, "$TRACE")
-        if done.returncode:
-            raise GaveUp(f"{command}: {done.stderr.strip()}")
-        print(f"  {command}\n    {done.stdout.strip()}", flush=True)
-        leg.commands.append(command)
-        figures = json.loads(done.stdout)
-        return [Row("R6", router_row_name(scenario, policy, figure), unit, scale * figures[figure])
-                for figure, (unit, scale) in FIGURES.items()]
+    leg.commands.append("go run ./internal/sim/routerbench -chat $TRACE -agents $AGENT_TRACE")
+    command = [*namespace.command(), sys.executable, "-c", WITH_LOOPBACK, program, *flags, "-kvctrld", leg.systems.binary, "-python", python]
+    done = subprocess.run(command, cwd=os.path.dirname(namespace.__file__), stdout=subprocess.PIPE, text=True)
+    if done.returncode:
+        raise GaveUp(f"routerbench has failed, after these results:\n{done.stdout}")
+    subprocess.run([program, *flags, "-write-workloads", home], check=True)
+    return rows(leg, [json.loads(line) for line in done.stdout.splitlines()], home)
 
-    rows = [row for scenario in ROUTER_SCENARIOS for policy in ROUTER_POLICIES for row in run(scenario, policy)]
-    leg.notes.append(f"The machine's load average was {os.getloadavg()[2]:.0f}.")
-    return rows
+
+def install_picker() -> str:
+    """Builds llm-d's endpoint picker, which takes some minutes the first time, and returns its path."""
+    directory = os.path.join(ROOT, ".interop", "picker")
+    subprocess.run(["go", "install", PICKER], env={**os.environ, "GOBIN": directory, "GOTOOLCHAIN": "auto", "CGO_ENABLED": "0"}, check=True)
+    return os.path.join(directory, "epp")
+
+
+def rows(leg: Leg, results: list[dict[str, Any]], workloads: str) -> list[Row]:
+    """Returns the rows of routerbench's results, and those of the estimates for its workloads."""
+    results = sorted(results, key=lambda result: (result["case"], result["routers"], result["setup"], result["seed"]))
+    loads = [result["load_average"] for result in results]
+    leg.notes.append(f"The machine's load average was {min(loads):.0f} to {max(loads):.0f}.")
+    found = [Row("R6", router_row_name(result["case"], result["routers"], result["setup"], result["seed"], figure), unit, scale * result[figure])
+             for result in results for figure, (unit, scale) in FIGURES.items() if figure in result]
+    for case, replicas, seed in sorted({(result["case"], result["routers"], result["seed"]) for result in results}):
+        flags = f"{FLEET_FLAGS} {ESTIMATE_FLAGS[case]} --routers {replicas}"
+        if seed == 1:
+            leg.commands.append(f"kvctrld estimate {case}-1.jsonl {flags}")
+        command = [leg.systems.binary, "estimate", os.path.join(workloads, f"{case}-{seed}.jsonl"), "--json", *flags.split()]
+        report = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+        found += [Row("R6", router_row_name(case, replicas, "estimate", seed, policy), "%", 100 * report["hit_rates"][policy])
+                  for policy in ("kvctrl", "kvctrl_vllm_router", "router_history", "session_affinity")]
+        found.append(Row("R6", router_row_name(case, replicas, "estimate", seed, "improves"), "", int(report["verdict"]["improves"])))
+    return found
 
 
 ALONE = {"routers": compare}

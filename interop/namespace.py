@@ -11,17 +11,23 @@ import sys
 from processes import CannotHave
 
 
-def enter(variables: dict[str, str]) -> None:
-    """Restarts the running script in a new network namespace, with additional environment variables."""
+def command() -> list[str]:
+    """Returns the beginning of a command that runs a program in a new network namespace."""
     unshare = shutil.which("unshare")
     if not unshare:
         raise CannotHave("unshare (util-linux) is not installed")
-    command = [unshare, "--net", *([] if os.getuid() == 0 else ["--map-root-user"])]
-    trial = subprocess.run([*command, "true"], capture_output=True, text=True)
+    prefix = [unshare, "--net", *([] if os.getuid() == 0 else ["--map-root-user"])]
+    trial = subprocess.run([*prefix, "true"], capture_output=True, text=True)
     if trial.returncode:
         raise CannotHave(f"cannot create a network namespace: {trial.stderr.strip()}")
+    return prefix
+
+
+def enter(variables: dict[str, str]) -> None:
+    """Restarts the running script in a new network namespace, with additional environment variables."""
+    prefix = command()
     sys.stdout.flush()
-    os.execve(unshare, [*command, sys.executable, *sys.argv], {**os.environ, **variables})
+    os.execve(prefix[0], [*prefix, sys.executable, *sys.argv], {**os.environ, **variables})
 
 
 def loopback_up() -> None:

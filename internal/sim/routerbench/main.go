@@ -1,79 +1,78 @@
-// Command routerbench replays a trace through real vllm-router processes to simulated engines, and prints the token hit
-// rate as JSON. With the policy kv_aware, the engines' MP servers report to a kvctrl replica, which publishes KV events
-// to the routers.
+// Command routerbench measures real routers in front of simulated engines: vllm-router and llm-d's endpoint picker,
+// each with and without kvctrl. It prints one JSON object per case, router setup and seed, with the goodput, and with
+// the hit rate and the p90 time to first token at the case's reference load.
 //
-//	routerbench -kvctrld PATH -vllm-router PATH -policy POLICY [flags] TRACE [flags of vllm-router]
+//	routerbench -chat FILE -agents FILE -kvctrld PATH -python PATH -epp PATH [-run REGEXP]
 //
-// To keep the load low, prompts and chunks are shrunk by the same factor, which changes no hit rate.
+// The engines run in virtual time, in lockstep with the routers. Before a router gets a request, it has processed every
+// token, every end of a response and every KV event that could affect its choice. A busy machine therefore makes a run
+// longer, but does not change its result.
+//
+//   - cases.go: what is measured
+//   - goodput.go, journal.go: the search for the goodput, and the record of finished runs
+//   - workload.go, replay.go, engine.go: one run
+//   - vllmrouter.go, llmd.go, extproc.go: the routers
+//   - events.go, kvctrl.go, outlet.go: the KV events, from the engines or from kvctrl
+//
+// It needs Linux. The endpoint picker listens on all interfaces, so make bench runs it in a network namespace.
 //
 // Callers: make bench LEGS=routers.
 package main
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
-	"io"
-	"math/rand/v2"
-	"net/http"
 	"os"
 	"os/signal"
-	"strconv"
+	"path/filepath"
+	"regexp"
 	"sync"
 	"syscall"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvctrl/kvctrl/internal/sim/replay"
 	"github.com/kvctrl/kvctrl/internal/sim/trace"
 )
 
-const (
-	model = "sim"
-	// shrink is the number of the trace's tokens that one token stands for.
-	shrink    = 16
-	chunkSize = trace.DefaultChunkSize / shrink
-	// requestTimeout is in real time.
-	requestTimeout = 2 * time.Minute
-)
+// programs are the paths of the programs under test.
+type programs struct{ kvctrld, python, epp string }
 
 type options struct {
-	kvctrld, vllmRouter string
-	policy              string
-	routerFlags         []string
-
-	servers, capacity int
-	addedServers      int
-	routers, restarts int
-	requests          int
-	speed             float64
+	programs
+	traces          map[traffic]*string
+	pattern         string
+	seeds, parallel int
+	goodput         bool
+	journal         string
+	workloads       string
 }
 
 func main() {
-	var o options
+	o := options{traces: map[traffic]*string{
+		chat:   flag.String("chat", "", "path of Mooncake's conversation trace"),
+		agents: flag.String("agents", "", "path of kv-cache-tester's traces, or a pattern such as 'traces/*'"),
+	}}
 	flag.StringVar(&o.kvctrld, "kvctrld", "bin/kvctrld", "path of kvctrld")
-	flag.StringVar(&o.vllmRouter, "vllm-router", "vllm-router", "path of vllm-router")
-	flag.StringVar(&o.policy, "policy", "kv_aware", "policy of vllm-router")
-	flag.IntVar(&o.servers, "servers", 8, "number of engines, each with its own MP server")
-	flag.IntVar(&o.capacity, "capacity", 16_000, "L1 capacity of each MP server, in chunks")
-	flag.IntVar(&o.addedServers, "scale-out", 0, "number of the engines that join only halfway through the trace")
-	flag.IntVar(&o.routers, "routers", 1, "number of router replicas, which receive requests at random")
-	flag.IntVar(&o.restarts, "restarts", 0, "number of evenly spaced restarts of the routers")
-	flag.IntVar(&o.requests, "requests", 0, "number of requests to replay; 0 for all")
-	flag.Float64Var(&o.speed, "speed", 30, "highest replay speed, as a multiple of real time")
+	flag.StringVar(&o.python, "python", "python3", "path of a Python that has vllm-router")
+	flag.StringVar(&o.epp, "epp", "epp", "path of llm-d's endpoint picker")
+	flag.StringVar(&o.pattern, "run", "",
+		"measure what matches this regular expression, such as rollout/3/kv_aware (default: the published table)")
+	flag.IntVar(&o.seeds, "seeds", 3, "number of workloads that are drawn from each trace")
+	flag.IntVar(&o.parallel, "parallel", 4, "number of runs at a time")
+	flag.BoolVar(&o.goodput, "goodput", true, "search for the goodput; otherwise, run only the reference load")
+	flag.StringVar(&o.journal, "journal", "", "file that records each run; runs that it already has are not repeated")
+	flag.StringVar(&o.workloads, "write-workloads", "",
+		"write the workloads at the reference load to this directory, as traces for kvctrld estimate, and exit")
 	flag.Parse()
-	if flag.NArg() == 0 || o.addedServers < 0 || o.servers <= o.addedServers || o.routers < 1 || o.speed <= 0 ||
-		o.addedServers > 0 && o.restarts > 0 {
+	if flag.NArg() > 0 || o.seeds < 1 || o.parallel < 1 {
 		flag.Usage()
 		os.Exit(2)
 	}
-	o.routerFlags = flag.Args()[1:]
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	err := run(ctx, o, flag.Arg(0))
+	err := run(ctx, o)
 	stop()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "routerbench:", err)
@@ -81,109 +80,76 @@ func main() {
 	}
 }
 
-func run(ctx context.Context, o options, path string) error {
-	t, err := trace.ReadFiles(ctx, []string{path}, trace.Format{}, nil)
+func run(ctx context.Context, o options) error {
+	selected, err := selectExperiments(o.pattern)
 	if err != nil {
 		return err
 	}
-	if o.requests > 0 {
-		t.Requests = t.Requests[:min(o.requests, len(t.Requests))]
-	}
-	s := &stack{options: o, clock: replay.NewClock(o.speed)}
-	defer s.stop()
-	if err := s.start(ctx); err != nil {
-		return err
-	}
-	if err := s.replay(ctx, t); err != nil {
-		return err
-	}
-	result := s.engines.result
-	return json.NewEncoder(os.Stdout).Encode(map[string]float64{
-		"hit_rate": result.HitRate(), "load_imbalance": result.Imbalance(),
-		"wait_p90_seconds": result.Wait(90).Seconds(),
-	})
-}
-
-// replay sends all requests. Trace time stands still while a request is being routed and while the routers restart, so
-// a busy machine makes the run longer and does not overload the engines.
-func (s *stack) replay(ctx context.Context, t *trace.Trace) error {
-	group, ctx := errgroup.WithContext(ctx)
-	group.Go(func() error {
-		random := rand.New(rand.NewPCG(1, 2))
-		start, restarted := s.clock.Now(), 0
-		interval := t.Duration()/time.Duration(s.restarts+1) + 1
-		var inFlight sync.WaitGroup
-		for i := range t.Requests {
-			request := &t.Requests[i]
-			var err error
-			if request.Arrival > interval*time.Duration(restarted+1) {
-				restarted++
-				inFlight.Wait() // A graceful restart loses no request.
-				err = s.restartRouters(ctx)
-			}
-			if i == len(t.Requests)/2 {
-				err = errors.Join(err, s.scaleOut(ctx))
-			}
-			if err != nil {
+	traces := map[traffic]*trace.Trace{}
+	for _, e := range selected {
+		if traces[e.traffic] == nil {
+			if traces[e.traffic], err = readTrace(ctx, e.traffic, *o.traces[e.traffic]); err != nil {
 				return err
 			}
-			arrival := start.Add(request.Arrival)
-			if !s.clock.WaitOrRewind(ctx, arrival) {
-				return context.Cause(ctx)
-			}
-			url, prompt := s.routerURLs[random.IntN(s.routers)], shrunk(t.Prompt(request))
-			inFlight.Add(1)
-			group.Go(func() error {
-				defer inFlight.Done()
-				return complete(ctx, url, prompt, request.Session)
-			})
-			select {
-			case routed := <-s.engines.arrivals:
-				routed <- arrival
-			case <-ctx.Done():
-				return context.Cause(ctx)
-			}
 		}
-		return nil
-	})
-	return group.Wait()
-}
-
-// shrunk keeps the first token of every run. Prompts differ in the first token of a chunk, which is among them.
-func shrunk(prompt []int64) (short []int64) {
-	for i := 0; i < len(prompt); i += shrink {
-		short = append(short, prompt[i])
 	}
-	return short
-}
-
-var client = &http.Client{Timeout: requestTimeout, Transport: &http.Transport{MaxIdleConnsPerHost: 256}}
-
-// complete sends a completion request and reads the response.
-func complete(ctx context.Context, url string, prompt []int64, session int32) error {
-	body, err := json.Marshal(map[string]any{"model": model, "prompt": prompt, "stream": true})
+	if o.workloads != "" {
+		return writeWorkloads(o.workloads, selected, traces, o.seeds)
+	}
+	runs, err := openJournal(o.journal)
 	if err != nil {
 		return err
 	}
-	// consistent_hash sends all requests without this header to one engine. The other policies ignore it.
-	header := http.Header{"Content-Type": {"application/json"}, "X-Session-Id": {strconv.Itoa(int(session))}}
-	return send(ctx, http.MethodPost, url+"/v1/completions", header, body)
+
+	var mu sync.Mutex // guards the output and errs
+	var errs []error  // One failed experiment does not end the others.
+	var group errgroup.Group
+	group.SetLimit(o.parallel)
+	for seed := uint64(1); seed <= uint64(o.seeds); seed++ {
+		for _, e := range selected {
+			measure := func(load float64) (outcome, error) {
+				return runs.do(runKey{Name: e.name(), Seed: seed, Load: load}, func() (outcome, error) {
+					return replay(ctx, o.programs, e, newWorkload(traces[e.traffic], e.traffic, load, seed))
+				})
+			}
+			group.Go(func() error {
+				row, err := newRow(e, seed, o.goodput, measure)
+				mu.Lock()
+				defer mu.Unlock()
+				if err == nil {
+					return json.NewEncoder(os.Stdout).Encode(row)
+				}
+				if ctx.Err() == nil {
+					errs = append(errs, fmt.Errorf("%s, seed %d: %w", e.name(), seed, err))
+				}
+				return nil
+			})
+		}
+	}
+	return errors.Join(group.Wait(), errors.Join(errs...), context.Cause(ctx))
 }
 
-func send(ctx context.Context, method, url string, header http.Header, body []byte) error {
-	request, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body))
+// selectExperiments returns the experiments whose names match a pattern, or the published ones if it is empty.
+func selectExperiments(pattern string) (selected []experiment, err error) {
+	expression, err := regexp.Compile(pattern)
 	if err != nil {
-		return err
+		return nil, fmt.Errorf("-run: %w", err)
 	}
-	request.Header = header
-	response, err := client.Do(request)
-	if err != nil {
-		return err
+	for _, e := range experiments() {
+		if pattern == "" && e.isPublished() || pattern != "" && expression.MatchString(e.name()) {
+			selected = append(selected, e)
+		}
 	}
-	defer response.Body.Close()
-	content, err := io.ReadAll(io.LimitReader(response.Body, 1<<20))
-	if response.StatusCode/100 != 2 {
-		return fmt.Errorf("%s: %s: %s", url, response.Status, content)
+	if len(selected) == 0 {
+		return nil, fmt.Errorf("-run %q matches nothing; the names look like %s", pattern, experiments()[0].name())
 	}
-	return err
+	return selected, nil
+}
+
+func readTrace(ctx context.Context, kind traffic, pattern string) (*trace.Trace, error) {
+	paths, _ := filepath.Glob(pattern) // A malformed pattern matches nothing.
+	if len(paths) == 0 {
+		return nil, fmt.Errorf("-%s is %q, want the path of a trace", kind, pattern)
+	}
+	return trace.ReadFiles(ctx, paths, trace.Format{ChunkSize: kind.chunkTokens()}, nil)
 }

@@ -1,0 +1,124 @@
+package main
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/trace"
+)
+
+// chunkSize is the number of tokens that stand for a chunk, and the routers' block size. Shrinking the prompts in this
+// way saves CPU time, and changes no hit rate.
+const chunkSize = 4
+
+// workload is a set of conversations that were drawn from a trace.
+type workload struct {
+	trace       *trace.Trace
+	chunkTokens int32
+	seed        uint64
+	requests    []request // sorted by arrival
+}
+
+type request struct {
+	*trace.Request
+	arrival time.Duration
+	// Conversations in different copies of the trace share no prefix.
+	copy, conversation int
+}
+
+// newWorkload draws a share of a trace's conversations, from several copies of the trace if load exceeds 1. The pauses
+// within a conversation stay as they are. With one seed, a higher load has all conversations of a lower one.
+func newWorkload(t *trace.Trace, kind traffic, load float64, seed uint64) *workload {
+	w := &workload{trace: t, chunkTokens: int32(kind.chunkTokens()), seed: seed}
+	for copy := 0; float64(copy) < load; copy++ {
+		for i := range t.Requests {
+			r := request{Request: &t.Requests[i], copy: copy}
+			r.conversation = copy*len(t.Requests) + int(r.Session)
+			random := rand.New(rand.NewPCG(seed, uint64(r.conversation)))
+			if float64(copy)+random.Float64() >= load {
+				continue
+			}
+			// Chats only lose the coarse ticks of their trace's clock. All agents' sessions begin at time 0, so their
+			// first hours are staggered in a way that gives a steady rate.
+			earliest, latest := -time.Minute, time.Minute
+			if kind == agents {
+				earliest, latest = -time.Hour, time.Hour
+			}
+			r.arrival = r.Arrival + earliest + time.Duration(random.Float64()*float64(latest-earliest))
+			if r.Arrival <= time.Hour && r.arrival >= 0 && r.arrival < duration {
+				w.requests = append(w.requests, r)
+			}
+		}
+	}
+	slices.SortStableFunc(w.requests, func(a, b request) int { return cmp.Compare(a.arrival, b.arrival) })
+	return w
+}
+
+// chunks returns a number for each full chunk of a prompt. Two prompts share the chunks before their first difference.
+func (w *workload) chunks(r request) []int64 {
+	ids := make([]int64, 0, r.Length/w.chunkTokens)
+	for _, segment := range w.trace.Path(nil, r.Request) {
+		id := int64(1 + r.copy*w.trace.Segments() + int(segment.ID))
+		for range (segment.End - segment.Start) / w.chunkTokens {
+			ids = append(ids, id)
+		}
+	}
+	return ids
+}
+
+// prompt returns the shrunk prompt of a request. The first token of a chunk is its number, and all others are 0.
+func (w *workload) prompt(r request) []int64 {
+	tokens := make([]int64, max(r.Length*chunkSize/w.chunkTokens, 1))
+	for i, id := range w.chunks(r) {
+		tokens[i*chunkSize] = id
+	}
+	return tokens
+}
+
+// appendTrace appends the requests in Mooncake's format.
+func (w *workload) appendTrace(out *bytes.Buffer) error {
+	const maxChunks = 1 << 16 // per prompt
+	for n, r := range w.requests {
+		ids := w.chunks(r)
+		for i := range ids {
+			ids[i] = ids[i]*maxChunks + int64(i)
+		}
+		if r.Length%w.chunkTokens > 0 {
+			ids = append(ids, int64(-1-n))
+		}
+		err := json.NewEncoder(out).Encode(map[string]any{
+			"timestamp": r.arrival.Milliseconds(), "session_id": r.conversation,
+			"input_length": r.Length, "hash_ids": ids,
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// writeWorkloads writes a file CASE-SEED.jsonl for each scenario and seed.
+func writeWorkloads(dir string, selected []experiment, traces map[traffic]*trace.Trace, seeds int) error {
+	written := map[scenario]bool{}
+	for _, e := range selected {
+		for seed := 1; seed <= seeds && !written[e.scenario]; seed++ {
+			var out bytes.Buffer
+			if err := newWorkload(traces[e.traffic], e.traffic, e.load, uint64(seed)).appendTrace(&out); err != nil {
+				return err
+			}
+			path := filepath.Join(dir, fmt.Sprintf("%s-%d.jsonl", e.scenario.label, seed))
+			if err := os.WriteFile(path, out.Bytes(), 0o666); err != nil {
+				return err
+			}
+		}
+		written[e.scenario] = true
+	}
+	return nil
+}
