@@ -25,6 +25,7 @@ for shell in bash zsh fish; do
 done
 cp deploy/kvctrld.service deploy/debian/kvctrld.default "$FILES"
 scripts/package-manual.sh "$FILES" "$2"
+find "$FILES" -exec touch -d "@$SOURCE_DATE_EPOCH" {} + # nfpm keeps the times of the files in a tree.
 
 # The oldest C library that has all that the binary calls.
 LIBC=$(objdump -T "$FILES/kvctrld" | grep -o 'GLIBC_[0-9.]*' | sed 's/GLIBC_//' | sort -uV | tail -n 1)
