@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -78,8 +81,11 @@ class JobsStand:
 
     def restart(self, server: Server) -> None:
         """Kills a server and starts it again with an empty L1. The new process may not have found its peer yet."""
-        self._command("end", server, "SIGKILL")
+        self.kill(server)
         self.start_again(server)
+
+    def kill(self, server: Server) -> None:
+        self._command("end", server, "SIGKILL")
 
     def start_again(self, server: Server) -> None:
         """Starts a server whose process has ended."""
@@ -93,8 +99,11 @@ class JobsStand:
 
     def p2p_timeouts(self, server: Server) -> int:
         """Returns how often the server has logged that a P2P peer did not respond."""
-        with open(os.path.join(self.coordinator.run_dir, server.name + ".log"), errors="replace") as log:
-            return sum("P2P" in line and "timed out" in line for line in log)
+        return sum("P2P" in line and "timed out" in line for line in self._log_lines(server))
+
+    def rejected_ports(self, server: Server) -> int:
+        """Returns how often ZeroMQ has rejected the port with which kvctrl makes the server drop a peer."""
+        return sum("ZMQError" in line and ":-1" in line for line in self._log_lines(server))
 
     def wait_for_peer(self, server: Server) -> None:
         wait_until(f"{server.name} has a P2P peer", lambda: server.status()["p2p_peers"], TIMEOUT_SECONDS)
@@ -113,6 +122,26 @@ class JobsStand:
     def hits(self, server: Server, prompts: Iterable[int]) -> list[int]:
         """Returns the prompts that the server's engine reads in full and with the right content, from L1 or from the peer."""
         return [prompt for prompt in prompts if self._engine("retrieve", server, prompt) == PROMPT_TOKENS]
+
+    @contextmanager
+    def looking_up(self, server: Server, prompt: int) -> Iterator[list[float]]:
+        """Keeps the server's engine busy with lookups, and collects their durations. No other command may be sent meanwhile."""
+        seconds: list[float] = []
+        done = threading.Event()
+
+        def look_up() -> None:
+            while not seconds or not done.wait(0.25):
+                began = time.monotonic()
+                self.hits(server, [prompt])
+                seconds.append(time.monotonic() - began)
+
+        with ThreadPoolExecutor(1) as pool:
+            lookups = pool.submit(look_up)
+            try:
+                yield seconds
+            finally:
+                done.set()
+            lookups.result()
 
     def begin_reads(self, server: Server, prompts: Iterable[int]) -> None:
         """Starts a request for each prompt and leaves it waiting between lookup and retrieve, as in vLLM's queue.
@@ -138,6 +167,15 @@ class JobsStand:
         wait_until(f"the directory lists nothing on {server.name}", lambda: self.listed_keys(server) == 0, TIMEOUT_SECONDS)
 
     # Coordinator
+
+    def listing(self, server: Server) -> dict[str, Any]:
+        """Returns the server's entry in GET /instances, or an empty dictionary."""
+        return next((entry for entry in self.request("GET", "/instances")["instances"] if entry["instance_id"] == server.name), {})
+
+    def withdrawn_listing(self, server: Server) -> dict[str, Any]:
+        """Returns the server's entry in GET /instances if it does not have the server's port for P2P lookups."""
+        entry = self.listing(server)
+        return entry if entry.get("mq_port") != server.engine_port else {}
 
     def listed(self, server: Server, prompts: Iterable[int]) -> list[int]:
         """Returns the prompts that the directory lists in full on the server."""
@@ -189,17 +227,18 @@ class JobsStand:
 
     # Processes
 
+    def _log_lines(self, server: Server) -> list[str]:
+        with open(os.path.join(self.coordinator.run_dir, server.name + ".log"), errors="replace") as log:
+            return log.readlines()
+
     def _launch(self, server: Server) -> None:
         log = os.path.join(self.coordinator.run_dir, server.name + ".log")
         self._command("start", server, log, server.arguments(url(self.coordinator.endpoint)))
 
     def _attach_engine(self, server: Server) -> None:
-        def is_registered() -> bool:
-            return any(instance["instance_id"] == server.name for instance in self.request("GET", "/instances")["instances"])
-
         wait_until(f"{server.name} is ready", lambda: server.http.status_of("/healthcheck") == 200, START)
         self._command("engine", server, f"tcp://127.0.0.1:{server.engine_port}", CHUNK_KIB)
-        wait_until(f"{server.name} is registered", is_registered, TIMEOUT_SECONDS)
+        wait_until(f"{server.name} is registered", lambda: self.listing(server), TIMEOUT_SECONDS)
 
     def _engine(self, command: str, server: Server, prompt: int) -> Any:
         tokens = prompt_tokens(prompt)

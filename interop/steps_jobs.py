@@ -33,6 +33,8 @@ NEW_PROMPTS = range(200, 232)
 UNKNOWN_PROMPT = 300  # no server holds it, so each lookup asks the peer
 LOOKUP_INTERVAL_SECONDS = 0.25
 LOOKUPS_AFTER_STOP = 20
+AFTER_RESTART = 400  # stored on the restarted server
+ON_PEER = 401
 
 
 @step("start", "two servers start and find each other: their P2P peers", [["mp-1"], ["mp-0"]])
@@ -182,6 +184,51 @@ def _(stand: JobsStand) -> Any:
         "hottest prompts missed": without(HOTTEST, hits),
         "listed, but missed": without(listed, hits),
     }
+
+
+@step("crash", "mp-0 is killed while mp-1 looks up an uncached prompt, and stays down",
+      {"listed port": -1, "peers of mp-1": []})
+def _(stand: JobsStand) -> Any:
+    victim, peer = stand.small, stand.large
+    wait_for_reads(stand, peer, victim, AFTER_RESTART)
+    earlier_timeouts, earlier_rejections = stand.p2p_timeouts(peer), stand.rejected_ports(peer)
+    stand.kill(victim)
+    killed = time.monotonic()
+    with stand.looking_up(peer, UNKNOWN_PROMPT) as lookup_seconds:
+        port = wait_until(f"{victim.name} is withdrawn", lambda: stand.withdrawn_listing(victim), TIMEOUT_SECONDS)["mq_port"]
+        withdrawn = time.monotonic() - killed
+        wait_until(f"{peer.name} has dropped {victim.name}", lambda: not peer.status()["p2p_peers"], TIMEOUT_SECONDS)
+        dropped = time.monotonic() - killed
+        # Only a changed entry makes LMCache try to connect. If the server had merely been missed four times, there would be no attempt.
+        wait_until(f"{peer.name} has rejected the port", lambda: stand.rejected_ports(peer) > earlier_rejections, TIMEOUT_SECONDS)
+    stand.remarks.append(f"withdrawn after {withdrawn:.1f} s, dropped after {dropped:.1f} s; "
+                         f"{stand.p2p_timeouts(peer) - earlier_timeouts} timeouts, slowest lookup {max(lookup_seconds):.1f} s")
+    return {"listed port": port, "peers of mp-1": peer.status()["p2p_peers"]}
+
+
+@step("restart", "mp-0 returns, and is then killed and restarted at once: the servers read from each other after both", True)
+def _(stand: JobsStand) -> Any:
+    victim, peer = stand.small, stand.large
+    stand.store(peer, [ON_PEER])
+    for name, restart in ("late", stand.start_again), ("immediate", stand.restart):
+        restart(victim)
+        registered = stand.listing(victim)["registration_time"]
+        wait_for_reads(stand, peer, victim, AFTER_RESTART)
+        stand.remarks.append(f"{name} restart: readable {time.time() - registered:.1f} s after the registration")
+        wait_for_reads(stand, victim, peer, ON_PEER)
+    return True
+
+
+def wait_for_reads(stand: JobsStand, reader: Server, holder: Server, prompt: int) -> None:
+    """Waits until one server reads a prompt from the other over P2P. It keeps no copy."""
+    if not stand.listed(holder, [prompt]):
+        stand.store(holder, [prompt])
+
+    def reads() -> list[int]:
+        time.sleep(LOOKUP_INTERVAL_SECONDS)
+        return stand.hits(reader, [prompt])
+
+    wait_until(f"{reader.name} reads from {holder.name}", reads, TIMEOUT_SECONDS)
 
 
 def without(prompts: range | list[int], excluded: range | list[int]) -> list[int]:

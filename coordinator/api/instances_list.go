@@ -5,6 +5,7 @@ import (
 	"net/http"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
@@ -16,7 +17,7 @@ type Instance struct {
 	Registered rest.Seconds      `json:"registration_time"` // Unix time of the registration
 	Metadata   map[string]string `json:"metadata"`
 	P2PURL     string            `json:"p2p_advertised_url"` // the address from which peers fetch chunks, or ""
-	MQPort     int64             `json:"mq_port"`            // the port for P2P lookups; 0 if none or withdrawn
+	MQPort     int64             `json:"mq_port"`            // the port for P2P lookups; 0 or -1 if not offered
 
 	// The remaining fields are kvctrl's additions. They are omitted unless they are set.
 
@@ -43,6 +44,8 @@ type cachedInstanceList struct {
 	body         []byte
 	// drained tells whether each drained server was withdrawn from P2P. A move changes that without a new version.
 	drained map[string]bool
+	// dropping has the withdrawn servers that are listed with p2p.DropPort.
+	dropping *p2p.Set
 	// residues changes with the contents of drained servers.
 	residues map[string]drainResidue
 }
@@ -65,8 +68,10 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 	// Read the version before the servers, so that a concurrent change invalidates the cached response.
 	version := s.opts.Directory.Version()
 	residues := s.residues.get(s.Life)
+	dropping := p2p.In(s.opts.Directory).Dropping()
 	cached := s.instanceListCache.Load()
-	if cached.current(s.opts.Directory, version) && maps.Equal(cached.residues, residues) {
+	if cached.current(s.opts.Directory, version) && cached.dropping == dropping &&
+		maps.Equal(cached.residues, residues) {
 		s.Write(w, http.StatusOK, "application/json", cached.body)
 		return nil
 	}
@@ -79,6 +84,9 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 			// Peers ignore an entry without this port. The URL must stay: a server that does not find its own URL in
 			// the list drops all of its peers.
 			server.MQPort = 0
+			if dropping.Has(server.Lease) {
+				server.MQPort = p2p.DropPort
+			}
 		}
 		if job.Ended {
 			drained[server.ID] = withdrawn
@@ -104,7 +112,8 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 	if err != nil {
 		return err
 	}
-	cached = &cachedInstanceList{fleetVersion: version, body: body, drained: drained, residues: residues}
+	cached = &cachedInstanceList{fleetVersion: version, body: body, drained: drained, dropping: dropping,
+		residues: residues}
 	s.instanceListCache.Store(cached)
 	s.Write(w, http.StatusOK, "application/json", body)
 	return nil

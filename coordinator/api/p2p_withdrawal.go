@@ -11,9 +11,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 )
 
-// This file finds out when a drained server can be stopped. LMCache drops a P2P peer once it has been missing from four
-// consecutive responses of GET /instances, which takes 15 to 20 s. If the peer stops earlier, each lookup on the other
-// servers waits 3 s for it, one lookup at a time.
+// This file finds out when a drained server can be stopped. The other servers drop it at their next poll of
+// GET /instances, or at the fourth if they use gRPC. If it stops earlier, each of their lookups waits 3 s for it, one
+// lookup at a time.
 
 const (
 	// peerDropTime is the time after which a peer that does not reveal its peers is assumed to have dropped a withdrawn

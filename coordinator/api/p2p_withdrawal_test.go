@@ -4,10 +4,12 @@ import (
 	"context"
 	"fmt"
 	"regexp"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -40,6 +42,7 @@ func withP2PFixture(t *testing.T, f func(m *moveFixture, setPeersOfB func(...str
 
 const (
 	offeredA   = `"p2p_advertised_url":"a:1","mq_port":7000`
+	droppedA   = `"p2p_advertised_url":"a:1","mq_port":-1`
 	withdrawnA = `"p2p_advertised_url":"a:1","mq_port":0`
 )
 
@@ -72,8 +75,8 @@ func TestDrain_ServerCanStopOnlyAfterItsPeersHaveDroppedIt(t *testing.T) {
 		setPeersOfB("a", "c")
 		m.requestMove(0, `"target_instance_id":"b","timeout_seconds":5`, 200)
 		m.wantBodyOnAll("during a move", "/instances", offeredA)
-		m.keepAlive(6, "a", "b", "c")
-		m.wantBodyOnAll("after the move", "/instances", withdrawnA)
+		m.keepAlive(7, "a", "b", "c")
+		m.wantBodyOnAll("after the move", "/instances", droppedA)
 		m.wantBodyOnAll("after the move", "/events/1", `"can_stop":false,"p2p_peers_left":["b","c"]`)
 
 		want(m.t, m.all[0].send(m.t, "DELETE", "/instances/a/drain", ""), 200, "")
@@ -98,8 +101,87 @@ func TestInstances_SuspectServerIsNoP2PPeerUnlessItResponds(t *testing.T) {
 	withP2PFixture(t, func(m *moveFixture, _ func(...string)) {
 		m.wantBodyOnAll("at first", "/instances", offeredA)
 		m.keepAlive(18, "c")
-		m.wantBodyOnAll("without heartbeats", "/instances", withdrawnA, `"mq_port":7001`)
-		m.keepAlive(3, "a", "b", "c")
+		m.wantBodyOnAll("without heartbeats", "/instances", droppedA, `"mq_port":7001`)
+		m.keepAlive(10, "c")
+		m.wantBodyOnAll("when the peers have dropped it", "/instances", withdrawnA, `"mq_port":7001`)
+		m.keepAlive(8, "a", "b", "c")
 		m.wantBodyOnAll("with heartbeats", "/instances", offeredA)
 	})
+}
+
+// closePeerPorts makes all replicas find the ports for P2P lookups closed.
+func (m *moveFixture) closePeerPorts() {
+	m.close()
+	m.change = append(m.change, func(o *Options) {
+		p2p.In(o.Directory).Accepts = func(context.Context, string) bool { return false }
+	})
+	m.open()
+	m.keepAlive(15, "a", "b", "c")
+}
+
+func TestInstances_PeersAreToldOfACrashAndARestart(t *testing.T) {
+	withP2PFixture(t, func(m *moveFixture, _ func(...string)) {
+		m.closePeerPorts()
+		m.keepAlive(8, "b", "c")
+		m.wantBodyOnAll("after the crash", "/instances", droppedA, `"mq_port":7001`)
+
+		want(m.t, m.all[0].send(m.t, "POST", "/instances", `{"instance_id":"a","ip":"127.0.0.1","http_port":8080,`+
+			`"p2p_advertised_url":"a:1","mq_port":7000}`), 200, "")
+		m.keepAlive(5, "a", "b", "c")
+		m.wantBodyOnAll("until every peer has polled", "/instances", droppedA)
+		m.keepAlive(7, "a", "b", "c")
+		m.wantBodyOnAll("after the restart", "/instances", offeredA)
+	})
+}
+
+func TestInstances_OnlyANewProcessIsWithdrawnWhenItRegisters(t *testing.T) {
+	for incarnation, entry := range map[int]string{1: offeredA, 2: droppedA} {
+		withP2PFixture(t, func(m *moveFixture, _ func(...string)) {
+			m.keepAlive(15, "a", "b", "c")
+			want(m.t, m.all[0].send(m.t, "POST", "/instances", `{"instance_id":"a","ip":"127.0.0.1","http_port":8080,`+
+				`"p2p_advertised_url":"a:1","mq_port":7000}`), 200, "")
+			want(m.t, m.all[0].send(m.t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":"a",`+
+				`"incarnation":%d,"seq":2,"event_type":"config","tier":"l1","backend":"dram","entries":[],`+
+				`"capacity_bytes":1000,"capacity_revision":1}]}`, incarnation)), 200, "")
+			for range 3 {
+				m.keepAlive(2, "a", "b", "c")
+				m.wantBodyOnAll(fmt.Sprint("incarnation ", incarnation), "/instances", entry)
+			}
+		})
+	}
+}
+
+// Server a is alive, but fails every probe. Faults of the cluster delay its heartbeats.
+func TestInstances_FalseSignOfDeathEndsWithTheFault(t *testing.T) {
+	isolate := func(m *moveFixture, r *testReplica) {
+		for _, other := range m.all {
+			if other != r {
+				m.net.Partition([]string{r.id}, []string{other.id})
+			}
+		}
+	}
+	for name, fault := range map[string]func(m *moveFixture){
+		"the leader is partitioned": func(m *moveFixture) {
+			leader, _ := m.leaderAndFollowers()
+			isolate(m, leader)
+		},
+		"the server's replica is partitioned": func(m *moveFixture) { isolate(m, m.all[0]) },
+		"no replica reaches another":          func(m *moveFixture) { m.isolateAll() },
+	} {
+		withP2PFixture(t, func(m *moveFixture, _ func(...string)) {
+			m.closePeerPorts()
+			fault(m)
+			m.keepAlive(25, "a", "b", "c")
+			for _, r := range m.all {
+				list := r.send(m.t, "GET", "/instances", "")
+				if !strings.Contains(list.Body.String(), `"mq_port":7001`) {
+					m.t.Errorf("%s: replica %s does not offer the server that responds: %s", name, r.id, list.Body)
+				}
+			}
+			m.net.HealAll()
+			m.waitReady()
+			m.keepAlive(20, "a", "b", "c")
+			m.wantBodyOnAll("after "+name, "/instances", offeredA, `"mq_port":7001`, `"mq_port":7002`)
+		})
+	}
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
@@ -145,6 +146,7 @@ func (c *replicas) build(r *testReplica) {
 	r.tracker = liveness.New(liveness.Options{Log: r.node, Leader: r.node, Directory: r.dir, Timeout: c.timing.Timeout,
 		CheckInterval: c.timing.CheckInterval, Logger: log})
 	r.tracker.SetProbe(c.probe)
+	p2p.In(r.dir).Accepts = func(context.Context, string) bool { return true }
 	o := Options{Node: r.node, State: r.state, Directory: r.dir, Addr: "127.0.0.1:0", Version: "test", Logger: log,
 		TokenMemory: 1 << 20,
 		Loops:       map[string]*loopstats.Loop{"health": &r.tracker.Checks}, Silence: r.tracker.HeartbeatAges,

@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/registry"
@@ -58,7 +59,7 @@ type Directory struct {
 
 	// Configuration and helpers that are local to this replica.
 	suspects        atomic.Pointer[map[uint64]bool]       // registration IDs of the servers that miss heartbeats
-	unresponsive    atomic.Pointer[map[uint64]bool]       // those of them whose HTTP port does not respond
+	unresponsive    atomic.Pointer[map[uint64]bool]       // registration IDs of the servers that peers cannot reach
 	multiNode       atomic.Pointer[map[string]bool]       // IDs of the servers of multi-node engines
 	enginesByServer atomic.Pointer[map[string][][]string] // server ID -> server IDs of each of its engines
 	prefixes        atomic.Pointer[prefixstore.Store]     // token IDs and parent of each chunk
@@ -67,6 +68,7 @@ type Directory struct {
 	deleteObservers atomic.Pointer[[]DeleteObserver]
 	batchObserver   atomic.Pointer[BatchObserver]
 	attached        attached.Table // the engines of each server
+	p2p             p2p.Local
 
 	// Numbers of tagged keys that this replica has kept out of the log. See OmittedKeys.
 	omittedForOldReplicas atomic.Uint64

@@ -3,11 +3,16 @@ package directory
 import (
 	"maps"
 
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// SetUnresponsive replaces the set of registration IDs of the suspect servers whose HTTP port does not respond either.
-// The set is local to this replica.
+func init() {
+	p2p.In = func(directory any) *p2p.Local { return &directory.(*Directory).p2p }
+}
+
+// SetUnresponsive replaces the set of registration IDs of the servers that their P2P peers cannot reach, because they
+// seem dead or have just restarted. The set is local to this replica.
 //
 // Ownership: the map must not be modified afterwards.
 func (d *Directory) SetUnresponsive(registrationIDs map[uint64]bool) {
@@ -17,22 +22,21 @@ func (d *Directory) SetUnresponsive(registrationIDs map[uint64]bool) {
 	}
 }
 
-// seemsDead reports whether a registration misses heartbeats and does not respond. Missed heartbeats alone prove
-// little: the server may have a long heartbeat interval, or send them to a replica that is down.
-func (d *Directory) seemsDead(registrationID uint64) bool {
+// isUnresponsive reports whether a registration is in the set of SetUnresponsive.
+func (d *Directory) isUnresponsive(registrationID uint64) bool {
 	unresponsive := d.unresponsive.Load()
-	return unresponsive != nil && (*unresponsive)[registrationID] && d.missedHeartbeats(registrationID)
+	return unresponsive != nil && (*unresponsive)[registrationID]
 }
 
 // WithdrawnFromP2P reports whether other servers should stop using a server as a P2P peer. Each of their lookups waits
 // for all peers, so a peer must be gone from their lists before it stops.
 //
-// A server is withdrawn if it seems dead, or if its drain has finished, with or without success. During the
+// A server is withdrawn if it is unresponsive, or if its drain has finished, with or without success. During the
 // drain it stays a peer, because the targets load from it. For the same reason, a move from a drained server offers
 // it again until the move has finished.
 func (d *Directory) WithdrawnFromP2P(id string) bool {
 	server, registered := d.Server(id)
-	if !registered || d.seemsDead(server.Lease) {
+	if !registered || d.isUnresponsive(server.Lease) {
 		return true
 	}
 	if mark := d.CopyMark(id); !mark.Drain || !mark.Ended {

@@ -20,6 +20,8 @@
 // cannot. The leader therefore probes the HTTP port of a server that has timed out, and keeps a responsive server for
 // up to three timeouts. A server that reaches no replica for longer expires, and registers again when it can.
 //
+// Every replica also withdraws dead and restarted servers from P2P, by the rules of package coordinator/internal/p2p.
+//
 // A server that expires without a drain is recorded as vanished, until it returns or is replaced. Package
 // coordinator/internal/vanished has the rules.
 //

@@ -29,7 +29,7 @@ const (
 // registered while it does, for up to three times Options.Timeout. Without a probe, it expires at once. Call SetProbe
 // before Serve and the leader task start.
 //
-// A suspect server that fails the probe is also withdrawn from P2P.
+// A server that misses heartbeats and fails the probe is also withdrawn from P2P.
 func (t *Tracker) SetProbe(responds func(context.Context, directory.Server) bool) {
 	t.responds = responds
 }

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/http"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -69,8 +68,7 @@ type Tracker struct {
 	// unreported maps a server ID to the registration ID of the latest heartbeat that the leader has not received.
 	unreported leaderrpc.Buffer[string, uint64]
 	lastSeen   lastSeenTable
-	// suspects holds the registration IDs in the leader's latest response.
-	suspects atomic.Pointer[map[uint64]bool]
+	peers      peerWatch
 }
 
 // New returns a Tracker, which is idle until Serve is called.
@@ -86,18 +84,23 @@ func New(o Options) *Tracker {
 // RecordHeartbeat records that a registered server is alive. The leader receives the heartbeat with the next report.
 func (t *Tracker) RecordHeartbeat(serverID string, registrationID uint64) {
 	t.unreported.Add(serverID, registrationID)
+	t.peers.recordHeartbeat(registrationID)
 }
 
-// Serve reports heartbeats to the leader once per second, and probes the suspect servers, until ctx ends.
+// Serve reports heartbeats to the leader once per second, and withdraws dead and restarted servers from P2P, until
+// ctx ends.
 func (t *Tracker) Serve(ctx context.Context) error {
-	var probing sync.WaitGroup
-	defer probing.Wait()
-	if t.responds != nil {
-		probing.Go(func() { t.probeSuspects(ctx) })
-	}
+	var watching sync.WaitGroup
+	defer watching.Wait()
+	reported := make(chan struct{}, 1)
+	watching.Go(func() { t.watchPeers(ctx, reported) })
 	for backoff.Sleep(ctx, reportInterval) {
 		t.lastSeen.advanceClock()
 		t.sendReport(ctx)
+		select {
+		case reported <- struct{}{}:
+		default:
+		}
 	}
 	return nil
 }
@@ -129,7 +132,6 @@ func (t *Tracker) sendReport(ctx context.Context) {
 	for _, registrationID := range decodeRegistrationIDs(response) { // Leaders of older releases list none.
 		suspects[registrationID] = true
 	}
-	t.suspects.Store(&suspects)
 	t.directory.SetSuspects(suspects)
 }
 

@@ -11,6 +11,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
@@ -34,6 +35,8 @@ type Engine struct {
 type Table struct {
 	mu      sync.RWMutex
 	servers map[string]*server
+
+	peersUseGRPC atomic.Bool
 }
 
 type server struct {

@@ -13,6 +13,8 @@ var backendsByClass = map[string]string{"FSL2Adapter": "fs", "FSNativeL2Adapter"
 type adapterStatus struct {
 	Type     string `json:"type"`
 	BasePath string `json:"base_path"`
+	// PeerURL is the address for lookups, if the adapter reads from a P2P peer.
+	PeerURL string `json:"peer_mq_server_url"`
 }
 
 // DiskPaths returns the directories of a server's file system adapters, by backend.

@@ -329,6 +329,9 @@ func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
 	var engines []attached.Engine
 	if sample.Err == nil {
 		result, engines = parseProbeStatus(sample.Value)
+		if scheme := sample.Value.peerScheme(); scheme != "" {
+			attached.SetPeersUseGRPC(p.engines, scheme == "grpc")
+		}
 	}
 
 	p.mu.Lock()

@@ -125,3 +125,13 @@ func reportsUnhealthy(value any) bool {
 	}
 	return false
 }
+
+// peerScheme returns the scheme of the URLs of the server's P2P peers, or "" if it has none.
+func (s *serverStatus) peerScheme() string {
+	for _, adapter := range s.adapters {
+		if scheme, _, found := strings.Cut(adapter.PeerURL, "://"); found {
+			return scheme
+		}
+	}
+	return ""
+}

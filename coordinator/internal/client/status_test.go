@@ -72,3 +72,16 @@ func TestStatus_WaitingForOtherServersDoesNotCountAsATimeout(t *testing.T) {
 		}
 	})
 }
+
+func TestStatus_PeerScheme(t *testing.T) {
+	for adapters, want := range map[string]string{
+		`{"type":"FSL2Adapter"}`: "",
+		`{"type":"FSL2Adapter"},{"peer_mq_server_url":"tcp://10.0.0.7:5555"}`: "tcp",
+		`{"peer_mq_server_url":"grpc://10.0.0.7:5555"}`:                       "grpc",
+	} {
+		body := []byte(`{"storage_manager":{"l2_adapters":[` + adapters + `]}}`)
+		if got := decodeStatus(response{status: http.StatusOK, body: body}).peerScheme(); got != want {
+			t.Errorf("adapters %s: got %q, want %q", adapters, got, want)
+		}
+	}
+}

@@ -76,10 +76,10 @@ type serverHistory struct {
 	// ancestors holds its spare copies that precede a last copy in a prompt, and are therefore not evicted first.
 	ancestors map[chunkRef]bool
 
-	// The highest number of P2P peers and the largest L1 that the server has reported, and when they last grew.
-	peers                    int
-	allocatedBytes           int64
-	peersGrewAt, allocatedAt time.Time
+	// The latest number of P2P peers and the largest L1 that the server has reported, and when they last changed.
+	peers                       int
+	allocatedBytes              int64
+	peersChangedAt, allocatedAt time.Time
 }
 
 // engineModel identifies the engines that use the same KV layout.
@@ -159,10 +159,10 @@ func (c *copier) setTargets(servers []directory.Server, statuses map[string]plan
 func (c *copier) updateHistory(t *target) {
 	h := entryOf(c.servers, t.Lease)
 	if h.firstSeen.IsZero() {
-		h.firstSeen, h.peersGrewAt, h.allocatedAt = c.Now(), c.Now(), c.Now()
+		h.firstSeen, h.peersChangedAt, h.allocatedAt = c.Now(), c.Now(), c.Now()
 	}
-	if len(t.status.Peers) > h.peers {
-		h.peers, h.peersGrewAt = len(t.status.Peers), c.Now()
+	if t.status.Reachable && len(t.status.Peers) != h.peers {
+		h.peers, h.peersChangedAt = len(t.status.Peers), c.Now()
 	}
 	if t.status.AllocatedBytes > h.allocatedBytes {
 		h.allocatedBytes, h.allocatedAt = t.status.AllocatedBytes, c.Now()
@@ -266,11 +266,13 @@ func (c *copier) peersMayBeMissing(t *target) bool {
 	switch status := &t.status; {
 	case c.Since(c.lastProgress) >= drainEngineWait:
 		return false
+	case c.isDrain && c.Directory.WithdrawnFromP2P(c.job.Server.ID):
+		return true // It has just restarted, or seems dead for the moment.
 	case c.lacksPeer(t):
-		return c.Since(t.history.peersGrewAt) < peerHandshakeWait
+		return c.Since(t.history.peersChangedAt) < peerHandshakeWait
 	case status.P2PEnabled && !c.isDrain:
 		fleet := len(c.Directory.State().Servers)
-		return len(status.Peers) < fleet-1 && c.Since(t.history.peersGrewAt) < peerHandshakeWait
+		return len(status.Peers) < fleet-1 && c.Since(t.history.peersChangedAt) < peerHandshakeWait
 	case status.P2PEnabled:
 		return false
 	}

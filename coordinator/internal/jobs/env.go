@@ -62,6 +62,8 @@ type Directory interface {
 	MultiNode(id string) bool
 	// Draining reports whether a server is draining or drained.
 	Draining(id string) bool
+	// WithdrawnFromP2P reports whether the other servers are told to drop a server as their peer.
+	WithdrawnFromP2P(id string) bool
 	// MarkedServers returns the IDs of the servers that are marked as draining, drained or warming.
 	MarkedServers() []string
 	// SentTokenIDs reports whether this replica has received token IDs from a server.

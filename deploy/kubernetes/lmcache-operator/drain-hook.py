@@ -41,7 +41,8 @@ EXIT_MARGIN_SECONDS = 1.5  # reserved for Python's startup, the last log message
 REQUEST_TIMEOUT_SECONDS = 5.0
 UNAVAILABLE_TIMEOUT_SECONDS = 60.0  # limits how long a kvctrl outage delays each pod of a rollout
 TARGET_WAIT_SECONDS = 30.0  # how long the hook repeats a drain that found no server to copy to
-WITHDRAWAL_WAIT_SECONDS = 60.0  # how long the hook waits for P2P peers to drop the server; they need 15 to 20 s
+NO_TARGET_REASONS = ("no_other_server", "target_unreachable")
+WITHDRAWAL_WAIT_SECONDS = 60.0  # how long the hook waits for P2P peers to drop the server; they need 5 to 20 s
 POLL_INTERVAL_SECONDS = 0.5
 MIN_LOG_TIMEOUT_SECONDS = 0.25
 MAX_LOG_TIMEOUT_SECONDS = 5.0
@@ -164,7 +165,7 @@ class Drain:
             event_id = self._run_operation()
             status = self._event.get("status")
             # In a rolling update, the previous pod's replacement is ready before it has registered with kvctrl.
-            lacks_target = any(skipped.get("reason") == "no_other_server" for skipped in self._event.get("unsaved") or [])
+            lacks_target = any(skipped.get("reason") in NO_TARGET_REASONS for skipped in self._event.get("unsaved") or [])
             if lacks_target and time.monotonic() < target_deadline:
                 continue
             if status == "interrupted":  # below format level 4, a leader change interrupts the operation

@@ -37,6 +37,14 @@ func (s *Server) Discover(registered bool, listed []*Server) {
 	s.peers = slices.DeleteFunc(s.peers, func(p attachedPeer) bool { return p.missedPolls > maxMissedPolls })
 }
 
+// DropPeers applies the entries of a poll that have an invalid mq_port. LMCache replaces the adapter of a peer whose
+// entry has changed, and cannot create the new one.
+func (s *Server) DropPeers(ids []string) {
+	if s.registered {
+		s.peers = slices.DeleteFunc(s.peers, func(p attachedPeer) bool { return slices.Contains(ids, p.cfg.ID) })
+	}
+}
+
 // SetPeers replaces the attached peers at once, for tests that are not about discovery.
 func (s *Server) SetPeers(peers []*Server) {
 	s.registered = true

@@ -14,6 +14,7 @@ type peerList struct {
 	body    []byte
 	listed  map[string]bool // IDs of all servers
 	offered map[string]bool // IDs of the servers with a P2P URL and an mq_port
+	invalid []string        // IDs of the servers with an mq_port to which ZeroMQ cannot connect
 }
 
 func parsePeerList(body []byte) *peerList {
@@ -30,7 +31,10 @@ func parsePeerList(body []byte) *peerList {
 	}
 	for _, server := range response.Instances {
 		list.listed[server.ID] = server.P2PURL != ""
-		list.offered[server.ID] = server.P2PURL != "" && server.MQPort != 0
+		list.offered[server.ID] = server.P2PURL != "" && server.MQPort > 0
+		if server.MQPort < 0 {
+			list.invalid = append(list.invalid, server.ID)
+		}
 	}
 	return list
 }
@@ -54,6 +58,7 @@ func (s *Server) keepDiscovering(loop, requests context.Context) {
 		}
 		s.mu.Lock()
 		s.cache.Discover(list.listed[s.ID()], offered)
+		s.cache.DropPeers(list.invalid)
 		s.mu.Unlock()
 	}
 }

@@ -1,0 +1,51 @@
+package p2p
+
+import (
+	"context"
+	"maps"
+	"net"
+	"sync/atomic"
+)
+
+// DropPort is the mq_port that makes the peers drop a server at their next poll.
+const DropPort = -1
+
+// Local connects the parts of one replica that deal with P2P.
+//
+// Concurrency: set Accepts before the replica starts. Any goroutine may use the rest.
+type Local struct {
+	// Accepts replaces the function of that name in tests.
+	Accepts func(ctx context.Context, address string) bool
+
+	dropping atomic.Pointer[Set]
+}
+
+// In returns the Local of a *directory.Directory. Package directory sets the function when it is initialized, which
+// keeps it out of its public API.
+var In func(directory any) *Local
+
+// Set is a set of registration IDs.
+type Set map[uint64]bool
+
+// Has reports whether the set contains an ID. A nil set is empty.
+func (s *Set) Has(registrationID uint64) bool { return s != nil && (*s)[registrationID] }
+
+// Dropping returns the withdrawn servers that are listed with DropPort. The pointer changes only with the contents.
+func (l *Local) Dropping() *Set { return l.dropping.Load() }
+
+// SetDropping replaces the result of Dropping. The set must not be modified afterwards.
+func (l *Local) SetDropping(dropping Set) {
+	if previous := l.dropping.Load(); previous == nil || !maps.Equal(*previous, dropping) {
+		l.dropping.Store(&dropping)
+	}
+}
+
+// Accepts reports whether a TCP port accepts a connection before ctx ends. It sends nothing.
+func Accepts(ctx context.Context, address string) bool {
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+	if err != nil {
+		return false
+	}
+	conn.Close()
+	return true
+}

@@ -1,0 +1,294 @@
+package p2p
+
+import (
+	"maps"
+	"slices"
+	"time"
+)
+
+const (
+	// removalTimeout is how long a server can take to drop a dead peer, while its queued lookups time out. It does not
+	// poll meanwhile.
+	removalTimeout = 30 * time.Second
+	// strayRetention is how long a stray connection to a URL is remembered while no server has that URL.
+	strayRetention = 24 * time.Hour
+)
+
+// UnknownIncarnation is the incarnation of a server that has not reported since its registration.
+const UnknownIncarnation = -1
+
+// Server is a registered server with P2P.
+type Server struct {
+	ID, URL        string
+	RegistrationID uint64
+	RegisteredAt   time.Time
+	// Incarnation identifies the server's process, or is UnknownIncarnation.
+	Incarnation int64
+	// Unverified is true if the registration is from a backup. The server is then not probed.
+	Unverified bool
+	// Again is true if the registration replaced another one with the same ID.
+	Again bool
+	// Drained is true if a finished drain has withdrawn the server.
+	Drained bool
+}
+
+// Roster tracks the P2P servers of a fleet, and decides which of them are withdrawn. A server is withdrawn while it is
+// drained or seems dead, and after a restart until its peers have dropped the previous process.
+//
+// The zero value is ready for use. A Roster does no I/O, and one goroutine may use it at a time.
+type Roster struct {
+	// UsesGRPC is true if DropPort must not be used.
+	UsesGRPC bool
+
+	members map[uint64]*member // by registration ID
+	// latest holds the most recent member with each server ID, including those that have departed.
+	latest map[string]*member
+	// waiting holds the registrations that are not offered until it is known whether they continue a departed member.
+	waiting Set
+	// leftovers lists the processes that have ended, but that peers may still be connected to.
+	leftovers []leftover
+	// strays has the URLs of the processes that ended while peers may have had a stray connection to them, and when.
+	strays map[string]time.Time
+	// stalledUntil is the time until which peers may be busy dropping dead servers. stalledBy is the URL of the
+	// dead server if there is only one.
+	stalledUntil time.Time
+	stalledBy    string
+	// pollInterval is the longest heartbeat interval in the fleet.
+	pollInterval time.Duration
+}
+
+// member is the state of one process.
+type member struct {
+	// Server is the latest registration with the process's ID. It may turn out to belong to another process, unless
+	// its registration ID is identifiedAs.
+	Server
+	health
+
+	identifiedAs uint64
+	// incarnation is the last known value of Server.Incarnation.
+	incarnation int64
+	// restored is true if a backup has replaced the registration since the process was identified.
+	restored bool
+	// undecidedSince is when a registration appeared that is not identified yet, and departedAt when the member left
+	// the roster. Both may be zero.
+	undecidedSince, departedAt time.Time
+
+	withdrawn bool
+	// settledAt is the time by which all peers will have followed the last change of withdrawn.
+	settledAt time.Time
+	// stray is true if a peer may have a connection to this process without using it as a peer. That happens when the
+	// process connects to a new peer, and lasts while the process is withdrawn. The peer closes such a connection only
+	// if it adds the server and drops it again.
+	stray bool
+	// inheritsStray is true if an earlier process with this URL may have left such a connection. The server is then
+	// withdrawn once more after all peers have added it.
+	inheritsStray bool
+}
+
+// leftover is a process that has ended. No server with its URL is offered until its peers have dropped it.
+type leftover struct {
+	id, url string
+	until   time.Time
+	// of is the member that has departed, or nil. If it returns after all, the leftover does not apply to it.
+	of *member
+}
+
+// absenceTime is the time in which the peers drop a server that is not listed: four polls, and a margin.
+func (r *Roster) absenceTime() time.Duration { return 4*r.pollInterval + r.pollInterval/2 }
+
+// dropTime is the time in which the peers drop a withdrawn server: one poll and a spare one, if DropPort can be used.
+func (r *Roster) dropTime() time.Duration {
+	if r.UsesGRPC {
+		return r.absenceTime()
+	}
+	return 2 * r.pollInterval
+}
+
+// nextPoll returns the time from which all peers that are connected to a URL are expected to poll.
+func (r *Roster) nextPoll(url string, now time.Time) time.Time {
+	if now.Before(r.stalledUntil) && url != r.stalledBy {
+		return r.stalledUntil
+	}
+	return now
+}
+
+// Observe updates the roster about once per second. ages has the leader's heartbeat ages by registration ID, and is nil
+// if there is no leader. Observe returns the registrations to probe. Pass the result for each to RecordProbe.
+func (r *Roster) Observe(servers []Server, ages map[uint64]time.Duration, now time.Time) (probe []uint64) {
+	ended := r.members
+	r.members, r.waiting = make(map[uint64]*member, len(servers)), Set{}
+	r.pollInterval = defaultInterval
+	var joined []*member
+	for _, server := range servers {
+		m, isNew := r.memberFor(server, ended, now)
+		if m == nil {
+			r.waiting[server.RegistrationID] = true
+			continue
+		}
+		if isNew {
+			joined = append(joined, m)
+		}
+		r.members[server.RegistrationID] = m
+		if m.isIdentified() {
+			if age, known := ages[server.RegistrationID]; known {
+				m.observeAge(age, now)
+			}
+			if m.startProbe(now) {
+				probe = append(probe, server.RegistrationID)
+			}
+		}
+		r.pollInterval = max(r.pollInterval, m.interval())
+	}
+	r.retire(ended, now)
+	r.admit(joined, now)
+	return probe
+}
+
+// isIdentified reports whether the member's registration is known to be that of its process.
+func (m *member) isIdentified() bool { return m.RegistrationID == m.identifiedAs && !m.Unverified }
+
+// memberFor returns the member that a registration belongs to, or nil if it has to wait. A member that continues is
+// removed from ended.
+func (r *Roster) memberFor(s Server, ended map[uint64]*member, now time.Time) (m *member, isNew bool) {
+	m, relation := r.latest[s.ID], newProcess
+	if m != nil {
+		relation = m.succeededBy(s, now)
+	}
+	switch {
+	case relation == newProcess:
+		m = &member{incarnation: UnknownIncarnation}
+		m.identify(s)
+		return m, true
+	case m.departedAt.IsZero():
+		delete(ended, m.RegistrationID)
+	case relation == undecided:
+		return nil, false
+	default:
+		delete(r.strays, m.URL) // The member still has that mark itself.
+	}
+	if m.Server = s; relation == sameProcess {
+		m.identify(s)
+	}
+	return m, false
+}
+
+// retire records what the members that have ended leave behind.
+func (r *Roster) retire(ended map[uint64]*member, now time.Time) {
+	if r.latest == nil {
+		r.latest, r.strays = map[string]*member{}, map[string]time.Time{}
+	}
+	for _, m := range ended {
+		m.departedAt = now
+		if !m.withdrawn || now.Before(m.settledAt) {
+			until := r.nextPoll(m.URL, now).Add(r.absenceTime())
+			r.leftovers = append(r.leftovers, leftover{id: m.ID, url: m.URL, until: until, of: m})
+		}
+		if m.stray || m.inheritsStray {
+			r.strays[m.URL] = now
+		}
+	}
+	maps.DeleteFunc(r.strays, func(_ string, since time.Time) bool { return now.Sub(since) > strayRetention })
+	maps.DeleteFunc(r.latest, func(_ string, m *member) bool {
+		return !m.departedAt.IsZero() && now.Sub(m.departedAt) > departedRetention
+	})
+}
+
+// admit initializes the new members.
+func (r *Roster) admit(joined []*member, now time.Time) {
+	for _, m := range joined {
+		old := r.latest[m.ID]
+		r.latest[m.ID] = m
+		_, m.inheritsStray = r.strays[m.URL]
+		delete(r.strays, m.URL)
+		if old != nil {
+			m.gaps = old.gaps
+		}
+		if now.Sub(m.RegisteredAt) > r.absenceTime() {
+			// This replica is catching up with its log. The peers have learned of the server from the others.
+			r.leftovers = slices.DeleteFunc(r.leftovers, func(l leftover) bool { return l.url == m.URL })
+			m.inheritsStray = false
+			continue
+		}
+		m.stray = true // until it has been offered for long enough
+		m.settledAt = now.Add(r.dropTime())
+		switch {
+		case old == nil && m.Again && !m.Unverified: // This replica has started since the previous registration.
+			r.leftovers = append(r.leftovers, leftover{id: m.ID, url: m.URL, until: m.RegisteredAt.Add(r.dropTime())})
+		case old != nil && old.departedAt.Equal(now) && old.withdrawn && now.Before(old.settledAt):
+			m.withdrawn, m.settledAt = true, old.settledAt
+		}
+	}
+}
+
+// RecordProbe records the result of a probe that Observe has asked for.
+func (r *Roster) RecordProbe(registrationID uint64, result ProbeResult, now time.Time) {
+	if m := r.members[registrationID]; m != nil && m.isIdentified() {
+		m.finishProbe(result, now)
+	}
+}
+
+// RecordHeartbeat records that this replica has received a heartbeat, which proves that the server is alive even if
+// there is no leader.
+func (r *Roster) RecordHeartbeat(registrationID uint64, now time.Time) {
+	if m := r.members[registrationID]; m != nil && m.isIdentified() && (m.dead || m.overdue()) {
+		m.dead = false
+		m.observeAge(0, now)
+	}
+}
+
+// Decide returns the servers that are withdrawn for another reason than a drain, and those of all withdrawn servers
+// that are to be listed with DropPort. Peers log an error at each poll that shows this port, so it is not kept for
+// longer than they need.
+func (r *Roster) Decide(now time.Time) (withdrawn, dropping Set) {
+	r.leftovers = slices.DeleteFunc(r.leftovers, func(l leftover) bool { return !now.Before(l.until) })
+	leftoversAt := map[string][]*leftover{}
+	for i := range r.leftovers {
+		l := &r.leftovers[i]
+		leftoversAt[l.url] = append(leftoversAt[l.url], l)
+	}
+
+	withdrawn, dropping = Set{}, Set{}
+	maps.Copy(withdrawn, r.waiting)
+	var died []string // URLs
+	connecting := false
+	for registrationID, m := range r.members {
+		held := slices.ContainsFunc(leftoversAt[m.URL], func(l *leftover) bool { return l.of != m })
+		if !m.withdrawn && !now.Before(m.settledAt) { // All peers have added the server.
+			held = held || m.inheritsStray
+			if m.inheritsStray {
+				until := r.nextPoll(m.URL, now).Add(r.dropTime())
+				r.leftovers = append(r.leftovers, leftover{id: m.ID, url: m.URL, until: until})
+			}
+			m.stray, m.inheritsStray = false, false
+		}
+		if withdraw := held || m.dead || m.Drained; withdraw != m.withdrawn {
+			m.withdrawn, m.settledAt = withdraw, r.nextPoll(m.URL, now).Add(r.dropTime())
+			if m.dead {
+				died = append(died, m.URL)
+			}
+		}
+		for _, l := range leftoversAt[m.URL] {
+			// A leftover with the server's own ID is dropped together with the server.
+			if l.id == m.ID && l.of != m && m.settledAt.Before(l.until) {
+				l.until = m.settledAt
+			}
+		}
+		if held || m.dead {
+			withdrawn[registrationID] = true
+		}
+		if m.withdrawn && now.Before(m.settledAt) && !r.UsesGRPC {
+			dropping[registrationID] = true
+		}
+		connecting = connecting || !m.withdrawn && now.Before(m.settledAt)
+	}
+	for _, m := range r.members {
+		m.stray = m.stray || connecting
+	}
+	for _, url := range died {
+		if now.Before(r.stalledUntil) && url != r.stalledBy {
+			url = ""
+		}
+		r.stalledUntil, r.stalledBy = now.Add(removalTimeout), url
+	}
+	return withdrawn, dropping
+}
