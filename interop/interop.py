@@ -22,6 +22,7 @@ import release
 import report
 import steps
 import steps_adapters
+import steps_backlog
 import steps_cluster
 import steps_coordinator
 import steps_gaps
@@ -37,6 +38,7 @@ from differences import REASONS
 from processes import CannotHave, GaveUp, Ports, Process, end_all
 from stand import Stand
 from stand_adapters import QUICK, AdaptersStand
+from stand_backlog import BacklogStand
 from stand_cluster import ClusterStand
 from stand_coordinator import Coordinator, Coordinators, CoordinatorStand, LMCacheCoordinator
 from stand_gaps import GapsStand
@@ -48,28 +50,29 @@ from stand_storage import Disk, StorageStand
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOT_REACHED = "not reached"
-STORES = ["storage-fs", "storage-fs_native", "storage-s3", "storage-valkey"]  # all but the first run only with --only
+STORES = ["storage-fs", "storage-fs_native", "storage-s3", "storage-valkey"]
+ON_REQUEST = ["backlog", *STORES[1:]]  # these run only with --only
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
-         "hitrate": steps_hitrate.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
+         "hitrate": steps_hitrate.STEPS, "backlog": steps_backlog.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
          "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
 TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
-          ("hitrate",), *((name,) for name in STORES), ("cluster",), ("soak",)]
-MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", *STORES}
+          ("hitrate",), ("backlog",), *((name,) for name in STORES), ("cluster",), ("soak",)]
+MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", "backlog", *STORES}
 BEHIND_THE_FRONT = {"cluster", "soak"}
 # CI runs these parts for every change. The soak test and the side-by-side runs with LMCache's own controllers run nightly.
 PLANES = {"controller": [name for name in STEPS if name not in {*MP_SERVERS, *LMCACHES, "soak"}],
-          "coordinator": [name for name in STEPS if name in MP_SERVERS - {*LMCACHES, *STORES[1:]}]}
+          "coordinator": [name for name in STEPS if name in MP_SERVERS - {*LMCACHES, *ON_REQUEST}]}
 
 
 def main():
     args = arguments()
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
-    names = [args.only] if args.only else PLANES[args.plane] if args.plane else [name for name in STEPS if name not in STORES[1:]]
+    names = [args.only] if args.only else PLANES[args.plane] if args.plane else [name for name in STEPS if name not in ON_REQUEST]
     binary = os.path.abspath(os.environ.get("KVCTRLD") or os.path.join(ROOT, "bin", "kvctrld"))
     if not LMCACHES.issuperset(names) and not os.access(binary, os.X_OK):
         sys.exit(f"interop: no kvctrld at {binary}: build it first, or name it in KVCTRLD")
@@ -102,7 +105,7 @@ def main():
         except CannotHave as why:
             skip("P2P BETWEEN MP SERVERS, JOBS AND THE HIT RATE", why)
             steps_coordinator.STEPS[:] = [step for step in steps_coordinator.STEPS if not step.id.startswith("p2p")]
-            names = [name for name in names if name not in ("jobs", "hitrate")]
+            names = [name for name in names if name not in ("jobs", "hitrate", "backlog")]
     if {"adapters", "storage-valkey"} & set(names):
         try:
             valkey = programs.install(os.path.join(os.path.dirname(venv), "valkey"), "valkey-server", "valkey-server")
@@ -140,6 +143,8 @@ def main():
             return StorageStand(binary, package, ports, home, pool, quick=not args.only or args.quick)
         if name == "jobs":
             return JobsStand(Coordinator(binary, None, Endpoint.take(ports), home), package, ports)
+        if name == "backlog":
+            return BacklogStand(binary, package, ports, home)
         if name == "hitrate":
             return HitRateStand(Coordinators(binary, ports, home, flags=[]), package, ports)
         if name == "gaps":
@@ -189,7 +194,8 @@ def arguments():
     parser.add_argument("--only", choices=list(STEPS), help="run one of the parts: one replica, LMCache's controller, one "
                         "replica and an engine that is gone, one replica with losses, MP servers with three coordinators, the same with "
                         "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
-                        "the hit rate, a storage limit on one of four stores, three replicas behind the front, or those with busy engines")
+                        "the hit rate, relays with a backlog, a storage limit on one of four stores, "
+                        "three replicas behind the front, or those with busy engines")
     parser.add_argument("--plane", choices=list(PLANES), help="run the parts that CI runs for this plane")
     parser.add_argument("--quick", action="store_true", help="run a storage part at the pace that it has without --only")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without faults too")

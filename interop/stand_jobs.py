@@ -113,15 +113,15 @@ class JobsStand:
 
     # Engines
 
-    def store(self, server: Server, prompts: Iterable[int]) -> None:
+    def store(self, server: Server, prompts: Iterable[int], tenant: str = "") -> None:
         """Has the server's engine compute and store the prompts."""
         for prompt in prompts:
-            if self._engine("store", server, prompt) != PROMPT_TOKENS:
+            if self._engine("store", server, prompt, tenant) != PROMPT_TOKENS:
                 raise RuntimeError(f"{server.name} did not store prompt {prompt}")
 
-    def hits(self, server: Server, prompts: Iterable[int]) -> list[int]:
+    def hits(self, server: Server, prompts: Iterable[int], tenant: str = "") -> list[int]:
         """Returns the prompts that the server's engine reads in full and with the right content, from L1 or from the peer."""
-        return [prompt for prompt in prompts if self._engine("retrieve", server, prompt) == PROMPT_TOKENS]
+        return [prompt for prompt in prompts if self._engine("retrieve", server, prompt, tenant) == PROMPT_TOKENS]
 
     @contextmanager
     def looking_up(self, server: Server, prompt: int) -> Iterator[list[float]]:
@@ -159,14 +159,22 @@ class JobsStand:
 
     def clear(self, server: Server) -> None:
         """Empties the server's L1, so that its peer's engine can hit only the peer's own copies."""
+        self.empty_l1(server)
+        wait_until(f"the directory lists nothing on {server.name}", lambda: self.listed_keys(server) == 0, TIMEOUT_SECONDS)
+
+    def empty_l1(self, server: Server) -> None:
+        """Is like clear, but does not wait for the directory."""
         def is_empty() -> bool:
             self._command("clear", server)  # skips keys that a P2P read still locks
             return bool(l1_status(server)["total_object_count"] == 0)
 
         wait_until(f"the L1 of {server.name} is empty", is_empty, TIMEOUT_SECONDS)
-        wait_until(f"the directory lists nothing on {server.name}", lambda: self.listed_keys(server) == 0, TIMEOUT_SECONDS)
 
     # Coordinator
+
+    def coordinator_url(self, server: Server) -> str:
+        """Returns the URL that a server reports to."""
+        return url(self.coordinator.endpoint)
 
     def listing(self, server: Server) -> dict[str, Any]:
         """Returns the server's entry in GET /instances, or an empty dictionary."""
@@ -209,9 +217,9 @@ class JobsStand:
             while not self._finished_job(job_id) and time.monotonic() < deadline:
                 time.sleep(0.1)
 
-    def wait_for_job(self, job_id: str) -> dict[str, Any]:
+    def wait_for_job(self, job_id: str, seconds: float = TIMEOUT_SECONDS) -> dict[str, Any]:
         """Returns the final GET /events/{id} of a job."""
-        return wait_until(f"job {job_id} has finished", lambda: self._finished_job(job_id), TIMEOUT_SECONDS)
+        return wait_until(f"job {job_id} has finished", lambda: self._finished_job(job_id), seconds)
 
     def request(self, method: str, path: str, body: Any = None) -> Any:
         """Sends a request to the coordinator and returns the response body. Any status other than 200 or 202 is an error."""
@@ -233,16 +241,16 @@ class JobsStand:
 
     def _launch(self, server: Server) -> None:
         log = os.path.join(self.coordinator.run_dir, server.name + ".log")
-        self._command("start", server, log, server.arguments(url(self.coordinator.endpoint)))
+        self._command("start", server, log, server.arguments(self.coordinator_url(server)))
 
     def _attach_engine(self, server: Server) -> None:
         wait_until(f"{server.name} is ready", lambda: server.http.status_of("/healthcheck") == 200, START)
         self._command("engine", server, f"tcp://127.0.0.1:{server.engine_port}", CHUNK_KIB)
         wait_until(f"{server.name} is registered", lambda: self.listing(server), TIMEOUT_SECONDS)
 
-    def _engine(self, command: str, server: Server, prompt: int) -> Any:
+    def _engine(self, command: str, server: Server, prompt: int, tenant: str = "") -> Any:
         tokens = prompt_tokens(prompt)
-        return self._command(command, server, tokens.start, tokens.stop, "")
+        return self._command(command, server, tokens.start, tokens.stop, tenant)
 
     def _command(self, command: str, server: Server, *arguments: Any) -> Any:
         """Sends a command to inside/mp_forks.py and returns the response."""
