@@ -233,6 +233,10 @@ func (t *Tracker) WasDelayed() bool { return t.wasDelayed }
 // AwaitsProbe reports whether the report of a probe is outstanding, and can still be expected on time.
 func (t *Tracker) AwaitsProbe() bool { return !t.probedAt.IsZero() && t.State() != Delayed }
 
+// Unanswered reports whether the report of a probe is overdue, and no report has been late. The server's reports may
+// then be lost rather than delayed.
+func (t *Tracker) Unanswered() bool { return t.probeOverdue && !t.wasDelayed }
+
 // Surplus returns by how much the server's key count exceeds the index. silent is false if the counts could not be
 // compared, because a report has arrived since the latest sample, or may still arrive.
 func (t *Tracker) Surplus() (keys int64, silent bool) { return t.surplus, t.compared }

@@ -119,7 +119,7 @@ func (d *drain) beginPass() {
 	d.streams.sample(sampled, func(statuses map[string]plan.Status) {
 		d.ownStatus = statuses[d.server.ID]
 		d.wait(directory.ReportLag, func() {
-			d.awaitProbes(sampled, func() {
+			d.streams.awaitProbes(sampled, func() {
 				// The L1 of an expired server is hidden, which would look as if there were nothing to save.
 				d.awaitRegistered(func() { d.planPass(began, servers, statuses) })
 			})

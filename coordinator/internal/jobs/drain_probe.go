@@ -1,16 +1,10 @@
 package jobs
 
 import (
-	"time"
-
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
-
-// A silent server may be idle, but its last report may also be lost or stuck in a relay. A drain finds out with a
-// probe: it has the server prefetch a prompt that it holds, which transfers nothing but causes an access event. The
-// sequence number of that report reveals a loss, and its timestamp a delay.
 
 const (
 	// maxSourceProbes is how many passes probe the drained server before the drain gives up.
@@ -94,40 +88,9 @@ func (d *drain) probe(server directory.Server, prefixes []*prefix, then func(pos
 			}
 		}
 	}
-	var next func()
-	next = func() {
-		if len(requests) == 0 {
-			then(false)
-			return
-		}
-		request, began := requests[0], d.Now()
-		requests = requests[1:]
-		d.prefetch(server, request, shortPrefetchTimeout, func(result plan.PrefetchResult, err error) {
-			switch {
-			case plan.Refuses(err, ""), err == nil && !result.Forgotten && result.FoundKeys == 0:
-				next()
-			case err == nil && !result.Forgotten:
-				d.streams.tracker(server.ID).Probed(began, d.Now())
-				then(true)
-			default:
-				then(true) // The next pass tries again.
-			}
-		})
-	}
-	next()
-}
-
-// awaitProbes calls then once the probed servers have reported, or are known to be delayed.
-func (d *drain) awaitProbes(servers []directory.Server, then func()) {
-	answered := func() bool {
-		for _, server := range servers {
-			if d.streams.judge(server.ID).AwaitsProbe() {
-				return false
-			}
-		}
-		return true
-	}
-	d.waitUntil(answered, time.Time{}, then)
+	d.streams.probe(server, requests, func(outcome probeOutcome) {
+		then(outcome == probeExecuted || outcome == probeFailed) // After a failure, the next pass tries again.
+	})
 }
 
 // isCurrent reports whether the index of a peer is known to be up to date. That takes a timely report from the latest

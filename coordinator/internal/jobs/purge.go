@@ -69,6 +69,8 @@ type purger struct {
 	failedAt map[l2adapter.Adapter]time.Time
 	// lostDeletes holds the servers that lacked keys in L1 without having reported their deletion.
 	lostDeletes map[string]bool
+	// probeFailed holds the servers that did not respond to their latest probe.
+	probeFailed map[string]bool
 	// doubts is the result of the latest survey.
 	doubts []purge.Finding
 	// streams judges whether the servers' reports cover began, which is when this leader started the job.
@@ -97,7 +99,7 @@ func startPurge(r *Run) {
 		fewestKeys: math.MaxInt64, progressAt: r.Now(), lastDeleteAt: r.Now(),
 		storages: map[chunks.Holder]*purgedStorage{}, failedAt: map[l2adapter.Adapter]time.Time{},
 		warned: slices.Clone(r.job.PurgeProgress.Warnings), sidecars: map[l2adapter.Adapter]sidecarContact{},
-		lostDeletes: map[string]bool{}, streams: r.watchStreams(""), began: r.Now(),
+		lostDeletes: map[string]bool{}, probeFailed: map[string]bool{}, streams: r.watchStreams(""), began: r.Now(),
 	}
 	p.watchSilentServers()
 	if p.progress.Phase == purge.PhaseSurvey {

@@ -18,8 +18,8 @@ const maxSurveyRounds = 3
 
 // survey checks whether any report is missing. A lost report leaves a gap only when a later one arrives, and a relay
 // or Kafka may be delivering a backlog, so a server passes if a report that it sent during the purge has arrived. A
-// server that reports nothing must have no more keys than its index. One that has expired is usually gone for good, so
-// it only gets a warning.
+// silent server is probed. If that is impossible, it must have no more keys than its index. One that has expired is
+// usually gone for good, so it only gets a warning.
 func (p *purger) survey(then func()) { p.surveyRound(1, then) }
 
 func (p *purger) surveyRound(round int, then func()) {
@@ -52,7 +52,9 @@ func (p *purger) surveyRound(round int, then func()) {
 	}
 
 	p.streams.sample(servers, func(statuses map[string]plan.Status) {
-		p.wait(directory.ReportLag, func() { conclude(statuses) })
+		p.wait(directory.ReportLag, func() {
+			p.probeSilentServers(servers, statuses, func() { conclude(statuses) })
+		})
 	})
 }
 
@@ -66,14 +68,15 @@ func (p *purger) checkServer(id string, reachable bool) {
 		p.doubts = append(p.doubts, purge.Finding{Reason: purge.ServerUnreachable, Subject: id})
 	case !silent && stream.State() != evidence.Unknown && !stream.Timed():
 		p.warn(purge.Finding{Reason: purge.NotVerified, Subject: id})
-	case !silent, stream.State() == evidence.Delayed:
+	case !silent, stream.State() == evidence.Delayed && !stream.Unanswered():
 		p.doubts = append(p.doubts, purge.Finding{Reason: purge.ReportsDelayed, Subject: id})
 	case unlisted > 0:
 		p.doubts = append(p.doubts, purge.Finding{Reason: purge.IndexIncomplete, Subject: l1Name(id)})
 	default:
 		p.silent = append(p.silent, id)
 		// A lower count means that reports of deletes are missing, and perhaps others with them.
-		if unlisted < 0 || !stream.Counted() || p.lostDeletes[id] || stream.WasDelayed() {
+		missesReports := unlisted < 0 || p.lostDeletes[id] || stream.WasDelayed() || stream.Unanswered()
+		if missesReports || !stream.Counted() || p.probeFailed[id] {
 			p.doubtSilence(id)
 		}
 	}

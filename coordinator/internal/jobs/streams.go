@@ -1,13 +1,16 @@
 package jobs
 
 import (
+	"slices"
+	"time"
+
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
-// maxConcurrentSamples limits the requests for GET /status that one job has in flight.
-const maxConcurrentSamples = 32
+// maxConcurrentServers limits the servers that one job samples, or that a purge probes, at a time.
+const maxConcurrentServers = 32
 
 // streams feeds an evidence.Tracker for each server that a job samples.
 type streams struct {
@@ -73,29 +76,83 @@ func (s *streams) sample(servers []directory.Server, then func(map[string]plan.S
 	})
 }
 
-// sampleStatus obtains the status of each server, at most maxConcurrentSamples at a time, and passes them to then by
-// server ID.
-func (r *Run) sampleStatus(servers []directory.Server, then func(map[string]plan.Status)) {
-	statuses := make(map[string]plan.Status, len(servers))
-	if len(servers) == 0 {
-		then(statuses)
-		return
-	}
-	started := 0
-	var sampleNext func()
-	sampleNext = func() {
-		sample := &plan.Sample{Server: servers[started]}
-		started++
-		r.Do(sample, func() {
-			statuses[sample.Server.ID] = sample.Status
-			if started < len(servers) {
-				sampleNext()
-			} else if len(statuses) == len(servers) {
-				then(statuses)
+// probeOutcome is the result of an attempt to make a server report.
+type probeOutcome int
+
+const (
+	// probeImpossible means that there was no prompt, or that the server has no engine for any of them.
+	probeImpossible probeOutcome = iota
+	// probeFoundNothing means that the server lacks the prompts, or cannot prefetch their model.
+	probeFoundNothing
+	// probeFailed means that a request got no usable response.
+	probeFailed
+	// probeExecuted means that a report is due.
+	probeExecuted
+)
+
+// probe finds out whether a silent server is idle, or whether its last report is lost or stuck in a relay. It has the
+// server prefetch prompts that it should hold, until one is found. That transfers nothing, but causes an access event.
+// The sequence number of its report reveals a loss, and the timestamp a delay.
+func (s *streams) probe(server directory.Server, prompts []plan.Prompt, then func(probeOutcome)) {
+	var try func(prompts []plan.Prompt, soFar probeOutcome)
+	try = func(prompts []plan.Prompt, soFar probeOutcome) {
+		if len(prompts) == 0 {
+			then(soFar)
+			return
+		}
+		began := s.run.Now()
+		s.run.prefetch(server, prompts[0], shortPrefetchTimeout, func(result plan.PrefetchResult, err error) {
+			switch {
+			case plan.Refuses(err, ""):
+				try(prompts[1:], soFar)
+			case err != nil || result.Forgotten:
+				then(probeFailed)
+			case result.FoundKeys == 0:
+				try(prompts[1:], probeFoundNothing)
+			default:
+				s.tracker(server.ID).Probed(began, s.run.Now())
+				then(probeExecuted)
 			}
 		})
 	}
-	for range min(len(servers), maxConcurrentSamples) {
-		sampleNext()
+	try(prompts, probeImpossible)
+}
+
+// awaitProbes calls then once the probed servers have reported, or are known to be delayed.
+func (s *streams) awaitProbes(servers []directory.Server, then func()) {
+	isAwaited := func(server directory.Server) bool { return s.judge(server.ID).AwaitsProbe() }
+	s.run.waitUntil(func() bool { return !slices.ContainsFunc(servers, isAwaited) }, time.Time{}, then)
+}
+
+// sampleStatus obtains the status of each server, and passes them to then by server ID.
+func (r *Run) sampleStatus(servers []directory.Server, then func(map[string]plan.Status)) {
+	statuses := make(map[string]plan.Status, len(servers))
+	forEachServer(servers, func(server directory.Server, done func()) {
+		sample := &plan.Sample{Server: server}
+		r.Do(sample, func() {
+			statuses[server.ID] = sample.Status
+			done()
+		})
+	}, func() { then(statuses) })
+}
+
+// forEachServer starts a task for each server, at most maxConcurrentServers at a time, and calls then when all are
+// done. A task must not call done before it returns.
+func forEachServer(servers []directory.Server, task func(server directory.Server, done func()), then func()) {
+	finished := joinAll(len(servers), then)
+	var startNext func()
+	startNext = func() {
+		if len(servers) == 0 {
+			return
+		}
+		server := servers[0]
+		servers = servers[1:]
+		task(server, func() {
+			startNext()
+			finished()
+		})
+	}
+	for range maxConcurrentServers {
+		startNext()
 	}
 }

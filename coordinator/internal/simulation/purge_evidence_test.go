@@ -283,6 +283,24 @@ func TestPurge_WaitsForABacklog(t *testing.T) {
 			t.Error("the prompt is still cached")
 		}
 	})
+	for delay, want := range map[time.Duration]string{
+		6 * time.Second: "success", 5 * time.Minute: "success, not_verified mp-1",
+	} {
+		t.Run(fmt.Sprint("an idle server's key count hides a delay of ", delay), func(t *testing.T) {
+			s := newScript(t, "")
+			evicted := s.newPrompt(dense, "other", []int64{1, 2, 3, 4, 5, 6, 7, 8})
+			s.b.process.cache.Store(s.time(), s.newPrompt(dense, "other", []int64{9, 2, 3, 4}).Prompt)
+			s.b.process.cache.Store(s.time(), evicted.Prompt)
+			s.runFor(3 * time.Second)
+			s.b.backlog = delay
+			s.b.process.cache.Evict(s.time(), evicted.Prompt, 0)
+			p := s.store(s.b, dense, 2)
+			s.wantPurge(want)
+			if s.wantVerification(want == "success").Verified && s.b.hasInL1(p) {
+				t.Error("the prompt is still cached")
+			}
+		})
+	}
 	t.Run("no report arrives", func(t *testing.T) {
 		s := newScript(t, "")
 		s.store(s.b, dense, 1)
