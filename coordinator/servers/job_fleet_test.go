@@ -37,20 +37,16 @@ const (
 
 // Limits and waiting periods of the planners, as documented.
 const (
-	jobPollInterval        = 250 * time.Millisecond
-	firstEventsWait        = 10 * time.Second
-	peerAttachGrace        = 15 * time.Second
-	drainEngineWait        = 5 * time.Minute
-	failuresBeforePause    = 3
-	failuresBeforeGivingUp = 12
-	maxParts               = 32
-	maxPeers               = 128
+	jobPollInterval = 250 * time.Millisecond
+	firstEventsWait = 10 * time.Second
+	drainEngineWait = 5 * time.Minute
 )
 
 func nowMicros() registry.Micros { return registry.Micros(time.Now().UnixMicro()) }
 
 // jobFleet is a leader with the real state machine, and simulated MP servers with P2P that are named
-// mp-0, mp-1 and so on. It runs in a synctest bubble.
+// mp-0, mp-1 and so on. It runs in a synctest bubble, and tests the Commander and its HTTP requests. Package
+// jobs has the tests of the planners' decisions.
 type jobFleet struct {
 	*Commander
 	t      *testing.T
@@ -65,8 +61,8 @@ type jobFleet struct {
 	registrations uint64
 	// intercept, if set, sees each request to a server first. A response or error replaces the server's.
 	intercept interceptor
-	// prefetches lists, by server ID, the first token of each prefetch that was sent.
-	prefetches map[string][]int64
+	// prefetches counts, by server ID, the prefetches that were sent.
+	prefetches map[string]int
 }
 
 type interceptor func(server string, r *http.Request, prefetch *Prompt) (*http.Response, error)
@@ -75,7 +71,7 @@ type interceptor func(server string, r *http.Request, prefetch *Prompt) (*http.R
 func withJobFleet(t *testing.T, servers int, configure func(i int, o *simserver.Options), test func(f *jobFleet)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		f := &jobFleet{t: t, level: registry.NewestLevel, prefetches: map[string][]int64{}}
+		f := &jobFleet{t: t, level: registry.NewestLevel, prefetches: map[string]int{}}
 		f.dir = &directory.Directory{Level: func() int {
 			f.mu.Lock()
 			defer f.mu.Unlock()
@@ -221,7 +217,7 @@ func (f *jobFleet) RoundTrip(r *http.Request) (*http.Response, error) {
 	f.mu.Lock()
 	intercept := f.intercept
 	if prefetch != nil {
-		f.prefetches[server] = append(f.prefetches[server], prefetch.Tokens[0])
+		f.prefetches[server]++
 	}
 	f.mu.Unlock()
 	if intercept != nil {
@@ -239,19 +235,11 @@ func cannedResponse(status int, body string) *http.Response {
 	return w.Result()
 }
 
-// withoutStatus makes all servers lack GET /status.
-func withoutStatus(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
-	if r.URL.Path == "/status" {
-		return cannedResponse(http.StatusNotFound, "{}"), nil
-	}
-	return nil, nil
-}
-
 // prefetchesTo returns the number of prefetches that a server has been sent.
 func (f *jobFleet) prefetchesTo(server int) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return len(f.prefetches[serverID(server)])
+	return f.prefetches[serverID(server)]
 }
 
 func serverID(i int) string { return fmt.Sprint("mp-", i) }

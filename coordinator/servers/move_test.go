@@ -2,7 +2,6 @@ package servers
 
 import (
 	"errors"
-	"fmt"
 	"net/http"
 	"slices"
 	"sync"
@@ -11,7 +10,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator"
-	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/registry"
@@ -36,112 +35,6 @@ func TestMove_DeletesFromSourceOnceTargetIsConfirmed(t *testing.T) {
 			if open := f.sim.Stats().OpenPrefetchJobs; open != 0 {
 				t.Errorf("level %d: the move left %d prefetch jobs on the servers, want 0", level, open)
 			}
-		})
-	}
-}
-
-func TestMove_NeverReliesOnTemporaryCopy(t *testing.T) {
-	for _, hasStatus := range []bool{true, false} {
-		for _, lookupBefore := range []time.Duration{0, 5 * time.Second} {
-			for _, requestWaits := range []time.Duration{time.Second, 10 * time.Second, 4 * time.Minute} {
-				t.Run(fmt.Sprint(hasStatus, lookupBefore, requestWaits), func(t *testing.T) {
-					withJobFleet(t, 2, nil, func(f *jobFleet) {
-						if !hasStatus {
-							f.setIntercept(withoutStatus)
-						}
-						f.store(0, 1, 1)
-						request := f.sim.Server(1).Lookup(testPrompt(1))
-						time.Sleep(lookupBefore)
-						time.AfterFunc(requestWaits, request.Abort)
-						id := f.move(0, 1, testPrompt(1))
-						if !hasStatus && requestWaits < 2*directory.ReportLag {
-							// Without a count, the move cannot tell who loaded the chunks after their delete.
-							f.await(id)
-							time.Sleep(time.Minute)
-							if !slices.Contains(f.holders(testPrompt(1), 0, 1), 1) {
-								f.t.Errorf("the target lacks the prompt after the move: %s", f.describe(id))
-							}
-							return
-						}
-						if requestWaits < time.Minute {
-							f.wantResult(id, "done, deleted 4, skipped 0")
-							f.wantHolders(testPrompt(1), 1)
-							return
-						}
-						want := "failed incomplete, deleted 0, skipped 0, unconfirmed 4"
-						if !hasStatus {
-							want = "done, deleted 0, skipped 4, unconfirmed 4"
-						}
-						f.wantResult(id, want)
-						time.Sleep(requestWaits)
-						f.wantHolders(testPrompt(1), 0)
-					})
-				})
-			}
-		}
-	}
-}
-
-func TestMove_ReportsUnconfirmedPrefix(t *testing.T) {
-	for keep, want := range map[bool]string{
-		false: "done, deleted 4, skipped 4, unconfirmed 4",
-		true:  "done, deleted 0, skipped 0, unconfirmed 4",
-	} {
-		withJobFleet(t, 2, nil, func(f *jobFleet) {
-			prompt := longPrompt(1, 2*promptChunks)
-			f.sim.Server(0).Store(prompt)
-			time.Sleep(5 * time.Second)
-			defer f.sim.Server(1).Lookup(testPrompt(1)).Abort()
-			time.Sleep(5 * time.Second)
-
-			move := f.newMove(NewEventID(registry.CommandMove), 0, 1, prompt)
-			move.Keep = keep
-			f.check(f.Move(f.t.Context(), move))
-			f.wantResult(move.EventID, want)
-		})
-	}
-}
-
-func TestMove_NoticesRequestThatOvertakesItsPrefetch(t *testing.T) {
-	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.store(0, 1, 1)
-		var once sync.Once
-		f.setIntercept(func(_ string, _ *http.Request, prefetch *Prompt) (*http.Response, error) {
-			if prefetch != nil {
-				once.Do(func() { time.AfterFunc(2*time.Minute, f.sim.Server(1).Lookup(testPrompt(1)).Abort) })
-			}
-			return nil, nil
-		})
-		id := f.move(0, 1, testPrompt(1))
-		f.wantRunning(id, 110*time.Second)
-		f.wantResult(id, "done, deleted 4, skipped 0")
-		f.wantHolders(testPrompt(1), 1)
-	})
-}
-
-func TestMove_SucceedsBesideUnrelatedTraffic(t *testing.T) {
-	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.store(0, 1, 2)
-		defer f.sim.Server(1).Lookup(testPrompt(2)).Abort()
-		id := f.move(0, 1, testPrompt(1))
-		for n := 10; !f.finished(id) && n < 200; n++ {
-			f.sim.Server(1).Store(testPrompt(n))
-			time.Sleep(time.Second)
-			f.sim.Server(1).Evict(testPrompt(n))
-		}
-		f.wantResult(id, "done, deleted 4, skipped 0")
-		f.wantHolders(testPrompt(1), 1)
-	})
-}
-
-func TestMove_DoesNotTrustIndexAfterLostEviction(t *testing.T) {
-	for _, gapIsVisible := range []bool{true, false} {
-		withJobFleet(t, 2, func(_ int, o *simserver.Options) { o.Link = promptBytes / 8 }, func(f *jobFleet) {
-			f.store(0, 1, 1)
-			f.store(1, 1, 1)
-			f.loseReports(1, gapIsVisible, func(s *simserver.Server) { s.Evict(testPrompt(1)) })
-			f.wantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0")
-			f.wantHolders(testPrompt(1), 1)
 		})
 	}
 }
@@ -218,24 +111,6 @@ func TestMove_CycleOfMovesLeavesACopy(t *testing.T) {
 	}
 }
 
-func TestMove_KeepsItsIDAcrossLeaderChanges(t *testing.T) {
-	// Elect at every point of the move, also for servers whose status cannot prove anything.
-	for delay := time.Duration(0); delay < 8*time.Second; delay += 450 * time.Millisecond {
-		withJobFleet(t, 2, func(_ int, o *simserver.Options) { o.Link = promptBytes / 2 }, func(f *jobFleet) {
-			f.setIntercept(withoutStatus)
-			f.store(0, 1, 1)
-			id := f.move(0, 1, testPrompt(1))
-			time.Sleep(delay)
-			f.elect()
-			f.await(id)
-			if event, _ := f.state.Operation(id); event.State != registry.EventDone {
-				t.Errorf("election after %v: got %s, want done", delay, f.describe(id))
-			}
-			f.wantHolders(testPrompt(1), 1)
-		})
-	}
-}
-
 func TestMove_ReplicatesPromptThatExceedsOneEntry(t *testing.T) {
 	const chunkCount = 2*coordinator.MaxPartTokens/testChunkSize + 1
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
@@ -248,20 +123,6 @@ func TestMove_ReplicatesPromptThatExceedsOneEntry(t *testing.T) {
 				len(job.Move.Prompt.Tokens), len(job.Move.Prompt.Hashes), len(m.Prompt.Tokens), len(m.Chunks.Hashes))
 		}
 	})
-}
-
-func TestMove_RetriesLockedKeysAndReportsTheRest(t *testing.T) {
-	for lockedFor, want := range map[time.Duration]string{
-		4 * time.Second: "done, deleted 4, skipped 0",
-		time.Minute:     "done, deleted 0, skipped 4",
-	} {
-		withJobFleet(t, 2, nil, func(f *jobFleet) {
-			f.store(0, 1, 1)
-			time.AfterFunc(lockedFor, f.sim.Server(0).Lookup(testPrompt(1)).Abort)
-			f.wantResult(f.move(0, 1, testPrompt(1)), want)
-			time.Sleep(lockedFor)
-		})
-	}
 }
 
 func TestMove_IsIdempotent(t *testing.T) {
@@ -285,6 +146,57 @@ func TestMove_IsIdempotent(t *testing.T) {
 		err := f.Move(f.t.Context(), f.newMove("same", 0, 1, testPrompt(2)))
 		if !errors.As(err, new(*lifecycle.ConflictError)) {
 			t.Errorf("the same ID with another prompt: got %v, want a conflict", err)
+		}
+	})
+}
+
+// wantSomeHolder waits until all requests have ended, and checks that server 0 or 1 has the prompt.
+func (f *jobFleet) wantSomeHolder(prompt []int64, jobs ...string) {
+	f.t.Helper()
+	var results []string
+	for _, id := range jobs {
+		f.await(id)
+		results = append(results, f.describe(id))
+	}
+	time.Sleep(2 * time.Minute)
+	if len(f.holders(prompt, 0, 1)) == 0 {
+		f.t.Errorf("no server has the prompt after the jobs: %q", results)
+	}
+}
+
+func TestMove_OpposingMovesWithRequestAfterFirstDelete(t *testing.T) {
+	for offset := time.Duration(0); offset < time.Second; offset += 250 * time.Millisecond {
+		withJobFleet(t, 2, nil, func(f *jobFleet) {
+			f.store(0, 1, 1)
+			f.store(1, 1, 1)
+			time.Sleep(offset)
+			var once sync.Once
+			f.setIntercept(func(server string, r *http.Request, _ *Prompt) (*http.Response, error) {
+				if r.Method != http.MethodDelete {
+					return nil, nil
+				}
+				response, err := f.sim.RoundTrip(r)
+				once.Do(func() {
+					source := f.sim.Server(0)
+					if server != serverID(0) {
+						source = f.sim.Server(1)
+					}
+					time.AfterFunc(3*time.Second, source.Lookup(testPrompt(1)).Abort)
+				})
+				return response, err
+			})
+			f.wantSomeHolder(testPrompt(1), f.move(0, 1, testPrompt(1)), f.move(1, 0, testPrompt(1)))
+		})
+	}
+}
+
+func TestMove_AcceptsLargestWorldSize(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		move := f.newMove("wide", 0, 1, testPrompt(1))
+		move.Prompt.WorldSize = wire.MaxWorld
+		err := f.Move(f.t.Context(), move) // fails, because the target has no such engine
+		if _, recorded := f.state.Operation("wide"); !recorded {
+			f.t.Errorf("the move was not recorded: %v", err)
 		}
 	})
 }

@@ -8,7 +8,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -89,36 +88,5 @@ func TestMove_DoesNotWaitForDeleteOfEndedProcess(t *testing.T) {
 		if took := f.wantResult(f.move(1, 0, testPrompt(1)), "done, deleted 4, skipped 0"); took > 30*time.Second {
 			t.Errorf("the move took %v, want at most 30s", took)
 		}
-	})
-}
-
-// The prompt has 128 chunks of 80 MiB, as 32,000 tokens of a 70B model do.
-func TestMove_SizesRequestsToFitTheLoadDeadline(t *testing.T) {
-	const mib = 1 << 20
-	for link, maxRequests := range map[int64]int{20 * mib: 130, 100 * mib: 40, 10_000 * mib: 12} {
-		configure := func(_ int, o *simserver.Options) { o.ChunkBytes, o.Link = 80*mib, link }
-		withJobFleet(t, 2, configure, func(f *jobFleet) {
-			prompt := longPrompt(1, 128)
-			f.sim.Server(0).Store(prompt)
-			f.awaitReports()
-			move := f.newMove("long", 0, 1, prompt)
-			move.Timeout = time.Hour
-			f.check(f.Move(f.t.Context(), move))
-			f.wantResult("long", "done, deleted 128, skipped 0")
-			if timeouts := f.sim.Stats().LoadTimeouts; timeouts > 0 || f.prefetchesTo(1) > maxRequests {
-				t.Errorf("%d MiB/s: got %d load timeouts in %d requests, want none in at most %d",
-					link/mib, timeouts, f.prefetchesTo(1), maxRequests)
-			}
-		})
-	}
-}
-
-func TestMove_FromDrainedServerWaitsUntilItIsAPeerAgain(t *testing.T) {
-	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.store(0, 1, 1)
-		f.await(f.drain(0))
-		time.Sleep(time.Minute)
-		f.store(0, 2, 2)
-		f.wantResult(f.move(0, 1, testPrompt(2)), "done, deleted 4, skipped 0")
 	})
 }

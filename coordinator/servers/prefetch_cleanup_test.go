@@ -5,6 +5,16 @@ import (
 	"time"
 )
 
+// jobsToServer1 starts each kind of job, so that it copies prompt 1 from server 0 to server 1.
+var jobsToServer1 = map[string]struct {
+	start func(f *jobFleet) string
+	want  string
+}{
+	"drain":   {func(f *jobFleet) string { return f.drain(0) }, "done, copied 400, saved 1.00"},
+	"warm-up": {func(f *jobFleet) string { return f.warm(1) }, "done, copied 400"},
+	"move":    {func(f *jobFleet) string { return f.move(0, 1, testPrompt(1)) }, "done, deleted 4, skipped 0"},
+}
+
 func TestJob_CleansUpAbandonedPrefetches(t *testing.T) {
 	for name, job := range jobsToServer1 {
 		t.Run(name, func(t *testing.T) {

@@ -31,25 +31,37 @@ var defaultCopySpec = directory.CopySpec{MaxRequests: 4, WindowSeconds: 3600}
 const defaultMoveTimeoutSeconds = 600
 
 // copy starts a drain or a warm-up. done receives the finished job, or one without an ID if it was rejected.
-func (c *client) copy(kind registry.CommandKind, s *server, spec directory.CopySpec, done func(directory.Job)) {
+func (c *client) copy(kind registry.CommandKind, s *server, spec directory.CopySpec,
+	done func(directory.Job)) (id string) {
 	process, _ := c.w.directory().Process(s.id)
 	job := directory.Job{ID: c.newID(string(kind)), Kind: kind, Server: process, Copy: spec}
 	c.w.tracef("the operator starts %s of %s with %+v", job.ID, s.id, spec)
 	c.createJob(job, done)
+	return job.ID
 }
 
 // move starts a move. done is as for copy.
 func (c *client) move(p *prompt, from, to *server, keepSource bool, done func(directory.Job)) {
+	job, possible := c.moveJob(p, from, to)
+	if !possible {
+		done(directory.Job{})
+		return
+	}
+	job.Move.KeepSource = keepSource
+	c.w.tracef("the operator starts %s of %v from %s to %s (keep: %v)", job.ID, p, from.id, to.id, keepSource)
+	c.createJob(job, done)
+}
+
+// moveJob returns a move with the default settings, unless the REST API would reject its target.
+func (c *client) moveJob(p *prompt, from, to *server) (job directory.Job, possible bool) {
 	d := c.w.directory()
 	source, _ := d.Process(from.id)
 	target, registered := d.Process(to.id)
 	if !registered || d.Draining(to.id) {
-		done(directory.Job{})
-		return
+		return job, false
 	}
-	job := directory.Job{ID: c.newID("move"), Kind: registry.CommandMove, Server: source, Move: directory.MoveSpec{
+	job = directory.Job{ID: c.newID("move"), Kind: registry.CommandMove, Server: source, Move: directory.MoveSpec{
 		Target:         target,
-		KeepSource:     keepSource,
 		TimeoutSeconds: defaultMoveTimeoutSeconds,
 		ChunkSize:      int64(c.w.hasher.ChunkSize()),
 		TokenCount:     int64(len(p.tokens)),
@@ -64,8 +76,7 @@ func (c *client) move(p *prompt, from, to *server, keepSource bool, done func(di
 	for rank := range p.Engine.Ranks {
 		job.Move.Prompt.KVRanks = append(job.Move.Prompt.KVRanks, chunks.KVRank(p.Engine.Ranks, rank))
 	}
-	c.w.tracef("the operator starts %s of %v from %s to %s (keep: %v)", job.ID, p, from.id, to.id, keepSource)
-	c.createJob(job, done)
+	return job, true
 }
 
 func (c *client) createJob(job directory.Job, done func(directory.Job)) {

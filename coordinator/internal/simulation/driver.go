@@ -120,6 +120,10 @@ func (s *session) forget(c *call) {
 func (s *session) start(action plan.Action) {
 	c := &call{action: action}
 	s.running = append(s.running, c)
+	if s.w.intercept != nil && s.w.intercept(action) {
+		s.finishAfter(time.Millisecond, c, nil)
+		return
+	}
 	switch a := action.(type) {
 	case *plan.Sleep:
 		s.finishAfter(a.For, c, nil)

@@ -16,6 +16,10 @@ const (
 )
 
 func (l *leader) startL1Repair() {
+	if l.w.noL1Repair {
+		l.stopObserving = func() {}
+		return
+	}
 	l.inbox = repair.NewInbox(l.directory)
 	observe := func(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {
 		l.inbox.Observe(l.monotonic(), b, verdict, stream)

@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -27,6 +28,8 @@ type server struct {
 	// network decides the fate of the leader's requests, and reporting that of the server's own.
 	network, reporting random
 	replica            int // the replica that the server talks to
+	// peerDiscovery, unless it is 0, replaces heartbeatInterval as the time between two polls for peers.
+	peerDiscovery time.Duration
 
 	process *process // nil while the server is down
 	latest  *process // the running process, or else the last one
@@ -142,7 +145,7 @@ func (s *server) start() {
 	p.cache.Start()
 	p.heartbeat()
 	p.repeat(heartbeatInterval, p.heartbeat)
-	p.repeat(heartbeatInterval, p.discoverPeers)
+	p.repeat(cmp.Or(s.peerDiscovery, heartbeatInterval), p.discoverPeers)
 	p.repeat(flushInterval, p.report)
 }
 
@@ -228,7 +231,7 @@ func (p *process) discoverPeers() {
 // report sends the pending events. A report that fails is lost, but one that only times out still arrives.
 func (p *process) report() {
 	w := p.w
-	if p.reportFault == reportsHeldBack || w.now < p.busyUntil {
+	if p.config.NoEvents || p.reportFault == reportsHeldBack || w.now < p.busyUntil {
 		return
 	}
 	report := p.cache.TakeReport(w.time())

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
@@ -25,6 +26,9 @@ type world struct {
 	flaky bool
 	// pageSize is jobs.Env.PageSize for the next leader.
 	pageSize int
+	// noL1Repair and intercept are the settings of a Fleet.
+	noL1Repair bool
+	intercept  func(plan.Action) (handled bool)
 	// lateDeletes is the number of delete requests that are held back inside servers.
 	lateDeletes int
 

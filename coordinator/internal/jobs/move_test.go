@@ -1,0 +1,177 @@
+package jobs_test
+
+import (
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/simulation"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func TestMove_NeverReliesOnTemporaryCopy(t *testing.T) {
+	for _, hasStatus := range []bool{true, false} {
+		for _, lookupBefore := range []time.Duration{0, 5 * time.Second} {
+			for _, requestWaits := range []time.Duration{time.Second, 10 * time.Second, 4 * time.Minute} {
+				t.Run(fmt.Sprint(hasStatus, lookupBefore, requestWaits), func(t *testing.T) {
+					withFleet(t, 2, nil, func(f *fleet) {
+						if !hasStatus {
+							f.noStatus = true
+						}
+						f.store(0, 1, 1)
+						abort := f.Server(1).Lookup(testPrompt(1))
+						f.Run(lookupBefore)
+						f.After(requestWaits, abort)
+						id := f.move(0, 1, testPrompt(1))
+						if !hasStatus && requestWaits < 2*directory.ReportLag {
+							// Without a count, the move cannot tell who loaded the chunks after their delete.
+							f.await(id)
+							f.Run(time.Minute)
+							if !slices.Contains(f.holders(testPrompt(1), 0, 1), 1) {
+								f.t.Errorf("the target lacks the prompt after the move: %s", f.describe(id))
+							}
+							return
+						}
+						if requestWaits < time.Minute {
+							f.wantResult(id, "done, deleted 4, skipped 0")
+							f.wantHolders(testPrompt(1), 1)
+							return
+						}
+						want := "failed incomplete, deleted 0, skipped 0, unconfirmed 4"
+						if !hasStatus {
+							want = "done, deleted 0, skipped 4, unconfirmed 4"
+						}
+						f.wantResult(id, want)
+						f.Run(requestWaits)
+						f.wantHolders(testPrompt(1), 0)
+					})
+				})
+			}
+		}
+	}
+}
+
+func TestMove_ReportsUnconfirmedPrefix(t *testing.T) {
+	for keep, want := range map[bool]string{
+		false: "done, deleted 4, skipped 4, unconfirmed 4",
+		true:  "done, deleted 0, skipped 0, unconfirmed 4",
+	} {
+		withFleet(t, 2, nil, func(f *fleet) {
+			prompt := longPrompt(1, 2*promptChunks)
+			f.Server(0).Store(prompt)
+			f.Run(5 * time.Second)
+			f.Server(1).Lookup(testPrompt(1))
+			f.Run(5 * time.Second)
+
+			f.wantResult(f.StartMove(0, 1, prompt, simulation.MoveOptions{KeepSource: keep}), want)
+		})
+	}
+}
+
+func TestMove_NoticesRequestThatOvertakesItsPrefetch(t *testing.T) {
+	withFleet(t, 2, nil, func(f *fleet) {
+		f.store(0, 1, 1)
+		var once sync.Once
+		f.onPrefetch = func(string, *plan.Prompt) error {
+			once.Do(func() { f.After(2*time.Minute, f.Server(1).Lookup(testPrompt(1))) })
+			return nil
+		}
+		id := f.move(0, 1, testPrompt(1))
+		f.wantRunning(id, 110*time.Second)
+		f.wantResult(id, "done, deleted 4, skipped 0")
+		f.wantHolders(testPrompt(1), 1)
+	})
+}
+
+func TestMove_SucceedsBesideUnrelatedTraffic(t *testing.T) {
+	withFleet(t, 2, nil, func(f *fleet) {
+		f.store(0, 1, 2)
+		f.Server(1).Lookup(testPrompt(2))
+		id := f.move(0, 1, testPrompt(1))
+		for n := 10; !f.finished(id) && n < 200; n++ {
+			f.Server(1).Store(testPrompt(n))
+			f.Run(time.Second)
+			f.Server(1).Evict(testPrompt(n))
+		}
+		f.wantResult(id, "done, deleted 4, skipped 0")
+		f.wantHolders(testPrompt(1), 1)
+	})
+}
+
+func TestMove_DoesNotTrustIndexAfterLostEviction(t *testing.T) {
+	for _, gapIsVisible := range []bool{true, false} {
+		withFleet(t, 2, func(_ int, o *options) { o.Link = promptBytes / 8 }, func(f *fleet) {
+			f.store(0, 1, 1)
+			f.store(1, 1, 1)
+			f.loseReports(1, gapIsVisible, func(s simulation.Server) { s.Evict(testPrompt(1)) })
+			f.wantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0")
+			f.wantHolders(testPrompt(1), 1)
+		})
+	}
+}
+
+func TestMove_KeepsItsIDAcrossLeaderChanges(t *testing.T) {
+	// Elect at every point of the move, also for servers whose status cannot prove anything.
+	for delay := time.Duration(0); delay < 8*time.Second; delay += 450 * time.Millisecond {
+		withFleet(t, 2, func(_ int, o *options) { o.Link = promptBytes / 2 }, func(f *fleet) {
+			f.noStatus = true
+			f.store(0, 1, 1)
+			id := f.move(0, 1, testPrompt(1))
+			f.Run(delay)
+			f.Elect()
+			f.await(id)
+			if f.job(id).Result.State != registry.EventDone {
+				t.Errorf("election after %v: got %s, want done", delay, f.describe(id))
+			}
+			f.wantHolders(testPrompt(1), 1)
+		})
+	}
+}
+
+func TestMove_RetriesLockedKeysAndReportsTheRest(t *testing.T) {
+	for lockedFor, want := range map[time.Duration]string{
+		4 * time.Second: "done, deleted 4, skipped 0",
+		time.Minute:     "done, deleted 0, skipped 4",
+	} {
+		withFleet(t, 2, nil, func(f *fleet) {
+			f.store(0, 1, 1)
+			f.After(lockedFor, f.Server(0).Lookup(testPrompt(1)))
+			f.wantResult(f.move(0, 1, testPrompt(1)), want)
+			f.Run(lockedFor)
+		})
+	}
+}
+
+// The prompt has 128 chunks of 80 MiB, as 32,000 tokens of a 70B model do.
+func TestMove_SizesRequestsToFitTheLoadDeadline(t *testing.T) {
+	const mib = 1 << 20
+	for link, maxRequests := range map[int64]int{20 * mib: 130, 100 * mib: 40, 10_000 * mib: 12} {
+		configure := func(_ int, o *options) { o.ObjectBytes, o.Link = 80*mib, link }
+		withFleet(t, 2, configure, func(f *fleet) {
+			prompt := longPrompt(1, 128)
+			f.Server(0).Store(prompt)
+			f.awaitReports()
+			id := f.StartMove(0, 1, prompt, simulation.MoveOptions{Timeout: time.Hour})
+			f.wantResult(id, "done, deleted 128, skipped 0")
+			timeouts := f.Server(1).Cache().Counters().LoadTimeouts
+			if timeouts > 0 || f.prefetchesTo(1) > maxRequests {
+				t.Errorf("%d MiB/s: got %d load timeouts in %d requests, want none in at most %d",
+					link/mib, timeouts, f.prefetchesTo(1), maxRequests)
+			}
+		})
+	}
+}
+
+func TestMove_FromDrainedServerWaitsUntilItIsAPeerAgain(t *testing.T) {
+	withFleet(t, 2, nil, func(f *fleet) {
+		f.store(0, 1, 1)
+		f.await(f.drain(0))
+		f.Run(time.Minute)
+		f.store(0, 2, 2)
+		f.wantResult(f.move(0, 1, testPrompt(2)), "done, deleted 4, skipped 0")
+	})
+}
