@@ -37,8 +37,8 @@ export function jobSummary(job) {
   if (!isKnown(job.copied_bytes)) return job.num_tokens > 0 && el("div", `${bytes(job.num_tokens)} copied`);
   const text = joined([
     `${bytes(job.copied_bytes)} copied`,
-    job.left_bytes > 0 && `${bytes(job.left_bytes)} ${job.finished_us ? "not copied" : "remaining"}`,
-    isKnown(job.saved_fraction) && `${percent(job.saved_fraction)} saved`,
+    job.left_bytes > 0 && `${bytes(job.left_bytes)} ${job.finished_us ? "left over" : "remaining"}`,
+    job.finished_us > 0 && isKnown(job.saved_fraction) && `${percent(job.saved_fraction)} saved`,
   ], ", ");
   return el("div", job.finished_us ? text : meter(job.copied_bytes / (job.copied_bytes + job.left_bytes) || 0, text));
 }

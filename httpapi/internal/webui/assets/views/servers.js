@@ -18,13 +18,16 @@ const tierColumn = (id, label) => ({
   id, label, descending: true, value: s => s[id].used_bytes, cell: s => tierUsage(s[id]),
 });
 
+// modelName omits the organization or directory, for which the column has no room.
+const modelName = model => el("div.model-name", {key: model, title: model}, model.replace(/^.*\/(?=[^/])/s, ""));
+
 const columns = [
   {id: "name", label: "Server", value: s => s.instance_id,
     cell: s => [link(s.instance_id, "servers", s.instance_id), note(s.address ?? "not registered")]},
   {...statusColumn, value: s => 2 * s.problems.some(isUrgent) + (s.state !== "active"),
     cell: s => [serverBadges(s, s.problems), s.job && jobSummary(s.job), problemLines(s.problems)]},
   {id: "models", label: "Models", value: s => s.models?.join(" "),
-    cell: s => s.models?.map(model => el("div", {key: model}, model)) ?? dim(unknown)},
+    cell: s => s.models?.map(modelName) ?? dim(unknown)},
   {id: "hits", label: "Hit rate", hint: hitRateHint, numeric: true, value: s => s.hit_rate,
     cell: s => isKnown(s.hit_rate) ? rate(s.hit_rate) : dim(unknown)},
   tierColumn("l1", "Memory (L1)"),
