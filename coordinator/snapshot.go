@@ -51,6 +51,7 @@ var optionalSections = []optionalSection{
 	erasureSection,
 	disksSection,
 	scannedSection,
+	layoutSection,
 	vanishedSection,
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -195,7 +196,7 @@ func (d *diagnoser) findHolders() {
 		}
 		for _, pool := range d.Pools {
 			d.allHolders = append(d.allHolders, prefixHolder{
-				Backend:       pool.Backend,
+				Backend:       topology.Type(pool.Backend),
 				cacheIdentity: model.cacheIdentity,
 				Tokens:        pool.Chunks * d.Size,
 				isRequested:   isRequested,

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/routers"
@@ -173,7 +174,7 @@ func (s *Server) appendMatch(b []byte, bufs *lookupBuffers) []byte {
 	}
 	b = append(closeJSONArray(b), `,"shared":[`...)
 	for _, pool := range bufs.search.Pools {
-		b = rest.AppendString(append(b, `{"backend":`...), pool.Backend)
+		b = rest.AppendString(append(b, `{"backend":`...), topology.Type(pool.Backend))
 		b = appendInt(b, `,"tokens":`, pool.Chunks*bufs.search.Size)
 		b = append(appendVariant(b, pool.Tags), `},`...)
 	}

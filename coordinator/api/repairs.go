@@ -6,6 +6,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
 )
@@ -98,7 +99,7 @@ func listIncomplete(dir lossReader) []Incomplete {
 	for _, loss := range dir.IncompletePools() {
 		pool := Incomplete{
 			Tier:    chunks.L2.String(),
-			Backend: &loss.Backend,
+			Backend: new(topology.Type(loss.Backend)),
 			Since:   optionalTimestamp(loss.Since),
 			Batches: loss.Batches,
 			Events:  loss.Events,

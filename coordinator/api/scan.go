@@ -46,13 +46,16 @@ var bodyScanStep = rest.Schema{
 	{Name: "adapter", Kind: rest.KindString, Required: true, Words: disks.Backends, Doc: "The disk's adapter."},
 	{Name: "step", Kind: rest.KindString, Required: true, Doc: "The step of the scan.", Words: []string{
 		diskscan.StepIdentify, diskscan.StepBegin, diskscan.StepAdd, diskscan.StepRemove, diskscan.StepPause,
-		diskscan.StepFinish}},
+		diskscan.StepFinish, diskscan.StepWitnesses, diskscan.StepSightings}},
 	{Name: "term", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "From the response to begin."},
 	{Name: "number", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "From the response to begin."},
 	{Name: "keys", Kind: rest.KindAny, Doc: "Keys as in the download; to add, with sizes_bytes and ages_ms.",
 		Shape: map[string]any{"type": "array", "items": map[string]any{"type": "object"}}},
 	{Name: "unindexed", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "identify: the number of unindexed files."},
 	{Name: "indexed", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "identify: the number of indexed files."},
+	{Name: "sightings", Kind: rest.KindAny, Doc: "sightings: the witnesses, with total and present instead of keys.",
+		Shape: map[string]any{"type": "array", "items": map[string]any{"type": "object"}}},
+	{Name: "confirmed", Kind: rest.KindBool, Doc: "sightings: whether the directory is known to be the server's."},
 	{Name: "losses", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "finish: from the first line of the download."},
 	{Name: "processes", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "finish: from the first line of the download."},
 	{Name: "leftovers", Kind: rest.KindInt, Most: math.MaxInt64,
@@ -125,6 +128,12 @@ func (s *Server) handleScanStep(w http.ResponseWriter, r *http.Request, body res
 			return badRequest("invalid keys: " + err.Error())
 		}
 	}
+	if sightings := body["sightings"]; sightings.Present {
+		if err := json.Unmarshal(sightings.Raw, &request.Sightings); err != nil {
+			return badRequest("invalid sightings: " + err.Error())
+		}
+	}
+	request.Confirmed = body["confirmed"].Boolean
 	scans, err := s.scans(w, r)
 	if err != nil {
 		return err

@@ -7,6 +7,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
@@ -54,7 +56,7 @@ func (s *Server) viewStorage(ctx context.Context, timeout time.Duration, evictio
 
 // limit returns the limit of a pool in bytes, or 0 if it has none.
 func (v *storageView) limit(pool evict.PoolUsage) int64 {
-	return v.Policy.Limit(pool.Backend, pool.Capacity)
+	return v.Policy.Limit(topology.Type(pool.Backend), pool.Capacity)
 }
 
 // storageResponse is the response of GET /storage. A pointer is nil if the value is unknown or not set.
@@ -96,9 +98,9 @@ func (s *Server) handleStorage(w http.ResponseWriter, r *http.Request) error {
 	for _, usage := range view.pools {
 		report, servers := view.reports[usage.Pool], s.opts.Directory.MountingServers(usage.Pool)
 		pool := storagePool{
-			Name:        evict.PoolName(usage.Pool),
+			Name:        pools.Name(s.opts.Directory, usage.Pool),
 			Instance:    nilIfZero(usage.Instance),
-			Backend:     usage.Backend,
+			Backend:     topology.Type(usage.Backend),
 			Shared:      usage.Instance == "",
 			Servers:     len(servers),
 			Used:        usage.Bytes,
@@ -134,7 +136,7 @@ func (s *Server) storageFeature() feature {
 			Values: func(sample *planeSample, emit func(float64, ...string)) {
 				for _, pool := range sample.storage().pools {
 					if bytes := value(sample.storage(), pool); bytes != nil {
-						emit(float64(*bytes), evict.PoolName(pool.Pool))
+						emit(float64(*bytes), pools.Name(s.opts.Directory, pool.Pool))
 					}
 				}
 			}}
@@ -178,7 +180,7 @@ func (s *Server) evictionMetric(name, unit string, value func(l2policy.Amount) i
 			for _, pool := range view.pools {
 				series := func(reason string, enabled bool, amount l2policy.Amount) {
 					if enabled || amount.Keys > 0 {
-						emit(float64(value(amount)), evict.PoolName(pool.Pool), reason)
+						emit(float64(value(amount)), pools.Name(s.opts.Directory, pool.Pool), reason)
 					}
 				}
 				evicted := view.reports[pool.Pool].Evicted

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -112,7 +113,7 @@ func storageUsage(dir usageReader) (byServer map[string]*Usage, sharedPools []st
 	for _, key := range slices.SortedFunc(maps.Keys(usedBytes), byTierAndBackend) {
 		module := storageModule{
 			Tier:     key.Tier.String(),
-			Backend:  key.Backend,
+			Backend:  topology.Type(key.Backend),
 			Shared:   key.Shared,
 			Used:     usedBytes[key],
 			Capacity: capacityBytes[key],

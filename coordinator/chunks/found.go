@@ -2,8 +2,7 @@ package chunks
 
 import "github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
 
-// This file changes the placements of L2 without cache events: it adds the files that a scan has found, and moves a
-// disk to another server.
+// This file adds the files that a scan has found.
 
 const (
 	// foundClockLimit divides the values of the LRU clock once a scan has added a file. Lower values are the times at
@@ -71,49 +70,6 @@ func (t *Table) reserveFoundClock() {
 			row.SetLastUsed(row.LastUsed() + foundClockLimit)
 		}
 	})
-}
-
-// MoveStorage moves all placements in the storage of one holder to another holder. Keys that both have keep the
-// placement of the target. The times of last use do not change. Only the writer may call MoveStorage.
-//
-// Cost: MoveStorage visits all rows, unless the source is empty.
-func (t *Table) MoveStorage(from, to Holder) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	source := t.storages.ids[from.storageKey()]
-	if source == 0 || from.storageKey() == to.storageKey() {
-		return
-	}
-	holderID := t.internHolder(to)
-	target := t.holderAttrs[holderID].storageID
-	var moved []rows.Record
-	t.updateRows(func(rowNum uint32, row *rows.Row) {
-		moved = moved[:0]
-		var inTarget uint16
-		for _, record := range t.rows.Records(row) {
-			switch attrs := &t.holderAttrs[record.Holder()]; {
-			case attrs.dropped:
-			case attrs.storageID == source:
-				moved = append(moved, record)
-			case attrs.storageID == target:
-				inTarget |= record.Ranks()
-			}
-		}
-		if len(moved) == 0 {
-			return
-		}
-		t.copyOnWrite(rowNum)
-		t.purgeDeadRecords(rowNum)
-		sum := t.rowSum(rowNum)
-		for _, record := range moved {
-			if ranks := record.Ranks() &^ inTarget; ranks != 0 {
-				t.putRecord(row, sum, rows.NewRecord(holderID, record.Size(), ranks))
-			}
-			t.removeRanks(row, sum, source, record.Ranks(), noRecord)
-		}
-	})
-	t.reclaimIDs()
-	t.visibilityVersion++
 }
 
 // updateRows calls update for each row that is in use. The caller must hold t.mu for writing, which updateRows releases

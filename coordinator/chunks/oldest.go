@@ -1,7 +1,10 @@
 package chunks
 
 import (
+	"cmp"
+	"math"
 	"math/bits"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
 	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
@@ -18,12 +21,17 @@ func (t *Table) ScanOldest(queries []*oldest.Query, nowMinute int64, keepGoing f
 		*oldest.Query
 		lastRow uint32 // A row can have several records in one scope.
 	}
-	byStorage := map[storageKey][]*cursor{}
+	type poolKey struct {
+		storageKey
+		writer string
+	}
+	byPool := map[poolKey][]*cursor{}
 	bySalt := map[string][]*cursor{}
 	for _, q := range queries {
 		if q.HasPool {
-			key := storageKey{instance: q.Instance, backend: q.Backend, tier: L2, shared: q.Instance == ""}
-			byStorage[key] = append(byStorage[key], &cursor{Query: q})
+			storage := storageKey{instance: q.Instance, backend: q.Backend, tier: L2, shared: q.Instance == ""}
+			key := poolKey{storageKey: storage, writer: q.Writer}
+			byPool[key] = append(byPool[key], &cursor{Query: q})
 		} else {
 			bySalt[q.Salt] = append(bySalt[q.Salt], &cursor{Query: q})
 		}
@@ -61,7 +69,9 @@ func (t *Table) ScanOldest(queries []*oldest.Query, nowMinute int64, keepGoing f
 			}
 			inL2 = true
 			if holder := t.holders.entries[id].value.Holder; byHolder[id].holder != holder {
-				byHolder[id] = cachedHolder{holder: holder, cursors: byStorage[holder.storageKey()]}
+				cursors := slices.Concat(byPool[poolKey{storageKey: holder.storageKey()}],
+					byPool[poolKey{storageKey: holder.storageKey(), writer: holder.Instance}])
+				byHolder[id] = cachedHolder{holder: holder, cursors: cursors}
 			}
 			match(byHolder[id].cursors, rowNum, row)
 		}
@@ -83,6 +93,9 @@ func (t *Table) usedIn(scope *oldest.Scope, row *rows.Row, nowMinute int64) int6
 	if scope.ByMinute {
 		return t.minutes.lastUse(row.Stamp(), nowMinute)
 	}
+	if scope.NewestFirst {
+		return math.MaxInt64 - int64(row.LastUsed())
+	}
 	return int64(row.LastUsed())
 }
 
@@ -97,7 +110,7 @@ func (t *Table) CandidateEntries(scope *oldest.Scope, c oldest.Candidate, nowMin
 		return nil
 	}
 	storage := storageKey{instance: scope.Instance, backend: scope.Backend, tier: L2, shared: scope.Instance == ""}
-	filter := Filter{Tier: L2, Instance: scope.Instance, Backend: scope.Backend}
+	filter := Filter{Tier: L2, Instance: cmp.Or(scope.Writer, scope.Instance), Backend: scope.Backend}
 	hash := t.appendHash(nil, row, t.longHashes[c.Row])
 	var ranks uint16
 	for _, record := range t.rows.Records(row) {

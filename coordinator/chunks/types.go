@@ -3,6 +3,8 @@ package chunks
 import (
 	"iter"
 	"math/bits"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
 // Tier is one of LMCache's two storage levels.
@@ -136,7 +138,7 @@ type Filter struct {
 func (f *Filter) matches(h *Holder) bool {
 	return (f.Tier == 0 || h.Tier == f.Tier) &&
 		(f.Instance == "" || h.Instance == f.Instance) &&
-		(f.Backend == "" || h.Backend == f.Backend)
+		(f.Backend == "" || h.Backend == f.Backend || h.Shared && topology.Type(h.Backend) == f.Backend)
 }
 
 // predicate returns the filter as a holder predicate for Table.scanRows, or nil if the filter matches every holder.

@@ -35,10 +35,12 @@ func (d *Directory) applyBatch(b *Batch, now int64, rule incarnationRule) Verdic
 	}
 
 	d.mu.Lock()
+	b = d.inStore(b)
 	verdict := d.admitBatch(b, now, rule)
 	*d.batchStats.counter(verdict)++
 	if verdict == Applied {
 		d.recordChangedChunks(b)
+		d.recordServedModels(b)
 		d.recordLastBatch(b, now)
 	}
 	d.mu.Unlock()

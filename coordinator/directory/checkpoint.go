@@ -46,6 +46,9 @@ func (d *Directory) ImportCheckpoint(step *CheckpointImport) (next int64) {
 	next, batches := d.admitImportStep(step)
 	for _, b := range batches {
 		d.storePrefixes(b.Contents)
+		d.mu.Lock()
+		d.recordServedModels(b)
+		d.mu.Unlock()
 		b.applyTo(d.Chunks())
 	}
 	return next

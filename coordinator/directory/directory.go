@@ -8,6 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -94,6 +95,7 @@ type state struct {
 	repairs         RepairState                      // repair counters, and the current pool repair
 	scannedPools    orderedMap[Pool, Pool]           // see Scanned
 	disks           orderedMap[Pool, Disk]           // locations of the private L2 pools
+	layout          *topology.Layout                 // the store behind each L2 adapter
 
 	// Token IDs of chunks.
 	generations     tokenGenerations // empty once prefixStoreOnly is set

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
 // This file defines L2 pools, and tracks which servers mount each pool.
@@ -15,7 +16,7 @@ const p2pBackend = "p2p"
 // is identified by its backend alone.
 type Pool struct {
 	Instance string // ID of the server that owns a private pool; "" for a shared pool
-	Backend  string // type of the L2 adapter, such as "fs" or "s3"
+	Backend  string // type of the L2 adapter, such as "fs" or "s3"; further shared stores are "s3#2" and so on
 }
 
 // Mount is an L2 pool as one server reports it.
@@ -57,7 +58,7 @@ func (p Pool) Has(table *chunks.Table, key chunks.Key, entry *chunks.Entry) bool
 // every added placement would count toward the tenant's quota.
 func (p Pool) IndexedElsewhere(entry *chunks.Entry) bool {
 	inOtherPool := func(placement chunks.Placement) bool {
-		sameBackend := placement.Tier == chunks.L2 && placement.Backend == p.Backend
+		sameBackend := placement.Tier == chunks.L2 && topology.Type(placement.Backend) == p.Backend
 		return sameBackend && (placement.Shared || placement.Instance != p.Instance)
 	}
 	return !p.isShared() && slices.ContainsFunc(entry.Placements, inOtherPool)
@@ -92,12 +93,11 @@ func (c *Cursor) mountsPool(p Pool) bool {
 	return slices.Contains(c.currentMounts(), Mount{Backend: p.Backend, Shared: p.isShared()})
 }
 
-// Adapters returns the backends of a server's L2 adapters in the server's own order, without the P2P adapter.
+// Adapters returns the types of a server's L2 adapters in the server's own order, without the P2P adapter.
 func (d *Directory) Adapters(instance string) (backends []string) {
-	stream, _ := lookup(d, &d.streams, instance)
-	for _, mount := range stream.currentMounts() {
-		if mount.Backend != p2pBackend && !slices.Contains(backends, mount.Backend) {
-			backends = append(backends, mount.Backend)
+	for _, adapter := range d.adapters(instance) {
+		if !slices.Contains(backends, adapter.Type) {
+			backends = append(backends, adapter.Type)
 		}
 	}
 	return backends

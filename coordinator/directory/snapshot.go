@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 )
 
@@ -37,6 +38,7 @@ type FullState struct {
 	// Erasure is the result of Directory.RequestedErasure.
 	Erasure int64
 
+	layout   *topology.Layout
 	vanished []vanished.Server // oldest first
 }
 
@@ -87,6 +89,7 @@ func (d *Directory) isInitial() bool {
 		d.incompletePools.len() == 0 &&
 		d.repairs.isInitial() &&
 		d.disks.len() == 0 &&
+		d.layout == nil &&
 		d.generations.number == 0 &&
 		!d.prefixStoreOnly &&
 		d.quotas.len() == 0 &&
@@ -121,6 +124,7 @@ func (c *Captured) FullState() *FullState {
 		Restored:        c.replicatedRestoreMarks(),
 		PrefixStoreOnly: c.prefixStoreOnly,
 		Erasure:         c.erasure,
+		layout:          c.layout,
 		vanished:        c.vanished.toSlice(),
 	}
 	slices.SortFunc(full.Cursors, func(a, b Cursor) int { return strings.Compare(a.Instance, b.Instance) })
@@ -138,6 +142,7 @@ func (d *Directory) Load(full *FullState, table *chunks.Table) (install func(), 
 		repairs:             full.Healing,
 		prefixStoreOnly:     full.PrefixStoreOnly,
 		erasure:             full.Erasure,
+		layout:              full.layout,
 		defaultQuotaPlusOne: full.DefaultQuota + 1,
 		idempotencyKeys:     full.Once,
 		tickets:             full.Tickets,

@@ -2,12 +2,15 @@ package heal
 
 import (
 	"context"
+	"maps"
 	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
@@ -29,15 +32,44 @@ func (h *Healer) trackDisks(ctx context.Context, lister pathLister) {
 					"error", err)
 			}
 		}
+		if update := tracker.Update(); update != nil {
+			if _, err := h.commit(ctx, topology.Encode(*update)); err != nil && ctx.Err() == nil {
+				h.warnings.Log(h.opts.Logger.Warn, "disks", "cannot record the stores of MP servers; will retry",
+					"error", err)
+			}
+		}
 		paths := make([]map[string][]string, len(ask))
 		errs := make([]error, len(ask))
 		var requests sync.WaitGroup
 		for i, server := range ask {
-			requests.Go(func() { paths[i], errs[i] = lister.DiskPaths(ctx, server) })
+			requests.Go(func() { paths[i], errs[i] = h.locateAdapters(ctx, lister, server) })
 		}
 		requests.Wait()
 		for i, server := range ask {
 			tracker.Answered(time.Now(), server, paths[i], errs[i])
 		}
 	}
+}
+
+// locateAdapters returns the location of each of a server's L2 adapters, by type. It is empty if the adapter has none.
+func (h *Healer) locateAdapters(ctx context.Context, lister pathLister,
+	server directory.Server) (map[string][]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
+	defer cancel()
+	reported, err := lister.DiskPaths(ctx, server)
+	if err != nil {
+		return nil, err
+	}
+	types, err := h.opts.Servers.Adapters(ctx, server)
+	if err != nil && !servers.Refuses(err, "") { // Older servers do not have this endpoint.
+		return nil, err
+	}
+	locations, counts := map[string][]string{}, map[string]int{}
+	maps.Copy(locations, reported)
+	for _, adapterType := range types {
+		if counts[adapterType]++; counts[adapterType] > len(locations[adapterType]) {
+			locations[adapterType] = append(locations[adapterType], "")
+		}
+	}
+	return locations, nil
 }

@@ -431,9 +431,8 @@ func TestHealer_BusyPool(t *testing.T) {
 	})
 }
 
-// Servers with different buckets seem to share one pool. What is in one of them stays known, though
-// the listing of another one lacks it, also while the first server is away or does not answer. What
-// was lost about any of them is repaired if all can be asked.
+// Servers with different buckets start in one pool, which a listing splits. The keys of a bucket stay in the index
+// while its server is away or does not respond.
 func TestHealer_OtherBucket(t *testing.T) {
 	for _, c := range []struct {
 		about      string
@@ -444,11 +443,11 @@ func TestHealer_OtherBucket(t *testing.T) {
 	}{
 		{"both are asked", 20, 0, func(*fleet) {}, 42, true},
 		{"one is from before", 0, 0, func(f *fleet) { f.servers["s1"].bucket["old"] = 1 }, 7, true},
-		{"much is in both", 5, 95, func(*fleet) {}, 107, true},
+		{"much is in both", 5, 95, func(*fleet) {}, 202, true},
 		{"one has left", 20, 0, func(f *fleet) {
 			f.commit(coordinator.EncodeDeregister("s1", 0, registry.Micros(time.Now().UnixMicro())))
 		}, 43, false},
-		{"one does not answer", 20, 0, func(f *fleet) { f.servers["s1"].deaf = true }, 43, false},
+		{"one does not answer", 20, 0, func(f *fleet) { f.servers["s1"].deaf = true }, 42, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFleet(t, 1)

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/keybatch"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
@@ -49,6 +50,12 @@ type poolRepair struct {
 	keysInOtherPools int
 	// rejectedKeys counts the listed keys whose tags the directory does not admit. They make the repair fail.
 	rejectedKeys int
+	// defers is true while a shared pool does not take the keys that another pool of its type has, because the two may
+	// turn out to be one store. deferredKeys counts them.
+	defers       bool
+	deferredKeys int
+
+	scratch chunks.Entry
 }
 
 // repairPool lists a pool, beginning with lister, corrects its index and marks it as complete, or as unlistable if a
@@ -121,6 +128,11 @@ func (r *poolRepair) confirmRemoval(ctx context.Context) error {
 	if err := r.barrier.Wait(ctx); err != nil {
 		return fmt.Errorf("cannot confirm that this replica is the leader: %w", err)
 	}
+	return r.checkListers()
+}
+
+// checkListers returns an error unless each listing came from a current registration.
+func (r *poolRepair) checkListers() error {
 	for _, lister := range r.listedBy {
 		current, mounts := r.pools.MountingServer(lister.ID, r.Pool)
 		if !mounts || current.Lease != lister.Lease {
@@ -159,7 +171,7 @@ func (r *poolRepair) isListable(ctx context.Context) (bool, error) {
 	}
 	adapters := 0
 	for _, adapterType := range types {
-		if adapterType == r.Backend {
+		if adapterType == topology.Type(r.Backend) {
 			adapters++
 		}
 	}
@@ -178,11 +190,11 @@ func (r *poolRepair) listPage(ctx context.Context, from directory.Server, token 
 	size int) (servers.Page, error) {
 	ctx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
 	defer cancel()
-	p, err := r.opts.Servers.List(ctx, from, r.Backend, token, size)
+	p, err := r.opts.Servers.List(ctx, from, topology.Type(r.Backend), token, size)
 	switch {
 	case err != nil:
 		return p, fmt.Errorf("cannot list backend %q on MP server %q: %w", r.Backend, from.ID, err)
-	case p.Adapter != r.Backend || p.Shared != (r.Instance == ""):
+	case p.Adapter != topology.Type(r.Backend) || p.Shared != (r.Instance == ""):
 		return p, fmt.Errorf("MP server %q listed a different pool (adapter %.80q, shared %t)",
 			from.ID, p.Adapter, p.Shared)
 	case token != "" && p.Next == token:
@@ -200,18 +212,25 @@ func (r *poolRepair) listPage(ctx context.Context, from directory.Server, token 
 
 // reconcile adds the listed keys of each of the pool's buckets, and then removes the indexed keys that none had.
 func (r *poolRepair) reconcile(ctx context.Context) error {
+	if err := r.listAndJudge(ctx); err != nil {
+		return err
+	}
 	for {
-		if err := r.addListedKeys(ctx); err != nil {
-			return err
-		}
-		next, err := r.findOtherBucket(ctx)
+		others, err := r.findOtherBuckets(ctx)
 		if err != nil {
 			return err
 		}
-		if next == nil {
+		if len(others) == 0 {
 			break
 		}
-		r.lister = *next
+		if err := r.judge(ctx, nil, others); err != nil {
+			return err
+		}
+		// Below format level 6, the buckets stay in one pool.
+		r.lister = others[0]
+		if err := r.addListedKeys(ctx); err != nil {
+			return err
+		}
 	}
 
 	var err error
@@ -257,8 +276,12 @@ func (r *poolRepair) addListedKeys(ctx context.Context) error {
 func (r *poolRepair) addPage(ctx context.Context, page servers.Page) error {
 	table := r.pools.Chunks()
 	var indexed chunks.Entry
+	sameType := func(p chunks.Placement) bool {
+		return p.Tier == chunks.L2 && topology.Type(p.Backend) == topology.Type(r.Backend)
+	}
 	for _, object := range page.Entries {
 		r.listed = append(r.listed, r.fingerprint(object.Key))
+		indexed.Placements = indexed.Placements[:0]
 		if r.Has(table, object.Key, &indexed) {
 			continue
 		}
@@ -268,6 +291,8 @@ func (r *poolRepair) addPage(ctx context.Context, page servers.Page) error {
 			r.rejectedKeys++
 		case r.IndexedElsewhere(&indexed):
 			r.keysInOtherPools++
+		case r.defers && slices.ContainsFunc(indexed.Placements, sameType):
+			r.deferredKeys++
 		default:
 			if err := r.queueCorrection(ctx, directory.Add, object.Key, object.Size); err != nil {
 				return err

@@ -83,6 +83,12 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 			if errors.Is(err, cluster.ErrStopped) || ctx.Err() != nil {
 				return
 			}
+			if errors.Is(err, errPoolsChanged) {
+				h.opts.Logger.Info("a listing has shown which MP servers share a store; regrouped their pools",
+					"backend", loss.Backend, "listed_by", lister.ID)
+				delete(schedules, loss.Pool)
+				err = nil
+			}
 			h.Passes.Done(time.Now(), err)
 			if err != nil {
 				h.warnings.Log(h.opts.Logger.Warn, "l2",

@@ -19,17 +19,17 @@ const (
 	maxUnverifiedPercent = 10
 )
 
-// findOtherBucket returns a server of a shared pool that seems to use a bucket that has not been listed, or nil.
-// LMCache identifies a shared pool only by its adapter type, so servers with different buckets appear to share one.
+// findOtherBuckets returns the servers of a shared pool that seem to use a bucket that has not been listed. One
+// endpoint can lead to several buckets.
 //
 // A server qualifies if its first page has a key that no earlier listing had and that no event explains.
-func (r *poolRepair) findOtherBucket(ctx context.Context) (*directory.Server, error) {
+func (r *poolRepair) findOtherBuckets(ctx context.Context) (others []directory.Server, err error) {
 	if r.Instance != "" {
 		return nil, nil
 	}
 	type newKey struct {
 		server *directory.Server
-		hash   []byte
+		chunks.Key
 	}
 	var newKeys []newKey
 	unreachable := r.pools.CountUnreachableServers(r.Pool)
@@ -45,7 +45,7 @@ func (r *poolRepair) findOtherBucket(ctx context.Context) (*directory.Server, er
 		}
 		for _, object := range page.Entries {
 			if !r.isListed(object.Key) {
-				newKeys = append(newKeys, newKey{server: &server, hash: object.Hash})
+				newKeys = append(newKeys, newKey{server: &server, Key: object.Key})
 			}
 		}
 		if !backoff.Sleep(ctx, pageDelay) {
@@ -53,13 +53,28 @@ func (r *poolRepair) findOtherBucket(ctx context.Context) (*directory.Server, er
 		}
 	}
 
-	if len(newKeys) > 0 && !backoff.Sleep(ctx, maxEventDelay) {
-		return nil, ctx.Err()
-	}
-	for _, key := range newKeys {
-		if !r.pools.ChangedDuringRepair(key.hash) {
-			return key.server, nil
+	if len(newKeys) > 0 {
+		// Another fleet may have written a key since the listing, and sends no events to this one.
+		page, err := r.listPage(ctx, r.lister, "", pageSize)
+		if err != nil {
+			return nil, err
 		}
+		if !backoff.Sleep(ctx, maxEventDelay) {
+			return nil, ctx.Err()
+		}
+		listedNow := map[chunks.Name]bool{}
+		for _, object := range page.Entries {
+			listedNow[object.Name()] = true
+		}
+		for _, key := range newKeys {
+			isKnown := len(others) > 0 && others[len(others)-1].ID == key.server.ID
+			if !isKnown && !listedNow[key.Name()] && !r.pools.ChangedDuringRepair(key.Hash) {
+				others = append(others, *key.server)
+			}
+		}
+	}
+	if len(others) > 0 {
+		return others, nil
 	}
 	indexed, unlisted := r.forEachUnlisted(func(chunks.Key) {})
 	if unreachable > 0 && unlisted*100 > indexed*maxUnverifiedPercent {

@@ -8,6 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
 // Removed is the result of a delete command.
@@ -141,7 +142,8 @@ func findL2Copies(d *directory.Directory, serverID string, keys []chunks.Key) l2
 			if _, mounts := d.MountingServer(serverID, pool); placement.Tier != chunks.L2 || !mounts {
 				continue
 			}
-			copies.byBackend[placement.Backend] = append(copies.byBackend[placement.Backend], key)
+			adapterType := topology.Type(placement.Backend)
+			copies.byBackend[adapterType] = append(copies.byBackend[adapterType], key)
 
 			deleter := serverID
 			if _, mounts := d.MountingServer(placement.Instance, pool); mounts && placement.Instance != serverID {

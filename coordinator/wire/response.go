@@ -5,6 +5,7 @@ import (
 	"strconv"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
@@ -60,7 +61,7 @@ func appendPlacement(b []byte, h *chunks.Holder, size int64) []byte {
 	b = append(b, `,"tier":"`...)
 	b = append(b, h.Tier.String()...)
 	b = append(b, `","backend":`...)
-	b = rest.AppendString(b, h.Backend)
+	b = rest.AppendString(b, topology.Type(h.Backend))
 	b = append(b, `,"size_bytes":`...)
 	b = strconv.AppendInt(b, size, 10)
 	b = append(b, `,"shared":`...)

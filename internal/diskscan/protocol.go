@@ -26,6 +26,8 @@ type Target struct {
 	Losses uint64 `json:"losses"`
 	// Processes is a fingerprint of the processes that mount the pool. A scan is complete only if it has not changed.
 	Processes int64 `json:"processes"`
+	// Witnesses is true if the cluster accepts StepWitnesses and StepSightings.
+	Witnesses bool `json:"witnesses,omitempty"`
 }
 
 // Line is one JSON line of the response to GET: first the target, then the indexed keys, and then the end.
@@ -85,6 +87,10 @@ const (
 	// StepIdentify looks for another server's pool that has a sample of the unindexed files. If that server has left,
 	// its index moves to the scanned pool.
 	StepIdentify = "identify"
+	// StepWitnesses asks for recent files of the servers that could share the directory, and StepSightings reports
+	// which of them exist. The cluster may then split or merge pools.
+	StepWitnesses = "witnesses"
+	StepSightings = "sightings"
 	// StepBegin starts a repair, unless another one is in progress. From then on, cache events override corrections.
 	StepBegin = "begin"
 	// StepAdd and StepRemove correct the index.
@@ -111,6 +117,9 @@ type Request struct {
 	// Unindexed is the number of files that the keys of StepIdentify were drawn from, and Indexed that of the others.
 	Unindexed int64 `json:"unindexed,omitempty"`
 	Indexed   int64 `json:"indexed,omitempty"`
+	// Sightings is for StepSightings, and Confirmed is true if the directory is known to be the server's.
+	Sightings []Witness `json:"sightings,omitempty"`
+	Confirmed bool      `json:"confirmed,omitempty"`
 	// Losses and Processes are those of the Target, for StepFinish.
 	Losses    uint64 `json:"losses,omitempty"`
 	Processes int64  `json:"processes,omitempty"`
@@ -132,4 +141,7 @@ type Response struct {
 	// Previous is the departed server whose index StepIdentify has moved, and Other a running server with those files.
 	Previous string `json:"previous_instance_id,omitempty"`
 	Other    string `json:"other_instance_id,omitempty"`
+	// Witnesses answers StepWitnesses. Moved is true if StepSightings has moved keys between pools.
+	Witnesses []Witness `json:"witnesses,omitempty"`
+	Moved     bool      `json:"moved,omitempty"`
 }

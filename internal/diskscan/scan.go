@@ -86,6 +86,8 @@ type Result struct {
 	Removed int64 `json:"removed"`
 	// Previous is the ID under which the disk was indexed before, if the scan has recognized it.
 	Previous string `json:"previous_instance_id,omitempty"`
+	// SharesWith is another server that writes to the directory, although not both declare it as shared.
+	SharesWith string `json:"shares_with,omitempty"`
 }
 
 // Run performs the scan. After an error, the result counts the corrections so far.
@@ -109,6 +111,12 @@ func (s *Scan) Run(ctx context.Context) (Result, error) {
 
 	// Removing first keeps the usage from rising above its true value, which could start an eviction.
 	err = s.correct(ctx, c, StepRemove, &c.missing, &s.result.Removed)
+	if err == nil && len(c.unindexed.keys) > 0 && !c.target.Shared && c.target.Witnesses {
+		// Scans take turns. If another server's scan has just indexed the same files, they are witnesses now.
+		if err = s.awaitTurn(ctx); err == nil {
+			_, err = s.showWriters(ctx, c)
+		}
+	}
 	if err == nil {
 		err = s.correct(ctx, c, StepAdd, &c.unindexed, &s.result.Added)
 	}
@@ -128,7 +136,7 @@ func (s *Scan) Run(ctx context.Context) (Result, error) {
 // compareAndIdentify compares the directory with the index, and checks that it is the server's. If the files are
 // indexed under a departed server, the cluster moves that index, and the comparison is repeated.
 func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
-	c, err := s.compare(ctx)
+	c, err := s.compareInOwnPool(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -136,7 +144,7 @@ func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
 		return nil, err
 	}
 	unindexed := len(c.unindexed.keys)
-	if unindexed == 0 || c.target.Shared {
+	if unindexed == 0 || c.target.Shared || s.result.SharesWith != "" {
 		return c, nil
 	}
 
@@ -156,10 +164,24 @@ func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
 		s.result.Previous = identity.Previous
 		return s.compare(ctx)
 	case identity.Other != "" && !s.Force && !matches:
-		return nil, fmt.Errorf("%w: its files are those of %s, not of %s", ErrWrongDirectory, identity.Other,
-			s.Instance)
+		return nil, s.otherServerError(identity.Other)
 	}
 	return c, nil
+}
+
+// compareInOwnPool compares the directory with the index until the cluster agrees about who shares the pool.
+func (s *Scan) compareInOwnPool(ctx context.Context) (*comparison, error) {
+	for range maxAttempts {
+		c, err := s.compare(ctx)
+		if err != nil {
+			return nil, err
+		}
+		s.result.Adapter = c.target.Adapter
+		if moved, err := s.showWriters(ctx, c); err != nil || !moved {
+			return c, err
+		}
+	}
+	return nil, errors.New("the servers of the pool kept changing during the scan")
 }
 
 // correct commits the keys of a list that still differ from the directory, and adds the corrections to count.

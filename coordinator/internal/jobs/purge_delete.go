@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
 const (
@@ -180,8 +181,9 @@ func (p *purger) send(q *purgeRequest, then func()) {
 		deletion := plan.Deletion{Keys: q.keys, Tier: q.holder.Tier.String()}
 		if q.holder.Tier == chunks.L1 {
 			deletion.Force = new(p.spec.Force && !s.lockedSince.IsZero() && p.Since(s.lockedSince) >= lockPatience)
-		} else if !slices.Equal(p.Directory.Adapters(adapter.Server), []string{adapter.Backend}) {
-			deletion.Adapter = adapter.Backend // Also if the server has dropped the adapter, so that it refuses.
+		} else if !slices.Equal(p.Directory.Adapters(adapter.Server), []string{topology.Type(adapter.Backend)}) {
+			// The adapter is also named if the server has dropped it, so that the server refuses.
+			deletion.Adapter = topology.Type(adapter.Backend)
 		}
 		return deletion, nil
 	}

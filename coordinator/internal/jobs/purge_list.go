@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
 // A purge lists the stores that LMCache can list, and deletes what it finds through the server that has listed it.
@@ -87,7 +88,7 @@ func (l *poolLister) startPass(i *inspection, previousKeys, previousBytes int64)
 }
 
 func (l *poolLister) listPage(pass *listing, token string) {
-	page := &plan.List{Server: pass.server, Adapter: pass.pool.Backend, Token: token}
+	page := &plan.List{Server: pass.server, Adapter: topology.Type(pass.pool.Backend), Token: token}
 	l.Do(page, func() {
 		switch {
 		case plan.Refuses(page.Err, "does not support listing"):

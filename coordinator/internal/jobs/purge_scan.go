@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
 )
 
@@ -75,7 +76,7 @@ func (p *purger) scanAfterDeletes(inspections []*inspection, then func()) {
 func (p *purger) collectScans(scans []*inspection, firstContact time.Duration, acceptErrors bool) (complete bool) {
 	complete = true
 	for _, i := range scans {
-		adapter := l2adapter.Adapter{Server: i.server.ID, Backend: i.pool.Backend}
+		adapter := l2adapter.Adapter{Server: i.server.ID, Backend: topology.Type(i.pool.Backend)}
 		sidecar := p.Inspector.Sidecar(p.job.ID, adapter)
 		if sidecar.CheckIns != p.sidecars[adapter].checkIns {
 			p.sidecars[adapter] = sidecarContact{checkIns: sidecar.CheckIns, at: p.Now()}

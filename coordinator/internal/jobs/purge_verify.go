@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
 // After its deletes, a purge inspects every L2 store without relying on the index: sidecars scan the disks
@@ -34,7 +35,9 @@ type inspection struct {
 	leftover  string
 }
 
-func (i *inspection) isDisk() bool { return slices.Contains(disks.Backends, i.pool.Backend) }
+func (i *inspection) isDisk() bool {
+	return slices.Contains(disks.Backends, topology.Type(i.pool.Backend))
+}
 
 // verification holds the inspections that have followed the latest delete.
 type verification struct {
@@ -190,7 +193,7 @@ func (p *purger) coverage() coverage {
 		var cause string
 		var leftovers *inspection
 		for _, server := range servers {
-			mounted[server.ID] = append(mounted[server.ID], pool.Backend)
+			mounted[server.ID] = append(mounted[server.ID], topology.Type(pool.Backend))
 			i := byMount[mount{pool, server.ID}]
 			if i == nil || !i.done {
 				missed = append(missed, server.ID)

@@ -18,6 +18,10 @@ type Scope struct {
 
 	// ByMinute orders chunks by the minute of their last use in any tier, instead of by the LRU clock of L2.
 	ByMinute bool
+	// NewestFirst reverses the order of the LRU clock.
+	NewestFirst bool
+	// Writer, if not empty, limits a pool to the copies that this server has reported.
+	Writer string
 }
 
 // Candidate is a row of the table at the time of a scan. It has no pointers, so millions of them are cheap to keep.

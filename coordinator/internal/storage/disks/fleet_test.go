@@ -1,6 +1,7 @@
 package disks
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -13,7 +14,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -34,11 +37,12 @@ type fleet struct {
 type server struct {
 	*fleet
 	id, path         string
+	basePath         string // as reported, if it differs from path
 	incarnation, seq int64
 	shared, closed   bool // closed is true if the HTTP port does not respond
 }
 
-func newFleet(t *testing.T) *fleet { return newFleetAt(t, registry.NewestLevel) }
+func newFleet(t *testing.T) *fleet { return newFleetAt(t, formatlevel.Level6) }
 
 func newFleetAt(t *testing.T, level int) *fleet {
 	f := &fleet{t: t, Directory: &directory.Directory{}, now: time.Unix(1760000000, 0), servers: map[string]*server{}}
@@ -71,11 +75,14 @@ func (f *fleet) run(d time.Duration) {
 		if len(changes) > 0 {
 			f.apply(coordinator.EncodeDiskChanges(changes))
 		}
+		if update := f.tracker.Update(); update != nil {
+			f.apply(topology.Encode(*update))
+		}
 		for _, asked := range ask {
 			if s := f.servers[asked.ID]; s.closed {
 				f.tracker.Answered(f.now, asked, nil, errors.New("connection refused"))
 			} else {
-				f.tracker.Answered(f.now, asked, map[string][]string{"fs": {s.path}}, nil)
+				f.tracker.Answered(f.now, asked, map[string][]string{"fs": {cmp.Or(s.basePath, s.path)}}, nil)
 			}
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
@@ -71,6 +72,7 @@ func (s Scans) Target(instance, adapter, dir string, paths map[string][]string) 
 		Adapter: adapter, Shared: pool.Instance == "", IP: server.IP, HTTPPort: server.HTTPPort,
 		BasePath: joinPaths(paths[adapter]), Losses: s.Directory.RepairState().Losses, Processes: s.processes(pool),
 	}
+	target.Witnesses = pools.Supported(s.Directory)
 	target.Incomplete = !s.Directory.Scanned(pool)
 	return target, err
 }
@@ -113,10 +115,8 @@ func (s Scans) pool(instance, adapter string) (directory.Pool, error) {
 	if _, err := s.server(instance); err != nil {
 		return directory.Pool{}, err
 	}
-	for _, pool := range []directory.Pool{{Instance: instance, Backend: adapter}, {Backend: adapter}} {
-		if _, mounts := s.Directory.MountingServer(instance, pool); mounts {
-			return pool, nil
-		}
+	if pool, found := pools.Reached(s.Directory, instance, adapter); found {
+		return pool, nil
 	}
 	return directory.Pool{}, noAdapterError(instance, adapter, s.Directory.Adapters(instance))
 }
@@ -126,9 +126,9 @@ const keysPerGroup = 4096
 
 // Keys calls emit with the indexed keys of a target.
 func (s Scans) Keys(instance string, target diskscan.Target, emit func(*diskscan.Group)) {
-	pool := directory.Pool{Instance: instance, Backend: target.Adapter}
-	if target.Shared {
-		pool.Instance = ""
+	pool, found := pools.Reached(s.Directory, instance, target.Adapter)
+	if !found {
+		return
 	}
 	running := pool.Holder()
 	running.Instance, running.Incarnation = instance, s.Directory.Incarnation(instance)
@@ -186,6 +186,10 @@ func (s Scans) Step(r diskscan.Request) (diskscan.Response, error) {
 	switch r.Step {
 	case diskscan.StepIdentify:
 		return s.identify(pool, r)
+	case diskscan.StepWitnesses:
+		return s.witnesses(r.Instance, pool), nil
+	case diskscan.StepSightings:
+		return s.judge(pool, r)
 	case diskscan.StepBegin:
 		last := s.Directory.RepairState().Listing
 		if last.Changed >= 0 {
@@ -248,10 +252,16 @@ func (s Scans) correct(repair directory.Repair, r diskscan.Request) (diskscan.Re
 		repair.Step = directory.Add
 	}
 	var rejected int64
+	var entry chunks.Entry
+	isElsewhere := s.overlapping(repair.Pool)
 	indexOf := map[chunks.Family]int{}
 	for _, g := range r.Keys {
 		for i, hash := range g.Hashes {
 			key := g.Key(hash)
+			if repair.Step == directory.Add && isElsewhere != nil && s.Directory.Chunks().Find(key, &entry) &&
+				isElsewhere(&entry) {
+				continue // The file must count only once toward its tenant's quota.
+			}
 			family, rankIndex := key.Family()
 			if repair.Step == directory.Add && !s.Directory.AdmitFamily(&family, 1) {
 				rejected++
@@ -290,7 +300,9 @@ func (s Scans) end(repair directory.Repair, r diskscan.Request) (diskscan.Respon
 	mark, _ := s.Directory.IncompletePool(repair.Pool)
 	if r.Step == diskscan.StepFinish && mark.Last <= r.Losses && s.processes(repair.Pool) == r.Processes {
 		// With leftovers, the index is complete, but a purge must still warn that it does not cover every file.
-		repair.Step, repair.Scan = directory.Complete, r.Leftovers == 0
+		// So must it if another pool has some of the directory's files.
+		repair.Step = directory.Complete
+		repair.Scan = r.Leftovers == 0 && pools.Overlap(s.Directory, repair.Pool) == ""
 	}
 	response, err := s.commit(repair)
 	if err == nil && r.Leftovers > 0 && s.Directory.Scanned(repair.Pool) {

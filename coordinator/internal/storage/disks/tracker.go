@@ -12,6 +12,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
@@ -54,11 +56,13 @@ type Tracker struct {
 	members *directory.Members
 	changes directory.Changes
 	busy    bool
+	// update is the change of the layout that the last pass has planned, or nil.
+	update *topology.Update
 }
 
 // answer is what one registration has said about its disks.
 type answer struct {
-	paths    map[string][]string // by backend; nil until the server has responded
+	paths    map[string][]string // locations by adapter type; nil until the server has responded
 	at       time.Time           // of the response, or else of the next request
 	failures int
 }
@@ -92,17 +96,29 @@ func (t *Tracker) Step(now, clusterTime time.Time) (changes []directory.DiskChan
 	if !supported(t.directory) {
 		return nil, nil
 	}
+	t.update = nil
 	members, counts := t.directory.Members(), t.directory.Version().Changes
 	if t.busy || members != t.members || counts != t.changes || now.Sub(t.lastPass) >= quietInterval {
 		t.members, t.changes, t.lastPass = members, counts, now
 		p := t.newPass(now, clusterTime)
 		p.visitRegistered()
 		p.visitDeparted()
-		t.unanswered, t.busy = slices.Concat(p.askFirst, p.ask), p.waiting || len(p.changes) > 0
+		if pools.Supported(t.directory) {
+			// The first update is needed even without changes, because it starts the record of served models.
+			if update := pools.Locate(t.directory, p.reports); len(update.Changes) > 0 ||
+				update.Revision == 0 && len(members.IDs) > 0 {
+				t.update = &update
+			}
+		}
+		t.unanswered, t.busy = slices.Concat(p.askFirst, p.ask), p.waiting || len(p.changes) > 0 || t.update != nil
 		changes = p.changes[:min(len(p.changes), maxChanges)]
 	}
 	return changes, t.nextRequests(now)
 }
+
+// Update returns the change of the layout that the last Step has planned, or nil. It is committed after the changes of
+// that step.
+func (t *Tracker) Update() *topology.Update { return t.update }
 
 // nextRequests returns the servers to ask now. Those that have failed least often come first, so that servers that do
 // not respond cannot starve the others.
@@ -129,6 +145,7 @@ type pass struct {
 	changed     map[directory.Pool]bool
 
 	changes       []directory.DiskChange
+	reports       []pools.Report
 	askFirst, ask []directory.Server
 	waiting       bool
 }
@@ -162,35 +179,44 @@ func (p *pass) add(action directory.DiskAction, disk directory.Disk) {
 	p.changed[disk.Pool] = true
 }
 
-// visitRegistered records the disks of new registrations.
+// visitRegistered records the disks and stores of new registrations.
 func (p *pass) visitRegistered() {
 	answers := map[uint64]*answer{}
 	for _, server := range p.directory.State().Servers {
-		for _, backend := range p.directory.Adapters(server.ID) {
-			pool := directory.Pool{Instance: server.ID, Backend: backend}
-			if _, mounts := p.directory.MountingServer(server.ID, pool); !mounts {
-				continue
-			}
-			if known, found := p.disks[pool]; found && known.RegistrationID == server.Lease {
-				continue
-			}
-			a, visited := answers[server.Lease]
-			if !visited {
-				a = cmp.Or(p.answers[server.Lease], &answer{})
-				answers[server.Lease] = a
-			}
-			switch {
-			case a.paths != nil:
+		unrecorded := p.unrecordedDisks(server)
+		needsStores := pools.Supported(p.directory) && !server.Unverified() && !pools.IsLocated(p.directory, server)
+		if len(unrecorded) == 0 && !needsStores {
+			continue
+		}
+		a := cmp.Or(p.answers[server.Lease], &answer{})
+		answers[server.Lease] = a
+		mayHavePredecessor := func(pool directory.Pool) bool { return len(p.byHost[host{server.IP, pool.Backend}]) > 0 }
+		switch {
+		case a.paths != nil:
+			for _, pool := range unrecorded {
 				p.locate(server, pool, a)
-			case visited:
-			case len(p.byHost[host{server.IP, backend}]) > 0:
-				p.askFirst = append(p.askFirst, server)
-			default:
-				p.ask = append(p.ask, server)
 			}
+			p.reports = append(p.reports, pools.Report{Server: server, Locations: a.paths})
+		case slices.ContainsFunc(unrecorded, mayHavePredecessor):
+			p.askFirst = append(p.askFirst, server)
+		default:
+			p.ask = append(p.ask, server)
 		}
 	}
 	p.answers = answers
+}
+
+// unrecordedDisks returns the private pools of a server that have no record from its current registration.
+func (p *pass) unrecordedDisks(server directory.Server) (unrecorded []directory.Pool) {
+	for _, backend := range p.directory.Adapters(server.ID) {
+		pool := directory.Pool{Instance: server.ID, Backend: backend}
+		known, found := p.disks[pool]
+		if _, mounts := p.directory.MountingServer(server.ID, pool); mounts &&
+			(!found || known.RegistrationID != server.Lease) {
+			unrecorded = append(unrecorded, pool)
+		}
+	}
+	return unrecorded
 }
 
 // locate records the disk of a server that has responded. If the server is new, it first takes over the index of its
@@ -198,7 +224,9 @@ func (p *pass) visitRegistered() {
 func (p *pass) locate(server directory.Server, pool directory.Pool, a *answer) {
 	disk := directory.Disk{
 		Pool: pool, RegistrationID: server.Lease, IP: server.IP, HTTPPort: server.HTTPPort,
-		Path: joinPaths(a.paths[pool.Backend]),
+	}
+	if slices.Contains(Backends, pool.Backend) {
+		disk.Path = joinPaths(a.paths[pool.Backend])
 	}
 	if known, found := p.disks[pool]; !found || known.Successor != "" {
 		departed, mayFollow := p.predecessors(disk)
@@ -299,9 +327,11 @@ func (p *pass) visitDeparted() {
 
 // joinPaths returns the directories of the adapters of one backend as a Disk.Path.
 func joinPaths(paths []string) string {
-	cleaned := make([]string, len(paths))
-	for i, name := range paths {
-		cleaned[i] = path.Clean(name)
+	var cleaned []string
+	for _, name := range paths {
+		if name != "" {
+			cleaned = append(cleaned, path.Clean(name))
+		}
 	}
 	joined := strings.Join(cleaned, ":")
 	return joined[:min(len(joined), codec.MaxName)]

@@ -176,8 +176,10 @@ func TestTracker_RetriesWithoutAPass(t *testing.T) {
 	for i := range 100 {
 		f.start(fmt.Sprint("s", i), fmt.Sprint("10.0.0.", i), 8080, "/cache").closed = true
 	}
+	f.run(2 * Interval) // The first update of the layout takes two passes.
 	passes := map[time.Time]bool{}
-	for range 2 * quietInterval / Interval {
+	f.run(quietInterval)
+	for range 2*quietInterval/Interval - 1 {
 		f.run(Interval)
 		passes[f.tracker.lastPass] = true
 	}

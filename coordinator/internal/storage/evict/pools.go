@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
@@ -60,14 +61,6 @@ func ListPools(table *chunks.Table, capacities []directory.Capacity) (pools []Po
 // isPool reports whether a holder is an L2 pool. The P2P adapter only reads the L1 of other servers.
 func isPool(holder *chunks.Holder) bool { return holder.Tier == chunks.L2 && holder.Backend != "p2p" }
 
-// PoolName returns the name of a pool in messages, such as mp-1/fs or shared/s3.
-func PoolName(pool directory.Pool) string {
-	if pool.Instance == "" {
-		return "shared/" + pool.Backend
-	}
-	return pool.Instance + "/" + pool.Backend
-}
-
 // limitGoals returns a goal for each pool above its limit. Deletes in flight count as done, so a pool that keeps
 // growing gets its next round without waiting for reports that may never come.
 func (p *planner) limitGoals(s *selection) (goals []*goal) {
@@ -92,7 +85,7 @@ func (p *planner) limitGoals(s *selection) (goals []*goal) {
 	}
 
 	for _, usage := range ListPools(p.Directory.Chunks(), capacities) {
-		limit := p.Policy.Limit(usage.Backend, usage.Capacity)
+		limit := p.Policy.Limit(topology.Type(usage.Backend), usage.Capacity)
 		if limit == 0 || usage.Bytes <= limit/100*preparePercent {
 			continue
 		}

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -58,7 +59,7 @@ func (r *round) describeGoals() string {
 		case g.reason == overQuota:
 			names = append(names, jobs.Quote(g.salt))
 		case i < maxNamedPools:
-			names = append(names, jobs.Quote(PoolName(g.pool)))
+			names = append(names, jobs.Quote(pools.ID(g.pool)))
 		case i == maxNamedPools:
 			names = append(names, fmt.Sprintf("and %d more", len(r.goals)-i))
 		}

@@ -1,0 +1,81 @@
+package coordinator
+
+import (
+	"iter"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/encoding/codec"
+)
+
+// This file holds the entry and the snapshot block that record the layout of the L2 stores. They need format level 6.
+
+const (
+	typeLayout  = fsm.TypePlane + 32
+	blockLayout = 18
+)
+
+func init() {
+	topology.Encode = func(update topology.Update) []byte { return encode(typeLayout, version6, &updateLayout{update}) }
+}
+
+type updateLayout struct{ topology.Update }
+
+func (e *updateLayout) fields(f *codec.Fields) {
+	f.Uint(&e.Revision)
+	codec.List(f, "changes of the layout", 17, &e.Changes, func(c *topology.Change) {
+		f.Byte((*uint8)(&c.Action))
+		if f.In != nil && f.In.Err == nil && (c.Action < topology.Attach || c.Action > topology.Detach) {
+			f.In.FailNewer("action %d on the layout, this build knows 1 to %d", c.Action, topology.Detach)
+		}
+		attachmentFields(f, &c.Attachment)
+		f.Name("backend", &c.From)
+		f.Require(c.Server != "" && c.Backend != "", "a change of the layout names no server or no backend")
+	})
+}
+
+func (e *updateLayout) apply(d *directory.Directory) fsm.PlaneResult {
+	topology.ApplyUpdate(d, e.Update)
+	return nil
+}
+
+func attachmentFields(f *codec.Fields, a *topology.Attachment) {
+	f.Name("server", &a.Server)
+	f.Name("type", &a.Type)
+	f.Flags(&a.Shared, &a.Observed, &a.Confirmed)
+	f.Name("backend", &a.Backend)
+	f.Fixed(&a.Registration)
+	f.Name("location", &a.Location)
+	f.Count("adapters", &a.Count)
+	f.Name("server", &a.SharesWith)
+}
+
+// layoutSection has one block from the first update of the layout on.
+var layoutSection = optionalSection{
+	kind: blockLayout,
+	blocks: func(w *directory.FullState) iter.Seq[func(*codec.Fields)] {
+		layout := *topology.InSnapshot(w)
+		if layout == nil {
+			return slices.Values([]func(*codec.Fields){})
+		}
+		return slices.Values([]func(*codec.Fields){func(f *codec.Fields) {
+			revision, attachments, models := layout.Revision(), layout.Attachments(), layout.Models()
+			layoutFields(f, &revision, &attachments, &models)
+		}})
+	},
+	read: func(f *codec.Fields, w *directory.FullState) {
+		var revision uint64
+		var attachments []topology.Attachment
+		var models []string
+		layoutFields(f, &revision, &attachments, &models)
+		*topology.InSnapshot(w) = topology.NewLayout(revision, attachments, models)
+	},
+}
+
+func layoutFields(f *codec.Fields, revision *uint64, attachments *[]topology.Attachment, models *[]string) {
+	f.Uint(revision)
+	codec.List(f, "attachments", 15, attachments, func(a *topology.Attachment) { attachmentFields(f, a) })
+	codec.List(f, "models", 1, models, func(model *string) { f.Name("model", model) })
+}

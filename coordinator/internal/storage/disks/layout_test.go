@@ -1,0 +1,254 @@
+package disks
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/formatlevel"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// mount starts a server that writes to dir, and that reports the given base_path.
+func (f *fleet) mount(id, dir, basePath string, shared bool) *disk {
+	return &disk{server: f.register(&server{id: id, path: dir, basePath: basePath, shared: shared}, "host-"+id, 8080)}
+}
+
+// wantPools checks the number of keys in each pool that has keys, servers or a mark.
+func (f *fleet) wantPools(want map[string]int) {
+	f.t.Helper()
+	got := map[string]int{}
+	for _, pool := range f.Pools() {
+		got[pools.Name(f.Directory, pool)] += 0
+		f.Chunks().Walk(pool.Holder(), func(chunks.Key) { got[pools.Name(f.Directory, pool)]++ })
+	}
+	if fmt.Sprint(got) != fmt.Sprint(want) {
+		f.t.Errorf("got the pools %v, want %v", got, want)
+	}
+}
+
+func TestLayout_SharedStoresAreToldApartByLocation(t *testing.T) {
+	f := newFleet(t)
+	east, west := f.mount("east", t.TempDir(), "/east", true), f.mount("west", t.TempDir(), "/west", true)
+	east.store(keys(0, 10)...)
+	west.store(keys(10, 30)...) // before the leader knows the paths
+	f.run(5 * time.Second)
+	west.store(keys(0, 5)...)
+	f.wantPools(map[string]int{"shared/fs": 10, "shared/fs#2": 25})
+
+	west.stop()
+	replacement := f.mount("west-2", west.path, "/west", true)
+	f.run(5 * time.Second)
+	replacement.report(directory.Delete, keys(0, 20)...)
+	f.wantPools(map[string]int{"shared/fs": 10, "shared/fs#2": 10})
+
+	east.report(directory.Delete, keys(0, 10)...)
+	east.stop()
+	if name := pools.Name(f.Directory, directory.Pool{Backend: "fs#2"}); name != "shared/fs" {
+		t.Errorf("the only shared pool is named %s", name)
+	}
+}
+
+func TestLayout_ScanSplitsStoresWithEqualPaths(t *testing.T) {
+	for _, first := range []int{0, 2} {
+		f := newFleet(t)
+		zoneA, zoneB := t.TempDir(), t.TempDir()
+		servers := []*disk{
+			f.mount("a1", zoneA, "/nfs", true), f.mount("a2", zoneA, "/nfs", true), f.mount("b1", zoneB, "/nfs", true),
+		}
+		f.run(5 * time.Second)
+		for i, s := range servers {
+			s.store(keys(10*i+10, 10*i+20)...)
+			s.store(keys(0, 10)...)
+		}
+		f.wantPools(map[string]int{"shared/fs": 40})
+		for _, i := range []int{first, 2 - first} {
+			if result := servers[i].scan(); result.Removed > 10 || i == first && result.Removed > 0 {
+				t.Errorf("the scan of %s has removed %d keys", servers[i].id, result.Removed)
+			}
+		}
+		f.wantPools(map[string]int{"shared/fs": 30, "shared/fs#2": 20})
+	}
+}
+
+func TestLayout_ScanMergesOneStoreWithTwoPaths(t *testing.T) {
+	f, dir := newFleet(t), t.TempDir()
+	a, b := f.mount("a", dir, "/mnt/a", true), f.mount("b", dir, "/mnt/b", true)
+	f.run(5 * time.Second)
+	a.store(keys(0, 10)...)
+	b.store(keys(10, 20)...)
+	if result := b.scan(); result.Added != 0 {
+		t.Errorf("the scan has added %d keys", result.Added)
+	}
+	f.mount("c", dir, "/mnt/b", true)
+	f.run(5 * time.Second)
+	b.store(key(20))
+	f.wantPools(map[string]int{"shared/fs": 21})
+}
+
+func TestLayout_CleanupDoesNotSplitAStore(t *testing.T) {
+	f, dir := newFleet(t), t.TempDir()
+	a, b := f.mount("a", dir, "/nfs", true), f.mount("b", dir, "/nfs", true)
+	f.run(5 * time.Second)
+	a.store(keys(0, 20)...)
+	b.store(keys(20, 40)...)
+	a.unlink(keys(15, 25)...)
+	a.scan()
+	f.wantPools(map[string]int{"shared/fs": 30})
+}
+
+func TestLayout_UndeclaredSharingIsCountedOnceUntilItIsDeclared(t *testing.T) {
+	f, dir := newFleet(t), t.TempDir()
+	var servers []*disk
+	for i := range 3 {
+		s := f.mount(fmt.Sprint("mp-", i), dir, "/nfs", false)
+		s.store(keys(10*i, 10*i+10)...)
+		servers = append(servers, s)
+	}
+	servers[0].write(keys(30, 35)...)
+	f.run(5 * time.Second)
+	for _, s := range servers {
+		if s.scan().SharesWith == "" || pools.Overlap(f.Directory, s.pool()) == "" || f.Scanned(s.pool()) {
+			t.Errorf("%s is taken for the only user of its directory", s.id)
+		}
+	}
+	f.wantPools(map[string]int{"mp-0/fs": 15, "mp-1/fs": 10, "mp-2/fs": 10})
+
+	// Two servers keep their IDs, and one is replaced.
+	for i, id := range []string{"mp-0", "mp-1", "mp-3"} {
+		servers[i].stop()
+		servers[i] = f.mount(id, dir, "/nfs", true)
+	}
+	f.run(5 * time.Second)
+	f.wantPools(map[string]int{"shared/fs": 25, "mp-2/fs": 10})
+	servers[0].scan()
+	f.run(time.Minute)
+	f.wantPools(map[string]int{"shared/fs": 35})
+	if other := pools.Overlap(f.Directory, servers[0].pool()); other != "" {
+		t.Errorf("the shared pool still overlaps with %s", other)
+	}
+}
+
+func TestLayout_ConcurrentFirstScansCountOldFilesOnce(t *testing.T) {
+	f, dir := newFleet(t), t.TempDir()
+	a, b := f.mount("a", dir, "/nfs", false), f.mount("b", dir, "/nfs", false)
+	a.force, b.force = true, true
+	a.write(keys(0, 20)...)
+	b.once(diskscan.StepBegin, func() { a.scan() })
+	b.scan()
+	f.wantPools(map[string]int{"a/fs": 20, "b/fs": 0})
+}
+
+func TestLayout_OverlapEndsWhenTheDisksDiffer(t *testing.T) {
+	f := newFleet(t)
+	a, b := f.startWithDisk("a"), f.startWithDisk("b")
+	a.write(keys(0, 10)...)
+	a.store(keys(10, 20)...)
+	b.store(keys(0, 10)...)
+	if a.scan().SharesWith != "b" {
+		t.Error("a directory with all files of another server is not reported")
+	}
+	b.store(keys(20, 30)...)
+	a.scan()
+	f.wantPools(map[string]int{"a/fs": 20, "b/fs": 20})
+	if pools.Overlap(f.Directory, a.pool()) != "" || pools.Overlap(f.Directory, b.pool()) != "" {
+		t.Error("the overlap is still recorded")
+	}
+}
+
+func TestLayout_WrongDirectoryRecordsNoOverlap(t *testing.T) {
+	f := newFleet(t)
+	a, b := f.startWithDisk("a"), f.startWithDisk("b")
+	a.store(keys(0, 10)...)
+	_, err := b.tryScan(a.path)
+	if !errors.Is(err, diskscan.ErrWrongDirectory) || !strings.Contains(err.Error(), `"shared": true`) {
+		t.Errorf("got the error %v", err)
+	}
+	if other := pools.Overlap(f.Directory, a.pool()); other != "" {
+		t.Errorf("a overlaps with %s", other)
+	}
+}
+
+func TestLayout_PoolBecomesPrivate(t *testing.T) {
+	f, dir := newFleet(t), t.TempDir()
+	for i, id := range []string{"old", "a"} {
+		s := f.mount(id, dir, "/cache", true)
+		f.run(5 * time.Second)
+		s.store(keys(10*i, 10*i+10)...)
+		s.stop()
+	}
+	f.mount("a", dir, "/cache", false)
+	f.run(5 * time.Second)
+	f.wantKeys(map[string]int64{"a": 20})
+}
+
+func TestLayout_ReplacementThatScansEarlyInheritsLater(t *testing.T) {
+	f := newFleet(t)
+	crashed := f.startWithDisk("crashed")
+	crashed.store(keys(0, 200)...)
+	link := filepath.Join(t.TempDir(), "mount")
+	if err := os.Symlink(crashed.path, link); err != nil {
+		t.Skip(err)
+	}
+	replacement := f.mount("replacement", link, "", false)
+	replacement.store(keys(200, 202)...)
+	replacement.scan()
+	f.wantKeys(map[string]int64{"crashed": 200, "replacement": 2})
+	crashed.stop()
+	if previous := replacement.scan().Previous; previous != "crashed" {
+		t.Errorf("got the previous server %q", previous)
+	}
+	f.wantKeys(map[string]int64{"replacement": 202})
+	if !f.Scanned(replacement.pool()) {
+		t.Error("the disk does not count as scanned")
+	}
+}
+
+func TestLayout_MigratesAnIndexOfLevel5(t *testing.T) {
+	f, nfs := newFleetAt(t, registry.Level5), t.TempDir()
+	east, west := f.mount("east", t.TempDir(), "/east", true), f.mount("west", t.TempDir(), "/west", true)
+	a, b := f.mount("a", nfs, "/nfs", false), f.mount("b", nfs, "/nfs", false)
+	for i, s := range []*disk{east, west, a, b} {
+		s.store(keys(10*i, 10*i+10)...)
+	}
+	a.scan()
+	b.scan()
+	f.run(5 * time.Second)
+	f.wantPools(map[string]int{"shared/fs": 20, "a/fs": 20, "b/fs": 20})
+
+	f.apply(fsm.EncodeRaiseLevel(formatlevel.Level6))
+	f.run(time.Minute)
+	a.scan()
+	b.scan()
+	f.wantPools(map[string]int{"shared/fs": 10, "shared/fs#2": 10, "a/fs": 10, "b/fs": 10})
+	if layout := topology.Of(f.Directory); !layout.HasServed("org/m") || layout.HasServed("other") {
+		t.Errorf("got the served models %v", layout.Models())
+	}
+}
+
+func TestLayout_RepeatedUpdateChangesNothing(t *testing.T) {
+	f := newFleet(t)
+	f.mount("a", t.TempDir(), "/nfs", true).store(keys(0, 10)...)
+	attach := func(revision uint64, backend string) []byte {
+		a := topology.Attachment{Adapter: topology.Adapter{Server: "a", Type: "fs", Shared: true}, Backend: backend}
+		return topology.Encode(topology.Update{
+			Revision: revision, Changes: []topology.Change{{Action: topology.Attach, Attachment: a}},
+		})
+	}
+	for _, entry := range [][]byte{attach(0, "fs#2"), attach(1, "fs#3"), attach(0, "fs#2")} {
+		f.apply(entry)
+	}
+	if got := f.Pools(); len(got) != 1 || got[0].Backend != "fs#3" {
+		t.Errorf("got the pools %v", got)
+	}
+}

@@ -1,0 +1,264 @@
+package pools
+
+import (
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+)
+
+// minEvidence is the number of witnesses that a store must have before another pool is taken for the same store. Fewer
+// could be a popular prompt that both have cached.
+const minEvidence = 4
+
+// Sighting says how many of a source's witnesses a store has.
+type Sighting struct {
+	Source
+	Keys, Present int64
+}
+
+// Holds reports whether the store has nearly all witnesses. The others may have been deleted since they were chosen.
+func (s Sighting) Holds() bool { return s.Keys > 0 && 10*s.Present >= 9*s.Keys }
+
+// holdsAll is the stricter test for joining shared pools. Two zones can have nearly the same chunks, and a pool that
+// one observation splits must not be merged by the next.
+func (s Sighting) holdsAll() bool { return s.Keys > 0 && s.Present == s.Keys }
+
+// Observation is the result of listing or scanning the store of one server.
+type Observation struct {
+	Source
+	// Certain is true if this is known to be the server's store. A scan may have been given another directory.
+	Certain   bool
+	Sightings []Sighting
+	// Elsewhere lists the servers of the same pool that are known to use another store.
+	Elsewhere []string
+}
+
+// Verdict is what an observation has shown.
+type Verdict struct {
+	Update topology.Update
+	// Moved is true if the update moves keys between pools, so that the store must be compared with the index again.
+	Moved bool
+	// Predecessors lists the private pools of departed servers whose disk the observer has taken over.
+	Predecessors []directory.Pool
+	// Other is a running server whose keys the store holds under another pool, or "".
+	Other string
+}
+
+// Judge decides which servers share the observed store. Pools that are declared as shared are split and merged to match
+// the evidence. A private pool is never merged with that of a running server, because two disks can hold the same
+// prompts: the overlap is recorded instead, and the operator decides.
+func Judge(d *directory.Directory, o Observation) Verdict {
+	j := &judge{Observation: o, planner: newPlanner(d), absent: slices.Clone(o.Elsewhere)}
+	for _, s := range o.Sightings {
+		switch {
+		case s.Keys == 0 || topology.Type(s.Pool.Backend) != topology.Type(o.Pool.Backend):
+		case s.Source == o.Source:
+			j.lacksOwn = !s.Holds()
+			j.hasOwn = s.Holds()
+		case s.Pool != o.Pool:
+			j.others = append(j.others, s)
+		case slices.Contains(o.Elsewhere, s.Server):
+		case s.Holds():
+			j.present = append(j.present, s.Server)
+		default:
+			j.absent = append(j.absent, s.Server)
+		}
+	}
+	if o.Pool.Instance == "" && (o.Certain || !j.lacksOwn) {
+		j.regroup()
+	}
+	j.judgeOtherPools()
+	if o.Certain {
+		j.edit(adapterOf(o.Server, o.Pool), func(a *topology.Attachment) { a.Observed = true })
+	}
+	j.verdict.Update = j.update()
+	return j.verdict
+}
+
+type judge struct {
+	Observation
+	*planner
+	verdict Verdict
+	// hasOwn and lacksOwn are both false if the observer has no witnesses.
+	hasOwn, lacksOwn bool
+	// present and absent list the other servers of the observed pool that have witnesses.
+	present, absent []string
+	// others holds the sightings of other pools.
+	others []Sighting
+}
+
+// sameStores returns the other shared pools whose witnesses the store has, for all of their sources.
+func (j *judge) sameStores() (same []directory.Pool) {
+	keys, refuted := map[directory.Pool]int64{}, map[directory.Pool]bool{}
+	for _, s := range j.others {
+		if s.Pool.Instance == "" {
+			keys[s.Pool] += s.Keys
+			refuted[s.Pool] = refuted[s.Pool] || !s.holdsAll()
+		}
+	}
+	for _, s := range j.others {
+		if keys[s.Pool] >= minEvidence && !refuted[s.Pool] && !slices.Contains(same, s.Pool) {
+			same = append(same, s.Pool)
+		}
+	}
+	return same
+}
+
+// regroup makes the observed shared pool consist of the servers that write to the observed store.
+func (j *judge) regroup() {
+	same := j.sameStores()
+	here := append([]string{j.Server}, j.present...)
+	backend := j.Pool.Backend
+	// A store that lacks the observer's own keys was cleaned up, so it says nothing about the absent servers.
+	contradicts := len(j.Elsewhere) > 0 || !j.lacksOwn && (j.hasOwn || len(j.present) > 0 || len(same) > 0)
+	switch running := j.countActive(j.absent); {
+	case !contradicts || len(j.absent) == 0:
+	case len(same) > 0:
+		backend, same = same[0].Backend, same[1:]
+		j.moveServers(here, j.Pool.Backend, backend)
+	case running > j.countActive(here): // The larger group keeps the name, and the servers without witnesses.
+		backend = j.unusedBackend(topology.Type(backend))
+		j.moveServers(here, j.Pool.Backend, backend)
+	case running > 0:
+		j.moveServers(j.absent, backend, j.unusedBackend(topology.Type(backend)))
+	}
+
+	for _, other := range same {
+		from := other.Backend
+		if compareBackends(from, backend) < 0 {
+			from, backend = backend, from
+		}
+		j.merge(from, topology.Attachment{Adapter: adapterOf(j.Server, other), Backend: backend})
+		j.verdict.Moved = true
+	}
+	for _, s := range j.others {
+		if s.Pool.Instance == "" && s.holdsAll() && (s.Keys >= minEvidence || j.backendOf(s.Source) == backend) {
+			j.moveServers([]string{s.Server}, s.Pool.Backend, backend)
+			here = append(here, s.Server)
+		}
+	}
+	j.confirm(backend, here)
+}
+
+func (j *judge) backendOf(s Source) string { return j.find(adapterOf(s.Server, s.Pool)).Backend }
+
+func (j *judge) countActive(servers []string) (n int) {
+	for _, id := range servers {
+		if j.directory.IsActive(id) {
+			n++
+		}
+	}
+	return n
+}
+
+// moveServers attaches those of the servers to another shared pool that are still attached to the pool from.
+func (j *judge) moveServers(servers []string, from, to string) {
+	for _, id := range servers {
+		j.edit(adapterOf(id, directory.Pool{Backend: from}), func(a *topology.Attachment) {
+			if a.Backend == from && from != to {
+				a.Backend, a.Confirmed = to, false
+				j.verdict.Moved = true
+			}
+		})
+	}
+}
+
+// confirm records which servers of a shared pool the observation has seen together. It replaces earlier confirmations,
+// which may have come from another store.
+func (j *judge) confirm(backend string, servers []string) {
+	if !j.Certain || j.lacksOwn {
+		return
+	}
+	seen := map[string]bool{}
+	for _, id := range servers {
+		seen[id] = true
+	}
+	for _, a := range j.attachments() {
+		if a.Shared && a.Backend == backend {
+			j.edit(a.Adapter, func(a *topology.Attachment) { a.Confirmed = seen[a.Server] })
+		}
+	}
+}
+
+// judgeOtherPools handles the sightings in which at least one side is private.
+func (j *judge) judgeOtherPools() {
+	own := adapterOf(j.Server, j.Pool)
+	for _, s := range j.others {
+		if own.Shared && s.Pool.Instance == "" {
+			continue
+		}
+		other := adapterOf(s.Server, s.Pool)
+		inUse := j.directory.IsActive(s.Server) && slices.Contains(topology.Adapters(j.directory, s.Server), other)
+		switch {
+		case !s.Holds() && j.Certain && !j.lacksOwn:
+			j.clearOverlap(own, s.Server)
+			j.clearOverlap(other, j.Server)
+		case !s.Holds() || s.Keys < minEvidence:
+		case inUse && s.Server == j.Server: // A server writes each chunk to all of its adapters.
+		case inUse:
+			j.recordOverlap(own, other)
+		case j.Certain:
+			j.clearOverlap(own, s.Server)
+			j.inherit(own, s.Source)
+		}
+	}
+}
+
+func (j *judge) clearOverlap(adapter topology.Adapter, with string) {
+	j.edit(adapter, func(a *topology.Attachment) {
+		if a.SharesWith == with {
+			a.SharesWith = ""
+		}
+	})
+}
+
+func (j *judge) recordOverlap(own, other topology.Adapter) {
+	if j.verdict.Other == "" {
+		j.verdict.Other = other.Server
+	}
+	if !j.Certain {
+		return
+	}
+	for _, pair := range [][2]topology.Adapter{{own, other}, {other, own}} {
+		j.edit(pair[0], func(a *topology.Attachment) {
+			if a.SharesWith == "" {
+				a.SharesWith = pair[1].Server
+			}
+		})
+	}
+}
+
+// inherit gives the observer the keys of a source that no longer writes to the store.
+func (j *judge) inherit(own topology.Adapter, s Source) {
+	switch {
+	case own.Shared:
+		a := j.find(adapterOf(s.Server, j.Pool))
+		if backend := j.find(own).Backend; a.Backend == backend || !j.directory.IsActive(s.Server) {
+			a.Backend = backend
+			j.add(topology.Change{Action: topology.Convert, Attachment: a})
+			j.verdict.Moved = true
+		}
+	case s.Pool.Instance != "":
+		j.verdict.Predecessors = append(j.verdict.Predecessors, s.Pool)
+		j.verdict.Moved = true
+	case len(j.directory.MountingServers(s.Pool)) == 0 && slices.Contains(j.sameStores(), s.Pool):
+		j.merge(s.Pool.Backend, j.find(own))
+		j.verdict.Moved = true
+	}
+}
+
+// StillValid returns an observation without the sources that have no keys, because they have moved to another pool or
+// never existed.
+func StillValid(d *directory.Directory, o Observation) Observation {
+	exists := map[Source]bool{}
+	for w := range topology.BytesByWriter(d.Chunks()) {
+		exists[Source{Server: w.Server, Pool: OfWriter(w)}] = true
+	}
+	o.Sightings = slices.DeleteFunc(slices.Clone(o.Sightings), func(s Sighting) bool { return !exists[s.Source] })
+	o.Elsewhere = slices.DeleteFunc(slices.Clone(o.Elsewhere), func(id string) bool {
+		_, mounts := d.MountingServer(id, o.Pool)
+		return !mounts
+	})
+	return o
+}

@@ -1,0 +1,181 @@
+// Package pools decides which real store each L2 pool stands for, and answers questions about pools.
+//
+// What servers report gives the first answer (locate.go). Listings and scans then check it: a store contains the recent
+// writes of every server that mounts it, and of no other (judge.go). Both produce updates of package topology, and
+// neither reads a clock or sends a request. coordinator/heal/DESIGN.md gives the reasons.
+//
+// Callers: package disks, coordinator/heal, eviction, purges and coordinator/api.
+package pools
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/formatlevel"
+)
+
+// Supported reports whether all replicas can apply updates of the layout.
+func Supported(d *directory.Directory) bool { return d.Level == nil || d.Level() >= formatlevel.Level6 }
+
+// ID returns the name of a pool that does not depend on other pools, such as mp-1/fs, shared/s3 or shared/s3#2.
+func ID(pool directory.Pool) string {
+	if pool.Instance == "" {
+		return "shared/" + pool.Backend
+	}
+	return pool.Instance + "/" + pool.Backend
+}
+
+// Name returns the name of a pool for the operator. It equals ID, except that the only shared pool of a type has no
+// number.
+func Name(d *directory.Directory, pool directory.Pool) string {
+	adapterType := topology.Type(pool.Backend)
+	if pool.Backend == adapterType {
+		return ID(pool)
+	}
+	for backend := range sharedBackends(d, adapterType) {
+		if backend != pool.Backend {
+			return ID(pool)
+		}
+	}
+	return ID(directory.Pool{Backend: adapterType})
+}
+
+// sharedBackends returns the backends of a type's shared pools that have keys or a registered server.
+func sharedBackends(d *directory.Directory, adapterType string) map[string]bool {
+	backends := map[string]bool{}
+	for backend := range d.Members().Mounts {
+		if topology.Type(backend) == adapterType {
+			backends[backend] = true
+		}
+	}
+	for w := range topology.BytesByWriter(d.Chunks()) {
+		if w.Shared && topology.Type(w.Backend) == adapterType {
+			backends[w.Backend] = true
+		}
+	}
+	return backends
+}
+
+// poolOf returns the pool to which an adapter is attached.
+func poolOf(a topology.Attachment) directory.Pool {
+	return directory.PoolOf(&chunks.Holder{Instance: a.Server, Backend: a.Backend, Shared: a.Shared})
+}
+
+// OfWriter returns the pool that holds a writer's placements.
+func OfWriter(w topology.Writer) directory.Pool {
+	return directory.PoolOf(&chunks.Holder{Instance: w.Server, Backend: w.Backend, Shared: w.Shared})
+}
+
+// adapterOf returns the adapter through which a server would mount a pool.
+func adapterOf(server string, pool directory.Pool) topology.Adapter {
+	return topology.Adapter{Server: server, Type: topology.Type(pool.Backend), Shared: pool.Instance == ""}
+}
+
+// Reached returns the pool that a request for an adapter type reaches on a server. LMCache picks the server's first
+// adapter of that type.
+func Reached(d *directory.Directory, server, adapterType string) (pool directory.Pool, found bool) {
+	for _, adapter := range topology.Adapters(d, server) {
+		if adapter.Type == adapterType {
+			a, _ := topology.Of(d).Find(adapter)
+			return poolOf(a), true
+		}
+	}
+	return directory.Pool{}, false
+}
+
+// CanDelete reports whether a server's deletes reach a pool.
+func CanDelete(d *directory.Directory, server string, pool directory.Pool) bool {
+	reached, found := Reached(d, server, topology.Type(pool.Backend))
+	return found && reached == pool
+}
+
+// Locations returns the sorted directories or endpoints that the registered servers of a pool report for it.
+func Locations(d *directory.Directory, pool directory.Pool) (locations []string) {
+	layout := topology.Of(d)
+	for _, server := range d.MountingServers(pool) {
+		if a, _ := layout.Find(adapterOf(server.ID, pool)); a.Location != "" {
+			locations = append(locations, a.Location)
+		}
+	}
+	slices.Sort(locations)
+	return slices.Compact(locations)
+}
+
+// Obstacle explains why kvctrl cannot delete all that the servers of a pool store.
+type Obstacle struct{ Cause, Remedy string }
+
+// Unmanaged returns what keeps kvctrl from deleting from a pool or from a store that hides behind it, or nil. A pool
+// without a registered server is merely unreachable.
+func Unmanaged(d *directory.Directory, pool directory.Pool) *Obstacle {
+	servers, adapterType := d.MountingServers(pool), topology.Type(pool.Backend)
+	if len(servers) == 0 {
+		return nil
+	}
+	remedy := "give each MP server one " + adapterType + " adapter, with several disks combined into one volume"
+	if adapterType == "fs" || adapterType == "fs_native" {
+		remedy += ", or use fs for one directory and fs_native for the other"
+	}
+	if !slices.ContainsFunc(servers, func(s directory.Server) bool { return CanDelete(d, s.ID, pool) }) {
+		return &Obstacle{Remedy: remedy, Cause: fmt.Sprintf(
+			"it is the second %s adapter of MP server %s, and LMCache deletes only from the first",
+			adapterType, servers[0].ID)}
+	}
+	layout := topology.Of(d)
+	for _, server := range servers {
+		a, _ := layout.Find(adapterOf(server.ID, pool))
+		if a.Count > 1 && a.Count > visibleAdapters(d, a.Adapter) && CanDelete(d, server.ID, pool) {
+			return &Obstacle{Remedy: remedy, Cause: fmt.Sprintf(
+				"MP server %s has %d %s adapters, and LMCache deletes only from the first, so the others keep all "+
+					"that they store", server.ID, a.Count, adapterType)}
+		}
+	}
+	if l2adapter.DeletesOnlyOwnKeys(pool.Backend) && hasOrphans(d, pool) {
+		return &Obstacle{
+			Cause: adapterType + " cannot delete the files of an earlier process",
+			Remedy: "stop the MP server, empty its directory, and run kvctrld forget ID --storage; the fs_native " +
+				"adapter does not have this limitation",
+		}
+	}
+	return nil
+}
+
+// visibleAdapters returns how many of a server's adapters of one type have a pool of their own: at most a private one
+// and a shared one.
+func visibleAdapters(d *directory.Directory, adapter topology.Adapter) (n int64) {
+	for _, other := range topology.Adapters(d, adapter.Server) {
+		if other.Type == adapter.Type {
+			n++
+		}
+	}
+	return n
+}
+
+// hasOrphans reports whether a pool has keys whose process has ended.
+func hasOrphans(d *directory.Directory, pool directory.Pool) bool {
+	for w := range topology.BytesByWriter(d.Chunks()) {
+		if OfWriter(w) == pool && (w.Incarnation != d.Incarnation(w.Server) || !d.IsActive(w.Server)) {
+			return true
+		}
+	}
+	return false
+}
+
+// Overlap returns a server that writes to the store of a pool under another pool, or "". The index then spreads the
+// store's keys over several pools, so none of them proves what the store holds.
+func Overlap(d *directory.Directory, pool directory.Pool) (server string) {
+	members := []string{pool.Instance}
+	if pool.Instance == "" {
+		members = d.Members().Mounts[pool.Backend]
+	}
+	layout := topology.Of(d)
+	for _, id := range members {
+		if a, _ := layout.Find(adapterOf(id, pool)); a.SharesWith != "" {
+			return a.SharesWith
+		}
+	}
+	return ""
+}

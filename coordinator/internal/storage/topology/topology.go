@@ -1,0 +1,140 @@
+// Package topology is the replicated record of which store each L2 adapter of an MP server writes to.
+//
+// Cache events name only an adapter's type and its "shared" setting. The first shared store of a type has that type as
+// its backend, and further ones are numbered: s3, s3#2, s3#3. The directory replaces the backend of each batch with
+// that of the sender's Attachment, so everything that works on pools works per store. A backend must pass through Type
+// before it is sent to an MP server.
+//
+// The record needs format level 6. Package pools decides what it should say.
+package topology
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// Limits of a Layout. All replicas must use the same values.
+const (
+	MaxAttachments = 1 << 17
+	MaxModels      = 1 << 12
+)
+
+// Backend returns the backend of a type's nth shared store, counting from 1.
+func Backend(adapterType string, n int) string {
+	if n == 1 {
+		return adapterType
+	}
+	return adapterType + "#" + strconv.Itoa(n)
+}
+
+// Type returns the adapter type of a backend.
+func Type(backend string) string {
+	i := strings.LastIndexByte(backend, '#')
+	if i <= 0 || i == len(backend)-1 || strings.Trim(backend[i+1:], "0123456789") != "" {
+		return backend
+	}
+	return backend[:i]
+}
+
+// Adapter identifies the adapters of a server that its cache events cannot tell apart.
+type Adapter struct {
+	Server, Type string
+	Shared       bool
+}
+
+// Attachment says which store an adapter writes to.
+type Attachment struct {
+	Adapter
+	// Backend identifies the store among the shared stores. For a private adapter, it equals Type.
+	Backend string
+	// Registration is the ID of the registration that has reported Location and Count, or 0.
+	Registration uint64
+	// Location is the directory or the endpoint of the store, or "" if the server reports none.
+	Location string
+	// Count is the number of the server's adapters of this type, shared or not.
+	Count int64
+	// Observed is true once the store has been listed or scanned through this server.
+	Observed bool
+	// Confirmed is true if the latest listing or scan of a shared pool contained this server's writes.
+	Confirmed bool
+	// SharesWith is the ID of a server that writes to the same store although not both declare it as shared, or "".
+	SharesWith string
+}
+
+// Layout is the replicated state. It is immutable, and nil is the layout before the first Update.
+type Layout struct {
+	revision    uint64
+	attachments map[Adapter]Attachment
+	models      map[string]bool
+}
+
+// NewLayout returns the layout that a snapshot describes.
+func NewLayout(revision uint64, attachments []Attachment, models []string) *Layout {
+	l := &Layout{revision: revision, attachments: map[Adapter]Attachment{}}
+	for _, a := range attachments {
+		l.attachments[a.Adapter] = a
+	}
+	return l.WithModels(models)
+}
+
+// Revision returns the number of updates that have taken effect.
+func (l *Layout) Revision() uint64 {
+	if l == nil {
+		return 0
+	}
+	return l.revision
+}
+
+// Find returns the attachment of an adapter. Without a record, it returns false and the default: a shared adapter
+// writes to the first store of its type.
+func (l *Layout) Find(adapter Adapter) (Attachment, bool) {
+	if l != nil {
+		if a, found := l.attachments[adapter]; found {
+			return a, true
+		}
+	}
+	return Attachment{Adapter: adapter, Backend: adapter.Type}, false
+}
+
+// Attachments returns all records, sorted by server and type.
+func (l *Layout) Attachments() []Attachment {
+	if l == nil {
+		return nil
+	}
+	return slices.SortedFunc(maps.Values(l.attachments), func(a, b Attachment) int {
+		order := cmp.Or(strings.Compare(a.Server, b.Server), strings.Compare(a.Type, b.Type))
+		if order != 0 || a.Shared == b.Shared {
+			return order
+		}
+		if a.Shared {
+			return 1
+		}
+		return -1
+	})
+}
+
+// HasServed reports whether a server of this fleet has ever stored or read a chunk of a model. Before the first
+// Update, nothing is recorded and every model counts as served.
+func (l *Layout) HasServed(model string) bool { return l == nil || l.models[model] }
+
+// Models returns the sorted names of the models that the fleet has served.
+func (l *Layout) Models() []string { return slices.Sorted(maps.Keys(l.models)) }
+
+// WithModels returns a layout in which the models count as served, as far as MaxModels allows.
+func (l *Layout) WithModels(models []string) *Layout {
+	if len(l.models) >= MaxModels {
+		return l
+	}
+	next := *l
+	next.models = map[string]bool{}
+	maps.Copy(next.models, l.models)
+	for _, model := range models {
+		if len(next.models) < MaxModels {
+			next.models[model] = true
+		}
+	}
+	return &next
+}
