@@ -9,11 +9,13 @@ import (
 
 	"github.com/gorilla/mux"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm"
@@ -288,14 +290,22 @@ func (s *Server) handlePurgePreview(w http.ResponseWriter, r *http.Request, body
 	d := s.opts.Directory
 	preview := purgePreview{Pins: d.CountPinsIn(filter), Storages: []previewedStorage{}, Model: filter.Model}
 	var obstacles []purge.Finding
-	for _, usage := range d.Chunks().UsageIn(filter.Matches) {
+	storages := d.Chunks().UsageIn(filter.Matches)
+	unmanaged := jobs.UnmanagedStorages(d, storages)
+	for _, usage := range storages {
 		name := purge.StorageName(usage.Holder)
+		if usage.Tier == chunks.L2 {
+			name = pools.Name(d, directory.PoolOf(&usage.Holder))
+		}
 		preview.Keys, preview.Bytes = preview.Keys+usage.Keys, preview.Bytes+usage.Bytes
 		preview.Storages = append(preview.Storages,
 			previewedStorage{Name: name, Tier: usage.Tier.String(), Keys: usage.Keys, Bytes: usage.Bytes})
 		if !jobs.CanDeleteFrom(d, usage.Holder) {
 			obstacles = append(obstacles,
 				purge.Finding{Reason: purge.ServerUnreachable, Subject: name, Keys: usage.Keys})
+		} else if finding, isUnmanaged := unmanaged[usage.Holder]; isUnmanaged {
+			finding.Subject = name
+			obstacles = append(obstacles, finding)
 		}
 	}
 	slices.SortFunc(preview.Storages, func(a, b previewedStorage) int { return cmp.Compare(a.Name, b.Name) })

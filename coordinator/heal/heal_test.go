@@ -447,7 +447,7 @@ func TestHealer_OtherBucket(t *testing.T) {
 		{"one has left", 20, 0, func(f *fleet) {
 			f.commit(coordinator.EncodeDeregister("s1", 0, registry.Micros(time.Now().UnixMicro())))
 		}, 43, false},
-		{"one does not answer", 20, 0, func(f *fleet) { f.servers["s1"].deaf = true }, 42, false},
+		{"one does not answer", 20, 0, func(f *fleet) { f.servers["s1"].deaf = true }, 43, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFleet(t, 1)

@@ -43,7 +43,7 @@ func (r *poolRepair) judge(ctx context.Context, witnesses []pools.Witness, elsew
 	if !pools.Supported(d) {
 		return nil
 	}
-	o := pools.Observation{Source: pools.Source{Server: r.lister.ID, Pool: r.Pool}, Certain: true}
+	o := pools.Observation{Source: pools.Source{Server: r.lister.ID, Pool: r.Pool}, Certain: true, Listed: true}
 	for _, server := range elsewhere {
 		o.Elsewhere = append(o.Elsewhere, server.ID)
 	}

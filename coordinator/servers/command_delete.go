@@ -8,6 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
@@ -132,6 +133,10 @@ func findL2Copies(d *directory.Directory, serverID string, keys []chunks.Key) l2
 		byOtherWriter: map[l2adapter.Adapter][]chunks.Key{},
 		unreported:    map[chunks.Holder][]chunks.Key{},
 	}
+	canDelete := func(id string, pool directory.Pool) bool {
+		_, mounts := d.MountingServer(id, pool)
+		return mounts && pools.CanDelete(d, id, pool)
+	}
 	var entry chunks.Entry
 	for _, key := range keys {
 		if !d.Chunks().Find(key, &entry) {
@@ -139,14 +144,14 @@ func findL2Copies(d *directory.Directory, serverID string, keys []chunks.Key) l2
 		}
 		for _, placement := range entry.Placements {
 			pool := directory.PoolOf(&placement.Holder)
-			if _, mounts := d.MountingServer(serverID, pool); placement.Tier != chunks.L2 || !mounts {
+			if placement.Tier != chunks.L2 || !canDelete(serverID, pool) {
 				continue
 			}
 			adapterType := topology.Type(placement.Backend)
 			copies.byBackend[adapterType] = append(copies.byBackend[adapterType], key)
 
 			deleter := serverID
-			if _, mounts := d.MountingServer(placement.Instance, pool); mounts && placement.Instance != serverID {
+			if placement.Instance != serverID && canDelete(placement.Instance, pool) {
 				deleter = placement.Instance
 				writer := l2adapter.Adapter{Server: deleter, Backend: placement.Backend}
 				copies.byOtherWriter[writer] = append(copies.byOtherWriter[writer], key)

@@ -176,8 +176,13 @@ func (p *purger) obstacles(left []chunks.Usage, pins int64) (found []purge.Findi
 		}
 		found = append(found, finding)
 	}
+	unmanaged := p.unmanaged(left)
 	for _, usage := range left {
 		s := p.storage(usage.Holder)
+		if finding, isUnmanaged := unmanaged[usage.Holder]; isUnmanaged && s.obstacle != "" && s.lastError == "" {
+			found = append(found, finding)
+			continue
+		}
 		finding := purge.Finding{Subject: purge.StorageName(usage.Holder), Keys: usage.Keys, Error: s.lastError}
 		if finding.Reason = cmp.Or(s.obstacle, purge.StoredAgain); finding.Reason != purge.Pinned {
 			found = append(found, finding)
@@ -282,7 +287,7 @@ func (p *purger) conclude(gaveUp bool, replicas []purge.Finding) {
 			remaining = []purge.Finding{{Reason: purge.StoredAgain, Subject: "the fleet"}}
 		}
 	}
-	obstacles := slices.Concat(replicas, remaining)
+	obstacles := slices.Concat(replicas, remaining, p.hiddenAdapters())
 	p.recordVerdict(obstacles)
 	if len(obstacles) == 0 {
 		p.finish(nil)

@@ -98,7 +98,8 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 	for _, q := range requests {
 		s := p.storage(storageOf(q.holder))
 		isL2, reports := q.holder.Tier == chunks.L2, reporting[q.adapter()]
-		mayBeGone := isL2 && !l2adapter.ReportsAbsentKeys(q.holder.Backend)
+		mayBeGone := isL2 && !l2adapter.ReportsAbsentKeys(q.holder.Backend) &&
+			!l2adapter.IgnoresDelete(p.Directory, q.server.ID, &q.holder)
 		works := reports || isL2 && p.reportsWereLost(q)
 		var stuck, presumed int64
 		for _, key := range q.unreported {

@@ -152,11 +152,13 @@ func CanDeleteFrom(d Directory, storage chunks.Holder) bool {
 // deleter returns the server through which a holder's keys are deleted. In a shared pool, that is the server that
 // stored them (see l2adapter.Adapter), or if its requests fail, the one whose last failure is oldest.
 func (p *purger) deleter(h chunks.Holder) (directory.Server, bool) {
+	pool := directory.PoolOf(&h)
 	if h.Tier == chunks.L1 || !h.Shared {
 		server, registered := p.Directory.Server(h.Instance)
-		return server, registered && !server.Unverified()
+		isSecond := h.Tier == chunks.L2 && len(p.Directory.MountingServers(pool)) > 0 && !p.reaches(h.Instance, pool)
+		return server, registered && !server.Unverified() && !isSecond
 	}
-	candidates := p.Directory.MountingServers(directory.PoolOf(&h))
+	candidates := p.serversOf(pool)
 	if len(candidates) == 0 {
 		return directory.Server{}, false
 	}

@@ -53,7 +53,7 @@ func (p *purger) canVerify() bool { return p.Inspector != nil && p.Inspector.Can
 // newInspections returns an inspection for each server of each pool.
 func (p *purger) newInspections() (all []*inspection) {
 	for _, pool := range p.Directory.Pools() {
-		for _, server := range p.Directory.MountingServers(pool) {
+		for _, server := range p.serversOf(pool) {
 			all = append(all, &inspection{pool: pool, server: server})
 		}
 	}

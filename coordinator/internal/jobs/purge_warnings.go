@@ -56,6 +56,7 @@ func (p *purger) recordVerdict(obstacles []purge.Finding) {
 		warnings = append(warnings, purge.Finding{Reason: purge.NothingMatched})
 	}
 	p.progress.Obstacles, p.progress.Warnings = limitFindings(obstacles), condenseWarnings(warnings)
+	p.usePoolNames()
 }
 
 // indexWarnings lists what may remain because the index may lack it, other than the obstacles.
@@ -68,7 +69,8 @@ func (p *purger) indexWarnings() []purge.Finding {
 	}
 	for _, pool := range p.knownPools() {
 		if s := p.storages[pool.Holder()]; p.needsListing(pool) && (s == nil || !s.markedByPurge) {
-			found = append(found, purge.Finding{Reason: purge.NotListed, Subject: poolName(pool)})
+			found = append(found,
+				purge.Finding{Reason: purge.NotListed, Subject: poolName(pool), Error: p.describeOverlap(pool)})
 		}
 	}
 	return found

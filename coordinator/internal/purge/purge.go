@@ -88,6 +88,8 @@ const (
 	ServerUnreachable = "server_unreachable"
 	// DeleteFailed means that a server has refused a delete.
 	DeleteFailed = "delete_failed"
+	// Unmanaged means that a store has matching chunks, or may have, that LMCache's deletes cannot reach.
+	Unmanaged = "unmanaged"
 	// Locked means that a server keeps keys because an engine is using them.
 	Locked = "locked"
 	// Unconfirmed means that an L2 adapter accepts deletes but does not report them, so the keys stay in the index.

@@ -60,6 +60,8 @@ var explanations = map[string]struct{ detail, advice string }{
 		"start the MP server, or run kvctrld forget ID --storage if its disk has been destroyed"},
 	DeleteFailed: {"refuses deletes", "check the MP server's log"},
 	Locked:       {"keeps keys that an engine is using", "stop the traffic, or use --force"},
+	Unmanaged: {"cannot be emptied through LMCache",
+		"change the server's adapters as described, or delete the files by hand, and purge again"},
 	Unconfirmed: {"accepts deletes but does not report them",
 		"check that the MP server can delete from it and can send events; if the files are gone, run kvctrld scan"},
 	Pinned:      {"pins protect some of the chunks", "release the pins, or use --force"},

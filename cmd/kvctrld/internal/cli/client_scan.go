@@ -159,6 +159,10 @@ func printScanResult(w io.Writer, r diskscan.Result) {
 		rowf(w, "warning: limits and purges cannot reach %s, such as %q; delete them by hand",
 			formatCount(r.Leftovers, "leftover"), r.Leftover)
 	}
+	if r.SharesWith != "" {
+		rowf(w, `warning: %s uses this directory too; set "shared": true on the adapters of both servers`,
+			r.SharesWith)
+	}
 	if !r.Confirmed {
 		rowf(w, "warning: nothing shows yet that this is the directory of %s, so the disk does not count as "+
 			"scanned; scan again when the server has stored a chunk", r.Instance)

@@ -51,6 +51,9 @@ func (in *Inspector) CanVerify() bool {
 	return in.directory.Level == nil || in.directory.Level() >= formatlevel.Level6
 }
 
+// Directory returns the directory, for the questions that package pools answers.
+func (in *Inspector) Directory() *directory.Directory { return in.directory }
+
 // Open asks the sidecars for a scan, and replaces the purge's previous search. No earlier search may have had the ID.
 func (in *Inspector) Open(jobID, searchID string, filter purge.Filter) {
 	s := &search{Search: diskscan.Search{ID: searchID, Model: filter.Model}, sidecars: map[l2adapter.Adapter]Sidecar{}}

@@ -44,6 +44,12 @@ func DeletesWithoutReport(pools Pools, serverID string, placement *chunks.Placem
 // its running process has not stored.
 func DeletesOnlyOwnKeys(backend string) bool { return topology.Type(backend) == "nixl_store_dynamic" }
 
+// IgnoresDelete reports whether a server would confirm the delete of a copy, but keep the file.
+func IgnoresDelete(pools Pools, serverID string, holder *chunks.Holder) bool {
+	return DeletesOnlyOwnKeys(holder.Backend) &&
+		(holder.Instance != serverID || holder.Incarnation != pools.Incarnation(serverID))
+}
+
 // ReportsAbsentKeys reports whether a backend also reports the deletion of a key that it lacks. A missing report
 // then never means that the key was already gone.
 func ReportsAbsentKeys(backend string) bool { return topology.Type(backend) == "s3" }

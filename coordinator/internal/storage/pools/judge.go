@@ -32,6 +32,9 @@ type Observation struct {
 	Sightings []Sighting
 	// Elsewhere lists the servers of the same pool that are known to use another store.
 	Elsewhere []string
+	// Listed is true for a listing. The leader compares it with that of every other server, so it need not conclude
+	// anything from missing witnesses, whose delete events may have been lost.
+	Listed bool
 }
 
 // Verdict is what an observation has shown.
@@ -108,6 +111,9 @@ func (j *judge) sameStores() (same []directory.Pool) {
 // regroup makes the observed shared pool consist of the servers that write to the observed store.
 func (j *judge) regroup() {
 	same := j.sameStores()
+	if j.Listed && len(same) == 0 {
+		j.absent = j.Elsewhere
+	}
 	here := append([]string{j.Server}, j.present...)
 	backend := j.Pool.Backend
 	// A store that lacks the observer's own keys was cleaned up, so it says nothing about the absent servers.

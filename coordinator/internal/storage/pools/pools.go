@@ -8,12 +8,10 @@
 package pools
 
 import (
-	"fmt"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/formatlevel"
 )
@@ -93,9 +91,25 @@ func CanDelete(d *directory.Directory, server string, pool directory.Pool) bool 
 	return found && reached == pool
 }
 
+// Deleters returns the registered servers whose deletes reach a pool. A new server is in the first pool of its type
+// until it has reported its location, so it is included only if no other server has.
+func Deleters(d *directory.Directory, pool directory.Pool) []directory.Server {
+	servers := slices.DeleteFunc(d.MountingServers(pool), func(s directory.Server) bool {
+		return !CanDelete(d, s.ID, pool)
+	})
+	located := slices.DeleteFunc(slices.Clone(servers), func(s directory.Server) bool {
+		_, recorded := topology.Of(d).Find(adapterOf(s.ID, pool))
+		return !recorded
+	})
+	if len(located) > 0 {
+		return located
+	}
+	return servers
+}
+
 // Locations returns the sorted directories or endpoints that the registered servers of a pool report for it.
-func Locations(d *directory.Directory, pool directory.Pool) (locations []string) {
-	layout := topology.Of(d)
+func Locations(d *directory.Directory, pool directory.Pool) []string {
+	layout, locations := topology.Of(d), []string{}
 	for _, server := range d.MountingServers(pool) {
 		if a, _ := layout.Find(adapterOf(server.ID, pool)); a.Location != "" {
 			locations = append(locations, a.Location)
@@ -103,65 +117,6 @@ func Locations(d *directory.Directory, pool directory.Pool) (locations []string)
 	}
 	slices.Sort(locations)
 	return slices.Compact(locations)
-}
-
-// Obstacle explains why kvctrl cannot delete all that the servers of a pool store.
-type Obstacle struct{ Cause, Remedy string }
-
-// Unmanaged returns what keeps kvctrl from deleting from a pool or from a store that hides behind it, or nil. A pool
-// without a registered server is merely unreachable.
-func Unmanaged(d *directory.Directory, pool directory.Pool) *Obstacle {
-	servers, adapterType := d.MountingServers(pool), topology.Type(pool.Backend)
-	if len(servers) == 0 {
-		return nil
-	}
-	remedy := "give each MP server one " + adapterType + " adapter, with several disks combined into one volume"
-	if adapterType == "fs" || adapterType == "fs_native" {
-		remedy += ", or use fs for one directory and fs_native for the other"
-	}
-	if !slices.ContainsFunc(servers, func(s directory.Server) bool { return CanDelete(d, s.ID, pool) }) {
-		return &Obstacle{Remedy: remedy, Cause: fmt.Sprintf(
-			"it is the second %s adapter of MP server %s, and LMCache deletes only from the first",
-			adapterType, servers[0].ID)}
-	}
-	layout := topology.Of(d)
-	for _, server := range servers {
-		a, _ := layout.Find(adapterOf(server.ID, pool))
-		if a.Count > 1 && a.Count > visibleAdapters(d, a.Adapter) && CanDelete(d, server.ID, pool) {
-			return &Obstacle{Remedy: remedy, Cause: fmt.Sprintf(
-				"MP server %s has %d %s adapters, and LMCache deletes only from the first, so the others keep all "+
-					"that they store", server.ID, a.Count, adapterType)}
-		}
-	}
-	if l2adapter.DeletesOnlyOwnKeys(pool.Backend) && hasOrphans(d, pool) {
-		return &Obstacle{
-			Cause: adapterType + " cannot delete the files of an earlier process",
-			Remedy: "stop the MP server, empty its directory, and run kvctrld forget ID --storage; the fs_native " +
-				"adapter does not have this limitation",
-		}
-	}
-	return nil
-}
-
-// visibleAdapters returns how many of a server's adapters of one type have a pool of their own: at most a private one
-// and a shared one.
-func visibleAdapters(d *directory.Directory, adapter topology.Adapter) (n int64) {
-	for _, other := range topology.Adapters(d, adapter.Server) {
-		if other.Type == adapter.Type {
-			n++
-		}
-	}
-	return n
-}
-
-// hasOrphans reports whether a pool has keys whose process has ended.
-func hasOrphans(d *directory.Directory, pool directory.Pool) bool {
-	for w := range topology.BytesByWriter(d.Chunks()) {
-		if OfWriter(w) == pool && (w.Incarnation != d.Incarnation(w.Server) || !d.IsActive(w.Server)) {
-			return true
-		}
-	}
-	return false
 }
 
 // Overlap returns a server that writes to the store of a pool under another pool, or "". The index then spreads the

@@ -1,0 +1,117 @@
+package jobs
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+)
+
+// This file has what a purge must know about the layout of the stores. Without an Inspector, it assumes that every
+// server can delete from each of its pools.
+
+// reaches reports whether a server's requests for an adapter type reach a pool.
+func (p *purger) reaches(server string, pool directory.Pool) bool {
+	return p.Inspector == nil || pools.CanDelete(p.Inspector.Directory(), server, pool)
+}
+
+// serversOf returns the registered servers whose requests reach a pool.
+func (p *purger) serversOf(pool directory.Pool) []directory.Server {
+	return slices.DeleteFunc(p.Directory.MountingServers(pool), func(s directory.Server) bool {
+		return !p.reaches(s.ID, pool)
+	})
+}
+
+// UnmanagedStorages returns an obstacle for each of the storages that kvctrl cannot empty, by holder.
+func UnmanagedStorages(d *directory.Directory, storages []chunks.Usage) map[chunks.Holder]purge.Finding {
+	var list []directory.Pool
+	for _, usage := range storages {
+		if usage.Tier == chunks.L2 {
+			list = append(list, directory.PoolOf(&usage.Holder))
+		}
+	}
+	obstacles, findings := pools.Unmanaged(d, list...), map[chunks.Holder]purge.Finding{}
+	for _, usage := range storages {
+		if obstacle, found := obstacles[directory.PoolOf(&usage.Holder)]; found && usage.Tier == chunks.L2 {
+			findings[usage.Holder] = purge.Finding{
+				Reason: purge.Unmanaged, Subject: purge.StorageName(usage.Holder), Keys: usage.Keys,
+				Error: obstacle.Cause + "; " + obstacle.Remedy,
+			}
+		}
+	}
+	return findings
+}
+
+// unmanaged is UnmanagedStorages for the purge's directory.
+func (p *purger) unmanaged(storages []chunks.Usage) map[chunks.Holder]purge.Finding {
+	if p.Inspector == nil {
+		return nil
+	}
+	return UnmanagedStorages(p.Inspector.Directory(), storages)
+}
+
+// hiddenAdapters returns an obstacle for each server with adapters that have no pool of their own. A server writes each
+// chunk to all of its adapters, but the index forgets it when the first one has deleted it.
+func (p *purger) hiddenAdapters() (obstacles []purge.Finding) {
+	if p.verification == nil {
+		return nil
+	}
+	for _, server := range p.Directory.State().Servers {
+		ask := p.verification.adapters[server.ID]
+		if ask == nil {
+			continue
+		}
+		count := map[string]int64{}
+		for _, adapterType := range ask.Types {
+			visible := pools.CountVisible(p.Inspector.Directory(), server.ID, adapterType)
+			if count[adapterType]++; visible > 0 && count[adapterType] == visible+1 {
+				obstacles = append(obstacles, purge.Finding{
+					Reason:  purge.Unmanaged,
+					Subject: poolName(directory.Pool{Instance: server.ID, Backend: adapterType}),
+					Error: fmt.Sprintf("the server has several %s adapters, and LMCache deletes only from the "+
+						"first; %s", adapterType, pools.SecondAdapterRemedy(adapterType)),
+				})
+			}
+		}
+	}
+	return obstacles
+}
+
+// describeOverlap returns why a pool's index proves nothing although it may have been scanned, or "".
+func (p *purger) describeOverlap(pool directory.Pool) string {
+	if p.Inspector != nil {
+		if other := pools.Overlap(p.Inspector.Directory(), pool); other != "" {
+			return fmt.Sprintf(`%s uses the same store; set "shared": true on both adapters`, other)
+		}
+	}
+	return ""
+}
+
+// usePoolNames replaces the IDs of pools in the final progress with the names that kvctrld storage shows.
+func (p *purger) usePoolNames() {
+	if p.Inspector == nil {
+		return
+	}
+	names := map[string]string{}
+	for _, pool := range p.Directory.Pools() {
+		if name := pools.Name(p.Inspector.Directory(), pool); name != poolName(pool) {
+			names[poolName(pool)] = name
+		}
+	}
+	rename := func(subject *string) {
+		if name, found := names[*subject]; found {
+			*subject = name
+		}
+	}
+	for _, findings := range [][]purge.Finding{p.progress.Obstacles, p.progress.Warnings} {
+		for i := range findings {
+			rename(&findings[i].Subject)
+		}
+	}
+	for i := range p.progress.Unverified {
+		rename(&p.progress.Unverified[i])
+	}
+}

@@ -1,0 +1,93 @@
+package pools
+
+import (
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+)
+
+// Obstacle explains why kvctrl cannot delete all that the servers of a pool store.
+type Obstacle struct{ Cause, Remedy string }
+
+// Unmanaged returns those of the given pools that have an obstacle. A pool without a registered server has none: it is
+// merely unreachable.
+func Unmanaged(d *directory.Directory, list ...directory.Pool) map[directory.Pool]Obstacle {
+	withOrphans := sync.OnceValue(func() map[directory.Pool]bool { return poolsWithOrphans(d) })
+	obstacles := map[directory.Pool]Obstacle{}
+	for _, pool := range list {
+		servers, adapterType := d.MountingServers(pool), topology.Type(pool.Backend)
+		if len(servers) == 0 {
+			continue
+		}
+		if cause := secondAdapter(d, pool, servers); cause != "" {
+			obstacles[pool] = Obstacle{Cause: cause, Remedy: SecondAdapterRemedy(adapterType)}
+		} else if l2adapter.DeletesOnlyOwnKeys(adapterType) && withOrphans()[pool] {
+			remedy := "use fs_native instead, and empty the directory"
+			if pool.Instance != "" {
+				remedy = "stop the MP server, empty its directory, and run kvctrld forget ID --storage; the " +
+					"fs_native adapter does not have this limitation"
+			}
+			obstacles[pool] = Obstacle{
+				Cause: adapterType + " cannot delete the files of an earlier process", Remedy: remedy,
+			}
+		}
+	}
+	return obstacles
+}
+
+// SecondAdapterRemedy returns the advice for a server with several adapters of one type.
+func SecondAdapterRemedy(adapterType string) string {
+	if adapterType == "fs" || adapterType == "fs_native" {
+		return "use fs for one directory and fs_native for the other, or combine the disks into one volume; then " +
+			"scan each directory"
+	}
+	return "give each MP server only one " + adapterType + " adapter, and empty the other stores by hand"
+}
+
+// secondAdapter returns the cause if a pool is, or hides, an adapter that deletes cannot reach, or else "".
+func secondAdapter(d *directory.Directory, pool directory.Pool, servers []directory.Server) string {
+	adapterType := topology.Type(pool.Backend)
+	if !slices.ContainsFunc(servers, func(s directory.Server) bool { return CanDelete(d, s.ID, pool) }) {
+		return fmt.Sprintf("it is the second %s adapter of its MP servers, and LMCache deletes only from the first",
+			adapterType)
+	}
+	layout := topology.Of(d)
+	for _, server := range servers {
+		a, _ := layout.Find(adapterOf(server.ID, pool))
+		if a.Count > 1 && a.Count > CountVisible(d, a.Server, a.Type) && CanDelete(d, server.ID, pool) {
+			subject := "the server"
+			if pool.Instance == "" {
+				subject = "MP server " + server.ID
+			}
+			return fmt.Sprintf("%s has %d %s adapters, and LMCache deletes only from the first, so the others "+
+				"keep growing and their usage is unknown", subject, a.Count, adapterType)
+		}
+	}
+	return ""
+}
+
+// CountVisible returns how many of a server's adapters of one type have a pool of their own: at most a private one and
+// a shared one.
+func CountVisible(d *directory.Directory, server, adapterType string) (n int64) {
+	for _, adapter := range topology.Adapters(d, server) {
+		if adapter.Type == adapterType {
+			n++
+		}
+	}
+	return n
+}
+
+// poolsWithOrphans returns the pools that have keys whose process has ended.
+func poolsWithOrphans(d *directory.Directory) map[directory.Pool]bool {
+	found := map[directory.Pool]bool{}
+	for w := range topology.BytesByWriter(d.Chunks()) {
+		if w.Incarnation != d.Incarnation(w.Server) || !d.IsActive(w.Server) {
+			found[OfWriter(w)] = true
+		}
+	}
+	return found
+}

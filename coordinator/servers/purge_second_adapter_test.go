@@ -1,0 +1,34 @@
+package servers
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/formatlevel"
+)
+
+// The server has a local disk and an NFS directory, and LMCache sends every delete for fs to the disk.
+func TestPurge_KeepsTheKeysOfASecondAdapter(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFleet(t, Eviction{}, "a")
+		f.commit(fsm.EncodeRaiseLevel(formatlevel.Level6))
+		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102")
+		f.store(chunks.Holder{Instance: "a", Backend: "fs", Shared: true}, "t", 0, "030405")
+		defer f.lead()()
+		spec := purge.Spec{Filter: purge.Filter{BySalt: true, Salt: "t"}}
+		id, err := f.StartPurge(t.Context(), NewEventID("purge"), spec)
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(10 * time.Minute)
+		job, _ := f.dir.Job(id)
+		if job.Result.Cause != purge.Unmanaged || job.PurgeProgress.Obstacles[0].Subject != "shared/fs" ||
+			f.held() != 3 {
+			t.Errorf("got %+v and %d keys, want a failure that leaves the 3 keys of shared/fs", job, f.held())
+		}
+	})
+}
