@@ -1,6 +1,7 @@
 package hitrate
 
 import (
+	"math"
 	"time"
 
 	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
@@ -17,7 +18,7 @@ const (
 	// than storeRecovery.
 	storeWindow   = 5 * time.Minute
 	storeRecovery = time.Minute
-	// Fewer failures are noise. The share is small because each P2P peer adds a store that always succeeds.
+	// Fewer failures are noise.
 	minFailedStores       = 8
 	minFailedStorePercent = 1
 )
@@ -26,6 +27,8 @@ const (
 type storeCounters struct {
 	submitted, completed                 int64 // objects; completed excludes failures
 	submittedRequests, completedRequests int64 // completedRequests includes failures
+	// peerRequests is the part of completedRequests that went to P2P peers, which succeed without storing anything.
+	peerRequests int64
 }
 
 // field returns the field that one of LMCache's counters fills, or nil for any other metric.
@@ -91,6 +94,11 @@ func (h *storeHistory) add(now time.Time, r *reading) (failures figures.StoreFai
 	h.samples = append(h.samples, storeSample{storeCounters: current, at: now})
 
 	failures.Failed, failures.Submitted = failed-failedBefore, current.submitted-h.samples[0].submitted
+	// Each adapter gets the same objects, so the peers' share of the requests is also their share of the objects.
+	if requests := current.completedRequests - h.samples[0].completedRequests; requests > 0 {
+		peerShare := float64(current.peerRequests-h.samples[0].peerRequests) / float64(requests)
+		failures.Submitted = max(int64(math.Round(float64(failures.Submitted)*(1-peerShare))), failures.Failed)
+	}
 	return failures, now.Sub(h.failedAt) < storeRecovery && failures.Failed >= minFailedStores &&
 		100*failures.Failed >= minFailedStorePercent*failures.Submitted
 }

@@ -47,3 +47,25 @@ func TestStoreHistory_TellsFailuresFromStoresInFlight(t *testing.T) {
 		}
 	}
 }
+
+func TestStoreHistory_LeavesOutP2PPeers(t *testing.T) {
+	for _, peers := range []int64{0, 10, 110, 1000} {
+		var h storeHistory
+		for s := int64(0); s <= 100; s += 5 { // Each second, one of ten objects fails on the disk.
+			r, err := parseReading(fmt.Appendf(nil, `
+				lmcache_mp_l2_store_submitted_objects_chunks_total %d
+				lmcache_mp_l2_store_completed_objects_chunks_total %d
+				lmcache_mp_l2_store_submitted_requests_total %d
+				lmcache_mp_l2_store_completed_requests_total{l2_name="p2p"} %d
+				lmcache_mp_l2_store_completed_requests_total{l2_name="fs"} %d`,
+				10*s*(peers+1), 10*s*peers+9*s, s*(peers+1), s*peers, s), time.Time{})
+			if err != nil {
+				t.Fatal(err)
+			}
+			failures, failing := h.add(time.Unix(s, 0), &r)
+			if s == 100 && (!failing || failures.Submitted != 1000) {
+				t.Errorf("%d peers: got failing = %v with %+v, want 1000 objects", peers, failing, failures)
+			}
+		}
+	}
+}

@@ -112,6 +112,9 @@ func parseReading(text []byte, now time.Time) (reading, error) {
 			r.models.add(modelLabel(model), tokens)
 		case storeField != nil:
 			*storeField += int64(value)
+			if storeField == &r.l2Stores.completedRequests && bytes.Contains(line, []byte(`l2_name="p2p"`)) {
+				r.l2Stores.peerRequests += int64(value)
+			}
 		case string(name) == loadsMetric:
 			r.loadedKeys += uint64(value)
 		default:
