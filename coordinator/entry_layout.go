@@ -34,6 +34,16 @@ func (e *updateLayout) fields(f *codec.Fields) {
 		f.Name("backend", &c.From)
 		f.Require(c.Server != "" && c.Backend != "", "a change of the layout names no server or no backend")
 	})
+	if f.Bool(&e.SetsPolicies); e.SetsPolicies {
+		policyFields(f, &e.Policies)
+	}
+}
+
+func policyFields(f *codec.Fields, policies *[]topology.Policy) {
+	codec.List(f, "policies", 2, policies, func(p *topology.Policy) {
+		f.Name("replica", &p.Replica)
+		f.String("policy", topology.MaxPolicyBytes, &p.Flags)
+	})
 }
 
 func (e *updateLayout) apply(d *directory.Directory) fsm.PlaneResult {
@@ -63,14 +73,17 @@ var layoutSection = optionalSection{
 		return slices.Values([]func(*codec.Fields){func(f *codec.Fields) {
 			revision, attachments, models := layout.Revision(), layout.Attachments(), layout.Models()
 			layoutFields(f, &revision, &attachments, &models)
+			policyFields(f, new(layout.Policies()))
 		}})
 	},
 	read: func(f *codec.Fields, w *directory.FullState) {
 		var revision uint64
 		var attachments []topology.Attachment
 		var models []string
+		var policies []topology.Policy
 		layoutFields(f, &revision, &attachments, &models)
-		*topology.InSnapshot(w) = topology.NewLayout(revision, attachments, models)
+		policyFields(f, &policies)
+		*topology.InSnapshot(w) = topology.NewLayout(revision, attachments, models).WithPolicies(policies)
 	},
 }
 

@@ -18,7 +18,7 @@ func TestLayout_Golden(t *testing.T) {
 	update := topology.Update{Changes: []topology.Change{
 		{Action: topology.Attach, Attachment: attachment},
 		{Action: topology.Merge, Attachment: attachment, From: "s3#3"},
-	}}
+	}, SetsPolicies: true, Policies: []topology.Policy{{Replica: "n1", Flags: "--l2-limit 1TiB"}}}
 	written := topology.Encode(update)
 	golden(t, "layout.v6", written)
 	if got, err := decoded(written); err != nil || !reflect.DeepEqual(got, &updateLayout{update}) {

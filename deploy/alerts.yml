@@ -379,6 +379,10 @@ groups:
         expr: >-
           max by (kvctrl_cluster, code) (
             kvctrl_coordinator_storage_problems{code="pool_limit_unknown"}
+            or kvctrl_coordinator_storage_problems{code="pool_limit_held"}
+            or kvctrl_coordinator_storage_problems{code="pool_unmanaged"}
+            or kvctrl_coordinator_storage_problems{code="pool_shared_undeclared"}
+            or kvctrl_coordinator_storage_problems{code="pool_unserved_models"}
             or kvctrl_coordinator_storage_problems{code="storage_settings_differ"}
           ) > 0
         for: 30m
@@ -386,7 +390,7 @@ groups:
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlStorageMisconfigured"
           summary: "The storage limits do not apply as configured: {{ $labels.code }}"
-          description: "A pool has no limit, or the limits would change with the next election. Run kvctrld status to see the setting to change."
+          description: "A pool may grow beyond its limit. Run kvctrld status to see the setting to change."
 
   - name: kvctrl-routing
     rules:

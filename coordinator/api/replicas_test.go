@@ -199,7 +199,7 @@ func (c *replicas) start(r *testReplica, url string) {
 		MinFreeBytes: -1,
 		Join:         c.urls, BootstrapExpect: len(c.urls), Discover: c.discover,
 		PeerHandlers: map[string]http.Handler{"/rest/": r.api.PeerHandler(), "/coordinator/": r.tracker.PeerHandler(),
-			servers.MovesPath: r.moves},
+			servers.MovesPath: r.moves, "/storage/": r.api.opts.Commander.StorageHandler()},
 		LeaderTasks: append(r.tasks, r.tracker.LeaderTask()),
 		FSM:         r.state, Members: func() []registry.Member { return r.state.Registry().Members() },
 		Level: func() int { return r.state.Registry().Level() }, FormatLevel: c.level,

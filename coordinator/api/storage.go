@@ -2,7 +2,9 @@ package api
 
 import (
 	"context"
+	"maps"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -22,6 +24,11 @@ import (
 // storageView joins this replica's pools with what the leader knows about them.
 type storageView struct {
 	pools []evict.PoolUsage
+	// limits holds the most lenient limit of each pool, and unused the leader's selectors that select no pool.
+	limits    map[directory.Pool]l2policy.Limit
+	unused    []string
+	maxIdle   time.Duration
+	unmanaged map[directory.Pool]pools.Obstacle
 	// Report is the leader's if fromLeader is true. Otherwise it has only this replica's policy.
 	l2policy.Report
 	fromLeader bool
@@ -35,6 +42,7 @@ func (s *Server) viewStorage(ctx context.Context, timeout time.Duration, evictio
 	dir := s.opts.Directory
 	view := &storageView{
 		pools:   evict.ListPools(dir.Chunks(), dir.Capacities()),
+		limits:  map[directory.Pool]l2policy.Limit{},
 		reports: map[directory.Pool]l2policy.PoolReport{},
 	}
 	if commander := s.opts.Commander; commander != nil {
@@ -48,6 +56,12 @@ func (s *Server) viewStorage(ctx context.Context, timeout time.Duration, evictio
 	for _, report := range view.Pools {
 		view.reports[directory.Pool{Instance: report.Instance, Backend: report.Backend}] = report
 	}
+	policies, described := l2policy.PoliciesOf(view.Report), evict.Describe(dir, view.pools)
+	view.maxIdle, view.unused = policies.MaxIdle(), l2policy.Unused(view.Policy, described)
+	for i, limit := range policies.Limits(described) {
+		view.limits[view.pools[i].Pool] = limit
+	}
+	view.unmanaged = pools.Unmanaged(dir, slices.Collect(maps.Keys(view.limits))...)
 	if report := s.hitRateReport(); report != nil {
 		view.failingStores = report.FailingStores
 	}
@@ -55,9 +69,7 @@ func (s *Server) viewStorage(ctx context.Context, timeout time.Duration, evictio
 }
 
 // limit returns the limit of a pool in bytes, or 0 if it has none.
-func (v *storageView) limit(pool evict.PoolUsage) int64 {
-	return v.Policy.Limit(topology.Type(pool.Backend), pool.Capacity)
-}
+func (v *storageView) limit(pool evict.PoolUsage) int64 { return v.limits[pool.Pool].Bytes }
 
 // storageResponse is the response of GET /storage. A pointer is nil if the value is unknown or not set.
 type storageResponse struct {
@@ -71,6 +83,8 @@ type storagePool struct {
 	Backend     string              `json:"backend"`
 	Shared      bool                `json:"shared"`
 	Servers     int                 `json:"servers"`
+	InstanceIDs []string            `json:"instance_ids"`
+	Locations   []string            `json:"locations"`
 	Used        int64               `json:"used_bytes"`
 	Keys        int64               `json:"keys"`
 	Limit       *int64              `json:"limit_bytes"`
@@ -92,7 +106,7 @@ func nilIfZero[T comparable](value T) *T {
 func (s *Server) handleStorage(w http.ResponseWriter, r *http.Request) error {
 	view := s.viewStorage(r.Context(), leaderrpc.Timeout, true)
 	response := storageResponse{
-		MaxIdleSeconds: nilIfZero(int64(view.Policy.MaxIdle.Seconds())),
+		MaxIdleSeconds: nilIfZero(int64(view.maxIdle.Seconds())),
 		Pools:          make([]storagePool, 0, len(view.pools)),
 	}
 	for _, usage := range view.pools {
@@ -103,12 +117,17 @@ func (s *Server) handleStorage(w http.ResponseWriter, r *http.Request) error {
 			Backend:     topology.Type(usage.Backend),
 			Shared:      usage.Instance == "",
 			Servers:     len(servers),
+			InstanceIDs: make([]string, len(servers)),
+			Locations:   pools.Locations(s.opts.Directory, usage.Pool),
 			Used:        usage.Bytes,
 			Keys:        usage.Keys,
 			Limit:       nilIfZero(view.limit(usage)),
 			Capacity:    nilIfZero(usage.Capacity),
 			LastEvicted: optionalTimestamp(report.LastEvicted.UnixMicro()),
 			Problems:    []replica.Reason{},
+		}
+		for i, server := range servers {
+			pool.InstanceIDs[i] = server.ID
 		}
 		if view.fromLeader {
 			pool.Evicted = &report.Evicted
@@ -118,7 +137,7 @@ func (s *Server) handleStorage(w http.ResponseWriter, r *http.Request) error {
 		}
 		for _, server := range servers { // LMCache's counters do not say which of a server's adapters fails.
 			if failures, failing := view.failingStores[server.ID]; failing {
-				reason := failingStoresProblem(failures).Reason
+				reason := s.failingStoresProblem(view, server.ID, failures).Reason
 				reason.Detail = "MP server " + server.ID + ": " + reason.Detail
 				pool.Problems = append(pool.Problems, reason)
 				break
@@ -146,7 +165,7 @@ func (s *Server) storageFeature() feature {
 			"List the L2 pools with their usage, limits, evictions and problems")},
 		metrics: []metricFamily{
 			size("kvctrl_coordinator_pool_used_bytes",
-				"Indexed bytes in each L2 pool. A pool is named SERVER/ADAPTER, or shared/ADAPTER.",
+				"Indexed bytes in each L2 pool. A pool is named as in kvctrld storage, such as mp-1/fs or shared/s3.",
 				func(_ *storageView, pool evict.PoolUsage) *int64 { return &pool.Bytes }),
 			size("kvctrl_coordinator_pool_limit_bytes", "Limit of each L2 pool that has one (--l2-limit).",
 				func(v *storageView, pool evict.PoolUsage) *int64 { return nilIfZero(v.limit(pool)) }),
@@ -185,7 +204,7 @@ func (s *Server) evictionMetric(name, unit string, value func(l2policy.Amount) i
 				}
 				evicted := view.reports[pool.Pool].Evicted
 				series("limit", view.limit(pool) > 0, evicted.Limit)
-				series("idle", view.Policy.MaxIdle > 0, evicted.Idle)
+				series("idle", view.maxIdle > 0, evicted.Idle)
 				series("quota", hasQuotas, evicted.Quota)
 			}
 		},

@@ -52,6 +52,9 @@ func (t *Table) ScanOldest(queries []*oldest.Query, nowMinute int64, keepGoing f
 			if c.lastRow == rowNum || c.HasSalt && c.Salt != t.families.entries[row.Family()].key.Salt {
 				continue
 			}
+			if len(c.SkipModels) > 0 && c.SkipModels[t.families.entries[row.Family()].key.Model] {
+				continue
+			}
 			c.lastRow = rowNum
 			candidate := oldest.Candidate{Used: t.usedIn(&c.Scope, row, nowMinute), Row: rowNum}
 			offers = append(offers, offer{query: c.Query, candidate: candidate})

@@ -58,8 +58,8 @@ func (d *Directory) recordServedModels(b *Batch) {
 	if b.Type != Store && b.Type != Access {
 		return
 	}
-	for i := range b.Families {
-		if model := b.Families[i].Model; !d.layout.HasServed(model) {
+	for i := range b.Runs { // Families also has those of the entry's other batches.
+		if model := b.Families[b.Runs[i].Family].Model; !d.layout.HasServed(model) {
 			d.layout = d.layout.WithModels([]string{model})
 		}
 	}
@@ -87,6 +87,9 @@ func (d *Directory) updateLayout(update topology.Update) bool {
 	next, moves := current.Apply(update.Changes)
 	if current == nil {
 		next = next.WithModels(d.modelsServedSoFar())
+	}
+	if update.SetsPolicies {
+		next = next.WithPolicies(update.Policies)
 	}
 
 	d.mu.Lock()

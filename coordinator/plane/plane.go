@@ -10,6 +10,7 @@ import (
 	"cmp"
 	"context"
 	"net/http"
+	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -24,6 +25,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/internal/wiring"
 )
@@ -50,6 +52,9 @@ type plane struct {
 // New returns the coordinator plane of a replica. It starts nothing, and fails only if the options are invalid.
 func New(o wiring.Options) (wiring.Plane, error) {
 	p := &plane{opts: o, parts: wiring.Parts{PeerHandlers: map[string]http.Handler{}}}
+	if o.Eviction.Policy != nil {
+		o.Logger.Info("L2 storage policy", "rules", strings.Join(l2policy.Describe(*o.Eviction.Policy), "; "))
+	}
 	simulation := cmp.Or(o.Simulation, &wiring.Simulation{})
 	p.client = client.New(p.apiKey(), simulation.Transport)
 	p.tracker = liveness.New(liveness.Options{

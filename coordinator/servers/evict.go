@@ -46,6 +46,7 @@ func (c *Commander) evict(ctx context.Context, _ uint64) error {
 		Ratio:     config.Ratio,
 		Watermark: config.Watermark,
 		Policy:    config.policy(),
+		Policies:  c.policies,
 		Inherited: inherited,
 		ClusterTime: func(time.Time) (time.Time, bool) {
 			synced := clustertime.Of(c.opts.Log).Synced()

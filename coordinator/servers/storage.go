@@ -6,23 +6,19 @@ import (
 	"net/http"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
-	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// This file gives every replica the leader's report on eviction, and finds the replicas with different settings.
+// This file gives every replica the leader's report on eviction.
 
 const (
 	storageReportPath = "/storage/report"
 	storagePolicyPath = "/storage/policy"
-	// stallsOnly is the request for a report that lists only the pools in which eviction makes no progress.
+	// stallsOnly is the request for a report that lists only the pools with a problem.
 	stallsOnly = "stalls"
-	// policyCheckInterval is how often the leader asks the other replicas for their policies.
-	policyCheckInterval = 5 * time.Second
 )
 
 // storageState holds the results of the leader's tasks. Both are nil on a follower.
@@ -56,7 +52,7 @@ func (c *Commander) LocalStorageReport() l2policy.Report {
 }
 
 // StorageReport returns the leader's LocalStorageReport. Unless allPools is true, it may omit the pools without a
-// stall. It fails if there is no leader, or if the leader runs version 0.4 or older.
+// problem. It fails if there is no leader, or if the leader runs version 0.4 or older.
 func (c *Commander) StorageReport(ctx context.Context, allPools bool) (report l2policy.Report, err error) {
 	if c.opts.Leader == nil || c.opts.Leader.IsLeader() {
 		return c.LocalStorageReport(), nil
@@ -76,7 +72,7 @@ func (c *Commander) encodeStorageReport(request []byte) ([]byte, error) {
 	report := c.LocalStorageReport()
 	if string(request) == stallsOnly {
 		report.Pools = slices.DeleteFunc(slices.Clone(report.Pools), func(pool l2policy.PoolReport) bool {
-			return pool.LimitStall == nil && pool.ExpiryStall == nil
+			return pool.LimitStall == nil && pool.ExpiryStall == nil && pool.UnservedBytes == 0
 		})
 	}
 	return json.Marshal(report)
@@ -91,27 +87,4 @@ func (c *Commander) StorageHandler() http.Handler {
 		_, _ = w.Write([]byte(c.opts.Eviction.policy().String())) // After an error, the leader asks again.
 	})
 	return mux
-}
-
-// comparePolicies is the leader task that finds the replicas whose policy differs from the leader's. A replica that
-// does not answer, because it is down or runs an older version, is reported elsewhere.
-func (c *Commander) comparePolicies(ctx context.Context, _ uint64) error {
-	node, ok := c.opts.Leader.(members)
-	if !ok {
-		return nil
-	}
-	defer c.storage.dissent.Store(nil)
-	own := c.opts.Eviction.policy().String()
-	for pause := time.Second; backoff.Sleep(ctx, pause); pause = policyCheckInterval {
-		dissent := map[string]string{}
-		for _, id := range node.OtherMembers() {
-			askCtx, cancel := context.WithTimeout(ctx, leaderrpc.Timeout)
-			if policy, err := node.AskMember(askCtx, id, storagePolicyPath, nil); err == nil && string(policy) != own {
-				dissent[id] = string(policy)
-			}
-			cancel()
-		}
-		c.storage.dissent.Store(&dissent)
-	}
-	return nil
 }

@@ -1,16 +1,29 @@
 package l2policy
 
-import "time"
+import (
+	"maps"
+	"slices"
+	"time"
+)
 
 // Report is what the leader knows about eviction. It is not replicated, and starts empty in each term.
 type Report struct {
-	// Leader is the leader's node ID, and Policy is what it enforces.
+	// Leader is the leader's node ID, and Policy its own policy.
 	Leader string `json:"leader"`
 	Policy Policy `json:"policy"`
 	// Dissent maps the node ID of each replica with a different policy to that policy.
 	Dissent map[string]string `json:"dissent,omitempty"`
 	// Pools lists, in no particular order, the pools that have had evictions or need them.
 	Pools []PoolReport `json:"pools,omitempty"`
+}
+
+// PoliciesOf returns the distinct policies in a report, the leader's first.
+func PoliciesOf(r Report) Policies {
+	all := Policies{r.Policy}
+	for _, text := range slices.Compact(slices.Sorted(maps.Values(r.Dissent))) {
+		all = append(all, Parse(text))
+	}
+	return all
 }
 
 // PoolReport describes eviction in one pool.
@@ -25,6 +38,11 @@ type PoolReport struct {
 	// LimitStall says why the pool stays above its limit, and ExpiryStall why its idle chunks are not deleted.
 	LimitStall  *Stall `json:"limit_stall,omitempty"`
 	ExpiryStall *Stall `json:"expiry_stall,omitempty"`
+
+	// UnservedBytes is the size of the chunks that are not evicted because the fleet has never served their models.
+	// UnservedModels names the first few of those.
+	UnservedBytes  int64    `json:"unserved_bytes,omitempty"`
+	UnservedModels []string `json:"unserved_models,omitempty"`
 }
 
 // Evictions holds the amounts that have been deleted for each reason.
@@ -56,4 +74,5 @@ const (
 	Pinned       Cause = "pinned"        // the remaining chunks are pinned
 	RequestsFail Cause = "requests_fail" // delete requests fail
 	Unreported   Cause = "unreported"    // deletes are not answered, or are confirmed but not reported
+	Ineffective  Cause = "ineffective"   // a scan has found the files that were deleted
 )

@@ -48,6 +48,8 @@ type Query struct {
 	Limit int
 	// Stride, if above 1, samples the scope by considering only one in Stride candidates.
 	Stride int
+	// SkipModels holds the models whose rows are not candidates.
+	SkipModels map[string]bool
 
 	items     []Candidate
 	offered   int

@@ -42,8 +42,8 @@ inProcess:
 # Limits on the MP servers' L2 storage, which kvctrl enforces by deleting chunks. Both are off by default.
 # docs/storage.md in the kvctrl repository explains them.
 l2:
-  # The limit of each disk or shared store, as [ADAPTER=]SIZE or a list of them: 500GiB, declared,
-  # or [fs=500GiB, s3=10TB].
+  # The limit of each disk or shared store, as [POOLS=]SIZE or a list of them: 500GiB, declared,
+  # or [fs=500GiB, big-*/fs=2TiB, s3=10TB].
   limit: []
   # Deletes the chunks that were not stored or used for this long, such as 12h or 90d. The unit m is minutes.
   maxIdle: ""

@@ -65,7 +65,7 @@ func TestStorage_EveryReplicaReportsLimitsAndDifferentSettings(t *testing.T) {
 		}
 	}
 	reportPool(t, c.Await(), 30)
-	awaitOnAll("/storage", `"name":"disk/fs_native"`, `"keys":9,"limit_bytes":10485760`, `"evicted":{"limit":`,
+	awaitOnAll("/storage", `"name":"disk/fs_native"`, `"keys":8,"limit_bytes":9437184`, `"evicted":{"limit":`,
 		`"problems":[]`)
 
 	follower := c.Followers()[0]

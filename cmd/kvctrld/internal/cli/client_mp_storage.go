@@ -40,14 +40,17 @@ func newStorage() *clientCommand {
 type poolList struct {
 	MaxIdleSeconds int64 `json:"max_idle_seconds"`
 	Pools          []struct {
-		Name     string              `json:"name"`
-		Servers  int                 `json:"servers"`
-		Used     int64               `json:"used_bytes"`
-		Keys     int64               `json:"keys"`
-		Limit    int64               `json:"limit_bytes"`
-		Capacity int64               `json:"capacity_bytes"`
-		Evicted  *l2policy.Evictions `json:"evicted"`
-		Problems []replica.Reason    `json:"problems"`
+		Name      string              `json:"name"`
+		Servers   int                 `json:"servers"`
+		Shared    bool                `json:"shared"`
+		Instances []string            `json:"instance_ids"`
+		Locations []string            `json:"locations"`
+		Used      int64               `json:"used_bytes"`
+		Keys      int64               `json:"keys"`
+		Limit     int64               `json:"limit_bytes"`
+		Capacity  int64               `json:"capacity_bytes"`
+		Evicted   *l2policy.Evictions `json:"evicted"`
+		Problems  []replica.Reason    `json:"problems"`
 	} `json:"pools"`
 }
 
@@ -67,6 +70,12 @@ func printPools(w io.Writer, list poolList) {
 		row(w, pool.Name, pool.Servers, pool.Keys, formatBytes(pool.Used), optional(pool.Limit),
 			optional(pool.Capacity), formatEvictions(pool.Evicted))
 	}
+	for _, pool := range list.Pools {
+		if pool.Shared && len(pool.Instances) > 0 {
+			rowf(w, "%s is %s, used by %s", pool.Name, cmp.Or(strings.Join(pool.Locations, " or "), "a store"),
+				formatFirstNames(pool.Instances))
+		}
+	}
 	if list.MaxIdleSeconds > 0 {
 		maxIdle := time.Duration(list.MaxIdleSeconds) * time.Second
 		rowf(w, "chunks expire after %s without use", l2policy.FormatIdle(maxIdle))
@@ -77,6 +86,15 @@ func printPools(w io.Writer, list poolList) {
 			rowf(w, "  %s", problem.Advice)
 		}
 	}
+}
+
+// formatFirstNames joins the first few names, and counts the others.
+func formatFirstNames(names []string) string {
+	const shown = 3
+	if len(names) <= shown {
+		return strings.Join(names, ", ")
+	}
+	return fmt.Sprintf("%s and %d more", strings.Join(names[:shown], ", "), len(names)-shown)
 }
 
 // formatEvictions formats the evicted bytes by reason, such as "12 GiB (limit), 1.5 GiB (idle)".

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
 // This file has the check-config command.
@@ -57,6 +58,11 @@ func newCheckCommand(sc settings.Command, cmd *cobra.Command) *cobra.Command {
 		}
 		for _, text := range c.Warnings {
 			warnf(cmd, "%s", text)
+		}
+		if policy := c.Coordinator.Eviction.Policy; err == nil && policy != nil {
+			for _, line := range l2policy.Describe(*policy) {
+				fmt.Fprintln(cmd.OutOrStdout(), "L2 storage:", line)
+			}
 		}
 		switch {
 		case err != nil:

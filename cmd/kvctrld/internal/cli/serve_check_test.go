@@ -30,6 +30,7 @@ func TestCheckConfig_ValidatesSettingsAndTheirFiles(t *testing.T) {
 		"coordinator --port 9000 --chunk-size 512":                 {0, "is valid."},
 		"--config BLANK":                     {0, "authentication is off"},
 		"--config BLANK --strict":            {2, "has 1 warning"},
+		"coordinator --l2-limit 1TB,s3=9TB":  {0, "each s3 pool is limited to 9TB"},
 		"--config missing":                   {2, "missing"},
 		"--port 70000":                       {2, "port is 70000"},
 		"--no-such-flag":                     {2, "no-such-flag"},

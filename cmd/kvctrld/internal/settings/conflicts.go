@@ -13,7 +13,7 @@ import (
 
 var (
 	// deletingSettings must not have conflicting values.
-	deletingSettings = []string{"l2-limit", "l2-max-idle", "backup-keep"}
+	deletingSettings = []string{"l2-limit", "l2-max-idle", "l2-evict-unserved", "backup-keep"}
 	// lmcacheDeletingSettings only get a warning, because lmcache coordinator accepts repeated flags.
 	lmcacheDeletingSettings = []string{"eviction-ratio", "trigger-watermark"}
 )

@@ -19,7 +19,9 @@ const minPlainL2Limit = 100_000
 
 var (
 	adapterType = regexp.MustCompile(`^[a-z][a-z0-9_-]*$`)
-	sizeUnit    = regexp.MustCompile(`(?i)^([kmgtp]i?b?|b)$`)
+	// poolSelector matches a pattern, or SERVER/ADAPTER. It excludes a directory, and two values without a separator.
+	poolSelector = regexp.MustCompile(`^([^=]*\*[^=]*|[^=/][^=]*/[a-z][a-z0-9_-]*(#[0-9]+)?)$`)
+	sizeUnit     = regexp.MustCompile(`(?i)^([kmgtp]i?b?|b)$`)
 )
 
 // knownAdapters are the types of LMCache's L2 adapters. Later versions may have more.
@@ -60,8 +62,8 @@ func maxIdleSetting(target *time.Duration) *Option {
 // loadL2Policy completes a policy with the values of --l2-limit, and stores it in mp.
 func loadL2Policy(s *loadState, mp *wiring.Coordinator, policy l2policy.Policy, limits []string) {
 	for _, text := range rejoinL2Limits(limits) {
-		adapter, limit, err := parseL2Limit(text)
-		if earlier, repeated := policy.Limits[adapter]; err == nil && repeated && earlier != limit {
+		selector, limit, err := parseL2Limit(text)
+		if earlier, repeated := policy.Limits[selector]; err == nil && repeated && earlier != limit {
 			err = fmt.Errorf("%q, but an earlier value sets another limit for the same pools", text)
 		}
 		if err != nil {
@@ -71,28 +73,34 @@ func loadL2Policy(s *loadState, mp *wiring.Coordinator, policy l2policy.Policy, 
 		if policy.Limits == nil {
 			policy.Limits = map[string]int64{}
 		}
-		policy.Limits[adapter] = limit
+		policy.Limits[selector] = limit
 	}
 	checkL2Exceptions(s, policy.Limits)
-	if policy.Limits == nil && policy.MaxIdle == 0 {
+	policy.Unserved = slices.Compact(slices.Sorted(slices.Values(policy.Unserved)))
+	if policy.Limits == nil && policy.MaxIdle == 0 && policy.Unserved == nil {
 		return
 	}
 	mp.Eviction.Policy = &policy
-	if mp.Eviction.Every == 0 {
+	if mp.Eviction.Every == 0 && (policy.Limits != nil || policy.MaxIdle > 0) {
 		s.errorf("l2-limit and l2-max-idle need eviction, but eviction-check-interval is 0 or extra-config disables " +
 			"FleetEvictionController")
 	}
 }
 
 // checkL2Exceptions rejects an unknown adapter whose limit may be above the general one. If its name is misspelled, the
-// general limit would apply to the pool that was meant, and delete most of it.
+// general limit would apply to the pool that was meant, and delete most of it. Other unknown adapters get a warning.
 func checkL2Exceptions(s *loadState, limits map[string]int64) {
 	general, hasGeneral := limits[l2policy.AnyAdapter]
 	for _, adapter := range slices.Sorted(maps.Keys(limits)) {
-		isKnown := adapter == l2policy.AnyAdapter || slices.Contains(knownAdapters, adapter)
+		isKnown := adapter == l2policy.AnyAdapter || l2policy.NamesPools(adapter) ||
+			slices.Contains(knownAdapters, adapter)
 		if limit := limits[adapter]; hasGeneral && !isKnown && (limit > general || limit == l2policy.Declared) {
-			s.errorf("l2-limit names the unknown adapter %q, want a type such as fs, fs_native, s3, valkey or resp. "+
-				"If the name is right, give each adapter its own limit instead of a general one", adapter)
+			s.errorf("l2-limit names the unknown adapter %q, want a type such as fs, fs_native, s3, valkey or resp, "+
+				"or a pool such as mp-1/fs. If the name is right, give each adapter its own limit instead of a "+
+				"general one", adapter)
+		} else if !isKnown {
+			s.warnf("l2-limit names the unknown adapter %q, so it may limit nothing; for one server's disk, write "+
+				"its pool, such as %s/fs", adapter, adapter)
 		}
 	}
 }
@@ -111,26 +119,31 @@ func rejoinL2Limits(words []string) (values []string) {
 	return values
 }
 
-// parseL2Limit parses [ADAPTER=]SIZE.
-func parseL2Limit(text string) (adapter string, limit int64, err error) {
+// parseL2Limit parses [POOLS=]SIZE. A pool's name is case-sensitive, like the server ID in it.
+func parseL2Limit(text string) (selector string, limit int64, err error) {
 	size := strings.ToLower(text)
-	if before, after, found := strings.Cut(size, "="); found {
-		if adapter, size = before, values.Unquote(after); !adapterType.MatchString(adapter) {
-			return "", 0, fmt.Errorf("%q, want the type of an L2 adapter before the =, such as fs=500GiB", text)
+	if i := strings.LastIndexByte(text, '='); i >= 0 {
+		selector, size = values.Unquote(text[:i]), values.Unquote(strings.ToLower(text[i+1:]))
+		if !l2policy.NamesPools(selector) {
+			selector = strings.ToLower(selector)
+		}
+		if !adapterType.MatchString(selector) && !poolSelector.MatchString(selector) {
+			return "", 0, fmt.Errorf("%q, want an adapter type, a pool or a pattern before the =, such as fs=500GiB, "+
+				"mp-1/fs=1TiB or gpu-*/fs=2TiB", text)
 		}
 	}
 	if size == "declared" {
-		return adapter, l2policy.Declared, nil
+		return selector, l2policy.Declared, nil
 	}
 	limit, ok := values.ParseByteSize(size)
 	_, lacksUnit := values.ParseInteger(size)
 	switch {
 	case !ok:
-		return "", 0, fmt.Errorf("%q, want [ADAPTER=]SIZE, such as 500GiB, s3=10TB or declared", text)
+		return "", 0, fmt.Errorf("%q, want [POOLS=]SIZE, such as 500GiB, s3=10TB or declared", text)
 	case limit == 0:
 		return "", 0, fmt.Errorf("%q, want a size above 0; omit the setting for no limit", text)
 	case lacksUnit && limit < minPlainL2Limit:
 		return "", 0, fmt.Errorf("%q, which is only %d bytes: add a unit, such as %dGiB", text, limit, limit)
 	}
-	return adapter, limit, nil
+	return selector, limit, nil
 }

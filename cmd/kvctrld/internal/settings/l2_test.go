@@ -34,10 +34,13 @@ func TestL2Policy_RejectsValuesThatWouldDeleteByMistake(t *testing.T) {
 	for args, want := range map[string]string{
 		"--l2-limit 500":                        "add a unit, such as 500GiB",
 		"--l2-limit fs=0":                       "want a size above 0",
-		"--l2-limit 80%":                        "want [ADAPTER=]SIZE",
-		"--l2-limit fs=":                        "want [ADAPTER=]SIZE",
+		"--l2-limit 80%":                        "want [POOLS=]SIZE",
+		"--l2-limit fs=":                        "want [POOLS=]SIZE",
 		"--l2-limit 1,5TB":                      "add a unit",
-		"--l2-limit mp-1/fs=1TB":                "want the type of an L2 adapter",
+		"--l2-limit /mnt/cache=1TB":             "want an adapter type, a pool or a pattern",
+		"--l2-limit mp-1/=1TB":                  "want an adapter type, a pool or a pattern",
+		"--l2-limit a/fs=1TB;b/fs=2TB":          "want an adapter type, a pool or a pattern",
+		"--l2-limit 1TB,mp-1=2TB":               "or a pool such as mp-1/fs",
 		"--l2-limit fs=1TB --l2-limit fs=2TB":   "another limit for the same pools",
 		"--l2-limit 500GiB,fs-native=10TB":      `unknown adapter "fs-native"`,
 		"--l2-limit 1GiB,redis=declared":        `unknown adapter "redis"`,
@@ -52,10 +55,21 @@ func TestL2Policy_RejectsValuesThatWouldDeleteByMistake(t *testing.T) {
 	}
 }
 
+func TestL2Policy_SelectsPoolsByNameOrPattern(t *testing.T) {
+	got, err := loadCoordinator(t, []string{"KVCTRL_L2_EVICT_UNSERVED=org/Old,llama-*,org/Old"},
+		"--l2-limit", "1TiB, GPU-1/fs = 2 TiB, shared/s3#2=declared", "--l2-limit", "big-*=4TiB")
+	const want = "--l2-limit 1TiB --l2-limit GPU-1/fs=2TiB --l2-limit big-*=4TiB --l2-limit shared/s3#2=declared " +
+		"--l2-evict-unserved llama-* --l2-evict-unserved org/Old"
+	if policy := got.Coordinator.Eviction.Policy; err != nil || policy == nil || policy.String() != want {
+		t.Errorf("got %v and error %v, want %s", policy, err, want)
+	}
+}
+
 func TestL2Policy_AcceptsUnknownAdaptersWhereATypoIsHarmless(t *testing.T) {
 	for _, limits := range []string{"fs=1GiB,future=1TiB", "1TiB,future=1GiB"} {
-		if _, err := loadCoordinator(t, nil, "--l2-limit", limits); err != nil {
-			t.Errorf("%s: got error %v, want none", limits, err)
+		got, err := loadCoordinator(t, nil, "--l2-limit", limits)
+		if err != nil || !strings.Contains(strings.Join(got.Warnings, "\n"), "future/fs") {
+			t.Errorf("%s: got error %v and the warnings %q, want only a warning", limits, err, got.Warnings)
 		}
 	}
 }

@@ -110,10 +110,14 @@ func mpSettings(c *Config) Group {
 			"fraction of an over-quota tenant's keys to evict in each round, from 0 to 1", between(0.0, 1)),
 		setting(&mp.Eviction.Watermark, "trigger-watermark", 1, "",
 			"fraction of a tenant's quota at which eviction starts, up to 1", fraction),
-		setting(&limits, "l2-limit", nil, "", "limit of each L2 pool, as [ADAPTER=]SIZE; repeatable. A pool is one "+
-			"server's disk or one shared store. The size \"declared\" uses the capacity that the MP server "+
-			"declares. Use the same value on all replicas (default: no limit)"),
+		setting(&limits, "l2-limit", nil, "", "limit of each L2 pool, as [POOLS=]SIZE; repeatable. A pool is one "+
+			"server's disk or one shared store, and POOLS is an adapter type, a pool's name or a pattern, such as "+
+			"s3, mp-1/fs or gpu-*/fs. The size \"declared\" is 90% of the capacity that the MP server declares. Use "+
+			"the same value on all replicas (default: no limit)"),
 		maxIdleSetting(&policy.MaxIdle),
+		setting(&policy.Unserved, "l2-evict-unserved", nil, "", "model whose L2 chunks may be evicted although this "+
+			"fleet has never served it, or a pattern such as *; repeatable. Such chunks may belong to another "+
+			"fleet. Use the same value on all replicas (default: none)"),
 		setting(&mp.LeaseShare, "lease-share", 0.5, "",
 			"fraction of a tenant's quota that its leases (pins with a TTL) may use", fraction),
 		setting(&algorithm, "hash-algorithm", tokens.Blake3, "", "chunk hash algorithm of the MP servers; use "+

@@ -73,7 +73,7 @@ func TestMPSettingsHaveTheSameEffectInServeFromEverySource(t *testing.T) {
 		"eviction-ratio": "0.4", "trigger-watermark": "0.9", "lease-share": "0.3", "hash-algorithm": "sha256_cbor",
 		"enable-blend-lookup": "true", "blend-probe-stride": "4", "disable-metrics": "true", "otlp-endpoint": "",
 		"event-transport": "kafka", "kafka-bootstrap-servers": "k:9092", "kafka-topic": "t", "kafka-group-id": "g",
-		"l2-limit": "fs=1TB", "l2-max-idle": "7d", "scrape-servers": "false",
+		"l2-limit": "fs=1TB", "l2-max-idle": "7d", "l2-evict-unserved": "org/old", "scrape-servers": "false",
 	}
 	seed := []string{"PYTHONHASHSEED=7"}
 	var coordinatorFlags, flags, arguments, variables, yamlLines []string

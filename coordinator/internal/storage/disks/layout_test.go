@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
@@ -250,5 +251,25 @@ func TestLayout_RepeatedUpdateChangesNothing(t *testing.T) {
 	}
 	if got := f.Pools(); len(got) != 1 || got[0].Backend != "fs#3" {
 		t.Errorf("got the pools %v", got)
+	}
+}
+
+func TestLayout_DeleteDoesNotMakeAModelServed(t *testing.T) {
+	f := newFleet(t)
+	s := f.mount("a", t.TempDir(), "/nfs", true)
+	f.run(5 * time.Second)
+	theirs := key(1)
+	theirs.Model = "theirs"
+	holder := chunks.Holder{Instance: s.id, Incarnation: s.incarnation, Tier: chunks.L2, Backend: "fs", Shared: true}
+	batches := []directory.Batch{
+		{Holder: holder, Seq: s.seq + 1, Type: directory.Store},
+		{Holder: holder, Seq: s.seq + 2, Type: directory.Delete},
+	}
+	for i, k := range []chunks.Key{key(0), theirs} {
+		batches[i].Families, batches[i].Runs = coordinator.Runs([]chunks.Key{k}, []int64{fileBytes})
+	}
+	f.apply(coordinator.EncodeEvents(0, batches))
+	if layout := topology.Of(f.Directory); !layout.HasServed("org/m") || layout.HasServed("theirs") {
+		t.Errorf("got the served models %v", layout.Models())
 	}
 }

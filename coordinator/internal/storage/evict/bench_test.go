@@ -44,7 +44,7 @@ func BenchmarkEvictionPass(b *testing.B) {
 	for name, quota := range map[string]int64{"none": directory.NoQuota, "kept": 1 << 40, "exceeded": 1000} {
 		b.Run("quota="+name, func(b *testing.B) {
 			e := plannerWithLocalDisks(directory.MaxServers)
-			d := e.Directory.(*directory.Directory)
+			d := e.Directory
 			d.SetDefaultQuota(quota)
 			ctx, stop := context.WithCancel(b.Context())
 			longest := make(chan time.Duration)
@@ -89,7 +89,7 @@ func BenchmarkEvictionPass(b *testing.B) {
 func TestEvict_PlanningIsNotQuadraticInFleetSize(t *testing.T) {
 	e := plannerWithLocalDisks(3000)
 	for name, quota := range map[string]int64{"none": directory.NoQuota, "kept": 1 << 40, "exceeded": 1000} {
-		e.Directory.(*directory.Directory).SetDefaultQuota(quota)
+		e.Directory.SetDefaultQuota(quota)
 		began := processorTime(t)
 		if rounds := e.planRounds(true); len(rounds) > 0 != (name == "exceeded") {
 			t.Errorf("quota %s: got %d rounds, want one only if exceeded", name, len(rounds))

@@ -2,7 +2,8 @@
 //
 // Each pass closes the rounds whose deletes have been reported (outcome.go). It then asks each reason to evict for its
 // goals: idle expiry and pool limits (pools.go), and tenant quotas (quota.go). It selects victims for those goals
-// (selection.go) from queues of old chunks (queue.go), and sends the deletes of each reason as one round (round.go).
+// (selection.go) from queues of old chunks (queue.go), and sends the deletes of each reason as one round (round.go). It
+// spares the chunks that may belong to another fleet (unserved.go), and lets scans check its deletes (assumed.go).
 //
 // The planner remembers only its own requests, and a new leader starts without them. coordinator/servers/DESIGN.md
 // explains the decisions.
@@ -16,10 +17,8 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
-	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
@@ -34,7 +33,7 @@ const (
 
 // Env holds what the planner reads, and its settings. The functions may be nil.
 type Env struct {
-	Directory Directory
+	Directory *directory.Directory
 	Logger    hclog.Logger
 
 	// Every is the interval between two checks of quotas and idle times.
@@ -43,8 +42,11 @@ type Env struct {
 	Ratio float64
 	// Watermark is the fraction of its quota at which a tenant's eviction starts.
 	Watermark float64
-	// Policy holds the pool limits and the maximum idle time.
+	// Policy holds the leader's pool limits and maximum idle time.
 	Policy l2policy.Policy
+	// Policies returns the policies of all replicas, the leader's first, or nil while they are unknown. The default
+	// returns only Policy.
+	Policies func() l2policy.Policies
 	// Inherited is true if an earlier leader has evicted. Usage may then include copies that it has deleted, so the
 	// first check of quotas waits for their reports.
 	Inherited bool
@@ -59,20 +61,6 @@ type Env struct {
 	OnRequest func(copies int, succeeded bool)
 	// OnReport receives the state of the pools after each pass.
 	OnReport func([]l2policy.PoolReport)
-}
-
-// Directory is the read-only part of *directory.Directory that eviction uses.
-type Directory interface {
-	l2adapter.Pools
-	Chunks() *chunks.Table
-	Prefixes() *prefixstore.Store
-	Capacities() []directory.Capacity
-	RepairState() directory.RepairState
-	HasQuotas() bool
-	EffectiveQuota(salt string) int64
-	Pinned(key chunks.Key) (count int64)
-	MountingServer(id string, pool directory.Pool) (directory.Server, bool)
-	MountingServers(pool directory.Pool) []directory.Server
 }
 
 // reason says why data is evicted.
@@ -99,11 +87,13 @@ type goal struct {
 	pools map[directory.Pool]int64
 	// lastIdleMinute is the latest Unix minute of a last use that has expired. Only the reason idle has one.
 	lastIdleMinute int64
-	// holds reports whether the reason for the goal is unchanged. It is checked again at the delete gate. It is nil
-	// for a policy, which does not change during a term.
+	// holds reports whether the reason for the goal is unchanged. It is checked again at the delete gate. Only a
+	// quota has one.
 	holds func() bool
 	// probed holds the pools in which the goal repeats deletes that were not reported.
 	probed []directory.Pool
+	// spared holds the unserved models, which the goal must not evict.
+	spared map[string]bool
 }
 
 func (g *goal) stillHolds() bool { return g.holds == nil || g.holds() }
@@ -142,6 +132,12 @@ type planner struct {
 	histories map[goalPool]*poolHistory
 	// warnedAt is the time of the latest warning about such deletes.
 	warnedAt time.Time
+
+	// policies holds those of the current pass.
+	policies l2policy.Policies
+	unserved unserved
+	// corrections is the number of keys that repairs had added or removed at the previous pass.
+	corrections uint64
 
 	queues queues
 	pools  map[directory.Pool]*poolState
@@ -191,13 +187,15 @@ func (p *planner) pass() {
 		return true
 	})
 	p.countEvictions()
-	var missing []removal
+	p.checkAssumptions()
+	var missing []victim
 	for _, r := range closed {
 		missing = append(missing, p.recordOutcome(r)...)
 		p.release(r)
 	}
 	// Usage must not include the missing keys any more. If their removal fails, a later round finds them again.
-	removeFromIndex(p.Agenda, missing, func(error) {
+	removeFromIndex(p.Agenda, groupByPool(missing), func(error) {
+		p.recordAssumptions(missing)
 		checksAll := !p.Now().Before(p.nextCheck)
 		rounds := p.planRounds(checksAll)
 		if p.stopping() {
@@ -222,6 +220,8 @@ func (p *planner) pass() {
 func (p *planner) planRounds(checksAll bool) (rounds []*round) {
 	p.queues.beginPass(p.Directory.Chunks(), p.Now())
 	p.queues.observeRepairs(p.Directory.RepairState())
+	p.policies = p.currentPolicies()
+	p.updateUnserved()
 	reasons := []func(*selection) []*goal{p.limitGoals}
 	if checksAll {
 		reasons = []func(*selection) []*goal{p.idleGoals, p.quotaGoals, p.limitGoals}
@@ -233,6 +233,17 @@ func (p *planner) planRounds(checksAll bool) (rounds []*round) {
 		}
 	}
 	return rounds
+}
+
+// currentPolicies returns the policies of all replicas. Until they are known, one may be the zero policy.
+func (p *planner) currentPolicies() l2policy.Policies {
+	if p.Policies == nil {
+		return l2policy.Policies{p.Policy}
+	}
+	if all := p.Policies(); all != nil {
+		return all
+	}
+	return l2policy.Policies{p.Policy, {}}
 }
 
 // start hands a round to its own planner, which owns it until the operation is done.

@@ -12,7 +12,7 @@ import (
 
 func TestPlanRound_LargeTenantDoesNotStarveOthers(t *testing.T) {
 	p := plannerWithLocalDisks(1)
-	d := p.Directory.(*directory.Directory)
+	d := p.Directory
 	var hashes []byte
 	for n := range maxVictimsPerRound/8 + 1 {
 		hashes = append(hashes, byte(n>>8), byte(n))

@@ -3,6 +3,7 @@ package evict
 import (
 	"encoding/binary"
 	"errors"
+	"maps"
 	"slices"
 	"testing"
 	"time"
@@ -51,6 +52,8 @@ type server struct {
 	// files maps each stored chunk to the incarnation that stored it. If it is nil, every chunk exists.
 	files               map[uint64]int64
 	down, hangs, denied bool
+	// stuck holds the chunks whose files cannot be deleted.
+	stuck map[uint64]bool
 }
 
 func newFleet(t testing.TB, policy l2policy.Policy) *fleet {
@@ -204,23 +207,25 @@ func (s *server) delete(a *plan.Delete) time.Duration {
 		}
 		return 0
 	}
-	var reported []uint64
+	reported := map[string][]uint64{} // by model
 	for _, key := range a.Deletion.Keys {
 		chunk := binary.BigEndian.Uint64(key.Hash)
 		storedBy, exists := s.files[chunk]
-		if s.denied {
+		if s.denied || s.stuck[chunk] || l2adapter.DeletesOnlyOwnKeys(s.Backend) && storedBy != s.Incarnation {
 			continue
 		}
 		delete(s.files, chunk)
 		if s.files == nil || s.Backend == "s3" ||
 			exists && (!l2adapter.IsNative(s.Backend) || storedBy == s.Incarnation) {
-			reported = append(reported, chunk)
+			reported[key.Model] = append(reported[key.Model], chunk)
 		}
 	}
 	a.Deleted = int64(len(a.Deletion.Keys))
 	s.deleted += len(a.Deletion.Keys)
-	if len(reported) > 0 {
-		s.send(s.batch(chunks.L2, directory.Delete, reported...))
+	for _, model := range slices.Sorted(maps.Keys(reported)) {
+		b := s.batch(chunks.L2, directory.Delete, reported[model]...)
+		b.Families[0].Model = model
+		s.send(b)
 	}
 	return 50 * time.Millisecond
 }

@@ -129,6 +129,8 @@ func (p *planner) recordRequests(r *round) {
 		switch q.state {
 		case succeeded:
 			delete(p.failing, q.Adapter)
+			p.recordAssumptions(q.assumed)
+			p.recordRetries(q.retried)
 			continue
 		case failed:
 			failure, process := p.failing[q.Adapter], p.processOf(q.server)
@@ -146,8 +148,8 @@ func (p *planner) recordRequests(r *round) {
 	}
 }
 
-// recordOutcome updates the histories with a complete round, and returns the keys that are gone.
-func (p *planner) recordOutcome(r *round) []removal {
+// recordOutcome updates the histories with a complete round, and returns the victims that are gone.
+func (p *planner) recordOutcome(r *round) []victim {
 	now := p.Now()
 	var pools []goalPool // with a successful request, in order of first occurrence
 	requestsOf := map[goalPool][]*request{}
@@ -177,12 +179,19 @@ func (p *planner) recordOutcome(r *round) []removal {
 	maps.DeleteFunc(p.failing, func(_ l2adapter.Adapter, f *adapterFailure) bool { return f.expired(now) })
 	maps.DeleteFunc(p.histories, func(_ goalPool, h *poolHistory) bool { return h.expired(now) })
 
-	removals := groupByPool(missing)
-	for _, gone := range removals {
+	var retried []victim
+	missing = slices.DeleteFunc(missing, func(v victim) bool {
+		if p.isRefuted(v.pool) {
+			retried = append(retried, v)
+		}
+		return p.isRefuted(v.pool)
+	})
+	p.recordRetries(retried)
+	for _, gone := range groupByPool(missing) {
 		p.Logger.Warn("removing keys from the index whose files no longer exist",
 			"server", gone.pool.Instance, "backend", gone.pool.Backend, "keys", len(gone.keys))
 	}
-	return removals
+	return missing
 }
 
 // updateHistory records which of a pool's deletes were not reported, and returns those whose keys are gone.

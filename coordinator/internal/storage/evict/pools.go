@@ -1,12 +1,14 @@
 package evict
 
 import (
+	"maps"
 	"math"
 	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
@@ -32,15 +34,15 @@ type PoolUsage struct {
 
 // ListPools returns the pools that have indexed keys or that a server has declared: the shared ones first, and then
 // by server and backend.
-func ListPools(table *chunks.Table, capacities []directory.Capacity) (pools []PoolUsage) {
+func ListPools(table *chunks.Table, capacities []directory.Capacity) (list []PoolUsage) {
 	indexOf := map[directory.Pool]int{}
 	find := func(holder *chunks.Holder) *PoolUsage {
 		pool := directory.PoolOf(holder)
 		if _, found := indexOf[pool]; !found {
-			indexOf[pool] = len(pools)
-			pools = append(pools, PoolUsage{Pool: pool})
+			indexOf[pool] = len(list)
+			list = append(list, PoolUsage{Pool: pool})
 		}
-		return &pools[indexOf[pool]]
+		return &list[indexOf[pool]]
 	}
 	for _, usage := range table.StorageUsage() {
 		if isPool(&usage.Holder) {
@@ -54,8 +56,20 @@ func ListPools(table *chunks.Table, capacities []directory.Capacity) (pools []Po
 			pool.Capacity = max(pool.Capacity, declared.Bytes)
 		}
 	}
-	slices.SortFunc(pools, func(a, b PoolUsage) int { return comparePools(a.Pool, b.Pool) })
-	return pools
+	slices.SortFunc(list, func(a, b PoolUsage) int { return comparePools(a.Pool, b.Pool) })
+	return list
+}
+
+// Describe returns the pools as a policy sees them, in the same order.
+func Describe(d *directory.Directory, list []PoolUsage) []l2policy.Pool {
+	described := make([]l2policy.Pool, len(list))
+	for i, usage := range list {
+		described[i] = l2policy.Pool{
+			ID: pools.ID(usage.Pool), Name: pools.Name(d, usage.Pool), Adapter: topology.Type(usage.Backend),
+			Bytes: usage.Bytes, Capacity: usage.Capacity,
+		}
+	}
+	return described
 }
 
 // isPool reports whether a holder is an L2 pool. The P2P adapter only reads the L1 of other servers.
@@ -66,12 +80,6 @@ func isPool(holder *chunks.Holder) bool { return holder.Tier == chunks.L2 && hol
 func (p *planner) limitGoals(s *selection) (goals []*goal) {
 	if len(p.Policy.Limits) == 0 {
 		return nil
-	}
-	var capacities []directory.Capacity
-	for _, limit := range p.Policy.Limits {
-		if limit == l2policy.Declared && capacities == nil {
-			capacities = p.Directory.Capacities()
-		}
 	}
 	// inFlight was checked before the usage is read, so a report in between can only make the excess look smaller.
 	leaving := map[directory.Pool]amount{}
@@ -84,8 +92,17 @@ func (p *planner) limitGoals(s *selection) (goals []*goal) {
 		state.isOver = false
 	}
 
-	for _, usage := range ListPools(p.Directory.Chunks(), capacities) {
-		limit := p.Policy.Limit(topology.Type(usage.Backend), usage.Capacity)
+	var capacities []directory.Capacity
+	if slices.ContainsFunc(p.policies, usesCapacities) {
+		capacities = p.Directory.Capacities()
+	}
+	list := ListPools(p.Directory.Chunks(), capacities)
+	limits := p.policies.Limits(Describe(p.Directory, list))
+	for i, usage := range list {
+		limit := limits[i].Bytes
+		if spared := p.unserved.byPool[usage.Pool]; spared != nil && spared.bytes > limit {
+			usage.Bytes -= spared.bytes // Emptying the fleet's own cache would not meet the limit either.
+		}
 		if limit == 0 || usage.Bytes <= limit/100*preparePercent {
 			continue
 		}
@@ -97,6 +114,7 @@ func (p *planner) limitGoals(s *selection) (goals []*goal) {
 			goalID: goalID{reason: overLimit, pool: usage.Pool},
 			want:   amount{bytes: remaining - int64(float64(limit)*targetPercent/100)},
 			pools:  map[directory.Pool]int64{usage.Pool: usage.Keys},
+			spared: p.unserved.models,
 		}
 		p.queues.prepare(g)
 		if remaining > limit && leaving[usage.Pool].copies < maxVictimsPerRound && s.canDeleteInPool(g) {
@@ -106,14 +124,19 @@ func (p *planner) limitGoals(s *selection) (goals []*goal) {
 	return goals
 }
 
+func usesCapacities(p l2policy.Policy) bool {
+	return slices.Contains(slices.Collect(maps.Values(p.Limits)), l2policy.Declared)
+}
+
 // idleGoals returns a goal for each pool in which chunks can expire now.
 func (p *planner) idleGoals(s *selection) (goals []*goal) {
 	now, known := p.clusterTime(p.Now())
-	if p.Policy.MaxIdle == 0 || !known || p.Now().Before(p.expiryBegins) {
+	maxIdle := p.policies.MaxIdle()
+	if maxIdle == 0 || !known || p.Now().Before(p.expiryBegins) {
 		return nil
 	}
 	if p.holdEnds.IsZero() {
-		p.holdEnds = p.Now().Add(p.outageHold(now))
+		p.holdEnds = p.Now().Add(p.outageHold(now, maxIdle))
 	}
 	if p.Now().Before(p.holdEnds) {
 		return nil
@@ -123,7 +146,7 @@ func (p *planner) idleGoals(s *selection) (goals []*goal) {
 			goalID:         goalID{reason: idle, pool: usage.Pool},
 			want:           amount{copies: math.MaxInt64},
 			pools:          map[directory.Pool]int64{usage.Pool: usage.Keys},
-			lastIdleMinute: now.Add(-p.Policy.MaxIdle).Unix()/60 - 1, // The whole minute must be old enough.
+			lastIdleMinute: now.Add(-maxIdle).Unix()/60 - 1, // The whole minute must be old enough.
 		}
 		if !p.busy[g.goalID] && s.canDeleteInPool(g) {
 			goals = append(goals, g)
@@ -135,10 +158,10 @@ func (p *planner) idleGoals(s *selection) (goals []*goal) {
 // outageHold returns how long a new leader must hold back expiry. After a long outage or a restore from a backup, every
 // chunk looks idle only because no use was recorded. Chunks that are in use get time to show it. The state cannot tell
 // an outage from a fleet without requests, whose chunks therefore expire later.
-func (p *planner) outageHold(clusterNow time.Time) time.Duration {
+func (p *planner) outageHold(clusterNow time.Time, maxIdle time.Duration) time.Duration {
 	from, until := p.Directory.Chunks().LastSilence(clusterNow.Unix() / 60)
-	if time.Duration(until-from-1)*time.Minute < p.Policy.MaxIdle {
+	if time.Duration(until-from-1)*time.Minute < maxIdle {
 		return 0
 	}
-	return time.Unix(60*(until+1), 0).Add(min(p.Policy.MaxIdle, maxOutageHold)).Sub(clusterNow)
+	return time.Unix(60*(until+1), 0).Add(min(maxIdle, maxOutageHold)).Sub(clusterNow)
 }

@@ -78,7 +78,7 @@ func TestLimit_HoldsWhenIndexedFilesAreMissing(t *testing.T) {
 
 func TestLimit_DependsOnTheAdapter(t *testing.T) {
 	f := newFleet(t, l2policy.Policy{Limits: map[string]int64{"fs": 50 * chunkBytes, "valkey": l2policy.Declared}})
-	want := map[string]int{"fs": 45, "valkey": 18, "s3": 100}
+	want := map[string]int{"fs": 45, "valkey": 16, "s3": 100}
 	for backend := range want {
 		f.addServer(backend, backend).storeEach(0, 100)
 	}

@@ -31,7 +31,7 @@ func (s *selection) addProbes() {
 		for _, pool := range s.silentPools(g) {
 			query := &oldest.Query{
 				Scope: g.scopeIn(pool), Until: math.MaxInt64,
-				Limit: 4 * probeSample, Stride: int(g.pools[pool] / probeSample),
+				Limit: 4 * probeSample, Stride: int(g.pools[pool] / probeSample), SkipModels: g.spared,
 			}
 			if g.reason == idle {
 				query.Until = g.lastIdleMinute

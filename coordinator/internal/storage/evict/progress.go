@@ -19,6 +19,7 @@ const (
 	detailSeparator = " servers failed: "
 	unreportedError = "the server confirmed the deletes but reported none: " +
 		"the files are gone, or its storage rejects deletes"
+	ineffectiveError = "the server confirmed the deletes, but a scan has shown that its storage keeps the files"
 )
 
 // summarize returns the result of the round's operation: done if no server failed, failed if all did and nothing was
@@ -27,6 +28,7 @@ func (r *round) summarize(outcomes []registry.WorkerOutcome) registry.EventFinis
 	if r.isRetry {
 		r.markSilentServers(outcomes)
 	}
+	r.markIneffectiveServers(outcomes)
 	var failures []string
 	finish := registry.EventFinish{
 		State:   registry.EventDone,
@@ -79,6 +81,19 @@ func (r *round) markSilentServers(outcomes []registry.WorkerOutcome) {
 			}
 			outcome.NumTokens = max(outcome.NumTokens-int64(len(q.unreported)), 0)
 			outcome.State, outcome.Error = registry.EventFailed, unreportedError
+		}
+	}
+}
+
+// markIneffectiveServers fails the outcome of each server whose deletes a scan has refuted.
+func (r *round) markIneffectiveServers(outcomes []registry.WorkerOutcome) {
+	for i := range outcomes {
+		outcome := &outcomes[i]
+		for _, q := range r.requests[outcome.Instance] {
+			if len(q.retried) > 0 {
+				outcome.NumTokens = max(outcome.NumTokens-int64(len(q.retried)), 0)
+				outcome.State, outcome.Error = registry.EventFailed, ineffectiveError
+			}
 		}
 	}
 }

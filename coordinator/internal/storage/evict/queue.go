@@ -138,6 +138,7 @@ func (qs *queues) refill(short *queue, env *Env) {
 		}
 		query := &oldest.Query{
 			Scope: q.goal.scope(), After: q.last, Until: math.MaxInt64, Limit: length - len(q.candidates),
+			SkipModels: q.goal.spared,
 		}
 		if q.goal.reason == idle {
 			query.Until = q.goal.lastIdleMinute + int64(qs.maxAge()/time.Minute) + 1

@@ -47,6 +47,11 @@ func (p *planner) quotaGoals(s *selection) (goals []*goal) {
 
 	for _, salt := range slices.Sorted(maps.Keys(bySalt)) {
 		g, quota := bySalt[salt], d.EffectiveQuota(salt)
+		for pool := range g.pools {
+			spared := p.unserved.byTenant[goalPool{goal: g.goalID, Pool: pool}]
+			g.want.copies -= spared.copies
+			deletableBytes[salt] -= spared.bytes
+		}
 		if !p.exceeds(quota, deletableBytes[salt]) {
 			continue
 		}

@@ -18,11 +18,15 @@ const (
 	expiryFailureTTL = 5 * time.Minute
 )
 
+// ineffective is the stall of a pool whose deleted files a scan has found.
+var ineffective = &l2policy.Stall{Cause: l2policy.Ineffective}
+
 // poolState is the progress of eviction in one pool.
 type poolState struct {
 	evicted l2policy.Evictions
 	// evictedAt is the time of the latest reported delete.
 	evictedAt time.Time
+	assumed   assumptions
 
 	// isOver is true if the pool is above its limit, which it has been since overSince.
 	isOver           bool
@@ -98,7 +102,8 @@ func (p *planner) report() {
 		if !state.isOver {
 			state.overSince = time.Time{}
 		}
-		if !state.isOver && pool.Instance != "" && p.Since(state.evictedAt) > historyTTL {
+		spared := p.unserved.byPool[pool]
+		if !state.isOver && spared == nil && pool.Instance != "" && p.Since(state.evictedAt) > historyTTL {
 			if _, mounted := p.Directory.MountingServer(pool.Instance, pool); !mounted {
 				delete(p.pools, pool)
 				continue
@@ -107,6 +112,9 @@ func (p *planner) report() {
 		report := l2policy.PoolReport{
 			Instance: pool.Instance, Backend: pool.Backend, Evicted: state.evicted,
 			LimitStall: p.limitStall(pool, state),
+		}
+		if spared != nil {
+			report.UnservedBytes, report.UnservedModels = spared.bytes, spared.names()
 		}
 		if !state.evictedAt.IsZero() {
 			report.LastEvicted = clusterNow.Add(-p.Since(state.evictedAt))
@@ -125,6 +133,8 @@ func (p *planner) report() {
 // limitStall returns why a pool stays above its limit, or nil if it does not or is still shrinking.
 func (p *planner) limitStall(pool directory.Pool, state *poolState) *l2policy.Stall {
 	switch {
+	case state.isOver && state.assumed.refuted && len(p.Directory.MountingServers(pool)) > 0:
+		return ineffective
 	case !state.isOver || p.Since(state.overSince) < stallAfter:
 		return nil
 	case len(p.Directory.MountingServers(pool)) == 0:

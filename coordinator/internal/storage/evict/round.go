@@ -50,6 +50,8 @@ type request struct {
 	unreported []victim
 	// reported counts the others, and reportedProbes those of them that were probes.
 	reported, reportedProbes int
+	// Of the victims that get no report, assumed holds those that leave the index, and retried those that stay.
+	assumed, retried []victim
 }
 
 type requestState uint8
@@ -72,6 +74,8 @@ type victim struct {
 	candidate oldest.Candidate
 	// noReport is true if the server will send no cache event for the delete.
 	noReport bool
+	// isDoubted is true if the server's response proves nothing either.
+	isDoubted bool
 	// isProbe is true if the copy is deleted only to learn whether the adapter can delete.
 	isProbe bool
 }
@@ -183,16 +187,18 @@ func (r *round) send(q *request, done func(deleted int64, err error)) {
 			return
 		}
 		q.state = succeeded
-		var gone []victim
 		for _, v := range q.victims {
-			if v.noReport {
-				gone = append(gone, v)
-			} else {
+			switch {
+			case !v.noReport:
 				q.unreported = append(q.unreported, v)
+			case v.isDoubted:
+				q.retried = append(q.retried, v)
+			default:
+				q.assumed = append(q.assumed, v)
 			}
 		}
 		// If this fails, a later round evicts the same keys again.
-		removeFromIndex(r.Agenda, groupByPool(gone), func(err error) { done(action.Deleted, err) })
+		removeFromIndex(r.Agenda, groupByPool(q.assumed), func(err error) { done(action.Deleted, err) })
 	})
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 )
 
 const (
@@ -60,6 +61,9 @@ func newSelection(p *planner) *selection {
 
 // selectVictims fills the round with the least recently used copies of goals that have the same reason.
 func (s *selection) selectVictims(goals []*goal) {
+	for _, g := range goals {
+		g.spared = s.unserved.models
+	}
 	if !s.queues.mayScan() { // A probe needs a scan.
 		goals = slices.DeleteFunc(goals, func(g *goal) bool { return len(s.silentPools(g)) > 0 })
 	}
@@ -129,7 +133,7 @@ func (s *selection) readQueue(q *queue, maxCopies int64) (rows []candidateRow, e
 func (s *selection) victimsOf(g *goal, scope *oldest.Scope, c oldest.Candidate) (victims []victim, exists bool) {
 	entries := s.queues.table.CandidateEntries(scope, c, s.nowMinute)
 	for _, entry := range entries {
-		if s.Directory.Pinned(entry.Key) > 0 {
+		if s.Directory.Pinned(entry.Key) > 0 || !s.mayEvict(entry.Model) {
 			continue
 		}
 		for i := range entry.Placements {
@@ -141,11 +145,14 @@ func (s *selection) victimsOf(g *goal, scope *oldest.Scope, c oldest.Candidate) 
 			if _, included := g.pools[v.pool]; !included || s.inFlight[v.id()].goal != nil {
 				continue
 			}
-			if v.deleter = s.chooseDeleter(g.reason, placement.Instance, v.pool, entry.Hash); v.deleter != nil {
-				v.deleter = s.substituteFor(v.deleter, goalPool{goal: g.goalID, Pool: v.pool})
-				v.noReport = l2adapter.DeletesWithoutReport(s.Directory, v.deleter.ID, placement)
-				victims = append(victims, v)
+			v.deleter = s.chooseDeleter(g.reason, placement.Instance, v.pool, entry.Hash)
+			if v.deleter == nil || l2adapter.IgnoresDelete(s.Directory, v.deleter.ID, &placement.Holder) {
+				continue
 			}
+			v.deleter = s.substituteFor(v.deleter, goalPool{goal: g.goalID, Pool: v.pool})
+			v.noReport = l2adapter.DeletesWithoutReport(s.Directory, v.deleter.ID, placement)
+			v.isDoubted = v.noReport && s.isRefuted(v.pool)
+			victims = append(victims, v)
 		}
 	}
 	return victims, len(entries) > 0
@@ -242,6 +249,9 @@ func (s *selection) canDelete(pool goalPool, writerID string) bool {
 	if history := s.histories[pool]; history != nil && history.active(s.Now(), pool.goal.reason) {
 		return false
 	}
+	if state := s.pools[pool.Pool]; state != nil && state.assumed.pause.active(s.Now(), pool.goal.reason) {
+		return false
+	}
 	return s.chooseDeleter(pool.goal.reason, writerID, pool.Pool, nil) != nil
 }
 
@@ -259,7 +269,8 @@ func (s *selection) chooseDeleter(why reason, writerID string, pool directory.Po
 	}
 	writer, cached := s.deleters[writerPool{writer: writerID, Pool: pool}]
 	if !cached {
-		if server, mounts := s.Directory.MountingServer(writerID, pool); mounts && !suspended(server) {
+		server, mounts := s.Directory.MountingServer(writerID, pool)
+		if mounts && pools.CanDelete(s.Directory, writerID, pool) && !suspended(server) {
 			writer = &server
 		}
 		s.deleters[writerPool{writer: writerID, Pool: pool}] = writer
@@ -269,7 +280,7 @@ func (s *selection) chooseDeleter(why reason, writerID string, pool directory.Po
 	}
 	candidates, cached := s.poolServers[pool.Backend]
 	if !cached {
-		candidates = slices.DeleteFunc(s.Directory.MountingServers(pool), suspended)
+		candidates = slices.DeleteFunc(pools.Deleters(s.Directory, pool), suspended)
 		s.poolServers[pool.Backend] = candidates
 	}
 	if len(candidates) == 0 {

@@ -20,6 +20,7 @@ import (
 const (
 	MaxAttachments = 1 << 17
 	MaxModels      = 1 << 12
+	MaxPolicyBytes = 1 << 16
 )
 
 // Backend returns the backend of a type's nth shared store, counting from 1.
@@ -69,6 +70,28 @@ type Layout struct {
 	revision    uint64
 	attachments map[Adapter]Attachment
 	models      map[string]bool
+	policies    []Policy
+}
+
+// Policy is the storage settings of one replica, in the form of l2policy.Policy.String.
+type Policy struct{ Replica, Flags string }
+
+// Policies returns the settings of each replica for as long as the replicas disagree, sorted by replica. They let a new
+// leader respect those of a replica that is down.
+func (l *Layout) Policies() []Policy {
+	if l == nil {
+		return nil
+	}
+	return l.policies
+}
+
+// WithPolicies returns a layout with other policies.
+func (l *Layout) WithPolicies(policies []Policy) *Layout {
+	next := *l
+	if next.policies = nil; len(policies) > 0 {
+		next.policies = policies
+	}
+	return &next
 }
 
 // NewLayout returns the layout that a snapshot describes.

@@ -34,6 +34,9 @@ type Change struct {
 type Update struct {
 	Revision uint64
 	Changes  []Change
+	// Policies replaces the recorded policies if SetsPolicies is true.
+	SetsPolicies bool
+	Policies     []Policy
 }
 
 // Writer identifies the L2 placements that one server process has reported in one pool. The files that a scan has
@@ -61,7 +64,7 @@ type Move struct {
 func (l *Layout) Apply(changes []Change) (next *Layout, moves []Move) {
 	next = NewLayout(l.Revision()+1, nil, nil)
 	if l != nil {
-		next.attachments, next.models = maps.Clone(l.attachments), l.models
+		next.attachments, next.models, next.policies = maps.Clone(l.attachments), l.models, l.policies
 	}
 	for _, c := range changes {
 		previous, recorded := next.Find(c.Adapter)

@@ -1,0 +1,63 @@
+package api
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/internal/formatlevel"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+)
+
+func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
+	for name, tt := range map[string]struct {
+		limits string
+		disk   topology.Attachment
+		want   string // the code of the only urgent problem
+	}{
+		"one disk":                   {"--l2-limit 1GiB", topology.Attachment{Count: 1}, ""},
+		"two disks":                  {"--l2-limit 1GiB", topology.Attachment{Count: 2}, codePoolUnmanaged},
+		"two disks without a limit":  {"no limits", topology.Attachment{Count: 2}, ""},
+		"undeclared sharing":         {"--l2-limit 1GiB", topology.Attachment{SharesWith: "mp-2"}, codePoolOverlap},
+		"sharing with a gone server": {"--l2-limit 1GiB", topology.Attachment{SharesWith: "mp-3"}, ""},
+		"limit for another adapter":  {"--l2-limit 5 --l2-limit fs_native=1GiB", topology.Attachment{}, codeLimitHeld},
+	} {
+		eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse(tt.limits))}
+		withCluster(t, replicas{level: formatlevel.Level6, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
+			r := c.all[0]
+			want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
+			want(t, r.send(t, "POST", "/instances", registration("mp-2", "10.0.1.2", 8080)), 200, "")
+			disk := tt.disk
+			disk.Server, disk.Type, disk.Backend, disk.Location = "mp-1", "fs", "fs", "/cache"
+			update := topology.Update{Changes: []topology.Change{{Action: topology.Attach, Attachment: disk}}}
+			if _, err := r.node.Submit(t.Context(), topology.Encode(update)); err != nil {
+				t.Fatal(err)
+			}
+			c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
+				sequence(8), 4, 1, 1)
+
+			view := r.api.viewStorage(t.Context(), time.Second, false)
+			for code, count := range r.api.countStorageProblems(view) {
+				if (count > 0) != (code == tt.want) {
+					t.Errorf("%s: got %d problems with the code %s", name, count, code)
+				}
+			}
+			body := r.send(t, "GET", "/storage", "").Body.String()
+			if !strings.Contains(body, tt.want) || !strings.Contains(body, `["mp-1"],"locations":["/cache"]`) {
+				t.Errorf("%s: got %s", name, body)
+			}
+			advice := r.api.failingStoresProblem(view, "mp-1", hitrate.StoreFailures{}).Advice
+			if strings.Contains(advice, "set --l2-limit") != (tt.limits == "no limits") {
+				t.Errorf("%s: got the advice %q for failing stores", name, advice)
+			}
+			preview := r.send(t, "POST", "/cache/purge-preview", `{"model_name":"m"}`).Body.String()
+			if strings.Contains(preview, `"unmanaged"`) != (disk.Count > 1) {
+				t.Errorf("%s: got the preview %s", name, preview)
+			}
+		})
+	}
+}

@@ -1,0 +1,75 @@
+package evict
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+)
+
+// A listing or scan indexes all that a store holds, and another fleet may be using it too. The chunks of a model that
+// this fleet has never served are therefore evicted only with the operator's consent.
+
+// maxNamedModels is the number of unserved models that the report names for each pool.
+const maxNamedModels = 4
+
+// unserved is the usage of the models that must be spared.
+type unserved struct {
+	models   map[string]bool
+	byPool   map[directory.Pool]*unservedUsage
+	byTenant map[goalPool]amount
+	// added is directory.RepairState.Added at the time of the count.
+	added uint64
+}
+
+type unservedUsage struct {
+	bytes  int64
+	models map[string]bool
+}
+
+// names returns the first models in alphabetical order.
+func (u *unservedUsage) names() []string {
+	return slices.Sorted(maps.Keys(u.models))[:min(len(u.models), maxNamedModels)]
+}
+
+// mayEvict reports whether the fleet has served a model, or the operator has consented to its eviction.
+func (p *planner) mayEvict(model string) bool {
+	return topology.Of(p.Directory).HasServed(model) || p.policies.Consents(model)
+}
+
+// updateUnserved counts the chunks that must be spared. Only a repair can add them, so most fleets skip the count.
+func (p *planner) updateUnserved() {
+	layout, added := topology.Of(p.Directory), p.Directory.RepairState().Added
+	if layout == nil || len(p.Policy.Limits) == 0 && p.Policy.MaxIdle == 0 && !p.Directory.HasQuotas() {
+		p.unserved = unserved{}
+		return
+	}
+	if added == p.unserved.added && len(p.unserved.models) == 0 {
+		return
+	}
+	u := unserved{
+		models: map[string]bool{}, byPool: map[directory.Pool]*unservedUsage{}, byTenant: map[goalPool]amount{},
+		added: added,
+	}
+	topology.EachUsage(p.Directory.Chunks(), func(usage topology.Usage) {
+		if usage.Backend == "" || layout.HasServed(usage.Model) || p.policies.Consents(usage.Model) {
+			return
+		}
+		pool := pools.OfWriter(usage.Writer)
+		if u.byPool[pool] == nil {
+			u.byPool[pool] = &unservedUsage{models: map[string]bool{}}
+			p.poolState(pool) // The pool needs a report.
+		}
+		u.models[usage.Model], u.byPool[pool].models[usage.Model] = true, true
+		u.byPool[pool].bytes += usage.Bytes
+		tenant := goalPool{goal: goalID{reason: overQuota, salt: usage.Salt}, Pool: pool}
+		sum := u.byTenant[tenant]
+		u.byTenant[tenant] = amount{copies: sum.copies + usage.Keys, bytes: sum.bytes + usage.Bytes}
+	})
+	if !maps.Equal(u.models, p.unserved.models) {
+		clear(p.queues.byGoal) // They may lack the oldest chunks that can now be evicted.
+	}
+	p.unserved = u
+}

@@ -1,0 +1,105 @@
+package servers
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// This file finds the replicas whose storage settings differ from the leader's. Eviction follows the most lenient, so
+// that a typo on one replica deletes nothing when that replica is elected.
+
+const (
+	// policyCheckInterval is how often the leader asks the other replicas for their policies.
+	policyCheckInterval = 5 * time.Second
+	// policyPatience is how long a new leader holds back its limits for want of answers from a majority. Replicas
+	// before version 0.5 never answer.
+	policyPatience = 30 * time.Second
+)
+
+// policies returns the policies of all replicas, or nil until this leader has asked for them.
+func (c *Commander) policies() l2policy.Policies {
+	report := l2policy.Report{Policy: c.opts.Eviction.policy()}
+	if node, ok := c.opts.Leader.(members); ok && len(node.OtherMembers()) > 0 {
+		dissent := c.storage.dissent.Load()
+		if dissent == nil {
+			return nil
+		}
+		report.Dissent = *dissent
+	}
+	return l2policy.PoliciesOf(report)
+}
+
+// comparePolicies is the leader task that keeps the dissent up to date. A replica that does not answer counts with its
+// last policy if it was part of a disagreement, and otherwise not at all.
+func (c *Commander) comparePolicies(ctx context.Context, _ uint64) error {
+	node, ok := c.opts.Leader.(members)
+	if !ok {
+		return nil
+	}
+	defer c.storage.dissent.Store(nil)
+	own, began := c.opts.Eviction.policy().String(), time.Now()
+	disputed := topology.Of(c.opts.Directory).Policies()
+	for pause := time.Duration(0); backoff.Sleep(ctx, pause); {
+		others := node.OtherMembers()
+		answers := askForPolicies(ctx, node, others)
+		hasMajority := 2*(len(answers)+1) > len(others)+1
+		if pause = time.Second; !hasMajority && time.Since(began) < policyPatience && c.storage.dissent.Load() == nil {
+			continue
+		}
+		for _, last := range disputed {
+			if _, answered := answers[last.Replica]; !answered && slices.Contains(others, last.Replica) {
+				answers[last.Replica] = last.Flags
+			}
+		}
+		dissent := maps.Clone(answers)
+		maps.DeleteFunc(dissent, func(_, policy string) bool { return policy == own })
+		c.storage.dissent.Store(&dissent)
+
+		if disputed, answers[node.NodeID()] = nil, own; len(dissent) > 0 {
+			for _, id := range slices.Sorted(maps.Keys(answers)) {
+				disputed = append(disputed, topology.Policy{Replica: id, Flags: answers[id]})
+			}
+		}
+		c.recordPolicies(ctx, disputed)
+		pause = policyCheckInterval
+	}
+	return nil
+}
+
+// askForPolicies returns the policy of each replica that answers.
+func askForPolicies(ctx context.Context, node members, ids []string) map[string]string {
+	answers := map[string]string{}
+	for _, reply := range leaderrpc.AskAll(ctx, node, ids, storagePolicyPath, nil) {
+		if reply.Err == nil {
+			answers[reply.Member] = string(reply.Value)
+		}
+	}
+	return answers
+}
+
+// recordPolicies replicates the policies of a disagreement, so that the next leader knows them. If that fails, the next
+// check tries again.
+func (c *Commander) recordPolicies(ctx context.Context, policies []topology.Policy) {
+	policies = slices.Clone(policies)
+	for i := range policies {
+		if len(policies[i].Flags) > topology.MaxPolicyBytes {
+			policies[i].Flags = "too many limits to record" // It parses as no limits.
+		}
+	}
+	layout := topology.Of(c.opts.Directory)
+	if !pools.Supported(c.opts.Directory) || slices.Equal(layout.Policies(), policies) {
+		return
+	}
+	update := topology.Update{Revision: layout.Revision(), SetsPolicies: true, Policies: policies}
+	if err := c.propose(ctx, topology.Encode(update)); err != nil && ctx.Err() == nil {
+		c.opts.Logger.Debug("cannot record the storage settings of the replicas; will retry", "error", err)
+	}
+}
