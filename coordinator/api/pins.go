@@ -17,6 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -336,8 +337,9 @@ func (s *Server) errLeaseShareExceeded(salt string, leasedBytes, limitBytes int6
 	if leasedBytes == 0 {
 		return rest.Problemf(codeLeaseShare, "the leases of %q would exceed %g of its quota", tenant, s.opts.LeaseShare)
 	}
-	return rest.Problemf(codeLeaseShare, "the leases of %q would take %.3g GiB, and may take %.3g GiB: %g of its quota",
-		tenant, float64(leasedBytes)/gib, float64(limitBytes)/gib, s.opts.LeaseShare)
+	leased, limit := bytesize.Pair(leasedBytes, limitBytes)
+	return rest.Problemf(codeLeaseShare, "the leases of %q would take %s, and may take %s: %g of its quota",
+		tenant, leased, limit, s.opts.LeaseShare)
 }
 
 // inScope returns a prompt with the model, tags and world size of a scope.

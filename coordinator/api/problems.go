@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/limitreport"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
@@ -123,8 +123,8 @@ func (s *Server) orphanedStorageProblems() (problems []serverProblem) {
 		problems = append(problems, serverProblem{
 			ID:   id,
 			Code: codeGone,
-			Detail: fmt.Sprintf("left long ago, but %s GiB on its local disks are still indexed",
-				replica.GiB(float64(bytesByServer[id])/gib)),
+			Detail: fmt.Sprintf("left long ago, but %s on its local disks are still indexed",
+				bytesize.Format(bytesByServer[id])),
 			Advice: "if another server has the disks now, run kvctrld scan DIR --instance ID there; if they are " +
 				"gone, run kvctrld forget NAME --storage, or wait until their index expires after 7 days",
 		})
@@ -202,12 +202,11 @@ func (s *Server) addTenantsOverQuota(problems *replica.Problems) {
 	}
 	slices.Sort(overQuota)
 	for _, salt := range overQuota {
-		usedGiB, quotaGiB := float64(usage[salt])/gib, float64(dir.EffectiveQuota(salt))/gib
-		consequence, advice := evidence().describe(salt, usedGiB-quotaGiB)
+		consequence, advice := evidence().describe(salt, usage[salt]-dir.EffectiveQuota(salt))
+		used, quota := bytesize.Pair(usage[salt], dir.EffectiveQuota(salt))
 		problems.Of(kindTenant, cmp.Or(salt, "_default"), replica.Problem{Urgent: true, Reason: replica.Reason{
-			Code: "tenant_over_quota",
-			Detail: fmt.Sprintf("uses %s, over its quota of %s%s",
-				l2policy.FormatBytes(usage[salt]), l2policy.FormatBytes(dir.EffectiveQuota(salt)), consequence),
+			Code:   "tenant_over_quota",
+			Detail: fmt.Sprintf("uses %s, over its quota of %s%s", used, quota, consequence),
 			Advice: advice + "if the quota is too low, raise it now: kvctrld quota NAME SIZE",
 		}})
 	}

@@ -6,7 +6,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
-	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -67,12 +67,12 @@ func (s *Server) collectEvictionEvidence() *evictionEvidence {
 
 // describe returns the end of the sentence that reports a tenant's excess, and the advice that precedes raising the
 // quota. It claims an eviction only if one has just succeeded.
-func (e *evictionEvidence) describe(salt string, excessGiB float64) (consequence, advice string) {
+func (e *evictionEvidence) describe(salt string, excessBytes int64) (consequence, advice string) {
 	if e == nil {
 		return "", ""
 	}
-	if strandedGiB := float64(e.strandedBytes[salt]) / gib; strandedGiB >= excessGiB {
-		return ", but " + replica.GiB(strandedGiB) + " GiB is on storage that no registered server can delete from",
+	if stranded := e.strandedBytes[salt]; stranded >= excessBytes {
+		return ", but " + bytesize.Format(stranded) + " is on storage that no registered server can delete from",
 			"start the server that owns that storage under its former instance ID; "
 	}
 	if evicting, _ := evict.Progress(e.recent, salt); evicting {

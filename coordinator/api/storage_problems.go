@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
@@ -64,7 +65,7 @@ func (s *Server) layoutProblems(view *storageView, pool evict.PoolUsage) (proble
 			"if no other fleet uses the store, start all replicas with --l2-evict-unserved MODEL; otherwise give "+
 				"each fleet its own store, or a limit with room for both",
 			"L2 (%s) holds %s that is not evicted, because this fleet has never served its models, such as %s",
-			adapter, l2policy.FormatBytes(report.UnservedBytes), strings.Join(report.UnservedModels, ", ")))
+			adapter, bytesize.Format(report.UnservedBytes), strings.Join(report.UnservedModels, ", ")))
 	}
 	return problems
 }
@@ -80,9 +81,10 @@ func (s *Server) evictionProblems(view *storageView, pool evict.PoolUsage) (prob
 	}
 	if stall := report.LimitStall; stall != nil && limit > 0 && pool.Bytes > limit {
 		cause, advice := describe(stall)
+		used, allowed := bytesize.Pair(pool.Bytes, limit)
 		problems = append(problems, storageProblem(stall.Cause != l2policy.NoServer, codePoolOverLimit, advice,
 			"L2 (%s) holds %s, over its limit of %s, and eviction makes no progress: %s",
-			adapter, l2policy.FormatBytes(pool.Bytes), l2policy.FormatBytes(limit), cause))
+			adapter, used, allowed, cause))
 	}
 	if stall := report.ExpiryStall; stall != nil {
 		cause, advice := describe(stall)
@@ -100,14 +102,15 @@ func (s *Server) poolLimitProblems(view *storageView, pool evict.PoolUsage) (pro
 			"correct or remove the unused limit on all replicas; kvctrld storage lists the pools",
 			"L2 (%s) holds %s, but its limit of %s is held back: --l2-limit has a higher one for %s, which matches "+
 				"no pool and may be meant for this one",
-			adapter, l2policy.FormatBytes(pool.Bytes), l2policy.FormatBytes(limit.Withheld), limit.HeldBy))
+			adapter, bytesize.Format(pool.Bytes), bytesize.Format(limit.Withheld), limit.HeldBy))
 	case limit.Bytes > 0:
 	case pool.Capacity > 0 && float64(pool.Bytes) > overCapacityFactor*float64(pool.Capacity):
+		used, capacity := bytesize.Pair(pool.Bytes, pool.Capacity)
 		problems = append(problems, storageProblem(s.isMounted(pool), codePoolOverCapacity,
 			"LMCache counts only what its running process has stored; to enforce the capacity, start all replicas "+
 				"with --l2-limit declared",
 			"L2 (%s) holds %s, over its declared capacity of %s",
-			adapter, l2policy.FormatBytes(pool.Bytes), l2policy.FormatBytes(pool.Capacity)))
+			adapter, used, capacity))
 	case limit.Declared && s.isMounted(pool):
 		problems = append(problems, storageProblem(true, codePoolLimitUnknown,
 			"give the adapter a size: --l2-limit "+adapter+"=SIZE",

@@ -13,6 +13,7 @@ import (
 	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/statecheck"
 )
 
@@ -25,7 +26,6 @@ const (
 	diskWarningFactor        = 8                  // free space is low below this multiple of the required minimum
 
 	quorumLossRunbook = "docs/runbook.md#recovering-from-quorum-loss"
-	mib               = 1 << 20
 
 	// RenewAdvice is the remedy for a certificate that has expired or is about to.
 	RenewAdvice = "replace the certificate files; no restart is needed"
@@ -175,8 +175,8 @@ func (s *Server) addLocalProblems(nodeID, replicaName string, problems *Problems
 	}
 	if counters.FreeBytes > 0 && counters.FreeBytes < diskWarningFactor*counters.MinFreeBytes {
 		add("disk_fills", "free up space on the disk that holds its data directory",
-			"has %d MiB of free disk space, and stops at %d MiB",
-			counters.FreeBytes/mib, counters.MinFreeBytes/mib)
+			"has %s of free disk space, and stops at %s",
+			bytesize.Format(counters.FreeBytes), bytesize.Format(counters.MinFreeBytes))
 	}
 	fresh, err := s.opts.Node.Read(s.Life, cluster.Read{})
 	_, hasLeader := s.opts.Node.Leader()

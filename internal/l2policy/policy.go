@@ -184,12 +184,3 @@ func FormatIdle(d time.Duration) string {
 	}
 	return d.String()
 }
-
-// FormatBytes returns a size with three significant digits, enough to show that it exceeds a limit.
-func FormatBytes(bytes int64) string {
-	size, units := float64(bytes), []string{"B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"}
-	for ; size >= 999.5; size /= 1024 {
-		units = units[1:]
-	}
-	return fmt.Sprintf("%.3g %s", size, units[0])
-}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 )
 
@@ -38,7 +39,7 @@ func AddProblems(all []limits.Usage, problems *replica.Problems) {
 		}
 		amount := fmt.Sprintf("%d of %d %s", u.Used, u.Max, u.Subject)
 		if strings.HasSuffix(u.Name, "_bytes") {
-			amount = fmt.Sprintf("%.1f of %d MiB for %s", float64(u.Used)/(1<<20), u.Max>>20, u.Subject)
+			amount = fmt.Sprintf("%s of %s for %s", bytesize.Format(u.Used), bytesize.Format(u.Max), u.Subject)
 		}
 		problems.Add(replica.Problem{Urgent: true, Reason: replica.Reason{
 			Code: "limit_nearly_reached",

@@ -8,6 +8,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 )
 
 const (
@@ -31,8 +33,8 @@ type ReserveError struct {
 }
 
 func (e *ReserveError) Error() string {
-	return fmt.Sprintf("not enough disk space under %q: %d MiB are free, and %d MiB are reserved to keep a replica "+
-		"running", e.Path, e.Free>>20, e.Reserve>>20)
+	return fmt.Sprintf("not enough disk space under %q: %s are free, and %s are reserved to keep a replica running",
+		e.Path, bytesize.Format(e.Free), bytesize.Format(e.Reserve))
 }
 
 func (e *ReserveError) Unwrap() error { return syscall.ENOSPC }

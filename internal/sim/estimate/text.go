@@ -5,6 +5,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 )
 
 // Difference names the respect in which a variation differs from the configured setup.
@@ -72,18 +74,16 @@ func (c Capacity) l2Size() Capacity { return Capacity{Bytes: c.L2Bytes, Tokens: 
 // String returns the size of L1.
 func (c Capacity) String() string {
 	if c.Bytes > 0 {
-		return scaled(c.Bytes, 1024, " B", " KiB", " MiB", " GiB", " TiB", " PiB")
+		return bytesize.Format(c.Bytes)
 	}
 	return Count(c.Tokens) + " tokens"
 }
 
 // Count formats a large number, such as 4.1M.
-func Count(n int64) string { return scaled(n, 1000, "", "k", "M", "G", "T") }
-
-func scaled(n int64, base float64, units ...string) string {
-	value := float64(n)
-	for ; value >= base && len(units) > 1; units = units[1:] {
-		value /= base
+func Count(n int64) string {
+	value, units := float64(n), []string{"", "k", "M", "G", "T"}
+	for ; value >= 1000 && len(units) > 1; units = units[1:] {
+		value /= 1000
 	}
 	decimals := 1
 	if value >= 100 {

@@ -158,7 +158,7 @@ func TestNight(t *testing.T) {
 	does([]string{"will evict 2.5 GiB stored by _default", "the quota of _default is 0.5 GiB"}, "quota",
 		"_default", "0.5")
 	says("a wrong quota", 0,
-		[]string{"tenant _default: uses 3 GiB, over its quota of 512 MiB", "kvctrld quota _default SIZE"})
+		[]string{"tenant _default: uses 3.0 GiB, over its quota of 512 MiB", "kvctrld quota _default SIZE"})
 	does([]string{"the quota of _default is 50 GiB"}, "quota", "_default", "50")
 	says("the right quota", 0, nil, "tenant _default")
 }

@@ -81,7 +81,7 @@ func TestDestructiveCommands_AskForConfirmation(t *testing.T) {
 		wantStderr string // the warning; "" if the command is not destructive
 		hasForce   bool   // --force also skips the prompt
 	}{
-		{args: "quota _default 0.5", wantStderr: "evict 14.3 GiB stored by _default"},
+		{args: "quota _default 0.5", wantStderr: "evict 14 GiB stored by _default"},
 		{args: "quota _default 20"},
 		{args: "quota own none", wantStderr: "4.0 GiB stored by own"}, // default quota applies
 		{args: "quota _others 10", wantStderr: "4.8 GiB stored by _others"},

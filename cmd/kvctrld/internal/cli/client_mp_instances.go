@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 )
 
 // This file has the part of the instances command that lists MP servers and vLLM engines.
@@ -200,7 +201,7 @@ func formatJobState(server api.Instance) string {
 	case server.DrainFailed:
 		return "could not be drained"
 	case server.NewUniqueBytes > 0:
-		return "no longer drained (" + formatBytes(server.NewUniqueBytes) + " new)"
+		return "no longer drained (" + bytesize.Format(server.NewUniqueBytes) + " new)"
 	case server.Drained:
 		return "drained"
 	case server.Draining:

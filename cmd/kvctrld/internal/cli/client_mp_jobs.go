@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/telemetry/skipreason"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -294,12 +295,12 @@ func notCopiedBytes(progress servers.Copied) int64 {
 
 // formatJobProgress summarizes the progress of a drain or warm-up in one line.
 func formatJobProgress(progress servers.Copied) string {
-	text := "copied " + formatBytes(progress.Copied)
+	text := "copied " + bytesize.Format(progress.Copied)
 	if n := notCopiedBytes(progress); n > 0 {
-		text += ", " + formatBytes(n) + " not copied"
+		text += ", " + bytesize.Format(n) + " not copied"
 	}
 	for _, skipped := range progress.Unsaved {
-		text += fmt.Sprintf(" (%s: %s)", strings.ReplaceAll(skipped.Reason, "_", " "), formatBytes(skipped.Bytes))
+		text += fmt.Sprintf(" (%s: %s)", strings.ReplaceAll(skipped.Reason, "_", " "), bytesize.Format(skipped.Bytes))
 	}
 	if progress.SavedFraction != nil {
 		text += ", " + formatPercent(*progress.SavedFraction) + " saved"
@@ -320,8 +321,8 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 			direction = "from"
 		}
 		summary := fmt.Sprintf("copied %s %s %s in %s; %s not copied",
-			formatBytes(job.Copied.Copied), direction, c.serverID, formatOperationDuration(job.Event),
-			formatBytes(notCopied))
+			bytesize.Format(job.Copied.Copied), direction, c.serverID, formatOperationDuration(job.Event),
+			bytesize.Format(notCopied))
 		if job.SavedFraction != nil {
 			unique := "unique"
 			if job.IndexIncomplete {
@@ -337,15 +338,15 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 	}
 	for _, skipped := range job.Unsaved {
 		explanation := cmp.Or(skipreason.Explanations[skipped.Reason], skipped.Reason)
-		rowf(w, "  %s: %s", formatBytes(skipped.Bytes), explanation)
+		rowf(w, "  %s: %s", bytesize.Format(skipped.Bytes), explanation)
 	}
 	if job.Left > 0 && succeeded {
 		rowf(w, "  %s: stored while the %s was finishing; run the command again to copy it",
-			formatBytes(job.Left), c.jobName())
+			bytesize.Format(job.Left), c.jobName())
 	}
 	if job.OutsideWindowBytes > 0 {
 		rowf(w, "  %s: last used before the window and not counted; raise --window to copy it",
-			formatBytes(job.OutsideWindowBytes))
+			bytesize.Format(job.OutsideWindowBytes))
 	}
 	if job.IndexIncomplete {
 		rowf(w, "warning: the index of %s is incomplete, so it may hold more chunks: its events are lost or late, "+
@@ -359,7 +360,7 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 			c.serverID, strings.Join(job.PeersLeft, ", "), job.ID)
 	case isDrain && succeeded && job.NewUniqueBytes > 0:
 		rowf(w, "drain succeeded, but stopping %s now would lose %s that it has gained since. "+
-			"To save that too, stop its traffic and drain it again", c.serverID, formatBytes(job.NewUniqueBytes))
+			"To save that too, stop its traffic and drain it again", c.serverID, bytesize.Format(job.NewUniqueBytes))
 	case isDrain && succeeded:
 		rowf(w, "drain succeeded: %s can be stopped. To keep it in service, run kvctrld undrain %[1]s", c.serverID)
 	}

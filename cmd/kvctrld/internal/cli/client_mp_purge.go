@@ -11,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 )
 
 // This file has the purge command.
@@ -206,7 +207,7 @@ func (p *purgePreview) storedAs(model string) string {
 }
 
 func (p *purgePreview) summary() string {
-	text := fmt.Sprintf("%s (%s)", formatCount(p.Keys, "key"), formatBytes(p.Bytes))
+	text := fmt.Sprintf("%s (%s)", formatCount(p.Keys, "key"), bytesize.Format(p.Bytes))
 	if p.Pins > 0 {
 		text += " and " + formatCount(p.Pins, "pin")
 	}
@@ -217,7 +218,7 @@ func (c *purgeCommand) printPreview(w io.Writer, what string, p purgePreview) {
 	if len(p.Storages) > 0 {
 		row(w, "STORAGE", "KEYS", "SIZE")
 		for _, storage := range p.Storages {
-			row(w, storage.Name, storage.Keys, formatBytes(storage.Bytes))
+			row(w, storage.Name, storage.Keys, bytesize.Format(storage.Bytes))
 		}
 		row(w)
 	}
@@ -239,7 +240,7 @@ func (r *purgeReport) progress() string {
 
 // print prints the result of a finished purge.
 func (r *purgeReport) print(w io.Writer, what string) {
-	summary := fmt.Sprintf("deleted %s (%s)", formatCount(r.DeletedKeys, "key"), formatBytes(r.DeletedBytes))
+	summary := fmt.Sprintf("deleted %s (%s)", formatCount(r.DeletedKeys, "key"), bytesize.Format(r.DeletedBytes))
 	if r.ReleasedPins > 0 {
 		summary += " and released " + formatCount(r.ReleasedPins, "pin")
 	}

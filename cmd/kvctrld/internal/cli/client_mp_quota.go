@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 )
 
 // This file has the quota command.
@@ -116,7 +117,8 @@ func (c *clientCommand) setQuota(tenant, limitArg string) error {
 		return err
 	}
 	if excess := current.excessGiB(tenant, limitGiB); excess > 0 {
-		if err := c.confirm("the new quota will evict %s GiB stored by %s", replica.GiB(excess), tenant); err != nil {
+		size := bytesize.Format(int64(excess * (1 << 30)))
+		if err := c.confirm("the new quota will evict %s stored by %s", size, tenant); err != nil {
 			return err
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
@@ -63,11 +64,11 @@ func printPools(w io.Writer, list poolList) {
 		if bytes == 0 {
 			return "-"
 		}
-		return formatBytes(bytes)
+		return bytesize.Format(bytes)
 	}
 	row(w, "POOL", "SERVERS", "KEYS", "USED", "LIMIT", "CAPACITY", "EVICTED")
 	for _, pool := range list.Pools {
-		row(w, pool.Name, pool.Servers, pool.Keys, formatBytes(pool.Used), optional(pool.Limit),
+		row(w, pool.Name, pool.Servers, pool.Keys, bytesize.Format(pool.Used), optional(pool.Limit),
 			optional(pool.Capacity), formatEvictions(pool.Evicted))
 	}
 	for _, pool := range list.Pools {
@@ -105,7 +106,7 @@ func formatEvictions(evicted *l2policy.Evictions) string {
 	var parts []string
 	add := func(amount l2policy.Amount, reason string) {
 		if amount.Keys > 0 {
-			parts = append(parts, formatBytes(amount.Bytes)+" ("+reason+")")
+			parts = append(parts, bytesize.Format(amount.Bytes)+" ("+reason+")")
 		}
 	}
 	add(evicted.Limit, "limit")

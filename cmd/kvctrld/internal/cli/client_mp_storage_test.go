@@ -13,8 +13,8 @@ func TestStorage_ListsPoolsWithTheirProblems(t *testing.T) {
 	for _, want := range []string{
 		"mp-1/fs 1 1 3.0 GiB 1.0 TiB - -",
 		"mp-1/s3 1 1 3.0 GiB - 1.0 GiB -",
-		"mp-1/s3: L2 (s3) holds 3 GiB, over its declared capacity of 1 GiB",
-		"MP server mp-1: L2 (s3) holds 3 GiB",
+		"mp-1/s3: L2 (s3) holds 3.0 GiB, over its declared capacity of 1.0 GiB",
+		"MP server mp-1: L2 (s3) holds 3.0 GiB",
 	} {
 		if !strings.Contains(strings.Join(strings.Fields(table+status), " "), want) {
 			t.Errorf("got\n%s%s\nwant %q", table, status, want)

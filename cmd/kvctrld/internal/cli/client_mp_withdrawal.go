@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 )
 
 // withdrawalTimeout limits how long drain waits for the other servers to drop the drained one as a P2P peer. They need
@@ -33,7 +34,7 @@ func (c *jobCommand) confirmDrain(response []byte, job *operationResponse) (_ []
 		job.Error = "events of the server were lost, so --min-saved cannot be verified"
 	case job.NewUniqueBytes > 0 && currentSavedFraction(job) < c.minSavedFraction:
 		job.Error = fmt.Sprintf("the server has gained %s of unique data since it was drained, so less than "+
-			"--min-saved is saved; stop its traffic and drain it again", formatBytes(job.NewUniqueBytes))
+			"--min-saved is saved; stop its traffic and drain it again", bytesize.Format(job.NewUniqueBytes))
 	}
 	return response, err
 }

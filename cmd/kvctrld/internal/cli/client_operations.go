@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/telemetry/evictions"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -156,7 +157,7 @@ func formatOperationTarget(op replica.Event) string {
 func formatOperationAmount(op replica.Event, n int64) string {
 	switch {
 	case op.Kind == registry.CommandDrain, op.Kind == registry.CommandWarm:
-		return formatBytes(n)
+		return bytesize.Format(n)
 	case op.Kind == registry.CommandDelete, op.Kind == registry.CommandEvict, op.Kind == registry.CommandPurge,
 		op.Source.Location == "l1":
 		return fmt.Sprintf("%d keys", n)

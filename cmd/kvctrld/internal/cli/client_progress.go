@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"io"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 )
 
 // progressLogInterval is the time between two progress lines in a log. Tests shorten it.
@@ -33,7 +35,7 @@ func (p *progressLine) update(copiedBytes, leftBytes int64) {
 		}
 		speed := float64(copiedBytes-p.startBytes) / max(now.Sub(p.measuredSince).Seconds(), 1)
 		text = fmt.Sprintf("%s copied, %s left, %s/s",
-			formatBytes(copiedBytes), formatBytes(leftBytes), formatBytes(int64(speed)))
+			bytesize.Format(copiedBytes), bytesize.Format(leftBytes), bytesize.Format(int64(speed)))
 	}
 	p.show(text)
 }

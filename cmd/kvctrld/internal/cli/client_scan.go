@@ -17,6 +17,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -151,9 +152,9 @@ func printScanResult(w io.Writer, r diskscan.Result) {
 		r.Instance, r.Adapter, formatCount(r.Files, "file"), r.Added, r.Removed, r.Temporary, r.Foreign)
 	if r.Temporary+r.Empty+r.Unparsable > 0 {
 		rowf(w, "not indexed: %s (%s), %s, %s (%s)",
-			formatCount(r.Temporary, "temporary file"), formatBytes(r.TemporaryBytes),
+			formatCount(r.Temporary, "temporary file"), bytesize.Format(r.TemporaryBytes),
 			formatCount(r.Empty, "empty file"),
-			formatCount(r.Unparsable, "unparsable file"), formatBytes(r.UnparsableBytes))
+			formatCount(r.Unparsable, "unparsable file"), bytesize.Format(r.UnparsableBytes))
 	}
 	if r.Leftovers > 0 {
 		rowf(w, "warning: limits and purges cannot reach %s, such as %q; delete them by hand",

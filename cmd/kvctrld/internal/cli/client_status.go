@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -136,7 +137,7 @@ func printStatus(w io.Writer, status replica.Status) {
 	printRouting(w, status.Routing)
 	printPrefixStore(w, status)
 	rowf(w, "Raft log on %s: %s, last snapshot at index %d",
-		status.NodeID, formatBytes(status.LogBytes), status.LastSnapshotIndex)
+		status.NodeID, bytesize.Format(status.LogBytes), status.LastSnapshotIndex)
 	printFormatLevel(w, status.Status)
 	if showsEngines(status) {
 		printHashProfiles(w, status)
@@ -264,7 +265,8 @@ func printPrefixStore(w io.Writer, status replica.Status) {
 	percent := func(n int64) float64 { return float64(n*1000/store.CachedChunks) / 10 } // rounds down
 	rowf(w, "Prefix store on %s: token IDs for %.1f%% and whole prefixes for %.1f%% of %s, %s of %s used",
 		status.NodeID, percent(store.WithTokenIDs), percent(traceable),
-		formatCount(store.CachedChunks, "cached chunk"), formatBytes(store.UsedBytes), formatBytes(store.BudgetBytes))
+		formatCount(store.CachedChunks, "cached chunk"),
+		bytesize.Format(store.UsedBytes), bytesize.Format(store.BudgetBytes))
 }
 
 // printFormatLevel prints the cluster's format level. During an upgrade, it also names the replicas that do not support

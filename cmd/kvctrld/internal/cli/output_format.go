@@ -3,7 +3,6 @@ package cli
 import (
 	"fmt"
 	"math"
-	"strconv"
 	"strings"
 	"time"
 )
@@ -16,22 +15,6 @@ func formatCount[N int | int64 | uint64](n N, noun string) string {
 		return "1 " + noun
 	}
 	return fmt.Sprintf("%d %ss", n, noun)
-}
-
-// formatBytes formats a number of bytes with a binary unit, such as "1.5 GiB".
-func formatBytes(n int64) string {
-	units := []string{"B", "KiB", "MiB", "GiB", "TiB", "PiB"}
-	v := float64(n)
-	unit := 0
-	for v >= 1000 && unit < len(units)-1 {
-		v /= 1024
-		unit++
-	}
-	digits := 0
-	if v < 10 && unit > 0 {
-		digits = 1
-	}
-	return strconv.FormatFloat(v, 'f', digits, 64) + " " + units[unit]
 }
 
 // formatPercent formats a fraction from 0 to 1 as a percentage. It rounds down, so that only 1 becomes "100%".
