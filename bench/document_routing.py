@@ -60,7 +60,7 @@ than the hit rate, which ignores queues. The hit rate and the p90 wait for the f
 {tables}
 
 Each figure is the mean over workloads that were drawn with different seeds, followed by their range. All setups get the same
-workloads. Routers break ties at random, so even the same workload varies by about half a point and one second. A figure without
+workloads. Routers break ties at random, so even the same workload varied by up to 1.1 points and 1.5 s. A figure without
 a range is from the first seed alone. A goodput of 0 means that even a quarter of the table's rate missed the objective,
 and a dash that it was not measured. [Evaluating kvctrl](evaluating.md#when-kvctrl-helps) draws the conclusions.
 
