@@ -184,7 +184,45 @@ func TestSim_NonVoterMissesAReplacement(t *testing.T) {
 		awaitLong(t, "the replacement leads", func() error {
 			return c.mustLead().Transfer(context.Background(), replaced.id)
 		})
+		// The previous leader's requests must not deliver the new configuration late.
+		c.wait(10 * time.Second)
+		for _, id := range c.others(nonVoter.id) {
+			c.net.Reset(id, nonVoter.id)
+		}
 		c.heal()
 		c.settle()
 	})
+}
+
+// A follower applies entries, erases them, and loses the acknowledgment. The leader then refers to an entry that the
+// follower no longer has. Its own snapshot is either missing or older than the follower's state.
+func TestSim_ErasureOutrunsTheAcknowledgment(t *testing.T) {
+	for _, wal := range []bool{false, true} {
+		for _, leaderErases := range []bool{false, true} {
+			t.Run(fmt.Sprintf("wal=%v,leaderErases=%v", wal, leaderErases), func(t *testing.T) {
+				simulated(t, func(t *testing.T) {
+					c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, wal: wal, tune: noSnapshots})
+					c.settle()
+					leader, follower := c.mustLead(), c.followers()[0]
+					c.net.Delay(follower.NodeID(), leader.NodeID(), 200*time.Millisecond, 0)
+					var last Applied
+					for i := range 20 {
+						if last = c.mark(); i == 10 && leaderErases {
+							leader.replica.erase()
+						}
+					}
+					if err := follower.machine.WaitApplied(ctxFor(t, time.Minute), last.Index); err != nil {
+						t.Fatal(err)
+					}
+					follower.replica.erase()
+					c.net.Reset(follower.NodeID(), leader.NodeID())
+					c.heal()
+					c.settle()
+					if c.mustLead() != leader {
+						t.Error("the leader has changed")
+					}
+				})
+			})
+		}
+	}
 }
