@@ -113,8 +113,11 @@ class JobsStand:
 
     # Engines
 
-    def store(self, server: Server, prompts: Iterable[int], tenant: str = "") -> None:
+    def store(self, server: Server, prompts: Iterable[int]) -> None:
         """Has the server's engine compute and store the prompts."""
+        self.store_for(server, prompts, "")
+
+    def store_for(self, server: Server, prompts: Iterable[int], tenant: str) -> None:
         for prompt in prompts:
             if self._engine("store", server, prompt, tenant) != PROMPT_TOKENS:
                 raise RuntimeError(f"{server.name} did not store prompt {prompt}")

@@ -74,7 +74,7 @@ def reset(stand: BacklogStand) -> None:
 
 def replace_prompts(stand: BacklogStand, server: Server, tenant: str = "") -> None:
     stand.empty_l1(server)
-    stand.store(server, NEW, tenant)
+    stand.store_for(server, NEW, tenant)
 
 
 def drain_and_check(stand: BacklogStand, prompts: range) -> list[int]:
