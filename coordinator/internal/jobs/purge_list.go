@@ -2,152 +2,141 @@ package jobs
 
 import (
 	"math"
+	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
 // A purge lists the stores that LMCache can list, and deletes what it finds through the server that has listed it.
+//
+// It lists a shared pool in full through every server. No sample can show that two servers see the same bucket: a
+// mirror has the same pages, except for the objects that a delete has not reached.
 
 const (
-	// maxListedPools is the number of pools that a purge lists at once.
+	// maxListedPools is the number of pools that a purge lists at once, and maxListers that of the servers of each.
 	maxListedPools = 8
+	maxListers     = 16
 	// listPageDelay is the pause between two pages.
 	listPageDelay = 50 * time.Millisecond
-	// largePoolKeys is the size from which a shared pool is listed in full through only one server. The others must
-	// show that they see the same store: nine tenths of their first page must be among that listing's first keys.
-	largePoolKeys = 50_000
 )
 
 // listPools completes the inspections other than those of disks.
 func (p *purger) listPools(inspections []*inspection, then func()) {
-	var pending []*poolLister
+	var byPool [][]*inspection
 	for _, i := range inspections {
 		if i.isDisk() {
 			continue
 		}
-		if len(pending) == 0 || pending[len(pending)-1].inspections[0].pool != i.pool {
-			pending = append(pending, &poolLister{purger: p})
+		if len(byPool) == 0 || byPool[len(byPool)-1][0].pool != i.pool {
+			byPool = append(byPool, nil)
 		}
-		l := pending[len(pending)-1]
-		l.inspections = append(l.inspections, i)
+		byPool[len(byPool)-1] = append(byPool[len(byPool)-1], i)
 	}
-	finished := joinAll(maxListedPools, then)
+	forEach(byPool, maxListedPools, p.listPool, then)
+}
+
+// listPool empties a pool through its first server, and then looks through the others at the same time. Those that
+// still see matches delete them one after the other, so that no object is counted twice.
+func (p *purger) listPool(inspections []*inspection, then func()) {
+	others := inspections[1:]
+	look := func(i *inspection, then func()) { p.list(i, false, then) }
+	p.deleteListed(inspections[0], func() {
+		forEach(others, maxListers, look, func() {
+			withMatches := slices.DeleteFunc(slices.Clone(others), func(i *inspection) bool { return i.keys == 0 })
+			forEach(withMatches, 1, p.deleteListed, then)
+		})
+	})
+}
+
+// forEach runs work for each item, at most limit at a time, and calls then when all have finished.
+func forEach[T any](items []T, limit int, work func(item T, then func()), then func()) {
+	finished := joinAll(limit, then)
 	var next func()
 	next = func() {
-		if len(pending) == 0 {
+		if len(items) == 0 {
 			finished()
 			return
 		}
-		l := pending[0]
-		pending, l.then = pending[1:], next
-		l.nextServer()
+		item := items[0]
+		items = items[1:]
+		work(item, next)
 	}
-	for range maxListedPools {
+	for range limit {
 		next()
 	}
 }
 
-// poolLister lists one pool through each of its servers in turn.
-type poolLister struct {
-	*purger
-	// inspections holds the remaining servers, the current one first.
-	inspections []*inspection
-	then        func()
-	// reference holds the first keys of a large listing without matches, or is nil.
-	reference map[chunks.Name]bool
+// deleteListed lists a store and deletes the matches, again and again for as long as that reduces them.
+func (p *purger) deleteListed(i *inspection, then func()) {
+	var previousKeys, previousBytes int64 = math.MaxInt64, 0
+	var listed func()
+	listed = func() {
+		if i.done && previousKeys != math.MaxInt64 {
+			p.progress.DeletedKeys += max(previousKeys-i.keys, 0)
+			p.progress.DeletedBytes += max(previousBytes-i.bytes, 0)
+		}
+		if !i.done || i.keys == 0 || i.keys >= previousKeys {
+			then()
+			return
+		}
+		previousKeys, previousBytes = i.keys, i.bytes
+		p.list(i, true, listed)
+	}
+	p.list(i, true, listed)
 }
 
 // listing is one pass over a store.
 type listing struct {
 	*inspection
-	// previousKeys and previousBytes count the matches of the pass before, which were all sent a delete.
-	previousKeys, previousBytes int64
-	firstKeys                   map[chunks.Name]bool
-	respondedAt                 time.Time
+	deletes     bool
+	respondedAt time.Time
+	then        func()
 }
 
-func (l *poolLister) nextServer() {
-	if len(l.inspections) == 0 {
-		l.then()
-		return
-	}
-	i := l.inspections[0]
-	l.inspections = l.inspections[1:]
-	l.startPass(i, math.MaxInt64, 0)
+// list counts the matching objects in a store, and sends a delete for them if deletes is true.
+func (p *purger) list(i *inspection, deletes bool, then func()) {
+	i.done, i.err, i.keys, i.bytes = false, "", 0, 0
+	p.listPage(&listing{inspection: i, deletes: deletes, respondedAt: p.Now(), then: then}, "")
 }
 
-func (l *poolLister) startPass(i *inspection, previousKeys, previousBytes int64) {
-	i.keys, i.bytes = 0, 0
-	l.listPage(&listing{
-		inspection: i, previousKeys: previousKeys, previousBytes: previousBytes,
-		firstKeys: map[chunks.Name]bool{}, respondedAt: l.Now(),
-	}, "")
-}
-
-func (l *poolLister) listPage(pass *listing, token string) {
-	page := &plan.List{Server: pass.server, Adapter: topology.Type(pass.pool.Backend), Token: token}
-	l.Do(page, func() {
+func (p *purger) listPage(l *listing, token string) {
+	page := &plan.List{Server: l.server, Adapter: topology.Type(l.pool.Backend), Token: token}
+	p.Do(page, func() {
 		switch {
 		case plan.Refuses(page.Err, "does not support listing"):
-			l.nextServer()
-		case page.Err != nil && l.Since(pass.respondedAt) < inspectionPatience:
-			l.wait(purgeRetryDelay, func() { l.listPage(pass, token) })
+			l.then()
+		case page.Err != nil && p.Since(l.respondedAt) < inspectionPatience:
+			p.wait(purgeRetryDelay, func() { p.listPage(l, token) })
 		case page.Err != nil:
-			pass.err = page.Err.Error()
-			l.nextServer()
+			l.err = page.Err.Error()
+			l.then()
 		default:
-			l.readPage(pass, page)
+			p.readPage(l, page)
 		}
 	})
 }
 
-func (l *poolLister) readPage(pass *listing, page *plan.List) {
-	q := &purgeRequest{holder: pass.pool.Holder(), server: pass.server}
-	inReference := 0
+func (p *purger) readPage(l *listing, page *plan.List) {
+	q := &purgeRequest{holder: l.pool.Holder(), server: l.server}
 	for _, object := range page.Objects {
-		if l.spec.Matches(object.Space()) {
+		if p.spec.Matches(object.Space()) {
 			q.keys = append(q.keys, object.Key)
-			pass.keys, pass.bytes = pass.keys+1, pass.bytes+object.Size
-		}
-		if len(pass.firstKeys) < largePoolKeys {
-			pass.firstKeys[object.Name()] = true
-		}
-		if l.reference[object.Name()] {
-			inReference++
+			l.keys, l.bytes = l.keys+1, l.bytes+object.Size
 		}
 	}
-	sameStore := page.Token == "" && pass.keys == 0 && inReference > 0 && 10*inReference >= 9*len(page.Objects)
 	next := func() {
-		if page.Next == "" || sameStore {
-			l.endPass(pass)
+		if l.done = page.Next == ""; l.done {
+			l.then()
 			return
 		}
-		pass.respondedAt = l.Now()
-		l.wait(listPageDelay, func() { l.listPage(pass, page.Next) })
+		l.respondedAt = p.Now()
+		p.wait(listPageDelay, func() { p.listPage(l, page.Next) })
 	}
-	if len(q.keys) == 0 {
-		next()
+	if l.deletes && len(q.keys) > 0 {
+		p.send(q, next)
 	} else {
-		l.send(q, next)
+		next()
 	}
-}
-
-// endPass lists the store again for as long as the deletes reduce the matches.
-func (l *poolLister) endPass(pass *listing) {
-	if pass.previousKeys != math.MaxInt64 {
-		l.progress.DeletedKeys += max(pass.previousKeys-pass.keys, 0)
-		l.progress.DeletedBytes += max(pass.previousBytes-pass.bytes, 0)
-	}
-	if pass.keys > 0 && pass.keys < pass.previousKeys {
-		l.startPass(pass.inspection, pass.keys, pass.bytes)
-		return
-	}
-	pass.done = true
-	if pass.keys == 0 && len(pass.firstKeys) == largePoolKeys {
-		l.reference = pass.firstKeys
-	}
-	l.nextServer()
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -21,46 +22,53 @@ func (runningPurge) Load() (directory.Job, bool) {
 	return directory.Job{Kind: registry.CommandPurge}, true
 }
 
-// Servers a and b see one bucket, and c another. Only a first page that agrees with a large listing ends a listing.
-func TestListPools_ListsALargeBucketOnce(t *testing.T) {
-	const pageKeys = 5000
-	for pages, want := range map[int]map[string]int{
-		3:                          {"a": 3, "b": 3, "c": 3},
-		largePoolKeys/pageKeys + 2: {"a": 12, "b": 1, "c": 12},
-	} {
-		var inspections []*inspection
-		for _, id := range []string{"a", "b", "c"} {
-			i := &inspection{pool: directory.Pool{Backend: "s3"}}
-			i.server.ID = id
-			inspections = append(inspections, i)
-		}
-		p := &purger{Run: &Run{record: runningPurge{}}, spec: purge.Spec{Filter: purge.Filter{Model: "absent"}}}
-		finished := false
-		p.Agenda = plan.NewAgenda(func() { p.listPools(inspections, func() { finished = true }) })
+// Servers a and b see one bucket. c and d see a large mirror of it, which differs only in its last object.
+func TestListPools_ListsThroughEveryServer(t *testing.T) {
+	const pageKeys, pages = 5000, 12
+	var inspections []*inspection
+	for _, id := range []string{"a", "b", "c", "d"} {
+		i := &inspection{pool: directory.Pool{Backend: "s3"}}
+		i.server.ID = id
+		inspections = append(inspections, i)
+	}
+	p := &purger{
+		Run: &Run{record: runningPurge{}}, spec: purge.Spec{Filter: purge.Filter{Model: "retired"}},
+		progress: new(purge.Progress), storages: map[chunks.Holder]*purgedStorage{},
+		failedAt: map[l2adapter.Adapter]time.Time{},
+	}
+	finished := false
+	p.Agenda = plan.NewAgenda(func() { p.listPools(inspections, func() { finished = true }) })
 
-		got, now := map[string]int{}, time.Unix(1, 0)
-		for actions := p.Step(now, plan.Start{}); len(actions) > 0; actions = actions[1:] {
-			switch a := actions[0].(type) {
-			case *plan.Sleep:
-				now = now.Add(a.For)
-			case *plan.List:
-				got[a.Server.ID]++
-				page, _ := strconv.Atoi(a.Token)
-				for n := range pageKeys {
-					key := chunks.Key{Model: "m", Hash: binary.BigEndian.AppendUint32(nil, uint32(page*pageKeys+n))}
-					if a.Server.ID == "c" && n%5 == 0 {
-						key.Salt = "only in c"
-					}
-					a.Objects = append(a.Objects, plan.ListedObject{Key: key})
-				}
-				if page+1 < pages {
-					a.Next = strconv.Itoa(page + 1)
-				}
+	common := make([]plan.ListedObject, pageKeys)
+	for n := range common {
+		common[n].Key = chunks.Key{Model: "m", Hash: binary.BigEndian.AppendUint32(nil, uint32(n))}
+	}
+	got, now, inMirror := map[string]int{}, time.Unix(1, 0), true
+	for actions := p.Step(now, plan.Start{}); len(actions) > 0; actions = actions[1:] {
+		switch a := actions[0].(type) {
+		case *plan.Sleep:
+			now = now.Add(a.For)
+		case *plan.Delete: // Only the next listing tells the purge that the object is gone.
+			got["delete through "+a.Server.ID]++
+			inMirror = false
+		case *plan.List:
+			got[a.Server.ID]++
+			if page, _ := strconv.Atoi(a.Token); page+1 < pages {
+				a.Objects, a.Next = common, strconv.Itoa(page+1)
+			} else if a.Server.ID >= "c" && inMirror {
+				a.Objects = []plan.ListedObject{{Key: chunks.Key{Model: "retired", Hash: []byte{1}}}}
 			}
-			actions = append(actions, p.Step(now, plan.Done{Action: actions[0]})...)
 		}
-		if !finished || !maps.Equal(got, want) || !inspections[1].done {
-			t.Errorf("%d pages: got the requests %v (finished: %t), want %v", pages, got, finished, want)
+		actions = append(actions, p.Step(now, plan.Done{Action: actions[0]})...)
+	}
+	want := map[string]int{"a": pages, "b": pages, "c": 3 * pages, "d": 2 * pages, "delete through c": 1}
+	if !finished || !maps.Equal(got, want) || p.progress.DeletedKeys != 1 {
+		t.Errorf("got the requests %v and %d deleted keys (finished: %t), want %v and 1", got, p.progress.DeletedKeys,
+			finished, want)
+	}
+	for _, i := range inspections {
+		if !i.done || i.keys > 0 {
+			t.Errorf("%s: got done %t with %d matches, want a full listing without any", i.server.ID, i.done, i.keys)
 		}
 	}
 }
