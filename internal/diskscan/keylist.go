@@ -1,5 +1,11 @@
 package diskscan
 
+import (
+	"bytes"
+	"cmp"
+	"slices"
+)
+
 // keyList is a compact list of keys. It stores the salt beside each hash, so its size does not depend on the number of
 // tenants.
 type keyList struct {
@@ -42,6 +48,17 @@ func (l *keyList) add(f Family, hash []byte) {
 		hashBytes: uint16(len(hash)), saltBytes: uint16(len(salt)),
 	})
 	l.pages[last] = append(append(l.pages[last], hash...), salt...)
+}
+
+// sort puts the keys of each family together. A directory lists them in random order, so that with many tenants nearly
+// every key of a request would need a group of its own.
+func (l *keyList) sort() {
+	saltOf := func(key listedKey) []byte {
+		return l.pages[key.page][key.offset:][key.hashBytes:][:key.saltBytes]
+	}
+	slices.SortFunc(l.keys, func(a, b listedKey) int {
+		return cmp.Or(bytes.Compare(saltOf(a), saltOf(b)), cmp.Compare(a.family, b.family))
+	})
 }
 
 func (l *keyList) at(i int) (Family, Hash) {

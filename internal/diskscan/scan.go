@@ -186,13 +186,19 @@ func (s *Scan) compareInOwnPool(ctx context.Context) (*comparison, error) {
 
 // correct commits the keys of a list that still differ from the directory, and adds the corrections to count.
 func (s *Scan) correct(ctx context.Context, c *comparison, step string, list *keyList, count *int64) error {
+	list.sort()
+	var previous Family
+	var patterns []pattern
 	for start, end, attempts := 0, 0, 1; start < len(list.keys); start = end {
 		response, err := s.commit(ctx, func() (Request, error) {
 			var b batch
 			// The time limit is for slow disks, where the leader would otherwise end the repair first.
 			for end = start; end < len(list.keys) && !b.full() && (end == start || !s.turnIsOver()); end++ {
 				family, hash := list.at(end)
-				size, age, found, err := s.stat(c.patternsOf(family), hash)
+				if patterns == nil || family != previous {
+					previous, patterns = family, c.patternsOf(family)
+				}
+				size, age, found, err := s.stat(patterns, hash)
 				switch {
 				case err != nil:
 					return Request{}, err

@@ -1,0 +1,43 @@
+package diskscan
+
+import (
+	"encoding/binary"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"testing"
+)
+
+func TestKeyList_SortNeedsOneGroupPerFamily(t *testing.T) {
+	const tenants, ranks, chunksPerTenant = 600, 8, 4
+	familyOf := func(n int) Family {
+		return Family{Model: "org/model", Salt: fmt.Sprint("user-", n%tenants), Rank: int64(n / tenants % ranks)}
+	}
+	var list keyList
+	for _, n := range rand.New(rand.NewPCG(1, 1)).Perm(tenants * ranks * chunksPerTenant) {
+		list.add(familyOf(n), binary.BigEndian.AppendUint32(make([]byte, 28), uint32(n)))
+	}
+	requests := func() (batches, groups, bytes int) {
+		for i := 0; i < len(list.keys); batches++ {
+			var b batch
+			for ; i < len(list.keys) && !b.full(); i++ {
+				family, hash := list.at(i)
+				if want := familyOf(int(binary.BigEndian.Uint32(hash[28:]))); family != want {
+					t.Fatalf("got the family %+v for a key of %+v", family, want)
+				}
+				b.add(family, hash)
+			}
+			body, _ := json.Marshal(b.groups)
+			groups, bytes = groups+len(b.groups), bytes+len(body)
+		}
+		return batches, groups, bytes
+	}
+	batches, groups, bytes := requests()
+	t.Logf("in directory order: %d requests with %d groups and %d bytes", batches, groups, bytes)
+	list.sort()
+	batches, groups, bytes = requests()
+	t.Logf("sorted: %d requests with %d groups and %d bytes", batches, groups, bytes)
+	if want := tenants*ranks + batches; groups > want { // A family may continue in the next request.
+		t.Errorf("got %d groups, want at most %d", groups, want)
+	}
+}
