@@ -32,7 +32,7 @@ PACKAGES    ?= ./...
 AT          ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges bench microbench e2e failover visibility idle demo interop interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
 .PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator
 
 help: ## list the targets
@@ -124,6 +124,9 @@ sim-planners: go ## run the deterministic simulation with SEEDS (10000) seeds fr
 
 sim-purges: go ## like sim-planners, with a purge in every seed
 	go test -count=1 -timeout 60m -run Purge_Random $(GOTESTFLAGS) ./coordinator/internal/simulation -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
+
+sim-layouts: go ## like sim-planners, with a random layout of stores in every seed
+	go test -count=1 -timeout 60m -run '^TestLayouts$$' $(GOTESTFLAGS) ./coordinator/internal/simulation -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
 
 sim: go ## run the simulated cluster with SIMRUNS (200) seeds
 	go test -run 'TestSim_' -timeout 60m $(GOTESTFLAGS) ./cluster -sim.runs $(SIMRUNS)

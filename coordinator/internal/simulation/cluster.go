@@ -110,7 +110,7 @@ func (c *cluster) scheduleCommit(p *proposal) {
 		if p.applied != nil {
 			p.applied(result)
 		}
-		c.w.oracle.afterCommit()
+		c.w.afterCommit()
 	})
 }
 
@@ -133,7 +133,7 @@ func (c *cluster) depose() {
 	}
 	c.uncommitted = retried
 	c.lastCommitAt = 0
-	c.w.oracle.afterCommit()
+	c.w.afterCommit()
 }
 
 // elect begins a term.

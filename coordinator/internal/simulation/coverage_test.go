@@ -71,16 +71,16 @@ func coverageThreshold(share float64, runs int) int {
 	return max(1, int(min(expected/2, expected-3*math.Sqrt(expected*(1-share)))))
 }
 
-func checkCoverage(t *testing.T, runsWith map[string]int, runs int) {
+func checkCoverage(t *testing.T, runsWith map[string]int, runs, minRuns int, expected map[string]float64) {
 	if testing.Verbose() {
 		for _, what := range slices.Sorted(maps.Keys(runsWith)) {
 			t.Logf("%-55s in %5.1f%% of %d runs", what, 100*float64(runsWith[what])/float64(runs), runs)
 		}
 	}
-	if runs < minCoverageRuns {
+	if runs < minRuns {
 		return
 	}
-	for what, share := range expectedCoverage {
+	for what, share := range expected {
 		if want := coverageThreshold(share, runs); runsWith[what] < want {
 			t.Errorf("%s: in %d of %d runs, want at least %d", what, runsWith[what], runs, want)
 		}

@@ -44,7 +44,11 @@ func (w *world) recordUses(batches []directory.Batch, verdicts []directory.Verdi
 			continue
 		}
 		for key := range chunks.Keys(b.Families, b.Runs) {
-			w.storage.lastUse[objectOf(key)] = submittedAt
+			if w.layout != nil {
+				w.layout.recordUse(key, submittedAt.Sub(epoch))
+			} else {
+				w.storage.lastUse[objectOf(key)] = submittedAt
+			}
 		}
 	}
 }
@@ -55,7 +59,11 @@ func (l *leader) evictionPlanner() plan.Planner {
 		Directory: l.directory, Logger: l.logger("evict"), Policy: l.w.storage.Policy,
 		Every: 5 * time.Second, Ratio: 0.2, Watermark: 1, Inherited: l.evicted,
 		ClusterTime: func(time.Time) (time.Time, bool) { return l.now(), true },
+		OnReport:    func(reports []l2policy.PoolReport) { l.poolReports = reports },
 	})
+	if l.w.layout != nil {
+		return planner
+	}
 	return stepFunc(func(now time.Time, o plan.Observation) []plan.Action {
 		actions := planner.Step(now, o)
 		for _, action := range actions {

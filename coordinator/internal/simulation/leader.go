@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
 // The timeouts of package liveness, with LMCache's defaults.
@@ -39,6 +40,9 @@ type leader struct {
 	inspector *inspect.Inspector
 	// samples holds the latest status of each server, for the spacing of the requests.
 	samples map[string]plan.Status
+	// poolReports is what eviction has last told the operator.
+	poolReports []l2policy.PoolReport
+	stopHealer  func() // nil unless the run has a random layout
 }
 
 func newLeader(c *cluster, replica int) *leader {
@@ -62,6 +66,9 @@ func (l *leader) start() {
 	}))
 	l.run("evict", l.evictionPlanner())
 	l.startL1Repair()
+	if l.w.layout != nil {
+		l.stopHealer = l.startHealer()
+	}
 	l.w.every(fixed(time.Second), func() bool {
 		if !l.ended {
 			l.checkLiveness()
@@ -80,6 +87,9 @@ func (l *leader) run(name string, planner plan.Planner) {
 func (l *leader) stop() {
 	l.ended = true
 	l.stopObserving()
+	if l.stopHealer != nil {
+		l.stopHealer()
+	}
 	for _, s := range l.sessions {
 		s.end()
 	}

@@ -25,7 +25,7 @@ func (s *session) startListAdapters(c *call, a *plan.ListAdapters) {
 	s.send(c, request{
 		to: s.w.server(a.Server.ID), timeout: requestTimeout,
 		handle: func(p *process) func() {
-			return func() { a.Types = strings.Fields(p.config.Adapter) }
+			return func() { a.Types = p.adapters() }
 		},
 		fail: func(err *plan.Error) { a.Err = err },
 	})
@@ -96,24 +96,31 @@ func (s *server) startSidecar(configure func(*sidecar)) *sidecar {
 		configure(sc)
 	}
 	w.oracle.history(s).diskUnknowable = true
+	sc.run(sc.scanner, sc, time.Hour)
+	return sc
+}
+
+// run scans a directory at an interval, until stop is called.
+func (sc *sidecar) run(cluster diskscan.Cluster, dir diskscan.Directory, interval time.Duration) {
+	s, w := sc.server, sc.w
 	ctx, cancel := context.WithCancel(context.Background())
 	process := diskscan.Sidecar{
 		Scan: diskscan.Scan{
-			Cluster: sc.scanner, Instance: s.id, Now: w.time, Sleep: func(d time.Duration) { _ = sc.sleep(d) },
+			Cluster: cluster, Instance: s.id, Now: w.time, Sleep: func(d time.Duration) { _ = sc.sleep(d) },
 			Locate: func(diskscan.Target) diskscan.Location { return sc.location },
 		},
-		Open: func() (diskscan.Directory, error) { return sc, nil }, Purges: sc,
+		Open: func() (diskscan.Directory, error) { return dir, nil }, Purges: sc,
 	}
 	next, stop := iter.Pull(func(yield func(struct{}) bool) {
 		sc.suspend = func() bool { return yield(struct{}{}) }
 		for failures := 0; ctx.Err() == nil; {
 			result, err := process.Run(ctx)
 			w.tracef("the sidecar of %s has scanned: %+v, error %v", s.id, result, err)
-			delay := time.Hour
+			delay := interval
 			if failures++; err == nil && result.Confirmed {
 				failures = 0
 			} else {
-				delay = time.Second << min(failures, 8)
+				delay = min(time.Second<<min(failures, 8), interval)
 			}
 			process.Wait(ctx, delay)
 		}
@@ -124,7 +131,6 @@ func (s *server) startSidecar(configure func(*sidecar)) *sidecar {
 		stop()
 	}
 	sc.resume()
-	return sc
 }
 
 // startSidecars gives most disks a sidecar, some of them a wrong mount or a temporary file. The result stops them.

@@ -25,7 +25,12 @@ func (c *client) purge(spec purge.Spec, done func(directory.Job)) {
 	job := directory.Job{ID: c.newID("purge"), Kind: registry.CommandPurge, Purge: spec}
 	job.Created = w.cluster.stamp(c.random.IntN(replicas))
 	w.tracef("the operator starts %s with %+v", job.ID, spec)
-	w.oracle.purges = append(w.oracle.purges, &purgeRecord{id: job.ID, spec: spec, began: w.now})
+	record := &purgeRecord{id: job.ID, spec: spec, began: w.now}
+	if w.layout != nil {
+		w.layout.purges = append(w.layout.purges, record)
+	} else {
+		w.oracle.purges = append(w.oracle.purges, record)
+	}
 	w.cluster.submit(func() []byte { return coordinator.EncodeCreateJob(job) }, func(any) { c.followJob(job.ID, done) })
 }
 

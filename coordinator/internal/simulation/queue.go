@@ -12,6 +12,8 @@ type queue struct {
 	now       time.Duration // true time since the start of the run
 	events    eventHeap
 	scheduled uint64
+	// goroutines is nil unless production goroutines take part in the run.
+	goroutines *goroutines
 }
 
 type event struct {
@@ -38,7 +40,14 @@ func (q *queue) every(delay func() time.Duration, step func() bool) {
 // runUntil runs events up to a time. It stops early, and returns true, as soon as done does.
 func (q *queue) runUntil(end time.Duration, done func() bool) bool {
 	for !done() {
-		if len(q.events) == 0 || q.events[0].at > end {
+		nextAt, isDue := end, len(q.events) > 0 && q.events[0].at <= end
+		if isDue {
+			nextAt = q.events[0].at
+		}
+		if q.goroutines != nil && q.goroutines.advance(nextAt) {
+			continue
+		}
+		if !isDue {
 			q.now = max(q.now, end)
 			return false
 		}

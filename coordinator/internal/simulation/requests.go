@@ -199,6 +199,10 @@ func (s *session) sendDelete(c *call, a *plan.Delete, to directory.Server) {
 	force := a.Deletion.Force != nil && *a.Deletion.Force
 	s.w.tracef("%s decides to delete %v from the %s of %s", s.name, s.w.names(d.objects...), d.tier, server.id)
 
+	if s.w.layout != nil {
+		s.w.layout.checkDecision(d)
+	}
+
 	extraDelay := server.deleteDelay
 	server.deleteDelay = 0
 	if s.w.flaky && server.network.oneIn(8) {
@@ -213,13 +217,22 @@ func (s *session) sendDelete(c *call, a *plan.Delete, to directory.Server) {
 		to: server, timeout: requestTimeout, extraDelay: extraDelay,
 		handle: func(p *process) func() {
 			var deleted, skipped int
-			execute := func() { deleted, skipped = p.cache.Delete(s.w.time(), d.objects, d.tier, force) }
+			execute := func() { deleted, skipped = p.delete(d, force) }
 			s.w.oracle.checkDelete(d, execute)
 			s.w.tracef("%s deletes %d keys for %s and skips %d", server.id, deleted, s.name, skipped)
 			return func() { a.Deleted, a.Skipped = int64(deleted), int64(skipped) }
 		},
 		fail: func(err *plan.Error) { a.Err = err },
 	})
+}
+
+func (p *process) delete(d deletion, force bool) (deleted, skipped int) {
+	objects := d.objects
+	if p.mount != nil && d.tier == "l2" {
+		objects = p.mount.deleteUnreported(p, objects)
+	}
+	deleted, skipped = p.cache.Delete(p.w.time(), objects, d.tier, force)
+	return deleted + len(d.objects) - len(objects), skipped
 }
 
 func objectOf(key chunks.Key) mpmodel.Object {

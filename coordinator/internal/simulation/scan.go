@@ -201,7 +201,7 @@ func (sc *scanner) Step(r diskscan.Request) (diskscan.Response, error) {
 // written. The index had no entry in which to remember later uses.
 func (sc *scanner) forgetUses() {
 	w := sc.w
-	if w.storage.MaxIdle == 0 {
+	if w.storage.MaxIdle == 0 || w.oracle == nil {
 		return
 	}
 	byEvent := func(p chunks.Placement) bool { return p.Incarnation != 0 }

@@ -23,31 +23,38 @@ func inBubble(t *testing.T, run func() *world) (w *world) {
 	return w
 }
 
-func runSeed(t *testing.T, seed uint64, tracing bool) *world {
-	return inBubble(t, func() *world { return runScenario(seed, tracing) })
+func TestSeeds(t *testing.T) {
+	runsWith, runs := runSeeds(t, "sim-planners", 300, 60, runScenario)
+	checkCoverage(t, runsWith, runs, minCoverageRuns, expectedCoverage)
 }
 
-func TestSeeds(t *testing.T) {
+// runSeeds runs the seeds that the flags select, and returns in how many runs each thing has happened. target is the
+// make target that replays a seed.
+func runSeeds(t *testing.T, target string, defaultRuns, shortRuns int,
+	scenario func(seed uint64, tracing bool) *world) (runsWith map[string]int, runs int) {
+	runSeed := func(t *testing.T, seed uint64, tracing bool) *world {
+		return inBubble(t, func() *world { return scenario(seed, tracing) })
+	}
 	if *replayFlag != 0 {
 		w := runSeed(t, *replayFlag, true)
 		fmt.Print(w.trace.String())
 		if w.violation != "" {
 			t.Error(w.violation)
 		}
-		return
+		return nil, 0
 	}
-	runs := *runsFlag
+	runs = *runsFlag
 	if runs == 0 {
-		runs = 300
+		runs = defaultRuns
 		if testing.Short() {
-			runs = 60
+			runs = shortRuns
 		}
 	}
 	// The live heap is tiny, so the default setting would collect garbage far too often.
 	defer debug.SetGCPercent(debug.SetGCPercent(1600))
 
 	var mu sync.Mutex
-	runsWith := map[string]int{} // what has happened -> in how many runs
+	runsWith = map[string]int{}
 	t.Run("workers", func(t *testing.T) {
 		workers := runtime.GOMAXPROCS(0)
 		for worker := range workers {
@@ -57,7 +64,7 @@ func TestSeeds(t *testing.T) {
 					seed := *firstFlag + uint64(n)
 					w := runSeed(t, seed, false)
 					if w.violation != "" {
-						t.Errorf("seed %d: %s\nreplay it with -run Seeds -sim.replay %d", seed, w.violation, seed)
+						t.Errorf("seed %d: %s\nreplay it with make %s REPLAY=%d", seed, w.violation, target, seed)
 					}
 					mu.Lock()
 					for what, count := range w.counts {
@@ -68,10 +75,17 @@ func TestSeeds(t *testing.T) {
 			})
 		}
 	})
-	checkCoverage(t, runsWith, runs)
+	return runsWith, runs
 }
 
-func TestSameSeedGivesSameTrace(t *testing.T) {
+func TestSameSeedGivesSameTrace(t *testing.T) { checkReplays(t, runScenario) }
+
+func TestLayouts_SameSeedGivesSameTrace(t *testing.T) { checkReplays(t, runLayoutScenario) }
+
+func checkReplays(t *testing.T, scenario func(seed uint64, tracing bool) *world) {
+	runSeed := func(t *testing.T, seed uint64, tracing bool) *world {
+		return inBubble(t, func() *world { return scenario(seed, tracing) })
+	}
 	seeds := max(*runsFlag/10, 20)
 	if testing.Short() {
 		seeds = 6

@@ -25,6 +25,9 @@ type server struct {
 	w      *world
 	id     string
 	config mpmodel.Config
+	// mount is nil unless the run has a random layout. ip is then set if the server has taken over another's address.
+	mount *mount
+	ip    string
 	// network decides the fate of the leader's requests, and reporting that of the server's own.
 	network, reporting random
 	replica            int // the replica that the server talks to
@@ -136,7 +139,9 @@ func (s *server) start() {
 		}
 	}
 	p := &process{server: s, cache: mpmodel.New(w.time(), config)}
-	if s.latest != nil {
+	if s.mount != nil {
+		s.mount.attach(w, p.cache)
+	} else if s.latest != nil {
 		p.cache.InheritL2(s.latest.cache)
 	}
 	s.process, s.latest = p, p
@@ -200,8 +205,8 @@ func (p *process) heartbeat() {
 		return
 	}
 	registration := directory.Registration{
-		ID: p.id, IP: p.id, HTTPPort: 8080, P2PURL: p.id + ":7600", MQPort: 5555, Lease: p.reporting.Uint64(),
-		At: c.directory.NextChangeTime(p.id, c.stamp(p.replica)),
+		ID: p.id, IP: cmp.Or(p.ip, p.id), HTTPPort: 8080, P2PURL: p.id + ":7600", MQPort: 5555,
+		Lease: p.reporting.Uint64(), At: c.directory.NextChangeTime(p.id, c.stamp(p.replica)),
 	}
 	p.lastHeartbeat = p.w.now
 	entry := coordinator.EncodeRegister(registration, int64(p.w.hasher.ChunkSize()))

@@ -35,7 +35,8 @@ type world struct {
 	cluster *cluster
 	erasers erasers
 	servers []*server
-	oracle  *oracle // nil in benchmarks
+	oracle  *oracle // nil in benchmarks and in random layouts
+	layout  *layout // nil unless the run has a random layout, which has its own oracle
 	storage storagePolicy
 
 	counts    map[string]int // what has happened, for the coverage check
@@ -86,6 +87,13 @@ func (w *world) await(timeout time.Duration, done func() bool) (ok bool) {
 		}
 	}()
 	return w.runUntil(w.now+timeout, func() bool { return w.violation != "" || done() }) && w.violation == ""
+}
+
+// afterCommit checks the invariants that a log entry can violate.
+func (w *world) afterCommit() {
+	if w.oracle.afterCommit(); w.layout != nil {
+		w.layout.checkPurges()
+	}
 }
 
 func (w *world) count(what string) { w.counts[what]++ }

@@ -30,6 +30,8 @@ type Config struct {
 	Adapter string
 	// SharedL2 makes the reports describe L2 as a shared pool. See also Server.ShareL2.
 	SharedL2 bool
+	// ReportsAbsentDeletes makes L2 report the deletion of an object that it lacks, as the s3 adapter does.
+	ReportsAbsentDeletes bool
 	// BufferOnly deletes stored chunks from L1 as soon as L2 has them, and never evicts from L1.
 	BufferOnly bool
 	// Watermark is the L1 usage at which eviction starts, and EvictionRatio the share of objects that it removes.

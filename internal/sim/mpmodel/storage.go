@@ -180,8 +180,13 @@ func (s *Server) Delete(now time.Time, objects []Object, tier string, force bool
 				skipped++
 			} else if t == s.l2 && s.failsDelete != nil && s.failsDelete(o) {
 				deleted++
-			} else if s.remove(t, o) || t == s.l2 {
+			} else if s.remove(t, o) {
 				deleted++
+			} else if t == s.l2 {
+				deleted++
+				if s.cfg.ReportsAbsentDeletes {
+					s.queueEvent(DeleteEvent, t, Part{Object: o})
+				}
 			}
 		}
 	}

@@ -1,0 +1,286 @@
+package simulation
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
+)
+
+// usageLag is how long after a store or a tenant has shrunk the leader may still act on its earlier size.
+const usageLag = 20 * time.Second
+
+// storeOracle judges a random layout by what its stores hold. It reads the cluster only for what kvctrl tells the
+// operator, and for the uses that expiry could have known of.
+type storeOracle struct {
+	// tenantBytes counts each file once, however many servers mount its store.
+	tenantBytes, quotas map[string]int64
+	// atQuotaAt is the latest time at which each tenant has filled its quota.
+	atQuotaAt map[string]time.Duration
+	// writes counts how often each object has been written to any store.
+	writes   map[mpmodel.Object]int
+	loadedAt map[l1Copy]time.Duration
+	purges   []*purgeRecord
+}
+
+type l1Copy struct {
+	cache *mpmodel.Server
+	mpmodel.Object
+}
+
+func newStoreOracle() storeOracle {
+	return storeOracle{
+		tenantBytes: map[string]int64{}, quotas: map[string]int64{}, atQuotaAt: map[string]time.Duration{},
+		writes: map[mpmodel.Object]int{}, loadedAt: map[l1Copy]time.Duration{},
+	}
+}
+
+func (l *layout) limit() int64 { return l.storage.Limits[l2policy.AnyAdapter] }
+
+// notePeaks records whether a store and a tenant are large enough for an eviction.
+func (l *layout) notePeaks(st *store, salt string) {
+	if l.limit() > 0 && st.bytes() > l.limit() {
+		st.overLimitAt = l.now
+	}
+	if quota, found := l.quotas[salt]; found && l.tenantBytes[salt] >= quota {
+		l.atQuotaAt[salt] = l.now
+	}
+}
+
+// recordUse records that the leader has applied a use of a key. The index forgets the uses of files that it lacks.
+func (l *layout) recordUse(key chunks.Key, reportedAt time.Duration) {
+	var entry chunks.Entry
+	for _, s := range l.fleet {
+		st := s.mount.store
+		f := st.files[st.fileName(objectOf(key))]
+		if f == nil {
+			continue
+		}
+		pool, found := pools.Reached(l.directory(), s.id, st.adapter)
+		if found && pool.Has(l.directory().Chunks(), key, &entry) {
+			f.usedAt = max(f.usedAt, reportedAt)
+		}
+	}
+}
+
+func (l *layout) isBeingPurged(o mpmodel.Object) bool {
+	covers := func(p *purgeRecord) bool { return !p.ended && matchesObject(p.spec.Filter, o) }
+	return slices.ContainsFunc(l.purges, covers)
+}
+
+// checkDecision checks that each file that a delete request is about to hit may be deleted.
+func (l *layout) checkDecision(d deletion) {
+	if i := slices.IndexFunc(l.purges, func(p *purgeRecord) bool { return p.id == d.by }); i >= 0 {
+		for _, o := range d.objects {
+			if l.count("objects deleted by purges"); !matchesObject(l.purges[i].spec.Filter, o) {
+				l.violate("a purge deletes only what it names", "%s deletes %v", d.by, l.names(o))
+			}
+		}
+		return
+	}
+	st := d.server.mount.store
+	l.noteConflation(d.server)
+	remaining := st.bytes()
+	for _, o := range d.objects {
+		f := st.files[st.fileName(o)]
+		if f == nil {
+			continue
+		}
+		l.notePeaks(st, o.Salt)
+		atQuotaAt, wasAtQuota := l.atQuotaAt[o.Salt]
+		switch {
+		case o.Model == foreignModel:
+			l.violate("eviction spares other fleets", "%s deletes %v from %s", d.by, l.names(o), st.name)
+		case wasAtQuota && l.now-atQuotaAt <= usageLag:
+			l.count("objects evicted by a quota")
+		case l.storage.MaxIdle > 0 && l.now-f.usedAt >= l.storage.MaxIdle-time.Second:
+			l.count("objects that expired")
+		case l.now-st.overLimitAt <= usageLag:
+			l.count("objects evicted by a limit")
+			if !st.fails(o) {
+				remaining -= objectBytes
+			}
+			if remaining < l.limit()/2 && st.knownGap == "" {
+				l.violate("a limit leaves half of a store", "%s leaves %d MiB in %s", d.by, remaining>>20, st.name)
+			}
+		case l.limit() > 0 && st.knownGap != "":
+			l.count("known gap: deleted below the limit after " + st.knownGap)
+		default:
+			l.violate("nothing is deleted below its limit and quota",
+				"%s deletes %v, last used %v ago, from %s with %d MiB; the tenant has %d MiB",
+				d.by, l.names(o), l.now-f.usedAt, st.name, st.bytes()>>20, l.tenantBytes[o.Salt]>>20)
+		}
+	}
+}
+
+// noteConflation records a known gap if the pool of a server also stands for another store.
+func (l *layout) noteConflation(s *server) {
+	d, st := l.directory(), s.mount.store
+	pool, _ := pools.Reached(d, s.id, st.adapter)
+	for _, other := range l.servers {
+		otherPool, found := pools.Reached(d, other.id, st.adapter)
+		if found && otherPool == pool && other.mount.store != st && other.mount.path == s.mount.path {
+			st.knownGap = "equal paths"
+		}
+	}
+}
+
+// checkPurges checks each purge at the moment at which its verdict is committed.
+func (l *layout) checkPurges() {
+	for _, p := range l.purges {
+		if p.ended {
+			continue
+		}
+		job, created := l.directory().Job(p.id)
+		if p.ended = created && !job.Running(); p.ended && job.PurgeProgress.Verified {
+			l.count("purges that were verified")
+			if left := l.findLeftover(p); left != "" {
+				l.violate("no verified purge leaves a byte", "%s has left %s", p.id, left)
+			}
+		}
+	}
+}
+
+// findLeftover describes an object that matches a purge and is older than it, or returns "".
+func (l *layout) findLeftover(p *purgeRecord) string {
+	for _, st := range l.stores {
+		for _, name := range st.names() {
+			o, writtenAt := st.temporary[name], longAgo
+			if f := st.files[name]; f != nil {
+				o, writtenAt = f.Object, f.writtenAt
+			}
+			if matchesObject(p.spec.Filter, o) && writtenAt < p.began && len(l.serversOf(st)) > 0 {
+				return fmt.Sprint(l.names(o), " in ", st.name)
+			}
+		}
+	}
+	for _, s := range l.fleet {
+		if s.process == nil {
+			continue
+		}
+		for o := range s.process.cache.Objects(mpmodel.L1) {
+			if matchesObject(p.spec.Filter, o) && l.loadedAt[l1Copy{s.process.cache, o}] < p.began {
+				return fmt.Sprint(l.names(o), " in the L1 of ", s.id)
+			}
+		}
+	}
+	return ""
+}
+
+// hasWorkingSidecar reports whether a server's sidecar has the right directory.
+func (l *layout) hasWorkingSidecar(s *server) bool {
+	return l.sidecars[s] != nil && l.sidecars[s].setup == rightDirectory && s.mount.second == nil
+}
+
+// checkQuietPurge checks that a purge without faults is verified, if the layout allows that. An expired server may
+// still have chunks in L1, and so may one with lost reports, whose index is repaired only by further traffic.
+func (l *layout) checkQuietPurge(job directory.Job) {
+	if len(l.directory().ExpiredServers()) > 0 || l.counts["lost reports"]+l.counts["late reports"] > 0 {
+		return
+	}
+	for _, st := range l.stores {
+		servers := l.serversOf(st)
+		isInspectable := func(s *server) bool {
+			return st.adapter == "s3" && s.mount.second == nil ||
+				l.hasWorkingSidecar(s) && l.sidecars[s].location == diskscan.SameDirectory
+		}
+		if len(servers) == 0 || st.keeps != nil || len(st.temporary) > 0 ||
+			slices.ContainsFunc(servers, func(s *server) bool { return !isInspectable(s) }) {
+			return
+		}
+	}
+	l.count("layouts that a purge can inspect")
+	// The store of a server that has left stays unverified, unless a successor has taken over its index.
+	hasLeft := func(store string) bool {
+		id, _, _ := strings.Cut(store, "/")
+		return id != "shared" && !slices.ContainsFunc(l.fleet, func(s *server) bool { return s.id == id })
+	}
+	if progress := job.PurgeProgress; !progress.Verified && !slices.ContainsFunc(progress.Unverified, hasLeft) {
+		l.violate("one purge ends verified", "obstacles %v, warnings %v, unverified %q",
+			progress.Obstacles, progress.Warnings, progress.Unverified)
+	}
+}
+
+// awaitReducedOrReported checks that every store ends within its limit, or that the operator is told why it may not.
+func (l *layout) awaitReducedOrReported() {
+	l.runFor(time.Minute) // The last faults end, and expiry gets a chance.
+	for deadline := l.now + settleDeadline; l.violation == "" && l.limit() > 0; l.runFor(5 * time.Second) {
+		i := slices.IndexFunc(l.stores, func(st *store) bool { return l.isOverLimit(st) && l.reportAbout(st) == "" })
+		if i < 0 {
+			break
+		}
+		if st := l.stores[i]; l.now > deadline {
+			l.violate("every store over its limit is reduced or reported", "%s has %d MiB", st.name, st.bytes()>>20)
+		}
+	}
+	for _, st := range l.stores {
+		if l.violation == "" && l.limit() > 0 && l.isOverLimit(st) {
+			l.count("stores over their limit that were reported as " + l.reportAbout(st))
+		}
+	}
+}
+
+// isOverLimit reports whether a mounted store exceeds its limit. A bucket is not listed periodically, so the later
+// writes of a second fleet do not count there.
+func (l *layout) isOverLimit(st *store) bool {
+	var bytes int64
+	for _, f := range st.files {
+		if st.isDirectory() || f.Model != foreignModel || f.writtenAt == 0 {
+			bytes += objectBytes
+		}
+	}
+	return bytes > l.limit() && len(l.serversOf(st)) > 0
+}
+
+// reportAbout returns what kvctrl says about a store that explains why it may exceed its limit, or "".
+func (l *layout) reportAbout(st *store) string {
+	d, leader := l.directory(), l.cluster.leader
+	servers := l.serversOf(st)
+	canBeRead := st.adapter == "s3" || slices.ContainsFunc(servers, l.hasWorkingSidecar)
+	for _, s := range servers {
+		pool, found := pools.Reached(d, s.id, st.adapter)
+		if !found || leader == nil {
+			continue
+		}
+		var report l2policy.PoolReport
+		for _, r := range leader.poolReports {
+			if r.Instance == pool.Instance && r.Backend == pool.Backend {
+				report = r
+			}
+		}
+		switch {
+		case len(pools.Unmanaged(d, pool)) > 0:
+			return "unmanaged"
+		case pools.Overlap(d, pool) != "":
+			return "overlapping"
+		case report.LimitStall != nil:
+			return "stalled"
+		case report.UnservedBytes > l.limit():
+			return "full of unserved models"
+		case !canBeRead && !d.Scanned(pool):
+			return "never scanned"
+		case st.adapter == "s3" && pool.Instance != "" && l.lacksCommonFile(pool, st):
+			return "nothing (known gap: a private bucket has keys of another pool)"
+		}
+	}
+	return ""
+}
+
+// lacksCommonFile reports whether a pool lacks a file of its store that another pool may have had.
+func (l *layout) lacksCommonFile(pool directory.Pool, st *store) bool {
+	hasSeveralServers := len(l.serversOf(st)) > 1
+	for _, f := range st.files {
+		if (hasSeveralServers || l.writes[f.Object] > 1) &&
+			!pool.Has(l.directory().Chunks(), keyOf(f.Object, l.engines[0].Ranks), new(chunks.Entry)) {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,159 @@
+package simulation
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
+)
+
+// store is a real disk, share or bucket in a random layout. kvctrl never sees one directly.
+type store struct {
+	w       *world
+	name    string
+	adapter string
+	// path is what most of its servers report for it.
+	path string
+	// outsider has access to the store, but sends no reports. It stands for earlier processes and for other fleets.
+	outsider *mpmodel.Server
+
+	files map[string]*file // by name
+	// sorted caches the names of files and temporary, and is nil after a change.
+	sorted []string
+	// temporary holds the objects of half-written files, by name.
+	temporary map[string]mpmodel.Object
+	// keeps reports whether a delete fails. It may be nil.
+	keeps func(mpmodel.Object) bool
+	// overLimitAt is the latest time at which the store has exceeded its limit.
+	overLimitAt time.Duration
+	// knownGap names an event after which the store's pool can be larger than the store; see DESIGN.md.
+	knownGap string
+}
+
+type file struct {
+	mpmodel.Object
+	// writer is the process that has written the file, or nil for the outsider.
+	writer *mpmodel.Config
+	// usedAt is the latest use that the leader has applied while it had the file in its index, or else writtenAt.
+	writtenAt, usedAt time.Duration
+}
+
+// longAgo is earlier than any time of a run.
+const longAgo = -time.Hour
+
+func (l *layout) newStore(adapter, path string) *store {
+	st := &store{
+		w: l.world, name: fmt.Sprint("store-", len(l.stores)), adapter: adapter, path: path,
+		files: map[string]*file{}, temporary: map[string]mpmodel.Object{}, overLimitAt: longAgo,
+	}
+	st.outsider = mpmodel.New(l.time(), mpmodel.Config{
+		Adapter: adapter, BufferOnly: true, NoEvents: true,
+		OnChange: func(change mpmodel.Change) { st.record(change, nil) },
+	})
+	l.stores = append(l.stores, st)
+	return st
+}
+
+func (st *store) isDirectory() bool { return strings.HasPrefix(st.adapter, "fs") }
+
+func (st *store) bytes() int64 { return int64(len(st.files)) * objectBytes }
+
+func (st *store) fileName(o mpmodel.Object) string {
+	l := st.w.layout
+	if l.fileNames[o] == "" {
+		l.fileNames[o] = diskscan.FileName(keyOf(o, l.engines[0].Ranks))
+	}
+	return l.fileNames[o]
+}
+
+// names returns the sorted entries of the directory. The caller must not modify them.
+func (st *store) names() []string {
+	if st.sorted == nil {
+		st.sorted = slices.AppendSeq(slices.Collect(maps.Keys(st.files)), maps.Keys(st.temporary))
+		slices.Sort(st.sorted)
+	}
+	return st.sorted
+}
+
+// record follows a change of the model's L2.
+func (st *store) record(change mpmodel.Change, writer *mpmodel.Config) {
+	if change.Tier != mpmodel.L2 {
+		return
+	}
+	l := st.w.layout
+	l.notePeaks(st, change.Salt)
+	st.sorted = nil
+	if name := st.fileName(change.Object); change.Added {
+		st.files[name] = &file{Object: change.Object, writer: writer, writtenAt: l.now, usedAt: l.now}
+		l.tenantBytes[change.Salt] += objectBytes
+		l.writes[change.Object]++
+	} else {
+		delete(st.files, name)
+		l.tenantBytes[change.Salt] -= objectBytes
+	}
+	l.notePeaks(st, change.Salt)
+}
+
+// mount is how a server uses its store.
+type mount struct {
+	store *store
+	path  string
+	// second is the store of a second adapter of the same type, or nil. It gets every write and no delete.
+	second *store
+}
+
+// attach connects a new process to the stores.
+func (m *mount) attach(w *world, cache *mpmodel.Server) {
+	config := cache.Config()
+	config.ReportsAbsentDeletes = config.Adapter == "s3"
+	config.OnChange = func(change mpmodel.Change) {
+		m.store.record(change, config)
+		if change.Tier == mpmodel.L1 && change.Added {
+			w.layout.loadedAt[l1Copy{cache, change.Object}] = w.now
+		}
+		if m.second != nil && change.Tier == mpmodel.L2 && change.Added &&
+			m.second.files[m.second.fileName(change.Object)] == nil {
+			m.second.record(change, config)
+		}
+	}
+	cache.ShareL2(m.store.outsider)
+	cache.FailL2Deletes(m.store.fails)
+}
+
+func (st *store) fails(o mpmodel.Object) bool { return st.keeps != nil && st.keeps(o) }
+
+// deleteUnreported deletes the objects for which a process sends no event, and returns the others. A native adapter
+// reports only the files that it has written itself.
+func (m *mount) deleteUnreported(p *process, objects []mpmodel.Object) (others []mpmodel.Object) {
+	st := m.store
+	for _, o := range objects {
+		f := st.files[st.fileName(o)]
+		if st.adapter == "fs_native" && f != nil && f.writer != p.cache.Config() && !st.fails(o) {
+			st.outsider.Delete(p.w.time(), []mpmodel.Object{o}, "l2", false)
+		} else {
+			others = append(others, o)
+		}
+	}
+	return others
+}
+
+// adapters returns the types of a server's adapters.
+func (s *server) adapters() []string {
+	if s.mount != nil && s.mount.second != nil {
+		return []string{s.config.Adapter, s.config.Adapter}
+	}
+	return strings.Fields(s.config.Adapter)
+}
+
+// paths returns the locations that a server reports, by adapter type.
+func (s *server) paths() map[string][]string {
+	paths := []string{s.mount.path}
+	if s.mount.second != nil {
+		paths = append(paths, s.mount.second.path)
+	}
+	return map[string][]string{s.config.Adapter: paths}
+}

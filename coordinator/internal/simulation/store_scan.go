@@ -1,0 +1,123 @@
+package simulation
+
+import (
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/diskscan"
+)
+
+// sidecarSetup says what the sidecar of a server has mounted.
+type sidecarSetup int
+
+const (
+	noSidecar sidecarSetup = iota
+	rightDirectory
+	emptyDirectory
+	parentDirectory
+	otherStore
+)
+
+// storeSidecar is the sidecar of a server in a random layout. Unlike scanner, it takes part in identifying stores, and
+// leaves it to the leader to end its repairs.
+type storeSidecar struct {
+	*sidecar
+	setup sidecarSetup
+}
+
+// startStoreSidecar starts a sidecar that reads a store, and scans at an interval.
+func (s *server) startStoreSidecar(setup sidecarSetup, reads *store, location diskscan.Location,
+	interval time.Duration) *storeSidecar {
+	w := s.w
+	sc := &storeSidecar{setup: setup, sidecar: &sidecar{
+		scanner:  &scanner{server: s, random: w.random(s.id + " sidecar"), reliable: true},
+		location: location,
+	}}
+	dir := &storeDirectory{sidecar: sc, store: reads, isParent: setup == parentDirectory}
+	sc.run(sc, dir, interval)
+	return sc
+}
+
+func (sc *storeSidecar) ReadIndex(start func(diskscan.Target), keys func(*diskscan.Group)) error {
+	scans, err := sc.request()
+	if err != nil {
+		return err
+	}
+	var paths map[string][]string
+	if sc.process != nil {
+		paths = sc.paths()
+	}
+	target, err := scans.Target(sc.id, "", sc.mount.path, paths)
+	if err != nil {
+		return err
+	}
+	if start(target); keys != nil {
+		scans.Keys(sc.id, target, keys)
+	}
+	return nil
+}
+
+func (sc *storeSidecar) Step(r diskscan.Request) (diskscan.Response, error) {
+	sc.reliable = !sc.w.flaky
+	scans, err := sc.request()
+	if err != nil {
+		return diskscan.Response{}, err
+	}
+	if sc.w.flaky && sc.random.oneIn(100) {
+		return diskscan.Response{}, errScanKilled
+	}
+	response, err := scans.Step(r)
+	if sc.setup == otherStore && r.Step == diskscan.StepAdd && response.Corrected > 0 {
+		sc.mount.store.knownGap = "a scan of another store"
+	}
+	if sc.w.tracing && r.Step != diskscan.StepWitnesses {
+		sc.w.tracef("the scan of %s sends %s (confirmed: %t) with %d groups and sightings %+v: %+v, error %v",
+			sc.id, r.Step, r.Confirmed, len(r.Keys), r.Sightings, response, err)
+	}
+	return response, err
+}
+
+// storeDirectory is the diskscan.Directory of a store, or of its parent. Without a store, it is empty.
+type storeDirectory struct {
+	sidecar  *storeSidecar
+	store    *store
+	isParent bool
+}
+
+// List skips the files that are deleted during the listing, and misses those that are written.
+func (d *storeDirectory) List(visit func(name string, isFile bool) error) error {
+	var names []string
+	switch {
+	case d.isParent:
+		return visit("l2", false)
+	case d.store != nil:
+		names = d.store.names()
+	}
+	for i, name := range names {
+		if i == len(names)/2 {
+			if err := d.sidecar.sleep(d.sidecar.random.between(time.Millisecond, time.Second)); err != nil {
+				return err
+			}
+		}
+		if err := visit(name, true); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (d *storeDirectory) Stat(name string) (size int64, age time.Duration, found bool, err error) {
+	if d.store == nil || d.isParent {
+		return 0, 0, false, nil
+	}
+	if f := d.store.files[name]; f != nil {
+		return objectBytes, d.store.w.now - f.writtenAt, true, nil
+	}
+	_, found = d.store.temporary[name]
+	return objectBytes, -longAgo, found, nil
+}
+
+func (d *storeDirectory) Subdirectory(string) (diskscan.Directory, error) {
+	return &storeDirectory{sidecar: d.sidecar, store: d.store}, nil
+}
+
+func (d *storeDirectory) Check() error { return nil }
