@@ -32,6 +32,7 @@ import steps_jobs
 import steps_repair
 import steps_soak
 import steps_storage
+import steps_zones
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld, LMCacheController
 from differences import REASONS
@@ -47,21 +48,24 @@ from stand_jobs import JobsStand
 from stand_repair import RepairStand
 from stand_soak import SoakStand
 from stand_storage import Disk, StorageStand
+from stand_zones import FLAGS as ZONES_FLAGS
+from stand_zones import ZonesStand
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOT_REACHED = "not reached"
 STORES = ["storage-fs", "storage-fs_native", "storage-s3", "storage-valkey"]
-ON_REQUEST = ["backlog", *STORES[1:]]  # these run only with --only
+ZONES = ["zones-fs", "zones-s3"]
+ON_REQUEST = ["backlog", *STORES[1:], *ZONES[1:]]  # these run only with --only
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
          "hitrate": steps_hitrate.STEPS, "backlog": steps_backlog.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
-         "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
+         **dict.fromkeys(ZONES, steps_zones.STEPS), "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
 TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
-          ("hitrate",), ("backlog",), *((name,) for name in STORES), ("cluster",), ("soak",)]
-MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", "backlog", *STORES}
+          ("hitrate",), ("backlog",), *((name,) for name in STORES + ZONES), ("cluster",), ("soak",)]
+MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", "backlog", *STORES, *ZONES}
 BEHIND_THE_FRONT = {"cluster", "soak"}
 # CI runs these parts for every change. The soak test and the side-by-side runs with LMCache's own controllers run nightly.
 PLANES = {"controller": [name for name in STEPS if name not in {*MP_SERVERS, *LMCACHES, "soak"}],
@@ -96,7 +100,7 @@ def main():
         names = [name for name in names if name not in MP_SERVERS]
     elif MP_SERVERS & set(names):
         try:
-            if {"coordinator", "lmcache-coordinator", "adapters", "storage-s3"} & set(names):
+            if {"coordinator", "lmcache-coordinator", "adapters", "storage-s3", "zones-s3"} & set(names):
                 rclone = bucket.prepare(os.path.dirname(venv))
         except CannotHave as why:
             skip("MP SERVERS WITH A BUCKET", why)
@@ -112,7 +116,7 @@ def main():
             package.add_valkey()
         except CannotHave as why:
             skip("MP SERVERS WITH VALKEY", why)
-    if (args.only, rclone) == ("storage-s3", None) or (args.only, valkey) == ("storage-valkey", None):
+    if (args.only in ("storage-s3", "zones-s3") and not rclone) or (args.only, valkey) == ("storage-valkey", None):
         sys.exit(0 if optional else 3)
     if BEHIND_THE_FRONT & set(names):
         try:
@@ -141,6 +145,9 @@ def main():
             pool = (bucket.Bucket(rclone, ports, home) if adapter == "s3" else
                     pools.Valkey(valkey, ports, home) if adapter == "valkey" else Disk(adapter, os.path.join(home, "disk")))
             return StorageStand(binary, package, ports, home, pool, quick=not args.only or args.quick)
+        if name in ZONES:
+            replica = Coordinator(binary, None, Endpoint.take(ports), home, more=ZONES_FLAGS)
+            return ZonesStand(binary, replica, package, ports, rclone if name == "zones-s3" else None)
         if name == "jobs":
             return JobsStand(Coordinator(binary, None, Endpoint.take(ports), home), package, ports)
         if name == "backlog":
@@ -194,7 +201,7 @@ def arguments():
     parser.add_argument("--only", choices=list(STEPS), help="run one of the parts: one replica, LMCache's controller, one "
                         "replica and an engine that is gone, one replica with losses, MP servers with three coordinators, the same with "
                         "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
-                        "the hit rate, relays with a backlog, a storage limit on one of four stores, "
+                        "the hit rate, relays with a backlog, a storage limit on one of four stores, two zones with a store each, "
                         "three replicas behind the front, or those with busy engines")
     parser.add_argument("--plane", choices=list(PLANES), help="run the parts that CI runs for this plane")
     parser.add_argument("--quick", action="store_true", help="run a storage part at the pace that it has without --only")

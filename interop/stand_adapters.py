@@ -69,14 +69,17 @@ class AdaptersStand:
 
     def _launch(self, server: str) -> int:
         """Returns the id of the server's process."""
+        pid: int = self.do("start", server, os.path.join(self.coordinator.run_dir, server + ".log"), self._arguments(server, self.pools))
+        return pid
+
+    def _arguments(self, server: str, pools: list[Pool]) -> list[str]:
         engines, http = self._ports[server]
-        mounts = [word for pool in self.pools for word in ("--l2-adapter", json.dumps(pool.adapter()))]
-        pid: int = self.do("start", server, os.path.join(self.coordinator.run_dir, server + ".log"), [
+        mounts = [word for pool in pools for word in ("--l2-adapter", json.dumps(pool.adapter()))]
+        return [
             "--instance-id", server, "--host", "127.0.0.1", "--port", str(engines), "--http-host", "127.0.0.1", "--http-port", str(http),
             "--l1-size-gb", "0.125", "--no-l1-use-lazy", "--eviction-policy", "LRU", *mounts,
             "--coordinator-url", url(self.coordinator.endpoint), "--coordinator-advertise-ip", "127.0.0.1",
-            "--coordinator-event-reporting", "--coordinator-event-flush-interval", "0.1", "--coordinator-heartbeat-interval", "1"])
-        return pid
+            "--coordinator-event-reporting", "--coordinator-event-flush-interval", "0.1", "--coordinator-heartbeat-interval", "1"]
 
     def _attach(self, server: str, pid: int) -> int:
         """Gives a server an engine once it is ready."""

@@ -5,6 +5,7 @@ of JSON:
 
     ["start", NAME, LOG, [ARGUMENT, ...]]     the id of a new process, which runs `lmcache server ARGUMENT...`
     ["start", NAME, LOG, [ARGUMENT, ...], POD]  the same, in the namespaces of process POD["pid"] and with the variables POD["env"]
+    ["start", NAME, LOG, [ARGUMENT, ...], null, DIR]  the same, in the working directory DIR
     ["end", NAME, SIGNAL]                     the same id, once that process has ended
     ["engine", NAME, ADDRESS, KIB]            the chunk size that a new engine of this server gets
     [COMMAND, NAME, ARGUMENT, ...]            what mp_engine.py answers, for that engine
@@ -53,7 +54,7 @@ def enter_pod(pid: int, env: dict[str, str]) -> None:
     os.environ.update(env)
 
 
-def serve(log: str, arguments: list[str], pod: dict[str, Any] | None = None) -> None:
+def serve(log: str, arguments: list[str], pod: dict[str, Any] | None = None, directory: str = ".") -> None:
     output = os.open(log, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(output, 1)
@@ -61,6 +62,7 @@ def serve(log: str, arguments: list[str], pod: dict[str, Any] | None = None) -> 
     try:
         if pod:
             enter_pod(**pod)
+        os.chdir(directory)
         main(["server", *arguments])
     finally:
         os._exit(1)
