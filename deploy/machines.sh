@@ -28,7 +28,7 @@ trap 'exit 130' HUP INT TERM
 debian() {
 	[ ! -e "$base/complete" ] || return 0
 	say "a clean Debian 12 in $base"
-	debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,ca-certificates,curl,openssh-server bookworm "$base" >"$dir/log" 2>&1 || { tail "$dir/log"; fail "debootstrap failed"; }
+	debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,ca-certificates,curl,jq,openssh-server bookworm "$base" >"$dir/log" 2>&1 || { tail "$dir/log"; fail "debootstrap failed"; }
 	touch "$base/complete"
 }
 
@@ -104,9 +104,6 @@ machine() {
 	nsenter -t "$init" -n sh -c "ip link set lo up && ip addr add 10.0.0.$1/24 dev eth0 && ip link set eth0 up"
 	await on "$1" systemctl is-system-running
 }
-
-# alive N: the machine has not ended.
-alive() { eval "kill -0 \"\$init_$1\"" 2>/dev/null; }
 
 # on N COMMAND runs a command on a machine.
 on() {

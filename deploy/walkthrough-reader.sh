@@ -1,13 +1,13 @@
-# The reader of docs/walkthrough.md, on a machine of his own. walkthrough.sh has put the blocks of
-# the page beside this file. They run in this shell, because later ones use what earlier ones set.
+# Runs the code blocks of docs/walkthrough.md, which walkthrough.sh has extracted into $page. They run
+# in this shell, because later blocks use the variables of earlier ones.
 page=/root/page
 cd /root/kvctrl || exit
 
-# shown FILE: each of its lines was among what the commands have shown, whatever stands for "…".
-# Any of the three replicas may be the leader, so their addresses are all the same here.
+# shown FILE succeeds if the output has a match for each line of FILE, in which "…" matches anything.
+# Any replica may be the leader, so the role of a healthy voter is ignored.
 shown() {
 	local want had i
-	alike() { sed -E 's/\b10\.0\.0\.[123]\b/10.0.0.N/g; s/[[:space:]]+/ /g; s/^ | $//g' "$1"; }
+	alike() { sed -E 's/^(n[0-9] +)(leader|follower)/\1voter/; s/[[:space:]]+/ /g; s/^ | $//g' "$1"; }
 	mapfile -t had < <(alike "$page/output")
 	while read -r want; do
 		for i in "${!had[@]}"; do
@@ -23,7 +23,7 @@ for block in "$page"/*.sh; do
 	sed '1s/^/$ /; 1!s/^/> /' "$block"
 	answer=${block%.sh}.text
 	if [ -e "$answer" ]; then
-		# A reader who does not see it yet looks again.
+		# The expected output may take a while to appear.
 		for _ in {1..120}; do
 			. "$block" >"$page/output" 2>&1 </dev/null
 			shown "$answer" && break

@@ -1,10 +1,8 @@
 #!/bin/bash
-# Does what docs/walkthrough.md says: runs its commands, in order and in one shell, on clean
-# Debian 12 machines, and compares what they show with what the page shows. Prints what a reader
-# of the page would see.
+# Implements `make walkthrough`: runs the commands of docs/walkthrough.md in one shell on clean Debian 12
+# machines, and compares their output with the page.
 #
-# make walkthrough runs it. Where there can be no such machines, it says so and exits with 3, or
-# with 0 if WALKTHROUGH_OPTIONAL is 1.
+# If such machines cannot be started, it exits with 3, or with 0 if WALKTHROUGH_OPTIONAL is 1.
 set -eu
 cd "$(dirname "$0")/.."
 scripts/need-machines.sh || {
@@ -18,13 +16,12 @@ debian
 wait "$release" || { tail "$dir/release"; fail "make release failed"; }
 machines
 
-# empty N starts a machine into which the reader can log in.
+# The reader works on machine 9, and can log in to the others.
 ssh-keygen -q -t ed25519 -N "" -f "$dir/key"
-empty() {
-	machine "$1"
-	on "$1" sh -c 'mkdir -p /root/.ssh && cat >/root/.ssh/authorized_keys' <"$dir/key.pub"
-}
-for n in 1 2 3 4 9; do empty $n; done
+for n in 1 2 3 4 9; do
+	machine $n
+	on $n sh -c 'mkdir -p /root/.ssh && cat >/root/.ssh/authorized_keys' <"$dir/key.pub"
+done
 on 9 sh -c 'umask 077 && cat >/root/.ssh/id_ed25519 && echo StrictHostKeyChecking accept-new >/root/.ssh/config' <"$dir/key"
 
 # Each block of commands becomes a file, with the heading before it and what it shows in two more.
@@ -42,11 +39,4 @@ on 9 sh -c 'mkdir /root/kvctrl && cp /kvctrld_*.deb /root/kvctrl && cat >/root/r
 on 9 HOME=/root bash /root/reader &
 reader=$!
 processes="$reader $processes"
-# Somebody puts an empty machine in the place of one that is lost.
-while kill -0 "$reader" 2>/dev/null; do
-	for n in 1 2 3 4; do
-		if ! alive $n; then empty $n; fi
-	done
-	sleep 0.5
-done
 wait "$reader"
