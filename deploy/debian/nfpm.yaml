@@ -8,10 +8,10 @@ maintainer: kvctrl authors <kvctrl@users.noreply.github.com>
 homepage: https://github.com/kvctrl/kvctrl
 license: Apache-2.0
 description: |
-  highly available cache controller for LMCache fleets
-  Tracks which server holds the KV cache for each prompt prefix, and replicates
-  this index with Raft. Replaces lmcache_controller and
-  lmcache coordinator.
+  highly available control plane for LMCache fleets
+  Tracks which server holds the KV cache for each prompt, limits cache storage,
+  and drains servers before they restart. Replaces lmcache coordinator and
+  lmcache_controller with a Raft cluster.
 depends:
   - adduser
   - libc6 (>= ${LIBC})
