@@ -114,24 +114,22 @@ func parsePurgeFilter(body rest.Values) (purge.Filter, error) {
 // resolvePurgeModel translates a served model name to the name under which LMCache stores the chunks. It refuses a
 // name that a filter cannot express: a purge would cover only one of several models, or more than one LoRA adapter.
 func (s *Server) resolvePurgeModel(name string) (string, error) {
-	if name == "" || s.opts.Directory.Chunks().HasModel(name) {
-		return name, nil
+	if name == "" {
+		return "", nil
 	}
-	stored := s.opts.PodMap().StoredNames(name)[1:] // The first element is the name itself.
-	for _, storedName := range stored {
-		if model, lora := routers.SplitLoRATag(storedName); lora != "" {
+	var stored []string
+	for _, space := range s.storedSpaces(chunks.Space{Model: name}) {
+		if _, isAdapter := space.Tags.Get(routers.TagLoRA); isAdapter {
 			return "", valueError(fmt.Sprintf("%q is a LoRA adapter, which can only be purged together with its "+
-				"model %q", name, model), nil, "body", "model_name")
+				"model %q", name, space.Model), nil, "body", "model_name")
 		}
+		stored = append(stored, space.Model)
 	}
-	switch len(stored) {
-	case 0:
-		return name, nil
-	case 1:
-		return stored[0], nil
+	if len(stored) > 1 {
+		return "", valueError(fmt.Sprintf("%q is the served name of several models; purge each of %q", name, stored),
+			nil, "body", "model_name")
 	}
-	return "", valueError(fmt.Sprintf("%q is the served name of several models; purge each of %q", name, stored),
-		nil, "body", "model_name")
+	return stored[0], nil
 }
 
 // describePurge names what a filter selects, for messages.
