@@ -49,7 +49,7 @@ func (d *Directory) applyBatch(b *Batch, now int64, rule incarnationRule) Verdic
 		d.recordTokens(b)
 		d.notifyDeletes(b)
 		if b.Type == Store || b.Type == Access {
-			d.attached.Observe(b.Instance, b.Families)
+			d.attached.Observe(b.Instance, b.usedFamilies())
 		}
 		b.applyTo(d.Chunks()) // The table has its own lock, which it releases between groups of chunks.
 		d.renewLegacyLeases(b, now)
@@ -241,4 +241,20 @@ func (d *Directory) makeRoomForStream() bool {
 	}
 	d.removeStream(oldest.Instance)
 	return true
+}
+
+// usedFamilies returns the families of the batch's keys. A decoded batch lists those of its whole entry, which can
+// include other servers' batches.
+func (b *Batch) usedFamilies() []chunks.Family {
+	if len(b.Families) <= 1 {
+		return b.Families
+	}
+	var used []chunks.Family
+	seen := make([]bool, len(b.Families))
+	for _, run := range b.Runs {
+		if !seen[run.Family] {
+			seen[run.Family], used = true, append(used, b.Families[run.Family])
+		}
+	}
+	return used
 }
