@@ -20,6 +20,8 @@ jobs:
       - run: make sim-planners SEEDS=30000 FIRST=$((GITHUB_RUN_NUMBER * 30000))
       - run: make sim-purges SEEDS=5000 FIRST=$((GITHUB_RUN_NUMBER * 5000))
         if: ${{ !cancelled() }}
+      - run: make sim-layouts SEEDS=10000 FIRST=$((GITHUB_RUN_NUMBER * 10000))
+        if: ${{ !cancelled() }}
   stages:
     strategy:
       fail-fast: false
