@@ -112,9 +112,9 @@ func (m *checkedMachine) Restore(source io.ReadCloser) error {
 }
 
 // wantsCheck reports whether this replica takes part in the check at an index. It skips those from before its start,
-// whose digests the others no longer have.
+// whose digests the others no longer have. After a conflict, the indexes of that time mean nothing.
 func (n *Node) wantsCheck(index uint64) bool {
-	return n.checkSettings.Interval > 0 && n.started.Load() && index > n.recoveredCommit.Index
+	return n.checkSettings.Interval > 0 && n.started.Load() && (index > n.recoveredCommit.Index || n.logReplaced.Load())
 }
 
 // hashAndRepair hashes the state of each check, and repairs this replica when it has diverged. Doing both on one
@@ -122,6 +122,7 @@ func (n *Node) wantsCheck(index uint64) bool {
 func (n *Node) hashAndRepair() {
 	defer n.checked.discardPending()
 	retries := backoff.Exponential{Initial: checkPollInterval, Max: maxRepairPause}
+	costlyRetries := backoff.Exponential{Initial: time.Second, Max: maxTransferPause}
 	var nextRepair time.Time
 	for {
 		var repairDue <-chan time.Time
@@ -129,6 +130,7 @@ func (n *Node) hashAndRepair() {
 			repairDue = time.After(time.Until(nextRepair))
 		} else {
 			retries.Reset()
+			costlyRetries.Reset()
 		}
 		select {
 		case <-n.lifetime.Done():
@@ -137,7 +139,12 @@ func (n *Node) hashAndRepair() {
 			n.hash(check)
 		case <-n.monitor.Found():
 		case <-repairDue:
-			if !n.tryRepair() {
+			transfers := n.repairTransfers
+			switch repaired := n.tryRepair(); {
+			case repaired:
+			case n.repairTransfers > transfers:
+				nextRepair = time.Now().Add(costlyRetries.Next())
+			default:
 				nextRepair = time.Now().Add(retries.Next())
 			}
 		}

@@ -49,7 +49,10 @@ type Node struct {
 	monitor       *divergence.Monitor
 	hashing       atomic.Bool
 	repairing     atomic.Bool // from the replacement of the state until it has caught up again
+	logReplaced   atomic.Bool // a repair has discarded the log with which the replica started
 	progress      progressTable
+	// repairTransfers counts the snapshots that leaders have sent for repairs. Only hashAndRepair uses it.
+	repairTransfers int
 
 	// startedAt is the time of the start, and the zero of the clock that this node's commit points refer to.
 	startedAt time.Time

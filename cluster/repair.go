@@ -21,8 +21,10 @@ import (
 // the snapshot, and starts Raft again. Nothing is deleted before the snapshot has been loaded.
 
 const (
-	// maxRepairPause is the longest time between two attempts.
-	maxRepairPause = 10 * time.Second
+	// maxRepairPause is the longest time between two attempts. maxTransferPause replaces it after an attempt for which
+	// the leader has written a snapshot, as when this replica's disk has no room for it.
+	maxRepairPause   = 10 * time.Second
+	maxTransferPause = 10 * time.Minute
 	// replayTimeout limits the wait for the entries that a repaired replica applies again.
 	replayTimeout = time.Minute
 )
@@ -194,6 +196,14 @@ func (n *Node) switchToSnapshot(ctx context.Context, sink raft.SnapshotSink) err
 	n.checked.discardPending()
 
 	loadErr := n.loadIncoming(sink)
+	if loadErr == nil {
+		if err := n.monitor.SetIncoming(&divergence.Incoming{ID: sink.ID(), Accepted: true}); err != nil {
+			// Nothing may be deleted now. The next start completes or undoes the repair, whichever the file says.
+			err = fmt.Errorf("%w: cannot record a repair: %w; check the disk, and restart this replica", ErrStore, err)
+			n.fail(err)
+			return err
+		}
+	}
 	err = disk.Guard(func() error {
 		if err := n.settleRepair(); err != nil {
 			return err
@@ -234,13 +244,10 @@ func (n *Node) loadIncoming(sink raft.SnapshotSink) error {
 	}
 	if end := (disk.EntryID{Index: meta.Index, Term: meta.Term}); n.monitor.Diverged().IsConflict() {
 		n.history.reset(end)
+		n.logReplaced.Store(true)
 		n.freshness.reset()
 	} else {
 		n.history.advance(end)
-	}
-	if err := n.monitor.SetIncoming(&divergence.Incoming{ID: sink.ID(), Accepted: true}); err != nil {
-		n.fail(fmt.Errorf("%w: cannot record a repair: %w; check the disk, and restart this replica", ErrStore, err))
-		return err
 	}
 	return nil
 }

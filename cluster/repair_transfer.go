@@ -96,6 +96,7 @@ func (n *Node) fetchSnapshot(ctx context.Context, leader peer.Target, minIndex u
 		detail, _ := io.ReadAll(io.LimitReader(response.Body, 512))
 		return nil, errors.New(strings.TrimSpace(string(detail)))
 	}
+	n.repairTransfers++
 	var meta raft.SnapshotMeta
 	if err := json.Unmarshal([]byte(response.Header.Get(headerSnapshot)), &meta); err != nil {
 		return nil, fmt.Errorf("header %s: %w", headerSnapshot, err)

@@ -226,3 +226,43 @@ func TestSim_ErasureOutrunsTheAcknowledgment(t *testing.T) {
 		}
 	}
 }
+
+// Two restored replicas reuse the survivor's term, and the survivor has erased the entries that would reveal the
+// conflict. It must be repaired all the same, and take part in the checks afterwards.
+func TestSim_RestoredReplicasReuseATerm(t *testing.T) {
+	simulated(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, checks: true})
+		c.settle()
+		survivor, restored := c.followers()[0].replica, []*simReplica{c.followers()[1].replica, c.mustLead().replica}
+		volumes := []*simDisk{restored[0].disk.snapshotVolume(1), restored[1].disk.snapshotVolume(1)}
+		awaitLong(t, "the survivor leads", func() error { return c.mustLead().Transfer(t.Context(), survivor.id) })
+		for range 300 {
+			c.mark()
+		}
+		c.settle()
+		term := survivor.now().Term()
+		survivor.erase()
+
+		c.h.suspended.Store(true)
+		for _, r := range c.all() {
+			r.crash()
+		}
+		for i, r := range restored {
+			r.disk = volumes[i]
+			r.start()
+		}
+		c.mark()
+		t.Logf("the survivor is in term %d, and the restored replicas in term %d", term, c.mustLead().Term())
+		c.heal()
+		if err := c.within(convergenceLimit, c.agree); err != nil || c.h.seen().repairs != 1 {
+			t.Fatalf("%v after %d repairs, want agreement after one\n%s", err, c.h.seen().repairs, c.state())
+		}
+		if applied := survivor.now().machine.Applied(); applied > 200 {
+			t.Errorf("the replicas agree at index %d, want the log of the restored ones", applied)
+		}
+		c.wait(3 * simCheckInterval)
+		if checks := survivor.now().monitor.Totals().Checks; checks == 0 {
+			t.Error("the repaired replica takes no part in the checks")
+		}
+	})
+}

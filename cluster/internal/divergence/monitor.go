@@ -275,8 +275,11 @@ func (m *Monitor) Trust() error {
 func (m *Monitor) Health(now time.Time) statecheck.Health {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	h := statecheck.Health{
-		Diverged: m.record.Diverged, Dispute: m.record.Dispute, Rivals: slices.Sorted(maps.Keys(m.rivals)),
+	h := statecheck.Health{Diverged: m.record.Diverged, Dispute: m.record.Dispute}
+	for _, node := range slices.Sorted(maps.Keys(m.rivals)) {
+		if time.Since(m.rivals[node].seen) < rivalBan {
+			h.Rivals = append(h.Rivals, node)
+		}
 	}
 	if n := len(m.record.Repairs); n > 0 && now.Sub(m.record.Repairs[n-1].RepairedAt) < noticePeriod {
 		h.Repaired = &m.record.Repairs[n-1]

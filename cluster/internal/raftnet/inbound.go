@@ -89,11 +89,11 @@ func (t *Transport) call(request any, data io.Reader) raft.RPCResponse {
 
 // appendEntries handles a leader's entries or heartbeat.
 func (t *Transport) appendEntries(rpc raft.RPC, r *raft.AppendEntriesRequest) {
+	history := t.node.History() // It is read before the term, so that it has no entry of a later term.
 	if r.Term < t.node.Term() {
 		t.deliver(rpc) // Raft rejects it.
 		return
 	}
-	history := t.node.History()
 	point, established := decodeCommitPoint(r)
 	switch t.node.Consider(Leader{ID: string(r.ID), Term: r.Term, Established: established}, history.conflict(r)) {
 	case Follow:
