@@ -4,33 +4,34 @@ import json
 import pathlib
 import re
 import unittest
+from typing import Any
 
 PAGE = pathlib.Path(__file__).parents[3] / "docs" / "routing.md"
 
 
 class CostFunctionTest(unittest.TestCase):
 
-    def setUp(self):
+    def setUp(self) -> None:
         self.section = PAGE.read_text().split("## Custom routers")[1]
-        names = {}
-        exec(re.search(r"```python\n(.*?)```", self.section, re.S)[1], names)
+        names: dict[str, Any] = {}
+        exec(re.findall(r"```python\n(.*?)```", self.section, re.S)[0], names)
         self.choose = names["choose"]
 
-    def test_reads_the_documented_response(self):
-        response = json.loads(re.search(r'^\{"scores".*', self.section, re.M)[0])
+    def test_reads_the_documented_response(self) -> None:
+        response = json.loads(re.findall(r'^\{"scores".*', self.section, re.M)[0])
         self.assertEqual(self.choose(1100, response["instances"], {"mp-0": 0, "mp-1": 0}), ("mp-0", 76))
 
-    def test_leaves_a_cache_only_for_a_much_shorter_queue(self):
+    def test_leaves_a_cache_only_for_a_much_shorter_queue(self) -> None:
         instances = {"a": {"cpu": 10_000, "disk": 10_000}}
         self.assertEqual(self.choose(10_000, instances, {"a": 39_000, "b": 0}), ("a", 0))
         self.assertEqual(self.choose(10_000, instances, {"a": 41_000, "b": 0}), ("b", 10_000))
 
-    def test_prefers_l1_to_l2_to_recomputing(self):
+    def test_prefers_l1_to_l2_to_recomputing(self) -> None:
         instances = {"l1": {"cpu": 1000, "disk": 1000}, "l2": {"cpu": 0, "disk": 1000}}
         self.assertEqual(self.choose(1000, instances, {"cold": 0, "l2": 0, "l1": 0}), ("l1", 0))
         self.assertEqual(self.choose(1000, instances, {"cold": 0, "l2": 0}), ("l2", 200))
 
-    def test_spreads_new_prompts_over_an_idle_fleet(self):
+    def test_spreads_new_prompts_over_an_idle_fleet(self) -> None:
         self.assertEqual({self.choose(1000, {}, {"a": 0, "b": 0})[0] for _ in range(64)}, {"a", "b"})
 
 
