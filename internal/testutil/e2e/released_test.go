@@ -81,6 +81,11 @@ func TestReleased_Flags(t *testing.T) {
 var correctedSchemas = regexp.MustCompile(`/properties/chunk_size/maximum is |` +
 	`/Worth/.*/(only_here_bytes|used_bytes)/type is \[integer null\], and was integer`)
 
+// compatibleSchemas matches the differences that no client notices: a response that could be any object now has
+// described fields, and a request no longer needs a field.
+var compatibleSchemas = regexp.MustCompile(`, and was #/components/schemas/Object$|` +
+	`/FleetServers/.*/modules/items/\$ref is gone$|/requestBody/.*/required no longer has `)
+
 // TestReleased_REST: every route, parameter and field of a release is there, of the same type.
 func TestReleased_REST(t *testing.T) {
 	t.Parallel()
@@ -88,7 +93,7 @@ func TestReleased_REST(t *testing.T) {
 		now := parse(t, text(t, r, "/openapi.json"))
 		for release, then := range released(t, "openapi"+kind+".json") {
 			for _, m := range missing("", parse(t, then), now) {
-				if !correctedSchemas.MatchString(m) {
+				if !correctedSchemas.MatchString(m) && !compatibleSchemas.MatchString(m) {
 					t.Errorf("since %s: %s", release, m)
 				}
 			}
