@@ -9,7 +9,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/erasure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
@@ -18,21 +17,6 @@ import (
 
 // Purges have their own random runs. In those of TestSeeds, some index is nearly always incomplete, so that hardly any
 // purge could succeed.
-
-// purge starts a purge. Unlike the REST API, it does not refuse one that matches pins.
-func (c *client) purge(spec purge.Spec, done func(directory.Job)) {
-	w := c.w
-	job := directory.Job{ID: c.newID("purge"), Kind: registry.CommandPurge, Purge: spec}
-	job.Created = w.cluster.stamp(c.random.IntN(replicas))
-	w.tracef("the operator starts %s with %+v", job.ID, spec)
-	record := &purgeRecord{id: job.ID, spec: spec, began: w.now}
-	if w.layout != nil {
-		w.layout.purges = append(w.layout.purges, record)
-	} else {
-		w.oracle.purges = append(w.oracle.purges, record)
-	}
-	w.cluster.submit(func() []byte { return coordinator.EncodeCreateJob(job) }, func(any) { c.followJob(job.ID, done) })
-}
 
 // runPurgeScenario fills a fleet, and purges a tenant or a model while other jobs run and faults occur.
 func runPurgeScenario(seed uint64, tracing bool) *world {
