@@ -99,7 +99,8 @@ def _(stand: CoordinatorStand) -> Any:
 
 @step("pin", "the first chunk is pinned", {"requested": 1, "affected": 2, "status": "pinned"})
 def _(stand: CoordinatorStand) -> Any:
-    return stand.tell("POST", "/cache/pins", stand.prompt(0, 256))
+    answer = stand.tell("POST", "/cache/pins", stand.prompt(0, 256))
+    return {field: answer.get(field) for field in ("requested", "affected", "status")}  # kvctrl adds further fields
 
 
 @step("delete", "the prompt is deleted at mp-0",
