@@ -15,7 +15,7 @@ shown() {
 			[[ ${had[i]} == $want ]] && unset "had[i]" && continue 2
 		done
 		return 1
-	done < <(alike "$1" | sed 's/[][*?\\]/\\&/g; s/ \?… \?/*/g')
+	done < <(alike "$1" | sed 's/[][()*?\\]/\\&/g; s/ \?… \?/*/g')
 }
 
 for block in "$page"/*.sh; do
