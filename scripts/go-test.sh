@@ -2,7 +2,8 @@
 # go-test.sh 'PACKAGE...' FLAG...: runs go test, and repeats a package once if the race detector itself crashed in it.
 #
 # Go runs all timers of a synctest bubble in one race context, which two threads occasionally corrupt
-# (https://go.dev/issue/78156). Failed tests and data races are never repeated.
+# (https://go.dev/issue/78156). It then fails a check, or faults on the system stack. Failed tests and data races are
+# never repeated.
 set -euf
 packages=$1
 shift
@@ -16,6 +17,8 @@ trap 'rm -rf "$dir"' EXIT
 # go test prints the output of a package in one piece, followed by its result.
 crashed=$(awk -F '\t' '
 	/^ThreadSanitizer: CHECK failed/ { crashed = 1 }
+	/^SIGSEGV: / { signal = NR }
+	signal && NR == signal + 3 && /^goroutine 0 .*\[idle, synctest bubble/ { crashed = 1 }
 	/--- FAIL|WARNING: DATA RACE|^panic: / { failed = 1 }
 	$1 == "FAIL" && NF > 1 { if (crashed) print $2; else failed = 1; crashed = 0 }
 	END { exit failed }' "$dir/output")
