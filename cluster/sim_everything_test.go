@@ -43,6 +43,7 @@ func TestSim_Everything(t *testing.T) {
 				time.Sleep(s.duration(0, 2*time.Second))
 				s.startPurge(id)
 			})
+			defer operator.Wait() // It must not outlive a failed run.
 			s.cluster.RunEverything(cycle, rollBack)
 			operator.Wait()
 			if s.checkPurge(id, rollBack) {
@@ -168,7 +169,8 @@ func (s *tenantScenario) startPurge(id string) {
 // After a lost report, a purge would wait in vain for the repair of the index. The operator then cancels it, and
 // restarts the servers.
 func (s *tenantScenario) checkPurge(id string, rolledBack bool) bool {
-	for deadline := time.Now().Add(time.Minute); !s.t.Failed(); time.Sleep(500 * time.Millisecond) {
+	const patience = 3 * time.Minute // After an interrupted snapshot, a replica erases nothing for two minutes.
+	for deadline := time.Now().Add(patience); !s.t.Failed(); time.Sleep(500 * time.Millisecond) {
 		var purge struct {
 			Status    string
 			Verified  bool

@@ -28,7 +28,6 @@ import (
 const eraseSettleTime = 2 * time.Second
 
 var (
-	errImporting   = errors.New("cannot erase token IDs while a snapshot or a backup is being loaded")
 	errOldSnapshot = errors.New("cannot erase token IDs that an older snapshot refers to")
 	errNotWritable = errors.New("cannot erase token IDs while the data directory is not open")
 )
@@ -40,7 +39,8 @@ type span struct{ start, end uint32 }
 // periods. Chunks that are stored during the call stay. No snapshot that begins after Erase has returned nil contains
 // the removed token IDs or refers to them, and Wipe can then remove them from the file.
 //
-// Erase takes at least 2 seconds, and iterates over inUse twice. It fails while a snapshot is being imported.
+// Erase takes at least 2 seconds, and iterates over inUse twice. It waits while a snapshot is being imported, and
+// for importGrace after an import that was abandoned.
 func (s *Store) Erase(ctx context.Context, inUse iter.Seq[[]byte]) error {
 	return s.erase(ctx, inUse, func(*node, uint32) bool { return false })
 }
@@ -55,18 +55,19 @@ func (s *Store) erase(ctx context.Context, inUse iter.Seq[[]byte], keep func(n *
 		return err
 	}
 	defer s.endCollecting()
-	for pass := range 2 {
-		if pass > 0 && !backoff.Sleep(ctx, eraseSettleTime) {
-			return ctx.Err()
-		}
+	for passes := 0; ; {
 		s.mu.RLock()
 		importing := s.isImporting()
 		s.mu.RUnlock()
 		if importing {
-			return errImporting
-		}
-		if err := s.mark(ctx, inUse); err != nil {
+			passes = 0
+		} else if err := s.mark(ctx, inUse); err != nil {
 			return err
+		} else if passes++; passes == 2 {
+			break
+		}
+		if !backoff.Sleep(ctx, eraseSettleTime) {
+			return ctx.Err()
 		}
 	}
 	// An import that starts now is safe, because it restarts the retention period of each of its chunks.

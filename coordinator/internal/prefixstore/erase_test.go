@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -116,10 +117,34 @@ func TestEraseKeepsChunksThatAreAboutToBeUsed(t *testing.T) {
 		}))
 		wantIntact(t, s, slices.Concat(placedLate, storedLate), 2)
 
-		must(t, s.Import(nil))
-		if err := s.Erase(t.Context(), hashesOf(nil)); !errors.Is(err, errImporting) {
-			t.Errorf("got error %v during an import, want %v", err, errImporting)
+	})
+}
+
+func TestEraseWaitsForAnImport(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := New(Options{})
+		imported := extend(seeded(), nil, 2)
+		putAll(s, imported)
+		var installed atomic.Bool
+		time.AfterFunc(eraseSettleTime/2, func() { must(t, s.Import(nil)) })
+		time.AfterFunc(time.Minute, func() {
+			installed.Store(true)
+			s.ImportDone()
+		})
+		must(t, s.Erase(t.Context(), func(yield func([]byte) bool) {
+			if installed.Load() {
+				yield(bytes.Clone(imported[1].Hash))
+			}
+		}))
+		wantIntact(t, s, imported, len(imported))
+
+		must(t, s.Import(nil)) // This import is abandoned.
+		began := time.Now()
+		must(t, s.Erase(t.Context(), hashesOf(nil)))
+		if took := time.Since(began); took < importGrace || took > importGrace+2*eraseSettleTime {
+			t.Errorf("the erasure took %v, want about %v", took, importGrace)
 		}
+		wantIntact(t, s, imported, 0)
 	})
 }
 
