@@ -4,7 +4,6 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
-	"runtime"
 	"slices"
 
 	"github.com/zeebo/xxh3"
@@ -28,6 +27,7 @@ func (s *captured) HashContents() statecheck.Digest {
 // sumPlacements adds up the hashes of all placements. Their order, and the numbers of their families and holders,
 // differ between replicas.
 func (s *captured) sumPlacements() (sum uint64) {
+	const rowsPerPace = 512
 	type family struct {
 		hash  uint64
 		width int
@@ -35,6 +35,7 @@ func (s *captured) sumPlacements() (sum uint64) {
 	var families []family
 	var holders []uint64
 	var input []byte
+	var pacer statecheck.Pacer
 	for page := range s.Pages() {
 		for _, f := range page.Families {
 			input = fmt.Appendf(input[:0], "%q %q %d %d %q", f.Model, f.Salt, f.Group, f.Ranks, string(f.Tags))
@@ -45,7 +46,10 @@ func (s *captured) sumPlacements() (sum uint64) {
 			holders = append(holders, xxh3.Hash(input))
 		}
 		hashes, records := page.Hashes, page.Held
-		for _, row := range page.Rows {
+		for i, row := range page.Rows {
+			if i%rowsPerPace == 0 {
+				pacer.Pace()
+			}
 			f := families[row.Family]
 			for _, record := range records[:row.Held] {
 				input = append(input[:0], hashes[:f.width]...)
@@ -56,7 +60,6 @@ func (s *captured) sumPlacements() (sum uint64) {
 			}
 			hashes, records = hashes[f.width:], records[row.Held:]
 		}
-		runtime.Gosched() // A page takes a fraction of a millisecond, and lookups should not wait for longer.
 	}
 	return sum
 }

@@ -3,7 +3,6 @@ package fsm
 import (
 	"crypto/sha256"
 	"encoding/binary"
-	"runtime"
 
 	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
@@ -18,10 +17,11 @@ var (
 // HashContents implements statecheck.Hasher.
 func (s *snapshot) HashContents() statecheck.Digest {
 	var sum, keys uint64 // The order of keys and holders differs between replicas, so their hashes are added up.
+	var pacer statecheck.Pacer
 	for shard := range s.reg.Shards() {
 		s.reg.Shard(shard, func(k registry.Key, holders []uint32) {
 			if keys++; keys%keysPerYield == 0 {
-				runtime.Gosched()
+				pacer.Pace()
 			}
 			key := index.KeySum(index.Key(k))
 			for _, holder := range holders {
