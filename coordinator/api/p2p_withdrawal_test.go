@@ -127,9 +127,9 @@ func TestInstances_PeersAreToldOfACrashAndARestart(t *testing.T) {
 
 		want(m.t, m.all[0].send(m.t, "POST", "/instances", `{"instance_id":"a","ip":"127.0.0.1","http_port":8080,`+
 			`"p2p_advertised_url":"a:1","mq_port":7000}`), 200, "")
-		m.keepAlive(5, "a", "b", "c")
+		m.keepAlive(3, "a", "b", "c")
 		m.wantBodyOnAll("until every peer has polled", "/instances", droppedA)
-		m.keepAlive(7, "a", "b", "c")
+		m.keepAlive(9, "a", "b", "c")
 		m.wantBodyOnAll("after the restart", "/instances", offeredA)
 	})
 }
