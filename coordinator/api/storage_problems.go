@@ -130,6 +130,8 @@ func describeStall(stall *l2policy.Stall) (cause, advice string) {
 		return "no registered server can delete from it", "start a server that uses this storage"
 	case l2policy.Pinned:
 		return "the remaining chunks are pinned", "release pins (see kvctrld pins), or raise --l2-limit"
+	case l2policy.Paused:
+		return "deletes are paused while the replicas' states differ", "see docs/runbook.md#kvctrlstatediverged"
 	case l2policy.Ineffective:
 		return "the server confirms deletes, but a scan has found the files again",
 			"check that the storage is writable and that the server's user may delete its files, and scan again"

@@ -8,6 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 )
 
 // This file carries out the actions of planners.
@@ -83,6 +84,7 @@ func planError(err error) error {
 	return &plan.Error{
 		Failure:  requestErr.Failure,
 		Withheld: errors.Is(err, errGateClosed),
+		Paused:   errors.Is(err, statecheck.ErrUncertain),
 		Message:  err.Error(),
 	}
 }

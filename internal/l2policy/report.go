@@ -72,6 +72,7 @@ type Cause string
 const (
 	NoServer     Cause = "no_server"     // no registered server mounts the pool
 	Pinned       Cause = "pinned"        // the remaining chunks are pinned
+	Paused       Cause = "paused"        // the replicas' states differ, so that no deletes are sent
 	RequestsFail Cause = "requests_fail" // delete requests fail
 	Unreported   Cause = "unreported"    // deletes are not answered, or are confirmed but not reported
 	Ineffective  Cause = "ineffective"   // a scan has found the files that were deleted

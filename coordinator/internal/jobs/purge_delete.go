@@ -198,6 +198,8 @@ func (p *purger) send(q *purgeRequest, then func()) {
 			s.obstacle, s.lastError = purge.ServerUnreachable, action.Err.Error()
 			if failure == plan.Refused || failure == plan.BadAnswer {
 				s.obstacle = purge.DeleteFailed
+			} else if plan.IsPaused(action.Err) {
+				s.obstacle = purge.DeletesPaused
 			}
 			then()
 		case len(q.keys) == 0:

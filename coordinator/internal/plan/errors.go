@@ -24,11 +24,19 @@ type Error struct {
 	Failure Failure
 	// Withheld is true if the delete gate did not send the request, which says nothing about the server's health.
 	Withheld bool
-	Message  string
+	// Paused is true if the gate withheld it because the replicas' states differ.
+	Paused  bool
+	Message string
 }
 
 // Error returns the message.
 func (e *Error) Error() string { return e.Message }
+
+// IsPaused reports whether a delete was withheld because the replicas' states differ.
+func IsPaused(err error) bool {
+	requestErr, ok := errors.AsType[*Error](err)
+	return ok && requestErr.Paused
+}
 
 // FailureOf returns the Failure of the *Error in err's chain, or 0 if there is none.
 func FailureOf(err error) Failure {

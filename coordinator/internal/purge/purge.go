@@ -88,6 +88,8 @@ const (
 	ServerUnreachable = "server_unreachable"
 	// DeleteFailed means that a server has refused a delete.
 	DeleteFailed = "delete_failed"
+	// DeletesPaused means that the replicas' states differ, so that the leader sends no deletes.
+	DeletesPaused = "deletes_paused"
 	// Unmanaged means that a store has matching chunks, or may have, that LMCache's deletes cannot reach.
 	Unmanaged = "unmanaged"
 	// Locked means that a server keeps keys because an engine is using them.

@@ -26,3 +26,12 @@ func TestPurge_FailsOnUnmanagedPools(t *testing.T) {
 		s.wantInL2(server, 100)
 	})
 }
+
+func TestPurge_NamesADisputeAsItsObstacle(t *testing.T) {
+	s := newScript(t, "")
+	server := s.addPool("fs", 1)[0]
+	s.fill(server, 1)
+	s.disputed = true
+	s.wantPurge("failure, deletes_paused mp-2/fs 100")
+	s.wantInL2(server, 100)
+}

@@ -25,6 +25,7 @@ var (
 	errUnreachable = &plan.Error{Failure: plan.Unreachable, Message: "no connection, so nothing was sent"}
 	errNoAnswer    = &plan.Error{Failure: plan.NoAnswer, Message: "no response; the server may still execute it"}
 	errWithheld    = &plan.Error{Failure: plan.Unreachable, Withheld: true, Message: "delete withheld"}
+	errPaused      = &plan.Error{Failure: plan.Unreachable, Withheld: true, Paused: true, Message: "deletes are paused"}
 )
 
 // request describes one HTTP request to a server.
@@ -179,6 +180,8 @@ func (s *session) startDelete(c *call, a *plan.Delete) {
 		case c.ended:
 		case a.Veto != nil || len(a.Deletion.Keys) == 0:
 			s.finishAfter(0, c, func() { a.Err = a.Veto })
+		case s.w.disputed:
+			s.finishAfter(0, c, func() { a.Err = errPaused })
 		case !registered:
 			s.finishAfter(0, c, c.abort)
 		default:

@@ -31,6 +31,8 @@ type world struct {
 	intercept  func(plan.Action) (handled bool)
 	// lateDeletes is the number of delete requests that are held back inside servers.
 	lateDeletes int
+	// disputed makes the delete gate behave as if the replicas' states differed.
+	disputed bool
 
 	cluster *cluster
 	erasers erasers

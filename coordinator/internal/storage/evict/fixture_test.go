@@ -52,6 +52,8 @@ type server struct {
 	// files maps each stored chunk to the incarnation that stored it. If it is nil, every chunk exists.
 	files               map[uint64]int64
 	down, hangs, denied bool
+	// paused makes the gate withhold the deletes, as during a dispute between the replicas.
+	paused bool
 	// stuck holds the chunks whose files cannot be deleted.
 	stuck map[uint64]bool
 }
@@ -200,6 +202,10 @@ func (s *server) storeEach(first, end uint64) {
 
 // delete handles a request, and returns how long it takes.
 func (s *server) delete(a *plan.Delete) time.Duration {
+	if s.paused {
+		a.Err = &plan.Error{Failure: plan.Unreachable, Withheld: true, Paused: true}
+		return 0
+	}
 	if s.down || s.hangs {
 		a.Err = errors.New("no response")
 		if s.hangs {

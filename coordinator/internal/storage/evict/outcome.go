@@ -132,6 +132,10 @@ func (p *planner) recordRequests(r *round) {
 			p.recordAssumptions(q.assumed)
 			p.recordRetries(q.retried)
 			continue
+		case paused:
+			for i := range q.selected {
+				p.recordFailure(&q.selected[i], &l2policy.Stall{Cause: l2policy.Paused})
+			}
 		case failed:
 			failure, process := p.failing[q.Adapter], p.processOf(q.server)
 			if failure == nil || failure.process != process {

@@ -137,6 +137,7 @@ func TestLimit_ReportsWhyItMakesNoProgress(t *testing.T) {
 	for cause, set := range map[l2policy.Cause]func(s *server, broken bool){
 		l2policy.RequestsFail: func(s *server, broken bool) { s.down = broken },
 		l2policy.Unreported:   func(s *server, broken bool) { s.denied = broken },
+		l2policy.Paused:       func(s *server, broken bool) { s.paused = broken },
 		l2policy.NoServer: func(s *server, broken bool) {
 			if s.dir.Deregister("a", 0, 1); !broken {
 				s.restart()

@@ -60,6 +60,7 @@ const (
 	notSent requestState = iota // also if the gate withheld the request, or no victim was left
 	succeeded
 	failed
+	paused // withheld because the replicas' states differ
 )
 
 // victim is one L2 copy of a key.
@@ -175,6 +176,9 @@ func (r *round) send(q *request, done func(deleted int64, err error)) {
 	r.Delete(action, decide, func() {
 		requestErr, isRequestErr := errors.AsType[*plan.Error](action.Err)
 		if isRequestErr && requestErr.Withheld || len(q.victims) == 0 {
+			if plan.IsPaused(action.Err) {
+				q.state = paused
+			}
 			done(0, action.Err) // Nothing was sent, so the adapter is not suspended.
 			return
 		}
