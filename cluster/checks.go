@@ -40,6 +40,8 @@ const (
 // checkVitals is the part of a replica's vitals that describes its checks.
 type checkVitals struct {
 	Results []divergence.Result `json:"results,omitempty"`
+	// Enabled is true if its check interval is not 0.
+	Enabled bool `json:"enabled,omitempty"`
 	// Hashing is true while it computes a digest.
 	Hashing bool `json:"hashing,omitempty"`
 	// Able is true if it has caught up, and so would hash its state at the next check.
@@ -172,8 +174,9 @@ func (n *Node) hash(check pendingCheck) {
 
 // ownCheckVitals returns this replica's part in the checks.
 func (n *Node) ownCheckVitals() checkVitals {
+	enabled := n.checkSettings.Interval > 0
 	return checkVitals{
-		Results: n.monitor.Results(), Hashing: n.hashing.Load(), Able: n.checkSettings.Interval > 0 && n.hasCaughtUp(),
+		Results: n.monitor.Results(), Enabled: enabled, Hashing: n.hashing.Load(), Able: enabled && n.hasCaughtUp(),
 	}
 }
 

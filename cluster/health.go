@@ -153,6 +153,7 @@ func (c checkedNode) Health() map[string]statecheck.Health {
 		case responds && stalled >= stallLimit && v.Process.Progress.Applied == p.applied:
 			v.Health.Stalled = stalled
 		}
+		v.Health.ChecksOn, v.Health.ChecksOff = responds && v.Checks.Enabled, responds && !v.Checks.Enabled
 		all[string(member.ID)] = v.Health
 	}
 	return all

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/members"
 )
 
 // NodeStatus is one replica as the leader sees it. Only the leader hears from all replicas.
@@ -71,6 +73,9 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 			if leading {
 				node.Lag = new(uint64(0)) // The leader applies entries as it commits them.
 			}
+		case s.Leader.NodeID == "" && !members.IsVoter(n.configuration(), n.id): // A non-voter only polls the others.
+			_, responds := n.vitalsOf(server.ID)
+			node.Reachable = &responds
 		case leading, s.Leader.NodeID == "": // This node contacts the others itself, as the leader or as a candidate.
 			if last, answers, known := n.resources.transport.LastContact(server.ID); known {
 				ago := now.Sub(last)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -168,8 +169,8 @@ func TestSim_OutdatedCopiesDoNotOutvoteTheSurvivor(t *testing.T) {
 }
 
 func TestSim_NonVoterMissesAReplacement(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
+	RunSimSeeds(t, 6, func(t *testing.T, seed uint64) {
+		c := startSim(t, simOptions{seed: seed, delay: time.Millisecond})
 		c.settle()
 		replaced, nonVoter := c.followers()[0].replica, c.add("n4")
 		nonVoter.noVote = true
@@ -191,6 +192,27 @@ func TestSim_NonVoterMissesAReplacement(t *testing.T) {
 		}
 		c.heal()
 		c.settle()
+	})
+}
+
+// A non-voter starts no election, so only its polls can show it that the quorum is lost.
+func TestSim_NonVoterSeesWhichVotersAreDown(t *testing.T) {
+	simulated(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
+		c.settle()
+		leader, follower, nonVoter := c.mustLead().replica, c.followers()[0].replica, c.add("n4")
+		nonVoter.noVote = true
+		c.joinEmpty(nonVoter)
+		c.settle()
+		leader.crash()
+		follower.crash()
+		c.wait(time.Minute)
+		observer := c.up()[slices.IndexFunc(c.up(), func(l *simLife) bool { return l.replica == nonVoter })]
+		for _, n := range observer.Status().Nodes {
+			if want := n.NodeID != leader.id && n.NodeID != follower.id; n.Reachable == nil || *n.Reachable != want {
+				t.Errorf("got %+v, want reachable: %t", n, want)
+			}
+		}
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"sort"
 	"sync"
@@ -30,16 +31,17 @@ type history struct {
 	// suspended is set while restored volumes make the replicas differ legitimately.
 	suspended atomic.Bool
 
-	mu        sync.Mutex
-	entries   []historyEntry // by index - 1; raft's own entries leave a gap
-	firsts    []firstApplied // in the order of both
-	batches   map[batchID]uint64
-	resumedAt uint64 // the index up to which batches are unknown
-	acked     uint64 // the highest index of an entry that a client knows to be applied
-	lastAck   time.Time
-	gap       time.Duration // the longest between two acknowledgements since watchGap
-	leaders   map[uint64]string
-	counts    historyCounts
+	mu              sync.Mutex
+	entries         []historyEntry // by index - 1; raft's own entries leave a gap
+	firsts          []firstApplied // in the order of both
+	batches         map[batchID]uint64
+	logged, earlier map[batchID]bool // the batches in any log so far, and at the latest resume
+	resumedAt       uint64           // the index up to which batches are unknown
+	acked           uint64           // the highest index of an entry that a client knows to be applied
+	lastAck         time.Time
+	gap             time.Duration // the longest between two acknowledgements since watchGap
+	leaders         map[uint64]string
+	counts          historyCounts
 }
 
 // historyCounts say what a run has seen, so that a test can tell that it has
@@ -72,7 +74,8 @@ type batchID struct {
 }
 
 func newHistory(t testing.TB) *history {
-	return &history{t: t, batches: map[batchID]uint64{}, leaders: map[uint64]string{}}
+	return &history{t: t, batches: map[batchID]uint64{}, logged: map[batchID]bool{},
+		leaders: map[uint64]string{}}
 }
 
 // failf fails the test, and says so a few times only: one divergence shows at every
@@ -94,6 +97,7 @@ func (h *history) resume(index uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.entries, h.firsts, h.acked, h.resumedAt = nil, nil, 0, index
+	h.earlier = maps.Clone(h.logged) // Their senders may still repeat them.
 	clear(h.batches)
 	clear(h.leaders)
 	h.suspended.Store(false)
@@ -129,7 +133,10 @@ func (h *history) applied(node string, log *raft.Log, result any) {
 			log.Index, log.Term, e.term)
 	}
 	id, ok := parseBatch(log.Data)
-	if !ok || log.Index <= h.resumedAt {
+	if !ok {
+		return
+	}
+	if h.logged[id] = true; log.Index <= h.resumedAt {
 		return
 	}
 	res, ok := result.(fsm.BatchResult)
@@ -139,6 +146,7 @@ func (h *history) applied(node string, log *raft.Log, result any) {
 	}
 	where, known := h.batches[id]
 	switch {
+	case res.Duplicate && h.earlier[id]:
 	case res.Duplicate && (!known || where >= log.Index):
 		h.failf("%s takes batch %d at index %d for a duplicate of one that nobody has applied", node,
 			id.number, log.Index)

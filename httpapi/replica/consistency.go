@@ -3,6 +3,7 @@ package replica
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -19,13 +20,20 @@ const divergenceRunbook = "docs/runbook.md#kvctrlstatediverged"
 
 // addHealthProblems adds the problems in the members' health, which is keyed by node ID.
 func addHealthProblems(st *Status, health map[string]statecheck.Health, problems *Problems) {
+	var subject string // the node ID of the replica that the next problem is about
 	add := func(urgent bool, code, advice, format string, args ...any) {
 		reason := Reason{Code: code, Detail: fmt.Sprintf(format, args...), Advice: advice}
-		problems.Add(Problem{Reason: reason, Urgent: urgent})
+		problems.Add(Problem{Reason: reason, Urgent: urgent, Node: subject})
 	}
 	var dispute *statecheck.Dispute
+	checksWanted := slices.ContainsFunc(st.Nodes, func(n cluster.NodeStatus) bool { return health[n.NodeID].ChecksOn })
 	for _, n := range st.Nodes {
 		h, name := health[n.NodeID], displayName(n)
+		subject = n.NodeID
+		if n.NodeID == st.Leader.NodeID && h.ChecksOff && checksWanted {
+			add(false, "checks_disabled", "upgrade that replica, or give it a --consistency-check-interval above 0",
+				"the replicas do not compare their states while replica %s leads", name)
+		}
 		dispute = cmp.Or(dispute, h.Dispute)
 		if d := h.Repaired; d != nil {
 			advice := "find out why (" + divergenceRunbook + ")"
@@ -63,9 +71,9 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 				"replica %s has not reported its health to this replica for %s", name, Ago(h.Silent))
 		}
 	}
-	if dispute != nil {
-		add(true, "state_disputed", "start any missing replica. Otherwise, take a backup from the replica that you "+
-			"trust, and restore it with --replace ("+divergenceRunbook+")",
+	if subject = ""; dispute != nil {
+		add(true, "state_disputed", "start any missing replica with its data. Otherwise, take a backup from the "+
+			"replica that you trust, and restore it with --replace ("+divergenceRunbook+")",
 			"the replicas have diverged at log index %d, and no majority agrees (%s); deletes are paused",
 			dispute.Index, describeGroups(dispute.Groups, st.Nodes))
 	}

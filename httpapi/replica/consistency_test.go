@@ -14,6 +14,7 @@ func TestHealthProblems(t *testing.T) {
 	for _, tt := range []struct {
 		name     string
 		health   statecheck.Health
+		leader   statecheck.Health
 		node     cluster.NodeStatus
 		noLeader bool
 		code     string // empty if there is no problem
@@ -36,6 +37,12 @@ func TestHealthProblems(t *testing.T) {
 			code: "replica_stalled", words: "n2 has applied none"},
 		{name: "not serving", health: statecheck.Health{NotServing: "too slow"},
 			code: "replica_not_serving", words: "too slow"},
+		{name: "leader without checks", health: statecheck.Health{ChecksOn: true},
+			leader: statecheck.Health{ChecksOff: true}, code: "checks_disabled", notice: true, words: "replica n1 leads"},
+		{name: "checks are off everywhere", health: statecheck.Health{ChecksOff: true},
+			leader: statecheck.Health{ChecksOff: true}},
+		{name: "follower without checks", health: statecheck.Health{ChecksOff: true},
+			leader: statecheck.Health{ChecksOn: true}},
 		{name: "silent", health: statecheck.Health{Silent: time.Minute}, code: "replica_unobserved", words: "n2"},
 		{name: "silent because it is down", health: statecheck.Health{Silent: time.Minute},
 			node: cluster.NodeStatus{Reachable: &unreachable}},
@@ -49,7 +56,7 @@ func TestHealthProblems(t *testing.T) {
 				st.Leader.NodeID = "n1"
 			}
 			var problems Problems
-			addHealthProblems(&st, map[string]statecheck.Health{"n2": tt.health}, &problems)
+			addHealthProblems(&st, map[string]statecheck.Health{"n1": tt.leader, "n2": tt.health}, &problems)
 			got := problems.List()
 			if tt.code == "" && len(got) == 0 {
 				return

@@ -29,7 +29,8 @@ func (r *Reasons) Add(code, advice, format string, args ...any) {
 type Problem struct {
 	Reason
 	Urgent bool `json:"urgent"` // false for a notice: a condition that clears by itself or was chosen
-	// Node is the ID of the only replica that can observe the problem, or "" if every replica reports it.
+	// Node is the ID of the replica that has the problem, or "" if it concerns the cluster or the fleet. Other replicas
+	// may not know of it.
 	Node string `json:"node_id,omitempty"`
 }
 

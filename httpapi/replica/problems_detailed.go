@@ -47,10 +47,11 @@ func (p *Problems) detailed() []detailedProblem {
 	return all
 }
 
-// reportProblems returns the problems that only this replica can observe, for another replica.
+// reportProblems returns the problems of this replica, for another one.
 func (s *Server) reportProblems(ctx context.Context, _ struct{}) []detailedProblem {
-	_, problems := s.statusAndProblems(ctx)
-	return slices.DeleteFunc(problems.detailed(), func(p detailedProblem) bool { return p.Node == "" })
+	st, problems := s.statusAndProblems(ctx)
+	isForeign := func(p detailedProblem) bool { return p.Node == "" || p.Node != st.NodeID }
+	return slices.DeleteFunc(problems.detailed(), isForeign)
 }
 
 // clusterProblems returns this replica's problems and those that only other replicas observe, urgent ones first.
@@ -77,12 +78,14 @@ func mergeProblems(all []detailedProblem, reports []*peerReport[[]detailedProble
 			func(s subject) bool { return isListed(key{p.Code, p.Kind, s.Name}) })
 		return len(p.Subjects) > 0
 	}
+	observed := map[[2]string]bool{} // Two replicas describe a third one's problem with different times.
 	for _, p := range all {
 		isNew(&p)
+		observed[[2]string{p.Code, p.Node}] = p.Node != ""
 	}
 	for _, report := range reports {
 		for _, p := range report.body {
-			if isNew(&p) {
+			if !observed[[2]string{p.Code, p.Node}] && isNew(&p) {
 				p.Detail += " (reported by replica " + displayName(report.from) + ")"
 				all = append(all, p)
 			}

@@ -25,6 +25,8 @@ type Health struct {
 	Stalled time.Duration `json:"-"`
 	// Silent is how long the member has not reported its health, if that is too long. The other fields are then zero.
 	Silent time.Duration `json:"-"`
+	// ChecksOn and ChecksOff say whether the member takes part in checks. Both are false if it does not respond.
+	ChecksOn, ChecksOff bool `json:"-"`
 }
 
 // Divergence describes how a replica came to differ from the majority.

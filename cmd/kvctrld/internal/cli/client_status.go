@@ -84,12 +84,13 @@ func (c *clientCommand) collectProblems() []replica.Problem {
 	preferred := c.preferredReplica()
 	problems := slices.Clone(preferred.Problems)
 	listed := map[replica.Reason]bool{} // All replicas report a closed port or a failed pod list in the same words.
+	observed := map[[2]string]bool{}    // Two replicas describe one replica's problem with different times.
 	for _, problem := range problems {
-		listed[problem.Reason] = true
+		listed[problem.Reason], observed[[2]string{problem.Code, problem.Node}] = true, true
 	}
 	for _, other := range c.replicas[1:] {
 		for _, problem := range other.Problems {
-			if problem.Node != other.NodeID || listed[problem.Reason] {
+			if problem.Node != other.NodeID || listed[problem.Reason] || observed[[2]string{problem.Code, problem.Node}] {
 				continue
 			}
 			listed[problem.Reason] = true
@@ -122,7 +123,7 @@ func printStatus(w io.Writer, status replica.Status) {
 	if status.Problems != nil { // Older releases do not report problems.
 		printProblems(w, status.Problems)
 	}
-	printMembers(w, status.Status)
+	printMembers(w, status.Status, status.Problems)
 	row(w)
 	switch {
 	case status.ClusterID == "":
@@ -194,8 +195,14 @@ func printProblems(w io.Writer, problemsAndNotices []replica.Problem) {
 	row(w)
 }
 
+// memberHealth holds the problems that replace "ok" in the member table, by code.
+var memberHealth = map[string]string{
+	"replica_diverged": "diverged", "logs_conflict": "log conflict", "replica_stalled": "stalled",
+	"replica_not_serving": "not serving",
+}
+
 // printMembers prints a table with the role, replication lag and health of each member of the cluster.
-func printMembers(w io.Writer, status cluster.Status) {
+func printMembers(w io.Writer, status cluster.Status, problems []replica.Problem) {
 	row(w, "NODE", "ROLE", "RAFT ADDRESS", "REST URL", "TERM", "APPLIED", "LAG", "HEALTH", "VERSION", "MAX FORMAT")
 	for _, node := range status.Nodes {
 		role := node.Role
@@ -217,6 +224,11 @@ func printMembers(w io.Writer, status cluster.Status) {
 		switch {
 		case node.Reachable != nil && *node.Reachable:
 			health = "ok"
+			for _, problem := range problems {
+				if problem.Node == node.NodeID {
+					health = cmp.Or(memberHealth[problem.Code], health)
+				}
+			}
 		case node.Reachable != nil:
 			health = "unreachable"
 			lag = "-" // The last reported lag is stale.

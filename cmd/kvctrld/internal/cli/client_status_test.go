@@ -91,3 +91,21 @@ func TestStatus_OmitsAPlaneThatIsNotInUse(t *testing.T) {
 		}
 	}
 }
+
+func TestStatus_ShowsAMembersProblemOnceAndInItsRow(t *testing.T) {
+	start := func(id, duration string) string {
+		return startFakeReplica(t, 200, map[string]string{"/admin/status": `{"node_id":"` + id + `",` +
+			`"leader":{"node_id":"n1"},"nodes":[{"node_id":"n1","reachable":true},{"node_id":"n2","reachable":true}],` +
+			`"problems":[{"code":"replica_stalled","node_id":"n2","urgent":true,"detail":"for ` + duration + `"}]}`}).URL
+	}
+	_, stdout, _ := kvctrld("status", "--addr", start("n1", "11s")+","+start("n2", "12s"))
+	if !strings.HasPrefix(stdout, "1 problem\n") {
+		t.Errorf("got %q, want one problem", stdout)
+	}
+	for id, health := range map[string]string{"n1": " ok ", "n2": " stalled "} {
+		_, rest, _ := strings.Cut(stdout, "\n"+id+" ")
+		if line, _, _ := strings.Cut(rest, "\n"); !strings.Contains(line, health) {
+			t.Errorf("got the row %q for %s, want the health %q", line, id, health)
+		}
+	}
+}
