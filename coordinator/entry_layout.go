@@ -54,7 +54,7 @@ func (e *updateLayout) apply(d *directory.Directory) fsm.PlaneResult {
 func attachmentFields(f *codec.Fields, a *topology.Attachment) {
 	f.Name("server", &a.Server)
 	f.Name("type", &a.Type)
-	f.Flags(&a.Shared, &a.Observed, &a.Confirmed)
+	f.Flags(&a.Shared, &a.Observed, &a.Confirmed, &a.Provisional, &a.Unproven)
 	f.Name("backend", &a.Backend)
 	f.Fixed(&a.Registration)
 	f.Name("location", &a.Location)

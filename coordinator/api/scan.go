@@ -51,11 +51,12 @@ var bodyScanStep = rest.Schema{
 	{Name: "number", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "From the response to begin."},
 	{Name: "keys", Kind: rest.KindAny, Doc: "Keys as in the download; to add, with sizes_bytes and ages_ms.",
 		Shape: map[string]any{"type": "array", "items": map[string]any{"type": "object"}}},
-	{Name: "unindexed", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "identify: the number of unindexed files."},
+	{Name: "unindexed", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "identify and sightings: the unindexed files."},
 	{Name: "indexed", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "identify: the number of indexed files."},
 	{Name: "sightings", Kind: rest.KindAny, Doc: "sightings: the witnesses, with total and present instead of keys.",
 		Shape: map[string]any{"type": "array", "items": map[string]any{"type": "object"}}},
 	{Name: "confirmed", Kind: rest.KindBool, Doc: "sightings: whether the directory is known to be the server's."},
+	{Name: "repeats", Kind: rest.KindBool, Doc: "sightings: whether the scan repeats until the pool is settled."},
 	{Name: "losses", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "finish: from the first line of the download."},
 	{Name: "processes", Kind: rest.KindInt, Most: math.MaxInt64, Doc: "finish: from the first line of the download."},
 	{Name: "leftovers", Kind: rest.KindInt, Most: math.MaxInt64,
@@ -133,7 +134,7 @@ func (s *Server) handleScanStep(w http.ResponseWriter, r *http.Request, body res
 			return badRequest("invalid sightings: " + err.Error())
 		}
 	}
-	request.Confirmed = body["confirmed"].Boolean
+	request.Confirmed, request.Repeats = body["confirmed"].Boolean, body["repeats"].Boolean
 	scans, err := s.scans(w, r)
 	if err != nil {
 		return err

@@ -24,6 +24,7 @@ const (
 	codeExpiryStalled    = "pool_expiry_stalled"
 	codePoolUnmanaged    = "pool_unmanaged"
 	codePoolOverlap      = "pool_shared_undeclared"
+	codePoolUnconfirmed  = "pool_unconfirmed"
 	codeUnservedModels   = "pool_unserved_models"
 	codeLimitHeld        = "pool_limit_held"
 	codeLimitUnused      = "l2_limit_unused"
@@ -58,6 +59,12 @@ func (s *Server) layoutProblems(view *storageView, pool evict.PoolUsage) (proble
 			`set "shared": true on the adapters of all servers that use the store, and restart them`,
 			"L2 (%s) is the same store as that of %s, but is not declared as shared, so a limit applies to each "+
 				"server separately", adapter, other))
+	}
+	if server := pools.Unconfirmed(dir, pool.Pool); server != "" && limit > 0 {
+		problems = append(problems, storageProblem(false, codePoolUnconfirmed,
+			"none needed if the server has just started or is idle; otherwise read the log of its scan sidecar",
+			"no listing or scan has confirmed which store %s uses for L2 (%s), so the limit may not cover all of it",
+			server, adapter))
 	}
 	if report := view.reports[pool.Pool]; report.UnservedBytes > 0 {
 		problems = append(problems, storageProblem(limit > 0 && report.UnservedBytes > limit/2 && s.isMounted(pool),

@@ -31,7 +31,7 @@ func (r *poolRepair) listAndJudge(ctx context.Context) error {
 		r.keysInOtherPools += r.deferredKeys
 		return nil
 	}
-	r.listed, r.listedBy = nil, nil
+	r.listed, r.listedBy, r.addsCommonKeys = nil, nil, r.Instance != "" && !r.mayOverlap
 	return r.addListedKeys(ctx)
 }
 
@@ -43,7 +43,10 @@ func (r *poolRepair) judge(ctx context.Context, witnesses []pools.Witness, elsew
 	if !pools.Supported(d) {
 		return nil
 	}
-	o := pools.Observation{Source: pools.Source{Server: r.lister.ID, Pool: r.Pool}, Certain: true, Listed: true}
+	o := pools.Observation{
+		Source: pools.Source{Server: r.lister.ID, Pool: r.Pool}, Certain: true, Listed: true, Repeats: true,
+		Alike: r.alike,
+	}
 	for _, server := range elsewhere {
 		o.Elsewhere = append(o.Elsewhere, server.ID)
 	}
@@ -58,6 +61,7 @@ func (r *poolRepair) judge(ctx context.Context, witnesses []pools.Witness, elsew
 			}
 		}
 		o.Sightings = append(o.Sightings, sighting)
+		r.mayOverlap = r.mayOverlap || w.Pool != r.Pool && sighting.IsAmbiguous()
 	}
 	verdict, err := disks.Settle(d, o, func(entry []byte) error {
 		if err := r.checkListers(); err != nil {

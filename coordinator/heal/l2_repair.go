@@ -16,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
 const (
@@ -50,10 +51,15 @@ type poolRepair struct {
 	keysInOtherPools int
 	// rejectedKeys counts the listed keys whose tags the directory does not admit. They make the repair fail.
 	rejectedKeys int
-	// defers is true while a shared pool does not take the keys that another pool of its type has, because the two may
+	// defers is true while the pool does not take the keys that another pool of its type has, because the two may
 	// turn out to be one store. deferredKeys counts them.
 	defers       bool
 	deferredKeys int
+	// addsCommonKeys is true once a private bucket is known to have its own copies of the keys that other pools have.
+	// mayOverlap is true if the listing has left that open.
+	addsCommonKeys, mayOverlap bool
+	// alike lists the servers whose first pages have shown the lister's bucket.
+	alike []string
 
 	scratch chunks.Entry
 }
@@ -147,11 +153,17 @@ func (r *poolRepair) checkListers() error {
 func (r *poolRepair) commitStep(ctx context.Context, step directory.RepairStep) error {
 	entry := r.Repair
 	entry.Step = step
+	// Only a scan's steps can begin the repair of a complete pool, or add keys that another pool has.
+	entry.Scan = step == directory.Begin && !r.needsListing(r.Pool) || step == directory.Add && r.addsCommonKeys
 	corrects := step == directory.Add || step == directory.Remove
 	if corrects {
 		keys := r.pending.Take()
 		entry.Families = keys.Families
 		entry.Runs = keys.Runs
+		if entry.Scan {
+			entry.Now = clustertime.Of(r.opts.Log).Now().UnixMilli()
+			entry.WrittenAt = slices.Repeat([]int64{entry.Now}, len(entry.Runs))
+		}
 	}
 	result, err := r.commitPoolStep(ctx, entry)
 	r.correctedKeys += result.Corrected
@@ -220,11 +232,11 @@ func (r *poolRepair) reconcile(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if len(others) == 0 {
-			break
-		}
 		if err := r.judge(ctx, nil, others); err != nil {
 			return err
+		}
+		if len(others) == 0 {
+			break
 		}
 		// Below format level 6, the buckets stay in one pool.
 		r.lister = others[0]
@@ -289,10 +301,10 @@ func (r *poolRepair) addPage(ctx context.Context, page servers.Page) error {
 		switch {
 		case !r.pools.AdmitFamily(&family, 1):
 			r.rejectedKeys++
-		case r.IndexedElsewhere(&indexed):
-			r.keysInOtherPools++
 		case r.defers && slices.ContainsFunc(indexed.Placements, sameType):
 			r.deferredKeys++
+		case !r.addsCommonKeys && r.IndexedElsewhere(&indexed):
+			r.keysInOtherPools++
 		default:
 			if err := r.queueCorrection(ctx, directory.Add, object.Key, object.Size); err != nil {
 				return err

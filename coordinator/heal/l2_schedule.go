@@ -47,9 +47,14 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 	schedules := map[directory.Pool]*poolSchedule{}
 	number := uint64(1) // of the next repair in this term
 	var scan scanWatch
+	var rechecks rechecks
 	for {
 		h.abandonStalledScan(ctx, &scan)
-		for _, loss := range h.pools.IncompletePools() {
+		losses, isRecheck := h.pools.IncompletePools(), map[directory.Pool]bool{}
+		for _, pool := range h.poolsToRecheck(ctx, &rechecks) {
+			losses, isRecheck[pool] = append(losses, directory.IncompletePool{Pool: pool}), true
+		}
+		for _, loss := range losses {
 			if loss.Unlistable {
 				continue // A new process of one of the pool's servers resets this.
 			}
@@ -59,12 +64,15 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 				schedule.postpone()
 				schedules[loss.Pool] = schedule
 			}
+			if isRecheck[loss.Pool] && loss.Instance == "" && schedule.delay > recheckInterval {
+				schedule.next, schedule.delay = schedule.next.Add(recheckInterval-schedule.delay), recheckInterval
+			}
 			if time.Now().Before(schedule.next) {
 				continue
 			}
 			// The list of losses may be outdated after the repairs of other pools.
 			listers := h.pools.MountingServers(loss.Pool)
-			if !h.needsListing(loss.Pool) || len(listers) == 0 {
+			if !h.needsListing(loss.Pool) && !isRecheck[loss.Pool] || len(listers) == 0 {
 				continue
 			}
 
@@ -80,6 +88,7 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 			err := h.repairPool(ctx, directory.Repair{Term: term, Number: number, Pool: loss.Pool}, lister)
 			number++
 			schedule.postpone()
+			delete(rechecks.suspects, loss.Pool)
 			if errors.Is(err, cluster.ErrStopped) || ctx.Err() != nil {
 				return
 			}
@@ -102,7 +111,7 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 
 		// Reset the backoff of pools that have been complete for a while.
 		maps.DeleteFunc(schedules, func(pool directory.Pool, s *poolSchedule) bool {
-			return !h.needsListing(pool) && time.Since(s.next) > s.delay
+			return !h.needsListing(pool) && !isRecheck[pool] && time.Since(s.next) > s.delay
 		})
 		h.Passes.Done(time.Now(), nil)
 		if !backoff.Sleep(ctx, poolCheckInterval) {

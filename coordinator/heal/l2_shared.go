@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -22,7 +23,8 @@ const (
 // findOtherBuckets returns the servers of a shared pool that seem to use a bucket that has not been listed. One
 // endpoint can lead to several buckets.
 //
-// A server qualifies if its first page has a key that no earlier listing had and that no event explains.
+// A server qualifies if its first page has a key that no earlier listing had and that no event explains. If it
+// has enough keys and none of that kind, the server is recorded in r.alike.
 func (r *poolRepair) findOtherBuckets(ctx context.Context) (others []directory.Server, err error) {
 	if r.Instance != "" {
 		return nil, nil
@@ -32,6 +34,7 @@ func (r *poolRepair) findOtherBuckets(ctx context.Context) (others []directory.S
 		chunks.Key
 	}
 	var newKeys []newKey
+	var alike []string
 	unreachable := r.pools.CountUnreachableServers(r.Pool)
 	alreadyListed := r.listerIDs()
 	for _, server := range r.pools.MountingServers(r.Pool) {
@@ -43,10 +46,16 @@ func (r *poolRepair) findOtherBuckets(ctx context.Context) (others []directory.S
 			unreachable++
 			continue
 		}
+		known := 0
 		for _, object := range page.Entries {
-			if !r.isListed(object.Key) {
+			if r.isListed(object.Key) {
+				known++
+			} else {
 				newKeys = append(newKeys, newKey{server: &server, Key: object.Key})
 			}
+		}
+		if known >= pools.MinProof {
+			alike = append(alike, server.ID)
 		}
 		if !backoff.Sleep(ctx, pageDelay) {
 			return nil, ctx.Err()
@@ -73,6 +82,9 @@ func (r *poolRepair) findOtherBuckets(ctx context.Context) (others []directory.S
 			}
 		}
 	}
+	r.alike = slices.DeleteFunc(alike, func(id string) bool {
+		return slices.ContainsFunc(others, func(other directory.Server) bool { return other.ID == id })
+	})
 	if len(others) > 0 {
 		return others, nil
 	}

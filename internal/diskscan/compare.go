@@ -24,8 +24,10 @@ type comparison struct {
 	location Location
 	// wasConfirmed is true if an earlier scan has confirmed the directory for the same server processes.
 	wasConfirmed bool
-	seed         maphash.Seed
-	progress     func()
+	// unattended is true for the scan of a sidecar.
+	unattended bool
+	seed       maphash.Seed
+	progress   func()
 
 	searches []Search
 	results  []SearchResult
@@ -39,9 +41,11 @@ type comparison struct {
 	// spellings has the encodings of tags in the directory that differ from the result of encodeTags.
 	spellings map[chunks.Tags][]string
 
-	// indexed counts the pool's keys, reported those that a server has reported, and current those that the running
-	// process of the scanned server has reported.
-	indexed, reported, current tally
+	// indexed counts the pool's keys, and reported those that a server has reported. Of these, own counts the scanned
+	// server's, and current those of its running process.
+	indexed, reported, own, current tally
+	// postponed has the fingerprints of the files that are left to a later scan.
+	postponed map[uint64]bool
 	// unlisted has the fingerprints of some current keys that the first listing lacks. They may be newer than it.
 	unlisted map[uint64]bool
 
@@ -58,7 +62,8 @@ type parsedPattern struct {
 func (s *Scan) compare(ctx context.Context) (*comparison, error) {
 	c := &comparison{
 		seed: maphash.MakeSeed(), patterns: map[pattern]parsedPattern{}, spellings: map[chunks.Tags][]string{},
-		progress: s.progress, searches: s.searches, results: make([]SearchResult, len(s.searches)),
+		unattended: s.unattended, postponed: map[uint64]bool{}, progress: s.progress,
+		searches: s.searches, results: make([]SearchResult, len(s.searches)),
 	}
 	c.others.onLeftover = c.searchLeftover
 	// The target must be older than the listing, which misses the changes whose events are lost after it.
@@ -74,7 +79,7 @@ func (s *Scan) compare(ctx context.Context) (*comparison, error) {
 		return nil, err
 	}
 	err := s.Cluster.ReadIndex(func(Target) {
-		c.indexed, c.reported, c.current = tally{}, tally{}, tally{}
+		c.indexed, c.reported, c.own, c.current = tally{}, tally{}, tally{}, tally{}
 		c.missing, c.unlisted, c.isIndexed = keyList{}, map[uint64]bool{}, make([]bool, len(c.files))
 	}, c.addIndexed)
 	if err != nil || c.indexed.present == int64(len(c.files)) && len(c.missing.keys) == 0 {
@@ -194,6 +199,9 @@ func (c *comparison) addIndexed(g *Group) {
 		c.indexed.add(present)
 		if g.Reported {
 			c.reported.add(present)
+		}
+		if g.Own {
+			c.own.add(present)
 		}
 		if g.Current {
 			c.current.add(present)

@@ -1,6 +1,7 @@
 package diskscan
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 )
@@ -24,6 +25,11 @@ func (t *tally) add(present bool) {
 
 func (t tally) hasMost() bool { return 2*t.present > t.keys }
 
+// minProof is the number of a server's files that identify its directory. Fewer could be a popular prompt.
+const minProof = 8
+
+func (t tally) isProof() bool { return t.lacksFew() && t.present >= minProof }
+
 // lacksFew reports whether at most a tenth of the keys has no file. It is true without keys, so it is no evidence.
 func (t tally) lacksFew() bool { return 10*t.present >= 9*t.keys }
 
@@ -35,7 +41,7 @@ func (c *comparison) check(instance string) error {
 	}
 	noChunks := len(c.files) == 0 && c.current.present == 0
 	switch {
-	case c.current.hasMost():
+	case c.current.hasMost(), c.location == SameDirectory && len(c.files) > 0:
 		return nil
 	case c.location.hasBasePath() && c.hasMostlyNewFiles():
 		return nil // The directory was emptied while the server ran, and the server has written to it since.
@@ -43,7 +49,7 @@ func (c *comparison) check(instance string) error {
 		return wrong("its chunk files are in the subdirectory %q", c.others.chunksIn)
 	case 10*c.indexed.present < c.indexed.keys:
 		return wrong("it has %d of the %d files that are indexed for %s", c.indexed.present, c.indexed.keys, instance)
-	case c.current.keys > 0 && c.current.present == 0 && !c.indexed.lacksFew():
+	case c.current.keys > 0 && c.current.present == 0 && (c.unattended || !c.indexed.lacksFew()):
 		return wrong("it has none of the files that %s has stored since it started", instance)
 	case c.location == OtherDirectory:
 		return wrong("the base_path of %s is %s", instance, c.target.BasePath)
@@ -55,9 +61,21 @@ func (c *comparison) check(instance string) error {
 
 // isConfirmed reports whether there is evidence that the directory is the server's. The keys that scans have added are
 // none, because they may have come from this directory.
+//
+// Purges trust a sidecar without anyone having checked its mount, so it needs the server's own files: neither an equal
+// path nor the files of the pool's other servers rule out another volume.
 func (c *comparison) isConfirmed() bool {
-	return c.wasConfirmed || c.location == SameDirectory || c.location == SamePath && len(c.files) > 0 ||
-		c.current.hasMost() || c.reported.hasMost()
+	recent := cmp.Or(c.current, c.own)
+	switch {
+	case c.location == SameDirectory:
+		return true
+	case !c.unattended:
+		return c.location == SamePath && len(c.files) > 0 || c.current.hasMost() || c.reported.hasMost()
+	case c.wasConfirmed && (recent.keys == 0 || recent.hasMost()):
+		return true
+	}
+	return c.current.isProof() || c.own.isProof() && c.current.lacksFew() ||
+		c.location == SamePath && c.hasMostlyNewFiles() && c.current.present >= minProof
 }
 
 // hasMostlyNewFiles reports whether the directory looks like a disk that was emptied while the server ran: the running
@@ -65,7 +83,7 @@ func (c *comparison) isConfirmed() bool {
 func (c *comparison) hasMostlyNewFiles() bool {
 	known := c.current.present
 	if c.target.Shared {
-		known = max(known, c.indexed.present)
+		known = max(known, c.reported.present)
 	}
 	return c.current.present > 0 && 2*known > int64(len(c.files))
 }

@@ -26,6 +26,8 @@ type Target struct {
 	Losses uint64 `json:"losses"`
 	// Processes is a fingerprint of the processes that mount the pool. A scan is complete only if it has not changed.
 	Processes int64 `json:"processes"`
+	// Servers is the number of those processes.
+	Servers int `json:"servers,omitempty"`
 	// Witnesses is true if the cluster accepts StepWitnesses and StepSightings.
 	Witnesses bool `json:"witnesses,omitempty"`
 }
@@ -63,7 +65,9 @@ type Group struct {
 	// Current is true for indexed keys that the server's running process has stored.
 	Current bool `json:"current,omitempty"`
 	// Reported is true for indexed keys that a server has reported, as opposed to those that only a scan has found.
+	// Own is true for those that any process of the scanned server has reported.
 	Reported bool `json:"reported,omitempty"`
+	Own      bool `json:"own,omitempty"`
 	// Sizes and Ages have one element for each file to add. An age is in milliseconds, by the clock of the scan's
 	// machine, so that no timestamp has to be compared across machines.
 	Sizes []int64 `json:"sizes_bytes,omitempty"`
@@ -115,11 +119,15 @@ type Request struct {
 	Number uint64  `json:"number"`
 	Keys   []Group `json:"keys,omitempty"`
 	// Unindexed is the number of files that the keys of StepIdentify were drawn from, and Indexed that of the others.
+	// StepSightings has Unindexed too.
 	Unindexed int64 `json:"unindexed,omitempty"`
 	Indexed   int64 `json:"indexed,omitempty"`
 	// Sightings is for StepSightings, and Confirmed is true if the directory is known to be the server's.
 	Sightings []Witness `json:"sightings,omitempty"`
 	Confirmed bool      `json:"confirmed,omitempty"`
+	// Repeats, for StepSightings, is true for a sidecar. It scans again soon if Confirmed is false or the response says
+	// that the pool is not settled.
+	Repeats bool `json:"repeats,omitempty"`
 	// Losses and Processes are those of the Target, for StepFinish.
 	Losses    uint64 `json:"losses,omitempty"`
 	Processes int64  `json:"processes,omitempty"`
@@ -144,4 +152,6 @@ type Response struct {
 	// Witnesses answers StepWitnesses. Moved is true if StepSightings has moved keys between pools.
 	Witnesses []Witness `json:"witnesses,omitempty"`
 	Moved     bool      `json:"moved,omitempty"`
+	// Unsettled is true after StepSightings if it is not known yet whether all servers of the pool use the directory.
+	Unsettled bool `json:"unsettled,omitempty"`
 }

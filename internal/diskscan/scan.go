@@ -55,14 +55,19 @@ type Scan struct {
 	Now   func() time.Time
 	Sleep func(time.Duration)
 
-	// A Sidecar sets the next three fields. progress is called often during the scan. confirmedFor is the
+	// A Sidecar sets the next five fields. progress is called often during the scan. confirmedFor is the
 	// Target.Processes of an earlier scan that has confirmed the same directory.
+	unattended   bool
 	searches     []Search
 	progress     func()
 	confirmedFor *int64
+	// confirmedAt is when that scan began. A file that the index has lost since then may have been used until then.
+	confirmedAt time.Time
 	// results has one element for each search, and processes is the Target.Processes of this scan.
 	results   []SearchResult
 	processes int64
+	// unsettled is the latest Response.Unsettled.
+	unsettled bool
 
 	result Result
 	// repair identifies the repair in progress, which began at turnStart.
@@ -109,15 +114,18 @@ func (s *Scan) Run(ctx context.Context) (Result, error) {
 		return s.result, nil
 	}
 
-	// Removing first keeps the usage from rising above its true value, which could start an eviction.
-	err = s.correct(ctx, c, StepRemove, &c.missing, &s.result.Removed)
+	// Removing first keeps the usage from rising above its true value, which could start an eviction. A
+	// sidecar that may have another volume must not remove the keys that would show it.
+	if s.result.Confirmed || !s.unattended {
+		err = s.correct(ctx, c, StepRemove, &c.missing, &s.result.Removed)
+	}
 	if err == nil && len(c.unindexed.keys) > 0 && !c.target.Shared && c.target.Witnesses {
 		// Scans take turns. If another server's scan has just indexed the same files, they are witnesses now.
 		if err = s.awaitTurn(ctx); err == nil {
 			_, err = s.showWriters(ctx, c)
 		}
 	}
-	if err == nil {
+	if err == nil && s.mayAdd(c) {
 		err = s.correct(ctx, c, StepAdd, &c.unindexed, &s.result.Added)
 	}
 	complete := s.result.Confirmed && !s.leftDifferences
@@ -156,7 +164,7 @@ func (s *Scan) compareAndIdentify(ctx context.Context) (*comparison, error) {
 		Step: StepIdentify, Keys: sample.groups, Unindexed: int64(unindexed), Indexed: c.indexed.present,
 	})
 	// Two disks can have much the same files, so another server's pool matters only if this one's is a poor match.
-	matches := c.current.hasMost() && c.indexed.lacksFew()
+	matches := c.location == SameDirectory || c.current.isProof() || c.current.hasMost() && c.indexed.lacksFew()
 	switch {
 	case err != nil:
 		return nil, err
@@ -202,7 +210,11 @@ func (s *Scan) correct(ctx context.Context, c *comparison, step string, list *ke
 				switch {
 				case err != nil:
 					return Request{}, err
+				case step == StepAdd && len(c.postponed) > 0 && c.postponed[c.fingerprint(c.familySum(family), hash)]:
 				case found && step == StepAdd:
+					if s.confirmedFor != nil {
+						age = min(age, s.Now().Sub(s.confirmedAt))
+					}
 					group := b.add(family, hash)
 					group.Sizes = append(group.Sizes, size)
 					group.Ages = append(group.Ages, age.Milliseconds())

@@ -30,22 +30,29 @@ type Sidecar struct {
 	searches []Search
 	results  map[string]SearchResult // by ID, for the open searches
 	// confirmed is the directory of the latest confirmed scan, and processes the Target.Processes of that scan.
-	confirmed Directory
-	processes int64
+	confirmed   Directory
+	processes   int64
+	confirmedAt time.Time
+	settled     bool
 }
+
+// Settled reports whether the latest scan has confirmed the directory, and left no doubt about the servers that use it.
+// If not, the next scan should follow soon.
+func (s *Sidecar) Settled() bool { return s.settled }
 
 // Run performs one scan, and reports what it has found to the purges that were waiting when it began.
 func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	scan := s.Scan
-	scan.progress = s.pollIfDue
+	scan.unattended, scan.progress = true, s.pollIfDue
 	scan.searches = slices.DeleteFunc(slices.Clone(s.searches), func(search Search) bool {
 		earlier, answered := s.results[search.ID]
 		return answered && earlier.Error == ""
 	})
 	// A purge can empty the directory, and with it the evidence that it is the server's.
 	if s.confirmed != nil && s.confirmed.Check() == nil {
-		scan.confirmedFor = new(s.processes)
+		scan.confirmedFor, scan.confirmedAt = new(s.processes), s.confirmedAt
 	}
+	began := scan.Now()
 	if scan.Directory, err = s.Open(); err == nil {
 		result, err = scan.Run(ctx)
 	}
@@ -55,8 +62,9 @@ func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	if result.Adapter != "" {
 		s.Adapter = result.Adapter
 	}
+	s.settled = err == nil && result.Confirmed && !scan.unsettled
 	if err == nil && result.Confirmed {
-		s.confirmed, s.processes = scan.Directory, scan.processes
+		s.confirmed, s.processes, s.confirmedAt = scan.Directory, scan.processes, began
 	}
 
 	if s.results == nil {

@@ -13,6 +13,10 @@ import (
 // reportDelay is how long the deletion of a file may take to reach the index.
 const reportDelay = 3 * time.Second
 
+// MinWitnesses is the number of witnesses that a store must have before another pool is taken for the same store. Fewer
+// could be a popular prompt that both have cached.
+const MinWitnesses = 4
+
 // Witness names recent files that one server has contributed to one pool.
 type Witness struct {
 	Server  string `json:"instance_id"`
@@ -21,7 +25,7 @@ type Witness struct {
 	// InPool is true for the pool that is being scanned.
 	InPool bool    `json:"in_pool,omitempty"`
 	Keys   []Group `json:"keys,omitempty"`
-	// Total and Present replace Keys in StepSightings. The scan stops counting once a tenth of the files is missing.
+	// Total and Present replace Keys in StepSightings. The scan stops counting once half of the files are missing.
 	Total   int64 `json:"total,omitempty"`
 	Present int64 `json:"present,omitempty"`
 }
@@ -36,7 +40,10 @@ func (s *Scan) showWriters(ctx context.Context, c *comparison) (moved bool, err 
 	}
 	sightings, err := s.findWitnesses(ctx, c)
 	// A file that was just deleted must not make its writer look like the user of another directory.
-	lacksPeer := func(w Witness) bool { return w.InPool && w.Server != s.Instance && w.isMissing() }
+	lacksPeer := func(w Witness) bool {
+		hasMost := 2*w.Present > w.Total && w.Present < w.Total
+		return w.Server != s.Instance && (w.InPool && w.isMissing() || !w.InPool && hasMost)
+	}
 	if slices.ContainsFunc(sightings, lacksPeer) {
 		s.Sleep(reportDelay)
 		sightings, err = s.findWitnesses(ctx, c)
@@ -44,19 +51,31 @@ func (s *Scan) showWriters(ctx context.Context, c *comparison) (moved bool, err 
 	if err != nil {
 		return false, err
 	}
-	confirmed := s.Force || s.isOwnDirectory(c, sightings)
-	response, err := s.step(Request{Step: StepSightings, Sightings: sightings, Confirmed: confirmed})
+	request := Request{
+		Step: StepSightings, Sightings: sightings, Confirmed: s.Force || s.isOwnDirectory(c, sightings),
+		Repeats: s.unattended,
+	}
+	if c.check(s.Instance) == nil && s.mayAdd(c) {
+		request.Unindexed = int64(len(c.unindexed.keys))
+	}
+	response, err := s.step(request)
 	switch {
 	case err != nil:
 		return false, err
-	case response.Other != "" && !confirmed:
+	case response.Other != "" && !request.Confirmed:
 		return false, s.otherServerError(response.Other)
 	}
-	s.result.SharesWith = response.Other
+	s.result.SharesWith, s.unsettled = response.Other, response.Unsettled
 	if response.Previous != "" {
 		s.result.Previous = response.Previous
 	}
 	return response.Moved, nil
+}
+
+// mayAdd reports whether the scan may add the unindexed files. A sidecar that may have another volume leaves a pool
+// with several servers alone.
+func (s *Scan) mayAdd(c *comparison) bool {
+	return !s.unattended || s.Force || c.target.Servers < 2 || c.isConfirmed()
 }
 
 // isOwnDirectory reports whether the directory is known to be the server's. For a private pool, an equal path is not
@@ -66,12 +85,26 @@ func (s *Scan) isOwnDirectory(c *comparison, sightings []Witness) bool {
 		return false
 	}
 	own := slices.IndexFunc(sightings, func(w Witness) bool { return w.InPool && w.Server == s.Instance })
-	return c.target.Shared || own >= 0 && !sightings[own].isMissing() || own < 0 && c.location == SameDirectory
+	return c.target.Shared || c.location == SameDirectory || c.current.isProof() ||
+		own >= 0 && !sightings[own].isMissing()
 }
 
 func (s *Scan) otherServerError(other string) error {
 	return fmt.Errorf(`%w: its files are those of %s, not of %s; if both use it, set "shared": true on their adapters`,
 		ErrWrongDirectory, other, s.Instance)
+}
+
+// postpone keeps this scan from adding the keys of another pool that has too few to show whether it is the same store.
+// If it is, they would count twice. A purge cannot wait for its keys, though.
+func (c *comparison) postpone(groups []Group) {
+	for _, g := range groups {
+		if slices.ContainsFunc(c.searches, func(s Search) bool { return s.matches(g.Family) }) {
+			continue
+		}
+		for _, hash := range g.Hashes {
+			c.postponed[c.fingerprint(c.familySum(g.Family), hash)] = true
+		}
+	}
 }
 
 // findWitnesses asks the cluster for witnesses, and counts those that have a file.
@@ -87,7 +120,7 @@ func (s *Scan) findWitnesses(ctx context.Context, c *comparison) ([]Witness, err
 		}
 		var missing int64
 		for _, g := range w.Keys {
-			for j := 0; j < len(g.Hashes) && 10*missing <= w.Total && ctx.Err() == nil; j++ {
+			for j := 0; j < len(g.Hashes) && 2*missing <= w.Total && ctx.Err() == nil; j++ {
 				_, _, found, err := s.stat(c.patternsOf(g.Family), g.Hashes[j])
 				switch {
 				case err != nil:
@@ -98,6 +131,10 @@ func (s *Scan) findWitnesses(ctx context.Context, c *comparison) ([]Witness, err
 					missing++
 				}
 			}
+		}
+		areFew := w.Total < MinWitnesses || w.Shared && c.target.Shared && w.Total < minProof
+		if c.unattended && !w.InPool && missing == 0 && areFew {
+			c.postpone(w.Keys)
 		}
 		w.Keys = nil
 	}

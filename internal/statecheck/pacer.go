@@ -8,8 +8,8 @@ const (
 	restTime  = time.Millisecond
 )
 
-// Pacer keeps a check from delaying requests. Yielding is not enough for that: the runtime polls the network rarely while
-// any goroutine can run, and replicas that share a machine all hash at the same time. The zero value is ready to use.
+// Pacer keeps a check from delaying requests. Yielding is not enough for that: the runtime polls the network rarely
+// while any goroutine can run, and replicas that share a machine all hash at once. The zero value is ready to use.
 type Pacer struct{ resumedAt time.Time }
 
 // Pace sleeps if the caller has worked for a while. Call it at least every few hundred microseconds.

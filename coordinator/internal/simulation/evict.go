@@ -40,7 +40,7 @@ func (s *scenario) chooseStoragePolicy() {
 // recordUses records the stores and reads of applied batches.
 func (w *world) recordUses(batches []directory.Batch, verdicts []directory.Verdict, submittedAt time.Time) {
 	for i, b := range batches {
-		if w.storage.MaxIdle == 0 || verdicts[i] != directory.Applied || b.Type == directory.Delete {
+		if w.storage.MaxIdle == 0 && w.layout == nil || verdicts[i] != directory.Applied || b.Type == directory.Delete {
 			continue
 		}
 		for key := range chunks.Keys(b.Families, b.Runs) {

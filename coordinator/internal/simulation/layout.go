@@ -31,6 +31,8 @@ type layout struct {
 	// scans is true if directories have sidecars. They scan at scanInterval.
 	scans        bool
 	scanInterval time.Duration
+	// moved holds the servers that have changed to another store.
+	moved map[*server]bool
 	// changing counts the changes of the layout that are in progress.
 	changing int
 }
@@ -45,6 +47,7 @@ func runLayoutScenario(seed uint64, tracing bool) *world {
 		},
 		storeOracle: newStoreOracle(), setup: w.random("setup"),
 		sidecars: map[*server]*storeSidecar{}, fileNames: map[mpmodel.Object]string{},
+		moved: map[*server]bool{},
 	}
 	w.layout = l
 	defer l.stop()
@@ -298,6 +301,7 @@ func (l *layout) changeLayout() {
 		}
 		l.count("servers that moved to another store")
 		l.recreate(s, func() *server {
+			l.moved[s] = true
 			s.mount, s.config.SharedL2 = &mount{store: other.mount.store, path: other.mount.path}, other.config.SharedL2
 			return s
 		})

@@ -8,7 +8,9 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
@@ -24,10 +26,8 @@ type storeOracle struct {
 	tenantBytes, quotas map[string]int64
 	// atQuotaAt is the latest time at which each tenant has filled its quota.
 	atQuotaAt map[string]time.Duration
-	// writes counts how often each object has been written to any store.
-	writes   map[mpmodel.Object]int
-	loadedAt map[l1Copy]time.Duration
-	purges   []*purgeRecord
+	loadedAt  map[l1Copy]time.Duration
+	purges    []*purgeRecord
 }
 
 type l1Copy struct {
@@ -38,7 +38,7 @@ type l1Copy struct {
 func newStoreOracle() storeOracle {
 	return storeOracle{
 		tenantBytes: map[string]int64{}, quotas: map[string]int64{}, atQuotaAt: map[string]time.Duration{},
-		writes: map[mpmodel.Object]int{}, loadedAt: map[l1Copy]time.Duration{},
+		loadedAt: map[l1Copy]time.Duration{},
 	}
 }
 
@@ -65,7 +65,7 @@ func (l *layout) recordUse(key chunks.Key, reportedAt time.Duration) {
 		}
 		pool, found := pools.Reached(l.directory(), s.id, st.adapter)
 		if found && pool.Has(l.directory().Chunks(), key, &entry) {
-			f.usedAt = max(f.usedAt, reportedAt)
+			f.usedAt, f.isReported = max(f.usedAt, reportedAt), true
 		}
 	}
 }
@@ -87,7 +87,8 @@ func (l *layout) checkDecision(d deletion) {
 	}
 	st := d.server.mount.store
 	l.noteConflation(d.server)
-	remaining := st.bytes()
+	unconfirmed, unconfirmedOf := l.countUnconfirmed(st)
+	remaining := st.bytes() + unconfirmed
 	for _, o := range d.objects {
 		f := st.files[st.fileName(o)]
 		if f == nil {
@@ -95,6 +96,7 @@ func (l *layout) checkDecision(d deletion) {
 		}
 		l.notePeaks(st, o.Salt)
 		atQuotaAt, wasAtQuota := l.atQuotaAt[o.Salt]
+		quota, hasQuota := l.quotas[o.Salt]
 		switch {
 		case o.Model == foreignModel:
 			l.violate("eviction spares other fleets", "%s deletes %v from %s", d.by, l.names(o), st.name)
@@ -110,6 +112,15 @@ func (l *layout) checkDecision(d deletion) {
 			if remaining < l.limit()/2 && st.knownGap == "" {
 				l.violate("a limit leaves half of a store", "%s leaves %d MiB in %s", d.by, remaining>>20, st.name)
 			}
+		case l.limit() > 0 && unconfirmed > 0 && st.bytes()+unconfirmed > l.limit(),
+			hasQuota && unconfirmedOf[o.Salt] > 0 && l.tenantBytes[o.Salt]+unconfirmedOf[o.Salt] >= quota:
+			l.count("known gap: deleted because earlier deletes were not reported")
+		case st.fails(o): // The file stays. An earlier attempt may have made the index forget its last use.
+		case l.storage.MaxIdle > 0 && !f.isReported &&
+			(f.writer != nil && l.counts["lost reports"] > 0 || f.writer == nil && st.adapter == "s3"):
+			l.count("known gap: expired because its write was not reported")
+		case (l.limit() > 0 || hasQuota) && l.includesMovedServer(d.server):
+			l.count("known gap: deleted because the index still had the server's previous store")
 		case l.limit() > 0 && st.knownGap != "":
 			l.count("known gap: deleted below the limit after " + st.knownGap)
 		default:
@@ -120,15 +131,69 @@ func (l *layout) checkDecision(d deletion) {
 	}
 }
 
-// noteConflation records a known gap if the pool of a server also stands for another store.
+// includesMovedServer reports whether the store or the pool of a server is used by one that has moved, and that still
+// has the index of its previous store.
+func (l *layout) includesMovedServer(of *server) bool {
+	poolOf := func(s *server) directory.Pool {
+		pool, _ := pools.Reached(l.directory(), s.id, s.config.Adapter)
+		return pool
+	}
+	return slices.ContainsFunc(l.fleet, func(s *server) bool {
+		return (s.mount.store == of.mount.store || poolOf(s) == poolOf(of)) && l.hasKeysOfPreviousStore(s)
+	})
+}
+
+func (l *layout) hasKeysOfPreviousStore(s *server) bool {
+	d := l.directory()
+	pool, _ := pools.Reached(d, s.id, s.config.Adapter)
+	for w := range topology.BytesByWriter(d.Chunks()) {
+		if l.moved[s] && w.Server == s.id && pools.OfWriter(w) == pool && w.Incarnation != d.Incarnation(s.id) {
+			return true
+		}
+	}
+	return false
+}
+
+// isIndexed reports whether the pool of any of a store's servers lists an object.
+func (l *layout) isIndexed(st *store, o mpmodel.Object) bool {
+	d := l.directory()
+	return slices.ContainsFunc(l.servers, func(s *server) bool {
+		pool, found := pools.Reached(d, s.id, st.adapter)
+		return found && s.mount.store == st && pool.Has(d.Chunks(), keyOf(o, s.ranks()), new(chunks.Entry))
+	})
+}
+
+// countUnconfirmed returns the size of the deleted files that the index still lists, for one store and for each tenant.
+func (l *layout) countUnconfirmed(of *store) (bytes int64, byTenant map[string]int64) {
+	byTenant = map[string]int64{}
+	for _, st := range l.stores {
+		for o := range st.unconfirmed {
+			if !l.isIndexed(st, o) {
+				delete(st.unconfirmed, o)
+				continue
+			}
+			if byTenant[o.Salt] += objectBytes; st == of {
+				bytes += objectBytes
+			}
+		}
+	}
+	return bytes, byTenant
+}
+
+// noteConflation records a known gap if the pool of a server also stands for another store at the same location, and
+// nothing can look into the store of one of its servers.
 func (l *layout) noteConflation(s *server) {
 	d, st := l.directory(), s.mount.store
 	pool, _ := pools.Reached(d, s.id, st.adapter)
+	var conflated, unseen bool
 	for _, other := range l.servers {
-		otherPool, found := pools.Reached(d, other.id, st.adapter)
-		if found && otherPool == pool && other.mount.store != st && other.mount.path == s.mount.path {
-			st.knownGap = "equal paths"
+		if otherPool, found := pools.Reached(d, other.id, st.adapter); found && otherPool == pool {
+			conflated = conflated || other.mount.store != st && other.mount.path == s.mount.path
+			unseen = unseen || !l.canBeRead(other)
 		}
+	}
+	if conflated && unseen {
+		st.knownGap = "equal paths without a sidecar"
 	}
 }
 
@@ -179,6 +244,11 @@ func (l *layout) hasWorkingSidecar(s *server) bool {
 	return l.sidecars[s] != nil && l.sidecars[s].setup == rightDirectory && s.mount.second == nil
 }
 
+// canBeRead reports whether a listing or a sidecar shows the store of a server.
+func (l *layout) canBeRead(s *server) bool {
+	return s.config.Adapter == "s3" && s.mount.second == nil || l.hasWorkingSidecar(s)
+}
+
 // checkQuietPurge checks that a purge without faults is verified, if the layout allows that. An expired server may
 // still have chunks in L1, and so may one with lost reports, whose index is repaired only by further traffic.
 func (l *layout) checkQuietPurge(job directory.Job) {
@@ -197,12 +267,26 @@ func (l *layout) checkQuietPurge(job directory.Job) {
 		}
 	}
 	l.count("layouts that a purge can inspect")
-	// The store of a server that has left stays unverified, unless a successor has taken over its index.
+	// The store of a server that has left or moved stays unverified, unless a successor has taken over its index.
 	hasLeft := func(store string) bool {
-		id, _, _ := strings.Cut(store, "/")
-		return id != "shared" && !slices.ContainsFunc(l.fleet, func(s *server) bool { return s.id == id })
+		id, backend, _ := strings.Cut(store, "/")
+		if id == "shared" {
+			return len(l.directory().MountingServers(directory.Pool{Backend: backend})) == 0
+		}
+		isInPlace := func(s *server) bool { return s.id == id && !l.moved[s] }
+		return strings.HasPrefix(id, "mp-") && !slices.ContainsFunc(l.fleet, isInPlace)
 	}
-	if progress := job.PurgeProgress; !progress.Verified && !slices.ContainsFunc(progress.Unverified, hasLeft) {
+	progress := job.PurgeProgress
+	missed := slices.Clone(progress.Unverified)
+	for _, obstacle := range progress.Obstacles {
+		missed = append(missed, obstacle.Subject)
+	}
+	// A prefetch can wait behind the timeouts of a dead peer for longer than a purge waits for its report.
+	hasStalled := func(f purge.Finding) bool {
+		return f.Reason == purge.NotVerified && l.server(f.Subject).latest.cache.Counters().LongestStall > 0
+	}
+	if !progress.Verified && !slices.ContainsFunc(missed, hasLeft) &&
+		!slices.ContainsFunc(progress.Warnings, hasStalled) {
 		l.violate("one purge ends verified", "obstacles %v, warnings %v, unverified %q",
 			progress.Obstacles, progress.Warnings, progress.Unverified)
 	}
@@ -243,7 +327,10 @@ func (l *layout) isOverLimit(st *store) bool {
 func (l *layout) reportAbout(st *store) string {
 	d, leader := l.directory(), l.cluster.leader
 	servers := l.serversOf(st)
-	canBeRead := st.adapter == "s3" || slices.ContainsFunc(servers, l.hasWorkingSidecar)
+	// A sidecar that cannot inspect its server's process needs enough of the server's files to confirm the directory.
+	canBeRead := st.adapter == "s3" || slices.ContainsFunc(servers, func(s *server) bool {
+		return l.hasWorkingSidecar(s) && (l.sidecars[s].location == diskscan.SameDirectory || st.filesOf(s) >= 16)
+	})
 	for _, s := range servers {
 		pool, found := pools.Reached(d, s.id, st.adapter)
 		if !found || leader == nil {
@@ -264,23 +351,11 @@ func (l *layout) reportAbout(st *store) string {
 			return "stalled"
 		case report.UnservedBytes > l.limit():
 			return "full of unserved models"
+		case !canBeRead && pools.Unconfirmed(d, pool) != "":
+			return "unconfirmed"
 		case !canBeRead && !d.Scanned(pool):
 			return "never scanned"
-		case st.adapter == "s3" && pool.Instance != "" && l.lacksCommonFile(pool, st):
-			return "nothing (known gap: a private bucket has keys of another pool)"
 		}
 	}
 	return ""
-}
-
-// lacksCommonFile reports whether a pool lacks a file of its store that another pool may have had.
-func (l *layout) lacksCommonFile(pool directory.Pool, st *store) bool {
-	hasSeveralServers := len(l.serversOf(st)) > 1
-	for _, f := range st.files {
-		if (hasSeveralServers || l.writes[f.Object] > 1) &&
-			!pool.Has(l.directory().Chunks(), keyOf(f.Object, l.engines[0].Ranks), new(chunks.Entry)) {
-			return true
-		}
-	}
-	return false
 }

@@ -26,6 +26,8 @@ type store struct {
 	sorted []string
 	// temporary holds the objects of half-written files, by name.
 	temporary map[string]mpmodel.Object
+	// unconfirmed holds the deleted files that the index may still list, because no report has arrived.
+	unconfirmed map[mpmodel.Object]bool
 	// keeps reports whether a delete fails. It may be nil.
 	keeps func(mpmodel.Object) bool
 	// overLimitAt is the latest time at which the store has exceeded its limit.
@@ -40,6 +42,8 @@ type file struct {
 	writer *mpmodel.Config
 	// usedAt is the latest use that the leader has applied while it had the file in its index, or else writtenAt.
 	writtenAt, usedAt time.Duration
+	// isReported is true once the leader has applied such a use.
+	isReported bool
 }
 
 // longAgo is earlier than any time of a run.
@@ -49,6 +53,7 @@ func (l *layout) newStore(adapter, path string) *store {
 	st := &store{
 		w: l.world, name: fmt.Sprint("store-", len(l.stores)), adapter: adapter, path: path,
 		files: map[string]*file{}, temporary: map[string]mpmodel.Object{}, overLimitAt: longAgo,
+		unconfirmed: map[mpmodel.Object]bool{},
 	}
 	st.outsider = mpmodel.New(l.time(), mpmodel.Config{
 		Adapter: adapter, BufferOnly: true, NoEvents: true,
@@ -61,6 +66,16 @@ func (l *layout) newStore(adapter, path string) *store {
 func (st *store) isDirectory() bool { return strings.HasPrefix(st.adapter, "fs") }
 
 func (st *store) bytes() int64 { return int64(len(st.files)) * objectBytes }
+
+// filesOf counts the files that the running process of a server has written and reported.
+func (st *store) filesOf(s *server) (n int) {
+	for _, f := range st.files {
+		if s.process != nil && f.writer == s.process.cache.Config() && f.isReported {
+			n++
+		}
+	}
+	return n
+}
 
 func (st *store) fileName(o mpmodel.Object) string {
 	l := st.w.layout
@@ -90,9 +105,10 @@ func (st *store) record(change mpmodel.Change, writer *mpmodel.Config) {
 	if name := st.fileName(change.Object); change.Added {
 		st.files[name] = &file{Object: change.Object, writer: writer, writtenAt: l.now, usedAt: l.now}
 		l.tenantBytes[change.Salt] += objectBytes
-		l.writes[change.Object]++
+		delete(st.unconfirmed, change.Object)
 	} else {
 		delete(st.files, name)
+		st.unconfirmed[change.Object] = true
 		l.tenantBytes[change.Salt] -= objectBytes
 	}
 	l.notePeaks(st, change.Salt)

@@ -66,9 +66,6 @@ func (sc *storeSidecar) Step(r diskscan.Request) (diskscan.Response, error) {
 		return diskscan.Response{}, errScanKilled
 	}
 	response, err := scans.Step(r)
-	if sc.setup == otherStore && r.Step == diskscan.StepAdd && response.Corrected > 0 {
-		sc.mount.store.knownGap = "a scan of another store"
-	}
 	if sc.w.tracing && r.Step != diskscan.StepWitnesses {
 		sc.w.tracef("the scan of %s sends %s (confirmed: %t) with %d groups and sightings %+v: %+v, error %v",
 			sc.id, r.Step, r.Confirmed, len(r.Keys), r.Sightings, response, err)

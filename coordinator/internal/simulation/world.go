@@ -106,6 +106,9 @@ func (w *world) violate(invariant, format string, args ...any) {
 		detail := fmt.Sprintf(format, args...)
 		w.violation = fmt.Sprintf("violation of %q at %.3fs: %s", invariant, w.now.Seconds(), detail)
 		w.tracef("%s", w.violation)
+		if w.layout != nil {
+			w.layout.traceIndex()
+		}
 	}
 }
 

@@ -115,7 +115,7 @@ func (s *scanCommand) scanRepeatedly(scan diskscan.Scan) error {
 			failures++
 			delay = min(delay, scanRetry.Delay(failures))
 			warnf(s.Command, "%s; retrying in %s", strings.Join(errorLines(err), " "), delay.Round(time.Second))
-		case !result.Confirmed:
+		case !sidecar.Settled():
 			failures++
 			delay = min(delay, scanRetry.Delay(failures))
 		default:

@@ -90,7 +90,8 @@ func (c *clientCommand) collectProblems() []replica.Problem {
 	}
 	for _, other := range c.replicas[1:] {
 		for _, problem := range other.Problems {
-			if problem.Node != other.NodeID || listed[problem.Reason] || observed[[2]string{problem.Code, problem.Node}] {
+			isKnown := listed[problem.Reason] || observed[[2]string{problem.Code, problem.Node}]
+			if problem.Node != other.NodeID || isKnown {
 				continue
 			}
 			listed[problem.Reason] = true

@@ -96,7 +96,7 @@ func TestStatus_ShowsAMembersProblemOnceAndInItsRow(t *testing.T) {
 	start := func(id, duration string) string {
 		return startFakeReplica(t, 200, map[string]string{"/admin/status": `{"node_id":"` + id + `",` +
 			`"leader":{"node_id":"n1"},"nodes":[{"node_id":"n1","reachable":true},{"node_id":"n2","reachable":true}],` +
-			`"problems":[{"code":"replica_stalled","node_id":"n2","urgent":true,"detail":"for ` + duration + `"}]}`}).URL
+			`"problems":[{"code":"replica_stalled","node_id":"n2","urgent":true,"detail":"` + duration + `"}]}`}).URL
 	}
 	_, stdout, _ := kvctrld("status", "--addr", start("n1", "11s")+","+start("n2", "12s"))
 	if !strings.HasPrefix(stdout, "1 problem\n") {

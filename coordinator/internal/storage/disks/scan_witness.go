@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -41,7 +42,10 @@ func (s Scans) judge(pool directory.Pool, r diskscan.Request) (response diskscan
 	if !pools.Supported(s.Directory) {
 		return response, fmt.Errorf("%w: this step needs format level 6", ErrCannotScan)
 	}
-	observation := pools.Observation{Source: pools.Source{Server: r.Instance, Pool: pool}, Certain: r.Confirmed}
+	observation := pools.Observation{
+		Source: pools.Source{Server: r.Instance, Pool: pool}, Certain: r.Confirmed, Repeats: r.Repeats,
+		Adds: r.Unindexed > 0,
+	}
 	for _, seen := range r.Sightings {
 		holder := chunks.Holder{Instance: seen.Server, Backend: seen.Backend, Shared: seen.Shared}
 		source := pools.Source{Server: seen.Server, Pool: directory.PoolOf(&holder)}
@@ -53,6 +57,10 @@ func (s Scans) judge(pool directory.Pool, r diskscan.Request) (response diskscan
 		return err
 	})
 	response.Moved, response.Other = verdict.Moved, verdict.Other
+	// Until the leader has located a server that has just started, the pool may be that of its previous process.
+	server, _ := s.Directory.Server(r.Instance)
+	isNew := s.Now().Sub(time.UnixMicro(int64(server.At))) < time.Minute
+	response.Unsettled = !pools.IsSettled(s.Directory, pool) || isNew && !pools.IsLocated(s.Directory, server)
 	if len(verdict.Predecessors) > 0 {
 		response.Previous = verdict.Predecessors[0].Instance
 	}
@@ -60,6 +68,23 @@ func (s Scans) judge(pool directory.Pool, r diskscan.Request) (response diskscan
 		err = s.removeDuplicates(pool)
 	}
 	return response, err
+}
+
+// markProven records that a confirmed scan has checked the keys that earlier scans have added.
+func (s Scans) markProven(pool directory.Pool) error {
+	layout := topology.Of(s.Directory)
+	update := topology.Update{Revision: layout.Revision()}
+	for _, a := range pools.Attachments(layout, pool) {
+		if a.Unproven {
+			a.Unproven = false
+			update.Changes = append(update.Changes, topology.Change{Action: topology.Attach, Attachment: a})
+		}
+	}
+	if len(update.Changes) == 0 {
+		return nil
+	}
+	_, err := s.Commit(topology.Encode(update))
+	return err
 }
 
 // Settle commits what a listing or scan has shown about the servers that share its store. commit must return once d has
@@ -115,6 +140,19 @@ func (s Scans) overlapping(pool directory.Pool) func(*chunks.Entry) bool {
 			}
 			return overlaps[other]
 		})
+	}
+}
+
+// othersOf returns a function that reports whether another running server of a shared pool has reported a placement, so
+// that the scan of a provisional server says nothing about it. It returns nil unless the server is provisional.
+func (s Scans) othersOf(server string, pool directory.Pool) func(chunks.Placement) bool {
+	adapter := topology.Adapter{Server: server, Type: topology.Type(pool.Backend), Shared: pool.Instance == ""}
+	if a, _ := topology.Of(s.Directory).Find(adapter); !a.Provisional {
+		return nil
+	}
+	return func(p chunks.Placement) bool {
+		return p.Tier == chunks.L2 && directory.PoolOf(&p.Holder) == pool && p.Instance != server &&
+			s.Directory.IsActive(p.Instance)
 	}
 }
 

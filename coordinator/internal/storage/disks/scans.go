@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
@@ -72,8 +73,10 @@ func (s Scans) Target(instance, adapter, dir string, paths map[string][]string) 
 		Adapter: adapter, Shared: pool.Instance == "", IP: server.IP, HTTPPort: server.HTTPPort,
 		BasePath: joinPaths(paths[adapter]), Losses: s.Directory.RepairState().Losses, Processes: s.processes(pool),
 	}
-	target.Witnesses = pools.Supported(s.Directory)
-	target.Incomplete = !s.Directory.Scanned(pool)
+	target.Servers, target.Witnesses = len(s.Directory.MountingServers(pool)), pools.Supported(s.Directory)
+	isUnproven := func(a topology.Attachment) bool { return a.Unproven }
+	target.Incomplete = !s.Directory.Scanned(pool) ||
+		slices.ContainsFunc(pools.Attachments(topology.Of(s.Directory), pool), isUnproven)
 	return target, err
 }
 
@@ -136,10 +139,11 @@ func (s Scans) Keys(instance string, target diskscan.Target, emit func(*diskscan
 	isReported := func(p chunks.Placement) bool {
 		return p.Tier == chunks.L2 && directory.PoolOf(&p.Holder) == pool && p.Incarnation != 0
 	}
+	isOwn := func(p chunks.Placement) bool { return isReported(p) && p.Instance == instance }
 
 	type groupID struct {
 		diskscan.Family
-		current, reported bool
+		current, reported, own bool
 	}
 	var groups []*diskscan.Group
 	byID := map[groupID]*diskscan.Group{}
@@ -158,10 +162,11 @@ func (s Scans) Keys(instance string, target diskscan.Target, emit func(*diskscan
 		if table.Find(key, &entry) {
 			id.current = slices.ContainsFunc(entry.Placements, isRunning)
 			id.reported = slices.ContainsFunc(entry.Placements, isReported)
+			id.own = slices.ContainsFunc(entry.Placements, isOwn)
 		}
 		group := byID[id]
 		if group == nil {
-			group = &diskscan.Group{Family: id.Family, Current: id.current, Reported: id.reported}
+			group = &diskscan.Group{Family: id.Family, Current: id.current, Reported: id.reported, Own: id.own}
 			byID[id] = group
 			groups = append(groups, group)
 		}
@@ -253,7 +258,7 @@ func (s Scans) correct(repair directory.Repair, r diskscan.Request) (diskscan.Re
 	}
 	var rejected int64
 	var entry chunks.Entry
-	isElsewhere := s.overlapping(repair.Pool)
+	isElsewhere, isOthers := s.overlapping(repair.Pool), s.othersOf(r.Instance, repair.Pool)
 	indexOf := map[chunks.Family]int{}
 	for _, g := range r.Keys {
 		for i, hash := range g.Hashes {
@@ -261,6 +266,10 @@ func (s Scans) correct(repair directory.Repair, r diskscan.Request) (diskscan.Re
 			if repair.Step == directory.Add && isElsewhere != nil && s.Directory.Chunks().Find(key, &entry) &&
 				isElsewhere(&entry) {
 				continue // The file must count only once toward its tenant's quota.
+			}
+			if repair.Step == directory.Remove && isOthers != nil && s.Directory.Chunks().Find(key, &entry) &&
+				slices.ContainsFunc(entry.Placements, isOthers) {
+				continue
 			}
 			family, rankIndex := key.Family()
 			if repair.Step == directory.Add && !s.Directory.AdmitFamily(&family, 1) {
@@ -305,6 +314,9 @@ func (s Scans) end(repair directory.Repair, r diskscan.Request) (diskscan.Respon
 		repair.Scan = r.Leftovers == 0 && pools.Overlap(s.Directory, repair.Pool) == ""
 	}
 	response, err := s.commit(repair)
+	if err == nil && r.Step == diskscan.StepFinish {
+		err = s.markProven(repair.Pool)
+	}
 	if err == nil && r.Leftovers > 0 && s.Directory.Scanned(repair.Pool) {
 		_, err = s.Commit(coordinator.EncodeLost(repair.Holder(), nil)) // This ends the record of an earlier scan.
 	}

@@ -3,7 +3,8 @@
 // Each pass closes the rounds whose deletes have been reported (outcome.go). It then asks each reason to evict for its
 // goals: idle expiry and pool limits (pools.go), and tenant quotas (quota.go). It selects victims for those goals
 // (selection.go) from queues of old chunks (queue.go), and sends the deletes of each reason as one round (round.go). It
-// spares the chunks that may belong to another fleet (unserved.go), and lets scans check its deletes (assumed.go).
+// spares the chunks that may belong to another fleet (unserved.go) or be in another store (doubts.go), and lets scans
+// check its deletes (assumed.go).
 //
 // The planner remembers only its own requests, and a new leader starts without them. coordinator/servers/DESIGN.md
 // explains the decisions.
@@ -20,6 +21,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
@@ -94,6 +96,8 @@ type goal struct {
 	probed []directory.Pool
 	// spared holds the unserved models, which the goal must not evict.
 	spared map[string]bool
+	// group is the part of its pool that a limit reduces, or nil.
+	group *group
 }
 
 func (g *goal) stillHolds() bool { return g.holds == nil || g.holds() }
@@ -133,8 +137,9 @@ type planner struct {
 	// warnedAt is the time of the latest warning about such deletes.
 	warnedAt time.Time
 
-	// policies holds those of the current pass.
+	// policies and layout are those of the current pass.
 	policies l2policy.Policies
+	layout   *topology.Layout
 	unserved unserved
 	// corrections is the number of keys that repairs had added or removed at the previous pass.
 	corrections uint64
@@ -220,7 +225,7 @@ func (p *planner) pass() {
 func (p *planner) planRounds(checksAll bool) (rounds []*round) {
 	p.queues.beginPass(p.Directory.Chunks(), p.Now())
 	p.queues.observeRepairs(p.Directory.RepairState())
-	p.policies = p.currentPolicies()
+	p.policies, p.layout = p.currentPolicies(), topology.Of(p.Directory)
 	p.updateUnserved()
 	reasons := []func(*selection) []*goal{p.limitGoals}
 	if checksAll {

@@ -4,6 +4,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -98,6 +99,7 @@ func (p *planner) limitGoals(s *selection) (goals []*goal) {
 	}
 	list := ListPools(p.Directory.Chunks(), capacities)
 	limits := p.policies.Limits(Describe(p.Directory, list))
+	writers := sync.OnceValue(p.writersByPool)
 	for i, usage := range list {
 		limit := limits[i].Bytes
 		if spared := p.unserved.byPool[usage.Pool]; spared != nil && spared.bytes > limit {
@@ -106,8 +108,13 @@ func (p *planner) limitGoals(s *selection) (goals []*goal) {
 		if limit == 0 || usage.Bytes <= limit/100*preparePercent {
 			continue
 		}
+		var largest *group
 		if usage.Bytes > limit {
-			p.poolState(usage.Pool).markOver(p.Now())
+			state := p.poolState(usage.Pool)
+			largest = p.largestGroup(state, writers()[usage.Pool])
+			if usage.Bytes -= list[i].Bytes - largest.bytes; usage.Bytes > limit {
+				state.markOver(p.Now())
+			}
 		}
 		remaining := usage.Bytes - leaving[usage.Pool].bytes
 		g := &goal{
@@ -115,6 +122,7 @@ func (p *planner) limitGoals(s *selection) (goals []*goal) {
 			want:   amount{bytes: remaining - int64(float64(limit)*targetPercent/100)},
 			pools:  map[directory.Pool]int64{usage.Pool: usage.Keys},
 			spared: p.unserved.models,
+			group:  largest,
 		}
 		p.queues.prepare(g)
 		if remaining > limit && leaving[usage.Pool].copies < maxVictimsPerRound && s.canDeleteInPool(g) {

@@ -116,9 +116,11 @@ func (q *queue) canGrow() bool {
 
 func (qs *queues) mayScan() bool { return qs.credit > 0 }
 
+func (qs *queues) chargeScan() { qs.credit -= max(qs.rows, minScanRows) }
+
 // scan runs the queries on the table.
 func (qs *queues) scan(queries []*oldest.Query, env *Env) {
-	qs.credit -= max(qs.rows, minScanRows)
+	qs.chargeScan()
 	qs.table.ScanOldest(queries, env.minute(qs.now), func() bool { return !env.stopping() })
 }
 

@@ -3,6 +3,7 @@ package evict
 import (
 	"maps"
 	"slices"
+	"sync"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -45,14 +46,20 @@ func (p *planner) quotaGoals(s *selection) (goals []*goal) {
 		deletableBytes[u.Salt] += u.Bytes
 	}
 
+	unproven := sync.OnceValue(p.unprovenByTenant)
 	for _, salt := range slices.Sorted(maps.Keys(bySalt)) {
 		g, quota := bySalt[salt], d.EffectiveQuota(salt)
 		for pool := range g.pools {
-			spared := p.unserved.byTenant[goalPool{goal: g.goalID, Pool: pool}]
-			g.want.copies -= spared.copies
-			deletableBytes[salt] -= spared.bytes
+			id := goalPool{goal: g.goalID, Pool: pool}
+			for _, spared := range []amount{p.unserved.byTenant[id], unproven()[id]} {
+				g.want.copies -= spared.copies
+				deletableBytes[salt] -= spared.bytes
+			}
 		}
 		if !p.exceeds(quota, deletableBytes[salt]) {
+			continue
+		}
+		if repeated, ok := p.duplicates(g); !ok || !p.exceeds(quota, deletableBytes[salt]-repeated.bytes) {
 			continue
 		}
 		if quota > 0 {

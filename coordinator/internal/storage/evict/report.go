@@ -32,6 +32,8 @@ type poolState struct {
 	isOver           bool
 	overSince        time.Time
 	onlyPinnedRemain bool
+	// doubtedSince holds the time from which each provisional server has formed a group.
+	doubtedSince map[string]time.Time
 
 	// failure describes the latest failure since evictedAt, or is nil.
 	failure *l2policy.Stall

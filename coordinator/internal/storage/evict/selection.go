@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
 const (
@@ -143,6 +144,9 @@ func (s *selection) victimsOf(g *goal, scope *oldest.Scope, c oldest.Candidate) 
 				goal: g, table: s.queues.table, candidate: c,
 			}
 			if _, included := g.pools[v.pool]; !included || s.inFlight[v.id()].goal != nil {
+				continue
+			}
+			if !g.group.includes(placement.Instance) || s.isUnproven(writerOf(&placement.Holder)) {
 				continue
 			}
 			v.deleter = s.chooseDeleter(g.reason, placement.Instance, v.pool, entry.Hash)
@@ -281,6 +285,12 @@ func (s *selection) chooseDeleter(why reason, writerID string, pool directory.Po
 	candidates, cached := s.poolServers[pool.Backend]
 	if !cached {
 		candidates = slices.DeleteFunc(pools.Deleters(s.Directory, pool), suspended)
+		if confirmed := slices.DeleteFunc(slices.Clone(candidates), func(server directory.Server) bool {
+			a, _ := s.layout.Find(topology.Adapter{Server: server.ID, Type: topology.Type(pool.Backend), Shared: true})
+			return !a.Confirmed
+		}); len(confirmed) > 0 {
+			candidates = confirmed // Another server may have its own copy, in another store.
+		}
 		s.poolServers[pool.Backend] = candidates
 	}
 	if len(candidates) == 0 {

@@ -5,11 +5,10 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
 )
 
-// minEvidence is the number of witnesses that a store must have before another pool is taken for the same store. Fewer
-// could be a popular prompt that both have cached.
-const minEvidence = 4
+const minEvidence = diskscan.MinWitnesses
 
 // Sighting says how many of a source's witnesses a store has.
 type Sighting struct {
@@ -19,6 +18,9 @@ type Sighting struct {
 
 // Holds reports whether the store has nearly all witnesses. The others may have been deleted since they were chosen.
 func (s Sighting) Holds() bool { return s.Keys > 0 && 10*s.Present >= 9*s.Keys }
+
+// IsAmbiguous reports whether the store has the witnesses, but they are too few to mean anything.
+func (s Sighting) IsAmbiguous() bool { return s.Holds() && s.Keys < minEvidence }
 
 // holdsAll is the stricter test for joining shared pools. Two zones can have nearly the same chunks, and a pool that
 // one observation splits must not be merged by the next.
@@ -32,6 +34,10 @@ type Observation struct {
 	Sightings []Sighting
 	// Elsewhere lists the servers of the same pool that are known to use another store.
 	Elsewhere []string
+	// Alike lists those that are known to use this one.
+	Alike []string
+	// Repeats is true if the observer looks again until the pool is settled, and Adds if it is about to index files.
+	Repeats, Adds bool
 	// Listed is true for a listing. The leader compares it with that of every other server, so it need not conclude
 	// anything from missing witnesses, whose delete events may have been lost.
 	Listed bool
@@ -64,17 +70,24 @@ func Judge(d *directory.Directory, o Observation) Verdict {
 		case slices.Contains(o.Elsewhere, s.Server):
 		case s.Holds():
 			j.present = append(j.present, s.Server)
+		case 2*s.Present >= s.Keys && j.isConfirmed(o.Server) && j.isConfirmed(s.Server):
+			// Unreported deletes are more likely than another store.
 		default:
 			j.absent = append(j.absent, s.Server)
 		}
 	}
-	if o.Pool.Instance == "" && (o.Certain || !j.lacksOwn) {
+	if o.Pool.Instance == "" && (o.Certain || j.hasOwn || !o.Repeats && !j.lacksOwn) {
 		j.regroup()
 	}
 	j.judgeOtherPools()
-	if o.Certain {
-		j.edit(adapterOf(o.Server, o.Pool), func(a *topology.Attachment) { a.Observed = true })
+	own := adapterOf(o.Server, o.Pool)
+	if o.Repeats && own.Shared {
+		j.markProvisional(j.find(own).Backend)
 	}
+	j.edit(own, func(a *topology.Attachment) {
+		a.Observed = a.Observed || o.Certain
+		a.Unproven = a.Unproven || !o.Certain && o.Repeats && o.Adds
+	})
 	j.verdict.Update = j.update()
 	return j.verdict
 }
@@ -101,11 +114,20 @@ func (j *judge) sameStores() (same []directory.Pool) {
 		}
 	}
 	for _, s := range j.others {
-		if keys[s.Pool] >= minEvidence && !refuted[s.Pool] && !slices.Contains(same, s.Pool) {
+		if keys[s.Pool] >= j.neededFor(s.Pool) && !refuted[s.Pool] && !slices.Contains(same, s.Pool) {
 			same = append(same, s.Pool)
 		}
 	}
 	return same
+}
+
+// neededFor returns the number of witnesses that another shared pool needs to be merged. If it is in use, a mistake
+// would apply one limit to two stores, and later observations will have more evidence.
+func (j *judge) neededFor(pool directory.Pool) int64 {
+	if len(j.directory.MountingServers(pool)) > 0 {
+		return MinProof
+	}
+	return minEvidence
 }
 
 // regroup makes the observed shared pool consist of the servers that write to the observed store.
@@ -117,13 +139,17 @@ func (j *judge) regroup() {
 	here := append([]string{j.Server}, j.present...)
 	backend := j.Pool.Backend
 	// A store that lacks the observer's own keys was cleaned up, so it says nothing about the absent servers.
-	contradicts := len(j.Elsewhere) > 0 || !j.lacksOwn && (j.hasOwn || len(j.present) > 0 || len(same) > 0)
+	// Nor does one that has nobody's keys, unless a sidecar would go on to remove those from the index.
+	isStranger := j.Certain && j.Repeats && !j.isConfirmed(j.Server)
+	contradicts := len(j.Elsewhere) > 0 ||
+		!j.lacksOwn && (j.hasOwn || len(j.present) > 0 || len(same) > 0 || isStranger)
 	switch running := j.countActive(j.absent); {
 	case !contradicts || len(j.absent) == 0:
 	case len(same) > 0:
 		backend, same = same[0].Backend, same[1:]
 		j.moveServers(here, j.Pool.Backend, backend)
-	case running > j.countActive(here): // The larger group keeps the name, and the servers without witnesses.
+	case running > j.countActive(here), running > 0 && j.isNewcomer():
+		// The established or else the larger group keeps the name, and the servers without witnesses.
 		backend = j.unusedBackend(topology.Type(backend))
 		j.moveServers(here, j.Pool.Backend, backend)
 	case running > 0:
@@ -139,13 +165,30 @@ func (j *judge) regroup() {
 		j.verdict.Moved = true
 	}
 	for _, s := range j.others {
-		if s.Pool.Instance == "" && s.holdsAll() && (s.Keys >= minEvidence || j.backendOf(s.Source) == backend) {
+		if s.Pool.Instance == "" && s.holdsAll() &&
+			(s.Keys >= j.neededFor(s.Pool) && !j.lacksPartnerOf(s) || j.backendOf(s.Source) == backend) {
 			j.moveServers([]string{s.Server}, s.Pool.Backend, backend)
-			here = append(here, s.Server)
 		}
 	}
-	j.confirm(backend, here)
+	if j.Certain && !j.lacksOwn {
+		j.confirm(backend)
+	}
 }
+
+// lacksPartnerOf reports whether the store lacks the keys of a server that is confirmed to share another's store.
+func (j *judge) lacksPartnerOf(of Sighting) bool {
+	isConfirmed := func(s Sighting) bool { return j.find(adapterOf(s.Server, s.Pool)).Confirmed }
+	return isConfirmed(of) && slices.ContainsFunc(j.others, func(s Sighting) bool {
+		return s.Pool == of.Pool && !s.Holds() && isConfirmed(s)
+	})
+}
+
+// isNewcomer reports whether an absent server is confirmed, and the observer is not.
+func (j *judge) isNewcomer() bool {
+	return !j.isConfirmed(j.Server) && slices.ContainsFunc(j.absent, j.isConfirmed)
+}
+
+func (j *judge) isConfirmed(server string) bool { return j.find(adapterOf(server, j.Pool)).Confirmed }
 
 func (j *judge) backendOf(s Source) string { return j.find(adapterOf(s.Server, s.Pool)).Backend }
 
@@ -170,23 +213,6 @@ func (j *judge) moveServers(servers []string, from, to string) {
 	}
 }
 
-// confirm records which servers of a shared pool the observation has seen together. It replaces earlier confirmations,
-// which may have come from another store.
-func (j *judge) confirm(backend string, servers []string) {
-	if !j.Certain || j.lacksOwn {
-		return
-	}
-	seen := map[string]bool{}
-	for _, id := range servers {
-		seen[id] = true
-	}
-	for _, a := range j.attachments() {
-		if a.Shared && a.Backend == backend {
-			j.edit(a.Adapter, func(a *topology.Attachment) { a.Confirmed = seen[a.Server] })
-		}
-	}
-}
-
 // judgeOtherPools handles the sightings in which at least one side is private.
 func (j *judge) judgeOtherPools() {
 	own := adapterOf(j.Server, j.Pool)
@@ -200,7 +226,7 @@ func (j *judge) judgeOtherPools() {
 		case !s.Holds() && j.Certain && !j.lacksOwn:
 			j.clearOverlap(own, s.Server)
 			j.clearOverlap(other, j.Server)
-		case !s.Holds() || s.Keys < minEvidence:
+		case !s.Holds() || s.Keys < minEvidence && (inUse || !j.haveSameLocation(own, other)):
 		case inUse && s.Server == j.Server: // A server writes each chunk to all of its adapters.
 		case inUse:
 			j.recordOverlap(own, other)
@@ -209,6 +235,10 @@ func (j *judge) judgeOtherPools() {
 			j.inherit(own, s.Source)
 		}
 	}
+}
+
+func (j *judge) haveSameLocation(a, b topology.Adapter) bool {
+	return j.find(a).Location != "" && j.find(a).Location == j.find(b).Location
 }
 
 func (j *judge) clearOverlap(adapter topology.Adapter, with string) {
@@ -246,8 +276,10 @@ func (j *judge) inherit(own topology.Adapter, s Source) {
 			j.verdict.Moved = true
 		}
 	case s.Pool.Instance != "":
-		j.verdict.Predecessors = append(j.verdict.Predecessors, s.Pool)
-		j.verdict.Moved = true
+		if _, registered := j.directory.Server(s.Server); !registered { // A registered server keeps its index.
+			j.verdict.Predecessors = append(j.verdict.Predecessors, s.Pool)
+			j.verdict.Moved = true
+		}
 	case len(j.directory.MountingServers(s.Pool)) == 0 && slices.Contains(j.sameStores(), s.Pool):
 		j.merge(s.Pool.Backend, j.find(own))
 		j.verdict.Moved = true
@@ -262,9 +294,11 @@ func StillValid(d *directory.Directory, o Observation) Observation {
 		exists[Source{Server: w.Server, Pool: OfWriter(w)}] = true
 	}
 	o.Sightings = slices.DeleteFunc(slices.Clone(o.Sightings), func(s Sighting) bool { return !exists[s.Source] })
-	o.Elsewhere = slices.DeleteFunc(slices.Clone(o.Elsewhere), func(id string) bool {
+	hasLeft := func(id string) bool {
 		_, mounts := d.MountingServer(id, o.Pool)
 		return !mounts
-	})
+	}
+	o.Elsewhere = slices.DeleteFunc(slices.Clone(o.Elsewhere), hasLeft)
+	o.Alike = slices.DeleteFunc(slices.Clone(o.Alike), hasLeft)
 	return o
 }

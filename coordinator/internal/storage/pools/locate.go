@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
@@ -107,14 +108,15 @@ func (l *locator) attach(adapter topology.Adapter, report Report) {
 	previous := l.find(adapter)
 	locations := report.Locations[adapter.Type]
 	a := previous
-	a.Registration, a.Count, a.Confirmed = report.Server.Lease, int64(len(locations)), false
+	a.Registration, a.Count = report.Server.Lease, int64(len(locations))
 	if i := l.positionOf(adapter); i < len(locations) {
 		a.Location = locations[i][:min(len(locations[i]), codec.MaxName)]
 	}
 
 	action := topology.Attach
 	if !mayBeSame(previous.Location, a.Location) {
-		action, a.Observed, a.SharesWith = topology.Relocate, false, ""
+		action, a.SharesWith = topology.Relocate, ""
+		a.Observed, a.Confirmed, a.Provisional = false, false, false
 	}
 	if a.Shared {
 		hasEvidence := previous.Observed || previous.Confirmed || previous.Backend != a.Type
@@ -122,11 +124,15 @@ func (l *locator) attach(adapter topology.Adapter, report Report) {
 			a.Backend = l.backendAt(a)
 		}
 		l.claim(a)
+		if l2adapter.CanList(a.Type) { // The leader lists the bucket after each start.
+			a.Provisional = !a.Confirmed
+		}
 	}
 
 	// A server with a single adapter of this type has changed "shared" if it is known under the other setting.
 	old := l.find(topology.Adapter{Server: a.Server, Type: a.Type, Shared: !a.Shared})
-	isKnown := old.Registration != 0 || l.sources[Source{Server: a.Server, Pool: poolOf(old)}]
+	_, isMarked := l.directory.IncompletePool(poolOf(old))
+	isKnown := old.Registration != 0 || l.sources[Source{Server: a.Server, Pool: poolOf(old)}] || isMarked && !old.Shared
 	converts := isKnown && a.Count <= 1 && CountVisible(l.directory, a.Server, a.Type) == 1 &&
 		mayBeSame(old.Location, a.Location)
 	if converts {

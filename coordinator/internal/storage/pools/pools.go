@@ -73,6 +73,17 @@ func adapterOf(server string, pool directory.Pool) topology.Adapter {
 	return topology.Adapter{Server: server, Type: topology.Type(pool.Backend), Shared: pool.Instance == ""}
 }
 
+// Attachments returns the records of a pool's adapters, including those of departed servers.
+func Attachments(layout *topology.Layout, pool directory.Pool) []topology.Attachment {
+	if pool.Instance == "" {
+		return layout.Members(pool.Backend)
+	}
+	if a, recorded := layout.Find(adapterOf(pool.Instance, pool)); recorded {
+		return []topology.Attachment{a}
+	}
+	return nil
+}
+
 // Reached returns the pool that a request for an adapter type reaches on a server. LMCache picks the server's first
 // adapter of that type.
 func Reached(d *directory.Directory, server, adapterType string) (pool directory.Pool, found bool) {

@@ -73,12 +73,18 @@ func Witnesses(d *directory.Directory, server string, pool directory.Pool) (witn
 	for i, query := range queries {
 		w := &witnesses[i]
 		candidates, _ := query.Result()
+		attachment, _ := topology.Of(d).Find(adapterOf(w.Server, w.Pool))
+		isUnproven := attachment.Unproven // What its sidecar has found may be in another store.
+		isReported := func(p chunks.Placement) bool { return p.Instance == w.Server && p.Incarnation != 0 }
 		for _, candidate := range candidates {
 			entries := table.CandidateEntries(&query.Scope, candidate, 0)
 			if len(entries) == 0 {
 				continue
 			}
 			key := entries[0].Key
+			if isUnproven && !slices.ContainsFunc(entries[0].Placements, isReported) {
+				continue
+			}
 			if w.Pool == pool || table.Find(key, &all) && !slices.ContainsFunc(all.Placements, reportedHere) {
 				w.Keys = append(w.Keys, key)
 			}

@@ -59,8 +59,11 @@ type Attachment struct {
 	Count int64
 	// Observed is true once the store has been listed or scanned through this server.
 	Observed bool
-	// Confirmed is true if the latest listing or scan of a shared pool contained this server's writes.
-	Confirmed bool
+	// Confirmed is true for the servers of a shared pool that listings or scans have shown to use one store.
+	// Provisional is true for the others, if a further listing or scan is going to check them.
+	Confirmed, Provisional bool
+	// Unproven is true if a sidecar has indexed files before anything showed that its directory is this server's.
+	Unproven bool
 	// SharesWith is the ID of a server that writes to the same store although not both declare it as shared, or "".
 	SharesWith string
 }
@@ -137,6 +140,20 @@ func (l *Layout) Attachments() []Attachment {
 		}
 		return -1
 	})
+}
+
+// Members returns the records of a shared pool, sorted by server.
+func (l *Layout) Members(backend string) (members []Attachment) {
+	if l == nil {
+		return nil
+	}
+	for _, a := range l.attachments {
+		if a.Shared && a.Backend == backend {
+			members = append(members, a)
+		}
+	}
+	slices.SortFunc(members, func(a, b Attachment) int { return strings.Compare(a.Server, b.Server) })
+	return members
 }
 
 // HasServed reports whether a server of this fleet has ever stored or read a chunk of a model. Before the first

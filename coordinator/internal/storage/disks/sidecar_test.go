@@ -1,0 +1,119 @@
+package disks
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
+)
+
+type noPurges struct{ diskscan.Purges }
+
+func (noPurges) Running() (bool, error) { return false, nil }
+
+// sidecar returns a sidecar of the server that has mounted path.
+func (d *disk) sidecar(path string, location diskscan.Location) *diskscan.Sidecar {
+	return &diskscan.Sidecar{
+		Scan: diskscan.Scan{
+			Cluster: d, Instance: d.id, Locate: func(diskscan.Target) diskscan.Location { return location },
+			Now: func() time.Time { return d.now }, Sleep: func(pause time.Duration) { d.now = d.now.Add(pause) },
+		},
+		Open: func() (diskscan.Directory, error) { return diskscan.Open(path) }, Purges: noPurges{},
+	}
+}
+
+// wantScan runs a sidecar once.
+func (f *fleet) wantScan(sidecar *diskscan.Sidecar, confirmed, settled bool) {
+	f.t.Helper()
+	result, err := sidecar.Run(f.t.Context())
+	if err != nil || result.Confirmed != confirmed || sidecar.Settled() != settled {
+		f.t.Errorf("got %+v, settled: %t, error %v; want confirmed: %t, settled: %t",
+			result, sidecar.Settled(), err, confirmed, settled)
+	}
+}
+
+func (d *disk) wantUnconfirmed(want string) {
+	d.t.Helper()
+	pool, _ := pools.Reached(d.Directory, d.id, "fs")
+	if got := pools.Unconfirmed(d.Directory, pool); got != want {
+		d.t.Errorf("got the unconfirmed server %q in the pool of %s, want %q", got, d.id, want)
+	}
+}
+
+func TestSidecar_NeedsTheServersOwnFilesAsProof(t *testing.T) {
+	f := newFleet(t)
+	a := f.startWithDisk("a")
+	f.run(5 * time.Second)
+	a.write(keys(0, 20)...)
+	sidecar := a.sidecar(a.path, diskscan.SamePath)
+	f.wantScan(sidecar, false, false)
+	f.wantPools(map[string]int{"a/fs": 20})
+	a.store(keys(20, 27)...)
+	f.wantScan(sidecar, false, false)
+	a.wantUnconfirmed("a")
+
+	a.store(key(27))
+	f.wantScan(sidecar, true, true)
+	a.wantUnconfirmed("")
+}
+
+func TestSidecar_OnAnotherVolumeNeverConfirmsIt(t *testing.T) {
+	f := newFleet(t)
+	a, b := f.mount("a", t.TempDir(), "/nfs", true), f.mount("b", t.TempDir(), "/nfs", true)
+	f.run(5 * time.Second)
+	a.write(keys(0, 10)...)
+	a.store(keys(10, 30)...)
+	sidecar := b.sidecar(a.path, diskscan.SamePath)
+	f.wantScan(sidecar, false, false)
+	b.store(keys(30, 40)...)
+	if _, err := sidecar.Run(t.Context()); !errors.Is(err, diskscan.ErrWrongDirectory) {
+		t.Errorf("got the error %v, want %v", err, diskscan.ErrWrongDirectory)
+	}
+	f.wantPools(map[string]int{"shared/fs": 30})
+}
+
+func TestSidecar_KeepsLookingUntilTheStoresHaveFiles(t *testing.T) {
+	for _, sameStore := range []bool{true, false} {
+		f := newFleet(t)
+		dirs := []string{t.TempDir(), t.TempDir()}
+		want := map[string]int{"shared/fs": 10, "shared/fs#2": 12}
+		if sameStore {
+			dirs[1], want = dirs[0], map[string]int{"shared/fs": 22}
+		}
+		a, b := f.mount("a", dirs[0], "/nfs", true), f.mount("b", dirs[1], "/nfs", true)
+		f.run(5 * time.Second)
+		sidecar := a.sidecar(a.path, diskscan.SameDirectory)
+		f.wantScan(sidecar, true, false)
+		a.wantUnconfirmed("b")
+
+		a.store(keys(0, 10)...)
+		b.store(keys(10, 22)...)
+		f.wantScan(sidecar, true, true)
+		f.wantPools(want)
+		a.wantUnconfirmed("")
+	}
+}
+
+func TestSidecar_OfANewStoreLeavesThePoolsKeysAlone(t *testing.T) {
+	f := newFleet(t)
+	a, b := f.mount("a", t.TempDir(), "/nfs", true), f.mount("b", t.TempDir(), "/nfs", true)
+	f.run(5 * time.Second)
+	a.store(keys(0, 20)...)
+	a.scan()
+	b.write(keys(20, 50)...)
+	f.wantScan(b.sidecar(b.path, diskscan.SameDirectory), true, true)
+	f.wantPools(map[string]int{"shared/fs": 20, "shared/fs#2": 30})
+}
+
+func TestSidecar_PostponesTheFewKeysOfAnotherPool(t *testing.T) {
+	f := newFleet(t)
+	dir := t.TempDir()
+	a, b := f.mount("a", dir, "/nfs", false), f.mount("b", dir, "/nfs", false)
+	f.run(5 * time.Second)
+	a.store(keys(0, 10)...)
+	b.store(keys(10, 13)...)
+	f.wantScan(a.sidecar(dir, diskscan.SameDirectory), true, true)
+	f.wantPools(map[string]int{"a/fs": 10, "b/fs": 3})
+}

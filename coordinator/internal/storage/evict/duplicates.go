@@ -1,0 +1,47 @@
+package evict
+
+import (
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+)
+
+// duplicates returns the part of a tenant's usage that repeats a file, because servers that share a store without
+// declaring it have each reported that file. ok is false if the budget for scans does not allow the count now.
+func (p *planner) duplicates(g *goal) (repeated amount, ok bool) {
+	overlapping := map[directory.Pool]bool{}
+	for pool := range g.pools {
+		other := pools.Overlap(p.Directory, pool)
+		if other == "" {
+			continue
+		}
+		overlapping[pool] = true
+		if theirs, found := pools.Reached(p.Directory, other, topology.Type(pool.Backend)); found {
+			overlapping[theirs] = true // Its own record may be newer than the evidence.
+		}
+	}
+	if len(overlapping) < 2 {
+		return amount{}, true
+	}
+	if !p.queues.mayScan() {
+		return amount{}, false
+	}
+	p.queues.chargeScan()
+	seen := map[string]bool{} // the adapter types that have the current key
+	keepGoing := func() bool { return !p.stopping() }
+	for entry := range p.Directory.Chunks().Oldest(map[string]bool{g.salt: true}, keepGoing) {
+		clear(seen)
+		for _, placement := range entry.Placements {
+			if placement.Tier != chunks.L2 || !overlapping[directory.PoolOf(&placement.Holder)] {
+				continue
+			}
+			if adapterType := topology.Type(placement.Backend); seen[adapterType] {
+				repeated.add(&victim{size: placement.Size})
+			} else {
+				seen[adapterType] = true
+			}
+		}
+	}
+	return repeated, true
+}
