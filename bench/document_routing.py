@@ -96,12 +96,14 @@ Command: `make bench LEGS=routers TRACE=FILE AGENT_TRACE='traces/*.json'`
 Each cell has the hit rate that `kvctrld estimate` predicts for the workload of the first seed, and the one that vllm-router reached.
 Here, `kv_aware` uses kvctrl.
 
-| Case | Replicas | `kvctrl_vllm_router` / `kv_aware` | `router_history` / `cache_aware` | `session_affinity` / `consistent_hash` | Positive verdict |
+| Case | Replicas | `kvctrl_vllm_router` / `kv_aware` | `vllm_router_history` / `cache_aware` | `session_affinity` / `consistent_hash` | Positive verdict |
 |---|---|---|---|---|---|
 {estimates}
 
-`router_history` and the verdict assume a history router that weighs load as well as `kvctrl` does. `cache_aware` stays with its cache
-for longer, so it can have 5 points more hits, and yet lower goodput than `kv_aware`.
+The measured verdict applies the [same rule](reference/estimate.md#the-model) to the real router at the table's rate. The second seed's
+estimates were within 2.5 points too, except for agents without L2, whose fleet it saturates. There they were up to 8.4 points too low,
+and the verdict for one replica was wrongly positive: the benchmark's agents wait for each response, while the estimate keeps the
+recorded times.
 
 These commands print the estimates of the first row:
 
@@ -169,17 +171,27 @@ def case_table(leg: dict[str, Any], case: str) -> str:
     return "\n".join([f"| {CASES[case]} | Replicas | Goodput | Hit rate at {mean(rates):.1f}/s | p90 wait |", "|---" * 5 + "|", *lines, "", ""])
 
 
+def measured_verdict(found: dict[str, float], case: str, replicas: int) -> bool:
+    """Applies the rule of kvctrld estimate's verdict to what vllm-router reached with and without kvctrl."""
+    (our_hits, our_wait), (their_hits, their_wait) = (
+        [found[router_row_name(case, replicas, setup, 1, figure)] for figure in ("hit_rate", "wait_p90_seconds")]
+        for setup in ("kv_aware+kvctrl", "cache_aware"))
+    saves_work = our_hits - their_hits >= 0.05 * (100 - their_hits)
+    return their_wait >= max(1.5 * our_wait, our_wait + 0.25) or saves_work and our_wait < max(1.5 * their_wait, their_wait + 0.25)
+
+
 def estimate_table(leg: dict[str, Any]) -> str:
     """Returns the rows that compare kvctrld estimate with vllm-router on the workloads of the first seed."""
     found, lines = by_name(leg), []
-    pairs = (("kvctrl_vllm_router", "kv_aware+kvctrl"), ("router_history", "cache_aware"), ("session_affinity", STATELESS))
+    pairs = (("kvctrl_vllm_router", "kv_aware+kvctrl"), ("vllm_router_history", "cache_aware"), ("session_affinity", STATELESS))
     for case, label in CASES.items():
         for replicas in (1, 3):
             names = [(router_row_name(case, replicas, "estimate", 1, policy),
                       router_row_name(case, 1 if setup == STATELESS else replicas, setup, 1, "hit_rate")) for policy, setup in pairs]
             if all(name in found for pair in names for name in pair):
                 improves = found[router_row_name(case, replicas, "estimate", 1, "improves")]
-                cells = [label, str(replicas), *(f"{found[ours]:.1f}% / {found[real]:.1f}%" for ours, real in names), "Yes" if improves else "No"]
+                verdicts = " / ".join("Yes" if yes else "No" for yes in (improves, measured_verdict(found, case, replicas)))
+                cells = [label, str(replicas), *(f"{found[ours]:.1f}% / {found[real]:.1f}%" for ours, real in names), verdicts]
                 lines.append("| " + " | ".join(cells) + " |")
     return "\n".join(lines)
 

@@ -63,7 +63,7 @@ def rows(leg: Leg, results: list[dict[str, Any]], workloads: str) -> list[Row]:
         command = [leg.systems.binary, "estimate", os.path.join(workloads, f"{case}-{seed}.jsonl"), "--json", *flags.split()]
         report = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
         found += [Row("R6", router_row_name(case, replicas, "estimate", seed, policy), "%", 100 * report["hit_rates"][policy])
-                  for policy in ("kvctrl", "kvctrl_vllm_router", "router_history", "session_affinity")]
+                  for policy in ("kvctrl", "kvctrl_vllm_router", "vllm_router_history", "session_affinity")]
         found.append(Row("R6", router_row_name(case, replicas, "estimate", seed, "improves"), "", int(report["verdict"]["improves"])))
     return found
 

@@ -119,8 +119,8 @@ type Report struct {
 	P2PSpeed      float64 `json:"p2p_tokens_per_second"`
 	WarmUpSeconds float64 `json:"warm_up_seconds"`
 
-	// Policies lists the keys of HitRates in the order for tables. It omits routing.KVAware, which runs only in the
-	// configured setup.
+	// Policies lists the keys of HitRates in the order for tables. It omits the two policies of vllm-router, which run
+	// only in the configured setup.
 	Policies []routing.Policy `json:"-"`
 	Figures
 	// LoadImbalance is the tokens that the busiest server computes, as a multiple of the mean.
@@ -232,6 +232,7 @@ func New(t *trace.Trace, o Options) (*Estimate, error) {
 
 	report.Figures = e.plan(report.Setup, report.Capacity)
 	e.add(newRunKey(routing.KVAware, report.Setup, report.Capacity), report.Figures)
+	e.add(newRunKey(routing.CacheAware, report.Setup, report.Capacity), report.Figures)
 	for _, setup := range report.variations(t.Duration()) {
 		report.Variations = append(report.Variations, Variation{setup, e.plan(setup, report.Capacity)})
 	}
@@ -367,7 +368,7 @@ func newRunKey(policy routing.Policy, setup Setup, capacity Capacity) runKey {
 	switch policy {
 	case routing.Unlimited:
 		return runKey{policy: policy}
-	case routing.RouterHistory, routing.KVAware:
+	case routing.RouterHistory, routing.KVAware, routing.CacheAware:
 	case routing.KVCtrl:
 		setup.Routers = 0
 	case routing.RoundRobin:

@@ -18,8 +18,8 @@ const (
 // Verdict says whether kvctrl would improve the routing.
 type Verdict struct {
 	Improves bool `json:"improves"`
-	// Baseline is the stronger one of router_history and observed. Session affinity is no baseline, because not every
-	// client can send a session ID.
+	// Baseline is the stronger one of router_history and observed, or vllm_router_history if only users of that router
+	// would gain. Session affinity is no baseline, because not every client can send a session ID.
 	Baseline routing.Policy `json:"baseline"`
 	// Gain is the hit rate of kvctrl minus that of the baseline.
 	Gain float64 `json:"gain"`
@@ -72,6 +72,13 @@ func (r *Report) baseline() routing.Policy {
 	return routing.RouterHistory
 }
 
+// improvesVLLMRouter reports whether vllm-router does better with kvctrl than with its own history, and than the logged
+// routing.
+func (r *Report) improvesVLLMRouter() bool {
+	ours := r.of(routing.KVAware)
+	return ours.beats(r.of(routing.CacheAware)) && (!r.isLoggedFleet || r.Rollout || ours.beats(r.of(routing.Observed)))
+}
+
 // sentences collects the text of a verdict.
 type sentences []string
 
@@ -80,6 +87,9 @@ func (s *sentences) addf(format string, args ...any) { *s = append(*s, fmt.Sprin
 func (r *Report) judge() Verdict {
 	v := Verdict{Baseline: r.baseline()}
 	ours, theirs := r.of(routing.KVCtrl), r.of(v.Baseline)
+	if !ours.beats(theirs) && r.improvesVLLMRouter() {
+		v.Baseline, ours, theirs = routing.CacheAware, r.of(routing.KVAware), r.of(routing.CacheAware)
+	}
 	v.Improves, v.Gain, v.PrefillSaved = ours.beats(theirs), ours.hitRate-theirs.hitRate, ours.saving(theirs)
 
 	baseline := "a router that uses its own history"
@@ -89,6 +99,10 @@ func (r *Report) judge() Verdict {
 	var text sentences
 	const no = "kvctrl would not improve your routing"
 	switch {
+	case v.Baseline == routing.CacheAware:
+		text.addf("With vllm-router, kvctrl would reach %s, and the router's own history %s.", ours, theirs)
+		text.addf("A router that weighs load better would reach %s without kvctrl.", r.of(routing.RouterHistory))
+		r.describeEngineEvents(&text)
 	case v.Improves:
 		r.describeGain(&text, theirs, baseline)
 	case r.Servers == 1:
@@ -102,7 +116,7 @@ func (r *Report) judge() Verdict {
 			no, ours, baseline, Percent(theirs.hitRate), Seconds(theirs.wait))
 		r.describeOtherRouters(&text, v.Baseline)
 	}
-	r.describeOtherRemedies(&text, v.Baseline)
+	r.describeOtherRemedies(&text, r.baseline())
 	v.Text = strings.Join(text, " ")
 	return v
 }
@@ -120,9 +134,7 @@ func (r *Report) describeGain(text *sentences, theirs outcome, baseline string) 
 	if scored := r.of(routing.KVAware); ours.beats(scored) {
 		text.addf("With vllm-router's scoring, expect %s.", scored)
 	}
-	if r.Capacity.l2() == 0 && !r.SharedL2 {
-		text.addf("Without L2, a router that follows the engines' own KV events can gain as much.")
-	}
+	r.describeEngineEvents(text)
 	const affinityReaches = "If your clients send session IDs, session affinity reaches"
 	switch affinity := r.of(routing.SessionAffinity); {
 	case ours.saving(affinity) >= 2*minSaving:
@@ -131,6 +143,12 @@ func (r *Report) describeGain(text *sentences, theirs outcome, baseline string) 
 			affinityReaches, Percent(affinity.hitRate), Seconds(affinity.wait))
 	default:
 		text.addf("%s %s without kvctrl.", affinityReaches, affinity)
+	}
+}
+
+func (r *Report) describeEngineEvents(text *sentences) {
+	if r.Capacity.l2() == 0 && !r.SharedL2 {
+		text.addf("Without L2, a router that follows the engines' own KV events can gain as much.")
 	}
 }
 

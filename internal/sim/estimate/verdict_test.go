@@ -55,3 +55,26 @@ func TestJudge_WeighsPrefillWorkAndWaits(t *testing.T) {
 		}
 	}
 }
+
+func TestJudge_ComparesThePoliciesOfVLLMRouter(t *testing.T) {
+	for observedWait, improves := range map[float64]bool{9: true, 3: false} {
+		figures := Figures{
+			HitRates: ByPolicy{
+				routing.Unlimited: 1, routing.Observed: 0.2, routing.RouterHistory: 0.23, routing.KVCtrl: 0.23,
+				routing.KVAware: 0.21, routing.CacheAware: 0.26,
+			},
+			WaitP90: ByPolicy{
+				routing.Observed: observedWait, routing.RouterHistory: 3, routing.KVCtrl: 3, routing.KVAware: 3,
+				routing.CacheAware: 7,
+			},
+		}
+		report := Report{
+			Servers: 4, Figures: figures, Variations: []Variation{{Figures: figures}},
+			Curve: []CurvePoint{{Figures: figures}}, isLoggedFleet: true,
+		}
+		got := report.judge()
+		if got.Improves != improves || improves != strings.HasPrefix(got.Text, "With vllm-router, kvctrl would") {
+			t.Errorf("observed wait of %v s: got %+v, want improves=%t", observedWait, got, improves)
+		}
+	}
+}

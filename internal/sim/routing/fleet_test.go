@@ -3,6 +3,7 @@ package routing
 import (
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -83,6 +84,20 @@ func TestKVAware_LeavesABusyServerUnlessItHasHalfOfThePrompt(t *testing.T) {
 		s := Scenario{Policy: KVAware, Servers: 2, Cache: CacheSize{Capacity: 1 << 20, Watermark: 1}, PrefillSpeed: 1e6}
 		if got := mustRun(t, requests, s).HitTokens; got != want {
 			t.Errorf("blocks %s: got %d cached tokens, want %d", blocks, got, want)
+		}
+	}
+}
+
+// Every request continues one prompt, and they all arrive while the first is still open.
+func TestCacheAware_StaysWithAPromptUntilTheLoadIsUneven(t *testing.T) {
+	for count, want := range map[int]int{balanceAbsThreshold + 1: 1, balanceAbsThreshold + 2: 2} {
+		requests := mustRead(t, strings.Repeat(`{"timestamp":0,"input_length":2048,"hash_ids":[1,2,3,4]}`+"\n", count))
+		s := Scenario{
+			Policy: CacheAware, Servers: 2, Cache: CacheSize{Capacity: 1 << 20, Watermark: 1}, PrefillSpeed: 1e6,
+		}
+		routed := slices.DeleteFunc(mustRun(t, requests, s).Routed, func(tokens int64) bool { return tokens == 0 })
+		if len(routed) != want {
+			t.Errorf("%d requests: got %d servers in use, want %d", count, len(routed), want)
 		}
 	}
 }

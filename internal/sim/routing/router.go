@@ -26,6 +26,8 @@ const (
 	KVCtrl Policy = "kvctrl"
 	// KVAware knows as much as KVCtrl, but scores like vllm-router. Only Run supports it.
 	KVAware Policy = "kvctrl_vllm_router"
+	// CacheAware is the policy of vllm-router that uses its own history. Only Run supports it.
+	CacheAware Policy = "vllm_router_history"
 	// Unlimited sends everything to one server whose cache has no limit. No policy can do better.
 	Unlimited Policy = "unlimited"
 )
@@ -49,7 +51,7 @@ type Router struct {
 	random      *rand.Rand
 	histories   []*caches // by replica
 	remembered  []int32
-	kvAware     *kvAware
+	vllmRouter  *vllmRouter
 	nextRestart time.Duration
 	load        []load   // by server
 	addresses   []uint64 // by server; a rollout changes them
@@ -83,8 +85,8 @@ func NewRouter(t *trace.Trace, s Scenario) *Router {
 			r.histories = append(r.histories, newCaches(t, s.Servers, remembered))
 		}
 	}
-	if s.Policy == KVAware {
-		r.kvAware = newKVAware(s)
+	if s.Policy == KVAware || s.Policy == CacheAware {
+		r.vllmRouter = newVLLMRouter(t, s)
 	}
 	for server := range s.Servers {
 		r.addresses = append(r.addresses, uint64(server))
@@ -145,7 +147,9 @@ func (r *Router) Route(request *trace.Request, path []trace.Segment, cached []in
 	case KVCtrl:
 		return r.cheapest(request, pool.servers, cached)
 	case KVAware:
-		return r.kvAware.choose(request, pool.servers, cached, r.random)
+		return r.vllmRouter.kvAware(request, pool.servers, cached, r.random)
+	case CacheAware:
+		return r.vllmRouter.cacheAware(request, path, pool.servers, r.addresses, r.random)
 	}
 	return 0
 }
@@ -181,6 +185,11 @@ func (r *Router) restartIfDue(now time.Duration) {
 		clear(r.load)
 		for _, history := range r.histories {
 			history.clear()
+		}
+		if r.vllmRouter != nil {
+			for _, sentTo := range r.vllmRouter.sentTo {
+				clear(sentTo)
+			}
 		}
 	}
 }

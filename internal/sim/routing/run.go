@@ -154,8 +154,8 @@ func Run(ctx context.Context, t *trace.Trace, s Scenario) (*Result, error) {
 		}
 		server := router.Route(request, path, cached)
 		hit, wait := fleet.serve(server, request, path)
-		if s.Policy == KVAware {
-			router.kvAware.started(openRequest{request.Arrival + wait, request.Length - cached[server]})
+		if router.vllmRouter != nil {
+			router.vllmRouter.started(openRequest{request.Arrival + wait, request.Length - cached[server]})
 		}
 		if request.Arrival >= s.WarmUp {
 			result.Add(server, int(request.Length), int(hit), wait)

@@ -33,8 +33,8 @@ func newEstimate() *cobra.Command {
 			"bzip2.\n\n" +
 			"The policies are observed (the server that logged the request), round_robin, session_affinity, " +
 			"router_history (a cache-aware router that knows only its own earlier decisions), kvctrl (the same " +
-			"router with knowledge of all caches), kvctrl_vllm_router (that knowledge with vllm-router's scoring) " +
-			"and unlimited (the upper bound). docs/evaluating.md explains the results.",
+			"router with knowledge of all caches), vllm_router_history and kvctrl_vllm_router (the same two as " +
+			"vllm-router implements them) and unlimited (the upper bound). docs/evaluating.md explains the results.",
 		Args: func(cmd *cobra.Command, args []string) error { return checkArguments(cmd, args[:min(len(args), 1)]) },
 		RunE: func(cmd *cobra.Command, paths []string) error {
 			options.CapacityTokens, options.L2Tokens = int64(capacityTokens), int64(l2Tokens)
@@ -163,7 +163,8 @@ func printEstimate(cmd *cobra.Command, r *estimate.Report) error {
 		}
 		row(w)
 		row(w, "POLICY", "ESTIMATED HIT RATE", "LOAD IMBALANCE", "PREFILL WAIT P90")
-		for _, policy := range slices.Insert(slices.Clone(r.Policies), len(r.Policies)-1, routing.KVAware) {
+		policies := slices.Insert(slices.Clone(r.Policies), len(r.Policies)-1, routing.CacheAware, routing.KVAware)
+		for _, policy := range policies {
 			imbalance, wait := "-", "-"
 			if policy != routing.Unlimited {
 				imbalance, wait = fmt.Sprintf("%.2f", r.LoadImbalance[policy]), estimate.Seconds(r.WaitP90[policy])

@@ -1,0 +1,125 @@
+package routing
+
+import (
+	"math"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/trace"
+)
+
+// decodeTime is how long a request is assumed to stay open after its first token.
+const decodeTime = 5 * time.Second
+
+// The settings of cache_aware that did best in routerbench.
+const (
+	balanceAbsThreshold = 8
+	balanceRelThreshold = 1.5
+	cacheThreshold      = 0.1
+)
+
+// vllmRouter models two policies of vllm-router 0.1.17. Each replica counts only the requests that it has sent itself.
+type vllmRouter struct {
+	open [][]backlog // by replica and server
+	last *backlog    // that received the latest request
+	// sentTo holds, by replica and segment, 1 plus the address to which it was last sent. Only cache_aware has it.
+	sentTo [][]uint16
+}
+
+// backlog is the requests that one replica has open on one server.
+type backlog struct {
+	prefilling, decoding []openRequest // in the order of their first tokens
+	tokens               int64         // of those that are prefilling
+}
+
+type openRequest struct {
+	firstToken time.Duration
+	tokens     int32 // that the router expected to be uncached
+}
+
+func newVLLMRouter(t *trace.Trace, s Scenario) *vllmRouter {
+	k := &vllmRouter{open: make([][]backlog, s.Routers)}
+	for replica := range k.open {
+		k.open[replica] = make([]backlog, s.Servers)
+		if s.Policy == CacheAware {
+			k.sentTo = append(k.sentTo, make([]uint16, t.Segments()))
+		}
+	}
+	return k
+}
+
+// kvAware multiplies each server's prefill work by its open requests, with full credit for L1 and L2. It returns the
+// cheapest server, or a random one of several. The caller must call started next.
+func (k *vllmRouter) kvAware(request *trace.Request, servers []int, cached []int32, random *rand.Rand) (best int) {
+	open := k.open[random.IntN(len(k.open))]
+	bestCost, ties := math.Inf(1), 0
+	for _, server := range servers {
+		b := &open[server]
+		b.advance(request.Arrival)
+		work := b.tokens + int64(max(request.Length-cached[server], 1))
+		cost := float64(work) * float64(b.requests()+1)
+		if cost < bestCost {
+			bestCost, ties = cost, 0
+		}
+		if cost == bestCost {
+			if ties++; random.IntN(ties) == 0 {
+				best = server
+			}
+		}
+	}
+	k.last = &open[best]
+	return best
+}
+
+// cacheAware returns the server to which the replica has last sent the prompt's longest known prefix. If that prefix is
+// short or the load is uneven, it returns the least busy one. The caller must call started next.
+func (k *vllmRouter) cacheAware(request *trace.Request, path []trace.Segment, servers []int, addresses []uint64,
+	random *rand.Rand) (best int) {
+	replica := random.IntN(len(k.open))
+	open, sentTo := k.open[replica], k.sentTo[replica]
+	best, most := servers[0], 0
+	for _, server := range servers {
+		open[server].advance(request.Arrival)
+		if most = max(most, open[server].requests()); open[server].requests() < open[best].requests() {
+			best = server
+		}
+	}
+	least := open[best].requests()
+	if most-least <= balanceAbsThreshold || float64(most) <= balanceRelThreshold*float64(least) {
+		for _, segment := range path {
+			address := uint64(sentTo[segment.ID]) - 1
+			server := int(address % MaxServers)
+			isLong := float64(segment.End) > cacheThreshold*float64(request.Length)
+			if isLong && server < len(addresses) && addresses[server] == address {
+				best = server
+			}
+		}
+	}
+	for _, segment := range path {
+		sentTo[segment.ID] = uint16(addresses[best] + 1)
+	}
+	k.last = &open[best]
+	return best
+}
+
+// started records when the request that was just routed will have its first token.
+func (k *vllmRouter) started(r openRequest) {
+	b, at := k.last, len(k.last.prefilling)
+	for at > 0 && b.prefilling[at-1].firstToken > r.firstToken {
+		at--
+	}
+	b.prefilling, b.tokens = slices.Insert(b.prefilling, at, r), b.tokens+int64(r.tokens)
+}
+
+func (b *backlog) requests() int { return len(b.prefilling) + len(b.decoding) }
+
+func (b *backlog) advance(now time.Duration) {
+	for len(b.prefilling) > 0 && b.prefilling[0].firstToken <= now {
+		b.tokens -= int64(b.prefilling[0].tokens)
+		b.decoding, b.prefilling = append(b.decoding, b.prefilling[0]), b.prefilling[1:]
+	}
+	for len(b.decoding) > 0 && b.decoding[0].firstToken+decodeTime <= now {
+		b.decoding = b.decoding[1:]
+	}
+}
