@@ -100,7 +100,8 @@ Here, `kv_aware` uses kvctrl.
 |---|---|---|---|---|---|
 {estimates}
 
-The measured verdict applies the [same rule](reference/estimate.md#the-model) to the real router at the table's rate. The second seed's
+The measured verdict applies the [same rule](reference/estimate.md#the-model) to the real router at the table's rate. In the first row,
+kvctrl's gain shows only at higher rates. The second seed's
 estimates were within 2.5 points too, except for agents without L2, whose fleet it saturates. There they were up to 8.4 points too low,
 and the verdict for one replica was wrongly positive: the benchmark's agents wait for each response, while the estimate keeps the
 recorded times.
