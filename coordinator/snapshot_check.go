@@ -27,7 +27,7 @@ func (s *captured) HashContents() statecheck.Digest {
 // sumPlacements adds up the hashes of all placements. Their order, and the numbers of their families and holders,
 // differ between replicas.
 func (s *captured) sumPlacements() (sum uint64) {
-	const rowsPerPace = 512
+	const rowsPerPace = 128
 	type family struct {
 		hash  uint64
 		width int

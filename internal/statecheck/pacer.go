@@ -4,7 +4,7 @@ import "time"
 
 // A Pacer lets a hash run for workSlice, and then rest for restTime.
 const (
-	workSlice = 300 * time.Microsecond
+	workSlice = 150 * time.Microsecond
 	restTime  = time.Millisecond
 )
 

@@ -157,6 +157,9 @@ func (j *judge) regroup() {
 	}
 
 	for _, other := range same {
+		for _, a := range j.membersOf(other.Backend) { // The next observation checks the merge.
+			j.edit(a.Adapter, func(a *topology.Attachment) { a.Confirmed = false })
+		}
 		from := other.Backend
 		if compareBackends(from, backend) < 0 {
 			from, backend = backend, from

@@ -41,7 +41,7 @@ func (j *judge) confirm(backend string) {
 		together[id] = true
 	}
 	for _, s := range j.Sightings {
-		if s.Holds() && s.Keys >= MinProof && !slices.Contains(j.Elsewhere, s.Server) {
+		if s.Pool == j.Pool && s.Holds() && s.Keys >= MinProof && !slices.Contains(j.Elsewhere, s.Server) {
 			together[s.Server] = true
 		}
 	}
