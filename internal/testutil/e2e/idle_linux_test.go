@@ -83,8 +83,11 @@ func BenchmarkIdleLeader(b *testing.B) {
 			{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, n, n))
 	})
 	beat := func() { each(heartbeat, func(n int) { send("PUT", fmt.Sprintf("/instances/mp-%d/heartbeat", n), "") }) }
-	for began := time.Now(); ; { // The leader is idle once it has examined the disks of all servers.
-		if beat(); setupRequests.Swap(0) == 0 {
+	// The leader is idle once it has examined the disks of all servers, which it begins after a pause.
+	for began, quietBeats := time.Now(), 0; ; quietBeats++ {
+		if beat(); setupRequests.Swap(0) > 0 {
+			quietBeats = 0
+		} else if quietBeats == 4 {
 			b.Logf("the leader was idle %v after the last registration", time.Since(began).Round(time.Second))
 			break
 		}
