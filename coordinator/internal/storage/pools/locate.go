@@ -132,7 +132,8 @@ func (l *locator) attach(adapter topology.Adapter, report Report) {
 	// A server with a single adapter of this type has changed "shared" if it is known under the other setting.
 	old := l.find(topology.Adapter{Server: a.Server, Type: a.Type, Shared: !a.Shared})
 	_, isMarked := l.directory.IncompletePool(poolOf(old))
-	isKnown := old.Registration != 0 || l.sources[Source{Server: a.Server, Pool: poolOf(old)}] || isMarked && !old.Shared
+	isKnown := old.Registration != 0 || l.sources[Source{Server: a.Server, Pool: poolOf(old)}] ||
+		isMarked && !old.Shared
 	converts := isKnown && a.Count <= 1 && CountVisible(l.directory, a.Server, a.Type) == 1 &&
 		mayBeSame(old.Location, a.Location)
 	if converts {
