@@ -17,6 +17,10 @@ planner_simulation=./coordinator/internal/simulation
 race_e2e='^Test(Coordinator|Crash|Purge|Relay|Router|Scan)_|^TestVectors$'
 race_simulations='^TestSim_(PartitionAndHeal|JoinAndLeaveUnderLoad|SnapshotInstall|LeaderChangesUnderLoad|Everything|CorruptedReplicaIsRepaired)$'
 
+# The tests of these packages mostly drive whole replicas, or large data, from one goroutine. With the race detector they
+# would take half an hour, so the race tier runs only their test files that start goroutines.
+race_selective='./coordinator/api ./cmd/kvctrld/internal/cli ./coordinator/internal/prefixstore'
+
 # packages_except PACKAGE... prints the other packages that have tests.
 packages_except() {
 	go list -e -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | sed "s|^$(go list -m)|.|" |
@@ -29,6 +33,7 @@ packages_of() { for file; do dirname "$file"; done | sort -u; }
 
 # with_goroutines FILE... prints the files that start a goroutine, or let net/http start one.
 with_goroutines() { grep -l -E '^[[:space:]]*go [A-Za-z_]|\.Go\(|AfterFunc\(|"net/http"' "$@" </dev/null || true; }
+with_go_statements() { grep -l -E '^[[:space:]]*go [A-Za-z_]|\.Go\(' "$@" </dev/null || true; }
 
 # step NAME COMMAND... runs a command and records whether it failed.
 step() {
@@ -53,14 +58,16 @@ race_tier() {
 	concurrent='' tests=''
 	for package in $(packages_except $e2e $browser $planner_simulation); do
 		files=$(with_goroutines "$package"/*.go)
-		if echo "$files" | grep -q -v -e '_test\.go$' -e '^$'; then
+		if echo " $race_selective " | grep -q -F " $package "; then
+			tests="$tests $(with_go_statements "$package"/*_test.go)"
+		elif echo "$files" | grep -q -v -e '_test\.go$' -e '^$'; then
 			concurrent="$concurrent $package"
 		else
 			tests="$tests $files"
 		fi
 	done
 	gotest "packages that start goroutines" "$concurrent" -short -race -p 3 -skip '^TestSim_'
-	# The other packages start no goroutines, but some of their tests use them concurrently.
+	# Of the other packages, some tests are concurrent.
 	# shellcheck disable=SC2086
 	gotest "concurrent tests of other packages" "$(packages_of $tests)" -short -race -run "$(tests_in $tests)"
 	gotest "cluster simulations" ./cluster -short -race -run "$race_simulations"

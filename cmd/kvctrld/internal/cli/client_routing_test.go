@@ -203,7 +203,7 @@ func TestSend_ErrorsStateTheCauseAndWhetherTheOperationMayStillRun(t *testing.T)
 	leaderless := startFakeReplica(t, 503, map[string]string{"/clear": `{"detail":"no leader","code":"no_leader"}`})
 	checkExit(t, exitFailed, "it may still run",
 		"clear", "i", "--timeout", "5s", "--addr", slow.URL+","+leaderless.URL)
-	_, _, stderr = kvctrld("clear", "i", "--addr", dead+","+leaderless.URL)
+	_, _, stderr = kvctrld("clear", "i", "--timeout", "3s", "--addr", dead+","+leaderless.URL)
 	if strings.Contains(stderr, "may still run") {
 		t.Errorf("got stderr %q, want a definite failure, because no replica applied the operation", stderr)
 	}
