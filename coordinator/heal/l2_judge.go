@@ -18,7 +18,7 @@ func (r *poolRepair) listAndJudge(ctx context.Context) error {
 	if !pools.Supported(d) {
 		return r.addListedKeys(ctx)
 	}
-	witnesses := pools.Witnesses(d, r.lister.ID, r.Pool)
+	witnesses := pools.Witnesses(d, r.Pool)
 	r.defers = true
 	if err := r.addListedKeys(ctx); err != nil {
 		return err

@@ -22,6 +22,8 @@ const (
 	// recheckInterval is the time between two samples of a bucket, and the longest time between two listings of
 	// a shared one that is not settled.
 	recheckInterval = 5 * time.Minute
+	// maxQuickRechecks is the number of those listings after which the usual backoff applies.
+	maxQuickRechecks = 12
 	// maxSamples limits the requests of one pass, so that they do not hold up the repairs.
 	maxSamples = 16
 )
@@ -47,6 +49,9 @@ func (h *Healer) poolsToRecheck(ctx context.Context, r *rechecks) (due []directo
 			r.orphans[pool], hasNewOrphan = true, hasNewOrphan || !previous.orphans[pool]
 		}
 	}
+	slices.SortStableFunc(buckets, func(a, b directory.Pool) int {
+		return previous.sampledAt[a].Compare(previous.sampledAt[b])
+	})
 	for _, pool := range buckets {
 		if r.orphans[pool] || h.needsListing(pool) {
 			continue

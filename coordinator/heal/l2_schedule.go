@@ -64,7 +64,8 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 				schedule.postpone()
 				schedules[loss.Pool] = schedule
 			}
-			if isRecheck[loss.Pool] && loss.Instance == "" && schedule.delay > recheckInterval {
+			if isRecheck[loss.Pool] && loss.Instance == "" && schedule.delay > recheckInterval &&
+				schedule.postponements <= maxQuickRechecks {
 				schedule.next, schedule.delay = schedule.next.Add(recheckInterval-schedule.delay), recheckInterval
 			}
 			if time.Now().Before(schedule.next) {

@@ -44,6 +44,8 @@ type comparison struct {
 	// indexed counts the pool's keys, and reported those that a server has reported. Of these, own counts the scanned
 	// server's, and current those of its running process.
 	indexed, reported, own, current tally
+	// newest counts the first witnesses of the scanned server.
+	newest tally
 	// postponed has the fingerprints of the files that are left to a later scan.
 	postponed map[uint64]bool
 	// unlisted has the fingerprints of some current keys that the first listing lacks. They may be newer than it.

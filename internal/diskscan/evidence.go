@@ -41,6 +41,8 @@ func (c *comparison) check(instance string) error {
 	}
 	noChunks := len(c.files) == 0 && c.current.present == 0
 	switch {
+	case c.location == OtherDirectory && !c.newest.lacksFew():
+		return wrong("the base_path of %s is %s, and has newer files", instance, c.target.BasePath)
 	case c.current.hasMost(), c.location == SameDirectory && len(c.files) > 0:
 		return nil
 	case c.location.hasBasePath() && c.hasMostlyNewFiles():
@@ -71,11 +73,14 @@ func (c *comparison) isConfirmed() bool {
 		return true
 	case !c.unattended:
 		return c.location == SamePath && len(c.files) > 0 || c.current.hasMost() || c.reported.hasMost()
+	case c.location == OtherDirectory, c.newest.keys > 0 && !c.newest.hasMost(): // It may be an outdated copy.
+		return false
 	case c.wasConfirmed && (recent.keys == 0 || recent.hasMost()):
 		return true
 	}
-	return c.current.isProof() || c.own.isProof() && c.current.lacksFew() ||
-		c.location == SamePath && c.hasMostlyNewFiles() && c.current.present >= minProof
+	wasEmptied := c.location == SamePath && c.hasMostlyNewFiles() && c.current.present >= minProof &&
+		(c.target.Servers < 2 || c.newest.isProof())
+	return c.current.isProof() || c.own.isProof() && c.current.lacksFew() || wasEmptied
 }
 
 // hasMostlyNewFiles reports whether the directory looks like a disk that was emptied while the server ran: the running

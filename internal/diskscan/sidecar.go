@@ -62,7 +62,7 @@ func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	if result.Adapter != "" {
 		s.Adapter = result.Adapter
 	}
-	s.settled = err == nil && result.Confirmed && !scan.unsettled
+	s.settled = err == nil && result.Confirmed && !scan.unsettled && !(scan.leftDifferences && !s.settled)
 	if err == nil && result.Confirmed {
 		s.confirmed, s.processes, s.confirmedAt = scan.Directory, scan.processes, began
 	}

@@ -72,10 +72,10 @@ func (s *Scan) showWriters(ctx context.Context, c *comparison) (moved bool, err 
 	return response.Moved, nil
 }
 
-// mayAdd reports whether the scan may add the unindexed files. A sidecar that may have another volume leaves a pool
-// with several servers alone.
+// mayAdd reports whether the scan may add the unindexed files. In a pool with several servers, an unconfirmed
+// sidecar must at least have found the pool's files.
 func (s *Scan) mayAdd(c *comparison) bool {
-	return !s.unattended || s.Force || c.target.Servers < 2 || c.isConfirmed()
+	return !s.unattended || s.Force || c.target.Servers < 2 || c.isConfirmed() || c.reported.isProof()
 }
 
 // isOwnDirectory reports whether the directory is known to be the server's. For a private pool, an equal path is not
@@ -113,6 +113,7 @@ func (s *Scan) findWitnesses(ctx context.Context, c *comparison) ([]Witness, err
 	if err != nil {
 		return nil, err
 	}
+	c.newest = tally{}
 	for i := range response.Witnesses {
 		w := &response.Witnesses[i]
 		for _, g := range w.Keys {
@@ -122,6 +123,9 @@ func (s *Scan) findWitnesses(ctx context.Context, c *comparison) ([]Witness, err
 		for _, g := range w.Keys {
 			for j := 0; j < len(g.Hashes) && 2*missing <= w.Total && ctx.Err() == nil; j++ {
 				_, _, found, err := s.stat(c.patternsOf(g.Family), g.Hashes[j])
+				if w.InPool && w.Server == s.Instance && c.newest.keys < 2*minProof {
+					c.newest.add(found)
+				}
 				switch {
 				case err != nil:
 					return nil, err

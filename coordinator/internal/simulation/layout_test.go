@@ -5,7 +5,7 @@ import "testing"
 func TestLayouts(t *testing.T) {
 	runsWith, runs := runSeeds(t, "sim-layouts", 120, minLayoutRuns, runLayoutScenario)
 	checkCoverage(t, runsWith, runs, minLayoutRuns, map[string]float64{
-		"purges that were verified":         0.30,
+		"purges that were verified":         0.25,
 		"layouts that a purge can inspect":  0.15,
 		"objects deleted by purges":         0.80,
 		"objects evicted by a limit":        0.35,

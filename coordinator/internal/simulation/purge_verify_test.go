@@ -164,7 +164,7 @@ func TestPurge_VerifiesDisks(t *testing.T) {
 		s.wantPurge("success")
 		s.wantVerification(false, "shared/fs on mp-3")
 
-		s.fill(servers[0], 1)
+		s.fill(servers[1], 1)
 		s.addSidecar(servers[1], nil)
 		s.wantPurge("success")
 		s.wantVerification(true)
@@ -224,7 +224,7 @@ func TestPurge_VerifiesListedStores(t *testing.T) {
 		s := newScript(t, "fs")
 		s.store(s.a, dense, 1)
 		s.addSidecar(s.a, nil).listingTime = 10 * time.Second
-		kept := s.newPrompt(dense, "other", make([]int64, 2*chunkSize))
+		kept := s.newPrompt(dense, "other", make([]int64, 8*chunkSize)) // enough to confirm the directory
 		s.a.process.cache.Store(s.time(), kept.Prompt)
 		s.inPhase(purge.PhaseVerify, s.addServer(s.b.config).start)
 		s.wantPurge("success")

@@ -166,7 +166,7 @@ func printScanResult(w io.Writer, r diskscan.Result) {
 	}
 	if !r.Confirmed {
 		rowf(w, "warning: nothing shows yet that this is the directory of %s, so the disk does not count as "+
-			"scanned; scan again when the server has stored a chunk", r.Instance)
+			"scanned; scan again when the server has stored more", r.Instance)
 	}
 }
 

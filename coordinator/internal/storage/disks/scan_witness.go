@@ -19,9 +19,12 @@ import (
 // maxDuplicates limits the keys that one step removes from the index. The next scan continues.
 const maxDuplicates = 100_000
 
+// maxAttempts is how often an update of the layout is planned again after another one has overtaken it.
+const maxAttempts = 5
+
 // witnesses answers diskscan.StepWitnesses.
-func (s Scans) witnesses(server string, pool directory.Pool) (response diskscan.Response) {
-	for _, w := range pools.Witnesses(s.Directory, server, pool) {
+func (s Scans) witnesses(pool directory.Pool) (response diskscan.Response) {
+	for _, w := range pools.Witnesses(s.Directory, pool) {
 		witness := diskscan.Witness{Server: w.Server, Backend: w.Pool.Backend, Shared: w.Pool.Instance == ""}
 		witness.InPool = w.Pool == pool
 		for _, key := range w.Keys {
@@ -60,7 +63,8 @@ func (s Scans) judge(pool directory.Pool, r diskscan.Request) (response diskscan
 	// Until the leader has located a server that has just started, the pool may be that of its previous process.
 	server, _ := s.Directory.Server(r.Instance)
 	isNew := s.Now().Sub(time.UnixMicro(int64(server.At))) < time.Minute
-	response.Unsettled = !pools.IsSettled(s.Directory, pool) || isNew && !pools.IsLocated(s.Directory, server)
+	response.Unsettled = pools.NeedsScanBy(s.Directory, pool, r.Instance) ||
+		isNew && !pools.IsLocated(s.Directory, server)
 	if len(verdict.Predecessors) > 0 {
 		response.Previous = verdict.Predecessors[0].Instance
 	}
@@ -72,26 +76,29 @@ func (s Scans) judge(pool directory.Pool, r diskscan.Request) (response diskscan
 
 // markProven records that a confirmed scan has checked the keys that earlier scans have added.
 func (s Scans) markProven(pool directory.Pool) error {
-	layout := topology.Of(s.Directory)
-	update := topology.Update{Revision: layout.Revision()}
-	for _, a := range pools.Attachments(layout, pool) {
-		if a.Unproven {
-			a.Unproven = false
-			update.Changes = append(update.Changes, topology.Change{Action: topology.Attach, Attachment: a})
+	for range maxAttempts {
+		layout := topology.Of(s.Directory)
+		update := topology.Update{Revision: layout.Revision()}
+		for _, a := range pools.Attachments(layout, pool) {
+			if a.Unproven && len(update.Changes) < maxChanges {
+				a.Unproven = false
+				update.Changes = append(update.Changes, topology.Change{Action: topology.Attach, Attachment: a})
+			}
+		}
+		if len(update.Changes) == 0 {
+			break
+		}
+		if _, err := s.Commit(topology.Encode(update)); err != nil {
+			return err
 		}
 	}
-	if len(update.Changes) == 0 {
-		return nil
-	}
-	_, err := s.Commit(topology.Encode(update))
-	return err
+	return nil
 }
 
 // Settle commits what a listing or scan has shown about the servers that share its store. commit must return once d has
 // applied the entry. An update that another one has overtaken has no effect, so Settle judges again until nothing is
 // left to change.
 func Settle(d *directory.Directory, o pools.Observation, commit func(entry []byte) error) (pools.Verdict, error) {
-	const maxAttempts = 5
 	var result pools.Verdict
 	for range maxAttempts {
 		if _, mounts := d.MountingServer(o.Server, o.Pool); !mounts {

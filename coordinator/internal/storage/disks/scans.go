@@ -192,7 +192,7 @@ func (s Scans) Step(r diskscan.Request) (diskscan.Response, error) {
 	case diskscan.StepIdentify:
 		return s.identify(pool, r)
 	case diskscan.StepWitnesses:
-		return s.witnesses(r.Instance, pool), nil
+		return s.witnesses(pool), nil
 	case diskscan.StepSightings:
 		return s.judge(pool, r)
 	case diskscan.StepBegin:

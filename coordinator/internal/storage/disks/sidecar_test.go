@@ -71,7 +71,8 @@ func TestSidecar_OnAnotherVolumeNeverConfirmsIt(t *testing.T) {
 	if _, err := sidecar.Run(t.Context()); !errors.Is(err, diskscan.ErrWrongDirectory) {
 		t.Errorf("got the error %v, want %v", err, diskscan.ErrWrongDirectory)
 	}
-	f.wantPools(map[string]int{"shared/fs": 30})
+	f.wantPools(map[string]int{"shared/fs": 40})
+	b.wantUnconfirmed("b")
 }
 
 func TestSidecar_KeepsLookingUntilTheStoresHaveFiles(t *testing.T) {
@@ -116,4 +117,23 @@ func TestSidecar_PostponesTheFewKeysOfAnotherPool(t *testing.T) {
 	b.store(keys(10, 13)...)
 	f.wantScan(a.sidecar(dir, diskscan.SameDirectory), true, true)
 	f.wantPools(map[string]int{"a/fs": 10, "b/fs": 3})
+}
+
+func TestSidecar_StopsTrustingAnOutdatedCopy(t *testing.T) {
+	for _, location := range []diskscan.Location{diskscan.UnknownLocation, diskscan.SamePath, diskscan.OtherDirectory} {
+		f := newFleet(t)
+		a := f.startWithDisk("a")
+		f.run(5 * time.Second)
+		a.store(keys(0, 20)...)
+		sidecar := a.sidecar(a.path, diskscan.SameDirectory)
+		f.wantScan(sidecar, true, true)
+
+		a.path = t.TempDir()
+		a.store(keys(20, 30)...)
+		sidecar.Scan.Locate = func(diskscan.Target) diskscan.Location { return location }
+		if result, err := sidecar.Run(t.Context()); err == nil && result.Confirmed {
+			t.Errorf("location %d: got %+v, want the directory to be unconfirmed", location, result)
+		}
+		f.wantPools(map[string]int{"a/fs": 30})
+	}
 }

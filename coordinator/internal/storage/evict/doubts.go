@@ -16,8 +16,8 @@ import (
 //   - Their server is provisional, so it may use another store with the same location. The limit applies to each such
 //     server separately.
 
-// maxDoubt is how long a provisional server's usage is kept apart while its pool exceeds the limit. A sidecar tries
-// again at least every five minutes, so it has probably failed by then, and the disk must not fill up.
+// maxDoubt is how long either doubt can hold up an eviction. A sidecar tries again at least every five minutes, so it
+// has probably failed by then, or the disk is too full for the writes that would confirm it.
 const maxDoubt = 10 * time.Minute
 
 // newcomerTime is how long after its start a server is treated as provisional, so that its sidecar can report.
@@ -29,7 +29,19 @@ func (p *planner) isUnproven(w topology.Writer) bool {
 		return false
 	}
 	a, _ := p.layout.Find(w.Adapter())
-	return a.Unproven
+	since, known := p.unprovenSince[a.Adapter]
+	if a.Unproven && !known {
+		since, p.unprovenSince[a.Adapter] = p.Now(), p.Now()
+	}
+	return a.Unproven && p.Since(since) < maxDoubt
+}
+
+// forgetProven ends the doubts about the directories that have been confirmed.
+func (p *planner) forgetProven() {
+	maps.DeleteFunc(p.unprovenSince, func(adapter topology.Adapter, _ time.Time) bool {
+		a, _ := p.layout.Find(adapter)
+		return !a.Unproven
+	})
 }
 
 // unprovenByTenant returns the unproven keys that would otherwise count toward each quota.
@@ -54,6 +66,8 @@ type group struct {
 	server string
 	apart  map[string]bool
 	bytes  int64
+	// excluded is the number of the pool's writers that are not in the group.
+	excluded int
 }
 
 // includes reports whether the keys of a server belong to the group. A nil group is the whole pool.
@@ -114,6 +128,11 @@ func (p *planner) largestGroup(state *poolState, writers map[topology.Writer]int
 	for _, server := range slices.Sorted(maps.Keys(bytesOf)) {
 		if bytesOf[server] > largest.bytes {
 			largest.server, largest.bytes = server, bytesOf[server]
+		}
+	}
+	for w := range writers {
+		if !largest.includes(w.Server) || p.isUnproven(w) {
+			largest.excluded++
 		}
 	}
 	return largest

@@ -57,7 +57,11 @@ func TestEvict_IgnoresFilesFromAnUnprovenDirectory(t *testing.T) {
 		if f.runFor(time.Minute); f.deleted != 0 {
 			t.Errorf("reason %d: got %d deletes before the directory was confirmed", why, f.deleted)
 		}
-		s.attach(func(*topology.Attachment) {})
+		if why == overLimit {
+			f.runFor(maxDoubt) // A full disk prevents the writes that would confirm it.
+		} else {
+			s.attach(func(*topology.Attachment) {})
+		}
 		if f.runFor(time.Minute); len(s.files) > 100 || s.countFiles(0, 50) != 50 {
 			t.Errorf("reason %d: got %d files, want at most 100, and all new ones", why, len(s.files))
 		}

@@ -1,11 +1,19 @@
 package evict
 
 import (
+	"maps"
+	"time"
+
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
+
+type repeatedUsage struct {
+	amount
+	at time.Time
+}
 
 // duplicates returns the part of a tenant's usage that repeats a file, because servers that share a store without
 // declaring it have each reported that file. ok is false if the budget for scans does not allow the count now.
@@ -18,16 +26,25 @@ func (p *planner) duplicates(g *goal) (repeated amount, ok bool) {
 		}
 		overlapping[pool] = true
 		if theirs, found := pools.Reached(p.Directory, other, topology.Type(pool.Backend)); found {
-			overlapping[theirs] = true // Its own record may be newer than the evidence.
+			overlapping[theirs] = true // A change of "shared" has cleared that side of the record.
 		}
 	}
 	if len(overlapping) < 2 {
 		return amount{}, true
 	}
-	if !p.queues.mayScan() {
-		return amount{}, false
+	if p.queues.rows > minScanRows { // The count must leave most of the budget for the search for victims.
+		maps.DeleteFunc(p.repeated, func(_ string, u repeatedUsage) bool {
+			return p.Since(u.at) > max(p.queues.maxAge(), time.Minute)
+		})
+		if recent, found := p.repeated[g.salt]; found {
+			return recent.amount, true
+		}
+		if !p.queues.mayScan() {
+			return amount{}, false
+		}
+		p.queues.chargeScan()
+		defer func() { p.repeated[g.salt] = repeatedUsage{repeated, p.Now()} }()
 	}
-	p.queues.chargeScan()
 	seen := map[string]bool{} // the adapter types that have the current key
 	keepGoing := func() bool { return !p.stopping() }
 	for entry := range p.Directory.Chunks().Oldest(map[string]bool{g.salt: true}, keepGoing) {

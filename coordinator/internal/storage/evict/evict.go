@@ -141,6 +141,10 @@ type planner struct {
 	policies l2policy.Policies
 	layout   *topology.Layout
 	unserved unserved
+	// unprovenSince holds the time from which each unproven directory has held up an eviction.
+	unprovenSince map[topology.Adapter]time.Time
+	// repeated holds the recent results of duplicates, by salt.
+	repeated map[string]repeatedUsage
 	// corrections is the number of keys that repairs had added or removed at the previous pass.
 	corrections uint64
 
@@ -159,6 +163,9 @@ func newPlanner(env *Env) *planner {
 		failing:   map[l2adapter.Adapter]*adapterFailure{},
 		histories: map[goalPool]*poolHistory{},
 		pools:     map[directory.Pool]*poolState{},
+		repeated:  map[string]repeatedUsage{},
+
+		unprovenSince: map[topology.Adapter]time.Time{},
 	}
 	p.Agenda = plan.NewAgenda(func() {
 		// The time of the last eviction comes from another machine's clock, so the whole wait starts now.
@@ -227,6 +234,7 @@ func (p *planner) planRounds(checksAll bool) (rounds []*round) {
 	p.queues.observeRepairs(p.Directory.RepairState())
 	p.policies, p.layout = p.currentPolicies(), topology.Of(p.Directory)
 	p.updateUnserved()
+	p.forgetProven()
 	reasons := []func(*selection) []*goal{p.limitGoals}
 	if checksAll {
 		reasons = []func(*selection) []*goal{p.idleGoals, p.quotaGoals, p.limitGoals}

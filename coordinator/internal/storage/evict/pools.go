@@ -111,10 +111,21 @@ func (p *planner) limitGoals(s *selection) (goals []*goal) {
 		var largest *group
 		if usage.Bytes > limit {
 			state := p.poolState(usage.Pool)
-			largest = p.largestGroup(state, writers()[usage.Pool])
-			if usage.Bytes -= list[i].Bytes - largest.bytes; usage.Bytes > limit {
+			bytesOf := writers()[usage.Pool]
+			if usage.Bytes < list[i].Bytes {
+				for w := range bytesOf {
+					bytesOf[w] -= p.unserved.byWriter[w]
+				}
+			}
+			largest = p.largestGroup(state, bytesOf)
+			if usage.Bytes = min(usage.Bytes, largest.bytes); usage.Bytes > limit {
 				state.markOver(p.Now())
 			}
+			if previous := state.group; previous.excluded > 0 &&
+				(previous.excluded != largest.excluded || previous.server != largest.server) {
+				delete(p.queues.byGoal, goalID{reason: overLimit, pool: usage.Pool}) // It lacks the excluded chunks.
+			}
+			state.group = *largest
 		}
 		remaining := usage.Bytes - leaving[usage.Pool].bytes
 		g := &goal{

@@ -59,10 +59,10 @@ func (p *planner) quotaGoals(s *selection) (goals []*goal) {
 		if !p.exceeds(quota, deletableBytes[salt]) {
 			continue
 		}
-		if repeated, ok := p.duplicates(g); !ok || !p.exceeds(quota, deletableBytes[salt]-repeated.bytes) {
-			continue
-		}
 		if quota > 0 {
+			if repeated, ok := p.duplicates(g); !ok || !p.exceeds(quota, deletableBytes[salt]-repeated.bytes) {
+				continue
+			}
 			g.want.copies = max(int64(p.Ratio*float64(g.want.copies)), 1)
 		}
 		g.holds = func() bool { return d.EffectiveQuota(salt) == quota }

@@ -34,6 +34,8 @@ type poolState struct {
 	onlyPinnedRemain bool
 	// doubtedSince holds the time from which each provisional server has formed a group.
 	doubtedSince map[string]time.Time
+	// group is the part of the pool that the limit last applied to.
+	group group
 
 	// failure describes the latest failure since evictedAt, or is nil.
 	failure *l2policy.Stall
@@ -141,7 +143,7 @@ func (p *planner) limitStall(pool directory.Pool, state *poolState) *l2policy.St
 		return nil
 	case len(p.Directory.MountingServers(pool)) == 0:
 		return &l2policy.Stall{Cause: l2policy.NoServer}
-	case state.onlyPinnedRemain && state.failure == nil:
+	case state.onlyPinnedRemain && state.group.excluded == 0 && state.failure == nil:
 		return &l2policy.Stall{Cause: l2policy.Pinned}
 	case p.Since(state.evictedAt) < stallAfter:
 		return nil

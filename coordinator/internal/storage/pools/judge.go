@@ -58,7 +58,9 @@ type Verdict struct {
 // the evidence. A private pool is never merged with that of a running server, because two disks can hold the same
 // prompts: the overlap is recorded instead, and the operator decides.
 func Judge(d *directory.Directory, o Observation) Verdict {
-	j := &judge{Observation: o, planner: newPlanner(d), absent: slices.Clone(o.Elsewhere)}
+	j := &judge{
+		Observation: o, planner: newPlanner(d), absent: slices.Clone(o.Elsewhere), needed: map[directory.Pool]int64{},
+	}
 	for _, s := range o.Sightings {
 		switch {
 		case s.Keys == 0 || topology.Type(s.Pool.Backend) != topology.Type(o.Pool.Backend):
@@ -102,6 +104,8 @@ type judge struct {
 	present, absent []string
 	// others holds the sightings of other pools.
 	others []Sighting
+	// needed caches neededFor.
+	needed map[directory.Pool]int64
 }
 
 // sameStores returns the other shared pools whose witnesses the store has, for all of their sources.
@@ -124,10 +128,12 @@ func (j *judge) sameStores() (same []directory.Pool) {
 // neededFor returns the number of witnesses that another shared pool needs to be merged. If it is in use, a mistake
 // would apply one limit to two stores, and later observations will have more evidence.
 func (j *judge) neededFor(pool directory.Pool) int64 {
-	if len(j.directory.MountingServers(pool)) > 0 {
-		return MinProof
+	if j.needed[pool] == 0 {
+		if j.needed[pool] = minEvidence; len(j.directory.MountingServers(pool)) > 0 {
+			j.needed[pool] = MinProof
+		}
 	}
-	return minEvidence
+	return j.needed[pool]
 }
 
 // regroup makes the observed shared pool consist of the servers that write to the observed store.
@@ -139,7 +145,8 @@ func (j *judge) regroup() {
 	here := append([]string{j.Server}, j.present...)
 	backend := j.Pool.Backend
 	// A store that lacks the observer's own keys was cleaned up, so it says nothing about the absent servers.
-	// Nor does one that has nobody's keys, unless a sidecar would go on to remove those from the index.
+	// A store with nobody's keys may have been emptied too. An unconfirmed sidecar leaves the pool in that case,
+	// because its scan would otherwise remove the other servers' keys from the index.
 	isStranger := j.Certain && j.Repeats && !j.isConfirmed(j.Server)
 	contradicts := len(j.Elsewhere) > 0 ||
 		!j.lacksOwn && (j.hasOwn || len(j.present) > 0 || len(same) > 0 || isStranger)
@@ -149,7 +156,7 @@ func (j *judge) regroup() {
 		backend, same = same[0].Backend, same[1:]
 		j.moveServers(here, j.Pool.Backend, backend)
 	case running > j.countActive(here), running > 0 && j.isNewcomer():
-		// The established or else the larger group keeps the name, and the servers without witnesses.
+		// The absent servers are confirmed or more numerous, so they keep the name and the servers without witnesses.
 		backend = j.unusedBackend(topology.Type(backend))
 		j.moveServers(here, j.Pool.Backend, backend)
 	case running > 0:
@@ -167,23 +174,22 @@ func (j *judge) regroup() {
 		j.merge(from, topology.Attachment{Adapter: adapterOf(j.Server, other), Backend: backend})
 		j.verdict.Moved = true
 	}
+	// A confirmed server stays in its pool if this store lacks the keys of another confirmed server of that pool.
+	isConfirmed := func(s Sighting) bool { return j.find(adapterOf(s.Server, s.Pool)).Confirmed }
+	refuted := map[directory.Pool]bool{}
 	for _, s := range j.others {
+		refuted[s.Pool] = refuted[s.Pool] || !s.Holds() && isConfirmed(s)
+	}
+	for _, s := range j.others {
+		stays := refuted[s.Pool] && isConfirmed(s)
 		if s.Pool.Instance == "" && s.holdsAll() &&
-			(s.Keys >= j.neededFor(s.Pool) && !j.lacksPartnerOf(s) || j.backendOf(s.Source) == backend) {
+			(s.Keys >= j.neededFor(s.Pool) && !stays || j.backendOf(s.Source) == backend) {
 			j.moveServers([]string{s.Server}, s.Pool.Backend, backend)
 		}
 	}
 	if j.Certain && !j.lacksOwn {
 		j.confirm(backend)
 	}
-}
-
-// lacksPartnerOf reports whether the store lacks the keys of a server that is confirmed to share another's store.
-func (j *judge) lacksPartnerOf(of Sighting) bool {
-	isConfirmed := func(s Sighting) bool { return j.find(adapterOf(s.Server, s.Pool)).Confirmed }
-	return isConfirmed(of) && slices.ContainsFunc(j.others, func(s Sighting) bool {
-		return s.Pool == of.Pool && !s.Holds() && isConfirmed(s)
-	})
 }
 
 // isNewcomer reports whether an absent server is confirmed, and the observer is not.

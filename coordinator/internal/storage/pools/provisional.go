@@ -22,6 +22,24 @@ func IsSettled(d *directory.Directory, pool directory.Pool) bool {
 	})
 }
 
+// maxWatchers is the number of sidecars that keep scanning a pool for the sake of another server.
+const maxWatchers = 4
+
+// NeedsScanBy reports whether the sidecar of a server should help to settle a pool.
+func NeedsScanBy(d *directory.Directory, pool directory.Pool, server string) bool {
+	if IsSettled(d, pool) {
+		return false
+	}
+	layout, earlier := topology.Of(d), 0
+	for _, s := range d.MountingServers(pool) {
+		if a, _ := layout.Find(adapterOf(s.ID, pool)); a.Observed && s.ID < server {
+			earlier++
+		}
+	}
+	own, _ := layout.Find(adapterOf(server, pool))
+	return own.Provisional || earlier < maxWatchers
+}
+
 // Unconfirmed returns a registered server of a pool that keeps part of the pool's usage from counting, or "".
 func Unconfirmed(d *directory.Directory, pool directory.Pool) (server string) {
 	layout, servers := topology.Of(d), d.MountingServers(pool)

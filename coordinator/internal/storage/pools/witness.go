@@ -41,8 +41,8 @@ type Witness struct {
 // Witnesses returns the keys to look for in a listing or scan of a pool. They cover all pools of its type, and leave
 // out the keys of other pools that a server has reported for this one too.
 //
-// Cost: one pass over the index, unless a single server has written to all pools of the type.
-func Witnesses(d *directory.Directory, server string, pool directory.Pool) (witnesses []Witness) {
+// Cost: one pass over the index.
+func Witnesses(d *directory.Directory, pool directory.Pool) (witnesses []Witness) {
 	table := d.Chunks()
 	sources := map[Source]bool{}
 	for w := range topology.BytesByWriter(table) {
@@ -50,7 +50,7 @@ func Witnesses(d *directory.Directory, server string, pool directory.Pool) (witn
 			sources[Source{Server: w.Server, Pool: OfWriter(w)}] = true
 		}
 	}
-	if len(sources) == 0 || len(sources) == 1 && sources[Source{Server: server, Pool: pool}] {
+	if len(sources) == 0 {
 		return nil
 	}
 	var queries []*oldest.Query
