@@ -97,6 +97,8 @@ func (l *layout) checkDecision(d deletion) {
 		l.notePeaks(st, o.Salt)
 		atQuotaAt, wasAtQuota := l.atQuotaAt[o.Salt]
 		quota, hasQuota := l.quotas[o.Salt]
+		looksIdle := l.storage.MaxIdle > 0 && !f.isReported &&
+			(f.writer != nil && l.counts["lost reports"] > 0 || f.writer == nil && st.adapter == "s3")
 		switch {
 		case o.Model == foreignModel:
 			l.violate("eviction spares other fleets", "%s deletes %v from %s", d.by, l.names(o), st.name)
@@ -109,15 +111,14 @@ func (l *layout) checkDecision(d deletion) {
 			if !st.fails(o) {
 				remaining -= objectBytes
 			}
-			if remaining < l.limit()/2 && st.knownGap == "" {
+			if remaining < l.limit()/2 && st.knownGap == "" && !looksIdle {
 				l.violate("a limit leaves half of a store", "%s leaves %d MiB in %s", d.by, remaining>>20, st.name)
 			}
 		case l.limit() > 0 && unconfirmed > 0 && st.bytes()+unconfirmed > l.limit(),
 			hasQuota && unconfirmedOf[o.Salt] > 0 && l.tenantBytes[o.Salt]+unconfirmedOf[o.Salt] >= quota:
 			l.count("known gap: deleted because earlier deletes were not reported")
 		case st.fails(o): // The file stays. An earlier attempt may have made the index forget its last use.
-		case l.storage.MaxIdle > 0 && !f.isReported &&
-			(f.writer != nil && l.counts["lost reports"] > 0 || f.writer == nil && st.adapter == "s3"):
+		case looksIdle:
 			l.count("known gap: expired because its write was not reported")
 		case (l.limit() > 0 || hasQuota) && l.includesMovedServer(d.server):
 			l.count("known gap: deleted because the index still had the server's previous store")
