@@ -187,7 +187,7 @@ func (s *Server) eachStorageProblem(view *storageView, visit func(kind, name str
 	}
 	for _, id := range slices.Sorted(maps.Keys(view.Dissent)) {
 		visit("", "", storageProblem(true, codeSettingsDiffer,
-			"the most lenient apply until all replicas have the same settings; if a replica is gone for good, "+
+			"the most lenient apply until all replicas have the same settings; if a replica will not return, "+
 				"remove it with kvctrld leave",
 			"replicas have different storage settings: %s has %s, but the leader %s has %s",
 			id, view.Dissent[id], view.Leader, view.Policy))
