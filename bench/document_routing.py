@@ -60,8 +60,8 @@ than the hit rate, which ignores queues. The hit rate and the p90 wait for the f
 {tables}
 
 Each figure is the mean over workloads that were drawn with different seeds, followed by their range. All setups get the same
-workloads. Routers break ties at random, so even the same workload varied by up to 1.1 points and 1.5 s. A figure without
-a range is from the first seed alone. A goodput of 0 means that even a quarter of the table's rate missed the objective,
+workloads. Routers break ties at random, so even the same workload varied by up to 2 points and 2.2 s in four runs on an idle machine.
+A figure without a range is from the first seed alone. A goodput of 0 means that even a quarter of the table's rate missed the objective,
 and a dash that it was not measured. [Evaluating kvctrl](evaluating.md#when-kvctrl-helps) draws the conclusions.
 
 | Setup | What the router knows | Settings |
@@ -96,15 +96,14 @@ Command: `make bench LEGS=routers TRACE=FILE AGENT_TRACE='traces/*.json'`
 Each cell has the hit rate that `kvctrld estimate` predicts for the workload of the first seed, and the one that vllm-router reached.
 Here, `kv_aware` uses kvctrl.
 
-| Case | Replicas | `kvctrl_vllm_router` / `kv_aware` | `vllm_router_history` / `cache_aware` | `session_affinity` / `consistent_hash` | Positive verdict |
+| Case | Replicas | `kvctrl_vllm_router` / `kv_aware` | `vllm_router_history` / `cache_aware` | `session_affinity` / `consistent_hash` | Gain |
 |---|---|---|---|---|---|
 {estimates}
 
-The measured verdict applies the [same rule](reference/estimate.md#the-model) to the real router at the table's rate. In the first row,
-kvctrl's gain shows only at higher rates. The second seed's
-estimates were within 2.5 points too, except for agents without L2, whose fleet it saturates. There they were up to 8.4 points too low,
-and the verdict for one replica was wrongly positive: the benchmark's agents wait for each response, while the estimate keeps the
-recorded times.
+The last column has the verdict, and the result of the [same rule](reference/estimate.md#the-model) for the real router at the table's
+rate. In the first row, kvctrl's gain shows only at higher rates. With the second seed, the estimates were within 2.5 points too, except
+for agents without L2, whose fleet that seed saturates. There they were up to 8.4 points too low, and the verdict for one replica was
+wrongly positive. The likely cause is that the benchmark's agents wait for each response, while the estimate keeps the recorded times.
 
 These commands print the estimates of the first row:
 
