@@ -116,7 +116,8 @@ class Stand:
     def p2p_ask_at(self, endpoints, start, end, *askers):
         addresses = ",".join(endpoint.address("reply") for endpoint in endpoints)
         command = [self.release.python, os.path.join(INSIDE, "p2p_ask.py"), addresses, str(start), str(end), *askers]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=120, env=self.release.env())
+        # The script limits its wait for the answers. This limit is for importing PyTorch on a busy machine.
+        done = subprocess.run(command, capture_output=True, text=True, timeout=600, env=self.release.env())
         if done.returncode:
             raise RuntimeError(f"p2p_ask.py: {done.stderr.strip()}")
         return json.loads(self._named_ports(done.stdout.splitlines()[-1]))
