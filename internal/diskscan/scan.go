@@ -116,7 +116,7 @@ func (s *Scan) Run(ctx context.Context) (Result, error) {
 
 	// Removing first keeps the usage from rising above its true value, which could start an eviction. A
 	// sidecar that may have another volume must not remove the keys that would show it.
-	if s.result.Confirmed || !s.unattended {
+	if s.result.Confirmed || !s.unattended || s.mayAdd(c) && c.reported.present == c.reported.keys {
 		err = s.correct(ctx, c, StepRemove, &c.missing, &s.result.Removed)
 	}
 	if err == nil && len(c.unindexed.keys) > 0 && !c.target.Shared && c.target.Witnesses {
