@@ -2,6 +2,7 @@ package evict
 
 import (
 	"maps"
+	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -45,20 +46,21 @@ func (p *planner) duplicates(g *goal) (repeated amount, ok bool) {
 		p.queues.chargeScan()
 		defer func() { p.repeated[g.salt] = repeatedUsage{repeated, p.Now()} }()
 	}
-	seen := map[string]bool{} // the adapter types that have the current key
-	keepGoing := func() bool { return !p.stopping() }
-	for entry := range p.Directory.Chunks().Oldest(map[string]bool{g.salt: true}, keepGoing) {
-		clear(seen)
-		for _, placement := range entry.Placements {
-			if placement.Tier != chunks.L2 || !overlapping[directory.PoolOf(&placement.Holder)] {
-				continue
-			}
-			if adapterType := topology.Type(placement.Backend); seen[adapterType] {
-				repeated.add(&victim{size: placement.Size})
-			} else {
-				seen[adapterType] = true
+	table := p.Directory.Chunks()
+	var entry chunks.Entry
+	table.WalkIn(func(s chunks.Space) bool { return s.Salt == g.salt }, func(h *chunks.Holder, key chunks.Key) bool {
+		pool := directory.PoolOf(h)
+		isInEarlierPool := func(other chunks.Placement) bool {
+			otherPool := directory.PoolOf(&other.Holder)
+			return other.Tier == chunks.L2 && overlapping[otherPool] && comparePools(otherPool, pool) < 0 &&
+				topology.Type(other.Backend) == topology.Type(pool.Backend)
+		}
+		if h.Tier == chunks.L2 && overlapping[pool] && table.Find(key, &entry) {
+			if i := slices.IndexFunc(entry.Placements, isInEarlierPool); i >= 0 {
+				repeated.add(&victim{size: entry.Placements[i].Size})
 			}
 		}
-	}
+		return !p.stopping()
+	})
 	return repeated, true
 }
