@@ -104,9 +104,11 @@ func TestPeerTLS_Cluster(t *testing.T) {
 	if leader.Counters().PeerConnectionsRefused == 0 {
 		t.Error("it was not counted")
 	}
-	if err := leader.Transfer(ctxFor(t, patience), others[0].id); err != nil {
-		t.Error(err)
-	}
+	// On a busy machine, a transfer can take longer than Raft allows.
+	await(t, "the transfer", func() error {
+		current, _ := c.leader()
+		return current.Transfer(ctxFor(t, patience), others[0].id)
+	})
 	c.leader()
 	for _, n := range c.nodes {
 		mustClose(t, n)

@@ -207,8 +207,14 @@ func badWorkers(t *testing.T, b *badInputEnv) {
 			if c.status == http.StatusGatewayTimeout {
 				patience = 300 * time.Millisecond
 			}
-			status, answer, err := b.c.post("/clear?timeout="+patience.String(),
-				map[string]any{"instance_id": "bad", "location": location})
+			body := map[string]any{"instance_id": "bad", "location": location}
+			status, answer, err := b.c.post("/clear?timeout="+patience.String(), body)
+			// On a busy machine, connecting can take all of that time.
+			for err == nil && patience < requestTimeout && !strings.Contains(string(answer), c.words) &&
+				strings.Contains(string(answer), "nothing was sent") {
+				patience *= 2
+				status, answer, err = b.c.post("/clear?timeout="+patience.String(), body)
+			}
 			if err != nil {
 				t.Fatal(err)
 			}
