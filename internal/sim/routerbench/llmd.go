@@ -185,6 +185,9 @@ func (l *pickers) replace(ctx context.Context, old, fresh *pod) error {
 	return nil
 }
 
+// awaitEvents has nothing to wait for, because an event wakes the picker.
+func (l *pickers) awaitEvents(context.Context) error { return nil }
+
 func (l *pickers) route(ctx context.Context, replica int, c *call) (*pod, response, error) {
 	prompt := appendTokenIDs(nil, c.tokens)
 	if l.events == noEvents {

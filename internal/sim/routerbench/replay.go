@@ -27,6 +27,8 @@ type routers interface {
 	// start starts the replicas with the first pods.
 	start(ctx context.Context, pods []*pod) error
 	replace(ctx context.Context, old, fresh *pod) error
+	// awaitEvents waits until the replicas have begun to read the KV events that were written to their sockets.
+	awaitEvents(ctx context.Context) error
 	// route waits until a replica has processed all its input, and then sends it a request.
 	route(ctx context.Context, replica int, c *call) (*pod, response, error)
 }
@@ -221,7 +223,10 @@ func (s *simulation) isOverdue(chunk mpmodel.Chunk) bool {
 
 func (s *simulation) announce(ctx context.Context) error {
 	clear(s.unannounced)
-	return s.feed.deliver(ctx)
+	if err := s.feed.deliver(ctx); err != nil {
+		return err
+	}
+	return s.routers.awaitEvents(ctx)
 }
 
 // relayResponses sends a replica the first tokens and the ends of responses that are due.

@@ -46,6 +46,8 @@ func (r *roundRobin) replace(_ context.Context, old, fresh *pod) error {
 	return nil
 }
 
+func (r *roundRobin) awaitEvents(context.Context) error { return nil }
+
 func (r *roundRobin) route(context.Context, int, *call) (*pod, response, error) {
 	r.next++
 	return r.pods[(r.next-1)%len(r.pods)], r, nil

@@ -10,6 +10,9 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // The parts of a streamed response.
@@ -17,6 +20,9 @@ const (
 	firstTokenChunk = `data: {"id": "1", "object": "text_completion", "choices": [{"index": 0, "text": "a"}]}` + "\n\n"
 	lastChunk       = "data: [DONE]\n\n"
 )
+
+// eventPollInterval is how often vllm-router looks for KV events: every 10 ms, plus the rounding of its timers.
+const eventPollInterval = 13 * time.Millisecond
 
 // launcher does what the command vllm-router does, without importing the web framework of its debugging mode, which
 // would take a large part of a run's CPU time.
@@ -143,6 +149,18 @@ func (v *vllmRouters) replace(ctx context.Context, old, fresh *pod) error {
 		}
 	}
 	return v.awaitSubscriptions(ctx, fresh)
+}
+
+// awaitEvents waits for the next poll of every replica. A replica that sleeps until then looks idle to route, and a
+// fast machine would send it many requests, and so many seconds of virtual time, before it has seen the events.
+func (v *vllmRouters) awaitEvents(ctx context.Context) error {
+	for _, p := range v.processes {
+		if err := p.settle(ctx); err != nil {
+			return err
+		}
+	}
+	backoff.Sleep(ctx, eventPollInterval)
+	return context.Cause(ctx)
 }
 
 func (v *vllmRouters) route(ctx context.Context, replica int, c *call) (*pod, response, error) {
