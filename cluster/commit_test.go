@@ -92,6 +92,7 @@ func TestCommit_Hangs(t *testing.T) {
 // An entry that the cluster does not write yet is told from one that it never takes, at the leader and
 // at others.
 func TestSubmit_BeforeItsLevel(t *testing.T) {
+	t.Parallel()
 	c := openCluster(t, 3, nil) // whose level stays the first
 	leader, others := c.leader()
 	early := fsm.EncodeReplace(fsm.Replace{Step: fsm.ReplaceAbort, At: now()})

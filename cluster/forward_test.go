@@ -83,6 +83,7 @@ func TestSubmit_AtEveryReplica(t *testing.T) {
 // Everything that was submitted anywhere is there once, in its order, although the
 // leader goes again and again.
 func TestSubmit_ThroughLeaderChanges(t *testing.T) {
+	t.Parallel()
 	c := openCluster(t, 3, nil)
 	c.leader()
 	stop := make(chan struct{})

@@ -13,6 +13,9 @@ e2e=./internal/testutil/e2e
 browser=./internal/testutil/browser
 planner_simulation=./coordinator/internal/simulation
 
+# With the default of 100, garbage collection takes up to a third of the time of the compiler and of the tests.
+test_gogc=400
+
 # The race tier runs these end-to-end tests, and these simulations of the cluster.
 race_e2e='^Test(Coordinator|Crash|Purge|Relay|Router|Scan)_|^TestVectors$'
 race_simulations='^TestSim_(PartitionAndHeal|JoinAndLeaveUnderLoad|SnapshotInstall|LeaderChangesUnderLoad|Everything|CorruptedReplicaIsRepaired)$'
@@ -77,13 +80,15 @@ race_tier() {
 case $tier in
 unit)
 	step gofmt check_format
-	gotest "unit tests" "$(packages_except $e2e $browser $planner_simulation)" -short -p 4 -skip '^TestSim_'
+	export GOGC=$test_gogc
+	gotest "unit tests" "$(packages_except $e2e $browser $planner_simulation)" -short -p 4 -parallel 8 -skip '^TestSim_'
 	;;
 short)
 	# The end-to-end and browser tests mostly wait, so they run beside the others. go test prints the results in
 	# the order of the packages, which would hide all progress if they came first in one command.
 	gotest "end-to-end and browser tests" "$e2e $browser" -short -p 2 -skip '^TestCluster_' >"$dir/background" &
-	gotest "unit tests and simulations" "$(packages_except $e2e $browser)" -short -p 3
+	export GOGC=$test_gogc
+	gotest "unit tests and simulations" "$(packages_except $e2e $browser)" -short -p 3 -parallel 8
 	step gofmt check_format
 	step "go vet" go vet ./...
 	step "Python tests of bench" python_tests bench

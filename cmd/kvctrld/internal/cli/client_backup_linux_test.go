@@ -144,6 +144,7 @@ func TestBackup_FullDiskIsNotReportedAsADamagedBackup(t *testing.T) {
 }
 
 func TestBackup_TimesOutIfTheOutputIsNotRead(t *testing.T) {
+	t.Parallel()
 	url, _ := startBackupServer(t)
 	unopened, full := newFIFO(t), newFIFO(t)
 	defer func() { // Unblock the goroutine that is still opening the pipe.

@@ -3,6 +3,8 @@ package cli
 import (
 	"bytes"
 	"encoding/json"
+	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"os/exec"
@@ -11,9 +13,10 @@ import (
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
+	"github.com/zeebo/xxh3"
 )
 
-// snapshotFiles returns the modification time and the content of every file below dir, by path.
+// snapshotFiles returns the modification time and a hash of every file below dir, by path.
 func snapshotFiles(t *testing.T, dir string) map[string]string {
 	t.Helper()
 	all := map[string]string{}
@@ -25,8 +28,14 @@ func snapshotFiles(t *testing.T, dir string) map[string]string {
 		if err != nil {
 			return err
 		}
-		b, err := os.ReadFile(path)
-		all[path] = info.ModTime().String() + string(b)
+		f, err := os.Open(path)
+		if err != nil {
+			return err
+		}
+		defer f.Close()
+		hash := xxh3.New()
+		_, err = io.Copy(hash, f)
+		all[path] = fmt.Sprint(info.ModTime(), hash.Sum64())
 		return err
 	})
 	if err != nil {
@@ -76,6 +85,7 @@ func TestInspect_Golden(t *testing.T) {
 }
 
 func TestInspect_ReadsDataDirectoriesOfAllReleasesWithoutModifyingThem(t *testing.T) {
+	t.Parallel()
 	files, err := filepath.Glob(repoRoot + "/testdata/released/directories/*.json")
 	if err != nil || len(files) == 0 {
 		t.Fatalf("got no released data directories (error %v), want at least one", err)

@@ -10,6 +10,7 @@ import (
 // The script has a 503 and a leader change, after which the job continues under a new operation ID. The progress line
 // must hide both.
 func TestDrain_ShowsContinuousProgressOnATerminalAcrossAFailover(t *testing.T) {
+	t.Parallel()
 	userEnd, programEnd := openTerminal(t)
 	const event = `{"kind":"drain","source":{"instance_id":"a"},"created_us":1000000,`
 	url := startScriptedCoordinator(t, map[string][]string{

@@ -6,6 +6,7 @@ import (
 )
 
 func TestStorage_ListsPoolsWithTheirProblems(t *testing.T) {
+	t.Parallel()
 	_, servers := startRealReplica(t)
 	pollUntilContains(t, servers+"/storage", "mp-1/s3")
 	_, table, _ := kvctrld("storage", "--addr", servers)

@@ -176,6 +176,7 @@ func TestSend_DoesNotFailOverIfNoReplicaKnowsALeader(t *testing.T) {
 }
 
 func TestSend_ErrorsStateTheCauseAndWhetherTheOperationMayStillRun(t *testing.T) {
+	t.Parallel()
 	dead := closedPortURL(t)
 	_, _, stderr := kvctrld("status", "--addr", dead)
 	if strings.Count(stderr, strings.TrimPrefix(dead, "http://")) != 1 {

@@ -56,6 +56,7 @@ func startBothPlanes(t *testing.T) (engines, servers string) {
 var namePattern = regexp.MustCompile(`\b(engine|dense|moe|llama|qwen|tenant|pin|replica)-\d\b`)
 
 func TestCLI_WithBothPlanes(t *testing.T) {
+	t.Parallel()
 	engines, servers := startBothPlanes(t)
 	checkSuccess(t, "", "quota", "tenant-7", "2TiB", "--addr", engines)
 	checkSuccess(t, "", "quota", "_others", "512MiB", "--addr", engines)

@@ -28,6 +28,7 @@ func checkEscaped(t *testing.T, name, output string) {
 // TestEveryClientCommandEscapesItsOutput runs each command with hostile arguments against a server whose responses,
 // successful or not, have hostile text in every field.
 func TestEveryClientCommandEscapesItsOutput(t *testing.T) {
+	t.Parallel()
 	quoted, err := json.Marshal(hostileText)
 	if err != nil {
 		t.Fatal(err)

@@ -25,6 +25,7 @@ const serverPage, enginePage = "rest-mp-servers.md", "rest-engines.md"
 // Responses contain times and random IDs. So that the pages do not change with every run, a recorded response stays
 // for as long as its request is the same and it matches the schema.
 func TestReference_REST(t *testing.T) {
+	t.Parallel()
 	c := startExampleCluster(t)
 	engines := restReference{port: 9000, file: enginePage, title: "in-process engines", other: serverPage}
 	servers := restReference{port: 9300, file: serverPage, title: "MP servers", other: enginePage}

@@ -8,6 +8,7 @@ import (
 )
 
 func TestBothPortsServeProfilesAndBuildInfo(t *testing.T) {
+	t.Parallel()
 	engines, servers := startRealReplica(t)
 	build := currentBuild()
 	buildInfo := fmt.Sprintf("kvctrl_build_info{commit=%q,version=%q} 1", build.commit, build.version)

@@ -34,6 +34,7 @@ func startServer(t *testing.T, args string) {
 
 // Only the leader consumes the topic, so it must do so even if it does not listen for MP servers itself.
 func TestServeWithoutCoordinatorPortConsumesKafkaForItsCluster(t *testing.T) {
+	t.Parallel()
 	const topic = "events"
 	broker, err := kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, topic))
 	if err != nil {

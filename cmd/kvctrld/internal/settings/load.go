@@ -208,7 +208,8 @@ func isReservedVariable(name string) bool {
 	case "LMCACHE_CONTROLLER_URL", "LMCACHE_CONTROLLER_PULL_URL", "LMCACHE_CONTROLLER_REPLY_URL":
 		return true // These variables configure engines, which may share the replica's environment.
 	}
-	return strings.HasPrefix(name, "KVCTRL_INTEROP_") || strings.HasPrefix(name, "KVCTRL_TEST_")
+	return strings.HasPrefix(name, "KVCTRL_INTEROP_") || strings.HasPrefix(name, "KVCTRL_TEST_") ||
+		name == "KVCTRL_ROUTERS_VENV"
 }
 
 var serviceLinkSuffix = regexp.MustCompile(

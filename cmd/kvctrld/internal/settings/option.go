@@ -34,12 +34,15 @@ type Option struct {
 	validate func() error               // checks the final value, after all sources have been parsed
 }
 
+// kindNames translates Go types to the names that the help shows.
+var kindNames = strings.NewReplacer("time.Duration", "duration", "int64", "size")
+
 // setting returns an option that stores its value in *target, and sets *target to the default. A validator may also
 // normalize the value. Validators do not run on the default, and their errors complete the sentence "NAME is ...".
 func setting[T any](target *T, name string, defaultValue T, lmcacheKey, usage string,
 	validators ...func(T) (T, error)) *Option {
 	*target = defaultValue
-	kind := strings.NewReplacer("time.Duration", "duration", "int64", "size").Replace(fmt.Sprintf("%T", defaultValue))
+	kind := kindNames.Replace(fmt.Sprintf("%T", defaultValue))
 	return &Option{
 		Name:         name,
 		defaultValue: defaultValue,
