@@ -147,7 +147,7 @@ func (p *purger) pass() {
 		case len(left) > 0 || pins > 0:
 			p.deletePage(left, p.pass)
 		case !p.progress.IndexWasComplete:
-			p.survey(p.pass)
+			p.rescanIncompleteDisks(func() { p.survey(p.pass) })
 		default:
 			p.erase(false)
 		}

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
@@ -21,6 +23,8 @@ const (
 	// maxFirstScanTime is how long the deletes wait for the first scan, and maxScanTime is the limit of the second.
 	maxFirstScanTime = time.Minute
 	maxScanTime      = 30 * time.Minute
+	// maxEarlySearches is the number of scans that a purge requests in order to complete the index.
+	maxEarlySearches = 3
 )
 
 // sidecarContact is the latest sign of life of a sidecar.
@@ -58,6 +62,19 @@ func (p *purger) scanBeforeDeletes() (await func(then func())) {
 			return p.collectScans(scans, firstSidecarWait, true) || p.Since(began) >= maxFirstScanTime
 		}, time.Time{}, then)
 	}
+}
+
+// rescanIncompleteDisks repeats the first scan if a disk has lost reports. The survey can reveal that loss after the
+// scan has begun, as it does when an idle server meets a restored cluster.
+func (p *purger) rescanIncompleteDisks(then func()) {
+	needsScan := func(mark directory.IncompletePool) bool {
+		return mark.Certain && slices.Contains(disks.Backends, topology.Type(mark.Backend))
+	}
+	if p.searches >= maxEarlySearches || !slices.ContainsFunc(p.Directory.IncompletePools(), needsScan) {
+		then()
+		return
+	}
+	p.scanBeforeDeletes()(then)
 }
 
 // scanAfterDeletes completes the inspections of disks.

@@ -176,6 +176,11 @@ func (p *purger) coverage() coverage {
 	c := coverage{inspected: map[string]bool{}}
 	v := p.verification
 	if v == nil {
+		if p.canVerify() { // The purge has failed before it came to look.
+			for _, pool := range p.knownPools() {
+				c.miss(poolName(pool), "")
+			}
+		}
 		return c
 	}
 	type mount struct {

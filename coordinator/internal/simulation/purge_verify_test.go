@@ -88,11 +88,35 @@ func TestPurge_VerifiesDisks(t *testing.T) {
 			if job := await(); job.Result.Cause == "" {
 				t.Errorf("got %+v, want a failure", job.PurgeProgress)
 			}
-			if got := s.wantVerification(false); got.DeletedKeys != 193 || got.LeftKeys != 7 {
+			// Only fs_native confirms the deletes, so that the purge gets as far as the scan.
+			unverified := map[string][]string{"fs": {"mp-2/fs"}}[adapter]
+			if got := s.wantVerification(false, unverified...); got.DeletedKeys != 193 || got.LeftKeys != 7 {
 				t.Errorf("got %d deleted keys and %d left, want 193 and 7", got.DeletedKeys, got.LeftKeys)
 			}
 		})
 	}
+	t.Run("a loss of reports shows only after the first scan", func(t *testing.T) {
+		s, server := start(t, "fs")
+		s.addSidecar(server, nil)
+		s.fill(server, 1)
+		s.runFor(10 * time.Minute) // The sidecar then waits for its next regular scan.
+		server.reportFault = reportsLost
+		s.fill(server, 1)
+		server.reportFault = reportsDelivered
+		s.wantPurge("success")
+		s.wantVerification(true)
+		s.wantInL2(server, 0)
+	})
+	t.Run("a purge that gives up has inspected nothing", func(t *testing.T) {
+		s, server := start(t, "fs")
+		s.addSidecar(server, nil)
+		s.fill(server, 1)
+		server.stop(false)
+		done, await := s.finished()
+		s.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true}}, done)
+		await()
+		s.wantVerification(false, "mp-2/fs")
+	})
 	t.Run("a scan before the purge verifies nothing", func(t *testing.T) {
 		s, server := start(t, "fs")
 		s.fill(server, 1)
