@@ -97,6 +97,12 @@ func (p *planner) isNewcomer(a topology.Attachment, hasConfirmed bool) bool {
 		(a.Registration != server.Lease || hasConfirmed && !a.Confirmed)
 }
 
+// awaitsLocation reports whether a server without a record in the layout can be expected to get one. After an upgrade
+// from 0.5.0, that is true of all running servers, and their pool may still stand for several stores.
+func (p *planner) awaitsLocation(server string) bool {
+	return (p.layout != nil || p.Directory.Level != nil) && p.Directory.IsActive(server)
+}
+
 // largestGroup returns the largest group of a pool that is above its limit.
 func (p *planner) largestGroup(state *poolState, writers map[topology.Writer]int64) *group {
 	bytesOf, doubtedSince := map[string]int64{}, map[string]time.Time{}
@@ -111,7 +117,7 @@ func (p *planner) largestGroup(state *poolState, writers map[topology.Writer]int
 		a, recorded := p.layout.Find(w.Adapter())
 		if w.Shared && p.isNewcomer(a, hasConfirmed) {
 			server, largest.apart[w.Server] = w.Server, true
-		} else if a.Provisional || w.Shared && !recorded && p.layout != nil && p.Directory.IsActive(w.Server) {
+		} else if a.Provisional || w.Shared && !recorded && p.awaitsLocation(w.Server) {
 			since, known := state.doubtedSince[w.Server]
 			if !known {
 				since = p.Now()

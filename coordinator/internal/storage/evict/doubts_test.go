@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/formatlevel"
 )
 
 // attach records the store of a server's adapter.
@@ -40,6 +41,24 @@ func TestLimit_AppliesToAProvisionalServerSeparately(t *testing.T) {
 		}
 		if len(a.files) != 90 {
 			t.Errorf("confirmed: %t; got %d files in the end, want 90", confirms, len(a.files))
+		}
+	}
+}
+
+// The index of 0.5.0 has no locations, and lists all shared stores of a type as one pool.
+func TestLimit_WaitsForTheLocationsAfterAnUpgrade(t *testing.T) {
+	for _, level := range []int{formatlevel.Level6 - 1, formatlevel.Level6} {
+		f := newFleet(t, limitOf(100))
+		servers := f.addSharedPool("fs", 2)
+		servers[0].storeEach(0, 80)
+		servers[1].storeEach(100, 180)
+		servers[0].dir.Level = func() int { return level }
+		f.elect(2 * time.Second)
+		if f.runFor(newcomerTime / 2); f.deleted != 0 {
+			t.Errorf("level %d: got %d deletes before the servers could report their locations", level, f.deleted)
+		}
+		if f.runFor(newcomerTime); f.deleted != 70 {
+			t.Errorf("level %d: got %d deletes without any location, want 70", level, f.deleted)
 		}
 	}
 }
