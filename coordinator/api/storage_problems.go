@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
@@ -65,6 +66,13 @@ func (s *Server) layoutProblems(view *storageView, pool evict.PoolUsage) (proble
 			"none needed if the server has just started or is idle; otherwise read the log of its scan sidecar",
 			"no listing or scan has confirmed which store %s uses for L2 (%s), so the limit may not cover all of it",
 			server, adapter))
+	} else if limit > 0 && pool.Bytes > limit/2 && slices.Contains(disks.Backends, adapter) &&
+		pools.IsAssumed(dir, pool.Pool) {
+		problems = append(problems, storageProblem(false, codePoolUnconfirmed,
+			"none needed if they mount the same share; otherwise run kvctrld scan --every next to each server, or "+
+				"mount different shares under different paths",
+			"no scan has confirmed that the servers of L2 (%s) use one store, but the limit applies to their sum",
+			adapter))
 	}
 	if report := view.reports[pool.Pool]; report.UnservedBytes > 0 {
 		problems = append(problems, storageProblem(limit > 0 && report.UnservedBytes > limit/2 && s.isMounted(pool),

@@ -61,3 +61,40 @@ func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
 		})
 	}
 }
+
+func TestStorage_SaysWhenALimitReliesOnEqualPaths(t *testing.T) {
+	for name, tt := range map[string]struct {
+		limit           string
+		confirmed, want bool
+	}{
+		"never scanned":       {limit: "3", want: true},
+		"confirmed by a scan": {limit: "3", confirmed: true},
+		"far below the limit": {limit: "1GiB"},
+	} {
+		eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse("--l2-limit " + tt.limit))}
+		withCluster(t, replicas{level: formatlevel.Level6, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
+			r := c.all[0]
+			var update topology.Update
+			for i, id := range []string{"mp-1", "mp-2"} {
+				want(t, r.send(t, "POST", "/instances", registration(id, "10.0.1.1", 8080+i)), 200, "")
+				c.store(chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L2, Backend: "fs", Shared: true}, 1,
+					sequence(8), 4, 1, 1)
+				update.Changes = append(update.Changes, topology.Change{
+					Action: topology.Attach,
+					Attachment: topology.Attachment{
+						Adapter: topology.Adapter{Server: id, Type: "fs", Shared: true},
+						Backend: "fs", Location: "/cache", Confirmed: tt.confirmed,
+					},
+				})
+			}
+			update.Revision = topology.Of(r.api.opts.Directory).Revision()
+			if _, err := r.node.Submit(t.Context(), topology.Encode(update)); err != nil {
+				t.Fatal(err)
+			}
+			body := r.send(t, "GET", "/storage", "").Body.String()
+			if strings.Contains(body, "the limit applies to their sum") != tt.want {
+				t.Errorf("%s: got %s", name, body)
+			}
+		})
+	}
+}

@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -54,7 +54,7 @@ func (r *poolRepair) findOtherBuckets(ctx context.Context) (others []directory.S
 				newKeys = append(newKeys, newKey{server: &server, Key: object.Key})
 			}
 		}
-		if known >= pools.MinProof {
+		if known >= diskscan.MinProof {
 			alike = append(alike, server.ID)
 		}
 		if !backoff.Sleep(ctx, pageDelay) {

@@ -25,10 +25,10 @@ func (t *tally) add(present bool) {
 
 func (t tally) hasMost() bool { return 2*t.present > t.keys }
 
-// minProof is the number of a server's files that identify its directory. Fewer could be a popular prompt.
-const minProof = 8
+// MinProof is the number of a server's files that identify its directory. Fewer could be a popular prompt.
+const MinProof = 8
 
-func (t tally) isProof() bool { return t.lacksFew() && t.present >= minProof }
+func (t tally) isProof() bool { return t.lacksFew() && t.present >= MinProof }
 
 // lacksFew reports whether at most a tenth of the keys has no file. It is true without keys, so it is no evidence.
 func (t tally) lacksFew() bool { return 10*t.present >= 9*t.keys }
@@ -78,7 +78,7 @@ func (c *comparison) isConfirmed() bool {
 	case c.wasConfirmed && (recent.keys == 0 || recent.hasMost()):
 		return true
 	}
-	wasEmptied := c.location == SamePath && c.hasMostlyNewFiles() && c.current.present >= minProof &&
+	wasEmptied := c.location == SamePath && c.hasMostlyNewFiles() && c.current.present >= MinProof &&
 		(c.target.Servers < 2 || c.newest.isProof())
 	return c.current.isProof() || c.own.isProof() && c.current.lacksFew() || wasEmptied
 }

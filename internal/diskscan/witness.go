@@ -123,7 +123,7 @@ func (s *Scan) findWitnesses(ctx context.Context, c *comparison) ([]Witness, err
 		for _, g := range w.Keys {
 			for j := 0; j < len(g.Hashes) && 2*missing <= w.Total && ctx.Err() == nil; j++ {
 				_, _, found, err := s.stat(c.patternsOf(g.Family), g.Hashes[j])
-				if w.InPool && w.Server == s.Instance && c.newest.keys < 2*minProof {
+				if w.InPool && w.Server == s.Instance && c.newest.keys < 2*MinProof {
 					c.newest.add(found)
 				}
 				switch {
@@ -136,7 +136,7 @@ func (s *Scan) findWitnesses(ctx context.Context, c *comparison) ([]Witness, err
 				}
 			}
 		}
-		areFew := w.Total < MinWitnesses || w.Shared && c.target.Shared && w.Total < minProof
+		areFew := w.Total < MinWitnesses || w.Shared && c.target.Shared && w.Total < MinProof
 		if c.unattended && !w.InPool && missing == 0 && areFew {
 			c.postpone(w.Keys)
 		}

@@ -78,7 +78,7 @@ func Judge(d *directory.Directory, o Observation) Verdict {
 			j.absent = append(j.absent, s.Server)
 		}
 	}
-	if o.Pool.Instance == "" && (o.Certain || j.hasOwn || !o.Repeats && !j.lacksOwn) {
+	if o.Pool.Instance == "" && j.isOwnStore() {
 		j.regroup()
 	}
 	j.judgeOtherPools()
@@ -108,6 +108,10 @@ type judge struct {
 	needed map[directory.Pool]int64
 }
 
+// isOwnStore reports whether the observed store can be taken for the observer's. A single scan has no second chance, so
+// it needs no evidence, as long as there is none against it.
+func (j *judge) isOwnStore() bool { return j.Certain || j.hasOwn || !j.Repeats && !j.lacksOwn }
+
 // sameStores returns the other shared pools whose witnesses the store has, for all of their sources.
 func (j *judge) sameStores() (same []directory.Pool) {
 	keys, refuted := map[directory.Pool]int64{}, map[directory.Pool]bool{}
@@ -129,8 +133,9 @@ func (j *judge) sameStores() (same []directory.Pool) {
 // would apply one limit to two stores, and later observations will have more evidence.
 func (j *judge) neededFor(pool directory.Pool) int64 {
 	if j.needed[pool] == 0 {
-		if j.needed[pool] = minEvidence; len(j.directory.MountingServers(pool)) > 0 {
-			j.needed[pool] = MinProof
+		j.needed[pool] = minEvidence
+		if len(j.directory.MountingServers(pool)) > 0 {
+			j.needed[pool] = diskscan.MinProof
 		}
 	}
 	return j.needed[pool]
@@ -142,16 +147,33 @@ func (j *judge) regroup() {
 	if j.Listed && len(same) == 0 {
 		j.absent = j.Elsewhere
 	}
-	here := append([]string{j.Server}, j.present...)
 	backend := j.Pool.Backend
-	// A store that lacks the observer's own keys was cleaned up, so it says nothing about the absent servers.
-	// A store with nobody's keys may have been emptied too. An unconfirmed sidecar leaves the pool in that case,
-	// because its scan would otherwise remove the other servers' keys from the index.
-	isStranger := j.Certain && j.Repeats && !j.isConfirmed(j.Server)
-	contradicts := len(j.Elsewhere) > 0 ||
-		!j.lacksOwn && (j.hasOwn || len(j.present) > 0 || len(same) > 0 || isStranger)
+	if len(j.absent) > 0 && j.refutesAbsent(same) {
+		backend, same = j.split(same)
+	}
+	for _, other := range same {
+		backend = j.mergeWith(other, backend)
+	}
+	j.attract(backend)
+	if j.Certain && !j.lacksOwn {
+		j.confirm(backend)
+	}
+}
+
+// refutesAbsent reports whether the absent servers must be using another store. If this one lacks the observer's keys
+// too, or has no known keys at all, it may only have been cleaned up. An unconfirmed sidecar leaves the pool even then,
+// because its scan would otherwise remove the other servers' keys from the index.
+func (j *judge) refutesAbsent(same []directory.Pool) bool {
+	hasKnownKeys := j.hasOwn || len(j.present) > 0 || len(same) > 0
+	isUnconfirmedSidecar := j.Certain && j.Repeats && !j.isConfirmed(j.Server)
+	return len(j.Elsewhere) > 0 || !j.lacksOwn && (hasKnownKeys || isUnconfirmedSidecar)
+}
+
+// split separates the servers of the observed store from the absent ones. It returns their backend, and those of the
+// pools of the same store that they have not joined.
+func (j *judge) split(same []directory.Pool) (backend string, remaining []directory.Pool) {
+	here, backend := append([]string{j.Server}, j.present...), j.Pool.Backend
 	switch running := j.countActive(j.absent); {
-	case !contradicts || len(j.absent) == 0:
 	case len(same) > 0:
 		backend, same = same[0].Backend, same[1:]
 		j.moveServers(here, j.Pool.Backend, backend)
@@ -162,33 +184,39 @@ func (j *judge) regroup() {
 	case running > 0:
 		j.moveServers(j.absent, backend, j.unusedBackend(topology.Type(backend)))
 	}
+	return backend, same
+}
 
-	for _, other := range same {
-		for _, a := range j.membersOf(other.Backend) { // The next observation checks the merge.
-			j.edit(a.Adapter, func(a *topology.Attachment) { a.Confirmed = false })
-		}
-		from := other.Backend
-		if compareBackends(from, backend) < 0 {
-			from, backend = backend, from
-		}
-		j.merge(from, topology.Attachment{Adapter: adapterOf(j.Server, other), Backend: backend})
-		j.verdict.Moved = true
+// mergeWith merges two pools of one store, and returns the backend that remains: the one with the lower number.
+func (j *judge) mergeWith(other directory.Pool, backend string) string {
+	for _, a := range j.membersOf(other.Backend) { // The next observation checks the merge.
+		j.edit(a.Adapter, func(a *topology.Attachment) { a.Confirmed = false })
 	}
-	// A confirmed server stays in its pool if this store lacks the keys of another confirmed server of that pool.
+	from := other.Backend
+	if compareBackends(from, backend) < 0 {
+		from, backend = backend, from
+	}
+	j.merge(from, topology.Attachment{Adapter: adapterOf(j.Server, other), Backend: backend})
+	j.verdict.Moved = true
+	return backend
+}
+
+// attract moves single servers of other shared pools to the observed one, if its store has all their witnesses. A
+// confirmed server stays if the store lacks the keys of another confirmed server of its pool.
+func (j *judge) attract(backend string) {
 	isConfirmed := func(s Sighting) bool { return j.find(adapterOf(s.Server, s.Pool)).Confirmed }
 	refuted := map[directory.Pool]bool{}
 	for _, s := range j.others {
 		refuted[s.Pool] = refuted[s.Pool] || !s.Holds() && isConfirmed(s)
 	}
 	for _, s := range j.others {
-		stays := refuted[s.Pool] && isConfirmed(s)
-		if s.Pool.Instance == "" && s.holdsAll() &&
-			(s.Keys >= j.neededFor(s.Pool) && !stays || j.backendOf(s.Source) == backend) {
+		if s.Pool.Instance != "" || !s.holdsAll() {
+			continue
+		}
+		stays := s.Keys < j.neededFor(s.Pool) || refuted[s.Pool] && isConfirmed(s)
+		if !stays || j.backendOf(s.Source) == backend {
 			j.moveServers([]string{s.Server}, s.Pool.Backend, backend)
 		}
-	}
-	if j.Certain && !j.lacksOwn {
-		j.confirm(backend)
 	}
 }
 

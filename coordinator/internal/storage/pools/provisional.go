@@ -5,13 +5,11 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
 )
 
 // This file tracks which servers of a shared pool are known to use one store. The others are provisional for as long as
 // a sidecar or the leader keeps looking, and eviction does not add their usage to the pool's meanwhile.
-
-// MinProof is the number of files that show that two servers use one store. Fewer could be a popular prompt.
-const MinProof = minWitnesses
 
 // IsSettled reports whether a pool needs no further listing or scan to show who uses its store.
 func IsSettled(d *directory.Directory, pool directory.Pool) bool {
@@ -51,6 +49,15 @@ func Unconfirmed(d *directory.Directory, pool directory.Pool) (server string) {
 	return ""
 }
 
+// IsAssumed reports whether only their equal paths suggest that the servers of a shared directory use one store.
+func IsAssumed(d *directory.Directory, pool directory.Pool) bool {
+	layout, servers := topology.Of(d), d.MountingServers(pool)
+	return layout != nil && len(servers) > 1 && slices.ContainsFunc(servers, func(s directory.Server) bool {
+		a, _ := layout.Find(adapterOf(s.ID, pool))
+		return !a.Confirmed
+	})
+}
+
 // confirm records the servers that the observation has seen together in a shared pool. They join the confirmed servers
 // if one of them is among those. Otherwise the two groups may use different stores, and the larger one is confirmed.
 func (j *judge) confirm(backend string) {
@@ -59,7 +66,7 @@ func (j *judge) confirm(backend string) {
 		together[id] = true
 	}
 	for _, s := range j.Sightings {
-		if s.Pool == j.Pool && s.Holds() && s.Keys >= MinProof && !slices.Contains(j.Elsewhere, s.Server) {
+		if s.Pool == j.Pool && s.Holds() && s.Keys >= diskscan.MinProof && !slices.Contains(j.Elsewhere, s.Server) {
 			together[s.Server] = true
 		}
 	}

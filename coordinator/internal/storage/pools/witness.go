@@ -11,12 +11,13 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
 )
 
 // The number of witnesses of each server, which shrinks as the fleet grows.
 const (
 	maxWitnesses   = 256
-	minWitnesses   = 8
+	minWitnesses   = diskscan.MinProof
 	totalWitnesses = 20_000
 )
 
