@@ -50,6 +50,7 @@ func TestPage_States(t *testing.T) {
 	p.Await(`/^Cannot load this view.*no leader/.test(text(".banner")) && !$(".view")`)
 	checkOperations(p, proxy)
 	checkEvictionSummary(p, proxy)
+	checkPoolWithoutServer(p, proxy)
 	checkUnknownValuesAndRowOrder(p, proxy)
 
 	proxy.override("/fleet/servers", respond(503, `{"detail": "no leader"}`))
@@ -69,6 +70,15 @@ func TestPage_States(t *testing.T) {
 		p.Expect(call("views/overview.js", "servedTile("+report+")")+
 			`.then(({value, detail}) => value + " " + [detail.props?.children ?? detail].flat().join(""))`, want)
 	}
+}
+
+func checkPoolWithoutServer(p *Page, proxy *proxy) {
+	proxy.override("/storage", respond(200, `{"pools": [
+		{"name": "up/fs", "instance_id": "up", "servers": 1, "keys": 1, "used_bytes": 1, "problems": []},
+		{"name": "down/fs", "instance_id": "down", "servers": 0, "keys": 1, "used_bytes": 1, "problems": []}]}`))
+	visit(p, "storage")
+	awaitRow(p, "up/fs healthy")
+	awaitRow(p, "down/fs no running server")
 }
 
 func checkOperations(p *Page, proxy *proxy) {

@@ -1,8 +1,8 @@
 // The L2 pools: each server's own backends, and shared storage.
 
-import {problemFilter, problemText, statusColumn} from "../components/problems.js";
+import {problemFilter, problemLines, problemText, statusColumn} from "../components/problems.js";
 import {Table} from "../components/table.js";
-import {dim, emptyState, link, note, relativeTime, tiles, usage} from "../components/widgets.js";
+import {badge, dim, emptyState, link, note, relativeTime, tiles, usage} from "../components/widgets.js";
 import {get} from "../lib/api.js";
 import {el} from "../lib/dom.js";
 import {bytes, duration, isKnown, number, plural, unknown} from "../lib/format.js";
@@ -23,7 +23,8 @@ function evictions(pool) {
 const columns = [
   {id: "name", label: "Pool", value: p => p.name,
     cell: p => p.shared ? [p.name, note(plural(p.servers, "server"))] : link(p.name, "servers", p.instance_id)},
-  statusColumn,
+  {...statusColumn, cell: p => p.servers > 0 ? statusColumn.cell(p)
+    : [badge("neutral", "no running server"), problemLines(p.problems)]},
   {id: "used", label: "Used", descending: true, value: p => p.used_bytes, cell: p => usage(p.used_bytes, sizeOf(p))},
   {id: "limit", label: "Limit", numeric: true, value: p => p.limit_bytes,
     cell: p => isKnown(p.limit_bytes) ? bytes(p.limit_bytes) : dim("none")},
