@@ -191,10 +191,11 @@ type runKey struct {
 func New(t *trace.Trace, o Options) (*Estimate, error) {
 	report := &Report{
 		Requests: len(t.Requests), Tokens: t.Tokens(), Models: len(t.Models), DurationSeconds: t.Duration().Seconds(),
-		Servers:  cmp.Or(o.Servers, t.ConcurrentServers(), DefaultServers),
-		Setup:    Setup{o.Routers, o.RouterRestartInterval.Seconds(), o.P2P, o.Rollout},
-		Capacity: Capacity{o.CapacityBytes, o.CapacityTokens, o.L2Bytes, o.L2Tokens},
-		SharedL2: o.SharedL2, WarmUpSeconds: o.WarmUp.Seconds(),
+		Conversations: t.Conversations(),
+		Servers:       cmp.Or(o.Servers, t.ConcurrentServers(), DefaultServers),
+		Setup:         Setup{o.Routers, o.RouterRestartInterval.Seconds(), o.P2P, o.Rollout},
+		Capacity:      Capacity{o.CapacityBytes, o.CapacityTokens, o.L2Bytes, o.L2Tokens},
+		SharedL2:      o.SharedL2, WarmUpSeconds: o.WarmUp.Seconds(),
 		Policies: []routing.Policy{routing.RoundRobin, routing.SessionAffinity, routing.RouterHistory, routing.KVCtrl,
 			routing.Unlimited},
 		LoadImbalance: ByPolicy{}, Notes: append([]string{}, t.Notes...),
@@ -202,9 +203,6 @@ func New(t *trace.Trace, o Options) (*Estimate, error) {
 	if o.WarmUp > t.Duration() {
 		return nil, fmt.Errorf("--warm-up is %s, but the traffic ends after %s",
 			o.WarmUp, Seconds(report.DurationSeconds))
-	}
-	for _, request := range t.Requests {
-		report.Conversations = max(report.Conversations, int(request.Session)+1)
 	}
 	if len(t.Models) > 1 {
 		report.notef("the models share no chunks; the first two are %q and %q", t.Models[0].Name, t.Models[1].Name)

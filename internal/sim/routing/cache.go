@@ -97,13 +97,11 @@ func (c *caches) match(path []trace.Segment, cached []int32) {
 func (c *caches) serve(server, model int32, path []trace.Segment, p2p bool) (hit int32) {
 	c.sources, c.fromPeers = c.sources[:0], 0
 	for _, segment := range path {
-		source, longest := c.find(segment.ID, server)
+		source := c.find(segment.ID, server)
 		if hit == segment.Start {
-			length := segment.End - segment.Start
-			if !p2p || c.entries[source].tokens == length {
-				longest = source
-			}
-			if longest != source {
+			longest := source
+			if p2p && c.entries[source].tokens < segment.End-segment.Start {
+				longest = c.findLongest(segment.ID)
 				c.fromPeers += c.entries[longest].tokens - c.entries[source].tokens
 			}
 			if hit += c.entries[longest].tokens; hit == segment.End {
@@ -126,17 +124,23 @@ func (c *caches) serve(server, model int32, path []trace.Segment, p2p bool) (hit
 	return hit
 }
 
-// find returns a server's own entry for a segment, and the longest entry of any server.
-func (c *caches) find(segment, server int32) (own, longest int32) {
+// find returns a server's entry for a segment, or none.
+func (c *caches) find(segment, server int32) int32 {
+	id := c.holders[segment]
+	for id != none && c.entries[id].server != server {
+		id = c.entries[id].nextHolder
+	}
+	return id
+}
+
+// findLongest returns the longest entry of any server for a segment, or none.
+func (c *caches) findLongest(segment int32) (longest int32) {
 	for id := c.holders[segment]; id != none; id = c.entries[id].nextHolder {
-		if c.entries[id].server == server {
-			own = id
-		}
 		if c.entries[id].tokens > c.entries[longest].tokens {
 			longest = id
 		}
 	}
-	return own, longest
+	return longest
 }
 
 func (c *caches) evict(server int32) {
@@ -159,7 +163,13 @@ func (c *caches) evictOldest(server int32, amount int64) {
 	for first := true; c.used[server] > 0; first = false {
 		id := c.entries[server].newer
 		e := &c.entries[id]
-		chunkTokens, chunkCost := c.chunk(e.model)
+		if cost := c.cost(e.model, e.tokens); cost <= amount {
+			amount, c.used[server] = amount-cost, c.used[server]-cost
+			c.remove(id)
+			continue
+		}
+		chunkTokens := int32(c.models[e.model].ChunkSize)
+		chunkCost := c.cost(e.model, chunkTokens)
 		chunks := min(amount/chunkCost, int64(e.tokens/chunkTokens))
 		if chunks <= 0 && !first {
 			return
@@ -172,19 +182,17 @@ func (c *caches) evictOldest(server int32, amount int64) {
 	}
 }
 
-// chunk returns the tokens of a model's chunks, and their size in the unit of the capacity.
-func (c *caches) chunk(model int32) (tokens int32, cost int64) {
-	tokens = int32(c.models[model].ChunkSize)
+// cost returns the size of some whole chunks of a model, in the unit of the capacity.
+func (c *caches) cost(model, tokens int32) int64 {
 	if c.size.ChunkBytes == nil {
-		return tokens, int64(tokens)
+		return int64(tokens)
 	}
-	return tokens, c.size.ChunkBytes[model]
+	return int64(tokens/int32(c.models[model].ChunkSize)) * c.size.ChunkBytes[model]
 }
 
 func (c *caches) resize(e *entry, tokens int32) {
 	if tokens != e.tokens {
-		chunkTokens, chunkCost := c.chunk(e.model)
-		c.used[e.server] += int64((tokens-e.tokens)/chunkTokens) * chunkCost
+		c.used[e.server] += c.cost(e.model, tokens-e.tokens)
 		e.tokens = tokens
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/sim/trace"
 	"github.com/kvctrl/kvctrl/internal/sim/trace/tracetest"
 )
 
@@ -99,5 +100,18 @@ func TestCacheAware_StaysWithAPromptUntilTheLoadIsUneven(t *testing.T) {
 		if len(routed) != want {
 			t.Errorf("%d requests: got %d servers in use, want %d", count, len(routed), want)
 		}
+	}
+}
+
+func TestCacheAware_ChoosesTheLeastBusyServerAmongEqualPrefixes(t *testing.T) {
+	router := newVLLMRouter(Scenario{Routers: 1, Servers: 3})
+	var got []int
+	for range 4 {
+		request := &trace.Request{Length: 1024}
+		got = append(got, router.cacheAware(request, 0, []int{0, 1, 2}, []int32{512, 256, 512}))
+		router.started(openRequest{firstToken: time.Second})
+	}
+	if !slices.Equal(got, []int{0, 2, 0, 2}) {
+		t.Errorf("got the servers %v, want 0 and 2 in turn", got)
 	}
 }

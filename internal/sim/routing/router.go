@@ -76,9 +76,11 @@ func NewRouter(t *trace.Trace, s Scenario) *Router {
 		scenario: s, pools: newPools(t, s), random: rand.New(rand.NewPCG(1, 2)), load: make([]load, s.Servers),
 		remembered: make([]int32, s.Servers), nextRestart: s.RouterRestartInterval,
 	}
-	if s.Policy == RouterHistory {
+	if s.Policy == RouterHistory || s.Policy == CacheAware {
 		remembered := s.Cache
-		if s.hasLocalL2() && s.L2Capacity > s.Cache.Capacity {
+		if s.Policy == CacheAware {
+			remembered = treeSize
+		} else if s.hasLocalL2() && s.L2Capacity > s.Cache.Capacity {
 			remembered = s.l2Size()
 		}
 		for range s.Routers {
@@ -86,7 +88,7 @@ func NewRouter(t *trace.Trace, s Scenario) *Router {
 		}
 	}
 	if s.Policy == KVAware || s.Policy == CacheAware {
-		r.vllmRouter = newVLLMRouter(t, s)
+		r.vllmRouter = newVLLMRouter(s)
 	}
 	for server := range s.Servers {
 		r.addresses = append(r.addresses, uint64(server))
@@ -138,18 +140,20 @@ func (r *Router) Route(request *trace.Request, path []trace.Segment, cached []in
 		return pool.servers[(*turn-1)%len(pool.servers)]
 	case SessionAffinity:
 		return r.hash(request.Session, pool.servers)
-	case RouterHistory:
-		history := r.histories[r.random.IntN(r.scenario.Routers)]
-		history.match(path, r.remembered)
-		server := r.cheapest(request, pool.servers, r.remembered)
-		history.serve(int32(server), request.Model, path, false)
+	case RouterHistory, CacheAware:
+		replica, server := r.random.IntN(r.scenario.Routers), 0
+		r.histories[replica].match(path, r.remembered)
+		if r.scenario.Policy == CacheAware {
+			server = r.vllmRouter.cacheAware(request, replica, pool.servers, r.remembered)
+		} else {
+			server = r.cheapest(request, pool.servers, r.remembered)
+		}
+		r.histories[replica].serve(int32(server), request.Model, path, false)
 		return server
 	case KVCtrl:
 		return r.cheapest(request, pool.servers, cached)
 	case KVAware:
 		return r.vllmRouter.kvAware(request, pool.servers, cached, r.random)
-	case CacheAware:
-		return r.vllmRouter.cacheAware(request, path, pool.servers, r.addresses, r.random)
 	}
 	return 0
 }
@@ -186,11 +190,6 @@ func (r *Router) restartIfDue(now time.Duration) {
 		for _, history := range r.histories {
 			history.clear()
 		}
-		if r.vllmRouter != nil {
-			for _, sentTo := range r.vllmRouter.sentTo {
-				clear(sentTo)
-			}
-		}
 	}
 }
 
@@ -200,8 +199,10 @@ func (r *Router) cheapest(request *trace.Request, servers []int, cached []int32)
 	best, bestCost := servers[0], math.Inf(1)
 	for _, server := range servers {
 		load := &r.load[server]
-		queuedTokens := max(load.idleAt-now, 0) * speed
-		cost := queuedTokens + workWeight*float64(load.computedTokens) - float64(cached[server])
+		cost := workWeight*float64(load.computedTokens) - float64(cached[server])
+		if load.idleAt > now {
+			cost += (load.idleAt - now) * speed
+		}
 		if cost < bestCost && (r.Unavailable == nil || !r.Unavailable(server)) {
 			best, bestCost = server, cost
 		}

@@ -129,6 +129,7 @@ func nthSmallest(values []time.Duration, n int) time.Duration {
 func Run(ctx context.Context, t *trace.Trace, s Scenario) (*Result, error) {
 	if s.Policy == Unlimited {
 		s.Servers, s.Cache.Capacity, s.L2Capacity, s.Rollout = 1, math.MaxInt64, 0, false
+		s.PrefillSpeed = math.Inf(1)
 	}
 	s.L2Speed = cmp.Or(s.L2Speed, DefaultL2Speedup*s.PrefillSpeed)
 	s.P2PSpeed = cmp.Or(s.P2PSpeed, DefaultP2PSpeedup*s.PrefillSpeed)
@@ -138,11 +139,19 @@ func Run(ctx context.Context, t *trace.Trace, s Scenario) (*Result, error) {
 	cached := make([]int32, s.Servers)
 	rolloutStep, replaced := (t.Duration()-s.WarmUp)/time.Duration(s.Servers), 0
 	var path []trace.Segment
+	schedule, request := newSchedule(t), new(trace.Request)
 	for i := range t.Requests {
 		if i%4096 == 0 && ctx.Err() != nil {
 			return nil, context.Cause(ctx)
 		}
-		request := &t.Requests[i]
+		recorded, sentAt := schedule.next()
+		*request = *recorded
+		request.Arrival = sentAt
+		// The previous turn was stored when it was routed, but it has only just been computed.
+		if previous := &schedule.latest[recorded.Session]; previous.isWaiting {
+			path = t.Path(path, previous.recorded)
+			fleet.l1.serve(previous.server, previous.recorded.Model, path, s.P2P)
+		}
 		for s.Rollout && replaced < s.Servers && request.Arrival >= s.WarmUp+time.Duration(replaced)*rolloutStep {
 			fleet.l1.empty(replaced)
 			router.replace(replaced)
@@ -157,7 +166,8 @@ func Run(ctx context.Context, t *trace.Trace, s Scenario) (*Result, error) {
 		if router.vllmRouter != nil {
 			router.vllmRouter.started(openRequest{request.Arrival + wait, request.Length - cached[server]})
 		}
-		if request.Arrival >= s.WarmUp {
+		schedule.served(recorded, server, sentAt, wait)
+		if recorded.Arrival >= s.WarmUp {
 			result.Add(server, int(request.Length), int(hit), wait)
 		}
 	}

@@ -19,12 +19,13 @@ const (
 	cacheThreshold      = 0.1
 )
 
+// treeSize is how much cache_aware remembers for each server by default: 2^26 characters, of which a token takes 8.
+var treeSize = CacheSize{Capacity: 1 << 23, Watermark: 1}
+
 // vllmRouter models two policies of vllm-router 0.1.17. Each replica counts only the requests that it has sent itself.
 type vllmRouter struct {
 	open [][]backlog // by replica and server
 	last *backlog    // that received the latest request
-	// sentTo holds, by replica and segment, 1 plus the address to which it was last sent. Only cache_aware has it.
-	sentTo [][]uint16
 }
 
 // backlog is the requests that one replica has open on one server.
@@ -38,13 +39,10 @@ type openRequest struct {
 	tokens     int32 // that the router expected to be uncached
 }
 
-func newVLLMRouter(t *trace.Trace, s Scenario) *vllmRouter {
+func newVLLMRouter(s Scenario) *vllmRouter {
 	k := &vllmRouter{open: make([][]backlog, s.Routers)}
 	for replica := range k.open {
 		k.open[replica] = make([]backlog, s.Servers)
-		if s.Policy == CacheAware {
-			k.sentTo = append(k.sentTo, make([]uint16, t.Segments()))
-		}
 	}
 	return k
 }
@@ -72,32 +70,25 @@ func (k *vllmRouter) kvAware(request *trace.Request, servers []int, cached []int
 	return best
 }
 
-// cacheAware returns the server to which the replica has last sent the prompt's longest known prefix. If that prefix is
-// short or the load is uneven, it returns the least busy one. The caller must call started next.
-func (k *vllmRouter) cacheAware(request *trace.Request, path []trace.Segment, servers []int, addresses []uint64,
-	random *rand.Rand) (best int) {
-	replica := random.IntN(len(k.open))
-	open, sentTo := k.open[replica], k.sentTo[replica]
-	best, most := servers[0], 0
+// cacheAware returns the least busy of the servers to which a replica has sent the longest prefix of a prompt. If that
+// prefix is short or the load is uneven, it considers all servers. The caller must call started next.
+func (k *vllmRouter) cacheAware(request *trace.Request, replica int, servers []int, sent []int32) int {
+	open := k.open[replica]
+	least, most, longest := math.MaxInt, 0, int32(0)
 	for _, server := range servers {
 		open[server].advance(request.Arrival)
-		if most = max(most, open[server].requests()); open[server].requests() < open[best].requests() {
+		least, most = min(least, open[server].requests()), max(most, open[server].requests())
+		longest = max(longest, sent[server])
+	}
+	isUneven := most-least > balanceAbsThreshold && float64(most) > balanceRelThreshold*float64(least)
+	if isUneven || float64(longest) <= cacheThreshold*float64(request.Length) {
+		longest = 0
+	}
+	best := -1
+	for _, server := range servers {
+		if sent[server] >= longest && (best < 0 || open[server].requests() < open[best].requests()) {
 			best = server
 		}
-	}
-	least := open[best].requests()
-	if most-least <= balanceAbsThreshold || float64(most) <= balanceRelThreshold*float64(least) {
-		for _, segment := range path {
-			address := uint64(sentTo[segment.ID]) - 1
-			server := int(address % MaxServers)
-			isLong := float64(segment.End) > cacheThreshold*float64(request.Length)
-			if isLong && server < len(addresses) && addresses[server] == address {
-				best = server
-			}
-		}
-	}
-	for _, segment := range path {
-		sentTo[segment.ID] = uint16(addresses[best] + 1)
 	}
 	k.last = &open[best]
 	return best

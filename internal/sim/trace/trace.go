@@ -28,8 +28,9 @@ type Trace struct {
 	// Notes tell the user what was skipped or assumed.
 	Notes []string
 
-	nodes     []node
-	lifetimes []lifetime // by server
+	nodes         []node
+	lifetimes     []lifetime // by server
+	conversations int
 }
 
 // Request is one request of a trace.
@@ -86,6 +87,9 @@ func (t *Trace) Prompt(r *Request) []int64 {
 
 // Duration returns the time from the first request to the last.
 func (t *Trace) Duration() time.Duration { return t.Requests[len(t.Requests)-1].Arrival }
+
+// Conversations returns the number of conversations.
+func (t *Trace) Conversations() int { return t.conversations }
 
 // Tokens returns the sum of the prompt lengths.
 func (t *Trace) Tokens() (sum int64) {

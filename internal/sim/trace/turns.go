@@ -119,4 +119,5 @@ func (t *Trace) numberSessions(identified int) {
 		}
 		request.Session = *session
 	}
+	t.conversations = int(sessions)
 }
