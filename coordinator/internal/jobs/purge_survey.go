@@ -19,7 +19,7 @@ const maxSurveyRounds = 3
 // survey checks whether any report is missing. A lost report leaves a gap only when a later one arrives, and a relay
 // or Kafka may be delivering a backlog, so a server passes if a report that it sent during the purge has arrived. A
 // silent server is probed. If that is impossible, it must have no more keys than its index. One that has expired is
-// usually gone for good, so it only gets a warning.
+// unlikely to return, so it only gets a warning.
 func (p *purger) survey(then func()) { p.surveyRound(1, then) }
 
 func (p *purger) surveyRound(round int, then func()) {
