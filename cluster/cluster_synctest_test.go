@@ -580,7 +580,6 @@ func TestTransferred(t *testing.T) {
 
 // Writes go on while leadership moves: Propose waits, it does not fail.
 func TestCluster_ProposeThroughTransfer(t *testing.T) {
-	t.Parallel()
 	simulated(t, func(t *testing.T) {
 		c := startCluster(t, 3, nil)
 		c.mustLead()

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
@@ -198,13 +199,11 @@ func startDisconnectingServer(t *testing.T) string {
 // closedPortURL returns the URL of a loopback port that refuses connections.
 func closedPortURL(t *testing.T) string {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return "http://" + l.Addr().String()
+	return fmt.Sprint("http://127.0.0.1:", e2e.FreePorts(t, 1))
 }
+
+// testClient has its own connections, because closing any httptest.Server closes those of the default transport.
+var testClient = &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
 
 // portOf returns the port of a URL of the form http://host:port.
 func portOf(url string) string { return url[strings.LastIndexByte(url, ':')+1:] }

@@ -153,7 +153,7 @@ func (c *exampleCluster) send(method, target, body string) (result exchange) {
 		if len(payload) > 0 {
 			request.Header.Set("Content-Type", contentType)
 		}
-		response, err := http.DefaultClient.Do(request)
+		response, err := testClient.Do(request)
 		if err != nil {
 			return err
 		}

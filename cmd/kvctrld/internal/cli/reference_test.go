@@ -134,7 +134,7 @@ func relayMetrics(t *testing.T, coordinator string) []byte {
 func pollUntilContains(t *testing.T, url, text string) []byte {
 	t.Helper()
 	for range 1200 {
-		if response, err := http.Get(url); err == nil {
+		if response, err := testClient.Get(url); err == nil {
 			b, _ := io.ReadAll(response.Body)
 			response.Body.Close()
 			if strings.Contains(string(b), text) {
@@ -167,7 +167,7 @@ func registerMPServer(t *testing.T, servers string) {
 		{"/events", fmt.Sprintf(l2Batch, 4, "s3", `"event_type":"config","capacity_bytes":1073741824`)},
 		{"/events", fmt.Sprintf(l2Batch, 5, "s3", l2Store)},
 	} {
-		response, err := http.Post(servers+request[0], "application/json", strings.NewReader(request[1]))
+		response, err := testClient.Post(servers+request[0], "application/json", strings.NewReader(request[1]))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -181,7 +181,7 @@ func registerMPServer(t *testing.T, servers string) {
 // httpGet returns the body of a GET request, and fails the test unless the status is 200.
 func httpGet(t *testing.T, url string) []byte {
 	t.Helper()
-	response, err := http.Get(url)
+	response, err := testClient.Get(url)
 	if err != nil {
 		t.Fatal(err)
 	}
