@@ -2,6 +2,7 @@ package jobs
 
 import (
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -13,7 +14,8 @@ import (
 )
 
 // A purge has the sidecars scan twice. The first scan indexes the files that were never reported, and lets a sidecar
-// confirm its directory while that still has files. The second one verifies the deletes.
+// confirm its directory while that still has files. It is repeated if the index turns out to be incomplete. The second
+// one verifies the deletes.
 
 const (
 	// firstSidecarWait and sidecarWait are how long after its first search a purge assumes that a disk may have a
@@ -23,7 +25,7 @@ const (
 	// maxFirstScanTime is how long the deletes wait for the first scan, and maxScanTime is the limit of the second.
 	maxFirstScanTime = time.Minute
 	maxScanTime      = 30 * time.Minute
-	// maxEarlySearches is the number of scans that a purge requests in order to complete the index.
+	// maxEarlySearches is the maximum number of scans that a leader requests in order to complete the index.
 	maxEarlySearches = 3
 )
 
@@ -64,8 +66,8 @@ func (p *purger) scanBeforeDeletes() (await func(then func())) {
 	}
 }
 
-// rescanIncompleteDisks repeats the first scan if a disk has lost reports. The survey can reveal that loss after the
-// scan has begun, as it does when an idle server meets a restored cluster.
+// rescanIncompleteDisks repeats the first scan if cache events for a disk were lost. That may show only after the scan,
+// as when an idle server first reports to a restored cluster.
 func (p *purger) rescanIncompleteDisks(then func()) {
 	needsScan := func(mark directory.IncompletePool) bool {
 		return mark.Certain && slices.Contains(disks.Backends, topology.Type(mark.Backend))
@@ -74,7 +76,13 @@ func (p *purger) rescanIncompleteDisks(then func()) {
 		then()
 		return
 	}
-	p.scanBeforeDeletes()(then)
+	searches := p.searches
+	p.scanBeforeDeletes()(func() {
+		if p.searches > searches { // The scan can outlast the purge's patience, and may have found more keys.
+			p.progressAt, p.fewestKeys = p.Now(), math.MaxInt64
+		}
+		then()
+	})
 }
 
 // scanAfterDeletes completes the inspections of disks.

@@ -176,7 +176,7 @@ func (p *purger) coverage() coverage {
 	c := coverage{inspected: map[string]bool{}}
 	v := p.verification
 	if v == nil {
-		if p.canVerify() { // The purge has failed before it came to look.
+		if p.canVerify() { // The purge failed before the verification.
 			for _, pool := range p.knownPools() {
 				c.miss(poolName(pool), "")
 			}

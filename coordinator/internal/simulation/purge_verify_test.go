@@ -107,6 +107,22 @@ func TestPurge_VerifiesDisks(t *testing.T) {
 		s.wantVerification(true)
 		s.wantInL2(server, 0)
 	})
+	t.Run("the repeated scan is slow and finds more files", func(t *testing.T) {
+		s, server := start(t, "fs")
+		sidecar := s.addSidecar(server, nil)
+		s.fill(server, 1)
+		s.runFor(10 * time.Minute)
+		s.inPhase(purge.PhaseDelete, func() {
+			sidecar.listingTime = 50 * time.Second
+			server.process.cache.Store(s.time(), s.newPrompt(dense, "", make([]int64, 500*chunkSize)).Prompt)
+			server.process.cache.ReportFailed(server.process.cache.TakeReport(s.time()))
+		})
+		server.reportFault = reportsLost
+		s.fill(server, 1)
+		server.reportFault = reportsDelivered
+		s.wantPurge("success")
+		s.wantInL2(server, 0)
+	})
 	t.Run("a purge that gives up has inspected nothing", func(t *testing.T) {
 		s, server := start(t, "fs")
 		s.addSidecar(server, nil)

@@ -98,7 +98,8 @@ func (p *planner) isNewcomer(a topology.Attachment, hasConfirmed bool) bool {
 }
 
 // awaitsLocation reports whether a server without a record in the layout can be expected to get one. After an upgrade
-// from 0.5.0, that is true of all running servers, and their pool may still stand for several stores.
+// from 0.5.0, that is true of all running servers, and their pool may still stand for several stores. A directory
+// without a format level is not part of a replica, so nothing locates its servers.
 func (p *planner) awaitsLocation(server string) bool {
 	return (p.layout != nil || p.Directory.Level != nil) && p.Directory.IsActive(server)
 }

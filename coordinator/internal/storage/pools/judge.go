@@ -108,8 +108,8 @@ type judge struct {
 	needed map[directory.Pool]int64
 }
 
-// isOwnStore reports whether the observed store can be taken for the observer's. A single scan has no second chance, so
-// it needs no evidence, as long as there is none against it.
+// isOwnStore reports whether the observed store can be taken for the observer's. A one-time scan is not repeated, so
+// it is trusted unless the store lacks the observer's keys.
 func (j *judge) isOwnStore() bool { return j.Certain || j.hasOwn || !j.Repeats && !j.lacksOwn }
 
 // sameStores returns the other shared pools whose witnesses the store has, for all of their sources.
@@ -161,16 +161,16 @@ func (j *judge) regroup() {
 }
 
 // refutesAbsent reports whether the absent servers must be using another store. If this one lacks the observer's keys
-// too, or has no known keys at all, it may only have been cleaned up. An unconfirmed sidecar leaves the pool even then,
-// because its scan would otherwise remove the other servers' keys from the index.
+// too, or has no known keys at all, it may only have been cleaned up. In the latter case, an unconfirmed sidecar still
+// leaves the pool, because its scan would otherwise remove the other servers' keys from the index.
 func (j *judge) refutesAbsent(same []directory.Pool) bool {
 	hasKnownKeys := j.hasOwn || len(j.present) > 0 || len(same) > 0
 	isUnconfirmedSidecar := j.Certain && j.Repeats && !j.isConfirmed(j.Server)
 	return len(j.Elsewhere) > 0 || !j.lacksOwn && (hasKnownKeys || isUnconfirmedSidecar)
 }
 
-// split separates the servers of the observed store from the absent ones. It returns their backend, and those of the
-// pools of the same store that they have not joined.
+// split separates the servers of the observed store from the absent ones. It returns the observer's new backend, and
+// the pools in same that remain to be merged.
 func (j *judge) split(same []directory.Pool) (backend string, remaining []directory.Pool) {
 	here, backend := append([]string{j.Server}, j.present...), j.Pool.Backend
 	switch running := j.countActive(j.absent); {
