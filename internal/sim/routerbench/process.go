@@ -15,6 +15,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
@@ -191,17 +192,23 @@ func retry(ctx context.Context, try func() error) error {
 	}
 }
 
-// freePorts returns ports that were free a moment ago.
+// portsTried makes parallel runs choose different ports.
+var portsTried atomic.Int64
+
+// freePorts returns ports that were free a moment ago. They are below the ephemeral range, where no connection can take
+// one while a program starts.
 func freePorts(n int) (ports []string, err error) {
-	for range n {
-		listener, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
+	const first, count = 20_000, 10_000
+	for range count {
+		port := strconv.Itoa(first + (os.Getpid()+int(portsTried.Add(1)))%count)
+		if listener, err := net.Listen("tcp", "127.0.0.1:"+port); err == nil {
+			listener.Close()
+			if ports = append(ports, port); len(ports) == n {
+				return ports, nil
+			}
 		}
-		defer listener.Close()
-		ports = append(ports, strconv.Itoa(listener.Addr().(*net.TCPAddr).Port))
 	}
-	return ports, nil
+	return nil, fmt.Errorf("fewer than %d ports are free from %d on", n, first)
 }
 
 func loadAverage() (load float64) {

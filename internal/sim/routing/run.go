@@ -1,9 +1,10 @@
 // Package routing models a fleet of MP servers behind a router, and measures the cache hit rate of routing policies.
 //
 // Each server has an L1, optionally an L2, and one engine, which prefills prompts in the order of their arrival.
-// Because of that order, a request can be applied to the caches as soon as it is routed, and Run needs no event queue.
+// Because of that order, a request can be applied to the caches as soon as it is routed, before its prefill has ended.
 // The price is that the KVCtrl policy learns of a chunk slightly earlier than it would from real cache events. Package
-// replay uses the same Router with live replicas, and so measures what that delay costs.
+// replay uses the same Router with live replicas, and so measures what that delay costs. Its clients do not wait for
+// responses, so the two are comparable only if the fleet is not overloaded.
 //
 // Everything here is deterministic.
 //
@@ -147,10 +148,12 @@ func Run(ctx context.Context, t *trace.Trace, s Scenario) (*Result, error) {
 		recorded, sentAt := schedule.next()
 		*request = *recorded
 		request.Arrival = sentAt
-		// The previous turn was stored when it was routed, but it has only just been computed.
-		if previous := &schedule.latest[recorded.Session]; previous.isWaiting {
+		// The previous turn was stored when it was routed, and may have been evicted during a long wait. If this
+		// turn has been waiting for it, it has only just been computed.
+		previous := &schedule.latest[recorded.Session]
+		if previous.isWaiting && uint64(previous.address) == router.addresses[previous.server] {
 			path = t.Path(path, previous.recorded)
-			fleet.l1.serve(previous.server, previous.recorded.Model, path, s.P2P)
+			fleet.l1.serve(int32(previous.server), previous.recorded.Model, path, s.P2P)
 		}
 		for s.Rollout && replaced < s.Servers && request.Arrival >= s.WarmUp+time.Duration(replaced)*rolloutStep {
 			fleet.l1.empty(replaced)
@@ -166,7 +169,10 @@ func Run(ctx context.Context, t *trace.Trace, s Scenario) (*Result, error) {
 		if router.vllmRouter != nil {
 			router.vllmRouter.started(openRequest{request.Arrival + wait, request.Length - cached[server]})
 		}
-		schedule.served(recorded, server, sentAt, wait)
+		schedule.served(turn{
+			recorded: recorded, readyAt: sentAt + wait + thinkTime,
+			server: uint16(server), address: uint16(router.addresses[server]),
+		}, sentAt)
 		if recorded.Arrival >= s.WarmUp {
 			result.Add(server, int(request.Length), int(hit), wait)
 		}

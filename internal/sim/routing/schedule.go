@@ -23,10 +23,11 @@ type schedule struct {
 
 // turn is a request that has been served.
 type turn struct {
-	recorded  *trace.Request
-	readyAt   time.Duration // when the client can send the next turn
-	server    int32
-	isWaiting bool // the conversation has a postponed turn
+	recorded *trace.Request
+	readyAt  time.Duration // when the client can send the next turn
+	// The address of the server changes in a rollout.
+	server, address uint16
+	isWaiting       bool // the conversation has a postponed turn
 }
 
 func newSchedule(t *trace.Trace) *schedule {
@@ -52,10 +53,12 @@ func (s *schedule) next() (request *trace.Request, sentAt time.Duration) {
 }
 
 // served records the outcome of the request that next has returned.
-func (s *schedule) served(request *trace.Request, server int, sentAt, wait time.Duration) {
+func (s *schedule) served(t turn, sentAt time.Duration) {
+	request := t.recorded
 	latest := &s.latest[request.Session]
 	wasWaiting := latest.isWaiting
-	*latest = turn{recorded: request, readyAt: sentAt + wait + thinkTime, server: int32(server)}
+	t.readyAt = max(t.readyAt, latest.readyAt) // A parallel request may take longer.
+	*latest = t
 	if !wasWaiting {
 		return
 	}

@@ -26,13 +26,13 @@ func TestRun_TurnsWaitForThePreviousResponse(t *testing.T) {
 		}
 		s := Scenario{Policy: RoundRobin, Servers: 1, Cache: CacheSize{Watermark: 1}, PrefillSpeed: 192}
 		got := mustRun(t, mustRead(t, text), s).waits
-		if !slices.EqualFunc(got, tt.want, func(got, seconds time.Duration) bool { return got == seconds*time.Second }) {
+		if !slices.EqualFunc(got, tt.want, func(got, want time.Duration) bool { return got == want*time.Second }) {
 			t.Errorf("%s: got the waits %v, want %d seconds", name, got, tt.want)
 		}
 	}
 }
 
-// The second conversation evicts the first from the model's cache, but a real server computes it later.
+// The second request is stored as soon as it is routed, and evicts the first one while that is still being computed.
 func TestRun_PostponedTurnFindsItsPreviousPrompt(t *testing.T) {
 	requests := mustRead(t, `{"timestamp":0,"session_id":1,"input_length":1024,"hash_ids":[1,2]}
 		{"timestamp":1000,"session_id":2,"input_length":1024,"hash_ids":[3,4]}
@@ -40,5 +40,9 @@ func TestRun_PostponedTurnFindsItsPreviousPrompt(t *testing.T) {
 	s := Scenario{Policy: RoundRobin, Servers: 1, Cache: CacheSize{Capacity: 1024, Watermark: 1}, PrefillSpeed: 128}
 	if got := mustRun(t, requests, s).HitTokens; got != 1024 {
 		t.Errorf("got %d cached tokens, want 1024", got)
+	}
+	s.Rollout, s.WarmUp = true, time.Second
+	if got := mustRun(t, requests, s).HitTokens; got != 0 {
+		t.Errorf("got %d cached tokens on a server that was replaced meanwhile, want none", got)
 	}
 }
