@@ -31,6 +31,9 @@ func (r *poolRepair) listAndJudge(ctx context.Context) error {
 		r.keysInOtherPools += r.deferredKeys
 		return nil
 	}
+	if r.mayMerge { // The keys would count twice. A later sample of the bucket finds them, and repeats the listing.
+		return nil
+	}
 	r.listed, r.listedBy, r.addsCommonKeys = nil, nil, r.Instance != "" && !r.mayOverlap
 	return r.addListedKeys(ctx)
 }
@@ -62,6 +65,8 @@ func (r *poolRepair) judge(ctx context.Context, witnesses []pools.Witness, elsew
 		}
 		o.Sightings = append(o.Sightings, sighting)
 		r.mayOverlap = r.mayOverlap || w.Pool != r.Pool && sighting.IsAmbiguous()
+		areShared := r.Instance == "" && w.Pool.Instance == ""
+		r.mayMerge = r.mayMerge || areShared && w.Pool != r.Pool && sighting.IsTooFewToMerge()
 	}
 	verdict, err := disks.Settle(d, o, func(entry []byte) error {
 		if err := r.checkListers(); err != nil {

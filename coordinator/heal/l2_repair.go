@@ -58,6 +58,8 @@ type poolRepair struct {
 	// addsCommonKeys is true once a private bucket is known to have its own copies of the keys that other pools have.
 	// mayOverlap is true if the listing has left that open.
 	addsCommonKeys, mayOverlap bool
+	// mayMerge is true if another shared pool may be the same bucket, but has too few keys to show it.
+	mayMerge bool
 	// alike lists the servers whose first pages have shown the lister's bucket.
 	alike []string
 

@@ -22,6 +22,9 @@ func (s Sighting) Holds() bool { return s.Keys > 0 && 10*s.Present >= 9*s.Keys }
 // IsAmbiguous reports whether the store has the witnesses, but they are too few to mean anything.
 func (s Sighting) IsAmbiguous() bool { return s.Holds() && s.Keys < minEvidence }
 
+// IsTooFewToMerge reports whether the store has all witnesses, but they do not suffice to merge two pools in use.
+func (s Sighting) IsTooFewToMerge() bool { return s.holdsAll() && s.Keys < diskscan.MinProof }
+
 // holdsAll is the stricter test for joining shared pools. Two zones can have nearly the same chunks, and a pool that
 // one observation splits must not be merged by the next.
 func (s Sighting) holdsAll() bool { return s.Keys > 0 && s.Present == s.Keys }
