@@ -85,6 +85,7 @@ type storagePool struct {
 	Servers     int                 `json:"servers"`
 	InstanceIDs []string            `json:"instance_ids"`
 	Locations   []string            `json:"locations"`
+	Complete    bool                `json:"complete"`
 	Used        int64               `json:"used_bytes"`
 	Keys        int64               `json:"keys"`
 	Limit       *int64              `json:"limit_bytes"`
@@ -119,6 +120,7 @@ func (s *Server) handleStorage(w http.ResponseWriter, r *http.Request) error {
 			Servers:     len(servers),
 			InstanceIDs: make([]string, len(servers)),
 			Locations:   pools.Locations(s.opts.Directory, usage.Pool),
+			Complete:    pools.IsComplete(s.opts.Directory, usage.Pool),
 			Used:        usage.Bytes,
 			Keys:        usage.Keys,
 			Limit:       nilIfZero(view.limit(usage)),

@@ -354,8 +354,8 @@ func (l *layout) reportAbout(st *store) string {
 			return "full of unserved models"
 		case !canBeRead && pools.Unconfirmed(d, pool) != "":
 			return "unconfirmed"
-		case !canBeRead && !d.Scanned(pool):
-			return "never scanned"
+		case !canBeRead && !pools.IsComplete(d, pool):
+			return "not scanned"
 		}
 	}
 	return ""

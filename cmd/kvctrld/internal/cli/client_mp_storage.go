@@ -46,6 +46,7 @@ type poolList struct {
 		Shared    bool                `json:"shared"`
 		Instances []string            `json:"instance_ids"`
 		Locations []string            `json:"locations"`
+		Complete  *bool               `json:"complete"` // nil before 0.6.0
 		Used      int64               `json:"used_bytes"`
 		Keys      int64               `json:"keys"`
 		Limit     int64               `json:"limit_bytes"`
@@ -76,6 +77,15 @@ func printPools(w io.Writer, list poolList) {
 			rowf(w, "%s is %s, used by %s", pool.Name, cmp.Or(strings.Join(pool.Locations, " or "), "a store"),
 				formatFirstNames(pool.Instances))
 		}
+	}
+	var incomplete []string
+	for _, pool := range list.Pools {
+		if pool.Limit > 0 && pool.Complete != nil && !*pool.Complete {
+			incomplete = append(incomplete, pool.Name)
+		}
+	}
+	if len(incomplete) > 0 {
+		rowf(w, "not listed or scanned, so the limit covers only reported files: %s", formatFirstNames(incomplete))
 	}
 	if list.MaxIdleSeconds > 0 {
 		maxIdle := time.Duration(list.MaxIdleSeconds) * time.Second
