@@ -59,8 +59,8 @@ than the hit rate, which ignores queues. The hit rate and the p90 wait for the f
 
 {tables}
 
-Each figure is the mean over workloads that were drawn with different seeds, followed by their range. All setups get the same
-workloads. Routers break ties at random, so even the same workload varied by up to 2 points and 2.2 s in four runs on an idle machine.
+Each figure is the mean over four workloads of agents or two of chats, followed by their range. They are drawn with different seeds, and
+all setups get the same ones. Routers break ties at random, so even the same workload varied by up to 2 points and 2.2 s in four runs on an idle machine.
 A figure without a range is from the first seed alone. A goodput of 0 means that even a quarter of the table's rate missed the objective,
 and a dash that it was not measured. [Evaluating kvctrl](evaluating.md#when-kvctrl-helps) draws the conclusions.
 
@@ -86,6 +86,7 @@ minutes. They get a new address and an empty L1, and keep the disk. vllm-router 
 the new addresses in advance.
 
 **Method.** The engines run in virtual time, in lockstep with the routers, so other load on the machine only makes a run longer. {notes}
+A turn of a conversation is sent at its recorded time, or one second after the first token of the previous turn if that is later.
 Routers learn of a change within one second of virtual time. A chunk has 1,024 tokens for agents and 512 for chats. It is sent
 as 4 tokens, and settings that count tokens shrink with it. llm-d is called through Envoy's ext_proc protocol, without Envoy.
 
@@ -93,19 +94,19 @@ Command: `make bench LEGS=routers TRACE=FILE AGENT_TRACE='traces/*.json'`
 
 ### Estimated and measured hit rates
 
-Each cell has the hit rate that `kvctrld estimate` predicts for the workload of the first seed, and the one that vllm-router reached.
+Each cell has the mean hit rate that `kvctrld estimate` predicts for the workloads above, and the one that vllm-router reached.
 Here, `kv_aware` uses kvctrl.
 
-| Case | Replicas | `kvctrl_vllm_router` / `kv_aware` | `vllm_router_history` / `cache_aware` | `session_affinity` / `consistent_hash` | Gain |
-|---|---|---|---|---|---|
+| Case | Replicas | `kvctrl_vllm_router` / `kv_aware` | `vllm_router_history` / `cache_aware` | `session_affinity` / `consistent_hash` | \
+Largest error | Same verdict |
+|---|---|---|---|---|---|---|
 {estimates}
 
-The last column has the verdict, and the result of the [same rule](reference/estimate.md#the-model) for the real router at the table's
-rate. In the first row, kvctrl's gain shows only at higher rates. With the second seed, the estimates were within 2.5 points too, except
-for agents without L2, whose fleet that seed saturates. There they were up to 8.4 points too low, and the verdict for one replica was
-wrongly positive. The likely cause is that the benchmark's agents wait for each response, while the estimate keeps the recorded times.
+The largest error is that of a single workload, in points. It is high where a policy overloads a server, because a few chance decisions
+then change the result. The last column counts the workloads for which the verdict equals the result of the
+[same rule](reference/estimate.md#the-model) for the real router at the table's rate.
 
-These commands print the estimates of the first row:
+These commands print the first of the estimates that make up the first row:
 
 ```sh
 go run ./internal/sim/routerbench -chat FILE -agents 'traces/*.json' -write-workloads .
@@ -171,28 +172,32 @@ def case_table(leg: dict[str, Any], case: str) -> str:
     return "\n".join([f"| {CASES[case]} | Replicas | Goodput | Hit rate at {mean(rates):.1f}/s | p90 wait |", "|---" * 5 + "|", *lines, "", ""])
 
 
-def measured_verdict(found: dict[str, float], case: str, replicas: int) -> bool:
-    """Applies the rule of kvctrld estimate's verdict to what vllm-router reached with and without kvctrl."""
-    (our_hits, our_wait), (their_hits, their_wait) = (
-        [found[router_row_name(case, replicas, setup, 1, figure)] for figure in ("hit_rate", "wait_p90_seconds")]
-        for setup in ("kv_aware+kvctrl", "cache_aware"))
-    saves_work = our_hits - their_hits >= 0.05 * (100 - their_hits)
-    return their_wait >= max(1.5 * our_wait, our_wait + 0.25) or saves_work and our_wait < max(1.5 * their_wait, their_wait + 0.25)
+def measured_verdicts(leg: dict[str, Any], case: str, replicas: int) -> list[bool]:
+    """Applies the rule of kvctrld estimate's verdict to what vllm-router reached with and without kvctrl, for each seed."""
+    def improves(our_hits: float, our_wait: float, their_hits: float, their_wait: float) -> bool:
+        saves_work = our_hits - their_hits >= 0.05 * (100 - their_hits)
+        return their_wait >= max(1.5 * our_wait, our_wait + 0.25) or saves_work and our_wait < max(1.5 * their_wait, their_wait + 0.25)
+
+    return list(map(improves, *(samples(leg, case, replicas, setup, figure)
+                                for setup in ("kv_aware+kvctrl", "cache_aware") for figure in ("hit_rate", "wait_p90_seconds"))))
 
 
 def estimate_table(leg: dict[str, Any]) -> str:
-    """Returns the rows that compare kvctrld estimate with vllm-router on the workloads of the first seed."""
-    found, lines = by_name(leg), []
+    """Returns the rows that compare kvctrld estimate with vllm-router."""
+    lines = []
     pairs = (("kvctrl_vllm_router", "kv_aware+kvctrl"), ("vllm_router_history", "cache_aware"), ("session_affinity", STATELESS))
     for case, label in CASES.items():
         for replicas in (1, 3):
-            names = [(router_row_name(case, replicas, "estimate", 1, policy),
-                      router_row_name(case, 1 if setup == STATELESS else replicas, setup, 1, "hit_rate")) for policy, setup in pairs]
-            if all(name in found for pair in names for name in pair):
-                improves = found[router_row_name(case, replicas, "estimate", 1, "improves")]
-                verdicts = " / ".join("Yes" if yes else "No" for yes in (improves, measured_verdict(found, case, replicas)))
-                cells = [label, str(replicas), *(f"{found[ours]:.1f}% / {found[real]:.1f}%" for ours, real in names), verdicts]
-                lines.append("| " + " | ".join(cells) + " |")
+            columns = [list(zip(samples(leg, case, replicas, "estimate", policy),
+                                samples(leg, case, 1 if setup == STATELESS else replicas, setup, "hit_rate"), strict=False))
+                       for policy, setup in pairs]
+            if not all(columns):
+                continue
+            verdicts = zip(samples(leg, case, replicas, "estimate", "improves"), measured_verdicts(leg, case, replicas), strict=False)
+            agreed = [bool(estimated) == measured for estimated, measured in verdicts]
+            means = (" / ".join(f"{mean(side):.1f}%" for side in zip(*column, strict=True)) for column in columns)
+            worst = max(abs(estimated - measured) for column in columns for estimated, measured in column)
+            lines.append("| " + " | ".join([label, str(replicas), *means, f"{worst:.1f}", f"{sum(agreed)} of {len(agreed)}"]) + " |")
     return "\n".join(lines)
 
 

@@ -60,7 +60,7 @@ func main() {
 	flag.StringVar(&o.epp, "epp", "epp", "path of llm-d's endpoint picker")
 	flag.StringVar(&o.pattern, "run", "",
 		"measure what matches this regular expression, such as rollout/3/kv_aware (default: the published table)")
-	flag.IntVar(&o.seeds, "seeds", 3, "number of workloads that are drawn from each trace")
+	flag.IntVar(&o.seeds, "seeds", 4, "number of workloads that are drawn from each trace")
 	flag.IntVar(&o.parallel, "parallel", 4, "number of runs at a time")
 	flag.BoolVar(&o.goodput, "goodput", true, "search for the goodput; otherwise, run only the reference load")
 	flag.StringVar(&o.journal, "journal", "", "file that records each run; runs that it already has are not repeated")
