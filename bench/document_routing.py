@@ -60,7 +60,8 @@ than the hit rate, which ignores queues. The hit rate and the p90 wait for the f
 {tables}
 
 Each figure is the mean over four workloads of agents or two of chats, followed by their range. They are drawn with different seeds, and
-all setups get the same ones. Routers break ties at random, so even the same workload varied by up to 2 points and 2.2 s in four runs on an idle machine.
+all setups get the same ones. Routers break ties at random, so even one workload varied by up to 3 points and 4 s
+in five runs on an idle machine.
 A figure without a range is from the first seed alone. A goodput of 0 means that even a quarter of the table's rate missed the objective,
 and a dash that it was not measured. [Evaluating kvctrl](evaluating.md#when-kvctrl-helps) draws the conclusions.
 

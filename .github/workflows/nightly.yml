@@ -1,5 +1,5 @@
-# Runs the tests that are too slow for every change. The deterministic simulation uses seeds that no earlier run has
-# used. A failure prints its seed, and `make sim-planners REPLAY=SEED` or `make sim-purges REPLAY=SEED` repeats it.
+# Runs the tests that are too slow for every change. The deterministic simulation mostly uses seeds that no earlier run
+# has used. A failure prints its seed, and `make sim-planners REPLAY=SEED` or `make sim-purges REPLAY=SEED` repeats it.
 name: nightly
 on:
   schedule:
