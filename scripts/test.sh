@@ -30,6 +30,17 @@ packages_except() {
 		grep -v -x -F "$(printf '%s\n' "$@")"
 }
 
+# The tests of these packages start whole replicas, so they depend on nearly everything, and take a minute together.
+replica_tests='./cluster ./coordinator/api ./cmd/kvctrld/internal/cli'
+
+# untouched_replica_tests prints those that have no uncommitted change, or nothing if the whole tree has none.
+untouched_replica_tests() {
+	[ -n "$(git status --porcelain 2>/dev/null)" ] || return 0
+	for package in $replica_tests; do
+		[ -n "$(git status --porcelain -- "$package")" ] || echo "$package"
+	done
+}
+
 # tests_in FILE... prints a pattern that matches the tests in these files, and packages_of FILE... their packages.
 tests_in() { echo "^($(sed -n 's/^func \(Test[A-Za-z0-9_]*\)(.*/\1/p' "$@" </dev/null | paste -s -d '|' -))\$"; }
 packages_of() { for file; do dirname "$file"; done | sort -u; }
@@ -81,7 +92,12 @@ case $tier in
 unit)
 	step gofmt check_format
 	export GOGC=$test_gogc
-	gotest "unit tests" "$(packages_except $e2e $browser $planner_simulation)" -short -p 4 -parallel 8 -skip '^TestSim_'
+	untouched=$(untouched_replica_tests)
+	# shellcheck disable=SC2086
+	gotest "unit tests" "$(packages_except $e2e $browser $planner_simulation $untouched)" -short -p 4 -parallel 8 \
+		-skip '^TestSim_'
+	# shellcheck disable=SC2086
+	[ -z "$untouched" ] || echo "left to make test, because you have not edited them:" $untouched
 	;;
 short)
 	# The end-to-end and browser tests mostly wait, so they run beside the others. go test prints the results in
