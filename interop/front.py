@@ -60,6 +60,11 @@ class Front:
                 names.append(found[2].removesuffix("-alive"))  # the same replica, used if none is ready
         return sorted(names)
 
+    def disconnect(self, source):
+        """Closes the worker connections from an address. ZeroMQ opens them again."""
+        sessions = re.findall(rf"^(0x[0-9a-f]+): .* src={re.escape(source)}:\d+ fe=workers ", self._ask("show sess"), re.M)
+        self._ask("".join(f"shutdown session {session}; " for session in sessions) + "show info")
+
     def replica_for(self, source):
         """Returns the replica to which a worker at that address will be sent."""
         with socket.create_connection((self.endpoint.host, self.endpoint.worker["reply"]), 10, (source, 0)):

@@ -50,7 +50,10 @@ class ClusterStand(Stand):
         """Returns the replica that has all three connections of an engine."""
         def one_that_runs():
             names = self.connections(engine)
-            if len(names) == 3 and len(set(names)) == 1:
+            if len(names) == 3 and len(set(names)) > 1:
+                # A replica has become ready between two reconnects. kvctrl allows that, but the steps need one replica.
+                self.controller.front.disconnect(engine.source)
+            elif len(names) == 3:
                 replica = self.controller.named(names[0])
                 return replica.process.running() and replica
         return wait_until(f"{engine.instance}'s three connections are at one replica", one_that_runs, 60,
