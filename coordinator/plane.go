@@ -7,7 +7,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -60,6 +59,8 @@ const (
 	version5 = 5
 	// version6 is the version of entries and snapshot blocks that need format level 6.
 	version6 = 6
+	// version7 is the version of entries and snapshot blocks that need format level 7.
+	version7 = 7
 )
 
 // entry is the decoded body of a log entry.
@@ -141,7 +142,9 @@ func (Plane) Since(_ fsm.Type, v uint8) int {
 	case version5:
 		return registry.Level5
 	case version6:
-		return formatlevel.Level6
+		return registry.Level6
+	case version7:
+		return registry.Level7
 	}
 	return fsm.PlaneLevel
 }

@@ -13,7 +13,6 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -115,7 +114,8 @@ func TestSnapshot_Golden(t *testing.T) {
 		{"small.v3", registry.Level3, raised(registry.Level3)},
 		{"small.v4", registry.Level4, raised(registry.Level4)},
 		{"small.v5", registry.Level5, raised(registry.Level5)},
-		{"small.v6", formatlevel.Level6, raised(formatlevel.Level6)},
+		{"small.v6", registry.Level6, raised(registry.Level6)},
+		{"small.v7", registry.Level7, raised(registry.Level7)},
 	} {
 		file := filepath.Join("testdata", "snapshots", c.name+".golden")
 		was, _ := newFSM(t)

@@ -348,7 +348,7 @@ func TestRestore_RefusesContradictions(t *testing.T) {
 			p[1] = section(sectionState, p[1][sectionHeaderSize+1:]) // without its version
 			return p
 		})},
-		{"newer level", "format level 7, this build knows 1 to 6: a newer build wrote it",
+		{"newer level", "format level 8, this build knows 1 to 7: a newer build wrote it",
 			with(func(p [][]byte) [][]byte {
 				p[0] = header(func(h []byte) { h[8] = registry.NewestLevel + 1 })
 				return p

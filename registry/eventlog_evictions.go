@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/internal/telemetry/evictions"
 )
 
@@ -38,7 +37,7 @@ func (r *Registry) summarizeEvictions(state EventState) (summary evictions.Summa
 // leastValuable returns the finished operation to delete from a full log. That is the oldest eviction round while
 // rounds take up more than a tenth of the log, and otherwise the oldest operation.
 func (l *eventLog) leastValuable(level int, opts Options) *EventEntry {
-	if level < formatlevel.Level6 || l.finishedEvictions <= opts.MaxEvents/10 {
+	if level < Level6 || l.finishedEvictions <= opts.MaxEvents/10 {
 		return l.finished[0]
 	}
 	return l.finished[slices.IndexFunc(l.finished, func(e *EventEntry) bool { return e.Kind == CommandEvict })]

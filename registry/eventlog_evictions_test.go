@@ -3,15 +3,13 @@ package registry
 import (
 	"fmt"
 	"testing"
-
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 )
 
 func TestEvents_EvictionsDoNotDisplaceOtherOperations(t *testing.T) {
 	for _, tt := range []struct{ level, operations, wantPins, wantEvictions int }{
 		{level: Level5, operations: 1000, wantPins: 5, wantEvictions: 95},
-		{level: formatlevel.Level6, operations: 1000, wantPins: 50, wantEvictions: 50},
-		{level: formatlevel.Level6, operations: 4000, wantPins: 90, wantEvictions: 10},
+		{level: Level6, operations: 1000, wantPins: 50, wantEvictions: 50},
+		{level: Level6, operations: 4000, wantPins: 90, wantEvictions: 10},
 	} {
 		opts := Options{MaxEvents: 100}
 		reg := New(opts)

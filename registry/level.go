@@ -1,7 +1,5 @@
 package registry
 
-import "github.com/kvctrl/kvctrl/internal/formatlevel"
-
 // Format levels. The state's level determines what the cluster writes: the fields of snapshots and entries, and the
 // effect of an entry. A build can read every level up to NewestLevel, so builds of two releases can run side by side
 // while the level is one that both know. Package cluster raises the level once every replica supports the next one. The
@@ -15,9 +13,11 @@ const (
 	Level3 = 3 // keys of MP servers have tags
 	Level4 = 4 // jobs and pins are objects with ids; writes carry their preconditions
 	Level5 = 5 // pin IDs belong to a tenant, and a lease can follow a conversation
+	Level6 = 6 // the layout of the L2 stores, vanished servers and verified purges
+	Level7 = 7 // stores have IDs
 
-	// NewestLevel is the highest level that this build reads. Levels above 5 have no exported name.
-	NewestLevel = formatlevel.Level6
+	// NewestLevel is the highest level that this build reads.
+	NewestLevel = Level7
 )
 
 // Level returns the format level of the state.

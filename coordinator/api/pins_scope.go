@@ -17,7 +17,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -50,14 +49,14 @@ func (s *Server) resolvePinScope(r *http.Request, prompt *wire.Lookup, id string
 // resolvePinWorld returns the world size of a pin. A request without one covers every size from format level 6 on.
 // Until then, it gets the only size with which the model is stored.
 func (s *Server) resolvePinWorld(r *http.Request, model string, requested int) (int, error) {
-	if requested != pinview.AnyWorld || s.opts.State.Registry().Level() >= formatlevel.Level6 {
+	if requested != pinview.AnyWorld || s.opts.State.Registry().Level() >= registry.Level6 {
 		return requested, nil
 	}
 	if err := s.UpToDate(r, replica.DefaultHold); err != nil { // the level may have risen without this replica
 		return 0, err
 	}
 	// Below level 2, a new cluster is about to raise its level, and the entry waits for that.
-	if level := s.opts.State.Registry().Level(); level >= formatlevel.Level6 || level < registry.Level2 {
+	if level := s.opts.State.Registry().Level(); level >= registry.Level6 || level < registry.Level2 {
 		return pinview.AnyWorld, nil
 	}
 	if worlds := s.worldSizesOf(model, requested); len(worlds) == 1 {

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/enginecache"
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
@@ -85,7 +84,7 @@ func TestPurges_WaitForTheUpgradeOfAllReplicas(t *testing.T) {
 // A replica of release 0.5 cannot read the record of a verification.
 func TestPurges_AreVerifiedFromLevel6On(t *testing.T) {
 	for level, verdict := range map[int]string{
-		registry.Level5: `"verified":false`, formatlevel.Level6: `"verified":true`,
+		registry.Level5: `"verified":false`, registry.Level6: `"verified":true`,
 	} {
 		withCluster(t, replicas{level: level}, 1, func(t *testing.T, c *replicas) {
 			want(t, c.all[0].send(t, "POST", "/cache/purges", `{"model_name":"m","event_id":"p"}`), 200, "")
@@ -103,7 +102,7 @@ func TestPurges_WarnAboutEngines(t *testing.T) {
 	enginecache.Find = func(any, *string) []enginecache.Holding {
 		return []enginecache.Holding{{Pod: "a:1", Model: "m", Blocks: 8}, {Pod: "b:1", Model: "n", Blocks: 8}}
 	}
-	withCluster(t, replicas{level: formatlevel.Level6}, 1, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{level: registry.Level6}, 1, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "POST", "/cache/purges", `{"model_name":"m","event_id":"p"}`), 200, "")
 		time.Sleep(time.Minute)
 		wantPurgeResponse(t, c.all[0].send(t, "GET", "/cache/purges/p", ""), 200,

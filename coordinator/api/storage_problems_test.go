@@ -8,9 +8,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
@@ -27,7 +27,7 @@ func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
 		"limit for another adapter":  {"--l2-limit 5 --l2-limit fs_native=1GiB", topology.Attachment{}, codeLimitHeld},
 	} {
 		eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse(tt.limits))}
-		withCluster(t, replicas{level: formatlevel.Level6, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
+		withCluster(t, replicas{level: registry.Level6, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
 			r := c.all[0]
 			want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
 			want(t, r.send(t, "POST", "/instances", registration("mp-2", "10.0.1.2", 8080)), 200, "")
@@ -72,7 +72,7 @@ func TestStorage_SaysWhenALimitReliesOnEqualPaths(t *testing.T) {
 		"far below the limit": {limit: "1GiB"},
 	} {
 		eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse("--l2-limit " + tt.limit))}
-		withCluster(t, replicas{level: formatlevel.Level6, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
+		withCluster(t, replicas{level: registry.Level6, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
 			r := c.all[0]
 			var update topology.Update
 			for i, id := range []string{"mp-1", "mp-2"} {

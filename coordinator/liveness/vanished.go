@@ -5,7 +5,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -18,7 +17,7 @@ import (
 func (t *Tracker) splitExpired(expired []directory.Server, now registry.Micros) (lost []vanished.Timeout,
 	expected []uint64) {
 	dir := t.opts.Directory
-	canRecord := dir.Level == nil || dir.Level() >= formatlevel.Level6
+	canRecord := dir.Level == nil || dir.Level() >= registry.Level6
 	ages := t.lastSeen.heartbeatAges()
 	for _, server := range expired {
 		if !canRecord || server.Unverified() || dir.Draining(server.ID) {

@@ -13,9 +13,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // otherReplicas is the cluster as the leader n1 sees it.
@@ -68,7 +68,7 @@ func TestPolicies_MostLenientAppliesAcrossElections(t *testing.T) {
 				eviction, others := eachSecond, &otherReplicas{policies: c.before}
 				eviction.Policy = new(l2policy.Parse(strict))
 				f := newFleet(t, eviction, "a")
-				f.commit(fsm.EncodeRaiseLevel(formatlevel.Level6))
+				f.commit(fsm.EncodeRaiseLevel(registry.Level6))
 				f.opts.Leader = others
 				end := f.lead()
 				time.Sleep(10 * time.Second)

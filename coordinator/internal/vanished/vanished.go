@@ -13,7 +13,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -56,8 +55,8 @@ const EntryType = fsm.TypePlane + 34
 // Encode returns the log entry, which needs format level 6. A change of 10,000 servers fits into one entry.
 func (c Change) Encode() []byte {
 	const coordinatorPlane = 1
-	return fsm.EncodePlane(coordinatorPlane, EntryType, formatlevel.Level6, func(b []byte) []byte {
-		f := codec.Fields{Out: b, Version: formatlevel.Level6}
+	return fsm.EncodePlane(coordinatorPlane, EntryType, registry.Level6, func(b []byte) []byte {
+		f := codec.Fields{Out: b, Version: registry.Level6}
 		c.Fields(&f)
 		return f.Out
 	})
@@ -65,7 +64,7 @@ func (c Change) Encode() []byte {
 
 // Fields encodes or decodes the body of the log entry.
 func (c *Change) Fields(f *codec.Fields) {
-	f.Require(f.Version >= formatlevel.Level6, "a change of the vanished servers of version %d", f.Version)
+	f.Require(f.Version >= registry.Level6, "a change of the vanished servers of version %d", f.Version)
 	codec.List(f, "timeouts", 9, &c.Add, func(t *Timeout) {
 		f.Fixed(&t.RegistrationID)
 		codec.Ints(f, &t.LastSeen)

@@ -22,7 +22,7 @@ var layers = []struct {
 	name string
 	dirs []string
 }{
-	{"utilities", []string{"internal/encoding", "internal/formatlevel", "internal/netutil", "internal/osutil",
+	{"utilities", []string{"internal/encoding", "internal/netutil", "internal/osutil",
 		"internal/statecheck", "internal/syncutil", "internal/telemetry"}},
 	{"state", []string{"lmcache", "registry", "internal/prompt"}},
 	{"state machine", []string{"fsm"}},

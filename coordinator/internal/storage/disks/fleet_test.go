@@ -16,7 +16,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -42,7 +41,7 @@ type server struct {
 	shared, closed   bool // closed is true if the HTTP port does not respond
 }
 
-func newFleet(t *testing.T) *fleet { return newFleetAt(t, formatlevel.Level6) }
+func newFleet(t *testing.T) *fleet { return newFleetAt(t, registry.Level6) }
 
 func newFleetAt(t *testing.T, level int) *fleet {
 	f := &fleet{t: t, Directory: &directory.Directory{}, now: time.Unix(1760000000, 0), servers: map[string]*server{}}

@@ -16,7 +16,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -227,7 +226,7 @@ func TestLayout_MigratesAnIndexOfLevel5(t *testing.T) {
 	f.run(5 * time.Second)
 	f.wantPools(map[string]int{"shared/fs": 20, "a/fs": 20, "b/fs": 20})
 
-	f.apply(fsm.EncodeRaiseLevel(formatlevel.Level6))
+	f.apply(fsm.EncodeRaiseLevel(registry.Level6))
 	f.run(time.Minute)
 	a.scan()
 	b.scan()

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // attach records the store of a server's adapter.
@@ -47,7 +47,7 @@ func TestLimit_AppliesToAProvisionalServerSeparately(t *testing.T) {
 
 // The index of 0.5.0 has no locations, and lists all shared stores of a type as one pool.
 func TestLimit_WaitsForTheLocationsAfterAnUpgrade(t *testing.T) {
-	for _, level := range []int{formatlevel.Level6 - 1, formatlevel.Level6} {
+	for _, level := range []int{registry.Level6 - 1, registry.Level6} {
 		f := newFleet(t, limitOf(100))
 		servers := f.addSharedPool("fs", 2)
 		servers[0].storeEach(0, 80)

@@ -13,7 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
-	"github.com/kvctrl/kvctrl/internal/formatlevel"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // Of returns the Inspector of a *servers.Commander. Package servers sets it.
@@ -48,7 +48,7 @@ func New(d *directory.Directory) *Inspector {
 
 // CanVerify reports whether the cluster's format level lets a purge record its verification.
 func (in *Inspector) CanVerify() bool {
-	return in.directory.Level == nil || in.directory.Level() >= formatlevel.Level6
+	return in.directory.Level == nil || in.directory.Level() >= registry.Level6
 }
 
 // Directory returns the directory, for the questions that package pools answers.
