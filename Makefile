@@ -135,25 +135,25 @@ bench: build ## benchmark against LMCache and update docs/benchmarks.*; LEGS=loo
 	LMCACHE=$(LMCACHE) python3 bench/run.py --legs '$(LEGS)'
 
 microbench: go ## run the Go benchmarks COUNT (1) times, with output for benchstat
-	go test -run '^$$' -bench . -benchmem -count $(COUNT) $$(go list ./... | grep -v /internal/testutil/e2e)
+	go test -run '^$$' -bench . -benchmem -count $(COUNT) $$(go list ./... | grep -v /tests/e2e)
 
 e2e: go netns ## inject faults into three replicas under load, ROUNDS (5) times (about 45 minutes)
-	go test -count=1 -timeout 90m -v -run '^TestCluster_' $(GOTESTFLAGS) ./internal/testutil/e2e -e2e.long -e2e.rounds $(ROUNDS)
+	go test -count=1 -timeout 90m -v -run '^TestCluster_' $(GOTESTFLAGS) ./tests/e2e -e2e.long -e2e.rounds $(ROUNDS)
 
 failover: go ## measure the failover time for writes after kill -9 and after SIGTERM of the leader
-	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkFailover_' -benchtime 1x ./internal/testutil/e2e
+	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkFailover_' -benchtime 1x ./tests/e2e
 
 visibility: go ## measure how soon lookups see an event, under a load of ADMITS (200000) events/s
-	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkVisibility$$' -benchtime 1x ./internal/testutil/e2e -e2e.admits $(ADMITS)
+	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkVisibility$$' -benchtime 1x ./tests/e2e -e2e.admits $(ADMITS)
 
 idle: go ## measure the leader's CPU usage with 3,000 idle MP servers
-	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkIdleLeader$$' -benchtime 6x ./internal/testutil/e2e
+	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkIdleLeader$$' -benchtime 6x ./tests/e2e
 
 page: go chromium ## test the web UI in headless Chromium, including accessibility (part of make test)
-	go test -count=1 -v ./internal/testutil/browser
+	go test -count=1 -v -run '^TestPage_' ./tests/e2e
 
 screenshots: go chromium ## retake the web UI screenshots in docs/
-	go test -count=1 ./internal/testutil/browser -run '^TestPage_Screenshots$$' -shots $(CURDIR)/docs
+	go test -count=1 ./tests/e2e -run '^TestPage_Screenshots$$' -shots $(CURDIR)/docs
 
 demo: build ## run a scripted demo: bootstrap, lookups, operations and leader failover
 	scripts/demo.sh

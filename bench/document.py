@@ -90,7 +90,7 @@ the number of servers. To provision a replica, use [Sizing](sizing.md), which ad
 | Ready after `kill -9` | 1.1 s | 3.7 s |
 | Until the router has the whole index again | 2.2 s | 21 s |
 
-Command: `go test -run '^$' -bench FleetAtRealSize -benchtime 1x -timeout 2h ./internal/testutil/e2e -fleet-chunks 256000`. With
+Command: `go test -run '^$' -bench FleetAtRealSize -benchtime 1x -timeout 2h ./tests/e2e -fleet-chunks 256000`. With
 `-bench SnapshotInstallUnderMemoryLimit`, it checks that a follower can install a snapshot within the recommended memory.
 """
 

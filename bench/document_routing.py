@@ -110,7 +110,7 @@ then change the result. The last column counts the workloads for which the verdi
 These commands print the first of the estimates that make up the first row:
 
 ```sh
-go run ./internal/sim/routerbench -chat FILE -agents 'traces/*.json' -write-workloads .
+go run ./bench/internal/routerbench -chat FILE -agents 'traces/*.json' -write-workloads .
 kvctrld estimate rollout-1.jsonl {flags}
 ```
 """

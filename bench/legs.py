@@ -168,14 +168,14 @@ def memory(leg):
 
 def visibility(leg):
     """P5."""
-    figures = leg.go("./internal/testutil/e2e", "^BenchmarkVisibility$", "-benchtime", "1x")
+    figures = leg.go("./tests/e2e", "^BenchmarkVisibility$", "-benchtime", "1x")
     return [Row.most("P5", f"admit at a follower until visible on all three, at 200 000 admits/s: p{p}", "ms",
                      of(figures, "BenchmarkVisibility", f"p{p}-ms"), limit) for p, limit in ((50, 5), (99, 25))]
 
 
 def failover(leg):
     """P6."""
-    figures = leg.go("./internal/testutil/e2e", "^BenchmarkFailover_(Kill|Freeze)$", "-benchtime", "1x")
+    figures = leg.go("./tests/e2e", "^BenchmarkFailover_(Kill|Freeze)$", "-benchtime", "1x")
     return [Row.most("P6", "kill -9 of the leader, until a mutation is taken again: p50", "s",
                      of(figures, "BenchmarkFailover_Kill", "p50-ms", 1000), 1.2),
             Row.most("P6", "SIGSTOP of the leader, until a write succeeds: p50", "s",

@@ -108,7 +108,7 @@ def mp_three(leg):
 
 def mp_kills(leg):
     """C7."""
-    figures = leg.go("./internal/testutil/e2e", "^BenchmarkCoordinator_Kills$", "-benchtime", "1x")
+    figures = leg.go("./tests/e2e", "^BenchmarkCoordinator_Kills$", "-benchtime", "1x")
     lost = {unit: of(figures, "BenchmarkCoordinator_Kills", unit) for unit in ("lost", "lost-through-relay")}
     return [Row.most("C7", "ten leaders killed: stores lost, but for those in flight at the killed one", "", lost["lost"], 0),
             Row.most("C7", "the same through kvctrld relay, all counted", "", lost["lost-through-relay"], 0)]

@@ -25,7 +25,7 @@ def compare(leg: Leg) -> list[Row]:
         raise GaveUp("name the traces of https://github.com/callanjfox/kv-cache-tester in AGENT_TRACE, such as 'traces/*.json'")
     home = leg.systems.home()
     program = os.path.join(home, "routerbench")
-    subprocess.run(["go", "build", "-o", program, "./internal/sim/routerbench"], cwd=ROOT, check=True)
+    subprocess.run(["go", "build", "-o", program, "./bench/internal/routerbench"], cwd=ROOT, check=True)
     flags = ["-chat", os.path.abspath(path_of_trace()), "-agents", os.path.abspath(os.environ["AGENT_TRACE"])]
     if leg.part_of(100) < 100:
         flags += ["-run", r"^rollout/3/kv_aware\+kvctrl$", "-seeds", "1", "-goodput=false"]
@@ -33,7 +33,7 @@ def compare(leg: Leg) -> list[Row]:
         flags += ["-epp", install_picker()]
     python = routers.prepare(os.environ.get("KVCTRL_ROUTERS_VENV") or os.path.join(ROOT, ".interop", "routers"))
 
-    leg.commands.append("go run ./internal/sim/routerbench -chat $TRACE -agents $AGENT_TRACE")
+    leg.commands.append("go run ./bench/internal/routerbench -chat $TRACE -agents $AGENT_TRACE")
     command = [*namespace.command(), sys.executable, "-c", WITH_LOOPBACK, program, *flags, "-kvctrld", leg.systems.binary, "-python", python]
     done = subprocess.run(command, cwd=os.path.dirname(namespace.__file__), stdout=subprocess.PIPE, text=True)
     if done.returncode:

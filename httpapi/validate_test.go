@@ -191,7 +191,7 @@ func tokensOf(body []byte) (string, bool) {
 }
 
 // recordedBodies returns the bodies of less than 4 KiB that LMCache's controller was sent when its
-// answers were recorded, by path. Whether kvctrld answers alike is for internal/testutil/e2e.
+// answers were recorded, by path. Whether kvctrld answers alike is for tests/e2e.
 func recordedBodies(f *testing.F) map[string][]string {
 	f.Helper()
 	raw, err := os.ReadFile("../testdata/rest.jsonl")

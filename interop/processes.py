@@ -49,7 +49,7 @@ class Ports:
     reconnecting socket on the same machine could have been given that port in between.
 
     Ports come in blocks, and a block belongs to the process that listens on its first port. The Go tests follow the same
-    rule (internal/testutil/e2e/ports.go), so that test runs on one machine never take each other's ports.
+    rule (internal/testutil/ports.go), so that test runs on one machine never take each other's ports.
     """
 
     FIRST, END, BLOCK = 12000, 32000, 250

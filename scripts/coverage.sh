@@ -15,7 +15,7 @@ fi
 
 module=$(go list -m)
 product=$(go list -deps ./cmd/kvctrld | grep "^$module/" | paste -s -d , -)
-packages=$(go list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | grep -v /internal/testutil/)
+packages=$(go list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | grep -v -e /internal/testutil/ -e /tests/)
 mkdir "$dir/counters"
 code=0
 # shellcheck disable=SC2086

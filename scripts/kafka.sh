@@ -33,4 +33,4 @@ if [ ! -e "$dir/complete" ]; then
 	touch "$dir/complete"
 fi
 KAFKA_JARS="$dir/jars" KAFKA_PYTHON="$lmcache/bin/python" PYTHONPATH="$dir/python" PYTHONDONTWRITEBYTECODE=1 \
-	go test -count=1 -timeout 10m -v -run '^TestKafka_' ./internal/testutil/e2e
+	go test -count=1 -timeout 10m -v -run '^TestKafka_' ./tests/e2e

@@ -9,8 +9,7 @@ flags=$*
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 
-e2e=./internal/testutil/e2e
-browser=./internal/testutil/browser
+e2e=./tests/e2e
 planner_simulation=./coordinator/internal/simulation
 
 # With the default of 100, garbage collection takes up to a third of the time of the compiler and of the tests.
@@ -70,7 +69,7 @@ python_tests() { (cd "$1" && python3 -m unittest -q); }
 # race_tier selects packages and tests by where goroutines start.
 race_tier() {
 	concurrent='' tests=''
-	for package in $(packages_except $e2e $browser $planner_simulation); do
+	for package in $(packages_except $e2e $planner_simulation); do
 		files=$(with_goroutines "$package"/*.go)
 		if echo " $race_selective " | grep -q -F " $package "; then
 			tests="$tests $(with_go_statements "$package"/*_test.go)"
@@ -94,7 +93,7 @@ unit)
 	export GOGC=$test_gogc
 	untouched=$(untouched_replica_tests)
 	# shellcheck disable=SC2086
-	gotest "unit tests" "$(packages_except $e2e $browser $planner_simulation $untouched)" -short -p 4 -parallel 8 \
+	gotest "unit tests" "$(packages_except $e2e $planner_simulation $untouched)" -short -p 4 -parallel 8 \
 		-skip '^TestSim_'
 	# shellcheck disable=SC2086
 	[ -z "$untouched" ] || echo "left to make test, because you have not edited them:" $untouched
@@ -102,9 +101,9 @@ unit)
 short)
 	# The end-to-end and browser tests mostly wait, so they run beside the others. go test prints the results in
 	# the order of the packages, which would hide all progress if they came first in one command.
-	gotest "end-to-end and browser tests" "$e2e $browser" -short -p 2 -skip '^TestCluster_' >"$dir/background" &
+	gotest "end-to-end and browser tests" $e2e -short -skip '^TestCluster_' >"$dir/background" &
 	export GOGC=$test_gogc
-	gotest "unit tests and simulations" "$(packages_except $e2e $browser)" -short -p 3 -parallel 8
+	gotest "unit tests and simulations" "$(packages_except $e2e)" -short -p 3 -parallel 8
 	step gofmt check_format
 	step "go vet" go vet ./...
 	step "Python tests of bench" python_tests bench
@@ -116,7 +115,7 @@ short)
 	;;
 long)
 	# A file is selected if -short skips one of its tests. End-to-end tests also leave out steps under -short.
-	skipped=$(for package in $(packages_except $e2e $browser); do
+	skipped=$(for package in $(packages_except $e2e); do
 		awk 'short && /[[:space:]]t\.Skip/ { print FILENAME } { short = /testing\.Short\(\)/ }' "$package"/*_test.go
 	done | sort -u)
 	# shellcheck disable=SC2086
@@ -125,14 +124,14 @@ long)
 	gotest "end-to-end tests" $e2e -run "^TestCluster_|$(tests_in $(grep -l 'testing\.Short()' $e2e/*_test.go))"
 	;;
 long-all)
-	gotest "unit tests and simulations" "$(packages_except $e2e $browser)"
+	gotest "unit tests and simulations" "$(packages_except $e2e)"
 	;;
 race)
 	race_tier
 	;;
 race-all)
-	gotest "unit tests and simulations" "$(packages_except $e2e $browser $planner_simulation)" -short -race -p 4
-	gotest "end-to-end tests" $e2e -short -race -skip '^TestCluster_'
+	gotest "unit tests and simulations" "$(packages_except $e2e $planner_simulation)" -short -race -p 4
+	gotest "end-to-end tests" $e2e -short -race -skip '^Test(Cluster|Page)_'
 	;;
 *)
 	echo "unknown tier: $tier" >&2

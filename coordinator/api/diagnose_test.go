@@ -113,7 +113,7 @@ func TestDiagnose_ReportsEachReasonForMiss(t *testing.T) {
 	})
 }
 
-// The tests in internal/testutil/browser load the web UI in a browser.
+// The tests in tests/e2e load the web UI in a browser.
 func TestPage_IsRenderedWithContentSecurityPolicy(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		w := c.all[0].send(t, "GET", "/", "")

@@ -11,11 +11,11 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
 	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
-	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 )
 
 // proposeTimeout limits the wait for one log entry to be committed and applied.

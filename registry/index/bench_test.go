@@ -164,7 +164,7 @@ func BenchmarkApply(b *testing.B) {
 
 // BenchmarkBytes is not about time: bytes a (key, holder) pair takes, by the index's
 // own account and by the heap's growth (with -heap; else tables are not in it).
-// What a process takes: BenchmarkRestart of internal/testutil/e2e.
+// What a process takes: BenchmarkRestart of tests/e2e.
 func BenchmarkBytes(b *testing.B) {
 	for _, c := range []struct {
 		name       string

@@ -8,7 +8,7 @@ import (
 	"unicode/utf8"
 )
 
-// The browser tests are in internal/testutil/browser. These checks also run where Chromium is missing.
+// The browser tests are in tests/e2e. These checks also run where Chromium is missing.
 func TestModules_ImportWhatTheyUseAndWriteNoMarkup(t *testing.T) {
 	imports := regexp.MustCompile(`(?m)^import \{([^}]*)\} from "([^"]+)"`)
 	sources := modules()

@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvctrl/kvctrl/internal/sim/replay"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/replay"
 	"github.com/kvctrl/kvctrl/internal/sim/routing"
 	"github.com/kvctrl/kvctrl/internal/sim/trace"
 )

@@ -13,8 +13,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
-	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
 )
 
 // This file has the parts that all client commands share: the common flags, the confirmation prompt, and the printing

@@ -11,8 +11,8 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
-	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
 )
 
 // This file reads the LLM prompt of a command from --tokens, and checks the attributes of a prompt file.

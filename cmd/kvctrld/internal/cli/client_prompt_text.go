@@ -10,8 +10,8 @@ import (
 	"regexp"
 	"strings"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
-	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
 	"github.com/kvctrl/kvctrl/internal/prompt/tokenizer"
 )
 

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
 )
 
 // On MP servers, the same tokens have separate chunks for each model, tenant, set of tags and world size. This file

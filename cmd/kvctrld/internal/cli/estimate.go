@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvctrl/kvctrl/internal/sim/estimate"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/estimate"
 	"github.com/kvctrl/kvctrl/internal/sim/routing"
 	"github.com/kvctrl/kvctrl/internal/sim/trace"
 )

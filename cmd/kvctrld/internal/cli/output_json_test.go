@@ -14,14 +14,14 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // startBothPlanes runs a replica with simulated engines and with the MP servers of two models, all of which have
 // stored the prompt 0..1023. It returns the URLs of both REST ports.
 func startBothPlanes(t *testing.T) (engines, servers string) {
 	t.Helper()
-	port := e2e.FreePorts(t, 6)
+	port := testutil.FreePorts(t, 6)
 	addr := func(offset int) string { return fmt.Sprint("127.0.0.1:", port+offset) }
 	start := func(args ...string) {
 		ctx, stop := context.WithCancel(context.Background())
@@ -41,7 +41,7 @@ func startBothPlanes(t *testing.T) (engines, servers string) {
 	start(append(fleet, "--name", "engine-", "--pull", addr(3), "--reply", addr(4))...)
 	start(append(fleet, "--name", "dense-", "--model", "llama-8", "--coordinator", servers)...)
 	start(append(fleet, "--name", "moe-", "--model", "qwen-3", "--salt", "tenant-7", "--coordinator", servers)...)
-	e2e.Eventually(t, 2*time.Minute, "the simulated instances have stored the prompt", func() error {
+	testutil.Eventually(t, 2*time.Minute, "the simulated instances have stored the prompt", func() error {
 		_, lookup, _ := kvctrld("lookup", "--tokens", "0..1023", "--addr", engines)
 		_, instances, _ := kvctrld("instances", "--addr", engines)
 		if strings.Count(lookup, " 1024") < 5 || strings.Count(instances, "-1 ") < 3 {

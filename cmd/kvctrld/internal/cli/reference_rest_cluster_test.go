@@ -17,7 +17,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // exampleCluster is a replica with simulated fleets, against which the examples of the REST reference run.
@@ -37,7 +37,7 @@ type exampleCluster struct {
 func startExampleCluster(t *testing.T) *exampleCluster {
 	c := &exampleCluster{t: t, ports: map[int]int{}, variables: map[string]string{}}
 	documented := []int{9000, 9300, 9400, 8300, 8400, 8082, 9301, 9401}
-	first := e2e.FreePorts(t, len(documented))
+	first := testutil.FreePorts(t, len(documented))
 	for i, port := range documented {
 		c.ports[port] = first + i
 	}
@@ -147,7 +147,7 @@ func (c *exampleCluster) send(method, target, body string) (result exchange) {
 		payload = []byte(strings.NewReplacer("text:", `"text":`, "tokenizer: .", `"tokenizer":`+string(tokenizer)).
 			Replace(body))
 	}
-	e2e.Eventually(c.t, 2*time.Minute, method+" "+target+" gets a response", func() error {
+	testutil.Eventually(c.t, 2*time.Minute, method+" "+target+" gets a response", func() error {
 		request, err := http.NewRequest(method, "http://"+c.address(c.port)+expand(target), bytes.NewReader(payload))
 		must(err)
 		if len(payload) > 0 {
@@ -173,7 +173,7 @@ func (c *exampleCluster) send(method, target, body string) (result exchange) {
 // await repeats a request until its response matches a regular expression.
 func (c *exampleCluster) await(method, target, body, pattern string) (result exchange) {
 	c.t.Helper()
-	e2e.Eventually(c.t, 2*time.Minute, method+" "+target+" matches "+pattern, func() error {
+	testutil.Eventually(c.t, 2*time.Minute, method+" "+target+" matches "+pattern, func() error {
 		if result = c.send(method, target, body); !regexp.MustCompile(pattern).Match(result.body) {
 			return fmt.Errorf("got %d %.2000s", result.status, result.body)
 		}

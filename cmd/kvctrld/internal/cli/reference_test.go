@@ -19,7 +19,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 var updateReference = flag.Bool("update", false, "regenerate docs/reference")
@@ -88,7 +88,7 @@ func TestReference_ChartFiles(t *testing.T) {
 // REST ports.
 func startRealReplica(t *testing.T) (engines, servers string) {
 	t.Helper()
-	port := e2e.FreePorts(t, 6)
+	port := testutil.FreePorts(t, 6)
 	pods := filepath.Join(t.TempDir(), "pods.yml") // A pod map enables the KV event metrics.
 	if err := os.WriteFile(pods, []byte("servers: {mp-1: {pods: [\"10.0.0.5:8000\"]}}\n"), 0o600); err != nil {
 		t.Fatal(err)
@@ -120,7 +120,7 @@ func startRealReplica(t *testing.T) (engines, servers string) {
 
 // relayMetrics runs a relay in the test process, and returns its metrics.
 func relayMetrics(t *testing.T, coordinator string) []byte {
-	address := fmt.Sprint("127.0.0.1:", e2e.FreePorts(t, 1))
+	address := fmt.Sprint("127.0.0.1:", testutil.FreePorts(t, 1))
 	args := []string{"relay", "--coordinator", coordinator, "--listen", address, "--data-dir", t.TempDir()}
 	ctx, stop := context.WithCancel(t.Context())
 	var relay sync.WaitGroup

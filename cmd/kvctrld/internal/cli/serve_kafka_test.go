@@ -10,7 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // startServer runs a server command until the test ends.
@@ -54,7 +54,7 @@ func TestServeWithoutCoordinatorPortConsumesKafkaForItsCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	port := e2e.FreePorts(t, 4)
+	port := testutil.FreePorts(t, 4)
 	kafka := fmt.Sprintf("--event-transport kafka --kafka-topic %s --kafka-bootstrap-servers %s", topic,
 		broker.ListenAddrs()[0])
 	startServer(t, fmt.Sprintf("serve --port %d --peer-addr 127.0.0.1:%d --monitor-ports pull:0,reply:0 %s",

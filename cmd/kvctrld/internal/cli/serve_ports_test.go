@@ -5,11 +5,11 @@ import (
 	"net"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 func TestServe_WithoutInProcessOpensNoWorkerPort(t *testing.T) {
-	port := e2e.FreePorts(t, 7)
+	port := testutil.FreePorts(t, 7)
 	startServer(t, fmt.Sprintf("serve --in-process=false --port %d --coordinator-port %d --peer-addr 127.0.0.1:%d "+
 		"--monitor-ports pull:%d,reply:%d,heartbeat:%d --monitor-port %d",
 		port, port+1, port+2, port+3, port+4, port+5, port+6))

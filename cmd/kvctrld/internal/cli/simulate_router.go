@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/simrouter"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
-	"github.com/kvctrl/kvctrl/internal/sim/simrouter"
 )
 
 // This file has the router of the simulate command.

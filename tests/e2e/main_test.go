@@ -5,6 +5,15 @@ import (
 	"fmt"
 	"os"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
+)
+
+// Nearly every test uses these.
+var (
+	Eventually = testutil.Eventually
+	FreePorts  = testutil.FreePorts
+	Poll       = testutil.Poll
 )
 
 // The tests spend more time waiting for processes and deadlines than computing.

@@ -1,5 +1,4 @@
-// Package browser drives a headless Chromium through the DevTools protocol, over a pipe instead of a WebSocket. The
-// package also contains the tests of the web UI.
+// Package browser drives a headless Chromium through the DevTools protocol, over a pipe instead of a WebSocket.
 //
 // Goroutines: one goroutine reads the pipe until Chromium exits. The test's cleanup waits for that goroutine.
 package browser
@@ -17,7 +16,7 @@ import (
 
 const (
 	callTimeout  = 2 * time.Minute // maximum wait for the response to one DevTools command
-	awaitTimeout = 2 * time.Minute // maximum wait for a condition on a page to become true
+	AwaitTimeout = 2 * time.Minute // maximum wait for a condition on a page to become true
 )
 
 // Browser is a running Chromium.

@@ -21,7 +21,7 @@ import (
 // for replicas that only serve MP servers.
 func released(t *testing.T, name string) map[string]string {
 	t.Helper()
-	files, err := filepath.Glob(filepath.Join("..", "..", "..", "testdata", "released", "*", name))
+	files, err := filepath.Glob(filepath.Join("..", "..", "testdata", "released", "*", name))
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no release has a file %s: %v", name, err)
 	}

@@ -69,7 +69,7 @@ func TestKafka_LeadersAreKilled(t *testing.T) {
 	}
 	produced := make(chan result, 1)
 	go func() {
-		cmd := exec.Command(python, "../../../interop/inside/kafka_events.py", broker, fmt.Sprint(servers),
+		cmd := exec.Command(python, "../../interop/inside/kafka_events.py", broker, fmt.Sprint(servers),
 			fmt.Sprint(batches))
 		cmd.Stderr = os.Stderr
 		out, err := cmd.Output()

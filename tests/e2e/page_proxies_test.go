@@ -1,4 +1,4 @@
-package browser
+package e2e
 
 import (
 	"crypto/sha256"
@@ -10,21 +10,21 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/tests/internal/browser"
 )
 
 // startWithToken starts a replica that accepts the API token "view", which has the role read.
-func startWithToken(t *testing.T) *e2e.Replica {
+func startWithToken(t *testing.T) *Replica {
 	file := filepath.Join(t.TempDir(), "tokens.yaml")
 	tokens := fmt.Appendf(nil, "tokens:\n- {name: viewer, role: read, sha256: %x}\n", sha256.Sum256([]byte("view")))
 	if err := os.WriteFile(file, tokens, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	return e2e.Start(t, e2e.Options{Args: []string{"--auth-file", file}})
+	return Start(t, Options{Args: []string{"--auth-file", file}})
 }
 
-func signIn(p *Page, token string) {
-	p.b.t.Helper()
+func signIn(p *browser.Page, token string) {
+	p.TB().Helper()
 	p.Fill("[type=password]", token)
 	p.Click("button", "Sign in")
 }
@@ -33,7 +33,7 @@ func signIn(p *Page, token string) {
 // and behind one whose session expires.
 func TestPage_AuthenticatingProxies(t *testing.T) {
 	t.Parallel()
-	b := Start(t)
+	b := browser.Start(t)
 	proxy := startProxy(t, startWithToken(t), "")
 
 	var challenges atomic.Int64

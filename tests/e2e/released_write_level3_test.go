@@ -128,7 +128,7 @@ func (w *level3Writer) writeBackup() {
 	if err != nil {
 		w.t.Fatal(err)
 	}
-	name := fmt.Sprint("../../../testdata/backups/level", inspected.Level)
+	name := fmt.Sprint("../../testdata/backups/level", inspected.Level)
 	for extension, content := range map[string][]byte{".backup": backup, ".json": description} {
 		if err := os.WriteFile(name+extension, content, 0o644); err != nil {
 			w.t.Fatal(err)

@@ -17,7 +17,7 @@ func TestPackagedManual(t *testing.T) {
 	if runtime.GOOS != "linux" {
 		t.Skip("releases are built on Linux")
 	}
-	root, dir := filepath.Join("..", "..", ".."), t.TempDir()
+	root, dir := filepath.Join("..", ".."), t.TempDir()
 	script := filepath.Join(root, "scripts/package-manual.sh")
 	debian, err := os.ReadFile(filepath.Join(root, "deploy/debian/nfpm.yaml"))
 	if _, statErr := os.Stat(script); err != nil || statErr != nil { // Stat tells the test cache about the script.

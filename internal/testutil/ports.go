@@ -1,11 +1,13 @@
-package e2e
+// Package testutil finds free ports and waits for conditions, for tests that start real listeners. Its subdirectories
+// contain the other test support that several top-level packages share.
+package testutil
 
 import (
 	"math/rand/v2"
 	"net"
+	"strconv"
 	"sync"
 	"testing"
-	"time"
 )
 
 // Ports are chosen below the kernel's range for outgoing connections, so that no client
@@ -55,7 +57,7 @@ func takeBlock() bool {
 	if first <= lastRecorded && first+blockSize > firstRecorded {
 		return false
 	}
-	l, err := net.Listen("tcp", addr(first))
+	l, err := listen(first)
 	if err != nil {
 		return false
 	}
@@ -66,7 +68,7 @@ func takeBlock() bool {
 
 func portsFree(base, n int) bool {
 	for port := base; port < base+n; port++ {
-		l, err := net.Listen("tcp", addr(port))
+		l, err := listen(port)
 		if err != nil {
 			return false
 		}
@@ -75,23 +77,6 @@ func portsFree(base, n int) bool {
 	return true
 }
 
-// Eventually calls try until it returns nil, and fails the test with its last error after
-// limit.
-func Eventually(t testing.TB, limit time.Duration, what string, try func() error) {
-	t.Helper()
-	if err := Poll(limit, try); err != nil {
-		t.Fatalf("%s: not within %s: %v", what, limit, err)
-	}
-}
-
-// Poll is like Eventually, but returns the last error.
-func Poll(limit time.Duration, try func() error) error {
-	deadline := time.Now().Add(limit)
-	for pause := time.Millisecond; ; pause = min(2*pause, 50*time.Millisecond) {
-		last := time.Now().After(deadline) // the machine may have stopped this process since the last try
-		if err := try(); err == nil || last {
-			return err
-		}
-		<-time.After(pause)
-	}
+func listen(port int) (net.Listener, error) {
+	return net.Listen("tcp", "127.0.0.1:"+strconv.Itoa(port))
 }

@@ -17,7 +17,7 @@ import (
 
 // releasedData has a data directory of every release and log store, with what the replicas
 // of that release answered. Nothing in it changes any more: every later build opens it.
-const releasedData = "../../../testdata/released/directories"
+const releasedData = "../../testdata/released/directories"
 
 // releasedDir is what is known of a data directory: the state's digest at an index, and what
 // REST showed of the state.

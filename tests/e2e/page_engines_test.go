@@ -1,18 +1,18 @@
-package browser
+package e2e
 
 import (
 	"fmt"
 	"strings"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/tests/internal/browser"
 )
 
 // awaitPredictedHitRate repeats a lookup until the tile of the predicted hit rate shows a percentage. A single lookup
 // is not enough, because the history drops a sample that a starved replica takes too late.
-func awaitPredictedHitRate(t *testing.T, p *Page, want, url string, body object) {
+func awaitPredictedHitRate(t *testing.T, p *browser.Page, want, url string, body jsonMap) {
 	t.Helper()
-	e2e.Eventually(t, awaitTimeout, "the page shows a predicted hit rate of "+want, func() error {
+	Eventually(t, browser.AwaitTimeout, "the page shows a predicted hit rate of "+want, func() error {
 		send(t, "POST", url, body)
 		var tiles string
 		err := p.Eval(`text(".tiles")`, &tiles)
@@ -27,11 +27,11 @@ func awaitPredictedHitRate(t *testing.T, p *Page, want, url string, body object)
 // replica that serves the UI.
 func TestPage_Engines(t *testing.T) {
 	t.Parallel()
-	b := Start(t)
-	c := e2e.StartCluster(t, 3, e2e.ClusterOptions{})
+	b := browser.Start(t)
+	c := StartCluster(t, 3, ClusterOptions{})
 	all := append(c.Followers(), c.Leader()) // The UI uses a follower, which applies each write late.
 	const name = "<b>sim</b>-"
-	simulate(t, "--instances", "4", "--ranks", "2", "--name", name, "--prompt", "0..1023", "--heartbeat", "500ms",
+	runFleet(t, "--instances", "4", "--ranks", "2", "--name", name, "--prompt", "0..1023", "--heartbeat", "500ms",
 		"--pull", all[1].PullAddr()+","+all[2].PullAddr(), "--reply", all[1].ReplyAddr()+","+all[2].ReplyAddr())
 
 	p := b.Open(all[0].URL("/"), 1440, 900)
@@ -50,7 +50,7 @@ func TestPage_Engines(t *testing.T) {
 	p.Click("label", "Text")
 	lookUpInPage(p, "a b")
 	awaitText(p, ".banner", "Select the model's tokenizer.json")
-	p.SetInputFile("[type=file]", "../../prompt/tokenizer/testdata/gpt2.json")
+	p.SetInputFile("[type=file]", "../../internal/prompt/tokenizer/testdata/gpt2.json")
 	p.Click("button", "Look up")
 	awaitText(p, ".problems", "2 tokens")
 	p.Click("label", "Token IDs")
@@ -64,7 +64,7 @@ func TestPage_Engines(t *testing.T) {
 
 	// The charts include the lookups of another replica. 1,024 of the tokens are cached.
 	visit(p, "")
-	awaitPredictedHitRate(t, p, "50%", all[1].URL("/lookup"), object{"tokens": tokenRange(0, 2048)})
+	awaitPredictedHitRate(t, p, "50%", all[1].URL("/lookup"), jsonMap{"tokens": tokenRange(0, 2048)})
 
 	proxy := startProxy(t, all[0], "")
 	proxied := b.Open(proxy.URL+"/#/cluster", 390, 844)
@@ -83,22 +83,22 @@ func TestPage_Engines(t *testing.T) {
 		`.then(status => ` + call("lib/replicas.js", "failOver(status)") + `)`)
 	proxied.Expect(`$$("a").every(a => a.origin === location.origin) && location.origin`, proxy.URL)
 	proxy.use(all[1])
-	proxied.Await(`$(".view:not(.stale)") && location.href.startsWith(` + Quote(proxy.URL) + `)`)
+	proxied.Await(`$(".view:not(.stale)") && location.href.startsWith(` + browser.Quote(proxy.URL) + `)`)
 	checkManyEngines(proxied, proxy)
 }
 
 // checkManyEngines lists 3,000 engines, of which the last has a problem with one worker.
-func checkManyEngines(p *Page, proxy *proxy) {
+func checkManyEngines(p *browser.Page, proxy *proxy) {
 	var engines []string
 	for i := range largeFleet {
 		engines = append(engines, fmt.Sprintf(`{"instance_id": %s, "key_count": 0, "workers": [
 			{"worker_id": 1, "ip": "10.0.0.1", "liveness": "alive", "locations": []}]}`,
-			Quote(fmt.Sprint(markup, "/", i))))
+			browser.Quote(fmt.Sprint(markup, "/", i))))
 	}
 	proxy.override("/instances", respond(200, `{"instances": [`+strings.Join(engines, ",")+`]}`))
 	proxy.override("/admin/status", respond(200, `{"node_id": "n1", "nodes": [], "ports": {}, "problems": [
 		{"code": "c", "urgent": true, "kind": "worker", "detail": "", "advice": "",
-		 "subjects": [{"name": `+Quote(markup+"/2999/1")+`, "detail": "no heartbeat"}]}]}`))
+		 "subjects": [{"name": `+browser.Quote(markup+"/2999/1")+`, "detail": "no heartbeat"}]}]}`))
 	visit(p, "engines")
 	awaitText(p, ".count", "3,000 engines")
 	awaitText(p, "tbody tr:first-child", markup+"/2999 10.0.0.1 1 problem worker 1: no heartbeat")

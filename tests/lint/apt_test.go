@@ -41,11 +41,11 @@ func TestAptInstall(t *testing.T) {
 				}
 			}
 			for _, script := range []string{"apt-install.sh", "apt-get.sh"} { // Makes them inputs of the test cache.
-				if _, err := os.Stat("../../../scripts/" + script); err != nil {
+				if _, err := os.Stat("../../scripts/" + script); err != nil {
 					t.Fatal(err)
 				}
 			}
-			cmd := exec.Command("../../../scripts/apt-install.sh", "a test", "haproxy")
+			cmd := exec.Command("../../scripts/apt-install.sh", "a test", "haproxy")
 			cmd.Env = append(os.Environ(), "PATH="+dir+":"+os.Getenv("PATH"))
 			output, err := cmd.CombinedOutput()
 			if (err != nil) != tc.fails || !strings.Contains(string(output), tc.output) {

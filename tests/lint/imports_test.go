@@ -31,8 +31,8 @@ var layers = []struct {
 		"httpapi/replica", "httpapi/rest", "httpapi/scrape", "internal", "routers"}},
 	{"planes", slices.Concat(controllerPlane, coordinatorPlane)},
 	{"simulators", []string{"internal/sim"}},
-	{"program", []string{"cmd"}},
-	{"test support", []string{"internal/testutil", "coordinator/internal/simulation"}},
+	{"program", []string{"cmd", "bench"}},
+	{"test support", []string{"internal/testutil", "tests", "coordinator/internal/simulation"}},
 }
 
 var (

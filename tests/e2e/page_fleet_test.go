@@ -1,4 +1,4 @@
-package browser
+package e2e
 
 import (
 	"encoding/hex"
@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/tests/internal/browser"
 )
 
 const (
@@ -86,7 +86,7 @@ func memoryDir(t testing.TB) string {
 // startFleet starts a coordinator with n mock MP servers, named gpu-0, gpu-1 and so on, and then hostileIDs. Server i
 // has i+1 MiB in L1, a disk, and an engine in the pod map. All servers hold the prompt 0..255. There are two models,
 // 200 tenants and 200 pins.
-func startFleet(t testing.TB, n int) *e2e.Replica {
+func startFleet(t testing.TB, n int) *Replica {
 	var ids []string
 	for i := range n - len(hostileIDs) {
 		ids = append(ids, fmt.Sprint("gpu-", i))
@@ -94,19 +94,19 @@ func startFleet(t testing.TB, n int) *e2e.Replica {
 	ids = append(ids, hostileIDs...)
 	podMap := []byte("servers:\n")
 	for i, id := range ids {
-		podMap = fmt.Appendf(podMap, "  %s: {pods: [{address: \"vllm-%d:8000\"}]}\n", Quote(id), i)
+		podMap = fmt.Appendf(podMap, "  %s: {pods: [{address: \"vllm-%d:8000\"}]}\n", browser.Quote(id), i)
 	}
 	podMapFile := filepath.Join(t.TempDir(), "pods.yaml")
 	if err := os.WriteFile(podMapFile, podMap, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	ports := listenAsServers(t, n+duplicates)
-	r := e2e.Start(t, e2e.Options{Coordinator: true, DataDir: memoryDir(t),
+	r := Start(t, Options{Coordinator: true, DataDir: memoryDir(t),
 		Args: []string{"--instance-timeout", "3600", "--kv-events-map", podMapFile}})
 
 	register := func(id string, port int) error {
-		return trySend("POST", r.URL("/instances"), object{"instance_id": id, "ip": "127.0.0.1", "http_port": port,
-			"p2p_advertised_url": fmt.Sprint("127.0.0.1:", port), "metadata": object{markup: markup}})
+		return trySend("POST", r.URL("/instances"), jsonMap{"instance_id": id, "ip": "127.0.0.1", "http_port": port,
+			"p2p_advertised_url": fmt.Sprint("127.0.0.1:", port), "metadata": jsonMap{markup: markup}})
 	}
 	const tenants = 200
 	scope := func(i int) (model, salt string) {
@@ -128,27 +128,27 @@ func startFleet(t testing.TB, n int) *e2e.Replica {
 	if err != nil {
 		t.Fatal(err)
 	}
-	sharedChunk := object{"size_bytes": 1, "key": object{"model_name": "llama", "kv_rank": kvRank,
+	sharedChunk := jsonMap{"size_bytes": 1, "key": jsonMap{"model_name": "llama", "kv_rank": kvRank,
 		"cache_salt": "team-1", "chunk_hash_hex": hex.EncodeToString(hasher.Hashes(nil, tokenRange(0, 256)))}}
 	const serversPerRequest = 100
 	for first := 0; first < n; first += serversPerRequest {
-		var batches []object
+		var batches []jsonMap
 		for i := first; i < min(first+serversPerRequest, n); i++ {
 			model, salt := scope(i)
-			key := object{"chunk_hash_hex": fmt.Sprintf("%064x", i), "model_name": model, "kv_rank": kvRank,
+			key := jsonMap{"chunk_hash_hex": fmt.Sprintf("%064x", i), "model_name": model, "kv_rank": kvRank,
 				"cache_salt": salt}
 			for k, holder := range [][2]string{{"l1", "dram"}, {"l2", "fs"}} {
-				batches = append(batches, object{"instance_id": ids[i], "incarnation": 1, "seq": k + 1,
+				batches = append(batches, jsonMap{"instance_id": ids[i], "incarnation": 1, "seq": k + 1,
 					"event_type": "store", "tier": holder[0], "backend": holder[1],
-					"entries": []object{{"key": key, "size_bytes": (i + 1) << 20}, sharedChunk}})
+					"entries": []jsonMap{{"key": key, "size_bytes": (i + 1) << 20}, sharedChunk}})
 			}
 		}
-		send(t, "POST", r.URL("/events"), object{"batches": batches})
+		send(t, "POST", r.URL("/events"), jsonMap{"batches": batches})
 	}
-	send(t, "PUT", r.URL("/config/chunk-size"), object{"chunk_size": 256})
+	send(t, "PUT", r.URL("/config/chunk-size"), jsonMap{"chunk_size": 256})
 	forEach(tenants, func(i int) {
 		model, salt := scope(i)
-		send(t, "POST", r.URL("/cache/pins"), object{"pin_id": fmt.Sprint("pin-", i), "model_name": model,
+		send(t, "POST", r.URL("/cache/pins"), jsonMap{"pin_id": fmt.Sprint("pin-", i), "model_name": model,
 			"world_size": 1, "cache_salt": salt, "token_ids": tokenRange(i, 256)})
 	})
 
@@ -179,11 +179,11 @@ const firstScreenReady = `$$(".tile").length === 5 && $$("canvas").length === 6 
 // BenchmarkFirstScreen measures the time from the navigation to the frame that shows the complete overview of 3,000
 // servers, in a new tab with an empty cache. It also reports the CPU time of the tab's process.
 func BenchmarkFirstScreen(b *testing.B) {
-	browser, r := Start(b), startFleet(b, largeFleet)
-	warmUp := browser.Open(r.URL("/"), 1440, 900) // The browser and the replica are still starting.
+	chromium, r := browser.Start(b), startFleet(b, largeFleet)
+	warmUp := chromium.Open(r.URL("/"), 1440, 900) // The browser and the replica are still starting.
 	warmUp.Await(firstScreenReady)
 	// Scraping 3,000 servers takes longer than Await waits.
-	e2e.Eventually(b, 10*time.Minute, "the hit rate is measured", func() error {
+	Eventually(b, 10*time.Minute, "the hit rate is measured", func() error {
 		var tiles string
 		if err := warmUp.Eval(`text(".tiles")`, &tiles); err != nil || strings.Contains(tiles, "not measured yet") {
 			return fmt.Errorf("the tiles show %q, error %v", tiles, err)
@@ -194,7 +194,7 @@ func BenchmarkFirstScreen(b *testing.B) {
 	var elapsedMs float64
 	var cpu time.Duration
 	for b.Loop() {
-		p := browser.Open(r.URL("/"), 1440, 900)
+		p := chromium.Open(r.URL("/"), 1440, 900)
 		p.Await(firstScreenReady)
 		var ms float64
 		err := p.Eval(`new Promise(requestAnimationFrame).then(() => Date.now() - performance.timeOrigin)`, &ms)
@@ -211,7 +211,7 @@ func BenchmarkFirstScreen(b *testing.B) {
 // TestPage_LargeFleetWithHostileNames checks every view of the coordinator plane.
 func TestPage_LargeFleetWithHostileNames(t *testing.T) {
 	t.Parallel()
-	b, r := Start(t), startFleet(t, largeFleet)
+	b, r := browser.Start(t), startFleet(t, largeFleet)
 	p := b.Open(r.URL("/"), 1440, 900)
 
 	// The first screen needs no scrolling, and nothing that lists the fleet.
@@ -277,7 +277,7 @@ func TestPage_LargeFleetWithHostileNames(t *testing.T) {
 }
 
 // checkServerTable checks sorting, paging, filtering, the back button, and what a refresh preserves.
-func checkServerTable(p *Page) {
+func checkServerTable(p *browser.Page) {
 	const names = `texts("tbody td:first-child a")`
 	visit(p, "servers?q=gpu-")
 	p.Click("th button", "Server")

@@ -1,4 +1,4 @@
-package browser
+package e2e
 
 import (
 	"bytes"
@@ -17,15 +17,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/tests/internal/browser"
 )
 
-func TestMain(m *testing.M) { os.Exit(e2e.Run(m)) }
-
-// simulate runs a fleet until the test ends.
-func simulate(t *testing.T, args ...string) {
+// runFleet runs a fleet until the test ends.
+func runFleet(t *testing.T, args ...string) {
 	t.Helper()
-	cmd := exec.Command(e2e.Binary(t), append([]string{"simulate", "--rate", "5"}, args...)...)
+	cmd := exec.Command(Binary(t), append([]string{"simulate", "--rate", "5"}, args...)...)
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -35,9 +33,9 @@ func simulate(t *testing.T, args ...string) {
 	})
 }
 
-type object = map[string]any
+type jsonMap = map[string]any
 
-var client = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 64}, Timeout: awaitTimeout}
+var pageClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 64}, Timeout: browser.AwaitTimeout}
 
 // trySend sends a request with a JSON body, and returns an error unless it succeeds.
 func trySend(method, url string, body any) error {
@@ -50,7 +48,7 @@ func trySend(method, url string, body any) error {
 		return err
 	}
 	req.Header.Set("Content-Type", "application/json")
-	response, err := client.Do(req)
+	response, err := pageClient.Do(req)
 	if err != nil {
 		return err
 	}
@@ -65,7 +63,7 @@ func trySend(method, url string, body any) error {
 // goroutine may call it.
 func retry(t testing.TB, requests func() error) {
 	t.Helper()
-	deadline := time.Now().Add(awaitTimeout)
+	deadline := time.Now().Add(browser.AwaitTimeout)
 	for err := requests(); err != nil && !t.Failed(); err = requests() {
 		if time.Now().After(deadline) {
 			t.Error(err)
@@ -100,7 +98,7 @@ type proxy struct {
 }
 
 // startProxy starts a proxy that serves a replica below a path prefix.
-func startProxy(t *testing.T, r *e2e.Replica, prefix string) *proxy {
+func startProxy(t *testing.T, r *Replica, prefix string) *proxy {
 	p := &proxy{overrides: map[string]http.HandlerFunc{}}
 	p.use(r)
 	badGateway := func(w http.ResponseWriter, _ *http.Request, _ error) { w.WriteHeader(http.StatusBadGateway) }
@@ -126,7 +124,7 @@ func startProxy(t *testing.T, r *e2e.Replica, prefix string) *proxy {
 	return p
 }
 
-func (p *proxy) use(r *e2e.Replica) {
+func (p *proxy) use(r *Replica) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.target = &url.URL{Scheme: "http", Host: strings.TrimPrefix(r.URL(""), "http://")}
@@ -155,32 +153,32 @@ func respond(status int, body string) http.HandlerFunc {
 }
 
 // navigate goes to a view, such as "servers?q=a", and waits until the UI has noticed.
-func navigate(p *Page, view string) {
-	p.b.t.Helper()
+func navigate(p *browser.Page, view string) {
+	p.TB().Helper()
 	p.Await(`$(".app")`)
 	p.Do(`(hash => location.hash === hash || new Promise(resolve => {
 		addEventListener("hashchange", () => resolve(), {once: true});
 		location.hash = hash;
-	}))(` + Quote("#/"+view) + `)`)
+	}))(` + browser.Quote("#/"+view) + `)`)
 }
 
 // visit goes to a view and waits for its content.
-func visit(p *Page, view string) {
-	p.b.t.Helper()
+func visit(p *browser.Page, view string) {
+	p.TB().Helper()
 	navigate(p, view)
 	p.Await(`$(".view:not(.stale)")`)
 }
 
 // awaitText waits until the elements that match a CSS selector contain a text.
-func awaitText(p *Page, selector, text string) {
-	p.b.t.Helper()
-	p.Await(fmt.Sprintf(`text(%s).includes(%s)`, Quote(selector), Quote(text)))
+func awaitText(p *browser.Page, selector, text string) {
+	p.TB().Helper()
+	p.Await(fmt.Sprintf(`text(%s).includes(%s)`, browser.Quote(selector), browser.Quote(text)))
 }
 
 // awaitRow waits for a table row whose text matches a JavaScript regular expression.
-func awaitRow(p *Page, pattern string) {
-	p.b.t.Helper()
-	p.Await(`texts("tbody tr").some(row => new RegExp(` + Quote(pattern) + `).test(row))`)
+func awaitRow(p *browser.Page, pattern string) {
+	p.TB().Helper()
+	p.Await(`texts("tbody tr").some(row => new RegExp(` + browser.Quote(pattern) + `).test(row))`)
 }
 
 // call returns an expression that calls an exported function of one of the UI's modules.
@@ -188,30 +186,31 @@ func call(module, invocation string) string {
 	return `import(moduleUrl("` + module + `")).then(m => m.` + invocation + `)`
 }
 
-func lookUpInPage(p *Page, prompt string) {
-	p.b.t.Helper()
+func lookUpInPage(p *browser.Page, prompt string) {
+	p.TB().Helper()
 	p.Fill("textarea", prompt)
 	p.Click("button", "Look up")
 }
 
 // chooseAction opens the action dialog of the row that contains a text, and selects an action by name.
-func chooseAction(p *Page, row, action string) {
-	p.b.t.Helper()
-	p.Await(`(b => b && (b.focus(), b.click(), true))($$("tbody tr").find(r => r.textContent.includes(` + Quote(row) +
+func chooseAction(p *browser.Page, row, action string) {
+	p.TB().Helper()
+	p.Await(`(b => b && (b.focus(), b.click(), true))($$("tbody tr").find(r => r.textContent.includes(` +
+		browser.Quote(row) +
 		`))?.querySelector("button.more"))`)
 	p.Await(`$("dialog")?.open`)
 	p.Do(`(menu => {
 		if (!menu) return;
-		menu.selectedIndex = [...menu.options].findIndex(option => option.text === ` + Quote(action) + `);
+		menu.selectedIndex = [...menu.options].findIndex(option => option.text === ` + browser.Quote(action) + `);
 		menu.dispatchEvent(new Event("input"));
 	})($("select[name=action]"))`)
 }
 
 // confirmAction confirms the dialog's action, waits for an outcome that matches a pattern, and closes the dialog.
-func confirmAction(p *Page, pattern string) {
-	p.b.t.Helper()
+func confirmAction(p *browser.Page, pattern string) {
+	p.TB().Helper()
 	p.Click("dialog [type=submit]", "")
-	p.Await(`new RegExp(` + Quote(pattern) + `).test(text(".outcome"))`)
+	p.Await(`new RegExp(` + browser.Quote(pattern) + `).test(text(".outcome"))`)
 	p.Click("dialog button", "Close")
 	p.Await(`!$("dialog")`)
 }
@@ -229,7 +228,7 @@ var axeSource = sync.OnceValues(func() ([]byte, error) {
 })
 
 // checkAccessibility runs all rules of axe-core in light mode, and the contrast rule in dark mode.
-func checkAccessibility(t *testing.T, p *Page) {
+func checkAccessibility(t *testing.T, p *browser.Page) {
 	t.Helper()
 	var loaded bool
 	if err := p.Eval(`"axe" in window`, &loaded); err != nil || !loaded {
@@ -256,8 +255,8 @@ func checkAccessibility(t *testing.T, p *Page) {
 
 // checkLayout checks that the view needs no horizontal scrolling on a phone, a tablet and a laptop, and that no name
 // has become markup.
-func checkLayout(p *Page) {
-	p.b.t.Helper()
+func checkLayout(p *browser.Page) {
+	p.TB().Helper()
 	for _, width := range []int{360, 920, 1150, 1360, 1440} {
 		p.Resize(width, 900)
 		p.Expect(fmt.Sprintf(`document.documentElement.scrollWidth <= %d || location.hash`, width), "true")

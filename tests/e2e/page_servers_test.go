@@ -1,4 +1,4 @@
-package browser
+package e2e
 
 import (
 	"fmt"
@@ -6,23 +6,23 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/tests/internal/browser"
 )
 
 // TestPage_Servers runs a pin, a move, a delete and a drain on simulated MP servers, and checks the accessibility of
 // every view.
 func TestPage_Servers(t *testing.T) {
 	t.Parallel()
-	b := Start(t)
+	b := browser.Start(t)
 	engineFile := filepath.Join(t.TempDir(), "engines.yaml")
-	closedPort := e2e.FreePorts(t, 1)
+	closedPort := FreePorts(t, 1)
 	engines := fmt.Appendf(nil, `pods: {vllm-0:8000: {events: "tcp://127.0.0.1:%d", model: m}}`, closedPort)
 	if err := os.WriteFile(engineFile, engines, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	r := e2e.Start(t, e2e.Options{Coordinator: true, Args: []string{"--vllm-events", engineFile}})
+	r := Start(t, Options{Coordinator: true, Args: []string{"--vllm-events", engineFile}})
 	const name = "<b>mp</b>-"
-	simulate(t, "--coordinator", r.URL(""), "--instances", "3", "--prompt", "0..1023", "--name", name)
+	runFleet(t, "--coordinator", r.URL(""), "--instances", "3", "--prompt", "0..1023", "--name", name)
 	p := b.Open(r.URL("/#/servers"), 1440, 900)
 	p.Await(`texts("tbody tr").filter(row => /^<b>mp.* of .* GiB .* of .* GiB/.test(row)).length === 3`)
 
@@ -32,7 +32,7 @@ func TestPage_Servers(t *testing.T) {
 	p.Await(`/^Served hit rate [\d.]+%/.test(text(".tiles")) && /tiers [\d.]+%.*requested \d/.test(text(".legend"))`)
 
 	visit(p, "lookup")
-	e2e.Eventually(t, awaitTimeout, "the prompt is cached", func() error {
+	Eventually(t, browser.AwaitTimeout, "the prompt is cached", func() error {
 		lookUpInPage(p, "0..1099")
 		p.Await(`text(".lookup [role=status]").startsWith("Found")`)
 		return p.Eval(`$("tbody tr").id`, nil)
@@ -90,7 +90,7 @@ func TestPage_Servers(t *testing.T) {
 	visit(p, "routers")
 	awaitRow(p, "^vllm-0:8000 m unreadable KV events cannot be read.*connection refused")
 	awaitPredictedHitRate(t, p, "0%", r.URL("/directory/match"),
-		object{"model_name": "sim", "token_ids": tokenRange(5, 4096)})
+		jsonMap{"model_name": "sim", "token_ids": tokenRange(5, 4096)})
 	visit(p, "")
 	p.Await(`/^Served hit rate [\d.]+%/.test(text(".tiles")) && /all tiers [\d.]+%/.test(text(".legend"))`)
 	for _, view := range []string{"", "problems", "storage", "tenants", "models", "routers", "cluster"} {

@@ -40,7 +40,8 @@ func impureInModule(path string) bool {
 		return false
 	}
 	return slices.ContainsFunc([]string{"cluster", "httpapi", "coordinator/internal/client", "internal/leaderrpc",
-		"internal/netutil", "internal/osutil", "internal/syncutil", "internal/telemetry"},
+		"internal/netutil", "internal/osutil", "internal/syncutil", "internal/telemetry",
+		"coordinator/internal/loopstats"},
 		func(dir string) bool { return strings.HasPrefix(pkg+"/", dir+"/") })
 }
 
@@ -114,7 +115,7 @@ func TestEveryPackageHasADoc(t *testing.T) {
 // eachFile parses every Go file in the repository and calls f with the directory of its package.
 func eachFile(t *testing.T, f func(t *testing.T, pkg, name string, file *ast.File)) {
 	t.Helper()
-	root := filepath.Join("..", "..", "..")
+	root := filepath.Join("..", "..")
 	files := 0
 	err := filepath.WalkDir(root, func(name string, d os.DirEntry, err error) error {
 		if err != nil {

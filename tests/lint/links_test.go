@@ -28,7 +28,7 @@ var texts = []string{".md", ".go", ".yml", ".yaml", ".cfg", ".service", ".py", "
 // mention of a page of docs/, or of the formats, in code, alerts and settings, with a heading in
 // quotes or without.
 func TestLinks(t *testing.T) {
-	root := filepath.Join("..", "..", "..")
+	root := filepath.Join("..", "..")
 	read := func(path string) string {
 		b, err := os.ReadFile(path)
 		if err != nil {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"testing"
 	"time"
 )
 
@@ -53,6 +54,9 @@ func (b *Browser) Open(url string, width, height int) *Page {
 	return p
 }
 
+// TB returns the test that owns the page.
+func (p *Page) TB() testing.TB { return p.b.t }
+
 // SetDarkMode sets the emulated prefers-color-scheme of the page to dark or light.
 func (p *Page) SetDarkMode(dark bool) {
 	p.b.t.Helper()
@@ -95,12 +99,12 @@ func (p *Page) Do(expression string) {
 	}
 }
 
-// Await polls a JavaScript expression until it is truthy. After awaitTimeout, Await fails the test and reports the
+// Await polls a JavaScript expression until it is truthy. After AwaitTimeout, Await fails the test and reports the
 // text of the page.
 func (p *Page) Await(expression string) {
 	p.b.t.Helper()
 	var err error
-	deadline := time.Now().Add(awaitTimeout)
+	deadline := time.Now().Add(AwaitTimeout)
 	for ; time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
 		var satisfied bool
 		if err = p.Eval("Boolean("+expression+")", &satisfied); satisfied {

@@ -1,4 +1,4 @@
-package browser
+package e2e
 
 import (
 	"bufio"
@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/tests/internal/browser"
 )
 
 var (
@@ -22,8 +22,8 @@ var (
 // startDemo starts what make run starts, and returns the addresses of its two web UIs.
 func startDemo(t *testing.T) (servers, engines string) {
 	t.Helper()
-	demo := exec.Command("../../../scripts/run.sh")
-	demo.Env, demo.Stderr = append(os.Environ(), "KVCTRLD="+e2e.Binary(t)), t.Output()
+	demo := exec.Command("../../scripts/run.sh")
+	demo.Env, demo.Stderr = append(os.Environ(), "KVCTRLD="+Binary(t)), t.Output()
 	out, err := demo.StdoutPipe()
 	if err == nil {
 		err = demo.Start()
@@ -51,10 +51,10 @@ func TestPage_Screenshots(t *testing.T) {
 	}
 	servers, engines := startDemo(t)
 	time.Sleep(*shotsLoad / 2) // The charts fill in real time.
-	send(t, "POST", servers+"/instances/mp-1/drain", object{})
+	send(t, "POST", servers+"/instances/mp-1/drain", jsonMap{})
 	time.Sleep(*shotsLoad / 2)
-	b := Start(t)
-	save := func(p *Page, name string) {
+	b := browser.Start(t)
+	save := func(p *browser.Page, name string) {
 		t.Helper()
 		p.Await(`$(".view") && !$(".plot-idle")`)
 		p.Do(`new Promise(resolve => requestAnimationFrame(() => requestAnimationFrame(resolve)))`)

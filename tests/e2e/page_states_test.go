@@ -1,4 +1,4 @@
-package browser
+package e2e
 
 import (
 	"fmt"
@@ -7,15 +7,15 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/telemetry/skipreason"
-	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
+	"github.com/kvctrl/kvctrl/tests/internal/browser"
 )
 
 // TestPage_States checks the empty, loading, stale and error states, and responses that a simulated fleet does not
 // produce on demand. The UI is behind a proxy that adds a path prefix.
 func TestPage_States(t *testing.T) {
 	t.Parallel()
-	b := Start(t)
-	proxy := startProxy(t, e2e.Start(t, e2e.Options{Coordinator: true}), "/tools/kvctrl")
+	b := browser.Start(t)
+	proxy := startProxy(t, Start(t, Options{Coordinator: true}), "/tools/kvctrl")
 	p := b.Open(proxy.URL+"#/cluster", 1440, 900) // without the trailing slash
 	awaitRow(p, "leader up")
 	p.Press("Tab")
@@ -72,7 +72,7 @@ func TestPage_States(t *testing.T) {
 	}
 }
 
-func checkPoolWithoutServer(p *Page, proxy *proxy) {
+func checkPoolWithoutServer(p *browser.Page, proxy *proxy) {
 	proxy.override("/storage", respond(200, `{"pools": [
 		{"name": "up/fs", "instance_id": "up", "servers": 1, "keys": 1, "used_bytes": 1, "problems": []},
 		{"name": "down/fs", "instance_id": "down", "servers": 0, "keys": 1, "used_bytes": 1, "problems": []}]}`))
@@ -81,14 +81,14 @@ func checkPoolWithoutServer(p *Page, proxy *proxy) {
 	awaitRow(p, "down/fs no running server")
 }
 
-func checkOperations(p *Page, proxy *proxy) {
+func checkOperations(p *browser.Page, proxy *proxy) {
 	operation := func(id, fields string) string {
 		return `{"event_id": "` + id + `", "source": {"instance_id": "` + id + `", "location": ""}, "workers": [],
 			"created_us": 1000000, "finished_us": 2000000, ` + fields + `}`
 	}
 	drain := func(id, status, report string) string {
 		return operation(id, `"kind": "drain", "status": "`+status+`", "detail": `+
-			Quote(`{"copied_bytes": 3072, "left_bytes": 0`+report+`}`))
+			browser.Quote(`{"copied_bytes": 3072, "left_bytes": 0`+report+`}`))
 	}
 	purge := strings.Replace(operation("purge", `"kind": "purge", "status": "running", "detail": "", "purge": {
 		"cache_salt": "", "model_name": "m", "phase": "delete", "deleted_keys": 2, "deleted_bytes": 9, "left_keys": 1,
@@ -124,7 +124,7 @@ func checkOperations(p *Page, proxy *proxy) {
 	p.Expect(`$(".partial")`, "null")
 }
 
-func checkEvictionSummary(p *Page, proxy *proxy) {
+func checkEvictionSummary(p *browser.Page, proxy *proxy) {
 	proxy.override("/events", func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Query().Get("evictions") == "summary" {
 			respond(200, `{"events": [], "evictions": {"rounds": 1200, "failed_rounds": 2, "keys": 9}}`)(w, r)
@@ -141,7 +141,7 @@ func checkEvictionSummary(p *Page, proxy *proxy) {
 	}
 }
 
-func checkUnknownValuesAndRowOrder(p *Page, proxy *proxy) {
+func checkUnknownValuesAndRowOrder(p *browser.Page, proxy *proxy) {
 	setUniqueData := func(a, b string) {
 		const server = `{"instance_id": %q, "state": "active", "contents": "complete", "only_here_bytes": %s,
 			"seconds_since_heartbeat": null, "l1": {"used_bytes": 0}, "l2": {"used_bytes": 0}}`
@@ -164,7 +164,7 @@ func checkUnknownValuesAndRowOrder(p *Page, proxy *proxy) {
 // TestPage_Tokens checks the UI with no API token, with an invalid one, and with one that lacks the required role.
 func TestPage_Tokens(t *testing.T) {
 	t.Parallel()
-	b := Start(t)
+	b := browser.Start(t)
 	proxy := startProxy(t, startWithToken(t), "/kvctrl")
 	p := b.Open(proxy.URL+"/#/cluster", 390, 844)
 	signIn(p, "wrong")

@@ -2,11 +2,9 @@
 // free ports with its own data directory, sends requests over HTTP and ZMQ, kills it and
 // starts it again.
 //
-// The exported part is for tests of any package (crashes, bad input, restarts):
+// The harness is in the files harness_*_test.go, and the tests of the web UI in page_*_test.go.
 //
-//	func TestMain(m *testing.M) { os.Exit(e2e.Run(m)) }
-//
-//	r := e2e.Start(t, e2e.Options{Args: []string{"--worker-deadline", "2s"}})
+//	r := Start(t, Options{Args: []string{"--worker-deadline", "2s"}})
 //	...            // r.URL("/lookup"), r.PullAddr(), r.ReplyAddr(), r.HeartbeatAddr()
 //	r.Kill()       // SIGKILL, waits for the process to exit
 //	r.Restart()    // same data directory, same ports; returns when it is ready
@@ -14,14 +12,14 @@
 //
 // A cluster consists of several replicas:
 //
-//	c := e2e.StartCluster(t, 3, e2e.ClusterOptions{Namespaces: true})
+//	c := StartCluster(t, 3, ClusterOptions{Namespaces: true})
 //	leader := c.Leader()
 //	c.Isolate(leader)   // c.Cut for one direction; c.Heal undoes it
 //	leader.Pause()      // SIGSTOP; leader.Resume()
 //	c.Await()           // all running replicas are ready and agree on the leader
 //	c.Converge()        // the same digest at the same index on all
 //
-// The package's own tests replay LMCache's recorded responses (testdata/rest.jsonl,
+// Other tests replay LMCache's recorded responses (testdata/rest.jsonl,
 // zmq.jsonl, fleets.json) against the binary; DESIGN.md says how they are compared.
 //
 // Cluster tests have a long form: -e2e.long. BenchmarkRestart fills a replica with

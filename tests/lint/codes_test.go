@@ -16,7 +16,7 @@ import (
 
 // TestCodesAreDocumented checks that docs/reference/codes.md lists every code of a problem, a cache miss or an error.
 func TestCodesAreDocumented(t *testing.T) {
-	root := filepath.Join("..", "..", "..")
+	root := filepath.Join("..", "..")
 	page, err := os.ReadFile(filepath.Join(root, "docs/reference/codes.md"))
 	if err != nil {
 		t.Fatal(err)
