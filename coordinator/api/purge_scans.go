@@ -10,12 +10,12 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
 	"github.com/kvctrl/kvctrl/internal/enginecache"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 )
@@ -25,7 +25,8 @@ import (
 // bodyCheckIn is the body of POST /cache/purge-scans, a diskscan.CheckIn.
 var bodyCheckIn = rest.Schema{
 	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The MP server whose disk the sidecar scans."},
-	{Name: "adapter", Kind: rest.KindString, Words: disks.Backends, Doc: "The disk's adapter, if it is known."},
+	{Name: "adapter", Kind: rest.KindString, Words: l2type.ScannableNames(),
+		Doc: "The disk's adapter, if it is known."},
 	{Name: "results", Kind: rest.KindAny, Doc: "What the sidecar has found for the open searches.",
 		Shape: map[string]any{"type": "array", "items": map[string]any{"type": "object"}}},
 }

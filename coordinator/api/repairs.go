@@ -1,14 +1,12 @@
 package api
 
 import (
-	"slices"
-
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
 // This file reports the caches whose index may be wrong after lost events, and the progress of their repair.
@@ -62,7 +60,7 @@ var repairAdvice = map[string]string{
 
 // advice returns the advice for the operator.
 func (i *Incomplete) advice() string {
-	if i.Backend != nil && slices.Contains(disks.Backends, *i.Backend) {
+	if i.Backend != nil && l2type.Of(*i.Backend).Scannable {
 		return "LMCache cannot list this backend; to index its files, run kvctrld scan DIR --instance ID on the " +
 			"server's machine"
 	}

@@ -3,6 +3,7 @@ package directory
 import (
 	"encoding/binary"
 	"slices"
+	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
@@ -57,12 +58,19 @@ func (d *Directory) rehashPin(old PinObject, size int64) {
 	t.setWeights(&o, weights)
 }
 
+// rehashAlgorithms are the hash algorithms that Apply may use. They are part of the log format: a replica that lacked
+// one would remove a pin that the others rehash. An algorithm that package tokens gains later needs a format level.
+var rehashAlgorithms = []string{
+	"blake3", "builtin", "sha256", "sha256_cbor", "sha256_cbor_64bit", "xxhash", "xxhash_cbor",
+}
+
 // hashes hashes the stored token IDs with a chunk size. It returns the concatenated hashes of the full chunks, and the
 // number of bytes per hash.
 func (s *PinSource) hashes(chunkSize int64) (hashes []byte, width int) {
 	ids := make([]uint32, len(s.Tokens)/4)
 	numChunks := int(int64(len(ids)) / chunkSize)
-	if numChunks == 0 {
+	name, _, _ := strings.Cut(s.Algorithm, "@")
+	if numChunks == 0 || !slices.Contains(rehashAlgorithms, name) {
 		return nil, 0
 	}
 	hasher, err := tokens.New(s.Algorithm, int(chunkSize))

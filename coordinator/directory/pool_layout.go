@@ -5,7 +5,6 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
@@ -66,12 +65,14 @@ func (d *Directory) recordServedModels(b *Batch) {
 }
 
 // modelsServedSoFar returns the models whose placements come from cache events. A listing adds placements that look
-// the same, so the pools that can be listed count only if no repair has ever added a key.
+// the same, so s3 pools count only if no repair has ever added a key.
 func (d *Directory) modelsServedSoFar() []string {
 	allFromEvents := d.RepairState().Added == 0
 	models := map[string]bool{}
 	topology.EachUsage(d.Chunks(), func(u topology.Usage) {
-		if allFromEvents || u.Backend == "" || u.Incarnation != 0 && !l2adapter.CanList(u.Backend) {
+		inL1 := u.Backend == ""
+		notListed := u.Incarnation != 0 && topology.Type(u.Backend) != "s3" // The format names this adapter.
+		if allFromEvents || inL1 || notListed {
 			models[u.Model] = true
 		}
 	})

@@ -9,7 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -85,7 +85,7 @@ func newestOperation(reg *registry.Registry, kind registry.CommandKind) (created
 // repair them. It skips pools that fewer than two servers mount, and those with a native backend.
 func (c *Commander) markSharedPoolsIncomplete(ctx context.Context) error {
 	for backend, servers := range c.opts.Directory.Members().Mounts {
-		if l2adapter.IsNative(backend) || len(servers) < 2 {
+		if l2type.Of(backend).Reports == l2type.ReportsOwnKeys || len(servers) < 2 {
 			continue
 		}
 		if err := c.propose(ctx, coordinator.EncodeLost(directory.Pool{Backend: backend}.Holder(), nil)); err != nil {

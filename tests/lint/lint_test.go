@@ -25,7 +25,7 @@ var pure = []string{"internal/telemetry/limits", "internal/telemetry/evictions",
 	"lmcache", "registry", "registry/index", "coordinator/blend", "coordinator/chunks",
 	"coordinator/chunks/internal/rows", "coordinator/directory", "coordinator/tokens", "internal/sim/mpmodel",
 	"coordinator/internal/storage/evict", "coordinator/internal/repair", "coordinator/internal/oldest",
-	"coordinator/internal/jobs", "coordinator/internal/evidence", "internal/l2policy"}
+	"coordinator/internal/jobs", "coordinator/internal/evidence", "internal/l2policy", "internal/l2type"}
 
 // impure are the packages whose import would give a pure package access to a clock, a disk,
 // a network, random numbers or a log.

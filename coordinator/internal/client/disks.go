@@ -9,12 +9,8 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 )
-
-// backendsByClass maps the names in GET /status of the adapters that report a location to their backends.
-var backendsByClass = map[string]string{
-	"FSL2Adapter": "fs", "FSNativeL2Adapter": "fs_native", "S3L2Adapter": "s3", "valkey": "valkey",
-}
 
 // adapterStatus is the part of an L2 adapter's status that says where it stores its data.
 type adapterStatus struct {
@@ -31,18 +27,24 @@ type adapterStatus struct {
 	KeyPrefix string `json:"key_prefix"`
 }
 
-// location returns the adapter's directory or address in a form that does not depend on its spelling, or "".
-func (a *adapterStatus) location() string {
+// location returns the value of a location field in a form that does not depend on its spelling, or "".
+func (a *adapterStatus) location(field string) string {
 	switch {
-	case a.BasePath != "":
+	case field == l2type.BasePath && a.BasePath != "":
 		return path.Clean(a.BasePath)
-	case a.Endpoint != "":
+	case field == l2type.Endpoint:
 		endpoint := a.Endpoint
 		if _, rest, hasScheme := strings.Cut(endpoint, "://"); hasScheme {
 			endpoint = rest
 		}
 		return strings.TrimRight(endpoint[strings.LastIndexByte(endpoint, '@')+1:], "/")
+	case field == l2type.StartupNodes:
+		return a.nodesAndPrefix()
 	}
+	return ""
+}
+
+func (a *adapterStatus) nodesAndPrefix() string {
 	var nodes []string
 	for _, node := range a.Nodes {
 		nodes = append(nodes, net.JoinHostPort(node.Host, node.Port.String()))
@@ -60,8 +62,9 @@ func (c *Client) DiskPaths(ctx context.Context, server directory.Server) (map[st
 	}
 	paths := map[string][]string{}
 	for _, adapter := range status.adapters {
-		if backend := backendsByClass[adapter.Type]; backend != "" && adapter.location() != "" {
-			paths[backend] = append(paths[backend], adapter.location())
+		t, _ := l2type.OfStatus(adapter.Type)
+		if location := adapter.location(t.LocationField); location != "" {
+			paths[t.Name] = append(paths[t.Name], location)
 		}
 	}
 	return paths, nil

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
 // Only a report proves that an L2 key is gone. An adapter that cannot delete a key only logs that, and most are just as
@@ -98,7 +99,7 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 	for _, q := range requests {
 		s := p.storage(storageOf(q.holder))
 		isL2, reports := q.holder.Tier == chunks.L2, reporting[q.adapter()]
-		mayBeGone := isL2 && !l2adapter.ReportsAbsentKeys(q.holder.Backend) &&
+		mayBeGone := isL2 && l2type.Of(q.holder.Backend).Reports != l2type.ReportsAllKeys &&
 			!l2adapter.IgnoresDelete(p.Directory, q.server.ID, &q.holder)
 		works := reports || isL2 && p.reportsWereLost(q)
 		var stuck, presumed int64

@@ -7,10 +7,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
 // A purge has the sidecars scan twice. The first scan indexes the files that were never reported, and lets a sidecar
@@ -70,7 +70,7 @@ func (p *purger) scanBeforeDeletes() (await func(then func())) {
 // as when an idle server first reports to a restored cluster.
 func (p *purger) rescanIncompleteDisks(then func()) {
 	needsScan := func(mark directory.IncompletePool) bool {
-		return mark.Certain && slices.Contains(disks.Backends, topology.Type(mark.Backend))
+		return mark.Certain && l2type.Of(mark.Backend).Scannable
 	}
 	if p.searches >= maxEarlySearches || !slices.ContainsFunc(p.Directory.IncompletePools(), needsScan) {
 		then()

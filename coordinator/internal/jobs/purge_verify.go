@@ -10,8 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
 // After its deletes, a purge inspects every L2 store without relying on the index: sidecars scan the disks
@@ -36,7 +36,7 @@ type inspection struct {
 }
 
 func (i *inspection) isDisk() bool {
-	return slices.Contains(disks.Backends, topology.Type(i.pool.Backend))
+	return l2type.Of(i.pool.Backend).Scannable
 }
 
 // verification holds the inspections that have followed the latest delete.

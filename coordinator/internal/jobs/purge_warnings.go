@@ -6,7 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
 // warn adds a warning, or adds its keys to the one with the same reason and subject.
@@ -81,7 +81,7 @@ func (p *purger) needsListing(pool directory.Pool) bool {
 	if mark, incomplete := p.Directory.IncompletePool(pool); incomplete {
 		return !mark.Certain
 	}
-	return !l2adapter.CanList(pool.Backend) && !p.Directory.Scanned(pool)
+	return !l2type.Of(pool.Backend).Listable && !p.Directory.Scanned(pool)
 }
 
 // condenseWarnings returns a copy that fits into the record of a purge. If there are too many warnings, the last one

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 	"github.com/kvctrl/kvctrl/internal/wiring"
 )
 
@@ -23,11 +24,6 @@ var (
 	poolSelector = regexp.MustCompile(`^([^=]*\*[^=]*|[^=/][^=]*/[a-z][a-z0-9_-]*(#[0-9]+)?)$`)
 	sizeUnit     = regexp.MustCompile(`(?i)^([kmgtp]i?b?|b)$`)
 )
-
-// knownAdapters are the types of LMCache's L2 adapters. Later versions may have more.
-var knownAdapters = strings.Fields("aerospike bigtable dax fault_inject fs fs_native hf3fs hfbucket mock " +
-	"mooncake_store native_plugin nixl_native nixl_store nixl_store_dynamic plugin raw_block resp s3 " +
-	"sagemaker-hyperpod valkey")
 
 // maxIdleSetting returns the setting --l2-max-idle. It is stricter than other durations: reading 180 (days) as seconds
 // or 3M (months) as minutes would empty every pool.
@@ -92,8 +88,7 @@ func loadL2Policy(s *loadState, mp *wiring.Coordinator, policy l2policy.Policy, 
 func checkL2Exceptions(s *loadState, limits map[string]int64) {
 	general, hasGeneral := limits[l2policy.AnyAdapter]
 	for _, adapter := range slices.Sorted(maps.Keys(limits)) {
-		isKnown := adapter == l2policy.AnyAdapter || l2policy.NamesPools(adapter) ||
-			slices.Contains(knownAdapters, adapter)
+		isKnown := adapter == l2policy.AnyAdapter || l2policy.NamesPools(adapter) || l2type.IsKnown(adapter)
 		if limit := limits[adapter]; hasGeneral && !isKnown && (limit > general || limit == l2policy.Declared) {
 			s.errorf("l2-limit names the unknown adapter %q, want a type such as fs, fs_native, s3, valkey or resp, "+
 				"or a pool such as mp-1/fs. If the name is right, give each adapter its own limit instead of a "+

@@ -14,8 +14,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
 
@@ -217,12 +217,13 @@ func (s *server) delete(a *plan.Delete) time.Duration {
 	for _, key := range a.Deletion.Keys {
 		chunk := binary.BigEndian.Uint64(key.Hash)
 		storedBy, exists := s.files[chunk]
-		if s.denied || s.stuck[chunk] || l2adapter.DeletesOnlyOwnKeys(s.Backend) && storedBy != s.Incarnation {
+		ignored := l2type.Of(s.Backend).Deletes == l2type.DeletesOwnKeys && storedBy != s.Incarnation
+		if s.denied || s.stuck[chunk] || ignored {
 			continue
 		}
 		delete(s.files, chunk)
 		if s.files == nil || s.Backend == "s3" ||
-			exists && (!l2adapter.IsNative(s.Backend) || storedBy == s.Incarnation) {
+			exists && (l2type.Of(s.Backend).Reports != l2type.ReportsOwnKeys || storedBy == s.Incarnation) {
 			reported[key.Model] = append(reported[key.Model], chunk)
 		}
 	}

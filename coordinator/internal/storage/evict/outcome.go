@@ -9,6 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
 // This file learns from complete rounds. LMCache confirms every delete, so a delete that no cache event reports has two
@@ -251,7 +252,7 @@ func (p *planner) updateHistory(pool goalPool, requests []*request,
 
 	switch {
 	case unproven == nil:
-	case len(proven) > 0 && l2adapter.IsNative(pool.Backend):
+	case len(proven) > 0 && l2type.Of(pool.Backend).Reports == l2type.ReportsOwnKeys:
 		history.substitute = proven[0]
 	default:
 		for _, id := range previous.silent {

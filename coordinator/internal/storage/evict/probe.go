@@ -7,6 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
 // probeSample is the approximate number of chunks among which a probe is chosen.
@@ -73,7 +74,7 @@ func (s *selection) probePool(g *goal, query *oldest.Query) {
 			probe.isProbe = true
 			// A native adapter would not report another server's copy. That server gets the probe, and can then become
 			// the substitute.
-			if q != nil && !l2adapter.IsNative(pool.Backend) {
+			if q != nil && l2type.Of(pool.Backend).Reports != l2type.ReportsOwnKeys {
 				probe.deleter = &q.server
 			}
 			s.add(probe)

@@ -1,4 +1,5 @@
-// Package l2adapter describes how the L2 adapters of MP servers handle deletes.
+// Package l2adapter says what to expect when a particular MP server is asked to delete a particular L2 copy. Package
+// l2type has the facts about each type of adapter.
 //
 // Callers: eviction, purges and the delete command.
 package l2adapter
@@ -6,6 +7,7 @@ package l2adapter
 import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
 // LMCache's L2 adapters remember the keys that their own process has stored, and some know no others. If another
@@ -23,39 +25,28 @@ type Pools interface {
 	Incarnation(id string) int64
 }
 
-// IsNative reports whether a backend uses LMCache's native connector. Such an adapter deletes any key, but reports only
-// the deletion of keys that its own process has stored.
-func IsNative(backend string) bool {
-	switch topology.Type(backend) {
-	case "fs_native", "resp", "mooncake_store", "hf3fs", "aerospike", "nixl_native", "native_plugin":
+// DeletesWithoutReport reports whether a server sends no cache event when it deletes the copy. Its response is then the
+// only confirmation.
+func DeletesWithoutReport(pools Pools, serverID string, placement *chunks.Placement) bool {
+	return l2type.Of(placement.Backend).Reports == l2type.ReportsOwnKeys &&
+		!isWriter(pools, serverID, &placement.Holder)
+}
+
+// IgnoresDelete reports whether a server would confirm the delete of a copy, but keep the file.
+func IgnoresDelete(pools Pools, serverID string, holder *chunks.Holder) bool {
+	switch l2type.Of(holder.Backend).Deletes {
+	case l2type.DeletesNothing:
 		return true
+	case l2type.DeletesOwnKeys:
+		return !isWriter(pools, serverID, holder)
 	}
 	return false
 }
 
-// DeletesWithoutReport reports whether a server sends no cache event when it deletes the copy. Its response is then the
-// only confirmation.
-func DeletesWithoutReport(pools Pools, serverID string, placement *chunks.Placement) bool {
-	return IsNative(placement.Backend) &&
-		(placement.Instance != serverID || placement.Incarnation != pools.Incarnation(serverID))
+// isWriter reports whether the running process of a server has stored a copy.
+func isWriter(pools Pools, serverID string, holder *chunks.Holder) bool {
+	return holder.Instance == serverID && holder.Incarnation == pools.Incarnation(serverID)
 }
-
-// DeletesOnlyOwnKeys reports whether a backend keeps its files across restarts, but ignores the delete of a key that
-// its running process has not stored.
-func DeletesOnlyOwnKeys(backend string) bool { return topology.Type(backend) == "nixl_store_dynamic" }
-
-// IgnoresDelete reports whether a server would confirm the delete of a copy, but keep the file.
-func IgnoresDelete(pools Pools, serverID string, holder *chunks.Holder) bool {
-	return DeletesOnlyOwnKeys(holder.Backend) &&
-		(holder.Instance != serverID || holder.Incarnation != pools.Incarnation(serverID))
-}
-
-// ReportsAbsentKeys reports whether a backend also reports the deletion of a key that it lacks. A missing report
-// then never means that the key was already gone.
-func ReportsAbsentKeys(backend string) bool { return topology.Type(backend) == "s3" }
-
-// CanList reports whether LMCache can list the keys of a backend.
-func CanList(backend string) bool { return topology.Type(backend) == "s3" }
 
 // Parameter returns the adapter's name for a request. It is empty if the server has only one adapter, so that the
 // request equals that of LMCache's coordinator.

@@ -12,8 +12,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -135,7 +135,7 @@ func Locations(d *directory.Directory, pool directory.Pool) []string {
 // reports have been lost since.
 func IsComplete(d *directory.Directory, pool directory.Pool) bool {
 	_, incomplete := d.IncompletePool(pool)
-	return !incomplete && (l2adapter.CanList(pool.Backend) || d.Scanned(pool))
+	return !incomplete && (l2type.Of(pool.Backend).Listable || d.Scanned(pool))
 }
 
 // Overlap returns a server that writes to the store of a pool under another pool, or "". The index then spreads the

@@ -6,8 +6,8 @@ import (
 	"sync"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
 // Obstacle explains why kvctrl cannot delete all that the servers of a pool store.
@@ -25,7 +25,12 @@ func Unmanaged(d *directory.Directory, list ...directory.Pool) map[directory.Poo
 		}
 		if cause := secondAdapter(d, pool, servers); cause != "" {
 			obstacles[pool] = Obstacle{Cause: cause, Remedy: SecondAdapterRemedy(adapterType)}
-		} else if l2adapter.DeletesOnlyOwnKeys(adapterType) && withOrphans()[pool] {
+		} else if l2type.Of(adapterType).Deletes == l2type.DeletesNothing {
+			obstacles[pool] = Obstacle{
+				Cause:  "LMCache cannot delete from " + adapterType,
+				Remedy: "limit and empty the store with its own tools, or use another adapter",
+			}
+		} else if l2type.Of(adapterType).Deletes == l2type.DeletesOwnKeys && withOrphans()[pool] {
 			remedy := "use fs_native instead, and empty the directory"
 			if pool.Instance != "" {
 				remedy = "stop the MP server, empty its directory, and run kvctrld forget ID --storage; the " +
@@ -41,7 +46,7 @@ func Unmanaged(d *directory.Directory, list ...directory.Pool) map[directory.Poo
 
 // SecondAdapterRemedy returns the advice for a server with several adapters of one type.
 func SecondAdapterRemedy(adapterType string) string {
-	if adapterType == "fs" || adapterType == "fs_native" {
+	if l2type.Of(adapterType).Scannable {
 		return "use fs for one directory and fs_native for the other, or combine the disks into one volume; then " +
 			"scan each directory"
 	}
