@@ -135,6 +135,9 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 					return nil
 				})
 			}
+			if st.Level >= registry.Level6 {
+				wantSplitStores(t, "http://"+addr(port))
+			}
 			// What the release did not know is served beside it.
 			registerMP(t, "http://"+addr(port), "mp")
 			r.Kill()
@@ -150,6 +153,21 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 				t.Error(err)
 			}
 		})
+	}
+}
+
+// wantSplitStores checks that each of the four zones of level6Writer is still a pool with its own keys.
+func wantSplitStores(t *testing.T, url string) {
+	t.Helper()
+	_, body := doRequest(t, http.MethodGet, url+"/storage", "")
+	var sizes []string
+	for _, pool := range parse(t, body).(map[string]any)["pools"].([]any) {
+		if fields := pool.(map[string]any); strings.HasPrefix(fmt.Sprint(fields["name"]), "shared/fs_native") {
+			sizes = append(sizes, fmt.Sprint(fields["keys"]))
+		}
+	}
+	if !slices.Equal(sizes, []string{"16", "16", "16", "16"}) {
+		t.Errorf("got %s, want four shared pools with 16 keys each", body)
 	}
 }
 

@@ -143,13 +143,19 @@ func (w *level3Writer) responses() map[string]any {
 	all := map[string]any{}
 	for _, path := range []string{"/quota", "/quota/config", "/cache/pins?cache_salt=tenant-0",
 		"/directory/keys?instance_id=" + taggedServer + "&limit=20"} {
-		status, body := doRequest(w.t, http.MethodGet, w.url+path, "")
-		if status != http.StatusOK {
-			w.t.Fatalf("GET %s: got %d %s, want 200", path, status, body)
-		}
-		all[path] = lasting(parse(w.t, body))
+		w.record(all, path)
 	}
 	return all
+}
+
+// record adds the lasting part of the response to a GET request.
+func (w *level3Writer) record(responses map[string]any, path string) {
+	w.t.Helper()
+	status, body := doRequest(w.t, http.MethodGet, w.url+path, "")
+	if status != http.StatusOK {
+		w.t.Fatalf("GET %s: got %d %s, want 200", path, status, body)
+	}
+	responses[path] = lasting(parse(w.t, body))
 }
 
 // serverIDs returns the registered MP servers, sorted.

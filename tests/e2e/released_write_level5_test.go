@@ -124,12 +124,7 @@ func (w level5Writer) afterSnapshot() {
 func (w level5Writer) addResponses(responses map[string]any) {
 	w.t.Helper()
 	for _, server := range []string{"early-new", "early-old", "early-forgotten", "late-new"} {
-		path := "/directory/keys?instance_id=" + server
-		status, body := doRequest(w.t, http.MethodGet, w.url+path, "")
-		if status != http.StatusOK {
-			w.t.Fatalf("GET %s: got %d %s, want 200", path, status, body)
-		}
-		responses[path] = lasting(parse(w.t, body))
+		w.record(responses, "/directory/keys?instance_id="+server)
 	}
 }
 

@@ -41,6 +41,7 @@ func TestReleased_WriteData(t *testing.T) {
 			var level3 *level3Writer
 			var level4 *level4Writer
 			var level5 *level5Writer
+			var level6 *level6Writer
 			if *writeReleased != FirstRelease { // which knows no MP servers
 				fleet, url := simulateMP(t, binary, c)
 				fleets = append(fleets, fleet)
@@ -52,6 +53,9 @@ func TestReleased_WriteData(t *testing.T) {
 					if *writeReleased != fourthRelease {
 						level5 = &level5Writer{level3}
 						level5.purge()
+					}
+					if level5 != nil && *writeReleased != fifthRelease {
+						level6 = &level6Writer{level3}
 					}
 					level4 = &level4Writer{level3}
 					level4.restore(c, rare)
@@ -79,6 +83,9 @@ func TestReleased_WriteData(t *testing.T) {
 				return err
 			})
 			rare.continues()
+			if level6 != nil {
+				level6.beforeSnapshot()
+			}
 			if level4 != nil {
 				level4.beforeSnapshot()
 			}
@@ -90,6 +97,9 @@ func TestReleased_WriteData(t *testing.T) {
 			}
 			for _, r := range c.replicas {
 				c.mustPost(r, http.StatusOK, "/admin/snapshot", nil)
+			}
+			if level6 != nil {
+				level6.afterSnapshot()
 			}
 			if level5 != nil {
 				level5.afterSnapshot()
@@ -128,6 +138,9 @@ func TestReleased_WriteData(t *testing.T) {
 			if level5 != nil {
 				level5.addResponses(responses)
 				chunks = level5.tokenIDs()
+			}
+			if level6 != nil {
+				level6.addResponses(responses)
 			}
 			for _, r := range c.replicas {
 				r.Kill()

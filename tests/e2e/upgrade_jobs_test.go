@@ -17,11 +17,12 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// The commits of releases 0.3.0 to 0.5.0, which write format levels 3 to 5.
+// The commits of releases 0.3.0 to 0.6.0, which write format levels 3 to 6.
 const (
 	thirdRelease  = "2b37e00b7baa"
 	fourthRelease = "aef308821b8a"
 	fifthRelease  = "3d8bef5b6eb5"
+	sixthRelease  = "09fe55def415"
 )
 
 // TestUpgrade_KeepsPinsLeasesAndDrain upgrades release 0.3.0 to this build one replica at a time, rolls back before the

@@ -89,6 +89,7 @@ func TestUpgrade_BothPlanes(t *testing.T) {
 	t.Run(thirdRelease, func(t *testing.T) { upgradeBothPlanes(t, thirdRelease, registry.Level3) })
 	t.Run(fourthRelease, func(t *testing.T) { upgradeBothPlanes(t, fourthRelease, registry.Level4) })
 	t.Run(fifthRelease, func(t *testing.T) { upgradeBothPlanes(t, fifthRelease, registry.Level5) })
+	t.Run(sixthRelease, func(t *testing.T) { upgradeBothPlanes(t, sixthRelease, registry.Level6) })
 }
 
 // upgradeBothPlanes is TestUpgrade_BothPlanes for one release, whose newest format level is oldLevel.
