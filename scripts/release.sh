@@ -23,7 +23,7 @@ gzip -9n "$FILES"/man/*.1
 for shell in bash zsh fish; do
 	"$FILES/kvctrld" completion $shell >"$FILES/completion/kvctrld.$shell"
 done
-cp deploy/kvctrld.service deploy/debian/kvctrld.default "$FILES"
+cp deploy/kvctrld.service deploy/kvctrld-agent.service deploy/debian/kvctrld.default "$FILES"
 scripts/package-manual.sh "$FILES" "$2"
 find "$FILES" -exec touch -d "@$SOURCE_DATE_EPOCH" {} + # nfpm keeps the times of the files in a tree.
 

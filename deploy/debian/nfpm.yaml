@@ -23,6 +23,7 @@ contents:
   - {src: "${FILES}/completion/kvctrld.zsh", dst: /usr/share/zsh/vendor-completions/_kvctrld, expand: true}
   - {src: "${FILES}/completion/kvctrld.fish", dst: /usr/share/fish/vendor_completions.d/kvctrld.fish, expand: true}
   - {src: deploy/kvctrld.service, dst: /lib/systemd/system/kvctrld.service}
+  - {src: deploy/kvctrld-agent.service, dst: /lib/systemd/system/kvctrld-agent.service}
   # Not a conffile: operators may write the file before installing the package, and dpkg would
   # then prompt about the differences.
   - {src: deploy/debian/kvctrld.default, dst: /usr/share/kvctrld/kvctrld.default}

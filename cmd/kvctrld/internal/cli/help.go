@@ -27,7 +27,8 @@ var commandGroups = []struct {
 	{title: "Inspect", described: "status instances lookup diagnose", nameOnly: "events pins storage"},
 	{title: "Cache", described: "drain warm move prefetch delete pin unpin quota",
 		nameOnly: "chunk-size forget purge scan undrain"},
-	{title: "Cluster", described: "backup restore", nameOnly: "detach digest inspect join leave snapshot transfer"},
+	{title: "Cluster", described: "init backup",
+		nameOnly: "detach digest inspect join leave restore snapshot transfer"},
 	{title: "Tools", described: "estimate", nameOnly: "bench completion help simulate version"},
 	{title: "In-process engines only", nameOnly: "check-finish clear compress decompress health workers"},
 }

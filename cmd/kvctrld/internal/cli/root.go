@@ -81,7 +81,7 @@ func newRootCommand() *cobra.Command {
 	root.SetVersionTemplate("{{.Version}}")
 	root.SetFlagErrorFunc(flagError)
 	root.AddCommand(newServe(), newCoordinator(), newRelay(), newCheckConfig(), newVersion(), newSimulate(),
-		newEstimate(), newBench(), newMan(), newAlive(), newInspect())
+		newEstimate(), newBench(), newMan(), newAlive(), newInspect(), newInit())
 	for _, c := range newClientCommands() {
 		c.addNameCompletions()
 		c.addNameSuggestions()

@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"os"
 	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
@@ -235,7 +237,11 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return configError(err)
 	}
-	opts.Key, err = ownToken("")
+	keys, err := settings.APIKeys(nil, settings.Environment(os.Environ())) // as LMCache reads them
+	if err != nil {
+		return configError(err)
+	}
+	opts.Key, err = ownToken("", keys...)
 	if err != nil {
 		return err
 	}

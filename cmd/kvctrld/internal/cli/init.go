@@ -1,0 +1,85 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/setup"
+)
+
+// newInit returns the command that writes the files of a cluster.
+func newInit() *cobra.Command {
+	var r setup.Request
+	cmd := &cobra.Command{
+		Use:        "init DIRECTORY",
+		SuggestFor: []string{"setup", "bootstrap"},
+		Short:      "write the certificates, tokens and settings for each machine of a cluster",
+		Long: "Creates a CA and API tokens in DIRECTORY, and one subdirectory for each replica, the GPU nodes, the " +
+			"operator and Prometheus. The cluster has TLS and authentication enabled, and its ZeroMQ ports " +
+			"closed.\n\n" +
+			"Run it again to change the cluster: it remembers the earlier flags in DIRECTORY/cluster.yaml, and lists " +
+			"the subdirectories that you have to copy again. It contacts no machine, and never overwrites the CA.",
+		Example: `  # A new cluster
+  kvctrld init cluster --replica n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3
+
+  # Limit every disk, and create a token for a router
+  kvctrld init cluster --set l2-limit=500GiB --client router=query
+
+  # Replace a replica
+  kvctrld init cluster --remove n3 --replica n4=10.0.0.4
+
+  # Secrets for the Helm chart in the namespace llm
+  kvctrld init secrets --kubernetes llm`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			result, err := setup.Run(args[0], r, time.Now())
+			if errors.As(err, new(setup.InputError)) {
+				return &exitError{code: exitConfig, err: err}
+			}
+			if err != nil {
+				return err
+			}
+			return printInitResult(cmd, args[0], result)
+		},
+	}
+	f := cmd.Flags()
+	f.SortFlags = false
+	f.StringSliceVar(&r.Replicas, "replica", nil,
+		"replicas to add or change, as NAME=ADDRESS, with an IP address or a host name")
+	f.StringSliceVar(&r.Agents, "agent", nil,
+		"GPU nodes whose agents Prometheus scrapes, as NAME=ADDRESS. An agent also works without being listed")
+	f.StringSliceVar(&r.Clients, "client", nil,
+		"clients that get their own API token, as NAME=ROLE. Roles are query, read, operate and admin")
+	f.StringSliceVar(&r.Remove, "remove", nil, "names of replicas, GPU nodes and clients to remove")
+	f.StringArrayVar(&r.Settings, "set", nil,
+		"setting of kvctrld serve for all replicas, as SETTING=VALUE; repeatable. An empty value restores the default")
+	f.StringVar(&r.Kubernetes, "kubernetes", "", "write the Secrets for the Helm chart in a namespace instead, as "+
+		"NAMESPACE[/NAME]. NAME is that of the chart's Service, kvctrl by default")
+	f.BoolVar(&r.Renew, "renew", false, "replace the replicas' keys and certificates, which are valid for a year")
+	f.StringVar(&r.RotateCA, "rotate-ca", "", "take a step of a CA rotation: start, switch or finish. Copy the "+
+		"changed directories to all machines before the next step")
+	return cmd
+}
+
+func printInitResult(cmd *cobra.Command, dir string, result setup.Result) error {
+	for _, text := range result.Warnings {
+		warnf(cmd, "%s", text)
+	}
+	for _, name := range result.Removed {
+		fmt.Fprintf(cmd.OutOrStdout(), "Removed %s.\n", name)
+	}
+	if len(result.Changed) == 0 {
+		fmt.Fprintf(cmd.OutOrStdout(), "The directories in %s are up to date.\n", dir)
+		return nil
+	}
+	return printTable(cmd, func(w io.Writer) {
+		row(w, "WRITTEN", "NEXT STEP")
+		for _, target := range result.Changed {
+			row(w, filepath.Join(dir, target.Name), target.Use)
+		}
+	})
+}

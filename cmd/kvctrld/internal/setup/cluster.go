@@ -1,0 +1,313 @@
+package setup
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"maps"
+	"net/netip"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"unicode"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
+)
+
+const clusterFile = "cluster.yaml"
+
+// cluster is the content of cluster.yaml.
+type cluster struct {
+	Kubernetes string            `yaml:"kubernetes,omitempty"` // NAMESPACE or NAMESPACE/NAME
+	Replicas   map[string]string `yaml:"replicas,omitempty"`   // addresses by name
+	Agents     map[string]string `yaml:"agents,omitempty"`     // addresses by name
+	Clients    map[string]string `yaml:"clients,omitempty"`    // roles by name
+	Settings   map[string]string `yaml:"settings,omitempty"`   // of all replicas, by flag name
+
+	loaded []byte // the encoding of what the file held, which tells whether the run has changed anything
+}
+
+// readCluster reads cluster.yaml. In an empty directory, it returns a new cluster, whose only client is the operator.
+func readCluster(t *tree) (c *cluster, isNew bool, err error) {
+	c = new(cluster)
+	text, err := t.read(clusterFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		entries, err := os.ReadDir(t.dir)
+		if err == nil && len(entries) > 0 {
+			err = inputErrorf("%s is not empty and has no %s; name a new directory", t.dir, clusterFile)
+		}
+		c.Clients = map[string]string{"operator": "admin"}
+		return c, true, err
+	}
+	if err != nil {
+		return nil, false, err
+	}
+	decoder := yaml.NewDecoder(bytes.NewReader(text))
+	decoder.KnownFields(true)
+	if err := decoder.Decode(c); err != nil && !errors.Is(err, io.EOF) {
+		return nil, false, inputErrorf("%s: %s", t.path(clusterFile), strings.Join(strings.Fields(err.Error()), " "))
+	}
+	if c.Settings, err = mergeSettings(c.Settings); err != nil {
+		return nil, false, inputErrorf("%s: %w", t.path(clusterFile), err)
+	}
+	c.loaded, err = encodeYAML(c)
+	return c, false, err
+}
+
+// write schedules cluster.yaml if the run has changed the cluster. Otherwise the user's comments stay.
+func (c *cluster) write(t *tree) error {
+	text, err := encodeYAML(c)
+	if err == nil && !bytes.Equal(text, c.loaded) {
+		t.put(clusterFile, append([]byte(
+			"# The cluster's machines, clients and settings. After an edit, run kvctrld init again.\n"), text...))
+	}
+	return err
+}
+
+// encodeYAML encodes each value as one document.
+func encodeYAML(documents ...any) ([]byte, error) {
+	var b bytes.Buffer
+	encoder := yaml.NewEncoder(&b)
+	encoder.SetIndent(2)
+	for _, document := range documents {
+		if err := encoder.Encode(document); err != nil {
+			return nil, err
+		}
+	}
+	err := encoder.Close()
+	return b.Bytes(), err
+}
+
+// apply changes the cluster as requested, and schedules the removal of the files of the names that go.
+func (c *cluster) apply(t *tree, r Request) (err error) {
+	c.Kubernetes = cmp.Or(r.Kubernetes, c.Kubernetes)
+	if err := errors.Join(
+		assign(&c.Replicas, "--replica", "NAME=ADDRESS, such as n1=10.0.0.1", r.Replicas),
+		assign(&c.Agents, "--agent", "NAME=ADDRESS, such as gpu-1=10.0.0.5", r.Agents),
+		assign(&c.Clients, "--client", "NAME=ROLE, such as router=query", r.Clients),
+	); err != nil {
+		return err
+	}
+	var changes map[string]string
+	if err := assign(&changes, "--set", "SETTING=VALUE, such as l2-limit=500GiB", r.Settings); err != nil {
+		return err
+	}
+	if c.Settings, err = mergeSettings(c.Settings, changes); err != nil {
+		return err
+	}
+	for _, name := range r.Remove {
+		if slices.ContainsFunc(slices.Concat(r.Replicas, r.Agents, r.Clients),
+			func(pair string) bool { return strings.HasPrefix(pair, name+"=") }) {
+			return fmt.Errorf("%s is both added and removed; do this in two runs", name)
+		}
+		if err := c.remove(t, name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// assign adds the KEY=VALUE pairs of a flag to a map.
+func assign(to *map[string]string, flag, want string, pairs []string) error {
+	given := map[string]string{}
+	for _, pair := range pairs {
+		key, value, found := strings.Cut(pair, "=")
+		key, value = strings.TrimSpace(key), strings.TrimSpace(value)
+		if !found || key == "" {
+			return fmt.Errorf("%s is %q, want %s", flag, pair, want)
+		}
+		if first, repeated := given[key]; repeated && first != value {
+			return fmt.Errorf("%s gives %s twice, as %q and %q", flag, key, first, value)
+		}
+		given[key] = value
+	}
+	if *to == nil {
+		*to = map[string]string{}
+	}
+	maps.Copy(*to, given)
+	return nil
+}
+
+// mergeSettings returns the settings of all layers under their flag names. A later layer overrides an earlier one, and
+// an empty value removes a setting.
+func mergeSettings(layers ...map[string]string) (map[string]string, error) {
+	merged := map[string]string{}
+	for _, layer := range layers {
+		seen := map[string]bool{}
+		for _, key := range sortedKeys(layer) {
+			name := key // validate reports an unknown name.
+			if o := settings.Serve.FindOption(strings.TrimPrefix(key, "KVCTRL_")); o != nil {
+				name = o.Name
+			}
+			if seen[name] {
+				return nil, fmt.Errorf("the setting %s is given twice", name)
+			}
+			seen[name] = true
+			if merged[name] = layer[key]; layer[key] == "" {
+				delete(merged, name)
+			}
+		}
+	}
+	return merged, nil
+}
+
+func (c *cluster) remove(t *tree, name string) error {
+	if _, ok := c.Replicas[name]; ok {
+		delete(c.Replicas, name)
+		for _, file := range replicaFiles {
+			t.remove(replicaDir(name) + file)
+		}
+		t.remove(replicaDir(name), name)
+	} else if _, ok := c.Clients[name]; ok {
+		delete(c.Clients, name)
+		t.remove(name+"/token", name+"/env", name+"/ca.crt", name)
+	} else if _, ok := c.Agents[name]; ok {
+		delete(c.Agents, name)
+	} else {
+		return fmt.Errorf("--remove: the cluster has no replica, agent or client named %q", name)
+	}
+	return validateName(name) // A name in an edited file could be a path.
+}
+
+var (
+	namePattern  = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`) // as for a node ID
+	labelPattern = regexp.MustCompile(`^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$`)
+
+	// reservedNames are those of the other directories, and that of the replicas' token.
+	reservedNames = []string{agentTarget, prometheusTarget, kubernetesTarget, "private", clusterFile, replicaToken}
+	roles         = []string{"query", "read", "operate", "admin"}
+
+	// managedSettings must match the certificates and the other directories, or differ between replicas.
+	managedSettings = strings.Fields("node-id peer-addr peer-advertise advertise-url join join-ca bootstrap-expect " +
+		"no-vote port coordinator-port auth-file token-file api-key-file tls-cert tls-key tls-ca peer-tls-cert " +
+		"peer-tls-key peer-tls-ca")
+)
+
+// validate checks the cluster, and brings its addresses into their canonical form.
+func (c *cluster) validate() (warnings []string, err error) {
+	errs := []error{validateAddresses("replica", c.Replicas), validateAddresses("agent", c.Agents)}
+	taken := map[string]bool{}
+	for _, name := range slices.Concat(sortedKeys(c.Replicas), sortedKeys(c.Agents), sortedKeys(c.Clients)) {
+		errs = append(errs, validateName(name))
+		if taken[strings.ToLower(name)] {
+			errs = append(errs, fmt.Errorf("the name %s is used twice", name))
+		}
+		taken[strings.ToLower(name)] = true
+	}
+	for _, name := range sortedKeys(c.Clients) {
+		if role := c.Clients[name]; !slices.Contains(roles, role) {
+			errs = append(errs, fmt.Errorf("the role of %s is %q, want query, read, operate or admin", name, role))
+		}
+	}
+	if c.Kubernetes != "" {
+		return nil, errors.Join(append(errs, c.validateRelease())...)
+	}
+	if len(c.Replicas) == 0 {
+		errs = append(errs, errors.New("the cluster has no replicas; "+
+			"name them with --replica n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3, or use --kubernetes"))
+	}
+	if err := errors.Join(errs...); err != nil {
+		return nil, err
+	}
+	warnings, err = c.validateSettings()
+	if len(c.Replicas) == 2 {
+		warnings = append(warnings, "two replicas tolerate no failure; add a third")
+	}
+	return warnings, err
+}
+
+func validateName(name string) error {
+	if !namePattern.MatchString(name) {
+		return fmt.Errorf("the name %q is invalid, want up to 64 letters, digits, dots, dashes and underscores", name)
+	}
+	if slices.Contains(reservedNames, strings.ToLower(name)) {
+		return fmt.Errorf("the name %s is reserved; choose another", name)
+	}
+	return nil
+}
+
+func validateAddresses(kind string, addresses map[string]string) error {
+	var errs []error
+	owners := map[string]string{}
+	for _, name := range sortedKeys(addresses) {
+		address, err := parseAddress(addresses[name])
+		if err != nil {
+			errs = append(errs, fmt.Errorf("the address of %s %s is %w", kind, name, err))
+			continue
+		}
+		if owner, taken := owners[address]; taken {
+			errs = append(errs, fmt.Errorf("the %ss %s and %s have the same address, %s", kind, owner, name, address))
+		}
+		addresses[name], owners[address] = address, name
+	}
+	return errors.Join(errs...)
+}
+
+// parseAddress parses an IP address or host name that other machines can connect to, and that a certificate can name.
+func parseAddress(text string) (string, error) {
+	host, err := values.ParseHost(text)
+	if err != nil {
+		return "", err
+	}
+	if ip, err := netip.ParseAddr(host); err == nil {
+		if ip = ip.Unmap(); ip.IsUnspecified() || ip.IsMulticast() || ip.Zone() != "" {
+			return "", fmt.Errorf("%q, want an address at which the other machines reach it", text)
+		}
+		return ip.String(), nil
+	}
+	host = strings.ToLower(strings.TrimSuffix(host, "."))
+	labels := strings.Split(host, ".")
+	isMistypedIP := strings.Trim(labels[len(labels)-1], "0123456789") == ""
+	if isMistypedIP || len(host) > 253 ||
+		slices.ContainsFunc(labels, func(label string) bool { return !labelPattern.MatchString(label) }) {
+		return "", fmt.Errorf("%q, want a host name or IP address, such as 10.0.0.1", text)
+	}
+	return host, nil
+}
+
+// release returns the namespace and the name of the chart's StatefulSet and Service.
+func (c *cluster) release() (namespace, name string) {
+	namespace, name, found := strings.Cut(c.Kubernetes, "/")
+	if !found {
+		name = "kvctrl"
+	}
+	return namespace, name
+}
+
+func (c *cluster) validateRelease() error {
+	if namespace, name := c.release(); !labelPattern.MatchString(namespace) || !labelPattern.MatchString(name) {
+		return fmt.Errorf("--kubernetes is %q, want NAMESPACE or NAMESPACE/NAME, such as llm/kvctrl", c.Kubernetes)
+	}
+	if len(c.Replicas)+len(c.Agents)+len(c.Settings) > 0 {
+		return errors.New("a cluster on Kubernetes takes no --replica, --agent or --set; use the chart's values")
+	}
+	return nil
+}
+
+// validateSettings checks the settings as a replica would.
+func (c *cluster) validateSettings() (warnings []string, err error) {
+	args := []string{"in-process=false", fmt.Sprint("coordinator-port=", coordinatorPort),
+		fmt.Sprint("bootstrap-expect=", len(c.Replicas)), "join=" + c.urls()}
+	for _, name := range sortedKeys(c.Settings) {
+		value := c.Settings[name]
+		if slices.Contains(managedSettings, name) {
+			return nil, fmt.Errorf("%s cannot be set for the whole cluster, because init manages it; "+
+				"to override it on one replica, use /etc/default/kvctrld there", name)
+		}
+		if strings.ContainsFunc(value, func(r rune) bool { return r == '\'' || unicode.IsControl(r) }) {
+			return nil, fmt.Errorf("%s is %q, want one line without single quotes", name, value)
+		}
+		args = append(args, name+"="+value)
+	}
+	config, err := settings.Serve.Parse(append([]string{"--"}, args...), nil)
+	return config.Warnings, err
+}
+
+func sortedKeys(m map[string]string) []string { return slices.Sorted(maps.Keys(m)) }

@@ -1,0 +1,86 @@
+// Package setup implements kvctrld init. It keeps a directory with the description of a cluster, its CA and its
+// tokens, and derives from these one directory of files for each machine and client.
+//
+// A run prepares all files in memory before it writes any. Running it again without a change writes nothing, and
+// completes a run that was interrupted.
+package setup
+
+import (
+	"errors"
+	"fmt"
+	"time"
+)
+
+// Request is what one run changes. Its lists have the syntax of the command's flags.
+type Request struct {
+	Replicas   []string // NAME=ADDRESS
+	Agents     []string // NAME=ADDRESS
+	Clients    []string // NAME=ROLE
+	Settings   []string // SETTING=VALUE; an empty value restores the default
+	Remove     []string // names of replicas, agents and clients
+	Kubernetes string   // NAMESPACE or NAMESPACE/NAME
+	Renew      bool     // replace the replicas' certificates
+	RotateCA   string   // a step of the rotation: start, switch or finish
+}
+
+// Result describes a successful run.
+type Result struct {
+	Changed  []Target // the directories whose files were created or changed
+	Removed  []string // the names that were removed from the cluster
+	Warnings []string
+}
+
+// Target is a directory that the user hands to a machine or a client.
+type Target struct {
+	Name string
+	Use  string // what to do with it
+}
+
+// InputError is an error in the request or in cluster.yaml.
+type InputError struct{ error }
+
+func (e InputError) Unwrap() error { return e.error }
+
+func inputErrorf(format string, args ...any) error { return InputError{fmt.Errorf(format, args...)} }
+
+// Run applies a request to the directory, which it creates if necessary. New certificates are valid from now.
+func Run(dir string, r Request, now time.Time) (result Result, err error) {
+	t, err := openTree(dir)
+	if err != nil {
+		return result, err
+	}
+	defer t.close()
+
+	c, isNew, err := readCluster(t)
+	if err != nil {
+		return result, err
+	}
+	if err := c.apply(t, r); err != nil {
+		return result, InputError{err}
+	}
+	if result.Warnings, err = c.validate(); err != nil {
+		return result, InputError{err}
+	}
+	if isNew && (r.Renew || r.RotateCA != "") {
+		return result, inputErrorf("%s is a new cluster, so it has no certificates to replace", dir)
+	}
+	ca, err := loadAuthority(t, isNew, r.RotateCA, now)
+	if err != nil {
+		return result, err
+	}
+	w := writer{tree: t, cluster: c, ca: ca, renew: r.Renew, now: now}
+	if err := errors.Join(w.loadSecrets(isNew), c.write(t)); err != nil {
+		return result, err
+	}
+	targets, err := w.writeTargets()
+	if err != nil {
+		return result, err
+	}
+	for _, target := range targets {
+		if t.changes(target.Name) {
+			result.Changed = append(result.Changed, target)
+		}
+	}
+	result.Removed = r.Remove
+	return result, t.commit()
+}

@@ -1,0 +1,281 @@
+package setup
+
+import (
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"net"
+	"os"
+	"path"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
+)
+
+// This file derives the directories of the machines and clients. The paths in them are those of the systemd units in
+// deploy/.
+
+const (
+	agentTarget      = "agent"
+	prometheusTarget = "prometheus"
+	kubernetesTarget = "kubernetes"
+
+	replicaToken = "replica" // the name of the token that all replicas share
+	apiKeyFile   = "private/api.key"
+
+	restPort         = 9000
+	coordinatorPort  = 9300
+	peerPort         = 9400
+	agentMetricsPort = 9310
+
+	generatedHeader = "# Written by kvctrld init, which overwrites any changes.\n"
+)
+
+// replicaFiles are the files in a replica's directory.
+var replicaFiles = []string{"replica.env", "replica.crt", "replica.key", "ca.crt", "tokens.yaml", "replica.token",
+	"api.key"}
+
+func replicaDir(name string) string { return name + "/kvctrl/" }
+
+func tokenFile(name string) string { return "private/" + name + ".token" }
+
+// writer schedules the files of all targets.
+type writer struct {
+	tree    *tree
+	cluster *cluster
+	ca      *authority
+	renew   bool
+	now     time.Time
+
+	// Set by loadSecrets.
+	apiKey   string
+	tokens   map[string]string // by name
+	authFile []byte
+}
+
+// loadSecrets reads the API key and the tokens, and creates the tokens that are missing. It deletes those of former
+// clients, so that a name that is used again gets a new token.
+func (w *writer) loadSecrets(isNew bool) (err error) {
+	if w.apiKey, err = w.secret(apiKeyFile, isNew); err != nil {
+		return err
+	}
+	roles := map[string]string{replicaToken: "read"}
+	maps.Copy(roles, w.cluster.Clients)
+	w.tokens, w.authFile = map[string]string{}, []byte(generatedHeader+"tokens:\n")
+	for _, name := range sortedKeys(roles) {
+		if w.tokens[name], err = w.secret(tokenFile(name), true); err != nil {
+			return err
+		}
+		w.authFile = fmt.Appendf(w.authFile, "  - {name: %q, role: %s, sha256: \"%x\"}\n",
+			name, roles[name], sha256.Sum256([]byte(w.tokens[name])))
+	}
+	stored, err := fs.Glob(os.DirFS(w.tree.dir), tokenFile("*"))
+	for _, file := range stored {
+		if _, inUse := roles[strings.TrimSuffix(path.Base(file), ".token")]; !inUse {
+			w.tree.remove(file)
+		}
+	}
+	return err
+}
+
+// secret returns the secret in a file. If the file is missing and mayCreate is true, it returns a new one.
+func (w *writer) secret(name string, mayCreate bool) (string, error) {
+	if _, err := w.tree.read(name); errors.Is(err, fs.ErrNotExist) && mayCreate {
+		random := make([]byte, 32)
+		rand.Read(random)
+		secret := hex.EncodeToString(random)
+		w.tree.put(name, []byte(secret+"\n"))
+		return secret, nil
+	}
+	secret, err := values.ReadSecret(w.tree.path(name))
+	if err != nil {
+		return "", damaged(w.tree, name, err)
+	}
+	return secret, nil
+}
+
+// certificate returns the key pair that is stored under a name, after replacing it if necessary.
+func (w *writer) certificate(name, subject string, hosts ...string) (keyPair, error) {
+	pair, err := readKeyPair(w.tree, name)
+	if err != nil || w.renew || !w.ca.hasIssued(pair, hosts) {
+		if pair, err = w.ca.issue(subject, hosts, w.now); err != nil {
+			return pair, err
+		}
+		pair.write(w.tree, name)
+	}
+	return pair, nil
+}
+
+// writeTargets schedules the files of all targets, and returns the targets.
+func (w *writer) writeTargets() ([]Target, error) {
+	var targets []Target
+	c := w.cluster
+	if c.Kubernetes != "" {
+		if err := w.writeSecrets(); err != nil {
+			return nil, err
+		}
+		targets = append(targets, Target{kubernetesTarget, "apply secrets.yaml with kubectl"})
+	} else {
+		for _, name := range sortedKeys(c.Replicas) {
+			if err := w.writeReplica(name); err != nil {
+				return nil, err
+			}
+			targets = append(targets, Target{name, "copy its contents to /etc on " + c.Replicas[name]})
+		}
+		w.writeAgent()
+		w.writePrometheus()
+		targets = append(targets, Target{agentTarget, "copy its contents to /etc on every GPU node"},
+			Target{prometheusTarget, "add its scrape jobs and ca.crt to Prometheus"})
+	}
+	for _, name := range sortedKeys(c.Clients) {
+		w.writeClient(name)
+		targets = append(targets, Target{name, "source its env file to use the CLI with the role " + c.Clients[name]})
+	}
+	return targets, nil
+}
+
+func (w *writer) writeReplica(name string) error {
+	const etc = "/etc/kvctrl/"
+	c, dir := w.cluster, replicaDir(name)
+	if _, err := w.certificate(dir+"replica", name, c.Replicas[name]); err != nil {
+		return err
+	}
+	env := map[string]string{
+		"node-id":          name,
+		"peer-addr":        hostPort("0.0.0.0", peerPort),
+		"peer-advertise":   hostPort(c.Replicas[name], peerPort),
+		"join":             c.urls(),
+		"bootstrap-expect": strconv.Itoa(len(c.Replicas)), // A replica that finds a cluster joins it instead.
+		"in-process":       "false",
+		"auth-file":        etc + "tokens.yaml",
+		"token-file":       etc + "replica.token",
+		"api-key-file":     etc + "api.key",
+		"tls-cert":         etc + "replica.crt",
+		"tls-key":          etc + "replica.key",
+		"join-ca":          etc + "ca.crt",
+		"peer-tls-cert":    etc + "replica.crt",
+		"peer-tls-key":     etc + "replica.key",
+		"peer-tls-ca":      etc + "ca.crt",
+	}
+	maps.Copy(env, c.Settings)
+	text := []byte(generatedHeader + "# /etc/default/kvctrld can override these settings on this machine.\n")
+	for _, setting := range sortedKeys(env) {
+		text = append(text, variable("KVCTRL_"+strings.ToUpper(strings.ReplaceAll(setting, "-", "_")), env[setting])...)
+	}
+	w.tree.put(dir+"replica.env", text)
+	w.tree.put(dir+"ca.crt", w.ca.bundle)
+	w.tree.put(dir+"tokens.yaml", w.authFile)
+	w.tree.put(dir+"replica.token", []byte(w.tokens[replicaToken]+"\n"))
+	w.tree.put(dir+"api.key", []byte(w.apiKey+"\n"))
+	return nil
+}
+
+// writeAgent writes the directory that all GPU nodes share. It has no certificate, with which a node could act as a
+// replica, and its API key has only the role operate.
+func (w *writer) writeAgent() {
+	const dir, etc = agentTarget + "/kvctrl-agent/", "/etc/kvctrl-agent/"
+	w.tree.put(dir+"agent.env", []byte(generatedHeader+
+		"# /etc/default/kvctrld-agent can override these settings on this machine.\n"+
+		variable("KVCTRL_COORDINATOR", w.cluster.urls())+
+		variable("KVCTRL_CACERT", etc+"ca.crt")+
+		variable("KVCTRL_API_KEY_FILE", etc+"api.key")))
+	w.tree.put(dir+"ca.crt", w.ca.bundle)
+	w.tree.put(dir+"api.key", []byte(w.apiKey+"\n"))
+}
+
+func (w *writer) writeClient(name string) {
+	addr := w.cluster.urls()
+	if w.cluster.Kubernetes != "" {
+		addr = "https://" + hostPort("localhost", coordinatorPort) // through kubectl port-forward
+	}
+	w.tree.put(name+"/env", []byte(generatedHeader+`# Source this file in bash or zsh.
+kvctrl_dir=$(CDPATH= cd -- "$(dirname -- "${BASH_SOURCE:-$0}")" && pwd)
+export `+variable("KVCTRL_ADDR", addr)+`export KVCTRL_CACERT="$kvctrl_dir/ca.crt"
+export KVCTRL_TOKEN="$(cat "$kvctrl_dir/token")"
+unset kvctrl_dir
+`))
+	w.tree.put(name+"/ca.crt", w.ca.bundle)
+	w.tree.put(name+"/token", []byte(w.tokens[name]+"\n"))
+}
+
+// writePrometheus writes the jobs of deploy/prometheus.yml for this cluster. /metrics needs no token.
+func (w *writer) writePrometheus() {
+	text := generatedHeader + `# Copy /usr/share/kvctrld/deploy/alerts.yml and ca.crt into the directory of this file.
+global: {scrape_interval: 15s, evaluation_interval: 15s}
+rule_files: [alerts.yml]
+scrape_configs:
+  - job_name: kvctrl
+    scheme: https
+    tls_config: {ca_file: ca.crt}
+    static_configs:
+` + staticConfig(w.cluster.Replicas, restPort) +
+		`  # Keeps only the metrics that are specific to this port. The others would duplicate the first job's.
+  - job_name: kvctrl-coordinator
+    scheme: https
+    tls_config: {ca_file: ca.crt}
+    static_configs:
+` + staticConfig(w.cluster.Replicas, coordinatorPort) + `    metric_relabel_configs:
+      - {source_labels: [__name__], regex: "(kvctrl_coordinator|kvctrl_http|lmcache_coordinator)_.*", action: keep}
+`
+	if len(w.cluster.Agents) > 0 {
+		text += "  - job_name: kvctrl-agent\n    static_configs:\n" + staticConfig(w.cluster.Agents, agentMetricsPort)
+	}
+	w.tree.put(prometheusTarget+"/prometheus.yml", []byte(text))
+	w.tree.put(prometheusTarget+"/ca.crt", w.ca.bundle)
+}
+
+func staticConfig(machines map[string]string, port int) string {
+	text := "      - labels: {kvctrl_cluster: default}\n        targets:\n"
+	for _, name := range sortedKeys(machines) {
+		text += fmt.Sprintf("          - %q # %s\n", hostPort(machines[name], port), name)
+	}
+	return text
+}
+
+// writeSecrets writes the Secrets that the chart takes as auth.existingSecret and tls.existingSecret, and one for the
+// agents, which has no key of the replicas.
+func (w *writer) writeSecrets() error {
+	namespace, name := w.cluster.release()
+	pair, err := w.certificate("private/kubernetes", name,
+		name, name+"."+namespace+".svc", "*."+name+"-peers."+namespace+".svc", "localhost")
+	if err != nil {
+		return err
+	}
+	secret := func(suffix string, data map[string]string) any {
+		return map[string]any{"apiVersion": "v1", "kind": "Secret", "stringData": data,
+			"metadata": map[string]string{"name": name + suffix, "namespace": namespace}}
+	}
+	bundle := string(w.ca.bundle)
+	text, err := encodeYAML(
+		secret("-tokens", map[string]string{
+			"tokens.yaml": string(w.authFile), "replica.token": w.tokens[replicaToken], "api-key": w.apiKey}),
+		secret("-tls", map[string]string{"tls.crt": string(pair.cert), "tls.key": string(pair.key), "ca.crt": bundle}),
+		secret("-agent", map[string]string{"ca.crt": bundle, "api-key": w.apiKey}))
+	w.tree.put(kubernetesTarget+"/secrets.yaml", append([]byte(generatedHeader), text...))
+	return err
+}
+
+// urls returns the comma-separated URLs of the replicas' port for MP servers.
+func (c *cluster) urls() string {
+	var urls []string
+	for _, name := range sortedKeys(c.Replicas) {
+		urls = append(urls, "https://"+hostPort(c.Replicas[name], coordinatorPort))
+	}
+	return strings.Join(urls, ",")
+}
+
+func hostPort(host string, port int) string { return net.JoinHostPort(host, strconv.Itoa(port)) }
+
+// variable returns a line that means the same to systemd and to a shell. The value must have no single quote.
+func variable(name, value string) string {
+	if strings.ContainsAny(value, " \"\\$`#&;|<>()[]{}*?~!") {
+		value = "'" + value + "'"
+	}
+	return name + "=" + value + "\n"
+}
