@@ -18,7 +18,7 @@ machines
 
 # The reader works on machine 9, and can log in to the others.
 ssh-keygen -q -t ed25519 -N "" -f "$dir/key"
-for n in 1 2 3 4 9; do
+for n in 1 2 3 4 5 9; do
 	machine $n
 	on $n sh -c 'mkdir -p /root/.ssh && cat >/root/.ssh/authorized_keys' <"$dir/key.pub"
 done

@@ -103,9 +103,9 @@ class Recipe:
             "--l1-size-gb 60": f"--l1-size-gb {l1_gib}",
             "/var/cache/lmcache": node.l2_dir,
         })
-        command += ["--host", node.host, "--no-l1-use-lazy"]
+        command += ["--no-l1-use-lazy"]
         if p2p:
-            command += ["--p2p-advertise-url", f"{node.host}:7701"]
+            command += self._command("--p2p-advertise-url", {"10.0.0.5": node.host})
         return command
 
     def engine(self, node: Node) -> list[str]:
@@ -113,7 +113,6 @@ class Recipe:
             DOCUMENTED_MODEL_PATH: shlex.quote(self._model_path),
             "10.0.0.5": node.host,
             "--block-size 16": f"--block-size {BLOCK_TOKENS}",
-            "tcp://localhost": f"tcp://{node.host}",
             "tcp://*:5557": f"tcp://*:{node.events_port}",
             "tcp://*:5657": f"tcp://*:{node.replay_port}",
         })

@@ -641,7 +641,7 @@ func wantDetail(t *testing.T, a frontResponse, code string) {
 	}
 }
 
-// TestFront_Maintenance follows the instructions in docs/install.md for a replica that is
+// TestFront_Maintenance follows the instructions in docs/reference/load-balancing.md for a replica that is
 // cut off from the others or will be rebooted. One replica has a name that only this host knows,
 // from /etc/hosts: HAProxy's own resolver would ask name servers only, and take the replica out
 // after half a minute, so it must not be in use.

@@ -23,7 +23,7 @@ func TestDeploy_UsesOnlyExistingSettingsAndFlags(t *testing.T) {
 		repoRoot + "/deploy/kubernetes/kvctrl.yaml", repoRoot + "/deploy/kubernetes/backups/kustomization.yaml",
 		repoRoot + "/deploy/kubernetes/l2-limit/kustomization.yaml",
 		repoRoot + "/deploy/kubernetes/tokens/kustomization.yaml", repoRoot + "/deploy/debian/kvctrld.default",
-		repoRoot + "/docs/install.md"} {
+		repoRoot + "/docs/reference/install.md"} {
 		text, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
@@ -33,7 +33,7 @@ func TestDeploy_UsesOnlyExistingSettingsAndFlags(t *testing.T) {
 			t.Errorf("%s: got no KVCTRL_ variable, want at least one", file)
 		}
 		for _, m := range names {
-			if m[1] == "NAME" || m[1] == "TOKEN" { // a placeholder in an example, and the CLI's API token
+			if oneOf(m[1], "NAME", "TOKEN", "LISTEN") { // a placeholder, the CLI's API token, and the agent's address
 				continue
 			}
 			if settings.Serve.FindOption(m[1]) == nil {
@@ -142,7 +142,11 @@ func TestDeploy_KustomizeOverlaysProduceConsistentManifests(t *testing.T) {
 // Following the documented steps in order must give one cluster of three replicas, not three clusters.
 func TestDeploy_ClusterSettingsComeBeforeTheFirstStart(t *testing.T) {
 	for file, steps := range map[string]struct{ from, setting, start string }{
-		repoRoot + "/docs/install.md": {from: "### Three nodes", setting: `(?m)^(KVCTRL_.*)$`, start: "\napt install"},
+		repoRoot + "/docs/reference/install.md": {
+			from:    "## Three nodes",
+			setting: `(?m)^(KVCTRL_.*)$`,
+			start:   "\napt install",
+		},
 		repoRoot + "/deploy/debian/kvctrld.default": {
 			from:    "THREE MACHINES: write this file",
 			setting: `(?m)^#   (KVCTRL_.*)$`,
@@ -250,7 +254,7 @@ func TestDeploy_DebianPackageHasItsFilesAndCompleteManPages(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	parts := regexp.MustCompile(`\bdeploy/[a-z/.]+`).FindAllString(string(text), -1)
+	parts := regexp.MustCompile(`\bdeploy/[a-z/.-]+`).FindAllString(string(text), -1)
 	if len(parts) < 5 {
 		t.Errorf("got the files %q from deploy/ in the package, want at least 5", parts)
 	}
