@@ -12,7 +12,7 @@
 //	err = r.Open()     // locks and loads the data directory, and starts listening
 //	err = r.Serve(ctx) // blocks until ctx is canceled
 //
-// Callers: cmd/kvctrld.
+// Callers: cmd/kvctrld and internal/agent.
 //
 // Goroutines: Serve owns the HTTP server and one delivery goroutine. A proxied request starts one goroutine per
 // attempt, which ends with the request.

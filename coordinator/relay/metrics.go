@@ -23,6 +23,13 @@ type counters struct {
 
 // metricsHandler returns the handler of /relay/metrics.
 func (r *Relay) metricsHandler() http.Handler {
+	registry := prometheus.NewRegistry()
+	registry.MustRegister(r.Collector())
+	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{})
+}
+
+// Collector returns the relay's metrics. Open must have succeeded before they are collected.
+func (r *Relay) Collector() prometheus.Collector {
 	type backlog struct{ bodies, bytes, seconds float64 }
 	sample := func() backlog {
 		n, bytes, since := r.spool.backlog()
@@ -34,8 +41,7 @@ func (r *Relay) metricsHandler() http.Handler {
 	count := func(name, help string, of *atomic.Uint64) scrape.Family[backlog] {
 		return scrape.One(name, help, scrape.Counter, func(backlog) float64 { return float64(of.Load()) })
 	}
-	all := prometheus.NewRegistry()
-	all.MustRegister(scrape.New(sample, []scrape.Family[backlog]{
+	return scrape.New(sample, []scrape.Family[backlog]{
 		count("kvctrl_relay_spooled_total",
 			"Number of cache-event requests that the relay wrote to disk and acknowledged.",
 			&r.counters.spooled),
@@ -63,8 +69,7 @@ func (r *Relay) metricsHandler() http.Handler {
 		scrape.One("kvctrl_relay_oldest_seconds",
 			"Age of the oldest event request that is waiting for delivery; 0 if there is none.",
 			scrape.Gauge, func(b backlog) float64 { return b.seconds }),
-	}))
-	return promhttp.HandlerFor(all, promhttp.HandlerOpts{})
+	})
 }
 
 // handleHealthz handles the liveness probe. The status is 200 even if no replica is reachable, because restarting

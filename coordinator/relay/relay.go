@@ -29,6 +29,9 @@ type Options struct {
 	Replicas []string
 	// TLS configures connections to https replicas. If TLS is nil, the system's CAs are used.
 	TLS *tls.Config
+	// ReloadTLS, if set, replaces TLS for certificates that change. It is called for every request, and must return the
+	// same pointer while nothing has changed.
+	ReloadTLS func() *tls.Config
 	// Key is the API key with which the relay delivers events until the MP server presents a key of its own.
 	Key string
 
@@ -36,6 +39,9 @@ type Options struct {
 	DataDir string
 	// MaxBytes limits the compressed size of the undelivered events. The default is DefaultMaxBytes.
 	MaxBytes int64
+
+	// WrapProxy, if set, wraps the transport of all requests other than cache events.
+	WrapProxy func(http.RoundTripper) http.RoundTripper
 
 	Logger hclog.Logger
 }
@@ -108,7 +114,10 @@ func New(o Options) (*Relay, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &Relay{Options: o, replicas: newReplicaSet(urls, o.TLS)}
+	if o.ReloadTLS == nil {
+		o.ReloadTLS = func() *tls.Config { return o.TLS }
+	}
+	r := &Relay{Options: o, replicas: newReplicaSet(urls, o.ReloadTLS)}
 	if o.Key != "" {
 		r.replicas.apiKey.remember(http.Header{"Authorization": {"Bearer " + o.Key}})
 	}
@@ -136,6 +145,16 @@ func (r *Relay) Open() (err error) {
 		return listenerr.Explain(err, "stop the process that uses the port, or choose another one")
 	}
 	return nil
+}
+
+// Backlog returns the number of event requests that await delivery, and the age of the oldest. Open must have
+// succeeded.
+func (r *Relay) Backlog() (requests int, age time.Duration) {
+	requests, _, since := r.spool.backlog()
+	if requests == 0 {
+		return 0, 0
+	}
+	return requests, max(time.Since(since), 0)
 }
 
 // Addr returns the address that the relay listens on.
@@ -200,6 +219,9 @@ func (r *Relay) handler() http.Handler {
 		FlushInterval: -1, // Flush immediately, because a response may be a stream.
 		ErrorLog:      r.Logger.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug}),
 		ErrorHandler:  r.handleProxyError,
+	}
+	if r.WrapProxy != nil {
+		proxy.Transport = r.WrapProxy(proxy.Transport)
 	}
 	metrics := r.metricsHandler()
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/netutil/tlsreload"
 )
 
 // replicaSet is an HTTP client for the coordinator's replicas. Requests try the replicas in round-robin order,
@@ -24,19 +26,18 @@ type replicaSet struct {
 
 // newReplicaSet returns a replicaSet that prefers a random replica, which spreads the relays of a fleet across the
 // cluster.
-func newReplicaSet(urls []*url.URL, tlsConfig *tls.Config) *replicaSet {
+func newReplicaSet(urls []*url.URL, tlsConfig func() *tls.Config) *replicaSet {
 	if len(urls) == 1 { // The URL may be a load balancer, so a second connection may reach another replica.
 		urls = append(urls, urls[0])
 	}
-	s := &replicaSet{urls: urls, transport: &http.Transport{
+	s := &replicaSet{urls: urls, transport: tlsreload.NewTransport(&http.Transport{
 		Proxy:               nil, // Ignore HTTP_PROXY: the replicas are on the local network.
 		DialContext:         (&net.Dialer{Timeout: 2 * time.Second}).DialContext,
-		TLSClientConfig:     tlsConfig,
 		TLSHandshakeTimeout: 2 * time.Second,
 		DisableCompression:  true,            // Proxy responses unchanged.
 		IdleConnTimeout:     5 * time.Second, // Close idle connections before the coordinator does.
 		MaxIdleConnsPerHost: 16,
-	}}
+	}, tlsConfig)}
 	s.preferred.Store(rand.Int32N(int32(len(urls))))
 	return s
 }

@@ -184,23 +184,30 @@ func syncDir(dir string) error {
 // waits only 2 s for the response.
 const maxCompressedBytes = 32 << 20
 
+// gzipWriters saves each request the allocation of a compressor, which takes more than 1 MiB.
+var gzipWriters = sync.Pool{New: func() any { return newGzipWriter(gzip.BestSpeed) }}
+
+func newGzipWriter(level int) *gzip.Writer {
+	w, _ := gzip.NewWriterLevel(nil, level) // Only an invalid level fails.
+	return w
+}
+
 // compress copies in to out in gzip format. Data beyond maxCompressedBytes is stored uncompressed, in a second gzip
 // member.
 func compress(out io.Writer, in io.Reader) error {
-	n, err := writeGzipMember(out, in, gzip.BestSpeed, maxCompressedBytes)
+	fast := gzipWriters.Get().(*gzip.Writer)
+	defer gzipWriters.Put(fast)
+	n, err := writeGzipMember(fast, out, in, maxCompressedBytes)
 	if err != nil || n < maxCompressedBytes {
 		return err
 	}
-	_, err = writeGzipMember(out, in, gzip.NoCompression, math.MaxInt64)
+	_, err = writeGzipMember(newGzipWriter(gzip.NoCompression), out, in, math.MaxInt64)
 	return err
 }
 
 // writeGzipMember compresses up to maxBytes of in as one gzip member, and returns the number of bytes read.
-func writeGzipMember(out io.Writer, in io.Reader, level int, maxBytes int64) (int64, error) {
-	w, err := gzip.NewWriterLevel(out, level)
-	if err != nil {
-		return 0, err
-	}
+func writeGzipMember(w *gzip.Writer, out io.Writer, in io.Reader, maxBytes int64) (int64, error) {
+	w.Reset(out)
 	n, err := io.CopyN(w, in, maxBytes)
 	if err != nil && err != io.EOF {
 		return n, err

@@ -89,8 +89,9 @@ func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	return result, err
 }
 
-// Wait returns after a delay, or as soon as a purge needs a scan or ctx ends.
-func (s *Sidecar) Wait(ctx context.Context, delay time.Duration) {
+// Wait returns after a delay, or as soon as a purge needs a scan or ctx ends. It reports whether it returned
+// early.
+func (s *Sidecar) Wait(ctx context.Context, delay time.Duration) (early bool) {
 	isNew := func(search Search) bool {
 		_, answered := s.results[search.ID]
 		return !answered
@@ -99,12 +100,13 @@ func (s *Sidecar) Wait(ctx context.Context, delay time.Duration) {
 	for s.pollIfDue(); ctx.Err() == nil && !slices.ContainsFunc(s.searches, isNew); s.pollIfDue() {
 		now := s.Scan.Now()
 		if !now.Before(deadline) {
-			return
+			return false
 		}
 		if pause := min(deadline.Sub(now), s.polledAt.Add(PollInterval).Sub(now)); pause > 0 {
 			s.Scan.Sleep(pause)
 		}
 	}
+	return true
 }
 
 // pollIfDue also runs during a scan, so that a purge can tell a long scan from a sidecar that hangs or has exited.

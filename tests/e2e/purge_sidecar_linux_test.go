@@ -20,6 +20,12 @@ import (
 // startNativeDisk starts the HTTP port of an MP server with an fs_native adapter on a real directory. That adapter
 // sends no event when it deletes the files of an earlier process.
 func startNativeDisk(t *testing.T, dir string) (port int) {
+	server := httptest.NewServer(nativeDiskRoutes(t, dir))
+	t.Cleanup(server.Close)
+	return server.Listener.Addr().(*net.TCPAddr).Port
+}
+
+func nativeDiskRoutes(t testing.TB, dir string) http.Handler {
 	routes := http.NewServeMux()
 	routes.HandleFunc("GET /status", func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, `{"is_healthy":true,"storage_manager":{"l1_manager":{"total_object_count":0}}}`)
@@ -44,9 +50,7 @@ func startNativeDisk(t *testing.T, dir string) (port int) {
 		}
 		fmt.Fprintf(w, `{"deleted":%d,"skipped":0,"ok":true}`, len(request.Keys))
 	})
-	server := httptest.NewServer(routes)
-	t.Cleanup(server.Close)
-	return server.Listener.Addr().(*net.TCPAddr).Port
+	return routes
 }
 
 // The sidecar talks only to a follower, and the tenant's files appear after its first scan.

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/netutil/tlsreload"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -40,7 +41,7 @@ func (c *clientCommand) connect() error {
 
 // clientFromFlags validates the connection flags, and returns a REST client and the base URLs from --addr.
 func (c *clientCommand) clientFromFlags() (client *restClient, addrs []string, err error) {
-	tlsConfig, err := c.tls.loadConfig()
+	tlsConfig, err := c.tls.watch(func(err error) { warnf(c.Command, "cannot reload the TLS files: %v", err) })
 	if err != nil {
 		return nil, nil, err
 	}
@@ -55,8 +56,7 @@ func (c *clientCommand) clientFromFlags() (client *restClient, addrs []string, e
 	if len(addrs) == 0 {
 		return nil, nil, errors.New("no address: set --addr or KVCTRL_ADDR")
 	}
-	transport := http.DefaultTransport.(*http.Transport).Clone()
-	transport.TLSClientConfig = tlsConfig
+	transport := tlsreload.NewTransport(http.DefaultTransport.(*http.Transport).Clone(), tlsConfig)
 	return &restClient{http: &http.Client{Transport: transport}, token: token, idleTimeout: c.idleTimeout()}, addrs, nil
 }
 

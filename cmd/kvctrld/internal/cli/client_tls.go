@@ -7,8 +7,11 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"time"
 
 	"github.com/spf13/pflag"
+
+	"github.com/kvctrl/kvctrl/internal/osutil/reload"
 )
 
 // This file configures TLS for REST clients, and explains TLS errors.
@@ -62,6 +65,17 @@ func (f tlsFiles) loadConfig() (*tls.Config, error) {
 		return &current, nil
 	}
 	return config, nil
+}
+
+// watch is like loadConfig, but returns a function that loads the files again after they have changed. If that fails,
+// it calls failed and keeps the previous configuration.
+func (f tlsFiles) watch(failed func(error)) (current func() *tls.Config, err error) {
+	config, err := reload.New(f.loadConfig, failed, f.caFile, f.certFile, f.keyFile)
+	if err != nil {
+		return nil, err
+	}
+	config.Every = time.Second
+	return config.Get, nil
 }
 
 // addCAFile adds the certificates of a PEM file to pool. It fails if the file has no certificate.

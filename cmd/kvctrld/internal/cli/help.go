@@ -23,7 +23,7 @@ var commandGroups = []struct {
 	described string // space-separated commands that are listed with their description
 	nameOnly  string // space-separated commands that are listed by name only
 }{
-	{title: "Servers", described: "coordinator serve relay", nameOnly: "alive check-config"},
+	{title: "Servers", described: "coordinator serve agent", nameOnly: "alive check-config relay"},
 	{title: "Inspect", described: "status instances lookup diagnose", nameOnly: "events pins storage"},
 	{title: "Cache", described: "drain warm move prefetch delete pin unpin quota",
 		nameOnly: "chunk-size forget purge scan undrain"},

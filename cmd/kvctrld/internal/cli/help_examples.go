@@ -40,6 +40,9 @@ kvctrld scan /var/cache/lmcache --instance mp-1
 # Keep running beside the MP server
 kvctrld scan /var/cache/lmcache --instance mp-1 --every 1h`,
 
+	"agent": `
+kvctrld agent --coordinator http://10.0.0.1:9300,http://10.0.0.2:9300,http://10.0.0.3:9300`,
+
 	"relay": `
 kvctrld relay --coordinator http://10.0.0.1:9300,http://10.0.0.2:9300,http://10.0.0.3:9300`,
 

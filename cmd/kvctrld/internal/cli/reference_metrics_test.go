@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// metricsPage generates the metrics reference from the /metrics responses of both ports and of a relay.
-func metricsPage(engines, servers, relay []byte) string {
+// metricsPage generates the metrics reference from the /metrics responses of both ports and of an agent.
+func metricsPage(engines, servers, agent []byte) string {
 	controllerMetrics, coordinatorMetrics := parseMetrics(engines), parseMetrics(servers)
 	var p markdownPage
 	p.WriteString("# Metrics\n\n" +
@@ -33,8 +33,9 @@ func metricsPage(engines, servers, relay []byte) string {
 		maps.DeleteFunc(allMetrics, func(name string, _ *metricDoc) bool { return !section.includes(name) })
 		p.metrics(allMetrics)
 	}
-	p.WriteString("\n## Relay\n\n`kvctrld relay` serves these at `/relay/metrics`.\n\n")
-	p.metrics(parseMetrics(relay))
+	p.WriteString("\n## Agent\n\n`kvctrld agent` serves these at `/metrics` on its `--metrics-listen` address. " +
+		"The agent and `kvctrld relay` also serve `kvctrl_relay_*` at `/relay/metrics` on their main port.\n\n")
+	p.metrics(parseMetrics(agent))
 	return p.String()
 }
 

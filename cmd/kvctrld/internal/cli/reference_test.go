@@ -36,7 +36,7 @@ func TestReference(t *testing.T) {
 		"commands.md":    commandsPage(),
 		"metrics.md": metricsPage(httpGet(t, engines+"/metrics"),
 			pollUntilContains(t, servers+"/metrics", "kvctrl_coordinator_served_hit_tokens_total"),
-			relayMetrics(t, servers)),
+			agentMetrics(t, servers)),
 	}
 	for name, text := range pages {
 		checkReferencePage(t, name, text)
@@ -118,16 +118,17 @@ func startRealReplica(t *testing.T) (engines, servers string) {
 	return engines, servers
 }
 
-// relayMetrics runs a relay in the test process, and returns its metrics.
-func relayMetrics(t *testing.T, coordinator string) []byte {
+// agentMetrics runs an agent in the test process, and returns its metrics.
+func agentMetrics(t *testing.T, coordinator string) []byte {
 	address := fmt.Sprint("127.0.0.1:", testutil.FreePorts(t, 1))
-	args := []string{"relay", "--coordinator", coordinator, "--listen", address, "--data-dir", t.TempDir()}
+	args := []string{"agent", "--coordinator", coordinator, "--listen", "127.0.0.1:0", "--metrics-listen", address,
+		"--data-dir", t.TempDir()}
 	ctx, stop := context.WithCancel(t.Context())
-	var relay sync.WaitGroup
-	relay.Go(func() { runCommandLine(ctx, args, io.Discard, io.Discard) })
-	defer relay.Wait()
+	var agent sync.WaitGroup
+	agent.Go(func() { runCommandLine(ctx, args, io.Discard, io.Discard) })
+	defer agent.Wait()
 	defer stop()
-	return pollUntilContains(t, "http://"+address+"/relay/metrics", "kvctrl_relay_")
+	return pollUntilContains(t, "http://"+address+"/metrics", "kvctrl_agent_")
 }
 
 // pollUntilContains requests url until the response body contains text, and returns that body.

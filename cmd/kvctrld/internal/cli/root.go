@@ -80,8 +80,8 @@ func newRootCommand() *cobra.Command {
 	}
 	root.SetVersionTemplate("{{.Version}}")
 	root.SetFlagErrorFunc(flagError)
-	root.AddCommand(newServe(), newCoordinator(), newRelay(), newCheckConfig(), newVersion(), newSimulate(),
-		newEstimate(), newBench(), newMan(), newAlive(), newInspect(), newInit())
+	root.AddCommand(newServe(), newCoordinator(), newAgent(), newRelay(), newCheckConfig(), newVersion(),
+		newSimulate(), newEstimate(), newBench(), newMan(), newAlive(), newInspect(), newInit())
 	for _, c := range newClientCommands() {
 		c.addNameCompletions()
 		c.addNameSuggestions()

@@ -18,39 +18,20 @@ import (
 
 // newRelay returns the command that runs an event relay next to an MP server.
 func newRelay() *cobra.Command {
-	var (
-		o                  relay.Options
-		replicas, keyFiles []string
-		security           tlsFiles
-		level, format      string
-	)
+	var flags relayFlags
 	cmd := &cobra.Command{
 		Use:   "relay --coordinator URL[,URL...]",
-		Short: "buffer an MP server's cache events on disk to prevent loss during a failover",
+		Short: "buffer an MP server's cache events on disk, like the agent but without scans",
 		Long: "Runs next to an MP server until SIGTERM or SIGINT. Set the server's coordinator URL to the relay's " +
 			"address, http://127.0.0.1:9300 by default.\n\n" +
 			"The relay writes cache events to disk before it acknowledges them, and delivers them in order to any " +
-			"available replica. It forwards all other requests to a replica.",
+			"available replica. It forwards all other requests to a replica. kvctrld agent does the same, and also " +
+			"scans the server's disks.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			var err error
-			if o.Replicas, err = values.Each(values.ParseRESTURL)(replicas); err != nil {
-				return configError(fmt.Errorf("coordinator: %w", err))
-			}
-			if level, err = settings.ParseLogLevel(level); err != nil {
-				return configError(fmt.Errorf("log-level is %w", err))
-			}
-			if format, err = settings.ParseLogFormat(format); err != nil {
-				return configError(fmt.Errorf("log-format is %w", err))
-			}
-			keys, err := settings.APIKeys(keyFiles, settings.Environment(os.Environ()))
+			o, err := flags.options(cmd)
 			if err != nil {
 				return configError(err)
 			}
-			o.Key = cmp.Or(keys...)
-			if o.TLS, err = security.loadConfig(); err != nil {
-				return configError(err)
-			}
-			o.Logger = newLogger(level, format, cmd.ErrOrStderr())
 			stopOnHangup()
 			r, err := relay.New(o)
 			if err != nil {
@@ -65,22 +46,60 @@ func newRelay() *cobra.Command {
 			return relayExit(r.Serve(cmd.Context()))
 		},
 	}
+	flags.add(cmd)
+	return cmd
+}
+
+// relayFlags are the flags that the relay and the agent share.
+type relayFlags struct {
+	replicas, keyFiles  []string
+	listen, dataDir     string
+	maxBytes            int64
+	tls                 tlsFiles
+	logLevel, logFormat string
+}
+
+func (r *relayFlags) add(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.SortFlags = false
-	f.StringSliceVar(&replicas, "coordinator", nil, "comma-separated URLs of the replicas' MP port")
+	f.StringSliceVar(&r.replicas, "coordinator", nil, "comma-separated URLs of the replicas' MP port")
 	must(cmd.MarkFlagRequired("coordinator"))
-	f.StringVar(&o.Addr, "listen", "127.0.0.1:9300",
-		"address to listen on; the relay does not authenticate its clients")
-	f.StringVar(&o.DataDir, "data-dir", "kvctrl-relay", "directory for undelivered events")
-	f.Int64Var(&o.MaxBytes, "max-bytes", relay.DefaultMaxBytes,
-		"maximum compressed size of undelivered events, in bytes. At the limit, the relay rejects new events, and "+
+	f.StringVar(&r.listen, "listen", "127.0.0.1:9300", "address to listen on; clients are not authenticated")
+	f.StringVar(&r.dataDir, "data-dir", "kvctrl-relay", "directory for undelivered events")
+	f.Int64Var(&r.maxBytes, "max-bytes", relay.DefaultMaxBytes,
+		"maximum compressed size of undelivered events, in bytes. At the limit, new events are rejected, and "+
 			"the MP server counts them as dropped")
-	f.StringSliceVar(&keyFiles, "api-key-file", nil, "file with the API key that the relay uses to deliver events "+
-		"until it receives a key from the MP server (or set LMCACHE_API_KEY_FILE or LMCACHE_API_KEY)")
-	security.addFlags(f)
-	f.StringVar(&level, "log-level", "info", "log level: trace, debug, info, warn or error")
-	f.StringVar(&format, "log-format", "text", "log format: text or json")
-	return cmd
+	f.StringSliceVar(&r.keyFiles, "api-key-file", nil, "file with the API key for delivering events "+
+		"until the MP server has sent its own (or set LMCACHE_API_KEY_FILE or LMCACHE_API_KEY)")
+	r.tls.addFlags(f)
+	f.StringVar(&r.logLevel, "log-level", "info", "log level: trace, debug, info, warn or error")
+	f.StringVar(&r.logFormat, "log-format", "text", "log format: text or json")
+}
+
+// options validates the flags, and reads the files that they name.
+func (r *relayFlags) options(cmd *cobra.Command) (o relay.Options, err error) {
+	o = relay.Options{Addr: r.listen, DataDir: r.dataDir, MaxBytes: r.maxBytes}
+	if o.Replicas, err = values.Each(values.ParseRESTURL)(r.replicas); err != nil {
+		return o, fmt.Errorf("coordinator: %w", err)
+	}
+	level, err := settings.ParseLogLevel(r.logLevel)
+	if err != nil {
+		return o, fmt.Errorf("log-level is %w", err)
+	}
+	format, err := settings.ParseLogFormat(r.logFormat)
+	if err != nil {
+		return o, fmt.Errorf("log-format is %w", err)
+	}
+	logger := newLogger(level, format, cmd.ErrOrStderr())
+	keys, err := settings.APIKeys(r.keyFiles, settings.Environment(os.Environ()))
+	if err != nil {
+		return o, err
+	}
+	o.Logger, o.Key = logger, cmp.Or(keys...)
+	o.ReloadTLS, err = r.tls.watch(func(err error) {
+		logger.Warn("cannot reload the TLS files; using their previous contents", "error", err)
+	})
+	return o, err
 }
 
 // relayExit wraps an error of the relay with the exit code that a replica would use.
