@@ -69,8 +69,8 @@ tools: go haproxy promtool netns python chromium
 build: go ## build bin/kvctrld
 	@scripts/go-build.sh -ldflags '$(LDFLAGS)' -o bin/kvctrld ./cmd/kvctrld
 
-docs: go ## regenerate docs/reference (settings, commands, REST API, metrics) and the chart's copies of the alerts and dashboard
-	go test -count=1 -run '^TestReference' ./cmd/kvctrld/internal/cli -update
+docs: go ## regenerate docs/reference (settings, commands, REST API, metrics, status codes) and the chart's copies of the alerts and dashboard
+	go test -count=1 -run '^TestReference' ./cmd/kvctrld/internal/cli ./internal/problem -update
 
 check: go ## run gofmt and the unit tests; needs no tools beyond those of make build
 	@scripts/test.sh unit $(GOTESTFLAGS)

@@ -69,6 +69,9 @@ tests:
       - {series: 'kvctrl_registry_workers{instance="a", liveness="suspect"}', values: 0x60 1x2 0x240}
       - {series: 'kvctrl_ingest_bad_frames_total{instance="a", reason="utf8"}', values: 0x60 1x240}
       - {series: 'kvctrl_registry_open_events{instance="a"}', values: 0x60 1x10 0x1 3x10 0x240}
+      - {series: 'kvctrl_problems{instance="a", code="silent", severity="problem"}', values: 0x60 1x2 0x238}
+      - {series: 'kvctrl_problems{instance="a", code="drained", severity="notice"}', values: 1x300}
+      - &vanishedInfo {series: 'kvctrl_problem_alert_info{instance="a", code="vanished", alertname="KvctrlMPServerVanished"}', values: 1x300}
       - {series: 'kvctrl_http_panics_total{instance="a"}', values: 0x300}
       - {series: 'kvctrl_http_connections{instance="a"}', values: 900x300}
       - {series: 'kvctrl_http_connections_max{instance="a"}', values: 8192x300}
@@ -490,3 +493,20 @@ tests:
       - eval_time: 20m
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlPanics"}', value: 1}, {labels: '{alertname="KvctrlConnectionsFull"}', value: 1}]
+
+  - name: a problem with an alert of its own raises only that one, and any other raises the catch-all
+    interval: 1m
+    input_series:
+      - *leader
+      - *vanishedInfo
+      - {series: 'kvctrl_problems{instance="a", code="vanished", severity="problem"}', values: 1x10 0x20}
+      - {series: 'kvctrl_coordinator_servers_vanished{instance="a"}', values: 1x10 0x20}
+      - {series: 'kvctrl_problems{instance="a", code="same_id", severity="problem"}', values: 0x15 1x15}
+      - {series: 'kvctrl_problems{instance="b", code="same_id", severity="problem"}', values: 0x15 1x15}
+    promql_expr_test:
+      - {eval_time: 8m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlMPServerVanished"}', value: 1}]}
+      - {eval_time: 14m, expr: *firing}
+      - {eval_time: 25m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlProblem"}', value: 1}]}
+      - eval_time: 25m
+        expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+        exp_samples: [{labels: '{alertname="KvctrlProblem", code="same_id"}', value: 1}]

@@ -69,6 +69,10 @@ func TestProblems_OfTheCluster(t *testing.T) {
 			Foreign: []cluster.Identity{{URL: "http://h4:9000", ClusterID: "c2"}}},
 			want: []string{"http://h4:9000 is listed in --join but belongs to another cluster, c2",
 				"keep the data of one cluster"}},
+		"a held format level": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
+			FormatLevel: registry.Level5, Nodes: []cluster.NodeStatus{
+				{NodeID: "n1", FormatLevel: registry.NewestLevel}, {NodeID: "n2", FormatLevel: registry.Level5}}},
+			want: []string{"false --format-level on n2 holds the format level at 5", "reports of crashed MP servers"}},
 		"an old certificate": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
 			Nodes: three(&yes, &yes, &yes)},
 			change: func(r *rig) { r.node.counters.PeerCertificateEnd = time.Now().Add(-time.Hour) },

@@ -327,13 +327,13 @@ func TestAdmin(t *testing.T) {
 		URL: "http://n1:9000"}, CommitIndex: 8, AppliedIndex: 7, LastSnapshotIndex: 5, LogBytes: 4096, FormatLevel: 2,
 		Nodes: []cluster.NodeStatus{{NodeID: "n1", PeerAddr: "127.0.0.1:9400", URL: "http://n1:9000", Voter: true,
 			Role: "leader", Reachable: &yes, LastContactMS: &zero, AppliedIndex: &seven, Lag: &one, Version: "1.2",
-			FormatLevel: 2}}}
+			FormatLevel: 99}}}
 	r.node.identity = cluster.Identity{NodeID: "n1", ClusterID: "c1", PeerAddr: "10.0.0.1:9400", URL: "http://n1:9000"}
 	want(t, r.get("/admin/status"), 200, `{"node_id":"n1","role":"leader","term":2,"leader":{"node_id":"n1",`+
 		`"url":"http://n1:9000"},"commit_index":8,"applied_index":7,"last_snapshot_index":5,"log_bytes":4096,`+
 		`"format_level":2,`+
 		`"nodes":[{"node_id":"n1","peer_addr":"127.0.0.1:9400","url":"http://n1:9000","voter":true,"role":"leader",`+
-		`"reachable":true,"last_contact_ms":0,"applied_index":7,"lag":1,"version":"1.2","format_level":2}],`+
+		`"reachable":true,"last_contact_ms":0,"applied_index":7,"lag":1,"version":"1.2","format_level":99}],`+
 		`"workers":1,"keys":3,"servers":0,"chunk_size":0,"cluster_id":"c1","peer_addr":"10.0.0.1:9400",`+
 		`"url":"http://n1:9000",`+
 		`"plane":"engines","ports":{"engines":0,"mp_servers":0},"hash":{"mode":"fixed","chunk_size":256,`+

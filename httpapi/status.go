@@ -25,12 +25,12 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	st.Workers, st.Keys, st.Hash = totals.Workers, totals.Keys, &hash
 	limitreport.AddProblems(reg.LimitUsage(), wrong)
 	engines := reg.Instances()
-	diagnose.ReportExpired(reg, engines, s.opts.Now(), wrong.Of)
+	diagnose.ReportExpired(reg, engines, s.opts.Now(), wrong.AddFinding)
 	for _, engine := range engines {
 		lostEvents := hasLostEvents(engine)
-		diagnose.ReportProblems(engine, s.opts.Now(), func(kind, name string, p replica.Problem) {
-			if p.Urgent || lostEvents { // The routine full sync of a new worker is not worth a notice.
-				wrong.Of(kind, name, p)
+		diagnose.ReportProblems(engine, s.opts.Now(), func(f replica.Finding) {
+			if f.Urgent || lostEvents { // The routine full sync of a new worker is not worth a notice.
+				wrong.AddFinding(f)
 			}
 		})
 	}

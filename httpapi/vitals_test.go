@@ -29,7 +29,7 @@ func TestVitals_AreShownInStatusAndMetrics(t *testing.T) {
 				t.Errorf("%s lacks %q", path, text)
 			}
 		}
-		if strings.Contains(body, "replica_silent") {
+		if strings.Contains(body, `"code":"replica_silent"`) {
 			t.Errorf("%s reports the replica with the slow disk as silent", path)
 		}
 	}

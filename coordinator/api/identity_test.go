@@ -118,7 +118,7 @@ func TestRegister_TwoLiveServersCanShareAddress(t *testing.T) {
 // descriptions.
 func (r *testReplica) serverProblems(t *testing.T) (all string, detail string) {
 	t.Helper()
-	var status struct{ Attention []serverProblem }
+	var status struct{ Attention []attentionEntry }
 	if err := json.Unmarshal(r.send(t, "GET", "/status", "").Body.Bytes(), &status); err != nil {
 		t.Fatal(err)
 	}

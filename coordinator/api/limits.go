@@ -4,8 +4,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/limitreport"
+	"github.com/kvctrl/kvctrl/internal/problem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 )
 
@@ -20,21 +22,15 @@ func limitFeature() feature {
 // rejectionVisibleFor is how long a rejected event batch is listed as a problem.
 const rejectionVisibleFor = 10 * time.Minute
 
-// limitProblems returns a problem for each MP server that recently had an event batch rejected because of a limit.
-func (s *Server) limitProblems() []serverProblem {
-	var all []serverProblem
+// addRejectedEvents adds a problem for each MP server that recently had an event batch rejected because of a limit.
+func (s *Server) addRejectedEvents(problems *replica.Problems) {
 	for _, r := range s.opts.Directory.Rejections() {
 		if s.opts.Now().Sub(time.Unix(r.At, 0)) >= rejectionVisibleFor {
 			continue
 		}
-		all = append(all, serverProblem{
-			ID:     r.Instance,
-			Code:   "limit_reached",
-			Detail: "cache events were rejected and are missing from the index: " + r.Limit,
-			Advice: "correct the server's configuration, or split the fleet between two clusters",
-		})
+		problems.AddFinding(problem.LimitReached.
+			New("cache events were rejected and are missing from the index: "+r.Limit).Of(problem.Server, r.Instance))
 	}
-	return all
 }
 
 // firstExceededLimit describes the limit that caused the first rejected batch of a request, or returns "".

@@ -17,6 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/problem"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -136,22 +137,21 @@ func (s *Server) addUnmatchedPins(problems *replica.Problems) {
 		if len(known) > 0 && (target.World == pinview.AnyWorld || slices.Contains(known, target.World)) {
 			continue
 		}
-		reason := replica.Reason{Code: "pins_unmatched"}
+		var detail, advice string
 		switch renamed := s.renamedSpaces(chunks.Space{Model: target.Model}); {
 		case len(known) > 0:
-			reason.Detail = fmt.Sprintf("they have world size %d, but the model is stored with %d", target.World,
+			detail = fmt.Sprintf("they have world size %d, but the model is stored with %d", target.World,
 				slices.Min(known))
-			reason.Advice = "pin the prompts again without a world_size"
+			advice = "pin the prompts again without a world_size"
 		case len(renamed) > 0:
-			reason.Detail = "the MP servers store this model as " + strconv.Quote(renamed[0].Model)
-			reason.Advice = "pin the prompts again, which translates the name"
+			detail = "the MP servers store this model as " + strconv.Quote(renamed[0].Model)
+			advice = "pin the prompts again, which translates the name"
 		default:
-			reason.Detail = "no MP server stores or runs a model of this name"
-			reason.Advice = "compare the name with GET /directory/models; a served name needs a pod map " +
+			detail = "no MP server stores or runs a model of this name"
+			advice = "compare the name with GET /directory/models; a served name needs a pod map " +
 				"(--kv-events-map) that translates it"
 		}
-		reason.Detail = fmt.Sprintf("its pins (%d) protect nothing: %s", targets[target], reason.Detail)
-		reason.Advice += "; kvctrld pins --model NAME lists them"
-		problems.Of(kindModel, target.Model, replica.Problem{Reason: reason})
+		problems.AddFinding(problem.PinsUnmatched.Newf("its pins (%d) protect nothing: %s", targets[target], detail).
+			WithAdvice(advice+"; kvctrld pins --model NAME lists them").Of(problem.Model, target.Model))
 	}
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/problem"
 )
 
 // This file reports the state of the replica's prefix store in the status, the problems and the metrics.
@@ -33,18 +34,16 @@ func (s *Server) prefixStoreStatus() replica.PrefixStore {
 	}
 }
 
-// prefixStoreProblems maps each degraded condition of the prefix store to its description and to the advice for the
-// operator.
-var prefixStoreProblems = map[prefixstore.Condition]struct{ cause, advice string }{
-	prefixstore.BudgetReached: {"has reached its disk budget", "raise --token-disk"},
-	prefixstore.DiskFull: {"is out of disk space",
-		"free up space on the disk that holds the data directory"},
-	prefixstore.DiskError: {"cannot write its file",
-		"check the disk that holds the data directory, and restart the replica if the file could not be synced"},
-	prefixstore.DiskSlow: {"receives token IDs faster than its disk writes them",
-		"use a faster disk, or raise --token-memory to absorb bursts"},
-	prefixstore.Damaged: {"has lost token IDs to a damaged file",
-		"check the disk that holds the data directory; the replica fetches the lost token IDs from its peers"},
+// prefixStoreProblems maps each degraded condition of the prefix store to its problem and its description.
+var prefixStoreProblems = map[prefixstore.Condition]struct {
+	*problem.Type
+	cause string
+}{
+	prefixstore.BudgetReached: {problem.PrefixStoreBudgetReached, "has reached its disk budget"},
+	prefixstore.DiskFull:      {problem.PrefixStoreDiskFull, "is out of disk space"},
+	prefixstore.DiskError:     {problem.PrefixStoreDiskError, "cannot write its file"},
+	prefixstore.DiskSlow:      {problem.PrefixStoreDiskSlow, "receives token IDs faster than its disk writes them"},
+	prefixstore.Damaged:       {problem.PrefixStoreDamaged, "has lost token IDs to a damaged file"},
 }
 
 // minUntraceable is the number of untraceable chunks from which the status may report them.
@@ -54,24 +53,20 @@ const minUntraceable = 16
 // if more than 1% of the cached chunks cannot be traced to the start of a prompt.
 func describePrefixStore(store replica.PrefixStore, status *replica.Status, problems *replica.Problems) {
 	status.PrefixStore = &store
-	if problem, degraded := prefixStoreProblems[prefixstore.Condition(store.Condition)]; degraded {
-		detail := fmt.Sprintf("the prefix store of replica %s %s, so KV events and drains may miss chunks (%s)",
-			status.NodeID, problem.cause,
-			cmp.Or(store.Error, fmt.Sprintf("%d chunks rejected, %d damaged", store.Rejected, store.Damaged)))
-		problems.Add(replica.Problem{Urgent: true, Node: status.NodeID,
-			Reason: replica.Reason{Code: "prefix_store_" + store.Condition, Detail: detail, Advice: problem.advice}})
+	if p, degraded := prefixStoreProblems[prefixstore.Condition(store.Condition)]; degraded {
+		loss := cmp.Or(store.Error, fmt.Sprintf("%d chunks rejected, %d damaged", store.Rejected, store.Damaged))
+		problems.AddFinding(p.Newf("the prefix store of replica %s %s, so KV events and drains may miss chunks (%s)",
+			status.NodeID, p.cause, loss).On(status.NodeID))
 	}
 	untraceable := store.CachedChunks - store.Traceable
 	// If no chunk has token IDs, the checks of the servers name the cause.
 	if store.WithTokenIDs > 0 && untraceable >= minUntraceable && untraceable*100 > store.CachedChunks {
-		advice := "kvctrl learns the missing token IDs from prompts sent to /query, /directory/match or a pin; " +
-			"if no router sends them, pin your system prompts once"
+		notice := problem.ParentsUnknown.Newf("%d of %d cached chunks cannot be traced to the start of a prompt, so "+
+			"KV events and drains miss them", untraceable, store.CachedChunks)
 		if store.WithParent == 0 {
-			advice = "check that --hash-algorithm and PYTHONHASHSEED match those of the MP servers"
+			notice.Advice = "check that --hash-algorithm and PYTHONHASHSEED match those of the MP servers"
 		}
-		problems.Add(replica.Problem{Reason: replica.Reason{Code: "parents_unknown", Advice: advice,
-			Detail: fmt.Sprintf("%d of %d cached chunks cannot be traced to the start of a prompt, so KV events and "+
-				"drains miss them", untraceable, store.CachedChunks)}})
+		problems.AddFinding(notice)
 	}
 }
 

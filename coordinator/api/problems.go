@@ -2,7 +2,6 @@ package api
 
 import (
 	"cmp"
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -15,18 +14,10 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/limitreport"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+	"github.com/kvctrl/kvctrl/internal/problem"
 )
 
 // This file finds the problems that GET /status and GET /admin/status report to operators.
-
-// serverProblem is a problem of one MP server that needs an operator's action. The attention section of GET /status
-// lists these problems.
-type serverProblem struct {
-	ID     string `json:"instance_id"`
-	Code   string `json:"code"`   // a stable identifier, such as "same_id"
-	Detail string `json:"detail"` // a description of the problem
-	Advice string `json:"advice"` // the action that solves the problem
-}
 
 const (
 	// duplicateIDWindow is how long an instance ID is reported as possibly shared by two MP servers, after the ID's
@@ -42,104 +33,6 @@ const (
 	overQuotaFactor = 1.5
 )
 
-// serverProblems returns the problems of MP servers that are evident from the directory: rejected events, vanished
-// servers, unusable or conflicting addresses, finished drains, and storage that departed servers have left behind. The
-// result is never nil. checkServers finds the problems with the servers' settings.
-func (s *Server) serverProblems(sample *planeSample) []serverProblem {
-	problems := append([]serverProblem{}, s.limitProblems()...)
-	problems = append(problems, s.vanishedProblems(sample.vanished)...)
-	problems = append(problems, s.addressProblems(sample.Servers)...)
-	problems = append(problems, s.finishedDrainProblems()...)
-	return append(problems, s.orphanedStorageProblems()...)
-}
-
-// addressProblems returns a problem for each remote MP server that has registered a loopback address, and for each
-// instance ID that two servers appear to share.
-func (s *Server) addressProblems(registered []directory.Server) (problems []serverProblem) {
-	for _, server := range registered {
-		annotations := server.Annotations()
-		if loopback.IsRemote(annotations.From, server.IP) {
-			problems = append(problems, serverProblem{
-				ID:   server.ID,
-				Code: "unreachable_address",
-				Detail: fmt.Sprintf(
-					"registered the loopback address %s from another machine (%s), so no replica can reach it",
-					server.Address(), annotations.From),
-				Advice: "start the server with --coordinator-advertise-ip " +
-					"(LMCache operator: spec.coordinator.advertiseIP)",
-			})
-		}
-		if annotations.Before == "" {
-			continue
-		}
-		now := s.opts.Now()
-		registeredRecently := now.Sub(time.UnixMicro(int64(server.At))) < duplicateIDWindow
-		if registeredRecently || s.arrivals.hasDuplicateProcess(server.ID, now) {
-			problems = append(problems, serverProblem{
-				ID:   server.ID,
-				Code: "same_id",
-				Detail: fmt.Sprintf("registered from %s, and shortly before from %s",
-					server.Address(), annotations.Before),
-				Advice: "if two servers are running, give each its own --instance-id; until then, lookups miss the " +
-					"chunks of one of them",
-			})
-		}
-	}
-	return problems
-}
-
-// finishedDrainProblems returns a problem for each MP server whose drain has succeeded or failed. Such a server
-// receives no copies until it restarts or an operator returns it to service.
-func (s *Server) finishedDrainProblems() (problems []serverProblem) {
-	for _, id := range s.opts.Directory.MarkedServers() {
-		mark := s.opts.Directory.CopyMark(id)
-		if !mark.Ended {
-			continue
-		}
-		code, description, nextStep := s.describeDrain(id, mark)
-		problems = append(problems, serverProblem{
-			ID:     id,
-			Code:   code,
-			Detail: description + ", so it is not used as a copy target",
-			Advice: nextStep + ", or return it to service: kvctrld undrain NAME",
-		})
-	}
-	return problems
-}
-
-// codeGone is the code of orphanedStorageProblems. It is a notice, because every scale-in leaves such storage behind.
-const codeGone = "gone"
-
-// orphanedStorageProblems returns a problem for each MP server that left the fleet long ago, but whose local L2 storage
-// is still indexed.
-func (s *Server) orphanedStorageProblems() (problems []serverProblem) {
-	bytesByServer := map[string]int64{}
-	for _, usage := range s.opts.Directory.Chunks().StorageUsage() {
-		if usage.Tier == chunks.L2 && !usage.Shared && !s.opts.Directory.IsTracked(usage.Instance) {
-			bytesByServer[usage.Instance] += usage.Bytes
-		}
-	}
-	for _, id := range slices.Sorted(maps.Keys(bytesByServer)) {
-		problems = append(problems, serverProblem{
-			ID:   id,
-			Code: codeGone,
-			Detail: fmt.Sprintf("left long ago, but %s on its local disks are still indexed",
-				bytesize.Format(bytesByServer[id])),
-			Advice: "if another server has the disks now, run kvctrld scan DIR --instance ID there; if they are " +
-				"gone, run kvctrld forget NAME --storage, or wait until their index expires after 7 days",
-		})
-	}
-	return problems
-}
-
-// The kinds of subjects by which replica.Problems groups equal problems.
-const (
-	kindServer = "MP server"
-	kindPool   = "shared pool"
-	kindTenant = "tenant"
-	kindModel  = "model"
-)
-
 // describePlane adds the coordinator plane's summary and problems to the replica's status, which every port of the
 // process serves as GET /admin/status.
 func (s *Server) describePlane(status *replica.Status, problems *replica.Problems) {
@@ -148,12 +41,11 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	status.ChunkSize = sample.ChunkSize
 	status.HitRate = s.hitRateReport()
 	describePrefixStore(sample.prefixStore, status, problems)
-	for _, problem := range s.serverProblems(sample) {
-		problems.Of(kindServer, problem.ID, replica.Problem{
-			Reason: replica.Reason{Code: problem.Code, Detail: problem.Detail, Advice: problem.Advice},
-			Urgent: problem.Code != codeDrained && problem.Code != codeDrainFailed && problem.Code != codeGone,
-		})
-	}
+	s.addRejectedEvents(problems)
+	s.addVanishedServers(sample.vanished, problems)
+	s.addAddressProblems(sample.Servers, problems)
+	s.addFinishedDrains(problems)
+	s.addOrphanedStorage(problems)
 	s.addMissedHeartbeats(sample, problems)
 	s.describeRouting(sample, status, problems)
 	s.addTenantsOverQuota(problems)
@@ -161,6 +53,57 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	s.addStorageProblems(sample.storage(), problems)
 	limitreport.AddProblems(sample.limits(), problems)
 	s.addIncompleteIndexes(sample.incomplete, problems)
+}
+
+// addAddressProblems adds a problem for each remote MP server that has registered a loopback address, and for each
+// instance ID that two servers appear to share.
+func (s *Server) addAddressProblems(registered []directory.Server, problems *replica.Problems) {
+	for _, server := range registered {
+		annotations := server.Annotations()
+		if loopback.IsRemote(annotations.From, server.IP) {
+			problems.AddFinding(problem.UnreachableAddress.Newf(
+				"registered the loopback address %s from another machine (%s), so no replica can reach it",
+				server.Address(), annotations.From).Of(problem.Server, server.ID))
+		}
+		if annotations.Before == "" {
+			continue
+		}
+		now := s.opts.Now()
+		registeredRecently := now.Sub(time.UnixMicro(int64(server.At))) < duplicateIDWindow
+		if registeredRecently || s.arrivals.hasDuplicateProcess(server.ID, now) {
+			problems.AddFinding(problem.SameID.Newf("registered from %s, and shortly before from %s",
+				server.Address(), annotations.Before).Of(problem.Server, server.ID))
+		}
+	}
+}
+
+// addFinishedDrains adds a notice for each MP server whose drain has succeeded or failed. Such a server receives no
+// copies until it restarts or an operator returns it to service.
+func (s *Server) addFinishedDrains(problems *replica.Problems) {
+	for _, id := range s.opts.Directory.MarkedServers() {
+		mark := s.opts.Directory.CopyMark(id)
+		if !mark.Ended {
+			continue
+		}
+		code, description, nextStep := s.describeDrain(id, mark)
+		problems.AddFinding(problem.Lookup(code).New(description+", so it is not used as a copy target").
+			WithAdvice(nextStep+", or return it to service: kvctrld undrain NAME").Of(problem.Server, id))
+	}
+}
+
+// addOrphanedStorage adds a notice for each MP server that left the fleet long ago, but whose local L2 storage is still
+// indexed. Every scale-in leaves such storage behind.
+func (s *Server) addOrphanedStorage(problems *replica.Problems) {
+	bytesByServer := map[string]int64{}
+	for _, usage := range s.opts.Directory.Chunks().StorageUsage() {
+		if usage.Tier == chunks.L2 && !usage.Shared && !s.opts.Directory.IsTracked(usage.Instance) {
+			bytesByServer[usage.Instance] += usage.Bytes
+		}
+	}
+	for _, id := range slices.Sorted(maps.Keys(bytesByServer)) {
+		problems.AddFinding(problem.Gone.Newf("left long ago, but %s on its local disks are still indexed",
+			bytesize.Format(bytesByServer[id])).Of(problem.Server, id))
+	}
 }
 
 // loopEnabled reports whether the background loop with the given name exists and runs periodically.
@@ -171,17 +114,14 @@ func (s *Server) loopEnabled(name string) bool {
 
 // addMissedHeartbeats adds an urgent problem for each MP server whose last heartbeat is older than heartbeatWarningAge.
 func (s *Server) addMissedHeartbeats(sample *planeSample, problems *replica.Problems) {
-	nextStep := "if it is permanently gone, run kvctrld forget NAME"
+	advice := problem.Silent.Remedy
 	if s.loopEnabled("health") {
-		nextStep = "it will expire soon, and registers again when it recovers"
+		advice = "check that the server is running; it will expire soon, and registers again when it recovers"
 	}
 	for _, server := range sample.Servers {
 		if age := sample.heartbeatAges[server.ID]; age > heartbeatWarningAge {
-			problems.Of(kindServer, server.ID, replica.Problem{Urgent: true, Reason: replica.Reason{
-				Code:   "silent",
-				Detail: "no heartbeat for " + replica.Ago(age),
-				Advice: "check that the server is running; " + nextStep,
-			}})
+			silent := problem.Silent.New("no heartbeat for " + replica.Ago(age)).WithAdvice(advice)
+			problems.AddFinding(silent.Of(problem.Server, server.ID))
 		}
 	}
 }
@@ -204,11 +144,8 @@ func (s *Server) addTenantsOverQuota(problems *replica.Problems) {
 	for _, salt := range overQuota {
 		consequence, advice := evidence().describe(salt, usage[salt]-dir.EffectiveQuota(salt))
 		used, quota := bytesize.Pair(usage[salt], dir.EffectiveQuota(salt))
-		problems.Of(kindTenant, cmp.Or(salt, "_default"), replica.Problem{Urgent: true, Reason: replica.Reason{
-			Code:   "tenant_over_quota",
-			Detail: fmt.Sprintf("uses %s, over its quota of %s%s", used, quota, consequence),
-			Advice: advice + "if the quota is too low, raise it now: kvctrld quota NAME SIZE",
-		}})
+		problems.AddFinding(problem.TenantOverQuota.Newf("uses %s, over its quota of %s%s", used, quota, consequence).
+			WithAdvice(advice+problem.TenantOverQuota.Remedy).Of(problem.Tenant, cmp.Or(salt, "_default")))
 	}
 }
 
@@ -217,22 +154,18 @@ func (s *Server) addTenantsOverQuota(problems *replica.Problems) {
 func (s *Server) addIncompleteIndexes(caches []Incomplete, problems *replica.Problems) {
 	for _, cache := range caches {
 		tier := strings.ToUpper(cache.Tier)
-		reason := replica.Reason{
-			Code:   "incomplete",
-			Detail: tier + " index may be incomplete (" + cache.Why + ")",
-			Advice: cache.advice(),
-		}
+		detail, advice := tier+" index may be incomplete ("+cache.Why+")", cache.advice()
 		if !cache.eventsWereLost() {
-			reason.Detail = tier + " may hold more chunks than are indexed (stored before the server started)"
+			detail = tier + " may hold more chunks than are indexed (stored before the server started)"
 		}
 		if cache.Instance == nil {
-			reason.Code = "pool_incomplete"
-			problems.Of(kindPool, *cache.Backend, replica.Problem{Reason: reason})
+			problems.AddFinding(
+				problem.PoolIncomplete.New(detail).WithAdvice(advice).Of(problem.SharedPool, *cache.Backend))
 			continue
 		}
 		if !s.opts.Directory.IsActive(*cache.Instance) { // No server is left that could list the backend for a repair.
-			reason.Advice = "the server has left; if it is permanently gone, run kvctrld forget NAME --storage"
+			advice = "the server has left; if it is permanently gone, run kvctrld forget NAME --storage"
 		}
-		problems.Of(kindServer, *cache.Instance, replica.Problem{Reason: reason})
+		problems.AddFinding(problem.Incomplete.New(detail).WithAdvice(advice).Of(problem.Server, *cache.Instance))
 	}
 }

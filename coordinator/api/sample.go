@@ -45,11 +45,10 @@ type planeSample struct {
 
 	// Expensive values, each computed at its first call. For example, totals scans the whole placement table, which
 	// the frequent requests for /admin/status must avoid.
-	totals         func() indexTotals
-	routing        func() replica.RoutingReport
-	serverFindings func() []replica.Finding
-	limits         func() []limits.Usage
-	storage        func() *storageView
+	totals  func() indexTotals
+	routing func() replica.RoutingReport
+	limits  func() []limits.Usage
+	storage func() *storageView
 }
 
 // takeSample collects the current statistics. It may block for up to heartbeatAgesTimeout while it queries the leader.
@@ -76,7 +75,6 @@ func (s *Server) takeSample() *planeSample {
 		routing:     sync.OnceValue(s.routingReport),
 		limits:      sync.OnceValue(dir.LimitUsage),
 	}
-	sample.serverFindings = sync.OnceValue(func() []replica.Finding { return s.checkServers(sample) })
 	sample.storage = sync.OnceValue(func() *storageView { return s.viewStorage(s.Life, heartbeatAgesTimeout, false) })
 	olderReplicas, tooManyTags := dir.OmittedKeys()
 	sample.unindexedKeys = map[string]uint64{"older_replicas": olderReplicas, "too_many_tags": tooManyTags}

@@ -126,7 +126,6 @@ func (s *Server) features() []feature {
 		s.repairFeature(),
 		{routes: s.scanRoutes()},
 		s.prefixStoreFeature(),
-		s.serverCheckFeature(),
 		limitFeature(),
 		{metrics: s.hitRateMetrics()},
 	}

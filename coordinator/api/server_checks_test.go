@@ -2,7 +2,6 @@ package api
 
 import (
 	"encoding/json"
-	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -75,11 +74,6 @@ func TestServerCheck_SeparatesProblemsFromNotices(t *testing.T) {
 			t.Errorf("%s: got %q, want %q", tt.name, got, tt.want)
 			continue
 		}
-		for _, f := range findings {
-			if f.Urgent && !slices.Contains(serverProblemCodes, f.Code) {
-				t.Errorf("%s: got the problem %s, want it in serverProblemCodes", tt.name, f.Code)
-			}
-		}
 		for _, want := range tt.wantAdvice {
 			if !strings.Contains(findings[0].Advice, want) {
 				t.Errorf("%s: got the advice %q, want %q in it", tt.name, findings[0].Advice, want)
@@ -137,7 +131,7 @@ func TestFindings_AppearInBothStatusEndpointsAndInTheMetrics(t *testing.T) {
 			if err := json.Unmarshal(r.send(t, "GET", path, "").Body.Bytes(), &status); err != nil {
 				t.Fatal(err)
 			}
-			const want = "http_port_unreachable! no_token_ids! few_replicas no_router"
+			const want = "http_port_unreachable! no_token_ids! few_replicas format_level_held no_router"
 			if got := findingCodes(status.Problems); got != want || status.Routing.KVEvents == nil {
 				t.Errorf("%s: got %q and %+v, want %q and a summary of the KV events", path, got, status.Routing, want)
 			}
@@ -146,9 +140,16 @@ func TestFindings_AppearInBothStatusEndpointsAndInTheMetrics(t *testing.T) {
 			t.Errorf("attention: got %q, want the two problems of mp-1", got)
 		}
 		metrics := r.send(t, "GET", "/metrics", "").Body.String()
-		for code, count := range map[string]int{codePortUnreachable: 1, codeNoTokenIDs: 1, codeHashMismatch: 0} {
-			line := fmt.Sprintf("kvctrl_coordinator_server_problems{code=%q} %d\n", code, count)
-			if !strings.Contains(metrics, line) {
+		for _, line := range []string{
+			`kvctrl_problems{code="http_port_unreachable",severity="problem"} 1`,
+			`kvctrl_problems{code="few_replicas",severity="notice"} 1`,
+			`kvctrl_problems{code="same_id",severity="problem"} 0`,
+			`kvctrl_coordinator_server_problems{code="http_port_unreachable"} 1`,
+			`kvctrl_coordinator_server_problems{code="no_token_ids"} 1`,
+			`kvctrl_coordinator_server_problems{code="hash_mismatch"} 0`,
+			`kvctrl_routing_problems{code="no_router"} 0`,
+		} {
+			if !strings.Contains(metrics, line+"\n") {
 				t.Errorf("got metrics without the line %q, want it", line)
 			}
 		}

@@ -9,6 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/problem"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -33,7 +34,7 @@ type statusResponse struct {
 	// kvctrl's sections.
 	Outbox         outboxStatus         `json:"outbox"`
 	Repairs        repairStatus         `json:"healing"`
-	ServerProblems []serverProblem      `json:"attention"` // one entry for each MP server and problem
+	ServerProblems []attentionEntry     `json:"attention"` // one entry for each MP server and problem
 	Problems       []replica.Problem    `json:"problems"`  // the same list as in GET /admin/status
 	Routing        replica.Routing      `json:"routing"`
 	VLLMEngines    []replica.VLLMEngine `json:"vllm_engines"`
@@ -44,7 +45,7 @@ type statusResponse struct {
 func (s *Server) handleStatus(w http.ResponseWriter, r *http.Request) error {
 	sample := s.takeSample()
 	loops := mapValues(sample.loops, func(loop *loopstats.Loop) loopStatus { return newLoopStatus(loop, s.opts.Now()) })
-	replicaStatus := s.FullStatus(r.Context())
+	replicaStatus, findings := s.StatusAndFindings(r.Context())
 	return s.WriteJSON(w, http.StatusOK, statusResponse{
 		Source:    newEventSourceStatus(sample.kafka),
 		Ingest:    newIngestStatus(sample),
@@ -59,12 +60,36 @@ func (s *Server) handleStatus(w http.ResponseWriter, r *http.Request) error {
 		EventLoop:      map[string]float64{"blocked_seconds": 0},
 		Outbox:         outboxStatus{Figures: sample.outbox, WaitingSeconds: sample.outbox.Waiting.Seconds()},
 		Repairs:        newRepairStatus(sample),
-		ServerProblems: append(s.serverProblems(sample), sample.urgentFindings()...),
+		ServerProblems: attentionEntries(findings),
 		Problems:       replicaStatus.Problems,
 		Routing:        sample.routing().Summary,
 		VLLMEngines:    append([]replica.VLLMEngine{}, sample.routing().Engines...),
 		Raft:           replicaStatus.Status,
 	})
+}
+
+// attentionEntry is a finding in the attention section of GET /status.
+type attentionEntry struct {
+	ID string `json:"instance_id"`
+	replica.Reason
+}
+
+// attentionEntries returns the findings that need an action on one MP server. The result is never nil.
+func attentionEntries(findings []replica.Finding) []attentionEntry {
+	entries := []attentionEntry{}
+	for _, f := range findings {
+		t := problem.Lookup(f.Code)
+		if t == nil || f.Kind != problem.Server {
+			continue
+		}
+		isMisconfigured := t.Area == problem.ServerSettings && f.Urgent
+		// Other sections of the response have the heartbeats and the incomplete indexes.
+		isUnhealthy := t.Area == problem.ServerHealth && t != problem.Silent && t != problem.Incomplete
+		if isMisconfigured || isUnhealthy {
+			entries = append(entries, attentionEntry{ID: f.Name, Reason: f.Reason})
+		}
+	}
+	return entries
 }
 
 // ingestStatus is the ingest section of GET /status. It counts the cache event batches by result.

@@ -177,10 +177,6 @@ func (s *Server) storageFeature() feature {
 				func(a l2policy.Amount) int64 { return a.Keys }),
 			s.evictionMetric("kvctrl_coordinator_pool_evicted_bytes_total", "Bytes",
 				func(a l2policy.Amount) int64 { return a.Bytes }),
-			gaugeVec("kvctrl_coordinator_storage_problems", "code",
-				"Number of L2 pools, MP servers or replicas with each storage problem that kvctrld status reports. "+
-					"Notices are not counted.",
-				func(sample *planeSample) map[string]int { return s.countStorageProblems(sample.storage()) }),
 		},
 	}
 }

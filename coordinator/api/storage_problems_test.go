@@ -1,6 +1,7 @@
 package api
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -19,12 +20,14 @@ func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
 		disk   topology.Attachment
 		want   string // the code of the only urgent problem
 	}{
-		"one disk":                   {"--l2-limit 1GiB", topology.Attachment{Count: 1}, ""},
-		"two disks":                  {"--l2-limit 1GiB", topology.Attachment{Count: 2}, codePoolUnmanaged},
-		"two disks without a limit":  {"no limits", topology.Attachment{Count: 2}, ""},
-		"undeclared sharing":         {"--l2-limit 1GiB", topology.Attachment{SharesWith: "mp-2"}, codePoolOverlap},
+		"one disk":                  {"--l2-limit 1GiB", topology.Attachment{Count: 1}, ""},
+		"two disks":                 {"--l2-limit 1GiB", topology.Attachment{Count: 2}, "pool_unmanaged"},
+		"two disks without a limit": {"no limits", topology.Attachment{Count: 2}, ""},
+		"undeclared sharing": {"--l2-limit 1GiB", topology.Attachment{SharesWith: "mp-2"},
+			"pool_shared_undeclared"},
 		"sharing with a gone server": {"--l2-limit 1GiB", topology.Attachment{SharesWith: "mp-3"}, ""},
-		"limit for another adapter":  {"--l2-limit 5 --l2-limit fs_native=1GiB", topology.Attachment{}, codeLimitHeld},
+		"limit for another adapter": {"--l2-limit 5 --l2-limit fs_native=1GiB", topology.Attachment{},
+			"pool_limit_held"},
 	} {
 		eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse(tt.limits))}
 		withCluster(t, replicas{level: registry.Level6, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
@@ -41,10 +44,14 @@ func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
 				sequence(8), 4, 1, 1)
 
 			view := r.api.viewStorage(t.Context(), time.Second, false)
-			for code, count := range r.api.countStorageProblems(view) {
-				if (count > 0) != (code == tt.want) {
-					t.Errorf("%s: got %d problems with the code %s", name, count, code)
-				}
+			metrics := r.send(t, "GET", "/metrics", "").Body.String()
+			raised := regexp.MustCompile(`_storage_problems\{code="(\w+)"\} [1-9]`).FindAllStringSubmatch(metrics, -1)
+			var codes []string
+			for _, match := range raised {
+				codes = append(codes, match[1])
+			}
+			if got := strings.Join(codes, " "); got != tt.want {
+				t.Errorf("%s: got the problems %q, want %q", name, got, tt.want)
 			}
 			body := r.send(t, "GET", "/storage", "").Body.String()
 			if !strings.Contains(body, tt.want) || !strings.Contains(body, `["mp-1"],"locations":["/cache"]`) {

@@ -1,16 +1,16 @@
 package api
 
 import (
-	"fmt"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/problem"
 )
 
-// codeVanished is the problem code and the state of an MP server that has expired without deregistering or being
-// drained, and has not been replaced.
+// codeVanished is the state of an MP server that has expired without deregistering or being drained, and has
+// not been replaced.
 const codeVanished = "vanished"
 
 // sinceLastSeen returns the time since the last heartbeat of a vanished MP server.
@@ -30,17 +30,10 @@ func vanishedByID(dir *directory.Directory, usages map[string]*Usage) map[string
 	return records
 }
 
-// vanishedProblems returns a problem for each vanished MP server.
-func (s *Server) vanishedProblems(records []vanished.Server) (problems []serverProblem) {
+// addVanishedServers adds a problem for each vanished MP server.
+func (s *Server) addVanishedServers(records []vanished.Server, problems *replica.Problems) {
 	for _, record := range records {
-		age := replica.Ago(s.sinceLastSeen(record))
-		problems = append(problems, serverProblem{
-			ID:     record.ID,
-			Code:   codeVanished,
-			Detail: fmt.Sprintf("expired without deregistering, last seen %s ago at %s", age, record.Address),
-			Advice: "check whether the server has crashed or lost its network, and restart or replace it; if it is " +
-				"permanently gone, run kvctrld forget NAME",
-		})
+		problems.AddFinding(problem.Vanished.Newf("expired without deregistering, last seen %s ago at %s",
+			replica.Ago(s.sinceLastSeen(record)), record.Address).Of(problem.Server, record.ID))
 	}
-	return problems
 }

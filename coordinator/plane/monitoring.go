@@ -2,9 +2,11 @@ package plane
 
 import (
 	"context"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/coordinator/internal/hitrate"
 	"github.com/kvctrl/kvctrl/internal/routehealth"
@@ -42,6 +44,15 @@ func (p *plane) addHitMeter() {
 	p.parts.PeerHandlers[hitrate.PeerPrefix] = p.hitMeter.PeerHandler()
 	p.serve(p.hitMeter.Follow)
 	p.lead(cluster.LeaderTask{Name: "hit rate", Run: p.hitMeter.Lead})
+}
+
+// Models implements wiring.Plane.
+func (p *plane) Models() []string {
+	models := slices.Clone(p.opts.Directory.Chunks().Models())
+	for _, engine := range attached.Engines(p.opts.Directory.Attached()) {
+		models = append(models, engine.Model)
+	}
+	return models
 }
 
 // ServersInUse implements wiring.Plane.

@@ -2,7 +2,6 @@ package replica
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -11,37 +10,30 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/problem"
 	"github.com/kvctrl/kvctrl/internal/statecheck"
 )
 
 // This file reports the replicas that have diverged, cannot serve, or make no progress.
 
-const divergenceRunbook = "docs/runbook.md#kvctrlstatediverged"
-
 // addHealthProblems adds the problems in the members' health, which is keyed by node ID.
 func addHealthProblems(st *Status, health map[string]statecheck.Health, problems *Problems) {
-	var subject string // the node ID of the replica that the next problem is about
-	add := func(urgent bool, code, advice, format string, args ...any) {
-		reason := Reason{Code: code, Detail: fmt.Sprintf(format, args...), Advice: advice}
-		problems.Add(Problem{Reason: reason, Urgent: urgent, Node: subject})
-	}
 	var dispute *statecheck.Dispute
 	checksWanted := slices.ContainsFunc(st.Nodes, func(n cluster.NodeStatus) bool { return health[n.NodeID].ChecksOn })
 	for _, n := range st.Nodes {
 		h, name := health[n.NodeID], displayName(n)
-		subject = n.NodeID
+		add := func(f Finding) { problems.AddFinding(f.On(n.NodeID)) }
 		if n.NodeID == st.Leader.NodeID && h.ChecksOff && checksWanted {
-			add(false, "checks_disabled", "upgrade that replica, or give it a --consistency-check-interval above 0",
-				"the replicas do not compare their states while replica %s leads", name)
+			add(problem.ChecksDisabled.Newf("the replicas do not compare their states while replica %s leads", name))
 		}
 		dispute = cmp.Or(dispute, h.Dispute)
 		if d := h.Repaired; d != nil {
-			advice := "find out why (" + divergenceRunbook + ")"
-			if d.Saved != "" {
-				advice += "; its previous state is in " + d.Saved
-			}
-			add(false, "replica_repaired", advice, "replica %s had diverged at log index %d, and was repaired at %s",
+			repaired := problem.ReplicaRepaired.Newf("replica %s had diverged at log index %d, and was repaired at %s",
 				name, d.Index, d.RepairedAt.Format(time.RFC3339))
+			if d.Saved != "" {
+				repaired.Advice += "; its previous state is in " + d.Saved
+			}
+			add(repaired)
 		}
 		switch {
 		case h.Diverged != nil:
@@ -49,33 +41,30 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 			if h.Diverged.Obstacle != "" {
 				detail = "it serves no requests, and cannot repair itself: " + h.Diverged.Obstacle
 			}
-			add(true, "replica_diverged", "see "+divergenceRunbook,
-				"replica %s has diverged from the majority at log index %d; %s", name, h.Diverged.Index, detail)
+			add(problem.ReplicaDiverged.Newf("replica %s has diverged from the majority at log index %d; %s",
+				name, h.Diverged.Index, detail))
 		case len(h.Rivals) > 0:
-			add(true, "logs_conflict", "start all voters; if volumes were restored, see "+
-				"docs/backup.md#recovering-from-volume-snapshots",
-				"replica %s refuses %s as the leader, because their logs have diverged", name, List(h.Rivals))
+			add(problem.LogsConflict.Newf("replica %s refuses %s as the leader, because their logs have diverged",
+				name, List(h.Rivals)))
 		case st.Leader.NodeID == "" && h.AwaitedVoter != "":
-			add(true, "awaiting_voter", "start that voter, or restart this replica if that voter is lost",
-				"replica %s votes only for a leader that has the newer entries of %s", name, h.AwaitedVoter)
+			add(problem.AwaitingVoter.Newf("replica %s votes only for a leader that has the newer entries of %s",
+				name, h.AwaitedVoter))
 		case st.Leader.NodeID == "" || n.DiskSlow || n.Reachable != nil && !*n.Reachable:
 			// Another problem already names the cause.
 		case h.Stalled > 0:
-			add(true, "replica_stalled", "read its log, and restart it if it does not recover",
-				"replica %s has applied none of its pending entries for %s", name, Ago(h.Stalled))
+			add(problem.ReplicaStalled.Newf("replica %s has applied none of its pending entries for %s",
+				name, Ago(h.Stalled)))
 		case h.NotServing != "":
-			add(true, "replica_not_serving", "read its log, and check its disk and its network",
-				"replica %s turns its clients away: %s", name, h.NotServing)
+			add(problem.ReplicaNotServing.Newf("replica %s turns its clients away: %s", name, h.NotServing))
 		case h.Silent > 0:
-			add(true, "replica_unobserved", "check that all replicas can reach each other's peer ports",
-				"replica %s has not reported its health to this replica for %s", name, Ago(h.Silent))
+			add(problem.ReplicaUnobserved.Newf("replica %s has not reported its health to this replica for %s",
+				name, Ago(h.Silent)))
 		}
 	}
-	if subject = ""; dispute != nil {
-		add(true, "state_disputed", "start any missing replica with its data. Otherwise, take a backup from the "+
-			"replica that you trust, and restore it with --replace ("+divergenceRunbook+")",
+	if dispute != nil {
+		problems.AddFinding(problem.StateDisputed.Newf(
 			"the replicas have diverged at log index %d, and no majority agrees (%s); deletes are paused",
-			dispute.Index, describeGroups(dispute.Groups, st.Nodes))
+			dispute.Index, describeGroups(dispute.Groups, st.Nodes)))
 	}
 }
 

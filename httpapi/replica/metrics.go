@@ -43,6 +43,7 @@ func (s *Server) initMetrics() {
 	s.Metrics.MustRegister(collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), s.Counts,
 		scrape.New(s.takeSample, httpMetrics(), raftMetrics(), vitalsMetrics(), consistencyMetrics()))
+	s.Metrics.MustRegister(s.problemMetrics())
 	s.Metrics.MustRegister(s.opts.Metrics...)
 	// client_golang's process_start_time_seconds is missing where /proc/stat is hidden, as in
 	// services that see only their own processes.

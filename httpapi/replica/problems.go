@@ -7,14 +7,12 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/problem"
 )
 
 // Reason is one finding of a diagnosis: what was observed, and what to do about it.
-type Reason struct {
-	Code   string `json:"code"`
-	Detail string `json:"detail"`
-	Advice string `json:"advice"`
-}
+type Reason = problem.Reason
 
 // Reasons are the findings of a diagnosis, the most certain first.
 type Reasons []Reason
@@ -26,49 +24,64 @@ func (r *Reasons) Add(code, advice, format string, args ...any) {
 
 // Problem is an unhealthy condition of the cluster or the fleet, with a remedy. The web UI and kvctrld status
 // display the problems in Status.
-type Problem struct {
-	Reason
-	Urgent bool `json:"urgent"` // false for a notice: a condition that clears by itself or was chosen
-	// Node is the ID of the replica that has the problem, or "" if it concerns the cluster or the fleet. Other replicas
-	// may not know of it.
-	Node string `json:"node_id,omitempty"`
-}
+type Problem = problem.Problem
+
+// Finding is a problem or a notice, with its subject.
+type Finding = problem.Finding
 
 // Problems collects the problems of one status response, and merges those that several instances share.
-type Problems struct{ groups []problemGroup }
+type Problems struct{ findings []Finding }
+
+// AddFinding adds a finding. Findings of the same kind with the same code and advice are listed as one. If a problem
+// has only one subject, NAME in its advice is replaced by that subject's name.
+func (p *Problems) AddFinding(f Finding) { p.findings = append(p.findings, f) }
+
+// Add adds a problem that is listed as it is and never merged.
+func (p *Problems) Add(problem Problem) { p.AddFinding(Finding{Problem: problem}) }
+
+// Of adds a problem of one named instance of a kind, such as "engine".
+func (p *Problems) Of(kind, name string, problem Problem) {
+	p.AddFinding(Finding{Problem: problem, Kind: kind, Name: name})
+}
 
 // problemGroup is one problem together with the instances that have it.
 type problemGroup struct {
 	Problem          // as reported for the first instance
-	kind    string   // type of the instances, such as "engine"; "" for a problem from Add
+	kind    string   // type of the instances, such as "engine"; "" for a problem without a subject
 	names   []string // names of the instances
 	details []string // the Detail that each instance reported
 }
 
-// Add adds a problem that is listed as it is and never merged.
-func (p *Problems) Add(problem Problem) { p.groups = append(p.groups, problemGroup{Problem: problem}) }
-
-// Of adds a problem of one named instance of a kind, such as "engine". Matching problems of the same kind are
-// merged. If a problem has only one instance, NAME in its advice is replaced by that instance's name.
-func (p *Problems) Of(kind, name string, problem Problem) {
-	i := slices.IndexFunc(p.groups,
-		func(s problemGroup) bool {
-			return s.kind == kind && s.Code == problem.Code && s.Advice == problem.Advice && s.Urgent == problem.Urgent
-		})
-	if i < 0 {
-		i = len(p.groups)
-		p.groups = append(p.groups, problemGroup{Problem: problem, kind: kind})
+// groups returns the problems in the order in which each was first added.
+func (p *Problems) groups() []*problemGroup {
+	type key struct {
+		kind, code, advice string
+		urgent             bool
 	}
-	group := &p.groups[i]
-	group.names = append(group.names, name)
-	group.details = append(group.details, problem.Detail)
+	var all []*problemGroup
+	byKey := map[key]*problemGroup{}
+	for _, f := range p.findings {
+		if f.Kind == "" {
+			all = append(all, &problemGroup{Problem: f.Problem})
+			continue
+		}
+		k := key{f.Kind, f.Code, f.Advice, f.Urgent}
+		group := byKey[k]
+		if group == nil {
+			group = &problemGroup{Problem: f.Problem, kind: f.Kind}
+			all, byKey[k] = append(all, group), group
+		}
+		group.names = append(group.names, f.Name)
+		group.details = append(group.details, f.Detail)
+	}
+	return all
 }
 
 // List returns the problems, urgent ones first.
 func (p *Problems) List() []Problem {
-	all := make([]Problem, len(p.groups))
-	for i, group := range p.groups {
-		all[i] = group.merged()
+	all := []Problem{}
+	for _, group := range p.groups() {
+		all = append(all, group.merged())
 	}
 	slices.SortStableFunc(all, urgentFirst)
 	return all

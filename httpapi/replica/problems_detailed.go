@@ -29,8 +29,9 @@ type subject struct {
 
 // detailed returns the problems with their subjects, in the order in which they were added.
 func (p *Problems) detailed() []detailedProblem {
-	all := make([]detailedProblem, len(p.groups))
-	for i, group := range p.groups {
+	groups := p.groups()
+	all := make([]detailedProblem, len(groups))
+	for i, group := range groups {
 		all[i] = detailedProblem{Problem: group.merged(), Kind: group.kind}
 		for k, name := range group.names {
 			all[i].SubjectDetail = group.Detail

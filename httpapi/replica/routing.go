@@ -37,23 +37,6 @@ type VLLMEngine struct {
 	Error     string `json:"error,omitempty"`       // why the events cannot be read
 }
 
-// Finding is a problem or a notice, with its subject.
-type Finding struct {
-	Problem
-	// Kind and Name identify the subject, such as "MP server" and its ID. Both are empty if the finding has no
-	// single subject.
-	Kind, Name string
-}
-
-// AddFinding adds a finding. Findings of the same kind with the same code and advice are listed as one.
-func (p *Problems) AddFinding(f Finding) {
-	if f.Kind == "" {
-		p.Add(f.Problem)
-		return
-	}
-	p.Of(f.Kind, f.Name, f.Problem)
-}
-
 // RoutingReport is the health of the path from the caches to the routers.
 type RoutingReport struct {
 	Summary  Routing

@@ -5,6 +5,7 @@ import (
 	"net"
 	"net/http"
 	"strconv"
+	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -78,7 +79,10 @@ const (
 )
 
 // Planes connects the servers of one process, so that the status of each server covers all planes.
-type Planes struct{ reporters []planeReporter }
+type Planes struct {
+	reporters []planeReporter
+	watch     problemWatch
+}
 
 // planeReporter contributes one plane's port, counts and problems to the status.
 type planeReporter struct {
@@ -138,29 +142,51 @@ func (s *Server) adminStatus(w http.ResponseWriter, r *http.Request) error {
 
 // FullStatus returns the status of the cluster and of all planes, with the problems and notices.
 func (s *Server) FullStatus(ctx context.Context) Status {
+	st, _ := s.StatusAndFindings(ctx)
+	return st
+}
+
+// StatusAndFindings is like FullStatus, and also returns the problems and notices with one entry for each subject. The
+// caller must not change them.
+func (s *Server) StatusAndFindings(ctx context.Context) (Status, []Finding) {
 	st, problems := s.statusAndProblems(ctx)
 	st.Problems = problems.List()
-	return st
+	return st, problems.findings
 }
 
 // statusAndProblems returns the status without its list of problems, and the problems separately.
 func (s *Server) statusAndProblems(ctx context.Context) (Status, *Problems) {
+	st, ofCluster := s.checkCluster()
+	ofFleet := s.checkFleet(ctx, &st)
+	return st, &Problems{findings: append(ofCluster, ofFleet...)}
+}
+
+// checkCluster returns the status of the cluster without the planes, and its problems.
+func (s *Server) checkCluster() (Status, []Finding) {
 	clusterStatus, me := s.Status()
 	st := Status{Status: clusterStatus, Whoami: me, Plane: s.plane}
-	problems := &Problems{}
+	var problems Problems
+	s.addClusterProblems(&st, &problems)
+	return st, s.opts.Planes.watch.cluster.Lasting(problems.findings, time.Now())
+}
+
+// checkFleet adds all planes to a status, and returns their problems.
+func (s *Server) checkFleet(ctx context.Context, st *Status) []Finding {
+	var problems Problems
 	_, startingErr := s.opts.Node.Read(ctx, cluster.Read{})
-	s.addClusterProblems(&st, problems)
 	for _, p := range s.opts.Planes.reporters {
-		to := problems
-		if startingErr != nil { // A partly restored state would produce false problems, so discard them.
-			to = &Problems{}
-		}
-		p.describe(&st, to)
+		p.describe(st, &problems)
 		if p.plane == Engines {
 			st.Ports.Engines = p.port()
 		} else {
 			st.Ports.Servers = p.port()
 		}
 	}
-	return st, problems
+	if startingErr != nil { // A partly restored state would produce false problems, so discard them.
+		return nil
+	}
+	watch, now := &s.opts.Planes.watch, time.Now()
+	findings := watch.fleet.Lasting(problems.findings, now)
+	watch.latest.Store(&fleetCheck{findings: findings, at: now, size: st.Servers + st.Workers})
+	return findings
 }

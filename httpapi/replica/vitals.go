@@ -6,31 +6,26 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/problem"
 )
 
 // This file reports the clocks and disks of the replicas.
 
 // addVitalsProblems adds the problems of the replicas' clocks and disks.
 func addVitalsProblems(nodes []cluster.NodeStatus, problems *Problems) {
-	add := func(urgent bool, code, advice, format string, args ...any) {
-		reason := Reason{Code: code, Detail: fmt.Sprintf(format, args...), Advice: advice}
-		problems.Add(Problem{Reason: reason, Urgent: urgent})
-	}
 	for _, n := range nodes {
 		switch {
 		case n.ClockSkewed && n.ClockOffsetMS != nil:
-			advice := "correct the time synchronization of its machine; cluster time follows the majority of the " +
-				"replicas (docs/runbook.md#kvctrlclockskew)"
-			if len(nodes) == 1 {
-				advice = "if the clock is wrong, correct it before you restart the replica; cluster time follows " +
-					"it at a restart or an hour after the jump, and leases that are over by that clock then end"
-			}
-			add(true, "clock_skew", advice, "the clock of replica %s is %s cluster time",
+			skew := problem.ClockSkew.Newf("the clock of replica %s is %s cluster time",
 				displayName(n), signedDuration(*n.ClockOffsetMS, "%s ahead of", "%s behind"))
+			if len(nodes) == 1 {
+				skew.Advice = "if the clock is wrong, correct it before you restart the replica; cluster time " +
+					"follows it at a restart or an hour after the jump, and leases that are over by that clock then end"
+			}
+			problems.AddFinding(skew)
 		case n.ClockJumpMS != 0:
-			add(false, "clock_jumped", "no action needed if the clock was corrected or the machine was suspended",
-				"the clock of replica %s recently jumped %s",
-				displayName(n), signedDuration(n.ClockJumpMS, "forward by %s", "back by %s"))
+			problems.AddFinding(problem.ClockJumped.Newf("the clock of replica %s recently jumped %s",
+				displayName(n), signedDuration(n.ClockJumpMS, "forward by %s", "back by %s")))
 		}
 		if n.DiskSlow {
 			detail := "replica " + displayName(n) + " has a slow disk"
@@ -40,8 +35,7 @@ func addVitalsProblems(nodes []cluster.NodeStatus, problems *Problems) {
 			if n.Role == "leader" {
 				detail += ", and all writes wait for it while it leads"
 			}
-			add(true, "disk_slow", "check the volume's I/O limits and what else uses it, or move the replica to a "+
-				"faster disk (docs/runbook.md#kvctrldiskslow)", "%s", detail)
+			problems.AddFinding(problem.DiskSlow.New(detail))
 		}
 	}
 }

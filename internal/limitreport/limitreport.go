@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
+	"github.com/kvctrl/kvctrl/internal/problem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 )
 
@@ -41,11 +42,7 @@ func AddProblems(all []limits.Usage, problems *replica.Problems) {
 		if strings.HasSuffix(u.Name, "_bytes") {
 			amount = fmt.Sprintf("%s of %s for %s", bytesize.Format(u.Used), bytesize.Format(u.Max), u.Subject)
 		}
-		problems.Add(replica.Problem{Urgent: true, Reason: replica.Reason{
-			Code: "limit_nearly_reached",
-			Detail: fmt.Sprintf("the limit %s is %d%% used (%s); at the limit, %s",
-				u.Name, u.Used*100/u.Max, amount, u.Effect),
-			Advice: u.Advice,
-		}})
+		problems.AddFinding(problem.LimitNearlyReached.Newf("the limit %s is %d%% used (%s); at the limit, %s",
+			u.Name, u.Used*100/u.Max, amount, u.Effect).WithAdvice(u.Advice))
 	}
 }

@@ -10,17 +10,15 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
+	"github.com/kvctrl/kvctrl/internal/problem"
 )
 
 // This file compares the models section of the pod map with the names that MP servers, engines and routers use. An
 // entry for a model that is not deployed yet looks much like a wrong one, so only a reversed entry or a near miss is a
 // problem.
 
-const modelEntryAdvice = "each entry under models in the pod map maps LMCache's name to the name in requests; " +
-	"GET /directory/models lists the stored names"
-
-// modelConditions returns the entries of the pod map's models sections that match nothing.
-func (o *observation) modelConditions() []condition {
+// checkModels finds the entries of the pod map's models sections that match nothing.
+func (o *observation) checkModels() (all []problem.Finding) {
 	if o.podMap == nil {
 		return nil
 	}
@@ -35,16 +33,14 @@ func (o *observation) modelConditions() []condition {
 		return name == "" || slices.ContainsFunc(o.podMap.StoredNames(name), o.isStored)
 	})
 
-	var all []condition
 	for _, stored := range slices.Sorted(maps.Keys(entries)) {
 		for _, request := range entries[stored] {
-			c, found := checkStoredName(stored, request, unnamed)
+			f, found := checkStoredName(stored, request, unnamed)
 			if o.isStored(stored) {
-				c, found = checkRequestName(request, unserved)
+				f, found = checkRequestName(request, unserved)
 			}
 			if found {
-				c.Code, c.Advice, c.kind, c.name = codeModelMismatch, modelEntryAdvice, "pod map entry", stored
-				all = append(all, c)
+				all = append(all, f.Of(problem.PodMapEntry, stored))
 			}
 		}
 	}
@@ -54,33 +50,29 @@ func (o *observation) modelConditions() []condition {
 func (o *observation) isStored(model string) bool { return slices.Contains(o.storedModels, model) }
 
 // checkStoredName explains an entry under whose stored name nothing is stored, if other stored models lack an entry.
-func checkStoredName(stored, request string, unnamed []string) (c condition, found bool) {
+func checkStoredName(stored, request string, unnamed []string) (f problem.Finding, found bool) {
 	similar, isTypo := nearMiss(stored, unnamed)
 	switch {
 	case len(unnamed) == 0:
-		return c, false
+		return f, false
 	case slices.Contains(unnamed, request):
-		return mismatch(problemIfLasting, "the entry seems to be reversed: MP servers store chunks under %q, so "+
-			"routers that ask for %q find nothing", request, stored), true
+		return problem.ModelNameMismatch.Newf("the entry seems to be reversed: MP servers store chunks under %q, "+
+			"so routers that ask for %q find nothing", request, stored), true
 	case isTypo:
-		return mismatch(problemIfLasting, "MP servers store no chunks under this name, but under %q, so routers "+
-			"that ask for %q find nothing", similar, request), true
+		return problem.ModelNameMismatch.Newf("MP servers store no chunks under this name, but under %q, so "+
+			"routers that ask for %q find nothing", similar, request), true
 	}
-	return mismatch(notice, "nothing is stored under this name, which is normal if the model is not deployed yet; "+
-		"stored without an entry: %s", quoteAll(unnamed)), true
+	return problem.ModelNameMismatch.Newf("nothing is stored under this name, which is normal if the model is not "+
+		"deployed yet; stored without an entry: %s", quoteAll(unnamed)).NoticeIf(true), true
 }
 
 // checkRequestName explains an entry for a stored model, if routers or engines use names that lead to no chunks.
-func checkRequestName(request string, unserved []string) (c condition, found bool) {
+func checkRequestName(request string, unserved []string) (f problem.Finding, found bool) {
 	if similar, isTypo := nearMiss(request, unserved); isTypo {
-		return mismatch(problemIfLasting, "the request name is %q, but routers or engines use %q, which finds nothing",
-			request, similar), true
+		return problem.ModelNameMismatch.Newf(
+			"the request name is %q, but routers or engines use %q, which finds nothing", request, similar), true
 	}
-	return c, false
-}
-
-func mismatch(level severity, format string, args ...any) condition {
-	return condition{severity: level, Reason: replica.Reason{Detail: fmt.Sprintf(format, args...)}}
+	return f, false
 }
 
 // nearMiss returns the candidate that is probably meant by name: it differs in case, in its directory or organization,

@@ -1,21 +1,16 @@
 // Package routehealth checks the path from the caches to the routers: the pod map, the KV events that kvctrl receives
-// from vLLM engines, and the KV events that kvctrl publishes. It reports what is broken as problems and notices for
-// kvctrld status, and as metrics.
+// from vLLM engines, and the KV events that kvctrl publishes. It reports what is broken as problems and notices.
 //
 // Callers: cmd/kvctrld/internal/app.
 package routehealth
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"sync"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/routers/engines"
@@ -23,14 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/routers/publish"
 )
 
-const (
-	checkInterval = 2 * time.Second
-	// gracePeriod is how long a condition that a restart or a failover also causes stays a notice. It covers the
-	// longest reconnect backoff, and the 5 s for which llm-d closes its socket after a publisher disconnects.
-	gracePeriod = 10 * time.Second
-	// probeGracePeriod replaces gracePeriod for a condition that depends on a server's status, a minute old at worst.
-	probeGracePeriod = 2 * time.Minute
-)
+const checkInterval = 2 * time.Second
 
 // Server is a registered MP server.
 type Server struct {
@@ -52,8 +40,8 @@ type Options struct {
 	Engines *engines.Engines
 	Cluster leaderrpc.Members
 	Servers func() []Server
-	// StoredModels returns the names under which MP servers store chunks, and UnknownModels the names in recent
-	// lookups that match none of them.
+	// StoredModels returns the names under which MP servers store chunks, or will once their engines get requests.
+	// UnknownModels returns the names in recent lookups that match no stored chunks.
 	StoredModels, UnknownModels func() []string
 }
 
@@ -64,14 +52,11 @@ type Monitor struct {
 	opts Options
 
 	mu         sync.Mutex
-	peers      peerRouters // from the last poll
-	firstSeen  map[conditionKey]time.Time
+	peers      peerRouters           // from the last poll
 	podHistory map[string]podHistory // by server ID
 }
 
-type conditionKey struct{ code, name string }
-
-// New returns a Monitor. Serve must run for it to see other replicas and to tell how long a condition has lasted.
+// New returns a Monitor. Serve must run for it to see other replicas and to notice pods that leave.
 func New(o Options) *Monitor { return &Monitor{opts: o} }
 
 // Serve checks the routing path periodically until ctx ends.
@@ -96,7 +81,7 @@ func (m *Monitor) Report() replica.RoutingReport {
 	return replica.RoutingReport{
 		Summary:  current.summary(),
 		Engines:  current.vllmEngines(),
-		Findings: m.classify(current.conditions(), time.Now()),
+		Findings: current.findings(),
 	}
 }
 
@@ -108,7 +93,7 @@ func (m *Monitor) observe() *observation {
 		o.podMap = m.opts.Pods.Current()
 		o.servers = m.opts.Servers()
 		o.departed = m.trackDepartures(o.podMap, o.servers, time.Now())
-		o.storedModels = slices.Sorted(slices.Values(m.opts.StoredModels()))
+		o.storedModels = slices.Compact(slices.Sorted(slices.Values(m.opts.StoredModels())))
 		o.unknownModels = m.opts.UnknownModels()
 	}
 	if m.opts.Publisher != nil {
@@ -122,51 +107,4 @@ func (m *Monitor) observe() *observation {
 		o.engineBlocks = m.opts.Engines.Stats().Blocks
 	}
 	return o
-}
-
-// classify turns conditions into problems and notices, and records when each was first seen. The caller holds mu.
-func (m *Monitor) classify(conditions []condition, now time.Time) []replica.Finding {
-	firstSeen := map[conditionKey]time.Time{}
-	findings := make([]replica.Finding, 0, len(conditions))
-	for _, c := range conditions {
-		urgent := c.severity == problem
-		if c.severity == problemIfLasting {
-			key := conditionKey{code: c.Code, name: c.name}
-			since, seen := m.firstSeen[key]
-			if !seen {
-				since = now
-			}
-			firstSeen[key] = since
-			urgent = now.Sub(since) >= cmp.Or(c.grace, gracePeriod)
-		}
-		findings = append(findings, replica.Finding{
-			Problem: replica.Problem{Reason: c.Reason, Urgent: urgent},
-			Kind:    c.kind,
-			Name:    c.name,
-		})
-	}
-	m.firstSeen = firstSeen
-	return findings
-}
-
-// Metrics returns the collector of kvctrl_routing_problems.
-func (m *Monitor) Metrics() prometheus.Collector {
-	return scrape.New(m.Report, []scrape.Family[replica.RoutingReport]{{
-		Name: "kvctrl_routing_problems",
-		Help: "Number of problems with the pod map, with the KV events of vLLM engines and with the KV events for " +
-			"routers, by the problem code that kvctrld status --json shows. Notices are not counted.",
-		Kind:   scrape.Gauge,
-		Labels: []string{"code"},
-		Values: func(report replica.RoutingReport, emit func(float64, ...string)) {
-			counts := map[string]int{}
-			for _, f := range report.Findings {
-				if f.Urgent {
-					counts[f.Code]++
-				}
-			}
-			for _, code := range problemCodes {
-				emit(float64(counts[code]), code)
-			}
-		},
-	}})
 }

@@ -39,74 +39,65 @@ func codes(findings []replica.Finding) string {
 	return strings.Join(all, " ")
 }
 
-func TestConditions_BecomeProblemsOnlyIfTheyNeedAnOperator(t *testing.T) {
+func TestFindings_AreProblemsOnlyIfTheyNeedAnOperator(t *testing.T) {
 	refused := map[string]string{"tcp://router:5557": "connection refused"}
 	for _, tt := range []struct {
-		name                 string
-		change               func(*observation)
-		wantFirst, wantLater string
+		name   string
+		change func(*observation)
+		want   string
 	}{
-		{"healthy", func(*observation) {}, "", ""},
-		{"nothing configured", func(o *observation) { *o = observation{} }, "", ""},
-		{"invalid pod map", func(o *observation) { o.podStatus.Fault = "x" }, "pod_map_invalid!", "pod_map_invalid!"},
+		{"healthy", func(*observation) {}, ""},
+		{"nothing configured", func(o *observation) { *o = observation{} }, ""},
+		{"invalid pod map", func(o *observation) { o.podStatus.Fault = "x" }, "pod_map_invalid!"},
 		{"pods never listed", func(o *observation) { o.podStatus.Kubernetes, o.podMap = "403", nil },
-			"pod_list_failed!", "pod_list_failed!"},
+			"pod_list_failed!"},
 		{"pod watch interrupted", func(o *observation) { o.podStatus.Kubernetes = "EOF" },
-			"pod_list_failed", "pod_list_failed!"},
+			"pod_list_failed!"},
 		{"selector matches nothing", func(o *observation) { o.podStatus.EmptySelectors = []string{"app=vlm"} },
-			"no_engine_pods", "no_engine_pods"},
+			"no_engine_pods"},
 		{"events_port without a StatefulSet", func(o *observation) { o.podStatus.Problems = []string{"x"} },
-			"event_port_failed!", "event_port_failed!"},
+			"event_port_failed!"},
 		{"used server without pods", func(o *observation) { o.servers[0].ID = "mp-2" },
-			"server_without_pods", "server_without_pods!"},
+			"server_without_pods!"},
 		{"idle server without pods", func(o *observation) { o.servers[0] = Server{ID: "mp-2"} },
-			"server_without_pods", "server_without_pods"},
-		{"map that only renames models", func(o *observation) { o.podStatus.Pods, o.podMap.Servers = 0, nil }, "", ""},
+			"server_without_pods"},
+		{"map that only renames models", func(o *observation) { o.podStatus.Pods, o.podMap.Servers = 0, nil }, ""},
 		{"invalid engine file", func(o *observation) { o.engineFileError = errors.New("x") },
-			"engine_file_invalid!", "engine_file_invalid!"},
+			"engine_file_invalid!"},
 		{"engine disconnected", func(o *observation) { o.sources[0].Connected = false },
-			"engine_events_unreadable", "engine_events_unreadable!"},
+			"engine_events_unreadable!"},
+		{"engine loads its model", func(o *observation) {
+			o.servers[0].NoEngines, o.sources[0] = true, engines.Source{Pod: engines.Pod{Server: "mp-1"}}
+		}, "engine_events_unreadable"},
+		{"ready pod without an engine", func(o *observation) {
+			o.podStatus.UsesKubernetes, o.servers[0] = true, Server{ID: "mp-1", NoEngines: true}
+		}, "engine_detached!"},
 		{"engine sends garbage", func(o *observation) { o.sources[0].Error = "not msgpack" },
-			"engine_events_unreadable", "engine_events_unreadable!"},
-		{"engine pod deleted", func(o *observation) { o.sources[0] = engines.Source{Departing: true} }, "", ""},
+			"engine_events_unreadable!"},
+		{"engine pod deleted", func(o *observation) { o.sources[0] = engines.Source{Departing: true} }, ""},
 		{"event port in use", func(o *observation) { o.listenErrors = map[string]string{"e:8000": "in use"} },
-			"event_port_failed", "event_port_failed!"},
+			"event_port_failed!"},
 		{"wrong block size", func(o *observation) { o.misalignedChunks = 1 },
-			"block_size_mismatch!", "block_size_mismatch!"},
+			"block_size_mismatch!"},
 		{"router down, seen by the leader", func(o *observation) { o.routers.Errors = refused },
-			"router_unreachable", "router_unreachable!"},
+			"router_unreachable!"},
 		{"router down, seen by a follower", func(o *observation) { o.peers.errors = refused },
-			"router_unreachable", "router_unreachable!"},
-		{"no router", func(o *observation) { o.routers.Inbound = 0 }, "no_router", "no_router!"},
-		{"router on another replica", func(o *observation) { o.routers.Inbound, o.peers.inbound = 0, 1 }, "", ""},
+			"router_unreachable!"},
+		{"no router", func(o *observation) { o.routers.Inbound = 0 }, "no_router!"},
+		{"router on another replica", func(o *observation) { o.routers.Inbound, o.peers.inbound = 0, 1 }, ""},
 		{"router perhaps on a replica that did not respond", func(o *observation) {
 			o.routers.Inbound, o.peers.complete = 0, false
-		}, "no_router", "no_router"},
+		}, "no_router"},
 	} {
 		o := healthy()
 		tt.change(o)
-		m, start := New(Options{}), time.Unix(1, 0)
-		if got := codes(m.classify(o.conditions(), start)); got != tt.wantFirst {
-			t.Errorf("%s, at first: got %q, want %q", tt.name, got, tt.wantFirst)
-		}
-		later := m.classify(o.conditions(), start.Add(gracePeriod))
-		if got := codes(later); got != tt.wantLater {
-			t.Errorf("%s, after the grace period: got %q, want %q", tt.name, got, tt.wantLater)
-		}
-		for _, f := range later {
-			if f.Urgent && !slices.Contains(problemCodes, f.Code) {
-				t.Errorf("%s: got the problem %s, want it in problemCodes", tt.name, f.Code)
-			}
-		}
-
-		m.classify(healthy().conditions(), start.Add(2*gracePeriod))
-		if got := codes(m.classify(o.conditions(), start.Add(3*gracePeriod))); got != tt.wantFirst {
-			t.Errorf("%s, after a recovery: got %q, want %q with a new grace period", tt.name, got, tt.wantFirst)
+		if got := codes(o.findings()); got != tt.want {
+			t.Errorf("%s: got %q, want %q", tt.name, got, tt.want)
 		}
 	}
 }
 
-func TestConditions_WrongModelEntriesAreReported(t *testing.T) {
+func TestFindings_WrongModelEntriesAreReported(t *testing.T) {
 	const path = "/models/Llama-3.1-8B"
 	for _, tt := range []struct {
 		entry         string
@@ -132,22 +123,20 @@ func TestConditions_WrongModelEntriesAreReported(t *testing.T) {
 				t.Fatal(err)
 			}
 			o.storedModels, o.unknownModels = tt.stored, tt.asked
-			m, start := New(Options{}), time.Unix(1, 0)
-			m.classify(o.conditions(), start)
-			if got := codes(m.classify(o.conditions(), start.Add(gracePeriod))); got != tt.want {
+			if got := codes(o.findings()); got != tt.want {
 				t.Errorf("%+v: got %q, want %q", tt, got, tt.want)
 			}
 		}
 	}
 }
 
-func TestConditions_LostPodsAreAProblemOnlyIfTheServerStaysBusy(t *testing.T) {
+func TestFindings_LostPodsAreAProblemOnlyIfTheServerStaysBusy(t *testing.T) {
 	for name, tt := range map[string]struct {
 		busyUntil, wantProblemAt, wantNoticeAt time.Duration
 	}{
 		"scale-in":                      {},
 		"pod finishes its requests":     {busyUntil: time.Minute},
-		"selector no longer finds pods": {10 * time.Minute, 2*time.Minute + 20*time.Second, 12 * time.Minute},
+		"selector no longer finds pods": {10 * time.Minute, 2*time.Minute + 10*time.Second, 12 * time.Minute},
 	} {
 		o, m, start := healthy(), New(Options{}), time.Unix(1, 0)
 		m.trackDepartures(o.podMap, o.servers, start)
@@ -161,20 +150,9 @@ func TestConditions_LostPodsAreAProblemOnlyIfTheServerStaysBusy(t *testing.T) {
 			if elapsed >= tt.wantProblemAt && elapsed < tt.wantNoticeAt {
 				want += "!"
 			}
-			if got := codes(m.classify(o.conditions(), start.Add(elapsed))); got != want {
+			if got := codes(o.findings()); got != want {
 				t.Fatalf("%s, after %v: got %q, want %q", name, elapsed, got, want)
 			}
-		}
-	}
-}
-
-func TestConditions_ReadyPodWithoutAnEngineBecomesAProblem(t *testing.T) {
-	o, m, start := healthy(), New(Options{}), time.Unix(1, 0)
-	o.podStatus.UsesKubernetes = true
-	o.servers[0] = Server{ID: "mp-1", NoEngines: true}
-	for i, want := range []string{"engine_detached", "engine_detached", "engine_detached!"} {
-		if got := codes(m.classify(o.conditions(), start.Add(time.Duration(i)*time.Minute))); got != want {
-			t.Errorf("after %d minutes: got %q, want %q", i, got, want)
 		}
 	}
 }

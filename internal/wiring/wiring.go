@@ -48,6 +48,8 @@ type Simulation struct {
 type Plane interface {
 	// ServersInUse returns the MP servers that the pod map should cover, and whether engines use each of them.
 	ServersInUse() []routehealth.Server
+	// Models returns the models that MP servers store or have an engine for. A name can occur more than once.
+	Models() []string
 	// BeforeBackup keeps the token IDs of deleted chunks out of a backup.
 	BeforeBackup(ctx context.Context) error
 	// Assemble creates the REST server, and returns everything that the replica must run. shared holds the options

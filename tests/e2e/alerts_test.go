@@ -15,6 +15,8 @@ import (
 	"testing"
 
 	"go.yaml.in/yaml/v3"
+
+	"github.com/kvctrl/kvctrl/internal/problem"
 )
 
 // clusterLabel is the target label that tells clusters apart. Prometheus adds it, so /metrics does not have it.
@@ -248,6 +250,54 @@ func TestAlerts_FireAndStayQuiet(t *testing.T) {
 
 	if out, err := promtool(t, "test", "rules",
 		filepath.Join(root, "deploy", "alerts_test.yml")).CombinedOutput(); err != nil {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
+// TestAlerts_EveryProblemRaisesOne goes through the catalog, and raises each problem in a replica's real metrics. The
+// catch-all alert must fire, unless a more specific one is active.
+func TestAlerts_EveryProblemRaisesOne(t *testing.T) {
+	t.Parallel()
+	rules, err := filepath.Abs("../../deploy/alerts.yml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	metrics := strings.Split(text(t, Start(t, Options{}), "/metrics"), "\n")
+	type object = map[string]any
+	var inputs, want []object
+	// raise adds a cluster in which all series of one code are 1.
+	raise := func(cluster, code string) {
+		for _, line := range metrics {
+			series, _, _ := strings.Cut(line, " ")
+			if strings.HasPrefix(series, "kvctrl_problem") && strings.Contains(series, `code="`+code+`"`) {
+				series = strings.Replace(series, "{", `{kvctrl_cluster="`+cluster+`",`, 1)
+				inputs = append(inputs, object{"series": series, "values": "1x10"})
+			}
+		}
+	}
+	for _, p := range problem.Types() {
+		raise(p.Code, p.Code)
+		if p.Severity == problem.Urgent {
+			want = append(want, object{"labels": fmt.Sprintf("{kvctrl_cluster=%q, code=%[1]q}", p.Code), "value": 1})
+		}
+		for _, alert := range p.Alerts {
+			cluster := p.Code + " with " + alert
+			raise(cluster, p.Code)
+			active := fmt.Sprintf(`ALERTS{kvctrl_cluster=%q, alertname=%q, alertstate="pending"}`, cluster, alert)
+			inputs = append(inputs, object{"series": active, "values": "1x10"})
+		}
+	}
+	const firing = `count by (kvctrl_cluster, code) (ALERTS{alertname="KvctrlProblem", alertstate="firing"})`
+	cases, err := yaml.Marshal(object{"rule_files": []string{rules}, "tests": []object{{
+		"interval": "1m", "input_series": inputs,
+		"promql_expr_test": []object{{"eval_time": "8m", "expr": firing, "exp_samples": want}},
+	}}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	file := filepath.Join(t.TempDir(), "cases.yml")
+	writeConfig(t, file, "%s", cases)
+	if out, err := promtool(t, "test", "rules", file).CombinedOutput(); err != nil {
 		t.Errorf("%v\n%s", err, out)
 	}
 }

@@ -203,7 +203,7 @@ func (x *explainer) checkIncompleteIndex(instance string) {
 	var wrong replica.Problems
 	for _, engine := range x.engines {
 		if instance == "" || engine.Instance == instance {
-			ReportProblems(engine, x.now, wrong.Of)
+			ReportProblems(engine, x.now, wrong.AddFinding)
 		}
 	}
 	for _, p := range wrong.List() {

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/problem"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -19,8 +20,7 @@ const (
 
 // ReportExpired calls add for each engine that has recently lost a worker by expiry, unless the worker has returned.
 // engines are the registered engines. The problem is only a notice if one of them is new enough to be a replacement.
-func ReportExpired(reg *registry.Registry, engines []registry.InstanceInfo, now time.Time,
-	add func(kind, name string, p replica.Problem)) {
+func ReportExpired(reg *registry.Registry, engines []registry.InstanceInfo, now time.Time, add func(problem.Finding)) {
 	departures := reg.Departed()
 	if len(departures) == 0 {
 		return
@@ -49,16 +49,12 @@ func ReportExpired(reg *registry.Registry, engines []registry.InstanceInfo, now 
 		if departure.Why != registry.DepartedExpired {
 			continue
 		}
-		problem := replica.Problem{Urgent: true, Reason: replica.Reason{
-			Code:   "worker_expired",
-			Detail: "expired " + replica.Ago(age) + " ago without deregistering",
-			Advice: "if it was not stopped on purpose, check its log and restart it; this report ends after an hour",
-		}}
+		expired := problem.WorkerExpired.New("expired " + replica.Ago(age) + " ago without deregistering")
 		earliest := departure.At - registry.Micros(replacementLead.Microseconds())
 		if n := len(starts); n > 0 && starts[n-1] >= earliest {
 			starts = starts[:n-1]
-			problem.Urgent, problem.Advice = false, "no action needed if one of the new engines has replaced it"
+			expired = expired.NoticeIf(true).WithAdvice("no action needed if one of the new engines has replaced it")
 		}
-		add("engine", departure.Instance, problem)
+		add(expired.Of(problem.Engine, departure.Instance))
 	}
 }

@@ -155,13 +155,12 @@ func (p *process) addRouters() error {
 func (p *process) addRouteMonitor() error {
 	p.routing.Cluster = p.node
 	p.routing.Servers = p.coordinator.ServersInUse
-	p.routing.StoredModels = func() []string { return p.directory.Chunks().Models() }
+	p.routing.StoredModels = p.coordinator.Models
 	p.routing.UnknownModels = p.query.UnknownModels
 	p.routeMonitor = routehealth.New(p.routing)
 	p.peers[routehealth.PeerPrefix] = p.routeMonitor.PeerHandler()
 	if p.routing.Pods != nil || p.routing.Engines != nil {
 		p.serve = append(p.serve, p.routeMonitor.Serve)
-		p.metrics = append(p.metrics, p.routeMonitor.Metrics())
 	}
 	return nil
 }
@@ -343,6 +342,7 @@ func (p *process) addCoordinator() error {
 	}
 	p.rest = append(p.rest, parts.REST)
 	p.serve = append(p.serve, parts.Serve...)
+	p.serve = append(p.serve, parts.REST.WatchProblems())
 	p.tasks = append(p.tasks, parts.LeaderTasks...)
 	maps.Copy(p.peers, parts.PeerHandlers)
 	return nil

@@ -13,6 +13,8 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
+	"github.com/kvctrl/kvctrl/internal/problem"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -29,7 +31,7 @@ func newStatus() *clientCommand {
 		"fleet. A problem needs an operator. A notice clears by itself, like an event gap, or results from a " +
 		"choice, like a single-node cluster.\n\n" +
 		"The exit code is 1 if no replica responds or the cluster has no leader. With --strict, it is also 1 if " +
-		"there is any problem."
+		"there is any problem, or if a replica is unreachable, which becomes a problem only after 30 s."
 	c.Flags().BoolVar(&strict, "strict", false, "exit with code 1 if there is any problem; notices do not count")
 	return c.withWatchFlag()
 }
@@ -37,7 +39,7 @@ func newStatus() *clientCommand {
 // showStatus prints the status of the preferred replica. It returns an error if the cluster has no leader or, with
 // strict, if there is any problem.
 func (c *clientCommand) showStatus(strict bool) error {
-	if err := c.connect(); err != nil {
+	if err := c.connectForStatus(); err != nil {
 		return err
 	}
 	status := c.preferredReplica()
@@ -59,10 +61,48 @@ func (c *clientCommand) showStatus(strict bool) error {
 		return errors.New("the cluster has no leader")
 	}
 	problems, _ := splitNotices(status.Problems)
-	if !strict || len(problems) == 0 {
+	switch outage := describeOutage(status.Status.Status); {
+	case !strict:
+	case len(problems) > 0:
+		return fmt.Errorf("the cluster has %s: %s", formatCount(len(problems), "problem"), problems[0].Detail)
+	case outage != "": // A rolling restart that waits for this command must not stop the next replica yet.
+		return errors.New(outage)
+	}
+	return nil
+}
+
+// restartNoticeTime is how long a cluster can take to notice that a replica has stopped or returned.
+const restartNoticeTime = 3 * time.Second
+
+// connectForStatus probes the addresses. If one of them contradicts the cluster's view, as it does for a moment when a
+// replica restarts, it probes them a second time.
+func (c *clientCommand) connectForStatus() error {
+	if err := c.connect(); err != nil {
+		return err
+	}
+	mayBeRestarting := func(probe probeResult) bool {
+		i := c.preferredReplica().nodeIndex(probe.addr)
+		return i >= 0 && !isUnreachable(c.preferredReplica().Nodes[i]) && !errors.Is(probe.err, errTimeout)
+	}
+	if !slices.ContainsFunc(c.failedProbes, mayBeRestarting) || !backoff.Sleep(c.Context(), restartNoticeTime) {
 		return nil
 	}
-	return fmt.Errorf("the cluster has %s: %s", formatCount(len(problems), "problem"), problems[0].Detail)
+	c.client = nil
+	return c.connect()
+}
+
+func isUnreachable(node cluster.NodeStatus) bool { return node.Reachable != nil && !*node.Reachable }
+
+// describeOutage names a missing leader or replica, or returns "". Neither is a problem at first, because both are
+// part of a restart.
+func describeOutage(status cluster.Status) string {
+	if status.Leader.NodeID == "" {
+		return "the cluster has no leader"
+	}
+	if i := slices.IndexFunc(status.Nodes, isUnreachable); i >= 0 {
+		return "replica " + status.Nodes[i].NodeID + " is unreachable"
+	}
+	return ""
 }
 
 // splitNotices separates problems, which need an operator, from notices, which clear by themselves or result from a
@@ -102,18 +142,15 @@ func (c *clientCommand) collectProblems() []replica.Problem {
 	for _, probe := range c.failedProbes {
 		i := preferred.nodeIndex(probe.addr)
 		isMember := i >= 0
-		knownUnreachable := isMember && preferred.Nodes[i].Reachable != nil && !*preferred.Nodes[i].Reachable
-		if knownUnreachable && (errors.Is(probe.err, errTimeout) || isDialError(probe.err)) {
+		isDown := errors.Is(probe.err, errTimeout) || errors.Is(probe.err, errStarting) || isDialError(probe.err)
+		if isDown && isMember && isUnreachable(preferred.Nodes[i]) {
 			continue // The cluster already reports this replica as unreachable.
 		}
 		advice := connectionAdvice(probe.err)
 		if !isMember && isDialError(probe.err) {
 			advice += " If it has left the cluster, remove it from --addr and KVCTRL_ADDR."
 		}
-		problems = append(problems, replica.Problem{
-			Reason: replica.Reason{Code: "address_unusable", Detail: probe.describeFailure(), Advice: advice},
-			Urgent: true,
-		})
+		problems = append(problems, problem.AddressUnusable.New(probe.describeFailure()).WithAdvice(advice).Problem)
 	}
 	return problems
 }
@@ -122,7 +159,7 @@ func (c *clientCommand) collectProblems() []replica.Problem {
 // the fleet.
 func printStatus(w io.Writer, status replica.Status) {
 	if status.Problems != nil { // Older releases do not report problems.
-		printProblems(w, status.Problems)
+		printProblems(w, status.Problems, describeOutage(status.Status))
 	}
 	printMembers(w, status.Status, status.Problems)
 	row(w)
@@ -175,12 +212,15 @@ func printPlanes(w io.Writer, status replica.Status) {
 }
 
 // printProblems prints the number of problems, then each problem and each notice with its advice.
-func printProblems(w io.Writer, problemsAndNotices []replica.Problem) {
+func printProblems(w io.Writer, problemsAndNotices []replica.Problem, outage string) {
 	problems, notices := splitNotices(problemsAndNotices)
-	if len(problems) == 0 {
-		row(w, "All is well")
-	} else {
+	switch {
+	case len(problems) > 0:
 		row(w, formatCount(len(problems), "problem"))
+	case outage != "":
+		row(w, "No problem yet: "+outage+", which is normal during a start or a restart")
+	default:
+		row(w, "All is well")
 	}
 	for _, p := range problems {
 		row(w, "! "+p.Detail)

@@ -41,6 +41,17 @@ func TestStatusStrictFailsOnProblemsButNotOnNotices(t *testing.T) {
 	}
 }
 
+// A restarting replica is not a problem, but a script must not take the cluster for healthy and stop the next one.
+func TestStatus_StrictFailsWhileAReplicaRestarts(t *testing.T) {
+	stopped := closedPortURL(t)
+	r := startFakeReplica(t, 200, map[string]string{"/admin/status": `{"leader":{"node_id":"n1"},"problems":[],` +
+		`"nodes":[{"node_id":"n2","url":"` + stopped + `","voter":true,"reachable":false}]}`})
+	checkSuccess(t, "No problem yet: replica n2 is unreachable", "status", "--addr", r.URL+","+stopped)
+	if code, _, stderr := kvctrld("status", "--strict", "--addr", r.URL); code != exitFailed {
+		t.Errorf("--strict: got exit code %d (%s), want %d", code, stderr, exitFailed)
+	}
+}
+
 func TestStatus_NoLeaderIsAFailure(t *testing.T) {
 	r := startFakeReplica(t, 200, map[string]string{"/admin/status": `{"leader":{"node_id":"","url":""},"nodes":[]}`})
 	for _, args := range [][]string{{"status"}, {"status", "--json"}} {

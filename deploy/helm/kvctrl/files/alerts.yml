@@ -469,3 +469,17 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlConnectionsFull"
           summary: "Replica {{ $labels.instance }} is using {{ $value | humanizePercentage }} of its HTTP connection limit"
           description: "At the limit, new connections are closed immediately. Look for clients that do not close their connections."
+
+  - name: kvctrl-problems
+    rules:
+      - alert: KvctrlProblem
+        # Covers every problem that kvctrld status reports, unless a more specific alert for it is pending or firing.
+        expr: >-
+          max by (kvctrl_cluster, code) (kvctrl_problems{severity="problem"}) > 0
+          unless on (kvctrl_cluster, code) (kvctrl_problem_alert_info and on (kvctrl_cluster, alertname) ALERTS)
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlProblem"
+          summary: "kvctrl reports the problem {{ $labels.code }}"
+          description: "Run kvctrld status to see what is affected and how to fix it."

@@ -1,0 +1,68 @@
+package replica
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/problem"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// This file checks for problems in the background, so that a replica knows how long each has lasted.
+
+const (
+	clusterCheckInterval = 2 * time.Second
+	fleetCheckInterval   = 5 * time.Second
+	// reusePerInstance is how long a check of the fleet stays current, for each server or worker. A check takes a few
+	// microseconds per instance, so background checks and scrapes together use under 0.1% of a core in any fleet.
+	reusePerInstance = 10 * time.Millisecond
+	maxReuse         = time.Minute
+)
+
+// problemWatch is the history of the problems of one process.
+type problemWatch struct {
+	cluster, fleet *problem.Tracker // nil until WatchProblems is called
+	latest         atomic.Pointer[fleetCheck]
+}
+
+// fleetCheck is the result of checkFleet.
+type fleetCheck struct {
+	findings []Finding
+	at       time.Time
+	size     int // number of servers and workers
+}
+
+// WatchProblems makes all servers of this process report a condition only once it has outlasted its normal time.
+// Without it, they report every condition immediately. Call it on one server before any starts serving, and run the
+// returned function for as long as they do.
+func (s *Server) WatchProblems() (run func(context.Context) error) {
+	watch := &s.opts.Planes.watch
+	watch.cluster, watch.fleet = &problem.Tracker{}, &problem.Tracker{}
+	return func(ctx context.Context) error {
+		var checks sync.WaitGroup // A check of the fleet can wait for the leader, so it has its own goroutine.
+		checks.Go(func() {
+			for backoff.Sleep(ctx, clusterCheckInterval) {
+				s.checkCluster()
+			}
+		})
+		for backoff.Sleep(ctx, fleetCheckInterval) {
+			s.recentFleetProblems(ctx)
+		}
+		checks.Wait()
+		return nil
+	}
+}
+
+// recentFleetProblems returns the problems of all planes. In a large fleet, it reuses a recent check.
+func (s *Server) recentFleetProblems(ctx context.Context) []Finding {
+	watch := &s.opts.Planes.watch
+	if latest := watch.latest.Load(); latest != nil && watch.fleet != nil {
+		if time.Since(latest.at) < min(time.Duration(latest.size)*reusePerInstance, maxReuse) {
+			return latest.findings
+		}
+	}
+	return s.checkFleet(ctx, &Status{Status: cluster.Status{NodeID: s.opts.Node.NodeID()}})
+}

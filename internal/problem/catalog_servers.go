@@ -1,0 +1,136 @@
+package problem
+
+// The problems with the settings of MP servers. Each remedy names the flag of lmcache server, and the field of the
+// LMCacheEngine resource of LMCache's Kubernetes operator.
+var (
+	PortUnreachable = ServerSettings.define(Type{
+		Code: "http_port_unreachable", Severity: Urgent, NormalTime: electionTime,
+		Cause: "The server's HTTP port does not respond, or a proxy responds in its place. Quotas, prefetches, " +
+			"moves and drains fail",
+		Remedy: "start the server with --http-host 0.0.0.0 (LMCache operator: add --http-host=0.0.0.0 to " +
+			"spec.extraArgs), and allow only the replicas to reach the port in the firewall or NetworkPolicy",
+		Alerts: []string{"KvctrlMPServerUnreachable"},
+	})
+	UnreachableAddress = ServerSettings.define(Type{
+		Code: "unreachable_address", Severity: Urgent,
+		Cause:  "A remote server registered a loopback address, so kvctrl sends it no requests",
+		Remedy: "start the server with --coordinator-advertise-ip (LMCache operator: spec.coordinator.advertiseIP)",
+	})
+	APIKeyRejected = ServerSettings.define(Type{
+		Code: "api_key_rejected", Severity: Urgent,
+		Cause: "The server rejects kvctrl's [API key](../security.md#api-keys-for-mp-servers)",
+		Remedy: "give the replicas and the server the same key with --api-key-file (LMCache operator: " +
+			"LMCACHE_API_KEY in spec.env)",
+		Alerts: []string{"KvctrlMPServerMisconfigured"},
+	})
+	ServerUnhealthy = ServerSettings.define(Type{
+		Code: "server_unhealthy", Severity: Urgent,
+		Cause: "The server fails its health check or reports `is_healthy: false`, for example because an L2 " +
+			"adapter has stopped",
+		Remedy: "check the server's log and its GET /status. If its storage is working, drain and restart it",
+		Alerts: []string{"KvctrlMPServerUnhealthy"},
+	})
+	HashMismatch = ServerSettings.define(Type{
+		Code: "hash_mismatch", Severity: Urgent,
+		Cause: "Either kvctrl or the server hashes chunks with `blake3`, but not both, so lookups find nothing",
+		Remedy: "restart the replicas with the server's --hash-algorithm, or change the server's (LMCache " +
+			"operator: spec.server.hashAlgorithm): docs/mp-servers.md#hash-algorithm",
+		Alerts: []string{"KvctrlMPServerMisconfigured"},
+	})
+	NoEvents = ServerSettings.define(Type{
+		Code: "no_events", Severity: Urgent, NormalTime: electionTime,
+		NoticeIf: "it holds no chunks",
+		Cause:    "The server has sent no cache events",
+		Remedy: "start the server with --coordinator-event-reporting (LMCache operator: " +
+			"spec.coordinator.l2EventReporting: true, which covers L1 too)",
+		Alerts: []string{"KvctrlMPServerMisconfigured"},
+	})
+	NoTokenIDs = ServerSettings.define(Type{
+		Code: "no_token_ids", Severity: Urgent, NormalTime: electionTime,
+		NoticeIf: "no router depends on token IDs",
+		Cause: "An engine uses the transfer mode `engine_driven`, or kvctrl runs with `--token-memory 0`. Drains " +
+			"and KV events skip the chunks whose [token IDs are missing](prefix-store.md#missing-token-ids)",
+		Remedy: `set "lmcache.mp.mp_transfer_mode":"lmcache_driven" in the engines' kv_connector_extra_config; ` +
+			"the server's --supported-transfer-mode must be lmcache_driven or auto",
+		Alerts: []string{"KvctrlMPServerMisconfigured"},
+	})
+	NoEngines = ServerSettings.define(Type{
+		Code: "no_engines", Severity: Notice, NormalTime: rolloutTime,
+		Cause: "No engine is connected to the server",
+		Remedy: "no action needed if no engine runs on that node; otherwise check lmcache.mp.host and " +
+			"lmcache.mp.port in the engines' --kv-transfer-config (LMCache operator: the pod label " +
+			`lmcache.ai/lmcache-inject: "true")`,
+	})
+	RandomInstanceID = ServerSettings.define(Type{
+		Code: "random_instance_id", Severity: Notice,
+		Cause: "The server gets a new ID at each restart, so at a new IP address its local L2 chunks stay under " +
+			"the old ID until a [scan](scan.md#disks-and-server-ids) runs",
+		Remedy: "at the next restart, give each server a stable --instance-id (LMCache operator: add " +
+			"--instance-id=$(KVCTRL_INSTANCE_ID) to spec.extraArgs, and set KVCTRL_INSTANCE_ID from spec.nodeName in " +
+			"spec.env)",
+	})
+	NoP2P = ServerSettings.define(Type{
+		Code: "no_p2p", Severity: Notice, NormalTime: electionTime,
+		Cause: "The server has neither P2P nor a shared L2, so moves, drains and warm-ups cannot copy chunks",
+		Remedy: "to use these operations, start the servers with --p2p-advertise-url HOST:PORT (LMCache operator: " +
+			"add --p2p-advertise-url=$(LMCACHE_COORDINATOR_ADVERTISE_IP):8500 to spec.extraArgs)",
+	})
+)
+
+// The problems of running and departed MP servers.
+var (
+	Silent = ServerHealth.define(Type{
+		Code: "silent", Severity: Urgent,
+		Cause:  "The server has sent no heartbeat for 20 s",
+		Remedy: "check that the server is running; if it is permanently gone, run kvctrld forget NAME",
+	})
+	Vanished = ServerHealth.define(Type{
+		Code: "vanished", Severity: Urgent,
+		Cause: "The server has [expired without being drained](../mp-servers.md#vanished-servers)",
+		Remedy: "check whether the server has crashed or lost its network, and restart or replace it; if it is " +
+			"permanently gone, run kvctrld forget NAME",
+		Alerts: []string{"KvctrlMPServerVanished"},
+	})
+	SameID = ServerHealth.define(Type{
+		Code: "same_id", Severity: Urgent,
+		Cause: "Two servers use the same ID. Also reported, for ten minutes, if one server reappears at a new " +
+			"address before it has missed two heartbeats",
+		Remedy: "if two servers are running, give each its own --instance-id; until then, lookups miss the chunks " +
+			"of one of them",
+	})
+	LimitReached = ServerHealth.define(Type{
+		Code: "limit_reached", Severity: Urgent,
+		Cause: "In the last ten minutes, kvctrl has dropped events of the server that exceeded a " +
+			"[limit](limits.md)",
+		Remedy: "correct the server's configuration, or split the fleet between two clusters",
+		Alerts: []string{"KvctrlLimitNearlyReached"},
+	})
+	Incomplete = ServerHealth.define(Type{
+		Code: "incomplete", Severity: Notice,
+		Cause: "The index of a server may lack chunks, because [events were lost](../mp-servers.md#lost-events) " +
+			"or the data predates the server",
+		Remedy: "no action needed for L1 or a bucket, whose index is repaired automatically; scan a disk",
+	})
+	PoolIncomplete = ServerHealth.define(Type{
+		Code: "pool_incomplete", Severity: Notice,
+		Cause:  "The same, for a shared pool",
+		Remedy: "no action needed for a bucket; scan a shared file system",
+	})
+	Drained = ServerHealth.define(Type{
+		Code: "drained", Severity: Notice,
+		Cause:  "The server is drained, and receives no copies",
+		Remedy: "restart it, or return it to service: kvctrld undrain NAME",
+	})
+	DrainFailed = ServerHealth.define(Type{
+		Code: "drain_failed", Severity: Notice,
+		Cause:  "The server's drain has [failed](#failure-reasons)",
+		Remedy: "drain it again, or return it to service: kvctrld undrain NAME",
+	})
+	Gone = ServerHealth.define(Type{
+		Code: "gone", Severity: Notice,
+		Cause: "A server's L2 chunks are still indexed, an hour after it crashed or a day after it shut down " +
+			"cleanly",
+		Remedy: "if another server has the disks now, run kvctrld scan DIR --instance ID there; if they are gone, " +
+			"run kvctrld forget NAME --storage, or wait until their index expires after 7 days",
+	})
+)

@@ -1,0 +1,48 @@
+package problem
+
+// The problems of in-process engines.
+var (
+	WorkerSuspect = Workers.define(Type{
+		Code: "worker_suspect", Severity: Urgent,
+		Cause:  "A worker has sent no heartbeat or event for too long",
+		Remedy: "check that the engine is running; if it is permanently gone, run kvctrld forget NAME",
+		Alerts: []string{"KvctrlWorkersSuspect"},
+	})
+	WorkerExpired = Workers.define(Type{
+		Code: "worker_expired", Severity: Urgent,
+		NoticeIf: "a new engine may have replaced it",
+		Cause:    "A worker has expired within the last hour",
+		Remedy:   "if it was not stopped on purpose, check its log and restart it; this report ends after an hour",
+		Alerts:   []string{"KvctrlWorkersExpired"},
+	})
+	WorkerUnregistered = Workers.define(Type{
+		Code: "worker_unregistered", Severity: Urgent,
+		Cause:  "An engine is running, but its registration and earlier chunks are lost",
+		Remedy: "restart the engine; set lmcache_worker_heartbeat_time so that it registers again automatically",
+	})
+	SameInstanceID = Workers.define(Type{
+		Code: "same_instance_id", Severity: Urgent,
+		Cause:  "Two engines share an instance ID and overwrite each other's entries",
+		Remedy: "give each engine its own lmcache_instance_id, and restart them",
+	})
+	Syncing = Workers.define(Type{
+		Code: "syncing", Severity: Urgent,
+		NoticeIf: "no sync has failed",
+		Cause:    "Cache events were lost, and the engine has yet to resend its keys in a full sync",
+		Remedy:   "see the engine's log for the cause; the sync is retried automatically",
+		Alerts:   []string{"KvctrlSyncsFail", "KvctrlSyncsNotStarted", "KvctrlStreamsLossy"},
+	})
+	Unrepaired = Workers.define(Type{
+		Code: "unrepaired", Severity: Urgent,
+		Cause: "Events were lost, and the engine sends no heartbeats, so kvctrl cannot ask it for a full sync",
+		Remedy: "set lmcache_worker_heartbeat_time on the engine and restart it; if it is set, check that the " +
+			"engine can reach the heartbeat port at the replicas' --advertise-host",
+		Alerts: []string{"KvctrlWorkersUnrepaired"},
+	})
+	StreamLossy = Workers.define(Type{
+		Code: "stream_lossy", Severity: Notice,
+		Cause: "Events were lost for a cache location that a full sync does not cover, such as a disk",
+		Remedy: "no action needed: the index is complete again once the engine has evicted everything in that " +
+			"location, or restarts. If new gaps appear, check the network and the engine's log",
+	})
+)
