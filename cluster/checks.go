@@ -116,7 +116,7 @@ func (m *checkedMachine) Restore(source io.ReadCloser) error {
 // wantsCheck reports whether this replica takes part in the check at an index. It skips those from before its start,
 // whose digests the others no longer have. After a conflict, the indexes of that time mean nothing.
 func (n *Node) wantsCheck(index uint64) bool {
-	return n.checkSettings.Interval > 0 && n.started.Load() && (index > n.recoveredCommit.Index || n.logReplaced.Load())
+	return n.started.Load() && n.opts.CheckInterval > 0 && (index > n.recoveredCommit.Index || n.logReplaced.Load())
 }
 
 // hashAndRepair hashes the state of each check, and repairs this replica when it has diverged. Doing both on one
@@ -174,7 +174,7 @@ func (n *Node) hash(check pendingCheck) {
 
 // ownCheckVitals returns this replica's part in the checks.
 func (n *Node) ownCheckVitals() checkVitals {
-	enabled := n.checkSettings.Interval > 0
+	enabled := n.opts.CheckInterval > 0
 	return checkVitals{
 		Results: n.monitor.Results(), Enabled: enabled, Hashing: n.hashing.Load(), Able: enabled && n.hasCaughtUp(),
 	}
@@ -184,7 +184,7 @@ func (n *Node) ownCheckVitals() checkVitals {
 // can be expected to have the newest digest has not reported it yet.
 func (n *Node) judgeChecks() (awaited bool) {
 	configuration, own := n.configuration(), n.monitor.Results()
-	if len(configuration.Servers) == 1 || n.checkSettings.Interval == 0 {
+	if len(configuration.Servers) == 1 || n.opts.CheckInterval == 0 {
 		n.monitor.EndDispute()
 	}
 	var ballots []divergence.Ballot
@@ -220,7 +220,7 @@ type stateOrigin struct {
 // commitChecks is the leader task that commits a check at each interval, and soon after an election or after a member
 // has started or been repaired. It fails when this replica has diverged, which hands leadership over.
 func (n *Node) commitChecks(ctx context.Context, term uint64) error {
-	if n.checkSettings.Interval == 0 {
+	if n.opts.CheckInterval == 0 {
 		return nil
 	}
 	checked := map[raft.ServerID]stateOrigin{}
@@ -251,7 +251,7 @@ func (n *Node) commitChecks(ctx context.Context, term uint64) error {
 // surveyMembers returns the members that would take part in a check, the interval that suits their condition, and
 // whether one of them is still hashing.
 func (n *Node) surveyMembers() (origins map[raft.ServerID]stateOrigin, interval time.Duration, busy bool) {
-	origins, interval = map[raft.ServerID]stateOrigin{}, n.checkSettings.Interval
+	origins, interval = map[raft.ServerID]stateOrigin{}, n.opts.CheckInterval
 	for _, member := range n.configuration().Servers {
 		v, _ := n.fullVitalsOf(member.ID)
 		if !v.Checks.Able {

@@ -102,40 +102,28 @@ func (n *Node) ownHealth() statecheck.Health {
 	return h
 }
 
-func init() {
-	other := statecheck.Of
-	statecheck.Of = func(node any) statecheck.Node {
-		if n, ok := node.(*Node); ok && n != nil {
-			return checkedNode{n}
-		}
-		return other(node)
-	}
-}
-
-// checkedNode implements statecheck.Node, whose comments describe the methods. It keeps them out of Node's API.
-type checkedNode struct{ node *Node }
-
-func (c checkedNode) Configure(s statecheck.Settings) { c.node.checkSettings = s }
-
-func (c checkedNode) Totals() statecheck.Totals {
-	if !c.node.started.Load() {
+// CheckTotals returns the figures of this replica's consistency checks, for metrics.
+func (n *Node) CheckTotals() statecheck.Totals {
+	if !n.started.Load() {
 		return statecheck.Totals{}
 	}
-	return c.node.monitor.Totals()
+	return n.monitor.Totals()
 }
 
-func (c checkedNode) CheckDeletes() error {
-	if !c.node.started.Load() {
+// CheckDeletes returns an error while this replica's state has diverged or is disputed. No cached data may be deleted
+// then, because the state that calls for the delete may be wrong.
+func (n *Node) CheckDeletes() error {
+	if !n.started.Load() {
 		return nil // It cannot lead yet either.
 	}
-	if err := c.node.monitor.CheckState(); err != nil {
+	if err := n.monitor.CheckState(); err != nil {
 		return fmt.Errorf("%w: %w; see kvctrld status", statecheck.ErrUncertain, err)
 	}
 	return nil
 }
 
-func (c checkedNode) Health() map[string]statecheck.Health {
-	n := c.node
+// Health returns the health of this replica, and of each member that has responded recently, by node ID.
+func (n *Node) Health() map[string]statecheck.Health {
 	if !n.started.Load() {
 		return nil
 	}

@@ -19,7 +19,6 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/partition"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
-	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 )
@@ -44,13 +43,12 @@ type Node struct {
 	history   historyEnd
 
 	// Consistency checks and repairs.
-	checkSettings statecheck.Settings
-	checked       *checkedMachine // a layer of machine
-	monitor       *divergence.Monitor
-	hashing       atomic.Bool
-	repairing     atomic.Bool // from the replacement of the state until it has caught up again
-	logReplaced   atomic.Bool // a repair has discarded the log with which the replica started
-	progress      progressTable
+	checked     *checkedMachine // a layer of machine
+	monitor     *divergence.Monitor
+	hashing     atomic.Bool
+	repairing   atomic.Bool // from the replacement of the state until it has caught up again
+	logReplaced atomic.Bool // a repair has discarded the log with which the replica started
+	progress    progressTable
 	// repairTransfers counts the snapshots that leaders have sent for repairs. Only hashAndRepair uses it.
 	repairTransfers int
 

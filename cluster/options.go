@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"math"
 	"net"
 	"net/http"
@@ -170,6 +171,12 @@ type Options struct {
 	// MakeRoom deletes files that the process can do without. It is called as soon as the data directory is locked,
 	// and whenever free space runs low. Only the IDs of the identity are set. Optional.
 	MakeRoom func(Identity)
+	// CheckInterval is the time between two consistency checks while this replica leads. With 0, it takes no part in
+	// checks.
+	CheckInterval time.Duration
+	// SaveDiverged stores the snapshot of a diverged state before a repair replaces it, and returns the file's path.
+	// Optional.
+	SaveDiverged func(snapshot io.Reader) (path string, err error)
 	// Sidecars is the store in the data directory that local snapshots may refer to instead of copying its data.
 	// Optional.
 	Sidecars sidecar.Store

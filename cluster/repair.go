@@ -125,7 +125,7 @@ func (n *Node) awaitOtherLeader(ctx context.Context) (peer.Target, error) {
 // state may be the only copy of acknowledged writes.
 func (n *Node) saveDivergedState() error {
 	d := n.monitor.Diverged()
-	if d == nil || d.Saved != "" || n.checkSettings.Save == nil || !d.Conflict && d.Obstacle != "" {
+	if d == nil || d.Saved != "" || n.opts.SaveDiverged == nil || !d.Conflict && d.Obstacle != "" {
 		return nil
 	}
 	path, err := n.saveState()
@@ -166,7 +166,7 @@ func (n *Node) saveState() (path string, err error) {
 	defer writing.Wait()
 	defer r.Close()
 	writing.Go(func() { w.CloseWithError(state.Persist(pipeSink{w})) })
-	return n.checkSettings.Save(r)
+	return n.opts.SaveDiverged(r)
 }
 
 // pipeSink is a raft.SnapshotSink that leaves the end of the stream to its creator.

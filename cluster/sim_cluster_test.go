@@ -221,7 +221,7 @@ func (r *simReplica) tryStart() error {
 	n := New()
 	n.clock = l.clock
 	if r.c.opts.checks {
-		n.checkSettings.Interval = simCheckInterval
+		opts.CheckInterval = simCheckInterval
 	}
 	if r.c.opts.app != nil {
 		r.startApp(l, n, &opts)

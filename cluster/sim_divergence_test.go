@@ -60,8 +60,7 @@ func TestSim_CorruptedReplicaIsRepaired(t *testing.T) {
 				c.wait(2 * simCheckInterval)
 				for _, l := range c.up() {
 					c.load.verify(l)
-					node := statecheck.Of(l.Node)
-					h, totals := node.Health()[victim.NodeID()], node.Totals()
+					h, totals := l.Health()[victim.NodeID()], l.CheckTotals()
 					if h.Repaired == nil || totals.Uncertain || l == victim && totals.Divergences != 1 {
 						t.Errorf("%s reports %+v and %+v, want one repair", l.NodeID(), h, totals)
 					}
@@ -83,7 +82,7 @@ func TestSim_NothingIsRepairedWithoutAMajority(t *testing.T) {
 					t.Errorf("%d repairs, want none", repairs)
 				}
 				for _, l := range c.up() {
-					if err := statecheck.Of(l.Node).CheckDeletes(); !errors.Is(err, statecheck.ErrUncertain) {
+					if err := l.CheckDeletes(); !errors.Is(err, statecheck.ErrUncertain) {
 						t.Errorf("%s: deletes get %v, want them paused", l.NodeID(), err)
 					}
 				}
@@ -108,7 +107,7 @@ func TestSim_RepairsAreRateLimited(t *testing.T) {
 		if repairs := c.h.seen().repairs; repairs != divergence.MaxRepairs || !errors.Is(err, ErrStarting) {
 			t.Errorf("%d repairs, and a read gets %v; want %d and a refusal", repairs, err, divergence.MaxRepairs)
 		}
-		if d := statecheck.Of(c.mustLead().Node).Health()[victim.NodeID()].Diverged; d == nil || d.Obstacle == "" {
+		if d := c.mustLead().Health()[victim.NodeID()].Diverged; d == nil || d.Obstacle == "" {
 			t.Errorf("the leader reports %+v, want a divergence with its obstacle", d)
 		}
 	})

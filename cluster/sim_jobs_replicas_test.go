@@ -20,7 +20,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
-	"github.com/kvctrl/kvctrl/internal/wiring"
 )
 
 var replicaIDs = []string{"n1", "n2", "n3"}
@@ -73,13 +72,13 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 	if r.erases {
 		dataDir = r.s.t.TempDir() // A new process does not know of earlier erasures, and repeats the last one.
 	}
-	coordinator, err := plane.New(wiring.Options{
-		Coordinator: wiring.Coordinator{
+	coordinator, err := plane.New(plane.Options{
+		Coordinator: plane.Coordinator{
 			CheckInterval: 10 * time.Second, TokenMemory: tokenMemory,
 			Eviction: servers.Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1},
 		},
 		Node: p.Node, State: p.State, Directory: p.Directory, DataDir: dataDir, Logger: p.Logger,
-		Simulation: &wiring.Simulation{Transport: toServers, DrainTimeout: time.Millisecond},
+		Simulation: &plane.Simulation{Transport: toServers, DrainTimeout: time.Millisecond},
 	})
 	if err != nil {
 		panic(err)

@@ -19,7 +19,7 @@ func TestLayout_Golden(t *testing.T) {
 		{Action: topology.Attach, Attachment: attachment},
 		{Action: topology.Merge, Attachment: attachment, From: "s3#3"},
 	}, SetsPolicies: true, Policies: []topology.Policy{{Replica: "n1", Flags: "--l2-limit 1TiB"}}}
-	written := topology.Encode(update)
+	written := EncodeLayout(update)
 	golden(t, "layout.v6", written)
 	if got, err := decoded(written); err != nil || !reflect.DeepEqual(got, &updateLayout{update}) {
 		t.Errorf("decoded as %+v (error %v), want %+v", got, err, update)
@@ -47,7 +47,7 @@ func TestLayout_Golden(t *testing.T) {
 		t.Fatalf("loaded with the digest %x (error %v), want %x", digest, err, state.Digest())
 	}
 	install()
-	if got, want := topology.Of(restored), topology.Of(r.plane.Directory); !reflect.DeepEqual(got, want) {
+	if got, want := restored.Layout(), r.plane.Directory.Layout(); !reflect.DeepEqual(got, want) {
 		t.Errorf("restored %+v, want %+v", got, want)
 	}
 }

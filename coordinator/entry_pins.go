@@ -7,7 +7,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
@@ -69,7 +68,7 @@ type pinRequest directory.PinRequest
 
 // EncodePin returns the entry that creates or extends a pin object. SplitPinPayload provides the payload.
 func EncodePin(r directory.PinRequest) []byte {
-	return encode(TypePin, pinVersion(r.Level5, r.Scope.World == pinview.AnyWorld), (*pinRequest)(&r))
+	return encode(TypePin, pinVersion(r.Level5, r.Scope.World == directory.AnyWorld), (*pinRequest)(&r))
 }
 
 // DecodePinResult reads the result of an entry from EncodePin.
@@ -115,7 +114,7 @@ type releaseRequest directory.ReleaseRequest
 // EncodeRelease returns the entry that releases pins. SplitPinPayload provides the payload, if the mode has one.
 func EncodeRelease(r directory.ReleaseRequest) []byte {
 	hasScope := r.Mode == directory.ReleaseKeys || r.Mode == directory.ReleaseForced
-	version := pinVersion(r.Level5, hasScope && r.Scope.World == pinview.AnyWorld)
+	version := pinVersion(r.Level5, hasScope && r.Scope.World == directory.AnyWorld)
 	return encode(TypePinRelease, version, (*releaseRequest)(&r))
 }
 
@@ -186,7 +185,7 @@ func pinScope(f *codec.Fields, s *directory.PinScope) {
 // entryScope is the scope in an entry. It covers every world size in version 6, and names one in earlier versions.
 func entryScope(f *codec.Fields, s *directory.PinScope) {
 	pinScope(f, s)
-	f.Require((s.World == pinview.AnyWorld) == (f.Version >= version6), "world size %d in version %d", s.World,
+	f.Require((s.World == directory.AnyWorld) == (f.Version >= version6), "world size %d in version %d", s.World,
 		f.Version)
 }
 

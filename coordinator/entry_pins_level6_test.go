@@ -6,14 +6,13 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 func TestPinsOfEveryWorldSize_Golden(t *testing.T) {
 	pin := directory.PinRequest(*pinSamples()[0].want.(*pinRequest))
-	pin.Level5, pin.Scope.World = true, pinview.AnyWorld
+	pin.Level5, pin.Scope.World = true, directory.AnyWorld
 	pin.Algorithm, pin.TokenBytes = "", 0
 	pin.Payload = directory.PinPayload{Inline: []byte("hash-002hash-003")}
 	release := directory.ReleaseRequest{

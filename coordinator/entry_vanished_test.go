@@ -16,7 +16,7 @@ var sampleVanished = vanished.Change{
 }
 
 func TestVanished_Golden(t *testing.T) {
-	written := sampleVanished.Encode()
+	written := EncodeVanished(sampleVanished)
 	golden(t, "vanished.v6", written)
 	if got, err := decoded(written); err != nil || !reflect.DeepEqual(got, &changeVanished{sampleVanished}) {
 		t.Errorf("decoded as %+v (error %v), want %+v", got, err, sampleVanished)
@@ -42,7 +42,7 @@ func TestVanished_Golden(t *testing.T) {
 	install()
 	want := []vanished.Server{{ID: sampleServer.ID, Address: "10.0.0.7:8080", RegistrationID: sampleServer.Lease,
 		RegisteredAt: sampleServer.At, LastSeen: 1_760_000_100e6}}
-	if got := vanished.In(restored).List(); !slices.Equal(got, want) {
+	if got := restored.Vanished(); !slices.Equal(got, want) {
 		t.Errorf("got records %+v, want %+v", got, want)
 	}
 }
@@ -50,27 +50,28 @@ func TestVanished_Golden(t *testing.T) {
 func TestVanished_RecordEnds(t *testing.T) {
 	again := sampleServer
 	again.Lease++
-	remove := vanished.Change{Remove: []uint64{sampleServer.Lease}}.Encode()
+	vanish := EncodeVanished(sampleVanished)
+	remove := EncodeVanished(vanished.Change{Remove: []uint64{sampleServer.Lease}})
 	for name, tt := range map[string]struct {
 		entries              [][]byte
 		recorded, registered bool
 	}{
-		"duplicate entry":             {[][]byte{sampleVanished.Encode()}, true, false},
+		"duplicate entry":             {[][]byte{vanish}, true, false},
 		"barrier":                     {[][]byte{EncodeDeregister(sampleServer.ID, 1, 0)}, true, false},
 		"removal":                     {[][]byte{remove}, false, false},
-		"duplicate after the removal": {[][]byte{remove, sampleVanished.Encode()}, false, false},
+		"duplicate after the removal": {[][]byte{remove, vanish}, false, false},
 		"deregistration":              {[][]byte{EncodeDeregister(sampleServer.ID, 0, 9)}, false, false},
 		"forget":                      {[][]byte{EncodeForget(sampleServer.ID, 9)}, false, false},
-		"duplicate after the return":  {[][]byte{EncodeRegister(again, 0), sampleVanished.Encode()}, false, true},
+		"duplicate after the return":  {[][]byte{EncodeRegister(again, 0), vanish}, false, true},
 	} {
 		r := newReplica()
 		r.apply(EncodeRegister(sampleServer, 0))
-		r.apply(sampleVanished.Encode())
+		r.apply(EncodeVanished(sampleVanished))
 		for _, entry := range tt.entries {
 			r.apply(entry)
 		}
 		_, registered := r.plane.Directory.Server(sampleServer.ID)
-		recorded := vanished.In(r.plane.Directory).Has(sampleServer.ID)
+		recorded := r.plane.Directory.HasVanished(sampleServer.ID)
 		if recorded != tt.recorded || registered != tt.registered {
 			t.Errorf("%s: got recorded %t and registered %t, want %t and %t",
 				name, recorded, registered, tt.recorded, tt.registered)

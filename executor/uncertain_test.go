@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/statecheck"
@@ -9,17 +10,22 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// disputedLog is the log of a cluster whose replicas disagree about the state.
-type disputedLog struct {
-	*memlog.Log
-	statecheck.Node
-}
+// disputed is the checker of a cluster whose replicas disagree about the state.
+type disputed struct{}
 
-func (disputedLog) CheckDeletes() error { return statecheck.ErrUncertain }
+func (disputed) CheckDeletes() error { return statecheck.ErrUncertain }
+
+func TestNew_RequiresAChecker(t *testing.T) {
+	log := memlog.New()
+	_, err := New(Options{Log: struct{ Log }{log}, Registry: log.Registry})
+	if err == nil || !strings.Contains(err.Error(), "no Checker") {
+		t.Errorf("got %v, want an error about the missing Checker", err)
+	}
+}
 
 func TestDo_DeletesPauseWhileReplicasDisagree(t *testing.T) {
 	log := memlog.New()
-	e, err := New(Options{Log: disputedLog{Log: log}, Registry: log.Registry})
+	e, err := New(Options{Log: log, Checker: disputed{}, Registry: log.Registry})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -68,6 +68,22 @@ type EngineIndex interface {
 	FindEngines(q *Query, into []EnginePrefix) []EnginePrefix
 }
 
+// TenantIndex is a Finder that can tell which engines hold a tenant's blocks in their own caches.
+//
+// Concurrency: all methods may be called from any goroutine.
+type TenantIndex interface {
+	Finder
+	// Holdings returns the engines that hold blocks of a tenant, or of any tenant if salt is nil, sorted by address.
+	Holdings(salt *string) []Holding
+}
+
+// Holding is the number of one tenant's blocks in the caches of one engine.
+type Holding struct {
+	// Pod is the engine's address, and Model the name under which it serves its model, or "" if that is unknown.
+	Pod, Model string
+	Blocks     int64
+}
+
 // PrefixExtender is a Finder whose servers can continue a prefix that an engine has in GPU memory.
 //
 // Concurrency: all methods may be called from any goroutine.

@@ -15,7 +15,6 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -231,7 +230,7 @@ func (s *Server) handleDeregister(w http.ResponseWriter, r *http.Request) error 
 
 // isRemovable reports whether deregistering an MP server has any effect, because it is active or has vanished.
 func (s *Server) isRemovable(id string) bool {
-	return s.opts.Directory.IsActive(id) || vanished.In(s.opts.Directory).Has(id)
+	return s.opts.Directory.IsActive(id) || s.opts.Directory.HasVanished(id)
 }
 
 // commitRemoval commits the removal of an MP server's registration. The entry names the registration ID, so that a

@@ -68,7 +68,7 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 	// Read the version before the servers, so that a concurrent change invalidates the cached response.
 	version := s.opts.Directory.Version()
 	residues := s.residues.get(s.Life)
-	dropping := p2p.In(s.opts.Directory).Dropping()
+	dropping := s.opts.Directory.P2P().Dropping()
 	cached := s.instanceListCache.Load()
 	if cached.current(s.opts.Directory, version) && cached.dropping == dropping &&
 		maps.Equal(cached.residues, residues) {

@@ -83,7 +83,8 @@ type Options struct {
 	Access *access.Authenticator
 	// Pace limits the rate of the clients' writes. Optional.
 	Pace *access.RateLimiter
-	// Engines finds the prefixes that engines hold in their own GPU and CPU caches. Optional.
+	// Engines finds the prefixes that engines hold in their own GPU and CPU caches. If it is a
+	// routers.TenantIndex, a purge warns about the engines that still hold its data. Optional.
 	Engines routers.Finder
 	// PodMap returns the current pod map, or nil. It translates model names and assigns engines to servers. Optional.
 	PodMap func() *podmap.Map

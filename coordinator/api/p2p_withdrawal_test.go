@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -112,9 +111,7 @@ func TestInstances_SuspectServerIsNoP2PPeerUnlessItResponds(t *testing.T) {
 // closePeerPorts makes all replicas find the ports for P2P lookups closed.
 func (m *moveFixture) closePeerPorts() {
 	m.close()
-	m.change = append(m.change, func(o *Options) {
-		p2p.In(o.Directory).Accepts = func(context.Context, string) bool { return false }
-	})
+	m.peerPortsClosed = true
 	m.open()
 	m.keepAlive(15, "a", "b", "c")
 }

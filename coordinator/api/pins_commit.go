@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -43,7 +42,7 @@ func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *p
 	var numChunks, numStored int
 	err := s.retryWhileStale(r, func(caughtUp bool) (directory.PinStatus, error) {
 		request.Revision = s.opts.Directory.PinRevision()
-		request.Level5 = s.hasLevel5Pins() || spec.scope.World == pinview.AnyWorld
+		request.Level5 = s.hasLevel5Pins() || spec.scope.World == directory.AnyWorld
 		request.Replace = spec.replace
 		hasChunkSize := s.opts.Directory.ChunkSize() != 0
 		bufs := lookupBuffers{request: spec.prompt}

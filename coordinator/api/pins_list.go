@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
@@ -34,7 +33,7 @@ type pinObjectJSON struct {
 // describePin converts a pin to its form in a response.
 func (s *Server) describePin(pin directory.PinInfo) pinObjectJSON {
 	var stored *int
-	if hashes, width := pinview.Of(s.opts.Directory).Hashes(pin.Scope.Salt, pin.ID); hashes != nil {
+	if hashes, width := s.opts.Directory.PinHashes(pin.Scope.Salt, pin.ID); hashes != nil {
 		prompt := chunks.Prompt{Space: pin.Scope.Space, World: pin.Scope.World, Width: width, Hashes: hashes}
 		stored = new(min(s.storedChunks(prompt), pin.Chunks))
 	}

@@ -9,7 +9,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -126,7 +125,7 @@ func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *w
 			return 0, err
 		}
 		request := directory.ReleaseRequest{Request: number, Mode: directory.ReleaseTarget}
-		if s.hasLevel5Pins() || scope.World == pinview.AnyWorld {
+		if s.hasLevel5Pins() || scope.World == directory.AnyWorld {
 			request.Level5, request.Tenant = true, &scope.Salt
 		}
 		request.SharedChunks = dir.SharedLegacyChunks(scope, bufs.search.Hashes, bufs.search.Width, hasher.Next)

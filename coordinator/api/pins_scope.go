@@ -12,7 +12,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
-	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -39,7 +38,7 @@ func (s *Server) resolvePinScope(r *http.Request, prompt *wire.Lookup, id string
 	if len(spaces) > 1 {
 		return directory.PinScope{}, errAmbiguousModel(prompt.Model, spaces)
 	}
-	anyWorld := directory.PinScope{Space: spaces[0], World: pinview.AnyWorld}
+	anyWorld := directory.PinScope{Space: spaces[0], World: directory.AnyWorld}
 	if status == directory.PinOK && existing.Kind != directory.PinLegacy && existing.Scope == anyWorld {
 		return anyWorld, nil
 	}
@@ -50,7 +49,7 @@ func (s *Server) resolvePinScope(r *http.Request, prompt *wire.Lookup, id string
 // resolvePinWorld returns the world size of a pin. A request without one covers every size from format level 6 on.
 // Until then, it gets the only size with which the model is stored.
 func (s *Server) resolvePinWorld(r *http.Request, model string, requested int) (int, error) {
-	if requested != pinview.AnyWorld || s.opts.State.Registry().Level() >= registry.Level6 {
+	if requested != directory.AnyWorld || s.opts.State.Registry().Level() >= registry.Level6 {
 		return requested, nil
 	}
 	if err := s.UpToDate(r, replica.DefaultHold); err != nil { // the level may have risen without this replica
@@ -58,7 +57,7 @@ func (s *Server) resolvePinWorld(r *http.Request, model string, requested int) (
 	}
 	// Below level 2, a new cluster is about to raise its level, and the entry waits for that.
 	if level := s.opts.State.Registry().Level(); level >= registry.Level6 || level < registry.Level2 {
-		return pinview.AnyWorld, nil
+		return directory.AnyWorld, nil
 	}
 	if worlds := s.worldSizesOf(model, requested); len(worlds) == 1 {
 		return worlds[0], nil
@@ -76,9 +75,9 @@ func (s *Server) pinnedSpaces(space chunks.Space) []chunks.Space {
 // existingScopes returns the scopes in which a prompt may have a pin, starting with the request's own.
 func (s *Server) existingScopes(prompt *wire.Lookup) (scopes []directory.PinScope) {
 	for _, space := range s.pinnedSpaces(prompt.Space()) {
-		worlds := []int{prompt.World, pinview.AnyWorld}
-		if prompt.World == pinview.AnyWorld {
-			worlds = append([]int{pinview.AnyWorld, 1}, s.worldSizesOf(space.Model, pinview.AnyWorld)...)
+		worlds := []int{prompt.World, directory.AnyWorld}
+		if prompt.World == directory.AnyWorld {
+			worlds = append([]int{directory.AnyWorld, 1}, s.worldSizesOf(space.Model, directory.AnyWorld)...)
 		}
 		for _, world := range worlds {
 			scopes = append(scopes, directory.PinScope{Space: space, World: world})
@@ -89,8 +88,8 @@ func (s *Server) existingScopes(prompt *wire.Lookup) (scopes []directory.PinScop
 
 // mayHaveCreated reports whether a pin's scope agrees with everything that a request specifies.
 func (s *Server) mayHaveCreated(prompt *wire.Lookup, scope directory.PinScope) bool {
-	if prompt.World == pinview.AnyWorld {
-		scope.World = pinview.AnyWorld
+	if prompt.World == directory.AnyWorld {
+		scope.World = directory.AnyWorld
 	}
 	return slices.Contains(s.existingScopes(prompt), scope)
 }
@@ -106,7 +105,7 @@ func (s *Server) followsResolution(spec *pinSpec, hashes []byte) bool {
 	if status != directory.PinOK || pin.Scope == spec.scope || !s.mayHaveCreated(&spec.prompt, pin.Scope) {
 		return false
 	}
-	pinned, _ := pinview.Of(s.opts.Directory).Hashes(spec.scope.Salt, spec.id)
+	pinned, _ := s.opts.Directory.PinHashes(spec.scope.Salt, spec.id)
 	return len(pinned) > 0 && bytes.HasPrefix(hashes, pinned)
 }
 
@@ -123,7 +122,7 @@ func (s *Server) numPinnedKeys(scope directory.PinScope, numChunks int) int {
 // addUnmatchedPins adds a notice for each model whose pins protect nothing, because no server stores the model with
 // their world size, and no engine runs it.
 func (s *Server) addUnmatchedPins(problems *replica.Problems) {
-	targets := pinview.Of(s.opts.Directory).Targets()
+	targets := s.opts.Directory.PinTargets()
 	if len(targets) == 0 {
 		return
 	}
@@ -131,10 +130,10 @@ func (s *Server) addUnmatchedPins(problems *replica.Problems) {
 	for _, engine := range attached.Engines(s.opts.Directory.Attached()) {
 		running[engine.Model] = append(running[engine.Model], engine.World)
 	}
-	byName := func(a, b pinview.Target) int { return cmp.Or(cmp.Compare(a.Model, b.Model), a.World-b.World) }
+	byName := func(a, b directory.PinTarget) int { return cmp.Or(cmp.Compare(a.Model, b.Model), a.World-b.World) }
 	for _, target := range slices.SortedFunc(maps.Keys(targets), byName) {
-		known := slices.Concat(s.worldSizesOf(target.Model, pinview.AnyWorld), running[target.Model])
-		if len(known) > 0 && (target.World == pinview.AnyWorld || slices.Contains(known, target.World)) {
+		known := slices.Concat(s.worldSizesOf(target.Model, directory.AnyWorld), running[target.Model])
+		if len(known) > 0 && (target.World == directory.AnyWorld || slices.Contains(known, target.World)) {
 			continue
 		}
 		var detail, advice string

@@ -10,11 +10,9 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
-	"github.com/kvctrl/kvctrl/internal/enginecache"
 	"github.com/kvctrl/kvctrl/internal/l2type"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
@@ -68,19 +66,23 @@ func (s *Server) checkInMutation(opts replica.RequestOptions, body rest.Values) 
 		Longest: cmp.Or(opts.Timeout, replica.DefaultHold),
 		Repeats: true,
 		Act: func(context.Context) (int, any, error) {
-			return http.StatusOK, diskscan.Searches{Open: inspect.Of(s.opts.Commander).CheckIn(checkIn)}, nil
+			return http.StatusOK, diskscan.Searches{Open: s.opts.Commander.Inspector().CheckIn(checkIn)}, nil
 		},
 	}, nil
 }
 
 // purgedInEngines returns a warning for each engine whose KV events show blocks that a purge selects.
 func (s *Server) purgedInEngines(filter purge.Filter) (warnings []purge.Finding) {
+	engines, ok := s.opts.Engines.(routers.TenantIndex)
+	if !ok {
+		return nil
+	}
 	var salt *string
 	if filter.BySalt {
 		salt = &filter.Salt
 	}
 	pods := s.opts.PodMap()
-	for _, holding := range enginecache.Find(s.opts.Engines, salt) {
+	for _, holding := range engines.Holdings(salt) {
 		engine := []routers.EnginePrefix{{Pod: holding.Pod, Model: holding.Model}}
 		pods.AssignServers(engine)
 		if filter.Model == "" || pods.MayRunModel(&engine[0], filter.Model) {

@@ -14,7 +14,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
@@ -62,7 +61,7 @@ func (s *Server) purgeFeature() feature {
 	if s.opts.Commander == nil || s.opts.NoEviction {
 		return feature{}
 	}
-	inspect.Of(s.opts.Commander).SetEngines(s.purgedInEngines)
+	s.opts.Commander.Inspector().SetEngines(s.purgedInEngines)
 	preview := postReadRoute(pathPurgePreview, nil, bodyPurgeFilter, "PurgePreview", "Show what a purge would delete")
 	preview.Fields = s.handlePurgePreview
 	return feature{

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/enginecache"
 	"github.com/kvctrl/kvctrl/registry"
+	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
@@ -97,17 +97,23 @@ func TestPurges_AreVerifiedFromLevel6On(t *testing.T) {
 	}
 }
 
+// engineHoldings is an index of the engines' caches with fixed holdings.
+type engineHoldings struct {
+	routers.Finder
+	all []routers.Holding
+}
+
+func (e engineHoldings) Holdings(*string) []routers.Holding { return e.all }
+
 func TestPurges_WarnAboutEngines(t *testing.T) {
-	defer func(find func(any, *string) []enginecache.Holding) { enginecache.Find = find }(enginecache.Find)
-	enginecache.Find = func(any, *string) []enginecache.Holding {
-		return []enginecache.Holding{{Pod: "a:1", Model: "m", Blocks: 8}, {Pod: "b:1", Model: "n", Blocks: 8}}
-	}
-	withCluster(t, replicas{level: registry.Level6}, 1, func(t *testing.T, c *replicas) {
+	holdings := []routers.Holding{{Pod: "a:1", Model: "m", Blocks: 8}, {Pod: "b:1", Model: "n", Blocks: 8}}
+	withEngines := func(o *Options) { o.Engines = engineHoldings{all: holdings} }
+	withReplicasAt(t, 1, registry.Level6, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "POST", "/cache/purges", `{"model_name":"m","event_id":"p"}`), 200, "")
 		time.Sleep(time.Minute)
 		wantPurgeResponse(t, c.all[0].send(t, "GET", "/cache/purges/p", ""), 200,
 			`"warnings":[{"reason":"engine_cache","subject":"a:1"`, `"advice":"restart the engine"}],"verified":true`)
-	})
+	}, withEngines)
 }
 
 func TestPurges_ResolveServedModelNames(t *testing.T) {

@@ -21,7 +21,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
-	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
@@ -46,6 +45,8 @@ type replicas struct {
 	change   []func(*Options)
 	urls     []string
 	all      []*testReplica
+
+	peerPortsClosed bool // whether the MP servers refuse connections to their P2P ports
 }
 
 // testReplica is one running replica, with its components wired as in coordinator/plane.
@@ -144,9 +145,9 @@ func (c *replicas) build(r *testReplica) {
 	r.dir.Level = func() int { return r.state.Registry().Level() }
 	log := hclog.New(&hclog.LoggerOptions{Output: r.log})
 	r.tracker = liveness.New(liveness.Options{Log: r.node, Leader: r.node, Directory: r.dir, Timeout: c.timing.Timeout,
-		CheckInterval: c.timing.CheckInterval, Logger: log})
+		CheckInterval: c.timing.CheckInterval, Logger: log,
+		PortAccepts: func(context.Context, string) bool { return !c.peerPortsClosed }})
 	r.tracker.SetProbe(c.probe)
-	p2p.In(r.dir).Accepts = func(context.Context, string) bool { return true }
 	o := Options{Node: r.node, State: r.state, Directory: r.dir, Addr: "127.0.0.1:0", Version: "test", Logger: log,
 		TokenMemory: 1 << 20,
 		Loops:       map[string]*loopstats.Loop{"health": &r.tracker.Checks}, Silence: r.tracker.HeartbeatAges,
@@ -171,7 +172,7 @@ func (c *replicas) build(r *testReplica) {
 	o.Servers = servers.NewClient(strings.Join(c.keys[:min(1, len(c.keys))], ""),
 		&http.Transport{DialContext: r.dial(c), DisableKeepAlives: true})
 	o.Commander = servers.NewCommander(servers.Options{Log: r.node, Registry: r.state.Registry, Directory: r.dir,
-		Client: o.Servers, Eviction: c.eviction, Leader: r.node})
+		Client: o.Servers, Eviction: c.eviction, Leader: r.node, Checker: r.node})
 	o.Loops["eviction"] = &o.Commander.Looks
 	r.tasks, r.moves = o.Commander.LeaderTasks(), o.Commander.PeerHandler()
 	if r.api, err = New(o); err != nil {

@@ -6,7 +6,7 @@ import (
 	"strconv"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -106,10 +106,10 @@ func (s *Server) resolveModel(prompt *wire.Lookup, server string) error {
 
 // worldSizesOf returns the given world size, or else those with which a model is stored.
 func (s *Server) worldSizesOf(model string, world int) []int {
-	if world != pinview.AnyWorld {
+	if world != directory.AnyWorld {
 		return []int{world}
 	}
-	return pinview.WorldSizes(s.opts.Directory.Chunks(), model)
+	return s.opts.Directory.Chunks().WorldSizes(model)
 }
 
 // storedChunks returns how many of a prompt's chunks are stored on any server or in any pool, in any variant that the

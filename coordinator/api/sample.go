@@ -59,7 +59,7 @@ func (s *Server) takeSample() *planeSample {
 		batchCounts:       dir.BatchStats(),
 		incomplete:        listIncomplete(dir),
 		repairs:           dir.RepairState(),
-		vanished:          vanished.In(dir).List(),
+		vanished:          dir.Vanished(),
 		unknownHeartbeats: s.unknownHeartbeats.Load(),
 		outbox:            s.opts.Outbox.Stats(),
 		evictedKeys:       map[string]int64{"confirmed": 0, "failed": 0},

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
@@ -37,7 +38,7 @@ func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
 			disk := tt.disk
 			disk.Server, disk.Type, disk.Backend, disk.Location = "mp-1", "fs", "fs", "/cache"
 			update := topology.Update{Changes: []topology.Change{{Action: topology.Attach, Attachment: disk}}}
-			if _, err := r.node.Submit(t.Context(), topology.Encode(update)); err != nil {
+			if _, err := r.node.Submit(t.Context(), coordinator.EncodeLayout(update)); err != nil {
 				t.Fatal(err)
 			}
 			c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
@@ -94,8 +95,8 @@ func TestStorage_SaysWhenALimitReliesOnEqualPaths(t *testing.T) {
 					},
 				})
 			}
-			update.Revision = topology.Of(r.api.opts.Directory).Revision()
-			if _, err := r.node.Submit(t.Context(), topology.Encode(update)); err != nil {
+			update.Revision = r.api.opts.Directory.Layout().Revision()
+			if _, err := r.node.Submit(t.Context(), coordinator.EncodeLayout(update)); err != nil {
 				t.Fatal(err)
 			}
 			body := r.send(t, "GET", "/storage", "").Body.String()

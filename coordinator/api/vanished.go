@@ -21,7 +21,7 @@ func (s *Server) sinceLastSeen(record vanished.Server) time.Duration {
 // vanishedByID returns the records of the vanished MP servers, and adds those without indexed chunks to usages.
 func vanishedByID(dir *directory.Directory, usages map[string]*Usage) map[string]vanished.Server {
 	records := map[string]vanished.Server{}
-	for _, record := range vanished.In(dir).List() {
+	for _, record := range dir.Vanished() {
 		records[record.ID] = record
 		if usages[record.ID] == nil {
 			usages[record.ID] = &Usage{ID: record.ID, Modules: []storageModule{}}

@@ -1,5 +1,7 @@
 package chunks
 
+import "slices"
+
 // LMCache's kv_rank packs four numbers of 8 bits each. From the high bits to the low bits:
 //
 //	bits 24-31  world size: the engine's number of ranks
@@ -77,3 +79,12 @@ func (f *Family) worldSize() int64 { return f.Ranks >> worldSizeShift & kvRankFi
 
 // startsAtRankZero reports whether the family covers the first block of an engine's ranks, 0 to 15.
 func (f *Family) startsAtRankZero() bool { return f.Ranks>>globalRankShift&kvRankFieldMask == 0 }
+
+// WorldSizes returns the world sizes with which any tenant stores a model, in ascending order. The result is the same
+// on all replicas.
+func (t *Table) WorldSizes(model string) (worlds []int) {
+	for _, layout := range t.EnginesIn(Space{Model: model}) {
+		worlds = append(worlds, int(layout[0].Ranks>>worldSizeShift))
+	}
+	return slices.Compact(worlds)
+}

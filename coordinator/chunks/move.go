@@ -9,25 +9,29 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
-// This file moves placements between L2 pools, and provides the table's functions of package topology.
+// This file moves placements between L2 pools, and sums them up by writer.
 
-func init() {
-	topology.MovePlacements = func(table any, target func(topology.Writer) topology.Writer) {
-		table.(*Table).move(func(h Holder) Holder {
-			if h.Tier != L2 {
-				return h
-			}
-			w := target(h.writer())
-			h.Instance, h.Incarnation, h.Backend, h.Shared = w.Server, w.Incarnation, w.Backend, w.Shared
+// MovePlacements gives each L2 placement the writer that target returns. If a pool ends up with a key twice, the
+// placement that has not moved stays. Only the table's writer may call MovePlacements.
+//
+// Cost: MovePlacements visits all rows, unless nothing moves.
+func (t *Table) MovePlacements(target func(topology.Writer) topology.Writer) {
+	t.move(func(h Holder) Holder {
+		if h.Tier != L2 {
 			return h
-		})
-	}
-	topology.BytesByWriter = func(table any) map[topology.Writer]int64 { return table.(*Table).bytesByWriter() }
-	topology.EachUsage = func(table any, visit func(topology.Usage)) {
-		table.(*Table).forEachUsage(func(h *Holder, f *Family, sum totals) {
-			visit(topology.Usage{Writer: h.writer(), Model: f.Model, Salt: f.Salt, Keys: sum.keys, Bytes: sum.bytes})
-		})
-	}
+		}
+		w := target(h.writer())
+		h.Instance, h.Incarnation, h.Backend, h.Shared = w.Server, w.Incarnation, w.Backend, w.Shared
+		return h
+	})
+}
+
+// EachUsage calls visit with the totals of each writer in each key family, in no particular order. It also visits L1,
+// with an empty Writer.Backend. visit must not use the table.
+func (t *Table) EachUsage(visit func(topology.Usage)) {
+	t.forEachUsage(func(h *Holder, f *Family, sum totals) {
+		visit(topology.Usage{Writer: h.writer(), Model: f.Model, Salt: f.Salt, Keys: sum.keys, Bytes: sum.bytes})
+	})
 }
 
 func (h *Holder) writer() topology.Writer {
@@ -37,7 +41,8 @@ func (h *Holder) writer() topology.Writer {
 	return topology.Writer{Server: h.Instance, Incarnation: h.Incarnation, Backend: h.Backend, Shared: h.Shared}
 }
 
-func (t *Table) bytesByWriter() map[topology.Writer]int64 {
+// BytesByWriter returns the size of each writer's L2 placements. Its cost is linear in the number of writers.
+func (t *Table) BytesByWriter() map[topology.Writer]int64 {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	bytes := map[topology.Writer]int64{}

@@ -7,9 +7,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-func init() {
-	p2p.In = func(directory any) *p2p.Local { return &directory.(*Directory).p2p }
-}
+// P2P returns what this replica tells the P2P peers of withdrawn servers. It is not replicated.
+func (d *Directory) P2P() *p2p.Local { return &d.p2p }
 
 // SetUnresponsive replaces the set of registration IDs of the servers that their P2P peers cannot reach, because they
 // seem dead or have just restarted. The set is local to this replica.

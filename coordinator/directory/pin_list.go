@@ -6,7 +6,6 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 )
 
 // PinInfo describes a pin object or a group of legacy pins.
@@ -206,7 +205,7 @@ func addObjectPins(page []Pin, objects *orderedMap[pinKey, PinObject]) {
 	rows := map[PinScope]map[string][]*Pin{} // scope -> hash -> keys on the page
 	for i := range page {
 		pin := &page[i]
-		for _, world := range slices.AppendSeq([]int{pinview.AnyWorld}, worldsOf(pin.Rank)) {
+		for _, world := range slices.AppendSeq([]int{AnyWorld}, worldsOf(pin.Rank)) {
 			scope := PinScope{Space: pin.Space(), World: world}
 			if rows[scope] == nil {
 				rows[scope] = map[string][]*Pin{}

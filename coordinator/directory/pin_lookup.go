@@ -1,9 +1,6 @@
 package directory
 
-import (
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
-)
+import "github.com/kvctrl/kvctrl/coordinator/chunks"
 
 // This file decides whether a key is protected from eviction, by a pin object or by a legacy pin.
 
@@ -65,7 +62,7 @@ func (t *pinTable) objectPins(key *chunks.Key) (sum PinnedChunk) {
 			sum.leases += chunk.leases
 		}
 	}
-	add(pinview.AnyWorld)
+	add(AnyWorld)
 	for world := range worldsOf(key.Rank) {
 		add(world)
 	}

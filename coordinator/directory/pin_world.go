@@ -4,13 +4,15 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 )
 
-// This file supports pins that cover every world size, and implements package pinview.
+// This file supports pins that cover every world size.
+
+// AnyWorld is the world size of a pin that covers engines of every world size. Such a pin needs format level 6.
+const AnyWorld = 0
 
 // anyWorld reports whether the scope covers every world size.
-func (s *PinScope) anyWorld() bool { return s.World == pinview.AnyWorld }
+func (s *PinScope) anyWorld() bool { return s.World == AnyWorld }
 
 // keysPerChunk returns the number of keys that each pinned chunk counts as. A scope for every world size has no fixed
 // set of keys, and counts one.
@@ -22,7 +24,7 @@ func (s *PinScope) sizedScopes(table *chunks.Table) []PinScope {
 	if !s.anyWorld() {
 		return []PinScope{*s}
 	}
-	worlds := pinview.WorldSizes(table, s.Model)
+	worlds := table.WorldSizes(s.Model)
 	if len(worlds) == 0 {
 		worlds = []int{1}
 	}
@@ -48,25 +50,27 @@ func (d *Directory) scopesStoring(scopes []PinScope, variants []chunks.Tags, has
 	return storing
 }
 
-func init() {
-	pinview.Of = func(directory any) pinview.Table { return pinView{directory.(*Directory)} }
+// PinTarget is the model and the world size that a pin applies to.
+type PinTarget struct {
+	Model string
+	World int
 }
 
-// pinView implements pinview.Table.
-type pinView struct{ d *Directory }
-
-func (v pinView) Targets() map[pinview.Target]int {
-	v.d.mu.RLock()
-	defer v.d.mu.RUnlock()
-	targets := map[pinview.Target]int{}
-	for scope, use := range v.d.pinTable.scopes {
-		target := pinview.Target{Model: scope.Model, World: scope.World}
+// PinTargets returns the number of pin objects for each target. Its cost is linear in the number of tenants with pins.
+func (d *Directory) PinTargets() map[PinTarget]int {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	targets := map[PinTarget]int{}
+	for scope, use := range d.pinTable.scopes {
+		target := PinTarget{Model: scope.Model, World: scope.World}
 		targets[target] += use.objects[classPermanent] + use.objects[classLease]
 	}
 	return targets
 }
 
-func (v pinView) Hashes(salt, id string) (hashes []byte, width int) {
-	o, _ := lookup(v.d, &v.d.pinTable.objects, pinKey{salt: salt, id: id})
+// PinHashes returns the concatenated chunk hashes of a tenant's pin object and the length of each, or nil if the tenant
+// has no pin with the ID. The caller must not modify the result.
+func (d *Directory) PinHashes(salt, id string) (hashes []byte, width int) {
+	o, _ := lookup(d, &d.pinTable.objects, pinKey{salt: salt, id: id})
 	return o.Hashes, o.Width
 }

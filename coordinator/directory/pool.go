@@ -95,7 +95,7 @@ func (c *Cursor) mountsPool(p Pool) bool {
 
 // Adapters returns the types of a server's L2 adapters in the server's own order, without the P2P adapter.
 func (d *Directory) Adapters(instance string) (backends []string) {
-	for _, adapter := range d.adapters(instance) {
+	for _, adapter := range d.ServerAdapters(instance) {
 		if !slices.Contains(backends, adapter.Type) {
 			backends = append(backends, adapter.Type)
 		}

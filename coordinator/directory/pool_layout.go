@@ -10,23 +10,15 @@ import (
 
 // This file applies the layout of the L2 stores, which needs format level 6. See package topology.
 
-func init() {
-	topology.Of = func(directory any) *topology.Layout {
-		d := directory.(*Directory)
-		d.mu.RLock()
-		defer d.mu.RUnlock()
-		return d.layout
-	}
-	topology.ApplyUpdate = func(directory any, update topology.Update) bool {
-		return directory.(*Directory).updateLayout(update)
-	}
-	topology.Adapters = func(directory any, server string) []topology.Adapter {
-		return directory.(*Directory).adapters(server)
-	}
-	topology.InSnapshot = func(fullState any) **topology.Layout { return &fullState.(*FullState).layout }
+// Layout returns the current layout of the L2 stores, which is immutable. It is nil before the first update.
+func (d *Directory) Layout() *topology.Layout {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	return d.layout
 }
 
-func (d *Directory) adapters(instance string) (adapters []topology.Adapter) {
+// ServerAdapters returns the L2 adapters that a server has now, in its own order and without those for P2P.
+func (d *Directory) ServerAdapters(instance string) (adapters []topology.Adapter) {
 	stream, _ := lookup(d, &d.streams, instance)
 	for _, mount := range stream.currentMounts() {
 		if mount.Backend != p2pBackend {
@@ -69,7 +61,7 @@ func (d *Directory) recordServedModels(b *Batch) {
 func (d *Directory) modelsServedSoFar() []string {
 	allFromEvents := d.RepairState().Added == 0
 	models := map[string]bool{}
-	topology.EachUsage(d.Chunks(), func(u topology.Usage) {
+	d.Chunks().EachUsage(func(u topology.Usage) {
 		inL1 := u.Backend == ""
 		notListed := u.Incarnation != 0 && topology.Type(u.Backend) != "s3" // The format names this adapter.
 		if allFromEvents || inL1 || notListed {
@@ -79,9 +71,10 @@ func (d *Directory) modelsServedSoFar() []string {
 	return slices.Sorted(maps.Keys(models))
 }
 
-// updateLayout applies an update, and reports whether it was planned for the current layout.
-func (d *Directory) updateLayout(update topology.Update) bool {
-	current := topology.Of(d)
+// UpdateLayout applies an update, and reports whether it was planned for the current layout. Only the writer may call
+// UpdateLayout.
+func (d *Directory) UpdateLayout(update topology.Update) bool {
+	current := d.Layout()
 	if update.Revision != current.Revision() {
 		return false
 	}
@@ -109,7 +102,7 @@ func (d *Directory) updateLayout(update topology.Update) bool {
 		return true
 	}
 
-	topology.MovePlacements(d.Chunks(), func(w topology.Writer) topology.Writer {
+	d.Chunks().MovePlacements(func(w topology.Writer) topology.Writer {
 		for _, i := range slices.Sorted(slices.Values(slices.Concat(movesOf[w.Server], movesOf[""]))) {
 			move := &moves[i]
 			if w.Backend != move.From.Backend || w.Shared != move.From.Shared ||

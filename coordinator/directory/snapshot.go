@@ -37,9 +37,10 @@ type FullState struct {
 	PrefixStoreOnly bool
 	// Erasure is the result of Directory.RequestedErasure.
 	Erasure int64
-
-	layout   *topology.Layout
-	vanished []vanished.Server // oldest first
+	// Layout is the result of Directory.Layout.
+	Layout *topology.Layout
+	// Vanished is the result of Directory.Vanished.
+	Vanished []vanished.Server
 }
 
 // Captured is an immutable point-in-time view of a Directory. Any goroutine may read it while the directory changes.
@@ -124,8 +125,8 @@ func (c *Captured) FullState() *FullState {
 		Restored:        c.replicatedRestoreMarks(),
 		PrefixStoreOnly: c.prefixStoreOnly,
 		Erasure:         c.erasure,
-		layout:          c.layout,
-		vanished:        c.vanished.toSlice(),
+		Layout:          c.layout,
+		Vanished:        c.vanished.toSlice(),
 	}
 	slices.SortFunc(full.Cursors, func(a, b Cursor) int { return strings.Compare(a.Instance, b.Instance) })
 	slices.SortFunc(full.Positions, func(a, b Position) int { return strings.Compare(a.Source, b.Source) })
@@ -142,14 +143,14 @@ func (d *Directory) Load(full *FullState, table *chunks.Table) (install func(), 
 		repairs:             full.Healing,
 		prefixStoreOnly:     full.PrefixStoreOnly,
 		erasure:             full.Erasure,
-		layout:              full.layout,
+		layout:              full.Layout,
 		defaultQuotaPlusOne: full.DefaultQuota + 1,
 		idempotencyKeys:     full.Once,
 		tickets:             full.Tickets,
 	}
 	err = errors.Join(
 		loaded.servers.load("server", full.Servers, MaxServers, func(s *Server) string { return s.ID }),
-		loaded.vanished.load("vanished server", full.vanished, maxVanished,
+		loaded.vanished.load("vanished server", full.Vanished, maxVanished,
 			func(s *vanished.Server) string { return s.ID }),
 		loaded.streams.load("stream", full.Cursors, MaxStreams, func(c *Cursor) string { return c.Instance }),
 		loaded.quotas.load("quota", full.Quotas, MaxQuotas, func(q *Quota) string { return q.Salt }),

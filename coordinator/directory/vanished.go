@@ -8,22 +8,17 @@ import "github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 // maxVanished is the maximum number of records. The oldest is dropped first. All replicas must use the same value.
 const maxVanished = MaxServers
 
-func init() {
-	vanished.In = func(directory any) vanished.Table { return vanishedTable{directory.(*Directory)} }
-	vanished.InSnapshot = func(fullState any) *[]vanished.Server { return &fullState.(*FullState).vanished }
-}
+// Vanished returns the records of the vanished servers, oldest first.
+func (d *Directory) Vanished() []vanished.Server { return captureMap(d, &d.vanished).toSlice() }
 
-// vanishedTable implements vanished.Table.
-type vanishedTable struct{ d *Directory }
-
-func (t vanishedTable) List() []vanished.Server { return captureMap(t.d, &t.d.vanished).toSlice() }
-
-func (t vanishedTable) Has(id string) bool {
-	_, found := lookup(t.d, &t.d.vanished, id)
+// HasVanished reports whether a server is recorded as vanished.
+func (d *Directory) HasVanished(id string) bool {
+	_, found := lookup(d, &d.vanished, id)
 	return found
 }
 
-func (t vanishedTable) Apply(change vanished.Change) {
+// ChangeVanished expires servers as vanished, and removes the records of others. Only the writer may call it.
+func (d *Directory) ChangeVanished(change vanished.Change) {
 	timeouts := make(map[uint64]vanished.Timeout, len(change.Add))
 	for _, timeout := range change.Add {
 		timeouts[timeout.RegistrationID] = timeout
@@ -33,7 +28,6 @@ func (t vanishedTable) Apply(change vanished.Change) {
 		ended[registrationID] = true
 	}
 
-	d := t.d
 	var expiring []uint64
 	d.mu.Lock()
 	for server := range d.servers.each() {

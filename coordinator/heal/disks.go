@@ -9,7 +9,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
@@ -33,7 +32,7 @@ func (h *Healer) trackDisks(ctx context.Context, lister pathLister) {
 			}
 		}
 		if update := tracker.Update(); update != nil {
-			if _, err := h.commit(ctx, topology.Encode(*update)); err != nil && ctx.Err() == nil {
+			if _, err := h.commit(ctx, coordinator.EncodeLayout(*update)); err != nil && ctx.Err() == nil {
 				h.warnings.Log(h.opts.Logger.Warn, "disks", "cannot record the stores of MP servers; will retry",
 					"error", err)
 			}

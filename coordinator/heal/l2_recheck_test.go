@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
@@ -67,7 +68,7 @@ func TestRecheck_MergesTwoEndpointsOfABucketThatWasNearlyEmpty(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, pool := newFleet(t, 1), directory.Pool{Backend: "s3"}
 		a, b := f.add("a", pool), f.add("b", pool)
-		f.commit(topology.Encode(topology.Update{Changes: []topology.Change{{
+		f.commit(coordinator.EncodeLayout(topology.Update{Changes: []topology.Change{{
 			Action: topology.Attach,
 			Attachment: topology.Attachment{
 				Adapter: topology.Adapter{Server: "b", Type: "s3", Shared: true}, Backend: "s3#2",

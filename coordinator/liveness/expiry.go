@@ -106,7 +106,8 @@ func (t *Tracker) expireTimedOut(ctx context.Context) error {
 	}
 	lost, expected := t.splitExpired(expiredServers, now) // at most directory.MaxServers, which fit into one entry
 	if len(lost) > 0 {
-		if _, err := t.opts.Log.Propose(ctx, vanished.Change{Add: lost, At: now}.Encode()); err != nil {
+		entry := coordinator.EncodeVanished(vanished.Change{Add: lost, At: now})
+		if _, err := t.opts.Log.Propose(ctx, entry); err != nil {
 			return err
 		}
 	}

@@ -112,14 +112,10 @@ func (t *Tracker) probePeer(ctx context.Context, server directory.Server) p2p.Pr
 	if loopback.IsRemote(server.Annotations().From, server.IP) {
 		return p2p.Unresponsive // The address may not be the server's.
 	}
-	accepts := p2p.In(t.opts.Directory).Accepts
-	if accepts == nil {
-		accepts = p2p.Accepts
-	}
 	dialCtx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
 	peerPort := directory.Registration{IP: server.IP, HTTPPort: server.MQPort}
-	if accepts(dialCtx, peerPort.Address()) {
+	if t.opts.PortAccepts(dialCtx, peerPort.Address()) {
 		return p2p.Unresponsive
 	}
 	return p2p.Closed
@@ -130,7 +126,7 @@ func (t *Tracker) publishPeers() {
 	t.peers.mu.Lock()
 	defer t.peers.mu.Unlock()
 	withdrawn, dropping := t.peers.roster.Decide(time.Now())
-	p2p.In(t.opts.Directory).SetDropping(dropping)
+	t.opts.Directory.P2P().SetDropping(dropping)
 	t.directory.SetUnresponsive(withdrawn)
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
@@ -50,6 +51,8 @@ type Options struct {
 	// CheckInterval is how often the leader checks for servers that have timed out. If it is not positive, servers
 	// never expire.
 	CheckInterval time.Duration
+	// PortAccepts reports whether a server's P2P port accepts connections. The default dials it.
+	PortAccepts func(ctx context.Context, address string) bool
 	// Logger receives log messages. By default, they are discarded.
 	Logger hclog.Logger
 }
@@ -75,6 +78,9 @@ type Tracker struct {
 func New(o Options) *Tracker {
 	o.Timeout = cmp.Or(o.Timeout, 30*time.Second)
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
+	if o.PortAccepts == nil {
+		o.PortAccepts = p2p.Accepts
+	}
 	t := &Tracker{opts: o, directory: o.Directory, Checks: loopstats.Loop{Interval: max(o.CheckInterval, 0)}}
 	t.unreported.Merge = func(_, newer uint64) uint64 { return newer }
 	t.lastSeen.reset()

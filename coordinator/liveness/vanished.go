@@ -3,6 +3,7 @@ package liveness
 import (
 	"context"
 
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
@@ -55,7 +56,7 @@ func (t *Tracker) clearReplaced(ctx context.Context) {
 func (t *Tracker) removeEndedRecords(ctx context.Context, matcher *vanished.Matcher) error {
 	// In this order, a server that has vanished cannot be missing from both lists.
 	servers := t.opts.Directory.State().Servers
-	records := vanished.In(t.opts.Directory).List()
+	records := t.opts.Directory.Vanished()
 	members := make([]vanished.Member, len(servers))
 	for i, server := range servers {
 		members[i] = vanished.Member{ID: server.ID, Address: server.Address(), RegisteredAt: server.At}
@@ -68,7 +69,7 @@ func (t *Tracker) removeEndedRecords(ctx context.Context, matcher *vanished.Matc
 	for _, record := range ended {
 		change.Remove = append(change.Remove, record.RegistrationID)
 	}
-	if _, err := t.opts.Log.Propose(ctx, change.Encode()); err != nil {
+	if _, err := t.opts.Log.Propose(ctx, coordinator.EncodeVanished(change)); err != nil {
 		return err
 	}
 	for _, record := range ended {

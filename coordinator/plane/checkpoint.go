@@ -10,7 +10,7 @@ import (
 // prepareCheckpointImport returns a function that imports the checkpoint of LMCache's coordinator into a new cluster.
 // On a new replica, an invalid file is an error. A missing file is an error only on a single replica, because one
 // replica of a cluster is enough to provide the files.
-func (p *plane) prepareCheckpointImport() (func(ctx context.Context), error) {
+func (p *Plane) prepareCheckpointImport() (func(ctx context.Context), error) {
 	entries, err := os.ReadDir(p.opts.DataDir)
 	o := lmckpt.Options{
 		Log: p.opts.Node, Directory: p.opts.Directory,

@@ -10,7 +10,6 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/coordinator/lmckpt"
-	"github.com/kvctrl/kvctrl/internal/wiring"
 )
 
 // A missing file indicates a typo or a missing volume, unless its directory is empty, as it is before the first start
@@ -27,7 +26,7 @@ func TestCheckpointImport_FilesNotFound(t *testing.T) {
 		for _, files := range []lmckpt.Paths{{Checkpoint: path}, {Metadata: path}} {
 			for _, hasPeers := range []bool{false, true} {
 				var log bytes.Buffer
-				p := plane{opts: wiring.Options{DataDir: filepath.Join(empty, "data"), HasPeers: hasPeers,
+				p := Plane{opts: Options{DataDir: filepath.Join(empty, "data"), HasPeers: hasPeers,
 					Logger: hclog.New(&hclog.LoggerOptions{Output: &log})}}
 				p.opts.Files = files
 				_, err := p.prepareCheckpointImport()

@@ -7,7 +7,7 @@ import (
 )
 
 // addEraser adds the component that removes unused token IDs from this replica's files.
-func (p *plane) addEraser() {
+func (p *Plane) addEraser() {
 	d := p.opts.Directory
 	p.eraser = &erasure.Eraser{
 		Node:      p.opts.Node,
@@ -26,7 +26,7 @@ func (p *plane) addEraser() {
 // BeforeBackup keeps the token IDs of deleted chunks out of a backup. The prefix store holds them for a grace period,
 // and again after the replay of the log. Those that a queued report has omitted stay, unless a purge is waiting for
 // this replica: once it has erased, the store no longer has the purged ones.
-func (p *plane) BeforeBackup(ctx context.Context) error {
+func (p *Plane) BeforeBackup(ctx context.Context) error {
 	switch store := p.opts.Directory.Prefixes(); {
 	case store.Stats().Chunks == 0:
 		return nil

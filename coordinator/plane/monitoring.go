@@ -16,7 +16,7 @@ import (
 
 // addProber adds the probes of the MP servers' HTTP ports. A replica that does not serve the MP port lacks the settings
 // that the probes compare, so it sends none.
-func (p *plane) addProber() {
+func (p *Plane) addProber() {
 	d := p.opts.Directory
 	p.prober = p.client.NewProber(func() []directory.Server { return d.State().Servers })
 	p.prober.TrackEngines(d.Attached())
@@ -27,7 +27,7 @@ func (p *plane) addProber() {
 
 // addLivenessProbe lets the tracker probe servers that have missed heartbeats. The probes carry no API key, because the
 // address may belong to another process by now.
-func (p *plane) addLivenessProbe() {
+func (p *Plane) addLivenessProbe() {
 	c := client.NewForMonitoring("")
 	p.tracker.SetProbe(func(ctx context.Context, server directory.Server) bool {
 		return client.IsHealthy(ctx, c, server)
@@ -35,7 +35,7 @@ func (p *plane) addLivenessProbe() {
 }
 
 // addHitMeter adds the measurement of the served hit rate and the recomputed share.
-func (p *plane) addHitMeter() {
+func (p *Plane) addHitMeter() {
 	options := hitrate.Options{Cluster: p.opts.Node, Directory: p.opts.Directory}
 	if p.opts.ScrapeServers {
 		options.Scrape = client.NewForMonitoring(p.apiKey()).Metrics
@@ -46,8 +46,8 @@ func (p *plane) addHitMeter() {
 	p.lead(cluster.LeaderTask{Name: "hit rate", Run: p.hitMeter.Lead})
 }
 
-// Models implements wiring.Plane.
-func (p *plane) Models() []string {
+// Models returns the models that MP servers store or have an engine for. A name can occur more than once.
+func (p *Plane) Models() []string {
 	models := slices.Clone(p.opts.Directory.Chunks().Models())
 	for _, engine := range attached.Engines(p.opts.Directory.Attached()) {
 		models = append(models, engine.Model)
@@ -55,8 +55,8 @@ func (p *plane) Models() []string {
 	return models
 }
 
-// ServersInUse implements wiring.Plane.
-func (p *plane) ServersInUse() []routehealth.Server {
+// ServersInUse returns the MP servers that the pod map should cover, and whether engines use each of them.
+func (p *Plane) ServersInUse() []routehealth.Server {
 	d := p.opts.Directory
 	var all []routehealth.Server
 	for _, server := range d.State().Servers {

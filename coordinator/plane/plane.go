@@ -1,8 +1,6 @@
 // Package plane creates and connects the components of the coordinator plane, so that the program need not know them.
 // A new component is added here.
 //
-// New is the only export, and its types are internal: the package serves kvctrld, and is not a library.
-//
 // Callers: cmd/kvctrld/internal/app, and the Raft simulation in package cluster, which thus tests the real wiring.
 package plane
 
@@ -27,12 +25,12 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
-	"github.com/kvctrl/kvctrl/internal/wiring"
 )
 
-// plane implements wiring.Plane.
-type plane struct {
-	opts wiring.Options
+// Plane is the coordinator plane of one replica. It is built in two steps, New and Assemble, because the components
+// that serve routers read from the plane, and its REST server reads from them.
+type Plane struct {
+	opts Options
 
 	client    *client.Client
 	tracker   *liveness.Tracker
@@ -46,16 +44,16 @@ type plane struct {
 	prober   *client.Prober
 	hitMeter *hitrate.Meter
 
-	parts wiring.Parts
+	parts Parts
 }
 
 // New returns the coordinator plane of a replica. It starts nothing, and fails only if the options are invalid.
-func New(o wiring.Options) (wiring.Plane, error) {
-	p := &plane{opts: o, parts: wiring.Parts{PeerHandlers: map[string]http.Handler{}}}
+func New(o Options) (*Plane, error) {
+	p := &Plane{opts: o, parts: Parts{PeerHandlers: map[string]http.Handler{}}}
 	if o.Eviction.Policy != nil {
 		o.Logger.Info("L2 storage policy", "rules", strings.Join(l2policy.Describe(*o.Eviction.Policy), "; "))
 	}
-	simulation := cmp.Or(o.Simulation, &wiring.Simulation{})
+	simulation := cmp.Or(o.Simulation, &Simulation{})
 	p.client = client.New(p.apiKey(), simulation.Transport)
 	p.tracker = liveness.New(liveness.Options{
 		Log: o.Node, Leader: o.Node, Directory: o.Directory, Timeout: o.Timeout, CheckInterval: o.CheckInterval,
@@ -63,7 +61,7 @@ func New(o wiring.Options) (wiring.Plane, error) {
 	})
 	commands := servers.Options{
 		Log: o.Node, Registry: o.State.Registry, Directory: o.Directory, Client: p.client, Eviction: o.Eviction,
-		Leader: o.Node, Logger: o.Logger.Named("servers"),
+		Checker: o.Node, Leader: o.Node, Logger: o.Logger.Named("servers"),
 	}
 	if o.Simulation == nil {
 		if err := p.openPrefixStore(); err != nil {
@@ -98,20 +96,21 @@ func New(o wiring.Options) (wiring.Plane, error) {
 }
 
 // apiKey returns the key for requests to MP servers, which accept the same keys as the plane.
-func (p *plane) apiKey() string { return cmp.Or(p.opts.Keys...) }
+func (p *Plane) apiKey() string { return cmp.Or(p.opts.Keys...) }
 
 // serve adds functions that run on every replica.
-func (p *plane) serve(run ...func(context.Context) error) {
+func (p *Plane) serve(run ...func(context.Context) error) {
 	p.parts.Serve = append(p.parts.Serve, run...)
 }
 
 // lead adds tasks that run on the leader.
-func (p *plane) lead(tasks ...cluster.LeaderTask) {
+func (p *Plane) lead(tasks ...cluster.LeaderTask) {
 	p.parts.LeaderTasks = append(p.parts.LeaderTasks, tasks...)
 }
 
-// Assemble implements wiring.Plane.
-func (p *plane) Assemble(shared api.Options) (wiring.Parts, error) {
+// Assemble creates the REST server, and returns everything that the replica must run. shared holds the options that
+// both planes have in common, such as TLS and authentication. Call it once.
+func (p *Plane) Assemble(shared api.Options) (Parts, error) {
 	o, apiOptions := p.opts, p.apiOptions(shared)
 	imported := make(chan struct{}) // closed after the import of LMCache's checkpoint
 	var err error
@@ -121,12 +120,12 @@ func (p *plane) Assemble(shared api.Options) (wiring.Parts, error) {
 			TokenMemory: o.TokenMemory, After: imported, Logger: o.Logger.Named("kafka"),
 		})
 		if err != nil {
-			return wiring.Parts{}, err
+			return Parts{}, err
 		}
 		p.lead(apiOptions.Kafka.LeaderTask())
 	}
 	if p.rest, err = api.New(apiOptions); err != nil {
-		return wiring.Parts{}, err
+		return Parts{}, err
 	}
 	p.parts.REST = p.rest.Server
 	// Of the forwarded requests, the plane takes only the commands for MP servers. The controller takes the others.
@@ -142,7 +141,7 @@ func (p *plane) Assemble(shared api.Options) (wiring.Parts, error) {
 	}
 	importCheckpoint, err := p.prepareCheckpointImport()
 	if err != nil {
-		return wiring.Parts{}, err
+		return Parts{}, err
 	}
 	// The outbox starts after the checkpoint import, because cache events are newer than the checkpoint. It stops
 	// after the REST server, so that it can commit the last events through the next leader.
@@ -165,7 +164,7 @@ func (p *plane) Assemble(shared api.Options) (wiring.Parts, error) {
 }
 
 // apiOptions completes the options of the REST server with the plane's components and settings.
-func (p *plane) apiOptions(a api.Options) api.Options {
+func (p *Plane) apiOptions(a api.Options) api.Options {
 	o := p.opts
 	a.Node, a.State, a.Directory = o.Node, o.State, o.Directory
 	a.Addr, a.IdleTimeout = o.Addr, max(o.KeepAlive, 2*time.Minute)
@@ -185,8 +184,8 @@ func (p *plane) apiOptions(a api.Options) api.Options {
 	return a
 }
 
-// Close implements wiring.Plane.
-func (p *plane) Close() {
+// Close releases the plane's resources after its parts have stopped.
+func (p *Plane) Close() {
 	if p.rest != nil {
 		p.rest.Close(context.Background())
 	}

@@ -20,7 +20,7 @@ const (
 )
 
 // openPrefixStore opens the store for the token IDs and parents of chunks.
-func (p *plane) openPrefixStore() error {
+func (p *Plane) openPrefixStore() error {
 	c := p.opts
 	hasher, err := tokens.New(cmp.Or(c.HashAlgorithm, tokens.Blake3), tokens.DefaultChunkSize)
 	if err != nil {
@@ -35,7 +35,7 @@ func (p *plane) openPrefixStore() error {
 	return nil
 }
 
-func (p *plane) closePrefixStore() {
+func (p *Plane) closePrefixStore() {
 	if err := p.opts.Directory.Prefixes().Close(); err != nil {
 		p.opts.Logger.Named("prefix-store").Warn(
 			"cannot close the on-disk store of token IDs (prefix store) during shutdown", "error", err)
@@ -44,14 +44,14 @@ func (p *plane) closePrefixStore() {
 
 // servePrefixes runs the background work of the prefix store until ctx ends: garbage collection, the search for
 // parents, and fetches from other replicas.
-func (p *plane) servePrefixes(ctx context.Context) error {
+func (p *Plane) servePrefixes(ctx context.Context) error {
 	return p.opts.Directory.Prefixes().Serve(ctx, directory.PrefixServeOptions{
 		Source: p.opts.Directory, Peers: p.prefixPeers, Logger: p.opts.Logger.Named("prefix-store"),
 	})
 }
 
 // prefixPeers returns one function for each other replica, which requests token IDs from that replica.
-func (p *plane) prefixPeers() (peers []func(context.Context, []byte) ([]byte, error)) {
+func (p *Plane) prefixPeers() (peers []func(context.Context, []byte) ([]byte, error)) {
 	for _, id := range p.opts.Node.OtherMembers() {
 		peers = append(peers, func(ctx context.Context, request []byte) ([]byte, error) {
 			return p.opts.Node.AskMember(ctx, id, prefixesPath, request)
@@ -60,7 +60,7 @@ func (p *plane) prefixPeers() (peers []func(context.Context, []byte) ([]byte, er
 	return peers
 }
 
-func (p *plane) handlePrefixRequest(w http.ResponseWriter, r *http.Request) {
+func (p *Plane) handlePrefixRequest(w http.ResponseWriter, r *http.Request) {
 	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, directory.MaxPrefixRequestBytes))
 	if err == nil {
 		body, err = p.opts.Directory.Prefixes().ServePeer(body)

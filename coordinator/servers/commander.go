@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -24,6 +25,9 @@ import (
 type Options struct {
 	// Log is the Raft log to which the Commander proposes entries. In production it is a *cluster.Node.
 	Log lifecycle.Log
+	// Checker pauses deletes while the replicas disagree about the state. The default is Log, if that is a Checker.
+	// Without one, every delete fails.
+	Checker statecheck.Checker
 	// Registry returns this replica's current registry, which holds the records of operations.
 	Registry func() *registry.Registry
 	// Directory is this replica's copy of the replicated servers, chunk index, quotas, pins and jobs.
@@ -91,6 +95,9 @@ type Commander struct {
 // the tasks that LeaderTasks returns.
 func NewCommander(o Options) *Commander {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
+	if o.Checker == nil {
+		o.Checker, _ = o.Log.(statecheck.Checker)
+	}
 	pauseClock := o.Now // Only the system's clock shows that the machine was suspended.
 	if o.Now == nil {
 		pauseClock = time.Now
@@ -105,7 +112,7 @@ func NewCommander(o Options) *Commander {
 		LogWait: commitTimeout, MaxOpen: maxCommandsInFlight, MaxTokens: maxTokensInFlight,
 	}
 	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: loopstats.Loop{Interval: o.Eviction.Every}}
-	c.gate = newGate(o.Log, o.Directory, deleter, pauseClock)
+	c.gate = newGate(o, deleter, pauseClock)
 	c.cleaner = &prefetchCleaner{client: o.Client, servers: o.Directory}
 
 	c.jobs = c.newJobRunner()

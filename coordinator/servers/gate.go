@@ -8,7 +8,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -41,8 +40,8 @@ var (
 type gate struct {
 	// barrier commits an empty log entry to confirm leadership. Concurrent deletes share one entry.
 	barrier *fence.Barrier
-	// checks withholds deletes while the replicas disagree about the state.
-	checks statecheck.Node
+	// checker withholds deletes while the replicas disagree about the state. If it is nil, all deletes are withheld.
+	checker statecheck.Checker
 	// servers provides the current address of a server after each barrier.
 	servers serverFinder
 	// now is the clock with which pauses of the process are detected.
@@ -51,12 +50,12 @@ type gate struct {
 	deleter *client.Deleter
 }
 
-func newGate(log cluster.Log, servers serverFinder, deleter *client.Deleter, now func() time.Time) *gate {
-	g := &gate{checks: statecheck.Of(log), servers: servers, now: now, deleter: deleter}
+func newGate(o Options, deleter *client.Deleter, now func() time.Time) *gate {
+	g := &gate{checker: o.Checker, servers: o.Directory, now: now, deleter: deleter}
 	g.barrier = fence.NewBarrier(func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, commitTimeout)
 		defer cancel()
-		_, err := log.Propose(ctx, coordinator.EncodeBarrier())
+		_, err := o.Log.Propose(ctx, coordinator.EncodeBarrier())
 		return err
 	})
 	return g
@@ -177,7 +176,10 @@ func (g *gate) attempt(ctx context.Context, serverID string, plan func() (Deleti
 	if err != nil {
 		return Deleted{}, fmt.Errorf("%w: cannot confirm that this replica is the leader: %w", errGateClosed, err)
 	}
-	if err := g.checks.CheckDeletes(); err != nil {
+	if g.checker == nil {
+		return Deleted{}, fmt.Errorf("%w: the Commander has no Checker", errGateClosed)
+	}
+	if err := g.checker.CheckDeletes(); err != nil {
 		return Deleted{}, fmt.Errorf("%w: %w", errGateClosed, err)
 	}
 	deletion, err := plan()

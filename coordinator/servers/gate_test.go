@@ -34,7 +34,6 @@ func (c *pausableClock) pause()         { c.skipped.Add(int64(2 * time.Second)) 
 // gateLog is a log that calls a hook with the number of each barrier, starting at 1.
 type gateLog struct {
 	*memlog.Log
-	statecheck.Node
 	barriers  atomic.Int64
 	onBarrier func(number int64) error
 	disputed  atomic.Bool

@@ -10,9 +10,8 @@ import (
 // listPageSize is LMCache's maximum.
 const listPageSize = 5000
 
-func init() {
-	inspect.Of = func(commander any) *inspect.Inspector { return commander.(*Commander).jobs.env.Inspector }
-}
+// Inspector returns the component through which the scans and the engines' caches take part in purges.
+func (c *Commander) Inspector() *inspect.Inspector { return c.jobs.env.Inspector }
 
 func (c *Commander) performList(ctx context.Context, a *plan.List) {
 	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)

@@ -10,7 +10,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/pinview"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
@@ -25,7 +24,7 @@ func (c *Commander) releasePins(ctx context.Context, prompt Prompt, keys []chunk
 		return nil
 	}
 	table, world := c.opts.Directory.Chunks(), int(prompt.WorldSize)
-	hasAnyWorldPins := pinview.Of(c.opts.Directory).Targets()[pinview.Target{Model: keys[0].Model}] > 0
+	hasAnyWorldPins := c.opts.Directory.PinTargets()[directory.PinTarget{Model: keys[0].Model}] > 0
 	for _, selector := range keys[0].Tags.AppendSelectors(nil) {
 		if selector != keys[0].Tags && selectsOtherVariant(table, selector, keys) {
 			continue
@@ -33,7 +32,7 @@ func (c *Commander) releasePins(ctx context.Context, prompt Prompt, keys []chunk
 		selected := withTags(keys, selector)
 		err := c.releasePinsOfScope(ctx, prompt, selected, world, revision)
 		if err == nil && hasAnyWorldPins && !isStoredWithOtherWorld(table, selected, world) {
-			err = c.releasePinsOfScope(ctx, prompt, selected, pinview.AnyWorld, revision)
+			err = c.releasePinsOfScope(ctx, prompt, selected, directory.AnyWorld, revision)
 		}
 		if err != nil {
 			return err
@@ -47,7 +46,7 @@ func isStoredWithOtherWorld(table *chunks.Table, keys []chunks.Key, world int) b
 	space := keys[0].Space()
 	var families []chunks.Family
 	for _, space.Tags = range table.Variants(space, nil) {
-		for _, other := range pinview.WorldSizes(table, space.Model) {
+		for _, other := range table.WorldSizes(space.Model) {
 			if other != world {
 				families = append(families, table.FamiliesIn(space, other)...)
 			}
@@ -103,7 +102,7 @@ func (c *Commander) releasePinsOfScope(ctx context.Context, prompt Prompt, keys 
 	}
 	uploads, payload := coordinator.SplitPinPayload(hashes, clustertime.Of(c.opts.Log).NotBeforeWall(c.opts.Now()))
 	release := coordinator.EncodeRelease(directory.ReleaseRequest{
-		Request: rand.Uint64(), Revision: revision, Mode: directory.ReleaseForced, Level5: world == pinview.AnyWorld,
+		Request: rand.Uint64(), Revision: revision, Mode: directory.ReleaseForced, Level5: world == directory.AnyWorld,
 		Scope:  directory.PinScope{Space: keys[0].Space(), World: world},
 		Prompt: directory.DigestPrompt(prompt.Tokens), Width: len(keys[0].Hash), Payload: payload,
 	})

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
@@ -46,7 +47,7 @@ func (c *Commander) comparePolicies(ctx context.Context, _ uint64) error {
 	}
 	defer c.storage.dissent.Store(nil)
 	own, began := c.opts.Eviction.policy().String(), time.Now()
-	disputed := topology.Of(c.opts.Directory).Policies()
+	disputed := c.opts.Directory.Layout().Policies()
 	for pause := time.Duration(0); backoff.Sleep(ctx, pause); {
 		others := node.OtherMembers()
 		answers := askForPolicies(ctx, node, others)
@@ -94,12 +95,12 @@ func (c *Commander) recordPolicies(ctx context.Context, policies []topology.Poli
 			policies[i].Flags = "too many limits to record" // It parses as no limits.
 		}
 	}
-	layout := topology.Of(c.opts.Directory)
+	layout := c.opts.Directory.Layout()
 	if !pools.Supported(c.opts.Directory) || slices.Equal(layout.Policies(), policies) {
 		return
 	}
 	update := topology.Update{Revision: layout.Revision(), SetsPolicies: true, Policies: policies}
-	if err := c.propose(ctx, topology.Encode(update)); err != nil && ctx.Err() == nil {
+	if err := c.propose(ctx, coordinator.EncodeLayout(update)); err != nil && ctx.Err() == nil {
 		c.opts.Logger.Debug("cannot record the storage settings of the replicas; will retry", "error", err)
 	}
 }

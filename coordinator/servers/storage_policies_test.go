@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
@@ -78,7 +77,7 @@ func TestPolicies_MostLenientAppliesAcrossElections(t *testing.T) {
 				f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "00010203040506070809")
 				defer f.lead()()
 				time.Sleep(time.Minute)
-				recorded := topology.Of(f.dir).Policies()
+				recorded := f.dir.Layout().Policies()
 				if held := f.held(); held != c.want || (len(recorded) > 0) != (c.want == 10) {
 					t.Errorf("got %d keys and the recorded policies %v, want %d keys", held, recorded, c.want)
 				}

@@ -60,7 +60,7 @@ func (s *Server) takeSample() *metricsSample {
 		rest:           s.Server,
 		node:           n.Status(),
 		counters:       n.Counters(),
-		checks:         statecheck.Of(n).Totals(),
+		checks:         s.checkTotals(),
 		leading:        n.IsLeader(),
 		partitioned:    s.partitioned(),
 		fsm:            s.opts.State.Stats(),

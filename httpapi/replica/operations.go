@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/telemetry/evictions"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -151,9 +150,9 @@ func (s *Server) handleListOperations(w http.ResponseWriter, r *http.Request) er
 		return err
 	}
 	response := struct {
-		Events    []Event            `json:"events"`
-		More      bool               `json:"more,omitempty"`
-		Evictions *evictions.Summary `json:"evictions,omitempty"`
+		Events    []Event                   `json:"events"`
+		More      bool                      `json:"more,omitempty"`
+		Evictions *registry.EvictionSummary `json:"evictions,omitempty"`
 	}{Events: []Event{}}
 	var found []registry.Event
 	if summarize {

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/kvctrl/kvctrl/internal/telemetry/evictions"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -16,7 +15,8 @@ const (
 
 // summarizedOperations is like operations, but returns the eviction rounds as a summary, which is nil if there are
 // none. Only the newest failed round remains in the list: a server that is down fails every round in the same way.
-func (s *Server) summarizedOperations(filter registry.EventFilter, limit int) ([]registry.Event, *evictions.Summary) {
+func (s *Server) summarizedOperations(filter registry.EventFilter,
+	limit int) ([]registry.Event, *registry.EvictionSummary) {
 	if filter.Kind != "" && filter.Kind != registry.CommandEvict {
 		return s.operations(filter, limit), nil
 	}
@@ -26,7 +26,7 @@ func (s *Server) summarizedOperations(filter registry.EventFilter, limit int) ([
 			found = append(found, s.operations(registry.EventFilter{Kind: kind, State: filter.State}, limit)...)
 		}
 	}
-	summary := evictions.Summarize(s.opts.State.Registry(), string(filter.State))
+	summary := s.opts.State.Registry().SummarizeEvictions(filter.State)
 	if round, known := s.Operation(summary.LastFailure); known {
 		found = append(found, round)
 	}

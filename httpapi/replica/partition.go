@@ -12,6 +12,11 @@ type connectivityReporter interface {
 	Connectivity() cluster.Connectivity
 }
 
+// lagReporter is an optional method of a Node. *cluster.Node implements it.
+type lagReporter interface {
+	Lagging() error
+}
+
 // connectivity returns the replica's connection to the leader. A Node that does not report it counts as connected.
 func (s *Server) connectivity() cluster.Connectivity {
 	if node, ok := s.opts.Node.(connectivityReporter); ok {
@@ -24,7 +29,7 @@ func (s *Server) partitioned() bool { return s.connectivity() == cluster.Partiti
 
 // lagging returns an error if this replica is far behind a live leader.
 func (s *Server) lagging() error {
-	if node, ok := s.opts.Node.(interface{ Lagging() error }); ok {
+	if node, ok := s.opts.Node.(lagReporter); ok {
 		return node.Lagging()
 	}
 	return nil

@@ -15,7 +15,6 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/problem"
-	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -93,7 +92,7 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 			"the cluster has no leader: commands and events wait until one is elected; lookups still work"))
 	}
 	addVitalsProblems(st.Nodes, problems)
-	addHealthProblems(st, statecheck.Of(s.opts.Node).Health(), problems)
+	addHealthProblems(st, s.health(), problems)
 	for _, f := range st.Foreign {
 		add(problem.Foreign.Newf("%s is listed in --join but belongs to another cluster, %s",
 			cmp.Or(f.URL, f.PeerAddr), f.ClusterID))

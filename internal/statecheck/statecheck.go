@@ -37,42 +37,12 @@ type Redactor interface {
 // Replacement is a snapshot that replaces the state even if the state is newer.
 type Replacement struct{ io.ReadCloser }
 
-// Settings configure the checks of one replica.
-type Settings struct {
-	// Interval is the time between two checks while this replica leads. With 0, it takes no part in checks.
-	Interval time.Duration
-	// Save stores the snapshot of a diverged state before a repair replaces it, and returns the file's path. It may be
-	// nil.
-	Save func(snapshot io.Reader) (path string, err error)
-}
-
-// Node is the part of a *cluster.Node that is not in its public API.
-type Node interface {
-	// Configure must be called before the node starts.
-	Configure(Settings)
-	// Health returns the health of this replica, and of each member that has responded recently, by node ID.
-	Health() map[string]Health
-	// Totals returns this replica's figures for metrics.
-	Totals() Totals
+// Checker tells the code that deletes cached data whether it may rely on this replica's state. *cluster.Node implements
+// it.
+type Checker interface {
 	// CheckDeletes returns an error that wraps ErrUncertain if this replica's state may be wrong.
 	CheckDeletes() error
 }
 
 // ErrUncertain means that the replicas disagree about the state, so that no cached data may be deleted.
 var ErrUncertain = errors.New("deletes are paused because the replicas' states have diverged")
-
-// Of returns the Node behind a *cluster.Node. For any other value that is not a Node itself, it returns one that
-// reports nothing. Package cluster extends Of at initialization, which keeps these methods out of its public API.
-var Of = func(node any) Node {
-	if n, ok := node.(Node); ok {
-		return n
-	}
-	return absent{}
-}
-
-type absent struct{}
-
-func (absent) Configure(Settings)        {}
-func (absent) Health() map[string]Health { return nil }
-func (absent) Totals() Totals            { return Totals{} }
-func (absent) CheckDeletes() error       { return nil }

@@ -4,26 +4,20 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/kvctrl/kvctrl/internal/enginecache"
+	"github.com/kvctrl/kvctrl/routers"
 )
 
-func init() {
-	enginecache.Find = func(index any, salt *string) []enginecache.Holding {
-		if e, ok := index.(*Engines); ok {
-			return e.holdings(salt)
-		}
-		return nil
-	}
-}
+var _ routers.TenantIndex = (*Engines)(nil)
 
-// holdings implements enginecache.Find. It locks the index for one engine at a time, so that events are not held up.
-func (e *Engines) holdings(salt *string) (found []enginecache.Holding) {
+// Holdings implements routers.TenantIndex. It locks the index for one engine at a time, so that events are not
+// held up.
+func (e *Engines) Holdings(salt *string) (found []routers.Holding) {
 	idx := e.index
 	idx.mu.RLock()
 	addresses := slices.Sorted(maps.Keys(e.pods))
 	idx.mu.RUnlock()
 	for _, address := range addresses {
-		holding := enginecache.Holding{Pod: address}
+		holding := routers.Holding{Pod: address}
 		idx.mu.RLock()
 		for _, c := range idx.caches {
 			if c != nil && c.pod.address == address {

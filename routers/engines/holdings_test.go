@@ -5,7 +5,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/kvctrl/kvctrl/internal/enginecache"
+	"github.com/kvctrl/kvctrl/routers"
 )
 
 func TestHoldings_CountATenantsBlocksWithAnyLoRAAdapter(t *testing.T) {
@@ -23,11 +23,11 @@ func TestHoldings_CountATenantsBlocksWithAnyLoRAAdapter(t *testing.T) {
 			salt   *string
 			blocks int64
 		}{{nil, 8}, {new(""), 2}, {new("a"), 4}, {new("b"), 2}, {new("c"), 0}} {
-			var want []enginecache.Holding
+			var want []routers.Holding
 			if tt.blocks > 0 {
-				want = []enginecache.Holding{{Pod: singlePodAddress, Model: "llama", Blocks: tt.blocks}}
+				want = []routers.Holding{{Pod: singlePodAddress, Model: "llama", Blocks: tt.blocks}}
 			}
-			if got := enginecache.Find(s.Engines, tt.salt); !slices.Equal(got, want) {
+			if got := s.Holdings(tt.salt); !slices.Equal(got, want) {
 				t.Errorf("got %+v, want %+v", got, want)
 			}
 		}

@@ -37,7 +37,7 @@ var layers = []struct {
 
 var (
 	controllerPlane  = []string{"executor", "httpapi", "ingest"}
-	coordinatorPlane = []string{"coordinator", "internal/agent", "internal/diskscan", "internal/wiring"}
+	coordinatorPlane = []string{"coordinator", "internal/agent", "internal/diskscan"}
 )
 
 // layerOf returns the index of a package's layer, and the listed directory that contains the package. The index is -1

@@ -20,7 +20,7 @@ import (
 const module = "github.com/kvctrl/kvctrl/"
 
 // pure are the packages that only compute.
-var pure = []string{"internal/telemetry/limits", "internal/telemetry/evictions", "coordinator/internal/attached",
+var pure = []string{"internal/telemetry/limits", "coordinator/internal/attached",
 	"internal/encoding/codec", "internal/encoding/msgpack", "routers/kvevents", "routers/publish/tree",
 	"lmcache", "registry", "registry/index", "coordinator/blend", "coordinator/chunks",
 	"coordinator/chunks/internal/rows", "coordinator/directory", "coordinator/tokens", "internal/sim/mpmodel",

@@ -12,17 +12,10 @@ const DropPort = -1
 
 // Local connects the parts of one replica that deal with P2P.
 //
-// Concurrency: set Accepts before the replica starts. Any goroutine may use the rest.
+// Concurrency: all methods may be called from any goroutine.
 type Local struct {
-	// Accepts replaces the function of that name in tests.
-	Accepts func(ctx context.Context, address string) bool
-
 	dropping atomic.Pointer[Set]
 }
-
-// In returns the Local of a *directory.Directory. Package directory sets the function when it is initialized, which
-// keeps it out of its public API.
-var In func(directory any) *Local
 
 // Set is a set of registration IDs.
 type Set map[uint64]bool

@@ -14,10 +14,10 @@ func (l *layout) traceIndex() {
 	if !l.tracing {
 		return
 	}
-	for _, a := range topology.Of(l.directory()).Attachments() {
+	for _, a := range l.directory().Layout().Attachments() {
 		l.tracef("attachment: %+v", a)
 	}
-	bytesOf := topology.BytesByWriter(l.directory().Chunks())
+	bytesOf := l.directory().Chunks().BytesByWriter()
 	for _, w := range slices.SortedFunc(maps.Keys(bytesOf), func(a, b topology.Writer) int {
 		return cmp.Or(cmp.Compare(a.Server, b.Server), cmp.Compare(a.Incarnation, b.Incarnation),
 			cmp.Compare(a.Backend, b.Backend))

@@ -11,8 +11,6 @@ package vanished
 import (
 	"time"
 
-	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -48,46 +46,3 @@ type Timeout struct {
 	RegistrationID uint64
 	LastSeen       registry.Micros
 }
-
-// EntryType is the type of the log entry that holds a Change.
-const EntryType = fsm.TypePlane + 34
-
-// Encode returns the log entry, which needs format level 6. A change of 10,000 servers fits into one entry.
-func (c Change) Encode() []byte {
-	const coordinatorPlane = 1
-	return fsm.EncodePlane(coordinatorPlane, EntryType, registry.Level6, func(b []byte) []byte {
-		f := codec.Fields{Out: b, Version: registry.Level6}
-		c.Fields(&f)
-		return f.Out
-	})
-}
-
-// Fields encodes or decodes the body of the log entry.
-func (c *Change) Fields(f *codec.Fields) {
-	f.Require(f.Version >= registry.Level6, "a change of the vanished servers of version %d", f.Version)
-	codec.List(f, "timeouts", 9, &c.Add, func(t *Timeout) {
-		f.Fixed(&t.RegistrationID)
-		codec.Ints(f, &t.LastSeen)
-	})
-	codec.List(f, "ended records", 8, &c.Remove, f.Fixed)
-	codec.Ints(f, &c.At)
-}
-
-// Table is the part of a directory that holds the records.
-type Table interface {
-	// List returns the records, oldest first.
-	List() []Server
-	// Has reports whether a server has a record.
-	Has(id string) bool
-	// Apply applies a log entry. Only the directory's writer may call it.
-	Apply(Change)
-}
-
-// Package directory sets these functions when it is initialized. They give access to the records without extending its
-// public API.
-var (
-	// In returns the table of a *directory.Directory.
-	In func(directory any) Table
-	// InSnapshot returns the records in a *directory.FullState.
-	InSnapshot func(fullState any) *[]Server
-)

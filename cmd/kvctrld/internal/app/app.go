@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/plane"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
@@ -27,8 +28,6 @@ import (
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/routehealth"
-	"github.com/kvctrl/kvctrl/internal/statecheck"
-	"github.com/kvctrl/kvctrl/internal/wiring"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
@@ -57,13 +56,13 @@ type process struct {
 	rateLimiter *access.RateLimiter
 	planes      replica.Planes // lets each REST server report on both planes
 
-	coordinator wiring.Plane
+	coordinator *plane.Plane
 
 	// Components that serve routers.
 	query   *query.Endpoint        // handles POST /query
 	prompts *promptkeys.Finder     // hashes prompts for the controller plane
 	podMap  func() *podmap.Map     // nil without --kv-events-map
-	engines routers.Finder         // finds prefixes in GPU memory; nil without KV events from engines
+	engines routers.TenantIndex    // finds prefixes in GPU memory; nil without KV events from engines
 	metrics []prometheus.Collector // exported on both REST ports
 
 	// The checks behind kvctrld status.
@@ -98,8 +97,6 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 		Logger:   log.Named("fsm"),
 		OnFatal:  fail,
 	})
-	statecheck.Of(p.node).Configure(
-		statecheck.Settings{Interval: c.ConsistencyCheckInterval, Save: p.saveDivergedState})
 	options := cluster.Options{
 		DataDir: c.DataDir, NodeID: c.NodeID, PeerAddr: c.PeerAddr, PeerAdvertise: c.PeerAdvertise, URL: c.AdvertiseURL,
 		PeerTLS:      c.PeerTLS,
@@ -109,6 +106,7 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 		FSM: p.state, Members: func() []registry.Member { return p.state.Registry().Members() },
 		Level: func() int { return p.state.Registry().Level() }, FormatLevel: c.FormatLevel, Version: c.Version,
 		LogStore: c.LogStore, SnapshotBytes: c.LogBytesSnapshot, TimingFactor: c.RaftMultiplier,
+		CheckInterval: c.ConsistencyCheckInterval, SaveDiverged: p.saveDivergedState,
 		BeforeBackup: p.beforeBackup, MakeRoom: p.makeRoom, Logger: log, OnFatal: fail,
 	}
 	return p, options

@@ -7,7 +7,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/internal/wiring"
+	"github.com/kvctrl/kvctrl/coordinator/plane"
 )
 
 func TestSpareProcessors(t *testing.T) {
@@ -60,7 +60,7 @@ func TestAdvertisedURL(t *testing.T) {
 // own ports ask for that key only if MP servers use one of them.
 func TestServe_APIKeys(t *testing.T) {
 	for _, addr := range []string{"", "127.0.0.1:9300"} {
-		p := process{Config: Config{Coordinator: wiring.Coordinator{Addr: addr, Keys: []string{"k"}}},
+		p := process{Config: Config{Coordinator: plane.Coordinator{Addr: addr, Keys: []string{"k"}}},
 			log: hclog.NewNullLogger()}
 		if err := p.addAccess(); err != nil || (p.access != nil) != (addr != "") {
 			t.Errorf("%q: asks for keys: %t, %v", addr, p.access != nil, err)
@@ -82,7 +82,7 @@ func TestMaxConns(t *testing.T) {
 	if err := syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: 1024, Max: before.Max}); err != nil {
 		t.Fatal(err)
 	}
-	coordinator := wiring.Coordinator{Addr: "0.0.0.0:9300"}
+	coordinator := plane.Coordinator{Addr: "0.0.0.0:9300"}
 	for _, tt := range []struct {
 		what string
 		c    Config

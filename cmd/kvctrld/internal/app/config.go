@@ -7,8 +7,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator/plane"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
-	"github.com/kvctrl/kvctrl/internal/wiring"
 )
 
 // Config is the configuration of a replica. The flags of kvctrld serve and kvctrld coordinator document the fields and
@@ -25,7 +25,7 @@ type Config struct {
 	HealthCheckInterval time.Duration // workers never expire if <= 0
 	WorkerTimeout       time.Duration
 
-	Coordinator wiring.Coordinator
+	Coordinator plane.Coordinator
 	Routers     Routers
 	Access      Access
 	Backup      Backup

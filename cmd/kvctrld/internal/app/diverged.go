@@ -17,7 +17,8 @@ const (
 	keptDivergedStates = 2
 )
 
-// saveDivergedState implements statecheck.Settings.Save. The file is a backup, so that it can be inspected or restored.
+// saveDivergedState implements cluster.Options.SaveDiverged. The file is a backup, so that it can be inspected or
+// restored.
 func (p *process) saveDivergedState(snapshot io.Reader) (path string, err error) {
 	dir := filepath.Join(p.DataDir, divergedDir)
 	if err := os.MkdirAll(dir, 0o700); err != nil {

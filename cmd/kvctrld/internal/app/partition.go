@@ -10,7 +10,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -47,7 +46,7 @@ func disconnectWhilePartitioned(ctx context.Context, connectivity func() cluster
 
 // connectivity counts a diverged replica as partitioned, because its workers and routers should move too.
 func (p *process) connectivity() cluster.Connectivity {
-	if statecheck.Of(p.node).Health()[p.node.NodeID()].Diverged != nil {
+	if p.node.Health()[p.node.NodeID()].Diverged != nil {
 		return cluster.Partitioned
 	}
 	return p.node.Connectivity()

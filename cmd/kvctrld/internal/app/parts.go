@@ -30,7 +30,6 @@ import (
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 	"github.com/kvctrl/kvctrl/internal/routehealth"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
-	"github.com/kvctrl/kvctrl/internal/wiring"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/engines"
@@ -213,7 +212,8 @@ func (p *process) registeredInstances() (all []podmap.Instance) {
 // addController adds the controller plane, which serves engines with in-process LMCache.
 func (p *process) addController() error {
 	exec, err := executor.New(executor.Options{
-		Log: p.node, Registry: p.state.Registry, Deadline: p.WorkerDeadline, Logger: p.log.Named("executor"),
+		Log: p.node, Checker: p.node, Registry: p.state.Registry, Deadline: p.WorkerDeadline,
+		Logger: p.log.Named("executor"),
 		KeysOf: func(r *registry.Registry, instance string, tokens []int64) (func(int) (registry.Key, bool), bool) {
 			keys, ok := p.prompts.KeysOf(r, instance, tokens)
 			return keys.Last, ok
@@ -294,7 +294,7 @@ func zmqPorts(ports []int) []int {
 }
 
 // NewDirectory returns a directory whose large tables are outside of Go's heap.
-func NewDirectory(c wiring.Coordinator) *directory.Directory {
+func NewDirectory(c plane.Coordinator) *directory.Directory {
 	table := func() chunks.Options { return chunks.Options{Memory: hugemem.NewFineGrained()} }
 	return &directory.Directory{Blend: c.Blend, BlendSize: int(c.ChunkSize), Table: table}
 }
@@ -313,7 +313,7 @@ func unindexedChunkLogger(log hclog.Logger) func(*chunks.Family, string) {
 // newCoordinatorPlane creates the coordinator plane. It must precede every component that reads token IDs.
 func (p *process) newCoordinatorPlane() (err error) {
 	isOther := func(url string) bool { return url != p.AdvertiseURL }
-	p.coordinator, err = plane.New(wiring.Options{
+	p.coordinator, err = plane.New(plane.Options{
 		Coordinator: p.Coordinator, Node: p.node, State: p.state, Directory: p.directory, DataDir: p.DataDir,
 		HasPeers: slices.ContainsFunc(p.Join, isOther), Logger: p.log,
 	})

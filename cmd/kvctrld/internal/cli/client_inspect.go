@@ -17,8 +17,8 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/plane"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/wiring"
 )
 
 // This file has the inspect command, which reads a backup or a data directory offline.
@@ -107,7 +107,7 @@ type offlineState struct {
 // newOfflineState returns an empty offlineState. It discards the content of the prefix store, which is outside the
 // digest and can exceed the memory. The state must therefore never be written to a snapshot.
 func newOfflineState() offlineState {
-	dir := app.NewDirectory(wiring.Coordinator{})
+	dir := app.NewDirectory(plane.Coordinator{})
 	dir.OpenPrefixStore(directory.PrefixStoreOptions{Discard: true})
 	state := fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: dir}}})
 	dir.Level = func() int { return state.Registry().Level() } // The effect of some entries depends on the level.

@@ -14,7 +14,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
-	"github.com/kvctrl/kvctrl/internal/telemetry/evictions"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -78,7 +77,7 @@ func newCheckFinish() *clientCommand {
 func printOperations(w io.Writer, list struct {
 	Events    []replica.Event
 	More      bool
-	Evictions *evictions.Summary
+	Evictions *registry.EvictionSummary
 }) {
 	row(w, "CREATED", "ID", "KIND", "TARGET", "STATUS", "CONFIRMED", "AMOUNT", "DURATION", "DETAIL")
 	for _, op := range list.Events {

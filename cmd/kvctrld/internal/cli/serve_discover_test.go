@@ -16,8 +16,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
+	"github.com/kvctrl/kvctrl/coordinator/plane"
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
-	"github.com/kvctrl/kvctrl/internal/wiring"
 )
 
 func TestDiscovery(t *testing.T) {
@@ -67,7 +67,7 @@ func TestDiscovery_SendsThisReplicasAPIKey(t *testing.T) {
 	defer there.Close()
 	for want, c := range map[string]replicaConfig{
 		"of the environment": {},
-		"first":              {Config: app.Config{Coordinator: wiring.Coordinator{Keys: []string{"first", "second"}}}},
+		"first":              {Config: app.Config{Coordinator: plane.Coordinator{Keys: []string{"first", "second"}}}},
 	} {
 		shown = nil
 		if _, err := c.discover(context.Background(), there.URL); err != nil || len(shown) != 2 {

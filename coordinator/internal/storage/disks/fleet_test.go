@@ -14,7 +14,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -75,7 +74,7 @@ func (f *fleet) run(d time.Duration) {
 			f.apply(coordinator.EncodeDiskChanges(changes))
 		}
 		if update := f.tracker.Update(); update != nil {
-			f.apply(topology.Encode(*update))
+			f.apply(coordinator.EncodeLayout(*update))
 		}
 		for _, asked := range ask {
 			if s := f.servers[asked.ID]; s.closed {

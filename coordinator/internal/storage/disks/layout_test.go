@@ -231,7 +231,7 @@ func TestLayout_MigratesAnIndexOfLevel5(t *testing.T) {
 	a.scan()
 	b.scan()
 	f.wantPools(map[string]int{"shared/fs": 10, "shared/fs#2": 10, "a/fs": 10, "b/fs": 10})
-	if layout := topology.Of(f.Directory); !layout.HasServed("org/m") || layout.HasServed("other") {
+	if layout := f.Directory.Layout(); !layout.HasServed("org/m") || layout.HasServed("other") {
 		t.Errorf("got the served models %v", layout.Models())
 	}
 }
@@ -241,7 +241,7 @@ func TestLayout_RepeatedUpdateChangesNothing(t *testing.T) {
 	f.mount("a", t.TempDir(), "/nfs", true).store(keys(0, 10)...)
 	attach := func(revision uint64, backend string) []byte {
 		a := topology.Attachment{Adapter: topology.Adapter{Server: "a", Type: "fs", Shared: true}, Backend: backend}
-		return topology.Encode(topology.Update{
+		return coordinator.EncodeLayout(topology.Update{
 			Revision: revision, Changes: []topology.Change{{Action: topology.Attach, Attachment: a}},
 		})
 	}
@@ -268,7 +268,7 @@ func TestLayout_DeleteDoesNotMakeAModelServed(t *testing.T) {
 		batches[i].Families, batches[i].Runs = coordinator.Runs([]chunks.Key{k}, []int64{fileBytes})
 	}
 	f.apply(coordinator.EncodeEvents(0, batches))
-	if layout := topology.Of(f.Directory); !layout.HasServed("org/m") || layout.HasServed("theirs") {
+	if layout := f.Directory.Layout(); !layout.HasServed("org/m") || layout.HasServed("theirs") {
 		t.Errorf("got the served models %v", layout.Models())
 	}
 }

@@ -47,7 +47,7 @@ func (p *planner) forgetProven() {
 // unprovenByTenant returns the unproven keys that would otherwise count toward each quota.
 func (p *planner) unprovenByTenant() map[goalPool]amount {
 	byTenant := map[goalPool]amount{}
-	topology.EachUsage(p.Directory.Chunks(), func(u topology.Usage) {
+	p.Directory.Chunks().EachUsage(func(u topology.Usage) {
 		if u.Backend != "" && p.isUnproven(u.Writer) && !p.unserved.models[u.Model] {
 			id := goalPool{goal: goalID{reason: overQuota, salt: u.Salt}, Pool: pools.OfWriter(u.Writer)}
 			byTenant[id] = amount{copies: byTenant[id].copies + u.Keys, bytes: byTenant[id].bytes + u.Bytes}
@@ -78,7 +78,7 @@ func (g *group) includes(server string) bool {
 // writersByPool returns the size of each writer's placements, by pool.
 func (p *planner) writersByPool() map[directory.Pool]map[topology.Writer]int64 {
 	byPool := map[directory.Pool]map[topology.Writer]int64{}
-	for w, bytes := range topology.BytesByWriter(p.Directory.Chunks()) {
+	for w, bytes := range p.Directory.Chunks().BytesByWriter() {
 		pool := pools.OfWriter(w)
 		if byPool[pool] == nil {
 			byPool[pool] = map[topology.Writer]int64{}

@@ -17,7 +17,7 @@ func (s *server) attach(edit func(*topology.Attachment)) {
 	}
 	edit(&a)
 	changes := []topology.Change{{Action: topology.Attach, Attachment: a}}
-	topology.ApplyUpdate(s.dir, topology.Update{Revision: topology.Of(s.dir).Revision(), Changes: changes})
+	s.dir.UpdateLayout(topology.Update{Revision: s.dir.Layout().Revision(), Changes: changes})
 }
 
 func TestLimit_AppliesToAProvisionalServerSeparately(t *testing.T) {

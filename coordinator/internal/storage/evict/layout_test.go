@@ -63,7 +63,7 @@ func (s *server) countFiles(first, end uint64) (n int) {
 func withUnservedFiles(t *testing.T, policy l2policy.Policy, count uint64) *server {
 	f := newFleet(t, policy)
 	s := f.addServer("a", "fs")
-	topology.ApplyUpdate(f.dir, topology.Update{})
+	f.dir.UpdateLayout(topology.Update{})
 	s.storeEach(0, 50)
 	s.leave(1000, 1000+count)
 	f.runFor(2 * time.Second)

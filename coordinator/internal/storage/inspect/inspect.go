@@ -16,9 +16,6 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Of returns the Inspector of a *servers.Commander. Package servers sets it.
-var Of func(commander any) *Inspector
-
 // Inspector holds the open searches of the running purges. Its methods may be called from any goroutine.
 type Inspector struct {
 	directory *directory.Directory

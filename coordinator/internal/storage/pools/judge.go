@@ -261,7 +261,7 @@ func (j *judge) judgeOtherPools() {
 			continue
 		}
 		other := adapterOf(s.Server, s.Pool)
-		inUse := j.directory.IsActive(s.Server) && slices.Contains(topology.Adapters(j.directory, s.Server), other)
+		inUse := j.directory.IsActive(s.Server) && slices.Contains(j.directory.ServerAdapters(s.Server), other)
 		switch {
 		case !s.Holds() && j.Certain && !j.lacksOwn:
 			j.clearOverlap(own, s.Server)
@@ -330,7 +330,7 @@ func (j *judge) inherit(own topology.Adapter, s Source) {
 // never existed.
 func StillValid(d *directory.Directory, o Observation) Observation {
 	exists := map[Source]bool{}
-	for w := range topology.BytesByWriter(d.Chunks()) {
+	for w := range d.Chunks().BytesByWriter() {
 		exists[Source{Server: w.Server, Pool: OfWriter(w)}] = true
 	}
 	o.Sightings = slices.DeleteFunc(slices.Clone(o.Sightings), func(s Sighting) bool { return !exists[s.Source] })

@@ -30,7 +30,7 @@ type planner struct {
 }
 
 func newPlanner(d *directory.Directory) *planner {
-	layout := topology.Of(d)
+	layout := d.Layout()
 	return &planner{
 		directory: d, revision: layout.Revision(), base: layout,
 		pending: map[topology.Adapter]topology.Attachment{}, assigned: map[string]bool{},

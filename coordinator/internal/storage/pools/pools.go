@@ -51,7 +51,7 @@ func sharedBackends(d *directory.Directory, adapterType string) map[string]bool 
 			backends[backend] = true
 		}
 	}
-	for w := range topology.BytesByWriter(d.Chunks()) {
+	for w := range d.Chunks().BytesByWriter() {
 		if w.Shared && topology.Type(w.Backend) == adapterType {
 			backends[w.Backend] = true
 		}
@@ -88,9 +88,9 @@ func Attachments(layout *topology.Layout, pool directory.Pool) []topology.Attach
 // Reached returns the pool that a request for an adapter type reaches on a server. LMCache picks the server's first
 // adapter of that type.
 func Reached(d *directory.Directory, server, adapterType string) (pool directory.Pool, found bool) {
-	for _, adapter := range topology.Adapters(d, server) {
+	for _, adapter := range d.ServerAdapters(server) {
 		if adapter.Type == adapterType {
-			a, _ := topology.Of(d).Find(adapter)
+			a, _ := d.Layout().Find(adapter)
 			return poolOf(a), true
 		}
 	}
@@ -110,7 +110,7 @@ func Deleters(d *directory.Directory, pool directory.Pool) []directory.Server {
 		return !CanDelete(d, s.ID, pool)
 	})
 	located := slices.DeleteFunc(slices.Clone(servers), func(s directory.Server) bool {
-		_, recorded := topology.Of(d).Find(adapterOf(s.ID, pool))
+		_, recorded := d.Layout().Find(adapterOf(s.ID, pool))
 		return !recorded
 	})
 	if len(located) > 0 {
@@ -121,7 +121,7 @@ func Deleters(d *directory.Directory, pool directory.Pool) []directory.Server {
 
 // Locations returns the sorted directories or endpoints that the registered servers of a pool report for it.
 func Locations(d *directory.Directory, pool directory.Pool) []string {
-	layout, locations := topology.Of(d), []string{}
+	layout, locations := d.Layout(), []string{}
 	for _, server := range d.MountingServers(pool) {
 		if a, _ := layout.Find(adapterOf(server.ID, pool)); a.Location != "" {
 			locations = append(locations, a.Location)
@@ -145,7 +145,7 @@ func Overlap(d *directory.Directory, pool directory.Pool) (server string) {
 	if pool.Instance == "" {
 		members = d.Members().Mounts[pool.Backend]
 	}
-	layout := topology.Of(d)
+	layout := d.Layout()
 	for _, id := range members {
 		if a, _ := layout.Find(adapterOf(id, pool)); a.SharesWith != "" {
 			return a.SharesWith

@@ -13,7 +13,7 @@ import (
 
 // IsSettled reports whether a pool needs no further listing or scan to show who uses its store.
 func IsSettled(d *directory.Directory, pool directory.Pool) bool {
-	layout, servers := topology.Of(d), d.MountingServers(pool)
+	layout, servers := d.Layout(), d.MountingServers(pool)
 	return pool.Instance != "" || len(servers) < 2 || !slices.ContainsFunc(servers, func(s directory.Server) bool {
 		a, _ := layout.Find(adapterOf(s.ID, pool))
 		return a.Provisional
@@ -28,7 +28,7 @@ func NeedsScanBy(d *directory.Directory, pool directory.Pool, server string) boo
 	if IsSettled(d, pool) {
 		return false
 	}
-	layout, earlier := topology.Of(d), 0
+	layout, earlier := d.Layout(), 0
 	for _, s := range d.MountingServers(pool) {
 		if a, _ := layout.Find(adapterOf(s.ID, pool)); a.Observed && s.ID < server {
 			earlier++
@@ -40,7 +40,7 @@ func NeedsScanBy(d *directory.Directory, pool directory.Pool, server string) boo
 
 // Unconfirmed returns a registered server of a pool that keeps part of the pool's usage from counting, or "".
 func Unconfirmed(d *directory.Directory, pool directory.Pool) (server string) {
-	layout, servers := topology.Of(d), d.MountingServers(pool)
+	layout, servers := d.Layout(), d.MountingServers(pool)
 	for _, s := range servers {
 		if a, _ := layout.Find(adapterOf(s.ID, pool)); a.Unproven || a.Provisional && len(servers) > 1 {
 			return s.ID
@@ -51,7 +51,7 @@ func Unconfirmed(d *directory.Directory, pool directory.Pool) (server string) {
 
 // IsAssumed reports whether only their equal paths suggest that the servers of a shared directory use one store.
 func IsAssumed(d *directory.Directory, pool directory.Pool) bool {
-	layout, servers := topology.Of(d), d.MountingServers(pool)
+	layout, servers := d.Layout(), d.MountingServers(pool)
 	return layout != nil && len(servers) > 1 && slices.ContainsFunc(servers, func(s directory.Server) bool {
 		a, _ := layout.Find(adapterOf(s.ID, pool))
 		return !a.Confirmed

@@ -60,7 +60,7 @@ func secondAdapter(d *directory.Directory, pool directory.Pool, servers []direct
 		return fmt.Sprintf("it is the second %s adapter of its MP servers, and LMCache deletes only from the first",
 			adapterType)
 	}
-	layout := topology.Of(d)
+	layout := d.Layout()
 	for _, server := range servers {
 		a, _ := layout.Find(adapterOf(server.ID, pool))
 		if a.Count > 1 && a.Count > CountVisible(d, a.Server, a.Type) && CanDelete(d, server.ID, pool) {
@@ -78,7 +78,7 @@ func secondAdapter(d *directory.Directory, pool directory.Pool, servers []direct
 // CountVisible returns how many of a server's adapters of one type have a pool of their own: at most a private one and
 // a shared one.
 func CountVisible(d *directory.Directory, server, adapterType string) (n int64) {
-	for _, adapter := range topology.Adapters(d, server) {
+	for _, adapter := range d.ServerAdapters(server) {
 		if adapter.Type == adapterType {
 			n++
 		}
@@ -89,7 +89,7 @@ func CountVisible(d *directory.Directory, server, adapterType string) (n int64) 
 // poolsWithOrphans returns the pools that have keys whose process has ended.
 func poolsWithOrphans(d *directory.Directory) map[directory.Pool]bool {
 	found := map[directory.Pool]bool{}
-	for w := range topology.BytesByWriter(d.Chunks()) {
+	for w := range d.Chunks().BytesByWriter() {
 		if w.Incarnation != d.Incarnation(w.Server) || !d.IsActive(w.Server) {
 			found[OfWriter(w)] = true
 		}

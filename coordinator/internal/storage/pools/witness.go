@@ -46,7 +46,7 @@ type Witness struct {
 func Witnesses(d *directory.Directory, pool directory.Pool) (witnesses []Witness) {
 	table := d.Chunks()
 	sources := map[Source]bool{}
-	for w := range topology.BytesByWriter(table) {
+	for w := range table.BytesByWriter() {
 		if topology.Type(w.Backend) == topology.Type(pool.Backend) {
 			sources[Source{Server: w.Server, Pool: OfWriter(w)}] = true
 		}
@@ -74,7 +74,7 @@ func Witnesses(d *directory.Directory, pool directory.Pool) (witnesses []Witness
 	for i, query := range queries {
 		w := &witnesses[i]
 		candidates, _ := query.Result()
-		attachment, _ := topology.Of(d).Find(adapterOf(w.Server, w.Pool))
+		attachment, _ := d.Layout().Find(adapterOf(w.Server, w.Pool))
 		isUnproven := attachment.Unproven // What its sidecar has found may be in another store.
 		isReported := func(p chunks.Placement) bool { return p.Instance == w.Server && p.Incarnation != 0 }
 		for _, candidate := range candidates {

@@ -1,8 +1,4 @@
-// Package wiring defines how a replica and its coordinator plane are connected. The types are internal, so that a new
-// feature of the plane changes no public API.
-//
-// Callers: coordinator/plane implements Plane. cmd/kvctrld and the Raft simulation in package cluster use it.
-package wiring
+package plane
 
 import (
 	"context"
@@ -12,11 +8,9 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/routehealth"
 )
 
 // Options are what a replica provides to its coordinator plane.
@@ -41,22 +35,6 @@ type Simulation struct {
 	Transport http.RoundTripper
 	// DrainTimeout limits how long the outbox delays a shutdown.
 	DrainTimeout time.Duration
-}
-
-// Plane is the coordinator plane of one replica. It is built in two steps, because the components that serve routers
-// read from the plane, and its REST server reads from them.
-type Plane interface {
-	// ServersInUse returns the MP servers that the pod map should cover, and whether engines use each of them.
-	ServersInUse() []routehealth.Server
-	// Models returns the models that MP servers store or have an engine for. A name can occur more than once.
-	Models() []string
-	// BeforeBackup keeps the token IDs of deleted chunks out of a backup.
-	BeforeBackup(ctx context.Context) error
-	// Assemble creates the REST server, and returns everything that the replica must run. shared holds the options
-	// that both planes have in common, such as TLS and authentication. Call it once.
-	Assemble(shared api.Options) (Parts, error)
-	// Close releases the plane's resources after its parts have stopped.
-	Close()
 }
 
 // Parts are the pieces of a plane that the replica runs.
