@@ -228,7 +228,7 @@ class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
             ca.flush()
             with patch.dict("os.environ", KVCTRL_CACERT=ca.name):
                 kvctrl.AsyncClient("https://a")
-            self.assertEqual(len(made.call_args.kwargs["verify"].get_ca_certs()), 1)
+            self.assertEqual(len(made.call_args.kwargs["verify"].current.get_ca_certs()), 1)
 
 
 FIRST = """

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import ssl
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
@@ -19,15 +17,10 @@ from ._ask import Asker, reason
 from ._copying import copy
 from ._storage import Purged, PurgePreview, Storage, purge, purge_filter
 from ._tokens import Tokens, as_base64, as_json
+from ._trust import trusted
 
 LIST = 5.0  # seconds for what no user waits for
 HOUR = 3600.0
-
-
-def trusted() -> ssl.SSLContext:
-    """Whose certificates count: those that KVCTRL_CACERT names, as for kvctrld's own commands, or httpx's."""
-    ca = os.getenv("KVCTRL_CACERT")
-    return ssl.create_default_context(cafile=ca) if ca else httpx.create_ssl_context()
 
 
 class AsyncClient:

@@ -1,0 +1,43 @@
+"""The client follows a rotation of the CA."""
+
+import asyncio
+import shutil
+import ssl
+import subprocess
+import unittest
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+import kvctrl
+
+
+async def respond(reader, writer):
+    await reader.readuntil(b"}")
+    writer.write(b"HTTP/1.1 409 Conflict\r\nContent-Length: 7\r\nConnection: close\r\n\r\nreached")
+    await writer.drain()
+    writer.close()
+
+
+@unittest.skipUnless(shutil.which("openssl"), "needs openssl")
+class TrustTest(unittest.IsolatedAsyncioTestCase):
+    async def test_ca_file_is_reloaded(self):
+        asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # The server logs each rejected handshake.
+        with TemporaryDirectory() as name:
+            directory = Path(name)
+            for ca in ("old", "new"):
+                command = f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={ca} -keyout {ca}.key -out {ca}.crt"
+                subprocess.run([*command.split(), "-addext", "subjectAltName=IP:127.0.0.1"], cwd=directory, check=True, capture_output=True)
+            old, new = ((directory / f"{ca}.crt").read_text() for ca in ("old", "new"))
+            ca_file = directory / "ca.crt"
+            ca_file.write_text(old)
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(directory / "new.crt", directory / "new.key")
+            async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=context) as server:
+                with patch.dict("os.environ", KVCTRL_CACERT=str(ca_file)):
+                    client = kvctrl.AsyncClient(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}", deadline=60)
+                async with client:
+                    rejected = "CERTIFICATE_VERIFY_FAILED"
+                    for contents, want in [(old, rejected), (old + new, "reached"), ("", "reached"), (old, rejected)]:
+                        ca_file.write_text(contents)
+                        self.assertIn(want, str((await client.lookup([1])).error))
