@@ -5,7 +5,7 @@
 # the second job.
 #
 # To monitor several clusters, add an entry with its own kvctrl_cluster label to static_configs in
-# both jobs. The alerts and the Grafana dashboard use this label to keep clusters apart.
+# each job. The alerts and the Grafana dashboard use this label to keep clusters apart.
 global: {scrape_interval: 5s, evaluation_interval: 15s}
 rule_files: [alerts.yml]
 scrape_configs:
@@ -18,3 +18,7 @@ scrape_configs:
       - {targets: ["kv-1:9300", "kv-2:9300", "kv-3:9300"], labels: {kvctrl_cluster: default}}
     metric_relabel_configs:
       - {source_labels: [__name__], regex: "(kvctrl_coordinator|kvctrl_http|lmcache_coordinator)_.*", action: keep}
+  # The agents on the GPU nodes, at their --metrics-listen address, such as "gpu-1:9310".
+  - job_name: kvctrl-agent
+    static_configs:
+      - {targets: [], labels: {kvctrl_cluster: default}}

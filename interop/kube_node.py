@@ -71,9 +71,9 @@ class Pod:
     def log_path(self, container: Resource) -> str:
         return os.path.join(self.directory, container["name"] + ".log")
 
-    def log(self) -> str:
-        """Returns the log of the main container."""
-        with contextlib.suppress(FileNotFoundError), open(self.log_path(self._main), errors="replace") as file:
+    def log(self, container: str = "") -> str:
+        """Returns the log of a container, by default the main one."""
+        with contextlib.suppress(FileNotFoundError), open(self.log_path({"name": container} if container else self._main), errors="replace") as file:
             return file.read()
         return ""
 

@@ -42,7 +42,7 @@ def build_daemon_set(engine: Resource) -> Resource:
         env.append({"name": "LMCACHE_COORDINATOR_ADVERTISE_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}})
     container = {
         "name": "lmcache", "image": "lmcache/vllm-openai", "command": [SERVER_COMMAND, "server"],
-        "args": arguments + spec.get("extraArgs", []), "env": env + spec.get("env", []),
+        "args": arguments + spec.get("extraArgs", []), "env": env + spec.get("env", []), "volumeMounts": spec.get("volumeMounts", []),
         "readinessProbe": {"tcpSocket": {"port": SERVER_PORT}},
     }
     labels = {**SERVER_LABELS, "app.kubernetes.io/instance": name}

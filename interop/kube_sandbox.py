@@ -109,7 +109,7 @@ class Sandbox:
                       "spec.nodeName": self._pod["spec"]["nodeName"], "status.podIP": self.ip}
             return str(fields[source["fieldRef"]["fieldPath"]])
         reference = source["secretKeyRef"]
-        data = self._read_secret(reference["name"])
+        data = self._read_secret(reference["name"], reference.get("optional", False))
         if reference["key"] not in data and reference.get("optional"):
             return None
         return data[reference["key"]]
@@ -119,6 +119,8 @@ class Sandbox:
         if "persistentVolumeClaim" in volume:
             claim = self._api.request("GET", f"{self._namespace_path}/persistentvolumeclaims/{volume['persistentVolumeClaim']['claimName']}")
             directory = os.path.join(self._claims_directory, claim["metadata"]["uid"])
+        elif "hostPath" in volume:
+            directory = volume["hostPath"]["path"]
         else:
             directory = os.path.join(self._directory, "volumes", volume["name"])
         os.makedirs(directory, exist_ok=True)
@@ -139,8 +141,8 @@ class Sandbox:
                     return {}
                 raise
         if "secret" in volume:
-            data = self._read_secret(volume["secret"]["secretName"])
-            return {item["path"]: data[item["key"]] for item in volume["secret"].get("items", [])} or data
+            data = self._read_secret(volume["secret"]["secretName"], volume["secret"].get("optional", False))
+            return data and {item["path"]: data[item["key"]] for item in volume["secret"].get("items", [])} or data
         if "projected" in volume:  # the service account's credentials
             account_path = f"{self._namespace_path}/serviceaccounts/{self._pod['spec']['serviceAccountName']}"
             token = self._api.request("POST", f"{account_path}/token", {"spec": {}})["status"]["token"]
@@ -148,8 +150,13 @@ class Sandbox:
                 return {"token": token, "ca.crt": ca.read(), "namespace": self._pod["metadata"]["namespace"]}
         return {}
 
-    def _read_secret(self, name: str) -> dict[str, str]:
-        data = self._api.request("GET", f"{self._namespace_path}/secrets/{name}")["data"]
+    def _read_secret(self, name: str, optional: bool) -> dict[str, str]:
+        try:
+            data = self._api.request("GET", f"{self._namespace_path}/secrets/{name}")["data"]
+        except APIError as error:
+            if error.status == 404 and optional:
+                return {}
+            raise
         return {key: base64.b64decode(value).decode() for key, value in data.items()}
 
 

@@ -73,7 +73,7 @@ class KubernetesStand:
         """Runs a documented command and returns its output. "kubectl exec" needs a kubelet, so the stand-in runs it."""
         exec_match = re.fullmatch(r"kubectl exec (?:-i )?(\S+) -- (.*?)(?: <(\S+))?", command.strip())
         if not exec_match:
-            return self.api.run("sh", "-ec", command)
+            return self.api.run("sh", "-ec", re.sub(r"(?m)^kvctrld\b", shlex.quote(self.kubelet.kvctrld), command))
         name, arguments, input_file = exec_match.groups()
         stdin = self.api.run("cat", input_file) if input_file else ""
         done = self.replica(name).exec(shlex.split(arguments), stdin)
@@ -131,15 +131,6 @@ class KubernetesStand:
         """Returns the MP servers on which a lookup finds the whole prompt."""
         response = self.cli("lookup", *prompt_arguments(prompt)) or {}
         return sorted(match["instance_id"] for match in response.get("instances", []) if match["tokens"] == PROMPT_TOKENS)
-
-    def create_tls_secret(self) -> None:
-        """Creates the Secret that cert-manager would write for the documented Certificate."""
-        names = re.findall(r"[\w*.-]+", self.documented("kind: Certificate").partition("dnsNames:")[2])
-        request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365"
-        self.shell(f"{request} -subj /CN=ca -keyout ca.key -out ca.crt")
-        self.shell(f"{request} -subj /CN=kvctrl -keyout tls.key -out tls.crt -CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE "
-                   f"-addext extendedKeyUsage=serverAuth,clientAuth -addext 'subjectAltName=DNS:{',DNS:'.join(names)}'")
-        self.shell("kubectl create secret generic kvctrl-tls --from-file=tls.crt --from-file=tls.key --from-file=ca.crt")
 
     # MP servers
 

@@ -1,11 +1,14 @@
 """The procedures of docs/kubernetes.md, with running replicas and real MP servers.
 
-The servers have no L2, so a prompt survives a restart only if the drain hook has copied it to the other server.
+The servers first use the Service, as with the released patch, and then the agent. They share no L2, so a prompt survives a restart only
+if the drain hook has copied it to the other server.
 """
 
 from __future__ import annotations
 
 import json
+import os
+import re
 import time
 import urllib.request
 from typing import Any
@@ -25,6 +28,7 @@ ROUTED = 1
 FIRST_SERVER_PROMPTS = range(10, 13)
 SECOND_SERVER_PROMPTS = range(20, 23)
 SECURE_PROMPTS = range(30, 38)
+OLD_FILE = f"old-model@0x01000100@0@{'0' * 64}.data"
 OPERATOR_SETTINGS = ["spec.coordinator.l2EventReporting", "spec.extraArgs", "--http-host", "--instance-id", "--p2p-advertise-url"]
 
 
@@ -53,12 +57,12 @@ def _(stand: KubernetesStand) -> Any:
     return [setting for setting in OPERATOR_SETTINGS if setting not in output]
 
 
-@step("patch", "the quick start patches the LMCacheEngine", {"servers": list(NODES), "settings still named": [], "problems": []})
+@step("patch", "the released patch connects the servers through the Service", {"servers": list(NODES), "settings still named": [], "problems": []})
 def _(stand: KubernetesStand) -> Any:
     old_pods = stand.server_pods()
     stand.shell(stand.documented("kubectl create configmap"))
-    for command in quick_start(stand)[2:]:
-        stand.shell(command)
+    stand.shell(quick_start(stand)[2])
+    stand.shell(f"kubectl patch lmcacheengine {ENGINE_NAME} --type merge --patch-file {RECIPE}/engine-patch.yaml")
     stand.reconcile_engine()
     first, second = stand.wait_for_servers(replaced=old_pods)
     stand.store(first, [MOVED, *FIRST_SERVER_PROMPTS])
@@ -79,22 +83,50 @@ def _(stand: KubernetesStand) -> Any:
     return lambda: stand.holders(MOVED)
 
 
-@step("rollout", "the MP servers restart through the drain hook, and the leader is killed during the first drain",
-      {"hook exit codes": [0, 0], "hooks that report success": 2, "misses": [[], []]})
+@step("lost-node", "the node of the replica that receives a server's heartbeats is lost",
+      {"silent for longer than the timeout": True, "expired": [], "holders": ["node-2"], "voters": REPLICAS})
+def _(stand: KubernetesStand) -> Any:
+    lost = stand.replicas_serving(stand.server_pods()[1])[0]
+    survivor = next(pod for pod in stand.replicas() if pod is not lost)
+
+    def registrations() -> set[tuple[str, float]]:
+        return {(server["instance_id"], server["registration_time"]) for server in request_json(survivor, "/instances")["instances"]}
+
+    def silence() -> float:
+        return float(request_json(survivor, "/status")["registry"]["seconds_since_heartbeat"].get("node-2", "nan"))
+
+    before = registrations()
+    lost.lose_node()
+    time.sleep(NODE_MONITOR_GRACE_SECONDS)
+    longest_silence = silence()
+    lost.mark_not_ready()
+    stand.wait("the heartbeats reach another replica", lambda: silence() < 10)
+    expired = sorted(before - registrations())  # an expired server has registered again by now
+    stand.remarks.append(f"no heartbeat for {longest_silence:.0f} s")
+    holders = stand.holders(MOVED)
+    lost.restore_node()
+    return {"silent for longer than the timeout": longest_silence > 30, "expired": expired, "holders": holders, "voters": stand.wait_for_voters(3)}
+
+
+@step("rollout", "the quick start adds the agent, the MP servers restart through the drain hook, and the leader is killed during the first drain",
+      {"hook exit codes": [0, 0], "hooks that report success": 2, "misses": [[], []], "servers of each agent": [1, 1], "problems": []})
 def _(stand: KubernetesStand) -> Any:
     old_pods = stand.server_pods()
-    # Without a relay, a replica's crash loses the events that are on their way to it. The step "relay" covers that case.
+    # Without the agent, a replica's crash loses the events that are on their way to it. The step "agent" covers that case.
     leader = next(pod for pod in stand.replicas() if not any(pod in stand.replicas_serving(server) for server in old_pods))
     make_leader(stand, leader)
     started = time.monotonic()
-    stand.api.run("kubectl", "rollout", "restart", f"daemonset/{ENGINE_NAME}")
+    stand.shell(quick_start(stand)[3])
+    stand.reconcile_engine()
     crash_during_drain(stand, leader, old_pods)
     new_pods = stand.wait_for_servers(replaced=old_pods)
     stand.remarks += [f"{time.monotonic() - started:.0f} s", *(hook_messages(pod)[-1] for pod in old_pods)]
     stand.wait_for_peers(new_pods)
     prompts = [MOVED, *FIRST_SERVER_PROMPTS, *SECOND_SERVER_PROMPTS]
-    return {"hook exit codes": [pod.hook_exit_code for pod in old_pods], "hooks that report success": sum(map(was_drained, old_pods)),
-            "misses": [stand.misses(pod, prompts) for pod in new_pods]}
+    misses = [stand.misses(pod, prompts) for pod in new_pods]
+    return lambda: {"hook exit codes": [pod.hook_exit_code for pod in old_pods], "hooks that report success": sum(map(was_drained, old_pods)),
+                    "misses": misses, "servers of each agent": [agent_metric(pod, "kvctrl_agent_servers") for pod in new_pods],
+                    "problems": stand.problems()}
 
 
 @step("discovery", "a rolling upgrade applies the current chart and the llm-d values: the nodes of the engine pods that POST /query returns",
@@ -123,31 +155,6 @@ def _(stand: KubernetesStand) -> Any:
     return result
 
 
-@step("lost-node", "the node of the replica that receives a server's heartbeats is lost",
-      {"silent for longer than the timeout": True, "expired": [], "holders": ["node-2"], "voters": REPLICAS})
-def _(stand: KubernetesStand) -> Any:
-    lost = stand.replicas_serving(stand.server_pods()[1])[0]
-    survivor = next(pod for pod in stand.replicas() if pod is not lost)
-
-    def registrations() -> set[tuple[str, float]]:
-        return {(server["instance_id"], server["registration_time"]) for server in request_json(survivor, "/instances")["instances"]}
-
-    def silence() -> float:
-        return float(request_json(survivor, "/status")["registry"]["seconds_since_heartbeat"].get("node-2", "nan"))
-
-    before = registrations()
-    lost.lose_node()
-    time.sleep(NODE_MONITOR_GRACE_SECONDS)
-    longest_silence = silence()
-    lost.mark_not_ready()
-    stand.wait("the heartbeats reach another replica", lambda: silence() < 10)
-    expired = sorted(before - registrations())  # an expired server has registered again by now
-    stand.remarks.append(f"no heartbeat for {longest_silence:.0f} s")
-    holders = stand.holders(ROUTED)
-    lost.restore_node()
-    return {"silent for longer than the timeout": longest_silence > 30, "expired": expired, "holders": holders, "voters": stand.wait_for_voters(3)}
-
-
 @step("delete", "the MP servers are emptied and deleted at once: the hooks' exit codes", [0, 0])
 def _(stand: KubernetesStand) -> Any:
     pods = stand.server_pods()
@@ -163,8 +170,7 @@ def _(stand: KubernetesStand) -> Any:
 @step("secure", "authentication and TLS are enabled", {"same cluster": True, "voters": REPLICAS, "without token": "401", "read token writes": "403"})
 def _(stand: KubernetesStand) -> Any:
     cluster_id = stand.status()["cluster_id"]
-    stand.shell(stand.documented("kubectl create secret"))
-    stand.create_tls_secret()
+    stand.shell(stand.documented("kvctrld init"))
     stand.shell(stand.documented("tls.existingSecret"))
     voters = stand.wait_for_voters(3)
     stand.shell("kubectl exec kvctrl-0 -- kvctrld status")
@@ -176,28 +182,38 @@ def _(stand: KubernetesStand) -> Any:
             "without token": "401" if "401" in without_token else without_token, "read token writes": "403" if "403" in read_token else read_token}
 
 
-@step("relay", "with an API key, TLS and the relay, a server drains while the replica that receives the target's events is killed",
-      {"hook reports success": True, "misses": []})
+@step("agent", "with an API key, TLS and disks, the agents index old files, and a server drains while the replica that receives the target's events is killed",
+      {"old file indexed": True, "hook reports success": True, "misses": []})
 def _(stand: KubernetesStand) -> Any:
     stand.create_engine({})
-    stand.api.run("kubectl", "patch", "lmcacheengine", ENGINE_NAME, "--type=merge", f"--patch-file={RECIPE}/engine-patch-secure.yaml")
+    # The servers run outside their pods' root directories, so the disks must have the same path on the host.
+    disks = os.path.join(stand.work_dir, "disks")
+    for node in NODES:
+        os.makedirs(os.path.join(disks, node))
+        with open(os.path.join(disks, node, OLD_FILE), "w") as file:
+            file.write("data")
+    with open(os.path.join(stand.root, RECIPE, "engine-patch-agent.yaml")) as file:
+        patch = file.read().replace("#disk ", "").replace('/var/cache/lmcache"', f'{disks}/$(KVCTRL_INSTANCE_ID)"').replace("/var/cache/lmcache", disks)
+    stand.api.run("kubectl", "patch", "lmcacheengine", ENGINE_NAME, "--type=merge", f"--patch={patch}")
     stand.reconcile_engine()
     source, target = stand.wait_for_servers()
     stand.store(source, SECURE_PROMPTS)
     stand.wait_for_peers([source, target])
+    stand.wait("the agents have scanned", lambda: all(agent_metric(pod, "kvctrl_agent_files") for pod in (source, target)))
+    indexed = all(re.search(r"scanned .* added=[1-9]", pod.log("kvctrl-agent")) for pod in (source, target))
     replica = stand.replicas_connected(target)[0]
     stand.api.run("kubectl", "delete", "pod", "--wait=false", source.name)
     crash_during_drain(stand, replica, [source])
     stand.wait("the drained pod is gone", lambda: source.deleted)
     stand.remarks.append(hook_messages(source)[-1])
-    return {"hook reports success": was_drained(source), "misses": stand.misses(target, SECURE_PROMPTS)}
+    return {"old file indexed": indexed, "hook reports success": was_drained(source), "misses": stand.misses(target, SECURE_PROMPTS)}
 
 
 @step("scale", "kvctrl scales down to one replica and up again: the voters", [["kvctrl-0"], REPLICAS])
 def _(stand: KubernetesStand) -> Any:
     stand.wait_for_voters(3)
     for command in stand.documented("kvctrld leave").splitlines():
-        stand.shell(command + " --token-file /dev/stdin <admin.token" if "kvctrld leave" in command else command)
+        stand.shell(command + " --token-file /dev/stdin <cluster/operator/token" if "kvctrld leave" in command else command)
     one = stand.wait_for_voters(1)
     stand.shell("helm upgrade kvctrl deploy/helm/kvctrl --reuse-values --set replicaCount=3")
     return [one, stand.wait_for_voters(3)]
@@ -241,6 +257,12 @@ def hook_messages(pod: Pod) -> list[str]:
 
 def was_drained(pod: Pod) -> bool:
     return any(message.startswith(f"drained {pod.node}:") for message in hook_messages(pod))
+
+
+def agent_metric(pod: Pod, name: str) -> float:
+    """Scrapes a pod's agent from outside the pod."""
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{pod.sandbox.ip}:9310/metrics", timeout=30) as response:
+        return float(re.findall(rf"(?m)^{name} (.*)$", response.read().decode())[0])
 
 
 def request_json(replica: Pod, path: str, body: Any = None) -> Any:

@@ -251,15 +251,21 @@ def _(stand: KubernetesStand) -> Any:
     return describe_hook(stand.api.request("GET", f"{path}/own-servers")["spec"]["template"]["spec"])
 
 
-@step("scan", "the scan patch adds a sidecar that the restricted level admits: its mounts, and the rejection", [[True], ""])
+@step("sidecars", "each patch adds one sidecar, which the restricted level admits: the rejections", {"agent": "", "secure": "", "scan": ""})
 def _(stand: KubernetesStand) -> Any:
     engine = {"apiVersion": "lmcache.lmcache.ai/v1alpha1", "kind": "LMCacheEngine", "metadata": {"name": "disks"},
               "spec": {"volumes": [{"name": "l2-cache", "emptyDir": {}}]}}
-    patched = json.loads(stand.api.run("kubectl", "patch", "--local", "-f", "-", "-o", "json", "--type", "merge",
-                                       "--patch-file", f"{RECIPE}/engine-patch-scan.yaml", stdin=json.dumps(engine)))["spec"]
-    sidecar = patched["initContainers"][0]
-    server = {"name": "lmcache", "image": "lmcache", "securityContext": sidecar["securityContext"]}
-    return [[mount["readOnly"] for mount in sidecar["volumeMounts"]], stand.manifests.pod_rejection({**patched, "containers": [server]})]
+
+    def rejection(patch: str) -> str:
+        patched = json.loads(stand.api.run("kubectl", "patch", "--local", "-f", "-", "-o", "json", "--type", "merge",
+                                           "--patch-file", f"{RECIPE}/engine-patch-{patch}.yaml", stdin=json.dumps(engine)))["spec"]
+        (sidecar,) = patched["initContainers"]
+        if any(mount["name"] == "l2-cache" and not mount.get("readOnly") for mount in sidecar["volumeMounts"]):
+            return "the sidecar can write to the disk"
+        server = {"name": "lmcache", "image": "lmcache", "securityContext": sidecar["securityContext"]}
+        return stand.manifests.pod_rejection({"initContainers": [sidecar], "volumes": patched["volumes"], "containers": [server]})
+
+    return {patch: rejection(patch) for patch in ("agent", "secure", "scan")}
 
 
 def describe_hook(pod_spec: Resource) -> list[Any]:

@@ -1,8 +1,8 @@
 # Three replicas that serve in-process engines and MP servers. Common settings are in kustomization.yaml.
 #
 # Engines use the Service as their controller: kvctrl:8300, kvctrl:8400 and, for REST,
-# http://kvctrl:9000. Start MP servers with --coordinator-url http://kvctrl:9300. Clients in other
-# namespaces use kvctrl.NAMESPACE.svc. In that case, also set KVCTRL_ADVERTISE_HOST to that name.
+# http://kvctrl:9000. lmcache-operator/engine-patch-agent.yaml connects MP servers. Clients in
+# other namespaces use kvctrl.NAMESPACE.svc. In that case, also set KVCTRL_ADVERTISE_HOST to that name.
 
 # The Service for clients. It replaces the HAProxy of other deployments.
 apiVersion: v1

@@ -1,6 +1,6 @@
 # Adds the drain hook to new MP server pods of LMCache's operator, because LMCacheEngine has no field
 # for lifecycle hooks. The policy applies only to pods that have the variable KVCTRL_INSTANCE_ID, which
-# engine-patch.yaml sets. The policy needs Kubernetes 1.34 or later.
+# the engine patches set. The policy needs Kubernetes 1.34 or later.
 #
 #   kubectl create configmap kvctrl-drain-hook --from-file=drain-hook.py   # in each LMCacheEngine's namespace
 #   kubectl apply -f drain-policy.yaml

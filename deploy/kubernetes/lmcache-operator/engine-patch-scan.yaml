@@ -1,6 +1,6 @@
 # Adds kvctrld scan as a sidecar (Kubernetes 1.29 or later) to MP servers with an fs or fs_native
 # adapter. The sidecar keeps kvctrl's index of the disk true to its files, and only reads the disk.
-# Apply this patch after engine-patch.yaml.
+# Apply this patch after engine-patch.yaml, or use engine-patch-agent.yaml in place of both.
 #
 #   kubectl patch lmcacheengine NAME --type merge --patch-file engine-patch-scan.yaml
 #

@@ -1,5 +1,5 @@
-# Use this patch instead of engine-patch.yaml if kvctrl has authentication or TLS enabled, or if a
-# replica's crash must not lose cache events.
+# Connects the MP servers of an LMCacheEngine to kvctrl through a relay, with authentication and TLS.
+# Prefer engine-patch-agent.yaml, which also scans their disks.
 #
 #   kubectl patch lmcacheengine NAME --type merge --patch-file engine-patch-secure.yaml
 #
@@ -24,6 +24,7 @@ spec:
   extraArgs:
     - --instance-id=$(KVCTRL_INSTANCE_ID)
     - --http-host=0.0.0.0
+    - --host=0.0.0.0
     - --p2p-advertise-url=$(POD_IP):8500
     - --l1-align-bytes=65536
   initContainers:
@@ -51,6 +52,7 @@ spec:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
         capabilities: {drop: [ALL]}
+        seccompProfile: {type: RuntimeDefault}
       volumeMounts:
         - {name: kvctrl-relay, mountPath: /data}
         - {name: kvctrl-ca, mountPath: /etc/kvctrl-ca, readOnly: true}

@@ -1,4 +1,5 @@
-# Connects the MP servers of an LMCacheEngine to kvctrl. The patch restarts each server once.
+# Connects the MP servers of an LMCacheEngine to kvctrl's Service, without a sidecar. On Kubernetes
+# 1.29 or later, prefer engine-patch-agent.yaml. The patch restarts each server once.
 #
 #   kubectl patch lmcacheengine NAME --type merge --patch-file engine-patch.yaml
 #
@@ -24,6 +25,8 @@ spec:
     # kvctrl sends prefetch and delete requests to the HTTP port. network-policy.yaml protects the port.
     # On an IPv6-only cluster, write "--http-host=::" and remove the P2P arguments, which need IPv4.
     - --http-host=0.0.0.0
+    # Peers send their lookups to the engine port.
+    - --host=0.0.0.0
     # Moves and drains copy chunks between servers over P2P. P2P needs NIXL, which LMCache's ROCm images
     # lack: a server without NIXL does not start with this argument.
     - --p2p-advertise-url=$(POD_IP):8500

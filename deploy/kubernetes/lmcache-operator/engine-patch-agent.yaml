@@ -1,0 +1,82 @@
+# Connects the MP servers of an LMCacheEngine to kvctrl, with the agent as a sidecar (Kubernetes 1.29
+# or later). The patch restarts each server once. Set the agent's image below, and then run:
+#
+#   kubectl patch lmcacheengine NAME --type merge --patch-file engine-patch-agent.yaml
+#
+# A merge patch replaces lists. If your LMCacheEngine already has env, extraArgs, initContainers or
+# volumes, add its entries to this file.
+#
+# TLS and authentication need no change here. The agent uses them if the Secrets kvctrl-tls and
+# kvctrl-tokens exist when the pod starts, and reads only ca.crt and api-key from them.
+#
+# For a disk, remove the "#disk " prefixes. If your servers already have one, use its volume
+# instead, and mount it in the agent at the same path as in the server.
+spec:
+  coordinator:
+    # spec.coordinator accepts either ref, for the operator's own coordinator, or url.
+    ref: null
+    url: http://127.0.0.1:9300
+    # Despite its name, this field enables the cache events of all tiers.
+    l2EventReporting: true
+  env:
+    # The instance ID must survive a pod restart. If several LMCacheEngines share a node, give each
+    # a prefix: rename this variable to NODE_NAME, and add {name: KVCTRL_INSTANCE_ID, value: a-$(NODE_NAME)}.
+    - {name: KVCTRL_INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+    - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+    - {name: LMCACHE_API_KEY, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: api-key, optional: true}}}
+    # For drain-hook.py.
+    - {name: KVCTRL_ADDR, value: "http://127.0.0.1:9300"}
+  extraArgs:
+    - --instance-id=$(KVCTRL_INSTANCE_ID)
+    # kvctrl sends prefetch and delete requests to the HTTP port, which network-policy.yaml protects.
+    # On an IPv6-only cluster, write "--http-host=::".
+    - --http-host=0.0.0.0
+    # P2P lets servers load chunks from each other. Remove these three arguments on an IPv6-only
+    # cluster, and with LMCache's ROCm images, which lack NIXL. See docs/mp-servers.md.
+    - --host=0.0.0.0
+    - --p2p-advertise-url=$(POD_IP):8500
+    - --l1-align-bytes=65536
+    #disk - '--l2-adapter={"type": "fs", "base_path": "/var/cache/lmcache"}'
+  #disk volumeMounts:
+    #disk - {name: l2-cache, mountPath: /var/cache/lmcache}
+  initContainers:
+    - name: kvctrl-agent
+      image: REGISTRY/kvctrld:0.7.0-dev
+      # Makes this init container a sidecar, which starts before the MP server and stops after it.
+      restartPolicy: Always
+      # The agent needs the replicas' own names, because the Service keeps each client on one replica.
+      command:
+        - sh
+        - -c
+        - |
+          scheme=http
+          if [ -s /etc/kvctrl-ca/ca.crt ]; then scheme=https; export KVCTRL_CACERT=/etc/kvctrl-ca/ca.crt; fi
+          for n in 0 1 2; do urls="${urls:+$urls,}$scheme://$SET-$n.$SET-peers.$NAMESPACE.svc:9300"; done
+          exec kvctrld agent --coordinator "$urls"
+      env:
+        # The name and the namespace of kvctrl's StatefulSet.
+        - {name: SET, value: kvctrl}
+        - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+        - {name: LMCACHE_API_KEY, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: api-key, optional: true}}}
+        - {name: KVCTRL_DATA_DIR, value: /data/agent}
+        - {name: KVCTRL_METRICS_LISTEN, value: ":9310"}
+      ports:
+        - {name: agent-metrics, containerPort: 9310}
+      resources:
+        # Enough to scan a million files.
+        requests: {cpu: 50m, memory: 200Mi}
+      securityContext:
+        # The image's user, 10001, must be able to list the disk's directory.
+        runAsNonRoot: true
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+        seccompProfile: {type: RuntimeDefault}
+      volumeMounts:
+        - {name: kvctrl-agent, mountPath: /data}
+        - {name: kvctrl-ca, mountPath: /etc/kvctrl-ca, readOnly: true}
+        #disk - {name: l2-cache, mountPath: /var/cache/lmcache, readOnly: true}
+  volumes:
+    - {name: kvctrl-agent, emptyDir: {}}
+    - {name: kvctrl-ca, secret: {secretName: kvctrl-tls, optional: true, items: [{key: ca.crt, path: ca.crt}]}}
+    #disk - {name: l2-cache, hostPath: {path: /var/cache/lmcache, type: DirectoryOrCreate}}
