@@ -22,7 +22,7 @@ type events struct {
 	// withParents is true if the contents carry their parents and go only to the prefix store: in version3, and in
 	// version4 if a batch has contents.
 	withParents bool
-	// ordered is true for version4, whose batches are applied with directory.Directory.ApplyOrdered.
+	// ordered is true from version4 on, where batches are applied with directory.Directory.ApplyOrdered.
 	ordered bool
 }
 
@@ -35,6 +35,9 @@ func EncodeEvents(generation uint64, batches []directory.Batch, positions ...dir
 
 // encodeEvents encodes e in the oldest version that can represent it.
 func encodeEvents(e *events) []byte {
+	if e.ordered && slices.ContainsFunc(e.batches, func(b directory.Batch) bool { return b.Volatile }) {
+		return encode(TypeEvents, version7, e)
+	}
 	if e.ordered {
 		return encode(TypeEvents, version4, e)
 	}
@@ -124,7 +127,11 @@ func batchFields(f *codec.Fields, d *dictionary, b *directory.Batch) {
 	if f.In != nil && (b.Type < directory.Store || b.Type > directory.Config) {
 		f.In.FailNewer("batch of type %d, this build knows 1 to 4", b.Type)
 	}
-	tierFields(f, &b.Tier, &b.Shared, &b.More)
+	if f.Version >= version7 {
+		tierFields(f, &b.Tier, &b.Shared, &b.More, &b.Volatile)
+	} else {
+		tierFields(f, &b.Tier, &b.Shared, &b.More)
+	}
 	indexedNameFields(f, d, "server", &b.Instance)
 	indexedNameFields(f, d, "backend", &b.Backend)
 	f.Count("incarnation", &b.Incarnation)

@@ -80,7 +80,7 @@ var entryTypes = map[fsm.Type]struct {
 	TypeDeregister:    {version1, func() entry { return new(deregister) }},
 	TypeExpire:        {version1, func() entry { return new(expire) }},
 	TypeBindChunkSize: {version2, func() entry { return new(setChunkSize) }},
-	TypeEvents:        {version4, func() entry { return new(events) }},
+	TypeEvents:        {version7, func() entry { return new(events) }},
 	TypeQuota:         {version1, func() entry { return new(quota) }},
 	TypeDefaultQuota:  {version1, func() entry { return new(defaultQuota) }},
 	TypePins:          {version2, func() entry { return new(changeKeyPins) }},

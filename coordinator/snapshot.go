@@ -53,6 +53,7 @@ var optionalSections = []optionalSection{
 	scannedSection,
 	layoutSection,
 	vanishedSection,
+	volatileSection,
 }
 
 // captured is a point-in-time view of the state, from which a snapshot or a digest is made.

@@ -7,6 +7,8 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -244,19 +246,23 @@ func (d *diagnoser) explainServersWithoutEvents() {
 // incompleteTiers returns the names, for messages, of the caches in scope whose index may be incomplete. The caches in
 // lost have lost events. The caches in preexisting may hold chunks from before their MP server started.
 func (d *diagnoser) incompleteTiers() (lost, preexisting []string) {
-	for _, cache := range listIncomplete(d.server.opts.Directory) {
-		var name string
-		switch {
-		case cache.Instance == nil:
-			name = fmt.Sprintf("the shared pool %s", *cache.Backend)
-		case d.inScope(*cache.Instance):
-			name = fmt.Sprintf("%s of MP server %q", cache.Tier, *cache.Instance)
-		default:
+	dir := d.server.opts.Directory
+	for _, stream := range dir.Streams() {
+		if stream.Gap && d.inScope(stream.Instance) {
+			lost = append(lost, fmt.Sprintf("l1 of MP server %q", stream.Instance))
+		}
+	}
+	for _, pool := range dir.Pools() {
+		name := fmt.Sprintf("l2 of MP server %q", pool.Instance)
+		if pool.Instance == "" {
+			name = "the shared pool " + topology.Type(pool.Backend)
+		} else if !d.inScope(pool.Instance) {
 			continue
 		}
-		if cache.eventsWereLost() {
+		switch pools.CompletenessOf(dir, pool) {
+		case pools.EventsLost:
 			lost = append(lost, name)
-		} else {
+		case pools.AwaitsListing, pools.NotInspected:
 			preexisting = append(preexisting, name)
 		}
 	}
@@ -277,7 +283,7 @@ func (d *diagnoser) explainLostEvents(lost []string) {
 func (d *diagnoser) explainPreexistingChunks(tiers []string) {
 	if len(tiers) > 0 {
 		d.Add("from_before", "Backends that can be listed (s3) are indexed soon after a server starts. "+
-			"For fs and fs_native, run kvctrld scan DIR --instance NAME on the server's machine. On other backends, "+
+			"For fs and fs_native, run kvctrld agent next to the server, or kvctrld scan. On other backends, "+
 			"such chunks stay unindexed, although engines can still load them.",
 			"MP servers do not report chunks that were already in L2 at startup: %s may have the prompt",
 			replica.List(tiers))

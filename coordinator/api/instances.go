@@ -276,7 +276,7 @@ func (s *Server) handleForget(w http.ResponseWriter, r *http.Request, body rest.
 	forgetStorage := body["storage"].Boolean
 	server, _ := s.opts.Directory.Server(id)
 	known := s.isRemovable(id)
-	onlyStorageRemains := !known && s.opts.Directory.Chunks().Owns(id)
+	onlyStorageRemains := !known && s.opts.Directory.HasStorage(id)
 	switch {
 	case body["worker_id"].Present || !known && !onlyStorageRemains:
 		return rest.Problemf(codeUnknownServer, "no such MP server: %q", id)

@@ -153,6 +153,9 @@ func (s *Server) addTenantsOverQuota(problems *replica.Problems) {
 // the index converges as chunks are replaced.
 func (s *Server) addIncompleteIndexes(caches []Incomplete, problems *replica.Problems) {
 	for _, cache := range caches {
+		if !s.deservesNotice(&cache) {
+			continue
+		}
 		tier := strings.ToUpper(cache.Tier)
 		detail, advice := tier+" index may be incomplete ("+cache.Why+")", cache.advice()
 		if !cache.eventsWereLost() {

@@ -52,8 +52,8 @@ func TestProblems_AdvisesForgettingStorageOfDeregisteredServer(t *testing.T) {
 			return strings.Contains(r.send(t, "GET", "/admin/status", "").Body.String(), text)
 		}
 		want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
-		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
-			sequence(8), 4, 1, 1)
+		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 2,
+			sequence(8), 4, 1, 1) // Batch 1 is lost.
 		if !statusContains(scanAdvice) || statusContains(forgetAdvice) {
 			t.Errorf("registered server: got the wrong advice, want %q and not %q", scanAdvice, forgetAdvice)
 		}

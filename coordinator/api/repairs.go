@@ -1,8 +1,11 @@
 package api
 
 import (
+	"time"
+
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
@@ -33,8 +36,21 @@ type Incomplete struct {
 
 // eventsWereLost reports whether events about the cache were certainly lost. Otherwise the index may merely lack the
 // chunks that the cache held before its MP server started.
-func (i *Incomplete) eventsWereLost() bool {
-	return i.Tier == chunks.L1.String() || i.Batches+i.Events > 0
+func (i *Incomplete) eventsWereLost() bool { return i.Why == whyEventsLost }
+
+const whyEventsLost = "events were lost"
+
+// listingPatience is how long a pool can wait for its listing in the normal course of things.
+const listingPatience = time.Hour
+
+// deservesNotice reports whether the status should mention an incomplete cache. It omits what every start of an MP
+// server causes: the wait for a listing, and for the first report of a server that had deregistered.
+func (s *Server) deservesNotice(cache *Incomplete) bool {
+	if !cache.eventsWereLost() {
+		return cache.Since != nil && s.opts.Now().Sub(time.UnixMicro(int64(*cache.Since))) > listingPatience
+	}
+	isStarting := cache.Instance != nil && s.opts.Directory.AwaitsReport(*cache.Instance)
+	return cache.Batches+cache.Events > 0 || !isStarting
 }
 
 // The values of Incomplete.Repair.
@@ -61,8 +77,8 @@ var repairAdvice = map[string]string{
 // advice returns the advice for the operator.
 func (i *Incomplete) advice() string {
 	if i.Backend != nil && l2type.Of(*i.Backend).Scannable {
-		return "LMCache cannot list this backend; to index its files, run kvctrld scan DIR --instance ID on the " +
-			"server's machine"
+		return "LMCache cannot list this backend, so only a scan repairs the index; run kvctrld agent next to the " +
+			"server, or kvctrld scan DIR --instance ID on its machine"
 	}
 	return repairAdvice[i.Repair]
 }
@@ -71,10 +87,12 @@ func (i *Incomplete) advice() string {
 type lossReader interface {
 	Streams() []directory.Stream
 	IncompletePools() []directory.IncompletePool
+	pools.RepairRecords
 	KnowsLevel4() bool
 }
 
-// listIncomplete returns the L1 caches and then the L2 pools whose index may be wrong. The result is never nil.
+// listIncomplete returns the L1 caches and then the L2 pools that have lost events or await a listing. A pool that
+// is merely not inspected can stay so for good, and only GET /storage shows it. The result is never nil.
 func listIncomplete(dir lossReader) []Incomplete {
 	caches := []Incomplete{}
 	l1Repair := repairTurnover
@@ -89,29 +107,33 @@ func listIncomplete(dir lossReader) []Incomplete {
 				Since:    optionalTimestamp(stream.GapSince),
 				Batches:  stream.Missing,
 				Events:   stream.Dropped,
-				Why:      "events were lost",
+				Why:      whyEventsLost,
 				Repair:   l1Repair,
 			})
 		}
 	}
 	for _, loss := range dir.IncompletePools() {
+		state := pools.CompletenessOf(dir, loss.Pool)
+		if state != pools.EventsLost && state != pools.AwaitsListing {
+			continue
+		}
 		pool := Incomplete{
 			Tier:    chunks.L2.String(),
 			Backend: new(topology.Type(loss.Backend)),
 			Since:   optionalTimestamp(loss.Since),
 			Batches: loss.Batches,
 			Events:  loss.Events,
-			Why:     "events were lost",
+			Why:     whyEventsLost,
 			Repair:  repairListing,
 		}
 		if loss.Instance != "" {
 			pool.Instance = &loss.Instance
 		}
-		if !loss.Certain {
+		if state == pools.AwaitsListing {
 			pool.Why = "a server that uses this backend started without reporting its existing contents, or did not " +
 				"report deletes"
 		}
-		if loss.Unlistable {
+		if loss.Unlistable || !l2type.Of(loss.Backend).Listable {
 			pool.Repair = repairNone
 		}
 		caches = append(caches, pool)

@@ -145,7 +145,7 @@ func (s *ownerScan) selectWithoutDurableCopy(self *ownerState) Candidate {
 		if other.isPool() {
 			c.Ranks &^= other.confirmedRanks()
 		} else if other.trust.L2 {
-			c.Ranks &^= other.ranks[L2]
+			c.Ranks &^= other.lasting
 		}
 	}
 	var preferred *ownerState

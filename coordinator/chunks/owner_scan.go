@@ -14,6 +14,8 @@ type Scope struct {
 	Servers map[string]Trust
 	// DoubtfulPools is the set of the shared pools, by backend name, whose copies are not confirmed.
 	DoubtfulPools map[string]bool
+	// VolatileBackends is the set of the L2 backends that a restart empties. Their copies are never confirmed.
+	VolatileBackends map[string]bool
 	// The scan covers the chunks that were stored or read at most WindowMinutes before NowMinute, a Unix minute.
 	NowMinute, WindowMinutes int64
 	// Pinned, if not nil, names chunks that the scan covers however long they have been idle. It runs under the table's
@@ -71,6 +73,7 @@ type ownerState struct {
 type ownerRow struct {
 	ranks        [numTierSlots]uint16 // mask of the ranks that the owner holds
 	bytesPerRank [numTierSlots]int64  // the largest size if the ranks differ in size
+	lasting      uint16               // mask of the ranks that the owner holds in an L2 backend that is not volatile
 	uniqueKeys   int64                // number of held ranks that have no confirmed copy at another owner
 	rowFootprint Footprint
 }
@@ -84,7 +87,7 @@ func (o *ownerState) confirmedRanks() (ranks uint16) {
 		ranks |= o.ranks[L1]
 	}
 	if o.trust.L2 {
-		ranks |= o.ranks[L2]
+		ranks |= o.lasting
 	}
 	return ranks
 }
@@ -154,6 +157,9 @@ func (s *ownerScan) groupByOwner(records []rows.Record) {
 		for _, tier := range [...]Tier{anyTier, attrs.tier} {
 			owner.ranks[tier] |= record.Ranks()
 			owner.bytesPerRank[tier] = max(owner.bytesPerRank[tier], t.sizes.entries[record.Size()].key)
+		}
+		if attrs.tier == L2 && !s.scope.VolatileBackends[t.holders.entries[record.Holder()].key.Backend] {
+			owner.lasting |= record.Ranks()
 		}
 	}
 }

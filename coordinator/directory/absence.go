@@ -87,6 +87,7 @@ func (d *Directory) markPresent(id string) {
 	}
 	if stream.Left { // The deregistration removed the server's L1 placements.
 		stream.markGap(stream.Since)
+		d.markVolatileLost(stream)
 	}
 	stream.Left = false
 	stream.Silent = false
@@ -118,7 +119,7 @@ func (d *Directory) markDeregistered(id string, at registry.Micros) {
 	stream.markAbsent(at)
 	stream.Left = true
 	stream.Renewed = false
-	d.Chunks().Drop(id)
+	d.dropProcessPlacements(id)
 }
 
 // markAbsent records that the server expired or deregistered at the time at, and clears its declared capacities.
@@ -158,10 +159,10 @@ func (d *Directory) removeStream(id string) {
 	if stream, found := d.streams.get(id); found {
 		d.unmarkPrivatePools(stream)
 	}
+	d.dropProcessPlacements(id)
 	d.streams.remove(id)
 	delete(d.lastAddresses, id)
 	d.membersVersion.Add(1)
-	d.Chunks().Drop(id)
 }
 
 // SetSuspects replaces the set of registration IDs whose servers have missed heartbeats, according to the leader. The

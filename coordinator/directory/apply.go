@@ -68,7 +68,7 @@ func (d *Directory) CountRejected(batches int) {
 }
 
 // admitBatch decides whether a batch is applied, and advances the server's stream. The first batch of a
-// new process removes the previous process's L1 from the index. The caller holds d.mu.
+// new process removes the previous process's L1 and volatile L2 from the index. The caller holds d.mu.
 func (d *Directory) admitBatch(b *Batch, now int64, rule incarnationRule) Verdict {
 	before, reportedBefore := d.streams.get(b.Instance)
 	if !reportedBefore && !d.admitStream(b, now) {
@@ -96,8 +96,8 @@ func (d *Directory) admitBatch(b *Batch, now int64, rule incarnationRule) Verdic
 		stream = *before
 	}
 
-	// The L1 and the capacities of a deregistered server are gone. Its L2 outlives it.
-	obsolete := stream.Left && (b.Tier == chunks.L1 || b.Type == Config)
+	// The L1, the volatile L2 and the capacities of a deregistered server are gone. Its other L2 outlives it.
+	obsolete := stream.Left && (b.Tier == chunks.L1 || b.Volatile || b.Type == Config)
 	if b.Position().before(stream.Next) {
 		switch {
 		case obsolete:
@@ -119,11 +119,12 @@ func (d *Directory) admitBatch(b *Batch, now int64, rule incarnationRule) Verdic
 
 	// From here on, the batch advances the stream, even if its events are obsolete.
 	if newProcess {
+		d.dropProcessPlacements(b.Instance)
 		d.markPoolsAfterRestart(&stream, b.Sent)
-		d.Chunks().Drop(b.Instance)
 	}
 	d.advanceCursor(&stream, b, reportedBefore)
 	d.recordMount(&stream, b)
+	d.recordVolatile(&stream, b)
 	if reportedBefore && b.Type == Config && !slices.Equal(before.currentMounts(), stream.currentMounts()) {
 		d.membersVersion.Add(1)
 	}

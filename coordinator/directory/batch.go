@@ -34,6 +34,9 @@ type Batch struct {
 	// More is true if another part of the batch follows.
 	More bool
 	Type EventType
+	// Volatile is true if the holder is an L2 adapter that loses its contents when the process ends. The proposer sets
+	// it, because what kvctrl knows about adapters changes between versions. It needs format level 7.
+	Volatile bool
 	// Sent is the time at which the server sent the batch, by the server's clock, or 0 if unknown.
 	Sent registry.Micros
 	// Dropped is the cumulative number of events that the server's process has discarded without sending them.

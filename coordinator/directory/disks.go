@@ -87,6 +87,7 @@ func (d *Directory) moveDisk(disk Disk) bool {
 
 	d.mu.Lock()
 	d.recordDisk(disk)
+	d.dropVolatile(disk.Instance) // The successor is another process.
 	// As after a restart, the previous process may not have reported its last changes.
 	mark := IncompletePool{}
 	if marked, found := d.incompletePools.get(disk.Pool); found {

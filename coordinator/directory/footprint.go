@@ -27,6 +27,7 @@ func (d *Directory) Footprints(now registry.Micros, window time.Duration) map[st
 func (d *Directory) Scope(now registry.Micros, window time.Duration) chunks.Scope {
 	scope := chunks.Scope{Servers: map[string]chunks.Trust{}, DoubtfulPools: map[string]bool{}}
 	scope.Pinned = d.pinnedChunks()
+	scope.VolatileBackends = d.volatileBackends()
 	scope.NowMinute, scope.WindowMinutes = windowInMinutes(now, min(window, MaxWindow))
 
 	lostL2Events := map[string]bool{} // IDs of the servers that have lost events about a private pool

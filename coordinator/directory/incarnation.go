@@ -128,9 +128,9 @@ func (d *Directory) Adopt(a *Adoption) bool {
 	adopted.Next = a.Next
 	adopted.Reported = UnknownCount
 	adopted.Sent = a.Sent
+	d.dropProcessPlacements(id)
 	d.markPoolsAfterRestart(&adopted, a.Sent)
 	d.markCachesIncomplete(&adopted)
-	d.Chunks().Drop(id)
 	d.streams.set(id, adopted)
 	return true
 }

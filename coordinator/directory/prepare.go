@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // This file adapts batches before this replica proposes them. Nothing here runs while an entry is applied.
@@ -38,9 +39,12 @@ func (d *Directory) AdmitFamily(family *chunks.Family, numKeys int) bool {
 }
 
 // Prepare adapts a batch to what the log accepts at the current format level. It removes the keys whose families
-// AdmitFamily rejects, and from level 3 on marks L2 stores of 0 bytes as having an unknown size. Prepare replaces the
-// batch's slices instead of modifying their elements.
+// AdmitFamily rejects, and from level 3 on marks L2 stores of 0 bytes as having an unknown size. Below level 7, it
+// clears Volatile. Prepare replaces the batch's slices instead of modifying their elements.
 func (d *Directory) Prepare(b *Batch) {
+	if d.Level != nil && d.Level() < registry.Level7 {
+		b.Volatile = false
+	}
 	supportsTags := d.KnowsLevel3()
 	if supportsTags && b.Type == Store && b.Tier == chunks.L2 {
 		b.markUnknownSizes()

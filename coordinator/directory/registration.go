@@ -195,6 +195,14 @@ func (d *Directory) Forget(id string, at registry.Micros) {
 	d.Chunks().Forget(id)
 }
 
+// HasStorage reports whether the directory knows of a private L2 pool of a server, even one without indexed keys. It is
+// false once Forget has removed the server, and whatever else is recorded about those pools is then obsolete.
+func (d *Directory) HasStorage(id string) bool {
+	stream, _ := lookup(d, &d.streams, id)
+	isPrivate := func(m Mount) bool { return !m.Shared && m.Backend != p2pBackend }
+	return slices.ContainsFunc(stream.Mounts, isPrivate) || d.Chunks().Owns(id)
+}
+
 // maxEntryDelay is the longest time that an entry is assumed to take from its proposal until it is applied. A stored
 // time that is further ahead of an entry's time came from a wrong clock, and NextChangeTime ignores it.
 const maxEntryDelay registry.Micros = 3600e6

@@ -69,6 +69,8 @@ type Cursor struct {
 	Capacities []DeclaredCapacity
 	// Mounts lists the L2 pools that the server has named in any batch.
 	Mounts []Mount
+	// Volatile lists the types of the process's L2 adapters whose contents end with it. See Batch.Volatile.
+	Volatile []string
 }
 
 // StreamPosition is a position in an event stream: a batch number, and a part number within that batch.

@@ -5,7 +5,9 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 )
 
@@ -64,6 +66,7 @@ func (o *Outbox) encode(parts []*part) []byte {
 	batches, nextOffsets := make([]directory.Batch, len(parts)), map[string]int64{}
 	for i, p := range parts {
 		batches[i] = p.Batch
+		batches[i].Volatile = p.Tier == chunks.L2 && l2type.Of(p.Backend).Restart == l2type.Volatile
 		for _, read := range p.positions {
 			nextOffsets[read.Source] = read.Next
 		}

@@ -35,6 +35,7 @@ type purgeDirectory interface {
 	IncompletePools() []directory.IncompletePool
 	Pools() []directory.Pool
 	Disks() (recorded, remembered []directory.Disk)
+	HasStorage(id string) bool
 	Scanned(pool directory.Pool) bool
 	Streams() []directory.Stream
 	ActiveReporters() []directory.Reporter

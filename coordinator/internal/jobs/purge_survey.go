@@ -8,6 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 )
 
 // A purge deletes only what the index lists, so it succeeds only if the index was complete at some moment while it ran.
@@ -168,7 +169,7 @@ func IndexDoubts(d Directory) (doubts []purge.Finding) {
 		}
 	}
 	for _, pool := range d.IncompletePools() {
-		if pool.Certain {
+		if pools.CompletenessOf(d, pool.Pool) == pools.EventsLost {
 			doubts = append(doubts,
 				purge.Finding{Reason: purge.IndexIncomplete, Subject: purge.StorageName(pool.Holder())})
 		}

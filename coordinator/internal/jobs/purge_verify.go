@@ -265,7 +265,8 @@ func (p *purger) coverAdapters(c *coverage, mounted map[string][]string) {
 	}
 }
 
-// knownPools returns the pools of the directory, and the disks of departed servers that have no indexed key.
+// knownPools returns the pools of the directory, and the disks of departed servers that have no indexed key and
+// have not been forgotten.
 func (p *purger) knownPools() []directory.Pool {
 	pools := p.Directory.Pools()
 	known := map[directory.Pool]bool{}
@@ -274,7 +275,8 @@ func (p *purger) knownPools() []directory.Pool {
 	}
 	recorded, remembered := p.Directory.Disks()
 	for _, disk := range slices.Concat(recorded, remembered) {
-		if !known[disk.Pool] && disk.Successor == "" && !p.Directory.IsActive(disk.Instance) {
+		isAway := disk.Successor == "" && !p.Directory.IsActive(disk.Instance)
+		if isAway && !known[disk.Pool] && p.Directory.HasStorage(disk.Instance) {
 			known[disk.Pool], pools = true, append(pools, disk.Pool)
 		}
 	}

@@ -6,7 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
-	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 )
 
 // warn adds a warning, or adds its keys to the one with the same reason and subject.
@@ -78,10 +78,8 @@ func (p *purger) indexWarnings() []purge.Finding {
 
 // needsListing reports whether a pool may hold keys that were never reported. Lost reports have their own findings.
 func (p *purger) needsListing(pool directory.Pool) bool {
-	if mark, incomplete := p.Directory.IncompletePool(pool); incomplete {
-		return !mark.Certain
-	}
-	return !l2type.Of(pool.Backend).Listable && !p.Directory.Scanned(pool)
+	state := pools.CompletenessOf(p.Directory, pool)
+	return state == pools.AwaitsListing || state == pools.NotInspected
 }
 
 // condenseWarnings returns a copy that fits into the record of a purge. If there are too many warnings, the last one

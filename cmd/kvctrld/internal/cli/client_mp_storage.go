@@ -85,7 +85,7 @@ func printPools(w io.Writer, list poolList) {
 		}
 	}
 	if len(incomplete) > 0 {
-		rowf(w, "not listed or scanned, so the limit covers only reported files: %s", formatFirstNames(incomplete))
+		rowf(w, "incomplete index, so the limit covers only reported files: %s", formatFirstNames(incomplete))
 	}
 	if list.MaxIdleSeconds > 0 {
 		maxIdle := time.Duration(list.MaxIdleSeconds) * time.Second

@@ -16,7 +16,7 @@ func TestStorage_ListsPoolsWithTheirProblems(t *testing.T) {
 		"mp-1/s3 1 1 3.0 GiB - 1.0 GiB -",
 		"mp-1/s3: L2 (s3) holds 3.0 GiB, over its declared capacity of 1.0 GiB",
 		"MP server mp-1: L2 (s3) holds 3.0 GiB",
-		"not listed or scanned, so the limit covers only reported files: mp-1/fs",
+		"incomplete index, so the limit covers only reported files: mp-1/fs",
 	} {
 		if !strings.Contains(strings.Join(strings.Fields(table+status), " "), want) {
 			t.Errorf("got\n%s%s\nwant %q", table, status, want)

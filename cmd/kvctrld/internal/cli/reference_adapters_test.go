@@ -22,7 +22,9 @@ const adaptersLegend = `
   response, which is the same for a delete that has failed.
 - **Inspection** finds the keys that no event has reported, such as those from before kvctrl. Without it, they count
   toward no limit, and a purge cannot be [verified](purges.md#verification).
-- **Survives a restart** of the MP server, provided that the volume or service does.
+- **Survives a restart** of the MP server, provided that the volume or service does. If not, the adapter's chunks leave
+  the index when the server restarts or deregisters, and a drain does not count them as a safe copy. This needs format
+  level 7.
 - **Location** is the field of the server's ~GET /status~ by which kvctrl tells shared [pools](pools.md) apart.
 
 kvctrl treats an adapter that is not in the table like ~plugin~. The table follows the source of LMCache 0.5.7.post1.

@@ -13,7 +13,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
-	"github.com/kvctrl/kvctrl/internal/l2type"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -129,13 +128,6 @@ func Locations(d *directory.Directory, pool directory.Pool) []string {
 	}
 	slices.Sort(locations)
 	return slices.Compact(locations)
-}
-
-// IsComplete reports whether a listing or scan has indexed the files of a pool that no server has reported, and no
-// reports have been lost since.
-func IsComplete(d *directory.Directory, pool directory.Pool) bool {
-	_, incomplete := d.IncompletePool(pool)
-	return !incomplete && (l2type.Of(pool.Backend).Listable || d.Scanned(pool))
 }
 
 // Overlap returns a server that writes to the store of a pool under another pool, or "". The index then spreads the

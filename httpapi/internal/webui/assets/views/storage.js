@@ -28,7 +28,9 @@ const columns = [
   {id: "used", label: "Used", descending: true, value: p => p.used_bytes, cell: p => usage(p.used_bytes, sizeOf(p))},
   {id: "limit", label: "Limit", numeric: true, value: p => p.limit_bytes,
     cell: p => isKnown(p.limit_bytes) ? bytes(p.limit_bytes) : dim("none")},
-  {id: "keys", label: "Keys", numeric: true, value: p => p.keys, cell: p => number(p.keys)},
+  {id: "keys", label: "Keys", numeric: true, value: p => p.keys,
+    hint: "An incomplete index may lack keys that no cache event has reported",
+    cell: p => [number(p.keys), p.complete === false && note("incomplete")]},
   {id: "evicted", label: "Evicted", hint: "By cause, since the leader was elected", numeric: true,
     value: evictedBytes, cell: evictions},
 ];
