@@ -21,8 +21,8 @@ const purgesPath = "/cache/purges"
 // purgeCommand is one invocation of purge.
 type purgeCommand struct {
 	*clientCommand
-	salt, model   string
-	force, dryRun bool
+	salt, model                    string
+	force, dryRun, requireVerified bool
 }
 
 // newPurge returns the purge command, which deletes a tenant or a model everywhere and erases its token IDs.
@@ -34,12 +34,13 @@ func newPurge() *clientCommand {
 		"server. Every replica then erases the token IDs that no other tenant or model uses from its files. Backups " +
 		"that were written earlier are not changed. Stop the tenant's or the model's traffic first, and restart " +
 		"its engines afterwards. The purge is verified if it has then inspected every store and found nothing; for a " +
-		"disk, that needs a running kvctrld scan --every.\n\n" +
+		"disk, that needs kvctrld agent or kvctrld scan --every next to its server.\n\n" +
 		"The job runs in the cluster and survives leader changes. Running the command again attaches to the running " +
 		"job. A purge that makes no progress gives up, and names the servers and replicas that it could not " +
 		"reach.\n\n" +
 		"Exit codes: 0 if the chunks and their token IDs are gone, except for those that a warning names. 1 if the " +
-		"purge failed or was refused, or if its outcome is unknown. 130 after Ctrl-C; the purge continues."
+		"purge failed or was refused, if its outcome is unknown, or, with --require-verified, if it is not " +
+		"verified. 130 after Ctrl-C; the purge continues."
 	flags := c.Flags()
 	flags.StringVar(&c.salt, "salt", "",
 		"cache salt of the tenant to delete; "+unsaltedTenant+" stands for requests without a salt")
@@ -48,6 +49,8 @@ func newPurge() *clientCommand {
 	flags.BoolVar(&c.dryRun, "dry-run", false, "show what would be deleted, and change nothing")
 	flags.BoolVar(&c.force, "force", false,
 		"also release the matching pins and leases, and delete keys that stay locked")
+	flags.BoolVar(&c.requireVerified, "require-verified", false,
+		"exit with 1 unless every store was inspected after the deletes and nothing was found")
 	return c.withYesFlag()
 }
 
@@ -130,6 +133,9 @@ func (c *purgeCommand) run() error {
 	if err != nil {
 		return err
 	}
+	if c.dryRun && c.requireVerified {
+		return usageErrorf("--require-verified cannot be combined with --dry-run, which verifies nothing")
+	}
 	response, err := c.postQuery(replica.Servers, "/cache/purge-preview?consistency=linearizable", body)
 	if isUnknownRoute(err) {
 		return errors.New("this cluster cannot purge: it runs a release before 0.5, or has eviction disabled")
@@ -166,14 +172,20 @@ func (c *purgeCommand) run() error {
 		return err
 	}
 	printErr := printResponse(c.clientCommand, response, nil, func(w io.Writer, _ any) { report.print(w, what) })
-	if report.Status != "completed" {
-		reason := report.Error
-		if report.FailureReason == "cancelled" {
-			reason = "it was cancelled"
-		}
-		err = fmt.Errorf("purge of %s failed: %s", what, reason)
+	return errors.Join(printErr, c.outcome(&report, what))
+}
+
+// outcome returns the error with which the command ends after a finished purge, or nil.
+func (c *purgeCommand) outcome(report *purgeReport, what string) error {
+	switch {
+	case report.FailureReason == "cancelled":
+		return fmt.Errorf("purge of %s failed: it was cancelled", what)
+	case report.Status != "completed":
+		return fmt.Errorf("purge of %s failed: %s", what, report.Error)
+	case c.requireVerified && !report.Verified:
+		return fmt.Errorf("purge of %s is not verified, and --require-verified is set", what)
 	}
-	return errors.Join(printErr, err)
+	return nil
 }
 
 // follow shows the progress of a purge until it has finished. It updates report, and returns the last response.
@@ -252,7 +264,8 @@ func (r *purgeReport) print(w io.Writer, what string) {
 	printFindings(w, "warning", r.Warnings)
 	if len(r.Unverified) > 0 {
 		rowf(w, "not inspected after the deletes: %s", strings.Join(r.Unverified, ", "))
-		row(w, "  hint: a disk needs its server and a running kvctrld scan --every; other stores must be listable")
+		row(w, "  hint: a disk needs its server and kvctrld agent, or kvctrld forget ID --storage if it has been "+
+			"destroyed; other stores must be listable")
 	}
 	if r.Status == "completed" {
 		outcome := "succeeded"
