@@ -2,6 +2,7 @@ package api
 
 import (
 	"cmp"
+	"context"
 	"encoding/hex"
 	"fmt"
 	"math"
@@ -64,7 +65,7 @@ func (s *Server) instanceRoutes() []replica.Route {
 			Handle:  s.handleDeregister,
 			Answer:  "Object",
 			Errors:  []int{503},
-			Summary: "Deregister an MP server",
+			Summary: "Deregister an MP server; with P2P, the response waits until its peers have dropped it",
 		},
 		{
 			Method:  "POST",
@@ -207,22 +208,36 @@ const deregisterCatchUpTimeout = 2 * time.Second
 const anyRegistration uint64 = 0
 
 // handleDeregister handles DELETE /instances/{id}. It is idempotent: the response is 204 even for an unknown MP
-// server. If this replica cannot catch up in time, the handler removes whichever registration the server has.
+// server. If this replica cannot catch up in time, the handler removes whichever registration the server has. A P2P
+// server is removed at once too, but gets the response only when its peers have dropped it.
 func (s *Server) handleDeregister(w http.ResponseWriter, r *http.Request) error {
 	id := mux.Vars(r)["instance_id"]
-	registrationID := anyRegistration
-	mayExist := len(id) <= fsm.MaxName // A longer ID cannot have been registered.
-	if mayExist && s.UpToDate(r, deregisterCatchUpTimeout) == nil {
+	if len(id) > fsm.MaxName { // Such an ID cannot have been registered.
+		w.WriteHeader(http.StatusNoContent)
+		return nil
+	}
+	holdDeadline := time.Now().Add(deregisterHoldLimit)
+	// The server never repeats the request, so the removal must not depend on whether it waits for the response.
+	detachedCtx, cancel := context.WithCancel(context.WithoutCancel(r.Context()))
+	defer cancel()
+	defer context.AfterFunc(s.Life, cancel)()
+	detached := r.WithContext(detachedCtx)
+
+	registrationID, mayExist := anyRegistration, true
+	if s.UpToDate(detached, deregisterCatchUpTimeout) == nil {
 		s.SetReplicaHeaders(w.Header())
 		server, _ := s.opts.Directory.Server(id)
-		registrationID = server.Lease
-		mayExist = s.isRemovable(id)
+		registrationID, mayExist = server.Lease, s.isRemovable(id)
 	}
+	d, departing := s.beginDeparture(detachedCtx, id)
 	if mayExist {
-		if err := s.commitRemoval(w, r, replica.DefaultHold, id, registrationID, false); err != nil {
+		if err := s.commitRemoval(w, detached, replica.DefaultHold, id, registrationID, false); err != nil {
 			return err
 		}
 		s.Logger.Info("MP server deregistered", "server", id)
+	}
+	if departing {
+		s.finishDeparture(r.Context(), d, holdDeadline)
 	}
 	w.WriteHeader(http.StatusNoContent)
 	return nil

@@ -5,6 +5,7 @@ import (
 	"net/http"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
@@ -12,7 +13,7 @@ import (
 // Instance is a registered MP server in the response of GET /instances, in LMCache's format.
 type Instance struct {
 	ID         string            `json:"instance_id"`
-	IP         string            `json:"ip"` // an IP address or a host name
+	IP         string            `json:"ip"` // an IP address or a host name; see p2p.DropHost
 	HTTPPort   int64             `json:"http_port"`
 	Registered rest.Seconds      `json:"registration_time"` // Unix time of the registration
 	Metadata   map[string]string `json:"metadata"`
@@ -44,8 +45,9 @@ type cachedInstanceList struct {
 	body         []byte
 	// drained tells whether each drained server was withdrawn from P2P. A move changes that without a new version.
 	drained map[string]bool
-	// dropping has the withdrawn servers that are listed with p2p.DropPort.
-	dropping *p2p.Set
+	// dropping and departures have the servers that are listed with the signal to drop them.
+	dropping   *p2p.Set
+	departures *departure.View
 	// residues changes with the contents of drained servers.
 	residues map[string]drainResidue
 }
@@ -63,30 +65,36 @@ func (c *cachedInstanceList) current(d *directory.Directory, version directory.V
 	return true
 }
 
-// handleListInstances handles GET /instances. It lists the MP servers in the order of their first registration.
+// handleListInstances handles GET /instances. It lists the MP servers in the order of their first registration,
+// followed by those that are waiting for the response to their deregistration.
 func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) error {
 	// Read the version before the servers, so that a concurrent change invalidates the cached response.
 	version := s.opts.Directory.Version()
 	residues := s.residues.get(s.Life)
 	dropping := s.opts.Directory.P2P().Dropping()
+	departures := s.opts.Departures.View()
 	cached := s.instanceListCache.Load()
 	if cached.current(s.opts.Directory, version) && cached.dropping == dropping &&
-		maps.Equal(cached.residues, residues) {
+		cached.departures == departures && maps.Equal(cached.residues, residues) {
 		s.Write(w, http.StatusOK, "application/json", cached.body)
 		return nil
 	}
 	instances := []Instance{}
 	drained := map[string]bool{}
-	for _, server := range s.opts.Directory.State().Servers {
+	registered := s.opts.Directory.State().Servers
+	zeroMQ, grpc := s.opts.Directory.Attached().Transports()
+	for _, server := range append(registered, departures.Unregistered(registered)...) {
 		job := s.opts.Directory.CopyMark(server.ID)
 		withdrawn := s.opts.Directory.WithdrawnFromP2P(server.ID)
-		if withdrawn {
-			// Peers ignore an entry without this port. The URL must stay: a server that does not find its own URL in
-			// the list drops all of its peers.
-			server.MQPort = 0
-			if dropping.Has(server.Lease) {
-				server.MQPort = p2p.DropPort
+		// The URL must stay in any case: a server that does not find its own URL in the list drops all of its peers.
+		switch {
+		case withdrawn && dropping.Has(server.Lease), departures.Stage(server.Lease) == departure.Held:
+			server.MQPort = p2p.DropPort
+			if grpc > 0 || zeroMQ == 0 { // Other clients read the ip too, so it stays valid if no peer can need this.
+				server.IP = p2p.DropHost(server.IP)
 			}
+		case withdrawn:
+			server.MQPort = 0 // Peers ignore such an entry.
 		}
 		if job.Ended {
 			drained[server.ID] = withdrawn
@@ -113,7 +121,7 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 		return err
 	}
 	cached = &cachedInstanceList{fleetVersion: version, body: body, drained: drained, dropping: dropping,
-		residues: residues}
+		departures: departures, residues: residues}
 	s.instanceListCache.Store(cached)
 	s.Write(w, http.StatusOK, "application/json", body)
 	return nil

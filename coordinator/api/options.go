@@ -12,7 +12,9 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/coordinator/kafka"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
@@ -47,6 +49,8 @@ type Options struct {
 	// Heard records that a registered MP server is alive. It is called for each registration, heartbeat and event
 	// report, with the server's ID and its registration ID (lease). Heard must not block. Optional.
 	Heard func(id string, lease uint64)
+	// Departures shares the P2P servers that are shutting down with the other replicas. Optional.
+	Departures *departure.Board
 	// Outbox queues the cache events of MP servers until they are committed to the log.
 	Outbox *outbox.Outbox
 	// Kafka is the consumer of cache events, or nil if events arrive over HTTP. If Kafka is set, POST /events is
@@ -127,6 +131,9 @@ type Options struct {
 	Logger hclog.Logger
 	// Now returns the current time. Default: the cluster time of Node.
 	Now func() time.Time
+
+	// portAccepts is p2p.Accepts, except in tests.
+	portAccepts func(ctx context.Context, address string) bool
 }
 
 // withDefaults returns a copy of the options in which unset optional fields have their default values.
@@ -136,6 +143,10 @@ func (o Options) withDefaults() Options {
 	rest.SetDefault(&o.HashAlgorithm, tokens.Blake3)
 	rest.SetDefault(&o.BlendStride, 1)
 	rest.SetDefault(&o.LeaseShare, 0.5)
+	rest.SetDefault(&o.Departures, new(departure.Board))
+	if o.portAccepts == nil {
+		o.portAccepts = p2p.Accepts
+	}
 	if o.Heard == nil {
 		o.Heard = func(string, uint64) {}
 	}

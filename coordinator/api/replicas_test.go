@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
@@ -144,13 +145,14 @@ func (c *replicas) build(r *testReplica) {
 	r.state = fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: r.dir}}})
 	r.dir.Level = func() int { return r.state.Registry().Level() }
 	log := hclog.New(&hclog.LoggerOptions{Output: r.log})
+	departures := departure.NewBoard(r.node)
+	portAccepts := func(context.Context, string) bool { return !c.peerPortsClosed }
 	r.tracker = liveness.New(liveness.Options{Log: r.node, Leader: r.node, Directory: r.dir, Timeout: c.timing.Timeout,
-		CheckInterval: c.timing.CheckInterval, Logger: log,
-		PortAccepts: func(context.Context, string) bool { return !c.peerPortsClosed }})
+		CheckInterval: c.timing.CheckInterval, Departures: departures, PortAccepts: portAccepts, Logger: log})
 	r.tracker.SetProbe(c.probe)
 	o := Options{Node: r.node, State: r.state, Directory: r.dir, Addr: "127.0.0.1:0", Version: "test", Logger: log,
-		TokenMemory: 1 << 20,
-		Loops:       map[string]*loopstats.Loop{"health": &r.tracker.Checks}, Silence: r.tracker.HeartbeatAges,
+		TokenMemory: 1 << 20, Departures: departures, portAccepts: portAccepts,
+		Loops: map[string]*loopstats.Loop{"health": &r.tracker.Checks}, Silence: r.tracker.HeartbeatAges,
 		Heard: func(id string, lease uint64) {
 			if s, _ := r.dir.Server(id); s.Lease != lease {
 				c.t.Errorf("heartbeat of %q: got registration ID %d, want %d", id, lease, s.Lease)

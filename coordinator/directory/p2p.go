@@ -10,8 +10,16 @@ import (
 // P2P returns what this replica tells the P2P peers of withdrawn servers. It is not replicated.
 func (d *Directory) P2P() *p2p.Local { return &d.p2p }
 
+// HasP2P reports whether the server has registered both addresses that its P2P peers need.
+func (r *Registration) HasP2P() bool { return r.P2PURL != "" && r.MQPort != 0 }
+
+// LookupAddress returns the host:port to which the server's P2P peers send their lookups.
+func (r *Registration) LookupAddress() string {
+	return (&Registration{IP: r.IP, HTTPPort: r.MQPort}).Address()
+}
+
 // SetUnresponsive replaces the set of registration IDs of the servers that their P2P peers cannot reach, because they
-// seem dead or have just restarted. The set is local to this replica.
+// seem dead, are shutting down or have just restarted. The set is local to this replica.
 //
 // Ownership: the map must not be modified afterwards.
 func (d *Directory) SetUnresponsive(registrationIDs map[uint64]bool) {

@@ -121,6 +121,10 @@ func (t *Tracker) expireTimedOut(ctx context.Context) error {
 			"instance", server.ID, "ip", server.IP, "timeout", t.opts.Timeout)
 	}
 	for _, stream := range stalledStreams {
+		process := directory.ServerProcess{ID: stream.Instance, Incarnation: stream.Incarnation}
+		if state, _ := t.opts.Directory.ProcessState(process); state == directory.ProcessEnded {
+			continue // It has reported its last writes to L2 after its deregistration.
+		}
 		t.opts.Logger.Warn("unregistered MP server stopped sending cache events; excluding its L1 chunks from lookups",
 			"instance", stream.Instance, "timeout", t.opts.Timeout)
 	}

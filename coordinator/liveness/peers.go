@@ -6,21 +6,17 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
+	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// This file withdraws dead and restarted servers from P2P, by the rules of package p2p. Every replica does this,
-// because every replica lists the peers.
+// This file withdraws dead, departing and restarted servers from P2P, by the rules of package p2p. Every replica does
+// this, because every replica lists the peers.
 
-const (
-	// dialTimeout limits the probe of the port that a server's peers use. A firewall may drop the replicas' packets.
-	dialTimeout = 500 * time.Millisecond
-	// quickProbeTime is how long the decision of a tick waits for that tick's probes.
-	quickProbeTime = 50 * time.Millisecond
-)
+// quickProbeTime is how long the decision of a tick waits for that tick's probes.
+const quickProbeTime = 50 * time.Millisecond
 
 // peerWatch is a replica's roster of P2P servers.
 //
@@ -62,15 +58,19 @@ func (t *Tracker) watchPeers(ctx context.Context, reported <-chan struct{}) {
 func (t *Tracker) observePeers(ctx context.Context) (probe []directory.Server) {
 	dir := t.opts.Directory
 	registered := dir.State().Servers
+	departures := t.opts.Departures.View()
+	registered = append(registered, departures.Unregistered(registered)...)
 	now, clusterNow := time.Now(), t.now()
 	var servers []p2p.Server
 	for i := range registered {
 		s := &registered[i]
-		if s.P2PURL == "" || s.MQPort == 0 {
+		if !s.HasP2P() {
 			continue
 		}
 		server := p2p.Server{
-			ID: s.ID, URL: s.P2PURL, RegistrationID: s.Lease, Again: s.Again, Unverified: s.Unverified(),
+			ID: s.ID, URL: s.P2PURL, LookupAddress: s.LookupAddress(),
+			RegistrationID: s.Lease, Again: s.Again, Unverified: s.Unverified(),
+			Departing:    departures.Stage(s.Lease) != departure.None,
 			RegisteredAt: now.Add(-time.Duration(max(clusterNow-s.At, 0)) * time.Microsecond),
 			Incarnation:  p2p.UnknownIncarnation,
 			Drained:      dir.Draining(s.ID) && dir.WithdrawnFromP2P(s.ID),
@@ -89,7 +89,9 @@ func (t *Tracker) observePeers(ctx context.Context) (probe []directory.Server) {
 
 	t.peers.mu.Lock()
 	defer t.peers.mu.Unlock()
-	t.peers.roster.UsesGRPC = attached.PeersUseGRPC(dir.Attached())
+	for _, registrationID := range departures.Dropped {
+		t.peers.roster.RecordDropped(registrationID)
+	}
 	due := map[uint64]bool{}
 	for _, registrationID := range t.peers.roster.Observe(servers, ages, time.Now()) {
 		due[registrationID] = true
@@ -112,10 +114,7 @@ func (t *Tracker) probePeer(ctx context.Context, server directory.Server) p2p.Pr
 	if loopback.IsRemote(server.Annotations().From, server.IP) {
 		return p2p.Unresponsive // The address may not be the server's.
 	}
-	dialCtx, cancel := context.WithTimeout(ctx, dialTimeout)
-	defer cancel()
-	peerPort := directory.Registration{IP: server.IP, HTTPPort: server.MQPort}
-	if t.opts.PortAccepts(dialCtx, peerPort.Address()) {
+	if t.opts.PortAccepts(ctx, server.LookupAddress()) {
 		return p2p.Unresponsive
 	}
 	return p2p.Closed

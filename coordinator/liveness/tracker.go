@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
 	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
@@ -45,6 +46,8 @@ type Options struct {
 	Log       Log
 	Leader    Leader
 	Directory *directory.Directory
+	// Departures has the P2P servers that are shutting down. Optional.
+	Departures *departure.Board
 	// Timeout is the time without a heartbeat or cache event after which a server expires. The default is 30 s, as
 	// for LMCache's --instance-timeout.
 	Timeout time.Duration
@@ -77,6 +80,7 @@ type Tracker struct {
 // New returns a Tracker, which is idle until Serve is called.
 func New(o Options) *Tracker {
 	o.Timeout = cmp.Or(o.Timeout, 30*time.Second)
+	o.Departures = cmp.Or(o.Departures, new(departure.Board))
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	if o.PortAccepts == nil {
 		o.PortAccepts = p2p.Accepts
@@ -185,6 +189,7 @@ func (t *Tracker) PeerHandler() http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle(PeerPath, leaderrpc.Handler(isLeader, registrationIDBytes*directory.MaxServers, t.serveReport))
 	mux.Handle(heartbeatAgesPath, leaderrpc.Handler(isLeader, 0, t.serveHeartbeatAges))
+	mux.Handle(departure.PeerPath, t.opts.Departures)
 	return mux
 }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/coordinator/heal"
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
+	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/erasure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/hitrate"
 	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
@@ -32,13 +33,14 @@ import (
 type Plane struct {
 	opts Options
 
-	client    *client.Client
-	tracker   *liveness.Tracker
-	outbox    *outbox.Outbox
-	commander *servers.Commander
-	healer    *heal.Healer
-	rest      *api.Server     // set by Assemble
-	eraser    *erasure.Eraser // nil in a simulation without a data directory
+	client     *client.Client
+	departures *departure.Board
+	tracker    *liveness.Tracker
+	outbox     *outbox.Outbox
+	commander  *servers.Commander
+	healer     *heal.Healer
+	rest       *api.Server     // set by Assemble
+	eraser     *erasure.Eraser // nil in a simulation without a data directory
 
 	// These are nil in a simulation.
 	prober   *client.Prober
@@ -55,9 +57,10 @@ func New(o Options) (*Plane, error) {
 	}
 	simulation := cmp.Or(o.Simulation, &Simulation{})
 	p.client = client.New(p.apiKey(), simulation.Transport)
+	p.departures = departure.NewBoard(o.Node)
 	p.tracker = liveness.New(liveness.Options{
 		Log: o.Node, Leader: o.Node, Directory: o.Directory, Timeout: o.Timeout, CheckInterval: o.CheckInterval,
-		Logger: o.Logger.Named("liveness"),
+		Departures: p.departures, Logger: o.Logger.Named("liveness"),
 	})
 	commands := servers.Options{
 		Log: o.Node, Registry: o.State.Registry, Directory: o.Directory, Client: p.client, Eviction: o.Eviction,
@@ -169,7 +172,7 @@ func (p *Plane) apiOptions(a api.Options) api.Options {
 	a.Node, a.State, a.Directory = o.Node, o.State, o.Directory
 	a.Addr, a.IdleTimeout = o.Addr, max(o.KeepAlive, 2*time.Minute)
 	a.Heard, a.Silence = p.tracker.RecordHeartbeat, p.tracker.HeartbeatAges
-	a.Outbox, a.Commander, a.Servers = p.outbox, p.commander, p.client
+	a.Outbox, a.Commander, a.Servers, a.Departures = p.outbox, p.commander, p.client, p.departures
 	a.ChunkSize, a.HashAlgorithm, a.BlendStride = o.ChunkSize, o.HashAlgorithm, o.BlendStride
 	a.LeaseShare, a.NoEviction, a.NoPrefetch = o.LeaseShare, o.NoEviction, o.NoPrefetch
 	a.DiscardsTokenIDs = o.TokenMemory <= 0

@@ -11,9 +11,9 @@ import (
 	"maps"
 	"slices"
 	"sync"
-	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 )
 
 const (
@@ -35,14 +35,13 @@ type Engine struct {
 type Table struct {
 	mu      sync.RWMutex
 	servers map[string]*server
-
-	peersUseGRPC atomic.Bool
 }
 
 type server struct {
 	known    bool // engines is complete
 	engines  []sighting
 	activity uint64 // batches of stores and reads
+	ports    p2p.Ports
 }
 
 // sighting is an engine, with the server's activity at its latest store or read.

@@ -1,11 +1,39 @@
 package attached
 
-// This file records how the servers are attached to each other. Its functions are no methods, because the methods of
-// Table are part of the public API.
+import "github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 
-// SetPeersUseGRPC records whether a server's status has shown gRPC or ZeroMQ as the transport to its P2P peers. Peers
-// cannot mix the two, so the latest status stands for the fleet.
-func SetPeersUseGRPC(t *Table, grpc bool) { t.peersUseGRPC.Store(grpc) }
+// This file records how the servers are attached to each other.
 
-// PeersUseGRPC returns the value of SetPeersUseGRPC. It is false by default, as in LMCache.
-func PeersUseGRPC(t *Table) bool { return t.peersUseGRPC.Load() }
+// SetPorts records what the prober has found out about a server's P2P ports.
+func (t *Table) SetPorts(id string, ports p2p.Ports) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if s := t.servers[id]; s != nil {
+		s.ports = ports
+	}
+}
+
+// Ports returns the value of SetPorts for a server's current registration, or the zero value.
+func (t *Table) Ports(id string) p2p.Ports {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if s := t.servers[id]; s != nil {
+		return s.ports
+	}
+	return p2p.Ports{}
+}
+
+// Transports returns the number of servers that are known to use each P2P transport.
+func (t *Table) Transports() (zeroMQ, grpc int) {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	for _, s := range t.servers {
+		switch s.ports.Transport {
+		case p2p.ZeroMQ:
+			zeroMQ++
+		case p2p.GRPC:
+			grpc++
+		}
+	}
+	return zeroMQ, grpc
+}

@@ -3,8 +3,10 @@ package client
 import (
 	"cmp"
 	"context"
+	"net"
 	"net/http"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -12,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
 
@@ -31,8 +34,8 @@ const (
 	probeRetryInterval = 3 * time.Second
 	// failureThreshold is the number of consecutive failed health checks after which a port counts as unreachable.
 	failureThreshold = 3
-	// recheckInterval replaces the usual interval while a server is unreachable or unhealthy, rejects the API key or
-	// has no engine.
+	// recheckInterval replaces the usual interval while a server is unreachable or unhealthy, rejects the API key, has
+	// no engine or has a closed P2P port.
 	recheckInterval = 10 * time.Second
 	// maxHealthInterval limits the pacing of a slow server's health checks. They cost it little, and must notice when
 	// it fails or recovers.
@@ -81,6 +84,7 @@ type ProbeResult struct {
 
 // Prober checks the HTTP ports of the registered MP servers in the background, so that a closed port or a wrong
 // setting is known before a command fails. It sends only GET requests, and none to a server that Client would refuse.
+// It also connects to the P2P ports of each registration, until they have accepted a connection.
 //
 // Concurrency: all methods may be called from any goroutine. Serve must be called only once.
 type Prober struct {
@@ -88,8 +92,10 @@ type Prober struct {
 	listServers func() []directory.Server
 	// client sends the probes.
 	client *Client
-	// engines receives the engines that are attached to each server.
+	// engines receives the engines that are attached to each server, and the state of its P2P ports.
 	engines *attached.Table
+	// greet is p2p.Greet, except in tests.
+	greet func(ctx context.Context, address string) (p2p.PortState, p2p.Transport)
 
 	// mu guards the following fields and the state of each target.
 	mu      sync.Mutex
@@ -127,6 +133,7 @@ func NewProber(listServers func() []directory.Server, apiKey string, transport h
 		listServers: listServers,
 		client:      client,
 		engines:     new(attached.Table),
+		greet:       p2p.Greet,
 		targets:     map[string]*probeTarget{},
 	}
 }
@@ -324,14 +331,15 @@ func (p *Prober) checkHealth(ctx context.Context, target *probeTarget) {
 // arrives, the previous findings stay, but the server's engines become unknown.
 func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
 	activity := p.engines.Activity(target.server.ID)
+	// A server opens its P2P ports before its HTTP port, and closes them after it. A refused connection that is
+	// followed by a status is therefore no sign of a start, a shutdown or a crash.
+	ports := p.checkP2PPorts(ctx, target.server)
 	sample := p.client.sampleStatus(ctx, target.server)
 	var result ProbeResult
 	var engines []attached.Engine
 	if sample.Err == nil {
 		result, engines = parseProbeStatus(sample.Value)
-		if scheme := sample.Value.peerScheme(); scheme != "" {
-			attached.SetPeersUseGRPC(p.engines, scheme == "grpc")
-		}
+		ports.Transport = cmp.Or(ports.Transport, sample.Value.transport())
 	}
 
 	p.mu.Lock()
@@ -342,11 +350,34 @@ func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
 	}
 	if p.targets[target.server.ID] == target { // The server has not registered again meanwhile.
 		p.engines.Set(target.server.ID, engines, activity)
+		if sample.Err == nil && result.PortError == "" {
+			p.engines.SetPorts(target.server.ID, ports)
+		}
 	}
 	interval := statusProbeInterval
-	if s := &target.status; s.KeyRejected || s.NoEngines || s.PortError != "" || s.Unhealthy != "" {
+	refused := ports.Lookup == p2p.PortRefused || ports.Transfer == p2p.PortRefused
+	if s := &target.status; s.KeyRejected || s.NoEngines || s.PortError != "" || s.Unhealthy != "" || refused {
 		interval = recheckInterval
 	}
 	interval = max(interval, target.statusPacer.Pause(sample.Received.Sub(sample.Requested), sample.Err))
 	target.nextStatusRequest = time.Now().Add(interval)
+}
+
+// checkP2PPorts connects to those P2P ports of a server that are not known to be open. It leaves out a transfer port on
+// another host than the registered one, which may be in a network that the replicas must not use.
+func (p *Prober) checkP2PPorts(ctx context.Context, server directory.Server) p2p.Ports {
+	ports := p.engines.Ports(server.ID)
+	if !server.HasP2P() {
+		return ports
+	}
+	if ports.Lookup != p2p.PortOpen {
+		var transport p2p.Transport
+		ports.Lookup, transport = p.greet(ctx, server.LookupAddress())
+		ports.Transport = cmp.Or(transport, ports.Transport)
+	}
+	host, _, _ := net.SplitHostPort(server.P2PURL)
+	if ports.Transfer != p2p.PortOpen && host == strings.Trim(server.IP, "[]") {
+		ports.Transfer, _ = p.greet(ctx, server.P2PURL)
+	}
+	return ports
 }

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 )
 
 // This file interprets the responses to probes. Not every response comes from the MP server: a proxy in front of it,
@@ -126,12 +127,12 @@ func reportsUnhealthy(value any) bool {
 	return false
 }
 
-// peerScheme returns the scheme of the URLs of the server's P2P peers, or "" if it has none.
-func (s *serverStatus) peerScheme() string {
+// transport returns the transport with which the server looks up its P2P peers. It is unknown while there are none.
+func (s *serverStatus) transport() p2p.Transport {
 	for _, adapter := range s.adapters {
-		if scheme, _, found := strings.Cut(adapter.PeerURL, "://"); found {
-			return scheme
+		if adapter.PeerURL != "" {
+			return p2p.TransportOf(adapter.PeerURL)
 		}
 	}
-	return ""
+	return p2p.UnknownTransport
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -30,6 +31,7 @@ type probedFleet struct {
 	respond               func(*http.Request) (*http.Response, error)
 	requests              map[string]int // by path
 	inFlight, maxInFlight int
+	openPorts             map[string]p2p.Transport // by address; all other P2P ports refuse connections
 }
 
 func (f *probedFleet) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -45,6 +47,16 @@ func (f *probedFleet) RoundTrip(r *http.Request) (*http.Response, error) {
 		f.inFlight--
 	}()
 	return respond(r)
+}
+
+func (f *probedFleet) greet(_ context.Context, address string) (p2p.PortState, p2p.Transport) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.requests[address]++
+	if transport, open := f.openPorts[address]; open {
+		return p2p.PortOpen, transport
+	}
+	return p2p.PortRefused, p2p.UnknownTransport
 }
 
 func (f *probedFleet) setResponder(respond func(*http.Request) (*http.Response, error)) {
@@ -74,6 +86,7 @@ func withProbedFleet(t *testing.T, size int, test func(*testing.T, *probedFleet)
 		}
 		f.prober = NewProber(func() []directory.Server { return f.dir.State().Servers }, "key", f)
 		f.prober.TrackEngines(f.dir.Attached())
+		f.prober.greet = f.greet
 		ctx, cancel := context.WithCancel(t.Context())
 		var serving sync.WaitGroup
 		serving.Go(func() { _ = f.prober.Serve(ctx) })
@@ -352,4 +365,54 @@ func TestIsHealthy_AcceptsOnlyTheServersOwnSuccess(t *testing.T) {
 			t.Error("a closed port counts as healthy")
 		}
 	}
+}
+
+// registerP2P registers a server with the lookup port 5555 and the transfer port 8500, and opens the given ports.
+func (f *probedFleet) registerP2P(lease uint64, openPorts map[string]p2p.Transport) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.openPorts = openPorts
+	f.dir.Register(directory.Registration{
+		ID: "mp", IP: "127.0.0.1", HTTPPort: 1, P2PURL: "127.0.0.1:8500", MQPort: 5555, Lease: lease}, 0)
+}
+
+func TestProber_ChecksTheP2PPortsOfEachRegistration(t *testing.T) {
+	withProbedFleet(t, 0, func(t *testing.T, f *probedFleet) {
+		const lookup, transfer = "127.0.0.1:5555", "127.0.0.1:8500"
+		for i, tt := range []struct {
+			open map[string]p2p.Transport
+			want p2p.Ports
+		}{
+			{map[string]p2p.Transport{transfer: p2p.ZeroMQ}, p2p.Ports{Lookup: p2p.PortRefused, Transfer: p2p.PortOpen}},
+			{map[string]p2p.Transport{lookup: p2p.ZeroMQ},
+				p2p.Ports{Transport: p2p.ZeroMQ, Lookup: p2p.PortOpen, Transfer: p2p.PortRefused}},
+			{map[string]p2p.Transport{lookup: p2p.GRPC, transfer: p2p.ZeroMQ},
+				p2p.Ports{Transport: p2p.GRPC, Lookup: p2p.PortOpen, Transfer: p2p.PortOpen}},
+		} {
+			f.registerP2P(uint64(i+1), tt.open)
+			time.Sleep(10 * time.Second)
+			if got := f.dir.Attached().Ports("mp"); got != tt.want {
+				t.Errorf("open ports %v: got %+v, want %+v", tt.open, got, tt.want)
+			}
+		}
+		before, _ := f.counts(lookup)
+		time.Sleep(5 * time.Minute)
+		if after, _ := f.counts(lookup); after != before {
+			t.Errorf("got %d more connections to a port that is known to be open, want none", after-before)
+		}
+	})
+}
+
+func TestProber_DoesNotBlameTheP2PPortsOfAServerThatHasStopped(t *testing.T) {
+	withProbedFleet(t, 0, func(t *testing.T, f *probedFleet) {
+		f.setResponder(func(r *http.Request) (*http.Response, error) {
+			f.setResponder(refuseConnection) // It stops right after its first health check.
+			return fixedResponse(200, "{}")(r)
+		})
+		f.registerP2P(1, nil)
+		time.Sleep(time.Minute)
+		if got := f.dir.Attached().Ports("mp"); got != (p2p.Ports{}) {
+			t.Errorf("got %+v, want nothing to be known", got)
+		}
+	})
 }

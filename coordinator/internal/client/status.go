@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -65,6 +67,18 @@ func (c *Client) P2PPeers(ctx context.Context, server directory.Server) (ids []s
 		return nil, false
 	}
 	return slices.Clone(status.Peers), status.Peers != nil
+}
+
+// UsesPeer reports whether a server still sends lookups to a P2P peer. LMCache takes a peer off its list first, and
+// removes the peer's adapter when the requests in flight have ended. known is as for P2PPeers.
+func UsesPeer(ctx context.Context, c *Client, server, peer directory.Server) (uses, known bool) {
+	status, err := c.validStatus(ctx, server)
+	if err != nil || status.Peers == nil {
+		return false, false
+	}
+	address := fmt.Sprintf("://%s:%d", peer.IP, peer.MQPort)
+	isAdapter := func(a adapterStatus) bool { return strings.HasSuffix(a.PeerURL, address) }
+	return slices.Contains(status.Peers, peer.ID) || slices.ContainsFunc(status.adapters, isAdapter), true
 }
 
 // Status returns a server's status for planners. It never fails: after an error the counts are unknown, and Reachable

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 )
 
 func TestDecodeStatus_AnUnexpectedPartDoesNotHideTheOthers(t *testing.T) {
@@ -73,14 +74,14 @@ func TestStatus_WaitingForOtherServersDoesNotCountAsATimeout(t *testing.T) {
 	})
 }
 
-func TestStatus_PeerScheme(t *testing.T) {
-	for adapters, want := range map[string]string{
-		`{"type":"FSL2Adapter"}`: "",
-		`{"type":"FSL2Adapter"},{"peer_mq_server_url":"tcp://10.0.0.7:5555"}`: "tcp",
-		`{"peer_mq_server_url":"grpc://10.0.0.7:5555"}`:                       "grpc",
+func TestStatus_Transport(t *testing.T) {
+	for adapters, want := range map[string]p2p.Transport{
+		`{"type":"FSL2Adapter"}`: p2p.UnknownTransport,
+		`{"type":"FSL2Adapter"},{"peer_mq_server_url":"tcp://10.0.0.7:5555"}`: p2p.ZeroMQ,
+		`{"peer_mq_server_url":"grpc://10.0.0.7:5555"}`:                       p2p.GRPC,
 	} {
 		body := []byte(`{"storage_manager":{"l2_adapters":[` + adapters + `]}}`)
-		if got := decodeStatus(response{status: http.StatusOK, body: body}).peerScheme(); got != want {
+		if got := decodeStatus(response{status: http.StatusOK, body: body}).transport(); got != want {
 			t.Errorf("adapters %s: got %q, want %q", adapters, got, want)
 		}
 	}

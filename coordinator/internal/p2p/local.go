@@ -5,10 +5,11 @@ import (
 	"maps"
 	"net"
 	"sync/atomic"
+	"time"
 )
 
-// DropPort is the mq_port that makes the peers drop a server at their next poll.
-const DropPort = -1
+// dialTimeout limits Accepts. A firewall may drop the replicas' packets.
+const dialTimeout = 500 * time.Millisecond
 
 // Local connects the parts of one replica that deal with P2P.
 //
@@ -23,7 +24,8 @@ type Set map[uint64]bool
 // Has reports whether the set contains an ID. A nil set is empty.
 func (s *Set) Has(registrationID uint64) bool { return s != nil && (*s)[registrationID] }
 
-// Dropping returns the withdrawn servers that are listed with DropPort. The pointer changes only with the contents.
+// Dropping returns the withdrawn servers that are listed with the signal to drop them. The pointer changes only with
+// the contents.
 func (l *Local) Dropping() *Set { return l.dropping.Load() }
 
 // SetDropping replaces the result of Dropping. The set must not be modified afterwards.
@@ -33,8 +35,10 @@ func (l *Local) SetDropping(dropping Set) {
 	}
 }
 
-// Accepts reports whether a TCP port accepts a connection before ctx ends. It sends nothing.
+// Accepts reports whether a TCP port promptly accepts a connection. It sends nothing.
 func Accepts(ctx context.Context, address string) bool {
+	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	defer cancel()
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	if err != nil {
 		return false

@@ -6,20 +6,18 @@ import (
 	"time"
 )
 
-const (
-	// removalTimeout is how long a server can take to drop a dead peer, while its queued lookups time out. It does not
-	// poll meanwhile.
-	removalTimeout = 30 * time.Second
-	// strayRetention is how long a stray connection to a URL is remembered while no server has that URL.
-	strayRetention = 24 * time.Hour
-)
+// strayRetention is how long a stray connection to a URL is remembered while no server has that URL.
+const strayRetention = 24 * time.Hour
 
 // UnknownIncarnation is the incarnation of a server that has not reported since its registration.
 const UnknownIncarnation = -1
 
 // Server is a registered server with P2P.
 type Server struct {
-	ID, URL        string
+	ID string
+	// URL is the address for transfers, and LookupAddress the one for lookups.
+	URL, LookupAddress string
+
 	RegistrationID uint64
 	RegisteredAt   time.Time
 	// Incarnation identifies the server's process, or is UnknownIncarnation.
@@ -30,16 +28,15 @@ type Server struct {
 	Again bool
 	// Drained is true if a finished drain has withdrawn the server.
 	Drained bool
+	// Departing is true if the server has asked to be deregistered.
+	Departing bool
 }
 
 // Roster tracks the P2P servers of a fleet, and decides which of them are withdrawn. A server is withdrawn while it is
-// drained or seems dead, and after a restart until its peers have dropped the previous process.
+// drained, departing or seems dead, and after a restart until its peers have dropped the previous process.
 //
 // The zero value is ready for use. A Roster does no I/O, and one goroutine may use it at a time.
 type Roster struct {
-	// UsesGRPC is true if DropPort must not be used.
-	UsesGRPC bool
-
 	members map[uint64]*member // by registration ID
 	// latest holds the most recent member with each server ID, including those that have departed.
 	latest map[string]*member
@@ -73,8 +70,8 @@ type member struct {
 	// the roster. Both may be zero.
 	undecidedSince, departedAt time.Time
 
-	withdrawn bool
-	// settledAt is the time by which all peers will have followed the last change of withdrawn.
+	state state
+	// settledAt is when the state connecting or dropping ends.
 	settledAt time.Time
 	// stray is true if a peer may have a connection to this process without using it as a peer. That happens when the
 	// process connects to a new peer, and lasts while the process is withdrawn. The peer closes such a connection only
@@ -83,33 +80,6 @@ type member struct {
 	// inheritsStray is true if an earlier process with this URL may have left such a connection. The server is then
 	// withdrawn once more after all peers have added it.
 	inheritsStray bool
-}
-
-// leftover is a process that has ended. No server with its URL is offered until its peers have dropped it.
-type leftover struct {
-	id, url string
-	until   time.Time
-	// of is the member that has departed, or nil. If it returns after all, the leftover does not apply to it.
-	of *member
-}
-
-// absenceTime is the time in which the peers drop a server that is not listed: four polls, and a margin.
-func (r *Roster) absenceTime() time.Duration { return 4*r.pollInterval + r.pollInterval/2 }
-
-// dropTime is the time in which the peers drop a withdrawn server: one poll and a spare one, if DropPort can be used.
-func (r *Roster) dropTime() time.Duration {
-	if r.UsesGRPC {
-		return r.absenceTime()
-	}
-	return 2 * r.pollInterval
-}
-
-// nextPoll returns the time from which all peers that are connected to a URL are expected to poll.
-func (r *Roster) nextPoll(url string, now time.Time) time.Time {
-	if now.Before(r.stalledUntil) && url != r.stalledBy {
-		return r.stalledUntil
-	}
-	return now
 }
 
 // Observe updates the roster about once per second. ages has the leader's heartbeat ages by registration ID, and is nil
@@ -179,9 +149,9 @@ func (r *Roster) retire(ended map[uint64]*member, now time.Time) {
 	}
 	for _, m := range ended {
 		m.departedAt = now
-		if !m.withdrawn || now.Before(m.settledAt) {
+		if m.state != dropped {
 			until := r.nextPoll(m.URL, now).Add(r.absenceTime())
-			r.leftovers = append(r.leftovers, leftover{id: m.ID, url: m.URL, until: until, of: m})
+			r.leftovers = append(r.leftovers, leftover{Server: m.Server, until: until, of: m})
 		}
 		if m.stray || m.inheritsStray {
 			r.strays[m.URL] = now
@@ -205,17 +175,18 @@ func (r *Roster) admit(joined []*member, now time.Time) {
 		}
 		if now.Sub(m.RegisteredAt) > r.absenceTime() {
 			// This replica is catching up with its log. The peers have learned of the server from the others.
-			r.leftovers = slices.DeleteFunc(r.leftovers, func(l leftover) bool { return l.url == m.URL })
-			m.inheritsStray = false
+			r.leftovers = slices.DeleteFunc(r.leftovers, func(l leftover) bool { return l.URL == m.URL })
+			m.state, m.inheritsStray = connected, false
 			continue
 		}
 		m.stray = true // until it has been offered for long enough
-		m.settledAt = now.Add(r.dropTime())
+		m.state, m.settledAt = connecting, now.Add(r.settleTime())
 		switch {
 		case old == nil && m.Again && !m.Unverified: // This replica has started since the previous registration.
-			r.leftovers = append(r.leftovers, leftover{id: m.ID, url: m.URL, until: m.RegisteredAt.Add(r.dropTime())})
-		case old != nil && old.departedAt.Equal(now) && old.withdrawn && now.Before(old.settledAt):
-			m.withdrawn, m.settledAt = true, old.settledAt
+			r.leftovers = append(r.leftovers, leftover{Server: m.Server, until: m.RegisteredAt.Add(r.settleTime())})
+		case old != nil && old.departedAt.Equal(now) && old.state == dropping && !old.Departing:
+			// The signal continues. That of a departure starts anew, because some peer has evidently missed it.
+			m.state, m.settledAt = dropping, old.settledAt
 		}
 	}
 }
@@ -236,59 +207,10 @@ func (r *Roster) RecordHeartbeat(registrationID uint64, now time.Time) {
 	}
 }
 
-// Decide returns the servers that are withdrawn for another reason than a drain, and those of all withdrawn servers
-// that are to be listed with DropPort. Peers log an error at each poll that shows this port, so it is not kept for
-// longer than they need.
-func (r *Roster) Decide(now time.Time) (withdrawn, dropping Set) {
-	r.leftovers = slices.DeleteFunc(r.leftovers, func(l leftover) bool { return !now.Before(l.until) })
-	leftoversAt := map[string][]*leftover{}
-	for i := range r.leftovers {
-		l := &r.leftovers[i]
-		leftoversAt[l.url] = append(leftoversAt[l.url], l)
+// RecordDropped records that all peers have confirmed that they no longer use a departing server. Its successor then
+// need not wait for them.
+func (r *Roster) RecordDropped(registrationID uint64) {
+	if m := r.members[registrationID]; m != nil && m.isIdentified() {
+		m.state, m.Departing = dropped, true
 	}
-
-	withdrawn, dropping = Set{}, Set{}
-	maps.Copy(withdrawn, r.waiting)
-	var died []string // URLs
-	connecting := false
-	for registrationID, m := range r.members {
-		held := slices.ContainsFunc(leftoversAt[m.URL], func(l *leftover) bool { return l.of != m })
-		if !m.withdrawn && !now.Before(m.settledAt) { // All peers have added the server.
-			held = held || m.inheritsStray
-			if m.inheritsStray {
-				until := r.nextPoll(m.URL, now).Add(r.dropTime())
-				r.leftovers = append(r.leftovers, leftover{id: m.ID, url: m.URL, until: until})
-			}
-			m.stray, m.inheritsStray = false, false
-		}
-		if withdraw := held || m.dead || m.Drained; withdraw != m.withdrawn {
-			m.withdrawn, m.settledAt = withdraw, r.nextPoll(m.URL, now).Add(r.dropTime())
-			if m.dead {
-				died = append(died, m.URL)
-			}
-		}
-		for _, l := range leftoversAt[m.URL] {
-			// A leftover with the server's own ID is dropped together with the server.
-			if l.id == m.ID && l.of != m && m.settledAt.Before(l.until) {
-				l.until = m.settledAt
-			}
-		}
-		if held || m.dead {
-			withdrawn[registrationID] = true
-		}
-		if m.withdrawn && now.Before(m.settledAt) && !r.UsesGRPC {
-			dropping[registrationID] = true
-		}
-		connecting = connecting || !m.withdrawn && now.Before(m.settledAt)
-	}
-	for _, m := range r.members {
-		m.stray = m.stray || connecting
-	}
-	for _, url := range died {
-		if now.Before(r.stalledUntil) && url != r.stalledBy {
-			url = ""
-		}
-		r.stalledUntil, r.stalledBy = now.Add(removalTimeout), url
-	}
-	return withdrawn, dropping
 }

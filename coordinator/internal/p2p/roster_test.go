@@ -3,6 +3,8 @@ package p2p
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
+	"strconv"
 	"testing"
 	"time"
 )
@@ -41,6 +43,8 @@ type world struct {
 	// whenDead is what a probe of a dead server finds.
 	whenDead   ProbeResult
 	leaderless bool
+	// randomPorts gives each process another lookup port, as LMCache 0.5.8 does.
+	randomPorts bool
 	// reportDelay is how long after a registration the roster learns the incarnation.
 	reportDelay   time.Duration
 	registrations uint64
@@ -76,10 +80,13 @@ func forSeeds(t *testing.T, interval time.Duration, scenario func(w *world, a *p
 // start starts a process, which replaces the registrations with its ID or URL.
 func (w *world) start(id, url string) *process {
 	p := &process{
-		Server:  Server{ID: id, URL: url, Incarnation: int64(len(w.processes))},
+		Server:  Server{ID: id, URL: url, LookupAddress: "5555", Incarnation: int64(len(w.processes))},
 		running: true,
 		phase:   w.now + time.Duration(w.rand.IntN(3))*time.Second,
 		peers:   map[string]*adapter{}, connections: map[string]*process{},
+	}
+	if w.randomPorts {
+		p.LookupAddress = strconv.Itoa(6000 + len(w.processes))
 	}
 	w.processes = append(w.processes, p)
 	w.register(p)
@@ -169,12 +176,10 @@ func (w *world) tick() {
 	w.ports = map[uint64]int{}
 	for _, s := range servers {
 		switch {
-		case dropping[s.RegistrationID] && w.roster.UsesGRPC:
-			w.t.Errorf("%s has DropPort in a fleet that uses gRPC", s.ID)
 		case dropping[s.RegistrationID]:
 			w.ports[s.RegistrationID] = DropPort
 		case !withdrawn[s.RegistrationID] && !s.Drained:
-			w.ports[s.RegistrationID] = 5555
+			w.ports[s.RegistrationID], _ = strconv.Atoi(s.LookupAddress)
 		}
 	}
 }
@@ -288,20 +293,20 @@ func TestRoster_PeersReconnectAfterARestart(t *testing.T) {
 	for _, tt := range []struct {
 		name, id   string
 		deregister bool
-		grpc       bool
+		newPort    bool
 		interval   time.Duration
 		limit      time.Duration
 	}{
 		{name: "crash", id: "a", interval: defaultInterval, limit: 18 * time.Second},
 		{name: "shutdown", id: "a", deregister: true, interval: defaultInterval, limit: 18 * time.Second},
 		{name: "new ID", id: "new", interval: defaultInterval, limit: time.Minute},
-		{name: "gRPC", id: "a", grpc: true, interval: defaultInterval, limit: 30 * time.Second},
+		{name: "new port", id: "a", newPort: true, interval: defaultInterval, limit: 6 * time.Second},
 		{name: "long interval", id: "a", interval: 20 * time.Second, limit: 63 * time.Second},
 	} {
 		for _, downtime := range []time.Duration{0, 2, 7, 12, 15, 19, 26, 60} {
 			t.Run(fmt.Sprint(tt.name, "/", downtime*time.Second), func(t *testing.T) {
 				forSeeds(t, tt.interval, func(w *world, a *process) {
-					w.roster.UsesGRPC = tt.grpc
+					w.randomPorts = tt.newPort
 					a.running, a.registered = false, !tt.deregister
 					w.pass(downtime * time.Second)
 					w.start(tt.id, a.URL)
@@ -314,6 +319,54 @@ func TestRoster_PeersReconnectAfterARestart(t *testing.T) {
 			})
 		}
 	}
+}
+
+// shutDown ends a process as SIGTERM does: it runs on until its peers have dropped it, or the hold has timed out.
+func (w *world) shutDown(p *process) (dropped bool) {
+	p.Departing, p.muted = true, true
+	w.tick()
+	for waited := 0; !dropped && waited < 6; waited++ {
+		w.pass(time.Second)
+		dropped = !slices.ContainsFunc(w.processes, func(peer *process) bool {
+			return peer.running && peer.peers[p.ID] != nil
+		})
+	}
+	if dropped {
+		w.roster.RecordDropped(p.RegistrationID)
+	}
+	p.running, p.registered = false, false
+	return dropped
+}
+
+func TestRoster_SuccessorOfADroppedServerIsOfferedAtOnce(t *testing.T) {
+	for _, id := range []string{"a", "new"} {
+		for _, downtime := range []time.Duration{0, 2 * time.Second, 15 * time.Second} {
+			forSeeds(t, defaultInterval, func(w *world, a *process) {
+				if !w.shutDown(a) {
+					t.Error("the peers have not dropped the server during the hold")
+				}
+				w.pass(downtime)
+				w.drops = 0
+				w.start(id, a.URL)
+				w.wantOffered(6 * time.Second)
+				w.wantConnected(0)
+				if w.wantOffered(time.Minute); w.drops > 0 {
+					t.Errorf("%d connections were dropped later", w.drops)
+				}
+			})
+		}
+	}
+}
+
+func TestRoster_PeerThatMissesADepartureStillReconnects(t *testing.T) {
+	forSeeds(t, defaultInterval, func(w *world, a *process) {
+		w.processes[1].busyUntil = w.now + 8*time.Second
+		if w.shutDown(a) {
+			t.Error("a peer that does not poll has dropped the server")
+		}
+		w.start("a", a.URL)
+		w.wantConnected(20 * time.Second)
+	})
 }
 
 // withoutReports makes the fleet one without event reporting, and starts a new roster.
@@ -468,7 +521,7 @@ func TestRoster_HeartbeatEndsAFalseDeathWithoutALeader(t *testing.T) {
 func TestRoster_RandomFaultsDoNoLastingHarm(t *testing.T) {
 	for seed := range uint64(500) {
 		w := newWorld(t, seed, defaultInterval)
-		w.roster.UsesGRPC = seed%5 == 0
+		w.randomPorts = seed%3 == 0
 		slots := []*process{w.start("a", "a:1"), w.start("b", "b:1"), w.start("c", "c:1")}
 		restart := func(i int) {
 			id := slots[i].ID
@@ -481,7 +534,7 @@ func TestRoster_RandomFaultsDoNoLastingHarm(t *testing.T) {
 		for range 12 {
 			w.pass(time.Duration(1+w.rand.IntN(25)) * time.Second)
 			i := w.rand.IntN(len(slots))
-			switch p := slots[i]; w.rand.IntN(10) {
+			switch p := slots[i]; w.rand.IntN(12) {
 			case 0:
 				p.running = false
 			case 1:
@@ -499,6 +552,10 @@ func TestRoster_RandomFaultsDoNoLastingHarm(t *testing.T) {
 			case 6:
 				w.restore(w.rand.IntN(2) == 0)
 				w.registerAll()
+			case 7, 8:
+				if p.running {
+					w.shutDown(p)
+				}
 			default:
 				restart(i)
 			}

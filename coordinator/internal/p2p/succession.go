@@ -28,8 +28,10 @@ const (
 // restart: a needless withdrawal lasts seconds, whereas a missed restart breaks the connections for good.
 func (m *member) succeededBy(s Server, now time.Time) succession {
 	switch {
-	case s.URL != m.URL:
+	case s.URL != m.URL, s.LookupAddress != m.LookupAddress:
 		return newProcess
+	case m.Departing && m.state == dropped && s.RegistrationID != m.identifiedAs:
+		return newProcess // No peer is connected, so there is no need to wait for proof.
 	case s.Unverified:
 		m.restored = true
 		return undecided

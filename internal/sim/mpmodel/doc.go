@@ -18,7 +18,9 @@
 //   - With lazy allocation, L1 grows after the start, and the watermark applies to its current size
 //     (lazy_memory_allocator.py).
 //   - A server attaches the peers that the coordinator lists with an mq_port, and drops a peer after it has been
-//     missing from four polls (multiprocess/modules/p2p_controller.py).
+//     missing from four polls, or at once if its address has become invalid (multiprocess/modules/p2p_controller.py).
+//   - On SIGTERM, a server closes its HTTP port, and serves its peers until its deregistration has been answered
+//     (multiprocess/http_server.py).
 //   - While a stopped peer is attached, each lookup or prefetch that misses L1 blocks the only prefetch thread for 3 s.
 //     L1 hits wait in the same queue (distributed/l2_adapters/p2p_l2_adapter.py).
 //   - Everything that a load requests from one peer fails if the transfer exceeds the load timeout. The transfer is not

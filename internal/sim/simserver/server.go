@@ -219,8 +219,8 @@ func (s *Server) keepRegistered(loop, requests context.Context) {
 	}
 }
 
-// Stop deregisters and then reports the remaining events, in LMCache's order. It first waits for a heartbeat in flight,
-// which could otherwise arrive after the deregistration. Stop is idempotent.
+// Stop closes the HTTP port, deregisters, stops serving its peers and reports the remaining events, in LMCache's order.
+// It first waits for a heartbeat in flight, which could otherwise arrive after the deregistration. Stop is idempotent.
 func (s *Server) Stop() error {
 	s.stopOnce.Do(func() { s.stopErr = s.stop() })
 	return s.stopErr
@@ -231,6 +231,9 @@ func (s *Server) stop() error {
 		return nil
 	}
 	defer s.cancelRequests()
+	if s.opts.PeerDiscovery < 0 { // Peers that do not poll drop the server only when it stops.
+		s.stopCache()
+	}
 	haltErr := s.halt()
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
@@ -239,6 +242,7 @@ func (s *Server) stop() error {
 	if err != nil {
 		err = fmt.Errorf("MP server %s: deregister: %w", s.opts.ID, err)
 	}
+	s.stopCache()
 	s.Report(ctx)
 	return errors.Join(haltErr, err)
 }
@@ -250,15 +254,22 @@ func (s *Server) Kill() error {
 	}
 	s.cancelRequests()
 	defer s.coord.close()
+	s.stopCache()
 	return s.halt()
+}
+
+// stopCache makes the server's engines and peers find it stopped. It is idempotent.
+func (s *Server) stopCache() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.cache.Running() {
+		s.cache.Stop(s.now())
+	}
 }
 
 // halt closes the HTTP port and waits for the server's goroutines.
 func (s *Server) halt() error {
 	s.serving.Store(false)
-	s.mu.Lock()
-	s.cache.Stop(s.now())
-	s.mu.Unlock()
 	s.stopLoops()
 	if s.http != nil {
 		_ = s.http.Close() // the only possible error is that of closing the listener
