@@ -32,7 +32,7 @@ PACKAGES    ?= ./...
 AT          ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
 .PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator
 
 help: ## list the targets
@@ -167,6 +167,10 @@ interop-controller: build haproxy ## run the parts of make interop that CI runs 
 
 interop-coordinator: build ## run the parts of make interop that CI runs for the coordinator
 	LMCACHE=$(LMCACHE) interop/run.sh --plane coordinator
+
+interop-restarts: build ## restart real P2P servers under lookups, over ZeroMQ and over gRPC (about 12 minutes; not part of CI)
+	LMCACHE=$(LMCACHE) interop/run.sh --only restarts-zmq
+	LMCACHE=$(LMCACHE) interop/run.sh --only restarts-grpc
 
 interop-routers: build haproxy ## test with vllm-router and the NVIDIA Dynamo indexer while replicas fail
 	interop/run_routers.py

@@ -30,6 +30,7 @@ jobs:
           - test-race-all
           - test-long-all
           - interop
+          - interop-restarts
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:

@@ -1,0 +1,144 @@
+"""Restarts of real MP servers by SIGTERM alone, and a crash, while the other servers serve lookups."""
+
+from __future__ import annotations
+
+import signal
+import time
+from typing import Any
+
+from processes import wait_until
+from script import Script
+from stand_jobs import TIMEOUT_SECONDS, Server
+from stand_restarts import LOOKUP_INTERVAL_SECONDS, RestartsStand
+
+STEPS = Script()
+step = STEPS.step
+
+RESTARTS = 10
+STALL_SECONDS = 3  # LMCache's timeout for a peer
+MAX_HOLD_SECONDS = 7
+MAX_RETURN_SECONDS = 10
+MAX_CRASH_SECONDS = 13
+
+
+@step("start", "three servers start and read from each other", True)
+def _(stand: RestartsStand) -> Any:
+    stand.start()
+    for server in stand.servers:
+        wait_for_reads(stand, server)
+    return True
+
+
+@step("restarts", f"{RESTARTS} restarts by SIGTERM, one right after the other",
+      {"stalled lookups": 0, "P2P timeouts": 0, "slow deregistrations": [], "slow returns": []})
+def _(stand: RestartsStand) -> Any:
+    lookups: list[float] = []
+    holds, stops, returns = [], [], []
+    for restart in range(RESTARTS):
+        i = restart % len(stand.servers)
+        server = stand.servers[i]
+        wait_for_peers(stand, server)
+        with stand.looking_up(stand.others(server)) as seconds:
+            held, stopped = stop(stand, server)
+            stand.launch(i)
+            registered = stand.listing(server)["registration_time"]
+            wait_for_reads(stand, stand.servers[i])
+            returns.append(time.time() - registered)
+        lookups += seconds
+        holds.append(held)
+        stops.append(stopped)
+    stand.remarks.append(f"{len(lookups)} lookups, slowest {max(lookups):.2f} s; unlisted after {spread(holds)}, "
+                         f"ended after {spread(stops)}, readable {spread(returns)} after the registration")
+    return {
+        "stalled lookups": sum(seconds >= STALL_SECONDS for seconds in lookups),
+        "P2P timeouts": stand.p2p_timeouts(),
+        "slow deregistrations": [seconds for seconds in holds if seconds > MAX_HOLD_SECONDS],
+        "slow returns": [seconds for seconds in returns if seconds > MAX_RETURN_SECONDS],
+    }
+
+
+@step("events", "no event is lost, including those of the stores during each shutdown",
+      {"files without a placement": 0, "missing batches": 0, "dropped events": 0})
+def _(stand: RestartsStand) -> Any:
+    def losses() -> dict[str, int]:
+        ingest = stand.get("/status")["ingest"]
+        return {"files without a placement": stand.files() - stand.get("/directory/keys?limit=1&tier=l2")["total"],
+                "missing batches": ingest["batches_missing"], "dropped events": ingest["events_dropped"]}
+
+    stand.remarks.append(f"{stand.files()} files")
+    return losses
+
+
+@step("crash", f"a server is killed just after a heartbeat: its peers drop it within {MAX_CRASH_SECONDS} s", True)
+def _(stand: RestartsStand) -> Any:
+    victim = stand.servers[1]
+    wait_for_steady_peers(stand, victim)
+    # Heartbeats follow the registration at LMCache's interval. The time just after one is the worst case.
+    time.sleep(5.3 - (time.time() - stand.listing(victim)["registration_time"]) % 5)
+    with stand.looking_up(stand.others(victim)):
+        stand.send_signal(victim, signal.SIGKILL)
+        killed = time.monotonic()
+        wait_until(f"the peers have dropped {victim.name}", lambda: not users_of(stand, victim), TIMEOUT_SECONDS)
+        dropped = time.monotonic() - killed
+    stand.wait_for_exit(victim)
+    stand.launch(1)
+    registered = stand.listing(victim)["registration_time"]
+    wait_for_reads(stand, stand.servers[1])
+    stand.remarks.append(f"dropped after {dropped:.1f} s, readable {time.time() - registered:.1f} s after the next registration")
+    return dropped <= MAX_CRASH_SECONDS
+
+
+@step("stop-all", "all servers get SIGTERM at once, and do not wait for each other", True)
+def _(stand: RestartsStand) -> Any:
+    began = time.monotonic()
+    for server in stand.servers:
+        stand.send_signal(server, signal.SIGTERM)
+    wait_until("no server is listed", lambda: not stand.get("/instances")["instances"], TIMEOUT_SECONDS)
+    held = time.monotonic() - began
+    stand.remarks.append(f"unlisted after {held:.1f} s")
+    return held < STALL_SECONDS
+
+
+def stop(stand: RestartsStand, server: Server) -> tuple[float, float]:
+    """Stops a server that stores a prompt meanwhile. Returns the seconds until it is no longer listed, and until it has ended."""
+    stand.store(server)
+    stand.send_signal(server, signal.SIGTERM)
+    began = time.monotonic()
+    stand.store(server)
+    wait_until(f"{server.name} is no longer listed", lambda: not stand.listing(server), TIMEOUT_SECONDS)
+    held = time.monotonic() - began
+    stand.wait_for_exit(server)
+    return held, time.monotonic() - began
+
+
+def users_of(stand: RestartsStand, server: Server) -> list[Server]:
+    return [peer for peer in stand.others(server) if server.name in peer.status()["p2p_peers"]]
+
+
+def wait_for_peers(stand: RestartsStand, server: Server) -> None:
+    wait_until(f"all peers use {server.name}", lambda: users_of(stand, server) == stand.others(server), TIMEOUT_SECONDS)
+
+
+def wait_for_steady_peers(stand: RestartsStand, server: Server) -> None:
+    """Waits out the second withdrawal that follows restarts in quick succession."""
+    def is_settled() -> bool:
+        return all(entry["mq_port"] > 0 and time.time() - entry["registration_time"] > 15 for entry in stand.get("/instances")["instances"])
+
+    wait_until("all servers have been offered for a while", is_settled, TIMEOUT_SECONDS)
+    wait_for_peers(stand, server)
+
+
+def wait_for_reads(stand: RestartsStand, holder: Server) -> None:
+    """Stores a new prompt on a server, and waits until all others have read it over P2P."""
+    prompt, readers = stand.store(holder), stand.others(holder)
+
+    def all_have_read() -> bool:
+        time.sleep(LOOKUP_INTERVAL_SECONDS)
+        readers[:] = [reader for reader in readers if not stand.hits(reader, prompt)]
+        return not readers
+
+    wait_until(f"the peers read from {holder.name}", all_have_read, TIMEOUT_SECONDS)
+
+
+def spread(seconds: list[float]) -> str:
+    return f"{min(seconds):.1f} to {max(seconds):.1f} s (mean {sum(seconds) / len(seconds):.1f})"
