@@ -1,7 +1,9 @@
 package api
 
 import (
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/problem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
@@ -11,6 +13,29 @@ func (s *Server) hitRateReport() *hitrate.Report {
 		return nil
 	}
 	return s.opts.HitRate()
+}
+
+// failureProblems maps each operation of an MP server to the problem of its failures, and its description.
+var failureProblems = map[hitrate.Operation]struct {
+	*problem.Type
+	detail string
+}{
+	hitrate.L1Store: {problem.L1StoresFailing, "cannot allocate L1 memory, so chunks are dropped instead of cached"},
+	hitrate.L1Read:  {problem.L1ReadsFailing, "reads from L1 are failing, so cached chunks are lost"},
+	hitrate.L2Load:  {problem.L2LoadsFailing, "loads from L2 or peers are failing, so engines recompute the chunks"},
+}
+
+// addCountedFailures adds the failures that registered MP servers show only in their counters. report may be nil.
+func (s *Server) addCountedFailures(report *hitrate.Report, problems *replica.Problems) {
+	if report == nil {
+		return
+	}
+	for _, f := range report.Failures {
+		if p, known := failureProblems[f.Operation]; known && s.opts.Directory.IsActive(f.Server) {
+			problems.AddFinding(
+				p.Newf("%s (%d of the last %d)", p.detail, f.Failed, f.Attempted).Of(problem.Server, f.Server))
+		}
+	}
 }
 
 // hitRateMetrics returns the counters behind the served hit rate and the recomputed share. They have no series until

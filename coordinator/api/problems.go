@@ -47,6 +47,7 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	s.addFinishedDrains(problems)
 	s.addOrphanedStorage(problems)
 	s.addMissedHeartbeats(sample, problems)
+	s.addCountedFailures(status.HitRate, problems)
 	s.describeRouting(sample, status, problems)
 	s.addTenantsOverQuota(problems)
 	s.addUnmatchedPins(problems)

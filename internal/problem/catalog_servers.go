@@ -105,6 +105,25 @@ var (
 		Remedy: "correct the server's configuration, or split the fleet between two clusters",
 		Alerts: []string{"KvctrlLimitNearlyReached"},
 	})
+	L1StoresFailing = ServerHealth.define(Type{
+		Code: "l1_stores_failing", Severity: Urgent,
+		Cause: "The server [keeps dropping](hit-rates.md#failures) computed or loaded chunks, because L1 has no " +
+			"room for them",
+		Remedy: "LMCache evicts only above --eviction-trigger-watermark, so the rest of L1 must hold the longest " +
+			"prompts: lower that watermark, or raise --l1-size-gb",
+	})
+	L1ReadsFailing = ServerHealth.define(Type{
+		Code: "l1_reads_failing", Severity: Urgent,
+		Cause: "Chunks [keep disappearing](hit-rates.md#failures) from L1 before an engine or L2 has read them",
+		Remedy: "check the server's log; if requests wait longer than --l1-read-ttl-seconds for their engine, raise " +
+			"it, and otherwise raise --l1-size-gb",
+	})
+	L2LoadsFailing = ServerHealth.define(Type{
+		Code: "l2_loads_failing", Severity: Urgent,
+		Cause: "The server finds chunks in L2 or at a peer, but [keeps failing](hit-rates.md#failures) to load them",
+		Remedy: "check the server's log, that its storage and peers are readable, and that all servers of a shared " +
+			"store use the same serde and key",
+	})
 	Incomplete = ServerHealth.define(Type{
 		Code: "incomplete", Severity: Notice,
 		Cause: "The index of a server may lack chunks, because [events were lost](../mp-servers.md#lost-events) " +

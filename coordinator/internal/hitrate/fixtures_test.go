@@ -200,7 +200,8 @@ func (f *fixture) report(id string, holder chunks.Holder, first, count int) {
 }
 
 // reportRank applies one batch, which is sent twice.
-func (f *fixture) reportRank(id string, holder chunks.Holder, rank, first, count int) {
+func (f *fixture) reportRank(id string, holder chunks.Holder, rank, first, count int,
+	edits ...func(*directory.Batch)) {
 	var seq int64
 	var sent time.Time
 	f.change(id, func(s *fakeServer) {
@@ -211,6 +212,9 @@ func (f *fixture) reportRank(id string, holder chunks.Holder, rank, first, count
 	for range 2 {
 		batch := storeBatch(holder, seq, 1<<rank, first, count)
 		batch.Sent = registry.Micros(sent.UnixMicro())
+		for _, edit := range edits {
+			edit(batch)
+		}
 		f.directory.ApplyOrdered(batch, 0)
 	}
 }

@@ -69,10 +69,11 @@ func (l *leadership) runRound(ctx context.Context) (responseBytes int) {
 	next := previous.next()
 	next.Term, next.Coverage.Off = l.term, l.opts.Scrape == nil
 	chunkSize := cmp.Or(fleet.ChunkSize, tokens.DefaultChunkSize) // Servers before LMCache 0.5.7 do not report it.
+	c := newConverter(l.opts.Directory.Chunks(), chunkSize)
 	registered := make(map[string]bool, len(fleet.Servers))
 	for _, server := range fleet.Servers {
 		registered[server.ID] = true
-		responseBytes += l.enter(next, l.targets[server.ID], chunkSize)
+		responseBytes += l.enter(next, l.targets[server.ID], c)
 	}
 	next.finishRound(length, registered)
 	l.publish(next, next.encode())
@@ -128,11 +129,11 @@ func awaitScrapes(ctx context.Context, scrapes []*scrape) {
 }
 
 // enter adds what is known about a server to the next ledger. It returns the size of the server's response, if any.
-func (l *leadership) enter(next *ledger, t *target, chunkSize int64) (responseBytes int) {
+func (l *leadership) enter(next *ledger, t *target, c converter) (responseBytes int) {
 	if s := t.takeScrape(); s != nil {
 		responseBytes = s.responseBytes
 		if s.err == nil {
-			t.enterReading(next, s, chunkSize)
+			t.enterReading(next, s, c)
 		} else {
 			t.scraped, t.failures, t.err = false, t.failures+1, s.err
 			l.watcher.putBack(t.id, s.stores) // The next reading will include their loads.
@@ -141,7 +142,7 @@ func (l *leadership) enter(next *ledger, t *target, chunkSize int64) (responseBy
 	// A server with nowhere to load from needs no counters: it has computed all that it stores.
 	if (l.opts.Scrape == nil || t.unreadable()) && !t.hasLoaded && !l.watcher.canLoad(t.id) {
 		s := l.watcher.take(t.id)
-		t.enterComputed(next, computedTokens(s.fresh, s.elsewhere, chunkSize))
+		t.enterComputed(next, c.tokens(s.fresh, s.elsewhere))
 	}
 	t.enterState(next)
 	return responseBytes

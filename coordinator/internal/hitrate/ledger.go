@@ -31,6 +31,7 @@ type ledger struct {
 	Coverage figures.Coverage         `json:"coverage"`
 
 	FailingStores map[string]figures.StoreFailures `json:"failing_stores,omitempty"` // by server
+	Failures      []figures.Failures               `json:"failures,omitempty"`
 
 	Clock     int64                       `json:"clock"` // the length of all rounds, in milliseconds
 	Samples   map[string][]figures.Sample `json:"samples,omitempty"`
@@ -171,7 +172,7 @@ func (l *ledger) report(stale bool) *figures.Report {
 		fleet, recent = l.sum(figures.Window)
 		lastMinute, _ := l.sum(time.Minute)
 		report.Rates, report.LastMinute, report.Servers = fleet.Rates(), lastMinute.Rates(), l.Coverage
-		report.FailingStores = l.FailingStores
+		report.FailingStores, report.Failures = l.FailingStores, l.Failures
 		report.Activity = figures.Activity{Samples: l.Samples, Clock: l.Clock, At: time.Now()}
 	}
 	for model, total := range l.Totals {

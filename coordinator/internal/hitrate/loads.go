@@ -1,10 +1,7 @@
 package hitrate
 
 import (
-	"math"
 	"time"
-
-	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 // This file separates the keys that a server has loaded from those that its engines have computed. The server counts
@@ -83,17 +80,4 @@ func (a *loadAccount) explain(provisional *tally, stored tally, moreMayFollow bo
 	}
 	*provisional = loaded
 	return computed
-}
-
-// computedTokens converts computed chunks to token counts.
-func computedTokens(fresh, recomputed tally, chunkSize int64) byModel {
-	tokens := func(chunks float64) uint64 { return uint64(math.Round(chunks * float64(chunkSize))) }
-	counts := byModel{}
-	for model, chunks := range fresh.chunks {
-		counts.add(modelLabel(model), figures.Tokens{Computed: tokens(chunks)})
-	}
-	for model, chunks := range recomputed.chunks {
-		counts.add(modelLabel(model), figures.Tokens{Computed: tokens(chunks), Recomputed: tokens(chunks)})
-	}
-	return counts
 }

@@ -2,6 +2,7 @@ package hitrate
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"strconv"
@@ -51,6 +52,7 @@ type reading struct {
 	loadedKeys  uint64
 	countsLoads bool
 	l2Stores    storeCounters
+	outcomes    outcomes
 }
 
 const (
@@ -99,8 +101,8 @@ func parseReading(text []byte, now time.Time) (reading, error) {
 		fromLMCache = fromLMCache || bytes.HasPrefix(name, []byte(lmcachePrefix))
 		hasWrites = hasWrites || string(name) == writesMetric
 		var tokens figures.Tokens
-		field, storeField := tokenField(&tokens, name), r.l2Stores.field(name)
-		if field == nil && storeField == nil && string(name) != loadsMetric && string(name) != startTimeMetric {
+		field, counter := tokenField(&tokens, name), cmp.Or(r.l2Stores.field(name), r.outcomes.field(name, line))
+		if field == nil && counter == nil && string(name) != loadsMetric && string(name) != startTimeMetric {
 			continue
 		}
 		model, value, ok := parseSample(string(line[nameEnd:]))
@@ -110,9 +112,9 @@ func parseReading(text []byte, now time.Time) (reading, error) {
 		case field != nil:
 			*field = uint64(value)
 			r.models.add(modelLabel(model), tokens)
-		case storeField != nil:
-			*storeField += int64(value)
-			if storeField == &r.l2Stores.completedRequests && bytes.Contains(line, []byte(`l2_name="p2p"`)) {
+		case counter != nil:
+			*counter += int64(value)
+			if counter == &r.l2Stores.completedRequests && bytes.Contains(line, []byte(`l2_name="p2p"`)) {
 				r.l2Stores.peerRequests += int64(value)
 			}
 		case string(name) == loadsMetric:

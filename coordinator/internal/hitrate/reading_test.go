@@ -26,11 +26,12 @@ func TestParseReading_RecordedServers(t *testing.T) {
 			"m": {Requested: 4096, Hit: 3072, HitL1: 1024, HitL2: 2048, Prompt: 4096, PromptHit: 3072},
 		}, l2Stores: storeCounters{
 			submitted: 16, completed: 16, submittedRequests: 4, completedRequests: 4, peerRequests: 2,
-		}},
+		}, outcomes: outcomes{{succeeded: 32}, {succeeded: 64}, {succeeded: 24}}},
 	} {
 		want.serverTime = time.Unix(1798313193+60, 0)
 		got, err := parseReading(recorded(t, name), want.serverTime)
-		if diff := cmp.Diff(want, got, cmp.AllowUnexported(reading{}, storeCounters{})); err != nil || diff != "" {
+		diff := cmp.Diff(want, got, cmp.AllowUnexported(reading{}, storeCounters{}, outcome{}))
+		if err != nil || diff != "" {
 			t.Errorf("%s: error %v, diff (-want +got):\n%s", name, err, diff)
 		}
 	}

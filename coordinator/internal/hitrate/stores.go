@@ -24,31 +24,30 @@ import (
 // tally counts stored keys. Each rank stands for an equal part of a chunk, so tallies add up to the same result however
 // the reports of the ranks are divided among them.
 type tally struct {
-	keys   uint64             // of all ranks and object groups, as servers count their loads
-	chunks map[string]float64 // by model
+	keys       uint64                 // of all ranks and object groups, as servers count their loads
+	firstGroup map[engineKind]float64 // the keys of object group 0; the other groups hold the same tokens
 }
 
 // count adds n chunks of a run.
 func (t *tally) count(family *chunks.Family, run chunks.Run, n uint64) {
 	keys := n * uint64(bits.OnesCount16(run.Ranks))
 	t.keys += keys
-	if keys > 0 && family.Group == 0 { // The other object groups hold the same tokens.
-		worldSize := max(family.Ranks>>24, 1) // See chunks.KVRank.
-		t.addChunks(family.Model, float64(keys)/float64(worldSize))
+	if keys > 0 && family.Group == 0 {
+		t.addFirstGroup(kindOf(family), float64(keys))
 	}
 }
 
-func (t *tally) addChunks(model string, n float64) {
-	if t.chunks == nil {
-		t.chunks = map[string]float64{}
+func (t *tally) addFirstGroup(kind engineKind, keys float64) {
+	if t.firstGroup == nil {
+		t.firstGroup = map[engineKind]float64{}
 	}
-	t.chunks[model] += n
+	t.firstGroup[kind] += keys
 }
 
 func (t *tally) add(other tally) {
 	t.keys += other.keys
-	for model, n := range other.chunks {
-		t.addChunks(model, n)
+	for kind, n := range other.firstGroup {
+		t.addFirstGroup(kind, n)
 	}
 }
 
@@ -62,9 +61,9 @@ func (t tally) split(keys uint64) (part, rest tally) {
 		return tally{}, t
 	}
 	part.keys, rest.keys = keys, t.keys-keys
-	for model, n := range t.chunks {
-		part.addChunks(model, n*float64(part.keys)/float64(t.keys))
-		rest.addChunks(model, n*float64(rest.keys)/float64(t.keys))
+	for kind, n := range t.firstGroup {
+		part.addFirstGroup(kind, n*float64(part.keys)/float64(t.keys))
+		rest.addFirstGroup(kind, n*float64(rest.keys)/float64(t.keys))
 	}
 	return part, rest
 }
@@ -131,12 +130,19 @@ func (w *storeWatcher) BatchApplied(b *directory.Batch, _ directory.StreamState)
 	}
 	for _, run := range b.Runs {
 		family := &b.Families[run.Family]
+		if isSerdeBuffer(family) {
+			continue
+		}
 		fresh, elsewhere, inStorage := w.classify(&server, family, run)
 		s.fresh.count(family, run, fresh)
 		s.elsewhere.count(family, run, elsewhere)
 		s.inStorage += inStorage * uint64(bits.OnesCount16(run.Ranks))
 	}
 }
+
+// isSerdeBuffer reports whether keys name the temporary buffers in which a server encrypts or quantizes chunks for L2.
+// LMCache reports them like chunks, with 16 random bytes appended to the chunk's hash of 8 or 32 bytes.
+func isSerdeBuffer(family *chunks.Family) bool { return family.Width == 8+16 || family.Width == 32+16 }
 
 // classify counts the chunks of a run by where they were before the server stored them in L1. The caller holds w.mu.
 func (w *storeWatcher) classify(server *directory.Server, family *chunks.Family, run chunks.Run) (

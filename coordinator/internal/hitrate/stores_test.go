@@ -2,11 +2,26 @@ package hitrate
 
 import (
 	"errors"
+	"slices"
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
+
+// reportBuffers reports the temporary L1 buffers that a serde uses for some chunks.
+func (f *fixture) reportBuffers(id string, first, count int) {
+	for rank := range ranks {
+		f.reportRank(id, l1, rank, first, count, func(b *directory.Batch) {
+			var hashes []byte
+			for hash := range slices.Chunk(b.Runs[0].Hashes, 8) {
+				hashes = append(append(hashes, hash...), "16 random bytes."...)
+			}
+			b.Runs[0].Hashes, b.Families[0].Width = hashes, 8+16
+		})
+	}
+}
 
 func TestRecomputed(t *testing.T) {
 	// In each case, server a has computed the chunks 0 to 9 before. The results are in chunks, and exclude those.
@@ -119,6 +134,21 @@ func TestRecomputed(t *testing.T) {
 			f.change("b", func(s *fakeServer) { s.failure = errors.New("timed out") })
 			f.compute("b", 0, 10)
 		}, 10, 10},
+		{"the buffers of a serde", false, func(f *fixture) {
+			f.compute("b", 6, 10)
+			f.reportBuffers("b", 6, 10)
+		}, 10, 4},
+		{"a load through a serde", false, func(f *fixture) {
+			f.reportBuffers("b", 20, 10)
+			f.load("b", 20, 10)
+		}, 0, 0},
+		{"an MLA model, of which two ranks in eight store", false, func(f *fixture) {
+			inWorldOf8 := func(b *directory.Batch) { b.Families[0].Ranks = chunks.KVRank(8, 0) }
+			for _, server := range []string{"a", "b"} {
+				f.reportRank(server, l1, 0, 20, 5, inWorldOf8)
+				f.reportRank(server, l1, 4, 20, 5, inWorldOf8)
+			}
+		}, 10, 5},
 		{"a multi-node engine", false, func(f *fixture) {
 			f.directory.SetMultiNodeEngines([][]string{{"a", "b"}})
 			f.compute("b", 0, 10)

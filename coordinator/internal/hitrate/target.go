@@ -36,6 +36,8 @@ type target struct {
 	l2Stores   storeHistory
 	l2Failures figures.StoreFailures
 	l2Failing  bool
+	history    failureHistory
+	failing    []figures.Failures
 }
 
 // scrape is one request for a server's counters. Its results are valid once done is closed.
@@ -80,19 +82,20 @@ func (t *target) takeScrape() *scrape {
 }
 
 // enterReading adds a successful scrape to the ledger.
-func (t *target) enterReading(l *ledger, s *scrape, chunkSize int64) {
+func (t *target) enterReading(l *ledger, s *scrape, c converter) {
 	r := &s.reading
 	r.followsScrape = t.scraped
 	l.record(t.id, *r)
 	t.l2Failures, t.l2Failing = t.l2Stores.add(s.ended, r)
+	t.failing = t.history.add(t.id, s.ended, r)
 	t.hasLoaded = t.hasLoaded || r.loadedKeys > 0
 
 	fresh, recomputed, known := t.account.computed(s.stores, r)
 	switch {
 	case known:
-		t.enterComputed(l, computedTokens(fresh, recomputed, chunkSize))
+		t.enterComputed(l, c.tokens(fresh, recomputed))
 	case !s.stores.canLoad && !t.hasLoaded:
-		t.enterComputed(l, computedTokens(s.stores.fresh, s.stores.elsewhere, chunkSize))
+		t.enterComputed(l, c.tokens(s.stores.fresh, s.stores.elsewhere))
 	}
 	t.scraped, t.took, t.failures = true, s.ended.Sub(s.began), 0
 }
@@ -118,6 +121,7 @@ func (t *target) enterState(l *ledger) {
 		if t.l2Failing {
 			l.FailingStores[t.id] = t.l2Failures
 		}
+		l.Failures = append(l.Failures, t.failing...)
 	case t.scraped:
 		enterFailure(l, t.id, fmt.Sprintf("GET /metrics takes %v, which is too slow to repeat every %.0f minutes",
 			t.took.Round(100*time.Millisecond), figures.Window.Minutes()))

@@ -114,6 +114,26 @@ type Report struct {
 	Activity Activity `json:"-"`
 	// FailingStores holds the MP servers whose L2 stores fail, by ID. The same scrapes reveal them.
 	FailingStores map[string]StoreFailures `json:"-"`
+	// Failures lists the other operations that fail, according to the servers' counters.
+	Failures []Failures `json:"-"`
+}
+
+// Operation is something that an MP server does with a chunk. Replicas exchange these numbers, so they must not change.
+type Operation int
+
+const (
+	L1Store Operation = iota // of a computed or a loaded chunk
+	L1Read
+	L2Load // from storage or from a peer
+	NumOperations
+)
+
+// Failures counts the chunks for which a server has recently attempted an operation, and those for which it has failed.
+type Failures struct {
+	Server    string    `json:"instance_id"`
+	Operation Operation `json:"operation"`
+	Attempted int64     `json:"attempted"`
+	Failed    int64     `json:"failed"`
 }
 
 // StoreFailures counts the objects that a server has recently tried to store in L2, and those that have failed.

@@ -1,0 +1,69 @@
+package hitrate
+
+import (
+	"math"
+	"math/bits"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+)
+
+// engineKind identifies engines that divide a chunk into the same keys.
+type engineKind struct {
+	model     string
+	worldSize int64
+}
+
+func kindOf(family *chunks.Family) engineKind {
+	return engineKind{model: family.Model, worldSize: max(family.Ranks>>24, 1)} // See chunks.KVRank.
+}
+
+// converter turns the stored keys of one round into tokens.
+type converter struct {
+	table     *chunks.Table
+	chunkSize int64
+	ranks     map[engineKind]int // caches storedRanks
+}
+
+func newConverter(table *chunks.Table, chunkSize int64) converter {
+	return converter{table: table, chunkSize: chunkSize, ranks: map[engineKind]int{}}
+}
+
+// tokens returns the token counts of computed keys.
+func (c converter) tokens(fresh, recomputed tally) byModel {
+	convert := func(kind engineKind, keys float64) uint64 {
+		return uint64(math.Round(keys / float64(c.storedRanks(kind)) * float64(c.chunkSize)))
+	}
+	counts := byModel{}
+	for kind, keys := range fresh.firstGroup {
+		counts.add(modelLabel(kind.model), figures.Tokens{Computed: convert(kind, keys)})
+	}
+	for kind, keys := range recomputed.firstGroup {
+		tokens := convert(kind, keys)
+		counts.add(modelLabel(kind.model), figures.Tokens{Computed: tokens, Recomputed: tokens})
+	}
+	return counts
+}
+
+// storedRanks returns how many ranks store a part of each chunk. That is less than the world size if ranks share their
+// KV cache, as with MLA. LMCache does not report it, so it comes from the index, as it does for lookups.
+func (c converter) storedRanks(kind engineKind) int {
+	if ranks, known := c.ranks[kind]; known {
+		return ranks
+	}
+	ranks := 0
+	for _, layout := range c.table.EnginesIn(chunks.Space{Model: kind.model}) {
+		inLayout := 0
+		for _, set := range layout {
+			if set.Group == 0 && kindOf(&set.Family) == kind {
+				inLayout += bits.OnesCount16(set.All)
+			}
+		}
+		ranks = max(ranks, inLayout)
+	}
+	if ranks == 0 { // All chunks have been evicted since.
+		ranks = int(kind.worldSize)
+	}
+	c.ranks[kind] = ranks
+	return ranks
+}
