@@ -16,6 +16,9 @@ tests:
       - {series: 'kvctrl_raft_term{instance="a"}', values: 4x60 7x240}
       - {series: 'kvctrl_start_time_seconds{instance="a"}', values: 0x60 3600x240}
       - {series: 'kvctrl_raft_replicas{instance="a"}', values: 3x300}
+      - {series: 'kvctrl_raft_voters{instance="a"}', values: 3x300}
+      - {series: 'kvctrl_memory_used_bytes{instance="a"}', values: 1e9x60 3.9e9x2 1e9x238}
+      - {series: 'kvctrl_memory_limit_bytes{instance="a"}', values: 4e9x300}
       - {series: 'kvctrl_raft_replicas_unreachable{instance="a"}', values: 0x60 1x1 0x240}
       - {series: 'kvctrl_raft_replica_reachable{instance="a", node="b"}', values: 1x300}
       - {series: 'kvctrl_raft_replica_lag_entries{instance="a", node="b"}', values: 500x60 25000x1 500x240}
@@ -480,6 +483,101 @@ tests:
           - {labels: '{alertname="KvctrlRouterDisconnected"}', value: 1}
           - {labels: '{alertname="KvctrlCacheNotRoutable"}', value: 1}
           - {labels: '{alertname="KvctrlEngineEventsUnreadable"}', value: 1}
+
+  - name: events precede the first scrape of a new pod
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_start_time_seconds{instance="new"}', values: _x5 270x70}
+      - {series: 'kvctrl_state_divergences_total{instance="new"}', values: _x5 1x70}
+      - {series: 'kvctrl_raft_snapshot_failures_total{instance="new"}', values: _x5 1x70}
+      - {series: 'kvctrl_ingest_lost_operations_total{instance="new"}', values: _x5 1x70}
+      - {series: 'kvctrl_http_panics_total{instance="new:9300"}', values: _x5 1x70}
+    promql_expr_test:
+      - eval_time: 6m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="KvctrlStateDiverged"}', value: 1}
+          - {labels: '{alertname="KvctrlSnapshotFails"}', value: 1}
+          - {labels: '{alertname="KvctrlOperationsLost"}', value: 1}
+          - {labels: '{alertname="KvctrlPanics"}', value: 1}
+      - {eval_time: 70m, expr: *firing}
+
+  - name: a replica restarts and diverges again, so its counter seems unchanged
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_start_time_seconds{instance="a"}', values: -9000x5 330x5}
+      - {series: 'kvctrl_state_divergences_total{instance="a"}', values: 1x10}
+    promql_expr_test:
+      - {eval_time: 5m, expr: *firing}
+      - {eval_time: 8m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlStateDiverged"}', value: 1}]}
+
+  - name: events are lost soon after Prometheus has started
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'lmcache_coordinator_ingest_event_batches_missing_total{instance="a"}', values: 70x5 71x5}
+      - {series: 'lmcache_coordinator_ingest_event_batches_missing_total{instance="new"}', values: 0 70x4 71x5}
+    promql_expr_test:
+      - {eval_time: 5m, expr: *firing}
+      - {eval_time: 8m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlCacheEventsLost"}', value: 1}]}
+
+  - name: the leader has one burst of slow commits, and a former leader has slow ones left
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_raft_leading{instance="a"}', values: 1x20}
+      - {series: 'kvctrl_raft_commit_seconds_bucket{instance="a", le="0.25"}', values: 0x20}
+      - {series: 'kvctrl_raft_commit_seconds_bucket{instance="a", le="1"}', values: 0x3 50 100 150x15}
+      - {series: 'kvctrl_raft_commit_seconds_bucket{instance="a", le="+Inf"}', values: 0x3 50 100 150x15}
+      - {series: 'kvctrl_raft_leading{instance="b"}', values: 0x20}
+      - {series: 'kvctrl_raft_commit_seconds_bucket{instance="b", le="0.25"}', values: 0x20}
+      - {series: 'kvctrl_raft_commit_seconds_bucket{instance="b", le="1"}', values: 0+1x20}
+      - {series: 'kvctrl_raft_commit_seconds_bucket{instance="b", le="+Inf"}', values: 0+1x20}
+    promql_expr_test:
+      - {eval_time: 9m, expr: *firing}
+      - {eval_time: 10m, expr: *firing}
+      - {eval_time: 15m, expr: *firing}
+
+  - name: a removed replica still runs, and has an outdated view while another replica lags
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_raft_leading{instance="a"}', values: 1x15}
+      - {series: 'kvctrl_raft_voters{instance="a"}', values: 2x15}
+      - {series: 'kvctrl_raft_replicas_unreachable{instance="a"}', values: 0x15}
+      - {series: 'kvctrl_raft_replica_reachable{instance="a", node="b"}', values: 1x15}
+      - {series: 'kvctrl_raft_replica_lag_entries{instance="a", node="b"}', values: 30000x15}
+      - {series: 'kvctrl_raft_leading{instance="c"}', values: 0x15}
+      - {series: 'kvctrl_raft_voters{instance="c"}', values: 3x15}
+      - {series: 'kvctrl_raft_replicas_unreachable{instance="c"}', values: 2x15}
+      - {series: 'kvctrl_raft_replica_reachable{instance="c", node="b"}', values: 0x15}
+    promql_expr_test:
+      - eval_time: 12m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="KvctrlTooFewReplicas"}', value: 1}
+          - {labels: '{alertname="KvctrlReplicaBehind"}', value: 1}
+
+  - name: a non-voting replica does not replace a voter
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_raft_replicas{instance="a"}', values: 3x15}
+      - {series: 'kvctrl_raft_voters{instance="a"}', values: 2x15}
+    promql_expr_test:
+      - {eval_time: 12m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlTooFewReplicas"}', value: 1}]}
+
+  - name: memory fills up
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_memory_used_bytes{instance="a"}', values: 3e9+5e7x15}
+      - {series: 'kvctrl_memory_limit_bytes{instance="a"}', values: 4e9x15}
+    promql_expr_test:
+      - {eval_time: 10m, expr: *firing}
+      - {eval_time: 15m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlMemoryFills"}', value: 1}]}
 
   - name: a handler panics, and clients leak connections
     interval: 1m

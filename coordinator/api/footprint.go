@@ -48,15 +48,16 @@ func (s *Server) footprintFeature() feature {
 		metrics: []metricFamily{{
 			Name:   "kvctrl_coordinator_only_here_bytes",
 			Kind:   scrape.Gauge,
-			Labels: []string{"instance", "tier"},
+			Labels: []string{"instance", "instance_id", "tier"}, // Prometheus renames instance to exported_instance.
 			Help: "Size of the cache chunks on an MP server that are pinned or were used within the last hour, and " +
-				"have no confirmed copy elsewhere. The series is absent while the value is unknown.",
+				"have no confirmed copy elsewhere. The series is absent while the value is unknown. Use " +
+				"instance_id rather than instance, which has the same value.",
 			Values: func(_ *planeSample, emit func(float64, ...string)) {
 				scan := s.scanFootprints(defaultWindowSeconds, time.Now(), false)
 				for id := range scan.byServer {
 					if footprint := scan.response(id); footprint.Known() {
 						for tier, sizes := range footprint.Tiers {
-							emit(float64(sizes.Only), id, tier)
+							emit(float64(sizes.Only), id, id, tier)
 						}
 					}
 				}

@@ -84,7 +84,7 @@ func TestFootprint_CountsUsedAndUniqueBytesPerTier(t *testing.T) {
 			}
 		}
 		text := c.all[0].send(t, "GET", "/metrics", "").Body.String()
-		if !strings.Contains(text, "\nkvctrl_coordinator_only_here_bytes{instance=\"a\",tier=\"l2\"} 200\n") {
+		if !strings.Contains(text, `_only_here_bytes{instance="a",instance_id="a",tier="l2"} 200`+"\n") {
 			t.Error("got metrics without 200 unique L2 bytes for server a, want that series")
 		}
 

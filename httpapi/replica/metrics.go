@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/osutil/memusage"
 	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
@@ -28,6 +29,7 @@ type metricsSample struct {
 	leading        bool
 	partitioned    bool
 	fsm            fsm.Stats
+	memory         memusage.Usage
 	restCertExpiry time.Time // when the REST certificate expires
 }
 
@@ -64,6 +66,7 @@ func (s *Server) takeSample() *metricsSample {
 		leading:        n.IsLeader(),
 		partitioned:    s.partitioned(),
 		fsm:            s.opts.State.Stats(),
+		memory:         memusage.Measure(),
 		restCertExpiry: s.CertificateEnd(),
 	}
 }
@@ -197,6 +200,13 @@ func raftMetrics() []family {
 			scrape.Gauge, func(s *metricsSample) float64 { return float64(s.counters.MinFreeBytes) }),
 		scrape.One("kvctrl_raft_replicas", "Number of replicas in the Raft configuration.",
 			scrape.Gauge, func(s *metricsSample) float64 { return float64(len(s.node.Nodes)) }),
+		scrape.One("kvctrl_raft_voters", "Number of voting replicas in the Raft configuration.",
+			scrape.Gauge, func(s *metricsSample) (voters float64) {
+				for _, r := range s.node.Nodes {
+					voters += scrape.Flag(r.Voter)
+				}
+				return voters
+			}),
 		scrape.One("kvctrl_raft_foreign_replicas", "Replicas listed in --join that belong to another cluster.",
 			scrape.Gauge, func(s *metricsSample) float64 { return float64(len(s.node.Foreign)) }),
 		scrape.One("kvctrl_raft_partitioned",

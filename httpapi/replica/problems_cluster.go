@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
+	"github.com/kvctrl/kvctrl/internal/osutil/memusage"
 	"github.com/kvctrl/kvctrl/internal/problem"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -24,6 +25,7 @@ const (
 	maxFollowerStaleness     = 5 * time.Second    // staleness above which a follower reports itself as stale
 	certificateWarningPeriod = 7 * 24 * time.Hour // time before expiry from which a certificate is reported
 	minFaultTolerantVoters   = 3                  // fewest voters that tolerate one failure
+	memoryWarningShare       = 0.85               // share of the memory limit above which a replica is reported
 	diskWarningFactor        = 8                  // free space is low below this multiple of the required minimum
 
 	// RenewAdvice is the remedy for a certificate that has expired or is about to.
@@ -159,8 +161,8 @@ func addMemberProblem(n cluster.NodeStatus, oneFailureFromQuorumLoss bool, probl
 	}
 }
 
-// addLocalProblems adds the problems that only this replica can observe: expiring certificates, low disk space and
-// stale state. replicaName is the subject of the messages.
+// addLocalProblems adds the problems that only this replica can observe: expiring certificates, low disk space or
+// memory, and stale state. replicaName is the subject of the messages.
 func (s *Server) addLocalProblems(nodeID, replicaName string, problems *Problems) {
 	add := func(t *problem.Type, format string, args ...any) {
 		problems.AddFinding(t.New(replicaName + " " + fmt.Sprintf(format, args...)).On(nodeID))
@@ -180,6 +182,10 @@ func (s *Server) addLocalProblems(nodeID, replicaName string, problems *Problems
 	if counters.FreeBytes > 0 && counters.FreeBytes < diskWarningFactor*counters.MinFreeBytes {
 		add(problem.DiskFills, "has %s of free disk space, and stops at %s",
 			bytesize.Format(counters.FreeBytes), bytesize.Format(counters.MinFreeBytes))
+	}
+	if m := memusage.Measure(); m.Limit > 0 && float64(m.Used) > memoryWarningShare*float64(m.Limit) {
+		add(problem.MemoryFills, "uses %s of memory, and will be killed at %s",
+			bytesize.Format(m.Used), bytesize.Format(m.Limit))
 	}
 	fresh, err := s.opts.Node.Read(s.Life, cluster.Read{})
 	_, hasLeader := s.opts.Node.Leader()

@@ -9,7 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/problem"
 )
 
-// This file reports the clocks and disks of the replicas.
+// This file reports the clocks, disks and memory of the replicas.
 
 // addVitalsProblems adds the problems of the replicas' clocks and disks.
 func addVitalsProblems(nodes []cluster.NodeStatus, problems *Problems) {
@@ -49,7 +49,7 @@ func signedDuration(ms int64, positive, negative string) string {
 	return fmt.Sprintf(positive, size)
 }
 
-// vitalsMetrics returns the metrics of this replica's clock and disk.
+// vitalsMetrics returns the metrics of this replica's clock, disk and memory.
 func vitalsMetrics() []family {
 	gauge := func(name, help string, value func(cluster.NodeStatus) (float64, bool)) family {
 		return family{Name: name, Help: help, Kind: scrape.Gauge,
@@ -62,6 +62,12 @@ func vitalsMetrics() []family {
 			}}
 	}
 	return []family{
+		scrape.One("kvctrl_memory_used_bytes",
+			"Resident memory of this replica, including the index and excluding mapped files; 0 if unknown.",
+			scrape.Gauge, func(s *metricsSample) float64 { return float64(s.memory.Used) }),
+		scrape.One("kvctrl_memory_limit_bytes",
+			"Memory limit of this replica's container or service, or else the machine's memory; 0 if unknown.",
+			scrape.Gauge, func(s *metricsSample) float64 { return float64(s.memory.Limit) }),
 		gauge("kvctrl_clock_offset_seconds",
 			"How far this replica's wall clock is ahead of cluster time; absent until it has cluster time.",
 			func(n cluster.NodeStatus) (float64, bool) {

@@ -159,6 +159,12 @@ var (
 		Remedy: "free up space on the disk that holds its data directory",
 		Alerts: []string{"KvctrlDiskFills"},
 	})
+	MemoryFills = Cluster.define(Type{
+		Code: "memory_fills", Severity: Urgent, NormalTime: restartTime,
+		Cause:  "A replica uses over 85% of the memory of its container, service or machine",
+		Remedy: "raise the memory limit of all replicas: docs/sizing.md#memory-and-disk",
+		Alerts: []string{"KvctrlMemoryFills"},
+	})
 	CertificateExpires = Cluster.define(Type{
 		Code: "certificate_expires", Severity: Urgent,
 		Cause:  "A replica's certificate expires soon",

@@ -9,6 +9,11 @@
 # compares fast-changing values across replicas, and "for" is long enough to ignore a condition that
 # lasts for only one scrape.
 #
+# increase() misses an event that precedes a series' first sample, and a new pod starts new series. Rules for
+# single events therefore also accept a counter above 0 in a process that has just started.
+#
+# A partitioned replica has a wrong view of the others, so rules about members use only the leader's.
+#
 # To test the rules: promtool test rules alerts_test.yml
 groups:
   - name: kvctrl-cluster
@@ -31,7 +36,7 @@ groups:
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlReplicaDown"
           summary: "Replica {{ $labels.instance }} is down"
-          description: "Prometheus cannot scrape the replica. In a cluster of three, one more failure will lose quorum and block writes."
+          description: "Prometheus cannot scrape the replica. If it is one of three voters, one more failure will lose quorum and block writes."
       - alert: KvctrlReplicaRestarts
         # A replica can restart between two scrapes, so "up" does not show a crash loop.
         expr: changes(kvctrl_start_time_seconds[15m]) > 2
@@ -57,24 +62,32 @@ groups:
           summary: "More than one replica reports being the leader"
           description: "A partitioned leader steps down within a second. Either two clusters are scraped with the same kvctrl_cluster label, or this is a bug in kvctrl."
       - alert: KvctrlMemberMissing
-        expr: max by (kvctrl_cluster) (kvctrl_raft_replicas_unreachable) > 0
+        expr: max by (kvctrl_cluster) (kvctrl_raft_replicas_unreachable unless on (kvctrl_cluster, instance) kvctrl_raft_leading == 0) > 0
         for: 2m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMemberMissing"
           summary: "The leader cannot reach {{ $value }} of the replicas"
-          description: "The cluster tolerates fewer failures until the replicas return. Run kvctrld status to see which replicas are unreachable."
+          description: "While a voter is missing, the cluster tolerates fewer failures. Run kvctrld status to see which replicas are unreachable."
       - alert: KvctrlTooFewReplicas
-        expr: max by (kvctrl_cluster) (kvctrl_raft_replicas) < 3
+        # Releases before 0.7.0 count only replicas.
+        expr: >-
+          max by (kvctrl_cluster) (
+            (kvctrl_raft_voters or kvctrl_raft_replicas) unless on (kvctrl_cluster, instance) kvctrl_raft_leading == 0
+          ) < 3
         for: 10m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlTooFewReplicas"
-          summary: "The cluster has fewer than three replicas"
-          description: "With a replica count of {{ $value }}, any failure will lose quorum and block writes. Add replicas with --join."
+          summary: "The cluster has fewer than three voters"
+          description: "With a voter count of {{ $value }}, any failure will lose quorum and block writes. Add replicas with --join, and without --no-vote."
       - alert: KvctrlReplicaBehind
-        # Every replica exports the lag of all replicas. Other alerts cover an unreachable replica.
-        expr: max by (kvctrl_cluster, node) (kvctrl_raft_replica_lag_entries) > 20000 and on (kvctrl_cluster, node) min by (kvctrl_cluster, node) (kvctrl_raft_replica_reachable) == 1
+        # Other alerts cover an unreachable replica.
+        expr: >-
+          max by (kvctrl_cluster, node) (
+            (kvctrl_raft_replica_lag_entries and kvctrl_raft_replica_reachable == 1)
+            unless on (kvctrl_cluster, instance) kvctrl_raft_leading == 0
+          ) > 20000
         for: 3m
         labels: {severity: ticket}
         annotations:
@@ -91,15 +104,20 @@ groups:
           summary: "{{ $value }} leader elections in the last hour"
           description: "The network between the replicas is unreliable, or their disks stall. Each election delays writes by about a second."
       - alert: KvctrlCommitSlow
-        expr: histogram_quantile(0.99, sum by (kvctrl_cluster, le, instance) (rate(kvctrl_raft_commit_seconds_bucket[5m]))) > 0.25
-        for: 5m
+        # "for" exceeds the rate's window, so that one burst of slow commits does not suffice.
+        expr: >-
+          histogram_quantile(0.99, sum by (kvctrl_cluster, le, instance) (rate(kvctrl_raft_commit_seconds_bucket[5m]))) > 0.25
+          unless on (kvctrl_cluster, instance) kvctrl_raft_leading == 0
+        for: 10m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCommitSlow"
           summary: "p99 commit latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: "A commit waits for fsync on the leader and on the fastest follower. Check the disk latency of the replicas."
       - alert: KvctrlStateDiverged
-        expr: kvctrl_state_uncertain == 1 or increase(kvctrl_state_divergences_total[1h]) > 0
+        expr: >-
+          kvctrl_state_uncertain == 1 or increase(kvctrl_state_divergences_total[1h]) > 0
+          or kvctrl_state_divergences_total > 0 and on (kvctrl_cluster, instance) time() - kvctrl_start_time_seconds < 3600
         labels: {severity: page}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlStateDiverged"
@@ -113,6 +131,14 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlClockSkew"
           summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
           description: "Cluster time follows the majority of the replicas, so one wrong clock does no harm, but a second one can end leases early. Check the machine's time synchronization."
+      - alert: KvctrlMemoryFills
+        expr: kvctrl_memory_used_bytes / (kvctrl_memory_limit_bytes > 0) > 0.85
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMemoryFills"
+          summary: "Replica {{ $labels.instance }} is using {{ $value | humanizePercentage }} of its memory limit"
+          description: "At the limit, the kernel kills the replica. All replicas hold the same index, so they reach it at about the same time."
       - alert: KvctrlCertificateExpires
         expr: kvctrl_certificate_end_seconds > 0 and kvctrl_certificate_end_seconds - time() < 7 * 86400
         labels: {severity: page}
@@ -148,7 +174,9 @@ groups:
           summary: "The prefix store of {{ $labels.instance }} is degraded: {{ $labels.condition }}"
           description: "The replica lacks the token IDs of some chunks, so KV events for routers and drains miss those chunks. Lookups are not affected."
       - alert: KvctrlSnapshotFails
-        expr: increase(kvctrl_raft_snapshot_failures_total[1h]) > 0
+        expr: >-
+          increase(kvctrl_raft_snapshot_failures_total[1h]) > 0
+          or kvctrl_raft_snapshot_failures_total > 0 and on (kvctrl_cluster, instance) time() - kvctrl_start_time_seconds < 3600
         labels: {severity: page}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlSnapshotFails"
@@ -190,7 +218,9 @@ groups:
           summary: "The leader is not acknowledging the worker heartbeats that {{ $labels.instance }} forwards"
           description: "At least 20% of the replica's liveness reports failed in the last five minutes. If this continues, healthy workers will be marked suspect and ranked last in lookups."
       - alert: KvctrlOperationsLost
-        expr: increase(kvctrl_ingest_lost_operations_total[10m]) > 0
+        expr: >-
+          increase(kvctrl_ingest_lost_operations_total[10m]) > 0
+          or kvctrl_ingest_lost_operations_total > 0 and on (kvctrl_cluster, instance) time() - kvctrl_start_time_seconds < 600
         labels: {severity: page}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlOperationsLost"
@@ -229,8 +259,12 @@ groups:
           description: "An engine without a CPU cache cannot run a full sync. Other engines may still be starting, or may be hung."
       - alert: KvctrlEventsLostOnTheWay
         # The counter is replicated state, so on a new replica it jumps from 0 to the all-time
-        # total. increase() would count that jump.
-        expr: max by (kvctrl_cluster) (kvctrl_registry_sequence_gaps_total) - max by (kvctrl_cluster) (max_over_time(kvctrl_registry_sequence_gaps_total[10m] offset 30m)) > 10
+        # total. increase() would count that jump. min_over_time covers the first 30 minutes of scrapes.
+        expr: >-
+          max by (kvctrl_cluster) (kvctrl_registry_sequence_gaps_total) - (
+            max by (kvctrl_cluster) (max_over_time(kvctrl_registry_sequence_gaps_total[10m] offset 30m))
+            or max by (kvctrl_cluster) (min_over_time(kvctrl_registry_sequence_gaps_total[30m]))
+          ) > 10
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlEventsLostOnTheWay"
@@ -268,8 +302,14 @@ groups:
       - alert: KvctrlCacheEventsLost
         # Both counters are replicated state, so the rule avoids increase(), as KvctrlEventsLostOnTheWay does.
         expr: >-
-          max by (kvctrl_cluster) (lmcache_coordinator_ingest_event_batches_missing_total) - max by (kvctrl_cluster) (max_over_time(lmcache_coordinator_ingest_event_batches_missing_total[10m] offset 30m)) > 0
-          or max by (kvctrl_cluster) (lmcache_coordinator_ingest_events_dropped_by_servers_total) - max by (kvctrl_cluster) (max_over_time(lmcache_coordinator_ingest_events_dropped_by_servers_total[10m] offset 30m)) > 0
+          max by (kvctrl_cluster) (lmcache_coordinator_ingest_event_batches_missing_total) - (
+            max by (kvctrl_cluster) (max_over_time(lmcache_coordinator_ingest_event_batches_missing_total[10m] offset 30m))
+            or max by (kvctrl_cluster) (min_over_time(lmcache_coordinator_ingest_event_batches_missing_total[30m]))
+          ) > 0
+          or max by (kvctrl_cluster) (lmcache_coordinator_ingest_events_dropped_by_servers_total) - (
+            max by (kvctrl_cluster) (max_over_time(lmcache_coordinator_ingest_events_dropped_by_servers_total[10m] offset 30m))
+            or max by (kvctrl_cluster) (min_over_time(lmcache_coordinator_ingest_events_dropped_by_servers_total[30m]))
+          ) > 0
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheEventsLost"
@@ -455,7 +495,10 @@ groups:
           summary: "Operations have been in progress continuously for 15 minutes"
           description: "A worker is hung, a drain or warm-up is slow, or clients start operations continuously. Run kvctrld events --status running to list them."
       - alert: KvctrlPanics
-        expr: increase(kvctrl_http_panics_total[1h]) > 0
+        # The job kvctrl-coordinator has no start time, so this rule looks for a series that is new.
+        expr: >-
+          increase(kvctrl_http_panics_total[1h]) > 0
+          or kvctrl_http_panics_total > 0 unless max_over_time(kvctrl_http_panics_total[1h] offset 1h)
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlPanics"
