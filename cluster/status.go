@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/internal/netutil/certexpiry"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
 
@@ -155,10 +156,11 @@ type Counters struct {
 	MinFreeBytes              int64              // with less, the node stops
 	SnapshotSeconds           histogram.Snapshot // duration of snapshots, those that were due and requested ones
 	SnapshotFailures          uint64             // snapshots that could not be written
-	PeerCertificateEnd        time.Time          // when the certificate in use expires; zero without TLS
-	PeerConnectionsRefused    uint64             // accepted on the peer port and closed before they were used
-	PeerDialsRefused          uint64             // dials of this replica that other replicas refused
-	PeerRequests, PeerBusy    uint64             // requests from other replicas; connections rejected at the limit
+	PeerCertificateEnd        time.Time          // when the certificate in use or a CA expires; zero without TLS
+	PeerCertificateWarning    certexpiry.Warning
+	PeerConnectionsRefused    uint64 // accepted on the peer port and closed before they were used
+	PeerDialsRefused          uint64 // dials of this replica that other replicas refused
+	PeerRequests, PeerBusy    uint64 // requests from other replicas; connections rejected at the limit
 }
 
 // Forwarded counts the attempts of Submit to propose at another replica.
@@ -202,6 +204,7 @@ func (c *proposalCounters) snapshot() Forwarded {
 
 // Counters returns the node's counters.
 func (n *Node) Counters() Counters {
+	expiry := n.port.CertificateExpiry()
 	if !n.started.Load() {
 		return Counters{}
 	}
@@ -219,7 +222,8 @@ func (n *Node) Counters() Counters {
 		MinFreeBytes:           max(n.opts.MinFreeBytes, 0),
 		SnapshotSeconds:        n.snapshots.seconds.Snapshot(),
 		SnapshotFailures:       n.snapshots.failures.Load(),
-		PeerCertificateEnd:     n.port.CertificateEnd(),
+		PeerCertificateEnd:     expiry.End,
+		PeerCertificateWarning: expiry.Warning,
 		PeerConnectionsRefused: n.port.Refused.Load(),
 		PeerDialsRefused:       n.port.DialsRefused.Load(),
 		PeerRequests:           n.port.Requests.Load(), PeerBusy: n.port.Full.Load(),

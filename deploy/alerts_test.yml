@@ -287,6 +287,18 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlReplicaBehind"}', value: 1}, {labels: '{alertname="KvctrlCommitSlow"}', value: 1}, {labels: '{alertname="KvctrlCertificateExpires"}', value: 1}]
 
+  - name: a short-lived certificate alerts only once its replica reports it
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_certificate_end_seconds{instance="a", port="peer"}', values: 9000x30}
+      - {series: 'kvctrl_problems{instance="a", code="certificate_expires", severity="problem"}', values: 0x10 1x20}
+    promql_expr_test:
+      - {eval_time: 10m, expr: *firing, exp_samples: []}
+      - eval_time: 12m
+        expr: *firing
+        exp_samples: [{labels: '{alertname="KvctrlCertificateExpires"}', value: 1}]
+
   - name: a replica diverges, and is repaired
     interval: 1m
     input_series:

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Implements `make walkthrough`: runs the commands of docs/walkthrough.md in one shell on clean Debian 12
-# machines, and compares their output with the page.
+# machines, and compares their output with the page. It also renews the certificates and rotates
+# the CA as docs/security.md describes.
 #
 # If such machines cannot be started, it exits with 3, or with 0 if WALKTHROUGH_OPTIONAL is 1.
 set -eu
@@ -25,14 +26,19 @@ done
 on 9 sh -c 'umask 077 && cat >/root/.ssh/id_ed25519 && echo StrictHostKeyChecking accept-new >/root/.ssh/config' <"$dir/key"
 
 # Each block of commands becomes a file, with the heading before it and what it shows in two more.
+# The certificates are replaced before step 4, whose restarts make every machine connect again.
 mkdir "$dir/page"
-awk -v to="$dir/page/" '
+{
+	sed '/^## 4\. /,$d' docs/walkthrough.md
+	sed -n '/^### Renewing certificates/,/^## /{s/^###/##/;p;}' docs/security.md
+	sed -n '/^## 4\. /,$p' docs/walkthrough.md
+} | awk -v to="$dir/page/" '
 	/^## / { heading = "\n== " substr($0, 4) "\n" }
 	/^```$/ { file = "" }
 	file { print >file }
 	/^```sh$/ { file = to sprintf("%02d.sh", ++n); print heading >(to sprintf("%02d.heading", n)); heading = "" }
 	/^```text$/ { file = to sprintf("%02d.text", n) }
-' docs/walkthrough.md
+'
 tar -C "$dir" -c page | on 9 tar -C /root -x
 on 9 sh -c 'mkdir /root/kvctrl && cp /kvctrld_*.deb /root/kvctrl && cat >/root/reader' <deploy/walkthrough-reader.sh
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/netutil/certexpiry"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -78,6 +79,14 @@ func TestProblems_OfTheCluster(t *testing.T) {
 			change: func(r *rig) { r.node.counters.PeerCertificateEnd = time.Now().Add(-time.Hour) },
 			want: []string{"replica n1 has a certificate that expired 60 min ago",
 				"replace the certificate files; no restart is needed"}},
+		"an expiring CA": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
+			Nodes: three(&yes, &yes, &yes)},
+			change: func(r *rig) {
+				end := time.Now().Add(time.Hour)
+				r.node.counters.PeerCertificateEnd = end
+				r.node.counters.PeerCertificateWarning = certexpiry.Warning{From: time.Now(), End: end, CA: "CN=old"}
+			},
+			want: []string{`replica n1 depends on the CA "CN=old", whose certificate expires in`, "rotating-the-ca"}},
 		"a full disk": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
 			Nodes: three(&yes, &yes, &yes)},
 			change: func(r *rig) { r.node.counters.FreeBytes, r.node.counters.MinFreeBytes = 200<<20, 128<<20 },

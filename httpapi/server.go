@@ -73,7 +73,7 @@ type Options struct {
 	WorkerDeadline time.Duration
 
 	// All others are those of rest.Options, with the same defaults.
-	TLSCert, TLSKey, TLSClientCA                          string
+	TLSCert, TLSKey, TLSClientCA, TLSServerCA             string
 	PageNames                                             []string
 	MaxBody, MaxBodies                                    int64
 	MaxConns, MaxHeaderBytes                              int
@@ -118,7 +118,8 @@ func (o Options) withDefaults() Options {
 func (o Options) base() rest.Options {
 	b := rest.Options{
 		Name: "REST", Rival: "controller", Node: o.Node, Explain: problemOf, Logger: o.Logger,
-		Addr: o.Addr, TLSCert: o.TLSCert, TLSKey: o.TLSKey, TLSClientCA: o.TLSClientCA, PageNames: o.PageNames,
+		Addr: o.Addr, TLSCert: o.TLSCert, TLSKey: o.TLSKey, TLSClientCA: o.TLSClientCA,
+		TLSServerCA: o.TLSServerCA, PageNames: o.PageNames,
 		MaxBody: o.MaxBody, MaxBodies: o.MaxBodies, MaxConns: o.MaxConns, MaxHeaderBytes: o.MaxHeaderBytes,
 		ReadWait: o.ReadWait, HeaderTimeout: o.HeaderTimeout, BodyTimeout: o.BodyTimeout,
 		WriteTimeout: o.WriteTimeout, IdleTimeout: o.IdleTimeout, DrainTimeout: o.DrainTimeout,

@@ -117,3 +117,21 @@ func TestTLS_Dates(t *testing.T) {
 		}
 	}
 }
+
+func TestTLS_ExpiryFollowsTheCAFile(t *testing.T) {
+	ca, inAMonth := testcert.New(t, "test"), time.Now().AddDate(0, 1, 0)
+	r := newRig(t, func(o *Options) {
+		o.TLSCert, o.TLSKey = ca.Leaf(func(c *x509.Certificate) { c.NotAfter = inAMonth })
+		o.TLSServerCA = ca.File
+	})
+	_, _ = r.serve()
+	check := func(want string) {
+		t.Helper()
+		if e := r.s.CertificateExpiry(); time.Until(e.End) > time.Hour || e.Warning.CA != want {
+			t.Errorf("got %+v, want the expiry of %s, within an hour", e, want)
+		}
+	}
+	check("CN=test")
+	replace(t, testcert.New(t, "next").File, ca.File)
+	check("CN=next")
+}

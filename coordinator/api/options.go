@@ -112,6 +112,8 @@ type Options struct {
 	// TLSCert and TLSKey are file paths. If they are set, the server accepts only TLS. If TLSClientCA is also set,
 	// clients must present a certificate that the CA in that file has signed.
 	TLSCert, TLSKey, TLSClientCA string
+	// TLSServerCA is the file with which the replicas verify each other's TLSCert. The server only watches its expiry.
+	TLSServerCA string
 	// PageNames lists the host names under which browsers may send write requests without an API token.
 	PageNames []string
 
@@ -176,6 +178,7 @@ func (o Options) restOptions() rest.Options {
 		TLSCert:        o.TLSCert,
 		TLSKey:         o.TLSKey,
 		TLSClientCA:    o.TLSClientCA,
+		TLSServerCA:    o.TLSServerCA,
 		ReadWait:       o.ReadWait,
 		MaxBody:        o.MaxBody,
 		MaxBodies:      o.MaxBodies,

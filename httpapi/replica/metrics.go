@@ -280,7 +280,7 @@ func raftMetrics() []family {
 			"Connections from this replica that another replica rejected. This replica logs the reason.",
 			scrape.Counter, func(s *metricsSample) float64 { return float64(s.counters.PeerDialsRefused) }),
 		{Name: "kvctrl_certificate_end_seconds",
-			Help: "Expiry time of the TLS certificate used on a port, in Unix time; 0 without TLS.",
+			Help: "Earliest expiry time of a port's TLS certificate and its CAs, in Unix time; 0 without TLS.",
 			Kind: scrape.Gauge, Labels: []string{"port"},
 			Values: func(s *metricsSample, emit func(float64, ...string)) {
 				emit(scrape.UnixSeconds(s.counters.PeerCertificateEnd), "peer")

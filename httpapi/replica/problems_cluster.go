@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
+	"github.com/kvctrl/kvctrl/internal/netutil/certexpiry"
 	"github.com/kvctrl/kvctrl/internal/osutil/memusage"
 	"github.com/kvctrl/kvctrl/internal/problem"
 	"github.com/kvctrl/kvctrl/registry"
@@ -21,12 +22,11 @@ import (
 
 // Thresholds and texts of the cluster's problems.
 const (
-	maxLagEntries            = 20000              // lag above which a replica is behind; see deploy/alerts.yml
-	maxFollowerStaleness     = 5 * time.Second    // staleness above which a follower reports itself as stale
-	certificateWarningPeriod = 7 * 24 * time.Hour // time before expiry from which a certificate is reported
-	minFaultTolerantVoters   = 3                  // fewest voters that tolerate one failure
-	memoryWarningShare       = 0.85               // share of the memory limit above which a replica is reported
-	diskWarningFactor        = 8                  // free space is low below this multiple of the required minimum
+	maxLagEntries          = 20000           // lag above which a replica is behind; see deploy/alerts.yml
+	maxFollowerStaleness   = 5 * time.Second // staleness above which a follower reports itself as stale
+	minFaultTolerantVoters = 3               // fewest voters that tolerate one failure
+	memoryWarningShare     = 0.85            // share of the memory limit above which a replica is reported
+	diskWarningFactor      = 8               // free space is low below this multiple of the required minimum
 
 	// RenewAdvice is the remedy for a certificate that has expired or is about to.
 	RenewAdvice = problem.RenewAdvice
@@ -168,16 +168,9 @@ func (s *Server) addLocalProblems(nodeID, replicaName string, problems *Problems
 		problems.AddFinding(t.New(replicaName + " " + fmt.Sprintf(format, args...)).On(nodeID))
 	}
 	counters := s.opts.Node.Counters()
-	expiries := []time.Time{counters.PeerCertificateEnd, s.CertificateEnd()}
-	for _, expiry := range slices.CompactFunc(expiries, time.Time.Equal) {
-		switch remaining := time.Until(expiry); {
-		case expiry.IsZero() || remaining > certificateWarningPeriod:
-		case remaining > 0:
-			add(problem.CertificateExpires, "has a certificate that expires in %s", Ago(remaining))
-		default:
-			add(problem.CertificateExpired, "has a certificate that expired %s ago, so connections to it fail",
-				Ago(-remaining))
-		}
+	peer := certexpiry.Expiry{End: counters.PeerCertificateEnd, Warning: counters.PeerCertificateWarning}
+	for _, f := range certificateFindings(replicaName, time.Now(), peer, s.CertificateExpiry()) {
+		problems.AddFinding(f.On(nodeID))
 	}
 	if counters.FreeBytes > 0 && counters.FreeBytes < diskWarningFactor*counters.MinFreeBytes {
 		add(problem.DiskFills, "has %s of free disk space, and stops at %s",
@@ -202,4 +195,33 @@ func displayName(n cluster.NodeStatus) string {
 		return u.Host
 	}
 	return n.NodeID
+}
+
+// certificateFindings reports the expired and expiring certificates of a replica's ports, a shared one only once.
+func certificateFindings(replicaName string, now time.Time, ports ...certexpiry.Expiry) (found []problem.Finding) {
+	for _, e := range ports {
+		hasExpired := !e.End.IsZero() && now.After(e.End)
+		isCA := e.Warning.CA != "" && (!hasExpired || now.After(e.Warning.End))
+		subject := replicaName + " has a certificate that"
+		if isCA {
+			subject = fmt.Sprintf("%s depends on the CA %q, whose certificate", replicaName, e.Warning.CA)
+		}
+		var f problem.Finding
+		switch {
+		case hasExpired:
+			f = problem.CertificateExpired.Newf("%s expired %s ago, so connections to it fail",
+				subject, Ago(now.Sub(e.End)))
+		case e.Warning.IsDue(now):
+			f = problem.CertificateExpires.Newf("%s expires in %s", subject, Ago(e.Warning.End.Sub(now)))
+		default:
+			continue
+		}
+		if isCA {
+			f = f.WithAdvice("renew or replace the CA; see docs/security.md#rotating-the-ca")
+		}
+		if len(found) == 0 || found[len(found)-1].Detail != f.Detail {
+			found = append(found, f)
+		}
+	}
+	return found
 }

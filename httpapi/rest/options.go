@@ -39,6 +39,8 @@ type Options struct {
 	// TLSCert and TLSKey are files. If they are set, the server accepts only TLS. With
 	// TLSClientCA, clients must present a certificate that this CA has signed.
 	TLSCert, TLSKey, TLSClientCA string
+	// TLSServerCA is the file with which the replicas verify each other's TLSCert. The server only watches its expiry.
+	TLSServerCA string
 
 	// PageNames are the host names under which browsers may send write requests without an API token. See
 	// IsWriteFromUntrustedHost.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/internal/netutil/certexpiry"
 	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 )
@@ -27,6 +28,8 @@ type Server struct {
 	listener   net.Listener       // the listener that HTTP serves; set by Listen
 	fastPath   EarlyListener      // equal to listener if the fast path is enabled, otherwise nil
 	currentTLS func() *tls.Config // returns the most recently loaded TLS configuration; nil without TLS
+
+	currentExpiry func() certexpiry.Expiry // of the certificates in currentTLS; nil without TLS
 
 	// Serving is canceled when Close begins.
 	Serving context.Context

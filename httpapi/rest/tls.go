@@ -8,6 +8,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/netutil/certexpiry"
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
@@ -23,7 +24,13 @@ func (s *Server) reloadingTLSConfig() (*tls.Config, error) {
 		s.Logger.Warn("cannot reload the TLS files of the "+s.Name+" port; keeping the previous ones",
 			"error", err)
 	}, o.TLSCert, o.TLSKey, o.TLSClientCA)
+	if err != nil {
+		return nil, err
+	}
 	s.currentTLS = files.Get
+	// A CA file that cannot be read is reported by whatever verifies certificates with it.
+	expiry, err := reload.New(s.loadExpiry, func(error) {}, o.TLSCert, o.TLSKey, o.TLSClientCA, o.TLSServerCA)
+	s.currentExpiry = expiry.Get
 	return &tls.Config{
 		MinVersion:         tls.VersionTLS12,
 		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return s.currentTLS(), nil },
@@ -52,6 +59,22 @@ func (o Options) loadTLS() (*tls.Config, error) {
 	return config, nil
 }
 
+// loadExpiry returns the expiry of the certificate in use and of the CA files.
+func (s *Server) loadExpiry() (certexpiry.Expiry, error) {
+	var caFiles [][]byte
+	for _, name := range []string{s.TLSClientCA, s.TLSServerCA} {
+		if name == "" {
+			continue
+		}
+		pem, err := os.ReadFile(name)
+		if err != nil {
+			return certexpiry.Expiry{}, err
+		}
+		caFiles = append(caFiles, pem)
+	}
+	return certexpiry.Of(s.currentTLS().Certificates[0].Certificate, caFiles...), nil
+}
+
 // warnAboutCertificateValidity logs a warning every minute while the server certificate is expired or not yet
 // valid. It returns when ctx is canceled.
 func (s *Server) warnAboutCertificateValidity(ctx context.Context) {
@@ -70,11 +93,13 @@ func (s *Server) warnAboutCertificateValidity(ctx context.Context) {
 	}
 }
 
-// CertificateEnd returns when the current certificate expires, or the zero time without
-// TLS.
-func (s *Server) CertificateEnd() time.Time {
-	if s.currentTLS == nil {
-		return time.Time{}
+// CertificateEnd returns when the current certificate or one of its CAs expires, or the zero time without TLS.
+func (s *Server) CertificateEnd() time.Time { return s.CertificateExpiry().End }
+
+// CertificateExpiry returns the expiry of the current certificate and its CAs, or the zero value without TLS.
+func (s *Server) CertificateExpiry() certexpiry.Expiry {
+	if s.currentExpiry == nil {
+		return certexpiry.Expiry{}
 	}
-	return s.currentTLS().Certificates[0].Leaf.NotAfter
+	return s.currentExpiry()
 }

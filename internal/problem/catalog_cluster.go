@@ -167,13 +167,13 @@ var (
 	})
 	CertificateExpires = Cluster.define(Type{
 		Code: "certificate_expires", Severity: Urgent,
-		Cause:  "A replica's certificate expires soon",
+		Cause:  "A replica's certificate or CA [expires soon](security.md#reloading-and-expiry)",
 		Remedy: RenewAdvice,
 		Alerts: []string{"KvctrlCertificateExpires"},
 	})
 	CertificateExpired = Cluster.define(Type{
 		Code: "certificate_expired", Severity: Urgent,
-		Cause:  "A replica's certificate has expired",
+		Cause:  "A replica's certificate or CA has expired",
 		Remedy: RenewAdvice,
 		Alerts: []string{"KvctrlCertificateExpires"},
 	})

@@ -72,8 +72,9 @@ var (
 	NoP2P = ServerSettings.define(Type{
 		Code: "no_p2p", Severity: Notice, NormalTime: electionTime,
 		Cause: "The server has neither P2P nor a shared L2, so moves, drains and warm-ups cannot copy chunks",
-		Remedy: "to use these operations, start the servers with --p2p-advertise-url HOST:PORT (LMCache operator: " +
-			"add --p2p-advertise-url=$(LMCACHE_COORDINATOR_ADVERTISE_IP):8500 to spec.extraArgs)",
+		Remedy: "to use these operations, start the servers with --host 0.0.0.0 and --p2p-advertise-url " +
+			"HOST:PORT, on a private network (LMCache operator: add " +
+			"--p2p-advertise-url=$(LMCACHE_COORDINATOR_ADVERTISE_IP):8500 to spec.extraArgs)",
 	})
 )
 

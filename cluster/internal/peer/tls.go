@@ -14,6 +14,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/internal/netutil/certexpiry"
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
@@ -33,8 +34,9 @@ func (t TLS) Set() bool { return t != TLS{} }
 
 // certificates is the content of these files.
 type certificates struct {
-	cert tls.Certificate
-	ca   *x509.CertPool
+	cert   tls.Certificate
+	ca     *x509.CertPool
+	expiry certexpiry.Expiry
 }
 
 // usages are the usages that every replica's certificate needs, because a replica
@@ -80,6 +82,7 @@ func (t TLS) read() (*certificates, error) {
 		return nil, fmt.Errorf("%w: peer TLS: certificate %q would be rejected by the other replicas: %w",
 			ErrOptions, t.Cert, err)
 	}
+	c.expiry = certexpiry.Of(c.cert.Certificate, authorities)
 	return c, nil
 }
 
@@ -150,10 +153,10 @@ func (t *certificates) config(dialled string) *tls.Config {
 	}
 }
 
-// CertificateEnd returns the time at which the certificate in use expires, zero without TLS.
-func (p *Port) CertificateEnd() time.Time {
+// CertificateExpiry returns the expiry of the certificate in use and its CAs, or the zero value without TLS.
+func (p *Port) CertificateExpiry() certexpiry.Expiry {
 	if p.tls == nil {
-		return time.Time{}
+		return certexpiry.Expiry{}
 	}
-	return p.tls().cert.Leaf.NotAfter
+	return p.tls().expiry
 }

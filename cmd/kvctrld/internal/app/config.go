@@ -60,6 +60,7 @@ type Config struct {
 	TLSCert string
 	TLSKey  string
 	TLSCA   string
+	JoinCA  string // CA file for the REST certificates of other replicas; may be empty
 	PeerTLS cluster.PeerTLS
 	// ReplicaClient returns a new client for the REST ports of other replicas. If it is nil, partitions are detected
 	// over the peer port only.

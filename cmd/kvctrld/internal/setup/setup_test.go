@@ -413,3 +413,26 @@ func TestRun_KubernetesSecretsSuitTheChart(t *testing.T) {
 		t.Errorf("a second run changed %q", got)
 	}
 }
+
+// The alerts and the dashboard are tested with the jobs of deploy/prometheus.yml.
+func TestRun_PrometheusHasTheShippedJobs(t *testing.T) {
+	type job struct {
+		Name       string `yaml:"job_name"`
+		Relabeling any    `yaml:"metric_relabel_configs"`
+	}
+	jobs := func(file string) []job {
+		var config struct {
+			Jobs []job `yaml:"scrape_configs"`
+		}
+		text, err := os.ReadFile(file)
+		if err := errors.Join(err, yaml.Unmarshal(text, &config)); err != nil {
+			t.Fatal(err)
+		}
+		return slices.DeleteFunc(config.Jobs, func(j job) bool { return j.Name == "kvctrl-agent" })
+	}
+	dir := newCluster(t)
+	run(t, dir, Request{Agents: []string{"gpu-1=10.0.0.5"}})
+	if diff := cmp.Diff(jobs("../../../../deploy/prometheus.yml"), jobs(dir+"/prometheus/prometheus.yml")); diff != "" {
+		t.Errorf("(-shipped +written):\n%s", diff)
+	}
+}
