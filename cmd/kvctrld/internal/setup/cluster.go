@@ -294,7 +294,8 @@ func (c *cluster) validateRelease() error {
 // validateSettings checks the settings as a replica would.
 func (c *cluster) validateSettings() (warnings []string, err error) {
 	args := []string{"in-process=false", fmt.Sprint("coordinator-port=", coordinatorPort),
-		fmt.Sprint("bootstrap-expect=", len(c.Replicas)), "join=" + c.urls()}
+		fmt.Sprint("bootstrap-expect=", len(c.Replicas)), "join=" + c.urls(),
+		"peer-addr=" + hostPort(c.Replicas[sortedKeys(c.Replicas)[0]], peerPort)}
 	for _, name := range sortedKeys(c.Settings) {
 		value := c.Settings[name]
 		if slices.Contains(managedSettings, name) {

@@ -32,8 +32,8 @@ var (
 func run(t *testing.T, dir string, r Request) string {
 	t.Helper()
 	result, err := Run(dir, r, now)
-	if err != nil {
-		t.Fatal(err)
+	if err != nil || len(result.Warnings) > 0 {
+		t.Fatalf("got error %v and warnings %q", err, result.Warnings)
 	}
 	var names []string
 	for _, target := range result.Changed {
