@@ -46,3 +46,11 @@ on 9 HOME=/root bash /root/reader &
 reader=$!
 processes="$reader $processes"
 wait "$reader"
+
+say "what the commands do not show"
+[ "$(on 5 cat /etc/kvctrl-agent/ca.crt)" = "$(on 9 cat /root/kvctrl/cluster/private/ca-2.crt)" ] || fail "the CA was not rotated"
+for n in 5 9; do
+	! on $n systemctl --quiet is-active kvctrld || fail "machine $n runs a replica"
+done
+[ -z "$(on 1 find /etc/kvctrl/replica.key -perm /077)" ] || fail "other users can read a replica's key"
+echo "the CA is rotated, only the replicas run kvctrld serve, and their keys are private"
