@@ -56,12 +56,12 @@ type Config struct {
 	MaxSyncs       int
 	WorkerDeadline time.Duration
 
-	MaxBody int64
-	TLSCert string
-	TLSKey  string
-	TLSCA   string
-	JoinCA  string // CA file for the REST certificates of other replicas; may be empty
-	PeerTLS cluster.PeerTLS
+	MaxBody     int64
+	TLSCert     string
+	TLSKey      string
+	TLSCA       string
+	TLSServerCA string // CA file with which the replicas verify each other's TLSCert; may be empty
+	PeerTLS     cluster.PeerTLS
 	// ReplicaClient returns a new client for the REST ports of other replicas. If it is nil, partitions are detected
 	// over the peer port only.
 	ReplicaClient func() (*http.Client, error) `json:"-"`

@@ -240,7 +240,7 @@ func (p *process) addController() error {
 	p.closers = append(p.closers, func() { workers.Close() })
 	rest, err := httpapi.New(httpapi.Options{
 		Addr:    net.JoinHostPort(p.Host, strconv.Itoa(p.Port)),
-		TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, TLSServerCA: p.JoinCA,
+		TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, TLSServerCA: p.TLSServerCA,
 		PageNames: p.Access.PageNames, Node: p.node, State: p.state, Executor: exec, Ingest: workers,
 		Finder: p.prompts, Query: p.query, Metrics: p.metrics, Forget: workers.Forget,
 		Access: p.access, Pace: p.rateLimiter, Planes: &p.planes, Profiler: newProfiler(),
@@ -327,7 +327,7 @@ func (p *process) newCoordinatorPlane() (err error) {
 // addCoordinator adds the parts of the coordinator plane, which serves LMCache's MP servers.
 func (p *process) addCoordinator() error {
 	parts, err := p.coordinator.Assemble(api.Options{
-		TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, TLSServerCA: p.JoinCA,
+		TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, TLSServerCA: p.TLSServerCA,
 		PageNames: p.Access.PageNames, Access: p.access, Pace: p.rateLimiter, Planes: &p.planes,
 		Query: p.query, Engines: p.engines, PodMap: p.podMap, Routing: p.routeMonitor.Report,
 		Metrics: p.metrics, MaxBody: p.MaxBody, MaxConns: p.maxConns(), Version: p.Version, Profiler: newProfiler(),

@@ -31,6 +31,7 @@ func runReplica(ctx context.Context, c replicaConfig, stderr io.Writer) error {
 func (c *replicaConfig) prepare() error {
 	c.DataDir = cmp.Or(c.DataDir, settings.DefaultDataDir)
 	c.Access.PageNames = settings.Config(*c).PageNames()
+	c.TLSServerCA = c.JoinCA
 	c.ReplicaClient = c.replicaHTTPClient
 	build := currentBuild()
 	c.Version, c.Commit = build.version, build.commit

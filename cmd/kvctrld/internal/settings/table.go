@@ -22,6 +22,7 @@ type Config struct {
 	app.Config
 
 	TokenFile string // file with the API token that this replica sends to other replicas; may be empty
+	JoinCA    string // CA file for the REST certificates of other replicas; may be empty
 	LogLevel  string
 	LogFormat string
 	Warnings  []string // problems that do not prevent the start, such as a setting that has no effect
