@@ -28,7 +28,6 @@ ROUTED = 1
 FIRST_SERVER_PROMPTS = range(10, 13)
 SECOND_SERVER_PROMPTS = range(20, 23)
 SECURE_PROMPTS = range(30, 38)
-OLD_FILE = f"old-model@0x01000100@0@{'0' * 64}.data"
 OPERATOR_SETTINGS = ["spec.coordinator.l2EventReporting", "spec.extraArgs", "--http-host", "--instance-id", "--p2p-advertise-url"]
 
 
@@ -190,7 +189,7 @@ def _(stand: KubernetesStand) -> Any:
     disks = os.path.join(stand.work_dir, "disks")
     for node in NODES:
         os.makedirs(os.path.join(disks, node))
-        with open(os.path.join(disks, node, OLD_FILE), "w") as file:
+        with open(os.path.join(disks, node, f"{node}@0x01000100@0@{0:064x}.data"), "w") as file:
             file.write("data")
     with open(os.path.join(stand.root, RECIPE, "engine-patch-agent.yaml")) as file:
         patch = file.read().replace("#disk ", "").replace('/var/cache/lmcache"', f'{disks}/$(KVCTRL_INSTANCE_ID)"').replace("/var/cache/lmcache", disks)

@@ -58,6 +58,7 @@ func (s *Server) instanceRoutes() []replica.Route {
 			Errors:  []int{404, 503},
 			Summary: "Send an MP server's heartbeat",
 		},
+		s.agentReportRoute(),
 		{
 			Method:  "DELETE",
 			Path:    pathInstance,

@@ -48,6 +48,7 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	s.addOrphanedStorage(problems)
 	s.addMissedHeartbeats(sample, problems)
 	s.addCountedFailures(status.HitRate, problems)
+	s.addAgentProblems(sample.Servers, problems)
 	s.describeRouting(sample, status, problems)
 	s.addTenantsOverQuota(problems)
 	s.addUnmatchedPins(problems)

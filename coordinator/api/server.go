@@ -35,6 +35,7 @@ type Server struct {
 	lookupCounters    map[string]*lookupCounter // keyed by lookupTypePrefix and lookupTypeBlend
 	hitCounters       hitCounters
 	eventCommits      *histogram.Histogram // seconds from receiving cache events to their commit
+	agents            agentReports
 	arrivals          arrivalTracker
 	prefetches        *prefetchTracker
 }

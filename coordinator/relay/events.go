@@ -36,6 +36,7 @@ func (r *Relay) handleEvents(w http.ResponseWriter, req *http.Request) {
 
 // rejectEvents logs that a request's events could not be spooled, and responds with 503.
 func (r *Relay) rejectEvents(w http.ResponseWriter, err error) {
+	r.counters.rejectedAt.Store(new(time.Now()))
 	r.Logger.Error("cannot buffer cache events on disk; the events are lost unless the sender retries", "error", err)
 	writeUnavailable(w, errorResponse{Detail: err.Error(), Code: "busy"})
 }

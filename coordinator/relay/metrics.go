@@ -19,6 +19,8 @@ type counters struct {
 	rejectedFull      atomic.Uint64 // rejected by the relay because the spool was full
 	rejectedDiskError atomic.Uint64 // rejected by the relay because of a write error
 	failedAttempts    atomic.Uint64 // delivery attempts that failed and were retried
+
+	rejectedAt atomic.Pointer[time.Time] // when the relay last rejected a request
 }
 
 // metricsHandler returns the handler of /relay/metrics.

@@ -72,7 +72,7 @@ const (
 // validate checks the options and returns the parsed replica URLs. The error lists every problem.
 func (o Options) validate() (replicas []*url.URL, err error) {
 	var errs []error
-	if _, _, err := net.SplitHostPort(o.Addr); err != nil {
+	if !listenerr.IsAddress(o.Addr) {
 		errs = append(errs, fmt.Errorf("address %q: want host:port", o.Addr))
 	}
 	for _, text := range o.Replicas {
@@ -127,34 +127,45 @@ func New(o Options) (*Relay, error) {
 // Open locks and loads the data directory, and starts listening. Connections are queued until Serve is called.
 // After an error, nothing is left open.
 func (r *Relay) Open() (err error) {
+	listener, listenErr := net.Listen("tcp", r.Options.Addr)
+	if listenErr != nil {
+		listenErr = listenerr.Explain(listenErr, "stop the process that uses the port, or choose another one")
+		// Create no files. If there are some, their lock may give a better error, which names the other process.
+		if _, err := os.Stat(r.DataDir); err != nil {
+			return listenErr
+		}
+	}
+	defer func() {
+		if err != nil && listener != nil {
+			_ = listener.Close()
+		}
+	}()
 	if err := os.MkdirAll(r.DataDir, 0o700); err != nil {
 		return err
 	}
 	if r.lock, err = dirlock.Acquire(r.DataDir); err != nil {
 		return err
 	}
-	defer func() {
-		if err != nil {
-			err = errors.Join(err, r.lock.Release())
-		}
-	}()
+	if listenErr != nil {
+		return errors.Join(listenErr, r.lock.Release())
+	}
 	if r.spool, err = openSpool(r.DataDir, r.MaxBytes); err != nil {
-		return fmt.Errorf("events in %s: %w", r.DataDir, err)
+		return errors.Join(fmt.Errorf("events in %s: %w", r.DataDir, err), r.lock.Release())
 	}
-	if r.listener, err = net.Listen("tcp", r.Options.Addr); err != nil {
-		return listenerr.Explain(err, "stop the process that uses the port, or choose another one")
-	}
+	r.listener = listener
 	return nil
 }
 
-// Backlog returns the number of event requests that await delivery, and the age of the oldest. Open must have
-// succeeded.
-func (r *Relay) Backlog() (requests int, age time.Duration) {
-	requests, _, since := r.spool.backlog()
-	if requests == 0 {
-		return 0, 0
+// Backlog returns the age of the oldest event that awaits delivery, and when the relay last failed to queue events.
+// Each is zero if there is none. Open must have succeeded.
+func (r *Relay) Backlog() (age time.Duration, rejectedAt time.Time) {
+	if _, _, since := r.spool.backlog(); !since.IsZero() {
+		age = max(time.Since(since), 0)
 	}
-	return requests, max(time.Since(since), 0)
+	if at := r.counters.rejectedAt.Load(); at != nil {
+		rejectedAt = *at
+	}
+	return age, rejectedAt
 }
 
 // Addr returns the address that the relay listens on.

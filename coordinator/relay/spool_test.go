@@ -4,12 +4,15 @@ import (
 	"crypto/rand"
 	"errors"
 	"io"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
 	"testing/iotest"
+	"testing/synctest"
+	"time"
 )
 
 func mustOpen(t *testing.T, dir string, maxBytes int64) *spool {
@@ -191,4 +194,23 @@ func TestSpool_LeavesTheDiskReserve(t *testing.T) {
 	}
 	s.diskReserve = 1
 	mustAppend(t, s, "2")
+}
+
+func TestRelay_BacklogShowsLateAndRejectedEvents(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newTestRelay(t, &fakeReplicas{hosts: map[string]replicaFunc{"a": hangs}}, Options{})
+		post := func() {
+			r.handleEvents(httptest.NewRecorder(), httptest.NewRequest("POST", "/events", strings.NewReader("{}")))
+		}
+		post()
+		time.Sleep(time.Minute)
+		if age, rejectedAt := r.Backlog(); age != time.Minute || !rejectedAt.IsZero() {
+			t.Errorf("got the age %s and a rejection at %s, want a minute and none", age, rejectedAt)
+		}
+		r.spool.maxBytes = 1
+		post()
+		if _, rejectedAt := r.Backlog(); !rejectedAt.Equal(time.Now()) {
+			t.Errorf("got a rejection at %s, want one now", rejectedAt)
+		}
+	})
 }

@@ -81,7 +81,7 @@ func New(o Options) (*Agent, error) {
 	if o.ScanEvery < time.Second {
 		err = errors.Join(err, fmt.Errorf("scan interval of %s: want at least 1s", o.ScanEvery))
 	}
-	if _, _, splitErr := net.SplitHostPort(o.MetricsAddr); splitErr != nil && o.MetricsAddr != "" {
+	if o.MetricsAddr != "" && !listenerr.IsAddress(o.MetricsAddr) {
 		err = errors.Join(err, fmt.Errorf("metrics address %q: want host:port", o.MetricsAddr))
 	}
 	if err != nil {

@@ -45,7 +45,9 @@ func (a *Agent) watchDisk(ctx context.Context, d *disk) {
 	sidecar, target := a.newSidecar(ctx, d)
 	startupEnds := time.Now().Add(startupWindow)
 	for retries := 0; ctx.Err() == nil; {
-		d.watchdog.begin()
+		d.watchdog.begin(func() {
+			a.logger.Warn("the scan of the MP server's disk hangs", "server", d.server.ID, "directory", d.basePath)
+		})
 		result, err := runScan(ctx, sidecar)
 		d.watchdog.end()
 		if ctx.Err() != nil {
@@ -61,19 +63,19 @@ func (a *Agent) watchDisk(ctx context.Context, d *disk) {
 		} else {
 			retries = 0
 		}
-		// The cluster learns of a new process from its first event, which can arrive after the scan. A scan for the
-		// previous process does not count.
-		next := time.Now().Add(delay)
-		for pause := time.Second; ; pause *= 2 {
-			if time.Now().After(startupEnds) || pause >= time.Until(next) {
-				sidecar.Wait(ctx, time.Until(next))
-				break
-			}
-			if isNeeded := sidecar.Wait(ctx, pause); isNeeded || target.isOutdated() {
-				break
-			}
+		awaitNextScan(ctx, sidecar, target, time.Now().Add(delay), startupEnds)
+	}
+}
+
+// awaitNextScan returns at the time of the next scan, or earlier if one is needed. The cluster learns of a new process
+// from its first event, which can arrive after the scan and invalidate it, so that is checked until startupEnds.
+func awaitNextScan(ctx context.Context, sidecar *diskscan.Sidecar, target *targetTracker, next, startupEnds time.Time) {
+	for pause := time.Second; time.Now().Before(startupEnds) && pause < time.Until(next); pause *= 2 {
+		if isNeeded := sidecar.Wait(ctx, pause); isNeeded || target.isOutdated() {
+			return
 		}
 	}
+	sidecar.Wait(ctx, time.Until(next))
 }
 
 // claim waits until the previous goroutine for the same disk has ended, so that a hanging mount blocks only one thread
@@ -129,7 +131,8 @@ func (a *Agent) newSidecar(ctx context.Context, d *disk) (*diskscan.Sidecar, *ta
 		Scan: diskscan.Scan{
 			Cluster: target, Instance: d.server.ID,
 			Locate: func(target diskscan.Target) diskscan.Location { return diskscan.Locate(path, target) },
-			Now:    time.Now, Sleep: func(delay time.Duration) { backoff.Sleep(ctx, backoff.Jitter(delay)) },
+			Now:    time.Now,
+			Sleep:  func(delay time.Duration) { backoff.Sleep(ctx, max(backoff.Jitter(delay), time.Millisecond)) },
 		},
 		Open: func() (_ diskscan.Directory, err error) {
 			if path, err = diskscan.ResolveBasePath(d.basePath, d.server.IP, d.server.HTTPPort); err != nil {
@@ -158,12 +161,15 @@ func (a *Agent) recordScan(d *disk, result diskscan.Result, err error) {
 		if !errors.Is(err, errNotRegistered) {
 			a.failedScans.Add(1)
 		}
+		if errors.Is(err, diskscan.ErrWrongDirectory) {
+			err = fmt.Errorf("%s: %w", d.basePath, err)
+		}
 		a.recordFailure(&d.failure, err, "cannot scan the MP server's disk", fields...)
 		return
 	}
 	a.completedScans.Add(1)
 	a.mu.Lock()
-	isNews := d.scannedAt.IsZero() || d.failure.logged || result.Added+result.Removed > 0
+	isNews := d.scannedAt.IsZero() || d.failure.isLasting || result.Added+result.Removed > 0
 	d.failure, d.scannedAt, d.files = failure{}, time.Now(), result.Files
 	a.mu.Unlock()
 

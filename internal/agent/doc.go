@@ -10,5 +10,5 @@
 //
 // Callers: cmd/kvctrld.
 //
-// Goroutines: Serve owns the relay, the metrics server, one goroutine for each MP server and one for each disk.
+// Goroutines: Serve owns the relay, the metrics server, two goroutines for each MP server and one for each disk.
 package agent

@@ -11,13 +11,11 @@ const gracePeriod = time.Minute
 
 // failure is an error that persists across attempts. The zero value means that the latest attempt has succeeded.
 type failure struct {
-	err    error
-	since  time.Time
-	logged bool
+	err   error
+	since time.Time
+	// isLasting is true once an attempt has failed after the grace period.
+	isLasting bool
 }
-
-// isLasting reports whether an attempt has failed after the grace period.
-func (f failure) isLasting() bool { return f.logged }
 
 // recordFailure adds a failed attempt to f, and logs a warning the first time that the failure outlasts the grace
 // period. The cluster itself reports a server that is not registered.
@@ -29,8 +27,8 @@ func (a *Agent) recordFailure(f *failure, err error, message string, fields ...a
 		*f = failure{}
 	case f.err == nil:
 		f.err, f.since = err, time.Now()
-	case !f.logged && time.Since(f.since) >= gracePeriod:
-		f.logged, log = true, a.logger.Warn
+	case !f.isLasting && time.Since(f.since) >= gracePeriod:
+		f.isLasting, log = true, a.logger.Warn
 		fallthrough
 	default:
 		f.err = err
@@ -40,39 +38,42 @@ func (a *Agent) recordFailure(f *failure, err error, message string, fields ...a
 }
 
 // watchdog detects a scan that is blocked in the file system. A scan that makes progress polls the cluster every few
-// seconds, so the watchdog measures the time since its last request.
+// seconds, so the watchdog measures the time since its last request. Only isBlocked is safe for concurrent use.
 type watchdog struct {
-	scanning atomic.Bool
-	// busySince is nil during a request: a slow cluster says nothing about the disk.
-	busySince atomic.Pointer[time.Time]
+	timer     *time.Timer // nil between scans
+	isBlocked atomic.Bool
 }
 
-func (w *watchdog) begin() {
-	w.resume()
-	w.scanning.Store(true)
+// begin starts watching a scan. onBlocked is called whenever it has made no progress for the grace period.
+func (w *watchdog) begin(onBlocked func()) {
+	w.timer = time.AfterFunc(gracePeriod, func() {
+		w.isBlocked.Store(true)
+		onBlocked()
+	})
 }
 
-func (w *watchdog) end() { w.scanning.Store(false) }
+func (w *watchdog) end() {
+	w.pause()
+	w.timer = nil
+}
 
+// pause stops the watchdog during a request, because a slow cluster says nothing about the disk.
 func (w *watchdog) pause() (resume func()) {
-	w.busySince.Store(nil)
-	return w.resume
+	if w.timer == nil {
+		return func() {}
+	}
+	w.timer.Stop()
+	w.isBlocked.Store(false)
+	return func() { w.timer.Reset(gracePeriod) }
 }
 
-func (w *watchdog) resume() { w.busySince.Store(new(time.Now())) }
-
-// blockedFor returns how long the scan has made no progress, or 0 if none is running.
-func (w *watchdog) blockedFor() time.Duration {
-	if !w.scanning.Load() {
-		return 0
+// troubleLocked says why the disk's scans have failed or hung for longer than the grace period, or returns "".
+func (d *disk) troubleLocked() string {
+	switch {
+	case d.watchdog.isBlocked.Load():
+		return d.basePath + " does not respond"
+	case d.failure.isLasting:
+		return d.failure.err.Error()
 	}
-	if since := w.busySince.Load(); since != nil {
-		return time.Since(*since)
-	}
-	return 0
-}
-
-// isFailingLocked reports whether the disk's scans have failed or hung for longer than the grace period.
-func (d *disk) isFailingLocked() bool {
-	return d.failure.isLasting() || d.watchdog.blockedFor() >= gracePeriod
+	return ""
 }

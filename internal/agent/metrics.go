@@ -29,7 +29,7 @@ func (a *Agent) takeSample() sample {
 			s.oldestScan = d.scannedAt
 		}
 		s.files += d.files
-		if d.isFailingLocked() {
+		if d.troubleLocked() != "" {
 			s.failing++
 		}
 	}

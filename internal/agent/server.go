@@ -106,6 +106,7 @@ func (a *Agent) addLocked(r registration, credentials http.Header) {
 	}
 	a.servers[r.ID] = s
 	a.scans.Go(func() { a.watchServer(ctx, s, r) })
+	a.scans.Go(func() { a.sendReports(ctx, s) })
 }
 
 func (a *Agent) removeLocked(s *server) {

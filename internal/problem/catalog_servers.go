@@ -125,6 +125,25 @@ var (
 		Remedy: "check the server's log, that its storage and peers are readable, and that all servers of a shared " +
 			"store use the same serde and key",
 	})
+	AgentBacklog = ServerHealth.define(Type{
+		Code: "agent_backlog", Severity: Urgent, NormalTime: restartTime,
+		Cause: "Cache events have waited at the server's [agent](agent.md#monitoring) for more than 30 s. Lookups " +
+			"are out of date, and drains and purges cannot be verified",
+		Remedy: "see the agent's log for the replicas' error, and check the network and the replicas' load",
+	})
+	AgentRejectsEvents = ServerHealth.define(Type{
+		Code: "agent_rejects_events", Severity: Urgent,
+		Cause: "In the last minute, the agent has dropped cache events, because its queue or its disk was full",
+		Remedy: "see the agent's log; free space in its data directory, or fix what keeps it from delivering " +
+			"its queue",
+	})
+	ScanFails = ServerHealth.define(Type{
+		Code: "scan_fails", Severity: Urgent,
+		Cause: "The agent's scans of the server's disk have failed or hung for a minute. Limits miss the files " +
+			"that are not indexed, and purges cannot be verified",
+		Remedy: "check that the disk responds, and that the agent can list it at the same path as the server " +
+			"(Kubernetes: mount the volume in the agent's container); the agent retries within five minutes",
+	})
 	Incomplete = ServerHealth.define(Type{
 		Code: "incomplete", Severity: Notice,
 		Cause: "The index of a server may lack chunks, because [events were lost](../mp-servers.md#lost-events) " +

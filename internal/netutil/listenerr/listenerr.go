@@ -8,6 +8,15 @@ import (
 	"syscall"
 )
 
+// IsAddress reports whether addr has the form host:port with a valid port.
+func IsAddress(addr string) bool {
+	_, port, err := net.SplitHostPort(addr)
+	if err == nil {
+		_, err = net.LookupPort("tcp", port)
+	}
+	return err == nil
+}
+
 // Explain adds a remedy to an error of net.Listen. taken is the remedy for a port that is in use.
 func Explain(err error, taken string) error {
 	switch {

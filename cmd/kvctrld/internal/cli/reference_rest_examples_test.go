@@ -151,7 +151,8 @@ var routesWithoutExample = []string{
 	// MP servers call these.
 	"POST /instances", "DELETE /instances/{instance_id}", "PUT /instances/{instance_id}/heartbeat", "POST /events",
 	"PUT /config/chunk-size",
-	// kvctrld scan calls these.
+	// The agent and kvctrld scan call these.
+	"PUT /instances/{instance_id}/agent",
 	"GET /cache/purge-scans", "POST /cache/purge-scans", "GET /storage/scan", "POST /storage/scan",
 	// These exist for compatibility with LMCache's debugging tools.
 	"GET /env", "GET /threads", "POST /metrics/reset", "GET /periodic-threads", "GET /periodic-threads-health",
