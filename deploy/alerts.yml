@@ -318,7 +318,7 @@ groups:
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheEventsLost"
           summary: "{{ $value }} cache events or event batches from MP servers were lost in the last 30 minutes"
-          description: "No replica accepted the events in time, and MP servers do not resend them. The healing section of GET /status on port 9300 lists the incomplete indexes. To prevent such losses, run kvctrld relay next to each MP server."
+          description: "No replica accepted the events in time, and MP servers do not resend them. The healing section of GET /status on port 9300 lists the incomplete indexes. To prevent such losses, run kvctrld agent next to each MP server."
       - alert: KvctrlCacheIncomplete
         # An L1 gap closes as the cache turns over, and storage that cannot be listed cannot be repaired. An operator
         # can do nothing about either, so both are excluded.

@@ -65,7 +65,7 @@ const (
 var repairAdvice = map[string]string{
 	repairTurnover: "no action needed: the index is repaired automatically as the server's L1 turns over, and " +
 		"lookups may be inaccurate only for the affected chunks until then. To prevent event loss, run " +
-		"kvctrld relay next to each server",
+		"kvctrld agent next to each server",
 	repairRestart: "no action needed: automatic repair starts when all replicas run this release and the cluster " +
 		"has reached format level 4",
 	repairListing: "no action needed: the next L2 reconciliation will repair the index, if LMCache can list this " +

@@ -150,7 +150,7 @@ func (m *move) assess(c *confirmation) {
 	case !valid:
 		end(m.startOver)
 	case delayed || reported && !m.targetIsCurrent():
-		m.waitingFor = "the events of " + Quote(m.target.ID) + " arrive late or not at all; check its relay or Kafka"
+		m.waitingFor = "the events of " + Quote(m.target.ID) + " arrive late or not at all; check its agent or Kafka"
 		if observed < eventReportTimeout {
 			again()
 		} else {

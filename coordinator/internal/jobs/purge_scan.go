@@ -113,7 +113,7 @@ func (p *purger) collectScans(scans []*inspection, firstContact time.Duration, a
 			i.keys, i.bytes, i.leftovers, i.leftover = result.Files, result.Bytes, result.Leftovers, result.Leftover
 			complete = complete && (i.done || acceptErrors)
 		case known:
-			i.err = "the sidecar has not finished its scan"
+			i.err = "the agent has not finished its scan"
 			complete = complete && p.Since(contact.at) >= purgePatience
 		default:
 			complete = complete && p.Since(p.firstSearchAt) >= firstContact

@@ -75,7 +75,7 @@ var explanations = map[string]struct{ detail, advice string }{
 	IndexIncomplete: {"may hold chunks whose reports were lost",
 		"wait until the index is repaired, or restart the MP server (for L1) or run kvctrld scan (for a disk)"},
 	ReportsDelayed: {"has a backlog of reports, which may name more chunks",
-		"wait until its relay or Kafka has caught up, and purge again"},
+		"wait until its agent or Kafka has caught up, and purge again"},
 	ReplicaUnreachable: {"has not confirmed that it has erased the token IDs",
 		"start the replica, which then erases them by itself, or remove it and destroy its data directory"},
 	ErasureFailed: {"cannot erase the token IDs", "check the replica's log and its free disk space"},
