@@ -140,12 +140,16 @@ groups:
           summary: "Replica {{ $labels.instance }} is using {{ $value | humanizePercentage }} of its memory limit"
           description: "At the limit, the kernel kills the replica. All replicas hold the same index, so they reach it at about the same time."
       - alert: KvctrlCertificateExpires
-        expr: kvctrl_certificate_end_seconds > 0 and kvctrl_certificate_end_seconds - time() < 7 * 86400
+        # The replica chooses the threshold from the certificate's lifetime. The second part is for those before 0.7.0.
+        expr: >-
+          kvctrl_problems{code=~"certificate_expires|certificate_expired"} > 0
+          or (kvctrl_certificate_end_seconds > 0 and kvctrl_certificate_end_seconds - time() < 7 * 86400
+          unless on (kvctrl_cluster, instance) kvctrl_problems)
         labels: {severity: page}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCertificateExpires"
-          summary: "The TLS certificate of the {{ $labels.port }} port on {{ $labels.instance }} expires within a week"
-          description: "Clients and other replicas will reject an expired certificate. Replace the files. The replica reloads them without a restart, and logs an error if they are invalid."
+          summary: "A TLS certificate or CA of {{ $labels.instance }} expires soon, or has expired"
+          description: "Clients and other replicas will reject an expired certificate. kvctrld status says which one it is. The replica reloads its files without a restart, and logs a warning if they are invalid."
 
   - name: kvctrl-disk
     rules:
