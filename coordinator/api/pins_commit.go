@@ -23,7 +23,7 @@ import (
 // retries if the entry was computed from stale state. While the fleet has no chunk size, the entry includes the token
 // IDs, so that the prompt can be hashed again later.
 func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *pinSpec) (pinResponse, error) {
-	request := directory.PinRequest{
+	c := pinCommit{Server: s, w: w, r: r, spec: spec, request: directory.PinRequest{
 		Request:    requestNumber("pin "+spec.id, spec.requestKey, &spec.prompt),
 		ID:         spec.id,
 		SingleUse:  spec.singleUse,
@@ -32,88 +32,134 @@ func (s *Server) commitPinObject(w http.ResponseWriter, r *http.Request, spec *p
 		Until:      spec.lease.Until,
 		Renew:      spec.lease.Renew,
 		LeaseShare: s.opts.LeaseShare,
+	}}
+	if err := s.retryWhileStale(r, c.attempt); err != nil {
+		return pinResponse{}, err
 	}
-	retryAdvice := adviceRetry
-	if spec.id == "" && spec.lease.Until == 0 {
-		retryAdvice = adviceCheckPins
+	if err := s.pinError(spec, c.result); err != nil {
+		return pinResponse{}, err
 	}
-	var result directory.PinResult
-	var duplicate *directory.PinResult // the result of a duplicate, while its lease is being extended
-	var numChunks, numStored int
-	err := s.retryWhileStale(r, func(caughtUp bool) (directory.PinStatus, error) {
-		request.Revision = s.opts.Directory.PinRevision()
-		request.Level5 = s.hasLevel5Pins() || spec.scope.World == directory.AnyWorld
-		request.Replace = spec.replace
-		hasChunkSize := s.opts.Directory.ChunkSize() != 0
-		bufs := lookupBuffers{request: spec.prompt}
-		if _, err := s.hashPrompt(&bufs); err != nil {
-			return 0, err
-		}
-		numChunks = len(spec.prompt.Tokens) / bufs.search.Size
-		if numChunks == 0 {
-			result.Status = s.emptyPinStatus(&request, caughtUp)
-			return result.Status, nil
-		}
-		s.prompts.Learn(spec.scope.Space, spec.prompt.Tokens, &bufs.search)
-		numStored = s.storedChunks(bufs.search.Prompt(spec.scope.Space, spec.scope.World))
-		request.Replace = spec.replace || request.Level5 && s.followsResolution(spec, bufs.search.Hashes)
-		request.ChunkSize = int64(bufs.search.Size)
-		request.Width = bufs.search.Width
-		request.Algorithm = ""
-		request.TokenBytes = 0
-		request.Skipped = 0
-		if request.Level5 && spec.id != "" && hasChunkSize {
-			request.Skipped = s.opts.Directory.SkippablePinChunks(spec.id, request.Scope, bufs.search.Hashes,
-				request.Width)
-		}
-		payload := bufs.search.Hashes[int(request.Skipped)*request.Width:]
-		if !hasChunkSize {
-			payload = directory.AppendPinTokens(payload, spec.prompt.Tokens)
-			request.Algorithm = s.opts.HashAlgorithm
-			request.TokenBytes = int64(bytesPerTokenID * len(spec.prompt.Tokens))
-		}
-		var err error
-		if request.Payload, err = s.uploadPayload(w, r, payload); err != nil {
-			return 0, err
-		}
-		result, err = proposeOperatorWrite(s, w, r, fmt.Sprintf("a pin of %d chunks", numChunks), retryAdvice,
-			coordinator.EncodePin(request), coordinator.DecodePinResult)
-		if err == nil && duplicate != nil && result.Status == directory.PinConflict {
-			result = *duplicate // a later request has moved the pin
-		} else if err == nil && spec.requestKey != "" && result.Status == directory.PinOK {
-			if result.ID == "" {
-				result.Status = directory.PinReleased
-			} else if result.Until != 0 && (spec.lease.Until == 0 || result.Until < spec.lease.Until) {
-				// The entry was a duplicate, but a repeated request still has to extend the existing lease.
-				// As a single-use request, it cannot move the pin back to an earlier turn.
-				request.Request = rand.Uint64()
-				if request.Level5 {
-					request.SingleUse = true
-					duplicate = new(result)
-				}
-				return directory.PinStale, nil
-			}
-		}
-		return result.Status, err
-	})
-	if err == nil {
-		err = s.pinError(spec, result)
+	return c.response(), nil
+}
+
+// pinCommit is the state that the attempts to commit one pin object share.
+type pinCommit struct {
+	*Server
+	w    http.ResponseWriter
+	r    *http.Request
+	spec *pinSpec
+
+	// request has the fields of the entry that do not depend on the replicated state.
+	request directory.PinRequest
+	// duplicate is the result of an earlier request with the same idempotency key, while its lease is being extended.
+	duplicate *directory.PinResult
+
+	// The outcome of the latest attempt.
+	result               directory.PinResult
+	numChunks, numStored int
+}
+
+// attempt computes the entry from this replica's state, and commits it.
+func (c *pinCommit) attempt(caughtUp bool) (directory.PinStatus, error) {
+	spec, request := c.spec, c.request
+	request.Revision = c.opts.Directory.PinRevision()
+	request.Level5 = c.hasLevel5Pins() || spec.scope.World == directory.AnyWorld
+	request.Replace = spec.replace
+	hasChunkSize := c.opts.Directory.ChunkSize() != 0
+
+	bufs := lookupBuffers{request: spec.prompt}
+	if _, err := c.hashPrompt(&bufs); err != nil {
+		return 0, err
 	}
+	search := &bufs.search
+	c.numChunks = len(spec.prompt.Tokens) / search.Size
+	if c.numChunks == 0 {
+		c.result.Status = c.emptyPinStatus(&request, caughtUp)
+		return c.result.Status, nil
+	}
+	c.prompts.Learn(spec.scope.Space, spec.prompt.Tokens, search)
+	c.numStored = c.storedChunks(search.Prompt(spec.scope.Space, spec.scope.World))
+
+	request.ChunkSize, request.Width = int64(search.Size), search.Width
+	if request.Level5 && !request.Replace {
+		request.Replace = c.followsResolution(spec, search.Hashes)
+	}
+	if err := c.attachPayload(&request, search.Hashes, hasChunkSize); err != nil {
+		return 0, err
+	}
+	var err error
+	c.result, err = proposeOperatorWrite(c.Server, c.w, c.r, fmt.Sprintf("a pin of %d chunks", c.numChunks),
+		c.retryAdvice(), coordinator.EncodePin(request), coordinator.DecodePinResult)
+	if err != nil {
+		return 0, err
+	}
+	return c.resolveDuplicate(request.Level5), nil
+}
+
+// attachPayload adds the chunk hashes to a request, and uploads those that do not fit into its entry.
+func (c *pinCommit) attachPayload(request *directory.PinRequest, hashes []byte, hasChunkSize bool) (err error) {
+	payload := hashes
+	switch {
+	case !hasChunkSize: // The prompt may have to be hashed again.
+		payload = directory.AppendPinTokens(hashes, c.spec.prompt.Tokens)
+		request.Algorithm = c.opts.HashAlgorithm
+		request.TokenBytes = int64(bytesPerTokenID * len(c.spec.prompt.Tokens))
+	case request.Level5 && request.ID != "": // The pin may have the first chunks already.
+		request.Skipped = c.opts.Directory.SkippablePinChunks(request.ID, request.Scope, hashes, request.Width)
+		payload = hashes[int(request.Skipped)*request.Width:]
+	}
+	request.Payload, err = c.uploadPayload(c.w, c.r, payload)
+	return err
+}
+
+// isCounted reports whether the request adds to the count of an anonymous pin, so that a repetition is not harmless.
+func (c *pinCommit) isCounted() bool { return c.spec.id == "" && c.spec.lease.Until == 0 }
+
+func (c *pinCommit) retryAdvice() string {
+	if c.isCounted() {
+		return adviceCheckPins
+	}
+	return adviceRetry
+}
+
+// resolveDuplicate returns the status of a committed entry. The log ignores an entry whose idempotency key it has seen
+// before, and returns the pin as it is now. If that pin expires too early, the status is PinStale, and the next attempt
+// extends it.
+func (c *pinCommit) resolveDuplicate(level5 bool) directory.PinStatus {
+	switch {
+	case c.duplicate != nil && c.result.Status == directory.PinConflict:
+		c.result = *c.duplicate // A later request has moved the pin.
+	case c.spec.requestKey == "" || c.result.Status != directory.PinOK:
+		// The entry was not a duplicate.
+	case c.result.ID == "":
+		c.result.Status = directory.PinReleased
+	case expiresBefore(c.result.Until, c.spec.lease.Until):
+		c.request.Request = rand.Uint64()
+		if level5 { // A single-use request cannot move the pin back to an earlier turn.
+			c.request.SingleUse, c.duplicate = true, new(c.result)
+		}
+		return directory.PinStale
+	}
+	return c.result.Status
+}
+
+// expiresBefore reports whether expiry time a precedes b. The time 0 means never.
+func expiresBefore(a, b int64) bool { return a != 0 && (b == 0 || a < b) }
+
+// response returns the response after a successful attempt.
+func (c *pinCommit) response() pinResponse {
 	response := pinResponse{
-		Chunks: numChunks, Keys: s.numPinnedKeys(spec.scope, numChunks), Status: "pinned", Stored: &numStored,
+		Chunks: c.numChunks, Keys: c.numPinnedKeys(c.spec.scope, c.numChunks), Status: "pinned", Stored: &c.numStored,
 	}
-	if err != nil || numChunks == 0 {
-		return response, err
+	if c.numChunks == 0 || c.isCounted() {
+		return response
 	}
-	if result.ID == "" { // the entry was applied twice, and the pin ended in between
-		result.ID = spec.id
-		result.Until = spec.lease.Until
+	id, until := c.result.ID, c.result.Until
+	if id == "" { // The entry was applied twice, and the pin ended in between.
+		id, until = c.spec.id, c.spec.lease.Until
 	}
-	if spec.id != "" || spec.lease.Until != 0 {
-		response.ID = result.ID
-		response.Expires = rest.Seconds(result.Until * 1e6)
-	}
-	return response, nil
+	response.ID, response.Expires = id, rest.Seconds(until*1e6)
+	return response
 }
 
 // emptyPinStatus returns the result of a pin request whose prompt is shorter than one chunk. Such a request has no log

@@ -1,8 +1,6 @@
 package directory
 
 import (
-	"maps"
-	"slices"
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -116,121 +114,6 @@ func (d *Directory) PinObjects(model, salt string, offset, limit int) (total int
 		}
 	}
 	return pager.total, page
-}
-
-// Pins returns a page of the pinned keys in the order in which they were first pinned, and their total number. An empty
-// model or salt matches any. A key's Count is the sum of its pins without a TTL, and its Lease is the latest to expire.
-// From format level 5 on, the keys that only leases protect come last, in the order of the leases. A pin of every
-// world size is listed with the sizes that are stored.
-func (d *Directory) Pins(model, salt string, offset, limit int) (total int, page []Pin) {
-	legacy, table := d.capturePins()
-	pager := pinPage{model: model, salt: salt, offset: offset, limit: limit}
-	listedAsLegacy := map[chunks.Name]bool{}
-	for pin := range legacy.each() {
-		if !pager.matches(pin.Space()) {
-			continue
-		}
-		if len(table.objects.slots) > 0 {
-			listedAsLegacy[pin.Name()] = true
-		}
-		if pager.countItem() {
-			page = append(page, *pin)
-		}
-	}
-	listed := map[*PinScope]map[string]bool{} // the chunks of the scopes that have indexed leases
-	sized := map[*PinScope][]PinScope{}       // the result of sizedScopes
-	users := map[PinScope]int{}               // sized scope -> number of scopes that it belongs to
-	for o := range table.objects.each() {
-		if table.isIndexedLease(o) && listed[o.Scope] == nil {
-			listed[o.Scope] = map[string]bool{}
-		}
-		if sized[o.Scope] == nil {
-			sized[o.Scope] = o.Scope.sizedScopes(d.Chunks())
-			for _, scope := range sized[o.Scope] {
-				users[scope]++
-			}
-		}
-	}
-	shared := slices.ContainsFunc(slices.Collect(maps.Keys(sized)), (*PinScope).anyWorld) // saves a lookup per chunk
-	type sizedChunk struct {
-		scope PinScope
-		hash  string
-	}
-	seen := map[sizedChunk]bool{} // only for the sized scopes with several users
-	listChunk := func(pinned *PinScope, hash []byte) {
-		for _, scope := range sized[pinned] {
-			if shared && users[scope] > 1 {
-				chunk := sizedChunk{scope, string(hash)}
-				if seen[chunk] {
-					continue
-				}
-				seen[chunk] = true
-			}
-			if len(listedAsLegacy) == 0 && pager.skipItems(scope.World) {
-				continue
-			}
-			for key := range scope.Keys(hash) {
-				if (len(listedAsLegacy) == 0 || !listedAsLegacy[key.Name()]) && pager.countItem() {
-					page = append(page, Pin{Key: key})
-				}
-			}
-		}
-	}
-	for chunk := range table.chunks.each() {
-		if !pager.matches(chunk.Scope.Space) {
-			continue
-		}
-		listChunk(chunk.Scope, []byte(chunk.Hash))
-		if hashes := listed[chunk.Scope]; hashes != nil {
-			hashes[chunk.Hash] = true
-		}
-	}
-	for o, first := range table.distinctLeaseChunks() {
-		if !pager.matches(o.Scope.Space) {
-			continue
-		}
-		hashes := listed[o.Scope]
-		for i := first; i < o.numChunks(); i++ {
-			if !hashes[string(o.hash(i))] {
-				listChunk(o.Scope, o.hash(i))
-			}
-		}
-	}
-	addObjectPins(page, &table.objects)
-	return pager.total, page
-}
-
-// addObjectPins adds the counts and leases of objects to the keys of a page.
-func addObjectPins(page []Pin, objects *orderedMap[pinKey, PinObject]) {
-	rows := map[PinScope]map[string][]*Pin{} // scope -> hash -> keys on the page
-	for i := range page {
-		pin := &page[i]
-		for _, world := range slices.AppendSeq([]int{AnyWorld}, worldsOf(pin.Rank)) {
-			scope := PinScope{Space: pin.Space(), World: world}
-			if rows[scope] == nil {
-				rows[scope] = map[string][]*Pin{}
-			}
-			rows[scope][string(pin.Hash)] = append(rows[scope][string(pin.Hash)], pin)
-		}
-	}
-	if len(rows) == 0 {
-		return
-	}
-	for o := range objects.each() {
-		byHash := rows[*o.Scope]
-		if byHash == nil {
-			continue
-		}
-		for i := range o.numChunks() {
-			for _, pin := range byHash[string(o.hash(i))] {
-				if o.Until == 0 {
-					pin.Count += o.count(i)
-				}
-				pin.Until = max(pin.Until, o.Until)
-				pin.Renew = max(pin.Renew, o.Renew)
-			}
-		}
-	}
 }
 
 // PinUsage returns the number of pinned keys and the size of the pin objects. A key counts once for each index that

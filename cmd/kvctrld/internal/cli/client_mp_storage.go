@@ -75,7 +75,7 @@ func printPools(w io.Writer, list poolList) {
 	for _, pool := range list.Pools {
 		if pool.Shared && len(pool.Instances) > 0 {
 			rowf(w, "%s is %s, used by %s", pool.Name, cmp.Or(strings.Join(pool.Locations, " or "), "a store"),
-				formatFirstNames(pool.Instances))
+				replica.List(pool.Instances))
 		}
 	}
 	var incomplete []string
@@ -85,7 +85,7 @@ func printPools(w io.Writer, list poolList) {
 		}
 	}
 	if len(incomplete) > 0 {
-		rowf(w, "incomplete index, so the limit covers only reported files: %s", formatFirstNames(incomplete))
+		rowf(w, "incomplete index, so the limit covers only reported files: %s", replica.List(incomplete))
 	}
 	if list.MaxIdleSeconds > 0 {
 		maxIdle := time.Duration(list.MaxIdleSeconds) * time.Second
@@ -97,15 +97,6 @@ func printPools(w io.Writer, list poolList) {
 			rowf(w, "  %s", problem.Advice)
 		}
 	}
-}
-
-// formatFirstNames joins the first few names, and counts the others.
-func formatFirstNames(names []string) string {
-	const shown = 3
-	if len(names) <= shown {
-		return strings.Join(names, ", ")
-	}
-	return fmt.Sprintf("%s and %d more", strings.Join(names[:shown], ", "), len(names)-shown)
 }
 
 // formatEvictions formats the evicted bytes by reason, such as "12 GiB (limit), 1.5 GiB (idle)".
