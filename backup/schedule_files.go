@@ -9,8 +9,6 @@ import (
 	"slices"
 	"strings"
 	"time"
-
-	"github.com/kvctrl/kvctrl/cluster"
 )
 
 // timestampLayout is the format of the UTC creation time in a backup's file name.
@@ -95,7 +93,7 @@ func (s *Schedule) isForeign(name string) bool {
 	if err != nil {
 		return !errors.Is(err, ErrFormat)
 	}
-	node, hasIdentity := s.Node.(interface{ Identity() cluster.Identity })
+	node, hasIdentity := s.Node.(identified)
 	return hasIdentity && header.ClusterID != "" &&
 		header.ClusterID != cmp.Or(node.Identity().ClusterID, s.owner.ClusterID)
 }

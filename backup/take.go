@@ -17,6 +17,13 @@ type Source interface {
 	Backup(ctx context.Context) (*cluster.Backup, error)
 }
 
+// identified is the optional interface of a Source that knows its cluster.
+type identified interface {
+	Identity() cluster.Identity
+}
+
+var _ identified = (*cluster.Node)(nil)
+
 // Stream is a backup in progress. Reading the stream yields the header and then the snapshot.
 type Stream struct {
 	io.Reader

@@ -92,6 +92,8 @@ type replaceable interface {
 	AbortReplace()
 }
 
+var _ replaceable = (*fsm.FSM)(nil)
+
 // ReplaceState replaces the state of the whole cluster with a snapshot that Backup has produced. It works on any
 // replica, and returns the log index at which all replicas switch to the new state. The members, the cluster ID and the
 // format level do not change.

@@ -54,9 +54,5 @@ func (n *Node) EraseHistory(ctx context.Context) error {
 
 // SendsSnapshot reports whether a backup or a follower depends on a snapshot that an erasure would make unreadable.
 func (n *Node) SendsSnapshot() bool {
-	if !n.started.Load() {
-		return false
-	}
-	files, ok := n.resources.snapshots.(interface{ TransferSize() int64 })
-	return ok && files.TransferSize() > 0
+	return n.started.Load() && n.resources.snapshots.TransferSize() > 0
 }

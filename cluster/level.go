@@ -23,11 +23,18 @@ func (n *Node) level() int {
 	return n.opts.Level()
 }
 
+// leveled is the optional interface of a state machine whose entries have format levels.
+type leveled interface {
+	Since(entry []byte) int
+}
+
+var _ leveled = (*fsm.FSM)(nil)
+
 // levelError returns ErrLevel if err is the rejection of an entry that needs a higher format level than level.
 // Otherwise it returns err. level must have been read before the attempt, because it can rise in the meantime. The
 // follower classifies the error because a leader of an older release does not.
 func (n *Node) levelError(entry []byte, level int, err error) error {
-	state, ok := n.opts.FSM.(interface{ Since(entry []byte) int })
+	state, ok := n.opts.FSM.(leveled)
 	if ok && errors.Is(err, ErrInvalid) && level < state.Since(entry) {
 		return fmt.Errorf("%w: %w", ErrLevel, err)
 	}

@@ -317,6 +317,8 @@ type simSnapshots struct {
 
 var _ disk.SnapshotStore = simSnapshots{}
 
+func (simSnapshots) TransferSize() int64 { return 0 }
+
 type simSnapshot struct {
 	meta raft.SnapshotMeta
 	data []byte

@@ -46,10 +46,7 @@ func (n *Node) snapshotDue() bool {
 	}
 	// A follower receives the complete snapshot, which is several times larger than the local one. If the log were
 	// truncated at the usual pace meanwhile, the follower would need another snapshot when it has finished.
-	size := list[0].Size
-	if files, ok := n.resources.snapshots.(interface{ TransferSize() int64 }); ok {
-		size = max(size, files.TransferSize())
-	}
+	size := max(list[0].Size, n.resources.snapshots.TransferSize())
 	return shouldSnapshot(n.opts, entries, bytes, size)
 }
 

@@ -13,8 +13,14 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
+	"github.com/kvctrl/kvctrl/internal/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
+)
+
+var (
+	_ clustertime.Source = (*Node)(nil)
+	_ statecheck.Checker = (*Node)(nil)
 )
 
 // New returns a replica that has not been started. Every method may already be called: methods that need the log or a

@@ -327,3 +327,5 @@ type memSnapshots struct{ *raft.InmemSnapshotStore }
 func newMemSnapshots() memSnapshots { return memSnapshots{raft.NewInmemSnapshotStore()} }
 
 func (memSnapshots) DeleteFunc(func(id string) bool) error { return nil }
+
+func (memSnapshots) TransferSize() int64 { return 0 }

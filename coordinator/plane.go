@@ -122,8 +122,9 @@ func encode(t fsm.Type, version int, e entry) []byte {
 type Plane struct{ Directory *directory.Directory }
 
 var (
-	_ fsm.Plane   = Plane{}
-	_ fsm.Leveled = Plane{}
+	_ fsm.Plane          = Plane{}
+	_ fsm.Leveled        = Plane{}
+	_ fsm.LeveledDoubter = Plane{}
 )
 
 // Number implements fsm.Plane.

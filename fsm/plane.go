@@ -46,6 +46,12 @@ type Leveled interface {
 	Since(t Type, version uint8) int
 }
 
+// LeveledDoubter is an optional interface for a Plane whose Doubt depends on the format level.
+type LeveledDoubter interface {
+	// DoubtAtLevel is called instead of Doubt.
+	DoubtAtLevel(level int)
+}
+
 // PlaneResult is the result of Plane.Apply. The plane encodes the result itself, because it may be sent to another
 // replica. Its maximum size is MaxResult-2 bytes.
 type PlaneResult []byte

@@ -20,6 +20,8 @@ type pathLister interface {
 	DiskPaths(ctx context.Context, server directory.Server) (map[string][]string, error)
 }
 
+var _ pathLister = (*servers.Client)(nil)
+
 // trackDisks runs a disks.Tracker until ctx ends.
 func (h *Healer) trackDisks(ctx context.Context, lister pathLister) {
 	tracker := disks.NewTracker(h.opts.Directory, h.opts.Logger)

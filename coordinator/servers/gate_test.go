@@ -68,6 +68,18 @@ func tenantKey(hash string) chunks.Key {
 	return chunks.Key{Hash: []byte(hash), Model: "m", Salt: "t", Rank: chunks.KVRank(1, 0)}
 }
 
+func TestGate_WithholdsDeletesWithoutAChecker(t *testing.T) {
+	log := struct{ cluster.Log }{memlog.New(coordinator.Plane{Directory: &directory.Directory{}})}
+	c := NewCommander(Options{Log: log, Client: NewClient("", nil)})
+	_, err := c.deleteGated(t.Context(), directory.Server{}, func() (Deletion, error) {
+		t.Error("the gate has asked which keys to delete")
+		return Deletion{}, nil
+	})
+	if !errors.Is(err, errGateClosed) || !strings.Contains(err.Error(), "no Checker") {
+		t.Errorf("got %v, want an error about the missing Checker", err)
+	}
+}
+
 // Server b has stored the keys 01 and 02 in a pool that it shares with server a. Each sender tries to
 // delete both keys, and each fault happens during a barrier.
 func TestGate_EverySenderRechecksLeadershipAndReason(t *testing.T) {

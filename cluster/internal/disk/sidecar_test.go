@@ -101,7 +101,7 @@ func TestSnapshotWithSidecar(t *testing.T) {
 		}
 		wantRestored("peer", openTokenReplica(t, t.TempDir()), io.NopCloser(bytes.NewReader(complete)))
 
-		if got := r.snapshots.(*snapshotFiles).TransferSize(); (got == meta.Size) != (c.level >= registry.Level5) {
+		if got := r.snapshots.TransferSize(); (got == meta.Size) != (c.level >= registry.Level5) {
 			t.Errorf("%+v: got a transfer size of %d after sending %d bytes", c, got, meta.Size)
 		}
 
@@ -110,7 +110,7 @@ func TestSnapshotWithSidecar(t *testing.T) {
 		_, source, err = restarted.snapshots.Open(sink.ID())
 		mustSucceed(t, err)
 		wantRestored("restart", restarted, source)
-		if got := restarted.snapshots.(*snapshotFiles).TransferSize(); got != 0 {
+		if got := restarted.snapshots.TransferSize(); got != 0 {
 			t.Errorf("%+v: got a transfer size of %d after a restart, want 0", c, got)
 		}
 

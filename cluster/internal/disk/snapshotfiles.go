@@ -28,6 +28,8 @@ type SnapshotStore interface {
 	raft.SnapshotStore
 	// DeleteFunc deletes the complete snapshots for whose IDs del returns true, including those that List leaves out.
 	DeleteFunc(del func(id string) bool) error
+	// TransferSize returns the complete size of the largest snapshot with a sidecar that is being sent, or 0.
+	TransferSize() int64
 }
 
 // snapshotFiles is Raft's file snapshot store, with three extensions. It deletes the partial files of failed

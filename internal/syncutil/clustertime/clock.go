@@ -56,9 +56,14 @@ func New(wall func() time.Time) *Clock {
 	return &Clock{wall: wall, synced: make(chan struct{})}
 }
 
-// Of returns the Clock of a cluster node. For any other value, such as a test's fake log, it returns nil.
+// Source is an optional interface of a log or a leader. *cluster.Node implements it, and so must a wrapper of one.
+type Source interface {
+	Clock() *Clock
+}
+
+// Of returns the Clock of a Source. For any other value, such as a test's fake log, it returns nil.
 func Of(node any) *Clock {
-	if n, ok := node.(interface{ Clock() *Clock }); ok {
+	if n, ok := node.(Source); ok {
 		return n.Clock()
 	}
 	return nil
