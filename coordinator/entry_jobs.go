@@ -12,8 +12,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file has the log entries and the snapshot section of jobs. All of them need format level 4, and those of
-// purges level 5.
+// This file has the log entries and the snapshot section of jobs. All of them need format level 4, those of
+// purges level 5, and those with a drain's account level 7.
 
 // Limits of what one entry can say about a job.
 const (
@@ -24,6 +24,7 @@ const (
 	maxKVRanks        = 1024 // the largest world_size that the API accepts
 	maxUnsavedReasons = 32
 	maxReasonBytes    = 64
+	maxAccountBytes   = 256 << 10 // the fingerprints of 65,536 chunks
 	maxJobSeconds     = 1 << 30
 	maxJobCount       = 1 << 60 // bytes or keys; a sum of a few such counts cannot overflow
 )
@@ -159,7 +160,7 @@ func jobStatusFields(f *codec.Fields, s *directory.JobStatus) {
 	}
 
 	c := &s.CopyProgress
-	f.Flags(&c.Surveyed, &c.IndexIncomplete)
+	f.Flags(&c.Surveyed, &c.IndexIncomplete, &c.Account.Kept)
 	for _, n := range []*int64{&c.CopiedBytes, &c.SavedBytes, &c.ReportedBytes, &c.LeftBytes} {
 		boundedCount(f, "copy progress", maxJobCount, n)
 	}
@@ -169,6 +170,9 @@ func jobStatusFields(f *codec.Fields, s *directory.JobStatus) {
 		boundedCount(f, "unsaved bytes", maxJobCount/maxUnsavedReasons, &u.Bytes)
 	})
 	f.Require(len(c.Unsaved) <= maxUnsavedReasons, "%d reasons, limit %d", len(c.Unsaved), maxUnsavedReasons)
+	if c.Account.Kept {
+		accountFields(f, &c.Account)
+	}
 
 	r := &s.Result
 	finished := r.State != ""
@@ -180,6 +184,23 @@ func jobStatusFields(f *codec.Fields, s *directory.JobStatus) {
 		f.Text("message", &r.Message)
 		codec.Ints(f, &r.Finished)
 	}
+}
+
+func accountFields(f *codec.Fields, a *directory.DrainAccount) {
+	f.Flags(&a.Restart)
+	boundedCount(f, "bytes at risk", maxJobCount, &a.Bytes)
+	boundedCount(f, "window", maxJobSeconds, &a.WindowSeconds)
+	boundedCount(f, "stored bytes", maxJobCount, &a.StoredBytes)
+	f.String("fingerprints", maxAccountBytes, &a.Chunks)
+	f.Require(len(a.Chunks)%4 == 0, "%d bytes of fingerprints", len(a.Chunks))
+}
+
+// statusVersion returns the oldest version of an entry that can hold a job's status.
+func statusVersion(s *directory.JobStatus) int {
+	if s.CopyProgress.Account.Kept {
+		return version7
+	}
+	return version3
 }
 
 func jobVerdictFields(f *codec.Fields, v *directory.JobVerdict) { f.Byte((*uint8)(v)) }
@@ -194,13 +215,18 @@ type createJob struct{ job directory.Job }
 // EncodeCreateJob returns the entry for directory.Directory.CreateJob. A move's prompt must be cut to
 // MaxPartTokens and MaxPartHashBytes; EncodeJobPrompt adds the rest.
 func EncodeCreateJob(job directory.Job) []byte {
-	return encode(TypeCreateJob, jobFormatOf(job.Kind).version, &createJob{job: job})
+	e := &createJob{job: job}
+	return encode(TypeCreateJob, e.version(), e)
+}
+
+func (e *createJob) version() int {
+	return max(jobFormatOf(e.job.Kind).version, statusVersion(&e.job.JobStatus))
 }
 
 func (e *createJob) fields(f *codec.Fields) {
 	jobFields(f, &e.job)
 	f.Require(e.job.ID != "", "a job without an id")
-	f.Require(f.Version >= jobFormatOf(e.job.Kind).version, "a %s in version %d", e.job.Kind, f.Version)
+	f.Require(f.Version >= e.version(), "a %s in version %d", e.job.Kind, f.Version)
 }
 
 func (e *createJob) apply(d *directory.Directory) fsm.PlaneResult {
@@ -232,13 +258,14 @@ type updateJob struct {
 
 // EncodeUpdateJob returns the entry for directory.Directory.UpdateJob.
 func EncodeUpdateJob(id string, status directory.JobStatus) []byte {
-	return encode(TypeUpdateJob, version3, &updateJob{id: id, status: status})
+	return encode(TypeUpdateJob, statusVersion(&status), &updateJob{id: id, status: status})
 }
 
 func (e *updateJob) fields(f *codec.Fields) {
 	f.Name("job id", &e.id)
 	jobStatusFields(f, &e.status)
-	if f.Version >= version5 {
+	f.Require(f.Version >= statusVersion(&e.status), "a drain's account in version %d", f.Version)
+	if f.Version == version5 || f.Version == version6 {
 		purgeProgressFields(f, &e.status.PurgeProgress)
 	}
 }

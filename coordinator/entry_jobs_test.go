@@ -70,6 +70,25 @@ func TestJobEntries_MatchGoldenFiles(t *testing.T) {
 	}
 }
 
+func TestJobEntries_WithAnAccountNeedVersion7(t *testing.T) {
+	drain := sampleDrain("drain-1", 1)
+	drain.CopyProgress = directory.CopyProgress{Surveyed: true, SavedBytes: 7, Account: directory.DrainAccount{
+		Kept: true, Restart: true, Bytes: 9, Chunks: "abcdefgh", WindowSeconds: 60, StoredBytes: 3,
+	}}
+	for _, s := range []sample{
+		{"create-drain", EncodeCreateJob(drain), &createJob{job: drain}},
+		{"update-job", EncodeUpdateJob("drain-1", drain.JobStatus), &updateJob{id: "drain-1", status: drain.JobStatus}},
+	} {
+		golden(t, s.name+".v7", s.entry)
+		if got, err := decoded(s.entry); err != nil || !reflect.DeepEqual(got, s.want) {
+			t.Errorf("%s: decoded as %+v (%v), want %+v", s.name, got, err, s.want)
+		}
+	}
+	if _, err := decoded(encode(TypeCreateJob, version5, &createJob{job: drain})); err == nil {
+		t.Error("an account was accepted in version 5")
+	}
+}
+
 // jobReplica returns a replica with the servers mp-1 to mp-4 and the chunk size 2.
 func jobReplica() *replica {
 	r := newReplica()

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
@@ -32,6 +33,8 @@ var bodyWarm = rest.Schema{
 
 // bodyDrain is the body of POST /instances/{id}/drain. It has all fields of bodyWarm.
 var bodyDrain = slices.Concat(rest.Schema{
+	{Name: "restart", Kind: rest.KindBool,
+		Doc: "The server will come back, so the chunks in its own persistent L2 are safe. Default: false."},
 	{Name: "min_saved", Kind: rest.KindFloat, Most: 1,
 		Doc: "The drain fails if its saved_fraction is lower, or if the server's index is incomplete. Default: 0."},
 }, bodyWarm)
@@ -113,6 +116,9 @@ func (s *Server) startCopyMutator(kind registry.CommandKind) replica.Mutator {
 		if minimum := body["min_saved"]; minimum.Present {
 			request.MinSaved = &minimum.Float
 		}
+		if restart := body["restart"]; restart.Present {
+			request.Restart = &restart.Boolean
+		}
 		response := func(eventID string) any { return map[string]string{"event_id": eventID} }
 		mutation.Recorded = func() (int, any, bool, error) {
 			event, known := s.Operation(request.EventID)
@@ -126,7 +132,7 @@ func (s *Server) startCopyMutator(kind registry.CommandKind) replica.Mutator {
 				return status, recorded, err
 			}
 			eventID, err := s.opts.Commander.StartCopy(ctx, request)
-			if errors.Is(err, servers.ErrMinSavedUnsupported) {
+			if errors.Is(err, servers.ErrMinSavedUnsupported) || errors.Is(err, servers.ErrRestartUnsupported) {
 				err = rest.Problemf(rest.CodeNotReady, "%v", err)
 			}
 			return http.StatusAccepted, response(eventID), err
@@ -166,8 +172,11 @@ func (s *Server) describeDrain(id string, mark directory.CopyMark) (code, descri
 	case mark.Failed:
 		return codeDrainFailed, "could not be drained",
 			"find the cause with kvctrld events --kind drain and drain it again"
-	case mark.Ended && s.residues.get(s.Life)[id].NewBytes > 0:
+	case mark.Ended && s.reviews.get(s.Life)[id].NewBytes > 0:
 		return codeDrained, "was drained and has gained unique data since", "drain it again before you restart it"
+	case mark.Ended && s.reviews.get(s.Life)[id].Outdated:
+		return codeDrained, "was drained, but too many of the copies have been lost since",
+			"drain it again before you restart it"
 	case mark.Ended:
 		return codeDrained, "is drained", "restart it"
 	}
@@ -178,22 +187,43 @@ func (s *Server) describeDrain(id string, mark directory.CopyMark) (code, descri
 type copyJobResponse struct {
 	replica.Event
 	servers.Copied
-	// CanStop is true if the drain has succeeded, the server has gained no unique data since, and no other server uses
-	// it as a P2P peer. It is present only while a finished drain marks its server.
+	// CanStop is true if the drain has succeeded, its result still holds, and no other server uses this one as a P2P
+	// peer. Like the following fields, it is present only while a finished drain marks its server.
 	CanStop *bool `json:"can_stop,omitempty"`
 	// PeersLeft lists the servers that may still use the drained one as a P2P peer.
 	PeersLeft []string `json:"p2p_peers_left,omitempty"`
-	drainResidue
+	// See jobs.DrainReview for these three.
+	LostBytes          int64 `json:"lost_copy_bytes,omitempty"`
+	NewBytes           int64 `json:"new_unique_bytes,omitempty"`
+	OutsideWindowBytes int64 `json:"outside_window_bytes,omitempty"`
+}
+
+// update brings the result of a finished drain up to date. job is the zero value below format level 4.
+func (r *copyJobResponse) update(job *directory.Job, mark directory.CopyMark, review jobs.DrainReview) {
+	if job.CopyProgress.Surveyed {
+		r.SavedFraction, r.LostBytes = &review.SavedFraction, review.LostBytes
+	}
+	r.CanStop = new(false)
+	if !mark.Ended || mark.Failed {
+		return
+	}
+	r.NewBytes, r.OutsideWindowBytes = review.NewBytes, review.OutsideWindowBytes
+	if err := review.Shortfall(job, r.IndexIncomplete); err != nil {
+		r.FailureReason, r.Error = jobs.CauseBelowMinSaved, err.Error()
+		return
+	}
+	r.CanStop = new(!review.Outdated && len(r.PeersLeft) == 0)
 }
 
 // operationResponder returns the function that builds the response of GET /events/{id} from the fields of every
 // operation. For a drain, warm-up or purge, it adds the job's progress.
 func (o *Options) operationResponder(
-	residues *residueCache,
+	reviews *reviewCache,
 ) func(context.Context, *registry.Event, replica.Event) any {
 	tracker := &withdrawalTracker{directory: o.Directory, client: o.Servers, withdrawals: map[string]*withdrawal{}}
 	return func(ctx context.Context, operation *registry.Event, common replica.Event) any {
-		if job, _ := o.Directory.Job(operation.ID); job.Kind == registry.CommandPurge {
+		job, _ := o.Directory.Job(operation.ID)
+		if job.Kind == registry.CommandPurge {
 			return purgeOperationResponse{Event: common, Purge: jobview.Purge(&job)}
 		}
 		if operation.Kind != registry.CommandDrain && operation.Kind != registry.CommandWarm {
@@ -203,15 +233,15 @@ func (o *Options) operationResponder(
 		server := operation.Source.Instance
 		if mark := o.Directory.CopyMark(server); mark.Drain && mark.Event == operation.ID && operation.State.Final() {
 			response.PeersLeft = tracker.peersLeft(ctx, server, operation.ID)
-			response.drainResidue = residues.get(ctx)[server]
-			if response.NewBytes == 0 && len(response.PeersLeft) == 0 {
-				response.drainResidue = residues.getCurrent(ctx)[server]
+			review := reviews.get(ctx)[server]
+			if !review.Outdated && len(response.PeersLeft) == 0 {
+				review = reviews.getCurrent(ctx)[server]
 			}
 			// Events that were lost since the drain may hide new data.
 			if o.Directory.IndexState(server) == directory.IndexIncomplete {
 				response.IndexIncomplete = true
 			}
-			response.CanStop = new(mark.Ended && !mark.Failed && response.NewBytes == 0 && len(response.PeersLeft) == 0)
+			response.update(&job, mark, review)
 		}
 		return response
 	}

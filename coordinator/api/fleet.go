@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -81,13 +82,13 @@ func sumTier(modules []storageModule, tier chunks.Tier, limits poolLimits) (usag
 const stateDeparted = "departed"
 
 // serverState returns the state of a registered MP server. The schema FleetServers lists the states.
-func serverState(server directory.Server, mark directory.CopyMark, residue drainResidue) string {
+func serverState(server directory.Server, mark directory.CopyMark, review jobs.DrainReview) string {
 	switch {
 	case server.Unverified():
 		return "unverified"
 	case mark.Failed:
 		return codeDrainFailed
-	case mark.Ended && residue.NewBytes > 0:
+	case mark.Ended && review.Outdated:
 		return "no_longer_drained"
 	case mark.Ended:
 		return codeDrained
@@ -101,10 +102,10 @@ func serverState(server directory.Server, mark directory.CopyMark, residue drain
 
 // handleFleetTotals handles GET /fleet/totals. It does not scan the placement table unless a server is drained.
 func (s *Server) handleFleetTotals(w http.ResponseWriter, _ *http.Request) error {
-	dir, residues := s.opts.Directory, s.residues.get(s.Life)
+	dir, reviews := s.opts.Directory, s.reviews.get(s.Life)
 	states := map[string]int{}
 	for _, server := range dir.State().Servers {
-		states[serverState(server, dir.CopyMark(server.ID), residues[server.ID])]++
+		states[serverState(server, dir.CopyMark(server.ID), reviews[server.ID])]++
 	}
 	byServer, modules := storageUsage(dir)
 	lost := vanishedByID(dir, byServer)
@@ -179,7 +180,7 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 	for i := range all {
 		registered[all[i].ID] = &all[i]
 	}
-	heartbeatAges, residues := s.fetchHeartbeatAges(all), s.residues.get(s.Life)
+	heartbeatAges, reviews := s.fetchHeartbeatAges(all), s.reviews.get(s.Life)
 	footprints := s.scanFootprints(defaultWindowSeconds, time.Now(), false)
 	limits := s.poolLimits()
 	var activity hitrate.Activity
@@ -195,7 +196,7 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 			L1:     sumTier(modules, chunks.L1, limits), L2: sumTier(modules, chunks.L2, limits)}
 		if server := registered[id]; server != nil {
 			mark := dir.CopyMark(id)
-			row.State, row.EventID = serverState(*server, mark, residues[id]), mark.Event
+			row.State, row.EventID = serverState(*server, mark, reviews[id]), mark.Event
 			row.Address, row.RegisteredAt = server.Address(), optionalTimestamp(server.At)
 			row.HitRate = activity.Served(id)
 		} else if record, hasVanished := lost[id]; hasVanished {
@@ -213,8 +214,8 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 				row.UniqueBytes = new(footprint.Only)
 			}
 			// A drain confirms copies that a footprint may not count, so its verdict takes precedence.
-			if residue, isDrained := residues[id]; isDrained && row.UniqueBytes != nil {
-				row.UniqueBytes = new(min(footprint.Only, residue.uniqueBytes))
+			if review, isDrained := reviews[id]; isDrained && !dir.CopyMark(id).Failed && row.UniqueBytes != nil {
+				row.UniqueBytes = new(min(footprint.Only, review.UniqueBytes))
 			}
 		}
 		if inDetail {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
@@ -24,10 +25,12 @@ type Instance struct {
 
 	// Draining is true from the start of a drain until the server returns to service, even after the drain has ended.
 	Draining bool `json:"draining,omitempty"`
-	// Drained is true if the server's drain has succeeded and it has gained no unique data since.
+	// Drained is true if the server's drain has succeeded, and its result still holds.
 	Drained bool `json:"drained,omitempty"`
 	// NewUniqueBytes is the unique data that the server has gained since its drain succeeded.
 	NewUniqueBytes int64 `json:"new_unique_bytes,omitempty"`
+	// LostCopyBytes is the data whose copies have been lost since its drain succeeded.
+	LostCopyBytes int64 `json:"lost_copy_bytes,omitempty"`
 	// DrainFailed is true if the server's drain has failed.
 	DrainFailed bool `json:"drain_failed,omitempty"`
 	// Warming is true while a warm-up copies chunks to the server.
@@ -48,8 +51,8 @@ type cachedInstanceList struct {
 	// dropping and departures have the servers that are listed with the signal to drop them.
 	dropping   *p2p.Set
 	departures *departure.View
-	// residues changes with the contents of drained servers.
-	residues map[string]drainResidue
+	// reviews changes with the contents of drained servers.
+	reviews map[string]jobs.DrainReview
 }
 
 // current reports whether the list still describes the fleet.
@@ -70,12 +73,12 @@ func (c *cachedInstanceList) current(d *directory.Directory, version directory.V
 func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) error {
 	// Read the version before the servers, so that a concurrent change invalidates the cached response.
 	version := s.opts.Directory.Version()
-	residues := s.residues.get(s.Life)
+	reviews := s.reviews.get(s.Life)
 	dropping := s.opts.Directory.P2P().Dropping()
 	departures := s.opts.Departures.View()
 	cached := s.instanceListCache.Load()
 	if cached.current(s.opts.Directory, version) && cached.dropping == dropping &&
-		cached.departures == departures && maps.Equal(cached.residues, residues) {
+		cached.departures == departures && maps.Equal(cached.reviews, reviews) {
 		s.Write(w, http.StatusOK, "application/json", cached.body)
 		return nil
 	}
@@ -99,6 +102,10 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 		if job.Ended {
 			drained[server.ID] = withdrawn
 		}
+		var review jobs.DrainReview
+		if !job.Failed {
+			review = reviews[server.ID]
+		}
 		instances = append(instances, Instance{
 			ID:             server.ID,
 			IP:             server.IP,
@@ -108,8 +115,9 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 			P2PURL:         server.P2PURL,
 			MQPort:         server.MQPort,
 			Draining:       job.Drain,
-			Drained:        job.Ended && !job.Failed && residues[server.ID].NewBytes == 0,
-			NewUniqueBytes: residues[server.ID].NewBytes,
+			Drained:        job.Ended && !job.Failed && !review.Outdated,
+			NewUniqueBytes: review.NewBytes,
+			LostCopyBytes:  review.LostBytes,
 			DrainFailed:    job.Failed,
 			Warming:        job.Event != "" && !job.Drain,
 			EventID:        job.Event,
@@ -121,7 +129,7 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 		return err
 	}
 	cached = &cachedInstanceList{fleetVersion: version, body: body, drained: drained, dropping: dropping,
-		departures: departures, residues: residues}
+		departures: departures, reviews: reviews}
 	s.instanceListCache.Store(cached)
 	s.Write(w, http.StatusOK, "application/json", body)
 	return nil

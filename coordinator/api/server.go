@@ -27,7 +27,7 @@ type Server struct {
 
 	// Caches of expensive responses.
 	footprintCache    footprintCache
-	residues          *residueCache
+	reviews           *reviewCache
 	instanceListCache atomic.Pointer[cachedInstanceList]
 
 	// Statistics of this replica. They are not replicated, and are reset by a restart.
@@ -57,16 +57,16 @@ func New(o Options) (*Server, error) {
 		Metrics:  o.Metrics,
 		Profiler: o.Profiler,
 	}
-	residues := &residueCache{opts: &o}
+	reviews := &reviewCache{opts: &o}
 	if o.Commander != nil {
 		replicaOpts.Busy = o.Commander.InFlightOperations
-		replicaOpts.Event = o.operationResponder(residues)
+		replicaOpts.Event = o.operationResponder(reviews)
 	}
 	cores := min(runtime.NumCPU(), runtime.GOMAXPROCS(0))
 	s := &Server{
 		Server:           replica.New(replicaOpts),
 		opts:             o,
-		residues:         residues,
+		reviews:          reviews,
 		prompts:          prompts.New(o.Directory, o.HashAlgorithm, int(o.ChunkSize)),
 		lookupCounters:   newLookupCounters(),
 		eventCommits:     histogram.New(commitBuckets...),
@@ -75,7 +75,7 @@ func New(o Options) (*Server, error) {
 	if hasher, err := tokens.New(o.HashAlgorithm, tokens.DefaultChunkSize); err == nil { // The options were validated.
 		o.Directory.Prefixes().SetHash(hasher.Next)
 	}
-	residues.operation = s.Operation
+	reviews.operation = s.Operation
 	s.hitCounters = newHitCounters(s.Server)
 	s.prefetches = newPrefetchTracker(promauto.With(s.Server.Metrics))
 

@@ -35,7 +35,12 @@ func TestVanished_IsAProblemUntilItIsResolved(t *testing.T) {
 	ids := []string{"lives", "drained", "returns", "replaced", "forgotten", "deregisters"}
 	withExpiringServers(t, registry.NewestLevel, ids, func(m *moveFixture) {
 		r := m.all[0]
+		want(m.t, r.send(m.t, "POST", "/events", `{"batches":[{"instance_id":"drained","incarnation":1,"seq":1,`+
+			`"event_type":"config","tier":"l1","backend":"dram","entries":[],"capacity_revision":1}]}`), 200, "")
 		want(m.t, r.send(m.t, "POST", "/instances/drained/drain", `{}`), 202, "")
+		m.keepAlive(20, ids...)
+		m.wantBodyOnAll("after the drain", "/instances", `"drained":true`)
+		want(m.t, r.send(m.t, "POST", "/instances/returns/drain", `{}`), 202, "") // This one does not succeed.
 		m.keepAlive(20, "lives")
 		m.wantVanished("after the crash", ids[2:]...)
 		m.wantBodyOnAll("after the crash", "/admin/status", `"code":"vanished"`, `s ago at returns.host:8080`)

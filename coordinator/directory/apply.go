@@ -41,6 +41,7 @@ func (d *Directory) applyBatch(b *Batch, now int64, rule incarnationRule) Verdic
 	if verdict == Applied {
 		d.recordChangedChunks(b)
 		d.recordServedModels(b)
+		d.countStoresAfterDrain(b)
 		d.recordLastBatch(b, now)
 	}
 	d.mu.Unlock()

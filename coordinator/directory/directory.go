@@ -145,6 +145,9 @@ func (d *Directory) KnowsLevel3() bool { return d.Level == nil || d.Level() != r
 // KnowsLevel4 reports whether the cluster has reached format level 4, so that all replicas read its entries.
 func (d *Directory) KnowsLevel4() bool { return d.Level == nil || d.Level() >= registry.Level4 }
 
+// KnowsLevel7 reports whether the cluster has reached format level 7, so that all replicas read its entries.
+func (d *Directory) KnowsLevel7() bool { return d.Level == nil || d.Level() >= registry.Level7 }
+
 // lookup returns a copy of the value for a key in one of the directory's maps. The caller must not hold d.mu.
 func lookup[K comparable, V any](d *Directory, m *orderedMap[K, V], key K) (value V, found bool) {
 	d.mu.RLock()

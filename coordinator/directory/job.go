@@ -138,7 +138,7 @@ type CopyProgress struct {
 	IndexIncomplete bool
 	// CopiedBytes is the amount that targets have loaded and reported. It never decreases.
 	CopiedBytes int64
-	// SavedBytes is the amount that only the drained server held and that is now confirmed elsewhere.
+	// SavedBytes is the part of TotalBytes that is confirmed elsewhere.
 	SavedBytes int64
 	// ReportedBytes is SavedBytes plus the amount whose copies are reported but not confirmed yet.
 	ReportedBytes int64
@@ -146,6 +146,8 @@ type CopyProgress struct {
 	LeftBytes int64
 	// Unsaved lists the amounts that the job has skipped, by reason.
 	Unsaved []UnsavedChunks
+	// Account is kept by the drains that were created at format level 7 or later.
+	Account DrainAccount
 }
 
 // UnsavedChunks counts the keys and bytes that a drain or warm-up has skipped for one reason.
@@ -163,16 +165,25 @@ func (p *CopyProgress) AtRiskBytes() int64 {
 	return total
 }
 
-// SavedFraction returns, of the bytes that only the drained server held, the share that is confirmed
-// elsewhere. It is 1 if there were none, and 0 before the server's contents have been surveyed.
+// TotalBytes returns the bytes that were at risk when the server began to drain. Without an account, they cannot be
+// told apart from those that the server has stored during the drain.
+func (p *CopyProgress) TotalBytes() int64 {
+	if p.Account.Kept {
+		return p.Account.Bytes
+	}
+	return p.SavedBytes + p.AtRiskBytes()
+}
+
+// SavedFraction returns the share of TotalBytes that is confirmed elsewhere. It is 1 if nothing was at risk, and 0
+// before the server's contents have been surveyed.
 func (p *CopyProgress) SavedFraction() float64 {
-	switch atRisk := p.AtRiskBytes(); {
+	switch total := p.TotalBytes(); {
 	case !p.Surveyed:
 		return 0
-	case atRisk == 0:
+	case total == 0:
 		return 1
 	default:
-		return float64(p.SavedBytes) / (float64(p.SavedBytes) + float64(atRisk))
+		return float64(p.SavedBytes) / float64(total)
 	}
 }
 

@@ -12,23 +12,32 @@ import (
 
 // This file maintains the records of vanished servers on the leader.
 
-// splitExpired separates the servers that have vanished from those whose end was to be expected: a drain announces that
-// a server will stop, and a server that is known only from a backup may be long gone. Below format level 6, it returns
-// the registration IDs of all servers as expected.
+// splitExpired separates the servers that have vanished from those whose end was to be expected: a server may be stopped
+// once its drain has succeeded, and one that is known only from a backup may be long gone. Below format level 6, it
+// returns the registration IDs of all servers as expected.
 func (t *Tracker) splitExpired(expired []directory.Server, now registry.Micros) (lost []vanished.Timeout,
 	expected []uint64) {
 	dir := t.opts.Directory
 	canRecord := dir.Level == nil || dir.Level() >= registry.Level6
 	ages := t.lastSeen.heartbeatAges()
 	for _, server := range expired {
-		if !canRecord || server.Unverified() || dir.Draining(server.ID) {
+		lastSeen := now - registry.Micros(ages[server.Lease].duration().Microseconds())
+		if !canRecord || server.Unverified() || wasDrained(dir, server.ID, lastSeen) {
 			expected = append(expected, server.Lease)
 			continue
 		}
-		lastSeen := now - registry.Micros(ages[server.Lease].duration().Microseconds())
 		lost = append(lost, vanished.Timeout{RegistrationID: server.Lease, LastSeen: lastSeen})
 	}
 	return lost, expected
+}
+
+// wasDrained reports whether a server's drain has succeeded before the server disappeared. The drain of a dead server
+// can succeed too, if there is nothing to copy, but it then reports an incomplete index.
+func wasDrained(dir *directory.Directory, id string, lastSeen registry.Micros) bool {
+	mark := dir.CopyMark(id)
+	drain, _ := dir.Job(mark.Event)
+	return mark.Drain && mark.Ended && !mark.Failed &&
+		(!drain.CopyProgress.IndexIncomplete || lastSeen > drain.Result.Finished)
 }
 
 // clearReplaced removes the records of the vanished servers that have been replaced, until ctx ends. It looks at the

@@ -24,7 +24,7 @@ func TestAliases_HaveExactlyTheReleasedMembers(t *testing.T) {
 		{new(Submitted), "ID Chunks Status"},
 		{new(L1Census), "ResidentKeys LockedKeys LockTTL LRU ServerTime"},
 		{new(Moved), "Phase Chunks Loaded Missing Deleted Skipped Error Unconfirmed"},
-		{new(Copied), "Copied Left Unsaved SavedFraction IndexIncomplete FailureReason Error"},
+		{new(Copied), "Copied Left Unsaved Pending AtRisk SavedFraction Restart IndexIncomplete FailureReason Error"},
 		{new(Unsaved), "Reason Keys Bytes"},
 		{new(Error), "Failure Why Error"},
 	} {

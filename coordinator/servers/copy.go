@@ -33,6 +33,9 @@ const (
 // below format level 4. A replica of an earlier release would ignore the minimum.
 var ErrMinSavedUnsupported = errors.New("min_saved needs format level 4: finish the upgrade of all replicas")
 
+// ErrRestartUnsupported is returned for a drain for a restart while the cluster is below format level 7.
+var ErrRestartUnsupported = errors.New("restart needs format level 7: finish the upgrade of all replicas")
+
 // Copied is the progress or the final result of a drain or warm-up, as the REST API returns it.
 type Copied = jobview.Copy
 
@@ -66,6 +69,9 @@ type CopyRequest struct {
 	WindowSeconds int64
 	// MinSaved is the saved fraction, from 0 to 1, below which a drain fails. The default is 0. Warm-ups ignore it.
 	MinSaved *float64
+	// Restart makes a drain count the server's own persistent L2 as safe. If it is nil, a running drain keeps its
+	// setting, and a new one has false. A different setting replaces the running drain. Warm-ups ignore it.
+	Restart *bool
 }
 
 // mergeLimits returns a copy of limits in which every limit that the request sets replaces the existing value.
@@ -86,8 +92,8 @@ func (r *CopyRequest) mergeLimits(limits directory.CopySpec) directory.CopySpec 
 // StartCopy starts a drain or warm-up and returns its ID. If one of the same kind is running for the
 // server, that job gets the request's limits and its ID is returned. StartCopy is idempotent.
 //
-// Errors: *UnknownServerError, *DrainingError, ErrMinSavedUnsupported, lifecycle.ErrBusy, and those of
-// the log.
+// Errors: *UnknownServerError, *DrainingError, ErrMinSavedUnsupported, ErrRestartUnsupported, lifecycle.ErrBusy,
+// and those of the log.
 func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID string, err error) {
 	if r.Kind != registry.CommandDrain && r.Kind != registry.CommandWarm {
 		return "", fmt.Errorf("job kind %q is neither a drain nor a warm-up", r.Kind)
@@ -102,6 +108,10 @@ func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID strin
 		return r.EventID, nil
 	}
 	r.EventID = cmp.Or(r.EventID, NewEventID(r.Kind))
+	restart := r.Kind == registry.CommandDrain && r.Restart != nil && *r.Restart
+	if restart && !d.KnowsLevel7() {
+		return "", ErrRestartUnsupported
+	}
 	if !d.KnowsLevel4() {
 		return c.level3.startCopy(ctx, &r)
 	}
@@ -114,7 +124,9 @@ func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID strin
 		return "", &UnknownServerError{ID: r.Server}
 	}
 	running, found := d.MarkingJob(r.Server)
-	if found && running.Running() && running.Kind == r.Kind && running.Server.RegistrationID == process.RegistrationID {
+	found = found && running.Running() && running.Kind == r.Kind &&
+		running.Server.RegistrationID == process.RegistrationID
+	if found && (r.Restart == nil || restart == running.CopyProgress.Account.Restart) {
 		limits := r.mergeLimits(running.Copy)
 		if limits == running.Copy {
 			return running.ID, nil
@@ -125,14 +137,17 @@ func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID strin
 		}
 		// The job has just finished, so the request starts a new one.
 	}
-	err = c.jobs.create(ctx, directory.Job{
+	job := directory.Job{
 		ID:      r.EventID,
 		Kind:    r.Kind,
 		Created: c.jobs.timestamp(),
 		Server:  process,
 		Copy:    r.mergeLimits(directory.CopySpec{}),
-	})
-	if err != nil {
+	}
+	if r.Kind == registry.CommandDrain {
+		job.CopyProgress = jobs.OpenAccount(d, process, restart)
+	}
+	if err := c.jobs.create(ctx, job); err != nil {
 		return "", err
 	}
 	return r.EventID, nil

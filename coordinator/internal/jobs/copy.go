@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -25,12 +26,10 @@ const (
 	reasonNoSourceEngine      = "no_source_engine"     // the drained server needs an engine to read its L2
 	reasonNotStaged           = "not_staged"           // the drained server failed to read its L2
 	reasonPrefetchUnsupported = "prefetch_unsupported" // LMCache cannot prefetch the model
-	reasonUnconfirmed         = "unconfirmed"          // the copy may be temporary, or keeps disappearing
-	reasonReportsDelayed      = "reports_delayed"      // the events of the server with the copy are late or missing
-	// ReasonNotIndexed means that the drained server holds chunks that the directory lacks.
-	ReasonNotIndexed = "not_indexed"
-	// ReasonEvicted means that the drained server deleted the chunk before it was copied.
-	ReasonEvicted = "evicted"
+	reasonNotIndexed          = "not_indexed"          // the drained server holds chunks that the directory lacks
+	reasonEvicted             = "evicted"              // the drained server deleted the chunk before it was copied
+	reasonUnconfirmed         = jobview.ReasonUnconfirmed
+	reasonReportsDelayed      = jobview.ReasonReportsDelayed
 
 	// reasonDeferred means that a later pass may be able to load the prefix. Clients never see it.
 	reasonDeferred = "deferred"

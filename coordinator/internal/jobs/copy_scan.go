@@ -46,6 +46,9 @@ type wantedChunk struct {
 	skipReason string        // in state chunkSkipped
 	copy       *observedCopy // from state chunkLoaded on
 	credit     credit
+	// original is true if a drained server may have held the chunk when it began to drain. wasUnique is true if
+	// the chunk had no usable copy when the drain first classified it, or is listed in the account that it continues.
+	original, classified, wasUnique bool
 	// leftDelayedHolder is true once a drain has given up a copy because the events of its server were late.
 	leftDelayedHolder bool
 	// firstPass and lastPass are the first and the latest pass whose scan selected the chunk.
@@ -98,7 +101,7 @@ type wantedSet struct {
 	omitted totals
 	// outOfRoom is true if the previous pass skipped chunks for lack of room, so that further pages are pointless.
 	outOfRoom bool
-	// evicted is what the drained server deleted before it had a copy elsewhere.
+	// evicted is the original data that the drained server deleted before it had a copy elsewhere.
 	evicted totals
 
 	watch *plan.Watch
@@ -143,7 +146,7 @@ func (c *copier) scan(candidates iter.Seq2[string, *chunks.Candidate], eligible 
 		if w.credit != creditNone && w.copy != nil {
 			return false
 		}
-		if c.isDrain && w.credit != creditNone && w.state != chunkIgnored && !c.heldAnywhere(w) {
+		if w.original && w.credit != creditNone && w.state != chunkIgnored && !c.heldAnywhere(w) {
 			c.evicted.add(w.Keys(), w.Bytes())
 		}
 		delete(c.byID, w.id())

@@ -1,6 +1,7 @@
 package jobs
 
 import (
+	"iter"
 	"maps"
 	"math"
 	"slices"
@@ -42,7 +43,7 @@ type drain struct {
 	// moveDeletes holds, by job ID, when this leader first saw that a move to the drained server had finished deleting.
 	moveDeletes map[string]time.Time
 
-	// previous is the progress that earlier leaders stored.
+	// previous is the progress that an earlier leader stored, or that of the drain which this one repeats.
 	previous directory.CopyProgress
 	// maxInheritedBytes caps the bytes that are credited to earlier leaders: what they reported as copied, minus the
 	// copies that have been lost since.
@@ -63,7 +64,7 @@ func startDrain(run *Run) {
 	}
 	d.copier.updateProgress, d.staging.originals = d.updateProgress, d
 	for _, unsaved := range d.previous.Unsaved {
-		if unsaved.Reason == ReasonEvicted {
+		if unsaved.Reason == reasonEvicted {
 			d.evicted = totals{keys: unsaved.Keys, bytes: unsaved.Bytes}
 		}
 	}
@@ -139,15 +140,17 @@ func (d *drain) planPass(began time.Time, servers []directory.Server, statuses m
 		d.samples[server.ID] = d.samples[server.ID].add(&p.status)
 		scope.Servers[server.ID] = p.adjustTrust(scope.Servers[server.ID])
 	}
+	previousScope := d.scope
 	d.peers, d.scope = peers, scope
 	d.assessSource()
 	d.doubtPoolsOfDelayedServers()
 	scope = d.scope
 	movesSettled := !d.hasIncomingMoveDelete() // before the scan, which must reflect their deletes
 
-	own := []string{d.server.ID}
-	d.scan(d.Directory.Chunks().EachCandidate(own, chunks.WithoutDurableCopy, withoutWindow(scope)),
-		func(c *chunks.Candidate) bool { return c.Pinned || c.IdleMinutes <= scope.WindowMinutes })
+	d.scan(d.candidates(scope), func(c *chunks.Candidate) bool {
+		return c.Pinned || c.IdleMinutes <= scope.WindowMinutes || d.wasAtRisk(c)
+	})
+	d.markOriginals(previousScope)
 	d.setTargets(servers, statuses)
 	for _, t := range d.targets {
 		t.standing, t.delayed = d.peers[t.ID].standing, d.peers[t.ID].delayed
@@ -168,6 +171,18 @@ func (d *drain) planPass(began time.Time, servers []directory.Server, statuses m
 			d.clearLeftoverStaging(d.conclude)
 		}
 	})
+}
+
+// candidates yields the server's chunks of any age that have no durable copy.
+func (d *drain) candidates(scope chunks.Scope) iter.Seq2[string, *chunks.Candidate] {
+	own, isKept := []string{d.job.Server.ID}, keptByServer(d.Directory, &d.job)
+	return func(yield func(string, *chunks.Candidate) bool) {
+		for id, c := range d.Directory.Chunks().EachCandidate(own, chunks.WithoutDurableCopy, withoutWindow(scope)) {
+			if !isKept(c) && !yield(id, c) {
+				return
+			}
+		}
+	}
 }
 
 func (d *drain) endPass() {
@@ -208,9 +223,9 @@ func (d *drain) currentScope() chunks.Scope {
 }
 
 // idleMinutesOfUniqueData returns the time since the last use of a chunk that only the drained server holds. If there
-// is none, it considers the chunks whose other copies are not confirmed.
+// is none, it considers the chunks whose other copies are not confirmed. What an earlier drain has saved counts as
+// unique, or each repetition would reach further into the past.
 func (d *drain) idleMinutesOfUniqueData(scope chunks.Scope) (idle int64, found bool) {
-	scope = withoutWindow(scope)
 	scope.Servers = maps.Clone(scope.Servers)
 	for id, trust := range scope.Servers {
 		if trust.L1 {
@@ -220,8 +235,10 @@ func (d *drain) idleMinutesOfUniqueData(scope chunks.Scope) (idle int64, found b
 	}
 	const none = math.MaxInt64
 	unique, doubtful := int64(none), int64(none)
-	for _, c := range d.Directory.Chunks().EachCandidate([]string{d.job.Server.ID}, chunks.WithoutDurableCopy, scope) {
-		if c.Holder == "" && c.IdleMinutes < unique && !IsPartial(d.Directory, c.Hash) {
+	sameWindow := d.job.Copy.WindowSeconds == d.previous.Account.WindowSeconds
+	for _, c := range d.candidates(scope) {
+		if c.IdleMinutes < unique && (c.Holder == "" || sameWindow && d.wasAtRisk(c)) &&
+			!IsPartial(d.Directory, c.Hash) {
 			unique = c.IdleMinutes
 		} else if c.Holder != "" && !scope.Servers[c.Holder].L1 {
 			doubtful = min(doubtful, c.IdleMinutes)
@@ -259,11 +276,12 @@ func (d *drain) classify() (toLoad []*wantedChunk) {
 		if w.copy == nil {
 			toLoad = append(toLoad, w)
 		}
+		if !w.classified {
+			w.classified, w.wasUnique = true, w.copy == nil || d.wasAtRisk(&w.Candidate)
+		}
 	}
 	if d.pass == 1 {
-		// Chunks without a holder, beyond those that the earlier leaders had not copied, were lost since.
-		notCopied := d.previous.AtRiskBytes() - (d.previous.ReportedBytes - d.previous.SavedBytes) - d.evicted.bytes
-		d.maxInheritedBytes = max(d.previous.ReportedBytes-max(withoutHolder-notCopied, 0), 0)
+		d.inherit(withoutHolder)
 	}
 	return toLoad
 }

@@ -1,6 +1,7 @@
 package jobs
 
 import (
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
@@ -11,6 +12,8 @@ const (
 	maxSourceProbes = 5
 	// promptsPerProbe is how many prompts a probe tries. The server may have evicted one without our knowledge.
 	promptsPerProbe = 3
+	// maxProbeChunks is enough chunks to find that many prompts.
+	maxProbeChunks = 1024
 	// recentReport is the age up to which a peer's report makes a probe unnecessary.
 	recentReport = directory.ReportLag / 2
 )
@@ -43,8 +46,7 @@ func (d *drain) probeServers(then func()) {
 func (d *drain) probePeer(t *target, held []*wantedChunk, then func()) {
 	var prefixes []*prefix
 	if !t.status.BufferOnly {
-		const maxChunks = 1024 // enough to find a few prompts
-		prefixes, _ = groupIntoPrefixes(held[:min(len(held), maxChunks)], d.tokens())
+		prefixes, _ = groupIntoPrefixes(held[:min(len(held), maxProbeChunks)], d.tokens())
 	}
 	d.probe(t.Server, prefixes, func(possible bool) {
 		d.peers[t.ID].cannotProbe = !possible
@@ -66,8 +68,45 @@ func (d *drain) probeSource(then func()) {
 			d.stop(resolve.Err)
 			return
 		}
-		d.probe(d.server, d.prefixesInL1(d.server.ID, withoutWindow(d.scope), byValue, nil), func(bool) { then() })
+		prefixes := d.prefixesInL1(d.server.ID, withoutWindow(d.scope), byValue, nil)
+		requests := d.heldParts(d.server.ID, prefixes)
+		if len(requests) == 0 {
+			requests = d.smallestLoads(prefixes)
+		}
+		d.streams.probe(d.server, requests, func(probeOutcome) { then() })
 	})
+}
+
+// smallestLoads returns probes for a drained server that has the beginning of no prompt in L1. That is common with
+// P2P, because a server keeps no copy of a system prompt that it reads from a peer. The first probes load a single
+// chunk from wherever it is. In case that fails, the others extend to a chunk that the server holds itself.
+func (d *drain) smallestLoads(prefixes []*prefix) []plan.Prompt {
+	if len(prefixes) == 0 { // The server has its chunks only in L2.
+		own := page{size: maxProbeChunks, order: byValue}
+		id := []string{d.server.ID}
+		for _, c := range d.Directory.Chunks().EachCandidate(id, chunks.WithoutDurableCopy, withoutWindow(d.scope)) {
+			own.add(&wantedChunk{Candidate: *c})
+		}
+		prefixes, _ = groupIntoPrefixes(own.chunks, d.tokens())
+	}
+	var heads, longer []plan.Prompt
+	for _, p := range prefixes {
+		l := &load{prefix: p}
+		var known bool
+		if l.hashes, known = d.chain(p.wanted[len(p.wanted)-1].Hash); known { // the earliest of the server's chunks
+			l.tokens, known = d.tokenIDs(l.hashes)
+		}
+		if !known {
+			continue
+		}
+		if heads = append(heads, l.request(1)); len(l.hashes) > 1 {
+			longer = append(longer, l.request(len(l.hashes)))
+		}
+		if len(heads) == promptsPerProbe {
+			break
+		}
+	}
+	return append(heads, longer...)
 }
 
 // sourceNeedsProbe reports whether only a new report can show that the drained server's earlier ones have arrived.
@@ -80,17 +119,21 @@ func (d *drain) sourceNeedsProbe() bool {
 // probe has a server prefetch what it holds of the first few prefixes, until one is found. possible is false if the
 // server cannot be made to report: it has no engine, or there is no prompt that LMCache can prefetch.
 func (d *drain) probe(server directory.Server, prefixes []*prefix, then func(possible bool)) {
-	var requests []plan.Prompt
+	d.streams.probe(server, d.heldParts(server.ID, prefixes), func(outcome probeOutcome) {
+		then(outcome == probeExecuted || outcome == probeFailed) // After a failure, the next pass tries again.
+	})
+}
+
+// heldParts returns requests for the first few prefixes whose beginning a server has in L1.
+func (d *drain) heldParts(server string, prefixes []*prefix) (requests []plan.Prompt) {
 	for _, p := range prefixes {
-		if request, held := d.heldPart(server.ID, &load{prefix: p}); held {
+		if request, held := d.heldPart(server, &load{prefix: p}); held {
 			if requests = append(requests, request); len(requests) == promptsPerProbe {
 				break
 			}
 		}
 	}
-	d.streams.probe(server, requests, func(outcome probeOutcome) {
-		then(outcome == probeExecuted || outcome == probeFailed) // After a failure, the next pass tries again.
-	})
+	return requests
 }
 
 // isCurrent reports whether the index of a peer is known to be up to date. That takes a timely report from the latest

@@ -8,7 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 )
 
-// This file computes a drain's progress and its result, neither of which may be better than the evidence.
+// This file decides whether a drain has succeeded. Its result must never be better than the evidence.
 
 // sourceIndex is what the latest pass has concluded about the index of the drained server.
 type sourceIndex struct {
@@ -16,6 +16,9 @@ type sourceIndex struct {
 	behind bool
 	// unverified is true if no report has shown yet that all earlier ones have arrived.
 	unverified bool
+	// caughtUp is true if the index has everything from before the drain. mayHideChunks is true unless the previous
+	// pass has found that too, so the chunks that this pass finds may predate the drain.
+	caughtUp, mayHideChunks bool
 	// unsettled is true if another pass may change these conclusions.
 	unsettled bool
 	// notIndexed estimates what the server holds beyond what the directory lists.
@@ -31,16 +34,18 @@ func (d *drain) assessSource() {
 	stream := d.streams.judge(id)
 	state, covered := stream.State(), stream.Covers(d.startedAt)
 
-	wasBehind := source.behind
+	wasBehind, wasCaughtUp := source.behind, source.caughtUp
 	source.behind = !covered && (state == evidence.Delayed || stream.WasDelayed())
-	if wasBehind || source.behind {
-		d.previousNewBytes = 0 // The chunks that this pass finds may predate the drain, so it must not converge.
-	}
 	source.unverified = !covered && !d.holdsNothing()
 	// A server that is reporting covers the start of the drain with one of its next reports.
 	source.unsettled = source.behind || stream.Tentative() || source.unverified && state == evidence.Current
 	d.progress.IndexIncomplete = source.behind || state == evidence.Unknown || stream.Incomplete() ||
 		d.Directory.IndexState(id) != directory.IndexComplete
+	source.caughtUp = !source.unverified && !d.progress.IndexIncomplete
+	source.mayHideChunks = !wasCaughtUp || !source.caughtUp
+	if wasBehind || source.behind || source.caughtUp && !wasCaughtUp {
+		d.previousNewBytes = 0 // The drain must not converge before it has tried to copy such chunks.
+	}
 
 	source.notIndexed = totals{}
 	surplus := status.ResidentKeys - max(status.TemporaryKeys, 0) - d.Directory.Chunks().L1Keys(id)
@@ -66,30 +71,47 @@ func (d *drain) conclude() {
 	}
 	d.confirmByTemporaryCount()
 	d.updateProgress()
-	fraction, minimum := d.progress.SavedFraction(), float64(d.job.Copy.MinSavedPPM)/1e6
+	d.listAccount()
+	d.finish(d.verdict())
+}
+
+// verdict returns why the drain has failed, or nil.
+func (d *drain) verdict() error {
+	job, fraction := &d.job, d.progress.SavedFraction()
 	switch {
-	case d.progress.AtRiskBytes() > d.evicted.bytes && d.progress.SavedBytes == 0:
-		d.finish(errorf(CauseNothingCopied, "none of the chunks that only MP server %s holds could be saved%s",
-			Quote(d.server.ID), d.tokenHint()))
-	case fraction < minimum:
-		d.finish(errorf(CauseBelowMinSaved, "the saved fraction %.4g is below the required minimum of %.4g",
-			fraction, minimum))
-	case minimum > 0 && d.source.behind:
-		d.finish(errorf(CauseBelowMinSaved, "the required minimum of %.4g cannot be verified: the events of MP server "+
-			"%s arrive late; drain it again when its relay or Kafka has caught up", minimum, Quote(d.server.ID)))
-	case minimum > 0 && !d.ownStatus.Reachable:
-		d.finish(errorf(CauseBelowMinSaved, "the required minimum of %.4g cannot be verified: MP server %s does not "+
-			"respond on its HTTP port", minimum, Quote(d.server.ID)))
-	case minimum > 0 && d.progress.IndexIncomplete:
-		d.finish(errorf(CauseBelowMinSaved, "events of MP server %s were lost, so it may hold chunks that were not "+
-			"copied, and the required minimum of %.4g cannot be verified", Quote(d.server.ID), minimum))
-	case minimum > 0 && d.source.unverified:
-		d.finish(errorf(CauseBelowMinSaved, "the required minimum of %.4g cannot be verified: MP server %s is idle "+
-			"and did not report when asked, so its last events may have been lost; drain it while its engine is "+
-			"connected, or without a minimum", minimum, Quote(d.server.ID)))
-	default:
-		d.finish(nil)
+	case d.progress.TotalBytes() > d.evicted.bytes && d.progress.SavedBytes == 0:
+		return errorf(CauseNothingCopied, "none of the chunks that only MP server %s holds could be saved%s",
+			Quote(d.server.ID), d.tokenHint())
+	case minimumOf(job) == 0 || fraction < minimumOf(job):
+	case d.source.behind:
+		return unverifiable(job, "has events that arrive late; drain it again when its relay or Kafka has caught up")
+	case !d.ownStatus.Reachable:
+		return unverifiable(job, "does not respond on its HTTP port")
+	case d.source.unverified && !d.progress.IndexIncomplete:
+		return unverifiable(job, "is idle and could not be made to report, so its last events may have been lost; "+
+			"drain it while its engine is connected, or without a minimum")
 	}
+	return checkMinimum(job, fraction, d.progress.IndexIncomplete)
+}
+
+// minimumOf returns the saved fraction that a drain requires.
+func minimumOf(drain *directory.Job) float64 { return float64(drain.Copy.MinSavedPPM) / 1e6 }
+
+// checkMinimum returns why a saved fraction does not satisfy a drain's minimum, or nil.
+func checkMinimum(drain *directory.Job, fraction float64, indexIncomplete bool) error {
+	switch minimum := minimumOf(drain); {
+	case fraction < minimum:
+		return errorf(CauseBelowMinSaved, "the saved fraction %.4g is below the required minimum of %.4g",
+			fraction, minimum)
+	case minimum > 0 && indexIncomplete:
+		return unverifiable(drain, "has lost events, so it may hold chunks that were not copied")
+	}
+	return nil
+}
+
+func unverifiable(drain *directory.Job, why string) error {
+	return errorf(CauseBelowMinSaved, "the required minimum of %.4g cannot be verified: MP server %s %s",
+		minimumOf(drain), Quote(drain.Server.ID), why)
 }
 
 // tokenHint returns an addition to a failure message if the drained server reports no token IDs, and otherwise "".
@@ -129,49 +151,4 @@ func (d *drain) confirmByTemporaryCount() {
 			}
 		}
 	}
-}
-
-// updateProgress recomputes the job's progress from the states of the chunks.
-func (d *drain) updateProgress() {
-	if d.pass == 0 {
-		return
-	}
-	unsaved := unsavedTotals{}
-	var left int64
-	var own, inherited struct{ reported, saved int64 }
-	for w := range d.tracked() {
-		// A chunk that had a copy in the first pass may have been saved by an earlier leader.
-		if sum := &own; w.state >= chunkReported && (w.credit != creditNone || w.firstPass == 1) {
-			if w.credit == creditNone {
-				sum = &inherited
-			}
-			sum.reported = addBytes(sum.reported, w.Bytes())
-			if w.state == chunkConfirmed {
-				sum.saved = addBytes(sum.saved, w.Bytes())
-			}
-		}
-		switch {
-		case w.state == chunkConfirmed, w.state == chunkIgnored, w.lastPass != d.pass:
-		case w.state == chunkSkipped:
-			unsaved.add(w.skipReason, w.Keys(), w.Bytes())
-		case w.state == chunkReported && d.peers[w.copy.server].delayed:
-			unsaved.add(reasonReportsDelayed, w.Keys(), w.Bytes())
-		case w.state == chunkReported:
-			unsaved.add(reasonUnconfirmed, w.Keys(), w.Bytes())
-		default:
-			left = addBytes(left, w.Bytes())
-		}
-	}
-	if d.outOfRoom {
-		unsaved.add(reasonNoRoom, d.omitted.keys, d.omitted.bytes)
-	} else {
-		left = addBytes(left, d.omitted.bytes)
-	}
-	unsaved.add(ReasonNotIndexed, d.source.notIndexed.keys, d.source.notIndexed.bytes)
-	unsaved.add(ReasonEvicted, d.evicted.keys, d.evicted.bytes)
-	d.progress.Surveyed = true
-	d.progress.SavedBytes = own.saved + min(d.maxInheritedBytes, inherited.saved)
-	d.progress.ReportedBytes = own.reported + min(d.maxInheritedBytes, inherited.reported)
-	d.progress.LeftBytes = left
-	d.progress.Unsaved = unsaved.sorted()
 }

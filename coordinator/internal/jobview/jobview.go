@@ -22,6 +22,12 @@ const (
 	PhaseDelete = "delete"
 )
 
+// The reasons for which a job leaves a copy unconfirmed. While the job runs, such copies are only pending.
+const (
+	ReasonUnconfirmed    = "unconfirmed"     // the copy may be temporary, or keeps disappearing
+	ReasonReportsDelayed = "reports_delayed" // the events of the server with the copy are late or missing
+)
+
 // Move is the progress report of a move, which transfers a prompt's chunks from a source MP server to a target.
 // It is public API as servers.Moved, so its fields are fixed.
 type Move struct {
@@ -45,7 +51,7 @@ type Move struct {
 	Unconfirmed int64 `json:"unconfirmed,omitempty"`
 }
 
-// Copy is the progress report of a drain or warm-up. It is public API as servers.Copied, so its fields are fixed.
+// Copy is the progress report of a drain or warm-up. It is public API as servers.Copied, so its fields must stay.
 type Copy struct {
 	// Copied is the number of bytes that target servers have loaded and reported. It never decreases.
 	Copied int64 `json:"copied_bytes"`
@@ -53,9 +59,16 @@ type Copy struct {
 	Left int64 `json:"left_bytes"`
 	// Unsaved lists the data that the job has skipped, by reason.
 	Unsaved []Unsaved `json:"unsaved"`
-	// SavedFraction is the fraction of the bytes held only by the drained server that is now confirmed on other
-	// servers. It is nil for a warm-up, and for a drain that an earlier release ran.
+	// Pending is the number of bytes whose copies a running drain has yet to confirm.
+	Pending int64 `json:"pending_bytes,omitempty"`
+	// AtRisk is the number of bytes that were at risk when the server began to drain. It is 0 for a drain without an
+	// account.
+	AtRisk int64 `json:"at_risk_bytes,omitempty"`
+	// SavedFraction is the share of those bytes that has a confirmed copy. It is nil for a warm-up, and for a drain
+	// that an earlier release ran.
 	SavedFraction *float64 `json:"saved_fraction,omitempty"`
+	// Restart is true if a drain counts the server's own persistent L2 as safe.
+	Restart bool `json:"restart,omitempty"`
 	// IndexIncomplete is true if cache events of the drained server were lost, so that the server may hold chunks that
 	// the directory does not list.
 	IndexIncomplete bool `json:"index_incomplete,omitempty"`
@@ -159,15 +172,20 @@ func copyReport(j *directory.Job) Copy {
 		Error:           Message(j),
 	}
 	for _, u := range p.Unsaved {
-		report.Unsaved = append(report.Unsaved, Unsaved(u))
+		if j.Running() && (u.Reason == ReasonUnconfirmed || u.Reason == ReasonReportsDelayed) {
+			report.Pending += u.Bytes
+		} else {
+			report.Unsaved = append(report.Unsaved, Unsaved(u))
+		}
 	}
 	return report
 }
 
-// drainReport adds the saved fraction to copyReport.
+// drainReport adds the account to copyReport.
 func drainReport(j *directory.Job) Copy {
 	report := copyReport(j)
 	report.SavedFraction = new(j.CopyProgress.SavedFraction())
+	report.AtRisk, report.Restart = j.CopyProgress.Account.Bytes, j.CopyProgress.Account.Restart
 	return report
 }
 

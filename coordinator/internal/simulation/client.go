@@ -8,6 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -33,9 +34,28 @@ const defaultMoveTimeoutSeconds = 600
 // copy starts a drain or a warm-up. done receives the finished job, or one without an ID if it was rejected.
 func (c *client) copy(kind registry.CommandKind, s *server, spec directory.CopySpec,
 	done func(directory.Job)) (id string) {
+	if kind == registry.CommandDrain {
+		return c.drain(s, drainOptions{CopySpec: spec}, done)
+	}
 	process, _ := c.w.directory().Process(s.id)
 	job := directory.Job{ID: c.newID(string(kind)), Kind: kind, Server: process, Copy: spec}
 	c.w.tracef("the operator starts %s of %s with %+v", job.ID, s.id, spec)
+	c.createJob(job, done)
+	return job.ID
+}
+
+// drainOptions are the settings of a drain.
+type drainOptions struct {
+	directory.CopySpec
+	restart bool
+}
+
+// drain starts a drain. done is as for copy.
+func (c *client) drain(s *server, options drainOptions, done func(directory.Job)) (id string) {
+	process, _ := c.w.directory().Process(s.id)
+	job := directory.Job{ID: c.newID("drain"), Kind: registry.CommandDrain, Server: process, Copy: options.CopySpec}
+	job.CopyProgress = jobs.OpenAccount(c.w.directory(), process, options.restart)
+	c.w.tracef("the operator starts %s of %s with %+v", job.ID, s.id, options)
 	c.createJob(job, done)
 	return job.ID
 }
@@ -93,7 +113,7 @@ func (c *client) createJob(job directory.Job, done func(directory.Job)) {
 			return
 		}
 		if job.Kind == registry.CommandDrain {
-			w.oracle.watchDrain(job.ID, w.server(job.Server.ID))
+			w.oracle.watchDrain(&job, w.server(job.Server.ID))
 		}
 		c.followJob(job.ID, done)
 	})

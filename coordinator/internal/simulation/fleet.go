@@ -110,6 +110,13 @@ func (f *Fleet) StartCopy(kind registry.CommandKind, server int, spec directory.
 	return f.awaitCreation(f.operator.copy(kind, f.w.servers[server], spec, func(directory.Job) {}))
 }
 
+// StartRestartDrain is like StartCopy, for a drain that counts the server's own persistent L2 as safe.
+func (f *Fleet) StartRestartDrain(server int, spec directory.CopySpec) string {
+	f.t.Helper()
+	options := drainOptions{CopySpec: spec, restart: true}
+	return f.awaitCreation(f.operator.drain(f.w.servers[server], options, func(directory.Job) {}))
+}
+
 // MoveOptions are the settings of a move. The zero value has the defaults of the REST API.
 type MoveOptions struct {
 	KeepSource bool

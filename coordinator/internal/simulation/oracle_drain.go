@@ -15,6 +15,9 @@ type drainRecord struct {
 	id      string
 	process *process
 	created time.Duration
+	// inherited is true if the drain continues an earlier one's account. withoutHeads is true if its server had chunks
+	// in L1, but the beginning of no prompt.
+	inherited, withoutHeads bool
 	// streams holds what the drain's planner can know about the servers that it has sampled.
 	streams map[*server]*visibleStream
 }
@@ -61,12 +64,23 @@ func (o *oracle) recordDelay(r reportRecord) {
 	}
 }
 
-func (o *oracle) watchDrain(id string, s *server) {
-	if o != nil && s.process != nil {
-		o.drains = append(o.drains, &drainRecord{
-			id: id, process: s.process, created: o.w.now, streams: map[*server]*visibleStream{},
-		})
+func (o *oracle) watchDrain(job *directory.Job, s *server) {
+	if o == nil || s.process == nil {
+		return
 	}
+	var chunksInL1, heads int
+	for _, c := range o.history(s).ordered {
+		if c.tier == mpmodel.L1 && c.lost == nil {
+			chunksInL1++
+			if info, _ := o.w.directory().Prefixes().Lookup([]byte(c.Hash)); info.ParentKnown && len(info.Parent) == 0 {
+				heads++
+			}
+		}
+	}
+	o.drains = append(o.drains, &drainRecord{
+		id: job.ID, process: s.process, created: o.w.now, streams: map[*server]*visibleStream{},
+		inherited: job.CopyProgress.Surveyed, withoutHeads: chunksInL1 > 0 && heads == 0,
+	})
 }
 
 // checkDrains checks the verdict of each drain that has just succeeded.
@@ -84,7 +98,8 @@ func (o *oracle) checkDrains() {
 //
 // An object is unsaved if the server has held it since before the drain, and no other server has it as far as the
 // leader can know. The drain must count all of those as at risk. If it admits that its index is incomplete, it need not
-// count the ones that the index lacks, but then it must not satisfy --min-saved.
+// count the ones that the index lacks, but then it must not satisfy --min-saved. A drain for a restart may rely on the
+// server's own disk as on another server's.
 func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 	const invariant = "no drain overstates"
 	w, s, progress := o.w, d.process.server, &job.CopyProgress
@@ -94,11 +109,12 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 		w.violate(invariant, "%s has satisfied --min-saved with an incomplete index", job.ID)
 	}
 
+	restart := progress.Account.Restart
 	var saved, unsaved, unindexed []mpmodel.Object
 	h := o.history(s)
 	for _, object := range h.seen {
 		elsewhere := o.anyCopy(object, func(holder *server, other *copyHistory) bool {
-			return holder != s && o.mayCount(d, holder, other)
+			return (holder != s || restart && other.tier == mpmodel.L2) && o.mayCount(d, holder, other)
 		})
 		var held []*copyHistory // since before the drain
 		for _, tier := range []mpmodel.Tier{mpmodel.L1, mpmodel.L2} {
@@ -130,15 +146,42 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 		w.count("drains that saved everything")
 	}
 
+	o.countKindOfDrain(d, job)
+
 	size := s.config.ObjectBytes
 	if atRisk := progress.AtRiskBytes() / size; atRisk < int64(len(unsaved)) {
 		w.violate(invariant,
 			"%s reports %d objects at risk on %s, but no other server has these %d: %v (not indexed: %v)",
 			job.ID, atRisk, s.id, len(unsaved), w.names(unsaved...), w.names(unindexed...))
 	}
+	// The account may leave out an object whose durable copy has disappeared only since the drain began.
+	inAccount := slices.DeleteFunc(slices.Clone(unsaved), func(object mpmodel.Object) bool {
+		return o.anyCopy(object, func(holder *server, other *copyHistory) bool {
+			return other.tier == mpmodel.L2 && (holder != s || restart) && other.lost != nil &&
+				other.lost.knownAt >= d.created
+		})
+	})
+	if missing := (progress.TotalBytes() - progress.SavedBytes) / size; missing < int64(len(inAccount)) {
+		w.violate(invariant, "the account of %s lacks %d objects of %s, but no other server has these %d: %v",
+			job.ID, missing, s.id, len(inAccount), w.names(inAccount...))
+	}
 	if claimed := progress.SavedBytes / size; claimed > int64(len(saved)) {
 		w.violate(invariant, "%s reports %d objects of %s as saved, but other servers have only these %d: %v",
 			job.ID, claimed, s.id, len(saved), w.names(saved...))
+	}
+}
+
+// countKindOfDrain records the coverage of a successful drain.
+func (o *oracle) countKindOfDrain(d *drainRecord, job *directory.Job) {
+	s := d.process.server
+	if job.CopyProgress.Account.Restart && s.config.Adapter != "" {
+		o.w.count("drains that relied on their own disk")
+	}
+	if d.inherited && job.CopyProgress.SavedBytes > job.CopyProgress.CopiedBytes {
+		o.w.count("drains that continued an account")
+	}
+	if d.withoutHeads && job.Copy.MinSavedPPM > 0 {
+		o.w.count("verified drains of servers without system prompts")
 	}
 }
 

@@ -284,21 +284,33 @@ func (s *scenario) startMove(source *server) {
 	s.operator.move(p, source, target, r.oneIn(8), s.track(done))
 }
 
-// startDrain drains a server, and then restarts it or returns it to service.
+// startDrain drains a server, perhaps repeatedly, and then restarts it or returns it to service.
 func (s *scenario) startDrain(server *server) {
-	r, spec := s.operator.random, s.randomSpec()
+	r := s.operator.random
 	if _, marked := s.directory().MarkingJob(server.id); marked || server.outOfService {
 		return
 	}
-	if r.oneIn(3) {
-		spec.MinSavedPPM = pick(r, []int64{500_000, 1_000_000})
+	if r.oneIn(4) {
+		s.leaveSystemPromptsToPeer(server, pick(r, s.servers))
 	}
 	if r.oneIn(4) {
 		s.loseLastReport(server)
 	}
 	s.evictOnDelayedPeers(server)
 	server.outOfService = !r.oneIn(4)
-	s.operator.copy(registry.CommandDrain, server, spec, s.track(func(job directory.Job) {
+	s.drain(server, r.oneIn(3))
+}
+
+func (s *scenario) drain(server *server, restart bool) {
+	r, options := s.operator.random, drainOptions{CopySpec: s.randomSpec(), restart: restart}
+	if r.oneIn(3) {
+		options.MinSavedPPM = pick(r, []int64{500_000, 1_000_000})
+	}
+	s.operator.drain(server, options, s.track(func(job directory.Job) {
+		if job.ID != "" && r.oneIn(4) {
+			s.repeatDrain(server, restart != r.oneIn(5))
+			return
+		}
 		server.outOfService = false
 		switch {
 		case job.ID == "":
@@ -308,6 +320,36 @@ func (s *scenario) startDrain(server *server) {
 			s.restart(server, true, r.between(time.Second, 5*time.Second))
 		}
 	}))
+}
+
+// repeatDrain drains a server again, often after another server has evicted a copy.
+func (s *scenario) repeatDrain(server *server, restart bool) {
+	r := s.operator.random
+	s.advanceCaches()
+	if peer, p := pick(r, s.servers), s.promptInL1(r, server); p != nil && peer != server && peer.hasInL1(p) {
+		s.tracef("%s evicts %v", peer.id, p)
+		peer.process.cache.Evict(s.time(), p.Prompt, 0)
+	}
+	done := s.track(func(directory.Job) {})
+	s.after(r.between(0, 5*time.Second), func() {
+		done(directory.Job{})
+		s.drain(server, restart)
+	})
+}
+
+// leaveSystemPromptsToPeer moves the first chunk of every prompt from a server's L1 to a peer. A server is in that
+// state if it has always read its system prompts over P2P.
+func (s *scenario) leaveSystemPromptsToPeer(server, peer *server) {
+	if server == peer || server.process == nil || peer.process == nil {
+		return
+	}
+	for _, p := range s.prompts {
+		if head := s.newPrompt(p.Engine, p.salt, p.tokens[:chunkSize]); server.hasInL1(head) {
+			peer.process.cache.Store(s.time(), head.Prompt)
+			server.process.cache.Delete(s.time(), objectsOf(head.Parts), "l1", false)
+		}
+	}
+	s.tracef("%s leaves the beginnings of its prompts to %s", server.id, peer.id)
 }
 
 func (s *scenario) pinOrRelease() {

@@ -11,6 +11,7 @@ Environment variables:
   KVCTRL_ADDR           comma-separated URLs of kvctrl's port for MP servers
   KVCTRL_INSTANCE_ID    the MP server's --instance-id
   KVCTRL_DRAIN_TIMEOUT  seconds; keep it below terminationGracePeriodSeconds (default: 25)
+  KVCTRL_DRAIN_RESTART  true if the server's own disk outlives the pod, so that its chunks need no copy
   KVCTRL_TOKEN          an API token with the operate role (default: the MP server's API key)
   KVCTRL_CACERT         CA file for verifying kvctrl's certificate (default: the system CAs)
   KVCTRL_DRAIN_LOG      file for the hook's messages (default: /proc/1/fd/1, the container's log)
@@ -42,6 +43,7 @@ REQUEST_TIMEOUT_SECONDS = 5.0
 UNAVAILABLE_TIMEOUT_SECONDS = 60.0  # limits how long a kvctrl outage delays each pod of a rollout
 TARGET_WAIT_SECONDS = 30.0  # how long the hook repeats a drain that found no server to copy to
 NO_TARGET_REASONS = ("no_other_server", "target_unreachable")
+PROGRESS_FIELDS = ("saved_fraction", "at_risk_bytes", "copied_bytes", "pending_bytes", "left_bytes", "unsaved", "lost_copy_bytes", "p2p_peers_left")
 WITHDRAWAL_WAIT_SECONDS = 60.0  # how long the hook waits for P2P peers to drop the server; they need 5 to 20 s
 POLL_INTERVAL_SECONDS = 0.5
 MIN_LOG_TIMEOUT_SECONDS = 0.25
@@ -208,7 +210,7 @@ class Drain:
 
     def progress(self) -> str:
         """Describes the latest known progress, and the latest request error if kvctrl is unavailable."""
-        fields = [field for field in ("saved_fraction", "copied_bytes", "left_bytes", "unsaved", "p2p_peers_left") if field in self._event]
+        fields = [field for field in PROGRESS_FIELDS if field in self._event]
         parts = [f"{field}={json.dumps(self._event[field])}" for field in fields] or ["no progress reported"]
         if self._client.last_error:
             parts.append(f"(last error: {self._client.last_error})")
@@ -217,7 +219,10 @@ class Drain:
     def _start(self, request_id: str) -> str:
         """Returns the operation ID, which differs from request_id if the server was already draining."""
         path = f"/instances/{quote(self.instance_id, safe='')}/drain"
-        status, response = self._client.request("POST", path, {"event_id": request_id})
+        body: dict[str, Any] = {"event_id": request_id}
+        if os.environ.get("KVCTRL_DRAIN_RESTART", "").strip().lower() in ("true", "1"):
+            body["restart"] = True
+        status, response = self._client.request("POST", path, body)
         if status not in (200, 202) or not response.get("event_id"):
             raise DrainError(f"kvctrl rejected the drain of {self.instance_id}: {describe_error(status, response)}")
         return str(response["event_id"])

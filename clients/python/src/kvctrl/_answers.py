@@ -163,11 +163,13 @@ class Unsaved:
 class Copied(Answer):
     """The result of a drain or warm-up. error says why the job failed, or that it is still running after the deadline.
 
-    saved_fraction is, of the bytes that only the drained server held, the share that is confirmed elsewhere. It is None
-    for a warm-up. index_incomplete is true if events of the drained server were lost, so it may hold more.
+    saved_fraction is the share of at_risk_bytes, the data that was at risk when the server began to drain, that has a
+    confirmed copy now. It is None for a warm-up. pending_bytes await confirmation, and lost_copy_bytes have lost their
+    copies since the drain. index_incomplete is true if events of the drained server were lost, so it may hold more.
 
     can_stop is true if the drained server can be stopped, and None if the replica does not say. It is false while the
-    servers in p2p_peers_left still use it as a P2P peer, or if it has gained new_unique_bytes since the drain."""
+    servers in p2p_peers_left still use it as a P2P peer, if it has stored new_unique_bytes since the drain, or if too many
+    copies have been lost."""
 
     copied_bytes: int = 0
     left_bytes: int = 0
@@ -179,6 +181,9 @@ class Copied(Answer):
     can_stop: bool | None = None
     p2p_peers_left: tuple[str, ...] = ()
     new_unique_bytes: int = 0
+    at_risk_bytes: int = 0
+    pending_bytes: int = 0
+    lost_copy_bytes: int = 0
 
     @classmethod
     def read(cls, replica: str, body: Any) -> Copied:
@@ -195,6 +200,9 @@ class Copied(Answer):
             can_stop=body.get("can_stop"),
             p2p_peers_left=tuple(body.get("p2p_peers_left", ())),
             new_unique_bytes=body.get("new_unique_bytes", 0),
+            at_risk_bytes=body.get("at_risk_bytes", 0),
+            pending_bytes=body.get("pending_bytes", 0),
+            lost_copy_bytes=body.get("lost_copy_bytes", 0),
         )
 
 

@@ -188,16 +188,20 @@ class AsyncClient:
         max_requests: int | None = None,
         window: int | None = None,
         min_saved: float | None = None,
+        restart: bool | None = None,
         deadline: float = HOUR,
     ) -> Copied:
         """Copies the chunks that only this MP server holds to other servers, and returns when the drain has finished
         (port 9300). It covers the chunks used within window seconds (default: an hour), and fails if it saves less than
-        the fraction min_saved. The drain continues after the deadline; the same call attaches to it and applies the
-        limits that are given. After a successful drain, it waits up to 30 s until the other servers have dropped this
-        one as a P2P peer. Check raise_for_status() and can_stop before you stop the server."""
+        the fraction min_saved. With restart, the server's own persistent L2 counts as safe. The drain continues after
+        the deadline; the same call attaches to it and applies the limits that are given. Afterwards, it waits up to 30 s
+        until the other servers have dropped this one as a P2P peer. Check raise_for_status() and can_stop before you stop
+        the server."""
         spec: dict[str, float] = dict(limits(max_bytes_per_second, max_requests, window))
         if min_saved is not None:
             spec["min_saved"] = min_saved
+        if restart is not None:
+            spec["restart"] = restart
         return await copy(self._asker, "drain", instance_id, spec, deadline)
 
     async def warm(

@@ -48,8 +48,6 @@ async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, f
                 now = seen
                 if now.status not in ("pending", "running"):
                     now = await await_withdrawal(asker, now, min(end, time.monotonic() + WITHDRAWAL_TIMEOUT))
-                    if limits.get("min_saved") and now.index_incomplete and not now.error:
-                        now = replace(now, error=f"events of {instance_id} were lost, so min_saved cannot be verified", can_stop=False)
                     return replace(now, copied_bytes=before + now.copied_bytes, error=now.error or failure_message(now))
         except NoAnswer as e:
             why = f": {e}"
@@ -65,7 +63,7 @@ async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, f
 
 async def await_withdrawal(asker: Asker, now: Copied, end: float) -> Copied:
     """Returns the result of a finished job once no server uses the drained one as a P2P peer, or at the time end."""
-    while now.p2p_peers_left and now.status != "failed" and time.monotonic() < end:
+    while now.p2p_peers_left and time.monotonic() < end:
         await asyncio.sleep(min(POLL_INTERVAL, end - time.monotonic()))
         with contextlib.suppress(NoAnswer, ValueError):
             seen = Copied.read(*await ask(asker, "GET", f"/events/{quote(now.event_id, safe='')}?consistency=linearizable"))

@@ -204,6 +204,8 @@ func formatJobState(server api.Instance) string {
 		return "no longer drained (" + bytesize.Format(server.NewUniqueBytes) + " new)"
 	case server.Drained:
 		return "drained"
+	case server.LostCopyBytes > 0:
+		return "no longer drained (" + bytesize.Format(server.LostCopyBytes) + " of copies lost)"
 	case server.Draining:
 		return "being drained"
 	case server.Warming:

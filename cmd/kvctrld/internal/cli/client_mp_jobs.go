@@ -39,6 +39,7 @@ type jobCommand struct {
 	maxRequests      int           // --max-requests: prefetch requests in flight
 	window           time.Duration // --window: only chunks that were used within this time are copied
 	minSavedFraction float64       // --min-saved, from 0 to 1; drain only
+	restart          bool          // --restart; drain only
 	wait             bool          // --wait: follow the job until it finishes
 
 	operationID string // the job's current operation ID
@@ -59,14 +60,18 @@ func newDrain() *clientCommand {
 		"The server keeps serving, but receives no copies and ranks last among equal matches. When the drain has " +
 		"succeeded, kvctrl publishes KV events that remove the server's blocks from the routers. It also withdraws " +
 		"the server from P2P, and the command waits up to 30 s until the other servers have dropped it. The server " +
-		"stays out of service until it restarts or you run kvctrld undrain.\n\n" + jobRerunHelp + "\n\n" +
+		"stays out of service until it restarts or you run kvctrld undrain.\n\n" +
+		"The result is the share of the data that was at risk when the server began to drain, and that has a " +
+		"confirmed copy now. A repeated drain continues that account.\n\n" + jobRerunHelp + "\n\n" +
 		"Exit codes: 0 if the drain succeeded, or has started with --wait=false. " +
 		"1 if it failed: nothing could be saved, less than --min-saved was saved, the server reports no events " +
 		"or has left, or the drain was cancelled. 2 if it has not started or is still running. " +
 		"130 after Ctrl-C; the drain continues."
 	c.Flags().Float64Var(&c.minSavedFraction, "min-saved", 0,
-		"minimum fraction (0 to 1) of the data held only by this server that must be confirmed on other servers for "+
-			"the drain to succeed; a drain with a minimum also fails if events of the server were lost")
+		"minimum fraction (0 to 1) of the data at risk that must have a confirmed copy for the drain to succeed; "+
+			"a drain with a minimum also fails if events of the server were lost")
+	c.Flags().BoolVar(&c.restart, "restart", false,
+		"count the server's own persistent L2 as safe, because the server will come back with it")
 	return c.clientCommand
 }
 
@@ -168,6 +173,7 @@ func (c *jobCommand) start() (response []byte, err error) {
 		{flag: "max-requests", field: "max_requests", value: c.maxRequests},
 		{flag: "window", field: "window_seconds", value: int64(math.Ceil(c.window.Seconds()))},
 		{flag: "min-saved", field: "min_saved", value: c.minSavedFraction},
+		{flag: "restart", field: "restart", value: c.restart},
 	})
 	body["event_id"] = c.operationID
 	response, err = c.mutate(replica.Servers, http.MethodPost, c.jobPath(), body)
@@ -198,7 +204,7 @@ func (c *jobCommand) run() error {
 		}
 		return err
 	}
-	if c.kind == registry.CommandDrain && c.jobError(job) == nil {
+	if c.kind == registry.CommandDrain {
 		if response, err = c.confirmDrain(response, &job); err != nil {
 			return err
 		}
@@ -284,7 +290,7 @@ func (c *jobCommand) jobError(job operationResponse) error {
 	return &exitError{code: exitFailed, err: fmt.Errorf("%s of %s failed: %s", c.jobName(), c.serverID, reason)}
 }
 
-// notCopiedBytes returns the bytes that a job has not copied: those still pending plus those skipped.
+// notCopiedBytes returns the bytes that a job has not copied: those left plus those skipped.
 func notCopiedBytes(progress servers.Copied) int64 {
 	total := progress.Left
 	for _, skipped := range progress.Unsaved {
@@ -296,8 +302,14 @@ func notCopiedBytes(progress servers.Copied) int64 {
 // formatJobProgress summarizes the progress of a drain or warm-up in one line.
 func formatJobProgress(progress servers.Copied) string {
 	text := "copied " + bytesize.Format(progress.Copied)
-	if n := notCopiedBytes(progress); n > 0 {
-		text += ", " + bytesize.Format(n) + " not copied"
+	if progress.Pending > 0 {
+		text += ", " + bytesize.Format(progress.Pending) + " pending confirmation"
+	}
+	if progress.Left > 0 {
+		text += ", " + bytesize.Format(progress.Left) + " left"
+	}
+	if skipped := notCopiedBytes(progress) - progress.Left; skipped > 0 {
+		text += ", " + bytesize.Format(skipped) + " not copied"
 	}
 	for _, skipped := range progress.Unsaved {
 		text += fmt.Sprintf(" (%s: %s)", strings.ReplaceAll(skipped.Reason, "_", " "), bytesize.Format(skipped.Bytes))
@@ -315,7 +327,7 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 	succeeded := c.jobError(job) == nil
 	notCopied := notCopiedBytes(job.Copied)
 	switch {
-	case job.Copied.Copied > 0 || notCopied > 0:
+	case job.Copied.Copied > 0 || notCopied > 0 || job.AtRisk > 0 || job.LostCopyBytes > 0:
 		direction := "to"
 		if isDrain {
 			direction = "from"
@@ -324,13 +336,15 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 			bytesize.Format(job.Copied.Copied), direction, c.serverID, formatOperationDuration(job.Event),
 			bytesize.Format(notCopied))
 		if job.SavedFraction != nil {
-			unique := "unique"
+			known := ""
 			if job.IndexIncomplete {
-				unique = "known unique"
+				known = "known "
 			}
-			summary += "; " + formatPercent(*job.SavedFraction) + " of its " + unique + " bytes are saved"
+			summary += "; " + formatPercent(*job.SavedFraction) + " of the " + known + "data at risk is saved"
 		}
 		row(w, summary)
+	case succeeded && job.Restart:
+		rowf(w, "nothing to copy: %s has no recently used chunks that a restart would lose", c.serverID)
 	case succeeded && isDrain:
 		rowf(w, "nothing to copy: %s has no recently used chunks that exist only there", c.serverID)
 	case succeeded:
@@ -344,6 +358,9 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 		rowf(w, "  %s: stored while the %s was finishing; run the command again to copy it",
 			bytesize.Format(job.Left), c.jobName())
 	}
+	if job.LostCopyBytes > 0 {
+		rowf(w, "  %s: the other servers have since lost their copies", bytesize.Format(job.LostCopyBytes))
+	}
 	if job.OutsideWindowBytes > 0 {
 		rowf(w, "  %s: last used before the window and not counted; raise --window to copy it",
 			bytesize.Format(job.OutsideWindowBytes))
@@ -353,15 +370,34 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 			"or it does not respond",
 			c.serverID)
 	}
+	if isDrain {
+		c.printNextStep(w, job, succeeded)
+	}
+}
+
+// printNextStep tells the operator whether the server of a finished drain can be stopped.
+func (c *jobCommand) printNextStep(w io.Writer, job operationResponse, succeeded bool) {
+	outcome, stopped := "drain succeeded, but", "stopped"
+	if !succeeded {
+		outcome = "the drain failed, and"
+	}
+	if job.Restart {
+		stopped = "restarted"
+	}
 	switch {
-	case isDrain && succeeded && len(job.PeersLeft) > 0:
-		rowf(w, "drain succeeded, but %s is still a P2P peer of %s. Stopping it now can delay lookups there; "+
-			"kvctrld events %s --json shows when it can be stopped",
-			c.serverID, strings.Join(job.PeersLeft, ", "), job.ID)
-	case isDrain && succeeded && job.NewUniqueBytes > 0:
-		rowf(w, "drain succeeded, but stopping %s now would lose %s that it has gained since. "+
-			"To save that too, stop its traffic and drain it again", c.serverID, bytesize.Format(job.NewUniqueBytes))
-	case isDrain && succeeded:
-		rowf(w, "drain succeeded: %s can be stopped. To keep it in service, run kvctrld undrain %[1]s", c.serverID)
+	case len(job.PeersLeft) > 0:
+		rowf(w, "%s %s is still a P2P peer of %s. Killing it now can delay lookups there; "+
+			"kvctrld events %s --json shows when they have dropped it",
+			outcome, c.serverID, strings.Join(job.PeersLeft, ", "), job.ID)
+	case !succeeded && job.CanStop != nil:
+		rowf(w, "no other server uses %s as a P2P peer. To return it to service, run kvctrld undrain %[1]s", c.serverID)
+	case !succeeded:
+	case job.NewUniqueBytes > 0:
+		rowf(w, "%s stopping %s now would lose %s that it has gained since. To save that too, stop its traffic and "+
+			"drain it again", outcome, c.serverID, bytesize.Format(job.NewUniqueBytes))
+	case job.CanStop != nil && !*job.CanStop:
+		rowf(w, "%s its copies have been lost since. Drain %s again", outcome, c.serverID)
+	default:
+		rowf(w, "drain succeeded: %s can be %s. To keep it in service, run kvctrld undrain %[1]s", c.serverID, stopped)
 	}
 }

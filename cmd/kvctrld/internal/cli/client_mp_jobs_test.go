@@ -40,7 +40,7 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 			finalState: finishedJob(`"status":"done","copied_bytes":3072,` +
 				`"saved_fraction":0.99999,"index_incomplete":true,"unsaved":[{"reason":"no_tokens","bytes":1024},` +
 				`{"reason":"new","bytes":1}]`),
-			stdout: "1.0 KiB not copied; 99.9% of its known unique bytes are saved\n  1.0 KiB: " +
+			stdout: "1.0 KiB not copied; 99.9% of the known data at risk is saved\n  1.0 KiB: " +
 				skipreason.Explanations["no_tokens"] + "\n  1 B: new\nwarning: the index of a/b is incomplete",
 		},
 		{
@@ -50,7 +50,7 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 				`"failure_reason":"below_min_saved","error":"too little"`),
 			wantRequest: `"min_saved":0.5}`,
 			code:        1,
-			stdout:      "25% of its unique bytes are saved\n",
+			stdout:      "25% of the data at risk is saved\n",
 			stderr:      "drain of a/b failed: too little",
 		},
 		{
@@ -60,6 +60,25 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 				`"outside_window_bytes":2048,"new_unique_bytes":1024`),
 			stdout: "  2.0 KiB: last used before the window and not counted; raise --window to copy it\n" +
 				"drain succeeded, but stopping a/b now would lose 1.0 KiB that it has gained since.",
+		},
+		{
+			name:        "for a restart",
+			args:        "drain a/b --restart",
+			finalState:  finishedJob(`"status":"done","unsaved":[],"saved_fraction":1,"restart":true,"can_stop":true`),
+			wantRequest: `"restart":true}`,
+			stdout:      "that a restart would lose\ndrain succeeded: a/b can be restarted.",
+		},
+		{
+			name:       "repeated",
+			args:       "drain a/b",
+			finalState: finishedJob(`"status":"done","unsaved":[],"saved_fraction":1,"at_risk_bytes":9`),
+			stdout:     "copied 0 B from a/b in 2s; 0 B not copied; 100% of the data at risk is saved\n",
+		},
+		{
+			name:       "shown while it runs",
+			args:       "events e",
+			finalState: `{"kind":"drain","copied_bytes":3,"pending_bytes":2,"left_bytes":4,"saved_fraction":0.125}`,
+			stdout:     "copied 3 B, 2 B pending confirmation, 4 B left, 12.5% saved\n",
 		},
 		{
 			name:   "invalid minimum",

@@ -6,47 +6,34 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 )
 
 // withdrawalTimeout limits how long drain waits for the other servers to drop the drained one as a P2P peer. They need
 // 15 to 20 s with LMCache's default heartbeat interval. Tests shorten it.
 var withdrawalTimeout = 30 * time.Second
 
-// confirmDrain checks that a successful drain still holds once the other servers have dropped its server. It updates
-// job, whose Error it sets if --min-saved is no longer met, and returns the latest response.
-func (c *jobCommand) confirmDrain(response []byte, job *operationResponse) (_ []byte, err error) {
-	switch {
-	case len(job.PeersLeft) > 0:
-		response, err = c.awaitWithdrawal(response, job)
-	case !job.CanStop && job.NewUniqueBytes == 0:
-		// Either the drain no longer marks the server, or the replica runs a release without these fields.
-		var registered, drained bool
-		if registered, drained, err = c.drainState(); err != nil {
-			err = fmt.Errorf("the drain has succeeded, but %s may be back in service: %w", c.serverID, err)
-		} else if registered && !drained {
-			err = c.noLongerDrained()
+// confirmDrain waits until the other servers have dropped the server of a finished drain, which a failed drain
+// withdraws too. It updates job with the drain's latest account, and returns that response.
+func (c *jobCommand) confirmDrain(response []byte, job *operationResponse) ([]byte, error) {
+	failure := c.jobError(*job)
+	if len(job.PeersLeft) > 0 {
+		latest, err := c.awaitWithdrawal(response, job)
+		if err != nil && failure != nil && c.Context().Err() == nil {
+			return response, nil // The failure is what matters.
 		}
+		return latest, err
 	}
-	switch {
-	case err != nil || c.minSavedFraction == 0:
-	case job.IndexIncomplete:
-		job.Error = "events of the server were lost, so --min-saved cannot be verified"
-	case job.NewUniqueBytes > 0 && currentSavedFraction(job) < c.minSavedFraction:
-		job.Error = fmt.Sprintf("the server has gained %s of unique data since it was drained, so less than "+
-			"--min-saved is saved; stop its traffic and drain it again", bytesize.Format(job.NewUniqueBytes))
+	if failure != nil || job.CanStop != nil {
+		return response, nil
+	}
+	// Either the drain no longer marks the server, or the replica runs a release without can_stop.
+	registered, drained, err := c.drainState()
+	if err != nil {
+		err = fmt.Errorf("the drain has succeeded, but %s may be back in service: %w", c.serverID, err)
+	} else if registered && !drained {
+		err = c.noLongerDrained()
 	}
 	return response, err
-}
-
-// currentSavedFraction returns the saved fraction of a server's unique data, including what it has gained since its
-// drain.
-func currentSavedFraction(job *operationResponse) float64 {
-	if job.SavedFraction == nil {
-		return 0
-	}
-	atRisk := float64(job.Copied.Copied + notCopiedBytes(job.Copied))
-	return *job.SavedFraction * atRisk / (atRisk + float64(job.NewUniqueBytes))
 }
 
 func (c *jobCommand) noLongerDrained() error {
@@ -65,7 +52,7 @@ func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([
 		if err != nil {
 			return false, err
 		}
-		if !latest.CanStop && len(latest.PeersLeft) == 0 && latest.NewUniqueBytes == 0 {
+		if latest.CanStop == nil {
 			// Either the drain no longer marks the server, or the replica runs a release without these fields.
 			if _, drained, err := c.drainState(); err != nil || drained {
 				return time.Now().After(deadline), err
@@ -77,8 +64,8 @@ func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([
 	})
 	switch {
 	case err != nil:
-		err = fmt.Errorf("the drain has succeeded, but %s may still be a P2P peer: %w", c.serverID, err)
-	case len(job.PeersLeft) == 0 && !job.CanStop && job.NewUniqueBytes == 0:
+		err = fmt.Errorf("the drain has finished, but %s may still be a P2P peer: %w", c.serverID, err)
+	case job.CanStop == nil:
 		err = c.noLongerDrained()
 	}
 	return response, err

@@ -48,6 +48,12 @@ func TestDrain_VerdictCoversWhatHappenedAfterTheJob(t *testing.T) {
 	const waiting = done + `,"can_stop":false,"p2p_peers_left":["b"]}`
 	const gained = done + `,"can_stop":false,"new_unique_bytes":1000}`
 	const lostEvents = done + `,"can_stop":true,"index_incomplete":true}`
+	const someLost = done + `,"can_stop":true,"lost_copy_bytes":1024}`
+	const allLost = done + `,"can_stop":false,"lost_copy_bytes":9000}`
+	const shortfall = done + `,"can_stop":false,"failure_reason":"below_min_saved","error":"too little"}`
+	const failed = `{"event_id":"1","kind":"drain","status":"failed","finished_us":1,"can_stop":false,` +
+		`"failure_reason":"nothing_copied","error":"no room"`
+	const failedAndWaiting = failed + `,"p2p_peers_left":["b"]}`
 	for _, tt := range []struct {
 		name, minSaved string
 		states         []string
@@ -56,12 +62,12 @@ func TestDrain_VerdictCoversWhatHappenedAfterTheJob(t *testing.T) {
 		canStop        bool
 	}{
 		{"cancelled right away", "0", []string{done + "}"}, exitFailed, "a is no longer drained", false},
-		{"new data within the minimum", "0.85", []string{waiting, gained}, 0, "would lose 1.0 KiB", false},
-		{"new data beyond the minimum", "0.95", []string{waiting, gained}, exitFailed, "has gained 1.0 KiB", false},
-		{"new data without P2P", "1", []string{gained}, exitFailed, "has gained 1.0 KiB", false},
+		{"new data", "1", []string{waiting, gained}, 0, "would lose 1.0 KiB", false},
 		{"lost events", "0", []string{waiting, lostEvents}, 0, "the index of a is incomplete", true},
-		{"lost events with a minimum", "0.5", []string{waiting, lostEvents}, exitFailed, "cannot be verified", false},
-		{"lost events without P2P", "0.5", []string{lostEvents}, exitFailed, "cannot be verified", false},
+		{"some copies lost", "0.8", []string{someLost}, 0, "1.0 KiB: the other servers have since lost", true},
+		{"all copies lost", "0", []string{allLost}, 0, "Drain a again", false},
+		{"below the minimum by now", "0.5", []string{waiting, shortfall}, exitFailed, "failed: too little", false},
+		{"failed", "0", []string{failedAndWaiting, failed + "}"}, exitFailed, "no other server uses a as a", false},
 	} {
 		url := startScriptedCoordinator(t, map[string][]string{
 			"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": tt.states,

@@ -27,9 +27,10 @@ type operationResponse struct {
 
 	Purge *purgeReport // only for a purge
 
-	CanStop   bool     `json:"can_stop"`
+	CanStop   *bool    `json:"can_stop"`       // nil unless a finished drain still marks its server
 	PeersLeft []string `json:"p2p_peers_left"` // servers that still use a drained server as a P2P peer
-	// The unique data of a drained server that it has gained since, and that is older than the window.
+	// The unique data of a drained server that has lost its copies, that is new, and that is older than the window.
+	LostCopyBytes      int64 `json:"lost_copy_bytes"`
 	NewUniqueBytes     int64 `json:"new_unique_bytes"`
 	OutsideWindowBytes int64 `json:"outside_window_bytes"`
 }
@@ -104,7 +105,10 @@ func printOperation(w io.Writer, response operationResponse) {
 	amount := formatOperationAmount(op, max(op.NumTokens, response.Copied.Copied))
 	rowf(w, "%s: %s on %s: %s, %s", op.ID, op.Kind, formatOperationTarget(op), op.Status, amount)
 	detail := formatOperationDetail(op)
-	if op.Finished == 0 && (op.Kind == registry.CommandDrain || op.Kind == registry.CommandWarm) {
+	if op.Kind == registry.CommandDrain || op.Kind == registry.CommandWarm {
+		if response.Error != "" {
+			row(w, response.Error)
+		}
 		detail = formatJobProgress(response.Copied)
 	}
 	if op.Finished == 0 && response.Purge != nil {

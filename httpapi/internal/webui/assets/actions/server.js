@@ -4,10 +4,11 @@ const rateLimits = [["0", "none"], ["1000000000", "1 GB/s"], ["100000000", "100 
 
 export function serverActions({instance_id: id, state}) {
   const path = kind => `/instances/${encodeURIComponent(id)}/${kind}`;
-  const start = (kind, name, description) => ({
+  const start = (kind, name, description, ...fields) => ({
     name, confirm: name, describe: () => description,
-    fields: [{name: "rate", label: "Rate limit", options: rateLimits}],
-    request: values => ({path: path(kind), body: {max_bytes_per_second: Number(values.rate)}}),
+    fields: [{name: "rate", label: "Rate limit", options: rateLimits}, ...fields],
+    request: ({rate, restart}) => (
+      {path: path(kind), body: {max_bytes_per_second: Number(rate), ...restart && {restart}}}),
     result: () => "Started. The job continues if you close this dialog.",
   });
   const stop = (kind, name, description) => ({
@@ -28,7 +29,8 @@ export function serverActions({instance_id: id, state}) {
   if (onlyStorageIsLeft || state === "vanished") return [forget];
 
   const drain = start("drain", "Drain", `Copies the chunks that only ${id} holds to other servers, hottest first. `
-    + "The server keeps serving, but receives no copies until it restarts or the drain is stopped.");
+    + "The server keeps serving, but receives no copies until it restarts or the drain is stopped.",
+    {name: "restart", label: "It will restart with its disk", type: "checkbox"});
   const stopDrain = stop("drain", "Stop drain", `Returns ${id} to service, so that it can receive copies again.`);
   const warm = start("warm", "Warm up", `Copies the fleet's hottest chunks into the free L1 memory of ${id}.`);
   const jobs = {

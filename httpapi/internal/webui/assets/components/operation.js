@@ -37,6 +37,7 @@ export function jobSummary(job) {
   if (!isKnown(job.copied_bytes)) return job.num_tokens > 0 && el("div", `${bytes(job.num_tokens)} copied`);
   const text = joined([
     `${bytes(job.copied_bytes)} copied`,
+    job.pending_bytes > 0 && `${bytes(job.pending_bytes)} pending confirmation`,
     job.left_bytes > 0 && `${bytes(job.left_bytes)} ${job.finished_us ? "left over" : "remaining"}`,
     job.finished_us > 0 && isKnown(job.saved_fraction) && `${percent(job.saved_fraction)} saved`,
   ], ", ");
@@ -50,10 +51,10 @@ const jobResults = job => [
   job.index_incomplete && note("The server's index may be incomplete (events were lost)."),
   job.outside_window_bytes > 0 && note(`${bytes(job.outside_window_bytes)} not copied: last used before the window`),
   (job.unsaved ?? []).map(u => note(`${bytes(u.bytes)} not copied: ${skipReasons[u.reason] ?? words(u.reason)}`)),
-  job.new_unique_bytes > 0 && el("div.text-bad",
-    `${bytes(job.new_unique_bytes)} has become unique since the drain: it is new, or its other copies are unavailable`),
+  job.lost_copy_bytes > 0 && note(`The other servers have since lost their copies of ${bytes(job.lost_copy_bytes)}.`),
+  job.new_unique_bytes > 0 && el("div.text-bad", `${bytes(job.new_unique_bytes)} has become unique since the drain.`),
   job.p2p_peers_left?.length > 0 && note(`Still a P2P peer of ${plural(job.p2p_peers_left.length, "server")}.`),
-  job.can_stop && el("div.text-good", "The server can be stopped."),
+  job.can_stop && el("div.text-good", `The server can be ${job.restart ? "restarted" : "stopped"}.`),
 ];
 
 const purgePhases = {

@@ -48,6 +48,8 @@ export async function getProgress(ids) {
 // withProgress adds the progress to the jobs in a list of operations.
 export async function withProgress(operations) {
   const lacksProgress = op => op.kind === "purge" || isCopyJob(op) && !op.finished_us;
-  const jobs = await getProgress(operations.filter(lacksProgress).map(op => op.event_id));
+  const mayChange = op => op.kind === "drain" && op.finished_us; // The account follows its copies.
+  const wanted = [...operations.filter(lacksProgress), ...operations.filter(mayChange)];
+  const jobs = await getProgress(wanted.map(op => op.event_id));
   return operations.map(op => jobs.get(op.event_id) ?? (isCopyJob(op) ? {...reportOf(op), ...op} : op));
 }

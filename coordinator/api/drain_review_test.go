@@ -111,3 +111,31 @@ func TestDrain_CanStopDoesNotRelyOnAnOldScan(t *testing.T) {
 		wantCanStop(`"can_stop":false`)
 	})
 }
+
+func TestDrain_ShowsItsPresentAccount(t *testing.T) {
+	withP2PFixture(t, func(m *moveFixture, setPeersOfB func(...string)) {
+		setPeersOfB()
+		m.storePrefix("b", 1, 8)
+		want(m.t, m.all[0].send(m.t, "POST", "/instances/a/drain", `{"event_id":"1","restart":true}`), 202, "")
+		m.keepAlive(70, "a", "b", "c")
+		m.wantBodyOnAll("after the drain", "/events/1", `"saved_fraction":1,"restart":true`, `"drain"`)
+
+		want(m.t, m.all[0].send(m.t, "POST", "/instances/b/drain", `{"event_id":"2"}`), 202, "")
+		m.keepAlive(2, "a", "b", "c")
+		m.wantBodyOnAll("without the copies", "/events/1", `"saved_fraction":0,`, `"lost_copy_bytes":`,
+			`"can_stop":false`, "!new_unique_bytes")
+		m.wantBodyOnAll("without the copies", "/instances", `"lost_copy_bytes":`, `!"drained"`, "!new_unique_bytes")
+	})
+}
+
+func TestDrain_OtherRestartSettingReplacesRunningDrain(t *testing.T) {
+	withP2PFixture(t, func(m *moveFixture, _ func(...string)) {
+		for _, step := range [][2]string{
+			{`{"event_id":"1","restart":true}`, `{"event_id":"1"}`},
+			{`{"event_id":"2"}`, `{"event_id":"1"}`},
+			{`{"event_id":"3","restart":false}`, `{"event_id":"3"}`},
+		} {
+			want(m.t, m.all[0].send(m.t, "POST", "/instances/a/drain", step[0]), 202, step[1])
+		}
+	})
+}

@@ -1,0 +1,236 @@
+package jobs
+
+import (
+	"encoding/binary"
+	"slices"
+	"sort"
+
+	"github.com/zeebo/xxh3"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// A drain has one result: of the bytes that were at risk when the server began to drain, how many have a confirmed copy
+// now. The planner keeps that account while the drain runs, and ReviewDrains updates it afterwards.
+
+// OpenAccount returns the progress with which a new drain of a server begins. If an earlier drain still marks the
+// server, the new one continues its account, as a new leader would. restart needs format level 7.
+func OpenAccount(dir *directory.Directory, server directory.ServerProcess, restart bool) directory.CopyProgress {
+	var progress directory.CopyProgress
+	earlier, found := dir.MarkingJob(server.ID)
+	if found && earlier.Kind == registry.CommandDrain && earlier.Server.RegistrationID == server.RegistrationID {
+		// Totals alone mean nothing to a drain that considers other chunks to be at risk.
+		if account := earlier.CopyProgress.Account; account.Restart == restart || account.Chunks != "" {
+			progress = earlier.CopyProgress
+		}
+	}
+	progress.CopiedBytes = 0
+	if dir.KnowsLevel7() {
+		account := &progress.Account
+		account.Bytes = progress.TotalBytes()
+		account.Kept, account.Restart, account.StoredBytes = true, restart, 0
+	}
+	return progress
+}
+
+// markOriginals marks the chunks that the latest scan has found first, if they may predate the drain.
+func (d *drain) markOriginals(previous chunks.Scope) {
+	lateFinds := d.source.mayHideChunks || trustsFewerStores(d.scope, previous) || !d.progress.Account.Kept
+	for _, w := range d.scanned {
+		w.original = w.original || w.firstPass == 1 || w.firstPass == d.pass && lateFinds
+	}
+}
+
+// trustsFewerStores reports whether a scope has stopped relying on an L2 store, which puts its chunks at risk.
+func trustsFewerStores(scope, previous chunks.Scope) bool {
+	for id, trust := range previous.Servers {
+		if trust.L2 && !scope.Servers[id].L2 {
+			return true
+		}
+	}
+	for pool := range scope.DoubtfulPools {
+		if !previous.DoubtfulPools[pool] {
+			return true
+		}
+	}
+	return false
+}
+
+// inherit takes over the account of an earlier leader or drain. If that lists no chunks, the drain can only limit the
+// credit for the copies that it finds. withoutHolder is the size of the chunks that have none.
+func (d *drain) inherit(withoutHolder int64) {
+	if d.previous.Account.Chunks == "" {
+		notCopied := d.previous.AtRiskBytes() - unsavedBytes(&d.previous, reasonEvicted, reasonUnconfirmed,
+			reasonReportsDelayed)
+		d.maxInheritedBytes = max(d.previous.ReportedBytes-max(withoutHolder-notCopied, 0), 0)
+	}
+}
+
+// wasAtRisk reports whether the account that the drain has taken over lists a chunk.
+func (d *drain) wasAtRisk(c *chunks.Candidate) bool {
+	return chunkSet(d.previous.Account.Chunks).contains(c)
+}
+
+// inAccount reports whether a chunk was at risk when the server began to drain. A chunk that had a copy then counts
+// only while it has no confirmed one, so it can lower the saved fraction but never raise it.
+func (d *drain) inAccount(w *wantedChunk) bool {
+	switch {
+	case !w.original || w.state == chunkIgnored:
+		return false
+	case w.state != chunkConfirmed:
+		return w.lastPass == d.pass
+	}
+	return w.wasUnique
+}
+
+// updateProgress recomputes the job's progress from the states of the chunks.
+func (d *drain) updateProgress() {
+	if d.pass == 0 {
+		return
+	}
+	unsaved := unsavedTotals{}
+	var left, total int64
+	var own, inherited struct{ reported, saved int64 }
+	for w := range d.tracked() {
+		if d.inAccount(w) {
+			total = addBytes(total, w.Bytes())
+		}
+		// A chunk that had a copy in the first pass may have been saved by an earlier leader.
+		sum := &own
+		if !w.wasUnique {
+			sum = &inherited
+		}
+		if w.state >= chunkReported && w.original {
+			sum.reported = addBytes(sum.reported, w.Bytes())
+			if w.state == chunkConfirmed {
+				sum.saved = addBytes(sum.saved, w.Bytes())
+			}
+		}
+		switch {
+		case w.state == chunkConfirmed, w.state == chunkIgnored, w.lastPass != d.pass:
+		case w.state == chunkSkipped:
+			unsaved.add(w.skipReason, w.Keys(), w.Bytes())
+		case w.state == chunkReported && d.peers[w.copy.server].delayed:
+			unsaved.add(reasonReportsDelayed, w.Keys(), w.Bytes())
+		case w.state == chunkReported:
+			unsaved.add(reasonUnconfirmed, w.Keys(), w.Bytes())
+		default:
+			left = addBytes(left, w.Bytes())
+		}
+	}
+	if d.outOfRoom {
+		unsaved.add(reasonNoRoom, d.omitted.keys, d.omitted.bytes)
+	} else {
+		left = addBytes(left, d.omitted.bytes)
+	}
+	unsaved.add(reasonNotIndexed, d.source.notIndexed.keys, d.source.notIndexed.bytes)
+	unsaved.add(reasonEvicted, d.evicted.keys, d.evicted.bytes)
+	d.progress.Surveyed = true
+	d.progress.SavedBytes = own.saved + min(d.maxInheritedBytes, inherited.saved)
+	d.progress.ReportedBytes = own.reported + min(d.maxInheritedBytes, inherited.reported)
+	d.progress.LeftBytes = left
+	d.progress.Unsaved = unsaved.sorted()
+	if account := &d.progress.Account; account.Kept {
+		account.Bytes = total + d.progress.SavedBytes - own.saved +
+			d.omitted.bytes + d.source.notIndexed.bytes + d.evicted.bytes
+		account.Chunks = "" // The list is too large for routine updates.
+	}
+}
+
+// listAccount stores the chunks of the account, if the drain knows all of them.
+func (d *drain) listAccount() {
+	if !d.progress.Account.Kept || d.maxInheritedBytes > 0 || d.omitted.keys > 0 {
+		return
+	}
+	var fingerprints []uint32
+	for w := range d.tracked() {
+		if d.inAccount(w) {
+			fingerprints = append(fingerprints, fingerprint(&w.Candidate))
+		}
+	}
+	if len(fingerprints) <= maxListedChunks {
+		d.progress.Account.Chunks = string(newChunkSet(fingerprints))
+		d.progress.Account.WindowSeconds = d.window.seconds
+	}
+}
+
+// unsavedBytes returns the amount that a job has skipped for any of the given reasons.
+func unsavedBytes(progress *directory.CopyProgress, reasons ...string) (bytes int64) {
+	for _, unsaved := range progress.Unsaved {
+		if slices.Contains(reasons, unsaved.Reason) {
+			bytes += unsaved.Bytes
+		}
+	}
+	return bytes
+}
+
+// maxListedChunks is the most chunks that an account lists, so that the list fits into one log entry.
+const maxListedChunks = 1 << 16
+
+// chunkSet is a set of chunks in the form of directory.DrainAccount.Chunks. The chance that it seems to contain
+// another chunk is at most 1 in 65,536.
+type chunkSet string
+
+func newChunkSet(fingerprints []uint32) chunkSet {
+	slices.Sort(fingerprints)
+	var set []byte
+	for _, f := range slices.Compact(fingerprints) {
+		set = binary.BigEndian.AppendUint32(set, f)
+	}
+	return chunkSet(set)
+}
+
+func (s chunkSet) contains(c *chunks.Candidate) bool {
+	if s == "" {
+		return false
+	}
+	wanted := string(binary.BigEndian.AppendUint32(nil, fingerprint(c)))
+	at := func(i int) string { return string(s[4*i : 4*i+4]) }
+	i := sort.Search(len(s)/4, func(i int) bool { return at(i) >= wanted })
+	return i < len(s)/4 && at(i) == wanted
+}
+
+// fingerprint identifies a chunk in the replicated state, so it must never change.
+func fingerprint(c *chunks.Candidate) uint32 {
+	sum := uint64(c.Family.Group)<<32 ^ uint64(c.Family.Ranks)
+	for _, part := range []string{c.Family.Model, c.Family.Salt, string(c.Family.Tags), c.Hash} {
+		sum = xxh3.HashStringSeed(part, sum)
+	}
+	return uint32(sum)
+}
+
+// keptByServer returns a predicate for the chunks that a drained server will still have when it comes back. Only a
+// drain for a restart has any: those in a persistent L2 of the server whose events have not been lost.
+func keptByServer(dir Directory, drain *directory.Job) func(*chunks.Candidate) bool {
+	if !drain.CopyProgress.Account.Restart {
+		return func(*chunks.Candidate) bool { return false }
+	}
+	id := drain.Server.ID
+	doubtful := map[string]bool{} // by backend
+	for _, pool := range dir.IncompletePools() {
+		if pool.Certain && pool.Instance == id {
+			doubtful[pool.Backend] = true
+		}
+	}
+	survives := func(h chunks.Holder) bool {
+		return h.Instance == id && h.Tier == chunks.L2 && !h.Shared && !doubtful[h.Backend] &&
+			l2type.Of(h.Backend).Restart == l2type.Persistent
+	}
+	if !slices.ContainsFunc(dir.Chunks().StorageUsage(), func(u chunks.Usage) bool {
+		return u.Instance == id && u.Tier == chunks.L2 && !survives(u.Holder)
+	}) {
+		return func(c *chunks.Candidate) bool { return c.InL2 }
+	}
+	var entry chunks.Entry
+	isLost := func(key chunks.Key) bool {
+		return !dir.Chunks().Find(key, &entry) ||
+			!slices.ContainsFunc(entry.Placements, func(p chunks.Placement) bool { return survives(p.Holder) })
+	}
+	return func(c *chunks.Candidate) bool {
+		return c.InL2 && !slices.ContainsFunc(plan.AppendKeys(nil, c.Family, []byte(c.Hash), c.Ranks), isLost)
+	}
+}

@@ -1,0 +1,134 @@
+package jobs
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// DrainReview is the account of a finished drain, brought up to date.
+type DrainReview struct {
+	// SavedFraction is the drain's result, reduced by the copies that have been lost since.
+	SavedFraction float64
+	// LostBytes is the size of the server's chunks whose copies have been lost, or whose holders have left service.
+	LostBytes int64
+	// NewBytes is the unique data that the server has stored since.
+	NewBytes int64
+	// OutsideWindowBytes is the unique data that was last used before the drain's window.
+	OutsideWindowBytes int64
+	// UniqueBytes is all of the server's unique data, including what the drain left uncopied.
+	UniqueBytes int64
+	// Outdated is true if the server needs another drain: it has new data, or too many copies have been lost.
+	Outdated bool
+}
+
+// uniqueData is the size of a drained server's chunks that have no other copy.
+type uniqueData struct {
+	// listed is the part that the drain's account lists. inWindow and outside are the rest of what is at risk.
+	listed, inWindow, outside int64
+	// kept is the part that will survive the restart for which the server was drained.
+	kept int64
+}
+
+// ReviewDrains compares finished drains with the index, and returns their reviews by server ID. A copy on a server that
+// has lost events counts, because the drain may have confirmed it. One on a drained or suspect server does not.
+//
+// Cost: one scan of the index.
+func ReviewDrains(dir Directory, drains []directory.Job, now registry.Micros) map[string]DrainReview {
+	scope := withoutWindow(dir.Scope(now, 0))
+	for id, trust := range scope.Servers {
+		if state := dir.Standing(id).State; state == directory.CopyConfirmed || state == directory.CopyUnproven {
+			trust.Preference = 1 // The scan names such a server as the holder if there is one.
+			scope.Servers[id] = trust
+		}
+	}
+	type tally struct {
+		uniqueData
+		drain         *directory.Job
+		isKept        func(*chunks.Candidate) bool
+		windowMinutes int64
+		held          [chunks.L2 + 1]int64 // by tier
+	}
+	tallies := map[string]*tally{}
+	for i := range drains {
+		drain := &drains[i]
+		start := int64(drain.Created)/1e6 - drain.Copy.WindowSeconds
+		tallies[drain.Server.ID] = &tally{
+			drain: drain, isKept: keptByServer(dir, drain), windowMinutes: scope.NowMinute - start/60,
+		}
+	}
+	servers := slices.Collect(maps.Keys(tallies))
+	for id, chunk := range dir.Chunks().EachCandidate(servers, chunks.WithoutDurableCopy, scope) {
+		switch t := tallies[id]; {
+		case chunk.Holder != "" && scope.Servers[chunk.Holder].Preference > 0, IsPartial(dir, chunk.Hash):
+		case t.isKept(chunk):
+			t.kept += chunk.Bytes()
+		case chunkSet(t.drain.CopyProgress.Account.Chunks).contains(chunk):
+			t.listed += chunk.Bytes()
+		case chunk.Pinned || chunk.IdleMinutes <= t.windowMinutes:
+			t.inWindow += chunk.Bytes()
+		default:
+			t.outside += chunk.Bytes()
+		}
+	}
+	for _, usage := range dir.Chunks().StorageUsage() {
+		if t := tallies[usage.Instance]; t != nil && !usage.Shared {
+			t.held[usage.Tier] += usage.Bytes
+		}
+	}
+	reviews := map[string]DrainReview{}
+	for id, t := range tallies {
+		reviews[id] = review(t.drain, t.uniqueData, max(t.held[chunks.L1], t.held[chunks.L2]))
+	}
+	return reviews
+}
+
+// review updates the account of a drain, given its server's unique data and the size of all that it holds.
+func review(drain *directory.Job, unique uniqueData, heldBytes int64) DrainReview {
+	progress := drain.CopyProgress
+	account := progress.Account
+	invisible := unsavedBytes(&progress, reasonEvicted, reasonNotIndexed)
+	uncopied := progress.AtRiskBytes() - invisible
+
+	var lostFromAccount int64
+	isListed := account.Chunks != "" || account.Kept && account.Bytes == 0
+	if isListed {
+		unsaved := account.Bytes - progress.SavedBytes - invisible
+		lostFromAccount = max(unique.listed-unsaved, 0)
+		uncopied -= unsaved
+	}
+	// Whatever else has become unique is new, as far as the server has stored anything.
+	excess := max(unique.inWindow-uncopied, 0)
+	r := DrainReview{
+		NewBytes: excess,
+		// A drain extends its window back for an idle server, so some of the uncopied bytes may be older.
+		OutsideWindowBytes: max(unique.outside-max(uncopied-unique.inWindow, 0), 0),
+		UniqueBytes:        unique.listed + unique.inWindow + unique.outside + unique.kept,
+	}
+	if account.Kept {
+		r.NewBytes = min(excess, account.StoredBytes)
+	}
+	r.LostBytes = lostFromAccount + excess - r.NewBytes
+	if !isListed {
+		lostFromAccount = excess // Any of it may be.
+	}
+
+	r.SavedFraction = progress.SavedFraction()
+	if total := progress.TotalBytes(); total > 0 {
+		r.SavedFraction = float64(max(progress.SavedBytes-lostFromAccount, 0)) / float64(total)
+	}
+	if r.LostBytes > 0 {
+		// A server that had nothing at risk is not safe once it has lost the copies that it relied on.
+		r.SavedFraction = min(r.SavedFraction, float64(max(heldBytes-r.LostBytes, 0))/float64(max(heldBytes, 1)))
+	}
+	r.Outdated = r.NewBytes > 0 || r.LostBytes > 0 && (r.SavedFraction == 0 || r.SavedFraction < minimumOf(drain))
+	return r
+}
+
+// Shortfall returns why a successful drain no longer satisfies its minimum, or nil.
+func (r DrainReview) Shortfall(drain *directory.Job, indexIncomplete bool) error {
+	return checkMinimum(drain, r.SavedFraction, indexIncomplete)
+}
