@@ -33,7 +33,7 @@ AT          ?=
 
 .DEFAULT_GOAL := help
 .PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
-.PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator
+.PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { line = sprintf("  make %-19s %s\n", $$1, $$2); if ($$1 ~ /^(run|check|test)$$/) first = first line; else others = others line } \
@@ -161,6 +161,9 @@ demo: build ## run a scripted demo: bootstrap, lookups, operations and leader fa
 interop: build ## test with real LMCache engines and MP servers; LMCACHE (0.5.7.post1) selects the version, PART=kvctrld one part
 	cd interop && python3 -m unittest -q
 	LMCACHE=$(LMCACHE) interop/run.sh $(if $(PART),--only $(PART))
+
+interop-drains: build ## compare the results of thirty drains with what real MP servers hold (not part of CI)
+	LMCACHE=$(LMCACHE) interop/run.sh --only drains
 
 interop-controller: build haproxy ## run the parts of make interop that CI runs for the controller
 	LMCACHE=$(LMCACHE) interop/run.sh --plane controller

@@ -60,6 +60,7 @@ class JobsStand:
         self.remarks: list[str] = []
         self.small = Server.allocate("mp-0", 32, ports)
         self.large = Server.allocate("mp-1", 128, ports)
+        self.servers: tuple[Server, ...] = (self.small, self.large)
         self._release = release
         self._forks: Process | None = None
 
@@ -71,12 +72,11 @@ class JobsStand:
         self._forks = Process("mp", command, os.path.join(run_dir, "mp.log"), env, run_dir, answers=True)
         self.coordinator.start()
         self._forks.answer(START)
-        servers = (self.small, self.large)
-        for server in servers:
+        for server in self.servers:
             self._launch(server)
-        for server in servers:
+        for server in self.servers:
             self._attach_engine(server)
-        for server in servers:
+        for server in self.servers:
             self.wait_for_peer(server)
 
     def restart(self, server: Server) -> None:

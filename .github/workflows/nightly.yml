@@ -31,6 +31,7 @@ jobs:
           - test-long-all
           - interop
           - interop-restarts
+          - interop-drains
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:

@@ -8,6 +8,7 @@ after its imports, and then answers each line of its input, a JSON list, with on
     ["retrieve", START, END, SALT]            the number of tokens that were read back and are what a store writes
     ["lookup", START, END, SALT]              the number of tokens found; the request then waits, and holds its chunks in L1
     ["resume", START, END, SALT]              the same as "retrieve", for the request that "lookup" has left waiting
+    ["serve", [[START, END], ...], SALT]      the number of tokens found of a prompt with several parts; the rest is stored
     ["clear"]                                 true: the server's L1 is empty
     ["traffic", START, SECONDS, INTERVAL]     the number of prompts of 4 chunks that were stored within these seconds
     ["lmcache", WORD, ...]                    the exit code of that command, and what it prints
@@ -74,14 +75,30 @@ class Engine:
         return self.resume(start, end, salt)
 
     def lookup(self, start: int, end: int, salt: str) -> int:
-        tokens, request = list(range(start, end)), uuid.uuid4().hex
+        request = uuid.uuid4().hex
+        found = self._look_up(list(range(start, end)), salt, request)
+        self._waiting[start, end, salt] = request, found
+        return found
+
+    def serve(self, parts: list[list[int]], salt: str) -> int:
+        tokens, request = [token for start, end in parts for token in range(start, end)], uuid.uuid4().hex
+        found = self._look_up(tokens, salt, request)
+        if found:
+            self._transfer("submit_retrieve", tokens[:found], salt, request)
+        if found < len(tokens):
+            for rank, cache in enumerate(self._caches):
+                cache["layer.0"][:, 1:1 + len(tokens) // BLOCK] = self._content(tokens, rank)
+            self._transfer("submit_store", tokens, salt, request, found)
+        self._end(request)
+        return found
+
+    def _look_up(self, tokens: list[int], salt: str, request: str) -> int:
         self._server.lookup(self._key(tokens, salt, request), WORKERS).result(timeout=PATIENCE)
         deadline = time.monotonic() + PATIENCE
         while (chunks := self._server.query_prefetch_status(request).result(timeout=PATIENCE)) is None:
             if time.monotonic() > deadline:
                 raise TimeoutError("the lookup does not end")
             time.sleep(0.005)
-        self._waiting[start, end, salt] = request, chunks * self._chunk
         return chunks * self._chunk
 
     def resume(self, start: int, end: int, salt: str) -> int:
@@ -113,9 +130,9 @@ class Engine:
     def lmcache(self, *words: str) -> dict[str, Any]:
         return cli.run(*words)
 
-    def _key(self, tokens: list[int], salt: str, request: str, rank: int | None = None) -> IPCCacheServerKey:
+    def _key(self, tokens: list[int], salt: str, request: str, rank: int | None = None, start: int = 0) -> IPCCacheServerKey:
         return IPCCacheServerKey.from_token_ids(
-            model_name=MODEL, world_size=WORKERS, worker_id=rank, token_ids=tokens, start=0, end=len(tokens),
+            model_name=MODEL, world_size=WORKERS, worker_id=rank, token_ids=tokens, start=start, end=len(tokens),
             request_id=request, cache_salt=salt)
 
     def _content(self, tokens: list[int], rank: int) -> torch.Tensor:
@@ -126,11 +143,11 @@ class Engine:
             values.append(1 + checksum % 2000)
         return torch.tensor(values, dtype=torch.float16).view(1, -1, 1, 1, 1)
 
-    def _transfer(self, submit: str, tokens: list[int], salt: str, request: str) -> bool:
-        """Submits a transfer of every worker, and reports whether all have succeeded."""
-        blocks = [list(range(1, 1 + len(tokens) // BLOCK))]
+    def _transfer(self, submit: str, tokens: list[int], salt: str, request: str, start: int = 0) -> bool:
+        """Submits a transfer of the tokens from start on for every worker, and reports whether all have succeeded."""
+        blocks = [list(range(1 + start // BLOCK, 1 + len(tokens) // BLOCK))]
         pending = [
-            getattr(worker, submit)(request, self._key(tokens, salt, request, rank), cache, blocks,
+            getattr(worker, submit)(request, self._key(tokens, salt, request, rank, start), cache, blocks,
                                     worker.create_recorded_event(), self._chunk // BLOCK)
             for rank, (worker, cache) in enumerate(zip(self._workers, self._caches))]
         results = [transfer.result(timeout=PATIENCE) for transfer in pending]

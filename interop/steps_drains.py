@@ -1,0 +1,145 @@
+"""Thirty drains in a full, healthy fleet. Each exit code and figure must agree with what the servers really hold."""
+
+from __future__ import annotations
+
+import functools
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+from script import Script
+from stand_drains import DISK_LIMIT_BYTES, KEY_BYTES, Contents, DrainsStand
+from stand_jobs import PROMPT_BYTES, Server
+
+STEPS = Script()
+step = STEPS.step
+
+DRAINS = 30
+MINIMUMS = (0, 0.8, 0.1, 0, 0.5)
+PROMPTS_BETWEEN_DRAINS = 6  # for each server
+# A drain scans the index a few seconds after its start, and cannot tell what a busy server has stored until then.
+FIRST_SCAN_SECONDS = 6
+
+
+@dataclass(frozen=True)
+class Case:
+    """One drain. Every combination of its settings occurs on each server."""
+
+    number: int
+
+    @property
+    def restart(self) -> bool:
+        return self.number % 2 == 1
+
+    @property
+    def busy(self) -> bool:
+        return self.number % 4 >= 2
+
+    @property
+    def minimum(self) -> float:
+        return MINIMUMS[self.number % len(MINIMUMS)]
+
+    @property
+    def flags(self) -> list[str]:
+        return ["--min-saved", str(self.minimum), *(["--restart"] if self.restart else [])]
+
+
+@step("start", "three servers fill their caches: those that hold the system prompt", ["mp-1"])
+def _(stand: DrainsStand) -> Any:
+    stand.start()
+    stand.wait_for_all_peers()
+    first = stand.servers[0]
+    stand.serve(first)
+    first_prompt = stand.contents(first).l1
+    for _prompt in range(3 * DISK_LIMIT_BYTES // PROMPT_BYTES // 2):
+        for server in stand.servers:
+            stand.serve(server)
+        time.sleep(0.1)  # A server evicts only once a second.
+    stand.wait_until_quiet()
+    return [server.name for server in stand.servers if stand.contents(server).l1 & first_prompt]
+
+
+def run_case(case: Case, stand: DrainsStand) -> list[str]:
+    """Drains a server, returns it to service, and lists what was wrong."""
+    server = stand.servers[case.number % len(stand.servers)]
+    stand.wait_for_all_peers()
+    for other in stand.servers * PROMPTS_BETWEEN_DRAINS:
+        stand.serve(other)
+    if case.restart and case.number % 8 < 6:  # In the other cases, nearly everything is on the disk.
+        stand.delete_files_of_l1(server, chunks=9)
+    stand.wait_until_quiet()
+
+    before = stand.contents(server)
+    with stand.traffic(list(stand.servers) if case.busy else []), ThreadPoolExecutor(1) as pool:
+        drain = pool.submit(stand.drain, server, case.flags)
+        time.sleep(FIRST_SCAN_SECONDS)
+        scanned = stand.contents(server)
+        code, result = drain.result()
+    peers_left = [other.name for other in stand.servers if server.name in other.status()["p2p_peers"]]
+    stand.wait_until_quiet()
+    account = stand.request("GET", f"/events/{result['event_id']}")
+
+    faults = [f"still a peer of {peers_left}"] if peers_left else []
+    faults += check_exit_code(case, code, result)
+    faults += check_account(stand, case, account, before, scanned, stand.contents(server))
+    stand.remarks.append(f"exit code {code}")
+    if not case.busy and case.number % 3 == 0:
+        faults += check_repetition(stand, case, server, before, account)
+    stand.request("DELETE", f"/instances/{server.name}/drain")
+    return faults
+
+
+def check_exit_code(case: Case, code: int, result: dict[str, Any]) -> list[str]:
+    """A healthy fleet leaves a drain no other reason to fail than its saved fraction."""
+    fraction = result["saved_fraction"]
+    evicted = sum(skipped["bytes"] for skipped in result["unsaved"] if skipped["reason"] == "evicted")
+    saved_nothing = fraction == 0 and result.get("at_risk_bytes", 0) > evicted and not result.get("lost_copy_bytes")
+    expected = 1 if fraction < case.minimum or saved_nothing else 0
+    # Copies that are lost after the drain has ended can hide the reason for its verdict.
+    undecided = fraction == 0 and case.minimum == 0 and result.get("lost_copy_bytes")
+    return [] if code == expected or undecided else [f"exit code {code} with saved_fraction {fraction}: {result.get('error')}"]
+
+
+def check_account(stand: DrainsStand, case: Case, account: dict[str, Any], before: Contents, scanned: Contents,
+                  after: Contents) -> list[str]:
+    """Compares the account with the servers' contents before the drain, after its first scan, and now."""
+    at_risk = before.lost_by_stopping(case.restart)
+    saved = at_risk & after.elsewhere
+    truth = len(saved) / len(at_risk) if at_risk else 1
+    # A key that had a copy and has lost it counts against the drain too.
+    exposed = (after.lost_by_stopping(case.restart) & (before.l1 | before.disk)) - at_risk
+    lowest = len(saved) / len(at_risk | exposed) if at_risk | exposed else 1
+    uncertain = len(at_risk ^ (scanned.lost_by_stopping(case.restart) | at_risk & scanned.elsewhere)) if case.busy else 0
+    tolerance = uncertain / max(len(at_risk), 1) + 1e-9
+
+    fraction, at_risk_keys = account["saved_fraction"], account.get("at_risk_bytes", 0) // KEY_BYTES
+    stand.remarks.append(f"reported {fraction:.1%} of {at_risk_keys} keys, really {truth:.1%} of {len(at_risk)}; "
+                         f"{len(exposed)} others lost their copy, {uncertain} changed before the first scan")
+    faults = []
+    if fraction > truth + tolerance:
+        faults.append("overstated")
+    if fraction < lowest - tolerance:
+        faults.append("understated")
+    if not len(at_risk) - uncertain <= at_risk_keys <= len(at_risk | exposed) + uncertain:
+        faults.append("wrong at_risk_bytes")
+    new = after.lost_by_stopping(case.restart) - before.l1 - before.disk
+    if account.get("new_unique_bytes", 0) > (len(new | exposed) * KEY_BYTES if case.busy else 0):
+        faults.append(f"new_unique_bytes is {account['new_unique_bytes']}, but {len(new)} keys are new")
+    if account.get("index_incomplete"):
+        faults.append("the index is incomplete")
+    return faults
+
+
+def check_repetition(stand: DrainsStand, case: Case, server: Server, before: Contents, first: dict[str, Any]) -> list[str]:
+    code, result = stand.drain(server, case.flags)
+    stand.wait_until_quiet()
+    account = stand.request("GET", f"/events/{result['event_id']}")
+    stand.remarks.append(f"repeated after {first['saved_fraction']:.1%}: exit code {code}")
+    faults = check_exit_code(case, code, result) + check_account(stand, case, account, before, before, stand.contents(server))
+    return [f"repeated: {fault}" for fault in faults]
+
+
+for _case in map(Case, range(DRAINS)):
+    _title = f"mp-{_case.number % 3 + 1}, {'busy' if _case.busy else 'idle'}, {' '.join(_case.flags)}: what is wrong"
+    step(f"drain {_case.number + 1}", _title, [])(functools.partial(run_case, _case))
