@@ -11,7 +11,7 @@ import (
 // that fails every job would satisfy all invariants.
 var expectedCoverage = map[string]float64{
 	"P2P loads that timed out":                        0.10,
-	"P2P lookups that timed out":                      0.75,
+	"P2P lookups that timed out":                      0.50,
 	"backlogs of reports":                             0.65,
 	"clock jumps of a replica":                        0.45,
 	"clock jumps of a server":                         0.45,

@@ -118,8 +118,14 @@ func (s *scenario) restart(server *server, graceful bool, downtime time.Duration
 		return
 	}
 	s.count("server restarts")
+	startAgain := func() { s.after(downtime, server.start) }
+	// A deregistration is not held by an older replica, or if the server is killed meanwhile.
+	if graceful && !server.process.departing && server.isPeerOfAny() && s.faults.oneIn(2) {
+		server.terminate(startAgain)
+		return
+	}
 	server.stop(graceful)
-	s.after(downtime, server.start)
+	startAgain()
 }
 
 func (s *scenario) failReports(server *server, fault reportFault, duration time.Duration) {

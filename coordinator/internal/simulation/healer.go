@@ -45,7 +45,7 @@ func ask[T any](ctx context.Context, h healer, what, id string, handle func(*pro
 	return callWorld(ctx, h.w.goroutines, what+" "+id, func(respond func(T, error)) {
 		s := h.w.server(id)
 		h.w.after(s.network.between(time.Millisecond, 40*time.Millisecond), func() {
-			if s.process == nil || s.partitioned || h.w.flaky && s.network.oneIn(50) {
+			if s.process == nil || s.process.departing || s.partitioned || h.w.flaky && s.network.oneIn(50) {
 				var none T
 				respond(none, errors.New("no response"))
 				return

@@ -47,7 +47,7 @@ func (s *session) send(c *call, r request) {
 	latency := func() time.Duration { return network.between(200*time.Microsecond, 20*time.Millisecond) }
 	noAnswer := func() { r.fail(errNoAnswer) }
 	c.abort = noAnswer
-	if p == nil || r.to.partitioned || (s.w.flaky && network.oneIn(200)) {
+	if p == nil || p.departing || r.to.partitioned || (s.w.flaky && network.oneIn(200)) {
 		s.finishAfter(latency(), c, func() { r.fail(errUnreachable) })
 		return
 	}

@@ -53,6 +53,7 @@ func BenchmarkRestart(b *testing.B) {
 		rollout
 	}{
 		{"none", rollout{}},
+		{"unheld", rollout{restart: true, unheld: true}},
 		{"plain", rollout{restart: true}},
 		{"drain", rollout{restart: true, drain: true}},
 		{"drain+warm", rollout{restart: true, drain: true, warm: true}},
@@ -84,6 +85,8 @@ func BenchmarkScaleOut(b *testing.B) {
 // rollout says how servers are restarted.
 type rollout struct {
 	restart, drain, warm bool
+	// unheld answers a deregistration at once, as LMCache's coordinator does, so the peers keep a stopped server.
+	unheld bool
 	// ideal replaces the drain with one that takes no time and knows everything. The loss that remains is due to the
 	// capacity that a restart takes from the fleet.
 	ideal bool
@@ -252,9 +255,14 @@ func (r *replay) restartNext(how rollout, i int) {
 			r.after(began+restartInterval-r.now, func() { r.restartNext(how, i+1) })
 		}
 	}
+	startAgain := func() { r.after(restartDowntime, func() { r.bringUp(s, how.warm, next) }) }
 	stop := func() {
+		if !how.unheld {
+			s.terminate(startAgain)
+			return
+		}
 		s.stop(true)
-		r.after(restartDowntime, func() { r.bringUp(s, how.warm, next) })
+		startAgain()
 	}
 	s.outOfService = true
 	r.when(func() bool { return !r.engines[i].busy }, func() {
@@ -265,7 +273,7 @@ func (r *replay) restartNext(how rollout, i int) {
 			stop()
 			return
 		}
-		r.runJob(registry.CommandDrain, s, func() { r.when(func() bool { return !r.isAttached(s) }, stop) })
+		r.runJob(registry.CommandDrain, s, func() { r.when(func() bool { return !s.isPeerOfAny() }, stop) })
 	})
 }
 
@@ -290,13 +298,6 @@ func (r *replay) when(ready func() bool, then func()) {
 		}
 		then()
 		return false
-	})
-}
-
-// isAttached reports whether any running server has s as a P2P peer.
-func (r *replay) isAttached(s *server) bool {
-	return slices.ContainsFunc(r.servers, func(peer *server) bool {
-		return peer.process != nil && slices.Contains(peer.process.cache.Status(r.time()).Peers, s.id)
 	})
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
@@ -70,6 +71,8 @@ type process struct {
 	cache *mpmodel.Server
 	// registered is true while the process believes that it is registered.
 	registered bool
+	// departing is true from SIGTERM on. The process then has no HTTP port and sends no heartbeats.
+	departing bool
 	// busyUntil is when the report in flight ends. LMCache sends one at a time.
 	busyUntil time.Duration
 }
@@ -164,7 +167,44 @@ func (p *process) repeat(interval time.Duration, step func()) {
 	})
 }
 
-// stop ends the process. A graceful stop deregisters and then reports the remaining events, in LMCache's order.
+// terminate is SIGTERM. The process deregisters, and serves its engines and peers until the response, which waits for
+// the peers to drop it. It then stops and calls ended, unless it has been stopped meanwhile.
+func (s *server) terminate(ended func()) {
+	w, p := s.w, s.process
+	w.tracef("%s gets SIGTERM", s.id)
+	s.deregister()
+	p.departing = true
+	deadline := w.now + departure.MaxHold
+	w.every(fixed(300*time.Millisecond), func() bool {
+		if s.process == p && (w.now >= deadline || !s.isPeerOfAny()) {
+			s.stop(true)
+			ended()
+		}
+		return s.process == p
+	})
+}
+
+// isPeerOfAny reports whether any running server has s as a P2P peer.
+func (s *server) isPeerOfAny() bool {
+	return slices.ContainsFunc(s.w.servers, func(peer *server) bool {
+		return peer.process != nil && slices.Contains(peer.process.cache.Status(s.w.time()).Peers, s.id)
+	})
+}
+
+// deregister sends the server's deregistration, and reports whether a leader has received it.
+func (s *server) deregister() bool {
+	w := s.w
+	if s.partitioned || w.cluster.leader == nil {
+		return false
+	}
+	registration, _ := w.directory().Server(s.id)
+	at := w.directory().NextChangeTime(s.id, w.cluster.stamp(s.replica))
+	w.cluster.submit(func() []byte { return coordinator.EncodeDeregister(s.id, registration.Lease, at) }, nil)
+	return true
+}
+
+// stop ends the process at once. A graceful stop deregisters, unless terminate has done so, and then reports the
+// remaining events, in LMCache's order.
 func (s *server) stop(graceful bool) {
 	w, p := s.w, s.process
 	w.tracef("%s stops (graceful: %v)", s.id, graceful)
@@ -172,10 +212,7 @@ func (s *server) stop(graceful bool) {
 	p.cache.Stop(w.time())
 	w.oracle.recordStop(s)
 	s.process = nil
-	if graceful && !s.partitioned && w.cluster.leader != nil {
-		registration, _ := w.directory().Server(s.id)
-		at := w.directory().NextChangeTime(s.id, w.cluster.stamp(s.replica))
-		w.cluster.submit(func() []byte { return coordinator.EncodeDeregister(s.id, registration.Lease, at) }, nil)
+	if graceful && (p.departing || s.deregister()) {
 		p.report()
 	}
 	p.addCounters()
@@ -195,7 +232,7 @@ func (p *process) addCounters() {
 // heartbeat sends a heartbeat, or registers if the previous heartbeat was rejected.
 func (p *process) heartbeat() {
 	c := p.w.cluster
-	if p.partitioned || c.leader == nil {
+	if p.partitioned || p.departing || c.leader == nil {
 		return
 	}
 	if p.registered {
@@ -225,12 +262,19 @@ func (p *process) discoverPeers() {
 	d := p.w.directory()
 	_, registered := d.Server(p.id)
 	var offered []*mpmodel.Server
+	var signaled []string // listed with an address that makes their peers drop them
 	for _, peer := range p.w.servers {
-		if peer != p.server && peer.latest != nil && !d.WithdrawnFromP2P(peer.id) {
+		_, listed := d.Server(peer.id)
+		switch {
+		case peer == p.server || peer.latest == nil:
+		case peer.process != nil && peer.process.departing, listed && d.WithdrawnFromP2P(peer.id):
+			signaled = append(signaled, peer.id)
+		case listed:
 			offered = append(offered, peer.latest.cache)
 		}
 	}
 	p.cache.Discover(registered && !p.partitioned, offered)
+	p.cache.DropPeers(signaled)
 }
 
 // report sends the pending events. A report that fails is lost, but one that only times out still arrives.
