@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from processes import wait_until
@@ -14,7 +16,7 @@ from stand_restarts import LOOKUP_INTERVAL_SECONDS, RestartsStand
 STEPS = Script()
 step = STEPS.step
 
-RESTARTS = 10
+RESTARTS = int(os.environ.get("RESTARTS") or 10)
 STALL_SECONDS = 3  # LMCache's timeout for a peer
 MAX_HOLD_SECONDS = 7
 MAX_RETURN_SECONDS = 10
@@ -33,22 +35,25 @@ def _(stand: RestartsStand) -> Any:
       {"stalled lookups": 0, "P2P timeouts": 0, "slow deregistrations": [], "slow returns": []})
 def _(stand: RestartsStand) -> Any:
     lookups: list[float] = []
-    holds, stops, returns = [], [], []
+    holds, stops, connections, returns = [], [], [], []
     for restart in range(RESTARTS):
         i = restart % len(stand.servers)
         server = stand.servers[i]
         wait_for_peers(stand, server)
-        with stand.looking_up(stand.others(server)) as seconds:
+        with stand.looking_up(stand.others(server)) as seconds, ThreadPoolExecutor(1) as pool:
             held, stopped = stop(stand, server)
+            connected = pool.submit(wait_for_peers, stand, server)  # A read also has to wait for the server's engine.
             stand.launch(i)
             registered = stand.listing(server)["registration_time"]
             wait_for_reads(stand, stand.servers[i])
             returns.append(time.time() - registered)
+            connections.append(connected.result() - registered)
         lookups += seconds
         holds.append(held)
         stops.append(stopped)
     stand.remarks.append(f"{len(lookups)} lookups, slowest {max(lookups):.2f} s; unlisted after {spread(holds)}, "
-                         f"ended after {spread(stops)}, readable {spread(returns)} after the registration")
+                         f"ended after {spread(stops)}; after the registration, connected in {spread(connections)}, "
+                         f"readable in {spread(returns)}")
     return {
         "stalled lookups": sum(seconds >= STALL_SECONDS for seconds in lookups),
         "P2P timeouts": stand.p2p_timeouts(),
@@ -115,8 +120,10 @@ def users_of(stand: RestartsStand, server: Server) -> list[Server]:
     return [peer for peer in stand.others(server) if server.name in peer.status()["p2p_peers"]]
 
 
-def wait_for_peers(stand: RestartsStand, server: Server) -> None:
-    wait_until(f"all peers use {server.name}", lambda: users_of(stand, server) == stand.others(server), TIMEOUT_SECONDS)
+def wait_for_peers(stand: RestartsStand, server: Server) -> float:
+    """Waits until all other servers use a server as their peer, and returns that time."""
+    wait_until(f"all peers use {server.name}", lambda: len(users_of(stand, server)) == len(stand.servers) - 1, TIMEOUT_SECONDS)
+    return time.time()
 
 
 def wait_for_steady_peers(stand: RestartsStand, server: Server) -> None:
