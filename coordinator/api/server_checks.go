@@ -64,6 +64,7 @@ func (s *Server) checkServers(sample *planeSample) []replica.Finding {
 	}
 	dir := s.opts.Directory
 	var findings []replica.Finding
+	var peers []probedPeer
 	for _, server := range sample.Servers {
 		check := serverCheck{
 			Server:              server,
@@ -79,7 +80,11 @@ func (s *Server) checkServers(sample *planeSample) []replica.Finding {
 			check.probe = s.opts.Probe(server.ID)
 		}
 		findings = append(findings, check.findings()...)
+		if isP2PPeer(server) && !check.missedHeartbeats {
+			peers = append(peers, probedPeer{Server: server, ports: dir.Attached().Ports(server.ID)})
+		}
 	}
+	findings = append(findings, checkPeers(peers, s.opts.Node.NodeID())...)
 	return append(findings, checkP2P(sample.Servers, dir.Members().Mounts)...)
 }
 

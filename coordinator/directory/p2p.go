@@ -18,6 +18,12 @@ func (r *Registration) LookupAddress() string {
 	return (&Registration{IP: r.IP, HTTPPort: r.MQPort}).Address()
 }
 
+// P2PTransportsDiffer reports whether this replica knows that two servers cannot read from each other, because one uses
+// ZeroMQ and the other gRPC.
+func (d *Directory) P2PTransportsDiffer(a, b string) bool {
+	return d.attached.Ports(a).Transport.Conflicts(d.attached.Ports(b).Transport)
+}
+
 // SetUnresponsive replaces the set of registration IDs of the servers that their P2P peers cannot reach, because they
 // seem dead, are shutting down or have just restarted. The set is local to this replica.
 //

@@ -76,6 +76,19 @@ var (
 			"HOST:PORT, on a private network (LMCache operator: add " +
 			"--p2p-advertise-url=$(LMCACHE_COORDINATOR_ADVERTISE_IP):8500 to spec.extraArgs)",
 	})
+	P2PPortUnreachable = ServerSettings.define(Type{
+		Code: "p2p_port_unreachable", Severity: Urgent,
+		Cause: "One of the server's [P2P ports](p2p.md#ports) refuses connections while its HTTP port responds, or " +
+			"it advertises a local address to other machines. Its peers cannot read from it",
+		Remedy: "start the server with --host set to the address that it registers, or to 0.0.0.0. That also " +
+			"exposes its engine port, so admit only the fleet and the replicas in the firewall",
+	})
+	MixedP2PTransports = ServerSettings.define(Type{
+		Code: "mixed_p2p_transports", Severity: Urgent,
+		Cause: "Some P2P servers use ZeroMQ and others gRPC, so they [cannot read from each other](p2p.md#transports)",
+		Remedy: "give all servers the same --transport (LMCache 0.5.8 always uses grpc for P2P), or remove " +
+			"--p2p-advertise-url until all have been upgraded",
+	})
 )
 
 // The problems of running and departed MP servers.

@@ -215,6 +215,8 @@ func (c *copier) rejectionReason(t *target, p *prefix) string {
 	switch {
 	case t.standing.State == directory.CopyShard, t.status.BufferOnly, c.Directory.Draining(t.ID):
 		return reasonNoOtherServer
+	case c.isDrain && c.Directory.P2PTransportsDiffer(t.ID, c.job.Server.ID):
+		return reasonNoOtherServer
 	case lacksEngine && !c.engineMayBeStarting(t):
 		return reasonNoOtherServer
 	case engine.failures >= failuresBeforeGivingUp && t.delayed:

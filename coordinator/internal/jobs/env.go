@@ -64,6 +64,8 @@ type Directory interface {
 	Draining(id string) bool
 	// WithdrawnFromP2P reports whether the other servers are told to drop a server as their peer.
 	WithdrawnFromP2P(id string) bool
+	// P2PTransportsDiffer reports whether two servers are known to be unable to read from each other.
+	P2PTransportsDiffer(a, b string) bool
 	// MarkedServers returns the IDs of the servers that are marked as draining, drained or warming.
 	MarkedServers() []string
 	// SentTokenIDs reports whether this replica has received token IDs from a server.
