@@ -121,7 +121,7 @@ func (c *clientCommand) listServers(filter nameFilter) error {
 		for _, server := range fleet.Instances {
 			cells := []any{
 				server.ID,
-				net.JoinHostPort(server.IP, strconv.FormatInt(server.HTTPPort, 10)),
+				net.JoinHostPort(strings.Trim(server.IP, "[]"), strconv.FormatInt(server.HTTPPort, 10)),
 				status.formatLastHeartbeat(server.ID),
 				formatTierUsage(usageByID[server.ID], "l1"),
 				formatTierUsage(usageByID[server.ID], "l2"),
