@@ -181,7 +181,7 @@ def _(stand: KubernetesStand) -> Any:
             "without token": "401" if "401" in without_token else without_token, "read token writes": "403" if "403" in read_token else read_token}
 
 
-@step("agent", "with an API key, TLS and disks, the agents index old files, and a server drains while the replica that receives the target's events is killed",
+@step("agent", "with a key, TLS and disks, the agents index old files, and a server drains while the target's replica is killed",
       {"old file indexed": True, "hook reports success": True, "misses": []})
 def _(stand: KubernetesStand) -> Any:
     stand.create_engine({})
@@ -192,7 +192,8 @@ def _(stand: KubernetesStand) -> Any:
         with open(os.path.join(disks, node, f"{node}@0x01000100@0@{0:064x}.data"), "w") as file:
             file.write("data")
     with open(os.path.join(stand.root, RECIPE, "engine-patch-agent.yaml")) as file:
-        patch = file.read().replace("#disk ", "").replace('/var/cache/lmcache"', f'{disks}/$(KVCTRL_INSTANCE_ID)"').replace("/var/cache/lmcache", disks)
+        patch = file.read().replace("#disk ", "")
+    patch = patch.replace('/var/cache/lmcache"', f'{disks}/$(KVCTRL_INSTANCE_ID)"').replace("/var/cache/lmcache", disks)
     stand.api.run("kubectl", "patch", "lmcacheengine", ENGINE_NAME, "--type=merge", f"--patch={patch}")
     stand.reconcile_engine()
     source, target = stand.wait_for_servers()

@@ -34,8 +34,8 @@ func TestAgentReport_BecomesAProblemOfItsServer(t *testing.T) {
 		want(t, r.send(t, "POST", "/instances", registration("disk", "10.0.1.1", 8080)), 200, "")
 		want(t, r.send(t, "POST", "/instances", registration("no-disk", "10.0.1.2", 8080)), 200, "")
 		want(t, r.send(t, "POST", "/events", `{"batches":[{"instance_id":"disk","incarnation":1,"seq":1,"ts":1,`+
-			`"event_type":"config","tier":"l2","backend":"fs","entries":[],"capacity_bytes":0,"capacity_revision":1}]}`),
-			200, "")
+			`"event_type":"config","tier":"l2","backend":"fs","entries":[],"capacity_bytes":0,`+
+			`"capacity_revision":1}]}`), 200, "")
 
 		report("no-disk", `{"scan_error":"GET /status: connection refused"}`)
 		wantProblems()

@@ -35,7 +35,7 @@ type node struct {
 	adapters     []string // JSON objects in the server's status
 	serverDown   bool
 	clusterDown  bool
-	processes    int64
+	target       diskscan.Target
 	purgeRunning bool
 	beforeOpen   func()
 	// What the fakes have seen.
@@ -154,7 +154,8 @@ func (n *node) RoundTrip(req *http.Request) (*http.Response, error) {
 
 // writeIndex lists the directory's files as those of the running server, which confirms the directory.
 func (n *node) writeIndex(req *http.Request, respond func(...any)) {
-	target := diskscan.Target{Adapter: req.URL.Query().Get("adapter"), Processes: n.processes, Incomplete: true}
+	target := n.target
+	target.Adapter, target.Incomplete = req.URL.Query().Get("adapter"), true
 	keys := diskscan.Group{Family: diskscan.Family{Model: "m", Rank: 0x01000100}}
 	keys.Current, keys.Reported, keys.Own = true, true, true
 	for i := range filesPerDisk {
@@ -241,7 +242,7 @@ func TestAgent_ScansAtStartAfterRestartsPeriodicallyAndForPurges(t *testing.T) {
 		n.register()
 		n.run(3 * time.Second)
 		n.wantScans(3)
-		n.with(func() { n.processes++ }) // The first event of the new process arrives late.
+		n.with(func() { n.target.Processes++ }) // The first event of the new process arrives late.
 		n.run(time.Minute)
 		n.wantScans(4)
 
@@ -259,6 +260,17 @@ func TestAgent_ScansAtStartAfterRestartsPeriodicallyAndForPurges(t *testing.T) {
 		time.Sleep(2 * time.Hour)
 		n.wantScans(5)
 		n.wantSilence()
+	})
+}
+
+func TestAgent_RepairsTheEventsLostDuringItsOwnRestart(t *testing.T) {
+	withNode(t, func(t *testing.T, n *node) {
+		n.addDisk("FSL2Adapter")
+		n.run(5 * time.Second)
+		n.wantScans(1)
+		n.with(func() { n.target.Losses++ }) // The server's next event reveals the gap.
+		n.run(time.Minute)
+		n.wantScans(2)
 	})
 }
 

@@ -16,7 +16,7 @@ import (
 // scanRetry spaces the scans after one has failed, or has found no evidence that the directory is the server's.
 var scanRetry = backoff.Exponential{Initial: time.Second, Max: 5 * time.Minute}
 
-// startupWindow is how long after a server's start the cluster may take to learn of the new process.
+// startupWindow is how long after the start of a server or an agent the cluster may take to learn of its effects.
 const startupWindow = time.Minute
 
 // diskKey identifies a disk across the restarts of its server, which may change the server's ID.
@@ -67,8 +67,9 @@ func (a *Agent) watchDisk(ctx context.Context, d *disk) {
 	}
 }
 
-// awaitNextScan returns at the time of the next scan, or earlier if one is needed. The cluster learns of a new process
-// from its first event, which can arrive after the scan and invalidate it, so that is checked until startupEnds.
+// awaitNextScan returns at the time of the next scan, or earlier if one is needed. The cluster learns of a new process,
+// or of the events that were lost while the agent was down, only from the server's next event. That can arrive after
+// the scan and invalidate it, so it is checked until startupEnds.
 func awaitNextScan(ctx context.Context, sidecar *diskscan.Sidecar, target *targetTracker, next, startupEnds time.Time) {
 	for pause := time.Second; time.Now().Before(startupEnds) && pause < time.Until(next); pause *= 2 {
 		if isNeeded := sidecar.Wait(ctx, pause); isNeeded || target.isOutdated() {
@@ -185,25 +186,26 @@ func (a *Agent) recordScan(d *disk, result diskscan.Result, err error) {
 	}
 }
 
-// targetTracker is a diskscan.Cluster that remembers which server processes the latest scan was for.
+// targetTracker is a diskscan.Cluster that remembers the target of the latest scan.
 type targetTracker struct {
 	diskscan.Client
-	processes int64
+	scanned diskscan.Target
 }
 
 func (t *targetTracker) ReadIndex(start func(diskscan.Target), keys func(*diskscan.Group)) error {
 	return t.Client.ReadIndex(func(target diskscan.Target) {
 		if keys == nil { // This request begins a comparison.
-			t.processes = target.Processes
+			t.scanned = target
 		}
 		start(target)
 	}, keys)
 }
 
-// isOutdated reports whether the pool needs another scan because its processes have changed.
+// isOutdated reports whether the pool needs another scan because its processes have changed or lost events.
 func (t *targetTracker) isOutdated() (outdated bool) {
 	_ = t.Client.ReadIndex(func(target diskscan.Target) {
-		outdated = target.Incomplete && target.Processes != t.processes
+		changed := target.Processes != t.scanned.Processes || target.Losses != t.scanned.Losses
+		outdated = changed && target.Incomplete
 	}, nil)
 	return outdated
 }

@@ -84,7 +84,7 @@ func (d *drain) verdict() error {
 			Quote(d.server.ID), d.tokenHint())
 	case minimumOf(job) == 0 || fraction < minimumOf(job):
 	case d.source.behind:
-		return unverifiable(job, "has events that arrive late; drain it again when its relay or Kafka has caught up")
+		return unverifiable(job, "has events that arrive late; drain it again when its agent or Kafka has caught up")
 	case !d.ownStatus.Reachable:
 		return unverifiable(job, "does not respond on its HTTP port")
 	case d.source.unverified && !d.progress.IndexIncomplete:

@@ -20,7 +20,7 @@ var Explanations = map[string]string{
 	"not_loaded": "the prefetches failed, found nothing or were never reported; " +
 		"servers need P2P or shared storage, free L1 memory and working event reporting",
 	"reports_delayed": "the events of the server with the other copy arrive late, so the copy cannot be confirmed; " +
-		"drain again when its relay or Kafka has caught up",
+		"drain again when its agent or Kafka has caught up",
 	"no_source_engine": "no engine for the model is connected to the drained server, so it cannot read its L2; " +
 		"drain it before stopping its engines",
 	"not_staged": "the drained server did not load these chunks from its L2; check its log and its disk",
