@@ -146,8 +146,8 @@ failover: go ## measure the failover time for writes after kill -9 and after SIG
 visibility: go ## measure how soon lookups see an event, under a load of ADMITS (200000) events/s
 	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkVisibility$$' -benchtime 1x ./tests/e2e -e2e.admits $(ADMITS)
 
-idle: go ## measure the leader's CPU usage with 3,000 idle MP servers
-	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkIdleLeader$$' -benchtime 6x ./tests/e2e
+idle: go ## measure the leader's CPU usage and a scrape with 3,000 idle MP servers, in this build and the previous release
+	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkIdleLeader$$' -benchtime 24x ./tests/e2e
 
 page: go chromium ## test the web UI in headless Chromium, including accessibility (part of make test)
 	go test -count=1 -v -run '^TestPage_' ./tests/e2e

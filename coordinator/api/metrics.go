@@ -90,7 +90,7 @@ func streamGauge(nameSuffix, help string, value func(streamStatus) *float64) met
 	name := "lmcache_coordinator_ingest_server_" + nameSuffix
 	return gaugeVec(name, "instance_id", help, func(sample *planeSample) map[string]float64 {
 		byServer := map[string]float64{}
-		for _, stream := range sample.streams {
+		for _, stream := range sample.streams() {
 			if v := value(stream); v != nil {
 				byServer[stream.Instance] = *v
 			}

@@ -3,11 +3,14 @@ package api
 import (
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // A problem that many servers share is reported once, with their count. A tenant far above its quota is reported with
@@ -64,6 +67,58 @@ func TestProblems_AdvisesForgettingStorageOfDeregisteredServer(t *testing.T) {
 		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), 200, "")
 		if statusContains("mp-1") {
 			t.Error("got a status that names the forgotten server mp-1, want no mention of it")
+		}
+	})
+}
+
+func TestProblems_RestartsAreSilentAndACrashIsNot(t *testing.T) {
+	withCluster(t, replicas{level: registry.NewestLevel, watchProblems: true}, 3, func(t *testing.T, c *replicas) {
+		// reported returns the codes that the running replicas report.
+		reported := func() (codes []string) {
+			for _, r := range c.all {
+				if r.stop == nil {
+					continue
+				}
+				for _, p := range r.api.FullStatus(t.Context()).Problems {
+					if p.Code != "starting" || p.Urgent {
+						codes = append(codes, p.Code)
+					}
+				}
+			}
+			return codes
+		}
+		wantSilence := func(when string, seconds int) {
+			for range 2 * seconds {
+				if codes := reported(); len(codes) > 0 {
+					t.Fatalf("%s: got %q, want no problem or notice", when, codes)
+				}
+				time.Sleep(time.Second / 2)
+			}
+		}
+		stop := func(r *testReplica) {
+			r.stop()
+			r.stop = nil
+			if err := r.node.Close(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for i, r := range c.all {
+			stop(r)
+			wantSilence(r.id+" is stopped", 20)
+			c.build(r)
+			c.start(r, c.urls[i])
+			wantSilence(r.id+" has restarted", 4)
+		}
+
+		leader, followers := c.leaderAndFollowers()
+		stop(leader)
+		time.Sleep(40 * time.Second) // Nobody asks meanwhile, so only the background checks can measure the time.
+		if got := reported(); !slices.Equal(got, []string{"replica_silent", "replica_silent"}) {
+			t.Errorf("after a crash: got %q, want replica_silent on both replicas", got)
+		}
+		const series = `kvctrl_problems{code="replica_silent",severity="problem"} 1`
+		if !strings.Contains(followers[0].send(t, "GET", "/metrics", "").Body.String(), series) {
+			t.Errorf("after a crash: got metrics without %s", series)
 		}
 	})
 }

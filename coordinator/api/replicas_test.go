@@ -47,6 +47,7 @@ type replicas struct {
 	urls     []string
 	all      []*testReplica
 
+	watchProblems   bool // whether conditions are hidden during their normal time
 	peerPortsClosed bool // whether the MP servers refuse connections to their P2P ports
 }
 
@@ -186,7 +187,11 @@ func (c *replicas) start(r *testReplica, url string) {
 	c.t.Helper()
 	ctx, end := context.WithCancel(context.Background())
 	var serving sync.WaitGroup
-	for _, serve := range []func(context.Context) error{r.tracker.Serve, r.outbox.Serve} {
+	tasks := []func(context.Context) error{r.tracker.Serve, r.outbox.Serve}
+	if c.watchProblems {
+		tasks = append(tasks, r.api.WatchProblems())
+	}
+	for _, serve := range tasks {
 		serving.Go(func() {
 			if err := serve(ctx); err != nil {
 				c.t.Error(err)

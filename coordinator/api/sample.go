@@ -23,7 +23,6 @@ type planeSample struct {
 	batchCounts     directory.BatchStats  // cache event batches, by result
 	incomplete      []Incomplete          // the caches whose index may be wrong
 	repairs         directory.RepairState // the progress and totals of index repairs
-	streams         []streamStatus
 	vanished        []vanished.Server
 	blendIndex      directory.FragmentCounts // zero unless CacheBlend lookups are enabled
 
@@ -47,6 +46,7 @@ type planeSample struct {
 	// the frequent requests for /admin/status must avoid.
 	totals  func() indexTotals
 	routing func() replica.RoutingReport
+	streams func() []streamStatus
 	limits  func() []limits.Usage
 	storage func() *storageView
 }
@@ -87,9 +87,12 @@ func (s *Server) takeSample() *planeSample {
 	if dir.Blend {
 		sample.blendIndex = dir.FragmentCounts(false)
 	}
-	for _, stream := range dir.Streams() {
-		sample.streams = append(sample.streams, s.arrivals.streamStatus(dir, stream, s.opts.Now()))
-	}
+	sample.streams = sync.OnceValue(func() (all []streamStatus) {
+		for _, stream := range dir.Streams() {
+			all = append(all, s.arrivals.streamStatus(dir, stream, s.opts.Now()))
+		}
+		return all
+	})
 	sample.heartbeatAges = s.fetchHeartbeatAges(sample.Servers)
 	return sample
 }

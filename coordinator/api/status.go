@@ -124,7 +124,7 @@ func newIngestStatus(sample *planeSample) ingestStatus {
 		Dropped:   counts.Dropped,
 		Streams:   map[string]streamStatus{},
 	}
-	for _, stream := range sample.streams {
+	for _, stream := range sample.streams() {
 		status.Streams[stream.Instance] = stream
 	}
 	return status

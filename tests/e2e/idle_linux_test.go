@@ -14,11 +14,16 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/loadgen"
 )
 
-// BenchmarkIdleLeader is what a leader costs while 3 000 MP servers, each with chunks on disks of its
-// own, do nothing but send heartbeats every 5 s, as LMCache's do.
+// BenchmarkIdleLeader measures a leader's CPU usage while 3,000 MP servers, each with its own disk, only send
+// heartbeats, and then the duration of a scrape. It compares this build with the previous release.
 func BenchmarkIdleLeader(b *testing.B) {
+	b.Run("current", func(b *testing.B) { benchmarkIdleLeader(b, Binary(b)) })
+	b.Run(sixthRelease, func(b *testing.B) { benchmarkIdleLeader(b, Released(b, sixthRelease)) })
+}
+
+func benchmarkIdleLeader(b *testing.B, binary string) {
 	const fleet, heartbeat = 3000, 5 * time.Second
-	r := Start(b, Options{Coordinator: true})
+	r := Start(b, Options{Binary: binary, Coordinator: true})
 	var setupRequests atomic.Int64 // those that the leader sends once for each server
 	disks := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, q *http.Request) {
 		switch q.URL.Path {
@@ -107,4 +112,12 @@ func BenchmarkIdleLeader(b *testing.B) {
 		beat()
 	}
 	b.ReportMetric(100*(used()-before).Seconds()/time.Since(began).Seconds(), "%core")
+
+	const scrapes = 10
+	before, began = used(), time.Now()
+	for range scrapes {
+		send("GET", "/metrics", "")
+	}
+	b.ReportMetric(float64(time.Since(began).Milliseconds())/scrapes, "ms/scrape")
+	b.ReportMetric(float64((used()-before).Milliseconds())/scrapes, "cpu-ms/scrape")
 }
