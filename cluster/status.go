@@ -204,10 +204,10 @@ func (c *proposalCounters) snapshot() Forwarded {
 
 // Counters returns the node's counters.
 func (n *Node) Counters() Counters {
-	expiry := n.port.CertificateExpiry()
 	if !n.started.Load() {
 		return Counters{}
 	}
+	expiry := n.port.CertificateExpiry()
 	_, bytes := n.logSinceSnapshot()
 	here := n.proposals.snapshot()
 	return Counters{
