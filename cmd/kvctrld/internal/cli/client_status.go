@@ -146,6 +146,9 @@ func (c *clientCommand) collectProblems() []replica.Problem {
 		if isDown && isMember && isUnreachable(preferred.Nodes[i]) {
 			continue // The cluster already reports this replica as unreachable.
 		}
+		if isDown && preferred.ClusterID == "" && !preferred.knowsLeader() {
+			continue // The cluster is forming, and says which replicas it waits for.
+		}
 		advice := connectionAdvice(probe.err)
 		if !isMember && isDialError(probe.err) {
 			advice += " If it has left the cluster, remove it from --addr and KVCTRL_ADDR."
