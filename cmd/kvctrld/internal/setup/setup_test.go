@@ -175,6 +175,14 @@ func TestRun_NewClusterIsSecured(t *testing.T) {
 	}
 }
 
+func TestRun_SingleReplicaBootstrapsAlone(t *testing.T) {
+	dir := t.TempDir()
+	run(t, dir, Request{Replicas: []string{"n1=10.0.0.1"}})
+	if c := replicaConfig(t, dir, "n1"); len(c.Join) > 0 || c.BootstrapExpect != 1 {
+		t.Errorf("got join %q and bootstrap-expect %d, want none and 1", c.Join, c.BootstrapExpect)
+	}
+}
+
 func TestRun_ChangesOnlyWhatIsRequested(t *testing.T) {
 	dir := newCluster(t)
 	first := files(t, dir)

@@ -163,6 +163,9 @@ func (w *writer) writeReplica(name string) error {
 		"peer-tls-key":     etc + "replica.key",
 		"peer-tls-ca":      etc + "ca.crt",
 	}
+	if len(c.Replicas) == 1 {
+		delete(env, "join") // It would wait for a cluster at that URL.
+	}
 	maps.Copy(env, c.Settings)
 	text := []byte(generatedHeader + "# /etc/default/kvctrld can override these settings on this machine.\n")
 	for _, setting := range sortedKeys(env) {
