@@ -88,10 +88,9 @@ func TestDeregister_LosesNoEventsDuringTheHold(t *testing.T) {
 		wait := m.deregister(m.t.Context(), m.all[0], "a")
 		time.Sleep(time.Second)
 		entries := `"entries":[{"size_bytes":10,"key":{"chunk_hash_hex":"ab","model_name":"m","kv_rank":16777472}}]`
+		store := `{"instance_id":"a","incarnation":1,"event_type":"store",` + entries
 		want(m.t, m.all[1].send(m.t, "POST", "/events", `{"batches":[`+
-			`{"instance_id":"a","incarnation":1,"seq":2,"event_type":"store","tier":"l1","backend":"dram",`+entries+`},`+
-			`{"instance_id":"a","incarnation":1,"seq":3,"event_type":"store","tier":"l2","backend":"fs",`+entries+`}]}`),
-			200, "")
+			store+`,"seq":2,"tier":"l1","backend":"dram"},`+store+`,"seq":3,"tier":"l2","backend":"fs"}]}`), 200, "")
 		wait()
 		m.wantBodyOnAll("after the hold", "/directory/keys", `"tier":"l2"`, `!"tier":"l1"`)
 		if stats := m.all[0].dir.BatchStats(); stats.Missing != 0 {

@@ -383,7 +383,8 @@ func TestProber_ChecksTheP2PPortsOfEachRegistration(t *testing.T) {
 			open map[string]p2p.Transport
 			want p2p.Ports
 		}{
-			{map[string]p2p.Transport{transfer: p2p.ZeroMQ}, p2p.Ports{Lookup: p2p.PortRefused, Transfer: p2p.PortOpen}},
+			{map[string]p2p.Transport{transfer: p2p.ZeroMQ},
+				p2p.Ports{Lookup: p2p.PortRefused, Transfer: p2p.PortOpen}},
 			{map[string]p2p.Transport{lookup: p2p.ZeroMQ},
 				p2p.Ports{Transport: p2p.ZeroMQ, Lookup: p2p.PortOpen, Transfer: p2p.PortRefused}},
 			{map[string]p2p.Transport{lookup: p2p.GRPC, transfer: p2p.ZeroMQ},

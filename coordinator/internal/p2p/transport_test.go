@@ -28,7 +28,7 @@ func TestGreet(t *testing.T) {
 		listener.Close()
 		serving.Wait()
 		if state != PortOpen || got != want {
-			t.Errorf("greeting %q: got state %d and transport %q, want an open port with %q", greeting, state, got, want)
+			t.Errorf("greeting %q: got state %d and %q, want an open port with %q", greeting, state, got, want)
 		}
 	}
 }
