@@ -3,8 +3,6 @@ package disks
 import (
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -124,13 +122,11 @@ func TestLayout_UndeclaredSharingIsCountedOnceUntilItIsDeclared(t *testing.T) {
 	}
 	f.wantPools(map[string]int{"mp-0/fs": 15, "mp-1/fs": 10, "mp-2/fs": 10})
 
-	// Two servers keep their IDs, and one is replaced.
-	for i, id := range []string{"mp-0", "mp-1", "mp-3"} {
+	for i, id := range []string{"mp-0", "mp-1", "mp-2"} {
 		servers[i].stop()
 		servers[i] = f.mount(id, dir, "/nfs", true)
 	}
 	f.run(5 * time.Second)
-	f.wantPools(map[string]int{"shared/fs": 25, "mp-2/fs": 10})
 	servers[0].scan()
 	f.run(time.Minute)
 	f.wantPools(map[string]int{"shared/fs": 35})
@@ -192,25 +188,22 @@ func TestLayout_PoolBecomesPrivate(t *testing.T) {
 	f.wantKeys(map[string]int64{"a": 20})
 }
 
-func TestLayout_ReplacementThatScansEarlyInheritsLater(t *testing.T) {
-	f := newFleet(t)
-	crashed := f.startWithDisk("crashed")
-	crashed.store(keys(0, 200)...)
-	link := filepath.Join(t.TempDir(), "mount")
-	if err := os.Symlink(crashed.path, link); err != nil {
-		t.Skip(err)
-	}
-	replacement := f.mount("replacement", link, "", false)
-	replacement.store(keys(200, 202)...)
-	replacement.scan()
-	f.wantKeys(map[string]int64{"crashed": 200, "replacement": 2})
-	crashed.stop()
-	if previous := replacement.scan().Previous; previous != "crashed" {
-		t.Errorf("got the previous server %q", previous)
-	}
-	f.wantKeys(map[string]int64{"replacement": 202})
-	if !f.Scanned(replacement.pool()) {
-		t.Error("the disk does not count as scanned")
+// A purge is verified once it has inspected every pool, so the pool of an absent disk must not disappear.
+func TestLayout_AbsentDiskKeepsItsIndexAlthoughAnotherHasTheSameFiles(t *testing.T) {
+	for shared, want := range map[bool]map[string]int{
+		false: {"absent/fs": 300, "present/fs": 320},
+		true:  {"shared/fs": 300, "shared/fs#2": 320},
+	} {
+		f := newFleet(t)
+		absent := f.mount("absent", t.TempDir(), "/east", shared)
+		present := f.mount("present", t.TempDir(), "/west", shared)
+		f.run(5 * time.Second)
+		absent.store(keys(0, 300)...)
+		present.write(keys(0, 300)...)
+		present.store(keys(300, 320)...)
+		absent.stop()
+		present.scan()
+		f.wantPools(want)
 	}
 }
 

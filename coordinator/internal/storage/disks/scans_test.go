@@ -470,22 +470,6 @@ func TestScan_AcceptsADiskWhoseFirstFilesAreStoredDuringTheScan(t *testing.T) {
 	d.wantIndex(keys(0, 5)...)
 }
 
-func TestScan_RecognizesADiskAtANewAddress(t *testing.T) {
-	f := newFleet(t)
-	old, unrelated := f.startWithDisk("old"), f.startWithDisk("unrelated")
-	old.store(keys(0, 20)...)
-	unrelated.store(keys(15, 60)...)
-	old.unlink(key(0))
-	old.write(key(99))
-	old.stop()
-	unrelated.stop()
-	d := &disk{server: f.start("new", "10.0.0.9", 8080, old.path)}
-	if got := d.scan(); got.Previous != "old" || got.Added != 1 || got.Removed != 1 {
-		t.Errorf("got %+v, want the index of server old with one key added and one removed", got)
-	}
-	f.wantKeys(map[string]int64{"new": 20, "unrelated": 45})
-}
-
 func TestScans_RejectsWhatItCannotScan(t *testing.T) {
 	f := newFleet(t)
 	f.startWithDisk("a")

@@ -51,8 +51,6 @@ type Verdict struct {
 	Update topology.Update
 	// Moved is true if the update moves keys between pools, so that the store must be compared with the index again.
 	Moved bool
-	// Predecessors lists the private pools of departed servers whose disk the observer has taken over.
-	Predecessors []directory.Pool
 	// Other is a running server whose keys the store holds under another pool, or "".
 	Other string
 }
@@ -121,7 +119,7 @@ func (j *judge) sameStores() (same []directory.Pool) {
 	for _, s := range j.others {
 		if s.Pool.Instance == "" {
 			keys[s.Pool] += s.Keys
-			refuted[s.Pool] = refuted[s.Pool] || !s.holdsAll()
+			refuted[s.Pool] = refuted[s.Pool] || !s.holdsAll() || len(j.directory.MountingServers(s.Pool)) == 0
 		}
 	}
 	for _, s := range j.others {
@@ -213,7 +211,7 @@ func (j *judge) attract(backend string) {
 		refuted[s.Pool] = refuted[s.Pool] || !s.Holds() && isConfirmed(s)
 	}
 	for _, s := range j.others {
-		if s.Pool.Instance != "" || !s.holdsAll() {
+		if s.Pool.Instance != "" || !s.holdsAll() || !j.directory.IsActive(s.Server) {
 			continue
 		}
 		stays := s.Keys < j.neededFor(s.Pool) || refuted[s.Pool] && isConfirmed(s)
@@ -272,7 +270,7 @@ func (j *judge) judgeOtherPools() {
 			j.recordOverlap(own, other)
 		case j.Certain:
 			j.clearOverlap(own, s.Server)
-			j.inherit(own, s.Source)
+			j.followServer(own, s.Source)
 		}
 	}
 }
@@ -305,23 +303,12 @@ func (j *judge) recordOverlap(own, other topology.Adapter) {
 	}
 }
 
-// inherit gives the observer the keys of a source that no longer writes to the store.
-func (j *judge) inherit(own topology.Adapter, s Source) {
-	switch {
-	case own.Shared:
-		a := j.find(adapterOf(s.Server, j.Pool))
-		if backend := j.find(own).Backend; a.Backend == backend || !j.directory.IsActive(s.Server) {
-			a.Backend = backend
-			j.add(topology.Change{Action: topology.Convert, Attachment: a})
-			j.verdict.Moved = true
-		}
-	case s.Pool.Instance != "":
-		if _, registered := j.directory.Server(s.Server); !registered { // A registered server keeps its index.
-			j.verdict.Predecessors = append(j.verdict.Predecessors, s.Pool)
-			j.verdict.Moved = true
-		}
-	case len(j.directory.MountingServers(s.Pool)) == 0 && slices.Contains(j.sameStores(), s.Pool):
-		j.merge(s.Pool.Backend, j.find(own))
+// followServer moves the private keys of a server that now uses the observed shared pool. The index of a server that
+// has left stays where it is, because its own disk may hold the same prompts.
+func (j *judge) followServer(own topology.Adapter, s Source) {
+	a := j.find(adapterOf(s.Server, j.Pool))
+	if own.Shared && a.Registration != 0 && a.Backend == j.find(own).Backend {
+		j.add(topology.Change{Action: topology.Convert, Attachment: a})
 		j.verdict.Moved = true
 	}
 }
