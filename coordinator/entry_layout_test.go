@@ -19,8 +19,19 @@ func TestLayout_Golden(t *testing.T) {
 		{Action: topology.Attach, Attachment: attachment},
 		{Action: topology.Merge, Attachment: attachment, From: "s3#3"},
 	}, SetsPolicies: true, Policies: []topology.Policy{{Replica: "n1", Flags: "--l2-limit 1TiB"}}}
+	checkLayoutGolden(t, "layout.v6", update)
+
+	attachment.Store, attachment.Boot, attachment.Lacks = "local:12:1760000000", "8d5e", "mp-3"
+	checkLayoutGolden(t, "layout.v7", topology.Update{Changes: []topology.Change{
+		{Action: topology.Attach, Attachment: attachment},
+		{Action: topology.Inherit, Attachment: attachment, From: "fs", FromServer: "mp-0"},
+	}})
+}
+
+// checkLayoutGolden checks the entry of an update, and the snapshot after it.
+func checkLayoutGolden(t *testing.T, name string, update topology.Update) {
 	written := EncodeLayout(update)
-	golden(t, "layout.v6", written)
+	golden(t, name, written)
 	if got, err := decoded(written); err != nil || !reflect.DeepEqual(got, &updateLayout{update}) {
 		t.Errorf("decoded as %+v (error %v), want %+v", got, err, update)
 	}
@@ -35,7 +46,7 @@ func TestLayout_Golden(t *testing.T) {
 	state := r.plane.Capture()
 	defer state.Release()
 	section := slices.Concat(slices.Collect(cloned(state.Parts()))...)
-	golden(t, "section-layout.v6", section)
+	golden(t, "section-"+name, section)
 
 	restored := &directory.Directory{}
 	loader := Plane{Directory: restored}.Loader()

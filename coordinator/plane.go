@@ -102,7 +102,7 @@ var entryTypes = map[fsm.Type]struct {
 	TypeTicketed:      {version3, func() entry { return new(ticketed) }},
 	TypeL1Repair:      {version3, func() entry { return new(l1Repair) }},
 	typeDisks:         {version5, func() entry { return new(changeDisks) }},
-	typeLayout:        {version6, func() entry { return new(updateLayout) }},
+	typeLayout:        {version7, func() entry { return new(updateLayout) }},
 	TypeAdoption:      {version3, func() entry { return new(adoption) }},
 	typePurgeStep:     {version5, func() entry { return new(purgeStep) }},
 	typeVanished:      {version6, func() entry { return new(changeVanished) }},

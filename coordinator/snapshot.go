@@ -54,6 +54,7 @@ var optionalSections = []optionalSection{
 	layoutSection,
 	vanishedSection,
 	volatileSection,
+	storeIDSection,
 }
 
 // captured is a point-in-time view of the state, from which a snapshot or a digest is made.

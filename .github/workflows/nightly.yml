@@ -20,7 +20,7 @@ jobs:
       - run: make sim-planners SEEDS=30000 FIRST=$((GITHUB_RUN_NUMBER * 30000))
       - run: make sim-purges SEEDS=5000 FIRST=$((GITHUB_RUN_NUMBER * 5000))
         if: ${{ !cancelled() }}
-      - run: make sim-layouts # Fixed seeds; simulation/DESIGN.md lists the known failures of others.
+      - run: make sim-layouts SEEDS=10000 FIRST=$((GITHUB_RUN_NUMBER * 10000))
         if: ${{ !cancelled() }}
   stages:
     strategy:

@@ -16,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -292,7 +293,8 @@ func (s *Server) handleForget(w http.ResponseWriter, r *http.Request, body rest.
 	forgetStorage := body["storage"].Boolean
 	server, _ := s.opts.Directory.Server(id)
 	known := s.isRemovable(id)
-	onlyStorageRemains := !known && s.opts.Directory.HasStorage(id)
+	hasStores := s.opts.Directory.HasStorage(id) || pools.IsUnaccounted(s.opts.Directory, id)
+	onlyStorageRemains := !known && hasStores
 	switch {
 	case body["worker_id"].Present || !known && !onlyStorageRemains:
 		return rest.Problemf(codeUnknownServer, "no such MP server: %q", id)

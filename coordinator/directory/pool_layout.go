@@ -130,8 +130,11 @@ func (d *Directory) moveMounts(move topology.Move) {
 	from := Mount{Backend: move.From.Backend, Shared: move.From.Shared}
 	to := Mount{Backend: move.To.Backend, Shared: move.To.Shared}
 	ids := []string{move.From.Server}
-	if move.Action == topology.Merge {
+	switch move.Action {
+	case topology.Merge:
 		ids = slices.Collect(maps.Keys(d.streams.indexOf))
+	case topology.Inherit:
+		to = from // The previous server does not get the heir's adapter.
 	}
 	for _, id := range ids {
 		if stream, found := d.streams.get(id); found && slices.Contains(stream.Mounts, from) {
@@ -154,9 +157,12 @@ func (d *Directory) moveMounts(move topology.Move) {
 	if !source.isShared() {
 		d.disks.remove(source)
 	}
+	if move.Action == topology.Inherit {
+		d.unmarkPool(source)
+	}
 }
 
-// replaceMount renames a mount, or removes it if the new one has another "shared" setting.
+// replaceMount renames a mount, or removes it if the server has the new one or that has another "shared" setting.
 func (c *Cursor) replaceMount(from, to Mount) {
 	c.Mounts = slices.Clone(c.Mounts)
 	i := slices.Index(c.Mounts, from)

@@ -190,6 +190,10 @@ func (d *Directory) Forget(id string, at registry.Micros) {
 		d.unmarkPrivatePools(stream)
 		isPrivate := func(m Mount) bool { return !m.Shared }
 		d.streams.edit(id).Mounts = slices.DeleteFunc(slices.Clone(stream.Mounts), isPrivate)
+		if d.Level != nil && d.Level() >= registry.Level7 { // A purge no longer misses its shared stores either.
+			forgotten := d.streams.edit(id)
+			forgotten.Mounts, forgotten.Capacities = nil, nil
+		}
 	}
 	d.mu.Unlock()
 	d.Chunks().Forget(id)

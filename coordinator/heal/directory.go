@@ -10,9 +10,7 @@ type poolDirectory interface {
 	AdmitFamily(family *chunks.Family, numKeys int) bool
 	ChangedDuringRepair(hash []byte) bool
 	Chunks() *chunks.Table
-	CountUnreachableServers(p directory.Pool) (count int)
 	IncompletePool(p directory.Pool) (directory.IncompletePool, bool)
-	IncompletePools() []directory.IncompletePool
 	MountingServer(id string, p directory.Pool) (directory.Server, bool)
 	MountingServers(p directory.Pool) []directory.Server
 	RepairState() directory.RepairState

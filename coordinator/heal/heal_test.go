@@ -54,6 +54,7 @@ type server struct {
 	seq         int64
 	pending     []directory.Batch
 	bucket      map[string]int64 // where its pool is, if not where those of its name are
+	endpoint    string           // in GET /status, which fails if it is empty
 	deaf        bool             // it reports, but answers nobody
 }
 
@@ -148,10 +149,11 @@ func none(directory.EventType) bool { return false }
 
 // RoundTrip answers for the servers. With faults, they are slow, refuse, or talk nonsense.
 func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
-	if r.URL.Path == "/status" { // Package disks has the tests of what the leader does with it.
+	f.mu.Lock()
+	if r.URL.Path == "/status" && f.servers[r.URL.Hostname()].endpoint == "" {
+		f.mu.Unlock()
 		return nil, io.EOF
 	}
-	f.mu.Lock()
 	s, fault := f.servers[r.URL.Hostname()], f.rnd.IntN(12)
 	if !f.faults {
 		fault = -1
@@ -180,9 +182,13 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		f.asked[s.id+r.URL.Path]++
-		if r.URL.Path == "/config/adapters" {
+		switch r.URL.Path {
+		case "/status":
+			fmt.Fprintf(w, `{"is_healthy":true,"storage_manager":{"l1_manager":{"total_object_count":0},`+
+				`"l2_adapters":[{"type":"S3L2Adapter","endpoint":%q}]}}`, s.endpoint)
+		case "/config/adapters":
 			fmt.Fprintf(w, `{"adapters":[{"index":0,"type_name":%q}]}`, s.pool.Backend)
-		} else {
+		default:
 			f.list(w, s, r)
 		}
 	}
@@ -355,7 +361,7 @@ func TestHealer_OneBucketWithoutShared(t *testing.T) {
 		f, bucket := newFleet(t, 1), map[string]int64{}
 		for i := range 5 {
 			s := f.add(fmt.Sprint("s", i), directory.Pool{Instance: fmt.Sprint("s", i), Backend: "s3"})
-			s.bucket = bucket
+			s.bucket, s.endpoint = bucket, "bucket.example"
 			for k := range 20 {
 				f.change(s, k)
 			}
@@ -431,7 +437,7 @@ func TestHealer_BusyPool(t *testing.T) {
 	})
 }
 
-// Servers with different buckets start in one pool, which a listing splits. The keys of a bucket stay in the index
+// Servers with different buckets start in one pool, which their endpoints split. The keys of a bucket stay in the index
 // while its server is away or does not respond.
 func TestHealer_OtherBucket(t *testing.T) {
 	for _, c := range []struct {
@@ -446,14 +452,14 @@ func TestHealer_OtherBucket(t *testing.T) {
 		{"much is in both", 5, 95, func(*fleet) {}, 202, true},
 		{"one has left", 20, 0, func(f *fleet) {
 			f.commit(coordinator.EncodeDeregister("s1", 0, registry.Micros(time.Now().UnixMicro())))
-		}, 43, false},
+		}, 42, false},
 		{"one does not answer", 20, 0, func(f *fleet) { f.servers["s1"].deaf = true }, 43, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFleet(t, 1)
 			for i := range 2 {
 				s := f.add(fmt.Sprint("s", i), directory.Pool{Backend: "s3"})
-				s.bucket = map[string]int64{}
+				s.bucket, s.endpoint = map[string]int64{}, s.id+".example"
 				for k := range c.each {
 					f.change(s, k)
 				}
@@ -488,7 +494,7 @@ func TestHealer_MostIsGone(t *testing.T) {
 		f, bucket := newFleet(t, 1), map[string]int64{}
 		for i := range 3 {
 			s := f.add(fmt.Sprint("s", i), directory.Pool{Backend: "s3"})
-			s.bucket = bucket
+			s.bucket, s.endpoint = bucket, "bucket.example"
 			for k := range 20 {
 				f.change(s, k)
 			}

@@ -6,9 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
 // addBuckets adds servers with one private bucket each, and waits until all are listed.
@@ -60,42 +58,6 @@ func TestRecheck_AsksEachBucketForOnePagePerInterval(t *testing.T) {
 			if got := f.asked[id+"/cache/objects"]; got < intervals-1 || got > intervals {
 				t.Errorf("%s: got %d requests in %d intervals", id, got, intervals)
 			}
-		}
-	})
-}
-
-func TestRecheck_MergesTwoEndpointsOfABucketThatWasNearlyEmpty(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f, pool := newFleet(t, 1), directory.Pool{Backend: "s3"}
-		a, b := f.add("a", pool), f.add("b", pool)
-		f.commit(coordinator.EncodeLayout(topology.Update{Changes: []topology.Change{{
-			Action: topology.Attach,
-			Attachment: topology.Attachment{
-				Adapter: topology.Adapter{Server: "b", Type: "s3", Shared: true}, Backend: "s3#2",
-			},
-		}}}))
-		store := func(from, to int) {
-			f.mu.Lock()
-			defer f.mu.Unlock()
-			for _, s := range []*server{a, b} {
-				for i := from; i < to; i++ {
-					f.change(s, i)
-				}
-				f.report(s, none)
-			}
-		}
-		store(0, 5)
-		f.lead()
-		defer f.endTerm()
-		time.Sleep(2 * time.Minute)
-		if copies, pools := f.copies(), f.dir.Pools(); copies != 10 || len(pools) != 2 {
-			t.Errorf("got %d copies in %v, want each of the 10 objects once, in two pools", copies, pools)
-		}
-
-		store(5, 20)
-		time.Sleep(2 * recheckInterval)
-		if copies, pools := f.copies(), f.dir.Pools(); copies != 40 || len(pools) != 1 {
-			t.Errorf("got %d copies in %v, want each of the 40 objects once, in one pool", copies, pools)
 		}
 	})
 }

@@ -18,6 +18,8 @@ type Directory interface {
 	Stat(name string) (size int64, age time.Duration, found bool, err error)
 	// Subdirectory opens an entry, and returns nil if it is not a directory. It does not follow links.
 	Subdirectory(name string) (Directory, error)
+	// StoreID returns what identifies the store.
+	StoreID() (StoreID, error)
 	// Check returns an error if the directory is no longer the one that was opened.
 	Check() error
 }

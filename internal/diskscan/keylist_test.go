@@ -27,8 +27,8 @@ func TestKeyList_SortNeedsOneGroupPerFamily(t *testing.T) {
 				}
 				b.add(family, hash)
 			}
-			body, _ := json.Marshal(b.groups)
-			groups, bytes = groups+len(b.groups), bytes+len(body)
+			body, _ := json.Marshal(b.Keys)
+			groups, bytes = groups+len(b.Keys), bytes+len(body)
 		}
 		return batches, groups, bytes
 	}

@@ -36,7 +36,7 @@ type Sidecar struct {
 	settled     bool
 }
 
-// Settled reports whether the latest scan has confirmed the directory, and left no doubt about the servers that use it.
+// Settled reports whether the latest scan has confirmed the directory, and the cluster has recorded its ID.
 // If not, the next scan should follow soon.
 func (s *Sidecar) Settled() bool { return s.settled }
 

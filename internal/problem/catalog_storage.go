@@ -53,15 +53,24 @@ var (
 	PoolSharedUndeclared = Storage.define(Type{
 		Code: "pool_shared_undeclared", Severity: Urgent,
 		NoticeIf: "there is no limit",
-		Cause:    "A listing or scan has found that several servers use one store as if it were private",
-		Remedy:   `set "shared": true on the adapters of all servers that use the store, and restart them`,
-		Alerts:   []string{"KvctrlStorageMisconfigured"},
+		Cause: "Several pools have one [store ID or endpoint](pools.md#one-store-in-several-pools), so a limit applies " +
+			"to each of them and not to the store",
+		Remedy: `give all servers that use the store the same adapter type and "shared": true, and restart them`,
+		Alerts: []string{"KvctrlStorageMisconfigured"},
 	})
 	PoolUnconfirmed = Storage.define(Type{
 		Code: "pool_unconfirmed", Severity: Notice, NormalTime: settlingTime,
-		Cause: "No listing or scan has [confirmed](pools.md#unconfirmed-servers) which store a server uses, so " +
-			"the limit may not cover all of its pool, or may apply to the sum of several stores",
-		Remedy: "no action needed if the server is idle; otherwise read the log of its scan sidecar",
+		Cause: "An agent cannot [confirm](scan.md#confirming-a-directory) its directory, so the limit misses the files " +
+			"that no event has reported. Or a server of a shared directory has no [store ID](pools.md#store-ids), so " +
+			"the limit may apply to the sum of several stores",
+		Remedy: "no action needed if the server is idle; otherwise read the log of its agent",
+	})
+	PoolAmbiguous = Storage.define(Type{
+		Code: "pool_ambiguous", Severity: Urgent, NormalTime: settlingTime,
+		Cause: "A directory lacks the recent files of a server that should use it, so the pool is " +
+			"[ambiguous](pools.md#ambiguous-pools): scans correct nothing, and purges are not verified",
+		Remedy: "run kvctrld agent next to each server, and give each store its own name in a file .kvctrl-store; " +
+			"if the files were deleted by hand, run kvctrld scan --force",
 	})
 	PoolUnservedModels = Storage.define(Type{
 		Code: "pool_unserved_models", Severity: Urgent,

@@ -90,6 +90,28 @@ func (p *purger) describeOverlap(pool directory.Pool) string {
 	return ""
 }
 
+// coverStores records the stores that may be hidden in a pool: those of an ambiguous one, and those of departed servers.
+func (p *purger) coverStores(c *coverage) {
+	d := p.Inspector.Directory()
+	for _, pool := range d.Pools() {
+		if found, isAmbiguous := pools.Ambiguous(d, pool); isAmbiguous && c.inspected[poolName(pool)] {
+			c.miss(poolName(pool), fmt.Sprintf("it is ambiguous, because the directory of %s lacks the recent files "+
+				"of %s; see kvctrld status", found.Server, found.Other))
+		}
+	}
+	for _, a := range pools.Unaccounted(d) {
+		name := poolName(directory.PoolOf(&chunks.Holder{Instance: a.Server, Backend: a.Backend, Shared: a.Shared}))
+		if slices.Contains(c.unverified, name) {
+			continue
+		}
+		if a.Shared {
+			name += " on " + a.Server
+		}
+		c.miss(name, fmt.Sprintf("%s has left, and no running server is known to use its store; if the store is "+
+			"gone or was inspected through another server, run kvctrld forget %[1]s --storage", a.Server))
+	}
+}
+
 // usePoolNames replaces the IDs of pools in the final progress with the names that kvctrld storage shows.
 func (p *purger) usePoolNames() {
 	if p.Inspector == nil {

@@ -231,6 +231,7 @@ func (p *purger) coverage() coverage {
 		}
 	}
 	p.coverAdapters(&c, mounted)
+	p.coverStores(&c)
 	return c
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
+	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
@@ -129,6 +130,11 @@ func (l *leader) checkLiveness() {
 			l.w.tracef("%s expires", s.id)
 			l.w.count("servers that expired")
 			expired = append(expired, registration.Lease)
+			if l.w.layout != nil { // Its operator forgets crashed servers, which needs this record.
+				timeout := vanished.Timeout{RegistrationID: registration.Lease}
+				change := vanished.Change{Add: []vanished.Timeout{timeout}, At: l.stamp(l.replica)}
+				l.propose(coordinator.EncodeVanished(change), nil)
+			}
 		}
 		for _, reporter := range l.directory.ActiveReporters() {
 			if !registered && reporter.Instance == s.id {

@@ -124,6 +124,8 @@ func (sc *scanner) Stat(name string) (size int64, age time.Duration, found bool,
 
 func (sc *scanner) Subdirectory(string) (diskscan.Directory, error) { return nil, nil }
 
+func (sc *scanner) StoreID() (diskscan.StoreID, error) { return diskscan.StoreID{}, nil }
+
 func (sc *scanner) Check() error { return nil }
 
 // request waits for a request to reach a replica that has a leader. Some take long enough for events to overtake them.
@@ -169,7 +171,7 @@ func (sc *scanner) ReadIndex(start func(diskscan.Target), keys func(*diskscan.Gr
 
 func (sc *scanner) Step(r diskscan.Request) (diskscan.Response, error) {
 	w := sc.w
-	if r.Step == diskscan.StepIdentify { // Servers keep their IDs in the simulation.
+	if r.Step == diskscan.StepSamples || r.Step == diskscan.StepStore { // Each server keeps its own disk.
 		return diskscan.Response{}, nil
 	}
 	scans, err := sc.request()

@@ -214,6 +214,8 @@ func (s *server) stop(graceful bool) {
 	s.process = nil
 	if graceful && (p.departing || s.deregister()) {
 		p.report()
+	} else {
+		w.count("crashes")
 	}
 	p.addCounters()
 }
@@ -253,6 +255,9 @@ func (p *process) heartbeat() {
 		if p.registered = err == nil && !outcome.Late; p.registered {
 			p.cache.DeclareCapacities()
 			p.w.oracle.recordRegistration(p)
+			if l := p.w.layout; l != nil && l.sidecars[p.server] != nil {
+				l.sidecars[p.server].rescan()
+			}
 		}
 	})
 }

@@ -13,11 +13,12 @@ import (
 
 // store is a real disk, share or bucket in a random layout. kvctrl never sees one directly.
 type store struct {
-	w       *world
-	name    string
-	adapter string
-	// path is what most of its servers report for it.
-	path string
+	w    *world
+	name string
+	// adapter and path are what most of its servers use and report for it.
+	adapter, path string
+	// id is what a scan reads from the directory. It is empty if the file system has none and nobody has named it.
+	id diskscan.StoreID
 	// outsider has access to the store, but sends no reports. It stands for earlier processes and for other fleets.
 	outsider *mpmodel.Server
 
@@ -32,8 +33,6 @@ type store struct {
 	keeps func(mpmodel.Object) bool
 	// overLimitAt is the latest time at which the store has exceeded its limit.
 	overLimitAt time.Duration
-	// knownGap names an event after which the store's pool can be larger than the store; see DESIGN.md.
-	knownGap string
 }
 
 type file struct {
@@ -63,14 +62,21 @@ func (l *layout) newStore(adapter, path string) *store {
 	return st
 }
 
+// reboot gives a local disk the boot ID of another machine, or of its own after a restart.
+func (st *store) reboot() {
+	if st.id.Boot != "" {
+		st.id.Boot += "+"
+	}
+}
+
 func (st *store) isDirectory() bool { return strings.HasPrefix(st.adapter, "fs") }
 
 func (st *store) bytes() int64 { return int64(len(st.files)) * objectBytes }
 
-// filesOf counts the files that the running process of a server has written and reported.
-func (st *store) filesOf(s *server) (n int) {
+// filesWrittenBy counts the files that a process has written and reported.
+func (st *store) filesWrittenBy(p *process) (n int) {
 	for _, f := range st.files {
-		if s.process != nil && f.writer == s.process.cache.Config() && f.isReported {
+		if f.writer == p.cache.Config() && f.isReported {
 			n++
 		}
 	}
@@ -148,7 +154,7 @@ func (m *mount) deleteUnreported(p *process, objects []mpmodel.Object) (others [
 	st := m.store
 	for _, o := range objects {
 		f := st.files[st.fileName(o)]
-		if st.adapter == "fs_native" && f != nil && f.writer != p.cache.Config() && !st.fails(o) {
+		if p.config.Adapter == "fs_native" && f != nil && f.writer != p.cache.Config() && !st.fails(o) {
 			st.outsider.Delete(p.w.time(), []mpmodel.Object{o}, "l2", false)
 		} else {
 			others = append(others, o)

@@ -83,7 +83,7 @@ func (s *Server) queueEvent(kind EventType, t *tier, p Part) {
 		return
 	}
 	if n := len(q.batches); n == 0 || q.batches[n-1].Type != kind || q.batches[n-1].Tier != t.name {
-		b := Batch{Type: kind, Tier: t.name, Backend: t.backend}
+		b := Batch{Type: kind, Tier: t.name, Backend: s.backendOf(t)}
 		if kind == AccessEvent && t == s.l1 {
 			b.Backend = ""
 		}
@@ -113,7 +113,7 @@ func (s *Server) TakeReport(now time.Time) *Report {
 		for _, t := range s.tiers {
 			if t.capacity > 0 || s.l1.capacity > 0 { // An adapter without a limit declares 0.
 				r.Batches = append(r.Batches, Batch{
-					Type: ConfigEvent, Tier: t.name, Backend: t.backend,
+					Type: ConfigEvent, Tier: t.name, Backend: s.backendOf(t),
 					CapacityBytes: int64(t.capacity) * s.cfg.ObjectBytes, Revision: q.revision,
 				})
 			}
@@ -213,4 +213,12 @@ func quote(text string) []byte {
 		panic("bug: a string as JSON: " + err.Error())
 	}
 	return quoted
+}
+
+// backendOf returns the backend of a tier in events. Servers with different adapters can share one L2.
+func (s *Server) backendOf(t *tier) string {
+	if t.name == L2 {
+		return s.cfg.Adapter
+	}
+	return l1Backend
 }

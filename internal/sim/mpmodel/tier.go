@@ -29,15 +29,14 @@ type entry struct {
 // tier holds the objects of L1 or L2 in LRU order.
 type tier struct {
 	name     Tier
-	backend  string
 	capacity int             // in objects; 0 means no limit
 	keep     map[string]bool // hashes of the chunks that are exempt from eviction
 	lru      list.List       // of *entry, least recently used first
 	entries  map[Object]*entry
 }
 
-func newTier(name Tier, backend string, capacity int, keep map[string]bool) *tier {
-	return &tier{name: name, backend: backend, capacity: capacity, keep: keep, entries: map[Object]*entry{}}
+func newTier(name Tier, capacity int, keep map[string]bool) *tier {
+	return &tier{name: name, capacity: capacity, keep: keep, entries: map[Object]*entry{}}
 }
 
 // add inserts an object that is not resident, as the most recently used one.

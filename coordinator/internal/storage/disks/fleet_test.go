@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -29,6 +30,8 @@ type fleet struct {
 	now     time.Time
 	tracker *Tracker
 	servers map[string]*server
+	// storeIDs overrides the IDs of directories, by path. Each is otherwise a local one of the same machine.
+	storeIDs map[string]diskscan.StoreID
 }
 
 // server is one process of an MP server with an fs adapter.
@@ -40,13 +43,14 @@ type server struct {
 	shared, closed   bool // closed is true if the HTTP port does not respond
 }
 
-func newFleet(t *testing.T) *fleet { return newFleetAt(t, registry.Level6) }
+func newFleet(t *testing.T) *fleet { return newFleetAt(t, registry.Level7) }
 
 func newFleetAt(t *testing.T, level int) *fleet {
 	f := &fleet{t: t, Directory: &directory.Directory{}, now: time.Unix(1760000000, 0), servers: map[string]*server{}}
 	f.state = fsm.New(fsm.Options{
 		Planes: []fsm.Plane{coordinator.Plane{Directory: f.Directory}}, Registry: registry.Options{Shards: 1},
 	})
+	f.storeIDs = map[string]diskscan.StoreID{}
 	f.Level = func() int { return f.state.Registry().Level() }
 	f.apply(fsm.EncodeRaiseLevel(level))
 	f.elect()

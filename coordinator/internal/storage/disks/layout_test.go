@@ -70,12 +70,25 @@ func TestLayout_ScanSplitsStoresWithEqualPaths(t *testing.T) {
 			s.store(keys(0, 10)...)
 		}
 		f.wantPools(map[string]int{"shared/fs": 40})
-		for _, i := range []int{first, 2 - first} {
-			if result := servers[i].scan(); result.Removed > 10 || i == first && result.Removed > 0 {
-				t.Errorf("the scan of %s has removed %d keys", servers[i].id, result.Removed)
+
+		// The first scan cannot know where the files of the other zone are.
+		if _, err := servers[first].tryScan(servers[first].path); !errors.Is(err, diskscan.ErrAmbiguous) {
+			t.Errorf("got the error %v, want %v", err, diskscan.ErrAmbiguous)
+		}
+		f.wantPools(map[string]int{"shared/fs": 40})
+		for range 2 {
+			for _, s := range servers {
+				_, _ = s.tryScan(s.path)
 			}
 		}
-		f.wantPools(map[string]int{"shared/fs": 30, "shared/fs#2": 20})
+		want := map[string]int{"shared/fs": 30, "shared/fs#2": 20}
+		if first == 2 {
+			want = map[string]int{"shared/fs": 20, "shared/fs#2": 30}
+		}
+		f.wantPools(want)
+		for _, s := range servers {
+			s.scan()
+		}
 	}
 }
 
@@ -85,9 +98,8 @@ func TestLayout_ScanMergesOneStoreWithTwoPaths(t *testing.T) {
 	f.run(5 * time.Second)
 	a.store(keys(0, 10)...)
 	b.store(keys(10, 20)...)
-	if result := b.scan(); result.Added != 0 {
-		t.Errorf("the scan has added %d keys", result.Added)
-	}
+	a.scan()
+	b.scan()
 	f.mount("c", dir, "/mnt/b", true)
 	f.run(5 * time.Second)
 	b.store(key(20))
@@ -116,13 +128,17 @@ func TestLayout_UndeclaredSharingIsCountedOnceUntilItIsDeclared(t *testing.T) {
 	servers[0].write(keys(30, 35)...)
 	f.run(5 * time.Second)
 	for _, s := range servers {
+		s.scan()
+	}
+	for _, s := range servers {
 		if s.scan().SharesWith == "" || pools.Overlap(f.Directory, s.pool()) == "" || f.Scanned(s.pool()) {
 			t.Errorf("%s is taken for the only user of its directory", s.id)
 		}
 	}
 	f.wantPools(map[string]int{"mp-0/fs": 15, "mp-1/fs": 10, "mp-2/fs": 10})
 
-	for i, id := range []string{"mp-0", "mp-1", "mp-2"} {
+	// Two servers keep their IDs, and one is replaced.
+	for i, id := range []string{"mp-0", "mp-1", "mp-3"} {
 		servers[i].stop()
 		servers[i] = f.mount(id, dir, "/nfs", true)
 	}
@@ -138,6 +154,7 @@ func TestLayout_UndeclaredSharingIsCountedOnceUntilItIsDeclared(t *testing.T) {
 func TestLayout_ConcurrentFirstScansCountOldFilesOnce(t *testing.T) {
 	f, dir := newFleet(t), t.TempDir()
 	a, b := f.mount("a", dir, "/nfs", false), f.mount("b", dir, "/nfs", false)
+	f.run(5 * time.Second)
 	a.force, b.force = true, true
 	a.write(keys(0, 20)...)
 	b.once(diskscan.StepBegin, func() { a.scan() })
@@ -145,27 +162,26 @@ func TestLayout_ConcurrentFirstScansCountOldFilesOnce(t *testing.T) {
 	f.wantPools(map[string]int{"a/fs": 20, "b/fs": 0})
 }
 
-func TestLayout_OverlapEndsWhenTheDisksDiffer(t *testing.T) {
+func TestLayout_DisksWithTheSameFilesAreDifferentStores(t *testing.T) {
 	f := newFleet(t)
 	a, b := f.startWithDisk("a"), f.startWithDisk("b")
+	f.run(5 * time.Second)
 	a.write(keys(0, 10)...)
 	a.store(keys(10, 20)...)
 	b.store(keys(0, 10)...)
-	if a.scan().SharesWith != "b" {
-		t.Error("a directory with all files of another server is not reported")
+	b.scan()
+	if other := a.scan().SharesWith; other != "" {
+		t.Errorf("the disk is taken for that of %s", other)
 	}
-	b.store(keys(20, 30)...)
-	a.scan()
-	f.wantPools(map[string]int{"a/fs": 20, "b/fs": 20})
-	if pools.Overlap(f.Directory, a.pool()) != "" || pools.Overlap(f.Directory, b.pool()) != "" {
-		t.Error("the overlap is still recorded")
-	}
+	f.wantPools(map[string]int{"a/fs": 20, "b/fs": 10})
 }
 
 func TestLayout_WrongDirectoryRecordsNoOverlap(t *testing.T) {
 	f := newFleet(t)
 	a, b := f.startWithDisk("a"), f.startWithDisk("b")
+	f.run(5 * time.Second)
 	a.store(keys(0, 10)...)
+	a.scan()
 	_, err := b.tryScan(a.path)
 	if !errors.Is(err, diskscan.ErrWrongDirectory) || !strings.Contains(err.Error(), `"shared": true`) {
 		t.Errorf("got the error %v", err)
@@ -201,6 +217,7 @@ func TestLayout_AbsentDiskKeepsItsIndexAlthoughAnotherHasTheSameFiles(t *testing
 		absent.store(keys(0, 300)...)
 		present.write(keys(0, 300)...)
 		present.store(keys(300, 320)...)
+		absent.scan()
 		absent.stop()
 		present.scan()
 		f.wantPools(want)
@@ -219,10 +236,11 @@ func TestLayout_MigratesAnIndexOfLevel5(t *testing.T) {
 	f.run(5 * time.Second)
 	f.wantPools(map[string]int{"shared/fs": 20, "a/fs": 20, "b/fs": 20})
 
-	f.apply(fsm.EncodeRaiseLevel(registry.Level6))
+	f.apply(fsm.EncodeRaiseLevel(registry.Level7))
 	f.run(time.Minute)
-	a.scan()
-	b.scan()
+	for _, s := range []*disk{a, b, a} {
+		s.scan()
+	}
 	f.wantPools(map[string]int{"shared/fs": 10, "shared/fs#2": 10, "a/fs": 10, "b/fs": 10})
 	if layout := f.Directory.Layout(); !layout.HasServed("org/m") || layout.HasServed("other") {
 		t.Errorf("got the served models %v", layout.Models())

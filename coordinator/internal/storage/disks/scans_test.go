@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -110,8 +111,25 @@ func (d *disk) once(step string, run func()) {
 	}
 }
 
-func (d *disk) tryScan(path string) (diskscan.Result, error) {
+// identified is a directory whose ID does not depend on the file system that the test runs on.
+type identified struct {
+	diskscan.Directory
+	id diskscan.StoreID
+}
+
+func (d identified) StoreID() (diskscan.StoreID, error) { return d.id, nil }
+
+func (f *fleet) open(path string) (diskscan.Directory, error) {
+	id, found := f.storeIDs[path]
+	if !found {
+		id = diskscan.StoreID{ID: "local:" + path, Boot: "boot"}
+	}
 	dir, err := diskscan.Open(path)
+	return identified{dir, id}, err
+}
+
+func (d *disk) tryScan(path string) (diskscan.Result, error) {
+	dir, err := d.open(path)
 	if err != nil {
 		return diskscan.Result{}, err
 	}
@@ -170,7 +188,7 @@ func TestScan_MakesTheIndexAgreeWithTheDirectory(t *testing.T) {
 	}
 
 	want := diskscan.Result{Instance: "a", Adapter: "fs", Confirmed: true, Files: 13, Added: 6, Removed: 4}
-	want.Foreign, want.ForeignBytes = 2, fileBytes
+	want.StoreID, want.Foreign, want.ForeignBytes = "local:"+d.path, 2, fileBytes
 	if got := d.scan(); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
@@ -479,17 +497,23 @@ func TestScans_RejectsWhatItCannotScan(t *testing.T) {
 		_, err := f.scans().Target("a", adapter, "/x", map[string][]string{"fs": paths})
 		return err
 	}
-	add := func(g diskscan.Group) error {
-		_, err := f.scans().Step(
-			diskscan.Request{Instance: "a", Adapter: "fs", Step: diskscan.StepAdd, Keys: []diskscan.Group{g}})
+	step := func(r diskscan.Request) error {
+		r.Instance, r.Adapter = "a", "fs"
+		_, err := f.scans().Step(r)
 		return err
 	}
+	add := func(g diskscan.Group) error {
+		return step(diskscan.Request{Step: diskscan.StepAdd, Keys: []diskscan.Group{g}})
+	}
+	longID := diskscan.StoreReport{StoreID: diskscan.StoreID{ID: strings.Repeat("x", diskscan.MaxIDBytes+1)}}
 	one := []int64{1}
 	for name, tt := range map[string]struct{ got, want error }{
 		"another adapter": {target(f, "fs_native"), ErrCannotScan},
 		"two directories": {target(f, "", "/x", "/y"), ErrCannotScan},
 		"level 4":         {target(old, ""), ErrCannotScan},
 		"empty hash":      {add(diskscan.Group{Hashes: []diskscan.Hash{{}}, Sizes: one, Ages: one}), ErrBadRequest},
+		"no store":        {step(diskscan.Request{Step: diskscan.StepStore}), ErrBadRequest},
+		"long store ID":   {step(diskscan.Request{Step: diskscan.StepStore, Store: &longID}), ErrBadRequest},
 		"no age":          {add(diskscan.Group{Hashes: []diskscan.Hash{{1}}, Sizes: one}), ErrBadRequest},
 		"negative size": {
 			add(diskscan.Group{Hashes: []diskscan.Hash{{1}}, Sizes: []int64{-1}, Ages: one}), ErrBadRequest},

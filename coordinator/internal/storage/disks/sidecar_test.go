@@ -20,7 +20,7 @@ func (d *disk) sidecar(path string, location diskscan.Location) *diskscan.Sideca
 			Cluster: d, Instance: d.id, Locate: func(diskscan.Target) diskscan.Location { return location },
 			Now: func() time.Time { return d.now }, Sleep: func(pause time.Duration) { d.now = d.now.Add(pause) },
 		},
-		Open: func() (diskscan.Directory, error) { return diskscan.Open(path) }, Purges: noPurges{},
+		Open: func() (diskscan.Directory, error) { return d.open(path) }, Purges: noPurges{},
 	}
 }
 
@@ -49,7 +49,7 @@ func TestSidecar_NeedsTheServersOwnFilesAsProof(t *testing.T) {
 	a.write(keys(0, 20)...)
 	sidecar := a.sidecar(a.path, diskscan.SamePath)
 	f.wantScan(sidecar, false, false)
-	f.wantPools(map[string]int{"a/fs": 20})
+	f.wantPools(map[string]int{"a/fs": 0})
 	a.store(keys(20, 27)...)
 	f.wantScan(sidecar, false, false)
 	a.wantUnconfirmed("a")
@@ -57,6 +57,28 @@ func TestSidecar_NeedsTheServersOwnFilesAsProof(t *testing.T) {
 	a.store(key(27))
 	f.wantScan(sidecar, true, true)
 	a.wantUnconfirmed("")
+	f.wantPools(map[string]int{"a/fs": 28})
+}
+
+func TestSidecar_ConfirmationHoldsUntilTheStoreOrTheLocationChanges(t *testing.T) {
+	for _, change := range []string{"nothing", "store", "location"} {
+		f, dir := newFleet(t), t.TempDir()
+		a := f.mount("a", dir, "/cache", false)
+		f.run(5 * time.Second)
+		a.write(keys(0, 5)...)
+		f.wantScan(a.sidecar(dir, diskscan.SameDirectory), true, true)
+
+		basePath := "/cache"
+		switch change {
+		case "store":
+			f.storeIDs[dir] = diskscan.StoreID{ID: "local:other", Boot: "boot"}
+		case "location":
+			basePath = "/other"
+		}
+		a = f.mount("a", dir, basePath, false)
+		f.run(5 * time.Second)
+		f.wantScan(a.sidecar(dir, diskscan.SamePath), change == "nothing", change == "nothing")
+	}
 }
 
 func TestSidecar_OnAnotherVolumeNeverConfirmsIt(t *testing.T) {
@@ -71,11 +93,10 @@ func TestSidecar_OnAnotherVolumeNeverConfirmsIt(t *testing.T) {
 	if _, err := sidecar.Run(t.Context()); !errors.Is(err, diskscan.ErrWrongDirectory) {
 		t.Errorf("got the error %v, want %v", err, diskscan.ErrWrongDirectory)
 	}
-	f.wantPools(map[string]int{"shared/fs": 40})
-	b.wantUnconfirmed("b")
+	f.wantPools(map[string]int{"shared/fs": 30})
 }
 
-func TestSidecar_KeepsLookingUntilTheStoresHaveFiles(t *testing.T) {
+func TestSidecar_SeparatesStoresBeforeTheyHaveFiles(t *testing.T) {
 	for _, sameStore := range []bool{true, false} {
 		f := newFleet(t)
 		dirs := []string{t.TempDir(), t.TempDir()}
@@ -85,16 +106,26 @@ func TestSidecar_KeepsLookingUntilTheStoresHaveFiles(t *testing.T) {
 		}
 		a, b := f.mount("a", dirs[0], "/nfs", true), f.mount("b", dirs[1], "/nfs", true)
 		f.run(5 * time.Second)
-		sidecar := a.sidecar(a.path, diskscan.SameDirectory)
-		f.wantScan(sidecar, true, false)
-		a.wantUnconfirmed("b")
-
+		f.wantScan(a.sidecar(a.path, diskscan.SamePath), false, false)
+		f.wantScan(b.sidecar(b.path, diskscan.SamePath), false, false)
 		a.store(keys(0, 10)...)
 		b.store(keys(10, 22)...)
-		f.wantScan(sidecar, true, true)
 		f.wantPools(want)
-		a.wantUnconfirmed("")
 	}
+}
+
+func TestSidecar_WithTheWrongMountReturnsItsServerToThePool(t *testing.T) {
+	f, dir := newFleet(t), t.TempDir()
+	a, b := f.mount("a", dir, "/nfs", true), f.mount("b", dir, "/nfs", true)
+	f.run(5 * time.Second)
+	f.wantScan(a.sidecar(dir, diskscan.SameDirectory), true, true)
+	sidecar := b.sidecar(t.TempDir(), diskscan.SamePath)
+	f.wantScan(sidecar, false, false)
+	b.store(keys(0, 10)...)
+	if _, err := sidecar.Run(t.Context()); !errors.Is(err, diskscan.ErrWrongDirectory) {
+		t.Errorf("got the error %v, want %v", err, diskscan.ErrWrongDirectory)
+	}
+	f.wantPools(map[string]int{"shared/fs": 10})
 }
 
 func TestSidecar_OfANewStoreLeavesThePoolsKeysAlone(t *testing.T) {
@@ -106,17 +137,6 @@ func TestSidecar_OfANewStoreLeavesThePoolsKeysAlone(t *testing.T) {
 	b.write(keys(20, 50)...)
 	f.wantScan(b.sidecar(b.path, diskscan.SameDirectory), true, true)
 	f.wantPools(map[string]int{"shared/fs": 20, "shared/fs#2": 30})
-}
-
-func TestSidecar_PostponesTheFewKeysOfAnotherPool(t *testing.T) {
-	f := newFleet(t)
-	dir := t.TempDir()
-	a, b := f.mount("a", dir, "/nfs", false), f.mount("b", dir, "/nfs", false)
-	f.run(5 * time.Second)
-	a.store(keys(0, 10)...)
-	b.store(keys(10, 13)...)
-	f.wantScan(a.sidecar(dir, diskscan.SameDirectory), true, true)
-	f.wantPools(map[string]int{"a/fs": 10, "b/fs": 3})
 }
 
 func TestSidecar_StopsTrustingAnOutdatedCopy(t *testing.T) {

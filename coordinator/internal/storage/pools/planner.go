@@ -12,7 +12,7 @@ const (
 	// maxUpdateBytes keeps an update within one log entry. The changes that do not fit are planned again later.
 	maxUpdateBytes = 400 << 10
 	// changeOverheadBytes bounds the size of a change without its names.
-	changeOverheadBytes = 32
+	changeOverheadBytes = 48
 )
 
 // planner collects the changes of one update, and shows the layout as it will be after them.
@@ -65,6 +65,17 @@ func (p *planner) merge(from string, into topology.Attachment) {
 	p.settle()
 }
 
+// takeOver moves the whole pool of a departed adapter into that of its heir.
+func (p *planner) takeOver(departed, heir topology.Attachment) {
+	if departed.Shared && heir.Shared && departed.Type == heir.Type {
+		p.merge(departed.Backend, heir)
+		return
+	}
+	p.changes = append(p.changes, topology.Change{
+		Action: topology.Inherit, Attachment: heir, From: departed.Backend, FromServer: poolOf(departed).Instance,
+	})
+}
+
 // attachments returns all records. It copies the layout.
 func (p *planner) attachments() []topology.Attachment {
 	p.settle()
@@ -99,7 +110,7 @@ func (p *planner) update() topology.Update {
 	n, size := 0, 0
 	for _, c := range p.changes {
 		size += changeOverheadBytes + len(c.Server) + len(c.Type) + len(c.Backend) + len(c.Location) +
-			len(c.SharesWith) + len(c.From)
+			len(c.Store) + len(c.Boot) + len(c.Lacks) + len(c.SharesWith) + len(c.From) + len(c.FromServer)
 		if size > maxUpdateBytes {
 			break
 		}

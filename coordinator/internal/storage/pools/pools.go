@@ -1,8 +1,8 @@
 // Package pools decides which real store each L2 pool stands for, and answers questions about pools.
 //
-// What servers report gives the first answer (locate.go). Listings and scans then check it: a store contains the recent
-// writes of every server that mounts it, and of no other (judge.go). Both produce updates of package topology, and
-// neither reads a clock or sends a request. coordinator/heal/DESIGN.md gives the reasons.
+// The locations that servers report give the first answer (locate.go), and the store IDs that scans read override it
+// (identify.go). The contents of a store only check the result (samples.go). Nothing here reads a clock or sends a
+// request. coordinator/heal/DESIGN.md gives the reasons.
 //
 // Callers: package disks, coordinator/heal, eviction, purges and coordinator/api.
 package pools
@@ -18,6 +18,9 @@ import (
 
 // Supported reports whether all replicas can apply updates of the layout.
 func Supported(d *directory.Directory) bool { return d.Level == nil || d.Level() >= registry.Level6 }
+
+// HasStoreIDs reports whether all replicas can record store IDs.
+func HasStoreIDs(d *directory.Directory) bool { return d.Level == nil || d.Level() >= registry.Level7 }
 
 // ID returns the name of a pool that does not depend on other pools, such as mp-1/fs, shared/s3 or shared/s3#2.
 func ID(pool directory.Pool) string {
@@ -73,17 +76,6 @@ func adapterOf(server string, pool directory.Pool) topology.Adapter {
 	return topology.Adapter{Server: server, Type: topology.Type(pool.Backend), Shared: pool.Instance == ""}
 }
 
-// Attachments returns the records of a pool's adapters, including those of departed servers.
-func Attachments(layout *topology.Layout, pool directory.Pool) []topology.Attachment {
-	if pool.Instance == "" {
-		return layout.Members(pool.Backend)
-	}
-	if a, recorded := layout.Find(adapterOf(pool.Instance, pool)); recorded {
-		return []topology.Attachment{a}
-	}
-	return nil
-}
-
 // Reached returns the pool that a request for an adapter type reaches on a server. LMCache picks the server's first
 // adapter of that type.
 func Reached(d *directory.Directory, server, adapterType string) (pool directory.Pool, found bool) {
@@ -120,28 +112,12 @@ func Deleters(d *directory.Directory, pool directory.Pool) []directory.Server {
 
 // Locations returns the sorted directories or endpoints that the registered servers of a pool report for it.
 func Locations(d *directory.Directory, pool directory.Pool) []string {
-	layout, locations := d.Layout(), []string{}
-	for _, server := range d.MountingServers(pool) {
-		if a, _ := layout.Find(adapterOf(server.ID, pool)); a.Location != "" {
+	locations := []string{}
+	for _, a := range attached(d, pool) {
+		if a.Location != "" {
 			locations = append(locations, a.Location)
 		}
 	}
 	slices.Sort(locations)
 	return slices.Compact(locations)
-}
-
-// Overlap returns a server that writes to the store of a pool under another pool, or "". The index then spreads the
-// store's keys over several pools, so none of them proves what the store holds.
-func Overlap(d *directory.Directory, pool directory.Pool) (server string) {
-	members := []string{pool.Instance}
-	if pool.Instance == "" {
-		members = d.Members().Mounts[pool.Backend]
-	}
-	layout := d.Layout()
-	for _, id := range members {
-		if a, _ := layout.Find(adapterOf(id, pool)); a.SharesWith != "" {
-			return a.SharesWith
-		}
-	}
-	return ""
 }

@@ -19,14 +19,17 @@ const (
 	Merge Action = 4
 	// Detach removes the record of an adapter.
 	Detach Action = 5
+	// Inherit moves all placements of a pool that has lost its servers to the pool of the Attachment, which may have
+	// another type or "shared" setting. It changes no record, and needs format level 7.
+	Inherit Action = 6
 )
 
 // Change is one step of an Update.
 type Change struct {
 	Action Action
 	Attachment
-	// From is the backend of the pool that a Merge empties.
-	From string
+	// From is the backend of the pool that Merge or Inherit empties, and FromServer its server if it is private.
+	From, FromServer string
 }
 
 // Update is the log entry that changes the layout. It takes effect only at the revision for which it was planned, so a
@@ -56,7 +59,7 @@ func (w Writer) Adapter() Adapter {
 // Move says where the placements of an adapter go.
 type Move struct {
 	Action Action
-	// From is the adapter's previous attachment. For a Merge, its Server is empty.
+	// From is the adapter's previous attachment. Its Server is empty if a whole shared pool moves.
 	From, To Attachment
 }
 
@@ -77,6 +80,10 @@ func (l *Layout) Apply(changes []Change) (next *Layout, moves []Move) {
 			from := Attachment{Adapter: Adapter{Type: c.Type, Shared: true}, Backend: c.From}
 			moves = append(moves, Move{Action: Merge, From: from, To: c.Attachment})
 			continue
+		case c.Action == Inherit:
+			from := Adapter{Server: c.FromServer, Type: Type(c.From), Shared: c.FromServer == ""}
+			moves = append(moves, Move{Action: Inherit, From: Attachment{Adapter: from, Backend: c.From}, To: c.Attachment})
+			continue
 		case !recorded && len(next.attachments) >= MaxAttachments:
 			continue
 		case c.Action == Convert:
@@ -90,6 +97,7 @@ func (l *Layout) Apply(changes []Change) (next *Layout, moves []Move) {
 			moves = append(moves, Move{Action: c.Action, From: previous, To: c.Attachment})
 		}
 	}
+	next.indexStores()
 	return next, moves
 }
 

@@ -1,0 +1,160 @@
+package simulation
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
+)
+
+// This file defines the contract within which the layouts must behave, and the two excuses for a failure within it. All
+// are decided by what has happened to the servers and stores. None applies to a verified purge that leaves data.
+
+const (
+	outsideContract      = "outside the contract"
+	missedReport         = "excused by a lost or late report"
+	unconfirmedDirectory = "excused by an unconfirmed directory"
+)
+
+// excuseFor returns why a purge without faults may have a finding, or "".
+func (l *layout) excuseFor(f purge.Finding) string {
+	isAboutL1 := strings.HasSuffix(f.Subject, "/l1") || !strings.Contains(f.Subject, "/")
+	isAboutReports := slices.Contains([]string{purge.ReportsLost, purge.NotVerified, purge.IndexIncomplete}, f.Reason)
+	if isAboutReports && (isAboutL1 || f.Reason == purge.IndexIncomplete) && l.hasMissedReports() {
+		return missedReport // Only traffic repairs the index of L1, and the fleet is idle.
+	}
+	return l.excuseForStores(l.storesOf(f.Subject))
+}
+
+// excuseForStores returns why kvctrl may not know one of some stores for what it is, or "".
+func (l *layout) excuseForStores(stores []*store) string {
+	switch {
+	case slices.ContainsFunc(stores, l.isOutsideContract), slices.ContainsFunc(stores, l.hasUnrelatedPools):
+		return outsideContract
+	case slices.ContainsFunc(stores, l.hasUnconfirmableNeighbor):
+		return unconfirmedDirectory
+	}
+	return ""
+}
+
+// storesOf returns the stores of the servers that a purge can mean by the name of a pool.
+func (l *layout) storesOf(subject string) (stores []*store) {
+	name, member, _ := strings.Cut(subject, " on ")
+	owner, backend, _ := strings.Cut(name, "/")
+	for _, s := range l.servers {
+		pool, _ := pools.Reached(l.directory(), s.id, topology.Type(backend))
+		isMember := owner == "shared" && member == "" && pools.Name(l.directory(), pool) == name
+		if s.id == owner || s.id == member || isMember {
+			stores = append(stores, s.mount.store)
+		}
+	}
+	return stores
+}
+
+// isOutsideContract reports whether a store has the path of another one although nothing identifies one of the two, and
+// kvctrl must take them for the same: both are declared as shared, or one has replaced the other.
+func (l *layout) isOutsideContract(st *store) bool {
+	lacksID := func(st *store) bool { return !st.isDirectory() || l.unidentified[st] }
+	for _, s := range l.serversOf(st) {
+		for _, other := range l.neighborsOf(s) {
+			if lacksID(st) || lacksID(other) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// neighborsOf returns the other stores that a server's location does not tell apart from its own.
+func (l *layout) neighborsOf(s *server) (stores []*store) {
+	add := func(m *mount) {
+		if m.store != s.mount.store && m.path == s.mount.path {
+			stores = append(stores, m.store)
+		}
+	}
+	for _, other := range l.servers {
+		if l.wasShared[s] && l.wasShared[other] && other.config.Adapter == s.config.Adapter {
+			add(other.mount)
+			for _, m := range l.replaced[other.mount.store] {
+				add(m)
+			}
+		}
+	}
+	for _, m := range l.replaced[s.mount.store] {
+		add(m)
+	}
+	return stores
+}
+
+// hasUnrelatedPools reports whether a store that nothing identifies has had servers that their settings do not put into
+// one pool, or a server that has been replaced under a new ID.
+func (l *layout) hasUnrelatedPools(st *store) bool {
+	if st.adapter == "s3" || st.isDirectory() && !l.unidentified[st] {
+		return false
+	}
+	users := slices.DeleteFunc(slices.Clone(l.servers), func(s *server) bool { return s.mount.store != st })
+	return len(users) > 1 && slices.ContainsFunc(users, func(s *server) bool {
+		inOnePool := s.config.SharedL2 && s.config.Adapter == st.adapter && s.mount.path == st.path
+		return !inOnePool || !slices.Contains(l.fleet, s)
+	})
+}
+
+// hasMissedReports reports whether any cache events have been lost or delayed. A crash loses the latest ones.
+func (l *layout) hasMissedReports() bool {
+	return l.counts["lost reports"]+l.counts["late reports"]+l.counts["periods of delayed reports"]+l.counts["crashes"] > 0
+}
+
+// excuseForStaleIndex returns why a file may have been deleted early, or "". The index must still list enough deleted
+// files to exceed the limit or the quota, or have missed the write from which the file's idle time counts.
+func (l *layout) excuseForStaleIndex(st *store, f *file) string {
+	var staleBytes int64 // of the file's tenant
+	var causes []*store
+	for _, other := range l.stores {
+		for _, o := range l.staleFiles(other) {
+			if o.Salt == f.Salt {
+				staleBytes, causes = staleBytes+objectBytes, append(causes, other)
+			}
+		}
+	}
+	quota, hasQuota := l.quotas[f.Salt]
+	switch stale := int64(len(l.staleFiles(st))) * objectBytes; {
+	case hasQuota && staleBytes > 0 && l.tenantBytes[f.Salt]+staleBytes >= quota:
+	case l.limit() > 0 && stale > 0 && st.bytes()+stale > l.limit():
+		causes = []*store{st}
+	case l.storage.MaxIdle > 0 && !f.isReported && f.writer != nil:
+		causes = nil
+	default:
+		return ""
+	}
+	if excuse := l.excuseForStores(causes); excuse != "" || !l.hasMissedReports() {
+		return excuse
+	}
+	return missedReport
+}
+
+// isUnconfirmable reports whether a sidecar has had no way to confirm its directory: it has the wrong one, or it cannot
+// inspect its server, which has written too little. A sidecar that has stopped had no more time.
+func (sc *storeSidecar) isUnconfirmable() bool {
+	switch {
+	case sc.hasConfirmed:
+		return false
+	case sc.setup != rightDirectory, sc.w.layout.sidecars[sc.server] != sc:
+		return true
+	}
+	return sc.location != diskscan.SameDirectory && sc.mount.store.filesWrittenBy(sc.latest) < diskscan.MinProof
+}
+
+// isUnconfirmable reports whether one of the sidecars of a store could not confirm it.
+func (l *layout) isUnconfirmable(st *store) bool {
+	return l.unprovable[st] || slices.ContainsFunc(l.allSidecars[st], (*storeSidecar).isUnconfirmable)
+}
+
+// hasUnconfirmableNeighbor reports whether a store, or one under the same path, could not be confirmed.
+func (l *layout) hasUnconfirmableNeighbor(st *store) bool {
+	return l.isUnconfirmable(st) || slices.ContainsFunc(l.serversOf(st), func(s *server) bool {
+		return slices.ContainsFunc(l.neighborsOf(s), l.isUnconfirmable)
+	})
+}

@@ -1,0 +1,187 @@
+package pools
+
+import (
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/internal/l2type"
+)
+
+// This file answers questions about the store behind a pool.
+
+// Record returns the record of the adapter through which a server mounts a pool.
+func Record(d *directory.Directory, server string, pool directory.Pool) topology.Attachment {
+	a, _ := d.Layout().Find(adapterOf(server, pool))
+	return a
+}
+
+// attached returns the records of the registered servers of a pool.
+func attached(d *directory.Directory, pool directory.Pool) (records []topology.Attachment) {
+	for _, server := range d.MountingServers(pool) {
+		records = append(records, Record(d, server.ID, pool))
+	}
+	return records
+}
+
+// inUse reports whether the server of a record is running, and may still have the adapter.
+func inUse(d *directory.Directory, a topology.Attachment) bool {
+	if !d.IsActive(a.Server) {
+		return false
+	}
+	adapters := d.ServerAdapters(a.Server)
+	return len(adapters) == 0 || slices.Contains(adapters, a.Adapter)
+}
+
+// hasDeparted reports whether the server of a record has left recently, and has not been forgotten.
+func hasDeparted(d *directory.Directory, a topology.Attachment) bool {
+	return !d.IsActive(a.Server) && slices.Contains(d.ServerAdapters(a.Server), a.Adapter)
+}
+
+// isAbandoned reports whether no server uses the pool of a record any more.
+func isAbandoned(d *directory.Directory, a topology.Attachment) bool {
+	if inUse(d, a) {
+		return false
+	}
+	return !a.Shared || !slices.ContainsFunc(d.Members().Mounts[a.Backend], d.IsActive)
+}
+
+// Overlap returns a running server that writes to the store of a pool under another pool, or "". The index then spreads
+// the store's keys over several pools, so none of them proves what the store holds.
+func Overlap(d *directory.Directory, pool directory.Pool) (server string) {
+	layout, checked := d.Layout(), map[topology.StoreKey]bool{}
+	for _, own := range attached(d, pool) {
+		if own.SharesWith != "" {
+			return own.SharesWith
+		}
+		if checked[own.StoreKey()] {
+			continue
+		}
+		checked[own.StoreKey()] = true
+		for _, a := range layout.Users(own) {
+			if poolOf(a) != pool && !areSplit(a, own) && inUse(d, a) {
+				return a.Server
+			}
+		}
+	}
+	return ""
+}
+
+// areSplit reports whether two adapters could be in one shared pool. If they are not, a scan is about to change that, or
+// release 0.6.0 has found them to differ.
+func areSplit(a, b topology.Attachment) bool { return a.Shared && b.Shared && a.Type == b.Type }
+
+// Unconfirmed returns a server of a pool whose sidecar has found files, but cannot confirm its directory, or "".
+func Unconfirmed(d *directory.Directory, pool directory.Pool) (server string) {
+	for _, a := range attached(d, pool) {
+		if a.Withheld {
+			return a.Server
+		}
+	}
+	return ""
+}
+
+// IsAssumed reports whether only their equal paths suggest that the servers of a shared directory use one store.
+func IsAssumed(d *directory.Directory, pool directory.Pool) bool {
+	records := attached(d, pool)
+	lacksID := func(a topology.Attachment) bool { return a.Store == "" && !a.Confirmed }
+	return d.Layout() != nil && len(records) > 1 && slices.ContainsFunc(records, lacksID)
+}
+
+// Unaccounted returns the records of the departed servers whose store no running server is known to use. A purge
+// cannot have inspected such a store, even if the pool is empty or has other servers.
+func Unaccounted(d *directory.Directory) []topology.Attachment {
+	type place struct{ adapterType, location string }
+	stores, places := map[topology.StoreKey]bool{}, map[place]bool{}
+	var departed []topology.Attachment
+	for _, a := range d.Layout().Attachments() {
+		switch {
+		case inUse(d, a):
+			stores[a.StoreKey()] = stores[a.StoreKey()] || isConfirmed(a)
+			places[place{a.Type, a.Location}] = true
+		case hasDeparted(d, a):
+			departed = append(departed, a)
+		}
+	}
+
+	return slices.DeleteFunc(departed, func(a topology.Attachment) bool {
+		switch {
+		case isConfirmed(a):
+			return stores[a.StoreKey()]
+		case !a.Shared:
+			return true // Its pool remains until another server has taken it over.
+		}
+		return !l2type.Of(a.Type).Scannable && places[place{a.Type, a.Location}]
+	})
+}
+
+// IsUnaccounted reports whether Unaccounted has a record of a server.
+func IsUnaccounted(d *directory.Directory, server string) bool {
+	return slices.ContainsFunc(Unaccounted(d), func(a topology.Attachment) bool { return a.Server == server })
+}
+
+// isConfirmed reports whether a scan has confirmed the store ID of a record.
+func isConfirmed(a topology.Attachment) bool { return a.Store != "" && a.Confirmed }
+
+// Relation says whether two pools stand for one store.
+type Relation uint8
+
+const (
+	// Distinct pools are known to be different stores.
+	Distinct Relation = iota
+	// Unknown means that nothing rules out one store. A share can be mounted, and a bucket addressed, in several ways.
+	Unknown
+	// Same pools are known to be one store.
+	Same
+)
+
+// Comparer compares pools. It caches what it reads, so it should be used only briefly.
+type Comparer struct {
+	directory *directory.Directory
+	records   map[directory.Pool]topology.Attachment
+}
+
+// NewComparer returns a Comparer for the current layout.
+func NewComparer(d *directory.Directory) *Comparer {
+	return &Comparer{directory: d, records: map[directory.Pool]topology.Attachment{}}
+}
+
+// Record returns the record of a pool that says the most about its store.
+func (c *Comparer) Record(pool directory.Pool) topology.Attachment {
+	if a, cached := c.records[pool]; cached {
+		return a
+	}
+	best := Record(c.directory, pool.Instance, pool)
+	for _, a := range attached(c.directory, pool) {
+		switch {
+		case best.Store != "":
+		case a.Store != "", a.SharesWith != "", best.Location == "":
+			best = a
+		}
+	}
+	c.records[pool] = best
+	return best
+}
+
+// Compare returns the relation of two different pools.
+func (c *Comparer) Compare(x, y directory.Pool) Relation {
+	a, b := c.Record(x), c.Record(y)
+	areDirectories := l2type.Of(a.Type).Scannable && l2type.Of(b.Type).Scannable
+	haveIDs := a.Store != "" && b.Store != ""
+	switch {
+	case a.Type != b.Type && !areDirectories:
+		return Distinct
+	case a.SameStore(b) && (haveIDs || !areSplit(a, b)):
+		return Same
+	case haveIDs && (a.Boot != "" || b.Boot != ""):
+		return Distinct
+	case c.overlaps(a, b), c.overlaps(b, a):
+		return Same
+	}
+	return Unknown
+}
+
+// overlaps reports whether format level 6 has recorded that two adapters use one store.
+func (c *Comparer) overlaps(a, b topology.Attachment) bool {
+	return a.SharesWith != "" && (b.SharesWith != "" || a.SharesWith == b.Server)
+}
