@@ -58,14 +58,14 @@ from stand_zones import ZonesStand
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOT_REACHED = "not reached"
 STORES = ["storage-fs", "storage-fs_native", "storage-s3", "storage-valkey"]
-ZONES = ["zones-fs", "zones-s3"]
+ZONES = list(steps_zones.SCRIPTS)
 RESTARTS = ["restarts-zmq", "restarts-grpc"]
 ON_REQUEST = ["backlog", "drains", *RESTARTS, *STORES[1:], *ZONES[1:]]  # these run only with --only
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
          "hitrate": steps_hitrate.STEPS, "backlog": steps_backlog.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
-         **dict.fromkeys(ZONES, steps_zones.STEPS), **dict.fromkeys(RESTARTS, steps_restarts.STEPS),
+         **steps_zones.SCRIPTS, **dict.fromkeys(RESTARTS, steps_restarts.STEPS),
          "drains": steps_drains.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
@@ -154,7 +154,7 @@ def main():
             return StorageStand(binary, package, ports, home, pool, quick=not args.only or args.quick)
         if name in ZONES:
             replica = Coordinator(binary, None, Endpoint.take(ports), home, more=ZONES_FLAGS)
-            return ZonesStand(binary, replica, package, ports, rclone if name == "zones-s3" else None)
+            return ZonesStand(binary, replica, package, ports, name, rclone)
         if name == "jobs":
             return JobsStand(Coordinator(binary, None, Endpoint.take(ports), home), package, ports)
         if name in RESTARTS:

@@ -1,4 +1,4 @@
-"""Two zones with one MP server each. Both servers declare their store as shared, but each zone has its own."""
+"""Two zones with one MP server and one agent each. They have a store each, or one directory for both."""
 
 from __future__ import annotations
 
@@ -23,36 +23,43 @@ class ZoneDirectory(Directory):
     """A directory that has the same path in every zone, because the path is relative to the zone's working directory."""
 
     def __init__(self, zone: str) -> None:
-        self.path = os.path.join(zone, "l2")
-        super().__init__(self.path)
+        super().__init__(os.path.join(zone, "l2"))
 
     def adapter(self) -> dict[str, Any]:
         return super().adapter() | {"base_path": "l2"}
 
 
-class ZonesStand(AdaptersStand):
-    """The stores are buckets if rclone is given, and directories otherwise."""
+class UndeclaredDirectory(Directory):
+    """A directory that its servers take for their own."""
 
-    def __init__(self, binary: str, coordinator: Coordinator, release: Release, ports: Ports, rclone: str | None) -> None:
+    def adapter(self) -> dict[str, Any]:
+        return super().adapter() | {"shared": False}
+
+
+class ZonesStand(AdaptersStand):
+    """part is the name of the layout, and rclone serves the buckets of zones-s3."""
+
+    def __init__(self, binary: str, coordinator: Coordinator, release: Release, ports: Ports, part: str, rclone: str | None) -> None:
         super().__init__(coordinator, release, ports, [])
         self._binary = binary
         self._zones = {server: os.path.join(coordinator.run_dir, "zone-of-" + server) for server in self.servers}
+        self._agents = {server: f"127.0.0.1:{ports.take()}" for server in self.servers}
+        share = os.path.join(coordinator.run_dir, "share")
+        common = {"zones-shared": Directory(share), "zones-undeclared": UndeclaredDirectory(share)}.get(part)
         self.stores: dict[str, Pool] = {}
         for server, zone in self._zones.items():
             os.mkdir(zone)
-            self.stores[server] = Bucket(rclone, ports, zone) if rclone else ZoneDirectory(zone)
-        self.pools = list(self.stores.values())
+            self.stores[server] = common or (Bucket(rclone, ports, zone) if part == "zones-s3" and rclone else ZoneDirectory(zone))
+        self.pools = [common] if common else list(self.stores.values())
 
     def _launch(self, server: str) -> int:
+        zone, replica = self._zones[server], url(self.coordinator.endpoint)
+        Process("agent", [self._binary, "agent", "--coordinator", replica, "--listen", self._agents[server], "--data-dir", "agent"],
+                os.path.join(zone, "agent.log"), None, zone)
         arguments = self._arguments(server, [self.stores[server]])
-        pid: int = self.do("start", server, os.path.join(self._zones[server], "mp.log"), arguments, None, self._zones[server])
+        arguments[arguments.index(replica)] = "http://" + self._agents[server]
+        pid: int = self.do("start", server, os.path.join(zone, "mp.log"), arguments, None, zone)
         return pid
-
-    def start_sidecars(self) -> None:
-        for server, store in self.stores.items():
-            if isinstance(store, ZoneDirectory):
-                Process("scan", [self._binary, "scan", store.path, "--instance", server, "--every", "3s", "--addr", url(self.coordinator.endpoint)],
-                        os.path.join(self._zones[server], "scan.log"), None, self._zones[server])
 
     def store_as(self, salt: str, server: str, prompts: range) -> None:
         for prompt in prompts:
@@ -66,6 +73,10 @@ class ZonesStand(AdaptersStand):
     def prompts_in_pools(self) -> list[float]:
         """Returns the usage of kvctrl's pools in ascending order, in prompts."""
         return sorted(pool["used_bytes"] / PROMPT_BYTES for pool in self.ask("GET", "/storage")["pools"])
+
+    def pool_problems(self) -> list[str]:
+        """Returns the codes of the problems that any pool has."""
+        return sorted({problem["code"] for pool in self.ask("GET", "/storage")["pools"] for problem in pool["problems"]})
 
     def purge(self, salt: str) -> dict[str, Any]:
         done = subprocess.run([self._binary, "purge", "--salt", salt, "--yes", "--json", "--addr", url(self.coordinator.endpoint)],
