@@ -126,6 +126,17 @@ func (d *Directory) RequestedErasure() int64 {
 	return d.erasure
 }
 
+// DepartedServers returns the sorted IDs of the servers that are tracked, but no longer active.
+func (d *Directory) DepartedServers() (ids []string) {
+	for stream := range captureMap(d, &d.streams).each() {
+		if !d.IsActive(stream.Instance) {
+			ids = append(ids, stream.Instance)
+		}
+	}
+	slices.Sort(ids)
+	return ids
+}
+
 // ExpiredServers returns the sorted IDs of the tracked servers that have timed out without deregistering.
 func (d *Directory) ExpiredServers() (ids []string) {
 	for stream := range captureMap(d, &d.streams).each() {

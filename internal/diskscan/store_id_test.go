@@ -16,10 +16,11 @@ func TestFileSystemID(t *testing.T) {
 	const nfs = "net:filer.example:/export/kv/l2:77"
 	for _, tt := range []struct{ name, dir, mounts, want string }{
 		{"NFS", "/mnt/kv/l2",
-			"90 22 0:53 / /mnt/kv rw,relatime shared:44 - nfs4 Filer.example:/export/kv rw,vers=4.2,addr=10.0.0.9", nfs},
+			"90 22 0:53 / /mnt/kv rw,relatime shared:44 - nfs4 Filer.example:/export/kv rw,vers=4.2", nfs},
 		{"NFS with a subPath", "/cache",
 			"90 22 0:53 / /cache ro,relatime - nfs4 filer.example:/export/kv/l2 rw,vers=4.2", nfs},
-		{"NFS bind mount with a root", "/cache", "90 22 0:53 /l2 /cache ro - nfs filer.example:/export/kv/ rw,vers=3", nfs},
+		{"NFS bind mount with a root", "/cache",
+			"90 22 0:53 /l2 /cache ro - nfs filer.example:/export/kv/ rw,vers=3", nfs},
 		{"NFS with a space in the mount point", "/my cache/l2",
 			`90 22 0:53 / /my\040cache rw - nfs4 filer.example:/export/kv rw`, nfs},
 		{"NFS behind autofs", "/net/kv/l2", "80 22 0:41 / /net/kv rw - autofs systemd-1 rw,fd=51\n" +
@@ -29,8 +30,10 @@ func TestFileSystemID(t *testing.T) {
 		{"NFS over IPv6", "/mnt", "90 22 0:53 / /mnt rw - nfs4 [fd00::9]:/kv rw", "net:[fd00::9]:/kv:77"},
 		{"EFS through a local TLS proxy", "/mnt", "90 22 0:53 / /mnt rw - nfs4 127.0.0.1:/ rw,port=20049", ""},
 		{"SMB", "/mnt/l2", "90 22 0:53 / /mnt rw - cifs //filer/kv rw,vers=3.1.1,serverino", "net:filer:/kv/l2:77"},
-		{"SMB without inodes", "/mnt/l2", "90 22 0:53 / /mnt rw - cifs //filer/kv rw,noserverino", "net:filer:/kv/l2:0"},
-		{"Lustre", "/fsx/l2", "90 22 0:53 / /fsx rw - lustre 10.0.0.9@tcp:/abcd rw,flock", "net:10.0.0.9@tcp:/abcd/l2:77"},
+		{"SMB without inodes", "/mnt/l2",
+			"90 22 0:53 / /mnt rw - cifs //filer/kv rw,noserverino", "net:filer:/kv/l2:0"},
+		{"Lustre", "/fsx/l2",
+			"90 22 0:53 / /fsx rw - lustre 10.0.0.9@tcp:/abcd rw,flock", "net:10.0.0.9@tcp:/abcd/l2:77"},
 		{"CephFS", "/mnt", "90 22 0:53 / /mnt rw - ceph 10.0.0.2:6789,10.0.0.1:6789:/kv rw,name=a",
 			"net:10.0.0.1:6789,10.0.0.2:6789:/kv:77"},
 		{"CephFS with a user", "/mnt", "90 22 0:53 / /mnt rw - ceph alice@b3acfc0d.cephfs=/kv rw",

@@ -53,16 +53,16 @@ var (
 	PoolSharedUndeclared = Storage.define(Type{
 		Code: "pool_shared_undeclared", Severity: Urgent,
 		NoticeIf: "there is no limit",
-		Cause: "Several pools have one [store ID or endpoint](pools.md#one-store-in-several-pools), so a limit applies " +
-			"to each of them and not to the store",
+		Cause: "Several pools have one [store ID or endpoint](pools.md#one-store-in-several-pools), so a limit " +
+			"applies to each of them and not to the store",
 		Remedy: `give all servers that use the store the same adapter type and "shared": true, and restart them`,
 		Alerts: []string{"KvctrlStorageMisconfigured"},
 	})
 	PoolUnconfirmed = Storage.define(Type{
 		Code: "pool_unconfirmed", Severity: Notice, NormalTime: settlingTime,
-		Cause: "An agent cannot [confirm](scan.md#confirming-a-directory) its directory, so the limit misses the files " +
-			"that no event has reported. Or a server of a shared directory has no [store ID](pools.md#store-ids), so " +
-			"the limit may apply to the sum of several stores",
+		Cause: "An agent cannot [confirm](scan.md#confirming-a-directory) its directory, so the limit misses the " +
+			"files that no event has reported. Or a server of a shared directory has no " +
+			"[store ID](pools.md#store-ids), so the limit may apply to the sum of several stores",
 		Remedy: "no action needed if the server is idle; otherwise read the log of its agent",
 	})
 	PoolAmbiguous = Storage.define(Type{

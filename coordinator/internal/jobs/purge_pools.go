@@ -90,7 +90,7 @@ func (p *purger) describeOverlap(pool directory.Pool) string {
 	return ""
 }
 
-// coverStores records the stores that may be hidden in a pool: those of an ambiguous one, and those of departed servers.
+// coverStores records the stores that a pool may hide: those of an ambiguous one, and those of departed servers.
 func (p *purger) coverStores(c *coverage) {
 	d := p.Inspector.Directory()
 	for _, pool := range d.Pools() {

@@ -104,7 +104,8 @@ func (l *layout) hasUnrelatedPools(st *store) bool {
 
 // hasMissedReports reports whether any cache events have been lost or delayed. A crash loses the latest ones.
 func (l *layout) hasMissedReports() bool {
-	return l.counts["lost reports"]+l.counts["late reports"]+l.counts["periods of delayed reports"]+l.counts["crashes"] > 0
+	n := l.counts
+	return n["lost reports"]+n["late reports"]+n["periods of delayed reports"]+n["crashes"] > 0
 }
 
 // excuseForStaleIndex returns why a file may have been deleted early, or "". The index must still list enough deleted

@@ -123,16 +123,18 @@ func TestStoreID_OverridesTheAddressOfADisk(t *testing.T) {
 
 func TestStoreID_AccountsForADepartedServerOfASharedPool(t *testing.T) {
 	f, dir := newFleet(t), t.TempDir()
-	a, scanned, unscanned := f.mount("a", dir, "/nfs", true), f.mount("b", dir, "/nfs", true), f.mount("c", dir, "/nfs", true)
+	a := f.mount("a", dir, "/nfs", true)
+	scanned, unscanned := f.mount("b", dir, "/nfs", true), f.mount("c", dir, "/nfs", true)
 	f.run(5 * time.Second)
 	a.store(keys(0, 10)...)
 	a.scan()
 	scanned.scan()
 	scanned.stop()
 	unscanned.stop()
-	f.wantUnaccounted("c")
+	f.mount("unlocated", dir, "/nfs", true).stop()
+	f.wantUnaccounted("c", "unlocated")
 	f.apply(coordinator.EncodeForget("c", f.stamp()))
-	f.wantUnaccounted()
+	f.wantUnaccounted("unlocated")
 }
 
 func TestStoreID_ClonesOnDifferentMachinesAreDifferentStores(t *testing.T) {

@@ -132,7 +132,7 @@ func Contradiction(d *directory.Directory, own topology.Attachment, samples []di
 // isSupposedUser reports whether the index treats the directory of own as that of another adapter too.
 func isSupposedUser(d *directory.Directory, other, own topology.Attachment) bool {
 	if poolOf(other) == poolOf(own) {
-		return inUse(d, other) || hasDeparted(d, other)
+		return slices.Contains(d.ServerAdapters(other.Server), other.Adapter) // It may have left, if only recently.
 	}
 	return other.SameStore(own) && inUse(d, other)
 }

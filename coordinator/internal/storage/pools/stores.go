@@ -33,11 +33,6 @@ func inUse(d *directory.Directory, a topology.Attachment) bool {
 	return len(adapters) == 0 || slices.Contains(adapters, a.Adapter)
 }
 
-// hasDeparted reports whether the server of a record has left recently, and has not been forgotten.
-func hasDeparted(d *directory.Directory, a topology.Attachment) bool {
-	return !d.IsActive(a.Server) && slices.Contains(d.ServerAdapters(a.Server), a.Adapter)
-}
-
 // isAbandoned reports whether no server uses the pool of a record any more.
 func isAbandoned(d *directory.Directory, a topology.Attachment) bool {
 	if inUse(d, a) {
@@ -67,8 +62,8 @@ func Overlap(d *directory.Directory, pool directory.Pool) (server string) {
 	return ""
 }
 
-// areSplit reports whether two adapters could be in one shared pool. If they are not, a scan is about to change that, or
-// release 0.6.0 has found them to differ.
+// areSplit reports whether two adapters could be in one shared pool. If they are not, a scan is about to change that,
+// or release 0.6.0 has found them to differ.
 func areSplit(a, b topology.Attachment) bool { return a.Shared && b.Shared && a.Type == b.Type }
 
 // Unconfirmed returns a server of a pool whose sidecar has found files, but cannot confirm its directory, or "".
@@ -90,20 +85,25 @@ func IsAssumed(d *directory.Directory, pool directory.Pool) bool {
 
 // Unaccounted returns the records of the departed servers whose store no running server is known to use. A purge
 // cannot have inspected such a store, even if the pool is empty or has other servers.
-func Unaccounted(d *directory.Directory) []topology.Attachment {
-	type place struct{ adapterType, location string }
-	stores, places := map[topology.StoreKey]bool{}, map[place]bool{}
-	var departed []topology.Attachment
-	for _, a := range d.Layout().Attachments() {
-		switch {
-		case inUse(d, a):
-			stores[a.StoreKey()] = stores[a.StoreKey()] || isConfirmed(a)
-			places[place{a.Type, a.Location}] = true
-		case hasDeparted(d, a):
+func Unaccounted(d *directory.Directory) (departed []topology.Attachment) {
+	layout := d.Layout()
+	if layout == nil {
+		return nil
+	}
+	for _, id := range d.DepartedServers() {
+		for _, adapter := range d.ServerAdapters(id) {
+			a, _ := layout.Find(adapter)
 			departed = append(departed, a)
 		}
 	}
-
+	type place struct{ adapterType, location string }
+	stores, places := map[topology.StoreKey]bool{}, map[place]bool{}
+	for _, a := range layout.Attachments() {
+		if inUse(d, a) {
+			stores[a.StoreKey()] = stores[a.StoreKey()] || isConfirmed(a)
+			places[place{a.Type, a.Location}] = true
+		}
+	}
 	return slices.DeleteFunc(departed, func(a topology.Attachment) bool {
 		switch {
 		case isConfirmed(a):

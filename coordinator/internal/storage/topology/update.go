@@ -81,8 +81,8 @@ func (l *Layout) Apply(changes []Change) (next *Layout, moves []Move) {
 			moves = append(moves, Move{Action: Merge, From: from, To: c.Attachment})
 			continue
 		case c.Action == Inherit:
-			from := Adapter{Server: c.FromServer, Type: Type(c.From), Shared: c.FromServer == ""}
-			moves = append(moves, Move{Action: Inherit, From: Attachment{Adapter: from, Backend: c.From}, To: c.Attachment})
+			from := Attachment{Adapter: Adapter{c.FromServer, Type(c.From), c.FromServer == ""}, Backend: c.From}
+			moves = append(moves, Move{Action: Inherit, From: from, To: c.Attachment})
 			continue
 		case !recorded && len(next.attachments) >= MaxAttachments:
 			continue
