@@ -450,9 +450,12 @@ func TestHealer_OtherBucket(t *testing.T) {
 		{"both are asked", 20, 0, func(*fleet) {}, 42, true},
 		{"one is from before", 0, 0, func(f *fleet) { f.servers["s1"].bucket["old"] = 1 }, 7, true},
 		{"much is in both", 5, 95, func(*fleet) {}, 202, true},
+		{"neither reports its endpoint", 20, 0, func(f *fleet) {
+			f.servers["s0"].endpoint, f.servers["s1"].endpoint = "", ""
+		}, 42, true},
 		{"one has left", 20, 0, func(f *fleet) {
 			f.commit(coordinator.EncodeDeregister("s1", 0, registry.Micros(time.Now().UnixMicro())))
-		}, 42, false},
+		}, 43, false},
 		{"one does not answer", 20, 0, func(f *fleet) { f.servers["s1"].deaf = true }, 43, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
