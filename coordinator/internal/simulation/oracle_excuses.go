@@ -136,13 +136,13 @@ func (l *layout) excuseForStaleIndex(st *store, f *file) string {
 	return missedReport
 }
 
-// isUnconfirmable reports whether a sidecar has had no way to confirm its directory: it has the wrong one, or it cannot
-// inspect its server, which has written too little. A sidecar that has stopped had no more time.
+// isUnconfirmable reports whether a sidecar has had no way to confirm its directory: it has the wrong one, its server
+// has two, or it cannot inspect its server, which has written too little. One that has stopped had no more time.
 func (sc *storeSidecar) isUnconfirmable() bool {
 	switch {
 	case sc.hasConfirmed:
 		return false
-	case sc.setup != rightDirectory, sc.w.layout.sidecars[sc.server] != sc:
+	case sc.setup != rightDirectory, sc.mount.second != nil, sc.w.layout.sidecars[sc.server] != sc:
 		return true
 	}
 	return sc.location != diskscan.SameDirectory && sc.mount.store.filesWrittenBy(sc.latest) < diskscan.MinProof

@@ -37,8 +37,8 @@ func Samples(d *directory.Directory, own topology.Attachment) (samples []disksca
 	add(own, true)
 	for _, a := range supposedUsers(d, own) {
 		add(a, true)
-		if poolOf(a) != poolOf(own) && !inUse(d, a) {
-			add(a, false) // Before it inherits an index, a scan checks both ends of it.
+		if poolOf(a) != poolOf(own) && a.SameStore(own) && !inUse(d, a) {
+			add(a, false) // Before it inherits an index by a name, a scan checks both ends of it.
 		}
 	}
 	table := d.Chunks()
@@ -94,7 +94,8 @@ func supposedUsers(d *directory.Directory, own topology.Attachment) []topology.A
 		if own.Store == "" || a.Store != own.Store || isSameDirectory(a, own) {
 			continue
 		}
-		if a.SameStore(own) || poolOf(a) == poolOf(own) || !inUse(d, a) {
+		mayBePredecessor := !own.Confirmed || !inUse(d, a)
+		if a.SameStore(own) || poolOf(a) == poolOf(own) || mayBePredecessor {
 			identified = append(identified, a)
 		}
 	}
