@@ -12,7 +12,7 @@ from unittest.mock import patch
 import kvctrl
 
 
-async def respond(reader, writer):
+async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     await reader.readuntil(b"}")
     writer.write(b"HTTP/1.1 409 Conflict\r\nContent-Length: 7\r\nConnection: close\r\n\r\nreached")
     await writer.drain()
@@ -21,7 +21,7 @@ async def respond(reader, writer):
 
 @unittest.skipUnless(shutil.which("openssl"), "needs openssl")
 class TrustTest(unittest.IsolatedAsyncioTestCase):
-    async def test_ca_file_is_reloaded(self):
+    async def test_ca_file_is_reloaded(self) -> None:
         asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # The server logs each rejected handshake.
         with TemporaryDirectory() as name:
             directory = Path(name)
