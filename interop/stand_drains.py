@@ -114,6 +114,14 @@ class DrainsStand(JobsStand):
         wait_until("every server has all its peers",
                    lambda: all(len(server.status()["p2p_peers"]) == len(self.servers) - 1 for server in self.servers), TIMEOUT_SECONDS)
 
+    def wait_for_first_scan(self, server: Server) -> None:
+        def has_scanned() -> bool:
+            event_id = self.listing(server).get("event_id")
+            drain = self.request("GET", f"/events/{event_id}") if event_id else {}
+            return any(map(drain.get, ("at_risk_bytes", "saved_fraction", "finished_us")))
+
+        wait_until(f"the drain of {server.name} has scanned the index", has_scanned, TIMEOUT_SECONDS)
+
     def drain(self, server: Server, flags: list[str]) -> tuple[int, dict[str, Any]]:
         """Runs kvctrld drain, and returns its exit code and its result."""
         command = [self._binary, "drain", server.name, *flags, "--json", "--addr", url(self.coordinator.endpoint)]

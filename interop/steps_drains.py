@@ -18,8 +18,6 @@ step = STEPS.step
 DRAINS = 30
 MINIMUMS = (0, 0.8, 0.1, 0, 0.5)
 PROMPTS_BETWEEN_DRAINS = 6  # for each server
-# A drain scans the index a few seconds after its start, and cannot tell what a busy server has stored until then.
-FIRST_SCAN_SECONDS = 6
 
 
 @dataclass(frozen=True)
@@ -73,7 +71,7 @@ def run_case(case: Case, stand: DrainsStand) -> list[str]:
     before = stand.contents(server)
     with stand.traffic(list(stand.servers) if case.busy else []), ThreadPoolExecutor(1) as pool:
         drain = pool.submit(stand.drain, server, case.flags)
-        time.sleep(FIRST_SCAN_SECONDS)
+        stand.wait_for_first_scan(server)  # The drain cannot tell what a busy server has stored until then.
         scanned = stand.contents(server)
         code, result = drain.result()
     peers_left = [other.name for other in stand.servers if server.name in other.status()["p2p_peers"]]

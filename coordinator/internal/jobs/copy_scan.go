@@ -46,9 +46,9 @@ type wantedChunk struct {
 	skipReason string        // in state chunkSkipped
 	copy       *observedCopy // from state chunkLoaded on
 	credit     credit
-	// original is true if a drained server may have held the chunk when it began to drain. wasUnique is true if
-	// the chunk had no usable copy when the drain first classified it, or is listed in the account that it continues.
-	original, classified, wasUnique bool
+	// entered is true once a drain has set the next two fields. original is true if its server may have held the chunk
+	// when it began to drain, and wasUnique if the chunk is known to have been at risk then.
+	entered, original, wasUnique bool
 	// leftDelayedHolder is true once a drain has given up a copy because the events of its server were late.
 	leftDelayedHolder bool
 	// firstPass and lastPass are the first and the latest pass whose scan selected the chunk.

@@ -38,6 +38,8 @@ type drain struct {
 	freshAfter time.Time
 	// peers holds, by server ID, the other servers that the current pass works with.
 	peers map[string]*peer
+	// lostTrust is true if the current pass relies on fewer L2 stores than the previous one.
+	lostTrust bool
 	// samples holds, by server ID, each peer's recent counts of temporary keys.
 	samples map[string]temporarySamples
 	// moveDeletes holds, by job ID, when this leader first saw that a move to the drained server had finished deleting.
@@ -144,13 +146,12 @@ func (d *drain) planPass(began time.Time, servers []directory.Server, statuses m
 	d.peers, d.scope = peers, scope
 	d.assessSource()
 	d.doubtPoolsOfDelayedServers()
-	scope = d.scope
+	scope, d.lostTrust = d.scope, trustsFewerStores(d.scope, previousScope)
 	movesSettled := !d.hasIncomingMoveDelete() // before the scan, which must reflect their deletes
 
 	d.scan(d.candidates(scope), func(c *chunks.Candidate) bool {
 		return c.Pinned || c.IdleMinutes <= scope.WindowMinutes || d.wasAtRisk(c)
 	})
-	d.markOriginals(previousScope)
 	d.setTargets(servers, statuses)
 	for _, t := range d.targets {
 		t.standing, t.delayed = d.peers[t.ID].standing, d.peers[t.ID].delayed
@@ -276,8 +277,8 @@ func (d *drain) classify() (toLoad []*wantedChunk) {
 		if w.copy == nil {
 			toLoad = append(toLoad, w)
 		}
-		if !w.classified {
-			w.classified, w.wasUnique = true, w.copy == nil || d.wasAtRisk(&w.Candidate)
+		if !w.entered {
+			d.enterChunk(w)
 		}
 	}
 	if d.pass == 1 {

@@ -37,12 +37,14 @@ func OpenAccount(dir *directory.Directory, server directory.ServerProcess, resta
 	return progress
 }
 
-// markOriginals marks the chunks that the latest scan has found first, if they may predate the drain.
-func (d *drain) markOriginals(previous chunks.Scope) {
-	lateFinds := d.source.mayHideChunks || trustsFewerStores(d.scope, previous) || !d.progress.Account.Kept
-	for _, w := range d.scanned {
-		w.original = w.original || w.firstPass == 1 || w.firstPass == d.pass && lateFinds
-	}
+// enterChunk decides how a chunk counts in the account, when the drain first sees it. A later pass finds new chunks,
+// unless the index has been catching up or the drain has stopped relying on a store. In case of doubt, the chunk is
+// original but not unique, so that it can only lower the saved fraction.
+func (d *drain) enterChunk(w *wantedChunk) {
+	predates := w.firstPass == 1 || !d.progress.Account.Kept ||
+		d.source.mayHideChunks && d.streams.tracker(d.server.ID).WasDelayed()
+	w.entered, w.original = true, predates || d.source.mayHideChunks || d.lostTrust
+	w.wasUnique = predates && (w.copy == nil || d.wasAtRisk(&w.Candidate))
 }
 
 // trustsFewerStores reports whether a scope has stopped relying on an L2 store, which puts its chunks at risk.
@@ -75,8 +77,8 @@ func (d *drain) wasAtRisk(c *chunks.Candidate) bool {
 	return chunkSet(d.previous.Account.Chunks).contains(c)
 }
 
-// inAccount reports whether a chunk was at risk when the server began to drain. A chunk that had a copy then counts
-// only while it has no confirmed one, so it can lower the saved fraction but never raise it.
+// inAccount reports whether a chunk was at risk when the server began to drain. One that may not have been counts
+// only while it has no confirmed copy, so it can lower the saved fraction but never raise it.
 func (d *drain) inAccount(w *wantedChunk) bool {
 	switch {
 	case !w.original || w.state == chunkIgnored:

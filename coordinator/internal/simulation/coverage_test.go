@@ -22,6 +22,8 @@ var expectedCoverage = map[string]float64{
 	"drains of objects that the index never saw":      0.30,
 	"drains that left objects unsaved":                0.35,
 	"drains that saved everything":                    0.65,
+	"drains that continued an account":                0.10,
+	"drains that relied on their own disk":            0.10,
 	"duplicated reports":                              0.50,
 	"entries that a planner repeated":                 0.50,
 	"evictions while the tenant had pins":             0.65,
