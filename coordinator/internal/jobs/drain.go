@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
@@ -38,7 +39,7 @@ type drain struct {
 	freshAfter time.Time
 	// peers holds, by server ID, the other servers that the current pass works with.
 	peers map[string]*peer
-	// lostTrust is true if the current pass relies on fewer L2 stores than the previous one.
+	// lostTrust is true if the current pass may rely on fewer L2 stores than the previous one.
 	lostTrust bool
 	// samples holds, by server ID, each peer's recent counts of temporary keys.
 	samples map[string]temporarySamples
@@ -146,7 +147,7 @@ func (d *drain) planPass(began time.Time, servers []directory.Server, statuses m
 	d.peers, d.scope = peers, scope
 	d.assessSource()
 	d.doubtPoolsOfDelayedServers()
-	scope, d.lostTrust = d.scope, trustsFewerStores(d.scope, previousScope)
+	scope, d.lostTrust = d.scope, trustsFewerStores(d.scope, previousScope) || d.sourceIsDelayed()
 	movesSettled := !d.hasIncomingMoveDelete() // before the scan, which must reflect their deletes
 
 	d.scan(d.candidates(scope), func(c *chunks.Candidate) bool {
@@ -174,16 +175,22 @@ func (d *drain) planPass(began time.Time, servers []directory.Server, statuses m
 	})
 }
 
-// candidates yields the server's chunks of any age that have no durable copy.
+// candidates yields the server's chunks of any age that have no durable copy. The server's own L2 does not count while
+// its events are late, because it may have deleted the chunks.
 func (d *drain) candidates(scope chunks.Scope) iter.Seq2[string, *chunks.Candidate] {
 	own, isKept := []string{d.job.Server.ID}, keptByServer(d.Directory, &d.job)
+	delayed := d.sourceIsDelayed()
 	return func(yield func(string, *chunks.Candidate) bool) {
 		for id, c := range d.Directory.Chunks().EachCandidate(own, chunks.WithoutDurableCopy, withoutWindow(scope)) {
-			if !isKept(c) && !yield(id, c) {
+			if (delayed || !isKept(c)) && !yield(id, c) {
 				return
 			}
 		}
 	}
+}
+
+func (d *drain) sourceIsDelayed() bool {
+	return d.streams.tracker(d.server.ID).State() == evidence.Delayed
 }
 
 func (d *drain) endPass() {

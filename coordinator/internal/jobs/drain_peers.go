@@ -114,7 +114,7 @@ func (d *drain) doubtPoolsOfDelayedServers() {
 			delayed[id] = true
 		}
 	}
-	if d.streams.tracker(d.server.ID).State() == evidence.Delayed {
+	if d.sourceIsDelayed() {
 		delayed[d.server.ID] = true
 	}
 	if len(delayed) == 0 {

@@ -128,3 +128,20 @@ func TestDrain_KeepsStagedCopyIfOriginalMayBeGone(t *testing.T) {
 		}
 	}
 }
+
+func TestDrain_ForRestartDoesNotRelyOnItsDiskBehindABacklog(t *testing.T) {
+	s := newScript(t, "fs")
+	p := s.store(s.a, dense, 1)
+	s.runFor(3 * time.Second)
+	s.a.backlog = 10 * time.Minute
+	s.a.process.cache.Delete(s.time(), objectsOf(p.Parts), "l2", false)
+	s.runFor(10 * time.Second)
+
+	options := drainOptions{CopySpec: defaultCopySpec, restart: true}
+	options.MinSavedPPM = 1
+	done, await := s.finished()
+	s.operator.drain(s.a, options, done)
+	if job := await(); !s.b.hasInL1(p) {
+		t.Errorf("got %+v, want a copy of the prompt whose file is gone", job.JobStatus)
+	}
+}
