@@ -149,6 +149,9 @@ func hasAll(t *testing.T, name, expr string, lines []string) {
 		if strings.Contains(expr, "group_left") {
 			continue // the two sides have different labels
 		}
+		if strings.Contains(expr, "unless on ("+clusterLabel+", instance) "+m[1]+" ") {
+			continue // This metric only selects replicas, and is not aggregated.
+		}
 		for _, labels := range grouping.FindAllStringSubmatch(expr, -1) {
 			for label := range strings.SplitSeq(labels[1], ",") {
 				label = strings.TrimSpace(label)
