@@ -257,8 +257,8 @@ func TestAlerts_FireAndStayQuiet(t *testing.T) {
 	}
 }
 
-// TestAlerts_EveryProblemRaisesOne goes through the catalog, and raises each problem in a replica's real metrics. The
-// catch-all alert must fire, unless a more specific one is active.
+// TestAlerts_EveryProblemRaisesOne goes through the catalog, and raises each problem in a replica's real metrics.
+// Exactly one alert must fire, and the catch-all must stay quiet while a more specific one is active.
 func TestAlerts_EveryProblemRaisesOne(t *testing.T) {
 	t.Parallel()
 	rules, err := filepath.Abs("../../deploy/alerts.yml")
@@ -281,7 +281,7 @@ func TestAlerts_EveryProblemRaisesOne(t *testing.T) {
 	for _, p := range problem.Types() {
 		raise(p.Code, p.Code)
 		if p.Severity == problem.Urgent {
-			want = append(want, object{"labels": fmt.Sprintf("{kvctrl_cluster=%q, code=%[1]q}", p.Code), "value": 1})
+			want = append(want, object{"labels": fmt.Sprintf("{kvctrl_cluster=%q}", p.Code), "value": 1})
 		}
 		for _, alert := range p.Alerts {
 			cluster := p.Code + " with " + alert
@@ -290,10 +290,15 @@ func TestAlerts_EveryProblemRaisesOne(t *testing.T) {
 			inputs = append(inputs, object{"series": active, "values": "1x10"})
 		}
 	}
-	const firing = `count by (kvctrl_cluster, code) (ALERTS{alertname="KvctrlProblem", alertstate="firing"})`
+	const (
+		firing     = `count by (kvctrl_cluster) (ALERTS{kvctrl_cluster=~"[a-z0-9_]+", alertstate="firing"})`
+		duplicates = `ALERTS{kvctrl_cluster=~".+ with .+", alertname="KvctrlProblem"}`
+	)
 	cases, err := yaml.Marshal(object{"rule_files": []string{rules}, "tests": []object{{
 		"interval": "1m", "input_series": inputs,
-		"promql_expr_test": []object{{"eval_time": "8m", "expr": firing, "exp_samples": want}},
+		"promql_expr_test": []object{
+			{"eval_time": "8m", "expr": firing, "exp_samples": want}, {"eval_time": "8m", "expr": duplicates},
+		},
 	}}})
 	if err != nil {
 		t.Fatal(err)
