@@ -16,7 +16,8 @@ const probeSample = 1000
 // silentPools returns the sorted pools of a goal in which an adapter has reported none of its latest deletes.
 func (s *selection) silentPools(g *goal) (pools []directory.Pool) {
 	for pool := range g.pools {
-		if history := s.histories[goalPool{goal: g.goalID, Pool: pool}]; history != nil && history.needsProbes() {
+		history := s.histories[goalPool{goal: g.goalID, Pool: pool}]
+		if history != nil && history.state() == probing {
 			pools = append(pools, pool)
 		}
 	}
@@ -88,7 +89,7 @@ func (s *selection) substituteFor(server *directory.Server, pool goalPool) *dire
 		return server
 	}
 	history := s.histories[pool]
-	if history == nil || history.substitute == "" || !history.isSilent(server.ID) {
+	if history == nil || history.state() != substituting || !history.isSilent(server.ID) {
 		return server
 	}
 	other := s.chooseDeleter(pool.goal.reason, history.substitute, pool.Pool, nil)
