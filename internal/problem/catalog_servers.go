@@ -160,7 +160,7 @@ var (
 	Incomplete = ServerHealth.define(Type{
 		Code: "incomplete", Severity: Notice,
 		Cause: "The index of a server may lack chunks, because [events were lost](../mp-servers.md#lost-events) " +
-			"or the data predates the server",
+			"or its bucket has not been listed for an hour",
 		Remedy: "no action needed for L1 or a bucket, whose index is repaired automatically; scan a disk",
 	})
 	PoolIncomplete = ServerHealth.define(Type{
