@@ -3,6 +3,7 @@ package evict
 import (
 	"context"
 	"fmt"
+	"runtime"
 	"testing"
 	"time"
 
@@ -11,6 +12,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 )
 
 // plannerWithLocalDisks returns a planner for a fleet in which each server has two chunks on a local disk.
@@ -86,16 +89,62 @@ func BenchmarkEvictionPass(b *testing.B) {
 	}
 }
 
-func TestEvict_PlanningIsNotQuadraticInFleetSize(t *testing.T) {
-	e := plannerWithLocalDisks(3000)
-	for name, quota := range map[string]int64{"none": directory.NoQuota, "kept": 1 << 40, "exceeded": 1000} {
-		e.Directory.SetDefaultQuota(quota)
-		began := processorTime(t)
-		if rounds := e.planRounds(true); len(rounds) > 0 != (name == "exceeded") {
-			t.Errorf("quota %s: got %d rounds, want one only if exceeded", name, len(rounds))
+// timePerServer returns the CPU time for which a planner works on one server in a pass. It measures only the calling
+// thread, which must be locked, so neither other processes nor the garbage collector's threads count.
+func timePerServer(t *testing.T, p *planner, servers int, wantRound bool) time.Duration {
+	threadTime := func() time.Duration {
+		var now unix.Timespec
+		if err := unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &now); err != nil {
+			t.Fatal(err)
 		}
-		if took := processorTime(t) - began; took > time.Second { // A few milliseconds are normal.
-			t.Errorf("quota %s: got %v of CPU time, want at most 1s", name, took)
+		return time.Duration(now.Nano())
+	}
+	passes := directory.MaxServers / servers // Each measurement covers the same number of servers.
+	began := threadTime()
+	for range passes {
+		p.queues = queues{}
+		rounds := p.planRounds(true)
+		if len(rounds) > 0 != wantRound {
+			t.Fatalf("got %d rounds, want one: %t", len(rounds), wantRound)
+		}
+		for _, r := range rounds {
+			p.release(r)
+		}
+	}
+	return (threadTime() - began) / time.Duration(passes*servers)
+}
+
+// With 40 times as many servers, a quadratic step takes 40 times as long per server. Sorting and processor caches
+// account for a small factor. Interference can only add time, so the test compares the best of several attempts.
+func TestEvict_PlanningIsNotQuadraticInFleetSize(t *testing.T) {
+	const few, many, maxFactor, attempts = directory.MaxServers / 40, directory.MaxServers, 4, 10
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	small, large := plannerWithLocalDisks(few), plannerWithLocalDisks(many)
+	for name, tt := range map[string]struct {
+		quota, limit int64
+		evicts       bool
+	}{
+		"quota and limit kept": {quota: 1 << 40, limit: 1 << 40},
+		"quota exceeded":       {quota: 1000, limit: 1 << 40, evicts: true},
+		"limit exceeded":       {quota: directory.NoQuota, limit: 150, evicts: true},
+	} {
+		for _, p := range []*planner{small, large} {
+			p.Step(time.Now(), plan.Done{}) // This only sets its clock.
+			p.Directory.SetDefaultQuota(tt.quota)
+			p.Policy.Limits = map[string]int64{l2policy.AnyAdapter: tt.limit}
+		}
+		inSmall, inLarge := time.Hour, time.Hour
+		for attempt := range attempts {
+			inSmall = min(inSmall, timePerServer(t, small, few, tt.evicts))
+			inLarge = min(inLarge, timePerServer(t, large, many, tt.evicts))
+			if attempt > 0 && inLarge <= maxFactor*inSmall { // The first attempt warms up.
+				break
+			}
+		}
+		t.Logf("%s: %v per server with %d servers, and %v with %d", name, inSmall, few, inLarge, many)
+		if inLarge > maxFactor*inSmall {
+			t.Errorf("%s: the time per server grows by more than a factor of %d", name, maxFactor)
 		}
 	}
 }
