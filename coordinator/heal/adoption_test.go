@@ -16,7 +16,7 @@ import (
 
 // process is one process of the MP server "mp-1".
 type process struct {
-	fleet            *fleet
+	leader           *leader
 	incarnation, seq int64
 	clockSkew        time.Duration
 }
@@ -33,32 +33,31 @@ func (p *process) report(edit ...func(*directory.Batch)) directory.Verdict {
 	for _, change := range edit {
 		change(&b)
 	}
-	f := p.fleet
-	entry := coordinator.EncodeReportsAt(f.dir, time.Now(), 0, []directory.Batch{b})
-	verdicts, err := coordinator.DecodeVerdicts(f.log.Commit(f.t, entry))
+	l := p.leader
+	entry := coordinator.EncodeReportsAt(l.dir, time.Now(), 0, []directory.Batch{b})
+	verdicts, err := coordinator.DecodeVerdicts(l.log.Commit(l.t, entry))
 	if err != nil {
-		f.t.Fatal(err)
+		l.t.Fatal(err)
 	}
 	return verdicts[0]
 }
 
 // withRegisteredServer runs a test with a leader and a registration of "mp-1".
-func withRegisteredServer(t *testing.T, test func(t *testing.T, f *fleet)) {
+func withRegisteredServer(t *testing.T, test func(t *testing.T, l *leader)) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, 1)
-		f.commit(coordinator.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 1}, 0))
-		f.lead()
-		defer f.endTerm()
+		l := newLeader(t, emptyStores{})
+		l.commit(coordinator.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 1}, 0))
+		l.lead()
 		synctest.Wait()
-		test(t, f)
+		test(t, l)
 	})
 }
 
 func TestAdoption_TheProcessThatKeepsReportingGetsTheStreamBack(t *testing.T) {
 	for _, skew := range []time.Duration{-24 * time.Hour, -10 * time.Second, 0, time.Hour} {
-		withRegisteredServer(t, func(t *testing.T, f *fleet) {
-			running := &process{fleet: f, incarnation: 1000, clockSkew: skew}
-			ended := &process{fleet: f, incarnation: 4600, clockSkew: time.Hour}
+		withRegisteredServer(t, func(t *testing.T, l *leader) {
+			running := &process{leader: l, incarnation: 1000, clockSkew: skew}
+			ended := &process{leader: l, incarnation: 4600, clockSkew: time.Hour}
 			running.report()
 			ended.report()
 			rejected := 0
@@ -72,7 +71,7 @@ func TestAdoption_TheProcessThatKeepsReportingGetsTheStreamBack(t *testing.T) {
 			if got := ended.report(); got != directory.Stale {
 				t.Errorf("skew %v: another delayed report: got verdict %d, want Stale", skew, got)
 			}
-			if stream, _ := f.dir.StreamState("mp-1"); !stream.Gap {
+			if stream, _ := l.dir.StreamState("mp-1"); !stream.Gap {
 				t.Errorf("skew %v: got no gap, want one for the rejected reports", skew)
 			}
 		})
@@ -116,14 +115,14 @@ func TestAdoption_DelayedReportsDoNotTakeTheStream(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			withRegisteredServer(t, func(t *testing.T, f *fleet) {
-				running := &process{fleet: f, incarnation: 1000, clockSkew: -10 * time.Second}
+			withRegisteredServer(t, func(t *testing.T, l *leader) {
+				running := &process{leader: l, incarnation: 1000, clockSkew: -10 * time.Second}
 				running.report()
-				disturb(running, &process{fleet: f, incarnation: 999})
+				disturb(running, &process{leader: l, incarnation: 999})
 				time.Sleep(time.Minute)
-				if got := f.dir.Chunks().L1Keys("mp-1"); f.dir.Incarnation("mp-1") != 1000 || got != running.seq {
+				if got := l.dir.Chunks().L1Keys("mp-1"); l.dir.Incarnation("mp-1") != 1000 || got != running.seq {
 					t.Errorf("got incarnation %d with %d keys, want 1000 with %d",
-						f.dir.Incarnation("mp-1"), got, running.seq)
+						l.dir.Incarnation("mp-1"), got, running.seq)
 				}
 			})
 		})
@@ -144,21 +143,20 @@ func TestAdoption_ReportsThatAreOldByTheServersClockDoNotTakeTheStream(t *testin
 	const serverSkew = -time.Hour
 	for reportAge, wantIncarnation := range map[time.Duration]int64{0: 999, time.Minute: 1000} {
 		synctest.Test(t, func(t *testing.T) {
-			f := newFleet(t, 1)
-			f.healer.opts.L1Servers = serverClock{skew: serverSkew}
-			f.commit(coordinator.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 1}, 0))
-			f.lead()
-			defer f.endTerm()
+			l := newLeader(t, emptyStores{})
+			l.healer.opts.L1Servers = serverClock{skew: serverSkew}
+			l.commit(coordinator.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 1}, 0))
+			l.lead()
 			synctest.Wait()
 
-			idle := &process{fleet: f, incarnation: 1000, clockSkew: serverSkew}
+			idle := &process{leader: l, incarnation: 1000, clockSkew: serverSkew}
 			idle.report()
-			other := &process{fleet: f, incarnation: 999, clockSkew: serverSkew - reportAge}
+			other := &process{leader: l, incarnation: 999, clockSkew: serverSkew - reportAge}
 			for range 30 {
 				other.report()
 				time.Sleep(time.Second)
 			}
-			if got := f.dir.Incarnation("mp-1"); got != wantIncarnation {
+			if got := l.dir.Incarnation("mp-1"); got != wantIncarnation {
 				t.Errorf("reports that are %v old: got incarnation %d, want %d", reportAge, got, wantIncarnation)
 			}
 		})
@@ -166,22 +164,22 @@ func TestAdoption_ReportsThatAreOldByTheServersClockDoNotTakeTheStream(t *testin
 }
 
 func TestAdoption_ProgressReplacesAMissingDeclaration(t *testing.T) {
-	withRegisteredServer(t, func(t *testing.T, f *fleet) {
-		p := &process{fleet: f, incarnation: 1000}
+	withRegisteredServer(t, func(t *testing.T, l *leader) {
+		p := &process{leader: l, incarnation: 1000}
 		p.report(func(b *directory.Batch) {
 			b.Type = directory.Config
 			b.Revision = 1
 		})
-		f.commit(coordinator.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 2}, 0))
+		l.commit(coordinator.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 2}, 0))
 		p.report()
-		if !f.dir.AwaitsReport("mp-1") {
+		if !l.dir.AwaitsReport("mp-1") {
 			t.Fatal("a batch that may be older than the registration counted as a report of the registered process")
 		}
 		for range 12 {
 			time.Sleep(time.Second)
 			p.report()
 		}
-		if f.dir.AwaitsReport("mp-1") {
+		if l.dir.AwaitsReport("mp-1") {
 			t.Error("the server still counts as unheard after 12 s of reports")
 		}
 	})

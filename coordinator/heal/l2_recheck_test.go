@@ -1,63 +1,59 @@
-package heal
+package heal_test
 
 import (
-	"fmt"
+	"context"
 	"testing"
-	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/heal"
 )
 
-// addBuckets adds servers with one private bucket each, and waits until all are listed.
-func (f *fleet) addBuckets(count int) {
+// addListedBuckets adds servers with one private bucket each, and waits until all are listed.
+func (f *fleet) addListedBuckets(t *testing.T, count int) (added []server) {
 	for i := range count {
-		id := fmt.Sprint("s", i)
-		s := f.add(id, directory.Pool{Instance: id, Backend: "s3"})
-		f.change(s, 0)
-		f.report(s, none)
+		added = append(added, f.addServer(f.newBucket(), false))
+		added[i].storeEach(i, i+1)
 	}
-	f.lead()
-	for time.Sleep(time.Minute); len(f.dir.IncompletePools()) > 0; {
-		time.Sleep(time.Minute)
+	f.startHealer()
+	if f.Run(time.Minute); len(f.Directory().IncompletePools()) > 0 {
+		t.Fatalf("still incomplete: %+v", f.Directory().IncompletePools())
 	}
+	return added
 }
 
 func TestRecheck_FindsAnObjectThatNoGapHasRevealed(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f, pool := newFleet(t, 1), directory.Pool{Instance: "s0", Backend: "s3"}
-		f.addBuckets(1)
-		defer f.endTerm()
-		f.mu.Lock()
-		f.pools[pool]["s0-999"] = 1
-		f.mu.Unlock()
-
-		time.Sleep(recheckInterval + time.Minute)
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		if diff := f.wrong(pool); diff != "" {
-			t.Errorf("got an index that differs from the bucket: %s", diff)
+	withFleet(t, func(t *testing.T, f *fleet) {
+		s := f.addListedBuckets(t, 1)[0]
+		s.LeaveFiles(tokens(1), 0)
+		f.Run(heal.RecheckInterval + time.Minute)
+		if wrong := s.wrongChunks(0, 2); len(wrong) > 0 {
+			t.Errorf("the index is wrong about the chunks %v", wrong)
 		}
 	})
 }
 
 func TestRecheck_AsksEachBucketForOnePagePerInterval(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const buckets, intervals = 3 * maxSamples, 4
-		f := newFleet(t, 1)
-		f.addBuckets(buckets)
-		defer f.endTerm()
-		f.mu.Lock()
-		clear(f.asked)
-		f.mu.Unlock()
-
-		time.Sleep(intervals * recheckInterval)
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		for id := range f.servers {
-			if got := f.asked[id+"/cache/objects"]; got < intervals-1 || got > intervals {
-				t.Errorf("%s: got %d requests in %d intervals", id, got, intervals)
+	withFleet(t, func(t *testing.T, f *fleet) {
+		const intervals = 4
+		added := f.addListedBuckets(t, 3*heal.MaxSamples)
+		clear(f.pages)
+		f.Run(intervals * heal.RecheckInterval)
+		for _, s := range added {
+			if got := f.pages[s.ID()]; got < intervals-1 || got > intervals {
+				t.Errorf("%s: got %d requests in %d intervals", s.ID(), got, intervals)
 			}
+		}
+	})
+}
+
+func TestRecheck_LeavesABucketAloneThatCannotBeSampled(t *testing.T) {
+	withFleet(t, func(t *testing.T, f *fleet) {
+		added := f.addListedBuckets(t, 2)
+		added[0].Stop()
+		f.onRequest = func(context.Context, string) error { return errBusy }
+		f.Run(2 * heal.RecheckInterval)
+		if marks := f.Directory().IncompletePools(); f.indexed() != 2 || len(marks) > 0 {
+			t.Errorf("got %d keys and the incomplete pools %+v, want 2 and none", f.indexed(), marks)
 		}
 	})
 }

@@ -16,6 +16,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// These tests cover eviction together with the Commander: its requests, counters and operations. Package evict tests
+// the planner's decisions on the simulation.
+
 var eachSecond = Eviction{Every: time.Second, Ratio: 0.5, Watermark: 1}
 
 // One round evicts the oldest half. The next round starts when that is reported, or when the quota changes.
@@ -48,16 +51,6 @@ func TestEvict_WaitsForReportsUnlessQuotaChanges(t *testing.T) {
 		if confirmed, failed := f.Evicted(); confirmed != 7 || failed != 0 {
 			t.Errorf("got %d confirmed and %d failed copies, want 7 and 0", confirmed, failed)
 		}
-	})
-}
-
-func TestEvict_ConvergesWithoutRepeatingDeletes(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 0.8}, "a")
-		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "00010203040506070809")
-		f.commit(coordinator.EncodeQuota("t", 500))
-		defer f.lead()()
-		f.after(2*time.Minute, "in the end", "a: 00/0 01/0; a: 02/0; a: 03/0; a: 04/0; a: 05/0; a: 06/0")
 	})
 }
 
@@ -98,78 +91,6 @@ func TestEvict_DeletesAllRanksAndCopiesOfAChunk(t *testing.T) {
 	})
 }
 
-// The parts of a multi-node engine's chunk are useless alone, so eviction must not leave one behind.
-func TestEvict_DeletesAllPartsOfAMultiNodeChunk(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, Eviction{Every: time.Second, Ratio: 0.25, Watermark: 1}, "a", "b")
-		f.dir.SetMultiNodeEngines([][]string{{"a", "b"}})
-		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102")
-		f.store(chunks.Holder{Instance: "b", Backend: "fs"}, "t", 0, "0102")
-		f.commit(coordinator.EncodeQuota("t", 350))
-		defer f.lead()()
-		f.after(time.Minute, "one of four copies is over the quota", "a: 01/0; b: 01/0")
-	})
-}
-
-// The index lists 100 keys. The oldest ones no longer exist, as after a restart on an empty disk.
-func TestEvict_MakesProgressWhenOldestFilesAreGone(t *testing.T) {
-	for _, gone := range []int{1, 10, 30, 50, 90, 99} {
-		synctest.Test(t, func(t *testing.T) {
-			f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1}, "a")
-			var hashes string
-			for n := range 100 {
-				hashes += fmt.Sprintf("%02d", n)
-			}
-			f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, hashes)
-			f.servers["a"].missing = func(hash string) bool { return hash < fmt.Sprintf("%02d", gone) }
-			f.commit(coordinator.EncodeQuota("t", 2500))
-			defer f.lead()()
-			time.Sleep(6 * time.Minute)
-			if held := f.held(); gone <= 90 && (held >= 25 || held < 18) {
-				t.Errorf("%d files gone: got %d indexed keys, want just below the quota of 25", gone, held)
-			}
-			if gone == 99 && f.held() > 80 {
-				t.Errorf("99 files gone: got %d indexed keys, want the last file to prove the oldest gone", f.held())
-			}
-		})
-	}
-}
-
-// LMCache confirms a delete even if its storage rejects every key. No other keys are evicted instead.
-func TestEvict_BacksOffWhenStorageRejectsDeletes(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 0.5, Watermark: 1}, "a", "b")
-		f.store(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "t", 0, "01020304")
-		f.store(chunks.Holder{Instance: "b", Backend: "fs"}, "t", 0, "0506")
-		f.commit(coordinator.EncodeQuota("t", 300))
-		f.servers["a"].quiet = true
-		defer f.lead()()
-		time.Sleep(time.Hour)
-		asked := f.asked()
-		if f.held() != 6 || strings.Contains(asked, "b") || strings.Contains(asked, "05") ||
-			strings.Count(asked, "a") > 10 {
-			t.Errorf("got %d keys after the requests %s, want 6 keys and at most 10 requests, all to a",
-				f.held(), asked)
-		}
-	})
-}
-
-// A native adapter does not report the deletion of keys that an earlier process stored.
-func TestEvict_TrustsResponseWhenAdapterWillNotReport(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 0.5, Watermark: 1}, "a")
-		f.store(chunks.Holder{Instance: "a", Incarnation: 1, Backend: "fs_native"}, "t", 0, "01020304")
-		f.store(chunks.Holder{Instance: "a", Incarnation: 2, Backend: "fs_native"}, "t", 0, "0506")
-		f.commit(coordinator.EncodeQuota("t", 350))
-		f.servers["a"].quiet = true
-		defer f.lead()()
-		f.after(time.Hour, "the half, once", "a: 01/0 02/0 03/0")
-		if f.held() != 3 {
-			t.Errorf("got %d keys in the directory, want 3", f.held())
-		}
-	})
-}
-
 func TestEvict_PrefersWriterInSharedPool(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a", "b", "c", "gone")
@@ -198,70 +119,6 @@ func TestEvict_PrefersWriterInSharedPool(t *testing.T) {
 		if of["b"] != "" || strings.Count(asked, "/0") != 7 || f.held() != 0 {
 			t.Errorf("got requests %s and %d keys, want 7 deletes, none on b, and no keys", asked, f.held())
 		}
-	})
-}
-
-func TestEvict_KeepsIndexingKeyThatIsStoredAgain(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f, pool := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a"),
-			chunks.Holder{Instance: "a", Backend: "s3", Shared: true}
-		f.store(pool, "t", 0, "0102")
-		f.commit(coordinator.EncodeQuota("t", 0))
-		f.servers["a"].answer = func(http.ResponseWriter, *http.Request) bool {
-			time.AfterFunc(2*time.Second, func() { f.store(pool, "t", 0, "01") })
-			return false
-		}
-		defer f.lead()()
-		for range 60 {
-			time.Sleep(13 * time.Second)
-		}
-		if n := strings.Count(f.asked(), "01"); n < 50 {
-			t.Errorf("got %d deletes of the key, want at least 50", n)
-		}
-	})
-}
-
-func TestEvict_RechecksPinsAndQuotasBeforeEachRequest(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, eachSecond, "a")
-		for _, salt := range []string{"t", "u"} {
-			for i := range 25 {
-				var all []byte
-				for k := range 100 {
-					all = append(all, byte('A'+i), byte(' '+k))
-				}
-				f.store(chunks.Holder{Instance: "a", Backend: "fs"}, salt, 0, string(all))
-			}
-		}
-		f.commit(coordinator.EncodeDefaultQuota(0))
-		f.servers["a"].quiet = true
-		f.servers["a"].answer = func(http.ResponseWriter, *http.Request) bool {
-			time.Sleep(10 * time.Second)
-			return false
-		}
-		defer f.lead()()
-		time.Sleep(5 * time.Second)
-		f.commit(coordinator.EncodePins(1,
-			[]chunks.Key{{Hash: []byte("Y0"), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}}, 1))
-		f.commit(coordinator.EncodeQuota("u", 1<<40))
-		time.Sleep(35 * time.Second)
-		if asked := f.asked(); strings.Count(asked, "/0") != 2499 || strings.Contains(asked, "Y0/0") {
-			t.Errorf("got %d deleted keys, want 2499 without the pinned one", strings.Count(asked, "/0"))
-		}
-	})
-}
-
-func TestEvict_IgnoresUsageOfDeregisteredServer(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, eachSecond, "old", "new")
-		f.store(chunks.Holder{Instance: "old", Backend: "fs"}, "t", 0, "01020304050607")
-		f.store(chunks.Holder{Instance: "new", Backend: "fs"}, "t", 0, "08091011")
-		f.commit(coordinator.EncodeQuota("t", 500))
-		f.commit(coordinator.EncodeDeregister("old", 0, 1))
-		defer f.lead()()
-		f.after(time.Hour, "below the quota", "")
-		f.store(chunks.Holder{Instance: "new", Backend: "fs"}, "t", 0, "12")
-		f.after(time.Minute, "over it", "new: 08/0 09/0")
 	})
 }
 

@@ -23,9 +23,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// fleet is a leader with the real state machine, and scripted MP servers, in a synctest bubble. It serves the tests of
-// deletes in L2, which need shared pools, several adapters per server, or arbitrary responses. simserver models none of
-// those; use jobFleet for everything else.
+// fleet is a Commander with the real state machine, and scripted HTTP responses, in a synctest bubble. It serves the
+// tests of the requests that the Commander sends, which the simulation replaces with its own. Scenarios that depend on
+// how LMCache stores or deletes belong on the simulation, or on jobFleet.
 type fleet struct {
 	*Commander
 	t     *testing.T
@@ -38,14 +38,14 @@ type fleet struct {
 	servers map[string]*mpServer // by host
 }
 
-// mpServer deletes what it has, and reports it a second later, as far as a test lets it.
+// mpServer has no storage. Unless a test scripts it otherwise, it confirms a delete, and echoes the indexed keys of the
+// request as a delete event a second later.
 type mpServer struct {
-	id      string
-	seq     int64
-	asked   []string
-	answer  func(w http.ResponseWriter, r *http.Request) bool // true: it has answered
-	quiet   bool                                              // it reports nothing
-	missing func(hash string) bool                            // selects the keys that it does not have
+	id     string
+	seq    int64
+	asked  []string
+	answer func(w http.ResponseWriter, r *http.Request) bool // returns true if it has responded
+	quiet  bool                                              // suppresses the events
 }
 
 func newFleet(t *testing.T, e Eviction, ids ...string) *fleet {
@@ -152,7 +152,7 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 				i := slices.IndexFunc(all, func(e chunks.Entry) bool {
 					return string(e.Hash) == hash && e.Group == k.Group && e.Salt == k.Salt
 				})
-				if i < 0 || s.missing != nil && s.missing(hash) {
+				if i < 0 {
 					continue
 				}
 				at := all[i].Placements[0]

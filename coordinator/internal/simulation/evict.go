@@ -55,13 +55,17 @@ func (w *world) recordUses(batches []directory.Batch, verdicts []directory.Verdi
 
 // evictionPlanner returns the planner of a term, with an oracle that sees each round begin.
 func (l *leader) evictionPlanner() plan.Planner {
-	planner := evict.New(evict.Env{
+	env := evict.Env{
 		Directory: l.directory, Logger: l.logger("evict"), Policy: l.w.storage.Policy,
 		Every: 5 * time.Second, Ratio: 0.2, Watermark: 1, Inherited: l.evicted,
 		ClusterTime: func(time.Time) (time.Time, bool) { return l.now(), true },
 		OnReport:    func(reports []l2policy.PoolReport) { l.poolReports = reports },
-	})
-	if l.w.layout != nil {
+	}
+	if l.w.configureEviction != nil {
+		l.w.configureEviction(&env)
+	}
+	planner := evict.New(env)
+	if l.w.oracle == nil {
 		return planner
 	}
 	return stepFunc(func(now time.Time, o plan.Observation) []plan.Action {

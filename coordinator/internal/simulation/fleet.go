@@ -14,7 +14,7 @@ import (
 // ChunkSize is the number of tokens in a chunk of a Fleet.
 const ChunkSize = chunkSize
 
-// Fleet is a world without random faults, in which the tests of package jobs script their scenarios. Time passes only
+// Fleet is a world without random faults, in which the tests of the planners script their scenarios. Time passes only
 // in Run and the methods that say so. A violation of the oracle's invariants fails the test at once.
 //
 // The leader runs no L1 repair, so an index that a test has made incomplete stays so.
@@ -22,6 +22,7 @@ type Fleet struct {
 	t        testing.TB
 	w        *world
 	operator *client
+	stores   int // the number of calls to NewStore
 }
 
 // ServerOptions are the settings of one server of a Fleet.
@@ -157,6 +158,7 @@ type Server struct {
 	f      *Fleet
 	s      *server
 	engine mpmodel.Engine
+	salt   string
 }
 
 // Engine selects the engine of a model.
@@ -171,7 +173,7 @@ func (s Server) Cache() *mpmodel.Server {
 	return s.s.latest.cache
 }
 
-func (s Server) prompt(tokens []int64) *prompt { return s.f.w.newPrompt(s.engine, "", tokens) }
+func (s Server) prompt(tokens []int64) *prompt { return s.f.w.newPrompt(s.engine, s.salt, tokens) }
 
 // Store stores a prompt without a lookup, so that the server gets a permanent copy.
 func (s Server) Store(tokens []int64) { s.Cache().Store(s.f.Now(), s.prompt(tokens).Prompt) }

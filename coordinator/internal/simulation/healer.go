@@ -20,7 +20,11 @@ type healer struct{ *leader }
 // startHealer runs a Healer until the returned function is called.
 func (l *leader) startHealer() (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
-	h := heal.New(heal.Options{Log: healer{l}, Servers: healer{l}, Directory: l.directory, Logger: l.logger("heal")})
+	options := heal.Options{Log: healer{l}, Servers: healer{l}, Directory: l.directory, Logger: l.logger("heal")}
+	if l.w.configureHealer != nil {
+		l.w.configureHealer(&options)
+	}
+	h := heal.New(options)
 	term := l.term
 	go func() { _ = h.LeaderTask().Run(ctx, term) }()
 	synctest.Wait()

@@ -43,7 +43,7 @@ type leader struct {
 	samples map[string]plan.Status
 	// poolReports is what eviction has last told the operator.
 	poolReports []l2policy.PoolReport
-	stopHealer  func() // nil unless the run has a random layout
+	stopHealer  func() // nil unless the run has a Healer
 }
 
 func newLeader(c *cluster, replica int) *leader {
@@ -67,7 +67,7 @@ func (l *leader) start() {
 	}))
 	l.run("evict", l.evictionPlanner())
 	l.startL1Repair()
-	if l.w.layout != nil {
+	if l.w.layout != nil || l.w.configureHealer != nil {
 		l.stopHealer = l.startHealer()
 	}
 	l.w.every(fixed(time.Second), func() bool {

@@ -24,6 +24,7 @@ const (
 var (
 	errUnreachable = &plan.Error{Failure: plan.Unreachable, Message: "no connection, so nothing was sent"}
 	errNoAnswer    = &plan.Error{Failure: plan.NoAnswer, Message: "no response; the server may still execute it"}
+	errRejected    = &plan.Error{Failure: plan.Refused, Message: "the server responded with an error"}
 	errWithheld    = &plan.Error{Failure: plan.Unreachable, Withheld: true, Message: "delete withheld"}
 	errPaused      = &plan.Error{Failure: plan.Unreachable, Withheld: true, Paused: true, Message: "deletes are paused"}
 )
@@ -206,7 +207,11 @@ func (s *session) sendDelete(c *call, a *plan.Delete, to directory.Server) {
 		s.w.layout.checkDecision(d)
 	}
 
-	extraDelay := server.deleteDelay
+	if s.w.onDelete != nil {
+		s.w.onDelete(server.id, a.Deletion.Keys)
+	}
+
+	extraDelay := max(server.deleteDelay, server.slowDeletes)
 	server.deleteDelay = 0
 	if s.w.flaky && server.network.oneIn(8) {
 		extraDelay = server.network.between(time.Second, maxRequestDelay)
@@ -219,6 +224,9 @@ func (s *session) sendDelete(c *call, a *plan.Delete, to directory.Server) {
 	s.send(c, request{
 		to: server, timeout: requestTimeout, extraDelay: extraDelay,
 		handle: func(p *process) func() {
+			if server.rejectsDeletes {
+				return func() { a.Err = errRejected }
+			}
 			var deleted, skipped int
 			execute := func() { deleted, skipped = p.delete(d, force) }
 			s.w.oracle.checkDelete(d, execute)

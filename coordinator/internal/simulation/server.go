@@ -26,7 +26,7 @@ type server struct {
 	w      *world
 	id     string
 	config mpmodel.Config
-	// mount is nil unless the run has a random layout. ip is then set if the server has taken over another's address.
+	// mount is nil unless the server has a store. ip is set if the server has taken over another's address.
 	mount *mount
 	ip    string
 	// network decides the fate of the leader's requests, and reporting that of the server's own.
@@ -39,12 +39,14 @@ type server struct {
 	latest  *process // the running process, or else the last one
 
 	// The current faults.
-	clockOffset time.Duration
-	partitioned bool // from the replicas, but not from its peers
-	reportFault reportFault
-	deleteDelay time.Duration    // holds back the next delete request
-	backlog     time.Duration    // delays every report, as a relay does that has fallen behind
-	undeletable []mpmodel.Object // stay in L2 when they are deleted
+	clockOffset    time.Duration
+	partitioned    bool // from the replicas, but not from its peers
+	reportFault    reportFault
+	deleteDelay    time.Duration    // holds back the next delete request
+	slowDeletes    time.Duration    // holds back every delete request
+	rejectsDeletes bool             // with an HTTP error
+	backlog        time.Duration    // delays every report, as a relay does that has fallen behind
+	undeletable    []mpmodel.Object // stay in L2 when they are deleted
 
 	// relayedUntil is when the last report of a backlog arrives. No later report overtakes it.
 	relayedUntil time.Duration

@@ -11,7 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
 
-// store is a real disk, share or bucket in a random layout. kvctrl never sees one directly.
+// store is a real disk, share or bucket in a random layout or a Fleet. kvctrl never sees one directly.
 type store struct {
 	w    *world
 	name string
@@ -49,16 +49,22 @@ type file struct {
 const longAgo = -time.Hour
 
 func (l *layout) newStore(adapter, path string) *store {
+	st := l.world.newStore(fmt.Sprint("store-", len(l.stores)), adapter, path, 0)
+	l.stores = append(l.stores, st)
+	return st
+}
+
+// newStore returns an empty store. A capacity of 0 means no limit.
+func (w *world) newStore(name, adapter, path string, capacityObjects int) *store {
 	st := &store{
-		w: l.world, name: fmt.Sprint("store-", len(l.stores)), adapter: adapter, path: path,
+		w: w, name: name, adapter: adapter, path: path,
 		files: map[string]*file{}, temporary: map[string]mpmodel.Object{}, overLimitAt: longAgo,
 		unconfirmed: map[mpmodel.Object]bool{},
 	}
-	st.outsider = mpmodel.New(l.time(), mpmodel.Config{
-		Adapter: adapter, BufferOnly: true, NoEvents: true,
+	st.outsider = mpmodel.New(w.time(), mpmodel.Config{
+		Adapter: adapter, L2Objects: capacityObjects, BufferOnly: true, NoEvents: true,
 		OnChange: func(change mpmodel.Change) { st.record(change, nil) },
 	})
-	l.stores = append(l.stores, st)
 	return st
 }
 
@@ -85,6 +91,9 @@ func (st *store) filesWrittenBy(p *process) (n int) {
 
 func (st *store) fileName(o mpmodel.Object) string {
 	l := st.w.layout
+	if l == nil {
+		return diskscan.FileName(keyOf(o, 1))
+	}
 	if l.fileNames[o] == "" {
 		l.fileNames[o] = diskscan.FileName(keyOf(o, l.engines[0].Ranks))
 	}
@@ -105,19 +114,25 @@ func (st *store) record(change mpmodel.Change, writer *mpmodel.Config) {
 	if change.Tier != mpmodel.L2 {
 		return
 	}
-	l := st.w.layout
-	l.notePeaks(st, change.Salt)
+	st.account(change.Salt, 0)
 	st.sorted = nil
 	if name := st.fileName(change.Object); change.Added {
-		st.files[name] = &file{Object: change.Object, writer: writer, writtenAt: l.now, usedAt: l.now}
-		l.tenantBytes[change.Salt] += objectBytes
+		st.files[name] = &file{Object: change.Object, writer: writer, writtenAt: st.w.now, usedAt: st.w.now}
 		delete(st.unconfirmed, change.Object)
+		st.account(change.Salt, objectBytes)
 	} else {
 		delete(st.files, name)
 		st.unconfirmed[change.Object] = true
-		l.tenantBytes[change.Salt] -= objectBytes
+		st.account(change.Salt, -objectBytes)
 	}
-	l.notePeaks(st, change.Salt)
+}
+
+// account tells the oracle of a random layout about a change of a tenant's usage.
+func (st *store) account(salt string, bytes int64) {
+	if l := st.w.layout; l != nil {
+		l.tenantBytes[salt] += bytes
+		l.notePeaks(st, salt)
+	}
 }
 
 // mount is how a server uses its store.
@@ -134,7 +149,7 @@ func (m *mount) attach(w *world, cache *mpmodel.Server) {
 	config.ReportsAbsentDeletes = config.Adapter == "s3"
 	config.OnChange = func(change mpmodel.Change) {
 		m.store.record(change, config)
-		if change.Tier == mpmodel.L1 && change.Added {
+		if w.layout != nil && change.Tier == mpmodel.L1 && change.Added {
 			w.layout.loadedAt[l1Copy{cache, change.Object}] = w.now
 		}
 		if m.second != nil && change.Tier == mpmodel.L2 && change.Added &&

@@ -6,8 +6,11 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/heal"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
@@ -26,9 +29,12 @@ type world struct {
 	flaky bool
 	// pageSize is jobs.Env.PageSize for the next leader.
 	pageSize int
-	// noL1Repair and intercept are the settings of a Fleet.
-	noL1Repair bool
-	intercept  func(plan.Action) (handled bool)
+	// These are the settings of a Fleet. The functions may be nil.
+	noL1Repair        bool
+	intercept         func(plan.Action) (handled bool)
+	configureEviction func(*evict.Env)
+	configureHealer   func(*heal.Options) // The leader runs no Healer without it.
+	onDelete          func(server string, keys []chunks.Key)
 	// lateDeletes is the number of delete requests that are held back inside servers.
 	lateDeletes int
 	// disputed makes the delete gate behave as if the replicas' states differed.
@@ -37,7 +43,7 @@ type world struct {
 	cluster *cluster
 	erasers erasers
 	servers []*server
-	oracle  *oracle // nil in benchmarks and in random layouts
+	oracle  *oracle // nil in benchmarks, random layouts and storage fleets
 	layout  *layout // nil unless the run has a random layout, which has its own oracle
 	storage storagePolicy
 

@@ -8,7 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Package servers tests the planner together with its driver.
+// These tests call parts of the planner. Those of package evict_test run all of it on the simulation.
 
 func TestPlanRound_LargeTenantDoesNotStarveOthers(t *testing.T) {
 	p := plannerWithLocalDisks(1)

@@ -1,79 +1,35 @@
-package evict
+package evict_test
 
 import (
-	"encoding/binary"
-	"maps"
 	"slices"
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
 
-// leave creates files that no running process has stored, and that no event reports.
-func (s *server) leave(first, end uint64) {
-	for chunk := first; chunk < end; chunk++ {
-		s.files[chunk] = -1
-	}
-}
-
-// scan makes the index agree with the server's files. The unindexed ones belong to a model, and are a day old.
-func (s *server) scan(model string) {
-	pool := directory.PoolOf(&s.Holder)
-	unindexed := maps.Clone(s.files)
-	var missing []uint64
-	s.dir.Chunks().Walk(pool.Holder(), func(key chunks.Key) {
-		chunk := binary.BigEndian.Uint64(key.Hash)
-		if delete(unindexed, chunk); !s.has(chunk) {
-			missing = append(missing, chunk)
-		}
-	})
-	repair := directory.Repair{
-		Number: s.dir.RepairState().Listing.Number + 1, Pool: pool, Server: s.Instance, Scan: true,
-		Bits: directory.FilterBits(0), Now: s.now.UnixMilli(),
-		WrittenAt: []int64{s.now.Add(-24 * time.Hour).UnixMilli()},
-	}
-	step := func(step directory.RepairStep, numbers ...uint64) {
-		b := s.batch(chunks.L2, directory.Store, numbers...)
-		b.Families[0].Model = model
-		repair.Step, repair.Families, repair.Runs = step, b.Families, b.Runs
-		s.dir.Repair(&repair)
-	}
-	step(directory.Begin)
-	step(directory.Remove, missing...)
-	step(directory.Add, slices.Sorted(maps.Keys(unindexed))...)
-	step(directory.Complete)
-}
-
-// countFiles returns the number of files from first up to end.
-func (s *server) countFiles(first, end uint64) (n int) {
-	for chunk := first; chunk < end; chunk++ {
-		if s.has(chunk) {
-			n++
-		}
-	}
-	return n
-}
-
 // withUnservedFiles returns a server that has stored the chunks 0 to 49, on a disk with further ones of another model.
-func withUnservedFiles(t *testing.T, policy l2policy.Policy, count uint64) *server {
-	f := newFleet(t, policy)
-	s := f.addServer("a", "fs")
-	f.dir.UpdateLayout(topology.Update{})
+func withUnservedFiles(t *testing.T, count int) server {
+	f := newFleet(t)
+	s := f.addServer("fs")
+	f.Commit(coordinator.EncodeLayout(topology.Update{})) // This starts the record of served models.
 	s.storeEach(0, 50)
-	s.leave(1000, 1000+count)
-	f.runFor(2 * time.Second)
-	s.scan("theirs")
-	f.elect(0)
+	other := s
+	other.Server = s.Engine(otherModel)
+	other.leave(1000, 1000+count)
+	f.Run(reportTime)
+	s.Scan()
 	return s
 }
 
 func TestUnserved_CountsAsUsageButIsNotEvicted(t *testing.T) {
-	for name, c := range map[string]struct {
+	for name, tt := range map[string]struct {
 		policy            l2policy.Policy
 		quota             int64
 		unserved, wantOwn int
@@ -85,40 +41,43 @@ func TestUnserved_CountsAsUsageButIsNotEvicted(t *testing.T) {
 		"tenant within its quota":     {quota: 60, unserved: 30, wantOwn: 50},
 		"tenant above its quota":      {quota: 45, unserved: 30, wantOwn: 40},
 	} {
-		s := withUnservedFiles(t, c.policy, uint64(c.unserved))
-		if c.quota > 0 {
-			s.dir.SetDefaultQuota(c.quota * chunkBytes)
+		s := withUnservedFiles(t, tt.unserved)
+		if tt.quota > 0 {
+			s.f.Directory().SetDefaultQuota(tt.quota * chunkBytes)
 		}
-		s.runFor(10 * time.Minute)
-		if own := s.countFiles(0, 50); own != c.wantOwn || len(s.files)-own != c.unserved {
-			t.Errorf("%s: got %d own files and %d others, want %d and %d", name, own, len(s.files)-own, c.wantOwn,
-				c.unserved)
+		s.f.enforce(tt.policy)
+		s.f.Run(10 * time.Minute)
+		if own := s.countFiles(0, 50); own != tt.wantOwn || s.disk.Len()-own != tt.unserved {
+			t.Errorf("%s: got %d own files and %d others, want %d and %d", name, own, s.disk.Len()-own, tt.wantOwn,
+				tt.unserved)
 		}
 		report := s.report()
-		if report.UnservedBytes != int64(c.unserved)*chunkBytes ||
-			!slices.Equal(report.UnservedModels, []string{"theirs"}) {
+		if report.UnservedBytes != int64(tt.unserved)*chunkBytes ||
+			!slices.Equal(report.UnservedModels, []string{otherModel}) {
 			t.Errorf("%s: got the report %+v", name, report)
 		}
 	}
 }
 
 func TestUnserved_IsEvictedWithConsentOrOnceServed(t *testing.T) {
-	for name, allow := range map[string]func(*server){
-		"consent": func(s *server) {
-			s.env.Policy.Unserved = []string{"the*"}
-			s.elect(0)
+	for name, allow := range map[string]func(server){
+		"consent": func(s server) {
+			policy := limitOf(100)
+			policy.Unserved = []string{"the*"}
+			s.f.enforce(policy)
 		},
-		"served": func(s *server) {
-			b := s.batch(chunks.L1, directory.Access, 2000)
-			b.Families[0].Model = "theirs"
-			s.send(b)
+		"served": func(s server) {
+			abort := s.Engine(otherModel).Lookup(s.prompt(2000))
+			abort()
 		},
 	} {
-		s := withUnservedFiles(t, limitOf(100), 200)
-		s.runFor(time.Minute)
+		s := withUnservedFiles(t, 200)
+		s.f.enforce(limitOf(100))
+		s.f.Run(time.Minute)
 		allow(s)
-		if s.runFor(time.Minute); len(s.files) != 90 || s.countFiles(0, 50) != 50 || s.report().UnservedBytes != 0 {
-			t.Errorf("%s: got %d files and %+v, want 90, with all of the newest 50", name, len(s.files), s.report())
+		s.f.Run(time.Minute)
+		if s.disk.Len() != 90 || s.countFiles(0, 50) != 50 || s.report().UnservedBytes != 0 {
+			t.Errorf("%s: got %d files and %+v, want 90, with all of the newest 50", name, s.disk.Len(), s.report())
 		}
 	}
 }
@@ -126,98 +85,107 @@ func TestUnserved_IsEvictedWithConsentOrOnceServed(t *testing.T) {
 func TestPolicies_NothingIsEvictedUntilAllAreKnown(t *testing.T) {
 	strict := limitOf(10)
 	strict.MaxIdle = 2 * time.Minute
-	f := newFleet(t, strict)
-	var all l2policy.Policies
-	f.env.Policies = func() l2policy.Policies { return all }
-	s := f.addServer("a", "fs")
+	f := newFleet(t)
+	s := f.addServer("fs")
 	s.storeEach(0, 100)
-	f.elect(0)
+	var all l2policy.Policies
+	f.ConfigureEviction(func(env *evict.Env) {
+		env.Policy, env.Policies = strict, func() l2policy.Policies { return all }
+	})
 	for _, step := range []struct {
 		policies l2policy.Policies
 		want     int
 	}{{nil, 100}, {l2policy.Policies{strict, limitOf(50)}, 45}, {l2policy.Policies{strict}, 0}} {
 		all = step.policies
-		if f.runFor(10 * time.Minute); len(s.files) != step.want {
-			t.Errorf("with %v: got %d files, want %d", all, len(s.files), step.want)
+		if f.Run(10 * time.Minute); s.disk.Len() != step.want {
+			t.Errorf("with %v: got %d files, want %d", all, s.disk.Len(), step.want)
 		}
 	}
 }
 
 func TestLimit_DeletesThatAScanRefutesFreeNothing(t *testing.T) {
 	// fs_native reports no delete of an old file. fs reports some deletes, so its other files seem to be gone.
-	for _, backend := range []string{"fs_native", "fs"} {
-		f := newFleet(t, limitOf(20))
-		s := f.addServer("a", backend)
+	for _, adapter := range []string{"fs_native", "fs"} {
+		f := newFleet(t)
+		s := f.addServer(adapter)
 		s.leave(0, 60)
-		s.stuck = map[uint64]bool{}
-		for chunk := range s.files {
-			s.stuck[chunk] = true
-		}
-		next := uint64(100)
+		s.disk.FailDeletes(func(o mpmodel.Object) bool { return f.numbers[o.Hash] < 60 })
+		next := 100
 		runAndScan := func() {
 			for range 30 {
-				s.store(next)
+				s.storeEach(next, next+1)
 				next++
-				f.runFor(10 * time.Second)
+				f.Run(10 * time.Second)
 			}
-			s.scan("m")
+			s.Scan()
 		}
-		f.elect(0)
+		f.enforce(limitOf(20))
 		for range 3 {
 			runAndScan()
 		}
 		for range 10 {
-			f.runFor(time.Minute)
-			keys, stall := f.dir.Chunks().Keys(), s.report().LimitStall
-			if keys != int64(len(s.files)) || stall == nil || stall.Cause != l2policy.Ineffective {
-				t.Fatalf("%s: got %d keys for %d files, and the stall %+v", backend, keys, len(s.files), stall)
+			f.Run(time.Minute)
+			f.RunUntil(reportTime, func() bool { return f.indexed() == s.disk.Len() }) // A probe may be on its way.
+			stall := s.report().LimitStall
+			if f.indexed() != s.disk.Len() || stall == nil || stall.Cause != l2policy.Ineffective {
+				t.Fatalf("%s: got %d keys for %d files, and the stall %+v", adapter, f.indexed(), s.disk.Len(), stall)
 			}
 		}
 
-		s.stuck = nil
+		s.disk.FailDeletes(nil)
 		runAndScan()
 		s.leave(1000, 1060)
-		s.scan("m")
-		f.runFor(time.Minute)
-		keys := f.dir.Chunks().Keys()
-		if len(s.files) > 20 || keys != int64(len(s.files)) || s.report().LimitStall != nil {
-			t.Errorf("%s: got %d keys, %d files and %+v after the fix", backend, keys, len(s.files), s.report())
+		s.Scan()
+		f.Run(time.Minute)
+		if s.disk.Len() > 20 || f.indexed() != s.disk.Len() || s.report().LimitStall != nil {
+			t.Errorf("%s: got %d keys, %d files and %+v after the fix", adapter, f.indexed(), s.disk.Len(), s.report())
 		}
 	}
 }
 
 func TestLimit_KeepsCountingFilesThatAnAdapterHasForgotten(t *testing.T) {
-	f := newFleet(t, limitOf(64))
-	s := f.addServer("a", "nixl_store_dynamic")
-	pool := directory.PoolOf(&s.Holder)
+	f := newFleet(t)
+	s := f.addServer("nixl_store_dynamic")
+	pool := directory.Pool{Instance: s.ID(), Backend: "nixl_store_dynamic"}
 	s.storeEach(0, 56)
-	if f.runFor(2 * time.Second); len(pools.Unmanaged(f.dir, pool)) > 0 {
+	if f.Run(reportTime); len(pools.Unmanaged(f.Directory(), pool)) > 0 {
 		t.Error("the pool is unmanaged before the restart")
 	}
-	s.restart()
+	s.Restart()
+	s.disk.FailDeletes(func(o mpmodel.Object) bool { return f.numbers[o.Hash] < 56 })
 	s.storeEach(100, 164)
-	f.elect(0)
-	f.runFor(10 * time.Minute)
-	keys := f.dir.Chunks().Keys()
-	if keys != int64(len(s.files)) || keys > 64 || len(pools.Unmanaged(f.dir, pool)) == 0 {
-		t.Errorf("got %d keys for %d files, want an unmanaged pool within its limit", keys, len(s.files))
+	f.enforce(limitOf(64))
+	f.Run(10 * time.Minute)
+	if f.indexed() != s.disk.Len() || f.indexed() > 64 || len(pools.Unmanaged(f.Directory(), pool)) == 0 {
+		t.Errorf("got %d keys for %d files, want an unmanaged pool within its limit", f.indexed(), s.disk.Len())
+	}
+}
+
+func TestLimit_SendsNoDeleteToAnAdapterThatCannotDelete(t *testing.T) {
+	f := newFleet(t)
+	s := f.addServer("sagemaker-hyperpod")
+	s.storeEach(0, 20)
+	f.enforce(limitOf(10))
+	f.Run(time.Minute)
+	unmanaged := pools.Unmanaged(f.Directory(), directory.Pool{Instance: s.ID(), Backend: "sagemaker-hyperpod"})
+	if f.deleted > 0 || len(unmanaged) != 1 {
+		t.Errorf("got %d deletes and the unmanaged pools %v, want none and one", f.deleted, unmanaged)
 	}
 }
 
 // A delete for the second adapter would remove the file of the first.
 func TestLimit_SendsNoDeleteForASecondAdapter(t *testing.T) {
-	policy := l2policy.Policy{Limits: map[string]int64{"a/fs": 100 * chunkBytes, "shared/fs": 10 * chunkBytes}}
-	f := newFleet(t, policy)
-	s := f.addServer("a", "fs")
+	f := newFleet(t)
+	s := f.addReporter()
 	for _, shared := range []bool{false, true} {
 		s.Shared = shared
 		s.send(directory.Batch{Holder: s.Holder, Type: directory.Config})
-		s.storeEach(0, 50)
+		s.report(directory.Store, hashesOf(0, 50))
 	}
-	f.elect(0)
-	f.runFor(10 * time.Minute)
-	local, nfs := directory.Pool{Instance: "a", Backend: "fs"}, directory.Pool{Backend: "fs"}
-	unmanaged := pools.Unmanaged(f.dir, local, nfs)
+	f.enforce(l2policy.Policy{Limits: map[string]int64{"mp-0/fs": 100 * chunkBytes, "shared/fs": 10 * chunkBytes}})
+	f.Run(10 * time.Minute)
+	local, nfs := directory.Pool{Instance: "mp-0", Backend: "fs"}, directory.Pool{Backend: "fs"}
+	unmanaged := pools.Unmanaged(f.Directory(), local, nfs)
 	if _, found := unmanaged[nfs]; f.deleted > 0 || !found || len(unmanaged) != 1 {
 		t.Errorf("got %d deletes and the unmanaged pools %v, want none and the shared one", f.deleted, unmanaged)
 	}

@@ -1,0 +1,332 @@
+package heal_test
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/heal"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// injectFaults makes some requests hang, fail or return nonsense, and hides the outcome of some proposals.
+func injectFaults(f *fleet, seed uint64) {
+	var mu sync.Mutex
+	random := rand.New(rand.NewPCG(seed, 2))
+	draw := func(n int) int {
+		mu.Lock()
+		defer mu.Unlock()
+		return random.IntN(n)
+	}
+	f.onRequest = func(ctx context.Context, _ string) error {
+		switch draw(12) {
+		case 0:
+			backoff.Sleep(ctx, time.Minute)
+			return ctx.Err()
+		case 1:
+			return errBusy
+		}
+		return nil
+	}
+	f.onPage = func(page *servers.Page) {
+		switch draw(24) {
+		case 0:
+			*page = servers.Page{}
+		case 1:
+			page.Entries = []servers.Object{{}}
+		}
+	}
+	f.onPropose = func(ctx context.Context, log heal.Log, entry []byte) (cluster.Applied, error) {
+		switch draw(40) {
+		case 0:
+			return cluster.Applied{}, cluster.ErrUnknownOutcome
+		case 1:
+			_, _ = log.Propose(ctx, entry)
+			return cluster.Applied{}, cluster.ErrUnknownOutcome
+		}
+		return log.Propose(ctx, entry)
+	}
+}
+
+// Whatever is lost, and whatever happens to the repairs, the index ends up matching the stores that can be listed. The
+// others stay marked as incomplete.
+func TestHealer_AnythingLost(t *testing.T) {
+	seeds := uint64(12)
+	if testing.Short() {
+		seeds = 4
+	}
+	for seed := range seeds {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			withFleet(t, func(t *testing.T, f *fleet) { testAnythingLost(t, f, seed) })
+		})
+	}
+}
+
+func testAnythingLost(t *testing.T, f *fleet, seed uint64) {
+	const chunksPerServer = 60
+	random, shared := rand.New(rand.NewPCG(seed, 1)), f.newBucket()
+	listable := []server{f.addServer(shared, true), f.addServer(shared, true), f.addServer(f.newBucket(), false)}
+	disk := f.addServer(f.NewStore("fs", 0), false)
+	all := append(slices.Clone(listable), disk)
+	toggleAny := func(i int) { all[i].toggle(i*chunksPerServer + random.IntN(chunksPerServer)) }
+	awaitRepairs := func(when string) {
+		t.Helper()
+		isListable := func(mark directory.IncompletePool) bool { return mark.Pool != disk.pool }
+		deadline := f.Now().Add(2 * heal.MaxPoolBackoff)
+		for incomplete := true; incomplete && f.Now().Before(deadline); {
+			for i := range all {
+				toggleAny(i)
+			}
+			f.Run(3 * time.Second)
+			incomplete = slices.ContainsFunc(f.Directory().IncompletePools(), isListable)
+		}
+		if marks := f.Directory().IncompletePools(); slices.ContainsFunc(marks, isListable) {
+			t.Fatalf("%s: still incomplete: %+v", when, marks)
+		}
+		for _, s := range listable {
+			if wrong := s.wrongChunks(0, len(all)*chunksPerServer); len(wrong) > 0 {
+				t.Errorf("%s: the index of %+v is wrong about the chunks %v", when, s.pool, wrong)
+			}
+		}
+	}
+
+	injectFaults(f, seed)
+	f.startHealer()
+	for range 600 {
+		for i, s := range all {
+			for range random.IntN(4) {
+				toggleAny(i)
+			}
+			s.LoseReports(random.IntN(4) == 0)
+			if random.IntN(200) == 0 {
+				s.Restart()
+			}
+		}
+		if f.Run(time.Second); random.IntN(40) == 0 {
+			f.Elect()
+		}
+	}
+	for _, s := range all {
+		s.LoseReports(false)
+	}
+	f.onRequest, f.onPage, f.onPropose = nil, nil, nil
+	f.Elect()
+	awaitRepairs("after all losses")
+
+	for i, s := range all { // A crash leaves no gap, although the last changes are never reported.
+		toggleAny(i)
+		toggleAny(i)
+		s.Restart()
+	}
+	awaitRepairs("after crashes")
+	f.Run(time.Minute)
+	marks := f.Directory().IncompletePools()
+	if len(marks) != 1 || marks[0].Pool != disk.pool || !marks[0].Unlistable || marks[0].Batches == 0 {
+		t.Errorf("got the incomplete pools %+v, want only the disk", marks)
+	}
+	if state := f.Directory().RepairState(); state.Added+state.Removed == 0 || state.Listing.Changed >= 0 {
+		t.Errorf("got %+v, want some corrections and no repair in progress", state)
+	}
+}
+
+// Servers that have not declared their bucket as shared each list all of it. Each object counts once, and a pool that
+// has lost events stays incomplete.
+func TestHealer_OneBucketWithoutShared(t *testing.T) {
+	withFleet(t, func(t *testing.T, f *fleet) {
+		var s server
+		bucket := f.newBucket()
+		for i := range 5 {
+			s = f.addServer(bucket, false)
+			s.storeEach(20*i, 20*i+20)
+		}
+		s.LeaveFiles(tokens(1000), time.Hour)
+		f.startHealer()
+		f.Run(10 * time.Minute)
+		if marks := f.Directory().IncompletePools(); f.indexed() != 101 || len(marks) != 0 {
+			t.Errorf("got %d keys for 101 objects, and the incomplete pools %+v", f.indexed(), marks)
+		}
+		s.toggleUnreported(99, 100)
+		s.toggle(101)
+		f.Run(10 * time.Minute)
+		if marks := f.Directory().IncompletePools(); f.indexed() != 102 || len(marks) != 1 || !marks[0].Unlistable {
+			t.Errorf("got %d keys for 102 objects, and the incomplete pools %+v", f.indexed(), marks)
+		}
+	})
+}
+
+// A pool becomes complete although most of its chunks are deleted or stored again in every second of the listing.
+func TestHealer_BusyPool(t *testing.T) {
+	withFleet(t, func(t *testing.T, f *fleet) {
+		const busyChunks, oldChunks = 1900, 100
+		s := f.addServer(f.newBucket(), true)
+		var prompt []int64
+		for n := range busyChunks {
+			prompt = append(prompt, tokens(n)...)
+		}
+		for n := range oldChunks {
+			s.LeaveFiles(tokens(busyChunks+n), time.Hour)
+		}
+		f.onRequest = func(ctx context.Context, _ string) error { // The listing takes over a minute.
+			backoff.Sleep(ctx, 2*time.Second)
+			return nil
+		}
+		f.startHealer()
+		for objects, second := s.Objects(prompt), 0; len(f.Directory().IncompletePools()) > 0; second++ {
+			if second%2 == 0 {
+				s.Store(prompt)
+			} else {
+				s.Cache().Delete(f.Now(), objects, "l2", false)
+			}
+			if f.Run(time.Second); second > 300 {
+				t.Fatalf("still incomplete: %+v", f.Directory().RepairState())
+			}
+		}
+		if f.Run(reportTime); f.indexed() != s.store.Len() {
+			t.Errorf("got %d keys for %d objects", f.indexed(), s.store.Len())
+		}
+	})
+}
+
+// Servers with different buckets start in one pool, which their endpoints split. The keys of a bucket stay in the index
+// while its server is away or does not respond.
+func TestHealer_OtherBucket(t *testing.T) {
+	leaveFile := func(s server) { s.LeaveFiles(tokens(500), time.Hour) }
+	hideLocations := func(s server) { s.f.hidesLocations = true }
+	ignoreRequests := func(s server) {
+		s.f.onRequest = func(_ context.Context, id string) error {
+			if id == s.ID() {
+				return errBusy
+			}
+			return nil
+		}
+	}
+	for _, tt := range []struct {
+		name        string
+		own, common int          // keys in each bucket only, and in both
+		then        func(server) // is applied to the second server
+		wantKeys    int
+		complete    bool
+	}{
+		{name: "both are listed", own: 20, wantKeys: 42, complete: true},
+		{name: "one has an old file", then: leaveFile, wantKeys: 7, complete: true},
+		{name: "most keys are in both", own: 5, common: 95, wantKeys: 202, complete: true},
+		{name: "neither reports its endpoint", own: 20, then: hideLocations, wantKeys: 42, complete: true},
+		{name: "one has left", own: 20, then: server.Stop, wantKeys: 43},
+		{name: "one does not respond", own: 20, then: ignoreRequests, wantKeys: 43},
+	} {
+		withFleet(t, func(t *testing.T, f *fleet) {
+			var s server
+			for _, first := range []int{1000, 2000} {
+				s = f.addServer(f.newBucket(), true)
+				s.storeEach(first, first+tt.own)
+				s.storeEach(0, tt.common)
+				s.toggleUnreported(first, first+99)
+				s.toggle(first + 98)
+			}
+			if f.Run(reportTime); tt.then != nil {
+				tt.then(s)
+			}
+			f.startHealer()
+			f.Run(3 * time.Hour)
+			if marks := f.Directory().IncompletePools(); f.indexed() != tt.wantKeys || len(marks) == 0 != tt.complete {
+				t.Errorf("%s: got %d keys, want %d; incomplete: %+v", tt.name, f.indexed(), tt.wantKeys, marks)
+			}
+		})
+	}
+}
+
+// Most of a bucket is gone, for example because of a lifecycle rule.
+func TestHealer_MostIsGone(t *testing.T) {
+	withFleet(t, func(t *testing.T, f *fleet) {
+		var s server
+		bucket := f.newBucket()
+		for i := range 3 {
+			s = f.addServer(bucket, true)
+			s.storeEach(20*i, 20*i+20)
+		}
+		s.removeFiles(5, 60)
+		f.startHealer()
+		f.Run(10 * time.Minute)
+		if marks := f.Directory().IncompletePools(); f.indexed() != 5 || len(marks) != 0 {
+			t.Errorf("got %d keys for 5 objects, and the incomplete pools %+v", f.indexed(), marks)
+		}
+	})
+}
+
+// addStaleBucket adds a server whose bucket is empty, although the index lists 10 keys.
+func (f *fleet) addStaleBucket() server {
+	s := f.addServer(f.newBucket(), false)
+	s.storeEach(0, 10)
+	s.removeFiles(0, 10)
+	f.Run(reportTime)
+	return s
+}
+
+func TestHealer_DoesNotListUnverifiedServer(t *testing.T) {
+	withFleet(t, func(t *testing.T, f *fleet) {
+		s := f.addStaleBucket()
+		var requests atomic.Int64
+		f.onRequest = func(context.Context, string) error {
+			requests.Add(1)
+			return nil
+		}
+		f.Directory().MarkRestored()
+		f.startHealer()
+		if f.Run(10 * time.Minute); requests.Load() > 0 || f.indexed() != 10 {
+			t.Errorf("got %d requests and %d keys, want no request and 10 keys", requests.Load(), f.indexed())
+		}
+		f.Commit(s.nextRegistration())
+		if f.Run(time.Minute); f.indexed() != 0 {
+			t.Errorf("got %d keys after the server has registered, want 0", f.indexed())
+		}
+	})
+}
+
+func TestHealer_RemovesNothingOnListingOfFormerRegistration(t *testing.T) {
+	withFleet(t, func(t *testing.T, f *fleet) {
+		s, barriers := f.addStaleBucket(), 0
+		f.onPropose = func(ctx context.Context, log heal.Log, entry []byte) (cluster.Applied, error) {
+			if bytes.Equal(entry, coordinator.EncodeBarrier()) {
+				barriers++
+				_, _ = log.Propose(ctx, s.nextRegistration())
+			}
+			return log.Propose(ctx, entry)
+		}
+		f.startHealer()
+		if f.Run(10 * time.Minute); f.indexed() != 10 || barriers == 0 {
+			t.Errorf("got %d keys after %d barriers, want 10 after at least one", f.indexed(), barriers)
+		}
+	})
+}
+
+// The leader's repairs wait for a scan, but not for one that has died.
+func TestRepairs_ShareTheirTurnWithScans(t *testing.T) {
+	withFleet(t, func(t *testing.T, f *fleet) {
+		f.addServer(f.newBucket(), true).storeEach(0, 1)
+		f.startHealer()
+		f.Run(time.Second)
+		scanned := directory.Pool{Instance: "other", Backend: "fs"}
+		f.Commit(coordinator.EncodeRepair(directory.Repair{
+			Term: f.Term(), Number: 40, Pool: scanned, Step: directory.Begin, Bits: directory.FilterBits(0), Scan: true,
+		}))
+
+		f.Run(heal.MaxScanTurn)
+		if listing := f.Directory().RepairState().Listing; listing.Pool != scanned || listing.Changed < 0 {
+			t.Errorf("got the repair %+v, want the scan's to be still in progress", listing)
+		}
+		f.Run(3 * heal.PoolCheckInterval)
+		if marks := f.Directory().IncompletePools(); len(marks) > 0 {
+			t.Errorf("got the incomplete pools %+v, want the bucket to be repaired after the scan's turn", marks)
+		}
+	})
+}
