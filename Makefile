@@ -72,10 +72,10 @@ build: go ## build bin/kvctrld
 docs: go ## regenerate docs/reference (settings, commands, REST API, metrics, status codes) and the chart's copies of the alerts and dashboard
 	go test -count=1 -run '^TestReference' ./cmd/kvctrld/internal/cli ./internal/problem -update
 
-check: go ## run gofmt and the unit tests; needs no tools beyond those of make build
+check: go ## run gofmt, the unit tests and the deterministic simulation; needs no tools beyond those of make build
 	@scripts/test.sh unit $(GOTESTFLAGS)
 
-test: tools build ## run make check, vet, the simulations, the end-to-end and browser tests, and the Python tests
+test: tools build ## run make check, vet, the simulated cluster, the end-to-end and browser tests, and the Python tests
 	@scripts/test.sh short $(GOTESTFLAGS)
 
 test-long: tools ## run the tests that make test skips: three replicas under load, and rolling upgrades

@@ -15,15 +15,6 @@ type raftInstance struct {
 // raft returns the current instance of Raft. It is shut down for a while during a repair.
 func (n *Node) raft() *raft.Raft { return n.instance.Load().Raft }
 
-// raftConfig returns the configuration for an instance.
-func (n *Node) raftConfig() *raft.Config {
-	conf := n.opts.raftConfig(n.id)
-	if timeout := n.resources.commitTimeout; timeout != 0 {
-		conf.CommitTimeout = timeout
-	}
-	return conf
-}
-
 // startInstance starts Raft on the node's log and snapshots. It panics if the log is damaged.
 func (n *Node) startInstance(conf *raft.Config) error {
 	n.store.Replaying.Store(true)

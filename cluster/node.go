@@ -130,9 +130,6 @@ type resources struct {
 	bootstrap raft.Configuration
 	dir       dataDir
 	committed committedStore
-	// commitTimeout, if not zero, replaces raft's CommitTimeout. Long simulations raise it, because the messages of an
-	// idle cluster would otherwise take most of their CPU time.
-	commitTimeout time.Duration
 	// undo closes all that has been opened, the last first, if the start fails.
 	undo []func() error
 }

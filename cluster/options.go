@@ -145,6 +145,9 @@ type Options struct {
 	// together, 0.4 to 20. Default 1. There is one factor because raft's safety and liveness
 	// depend on the order of these timings. It is the same at all replicas.
 	TimingFactor float64
+	// CommitTimeout is how soon the followers of an idle cluster learn of a commit. Default 5 ms. Tests in virtual time
+	// raise it, because the messages of an idle cluster would otherwise take most of their CPU time.
+	CommitTimeout time.Duration
 
 	// A snapshot is taken when the log since the last one is at least half as large as that
 	// snapshot, and has SnapshotThreshold entries (default 65536) or SnapshotBytes bytes
@@ -376,7 +379,7 @@ func (o Options) raftConfig(nodeID string) *raft.Config {
 	c.LocalID = raft.ServerID(nodeID)
 	c.HeartbeatTimeout, c.ElectionTimeout = o.timeout(), o.timeout()
 	c.LeaderLeaseTimeout = o.timeout() * 4 / 5 // close to the heartbeat timeout, because heartbeats share the main loop
-	c.CommitTimeout = 5 * time.Millisecond     // only says how soon followers learn of a commit in an idle cluster
+	c.CommitTimeout = cmp.Or(o.CommitTimeout, 5*time.Millisecond)
 	c.MaxAppendEntries = 64
 	c.BatchApplyCh = false // with true, raft's enqueue timeout proves nothing
 	c.ShutdownOnRemove = false

@@ -208,7 +208,7 @@ func (n *Node) switchToSnapshot(ctx context.Context, sink raft.SnapshotSink) err
 		if err := n.settleRepair(); err != nil {
 			return err
 		}
-		conf := n.raftConfig()
+		conf := n.opts.raftConfig(n.id)
 		conf.NoSnapshotRestoreOnStart = true
 		return n.startInstance(conf)
 	})

@@ -226,6 +226,9 @@ func (r *simReplica) tryStart() error {
 	if r.c.opts.app != nil {
 		r.startApp(l, n, &opts)
 	}
+	if r.c.opts.app != nil && !r.c.opts.everything {
+		opts.CommitTimeout = simAppCommitTimeout
+	}
 	if r.c.opts.tune != nil {
 		r.c.opts.tune(&opts)
 	}
@@ -267,9 +270,6 @@ func (r *simReplica) parts(l *simLife, log hclog.Logger) (p resources, err error
 	}
 	if err := members.CheckNotRemoved(files, p.storePath, r.id); err != nil {
 		return resources{}, err
-	}
-	if r.c.opts.app != nil && !r.c.opts.everything {
-		p.commitTimeout = simAppCommitTimeout
 	}
 	if r.founding {
 		p.bootstrap = r.c.conf

@@ -1,3 +1,5 @@
+//go:build !nosim
+
 package cluster_test
 
 import (

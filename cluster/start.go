@@ -202,7 +202,7 @@ func (n *Node) start(o Options, p resources) error {
 // on damaged files, startRaft returns an error: no goroutine of raft runs yet at that
 // time.
 func (n *Node) startRaft() (formed bool, err error) {
-	p, conf := n.resources, n.raftConfig()
+	p, conf := n.resources, n.opts.raftConfig(n.id)
 	err = disk.Guard(func() error {
 		if err := n.settleRepair(); err != nil {
 			return err

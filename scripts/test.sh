@@ -16,12 +16,12 @@ planner_simulation=./coordinator/internal/simulation
 test_gogc=400
 
 # The race tier runs these end-to-end tests, and these simulations of the cluster.
-race_e2e='^Test(Coordinator|Crash|Purge|Relay|Router|Scan)_|^TestVectors$'
+race_e2e='^Test(Agent|Coordinator|Crash|Purge|Relay|Router|Scan)_|^TestVectors$'
 race_simulations='^TestSim_(PartitionAndHeal|JoinAndLeaveUnderLoad|SnapshotInstall|LeaderChangesUnderLoad|Everything|CorruptedReplicaIsRepaired)$'
 
-# The tests of these packages mostly drive whole replicas, or large data, from one goroutine. With the race detector they
-# would take half an hour, so the race tier runs only their test files that start goroutines.
-race_selective='./coordinator/api ./cmd/kvctrld/internal/cli ./coordinator/internal/prefixstore'
+# The tests of this package start no replica, and mostly process large data on one goroutine. The race tier runs only
+# those of its files that start goroutines.
+race_selective=./coordinator/internal/prefixstore
 
 # packages_except PACKAGE... prints the other packages that have tests.
 packages_except() {
@@ -29,24 +29,27 @@ packages_except() {
 		grep -v -x -F "$(printf '%s\n' "$@")"
 }
 
-# The tests of these packages start whole replicas, so they depend on nearly everything, and take a minute together.
-replica_tests='./cluster ./coordinator/api ./cmd/kvctrld/internal/cli'
-
-# untouched_replica_tests prints those that have no uncommitted change, or nothing if the whole tree has none.
-untouched_replica_tests() {
-	[ -n "$(git status --porcelain 2>/dev/null)" ] || return 0
-	for package in $replica_tests; do
-		[ -n "$(git status --porcelain -- "$package")" ] || echo "$package"
-	done
-}
-
 # tests_in FILE... prints a pattern that matches the tests in these files, and packages_of FILE... their packages.
 tests_in() { echo "^($(sed -n 's/^func \(Test[A-Za-z0-9_]*\)(.*/\1/p' "$@" </dev/null | paste -s -d '|' -))\$"; }
 packages_of() { for file; do dirname "$file"; done | sort -u; }
 
+# shortened_tests_in FILE... is like tests_in, but matches only the tests that differ under -short. If a helper differs,
+# that is every test of its file.
+shortened_tests_in() {
+	names=$(for file; do
+		awk '/^func / { name = $2; sub(/\(.*/, "", name); if (name ~ /^Test/) tests[name] }
+			/testing\.Short\(\)/ && name !~ /^Benchmark/ { if (name in tests) shortened[name]; else all = 1 }
+			END { for (name in tests) if (all || name in shortened) print name }' "$file"
+	done | sort -u | paste -s -d '|' -)
+	echo "^($names)\$"
+}
+
 # with_goroutines FILE... prints the files that start a goroutine, or let net/http start one.
 with_goroutines() { grep -l -E '^[[:space:]]*go [A-Za-z_]|\.Go\(|AfterFunc\(|"net/http"' "$@" </dev/null || true; }
 with_go_statements() { grep -l -E '^[[:space:]]*go [A-Za-z_]|\.Go\(' "$@" </dev/null || true; }
+
+# starts_replicas PACKAGE reports whether the tests of a package create a Raft node.
+starts_replicas() { grep -q -E 'cluster\.(New|Open)\(' "$1"/*_test.go; }
 
 # step NAME COMMAND... runs a command and records whether it failed.
 step() {
@@ -71,15 +74,15 @@ race_tier() {
 	concurrent='' tests=''
 	for package in $(packages_except $e2e $planner_simulation); do
 		files=$(with_goroutines "$package"/*.go)
-		if echo " $race_selective " | grep -q -F " $package "; then
+		if [ "$package" = "$race_selective" ]; then
 			tests="$tests $(with_go_statements "$package"/*_test.go)"
-		elif echo "$files" | grep -q -v -e '_test\.go$' -e '^$'; then
+		elif starts_replicas "$package" || echo "$files" | grep -q -v -e '_test\.go$' -e '^$'; then
 			concurrent="$concurrent $package"
 		else
 			tests="$tests $files"
 		fi
 	done
-	gotest "packages that start goroutines" "$concurrent" -short -race -p 3 -skip '^TestSim_'
+	gotest "packages that start goroutines or replicas" "$concurrent" -short -race -p 3 -skip '^TestSim_'
 	# Of the other packages, some tests are concurrent.
 	# shellcheck disable=SC2086
 	gotest "concurrent tests of other packages" "$(packages_of $tests)" -short -race -run "$(tests_in $tests)"
@@ -91,12 +94,8 @@ case $tier in
 unit)
 	step gofmt check_format
 	export GOGC=$test_gogc
-	untouched=$(untouched_replica_tests)
-	# shellcheck disable=SC2086
-	gotest "unit tests" "$(packages_except $e2e $planner_simulation $untouched)" -short -p 4 -parallel 8 \
-		-skip '^TestSim_'
-	# shellcheck disable=SC2086
-	[ -z "$untouched" ] || echo "left to make test, because you have not edited them:" $untouched
+	# Go's test cache knows each package's imports and files, and repeats only the packages that a change can affect.
+	gotest "unit tests" "$(packages_except $e2e)" -short -p 4 -parallel 8 -tags nosim -skip '^TestSim_'
 	;;
 short)
 	# The end-to-end and browser tests mostly wait, so they run beside the others. go test prints the results in
@@ -119,9 +118,8 @@ long)
 		awk 'short && /[[:space:]]t\.Skip/ { print FILENAME } { short = /testing\.Short\(\)/ }' "$package"/*_test.go
 	done | sort -u)
 	# shellcheck disable=SC2086
-	[ -z "$skipped" ] || gotest "tests that -short skips" "$(packages_of $skipped)" -run "$(tests_in $skipped)"
-	# shellcheck disable=SC2046
-	gotest "end-to-end tests" $e2e -run "^TestCluster_|$(tests_in $(grep -l 'testing\.Short()' $e2e/*_test.go))"
+	[ -z "$skipped" ] || gotest "tests that -short skips" "$(packages_of $skipped)" -run "$(shortened_tests_in $skipped)"
+	gotest "end-to-end tests" $e2e -run "^TestCluster_|$(shortened_tests_in $e2e/*_test.go)"
 	;;
 long-all)
 	gotest "unit tests and simulations" "$(packages_except $e2e)"

@@ -204,8 +204,8 @@ func (c *replicas) start(r *testReplica, url string) {
 	}
 	if err := r.node.Start(c.t.Context(), cluster.Options{
 		DataDir: r.dataDir, NodeID: r.id, PeerAddr: r.id + ":9400", URL: url, Network: c.net.Host(r.id),
-		MinFreeBytes: -1,
-		Join:         c.urls, BootstrapExpect: len(c.urls), Discover: c.discover,
+		MinFreeBytes: -1, CommitTimeout: 40 * time.Millisecond,
+		Join: c.urls, BootstrapExpect: len(c.urls), Discover: c.discover,
 		PeerHandlers: map[string]http.Handler{"/rest/": r.api.PeerHandler(), "/coordinator/": r.tracker.PeerHandler(),
 			servers.MovesPath: r.moves, "/storage/": r.api.opts.Commander.StorageHandler()},
 		LeaderTasks: append(r.tasks, r.tracker.LeaderTask()),

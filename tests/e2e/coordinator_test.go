@@ -161,21 +161,24 @@ func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	awaitListed(t, others[1].URL(""))
 }
 
-// A coordinator that stood still does not take its own absence for that of the servers.
+// A coordinator that was suspended does not count that time against the servers' heartbeats.
 func TestCoordinator_Paused(t *testing.T) {
 	t.Parallel()
-	r := Start(t,
-		Options{Coordinator: true, Args: []string{"--instance-timeout", "10", "--health-check-interval", "1"}})
+	const timeout = 4 * time.Second
+	r := Start(t, Options{Coordinator: true,
+		Args: []string{"--instance-timeout", timeout.String(), "--health-check-interval", "0.25"}})
+	began := time.Now()
 	registerMP(t, r.URL(""), "a")
 	r.Pause()
-	time.Sleep(12 * time.Second)
+	const pause = timeout + time.Second
+	time.Sleep(pause)
 	r.Resume()
 	r.AwaitReady()
-	time.Sleep(1500 * time.Millisecond) // a check
-	if got := listed(t, r.URL("")); len(got) != 1 {
-		t.Errorf("after the pause, %v are left", got)
-	}
 	awaitListed(t, r.URL(""))
+	// A busy machine only makes this time longer. Heartbeats are timed in whole seconds, which can shorten it.
+	if awake := time.Since(began) - pause; awake < timeout/2 {
+		t.Errorf("the server expired after the coordinator had run for %v, want about %v", awake, timeout)
+	}
 }
 
 // Replicas of one cluster may be started either way, and whoever leads does so for both.

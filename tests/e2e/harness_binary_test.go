@@ -54,7 +54,7 @@ func build() {
 		return
 	}
 	path := filepath.Join(built.dir, "kvctrld")
-	var flags []string
+	flags := []string{"-ldflags=-w"} // Debug information takes much of the linker's time.
 	if raceEnabled {
 		flags = append(flags, "-race")
 	}

@@ -43,7 +43,8 @@ func Released(t testing.TB, commit string) string {
 	}
 	// -trimpath lets Go's build cache serve later builds from other directories. The extracted
 	// tree has no repository to take a version from.
-	if err := goBuild(source, path, "-trimpath", "-buildvcs=false", "-ldflags", "-X main.version="+commit); err != nil {
+	err = goBuild(source, path, "-trimpath", "-buildvcs=false", "-ldflags", "-w -X main.version="+commit)
+	if err != nil {
 		t.Fatalf("build kvctrld of commit %s: %v", commit, err)
 	}
 	if releases.built == nil {

@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"unicode/utf8"
 )
@@ -112,43 +113,54 @@ func TestEveryPackageHasADoc(t *testing.T) {
 	}
 }
 
-// eachFile parses every Go file in the repository and calls f with the directory of its package.
+// eachFile calls f for every Go file in the repository, with the directory of its package.
 func eachFile(t *testing.T, f func(t *testing.T, pkg, name string, file *ast.File)) {
 	t.Helper()
+	files, err := goFiles()
+	if err != nil || len(files) == 0 {
+		t.Fatalf("found %d Go files: %v", len(files), err)
+	}
+	for _, file := range files {
+		f(t, file.pkg, file.name, file.syntax)
+	}
+}
+
+// goFile is a parsed file of the repository.
+type goFile struct {
+	pkg, name string
+	syntax    *ast.File
+}
+
+// goFiles parses the repository, once for all tests.
+var goFiles = sync.OnceValues(func() (files []goFile, err error) {
 	root := filepath.Join("..", "..")
-	files := 0
-	err := filepath.WalkDir(root, func(name string, d os.DirEntry, err error) error {
-		if err != nil {
+	err = filepath.WalkDir(root, func(name string, d os.DirEntry, err error) error {
+		switch {
+		case err != nil || name == root:
 			return err
-		}
-		if d.IsDir() && name != root &&
-			(strings.HasPrefix(d.Name(), ".") || d.Name() == "testdata" || d.Name() == "bin") {
+		case d.IsDir() && !mayHavePackages(name):
 			return filepath.SkipDir
-		}
-		if _, err := os.Stat(filepath.Join(name, "go.mod")); err == nil && name != root {
-			return filepath.SkipDir // a module of its own
-		}
-		if d.IsDir() || !strings.HasSuffix(name, ".go") {
+		case d.IsDir() || !strings.HasSuffix(name, ".go"):
 			return nil
 		}
-		parsed, err := parser.ParseFile(token.NewFileSet(), name, nil, parser.ParseComments)
+		syntax, err := parser.ParseFile(token.NewFileSet(), name, nil, parser.ParseComments)
 		if err != nil {
 			return err
 		}
 		rel, err := filepath.Rel(root, name)
-		if err != nil {
-			return err
-		}
-		files++
-		f(t, path.Dir(filepath.ToSlash(rel)), name, parsed)
-		return nil
+		files = append(files, goFile{path.Dir(filepath.ToSlash(rel)), name, syntax})
+		return err
 	})
-	if err != nil {
-		t.Fatal(err)
+	return files, err
+})
+
+// mayHavePackages reports whether a directory below the root can contain packages of this module.
+func mayHavePackages(dir string) bool {
+	if name := filepath.Base(dir); strings.HasPrefix(name, ".") || name == "testdata" || name == "bin" {
+		return false
 	}
-	if files == 0 {
-		t.Fatal("no Go file found: the test looks in the wrong place")
-	}
+	_, err := os.Stat(filepath.Join(dir, "go.mod"))
+	return err != nil
 }
 
 // importsOf returns the paths that a file imports.
