@@ -5,11 +5,13 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync"
 	"testing"
 )
 
 // The write must reach the preferred replica and no other.
 func TestProbe_PrefersTheLargestClusterThenAKnownLeaderThenTheHighestTerm(t *testing.T) {
+	t.Parallel()
 	withLeader, leaderless := statusJSON("c", "n1", ""), statusJSON("c", "", "")
 	for _, tt := range []struct {
 		name        string
@@ -200,16 +202,27 @@ func TestSend_ErrorsStateTheCauseAndWhetherTheOperationMayStillRun(t *testing.T)
 	}))
 	defer slow.Close()
 	defer close(release)
-	// The second replica rejects the operation, but the slow replica may have applied it.
 	leaderless := startFakeReplica(t, 503, map[string]string{"/clear": `{"detail":"no leader","code":"no_leader"}`})
-	checkExit(t, exitFailed, "it may still run",
-		"clear", "i", "--timeout", "5s", "--addr", slow.URL+","+leaderless.URL)
+	limited := startFakeReplica(t, 429, map[string]string{"/clear": `{"detail":"not so often","code":"too_often"}`})
+
+	var timeouts sync.WaitGroup
+	for _, second := range []string{leaderless.URL, limited.URL} {
+		timeouts.Go(func() { // The second replica rejects the operation, but the slow replica may have applied it.
+			checkExit(t, exitFailed, "it may still run", "clear", "i", "--timeout", "5s", "--addr", slow.URL+","+second)
+		})
+	}
+	code, _, stderr = kvctrld("clear", "i", "--event-id", "mine", "--timeout", "5s", "--addr", slow.URL)
+	want = `kvctrld: operation "mine": ` + slow.URL +
+		": no response within 5s; it may still run, and kvctrld events shows its outcome\n"
+	if code != exitFailed || stderr != want {
+		t.Errorf("got exit code %d and stderr %q, want 1 and %q", code, stderr, want)
+	}
+	timeouts.Wait()
+
 	_, _, stderr = kvctrld("clear", "i", "--timeout", "3s", "--addr", dead+","+leaderless.URL)
 	if strings.Contains(stderr, "may still run") {
 		t.Errorf("got stderr %q, want a definite failure, because no replica applied the operation", stderr)
 	}
-	limited := startFakeReplica(t, 429, map[string]string{"/clear": `{"detail":"not so often","code":"too_often"}`})
-	checkExit(t, exitFailed, "it may still run", "clear", "i", "--timeout", "5s", "--addr", slow.URL+","+limited.URL)
 
 	missing := startFakeReplica(t, 404,
 		map[string]string{"/clear": `{"detail":"no such location","code":"no_location"}`})
@@ -218,12 +231,6 @@ func TestSend_ErrorsStateTheCauseAndWhetherTheOperationMayStillRun(t *testing.T)
 		if strings.Contains(stderr, `operation "mine"`) != wantOperationID {
 			t.Errorf("got stderr %q, want the operation ID in it: %t", stderr, wantOperationID)
 		}
-	}
-	code, _, stderr = kvctrld("clear", "i", "--event-id", "mine", "--timeout", "5s", "--addr", slow.URL)
-	want = `kvctrld: operation "mine": ` + slow.URL +
-		": no response within 5s; it may still run, and kvctrld events shows its outcome\n"
-	if code != exitFailed || stderr != want {
-		t.Errorf("got exit code %d and stderr %q, want 1 and %q", code, stderr, want)
 	}
 }
 

@@ -116,19 +116,18 @@ func TestUsageErrorsNameTheFlags(t *testing.T) {
 }
 
 func TestBlank_EveryFlagOfTheOtherCommandsIsReported(t *testing.T) {
-	for i, cmd := range allSubcommands(newRootCommand()) {
+	for _, cmd := range allSubcommands(newRootCommand()) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
 			_, isSetting := f.Value.(*settings.Option)
 			if isSetting || f.Name == "config" || f.Annotations[emptyIsValid] != nil {
 				return
 			}
-			fresh := allSubcommands(newRootCommand())[i]
 			var stderr strings.Builder
-			fresh.SetErr(&stderr)
-			if fresh.ParseFlags([]string{"--" + f.Name + "="}) != nil {
+			cmd.SetErr(&stderr)
+			if cmd.ParseFlags([]string{"--" + f.Name + "="}) != nil {
 				return
 			}
-			warnAboutEmptyInput(fresh, nil)
+			warnAboutEmptyInput(cmd, nil)
 			if !strings.Contains(stderr.String(), "--"+f.Name+" is empty") {
 				t.Errorf("%s --%s= is accepted without a warning", cmd.CommandPath(), f.Name)
 			}
