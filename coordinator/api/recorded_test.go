@@ -168,7 +168,9 @@ func TestRecorded_ResponsesMatchLMCache(t *testing.T) {
 	for _, size := range []int{1, 3} {
 		for _, name := range names {
 			t.Run(fmt.Sprintf("%d/%s", size, name), func(t *testing.T) {
-				withCluster(t, configs[name].replicas(t), size, func(t *testing.T, c *replicas) {
+				config := configs[name].replicas(t)
+				config.commitTimeout = 5 * time.Millisecond // The recordings allow little time between requests.
+				withCluster(t, config, size, func(t *testing.T, c *replicas) {
 					m := startServers(t, c.net, configs[name].Nodes)
 					defer m.close()
 					c.replay(t, rows[name], m)

@@ -2,6 +2,7 @@ package api
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -47,7 +48,10 @@ type replicas struct {
 	urls     []string
 	all      []*testReplica
 
-	watchProblems   bool // whether conditions are hidden during their normal time
+	watchProblems bool // whether conditions are hidden during their normal time
+	// commitTimeout is how soon followers learn of a commit. The default is long, so that idle time costs little CPU.
+	commitTimeout time.Duration
+
 	peerPortsClosed bool // whether the MP servers refuse connections to their P2P ports
 }
 
@@ -204,7 +208,7 @@ func (c *replicas) start(r *testReplica, url string) {
 	}
 	if err := r.node.Start(c.t.Context(), cluster.Options{
 		DataDir: r.dataDir, NodeID: r.id, PeerAddr: r.id + ":9400", URL: url, Network: c.net.Host(r.id),
-		MinFreeBytes: -1, CommitTimeout: 40 * time.Millisecond,
+		MinFreeBytes: -1, CommitTimeout: cmp.Or(c.commitTimeout, 40*time.Millisecond),
 		Join: c.urls, BootstrapExpect: len(c.urls), Discover: c.discover,
 		PeerHandlers: map[string]http.Handler{"/rest/": r.api.PeerHandler(), "/coordinator/": r.tracker.PeerHandler(),
 			servers.MovesPath: r.moves, "/storage/": r.api.opts.Commander.StorageHandler()},
