@@ -108,7 +108,9 @@ def check_account(stand: DrainsStand, case: Case, account: dict[str, Any], befor
     # A key that had a copy and has lost it counts against the drain too.
     exposed = (after.lost_by_stopping(case.restart) & (before.l1 | before.disk)) - at_risk
     lowest = len(saved) / len(at_risk | exposed) if at_risk | exposed else 1
-    uncertain = len(at_risk ^ (scanned.lost_by_stopping(case.restart) | at_risk & scanned.elsewhere)) if case.busy else 0
+    changed = at_risk ^ (scanned.lost_by_stopping(case.restart) | at_risk & scanned.elsewhere)
+    stored = scanned.l1 - before.l1 - before.disk  # The scan may have seen these before they reached the disk.
+    uncertain = len(changed | stored) if case.busy else 0
     tolerance = uncertain / max(len(at_risk), 1) + 1e-9
 
     fraction, at_risk_keys = account["saved_fraction"], account.get("at_risk_bytes", 0) // KEY_BYTES

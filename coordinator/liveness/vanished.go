@@ -12,9 +12,9 @@ import (
 
 // This file maintains the records of vanished servers on the leader.
 
-// splitExpired separates the servers that have vanished from those whose end was to be expected: a server may be stopped
-// once its drain has succeeded, and one that is known only from a backup may be long gone. Below format level 6, it
-// returns the registration IDs of all servers as expected.
+// splitExpired separates the servers that have vanished from those whose end was to be expected: a server may be
+// stopped once its drain has succeeded, and one that is known only from a backup may be long gone. Below format level
+// 6, it returns the registration IDs of all servers as expected.
 func (t *Tracker) splitExpired(expired []directory.Server, now registry.Micros) (lost []vanished.Timeout,
 	expected []uint64) {
 	dir := t.opts.Directory

@@ -140,11 +140,16 @@ class CopyingTest(unittest.IsolatedAsyncioTestCase):
             got, _ = await self.drained({"/instances/a%2Fb/drain": [started], "/events/1": [waiting]})
         self.assertEqual((got.error, got.can_stop, got.p2p_peers_left), ("", False, ("c",)))
 
-    async def test_drain_with_minimum_fails_after_lost_events(self) -> None:
-        done = {"event_id": "1", "status": "done", "saved_fraction": 1, "can_stop": True, "index_incomplete": True}
-        for min_saved, can_stop in ((None, True), (1, False)):
-            got, _ = await self.drained({"/instances/a%2Fb/drain": [{"event_id": "1"}], "/events/1": [done]}, min_saved=min_saved)
-            self.assertEqual((got.can_stop, not got.error), (can_stop, can_stop))
+    async def test_drain_shows_the_latest_account(self) -> None:
+        waiting = {"event_id": "1", "status": "done", "saved_fraction": 1, "can_stop": False, "p2p_peers_left": ["c"]}
+        latest = waiting | {"saved_fraction": 0.5, "lost_copy_bytes": 4, "error": "too little", "p2p_peers_left": []}
+        got, _ = await self.drained({"/instances/a%2Fb/drain": [{"event_id": "1"}], "/events/1": [waiting, latest]}, restart=True)
+        self.assertEqual((got.saved_fraction, got.lost_copy_bytes, got.error, got.can_stop), (0.5, 4, "too little", False))
+
+    async def test_failed_drain_waits_for_peers(self) -> None:
+        failed = {"event_id": "1", "status": "failed", "saved_fraction": 0, "error": "no room", "can_stop": False}
+        got, _ = await self.drained({"/instances/a%2Fb/drain": [{"event_id": "1"}], "/events/1": [failed | {"p2p_peers_left": ["c"]}, failed]})
+        self.assertEqual((got.error, got.p2p_peers_left), ("no room", ()))
 
     async def test_drain_in_vain(self) -> None:
         """Nothing could be copied, or the server has restarted while there was no leader."""

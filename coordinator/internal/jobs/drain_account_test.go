@@ -126,7 +126,8 @@ func TestDrain_ReportsUnconfirmedCopiesAsPendingWhileItRuns(t *testing.T) {
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		f.wantRunning(id, 10*time.Second)
 		report := string(jobview.Report(f.job(id)))
-		if !strings.Contains(report, `"unsaved":[],"pending_bytes":`) || !strings.Contains(report, `"at_risk_bytes":8000`) {
+		if !strings.Contains(report, `"unsaved":[],"pending_bytes":`) ||
+			!strings.Contains(report, `"at_risk_bytes":8000`) {
 			t.Errorf("got %s, want pending bytes, 8000 at risk and nothing skipped", report)
 		}
 	})
