@@ -8,14 +8,20 @@ from typing import Any
 
 import document_restarts
 import document_routing
-import plot
 
 RESULTS = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "docs", "benchmarks.json")
 
 INTRO = """# Benchmarks
 
-All processes, including the load generator, share one two-core machine, so ratios mean more than absolute figures. No benchmark
-uses a GPU. See [Method](#method) to repeat them.
+{routing}\
+- **The main cost of [a restart](#cache-hit-rate-during-a-rolling-restart) is the stall of P2P peers.** Copying a server's cache first
+  recovers only part of the lost hits, because every copy displaces something.
+- **[Failover](#failover-time)** typically takes less than a second, and [storage](#storage-limit) exceeds its limit by a few seconds of writes.
+- **kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#lookup-throughput)** than LMCache's own services.
+
+No benchmark uses a GPU. The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. All processes,
+including the load generator, share one two-core machine, so ratios mean more than absolute figures.
+See [Method](#method) to repeat them.
 """
 
 # New chunks per second that the mp-query benchmark offers.
@@ -68,11 +74,15 @@ These figures are for a single-node cluster. In a larger one, each replica serve
 STORAGE = """
 ## Storage limit
 
-A real MP server (LMCache 0.5.7.post1) writes five times its limit of 8 MiB to an `fs` disk. Meanwhile, it restarts three times,
-twice under a new ID, and kvctrl's leader is killed. The size of the directory is sampled five times a second. At its peak, it
-exceeds the limit by 4.2 seconds of writes. The excess depends on the write rate, not on the size of the limit.
+A real MP server (LMCache 0.5.7.post1) writes five times its limit of 8 MiB, at 0.625 MiB/s. Meanwhile, it restarts three times, twice
+under a new ID, and kvctrl's leader is killed. Its events pass through a relay, and its older files have been scanned, as with the agent.
+The test fails if the store exceeds the limit by ten seconds of writes. The excess depends on the write rate, not on the size of the limit.
 
-Command: `interop/run.sh --only storage-fs`
+| Store | `fs` | `fs_native` | `s3` | `valkey` |
+|---|---|---|---|---|
+| Peak excess in one run, in seconds of writes | 2.6 | 4.2 | 2.2 | 2.6 |
+
+Command: `interop/run.sh --only storage-fs`, or `storage-` and the name of another store
 """
 
 FLEET_SIZE = """
@@ -133,7 +143,7 @@ Command: `make bench LEGS=vllm VLLM=/path/to/vllm`
 METHOD = """
 ## Method
 
-The machine is a virtual one, with an AMD EPYC or a 2.6 GHz Intel Xeon. Comparisons with LMCache run on the same machine under the
+The machines are virtual, with an AMD EPYC or an Intel Xeon. Comparisons with LMCache run on the same machine under the
 same load, one after the other. Replicas use the default settings, except that the MP benchmarks set `--instance-timeout 3600`, and
 the visibility and failover benchmarks set `--chunk-size 16 --hash builtin@0`.
 
@@ -155,15 +165,12 @@ def save(path, legs):
         f.write("\n")
     with open(os.path.splitext(path)[0] + ".md", "w") as f:
         f.write(page(legs))
-    if "routers" in legs:
-        with open(os.path.join(os.path.dirname(path), "routing.svg"), "w") as f:
-            f.write(plot.bars(document_routing.rollout_goodputs(legs["routers"]), "/s"))
 
 
 def page(legs):
     """Returns docs/benchmarks.md."""
     named = {(name, row["what"]): row for name, leg in legs.items() for row in leg["rows"]}
-    sections = [INTRO]
+    sections = [INTRO.format(routing=document_routing.conclusion(legs["routers"]) if "routers" in legs else "")]
     if "routers" in legs:
         sections.append(document_routing.routers_section(legs["routers"]))
     if "trace" in legs:

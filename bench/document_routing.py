@@ -23,8 +23,10 @@ and the leader is killed meanwhile. Its hit rate was {live:.1f}%, against {perfe
 Command: `make bench LEGS=trace TRACE=FILE`
 """
 
-# The cases and the setups of routerbench, with their names on the page.
-CASES = {"rollout": "Agents, L2, rollout", "agents-l2": "Agents, L2", "agents": "Agents", "chat-l2": "Chat, L2", "chat": "Chat"}
+# The cases of routerbench, and the columns of the page. Chats with L2 were measured with only one workload.
+CASES = ("rollout", "agents-l2", "agents", "chat-l2", "chat")
+COLUMNS = {"agents-l2": "Agents, disks", "rollout": "Agents, disks, rollout", "agents": "Agents, no disks", "chat": "Chat, no disks"}
+# The setups of routerbench, with their names on the page.
 SETUPS = {
     "kv_aware+kvctrl": "`kv_aware` with kvctrl",
     "kv_aware+kvctrl:affinity": "`kv_aware` with kvctrl and affinity",
@@ -48,22 +50,28 @@ ESTIMATE_FLAGS = {
     "chat": "--chunk-size 512",
 }
 
+CONCLUSION = """\
+- **[Routing](#routing-with-real-routers) gains if the servers have local disks.** With coding agents, three vllm-router replicas carried
+  {stable} with kvctrl as with the engines' own events. In a rollout, one llm-d replica carried
+  {rollout} as with its own history. Without disks, kvctrl gained nothing over the engines'
+  events, and in a stable fleet, routing agents by session ID did about as well.
+"""
+
 ROUTERS = """
 ## Routing with real routers
 
 vllm-router 0.1.17 and llm-d's endpoint picker 1.0.0 route public traces to four simulated engines, with and without a real kvctrl
-replica. **Goodput** is the highest request rate at which 90% of the requests get their first token within 5 s. It ranks policies better
-than the hit rate, which ignores queues. The hit rate and the p90 wait for the first token are measured at one rate per case.
+replica. The table shows the **goodput**: the highest number of requests per second at which 90% get their first token within 5 s. It ranks
+policies better than the hit rate, which ignores queues.
 
-![Goodput during a rollout, by setup and number of router replicas, as in the first table](routing.svg)
+{table}
 
-{tables}
+Each figure is the mean over four workloads of agents or two of chats, followed by their range. All setups get the same workloads. A goodput
+of 0 means that the lowest rate tried missed the objective, and a dash that it was not measured. The data file also has hit rates and waits.
 
-Each figure is the mean over four workloads of agents or two of chats, followed by their range. They are drawn with different seeds, and
-all setups get the same ones. Routers break ties at random, so even one workload varied by up to 3 points and 4 s
-in five runs on an idle machine.
-A figure without a range is from the first seed alone. A goodput of 0 means that even a quarter of the table's rate missed the objective,
-and a dash that it was not measured. [Evaluating kvctrl](evaluating.md#when-kvctrl-helps) draws the conclusions.
+**In the rollout, vllm-router is told the new addresses in advance,** because it [reads its event sources only at
+startup](routing.md#when-addresses-change). Its `kv_aware` figures there are thus a best case. llm-d learns of each pod as it appears,
+but was not measured with precise scoring from the engines' own events, which may be its best setup without kvctrl.
 
 | Setup | What the router knows | Settings |
 |---|---|---|
@@ -83,10 +91,9 @@ between two steps. A run measures 20 minutes, after 15 minutes of warm-up. Route
 **Fleet.** An engine prefills 10,000 tokens per second, one prompt at a time, and then keeps the request open for 5 s. Its MP server has an
 L1 of 2 million tokens, and optionally a disk of 16 million, which reads 45,000 tokens per second with `--l2-prefetch-policy retain`.
 There is no GPU cache and no P2P, and decoding takes no capacity. In the rollout, one engine and its MP server are replaced every five
-minutes. They get a new address and an empty L1, and keep the disk. vllm-router takes its event sources only at startup, so it is told
-the new addresses in advance.
+minutes. They get a new address and an empty L1, and keep the disk.
 
-**Method.** The engines run in virtual time, in lockstep with the routers, so other load on the machine only makes a run longer. {notes}
+**Method.** The engines run in virtual time, in lockstep with the routers. Routers break ties at random, so runs vary.
 A turn of a conversation is sent at its recorded time, or one second after the first token of the previous turn if that is later.
 Routers learn of a change within one second of virtual time. A chunk has 1,024 tokens for agents and 512 for chats. It is sent
 as 4 tokens, and settings that count tokens shrink with it. llm-d is called through Envoy's ext_proc protocol, without Envoy.
@@ -95,19 +102,12 @@ Command: `make bench LEGS=routers TRACE=FILE AGENT_TRACE='traces/*.json'`
 
 ### Estimated and measured hit rates
 
-Each cell has the mean hit rate that `kvctrld estimate` predicts for the workloads above, and the one that vllm-router reached.
-Here, `kv_aware` uses kvctrl.
+For the same workloads, `kvctrld estimate` predicts the hit rates of `kv_aware` with kvctrl, `cache_aware` and `consistent_hash`. The mean of
+each case was within {mean_error:.1f} points of what vllm-router reached, and each single workload within {largest_error:.1f}. The error is largest
+where a policy overloads a server, because a few chance decisions then change the result. In {agreed} of {compared} comparisons, the
+[verdict](design/estimate.md#the-verdict) was the one that the real router's results lead to.
 
-| Case | Replicas | `kvctrl_vllm_router` / `kv_aware` | `vllm_router_history` / `cache_aware` | `session_affinity` / `consistent_hash` | \
-Largest error | Same verdict |
-|---|---|---|---|---|---|---|
-{estimates}
-
-The largest error is that of a single workload, in points. It is high where a policy overloads a server, because a few chance decisions
-then change the result. The last column counts the workloads for which the verdict equals the result of the
-[same rule](reference/estimate.md#the-model) for the real router at the table's rate.
-
-These commands print the first of the estimates that make up the first row:
+These commands print one of the estimates:
 
 ```sh
 go run ./bench/internal/routerbench -chat FILE -agents 'traces/*.json' -write-workloads .
@@ -141,36 +141,36 @@ def trace_section(leg: dict[str, Any]) -> str:
     return TRACE.format(live=found[trace_row_name("kvctrl", "hit rate")], perfect=found[ESTIMATED + "kvctrl"])
 
 
-def rollout_goodputs(leg: dict[str, Any]) -> dict[str, float]:
-    """Returns the mean goodput in the rollout, by the name of the setup and its number of replicas."""
-    found = {label.replace("`", "") + ("" if setup == STATELESS else f" ({replicas})"): samples(leg, "rollout", replicas, setup, "goodput")
-             for setup, label in SETUPS.items() for replicas in (1, 3)}
-    return dict(sorted(((label, mean(values)) for label, values in found.items() if values), key=lambda item: -item[1]))
-
-
-def with_range(values: list[float], decimals: int, unit: str) -> str:
-    """Formats the mean of some values, followed by their range if there are several."""
+def with_range(values: list[float]) -> str:
+    """Formats the mean of some values, followed by their range if they differ."""
     if not values:
         return "-"
-    spread = f" ({min(values):.{decimals}f} to {max(values):.{decimals}f})" if len(values) > 1 else ""
-    return f"{mean(values):.{decimals}f}{unit}{spread}"
+    spread = f" ({min(values):.2f} to {max(values):.2f})" if min(values) < max(values) else ""
+    return f"{mean(values):.2f}{spread}"
 
 
-def case_table(leg: dict[str, Any], case: str) -> str:
-    """Returns the results of one case, or nothing if it was not measured."""
-    lines, rates = [], []
-    for setup, label in SETUPS.items():
-        for replicas in (1, 3):
-            goodput, hits, wait, rate = (samples(leg, case, replicas, setup, figure)
-                                         for figure in ("goodput", "hit_rate", "wait_p90_seconds", "requests_per_second"))
-            if hits:
-                rates += rate
-                cells = [label, "any" if setup == STATELESS else str(replicas),
-                         with_range(goodput, 2, "/s"), with_range(hits, 1, "%"), with_range(wait, 1, " s")]
-                lines.append("| " + " | ".join(cells) + " |")
-    if not lines:
-        return ""
-    return "\n".join([f"| {CASES[case]} | Replicas | Goodput | Hit rate at {mean(rates):.1f}/s | p90 wait |", "|---" * 5 + "|", *lines, "", ""])
+def goodput_table(leg: dict[str, Any]) -> str:
+    """Returns a table with a row for each setup and number of replicas, and a column for each case."""
+    rows = [["Setup", "Replicas", *COLUMNS.values()], ["---"] * (2 + len(COLUMNS))]
+    for replicas in (1, 3):
+        for setup, label in SETUPS.items():
+            goodputs = [samples(leg, case, replicas, setup, "goodput") for case in COLUMNS]
+            if any(goodputs):
+                rows.append([label, "any" if setup == STATELESS else str(replicas), *map(with_range, goodputs)])
+    return "\n".join("| " + " | ".join(row) + " |" for row in rows)
+
+
+def gain(leg: dict[str, Any], case: str, replicas: int, setup: str, baseline: str) -> str:
+    """Formats the ratio of two mean goodputs, followed by the range of that ratio over the workloads."""
+    ours, theirs = (samples(leg, case, replicas, name, "goodput") for name in (setup, baseline))
+    ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
+    return f"{mean(ours) / mean(theirs):.1f} times as much traffic ({min(ratios):.1f} to {max(ratios):.1f} by workload)"
+
+
+def conclusion(leg: dict[str, Any]) -> str:
+    """Returns the item about routing in the list that opens the page."""
+    return CONCLUSION.format(stable=gain(leg, "agents-l2", 3, "kv_aware+kvctrl", "kv_aware"),
+                             rollout=gain(leg, "rollout", 1, "precise+kvctrl", "approximate"))
 
 
 def measured_verdicts(leg: dict[str, Any], case: str, replicas: int) -> list[bool]:
@@ -183,25 +183,23 @@ def measured_verdicts(leg: dict[str, Any], case: str, replicas: int) -> list[boo
                                 for setup in ("kv_aware+kvctrl", "cache_aware") for figure in ("hit_rate", "wait_p90_seconds"))))
 
 
-def estimate_table(leg: dict[str, Any]) -> str:
-    """Returns the rows that compare kvctrld estimate with vllm-router."""
-    lines = []
+def estimate_accuracy(leg: dict[str, Any]) -> dict[str, float]:
+    """Compares kvctrld estimate with vllm-router, and returns the figures by their names in ROUTERS."""
+    errors: list[list[float]] = []  # for each case, number of replicas and policy, by seed
+    agreed: list[bool] = []
     pairs = (("kvctrl_vllm_router", "kv_aware+kvctrl"), ("vllm_router_history", "cache_aware"), ("session_affinity", STATELESS))
-    for case, label in CASES.items():
+    for case in CASES:
         for replicas in (1, 3):
-            columns = [list(zip(samples(leg, case, replicas, "estimate", policy),
-                                samples(leg, case, 1 if setup == STATELESS else replicas, setup, "hit_rate"), strict=False))
-                       for policy, setup in pairs]
-            if not all(columns):
-                continue
+            for policy, setup in pairs:
+                estimates = samples(leg, case, replicas, "estimate", policy)
+                hit_rates = samples(leg, case, 1 if setup == STATELESS else replicas, setup, "hit_rate")
+                errors.append([estimated - measured for estimated, measured in zip(estimates, hit_rates, strict=False)])
             verdicts = zip(samples(leg, case, replicas, "estimate", "improves"), measured_verdicts(leg, case, replicas), strict=False)
-            agreed = [bool(estimated) == measured for estimated, measured in verdicts]
-            means = (" / ".join(f"{mean(side):.1f}%" for side in zip(*column, strict=True)) for column in columns)
-            worst = max(abs(estimated - measured) for column in columns for estimated, measured in column)
-            lines.append("| " + " | ".join([label, str(replicas), *means, f"{worst:.1f}", f"{sum(agreed)} of {len(agreed)}"]) + " |")
-    return "\n".join(lines)
+            agreed += [bool(estimated) == measured for estimated, measured in verdicts]
+    return {"mean_error": max(abs(mean(by_seed)) for by_seed in errors if by_seed),
+            "largest_error": max(abs(error) for by_seed in errors for error in by_seed),
+            "agreed": sum(agreed), "compared": len(agreed)}
 
 
 def routers_section(leg: dict[str, Any]) -> str:
-    return ROUTERS.format(tables="".join(case_table(leg, case) for case in CASES).rstrip(), estimates=estimate_table(leg),
-                          notes=" ".join(leg["notes"]), flags=f"{FLEET_FLAGS} \\\n  {ESTIMATE_FLAGS['rollout']}")
+    return ROUTERS.format(table=goodput_table(leg), flags=f"{FLEET_FLAGS} \\\n  {ESTIMATE_FLAGS['rollout']}", **estimate_accuracy(leg))
