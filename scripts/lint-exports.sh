@@ -25,7 +25,9 @@ for release in testdata/released/*/api.export; do
 	fi
 done
 apidiff "testdata/released/$newest/api.export" "$tmp/current" >"$tmp/changes"
-if grep ': added$' "$tmp/changes" | grep -v -x -F -f testdata/released/added.txt >"$tmp/new"; then
+# apidiff also lists the packages that consist only of tests, which no one can import.
+go list -f '{{if not (or .GoFiles .CgoFiles)}}- package {{.ImportPath}}: added{{end}}' ./... >"$tmp/tests"
+if grep ': added$' "$tmp/changes" | grep -v -x -F -f testdata/released/added.txt -f "$tmp/tests" >"$tmp/new"; then
 	echo "new exported Go identifiers; unexport them, move them below internal/, or list them in testdata/released/added.txt:"
 	cat "$tmp/new"
 	status=1

@@ -153,7 +153,8 @@ func (c *replicas) build(r *testReplica) {
 	departures := departure.NewBoard(r.node)
 	portAccepts := func(context.Context, string) bool { return !c.peerPortsClosed }
 	r.tracker = liveness.New(liveness.Options{Log: r.node, Leader: r.node, Directory: r.dir, Timeout: c.timing.Timeout,
-		CheckInterval: c.timing.CheckInterval, Departures: departures, PortAccepts: portAccepts, Logger: log})
+		CheckInterval: c.timing.CheckInterval, Departures: departures, Logger: log})
+	r.tracker.SetPortProbe(portAccepts)
 	r.tracker.SetProbe(c.probe)
 	o := Options{Node: r.node, State: r.state, Directory: r.dir, Addr: "127.0.0.1:0", Version: "test", Logger: log,
 		TokenMemory: 1 << 20, Departures: departures, portAccepts: portAccepts,
