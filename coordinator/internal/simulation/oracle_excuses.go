@@ -130,7 +130,9 @@ func (l *layout) excuseForStaleIndex(st *store, f *file) string {
 	default:
 		return ""
 	}
-	if excuse := l.excuseForStores(causes); excuse != "" || !l.hasMissedReports() {
+	// The reports of a running purge's deletes are still on their way.
+	isPurging := slices.ContainsFunc(l.purges, func(p *purgeRecord) bool { return !p.ended })
+	if excuse := l.excuseForStores(causes); excuse != "" || !l.hasMissedReports() && !isPurging {
 		return excuse
 	}
 	return missedReport
