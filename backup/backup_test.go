@@ -164,6 +164,19 @@ func TestSchedule_KeepsIntervalAndRetentionAcrossRestarts(t *testing.T) {
 	})
 }
 
+func TestSchedule_WaitsForTheClusterToForm(t *testing.T) {
+	dir := t.TempDir()
+	synctest.Test(t, func(t *testing.T) {
+		s := &Schedule{Dir: dir, Every: time.Hour, Node: &fakeSource{err: cluster.ErrStarting},
+			Logger: hclog.NewNullLogger()}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		if err := s.Serve(ctx); err != nil || s.Stats().Failures != 0 {
+			t.Errorf("got error %v and %d failures, want none", err, s.Stats().Failures)
+		}
+	})
+}
+
 // Partial files are deleted even while backups fail, except those of a replica whose ID starts with this replica's
 // ID. A future-dated file does not delay the next backup, and is pruned first.
 func TestSchedule_DeletesOwnPartialAndFutureDatedFiles(t *testing.T) {

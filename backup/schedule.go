@@ -3,6 +3,7 @@ package backup
 import (
 	"cmp"
 	"context"
+	"errors"
 	"os"
 	"path/filepath"
 	"sync"
@@ -79,7 +80,10 @@ func (s *Schedule) withLock(update func()) {
 // Serve writes backups until ctx is canceled, and then returns nil. A backup is due one interval after the newest
 // backup in the directory, so frequent restarts do not cause extra backups.
 func (s *Schedule) Serve(ctx context.Context) error {
-	s.withLock(func() { s.startedAt = time.Now() })
+	// A replica that takes longer than this to start or to find its cluster has a problem.
+	const startupTime = 5 * time.Minute
+	began := time.Now()
+	s.withLock(func() { s.startedAt = began })
 	wait := time.Second
 	for backoff.Sleep(ctx, wait) {
 		if s.Node.NodeID() == "" {
@@ -93,10 +97,12 @@ func (s *Schedule) Serve(ctx context.Context) error {
 			continue
 		}
 		wait = s.Every
-		err := s.writeBackup(ctx)
-		if err == nil {
+		switch err := s.writeBackup(ctx); {
+		case err == nil:
 			s.withLock(func() { s.stats.Made++ })
-		} else if ctx.Err() == nil {
+		case errors.Is(err, cluster.ErrStarting) && time.Since(began) < startupTime:
+			wait = time.Second // There is no state to back up yet.
+		case ctx.Err() == nil:
 			s.withLock(func() { s.stats.Failures++ })
 			wait = min(retryInterval, s.Every)
 			s.Logger.Error("scheduled backup failed; will retry", "dir", s.Dir, "retry_in", wait, "error", err)

@@ -153,7 +153,7 @@ func (n *Node) hashAndRepair() {
 	}
 }
 
-// hash computes this replica's digest at a check.
+// hash computes this replica's digest at a check, unless the replica stops first.
 func (n *Node) hash(check pendingCheck) {
 	defer check.state.Release()
 	hasher, ok := check.state.(statecheck.Hasher)
@@ -163,7 +163,11 @@ func (n *Node) hash(check pendingCheck) {
 	n.hashing.Store(true)
 	defer n.hashing.Store(false)
 	var digest statecheck.Digest
-	if err := disk.Guard(func() error { digest = hasher.HashContents(); return nil }); err != nil {
+	err := disk.Guard(func() error { digest = hasher.HashContents(n.lifetime); return nil })
+	if n.lifetime.Err() != nil {
+		return // The hash was cut short.
+	}
+	if err != nil {
 		n.log.Error("cannot read this replica's state for a consistency check", "index", check.index, "error", err)
 		rand.Read(digest[:]) // A state that cannot be read agrees with no other.
 	}

@@ -642,6 +642,23 @@ func TestCluster_ProposeThroughTransfer(t *testing.T) {
 	})
 }
 
+func TestWatchTransfer_StartsOverWithEachTransfer(t *testing.T) {
+	simulated(t, func(t *testing.T) {
+		c := startCluster(t, 3, nil)
+		defer c.stop()
+		leader := c.mustLead()
+		leader.watchTransfer(raft.ErrLeadershipTransferInProgress)
+		if err := leader.Transfer(t.Context(), ""); err != nil {
+			t.Fatal(err)
+		}
+		leader.transferRefused.Lock()
+		defer leader.transferRefused.Unlock()
+		if since := leader.transferRefused.since; !since.IsZero() {
+			t.Errorf("the watchdog still counts from %v", since)
+		}
+	})
+}
+
 // A transfer that never ends (#696) makes the node step aside.
 func TestWatchTransfer(t *testing.T) {
 	simulated(t, func(t *testing.T) {

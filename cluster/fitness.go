@@ -87,7 +87,7 @@ func (n *Node) awaitYield(ctx context.Context) error {
 	return nil
 }
 
-// betterLeader returns the most up-to-date voter that would lead better than this replica, whose vitals are own. A slow
+// betterLeader returns the best voter that would lead better than this replica, whose vitals are own. A slow
 // disk stalls every write, and a wrong clock does no harm by itself, so the disk counts first.
 func (n *Node) betterLeader(own memberVitals) (id string, ok bool) {
 	var best candidate
@@ -110,16 +110,33 @@ type candidate struct {
 	handicap  int
 	lag       uint64
 	reporting bool // the voter has recently reported to this leader
+	// startedAt is the start of its process by this replica's clock, or zero if that is unknown.
+	startedAt time.Time
 }
+
+// maxCaughtUpLag is the lag, in entries, up to which a voter can take over without a noticeable delay.
+const maxCaughtUpLag = 256
 
 func (n *Node) candidate(id raft.ServerID) candidate {
 	c := candidate{handicap: n.handicap(id)}
 	c.lag, c.reporting = n.followerReports.lag(string(id), n.reachableWindow())
+	if v, responds := n.vitalsOf(id); responds && v.Uptime > 0 {
+		c.startedAt = v.sample.At.Add(-v.Uptime)
+	}
 	return c
 }
 
+// betterThan ranks candidates by their handicap, and then by their lag. Among those that have caught up, it prefers the
+// one that restarted most recently: a rollout is done with that one, so it needs no second election.
 func (c candidate) betterThan(other candidate) bool {
-	return c.handicap < other.handicap || c.handicap == other.handicap && c.lag < other.lag
+	bothCaughtUp := max(c.lag, other.lag) <= maxCaughtUpLag
+	switch {
+	case c.handicap != other.handicap:
+		return c.handicap < other.handicap
+	case bothCaughtUp && !c.startedAt.Equal(other.startedAt):
+		return c.startedAt.After(other.startedAt)
+	}
+	return c.lag < other.lag
 }
 
 // The handicaps, from the mildest.

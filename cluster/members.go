@@ -75,6 +75,7 @@ func (m membershipNode) NotLeading() error              { return m.node.notLeadi
 func (m membershipNode) RaiseLevel(ctx context.Context) { m.node.raiseLevel(ctx) }
 func (m membershipNode) Applied() uint64                { return m.node.machine.Applied() }
 func (m membershipNode) Level() int                     { return m.node.level() }
+func (m membershipNode) CheckState() error              { return m.node.monitor.CheckState() }
 func (m membershipNode) Fail(err error)                 { m.node.fail(err) }
 func (m membershipNode) Failed() error                  { return m.node.failed() }
 func (m membershipNode) Stopping() <-chan struct{}      { return m.node.lifetime.Done() }

@@ -94,6 +94,43 @@ func TestSim_NothingIsRepairedWithoutAMajority(t *testing.T) {
 	}
 }
 
+func TestSim_EmptyReplicaDoesNotDecideADispute(t *testing.T) {
+	simulated(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, replicas: 2, delay: time.Millisecond, checks: true})
+		c.settle()
+		c.corrupt(1, c.followers()...)
+		c.wait(3 * simCheckInterval)
+		c.joinEmpty(c.add("newcomer"))
+		c.wait(5 * simCheckInterval)
+		if members, _ := c.voters(); members != 2 || c.h.seen().repairs != 0 {
+			t.Errorf("got %d members and %d repairs, want 2 and none", members, c.h.seen().repairs)
+		}
+	})
+}
+
+// Whichever order a rollout takes, the leader hands over to a replica that has already restarted.
+func TestSim_RolloutNeedsOneElection(t *testing.T) {
+	for first := range 2 {
+		t.Run(fmt.Sprint("follower ", first, " first"), func(t *testing.T) {
+			simulated(t, func(t *testing.T) {
+				c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
+				c.settle()
+				leader, followers := c.mustLead(), c.followers()
+				term := leader.raft().CurrentTerm()
+				for _, l := range []*simLife{followers[first], leader, followers[1-first]} {
+					c.wait(5 * time.Second)
+					l.replica.stop()
+					l.replica.start()
+					c.settle()
+				}
+				if elections := c.mustLead().raft().CurrentTerm() - term; elections != 1 {
+					t.Errorf("got %d elections, want 1", elections)
+				}
+			})
+		})
+	}
+}
+
 func TestSim_RepairsAreRateLimited(t *testing.T) {
 	simulated(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, checks: true})

@@ -19,9 +19,8 @@ import (
 // leader refuses everything (hashicorp/raft #696).
 var ErrTransferStuck = errors.New("a leadership transfer is stuck")
 
-// Transfer hands leadership to a voter. If nodeID is empty, it chooses the most
-// up-to-date of the fittest voters that respond. If nodeID already leads, there is nothing to
-// do.
+// Transfer hands leadership to a voter. If nodeID is empty, it chooses one of the fittest voters that respond and
+// have caught up. If nodeID already leads, there is nothing to do.
 //
 // Errors: *NotLeaderError if this replica does not lead, ErrNotVoter for a target that
 // cannot lead, ErrUnreachable if the target, or every other voter, does not respond, and
@@ -85,8 +84,7 @@ func (n *Node) watchTransfer(err error) {
 	}
 }
 
-// transferTo transfers leadership to the voter with the given ID or, if id is empty, to the most up-to-date responsive
-// voter.
+// transferTo transfers leadership to the voter with the given ID or, if id is empty, to the best responsive voter.
 //
 // Raft's own choice ignores whether a voter responds. If Raft chose a dead voter, it would reject every entry until the
 // transfer timed out.
@@ -95,7 +93,11 @@ func (n *Node) transferTo(ctx context.Context, id string) error {
 	if err != nil {
 		return err
 	}
-	return n.await(ctx, func() error { return n.raft().LeadershipTransferToServer(next.ID, next.Address).Error() })
+	return n.await(ctx, func() error {
+		err := n.raft().LeadershipTransferToServer(next.ID, next.Address).Error()
+		n.watchTransfer(err) // Several failed transfers in a row are not one that is stuck.
+		return err
+	})
 }
 
 // chooseSuccessor pings the other voters concurrently, or only the voter with the given ID, and returns the transfer

@@ -131,7 +131,7 @@ func (n *Node) observeInstance(instance *raftInstance) {
 			switch d := o.Data.(raft.LeaderObservation); string(d.LeaderID) {
 			case "":
 				n.resources.transport.ResetContacts()
-				n.log.Warn("no leader: cache commands and worker events are delayed until a leader is elected",
+				n.log.Info("no leader: cache commands and worker events are delayed until a leader is elected",
 					"term", n.raft().CurrentTerm())
 			case n.id:
 			default:

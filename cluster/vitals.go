@@ -46,6 +46,8 @@ type vitals struct {
 	SlowDisk bool          `json:"slow_disk,omitempty"`
 	// NearlyFull is true if its free disk space is close to the minimum.
 	NearlyFull bool `json:"nearly_full,omitempty"`
+	// Uptime is the time since it started. Releases before 0.7 do not report it.
+	Uptime time.Duration `json:"uptime_ns,omitempty"`
 	// Process lets the others recognize a copy of its data directory.
 	Process peer.Process `json:"process"`
 	// History is the result of its offeredHistory.
@@ -116,6 +118,7 @@ func (n *Node) serveVitals(context.Context, Identity, struct{}) (vitals, error) 
 func (n *Node) fullVitalsOf(id raft.ServerID) (v memberVitals, ok bool) {
 	if v, ok = n.vitalsOf(id); string(id) == n.id {
 		v.Process, v.History = n.membership.Process(), n.offeredHistory()
+		v.Uptime = time.Since(n.startedAt)
 		v.Health, v.Checks = n.ownHealth(), n.ownCheckVitals()
 	}
 	return v, ok

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"context"
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
@@ -18,15 +19,15 @@ var (
 )
 
 // HashContents implements statecheck.Hasher. It covers what Digest covers, but reads the placements themselves.
-func (s *captured) HashContents() statecheck.Digest {
+func (s *captured) HashContents(ctx context.Context) statecheck.Digest {
 	digest := s.Digest()
-	hash := sha256.Sum256(binary.LittleEndian.AppendUint64(digest[:], s.sumPlacements()))
+	hash := sha256.Sum256(binary.LittleEndian.AppendUint64(digest[:], s.sumPlacements(ctx)))
 	return statecheck.Digest(hash[:])
 }
 
 // sumPlacements adds up the hashes of all placements. Their order, and the numbers of their families and holders,
 // differ between replicas.
-func (s *captured) sumPlacements() (sum uint64) {
+func (s *captured) sumPlacements(ctx context.Context) (sum uint64) {
 	const rowsPerPace = 128
 	type family struct {
 		hash  uint64
@@ -37,6 +38,9 @@ func (s *captured) sumPlacements() (sum uint64) {
 	var input []byte
 	var pacer statecheck.Pacer
 	for page := range s.Pages() {
+		if ctx.Err() != nil {
+			break
+		}
 		for _, f := range page.Families {
 			input = fmt.Appendf(input[:0], "%q %q %d %d %q", f.Model, f.Salt, f.Group, f.Ranks, string(f.Tags))
 			families = append(families, family{xxh3.Hash(input), f.Width})

@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"bytes"
+	"context"
 	"encoding/binary"
 	"io"
 	"math/rand/v2"
@@ -22,7 +23,7 @@ func (r *replica) checkDigest(t *testing.T) statecheck.Digest {
 		t.Fatal(err)
 	}
 	defer state.Release()
-	return state.(statecheck.Hasher).HashContents()
+	return state.(statecheck.Hasher).HashContents(t.Context())
 }
 
 // Builds of one scheme compare their digests. If this test fails, increase statecheck.Scheme, and add the new sum.
@@ -32,8 +33,20 @@ func TestSumPlacements_IsFixedByTheScheme(t *testing.T) {
 	state := r.plane.Capture()
 	defer state.Release()
 	want := map[int]uint64{1: 0xf6f4fb329281465a}[statecheck.Scheme]
-	if got := state.(*captured).sumPlacements(); got != want {
+	if got := state.(*captured).sumPlacements(t.Context()); got != want {
 		t.Errorf("got %#x, want %#x", got, want)
+	}
+}
+
+func TestSumPlacements_StopsWhenCanceled(t *testing.T) {
+	r := newReplica()
+	r.apply(EncodeEvents(0, []directory.Batch{stored(rand.New(rand.NewPCG(1, 1)), 1, 64, 2)}))
+	state := r.plane.Capture()
+	defer state.Release()
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	if sum := state.(*captured).sumPlacements(ctx); sum != 0 {
+		t.Errorf("got the sum %#x, want no placement read", sum)
 	}
 }
 

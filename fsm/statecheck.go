@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"context"
 	"crypto/sha256"
 	"encoding/binary"
 
@@ -15,12 +16,15 @@ var (
 )
 
 // HashContents implements statecheck.Hasher.
-func (s *snapshot) HashContents() statecheck.Digest {
+func (s *snapshot) HashContents(ctx context.Context) statecheck.Digest {
 	var sum, keys uint64 // The order of keys and holders differs between replicas, so their hashes are added up.
 	var pacer statecheck.Pacer
 	for shard := range s.reg.Shards() {
+		if ctx.Err() != nil {
+			return statecheck.Digest{}
+		}
 		s.reg.Shard(shard, func(k registry.Key, holders []uint32) {
-			if keys++; keys%keysPerYield == 0 {
+			if keys++; keys%keysPerYield == 0 && ctx.Err() == nil {
 				pacer.Pace()
 			}
 			key := index.KeySum(index.Key(k))
@@ -34,7 +38,7 @@ func (s *snapshot) HashContents() statecheck.Digest {
 	for _, p := range s.planes {
 		var plane statecheck.Digest
 		if hasher, ok := p.PlaneState.(statecheck.Hasher); ok {
-			plane = hasher.HashContents()
+			plane = hasher.HashContents(ctx)
 		} else {
 			plane = p.Digest()
 		}

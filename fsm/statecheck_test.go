@@ -18,7 +18,7 @@ func TestHashContents_IsFixedByTheScheme(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := fmt.Sprintf("%x", state.(statecheck.Hasher).HashContents()); got != want {
+		if got := fmt.Sprintf("%x", state.(statecheck.Hasher).HashContents(t.Context())); got != want {
 			t.Errorf("%d shards: got %s, want %s", shards, got, want)
 		}
 		state.Release()

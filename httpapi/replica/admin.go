@@ -41,7 +41,7 @@ func (s *Server) CommonRoutes() []Route {
 		{Method: "POST", Path: "/admin/leave", Mutate: s.leaveMutation, Summary: "Remove a replica from the cluster",
 			Body: bodyLeave, Params: AdminParams, Answer: "Left", Errors: AdminErrors},
 		{Method: "POST", Path: "/admin/transfer", Mutate: s.transferMutation,
-			Summary: "Transfer leadership to the given replica, or to the most up-to-date voter",
+			Summary: "Transfer leadership to the given replica, or to a voter that has caught up",
 			Body:    bodyTransfer, Params: AdminParams, Answer: "Transferred", Errors: AdminErrors},
 		{Method: "GET", Path: "/admin/backup", Handle: s.handleBackup,
 			Summary: "Download a backup of the whole state, for kvctrld restore or /admin/restore",

@@ -62,9 +62,23 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 		}
 	}
 	if dispute != nil {
+		deferToDispute(problems)
 		problems.AddFinding(problem.StateDisputed.Newf(
 			"the replicas have diverged at log index %d, and no majority agrees (%s); deletes are paused",
 			dispute.Index, describeGroups(dispute.Groups, st.Nodes)))
+	}
+}
+
+// deferToDispute replaces the usual advice for members that are down or behind. During a dispute, the leader withholds
+// its snapshots and admits no empty replica, so neither a restart nor a replacement helps.
+func deferToDispute(problems *Problems) {
+	affected := []*problem.Type{
+		problem.ReplicaSilent, problem.ReplicaBehind, problem.ReplicaStalled, problem.ReplicaNotServing, problem.Stale,
+	}
+	for i, f := range problems.findings {
+		if slices.ContainsFunc(affected, func(t *problem.Type) bool { return t.Code == f.Code }) {
+			problems.findings[i] = f.WithAdvice("keep its data, and end the dispute first: " + problem.StateDisputed.Remedy)
+		}
 	}
 }
 

@@ -9,6 +9,27 @@ import (
 	"github.com/kvctrl/kvctrl/internal/statecheck"
 )
 
+func TestDisputeReplacesTheAdviceForOtherMembers(t *testing.T) {
+	unreachable := false
+	var st Status
+	st.Leader.NodeID = "n1"
+	st.Nodes = []cluster.NodeStatus{{NodeID: "n1"}, {NodeID: "n2"}, {NodeID: "n3", Reachable: &unreachable}}
+	var problems Problems
+	addMemberProblem(st.Nodes[2], true, &problems)
+	addHealthProblems(&st, map[string]statecheck.Health{
+		"n1": {Dispute: &statecheck.Dispute{}}, "n2": {Stalled: time.Minute},
+	}, &problems)
+	got := problems.List()
+	if len(got) != 3 {
+		t.Fatalf("got %+v, want the dispute and a problem for each follower", got)
+	}
+	for _, p := range got {
+		if !strings.Contains(p.Advice, "runbook.md#kvctrlstatediverged") || strings.Contains(p.Advice, "empty") {
+			t.Errorf("%s advises %q, want the runbook's advice", p.Code, p.Advice)
+		}
+	}
+}
+
 func TestHealthProblems(t *testing.T) {
 	unreachable := false
 	for _, tt := range []struct {

@@ -129,5 +129,5 @@ var bodyLeave = rest.Schema{
 // bodyTransfer is the optional body of POST /admin/transfer.
 var bodyTransfer = rest.Schema{
 	{Name: "node_id", Kind: rest.KindString, Nullable: true, MaxChars: 64,
-		Doc: "Node id of the new leader. Default: the most up-to-date voter."},
+		Doc: "Node id of the new leader. Default: a voter that has caught up."},
 }

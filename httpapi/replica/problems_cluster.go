@@ -59,7 +59,7 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 	}
 	voters := 0
 	var unreachable []string
-	var survivors []map[string]string // the reachable voters, in the format of peers.json
+	var survivors []cluster.NodeStatus
 	for _, n := range st.Nodes {
 		if !n.Voter {
 			continue
@@ -68,7 +68,7 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 		if n.Reachable != nil && !*n.Reachable {
 			unreachable = append(unreachable, displayName(n))
 		} else {
-			survivors = append(survivors, map[string]string{"id": n.NodeID, "address": n.PeerAddr})
+			survivors = append(survivors, n)
 		}
 	}
 	slices.Sort(unreachable)
@@ -83,10 +83,9 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 			addMemberProblem(n, oneFailureFromQuorumLoss, problems)
 		}
 	case voters-len(unreachable) < quorum:
-		peers, _ := json.Marshal(survivors)
-		advice := fmt.Sprintf("start %s. Only if they are permanently lost: stop the remaining replicas, write %s to "+
-			"peers.json in their data directories, and start them (docs/runbook.md#recovering-from-quorum-loss)",
-			strings.Join(unreachable, " or "), peers)
+		advice := fmt.Sprintf("start %s. Only if they are permanently lost: %s "+
+			"(docs/troubleshooting.md#recovering-from-quorum-loss)",
+			strings.Join(unreachable, " or "), recoveryAdvice(survivors))
 		add(problem.NoQuorum.Newf("quorum lost, so there is no leader (unreachable: %s; voters: %d): lookups still "+
 			"work, but writes are blocked", List(unreachable), voters).WithAdvice(advice))
 	default:
@@ -103,6 +102,17 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 		add(problem.FewReplicas.Newf("no fault tolerance: every write needs %d of %d replicas", quorum, voters))
 	}
 	addUpgradeProblems(st, problems)
+}
+
+// recoveryAdvice says how to recover the cluster from one of the surviving voters. Recovering several can deadlock,
+// because each then treats its own uncommitted entries as history.
+func recoveryAdvice(survivors []cluster.NodeStatus) string {
+	if len(survivors) != 1 {
+		return "recover from only one of the remaining replicas, the one with the newest log"
+	}
+	peers, _ := json.Marshal([]map[string]string{{"id": survivors[0].NodeID, "address": survivors[0].PeerAddr}})
+	return fmt.Sprintf("stop %s, write %s to peers.json in its data directory, and start it",
+		displayName(survivors[0]), peers)
 }
 
 // levelFeatures names what each format level enables. docs/reference/older-versions.md has the details.

@@ -6,6 +6,7 @@
 package statecheck
 
 import (
+	"context"
 	"errors"
 	"io"
 	"time"
@@ -24,8 +25,9 @@ type Digest = [16]byte
 // Hasher is a captured state, or a plane's part of it, that can be checked.
 type Hasher interface {
 	// HashContents hashes the state. Unlike the digest of a snapshot, which relies on running sums, it reads every key,
-	// and so notices a damaged table. The state cannot be written to a snapshot afterwards.
-	HashContents() Digest
+	// and so notices a damaged table. The state cannot be written to a snapshot afterwards. If ctx ends, it returns
+	// early, and the digest is meaningless.
+	HashContents(ctx context.Context) Digest
 }
 
 // Redactor is a captured state, or a plane's part of it, that contains token IDs.

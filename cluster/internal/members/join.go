@@ -143,6 +143,10 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	}
 	desired.URL = cmp.Or(description.URL, desired.URL)
 	empty := description.ClusterID == ""
+	if err := m.CheckState(); empty && err != nil {
+		return JoinResult{}, conflict("%v, and an empty replica would only copy the leader; "+
+			"see docs/runbook.md#kvctrlstatediverged", err)
+	}
 	switch {
 	case !empty && description.ClusterID != m.Cluster.ID():
 		return JoinResult{},

@@ -96,6 +96,8 @@ type Node interface {
 	Progress() peer.Progress
 	// Level returns the format level of the state.
 	Level() int
+	// CheckState returns an error while the state has diverged or is disputed.
+	CheckState() error
 
 	// Fail stops the replica because of a fatal error.
 	Fail(error)

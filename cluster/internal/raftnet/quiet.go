@@ -3,8 +3,10 @@ package raftnet
 import (
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -17,54 +19,112 @@ const (
 	// suppressInterval is how long repetitions of a Raft log message are suppressed. The status and the metrics show
 	// ongoing outages.
 	suppressInterval = 30 * time.Second
+	// restartTime is how long a peer can be unreachable before that is an error.
+	restartTime = 30 * time.Second
 	// maxSubjects limits how many messages, peers and terms are remembered.
 	maxSubjects = 64
 )
 
-// repetitive lists the messages that raft logs again for every attempt to reach a peer,
-// or to be elected while there is no majority. With pre-vote, a failed attempt does not
-// start a new term, so a message with a new term is not a repetition.
-var repetitive = map[string]bool{
-	"failed to heartbeat to":                                 true,
-	"failed to appendEntries to":                             true,
-	"failed to make requestVote RPC":                         true,
-	"Election timeout reached, restarting election":          true,
-	"entering candidate state":                               true,
-	"pre-vote campaign failed, waiting for election timeout": true,
+// messageKind says how a message of Raft is logged. Raft itself logs every failed request as an error, even if the peer
+// is only restarting.
+type messageKind int
+
+const (
+	ordinary    messageKind = iota // logged as it is
+	routine                        // part of every start or election, so it is only information
+	repetitive                     // logged for every attempt to be elected while there is no majority
+	unreachable                    // logged for every attempt to reach a peer
+	interrupted                    // logged when a connection breaks, but also for other faults
+)
+
+var messageKinds = map[string]messageKind{
+	"no known peers, aborting election":                      routine,
+	"appendEntries rejected, sending older logs":             routine,
+	"failed to get previous log":                             routine,
+	"peer has newer term, stopping replication":              routine,
+	"rejecting pre-vote request since we have a leader":      routine,
+	"rejecting vote request since we have a leader":          routine,
+	"Election timeout reached, restarting election":          repetitive,
+	"entering candidate state":                               repetitive,
+	"pre-vote campaign failed, waiting for election timeout": repetitive,
+	"failed to contact":                                      unreachable,
+	"failed to heartbeat to":                                 unreachable,
+	"failed to appendEntries to":                             unreachable,
+	"failed to pipeline appendEntries":                       unreachable,
+	"failed to start pipeline replication to":                unreachable,
+	"failed to make requestVote RPC":                         unreachable,
+	"failed to decode incoming command":                      interrupted,
+	"failed to flush response":                               interrupted,
 }
 
-// quietLogger suppresses the messages that raft repeats while peers are away.
+// quietLogger keeps Raft's errors for conditions that need an operator.
 type quietLogger struct {
 	hclog.Logger
-	limits loglimit.Limiter // by message, peer and term
+	// limits has a subject for each message, peer and term. With pre-vote, a failed attempt does not start a new term,
+	// so a message with a new term is not a repetition.
+	limits loglimit.Limiter
+
+	mu      sync.Mutex
+	outages map[string]outage // by subject
 }
 
-// QuietLogger returns a logger for Raft that rate-limits repeated messages about unreachable peers, and does not report
-// connections closed during a shutdown as errors.
+// outage is a series of failed attempts to reach a peer.
+type outage struct{ first, last time.Time }
+
+// QuietLogger returns a logger for Raft. It logs disconnections at the debug level until a peer has been unreachable
+// for longer than a restart takes, and rate-limits repeated messages.
 func QuietLogger(l hclog.Logger) hclog.Logger {
-	return &quietLogger{Logger: l, limits: loglimit.Limiter{Every: suppressInterval, Max: maxSubjects}}
+	return &quietLogger{
+		Logger: l, limits: loglimit.Limiter{Every: suppressInterval, Max: maxSubjects}, outages: map[string]outage{},
+	}
 }
 
 func (l *quietLogger) Error(msg string, args ...any) { l.log(l.Logger.Error, msg, args) }
 func (l *quietLogger) Warn(msg string, args ...any)  { l.log(l.Logger.Warn, msg, args) }
 func (l *quietLogger) Info(msg string, args ...any)  { l.log(l.Logger.Info, msg, args) }
 
-// log logs a message, unless the same one was logged for the same peer and term a short while ago.
+// log logs a message as its kind requires. Raft has asked for it to be logged with log.
 func (l *quietLogger) log(log func(string, ...any), msg string, args []any) {
-	switch {
-	case repetitive[msg]:
-		l.limits.Log(log, msg+subject(args), msg, args...)
-	case msg == "failed to decode incoming command" && slices.ContainsFunc(args, isClosedLocally):
+	switch kind, about := messageKinds[msg], msg+subject(args); {
+	case kind == routine:
+		l.Logger.Info(msg, args...)
+	case kind == unreachable && l.recordFailure(about) < restartTime:
+		l.Debug(msg, args...)
+	case kind == unreachable, kind == repetitive:
+		l.limits.Log(log, about, msg, args...)
+	case kind == interrupted && slices.ContainsFunc(args, isDisconnection):
 		l.Debug(msg, args...)
 	default:
 		log(msg, args...)
 	}
 }
 
-// isClosedLocally reports whether a log argument is the error of a connection that this replica closed itself.
-func isClosedLocally(arg any) bool {
+// recordFailure returns how long attempts have been failing. Raft retries at least every ten seconds or so, which
+// makes a pause of restartTime the end of an outage.
+func (l *quietLogger) recordFailure(subject string) time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	now := time.Now()
+	for other, o := range l.outages {
+		if now.Sub(o.last) >= restartTime {
+			delete(l.outages, other)
+		}
+	}
+	o, continues := l.outages[subject]
+	if !continues {
+		o.first = now
+	}
+	o.last = now
+	l.outages[subject] = o
+	return now.Sub(o.first)
+}
+
+// isDisconnection reports whether a log argument is the error of a connection that either side has closed.
+func isDisconnection(arg any) bool {
 	err, _ := arg.(error)
-	return errors.Is(err, net.ErrClosed) || errors.Is(err, raft.ErrTransportShutdown)
+	_, isNetworkError := errors.AsType[*net.OpError](err)
+	return isNetworkError || errors.Is(err, net.ErrClosed) || errors.Is(err, io.ErrUnexpectedEOF) ||
+		errors.Is(err, raft.ErrTransportShutdown)
 }
 
 // subject returns the peer and the term that are named in raft's arguments.
@@ -72,7 +132,7 @@ func subject(args []any) string {
 	var s string
 	for i := 0; i+1 < len(args); i += 2 {
 		switch args[i] {
-		case "peer", "target", "term":
+		case "peer", "server-id", "target", "term":
 			s += " " + fmt.Sprint(args[i+1])
 		}
 	}

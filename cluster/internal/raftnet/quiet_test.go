@@ -2,6 +2,7 @@ package raftnet
 
 import (
 	"bytes"
+	"errors"
 	"io"
 	"net"
 	"strings"
@@ -13,13 +14,12 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// What raft says of a peer that is away is said once in a while, for each peer; all
-// else every time.
+// An unreachable peer is logged after 30 s, and then every 30 s. Other errors are logged every time.
 func TestQuietLogger(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		l := QuietLogger(hclog.New(&hclog.LoggerOptions{Output: &out, Level: hclog.Info}))
-		for range 100 {
+		for range 200 {
 			l.Error("failed to heartbeat to", "peer", raft.ServerAddress("n2:9400"), "backoff time", "250ms",
 				"error", "refused")
 			l.Error("failed to appendEntries to", "peer", raft.Server{ID: "n2"}, "error", "refused")
@@ -32,20 +32,40 @@ func TestQuietLogger(t *testing.T) {
 		}
 		for part, want := range map[string]int{
 			"failed to heartbeat": 2, "failed to appendEntries": 4, "peer=\"{Voter n2 }": 2, "requestVote": 4,
-			"candidate state": 2, "failed to take snapshot": 100,
+			"candidate state": 3, "failed to take snapshot": 200,
 		} {
 			if got := strings.Count(out.String(), part); got != want {
-				t.Errorf("%q was logged %d times in 40 s, want %d", part, got, want)
+				t.Errorf("%q was logged %d times in 80 s, want %d", part, got, want)
 			}
 		}
 	})
 }
 
-// A stop closes the connections of the others, which nobody has to act on.
+func TestQuietLogger_RestartsOfAPeerAreNoError(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var out bytes.Buffer
+		l := QuietLogger(hclog.New(&hclog.LoggerOptions{Output: &out, Level: hclog.Warn}))
+		for range 3 {
+			l.Error("failed to pipeline appendEntries", "peer", raft.Server{ID: "n2"}, "error", io.EOF)
+			for range 20 {
+				l.Error("failed to appendEntries to", "peer", raft.Server{ID: "n2"}, "error", "refused")
+				l.Warn("failed to contact", "server-id", raft.ServerID("n2"))
+				<-time.After(time.Second)
+			}
+			l.Warn("appendEntries rejected, sending older logs", "peer", raft.Server{ID: "n2"})
+			<-time.After(time.Minute)
+		}
+		if out.Len() > 0 {
+			t.Errorf("got warnings or errors:\n%s", &out)
+		}
+	})
+}
+
+// A replica that stops closes its connections, but a malformed message is an error.
 func TestQuietLogger_Stop(t *testing.T) {
 	for err, logged := range map[error]bool{
 		&net.OpError{Op: "read", Err: net.ErrClosed}: false, raft.ErrTransportShutdown: false,
-		io.ErrUnexpectedEOF: true,
+		io.ErrUnexpectedEOF: false, errors.New("unknown rpc type 9"): true,
 	} {
 		var out bytes.Buffer
 		QuietLogger(hclog.New(&hclog.LoggerOptions{Output: &out})).Error("failed to decode incoming command",

@@ -115,7 +115,7 @@ func quorumAfterRemoval(nodes []cluster.NodeStatus, nodeID string) (voters, quor
 
 // newTransfer returns the transfer command, which moves Raft leadership to another voter.
 func newTransfer() *clientCommand {
-	return newRequestCommand("transfer [NODE]", "transfer leadership to NODE, or to the most up-to-date voter",
+	return newRequestCommand("transfer [NODE]", "transfer leadership to NODE, or to a voter that has caught up",
 		func(c *clientCommand, args []string) ([]byte, error) {
 			body := map[string]any{}
 			if len(args) == 1 {
