@@ -41,6 +41,7 @@ func (a *Agent) recordFailure(f *failure, err error, message string, fields ...a
 // seconds, so the watchdog measures the time since its last request. Only isBlocked is safe for concurrent use.
 type watchdog struct {
 	timer     *time.Timer // nil between scans
+	isPaused  bool
 	isBlocked atomic.Bool
 }
 
@@ -54,17 +55,22 @@ func (w *watchdog) begin(onBlocked func()) {
 
 func (w *watchdog) end() {
 	w.pause()
-	w.timer = nil
+	w.timer, w.isPaused = nil, false
 }
 
-// pause stops the watchdog during a request, because a slow cluster says nothing about the disk.
+// pause stops the watchdog during a request, because a slow cluster says nothing about the disk. Pauses can nest,
+// as when a scan polls for purges while it downloads the index.
 func (w *watchdog) pause() (resume func()) {
-	if w.timer == nil {
+	if w.timer == nil || w.isPaused {
 		return func() {}
 	}
 	w.timer.Stop()
+	w.isPaused = true
 	w.isBlocked.Store(false)
-	return func() { w.timer.Reset(gracePeriod) }
+	return func() {
+		w.isPaused = false
+		w.timer.Reset(gracePeriod)
+	}
 }
 
 // troubleLocked says why the disk's scans have failed or hung for longer than the grace period, or returns "".

@@ -220,6 +220,14 @@ func (c *cluster) validate() (warnings []string, err error) {
 	if len(c.Replicas) == 2 {
 		warnings = append(warnings, "two replicas tolerate no failure; add a third")
 	}
+	replicaAddresses := slices.Collect(maps.Values(c.Replicas))
+	for _, name := range sortedKeys(c.Agents) {
+		if slices.Contains(replicaAddresses, c.Agents[name]) {
+			warnings = append(warnings, fmt.Sprintf("%s also runs a replica, which needs port 9300; set "+
+				"KVCTRL_LISTEN=127.0.0.1:9301 in its /etc/default/kvctrld-agent, and give its MP server that address",
+				name))
+		}
+	}
 	return warnings, err
 }
 

@@ -125,6 +125,14 @@ func replicaConfig(t *testing.T, dir, name string) settings.Config {
 	return c
 }
 
+func TestRun_WarnsOfAnAgentBesideAReplica(t *testing.T) {
+	request := Request{Replicas: []string{"n1=10.0.0.1"}, Agents: []string{"gpu-1=10.0.0.1", "gpu-2=10.0.0.2"}}
+	result, err := Run(filepath.Join(t.TempDir(), "cluster"), request, now)
+	if err != nil || len(result.Warnings) != 1 || !strings.Contains(result.Warnings[0], "gpu-1 also runs a replica") {
+		t.Errorf("got error %v and warnings %q, want a warning about gpu-1", err, result.Warnings)
+	}
+}
+
 // callers returns the client that each credential authenticates as at replica n1.
 func callers(t *testing.T, dir string) func(credential string) access.Caller {
 	t.Helper()
