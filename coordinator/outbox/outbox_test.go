@@ -532,6 +532,7 @@ func TestOutbox_Feed(t *testing.T) {
 						t.Errorf("%+v", f)
 					}
 					at := l.dir.Position(source)
+					l.Len() // Waits for the entry that advanced the position, which applies its batches afterwards.
 					for _, s := range l.dir.Streams() {
 						if strings.HasPrefix(s.Instance, source) && s.Seq < at-at/10 {
 							t.Errorf("%s is read up to %d, and %s up to %d", source, at, s.Instance, s.Seq)
