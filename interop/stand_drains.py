@@ -48,7 +48,10 @@ class Contents:
     elsewhere: set[Key]
 
     def lost_by_stopping(self, restart: bool) -> set[Key]:
-        return self.l1 - self.disk - self.elsewhere if restart else (self.l1 | self.disk) - self.elsewhere
+        if not restart:
+            return (self.l1 | self.disk) - self.elsewhere
+        incomplete = {chunk for chunk, _ in self.l1 - self.disk}  # A chunk is useless unless the disk has all its ranks.
+        return {key for key in self.l1 | self.disk if key[0] in incomplete} - self.elsewhere
 
 
 class DrainsStand(JobsStand):

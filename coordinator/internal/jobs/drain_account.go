@@ -151,7 +151,7 @@ func (d *drain) listAccount() {
 	var fingerprints []uint32
 	for w := range d.tracked() {
 		if d.inAccount(w) {
-			fingerprints = append(fingerprints, fingerprint(&w.Candidate))
+			fingerprints = append(fingerprints, fingerprint(&w.Candidate, w.state == chunkConfirmed))
 		}
 	}
 	if len(fingerprints) <= maxListedChunks {
@@ -174,7 +174,7 @@ func unsavedBytes(progress *directory.CopyProgress, reasons ...string) (bytes in
 const maxListedChunks = 1 << 16
 
 // chunkSet is a set of chunks in the form of directory.DrainAccount.Chunks. The chance that it seems to contain
-// another chunk is at most 1 in 65,536.
+// another chunk is at most 1 in 32,768.
 type chunkSet string
 
 func newChunkSet(fingerprints []uint32) chunkSet {
@@ -187,22 +187,28 @@ func newChunkSet(fingerprints []uint32) chunkSet {
 }
 
 func (s chunkSet) contains(c *chunks.Candidate) bool {
-	if s == "" {
-		return false
-	}
-	wanted := string(binary.BigEndian.AppendUint32(nil, fingerprint(c)))
+	return s != "" && (s.containsAs(c, true) || s.containsAs(c, false))
+}
+
+// containsAs reports whether the set lists a chunk as saved, or as unsaved.
+func (s chunkSet) containsAs(c *chunks.Candidate, saved bool) bool {
+	wanted := string(binary.BigEndian.AppendUint32(nil, fingerprint(c, saved)))
 	at := func(i int) string { return string(s[4*i : 4*i+4]) }
 	i := sort.Search(len(s)/4, func(i int) bool { return at(i) >= wanted })
 	return i < len(s)/4 && at(i) == wanted
 }
 
-// fingerprint identifies a chunk in the replicated state, so it must never change.
-func fingerprint(c *chunks.Candidate) uint32 {
+// fingerprint identifies a chunk in the replicated state, so it must never change. Its lowest bit says whether the
+// chunk was saved.
+func fingerprint(c *chunks.Candidate, saved bool) uint32 {
 	sum := uint64(c.Family.Group)<<32 ^ uint64(c.Family.Ranks)
 	for _, part := range []string{c.Family.Model, c.Family.Salt, string(c.Family.Tags), c.Hash} {
 		sum = xxh3.HashStringSeed(part, sum)
 	}
-	return uint32(sum)
+	if saved {
+		return uint32(sum) | 1
+	}
+	return uint32(sum) &^ 1
 }
 
 // keptByServer returns a predicate for the chunks that a drained server will still have when it comes back. Only a

@@ -207,3 +207,22 @@ func TestReviewDrains_NoticesLossOfCopiesThatPrecededTheDrain(t *testing.T) {
 		f.wantReview(id, "saved 0.00, lost 8000, new 0, outdated")
 	})
 }
+
+func TestReviewDrains_EvictionsOnTheServerHideNoLostCopy(t *testing.T) {
+	withFleet(t, 2, withCapacities(100, 26), func(f *fleet) { // The target takes four prompts.
+		f.store(0, 1, 5)
+		id := f.drain(0)
+		f.wantResult(id, "done, copied 1600, no_room 400, saved 0.80")
+		var saved []int
+		for n := 1; n <= 5; n++ {
+			if f.Server(1).Holds(testPrompt(n)) {
+				saved = append(saved, n)
+			} else {
+				f.Server(0).Evict(testPrompt(n))
+			}
+		}
+		f.Server(0).Evict(testPrompt(saved[0])) // Its copy still exists.
+		f.Server(1).Evict(testPrompt(saved[1]))
+		f.wantReview(id, "saved 0.60, lost 400, new 0")
+	})
+}

@@ -27,8 +27,8 @@ type DrainReview struct {
 
 // uniqueData is the size of a drained server's chunks that have no other copy.
 type uniqueData struct {
-	// listed is the part that the drain's account lists. inWindow and outside are the rest of what is at risk.
-	listed, inWindow, outside int64
+	// The drain's account lists two parts as saved and unsaved. inWindow and outside are the rest of what is at risk.
+	saved, unsaved, inWindow, outside int64
 	// kept is the part that will survive the restart for which the server was drained.
 	kept int64
 }
@@ -66,8 +66,10 @@ func ReviewDrains(dir Directory, drains []directory.Job, now registry.Micros) ma
 		case chunk.Holder != "" && scope.Servers[chunk.Holder].Preference > 0, IsPartial(dir, chunk.Hash):
 		case t.isKept(chunk):
 			t.kept += chunk.Bytes()
-		case chunkSet(t.drain.CopyProgress.Account.Chunks).contains(chunk):
-			t.listed += chunk.Bytes()
+		case chunkSet(t.drain.CopyProgress.Account.Chunks).containsAs(chunk, true):
+			t.saved += chunk.Bytes()
+		case chunkSet(t.drain.CopyProgress.Account.Chunks).containsAs(chunk, false):
+			t.unsaved += chunk.Bytes()
 		case chunk.Pinned || chunk.IdleMinutes <= t.windowMinutes:
 			t.inWindow += chunk.Bytes()
 		default:
@@ -93,12 +95,10 @@ func review(drain *directory.Job, unique uniqueData, heldBytes int64) DrainRevie
 	invisible := unsavedBytes(&progress, reasonEvicted, reasonNotIndexed)
 	uncopied := progress.AtRiskBytes() - invisible
 
-	var lostFromAccount int64
+	lostFromAccount := unique.saved
 	isListed := account.Chunks != "" || account.Kept && account.Bytes == 0
 	if isListed {
-		unsaved := account.Bytes - progress.SavedBytes - invisible
-		lostFromAccount = max(unique.listed-unsaved, 0)
-		uncopied -= unsaved
+		uncopied -= account.Bytes - progress.SavedBytes - invisible
 	}
 	// Whatever else has become unique is new, as far as the server has stored anything.
 	excess := max(unique.inWindow-uncopied, 0)
@@ -106,7 +106,7 @@ func review(drain *directory.Job, unique uniqueData, heldBytes int64) DrainRevie
 		NewBytes: excess,
 		// A drain extends its window back for an idle server, so some of the uncopied bytes may be older.
 		OutsideWindowBytes: max(unique.outside-max(uncopied-unique.inWindow, 0), 0),
-		UniqueBytes:        unique.listed + unique.inWindow + unique.outside + unique.kept,
+		UniqueBytes:        unique.saved + unique.unsaved + unique.inWindow + unique.outside + unique.kept,
 	}
 	if account.Kept {
 		r.NewBytes = min(excess, account.StoredBytes)
