@@ -23,6 +23,7 @@ LMCACHE     ?= 0.5.7.post1
 PART        ?=
 VLLM        ?=
 SOAK        ?= 600
+MINUTES     ?=
 ROUNDS      ?= 5
 ADMITS      ?= 200000
 LEGS        ?=
@@ -32,7 +33,7 @@ PACKAGES    ?= ./...
 AT          ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough acceptance clean page screenshots tools go libzmq haproxy promtool netns python chromium
 .PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains
 
 help: ## list the targets
@@ -194,7 +195,10 @@ soak: build ## run real engines with random operations for SOAK (600) seconds, t
 	LMCACHE=$(LMCACHE) SOAK=$(SOAK) interop/run.sh --only soak
 
 walkthrough: go ## run the tutorial in docs/walkthrough.md on clean Debian 12 machines
-	@deploy/walkthrough.sh
+	@cd interop && python3 -m acceptance --only tutorial
+
+acceptance: go ## run the tutorial, and then an ordinary week with real MP servers; MINUTES=60 checks the memory instead
+	@cd interop && python3 -m acceptance $(if $(MINUTES),--soak $(MINUTES)) $(if $(PART),--only $(PART))
 
 release: go ## build the Debian package, the archive and checksums for VERSION in dist/
 	scripts/release.sh "$(or $(VERSION),$$(scripts/version.sh))" $(COMMIT)

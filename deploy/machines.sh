@@ -1,4 +1,4 @@
-# Clean Debian 12 machines that run systemd, for tests: try-package.sh and walkthrough.sh read
+# Clean Debian 12 machines that run systemd, for tests: try-package.sh and interop/acceptance read
 # this file. A machine is a set of namespaces on a copy of debootstrap's system, with the address
 # 10.0.0.N in a network of their own. Needs root, debootstrap and iproute2.
 # shellcheck shell=sh
@@ -9,6 +9,12 @@ fail() { echo "${0##*/}: $*" >&2; exit 1; }
 dir=$(mktemp -d)
 base=${BASE:-$dir/base} # BASE=/var/tmp/bookworm keeps debootstrap's system there for next time
 processes=
+# This shell's control groups, in the hierarchies in which systemd tracks its services. Each machine gets a group below
+# them, or else the services of one name would share a group, and stopping one would stop all.
+cgroups=$(awk -F : '
+	$2 == "name=systemd" { print "/sys/fs/cgroup/systemd" $3 }
+	$2 == "" { print "/sys/fs/cgroup/unified" $3; print "/sys/fs/cgroup" $3 }
+' /proc/$$/cgroup | while read -r group; do [ ! -e "$group/cgroup.procs" ] || echo "${group%/}/${dir##*/}"; done)
 cleanup() {
 	status=$?
 	trap - EXIT HUP INT TERM
@@ -18,6 +24,8 @@ cleanup() {
 	for mounted in "$dir"/machine-*; do
 		umount "$mounted" 2>/dev/null || true
 	done
+	# shellcheck disable=SC2086 # one word a group
+	find $cgroups /dev/null -depth -type d -delete 2>/dev/null || true
 	rm -rf --one-file-system "$dir"
 	exit "$status"
 }
@@ -28,7 +36,7 @@ trap 'exit 130' HUP INT TERM
 debian() {
 	[ ! -e "$base/complete" ] || return 0
 	say "a clean Debian 12 in $base"
-	debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,ca-certificates,curl,jq,openssh-server bookworm "$base" >"$dir/log" 2>&1 || { tail "$dir/log"; fail "debootstrap failed"; }
+	debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,ca-certificates,curl,jq,openssh-server,python3,sudo bookworm "$base" >"$dir/log" 2>&1 || { tail "$dir/log"; fail "debootstrap failed"; }
 	touch "$base/complete"
 }
 
@@ -44,6 +52,7 @@ machines() {
 	rm -rf "$base"/kvctrld*
 	cp "$deb" "$base"
 	echo 'APT::Get::Assume-Yes "true";' >"$base/etc/apt/apt.conf.d/yes"
+	echo '127.0.0.1 localhost' >"$base/etc/hosts"
 	cp /etc/resolv.conf "$base/etc/resolv.conf"
 	chroot "$base" apt-get install --download-only "/${deb##*/}" >"$dir/log" 2>&1 || { tail "$dir/log"; fail "its dependencies cannot be had"; }
 
@@ -54,16 +63,32 @@ machines() {
 	nsenter -t "$hub" -n ip link set hub up
 }
 
-# machine N starts systemd on a copy of the system, with the address 10.0.0.N.
+# power_off N ends a machine, unless it has ended already.
+power_off() {
+	eval "at=\${parent_$1-} parent_$1="
+	[ -n "$at" ] || return 0
+	{ kill -9 "$at" && wait "$at"; } 2>/dev/null || true
+	# shellcheck disable=SC2086 # one word a process
+	processes=$(printf '%s\n' $processes | grep -v -x "$at")
+}
+
+# machine N [DIRECTORY...] starts systemd on a copy of the system, with the address 10.0.0.N. The machine sees the
+# directories of this one under the same paths.
 machine() {
 	root=$dir/machine-$1
-	# What is left of one that has ended.
+	# What is left of an earlier one.
+	power_off "$1"
 	umount "$root" 2>/dev/null || true
 	nsenter -t "$hub" -n ip link del "to-$1" 2>/dev/null || true
 	rm -rf "$dir/upper-$1" "$dir/work-$1"
 	mkdir -p "$root" "$dir/upper-$1" "$dir/work-$1"
 	mount -t overlay overlay -o "lowerdir=$base,upperdir=$dir/upper-$1,workdir=$dir/work-$1" "$root"
-	unshare --pid --mount --uts --ipc --net --cgroup --fork --kill-child sh -c '
+	CGROUPS=$cgroups MACHINE=$1 sh -c '
+		for group in $CGROUPS; do
+			mkdir -p "$group/$MACHINE" && echo $$ >"$group/$MACHINE/cgroup.procs"
+		done
+		exec "$@"
+	' sh unshare --pid --mount --uts --ipc --net --cgroup --fork --kill-child sh -c '
 		set -e
 		cd "$1"
 		mount --make-rprivate /
@@ -87,21 +112,26 @@ machine() {
 			mount -t cgroup2 cgroup2 sys/fs/cgroup
 		fi
 		hostname "machine-$2"
+		shift 2
+		for shared; do
+			mkdir -p ".$shared"
+			mount --bind "$shared" ".$shared"
+		done
 		mkdir -p old
 		pivot_root . old
 		umount -l old
 		exec env -i container=namespace PATH=/usr/sbin:/usr/bin:/sbin:/bin /sbin/init
-	' sh "$root" "$1" </dev/null >"$dir/boot-$1" 2>&1 &
+	' sh "$root" "$@" </dev/null >"$dir/boot-$1" 2>&1 &
 	processes="$! $processes"
 	until init=$(pgrep -P "$!") && [ "$(cat "/proc/$init/comm")" = systemd ]; do
 		kill -0 "$!" 2>/dev/null || { cat "$dir/boot-$1"; fail "systemd did not start"; }
 		sleep 0.1
 	done
-	eval "init_$1=$init"
+	eval "init_$1=$init parent_$1=$!"
 	# The same MAC each time: others remember it when a machine is replaced.
 	ip link add eth0 address "02:00:0a:00:00:0$1" netns "$init" type veth peer name "to-$1" netns "$hub"
 	nsenter -t "$hub" -n ip link set "to-$1" master hub up
-	nsenter -t "$init" -n sh -c "ip link set lo up && ip addr add 10.0.0.$1/24 dev eth0 && ip link set eth0 up"
+	nsenter -t "$init" -n sh -c "ip link set lo up && ip addr add 10.0.0.$1/24 dev eth0 && ip link set eth0 up && ip route add default dev eth0"
 	await on "$1" systemctl is-system-running
 }
 

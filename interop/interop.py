@@ -60,7 +60,7 @@ NOT_REACHED = "not reached"
 STORES = ["storage-fs", "storage-fs_native", "storage-s3", "storage-valkey"]
 ZONES = list(steps_zones.SCRIPTS)
 RESTARTS = ["restarts-zmq", "restarts-grpc"]
-ON_REQUEST = ["backlog", "drains", *RESTARTS, *STORES[1:], *ZONES[1:]]  # these run only with --only
+ON_REQUEST = ["backlog", "drains", *RESTARTS, *STORES, *ZONES[1:]]  # these run only with --only
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
@@ -151,7 +151,7 @@ def main():
             adapter = name.removeprefix("storage-")
             pool = (bucket.Bucket(rclone, ports, home) if adapter == "s3" else
                     pools.Valkey(valkey, ports, home) if adapter == "valkey" else Disk(adapter, os.path.join(home, "disk")))
-            return StorageStand(binary, package, ports, home, pool, quick=not args.only or args.quick)
+            return StorageStand(binary, package, ports, home, pool)
         if name in ZONES:
             replica = Coordinator(binary, None, Endpoint.take(ports), home, more=ZONES_FLAGS)
             return ZonesStand(binary, replica, package, ports, name, rclone)
@@ -216,7 +216,6 @@ def arguments():
                         "thirty drains, restarts of P2P servers over one of two transports, "
                         "three replicas behind the front, or those with busy engines")
     parser.add_argument("--plane", choices=list(PLANES), help="run the parts that CI runs for this plane")
-    parser.add_argument("--quick", action="store_true", help="run a storage part at the pace that it has without --only")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without faults too")
     return parser.parse_args()
 

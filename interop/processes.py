@@ -26,7 +26,8 @@ class CannotHave(Exception):
     """Something that is needed is not available on this machine; the text is a single line."""
 
 
-def wait_until(what: str, condition: Callable[[], T], seconds: float = 60, process: Process | None = None) -> T:
+def wait_until(what: str, condition: Callable[[], T], seconds: float = 60, process: Process | None = None,
+               interval: float = 0.05) -> T:
     """Polls until condition() is true and returns its value. Fails early if process ends, because the condition can
     then never become true.
     """
@@ -39,7 +40,7 @@ def wait_until(what: str, condition: Callable[[], T], seconds: float = 60, proce
             raise GaveUp(f"{process.name} ended (exit code {process.popen.returncode}) while waiting for: {what}")
         if time.monotonic() > deadline:
             raise GaveUp(f"not within {seconds} s: {what}")
-        time.sleep(0.05)
+        time.sleep(interval)
 
 
 class Ports:

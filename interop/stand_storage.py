@@ -41,21 +41,16 @@ class Disk:
 
 
 class StorageStand(AdaptersStand):
-    """Three replicas, a relay, and one MP server at a time.
+    """Three replicas, a relay, and one MP server at a time, all with their default intervals."""
 
-    A quick run writes faster, and shortens the intervals of eviction and of event reports to match. Otherwise kvctrl and
-    LMCache use their defaults.
-    """
-
-    def __init__(self, binary: str, release: Release, ports: Ports, run_dir: str, pool: Pool, quick: bool) -> None:
-        flags = ["--l2-limit", str(LIMIT), *(["--eviction-check-interval", "1"] if quick else [])]
+    def __init__(self, binary: str, release: Release, ports: Ports, run_dir: str, pool: Pool) -> None:
+        flags = ["--l2-limit", str(LIMIT)]
         self.cluster = Coordinators(binary, ports, run_dir, flags)
         super().__init__(self.cluster, release, ports, [pool])  # type: ignore[arg-type]
         self.pool = pool
         self.server = "mp-0"
         self.usage: list[int] = []  # in bytes, several times a second
-        self.pause = 0.3 if quick else 0.8  # seconds between two prompts
-        self._flush_interval = "0.2" if quick else "1"
+        self.pause = 0.8  # seconds between two prompts
         self._address = self._ports[self.server]
         self._done = threading.Event()
         self._meter = threading.Thread(target=self._measure, daemon=True)
@@ -87,7 +82,7 @@ class StorageStand(AdaptersStand):
     def _launch(self, server: str, reports: bool = True) -> int:
         engines, http = self._ports[server] = self._address
         coordinator = ["--coordinator-url", url(self.cluster.relay.endpoint), "--coordinator-advertise-ip", "127.0.0.1",
-                       "--coordinator-event-reporting", "--coordinator-event-flush-interval", self._flush_interval]
+                       "--coordinator-event-reporting"]
         pid: int = self.do("start", server, os.path.join(self.cluster.run_dir, server + ".log"), [
             "--instance-id", server, "--host", "127.0.0.1", "--port", str(engines), "--http-host", "127.0.0.1", "--http-port", str(http),
             "--l1-size-gb", "0.125", "--no-l1-use-lazy", "--eviction-policy", "LRU", "--l2-adapter", json.dumps(self.pool.adapter()),

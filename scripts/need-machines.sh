@@ -5,7 +5,7 @@
 set -eu
 
 cannot() {
-	echo "skipping the test of docs/walkthrough.md because Debian machines cannot be started: $*" >&2
+	echo "skipping the acceptance test because Debian machines cannot be started: $*" >&2
 	exit 3
 }
 [ "$(id -u)" = 0 ] || cannot "only root can start them"
@@ -18,7 +18,7 @@ command -v pgrep >/dev/null 2>&1 || missing="$missing procps"
 if [ -n "$missing" ]; then
 	code=0
 	# shellcheck disable=SC2086 # one word a package
-	"$(dirname "$0")/apt-install.sh" "the machines of docs/walkthrough.md" $missing || code=$?
+	"$(dirname "$0")/apt-install.sh" "the machines of the acceptance test" $missing || code=$?
 	[ "$code" != 3 ] || cannot "there is no$missing"
 	[ "$code" = 0 ] || exit "$code"
 fi

@@ -24,7 +24,7 @@ jobs:
           - interop-controller
           - interop-coordinator
           - interop-routers interop-kubernetes
-          - walkthrough
+          - acceptance
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:

@@ -1,0 +1,83 @@
+"""make acceptance and make walkthrough. interop/README.md describes them."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+
+import release
+from acceptance import judge, tutorial, week
+from acceptance.fleet import Fleet
+from acceptance.machines import Machines
+from acceptance.pages import ROOT, PageError
+from acceptance.shell import CommandFailed
+from processes import CannotHave, GaveUp, end_all
+
+
+def arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="acceptance", description="Runs the manual's commands on clean Debian machines.")
+    parser.add_argument("--only", choices=["tutorial", "week"], help="run one of the two parts")
+    parser.add_argument("--soak", type=int, metavar="MINUTES", help="instead, run a full fleet without restarts, and check its memory")
+    parser.add_argument("--keep", action="store_true", help="keep the logs of a run without failures too")
+    return parser.parse_args()
+
+
+def run_fleet(machines: Machines, steps: list[judge.Step], logs: str) -> list[str]:
+    venv = os.environ.get("KVCTRL_INTEROP_VENV") or os.path.join(ROOT, ".interop", "venv")
+    lmcache = release.prepare(os.environ.get("LMCACHE") or release.BASE, os.path.realpath(venv))
+    lmcache.add_p2p()
+    machines.reset()
+    fleet = Fleet(machines, lmcache, logs)
+    try:
+        failures = judge.run(fleet, steps)
+    finally:
+        fleet.close()
+    traffic = fleet.traffic
+    print(f"\n{traffic.requests} requests found {traffic.found_tokens / traffic.asked_tokens:.0%} of their tokens. "
+          f"The slowest lookup that was not reported took {traffic.slowest_lookup:.1f} s.")
+    return failures
+
+
+def run(args: argparse.Namespace, machines: Machines, logs: str) -> list[str]:
+    machines.prepare()
+    if args.soak:
+        return run_fleet(machines, week.soak(args.soak), logs)
+    failures = []
+    if args.only != "week":
+        machines.reset()
+        failures += tutorial.follow(machines)
+    if args.only != "tutorial":
+        failures += run_fleet(machines, week.STEPS, logs)
+    return failures
+
+
+def main() -> int:
+    args = arguments()
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
+    if code := subprocess.run([os.path.join(ROOT, "scripts", "need-machines.sh")]).returncode:
+        return 0 if code == 3 and os.environ.get("WALKTHROUGH_OPTIONAL") == "1" else code
+    machines, logs = Machines(), tempfile.mkdtemp(prefix="kvctrl-acceptance-")
+    try:
+        failures = run(args, machines, logs)
+    except (CannotHave, CommandFailed, GaveUp, PageError) as why:
+        failures = [str(why)]
+    finally:
+        machines.close()
+        end_all()
+    for failure in failures:
+        print(f"FAILED {failure}")
+    if failures or args.keep:
+        print(f"logs are in {logs}")
+    else:
+        shutil.rmtree(logs)
+    return 1 if failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

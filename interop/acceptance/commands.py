@@ -1,0 +1,31 @@
+"""The manual's commands for the week, and every way in which the test changes them.
+
+Only sizes, names and addresses change, and what a machine without a GPU needs. Where the manual continues after a failed
+drain, the test does not.
+"""
+
+from __future__ import annotations
+
+from acceptance.pages import block
+
+L1_GB = 0.0625
+LIMIT_MIB = 96
+NODES = {"mp-1": 5, "mp-2": 6, "mp-3": 7, "mp-4": 8}  # name -> machine; the last one is added and removed again
+
+_FIRST_AGENTS = ",".join(f"{name}=10.0.0.{number}" for name, number in list(NODES.items())[:3])
+
+INSTALL_CLI = block("walkthrough.md", "1. Create the cluster's files", "apt-get install")
+INIT = block("walkthrough.md", "1. Create the cluster's files", "kvctrld init").adapted({"gpu-1=10.0.0.5": _FIRST_AGENTS})
+SET_UP_REPLICAS = block("walkthrough.md", "2. Start three replicas", "setup n1")
+CHECK_REPLICAS = block("walkthrough.md", "2. Start three replicas", "kvctrld status")
+SET_UP_AGENT = {name: block("walkthrough.md", "3. Connect a GPU node", "setup agent").adapted({"10.0.0.5": f"10.0.0.{number}"})
+                for name, number in NODES.items()}
+# Allocating L1 lazily needs CUDA.
+START_SERVER = block("mp-servers.md", "Starting the MP server").adapted({"--l1-size-gb 60": f"--l1-size-gb {L1_GB} --no-l1-use-lazy"})
+LIMIT_STORAGE = block("walkthrough.md", "4. Limit the storage", "--set").adapted({"5GiB": f"{LIMIT_MIB}MiB"})
+RESTART_SERVERS = block("draining.md", "Rolling restart of MP servers").commands
+DRAIN_AND_RESTART_SERVERS = block("draining.md", "Keeping the memory cache").adapted({"--restart ||": "--restart; #"})
+REMOVE_SERVER = block("draining.md", "Removing a server").adapted({"drain mp-3 ||": "drain mp-4; #", "mp-3": "mp-4"})
+PURGE = block("storage.md", "Purging a tenant or a model").commands
+BACK_UP = block("backup.md", "Taking a backup").commands
+RENEW_CERTIFICATES = block("security.md", "Renewing certificates").commands

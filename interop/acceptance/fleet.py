@@ -1,0 +1,84 @@
+"""The recommended deployment: three replicas, GPU nodes with an agent each, and Prometheus."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from typing import Any
+
+from acceptance import audit, commands
+from acceptance.machines import HOME, WORKSTATION, Machines
+from acceptance.nodes import Node
+from acceptance.traffic import Traffic
+from acceptance.watch import Watch
+from processes import wait_until
+from release import Release
+
+REPLICAS = (1, 2, 3)
+
+
+class Fleet:
+    def __init__(self, machines: Machines, release: Release, logs: str) -> None:
+        self.machines = machines
+        self.workstation = machines[WORKSTATION]
+        self.watch = Watch(self.workstation)
+        self.traffic = Traffic(self.watch.report)
+        self.nodes: dict[str, Node] = {}
+        self._release, self._logs = release, logs
+
+    def type(self, text: str) -> str:
+        """Runs commands in the operator's shell."""
+        output = self.machines.type(text)
+        print(output, end="", flush=True)
+        return output
+
+    def query(self, command: str) -> Any:
+        """Returns the JSON output of a kvctrld command."""
+        return json.loads(self.workstation.run(f". {HOME}/cluster/operator/env; kvctrld {command} --json"))
+
+    def expect(self, what: str, condition: Callable[[], object], seconds: float = 120) -> None:
+        wait_until(what, condition, seconds, interval=1)
+
+    def expect_signal(self, signal: str, seconds: float) -> None:
+        self.expect(signal, lambda: self.watch.has_seen(signal), seconds)
+
+    def add_nodes(self, *names: str) -> None:
+        """Sets up GPU nodes as the tutorial does, starts their servers, and sends them traffic."""
+        for name in names:
+            node = self.nodes[name] = Node(name, commands.NODES[name], self.machines, self._release, self._logs)
+            self.machines.type(commands.SET_UP_AGENT[name])
+            node.machine.run("systemctl start lmcache")
+        for name in names:
+            self.nodes[name].await_engine()
+            self.traffic.add(self.nodes[name])
+        self.await_servers()
+
+    def await_servers(self) -> None:
+        """Waits until every server has all the others as P2P peers, and has read from one."""
+        def is_ready(node: Node) -> bool:
+            return self.traffic.has_read_from_peer(node) and len(node.get("/status")["p2p_peers"]) == len(self.nodes) - 1
+        self.expect("all servers to read from their peers", lambda: all(map(is_ready, self.nodes.values())), 300)
+
+    def inspect(self) -> None:
+        """Reports the ERROR lines in the logs, and any difference between the index and the running servers' disks."""
+        for machine in [*(self.machines[number] for number in REPLICAS), *(node.machine for node in self.nodes.values())]:
+            self.watch.read_logs(machine)
+        for node in self.nodes.values():
+            if node.is_running() and (differences := audit.lasting_differences(self.workstation, node)):
+                self.watch.report("index differs from the disk", f"{len(differences)} files on {node.name}, such as {min(differences)}")
+
+    def memory(self) -> dict[str, float]:
+        """Returns the resident MiB of each replica and agent."""
+        processes = [(f"n{number}", self.machines[number], "kvctrld") for number in REPLICAS]
+        processes += [(f"agent of {name}", node.machine, "kvctrld-agent") for name, node in self.nodes.items()]
+        return {name: int(machine.run(f"awk '/^VmRSS/ {{ print $2 }}' /proc/{machine.unit(unit, 'MainPID')}/status")) / 1024
+                for name, machine, unit in processes}
+
+    def close(self) -> None:
+        """Stops the traffic and the polls, and saves each machine's journal."""
+        self.traffic.stop()
+        self.watch.stop()
+        for machine in self.machines.all():
+            with open(os.path.join(self._logs, f"{machine.address}.log"), "w", encoding="utf-8") as file:
+                file.write(machine.run("journalctl -q -o short-precise"))

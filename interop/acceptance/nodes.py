@@ -1,0 +1,91 @@
+"""GPU nodes: a real MP server under systemd, started with the manual's command, and a scripted engine."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+from typing import Any
+
+from acceptance import commands
+from acceptance.machines import WORKSTATION, Machines
+from engine import INSIDE
+from processes import START, Process
+from release import Release
+
+CHUNK_KIB = 256  # on each of the engine's two workers
+DISK = "/var/cache/lmcache"
+
+UNIT = """[Unit]
+After=kvctrld-agent.service
+[Service]
+ExecStart=/usr/local/bin/start-lmcache
+Environment={environment}
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+class Node:
+    """The machine of one MP server. It has LMCache, but nothing of kvctrl yet."""
+
+    def __init__(self, name: str, number: int, machines: Machines, release: Release, logs: str) -> None:
+        self.name = name
+        self.machine = machines.boot(number, _directories_of(release))
+        machines[WORKSTATION].run(f"echo {self.machine.address} {name} >>/etc/hosts")
+        self.machine.run(f"hostname {name}; echo {self.machine.address} {name} >>/etc/hosts")
+
+        # Without RDMA, NIXL transfers over TCP.
+        variables = {name: value for name, value in release.env().items() if name not in os.environ or name.startswith(("PYTHON", "HF_HUB_OFF"))}
+        variables.update(NODE_IP=self.machine.address, UCX_TLS="tcp,sm,self", UCX_NET_DEVICES="eth0",
+                         PATH=f"{os.path.dirname(release.python)}:/usr/bin:/bin")
+        environment = [f"{name}={value}" for name, value in variables.items()]
+        self.machine.write("/usr/local/bin/start-lmcache", f"#!/bin/bash\nexec {commands.START_SERVER}", 0o755)
+        self.machine.write("/etc/systemd/system/lmcache.service", UNIT.format(environment=shlex.join(environment)))
+        engine = [release.python, os.path.join(INSIDE, "mp_conversations.py"), "tcp://localhost:5555", str(CHUNK_KIB)]
+        self._engine = Process(f"{name}-engine", self.machine.command(*environment, *engine),
+                               os.path.join(logs, f"{name}-engine.log"), None, "/", answers=True)
+
+    def await_engine(self) -> None:
+        self._engine.answer(START)
+
+    def ask_engine(self, *command: Any) -> dict[str, Any]:
+        """Returns the answer to a command of inside/mp_conversations.py."""
+        self._engine.tell(json.dumps(command))
+        answer: dict[str, Any] = json.loads(self._engine.answer(120))
+        return answer
+
+    def process_id(self) -> str:
+        """Returns what identifies the server's current run, or "" if the server has stopped."""
+        try:
+            return os.readlink(self.machine.path("/run/systemd/units/invocation:lmcache.service"))
+        except FileNotFoundError:
+            return ""
+
+    def is_running(self) -> bool:
+        """Reports whether the server has started, and has not been asked to stop."""
+        return self.machine.unit("lmcache", "ActiveState") == "active"
+
+    def get(self, path: str) -> Any:
+        """Returns the response of the server's own HTTP API."""
+        key = "$(cat /etc/kvctrl-agent/api.key)"
+        return json.loads(self.machine.run(f'curl -sSf -m 30 -H "Authorization: Bearer {key}" http://{self.machine.address}:8080{path}'))
+
+    def files(self) -> dict[str, int]:
+        """Returns the size of each chunk's file on the disk, by name."""
+        sizes = {}
+        for entry in os.scandir(self.machine.path(DISK)):
+            try:
+                if entry.name.endswith(".data"):
+                    sizes[entry.name] = entry.stat().st_size
+            except FileNotFoundError:  # evicted meanwhile
+                continue
+        return sizes
+
+
+def _directories_of(release: Release) -> tuple[str, ...]:
+    """Returns the directories that LMCache and the engine need. The machines have Debian's own Python."""
+    ask = "import sys; print(sys.prefix); print(sys.base_prefix)"
+    prefixes = subprocess.run([release.python, "-c", ask], capture_output=True, text=True, check=True).stdout.splitlines()
+    return (*(prefix for prefix in prefixes if prefix != "/usr"), *release.env()["PYTHONPATH"].split(":"), INSIDE)

@@ -1,0 +1,61 @@
+"""A shell that keeps its variables and functions from one command to the next, like a reader's terminal."""
+
+from __future__ import annotations
+
+import os
+import select
+import shlex
+import signal
+import subprocess
+import time
+import uuid
+
+from processes import GaveUp
+
+
+class CommandFailed(Exception):
+    """A command ended with a non-zero exit code."""
+
+
+class Shell:
+    def __init__(self, bash: list[str]) -> None:
+        """bash is a command that starts bash."""
+        self._process = subprocess.Popen(
+            bash, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True)
+        self._is_busy = False
+
+    def run(self, commands: str, seconds: float = 300) -> str:
+        """Runs commands up to the first one that fails, as `set -e` does, and returns their output."""
+        assert self._process.stdin and self._process.stdout
+        end = f"\n{uuid.uuid4().hex} "
+        # Unlike set -e, the trap leaves only the commands, and not the shell.
+        self._process.stdin.write(
+            f"failed=0; set -E; trap 'failed=$?; return $failed 2>/dev/null' ERR\n"
+            f". <(printf '%s\\n' {shlex.quote(commands)}) </dev/null\n"
+            f"trap - ERR; echo {shlex.quote(end)}$failed\n".encode())
+        self._process.stdin.flush()
+        self._is_busy = True
+        deadline, received = time.monotonic() + seconds, b""
+        while end.encode() not in received or not received.endswith(b"\n"):
+            readable = select.select([self._process.stdout], [], [], max(0, deadline - time.monotonic()))[0]
+            more = os.read(self._process.stdout.fileno(), 65536) if readable else b""
+            if not more:
+                why = "ended the shell" if readable else f"did not end within {seconds} s"
+                raise GaveUp(f"these commands {why}:\n{commands}\n{received.decode(errors='replace')}")
+            received += more
+        self._is_busy = False
+        output, _, rest = received.decode(errors="replace").partition(end)
+        if (code := rest.split()[0]) != "0":
+            raise CommandFailed(f"exit code {code}:\n{commands}\n{output}")
+        return output
+
+    def close(self) -> None:
+        """Ends the shell, and waits for its exit trap."""
+        assert self._process.stdin
+        if self._process.poll() is not None:
+            return
+        if self._is_busy:
+            os.killpg(self._process.pid, signal.SIGTERM)
+        else:
+            self._process.stdin.close()  # A signal as well could interrupt the trap.
+        self._process.wait()

@@ -1,0 +1,162 @@
+"""An ordinary week of the recommended deployment. Each step runs the manual's commands, and names the signals that it causes."""
+
+from __future__ import annotations
+
+import statistics
+import time
+
+from acceptance import commands
+from acceptance.commands import L1_GB, LIMIT_MIB, NODES
+from acceptance.fleet import REPLICAS, Fleet
+from acceptance.judge import Step
+from acceptance.nodes import CHUNK_KIB
+
+# The manual asks for room for ten seconds of writes. Each second, a turn stores two chunks on each of two workers.
+LIMIT_SLACK_BYTES = 10 * 2 * 2 * CHUNK_KIB << 10
+PURGED_TENANT = "tenant-a"
+
+
+def install(fleet: Fleet) -> None:
+    for number in REPLICAS:
+        fleet.machines.boot(number)
+    fleet.machines.follow(commands.INSTALL_CLI)
+    fleet.type(commands.INIT)
+    fleet.machines.follow(commands.SET_UP_REPLICAS)
+    fleet.machines.follow(commands.CHECK_REPLICAS)
+    fleet.watch.start()
+    fleet.add_nodes("mp-1", "mp-2", "mp-3")
+    fleet.watch.await_targets()
+
+
+def fill_caches(fleet: Fleet) -> None:
+    """Sends requests quickly until every disk holds twice as much as an L1, which has then had to evict."""
+    usual_pause, fleet.traffic.pause_seconds = fleet.traffic.pause_seconds, 0.05
+    fleet.expect("full caches", lambda: all(sum(node.files().values()) > 2 * L1_GB * 2**30 for node in fleet.nodes.values()), 600)
+    fleet.traffic.pause_seconds = usual_pause
+
+
+def limit_storage(fleet: Fleet) -> None:
+    """Setting a limit takes a rolling restart of the replicas."""
+    fleet.type(commands.LIMIT_STORAGE)
+    _expect_disks_at_limit(fleet)
+
+
+def _expect_disks_at_limit(fleet: Fleet) -> None:
+    def is_at_limit(used: int) -> bool:
+        return 0.7 * (LIMIT_MIB << 20) <= used <= (LIMIT_MIB << 20) + LIMIT_SLACK_BYTES
+    fleet.expect("every disk to be at its limit", lambda: all(is_at_limit(sum(node.files().values())) for node in fleet.nodes.values()))
+
+
+def restart_servers(fleet: Fleet) -> None:
+    _restart_all(fleet, commands.RESTART_SERVERS)
+
+
+def drain_and_restart_servers(fleet: Fleet) -> None:
+    _restart_all(fleet, commands.DRAIN_AND_RESTART_SERVERS)
+
+
+def _restart_all(fleet: Fleet, loop: str) -> None:
+    runs = {name: node.process_id() for name, node in fleet.nodes.items()}
+    fleet.type(loop)
+    for name, node in fleet.nodes.items():
+        if node.process_id() == runs[name]:
+            fleet.watch.report("server not restarted", name)
+    fleet.await_servers()
+    _expect_disks_at_limit(fleet)
+
+
+def scale_out(fleet: Fleet) -> None:
+    fleet.type(f"kvctrld init cluster --agent mp-4=10.0.0.{NODES['mp-4']}")
+    fleet.add_nodes("mp-4")
+    fleet.watch.reload_targets()
+    fleet.watch.await_targets()
+
+
+def scale_in(fleet: Fleet) -> None:
+    fleet.traffic.remove("mp-4")
+    fleet.type(commands.REMOVE_SERVER)
+    fleet.watch.read_logs(fleet.nodes.pop("mp-4").machine)
+    fleet.type("kvctrld init cluster --remove mp-4")
+    fleet.watch.reload_targets()
+    fleet.await_servers()
+
+
+def purge_tenant(fleet: Fleet) -> None:
+    def files_of_tenant() -> list[str]:
+        return [name for node in fleet.nodes.values() for name in node.files() if name.endswith(f"@{PURGED_TENANT}.data")]
+    fleet.traffic.stop_tenant(PURGED_TENANT)
+    if not files_of_tenant():
+        fleet.watch.report("nothing to purge")
+    fleet.type(commands.PURGE)
+    if left := files_of_tenant():
+        fleet.watch.report("purge left files", f"{len(left)}, such as {left[0]}")
+
+
+def take_backup(fleet: Fleet) -> None:
+    fleet.type(commands.BACK_UP)
+
+
+def renew_certificates(fleet: Fleet) -> None:
+    def served() -> list[str]:
+        return [fleet.workstation.run(f"openssl s_client -connect 10.0.0.{number}:9300 2>/dev/null | openssl x509 -noout -serial")
+                for number in REPLICAS]
+    old = served()
+    fleet.type(commands.RENEW_CERTIFICATES)
+    fleet.expect("every replica to serve its new certificate", lambda: not set(served()) & set(old))
+
+
+def crash_server(fleet: Fleet) -> None:
+    fleet.nodes["mp-2"].machine.run("systemctl kill -s KILL lmcache")
+    fleet.expect_signal("problem vanished", 180)
+
+
+def crash_replica(fleet: Fleet) -> None:
+    """Kills the leader, and keeps it down until its alert fires. The server's alert needs this time too."""
+    leader = fleet.machines[int(fleet.query("status")["leader_id"].removeprefix("n"))]
+    leader.run("kill -9 $(systemctl show --value -p MainPID kvctrld); systemctl stop kvctrld")
+    fleet.expect_signal("problem replica_silent", 60)
+    fleet.expect_signal("alert KvctrlReplicaDown", 240)
+    leader.run("systemctl start kvctrld")
+
+
+def repair_server(fleet: Fleet) -> None:
+    fleet.expect_signal("alert KvctrlMPServerVanished", 420)
+    fleet.nodes["mp-2"].machine.run("systemctl start lmcache")
+    fleet.await_servers()
+    _expect_disks_at_limit(fleet)
+
+
+VANISHED = ("problem vanished", "alert KvctrlMPServerVanished")
+
+STEPS = [
+    Step("install", install),
+    Step("fill the caches", fill_caches),
+    Step("limit the storage", limit_storage),
+    Step("restart the servers", restart_servers),
+    Step("drain and restart the servers", drain_and_restart_servers, causes=("notice drained",)),
+    Step("scale out", scale_out),
+    Step("scale in", scale_in, causes=("notice drained",)),
+    Step("purge a tenant", purge_tenant),
+    Step("take a backup", take_backup),
+    Step("renew the certificates", renew_certificates),
+    Step("a server crashes", crash_server, causes=("stalled lookup *", "problem silent", "problem http_port_unreachable"), leaves=VANISHED),
+    Step("the leader crashes", crash_replica, causes=("problem replica_silent", "alert KvctrlReplicaDown"), leaves=VANISHED),
+    Step("the server returns", repair_server, causes=VANISHED),
+]
+
+
+def soak(minutes: int) -> list[Step]:
+    """Returns the steps of a run in which nothing restarts once the caches are full and limited."""
+    def measure(fleet: Fleet) -> None:
+        samples = []
+        for minute in range(minutes + 1):
+            time.sleep(60 if minute else 0)
+            samples.append(fleet.memory())
+            print(f"minute {minute}: " + ", ".join(f"{name} {mib:.0f} MiB" for name, mib in samples[-1].items()), flush=True)
+        # The first half is the warm-up, in which the Raft log and the histories fill.
+        third_quarter, last_quarter = samples[minutes // 2:3 * minutes // 4 + 1], samples[3 * minutes // 4:]
+        for name in samples[0]:
+            before, after = (statistics.median(sample[name] for sample in part) for part in (third_quarter, last_quarter))
+            if after > 1.1 * before:
+                fleet.watch.report(f"memory of {name} grows", f"from {before:.0f} to {after:.0f} MiB")
+    return [*STEPS[:3], Step("soak", measure)]
