@@ -72,12 +72,13 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 // deferToDispute replaces the usual advice for members that are down or behind. During a dispute, the leader withholds
 // its snapshots and admits no empty replica, so neither a restart nor a replacement helps.
 func deferToDispute(problems *Problems) {
+	advice := "keep its data, and end the dispute first: " + problem.StateDisputed.Remedy
 	affected := []*problem.Type{
 		problem.ReplicaSilent, problem.ReplicaBehind, problem.ReplicaStalled, problem.ReplicaNotServing, problem.Stale,
 	}
 	for i, f := range problems.findings {
 		if slices.ContainsFunc(affected, func(t *problem.Type) bool { return t.Code == f.Code }) {
-			problems.findings[i] = f.WithAdvice("keep its data, and end the dispute first: " + problem.StateDisputed.Remedy)
+			problems.findings[i] = f.WithAdvice(advice)
 		}
 	}
 }

@@ -131,7 +131,7 @@ VANISHED = ("problem vanished", "alert KvctrlMPServerVanished")
 STEPS = [
     Step("install", install),
     Step("fill the caches", fill_caches),
-    Step("limit the storage", limit_storage),
+    Step("limit the storage", limit_storage, causes=("notice storage_settings_differ",)),
     Step("restart the servers", restart_servers),
     Step("drain and restart the servers", drain_and_restart_servers, causes=("notice drained",)),
     Step("scale out", scale_out),
@@ -140,7 +140,8 @@ STEPS = [
     Step("take a backup", take_backup),
     Step("renew the certificates", renew_certificates),
     Step("a server crashes", crash_server, causes=("stalled lookup *", "problem silent", "problem http_port_unreachable"), leaves=VANISHED),
-    Step("the leader crashes", crash_replica, causes=("problem replica_silent", "alert KvctrlReplicaDown"), leaves=VANISHED),
+    Step("the leader crashes", crash_replica, causes=("problem replica_silent", "alert KvctrlReplicaDown", "alert KvctrlMemberMissing"),
+         leaves=VANISHED),
     Step("the server returns", repair_server, causes=VANISHED),
 ]
 
