@@ -18,6 +18,9 @@ type drainRecord struct {
 	// inherited is true if the drain continues an earlier one's account. withoutHeads is true if its server had chunks
 	// in L1, but the beginning of no prompt.
 	inherited, withoutHeads bool
+	// unindexedAtProposal holds the files that the index lacked when the drain proposed its latest entry. A scan may
+	// add them before that entry is committed.
+	unindexedAtProposal map[mpmodel.Object]bool
 	// streams holds what the drain's planner can know about the servers that it has sampled.
 	streams map[*server]*visibleStream
 }
@@ -83,6 +86,23 @@ func (o *oracle) watchDrain(job *directory.Job, s *server) {
 	})
 }
 
+// recordProposal records that a planner has proposed an entry.
+func (o *oracle) recordProposal(planner string) {
+	if o == nil {
+		return
+	}
+	for _, d := range o.drains {
+		if s := d.process.server; d.id == planner {
+			d.unindexedAtProposal = map[mpmodel.Object]bool{}
+			for _, c := range o.history(s).ordered {
+				if c.tier == mpmodel.L2 && c.lost == nil && !o.isIndexed(s, c.Object) {
+					d.unindexedAtProposal[c.Object] = true
+				}
+			}
+		}
+	}
+}
+
 // checkDrains checks the verdict of each drain that has just succeeded.
 func (o *oracle) checkDrains() {
 	o.drains = slices.DeleteFunc(o.drains, func(d *drainRecord) bool {
@@ -126,7 +146,7 @@ func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
 		case elsewhere:
 			saved = append(saved, object)
 		case len(held) == 0:
-		case o.isIndexed(s, object):
+		case o.isIndexed(s, object) && !d.unindexedAtProposal[object]:
 			unsaved = append(unsaved, object)
 		case slices.ContainsFunc(held, func(c *copyHistory) bool { return o.leftEvidence(d, job, c) }):
 			unindexed = append(unindexed, object)
