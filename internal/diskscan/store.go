@@ -78,7 +78,7 @@ func (s *Scan) reportStore(ctx context.Context, c *comparison) (moved bool, err 
 	case !s.unattended, c.isRefuted():
 		report.StoreID = StoreID{}
 	default:
-		report.Withheld = len(c.unindexed.keys) > 0
+		report.Withheld = len(c.unindexed.keys) > 0 && !c.isHarmless()
 	}
 
 	response, err := s.step(Request{Step: StepStore, Store: &report, Repeats: s.unattended})

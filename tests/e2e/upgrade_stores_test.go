@@ -40,7 +40,7 @@ func TestUpgrade_KeepsStoresThatScansHaveSplit(t *testing.T) {
 		t.Fatalf("unpack: %v %s", err, out)
 	}
 	r := newReplica(t, Options{DataDir: dir, Args: []string{
-		"--log-store", data.LogStore, "--coordinator-port", fmt.Sprint(port), "--l2-limit", "fs_native=2000",
+		"--log-store", data.LogStore, "--coordinator-port", fmt.Sprint(port), "--l2-limit", "fs_native=2KiB",
 	}})
 	peers := fmt.Sprintf(`[{"id": %q, "address": %q}]`, data.NodeID, r.PeerAddr())
 	if err := os.WriteFile(filepath.Join(dir, "peers.json"), []byte(peers), 0o600); err != nil {

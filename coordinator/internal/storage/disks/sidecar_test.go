@@ -49,10 +49,10 @@ func TestSidecar_NeedsTheServersOwnFilesAsProof(t *testing.T) {
 	a.write(keys(0, 20)...)
 	sidecar := a.sidecar(a.path, diskscan.SamePath)
 	f.wantScan(sidecar, false, false)
-	f.wantPools(map[string]int{"a/fs": 0})
+	f.wantPools(map[string]int{"a/fs": 20})
 	a.store(keys(20, 27)...)
 	f.wantScan(sidecar, false, false)
-	a.wantUnconfirmed("a")
+	a.wantScanned(false)
 
 	a.store(key(27))
 	f.wantScan(sidecar, true, true)
@@ -89,6 +89,7 @@ func TestSidecar_OnAnotherVolumeNeverConfirmsIt(t *testing.T) {
 	a.store(keys(10, 30)...)
 	sidecar := b.sidecar(a.path, diskscan.SamePath)
 	f.wantScan(sidecar, false, false)
+	b.wantUnconfirmed("b")
 	b.store(keys(30, 40)...)
 	if _, err := sidecar.Run(t.Context()); !errors.Is(err, diskscan.ErrWrongDirectory) {
 		t.Errorf("got the error %v, want %v", err, diskscan.ErrWrongDirectory)
