@@ -293,7 +293,8 @@ func (s *Server) handleForget(w http.ResponseWriter, r *http.Request, body rest.
 	forgetStorage := body["storage"].Boolean
 	server, _ := s.opts.Directory.Server(id)
 	known := s.isRemovable(id)
-	hasStores := s.opts.Directory.HasStorage(id) || pools.IsUnaccounted(s.opts.Directory, id)
+	hasStores := s.opts.Directory.HasStorage(id) || pools.IsUnaccounted(s.opts.Directory, id) ||
+		len(s.opts.Directory.AbandonedLocalPools(id)) > 0
 	onlyStorageRemains := !known && hasStores
 	switch {
 	case body["worker_id"].Present || !known && !onlyStorageRemains:

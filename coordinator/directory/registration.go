@@ -1,10 +1,13 @@
 package directory
 
 import (
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -178,7 +181,8 @@ func (d *Directory) Expire(registrationIDs []uint64, stalled []Reporter, at regi
 }
 
 // Forget removes a server whose machine is permanently gone: the registration, and the placements in the server's L1
-// and private L2 pools. Forget has no effect if the server has registered after the time at.
+// and private L2 pools, and in the shared pools on its machine's disks that no other server mounts. Forget has no
+// effect if the server has registered after the time at.
 func (d *Directory) Forget(id string, at registry.Micros) {
 	if server, registered := d.Server(id); registered && server.At > at {
 		return
@@ -197,6 +201,55 @@ func (d *Directory) Forget(id string, at registry.Micros) {
 	}
 	d.mu.Unlock()
 	d.Chunks().Forget(id)
+	for _, pool := range d.AbandonedLocalPools(id) {
+		d.dropSharedPool(pool)
+	}
+}
+
+// AbandonedLocalPools returns the shared pools whose only store is a directory on the machine of a server, and that no
+// running server mounts. They need store IDs, so there are none below format level 7.
+func (d *Directory) AbandonedLocalPools(id string) (abandoned []Pool) {
+	records := d.Layout().Attachments()
+	for _, a := range records {
+		if a.Server != id || !a.Shared || a.Boot == "" {
+			continue
+		}
+		pool := poolOfAttachment(a)
+		hasOtherStore := slices.ContainsFunc(records, func(other topology.Attachment) bool {
+			return poolOfAttachment(other) == pool && !other.SameStore(a)
+		})
+		if !hasOtherStore && !d.isMounted(pool) && slices.Contains(d.Pools(), pool) {
+			abandoned = append(abandoned, pool)
+		}
+	}
+	return abandoned
+}
+
+// isMounted reports whether a running server mounts a shared pool.
+func (d *Directory) isMounted(pool Pool) bool {
+	mount := Mount{Backend: pool.Backend, Shared: true}
+	for stream := range captureMap(d, &d.streams).each() {
+		if d.IsActive(stream.Instance) && slices.Contains(stream.currentMounts(), mount) {
+			return true
+		}
+	}
+	return false
+}
+
+// dropSharedPool removes the placements and the mark of a shared pool.
+func (d *Directory) dropSharedPool(pool Pool) {
+	writers := map[string]bool{}
+	for w := range d.Chunks().BytesByWriter() {
+		if w.Shared && w.Backend == pool.Backend {
+			writers[w.Server] = true
+		}
+	}
+	for _, id := range slices.Sorted(maps.Keys(writers)) {
+		d.Chunks().DropL2(id, func(h *chunks.Holder) bool { return PoolOf(h) == pool })
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.unmarkPool(pool)
 }
 
 // HasStorage reports whether the directory knows of a private L2 pool of a server, even one without indexed keys. It is

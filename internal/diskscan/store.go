@@ -58,9 +58,6 @@ func (s Sample) LacksSome() bool { return !s.tally().lacksFew() }
 // IsMostlyMissing reports whether the directory has at most half of the files.
 func (s Sample) IsMostlyMissing() bool { return s.Total > 0 && !s.tally().hasMost() }
 
-// IsProof reports whether the directory has enough of the files to show that the server has written to it.
-func (s Sample) IsProof() bool { return !s.Oldest && s.tally().isProof() }
-
 // reportStore sends the ID of the directory, and returns whether the cluster has moved keys between pools as a result.
 func (s *Scan) reportStore(ctx context.Context, c *comparison) (moved bool, err error) {
 	if !c.target.StoreIDs {

@@ -17,6 +17,7 @@ func TestLayouts(t *testing.T) {
 		"stores with the same old files":    0.30,
 		"shares with both adapter types":    0.05,
 		"cloned disks":                      0.05,
+		"snapshots of running disks":        0.02,
 		"absent nodes":                      0.10,
 		"sidecars without /proc":            0.35,
 		"sidecars with the wrong directory": 0.03,

@@ -152,7 +152,7 @@ func (sc *storeSidecar) isUnconfirmable() bool {
 
 // isUnconfirmable reports whether one of the sidecars of a store could not confirm it.
 func (l *layout) isUnconfirmable(st *store) bool {
-	return l.unprovable[st] || slices.ContainsFunc(l.allSidecars[st], (*storeSidecar).isUnconfirmable)
+	return slices.ContainsFunc(l.allSidecars[st], (*storeSidecar).isUnconfirmable)
 }
 
 // hasUnconfirmableNeighbor reports whether a store, or one under the same path, could not be confirmed.

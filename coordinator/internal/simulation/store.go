@@ -19,6 +19,10 @@ type store struct {
 	adapter, path string
 	// id is what a scan reads from the directory. It is empty if the file system has none and nobody has named it.
 	id diskscan.StoreID
+	// hasRebooted is true once its boot ID has changed.
+	hasRebooted bool
+	// prompts holds those that its servers have served.
+	prompts []*prompt
 	// outsider has access to the store, but sends no reports. It stands for earlier processes and for other fleets.
 	outsider *mpmodel.Server
 
@@ -71,7 +75,7 @@ func (w *world) newStore(name, adapter, path string, capacityObjects int) *store
 // reboot gives a local disk the boot ID of another machine, or of its own after a restart.
 func (st *store) reboot() {
 	if st.id.Boot != "" {
-		st.id.Boot += "+"
+		st.id.Boot, st.hasRebooted = st.id.Boot+"+", true
 	}
 }
 

@@ -35,7 +35,7 @@ func TestStoreID_DecidesWhetherANewServerInherits(t *testing.T) {
 		isCopy, inherits bool
 	}{
 		{name: "same machine", before: local("a"), after: local("a"), inherits: true},
-		{name: "volume on another machine", before: local("a"), after: local("b"), inherits: true},
+		{name: "volume or snapshot on another machine", before: local("a"), after: local("b")},
 		{name: "clone on another machine", before: local("a"), after: local("b"), isCopy: true},
 		{name: "same name", before: named, after: named, inherits: true},
 		{name: "copied name", before: named, after: named, isCopy: true},
@@ -77,6 +77,69 @@ func TestStoreID_DecidesWhetherANewServerInherits(t *testing.T) {
 				f.wantUnaccounted()
 			}
 		})
+	}
+}
+
+func TestStoreID_DiskKeepsItsIndexAtTheSameAddressAfterAReboot(t *testing.T) {
+	f := newFleet(t)
+	old := f.startWithDisk("old")
+	f.run(5 * time.Second)
+	old.store(keys(0, 20)...)
+	old.scan()
+	old.stop()
+
+	f.storeIDs[old.path] = diskscan.StoreID{ID: "local:" + old.path, Boot: "next boot"}
+	next := &disk{server: f.start("new", "host-old", 8080, old.path), location: diskscan.SameDirectory}
+	f.run(5 * time.Second)
+	next.scan()
+	f.wantPools(map[string]int{"new/fs": 20})
+	f.wantUnaccounted()
+}
+
+// The snapshot has every file of the absent disk, but a purge that empties it has not reached that disk.
+func TestStoreID_AbsentDiskOutlivesItsSnapshotUntilItIsForgotten(t *testing.T) {
+	for _, tt := range []struct {
+		shared        bool
+		before, after map[string]int
+	}{
+		{false, map[string]int{"a/fs": 40, "b/fs": 40}, map[string]int{"b/fs": 40}},
+		{true, map[string]int{"shared/fs": 40, "shared/fs#2": 40}, map[string]int{"shared/fs": 40}},
+	} {
+		f := newFleet(t)
+		a, b := f.mount("a", t.TempDir(), "/cache", tt.shared), f.mount("b", t.TempDir(), "/cache", tt.shared)
+		for _, s := range []*disk{a, b} {
+			f.storeIDs[s.path], s.location = diskscan.StoreID{ID: "local:1", Boot: s.id}, diskscan.SameDirectory
+		}
+		f.run(5 * time.Second)
+		a.store(keys(0, 40)...)
+		b.write(keys(0, 40)...)
+		a.scan()
+		a.stop()
+		b.scan()
+		f.wantPools(tt.before)
+		f.wantUnaccounted("a")
+
+		f.apply(coordinator.EncodeForget("a", f.stamp()))
+		f.wantPools(tt.after)
+		f.wantUnaccounted()
+	}
+}
+
+func TestStoreID_ForgetKeepsASharedPoolThatOthersMayUse(t *testing.T) {
+	for _, store := range []string{"local with another server", "network"} {
+		f, dir := newFleet(t), t.TempDir()
+		if store == "network" {
+			f.storeIDs[dir] = diskscan.StoreID{ID: "net:1"}
+		}
+		a, b := f.mount("a", dir, "/cache", true), f.mount("b", dir, "/cache", true)
+		f.run(5 * time.Second)
+		a.store(keys(0, 10)...)
+		a.scan()
+		if b.scan(); store == "network" {
+			b.stop()
+		}
+		f.apply(coordinator.EncodeForget("a", f.stamp()))
+		f.wantPools(map[string]int{"shared/fs": 10})
 	}
 }
 

@@ -94,8 +94,7 @@ func supposedUsers(d *directory.Directory, own topology.Attachment) []topology.A
 		if own.Store == "" || a.Store != own.Store || isSameDirectory(a, own) {
 			continue
 		}
-		mayBePredecessor := !own.Confirmed || !inUse(d, a)
-		if a.SameStore(own) || poolOf(a) == poolOf(own) || mayBePredecessor {
+		if a.SameStore(own) || poolOf(a) == poolOf(own) {
 			identified = append(identified, a)
 		}
 	}
