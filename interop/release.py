@@ -47,6 +47,7 @@ class Release:
     def add_p2p(self) -> None:
         """Adds what P2P between MP servers needs (230 MB)."""
         self._add("nixl", *NIXL)
+        _let_nixl_sleep(self._packages[-1])
         self.p2p = True
 
     def add_valkey(self) -> None:
@@ -63,6 +64,20 @@ class Release:
     def hash_profile(self) -> str | None:
         """Returns the --hash that kvctrld needs for this release, or None if its default finds the keys."""
         return "builtin-none@0" if numbers(self.version) < (0, 4, 1) else None
+
+
+def _let_nixl_sleep(home: str) -> None:
+    """Makes NIXL's progress thread wait for events, for up to 10 ms at a time.
+
+    It otherwise spins, so that every P2P server takes a whole core. Its Python API has no setting for that.
+    """
+    path = os.path.join(home, "nixl_cu13", "_api.py")
+    with _installing(home):
+        with open(path, encoding="utf-8") as file:
+            source = file.read()
+        if "pthrDelay = 0\n" in source:
+            with open(path, "w", encoding="utf-8") as file:
+                file.write(source.replace("pthrDelay = 0\n", "pthrDelay = 10000\n"))
 
 
 def numbers(version: str) -> tuple[int, ...]:
