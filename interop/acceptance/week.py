@@ -112,7 +112,7 @@ def crash_server(fleet: Fleet) -> None:
 
 def crash_replica(fleet: Fleet) -> None:
     """Kills the leader, and keeps it down until its alert fires. The server's alert needs this time too."""
-    leader = fleet.machines[int(fleet.query("status")["leader_id"].removeprefix("n"))]
+    leader = fleet.machines[int(fleet.query("status")["leader"]["node_id"].removeprefix("n"))]
     leader.run("kill -9 $(systemctl show --value -p MainPID kvctrld); systemctl stop kvctrld")
     fleet.expect_signal("problem replica_silent", 60)
     fleet.expect_signal("alert KvctrlReplicaDown", 240)

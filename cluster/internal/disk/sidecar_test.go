@@ -32,7 +32,7 @@ func mustSucceed(t *testing.T, err error) {
 type tokenReplica struct {
 	*fsm.FSM
 	directory *directory.Directory
-	snapshots raft.SnapshotStore
+	snapshots SnapshotStore
 }
 
 func openTokenReplica(t *testing.T, path string) tokenReplica {
