@@ -65,7 +65,7 @@ func TestDrain_EveryReplicaRejectsLoadsIntoServerUntilStopped(t *testing.T) {
 			`"mq_port":0},`)
 		time.Sleep(2 * time.Second)
 		m.wantBodyOnAll("while running", "/events/1", `"kind":"drain","status":"running"`,
-			`"copied_bytes":0,"left_bytes":40,"unsaved":[],"saved_fraction":0}`)
+			`"copied_bytes":0,"left_bytes":40,"unsaved":[],"at_risk_bytes":40,"saved_fraction":0}`)
 		m.wantBodyOnAll("while running", "/admin/status", `!"code":"drain`)
 
 		const prompt = `"model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7]`
@@ -88,7 +88,7 @@ func TestDrain_EveryReplicaRejectsLoadsIntoServerUntilStopped(t *testing.T) {
 		m.reportPromptWithTokens("b", 1)
 		time.Sleep(10 * time.Second)
 		m.wantBodyOnAll("in the end", "/events/1", `"status":"done"`,
-			`"copied_bytes":40,"left_bytes":0,"unsaved":[],"saved_fraction":1,"can_stop":true}`)
+			`"copied_bytes":40,"left_bytes":0,"unsaved":[],"at_risk_bytes":40,"saved_fraction":1,"can_stop":true}`)
 		m.wantBodyOnAll("in the end", "/admin/status", "MP server a: is drained", "kvctrld undrain a")
 		m.wantBodyOnAll("in the end", "/status", `"code":"drained"`)
 		m.wantBodyOnAll("in the end", "/instances", `"draining":true`)
