@@ -1,6 +1,7 @@
 package disks
 
 import (
+	"errors"
 	"testing"
 	"time"
 
@@ -45,4 +46,26 @@ func TestUpgrade_ScanWithoutStoreIDConfirmsAnUnprovenDirectory(t *testing.T) {
 		f.wantScan(sidecar, true, true)
 		a.wantUnconfirmed("")
 	}
+}
+
+func TestUpgrade_KnownSharingDoesNotLookLikeTheWrongDirectory(t *testing.T) {
+	f, dir := newFleetAt(t, registry.Level6), t.TempDir()
+	a, b := f.mount("a", dir, "/nfs", false), f.mount("b", dir, "/nfs", false)
+	f.run(5 * time.Second)
+	a.store(keys(0, 10)...)
+	b.store(keys(10, 40)...)
+	a = f.mount("a", dir, "/nfs", false) // It restarts, and stays idle.
+	f.run(5 * time.Second)
+
+	scan := a.sidecar(dir, diskscan.SamePath).Scan
+	scan.Cluster = withoutStoreIDs{a}
+	scan.Directory, _ = f.open(dir)
+	if _, err := scan.Run(t.Context()); !errors.Is(err, diskscan.ErrWrongDirectory) {
+		t.Errorf("got the error %v before the sharing was recorded, want %v", err, diskscan.ErrWrongDirectory)
+	}
+	a.editRecord(func(a *topology.Attachment) { a.SharesWith = "b" })
+	if _, err := scan.Run(t.Context()); err != nil {
+		t.Error(err)
+	}
+	f.wantPools(map[string]int{"a/fs": 10, "b/fs": 30})
 }
