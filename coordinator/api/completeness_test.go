@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -92,4 +94,23 @@ func TestForget_RemovesADiskWithoutKeys(t *testing.T) {
 			want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), status, "")
 		}
 	})
+}
+
+func TestForget_RemovesASharedStoreFromLevel7On(t *testing.T) {
+	for level, statuses := range map[int][]int{registry.Level6: {503}, registry.Level7: {200, 404}} {
+		withReplicasAt(t, 1, level, func(t *testing.T, c *replicas) {
+			r := c.all[0]
+			declaration := `{"batches":[{"instance_id":"mp-1","incarnation":1,"seq":1,"event_type":"config",
+				"tier":"l2","backend":"fs","shared":true,"ts":1}]}`
+			want(t, r.send(t, "POST", "/instances", server1), 200, "")
+			want(t, r.send(t, "POST", "/events", declaration), 200, oneApplied)
+			if _, err := r.node.Submit(t.Context(), coordinator.EncodeLayout(topology.Update{})); err != nil {
+				t.Fatal(err)
+			}
+			want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
+			for _, status := range statuses {
+				want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), status, "")
+			}
+		})
+	}
 }
