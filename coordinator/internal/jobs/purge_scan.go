@@ -44,8 +44,8 @@ func (p *purger) openSearch(inspections []*inspection) []*inspection {
 	if p.searches++; p.searches == 1 {
 		p.firstSearchAt = p.Now()
 	}
-	for adapter, contact := range p.sidecars {
-		p.sidecars[adapter] = sidecarContact{at: contact.at}
+	for adapter := range p.sidecars { // Nothing has watched them since the last search, so their silence starts now.
+		p.sidecars[adapter] = sidecarContact{at: p.Now()}
 	}
 	// The time keeps the ID apart from those of earlier leaders.
 	p.Inspector.Open(p.job.ID, fmt.Sprintf("%s/%d/%d", p.job.ID, p.timestamp(), p.searches), p.spec.Filter)

@@ -181,6 +181,17 @@ func TestPurge_VerifiesDisks(t *testing.T) {
 		s.wantVerification(true)
 		s.wantInL2(server, 100)
 	})
+	t.Run("the deletes take a minute", func(t *testing.T) {
+		s := newScript(t, "")
+		for _, delay := range []time.Duration{30 * time.Second, time.Minute} {
+			server := s.addPool("fs", 1)[0]
+			s.addSidecar(server, nil)
+			failDeletes(server, s.fill(server, 1))
+			s.inPhase(purge.PhaseDelete, func() { s.after(delay, func() { failDeletes(server, nil) }) })
+		}
+		s.wantPurge("success")
+		s.wantVerification(true)
+	})
 	t.Run("the sidecar exits", func(t *testing.T) {
 		s, server := start(t, "fs")
 		s.fill(server, 1)
