@@ -150,9 +150,11 @@ func (sc *storeSidecar) isUnconfirmable() bool {
 	return sc.location != diskscan.SameDirectory && sc.mount.store.filesWrittenBy(sc.latest) < diskscan.MinProof
 }
 
-// isUnconfirmable reports whether one of the sidecars of a store could not confirm it.
+// isUnconfirmable reports whether one of the sidecars of a store could not confirm it. A replacement that nothing has
+// written to looks like the mount point of a disk that has failed to mount, so a scan must not empty the index.
 func (l *layout) isUnconfirmable(st *store) bool {
-	return slices.ContainsFunc(l.allSidecars[st], (*storeSidecar).isUnconfirmable)
+	isEmptyReplacement := st.isDirectory() && len(l.replaced[st]) > 0 && !st.hasHadFiles
+	return isEmptyReplacement || slices.ContainsFunc(l.allSidecars[st], (*storeSidecar).isUnconfirmable)
 }
 
 // hasUnconfirmableNeighbor reports whether a store, or one under the same path, could not be confirmed.

@@ -21,6 +21,8 @@ type store struct {
 	id diskscan.StoreID
 	// hasRebooted is true once its boot ID has changed.
 	hasRebooted bool
+	// hasHadFiles is true once it has had a file.
+	hasHadFiles bool
 	// prompts holds those that its servers have served.
 	prompts []*prompt
 	// outsider has access to the store, but sends no reports. It stands for earlier processes and for other fleets.
@@ -119,7 +121,7 @@ func (st *store) record(change mpmodel.Change, writer *mpmodel.Config) {
 		return
 	}
 	st.account(change.Salt, 0)
-	st.sorted = nil
+	st.sorted, st.hasHadFiles = nil, true
 	if name := st.fileName(change.Object); change.Added {
 		st.files[name] = &file{Object: change.Object, writer: writer, writtenAt: st.w.now, usedAt: st.w.now}
 		delete(st.unconfirmed, change.Object)
