@@ -34,6 +34,8 @@ type Sidecar struct {
 	processes   int64
 	confirmedAt time.Time
 	settled     bool
+	// announced is the opposite of Scan.announces.
+	announced bool
 }
 
 // Settled reports whether the latest scan has confirmed the directory, and the cluster has recorded its ID.
@@ -43,7 +45,7 @@ func (s *Sidecar) Settled() bool { return s.settled }
 // Run performs one scan, and reports what it has found to the purges that were waiting when it began.
 func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	scan := s.Scan
-	scan.unattended, scan.progress = true, s.pollIfDue
+	scan.unattended, scan.progress, scan.announces = true, s.pollIfDue, !s.announced
 	scan.searches = slices.DeleteFunc(slices.Clone(s.searches), func(search Search) bool {
 		earlier, answered := s.results[search.ID]
 		return answered && earlier.Error == ""
@@ -59,6 +61,7 @@ func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	if err == nil {
 		err = scan.Directory.Check()
 	}
+	s.announced = !scan.announces
 	if result.Adapter != "" {
 		s.Adapter = result.Adapter
 	}

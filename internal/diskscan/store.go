@@ -58,6 +58,24 @@ func (s Sample) LacksSome() bool { return !s.tally().lacksFew() }
 // IsMostlyMissing reports whether the directory has at most half of the files.
 func (s Sample) IsMostlyMissing() bool { return s.Total > 0 && !s.tally().hasMost() }
 
+// announceStore sends the unconfirmed ID of a shared directory before a sidecar's first listing, which can take
+// minutes. Until the cluster has the ID, the server's writes may count toward the limit of another store.
+func (s *Scan) announceStore(ctx context.Context, c *comparison) error {
+	// An equal path is too little to replace a confirmed ID.
+	isPlausible := c.location == SameDirectory || c.location == SamePath && c.target.ConfirmedID == ""
+	if s.announces && isPlausible && c.target.StoreIDs && c.target.Shared && c.store.ID != "" && !c.wasConfirmed {
+		response, err := s.step(Request{Step: StepStore, Store: &StoreReport{StoreID: c.store}, Repeats: true})
+		if err == nil && response.Moved {
+			c.target, err = s.readTarget(ctx)
+		}
+		if err != nil || response.Unsettled {
+			return err
+		}
+	}
+	s.announces = false
+	return nil
+}
+
 // reportStore sends the ID of the directory, and returns whether the cluster has moved keys between pools as a result.
 func (s *Scan) reportStore(ctx context.Context, c *comparison) (moved bool, err error) {
 	if !c.target.StoreIDs {

@@ -115,6 +115,19 @@ func TestSidecar_SeparatesStoresBeforeTheyHaveFiles(t *testing.T) {
 	}
 }
 
+func TestSidecar_SeparatesStoresBeforeItsFirstListingEnds(t *testing.T) {
+	for _, location := range []diskscan.Location{diskscan.SamePath, diskscan.SameDirectory} {
+		f := newFleet(t)
+		a, b := f.mount("a", t.TempDir(), "/nfs", true), f.mount("b", t.TempDir(), "/nfs", true)
+		f.run(5 * time.Second)
+		a.store(keys(0, 10)...)
+		a.scan()
+		b.store(keys(10, 30)...)
+		b.beforeKeys = func() { f.wantPools(map[string]int{"shared/fs": 10, "shared/fs#2": 20}) }
+		f.wantScan(b.sidecar(b.path, location), true, true)
+	}
+}
+
 func TestSidecar_WithTheWrongMountReturnsItsServerToThePool(t *testing.T) {
 	f, dir := newFleet(t), t.TempDir()
 	a, b := f.mount("a", dir, "/nfs", true), f.mount("b", dir, "/nfs", true)
