@@ -224,10 +224,10 @@ func TestRegistration_QueueIsFull(t *testing.T) {
 // while the queue is drained without a quorum is read and answered too.
 func TestRegistration_AnsweredWhileTheReplicaStops(t *testing.T) {
 	r := start(t, func(o *Options) { o.DrainTimeout = patience })
-	_, resume := r.log.Hold()
+	proposed, resume := r.log.Hold()
 	first, later := r.dealer(), r.dealer()
 	first.request(registerMsg("first"))
-	eventually(t, "the request waits", func() bool { return r.s.Stats().Reply.Active == 1 })
+	<-proposed // With an empty queue, the replica would stop at once.
 	closed := make(chan error, 1)
 	go func() { closed <- r.s.Close() }()
 	eventually(t, "the queue is closed", func() bool {
