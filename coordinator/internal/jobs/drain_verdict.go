@@ -1,9 +1,6 @@
 package jobs
 
 import (
-	"slices"
-
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 )
@@ -55,12 +52,10 @@ func (d *drain) assessSource() {
 	}
 }
 
-// holdsNothing reports whether the drained server's L1 is empty by its own count, and it has no known private L2.
+// holdsNothing reports whether the drained server is known to be empty without a report from it. It counts its L1
+// itself, but only events show what a private L2 holds, and the last of them may have been lost.
 func (d *drain) holdsNothing() bool {
-	return d.ownStatus.ResidentKeys == 0 &&
-		!slices.ContainsFunc(d.Directory.Chunks().StorageUsage(), func(usage chunks.Usage) bool {
-			return usage.Instance == d.server.ID && !usage.Shared && usage.Keys > 0
-		})
+	return d.ownStatus.ResidentKeys == 0 && !d.Directory.HasStorage(d.server.ID)
 }
 
 // conclude stores the result of a drain that has nothing left to do.
