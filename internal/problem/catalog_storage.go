@@ -11,10 +11,10 @@ var (
 	})
 	PoolOverLimit = Storage.define(Type{
 		Code: "pool_over_limit", Severity: Urgent,
-		NoticeIf: "no server uses the pool",
-		Cause:    "A pool exceeds its limit, and eviction has made no progress for 30 s",
-		Remedy:   "remove the cause that the message gives: docs/reference/eviction.md#failures",
-		Alerts:   []string{"KvctrlEvictionStalled"},
+		NoticeIf: "no server uses the pool", NoticeTime: rolloutTime,
+		Cause:  "A pool exceeds its limit, and eviction has made no progress for 30 s",
+		Remedy: "remove the cause that the message gives: docs/reference/eviction.md#failures",
+		Alerts: []string{"KvctrlEvictionStalled"},
 	})
 	PoolExpiryStalled = Storage.define(Type{
 		Code: "pool_expiry_stalled", Severity: Urgent,

@@ -19,7 +19,7 @@ from acceptance.pages import ROOT
 from acceptance.shell import CommandFailed
 from processes import wait_until
 
-POLL_SECONDS = 1.0
+POLL_SECONDS = 2.0
 
 
 class Watch:

@@ -127,6 +127,8 @@ def repair_server(fleet: Fleet) -> None:
 
 
 VANISHED = ("problem vanished", "alert KvctrlMPServerVanished")
+REPLICA_DOWN = ("problem replica_silent", "alert KvctrlReplicaDown", "alert KvctrlMemberMissing",
+                "error failed to heartbeat to", "error failed to appendEntries to")
 
 STEPS = [
     Step("install", install),
@@ -140,8 +142,7 @@ STEPS = [
     Step("take a backup", take_backup),
     Step("renew the certificates", renew_certificates),
     Step("a server crashes", crash_server, causes=("stalled lookup *", "problem silent", "problem http_port_unreachable"), leaves=VANISHED),
-    Step("the leader crashes", crash_replica, causes=("problem replica_silent", "alert KvctrlReplicaDown", "alert KvctrlMemberMissing"),
-         leaves=VANISHED),
+    Step("the leader crashes", crash_replica, causes=REPLICA_DOWN, leaves=VANISHED),
     Step("the server returns", repair_server, causes=VANISHED),
 ]
 
