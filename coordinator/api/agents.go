@@ -34,7 +34,7 @@ var bodyAgentReport = rest.Schema{
 func (s *Server) agentReportRoute() replica.Route {
 	return replica.Route{
 		Method: "PUT", Path: pathInstance + "/agent", Fleet: true, Fields: s.handleAgentReport, Body: bodyAgentReport,
-		Answer: "Heartbeat", Errors: []int{404, 422},
+		Answer: "Heartbeat", Errors: []int{400, 404, 422},
 		Summary: "Tell this replica about the problems of an MP server's agent, for 30 seconds",
 	}
 }
