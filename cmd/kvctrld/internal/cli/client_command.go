@@ -49,6 +49,7 @@ type clientCommand struct {
 
 	// Set by connect.
 	client       *restClient
+	addrs        []string      // base URLs from --addr
 	replicas     []probeResult // usable replicas, the preferred replica first
 	failedProbes []probeResult // unusable addresses that the user has not been warned about yet
 	connectErr   error         // not nil if no replica is usable

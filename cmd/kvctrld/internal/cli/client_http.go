@@ -26,6 +26,7 @@ type restClient struct {
 	// idleTimeout is how long a request may go without transferring data. The timer restarts with every read, so a
 	// large backup can take longer than idleTimeout in total.
 	idleTimeout time.Duration
+	extraGrace  time.Duration // added to probeGrace
 }
 
 // restRequest describes one REST request, independently of the replica that receives it.

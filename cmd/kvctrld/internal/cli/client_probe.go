@@ -95,7 +95,7 @@ func (c *restClient) probeConcurrently(ctx context.Context, addrs []string) []pr
 		go func() { finished <- c.probe(ctx, addr) }() // The loop below waits for every goroutine.
 	}
 
-	start := time.Now()
+	start, grace := time.Now(), probeGrace+c.extraGrace
 	ticker := time.NewTicker(probeGrace / 10)
 	defer ticker.Stop()
 	var results []probeResult
@@ -109,7 +109,7 @@ func (c *restClient) probeConcurrently(ctx context.Context, addrs []string) []pr
 		case <-ticker.C:
 		}
 		elapsed := time.Since(start)
-		if leaderKnown && elapsed > probeGrace || anySucceeded && elapsed > 3*probeGrace || elapsed > timeout {
+		if leaderKnown && elapsed > grace || anySucceeded && elapsed > 3*grace || elapsed > timeout {
 			cancel(fmt.Errorf("%w within %s", errTimeout, elapsed.Round(time.Second)))
 		}
 	}

@@ -28,8 +28,13 @@ func (c *clientCommand) connect() error {
 	if err != nil {
 		return &exitError{code: exitConfig, err: err}
 	}
-	c.client = client
-	c.replicas, c.failedProbes = client.probeAll(c.Context(), addrs)
+	c.client, c.addrs = client, addrs
+	return c.probeReplicas()
+}
+
+// probeReplicas probes the addresses in --addr, and replaces the results of any earlier probes.
+func (c *clientCommand) probeReplicas() error {
+	c.replicas, c.failedProbes = c.client.probeAll(c.Context(), c.addrs)
 	switch {
 	case len(c.replicas) == 0:
 		c.connectErr = noReplicaError(c.failedProbes)

@@ -14,13 +14,12 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/problem"
-	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 // This file has the status command.
 
-// newStatus returns the status command. It prints the probe responses and sends no further request.
+// newStatus returns the status command. It prints the responses to the probes.
 func newStatus() *clientCommand {
 	var strict bool
 	c := newClientCommand("status", "show cluster health, problems and members",
@@ -39,12 +38,13 @@ func newStatus() *clientCommand {
 // showStatus prints the status of the preferred replica. It returns an error if the cluster has no leader or, with
 // strict, if there is any problem.
 func (c *clientCommand) showStatus(strict bool) error {
-	if err := c.connectForStatus(); err != nil {
+	unusable, err := c.findUnusableAddresses()
+	if err != nil {
 		return err
 	}
 	status := c.preferredReplica()
 	reported := len(status.Problems)
-	status.Problems = c.collectProblems()
+	status.Problems = c.collectProblems(unusable)
 	if c.jsonOutput && len(status.Problems) > reported {
 		response, _ := decodeResponse[jsonObject](status.raw, nil)
 		problems := fieldOf[[]json.RawMessage](response, "problems")
@@ -53,7 +53,11 @@ func (c *clientCommand) showStatus(strict bool) error {
 		}
 		status.raw = withField(status.raw, "problems", problems)
 	}
-	err := printResponse(c, status.raw, status.err, func(w io.Writer, _ any) { printStatus(w, status.Status) })
+	outage := describeOutage(status.Status.Status)
+	if outage == "" && len(c.failedProbes) > 0 {
+		outage = c.failedProbes[0].addr + " is not responding"
+	}
+	err = printResponse(c, status.raw, status.err, func(w io.Writer, _ any) { printStatus(w, status.Status, outage) })
 	if err != nil {
 		return err
 	}
@@ -61,7 +65,7 @@ func (c *clientCommand) showStatus(strict bool) error {
 		return errors.New("the cluster has no leader")
 	}
 	problems, _ := splitNotices(status.Problems)
-	switch outage := describeOutage(status.Status.Status); {
+	switch {
 	case !strict:
 	case len(problems) > 0:
 		return fmt.Errorf("the cluster has %s: %s", formatCount(len(problems), "problem"), problems[0].Detail)
@@ -69,26 +73,6 @@ func (c *clientCommand) showStatus(strict bool) error {
 		return errors.New(outage)
 	}
 	return nil
-}
-
-// restartNoticeTime is how long a cluster can take to notice that a replica has stopped or returned.
-const restartNoticeTime = 3 * time.Second
-
-// connectForStatus probes the addresses. If one of them contradicts the cluster's view, as it does for a moment when a
-// replica restarts, it probes them a second time.
-func (c *clientCommand) connectForStatus() error {
-	if err := c.connect(); err != nil {
-		return err
-	}
-	mayBeRestarting := func(probe probeResult) bool {
-		i := c.preferredReplica().nodeIndex(probe.addr)
-		return i >= 0 && !isUnreachable(c.preferredReplica().Nodes[i]) && !errors.Is(probe.err, errTimeout)
-	}
-	if !slices.ContainsFunc(c.failedProbes, mayBeRestarting) || !backoff.Sleep(c.Context(), restartNoticeTime) {
-		return nil
-	}
-	c.client = nil
-	return c.connect()
 }
 
 func isUnreachable(node cluster.NodeStatus) bool { return node.Reachable != nil && !*node.Reachable }
@@ -119,8 +103,8 @@ func splitNotices(problemsAndNotices []replica.Problem) (problems, notices []rep
 }
 
 // collectProblems returns the problems and notices of the preferred replica, the local problems of the other replicas,
-// and one problem for each unreachable address.
-func (c *clientCommand) collectProblems() []replica.Problem {
+// and one problem for each unusable address.
+func (c *clientCommand) collectProblems(unusable []probeResult) []replica.Problem {
 	preferred := c.preferredReplica()
 	problems := slices.Clone(preferred.Problems)
 	listed := map[replica.Reason]bool{} // All replicas report a closed port or a failed pod list in the same words.
@@ -139,18 +123,9 @@ func (c *clientCommand) collectProblems() []replica.Problem {
 			problems = append(problems, problem)
 		}
 	}
-	for _, probe := range c.failedProbes {
-		i := preferred.nodeIndex(probe.addr)
-		isMember := i >= 0
-		isDown := errors.Is(probe.err, errTimeout) || errors.Is(probe.err, errStarting) || isDialError(probe.err)
-		if isDown && isMember && isUnreachable(preferred.Nodes[i]) {
-			continue // The cluster already reports this replica as unreachable.
-		}
-		if isDown && preferred.ClusterID == "" && !preferred.knowsLeader() {
-			continue // The cluster is forming, and says which replicas it waits for.
-		}
+	for _, probe := range unusable {
 		advice := connectionAdvice(probe.err)
-		if !isMember && isDialError(probe.err) {
+		if preferred.nodeIndex(probe.addr) < 0 && isDialError(probe.err) {
 			advice += " If it has left the cluster, remove it from --addr and KVCTRL_ADDR."
 		}
 		problems = append(problems, problem.AddressUnusable.New(probe.describeFailure()).WithAdvice(advice).Problem)
@@ -160,9 +135,9 @@ func (c *clientCommand) collectProblems() []replica.Problem {
 
 // printStatus prints the output of the status command: the problems, the member table, and a summary of the cluster and
 // the fleet.
-func printStatus(w io.Writer, status replica.Status) {
+func printStatus(w io.Writer, status replica.Status, outage string) {
 	if status.Problems != nil { // Older releases do not report problems.
-		printProblems(w, status.Problems, describeOutage(status.Status))
+		printProblems(w, status.Problems, outage)
 	}
 	printMembers(w, status.Status, status.Problems)
 	row(w)
