@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
@@ -53,6 +54,8 @@ type wantedChunk struct {
 	leftDelayedHolder bool
 	// firstPass and lastPass are the first and the latest pass whose scan selected the chunk.
 	firstPass, lastPass int
+	// evictedPass is the pass that followed the latest eviction of the chunk's copy, or 0.
+	evictedPass int
 	// scanOrder breaks ties between chunks of equal value.
 	scanOrder int
 }
@@ -65,6 +68,9 @@ func (w *wantedChunk) skip(reason string) { w.state, w.copy, w.skipReason = chun
 func (w *wantedChunk) observe(state chunkState, observed *observedCopy) {
 	w.state, w.copy, w.skipReason = state, observed, ""
 }
+
+// neededSince returns the pass since which the chunk has needed its current copy.
+func (w *wantedChunk) neededSince() int { return max(w.firstPass, w.evictedPass) }
 
 func (w *wantedChunk) id() candidateID { return candidateID{family: w.Family, hash: w.Hash} }
 
@@ -108,10 +114,11 @@ type wantedSet struct {
 	// repaired holds the copies that an index repair has added. They may be older than the job's prefetch.
 	repaired map[plan.Copy]bool
 
-	// previousNewBytes is the size of the new chunks in the latest pass that found any.
+	// previousNewBytes is the size of the new chunks in the latest pass that found any. A chunk whose copy has been
+	// evicted is new again.
 	previousNewBytes int64
-	// convergedInPass is the first pass that found no fewer new bytes than that, or 0. From then on, engines store as
-	// fast as the job copies, so new chunks do not prolong the job.
+	// convergedInPass is the first pass that found no fewer new bytes than that, or 0. From then on, the fleet stores
+	// or evicts as fast as the job copies, so new chunks do not prolong the job.
 	convergedInPass int
 }
 
@@ -224,7 +231,7 @@ func (c *copier) watchWanted() {
 		for _, deleted := range events.Deleted {
 			for _, w := range c.byName[deleted.Chunk] {
 				if w.copy != nil && w.copy.server == deleted.Server {
-					w.reset()
+					c.handleDeletedCopy(w)
 				}
 			}
 		}
@@ -233,6 +240,15 @@ func (c *copier) watchWanted() {
 		}
 	})
 	c.Cancel(previous)
+}
+
+// handleDeletedCopy has a chunk loaded again. A full server evicts all the time, so the job may never get ahead of it,
+// and treats such chunks as new. A young, unconfirmed copy was probably temporary, so its chunk remains in the backlog.
+func (c *copier) handleDeletedCopy(w *wantedChunk) {
+	if w.state == chunkConfirmed || c.Since(w.copy.since) >= directory.BusyObservation {
+		w.evictedPass = c.pass + 1
+	}
+	w.reset()
 }
 
 // tracked yields the scanned chunks and then the departed ones.
@@ -268,7 +284,7 @@ func (c *copier) hasWork() bool {
 	backlog := c.omitted.keys > 0 && !c.outOfRoom && len(c.byID) < maxPages*c.pageSize() && len(c.queue.prefixes) == 0
 	for _, p := range c.queue.prefixes {
 		for _, w := range p.wanted {
-			if w.firstPass == c.pass {
+			if w.neededSince() == c.pass {
 				newBytes += max(w.Bytes(), 1)
 			} else {
 				backlog = backlog || c.foundBeforeConvergence(w)
@@ -284,7 +300,7 @@ func (c *copier) hasWork() bool {
 
 // foundBeforeConvergence reports whether the job keeps running for a chunk.
 func (c *copier) foundBeforeConvergence(w *wantedChunk) bool {
-	return c.convergedInPass == 0 || w.firstPass < c.convergedInPass
+	return c.convergedInPass == 0 || w.neededSince() < c.convergedInPass
 }
 
 // countCopied adds a chunk to the job's copied bytes if that is due.

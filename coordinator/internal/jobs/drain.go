@@ -26,7 +26,7 @@ const (
 )
 
 // drain is the planner that copies the chunks that only one server holds to other servers. It ends when every chunk has
-// a confirmed copy elsewhere or has been skipped. Chunks that engines keep storing may remain; see copier.hasWork.
+// a confirmed copy elsewhere or has been skipped. What the fleet keeps storing or evicting may remain; see hasWork.
 type drain struct {
 	*copier
 	phase     drainPhase

@@ -241,3 +241,45 @@ func TestJob_ReachesChunksBeyondFirstPage(t *testing.T) {
 		f.wantResult(f.drain(0), "done, copied 800, no_room 4000, saved 0.17")
 	})
 }
+
+// Full, busy peers evict some copies while the drain confirms others, so there may never be a moment at which it has
+// nothing to replace. The oracle checks that the result does not overstate.
+func TestDrain_EndsAlthoughPeersKeepEvictingCopies(t *testing.T) {
+	// Reads that overlap keep a peer's count of temporary copies above zero, which delays every confirmation.
+	const readTime = 1500 * time.Millisecond
+	withFleet(t, 4, withCapacities(1000, 256, 256, 256), func(f *fleet) {
+		n := 100
+		var request func(peer int)
+		request = func(peer int) { // A prompt per second turns over a peer's L1 in less than a minute.
+			n++
+			f.Server(peer).Store(testPrompt(n))
+			if n%7 == 0 && n < 300 {
+				f.Server(0).Store(testPrompt(n))
+			}
+			f.After(readTime, f.Server(peer).Lookup(testPrompt(n-1)))
+			f.After(time.Second+time.Duration(peer)*70*time.Millisecond, func() { request(peer) })
+		}
+		for peer := 1; peer <= 3; peer++ {
+			request(peer)
+		}
+		f.RunUntil(time.Hour, func() bool { return n > 305 })
+
+		id := f.drain(0)
+		if took, got := f.await(id), f.describe(id); took > 90*time.Second || !strings.HasPrefix(got, "done") {
+			t.Errorf("got %s after %v, want a successful drain within 90s", got, took)
+		}
+	})
+}
+
+func TestDrain_ReplacesEvictedCopyWhileItKeepsUp(t *testing.T) {
+	withFleet(t, 2, nil, func(f *fleet) {
+		f.store(0, 1, 40)
+		id := f.start(registry.CommandDrain, 0, slowCopy())
+		f.Run(5 * time.Second)
+		first := testPrompt(f.prefetched(1)[0])
+		f.Run(directory.BusyObservation)
+		f.Server(1).Evict(first)
+		f.wantResult(id, "done, copied 16000, saved 1.00")
+		f.wantHeld(1, 40, 40, 1)
+	})
+}

@@ -355,7 +355,7 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 		rowf(w, "  %s: %s", bytesize.Format(skipped.Bytes), explanation)
 	}
 	if job.Left > 0 && succeeded {
-		rowf(w, "  %s: stored while the %s was finishing; run the command again to copy it",
+		rowf(w, "  %s: stored or evicted while the %s was finishing; run the command again to copy it",
 			bytesize.Format(job.Left), c.jobName())
 	}
 	if job.LostCopyBytes > 0 {

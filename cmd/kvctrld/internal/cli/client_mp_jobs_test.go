@@ -96,7 +96,7 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 			name:       "partial in release 0.3.0",
 			args:       "drain a/b",
 			finalState: finishedJob(`"status":"partial","copied_bytes":1,"left_bytes":2048,"unsaved":[]`),
-			stdout:     "2.0 KiB not copied\n  2.0 KiB: stored while the drain was finishing",
+			stdout:     "2.0 KiB not copied\n  2.0 KiB: stored or evicted while the drain was finishing",
 		},
 		{
 			name: "nothing copied",
