@@ -3,6 +3,7 @@ package cli
 import (
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -11,47 +12,73 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 )
 
-// settingsPage generates the reference page with the settings of a server command.
-func settingsPage(sc settings.Command) string {
+// servePage generates the reference page with the settings of kvctrld serve.
+func servePage() string {
 	var p markdownPage
-	fmt.Fprintf(&p, "# Settings of `kvctrld %s`\n\n", sc.Name)
-	fmt.Fprintf(&p, "Set each setting with a flag, an environment variable, or a key in the YAML file that "+
-		"`--config` or `KVCTRL_CONFIG` names. The YAML key is the flag name without the leading dashes. Flags "+
-		"override environment variables, which override the file.")
-	if sc.Name == "serve" {
-		p.WriteString(" The setting names of LMCache's controller also work, in all three places and as `key=value` " +
-			"arguments, for example `controller_port` and `LMCACHE_CONTROLLER_PORT`.")
-	}
-	fmt.Fprintf(&p,
-		" [Configuration](../operating.md#configuration) has an example file.\n\n"+
-			"Most deployments need only these settings: ")
-	for i, name := range sc.CommonFlags {
-		if i > 0 {
-			p.WriteString(", ")
-		}
-		p.WriteString(inlineCode("--" + name))
-	}
-	p.WriteString(".\n")
-	for _, g := range sc.Groups {
-		fmt.Fprintf(&p, "\n## %s\n", strings.ToUpper(g.Title[:1])+g.Title[1:])
-		p.header("Flag", "Type", "Default", "Environment variable", "Description")
-		for _, o := range g.Options {
-			defaultValue := o.String()
-			if defaultValue == "false" {
-				defaultValue = ""
-			}
-			text, upstream := o.Usage, ""
-			if o.LMCacheKey != "" && strings.ReplaceAll(strings.ToLower(o.LMCacheKey), "_", "-") != o.Name {
-				upstream = " LMCache name: " + inlineCode(o.LMCacheKey)
-			}
-			if upstream != "" {
-				text += "." + upstream
-			}
-			p.row(inlineCode("--"+o.Name), o.Type(), inlineCode(defaultValue),
-				inlineCode("KVCTRL_"+strings.ToUpper(strings.ReplaceAll(o.Name, "-", "_"))), text)
-		}
+	p.WriteString("# Settings of `kvctrld serve`\n\n" +
+		"Set each setting with a flag, an environment variable, or a key in the YAML file that `--config` or " +
+		"`KVCTRL_CONFIG` names. The YAML key is the flag name without the leading dashes. Flags override environment " +
+		"variables, which override the file. The setting names of LMCache's controller also work, in all three " +
+		"places and as `key=value` arguments, for example `controller_port` and `LMCACHE_CONTROLLER_PORT`. " +
+		"[Configuration](../operating.md#configuration) has an example file.\n\n")
+	fmt.Fprintf(&p, "Most deployments need only these settings: %s.\n", flagList(settings.Serve.CommonFlags))
+	for _, g := range settings.Serve.Groups {
+		fmt.Fprintf(&p, "\n## %s\n", groupHeading(g))
+		writeSettingsTable(&p, g.Options)
 	}
 	return p.String()
+}
+
+// coordinatorPage generates the reference page for kvctrld coordinator. It lists only the settings that differ from
+// those of kvctrld serve.
+func coordinatorPage() string {
+	var sections, missing []string
+	for _, g := range settings.Serve.Groups {
+		if !slices.ContainsFunc(settings.Coordinator.Groups, func(c settings.Group) bool { return c.Title == g.Title }) {
+			continue
+		}
+		anchor := strings.ReplaceAll(strings.ToLower(g.Title), " ", "-")
+		sections = append(sections, fmt.Sprintf("[%s](serve.md#%s)", groupHeading(g), anchor))
+		for _, o := range g.Options {
+			if settings.Coordinator.FindOption(o.Name) == nil {
+				missing = append(missing, o.Name)
+			}
+		}
+	}
+	var p markdownPage
+	fmt.Fprintf(&p, "# Settings of `kvctrld coordinator`\n\n"+
+		"`kvctrld coordinator` serves only MP servers. It takes the settings of [`kvctrld serve`](serve.md) in these "+
+		"sections: %s.\n\nIt does not accept %s. These settings differ:\n\n",
+		strings.Join(sections, ", "), flagList(missing))
+	writeSettingsTable(&p, slices.DeleteFunc(slices.Clone(settings.Coordinator.Options), func(o *settings.Option) bool {
+		same := settings.Serve.FindOption(o.Name)
+		return same != nil && slices.Equal(settingRow(same), settingRow(o))
+	}))
+	return p.String()
+}
+
+func groupHeading(g settings.Group) string { return strings.ToUpper(g.Title[:1]) + g.Title[1:] }
+
+func flagList(names []string) string { return "`--" + strings.Join(names, "`, `--") + "`" }
+
+func writeSettingsTable(p *markdownPage, options []*settings.Option) {
+	p.header("Flag", "Type", "Default", "Environment variable", "Description")
+	for _, o := range options {
+		p.row(settingRow(o)...)
+	}
+}
+
+func settingRow(o *settings.Option) []string {
+	defaultValue := o.String()
+	if defaultValue == "false" {
+		defaultValue = ""
+	}
+	text := o.Usage
+	if o.LMCacheKey != "" && strings.ReplaceAll(strings.ToLower(o.LMCacheKey), "_", "-") != o.Name {
+		text += ". LMCache name: " + inlineCode(o.LMCacheKey)
+	}
+	return []string{inlineCode("--" + o.Name), o.Type(), inlineCode(defaultValue),
+		inlineCode("KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.Name, "-", "_"))), text}
 }
 
 var envVariablePattern = regexp.MustCompile(`KVCTRL_[A-Z_]+`)

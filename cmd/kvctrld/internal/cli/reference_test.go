@@ -18,7 +18,6 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
@@ -31,8 +30,8 @@ func TestReference(t *testing.T) {
 	}
 	engines, servers := startRealReplica(t)
 	pages := map[string]string{
-		"serve.md":       settingsPage(settings.Serve),
-		"coordinator.md": settingsPage(settings.Coordinator),
+		"serve.md":       servePage(),
+		"coordinator.md": coordinatorPage(),
 		"commands.md":    commandsPage(),
 		"metrics.md": metricsPage(httpGet(t, engines+"/metrics"),
 			pollUntilContains(t, servers+"/metrics", "kvctrl_coordinator_served_hit_tokens_total"),
