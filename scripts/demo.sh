@@ -154,9 +154,9 @@ say "3. A router looks up which server has the longest cached prefix of a prompt
 for n in 1 2 3; do run "$n" lookup --tokens 0..1099; done
 
 say "4. The leader reads the hit rate from the servers' own counters."
-measured() { on 1 status | grep '^Recomputed share .*%'; }
+measured() { on 1 status --verbose | grep '^Recomputed share .*%'; }
 until_ok measured
-on 1 status | grep '^Served hit rate\|^Recomputed share'
+on 1 status --verbose | grep '^Served hit rate\|^Recomputed share'
 
 find_roles
 say "5. Any replica accepts operations. Before mp-0 is shut down, a drain copies its cache to the other servers."

@@ -105,7 +105,7 @@ func TestQuickStart(t *testing.T) {
 		{"before the kill", printed[0] + beforeKill + "bin/kvctrld status\n",
 			[]string{`^mp-0/fs .* 10 GiB `, `^mp-0` + prompt, `^drain succeeded`, `^mp-[123]` + prompt, `^n3 `}, 0},
 		{"after the kill", printed[0] + printed[len(printed)-1] + awaitDeadReplica + afterKill,
-			[]string{`^n[12] +leader`, `^Served hit rate .*: [1-9].*%`, `^Recomputed share .*%`, `copied 1024`}, 1},
+			[]string{`^n[12] +leader`, `^Served hit rate .*: [1-9].*%`, `; recomputed share .*%`, `copied 1024`}, 1},
 	} {
 		output, err := command("bash", "-ec", retry+phase.script).Output()
 		if err != nil {

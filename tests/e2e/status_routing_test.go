@@ -163,7 +163,8 @@ func TestStatus_ListsAFleetOfEnginesWithoutLMCache(t *testing.T) {
 		}
 		return nil
 	})
-	wantCLI(t, r.URL(""), 0, []string{"vLLM engines: 1 of 1 connected for KV events, 1 block"}, "status", "--strict")
+	wantCLI(t, r.URL(""), 0, []string{"vLLM engines: 1 of 1 connected", "KV events from vLLM engines: 1 block"},
+		"status", "--strict", "--verbose")
 	wantCLI(t, r.URL(""), 0, []string{"VLLM ENGINE", "engine:8000", "connected"}, "instances")
 
 	writeConfig(t, engineFile, "pods: [")

@@ -225,8 +225,8 @@ func (x *explainer) checkNeverHit() {
 		return
 	}
 	x.Reasons.Add("unknown_profile", "If prompts that these engines have served are not found either, compare their "+
-		"PYTHONHASHSEED, pre_caching_hash_algorithm and chunk_size with kvctrld status. Add the seed to --hash-seeds "+
-		"and the size to --chunk-sizes, or set PYTHONHASHSEED to the same number on all engines. "+
+		"PYTHONHASHSEED, pre_caching_hash_algorithm and chunk_size with kvctrld status --verbose. Add the seed to "+
+		"--hash-seeds and the size to --chunk-sizes, or set PYTHONHASHSEED to the same number on all engines. "+
 		"Without it, each vLLM process picks a random seed, and kvctrl cannot compute its keys.",
 		"lookups on this replica have not found any prompt at %s yet (%s): either no lookup was for a prompt stored "+
 			"there, or the engine's hash profile is not among the %s tried",

@@ -388,18 +388,18 @@ func TestClientCommands_SendTheRequestAndPrintTheResponse(t *testing.T) {
 		},
 		{
 			name: "status in an upgrade",
-			args: []string{"status"},
+			args: []string{"status", "--verbose"},
 			path: "/admin/status",
 			response: `{"node_id":"n1","leader":{"node_id":"n1"},` +
 				`"format_level":1,"nodes":[{"node_id":"n1","version":"0.2.0","format_level":2},{"node_id":"n2",` +
 				`"format_level":1}]}`,
 			wantRequest: "GET",
-			wantStdout: []string{"0.2.0", "0.2.0    2\n", "-        1\n",
+			wantStdout: []string{"0.2.0", "0.2.0    2  ", "-        1  ",
 				"Format level: 1 (held back by n2)"},
 		},
 		{
 			name: "status after an upgrade",
-			args: []string{"status"},
+			args: []string{"status", "--verbose"},
 			path: "/admin/status",
 			response: `{"node_id":"n1","leader":{"node_id":"n1"},"format_level":2,"nodes":[{"node_id":"n1",` +
 				`"format_level":2}]}`,
@@ -408,7 +408,7 @@ func TestClientCommands_SendTheRequestAndPrintTheResponse(t *testing.T) {
 		},
 		{
 			name: "status with hash profiles",
-			args: []string{"status"},
+			args: []string{"status", "--verbose"},
 			path: "/admin/status",
 			response: `{"node_id":"n1","leader":{"node_id":"n1"},"hash":{"mode":"auto","chunk_size":256,"profiles":[` +
 				`{"name":"builtin@seed=0","chunk_size":256,"in_use":true,"hits":12,"last_hit_us":1700000000000000,` +
@@ -422,7 +422,7 @@ func TestClientCommands_SendTheRequestAndPrintTheResponse(t *testing.T) {
 		},
 		{
 			name: "status before the first hit",
-			args: []string{"status"},
+			args: []string{"status", "--verbose"},
 			path: "/admin/status",
 			response: `{"node_id":"n1","leader":{"node_id":"n1"},"hash":{"mode":"auto","chunk_size":256,` +
 				`"profiles":[]}}`,

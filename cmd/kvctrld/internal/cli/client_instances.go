@@ -27,7 +27,9 @@ func newInstances() *clientCommand {
 				func() error { return c.listEngines(filter) }, func() error { return c.listServers(filter) })
 		})
 	c.Long = "Lists the MP servers and engines with their cache usage and health. A PATTERN selects instances by " +
-		"their ID, and may contain the wildcards * and ?."
+		"their ID, and may contain the wildcards * and ?.\n\n" +
+		"L2 shows the usage of each of a server's own disks against its limit, or against its declared capacity if " +
+		"it has no limit. For shared storage, see kvctrld storage."
 	c.Aliases = []string{"servers"}
 	return c.withWatchFlag()
 }

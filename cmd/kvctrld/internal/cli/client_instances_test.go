@@ -24,7 +24,7 @@ func TestFormatTierUsage_LabelsBackendsAndShowsSmallAmounts(t *testing.T) {
 	for tier, want := range map[string]string{
 		"l1": "0.0 of 0.375", "l2": "0.000977 (fs), 1.0 of 12.5 (s3)", "l3": "-",
 	} {
-		if got := formatTierUsage(usage, tier); got != want {
+		if got := formatTierUsage(usage, tier, nil); got != want {
 			t.Errorf("%s: got %q, want %q", tier, got, want)
 		}
 	}

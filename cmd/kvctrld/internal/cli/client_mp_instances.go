@@ -102,7 +102,7 @@ func (c *clientCommand) listServers(filter nameFilter) error {
 	for _, usage := range usages.Instances {
 		usageByID[usage.ID] = usage
 	}
-	footprintByID := c.fetchFootprints()
+	footprintByID, poolsByID := c.fetchFootprints(), c.fetchOwnPools()
 	anyJob := slices.ContainsFunc(fleet.Instances, func(s api.Instance) bool { return formatJobState(s) != "" })
 
 	return printTable(c.Command, func(w io.Writer) {
@@ -123,8 +123,8 @@ func (c *clientCommand) listServers(filter nameFilter) error {
 				server.ID,
 				net.JoinHostPort(strings.Trim(server.IP, "[]"), strconv.FormatInt(server.HTTPPort, 10)),
 				status.formatLastHeartbeat(server.ID),
-				formatTierUsage(usageByID[server.ID], "l1"),
-				formatTierUsage(usageByID[server.ID], "l2"),
+				formatTierUsage(usageByID[server.ID], "l1", nil),
+				formatTierUsage(usageByID[server.ID], "l2", poolsByID[server.ID]),
 				cmp.Or(footprintByID[server.ID], "-"),
 				status.formatEventStatus(server.ID),
 			}
@@ -151,6 +151,7 @@ func (c *clientCommand) printServersAsJSON(response []byte, status coordinatorSt
 		return err
 	}
 	footprints, _ := fetchByID("/instances/worth") // Older releases do not have the route.
+	pools := c.fetchOwnPools()
 	document, err := decodeResponse[jsonObject](response, nil)
 	if err != nil {
 		return err
@@ -162,6 +163,7 @@ func (c *clientCommand) printServersAsJSON(response []byte, status coordinatorSt
 		server.set("seconds_since_heartbeat", valueOrNull(status.Registry.SecondsSinceHeartbeat, id))
 		server.set("usage", valueOrNull(usages, id))
 		server.set("footprint", valueOrNull(footprints, id))
+		server.set("pools", valueOrNull(pools, id))
 		state, tiers := status.eventState(id)
 		server.set("events", state)
 		server.set("tiers_with_lost_events", tiers)
@@ -195,6 +197,29 @@ func (c *clientCommand) fetchFootprints() map[string]string {
 	return byID
 }
 
+// backendUsage is the usage of one of an MP server's storage backends. Limit and Capacity are 0 if it has none.
+type backendUsage struct {
+	Backend  string `json:"backend"`
+	Used     int64  `json:"used_bytes"`
+	Limit    int64  `json:"limit_bytes,omitempty"`
+	Capacity int64  `json:"capacity_bytes,omitempty"`
+}
+
+// fetchOwnPools returns, by server ID, the L2 pools that are not shared. Errors are ignored, because older releases do
+// not have the route.
+func (c *clientCommand) fetchOwnPools() map[string][]backendUsage {
+	type pool struct {
+		backendUsage
+		Instance string `json:"instance_id"` // empty for a shared pool
+	}
+	storage, _ := decodeResponse[struct{ Pools []pool }](c.get(replica.Servers, "/storage"))
+	byID := map[string][]backendUsage{}
+	for _, p := range storage.Pools {
+		byID[p.Instance] = append(byID[p.Instance], p.backendUsage)
+	}
+	return byID
+}
+
 // formatJobState returns the state of an MP server's drain or warm-up, or "" if the server is in normal service.
 func formatJobState(server api.Instance) string {
 	switch {
@@ -214,20 +239,28 @@ func formatJobState(server api.Instance) string {
 	return ""
 }
 
-// formatTierUsage formats a server's usage of a tier in GiB. It names each backend, unless the tier is a single L1.
-func formatTierUsage(usage api.Usage, tier string) string {
-	var amounts, labelled []string
+// formatTierUsage formats a server's usage of a tier in GiB, against each backend's limit or else its capacity. Only
+// pools have limits, so they replace usage if there are any. It names each backend, unless the tier is a single L1.
+func formatTierUsage(usage api.Usage, tier string, pools []backendUsage) string {
+	backends := pools
 	for _, module := range usage.Modules {
+		if module.Tier == tier && len(pools) == 0 {
+			backends = append(backends,
+				backendUsage{Backend: module.Backend, Used: module.Used, Capacity: module.Capacity})
+		}
+	}
+	var amounts, labelled []string
+	for _, b := range backends {
 		// LMCache lists each P2P peer as an L2 adapter, although the adapter stores nothing.
-		if module.Tier != tier || module.Backend == "p2p" && module.Used == 0 {
+		if b.Backend == "p2p" && b.Used == 0 {
 			continue
 		}
-		amount := replica.GiB(float64(module.Used) / bytesPerGiB)
-		if module.Capacity > 0 {
-			amount += " of " + replica.GiB(float64(module.Capacity)/bytesPerGiB)
+		amount := replica.GiB(float64(b.Used) / bytesPerGiB)
+		if size := cmp.Or(b.Limit, b.Capacity); size > 0 {
+			amount += " of " + replica.GiB(float64(size)/bytesPerGiB)
 		}
 		amounts = append(amounts, amount)
-		labelled = append(labelled, amount+" ("+module.Backend+")")
+		labelled = append(labelled, amount+" ("+b.Backend+")")
 	}
 	if tier == "l1" && len(amounts) == 1 {
 		return amounts[0]

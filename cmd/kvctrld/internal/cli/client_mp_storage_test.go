@@ -23,3 +23,11 @@ func TestStorage_ListsPoolsWithTheirProblems(t *testing.T) {
 		}
 	}
 }
+
+func TestInstances_ShowsADiskAgainstItsLimit(t *testing.T) {
+	t.Parallel()
+	_, servers := startRealReplica(t)
+	pollUntilContains(t, servers+"/storage", "mp-1/s3")
+	checkSuccess(t, "3.0 of 1024.0 (fs), 3.0 of 1.0 (s3)", "instances", "--addr", servers) // s3 has only a capacity.
+	checkSuccess(t, `"limit_bytes":1099511627776`, "instances", "--json", "--addr", servers)
+}

@@ -12,32 +12,32 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/problem"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // This file has the status command.
 
-// newStatus returns the status command. It prints the responses to the probes.
+// newStatus returns the status command.
 func newStatus() *clientCommand {
-	var strict bool
-	c := newClientCommand("status", "show cluster health, problems and members",
-		func(c *clientCommand, _ []string) error { return c.showStatus(strict) })
+	var strict, verbose bool
+	c := newClientCommand("status", "show problems, replicas, the hit rate and running jobs",
+		func(c *clientCommand, _ []string) error { return c.showStatus(strict, verbose) })
 	c.Aliases = []string{"members", "peers", "nodes"}
 	c.SuggestFor = []string{"leader", "cluster", "info"}
-	c.Long = "Shows the cluster's problems and notices with advice for each, then the replicas and a summary of the " +
-		"fleet. A problem needs an operator. A notice clears by itself, like an event gap, or results from a " +
-		"choice, like a single-node cluster.\n\n" +
+	c.Long = "Shows the cluster's problems and notices with advice for each, then the replicas, a summary of the " +
+		"fleet, and any running jobs, such as drains and purges. A problem needs an operator. A notice clears by " +
+		"itself, like an event gap, or results from a choice, like a single-node cluster.\n\n" +
 		"The exit code is 1 if no replica responds or the cluster has no leader. With --strict, it is also 1 if " +
 		"there is any problem, or if a replica is unreachable, which becomes a problem only after 30 s."
 	c.Flags().BoolVar(&strict, "strict", false, "exit with code 1 if there is any problem; notices do not count")
+	c.Flags().BoolVarP(&verbose, "verbose", "v", false,
+		"also show Raft indexes, format levels, hit rates by model, routing, the prefix store and hash profiles")
 	return c.withWatchFlag()
 }
 
 // showStatus prints the status of the preferred replica. It returns an error if the cluster has no leader or, with
 // strict, if there is any problem.
-func (c *clientCommand) showStatus(strict bool) error {
+func (c *clientCommand) showStatus(strict, verbose bool) error {
 	unusable, err := c.findUnusableAddresses()
 	if err != nil {
 		return err
@@ -57,7 +57,17 @@ func (c *clientCommand) showStatus(strict bool) error {
 	if outage == "" && len(c.failedProbes) > 0 {
 		outage = c.failedProbes[0].addr + " is not responding"
 	}
-	err = printResponse(c, status.raw, status.err, func(w io.Writer, _ any) { printStatus(w, status.Status, outage) })
+	jobs, jobsErr := c.fetchRunningJobs()
+	if c.jsonOutput && status.err == nil {
+		status.raw = withField(status.raw, "jobs", jobs)
+	}
+	err = printResponse(c, status.raw, status.err, func(w io.Writer, _ any) {
+		printStatus(w, status.Status, outage, verbose)
+		printRunningJobs(w, jobs, jobsErr, verbose)
+		if verbose {
+			printStatusDetails(w, status.Status)
+		}
+	})
 	if err != nil {
 		return err
 	}
@@ -133,13 +143,13 @@ func (c *clientCommand) collectProblems(unusable []probeResult) []replica.Proble
 	return problems
 }
 
-// printStatus prints the output of the status command: the problems, the member table, and a summary of the cluster and
-// the fleet.
-func printStatus(w io.Writer, status replica.Status, outage string) {
+// printStatus prints the problems, the member table, and a summary of the cluster and the fleet. Unless verbose is set,
+// a healthy cluster of three replicas takes at most nine lines, which leaves one of ten for the running jobs.
+func printStatus(w io.Writer, status replica.Status, outage string, verbose bool) {
 	if status.Problems != nil { // Older releases do not report problems.
 		printProblems(w, status.Problems, outage)
 	}
-	printMembers(w, status.Status, status.Problems)
+	printMembers(w, status.Status, status.Problems, verbose)
 	row(w)
 	switch {
 	case status.ClusterID == "":
@@ -149,16 +159,8 @@ func printStatus(w io.Writer, status replica.Status, outage string) {
 	default:
 		rowf(w, "Cluster: %s, leader %s", status.ClusterID, status.Leader.NodeID)
 	}
-	printPlanes(w, status)
-	printHitRate(w, status)
-	printRouting(w, status.Routing)
-	printPrefixStore(w, status)
-	rowf(w, "Raft log on %s: %s, last snapshot at index %d",
-		status.NodeID, bytesize.Format(status.LogBytes), status.LastSnapshotIndex)
-	printFormatLevel(w, status.Status)
-	if showsEngines(status) {
-		printHashProfiles(w, status)
-	}
+	printFleet(w, status)
+	printHitRate(w, status, verbose)
 }
 
 // showsEngines reports whether the status covers in-process engines: if there are any, or if the replica serves nothing
@@ -167,19 +169,26 @@ func showsEngines(status replica.Status) bool {
 	return status.Workers > 0 || status.Keys > 0 || status.Ports.Servers == 0 && status.Servers == 0
 }
 
-// printPlanes prints the size of the fleet in each plane that is in use. For an empty fleet, it says how to add MP
+// printFleet prints the size of the fleet in each plane that is in use. For an empty fleet, it says how to add MP
 // servers.
-func printPlanes(w io.Writer, status replica.Status) {
-	if showsEngines(status) {
-		rowf(w, "In-process engines: %s, %s", formatCount(status.Workers, "worker"), formatCount(status.Keys, "key"))
-	}
+func printFleet(w io.Writer, status replica.Status) {
+	var parts []string
 	if status.Servers > 0 || status.ChunkSize > 0 || !showsEngines(status) {
 		chunkSize := "chunk size not set yet"
 		if status.ChunkSize > 0 {
 			chunkSize = fmt.Sprintf("chunk size %d", status.ChunkSize)
 		}
-		rowf(w, "MP servers: %d, %s", status.Servers, chunkSize)
+		parts = append(parts, fmt.Sprintf("MP servers: %d, %s", status.Servers, chunkSize))
 	}
+	if hasVLLMEngines(status) {
+		engines := status.Routing.Engines
+		parts = append(parts, fmt.Sprintf("vLLM engines: %d of %d connected", engines.Connected, engines.Total))
+	}
+	if showsEngines(status) {
+		parts = append(parts, fmt.Sprintf("In-process engines: %s, %s",
+			formatCount(status.Workers, "worker"), formatCount(status.Keys, "key")))
+	}
+	row(w, strings.Join(parts, ". "))
 	switch {
 	case status.Servers > 0 || status.Workers > 0 || hasVLLMEngines(status):
 	case status.Ports.Servers != 0:
@@ -211,7 +220,9 @@ func printProblems(w io.Writer, problemsAndNotices []replica.Problem, outage str
 		row(w, "- "+p.Detail)
 		row(w, "    "+p.Advice)
 	}
-	row(w)
+	if len(problemsAndNotices) > 0 {
+		row(w)
+	}
 }
 
 // memberHealth holds the problems that replace "ok" in the member table, by code.
@@ -221,8 +232,12 @@ var memberHealth = map[string]string{
 }
 
 // printMembers prints a table with the role, replication lag and health of each member of the cluster.
-func printMembers(w io.Writer, status cluster.Status, problems []replica.Problem) {
-	row(w, "NODE", "ROLE", "RAFT ADDRESS", "REST URL", "TERM", "APPLIED", "LAG", "HEALTH", "VERSION", "MAX FORMAT")
+func printMembers(w io.Writer, status cluster.Status, problems []replica.Problem, verbose bool) {
+	header := []any{"NODE", "ROLE", "RAFT ADDRESS", "REST URL", "LAG", "HEALTH", "VERSION"}
+	if verbose {
+		header = append(header, "MAX FORMAT", "TERM", "APPLIED")
+	}
+	row(w, header...)
 	for _, node := range status.Nodes {
 		role := node.Role
 		switch {
@@ -260,97 +275,8 @@ func printMembers(w io.Writer, status cluster.Status, problems []replica.Problem
 		if node.FormatLevel > 0 {
 			maxFormat = fmt.Sprint(node.FormatLevel)
 		}
-		row(w, node.NodeID, role, node.PeerAddr, node.URL, status.Term, applied, lag, health,
-			cmp.Or(node.Version, "-"), maxFormat)
-	}
-}
-
-// printRouting prints one line for each routing feature that is configured.
-func printRouting(w io.Writer, routing *replica.Routing) {
-	if routing == nil {
-		return
-	}
-	if engines := routing.Engines; engines != nil {
-		rowf(w, "vLLM engines: %d of %d connected for KV events, %s indexed",
-			engines.Connected, engines.Total, formatCount(engines.Blocks, "block"))
-	}
-	if podMap := routing.PodMap; podMap != nil {
-		rowf(w, "Pod map: %s, %s", formatCount(podMap.Servers, "server"), formatCount(podMap.Pods, "pod"))
-	}
-	if events := routing.KVEvents; events != nil {
-		rowf(w, "KV events for routers: %s", formatCount(events.RouterConnections, "connection"))
-	}
-}
-
-// printPrefixStore prints the prefix store's size, and the share of cached chunks whose whole prefix it has. KV
-// events and drains can use only those chunks.
-func printPrefixStore(w io.Writer, status replica.Status) {
-	store := status.PrefixStore
-	if store == nil || store.CachedChunks == 0 {
-		return
-	}
-	traceable := store.Traceable
-	if traceable == 0 && status.FormatLevel < registry.Level5 { // The replica may be too old to count them.
-		traceable = store.WithParent
-	}
-	percent := func(n int64) float64 { return float64(n*1000/store.CachedChunks) / 10 } // rounds down
-	rowf(w, "Prefix store on %s: token IDs for %.1f%% and whole prefixes for %.1f%% of %s, %s of %s used",
-		status.NodeID, percent(store.WithTokenIDs), percent(traceable),
-		formatCount(store.CachedChunks, "cached chunk"),
-		bytesize.Format(store.UsedBytes), bytesize.Format(store.BudgetBytes))
-}
-
-// printFormatLevel prints the cluster's format level. During an upgrade, it also names the replicas that do not support
-// the next level yet.
-func printFormatLevel(w io.Writer, status cluster.Status) {
-	newestLevel := 0
-	var holdingBack []string
-	for _, node := range status.Nodes {
-		newestLevel = max(newestLevel, node.FormatLevel)
-		if node.FormatLevel <= status.FormatLevel {
-			holdingBack = append(holdingBack, node.NodeID)
-		}
-	}
-	switch {
-	case status.FormatLevel == 0: // Older releases do not report a format level.
-	case newestLevel > status.FormatLevel && len(holdingBack) > 0:
-		rowf(w, "Format level: %d (held back by %s)", status.FormatLevel, strings.Join(holdingBack, ", "))
-	default:
-		rowf(w, "Format level: %d", status.FormatLevel)
-	}
-}
-
-// maxListedInstances is the number of instances that the table lists for one hash profile.
-const maxListedInstances = 8
-
-// printHashProfiles prints the hash profiles (hash algorithm, seed and chunk size) with which lookups on the replica
-// have found chunks of in-process engines. Each replica detects the profiles independently.
-func printHashProfiles(w io.Writer, status replica.Status) {
-	switch {
-	case status.Hash == nil || status.Workers == 0 && status.Servers > 0:
-		return
-	case len(status.Hash.Profiles) == 0:
-		rowf(w, "Hash profile: %s, chunk size %d; no lookup on %s has had a hit yet",
-			status.Hash.Mode, status.Hash.ChunkSize, status.NodeID)
-		return
-	}
-	rowf(w, "Hash profile: %s; lookups on %s have had hits with these profiles:", status.Hash.Mode, status.NodeID)
-	row(w)
-	row(w, "PROFILE", "CHUNK SIZE", "HITS", "LAST HIT", "INSTANCES")
-	for _, profile := range status.Hash.Profiles {
-		name := profile.Name
-		if !profile.InUse {
-			name += " (inactive)"
-		}
-		lastHit := "never"
-		if profile.LastHit > 0 {
-			lastHit = formatTimestamp(profile.LastHit)
-		}
-		listed := profile.Instances[:min(len(profile.Instances), maxListedInstances)]
-		names := strings.Join(listed, ", ")
-		if more := profile.Count - len(listed); more > 0 {
-			names += fmt.Sprintf(" and %d more", more)
-		}
-		row(w, name, profile.ChunkSize, profile.Hits, lastHit, names)
+		cells := []any{node.NodeID, role, node.PeerAddr, node.URL, lag, health, cmp.Or(node.Version, "-"),
+			maxFormat, status.Term, applied}
+		row(w, cells[:len(header)]...)
 	}
 }

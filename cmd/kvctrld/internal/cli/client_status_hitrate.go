@@ -11,11 +11,12 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
-// maxStatusModels is the number of models whose hit rates the status command prints. The JSON output has all of them.
+// maxStatusModels is the number of models whose hit rates status --verbose prints. The JSON output has all of them.
 const maxStatusModels = 5
 
-// printHitRate prints the served hit rate and the recomputed share of the MP servers.
-func printHitRate(w io.Writer, status replica.Status) {
+// printHitRate prints the served hit rate and the recomputed share of the MP servers. Unless verbose is set, they
+// share one line.
+func printHitRate(w io.Writer, status replica.Status, verbose bool) {
 	report := status.HitRate
 	switch {
 	case status.Servers == 0:
@@ -28,7 +29,11 @@ func printHitRate(w io.Writer, status replica.Status) {
 		return
 	}
 	period := fmt.Sprintf("last %d min", report.WindowSeconds/60)
-	rowf(w, "Served hit rate (%s): %s", period, describeServed(report))
+	served := describeServed(report)
+	if share := report.RecomputedShare; share != nil && !verbose {
+		served += "; recomputed share " + formatRate(share)
+	}
+	rowf(w, "Served hit rate (%s): %s", period, served)
 	if coverage := report.Servers; coverage.Failed > 0 {
 		example := ""
 		if len(coverage.Errors) > 0 {
@@ -36,6 +41,9 @@ func printHitRate(w io.Writer, status replica.Status) {
 		}
 		rowf(w, "    cannot scrape %d of %s%s", coverage.Failed,
 			formatCount(coverage.Failed+coverage.Scraped, "MP server"), example)
+	}
+	if !verbose {
+		return
 	}
 	printModelHitRates(w, report.Models)
 	if share := report.RecomputedShare; share != nil {

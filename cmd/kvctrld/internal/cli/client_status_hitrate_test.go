@@ -46,7 +46,7 @@ func TestStatus_PrintsHitRate(t *testing.T) {
 		status := replica.Status{Servers: 2, HitRate: report}
 		status.NodeID = "n1"
 		var got strings.Builder
-		if printHitRate(&got, status); got.String() != want {
+		if printHitRate(&got, status, true); got.String() != want {
 			t.Errorf("got\n%s\nwant\n%s", got.String(), want)
 		}
 	}

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -14,7 +15,7 @@ func TestStatusStrictFailsOnProblemsButNotOnNotices(t *testing.T) {
 		wantStrict int
 		wantOutput string
 	}{
-		{problems: "", deadAddr: false, wantStrict: 0, wantOutput: "All is well\n\n"},
+		{problems: "", deadAddr: false, wantStrict: 0, wantOutput: "All is well\nNODE"},
 		{problems: notice, deadAddr: false, wantStrict: 0, wantOutput: "All is well\n1 notice\n- one replica\n"},
 		{
 			problems:   problem + "," + notice,
@@ -75,9 +76,9 @@ func TestStatus_SuggestsRemovingTheAddressOfAFormerMember(t *testing.T) {
 // Older releases keep reporting the lag from an unreachable replica's last report.
 func TestStatus_HidesTheLagOfAnUnreachableReplica(t *testing.T) {
 	r := startFakeReplica(t, 200, map[string]string{"/admin/status": `{"leader":{"node_id":"n1"},"commit_index":8,` +
-		`"nodes":[{"node_id":"n2","voter":true,"reachable":false,"applied_index":8,"lag":0}]}`})
+		`"nodes":[{"node_id":"n2","role":"follower","voter":true,"reachable":false,"applied_index":8,"lag":0}]}`})
 	_, stdout, _ := kvctrld("status", "--addr", r.URL)
-	if !strings.Contains(strings.Join(strings.Fields(stdout), " "), " 8 - unreachable") {
+	if !strings.Contains(strings.Join(strings.Fields(stdout), " "), " follower - unreachable") {
 		t.Errorf("got output\n%s\nwant no lag for the unreachable replica", stdout)
 	}
 }
@@ -92,8 +93,8 @@ func TestStatus_OmitsAPlaneThatIsNotInUse(t *testing.T) {
 		`"ports":{"engines":9000}`:             {"In-process engines:", "Hash profile:", "--coordinator-port"},
 	} {
 		r := startFakeReplica(t, 200, map[string]string{
-			"/admin/status": `{"leader":{"node_id":"n1"},"hash":{"mode":"auto"},` + fields + `}`})
-		_, stdout, _ := kvctrld("status", "--addr", r.URL)
+			"/admin/status": `{"leader":{"node_id":"n1"},"hash":{"mode":"auto"},` + fields + `}`, "/events": "{}"})
+		_, stdout, _ := kvctrld("status", "--verbose", "--addr", r.URL)
 		got := slices.DeleteFunc(
 			[]string{"MP servers:", "In-process engines:", "Hash profile:", "--coordinator-url", "--coordinator-port"},
 			func(text string) bool { return !strings.Contains(stdout, text) })
@@ -117,6 +118,40 @@ func TestStatus_ShowsAMembersProblemOnceAndInItsRow(t *testing.T) {
 		_, rest, _ := strings.Cut(stdout, "\n"+id+" ")
 		if line, _, _ := strings.Cut(rest, "\n"); !strings.Contains(line, health) {
 			t.Errorf("got the row %q for %s, want the health %q", line, id, health)
+		}
+	}
+}
+
+func TestStatus_FitsInTenLinesAndShowsRunningJobs(t *testing.T) {
+	const (
+		status = `{"node_id":"n1","cluster_id":"c","leader":{"node_id":"n1"},"problems":[],"format_level":7,` +
+			`"nodes":[{"node_id":"n1"},{"node_id":"n2"},{"node_id":"n3"}],"servers":4,"chunk_size":256,"workers":2,` +
+			`"hash":{"mode":"auto"},"prefix_store":{"cached_chunks":1},` +
+			`"routing":{"vllm_engines":{},"pod_map":{},"kv_events":{}},"hit_rate":{"served":0.5,"recomputed_share":0.1}}`
+		drain = `{"event_id":"D","kind":"drain","source":{"instance_id":"mp-0"},` +
+			`"detail":"{\"copied_bytes\":2048,\"left_bytes\":1024}"}`
+		warm  = `{"event_id":"W","kind":"warm","source":{"instance_id":"mp-1"}}`
+		purge = `{"event_id":"P","kind":"purge","detail":"{\"cache_salt\":\"t\"}"}`
+		evict = `{"event_id":"E","kind":"evict"}`
+	)
+	for events, want := range map[string]string{
+		evict:                            `\nServed hit rate .*: 50.0%; recomputed share 10.0%\n$`,
+		evict + "," + drain:              `\nRunning: drain of mp-0 for .*, copied 2.0 KiB, 1.0 KiB left\n$`,
+		drain + "," + warm + "," + purge: `\nRunning: drain of mp-0, warm-up of mp-1.* purge of tenant "?t"?\n$`,
+		"<html>":                         `\nRunning: unknown`,
+	} {
+		addr, _ := startFakeCoordinator(t, map[string]string{
+			"GET /admin/status": status, "GET /events": `{"events":[` + events + `]}`})
+		code, stdout, _ := kvctrld("status", "--strict", "--addr", addr)
+		if code != 0 || strings.Count(stdout, "\n") > 10 || !regexp.MustCompile(want).MatchString(stdout) {
+			t.Errorf("got exit code %d and\n%swant 0 and at most ten lines that match %s", code, stdout, want)
+		}
+		for _, detail := range []string{"APPLIED", "Format level: 7", "Prefix store", "Pod map", "Hash profile"} {
+			checkSuccess(t, detail, "status", "--verbose", "--addr", addr)
+		}
+		if strings.Contains(events, drain) {
+			checkSuccess(t, "drain of mp-0 (D)", "status", "--verbose", "--addr", addr)
+			checkSuccess(t, `"jobs":[{"event_id":"D"`, "status", "--json", "--addr", addr)
 		}
 	}
 }

@@ -23,12 +23,11 @@ var commandGroups = []struct {
 	described string // space-separated commands that are listed with their description
 	nameOnly  string // space-separated commands that are listed by name only
 }{
-	{title: "Servers", described: "coordinator serve agent", nameOnly: "alive check-config relay"},
-	{title: "Inspect", described: "status instances lookup diagnose", nameOnly: "events pins storage"},
-	{title: "Cache", described: "drain warm move prefetch delete pin unpin quota",
-		nameOnly: "chunk-size forget purge scan undrain"},
-	{title: "Cluster", described: "init backup",
-		nameOnly: "detach digest inspect join leave restore snapshot transfer"},
+	{title: "Set up", described: "init serve agent", nameOnly: "alive check-config coordinator relay"},
+	{title: "Inspect", described: "status instances storage lookup diagnose events", nameOnly: "pins"},
+	{title: "Cache", described: "drain undrain quota purge forget",
+		nameOnly: "chunk-size delete move pin prefetch scan unpin warm"},
+	{title: "Cluster", described: "backup restore leave", nameOnly: "detach digest inspect join snapshot transfer"},
 	{title: "Tools", described: "estimate", nameOnly: "bench completion help simulate version"},
 	{title: "In-process engines only", nameOnly: "check-finish clear compress decompress health workers"},
 }

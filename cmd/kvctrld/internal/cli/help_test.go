@@ -121,3 +121,12 @@ func TestServerErrorsNameCommandsInsteadOfRoutes(t *testing.T) {
 		t.Errorf("got %q, want %q in it", stderr, want)
 	}
 }
+
+func TestHelp_DescribesTheCommandsOfTheMainPath(t *testing.T) {
+	_, stdout, _ := kvctrld("--help")
+	for _, name := range strings.Fields("init serve agent status instances storage lookup drain purge quota backup") {
+		if !regexp.MustCompile(`\n  ` + name + `  +\w+ \w+`).MatchString(stdout) {
+			t.Errorf("--help does not describe %s", name)
+		}
+	}
+}

@@ -1,0 +1,82 @@
+package cli
+
+import (
+	"io"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file has the running jobs of the status command.
+
+// jobNames has the kinds of operation that are jobs, with the words that precede a job's subject.
+var jobNames = map[registry.CommandKind]string{
+	registry.CommandDrain: "drain of", registry.CommandWarm: "warm-up of", registry.CommandPurge: "purge of",
+	registry.CommandMove: "move from",
+}
+
+// fetchRunningJobs returns the running jobs, newest first. It asks only the preferred replica, and does not wait long,
+// because the status matters most when the cluster is in trouble.
+func (c *clientCommand) fetchRunningJobs() ([]replica.Event, error) {
+	jobs, target := []replica.Event{}, c.preferredReplica()
+	if target.Servers == 0 && target.ChunkSize == 0 { // The fleet has never had an MP server.
+		return jobs, nil
+	}
+	client := *c.client
+	client.idleTimeout = min(client.idleTimeout, 3*probeGrace)
+	request := restRequest{method: http.MethodGet, path: "/events?status=running&limit=1000"}
+	list, err := decodeResponse[struct{ Events []replica.Event }](client.send(c.Context(), target.addr, request))
+	if err != nil {
+		return nil, err
+	}
+	for _, op := range list.Events {
+		if jobNames[op.Kind] != "" {
+			jobs = append(jobs, op)
+		}
+	}
+	return jobs, nil
+}
+
+// printRunningJobs prints the result of fetchRunningJobs. Unless verbose is set, several jobs share one line.
+func printRunningJobs(w io.Writer, jobs []replica.Event, fetchErr error, verbose bool) {
+	switch {
+	case fetchErr != nil:
+		rowf(w, "Running: unknown (%v)", fetchErr)
+	case len(jobs) > 1 && !verbose:
+		var names []string
+		for _, job := range jobs {
+			name, _ := describeJob(job)
+			names = append(names, name)
+		}
+		rowf(w, "Running: %s", replica.List(names))
+	default:
+		for _, job := range jobs {
+			name, progress := describeJob(job)
+			if verbose {
+				name += " (" + job.ID + ")"
+			}
+			age := max(time.Since(time.UnixMicro(int64(job.Created))), 0)
+			row(w, strings.TrimSuffix("Running: "+name+" for "+replica.Ago(age)+", "+progress, ", "))
+		}
+	}
+}
+
+// describeJob returns what a running job does, such as "drain of mp-0", and its progress, if it reports any.
+func describeJob(job replica.Event) (name, progress string) {
+	subject := job.Source.Instance
+	switch job.Kind {
+	case registry.CommandMove:
+		subject = formatOperationTarget(job)
+	case registry.CommandPurge:
+		report, _ := decodeResponse[purgeReport]([]byte(job.Detail), nil)
+		subject, progress = describePurge(report.Salt, report.Model), report.progress()
+	default:
+		copied, _ := decodeResponse[servers.Copied]([]byte(job.Detail), nil)
+		progress = formatJobProgress(copied)
+	}
+	return jobNames[job.Kind] + " " + subject, progress
+}
