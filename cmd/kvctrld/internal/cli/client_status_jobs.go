@@ -3,19 +3,17 @@ package cli
 import (
 	"io"
 	"net/http"
-	"strings"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 // This file has the running jobs of the status command.
 
-// jobNames has the kinds of operation that are jobs, with the words that precede a job's subject.
+// jobNames has the kinds of operation that are jobs, with the words that precede a job's servers.
 var jobNames = map[registry.CommandKind]string{
-	registry.CommandDrain: "drain of", registry.CommandWarm: "warm-up of", registry.CommandPurge: "purge of",
+	registry.CommandDrain: "drain of", registry.CommandWarm: "warm-up of", registry.CommandPurge: "purge",
 	registry.CommandMove: "move from",
 }
 
@@ -60,23 +58,16 @@ func printRunningJobs(w io.Writer, jobs []replica.Event, fetchErr error, verbose
 				name += " (" + job.ID + ")"
 			}
 			age := max(time.Since(time.UnixMicro(int64(job.Created))), 0)
-			row(w, strings.TrimSuffix("Running: "+name+" for "+replica.Ago(age)+", "+progress, ", "))
+			rowf(w, "Running: %s, %s in %s", name, progress, replica.Ago(age))
 		}
 	}
 }
 
-// describeJob returns what a running job does, such as "drain of mp-0", and its progress, if it reports any.
+// describeJob returns what a running job does, such as "drain of mp-0", and its progress.
 func describeJob(job replica.Event) (name, progress string) {
-	subject := job.Source.Instance
-	switch job.Kind {
-	case registry.CommandMove:
-		subject = formatOperationTarget(job)
-	case registry.CommandPurge:
-		report, _ := decodeResponse[purgeReport]([]byte(job.Detail), nil)
-		subject, progress = describePurge(report.Salt, report.Model), report.progress()
-	default:
-		copied, _ := decodeResponse[servers.Copied]([]byte(job.Detail), nil)
-		progress = formatJobProgress(copied)
+	name, amount := jobNames[job.Kind], formatOperationAmount(job, job.NumTokens)
+	if job.Kind == registry.CommandPurge {
+		return name, amount + " deleted"
 	}
-	return jobNames[job.Kind] + " " + subject, progress
+	return name + " " + formatOperationTarget(job), amount + " copied"
 }

@@ -127,17 +127,18 @@ func TestStatus_FitsInTenLinesAndShowsRunningJobs(t *testing.T) {
 		status = `{"node_id":"n1","cluster_id":"c","leader":{"node_id":"n1"},"problems":[],"format_level":7,` +
 			`"nodes":[{"node_id":"n1"},{"node_id":"n2"},{"node_id":"n3"}],"servers":4,"chunk_size":256,"workers":2,` +
 			`"hash":{"mode":"auto"},"prefix_store":{"cached_chunks":1},` +
-			`"routing":{"vllm_engines":{},"pod_map":{},"kv_events":{}},"hit_rate":{"served":0.5,"recomputed_share":0.1}}`
-		drain = `{"event_id":"D","kind":"drain","source":{"instance_id":"mp-0"},` +
-			`"detail":"{\"copied_bytes\":2048,\"left_bytes\":1024}"}`
+			`"routing":{"vllm_engines":{},"pod_map":{},"kv_events":{}},` +
+			`"hit_rate":{"served":0.5,"recomputed_share":0.1}}`
+		drain = `{"event_id":"D","kind":"drain","source":{"instance_id":"mp-0"},"num_tokens":2048}`
 		warm  = `{"event_id":"W","kind":"warm","source":{"instance_id":"mp-1"}}`
-		purge = `{"event_id":"P","kind":"purge","detail":"{\"cache_salt\":\"t\"}"}`
+		purge = `{"event_id":"P","kind":"purge","num_tokens":7}`
 		evict = `{"event_id":"E","kind":"evict"}`
 	)
 	for events, want := range map[string]string{
 		evict:                            `\nServed hit rate .*: 50.0%; recomputed share 10.0%\n$`,
-		evict + "," + drain:              `\nRunning: drain of mp-0 for .*, copied 2.0 KiB, 1.0 KiB left\n$`,
-		drain + "," + warm + "," + purge: `\nRunning: drain of mp-0, warm-up of mp-1.* purge of tenant "?t"?\n$`,
+		evict + "," + drain:              `\nRunning: drain of mp-0, 2.0 KiB copied in .*\n$`,
+		drain + "," + warm + "," + purge: `\nRunning: drain of mp-0, warm-up of mp-1, purge\n$`,
+		purge:                            `\nRunning: purge, 7 keys deleted in .*\n$`,
 		"<html>":                         `\nRunning: unknown`,
 	} {
 		addr, _ := startFakeCoordinator(t, map[string]string{

@@ -34,7 +34,8 @@ func servePage() string {
 func coordinatorPage() string {
 	var sections, missing []string
 	for _, g := range settings.Serve.Groups {
-		if !slices.ContainsFunc(settings.Coordinator.Groups, func(c settings.Group) bool { return c.Title == g.Title }) {
+		isSame := func(other settings.Group) bool { return other.Title == g.Title }
+		if !slices.ContainsFunc(settings.Coordinator.Groups, isSame) {
 			continue
 		}
 		anchor := strings.ReplaceAll(strings.ToLower(g.Title), " ", "-")
