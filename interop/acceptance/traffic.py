@@ -122,7 +122,9 @@ class Traffic:
             return f"stalled request ({answer['error']})"
         if answer["lookup_seconds"] >= STALL_SECONDS:
             return "stalled lookup"
-        return "" if answer["intact"] else "failed or wrong read"
+        if not answer["read"]:
+            return "failed read"
+        return "" if answer["intact"] else "wrong read"
 
     def _next_turn(self) -> Conversation:
         with self._lock:

@@ -107,6 +107,8 @@ def renew_certificates(fleet: Fleet) -> None:
 
 def crash_server(fleet: Fleet) -> None:
     fleet.nodes["mp-2"].machine.run("systemctl kill -s KILL lmcache")
+    survivors = [node for name, node in fleet.nodes.items() if name != "mp-2"]
+    fleet.expect("its peers to drop it", lambda: all(len(node.get("/status")["p2p_peers"]) == 1 for node in survivors))
     fleet.expect_signal("problem vanished", 180)
 
 
@@ -126,6 +128,8 @@ def repair_server(fleet: Fleet) -> None:
     _expect_disks_at_limit(fleet)
 
 
+# The peers' requests fail or stall if they are using the server when it dies.
+SERVER_DOWN = ("stalled *", "failed read *", "problem silent", "problem http_port_unreachable")
 VANISHED = ("problem vanished", "alert KvctrlMPServerVanished")
 REPLICA_DOWN = ("problem replica_silent", "alert KvctrlReplicaDown", "alert KvctrlMemberMissing",
                 "error failed to heartbeat to", "error failed to appendEntries to")
@@ -141,7 +145,7 @@ STEPS = [
     Step("purge a tenant", purge_tenant),
     Step("take a backup", take_backup),
     Step("renew the certificates", renew_certificates),
-    Step("a server crashes", crash_server, causes=("stalled lookup *", "problem silent", "problem http_port_unreachable"), leaves=VANISHED),
+    Step("a server crashes", crash_server, causes=SERVER_DOWN, leaves=VANISHED),
     Step("the leader crashes", crash_replica, causes=REPLICA_DOWN, leaves=VANISHED),
     Step("the server returns", repair_server, causes=VANISHED),
 ]

@@ -4,8 +4,8 @@ Runs inside the virtual environment. Arguments: the server's address, and the Ki
 after its imports, and then answers each line of its input, a JSON list, with one line of JSON:
 
     ["attach"]                             {}: the engine has connected to the server's current process
-    ["serve", [[START, END], ...], SALT]   {"found": TOKENS, "lookup_seconds": SECONDS, "intact": BOOL} for the prompt that
-                                           consists of these ranges of token IDs
+    ["serve", [[START, END], ...], SALT]   {"found": TOKENS, "lookup_seconds": SECONDS, "read": BOOL, "intact": BOOL} for the
+                                           prompt that consists of these ranges of token IDs
 
 If the server does not respond, the answer is {"error": TEXT}.
 """
@@ -43,7 +43,7 @@ class ServingEngine(Engine):
                 self._blocks(rank, 0, len(tokens))[:] = expected[rank]
             self._store_from(found, tokens, salt, request)
         self._end(request)
-        return {"found": found, "lookup_seconds": lookup_seconds, "intact": intact}
+        return {"found": found, "lookup_seconds": lookup_seconds, "read": was_read, "intact": intact}
 
     def _find(self, tokens: list[int], salt: str, request: str) -> int:
         self._server.lookup(self._key(tokens, salt, request), WORKERS).result(timeout=PATIENCE)
