@@ -198,6 +198,28 @@ func TestLimit_ReportsWhyItMakesNoProgress(t *testing.T) {
 	}
 }
 
+func TestLimit_GivesAServerThatReturnsTimeToDelete(t *testing.T) {
+	for _, absence := range []time.Duration{29 * time.Second, 5 * time.Minute} {
+		f := newFleet(t)
+		s := f.addServer("fs")
+		s.storeEach(0, 20)
+		f.Run(reportTime)
+		s.Stop()
+		f.enforce(limitOf(10))
+		f.Run(absence)
+		s.Start()
+		for range 600 {
+			f.Run(100 * time.Millisecond)
+			if stall := s.report().LimitStall; stall != nil && stall.Cause != l2policy.NoServer {
+				t.Fatalf("got the stall %+v after an absence of %v", stall, absence)
+			}
+		}
+		if s.disk.Len() > 10 {
+			t.Errorf("got %d files after an absence of %v, want at most 10", s.disk.Len(), absence)
+		}
+	}
+}
+
 func TestExpiry_DeletesOnlyIdleChunks(t *testing.T) {
 	const unused, readInL1, readInL2, pinned = 1, 2, 3, 4
 	for _, maxIdle := range []time.Duration{2 * time.Minute, 30 * 24 * time.Hour, l2policy.MaxIdle} {
