@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
 // maxBatchLimit is the highest valid Options.MaxBatch. It leaves room in an entry for the record that fills the batch.
@@ -267,9 +268,12 @@ func (q *batcher) commit(ctx context.Context, b *batch) {
 		return q.opts.Log.Propose(ctx, b.entry)
 	}, func(err error) {
 		q.stats.count(func(n *Stats) { n.Retries[retryCause(err)]++ })
+		if time.Since(b.began) < loglimit.ElectionTime {
+			return
+		}
 		if failures++; failures%64 == 1 {
 			q.opts.Logger.Warn("cannot commit a batch of worker events; will retry", "batch", b.number,
-				"attempt", failures, "bytes", len(b.entry), "error", err)
+				"waited", time.Since(b.began), "bytes", len(b.entry), "error", err)
 		}
 	})
 	if ctx.Err() != nil && err != nil {

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
 const (
@@ -113,6 +114,7 @@ func (o *Outbox) finishProposal(p *proposal) {
 // permanently, commit proposes each part separately, so that one invalid part does not fail the others.
 func (o *Outbox) commit(ctx context.Context, parts []*part) {
 	var entry []byte
+	began := time.Now()
 	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
 		if !clustertime.Of(o.opts.Log).Synced() { // The entry's time decides which chunks count as recently used.
 			return cluster.Applied{}, cluster.ErrNoLeader
@@ -128,8 +130,10 @@ func (o *Outbox) commit(ctx context.Context, parts []*part) {
 		o.mu.Lock()
 		defer o.mu.Unlock()
 		o.counts.Retries++
-		o.logLimit.Log(o.opts.Logger.Warn, "retry", "cannot commit cache events; will retry",
-			"batches", len(parts), "error", err)
+		if time.Since(began) >= loglimit.ElectionTime {
+			o.logLimit.Log(o.opts.Logger.Warn, "retry", "cannot commit cache events; will retry",
+				"batches", len(parts), "error", err)
+		}
 	})
 	verdicts := make([]directory.Verdict, len(parts))
 	if err == nil {

@@ -6,6 +6,9 @@ import (
 	"time"
 )
 
+// ElectionTime is how long a write may fail before that is worth a warning. Every change of leader makes some fail.
+const ElectionTime = 5 * time.Second
+
 // Limiter allows at most one log message per subject and interval, and counts the suppressed messages. A subject is
 // any string that the caller chooses, such as an error class or a client address.
 //
