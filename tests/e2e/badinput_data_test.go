@@ -159,7 +159,7 @@ func badDataDir(t *testing.T, b *badInputEnv) {
 			mustFile(t, filepath.Join(dir, "thesis.tex"), "")
 			return dir
 		}, nil, []string{`"thesis.tex"`}},
-		{"of a newer program", edit("VERSION", "99\n"), nil, []string{"format 99", "newer"}},
+		{"of a newer program", edit("VERSION", "99\n"), nil, []string{"format level 98", "newer"}},
 		{"of an unknown format", edit("VERSION", "one\n"), nil, []string{`"one"`}},
 		{"an empty format", edit("VERSION", ""), nil, []string{"VERSION is empty"}},
 		{"another node's", used.copy, []string{"--node-id", "other"}, []string{`"other"`}},

@@ -223,8 +223,8 @@ func (d *Dir) checkVersion() error {
 		return DirError(d.Path, "the %s file contains %q, want a number", VersionFile, text)
 	case version > NewestVersion:
 		return DirError(d.Path,
-			"format %d was written by a newer kvctrld, and this version reads formats up to %d; use the newer version",
-			version, NewestVersion)
+			"format level %d was written by a newer kvctrld, and this version reads levels up to %d; "+
+				"use the newer version", version-Version+registry.Level1, registry.NewestLevel)
 	case version < Version:
 		return DirError(d.Path,
 			"format %d was written by a build before the first release, and this version reads format %d; set "+

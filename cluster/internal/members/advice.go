@@ -1,6 +1,7 @@
 package members
 
 import (
+	"errors"
 	"fmt"
 	"net"
 	"net/url"
@@ -10,6 +11,9 @@ import (
 )
 
 // This file chooses the advice for a replica that cannot join a cluster.
+
+// adviceFollowRefusal is the advice for a replica that the leader has refused. Each refusal names its own remedy.
+const adviceFollowRefusal = "resolve the conflict that the leader has named; this replica keeps trying"
 
 // adviceCheckPeers is the advice for a replica that has found its cluster, but was not added to it.
 const adviceCheckPeers = "check that the cluster has a leader, and that the leader and this replica can reach each " +
@@ -56,6 +60,10 @@ func explainFailedJoin(d discovery, self peer.Identity, cluster string, err erro
 		return *d.localOnly
 	}
 	reason := advisedError{fmt.Errorf("trying to join cluster %q: %w", cluster, err), adviceCheckPeers}
+	if errors.Is(err, peer.ErrConflict) {
+		reason.advice = adviceFollowRefusal
+		return reason
+	}
 	for _, member := range d.members {
 		if hasLoopbackHost(self.PeerAddr) && !hasLoopbackHost(member.PeerAddr) {
 			reason.advice = "restart this replica with a --peer-addr (KVCTRL_PEER_ADDR) that the other machines can " +

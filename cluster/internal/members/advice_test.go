@@ -29,3 +29,10 @@ func TestExplainFailedJoin_NamesTheReplicaWithALoopbackAddress(t *testing.T) {
 		}
 	}
 }
+
+func TestExplainFailedJoin_DefersToTheLeadersRefusal(t *testing.T) {
+	reason := explainFailedJoin(discovery{}, peer.Identity{}, "c", conflict("see the runbook"))
+	if reason.Advice() != adviceFollowRefusal || !strings.Contains(reason.Error(), "see the runbook") {
+		t.Errorf("got %q with the advice %q", reason, reason.Advice())
+	}
+}
