@@ -108,7 +108,7 @@ func TestSim_EmptyReplicaDoesNotDecideADispute(t *testing.T) {
 	})
 }
 
-// Whichever order a rollout takes, the leader hands over to a replica that has already restarted.
+// Whichever follower restarts first, the leader hands over to a replica that has already restarted.
 func TestSim_RolloutNeedsOneElection(t *testing.T) {
 	for first := range 2 {
 		t.Run(fmt.Sprint("follower ", first, " first"), func(t *testing.T) {

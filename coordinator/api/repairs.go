@@ -92,7 +92,7 @@ type lossReader interface {
 }
 
 // listIncomplete returns the L1 caches and then the L2 pools that have lost events or await a listing. A pool that
-// is merely not inspected can stay so for good, and only GET /storage shows it. The result is never nil.
+// is merely not inspected can stay so indefinitely, and only GET /storage shows it. The result is never nil.
 func listIncomplete(dir lossReader) []Incomplete {
 	caches := []Incomplete{}
 	l1Repair := repairTurnover

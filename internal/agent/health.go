@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// gracePeriod is how long a scan may fail or hang before the agent says so. Until then, its server may be starting.
+// gracePeriod is how long a scan may fail or hang before it is reported. Until then, the server may be starting.
 const gracePeriod = time.Minute
 
 // failure is an error that persists across attempts. The zero value means that the latest attempt has succeeded.

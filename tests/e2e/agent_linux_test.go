@@ -176,7 +176,7 @@ func (s *diskServer) sendEvent(fields string) error {
 	return err
 }
 
-// The agent is told nothing about the server: neither its ID, nor its directory, nor its key.
+// The agent has no setting for the server's ID, directory or key.
 func TestAgent_ScansItsServersDisk(t *testing.T) {
 	t.Parallel()
 	const key = "the-api-key-of-the-mp-servers"

@@ -185,7 +185,7 @@ func (r *Roster) admit(joined []*member, now time.Time) {
 		case old == nil && m.Again && !m.Unverified: // This replica has started since the previous registration.
 			r.leftovers = append(r.leftovers, leftover{Server: m.Server, until: m.RegisteredAt.Add(r.settleTime())})
 		case old != nil && old.departedAt.Equal(now) && old.state == dropping && !old.Departing:
-			// The signal continues. That of a departure starts anew, because some peer has evidently missed it.
+			// The signal continues. That of a departure starts again, because some peer has evidently missed it.
 			m.state, m.settledAt = dropping, old.settledAt
 		}
 	}

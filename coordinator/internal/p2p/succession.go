@@ -25,7 +25,7 @@ const (
 )
 
 // succeededBy compares a member with the server that is now registered with its ID. Without evidence, it assumes a
-// restart: a needless withdrawal lasts seconds, whereas a missed restart breaks the connections for good.
+// restart: a needless withdrawal lasts seconds, whereas a missed restart breaks the connections permanently.
 func (m *member) succeededBy(s Server, now time.Time) succession {
 	switch {
 	case s.URL != m.URL, s.LookupAddress != m.LookupAddress:
