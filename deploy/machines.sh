@@ -82,7 +82,8 @@ machine() {
 	nsenter -t "$hub" -n ip link del "to-$1" 2>/dev/null || true
 	rm -rf "$dir/upper-$1" "$dir/work-$1"
 	mkdir -p "$root" "$dir/upper-$1" "$dir/work-$1"
-	mount -t overlay overlay -o "lowerdir=$base,upperdir=$dir/upper-$1,workdir=$dir/work-$1" "$root"
+	# Without volatile, each fsync of a machine would wait for the writes of everything else on this disk.
+	mount -t overlay overlay -o "volatile,lowerdir=$base,upperdir=$dir/upper-$1,workdir=$dir/work-$1" "$root"
 	CGROUPS=$cgroups MACHINE=$1 sh -c '
 		for group in $CGROUPS; do
 			mkdir -p "$group/$MACHINE" && echo $$ >"$group/$MACHINE/cgroup.procs"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import fnmatch
 import os
 import time
@@ -10,10 +9,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from acceptance.fleet import Fleet
-from processes import GaveUp
 
 KNOWN_FAILURES = os.path.join(os.path.dirname(os.path.abspath(__file__)), "known_failures.txt")
 SETTLE_SECONDS = 120
+PENDING_SECONDS = 360  # One event keeps an alert pending for as long as it is in the window of a rate, five minutes.
 
 
 @dataclass(frozen=True)
@@ -59,8 +58,10 @@ def _settle(fleet: Fleet, step: Step) -> list[str]:
     A real week would leave a pending alert enough time to fire, so none may remain either.
     """
     def lasting() -> list[str]:
-        return unexpected((signal.replace("pending ", "alert ") for signal in fleet.watch.current()), step.leaves)
-    with contextlib.suppress(GaveUp):
-        fleet.expect("silence", lambda: not lasting(), SETTLE_SECONDS)
-        return []
-    return lasting()
+        return unexpected(fleet.watch.current(), [*step.leaves, *(signal.replace("alert ", "pending ") for signal in step.leaves)])
+    began = time.monotonic()
+    while signals := lasting():
+        patience = SETTLE_SECONDS if unexpected(signals, ["pending *"]) else PENDING_SECONDS
+        if time.monotonic() - began > patience:
+            break
+    return signals
