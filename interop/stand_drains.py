@@ -41,17 +41,27 @@ class DiskServer(Server):
 
 @dataclass(frozen=True)
 class Contents:
-    """The permanent keys that one server really holds, and those of all other servers."""
+    """The permanent keys that one server really holds, and those of the other servers."""
 
     l1: set[Key]
     disk: set[Key]
-    elsewhere: set[Key]
+    other_l1s: list[set[Key]]
+    other_disks: set[Key]
+
+    def without_copy(self, keys: set[Key]) -> set[Key]:
+        """Returns the keys that the other servers lack. LRU evicts single ranks, and part of a chunk in an L1 is no copy."""
+        return {key for chunk in by_chunk(keys - self.other_disks) if not any(chunk <= l1 for l1 in self.other_l1s) for key in chunk}
 
     def lost_by_stopping(self, restart: bool) -> set[Key]:
-        if not restart:
-            return (self.l1 | self.disk) - self.elsewhere
-        incomplete = {chunk for chunk, _ in self.l1 - self.disk}  # A chunk is useless unless the disk has all its ranks.
-        return {key for key in self.l1 | self.disk if key[0] in incomplete} - self.elsewhere
+        unique = self.without_copy(self.l1 | self.disk)
+        return {key for chunk in by_chunk(unique) if not (restart and chunk <= self.disk) for key in chunk}
+
+
+def by_chunk(keys: set[Key]) -> list[set[Key]]:
+    chunks: dict[str, set[Key]] = {}
+    for key in keys:
+        chunks.setdefault(key[0], set()).add(key)
+    return list(chunks.values())
 
 
 class DrainsStand(JobsStand):
@@ -92,7 +102,8 @@ class DrainsStand(JobsStand):
 
     def contents(self, server: Server) -> Contents:
         l1, disk = map(key_set, held(server))
-        return Contents(l1, disk, {key for other in self.servers if other != server for tier in held(other) for key in key_set(tier)})
+        others = [held(other) for other in self.servers if other != server]
+        return Contents(l1, disk, [key_set(keys) for keys, _ in others], {key for _, files in others for key in key_set(files)})
 
     def delete_files_of_l1(self, server: Server, chunks: int) -> None:
         """Deletes the files of some chunks in L1, so that a restart would lose them."""

@@ -18,6 +18,7 @@ step = STEPS.step
 DRAINS = 30
 MINIMUMS = (0, 0.8, 0.1, 0, 0.5)
 PROMPTS_BETWEEN_DRAINS = 6  # for each server
+ROUNDING = 1e-9
 
 
 @dataclass(frozen=True)
@@ -69,18 +70,19 @@ def run_case(case: Case, stand: DrainsStand) -> list[str]:
     stand.wait_until_quiet()
 
     before = stand.contents(server)
-    with stand.traffic(list(stand.servers) if case.busy else []), ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(1) as pool:
         drain = pool.submit(stand.drain, server, case.flags)
-        stand.wait_for_first_scan(server)  # The drain cannot tell what a busy server has stored until then.
-        scanned = stand.contents(server)
-        code, result = drain.result()
+        # The first scan opens the account. Traffic begins after it, because no snapshot could catch that moment.
+        stand.wait_for_first_scan(server)
+        with stand.traffic(list(stand.servers) if case.busy else []):
+            code, result = drain.result()
     peers_left = [other.name for other in stand.servers if server.name in other.status()["p2p_peers"]]
     stand.wait_until_quiet()
     account = stand.request("GET", f"/events/{result['event_id']}")
 
     faults = [f"still a peer of {peers_left}"] if peers_left else []
     faults += check_exit_code(case, code, result)
-    faults += check_account(stand, case, account, before, scanned, stand.contents(server))
+    faults += check_account(stand, case, account, before, stand.contents(server))
     stand.remarks.append(f"exit code {code}")
     if not case.busy and case.number % 3 == 0:
         faults += check_repetition(stand, case, server, before, account)
@@ -99,29 +101,24 @@ def check_exit_code(case: Case, code: int, result: dict[str, Any]) -> list[str]:
     return [] if code == expected or undecided else [f"exit code {code} with saved_fraction {fraction}: {result.get('error')}"]
 
 
-def check_account(stand: DrainsStand, case: Case, account: dict[str, Any], before: Contents, scanned: Contents,
-                  after: Contents) -> list[str]:
-    """Compares the account with the servers' contents before the drain, after its first scan, and now."""
+def check_account(stand: DrainsStand, case: Case, account: dict[str, Any], before: Contents, after: Contents) -> list[str]:
+    """Compares the account with the servers' contents before the drain and now."""
     at_risk = before.lost_by_stopping(case.restart)
-    saved = at_risk & after.elsewhere
+    saved = at_risk - after.without_copy(at_risk)
     truth = len(saved) / len(at_risk) if at_risk else 1
     # A key that had a copy and has lost it counts against the drain too.
     exposed = (after.lost_by_stopping(case.restart) & (before.l1 | before.disk)) - at_risk
     lowest = len(saved) / len(at_risk | exposed) if at_risk | exposed else 1
-    changed = at_risk ^ (scanned.lost_by_stopping(case.restart) | at_risk & scanned.elsewhere)
-    stored = scanned.l1 - before.l1 - before.disk  # The scan may have seen these before they reached the disk.
-    uncertain = len(changed | stored) if case.busy else 0
-    tolerance = uncertain / max(len(at_risk), 1) + 1e-9
 
     fraction, at_risk_keys = account["saved_fraction"], account.get("at_risk_bytes", 0) // KEY_BYTES
     stand.remarks.append(f"reported {fraction:.1%} of {at_risk_keys} keys, really {truth:.1%} of {len(at_risk)}; "
-                         f"{len(exposed)} others lost their copy, {uncertain} changed before the first scan")
+                         f"{len(exposed)} others lost their copy")
     faults = []
-    if fraction > truth + tolerance:
+    if fraction > truth + ROUNDING:
         faults.append("overstated")
-    if fraction < lowest - tolerance:
+    if fraction < lowest - ROUNDING:
         faults.append("understated")
-    if not len(at_risk) - uncertain <= at_risk_keys <= len(at_risk | exposed) + uncertain:
+    if not len(at_risk) <= at_risk_keys <= len(at_risk | exposed):
         faults.append("wrong at_risk_bytes")
     new = after.lost_by_stopping(case.restart) - before.l1 - before.disk
     if account.get("new_unique_bytes", 0) > (len(new | exposed) * KEY_BYTES if case.busy else 0):
@@ -136,7 +133,7 @@ def check_repetition(stand: DrainsStand, case: Case, server: Server, before: Con
     stand.wait_until_quiet()
     account = stand.request("GET", f"/events/{result['event_id']}")
     stand.remarks.append(f"repeated after {first['saved_fraction']:.1%}: exit code {code}")
-    faults = check_exit_code(case, code, result) + check_account(stand, case, account, before, before, stand.contents(server))
+    faults = check_exit_code(case, code, result) + check_account(stand, case, account, before, stand.contents(server))
     return [f"repeated: {fault}" for fault in faults]
 
 
