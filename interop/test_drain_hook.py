@@ -192,6 +192,13 @@ class DrainTest(HookTest):
         server = self.serve(ACCEPTED, (200, {**DONE[1], "p2p_peers_left": ["node-2"]}))
         self.assertRegex(self.run_hook(server.url), r'^drained.*p2p_peers_left=\["node-2"\]')
 
+    def test_restart_is_requested_only_if_enabled(self):
+        for value, want in {"true": True, " True\n": True, "1": True, "false": None, "": None}.items():
+            with self.subTest(value):
+                server = self.serve(ACCEPTED, DONE)
+                self.run_hook(server.url, KVCTRL_DRAIN_RESTART=value)
+                self.assertIs(server.requests[0]["body"].get("restart"), want)
+
     def test_retries_reuse_the_operation_id(self):
         server = self.serve((503, {}), raw(b""), (429, {}), raw(b"not HTTP\r\n"), (202, []), ACCEPTED, (404, {}), ACCEPTED, (503, {}), DONE)
         self.assertRegex(self.run_hook(server.url), "^drained")
