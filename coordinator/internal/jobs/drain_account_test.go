@@ -158,7 +158,7 @@ func TestDrain_VerifiesIdleServerThatHoldsNoBeginningOfAPrompt(t *testing.T) {
 					})
 				}
 				before := f.Server(0).Cache().Len(mpmodel.L1)
-				id := f.drainForRestart(0, minSaved(1))
+				id := f.start(registry.CommandDrain, 0, minSaved(1))
 				f.await(id)
 				if got := f.describe(id); strings.HasPrefix(got, "done") == losesReport {
 					t.Errorf("%s, lost report: %t: got %s (%s)", name, losesReport, got, f.job(id).Result.Message)
@@ -168,6 +168,47 @@ func TestDrain_VerifiesIdleServerThatHoldsNoBeginningOfAPrompt(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+func TestDrain_MinimumOfIdleServerWithoutIndexedChunks(t *testing.T) {
+	const (
+		succeeds     = "done, copied 0, saved 1.00"
+		unverifiable = "failed below_min_saved, copied 0, saved 1.00"
+	)
+	for name, c := range map[string]struct {
+		adapter                          string
+		restart, peerHasData, hiddenFile bool
+		want                             string
+	}{
+		"no disk":                      {want: succeeds},
+		"restart":                      {adapter: "fs", restart: true, want: succeeds},
+		"restart with a hidden file":   {adapter: "fs", restart: true, hiddenFile: true, want: succeeds},
+		"restart with a volatile L2":   {adapter: "mock", restart: true, want: unverifiable},
+		"removal from an empty fleet":  {adapter: "fs", want: unverifiable},
+		"removal with a peer to probe": {adapter: "fs", peerHasData: true, want: succeeds},
+		"removal with a hidden file": {adapter: "fs", peerHasData: true, hiddenFile: true,
+			want: unverifiable + ", index incomplete"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withFleet(t, 2, func(_ int, o *options) { o.Adapter = c.adapter }, func(f *fleet) {
+				if c.peerHasData {
+					f.store(1, 1, 1)
+				}
+				if c.hiddenFile {
+					f.loseReports(0, false, func(s simulation.Server) {
+						s.Store(testPrompt(2))
+						f.awaitReports()
+						s.Evict(testPrompt(2))
+					})
+				}
+				if c.restart {
+					f.wantResult(f.drainForRestart(0, minSaved(1)), c.want)
+				} else {
+					f.wantResult(f.start(registry.CommandDrain, 0, minSaved(1)), c.want)
+				}
+			})
+		})
 	}
 }
 

@@ -82,12 +82,10 @@ func (d *drain) probeSource(then func()) {
 // chunk from wherever it is. In case that fails, the others extend to a chunk that the server holds itself.
 func (d *drain) smallestLoads(prefixes []*prefix) []plan.Prompt {
 	if len(prefixes) == 0 { // The server has its chunks only in L2.
-		own := page{size: maxProbeChunks, order: byValue}
-		id := []string{d.server.ID}
-		for _, c := range d.Directory.Chunks().EachCandidate(id, chunks.WithoutDurableCopy, withoutWindow(d.scope)) {
-			own.add(&wantedChunk{Candidate: *c})
-		}
-		prefixes, _ = groupIntoPrefixes(own.chunks, d.tokens())
+		prefixes = d.probePrefixes(chunks.WithoutDurableCopy)
+	}
+	if len(prefixes) == 0 { // It seems to have none, but can load another server's.
+		prefixes = d.probePrefixes(chunks.MissingInL1)
 	}
 	var heads, longer []plan.Prompt
 	for _, p := range prefixes {
@@ -107,6 +105,16 @@ func (d *drain) smallestLoads(prefixes []*prefix) []plan.Prompt {
 		}
 	}
 	return append(heads, longer...)
+}
+
+// probePrefixes returns prefixes that cover some of the chunks that a selection picks for the drained server.
+func (d *drain) probePrefixes(selection chunks.Selection) []*prefix {
+	selected := page{size: maxProbeChunks, order: byValue}
+	for _, c := range d.Directory.Chunks().EachCandidate([]string{d.server.ID}, selection, withoutWindow(d.scope)) {
+		selected.add(&wantedChunk{Candidate: *c})
+	}
+	prefixes, _ := groupIntoPrefixes(selected.chunks, d.tokens())
+	return prefixes
 }
 
 // sourceNeedsProbe reports whether only a new report can show that the drained server's earlier ones have arrived.

@@ -1,8 +1,11 @@
 package jobs
 
 import (
+	"slices"
+
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
+	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
 // This file decides whether a drain has succeeded. Its result must never be better than the evidence.
@@ -33,7 +36,7 @@ func (d *drain) assessSource() {
 
 	wasBehind, wasCaughtUp := source.behind, source.caughtUp
 	source.behind = !covered && (state == evidence.Delayed || stream.WasDelayed())
-	source.unverified = !covered && !d.holdsNothing()
+	source.unverified = !covered && !d.hasNothingToLose()
 	// A server that is reporting covers the start of the drain with one of its next reports.
 	source.unsettled = source.behind || stream.Tentative() || source.unverified && state == evidence.Current
 	d.progress.IndexIncomplete = source.behind || state == evidence.Unknown || stream.Incomplete() ||
@@ -52,10 +55,14 @@ func (d *drain) assessSource() {
 	}
 }
 
-// holdsNothing reports whether the drained server is known to be empty without a report from it. It counts its L1
-// itself, but only events show what a private L2 holds, and the last of them may have been lost.
-func (d *drain) holdsNothing() bool {
-	return d.ownStatus.ResidentKeys == 0 && !d.Directory.HasStorage(d.server.ID)
+// hasNothingToLose reports whether the drain needs no report to know that its server has nothing at risk. The server
+// counts its L1 itself, but only events show what a private L2 holds, and the last of them may have been lost.
+func (d *drain) hasNothingToLose() bool {
+	isAtRisk := func(pool directory.Pool) bool {
+		survives := d.progress.Account.Restart && l2type.Of(pool.Backend).Restart == l2type.Persistent
+		return pool.Instance == d.server.ID && !survives
+	}
+	return d.ownStatus.ResidentKeys == 0 && !slices.ContainsFunc(d.Directory.Pools(), isAtRisk)
 }
 
 // conclude stores the result of a drain that has nothing left to do.
