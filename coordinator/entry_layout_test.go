@@ -22,6 +22,7 @@ func TestLayout_Golden(t *testing.T) {
 	checkLayoutGolden(t, "layout.v6", update)
 
 	attachment.Store, attachment.Boot, attachment.Lacks = "local:12:1760000000", "8d5e", "mp-3"
+	attachment.ReplacedAt = 1760000000_000000
 	checkLayoutGolden(t, "layout.v7", topology.Update{Changes: []topology.Change{
 		{Action: topology.Attach, Attachment: attachment},
 		{Action: topology.Inherit, Attachment: attachment, From: "fs", FromServer: "mp-0"},

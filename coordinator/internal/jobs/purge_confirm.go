@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
@@ -101,11 +102,11 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 		isL2, reports := q.holder.Tier == chunks.L2, reporting[q.adapter()]
 		mayBeGone := isL2 && l2type.Of(q.holder.Backend).Reports != l2type.ReportsAllKeys &&
 			!l2adapter.IgnoresDelete(p.Directory, q.server.ID, &q.holder)
-		works := reports || isL2 && p.reportsWereLost(q)
+		isExplained := reports || isL2 && p.explainsSilence(q)
 		var stuck, presumed int64
 		for _, key := range q.unreported {
 			worked, repeated := earlier[s][key.Name()]
-			if repeated && mayBeGone && (worked || works) {
+			if repeated && mayBeGone && (worked || isExplained) {
 				s.presumedGone[key.Name()] = true
 				presumed++
 				continue
@@ -124,10 +125,13 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 	}
 }
 
-// reportsWereLost reports whether the server of an L2 request has demonstrably lost reports during the purge.
-func (p *purger) reportsWereLost(q *purgeRequest) bool {
-	mark, _ := p.Directory.IncompletePool(directory.PoolOf(&q.holder))
-	return p.lostDeletes[q.server.ID] || mark.Certain && p.progress.IndexWasComplete
+// explainsSilence reports whether a working adapter could have reported none of an L2 request: its server has lost
+// reports during the purge, or the same files were deleted through another pool.
+func (p *purger) explainsSilence(q *purgeRequest) bool {
+	pool := directory.PoolOf(&q.holder)
+	mark, _ := p.Directory.IncompletePool(pool)
+	return p.lostDeletes[q.server.ID] || mark.Certain && p.progress.IndexWasComplete ||
+		pools.Overlap(p.Inspector.Directory(), pool) != ""
 }
 
 // removeFromIndex removes keys although no report says that they are gone. It marks an L2 pool as incomplete.

@@ -8,6 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
 // This file has what a purge must know about the layout of the stores. Without an Inspector, it assumes that every
@@ -90,7 +91,8 @@ func (p *purger) describeOverlap(pool directory.Pool) string {
 	return ""
 }
 
-// coverStores records the stores that a pool may hide: those of an ambiguous one, and those of departed servers.
+// coverStores records the stores that a pool may hide: those of an ambiguous one, those of departed servers, and
+// those that their servers have replaced.
 func (p *purger) coverStores(c *coverage) {
 	d := p.Inspector.Directory()
 	for _, pool := range d.Pools() {
@@ -99,16 +101,23 @@ func (p *purger) coverStores(c *coverage) {
 				"of %s; see kvctrld status", found.Server, found.Other))
 		}
 	}
-	for _, a := range pools.Unaccounted(d) {
-		name := poolName(directory.PoolOf(&chunks.Holder{Instance: a.Server, Backend: a.Backend, Shared: a.Shared}))
+	missStoreOf := func(a topology.Attachment, cause string) {
+		name := pools.ID(pools.Of(a))
 		if slices.Contains(c.unverified, name) {
-			continue
+			return
 		}
 		if a.Shared {
 			name += " on " + a.Server
 		}
-		c.miss(name, fmt.Sprintf("%s has left, and no running server is known to use its store; if the store is "+
-			"gone or was inspected through another server, run kvctrld forget %[1]s --storage", a.Server))
+		c.miss(name, fmt.Sprintf(cause, a.Server))
+	}
+	for _, a := range pools.Unaccounted(d) {
+		missStoreOf(a, "%s has left, and no running server is known to use its store; if the store is gone or was "+
+			"inspected through another server, run kvctrld forget %[1]s --storage")
+	}
+	for _, a := range pools.Replaced(d, p.timestamp()) {
+		missStoreOf(a, "%s has returned with another store in the last 24 hours; if the previous one still exists, "+
+			"erase it yourself")
 	}
 }
 

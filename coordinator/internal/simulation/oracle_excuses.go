@@ -130,9 +130,7 @@ func (l *layout) excuseForStaleIndex(st *store, f *file) string {
 	default:
 		return ""
 	}
-	// The reports of a running purge's deletes are still on their way.
-	isPurging := slices.ContainsFunc(l.purges, func(p *purgeRecord) bool { return !p.ended })
-	if excuse := l.excuseForStores(causes); excuse != "" || !l.hasMissedReports() && !isPurging {
+	if excuse := l.excuseForStores(causes); excuse != "" || !l.hasMissedReports() {
 		return excuse
 	}
 	return missedReport
@@ -150,11 +148,9 @@ func (sc *storeSidecar) isUnconfirmable() bool {
 	return sc.location != diskscan.SameDirectory && sc.mount.store.filesWrittenBy(sc.latest) < diskscan.MinProof
 }
 
-// isUnconfirmable reports whether one of the sidecars of a store could not confirm it. A replacement that nothing has
-// written to looks like the mount point of a disk that has failed to mount, so a scan must not empty the index.
+// isUnconfirmable reports whether one of the sidecars of a store could not confirm it.
 func (l *layout) isUnconfirmable(st *store) bool {
-	isEmptyReplacement := st.isDirectory() && len(l.replaced[st]) > 0 && !st.hasHadFiles
-	return isEmptyReplacement || slices.ContainsFunc(l.allSidecars[st], (*storeSidecar).isUnconfirmable)
+	return slices.ContainsFunc(l.allSidecars[st], (*storeSidecar).isUnconfirmable)
 }
 
 // hasUnconfirmableNeighbor reports whether a store, or one under the same path, could not be confirmed.

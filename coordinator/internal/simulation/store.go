@@ -21,8 +21,6 @@ type store struct {
 	id diskscan.StoreID
 	// hasRebooted is true once its boot ID has changed.
 	hasRebooted bool
-	// hasHadFiles is true once it has had a file.
-	hasHadFiles bool
 	// prompts holds those that its servers have served.
 	prompts []*prompt
 	// outsider has access to the store, but sends no reports. It stands for earlier processes and for other fleets.
@@ -121,7 +119,7 @@ func (st *store) record(change mpmodel.Change, writer *mpmodel.Config) {
 		return
 	}
 	st.account(change.Salt, 0)
-	st.sorted, st.hasHadFiles = nil, true
+	st.sorted = nil
 	if name := st.fileName(change.Object); change.Added {
 		st.files[name] = &file{Object: change.Object, writer: writer, writtenAt: st.w.now, usedAt: st.w.now}
 		delete(st.unconfirmed, change.Object)
@@ -153,6 +151,7 @@ type mount struct {
 func (m *mount) attach(w *world, cache *mpmodel.Server) {
 	config := cache.Config()
 	config.ReportsAbsentDeletes = config.Adapter == "s3"
+	config.ReportsPresentStores = config.Adapter == "fs_native"
 	config.OnChange = func(change mpmodel.Change) {
 		m.store.record(change, config)
 		if w.layout != nil && change.Tier == mpmodel.L1 && change.Added {
@@ -170,12 +169,13 @@ func (m *mount) attach(w *world, cache *mpmodel.Server) {
 func (st *store) fails(o mpmodel.Object) bool { return st.keeps != nil && st.keeps(o) }
 
 // deleteUnreported deletes the objects for which a process sends no event, and returns the others. A native adapter
-// reports only the files that it has written itself.
+// reports only the files that it has stored itself.
 func (m *mount) deleteUnreported(p *process, objects []mpmodel.Object) (others []mpmodel.Object) {
 	st := m.store
 	for _, o := range objects {
 		f := st.files[st.fileName(o)]
-		if p.config.Adapter == "fs_native" && f != nil && f.writer != p.cache.Config() && !st.fails(o) {
+		isForeign := f != nil && f.writer != p.cache.Config() && !p.cache.StoredAgain(o)
+		if p.config.Adapter == "fs_native" && isForeign && !st.fails(o) {
 			st.outsider.Delete(p.w.time(), []mpmodel.Object{o}, "l2", false)
 		} else {
 			others = append(others, o)

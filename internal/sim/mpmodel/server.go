@@ -32,6 +32,8 @@ type Config struct {
 	SharedL2 bool
 	// ReportsAbsentDeletes makes L2 report the deletion of an object that it lacks, as the s3 adapter does.
 	ReportsAbsentDeletes bool
+	// ReportsPresentStores makes L2 report the store of an object that it already has, as native adapters do.
+	ReportsPresentStores bool
 	// BufferOnly deletes stored chunks from L1 as soon as L2 has them, and never evicts from L1.
 	BufferOnly bool
 	// Watermark is the L1 usage at which eviction starts, and EvictionRatio the share of objects that it removes.
@@ -96,6 +98,7 @@ type Server struct {
 	stagedCount  int            // sum of the values in staged
 	nextEviction time.Time
 	failsDelete  func(Object) bool // see FailL2Deletes; may be nil
+	storedAgain  map[Object]bool   // see StoredAgain
 
 	peers        []attachedPeer // in the order of attachment
 	registered   bool           // the last poll of the coordinator listed this server

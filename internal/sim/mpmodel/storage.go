@@ -94,6 +94,9 @@ func (s *Server) remove(t *tier, o Object) bool {
 	if e == nil {
 		return false
 	}
+	if t == s.l2 {
+		delete(s.storedAgain, o)
+	}
 	s.queueEvent(DeleteEvent, t, Part{Object: o})
 	if s.cfg.OnChange != nil {
 		s.cfg.OnChange(Change{Object: o, Tier: t.name, Temporary: e.temporary})
@@ -151,6 +154,8 @@ func (s *Server) store(prompt Prompt, first int) (storedTokens int) {
 		for _, p := range fresh {
 			if t.entries[p.Object] == nil {
 				s.add(t, p, s.cfg.Shard, false)
+			} else if t == s.l2 && s.cfg.ReportsPresentStores {
+				s.reportPresentStore(p)
 			}
 		}
 		promote(t, fresh)
@@ -166,6 +171,18 @@ func (s *Server) store(prompt Prompt, first int) (storedTokens int) {
 	s.evictAfterWrite()
 	return storedTokens
 }
+
+func (s *Server) reportPresentStore(p Part) {
+	if s.storedAgain == nil {
+		s.storedAgain = map[Object]bool{}
+	}
+	s.storedAgain[p.Object] = true
+	s.queueEvent(StoreEvent, s.l2, p)
+}
+
+// StoredAgain reports whether the process has reported the store of an object that L2 already had, and has not
+// deleted the object since.
+func (s *Server) StoredAgain(o Object) bool { return s.storedAgain[o] }
 
 // Delete handles DELETE /cache/objects. tier is "l1", "l2" or "all". Locked L1 objects are skipped, unless force is
 // set. An L2 adapter counts every requested key as deleted.

@@ -72,7 +72,7 @@ func (p *planner) takeOver(departed, heir topology.Attachment) {
 		return
 	}
 	p.changes = append(p.changes, topology.Change{
-		Action: topology.Inherit, Attachment: heir, From: departed.Backend, FromServer: poolOf(departed).Instance,
+		Action: topology.Inherit, Attachment: heir, From: departed.Backend, FromServer: Of(departed).Instance,
 	})
 }
 

@@ -19,9 +19,6 @@ import (
 // Supported reports whether all replicas can apply updates of the layout.
 func Supported(d *directory.Directory) bool { return d.Level == nil || d.Level() >= registry.Level6 }
 
-// HasStoreIDs reports whether all replicas can record store IDs.
-func HasStoreIDs(d *directory.Directory) bool { return d.Level == nil || d.Level() >= registry.Level7 }
-
 // ID returns the name of a pool that does not depend on other pools, such as mp-1/fs, shared/s3 or shared/s3#2.
 func ID(pool directory.Pool) string {
 	if pool.Instance == "" {
@@ -61,8 +58,8 @@ func sharedBackends(d *directory.Directory, adapterType string) map[string]bool 
 	return backends
 }
 
-// poolOf returns the pool to which an adapter is attached.
-func poolOf(a topology.Attachment) directory.Pool {
+// Of returns the pool to which an adapter is attached.
+func Of(a topology.Attachment) directory.Pool {
 	return directory.PoolOf(&chunks.Holder{Instance: a.Server, Backend: a.Backend, Shared: a.Shared})
 }
 
@@ -82,7 +79,7 @@ func Reached(d *directory.Directory, server, adapterType string) (pool directory
 	for _, adapter := range d.ServerAdapters(server) {
 		if adapter.Type == adapterType {
 			a, _ := d.Layout().Find(adapter)
-			return poolOf(a), true
+			return Of(a), true
 		}
 	}
 	return directory.Pool{}, false

@@ -28,7 +28,7 @@ const (
 func Samples(d *directory.Directory, own topology.Attachment) (samples []diskscan.Sample) {
 	var queries []*oldest.Query
 	add := func(a topology.Attachment, newest bool) {
-		pool := poolOf(a)
+		pool := Of(a)
 		scope := oldest.Scope{
 			HasPool: true, Instance: pool.Instance, Backend: pool.Backend, Writer: a.Server, NewestFirst: newest,
 		}
@@ -37,7 +37,7 @@ func Samples(d *directory.Directory, own topology.Attachment) (samples []disksca
 	add(own, true)
 	for _, a := range supposedUsers(d, own) {
 		add(a, true)
-		if poolOf(a) != poolOf(own) && a.SameStore(own) && !inUse(d, a) {
+		if Of(a) != Of(own) && a.SameStore(own) && !inUse(d, a) {
 			add(a, false) // Before it inherits an index by a name, a scan checks both ends of it.
 		}
 	}
@@ -85,7 +85,7 @@ func isTelling(table *chunks.Table, entry chunks.Entry, sample diskscan.Sample, 
 // without an ID come first.
 func supposedUsers(d *directory.Directory, own topology.Attachment) []topology.Attachment {
 	var unidentified, identified []topology.Attachment
-	for _, a := range attached(d, poolOf(own)) {
+	for _, a := range attached(d, Of(own)) {
 		if a.Store != own.Store || a.Store == "" {
 			unidentified = append(unidentified, a)
 		}
@@ -94,7 +94,7 @@ func supposedUsers(d *directory.Directory, own topology.Attachment) []topology.A
 		if own.Store == "" || a.Store != own.Store || isSameDirectory(a, own) {
 			continue
 		}
-		if a.SameStore(own) || poolOf(a) == poolOf(own) {
+		if a.SameStore(own) || Of(a) == Of(own) {
 			identified = append(identified, a)
 		}
 	}
@@ -131,8 +131,8 @@ func Contradiction(d *directory.Directory, own topology.Attachment, samples []di
 
 // isSupposedUser reports whether the index treats the directory of own as that of another adapter too.
 func isSupposedUser(d *directory.Directory, other, own topology.Attachment) bool {
-	if poolOf(other) == poolOf(own) {
-		return slices.Contains(d.ServerAdapters(other.Server), other.Adapter) // It may have left, if only recently.
+	if Of(other) == Of(own) {
+		return hasAdapter(d, other) // It may have left, if only recently.
 	}
 	return other.SameStore(own) && inUse(d, other)
 }

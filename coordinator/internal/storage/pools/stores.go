@@ -2,10 +2,12 @@ package pools
 
 import (
 	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // This file answers questions about the store behind a pool.
@@ -33,6 +35,11 @@ func inUse(d *directory.Directory, a topology.Attachment) bool {
 	return len(adapters) == 0 || slices.Contains(adapters, a.Adapter)
 }
 
+// hasAdapter reports whether the server of a record has its adapter, or had it when it left and is not forgotten.
+func hasAdapter(d *directory.Directory, a topology.Attachment) bool {
+	return slices.Contains(d.ServerAdapters(a.Server), a.Adapter)
+}
+
 // isAbandoned reports whether no server uses the pool of a record any more.
 func isAbandoned(d *directory.Directory, a topology.Attachment) bool {
 	if inUse(d, a) {
@@ -54,7 +61,7 @@ func Overlap(d *directory.Directory, pool directory.Pool) (server string) {
 		}
 		checked[own.StoreKey()] = true
 		for _, a := range layout.Users(own) {
-			if poolOf(a) != pool && !areSplit(a, own) && inUse(d, a) {
+			if Of(a) != pool && !areSplit(a, own) && inUse(d, a) {
 				return a.Server
 			}
 		}
@@ -112,6 +119,30 @@ func Unaccounted(d *directory.Directory) (departed []topology.Attachment) {
 			return true // Its pool remains until another server has taken it over.
 		}
 		return !l2type.Of(a.Type).Scannable && places[place{a.Type, a.Location}]
+	})
+}
+
+// replacedRetention is how long a replaced store keeps purges from being verified, like that of a deregistered server.
+const replacedRetention = 24 * time.Hour
+
+// replacedAt returns the ReplacedAt of an adapter whose server has returned with another store than that of its
+// previous record. A store that another server answers for needs no mark.
+func replacedAt(d *directory.Directory, previous topology.Attachment) int64 {
+	usesIt := func(a topology.Attachment) bool {
+		isSame := a.SameStore(previous) || previous.Store == "" && Of(a) == Of(previous)
+		return isSame && a.Server != previous.Server && (a.Shared || isConfirmed(a)) && hasAdapter(d, a)
+	}
+	if !d.KnowsLevel7() || slices.ContainsFunc(d.Layout().Attachments(), usesIt) {
+		return previous.ReplacedAt
+	}
+	server, _ := d.Server(previous.Server)
+	return int64(server.At)
+}
+
+// Replaced returns the records of the servers that have recently left a store behind, which a purge cannot inspect.
+func Replaced(d *directory.Directory, now registry.Micros) []topology.Attachment {
+	return slices.DeleteFunc(d.Layout().Attachments(), func(a topology.Attachment) bool {
+		return a.ReplacedAt == 0 || int64(now)-a.ReplacedAt >= replacedRetention.Microseconds() || !hasAdapter(d, a)
 	})
 }
 

@@ -1,0 +1,112 @@
+package simulation
+
+import (
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// The tests in this file script the layouts that random seeds rarely draw.
+
+type layoutScript struct {
+	*layout
+	t *testing.T
+}
+
+func withLayout(t *testing.T, test func(l layoutScript)) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLayout(1, true)
+		defer l.stop()
+		l.engines = []mpmodel.Engine{dense}
+		l.cluster.elect(0)
+		test(layoutScript{l, t})
+		if l.violation != "" {
+			t.Error(l.violation)
+		}
+		if t.Failed() {
+			t.Log("\n" + l.trace.String())
+		}
+	})
+}
+
+// newMount returns a new share or bucket.
+func (l layoutScript) newMount(adapter, path string) *mount {
+	st := l.newStore(adapter, path)
+	st.id.ID = "net:" + st.name
+	return &mount{store: st, path: path}
+}
+
+// start starts a server, with an agent if it has a directory, and lets it store one prompt.
+func (l layoutScript) start(s *server) *server {
+	s.start()
+	if st := s.mount.store; st.isDirectory() {
+		l.sidecars[s] = s.startStoreSidecar(rightDirectory, st, diskscan.SameDirectory, time.Minute)
+	}
+	l.runFor(10 * time.Second)
+	s.process.cache.Store(l.time(), l.newPrompt(dense, "a", make([]int64, 2*chunkSize)).Prompt)
+	l.runFor(10 * time.Second)
+	return s
+}
+
+// wantPurge purges the prompt's tenant, and compares the stores that the purge could not verify.
+func (l layoutScript) wantPurge(unverified ...string) {
+	l.t.Helper()
+	l.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true, Salt: "a"}}, l.track(func(job directory.Job) {
+		got := job.PurgeProgress
+		if got.Verified != (len(unverified) == 0) || !slices.Equal(got.Unverified, unverified) {
+			l.t.Errorf("got %+v, want the unverified stores %q", got, unverified)
+		}
+	}))
+	l.awaitJobs()
+}
+
+// Both pools list the files, and the server that is asked second has nothing left to delete or to report.
+func TestLayouts_PurgeVerifiesAnUndeclaredShare(t *testing.T) {
+	withLayout(t, func(l layoutScript) {
+		share := l.newMount("fs_native", "/l2")
+		l.start(l.addMember(share, "fs_native", false))
+		l.start(l.addMember(share, "fs_native", false))
+		l.wantPurge()
+	})
+}
+
+func TestLayouts_PurgeIsNotVerifiedWhileAReplacedStoreMayHaveData(t *testing.T) {
+	for _, tt := range []struct {
+		name, adapter, newPath string
+		shared, hasOtherServer bool
+		unverified             []string
+	}{
+		{name: "another disk", adapter: "fs", newPath: "/l2", unverified: []string{"mp-0/fs"}},
+		{name: "another path", adapter: "fs", newPath: "/new", unverified: []string{"mp-0/fs"}},
+		{name: "another bucket", adapter: "s3", newPath: "/new", unverified: []string{"mp-0/s3"}},
+		{name: "another share", adapter: "fs", newPath: "/l2", shared: true, unverified: []string{"shared/fs on mp-0"}},
+		{name: "a share that is still in use", adapter: "fs", newPath: "/l2", shared: true, hasOtherServer: true},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			withLayout(t, func(l layoutScript) {
+				s := l.start(l.addMember(l.newMount(tt.adapter, "/l2"), tt.adapter, tt.shared))
+				if tt.hasOtherServer {
+					l.start(l.addMember(s.mount, tt.adapter, tt.shared))
+				}
+				l.stopSidecar(s)
+				s.stop(true)
+				s.mount = l.newMount(tt.adapter, tt.newPath)
+				l.start(s)
+				l.wantPurge(tt.unverified...)
+
+				tomorrow := registry.Micros(l.time().Add(24 * time.Hour).UnixMicro())
+				if left := pools.Replaced(l.directory(), tomorrow); len(left) > 0 {
+					t.Errorf("got the replaced stores %+v after a day, want none", left)
+				}
+			})
+		})
+	}
+}
