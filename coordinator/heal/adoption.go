@@ -70,7 +70,6 @@ func (c *streamClaim) hasSendRateMismatch() bool {
 // Concurrency: observe and run may be called concurrently.
 type adopter struct {
 	*Healer
-	streams streamDirectory
 
 	// mu guards claims and the values in it.
 	mu     sync.Mutex
@@ -78,7 +77,7 @@ type adopter struct {
 }
 
 func newAdopter(h *Healer) *adopter {
-	return &adopter{Healer: h, streams: h.opts.Directory, claims: map[processID]*streamClaim{}}
+	return &adopter{Healer: h, claims: map[processID]*streamClaim{}}
 }
 
 // observe advances the claim of the process that sent a batch, if that is a rejected process or an unconfirmed owner. A
@@ -120,7 +119,7 @@ func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream 
 func (a *adopter) run(ctx context.Context) {
 	for backoff.Sleep(ctx, adoptionCheckInterval) {
 		for _, c := range a.takeProvenClaims() {
-			if a.streams.KnowsLevel4() && !a.isBacklog(ctx, c) {
+			if a.opts.Directory.KnowsLevel4() && !a.isBacklog(ctx, c) {
 				a.adopt(ctx, c.adoption)
 			}
 		}
@@ -131,7 +130,7 @@ func (a *adopter) run(ctx context.Context) {
 // a backlog that a relay delivers at its original rate. It returns false if the server does not reveal its time.
 func (a *adopter) isBacklog(ctx context.Context, c *streamClaim) bool {
 	adoption := c.adoption
-	server, registered := a.streams.Server(adoption.Stream.Instance)
+	server, registered := a.opts.Directory.Server(adoption.Stream.Instance)
 	ownsStream := adoption.Incarnation == adoption.Stream.Incarnation
 	if ownsStream || adoption.Sent == 0 || a.opts.L1Servers == nil || !registered || server.Unverified() {
 		return false

@@ -56,8 +56,7 @@ type Options struct {
 
 // Healer runs the repairs while its replica is the leader.
 type Healer struct {
-	opts  Options
-	pools poolDirectory
+	opts Options
 	// Passes counts the checks for incomplete L2 pools and their repairs. Only a failed repair is a failed pass.
 	Passes   loopstats.Loop
 	warnings *loglimit.Limiter
@@ -70,7 +69,6 @@ func New(o Options) *Healer {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	h := &Healer{
 		opts:     o,
-		pools:    o.Directory,
 		Passes:   loopstats.Loop{Interval: poolCheckInterval},
 		warnings: &loglimit.Limiter{Every: time.Minute, Max: 2},
 	}

@@ -64,7 +64,7 @@ func isValidSalt(salt string) bool {
 // patternOf returns the pattern of a family. encodedTags is the last field of the name, if the family has tags.
 func patternOf(f Family, encodedTags string) pattern {
 	p := pattern{
-		prefix: fmt.Sprintf("%s@0x%08x@%x@", strings.ReplaceAll(f.Model, "/", slashInName), f.Rank, f.Group),
+		prefix: fmt.Sprintf("%s@0x%08x@%x@", modelInName(f.Model), f.Rank, f.Group),
 		suffix: dataSuffix,
 	}
 	switch {

@@ -19,7 +19,7 @@ type Env struct {
 	Tokens Tokens
 	// InMemory returns the jobs that run below format level 4, which are not in the directory. It may be nil.
 	InMemory func() []directory.Job
-	// Inspector lets purges verify their result. It may be nil.
+	// Inspector lets purges verify their result. Only they need it.
 	Inspector *inspect.Inspector
 	// ClusterTime converts the time of a step to the cluster's time. The default returns it unchanged.
 	ClusterTime func(now time.Time) time.Time

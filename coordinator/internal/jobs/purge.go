@@ -177,7 +177,7 @@ func (p *purger) obstacles(left []chunks.Usage, pins int64) (found []purge.Findi
 		}
 		found = append(found, finding)
 	}
-	unmanaged := p.unmanaged(left)
+	unmanaged := UnmanagedStorages(p.Inspector.Directory(), left)
 	for _, usage := range left {
 		s := p.storage(usage.Holder)
 		if finding, isUnmanaged := unmanaged[usage.Holder]; isUnmanaged && s.obstacle != "" && s.lastError == "" {

@@ -155,7 +155,7 @@ func (p *purger) deleter(h chunks.Holder) (directory.Server, bool) {
 	pool := directory.PoolOf(&h)
 	if h.Tier == chunks.L1 || !h.Shared {
 		server, registered := p.Directory.Server(h.Instance)
-		isSecond := h.Tier == chunks.L2 && len(p.Directory.MountingServers(pool)) > 0 && !p.reaches(h.Instance, pool)
+		isSecond := h.Tier == chunks.L2 && len(p.Directory.MountingServers(pool)) > len(p.serversOf(pool))
 		return server, registered && !server.Unverified() && !isSecond
 	}
 	candidates := p.serversOf(pool)

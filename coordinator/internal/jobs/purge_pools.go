@@ -11,18 +11,12 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 )
 
-// This file has what a purge must know about the layout of the stores. Without an Inspector, it assumes that every
-// server can delete from each of its pools.
-
-// reaches reports whether a server's requests for an adapter type reach a pool.
-func (p *purger) reaches(server string, pool directory.Pool) bool {
-	return p.Inspector == nil || pools.CanDelete(p.Inspector.Directory(), server, pool)
-}
+// This file has what a purge must know about the layout of the stores.
 
 // serversOf returns the registered servers whose requests reach a pool.
 func (p *purger) serversOf(pool directory.Pool) []directory.Server {
 	return slices.DeleteFunc(p.Directory.MountingServers(pool), func(s directory.Server) bool {
-		return !p.reaches(s.ID, pool)
+		return !pools.CanDelete(p.Inspector.Directory(), s.ID, pool)
 	})
 }
 
@@ -46,14 +40,6 @@ func UnmanagedStorages(d *directory.Directory, storages []chunks.Usage) map[chun
 	return findings
 }
 
-// unmanaged is UnmanagedStorages for the purge's directory.
-func (p *purger) unmanaged(storages []chunks.Usage) map[chunks.Holder]purge.Finding {
-	if p.Inspector == nil {
-		return nil
-	}
-	return UnmanagedStorages(p.Inspector.Directory(), storages)
-}
-
 // hiddenAdapters returns an obstacle for each server with adapters that have no pool of their own. A server writes each
 // chunk to all of its adapters, but the index forgets it when the first one has deleted it.
 func (p *purger) hiddenAdapters() (obstacles []purge.Finding) {
@@ -71,7 +57,7 @@ func (p *purger) hiddenAdapters() (obstacles []purge.Finding) {
 			if count[adapterType]++; visible > 0 && count[adapterType] == visible+1 {
 				obstacles = append(obstacles, purge.Finding{
 					Reason:  purge.Unmanaged,
-					Subject: poolName(directory.Pool{Instance: server.ID, Backend: adapterType}),
+					Subject: pools.ID(directory.Pool{Instance: server.ID, Backend: adapterType}),
 					Error: fmt.Sprintf("the server has several %s adapters, and LMCache deletes only from the "+
 						"first; %s", adapterType, pools.SecondAdapterRemedy(adapterType)),
 				})
@@ -83,10 +69,8 @@ func (p *purger) hiddenAdapters() (obstacles []purge.Finding) {
 
 // describeOverlap returns why a pool's index proves nothing although it may have been scanned, or "".
 func (p *purger) describeOverlap(pool directory.Pool) string {
-	if p.Inspector != nil {
-		if other := pools.Overlap(p.Inspector.Directory(), pool); other != "" {
-			return fmt.Sprintf(`%s uses the same store; set "shared": true on both adapters`, other)
-		}
+	if other := pools.Overlap(p.Inspector.Directory(), pool); other != "" {
+		return fmt.Sprintf(`%s uses the same store; set "shared": true on both adapters`, other)
 	}
 	return ""
 }
@@ -96,8 +80,8 @@ func (p *purger) describeOverlap(pool directory.Pool) string {
 func (p *purger) coverStores(c *coverage) {
 	d := p.Inspector.Directory()
 	for _, pool := range d.Pools() {
-		if found, isAmbiguous := pools.Ambiguous(d, pool); isAmbiguous && c.inspected[poolName(pool)] {
-			c.miss(poolName(pool), fmt.Sprintf("it is ambiguous, because the directory of %s lacks the recent files "+
+		if found, isAmbiguous := pools.Ambiguous(d, pool); isAmbiguous && c.inspected[pools.ID(pool)] {
+			c.miss(pools.ID(pool), fmt.Sprintf("it is ambiguous, because the directory of %s lacks the recent files "+
 				"of %s; see kvctrld status", found.Server, found.Other))
 		}
 	}
@@ -123,13 +107,10 @@ func (p *purger) coverStores(c *coverage) {
 
 // usePoolNames replaces the IDs of pools in the final progress with the names that kvctrld storage shows.
 func (p *purger) usePoolNames() {
-	if p.Inspector == nil {
-		return
-	}
 	names := map[string]string{}
 	for _, pool := range p.Directory.Pools() {
-		if name := pools.Name(p.Inspector.Directory(), pool); name != poolName(pool) {
-			names[poolName(pool)] = name
+		if name := pools.Name(p.Inspector.Directory(), pool); name != pools.ID(pool) {
+			names[pools.ID(pool)] = name
 		}
 	}
 	rename := func(subject *string) {

@@ -170,8 +170,7 @@ func IndexDoubts(d Directory) (doubts []purge.Finding) {
 	}
 	for _, pool := range d.IncompletePools() {
 		if pools.CompletenessOf(d, pool.Pool) == pools.EventsLost {
-			doubts = append(doubts,
-				purge.Finding{Reason: purge.IndexIncomplete, Subject: purge.StorageName(pool.Holder())})
+			doubts = append(doubts, purge.Finding{Reason: purge.IndexIncomplete, Subject: pools.ID(pool.Pool)})
 		}
 	}
 	return doubts

@@ -6,10 +6,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/l2type"
 )
@@ -46,9 +46,8 @@ type verification struct {
 	adapters map[string]*plan.ListAdapters
 }
 
-func poolName(pool directory.Pool) string { return purge.StorageName(pool.Holder()) }
-
-func (p *purger) canVerify() bool { return p.Inspector != nil && p.Inspector.CanVerify() }
+// canVerify reports whether the cluster's format level lets a purge record its verification.
+func (p *purger) canVerify() bool { return pools.Supported(p.Inspector.Directory()) }
 
 // newInspections returns an inspection for each server of each pool.
 func (p *purger) newInspections() (all []*inspection) {
@@ -113,7 +112,7 @@ func (p *purger) recount(v *verification) {
 	for _, i := range v.found() {
 		p.fewestKeys = math.MaxInt64
 		for n, warning := range p.warned {
-			if warning.Reason == purge.NotConfirmed && warning.Subject == poolName(i.pool) {
+			if warning.Reason == purge.NotConfirmed && warning.Subject == pools.ID(i.pool) {
 				undone := min(warning.Keys, i.keys, p.progress.DeletedKeys)
 				p.progress.DeletedKeys -= undone
 				p.progress.DeletedBytes -= min(i.bytes/i.keys*undone, p.progress.DeletedBytes)
@@ -133,7 +132,7 @@ func (p *purger) withFoundChunks(obstacles []purge.Finding) []purge.Finding {
 		return obstacles
 	}
 	for _, i := range p.verification.found() {
-		name := poolName(i.pool)
+		name := pools.ID(i.pool)
 		obstacles = slices.DeleteFunc(obstacles, func(f purge.Finding) bool { return f.Subject == name })
 		obstacles = append(obstacles, purge.Finding{Reason: purge.StillPresent, Subject: name, Keys: i.keys})
 	}
@@ -178,7 +177,7 @@ func (p *purger) coverage() coverage {
 	if v == nil {
 		if p.canVerify() { // The purge failed before the verification.
 			for _, pool := range p.knownPools() {
-				c.miss(poolName(pool), "")
+				c.miss(pools.ID(pool), "")
 			}
 		}
 		return c
@@ -193,7 +192,7 @@ func (p *purger) coverage() coverage {
 	}
 	mounted := map[string][]string{} // the types of each server's pools
 	for _, pool := range p.knownPools() {
-		name, servers := poolName(pool), p.Directory.MountingServers(pool)
+		name, servers := pools.ID(pool), p.Directory.MountingServers(pool)
 		var missed []string
 		var cause string
 		var leftovers *inspection
@@ -253,7 +252,7 @@ func (p *purger) coverAdapters(c *coverage, mounted map[string][]string) {
 		}
 		count := map[string]int{}
 		for _, backend := range ask.Types {
-			name := purge.StorageName(chunks.Holder{Instance: server.ID, Tier: chunks.L2, Backend: backend})
+			name := pools.ID(directory.Pool{Instance: server.ID, Backend: backend})
 			switch count[backend]++; {
 			case backend == "p2p":
 			case count[backend] == 2:
@@ -268,18 +267,16 @@ func (p *purger) coverAdapters(c *coverage, mounted map[string][]string) {
 
 // knownPools returns the pools of the directory, and the disks of departed servers that have no indexed key and
 // have not been forgotten.
-func (p *purger) knownPools() []directory.Pool {
-	pools := p.Directory.Pools()
+func (p *purger) knownPools() (list []directory.Pool) {
 	known := map[directory.Pool]bool{}
-	for _, pool := range pools {
-		known[pool] = true
+	for _, pool := range p.Directory.Pools() {
+		known[pool], list = true, append(list, pool)
 	}
-	recorded, remembered := p.Directory.Disks()
-	for _, disk := range slices.Concat(recorded, remembered) {
+	for _, disk := range slices.Concat(p.Directory.Disks()) {
 		isAway := disk.Successor == "" && !p.Directory.IsActive(disk.Instance)
 		if isAway && !known[disk.Pool] && p.Directory.HasStorage(disk.Instance) {
-			known[disk.Pool], pools = true, append(pools, disk.Pool)
+			known[disk.Pool], list = true, append(list, disk.Pool)
 		}
 	}
-	return pools
+	return list
 }

@@ -46,9 +46,7 @@ func (p *purger) recordVerdict(obstacles []purge.Finding) {
 	}
 
 	// These two do not mean that anything may remain on an MP server.
-	if p.Inspector != nil {
-		warnings = append(warnings, p.Inspector.InEngines(p.spec.Filter)...)
-	}
+	warnings = append(warnings, p.Inspector.InEngines(p.spec.Filter)...)
 	isMatch := func(f purge.Finding) bool { return f.Reason == purge.LeftoverFiles || f.Reason == purge.EngineCache }
 	stored, _ := p.record.Load()
 	matched := p.progress.DeletedKeys+stored.PurgeProgress.ReleasedPins > 0 || slices.ContainsFunc(warnings, isMatch)
@@ -70,7 +68,7 @@ func (p *purger) indexWarnings() []purge.Finding {
 	for _, pool := range p.knownPools() {
 		if s := p.storages[pool.Holder()]; p.needsListing(pool) && (s == nil || !s.markedByPurge) {
 			found = append(found,
-				purge.Finding{Reason: purge.NotListed, Subject: poolName(pool), Error: p.describeOverlap(pool)})
+				purge.Finding{Reason: purge.NotListed, Subject: pools.ID(pool), Error: p.describeOverlap(pool)})
 		}
 	}
 	return found

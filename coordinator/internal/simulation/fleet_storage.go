@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"iter"
+	"slices"
 	"testing"
 	"time"
 
@@ -11,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/heal"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
+	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
@@ -26,6 +28,16 @@ const ObjectBytes = objectBytes
 func NewStorageFleet(t testing.TB, trace bool) *Fleet {
 	f := NewFleet(t, nil, trace)
 	f.w.oracle = nil
+	f.Elect()
+	return f
+}
+
+// NewStorageFleetAt is like NewStorageFleet, for a cluster at a format level.
+func NewStorageFleetAt(t testing.TB, level int, trace bool) *Fleet {
+	f := NewStorageFleet(t, trace)
+	c := f.w.cluster
+	c.state, c.directory = newStateMachine()
+	c.apply(fsm.EncodeRaiseLevel(level))
 	f.Elect()
 	return f
 }
@@ -52,6 +64,29 @@ func (f *Fleet) AddServer(options ServerOptions, store Store) Server {
 	s.start()
 	f.RunUntil(time.Minute, func() bool { return s.process.registered })
 	return f.Server(len(f.w.servers) - 1)
+}
+
+// StartServer is like AddServer, for a server with a chosen ID and address. If the ID is known, the new process
+// replaces the previous one. It also waits for the server's first report.
+func (f *Fleet) StartServer(id, ip string, port int64, options ServerOptions, store Store) Server {
+	f.t.Helper()
+	i := slices.IndexFunc(f.w.servers, func(s *server) bool { return s.id == id })
+	if i < 0 {
+		i = len(f.w.servers)
+		f.w.addServer(options.Config).id = id
+	} else {
+		f.Run(time.Second) // An incarnation is a start time in seconds.
+	}
+	s := f.w.servers[i]
+	if s.process != nil {
+		s.stop(false)
+	}
+	options.ID, options.Adapter, options.ObjectBytes = id, store.st.adapter, objectBytes
+	s.config, s.ip, s.port, s.mount = options.Config, ip, port, &mount{store: store.st, path: store.st.path}
+	s.start()
+	f.RunUntil(time.Minute, func() bool { return s.process.registered })
+	f.Server(i).Flush()
+	return f.Server(i)
 }
 
 // ConfigureEviction changes the settings of eviction, which takes a new term.
@@ -151,6 +186,18 @@ func (s Server) RejectDeletes(on bool) { s.s.rejectsDeletes = on }
 
 // DelayDeletes makes every delete request wait inside the server.
 func (s Server) DelayDeletes(delay time.Duration) { s.s.slowDeletes = delay }
+
+// Flush sends the pending events now, and lets time pass until the leader has applied them.
+func (s Server) Flush() {
+	s.f.t.Helper()
+	const maxLatency = 50 * time.Millisecond
+	s.f.Run(max(s.s.process.busyUntil-s.f.w.now, 0))
+	s.s.process.report()
+	s.f.Run(maxLatency)
+}
+
+// SetBacklog delays the server's reports, as a relay does that has fallen behind. They outlive the process.
+func (s Server) SetBacklog(delay time.Duration) { s.s.backlog = delay }
 
 // Running reports whether the server has a process.
 func (s Server) Running() bool { return s.s.process != nil }

@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -109,4 +110,26 @@ func TestLayouts_PurgeIsNotVerifiedWhileAReplacedStoreMayHaveData(t *testing.T) 
 			})
 		})
 	}
+}
+
+// The index of the previous disk exceeds the limit, and its oldest keys have files on the new disk too.
+func TestLayouts_LimitSparesTheNewDiskOfAReturningServer(t *testing.T) {
+	withLayout(t, func(l layoutScript) {
+		l.storage.Limits = map[string]int64{l2policy.AnyAdapter: 10 * objectBytes}
+		l.cluster.depose()
+		l.cluster.elect(0)
+		s := l.start(l.addMember(l.newMount("fs", "/l2"), "fs", false))
+		next := l.newMount("fs", "/l2")
+		next.store.outsider.Store(l.time(), l.newPrompt(dense, "a", make([]int64, 2*chunkSize)).Prompt)
+
+		s.process.cache.Store(l.time(), l.newPrompt(dense, "b", make([]int64, 12*chunkSize)).Prompt)
+		l.stopSidecar(s)
+		s.stop(true)
+		l.runFor(time.Minute)
+		s.mount = next
+		l.start(s)
+		if got := len(next.store.files); got != 2 {
+			t.Errorf("got %d files on the new disk, want 2", got)
+		}
+	})
 }

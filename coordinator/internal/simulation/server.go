@@ -26,9 +26,10 @@ type server struct {
 	w      *world
 	id     string
 	config mpmodel.Config
-	// mount is nil unless the server has a store. ip is set if the server has taken over another's address.
+	// mount is nil unless the server has a store. ip and port replace the default address.
 	mount *mount
 	ip    string
+	port  int64
 	// network decides the fate of the leader's requests, and reporting that of the server's own.
 	network, reporting random
 	replica            int // the replica that the server talks to
@@ -246,7 +247,7 @@ func (p *process) heartbeat() {
 		return
 	}
 	registration := directory.Registration{
-		ID: p.id, IP: cmp.Or(p.ip, p.id), HTTPPort: 8080, P2PURL: p.id + ":7600", MQPort: 5555,
+		ID: p.id, IP: cmp.Or(p.ip, p.id), HTTPPort: cmp.Or(p.port, 8080), P2PURL: p.id + ":7600", MQPort: 5555,
 		Lease: p.reporting.Uint64(), At: c.directory.NextChangeTime(p.id, c.stamp(p.replica)),
 	}
 	p.lastHeartbeat = p.w.now

@@ -7,6 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/internal/l2type"
 )
 
@@ -14,15 +15,15 @@ import (
 const probeSample = 1000
 
 // silentPools returns the sorted pools of a goal in which an adapter has reported none of its latest deletes.
-func (s *selection) silentPools(g *goal) (pools []directory.Pool) {
+func (s *selection) silentPools(g *goal) (silent []directory.Pool) {
 	for pool := range g.pools {
 		history := s.histories[goalPool{goal: g.goalID, Pool: pool}]
 		if history != nil && history.state() == probing {
-			pools = append(pools, pool)
+			silent = append(silent, pool)
 		}
 	}
-	slices.SortFunc(pools, comparePools)
-	return pools
+	slices.SortFunc(silent, pools.Order)
+	return silent
 }
 
 // addProbes adds probes to the round for the silent pools of its goals. Expiry probes only with expired chunks.

@@ -25,10 +25,7 @@ const (
 // summarize returns the result of the round's operation: done if no server failed, failed if all did and nothing was
 // deleted, and partial otherwise.
 func (r *round) summarize(outcomes []registry.WorkerOutcome) registry.EventFinish {
-	if r.isRetry {
-		r.markSilentServers(outcomes)
-	}
-	r.markIneffectiveServers(outcomes)
+	r.markUnprovenDeletes(outcomes)
 	var failures []string
 	finish := registry.EventFinish{
 		State:   registry.EventDone,
@@ -70,30 +67,23 @@ func (r *round) describeGoals() string {
 	return prefixes[r.goals[0].reason] + strings.Join(names, ", ")
 }
 
-// markSilentServers fails the outcome of each server with an adapter that has reported none of its deletes.
-func (r *round) markSilentServers(outcomes []registry.WorkerOutcome) {
+// markUnprovenDeletes fails the outcome of each server with an adapter that has reported none of its repeated deletes,
+// or whose deletes a scan has refuted.
+func (r *round) markUnprovenDeletes(outcomes []registry.WorkerOutcome) {
 	reports := r.reportsByAdapter()
 	for i := range outcomes {
 		outcome := &outcomes[i]
-		for _, q := range r.requests[outcome.Instance] {
-			if len(q.unreported) == 0 || reports[q.Adapter].all > 0 {
-				continue
+		fail := func(victims []victim, cause string) {
+			if len(victims) > 0 {
+				outcome.NumTokens = max(outcome.NumTokens-int64(len(victims)), 0)
+				outcome.State, outcome.Error = registry.EventFailed, cause
 			}
-			outcome.NumTokens = max(outcome.NumTokens-int64(len(q.unreported)), 0)
-			outcome.State, outcome.Error = registry.EventFailed, unreportedError
 		}
-	}
-}
-
-// markIneffectiveServers fails the outcome of each server whose deletes a scan has refuted.
-func (r *round) markIneffectiveServers(outcomes []registry.WorkerOutcome) {
-	for i := range outcomes {
-		outcome := &outcomes[i]
 		for _, q := range r.requests[outcome.Instance] {
-			if len(q.retried) > 0 {
-				outcome.NumTokens = max(outcome.NumTokens-int64(len(q.retried)), 0)
-				outcome.State, outcome.Error = registry.EventFailed, ineffectiveError
+			if r.isRetry && reports[q.Adapter].all == 0 {
+				fail(q.unreported, unreportedError)
 			}
+			fail(q.retried, ineffectiveError)
 		}
 	}
 }

@@ -1,7 +1,6 @@
 package evict
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -14,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -241,14 +241,10 @@ func groupByPool(victims []victim) (removals []removal) {
 	for _, v := range victims {
 		byPool[v.pool] = append(byPool[v.pool], v.Key)
 	}
-	for _, pool := range slices.SortedFunc(maps.Keys(byPool), comparePools) {
+	for _, pool := range slices.SortedFunc(maps.Keys(byPool), pools.Order) {
 		removals = append(removals, removal{pool: pool, keys: byPool[pool]})
 	}
 	return removals
-}
-
-func comparePools(a, b directory.Pool) int {
-	return cmp.Or(cmp.Compare(a.Instance, b.Instance), cmp.Compare(a.Backend, b.Backend))
 }
 
 // removeFromIndex commits the removals one entry at a time, and stops at the first error.

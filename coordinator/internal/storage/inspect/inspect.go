@@ -13,7 +13,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // Inspector holds the open searches of the running purges. Its methods may be called from any goroutine.
@@ -41,11 +40,6 @@ type Sidecar struct {
 // New returns an Inspector for the purges in a directory.
 func New(d *directory.Directory) *Inspector {
 	return &Inspector{directory: d, searches: map[string]*search{}}
-}
-
-// CanVerify reports whether the cluster's format level lets a purge record its verification.
-func (in *Inspector) CanVerify() bool {
-	return in.directory.Level == nil || in.directory.Level() >= registry.Level6
 }
 
 // Directory returns the directory, for the questions that package pools answers.

@@ -8,6 +8,7 @@
 package pools
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -25,6 +26,11 @@ func ID(pool directory.Pool) string {
 		return "shared/" + pool.Backend
 	}
 	return pool.Instance + "/" + pool.Backend
+}
+
+// Order sorts the shared pools first, and then by server and backend.
+func Order(a, b directory.Pool) int {
+	return cmp.Or(cmp.Compare(a.Instance, b.Instance), cmp.Compare(a.Backend, b.Backend))
 }
 
 // Name returns the name of a pool for the operator. It equals ID, except that the only shared pool of a type has no
