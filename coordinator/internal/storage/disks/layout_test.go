@@ -1,8 +1,9 @@
-package disks
+package disks_test
 
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -47,10 +48,10 @@ func TestLayout_SharedStoresAreToldApartByLocation(t *testing.T) {
 	west.stop()
 	replacement := f.mount("west-2", west.path, "/west", true)
 	f.run(5 * time.Second)
-	replacement.report(directory.Delete, keys(0, 20)...)
+	replacement.delete(slices.Concat(keys(0, 5), keys(10, 20))...)
 	f.wantPools(map[string]int{"shared/fs": 10, "shared/fs#2": 10})
 
-	east.report(directory.Delete, keys(0, 10)...)
+	east.delete(keys(0, 10)...)
 	east.stop()
 	if name := pools.Name(f.Directory, directory.Pool{Backend: "fs#2"}); name != "shared/fs" {
 		t.Errorf("the only shared pool is named %s", name)
@@ -270,15 +271,10 @@ func TestLayout_DeleteDoesNotMakeAModelServed(t *testing.T) {
 	f.run(5 * time.Second)
 	theirs := key(1)
 	theirs.Model = "theirs"
-	holder := chunks.Holder{Instance: s.id, Incarnation: s.incarnation, Tier: chunks.L2, Backend: "fs", Shared: true}
-	batches := []directory.Batch{
-		{Holder: holder, Seq: s.seq + 1, Type: directory.Store},
-		{Holder: holder, Seq: s.seq + 2, Type: directory.Delete},
-	}
-	for i, k := range []chunks.Key{key(0), theirs} {
-		batches[i].Families, batches[i].Runs = coordinator.Runs([]chunks.Key{k}, []int64{fileBytes})
-	}
-	f.apply(coordinator.EncodeEvents(0, batches))
+	s.write(theirs)
+	engine, prompt := s.promptOf(key(0))
+	engine.Store(prompt)
+	s.delete(theirs) // One report has both events.
 	if layout := f.Directory.Layout(); !layout.HasServed("org/m") || layout.HasServed("theirs") {
 		t.Errorf("got the served models %v", layout.Models())
 	}

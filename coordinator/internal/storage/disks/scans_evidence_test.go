@@ -1,4 +1,4 @@
-package disks
+package disks_test
 
 import (
 	"errors"
@@ -87,7 +87,7 @@ func TestScan_ReportedFilesConfirmADirectory(t *testing.T) {
 	d.scan()
 	d.wantScanned(true)
 
-	d.server = f.start("a", "host-a", 8080, d.path)
+	d.server = f.mount("a", d.path, "", false).server
 	d.wantScanned(false)
 	d.scan()
 	d.wantScanned(true)

@@ -1,4 +1,4 @@
-package disks
+package disks_test
 
 import (
 	"errors"

@@ -1,4 +1,4 @@
-package disks
+package disks_test
 
 import (
 	"encoding/json"
@@ -13,11 +13,12 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// disk is a server with a real directory. It implements diskscan.Cluster.
+// disk is a server whose store also has a real directory, which the scans read. It implements diskscan.Cluster.
 type disk struct {
 	*server
 	force bool
@@ -36,7 +37,7 @@ func (f *fleet) startWithDisk(id string) *disk {
 func (d *disk) writeFile(name string, age time.Duration) {
 	d.t.Helper()
 	path, written := filepath.Join(d.path, name), time.Now().Add(-age)
-	err := errors.Join(os.WriteFile(path, make([]byte, fileBytes), 0o644), os.Chtimes(path, written, written))
+	err := errors.Join(os.WriteFile(path, nil, 0o644), os.Truncate(path, fileBytes), os.Chtimes(path, written, written))
 	if err != nil {
 		d.t.Fatal(err)
 	}
@@ -44,17 +45,33 @@ func (d *disk) writeFile(name string, age time.Duration) {
 
 // write creates files without events, and store with them.
 func (d *disk) write(keys ...chunks.Key) {
+	d.leave(keys...)
+	d.writeChunks(keys)
+}
+
+func (d *disk) store(keys ...chunks.Key) {
+	d.writeChunks(keys)
+	d.server.store(keys...)
+}
+
+func (d *disk) writeChunks(keys []chunks.Key) {
 	for _, key := range keys {
 		d.writeFile(diskscan.FileName(key), time.Hour)
 	}
 }
 
-func (d *disk) store(keys ...chunks.Key) {
-	d.write(keys...)
-	d.report(directory.Store, keys...)
+// unlink removes files without events, and delete with them.
+func (d *disk) unlink(keys ...chunks.Key) {
+	d.l2.Remove(d.objectsOf(keys...)...)
+	d.removeChunks(keys)
 }
 
-func (d *disk) unlink(keys ...chunks.Key) {
+func (d *disk) delete(keys ...chunks.Key) {
+	d.removeChunks(keys)
+	d.server.delete(keys...)
+}
+
+func (d *disk) removeChunks(keys []chunks.Key) {
 	for _, key := range keys {
 		if err := os.Remove(filepath.Join(d.path, diskscan.FileName(key))); err != nil {
 			d.t.Fatal(err)
@@ -62,9 +79,9 @@ func (d *disk) unlink(keys ...chunks.Key) {
 	}
 }
 
-func (f *fleet) scans() Scans {
-	return Scans{
-		Directory: f.Directory, Now: func() time.Time { return f.now },
+func (f *fleet) scans() disks.Scans {
+	return disks.Scans{
+		Directory: f.Directory, Now: f.sim.Now,
 		Commit: func(entry []byte) (any, error) { return f.apply(entry), nil },
 	}
 }
@@ -136,7 +153,7 @@ func (d *disk) tryScan(path string) (diskscan.Result, error) {
 	scan := diskscan.Scan{
 		Directory: dir, Cluster: d, Instance: d.id, Force: d.force,
 		Locate: func(diskscan.Target) diskscan.Location { return d.location },
-		Now:    func() time.Time { return d.now }, Sleep: func(pause time.Duration) { d.now = d.now.Add(pause) },
+		Now:    d.sim.Now, Sleep: d.sim.Run,
 	}
 	return scan.Run(d.t.Context())
 }
@@ -175,7 +192,7 @@ func TestScan_MakesTheIndexAgreeWithTheDirectory(t *testing.T) {
 	f := newFleet(t)
 	d := f.startWithDisk("a")
 	other := f.start("b", "host-b", 8080, "/cache")
-	other.report(directory.Store, append(keys(100, 200), key(10))...) // A copy on another disk is no obstacle.
+	other.store(append(keys(100, 200), key(10))...) // A copy on another disk is no obstacle.
 	ambiguous, tagged := key(30), key(31)
 	ambiguous.Model = "a-SEP-b"
 	tagged.Tags = chunks.NewTags(map[string]string{"lora": "5b0c"})
@@ -219,10 +236,13 @@ func TestScan_KeepsKeysWhoseFileNamesItCannotRead(t *testing.T) {
 	d := newFleet(t).startWithDisk("a")
 	tagged := key(0)
 	tagged.Tags = chunks.NewTags(map[string]string{"a": "b"})
-	d.report(directory.Store, tagged)
+	d.write(tagged)
+	d.scan()
+	d.unlink(tagged)
+	d.store(key(1))
 	d.writeFile("m@0x01000100@0@ab@t@x9-AAAA.data", 0)
 	d.scan()
-	d.wantIndex(tagged)
+	d.wantIndex(tagged, key(1))
 }
 
 func TestScan_OrdersFilesByAgeBeforeUsedChunks(t *testing.T) {
@@ -236,7 +256,10 @@ func TestScan_OrdersFilesByAgeBeforeUsedChunks(t *testing.T) {
 	d.scan()
 	d.writeFile(diskscan.FileName(key(6)), 48*time.Hour)
 	d.scan()
-	d.report(directory.Access, key(5))
+	d.leave(key(5))
+	engine, prompt := d.promptOf(key(5))
+	engine.Serve(prompt)
+	d.process.Flush()
 
 	got := []int{0, 1, 2, 3, 4, 5, 6}
 	slices.SortFunc(got, func(a, b int) int {
@@ -253,7 +276,7 @@ func TestScan_OrdersFilesByAgeBeforeUsedChunks(t *testing.T) {
 	other.writeFile(diskscan.FileName(key(6)), 24*time.Hour)
 	other.writeFile(diskscan.FileName(key(7)), 30*365*24*time.Hour)
 	other.scan()
-	now := f.now.Unix() / 60
+	now := f.sim.Now().Unix() / 60
 	for n, wantHours := range map[int]int64{0: 0, 2: 1, 3: 400 * 24, 4: 0, 5: 0, 6: 24, 7: 2 * 365 * 24} {
 		if got := (now - f.Chunks().LastUseMinute(key(n), now)) / 60; got != wantHours {
 			t.Errorf("key %d: got an idle time of %d hours, want %d", n, got, wantHours)
@@ -272,8 +295,7 @@ func TestScan_EventsWin(t *testing.T) {
 			otherTenant.Salt = "u"
 			d.once(step, func() {
 				d.store(key(0), otherTenant)
-				d.unlink(key(10))
-				d.report(directory.Delete, key(10))
+				d.delete(key(10))
 			})
 			d.scan()
 			d.wantIndex(append(keys(2, 10), key(0), key(11), otherTenant)...)
@@ -286,8 +308,9 @@ func TestScan_EventsLostDuringTheScanKeepTheMark(t *testing.T) {
 	d := newFleet(t).startWithDisk("a")
 	d.write(key(0))
 	d.once(diskscan.StepBegin, func() {
-		d.write(key(1))
-		d.seq++
+		d.process.LoseReports(true)
+		d.store(key(1))
+		d.process.LoseReports(false)
 		d.store(key(2))
 	})
 	d.scan()
@@ -305,7 +328,7 @@ func TestScan_RestartDuringTheScanLeavesThePoolUnscanned(t *testing.T) {
 		f.startWithDisk("other")
 		d.write(key(0))
 		d.once(diskscan.StepBegin, func() {
-			f.start(restarted, "host-"+restarted, 8080, f.servers[restarted].path)
+			f.mount(restarted, f.servers[restarted].path, "", false)
 			f.apply(coordinator.EncodeRepair(directory.Repair{Pool: pool, Step: directory.Unlistable}))
 		})
 		d.scan()
@@ -329,8 +352,7 @@ func TestScan_LooksAgainAfterALeaderChange(t *testing.T) {
 	d.write(keys(0, 3)...)
 	d.once(diskscan.StepAdd, func() {
 		d.abandonRepair()
-		d.unlink(key(0))
-		d.report(directory.Delete, key(0))
+		d.delete(key(0))
 	})
 	d.scan()
 	d.wantIndex(keys(1, 3)...)
@@ -393,7 +415,7 @@ func TestScan_WrongDirectoryChangesNothing(t *testing.T) {
 		{"outdated copy", copied, outdated.path, diskscan.ErrWrongDirectory},
 		{"wrong instance", a, b.path, diskscan.ErrWrongDirectory},
 		{"wrong instance without keys", fresh, b.path, diskscan.ErrWrongDirectory},
-		{"unknown instance", &disk{server: &server{fleet: f, id: "typo"}}, a.path, ErrUnknownServer},
+		{"unknown instance", &disk{server: &server{fleet: f, id: "typo"}}, a.path, disks.ErrUnknownServer},
 	} {
 		for _, tt.as.location = range []diskscan.Location{diskscan.UnknownLocation, diskscan.SamePath} {
 			_, err := tt.as.tryScan(tt.path)
@@ -474,7 +496,7 @@ func TestScan_SidecarRejectsAVolumeThatSharesOneFileWithTheServer(t *testing.T) 
 	d, wrong := f.startWithDisk("a"), &disk{server: &server{fleet: f, path: t.TempDir()}}
 	d.location = diskscan.SamePath
 	d.store(keys(0, 50)...)
-	wrong.write(keys(49, 80)...)
+	wrong.writeChunks(keys(49, 80))
 	if _, err := d.tryScan(wrong.path); !errors.Is(err, diskscan.ErrWrongDirectory) {
 		t.Errorf("got the error %v, want %v", err, diskscan.ErrWrongDirectory)
 	}
@@ -508,15 +530,15 @@ func TestScans_RejectsWhatItCannotScan(t *testing.T) {
 	longID := diskscan.StoreReport{StoreID: diskscan.StoreID{ID: strings.Repeat("x", diskscan.MaxIDBytes+1)}}
 	one := []int64{1}
 	for name, tt := range map[string]struct{ got, want error }{
-		"another adapter": {target(f, "fs_native"), ErrCannotScan},
-		"two directories": {target(f, "", "/x", "/y"), ErrCannotScan},
-		"level 4":         {target(old, ""), ErrCannotScan},
-		"empty hash":      {add(diskscan.Group{Hashes: []diskscan.Hash{{}}, Sizes: one, Ages: one}), ErrBadRequest},
-		"no store":        {step(diskscan.Request{Step: diskscan.StepStore}), ErrBadRequest},
-		"long store ID":   {step(diskscan.Request{Step: diskscan.StepStore, Store: &longID}), ErrBadRequest},
-		"no age":          {add(diskscan.Group{Hashes: []diskscan.Hash{{1}}, Sizes: one}), ErrBadRequest},
+		"another adapter": {target(f, "fs_native"), disks.ErrCannotScan},
+		"two directories": {target(f, "", "/x", "/y"), disks.ErrCannotScan},
+		"level 4":         {target(old, ""), disks.ErrCannotScan},
+		"empty hash":      {add(diskscan.Group{Hashes: []diskscan.Hash{{}}, Sizes: one, Ages: one}), disks.ErrBadRequest},
+		"no store":        {step(diskscan.Request{Step: diskscan.StepStore}), disks.ErrBadRequest},
+		"long store ID":   {step(diskscan.Request{Step: diskscan.StepStore, Store: &longID}), disks.ErrBadRequest},
+		"no age":          {add(diskscan.Group{Hashes: []diskscan.Hash{{1}}, Sizes: one}), disks.ErrBadRequest},
 		"negative size": {
-			add(diskscan.Group{Hashes: []diskscan.Hash{{1}}, Sizes: []int64{-1}, Ages: one}), ErrBadRequest},
+			add(diskscan.Group{Hashes: []diskscan.Hash{{1}}, Sizes: []int64{-1}, Ages: one}), disks.ErrBadRequest},
 	} {
 		if !errors.Is(tt.got, tt.want) {
 			t.Errorf("%s: got the error %v, want %v", name, tt.got, tt.want)

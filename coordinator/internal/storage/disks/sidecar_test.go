@@ -1,4 +1,4 @@
-package disks
+package disks_test
 
 import (
 	"errors"
@@ -18,7 +18,7 @@ func (d *disk) sidecar(path string, location diskscan.Location) *diskscan.Sideca
 	return &diskscan.Sidecar{
 		Scan: diskscan.Scan{
 			Cluster: d, Instance: d.id, Locate: func(diskscan.Target) diskscan.Location { return location },
-			Now: func() time.Time { return d.now }, Sleep: func(pause time.Duration) { d.now = d.now.Add(pause) },
+			Now: d.sim.Now, Sleep: d.sim.Run,
 		},
 		Open: func() (diskscan.Directory, error) { return d.open(path) }, Purges: noPurges{},
 	}

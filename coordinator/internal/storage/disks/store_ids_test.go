@@ -1,4 +1,4 @@
-package disks
+package disks_test
 
 import (
 	"errors"
@@ -89,7 +89,8 @@ func TestStoreID_DiskKeepsItsIndexAtTheSameAddressAfterAReboot(t *testing.T) {
 	old.stop()
 
 	f.storeIDs[old.path] = diskscan.StoreID{ID: "local:" + old.path, Boot: "next boot"}
-	next := &disk{server: f.start("new", "host-old", 8080, old.path), location: diskscan.SameDirectory}
+	next := &disk{server: &server{id: "new", path: old.path}, location: diskscan.SameDirectory}
+	f.register(next.server, "host-old", 8080)
 	f.run(5 * time.Second)
 	next.scan()
 	f.wantPools(map[string]int{"new/fs": 20})

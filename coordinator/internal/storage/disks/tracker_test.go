@@ -1,11 +1,11 @@
-package disks
+package disks_test
 
 import (
 	"fmt"
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -29,13 +29,13 @@ func TestTracker_NewIDInheritsOnlyTheSameDisk(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			f := newFleet(t)
 			old := f.start(tt.oldID, "10.0.0.1", 8080, "/cache")
-			old.report(directory.Store, keys(0, 10)...)
+			old.store(keys(0, 10)...)
 			f.run(3 * time.Second)
 			lastUsed := f.Chunks().LastUsed(key(3))
 			old.stop()
 			f.run(tt.pause)
 			f.elect()
-			f.start("new", tt.ip, tt.port, tt.path).report(directory.Store, keys(8, 12)...)
+			f.start("new", tt.ip, tt.port, tt.path).store(keys(8, 12)...)
 			f.run(3 * time.Second)
 
 			if tt.inherits {
@@ -52,22 +52,20 @@ func TestTracker_NewIDInheritsOnlyTheSameDisk(t *testing.T) {
 
 func TestTracker_CrashLoopAndLateEvents(t *testing.T) {
 	f := newFleet(t)
-	var first *server
 	for i := range 3 { // The leader has no time to ask any of them.
 		s := f.start(fmt.Sprint("run-", i), "10.0.0.1", 8080, "/cache")
-		s.report(directory.Store, key(i))
-		s.stop()
+		s.store(key(i))
 		if i == 0 {
-			first = s
+			s.process.SetBacklog(10 * time.Second)
+			s.store(key(7))
 		}
+		s.stop()
 	}
 	f.start("last", "10.0.0.1", 8080, "/cache")
 	f.run(3 * time.Second)
 	f.wantKeys(map[string]int64{"last": 3})
 
-	first.report(directory.Store, key(7))
-	f.Expire(nil, f.ActiveReporters(), f.stamp())
-	f.run(time.Minute)
+	f.run(2 * time.Minute)
 	f.wantKeys(map[string]int64{"last": 4})
 
 	entries := f.entries
@@ -80,23 +78,23 @@ func TestTracker_CrashLoopAndLateEvents(t *testing.T) {
 
 func TestTracker_WaitsForACrashedPredecessorAtAnotherPort(t *testing.T) {
 	f := newFleet(t)
-	f.start("old", "10.0.0.1", 8080, "/cache").report(directory.Store, keys(0, 10)...)
+	old := f.start("old", "10.0.0.1", 8080, "/cache")
+	old.store(keys(0, 10)...)
 	f.run(3 * time.Second)
+	old.process.Kill()
 	f.start("new", "10.0.0.1", 8081, "/cache")
-	f.run(30 * time.Second)
+	f.run(20 * time.Second)
 	f.wantKeys(map[string]int64{"old": 10})
 
-	old, _ := f.Server("old")
-	f.Expire([]uint64{old.Lease}, nil, f.stamp())
-	f.run(2 * time.Second)
+	f.run(15 * time.Second)
 	f.wantKeys(map[string]int64{"new": 10})
 }
 
 func TestTracker_KnownServersKeepTheirOwnDisks(t *testing.T) {
 	f := newFleet(t)
 	a, b := f.start("a", "10.0.0.1", 8080, "/cache"), f.start("b", "10.0.0.2", 8080, "/cache")
-	a.report(directory.Store, keys(0, 3)...)
-	b.report(directory.Store, keys(3, 5)...)
+	a.store(keys(0, 3)...)
+	b.store(keys(3, 5)...)
 	f.run(3 * time.Second)
 	a.stop()
 	b.stop()
@@ -108,8 +106,8 @@ func TestTracker_KnownServersKeepTheirOwnDisks(t *testing.T) {
 func TestTracker_ContainersOnOneHostAreToldApartByPort(t *testing.T) {
 	f := newFleet(t)
 	a, b := f.start("a", "10.0.0.1", 8080, "/cache"), f.start("b", "10.0.0.1", 8081, "/cache")
-	a.report(directory.Store, keys(0, 3)...)
-	b.report(directory.Store, keys(3, 5)...)
+	a.store(keys(0, 3)...)
+	b.store(keys(3, 5)...)
 	f.run(3 * time.Second)
 	a.stop()
 	b.stop()
@@ -123,7 +121,7 @@ func TestTracker_ContainersOnOneHostAreToldApartByPort(t *testing.T) {
 func TestTracker_InheritsOnlyAfterTheServerHasResponded(t *testing.T) {
 	f := newFleet(t)
 	old := f.start("old", "10.0.0.1", 8080, "/cache")
-	old.report(directory.Store, key(0))
+	old.store(key(0))
 	old.stop()
 	s := f.start("new", "10.0.0.1", 8080, "/cache")
 	s.closed = true
@@ -137,23 +135,22 @@ func TestTracker_InheritsOnlyAfterTheServerHasResponded(t *testing.T) {
 func TestTracker_DropsADiskThatNeverReturns(t *testing.T) {
 	f := newFleet(t)
 	gone, back := f.start("gone", "10.0.0.1", 8080, "/cache"), f.start("back", "10.0.0.2", 8080, "/cache")
-	gone.report(directory.Store, keys(0, 3)...)
-	back.report(directory.Store, keys(3, 5)...)
+	gone.store(keys(0, 3)...)
+	back.store(keys(3, 5)...)
 	gone.stop()
 	back.stop()
-	f.run(Retention - time.Hour)
+	f.run(disks.Retention - time.Hour)
 	back = f.start("back", "10.0.0.2", 8080, "/cache")
 	f.run(3 * time.Second)
 	back.stop()
 	f.wantKeys(map[string]int64{"gone": 3, "back": 2})
 
-	f.now = f.now.Add(2 * time.Hour) // The cluster is down, and servers need time to register with the next leader.
+	f.sim.Suspend(2 * time.Hour) // The cluster is down, and servers need time to register with the next leader.
 	f.elect()
-	f.run(minTermForDrop / 2)
+	f.run(disks.MinTermForDrop / 2)
 	f.wantKeys(map[string]int64{"gone": 3, "back": 2})
-	f.run(minTermForDrop)
+	f.run(disks.MinTermForDrop)
 	f.wantKeys(map[string]int64{"back": 2})
-	f.Expire(nil, nil, f.stamp())
 	f.run(time.Minute)
 	if recorded, _ := f.Disks(); len(recorded) != 1 || recorded[0].Instance != "back" {
 		t.Errorf("got the records %+v, want only that of server back", recorded)
@@ -162,7 +159,7 @@ func TestTracker_DropsADiskThatNeverReturns(t *testing.T) {
 
 func TestTracker_WritesNothingBelowLevel5(t *testing.T) {
 	f := newFleetAt(t, registry.Level4)
-	f.start("a", "10.0.0.1", 8080, "/cache").report(directory.Store, key(0))
+	f.start("a", "10.0.0.1", 8080, "/cache").store(key(0))
 	entries := f.entries
 	f.run(time.Minute)
 	if f.entries != entries {
@@ -176,19 +173,19 @@ func TestTracker_RetriesWithoutAPass(t *testing.T) {
 	for i := range 100 {
 		f.start(fmt.Sprint("s", i), fmt.Sprint("10.0.0.", i), 8080, "/cache").closed = true
 	}
-	f.run(2 * Interval) // The first update of the layout takes two passes.
+	f.run(2 * disks.Interval) // The first update of the layout takes two passes.
 	passes := map[time.Time]bool{}
-	f.run(quietInterval)
-	for range 2*quietInterval/Interval - 1 {
-		f.run(Interval)
-		passes[f.tracker.lastPass] = true
+	f.run(disks.QuietInterval)
+	for range 2*disks.QuietInterval/disks.Interval - 1 {
+		f.run(disks.Interval)
+		passes[f.tracker.LastPass()] = true
 	}
 	if len(passes) != 2 {
-		t.Errorf("got %d passes in %v, want 2", len(passes), 2*quietInterval)
+		t.Errorf("got %d passes in %v, want 2", len(passes), 2*disks.QuietInterval)
 	}
-	for _, a := range f.tracker.answers {
-		if a.failures < 2 {
-			t.Fatalf("a server was asked %d times, want a retry", a.failures)
+	for _, s := range f.servers {
+		if s.asked < 2 {
+			t.Fatalf("a server was asked %d times, want a retry", s.asked)
 		}
 	}
 }
