@@ -73,7 +73,6 @@ func TestDelete_SharedPoolCopyIsDeletedByItsWriter(t *testing.T) {
 		f.store(chunks.Holder{Instance: "a", Incarnation: 1, Backend: "fs_native", Shared: true}, "", 0, "0102")
 		f.store(chunks.Holder{Instance: "b", Incarnation: 1, Backend: "fs_native", Shared: true}, "", 0, "0304")
 		f.store(chunks.Holder{Instance: "b", Incarnation: 2, Backend: "fs_native", Shared: true}, "", 0, "05")
-		f.servers["a"].quiet, f.servers["b"].quiet = true, true
 		defer f.lead()()
 		var keys []chunks.Key
 		for _, hash := range []string{"01", "03", "05"} {

@@ -1,10 +1,8 @@
 package servers
 
 import (
-	"fmt"
 	"net/http"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -23,31 +21,29 @@ var eachSecond = Eviction{Every: time.Second, Ratio: 0.5, Watermark: 1}
 
 // One round evicts the oldest half. The next round starts when that is reported, or when the quota changes.
 func TestEvict_WaitsForReportsUnlessQuotaChanges(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, eachSecond, "a", "b")
-		fs := chunks.Holder{Instance: "a", Backend: "fs"}
-		f.store(fs, "t", 0, "010203040506")
-		f.report(fs, directory.Access, []chunks.Run{{Ranks: 1, Times: 1, Hashes: []byte("01")}},
-			chunks.Family{Salt: "t"})
-		f.servers["a"].quiet = true
-		defer f.lead()()
-		f.after(3*time.Second, "no quota", "")
-		f.commit(coordinator.EncodeQuota("t", 500))
-		f.after(2*time.Second, "over the quota", "a: 02/0 03/0 04/0")
-		f.after(10*time.Second, "until it is reported", "")
-		ev := f.events(registry.CommandEvict)
+	withStorageFleet(t, eachSecond, []string{"t", "t"}, func(f *storageFleet) {
+		f.storeChunks(0, 1, 6)
+		f.use(0, 1)
+		server := f.sim.Server(0)
+		server.DelayReports(true)
+		f.wantDeletes(3*time.Second, "no quota", "")
+		f.state.Commit(t, coordinator.EncodeQuota("t", 500))
+		f.wantDeletes(2*time.Second, "over the quota", "mp-0: 2 3 4")
+		f.wantDeletes(10*time.Second, "until it is reported", "")
+		ev := f.evictions()
 		if len(ev) != 1 || ev[0].State != registry.EventDone || ev[0].NumTokens != 3 ||
 			ev[0].Detail != "over quota: 't'" {
 			t.Errorf("got %+v, want one successful eviction of 3 keys for t", ev)
 		}
-		f.report(fs, directory.Delete, []chunks.Run{{Ranks: 1, Hashes: []byte("020304")}}, chunks.Family{Salt: "t"})
-		f.after(30*time.Second, "below the quota", "")
-		f.commit(coordinator.EncodeQuota("t", 0))
-		f.after(2*time.Second, "a quota of 0", "a: 05/0 06/0 01/0")
-		f.commit(coordinator.EncodeQuota("t", directory.NoQuota))
-		f.after(2*time.Second, "no quota again", "")
-		f.commit(coordinator.EncodeDefaultQuota(100))
-		f.after(3*time.Second, "a default", "a: 05/0")
+		server.DelayReports(false)
+		f.wantDeletes(30*time.Second, "below the quota", "")
+		server.DelayReports(true)
+		f.state.Commit(t, coordinator.EncodeQuota("t", 0))
+		f.wantDeletes(2*time.Second, "a quota of 0", "mp-0: 5 6 1")
+		f.state.Commit(t, coordinator.EncodeQuota("t", directory.NoQuota))
+		f.wantDeletes(2*time.Second, "no quota again", "")
+		f.state.Commit(t, coordinator.EncodeDefaultQuota(100))
+		f.wantDeletes(3*time.Second, "a default", "mp-0: 5")
 		if confirmed, failed := f.Evicted(); confirmed != 7 || failed != 0 {
 			t.Errorf("got %d confirmed and %d failed copies, want 7 and 0", confirmed, failed)
 		}
@@ -73,7 +69,7 @@ func TestEvict_TargetsServerThatMountsThePool(t *testing.T) {
 			{Hash: []byte("03"), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}}, 1))
 		f.commit(coordinator.EncodeDefaultQuota(0))
 		defer f.lead()()
-		f.after(time.Minute, "everything that can be deleted", "a: 02/0; b fs: 02/0; b nfs: 06/0; c: 05/0")
+		f.after(10*time.Second, "everything that can be deleted", "a: 02/0; b fs: 02/0; b nfs: 06/0; c: 05/0")
 	})
 }
 
@@ -87,7 +83,7 @@ func TestEvict_DeletesAllRanksAndCopiesOfAChunk(t *testing.T) {
 		}
 		f.commit(coordinator.EncodeQuota("t", 500))
 		defer f.lead()()
-		f.after(time.Minute, "a third of eight copies", "a fs: 01/0 01/0; a s3: 01/0 01/0")
+		f.after(10*time.Second, "a third of eight copies", "a fs: 01/0 01/0; a s3: 01/0 01/0")
 	})
 }
 
@@ -104,7 +100,7 @@ func TestEvict_PrefersWriterInSharedPool(t *testing.T) {
 				Type: directory.Config}}))
 		f.commit(coordinator.EncodeQuota("t", 0))
 		defer f.lead()()
-		time.Sleep(time.Minute)
+		time.Sleep(10 * time.Second)
 		synctest.Wait()
 		asked := f.asked()
 		of := map[string]string{}
@@ -116,8 +112,8 @@ func TestEvict_PrefersWriterInSharedPool(t *testing.T) {
 				t.Errorf("%s does not delete %s", by, hash)
 			}
 		}
-		if of["b"] != "" || strings.Count(asked, "/0") != 7 || f.held() != 0 {
-			t.Errorf("got requests %s and %d keys, want 7 deletes, none on b, and no keys", asked, f.held())
+		if of["b"] != "" || strings.Count(asked, "/0") != 7 {
+			t.Errorf("got requests %s, want 7 deletes, and none on b", asked)
 		}
 	})
 }
@@ -138,97 +134,88 @@ func TestEvict_FailingAdapterDoesNotBlockOtherAdapter(t *testing.T) {
 			return false
 		}
 		defer f.lead()()
-		time.Sleep(time.Minute)
-		if asked := f.asked(); !strings.Contains(asked, "a fs: 04/0") {
-			t.Errorf("got requests %s, want a delete of 04 in fs", asked)
-		}
+		f.after(2*time.Second, "the first round", "a fs: 03/0; a s3: 01/0 02/0")
+		f.reportDeletes(chunks.Holder{Instance: "a", Backend: "fs"}, "03")
+		f.after(10*time.Second, "while s3 is suspended", "a fs: 04/0")
 	})
 }
 
 func TestEvict_BacksOffFailingServersOnly(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a", "b", "c")
-		for _, id := range []string{"a", "b", "c"} {
-			f.store(chunks.Holder{Instance: id, Backend: "fs"}, "t", 0, "01")
+	eviction := Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}
+	withStorageFleet(t, eviction, []string{"t", "t", "t", "u"}, func(f *storageFleet) {
+		for server := range 4 {
+			f.storeChunks(server, 1, 1)
 		}
-		f.store(chunks.Holder{Instance: "b", Backend: "fs"}, "u", 0, "02")
-		var recovered atomic.Bool
-		f.servers["a"].answer = func(_ http.ResponseWriter, r *http.Request) bool {
-			if recovered.Load() {
-				return false
+		f.onDelete(func(server string, r *http.Request) (*http.Response, error) {
+			switch server {
+			case "mp-0":
+				return hang(server, r)
+			case "mp-2":
+				return cannedResponse(http.StatusServiceUnavailable, ""), nil
 			}
-			<-r.Context().Done()
-			return true
-		}
-		f.servers["c"].answer = func(w http.ResponseWriter, _ *http.Request) bool { w.WriteHeader(503); return true }
-		f.commit(coordinator.EncodeQuota("t", 10))
-		defer f.lead()()
-		f.after(8*time.Second, "one hangs and one refuses", "a: 01/0; b: 01/0; c: 01/0")
-		f.commit(coordinator.EncodeQuota("u", 0))
-		f.after(10*time.Second, "another tenant, meanwhile", "b: 02/0")
-		f.after(30*time.Second, "during the backoff", "")
-		ev := f.events(registry.CommandEvict)
+			return nil, nil
+		})
+		f.state.Commit(t, coordinator.EncodeQuota("t", 10))
+		f.wantDeletes(8*time.Second, "one hangs and one refuses", "mp-0: 1; mp-1: 1; mp-2: 1")
+		f.state.Commit(t, coordinator.EncodeQuota("u", 0))
+		f.wantDeletes(10*time.Second, "another tenant, meanwhile", "mp-3: 1")
+		f.wantDeletes(30*time.Second, "during the backoff", "")
+		ev := f.evictions()
 		last := ev[len(ev)-1]
 		if len(ev) != 2 || last.State != registry.EventPartial || last.NumTokens != 1 ||
 			!strings.Contains(last.Detail, "2 of 3 servers failed") {
 			t.Errorf("got %+v, want 2 evictions, the older one partial", ev)
 		}
-		recovered.Store(true)
-		f.after(60*time.Second, "after the backoff", "a: 01/0; c: 01/0")
-		if _, failed := f.Evicted(); failed != 3 {
-			t.Errorf("got %d failed copies, want 3", failed)
+		f.onDelete(nil)
+		f.wantDeletes(60*time.Second, "after the backoff", "mp-0: 1; mp-2: 1")
+		if _, failed := f.Evicted(); failed != 2 || f.files(0)+f.files(2) > 0 {
+			t.Errorf("got %d failed copies and %d files, want 2 and none", failed, f.files(0)+f.files(2))
 		}
 	})
 }
 
 func TestEvict_NextLeaderWaitsForPendingReports(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, eachSecond, "a")
-		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102")
-		f.commit(coordinator.EncodeQuota("t", 150))
-		f.servers["a"].answer = func(_ http.ResponseWriter, r *http.Request) bool { <-r.Context().Done(); return true }
-		end := f.lead()
-		f.after(1500*time.Millisecond, "first leader", "a: 01/0")
-		end()
-		if ev := f.events(registry.CommandEvict); len(ev) != 1 || ev[0].State != registry.EventRunning {
+	withStorageFleet(t, eachSecond, []string{"t"}, func(f *storageFleet) {
+		f.storeChunks(0, 1, 2)
+		f.state.Commit(t, coordinator.EncodeQuota("t", 150))
+		f.onDelete(hang)
+		f.wantDeletes(1500*time.Millisecond, "first leader", "mp-0: 1")
+		f.resign()
+		if ev := f.evictions(); len(ev) != 1 || ev[0].State != registry.EventRunning {
 			t.Errorf("got %+v, want one running eviction", ev)
 		}
-		f.servers["a"].answer = nil
-		defer f.lead()()
-		if ev := f.events(registry.CommandEvict); len(ev) != 1 || ev[0].State != registry.EventInterrupted {
+		f.onDelete(nil)
+		f.elect()
+		if ev := f.evictions(); len(ev) != 1 || ev[0].State != registry.EventInterrupted {
 			t.Errorf("got %+v, want one interrupted eviction", ev)
 		}
-		f.after(14*time.Second, "next leader, while reports are due", "")
-		f.after(2*time.Second, "next leader, afterwards", "a: 01/0")
-		f.after(time.Minute, "in the end", "")
+		f.wantDeletes(14*time.Second, "next leader, while reports are due", "")
+		f.wantDeletes(2*time.Second, "next leader, afterwards", "mp-0: 1")
+		f.wantDeletes(time.Minute, "in the end", "")
 	})
 }
 
 // Rounds of a limit run beside each other and beside the planner, and a new leader starts them without waiting.
 func TestEvict_HoldsLimitWhileDeletesAreSlow(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		eviction := eachSecond
-		eviction.Policy = &l2policy.Policy{Limits: map[string]int64{"fs": 2000}, MaxIdle: time.Hour}
-		f := newFleet(t, eviction, "a")
-		f.servers["a"].answer = func(http.ResponseWriter, *http.Request) bool {
+	eviction := eachSecond
+	eviction.Policy = &l2policy.Policy{Limits: map[string]int64{"fs": 20 * chunkBytes}, MaxIdle: time.Hour}
+	withStorageFleet(t, eviction, []string{"t"}, func(f *storageFleet) {
+		f.onDelete(func(string, *http.Request) (*http.Response, error) {
 			time.Sleep(3 * time.Second)
-			return false
-		}
-		end := f.lead()
+			return nil, nil
+		})
 		for n := range 99 {
-			f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, fmt.Sprintf("%02d", n))
+			f.storeChunks(0, n, n)
 			if time.Sleep(time.Second); n == 50 {
-				end()
-				end = f.lead()
+				f.elect()
 			}
-			if held := f.held(); held > 30 || n > 20 && held < 14 {
-				t.Errorf("after %d s: got %d keys, want 14 to 30", n, held)
+			if files := f.files(0); files > 30 || n > 20 && files < 14 {
+				t.Errorf("after %d s: got %d files, want 14 to 30", n, files)
 			}
 		}
 		time.Sleep(time.Minute)
 		if pools := f.LocalStorageReport().Pools; len(pools) != 1 || pools[0].Evicted.Limit.Keys < 40 {
 			t.Errorf("got the report %+v, want the second leader's evictions", pools)
 		}
-		end()
 	})
 }

@@ -181,7 +181,6 @@ func TestGate_CommandersClientRejectsDirectDelete(t *testing.T) {
 func TestGate_PlansAgainBeforeEachBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, log := newGatedFleet(t, &pausableClock{}, func(int64) error { return nil }, "a")
-		f.servers["a"].quiet = true
 		server, _ := f.dir.Server("a")
 		keys := make([]chunks.Key, 3*MaxDelete)
 		for i := range keys {
@@ -222,7 +221,6 @@ func TestGate_ConcurrentDeletesShareBarriers(t *testing.T) {
 		f, log := newGatedFleet(t, &pausableClock{}, commitTakesTime, ids...)
 		var senders sync.WaitGroup
 		for _, id := range ids {
-			f.servers[id].quiet = true
 			server, _ := f.dir.Server(id)
 			senders.Go(func() {
 				plan := func() (Deletion, error) { return Deletion{Keys: keysOf(1)}, nil }

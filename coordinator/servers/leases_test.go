@@ -10,20 +10,17 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// TestLeases: what is leased stays, although its tenant is over its quota, until its time is over. Each use begins that
-// anew if it is to be renewed. A lease neither ends early nor outlives its end by a second, whoever leads.
+// A leased chunk stays although its tenant is over its quota, and each use extends a renewable lease. A lease neither
+// ends early nor outlives its end by a second, also across a leader change.
 func TestLeases(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, eachSecond, "a")
-		fs := chunks.Holder{Instance: "a", Backend: "fs"}
-		f.store(fs, "t", 0, "010203")
+	withStorageFleet(t, eachSecond, []string{"t"}, func(f *storageFleet) {
+		f.storeChunks(0, 1, 3)
 		began := time.Now()
-		for hash, renew := range map[string]int64{"01": 0, "02": 60} {
-			keys := []chunks.Key{{Hash: []byte(hash), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}}
-			f.commit(coordinator.EncodeLease(uint64(60+renew), keys,
+		for n, renew := range map[int]int64{1: 0, 2: 60} {
+			f.state.Commit(t, coordinator.EncodeLease(uint64(60+renew), []chunks.Key{f.key(0, n)},
 				directory.Lease{Until: began.Unix() + 60, Renew: renew}, directory.NoQuota))
 		}
-		f.commit(coordinator.EncodeQuota("t", 100))
+		f.state.Commit(t, coordinator.EncodeQuota("t", chunkBytes))
 		leased := func(when time.Duration, want int) {
 			t.Helper()
 			time.Sleep(time.Until(began.Add(when)))
@@ -32,16 +29,14 @@ func TestLeases(t *testing.T) {
 				t.Errorf("after %s, %d keys are leased, want %d", when, n, want)
 			}
 		}
-		end := f.lead()
-		f.after(10*time.Second, "what is not leased", "a: 03/0")
-		f.report(fs, directory.Access, []chunks.Run{{Ranks: 1, Times: 1, Hashes: []byte("0102")}},
-			chunks.Family{Salt: "t"})
+		f.wantDeletes(10*time.Second, "the chunk without a lease", "mp-0: 3")
+		f.use(0, 1)
+		f.use(0, 2)
 		leased(59900*time.Millisecond, 2)
-		end()
-		defer f.lead()()
+		f.elect()
 		leased(61*time.Second, 1)
 		leased(69900*time.Millisecond, 1)
 		leased(71*time.Second, 0)
-		f.after(10*time.Second, "after both leases and the new leader's wait", "a: 01/0; a: 02/0")
+		f.wantDeletes(10*time.Second, "after both leases and the new leader's wait", "mp-0: 1; mp-0: 2")
 	})
 }

@@ -41,6 +41,10 @@ func TestSharedPool_IsRepairedAnHourAfterDeletes(t *testing.T) {
 		defer func() { end() }()
 		expectRepair(2*time.Hour, "nothing was deleted", false)
 		f.commit(coordinator.EncodeQuota("t", 0))
+		f.after(8*time.Second, "the eviction", "a fs_native: 01/0; a s3: 01/0; b: 02/0")
+		f.reportDeletes(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "01")
+		f.reportDeletes(chunks.Holder{Instance: "b", Backend: "s3", Shared: true}, "02")
+		f.reportDeletes(chunks.Holder{Instance: "a", Backend: "fs_native", Shared: true}, "01")
 		expectRepair(50*time.Minute, "soon after an eviction", false)
 		_, err := f.Delete(t.Context(), Request{EventID: "by hand", Kind: registry.CommandDelete, Server: "a"},
 			nil, 0, 0)

@@ -1,6 +1,7 @@
 package servers
 
 import (
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -24,6 +25,10 @@ func TestPurge_KeepsTheKeysOfASecondAdapter(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		for !strings.Contains(f.asked(), "01/0 02/0") && len(f.dir.ActiveJobs()) > 0 {
+			time.Sleep(time.Second)
+		}
+		f.reportDeletes(chunks.Holder{Instance: "a", Backend: "fs"}, "0102")
 		time.Sleep(10 * time.Minute)
 		job, _ := f.dir.Job(id)
 		if job.Result.Cause != purge.Unmanaged || job.PurgeProgress.Obstacles[0].Subject != "shared/fs" ||

@@ -7,10 +7,8 @@ import (
 	"slices"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
@@ -53,7 +51,7 @@ func TestPolicies_MostLenientAppliesAcrossElections(t *testing.T) {
 	split := replicas{"n2": lenient, "n3": strict}
 	for name, c := range map[string]struct {
 		before, after replicas // the election
-		want          int64    // of 10 keys
+		want          int      // of 10 keys
 	}{
 		"a follower is lenient":   {nil, split, 10},
 		"a follower has no limit": {nil, replicas{"n2": "no limits", "n3": strict}, 10},
@@ -63,22 +61,22 @@ func TestPolicies_MostLenientAppliesAcrossElections(t *testing.T) {
 		"no replica ever answers": {nil, replicas{"n2": down, "n3": down}, 3},
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				eviction, others := eachSecond, &otherReplicas{policies: c.before}
-				eviction.Policy = new(l2policy.Parse(strict))
-				f := newFleet(t, eviction, "a")
-				f.commit(fsm.EncodeRaiseLevel(registry.Level6))
+			eviction, others := eachSecond, &otherReplicas{policies: c.before}
+			eviction.Policy = new(l2policy.Parse(strict))
+			withStorageFleet(t, eviction, []string{"t"}, func(f *storageFleet) {
+				f.resign()
+				f.state.Commit(t, fsm.EncodeRaiseLevel(registry.Level6))
 				f.opts.Leader = others
-				end := f.lead()
+				f.elect()
 				time.Sleep(10 * time.Second)
-				end()
+				f.resign()
 
 				others.set(c.after)
-				f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "00010203040506070809")
-				defer f.lead()()
+				f.storeChunks(0, 1, 10)
+				f.elect()
 				time.Sleep(time.Minute)
 				recorded := f.dir.Layout().Policies()
-				if held := f.held(); held != c.want || (len(recorded) > 0) != (c.want == 10) {
+				if held := f.files(0); held != c.want || (len(recorded) > 0) != (c.want == 10) {
 					t.Errorf("got %d keys and the recorded policies %v, want %d keys", held, recorded, c.want)
 				}
 			})

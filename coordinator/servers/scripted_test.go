@@ -23,29 +23,26 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// fleet is a Commander with the real state machine, and scripted HTTP responses, in a synctest bubble. It serves the
-// tests of the requests that the Commander sends, which the simulation replaces with its own. Scenarios that depend on
-// how LMCache stores or deletes belong on the simulation, or on jobFleet.
+// fleet is a Commander with the real state machine and scripted HTTP responses, in a synctest bubble. It tests which
+// requests the Commander sends for a given index, including those to several adapters of one server. Its servers store
+// nothing and send no events of their own, so scenarios that depend on either belong on storageFleet.
 type fleet struct {
 	*Commander
 	t     *testing.T
 	state *memlog.Log
 	dir   *directory.Directory
 
-	reports sync.Mutex
 	mu      sync.Mutex
 	term    uint64
 	servers map[string]*mpServer // by host
 }
 
-// mpServer has no storage. Unless a test scripts it otherwise, it confirms a delete, and echoes the indexed keys of the
-// request as a delete event a second later.
+// mpServer records its delete requests, and confirms them unless a test scripts another response.
 type mpServer struct {
 	id     string
 	seq    int64
 	asked  []string
 	answer func(w http.ResponseWriter, r *http.Request) bool // returns true if it has responded
-	quiet  bool                                              // suppresses the events
 }
 
 func newFleet(t *testing.T, e Eviction, ids ...string) *fleet {
@@ -93,9 +90,12 @@ func (f *fleet) store(h chunks.Holder, salt string, group int64, hashes string) 
 		chunks.Family{Salt: salt, Group: group})
 }
 
+// reportDeletes reports that keys of tenant t are gone.
+func (f *fleet) reportDeletes(h chunks.Holder, hashes string) {
+	f.report(h, directory.Delete, []chunks.Run{{Ranks: 1, Hashes: []byte(hashes)}}, chunks.Family{Salt: "t"})
+}
+
 func (f *fleet) report(h chunks.Holder, what directory.EventType, runs []chunks.Run, fam chunks.Family) {
-	f.reports.Lock() // a server sends its next report after the answer to the last one
-	defer f.reports.Unlock()
 	f.mu.Lock()
 	s := f.servers[h.Instance]
 	s.seq++
@@ -118,9 +118,7 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 	var d struct {
 		Keys []struct {
 			Hash  string `json:"chunk_hash_hex"`
-			Rank  int64  `json:"kv_rank"`
 			Group int64  `json:"object_group_id"`
-			Salt  string `json:"cache_salt"`
 		}
 		Adapter, Tier string
 	}
@@ -144,25 +142,6 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 		return w.Result(), nil
 	}
 	fmt.Fprintf(w, `{"deleted":%d,"skipped":0,"ok":true}`, len(d.Keys))
-	if !s.quiet {
-		_, all := f.dir.Chunks().List(chunks.Filter{Tier: chunks.L2, Backend: d.Adapter}, 0, 1000)
-		time.AfterFunc(time.Second, func() {
-			for _, k := range d.Keys {
-				hash := unhex(k.Hash)
-				i := slices.IndexFunc(all, func(e chunks.Entry) bool {
-					return string(e.Hash) == hash && e.Group == k.Group && e.Salt == k.Salt
-				})
-				if i < 0 {
-					continue
-				}
-				at := all[i].Placements[0]
-				first, rank := chunks.SplitRank(k.Rank)
-				f.report(chunks.Holder{Instance: s.id, Backend: at.Backend, Shared: at.Shared}, directory.Delete,
-					[]chunks.Run{{Ranks: 1 << rank, Hashes: []byte(hash)}},
-					chunks.Family{Salt: k.Salt, Group: k.Group, Ranks: first})
-			}
-		})
-	}
 	return w.Result(), nil
 }
 
