@@ -4,8 +4,13 @@ import (
 	"errors"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // commitBuckets are the upper bounds of the commit latency in the web UI's chart, in seconds.
@@ -28,6 +33,8 @@ func (s *Server) historyStats() replica.HistoryCounters {
 		Events:  s.opts.Directory.BatchStats().Applied,
 		Commits: s.eventCommits.Snapshot(),
 		Lookups: s.Counts.Seconds("/query", "/directory/lookup", "/directory/match", "/directory/blend-lookup"),
+		Storage: s.storageSample(),
+		Marks:   s.historyMarks(),
 	}
 	if s.opts.Kafka != nil { // Only the leader consumes events.
 		counters.Commits = s.opts.Node.Counters().CommitSeconds
@@ -36,4 +43,47 @@ func (s *Server) historyStats() replica.HistoryCounters {
 		counters.Fleet = report.LastMinute
 	}
 	return counters
+}
+
+// storageSample sums up the L2 pools. It uses the limits that this replica knows, so that sampling sends no requests.
+func (s *Server) storageSample() *charts.Storage {
+	dir := s.opts.Directory
+	pools := evict.ListPools(dir.Chunks(), dir.Capacities())
+	if len(pools) == 0 {
+		return nil
+	}
+	var report l2policy.Report
+	if s.opts.Commander != nil {
+		report = s.opts.Commander.LocalStorageReport()
+	}
+	var sample charts.Storage
+	for i, limit := range l2policy.PoliciesOf(report).Limits(evict.Describe(dir, pools)) {
+		pool := pools[i]
+		if limit.Bytes == 0 {
+			sample.Unlimited += pool.Bytes
+			continue
+		}
+		sample.Used += pool.Bytes
+		sample.Limit += limit.Bytes
+		ratio := float64(pool.Bytes) / float64(limit.Bytes)
+		if (sample.Fullest == nil || ratio > *sample.Fullest) && s.isMounted(pool) {
+			sample.Fullest = &ratio
+		}
+	}
+	return &sample
+}
+
+// historyMarks returns the newest drains, and the starts of the running MP servers. A server's incarnation is its start
+// time in Unix seconds. Unlike a registration, it changes only with the process.
+func (s *Server) historyMarks() (marks []charts.Mark) {
+	isDrain := func(job *directory.Job) bool { return job.Kind == registry.CommandDrain }
+	for _, job := range s.opts.Directory.NewestJobs(isDrain, charts.MaxMarks) {
+		marks = append(marks,
+			charts.Mark{Kind: charts.MarkDrain, Subject: job.Server.ID, Time: int64(job.Created) / 1000})
+	}
+	for _, server := range s.opts.Directory.ActiveReporters() {
+		marks = append(marks,
+			charts.Mark{Kind: charts.MarkStart, Subject: server.Instance, Time: server.Incarnation * 1000})
+	}
+	return marks
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/internal/history"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 )
 
 // maxHistoryAfter is the largest value of the "after" parameter, in Unix milliseconds.
@@ -23,15 +24,18 @@ type activityHistory struct {
 }
 
 // HistoryRoute returns the route of the history, which Serve samples while it runs. count returns the plane's counters.
-// The server fills in the token counts from its HitCounters.
+// The server fills in the token counts from its HitCounters, and the leader.
 func (s *Server) HistoryRoute(count func() HistoryCounters) Route {
 	s.history.readCounters = func() HistoryCounters {
 		f := count()
 		f.PromptTokens, f.FoundTokens = s.hits.totals()
+		status := s.opts.Node.Status()
+		f.Leader = charts.Mark{Kind: charts.MarkLeader, Subject: status.Leader.NodeID, Term: status.Term,
+			Time: time.Now().UnixMilli() - status.LeaderKnownMs}
 		return f
 	}
 	return Route{Method: "GET", Path: "/admin/history", Handle: s.handleHistory,
-		Summary: "Get the event rate, lookup rate, hit rates and p99 latencies for the last hour",
+		Summary: "Get the rates, p99 latencies and L2 usage for the last hour",
 		Params:  []string{"after", "scope"}, Answer: "History", Errors: []int{422}}
 }
 
@@ -52,7 +56,7 @@ func (s *Server) handleHistory(w http.ResponseWriter, r *http.Request) error {
 	if scope == scopeCluster {
 		return s.WriteJSON(w, http.StatusOK, s.clusterHistory(r.Context(), after))
 	}
-	return s.WriteJSON(w, http.StatusOK, history.SeriesOf(s.history.Since(after)))
+	return s.WriteJSON(w, http.StatusOK, s.history.Series(after))
 }
 
 // historyRequest asks another replica for the history of one plane. Both times are by the sender's clock, in Unix
@@ -66,7 +70,7 @@ type historyRequest struct {
 // clusterHistory returns the combined history of all replicas that respond.
 func (s *Server) clusterHistory(ctx context.Context, after time.Time) history.Series {
 	now, since := time.Now(), after.Add(-history.Lookback)
-	all := []history.Series{history.SeriesOf(s.history.Since(since))}
+	all := []history.Series{s.history.Series(since)}
 	request := historyRequest{Plane: s.plane, After: since.UnixMilli(), Now: now.UnixMilli()}
 	nodes := s.opts.Node.Status().Nodes
 	for _, report := range collectReports[history.Series](ctx, s.opts.Node, nodes, historyReportPath, request) {
@@ -78,13 +82,12 @@ func (s *Server) clusterHistory(ctx context.Context, after time.Time) history.Se
 // reportHistory responds to a historyRequest, which may be for the other plane of this process.
 func (s *Server) reportHistory(_ context.Context, request historyRequest) history.Series {
 	clockOffset := time.Since(time.UnixMilli(request.Now))
-	var points []history.Point
+	series := history.SeriesOf(nil)
 	for _, p := range s.opts.Planes.reporters {
 		if p.plane == request.Plane {
-			points = p.history.Since(time.UnixMilli(request.After).Add(clockOffset))
+			series = p.history.Series(time.UnixMilli(request.After).Add(clockOffset))
 		}
 	}
-	series := history.SeriesOf(points)
 	series.Shift(-clockOffset)
 	return series
 }

@@ -63,7 +63,7 @@ func TestPage_Screenshots(t *testing.T) {
 		}
 	}
 
-	p := b.Open(servers, 1440, 860)
+	p := b.Open(servers, 1440, 880)
 	save(p, "page.png")
 	p.Resize(1440, 520)
 	visit(p, "servers")

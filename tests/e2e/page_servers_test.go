@@ -67,7 +67,10 @@ func TestPage_Servers(t *testing.T) {
 	p.Press("Escape")
 	p.Await(`!$("dialog") && document.activeElement.ariaLabel === "Actions for MP server ` + name + `2"`)
 	p.Press("Enter")
+	p.Click("[name=restart]", "")
 	confirmAction(p, `done .*B copied.* \d+% saved`)
+	p.Expect(call("lib/api.js", `get("/events", {kind: "drain"})`)+
+		`.then(({events}) => JSON.parse(events[0].detail).restart)`, "true")
 	visit(p, "servers?problem=drained")
 	awaitRow(p, "^"+name+"2 .*drained.* so it is not used as a copy target")
 	checkAccessibility(t, p)
@@ -93,7 +96,12 @@ func TestPage_Servers(t *testing.T) {
 		jsonMap{"model_name": "sim", "token_ids": tokenRange(5, 4096)})
 	visit(p, "")
 	p.Await(`/^Served hit rate [\d.]+%/.test(text(".tiles")) && /all tiers [\d.]+%/.test(text(".legend"))`)
-	for _, view := range []string{"", "problems", "storage", "tenants", "models", "routers", "cluster"} {
+	visit(p, "storage")
+	awaitRow(p, "^"+name+"0/fs no problems Only reported files count")
+	p.Await(`/^used [1-9]/.test(text(".legend")) && $(".mark-lines .drain")`)
+	p.Click(".mark-list summary", "1 drain")
+	awaitText(p, ".mark-list ul", "Drain of "+name+"2 began")
+	for _, view := range []string{"storage", "", "problems", "tenants", "models", "routers", "cluster"} {
 		visit(p, view)
 		checkAccessibility(t, p)
 	}

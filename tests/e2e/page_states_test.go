@@ -50,7 +50,7 @@ func TestPage_States(t *testing.T) {
 	p.Await(`/^Cannot load this view.*no leader/.test(text(".banner")) && !$(".view")`)
 	checkOperations(p, proxy)
 	checkEvictionSummary(p, proxy)
-	checkPoolWithoutServer(p, proxy)
+	checkStorage(t, p, proxy)
 	checkUnknownValuesAndRowOrder(p, proxy)
 
 	proxy.override("/fleet/servers", respond(503, `{"detail": "no leader"}`))
@@ -72,13 +72,36 @@ func TestPage_States(t *testing.T) {
 	}
 }
 
-func checkPoolWithoutServer(p *browser.Page, proxy *proxy) {
-	proxy.override("/storage", respond(200, `{"pools": [
-		{"name": "up/fs", "instance_id": "up", "servers": 1, "keys": 1, "used_bytes": 1, "problems": []},
-		{"name": "down/fs", "instance_id": "down", "servers": 0, "keys": 1, "used_bytes": 1, "problems": []}]}`))
+func checkStorage(t *testing.T, p *browser.Page, proxy *proxy) {
+	pool := func(id string, servers int, complete bool, problems string) string {
+		return fmt.Sprintf(`{"name": "%s/fs", "instance_id": %[1]q, "servers": %d, "complete": %t, "keys": 1,
+			"used_bytes": 1030, "limit_bytes": 1024, "problems": [%s]}`, id, servers, complete, problems)
+	}
+	proxy.override("/storage", respond(200, `{"pools": [`+strings.Join([]string{
+		pool("full", 1, true, ""), pool("new", 1, false, ""), pool("down", 0, true, ""),
+		pool("stuck", 1, true, `{"code": "pool_over_limit", "detail": "no progress"}`),
+	}, ",")+`]}`))
+	proxy.override("/admin/history", respond(200, `{"time_ms": [100000, 400000], "replicas": [1, 1],
+		"l2_used_bytes": [0, 3072], "l2_limit_bytes": [4096, 4096], "l2_fullest_ratio": [0, 1.006], "marks": [
+		{"time_ms": 1000, "kind": "drain", "subject": "before the first sample"},
+		{"time_ms": 175000, "kind": "start", "subject": "a"}, {"time_ms": 176000, "kind": "start", "subject": "b"},
+		{"time_ms": 200000, "kind": "of a later version", "subject": "a"},
+		{"time_ms": 250000, "kind": "leader", "subject": "n2", "term": 3}]}`))
 	visit(p, "storage")
-	awaitRow(p, "up/fs healthy")
-	awaitRow(p, "down/fs no running server")
+	awaitRow(p, "^full/fs healthy .* yes")
+	awaitRow(p, "^new/fs no problems The limit covers only reported files .* no 1")
+	awaitRow(p, "^down/fs no running server")
+	p.Expect(`$$(".bar.warn").map(bar => bar.closest("tr").cells[0].textContent)`, "stuck/fs")
+	awaitText(p, ".tiles", "Scanned pools 3 of 4")
+	p.Expect(`texts(".legend")`, "used 3.0 KiB limit 4.0 KiB,used 100.6% limit 100%")
+	p.Expect(`$$(".chart:first-child .mark-lines span").map(line => line.style.left)`, "25%,50%")
+	p.Click(".mark-list summary", "2 server starts")
+	p.Expect(`texts(".mark-list li").map(mark => mark.slice(9))`, "n2 became the leader,b started,a started")
+	checkAccessibility(t, p)
+	checkLayout(p)
+	p.Fill("[aria-label=Scanned]", "no")
+	p.Await(`texts("tbody a").join() === "new/fs"`)
+	proxy.override("/admin/history", nil)
 }
 
 func checkOperations(p *browser.Page, proxy *proxy) {

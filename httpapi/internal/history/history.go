@@ -1,5 +1,5 @@
-// Package history keeps the rates and p99 latencies of a REST server for the last hour, in about 70 KB.
-// It samples cumulative counters at a fixed interval, so it adds no work to the request path.
+// Package history keeps the last hour of a REST server's rates, p99 latencies and L2 usage, in about 100 KB, and marks
+// the drains, restarts and leader changes in it. It samples at a fixed interval, so it adds no work to requests.
 //
 // Callers: httpapi/replica.
 package history
@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
@@ -35,6 +36,12 @@ type Counters struct {
 	PromptTokens, FoundTokens uint64
 	// Fleet holds the current rates of the MP servers. Unlike the counters, it is recorded as it is.
 	Fleet hitrate.Rates
+	// Storage is the current usage of the L2 pools, or nil if there are none.
+	Storage *charts.Storage
+	// Marks are the drains and server starts that the state shows now. They may repeat those of earlier samples.
+	Marks []charts.Mark
+	// Leader describes the current leader's election. Its subject is empty while there is no leader.
+	Leader charts.Mark
 }
 
 // Point holds the rates and latencies of one sampling interval. A value is NaN if it is unknown or if there was
@@ -47,17 +54,21 @@ type Point struct {
 	PromptTokens, FoundTokens float64
 	// Served, ServedL1 and Recomputed are the served hit rate, its L1 part and the recomputed share.
 	Served, ServedL1, Recomputed float64
+	// L2Used, L2Limit, L2Unlimited and L2Fullest are the values of Storage.
+	L2Used, L2Limit, L2Unlimited, L2Fullest float64
 }
 
 // Recorder samples Counters and retains the points of the last hour. The zero value is ready for use.
 //
-// Concurrency: one goroutine calls Run. Any goroutine may call Since.
+// Concurrency: one goroutine calls Run. Any goroutine may call Since and Series.
 type Recorder struct {
 	previous   Counters // the most recent sample
 	previousAt time.Time
+	term       uint64 // of the most recent leader
 
 	mu     sync.Mutex
-	points []Point // oldest first; at most MaxPoints
+	points []Point       // oldest first; at most MaxPoints
+	marks  []charts.Mark // oldest first; at most MaxMarks of each kind
 }
 
 // Run adds a point immediately and then once per SampleInterval, until ctx ends.
@@ -73,8 +84,14 @@ func (r *Recorder) Run(ctx context.Context, sample func() Counters) {
 func (r *Recorder) add(now time.Time, c Counters) {
 	nan := math.NaN()
 	p := Point{At: now.Truncate(time.Millisecond), Events: nan, Lookups: nan, LookupMs: nan, CommitMs: nan,
-		PromptTokens: nan, FoundTokens: nan,
+		PromptTokens: nan, FoundTokens: nan, L2Used: nan, L2Limit: nan, L2Unlimited: nan, L2Fullest: nan,
 		Served: orNaN(c.Fleet.Served), ServedL1: orNaN(c.Fleet.L1), Recomputed: orNaN(c.Fleet.RecomputedShare)}
+	if s := c.Storage; s != nil {
+		p.L2Unlimited, p.L2Fullest = float64(s.Unlimited), orNaN(s.Fullest)
+		if s.Limit > 0 {
+			p.L2Used, p.L2Limit = float64(s.Used), float64(s.Limit)
+		}
+	}
 	if elapsed := now.Sub(r.previousAt); elapsed > 0 && elapsed < 3*SampleInterval {
 		p.Events = float64(c.Events-r.previous.Events) / elapsed.Seconds()
 		p.Lookups = float64(c.Lookups.Count-r.previous.Lookups.Count) / elapsed.Seconds()
@@ -91,6 +108,7 @@ func (r *Recorder) add(now time.Time, c Counters) {
 		r.points = slices.Delete(r.points, 0, 1)
 	}
 	r.points = append(r.points, p)
+	r.addMarks(now, c)
 }
 
 func orNaN(rate *float64) float64 {

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strconv"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 )
 
 // Value is a value of a time series. Its JSON form has four significant digits, or is null for NaN.
@@ -29,20 +31,26 @@ func (v *Value) UnmarshalJSON(text []byte) error {
 	return err
 }
 
-// Series is the response of GET /admin/history. All of its arrays have the same length.
+// Series is the response of GET /admin/history. All of its arrays but Marks have the same length.
 type Series struct {
-	Time       []int64 `json:"time_ms"`
-	Events     []Value `json:"events_per_second"`
-	Lookups    []Value `json:"lookups_per_second"`
-	LookupMs   []Value `json:"lookup_ms"`
-	CommitMs   []Value `json:"commit_ms"`
-	Tokens     []Value `json:"lookup_tokens_per_second"`
-	Found      []Value `json:"found_tokens_per_second"`
-	Served     []Value `json:"served_hit_rate"`
-	ServedL1   []Value `json:"served_l1_hit_rate"`
-	Recomputed []Value `json:"recomputed_share"`
+	Time        []int64 `json:"time_ms"`
+	Events      []Value `json:"events_per_second"`
+	Lookups     []Value `json:"lookups_per_second"`
+	LookupMs    []Value `json:"lookup_ms"`
+	CommitMs    []Value `json:"commit_ms"`
+	Tokens      []Value `json:"lookup_tokens_per_second"`
+	Found       []Value `json:"found_tokens_per_second"`
+	Served      []Value `json:"served_hit_rate"`
+	ServedL1    []Value `json:"served_l1_hit_rate"`
+	Recomputed  []Value `json:"recomputed_share"`
+	L2Used      []Value `json:"l2_used_bytes"`
+	L2Limit     []Value `json:"l2_limit_bytes"`
+	L2Unlimited []Value `json:"l2_unlimited_bytes"`
+	L2Fullest   []Value `json:"l2_fullest_ratio"`
 	// Replicas is the number of replicas that contributed to each sample. Only Merge sets it.
 	Replicas []int `json:"replicas,omitzero"`
+	// Marks are those of the whole hour, oldest first.
+	Marks []charts.Mark `json:"marks,omitempty"`
 }
 
 // columns describes each array of values in a Series.
@@ -63,6 +71,11 @@ var columns = []struct {
 	{func(s *Series) *[]Value { return &s.Served }, func(p Point) float64 { return p.Served }, median},
 	{func(s *Series) *[]Value { return &s.ServedL1 }, func(p Point) float64 { return p.ServedL1 }, median},
 	{func(s *Series) *[]Value { return &s.Recomputed }, func(p Point) float64 { return p.Recomputed }, median},
+	// Every replica has the whole index.
+	{func(s *Series) *[]Value { return &s.L2Used }, func(p Point) float64 { return p.L2Used }, median},
+	{func(s *Series) *[]Value { return &s.L2Limit }, func(p Point) float64 { return p.L2Limit }, median},
+	{func(s *Series) *[]Value { return &s.L2Unlimited }, func(p Point) float64 { return p.L2Unlimited }, median},
+	{func(s *Series) *[]Value { return &s.L2Fullest }, func(p Point) float64 { return p.L2Fullest }, median},
 }
 
 func sum(values []Value) (total Value) {
@@ -93,10 +106,15 @@ func SeriesOf(points []Point) Series {
 	return s
 }
 
-// Shift moves all samples by d, to convert them to the clock of another replica.
+// Shift moves all samples and leader changes by d, to convert them to the clock of another replica.
 func (s *Series) Shift(d time.Duration) {
 	for i := range s.Time {
 		s.Time[i] += d.Milliseconds()
+	}
+	for i, m := range s.Marks {
+		if m.Kind == charts.MarkLeader {
+			s.Marks[i].Time += d.Milliseconds()
+		}
 	}
 }
 
@@ -109,6 +127,10 @@ const Lookback = 2 * SampleInterval
 func Merge(replicas []Series, after, now time.Time) Series {
 	merged := SeriesOf(nil)
 	merged.Replicas = []int{}
+	for _, replica := range replicas {
+		merged.Marks = append(merged.Marks, replica.Marks...)
+	}
+	merged.Marks = recentMarks(merged.Marks, now)
 	step := SampleInterval.Milliseconds()
 	start := max(after.UnixMilli(), now.Add(-time.Hour).UnixMilli())
 	latest := make([]int, len(replicas)) // index of each replica's sample, or -1

@@ -1,9 +1,11 @@
 // The charts of the cluster's activity.
 
 import {el} from "../lib/dom.js";
-import {compact, latency, plural, rate} from "../lib/format.js";
-import {predictedHitRates, samples, series} from "../lib/history.js";
-import {Chart} from "./chart.js";
+import {bytes, compact, latency, plural, rate} from "../lib/format.js";
+import {marks, predictedHitRates, samples, series} from "../lib/history.js";
+import {replicaName} from "../lib/replicas.js";
+import {Chart, timeRangeMs} from "./chart.js";
+import {markList} from "./marks.js";
 
 const line = name => all => all[name] ?? [];
 
@@ -43,11 +45,37 @@ export const latencyChart = {
   lines: {lookup: line("lookup_ms"), commit: line("commit_ms")}, idle: "No requests",
 };
 
-// charts shows a grid of charts, and says so if the newest sample lacks some replicas.
+export const limitChart = {
+  title: "Usage and limit", hint: "Sum of the pools that have a limit", format: bytes, binary: true,
+  lines: {used: line("l2_used_bytes"), limit: line("l2_limit_bytes")}, limit: "limit",
+};
+
+export const fullestChart = {
+  title: "Fullest pool", hint: "Share of its limit, among pools with a running server", format: rate,
+  max: high => Math.max(high, 1) * 1.15, limit: "limit", idle: "No running server",
+  lines: {used: line("l2_fullest_ratio"), limit: all => line("l2_fullest_ratio")(all).map(v => v === null ? v : 1)},
+};
+
+export const unlimitedChart = {
+  title: "Usage without a limit", hint: "Sum of the pools that have no limit", format: bytes, binary: true,
+  lines: {used: line("l2_unlimited_bytes")},
+};
+
+// chartGrid shows charts of the same samples, with the marks in their time range that pass the filter.
+export function chartGrid({status, specs, samples, filter = () => true, note}) {
+  const [low, high] = timeRangeMs(samples);
+  const shown = marks.filter(mark => mark.time_ms >= low && mark.time_ms <= high && filter(mark))
+    .map(mark => mark.kind === "leader" ? {...mark, subject: replicaName(status, mark.subject)} : mark);
+  return el("section.chart-group", {"aria-label": "Charts"},
+    el("div.charts", specs.map(spec => el(Chart, {key: spec.title, spec, samples, marks: shown}))),
+    markList(shown),
+    note && el("p.note.charts-note", note));
+}
+
+// charts shows charts of the cluster's history, and says so if their lookups lack some replicas.
 export function charts(status, ...specs) {
-  const reporting = series("replicas").at(-1);
-  return el("section.charts", {"aria-label": "Charts"},
-    specs.map(spec => el(Chart, {key: spec.title, spec, samples})),
-    reporting > 0 && reporting < status.nodes.length && el("p.note.charts-note",
-      `Lookups and latency currently cover ${reporting} of ${plural(status.nodes.length, "replica")}.`));
+  const reporting = series("replicas").at(-1), replicas = status.nodes.length;
+  const note = specs.includes(lookupsChart) && reporting > 0 && reporting < replicas
+    && `Lookups and latency currently cover ${reporting} of ${plural(replicas, "replica")}.`;
+  return chartGrid({status, specs, samples, note});
 }

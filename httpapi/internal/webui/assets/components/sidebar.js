@@ -1,6 +1,5 @@
-// The navigation, which is a sidebar on a wide screen and a row of tabs on a phone.
+// The navigation, which is a sidebar on a wide screen and rows of tabs on a narrow one.
 
-import {useLayoutEffect, useRef} from "preact/hooks";
 import {token} from "../lib/api.js";
 import {el} from "../lib/dom.js";
 import {number} from "../lib/format.js";
@@ -16,16 +15,11 @@ function signOut() {
 }
 
 export function Sidebar({status}) {
-  const nav = useRef();
-  useLayoutEffect(() => { // On a phone, the current tab may be out of sight.
-    const current = nav.current.querySelector("[aria-current]");
-    if (current) nav.current.scrollLeft = current.offsetLeft - (nav.current.clientWidth - current.clientWidth) / 2;
-  }, [route.name]);
   const urgent = status?.problems.filter(isUrgent).length;
   const other = status && otherPlane(status);
   return el("header.sidebar",
     el("a.brand", {href: href("")}, "kvctrl ", el("small", document.body.dataset.version)),
-    el("nav", {ref: nav, "aria-label": "Views"},
+    el("nav", {"aria-label": "Views"},
       Object.entries(views).map(([name, view]) =>
         el("a", {key: name, href: href(name), "aria-current": name === route.name ? "page" : null},
           icon(view.icon), view.title, name === "problems" && urgent > 0 && el("span.pill", number(urgent)))),

@@ -18,10 +18,14 @@ export const bar = (ratio, tone) => el("span.bar", {"aria-hidden": "true", class
 // meter shows text above a bar that is filled to the given ratio.
 export const meter = (ratio, text, tone) => el("span.meter", text, bar(ratio, tone));
 
-// usage shows used bytes, as a meter if there is a limit. A full cache is normal, so only an excess stands out.
-export function usage(used, limit) {
+const excessCodes = ["pool_over_limit", "pool_over_capacity", "tenant_over_quota"];
+
+// usage shows used bytes, as a meter if there is a limit. A busy cache is full, and exceeds its limit between
+// evictions, so the meter stands out only if one of the given problems is about the excess.
+export function usage(used, limit, problems = []) {
   if (!isKnown(limit)) return used ? bytes(used) : dim(bytes(used));
-  return meter(used ? used / limit : 0, bytesOf(used, limit), used > limit && "warn");
+  const isExcessive = problems.some(p => excessCodes.includes(p.code));
+  return meter(used ? used / limit : 0, bytesOf(used, limit), isExcessive && "warn");
 }
 
 // relativeTime shows a Unix time in seconds as "5 min ago" or "in 5 min".

@@ -8,16 +8,21 @@ const overlapMs = 15_000; // The newest samples are requested again, in case a r
 // samples holds the series of GET /admin/history by name, or null before the first response.
 export let samples = null;
 
+// marks lists the drains, server starts and leader changes, oldest first. Every response has all of them.
+export let marks = [];
+
 // fetchHistory gets the whole history once, and afterwards only the newest samples.
 export async function fetchHistory() {
   const after = Math.max((samples?.time_ms.at(-1) ?? 0) - overlapMs, 0);
-  const update = await get("/admin/history", {scope: "cluster", after});
+  const {marks: newMarks = [], ...update} = await get("/admin/history", {scope: "cluster", after});
   if (!update.replicas) return; // During an upgrade, an older replica responds with only its own history.
   const times = samples?.time_ms ?? [];
   const first = times.filter(t => t < update.time_ms.at(-1) - historyMs).length;
   const end = update.time_ms.length ? times.filter(t => t < update.time_ms[0]).length : times.length;
-  samples = Object.fromEntries(Object.entries(update).map(([name, values]) =>
-    [name, [...samples?.[name]?.slice(first, end) ?? [], ...values]]));
+  // A series is missing from the earlier samples if they came from an older replica.
+  const earlier = name => (samples?.[name] ?? times.map(() => null)).slice(first, end);
+  samples = Object.fromEntries(Object.entries(update).map(([name, values]) => [name, [...earlier(name), ...values]]));
+  marks = newMarks;
 }
 
 export const series = name => samples?.[name] ?? [];

@@ -1,8 +1,7 @@
 // The page of one MP server.
 
 import {serverActions} from "../actions/server.js";
-import {Chart} from "../components/chart.js";
-import {requestedChart, servedChart} from "../components/charts.js";
+import {chartGrid, requestedChart, servedChart} from "../components/charts.js";
 import {actionBar} from "../components/dialog.js";
 import {engineColumns, withProblems} from "../components/engine-table.js";
 import {operationBadge, operationResults} from "../components/operation.js";
@@ -13,6 +12,7 @@ import {card, emptyState, facts, link, relativeTime, tiles, usage, usageTile} fr
 import {getOptional} from "../lib/api.js";
 import {el} from "../lib/dom.js";
 import {duration, isKnown, number, rate, tagList, unknown} from "../lib/format.js";
+import {fetchHistory} from "../lib/history.js";
 import {getOperation} from "../lib/operations.js";
 
 const ago = seconds => isKnown(seconds) && duration(seconds) + " ago";
@@ -60,15 +60,17 @@ const storageTile = l2 => ({
   ...usageTile("Storage (L2)", l2), ...!l2.used_bytes && !l2.size_bytes && {detail: "nothing stored locally"},
 });
 
-const serverCharts = samples => el("section.charts", {"aria-label": "Charts"},
-  [hitRateChart, requestedChart].map(spec => el(Chart, {key: spec.title, spec, samples})));
+const serverCharts = (status, id, samples) => chartGrid({
+  status, samples, specs: [hitRateChart, requestedChart], filter: mark => mark.kind === "leader" || mark.subject === id,
+});
 
 export const server = {
   async load({id}) {
-    const found = (await getOptional("/fleet/servers", {instance_id: id}))?.servers[0];
+    const [list] = await Promise.all([getOptional("/fleet/servers", {instance_id: id}), fetchHistory()]);
+    const found = list?.servers[0];
     return {found, job: found?.event_id && await getOperation(found.event_id)};
   },
-  render({data: {found, job}, problemsOf}) {
+  render({data: {found, job}, status, problemsOf}) {
     if (!found) return el("section.card", emptyState("No such MP server", "It is not registered or indexed."));
     const id = found.instance_id, problems = problemsOf("MP server", id);
     const isRegistered = !["vanished", "departed"].includes(found.state);
@@ -83,7 +85,7 @@ export const server = {
         {label: "Unique data", value: uniqueData(found), detail: "recently used, with no confirmed copy"},
         {label: "Last heartbeat", value: ago(found.seconds_since_heartbeat) || unknown}),
       job && jobCard(job),
-      found.details.history && serverCharts(found.details.history),
+      found.details.history && serverCharts(status, id, found.details.history),
       found.state === "vanished" && lastRegistrationCard(found),
       isRegistered && el("div.columns", registrationCard(found), eventsCard(found)),
       backends.length > 0 && card("Backends", null,

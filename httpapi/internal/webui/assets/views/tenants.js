@@ -14,7 +14,7 @@ const columns = [
   statusColumn,
   {id: "l1", label: "Memory (L1)", descending: true, value: t => t.l1, cell: t => usage(t.l1)},
   {id: "l2", label: "Storage (L2)", descending: true, value: t => t.usage_gb,
-    cell: t => usage(t.usage_gb * gib, t.quota)},
+    cell: t => usage(t.usage_gb * gib, t.quota, t.problems)},
   {id: "quota", label: "Quota", numeric: true, value: t => t.quota,
     cell: t => isKnown(t.quota) ? [bytes(t.quota), !t.quota_exists && dim(" (default)")] : dim("none")},
   {id: "leased", label: "Leased", hint: "L2 usage that leases protect", numeric: true, value: t => t.leased_gb ?? 0,

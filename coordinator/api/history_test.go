@@ -1,0 +1,51 @@
+package api
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func TestHistory_SamplesStorageAndServerStarts(t *testing.T) {
+	eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse("--l2-limit fs=4 --l2-limit s3=10"))}
+	withCluster(t, replicas{level: registry.Level7, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
+		r := c.all[0]
+		wantStorage := func(want string) {
+			t.Helper()
+			s := r.api.historyStats().Storage
+			got := fmt.Sprintf("%d of %d, %d unlimited", s.Used, s.Limit, s.Unlimited)
+			if s.Fullest != nil {
+				got += fmt.Sprint(", fullest ", *s.Fullest)
+			}
+			if got != want {
+				t.Errorf("got %s, want %s", got, want)
+			}
+		}
+		wantStart := func(ms int64) {
+			t.Helper()
+			want := []charts.Mark{{Time: ms, Kind: charts.MarkStart, Subject: "mp-1"}}
+			if got := r.api.historyStats().Marks; !slices.Equal(got, want) {
+				t.Errorf("got %v, want %v", got, want)
+			}
+		}
+		want(t, r.send(t, "POST", "/instances", server1), 200, "")
+		for i, backend := range []string{"fs", "fs", "s3", "resp"} { // one byte each
+			want(t, r.send(t, "POST", "/events", tierStoreEvent(7, i+1, "l2", backend, 0)), 200, oneApplied)
+		}
+		wantStorage("3 of 14, 1 unlimited, fullest 0.5")
+
+		want(t, r.send(t, "POST", "/instances", server1), 200, "") // The same process registers again.
+		wantStart(7000)
+		want(t, r.send(t, "POST", "/events", tierStoreEvent(9, 1, "l1", "dram", 0)), 200, oneApplied)
+		wantStart(9000)
+
+		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
+		wantStorage("3 of 14, 1 unlimited")
+	})
+}

@@ -1,0 +1,59 @@
+package history
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
+)
+
+// recentMarks returns the distinct marks of the hour before now, oldest first. It reorders its argument.
+func recentMarks(marks []charts.Mark, now time.Time) []charts.Mark {
+	slices.SortFunc(marks, func(a, b charts.Mark) int {
+		return cmp.Or(cmp.Compare(a.Time, b.Time), cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Subject, b.Subject))
+	})
+	var recent []charts.Mark
+	seen, count := map[charts.Mark]bool{}, map[string]int{}
+	for _, m := range marks {
+		key := m
+		if m.Kind == charts.MarkLeader {
+			key.Time = 0
+		}
+		if !seen[key] && m.Time > now.Add(-time.Hour).UnixMilli() && m.Time <= now.UnixMilli() {
+			recent = append(recent, m)
+			count[m.Kind]++
+		}
+		seen[key] = true
+	}
+	var newest []charts.Mark
+	for _, m := range recent {
+		if count[m.Kind]--; count[m.Kind] < charts.MaxMarks {
+			newest = append(newest, m)
+		}
+	}
+	return newest
+}
+
+// addMarks records the marks of a sample. The first leader that a replica sees is no change, because it may have led
+// for days. The caller holds r.mu.
+func (r *Recorder) addMarks(now time.Time, c Counters) {
+	marks := slices.Concat(r.marks, c.Marks)
+	if c.Leader.Subject != "" && c.Leader.Term > r.term {
+		if r.term > 0 {
+			marks = append(marks, c.Leader)
+		}
+		r.term = c.Leader.Term
+	}
+	r.marks = recentMarks(marks, now)
+}
+
+// Series returns the points that are newer than after, and all marks. A mark may be recorded long after its time, so
+// a client could not ask for only the new ones.
+func (r *Recorder) Series(after time.Time) Series {
+	s := SeriesOf(r.Since(after))
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	s.Marks = slices.Clone(r.marks)
+	return s
+}
