@@ -96,8 +96,8 @@ func checkManyEngines(p *browser.Page, proxy *proxy) {
 			browser.Quote(fmt.Sprint(markup, "/", i))))
 	}
 	proxy.override("/instances", respond(200, `{"instances": [`+strings.Join(engines, ",")+`]}`))
-	proxy.override("/admin/status", respond(200, `{"node_id": "n1", "nodes": [], "ports": {}, "problems": [
-		{"code": "c", "urgent": true, "kind": "worker", "detail": "", "advice": "",
+	proxy.override("/admin/status", respond(200, `{"node_id": "n1", "leader": {}, "nodes": [], "ports": {},
+		"problems": [{"code": "c", "urgent": true, "kind": "worker", "detail": "", "advice": "",
 		 "subjects": [{"name": `+browser.Quote(markup+"/2999/1")+`, "detail": "no heartbeat"}]}]}`))
 	visit(p, "engines")
 	awaitText(p, ".count", "3,000 engines")
