@@ -50,12 +50,15 @@ type scenario struct {
 	// load is the reference load, as a multiple of the trace's conversations.
 	load float64
 	l2   bool
-	// rollout replaces each engine once after the warm-up. It gets a new address and an empty L1, and keeps its L2.
+	// rollout replaces each engine once after the warm-up. It gets an empty L1, and keeps its L2.
 	rollout bool
+	// stableAddresses gives each replacement the address of its predecessor.
+	stableAddresses bool
 }
 
 var scenarios = []scenario{
 	{label: "rollout", traffic: agents, load: 0.25, l2: true, rollout: true},
+	{label: "rollout-stable", traffic: agents, load: 0.25, l2: true, rollout: true, stableAddresses: true},
 	{label: "agents-l2", traffic: agents, load: 0.35, l2: true},
 	{label: "agents", traffic: agents, load: 0.25},
 	{label: "chat", traffic: chat, load: 0.75},
@@ -101,6 +104,10 @@ var setups = []setup{
 	{label: "cache_aware", flags: cacheAware(8, 0.1)},
 	{label: "consistent_hash", flags: "--policy consistent_hash", stateless: true},
 	{label: "precise+kvctrl", events: fromKVCtrl, picker: &pickerConfig{l1Weight: 1, l2Weight: 1}},
+	{label: "precise", events: fromEngines, picker: &pickerConfig{l1Weight: 1}},
+	{label: "precise+kvctrl:affinity", events: fromKVCtrl,
+		picker: &pickerConfig{l1Weight: 1, l2Weight: 1, sessionAffinity: true}},
+	{label: "precise:affinity", events: fromEngines, picker: &pickerConfig{l1Weight: 1, sessionAffinity: true}},
 	{label: "approximate", picker: &pickerConfig{}},
 
 	{label: "kv_aware+kvctrl:defaults", alternative: true, events: fromKVCtrl, flags: "--policy kv_aware"},
@@ -109,6 +116,15 @@ var setups = []setup{
 	{label: "cache_aware:16", alternative: true, flags: cacheAware(16, 0.1)},
 	{label: "precise+kvctrl:defaults", alternative: true, events: fromKVCtrl,
 		picker: &pickerConfig{l1Weight: 0.8, l2Weight: 0.6}},
+}
+
+// canRunIn reports whether a user can run a setup in a scenario.
+func (s setup) canRunIn(scenario scenario) bool {
+	if s.picker != nil {
+		return !scenario.stableAddresses // llm-d routes to pod IPs, which a rollout changes.
+	}
+	// vllm-router reads its event sources only at startup.
+	return s.events == noEvents || !scenario.rollout || scenario.stableAddresses
 }
 
 // experiment is a setup in a scenario.
@@ -122,7 +138,7 @@ func experiments() (all []experiment) {
 	for _, scenario := range scenarios {
 		for _, routers := range []int{3, 1} {
 			for _, setup := range setups {
-				if routers == 1 || !setup.stateless {
+				if setup.canRunIn(scenario) && (routers == 1 || !setup.stateless) {
 					all = append(all, experiment{scenario, setup, routers})
 				}
 			}

@@ -23,7 +23,7 @@ type engine struct {
 	queue       []*call // the first is being prefilled
 }
 
-// pod is the address of an engine, which a rollout changes.
+// pod is the address of an engine, which a rollout may change.
 type pod struct {
 	engine  *engine
 	address string

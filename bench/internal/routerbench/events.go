@@ -17,7 +17,7 @@ type feed interface {
 	served(e *engine, prompt mpmodel.Prompt)
 	// deliver returns when the events for all changes so far have been written to the routers' sockets.
 	deliver(ctx context.Context) error
-	// replaced is called when an engine has a new pod and a new cache.
+	// replaced is called when an engine has a new cache, and perhaps a new pod.
 	replaced(ctx context.Context, e *engine) error
 }
 
@@ -34,7 +34,9 @@ func (noFeed) replaced(context.Context, *engine) error { return nil }
 // server has read from L2. LMCache's connector omits some of those, but a real engine would report them from its GPU
 // cache.
 type engineFeed struct {
-	streams []engineStream
+	// outbound is set if all engines publish on one connection to the router, as they can for llm-d.
+	outbound bool
+	streams  []engineStream
 }
 
 type engineStream struct {
@@ -103,8 +105,11 @@ func (f *engineFeed) deliver(context.Context) error {
 			continue
 		}
 		payload := kvevents.AppendBatch(nil, 0, s.pending, kvevents.Maps)
-		// vllm-router silently ignores messages with a topic.
-		if err := s.engine.pod.events.send(kvevents.Message("", s.seq, payload)); err != nil {
+		name := "" // vllm-router silently ignores messages with a topic.
+		if f.outbound {
+			name = topic(s.engine.pod)
+		}
+		if err := s.engine.pod.events.send(kvevents.Message(name, s.seq, payload)); err != nil {
 			return err
 		}
 		s.pending, s.seq = s.pending[:0], s.seq+1
@@ -112,7 +117,10 @@ func (f *engineFeed) deliver(context.Context) error {
 	return nil
 }
 
-func (f *engineFeed) replaced(_ context.Context, e *engine) error {
+func (f *engineFeed) replaced(ctx context.Context, e *engine) error {
 	f.streams[e.index].seq = 0
-	return nil
+	if f.outbound {
+		return nil
+	}
+	return e.pod.events.restart(ctx)
 }

@@ -42,12 +42,14 @@ func newExtProcClient() *http.Client {
 	return &http.Client{Transport: transport}
 }
 
-// pickEndpoint sends a request to an endpoint picker, and returns the address that it chose.
-func pickEndpoint(ctx context.Context, client *http.Client, picker string, body []byte) (string, *processing, error) {
+// pickEndpoint sends a request to an endpoint picker, and returns the address that it chose. extraHeaders are pairs of
+// a name and a value.
+func pickEndpoint(
+	ctx context.Context, client *http.Client, picker string, body []byte, extraHeaders ...string,
+) (string, *processing, error) {
+	pairs := []string{":method", "POST", ":path", "/v1/completions", "content-type", "application/json"}
 	first := slices.Concat(
-		headersMessage(requestHeaders,
-			":method", "POST", ":path", "/v1/completions", "content-type", "application/json"),
-		bodyMessage(requestBody, body, true))
+		headersMessage(requestHeaders, append(pairs, extraHeaders...)...), bodyMessage(requestBody, body, true))
 	rest, requests := io.Pipe()
 	url := "http://" + picker + "/envoy.service.ext_proc.v3.ExternalProcessor/Process"
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, url, rest)

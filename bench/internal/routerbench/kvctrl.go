@@ -50,7 +50,7 @@ type kvctrlFeed struct {
 // reporter is the connection of an MP server to kvctrl.
 type reporter struct {
 	engine     *engine
-	eventsPort string // on which kvctrl publishes for the current pod
+	eventsPort string // on which kvctrl publishes for the pod, unless the feed is outbound
 	dirty      bool
 	seq        int
 	marker     []mpmodel.Part // the last one
@@ -97,8 +97,13 @@ func (f *kvctrlFeed) start(ctx context.Context, engines []*engine) (err error) {
 		return err
 	}
 	for _, r := range f.servers {
-		if err := f.connect(ctx, r); err != nil {
+		if err := f.register(ctx, r); err != nil {
 			return err
+		}
+		if !f.outbound {
+			if err := f.subscribe(ctx, r); err != nil {
+				return err
+			}
 		}
 	}
 	f.env.goroutines.Go(f.sendHeartbeats)
@@ -122,8 +127,8 @@ func (f *kvctrlFeed) writePodMap() (string, error) {
 	return f.env.writeFile("map.yml", podMap)
 }
 
-// connect registers an MP server, and subscribes to the KV events of its pod.
-func (f *kvctrlFeed) connect(ctx context.Context, r *reporter) error {
+// register registers an MP server that has just started.
+func (f *kvctrlFeed) register(ctx context.Context, r *reporter) error {
 	address, err := f.env.serve(http.NotFoundHandler())
 	if err != nil {
 		return err
@@ -131,25 +136,18 @@ func (f *kvctrlFeed) connect(ctx context.Context, r *reporter) error {
 	_, port, _ := net.SplitHostPort(address)
 	registration := fmt.Appendf(nil, `{"instance_id": %q, "ip": "127.0.0.1", "http_port": %s, "chunk_size": %d}`,
 		r.engine.cache.Config().ID, port, chunkSize)
-	if err := f.env.call(ctx, http.MethodPost, f.url+"/instances", registration); err != nil {
-		return err
-	}
 	r.dirty, r.seq, r.marker = true, 0, nil
-	if f.outbound {
-		return nil
+	return f.env.call(ctx, http.MethodPost, f.url+"/instances", registration)
+}
+
+// subscribe forwards the KV events of a server's pod from its own port.
+func (f *kvctrlFeed) subscribe(ctx context.Context, r *reporter) error {
+	conn, err := dial(ctx, "127.0.0.1:"+r.eventsPort)
+	if err == nil {
+		name := topic(r.engine.pod)
+		f.env.goroutines.Go(func() { f.env.fail(f.forward(conn, name)) })
 	}
-	return retry(ctx, func() error {
-		conn, err := net.Dial("tcp", "127.0.0.1:"+r.eventsPort)
-		if err == nil {
-			name := topic(r.engine.pod)
-			f.env.goroutines.Go(func() {
-				if err := f.forward(conn, name); f.outlet(name) != nil { // kvctrl disconnects a pod that was replaced.
-					f.env.fail(err)
-				}
-			})
-		}
-		return err
-	})
+	return err
 }
 
 func (f *kvctrlFeed) sendHeartbeats() {
@@ -274,18 +272,15 @@ func (r *reporter) takeReport(marker mpmodel.Prompt) []byte {
 	return report.AppendJSON(nil, time.Now())
 }
 
-// replaced changes the pod map, as an operator or the Kubernetes watch would, and registers the new MP server.
+// replaced puts a new pod in the pod map, as the Kubernetes watch would, and registers the new MP server.
 func (f *kvctrlFeed) replaced(ctx context.Context, e *engine) error {
-	ports, err := freePorts(1)
-	if err != nil {
-		return err
+	if f.outlet(topic(e.pod)) == nil {
+		if _, err := f.writePodMap(); err != nil {
+			return err
+		}
 	}
 	r := f.servers[e.index]
-	r.eventsPort = ports[0]
-	if _, err := f.writePodMap(); err != nil {
-		return err
-	}
-	if err := f.connect(ctx, r); err != nil {
+	if err := f.register(ctx, r); err != nil {
 		return err
 	}
 	if err := f.deliver(ctx); err != nil {

@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
@@ -17,8 +18,13 @@ import (
 // prompts are text with one such block per chunk.
 const approximateBlock = 64
 
-// pickerConfig has the settings of llm-d's endpoint picker: what a block in each tier counts in the precise index.
-type pickerConfig struct{ l1Weight, l2Weight float64 }
+// pickerConfig has the settings of llm-d's endpoint picker.
+type pickerConfig struct {
+	l1Weight, l2Weight float64 // what a block in each tier counts in the precise index
+	// sessionAffinity keeps a conversation on its pod for as long as that exists. The client sends back a token that
+	// names the pod, so this works across replicas.
+	sessionAffinity bool
+}
 
 // pickers are replicas of llm-d's endpoint picker. They only choose an address, so the pods need no HTTP API.
 type pickers struct {
@@ -27,8 +33,9 @@ type pickers struct {
 
 	client    *http.Client
 	outlet    outlet
-	pods      []*pod // that the replicas know
-	probes    int64  // the number of requests that replace has sent
+	pods      []*pod       // that the replicas know
+	sessions  map[int]*pod // by conversation: the pod of its last turn, if there is session affinity
+	probes    int64        // the number of requests that replace has sent
 	addresses []string
 	processes []*process
 }
@@ -39,7 +46,7 @@ func (l *pickers) addPod(e *engine) (*pod, error) {
 }
 
 func (l *pickers) start(ctx context.Context, pods []*pod) error {
-	l.client, l.pods = newExtProcClient(), pods
+	l.client, l.pods, l.sessions = newExtProcClient(), pods, map[int]*pod{}
 	l.env.closeAtEnd(l.client.CloseIdleConnections)
 	endpoints, err := l.writeEndpoints()
 	if err != nil {
@@ -58,6 +65,7 @@ func (l *pickers) start(ctx context.Context, pods []*pod) error {
 		p, err := l.env.launch(l.env.epp, "--pool-name", "bench", "--pool-namespace", "bench", "-v", "0",
 			"--grpc-port", ports[0], "--grpc-health-port", ports[1], "--metrics-port", ports[2],
 			"--secure-serving=false", "--metrics-endpoint-auth=false", "--tracing=false",
+			"--allow-experimental-plugins", // for the session affinity filter
 			"--refresh-metrics-interval", "1h", "--config-text", l.config(endpoints, tokenizer, ports[3]))
 		if err != nil {
 			return err
@@ -123,6 +131,10 @@ func (l *pickers) config(endpoints, tokenizer, eventsPort string) string {
 		producer = fmt.Sprintf(`approx-prefix-cache-producer
     parameters: {autoTune: false, blockSizeTokens: %d, lruCapacityPerServer: %d}`, approximateBlock, remembered)
 	}
+	filters := "{pluginRef: affinity}"
+	if l.picker.sessionAffinity {
+		filters = "{pluginRef: session-affinity-filter}, " + filters
+	}
 	shrunk := func(tokens int) int { return tokens * tokensPerChunk / chunkTokens }
 	return fmt.Sprintf(`apiVersion: llm-d.ai/v1
 kind: EndpointPickerConfig
@@ -135,20 +147,26 @@ plugins:
   - name: affinity
     type: prefix-cache-affinity-filter
     parameters: {prefixMatchInfoProducerName: index, peakPrefillThroughput: %d}
+  - {type: session-affinity-filter}
   - {type: token-load-scorer, parameters: {queueThresholdTokens: %d}}
 dataLayer:
   discovery: {endpoints: {pluginRef: file-discovery}}
 schedulingProfiles:
   - name: default
-    plugins: [{pluginRef: affinity}, {pluginRef: token-load-scorer, weight: 1}]
-`, endpoints, tokenizer, producer, shrunk(prefillSpeed), shrunk(4<<20))
+    plugins: [%s, {pluginRef: token-load-scorer, weight: 1}]
+`, endpoints, tokenizer, producer, shrunk(prefillSpeed), shrunk(4<<20), filters)
+}
+
+func podName(p *pod) string {
+	_, port, _ := net.SplitHostPort(p.address)
+	return "pod-" + port
 }
 
 func (l *pickers) writeEndpoints() (string, error) {
 	content := []byte("endpoints:\n")
 	for _, p := range l.pods {
 		host, port, _ := net.SplitHostPort(p.address)
-		content = fmt.Appendf(content, "  - {name: pod-%s, address: %q, port: %q}\n", port, host, port)
+		content = fmt.Appendf(content, "  - {name: %s, address: %q, port: %q}\n", podName(p), host, port)
 	}
 	// The picker can lose track of a file that is replaced, so this one is overwritten with content of the same length.
 	file, err := os.OpenFile(filepath.Join(l.env.dir, "endpoints.yaml"), os.O_WRONLY|os.O_CREATE, 0o600)
@@ -196,13 +214,24 @@ func (l *pickers) route(ctx context.Context, replica int, c *call) (*pod, respon
 	if err := l.processes[replica].settle(ctx); err != nil {
 		return nil, nil, err
 	}
-	address, stream, err := pickEndpoint(ctx, l.client, l.addresses[replica], completionRequest(prompt))
+	var headers []string
+	previous := l.sessions[c.conversation]
+	if previous != nil {
+		headers = []string{"x-session-token", base64.StdEncoding.EncodeToString([]byte("default/" + podName(previous)))}
+	}
+	address, stream, err := pickEndpoint(ctx, l.client, l.addresses[replica], completionRequest(prompt), headers...)
 	if err != nil {
 		return nil, nil, err
 	}
 	i := slices.IndexFunc(l.pods, func(p *pod) bool { return p.address == address })
 	if i < 0 {
 		return nil, nil, fmt.Errorf("the endpoint picker chose %s, which is no pod", address)
+	}
+	if previous != l.pods[i] && slices.Contains(l.pods, previous) {
+		return nil, nil, errors.New("the endpoint picker ignored a session token")
+	}
+	if l.picker.sessionAffinity {
+		l.sessions[c.conversation] = l.pods[i]
 	}
 	return l.pods[i], stream, nil
 }

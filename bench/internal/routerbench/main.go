@@ -59,7 +59,7 @@ func main() {
 	flag.StringVar(&o.python, "python", "python3", "path of a Python that has vllm-router")
 	flag.StringVar(&o.epp, "epp", "epp", "path of llm-d's endpoint picker")
 	flag.StringVar(&o.pattern, "run", "",
-		"measure what matches this regular expression, such as rollout/3/kv_aware (default: the published table)")
+		"measure what matches this regular expression, such as rollout/3/precise (default: the published table)")
 	flag.IntVar(&o.seeds, "seeds", 4, "number of workloads that are drawn from each trace")
 	flag.IntVar(&o.parallel, "parallel", 4, "number of runs at a time")
 	flag.BoolVar(&o.goodput, "goodput", true, "search for the goodput; otherwise, run only the reference load")

@@ -72,6 +72,18 @@ func (o *outlet) awaitSubscribers(ctx context.Context, want int) error {
 	})
 }
 
+// restart drops the routers' connections, as a restarting engine does, and waits until they have subscribed again.
+func (o *outlet) restart(ctx context.Context) error {
+	o.mu.Lock()
+	links := o.links
+	o.links = nil
+	o.mu.Unlock()
+	for _, link := range links {
+		link.Close()
+	}
+	return o.awaitSubscribers(ctx, len(links))
+}
+
 func (o *outlet) send(frames [][]byte) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -140,8 +140,9 @@ func (env *environment) launch(program string, args ...string) (*process, error)
 // so the process has then handled everything that was sent to it. Routers acknowledge no KV events, and may update
 // their load only after they have relayed a response.
 func (p *process) settle(ctx context.Context) error {
-	for p.isBusy() {
-		if !backoff.Sleep(ctx, 200*time.Microsecond) {
+	// On a busy machine, frequent checks would take the CPU from the process.
+	for pause := 200 * time.Microsecond; p.isBusy(); pause = min(2*pause, 20*time.Millisecond) {
+		if !backoff.Sleep(ctx, pause) {
 			return context.Cause(ctx)
 		}
 	}

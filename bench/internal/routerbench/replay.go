@@ -75,7 +75,7 @@ func replay(ctx context.Context, paths programs, e experiment, w *workload) (out
 	var f feed = noFeed{}
 	switch e.events {
 	case fromEngines:
-		f = &engineFeed{}
+		f = &engineFeed{outbound: e.picker != nil}
 	case fromKVCtrl:
 		f = &kvctrlFeed{env: env, outbound: e.picker != nil}
 	}
@@ -137,11 +137,7 @@ func (s *simulation) start(ctx context.Context) (err error) {
 		}
 		s.engines, pods = append(s.engines, e), append(pods, e.pod)
 		if s.rollout {
-			fresh, err := s.routers.addPod(e)
-			if err != nil {
-				return err
-			}
-			s.at(warmUp+(duration-warmUp)*time.Duration(i)/servers, func() error { return s.replace(ctx, e, fresh) })
+			s.at(warmUp+(duration-warmUp)*time.Duration(i)/servers, func() error { return s.replace(ctx, e) })
 		}
 	}
 	if err := s.routers.start(ctx, pods); err != nil {
@@ -162,16 +158,23 @@ func (s *simulation) newCache(e *engine, incarnation int64) *mpmodel.Server {
 	})
 }
 
-// replace restarts an engine and its MP server at a new address.
-func (s *simulation) replace(ctx context.Context, e *engine, fresh *pod) error {
+// replace restarts an engine and its MP server, which takes no virtual time.
+func (s *simulation) replace(ctx context.Context, e *engine) error {
 	if err := s.announce(ctx); err != nil {
 		return err
 	}
-	if err := s.routers.replace(ctx, e.pod, fresh); err != nil {
-		return err
+	if !s.stableAddresses {
+		fresh, err := s.routers.addPod(e)
+		if err != nil {
+			return err
+		}
+		if err := s.routers.replace(ctx, e.pod, fresh); err != nil {
+			return err
+		}
+		e.pod = fresh
 	}
 	old := e.cache
-	e.pod, e.cache = fresh, s.newCache(e, old.Config().Incarnation+1)
+	e.cache = s.newCache(e, old.Config().Incarnation+1)
 	e.cache.InheritL2(old)
 	return s.feed.replaced(ctx, e)
 }

@@ -40,7 +40,6 @@ type vllmRouters struct {
 	env *environment
 	experiment
 
-	pods      []*pod // including those that a rollout will add
 	urls      []string
 	processes []*process
 	arrivals  chan *proxiedResponse
@@ -63,7 +62,6 @@ func (v *vllmRouters) addPod(e *engine) (p *pod, err error) {
 	if v.events != noEvents {
 		p.events, err = listenOutlet(v.env)
 	}
-	v.pods = append(v.pods, p)
 	return p, err
 }
 
@@ -91,13 +89,12 @@ func (v *vllmRouters) start(ctx context.Context, pods []*pod) error {
 		"--host", "127.0.0.1", "--prometheus-host", "127.0.0.1", "--log-level", "error", "--disable-retries",
 		"--worker-startup-check-interval", "1", "--worker-urls",
 	})
-	// The router takes its event sources only at startup, so it starts with the future pods too.
-	for _, p := range v.pods {
+	for _, p := range pods {
 		flags = append(flags, "http://"+p.address)
 	}
 	if v.events != noEvents {
 		flags = append(flags, "--kv-event-model", model, "--kv-event-block-size", strconv.Itoa(chunkSize))
-		for _, p := range v.pods {
+		for _, p := range pods {
 			flags = append(flags, "--kv-event-source", "http://"+p.address+"=tcp://"+p.events.address)
 		}
 	}
@@ -117,19 +114,7 @@ func (v *vllmRouters) start(ctx context.Context, pods []*pod) error {
 		if err := retry(ctx, func() error { return v.env.call(ctx, http.MethodGet, url+"/health", nil) }); err != nil {
 			return err
 		}
-		for _, p := range v.pods {
-			if slices.Contains(pods, p) {
-				continue
-			}
-			if err := v.env.call(ctx, http.MethodPost, url+"/remove_worker?url=http://"+p.address, nil); err != nil {
-				return err
-			}
-		}
 	}
-	return v.awaitSubscriptions(ctx, pods...)
-}
-
-func (v *vllmRouters) awaitSubscriptions(ctx context.Context, pods ...*pod) error {
 	for _, p := range pods {
 		if p.events != nil {
 			if err := p.events.awaitSubscribers(ctx, v.routers); err != nil {
@@ -140,6 +125,7 @@ func (v *vllmRouters) awaitSubscriptions(ctx context.Context, pods ...*pod) erro
 	return nil
 }
 
+// replace does what the router's service discovery would. The new pod gets no event source.
 func (v *vllmRouters) replace(ctx context.Context, old, fresh *pod) error {
 	for _, url := range v.urls {
 		err := errors.Join(v.env.call(ctx, http.MethodPost, url+"/add_worker?url=http://"+fresh.address, nil),
@@ -148,7 +134,7 @@ func (v *vllmRouters) replace(ctx context.Context, old, fresh *pod) error {
 			return err
 		}
 	}
-	return v.awaitSubscriptions(ctx, fresh)
+	return nil
 }
 
 // awaitEvents waits for the next poll of every replica. A replica that sleeps until then looks idle to route, and a
