@@ -1,15 +1,18 @@
 """Writes docs/benchmarks.json, which keeps the rows of each leg, and docs/benchmarks.md, which shows those that matter
-to most readers. Run as a program, it writes that page anew and prints all rows.
+to most readers. It also updates the figures in README.md. Run as a program, it writes them all anew and prints all rows.
 """
 
 import json
 import os
+import re
 from typing import Any
 
 import document_restarts
 import document_routing
 
-RESULTS = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "docs", "benchmarks.json")
+ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+RESULTS = os.path.join(ROOT, "docs", "benchmarks.json")
+README = os.path.join(ROOT, "README.md")
 
 INTRO = """# Benchmarks
 
@@ -165,6 +168,25 @@ def save(path, legs):
         f.write("\n")
     with open(os.path.splitext(path)[0] + ".md", "w") as f:
         f.write(page(legs))
+    with open(README) as f:
+        readme = with_figures(f.read(), legs)
+    with open(README, "w") as f:
+        f.write(readme)
+
+
+def with_figures(readme: str, legs: dict[str, Any]) -> str:
+    """Returns the README with its figures updated. Each is the text of a link to a section of docs/benchmarks.md."""
+    leg, what = FREEZE_ROW
+    texts = {
+        "failover-time": f"{document_routing.by_name(legs[leg])[what]:.1f} seconds",
+        "routing-with-real-routers": document_routing.rollout_gain(legs["routers"]),
+    }
+    for section, text in texts.items():
+        target = f"(docs/benchmarks.md#{section})"
+        readme, count = re.subn(r"\[[^][]*\]" + re.escape(target), f"[{text}]{target}", readme)
+        if count != 1:
+            raise ValueError(f"README.md has {count} links to {target}, want 1")
+    return readme
 
 
 def page(legs):

@@ -23,23 +23,25 @@ and the leader is killed meanwhile. Its hit rate was {live:.1f}%, against {perfe
 Command: `make bench LEGS=trace TRACE=FILE`
 """
 
-# The cases of routerbench, and the columns of the page. Chats with L2 were measured with only one workload.
-CASES = ("rollout", "agents-l2", "agents", "chat-l2", "chat")
-COLUMNS = {"agents-l2": "Agents, disks", "rollout": "Agents, disks, rollout", "agents": "Agents, no disks", "chat": "Chat, no disks"}
-# The setups of routerbench, with their names on the page.
-SETUPS = {
-    "kv_aware+kvctrl": "`kv_aware` with kvctrl",
-    "kv_aware+kvctrl:affinity": "`kv_aware` with kvctrl and affinity",
-    "kv_aware": "`kv_aware`",
-    "kv_aware:affinity": "`kv_aware` with affinity",
-    "cache_aware": "`cache_aware`",
-    "consistent_hash": "`consistent_hash`",
-    "precise+kvctrl": "llm-d precise with kvctrl",
-    "approximate": "llm-d approximate",
-}
+# The rows of the table: a case of routerbench, its name on the page, and the router.
+CASES = (
+    ("rollout", "Agents, disks, rollout", "llm-d"),
+    ("rollout-stable", "Agents, disks, rollout with stable addresses", "vllm-router"),
+    ("agents-l2", "Agents, disks", "vllm-router"),
+    ("agents", "Agents, no disks", "vllm-router"),
+    ("chat", "Chats, no disks", "vllm-router"),
+)
 STATELESS = "consistent_hash"  # chooses alike on every replica, and is measured with one
+# Its columns, with their setups of routerbench for each router. A cell shows the best one.
+COLUMNS = {
+    "kvctrl": {"llm-d": ["precise+kvctrl"], "vllm-router": ["kv_aware+kvctrl"]},
+    "Engines' events": {"llm-d": ["precise"], "vllm-router": ["kv_aware"]},
+    "Own history": {"llm-d": ["approximate"], "vllm-router": ["cache_aware"]},
+    "Sessions": {"llm-d": ["precise:affinity"], "vllm-router": ["kv_aware:affinity", STATELESS]},
+    "Sessions and kvctrl": {"llm-d": ["precise+kvctrl:affinity"], "vllm-router": ["kv_aware+kvctrl:affinity"]},
+}
 
-# The flags of kvctrld estimate for routerbench's fleet.
+# The flags of kvctrld estimate for routerbench's fleet. It has no model of a rollout with stable addresses.
 FLEET_FLAGS = "--servers 4 --capacity-tokens 2048000 --compute 10000 --warm-up 15m"
 L2_FLAGS = "--l2-capacity-tokens 16384000 --l2-speed 45000"
 ESTIMATE_FLAGS = {
@@ -51,16 +53,16 @@ ESTIMATE_FLAGS = {
 }
 
 CONCLUSION = """\
-- **[Routing](#routing-with-real-routers) gains if the servers have local disks.** With coding agents, three vllm-router replicas carried
-  {stable} with kvctrl as with the engines' own events. In a rollout, one llm-d replica carried
-  {rollout} as with its own history. Without disks, kvctrl gained nothing over the engines'
-  events, and in a stable fleet, routing agents by session ID did about as well.
+- **[Routing](#routing-with-real-routers) gains most when pods are replaced and their disks survive.** In such a rollout, llm-d with kvctrl
+  carried {llm_d} of its best setup without kvctrl. With stable addresses, vllm-router
+  gained nothing over session affinity. For clients without session IDs, it carried {vllm_router}
+  of its best other policy. Without disks, kvctrl gained nothing over the engines' own KV events.
 """
 
 ROUTERS = """
 ## Routing with real routers
 
-vllm-router 0.1.17 and llm-d's endpoint picker 1.0.0 route public traces to four simulated engines, with and without a real kvctrl
+llm-d's endpoint picker 1.0.0 and vllm-router 0.1.17 route public traces to four simulated engines, with and without a real kvctrl
 replica. The table shows the **goodput**: the highest number of requests per second at which 90% get their first token within 5 s. It ranks
 policies better than the hit rate, which ignores queues.
 
@@ -69,19 +71,14 @@ policies better than the hit rate, which ignores queues.
 Each figure is the mean over four workloads of agents or two of chats, followed by their range. All setups get the same workloads. A goodput
 of 0 means that the lowest rate tried missed the objective, and a dash that it was not measured. The data file also has hit rates and waits.
 
-**In the rollout, vllm-router is told the new addresses in advance,** because it [reads its event sources only at
-startup](routing.md#when-addresses-change). Its `kv_aware` figures there are thus a best case. llm-d learns of each pod as it appears,
-but was not measured with precise scoring from the engines' own events, which may be its best setup without kvctrl.
+The columns say how the router finds a prompt's cache:
 
-| Setup | What the router knows | Settings |
-|---|---|---|
-| `kv_aware` with kvctrl | L1 and L2 | `--kv-penalty-host 1 --kv-penalty-disk 1 --router-temperature 1` |
-| `kv_aware` | L1, from the engines' own KV events | The same |
-| Either, with affinity | Also session IDs | Also `--kv-aware-session-affinity-ttl-secs 3600` |
-| `cache_aware` | Its own history | `--balance-abs-threshold 8 --cache-threshold 0.1`. Thresholds of 4 and the defaults did worse, and 16 the same |
-| `consistent_hash` | Session IDs | The defaults |
-| llm-d precise with kvctrl | L1 and L2 | The affinity filter and the token load scorer, as in [our values file](kubernetes.md#llm-d) |
-| llm-d approximate | Its own history | The same plugins, with an index as large as the caches |
+- **kvctrl** reports L1 and L2. The routers are set up as in [Routing](routing.md), with precise scoring or `kv_aware`.
+- **The engines' events** cover only L1. The settings are the same.
+- **Its own history** is llm-d's approximate index, made as large as the caches, or vllm-router's `cache_aware` with the best settings
+  that we found, `--balance-abs-threshold 8 --cache-threshold 0.1`.
+- **Sessions** adds the router's session affinity to the engines' events, so clients must identify their conversations. For vllm-router, the
+  column shows `consistent_hash` where affinity was not measured.
 
 **Traffic.** The agents are the Claude Code sessions of [kv-cache-tester](https://github.com/callanjfox/kv-cache-tester), without those that
 have subagents or files of 4 MiB or more. The chats are [Mooncake](https://github.com/kvcache-ai/Mooncake)'s conversation trace, whose
@@ -90,8 +87,9 @@ between two steps. A run measures 20 minutes, after 15 minutes of warm-up. Route
 
 **Fleet.** An engine prefills 10,000 tokens per second, one prompt at a time, and then keeps the request open for 5 s. Its MP server has an
 L1 of 2 million tokens, and optionally a disk of 16 million, which reads 45,000 tokens per second with `--l2-prefetch-policy retain`.
-There is no GPU cache and no P2P, and decoding takes no capacity. In the rollout, one engine and its MP server are replaced every five
-minutes. They get a new address and an empty L1, and keep the disk.
+There is no GPU cache and no P2P, and decoding takes no capacity. In a rollout, one engine and its MP server are replaced every five
+minutes, without downtime. They keep the disk, but lose L1. llm-d discovers each replacement as a new pod with a new address. For
+vllm-router, [the address stays the same](routing.md#when-addresses-change).
 
 **Method.** The engines run in virtual time, in lockstep with the routers. Routers break ties at random, so runs vary.
 A turn of a conversation is sent at its recorded time, or one second after the first token of the previous turn if that is later.
@@ -111,7 +109,7 @@ These commands print one of the estimates:
 
 ```sh
 go run ./bench/internal/routerbench -chat FILE -agents 'traces/*.json' -write-workloads .
-kvctrld estimate rollout-1.jsonl {flags}
+kvctrld estimate agents-l2-1.jsonl {flags}
 ```
 """
 
@@ -132,7 +130,7 @@ def by_name(leg: dict[str, Any]) -> dict[str, float]:
 
 def samples(leg: dict[str, Any], case: str, replicas: int, setup: str, figure: str) -> list[float]:
     """Returns a figure of the routers benchmark for each seed."""
-    prefix = router_row_name(case, replicas, setup, 0, figure).removesuffix("0")
+    prefix = router_row_name(case, 1 if setup == STATELESS else replicas, setup, 0, figure).removesuffix("0")
     return [value for name, value in by_name(leg).items() if name.startswith(prefix)]
 
 
@@ -149,28 +147,37 @@ def with_range(values: list[float]) -> str:
     return f"{mean(values):.2f}{spread}"
 
 
+def best_goodputs(leg: dict[str, Any], case: str, replicas: int, setups: list[str]) -> list[float]:
+    """Returns the goodput for each seed of the setup with the highest mean, or nothing if none was measured."""
+    return max(filter(None, (samples(leg, case, replicas, setup, "goodput") for setup in setups)), key=mean, default=[])
+
+
 def goodput_table(leg: dict[str, Any]) -> str:
-    """Returns a table with a row for each setup and number of replicas, and a column for each case."""
-    rows = [["Setup", "Replicas", *COLUMNS.values()], ["---"] * (2 + len(COLUMNS))]
-    for replicas in (1, 3):
-        for setup, label in SETUPS.items():
-            goodputs = [samples(leg, case, replicas, setup, "goodput") for case in COLUMNS]
-            if any(goodputs):
-                rows.append([label, "any" if setup == STATELESS else str(replicas), *map(with_range, goodputs)])
+    """Returns a table with a row for each case and number of router replicas, and a column for each kind of setup."""
+    rows = [["Traffic and fleet", "Router replicas", *COLUMNS], ["---"] * (2 + len(COLUMNS))]
+    for case, label, router in CASES:
+        for replicas in (1, 3):
+            cells = [with_range(best_goodputs(leg, case, replicas, setups[router])) for setups in COLUMNS.values()]
+            rows.append([label if replicas == 1 else "", f"{replicas} × {router}", *cells])
     return "\n".join("| " + " | ".join(row) + " |" for row in rows)
 
 
-def gain(leg: dict[str, Any], case: str, replicas: int, setup: str, baseline: str) -> str:
-    """Formats the ratio of two mean goodputs, followed by the range of that ratio over the workloads."""
-    ours, theirs = (samples(leg, case, replicas, name, "goodput") for name in (setup, baseline))
+def gain(leg: dict[str, Any], case: str, setup: str, baselines: list[str]) -> str:
+    """Formats the ratio of a setup's mean goodput to that of the best baseline, and its range, for one router replica."""
+    ours, theirs = samples(leg, case, 1, setup, "goodput"), best_goodputs(leg, case, 1, baselines)
     ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
-    return f"{mean(ours) / mean(theirs):.1f} times as much traffic ({min(ratios):.1f} to {max(ratios):.1f} by workload)"
+    return f"{mean(ours) / mean(theirs):.1f} times the coding-agent traffic ({min(ratios):.1f} to {max(ratios):.1f} by workload)"
+
+
+def rollout_gain(leg: dict[str, Any]) -> str:
+    """Formats what llm-d gains from kvctrl in a rollout, over its best setup without kvctrl."""
+    return gain(leg, "rollout", "precise+kvctrl", ["precise", "precise:affinity", "approximate"])
 
 
 def conclusion(leg: dict[str, Any]) -> str:
     """Returns the item about routing in the list that opens the page."""
-    return CONCLUSION.format(stable=gain(leg, "agents-l2", 3, "kv_aware+kvctrl", "kv_aware"),
-                             rollout=gain(leg, "rollout", 1, "precise+kvctrl", "approximate"))
+    stable_gain = gain(leg, "rollout-stable", "kv_aware+kvctrl", ["kv_aware", "cache_aware"])
+    return CONCLUSION.format(llm_d=rollout_gain(leg), vllm_router=stable_gain)
 
 
 def measured_verdicts(leg: dict[str, Any], case: str, replicas: int) -> list[bool]:
@@ -188,11 +195,11 @@ def estimate_accuracy(leg: dict[str, Any]) -> dict[str, float]:
     errors: list[list[float]] = []  # for each case, number of replicas and policy, by seed
     agreed: list[bool] = []
     pairs = (("kvctrl_vllm_router", "kv_aware+kvctrl"), ("vllm_router_history", "cache_aware"), ("session_affinity", STATELESS))
-    for case in CASES:
+    for case in ESTIMATE_FLAGS:
         for replicas in (1, 3):
             for policy, setup in pairs:
                 estimates = samples(leg, case, replicas, "estimate", policy)
-                hit_rates = samples(leg, case, 1 if setup == STATELESS else replicas, setup, "hit_rate")
+                hit_rates = samples(leg, case, replicas, setup, "hit_rate")
                 errors.append([estimated - measured for estimated, measured in zip(estimates, hit_rates, strict=False)])
             verdicts = zip(samples(leg, case, replicas, "estimate", "improves"), measured_verdicts(leg, case, replicas), strict=False)
             agreed += [bool(estimated) == measured for estimated, measured in verdicts]
@@ -202,4 +209,4 @@ def estimate_accuracy(leg: dict[str, Any]) -> dict[str, float]:
 
 
 def routers_section(leg: dict[str, Any]) -> str:
-    return ROUTERS.format(table=goodput_table(leg), flags=f"{FLEET_FLAGS} \\\n  {ESTIMATE_FLAGS['rollout']}", **estimate_accuracy(leg))
+    return ROUTERS.format(table=goodput_table(leg), flags=f"{FLEET_FLAGS} \\\n  {ESTIMATE_FLAGS['agents-l2']}", **estimate_accuracy(leg))

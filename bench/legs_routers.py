@@ -20,7 +20,7 @@ WITH_LOOPBACK = "import namespace, os, sys; namespace.loopback_up(); os.execv(sy
 
 
 def compare(leg: Leg) -> list[Row]:
-    """Runs routerbench, and kvctrld estimate on the same workloads. A trial runs only the rollout, at one load."""
+    """Runs routerbench, and kvctrld estimate on the same workloads. A trial runs one setup in two cases, at one load."""
     if not os.environ.get("AGENT_TRACE"):
         raise GaveUp("name the traces of https://github.com/callanjfox/kv-cache-tester in AGENT_TRACE, such as 'traces/*.json'")
     home = leg.systems.home()
@@ -28,7 +28,7 @@ def compare(leg: Leg) -> list[Row]:
     subprocess.run(["go", "build", "-o", program, "./bench/internal/routerbench"], cwd=ROOT, check=True)
     flags = ["-chat", os.path.abspath(path_of_trace()), "-agents", os.path.abspath(os.environ["AGENT_TRACE"])]
     if leg.part_of(100) < 100:
-        flags += ["-run", r"^rollout/3/kv_aware\+kvctrl$", "-seeds", "1", "-goodput=false"]
+        flags += ["-run", r"^(agents-l2|rollout-stable)/3/kv_aware\+kvctrl$", "-seeds", "1", "-goodput=false"]
     else:
         flags += ["-epp", install_picker()]
     python = routers.prepare(os.environ.get("KVCTRL_ROUTERS_VENV") or os.path.join(ROOT, ".interop", "routers"))
@@ -56,7 +56,8 @@ def rows(leg: Leg, results: list[dict[str, Any]], workloads: str) -> list[Row]:
     leg.notes.append(f"The machine's load average was {min(loads):.0f} to {max(loads):.0f}.")
     found = [Row("R6", router_row_name(result["case"], result["routers"], result["setup"], result["seed"], figure), unit, scale * result[figure])
              for result in results for figure, (unit, scale) in FIGURES.items() if figure in result]
-    for case, replicas, seed in sorted({(result["case"], result["routers"], result["seed"]) for result in results}):
+    estimated = {(result["case"], result["routers"], result["seed"]) for result in results if result["case"] in ESTIMATE_FLAGS}
+    for case, replicas, seed in sorted(estimated):
         flags = f"{FLEET_FLAGS} {ESTIMATE_FLAGS[case]} --routers {replicas}"
         if seed == 1:
             leg.commands.append(f"kvctrld estimate {case}-1.jsonl {flags}")

@@ -6,6 +6,7 @@ from dataclasses import asdict
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "interop"))
 
 import document
+from document_routing import router_row_name
 from legs import Row, go_figures, of
 
 
@@ -39,6 +40,37 @@ class PageTest(unittest.TestCase):
                 self.assertIn(what, [row["what"] for row in legs[leg]["rows"]])
         with open(os.path.splitext(document.RESULTS)[0] + ".md") as f:
             self.assertEqual(f.read(), document.page(legs))
+
+
+class ReadmeTest(unittest.TestCase):
+
+    def setUp(self):
+        self.legs = document.load(document.RESULTS)
+        with open(document.README) as f:
+            self.readme = f.read()
+
+    def test_figures_agree_with_the_data(self):
+        self.assertEqual(self.readme, document.with_figures(self.readme, self.legs), "run python3 bench/document.py")
+
+    def set_row(self, leg, what, value):
+        next(row for row in self.legs[leg]["rows"] if row["what"] == what)["ours"] = value
+
+    def test_failover_figure_follows_the_data(self):
+        self.set_row(*document.FREEZE_ROW, 12.34)
+        self.assertIn("[12.3 seconds]", document.with_figures(self.readme, self.legs))
+
+    def test_routing_figure_uses_the_best_baseline(self):
+        for best in ("precise", "precise:affinity", "approximate"):
+            with self.subTest(best):
+                self.legs = document.load(document.RESULTS)
+                for seed, goodput in enumerate((10, 20, 20, 30), 1):
+                    self.set_row("routers", router_row_name("rollout", 1, "precise+kvctrl", seed, "goodput"), goodput)
+                    self.set_row("routers", router_row_name("rollout", 1, best, seed, "goodput"), 10)
+                self.assertIn("[2.0 times the coding-agent traffic (1.0 to 3.0 by workload)]", document.with_figures(self.readme, self.legs))
+
+    def test_missing_figure_is_an_error(self):
+        with self.assertRaisesRegex(ValueError, "0 links"):
+            document.with_figures(self.readme.replace("#failover-time", ""), self.legs)
 
 
 class GoFiguresTest(unittest.TestCase):
