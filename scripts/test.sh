@@ -82,12 +82,13 @@ race_tier() {
 			tests="$tests $files"
 		fi
 	done
+	gotest "end-to-end tests" $e2e -short -race -run "$race_e2e"
+	export GOGC=$test_gogc
 	gotest "packages that start goroutines or replicas" "$concurrent" -short -race -p 3 -skip '^TestSim_'
 	# Of the other packages, some tests are concurrent.
 	# shellcheck disable=SC2086
 	gotest "concurrent tests of other packages" "$(packages_of $tests)" -short -race -run "$(tests_in $tests)"
 	gotest "cluster simulations" ./cluster -short -race -run "$race_simulations"
-	gotest "end-to-end tests" $e2e -short -race -run "$race_e2e"
 }
 
 case $tier in
