@@ -1,6 +1,7 @@
 package api
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"slices"
@@ -44,6 +45,23 @@ func TestProblems_GroupsServersAndReportsTenantOverQuota(t *testing.T) {
 			t.Errorf("got %d servers and plane %q, want 40 and %q", st.Servers, st.Plane, replica.Servers)
 		}
 	})
+}
+
+// A new leader knows no heartbeats until it has checked the registrations.
+func TestProblems_AServerThatTheLeaderHasNotCheckedIsNotSilent(t *testing.T) {
+	newLeader := func(o *Options) {
+		o.Silence = func(context.Context) (map[uint64]time.Duration, error) { return nil, nil }
+	}
+	withReplicas(t, 1, func(t *testing.T, c *replicas) {
+		r := c.all[0]
+		want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
+		time.Sleep(heartbeatWarningAge + time.Second)
+		status := r.api.FullStatus(t.Context())
+		isSilent := slices.ContainsFunc(status.Problems, func(p replica.Problem) bool { return p.Code == "silent" })
+		if status.Servers != 1 || isSilent {
+			t.Errorf("got %d servers and %+v, want one that is not reported as silent", status.Servers, status.Problems)
+		}
+	}, newLeader)
 }
 
 // The disk of a deregistered server cannot be scanned, so the status must not advise it.

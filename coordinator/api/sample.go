@@ -111,11 +111,13 @@ func (s *Server) fetchHeartbeatAges(registered []directory.Server) map[string]ti
 		return ages
 	}
 	for _, server := range registered {
-		age, known := byRegistrationID[server.Lease]
-		if !known { // The server has only just registered.
-			age = max(s.opts.Now().Sub(time.UnixMicro(int64(server.At))), 0)
+		// If the leader does not know a registration, either that or the leader itself is new.
+		sinceRegistration := max(s.opts.Now().Sub(time.UnixMicro(int64(server.At))), 0)
+		if age, known := byRegistrationID[server.Lease]; known {
+			ages[server.ID] = age
+		} else if sinceRegistration <= heartbeatWarningAge {
+			ages[server.ID] = sinceRegistration
 		}
-		ages[server.ID] = age
 	}
 	return ages
 }

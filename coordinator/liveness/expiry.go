@@ -25,7 +25,8 @@ func (t *Tracker) LeaderTask() cluster.LeaderTask {
 
 // runOnLeader checks the servers periodically until ctx ends.
 func (t *Tracker) runOnLeader(ctx context.Context, _ uint64) error {
-	t.lastSeen.reset() // The table may hold entries from an earlier term.
+	t.lastSeen.reset()
+	defer t.lastSeen.reset() // In a later term, requests can read the table before this task has started.
 	if !t.expireRestored(ctx) {
 		return nil
 	}
