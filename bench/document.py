@@ -1,5 +1,5 @@
 """Writes docs/benchmarks.json, which keeps the rows of each leg, and docs/benchmarks.md, which shows those that matter
-to most readers. It also updates the figures in README.md. Run as a program, it writes them all anew and prints all rows.
+to most readers. It also updates the figures in README.md. Run as a program, it rewrites them all and prints all rows.
 """
 
 import json
@@ -19,7 +19,7 @@ INTRO = """# Benchmarks
 {routing}\
 - **The main cost of [a restart](#cache-hit-rate-during-a-rolling-restart) is the stall of P2P peers.** Copying a server's cache first
   recovers only part of the lost hits, because every copy displaces something.
-- **[Failover](#failover-time)** typically takes less than a second, and [storage](#storage-limit) exceeds its limit by a few seconds of writes.
+- **[Failover](#failover-time)** typically takes less than a second, and [storage](#storage-limit) exceeds its limit by less than ten seconds of writes.
 - **kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#lookup-throughput)** than LMCache's own services.
 
 No benchmark uses a GPU. The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. All processes,
@@ -79,11 +79,8 @@ STORAGE = """
 
 A real MP server (LMCache 0.5.7.post1) writes five times its limit of 8 MiB, at 0.625 MiB/s. Meanwhile, it restarts three times, twice
 under a new ID, and kvctrl's leader is killed. Its events pass through a relay, and its older files have been scanned, as with the agent.
-The test fails if the store exceeds the limit by ten seconds of writes. The excess depends on the write rate, not on the size of the limit.
-
-| Store | `fs` | `fs_native` | `s3` | `valkey` |
-|---|---|---|---|---|
-| Peak excess in one run, in seconds of writes | 2.6 | 4.2 | 2.2 | 2.6 |
+With `fs`, `fs_native`, `s3` and `valkey`, the store never exceeds the limit by ten seconds of writes, which would fail the test.
+The excess depends on the write rate, not on the size of the limit.
 
 Command: `interop/run.sh --only storage-fs`, or `storage-` and the name of another store
 """
