@@ -38,6 +38,13 @@ func withLayout(t *testing.T, test func(l layoutScript)) {
 	})
 }
 
+// setLimit elects a leader that limits each pool to a number of objects.
+func (l layoutScript) setLimit(objects int64) {
+	l.storage.Limits = map[string]int64{l2policy.AnyAdapter: objects * objectBytes}
+	l.cluster.depose()
+	l.cluster.elect(0)
+}
+
 // newMount returns a new share or bucket.
 func (l layoutScript) newMount(adapter, path string) *mount {
 	st := l.newStore(adapter, path)
@@ -115,9 +122,7 @@ func TestLayouts_PurgeIsNotVerifiedWhileAReplacedStoreMayHaveData(t *testing.T) 
 // The index of the previous disk exceeds the limit, and its oldest keys have files on the new disk too.
 func TestLayouts_LimitSparesTheNewDiskOfAReturningServer(t *testing.T) {
 	withLayout(t, func(l layoutScript) {
-		l.storage.Limits = map[string]int64{l2policy.AnyAdapter: 10 * objectBytes}
-		l.cluster.depose()
-		l.cluster.elect(0)
+		l.setLimit(10)
 		s := l.start(l.addMember(l.newMount("fs", "/l2"), "fs", false))
 		next := l.newMount("fs", "/l2")
 		next.store.outsider.Store(l.time(), l.newPrompt(dense, "a", make([]int64, 2*chunkSize)).Prompt)
@@ -130,6 +135,25 @@ func TestLayouts_LimitSparesTheNewDiskOfAReturningServer(t *testing.T) {
 		l.start(s)
 		if got := len(next.store.files); got != 2 {
 			t.Errorf("got %d files on the new disk, want 2", got)
+		}
+	})
+}
+
+// Until its agent reports another store, the new server is in the pool of the one that has left.
+func TestLayouts_LimitWaitsForTheAgentOfAPoolsOnlyServer(t *testing.T) {
+	withLayout(t, func(l layoutScript) {
+		l.setLimit(10)
+		old := l.start(l.addMember(l.newMount("fs", "/l2"), "fs", true))
+		old.process.cache.Store(l.time(), l.newPrompt(dense, "b", make([]int64, 7*chunkSize)).Prompt)
+		l.stopSidecar(old)
+		old.stop(true)
+
+		s := l.addMember(l.newMount("fs", "/l2"), "fs", true)
+		s.start()
+		s.process.cache.Store(l.time(), l.newPrompt(dense, "c", make([]int64, 8*chunkSize)).Prompt)
+		l.runFor(25 * time.Second)
+		if got := len(s.mount.store.files); got != 8 {
+			t.Errorf("got %d files in the new store, want 8", got)
 		}
 	})
 }

@@ -61,6 +61,7 @@ func (p *planner) recordRetries(victims []victim) {
 			a.pause.extend(p.Now())
 		}
 		p.recordFailure(v, ineffective)
+		p.corrections = 0 // A scan may have removed the key since its delete, so the next pass must check it.
 	}
 }
 

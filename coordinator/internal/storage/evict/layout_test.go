@@ -143,6 +143,34 @@ func TestLimit_DeletesThatAScanRefutesFreeNothing(t *testing.T) {
 	}
 }
 
+func TestLimit_TrustsDeletesAgainAfterAScanDuringTheirRound(t *testing.T) {
+	f := newFleet(t)
+	s, slow := f.addServer("fs_native"), f.addServer("fs")
+	s.leave(0, 60)
+	s.denyDeletes(true)
+	f.enforce(limitOf(20))
+	s.Scan()
+	f.Run(5 * time.Second)
+
+	// The dispute makes both servers delete in one round, which the slow one keeps open.
+	f.SetDisputed(true)
+	s.Scan()
+	s.denyDeletes(false)
+	slow.storeEach(100, 130)
+	slow.DelayDeletes(20 * time.Second)
+	f.Run(3 * time.Second)
+	f.SetDisputed(false)
+	f.Run(3 * time.Second)
+	s.Scan()
+	f.Run(time.Minute)
+
+	s.storeEach(200, 210)
+	f.Run(time.Minute)
+	if files := s.disk.Len() + slow.disk.Len(); f.indexed() != files {
+		t.Errorf("got %d keys for %d files", f.indexed(), files)
+	}
+}
+
 func TestLimit_KeepsCountingFilesThatAnAdapterHasForgotten(t *testing.T) {
 	f := newFleet(t)
 	s := f.addServer("nixl_store_dynamic")

@@ -30,7 +30,7 @@ func (p *planner) hasNewcomer(pool directory.Pool) bool {
 		return false // The directory is not part of a replica, so nothing locates its servers.
 	}
 	servers := p.Directory.MountingServers(pool)
-	hasIDs := pools.NewComparer(p.Directory).Record(pool).Store != ""
+	hasIDs := pools.IsIdentified(p.Directory, pool)
 	now, _ := p.clusterTime(p.Now())
 	for _, server := range servers {
 		switch a := pools.Record(p.Directory, server.ID, pool); {

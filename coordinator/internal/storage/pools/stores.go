@@ -83,6 +83,16 @@ func Unconfirmed(d *directory.Directory, pool directory.Pool) (server string) {
 	return ""
 }
 
+// IsIdentified reports whether any server of a pool has a store ID, even one that has left.
+func IsIdentified(d *directory.Directory, pool directory.Pool) bool {
+	if pool.Instance != "" {
+		return Record(d, pool.Instance, pool).Store != ""
+	}
+	return slices.ContainsFunc(d.Layout().Attachments(), func(a topology.Attachment) bool {
+		return a.Store != "" && Of(a) == pool
+	})
+}
+
 // IsAssumed reports whether only their equal paths suggest that the servers of a shared directory use one store.
 func IsAssumed(d *directory.Directory, pool directory.Pool) bool {
 	records := attached(d, pool)
