@@ -157,3 +157,28 @@ func TestLayouts_LimitWaitsForTheAgentOfAPoolsOnlyServer(t *testing.T) {
 		}
 	})
 }
+
+// Another server has the first bucket, but nothing can list that of the second adapter.
+func TestLayouts_PurgeIsNotVerifiedWithoutTheStoreOfASecondAdapter(t *testing.T) {
+	for _, tt := range []struct {
+		shared, returns bool
+		unverified      []string
+	}{
+		{unverified: []string{"mp-0/s3", "mp-1/s3"}},
+		{shared: true, unverified: []string{"shared/s3 on mp-0"}},
+		{shared: true, returns: true, unverified: []string{"shared/s3 on mp-0"}},
+	} {
+		withLayout(t, func(l layoutScript) {
+			bucket := l.newMount("s3", "/first")
+			both := &mount{store: bucket.store, path: bucket.path, second: l.newStore("s3", "/second")}
+			s := l.start(l.addMember(both, "s3", tt.shared))
+			l.start(l.addMember(bucket, "s3", tt.shared))
+			if s.stop(true); tt.returns {
+				s.mount = bucket
+				s.start()
+			}
+			l.runFor(time.Minute)
+			l.wantPurge(tt.unverified...)
+		})
+	}
+}

@@ -123,6 +123,8 @@ func Unaccounted(d *directory.Directory) (departed []topology.Attachment) {
 	}
 	return slices.DeleteFunc(departed, func(a topology.Attachment) bool {
 		switch {
+		case hidesAdapters(d, a):
+			return false
 		case isConfirmed(a):
 			return stores[a.StoreKey()]
 		case !a.Shared:

@@ -60,10 +60,8 @@ func secondAdapter(d *directory.Directory, pool directory.Pool, servers []direct
 		return fmt.Sprintf("it is the second %s adapter of its MP servers, and LMCache deletes only from the first",
 			adapterType)
 	}
-	layout := d.Layout()
 	for _, server := range servers {
-		a, _ := layout.Find(adapterOf(server.ID, pool))
-		if a.Count > 1 && a.Count > CountVisible(d, a.Server, a.Type) && CanDelete(d, server.ID, pool) {
+		if a := Record(d, server.ID, pool); hidesAdapters(d, a) && CanDelete(d, server.ID, pool) {
 			subject := "the server"
 			if pool.Instance == "" {
 				subject = "MP server " + server.ID
@@ -73,6 +71,11 @@ func secondAdapter(d *directory.Directory, pool directory.Pool, servers []direct
 		}
 	}
 	return ""
+}
+
+// hidesAdapters reports whether the server of a record has further adapters of its type, which have no pool.
+func hidesAdapters(d *directory.Directory, a topology.Attachment) bool {
+	return a.Count > 1 && a.Count > CountVisible(d, a.Server, a.Type)
 }
 
 // CountVisible returns how many of a server's adapters of one type have a pool of their own: at most a private one and
