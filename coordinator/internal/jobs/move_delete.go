@@ -11,6 +11,9 @@ import (
 
 // This file is the destructive step of a move.
 
+// lockedRetriesPerCheck is how many deletes of locked keys may rely on one check of the target.
+const lockedRetriesPerCheck = 3
+
 // errEvidenceLost vetoes a delete because the target has deleted a chunk, lost events or become unusable.
 var errEvidenceLost = errors.New("the target's copy is no longer confirmed")
 
@@ -109,8 +112,24 @@ func (m *move) sendDelete(d *sourceDelete, budget *retryBudget) {
 			m.stop(request.Err)
 		case request.Skipped > 0 && d.lockedRetries < lockedRetries:
 			d.lockedRetries++
-			m.wait(lockedRetryInterval, func() { m.sendDelete(d, m.newRetryBudget()) })
+			m.wait(lockedRetryInterval, func() { m.retryLockedKeys(d) })
 		default:
+			m.finish(nil)
+		}
+	})
+}
+
+// retryLockedKeys repeats the delete. The target may evict the prompt meanwhile and lose the report, so the move
+// regularly asks it again, and leaves the remaining keys on the source unless it still has everything.
+func (m *move) retryLockedKeys(d *sourceDelete) {
+	if d.lockedRetries%lockedRetriesPerCheck != 0 {
+		m.sendDelete(d, m.newRetryBudget())
+		return
+	}
+	m.prefetch(m.target, m.request, shortPrefetchTimeout, func(result plan.PrefetchResult, err error) {
+		if err == nil && result.FoundAll() {
+			m.sendDelete(d, m.newRetryBudget())
+		} else {
 			m.finish(nil)
 		}
 	})

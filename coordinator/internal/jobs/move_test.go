@@ -132,6 +132,23 @@ func TestMove_KeepsItsIDAcrossLeaderChanges(t *testing.T) {
 	}
 }
 
+func TestMove_ChecksTargetAgainWhileKeysStayLocked(t *testing.T) {
+	withFleet(t, 2, nil, func(f *fleet) {
+		prompt := longPrompt(1, 2*promptChunks)
+		f.Server(0).Store(prompt)
+		f.awaitReports()
+		unlock := f.Server(0).Lookup(testPrompt(1))
+		id := f.move(0, 1, prompt)
+		f.RunUntil(time.Minute, func() bool { return !f.Server(0).Holds(prompt) })
+
+		f.Server(1).LoseReports(true)
+		f.Server(1).Evict(prompt)
+		f.After(4400*time.Millisecond, unlock)
+		f.wantResult(id, "done, deleted 4, skipped 4")
+		f.wantHeld(1, 1, 1, 0)
+	})
+}
+
 func TestMove_RetriesLockedKeysAndReportsTheRest(t *testing.T) {
 	for lockedFor, want := range map[time.Duration]string{
 		4 * time.Second: "done, deleted 4, skipped 0",
