@@ -216,8 +216,8 @@ kvctrld warm mp-4 --window 30m`,
 
 	"purge": `
 # See what a tenant has, and then delete it
-kvctrld purge --salt tenant-a --dry-run
-kvctrld purge --salt tenant-a
+kvctrld purge --tenant tenant-a --dry-run
+kvctrld purge --tenant tenant-a
 
 # Retire a model, including its pinned prompts
 kvctrld purge --model meta-llama/Llama-3.1-8B --force --yes`,
