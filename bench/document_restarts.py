@@ -6,10 +6,10 @@ from typing import Any
 # The scenarios on the page, by the name of their Go benchmark.
 RESTARTS = {
     "BenchmarkRestart/none": "No restart",
-    "BenchmarkRestart/plain": "Rolling restart",
+    "BenchmarkRestart/unheld": "Deregistrations answered at once, as by LMCache's coordinator",
+    "BenchmarkRestart/plain": "Deregistrations held",
     "BenchmarkRestart/drain": "With drains",
     "BenchmarkRestart/drain+warm": "With drains and warm-ups",
-    "BenchmarkRestart/ideal": "With ideal drains",
 }
 SCALE_OUTS = {"BenchmarkScaleOut/cold": "New servers start empty", "BenchmarkScaleOut/warm": "New servers are warmed up"}
 # The metrics of each scenario, with their units.
@@ -18,6 +18,9 @@ METRICS = {"hit-%": "%", "hit-error-%": "%", "p90-s": "s", "longest-stall-s": "s
 
 TEXT = """
 ## Cache hit rate during a rolling restart
+
+A restart stalls the lookups that wait for a stopped P2P peer, and loses cache hits. kvctrl avoids the stall by
+[holding the deregistration](reference/p2p.md#stopping-a-server). Drains recover some of the hits.
 
 Eight simulated MP servers serve the Mooncake trace. Once their caches are full, one is restarted every 5 minutes and stays down for
 30 s. Each has 312 GiB of L1, no L2 and a 100 Gbit/s network, and gets no requests during its drain. kvctrl's real index and planners
@@ -28,10 +31,9 @@ run in the [deterministic simulation](../coordinator/internal/simulation/DESIGN.
 |---|---|---|---|
 {restarts}
 
-Drains save {saved:.0f}% of each server's unique data, take up to {longest:.0f} s, and prevent the stalls that a
-[stopped P2P peer](reference/drains.md#stopping-a-p2p-server) causes. They avoid {avoided:.0f}% of the loss in hit rate, because in a full
-fleet, every copy displaces something. Even an ideal drain, which takes no time and displaces only the least recently used chunks,
-avoids only {ideal:.0f}%.
+Drains save {saved:.0f}% of each server's unique data and take up to {longest:.0f} s. They avoid {avoided:.0f}% of the loss in hit
+rate, because in a full fleet, every copy displaces something. Even an ideal drain, which takes no time and displaces only the least
+recently used chunks, avoids only {ideal:.0f}%.
 
 ### Scale-out
 
