@@ -19,7 +19,8 @@ INTRO = """# Benchmarks
 {routing}\
 - **The main cost of [a restart](#cache-hit-rate-during-a-rolling-restart) is the stall of P2P peers.** Copying a server's cache first
   recovers only part of the lost hits, because every copy displaces something.
-- **[Failover](#failover-time)** typically takes less than a second, and [storage](#storage-limit) exceeds its limit by less than ten seconds of writes.
+- **[Failover](#failover-time)** typically takes less than a second, and [storage](#storage-limit) \
+exceeds its limit by less than ten seconds of writes.
 - **kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#lookup-throughput)** than LMCache's own services.
 
 No benchmark uses a GPU. The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. All processes,
