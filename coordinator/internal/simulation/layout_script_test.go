@@ -182,3 +182,20 @@ func TestLayouts_PurgeIsNotVerifiedWithoutTheStoreOfASecondAdapter(t *testing.T)
 		})
 	}
 }
+
+// The second agent cannot confirm its directory yet, so the two pools have one ID but stay apart.
+func TestLayouts_QuotaCountsADirectoryWithTwoPathsOnce(t *testing.T) {
+	withLayout(t, func(l layoutScript) {
+		first := l.newMount("fs", "/l2")
+		l.makeLocal(first.store)
+		l.start(l.addMember(first, "fs", true))
+		s := l.addMember(&mount{store: first.store, path: "/mnt/l2"}, "fs", true)
+		s.start()
+		l.sidecars[s] = s.startStoreSidecar(rightDirectory, first.store, diskscan.SamePath, time.Minute)
+		l.setQuota("a", 3*objectBytes)
+		l.runFor(time.Minute)
+		if got := len(first.store.files); got != 2 {
+			t.Errorf("got %d files, want 2", got)
+		}
+	})
+}

@@ -533,10 +533,11 @@ func TestScans_RejectsWhatItCannotScan(t *testing.T) {
 		"another adapter": {target(f, "fs_native"), disks.ErrCannotScan},
 		"two directories": {target(f, "", "/x", "/y"), disks.ErrCannotScan},
 		"level 4":         {target(old, ""), disks.ErrCannotScan},
-		"empty hash":      {add(diskscan.Group{Hashes: []diskscan.Hash{{}}, Sizes: one, Ages: one}), disks.ErrBadRequest},
 		"no store":        {step(diskscan.Request{Step: diskscan.StepStore}), disks.ErrBadRequest},
 		"long store ID":   {step(diskscan.Request{Step: diskscan.StepStore, Store: &longID}), disks.ErrBadRequest},
 		"no age":          {add(diskscan.Group{Hashes: []diskscan.Hash{{1}}, Sizes: one}), disks.ErrBadRequest},
+		"empty hash": {
+			add(diskscan.Group{Hashes: []diskscan.Hash{{}}, Sizes: one, Ages: one}), disks.ErrBadRequest},
 		"negative size": {
 			add(diskscan.Group{Hashes: []diskscan.Hash{{1}}, Sizes: []int64{-1}, Ages: one}), disks.ErrBadRequest},
 	} {
