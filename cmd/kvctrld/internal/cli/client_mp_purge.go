@@ -33,8 +33,8 @@ func newPurge() *clientCommand {
 	c.Long = "Delete the chunks of a tenant, of a model, or of one tenant in one model from every tier of every MP " +
 		"server. Every replica then erases the token IDs that no other tenant or model uses from its files. Backups " +
 		"that were written earlier are not changed. Stop the tenant's or the model's traffic, and restart " +
-		"its engines, before you purge. The purge is verified if it has inspected every store and found nothing; for a " +
-		"disk, that needs kvctrld agent or kvctrld scan --every next to its server.\n\n" +
+		"its engines, before you purge. The purge is verified if it has inspected every store and found nothing; " +
+		"for a disk, that needs kvctrld agent or kvctrld scan --every next to its server.\n\n" +
 		"The job runs in the cluster and survives leader changes. Running the command again attaches to the running " +
 		"job. A purge that makes no progress gives up, and names the servers and replicas that it could not " +
 		"reach.\n\n" +
