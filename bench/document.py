@@ -177,6 +177,7 @@ def with_figures(readme: str, legs: dict[str, Any]) -> str:
     leg, what = FREEZE_ROW
     texts = {
         "failover-time": f"{document_routing.by_name(legs[leg])[what]:.1f} seconds",
+        "cache-hit-rate-during-a-rolling-restart": document_restarts.hold_gain(legs["restarts"]),
         "routing-with-real-routers": document_routing.rollout_gain(legs["routers"]),
     }
     for section, text in texts.items():

@@ -49,6 +49,13 @@ def restart_row_name(benchmark: str, metric: str) -> str:
     return f"{benchmark.removeprefix('Benchmark')}: {metric}"
 
 
+def hold_gain(leg: dict[str, Any]) -> str:
+    """Returns how held deregistrations change the p90 of the time to first token."""
+    rows = {row["what"]: row["ours"] for row in leg["rows"]}
+    unheld, held = (rows[restart_row_name(f"BenchmarkRestart/{name}", "p90-s")] for name in ("unheld", "plain"))
+    return f"from {unheld:.1f} to {held:.1f} seconds"
+
+
 def restarts(leg: dict[str, Any]) -> str:
     """Returns both sections."""
     rows = {row["what"]: row["ours"] for row in leg["rows"]}
