@@ -172,7 +172,7 @@ interop-controller: build haproxy ## run the parts of make interop that CI runs 
 interop-coordinator: build ## run the parts of make interop that CI runs for the coordinator
 	LMCACHE=$(LMCACHE) interop/run.sh --plane coordinator
 
-interop-restarts: build ## restart real P2P servers under lookups, over ZeroMQ and over gRPC (about 12 minutes; not part of CI)
+interop-restarts: build ## restart real P2P servers under lookups, over ZeroMQ and over gRPC (about 15 minutes; not part of CI)
 	LMCACHE=$(LMCACHE) interop/run.sh --only restarts-zmq
 	LMCACHE=$(LMCACHE) interop/run.sh --only restarts-grpc
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -20,7 +21,10 @@ RESTARTS = int(os.environ.get("RESTARTS") or 10)
 STALL_SECONDS = 3  # LMCache's timeout for a peer
 MAX_HOLD_SECONDS = 7
 MAX_RETURN_SECONDS = 10
+MAX_HASTY_RETURN_SECONDS = 30
 MAX_CRASH_SECONDS = 13
+PAUSE_SECONDS = 15  # between the servers of the manual's rolling restart
+NO_FAULTS = {"stalled lookups": 0, "P2P timeouts": 0, "slow deregistrations": [], "slow returns": []}
 
 
 @step("start", "three servers start and read from each other", True)
@@ -31,15 +35,23 @@ def _(stand: RestartsStand) -> Any:
     return True
 
 
-@step("restarts", f"{RESTARTS} restarts by SIGTERM, one right after the other",
-      {"stalled lookups": 0, "P2P timeouts": 0, "slow deregistrations": [], "slow returns": []})
+@step("restarts", f"{RESTARTS} restarts by SIGTERM, with the manual's pause", NO_FAULTS)
 def _(stand: RestartsStand) -> Any:
+    return restart_in_turn(stand, RESTARTS, wait_for_steady_peers, MAX_RETURN_SECONDS)
+
+
+@step("hasty-restarts", "three restarts without a pause, after which a server may be withdrawn once more", NO_FAULTS)
+def _(stand: RestartsStand) -> Any:
+    return restart_in_turn(stand, 3, wait_for_peers, MAX_HASTY_RETURN_SECONDS)
+
+
+def restart_in_turn(stand: RestartsStand, count: int, wait: Callable[[RestartsStand, Server], object], max_return_seconds: float) -> Any:
     lookups: list[float] = []
     holds, stops, connections, returns = [], [], [], []
-    for restart in range(RESTARTS):
+    for restart in range(count):
         i = restart % len(stand.servers)
         server = stand.servers[i]
-        wait_for_peers(stand, server)
+        wait(stand, server)
         with stand.looking_up(stand.others(server)) as seconds, ThreadPoolExecutor(1) as pool:
             held, stopped = stop(stand, server)
             connected = pool.submit(wait_for_peers, stand, server)  # A read also has to wait for the server's engine.
@@ -58,7 +70,7 @@ def _(stand: RestartsStand) -> Any:
         "stalled lookups": sum(seconds >= STALL_SECONDS for seconds in lookups),
         "P2P timeouts": stand.p2p_timeouts(),
         "slow deregistrations": [seconds for seconds in holds if seconds > MAX_HOLD_SECONDS],
-        "slow returns": [seconds for seconds in returns if seconds > MAX_RETURN_SECONDS],
+        "slow returns": [seconds for seconds in returns if seconds > max_return_seconds],
     }
 
 
@@ -127,9 +139,9 @@ def wait_for_peers(stand: RestartsStand, server: Server) -> float:
 
 
 def wait_for_steady_peers(stand: RestartsStand, server: Server) -> None:
-    """Waits out the second withdrawal that follows restarts in quick succession."""
+    """Waits for the manual's pause, and for the second withdrawal that follows restarts without one."""
     def is_settled() -> bool:
-        return all(entry["mq_port"] > 0 and time.time() - entry["registration_time"] > 15 for entry in stand.get("/instances")["instances"])
+        return all(entry["mq_port"] > 0 and time.time() - entry["registration_time"] > PAUSE_SECONDS for entry in stand.get("/instances")["instances"])
 
     wait_until("all servers have been offered for a while", is_settled, TIMEOUT_SECONDS)
     wait_for_peers(stand, server)
