@@ -39,7 +39,15 @@ func (s Sample) sendTime(r Report) (earliest, latest time.Time, ok bool) {
 	return s.Requested.Add(elapsed).Add(-clockError), s.Received.Add(elapsed), true
 }
 
+// Contradicts reports whether a report seems to have been sent after it arrived. The server's clock was then set
+// between the report and the sample, so their order is unknown.
+func (s Sample) Contradicts(r Report) bool {
+	earliest, _, timed := s.sendTime(r)
+	return timed && earliest.Sub(r.Arrived) > maxDelay
+}
+
 // Precedes reports whether a report was certainly sent after the sample was taken. Both clocks must agree on that.
+// The result is meaningless if the sample contradicts the report.
 func (s Sample) Precedes(r Report) bool {
 	earliest, _, timed := s.sendTime(r)
 	return r.Arrived.Sub(s.Received) >= directory.ReportLag && (!timed || !earliest.Before(s.Requested))

@@ -160,7 +160,7 @@ func (t *Tracker) judgeReport() {
 	switch {
 	case !timed:
 		t.advanceSynced(arrived.Add(-directory.ReportLag))
-	case earliest.Sub(arrived) > maxDelay:
+	case t.sample.Contradicts(*t.report):
 		t.delay = earliest.Sub(arrived)
 	default:
 		t.delay = max(arrived.Sub(latest), 0)

@@ -135,7 +135,7 @@ func (r *repair) commit(entry directory.L1Repair, done func(directory.L1Repaired
 
 // reopenIfReportsWereDelayed verifies a repair that has assumed that an idle server had reported all of its events. It
 // waits for the server's next batch, and reopens the gap if that was sent before the sample idle, by the server's own
-// clock. idle is nil if the repair made no such assumption.
+// clock, or if that clock has been set. idle is nil if the repair made no such assumption.
 func (r *repair) reopenIfReportsWereDelayed(idle *statusSample, then func()) {
 	if idle == nil || idle.ServerTime.IsZero() {
 		then()
@@ -147,10 +147,11 @@ func (r *repair) reopenIfReportsWereDelayed(idle *statusSample, then func()) {
 		then()
 	case len(update.batches) == 0:
 		r.awaitBatch(r.feed, slowSampleInterval, func() { r.reopenIfReportsWereDelayed(idle, then) })
-	case !idle.asEvidence().Follows(update.batches[0].asEvidence()):
-		then()
-	default:
+	case idle.asEvidence().Follows(update.batches[0].asEvidence()),
+		idle.asEvidence().Contradicts(update.batches[0].asEvidence()):
 		r.reopenGap(then)
+	default:
+		then()
 	}
 }
 

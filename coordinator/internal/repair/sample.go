@@ -96,6 +96,9 @@ func (c *initialKeyCounter) addBatch(b *observedBatch, netStores int64) {
 			c.closeWindow(w)
 			return true
 		}
+		if w.asEvidence().Contradicts(b.asEvidence()) {
+			return true // The end of the window cannot be found, so the sample is discarded.
+		}
 		w.netStores = countRange{min: min(w.netStores.min, netStores), max: max(w.netStores.max, netStores)}
 		if w.lastReportAt.IsZero() && w.asEvidence().Precedes(b.asEvidence()) {
 			w.lastReportAt = b.appliedAt

@@ -41,3 +41,33 @@ func TestRepair_KeepsTheBatchThatRevealsASecondGap(t *testing.T) {
 		}
 	}
 }
+
+// The server's clock is set back while its reports are in a backlog, so they seem newer than the repair's samples.
+// If the repair believed that, it would subtract the delayed delete from a key count that already reflects it.
+func TestRepair_DistrustsReportsFromBeforeTheClockWasSetBack(t *testing.T) {
+	s := newScript(t, "")
+	p := s.a.process
+	evicted := s.store(s.a, dense, 1)
+	s.runFor(3 * time.Second)
+	s.a.backlog = 30 * time.Second
+	p.reportFault = reportsLost
+	s.store(s.a, dense, 2)
+	s.runFor(2 * time.Second)
+	p.reportFault = reportsDelivered
+	hot := s.store(s.a, dense, 3)
+	for range 8 {
+		s.runFor(time.Second)
+		p.cache.Lookup(s.time(), hot.Prompt).Finish(s.time())
+	}
+	s.runFor(2 * time.Second)
+	p.cache.Evict(s.time(), evicted.Prompt, 0)
+	s.runFor(2 * time.Second)
+	s.a.clockOffset = -6 * time.Hour
+
+	s.runFor(time.Minute)
+	stream, _ := s.directory().StreamState(s.a.id)
+	got, want := s.directory().Chunks().L1Keys(s.a.id), int64(p.cache.Len(mpmodel.L1))
+	if !stream.Gap && got != want {
+		t.Errorf("got %d keys and no gap, want %d keys or a gap", got, want)
+	}
+}
