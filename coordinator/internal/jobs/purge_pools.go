@@ -3,6 +3,7 @@ package jobs
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -114,8 +115,9 @@ func (p *purger) usePoolNames() {
 		}
 	}
 	rename := func(subject *string) {
-		if name, found := names[*subject]; found {
-			*subject = name
+		id, _, _ := strings.Cut(*subject, " on ")
+		if name, found := names[id]; found {
+			*subject = name + strings.TrimPrefix(*subject, id)
 		}
 	}
 	for _, findings := range [][]purge.Finding{p.progress.Obstacles, p.progress.Warnings} {

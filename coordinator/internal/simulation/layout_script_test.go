@@ -199,3 +199,51 @@ func TestLayouts_QuotaCountsADirectoryWithTwoPathsOnce(t *testing.T) {
 		}
 	})
 }
+
+// The new prompt exceeds the limit or the quota only together with the files that the purge is already deleting.
+func TestLayouts_EvictionDoesNotCountWhatAPurgeIsDeleting(t *testing.T) {
+	for name, restrict := range map[string]func(layoutScript){
+		"limit": func(l layoutScript) { l.setLimit(12) },
+		"quota": func(l layoutScript) { l.setQuota("a", 12*objectBytes) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withLayout(t, func(l layoutScript) {
+				other := mpmodel.Engine{Model: "other", Ranks: 1}
+				l.engines = append(l.engines, other)
+				restrict(l)
+				s := l.start(l.addMember(l.newMount("fs", "/l2"), "fs", false))
+				s.process.cache.Store(l.time(), l.newPrompt(other, "a", make([]int64, 6*chunkSize)).Prompt)
+				l.runFor(time.Minute)
+				s.process.cache.Store(l.time(), l.newPrompt(dense, "a", make([]int64, 3*chunkSize)).Prompt)
+				l.runFor(time.Minute)
+
+				s.slowDeletes = 8 * time.Second
+				l.operator.purge(purge.Spec{Filter: purge.Filter{Model: dense.Model}}, l.track(func(directory.Job) {}))
+				l.await(time.Minute, func() bool {
+					jobs := l.directory().ActiveJobs()
+					return len(jobs) > 0 && jobs[0].PurgeProgress.Phase == purge.PhaseDelete
+				})
+				s.process.cache.Store(l.time(), l.newPrompt(other, "a", slices.Repeat([]int64{1}, 5*chunkSize)).Prompt)
+				l.awaitJobs()
+				if got := len(s.mount.store.files); got != 11 {
+					t.Errorf("got %d files, want 11", got)
+				}
+			})
+		})
+	}
+}
+
+// The pool is shared/fs#2, but is shown without its number once it is the only one.
+func TestLayouts_PurgeNamesAPoolAsStorageDoes(t *testing.T) {
+	withLayout(t, func(l layoutScript) {
+		first := l.start(l.addMember(l.newMount("fs", "/first"), "fs", true))
+		share := l.newMount("fs", "/second")
+		l.start(l.addMember(share, "fs", true))
+		l.stopSidecar(l.start(l.addMember(share, "fs", true)))
+		l.stopSidecar(first)
+		first.stop(true)
+		first.config.SharedL2 = false
+		l.start(first)
+		l.wantPurge("shared/fs on mp-2")
+	})
+}
