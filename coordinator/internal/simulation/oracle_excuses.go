@@ -138,11 +138,13 @@ func (l *layout) excuseForStaleIndex(st *store, f *file) string {
 
 // isUnconfirmable reports whether a sidecar has had no way to confirm its directory: it has the wrong one, its server
 // has two, or it cannot inspect its server, which has written too little. One that has stopped had no more time.
+// Without a store ID, a confirmation lasts only until one of the store's servers restarts.
 func (sc *storeSidecar) isUnconfirmable() bool {
+	hasStopped := sc.w.layout.sidecars[sc.server] != sc
 	switch {
-	case sc.hasConfirmed:
+	case sc.hasConfirmed && (hasStopped || sc.mount.store.id.ID != "" || slices.Equal(sc.confirmedFor, sc.processes())):
 		return false
-	case sc.setup != rightDirectory, sc.mount.second != nil, sc.w.layout.sidecars[sc.server] != sc:
+	case sc.setup != rightDirectory, sc.mount.second != nil, hasStopped:
 		return true
 	}
 	return sc.location != diskscan.SameDirectory && sc.mount.store.filesWrittenBy(sc.latest) < diskscan.MinProof
