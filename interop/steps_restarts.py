@@ -141,7 +141,8 @@ def wait_for_peers(stand: RestartsStand, server: Server) -> float:
 def wait_for_steady_peers(stand: RestartsStand, server: Server) -> None:
     """Waits for the manual's pause, and for the second withdrawal that follows restarts without one."""
     def is_settled() -> bool:
-        return all(entry["mq_port"] > 0 and time.time() - entry["registration_time"] > PAUSE_SECONDS for entry in stand.get("/instances")["instances"])
+        entries = stand.get("/instances")["instances"]
+        return all(entry["mq_port"] > 0 and time.time() - entry["registration_time"] > PAUSE_SECONDS for entry in entries)
 
     wait_until("all servers have been offered for a while", is_settled, TIMEOUT_SECONDS)
     wait_for_peers(stand, server)
