@@ -10,6 +10,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
+	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	wal "github.com/hashicorp/raft-wal"
 	"github.com/hashicorp/raft-wal/metadb"
 
@@ -123,6 +124,6 @@ func Guard(f func() error) (err error) {
 // NotFound reports whether a store's error only means that the item does not exist.
 func NotFound(err error) bool {
 	return errors.Is(err, raft.ErrLogNotFound) ||
-		errors.Is(err, boltlog.ErrKeyNotFound) || errors.Is(err, wal.ErrNotFound) ||
+		errors.Is(err, raftboltdb.ErrKeyNotFound) || errors.Is(err, wal.ErrNotFound) ||
 		err.Error() == "not found" // the text that raft itself checks for
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
+	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	wal "github.com/hashicorp/raft-wal"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
@@ -96,7 +97,7 @@ func TestWatchedStore_NotFoundIsNoFailure(t *testing.T) {
 	if _, err := w.Get([]byte("k")); err == nil || err.Error() != "not found" { // the text that raft compares
 		t.Errorf("missing key: %v", err)
 	}
-	for _, err := range []error{raft.ErrLogNotFound, boltlog.ErrKeyNotFound, wal.ErrNotFound} {
+	for _, err := range []error{raft.ErrLogNotFound, raftboltdb.ErrKeyNotFound, wal.ErrNotFound} {
 		if !NotFound(err) {
 			t.Errorf("%v counts as a failure", err)
 		}

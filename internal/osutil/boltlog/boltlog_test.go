@@ -95,8 +95,8 @@ func TestStore_EndsAreCutOff(t *testing.T) {
 	}
 }
 
-// Released versions use raft-boltdb. After an upgrade or a rollback, each library must read what the other has written.
-func TestStore_SharesFormatWithRaftBoltDB(t *testing.T) {
+// The layout of the pieces is part of the on-disk format, which upgrades and rollbacks rely on.
+func TestStore_PieceLayout(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "log.db")
 	must := func(err error) {
 		t.Helper()
@@ -114,24 +114,24 @@ func TestStore_SharesFormatWithRaftBoltDB(t *testing.T) {
 	s, err := Open(path, false)
 	must(err)
 	must(errors.Join(s.StoreLog(&entry), s.SetUint64([]byte("term"), 3), s.Close()))
-	released, err := raftboltdb.New(raftboltdb.Options{Path: path, MsgpackUseNewTimeFormat: true})
+	raw, err := raftboltdb.New(raftboltdb.Options{Path: path, MsgpackUseNewTimeFormat: true})
 	must(err)
 	for _, want := range pieces {
 		var got raft.Log
-		must(released.GetLog(want.Index, &got))
+		must(raw.GetLog(want.Index, &got))
 		if diff := cmp.Diff(*want, got); diff != "" {
 			t.Errorf("raft-boltdb reads another piece (-want +got):\n%s", diff)
 		}
 	}
-	if term, err := released.GetUint64([]byte("term")); term != 3 {
+	if term, err := raw.GetUint64([]byte("term")); term != 3 {
 		t.Errorf("raft-boltdb reads term %d, %v, want 3", term, err)
 	}
 	// Entry 7 is written again, entry 8 has pieces of two terms, and entry 9 lacks its end.
-	must(errors.Join(released.StoreLogs(append(pieces,
+	must(errors.Join(raw.StoreLogs(append(pieces,
 		&raft.Log{Index: 8 << indexBits, Term: 3, Data: head.Data}, &raft.Log{Index: 8<<indexBits | 1, Term: 4},
 		&raft.Log{Index: 9 << indexBits, Term: 4, Data: head.Data},
 		&raft.Log{Index: 10 << indexBits, Term: 4, Data: data[:5000]},
-	)), released.SetUint64([]byte("term"), 4), released.Close()))
+	)), raw.SetUint64([]byte("term"), 4), raw.Close()))
 
 	s, err = Open(path, true)
 	must(err)
