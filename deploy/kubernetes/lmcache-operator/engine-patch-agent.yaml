@@ -41,7 +41,7 @@ spec:
     #disk - {name: l2-cache, mountPath: /var/cache/lmcache}
   initContainers:
     - name: kvctrl-agent
-      image: REGISTRY/kvctrld:0.7.0-dev
+      image: REGISTRY/kvctrld:0.8.0-dev
       # Makes this init container a sidecar, which starts before the MP server and stops after it.
       restartPolicy: Always
       # The agent needs the replicas' own names, because the Service keeps each client on one replica.
