@@ -23,6 +23,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -412,7 +413,7 @@ func anyBatch(rnd *rand.Rand) directory.Batch {
 // from a snapshot in between, and also while a snapshot is written, which keeps what is gone.
 func TestPlane_ReplicasAgree(t *testing.T) {
 	seeds := uint64(20)
-	if testing.Short() {
+	if !testutil.Long() {
 		seeds = 5
 	}
 	for seed := range seeds {

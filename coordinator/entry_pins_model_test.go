@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // modelPrompts share prefixes. A chunk is identified by the prefix that ends with it.
@@ -37,7 +38,7 @@ type pinModel struct {
 // runs upgrade to format level 5 at different steps, or not at all.
 func TestPinObjects_MatchModel(t *testing.T) {
 	seeds := uint64(40)
-	if testing.Short() {
+	if !testutil.Long() {
 		seeds = 8
 	}
 	for seed := range seeds {

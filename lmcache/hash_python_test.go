@@ -14,6 +14,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // python is the interpreter to compare with: $PYTHON, otherwise python3.
@@ -142,7 +144,7 @@ func pythonMode(f hashFamily) (mode [3]byte, module string) {
 func TestChain_EqualsPython(t *testing.T) {
 	py := needPython(t)
 	many, some := 100_000, 5_000
-	if testing.Short() {
+	if !testutil.Long() {
 		many, some = 5_000, 1_000
 	}
 	rng := rand.New(rand.NewPCG(1, 2))

@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
@@ -102,9 +103,7 @@ func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 }
 
 func TestFleetSize_NoCostGrowsQuadratically(t *testing.T) {
-	if testing.Short() {
-		t.Skip("slow with the race detector")
-	}
+	testutil.SkipUnlessLong(t)
 	const few, factor = 250, 16
 	small, large := fleetCosts(t, few), fleetCosts(t, few*factor)
 	for kind := range small {

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // The server "stable" stores its chunks first and never changes them. Every query must keep finding all of them while
@@ -101,7 +102,7 @@ func TestTable_ReadersSeeUntouchedChunksDuringWrites(t *testing.T) {
 	})
 
 	numRounds := 30
-	if testing.Short() {
+	if !testutil.Long() {
 		numRounds = 10
 	}
 	const numServers = 5

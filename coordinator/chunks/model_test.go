@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // Two tables receive the same random writes as a referenceTable, but sweep and take snapshots at different times, as
@@ -16,7 +18,7 @@ import (
 func TestTable_MatchesReferenceUnderRandomWrites(t *testing.T) {
 	const numSteps = 150
 	numSeeds := 12
-	if testing.Short() {
+	if !testutil.Long() {
 		numSeeds = 5
 	}
 	type openSnapshot struct {

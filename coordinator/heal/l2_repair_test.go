@@ -17,6 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/heal"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // injectFaults makes some requests hang, fail or return nonsense, and hides the outcome of some proposals.
@@ -62,7 +63,7 @@ func injectFaults(f *fleet, seed uint64) {
 // others stay marked as incomplete.
 func TestHealer_AnythingLost(t *testing.T) {
 	seeds := uint64(12)
-	if testing.Short() {
+	if !testutil.Long() {
 		seeds = 4
 	}
 	for seed := range seeds {

@@ -14,6 +14,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // simulateBeside runs kvctrld simulate until the returned function is called.
@@ -39,9 +41,7 @@ func simulateBeside(t *testing.T, args ...string) (stop func()) {
 // TestBackup_RoundTrips saves a cluster of both planes under load, replaces its state while its
 // leader is killed, and begins new clusters of one and of three with it.
 func TestBackup_RoundTrips(t *testing.T) {
-	if testing.Short() {
-		t.Skip("three clusters: not in the short form")
-	}
+	testutil.SkipUnlessLong(t)
 	t.Parallel()
 	c := StartCluster(t, 2, ClusterOptions{})
 	port := FreePorts(t, 1)

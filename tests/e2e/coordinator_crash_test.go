@@ -15,6 +15,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // All replicas of a coordinator are killed at once, under load. Whatever was answered with
@@ -22,7 +24,7 @@ import (
 func TestCoordinator_AllKilled(t *testing.T) {
 	t.Parallel()
 	rounds := 2
-	if testing.Short() {
+	if !testutil.Long() {
 		rounds = 1
 	}
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
@@ -71,9 +73,7 @@ func TestCoordinator_AllKilled(t *testing.T) {
 // One replica of three is left. It answers what it knows, also after a restart, keeps events until
 // there is a leader, and refuses the rest.
 func TestCoordinator_OneIsLeft(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits for leaders that do not come: not in -short")
-	}
+	testutil.SkipUnlessLong(t)
 	t.Parallel()
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
 	left := c.Followers()[0]

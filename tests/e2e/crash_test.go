@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // wholeLog keeps all entries, so that what workers sent can be compared with them.
@@ -17,7 +19,7 @@ var wholeLog = ClusterOptions{Args: []string{"--log-bytes-snapshot", "268435456"
 func TestCrash_UnderLoad(t *testing.T) {
 	t.Parallel()
 	rounds := 3
-	if testing.Short() {
+	if !testutil.Long() {
 		rounds = 1
 	}
 	faultTest{single: true, options: wholeLog, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {

@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -38,7 +39,7 @@ func TestUpgrade_KeepsPinsLeasesAndDrain(t *testing.T) {
 	u := startUpgrade(t, old)
 	c := u.cluster
 
-	if testing.Short() {
+	if !testutil.Long() {
 		first := c.Leader()
 		u.restart(first, current, registry.NewestLevel)
 		u.makeLeader(first)
@@ -56,7 +57,7 @@ func TestUpgrade_KeepsPinsLeasesAndDrain(t *testing.T) {
 	u.finishDrain(current)
 	u.stopLoad()
 	u.releaseOldPins()
-	if !testing.Short() {
+	if testutil.Long() {
 		u.restartAll(current, registry.NewestLevel) // from level 4 snapshots
 		c.tooOld(old)
 	}

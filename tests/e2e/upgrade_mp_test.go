@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -17,9 +18,7 @@ const secondRelease = "63fd4a1d58d3"
 // back, and upgrades again. Replicas of both builds agree on every digest. Chunks with tags are never taken for the
 // base model's, and the server is shown as incomplete as long as they are left out.
 func TestUpgrade_MPServers(t *testing.T) {
-	if testing.Short() {
-		t.Skip("builds another release and upgrades to it twice: not in -short")
-	}
+	testutil.SkipUnlessLong(t)
 	t.Parallel()
 	old, today := Released(t, secondRelease), Binary(t)
 	c := StartCluster(t, 3, ClusterOptions{Binary: old, Coordinator: true})
@@ -86,9 +85,7 @@ func TestUpgrade_MPServers(t *testing.T) {
 // under the load of engines. Between two restarts, an MP server registers, reports and gets a quota at the replica that
 // was restarted last.
 func TestUpgrade_BothPlanes(t *testing.T) {
-	if testing.Short() {
-		t.Skip("builds another release and upgrades to it twice: not in -short")
-	}
+	testutil.SkipUnlessLong(t)
 	t.Run(secondRelease, func(t *testing.T) { upgradeBothPlanes(t, secondRelease, registry.Level2) })
 	t.Run(thirdRelease, func(t *testing.T) { upgradeBothPlanes(t, thirdRelease, registry.Level3) })
 	t.Run(fourthRelease, func(t *testing.T) { upgradeBothPlanes(t, fourthRelease, registry.Level4) })

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -29,9 +30,7 @@ var nextFormat = []struct{ file, line, becomes string }{
 // TestUpgrade_NextFormat upgrades this build to one that has one more field in its state,
 // goes back, and upgrades again, as TestUpgrade_Rolling does with the release before.
 func TestUpgrade_NextFormat(t *testing.T) {
-	if testing.Short() {
-		t.Skip("builds another release and upgrades to it twice: not in -short")
-	}
+	testutil.SkipUnlessLong(t)
 	today, next := Binary(t), nextRelease(t)
 	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs})
 	c.awaitLevel(registry.NewestLevel)

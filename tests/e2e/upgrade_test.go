@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -22,9 +23,7 @@ var upgradeArgs = append(slices.Clone(clusterArgs), "--log-bytes-snapshot", "104
 // digest, and nothing may be lost. Only then does the cluster write what the first release
 // cannot read, and a replica of that release is told so.
 func TestUpgrade_Rolling(t *testing.T) {
-	if testing.Short() {
-		t.Skip("builds another release and upgrades to it twice: not in -short")
-	}
+	testutil.SkipUnlessLong(t)
 	old, today := Released(t, FirstRelease), Binary(t)
 	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs, Binary: old})
 	l := startClusterLoad(t, c, upgradeRates())

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -12,9 +13,7 @@ import (
 // rolls back before the format level rises, and upgrades again. After each pass, every replica must have the token IDs
 // and the parent of every chunk. Release 0.4.0 keeps them in its snapshots, and 0.5.0 in sidecars.
 func TestUpgrade_KeepsTokenIDsUnderLoad(t *testing.T) {
-	if testing.Short() {
-		t.Skip("builds another release and upgrades to it twice: not in -short")
-	}
+	testutil.SkipUnlessLong(t)
 	t.Parallel()
 	t.Run(fourthRelease, func(t *testing.T) { upgradeWithTokenIDs(t, fourthRelease, registry.Level4) })
 	t.Run(fifthRelease, func(t *testing.T) { upgradeWithTokenIDs(t, fifthRelease, registry.Level5) })

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/erasure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -100,7 +101,7 @@ func TestPurge_RandomRuns(t *testing.T) {
 		return
 	}
 	runs := cmp.Or(*runsFlag, 60)
-	if *runsFlag == 0 && testing.Short() {
+	if *runsFlag == 0 && !testutil.Long() {
 		runs = shortPurgeRuns
 	}
 	runsWith := map[string]int{}

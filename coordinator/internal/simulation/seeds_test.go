@@ -9,6 +9,8 @@ import (
 	"sync"
 	"testing"
 	"testing/synctest"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 var (
@@ -62,7 +64,7 @@ func runSeeds(t *testing.T, target string, defaultRuns, shortRuns int,
 	runs = *runsFlag
 	if runs == 0 {
 		runs = defaultRuns
-		if testing.Short() {
+		if !testutil.Long() {
 			runs = shortRuns
 		}
 	}
@@ -103,7 +105,7 @@ func checkReplays(t *testing.T, scenario func(seed uint64, tracing bool) *world)
 		return inBubble(t, func() *world { return scenario(seed, tracing) })
 	}
 	seeds := max(*runsFlag/10, 20)
-	if testing.Short() {
+	if !testutil.Long() {
 		seeds = 6
 	}
 	for seed := *firstFlag; seed < *firstFlag+uint64(seeds); seed++ {

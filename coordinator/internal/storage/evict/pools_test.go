@@ -9,6 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/simulation"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
 	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // One server is written to without pause, while it restarts, leaders change and another server hangs.
@@ -16,7 +17,7 @@ func TestLimit_BoundsRealUsageAcrossFaults(t *testing.T) {
 	const limit, perSecond = 400, 5
 	for _, adapter := range []string{"fs", "fs_native", "s3", "valkey"} {
 		for seed := range uint64(3) {
-			if testing.Short() && seed > 0 {
+			if !testutil.Long() && seed > 0 {
 				break
 			}
 			t.Run(fmt.Sprint(adapter, "/", seed), func(t *testing.T) {
