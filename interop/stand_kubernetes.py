@@ -75,7 +75,7 @@ class KubernetesStand:
         if not exec_match:
             return self.api.run("sh", "-ec", re.sub(r"(?m)^kvctrld\b", shlex.quote(self.kubelet.kvctrld), command))
         name, arguments, input_file = exec_match.groups()
-        stdin = self.api.run("cat", input_file) if input_file else ""
+        stdin = self.api.run("sh", "-c", f"cat {input_file}") if input_file else ""
         done = self.replica(name).exec(shlex.split(arguments), stdin)
         if done.returncode:
             raise CommandError(f"{command}: exit code {done.returncode}: {done.stdout}{done.stderr}")

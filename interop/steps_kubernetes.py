@@ -213,7 +213,7 @@ def _(stand: KubernetesStand) -> Any:
 def _(stand: KubernetesStand) -> Any:
     stand.wait_for_voters(3)
     for command in stand.documented("kvctrld leave").splitlines():
-        stand.shell(command + " --token-file /dev/stdin <cluster/operator/token" if "kvctrld leave" in command else command)
+        stand.shell(command + " --token-file /dev/stdin <~/kvctrl-cluster/operator/token" if "kvctrld leave" in command else command)
     one = stand.wait_for_voters(1)
     stand.shell("helm upgrade kvctrl deploy/helm/kvctrl --reuse-values --set replicaCount=3")
     return [one, stand.wait_for_voters(3)]

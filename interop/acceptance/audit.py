@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 
-from acceptance.machines import HOME, Machine
+from acceptance.machines import CLUSTER_DIR, Machine
 from acceptance.nodes import Node
 
 PATIENCE_SECONDS = 60
@@ -33,8 +33,8 @@ def _indexed(workstation: Machine, node: Node) -> dict[str, int]:
     """Returns the file names and sizes that the first replica lists for a node's disk."""
     sizes: dict[str, int] = {}
     while True:
-        page = json.loads(workstation.run(f""". {HOME}/cluster/operator/env
-            curl -sSf -m 30 --cacert "$KVCTRL_CACERT" -H "Authorization: Bearer $(cat {HOME}/cluster/operator/token)" \\
+        page = json.loads(workstation.run(f""". {CLUSTER_DIR}/operator/env
+            curl -sSf -m 30 --cacert "$KVCTRL_CACERT" -H "Authorization: Bearer $(cat {CLUSTER_DIR}/operator/token)" \\
                 "${{KVCTRL_ADDR%%,*}}/directory/keys?tier=l2&instance_id={node.name}&limit={PAGE_SIZE}&offset={len(sizes)}" """))
         for item in page["keys"]:
             name = "{model_name}@0x{kv_rank:08x}@{object_group_id}@{chunk_hash_hex}@{cache_salt}.data".format(**item["key"])

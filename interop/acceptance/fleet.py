@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from acceptance import audit, commands
-from acceptance.machines import HOME, WORKSTATION, Machines
+from acceptance.machines import CLUSTER_DIR, WORKSTATION, Machines
 from acceptance.nodes import Node
 from acceptance.traffic import Traffic
 from acceptance.watch import Watch
@@ -35,7 +35,7 @@ class Fleet:
 
     def query(self, command: str) -> Any:
         """Returns the JSON output of a kvctrld command."""
-        return json.loads(self.workstation.run(f". {HOME}/cluster/operator/env; kvctrld {command} --json"))
+        return json.loads(self.workstation.run(f". {CLUSTER_DIR}/operator/env; kvctrld {command} --json"))
 
     def expect(self, what: str, condition: Callable[[], object], seconds: float = 120) -> None:
         wait_until(what, condition, seconds, interval=1)

@@ -12,6 +12,7 @@ from processes import wait_until
 
 WORKSTATION = 9
 HOME = "/root/kvctrl"  # the reader's working directory, with the Debian package
+CLUSTER_DIR = "/root/kvctrl-cluster"  # what kvctrld init writes on the workstation
 
 
 class Machine:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from acceptance import pages
-from acceptance.machines import HOME, WORKSTATION, Machines
+from acceptance.machines import CLUSTER_DIR, WORKSTATION, Machines
 
 GPU_NODE = 5
 
@@ -19,7 +19,7 @@ def follow(machines: Machines) -> list[str]:
             print(f"\n== {heading}", flush=True)
         machines.follow(block)
 
-    newest_ca = machines[WORKSTATION].run(f"cat {HOME}/cluster/private/ca-2.crt")
+    newest_ca = machines[WORKSTATION].run(f"cat {CLUSTER_DIR}/private/ca-2.crt")
     checks = {
         "the CA was not rotated": machines[GPU_NODE].run("cat /etc/kvctrl-agent/ca.crt") == newest_ca,
         "the GPU node runs a replica": machines[GPU_NODE].unit("kvctrld", "ActiveState") == "inactive",

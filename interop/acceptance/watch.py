@@ -14,7 +14,7 @@ import tempfile
 import threading
 from typing import Any
 
-from acceptance.machines import HOME, Machine
+from acceptance.machines import CLUSTER_DIR, Machine
 from acceptance.pages import ROOT
 from acceptance.shell import CommandFailed
 from processes import wait_until
@@ -37,9 +37,9 @@ class Watch:
             os.chmod(downloads, 0o755)  # apt-get downloads as a user of its own.
             subprocess.run(["apt-get", "download", "prometheus"], cwd=downloads, capture_output=True, check=True)
             shutil.copy(os.path.join(downloads, os.listdir(downloads)[0]), self._workstation.path("/tmp/prometheus.deb"))
-        shutil.copy(os.path.join(ROOT, "deploy", "alerts.yml"), self._workstation.path(f"{HOME}/cluster/prometheus"))
+        shutil.copy(os.path.join(ROOT, "deploy", "alerts.yml"), self._workstation.path(f"{CLUSTER_DIR}/prometheus"))
         self._workstation.run(f"""dpkg-deb --fsys-tarfile /tmp/prometheus.deb | tar -x -C / ./usr/bin/prometheus ./usr/share/prometheus
-            systemd-run --unit prometheus prometheus --config.file {HOME}/cluster/prometheus/prometheus.yml""")
+            systemd-run --unit prometheus prometheus --config.file {CLUSTER_DIR}/prometheus/prometheus.yml""")
         self._workstation.run("until curl -sf http://localhost:9090/-/ready; do sleep 0.2; done")
         threading.Thread(target=self._poll, daemon=True).start()
 
@@ -102,7 +102,7 @@ class Watch:
 
     def _problems(self) -> dict[str, str]:
         # The command prints the status, but exits with 1, while there is no leader. That is one of the problems.
-        status = json.loads(self._workstation.run(f". {HOME}/cluster/operator/env; kvctrld status --json || true"))
+        status = json.loads(self._workstation.run(f". {CLUSTER_DIR}/operator/env; kvctrld status --json || true"))
         return {f"{'problem' if problem['urgent'] else 'notice'} {problem['code']}": problem["detail"] for problem in status["problems"]}
 
     def _alerts(self) -> dict[str, str]:

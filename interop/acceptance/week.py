@@ -67,7 +67,7 @@ def _restart_all(fleet: Fleet, loop: str) -> None:
 
 
 def scale_out(fleet: Fleet) -> None:
-    fleet.type(f"kvctrld init cluster --agent mp-4=10.0.0.{NODES['mp-4']}")
+    fleet.type(f"kvctrld init ~/kvctrl-cluster --agent mp-4=10.0.0.{NODES['mp-4']}")
     fleet.add_nodes("mp-4")
     fleet.watch.reload_targets()
     fleet.watch.await_targets()
@@ -77,7 +77,7 @@ def scale_in(fleet: Fleet) -> None:
     fleet.traffic.remove("mp-4")
     fleet.type(commands.REMOVE_SERVER)
     fleet.watch.read_logs(fleet.nodes.pop("mp-4").machine)
-    fleet.type("kvctrld init cluster --remove mp-4")
+    fleet.type("kvctrld init ~/kvctrl-cluster --remove mp-4")
     fleet.watch.reload_targets()
     fleet.await_servers()
 

@@ -4,7 +4,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -25,16 +27,16 @@ func newInit() *cobra.Command {
 			"Run it again to change the cluster: it remembers the earlier flags in DIRECTORY/cluster.yaml, and lists " +
 			"the subdirectories that you have to copy again. It contacts no machine, and never overwrites the CA.",
 		Example: `  # A new cluster
-  kvctrld init cluster --replica n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3
+  kvctrld init ~/kvctrl-cluster --replica n1=10.0.0.1,n2=10.0.0.2,n3=10.0.0.3
 
   # Limit every disk, and create a token for a router
-  kvctrld init cluster --set l2-limit=500GiB --client router=query
+  kvctrld init ~/kvctrl-cluster --set l2-limit=500GiB --client router=query
 
   # Replace a replica
-  kvctrld init cluster --remove n3 --replica n4=10.0.0.4
+  kvctrld init ~/kvctrl-cluster --remove n3 --replica n4=10.0.0.4
 
   # Secrets for the Helm chart in the namespace llm
-  kvctrld init secrets --kubernetes llm`,
+  kvctrld init ~/kvctrl-cluster --kubernetes llm`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			result, err := setup.Run(args[0], r, time.Now())
 			if errors.As(err, new(setup.InputError)) {
@@ -43,7 +45,7 @@ func newInit() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return printInitResult(cmd, args[0], result)
+			return printInitResult(cmd, abbreviateHome(args[0]), result)
 		},
 	}
 	f := cmd.Flags()
@@ -63,6 +65,15 @@ func newInit() *cobra.Command {
 	f.StringVar(&r.RotateCA, "rotate-ca", "", "take a step of a CA rotation: start, switch or finish. Copy the "+
 		"changed directories to all machines before the next step")
 	return cmd
+}
+
+// abbreviateHome writes a path below the home directory with a tilde, as it is typed in a shell.
+func abbreviateHome(path string) string {
+	home, err := os.UserHomeDir()
+	if rest, found := strings.CutPrefix(path, home+"/"); err == nil && found {
+		return "~/" + rest
+	}
+	return path
 }
 
 func printInitResult(cmd *cobra.Command, dir string, result setup.Result) error {
