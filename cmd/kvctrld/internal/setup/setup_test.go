@@ -161,8 +161,9 @@ func TestRun_NewClusterIsSecured(t *testing.T) {
 	}
 	caller := callers(t, dir)
 	for file, want := range map[string]access.Role{"operator/token": access.Admin,
-		"n2/kvctrl/replica.token": access.Read, "agent/kvctrl-agent/api.key": access.Operate} {
-		if got := caller(all[file]).Role; got != want {
+		"n2/kvctrl/replica.token": access.Read, "agent/kvctrl-agent/api.key": access.Operate,
+		"agent/kvctrl-agent/engine.key": access.Open} {
+		if got := caller(all[file]).Role; got != want || len(all[file]) < 64 {
 			t.Errorf("%s: got the role %s, want %s", file, got, want)
 		}
 	}
@@ -416,7 +417,8 @@ func TestRun_KubernetesSecretsSuitTheChart(t *testing.T) {
 		secrets[name], keys[name] = secret.Data, sortedKeys(secret.Data)
 	}
 	if diff := cmp.Diff(map[string][]string{"llm/kv-tokens": {"api-key", "replica.token", "tokens.yaml"},
-		"llm/kv-tls": {"ca.crt", "tls.crt", "tls.key"}, "llm/kv-agent": {"api-key", "ca.crt"}}, keys); diff != "" {
+		"llm/kv-tls": {"ca.crt", "tls.crt", "tls.key"}, "llm/kv-agent": {"api-key", "ca.crt"},
+		"llm/kv-engine": {"engine-key"}}, keys); diff != "" {
 		t.Fatalf("keys (-want +got):\n%s", diff)
 	}
 	for _, host := range []string{"kv", "kv.llm.svc", "kv-2.kv-peers.llm.svc", "localhost"} {

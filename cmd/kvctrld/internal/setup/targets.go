@@ -26,8 +26,9 @@ const (
 	prometheusTarget = "prometheus"
 	kubernetesTarget = "kubernetes"
 
-	replicaToken = "replica" // the name of the token that all replicas share
-	apiKeyFile   = "private/api.key"
+	replicaToken  = "replica" // the name of the token that all replicas share
+	apiKeyFile    = "private/api.key"
+	engineKeyFile = "private/engine.key"
 
 	restPort         = 9000
 	coordinatorPort  = 9300
@@ -54,15 +55,20 @@ type writer struct {
 	now     time.Time
 
 	// Set by loadSecrets.
-	apiKey   string
-	tokens   map[string]string // by name
-	authFile []byte
+	apiKey    string
+	engineKey string            // for engines to present to their MP servers; the replicas do not accept it
+	tokens    map[string]string // by name
+	authFile  []byte
 }
 
-// loadSecrets reads the API key and the tokens, and creates the tokens that are missing. It deletes those of former
+// loadSecrets reads the keys and the tokens, and creates the tokens that are missing. It deletes those of former
 // clients, so that a name that is used again gets a new token.
 func (w *writer) loadSecrets(isNew bool) (err error) {
 	if w.apiKey, err = w.secret(apiKeyFile, isNew); err != nil {
+		return err
+	}
+	// Before 0.8, init wrote no key for engines.
+	if w.engineKey, err = w.secret(engineKeyFile, true); err != nil {
 		return err
 	}
 	roles := map[string]string{replicaToken: "read"}
@@ -190,6 +196,7 @@ func (w *writer) writeAgent() {
 		variable("KVCTRL_API_KEY_FILE", etc+"api.key")))
 	w.tree.put(dir+"ca.crt", w.ca.bundle)
 	w.tree.put(dir+"api.key", []byte(w.apiKey+"\n"))
+	w.tree.put(dir+"engine.key", []byte(w.engineKey+"\n"))
 }
 
 func (w *writer) writeClient(name string) {
@@ -241,8 +248,8 @@ func staticConfig(machines map[string]string, port int) string {
 	return text
 }
 
-// writeSecrets writes the Secrets that the chart takes as auth.existingSecret and tls.existingSecret, and one for the
-// agents, which has no key of the replicas.
+// writeSecrets writes the Secrets that the chart takes as auth.existingSecret and tls.existingSecret, and one each for
+// the agents and the engines, with only the credentials that they need.
 func (w *writer) writeSecrets() error {
 	namespace, name := w.cluster.release()
 	pair, err := w.certificate("private/kubernetes", name,
@@ -259,7 +266,8 @@ func (w *writer) writeSecrets() error {
 		secret("-tokens", map[string]string{
 			"tokens.yaml": string(w.authFile), "replica.token": w.tokens[replicaToken], "api-key": w.apiKey}),
 		secret("-tls", map[string]string{"tls.crt": string(pair.cert), "tls.key": string(pair.key), "ca.crt": bundle}),
-		secret("-agent", map[string]string{"ca.crt": bundle, "api-key": w.apiKey}))
+		secret("-agent", map[string]string{"ca.crt": bundle, "api-key": w.apiKey}),
+		secret("-engine", map[string]string{"engine-key": w.engineKey}))
 	w.tree.put(kubernetesTarget+"/secrets.yaml", append([]byte(generatedHeader), text...))
 	return err
 }
