@@ -7,6 +7,7 @@ import (
 
 // injectFault starts a random fault. Each fault ends by itself.
 func (s *scenario) injectFault() {
+	s.faultInjected = true
 	r := s.faults
 	server := pick(r, s.servers)
 	seconds := func(low, high time.Duration) time.Duration { return r.between(low*time.Second, high*time.Second) }
@@ -56,6 +57,9 @@ func (s *scenario) injectFault() {
 	}
 }
 
+// makeFlaky makes the network and the log unreliable.
+func (s *scenario) makeFlaky() { s.flaky, s.faultInjected = true, true }
+
 func (s *scenario) injectProcessFault(p *process, duration time.Duration) {
 	switch r := s.faults; r.IntN(4) {
 	case 0:
@@ -79,6 +83,7 @@ func (s *scenario) injectProcessFault(p *process, duration time.Duration) {
 func (s *scenario) temporarily(fault, where string, duration time.Duration, set func(on bool)) {
 	s.tracef("fault at %s for %v: %s", where, duration, fault)
 	s.count(fault)
+	s.faultInjected = true
 	set(true)
 	s.after(duration, func() { set(false) })
 }

@@ -281,7 +281,7 @@ func (o *oracle) checkJobDelete(d deletion, object mpmodel.Object) {
 		o.w.count(countUnstagedBuffers)
 		return
 	}
-	o.w.violate("no job deletes a last copy", "%s has deleted %v from %s", d.by, o.w.names(object), d.server.id)
+	o.w.violate(keepsLastCopy, "%s has deleted %v from %s", d.by, o.w.names(object), d.server.id)
 }
 
 const (

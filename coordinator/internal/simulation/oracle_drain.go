@@ -139,7 +139,7 @@ func (o *oracle) checkDrains() {
 // count the ones that the index lacks, but then it must not satisfy --min-saved. A drain for a restart may rely on the
 // server's own disk as on another server's.
 func (o *oracle) checkVerdict(d *drainRecord, job *directory.Job) {
-	const invariant = "no drain overstates"
+	const invariant = drainIsAccurate
 	w, s, progress := o.w, d.process.server, &job.CopyProgress
 	w.advanceCaches()
 	w.count("drain verdicts checked")

@@ -79,7 +79,7 @@ func (o *oracle) checkIndex(s *server) {
 }
 
 func (o *oracle) compareTier(s *server, tier mpmodel.Tier, holder chunks.Holder) {
-	const invariant = "an index marked complete is exact"
+	const invariant = indexIsExact
 	contents := o.history(s).contents
 	indexed, held := 0, 0
 	o.w.directory().Chunks().Walk(holder, func(key chunks.Key) {

@@ -2,17 +2,13 @@ package simulation
 
 import (
 	"cmp"
-	"fmt"
-	"maps"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/erasure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
-	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -59,15 +55,20 @@ func runPurgeScenario(seed uint64, tracing bool) *world {
 	})
 	if relays := w.random("relays"); relays.oneIn(4) {
 		pick(relays, s.servers).backlog = relays.between(3*time.Second, 15*time.Second)
+		w.faultInjected = true
 	}
 	w.runFor(setup.between(10*time.Second, 30*time.Second))
 
-	purging, w.flaky = true, setup.oneIn(2)
+	purging = true
+	if setup.oneIn(2) {
+		s.makeFlaky()
+	}
 	if setup.oneIn(4) {
 		w.erasers.downUntil[setup.IntN(replicas)] = w.now + pick(setup, []time.Duration{30 * time.Second, time.Hour})
 	}
 	if setup.oneIn(2) {
 		w.after(setup.between(0, 8*time.Second), s.changeLeader)
+		w.faultInjected = true
 	}
 	purger.purge(spec, s.track(func(job directory.Job) {
 		s.active = false
@@ -89,52 +90,18 @@ func runPurgeScenario(seed uint64, tracing bool) *world {
 const shortPurgeRuns = 20
 
 func TestPurge_RandomRuns(t *testing.T) {
-	run := func(seed uint64, tracing bool) *world {
-		return inBubble(t, func() *world { return runPurgeScenario(seed, tracing) })
-	}
-	if *replayFlag != 0 {
-		w := run(*replayFlag, true)
-		fmt.Print(w.trace.String())
-		if w.violation != "" {
-			t.Error(w.violation)
-		}
-		return
-	}
-	runs := cmp.Or(*runsFlag, 60)
-	if *runsFlag == 0 && !testutil.Long() {
-		runs = shortPurgeRuns
-	}
-	runsWith := map[string]int{}
-	for seed := *firstFlag; seed < *firstFlag+uint64(runs); seed++ {
-		w := run(seed, false)
-		if w.violation != "" {
-			t.Errorf("seed %d: %s\nreplay it with make sim-purges REPLAY=%d", seed, w.violation, seed)
-		}
-		for what, count := range w.counts {
-			runsWith[what] += min(count, 1)
-		}
-	}
-	for _, what := range slices.Sorted(maps.Keys(runsWith)) {
-		if strings.Contains(what, "purges") {
-			t.Logf("%-45s in %d of %d runs", what, runsWith[what], runs)
-		}
-	}
-	for what, share := range map[string]float64{
+	runsWith, runs := runSeeds(t, "sim-purges", 60, shortPurgeRuns, runPurgeScenario)
+	checkCoverage(t, runsWith, runs, shortPurgeRuns, map[string]float64{
 		"purges that ended with success":                  0.35,
 		"purges that ended with " + purge.IndexIncomplete: 0.20,
 		"purges that warned of " + purge.NotListed:        0.35,
 		"purges that were verified":                       0.08,
 		"objects deleted by purges":                       0.90,
 		"pins released by purges":                         0.25,
-	} {
-		if want := coverageThreshold(share, runs); runs >= shortPurgeRuns && runsWith[what] < want {
-			t.Errorf("%s: in %d of %d runs, want at least %d", what, runsWith[what], runs, want)
-		}
-	}
-	if first, second := run(*firstFlag, true), run(*firstFlag, true); first.trace.String() != second.trace.String() {
-		t.Error("the same seed gives different traces")
-	}
+	})
 }
+
+func TestPurge_SameSeedGivesSameTrace(t *testing.T) { checkReplays(t, runPurgeScenario) }
 
 // TestPurge_Verdicts scripts one case for each reason to fail, and for the irregularities that are no such reason.
 func TestPurge_Verdicts(t *testing.T) {

@@ -225,7 +225,7 @@ func (sc *scanner) pool() directory.Pool {
 // checkDisk checks that the index of a disk that a scan has marked as complete is exact, once all reports have been
 // applied. It skips the files whose latest change the server has yet to report.
 func (sc *scanner) checkDisk() {
-	const invariant = "a disk that a scan has marked complete is exact"
+	const invariant = indexIsExact
 	w, d, h := sc.w, sc.w.directory(), sc.w.oracle.history(sc.server)
 	stream, _ := d.StreamState(sc.id)
 	_, incomplete := d.IncompletePool(sc.pool())

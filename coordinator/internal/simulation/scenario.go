@@ -50,7 +50,9 @@ func runScenario(seed uint64, tracing bool) *world {
 	}
 
 	// Each run has its own mix, because some bugs need a busy fleet and others an idle one.
-	w.flaky = !setup.oneIn(4)
+	if !setup.oneIn(4) {
+		s.makeFlaky()
+	}
 	pace := func(choices ...time.Duration) time.Duration { return pick(setup, choices) }
 	s.repeat(s.workload, pace(400*time.Millisecond, time.Second, 4*time.Second), s.serveRequest)
 	s.repeat(s.operator.random, pace(4*time.Second, 8*time.Second), s.operate)

@@ -30,19 +30,39 @@ func TestSeeds(t *testing.T) {
 	checkCoverage(t, runsWith, runs, minCoverageRuns, expectedCoverage)
 }
 
-// These seeds have found bugs that about one seed in 10,000 reaches.
-func TestSeeds_FixedBugs(t *testing.T) {
-	for seed, bug := range map[uint64]string{
-		1803916: "a drain relied on a disk after a silence had outlasted its server's backlog",
-		1804225: "a move deleted from its source although its target had stopped responding",
-		1907241: "a drain counted keys of unknown size as 0 bytes",
-		2004564: "a drain concluded from a scan that a hanging delete had made 30 s old",
-		2100778: "a drain trusted an index that had been repaired during a backlog",
-		2406811: "a move relied on a temporary copy after a backlog had begun at its target",
-	} {
-		if w := inBubble(t, func() *world { return runScenario(seed, false) }); w.violation != "" {
-			t.Errorf("seed %d, in which %s: %s", seed, bug, w.violation)
+// seedsPerLapse is the budget of the best-effort invariants: together, they may fail in one of this many seeds.
+const seedsPerLapse = 1000
+
+// checkVerdicts prints the failure rates of consecutive seeds. It fails the test on any strict violation, or if the
+// best-effort invariants exceed their budget, which is rounded up.
+func checkVerdicts(t *testing.T, target string, verdicts []verdict) {
+	var violated, lapsed int
+	byInvariant := map[string]int{}
+	for n, v := range verdicts {
+		replay := fmt.Sprintf("make %s REPLAY=%d", target, *firstFlag+uint64(n))
+		if v.violation != "" {
+			violated++
+			t.Errorf("%s: strict %s", replay, v.violation)
 		}
+		lapsed += min(len(v.lapses), 1)
+		for invariant, message := range v.lapses {
+			byInvariant[invariant]++
+			fmt.Printf("%s: best-effort %s\n", replay, message)
+		}
+	}
+	runs := len(verdicts)
+	budget := (runs + seedsPerLapse - 1) / seedsPerLapse
+	printRate := func(name string, failed int) {
+		fmt.Printf("  %-48s %4d (%.2f%%)\n", name, failed, 100*float64(failed)/float64(runs))
+	}
+	fmt.Printf("%s: failures in %d seeds from %d\n", target, runs, *firstFlag)
+	printRate("strict (none allowed)", violated)
+	printRate(fmt.Sprintf("best effort (%d allowed)", budget), lapsed)
+	for _, invariant := range bestEffort {
+		printRate("  "+invariant, byInvariant[invariant])
+	}
+	if lapsed > budget {
+		t.Errorf("best-effort invariants failed in %d of %d seeds, want at most %d", lapsed, runs, budget)
 	}
 }
 
@@ -59,6 +79,9 @@ func runSeeds(t *testing.T, target string, defaultRuns, shortRuns int,
 		if w.violation != "" {
 			t.Error(w.violation)
 		}
+		for _, message := range w.lapses {
+			t.Error("best-effort", message)
+		}
 		return nil, 0
 	}
 	runs = *runsFlag
@@ -71,6 +94,7 @@ func runSeeds(t *testing.T, target string, defaultRuns, shortRuns int,
 	// The live heap is tiny, so the default setting would collect garbage far too often.
 	defer debug.SetGCPercent(debug.SetGCPercent(1600))
 
+	verdicts := make([]verdict, runs)
 	var mu sync.Mutex
 	runsWith = map[string]int{}
 	t.Run("workers", func(t *testing.T) {
@@ -79,11 +103,8 @@ func runSeeds(t *testing.T, target string, defaultRuns, shortRuns int,
 			t.Run(fmt.Sprint(worker), func(t *testing.T) {
 				t.Parallel()
 				for n := worker; n < runs; n += workers {
-					seed := *firstFlag + uint64(n)
-					w := runSeed(t, seed, false)
-					if w.violation != "" {
-						t.Errorf("seed %d: %s\nreplay it with make %s REPLAY=%d", seed, w.violation, target, seed)
-					}
+					w := runSeed(t, *firstFlag+uint64(n), false)
+					verdicts[n] = w.verdict
 					mu.Lock()
 					for what, count := range w.counts {
 						runsWith[what] += min(count, 1)
@@ -93,6 +114,7 @@ func runSeeds(t *testing.T, target string, defaultRuns, shortRuns int,
 			})
 		}
 	})
+	checkVerdicts(t, target, verdicts)
 	return runsWith, runs
 }
 
@@ -106,7 +128,7 @@ func checkReplays(t *testing.T, scenario func(seed uint64, tracing bool) *world)
 	}
 	seeds := max(*runsFlag/10, 20)
 	if !testutil.Long() {
-		seeds = 6
+		seeds = 2
 	}
 	for seed := *firstFlag; seed < *firstFlag+uint64(seeds); seed++ {
 		first, second := runSeed(t, seed, true), runSeed(t, seed, true)

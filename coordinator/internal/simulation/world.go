@@ -21,6 +21,7 @@ var epoch = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC)
 // world is one run of the simulation: a cluster, a fleet and the oracle on one event queue.
 type world struct {
 	queue
+	verdict
 	seed   uint64
 	hasher *tokens.Hasher
 	// readReport converts a report into batches. It is parseReport, except in benchmarks.
@@ -47,8 +48,7 @@ type world struct {
 	layout  *layout // nil unless the run has a random layout, which has its own oracle
 	storage storagePolicy
 
-	counts    map[string]int // what has happened, for the coverage check
-	violation string         // the first one, which ends the run
+	counts map[string]int // what has happened, for the coverage check
 
 	tracing    bool
 	trace      strings.Builder
@@ -62,7 +62,7 @@ func newWorld(seed uint64, chunkSize int, tracing bool) *world {
 	}
 	w := &world{
 		seed: seed, hasher: hasher, tracing: tracing, readReport: parseReport,
-		counts: map[string]int{}, chunkNames: map[string]string{},
+		counts: map[string]int{}, chunkNames: map[string]string{}, verdict: verdict{lapses: map[string]string{}},
 	}
 	w.cluster = newCluster(w)
 	return w
@@ -84,7 +84,7 @@ func (w *world) server(id string) *server {
 	panic("no server " + id)
 }
 
-// runFor runs the world for a while, or until an invariant is violated.
+// runFor runs the world for a while, or until a strict invariant is violated.
 func (w *world) runFor(d time.Duration) { w.await(d, func() bool { return false }) }
 
 // await runs the world until done returns true, and reports whether that happened in time and without a violation.
@@ -105,18 +105,6 @@ func (w *world) afterCommit() {
 }
 
 func (w *world) count(what string) { w.counts[what]++ }
-
-// violate ends the run with a failure.
-func (w *world) violate(invariant, format string, args ...any) {
-	if w.violation == "" {
-		detail := fmt.Sprintf(format, args...)
-		w.violation = fmt.Sprintf("violation of %q at %.3fs: %s", invariant, w.now.Seconds(), detail)
-		w.tracef("%s", w.violation)
-		if w.layout != nil {
-			w.layout.traceIndex()
-		}
-	}
-}
 
 func (w *world) tracef(format string, args ...any) {
 	if w.tracing {
