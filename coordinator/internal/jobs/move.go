@@ -54,6 +54,8 @@ type move struct {
 	targetLacksSource bool
 	sizer             requestSizer
 	chunkBytes        int64 // 0 if unknown
+	// expectedCheckTime is the duration of the latest check of the target that was rejected as slow, or 0.
+	expectedCheckTime time.Duration
 
 	streams         *streams
 	temporaryCounts temporarySamples

@@ -12,8 +12,8 @@ import (
 // This file is the destructive step of a move.
 
 const (
-	// maxCheckTime is how long the last check of the target may take.
-	maxCheckTime = 2 * directory.ReportLag
+	// maxCheckDelay is how much longer than expected the last check of the target may take.
+	maxCheckDelay = 2 * directory.ReportLag
 	// lockedRetriesPerCheck is how many deletes of locked keys may rely on one check of the target.
 	lockedRetriesPerCheck = 3
 )
@@ -43,14 +43,17 @@ func (m *move) leaveSource() {
 	})
 }
 
-// checkTarget calls then once a quick prefetch has found the whole prompt. The result of a slow one may be outdated.
+// checkTarget calls then once a prefetch has found the whole prompt. A result that takes longer than expected may have
+// been held up and be outdated, so the check is repeated. If that takes just as long, the target is merely slow.
 func (m *move) checkTarget(then func()) {
 	began := m.Now()
 	m.load(func() {
-		if m.Since(began) <= maxCheckTime {
+		took := m.Since(began)
+		if took <= m.expectedCheckTime+maxCheckDelay {
 			then()
 			return
 		}
+		m.expectedCheckTime = took
 		m.waitingFor = Quote(m.target.ID) + " is too slow to confirm that it still has the prompt"
 		m.pause(0, func() { m.checkTarget(then) })
 	})
@@ -146,7 +149,7 @@ func (m *move) retryLockedKeys(d *sourceDelete) {
 		m.sendDelete(d, m.newRetryBudget())
 		return
 	}
-	m.prefetch(m.target, m.request, maxCheckTime, func(result plan.PrefetchResult, err error) {
+	m.prefetch(m.target, m.request, m.expectedCheckTime+maxCheckDelay, func(result plan.PrefetchResult, err error) {
 		if err == nil && result.FoundAll() {
 			m.sendDelete(d, m.newRetryBudget())
 		} else {

@@ -196,6 +196,41 @@ func TestMove_DoesNotRelyOnAnOldCheckOfItsTarget(t *testing.T) {
 	})
 }
 
+// slowPrefetches makes every prefetch take at least the given time, even if it has nothing to load.
+func (f *fleet) slowPrefetches(duration time.Duration) {
+	var submitted time.Time
+	f.Intercept(func(action plan.Action) (handled bool) {
+		switch action.(type) {
+		case *plan.Prefetch:
+			submitted = f.Now()
+		case *plan.Poll:
+			return f.Now().Sub(submitted) < duration
+		}
+		return false
+	})
+}
+
+func TestMove_CompletesWithSlowTarget(t *testing.T) {
+	for _, duration := range []time.Duration{6 * time.Second, 20 * time.Second, time.Minute} {
+		for _, locked := range []bool{false, true} {
+			t.Run(fmt.Sprintf("%v,locked=%t", duration, locked), func(t *testing.T) {
+				withFleet(t, 2, nil, func(f *fleet) {
+					f.store(0, 1, 1)
+					f.slowPrefetches(duration)
+					id := f.move(0, 1, testPrompt(1))
+					if locked { // The lock lasts long enough for the move to check its target again.
+						unlock := f.Server(0).Lookup(testPrompt(1))
+						f.RunUntil(time.Hour, func() bool { return f.job(id).MoveProgress.DeleteStarted })
+						f.After(3*time.Second, unlock)
+					}
+					f.wantResult(id, "done, deleted 4, skipped 0")
+					f.wantHolders(testPrompt(1), 1)
+				})
+			})
+		}
+	}
+}
+
 func TestMove_RetriesLockedKeysAndReportsTheRest(t *testing.T) {
 	for lockedFor, want := range map[time.Duration]string{
 		4 * time.Second: "done, deleted 4, skipped 0",
