@@ -20,7 +20,7 @@ type Spawn struct {
 // Cancel ends a running action early. The action still gets its Done, possibly with a regular result.
 type Cancel struct{ Action Action }
 
-// Exit ends the planner. Its running actions are cancelled, and it gets no further observations.
+// Exit ends the planner. Its running actions are cancelled, and it gets no further observation but End.
 type Exit struct{}
 
 // Propose commits a log entry and applies it on this replica.

@@ -1,15 +1,22 @@
 package plan
 
-import "time"
+import (
+	"container/list"
+	"time"
+)
 
-// Agenda is a Planner that routes each observation to the callback that was registered with its action. Callbacks run
-// inside Step, one at a time, and start further actions.
+// Agenda is a Planner that routes each observation to the Task that waits for it, or to the callback that was
+// registered with its action. Both run inside Step, one at a time, and start further actions.
 type Agenda struct {
 	start   func()
 	now     time.Time
 	actions []Action // started during the current step
 	running map[Action]callbacks
 	exited  bool
+
+	tasks   list.List // of *Task, those without a parent
+	current *Task     // the task that is executing, or nil
+	woken   []*Task   // to be resumed in the current step
 }
 
 // callbacks are the functions that receive the observations about one action. Each may be nil.
@@ -17,6 +24,19 @@ type callbacks struct {
 	done    func()
 	barrier func() (Deletion, error)
 	events  func(Events)
+}
+
+// New returns an agenda that runs main as a task, and exits when it returns.
+func New(main func(*Task)) *Agenda {
+	a := NewAgenda(nil)
+	a.start = func() {
+		a.Go(func(t *Task) {
+			main(t)
+			t.StopChildren() // Their deferred actions must precede the exit.
+			a.Exit()
+		})
+	}
+	return a
 }
 
 // NewAgenda returns an agenda that calls start in its first step.
@@ -45,6 +65,15 @@ func (a *Agenda) Step(now time.Time, o Observation) []Action {
 		if observe := a.running[o.Watch].events; observe != nil {
 			observe(o)
 		}
+	case End:
+		a.Exit()
+	}
+	for i := 0; i < len(a.woken) && !a.exited; i++ { // A task may wake further ones.
+		a.woken[i].resume()
+	}
+	a.woken = nil
+	if a.exited {
+		stopAll(&a.tasks)
 	}
 	actions := a.actions
 	a.actions = nil
@@ -84,10 +113,11 @@ func (a *Agenda) Cancel(action Action) {
 	}
 }
 
-// Forget drops the callbacks of all running actions. The actions continue, but a Delete sends nothing more.
+// Forget drops the callbacks of all running actions. The actions continue, but a Delete sends nothing more. A task
+// that waits for one of them never continues.
 func (a *Agenda) Forget() { clear(a.running) }
 
-// Exit ends the planner. Actions that are started afterwards are ignored.
+// Exit ends the planner and its tasks. Actions that are started afterwards are ignored.
 func (a *Agenda) Exit() {
 	if !a.exited {
 		a.exited = true

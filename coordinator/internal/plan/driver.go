@@ -20,7 +20,7 @@ type Driver struct {
 	Perform func(ctx context.Context, action Action, step func(Observation) bool)
 }
 
-// Run steps a planner until it exits or ctx ends, and then waits for its actions.
+// Run steps a planner until it exits or ctx ends, and then waits for its actions and tasks to end.
 func (d Driver) Run(ctx context.Context, planner Planner) {
 	s := &session{Driver: d, planner: planner, cancels: map[Action]context.CancelFunc{}}
 	s.ctx, s.exit = context.WithCancel(ctx)
@@ -28,6 +28,7 @@ func (d Driver) Run(ctx context.Context, planner Planner) {
 	s.observe(Start{})
 	<-s.ctx.Done()
 	s.actions.Wait()
+	planner.Step(time.Now(), End{})
 }
 
 // session is one run of a planner.

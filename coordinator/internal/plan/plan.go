@@ -1,12 +1,12 @@
 // Package plan separates the leader's decisions about MP servers from the I/O that carries them out.
 //
-// A Planner is a step function from time and observations to actions. It reads no clock, starts no goroutine, sends
+// A Planner is a step function from time and observations to actions. It reads no clock, has no parallelism, sends
 // nothing, and does not depend on the iteration order of a map, so the same observations always yield the same
 // actions. It may read the directory, as etcd's raft package reads its Storage. A leader change discards the planner,
 // and the next leader builds a new one from the replicated state.
 //
 // A driver performs the actions and feeds the results back. Driver is the one used in production; the simulation has
-// another. Planners are usually written with an Agenda, which routes each result to a callback.
+// another. Planners are usually written as sequential code, which an Agenda runs as a Task.
 //
 // Callers: coordinator/servers and coordinator/heal run planners, and coordinator/internal/jobs implements some.
 package plan
@@ -24,7 +24,7 @@ type Planner interface {
 // result fields and delivered Done. Every action except Cancel and Exit gets exactly one Done.
 type Action interface{ action() }
 
-// Observation is Start, Done, Barrier or Events.
+// Observation is Start, Done, Barrier, Events or End.
 type Observation interface{ observation() }
 
 // Start is the first observation of every planner.
@@ -37,7 +37,12 @@ type Done struct{ Action Action }
 // current, and all earlier Events have been delivered. The planner must set Deletion or Veto during this step.
 type Barrier struct{ Delete *Delete }
 
+// End is the last observation of every planner, whether it has exited or is being discarded. It lets the planner stop
+// its tasks. The driver ignores the actions of this step.
+type End struct{}
+
 func (Start) observation()   {}
 func (Done) observation()    {}
 func (Barrier) observation() {}
 func (Events) observation()  {}
+func (End) observation()     {}

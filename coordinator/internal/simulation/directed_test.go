@@ -28,6 +28,7 @@ type script struct {
 // newScript starts the servers, and waits until they are peers. Server a has an L2 if adapter is not empty.
 func newScript(t *testing.T, adapter string) *script {
 	w := newWorld(1, chunkSize, true)
+	t.Cleanup(w.close)
 	w.oracle = newOracle(w)
 	w.cluster.elect(0)
 	config := baseConfig([]mpmodel.Engine{dense, hybrid}, 100, objectBytes)

@@ -74,6 +74,7 @@ func (s *session) end() {
 		}
 	}
 	s.running = nil
+	s.planner.Step(s.monotonic(), plan.End{})
 	if s.onExit != nil {
 		s.onExit()
 	}

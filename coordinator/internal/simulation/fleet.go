@@ -42,6 +42,7 @@ func DefaultServer(engine mpmodel.Engine, l1Objects int, objectBytes int64) Serv
 // NewFleet starts a leader and the servers mp-0, mp-1 and so on. With trace, it logs every event when the test ends.
 func NewFleet(t testing.TB, servers []ServerOptions, trace bool) *Fleet {
 	w := newWorld(1, chunkSize, trace)
+	t.Cleanup(w.close)
 	w.oracle, w.noL1Repair = newOracle(w), true
 	w.cluster.elect(0)
 	for _, options := range servers {

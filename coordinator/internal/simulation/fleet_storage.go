@@ -107,7 +107,6 @@ func (f *Fleet) StartHealer(configure func(*heal.Options)) {
 	time.Sleep(time.Until(f.Now()))
 	f.w.goroutines, f.w.configureHealer = newGoroutines(&f.w.queue), configure
 	f.Elect()
-	f.t.Cleanup(func() { f.w.cluster.leader.stop() })
 }
 
 // Term returns the leader's term.

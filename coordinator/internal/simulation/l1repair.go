@@ -61,34 +61,30 @@ func (s *session) startCountL1(c *call, a *plan.CountL1) {
 	})
 }
 
-// startProbeL1 runs a planner that prefetches the prompt and polls for the result, as Client.ProbeL1 does.
+// startProbeL1 runs a planner that does what Client.ProbeL1 does.
 func (s *session) startProbeL1(c *call, a *plan.ProbeL1) {
 	s.w.count("probes of the L1 repair")
-	var agenda *plan.Agenda
 	var foundAll bool
 	var err error
-	prefetch := &plan.Prefetch{Server: a.Server, Prompt: a.Prompt}
-	var poll func()
-	poll = func() {
-		if err = prefetch.Err; err != nil || prefetch.ID == "" {
-			agenda.Exit()
-			return
-		}
-		request := &plan.Poll{Server: a.Server, ID: prefetch.ID}
-		agenda.Do(request, func() {
-			if foundAll = request.Ended && request.Result.FoundAll(); request.Ended {
-				agenda.Exit()
-			} else {
-				agenda.After(probePollInterval, poll)
-			}
-		})
-	}
-	agenda = plan.NewAgenda(func() {
-		agenda.Do(prefetch, poll)
-		agenda.After(requestTimeout, func() {
+	planner := plan.New(func(t *plan.Task) {
+		if !t.Within(requestTimeout, func(t *plan.Task) { foundAll, err = probeL1(t, a) }) {
 			err = errNoAnswer
-			agenda.Exit()
-		})
+		}
 	})
-	s.spawn(c, s.name, agenda, func() { a.FoundAll, a.Err = foundAll, err })
+	s.spawn(c, s.name, planner, func() { a.FoundAll, a.Err = foundAll, err })
+}
+
+// probeL1 prefetches a prompt and polls for the result.
+func probeL1(t *plan.Task, a *plan.ProbeL1) (foundAll bool, err error) {
+	prefetch := &plan.Prefetch{Server: a.Server, Prompt: a.Prompt}
+	if t.Do(prefetch); prefetch.Err != nil || prefetch.ID == "" {
+		return false, prefetch.Err
+	}
+	for {
+		poll := &plan.Poll{Server: a.Server, ID: prefetch.ID}
+		if t.Do(poll); poll.Ended {
+			return poll.Result.FoundAll(), nil
+		}
+		t.Sleep(probePollInterval)
+	}
 }

@@ -85,6 +85,13 @@ func (l *leader) run(name string, planner plan.Planner) {
 	s.observe(plan.Start{})
 }
 
+// close ends the current term, if any, so that no goroutine of the leader outlives the run.
+func (w *world) close() {
+	if l := w.cluster.leader; l != nil && !l.ended {
+		l.stop()
+	}
+}
+
 func (l *leader) stop() {
 	l.ended = true
 	l.stopObserving()

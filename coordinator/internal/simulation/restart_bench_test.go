@@ -138,6 +138,7 @@ func measure(b *testing.B, initialServers int, until time.Duration, change func(
 	for b.Loop() {
 		runs++
 		r := newReplay(*firstFlag+uint64(runs-1), requests, initialServers)
+		b.Cleanup(r.close)
 		r.after(fillTime, func() { change(r) })
 		for _, i := range arrivalOrder(requests, r.random("arrivals")) {
 			request := &requests.Requests[i]

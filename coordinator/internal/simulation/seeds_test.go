@@ -19,9 +19,12 @@ var (
 	replayFlag = flag.Uint64("sim.replay", 0, "run only this seed, and print its trace")
 )
 
-// inBubble runs a function that creates a world.
+// inBubble runs a function that creates a world. The bubble fails the test if a task outlives its leader's term.
 func inBubble(t *testing.T, run func() *world) (w *world) {
-	synctest.Test(t, func(*testing.T) { w = run() })
+	synctest.Test(t, func(*testing.T) {
+		w = run()
+		w.close()
+	})
 	return w
 }
 
