@@ -142,8 +142,8 @@ func (m *memoryJob) store(status directory.JobStatus) directory.JobVerdict {
 }
 
 // Update implements jobs.Record.
-func (m *memoryJob) Update(_ *plan.Agenda, status directory.JobStatus, done func(directory.JobVerdict, error)) {
-	done(m.store(status), nil)
+func (m *memoryJob) Update(_ *plan.Task, status directory.JobStatus) (directory.JobVerdict, error) {
+	return m.store(status), nil
 }
 
 // runningLocked returns the jobs in memory. The caller holds l.mu.

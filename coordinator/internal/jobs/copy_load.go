@@ -147,7 +147,7 @@ func (t *transfer) next() {
 // stage has the drained server load the part from its L2, because peers read only each other's L1.
 func (t *transfer) stage() {
 	timeout := prefetchTimeout(t.bytes(), false)
-	t.running = t.c.prefetch(t.source, t.request(t.end), timeout, func(result plan.PrefetchResult, err error) {
+	t.running = t.c.prefetchThen(t.source, t.request(t.end), timeout, func(result plan.PrefetchResult, err error) {
 		if err != nil {
 			t.c.handleStagingFailure(t.load, err)
 			t.done(result, errNotStaged)
@@ -160,7 +160,7 @@ func (t *transfer) stage() {
 
 func (t *transfer) fetch() {
 	began, timeout := t.c.Now(), prefetchTimeout(t.bytes(), t.hasAlternative)
-	t.running = t.c.prefetch(t.target.Server, t.request(t.end), timeout, func(result plan.PrefetchResult, err error) {
+	t.running = t.c.prefetchThen(t.target.Server, t.request(t.end), timeout, func(result plan.PrefetchResult, err error) {
 		took, sizer := t.c.Since(began), &t.c.sizer
 		if err != nil {
 			if errors.Is(err, errPrefetchTimeout) && !t.isRepair {

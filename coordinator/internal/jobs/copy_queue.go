@@ -229,7 +229,7 @@ func (c *copier) probeModel(l *load, loadErr error, then func()) {
 		then()
 		return
 	}
-	c.prefetch(l.source, l.request(len(l.hashes)), shortPrefetchTimeout, func(result plan.PrefetchResult, err error) {
+	c.prefetchThen(l.source, l.request(len(l.hashes)), shortPrefetchTimeout, func(result plan.PrefetchResult, err error) {
 		if err == nil && !result.Forgotten {
 			c.prefetchable[l.last.Model] = result.FoundKeys > 0 || result.TotalKeys == 0
 		}

@@ -160,7 +160,7 @@ func (c *copier) touch(server directory.Server, prefixes []*prefix, budget time.
 			running++
 			requested = append(requested, l.prefix)
 			sentAt := c.Now()
-			c.prefetch(server, request, min(budget, shortPrefetchTimeout), func(_ plan.PrefetchResult, err error) {
+			c.prefetchThen(server, request, min(budget, shortPrefetchTimeout), func(_ plan.PrefetchResult, err error) {
 				running--
 				latency += c.Since(sentAt)
 				if err != nil && !plan.Refuses(err, "") && len(prefixes) > 0 {

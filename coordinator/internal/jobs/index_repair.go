@@ -50,7 +50,7 @@ type indexRepair struct {
 // registration ends, or when cancel is called.
 func (r *Run) repairIndex(target directory.Server, prompt chunks.Prompt, request plan.Prompt) (cancel func()) {
 	return r.repairIndexWith(target, prompt, func(done func(plan.PrefetchResult, error)) func() {
-		p := r.prefetch(target, request, shortPrefetchTimeout, done)
+		p := r.prefetchThen(target, request, shortPrefetchTimeout, done)
 		return func() { r.abandonPrefetch(p) }
 	}).end
 }

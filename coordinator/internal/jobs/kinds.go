@@ -3,6 +3,7 @@ package jobs
 import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -10,8 +11,8 @@ import (
 type kind struct {
 	// noun names the kind in messages.
 	noun string
-	// start is the first step of the job's planner.
-	start func(*Run)
+	// run is the job's planner. Its error determines the job's result.
+	run func(*plan.Task, *Run) error
 	// hasServer is true if the job belongs to one server, and fails when that server leaves.
 	hasServer bool
 	// encodeUpdate returns the log entry that stores the job's status.
@@ -23,19 +24,19 @@ type kind struct {
 // kinds describes every kind of job. The packages coordinator, directory and jobview have a table of their own.
 var kinds = map[registry.CommandKind]kind{
 	registry.CommandMove: {
-		noun: "move", start: startMove, hasServer: true,
+		noun: "move", run: runMove, hasServer: true,
 		encodeUpdate: coordinator.EncodeUpdateJob, logFields: moveLogFields,
 	},
 	registry.CommandDrain: {
-		noun: "drain", start: startDrain, hasServer: true,
+		noun: "drain", run: withCallbacks(startDrain), hasServer: true,
 		encodeUpdate: coordinator.EncodeUpdateJob, logFields: drainLogFields,
 	},
 	registry.CommandWarm: {
-		noun: "warm-up", start: startWarmUp, hasServer: true,
+		noun: "warm-up", run: withCallbacks(startWarmUp), hasServer: true,
 		encodeUpdate: coordinator.EncodeUpdateJob, logFields: warmUpLogFields,
 	},
 	registry.CommandPurge: {
-		noun: "purge", start: startPurge,
+		noun: "purge", run: withCallbacks(startPurge),
 		encodeUpdate: coordinator.EncodeUpdatePurge, logFields: purgeLogFields,
 	},
 }
@@ -47,7 +48,7 @@ func kindOf(name registry.CommandKind) kind {
 	}
 	return kind{
 		noun:         "job",
-		start:        func(r *Run) { r.finish(errorf(CauseUnsupported, "unknown kind of job %q", name)) },
+		run:          func(*plan.Task, *Run) error { return errorf(CauseUnsupported, "unknown kind of job %q", name) },
 		encodeUpdate: coordinator.EncodeUpdateJob,
 		logFields:    func(*directory.Job) []any { return []any{"kind", name} },
 	}

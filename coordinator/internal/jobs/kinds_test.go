@@ -44,9 +44,9 @@ type memoryRecord struct{ job directory.Job }
 
 func (m *memoryRecord) Load() (directory.Job, bool) { return m.job, m.job.Running() }
 
-func (m *memoryRecord) Update(_ *plan.Agenda, status directory.JobStatus, done func(directory.JobVerdict, error)) {
+func (m *memoryRecord) Update(_ *plan.Task, status directory.JobStatus) (directory.JobVerdict, error) {
 	m.job.JobStatus = status
-	done(directory.JobApplied, nil)
+	return directory.JobApplied, nil
 }
 
 func TestRun_UnknownKindFails(t *testing.T) {

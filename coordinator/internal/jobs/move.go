@@ -3,6 +3,7 @@ package jobs
 import (
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"time"
 
@@ -27,15 +28,11 @@ const (
 	requestRetryWindow = 6 * time.Second
 )
 
-// move is the planner of a move. Every step is idempotent, so a new leader starts from the top:
-//
-//  1. Survey which chunks the target has already. Those may be temporary copies (move_confirm.go).
-//  2. Have the target prefetch the prompt (move_load.go).
-//  3. Observe the target until its copy is confirmed (move_confirm.go).
-//  4. Claim the source, prefetch once more, and delete the confirmed chunks from the source (move_delete.go).
-//
-// If the target deletes a chunk or loses events meanwhile, the move starts again from step 1. It does one thing at a
-// time, so it never ends while a delete request is in flight.
+// errEvidenceLost makes a move start over, because the target has deleted a chunk, lost events or become unusable.
+var errEvidenceLost = errors.New("the target's copy is no longer confirmed")
+
+// move is the planner that copies a prompt to a target server, and then deletes it from the source. Every step is
+// idempotent, so a new leader starts from the top. A move never ends while its delete request is in flight.
 type move struct {
 	*Run
 	progress *directory.MoveProgress // part of Run.job
@@ -57,7 +54,9 @@ type move struct {
 	// expectedCheckTime is the duration of the latest check of the target that was rejected as slow, or 0.
 	expectedCheckTime time.Duration
 
-	streams         *streams
+	// streams tells whether the target's reports arrive on time.
+	streams *streams
+	// temporaryCounts holds the target's recent counts of temporary keys, which it deletes after one read.
 	temporaryCounts temporarySamples
 	// loadBegan is when the move sent the latest prefetch that the target must report.
 	loadBegan time.Time
@@ -65,41 +64,59 @@ type move struct {
 	newCopy, inheritedCopy *observedCopy
 }
 
-// movedChunk is what a move knows about the target's copy of one chunk.
-type movedChunk struct {
-	hash   string
-	origin copyOrigin
-	// deleted is true if the target has deleted the chunk since the latest survey.
-	deleted bool
+// runMove attempts a move, and starts over whenever it can no longer rely on the target's copy.
+func runMove(t *plan.Task, r *Run) error {
+	// The source may still execute a delete that the previous leader has sent.
+	r.keepsClaim = r.job.MoveProgress.ClaimsSource && r.job.MoveProgress.DeleteStarted
+	if err := awaitPrompt(t, r); err != nil {
+		return err
+	}
+	m := newMove(r)
+	m.watchTarget()
+	needsSurvey := !m.progress.Surveyed
+	for {
+		if err := m.attempt(t, needsSurvey); !errors.Is(err, errEvidenceLost) {
+			return m.withCause(err)
+		}
+		if err := m.pause(t, pollInterval); err != nil {
+			return err
+		}
+		needsSurvey = true
+	}
 }
 
-// copyOrigin says who loaded the target's copy of a chunk. A copy that the move did not load may be temporary, so it
-// needs stronger evidence.
-type copyOrigin uint8
-
-const (
-	loadedByMove copyOrigin = iota
-	// inherited means that the target may have had the chunk before the move's prefetch.
-	inherited
-	// repaired means that the chunk was indexed without a store event. Unlike inherited, this outlasts a survey.
-	repaired
-)
-
-// startMove runs a move once its entire prompt is committed.
-func startMove(r *Run) {
-	began := r.Now()
-	r.keepsClaim = r.job.MoveProgress.ClaimsSource && r.job.MoveProgress.DeleteStarted
-	ready := func() bool { return r.job.Move.PromptComplete() || r.Since(began) > promptUploadWait }
-	r.waitUntil(ready, time.Time{}, func() {
-		if !r.job.Move.PromptComplete() {
-			r.stop(errors.New("the move was not submitted completely: retry it with a new event ID"))
-			return
+// attempt notes what the target has already, has it load the prompt, waits until its copy is confirmed, and deletes the
+// prompt from the source.
+func (m *move) attempt(t *plan.Task, needsSurvey bool) error {
+	if err := m.checkpoint(t); err != nil {
+		return err
+	}
+	if needsSurvey {
+		if err := m.survey(t); err != nil {
+			return err
 		}
-		m := newMove(r)
-		r.stop = m.fail
-		m.watchTarget()
-		m.attempt(!m.progress.Surveyed)
-	})
+	}
+	epoch := m.expectReport()
+	if err := m.load(t); err != nil {
+		return err
+	}
+	if err := m.confirm(t, epoch); err != nil {
+		return err
+	}
+	if m.job.Move.KeepSource {
+		return nil
+	}
+	return m.leaveSource(t)
+}
+
+// awaitPrompt waits until all log entries with the prompt of a move are committed.
+func awaitPrompt(t *plan.Task, r *Run) error {
+	began := r.Now()
+	err := r.await(t, func() bool { return r.job.Move.PromptComplete() || r.Since(began) > promptUploadWait })
+	if err == nil && !r.job.Move.PromptComplete() {
+		return errors.New("the move was not submitted completely: retry it with a new event ID")
+	}
+	return err
 }
 
 // newMove builds the planner from the stored job.
@@ -139,70 +156,43 @@ func newMove(r *Run) *move {
 	return m
 }
 
-// attempt runs the steps of the move.
-func (m *move) attempt(needsSurvey bool) {
-	m.pause(0, func() {
-		if needsSurvey {
-			m.survey(m.loadAndConfirm)
-		} else {
-			m.loadAndConfirm()
-		}
-	})
-}
-
-// startOver repeats all steps, because the move can no longer rely on the target's copy.
-func (m *move) startOver() { m.pause(pollInterval, func() { m.attempt(true) }) }
-
-func (m *move) loadAndConfirm() {
-	epoch := m.Directory.Standing(m.target.ID).Epoch
-	m.loadBegan = m.Now()
-	m.streams.tracker(m.target.ID) // It must see the report of the prefetch.
-	m.load(func() {
-		m.confirm(epoch, func() {
-			if m.job.Move.KeepSource {
-				m.finish(nil)
-			} else {
-				m.leaveSource()
-			}
-		})
-	})
-}
-
-// fail ends the move. A failed request determines the move's state and cause.
-func (m *move) fail(err error) {
-	if plan.FailureOf(err) != 0 {
-		state, cause := plan.Outcome(err, m.progress.DeletedKeys)
-		err = &Error{State: state, Cause: cause, Message: err.Error()}
+// withCause adds the move's final state and cause to the error of a failed request. It returns others unchanged.
+func (m *move) withCause(err error) error {
+	if plan.FailureOf(err) == 0 {
+		return err
 	}
-	m.finish(err)
+	state, cause := plan.Outcome(err, m.progress.DeletedKeys)
+	return &Error{State: state, Cause: cause, Message: err.Error()}
 }
 
-// pause calls then after a delay, unless the move must end. It also stores the progress when that is due.
-func (m *move) pause(delay time.Duration, then func()) {
-	m.wait(delay, func() {
-		if err := m.checkServers(); err != nil {
-			m.stop(err)
-			return
-		}
-		proceed := func() {
-			if m.Now().After(m.deadline) {
-				m.stop(fmt.Errorf("timed out after %d s, so %s keeps the prompt: %s",
-					m.job.Move.TimeoutSeconds, Quote(m.source), m.waitingFor))
-				return
-			}
-			then()
-		}
-		if m.progress.Accepted && m.progressDue() {
-			m.countTargetKeys()
-			m.store(proceed)
-		} else {
-			proceed()
-		}
-	})
+// pause waits for a delay, which ends with a checkpoint.
+func (m *move) pause(t *plan.Task, delay time.Duration) error {
+	if err := m.sleep(t, delay); err != nil {
+		return err
+	}
+	return m.checkpoint(t)
 }
 
-// store saves the progress and calls then.
-func (m *move) store(then func()) { m.save(func(directory.JobVerdict) { then() }) }
+// checkpoint stores the progress if that is due. It fails if the move was cancelled, cannot complete or has timed out.
+func (m *move) checkpoint(t *plan.Task) error {
+	if err := m.refresh(); err != nil {
+		return err
+	}
+	if err := m.checkServers(); err != nil {
+		return err
+	}
+	if m.progress.Accepted && m.progressDue() {
+		m.countTargetKeys()
+		if err := m.saveStatus(t); err != nil {
+			return err
+		}
+	}
+	if m.Now().After(m.deadline) {
+		return fmt.Errorf("timed out after %d s, so %s keeps the prompt: %s",
+			m.job.Move.TimeoutSeconds, Quote(m.source), m.waitingFor)
+	}
+	return nil
+}
 
 // checkServers reloads the target's registration, and returns an error if the two servers cannot complete the move.
 func (m *move) checkServers() error {
@@ -225,56 +215,15 @@ func (m *move) checkServers() error {
 	return nil
 }
 
-// retryBudget limits the retries of one request.
-type retryBudget struct {
-	left  int
-	until time.Time
-}
-
-func (m *move) newRetryBudget() *retryBudget {
-	return &retryBudget{left: maxRequestRetries, until: m.Now().Add(requestRetryWindow)}
-}
-
-// retry schedules again and returns true, unless the budget is used up.
-func (m *move) retry(budget *retryBudget, again func()) bool {
-	if budget.left == 0 || m.Now().After(budget.until) {
-		return false
-	}
-	budget.left--
-	m.After(requestRetryInterval, again)
-	return true
-}
-
-// countTargetKeys updates the numbers of the prompt's keys that the target has and lacks. The first never decreases.
-func (m *move) countTargetKeys() {
-	var loaded, missing int64
-	for i := range m.chunks {
-		atTarget := len(m.keysInL1(m.target.ID, i))
-		expected := max(len(m.keysInL1(m.source, i)), len(m.job.Move.Prompt.KVRanks))
-		loaded += int64(atTarget)
-		missing += int64(max(expected-atTarget, 0))
-	}
-	m.progress.LoadedKeys = max(m.progress.LoadedKeys, loaded)
-	m.progress.MissingKeys = missing
-}
-
-// key returns the key, in object group 0, for one rank of a chunk of the prompt.
-func (m *move) key(chunk int, kvRank int64) chunks.Key {
-	space := m.prompt.Space
-	hash := []byte(m.chunks[chunk].hash)
-	return chunks.Key{Hash: hash, Model: space.Model, Salt: space.Salt, Tags: space.Tags, Rank: kvRank}
-}
-
-// keysInL1 returns the keys of a chunk, in all ranks and object groups, that the directory lists in a server's L1.
-func (m *move) keysInL1(server string, chunk int) (keys []chunks.Key) {
-	table := m.Directory.Chunks()
-	for _, kvRank := range m.job.Move.Prompt.KVRanks {
-		key := m.key(chunk, kvRank)
-		for _, key.Group = range append([]int64{0}, table.Groups(key)...) {
-			if listedInL1(table, server, key) {
-				keys = append(keys, key)
+// requestAttempts yields once for each attempt that a request is allowed, and sleeps in between.
+func (m *move) requestAttempts(t *plan.Task) iter.Seq[int] {
+	return func(yield func(retries int) bool) {
+		began := m.Now()
+		for retries := 0; yield(retries); retries++ {
+			if retries == maxRequestRetries || m.Since(began) > requestRetryWindow {
+				return
 			}
+			t.Sleep(requestRetryInterval)
 		}
 	}
-	return keys
 }

@@ -5,7 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
@@ -16,64 +15,26 @@ import (
 // moveSampleInterval is how often a move samples the target's count of temporary copies.
 const moveSampleInterval = 500 * time.Millisecond
 
-// watchTarget records, for the rest of the move, which chunks the target deletes and which an index repair adds.
-func (m *move) watchTarget() {
-	watch := &plan.Watch{Server: m.job.Move.Target.ID, Chunks: map[plan.Chunk]bool{}}
-	indexOf := map[string]int{}
-	for i, chunk := range m.chunks {
-		watch.Chunks[plan.Chunk{Space: m.prompt.Space, Hash: chunk.hash}] = true
-		indexOf[chunk.hash] = i
-	}
-	m.Watch(watch, func(events plan.Events) {
-		for _, held := range events.Deleted {
-			m.chunks[indexOf[held.Hash]].deleted = true
-		}
-		for _, held := range events.Repaired {
-			i := indexOf[held.Hash]
-			m.chunks[i].origin = repaired
-			m.progress.InheritedChunks = max(m.progress.InheritedChunks, int64(i+1))
-		}
-	})
-}
-
-// sampleTarget passes the target's status to then.
-func (m *move) sampleTarget(then func(*plan.Status)) {
-	target := m.target
-	m.streams.sample([]directory.Server{target}, func(statuses map[string]plan.Status) {
-		then(new(statuses[target.ID]))
-	})
-}
-
-// targetIsCurrent reports whether the target has sent a timely report since the prefetch, and has responded to the
-// latest request for its status.
-func (m *move) targetIsCurrent() bool {
-	stream := m.streams.judge(m.target.ID)
-	return stream.TimelySince(m.loadBegan) && stream.State() != evidence.Unknown
-}
-
 // survey records which chunks the target has before the prefetch, and how many temporary keys. It stores both for the
 // next leader.
-func (m *move) survey(then func()) {
-	budget := m.newRetryBudget()
-	var sample func()
-	sample = func() {
-		m.sampleTarget(func(status *plan.Status) {
-			record := func() {
-				m.recordSurvey(status)
-				m.store(then)
-			}
-			switch {
-			case !status.Reachable && m.retry(budget, sample):
-			case status.BufferOnly:
-				m.stop(bufferOnlyError(m.target.ID))
-			case status.Reachable && status.TemporaryKeys != 0:
-				m.pause(directory.ReportLag, record) // lets the reports of those temporary copies arrive
-			default:
-				record()
-			}
-		})
+func (m *move) survey(t *plan.Task) error {
+	var status plan.Status
+	for range m.requestAttempts(t) {
+		if status = m.streams.sampleOne(t, m.target); status.Reachable {
+			break
+		}
 	}
-	sample()
+	if status.BufferOnly {
+		return bufferOnlyError(m.target.ID)
+	}
+	if status.Reachable && status.TemporaryKeys != 0 {
+		// Let the reports of the temporary copies arrive. An unknown count may hide some, too.
+		if err := m.pause(t, directory.ReportLag); err != nil {
+			return err
+		}
+	}
+	m.recordSurvey(&status)
+	return m.saveStatus(t)
 }
 
 func (m *move) recordSurvey(status *plan.Status) {
@@ -99,97 +60,122 @@ func (m *move) recordSurvey(status *plan.Status) {
 	m.targetLacksSource = status.AwaitsPeer(m.source)
 }
 
-// confirmation is the state of one wait for the target's copy to be confirmed.
-type confirmation struct {
-	sampledAt    time.Time
-	cancelRepair func() // nil unless an index repair has started
-	then         func()
+// expectReport notes that the target is about to get a prefetch that it must report. It returns the target's epoch,
+// which changes if it loses events.
+func (m *move) expectReport() directory.StreamEpoch {
+	m.loadBegan = m.Now()
+	m.streams.tracker(m.target.ID) // It must exist to see the report.
+	return m.Directory.Standing(m.target.ID).Epoch
 }
 
-// confirm calls then once the directory lists the entire prompt on the target, and the chunks that the move has loaded
-// are confirmed. For inherited chunks it waits only a limited time, and the source keeps those that stay unconfirmed.
+// confirm waits until the directory lists the entire prompt on the target, and the chunks that the move has loaded are
+// confirmed. For inherited chunks it waits only a limited time, and the source keeps those that stay unconfirmed.
 // epoch is the target's epoch before the prefetch.
-func (m *move) confirm(epoch directory.StreamEpoch, then func()) {
+func (m *move) confirm(t *plan.Task, epoch directory.StreamEpoch) error {
+	m.observeCopies(epoch)
+	began := m.Now()
+	var sampledAt time.Time
+	repairing := false
+	for {
+		if m.needsSample() && m.Since(sampledAt) >= moveSampleInterval {
+			status := m.streams.sampleOne(t, m.target)
+			m.temporaryCounts, sampledAt = m.temporaryCounts.add(&status), m.Now()
+		}
+		state, err := m.assess()
+		if err != nil || state == targetConfirmed {
+			return err
+		}
+		if state == targetUnreported && !repairing && m.Since(began) >= indexRepairDelay && m.Directory.KnowsLevel4() {
+			// The next leader cannot tell which chunks the repair has added, so it must treat all of them as inherited.
+			m.progress.InheritedChunks = int64(len(m.chunks))
+			if err := m.saveStatus(t); err != nil {
+				return err
+			}
+			repairing = true
+			cancelRepair := m.repairIndex(m.target, m.prompt, m.request)
+			defer cancelRepair()
+		}
+		if err := m.pause(t, pollInterval); err != nil {
+			return err
+		}
+	}
+}
+
+// observeCopies discards the evidence about the target's copies, except that a prefetch has just found them.
+func (m *move) observeCopies(epoch directory.StreamEpoch) {
 	observe := func(isNew bool) *observedCopy {
 		observed := observeCopy(m.target.ID, m.progress.BaselineTemporary, m.Now())
 		observed.evidence.Prefetched, observed.evidence.Epoch, observed.evidence.NewCopy = true, epoch, isNew
 		return observed
 	}
 	m.newCopy, m.inheritedCopy = observe(true), observe(false)
-	m.sampleAndAssess(&confirmation{then: then})
 }
 
-func (m *move) sampleAndAssess(c *confirmation) {
-	needsSample := m.newCopy.evidence.FewestTemporary != 0 || !m.targetIsCurrent()
-	if m.Since(c.sampledAt) < moveSampleInterval || !needsSample {
-		m.assess(c)
-		return
-	}
-	m.sampleTarget(func(status *plan.Status) {
-		m.temporaryCounts = m.temporaryCounts.add(status)
-		c.sampledAt = m.Now()
-		m.assess(c)
-	})
+// needsSample reports whether another status of the target could add to the evidence.
+func (m *move) needsSample() bool {
+	return m.newCopy.evidence.FewestTemporary != 0 || !m.targetIsCurrent()
 }
 
-// assess ends the confirmation if the evidence allows a decision, and otherwise schedules the next assessment.
-func (m *move) assess(c *confirmation) {
-	end := func(next func()) {
-		if c.cancelRepair != nil {
-			c.cancelRepair()
-		}
-		next()
-	}
-	again := func() { m.pause(pollInterval, func() { m.sampleAndAssess(c) }) }
+// assessment says how far the confirmation of a move's target has come.
+type assessment int
+
+const (
+	targetUnconfirmed assessment = iota // more evidence is needed
+	targetUnreported                    // store events are missing, although the target's reports are not late
+	targetConfirmed
+)
+
+// assess evaluates the evidence so far. It returns errEvidenceLost if only another prefetch can help.
+func (m *move) assess() (assessment, error) {
 	newState, inheritedState, valid := m.copyStates()
+	observed := m.Since(m.newCopy.since)
+	delayed := m.streams.judge(m.target.ID).State() == evidence.Delayed
+
+	switch reported := m.targetReportedAll(); {
+	case !valid:
+		return targetUnconfirmed, errEvidenceLost
+	case delayed || reported && !m.targetIsCurrent():
+		m.waitingFor = "the events of " + Quote(m.target.ID) + " arrive late or not at all; check its agent or Kafka"
+		if observed >= eventReportTimeout {
+			// The report may be lost, and only another prefetch makes an idle target send one.
+			return targetUnconfirmed, errEvidenceLost
+		}
+		return targetUnconfirmed, nil
+	case !reported && observed > 2*eventReportTimeout:
+		return targetUnreported, fmt.Errorf(
+			"%s finished its prefetch but did not report all chunks, so %s keeps the prompt",
+			Quote(m.target.ID), Quote(m.source))
+	case !reported:
+		m.waitingFor = Quote(m.target.ID) + " has not reported all chunks"
+		return targetUnreported, nil
+	}
+	return m.assessPermanence(newState, inheritedState)
+}
+
+// assessPermanence continues assess for a target that has reported all chunks, which may still be temporary.
+func (m *move) assessPermanence(newState, inheritedState directory.CopyState) (assessment, error) {
 	observed := m.Since(m.newCopy.since)
 	lastChance := m.deadline.Sub(m.Now()) < 2*directory.ReportLag && observed >= directory.ReportLag
 	inheritedSettled := inheritedState == directory.CopyConfirmed || inheritedState == directory.CopyPresumed ||
 		inheritedState == directory.CopyMaybeTemporary && (observed >= directory.BusyObservation || lastChance)
 	anyNew := slices.ContainsFunc(m.chunks, func(c movedChunk) bool { return c.origin == loadedByMove })
 	anyInherited := slices.ContainsFunc(m.chunks, func(c movedChunk) bool { return c.origin != loadedByMove })
-	delayed := m.streams.judge(m.target.ID).State() == evidence.Delayed
 
-	switch reported := m.targetReportedAll(); {
-	case !valid:
-		end(m.startOver)
-	case delayed || reported && !m.targetIsCurrent():
-		m.waitingFor = "the events of " + Quote(m.target.ID) + " arrive late or not at all; check its agent or Kafka"
-		if observed < eventReportTimeout {
-			again()
-		} else {
-			end(m.startOver) // The report may be lost, and only another prefetch makes an idle target send one.
-		}
-	case !reported && observed > 2*eventReportTimeout:
-		m.stop(fmt.Errorf("%s finished its prefetch but did not report all chunks, so %s keeps the prompt",
-			Quote(m.target.ID), Quote(m.source)))
-	case !reported:
-		m.waitingFor = Quote(m.target.ID) + " has not reported all chunks"
-		if c.cancelRepair != nil || observed < indexRepairDelay || !m.Directory.KnowsLevel4() {
-			again()
-			return
-		}
-		// The next leader cannot tell which chunks the repair has added, so it must treat all of them as inherited.
-		m.progress.InheritedChunks = int64(len(m.chunks))
-		m.store(func() {
-			c.cancelRepair = m.repairIndex(m.target, m.prompt, m.request)
-			again()
-		})
+	switch {
 	case anyNew && newState != directory.CopyConfirmed:
 		m.waitingFor = m.describeUnconfirmed(newState)
-		again()
+		return targetUnconfirmed, nil
 	case anyInherited && !inheritedSettled:
 		m.waitingFor = m.describeUnconfirmed(inheritedState)
-		again()
+		return targetUnconfirmed, nil
 	case !anyNew && inheritedState == directory.CopyMaybeTemporary:
 		m.countUnconfirmedKeys(inheritedState)
-		m.stop(fmt.Errorf("no chunk is confirmed, so %s keeps the prompt: %s",
-			Quote(m.source), m.describeUnconfirmed(inheritedState)))
-	default:
-		m.countTargetKeys()
-		m.countUnconfirmedKeys(inheritedState)
-		end(c.then)
+		return targetUnconfirmed, fmt.Errorf("no chunk is confirmed, so %s keeps the prompt: %s",
+			Quote(m.source), m.describeUnconfirmed(inheritedState))
 	}
+	m.countTargetKeys()
+	m.countUnconfirmedKeys(inheritedState)
+	return targetConfirmed, nil
 }
 
 // copyStates evaluates the target's copies of the chunks that the move has loaded, and of the others. Both are unproven
@@ -211,6 +197,13 @@ func (m *move) copyStates() (newState, inheritedState directory.CopyState, valid
 	return newState, inheritedState, newState != directory.CopyUnproven
 }
 
+// targetIsCurrent reports whether the target has sent a timely report since the prefetch, and has responded to the
+// latest request for its status.
+func (m *move) targetIsCurrent() bool {
+	stream := m.streams.judge(m.target.ID)
+	return stream.TimelySince(m.loadBegan) && stream.State() != evidence.Unknown
+}
+
 // describeUnconfirmed explains why a copy on the target that is in the given state is not confirmed.
 func (m *move) describeUnconfirmed(state directory.CopyState) string {
 	if state == directory.CopyMaybeTemporary || state == directory.CopyPresumed {
@@ -218,22 +211,4 @@ func (m *move) describeUnconfirmed(state directory.CopyState) string {
 			"or L2 there (--l2-prefetch-policy retain avoids temporary copies)"
 	}
 	return Quote(m.target.ID) + " has missed heartbeats"
-}
-
-// targetReportedAll reports whether the directory lists, in the target's L1, all keys that an engine needs to read the
-// prompt.
-func (m *move) targetReportedAll() bool {
-	return slices.ContainsFunc(m.Directory.Chunks().Usable(m.prompt, nil), func(p chunks.Prefix) bool {
-		return p.Instance == m.target.ID && p.L1 == len(m.chunks)
-	})
-}
-
-// countUnconfirmedKeys updates the number of the target's keys that are inherited and not confirmed.
-func (m *move) countUnconfirmedKeys(inheritedState directory.CopyState) {
-	m.progress.UnconfirmedKeys = 0
-	for i, chunk := range m.chunks {
-		if chunk.origin != loadedByMove && inheritedState != directory.CopyConfirmed {
-			m.progress.UnconfirmedKeys += int64(len(m.keysInL1(m.target.ID, i)))
-		}
-	}
 }

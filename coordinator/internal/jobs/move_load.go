@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
@@ -21,48 +20,44 @@ const (
 	movePeerWait = time.Minute
 )
 
-// load calls then once a prefetch has found all keys of the prompt on the target.
-func (m *move) load(then func()) {
+// load returns once a prefetch has found all keys of the prompt on the target.
+func (m *move) load(t *plan.Task) error {
 	m.chunkBytes = max(m.chunkBytes, m.indexedChunkBytes())
-	m.loadAfter(0, 0, then)
-}
-
-// loadAfter prefetches the next prefix. The target is known to have the first loaded chunks, and the latest failures
-// prefetches have missed keys.
-func (m *move) loadAfter(loaded, failures int, then func()) {
-	end, added := m.nextPrefix(loaded)
-	began := m.Now()
-	m.prefetchPrefix(end, m.newRetryBudget(), func(result plan.PrefetchResult, err error) {
+	loaded := 0     // leading chunks that the target is known to have
+	incomplete := 0 // prefetches that have missed keys since then, for no known reason
+	for {
+		end, added := m.nextPrefix(loaded)
+		began := m.Now()
+		result, err := m.prefetchPrefix(t, end)
 		took, bytes := m.Since(began), int64(added)*m.chunkBytes
+
 		switch failure := plan.FailureOf(err); {
 		case failure != 0 && failure != plan.Refused && m.progress.Accepted:
 			m.waitingFor = err.Error() // The target has responded before, so this may pass.
 		case errors.Is(err, errTargetLeft):
-			m.stop(serverLeftError(m.target.ID))
-			return
+			return serverLeftError(m.target.ID)
 		case err != nil:
-			m.stop(err)
-			return
+			return err
 		case result.FoundAll() && end == len(m.chunks):
-			then()
-			return
+			return nil
 		case result.FoundAll():
 			m.sizer.succeeded(m.target.Lease, bytes, took)
-			m.loadAfter(end, 0, then)
-			return
+			loaded, incomplete = end, 0
+			continue
 		case took >= slowFailure && bytes > m.chunkBytes: // The load has probably exceeded LMCache's deadline.
 			m.sizer.failed(m.target.Lease, bytes)
 			m.waitingFor = "the transfers to " + Quote(m.target.ID) + " are too slow"
 		case m.peersMayBeMissing():
 			m.waitingFor = Quote(m.target.ID) + " may not have found its P2P peers yet"
 		default:
-			if failures++; failures == maxIncompletePrefetches {
-				m.stop(m.incompleteLoadError(result))
-				return
+			if incomplete++; incomplete == maxIncompletePrefetches {
+				return m.incompleteLoadError(result)
 			}
 		}
-		m.pause(directory.ReportLag, func() { m.loadAfter(loaded, failures, then) })
-	})
+		if err := m.pause(t, directory.ReportLag); err != nil {
+			return err
+		}
+	}
 }
 
 // nextPrefix returns the length in chunks of the next prefix to prefetch, and how many of them the target lacks.
@@ -85,61 +80,41 @@ func (m *move) nextPrefix(loaded int) (end, added int) {
 	return end, added
 }
 
-// indexedChunkBytes returns the size of one chunk with all ranks and object groups, or 0 if it is unknown.
-func (m *move) indexedChunkBytes() (total int64) {
-	table := m.Directory.Chunks()
-	var entry chunks.Entry
-	for i := 0; i < len(m.chunks) && total == 0; i++ {
-		for _, kvRank := range m.job.Move.Prompt.KVRanks {
-			key := m.key(i, kvRank)
-			for _, key.Group = range append([]int64{0}, table.Groups(key)...) {
-				if !table.Find(key, &entry) {
-					continue
-				}
-				var size int64
-				for _, placement := range entry.Placements {
-					size = max(size, placement.Size)
-				}
-				total += size
-			}
-		}
-	}
-	return total
-}
-
-// prefetchPrefix has the target prefetch the first chunks of the prompt. Once the target has accepted the request, it
-// stores that in the job, which lets the submitter's request return.
-func (m *move) prefetchPrefix(length int, budget *retryBudget, done func(plan.PrefetchResult, error)) {
+// prefetchPrefix has the target prefetch the first chunks of the prompt. Only the move's deadline limits the wait.
+func (m *move) prefetchPrefix(t *plan.Task, length int) (result plan.PrefetchResult, err error) {
 	request := m.request
 	if length < len(m.chunks) {
 		request.Tokens = request.Tokens[:int64(length)*m.job.Move.ChunkSize]
 	}
-	accept := func(then func()) {
-		if m.progress.Accepted {
-			then()
-			return
+	for range m.requestAttempts(t) { // A prefetch is idempotent.
+		result, err = m.prefetchWhile(t, m.target, request, m.beforePoll)
+		if failure := plan.FailureOf(err); failure != plan.Unreachable && failure != plan.NoAnswer {
+			break
 		}
-		m.progress.Accepted = true
-		m.countTargetKeys()
-		m.store(then)
 	}
-	// The move checks its deadline between the polls, so the prefetch's own timeout must not come first.
-	timeout := m.deadline.Sub(m.Now()) + time.Hour
-	p := m.prefetch(m.target, request, timeout, func(result plan.PrefetchResult, err error) {
-		failure := plan.FailureOf(err)
-		again := func() { m.prefetchPrefix(length, budget, done) } // A prefetch is idempotent.
-		switch {
-		case err == nil:
-			accept(func() { done(result, nil) })
-		case (failure == plan.Unreachable || failure == plan.NoAnswer) && m.retry(budget, again):
-		default:
-			done(result, err)
-		}
-	})
-	p.beforePoll = func(poll func()) {
-		m.waitingFor = Quote(m.target.ID) + " has not finished its prefetch"
-		accept(func() { m.pause(0, poll) })
+	if err != nil {
+		return result, err
 	}
+	return result, m.markAccepted(t)
+}
+
+// beforePoll keeps the job's record current while the target works on a prefetch, and fails if the move must end.
+func (m *move) beforePoll(t *plan.Task) error {
+	m.waitingFor = Quote(m.target.ID) + " has not finished its prefetch"
+	if err := m.markAccepted(t); err != nil {
+		return err
+	}
+	return m.checkpoint(t)
+}
+
+// markAccepted stores that the target has accepted a prefetch, which lets the request that submitted the move return.
+func (m *move) markAccepted(t *plan.Task) error {
+	if m.progress.Accepted {
+		return nil
+	}
+	m.progress.Accepted = true
+	m.countTargetKeys()
+	return m.saveStatus(t)
 }
 
 // peersMayBeMissing reports whether a prefetch may have failed only because P2P discovery is not complete. That

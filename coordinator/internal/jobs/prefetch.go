@@ -3,7 +3,6 @@ package jobs
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -30,97 +29,72 @@ var (
 	errTargetLeft      = errors.New("the target has left or restarted")
 )
 
-// prefetch is one prefetch request, from its submission to its last poll.
-type prefetch struct {
-	server directory.Server
-	id     string // empty until the server has accepted the request
-	// pending is the request or the pause that is running, and deadline the timeout.
-	pending, deadline plan.Action
-	done              func(plan.PrefetchResult, error)
-	// beforePoll, if set, is called when the server has accepted the request and after each poll that finds it pending.
-	beforePoll func(poll func())
+// prefetch makes a server load a prompt, and waits for the result. The error is a *plan.Error if the submission fails,
+// errPrefetchTimeout after timeout, or errTargetLeft if the server's registration changes.
+func (r *Run) prefetch(t *plan.Task, server directory.Server, prompt plan.Prompt,
+	timeout time.Duration) (result plan.PrefetchResult, err error) {
+	if !t.Within(timeout, func(t *plan.Task) { result, err = r.prefetchWhile(t, server, prompt, nil) }) {
+		return plan.PrefetchResult{}, errPrefetchTimeout
+	}
+	return result, err
 }
 
-// prefetch makes a server load a prompt, polls until the prefetch ends, and calls done. The error is a *plan.Error if
-// the submission fails, errPrefetchTimeout after timeout, or errTargetLeft if the server's registration changes.
-func (r *Run) prefetch(server directory.Server, prompt plan.Prompt, timeout time.Duration,
-	done func(plan.PrefetchResult, error)) *prefetch {
-	submit := &plan.Prefetch{Server: server, Prompt: prompt}
-	p := &prefetch{server: server, pending: submit, done: done}
-	r.prefetches = append(r.prefetches, p)
-	p.deadline = r.After(timeout, func() { r.endPrefetch(p, plan.PrefetchResult{}, errPrefetchTimeout) })
+// prefetchWhile is like prefetch, but has no timeout. Instead, it calls check before each poll, and gives up if that
+// fails. check may be nil.
+func (r *Run) prefetchWhile(t *plan.Task, server directory.Server, prompt plan.Prompt,
+	check func(*plan.Task) error) (plan.PrefetchResult, error) {
+	r.runningPrefetches++
+	defer func() { r.runningPrefetches-- }()
+
 	if !r.stillRegistered(server) {
-		p.pending = r.After(0, func() { r.endPrefetch(p, plan.PrefetchResult{}, errTargetLeft) })
-		return p
+		t.Sleep(0) // Callers rely on a prefetch never ending in the step that starts it.
+		return plan.PrefetchResult{}, errTargetLeft
 	}
-	r.Do(submit, func() {
-		switch {
-		case submit.Err != nil:
-			err := fmt.Errorf("prefetch on %s failed: %w", Quote(server.ID), submit.Err)
-			r.endPrefetch(p, plan.PrefetchResult{}, err)
-		case submit.ID == "":
-			r.endPrefetch(p, plan.PrefetchResult{Forgotten: true}, nil)
-		default:
-			p.id = submit.ID
-			r.pollPrefetch(p, r.Now())
-		}
-	})
-	return p
+	submit := &plan.Prefetch{Server: server, Prompt: prompt}
+	t.Do(submit)
+	switch {
+	case submit.Err != nil:
+		return plan.PrefetchResult{}, fmt.Errorf("prefetch on %s failed: %w", Quote(server.ID), submit.Err)
+	case submit.ID == "":
+		return plan.PrefetchResult{Forgotten: true}, nil
+	}
+	return r.awaitPrefetch(t, server, submit.ID, check)
 }
 
-// pollPrefetch polls a prefetch after a delay, which grows with its age and with the number of running prefetches.
-func (r *Run) pollPrefetch(p *prefetch, acceptedAt time.Time) {
-	if p.beforePoll != nil {
-		p.beforePoll(func() { r.schedulePoll(p, acceptedAt) })
-	} else {
-		r.schedulePoll(p, acceptedAt)
-	}
-}
-
-func (r *Run) schedulePoll(p *prefetch, acceptedAt time.Time) {
-	delay := time.Duration(len(r.prefetches)) * max(prefetchPollSpacing, r.Since(acceptedAt)/MaxRequests)
-	p.pending = r.After(min(max(delay, minPrefetchPoll), maxPrefetchPoll), func() {
-		if !r.stillRegistered(p.server) {
-			r.endPrefetch(p, plan.PrefetchResult{}, errTargetLeft)
-			return
+// awaitPrefetch polls a prefetch until it ends. The server keeps a record until then, so if the wait fails or the task
+// is stopped, the leader continues to poll in the background.
+func (r *Run) awaitPrefetch(t *plan.Task, server directory.Server, id string,
+	check func(*plan.Task) error) (plan.PrefetchResult, error) {
+	acceptedAt, ended := r.Now(), false
+	defer func() {
+		if !ended {
+			r.Do(&plan.Abandon{ServerID: server.ID, ID: id}, nil)
 		}
-		poll := &plan.Poll{Server: p.server, ID: p.id}
-		p.pending = poll
-		r.Do(poll, func() {
-			if !poll.Ended {
-				r.pollPrefetch(p, acceptedAt)
-				return
+	}()
+	for {
+		if check != nil {
+			if err := check(t); err != nil {
+				return plan.PrefetchResult{}, err
 			}
-			p.id = "" // The server has discarded its record.
-			r.endPrefetch(p, poll.Result, nil)
-		})
-	})
-}
-
-func (r *Run) endPrefetch(p *prefetch, result plan.PrefetchResult, err error) {
-	r.abandonPrefetch(p)
-	p.done(result, err)
-}
-
-// abandonPrefetch stops waiting for a prefetch, without calling its callback. It does nothing if the prefetch has
-// ended or p is nil.
-func (r *Run) abandonPrefetch(p *prefetch) {
-	i := slices.Index(r.prefetches, p)
-	if i < 0 {
-		return
-	}
-	r.prefetches = slices.Delete(r.prefetches, i, i+1)
-	r.Cancel(p.pending)
-	r.Cancel(p.deadline)
-	if p.id != "" {
-		r.Do(&plan.Abandon{ServerID: p.server.ID, ID: p.id}, nil)
+		}
+		t.Sleep(r.pollDelay(acceptedAt))
+		if !r.stillRegistered(server) {
+			return plan.PrefetchResult{}, errTargetLeft
+		}
+		poll := &plan.Poll{Server: server, ID: id}
+		t.Do(poll)
+		if poll.Ended {
+			ended = true
+			return poll.Result, nil
+		}
 	}
 }
 
-func (r *Run) abandonPrefetches() {
-	for len(r.prefetches) > 0 {
-		r.abandonPrefetch(r.prefetches[0])
-	}
+// pollDelay returns the time until the next poll of a prefetch. It grows with its age and with the number of running
+// prefetches.
+func (r *Run) pollDelay(acceptedAt time.Time) time.Duration {
+	delay := time.Duration(r.runningPrefetches) * max(prefetchPollSpacing, r.Since(acceptedAt)/MaxRequests)
+	return min(max(delay, minPrefetchPoll), maxPrefetchPoll)
 }
 
 // stillRegistered reports whether a server still has the given registration.

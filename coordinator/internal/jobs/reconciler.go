@@ -115,18 +115,16 @@ func (j replicatedJob) Load() (directory.Job, bool) {
 }
 
 // Update implements Record. Updates are idempotent, so it retries until the entry is committed.
-func (j replicatedJob) Update(a *plan.Agenda, status directory.JobStatus, done func(directory.JobVerdict, error)) {
+func (j replicatedJob) Update(t *plan.Task, status directory.JobStatus) (directory.JobVerdict, error) {
 	job, _ := j.directory.Job(j.id)
 	proposal := &plan.Propose{Entry: kindOf(job.Kind).encodeUpdate(j.id, status), Retry: true}
-	a.Do(proposal, func() {
-		if proposal.Err != nil {
-			done(0, proposal.Err)
-			return
-		}
-		verdict, err := coordinator.DecodeJobVerdict(proposal.Result)
-		if verdict == directory.JobStale && proposal.Repeated {
-			verdict = directory.JobApplied // by an earlier attempt
-		}
-		done(verdict, err)
-	})
+	t.Do(proposal)
+	if proposal.Err != nil {
+		return 0, proposal.Err
+	}
+	verdict, err := coordinator.DecodeJobVerdict(proposal.Result)
+	if verdict == directory.JobStale && proposal.Repeated {
+		verdict = directory.JobApplied // by an earlier attempt
+	}
+	return verdict, err
 }

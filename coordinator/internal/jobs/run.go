@@ -25,8 +25,8 @@ const (
 type Record interface {
 	// Load returns the job, and false if it has finished.
 	Load() (job directory.Job, running bool)
-	// Update stores the job's status as Directory.UpdateJob does, and then calls done.
-	Update(a *plan.Agenda, status directory.JobStatus, done func(directory.JobVerdict, error))
+	// Update stores the job's status as Directory.UpdateJob does.
+	Update(t *plan.Task, status directory.JobStatus) (directory.JobVerdict, error)
 }
 
 // Run is the planner of one job during one leader term. It holds what all kinds of jobs have in common.
@@ -37,9 +37,7 @@ type Run struct {
 	kind   kind
 	// job is the working copy. The planner changes its status, and refresh updates everything else.
 	job directory.Job
-	// stop ends the job with an error. It is finish, unless the job must clean up first.
-	stop     func(error)
-	finished bool
+	callbackState
 	// keepsClaim leaves a move's claim in its final record. See lateDeletes.
 	keepsClaim bool
 
@@ -48,50 +46,45 @@ type Run struct {
 	saving  bool                // an update is in flight
 	// absentSince is when the job noticed that its server had lost its registration, or zero while it is registered.
 	absentSince time.Time
-	// prefetches holds the running prefetches, oldest first.
-	prefetches []*prefetch
 	// lateDeletes is what the leader knew about unanswered deletes when it started the job.
 	lateDeletes lateDeletes
-	// repairPrefetches counts the prefetches of index repairs among them.
-	repairPrefetches int
+	// runningPrefetches counts the job's prefetches, and repairPrefetches those of its index repairs.
+	runningPrefetches, repairPrefetches int
 }
 
 // New returns the planner of a job. It exits when it has stored the job's result.
 func New(env *Env, record Record) *Run {
 	r := &Run{Env: env, record: record}
-	r.stop = r.finish
-	r.Agenda = plan.NewAgenda(func() {
-		var running bool
-		r.job, running = record.Load()
-		r.saved = r.job.JobStatus
-		if !running {
-			r.job.Result = r.result(errJobEnded)
-			r.Exit()
-			return
-		}
-		r.kind = kindOf(r.job.Kind)
-		r.kind.start(r)
-	})
+	r.Agenda = plan.New(r.main)
 	return r
 }
 
-// Job returns the job with its latest status. Call it only after the planner has ended.
-func (r *Run) Job() directory.Job { return r.job }
-
-// finish stores the job's result and exits. A nil error means success. No pending callback is called afterwards.
-func (r *Run) finish(err error) {
-	if r.finished {
+// main runs the job and stores its result.
+func (r *Run) main(t *plan.Task) {
+	job, running := r.record.Load()
+	r.job, r.saved, r.kind = job, job.JobStatus, kindOf(job.Kind)
+	if !running {
+		r.job.Result = r.result(errJobEnded)
 		return
 	}
-	r.finished = true
-	r.abandonPrefetches()
-	r.Forget()
+	err := r.kind.run(t, r)
+	r.stopBackground(t)
+
 	r.job.Result = r.result(err)
 	r.job.Sequence++
 	r.job.MoveProgress.ClaimsSource = r.keepsClaim // A new claim could be rejected.
 	// If the update fails, the job is still running in the state, and is started again.
-	r.record.Update(r.Agenda, r.job.JobStatus, func(directory.JobVerdict, error) { r.Exit() })
+	_, _ = r.record.Update(t, r.job.JobStatus)
 }
+
+// stopBackground ends the job's watches and all tasks but the main one, so that nothing else changes its status.
+func (r *Run) stopBackground(main *plan.Task) {
+	main.StopChildren()
+	r.Forget()
+}
+
+// Job returns the job with its latest status. Call it only after the planner has ended.
+func (r *Run) Job() directory.Job { return r.job }
 
 // result converts the error that ended the job into the job's result.
 func (r *Run) result(err error) directory.JobResult {
@@ -137,59 +130,58 @@ func (r *Run) refresh() error {
 	return serverLeftError(r.job.Server.ID)
 }
 
-// wait calls then after a delay. It refreshes the job at the start, every pollInterval and at the end, and stops the
-// job instead if that fails.
-func (r *Run) wait(delay time.Duration, then func()) {
-	deadline := r.Now().Add(delay)
-	r.waitUntil(func() bool { return !r.Now().Before(deadline) }, deadline, then)
+// sleep waits for a delay. Like all of a job's waits, it refreshes the job at the start, every pollInterval and at the
+// end, and returns early if that fails.
+func (r *Run) sleep(t *plan.Task, delay time.Duration) error {
+	return r.awaitUntil(t, r.Now().Add(delay), func() bool { return false })
 }
 
-// waitUntil is like wait, but calls then as soon as ready returns true. ready is also checked at checkAt.
-func (r *Run) waitUntil(ready func() bool, checkAt time.Time, then func()) {
-	if err := r.refresh(); err != nil {
-		r.stop(err)
-		return
+// await waits until ready returns true.
+func (r *Run) await(t *plan.Task, ready func() bool) error {
+	for {
+		if err := r.refresh(); err != nil || ready() {
+			return err
+		}
+		t.Sleep(pollInterval)
 	}
-	if ready() {
-		then()
-		return
-	}
-	delay := pollInterval
-	if checkAt.After(r.Now()) {
-		delay = min(delay, checkAt.Sub(r.Now()))
-	}
-	r.After(delay, func() { r.waitUntil(ready, checkAt, then) })
 }
 
-// awaitRegistered calls then once the job's server has a registration, which it may have lost temporarily.
-func (r *Run) awaitRegistered(then func()) {
-	r.waitUntil(func() bool { return r.absentSince.IsZero() }, time.Time{}, then)
+// awaitUntil is like await, but also returns nil at a deadline.
+func (r *Run) awaitUntil(t *plan.Task, deadline time.Time, ready func() bool) error {
+	for {
+		if err := r.refresh(); err != nil || ready() || !r.Now().Before(deadline) {
+			return err
+		}
+		t.Sleep(min(pollInterval, deadline.Sub(r.Now())))
+	}
 }
 
-// save stores the job's status unless it is unchanged, and passes the verdict to then. If the job has ended or the
-// update fails, it stops the job instead.
-func (r *Run) save(then func(directory.JobVerdict)) {
+// saveStatus stores the job's status unless it is unchanged. It fails if the job has ended.
+func (r *Run) saveStatus(t *plan.Task) error {
+	_, err := r.trySaveStatus(t)
+	return err
+}
+
+// trySaveStatus is like saveStatus, but also returns the verdict, which tells a move whether its claim was accepted.
+func (r *Run) trySaveStatus(t *plan.Task) (directory.JobVerdict, error) {
 	if reflect.DeepEqual(r.job.JobStatus, r.saved) {
-		then(directory.JobApplied)
-		return
+		return directory.JobApplied, nil
 	}
 	r.job.Sequence++
 	r.savedAt, r.saving = r.Now(), true
+	defer func() { r.saving = false }()
+
 	status := r.job.JobStatus
-	r.record.Update(r.Agenda, status, func(verdict directory.JobVerdict, err error) {
-		r.saving = false
-		switch {
-		case err != nil:
-			r.stop(err)
-		case verdict == directory.JobGone:
-			r.stop(errJobEnded)
-		default:
-			if verdict == directory.JobApplied {
-				r.saved = status
-			}
-			then(verdict)
-		}
-	})
+	verdict, err := r.record.Update(t, status)
+	switch {
+	case err != nil:
+		return 0, err
+	case verdict == directory.JobGone:
+		return 0, errJobEnded
+	case verdict == directory.JobApplied:
+		r.saved = status
+	}
+	return verdict, nil
 }
 
 // progressDue reports whether it is time for a routine progress update.

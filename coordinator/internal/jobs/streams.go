@@ -2,7 +2,6 @@ package jobs
 
 import (
 	"slices"
-	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/evidence"
@@ -54,26 +53,40 @@ func (s *streams) judge(id string) *evidence.Tracker {
 	return t
 }
 
-// sample is like Run.sampleStatus, but also passes the statuses to the trackers.
-func (s *streams) sample(servers []directory.Server, then func(map[string]plan.Status)) {
+// sampleAll obtains the status of each server, and passes it to the server's tracker. It returns them by server ID.
+func (s *streams) sampleAll(t *plan.Task, servers []directory.Server) map[string]plan.Status {
 	for _, server := range servers {
 		s.tracker(server.ID) // It must see the reports that arrive during the request.
 	}
-	s.run.sampleStatus(servers, func(statuses map[string]plan.Status) {
-		for _, server := range servers {
-			switch status := statuses[server.ID]; {
-			case !s.run.stillRegistered(server): // The response may be from another process.
-			case !status.Reachable:
-				s.tracker(server.ID).SampleFailed()
-			default:
-				s.tracker(server.ID).Sampled(evidence.Sample{
-					Requested: status.Requested, Received: status.Received,
-					ServerTime: status.ServerTime, ResidentKeys: status.ResidentKeys,
-				})
-			}
-		}
-		then(statuses)
+	statuses := make(map[string]plan.Status, len(servers))
+	plan.ForEach(t, servers, maxConcurrentServers, func(t *plan.Task, server directory.Server) {
+		statuses[server.ID] = sampleStatus(t, server)
 	})
+	for _, server := range servers {
+		switch status := statuses[server.ID]; {
+		case !s.run.stillRegistered(server): // The response may be from another process.
+		case !status.Reachable:
+			s.tracker(server.ID).SampleFailed()
+		default:
+			s.tracker(server.ID).Sampled(evidence.Sample{
+				Requested: status.Requested, Received: status.Received,
+				ServerTime: status.ServerTime, ResidentKeys: status.ResidentKeys,
+			})
+		}
+	}
+	return statuses
+}
+
+// sampleOne is like sampleAll, for one server.
+func (s *streams) sampleOne(t *plan.Task, server directory.Server) plan.Status {
+	return s.sampleAll(t, []directory.Server{server})[server.ID]
+}
+
+// sampleStatus obtains the status of a server.
+func sampleStatus(t *plan.Task, server directory.Server) plan.Status {
+	sample := &plan.Sample{Server: server}
+	t.Do(sample)
+	return sample.Status
 }
 
 // probeOutcome is the result of an attempt to make a server report.
@@ -90,69 +103,29 @@ const (
 	probeExecuted
 )
 
-// probe finds out whether a silent server is idle, or whether its last report is lost or stuck in a relay. It has the
-// server prefetch prompts that it should hold, until one is found. That transfers nothing, but causes an access event.
-// The sequence number of its report reveals a loss, and the timestamp a delay.
-func (s *streams) probe(server directory.Server, prompts []plan.Prompt, then func(probeOutcome)) {
-	var try func(prompts []plan.Prompt, soFar probeOutcome)
-	try = func(prompts []plan.Prompt, soFar probeOutcome) {
-		if len(prompts) == 0 {
-			then(soFar)
-			return
-		}
+// probeServer finds out whether a silent server is idle, or whether its last report is lost or stuck in a relay. It has
+// the server prefetch prompts that it should hold, until one is found. That transfers nothing, but causes an access
+// event. The sequence number of its report reveals a loss, and the timestamp a delay.
+func (s *streams) probeServer(t *plan.Task, server directory.Server, prompts []plan.Prompt) probeOutcome {
+	outcome := probeImpossible
+	for _, prompt := range prompts {
 		began := s.run.Now()
-		s.run.prefetch(server, prompts[0], shortPrefetchTimeout, func(result plan.PrefetchResult, err error) {
-			switch {
-			case plan.Refuses(err, ""):
-				try(prompts[1:], soFar)
-			case err != nil || result.Forgotten:
-				then(probeFailed)
-			case result.FoundKeys == 0:
-				try(prompts[1:], probeFoundNothing)
-			default:
-				s.tracker(server.ID).Probed(began, s.run.Now())
-				then(probeExecuted)
-			}
-		})
-	}
-	try(prompts, probeImpossible)
-}
-
-// awaitProbes calls then once the probed servers have reported, or are known to be delayed.
-func (s *streams) awaitProbes(servers []directory.Server, then func()) {
-	isAwaited := func(server directory.Server) bool { return s.judge(server.ID).AwaitsProbe() }
-	s.run.waitUntil(func() bool { return !slices.ContainsFunc(servers, isAwaited) }, time.Time{}, then)
-}
-
-// sampleStatus obtains the status of each server, and passes them to then by server ID.
-func (r *Run) sampleStatus(servers []directory.Server, then func(map[string]plan.Status)) {
-	statuses := make(map[string]plan.Status, len(servers))
-	forEachServer(servers, func(server directory.Server, done func()) {
-		sample := &plan.Sample{Server: server}
-		r.Do(sample, func() {
-			statuses[server.ID] = sample.Status
-			done()
-		})
-	}, func() { then(statuses) })
-}
-
-// forEachServer starts a task for each server, at most maxConcurrentServers at a time, and calls then when all are
-// done. A task must not call done before it returns.
-func forEachServer(servers []directory.Server, task func(server directory.Server, done func()), then func()) {
-	finished := joinAll(len(servers), then)
-	var startNext func()
-	startNext = func() {
-		if len(servers) == 0 {
-			return
+		switch result, err := s.run.prefetch(t, server, prompt, shortPrefetchTimeout); {
+		case plan.Refuses(err, ""): // The next prompt may be for another engine.
+		case err != nil || result.Forgotten:
+			return probeFailed
+		case result.FoundKeys == 0:
+			outcome = probeFoundNothing
+		default:
+			s.tracker(server.ID).Probed(began, s.run.Now())
+			return probeExecuted
 		}
-		server := servers[0]
-		servers = servers[1:]
-		task(server, func() {
-			startNext()
-			finished()
-		})
 	}
-	for range maxConcurrentServers {
-		startNext()
-	}
+	return outcome
+}
+
+// awaitProbeReports waits until the probed servers have reported, or are known to be delayed.
+func (s *streams) awaitProbeReports(t *plan.Task, servers []directory.Server) error {
+	isAwaited := func(server directory.Server) bool { return s.judge(server.ID).AwaitsProbe() }
+	return s.run.await(t, func() bool { return !slices.ContainsFunc(servers, isAwaited) })
 }
