@@ -19,7 +19,7 @@ from typing import Any
 
 import mp_engine
 import torch
-from lmcache.v1.multiprocess.custom_types import IPCCacheServerKey
+from mp_client import IPCCacheServerKey
 from mp_engine import BLOCK, MODEL, WORKERS, Engine
 
 PATIENCE = mp_engine.PATIENCE = 10.0  # Longer than any stall by a peer, but short enough to notice a restart soon.

@@ -27,10 +27,7 @@ from typing import Any
 import cli
 import torch
 import zmq
-from lmcache.v1.multiprocess.custom_types import IPCCacheServerKey
-from lmcache.v1.multiprocess.group_view import EngineGroupInfo
-from lmcache.v1.multiprocess.transfer_context import create_transfer_context
-from lmcache.v1.multiprocess.transport.factory import RequestClientFactory
+from mp_client import EngineGroupInfo, IPCCacheServerKey, RequestClientFactory, create_transfer_context
 
 MODEL, WORKERS = "m", 2
 BLOCK, HEAD = 16, 8  # tokens of a block, elements of an attention head
@@ -132,7 +129,7 @@ class Engine:
     def lmcache(self, *words: str) -> dict[str, Any]:
         return cli.run(*words)
 
-    def _key(self, tokens: list[int], salt: str, request: str, rank: int | None = None, start: int = 0) -> IPCCacheServerKey:
+    def _key(self, tokens: list[int], salt: str, request: str, rank: int | None = None, start: int = 0) -> Any:
         return IPCCacheServerKey.from_token_ids(
             model_name=MODEL, world_size=WORKERS, worker_id=rank, token_ids=tokens, start=start, end=len(tokens),
             request_id=request, cache_salt=salt)
