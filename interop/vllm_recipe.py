@@ -87,7 +87,7 @@ class Recipe:
         })
 
     def replica(self, name: str, host: str) -> list[str]:
-        command = self._command("kvctrld coordinator", {
+        command = self._command("kvctrld serve", {
             f"10.0.0.1:{PEER_PORT}": f"{host}:{PEER_PORT}",
             "map.yml": f"{name}-map.yml",
         })

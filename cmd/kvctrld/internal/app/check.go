@@ -16,6 +16,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/routers/publish"
 )
 
 // Check validates a configuration and the files that it names. It creates the same components as Run, but binds no
@@ -39,6 +40,14 @@ func Check(c Config, discover func(context.Context, string) (cluster.Identity, e
 		}
 	}
 	return warnings, err
+}
+
+// CheckAddresses is the part of Check that needs none of the replica's files, so it can run on another machine.
+func (c Config) CheckAddresses() error {
+	if err := (publish.Options{Connect: c.Routers.Connect}).Validate(); err != nil {
+		return fmt.Errorf("kv-events-connect: %w", err)
+	}
+	return c.checkPorts()
 }
 
 // checkPeerTLS returns an error unless the other replicas would accept this replica's certificate now.

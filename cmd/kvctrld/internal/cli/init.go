@@ -32,6 +32,9 @@ func newInit() *cobra.Command {
   # Limit every disk, and create a token for a router
   kvctrld init ~/kvctrl-cluster --set l2-limit=500GiB --client router=query
 
+  # Serve in-process engines at one address, with the files for HAProxy
+  kvctrld init ~/kvctrl-cluster --set in-process=true,advertise-host=kvctrl.example.com
+
   # Replace a replica
   kvctrld init ~/kvctrl-cluster --remove n3 --replica n4=10.0.0.4
 
@@ -56,12 +59,14 @@ func newInit() *cobra.Command {
 		"GPU nodes whose agents Prometheus scrapes, as NAME=ADDRESS. An agent also works without being listed")
 	f.StringSliceVar(&r.Clients, "client", nil,
 		"clients that get their own API token, as NAME=ROLE. Roles are query, read, operate and admin")
-	f.StringSliceVar(&r.Remove, "remove", nil, "names of replicas, GPU nodes and clients to remove")
+	f.StringSliceVar(&r.SANs, "tls-san", nil,
+		"further host names or IP addresses for the certificates, besides each replica's own and advertise-host")
+	f.StringSliceVar(&r.Remove, "remove", nil, "names of replicas, GPU nodes, clients and TLS SANs to remove")
 	f.StringArrayVar(&r.Settings, "set", nil,
-		"setting of kvctrld serve for all replicas, as SETTING=VALUE; repeatable. An empty value restores the default")
+		"settings of kvctrld serve for all replicas, as SETTING=VALUE,... An empty value restores the default")
 	f.StringVar(&r.Kubernetes, "kubernetes", "", "write the Secrets for the Helm chart in a namespace instead, as "+
 		"NAMESPACE[/NAME]. NAME is that of the chart's Service, kvctrl by default")
-	f.BoolVar(&r.Renew, "renew", false, "replace the replicas' keys and certificates, which are valid for a year")
+	f.BoolVar(&r.Renew, "renew", false, "replace the TLS keys and certificates, which are valid for a year")
 	f.StringVar(&r.RotateCA, "rotate-ca", "", "take a step of a CA rotation: start, switch or finish. Copy the "+
 		"changed directories to all machines before the next step")
 	return cmd

@@ -109,7 +109,7 @@ func (sc Command) Load(c *Config, flags *pflag.FlagSet, environ []string) error 
 func (sc Command) set(s *loadState, key string, texts []string, source string) {
 	o := sc.FindOption(key)
 	if o == nil {
-		s.errorf("%s%w", source, sc.unknownKeyError(key))
+		s.errorf("%s%w", source, sc.UnknownKeyError(key))
 		return
 	}
 	s.sources[o.Name] = source
@@ -123,8 +123,8 @@ func (sc Command) set(s *loadState, key string, texts []string, source string) {
 	}
 }
 
-// unknownKeyError returns the error for an unknown setting, with a suggestion if there is one.
-func (sc Command) unknownKeyError(key string) error {
+// UnknownKeyError returns the error for an unknown setting, with a suggestion if there is one.
+func (sc Command) UnknownKeyError(key string) error {
 	if name := sc.nameInCoordinator(key); name != "" {
 		return fmt.Errorf("%q is a setting of kvctrld serve; in kvctrld coordinator, its name is %q", key, name)
 	}

@@ -68,6 +68,9 @@ type authority struct {
 	bundle []byte // the certificates of the CAs that the machines trust, in PEM
 }
 
+// replicaUsages let a replica both serve and connect to its peers.
+var replicaUsages = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
+
 // keyPair is a certificate and its private key, in PEM.
 type keyPair struct{ cert, key []byte }
 
@@ -149,8 +152,8 @@ func newCA(now time.Time) (keyPair, error) {
 	}, nil)
 }
 
-// issue returns a new key and a replica's certificate for the hosts. It does not outlive the CA.
-func (a *authority) issue(name string, hosts []string, now time.Time) (keyPair, error) {
+// issue returns a new key and a certificate for the hosts. It does not outlive the CA.
+func (a *authority) issue(name string, hosts []string, usages []x509.ExtKeyUsage, now time.Time) (keyPair, error) {
 	caEnd := a.issuer.Leaf.NotAfter
 	if now.After(caEnd) {
 		return keyPair{}, inputErrorf("the CA expired on %s; replace it with --rotate-ca", caEnd.Format(time.DateOnly))
@@ -159,7 +162,7 @@ func (a *authority) issue(name string, hosts []string, now time.Time) (keyPair, 
 		Subject:   pkix.Name{CommonName: name},
 		NotBefore: now.Add(-clockSkew), NotAfter: now.Add(min(certificateLifetime, caEnd.Sub(now))),
 		KeyUsage:              x509.KeyUsageDigitalSignature,
-		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+		ExtKeyUsage:           usages,
 		BasicConstraintsValid: true,
 	}
 	for _, host := range hosts {
@@ -172,7 +175,7 @@ func (a *authority) issue(name string, hosts []string, now time.Time) (keyPair, 
 	return sign(template, &a.issuer)
 }
 
-// hasIssued reports whether pair comes from the issuing CA, and is for exactly these hosts.
+// hasIssued reports whether pair comes from the issuing CA, and is for exactly these hosts, which are sorted.
 func (a *authority) hasIssued(pair keyPair, hosts []string) bool {
 	cert, err := tls.X509KeyPair(pair.cert, pair.key)
 	if err != nil {
@@ -182,6 +185,7 @@ func (a *authority) hasIssued(pair keyPair, hosts []string) bool {
 	for _, ip := range cert.Leaf.IPAddresses {
 		named = append(named, ip.String())
 	}
+	slices.Sort(named)
 	return cert.Leaf.CheckSignatureFrom(a.issuer.Leaf) == nil && slices.Equal(named, hosts)
 }
 

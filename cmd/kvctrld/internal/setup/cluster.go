@@ -1,27 +1,18 @@
 package setup
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
-	"io"
-	"io/fs"
 	"maps"
 	"net/netip"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
-	"unicode"
-
-	"go.yaml.in/yaml/v3"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 )
-
-const clusterFile = "cluster.yaml"
 
 // cluster is the content of cluster.yaml.
 type cluster struct {
@@ -29,65 +20,22 @@ type cluster struct {
 	Replicas   map[string]string `yaml:"replicas,omitempty"`   // addresses by name
 	Agents     map[string]string `yaml:"agents,omitempty"`     // addresses by name
 	Clients    map[string]string `yaml:"clients,omitempty"`    // roles by name
-	Settings   map[string]string `yaml:"settings,omitempty"`   // of all replicas, by flag name
+	SANs       []string          `yaml:"tls-sans,omitempty"`   // additional names in all certificates
+	Settings   settingMap        `yaml:"settings,omitempty"`   // of all replicas
 
-	loaded []byte // the encoding of what the file held, which tells whether the run has changed anything
-}
+	source []byte // the text of the file
+	loaded []byte // the encoding of what the file held, which tells what the run has changed
 
-// readCluster reads cluster.yaml. In an empty directory, it returns a new cluster, whose only client is the operator.
-func readCluster(t *tree) (c *cluster, isNew bool, err error) {
-	c = new(cluster)
-	text, err := t.read(clusterFile)
-	if errors.Is(err, fs.ErrNotExist) {
-		entries, err := os.ReadDir(t.dir)
-		if err == nil && len(entries) > 0 {
-			err = inputErrorf("%s is not empty and has no %s; name a new directory", t.dir, clusterFile)
-		}
-		c.Clients = map[string]string{"operator": "admin"}
-		return c, true, err
-	}
-	if err != nil {
-		return nil, false, err
-	}
-	decoder := yaml.NewDecoder(bytes.NewReader(text))
-	decoder.KnownFields(true)
-	if err := decoder.Decode(c); err != nil && !errors.Is(err, io.EOF) {
-		return nil, false, inputErrorf("%s: %s", t.path(clusterFile), strings.Join(strings.Fields(err.Error()), " "))
-	}
-	if c.Settings, err = mergeSettings(c.Settings); err != nil {
-		return nil, false, inputErrorf("%s: %w", t.path(clusterFile), err)
-	}
-	c.loaded, err = encodeYAML(c)
-	return c, false, err
-}
-
-// write schedules cluster.yaml if the run has changed the cluster. Otherwise the user's comments stay.
-func (c *cluster) write(t *tree) error {
-	text, err := encodeYAML(c)
-	if err == nil && !bytes.Equal(text, c.loaded) {
-		t.put(clusterFile, append([]byte(
-			"# The cluster's machines, clients and settings. After an edit, run kvctrld init again.\n"), text...))
-	}
-	return err
-}
-
-// encodeYAML encodes each value as one document.
-func encodeYAML(documents ...any) ([]byte, error) {
-	var b bytes.Buffer
-	encoder := yaml.NewEncoder(&b)
-	encoder.SetIndent(2)
-	for _, document := range documents {
-		if err := encoder.Encode(document); err != nil {
-			return nil, err
-		}
-	}
-	err := encoder.Close()
-	return b.Bytes(), err
+	// Set by validate.
+	config     settings.Config // of the first replica
+	sharedHost string          // the load balancer or DNS name in front of the replicas, if any
+	hasProxy   bool            // whether to write HAProxy's files
 }
 
 // apply changes the cluster as requested, and schedules the removal of the files of the names that go.
 func (c *cluster) apply(t *tree, r Request) (err error) {
 	c.Kubernetes = cmp.Or(r.Kubernetes, c.Kubernetes)
+	c.SANs = append(c.SANs, r.SANs...)
 	if err := errors.Join(
 		assign(&c.Replicas, "--replica", "NAME=ADDRESS, such as n1=10.0.0.1", r.Replicas),
 		assign(&c.Agents, "--agent", "NAME=ADDRESS, such as gpu-1=10.0.0.5", r.Agents),
@@ -96,8 +44,14 @@ func (c *cluster) apply(t *tree, r Request) (err error) {
 		return err
 	}
 	var changes map[string]string
-	if err := assign(&changes, "--set", "SETTING=VALUE, such as l2-limit=500GiB", r.Settings); err != nil {
+	pairs := splitSettings(r.Settings...)
+	if err := assign(&changes, "--set", "SETTING=VALUE, such as l2-limit=500GiB", pairs); err != nil {
 		return err
+	}
+	for _, key := range sortedKeys(changes) { // Resetting a misspelled name must not look like a success.
+		if name := settingName(key); settings.Serve.FindOption(name) == nil && c.Settings[name] == "" {
+			return settings.Serve.UnknownKeyError(name)
+		}
 	}
 	if c.Settings, err = mergeSettings(c.Settings, changes); err != nil {
 		return err
@@ -135,29 +89,6 @@ func assign(to *map[string]string, flag, want string, pairs []string) error {
 	return nil
 }
 
-// mergeSettings returns the settings of all layers under their flag names. A later layer overrides an earlier one, and
-// an empty value removes a setting.
-func mergeSettings(layers ...map[string]string) (map[string]string, error) {
-	merged := map[string]string{}
-	for _, layer := range layers {
-		seen := map[string]bool{}
-		for _, key := range sortedKeys(layer) {
-			name := key // validate reports an unknown name.
-			if o := settings.Serve.FindOption(strings.TrimPrefix(key, "KVCTRL_")); o != nil {
-				name = o.Name
-			}
-			if seen[name] {
-				return nil, fmt.Errorf("the setting %s is given twice", name)
-			}
-			seen[name] = true
-			if merged[name] = layer[key]; layer[key] == "" {
-				delete(merged, name)
-			}
-		}
-	}
-	return merged, nil
-}
-
 func (c *cluster) remove(t *tree, name string) error {
 	if _, ok := c.Replicas[name]; ok {
 		delete(c.Replicas, name)
@@ -170,8 +101,11 @@ func (c *cluster) remove(t *tree, name string) error {
 		t.remove(name+"/token", name+"/env", name+"/ca.crt", name)
 	} else if _, ok := c.Agents[name]; ok {
 		delete(c.Agents, name)
+	} else if i := slices.Index(c.SANs, strings.ToLower(name)); i >= 0 {
+		c.SANs = slices.Delete(c.SANs, i, i+1)
+		return nil
 	} else {
-		return fmt.Errorf("--remove: the cluster has no replica, agent or client named %q", name)
+		return fmt.Errorf("--remove: the cluster has no replica, agent, client or TLS SAN named %q", name)
 	}
 	return validateName(name) // A name in an edited file could be a path.
 }
@@ -183,16 +117,11 @@ var (
 	// reservedNames are those of the other directories, and that of the replicas' token.
 	reservedNames = []string{agentTarget, prometheusTarget, kubernetesTarget, "private", clusterFile, replicaToken}
 	roles         = []string{"query", "read", "operate", "admin"}
-
-	// managedSettings must match the certificates and the other directories, or differ between replicas.
-	managedSettings = strings.Fields("node-id peer-addr peer-advertise advertise-url join join-ca bootstrap-expect " +
-		"no-vote port coordinator-port auth-file token-file api-key-file tls-cert tls-key tls-ca peer-tls-cert " +
-		"peer-tls-key peer-tls-ca")
 )
 
 // validate checks the cluster, and brings its addresses into their canonical form.
 func (c *cluster) validate() (warnings []string, err error) {
-	errs := []error{validateAddresses("replica", c.Replicas), validateAddresses("agent", c.Agents)}
+	errs := []error{validateAddresses("replica", c.Replicas), validateAddresses("agent", c.Agents), c.validateSANs()}
 	taken := map[string]bool{}
 	for _, name := range slices.Concat(sortedKeys(c.Replicas), sortedKeys(c.Agents), sortedKeys(c.Clients)) {
 		errs = append(errs, validateName(name))
@@ -216,7 +145,10 @@ func (c *cluster) validate() (warnings []string, err error) {
 	if err := errors.Join(errs...); err != nil {
 		return nil, err
 	}
-	warnings, err = c.validateSettings()
+	if warnings, err = c.validateSettings(); err != nil {
+		return nil, err
+	}
+	warnings = append(warnings, c.resolveSharedHost()...)
 	if len(c.Replicas) == 2 {
 		warnings = append(warnings, "two replicas tolerate no failure; add a third")
 	}
@@ -228,7 +160,22 @@ func (c *cluster) validate() (warnings []string, err error) {
 				name))
 		}
 	}
-	return warnings, err
+	return warnings, nil
+}
+
+func (c *cluster) validateSANs() error {
+	var hosts []string
+	for _, text := range c.SANs {
+		host, err := parseAddress(strings.TrimSpace(text))
+		if err != nil {
+			return fmt.Errorf("a TLS SAN is %w", err)
+		}
+		if !slices.Contains(hosts, host) {
+			hosts = append(hosts, host)
+		}
+	}
+	c.SANs = hosts
+	return nil
 }
 
 func validateName(name string) error {
@@ -297,26 +244,6 @@ func (c *cluster) validateRelease() error {
 		return errors.New("a cluster on Kubernetes takes no --replica, --agent or --set; use the chart's values")
 	}
 	return nil
-}
-
-// validateSettings checks the settings as a replica would.
-func (c *cluster) validateSettings() (warnings []string, err error) {
-	args := []string{"in-process=false", fmt.Sprint("coordinator-port=", coordinatorPort),
-		fmt.Sprint("bootstrap-expect=", len(c.Replicas)), "join=" + c.urls(),
-		"peer-addr=" + hostPort(c.Replicas[sortedKeys(c.Replicas)[0]], peerPort)}
-	for _, name := range sortedKeys(c.Settings) {
-		value := c.Settings[name]
-		if slices.Contains(managedSettings, name) {
-			return nil, fmt.Errorf("%s cannot be set for the whole cluster, because init manages it; "+
-				"to override it on one replica, use /etc/default/kvctrld there", name)
-		}
-		if strings.ContainsFunc(value, func(r rune) bool { return r == '\'' || unicode.IsControl(r) }) {
-			return nil, fmt.Errorf("%s is %q, want one line without single quotes", name, value)
-		}
-		args = append(args, name+"="+value)
-	}
-	config, err := settings.Serve.Parse(append([]string{"--"}, args...), nil)
-	return config.Warnings, err
 }
 
 func sortedKeys(m map[string]string) []string { return slices.Sorted(maps.Keys(m)) }

@@ -8,6 +8,7 @@ package setup
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"time"
 )
 
@@ -17,9 +18,10 @@ type Request struct {
 	Agents     []string // NAME=ADDRESS
 	Clients    []string // NAME=ROLE
 	Settings   []string // SETTING=VALUE; an empty value restores the default
-	Remove     []string // names of replicas, agents and clients
+	SANs       []string // host names and IP addresses to add to the certificates
+	Remove     []string // names of replicas, agents and clients, and SANs
 	Kubernetes string   // NAMESPACE or NAMESPACE/NAME
-	Renew      bool     // replace the replicas' certificates
+	Renew      bool     // replace the certificates
 	RotateCA   string   // a step of the rotation: start, switch or finish
 }
 
@@ -71,6 +73,9 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 	w := writer{tree: t, cluster: c, ca: ca, renew: r.Renew, now: now}
 	if err := errors.Join(w.loadSecrets(isNew), c.write(t)); err != nil {
 		return result, err
+	}
+	if _, err := t.read(".gitignore"); errors.Is(err, fs.ErrNotExist) {
+		t.put(".gitignore", []byte("# This directory holds private keys and API tokens.\n*\n"))
 	}
 	targets, err := w.writeTargets()
 	if err != nil {

@@ -20,6 +20,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/httpapi/access"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 var (
@@ -44,7 +45,7 @@ func run(t *testing.T, dir string, r Request) string {
 
 func newCluster(t *testing.T) string {
 	t.Helper()
-	dir := filepath.Join(t.TempDir(), "cluster")
+	dir := filepath.Join(testutil.MemoryDir(t), "cluster")
 	run(t, dir, threeReplicas)
 	return dir
 }
@@ -125,11 +126,18 @@ func replicaConfig(t *testing.T, dir, name string) settings.Config {
 	return c
 }
 
-func TestRun_WarnsOfAnAgentBesideAReplica(t *testing.T) {
-	request := Request{Replicas: []string{"n1=10.0.0.1"}, Agents: []string{"gpu-1=10.0.0.1", "gpu-2=10.0.0.2"}}
-	result, err := Run(filepath.Join(t.TempDir(), "cluster"), request, now)
-	if err != nil || len(result.Warnings) != 1 || !strings.Contains(result.Warnings[0], "gpu-1 also runs a replica") {
-		t.Errorf("got error %v and warnings %q, want a warning about gpu-1", err, result.Warnings)
+func TestRun_Warnings(t *testing.T) {
+	for want, r := range map[string]Request{
+		"gpu-1 also runs a replica":  {Agents: []string{"gpu-1=10.0.0.1", "gpu-2=10.0.0.2"}},
+		"cannot fail over":           {Settings: []string{"in-process=true"}},
+		"address of one replica":     {Settings: []string{"advertise-host=10.0.0.1"}},
+		"cannot name advertise-host": {Settings: []string{"advertise-host=10.0.0.256"}},
+		"is named haproxy":           {Settings: []string{"advertise-host=lb"}, Clients: []string{"haproxy=read"}},
+	} {
+		result, err := Run(newCluster(t), r, now)
+		if err != nil || len(result.Warnings) != 1 || !strings.Contains(result.Warnings[0], want) {
+			t.Errorf("got error %v and warnings %q, want one with %q", err, result.Warnings, want)
+		}
 	}
 }
 
@@ -181,6 +189,51 @@ func TestRun_NewClusterIsSecured(t *testing.T) {
 		if owner != "operator" && strings.Contains(content, strings.TrimSpace(all["operator/token"])) {
 			t.Errorf("%s has the operator's token", name)
 		}
+	}
+}
+
+func TestRun_GitIgnoresTheDirectory(t *testing.T) {
+	if _, err := exec.LookPath("git"); err != nil {
+		t.Skip(err)
+	}
+	cmd := exec.Command("sh", "-ec", "git init -q; touch other; git status --porcelain")
+	cmd.Dir, cmd.Env = filepath.Dir(newCluster(t)), []string{"PATH=" + os.Getenv("PATH")}
+	if got, err := cmd.Output(); err != nil || string(got) != "?? other\n" {
+		t.Errorf("got the status %q and error %v, want only the other file", got, err)
+	}
+}
+
+// Release 0.7.0 wrote no engine key and no .gitignore, certified one name, and kept the dashes of a setting.
+func TestRun_UpdatesADirectoryOfAnEarlierRelease(t *testing.T) {
+	dir := newCluster(t)
+	old := &tree{dir: dir}
+	ca, err := loadAuthority(old, false, "", now)
+	if err != nil {
+		t.Fatal(err)
+	}
+	pair, err := ca.issue("n1", []string{hosts["n1"]}, replicaUsages, now)
+	pair.write(old, "n1/kvctrl/replica")
+	old.put(clusterFile, []byte(files(t, dir)[clusterFile]+"settings:\n  --backup-keep: \"3\"\n"))
+	old.remove(".gitignore", engineKeyFile, "agent/kvctrl-agent/engine.key")
+	if err := errors.Join(err, old.commit()); err != nil {
+		t.Fatal(err)
+	}
+	before := files(t, dir)
+	run(t, dir, Request{})
+	after := files(t, dir)
+	if err := errors.Join(verifyReplicas(before, after, now), verifyReplicas(after, before, now)); err != nil {
+		t.Error(err)
+	}
+	for name := range before {
+		if strings.HasPrefix(name, "private/") && after[name] != before[name] {
+			t.Errorf("%s has changed", name)
+		}
+	}
+	if after[".gitignore"] == "" || after["agent/kvctrl-agent/engine.key"] == "" {
+		t.Errorf("got the files %q, want .gitignore and engine.key among them", sortedKeys(after))
+	}
+	if got := replicaConfig(t, dir, "n1").Backup.Keep; got != 3 {
+		t.Errorf("got backup-keep %d, want 3", got)
 	}
 }
 
@@ -315,6 +368,14 @@ func TestRun_BadInputChangesNothing(t *testing.T) {
 		"l2-limit is given twice": {Settings: []string{"l2-limit=5GiB", "l2_limit=6GiB"}},
 		"init manages it":         {Settings: []string{"TLS_CERT=/tmp/other.crt"}},
 		"want one line":           {Settings: []string{"backup-dir=/a\nKVCTRL_AUTH_FILE="}},
+		`mean "backup-keep"`:      {Settings: []string{"backup-dir=/x,backup-kep=3"}},
+		`mean "l2-max-idle"`:      {Settings: []string{"l2-max-idel="}},
+		`setting "token"`:         {Settings: []string{"token=x"}},
+		"UTF-8":                   {Settings: []string{"backup-dir=/caf\xe9"}},
+		"every replica":           {Settings: []string{"host=10.0.0.1"}},
+		"are both 9300":           {Settings: []string{"in-process=true,monitor-port=9300"}},
+		"want tcp:":               {Settings: []string{"kv-events-map=/map.yml,kv-events-connect=router:5557"}},
+		"a TLS SAN":               {SANs: []string{"https://kv.example.com"}},
 		"takes no --replica":      {Kubernetes: "llm"},
 		"want NAMESPACE":          {Kubernetes: "a/b/c"},
 	} {
@@ -385,7 +446,7 @@ func TestRun_RemovedClientsTokenStaysRevoked(t *testing.T) {
 
 func TestRun_ClientDirectoryCanBeMoved(t *testing.T) {
 	dir := newCluster(t)
-	token, moved := files(t, dir)["operator/token"], filepath.Join(t.TempDir(), "my files")
+	token, moved := files(t, dir)["operator/token"], filepath.Join(filepath.Dir(dir), "my files")
 	if err := os.Rename(dir+"/operator", moved); err != nil {
 		t.Fatal(err)
 	}
@@ -401,7 +462,7 @@ func TestRun_ClientDirectoryCanBeMoved(t *testing.T) {
 
 func TestRun_KubernetesSecretsSuitTheChart(t *testing.T) {
 	dir := t.TempDir()
-	run(t, dir, Request{Kubernetes: "llm/kv"})
+	run(t, dir, Request{Kubernetes: "llm/kv", SANs: []string{"kv.example.com"}})
 	secrets, keys := map[string]map[string]string{}, map[string][]string{}
 	for decoder := yaml.NewDecoder(strings.NewReader(files(t, dir)["kubernetes/secrets.yaml"])); ; {
 		var secret struct {
@@ -421,7 +482,8 @@ func TestRun_KubernetesSecretsSuitTheChart(t *testing.T) {
 		"llm/kv-engine": {"engine-key"}}, keys); diff != "" {
 		t.Fatalf("keys (-want +got):\n%s", diff)
 	}
-	for _, host := range []string{"kv", "kv.llm.svc", "kv-2.kv-peers.llm.svc", "localhost"} {
+	for _, host := range []string{"kv", "kv.llm", "kv.llm.svc", "kv.llm.svc.cluster.local", "kv-2.kv-peers.llm.svc",
+		"kv-2.kv-peers.llm.svc.cluster.local", "localhost", "127.0.0.1", "kv.example.com"} {
 		pair := secrets["llm/kv-tls"]
 		if err := verify(pair["tls.crt"], pair["tls.key"], secrets["llm/kv-agent"]["ca.crt"], host, now); err != nil {
 			t.Error(err)

@@ -3,6 +3,7 @@ package setup
 import (
 	"crypto/rand"
 	"crypto/sha256"
+	"crypto/x509"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -107,10 +108,10 @@ func (w *writer) secret(name string, mayCreate bool) (string, error) {
 }
 
 // certificate returns the key pair that is stored under a name, after replacing it if necessary.
-func (w *writer) certificate(name, subject string, hosts ...string) (keyPair, error) {
+func (w *writer) certificate(name, subject string, hosts []string, usages ...x509.ExtKeyUsage) (keyPair, error) {
 	pair, err := readKeyPair(w.tree, name)
 	if err != nil || w.renew || !w.ca.hasIssued(pair, hosts) {
-		if pair, err = w.ca.issue(subject, hosts, w.now); err != nil {
+		if pair, err = w.ca.issue(subject, hosts, usages, w.now); err != nil {
 			return pair, err
 		}
 		pair.write(w.tree, name)
@@ -139,6 +140,15 @@ func (w *writer) writeTargets() ([]Target, error) {
 		targets = append(targets, Target{agentTarget, "copy its contents to /etc on every GPU node"},
 			Target{prometheusTarget, "add its scrape jobs and ca.crt to Prometheus"})
 	}
+	if c.hasProxy {
+		if err := w.writeProxy(); err != nil {
+			return nil, err
+		}
+		use := "if " + c.sharedHost + " is HAProxy, copy its contents to /etc there, and restart it"
+		targets = append(targets, Target{proxyTarget, use})
+	} else {
+		w.removeProxy()
+	}
 	for _, name := range sortedKeys(c.Clients) {
 		w.writeClient(name)
 		targets = append(targets, Target{name, "source its env file to use the CLI with the role " + c.Clients[name]})
@@ -147,35 +157,14 @@ func (w *writer) writeTargets() ([]Target, error) {
 }
 
 func (w *writer) writeReplica(name string) error {
-	const etc = "/etc/kvctrl/"
 	c, dir := w.cluster, replicaDir(name)
-	if _, err := w.certificate(dir+"replica", name, c.Replicas[name]); err != nil {
+	if _, err := w.certificate(dir+"replica", name, c.certifiedHosts(c.Replicas[name]), replicaUsages...); err != nil {
 		return err
 	}
-	env := map[string]string{
-		"node-id":          name,
-		"peer-addr":        hostPort("0.0.0.0", peerPort),
-		"peer-advertise":   hostPort(c.Replicas[name], peerPort),
-		"join":             c.urls(),
-		"bootstrap-expect": strconv.Itoa(len(c.Replicas)), // A replica that finds a cluster joins it instead.
-		"in-process":       "false",
-		"auth-file":        etc + "tokens.yaml",
-		"token-file":       etc + "replica.token",
-		"api-key-file":     etc + "api.key",
-		"tls-cert":         etc + "replica.crt",
-		"tls-key":          etc + "replica.key",
-		"join-ca":          etc + "ca.crt",
-		"peer-tls-cert":    etc + "replica.crt",
-		"peer-tls-key":     etc + "replica.key",
-		"peer-tls-ca":      etc + "ca.crt",
-	}
-	if len(c.Replicas) == 1 {
-		delete(env, "join") // It would wait for a cluster at that URL.
-	}
-	maps.Copy(env, c.Settings)
+	env := c.replicaSettings(name)
 	text := []byte(generatedHeader + "# /etc/default/kvctrld can override these settings on this machine.\n")
 	for _, setting := range sortedKeys(env) {
-		text = append(text, variable("KVCTRL_"+strings.ToUpper(strings.ReplaceAll(setting, "-", "_")), env[setting])...)
+		text = append(text, variable(variableName(setting), env[setting])...)
 	}
 	w.tree.put(dir+"replica.env", text)
 	w.tree.put(dir+"ca.crt", w.ca.bundle)
@@ -252,8 +241,10 @@ func staticConfig(machines map[string]string, port int) string {
 // the agents and the engines, with only the credentials that they need.
 func (w *writer) writeSecrets() error {
 	namespace, name := w.cluster.release()
-	pair, err := w.certificate("private/kubernetes", name,
-		name, name+"."+namespace+".svc", "*."+name+"-peers."+namespace+".svc", "localhost")
+	service, pods := name+"."+namespace, "*."+name+"-peers."+namespace
+	hosts := w.cluster.certifiedHosts(name, service, service+".svc", service+".svc.cluster.local",
+		pods+".svc", pods+".svc.cluster.local")
+	pair, err := w.certificate("private/kubernetes", name, hosts, replicaUsages...)
 	if err != nil {
 		return err
 	}

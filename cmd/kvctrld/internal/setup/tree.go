@@ -77,17 +77,16 @@ func (t *tree) mkdir(path string) error {
 		return err
 	}
 	t.created = append(t.created, path)
-	if isPublic(path) && path != filepath.Clean(t.dir) {
+	// A target's subdirectories are copied to /etc, where scp resets their mode with every copy.
+	if name, _ := filepath.Rel(t.dir, path); filepath.IsLocal(name) && strings.Contains(name, "/") {
 		return os.Chmod(path, 0o755)
 	}
 	return nil
 }
 
-// isPublic reports whether other users may read a file or list a directory. Services need that for certificates, and
-// for their directories in /etc, whose mode scp resets with every copy. All other files are only for their owner.
+// isPublic reports whether other users may read a file. All files that may hold a secret are only for their owner.
 func isPublic(path string) bool {
-	name := filepath.Base(path)
-	return filepath.Ext(name) == ".crt" || name == "prometheus.yml" || name == "kvctrl" || name == "kvctrl-agent"
+	return filepath.Ext(path) == ".crt" || filepath.Base(path) == "prometheus.yml"
 }
 
 // read returns a file's content on disk.
