@@ -1,9 +1,10 @@
 package executor
 
 import (
+	"slices"
+	"strings"
 	"testing"
-
-	"github.com/google/go-cmp/cmp"
+	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/lmcache"
@@ -45,125 +46,163 @@ func moveOf(from, to string, tokens int) Command {
 		Source: registry.Target{Instance: from, Location: cpu}, Dest: registry.Target{Instance: to, Location: cpu}}
 }
 
-// A move is confirmed by what its destination reports, and by nothing that the workers
-// answer to the command.
-func TestMove_ConfirmedByItsDestination(t *testing.T) {
-	w := newWorld(t, Options{KeysOf: keysOf})
-	arrive := func() {
-		for _, rank := range []int64{3, 5} {
-			w.admit("b", rank, cpu, 4, 8)
-		}
+const disk = "LocalDiskBackend"
+
+// copyFlags returns the copy field of each move that a worker has received.
+func (x *worker) copyFlags() (flags []bool) {
+	for _, m := range x.got() {
+		keep := m.(*lmcache.MoveWorkerMsg).Copy
+		flags = append(flags, keep != nil && *keep)
 	}
-	early := false // the destination reports before the source answers
-	w.fleet("a", say(8), func(m lmcache.Message) []byte {
-		if early {
-			arrive()
-		}
-		return say(8)(m)
-	})
-	w.register("b", 5, 1, peerPort(t))
-	w.register("b", 3, 1, peerPort(t))
-	w.admit("a", 0, cpu, 4, 8, 12)
-	w.admit("a", 1, cpu, 4, 8)
-	ev, err := w.exec.Do(within(t, wait), moveOf("a", "b", 13))
-	if err != nil || ev.Confirmed != registry.MoveAwaited {
-		t.Fatalf("%+v, %v", ev, err)
-	}
-	if diff := cmp.Diff(&registry.Confirmation{Key: 8, Ranks: []int64{3, 5}}, ev.Confirm); diff != "" {
-		t.Errorf("waits for (-want +got):\n%s", diff)
-	}
-	arrive()
-	at := registry.Micros(w.exec.opts.Now().UnixMicro()) + 1
-	w.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: at}))
-	if ev, _ := w.log.Registry().Event(ev.ID); ev.Confirmed != registry.MoveConfirmed ||
-		ev.State != registry.EventDone {
-		t.Errorf("once the destination has reported: %+v", ev)
-	}
-	w.register("b", 5, 1, peerPort(t)) // anew: holds nothing
-	w.register("b", 3, 1, peerPort(t))
-	early = true
-	if ev, err := w.exec.Do(within(t, wait), moveOf("a", "b", 8)); err != nil ||
-		ev.Confirmed != registry.MoveConfirmed {
-		t.Errorf("when the destination is sooner than the answer: %+v, %v", ev, err)
+	return flags
+}
+
+// keysByRank has the keys that the ranks of an instance report.
+type keysByRank map[int64][]registry.Key
+
+func (w *world) admitAll(instance, location string, keys keysByRank) {
+	for rank := range keys {
+		w.admit(instance, rank, location, keys[rank]...)
 	}
 }
 
-// What the source holds counts before it is asked: it may report its evicts before it
-// answers.
-func TestMove_KeysAreAskedBeforeItIsSent(t *testing.T) {
-	w := newWorld(t, Options{KeysOf: keysOf})
-	w.fleet("a", func(m lmcache.Message) []byte {
-		w.register("a", 0, 1, "") // anew: drops all that it held
-		return say(4)(m)
-	})
-	w.register("b", 0, 1, peerPort(t))
-	w.admit("a", 0, cpu, 4)
-	if ev, err := w.exec.Do(within(t, wait), moveOf("a", "b", 4)); err != nil || ev.Confirmed != registry.MoveAwaited {
-		t.Errorf("%+v, %v", ev, err)
-	}
-}
-
-func TestMove_WhatIsConfirmed(t *testing.T) {
-	for _, c := range []struct {
-		name    string
-		holds   map[int64][]registry.Key // the source's ranks
-		where   string                   // they hold it
-		answers []answerFunc
-		tokens  int
-		want    *registry.Confirmation
+// A move deletes only after every destination rank that was sent chunks has reported the last one. The response of the
+// source proves nothing.
+func TestMove_DeletesOnlyAfterTheDestinationReports(t *testing.T) {
+	indexed, unknownProfile := keysByRank{0: {4, 8}, 1: {4, 8}}, keysByRank{0: {99}, 1: {99}}
+	arrived := keysByRank{3: {4, 8}, 5: {4, 8}}
+	copyOnly, copyAndDelete, oneStep := []bool{true}, []bool{true, false}, []bool{false}
+	for _, tt := range []struct {
+		name          string
+		tokens        int
+		source        keysByRank
+		replies       [2]int64
+		reported      keysByRank // by the destination, a second after the copy
+		location      string     // in which they are reported
+		wantSteps     []bool
+		wantCause     Cause
+		wantConfirmed bool
 	}{
-		{name: "one rank keeps all", holds: map[int64][]registry.Key{0: {4, 8}},
-			answers: []answerFunc{say(8), say(8)}, tokens: 8,
-			want: &registry.Confirmation{Key: 8, Ranks: []int64{0}}},
-		{name: "a part of a chunk does not count", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
-			answers: []answerFunc{say(6), say(6)}, tokens: 8,
-			want: &registry.Confirmation{Key: 4, Ranks: []int64{0, 1}}},
-		{name: "nothing is moved", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
-			answers: []answerFunc{say(0), say(0)}, tokens: 8},
-		{name: "less than a chunk", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
-			answers: []answerFunc{say(3), say(3)}, tokens: 8},
-		{name: "more than there is", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
-			answers: []answerFunc{say(600), say(600)}, tokens: 8},
-		{name: "keys that nobody knows", holds: map[int64][]registry.Key{0: {99}, 1: {99}},
-			answers: []answerFunc{say(8), say(8)}, tokens: 8},
-		{name: "held elsewhere", holds: map[int64][]registry.Key{0: {4}, 1: {4}}, where: "LocalDiskBackend",
-			answers: []answerFunc{say(8), say(8)}, tokens: 8},
-		{name: "without tokens", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
-			answers: []answerFunc{say(0), say(0)}},
-		{name: "done in part", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
-			answers: []answerFunc{say(8), say(4)}, tokens: 8},
+		{"all ranks report", 13, indexed, [2]int64{8, 8}, arrived, cpu, copyAndDelete, "", true},
+		{"new engine reports nothing", 8, indexed, [2]int64{8, 8}, nil, cpu, copyOnly, CauseNotArrived, false},
+		{"disk-only engine", 8, indexed, [2]int64{8, 8}, arrived, disk, copyOnly, CauseNotArrived, false},
+		{"one rank lacks a chunk", 8, indexed, [2]int64{8, 8}, keysByRank{3: {4, 8}, 5: {4}}, cpu,
+			copyOnly, CauseNotArrived, false},
+		{"MLA model", 8, keysByRank{0: {4, 8}}, [2]int64{8, 0}, keysByRank{3: {4, 8}}, cpu, copyAndDelete, "", true},
+		{"partial chunk is ignored", 8, indexed, [2]int64{6, 6}, keysByRank{3: {4}, 5: {4}}, cpu,
+			copyAndDelete, "", true},
+		{"less than a chunk", 8, indexed, [2]int64{3, 3}, nil, cpu, copyOnly, CauseNotArrived, false},
+		{"count exceeds the prompt", 8, indexed, [2]int64{600, 600}, arrived, cpu, copyAndDelete, "", true},
+		{"ranks disagree", 8, indexed, [2]int64{8, 4}, arrived, cpu, copyOnly, CauseDisagree, false},
+		{"nothing to move", 256, nil, [2]int64{}, nil, cpu, copyOnly, "", false},
+		{"source has not reported", 256, nil, [2]int64{8, 8}, arrived, cpu, copyAndDelete, "", true},
+		{"neither has reported", 256, nil, [2]int64{8, 8}, nil, cpu, copyOnly, CauseNotArrived, false},
+		{"unknown profile", 256, unknownProfile, [2]int64{8, 8}, keysByRank{3: {99}, 5: {99}}, cpu,
+			copyAndDelete, "", false},
+		{"unknown profile, disk-only engine", 256, unknownProfile, [2]int64{8, 8}, keysByRank{3: {99}, 5: {99}}, disk,
+			copyOnly, CauseNotArrived, false},
+		{"short, unindexed prompt", 8, unknownProfile, [2]int64{8, 8}, nil, cpu, oneStep, "", false},
+		{"empty prompt", 0, indexed, [2]int64{}, nil, cpu, oneStep, "", false},
 	} {
-		t.Run(c.name, func(t *testing.T) {
-			w := newWorld(t, Options{KeysOf: keysOf})
-			w.fleet("a", c.answers...)
-			for rank := range c.answers {
-				w.register("b", int64(rank), 1, peerPort(t))
-			}
-			if c.where == "" {
-				c.where = cpu
-			}
-			for rank, keys := range c.holds {
-				w.admit("a", rank, c.where, keys...)
-			}
-			ev, err := w.exec.Do(within(t, wait), moveOf("a", "b", c.tokens))
-			if err != nil && !isA[*CommandError](err) {
-				t.Fatal(err)
-			}
-			diff := cmp.Diff(c.want, ev.Confirm)
-			if diff != "" || (ev.Confirmed == registry.MoveAwaited) != (c.want != nil) {
-				t.Errorf("%q waits for (-want +got):\n%s", ev.Confirmed, diff)
-			}
+		t.Run(tt.name, func(t *testing.T) {
+			simulated(t, Options{KeysOf: keysOf}, func(t *testing.T, w *world) {
+				source := w.fleet("a", say(tt.replies[0]), say(tt.replies[1]))
+				w.register("b", 5, 100, "peer-5")
+				w.register("b", 3, 101, "peer-3")
+				w.admitAll("a", cpu, tt.source)
+				defer time.AfterFunc(time.Second, func() {
+					if got := source[0].copyFlags(); !slices.Equal(got, copyOnly) {
+						t.Errorf("before the report: got copy flags %v, want %v", got, copyOnly)
+					}
+					w.admitAll("b", tt.location, tt.reported)
+				}).Stop()
+
+				ev, err := w.exec.Do(within(t, wait), moveOf("a", "b", tt.tokens))
+				if Cause(ev.Cause) != tt.wantCause || (err == nil) != (tt.wantCause == "") {
+					t.Errorf("got cause %q and error %v, want cause %q", ev.Cause, err, tt.wantCause)
+				}
+				if (ev.Confirmed == registry.MoveConfirmed) != tt.wantConfirmed || ev.Confirm != nil {
+					t.Errorf("got confirmation %q, want confirmed = %t", ev.Confirmed, tt.wantConfirmed)
+				}
+				for rank, x := range source {
+					if got := x.copyFlags(); !slices.Equal(got, tt.wantSteps) {
+						t.Errorf("rank %d: got copy flags %v, want %v", rank, got, tt.wantSteps)
+					}
+				}
+			})
 		})
 	}
-	t.Run("a token that no vocabulary has", func(t *testing.T) {
-		w := newWorld(t, Options{KeysOf: keysOf})
+}
+
+// A copy is confirmed like a move, but never deletes.
+func TestMove_Copy(t *testing.T) {
+	simulated(t, Options{KeysOf: keysOf}, func(t *testing.T, w *world) {
+		source := w.fleet("a", say(4))[0]
+		w.fleet("b", silence)
+		w.admit("a", 0, cpu, 4)
+		c := moveOf("a", "b", 4)
+		c.Copy = new(true)
+		if ev, _ := w.exec.Do(within(t, wait), c); Cause(ev.Cause) != CauseNotArrived {
+			t.Errorf("without a report: got cause %q, want %q", ev.Cause, CauseNotArrived)
+		}
+		w.admit("b", 0, cpu, 4)
+		if ev, err := w.exec.Do(within(t, wait), c); err != nil || ev.Confirmed != registry.MoveConfirmed {
+			t.Errorf("with a report: got %+v, %v, want a confirmed copy", ev, err)
+		}
+		if got, want := source.copyFlags(), []bool{true, true}; !slices.Equal(got, want) {
+			t.Errorf("got copy flags %v, want %v", got, want)
+		}
+	})
+}
+
+// The second step deletes only the copied prefix. If it fails, the move is partial.
+func TestMove_FailedDelete(t *testing.T) {
+	simulated(t, Options{KeysOf: keysOf}, func(t *testing.T, w *world) {
+		source := w.fleet("a", func(m lmcache.Message) []byte {
+			if *m.(*lmcache.MoveWorkerMsg).Copy {
+				return say(4)(m)
+			}
+			return nil
+		})[0]
+		w.fleet("b", silence)
+		w.admit("a", 0, cpu, 4)
+		w.admit("b", 0, cpu, 4)
+		ev, _ := w.exec.Do(within(t, wait), moveOf("a", "b", 12))
+		if ev.State != registry.EventPartial || !strings.Contains(ev.Detail, "may still have them") {
+			t.Fatalf("got %+v, want a partial move", ev)
+		}
+		if got := len(*source.got()[1].(*lmcache.MoveWorkerMsg).Tokens); got != 4 {
+			t.Errorf("got a delete of %d tokens, want 4", got)
+		}
+	})
+}
+
+// The keys are computed before the copy is sent, because the source may lose the chunks meanwhile.
+func TestMove_ComputesKeysBeforeSending(t *testing.T) {
+	simulated(t, Options{KeysOf: keysOf}, func(t *testing.T, w *world) {
+		w.fleet("a", func(m lmcache.Message) []byte {
+			w.register("a", 0, 100, "") // This drops the worker's keys.
+			return say(4)(m)
+		})
+		w.fleet("b", silence)
+		w.admit("a", 0, cpu, 4)
+		w.admit("b", 0, cpu, 99)
+		if ev, _ := w.exec.Do(within(t, wait), moveOf("a", "b", 4)); Cause(ev.Cause) != CauseNotArrived {
+			t.Errorf("got cause %q, want %q", ev.Cause, CauseNotArrived)
+		}
+	})
+}
+
+// A prompt with a token ID above 2^63-1 has no keys, so its move is not confirmed.
+func TestMove_HugeTokenID(t *testing.T) {
+	simulated(t, Options{KeysOf: keysOf}, func(t *testing.T, w *world) {
 		w.fleet("a", say(4))
-		w.register("b", 0, 1, peerPort(t))
+		w.fleet("b", silence)
 		w.admit("a", 0, cpu, 4)
 		c := moveOf("a", "b", 4)
 		(*c.Tokens)[0] = lmcache.LargeTokenOf(1 << 63)
 		if ev, err := w.exec.Do(within(t, wait), c); err != nil || ev.Confirmed != "" {
-			t.Errorf("%+v, %v", ev, err)
+			t.Errorf("got %+v, %v, want success without a confirmation", ev, err)
 		}
 	})
 }

@@ -69,6 +69,11 @@ func (c *Command) tokens() []lmcache.Token {
 	return *c.Tokens
 }
 
+// deletes reports whether the command removes chunks from its source.
+func (c *Command) deletes() bool {
+	return c.Kind == registry.CommandClear || c.Kind == registry.CommandMove && (c.Copy == nil || !*c.Copy)
+}
+
 // job returns the command's description for package lifecycle.
 func (c *Command) job() lifecycle.Job {
 	return lifecycle.Job{ID: c.EventID, Kind: c.Kind, Source: c.Source, Dest: c.Dest, Fingerprint: c.Fingerprint(),

@@ -19,8 +19,8 @@
 // repeats a command that may have been sent, and the transport never resends, so a worker gets it
 // at most once. DESIGN.md describes what clients are told if the leader is lost.
 //
-// The executor never changes the index: the workers' own admits and evicts do. The entry
-// that ends a move says which of these to expect from the destination (move.go).
+// The executor never changes the index: the workers' own admits and evicts do. It reads the
+// index to check their responses (effect.go), and before a move deletes anything (move.go).
 //
 // A health check is not an event. It changes nothing, and monitoring repeats it so often
 // that it would fill the log.

@@ -48,6 +48,8 @@ const (
 	CauseTimeout     Cause = "timeout"      // a worker did not answer in time
 	CauseUnreachable Cause = "unreachable"  // no connection to a worker: nothing was sent to it
 	CauseNoLocation  Cause = "no_location"  // no worker of the instance has the location
+	CauseNoEffect    Cause = "no_effect"    // the workers did nothing, although the index lists chunks to act on
+	CauseNotArrived  Cause = "not_arrived"  // the destination of a move did not report the chunks
 	CauseDisagree    Cause = "disagree"     // all ranks carried it out, but reported different counts
 	CausePartial     Cause = "partial"      // some ranks carried it out, others did not
 	CauseUnsent      Cause = lifecycle.CauseUnsent

@@ -85,13 +85,12 @@ func (e *Executor) execute(execution *lifecycle.Execution, c *Command, planned [
 	if gone := e.checkPartners(termCtx, c, tasks); gone != "" {
 		return registry.EventFinish{State: registry.EventFailed, Cause: string(CauseUnreachable), Detail: gone}, nil
 	}
-	if c.Kind == registry.CommandClear || c.Kind == registry.CommandMove && (c.Copy == nil || !*c.Copy) {
+	if c.deletes() {
 		if err := execution.CheckDeletes(); err != nil {
 			f.State, f.Cause, f.Detail = registry.EventFailed, string(CauseUnsent), err.Error()
 			return f, nil
 		}
 	}
-	confirm := e.prepareConfirmation(c, tasks)
 	proof := &leadershipProof{execution: execution, workers: refsOf(tasks), pauses: fence.DetectPauses(e.pauseClock)}
 	defer proof.pauses.Stop()
 	if err := execution.Begin(proof.workers); err != nil {
@@ -104,10 +103,19 @@ func (e *Executor) execute(execution *lifecycle.Execution, c *Command, planned [
 	if _, err := plan(e.opts.Registry(), c); err != nil {
 		return f, err
 	}
-	termCtx = context.WithValue(termCtx, proofKey{}, proof)
-	f = finishOf(c, mapConcurrently(tasks, func(t task) workerResult { return e.send(termCtx, c.Deadline, t) }))
-	e.checkLocation(c, &f)
-	confirm(&f)
+	ctx, cancel := context.WithTimeout(context.WithValue(termCtx, proofKey{}, proof), c.Deadline)
+	defer cancel()
+	expectsEffect := e.expectsEffect(c)
+	if e.needsConfirmation(c) {
+		f = e.move(ctx, execution, c, tasks)
+	} else {
+		f = e.sendAll(ctx, c, tasks)
+	}
+	if expectsEffect {
+		e.checkEffect(ctx, c, &f)
+	} else {
+		e.checkLocation(c, &f)
+	}
 	return f, nil
 }
 

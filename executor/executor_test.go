@@ -183,7 +183,8 @@ func TestDo_RanksThatStoreNothing(t *testing.T) {
 				for _, rank := range tt.stores {
 					w.admit("i", rank, cpu, 1)
 				}
-				ev, err := w.exec.Do(within(t, wait), clearOf("i"))
+				c := Command{Kind: registry.CommandPin, Source: clearOf("i").Source, Tokens: prompt(512)}
+				ev, err := w.exec.Do(within(t, wait), c)
 				if ev.NumTokens != tt.tokens || Cause(ev.Cause) != tt.cause || (err != nil) != (tt.cause != "") {
 					t.Errorf("%+v, %v, want %d tokens, cause %q", ev, err, tt.tokens, tt.cause)
 				}
@@ -220,6 +221,7 @@ func TestDo_LocationThatNobodyHas(t *testing.T) {
 				w.fleet("to", say(0), say(0))
 				for i, l := range tt.has {
 					w.admit("i", int64(i), l, 1)
+					w.evict("i", int64(i), l, 1)
 				}
 				c.Source = registry.Target{Instance: "i", Location: tt.location}
 				ev, err := w.exec.Do(within(t, wait), c)

@@ -131,6 +131,7 @@ func simulated(t *testing.T, o Options, f func(t *testing.T, w *world)) {
 	synctest.Test(t, func(t *testing.T) {
 		d := &wires{t: t}
 		o.Dialer = d
+		o.PeerAnswers = func(context.Context, string, string) error { return nil }
 		w := newWorld(t, o)
 		w.wires = d
 		f(t, w)

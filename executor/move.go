@@ -5,7 +5,10 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -38,49 +41,110 @@ func (e *Executor) checkPartners(ctx context.Context, c *Command, tasks []task) 
 		c.Source.Instance, strings.Join(faults, "; "))
 }
 
-// KeysOf returns a function that computes the keys under which an instance stores the
-// chunks of a prompt, judging by what the instance holds now. last returns the key of the
-// last chunk within the first n tokens. ok is false if the instance does not hold the
-// start of the prompt under any known profile.
-type KeysOf func(r *registry.Registry, instance string, tokens []int64) (last func(n int) (registry.Key, bool), ok bool)
+// arrivalTimeout is how long a move waits for the destination's cache events. A worker needs up to 6 s to leave a
+// frozen replica.
+const arrivalTimeout = 10 * time.Second
 
-// prepareConfirmation computes the key whose admit at the destination will confirm a move. It must run before the move
-// is sent, because the source may evict the chunks afterwards. The returned function adds the key, if there is one, to
-// the entry that finishes the operation.
-//
-// The expected ranks are the partners of those source ranks that hold something at the
-// source's location. If only one rank of a model keeps everything (MLA), that is one
-// rank.
-func (e *Executor) prepareConfirmation(c *Command, tasks []task) (confirm func(*registry.EventFinish)) {
-	nothing := func(*registry.EventFinish) {}
-	if c.Kind != registry.CommandMove || e.opts.KeysOf == nil || len(c.tokens()) == 0 {
-		return nothing
+// needsConfirmation reports whether a command is a move that may transfer chunks. A prompt that is shorter than a chunk
+// has none, unless the index says otherwise.
+func (e *Executor) needsConfirmation(c *Command) bool {
+	return c.Kind == registry.CommandMove && e.opts.KeysOf != nil &&
+		(len(c.tokens()) >= lmcache.DefaultChunkSize || e.promptKeys(c, c.Source.Instance) != nil)
+}
+
+// move copies a prompt, waits until the destination has reported it, and only then lets the source delete it. LMCache's
+// own move deletes the chunks and reports success even if the destination has stored nothing.
+func (e *Executor) move(ctx context.Context, execution *lifecycle.Execution, c *Command,
+	tasks []task) registry.EventFinish {
+	last := e.promptKeys(c, c.Source.Instance)
+	f := e.sendAll(ctx, c, moveStep(tasks, c.tokens(), true))
+	if f.State != registry.EventDone || f.NumTokens == 0 {
+		return f
 	}
-	ids := make([]int64, len(c.tokens()))
-	for i, t := range c.tokens() {
-		id, ok := t.Int64()
-		if !ok { // only Python's built-in hash accepts such a number, and no vocabulary contains it
-			return nothing
-		}
-		ids[i] = id
-	}
-	last, ok := e.opts.KeysOf(e.opts.Registry(), c.Source.Instance, ids)
-	if !ok {
-		return nothing
-	}
-	var ranks []int64
-	for _, t := range tasks {
-		if t.holds {
-			ranks = append(ranks, t.partner.Worker)
+	copied := c.tokens()[:min(f.NumTokens, int64(len(c.tokens())))]
+	a := arrival{executor: e, command: c, tokens: len(copied), last: last, began: time.Now()}
+	for i, w := range f.Workers {
+		if w.NumTokens > 0 { // With an MLA model, only rank 0 has chunks.
+			a.ranks = append(a.ranks, tasks[i].partner.Worker)
 		}
 	}
-	return func(f *registry.EventFinish) {
-		// A count above the number of tokens in the command says nothing about the prompt's chunks.
-		if len(ranks) == 0 || f.State != registry.EventDone || f.NumTokens < 1 || f.NumTokens > int64(len(ids)) {
-			return
+	if !awaitIndex(ctx, arrivalTimeout, a.isReported) {
+		f.State, f.Cause, f.NumTokens = registry.EventFailed, string(CauseNotArrived), 0
+		f.Detail = fmt.Sprintf("move: instance %q has not reported the chunks, so %q keeps them; check that the "+
+			"destination has a CPU cache (local_cpu: true) with free space, and see its log",
+			c.Dest.Instance, c.Source.Instance)
+		return f
+	}
+	if c.deletes() {
+		if err := execution.CheckDeletes(); err != nil {
+			f.Detail = err.Error()
+		} else {
+			// LMCache has no command that deletes one prompt. This move transfers nothing, because the destination
+			// skips the chunks that it has.
+			deleted := e.sendAll(ctx, c, moveStep(tasks, copied, false))
+			f.Workers, f.Detail = deleted.Workers, deleted.Detail
 		}
-		if key, ok := last(int(f.NumTokens)); ok {
-			f.Confirm = &registry.Confirmation{Key: key, Ranks: ranks}
+		if f.Detail != "" {
+			f.State, f.Cause, f.NumTokens = registry.EventPartial, string(CausePartial), 0
+			f.Detail = fmt.Sprintf("the chunks were copied to instance %q, but %q may still have them: %s",
+				c.Dest.Instance, c.Source.Instance, f.Detail)
 		}
 	}
+	if key, ok := a.lastKey(); ok {
+		f.Confirm = &registry.Confirmation{Key: key, Ranks: a.ranks}
+	}
+	return f
+}
+
+// moveStep returns the tasks of a move for one of its two steps.
+func moveStep(tasks []task, tokens []lmcache.Token, keep bool) []task {
+	step := slices.Clone(tasks)
+	for i, t := range tasks {
+		msg := *t.msg.(*lmcache.MoveWorkerMsg)
+		msg.WorkerEventID, msg.Tokens, msg.Copy = "Move"+newWorkerEventID(t.worker.Worker), &tokens, &keep
+		step[i].msg = &msg
+	}
+	return step
+}
+
+// arrival describes the chunks that the destination of a move is expected to report.
+type arrival struct {
+	executor *Executor
+	command  *Command
+	tokens   int     // length of the copied prefix
+	ranks    []int64 // the destination's ranks that were sent chunks
+	began    time.Time
+	last     func(n int) (registry.Key, bool) // nil until the prompt is found in the index
+}
+
+// lastKey returns the key of the last copied chunk. Chunks are stored in order, so it stands for all of them.
+func (a *arrival) lastKey() (registry.Key, bool) {
+	for _, instance := range []string{a.command.Source.Instance, a.command.Dest.Instance} {
+		if a.last == nil {
+			a.last = a.executor.promptKeys(a.command, instance)
+		}
+	}
+	if a.last == nil {
+		return 0, false
+	}
+	return a.last(a.tokens)
+}
+
+// isReported reports whether every expected rank holds the last chunk. If the engines' hash profile is unknown, it
+// settles for any chunk in the location, which at least proves that the destination has such a cache.
+func (a *arrival) isReported() bool {
+	reg, dest := a.executor.opts.Registry(), a.command.Dest
+	key, known := a.lastKey()
+	if !known && time.Since(a.began) < min(eventLag, a.command.Deadline/2) { // The source may just have stored it.
+		return false
+	}
+	isMissing := func(rank int64) bool {
+		ref := registry.WorkerRef{Instance: dest.Instance, Worker: rank}
+		if known {
+			return !slices.Contains(reg.Holders(key), registry.StreamRef{WorkerRef: ref, Location: dest.Location})
+		}
+		w, _ := reg.Worker(ref)
+		return locationOf(w, dest.Location).Keys == 0
+	}
+	return !slices.ContainsFunc(a.ranks, isMissing)
 }

@@ -30,10 +30,7 @@ type task struct {
 	msg    lmcache.Message
 	stores bool // the worker has held chunks since it registered
 
-	// For a move: partner is the destination worker, and holds is true if this worker has chunks at the source
-	// location.
-	partner registry.WorkerInfo
-	holds   bool
+	partner registry.WorkerInfo // the destination worker of a move
 }
 
 // ranks returns an instance's workers by ascending rank.
@@ -77,7 +74,7 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 	for i, w := range source {
 		t := task{worker: processOf(w), stores: w.Stores}
 		rank, at := strconv.FormatInt(w.Worker, 10), c.Source.Location
-		switch known, fresh := "Worker"+rank+c.EventID, "Worker"+rank+uuid.NewString(); c.Kind {
+		switch known, fresh := "Worker"+rank+c.EventID, newWorkerEventID(w.Worker); c.Kind {
 		case registry.CommandClear:
 			t.msg = &lmcache.ClearWorkerMsg{WorkerEventID: known, Location: at}
 		case registry.CommandPin:
@@ -92,9 +89,6 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 			t.msg = &lmcache.MoveWorkerMsg{WorkerEventID: "Move" + fresh, OldPosition: at,
 				NewPosition: [2]string{*dest[i].PeerInitURL, c.Dest.Location}, Tokens: c.Tokens, Copy: c.Copy}
 			t.partner = dest[i]
-			t.holds = slices.ContainsFunc(w.Locations, func(l registry.LocationInfo) bool {
-				return l.Location == at && l.Keys > 0
-			})
 		default:
 			panic(fmt.Sprintf("bug: no message for command %q", c.Kind))
 		}
@@ -102,6 +96,8 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 	}
 	return tasks, nil
 }
+
+func newWorkerEventID(rank int64) string { return fmt.Sprintf("Worker%d%s", rank, uuid.NewString()) }
 
 // destinations pairs the ranks of both sides of a move in ascending order. LMCache moves
 // only the ranks that have a partner and ignores the others; here, sides of different

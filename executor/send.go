@@ -25,10 +25,13 @@ func mapConcurrently[T, R any](items []T, do func(T) R) []R {
 	return results
 }
 
-// send sends a task to its worker, and waits for the response until the deadline or until leadership is lost.
-func (e *Executor) send(termCtx context.Context, deadline time.Duration, t task) workerResult {
-	ctx, cancel := context.WithTimeout(termCtx, deadline)
-	defer cancel()
+// sendAll sends each task to its worker, and returns the combined result.
+func (e *Executor) sendAll(ctx context.Context, c *Command, tasks []task) registry.EventFinish {
+	return finishOf(c, mapConcurrently(tasks, func(t task) workerResult { return e.send(ctx, c.Deadline, t) }))
+}
+
+// send sends a task to its worker and waits for the response. ctx ends at the deadline, or when leadership is lost.
+func (e *Executor) send(ctx context.Context, deadline time.Duration, t task) workerResult {
 	began := e.opts.Now()
 	reply, err := e.opts.Dialer.Ask(ctx, t.worker.addr, lmcache.Append(nil, t.msg))
 	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
@@ -155,29 +158,4 @@ func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 		a.cause, a.Error = CauseBadAnswer, fmt.Sprintf("responded with a token count of %d", a.NumTokens)
 		a.NumTokens = 0
 	}
-}
-
-// checkLocation turns a success without any tokens into an error if no worker of the instance
-// has the location. LMCache's workers answer 0 for a name that they do not know, so a
-// misspelled location looks like an empty one.
-//
-// The command is still sent to the workers: some backends report no chunks, so only a worker knows all of its
-// locations. An instance that has reported no location yet is not checked.
-func (e *Executor) checkLocation(c *Command, f *registry.EventFinish) {
-	if f.State != registry.EventDone || f.NumTokens != 0 {
-		return
-	}
-	var has []string
-	for _, w := range e.opts.Registry().Workers(c.Source.Instance) {
-		for _, l := range w.Locations {
-			has = append(has, fmt.Sprintf("%q", l.Location))
-		}
-	}
-	if len(has) == 0 || slices.Contains(has, fmt.Sprintf("%q", c.Source.Location)) {
-		return
-	}
-	slices.Sort(has)
-	f.State, f.Cause = registry.EventFailed, string(CauseNoLocation)
-	f.Detail = fmt.Sprintf("%s: no worker of instance %q stores anything in location %q; it has %s",
-		c.Kind, c.Source.Instance, c.Source.Location, strings.Join(slices.Compact(has), ", "))
 }

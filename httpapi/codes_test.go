@@ -37,7 +37,7 @@ func TestCodes_WhatAnErrorProves(t *testing.T) {
 	}
 	for _, cause := range []executor.Cause{
 		executor.CauseWorkerError, executor.CauseBadAnswer, executor.CauseTimeout, executor.CauseUnreachable,
-		executor.CauseNoLocation,
+		executor.CauseNoLocation, executor.CauseNoEffect, executor.CauseNotArrived,
 		executor.CauseDisagree, executor.CausePartial, executor.CauseUnsent, executor.CauseInterrupted,
 	} {
 		if _, ok := rest.Kinds[rest.Code(cause)]; !ok {

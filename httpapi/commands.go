@@ -217,6 +217,8 @@ var (
 	_ = rest.Define("unregistered", rest.ErrorClass{Status: 409})
 	_ = rest.Define("unverified", rest.ErrorClass{Status: 409})
 	_ = rest.Define("bad_answer", rest.ErrorClass{Status: 502})
+	_ = rest.Define("no_effect", rest.ErrorClass{Status: 502})
+	_ = rest.Define("not_arrived", rest.ErrorClass{Status: 502})
 	_ = rest.Define("disagree",
 		rest.ErrorClass{Status: 502, Advice: "all workers executed the command; see workers for their results"})
 	_ = rest.Define("partial", rest.ErrorClass{Status: 502, Advice: "see workers for the result of each worker"})

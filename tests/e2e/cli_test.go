@@ -134,7 +134,7 @@ func TestCLI_AgainstCluster(t *testing.T) {
 		t.Errorf("events that are done: %d\n%s%s", code, out, errs)
 	}
 	wantCLI(t, addrs, 0, []string{"from", dest, "broken", "alive"}, "instances")
-	if *long { // what the destination says is lost: half a minute later it is called unconfirmed
+	if *long { // If the destination's events are lost, the move fails after ten seconds.
 		from.Store(prompt)
 		Eventually(t, readyTimeout, "the prompt is known again", func() error {
 			hits, err := at.lookup(prompt)
@@ -144,17 +144,10 @@ func TestCLI_AgainstCluster(t *testing.T) {
 			return err
 		})
 		to.LoseNext(1)
-		wantCLI(t, addrs, 0, []string{"moved 32 tokens"}, verb("move", "from", dest, "--event-id", "lost")...)
-		wantCLI(t, leader.URL(""), 0, []string{"instance " + dest + " has not reported the chunks yet"},
-			"events", "lost")
-		Eventually(t, readyTimeout, "the move is unconfirmed", func() error {
-			_, out, _ := runCLI(t, addrs, "events", "lost")
-			if !strings.Contains(out,
-				`instance "`+dest+`" has not reported the moved chunks within 30s: rank 0 does not hold`) {
-				return errors.New(out)
-			}
-			return nil
-		})
+		wantCLI(t, addrs, 1, []string{"not_arrived"}, verb("move", "from", dest)...)
+		if got, want := len(from.Holds(simworker.LocalCPU)), len(from.Chunks(prompt)); got != want {
+			t.Errorf("after an unconfirmed move: got %d chunks on the source, want %d", got, want)
+		}
 	}
 	wantCLI(t, addrs, 1, []string{"no event", "nothing"}, "events", "nothing")
 

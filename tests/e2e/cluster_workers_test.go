@@ -185,27 +185,27 @@ func countDeliveries(to []*simworker.Worker) map[string]int {
 			case *lmcache.PinWorkerMsg:
 				got[m.WorkerEventID]++
 			case *lmcache.MoveWorkerMsg:
-				got[moveKey(m.Tokens)]++
+				got[moveKey(m.Tokens, m.Copy != nil && *m.Copy)]++
 			}
 		}
 	}
 	return got
 }
 
-// moveKey identifies a move by its tokens, which are different for each, because the worker
+// moveKey identifies a step of a move by its tokens, which are different for each, because the worker
 // event id of a move does not contain the event's id.
-func moveKey(tokens *[]lmcache.Token) string {
+func moveKey(tokens *[]lmcache.Token, isCopy bool) string {
 	if tokens == nil {
 		return "move without tokens"
 	}
-	return fmt.Sprint("move ", *tokens)
+	return fmt.Sprint("move ", *tokens, isCopy)
 }
 
 // delivered returns how often a command reached its worker.
 func (s *sentCommand) delivered(got map[string]int) int {
 	if s.path == "/move" {
 		tokens := lmcache.TokensOf(s.body["tokens"].([]int64)...)
-		return got[moveKey(&tokens)]
+		return max(got[moveKey(&tokens, true)], got[moveKey(&tokens, false)])
 	}
 	return got["Worker"+s.worker[strings.LastIndexByte(s.worker, '/')+1:]+s.id]
 }

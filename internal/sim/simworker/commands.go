@@ -134,11 +134,11 @@ func (w *Worker) move(m *lmcache.MoveWorkerMsg) lmcache.Message {
 	if target == nil {
 		return &lmcache.ErrorMsg{Error: fmt.Sprintf("Worker error: no peer at %s", m.NewPosition[0])}
 	}
-	n := target.store.put(LocalCPU, keys)
+	target.store.put(LocalCPU, keys) // LMCache ignores how many chunks the destination has stored.
 	if m.Copy == nil || !*m.Copy {
-		w.store.remove(m.OldPosition, keys[:n])
+		w.store.remove(m.OldPosition, keys)
 	}
-	return &lmcache.MoveWorkerRetMsg{NumTokens: w.tokens(n)}
+	return &lmcache.MoveWorkerRetMsg{NumTokens: w.tokens(len(keys))}
 }
 
 // Peers is a set of workers that can move chunks to each other. The zero value is empty. It is safe for concurrent use.

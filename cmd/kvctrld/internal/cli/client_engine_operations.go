@@ -117,7 +117,14 @@ func (c *clientCommand) explainNoEffect(tokens []int64, body map[string]any) str
 	if err != nil || len(diagnosis.Reasons) == 0 {
 		return "the instance has no chunk of the prompt; run kvctrld diagnose with the same --tokens for the cause"
 	}
-	return diagnosis.Reasons[0].Detail + ". " + diagnosis.Reasons[0].Advice
+	switch reason := diagnosis.Reasons[0]; {
+	case reason.Code == "hit":
+		return reason.Detail + ". Name that backend as INSTANCE/LOCATION, or see the engine's log."
+	case strings.HasPrefix(reason.Advice, "No action needed"): // That advice is meant for a lookup.
+		return reason.Detail
+	default:
+		return reason.Detail + ". " + reason.Advice
+	}
 }
 
 // locationRequest is the requestBuilder for a command whose only argument is INSTANCE[/LOCATION].
@@ -129,7 +136,7 @@ func (c *clientCommand) locationRequest(args []string) (map[string]any, error) {
 // newClear returns the clear command, which empties one storage backend of an in-process engine.
 func newClear() *clientCommand {
 	return newEngineOperation("clear INSTANCE[/LOCATION]",
-		"remove all chunks from one storage backend of an in-process engine",
+		"remove all unpinned chunks from an in-process engine's CPU cache",
 		"cleared", (*clientCommand).locationRequest)
 }
 

@@ -33,7 +33,8 @@ func newMove() *clientCommand {
 	c := newEngineOperation("move FROM[/LOCATION] TO[/LOCATION] --tokens ...",
 		"move or copy a prompt's chunks between instances", "moved", buildEngineRequest)
 	c.Long = "Move a prompt's chunks from one engine to another, or from one MP server's L1 to another's.\n\n" +
-		"Engines need P2P. With --copy, the source keeps the chunks and pins them.\n\n" +
+		"Engines need P2P, and the destination needs a CPU cache. The source deletes the chunks after the " +
+		"destination has reported them. With --copy, the source keeps and pins them.\n\n" +
 		"MP servers need P2P or shared L2 storage. The source deletes only chunks that have a confirmed copy on " +
 		"the target, including chunks that the prompt shares with other prompts. With --copy, the source " +
 		"deletes nothing."

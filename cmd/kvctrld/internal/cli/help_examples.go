@@ -160,11 +160,8 @@ kvctrld unpin --id system-prompt`,
 kvctrld pins`,
 
 	"clear": `
-# Clear the CPU cache, which is the default location
-kvctrld clear vllm-0
-
-# Clear the disk cache
-kvctrld clear vllm-0/LocalDiskBackend`,
+# Clear the CPU cache, the only backend that LMCache can clear. Pinned chunks stay
+kvctrld clear vllm-0`,
 
 	"compress": `
 kvctrld compress vllm-0 --tokens @prompt.json`,
