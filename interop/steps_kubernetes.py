@@ -35,7 +35,7 @@ def quick_start(stand: KubernetesStand) -> list[str]:
     return stand.documented("helm install").splitlines()
 
 
-@step("install", "the quick start installs the 0.6.0 chart, which a later step upgrades",
+@step("install", "the quick start installs the 0.7.0 chart, which a later step upgrades",
       {"at most four commands": True, "voters": REPLICAS, "problems": []})
 def _(stand: KubernetesStand) -> Any:
     commands = quick_start(stand)

@@ -4,7 +4,7 @@
 # difference as harmless. An identifier that the newest release lacks must be listed in testdata/released/added.txt.
 set -eu
 cd "$(dirname "$0")/.."
-newest=09fe55de
+newest=d8770b06
 tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
 apidiff() {

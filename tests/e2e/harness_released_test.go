@@ -10,8 +10,16 @@ import (
 	"testing"
 )
 
-// FirstRelease is the commit of the first release.
-const FirstRelease = "075946ad2b73"
+// The commits of releases 0.1.0 to 0.7.0, which write format levels 1 to 7.
+const (
+	firstRelease    = "075946ad2b73"
+	secondRelease   = "63fd4a1d58d3"
+	thirdRelease    = "2b37e00b7baa"
+	fourthRelease   = "aef308821b8a"
+	fifthRelease    = "3d8bef5b6eb5"
+	sixthRelease    = "09fe55def415"
+	previousRelease = "d8770b0653fe"
+)
 
 // releases holds the binaries of earlier releases that this test process has built.
 var releases struct {

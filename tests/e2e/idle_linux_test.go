@@ -18,7 +18,7 @@ import (
 // heartbeats, and then the duration of a scrape. It compares this build with the previous release.
 func BenchmarkIdleLeader(b *testing.B) {
 	b.Run("current", func(b *testing.B) { benchmarkIdleLeader(b, Binary(b)) })
-	b.Run(sixthRelease, func(b *testing.B) { benchmarkIdleLeader(b, Released(b, sixthRelease)) })
+	b.Run(previousRelease, func(b *testing.B) { benchmarkIdleLeader(b, Released(b, previousRelease)) })
 }
 
 func benchmarkIdleLeader(b *testing.B, binary string) {

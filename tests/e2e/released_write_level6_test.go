@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"time"
@@ -45,11 +46,19 @@ func (w level6Writer) splitStores(tenant string) {
 	w.t.Helper()
 	dirs := map[string]string{}
 	for _, server := range []string{tenant + "-zone-a", tenant + "-zone-b"} {
-		dirs[server] = w.startZone(server, "/mnt/"+tenant)
+		dirs[server] = w.t.TempDir()
+		w.startServer(server, fileStore{dir: dirs[server], basePath: "/mnt/" + tenant, shared: true})
 	}
 	Eventually(w.t, readyTimeout, "a pool for each zone", func() error {
+		var failed error // The first scan fails, because the pool is ambiguous until both stores are known.
 		for server, dir := range dirs {
-			w.run("scan", dir, "--instance", server)
+			scan := exec.Command(w.binary, "scan", dir, "--instance", server, "--addr", w.url)
+			if out, err := scan.CombinedOutput(); err != nil {
+				failed = fmt.Errorf("%w: %s", err, out)
+			}
+		}
+		if failed != nil {
+			return failed
 		}
 		_, body := doRequest(w.t, http.MethodGet, w.url+"/storage", "")
 		for server := range dirs {
@@ -61,25 +70,30 @@ func (w level6Writer) splitStores(tenant string) {
 	})
 }
 
-// startZone registers a server that has stored 16 files in a shared fs_native store, and returns their directory. The
-// server reports basePath as the store's location.
-func (w level6Writer) startZone(server, basePath string) string {
+// fileStore is the store of an fs_native adapter.
+type fileStore struct {
+	dir      string
+	basePath string // the location that the server reports
+	shared   bool
+}
+
+// startServer registers a server that has written 16 files to its store.
+func (w level6Writer) startServer(server string, store fileStore) {
 	w.t.Helper()
 	routes := http.NewServeMux()
 	routes.HandleFunc("GET /status", func(response http.ResponseWriter, _ *http.Request) {
 		fmt.Fprintf(response, `{"is_healthy":true,"storage_manager":{"l1_manager":{"total_object_count":0},`+
-			`"l2_adapters":[{"type":"FSNativeL2Adapter","base_path":%q}]}}`, basePath)
+			`"l2_adapters":[{"type":"FSNativeL2Adapter","base_path":%q}]}}`, store.basePath)
 	})
 	listener := httptest.NewServer(routes)
 	w.t.Cleanup(listener.Close)
 	w.post("/instances", map[string]any{"instance_id": server, "ip": loopback,
 		"http_port": listener.Listener.Addr().(*net.TCPAddr).Port})
 
-	dir := w.t.TempDir()
 	var entries []map[string]any
 	for i := range 16 {
 		hash := fmt.Sprintf("%x", sha256.Sum256(fmt.Append(nil, server, i)))
-		file := filepath.Join(dir, "zoned@0x01000100@0@"+hash+".data")
+		file := filepath.Join(store.dir, "zoned@0x01000100@0@"+hash+".data")
 		if err := os.WriteFile(file, make([]byte, 100), 0o644); err != nil {
 			w.t.Fatal(err)
 		}
@@ -88,12 +102,11 @@ func (w level6Writer) startZone(server, basePath string) string {
 	}
 	batch := func(seq int, kind string, entries []map[string]any) map[string]any {
 		return map[string]any{"instance_id": server, "incarnation": 1, "seq": seq, "event_type": kind, "tier": "l2",
-			"backend": "fs_native", "shared": true, "entries": entries}
+			"backend": "fs_native", "shared": store.shared, "entries": entries}
 	}
 	config := batch(1, "config", []map[string]any{})
 	config["capacity_bytes"], config["capacity_revision"] = 0, 1
 	w.post("/events", map[string]any{"batches": []map[string]any{config, batch(2, "store", entries)}})
-	return dir
 }
 
 func (w level6Writer) beforeSnapshot() { w.write("early", 800_000) }

@@ -23,7 +23,7 @@ import (
 var writeReleased = flag.String("e2e.write-released", "",
 	"record the release with this commit (12 digits) in testdata/released")
 
-// TestReleased_WriteData writes the data directories of a release, with its own binary.
+// TestReleased_WriteData writes the data directories of the newest release, with its own binary.
 func TestReleased_WriteData(t *testing.T) {
 	if *writeReleased == "" {
 		t.Skip("only with -e2e.write-released COMMIT")
@@ -36,33 +36,14 @@ func TestReleased_WriteData(t *testing.T) {
 				"32", "--full-sync-timeout", "20s", "--worker-deadline", "2s"}})
 			c.AwaitMembers(3)
 			rare := newRareWorker(t, c)
-			var fleets []*exec.Cmd
-			var servers []string
-			var level3 *level3Writer
-			var level4 *level4Writer
-			var level5 *level5Writer
-			var level6 *level6Writer
-			if *writeReleased != FirstRelease { // which knows no MP servers
-				fleet, url := simulateMP(t, binary, c)
-				fleets = append(fleets, fleet)
-				servers = []string{"mp-0", "mp-1", "mp-2"}
-				if *writeReleased != secondRelease {
-					level3 = &level3Writer{t: t, binary: binary, url: url}
-				}
-				if level3 != nil && *writeReleased != thirdRelease {
-					if *writeReleased != fourthRelease {
-						level5 = &level5Writer{level3}
-						level5.purge()
-					}
-					if level5 != nil && *writeReleased != fifthRelease {
-						level6 = &level6Writer{level3}
-					}
-					level4 = &level4Writer{level3}
-					level4.restore(c, rare)
-				}
-			}
+			mpFleet, url := simulateMP(t, binary, c)
+			level3 := &level3Writer{t: t, binary: binary, url: url}
+			level4, level5, level6 := level4Writer{level3}, level5Writer{level3}, level6Writer{level3}
+			level7 := level7Writer{level6}
+			level5.purge()
+			level4.restore(c, rare)
 			rare.begin()
-			fleets = append(fleets, simulate(t, binary, c))
+			fleets := []*exec.Cmd{mpFleet, simulate(t, binary, c)}
 			at := newClient(t, c.replicas[0])
 			Eventually(t, readyTimeout, "the prompt", func() error {
 				hits, err := at.lookup(releasedPrompt)
@@ -83,35 +64,21 @@ func TestReleased_WriteData(t *testing.T) {
 				return err
 			})
 			rare.continues()
-			if level6 != nil {
-				level6.beforeSnapshot()
-			}
-			if level4 != nil {
-				level4.beforeSnapshot()
-			}
-			if level3 != nil {
-				level3.beforeSnapshot()
-			}
-			if level5 != nil {
-				level5.beforeSnapshot()
-			}
+			level6.beforeSnapshot()
+			level7.beforeSnapshot()
+			level4.beforeSnapshot()
+			level3.beforeSnapshot()
+			level5.beforeSnapshot()
 			for _, r := range c.replicas {
 				c.mustPost(r, http.StatusOK, "/admin/snapshot", nil)
 			}
-			if level6 != nil {
-				level6.afterSnapshot()
-			}
-			if level5 != nil {
-				level5.afterSnapshot()
-			}
-			if level4 != nil {
-				level4.afterSnapshot()
-			}
-			if level3 != nil {
-				level3.afterSnapshot()
-				if store == "bolt" {
-					level3.writeBackup()
-				}
+			level6.afterSnapshot()
+			level7.afterSnapshot()
+			level5.afterSnapshot()
+			level4.afterSnapshot()
+			level3.afterSnapshot()
+			if store == "bolt" {
+				level3.writeBackup()
 			}
 			rare.leavesOpen()
 			for _, fleet := range fleets {
@@ -129,19 +96,12 @@ func TestReleased_WriteData(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			var responses map[string]any
-			if level3 != nil {
-				responses = level3.responses()
-				servers = level3.serverIDs()
-			}
-			var chunks []releasedChunk
-			if level5 != nil {
-				level5.addResponses(responses)
-				chunks = level5.tokenIDs()
-			}
-			if level6 != nil {
-				level6.addResponses(responses)
-			}
+			responses := level3.responses()
+			servers := level3.serverIDs()
+			level5.addResponses(responses)
+			chunks := level5.tokenIDs()
+			level6.addResponses(responses)
+			level7.addResponses(responses)
 			for _, r := range c.replicas {
 				r.Kill()
 			}

@@ -19,37 +19,26 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// The commits of releases 0.3.0 to 0.6.0, which write format levels 3 to 6.
-const (
-	thirdRelease  = "2b37e00b7baa"
-	fourthRelease = "aef308821b8a"
-	fifthRelease  = "3d8bef5b6eb5"
-	sixthRelease  = "09fe55def415"
-)
-
 // TestUpgrade_KeepsPinsLeasesAndDrain upgrades release 0.3.0 to this build one replica at a time, rolls back before the
 // format level rises, and upgrades again. Throughout, MP servers report events, a client writes pins, leases and
 // quotas, and one server is being drained. After every restart, all replicas must have the same digest and every
 // acknowledged write. At level 4, the drain must keep its id across a leader change, and finish.
-//
-// With -short, only the leader is upgraded before the rollback.
 func TestUpgrade_KeepsPinsLeasesAndDrain(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	t.Parallel()
 	old, current := Released(t, thirdRelease), Binary(t)
 	u := startUpgrade(t, old)
 	c := u.cluster
 
-	if !testutil.Long() {
-		first := c.Leader()
-		u.restart(first, current, registry.NewestLevel)
-		u.makeLeader(first)
-		c.awaitLevel(registry.Level3) // the other two replicas hold the level down
-		u.restart(first, old, registry.Level3)
-	} else {
-		u.restartAll(current, registry.Level3)
-		c.awaitLevel(registry.Level3)
-		u.restartAll(old, registry.Level3)
-	}
+	first := c.Leader()
+	u.restart(first, current, registry.NewestLevel)
+	u.makeLeader(first)
+	c.awaitLevel(registry.Level3) // the other two replicas hold the level down
+	u.restart(first, old, registry.Level3)
+
+	u.restartAll(current, registry.Level3)
+	c.awaitLevel(registry.Level3)
+	u.restartAll(old, registry.Level3)
 	u.restartAll(current, registry.NewestLevel)
 	c.awaitLevel(registry.NewestLevel)
 	u.verify("after the level rose")
@@ -57,10 +46,8 @@ func TestUpgrade_KeepsPinsLeasesAndDrain(t *testing.T) {
 	u.finishDrain(current)
 	u.stopLoad()
 	u.releaseOldPins()
-	if testutil.Long() {
-		u.restartAll(current, registry.NewestLevel) // from level 4 snapshots
-		c.tooOld(old)
-	}
+	u.restartAll(current, registry.NewestLevel) // from level 4 snapshots
+	c.tooOld(old)
 }
 
 const (

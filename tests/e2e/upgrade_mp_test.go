@@ -11,9 +11,6 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// secondRelease is the commit of the second release, which knows no tags of MP servers.
-const secondRelease = "63fd4a1d58d3"
-
 // TestUpgrade_MPServers upgrades the second release to this build while an MP server of LMCache 0.5.8 reports, goes
 // back, and upgrades again. Replicas of both builds agree on every digest. Chunks with tags are never taken for the
 // base model's, and the server is shown as incomplete as long as they are left out.
@@ -81,9 +78,13 @@ func TestUpgrade_MPServers(t *testing.T) {
 	keys("after the upgrade", known+1)
 }
 
-// TestUpgrade_BothPlanes upgrades each release that has both planes to this build, rolls back, and upgrades again,
-// under the load of engines. Between two restarts, an MP server registers, reports and gets a quota at the replica that
-// was restarted last.
+// CI builds only the previous release for every change. The rollback also shows that it reads this build's log.
+func TestUpgrade_PreviousRelease(t *testing.T) {
+	testutil.SkipUnlessLong(t)
+	upgradeBothPlanes(t, previousRelease, registry.Level7)
+}
+
+// TestUpgrade_BothPlanes covers the older releases that have both planes.
 func TestUpgrade_BothPlanes(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	t.Run(secondRelease, func(t *testing.T) { upgradeBothPlanes(t, secondRelease, registry.Level2) })
@@ -93,7 +94,9 @@ func TestUpgrade_BothPlanes(t *testing.T) {
 	t.Run(sixthRelease, func(t *testing.T) { upgradeBothPlanes(t, sixthRelease, registry.Level6) })
 }
 
-// upgradeBothPlanes is TestUpgrade_BothPlanes for one release, whose newest format level is oldLevel.
+// upgradeBothPlanes upgrades a release, whose newest format level is oldLevel, to this build, rolls back, and upgrades
+// again, under the load of engines. Between two restarts, an MP server registers, reports and gets a quota at the
+// replica that was restarted last.
 func upgradeBothPlanes(t *testing.T, release string, oldLevel int) {
 	old, today := Released(t, release), Binary(t)
 	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs, Binary: old})

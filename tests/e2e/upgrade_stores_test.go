@@ -94,7 +94,7 @@ func (w *level3Writer) restartZone(id string) *upgradedZone {
 	return zone
 }
 
-// writeFiles writes the files that level6Writer.startZone numbers from first to end, and returns their entries.
+// writeFiles writes the files that level6Writer.startServer numbers from first to end, and returns their entries.
 func (z *upgradedZone) writeFiles(first, end int) (entries []map[string]any) {
 	z.t.Helper()
 	for i := first; i < end; i++ {

@@ -24,7 +24,7 @@ var upgradeArgs = append(slices.Clone(clusterArgs), "--log-bytes-snapshot", "104
 // cannot read, and a replica of that release is told so.
 func TestUpgrade_Rolling(t *testing.T) {
 	testutil.SkipUnlessLong(t)
-	old, today := Released(t, FirstRelease), Binary(t)
+	old, today := Released(t, firstRelease), Binary(t)
 	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs, Binary: old})
 	l := startClusterLoad(t, c, upgradeRates())
 
