@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"runtime"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -49,6 +50,9 @@ func TestOutbound_PublishesCompletePrefixesForAllPods(t *testing.T) {
 }
 
 func TestOutbound_ConnectsToEachResolvedIPv4Address(t *testing.T) {
+	if runtime.GOOS != "linux" {
+		t.Skip("needs the loopback addresses of Linux")
+	}
 	t.Parallel()
 	source := newFakeSource()
 	a0 := chunk("a", 0, on("s1", routers.CPU))

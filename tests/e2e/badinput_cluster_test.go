@@ -19,6 +19,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // badCluster is a cluster of three that receives bad input, with the state that this must
@@ -38,8 +39,8 @@ type badCluster struct {
 // replica and no operator should send. It must be refused with an explanation, and the
 // cluster must keep its leader, term, members and state.
 func TestCluster_BadInput(t *testing.T) {
-	// With the default multiplier, a busy machine would cause elections too.
-	args := []string{"--chunk-size", "16", "--hash", "builtin@0", "--raft-multiplier", "5"}
+	testutil.SkipUnlessLong(t)
+	args := []string{"--chunk-size", "16", "--hash", "builtin@0"}
 	b := &badCluster{t: t, c: StartCluster(t, 3, ClusterOptions{Args: args})}
 	first := b.c.replicas[0]
 	startWorker(t, first, simworker.Options{Instance: "good"})

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // clusterArgs speed up a test with small chunks and concurrent full syncs. Snapshots are
@@ -47,6 +49,7 @@ func (ft faultTest) run(t *testing.T) {
 			"without it, and make e2e GOTESTFLAGS=-race with it")
 	}
 	ft.options.Args = slices.Concat(clusterArgs, frequentChecks, ft.options.Args) // the last of repeated flags applies
+	ft.options.ProductionTimeouts = true
 	began := time.Now()
 	size, want := 3, fullRates()
 	if ft.single {
@@ -79,11 +82,13 @@ func (ft faultTest) run(t *testing.T) {
 
 // TestCluster_NoFaults runs the load without any fault.
 func TestCluster_NoFaults(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	faultTest{drained: true, inject: func(*testing.T, *Cluster, *clusterLoad) {}}.run(t)
 }
 
 // TestCluster_Kill kills the leader, and then a follower, with kill -9.
 func TestCluster_Kill(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	faultTest{inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		for _, pick := range []func() *Replica{c.Leader, func() *Replica { return c.Followers()[0] }} {
 			r := pick()
@@ -106,6 +111,7 @@ func TestCluster_Kill(t *testing.T) {
 // 6 s, and it reads their pending messages when it resumes. At this load, those fit into the
 // kernel's buffers, so any event gap fails the test.
 func TestCluster_Pause(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	faultTest{drained: true, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		for _, pick := range []func() *Replica{c.Leader, func() *Replica { return c.Followers()[1] }} {
 			r := pick()
@@ -123,6 +129,7 @@ func TestCluster_Pause(t *testing.T) {
 }
 
 func TestCluster_RestartAll(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	faultTest{inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		for _, r := range c.Replicas() {
 			r.Kill()
@@ -136,6 +143,7 @@ func TestCluster_RestartAll(t *testing.T) {
 // TestCluster_RestartAllDrained checks that killing all replicas loses nothing if nothing
 // was in flight.
 func TestCluster_RestartAllDrained(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	faultTest{drained: true, inject: drainAndKillAll, rounds: 1}.run(t)
 }
 
@@ -153,6 +161,7 @@ func drainAndKillAll(_ *testing.T, c *Cluster, l *clusterLoad) {
 // TestCluster_RollingRestart stops and starts one replica after the other, as an upgrade
 // does.
 func TestCluster_RollingRestart(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	faultTest{inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		from := time.Now()
 		for _, r := range c.Replicas() {
@@ -170,6 +179,7 @@ func TestCluster_RollingRestart(t *testing.T) {
 // TestCluster_DiskFull fills the disk of the leader and then that of a follower. Each must
 // exit by itself while the others continue, and rejoin when there is space.
 func TestCluster_DiskFull(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	var mounts []string
 	for range 3 {
 		mounts = append(mounts, mountTmpfs(t, "512m"))
@@ -203,6 +213,7 @@ func TestCluster_DiskFull(t *testing.T) {
 // detector, growing the log takes too long, and the replica may get the log
 // instead.
 func TestCluster_ReplaceNode(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	faultTest{options: ClusterOptions{Args: []string{"--log-bytes-snapshot", "1048576"}},
 		inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 			replace := func(r *Replica) {
@@ -227,6 +238,7 @@ func TestCluster_ReplaceNode(t *testing.T) {
 // TestCluster_JoinAndLeave lets a fourth replica join, lead, and leave, and another one
 // join and leave as a follower.
 func TestCluster_JoinAndLeave(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	faultTest{drained: true, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		leave := func(r *Replica, by *Replica) {
 			t.Helper()
@@ -268,6 +280,7 @@ func TestCluster_JoinAndLeave(t *testing.T) {
 // TestCluster_Partition isolates the leader, isolates a follower, and cuts the leader's links in
 // one direction.
 func TestCluster_Partition(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	options := ClusterOptions{Namespaces: true}
 	faultTest{drained: true, options: options, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		for _, cut := range []struct {

@@ -384,9 +384,6 @@ func (l *clusterLoad) growLog() {
 	}
 }
 
-// logPatience is the time after which a replica answers a registration that it has not committed yet.
-const logPatience = 20 * time.Second
-
 // registerLoop lets new workers register one after the other, at any live replica, and
 // disappear without deregistering.
 func (l *clusterLoad) registerLoop(ctx context.Context) {
@@ -407,9 +404,7 @@ func (l *clusterLoad) registerLoop(ctx context.Context) {
 		}
 		giveUp, cancel := context.WithCancel(context.Background())
 		stopWatch := l.whenDown(i, epoch, cancel)
-		began := time.Now()
 		err = w.Start(giveUp)
-		confirmed := time.Since(began) < logPatience
 		stopWatch()
 		cancel()
 		switch {
@@ -425,7 +420,7 @@ func (l *clusterLoad) registerLoop(ctx context.Context) {
 			l.recordError(err)
 			return
 		}
-		if confirmed && reservePort(l.t, l.c.Host(), w.Port()) {
+		if reservePort(l.t, l.c.Host(), w.Port()) {
 			l.mu.Lock()
 			l.registered = append(l.registered, registration{w.Instance(), w.Port()})
 			l.mu.Unlock()

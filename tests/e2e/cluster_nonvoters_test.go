@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/sim/loadgen"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestCluster_NonVoters runs two non-voting replicas next to three voters, with workers and
@@ -20,6 +21,7 @@ import (
 // which leaves two of five replicas but two of three votes. Then the leader is killed, and
 // another voter takes over.
 func TestCluster_NonVoters(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	faultTest{nonVoters: 2, rounds: 2, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		copies := c.Replicas()[3:]
 		voter := func() *Replica {

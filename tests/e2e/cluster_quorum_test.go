@@ -11,13 +11,15 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestCluster_LostQuorum loses two of three replicas for good. The third must continue to
 // answer lookups and refuse changes. With a list of members written by hand it becomes the
 // cluster again, with everything that was acknowledged, and empty replicas join it.
 func TestCluster_LostQuorum(t *testing.T) {
-	c := StartCluster(t, 3, ClusterOptions{Args: clusterArgs})
+	testutil.SkipUnlessLong(t)
+	c := StartCluster(t, 3, ClusterOptions{Args: clusterArgs, ProductionTimeouts: true})
 	last := c.Followers()[0]
 	at := newClient(t, last)
 	w := startWorker(t, last, simworker.Options{Instance: "kept", HeartbeatEvery: 200 * time.Millisecond})

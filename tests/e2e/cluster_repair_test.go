@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestCluster_LossesAreRepaired lets workers at three replicas lose events, and some parts
@@ -14,6 +15,7 @@ import (
 // when the leader dies, and in the end the registry must match what each of them holds. A
 // worker without heartbeats must be shown as unrepaired, and one whose sync dies as failed.
 func TestCluster_LossesAreRepaired(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	t.Parallel()
 	const most = 4 // --max-syncs
 	c := StartCluster(t, 3,

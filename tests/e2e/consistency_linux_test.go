@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/sim/loadgen"
 	"github.com/kvctrl/kvctrl/internal/statecheck"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -89,6 +90,7 @@ func flipBit(t *testing.T, r *Replica, target []byte) {
 // TestCluster_CorruptedMemory corrupts the hash of a chunk in the memory of a follower, and then of the leader, under
 // load. Each must notice that, repair itself, and list the chunk again. No acknowledged write may be lost.
 func TestCluster_CorruptedMemory(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	if raceEnabled {
 		t.Skip("the race detector's shadow memory is too large to search")
 	}

@@ -8,24 +8,21 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestCluster_PatientFollowers: where machines stall, --raft-multiplier keeps a leader that was silent for seconds.
 func TestCluster_PatientFollowers(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	c := StartCluster(t, 3, ClusterOptions{Args: []string{"--raft-multiplier", "10"}}) // a lease of 4 s
-	// A busy machine can add seconds to a silence.
-	const attempts = 3
-	for range attempts {
-		leader := c.Await()
-		term := c.term(leader)
-		leader.Pause()
-		<-time.After(2 * time.Second) // without the setting, others lead after one
-		leader.Resume()
-		if now := c.Await(); now == leader && c.term(now) == term {
-			return
-		}
+	leader := c.Await()
+	term := c.term(leader)
+	leader.Pause()
+	<-time.After(2 * time.Second) // Without the setting, another replica leads after one second.
+	leader.Resume()
+	if got := c.term(c.Await()); got != term {
+		t.Errorf("after a silence of 2 s: got term %d, want %d", got, term)
 	}
-	t.Errorf("each of %d silences of 2 s has caused an election", attempts)
 }
 
 // failovers is how often a benchmark takes down the leader.

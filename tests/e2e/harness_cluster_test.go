@@ -26,6 +26,9 @@ type ClusterOptions struct {
 	Args        []string // additional flags for every replica
 	Binary      string   // default: built from this checkout
 	Coordinator bool     // as in Options
+	// ProductionTimeouts is for tests of timing. Other tests use longer election timeouts, so that a busy machine does
+	// not change the leader. Benchmarks and released binaries always use the production timeouts.
+	ProductionTimeouts bool
 	// Namespaces gives each replica its own network namespace and address, so that Cut and
 	// Isolate work. If that is not possible, the test is skipped with a message.
 	Namespaces bool
@@ -85,6 +88,9 @@ func StartCluster(t testing.TB, n int, o ClusterOptions) *Cluster {
 func (c *Cluster) newReplica() *Replica {
 	c.t.Helper()
 	o := Options{Binary: c.o.Binary, Coordinator: c.o.Coordinator}
+	if !c.o.ProductionTimeouts && c.o.Binary == "" && !isBenchmark(c.t) {
+		o.Env = []string{"KVCTRL_RAFT_MULTIPLIER=5"}
+	}
 	if c.o.DataDir != nil {
 		o.DataDir = c.o.DataDir(len(c.replicas))
 	}

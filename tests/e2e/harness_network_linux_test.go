@@ -9,7 +9,7 @@ import (
 	"os/exec"
 	"strconv"
 	"strings"
-	"sync/atomic"
+	"sync"
 	"syscall"
 	"testing"
 )
@@ -33,7 +33,11 @@ type network struct {
 // namespaces of a killed test can be recognized.
 const networkPrefix = "kvctrl-e2e-"
 
-var networks atomic.Int64 // how many this process has created
+// networks counts the networks of this process. Its lock keeps two tests from choosing the same subnet.
+var networks struct {
+	sync.Mutex
+	count int
+}
 
 // newNetwork creates a network without replicas, or skips the test. Its cleanup removes the
 // network, after the cleanup of all replicas that are started later.
@@ -44,10 +48,13 @@ func newNetwork(t testing.TB) *network {
 			skipPartitionTest(t, fmt.Sprintf("no %s (Debian: iproute2, iptables)", program))
 		}
 	}
+	networks.Lock()
+	defer networks.Unlock()
+	networks.count++
 	removeStaleNetworks(t)
-	n := &network{t: t, prefix: fmt.Sprintf("%s%d-%d-", networkPrefix, os.Getpid(), networks.Add(1)),
+	n := &network{t: t, prefix: fmt.Sprintf("%s%d-%d-", networkPrefix, os.Getpid(), networks.count),
 		subnet: freeSubnet(t)}
-	outside := fmt.Sprintf("kve%d-%d", os.Getpid(), networks.Load())
+	outside := fmt.Sprintf("kve%d-%d", os.Getpid(), networks.count)
 	t.Cleanup(n.remove)
 	for _, args := range []string{
 		"netns add " + n.hub(),

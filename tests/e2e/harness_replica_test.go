@@ -14,6 +14,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 const (
@@ -23,7 +25,7 @@ const (
 
 // Options are the differences from a default replica.
 type Options struct {
-	DataDir     string   // default: a temporary directory
+	DataDir     string   // default: see defaultDataParent
 	Binary      string   // default: built from this checkout
 	Args        []string // additional flags
 	Coordinator bool     // kvctrld coordinator instead of serve; Ports.REST is its port
@@ -94,7 +96,7 @@ func newReplica(t testing.TB, o Options) *Replica {
 		r.Host = loopback
 	}
 	if r.DataDir == "" {
-		r.DataDir = filepath.Join(t.TempDir(), "data")
+		r.DataDir = filepath.Join(defaultDataParent(t), "data")
 	}
 	r.logPath = filepath.Join(t.TempDir(), "kvctrld.log")
 	if o.Binary == "" {
@@ -105,12 +107,25 @@ func newReplica(t testing.TB, o Options) *Replica {
 	}
 	t.Cleanup(func() {
 		r.Kill()
-		_, benchmark := t.(*testing.B) // a slow benchmark is a failure
-		if t.Failed() && (!benchmark || testing.Verbose()) {
+		if t.Failed() && (!isBenchmark(t) || testing.Verbose()) { // A slow benchmark is a failure.
 			t.Logf("log of the replica on %s:\n%s", r.address(r.Ports.REST), tail(r.Log(), 16<<10))
 		}
 	})
 	return r
+}
+
+// defaultDataParent returns a temporary directory. It is in memory, so that a slow disk cannot fail a test, except for
+// benchmarks, which measure the disk too.
+func defaultDataParent(t testing.TB) string {
+	if isBenchmark(t) {
+		return t.TempDir()
+	}
+	return testutil.MemoryDir(t)
+}
+
+func isBenchmark(t testing.TB) bool {
+	_, ok := t.(*testing.B)
+	return ok
 }
 
 // portTaken reports whether the replica exited because another process has one of its

@@ -20,6 +20,7 @@ import (
 // TestInterrupt_EndsWhatReadsAPipe: a signal ends a command, whichever of its files never ends, and it dies of SIGINT,
 // as shells want it.
 func TestInterrupt_EndsWhatReadsAPipe(t *testing.T) {
+	t.Parallel()
 	const (
 		addr        = " --addr 127.0.0.1:1"
 		coordinator = "coordinator --host 127.0.0.1 --port 0 --peer-addr 127.0.0.1:0 "

@@ -22,6 +22,7 @@ import (
 // five, of which --join names three. The names appear later than the processes, and a pod
 // that is made anew has another address.
 func TestKubernetes_FormsByNames(t *testing.T) {
+	t.Parallel()
 	const pods = 5
 	n := newNetwork(t)
 	container := podContainer(t)

@@ -16,14 +16,14 @@ var (
 	Poll       = testutil.Poll
 )
 
-// The tests spend more time waiting for processes and deadlines than computing.
-const parallelTests = "4"
+// defaultParallel replaces the default of -parallel, because the tests mostly wait for processes and deadlines.
+const defaultParallel = "8"
 
 func TestMain(m *testing.M) {
-	flag.Parse()
-	if err := flag.Set("test.parallel", parallelTests); err != nil {
+	if err := flag.Set("test.parallel", defaultParallel); err != nil {
 		fmt.Fprintln(os.Stderr, "test.parallel:", err)
 		os.Exit(1)
 	}
+	flag.Parse()
 	os.Exit(Run(m))
 }

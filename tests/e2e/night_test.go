@@ -67,19 +67,16 @@ func TestNight(t *testing.T) {
 	}
 	says("all addresses are known", 0, rest)
 
-	// does repeats a command that may be given twice until it succeeds: a busy machine may change its leader meanwhile.
-	does := func(says []string, args ...string) {
+	// does runs a command, which must succeed and print all of these words.
+	does := func(words []string, args ...string) {
 		t.Helper()
-		Eventually(t, formTimeout, strings.Join(args, " "), func() error {
-			beat()
-			code, out, errs := runCLI(t, addrs, args...)
-			for _, w := range says {
-				if code != 0 || !strings.Contains(out+errs, w) {
-					return fmt.Errorf("exit code %d, %s%swant %q in it", code, out, errs, w)
-				}
+		beat()
+		code, out, errs := runCLI(t, addrs, args...)
+		for _, w := range words {
+			if code != 0 || !strings.Contains(out+errs, w) {
+				t.Fatalf("kvctrld %v: got exit code %d and %s%swant 0 and %q", args, code, out, errs, w)
 			}
-			return nil
-		})
+		}
 	}
 
 	// The first replica hangs. Whoever asks does not notice, and a change reaches the others only.
@@ -153,7 +150,13 @@ func TestNight(t *testing.T) {
 		1, 3<<30)); status != http.StatusOK {
 		t.Fatalf("%d %s", status, answer)
 	}
-	does([]string{"_default  3.0"}, "quota")
+	Eventually(t, formTimeout, "the tenant's usage", func() error {
+		beat()
+		if _, out, errs := runCLI(t, addrs, "quota"); !strings.Contains(out, "_default  3.0") {
+			return errors.New(out + errs)
+		}
+		return nil
+	})
 	does([]string{"will evict 2.5 GiB stored by _default", "the quota of _default is 0.5 GiB"}, "quota",
 		"_default", "0.5")
 	says("a wrong quota", 0,

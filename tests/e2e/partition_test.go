@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // awaitStatus waits until a GET request returns the wanted status.
@@ -27,6 +28,7 @@ func awaitStatus(t *testing.T, url string, want int) {
 }
 
 func TestCluster_IsolatedReplicaDisconnectsWorkersAndRouters(t *testing.T) {
+	testutil.SkipUnlessLong(t)
 	t.Parallel()
 	const coordinatorPort, eventsPort = "9300", "5601" // Each replica has its own network namespace.
 	podMap := filepath.Join(t.TempDir(), "map.yml")
@@ -35,7 +37,8 @@ func TestCluster_IsolatedReplicaDisconnectsWorkersAndRouters(t *testing.T) {
 		t.Fatal(err)
 	}
 	c := StartCluster(t, 3, ClusterOptions{
-		Namespaces: true, Args: []string{"--coordinator-port", coordinatorPort, "--kv-events-map", podMap},
+		ProductionTimeouts: true,
+		Namespaces:         true, Args: []string{"--coordinator-port", coordinatorPort, "--kv-events-map", podMap},
 	})
 	isolated := c.Followers()[0]
 	ctx, cancel := context.WithTimeout(t.Context(), 2*readyTimeout)

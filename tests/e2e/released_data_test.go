@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -60,6 +61,7 @@ func tokenSequence(first, count int64) (tokens []int64) {
 // snapshot is read, the state has the digest that it had, and lookups and lists say what
 // they said.
 func TestReleased_DataOpensWhole(t *testing.T) {
+	t.Parallel()
 	files, err := filepath.Glob(filepath.Join(releasedData, "*.json"))
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no data in %s (%v)", releasedData, err)
@@ -75,7 +77,7 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			dir := t.TempDir()
+			dir := testutil.MemoryDir(t)
 			if out, err := exec.Command("tar", "-xzf", strings.TrimSuffix(file, ".json")+".tar.gz", "-C",
 				dir).CombinedOutput(); err != nil {
 				t.Fatalf("unpack: %v %s", err, out)

@@ -58,6 +58,7 @@ func text(t *testing.T, r *Replica, path string) string {
 
 // TestReleased_Flags: every command of a release is there, with all its flags.
 func TestReleased_Flags(t *testing.T) {
+	t.Parallel()
 	help := map[string]string{}
 	all := slices.Collect(maps.Values(released(t, "flags.txt")))
 	for line := range strings.Lines(strings.Join(all, "")) {

@@ -38,6 +38,7 @@ func startCountingMPServer(t *testing.T) *countingMPServer {
 // The backup has two MP servers whose tenant is over its quota. After the restore and a restart, one of
 // them comes back at a new address. Its eviction shows that the restored cluster is running passes.
 func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
+	t.Parallel()
 	for _, tt := range []struct {
 		name                      string
 		backupLevel, clusterLevel int

@@ -10,6 +10,7 @@ import (
 // TestVectors replays every recorded scenario of LMCache's controller against the real
 // binary: requests, worker messages and workers' answers over real sockets.
 func TestVectors(t *testing.T) {
+	t.Parallel()
 	rows, scenarios := loadRows(t)
 	rl := rules{newRuleSet(t, "better", corrections), newRuleSet(t, "exceptions", exceptions)}
 	counts := &tally{}
