@@ -1,4 +1,4 @@
-# `make help` lists the targets. Start with `make run` and `make test`.
+# `make help` lists the main targets. Start with `make run` and `make test`.
 
 # Prefer the tools that scripts/need-*.sh have installed in bin/.
 export PATH := $(CURDIR)/bin:$(PATH)
@@ -34,11 +34,11 @@ AT          ?=
 
 .DEFAULT_GOAL := help
 .PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough acceptance clean page screenshots tools go libzmq haproxy promtool netns python chromium
-.PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains
+.PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-stores test-compile
 
-help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { line = sprintf("  make %-19s %s\n", $$1, $$2); if ($$1 ~ /^(run|check|test)$$/) first = first line; else others = others line } \
-		END { printf "Start here (missing tools are installed automatically):\n%s\nOther targets:\n%s", first, others }' $(MAKEFILE_LIST)
+help:
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { line = sprintf("  make %-13s %s\n", $$1, $$2); if ($$1 ~ /^(run|check|test)$$/) first = first line; else others = others line } \
+		END { printf "Start here (missing tools are installed automatically):\n%s\nOther targets:\n%s\nThe Makefile describes the specialized ones.\n", first, others }' $(MAKEFILE_LIST)
 
 run: build ## run three replicas with simulated engines and MP servers until Ctrl-C
 	@scripts/run.sh
@@ -76,25 +76,33 @@ docs: go ## regenerate docs/reference (settings, commands, REST API, metrics, st
 check: go ## run gofmt, the unit tests and the deterministic simulation; needs no tools beyond those of make build
 	@scripts/test.sh unit $(GOTESTFLAGS)
 
-test: tools build ## run make check, vet, the simulated cluster, the end-to-end and browser tests, and the Python tests
+test: tools build ## run make check, the simulated cluster, the end-to-end and browser tests, and the Python tests
 	@scripts/test.sh short $(GOTESTFLAGS)
 
-test-long: tools ## run the tests that make test skips: three replicas under load, and rolling upgrades
+# Compile the tests without running them.
+test-compile: go
+	@scripts/test.sh compile
+
+test-long: tools ## run three replicas under load and faults, and an upgrade from the previous release
 	@scripts/test.sh long $(GOTESTFLAGS)
 
-test-long-all: tools ## run the unit tests and the simulations with all their seeds (nightly)
+# Run the long form of every Go test, with more seeds and upgrades from all releases (nightly).
+test-long-all: tools
 	@scripts/test.sh long-all $(GOTESTFLAGS)
 
 test-race: tools ## run the tests of concurrent code with the race detector
 	@scripts/test.sh race $(GOTESTFLAGS)
 
-test-race-all: tools ## also run the other unit tests, cluster simulations and end-to-end tests with the race detector (nightly)
+# Also run the other unit tests, cluster simulations and end-to-end tests with the race detector (nightly).
+test-race-all: tools
 	@scripts/test.sh race-all $(GOTESTFLAGS)
 
-test-times: tools ## list the slowest tests of PACKAGES (./...)
+# List the slowest tests of PACKAGES (./...).
+test-times: tools
 	@scripts/test-times.sh $(GOTESTFLAGS) $(PACKAGES)
 
-coverage: go ## print the statement coverage of kvctrld by the unit tests and simulations; AT=COMMIT measures another commit
+# Print the statement coverage of kvctrld by the unit tests and simulations; AT=COMMIT measures another commit.
+coverage: go
 	@scripts/coverage.sh $(AT)
 
 format: go
@@ -110,91 +118,123 @@ lint: go format lint-python ## run gofmt, vet, staticcheck, go mod tidy, ruff, m
 lint-python: python
 	@scripts/lint-python.sh
 
-openapi: build ## check the REST responses against the OpenAPI documents with schemathesis
+# Check the REST responses against the OpenAPI documents with schemathesis.
+openapi: build
 	@scripts/openapi.sh
 
-vulncheck: go ## check Go and the dependencies for known vulnerabilities with govulncheck
+# Check Go and the dependencies for known vulnerabilities with govulncheck.
+vulncheck: go
 	@scripts/vulncheck.sh $(GOVULNCHECK)
 
-fuzz: go ## run each fuzz target for FUZZTIME (60s), and the model test for MODELSTEPS (1000000) steps
+# Run each fuzz target for FUZZTIME (60s), and the model test for MODELSTEPS (1000000) steps.
+fuzz: go
 	scripts/fuzz.sh $(FUZZTIME)
-	go test -count=1 -timeout 20m -run '^TestModel$$' ./ingest -model.steps $(MODELSTEPS)
+	LONG_TESTS=1 go test -count=1 -timeout 20m -run '^TestModel$$' ./ingest -model.steps $(MODELSTEPS)
 
 sim-planners: go ## run the deterministic simulation with SEEDS (10000) seeds from FIRST (1); REPLAY=N prints the trace of one
 	go test -count=1 -timeout 60m -run Seeds $(GOTESTFLAGS) ./coordinator/internal/simulation -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
 
-sim-purges: go ## like sim-planners, with a purge in every seed
+# Like sim-planners, with a purge in every seed.
+sim-purges: go
 	go test -count=1 -timeout 60m -run Purge_Random $(GOTESTFLAGS) ./coordinator/internal/simulation -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
 
-sim-layouts: go ## like sim-planners, with a random layout of stores in every seed
+# Like sim-planners, with a random layout of stores in every seed.
+sim-layouts: go
 	go test -count=1 -timeout 60m -run '^TestLayouts$$' $(GOTESTFLAGS) ./coordinator/internal/simulation -sim.runs $(SEEDS) -sim.first $(FIRST) -sim.replay $(REPLAY)
 
-sim: go ## run the simulated cluster with SIMRUNS (200) seeds
-	go test -run 'TestSim_' -timeout 60m $(GOTESTFLAGS) ./cluster -sim.runs $(SIMRUNS)
+# Run the simulated cluster with SIMRUNS (200) seeds.
+sim: go
+	LONG_TESTS=1 go test -run 'TestSim_' -timeout 60m $(GOTESTFLAGS) ./cluster -sim.runs $(SIMRUNS)
 
-bench: build ## benchmark against LMCache and update docs/benchmarks.*; LEGS=lookup,events selects benchmarks, LEGS=day runs 100 million operations, LEGS=before BEFORE=FILE compares with another kvctrld
+# LEGS=day runs 100 million operations, and LEGS=before BEFORE=FILE compares with another kvctrld.
+bench: build ## benchmark against LMCache and update docs/benchmarks.*; LEGS=lookup,events selects benchmarks
 	LMCACHE=$(LMCACHE) python3 bench/run.py --legs '$(LEGS)'
 
-microbench: go ## run the Go benchmarks COUNT (1) times, with output for benchstat
+# Run the Go benchmarks COUNT (1) times, with output for benchstat.
+microbench: go
 	go test -run '^$$' -bench . -benchmem -count $(COUNT) $$(go list ./... | grep -v /tests/e2e)
 
-e2e: go netns ## inject faults into three replicas under load, ROUNDS (5) times (about 45 minutes)
-	go test -count=1 -timeout 90m -v -run '^TestCluster_' $(GOTESTFLAGS) ./tests/e2e -e2e.long -e2e.rounds $(ROUNDS)
+# Inject faults into three replicas under load, ROUNDS (5) times (about 45 minutes).
+e2e: go netns
+	LONG_TESTS=1 go test -count=1 -timeout 90m -v -run '^TestCluster_' $(GOTESTFLAGS) ./tests/e2e -e2e.long -e2e.rounds $(ROUNDS)
 
-failover: go ## measure the failover time for writes after kill -9 and after SIGTERM of the leader
+# Measure the failover time for writes after kill -9 and after SIGTERM of the leader.
+failover: go
 	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkFailover_' -benchtime 1x ./tests/e2e
 
-visibility: go ## measure how soon lookups see an event, under a load of ADMITS (200000) events/s
+# Measure how soon lookups see an event, under a load of ADMITS (200000) events/s.
+visibility: go
 	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkVisibility$$' -benchtime 1x ./tests/e2e -e2e.admits $(ADMITS)
 
-idle: go ## measure the leader's CPU usage and a scrape with 3,000 idle MP servers, in this build and the previous release
+# Measure the leader's CPU usage and a scrape with 3,000 idle MP servers, in this build and the previous release.
+idle: go
 	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkIdleLeader$$' -benchtime 24x ./tests/e2e
 
-page: go chromium ## test the web UI in headless Chromium, including accessibility (part of make test)
+# Test the web UI in headless Chromium, including accessibility (part of make test).
+page: go chromium
 	go test -count=1 -v -run '^TestPage_' ./tests/e2e
 
-screenshots: go chromium ## retake the web UI screenshots in docs/
+# Retake the web UI screenshots in docs/.
+screenshots: go chromium
 	go test -count=1 ./tests/e2e -run '^TestPage_Screenshots$$' -shots $(CURDIR)/docs
 
-demo: build ## run a scripted demo: bootstrap, lookups, operations and leader failover
+# Run a scripted demo: bootstrap, lookups, operations and leader failover.
+demo: build
 	scripts/demo.sh
 
 interop: build ## test with real LMCache engines and MP servers; LMCACHE (0.5.7.post1) selects the version, PART=kvctrld one part
 	cd interop && python3 -m unittest -q
 	LMCACHE=$(LMCACHE) interop/run.sh $(if $(PART),--only $(PART))
 
-interop-drains: build ## compare the results of thirty drains with what real MP servers hold (not part of CI)
+# Compare the results of thirty drains with what real MP servers hold (nightly).
+interop-drains: build
 	LMCACHE=$(LMCACHE) interop/run.sh --only drains
 
-interop-controller: build haproxy ## run the parts of make interop that CI runs for the controller
+# Test limits, purges and late reports with real MP servers and each kind of store (nightly).
+interop-stores: build
+	for part in storage-fs storage-fs_native storage-s3 storage-valkey zones-s3 zones-shared zones-undeclared backlog; do \
+		LMCACHE=$(LMCACHE) interop/run.sh --only $$part || exit; \
+	done
+
+# Run the parts of make interop that CI runs for the controller.
+interop-controller: build haproxy
 	LMCACHE=$(LMCACHE) interop/run.sh --plane controller
 
-interop-coordinator: build ## run the parts of make interop that CI runs for the coordinator
+# Run the parts of make interop that CI runs for the coordinator.
+interop-coordinator: build
 	LMCACHE=$(LMCACHE) interop/run.sh --plane coordinator
 
-interop-restarts: build ## restart real P2P servers under lookups, over ZeroMQ and over gRPC (about 15 minutes; not part of CI)
+# Restart real P2P servers under lookups, over ZeroMQ and over gRPC (about 15 minutes; nightly).
+interop-restarts: build
 	LMCACHE=$(LMCACHE) interop/run.sh --only restarts-zmq
 	LMCACHE=$(LMCACHE) interop/run.sh --only restarts-grpc
 
-interop-routers: build haproxy ## test with vllm-router and the NVIDIA Dynamo indexer while replicas fail
+# Test with vllm-router and the NVIDIA Dynamo indexer while replicas fail.
+interop-routers: build haproxy
 	interop/run_routers.py
 
-interop-kubernetes: build netns ## test the Helm chart, the kustomize manifests and the operator recipe with a real Kubernetes API server
+# Test the Helm chart, the kustomize manifests and the operator recipe with a real Kubernetes API server.
+interop-kubernetes: build netns
 	interop/run_kubernetes.py
 
-interop-llmd: build ## test with llm-d's KV event index (needs Go 1.27; the first build takes several minutes)
+# Test with llm-d's KV event index (needs Go 1.27; the first build takes several minutes).
+interop-llmd: build
 	interop/llmd/run.sh
 
-interop-vllm: build haproxy ## run the setup of docs/reference/vllm.md with your own vLLM, VLLM=/path/to/bin/vllm (not part of CI)
+# Run the setup of docs/reference/vllm.md with your own vLLM, VLLM=/path/to/bin/vllm (not part of CI).
+interop-vllm: build haproxy
 	@VLLM='$(VLLM)' interop/run_vllm.py
 
-kafka: go ## test the Kafka transport with a real broker and LMCache's producer while leaders fail
+# Test the Kafka transport with a real broker and LMCache's producer while leaders fail.
+kafka: go
 	scripts/kafka.sh
 
-soak: build ## run real engines with random operations for SOAK (600) seconds, then verify the index
+# Run real engines with random operations for SOAK (600) seconds, then verify the index.
+soak: build
 	LMCACHE=$(LMCACHE) SOAK=$(SOAK) interop/run.sh --only soak
 
-walkthrough: go ## run the tutorial in docs/walkthrough.md on clean Debian 12 machines
+# Run the tutorial in docs/walkthrough.md on clean Debian 12 machines.
+walkthrough: go
 	@cd interop && python3 -m acceptance --only tutorial
 
 acceptance: go ## run the tutorial, and then an ordinary week with real MP servers; MINUTES=60 checks the memory instead
@@ -206,10 +246,12 @@ release: go ## build the Debian package, the archive and checksums for VERSION i
 image: ## build the container image IMAGE (kvctrld) with Docker, tagged with the version; PLATFORM=linux/amd64 selects the architecture
 	docker build $(if $(PLATFORM),--platform $(PLATFORM)) --target kvctrld --build-arg VERSION=$(BUILD_VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE):$(BUILD_VERSION) .
 
-chart: ## package the Helm chart in dist/, with IMAGE (kvctrld) as its default image
+# Package the Helm chart in dist/, with IMAGE (kvctrld) as its default image.
+chart:
 	scripts/release-chart.sh $(BUILD_VERSION) $(IMAGE)
 
-wheel: ## build the wheel of the Python client in dist/
+# Build the wheel of the Python client in dist/.
+wheel:
 	scripts/release-wheel.sh $(BUILD_VERSION)
 
 clean: ## remove bin/ and dist/; keep the LMCache virtual environment in .interop/

@@ -1,22 +1,15 @@
 #!/bin/sh
-# Tests kvctrld with a real Kafka broker and LMCache's own producer. Needs Java 17 or newer,
-# Maven and what `make interop` installs; fetches the broker from Maven Central once.
+# Tests kvctrld with a real Kafka broker and LMCache's own producer. The first run installs Java, Maven and LMCache
+# if they are missing, and fetches the broker from Maven Central.
 set -eu
 cd "$(dirname "$0")/.."
 
 version=4.4.0
 dir=$PWD/.interop/kafka-$version
 lmcache=$(realpath -m "${KVCTRL_INTEROP_VENV:-.interop/venv}")
-for tool in java mvn; do
-	command -v $tool >/dev/null || {
-		echo "error: $tool is not installed (Debian packages: default-jre-headless, maven)" >&2
-		exit 1
-	}
-done
-[ -x "$lmcache/bin/python" ] || {
-	echo "error: LMCache is not installed in $lmcache; run make interop, or set KVCTRL_INTEROP_VENV" >&2
-	exit 1
-}
+command -v java >/dev/null && command -v mvn >/dev/null ||
+	scripts/apt-install.sh "the Kafka test" default-jre-headless maven
+(cd interop && python3 -c 'import sys, release; release.prepare(release.BASE, sys.argv[1])' "$lmcache")
 if [ ! -e "$dir/complete" ]; then
 	echo "downloading Kafka $version to $dir (45 MB, first run only)"
 	rm -rf "$dir"

@@ -22,8 +22,10 @@ unoptimized='./cmd/kvctrld/internal/app ./cmd/kvctrld/internal/cli ./cmd/kvctrld
 	./coordinator/internal/jobs ./coordinator/internal/storage/disks ./coordinator/internal/storage/evict
 	./coordinator/internal/simulation'
 
-# The race tier runs these end-to-end tests. It runs these simulations of the cluster with all the seeds of -short,
-# which cover both log stores, and the others with one seed.
+# CI runs these long end-to-end tests for every change, and the others nightly.
+long_e2e='^Test(Cluster|Backup)_|^Test(Coordinator_OneIsLeft|Upgrade_PreviousRelease)$'
+
+# The race tier runs these end-to-end tests and simulations of the cluster.
 race_e2e='^Test(Agent|Coordinator|Crash|Purge|Relay|Router|Scan)_|^TestVectors$'
 race_simulations='^TestSim_(PartitionAndHeal|JoinAndLeaveUnderLoad|SnapshotInstall|LeaderChangesUnderLoad|Everything|CorruptedReplicaIsRepaired)$'
 
@@ -41,17 +43,6 @@ packages_except() {
 tests_in() { echo "^($(sed -n 's/^func \(Test[A-Za-z0-9_]*\)(.*/\1/p' "$@" </dev/null | paste -s -d '|' -))\$"; }
 packages_of() { for file; do dirname "$file"; done | sort -u; }
 
-# shortened_tests_in FILE... is like tests_in, but matches only the tests that differ under -short. If a helper differs,
-# that is every test of its file.
-shortened_tests_in() {
-	names=$(for file; do
-		awk '/^func / { name = $2; sub(/\(.*/, "", name); if (name ~ /^Test/) tests[name] }
-			/testing\.Short\(\)/ && name !~ /^Benchmark/ { if (name in tests) shortened[name]; else all = 1 }
-			END { for (name in tests) if (all || name in shortened) print name }' "$file"
-	done | sort -u | paste -s -d '|' -)
-	echo "^($names)\$"
-}
-
 # with_goroutines FILE... prints the files that start a goroutine, or let net/http start one.
 with_goroutines() { grep -l -E '^[[:space:]]*go [A-Za-z_]|\.Go\(|AfterFunc\(|"net/http"' "$@" </dev/null || true; }
 with_go_statements() { grep -l -E '^[[:space:]]*go [A-Za-z_]|\.Go\(' "$@" </dev/null || true; }
@@ -66,13 +57,32 @@ step() {
 	{ "$@" 2>&1 || echo "$name" >>"$dir/failed"; } | tee -a "$dir/output"
 }
 
-# gotest NAME 'PACKAGE...' FLAG... runs go test as a step. make test and make lint run vet separately.
+# gotest NAME 'PACKAGE...' FLAG... runs go test as a step. make lint runs vet.
 gotest() {
 	name=$1 packages=$2
 	shift 2
 	# shellcheck disable=SC2086
 	step "$name" scripts/go-test.sh "$packages" -vet=off -timeout 60m "$@" $flags
 }
+
+# report_tests 'PACKAGE...' FLAG... runs go test, and records the skipped tests.
+report_tests() {
+	packages=$1
+	shift
+	# shellcheck disable=SC2086
+	{ go test $packages -json -vet=off -timeout 30m "$@" $flags 2>&1 || echo "go test" >>"$dir/failed"; } |
+		python3 scripts/test_report.py | tee -a "$dir/output" | grep --line-buffered -v '^SKIP'
+}
+
+# list_skipped prints the skipped tests, grouped by their reason.
+list_skipped() {
+	printf '\nSkipped:\n'
+	grep '^SKIP' "$dir/output" | sort -u | awk -F '\t' '$2 != reason { reason = $2; print "  " reason } { print "    " $3 }'
+	echo "The race detector, the linters and the tests with real LMCache have their own targets; see make help."
+}
+
+# compile builds the tests without linking or running them. A test that does not compile is reported when it runs.
+compile() { GOGC=$test_gogc go list -e -test -export ./... >/dev/null; }
 
 check_format() { make -s --no-print-directory format; }
 python_tests() { (cd "$1" && python3 -m unittest -q); }
@@ -90,14 +100,13 @@ race_tier() {
 			tests="$tests $files"
 		fi
 	done
-	gotest "end-to-end tests" $e2e -short -race -run "$race_e2e"
+	gotest "end-to-end tests" $e2e -short -race -parallel 4 -run "$race_e2e"
 	export GOGC=$test_gogc
 	gotest "packages that start goroutines or replicas" "$concurrent" -short -race -p 3 -skip '^TestSim_'
 	# Of the other packages, some tests are concurrent.
 	# shellcheck disable=SC2086
 	gotest "concurrent tests of other packages" "$(packages_of $tests)" -short -race -run "$(tests_in $tests)"
 	gotest "cluster simulations" ./cluster -short -race -run "$race_simulations"
-	gotest "other cluster simulations" ./cluster -short -race -run '^TestSim_' -skip "$race_simulations" -sim.seed 1
 }
 
 case $tier in
@@ -109,39 +118,40 @@ unit)
 	# Go's test cache knows each package's imports and files, and repeats only the packages that a change can affect.
 	gotest "unit tests" "$(packages_except $e2e)" -short -p 4 -parallel 8 -tags nosim -skip '^TestSim_' "$@"
 	;;
+compile)
+	compile
+	;;
 short)
-	# The end-to-end and browser tests mostly wait, so they run beside the others. go test prints the results in
-	# the order of the packages, which would hide all progress if they came first in one command.
-	gotest "end-to-end and browser tests" $e2e -short -skip '^TestCluster_' >"$dir/background" &
+	echo "compiling the tests"
+	compile
+	# The end-to-end and browser tests mostly wait, so they run beside the others.
+	report_tests $e2e -short >"$dir/background" &
 	export GOGC=$test_gogc
-	gotest "unit tests and simulations" "$(packages_except $e2e)" -short -p 3 -parallel 8
+	report_tests "$(packages_except $e2e)" -short -p 3 -parallel 8
 	step gofmt check_format
-	step "go vet" go vet ./...
 	step "Python tests of bench" python_tests bench
 	step "Python tests of interop" python_tests interop
 	step "tests of the Python client" scripts/test-python-client.sh
 	echo "waiting for the end-to-end and browser tests"
 	wait
 	cat "$dir/background"
+	list_skipped
 	;;
 long)
-	# A file is selected if -short skips one of its tests. End-to-end tests also leave out steps under -short.
-	skipped=$(for package in $(packages_except $e2e); do
-		awk 'short && /[[:space:]]t\.Skip/ { print FILENAME } { short = /testing\.Short\(\)/ }' "$package"/*_test.go
-	done | sort -u)
-	# shellcheck disable=SC2086
-	[ -z "$skipped" ] || gotest "tests that -short skips" "$(packages_of $skipped)" -run "$(shortened_tests_in $skipped)"
-	gotest "end-to-end tests" $e2e -run "^TestCluster_|$(shortened_tests_in $e2e/*_test.go)"
+	export LONG_TESTS=1
+	gotest "end-to-end tests" $e2e -run "$long_e2e"
 	;;
 long-all)
+	export LONG_TESTS=1
 	gotest "unit tests and simulations" "$(packages_except $e2e)"
+	gotest "end-to-end tests" $e2e -parallel 4
 	;;
 race)
 	race_tier
 	;;
 race-all)
 	gotest "unit tests and simulations" "$(packages_except $e2e $planner_simulation)" -short -race -p 4
-	gotest "end-to-end tests" $e2e -short -race -skip '^Test(Cluster|Page)_'
+	gotest "end-to-end tests" $e2e -short -race -parallel 4 -skip '^TestPage_'
 	;;
 *)
 	echo "unknown tier: $tier" >&2

@@ -18,12 +18,11 @@ jobs:
       matrix:
         stages:
           - test
-          - lint vulncheck openapi
+          - lint vulncheck
           - test-race
           - test-long
           - interop-controller
           - interop-coordinator
-          - interop-routers interop-kubernetes
           - acceptance
     runs-on: ubuntu-24.04
     timeout-minutes: 90
@@ -40,7 +39,7 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - name: Install Python
         run: scripts/need-python.sh
-      - name: Install micromamba, which provides the Kubernetes test tools
+      - name: Install micromamba, which provides rclone and Valkey
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

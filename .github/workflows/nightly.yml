@@ -1,5 +1,5 @@
-# Runs the tests that are too slow for every change. The deterministic simulation mostly uses seeds that no earlier run
-# has used. A failure prints its seed, and `make sim-planners REPLAY=SEED` or `make sim-purges REPLAY=SEED` repeats it.
+# Runs the nightly stages of .ci/run. The deterministic simulation uses seeds that no earlier run has used, and a failure
+# prints the command that replays it.
 name: nightly
 on:
   schedule:
@@ -8,20 +8,6 @@ on:
 permissions:
   contents: read
 jobs:
-  simulation:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    container: golang:1.26-bookworm
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - run: git config --global --add safe.directory "$PWD"
-      - run: make sim-planners SEEDS=30000 FIRST=$((GITHUB_RUN_NUMBER * 30000))
-      - run: make sim-purges SEEDS=5000 FIRST=$((GITHUB_RUN_NUMBER * 5000))
-        if: ${{ !cancelled() }}
-      - run: make sim-layouts SEEDS=10000 FIRST=$((GITHUB_RUN_NUMBER * 10000))
-        if: ${{ !cancelled() }}
   stages:
     strategy:
       fail-fast: false
@@ -29,7 +15,15 @@ jobs:
         stages:
           - test-race-all
           - test-long-all
+          - sim-planners
+          - sim-purges
+          - sim-layouts
+          - fuzz
+          - openapi kafka
           - interop
+          - interop-routers interop-llmd
+          - interop-kubernetes
+          - interop-stores
           - interop-restarts
           - interop-drains
     runs-on: ubuntu-24.04
@@ -52,4 +46,4 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run ${{ matrix.stages }}
+      - run: FIRST=$((GITHUB_RUN_NUMBER * 10000)) .ci/run ${{ matrix.stages }}

@@ -1,0 +1,42 @@
+package lint
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// The GitHub workflows run the same stages as .ci/run, and each stage is a make target.
+func TestWorkflowsRunEveryStage(t *testing.T) {
+	targets := matchedWords(t, "Makefile", `(?m)^([a-z0-9-]+):`)
+	for workflow, lists := range map[string]string{"ci.yml": "real_time|cpu_bound", "nightly.yml": "nightly"} {
+		want := matchedWords(t, ".ci/run", `(?:`+lists+`)_stages='([^']+)'`)
+		got := matchedWords(t, ".github/workflows/"+workflow, `(?m)^ {10}- ([a-z -]+)$`)
+		if len(want) == 0 || !slices.Equal(got, want) {
+			t.Errorf("%s: got stages %v, want %v", workflow, got, want)
+		}
+		for _, stage := range want {
+			if !slices.Contains(targets, stage) {
+				t.Errorf("stage %s is not a make target", stage)
+			}
+		}
+	}
+}
+
+// matchedWords returns the sorted words of a pattern's first group, for all matches in a file of the repository.
+func matchedWords(t *testing.T, file, pattern string) []string {
+	t.Helper()
+	text, err := os.ReadFile(filepath.Join("..", "..", file))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var words []string
+	for _, match := range regexp.MustCompile(pattern).FindAllStringSubmatch(string(text), -1) {
+		words = append(words, strings.Fields(match[1])...)
+	}
+	slices.Sort(words)
+	return words
+}
