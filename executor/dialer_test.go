@@ -5,74 +5,58 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// registerAt puts a worker into the registry at any address it may claim.
-func (w *world) registerAt(instance, ip string, port int64) {
-	w.t.Helper()
-	b := fsm.NewBatch(registry.SessionID{1})
-	b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: ip, Port: port, At: 1})
-	w.log.Commit(w.t, b.Encode(w.nextBatch(), 1))
-}
-
-// Workers register any address. A command to one that cannot be is answered at once,
-// with the reason, and reaches nobody else.
-func TestDo_AddressThatCannotBe(t *testing.T) {
-	w := newWorld(t, Options{Deadline: time.Minute})
-	x := startWorker(t, 0, say(1))
+// A command to an invalid address fails with the reason, and does not reach a worker at a similar address.
+func TestDo_InvalidAddress(t *testing.T) {
+	f := newFixture(t, Options{Deadline: time.Minute})
+	w := startWorker(t, 0, replyTokens(1))
 	for i, tt := range []struct {
 		ip     string
 		port   int64
 		reason string
 	}{
-		{"", x.port, "no host"},
+		{"", w.port, "no host"},
 		{"127.0.0.1", 0, "refused"},
 		{"127.0.0.1", -1, "invalid port"},
 		{"127.0.0.1", 70000, "invalid port"},
-		{"127.0.0.1", x.port + 1<<16, "invalid port"}, // libzmq takes it for x's
+		{"127.0.0.1", w.port + 1<<16, "invalid port"}, // libzmq truncates ports to 16 bits
 		{"127.0.0.1", freePort(t), "refused"},
-		{fmt.Sprintf("127.0.0.1:%d\x00", x.port), 1, "no such host"}, // a C string ends there
-		{"127.0.0.1:1;127.0.0.1", x.port, "no such host"},            // libzmq's source address
-		{"*", x.port, "no such host"},
-		{"no such host", x.port, "no such host"},
+		{fmt.Sprintf("127.0.0.1:%d\x00", w.port), 1, "no such host"}, // NUL ends a C string
+		{"127.0.0.1:1;127.0.0.1", w.port, "no such host"},            // libzmq's source address
+		{"*", w.port, "no such host"},
+		{"no such host", w.port, "no such host"},
 	} {
 		t.Run(fmt.Sprintf("%q:%d", tt.ip, tt.port), func(t *testing.T) {
 			instance := fmt.Sprint("w", i)
-			w.registerAt(instance, tt.ip, tt.port)
-			ev, err := w.exec.Do(within(t, wait), clearOf(instance))
-			if !isA[*CommandError](err) || err.(*CommandError).Cause != CauseUnreachable ||
-				!strings.Contains(ev.Detail, tt.reason) {
-				t.Errorf("%+v, %v, want unreachable with %q", ev, err, tt.reason)
-			}
+			f.registerAt(instance, tt.ip, tt.port)
+			f.wantFailure(clearOf(instance), registry.EventFailed, CauseUnreachable, tt.reason)
 		})
 	}
-	if got := x.got(); len(got) != 0 {
-		t.Errorf("a worker at another address received %d commands", len(got))
-	}
+	w.wantRequests(t, 0)
 }
 
+// A worker can register a host name, an IPv4 address or an IPv6 address.
 func TestDo_AddressByNameAndFamily(t *testing.T) {
-	w := newWorld(t, Options{})
-	x := startWorker(t, 0, say(1))
+	f := newFixture(t, Options{})
+	w := startWorker(t, 0, replyTokens(1))
 	for _, ip := range []string{"127.0.0.1", "localhost", "::ffff:127.0.0.1", "[::ffff:127.0.0.1]"} {
-		w.registerAt(ip, ip, x.port)
-		if _, err := w.exec.Do(within(t, wait), clearOf(ip)); err != nil {
-			t.Errorf("%s: %v", ip, err)
-		}
+		f.registerAt(ip, ip, w.port)
+		f.wantDone(clearOf(ip), 1)
 	}
 }
 
-// Something else listens at the worker's address: it gets no request.
-func TestDo_AddressOfSomethingElse(t *testing.T) {
+// A listener that does not complete the ZeroMQ handshake never receives the request.
+func TestDo_PortWithoutZeroMQ(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, Options{Deadline: time.Minute})
+	f := newFixture(t, Options{Deadline: time.Minute})
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -91,39 +75,61 @@ func TestDo_AddressOfSomethingElse(t *testing.T) {
 			total += bytes.Count(sent, []byte("ClearWorkerMsg"))
 		}
 	}()
-	w.registerAt("i", "127.0.0.1", int64(l.Addr().(*net.TCPAddr).Port))
-	ev, err := w.exec.Do(within(t, wait), clearOf("i"))
-	if !isA[*CommandError](err) || err.(*CommandError).Cause != CauseUnreachable ||
-		!strings.Contains(ev.Detail, "does not speak ZeroMQ") {
-		t.Errorf("%+v, %v", ev, err)
-	}
+	f.registerAt("i", "127.0.0.1", int64(l.Addr().(*net.TCPAddr).Port))
+	f.wantFailure(clearOf("i"), registry.EventFailed, CauseUnreachable, "does not speak ZeroMQ")
 	l.Close()
 	if n := <-got; n != 0 {
-		t.Errorf("it was sent the request %d times", n)
+		t.Errorf("got %d requests, want 0", n)
 	}
 }
 
-// More absent workers than sockets: each is found absent by the refusal, not by waiting, and a
-// live worker is not held up by them.
-func TestDo_AbsentWorkersHoldUpNobody(t *testing.T) {
-	w := newWorld(t, Options{Deadline: time.Minute})
-	const absent = 1000
+// Commands to dead workers fail fast, so they do not exhaust the sockets that a live worker needs.
+func TestDo_ManyDeadWorkers(t *testing.T) {
+	f := newFixture(t, Options{Deadline: time.Minute})
+	const dead = 1000
 	port := freePort(t)
-	for i := range absent {
-		w.registerAt(fmt.Sprint("absent", i), "127.0.0.1", port)
+	for i := range dead {
+		f.registerAt(fmt.Sprint("dead", i), "127.0.0.1", port)
 	}
-	w.fleet("live", say(1))
+	f.startEngine("live", replyTokens(1))
 	var wg sync.WaitGroup
-	for i := range absent {
+	for i := range dead {
 		wg.Go(func() {
-			_, err := w.exec.Do(within(t, wait), clearOf(fmt.Sprint("absent", i)))
-			if !isA[*CommandError](err) || !strings.Contains(err.Error(), "refused") {
-				t.Errorf("absent %d: %v", i, err)
-			}
+			f.wantFailure(clearOf(fmt.Sprint("dead", i)), registry.EventFailed, CauseUnreachable, "refused")
 		})
 	}
-	if _, err := w.exec.Do(within(t, wait), clearOf("live")); err != nil {
-		t.Error(err)
-	}
+	f.wantDone(clearOf("live"), 1)
 	wg.Wait()
+}
+
+// A request for an unreachable worker is dropped, and is not delivered when the worker starts.
+func TestDo_UnreachableWorkerIsNeverSentTo(t *testing.T) {
+	f := newFixture(t, Options{Deadline: time.Minute})
+	port := freePort(t)
+	f.register("i", 0, port, "")
+	for range 2 { // The retry returns the recorded result.
+		f.wantFailure(clearWithID("first"), registry.EventFailed, CauseUnreachable, "")
+	}
+	w := startWorker(t, port, replyTokens(4))
+	f.wantDone(clearWithID("second"), 4)
+	w.wantRequests(t, 1)
+}
+
+// A lost reply does not block later commands, as it would with a reused REQ socket.
+func TestDo_RecoversFromLostReply(t *testing.T) {
+	f := newFixture(t, Options{Deadline: time.Minute})
+	var responsive atomic.Bool
+	f.startEngine("i", func(m lmcache.Message) []byte {
+		if !responsive.Load() {
+			return nil
+		}
+		return replyTokens(7)(m)
+	})
+	c := clearOf("i")
+	c.Deadline = 200 * time.Millisecond
+	if _, err := f.do(c); err == nil {
+		t.Fatal("got success without a reply, want an error")
+	}
+	responsive.Store(true)
+	f.wantDone(clearOf("i"), 7)
 }

@@ -1,23 +1,13 @@
 package executor
 
 import (
-	"strings"
+	"fmt"
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
-
-// evict reports that a worker has removed a chunk.
-func (w *world) evict(instance string, rank int64, location string, key registry.Key) {
-	w.t.Helper()
-	b := fsm.NewBatch(registry.SessionID{1})
-	b.Ops(registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance, Worker: rank},
-		Location: location}, Keys: []registry.Key{key}, Evict: registry.Bitmap{1}, At: 1})
-	w.log.Commit(w.t, b.Encode(w.nextBatch(), 1))
-}
 
 // A response of 0 tokens is an error if the index lists chunks that the command should have acted on.
 func TestDo_NoEffect(t *testing.T) {
@@ -36,20 +26,17 @@ func TestDo_NoEffect(t *testing.T) {
 		{registry.CommandMove, disk, ""},
 		{registry.CommandCompress, disk, ""},
 	} {
-		simulated(t, Options{KeysOf: keysOf}, func(t *testing.T, w *world) {
-			w.fleet("a", say(0))
-			w.fleet("b", silence)
-			w.admit("a", 0, cpu, 4)   // the prompt's first chunk
-			w.admit("a", 0, disk, 99) // another prompt
+		inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
+			f.startEngine("a", replyTokens(0))
+			f.startEngine("b", noReply)
+			f.admit("a", 0, cpu, 4)   // the prompt's first chunk
+			f.admit("a", 0, disk, 99) // another prompt
 			c := moveOf("a", "b", 8)
 			c.Kind, c.Source.Location, c.Method = tt.kind, tt.location, "CacheGen"
-			ev, err := w.exec.Do(within(t, wait), c)
 			if tt.wantDetail == "" {
-				if err != nil {
-					t.Errorf("%s in %s: got %v, want success", tt.kind, tt.location, err)
-				}
-			} else if err == nil || Cause(ev.Cause) != CauseNoEffect || !strings.Contains(ev.Detail, tt.wantDetail) {
-				t.Errorf("%s in %s: got %+v, %v, want no_effect with %q", tt.kind, tt.location, ev, err, tt.wantDetail)
+				f.wantDone(c, 0)
+			} else {
+				f.wantFailure(c, registry.EventFailed, CauseNoEffect, tt.wantDetail)
 			}
 		})
 	}
@@ -57,18 +44,56 @@ func TestDo_NoEffect(t *testing.T) {
 
 // Clearing an empty cache succeeds, even if the index is briefly out of step with the worker.
 func TestDo_ClearOfEmptyCache(t *testing.T) {
-	simulated(t, Options{}, func(t *testing.T, w *world) {
-		w.fleet("evicted", say(0))
-		w.admit("evicted", 0, cpu, 4)
-		time.AfterFunc(time.Second, func() { w.evict("evicted", 0, cpu, 4) })
-		w.fleet("refilled", func(m lmcache.Message) []byte {
-			w.admit("refilled", 0, cpu, 4)
-			return say(0)(m)
+	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
+		f.startEngine("evicted", replyTokens(0))
+		f.admit("evicted", 0, cpu, 4)
+		time.AfterFunc(time.Second, func() { f.evict("evicted", 0, cpu, 4) })
+		f.startEngine("refilled", func(m lmcache.Message) []byte {
+			f.admit("refilled", 0, cpu, 4)
+			return replyTokens(0)(m)
 		})
-		for _, instance := range []string{"evicted", "refilled"} {
-			if _, err := w.exec.Do(within(t, wait), clearOf(instance)); err != nil {
-				t.Errorf("%s: got %v, want success", instance, err)
-			}
-		}
+		f.wantDone(clearOf("evicted"), 0)
+		f.wantDone(clearOf("refilled"), 0)
 	})
+}
+
+// Workers reply 0 for a location that they do not have. That is an error if they have reported only other locations.
+func TestDo_UnknownLocation(t *testing.T) {
+	for _, tt := range []struct {
+		name, location string
+		has            []string
+		reply          int64
+		detail         string // "" for success
+	}{
+		{"misspelled", "LocalCpuBackend", []string{cpu, "LocalDiskBackend"}, 0,
+			`no worker of instance "i" stores anything in location "LocalCpuBackend"; it has "LocalCPUBackend", ` +
+				`"LocalDiskBackend"`},
+		{"empty name", "", []string{cpu}, 0, `it has "LocalCPUBackend"`},
+		{"empty location", cpu, []string{cpu}, 0, ""},
+		{"backend that reports no chunks", "GdsBackend", []string{cpu}, 256, ""},
+		{"new engine", "LocalDiskBackend", nil, 0, ""},
+	} {
+		for _, c := range []Command{
+			{Kind: registry.CommandClear},
+			{Kind: registry.CommandPin, Tokens: prompt(1)},
+			{Kind: registry.CommandCompress, Method: "cachegen", Tokens: prompt(1)},
+			{Kind: registry.CommandMove, Tokens: prompt(1), Dest: registry.Target{Instance: "to", Location: cpu}},
+		} {
+			t.Run(fmt.Sprint(tt.name, " ", c.Kind), func(t *testing.T) {
+				f := newFixture(t, Options{})
+				f.startEngine("i", replyTokens(tt.reply), replyTokens(tt.reply))
+				f.startEngine("to", replyTokens(0), replyTokens(0))
+				for i, l := range tt.has {
+					f.admit("i", int64(i), l, 1)
+					f.evict("i", int64(i), l, 1)
+				}
+				c.Source = registry.Target{Instance: "i", Location: tt.location}
+				if tt.detail == "" {
+					f.wantDone(c, tt.reply)
+				} else {
+					f.wantFailure(c, registry.EventFailed, CauseNoLocation, tt.detail)
+				}
+			})
+		}
+	}
 }

@@ -25,30 +25,22 @@ func (l disputedLog) Propose(ctx context.Context, entry []byte) (cluster.Applied
 // wrappedLog hides every method of a log but Propose, as a caller's own wrapper would.
 type wrappedLog struct{ Log }
 
+// A log that does not check for divergence allows deletes.
 func TestDo_DeletesWithACustomLog(t *testing.T) {
 	log := memlog.New()
-	e, err := New(Options{Log: wrappedLog{log}, Registry: log.Registry})
-	if err != nil {
-		t.Fatal(err)
-	}
-	w := &world{t: t, log: log, exec: e}
-	w.lead(1)
-	worker := w.fleet("a", say(1))[0]
-	if _, err := e.Do(within(t, wait), clearOf("a")); err != nil || len(worker.got()) != 1 {
-		t.Errorf("got error %v and %d requests, want one request", err, len(worker.got()))
+	f := newFixtureWithLog(t, log, Options{Log: wrappedLog{log}})
+	worker := f.startEngine("a", replyTokens(1))[0]
+	if _, err := f.do(clearOf("a")); err != nil || len(worker.requests()) != 1 {
+		t.Errorf("got error %v and %d requests, want one request", err, len(worker.requests()))
 	}
 }
 
+// While the replicas' states have diverged, only commands that delete nothing are sent.
 func TestDo_DeletesPauseWhileReplicasDisagree(t *testing.T) {
 	log := memlog.New()
-	e, err := New(Options{Log: wrappedLog{disputedLog{log}}, Registry: log.Registry})
-	if err != nil {
-		t.Fatal(err)
-	}
-	w := &world{t: t, log: log, exec: e}
-	w.lead(1)
-	worker := w.fleet("a", say(1))[0]
-	w.fleet("b", say(1))
+	f := newFixtureWithLog(t, log, Options{Log: wrappedLog{disputedLog{log}}})
+	worker := f.startEngine("a", replyTokens(1))[0]
+	f.startEngine("b", replyTokens(1))
 
 	tokens, yes := lmcache.TokensOf(1, 2, 3), true
 	source, dest := clearOf("a").Source, clearOf("b").Source
@@ -62,10 +54,10 @@ func TestDo_DeletesPauseWhileReplicasDisagree(t *testing.T) {
 		{"copy", Command{Kind: registry.CommandMove, Source: source, Dest: dest, Tokens: &tokens, Copy: &yes}, true},
 		{"pin", Command{Kind: registry.CommandPin, Source: source, Tokens: &tokens}, true},
 	} {
-		before := len(worker.got())
-		event, err := e.Do(within(t, wait), tt.command)
-		if sent := len(worker.got()) > before; sent != tt.sent || !sent && event.Cause != string(CauseUnsent) {
-			t.Errorf("%s: sent is %v, with %+v and error %v; want sent to be %v", tt.name, sent, event, err, tt.sent)
+		before := len(worker.requests())
+		event, err := f.do(tt.command)
+		if sent := len(worker.requests()) > before; sent != tt.sent || !sent && event.Cause != string(CauseUnsent) {
+			t.Errorf("%s: got sent = %t with %+v, %v, want %t", tt.name, sent, event, err, tt.sent)
 		}
 	}
 }

@@ -1,0 +1,152 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// A restarted worker gets new and queued commands immediately, even if its old process still hangs on a request.
+func TestDo_RestartedWorkerHasANewQueue(t *testing.T) {
+	for _, sameAddress := range []bool{false, true} {
+		for _, queued := range []bool{false, true} {
+			t.Run(fmt.Sprintf("same address %t, queued %t", sameAddress, queued), func(t *testing.T) {
+				f := newFixture(t, Options{Deadline: time.Hour})
+				hung := false
+				w := f.startEngine("i", func(m lmcache.Message) []byte {
+					if !hung {
+						hung = true
+						return nil
+					}
+					return replyTokens(2)(m)
+				})[0]
+				next := w
+				if !sameAddress {
+					next = startWorker(t, 0, replyTokens(2))
+				}
+				go f.exec.Do(t.Context(), clearOf("i")) // It ends with the test.
+				<-w.arrived
+
+				c := clearOf("i")
+				if queued {
+					c = f.detach(c)
+				}
+				f.registerAt("i", "127.0.0.1", next.port)
+				f.wantDone(c, 2)
+			})
+		}
+	}
+}
+
+// Commands acquire workers in arrival order, even if the earlier one is waiting for another worker. A command that
+// times out does not block the queue.
+func TestQueues_FIFO(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := workerQueues{byWorker: map[process][]ticket{}}
+		a, b := process{addr: "a"}, process{addr: "b"}
+		var running sync.WaitGroup
+		order := make(chan string, 4)
+		start := func(name string, timeout time.Duration, workers ...process) {
+			running.Go(func() {
+				ctx, cancel := context.WithTimeout(t.Context(), timeout)
+				defer cancel()
+				release, acquired := s.acquire(ctx, workers, func() bool { return true })
+				defer release()
+				order <- fmt.Sprint(name, " ", acquired)
+				time.Sleep(time.Minute)
+			})
+			synctest.Wait()
+		}
+		start("hung", time.Hour, b)
+		start("both", time.Hour, a, b)
+		start("timed-out", time.Second, b)
+		start("last", time.Hour, a)
+		running.Wait()
+		close(order)
+		var got []string
+		for name := range order {
+			got = append(got, name)
+		}
+		if want := []string{"hung true", "timed-out false", "both true", "last true"}; !slices.Equal(got, want) {
+			t.Errorf("got order %q, want %q", got, want)
+		}
+		if len(s.byWorker) != 0 {
+			t.Errorf("got queues %v, want none", s.byWorker)
+		}
+	})
+}
+
+// A worker has at most one request in flight.
+func TestDo_OneRequestInFlightPerWorker(t *testing.T) {
+	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
+		release := make(chan struct{})
+		w := f.startEngine("i", replyAfter(release, 5))[0]
+		var wg sync.WaitGroup
+		for range 3 {
+			wg.Go(func() { f.wantDone(clearOf("i"), 5) })
+		}
+		for i := range 3 {
+			synctest.Wait()
+			w.wantRequests(t, i+1)
+			release <- struct{}{}
+		}
+		wg.Wait()
+	})
+}
+
+// A command that is still queued at its deadline fails without being sent.
+func TestDo_DeadlineWhileQueued(t *testing.T) {
+	f := newFixture(t, Options{Deadline: time.Minute})
+	release := make(chan struct{})
+	w := f.startEngine("i", replyAfter(release, 1))[0]
+	first := f.start(clearOf("i"))
+	<-w.arrived
+
+	c := clearWithID("queued")
+	c.Deadline = 50 * time.Millisecond
+	if ev, err := f.do(c); !errors.Is(err, ErrBusy) || ev.State != registry.EventFailed {
+		t.Errorf("got state %q and error %v, want failed and ErrBusy", ev.State, err)
+	}
+	f.wantFailure(c, registry.EventFailed, CauseUnsent, "")
+	close(release)
+	wantError(t, <-first, nil)
+	w.wantRequests(t, 1)
+}
+
+// A queued command follows its worker to a new address, but fails if the set of ranks changes.
+func TestDo_WorkersChangeWhileQueued(t *testing.T) {
+	for name, rank := range map[string]int64{"new address": 0, "new rank": 1} {
+		t.Run(name, func(t *testing.T) {
+			f := newFixture(t, Options{})
+			release := make(chan struct{})
+			old, added := f.startEngine("i", replyAfter(release, 1))[0], startWorker(t, 0, replyTokens(2))
+			first := f.start(clearOf("i"))
+			<-old.arrived
+			queued := f.detach(clearOf("i"))
+			f.register("i", rank, added.port, "")
+			close(release)
+			wantError(t, <-first, nil)
+
+			if rank == 0 {
+				f.wantDone(queued, 2)
+				added.wantRequests(t, 1)
+			} else {
+				ev, err := f.do(queued)
+				if err == nil || ev.State != registry.EventFailed || !strings.Contains(ev.Detail, "changed while") {
+					t.Errorf("got %+v, %v, want a failure because the workers changed", ev, err)
+				}
+				added.wantRequests(t, 0)
+			}
+			old.wantRequests(t, 1)
+		})
+	}
+}
