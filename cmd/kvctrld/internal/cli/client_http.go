@@ -44,6 +44,8 @@ type restRequest struct {
 	// idempotent allows a retry on another replica after an attempt with an unknown outcome. Without this guard, a
 	// stalled replica could later apply a write a second time, or overwrite a newer write.
 	idempotent bool
+	// isRead lets the request fail over as soon as its replica hangs, without waiting for --timeout.
+	isRead bool
 }
 
 // anyPlane is the restRequest.plane of a route that both REST ports serve.

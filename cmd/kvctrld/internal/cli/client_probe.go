@@ -13,11 +13,13 @@ import (
 	"os"
 	"slices"
 	"strconv"
+	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // Before its first request, a client command probes every address in --addr with GET /admin/status. This file runs the
@@ -52,13 +54,32 @@ func (c restClient) probe(ctx context.Context, addr string) probeResult {
 	return result
 }
 
+// sendUnlessHung is like send, but probes the replica while it waits, and gives up if a probe times out. A request that
+// is merely slow continues.
+func (c *restClient) sendUnlessHung(ctx context.Context, addr string, req restRequest) ([]byte, error) {
+	var watchdog sync.WaitGroup
+	defer watchdog.Wait()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	prober := *c
+	prober.idleTimeout = 2 * probeGrace
+	watchdog.Go(func() {
+		for backoff.Sleep(ctx, probeGrace) {
+			if probe := prober.probe(ctx, addr); probe.timedOut() {
+				cancel(probe.err)
+			}
+		}
+	})
+	return c.send(ctx, addr, req)
+}
+
 // probeAll probes all addresses and splits them into two lists. usable has the replicas that may receive requests, the
 // preferred replica first. failed has the addresses that did not respond, or that are not in the preferred replica's
 // cluster.
 func (c *restClient) probeAll(ctx context.Context, addrs []string) (usable, failed []probeResult) {
 	for _, result := range c.probeConcurrently(ctx, addrs) {
 		// An error response counts as usable, because the command's own request will get a more specific error.
-		if result.err == nil || asResponseError(result.err).status != 0 {
+		if result.err == nil || asResponseError(result.err).status != 0 && !isPlaintextToTLS(result.err) {
 			usable = append(usable, result)
 		} else {
 			failed = append(failed, result)
@@ -153,6 +174,12 @@ func compareTrueFirst(a, b bool) int {
 	return 1
 }
 
+func (p probeResult) timedOut() bool { return errors.Is(p.err, errTimeout) }
+
+func (p probeResult) isOtherReplica(other probeResult) bool {
+	return other.err == nil && other.NodeID != p.NodeID
+}
+
 // knowsLeader reports whether the probed replica named a current leader.
 func (p probeResult) knowsLeader() bool { return p.Leader.NodeID != "" }
 
@@ -210,6 +237,9 @@ func connectionAdvice(err error) string {
 		return replica.RenewAdvice
 	}
 	if advice := tlsAdvice(err, "--addr", "--cacert", "--cert and --key"); advice != "" {
+		if isPlaintextToTLS(err) || errors.As(err, new(x509.UnknownAuthorityError)) {
+			advice += " For a cluster from kvctrld init, source the file operator/env in its directory."
+		}
 		return advice
 	}
 	switch {

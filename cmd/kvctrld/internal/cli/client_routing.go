@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
@@ -98,14 +99,21 @@ func (c *clientCommand) send(req restRequest) ([]byte, error) {
 	c.failedProbes = nil
 
 	var errs []error
-	for _, target := range c.replicas {
+	for i, target := range c.replicas {
 		baseURL, err := c.planeURL(target, req.plane)
 		if err != nil {
 			errs = append(errs, err)
 			continue
 		}
-		response, err := c.client.send(c.Context(), baseURL, req)
+		send := c.client.send
+		if req.isRead && slices.ContainsFunc(c.replicas[i+1:], target.isOtherReplica) {
+			send = c.client.sendUnlessHung
+		}
+		response, err := send(c.Context(), baseURL, req)
 		if err == nil {
+			if errors.Is(errors.Join(errs...), errTimeout) { // Spare the command's next request the same wait.
+				c.replicas = slices.Concat(c.replicas[i:], c.replicas[:i])
+			}
 			return response, nil
 		}
 		respErr := asResponseError(err)
@@ -140,12 +148,13 @@ func explainUnknownRoute(err error, req restRequest, target probeResult) error {
 
 // get sends a GET request to the port of a plane, with failover, and returns the response body.
 func (c *clientCommand) get(plane replica.Plane, path string) ([]byte, error) {
-	return c.send(restRequest{plane: plane, method: http.MethodGet, path: path, idempotent: true})
+	return c.send(restRequest{plane: plane, method: http.MethodGet, path: path, idempotent: true, isRead: true})
 }
 
 // postQuery sends an idempotent POST request with a JSON body, such as a lookup, and returns the response body.
 func (c *clientCommand) postQuery(plane replica.Plane, path string, body any) ([]byte, error) {
-	return c.send(restRequest{plane: plane, method: http.MethodPost, path: path, body: body, idempotent: true})
+	return c.send(restRequest{plane: plane, method: http.MethodPost, path: path, body: body, idempotent: true,
+		isRead: true})
 }
 
 // mutate sends a write request and returns the response body. If body has an "event_id", that operation ID is the

@@ -270,3 +270,10 @@ func TestClient_PresentsItsCertificateAndRejectsInvalidTLSFiles(t *testing.T) {
 		checkExit(t, tt.code, tt.wantStderr, append([]string{"clear", "i", "--addr", url}, tt.args...)...)
 	}
 }
+
+func TestClient_NamesTheOperatorFileIfTLSIsNotConfigured(t *testing.T) {
+	secure, _ := startMutualTLSServer(t, "{}")
+	for _, addr := range []string{secure, strings.Replace(secure, "https:", "http:", 1)} {
+		checkExit(t, exitFailed, "operator/env", "status", "--addr", addr)
+	}
+}

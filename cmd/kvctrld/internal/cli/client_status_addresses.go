@@ -19,15 +19,17 @@ import (
 var restartNoticeTime = 10 * time.Second
 
 // findUnusableAddresses connects to the cluster, and returns the failed probes that a restart does not explain. While
-// an address is down and the cluster has not noticed, it repeats the probes for up to restartNoticeTime.
+// an address is down and the cluster has not noticed, it repeats the probes for up to restartNoticeTime. Probes that
+// time out are expensive, so they are repeated at most once.
 func (c *clientCommand) findUnusableAddresses() ([]probeResult, error) {
 	if err := c.connect(); err != nil {
 		return nil, err
 	}
 	wrong, suspects := c.classifyFailedProbes()
-	c.client.extraGrace = 2 * probeGrace // A replica that has just started can be slow.
+	suspects = c.withoutFrozen(suspects)
+	c.client.extraGrace = probeGrace // A replica that has just started can be slow.
 	for deadline := time.Now().Add(restartNoticeTime); len(suspects) > 0 && time.Now().Before(deadline); {
-		if !backoff.Sleep(c.Context(), restartNoticeTime/20) {
+		if !allTimedOut(suspects) && !backoff.Sleep(c.Context(), restartNoticeTime/20) {
 			return nil, errInterrupted
 		}
 		if err := c.probeReplicas(); err != nil {
@@ -39,8 +41,34 @@ func (c *clientCommand) findUnusableAddresses() ([]probeResult, error) {
 		suspects = slices.DeleteFunc(suspects, func(probe probeResult) bool {
 			return !slices.ContainsFunc(earlier, func(p probeResult) bool { return p.addr == probe.addr })
 		})
+		if allTimedOut(suspects) {
+			break
+		}
 	}
 	return append(wrong, suspects...), nil
+}
+
+func allTimedOut(probes []probeResult) bool {
+	return !slices.ContainsFunc(probes, func(p probeResult) bool { return !p.timedOut() })
+}
+
+// withoutFrozen removes the probes that timed out while the leader did not hear from their replica either. The cluster
+// is about to notice those replicas, so their addresses are not at fault.
+func (c *clientCommand) withoutFrozen(suspects []probeResult) []probeResult {
+	if !slices.ContainsFunc(suspects, probeResult.timedOut) {
+		return suspects
+	}
+	latest := c.client.probe(c.Context(), c.preferredReplica().addr)
+	if !latest.knowsLeader() { // The frozen replica was the leader.
+		return slices.DeleteFunc(suspects, probeResult.timedOut)
+	}
+	c.replicas[0] = latest
+	isSilent := func(node cluster.NodeStatus) bool {
+		return node.LastContactMS == nil || *node.LastContactMS > probeGrace.Milliseconds()/2
+	}
+	return slices.DeleteFunc(suspects, func(probe probeResult) bool {
+		return probe.timedOut() && slices.ContainsFunc(c.possibleMembers(probe.addr), isSilent)
+	})
 }
 
 // classifyFailedProbes returns the addresses that are wrong, and those that may belong to a replica whose restart the

@@ -90,6 +90,11 @@ func addCAFile(pool *x509.CertPool, file string) error {
 	return nil
 }
 
+// isPlaintextToTLS reports whether err is the response of a TLS listener to a plain HTTP request.
+func isPlaintextToTLS(err error) bool {
+	return strings.Contains(strings.ToLower(err.Error()), "client sent an http request to an https server")
+}
+
 // tlsAdvice returns advice for a TLS error, or "" for any other error. The advice names the flags that set the server's
 // address (addrFlag), the server's CA (caFlag), and the client certificate (certFlags).
 func tlsAdvice(err error, addrFlag, caFlag, certFlags string) string {
@@ -102,7 +107,7 @@ func tlsAdvice(err error, addrFlag, caFlag, certFlags string) string {
 		return "The server requires a client certificate (--tls-ca). Pass one with " + certFlags + "."
 	case mentions("server gave http response to https client"):
 		return "The server does not use TLS. Use http:// in " + addrFlag + "."
-	case mentions("client sent an http request to an https server"):
+	case isPlaintextToTLS(err):
 		return "The server uses TLS. Use https:// in " + addrFlag + "."
 	}
 	return ""
