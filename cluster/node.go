@@ -153,7 +153,11 @@ func (n *Node) fail(err error) {
 	if errors.Is(err, ErrStore) {
 		n.abandon(n.failed()) // waiting for a dead disk would delay the end of the process
 	}
-	n.log.Error("fatal error: this replica cannot continue", "error", err)
+	if errors.Is(err, ErrRemoved) {
+		n.log.Info("stopping: this replica was removed from the cluster")
+	} else {
+		n.log.Error("fatal error: this replica cannot continue", "error", err)
+	}
 	if n.opts.OnFatal != nil {
 		// Not waited for: it may call Close, which would then wait for itself.
 		go n.opts.OnFatal(err)

@@ -113,10 +113,6 @@ func Open(dataDir, nodeID, logStore string, log hclog.Logger) (_ *Dir, err error
 			err = errors.Join(err, d.Release())
 		}
 	}()
-	if info, err := os.Stat(path); err == nil && info.Mode().Perm()&0o077 != 0 {
-		log.Warn("data directory is accessible to other users",
-			"data_dir", path, "mode", info.Mode().Perm().String(), "want", "0700")
-	}
 	if err := d.checkVersion(); err != nil {
 		return nil, err
 	}
