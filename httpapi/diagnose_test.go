@@ -375,6 +375,8 @@ func TestDiagnose_EachReason(t *testing.T) {
 			}, want: []string{"not_stored", "unknown_profile"}, miss: "not_stored"},
 		{name: "not_stored: nothing is", fleet: func(r *rig, keys []lmcache.Key) { r.register("a", 0) },
 			want: []string{"not_stored"}, miss: "not_stored", words: "nothing is stored at all"},
+		{name: "not_stored: events go to the wrong port", fleet: func(r *rig, _ []lmcache.Key) { r.register("a", 0) },
+			want: []string{"not_stored"}, miss: "not_stored", words: "controller_pull_url"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			change := []func(*Options){func(o *Options) {

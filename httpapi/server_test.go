@@ -458,3 +458,10 @@ func TestOptions_Validate(t *testing.T) {
 		t.Errorf("Open without its certificate: %v", err)
 	}
 }
+
+func TestRouteOfTheOtherPort_HasAHint(t *testing.T) {
+	got := newRig(t).post("/directory/match", "{}").Body.String()
+	if !strings.Contains(got, `"detail":"Not Found"`) || !strings.Contains(got, "port 9300") {
+		t.Errorf("got %s, want LMCache's detail and a hint at port 9300", got)
+	}
+}

@@ -1,6 +1,7 @@
 package rest
 
 import (
+	"encoding/json"
 	"net/http"
 	"net/url"
 	"slices"
@@ -45,9 +46,22 @@ func (s *Server) Router(m *mux.Router, endpoints []Endpoint) http.Handler {
 				return redirect(w, r, to)
 			}
 		}
-		return &Problem{Code: CodeNotFound, Detail: "Not Found", Plain: true}
+		return &Problem{Code: CodeNotFound, Detail: "Not Found", Plain: true, More: wrongPortHint(r.URL.Path)}
 	})
 	return m
+}
+
+// wrongPortHint returns the field "hint" for an unknown path that is a common request to the other REST port, or nil.
+// The hint cannot be part of the detail, because clients compare that with "Not Found".
+func wrongPortHint(path string) json.Marshaler {
+	switch path {
+	case "/lookup", "/move", "/pin", "/clear", "/compress", "/decompress":
+		return json.RawMessage(`{"hint":"this route is for in-process engines, on port 9000 by default; ` +
+			`MP servers have /directory/match and /cache/ on this port"}`)
+	case "/directory/match", "/directory/lookup":
+		return json.RawMessage(`{"hint":"this route is for MP servers, on port 9300 by default"}`)
+	}
+	return nil
 }
 
 // addPath adds a route for a path template and the given methods, or for all methods if there are none. The router

@@ -87,12 +87,16 @@ func checkReplicasUp(t *testing.T, p *browser.Page, proxy *proxy, replica *Repli
 		t.Fatal(err)
 	}
 	self := status["nodes"].([]any)[0]
+	status["problems"] = []any{}
 	for reachable, want := range map[any]string{true: "2 of 2", false: "1 of 2", nil: "– leader"} {
 		status["nodes"] = []any{self, jsonMap{"node_id": "other", "voter": true, "reachable": reachable}}
 		body, _ := json.Marshal(status)
 		proxy.override("/admin/status", respond(200, string(body)))
 		visit(p, "")
 		awaitText(p, ".tiles", "Replicas up "+want)
+		if reachable == false {
+			awaitText(p, ".attention", "No problem yet: replica other is unreachable")
+		}
 	}
 	proxy.override("/admin/status", nil)
 }

@@ -245,9 +245,24 @@ func (x *explainer) addNotStored() {
 	if keys == 0 {
 		what = fmt.Sprintf("nothing is stored at all (%s registered)", pluralize(workers, "worker"))
 	}
-	x.Reasons.Add("not_stored",
-		"Compare the tokens with those that the engine received, starting with the first one: chat template, "+
-			"system prompt, leading special tokens and tokenizer all matter. Prompts with images must be looked up by "+
-			"their rewritten tokens. If the tokens are the same, check in the engine's log whether it stores anything.",
-		"%s", what)
+	advice := "Compare the tokens with those that the engine received, starting with the first one: chat template, " +
+		"system prompt, leading special tokens and tokenizer all matter. Prompts with images must be looked up by " +
+		"their rewritten tokens. If the tokens are the same, check in the engine's log whether it stores anything."
+	if silent := x.silentEngines(); len(silent) > 0 {
+		advice = fmt.Sprintf("No chunk has been reported by %s. If such an engine has served prompts, check that "+
+			"its controller_pull_url names the port for cache events (8300 by default), not the REST port (9000). ",
+			replica.List(silent)) + advice
+	}
+	x.Reasons.Add("not_stored", advice, "%s", what)
+}
+
+// silentEngines returns the quoted names of the requested engines that have never reported a chunk.
+func (x *explainer) silentEngines() (names []string) {
+	for _, engine := range x.engines {
+		if (x.instance == "" || engine.Instance == x.instance) &&
+			!slices.ContainsFunc(engine.Workers, func(w registry.WorkerInfo) bool { return w.Stores }) {
+			names = append(names, fmt.Sprintf("%q", engine.Instance))
+		}
+	}
+	return names
 }

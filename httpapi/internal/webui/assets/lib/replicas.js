@@ -16,6 +16,13 @@ export function replicaName(status, id) {
   }
 }
 
+// describeOutage names a missing leader or replica, or returns "". As in kvctrld status, neither is a problem at first.
+export function describeOutage(status) {
+  if (!status.leader.node_id) return "the cluster has no leader";
+  const down = status.nodes.find(n => n.reachable === false);
+  return down ? `replica ${replicaName(status, down.node_id)} is unreachable` : "";
+}
+
 const portOf = url => Number(url.port || (url.protocol === "https:" ? 443 : 80));
 
 const hostOf = url => url.hostname === "localhost" ? "127.0.0.1" : url.hostname;

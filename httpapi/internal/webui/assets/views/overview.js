@@ -13,7 +13,7 @@ import {isKnown, number, plural, rate, unknown, words} from "../lib/format.js";
 import {fetchHistory, recentPredictedHitRate} from "../lib/history.js";
 import {withProgress} from "../lib/operations.js";
 import {countAffected, isUrgent} from "../lib/problems.js";
-import {otherPlane, replicaName} from "../lib/replicas.js";
+import {describeOutage, otherPlane, replicaName} from "../lib/replicas.js";
 
 const maxProblems = 4;
 const maxModels = 4;
@@ -71,13 +71,15 @@ function engineTiles(status) {
   ];
 }
 
-function attention(problems) {
+function attention(problems, outage) {
   const urgent = problems.filter(isUrgent).length, hidden = problems.length - maxProblems;
   const notices = problems.length - urgent;
   const counts = joined([urgent > 0 && plural(urgent, "problem"), notices > 0 && plural(notices, "notice")], ", ");
   return el("div.attention", card(urgent ? "Needs attention" : "Health",
     counts.length > 0 && link(counts, "problems"),
-    el("div", {role: "status"}, !urgent && el("p.all-well", icon("check"), "All is well")),
+    el("div", {role: "status"}, !urgent && (outage
+      ? el("p.card-foot", `No problem yet: ${outage}, which is normal during a restart.`)
+      : el("p.all-well", icon("check"), "All is well"))),
     problemList(problems.slice(0, maxProblems)),
     hidden > 0 && el("p.card-foot", link(`View ${number(hidden)} more`, "problems"))));
 }
@@ -126,7 +128,7 @@ export const overview = {
         usageTile("Storage (L2)", totals.l2, ["storage"]), clusterTile(status))
       : tiles(...engineTiles(status), clusterTile(status)),
     el("div.overview",
-      attention(status.problems),
+      attention(status.problems, describeOutage(status)),
       charts(status, ...totals ? [servedChart, recomputedChart] : [],
         predictedChart, lookupsChart, eventsChart, latencyChart),
       el("div.recent", totals && busiestModels(status.hit_rate), recentOperations(events, evictions))),

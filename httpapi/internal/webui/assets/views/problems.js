@@ -5,6 +5,7 @@ import {Table} from "../components/table.js";
 import {badge, emptyState, note} from "../components/widgets.js";
 import {el} from "../lib/dom.js";
 import {number} from "../lib/format.js";
+import {describeOutage} from "../lib/replicas.js";
 
 const severityOf = problem => problem.urgent ? "problem" : "notice";
 
@@ -30,6 +31,8 @@ export const problems = {
     textOf: p => [p.code, p.detail, p.advice, ...(p.subjects ?? []).map(subject => subject.name)].join(" "),
     filters: [{param: "severity", label: "Severity", all: "Any severity", options: [["problem"], ["notice"]],
       test: (p, value) => severityOf(p) === value}],
-    empty: emptyState("All is well", "The cluster and the fleet have no problems or notices."),
+    empty: describeOutage(status)
+      ? emptyState("No problem yet", `For now, ${describeOutage(status)}, which is normal during a restart.`)
+      : emptyState("All is well", "The cluster and the fleet have no problems or notices."),
   }),
 };
