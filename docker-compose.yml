@@ -12,16 +12,6 @@
 
 x-replica: &replica
   image: kvctrld
-  build:
-    context: .
-    target: kvctrld
-    network: ${BUILD_NETWORK:-default}
-    args: &args
-      GOPROXY: ${GOPROXY:-}
-      HTTP_PROXY: ${HTTP_PROXY:-}
-      HTTPS_PROXY: ${HTTPS_PROXY:-}
-      NO_PROXY: ${NO_PROXY:-}
-      COMMIT: ${COMMIT:-unknown}
   restart: unless-stopped
   # A graceful shutdown finishes in-flight requests and transfers leadership; it takes less than 28 s.
   stop_grace_period: 30s
@@ -44,6 +34,7 @@ x-settings: &settings
   # The peer port is not authenticated: keep it on this network and never publish it.
   KVCTRL_PEER_ADDR: 0.0.0.0:9400
   KVCTRL_COORDINATOR_PORT: "9300" # for MP servers
+  KVCTRL_HEALTH_CHECK_INTERVAL: 60s # expires dead in-process engines
   KVCTRL_ADVERTISE_HOST: ${KVCTRL_ADVERTISE_HOST:-front}
 
 x-fleet: &fleet
@@ -57,6 +48,16 @@ x-fleet: &fleet
 services:
   kv-1:
     <<: *replica
+    build: # The other replicas and the fleets use this image too.
+      context: .
+      target: kvctrld
+      network: ${BUILD_NETWORK:-default}
+      args: &args
+        GOPROXY: ${GOPROXY:-}
+        HTTP_PROXY: ${HTTP_PROXY:-}
+        HTTPS_PROXY: ${HTTPS_PROXY:-}
+        NO_PROXY: ${NO_PROXY:-}
+        COMMIT: ${COMMIT:-unknown}
     hostname: kv-1
     environment: {<<: *settings, KVCTRL_PEER_ADVERTISE: "kv-1:9400", KVCTRL_ADVERTISE_URL: "http://kv-1:9000"}
     volumes: ["kv-1:/data"]
@@ -78,6 +79,7 @@ services:
       target: front
       network: ${BUILD_NETWORK:-default}
       args: *args
+    depends_on: [kv-1, kv-2, kv-3] # The replicas stop last, so that the MP servers can deregister.
     restart: unless-stopped
     environment:
       FRONT_RESOLVE: "yes" # a recreated container gets a new address
@@ -103,7 +105,8 @@ services:
   # Each simulated fleet has its own IP address, so the proxy assigns each one to a single replica.
   fleet-1:
     <<: *fleet
-    command: [simulate, --pull, "front:8300", --reply, "front:8400", --instances, "2", --rate, "2", --name, rack-1-, --seed, "1", --prompt, 0..1023]
+    command: [simulate, --pull, "front:8300", --reply, "front:8400", --instances, "2", --rate, "2", --name, rack-1-, --seed, "1", --prompt, 0..1023,
+      --idle-engine, "lmcache_instance_1=1,2,3,4"]
   fleet-2:
     <<: *fleet
     command: [simulate, --pull, "front:8300", --reply, "front:8400", --instances, "2", --rate, "2", --name, rack-2-, --seed, "2", --prompt, 5000..6023]

@@ -104,6 +104,7 @@ for service in kv-1 kv-2 kv-3 front; do
 	until_ok 120 is_healthy "$service"
 done
 until_ok 30 holds kv-1 rack-1-0 0..1023
+until_ok 30 holds kv-1 lmcache_instance_1 1,2,3,4
 until_ok 30 holds kv-2 rack-2-0 5000..6023
 until_ok 30 holds kv-3 rack-3-0 9000..10023
 until_ok 30 holds kv-1 mp-0 "0..1023 --addr http://front:9300"

@@ -9,6 +9,7 @@ set -eu
 kvctrld=${KVCTRLD:-bin/kvctrld}
 dir=$(mktemp -d)
 started=
+pid_file=
 
 # Configuration in the caller's environment is meant for a real cluster.
 for name in $(env | sed -n 's/^\(KVCTRL_[A-Z_]*\)=.*/\1/p; s/^\(LMCACHE_CONTROLLER_[A-Z_]*\)=.*/\1/p'); do
@@ -27,7 +28,7 @@ cleanup() {
 	status=$?
 	trap '' EXIT HUP INT TERM
 	stop_all
-	rm -rf "$dir"
+	rm -rf "$dir" ${pid_file:+"$pid_file"}
 	exit "$status"
 }
 trap cleanup EXIT
@@ -71,7 +72,7 @@ start_replicas() {
 	for n in 1 2 3; do
 		start "n$n" serve --node-id "n$n" --host "$1.$n" --port "$rest" --coordinator-port "$mp" --peer-addr "$1.$n:$peer" \
 			--monitor-ports "{\"pull\":$pull,\"reply\":$reply,\"heartbeat\":$beat}" --data-dir "$dir/n$n" \
-			--join "$urls" --bootstrap-expect 3 --l2-limit 10GiB
+			--join "$urls" --bootstrap-expect 3 --health-check-interval 60 --l2-limit 10GiB
 	done
 	n3_pid=$!
 	until "$kvctrld" status --addr "$urls" >/dev/null 2>&1; do
@@ -108,33 +109,37 @@ echo "Starting simulated MP servers, in-process engines and their routers"
 start servers simulate --prompt 0..1023 --coordinator "http://$net.1:$mp,http://$net.2:$mp" \
 	--routing cache-aware --lookup-url "$mp_urls"
 start engines simulate --prompt 0..1023 --pull "$net.1:$pull,$net.2:$pull" --reply "$net.1:$reply,$net.2:$reply" \
-	--routing cache-aware --lookup-url "$urls" --rate 5
+	--routing cache-aware --lookup-url "$urls" --rate 5 --idle-engine lmcache_instance_1=1,2,3,4
 
 # Each replica detects the engines' hash settings from its own first hit, so look the prompt up on all three.
-finds() { "$kvctrld" lookup --tokens 0..1023 --addr "$1" | grep -q "^$2 "; }
+finds() { "$kvctrld" lookup --tokens "${3:-0..1023}" --addr "$1" | grep -q "^$2 "; }
 for n in 1 2 3; do
 	wait_for "the simulated MP servers" finds "http://$net.$n:$mp" mp-0
 	wait_for "the simulated engines" finds "http://$net.$n:$rest" sim-0
+	wait_for "lmcache_instance_1" finds "http://$net.$n:$rest" lmcache_instance_1 1,2,3,4
 done
 measured() { "$kvctrld" status --addr "$mp_urls" | grep -q '^Served hit rate .*%'; }
 wait_for "the first hit rate" measured
+
+# For the README's kill command. If the addresses were in use, the file may belong to another demo.
+if [ "$net" = "${1:-127.0.0}" ]; then
+	pid_file=bin/n3.pid
+	mkdir -p bin
+	echo "$n3_pid" >"$pid_file"
+fi
 
 cat <<TEXT
 
 Web UI: http://$net.1:$mp (in-process engines: http://$net.1:$rest)
 
-In another terminal, watch the storage limit, look up a prompt, and drain the server that holds it:
+Follow the README's quick start in another terminal. In short, look up a prompt, kill the leader (n3),
+and see that the cluster keeps working:
 
-  export KVCTRL_ADDR=$mp_urls
-  $kvctrld storage
-  $kvctrld lookup --model sim --tokens 0..1023
-  $kvctrld drain mp-0
-
-Then kill the leader (n3), and see with "$kvctrld status" that the cluster keeps working:
-
+  export KVCTRL_ADDR=$urls
+  $kvctrld lookup --tokens 0..1023
   kill -9 $n3_pid
-
-The simulated servers have no real disks to scan, so it is normal that their pools have an incomplete index.
+  $kvctrld pin sim-0 --tokens 0..1023
+  $kvctrld status
 
 Press Ctrl-C to stop all processes and delete their data.
 TEXT

@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -16,39 +17,56 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
-// quickStartCommands returns the kvctrld commands in the code blocks of the README's quick start: those before the step
-// that kills the leader, and those after it.
-func quickStartCommands(t *testing.T, root string) (beforeKill, afterKill string) {
-	t.Helper()
-	readme, err := os.ReadFile(filepath.Join(root, "README.md"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, section, _ := strings.Cut(string(readme), "\n## Quick start\n")
-	section, _, _ = strings.Cut(section, "\n## ")
-	commandsIn := func(text string) (commands string) {
-		for _, m := range regexp.MustCompile(`(?m)^(?:\$ )?(bin/kvctrld .*\n)`).FindAllStringSubmatch(text, -1) {
-			commands += m[1]
-		}
-		return commands
-	}
-	before, after, _ := strings.Cut(section, "kill -9")
-	beforeKill, afterKill = commandsIn(before), commandsIn(after)
-	if !strings.Contains(section, "\nmake run ") || beforeKill == "" || afterKill == "" {
-		t.Fatalf("got this quick start, want make run, and kvctrld commands before and after a kill:\n%s", section)
-	}
-	return beforeKill, afterKill
+// readmeStep is a command in one of the README's console blocks, and the lines that are printed below it.
+type readmeStep struct {
+	command string
+	output  []string
 }
 
-// TestQuickStart follows the README: it starts what make run starts, runs the README's commands, and kills the replica
-// that make run names. Stopping make run leaves no process and no file behind.
+func parseReadmeSteps(readme string) (steps []readmeStep) {
+	for _, block := range regexp.MustCompile("(?s)```console\n(.*?)```").FindAllStringSubmatch(readme, -1) {
+		for line := range strings.Lines(strings.ReplaceAll(block[1], "\\\n", "")) {
+			if command, ok := strings.CutPrefix(line, "$ "); ok {
+				steps = append(steps, readmeStep{command: strings.TrimSpace(command)})
+			} else {
+				last := &steps[len(steps)-1]
+				last.output = append(last.output, line)
+			}
+		}
+	}
+	return steps
+}
+
+// checkOutput returns an error unless the output has every line of the step. An ellipsis stands for any text.
+func (s readmeStep) checkOutput(got []byte) error {
+	for _, line := range s.output {
+		pattern := strings.ReplaceAll(strings.Join(strings.Fields(regexp.QuoteMeta(line)), " +"), "…", ".*")
+		if !regexp.MustCompile("(?m)^" + pattern + "$").Match(got) {
+			return fmt.Errorf("got\n%s\nwant the line %q", got, line)
+		}
+	}
+	return nil
+}
+
+// TestQuickStart starts what make run starts, runs the README's commands, and compares their output with the README's.
+// Only reads are repeated. Stopping make run leaves no process and no file behind.
 func TestQuickStart(t *testing.T) {
 	t.Parallel()
 	root, err := moduleRoot()
 	if err != nil {
 		t.Fatal(err)
 	}
-	beforeKill, afterKill := quickStartCommands(t, root)
+	readme, err := os.ReadFile(filepath.Join(root, "README.md"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	network := fmt.Sprintf("127.%d.%d", 1+os.Getpid()%250, 1+os.Getpid()/250%250) // Others may be using 127.0.0.1.
+	steps := parseReadmeSteps(strings.ReplaceAll(string(readme), "127.0.0.", network+"."))
+	for _, want := range []string{"/lookup", "/clear", "kill -9", "leave", "--join", "drain"} {
+		if !slices.ContainsFunc(steps, func(s readmeStep) bool { return strings.Contains(s.command, want) }) {
+			t.Fatalf("got the steps %q, want one with %q", steps, want)
+		}
+	}
 
 	dir, temporary := t.TempDir(), testutil.MemoryDir(t) // A slow disk would add a problem to the status.
 	if err := os.Mkdir(filepath.Join(dir, "bin"), 0o755); err != nil {
@@ -68,9 +86,7 @@ func TestQuickStart(t *testing.T) {
 		return cmd
 	}
 
-	// 127.0.0.1 may be in use by other tests.
-	run := command(filepath.Join(root, "scripts", "run.sh"),
-		fmt.Sprintf("127.%d.%d", 1+os.Getpid()%250, 1+os.Getpid()/250%250))
+	run := command(filepath.Join(root, "scripts", "run.sh"), network)
 	out, err := run.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -78,49 +94,47 @@ func TestQuickStart(t *testing.T) {
 	if err := run.Start(); err != nil {
 		t.Fatal(err)
 	}
-	var printed []string // the commands that make run prints: the export first, the kill last
+	var suggested []readmeStep // the kvctrld commands that make run prints
 	for lines := bufio.NewScanner(out); lines.Scan() && !strings.Contains(lines.Text(), "Ctrl-C"); {
 		t.Log(lines.Text())
-		if line, ok := strings.CutPrefix(lines.Text(), "  "); ok {
-			printed = append(printed, line+"\n")
+		if strings.HasPrefix(lines.Text(), "  bin/kvctrld ") {
+			suggested = append(suggested, readmeStep{command: lines.Text()})
 		}
 	}
-	if len(printed) < 2 || !strings.HasPrefix(printed[0], "export ") ||
-		!strings.HasPrefix(printed[len(printed)-1], "kill -9 ") {
-		t.Fatalf("make run printed the commands %q, want an export first and a kill last", printed)
+	if len(suggested) == 0 {
+		t.Fatal("make run printed no commands")
 	}
-	// status exits with 1 during an election. A person would simply run it again.
-	const retry = `bin/kvctrld() { for _ in $(seq 60); do if out=$(command bin/kvctrld "$@"); then echo "$out"; ` +
-		`return; fi; sleep 1; done; return 1; }` + "\n"
-	const awaitDeadReplica = `until bin/kvctrld status | grep -q '^! .*n3'; do sleep 0.2; done` + "\n"
-	for _, command := range printed[1 : len(printed)-1] {
-		if !strings.Contains(beforeKill, command) {
-			t.Errorf("make run suggests %q, which is not in the README", command)
-		}
+
+	shellTemp := testutil.MemoryDir(t)
+	shell := func(line string) *exec.Cmd {
+		cmd := command("sh", "-c", line)
+		cmd.Env = append(cmd.Env, "TMPDIR="+shellTemp, "no_proxy=*",
+			fmt.Sprintf("KVCTRL_ADDR=http://%s.1:9000,http://%[1]s.1:9300", network)) // the default, on this network
+		return cmd
 	}
-	const prompt = ` .* 1024 +1024 `
-	for _, phase := range []struct {
-		name, script string
-		want         []string
-		problems     int
-	}{
-		{"before the kill", printed[0] + beforeKill + "bin/kvctrld status\n",
-			[]string{`^mp-0/fs .* 10 GiB `, `^mp-0` + prompt, `^drain succeeded`, `^mp-[123]` + prompt, `^n3 `}, 0},
-		{"after the kill", printed[0] + printed[len(printed)-1] + awaitDeadReplica + afterKill,
-			[]string{`^n[12] +leader`, `^Served hit rate .*: [1-9].*%`, `; recomputed share .*%`, `copied 1024`}, 1},
-	} {
-		output, err := command("bash", "-ec", retry+phase.script).Output()
-		if err != nil {
-			t.Errorf("%s: %v in\n%s", phase.name, err, phase.script)
-		}
-		count := func(pattern string) int { return len(regexp.MustCompile(pattern).FindAll(output, -1)) }
-		for _, pattern := range phase.want {
-			if count("(?m)"+pattern) == 0 {
-				t.Errorf("%s: got no match for %s in\n%s", phase.name, pattern, output)
+	healthy := readmeStep{"bin/kvctrld status --strict", []string{"All is well", "Served hit rate …%…recomputed …%"}}
+	drained := readmeStep{"bin/kvctrld lookup --model sim --tokens 0..1023 | grep -v ^mp-0",
+		[]string{"mp-… 1024 1024 …"}}
+	for _, step := range slices.Concat([]readmeStep{healthy}, suggested, steps, []readmeStep{drained, healthy}) {
+		if line, ok := strings.CutSuffix(step.command, "&"); ok {
+			background := shell("exec " + line)
+			if err := background.Start(); err != nil {
+				t.Fatal(err)
 			}
+			t.Cleanup(func() { _ = background.Wait() }) // The end of ctx kills it.
+			continue
 		}
-		if got := count(`(?m)^! `); got != phase.problems {
-			t.Errorf("%s: got %d problems, want %d, in\n%s", phase.name, got, phase.problems, output)
+		try := func() error {
+			output, err := shell(step.command).Output()
+			if err != nil {
+				return fmt.Errorf("%w, with the output\n%s", err, output)
+			}
+			return step.checkOutput(output)
+		}
+		if strings.Contains(step.command, "kvctrld status") || strings.Contains(step.command, "kvctrld lookup") {
+			Eventually(t, formTimeout, step.command, try)
+		} else if err := try(); err != nil {
+			t.Fatalf("%s: %v", step.command, err)
 		}
 	}
 

@@ -1,6 +1,7 @@
 package simworker
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -62,26 +63,27 @@ func (w *Worker) execute(m lmcache.Message) lmcache.Message {
 	case *lmcache.HealthWorkerMsg:
 		return &lmcache.HealthWorkerRetMsg{}
 	case *lmcache.ClearWorkerMsg:
-		n := 0
+		var cleared []lmcache.Key
 		if m.Location == LocalCPU { // no other backend can be cleared
-			n = w.store.clear(LocalCPU)
+			cleared = w.store.clear(LocalCPU)
 		}
-		return &lmcache.ClearWorkerRetMsg{NumTokens: w.tokens(n)}
+		return &lmcache.ClearWorkerRetMsg{NumTokens: w.tokens(cleared)}
 	case *lmcache.PinWorkerMsg:
-		pinned := w.store.prefix(m.Location, w.Chunks(toTokenIDs(m.Tokens)), true)
+		keys := w.Chunks(toTokenIDs(m.Tokens))
+		pinned := keys[:w.store.prefix(m.Location, keys, true)]
 		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(pinned)}
 	case *lmcache.CompressWorkerMsg:
 		n, bad := w.compress(m.Method, m.Location, m.Tokens)
 		if bad != nil {
 			return bad
 		}
-		return &lmcache.CompressWorkerRetMsg{NumTokens: w.tokens(n)}
+		return &lmcache.CompressWorkerRetMsg{NumTokens: n}
 	case *lmcache.DecompressWorkerMsg:
 		n, bad := w.compress(m.Method, m.Location, m.Tokens)
 		if bad != nil {
 			return bad
 		}
-		return &lmcache.DecompressWorkerRetMsg{NumTokens: w.tokens(n)}
+		return &lmcache.DecompressWorkerRetMsg{NumTokens: n}
 	case *lmcache.MoveWorkerMsg:
 		return w.move(m)
 	default:
@@ -98,10 +100,16 @@ func toTokenIDs(tokens []lmcache.Token) []int64 {
 	return out
 }
 
-func (w *Worker) tokens(chunks int) int64 { return int64(chunks) * int64(w.opts.ChunkSize) }
+// tokens returns the number of tokens in some chunks.
+func (w *Worker) tokens(keys []lmcache.Key) (n int64) {
+	for _, key := range keys {
+		n += int64(cmp.Or(w.partialChunks[key], w.opts.ChunkSize))
+	}
+	return n
+}
 
 // compress removes the leading chunks that are held, and puts them back in another form.
-func (w *Worker) compress(method, location string, tokens *[]lmcache.Token) (int, lmcache.Message) {
+func (w *Worker) compress(method, location string, tokens *[]lmcache.Token) (int64, lmcache.Message) {
 	if tokens == nil {
 		return 0, &lmcache.ErrorMsg{Error: "Worker error: "} // a failed assertion
 	}
@@ -111,7 +119,7 @@ func (w *Worker) compress(method, location string, tokens *[]lmcache.Token) (int
 	keys := w.Chunks(toTokenIDs(*tokens))
 	n := w.store.prefix(location, keys, false)
 	w.store.replace(location, keys[:n])
-	return n, nil
+	return w.tokens(keys[:n]), nil
 }
 
 // move copies the leading chunks that are held to another worker, which admits them, and
@@ -138,7 +146,7 @@ func (w *Worker) move(m *lmcache.MoveWorkerMsg) lmcache.Message {
 	if m.Copy == nil || !*m.Copy {
 		w.store.remove(m.OldPosition, keys)
 	}
-	return &lmcache.MoveWorkerRetMsg{NumTokens: w.tokens(len(keys))}
+	return &lmcache.MoveWorkerRetMsg{NumTokens: w.tokens(keys)}
 }
 
 // Peers is a set of workers that can move chunks to each other. The zero value is empty. It is safe for concurrent use.

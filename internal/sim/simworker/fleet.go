@@ -27,6 +27,8 @@ type FleetOptions struct {
 	// Name is the prefix of the instance names; instance i is called Name followed by i.
 	// Default "sim-".
 	Name string
+	// Idle, if set, names one more instance, which has the index Instances and no part in the workload.
+	Idle string
 	// Worker is the template of every worker; Instance, Rank, Pull, Reply, Seed, Peers
 	// and Context are set by the fleet, and Port must be 0.
 	Worker   Options
@@ -67,6 +69,9 @@ func NewFleet(o FleetOptions) (*Fleet, error) {
 	}
 	f := &Fleet{o: o, work: NewWorkload(o.Seed, o.Instances, o.Worker.ChunkSize, o.Workload)}
 	f.workers = make([]*Worker, o.Instances*o.Ranks)
+	if o.Idle != "" {
+		f.workers = append(f.workers, make([]*Worker, o.Ranks)...)
+	}
 	return f, nil
 }
 
@@ -100,6 +105,9 @@ func (f *Fleet) Start(ctx context.Context) error {
 func (f *Fleet) startWorker(ctx context.Context, i int) error {
 	o := f.o.Worker
 	o.Instance = fmt.Sprintf("%s%d", f.o.Name, i/f.o.Ranks)
+	if i/f.o.Ranks == f.o.Instances {
+		o.Instance = f.o.Idle
+	}
 	o.Rank = int64(i % f.o.Ranks)
 	e := f.o.Endpoints[i%len(f.o.Endpoints)]
 	o.Pull, o.Reply = e.Pull, e.Reply

@@ -44,7 +44,7 @@ type Options struct {
 	// Capacity is how many chunks each location holds. 0: no limit.
 	Capacity int
 	// Keep lists prompts whose chunks are exempt from eviction, as far as Capacity allows. Commands can still remove
-	// them.
+	// them. One that is shorter than a chunk is stored as a partial chunk, as with LMCache's save_unfull_chunk.
 	Keep [][]int64
 	// ChunkSize, in tokens, and Profile determine the chunk hashes. Default 256 and
 	// builtin@0.

@@ -122,20 +122,20 @@ func (s *store) replace(location string, keys []lmcache.Key) {
 	}
 }
 
-// clear removes all chunks that are not pinned, and returns their number.
-func (s *store) clear(location string) int {
+// clear removes all chunks that are not pinned, and returns their keys.
+func (s *store) clear(location string) (cleared []lmcache.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh, n := s.cacheOf(location), 0
+	sh := s.cacheOf(location)
 	for e := sh.used.Back(); e != nil; {
 		prev := e.Prev()
-		if !e.Value.(*chunk).pinned {
+		if c := e.Value.(*chunk); !c.pinned {
 			s.drop(location, sh, e)
-			n++
+			cleared = append(cleared, c.key)
 		}
 		e = prev
 	}
-	return n
+	return cleared
 }
 
 // prefix returns how many leading keys are there, and pins them if requested.

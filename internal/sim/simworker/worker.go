@@ -31,7 +31,9 @@ const maxCommand = 64 << 20
 type Worker struct {
 	opts  Options
 	store *store
-	send  *sender
+	// partialChunks has the lengths of the prompts in Options.Keep that are shorter than a chunk.
+	partialChunks map[lmcache.Key]int
+	send          *sender
 
 	ownContext bool
 	zctx       *zmq.Context
@@ -129,8 +131,13 @@ func (w *Worker) open() error {
 	w.pushSock = sock
 	w.send = newSender(w.opts, sock)
 	var keep []lmcache.Key
+	w.partialChunks = map[lmcache.Key]int{}
 	for _, prompt := range w.opts.Keep {
-		keep = append(keep, w.Chunks(prompt)...)
+		keys := w.Chunks(prompt)
+		keep = append(keep, keys...)
+		if len(keys) == 1 && len(prompt) < w.opts.ChunkSize {
+			w.partialChunks[keys[0]] = len(prompt)
+		}
 	}
 	w.store = newStore(w.opts.Capacity, keep, w.send.operation)
 	w.requester = &requester{zctx: w.zctx, url: w.opts.Reply, timeout: w.opts.AnswerTimeout}
@@ -267,12 +274,13 @@ func (w *Worker) close() error {
 	return errors.Join(faults...)
 }
 
-// Chunks returns the keys of a prompt's full chunks; LMCache's workers store only these.
+// Chunks returns the keys of the chunks that the worker stores for a prompt: the full ones, except for Options.Keep.
 func (w *Worker) Chunks(tokens []int64) []lmcache.Key {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	var keys []lmcache.Key
-	w.hasher.Start(tokens, false)
+	w.hasher.Start(tokens, len(tokens) < w.opts.ChunkSize &&
+		slices.ContainsFunc(w.opts.Keep, func(kept []int64) bool { return slices.Equal(kept, tokens) }))
 	for k, _, ok := w.hasher.Next(); ok; k, _, ok = w.hasher.Next() {
 		keys = append(keys, k)
 	}
@@ -282,7 +290,8 @@ func (w *Worker) Chunks(tokens []int64) []lmcache.Key {
 // Store stores a prompt's chunks in the CPU cache, like a request that was computed. It
 // returns how many of its tokens are there afterwards; a frozen worker stores none.
 func (w *Worker) Store(tokens []int64) int64 {
-	return w.tokens(w.StoreKeys(LocalCPU, w.Chunks(tokens)))
+	keys := w.Chunks(tokens)
+	return w.tokens(keys[:w.StoreKeys(LocalCPU, keys)])
 }
 
 // StoreKeys is like Store, for given keys and any location. It returns how many of the keys

@@ -24,12 +24,13 @@ var commandGroups = []struct {
 	nameOnly  string // space-separated commands that are listed by name only
 }{
 	{title: "Set up", described: "init serve agent", nameOnly: "alive check-config coordinator relay"},
-	{title: "Inspect", described: "status instances storage lookup diagnose events", nameOnly: "pins"},
-	{title: "Cache", described: "drain undrain quota purge forget",
-		nameOnly: "chunk-size delete move pin prefetch scan unpin warm"},
-	{title: "Cluster", described: "backup restore leave", nameOnly: "detach digest inspect join snapshot transfer"},
+	{title: "Prompts", described: "lookup move pin clear compress",
+		nameOnly: "decompress delete diagnose pins prefetch unpin"},
+	{title: "Cluster", described: "status join leave backup",
+		nameOnly: "detach digest inspect restore snapshot transfer"},
+	{title: "Fleet", described: "instances events storage drain quota purge",
+		nameOnly: "check-finish chunk-size forget health scan undrain warm workers"},
 	{title: "Tools", described: "estimate", nameOnly: "bench completion help simulate version"},
-	{title: "In-process engines only", nameOnly: "check-finish clear compress decompress health workers"},
 }
 
 // installHelp replaces cobra's help: the root command lists commandGroups, and the help of every other command is
@@ -74,11 +75,7 @@ func printRootHelp(w io.Writer, root *cobra.Command) {
 			must(err)
 			fmt.Fprintf(w, "  %-12s %s\n", name, cmd.Short)
 		}
-		names := strings.ReplaceAll(group.nameOnly, " ", ", ")
-		if group.described != "" {
-			names = "also: " + names
-		}
-		fmt.Fprintf(w, "  %s\n", names)
+		fmt.Fprintf(w, "  also: %s\n", strings.ReplaceAll(group.nameOnly, " ", ", "))
 	}
 	fmt.Fprintln(w, "\nRun \"kvctrld COMMAND --help\" for the flags and examples of a command.")
 }

@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -36,6 +37,7 @@ type simulation struct {
 	lookupURLs []string // --lookup-url
 
 	promptArgs       []string      // each --prompt, not yet parsed
+	idleEngine       string        // --idle-engine, not yet parsed
 	promptsPerSecond float64       // --rate for the whole fleet; 0 is unlimited, and a negative value stores nothing
 	duration         time.Duration // --duration; 0 runs until a signal
 }
@@ -77,6 +79,9 @@ func newSimulate() *cobra.Command {
 				warnIgnored(cmd, "it applies only to --mp, because LMCache workers do not support TLS",
 					"cacert", "cert", "key")
 			}
+			if err := s.readIdleEngine(cmd); err != nil {
+				return configError(fmt.Errorf("--idle-engine: %w", err))
+			}
 			return s.runEngines(ctx, cmd.OutOrStdout())
 		},
 	}
@@ -100,6 +105,8 @@ func newSimulate() *cobra.Command {
 	f.DurationVar(&s.duration, "duration", 0, "duration of the simulation; 0 to run until stopped")
 	f.StringArrayVar(&s.promptArgs, "prompt", nil, "token IDs of a prompt, such as 0..1023, that the first instance "+
 		"stores at startup and never evicts; repeatable")
+	f.StringVar(&s.idleEngine, "idle-engine", "",
+		"NAME=TOKENS adds an engine that holds only this prompt, such as lmcache_instance_1=1,2,3,4")
 
 	f.BoolVar(&s.simulateMP, "mp", false,
 		"simulate MP servers instead of engines; implied by --coordinator, --model, --salt and --chunk-size")
@@ -113,6 +120,7 @@ func newSimulate() *cobra.Command {
 	for _, flag := range append([]string{"mp"}, mpOnlyFlags...) {
 		cmd.MarkFlagsMutuallyExclusive(flag, "pull")
 		cmd.MarkFlagsMutuallyExclusive(flag, "reply")
+		cmd.MarkFlagsMutuallyExclusive(flag, "idle-engine")
 	}
 	return cmd
 }
@@ -150,6 +158,24 @@ func (s *simulation) readPrompts(cmd *cobra.Command) error {
 	s.servers.Model = fleet.Name
 	s.servers.Salt = fleet.Salt
 	s.engines.Ranks = fleet.WorldSize
+	return nil
+}
+
+// readIdleEngine reads --idle-engine, whose prompt becomes the last one that the workers keep.
+func (s *simulation) readIdleEngine(cmd *cobra.Command) error {
+	if s.idleEngine == "" {
+		return nil
+	}
+	name, arg, _ := strings.Cut(s.idleEngine, "=")
+	if name == "" || arg == "" {
+		return fmt.Errorf("got %q, want NAME=TOKENS", s.idleEngine)
+	}
+	prompt, err := parsePromptArg(arg, cmd.InOrStdin())
+	if err != nil {
+		return err
+	}
+	s.engines.Idle = name
+	s.engines.Worker.Keep = append(s.engines.Worker.Keep, prompt.Tokens)
 	return nil
 }
 
@@ -196,9 +222,13 @@ func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 	if err := fleet.Start(ctx); err != nil {
 		return fmt.Errorf("cannot register with a controller at %v: %w", s.reply, err)
 	}
-	for _, tokens := range opts.Worker.Keep {
+	for i, tokens := range opts.Worker.Keep {
+		instance := 0
+		if i == len(s.promptArgs) { // the prompt of --idle-engine
+			instance = opts.Instances
+		}
 		for rank := range opts.Ranks {
-			fleet.Worker(0, rank).Store(tokens)
+			fleet.Worker(instance, rank).Store(tokens)
 		}
 	}
 	fmt.Fprintf(out, "registered %d instances with %d worker(s) each: %s0 to %s%d\n",
