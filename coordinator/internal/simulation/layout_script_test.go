@@ -97,6 +97,8 @@ func TestLayouts_PurgeIsNotVerifiedWhileAReplacedStoreMayHaveData(t *testing.T) 
 		{name: "another path", adapter: "fs", newPath: "/new", unverified: []string{"mp-0/fs"}},
 		{name: "another bucket", adapter: "s3", newPath: "/new", unverified: []string{"mp-0/s3"}},
 		{name: "another share", adapter: "fs", newPath: "/l2", shared: true, unverified: []string{"shared/fs on mp-0"}},
+		{name: "another share and path", adapter: "fs", newPath: "/new", shared: true,
+			unverified: []string{"shared/fs on mp-0"}},
 		{name: "a share that is still in use", adapter: "fs", newPath: "/l2", shared: true, hasOtherServer: true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -115,6 +117,43 @@ func TestLayouts_PurgeIsNotVerifiedWhileAReplacedStoreMayHaveData(t *testing.T) 
 				if left := pools.Replaced(l.directory(), tomorrow); len(left) > 0 {
 					t.Errorf("got the replaced stores %+v after a day, want none", left)
 				}
+			})
+		})
+	}
+}
+
+func TestLayouts_PurgeVerifiesARenamedDirectory(t *testing.T) {
+	for _, tt := range []struct {
+		name              string
+		servers           int
+		shared, isRolling bool
+	}{
+		{name: "disk", servers: 1},
+		{name: "share of one server", servers: 1, shared: true},
+		{name: "share", servers: 3, shared: true},
+		{name: "share in a rolling restart", servers: 3, shared: true, isRolling: true},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			withLayout(t, func(l layoutScript) {
+				before := l.newMount("fs", "/l2")
+				var servers []*server
+				for range tt.servers {
+					servers = append(servers, l.start(l.addMember(before, "fs", tt.shared)))
+				}
+				for _, s := range servers {
+					l.stopSidecar(s)
+					s.stop(true)
+					s.mount = &mount{store: before.store, path: "/renamed"}
+					if tt.isRolling {
+						l.start(s)
+					}
+				}
+				if !tt.isRolling {
+					for _, s := range servers {
+						l.start(s)
+					}
+				}
+				l.wantPurge()
 			})
 		})
 	}
