@@ -39,6 +39,7 @@ var queryParamSchemas = map[string]map[string]any{
 	"instance_id":      {"type": "string", "description": "Only placements that this MP server has reported."},
 	"instance_id:scan": {"type": "string", "description": "The MP server whose disk is scanned."},
 	"keys:scan":        {"type": "boolean", "default": true, "description": "If false, the keys are left out."},
+	"locate:scan":      {"type": "boolean", "default": true, "description": "If false, base_path is left empty."},
 	"adapter:scan":     {"type": "string", "description": "fs or fs_native, if the server has both."},
 	"directory:scan":   {"type": "string", "description": "The scanned directory, which can select the adapter."},
 	"backend":          {"type": "string", "description": "Only placements in this backend."},

@@ -140,6 +140,7 @@ func (n *node) RoundTrip(req *http.Request) (*http.Response, error) {
 	case route == "GET "+diskscan.Path:
 		n.writeIndex(req, respond)
 	case route == "POST "+diskscan.Path:
+		n.target.Incomplete = false
 		respond(diskscan.Response{Active: true})
 	case route == "GET "+diskscan.SearchPath:
 		respond(diskscan.PurgeActivity{Running: n.purgeRunning})
@@ -155,7 +156,7 @@ func (n *node) RoundTrip(req *http.Request) (*http.Response, error) {
 // writeIndex lists the directory's files as those of the running server, which confirms the directory.
 func (n *node) writeIndex(req *http.Request, respond func(...any)) {
 	target := n.target
-	target.Adapter, target.Incomplete = req.URL.Query().Get("adapter"), true
+	target.Adapter = req.URL.Query().Get("adapter")
 	keys := diskscan.Group{Family: diskscan.Family{Model: "m", Rank: 0x01000100}}
 	keys.Current, keys.Reported, keys.Own = true, true, true
 	for i := range filesPerDisk {
@@ -242,7 +243,7 @@ func TestAgent_ScansAtStartAfterRestartsPeriodicallyAndForPurges(t *testing.T) {
 		n.register()
 		n.run(3 * time.Second)
 		n.wantScans(3)
-		n.with(func() { n.target.Processes++ }) // The first event of the new process arrives late.
+		n.with(func() { n.target.Incomplete = true }) // The first event of the new process arrives late.
 		n.run(time.Minute)
 		n.wantScans(4)
 
@@ -268,7 +269,7 @@ func TestAgent_RepairsTheEventsLostDuringItsOwnRestart(t *testing.T) {
 		n.addDisk("FSL2Adapter")
 		n.run(5 * time.Second)
 		n.wantScans(1)
-		n.with(func() { n.target.Losses++ }) // The server's next event reveals the gap.
+		n.with(func() { n.target.Incomplete = true }) // The server's next event reveals the gap.
 		n.run(time.Minute)
 		n.wantScans(2)
 	})

@@ -9,6 +9,7 @@ import (
 	"runtime/debug"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
@@ -16,8 +17,8 @@ import (
 // scanRetry spaces the scans after one has failed, or has found no evidence that the directory is the server's.
 var scanRetry = backoff.Exponential{Initial: time.Second, Max: 5 * time.Minute}
 
-// startupWindow is how long after the start of a server or an agent the cluster may take to learn of its effects.
-const startupWindow = time.Minute
+// deleteTimeout limits a delete request to the MP server.
+const deleteTimeout = 15 * time.Second
 
 // diskKey identifies a disk across the restarts of its server, which may change the server's ID.
 type diskKey struct{ address, adapter, basePath string }
@@ -36,19 +37,31 @@ type disk struct {
 	files     int64     // chunk files that it found
 }
 
+// scanner is the state of a disk's goroutine.
+type scanner struct {
+	*disk
+	sidecar *diskscan.Sidecar
+	// poller sends the requests between scans, which are not retried.
+	poller    diskscan.Client
+	onBlocked func()
+
+	// path leads to the directory of the latest scan, and watch follows it. watch is nil until a path is known.
+	path  string
+	watch *diskscan.Watch
+
+	replaced, emptied, incomplete trigger
+}
+
 // watchDisk scans a disk until ctx ends.
 func (a *Agent) watchDisk(ctx context.Context, d *disk) {
 	if !a.claim(ctx, d) {
 		return
 	}
 	defer a.release(d)
-	sidecar, target := a.newSidecar(ctx, d)
-	startupEnds := time.Now().Add(startupWindow)
+	s := a.newScanner(ctx, d)
 	for retries := 0; ctx.Err() == nil; {
-		d.watchdog.begin(func() {
-			a.logger.Warn("the scan of the MP server's disk hangs", "server", d.server.ID, "directory", d.basePath)
-		})
-		result, err := runScan(ctx, sidecar)
+		d.watchdog.begin(s.onBlocked)
+		result, err := runScan(ctx, s.sidecar)
 		d.watchdog.end()
 		if ctx.Err() != nil {
 			return
@@ -57,26 +70,16 @@ func (a *Agent) watchDisk(ctx context.Context, d *disk) {
 		debug.FreeOSMemory()
 
 		delay := a.opts.ScanEvery - rand.N(a.opts.ScanEvery/10) // Agents that start together drift apart.
-		if err != nil || !sidecar.Settled() {
+		if err != nil || !s.sidecar.Settled() {
 			retries++
 			delay = min(delay, scanRetry.Delay(retries))
 		} else {
 			retries = 0
 		}
-		awaitNextScan(ctx, sidecar, target, time.Now().Add(delay), startupEnds)
-	}
-}
-
-// awaitNextScan returns at the time of the next scan, or earlier if one is needed. The cluster learns of a new process,
-// or of the events that were lost while the agent was down, only from the server's next event. That can arrive after
-// the scan and invalidate it, so it is checked until startupEnds.
-func awaitNextScan(ctx context.Context, sidecar *diskscan.Sidecar, target *targetTracker, next, startupEnds time.Time) {
-	for pause := time.Second; time.Now().Before(startupEnds) && pause < time.Until(next); pause *= 2 {
-		if isNeeded := sidecar.Wait(ctx, pause); isNeeded || target.isOutdated() {
-			return
+		if hasChanged := s.awaitNextScan(ctx, delay); hasChanged {
+			retries = 0
 		}
 	}
-	sidecar.Wait(ctx, time.Until(next))
 }
 
 // claim waits until the previous goroutine for the same disk has ended, so that a hanging mount blocks only one thread
@@ -107,14 +110,20 @@ func (a *Agent) release(d *disk) {
 	close(d.done)
 }
 
-// newSidecar connects a disk's scans to the cluster and the file system.
-func (a *Agent) newSidecar(ctx context.Context, d *disk) (*diskscan.Sidecar, *targetTracker) {
-	cluster := a.newClusterClient(d.credentials)
-	purges := diskscan.Client{Send: func(call diskscan.Call) ([]byte, error) {
-		defer d.watchdog.pause()()
-		return cluster.send(ctx, call)
+// newScanner connects a disk's scans to the cluster and the file system.
+func (a *Agent) newScanner(ctx context.Context, d *disk) *scanner {
+	s := &scanner{disk: d, onBlocked: func() {
+		a.logger.Warn("the scan of the MP server's disk hangs", "server", d.server.ID, "directory", d.basePath)
 	}}
-	target := &targetTracker{Client: diskscan.Client{
+	cluster := a.newClusterClient(d.credentials)
+	s.poller = diskscan.Client{
+		Instance: d.server.ID, Adapter: d.adapter,
+		Send: func(call diskscan.Call) ([]byte, error) {
+			defer d.watchdog.pause()()
+			return cluster.send(ctx, call)
+		},
+	}
+	client := diskscan.Client{
 		Instance: d.server.ID, Adapter: d.adapter, Dir: d.basePath,
 		Send: func(call diskscan.Call) ([]byte, error) {
 			defer d.watchdog.pause()()
@@ -126,23 +135,59 @@ func (a *Agent) newSidecar(ctx context.Context, d *disk) (*diskscan.Sidecar, *ta
 			}
 			return cluster.sendPatiently(ctx, call)
 		},
-	}}
-	var path string
-	return &diskscan.Sidecar{
+	}
+	deleteKeys := func(keys []chunks.Key) error { return a.deleteFromDisk(ctx, d, keys) }
+	s.sidecar = &diskscan.Sidecar{
 		Scan: diskscan.Scan{
-			Cluster: target, Instance: d.server.ID,
-			Locate: func(target diskscan.Target) diskscan.Location { return diskscan.Locate(path, target) },
-			Now:    time.Now,
-			Sleep:  func(delay time.Duration) { backoff.Sleep(ctx, max(backoff.Jitter(delay), time.Millisecond)) },
+			Cluster: client, Instance: d.server.ID, Locate: s.locate, Delete: deleteKeys,
+			Now:   time.Now,
+			Sleep: func(delay time.Duration) { backoff.Sleep(ctx, max(backoff.Jitter(delay), time.Millisecond)) },
 		},
 		Open: func() (_ diskscan.Directory, err error) {
-			if path, err = diskscan.ResolveBasePath(d.basePath, d.server.IP, d.server.HTTPPort); err != nil {
+			if s.path, err = diskscan.ResolveBasePath(d.basePath, d.server.IP, d.server.HTTPPort); err != nil {
 				return nil, err
 			}
-			return a.openDirectory(path)
+			s.watch = diskscan.NewWatch(s.path)
+			return a.openDirectory(s.path)
 		},
-		Adapter: d.adapter, Purges: purges,
-	}, target
+		Adapter: d.adapter, Purges: s.poller,
+	}
+	return s
+}
+
+// locate compares the scanned directory with the server's, and probes it if /proc cannot tell.
+func (s *scanner) locate(target diskscan.Target) diskscan.Location {
+	location := diskscan.Locate(s.path, target)
+	isUncertain := location == diskscan.SamePath || location == diskscan.UnknownLocation
+	isSameServer := target.IP == s.server.IP && target.HTTPPort == s.server.HTTPPort
+	if isUncertain && isSameServer && diskscan.Probe(s.path, s.sidecar.Scan.Delete) {
+		return diskscan.SameDirectory
+	}
+	return location
+}
+
+// deleteFromDisk asks a server to delete keys from one disk. It bypasses the leader's check of pins, so it is only for
+// files without data.
+func (a *Agent) deleteFromDisk(ctx context.Context, d *disk, keys []chunks.Key) error {
+	defer d.watchdog.pause()()
+	ctx, cancel := context.WithTimeout(ctx, deleteTimeout)
+	defer cancel()
+	type objectKey struct {
+		diskscan.Family
+		Hash diskscan.Hash `json:"chunk_hash_hex"`
+	}
+	objects := make([]objectKey, len(keys))
+	for i, key := range keys {
+		objects[i] = objectKey{Family: diskscan.FamilyOf(key), Hash: key.Hash}
+	}
+	_, err := send(ctx, a.toServers, "http://"+d.address, d.credentials, diskscan.Call{
+		Method: http.MethodDelete, Path: "/cache/objects",
+		Body: map[string]any{"tier": "l2", "adapter": d.adapter, "keys": objects},
+	})
+	if err != nil {
+		a.logger.Debug("cannot delete empty files through the MP server", "server", d.server.ID, "error", err)
+	}
+	return err
 }
 
 // runScan turns a panic into an error, because the relay must outlive a bug in a scan.
@@ -180,32 +225,12 @@ func (a *Agent) recordScan(d *disk, result diskscan.Result, err error) {
 	}
 	log("scanned the MP server's disk", append(fields, "files", result.Files, "added", result.Added,
 		"removed", result.Removed, "confirmed", result.Confirmed)...)
+	if result.DeletedEmpty > 0 {
+		a.logger.Info("deleted empty chunk files through the MP server",
+			append(fields, "files", result.DeletedEmpty)...)
+	}
 	if result.Leftovers > 0 && isNews {
 		a.logger.Warn("limits and purges cannot reach some files of the disk; delete them by hand",
 			append(fields, "files", result.Leftovers, "example", result.Leftover)...)
 	}
-}
-
-// targetTracker is a diskscan.Cluster that remembers the target of the latest scan.
-type targetTracker struct {
-	diskscan.Client
-	scanned diskscan.Target
-}
-
-func (t *targetTracker) ReadIndex(start func(diskscan.Target), keys func(*diskscan.Group)) error {
-	return t.Client.ReadIndex(func(target diskscan.Target) {
-		if keys == nil { // This request begins a comparison.
-			t.scanned = target
-		}
-		start(target)
-	}, keys)
-}
-
-// isOutdated reports whether the pool needs another scan because its processes have changed or lost events.
-func (t *targetTracker) isOutdated() (outdated bool) {
-	_ = t.Client.ReadIndex(func(target diskscan.Target) {
-		changed := target.Processes != t.scanned.Processes || target.Losses != t.scanned.Losses
-		outdated = changed && target.Incomplete
-	}, nil)
-	return outdated
 }

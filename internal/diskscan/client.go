@@ -32,7 +32,18 @@ type Client struct {
 
 // ReadIndex implements Cluster.
 func (c Client) ReadIndex(start func(Target), keys func(*Group)) error {
-	query := url.Values{"instance_id": {c.Instance}, "adapter": {c.Adapter}, "directory": {c.Dir}}
+	return c.readIndex(url.Values{"directory": {c.Dir}}, start, keys)
+}
+
+// PollTarget returns the target without its BasePath, which spares the server a request for its status.
+func (c Client) PollTarget() (target Target, err error) {
+	err = c.readIndex(url.Values{"locate": {"false"}}, func(t Target) { target = t }, nil)
+	return target, err
+}
+
+func (c Client) readIndex(query url.Values, start func(Target), keys func(*Group)) error {
+	query.Set("instance_id", c.Instance)
+	query.Set("adapter", c.Adapter)
 	query.Set("keys", strconv.FormatBool(keys != nil))
 	read := func(body io.Reader) error {
 		decoder := json.NewDecoder(body)

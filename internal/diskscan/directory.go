@@ -1,6 +1,7 @@
 package diskscan
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -26,26 +27,29 @@ type Directory interface {
 
 // localDirectory is a Directory of this machine.
 type localDirectory struct {
-	path   string
-	opened fs.FileInfo
+	// path is the path that was opened, and resolved is where its links led at the time.
+	path, resolved processPath
+	opened         fs.FileInfo
 }
 
-// Open returns the directory at a path.
-func Open(path string) (Directory, error) {
-	// The trailing dot fails for anything but a directory that this process may search.
-	info, err := os.Stat(path + string(filepath.Separator) + ".")
-	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
-		pathErr.Op, pathErr.Path = "open", path
-		return nil, pathErr
+// Open returns the directory at a path. Below /proc/PID/root, it follows links as that process would.
+func Open(path string) (_ Directory, err error) {
+	d := &localDirectory{path: parsePath(path)}
+	if d.resolved, err = d.path.resolve(); err == nil {
+		// The trailing dot fails for anything but a directory that this process may search.
+		d.opened, err = os.Stat(d.resolved.join(".").String())
 	}
-	return &localDirectory{path: path, opened: info}, err
+	if err != nil {
+		return nil, &fs.PathError{Op: "open", Path: d.path.path, Err: cmp.Or(errors.Unwrap(err), err)}
+	}
+	return d, nil
 }
 
 // listBatch is the number of entries that List holds in memory.
 const listBatch = 1024
 
 func (d *localDirectory) List(visit func(name string, isFile bool) error) error {
-	dir, err := os.Open(d.path)
+	dir, err := os.Open(d.resolved.String())
 	if err != nil {
 		return err
 	}
@@ -75,7 +79,11 @@ func (d *localDirectory) Stat(name string) (size int64, age time.Duration, found
 	if len(name) > maxNameBytes || !filepath.IsLocal(name) || filepath.Base(name) != name {
 		return 0, 0, false, nil // The index can hold keys that no file is named after.
 	}
-	info, err := os.Stat(d.path + string(filepath.Separator) + name)
+	file := d.resolved.join(name)
+	info, err := os.Lstat(file.String())
+	if err == nil && info.Mode()&fs.ModeSymlink != 0 {
+		info, err = file.stat()
+	}
 	if errors.Is(err, fs.ErrNotExist) || err == nil && !info.Mode().IsRegular() {
 		return 0, 0, false, nil
 	}
@@ -86,7 +94,7 @@ func (d *localDirectory) Stat(name string) (size int64, age time.Duration, found
 }
 
 func (d *localDirectory) Subdirectory(name string) (Directory, error) {
-	path := d.path + string(filepath.Separator) + name
+	path := d.resolved.join(name).String()
 	if info, err := os.Lstat(path); err != nil || !info.IsDir() {
 		return nil, err
 	}
@@ -94,9 +102,13 @@ func (d *localDirectory) Subdirectory(name string) (Directory, error) {
 }
 
 func (d *localDirectory) Check() error {
-	info, err := os.Stat(d.path)
-	if err == nil && !os.SameFile(info, d.opened) {
-		return fmt.Errorf("%s was replaced or unmounted during the scan", d.path)
+	resolved, err := d.path.resolve()
+	if err != nil {
+		return err
+	}
+	info, err := os.Stat(resolved.String())
+	if err == nil && (resolved != d.resolved || !os.SameFile(info, d.opened)) {
+		return fmt.Errorf("%s was replaced or unmounted during the scan", d.path.path)
 	}
 	return err
 }

@@ -49,6 +49,11 @@ type others struct {
 	unknownTags bool
 	// chunksIn is the first subdirectory with the file of a chunk, or "".
 	chunksIn string
+	// unknown counts the files that could be chunks in another layout, and unknownFile is the path of one.
+	// hasKeyNames is true if some of them are named like keys.
+	unknown     int64
+	unknownFile string
+	hasKeyNames bool
 	// recent holds the temporary files that may still be being written.
 	recent     []entry
 	onLeftover func(entry)
@@ -73,8 +78,18 @@ func (o *others) addLeftover(e entry) {
 	o.onLeftover(e)
 }
 
+func (o *others) addUnknown(e entry) {
+	if strings.HasSuffix(e.name, temporarySuffix) {
+		return
+	}
+	if o.unknown++; !o.hasKeyNames {
+		o.unknownFile, o.hasKeyNames = e.path(), e.mayBeChunk()
+	}
+}
+
 // addFile counts a file that is not indexed.
 func (o *others) addFile(e entry, size int64, age time.Duration) {
+	o.addUnknown(e)
 	isData, nested := strings.HasSuffix(e.name, dataSuffix), e.parent != ""
 	switch {
 	case nested, strings.HasSuffix(e.name, temporarySuffix):
@@ -121,6 +136,7 @@ func (o *others) addSubdirectory(ctx context.Context, e entry) error {
 				return o.addSubdirectory(ctx, child)
 			}
 			if !child.mayBeChunk() {
+				o.addUnknown(child)
 				return ctx.Err()
 			}
 			size, age, found, err := dir.Stat(name)

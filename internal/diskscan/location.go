@@ -21,7 +21,8 @@ const (
 	// SamePath means that the server runs on this machine or in this pod, and that its base_path names the directory
 	// here. That is only a hint, because the server's container can have another volume at that path.
 	SamePath
-	// SameDirectory means that the base_path names the directory for the server's own process.
+	// SameDirectory means that the base_path names the directory for the server's own process, as /proc or a
+	// Probe has shown.
 	SameDirectory
 )
 
@@ -29,42 +30,48 @@ func (l Location) hasBasePath() bool { return l == SamePath || l == SameDirector
 
 // Locate compares a directory with the base_path of a target.
 func Locate(dir string, target Target) Location {
-	ip := net.ParseIP(strings.Trim(target.IP, "[]"))
-	scanned, err := os.Stat(dir)
-	if err != nil || target.BasePath == "" || !isLocal(ip) {
+	scanned, err := parsePath(dir).stat()
+	if err != nil || target.BasePath == "" || !isLocal(parseIP(target.IP)) {
 		return UnknownLocation
 	}
-	location := SameDirectory
-	used, err := statAsListener(ip, target.HTTPPort, target.BasePath)
-	if err != nil && filepath.IsAbs(target.BasePath) {
-		location = SamePath
-		used, err = os.Stat(target.BasePath)
+	resolved, err := ResolveBasePath(target.BasePath, target.IP, target.HTTPPort)
+	if err != nil {
+		return UnknownLocation
 	}
-	switch {
+	basePath := parsePath(resolved)
+	switch used, err := basePath.stat(); {
 	case err != nil:
 		return UnknownLocation
 	case !os.SameFile(scanned, used):
 		return OtherDirectory
+	case basePath.root == "":
+		return SamePath
 	}
-	return location
+	return SameDirectory
 }
 
-// ResolveBasePath returns the absolute form of the base_path of the server at a local address. A relative path starts
-// at the server's working directory, which only /proc can tell.
+// ResolveBasePath returns the path at which Open finds the base_path of the server at an address. It leads through
+// /proc if this process may inspect the server's, and is otherwise the base_path itself.
 func ResolveBasePath(basePath, ip string, httpPort int64) (string, error) {
+	if process := findListener(parseIP(ip), httpPort); process != "" {
+		root, rootErr := os.Readlink(process + "/root")
+		workDir, workDirErr := os.Readlink(process + "/cwd")
+		switch {
+		case rootErr != nil:
+		case filepath.IsAbs(basePath):
+			return process + "/root" + basePath, nil
+		case workDirErr == nil:
+			return process + "/root" + filepath.Join("/", strings.TrimPrefix(workDir, root), basePath), nil
+		}
+	}
 	if filepath.IsAbs(basePath) {
 		return basePath, nil
-	}
-	if local := net.ParseIP(strings.Trim(ip, "[]")); isLocal(local) {
-		if process := findListener(local, httpPort); process != "" {
-			if workDir, err := os.Readlink(filepath.Join(process, "cwd")); err == nil {
-				return filepath.Join(workDir, basePath), nil
-			}
-		}
 	}
 	return "", fmt.Errorf("base_path %q is relative, and the server's working directory is unknown; "+
 		"give the server an absolute path", basePath)
 }
+
+func parseIP(text string) net.IP { return net.ParseIP(strings.Trim(text, "[]")) }
 
 func isLocal(ip net.IP) bool {
 	addrs, _ := net.InterfaceAddrs()
@@ -72,26 +79,6 @@ func isLocal(ip net.IP) bool {
 		network, ok := addr.(*net.IPNet)
 		return ok && network.IP.Equal(ip)
 	})
-}
-
-// statAsListener resolves a path as the process does that listens on a local port. It needs Linux's /proc, and the
-// permission to inspect that process.
-func statAsListener(ip net.IP, port int64, path string) (os.FileInfo, error) {
-	process := findListener(ip, port)
-	if process == "" {
-		return nil, os.ErrNotExist
-	}
-	start := "cwd"
-	if filepath.IsAbs(path) {
-		start = "root"
-	}
-	// A Root refuses absolute links, which would otherwise be resolved in this process's file system.
-	root, err := os.OpenRoot(filepath.Join(process, start))
-	if err != nil {
-		return nil, err
-	}
-	defer root.Close()
-	return root.Stat("./" + path)
 }
 
 // listeningSockets returns the sockets that accept connections to an address, as links in /proc name them.
@@ -120,6 +107,9 @@ func listeningSockets(ip net.IP, port int64) (sockets []string) {
 
 // findListener returns the directory in /proc of a process that accepts connections to an address, or "".
 func findListener(ip net.IP, port int64) string {
+	if !isLocal(ip) {
+		return ""
+	}
 	sockets := listeningSockets(ip, port)
 	if len(sockets) == 0 {
 		return ""

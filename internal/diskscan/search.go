@@ -1,6 +1,7 @@
 package diskscan
 
 import (
+	"slices"
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -54,6 +55,11 @@ type PurgeActivity struct {
 func (s Search) matches(f Family) bool {
 	return (s.Salt == nil || *s.Salt == f.Salt) &&
 		(s.Model == "" || s.Model == f.Model || modelInName(s.Model) == modelInName(f.Model))
+}
+
+// isSearched reports whether a running purge is looking for the files of a family.
+func (s *Scan) isSearched(f Family) bool {
+	return slices.ContainsFunc(s.searches, func(search Search) bool { return search.matches(f) })
 }
 
 func modelInName(model string) string { return strings.ReplaceAll(model, "/", slashInName) }

@@ -3,6 +3,7 @@ package diskscan
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -32,6 +33,9 @@ type Sidecar struct {
 	searches []Search
 	results  map[string]SearchResult // by ID, for the open searches
 	settled  bool
+	// scanned is the target of the latest scan, and completed is true if that should have left its index complete.
+	scanned   Target
+	completed bool
 }
 
 // confirmation describes a scan that has confirmed its directory. A purge can empty that, and with it the evidence.
@@ -42,9 +46,19 @@ type confirmation struct {
 	began time.Time
 }
 
-// Settled reports whether the latest scan has confirmed the directory, and the cluster has recorded its ID.
-// If not, the next scan should follow soon.
+// Settled reports whether the latest scan has confirmed the directory and left no work, and the cluster has recorded
+// its ID. If not, the next scan should follow soon.
 func (s *Sidecar) Settled() bool { return s.settled }
+
+// Target returns the pool as it was when the latest scan began.
+func (s *Sidecar) Target() Target { return s.scanned }
+
+// IsOutdated reports whether another scan would help a pool that is now in the given state. Some pools stay incomplete
+// after any scan, such as those with leftovers. They need another one only after a restart or a loss of events.
+func (s *Sidecar) IsOutdated(now Target) bool {
+	hasChanged := now.Processes != s.scanned.Processes || now.Losses != s.scanned.Losses
+	return now.Incomplete && (s.completed || hasChanged && s.scanned != Target{})
+}
 
 // Run performs one scan, and reports what it has found to the purges that were waiting when it began.
 func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
@@ -66,9 +80,11 @@ func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 	}
 	s.Scan.announced = scan.announced
 	s.Adapter = cmp.Or(result.Adapter, s.Adapter)
-	s.settled = err == nil && result.Confirmed && !scan.unsettled && !(scan.leftDifferences && !s.settled)
+	s.settled = err == nil && result.Confirmed && !scan.unsettled && !scan.leftEmpty &&
+		!(scan.leftDifferences && !s.settled)
+	s.scanned, s.completed = scan.scanned, s.settled && result.Leftovers == 0 && result.SharesWith == ""
 	if err == nil && result.Confirmed {
-		s.Scan.confirmed = &confirmation{directory: scan.Directory, processes: scan.processes, began: began}
+		s.Scan.confirmed = &confirmation{directory: scan.Directory, processes: scan.scanned.Processes, began: began}
 	}
 
 	if s.results == nil {
@@ -80,7 +96,9 @@ func (s *Sidecar) Run(ctx context.Context) (result Result, err error) {
 		case err != nil:
 			found.Error = err.Error()
 		case !result.Confirmed:
-			found.Error = "nothing shows that the scanned directory is the server's"
+			found.Error = fmt.Sprintf("nothing shows that the scanned directory is the server's; if it is, run "+
+				"kvctrld scan %s --instance %s --force next to the agent",
+				cmp.Or(scan.scanned.BasePath, "DIR"), scan.Instance)
 		default:
 			found = scan.results[i]
 		}

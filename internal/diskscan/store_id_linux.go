@@ -1,8 +1,12 @@
 package diskscan
 
 import (
+	"cmp"
+	"os"
+	"path/filepath"
 	"time"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 )
 
@@ -14,4 +18,14 @@ func statInode(path string) (inode, error) {
 		node.birth = time.Unix(stat.Btime.Sec, int64(stat.Btime.Nsec)).UnixNano()
 	}
 	return node, err
+}
+
+// readMounts returns the mounts of the process with the given processPath.root.
+func readMounts(root string) ([]*mountinfo.Info, error) {
+	file, err := os.Open(filepath.Join(filepath.Dir(cmp.Or(root, "/proc/self/root")), "mountinfo"))
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	return mountinfo.GetMountsFromReader(file, nil)
 }

@@ -154,8 +154,8 @@ var (
 		Code: "scan_fails", Severity: Urgent,
 		Cause: "The agent's scans of the server's disk have failed or hung for a minute. Limits miss the files " +
 			"that are not indexed, and purges cannot be verified",
-		Remedy: "check that the disk responds, and that the agent can list it at the same path as the server " +
-			"(Kubernetes: mount the volume in the agent's container); the agent retries within five minutes",
+		Remedy: "check that the disk responds, and that the agent can list it (Kubernetes: mount the volume at the " +
+			"same path in the agent's container); if the layout is not recognized, upgrade the agent",
 	})
 	Incomplete = ServerHealth.define(Type{
 		Code: "incomplete", Severity: Notice,

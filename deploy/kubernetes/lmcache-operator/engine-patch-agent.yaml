@@ -66,7 +66,10 @@ spec:
         # Enough to scan a million files.
         requests: {cpu: 50m, memory: 200Mi}
       securityContext:
-        # The image's user, 10001, must be able to list the disk's directory.
+        # The user of LMCache's images. To verify a purge on an idle node, the agent creates an empty
+        # file on the disk, and has the server delete it.
+        #disk runAsUser: 1000
+        #disk runAsGroup: 1000
         runAsNonRoot: true
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
@@ -75,7 +78,7 @@ spec:
       volumeMounts:
         - {name: kvctrl-agent, mountPath: /data}
         - {name: kvctrl-ca, mountPath: /etc/kvctrl-ca, readOnly: true}
-        #disk - {name: l2-cache, mountPath: /var/cache/lmcache, readOnly: true}
+        #disk - {name: l2-cache, mountPath: /var/cache/lmcache}
   volumes:
     - {name: kvctrl-agent, emptyDir: {}}
     - {name: kvctrl-ca, secret: {secretName: kvctrl-tls, optional: true, items: [{key: ca.crt, path: ca.crt}]}}

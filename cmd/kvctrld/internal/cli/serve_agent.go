@@ -28,7 +28,7 @@ func newAgent() *cobra.Command {
 			"address, http://127.0.0.1:9300 by default.\n\n" +
 			"The agent writes cache events to disk, delivers them in order to any available replica, and forwards " +
 			"all other requests. It also scans the directories of the server's fs and fs_native adapters: at the " +
-			"start, after each restart of the server, periodically and for purges. It only reads them.\n\n" +
+			"start, after each restart of the server, when they change, periodically and for purges.\n\n" +
 			"Each flag can also be set with a variable: KVCTRL_ and its name in upper case, with underscores.",
 		PreRunE: func(cmd *cobra.Command, _ []string) error { return setFlagsFromEnvironment(cmd.Flags()) },
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {

@@ -2,12 +2,14 @@ package disks_test
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
 )
 
@@ -167,4 +169,76 @@ func TestScan_EmptyFilesAreNotIndexed(t *testing.T) {
 		t.Errorf("got %+v, want 4 files and 2 empty leftovers", got)
 	}
 	d.wantIndex(keys(0, 4)...)
+}
+
+func TestSidecar_DeletesOldEmptyFilesThroughTheServer(t *testing.T) {
+	for _, tt := range []struct {
+		name               string
+		age                time.Duration
+		canDelete, settled bool
+		deleted, leftovers int64
+	}{
+		{name: "old", age: time.Hour, canDelete: true, settled: true, deleted: 1},
+		{name: "new", canDelete: true},
+		{name: "read-only disk", age: time.Hour, settled: true, leftovers: 1},
+	} {
+		d := newFleet(t).startWithDisk("a")
+		d.run(5 * time.Second)
+		d.store(keys(0, 5)...)
+		file, written := filepath.Join(d.path, diskscan.FileName(key(4))), time.Now().Add(-tt.age)
+		if err := errors.Join(os.Truncate(file, 0), os.Chtimes(file, written, written)); err != nil {
+			t.Fatal(err)
+		}
+		sidecar := d.sidecar(d.path, diskscan.SameDirectory)
+		sidecar.Scan.Delete = func(keys []chunks.Key) error {
+			if tt.canDelete {
+				d.delete(keys...)
+			}
+			return nil
+		}
+		got, err := sidecar.Run(t.Context())
+		if err != nil || got.DeletedEmpty != tt.deleted || got.Leftovers != tt.leftovers ||
+			sidecar.Settled() != tt.settled {
+			t.Errorf("got %+v, settled: %t, error %v; want %+v", got, sidecar.Settled(), err, tt)
+		}
+		d.wantIndex(keys(0, 4)...)
+		d.wantScanned(tt.leftovers == 0)
+	}
+}
+
+func TestScan_ChangesNothingInAnUnknownLayout(t *testing.T) {
+	for name, fileOf := range map[string]func(chunks.Key) string{
+		"subdirectories": func(k chunks.Key) string { return "a/b/" + diskscan.FileName(k) },
+		"another suffix": func(k chunks.Key) string { return diskscan.FileName(k) + ".zst" },
+		"other names":    func(k chunks.Key) string { return fmt.Sprintf("a/%x", k.Hash) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			d := newFleet(t).startWithDisk("a")
+			d.location = diskscan.SameDirectory
+			d.write(keys(20, 30)...) // from before the upgrade of LMCache
+			d.mkdir("a/b")
+			for _, k := range keys(0, 20) {
+				d.writeFile(fileOf(k), time.Hour)
+			}
+			d.server.store(keys(0, 20)...)
+			if _, err := d.tryScan(d.path); !errors.Is(err, diskscan.ErrUnknownLayout) {
+				t.Errorf("got the error %v, want %v", err, diskscan.ErrUnknownLayout)
+			}
+			d.wantIndex(keys(0, 20)...)
+		})
+	}
+}
+
+func TestSidecar_TellsAnEmptiedDirectoryFromAnUnknownLayout(t *testing.T) {
+	d := newFleet(t).startWithDisk("a")
+	d.run(5 * time.Second)
+	d.store(keys(0, 20)...)
+	d.mkdir("tmp")
+	d.writeFile("tmp/"+diskscan.FileName(key(20)), time.Hour)
+	d.writeFile("notes.txt", time.Hour)
+	sidecar := d.sidecar(d.path, diskscan.SameDirectory)
+	d.wantScan(sidecar, true, true)
+	d.unlink(keys(0, 20)...)
+	d.wantScan(sidecar, true, true)
+	d.wantIndex()
 }
