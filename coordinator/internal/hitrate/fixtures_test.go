@@ -149,6 +149,7 @@ func (f *fixture) scrape(ctx context.Context, server directory.Server) ([]byte, 
 	defer f.mu.Unlock()
 	return fmt.Appendf(nil, "%s %d\n%s 1\n%s %d\n"+
 		"lmcache_mp_lookup_requested_tokens_total{model_name=\"m\"} %d\n"+
+		"lmcache_mp_lookup_hit_l2_tokens_total{model_name=\"m\"} 0\n"+
 		"lmcache_mp_lookup_hit_l1_tokens_total{model_name=\"m\"} %d\n",
 		startTimeMetric, s.started.Unix(), writesMetric, loadsMetric, s.loadedKeys, s.requested, s.hit,
 	), time.Now(), s.failure

@@ -39,6 +39,8 @@ func modelLabel(name string) string {
 // reading is the result of one scrape of an MP server.
 type reading struct {
 	models byModel // summed over all cache salts
+	// lacksHitRate is true if the server has had lookups, but lacks a counter of the served hit rate.
+	lacksHitRate bool
 	// started is the start time of the process in Unix seconds, or 0 if unknown. It identifies the process.
 	started float64
 	// uptime is the age of the process by its own clock, or 0 if unknown.
@@ -91,6 +93,7 @@ var errNoMetrics = errors.New("/metrics has no LMCache metrics; the server may b
 func parseReading(text []byte, now time.Time) (reading, error) {
 	r := reading{models: byModel{}, serverTime: now}
 	var fromLMCache, hasWrites bool
+	var samples figures.Tokens
 	for line := range bytes.Lines(text) {
 		line = bytes.TrimSpace(line)
 		nameEnd := bytes.IndexAny(line, "{ \t")
@@ -111,6 +114,7 @@ func parseReading(text []byte, now time.Time) (reading, error) {
 			return reading{}, fmt.Errorf("/metrics has an invalid sample of %s", name)
 		case field != nil:
 			*field = uint64(value)
+			*tokenField(&samples, name)++
 			r.models.add(modelLabel(model), tokens)
 		case counter != nil:
 			*counter += int64(value)
@@ -127,6 +131,7 @@ func parseReading(text []byte, now time.Time) (reading, error) {
 		return reading{}, errNoMetrics
 	}
 
+	r.dropIncompleteRates(samples)
 	// A counter is absent until it first increases. Hits in L2 without any load mean that it has another name.
 	r.countsLoads = hasWrites
 	for model, tokens := range r.models {

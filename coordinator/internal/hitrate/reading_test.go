@@ -42,6 +42,7 @@ func TestParseReading_Labels(t *testing.T) {
 	text := name + `{cache_salt="a",model_name="m"} 1.5e+06` + "\r\n" +
 		name + `{cache_salt="\",model_name=\"x\"} 7",model_name="m",} 2 1700000000` + "\n" +
 		name + `{model_name="a \"b\"\\` + "\xff" + `"} 3` + "\n" +
+		"lmcache_mp_lookup_hit_tokens_total 0\n" +
 		name + ` 4`
 	want := byModel{"m": {Requested: 1_500_002}, "a \"b\"\\\uFFFD": {Requested: 3}, "": {Requested: 4}}
 	got, err := parseReading([]byte(text), time.Time{})
@@ -69,7 +70,7 @@ func TestParseReading_RejectsWhatItCannotCount(t *testing.T) {
 }
 
 func TestParseReading_LimitsModels(t *testing.T) {
-	var text []byte
+	text := []byte("lmcache_mp_lookup_hit_tokens_total{model_name=\"m0\"} 0\n")
 	for i := range 3 * maxModels {
 		text = fmt.Appendf(text, "lmcache_mp_lookup_requested_tokens_total{model_name=\"m%d\"} 1\n", i)
 	}

@@ -72,6 +72,8 @@ func (t tally) split(keys uint64) (part, rest tally) {
 type stores struct {
 	// canLoad is true if the server has P2P, or has been seen to use L2.
 	canLoad bool
+	// wroteL2 is true if the server has reported a store in L2.
+	wroteL2 bool
 	// fromStart is true if the counts begin with the first batch of the server's process.
 	fromStart bool
 	// firstSent and lastSent are the times of the first and last batch by the server's clock, or zero if unknown.
@@ -116,6 +118,7 @@ func (w *storeWatcher) BatchApplied(b *directory.Batch, _ directory.StreamState)
 		w.byServer[b.Instance] = s
 	}
 	s.fromStart, s.canLoad = s.fromStart || isFirst, s.canLoad || usesL2
+	s.wroteL2 = s.wroteL2 || usesL2 && b.Type == directory.Store
 	if !isL1Store {
 		return
 	}
@@ -208,6 +211,7 @@ func (w *storeWatcher) putBack(server string, s *stores) {
 	}
 	s.canLoad, s.fromStart = s.canLoad || later.canLoad, s.fromStart || later.fromStart
 	s.firstSent, s.lastSent = cmp.Or(s.firstSent, later.firstSent), cmp.Or(later.lastSent, s.lastSent)
+	s.wroteL2 = s.wroteL2 || later.wroteL2
 	s.fresh.add(later.fresh)
 	s.elsewhere.add(later.elsewhere)
 	s.inStorage += later.inStorage

@@ -3,6 +3,7 @@ package hitrate
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
@@ -30,6 +31,7 @@ type target struct {
 
 	// The outcome of the latest scrapes, which stands until the next one.
 	scraped    bool
+	noHitRate  bool
 	took       time.Duration // the response time of the last successful scrape
 	failures   int           // consecutive
 	err        error
@@ -86,8 +88,12 @@ func (t *target) enterReading(l *ledger, s *scrape, c converter) {
 	r := &s.reading
 	r.followsScrape = t.scraped
 	l.record(t.id, *r)
+	t.noHitRate = r.lacksHitRate
+	if r.lacksCompletedStores(s.stores) {
+		t.l2Stores = storeHistory{}
+	}
 	t.l2Failures, t.l2Failing = t.l2Stores.add(s.ended, r)
-	t.failing = t.history.add(t.id, s.ended, r)
+	t.failing = slices.DeleteFunc(t.history.add(t.id, s.ended, r), r.lacksSuccesses)
 	t.hasLoaded = t.hasLoaded || r.loadedKeys > 0
 
 	fresh, recomputed, known := t.account.computed(s.stores, r)
@@ -117,7 +123,11 @@ func (t *target) unreadable() bool { return t.failures > 1 }
 func (t *target) enterState(l *ledger) {
 	switch {
 	case t.scraped && l.isInWindow(t.id):
-		l.Coverage.Scraped++
+		if t.noHitRate {
+			enterFailure(l, t.id, "/metrics lacks a lookup counter, which this version of LMCache may have renamed")
+		} else {
+			l.Coverage.Scraped++
+		}
 		if t.l2Failing {
 			l.FailingStores[t.id] = t.l2Failures
 		}
