@@ -140,6 +140,8 @@ type fleetServer struct {
 	Contents     string        `json:"contents"`        // as in Footprint
 	// Models has the models of the server's engines, as far as they are known.
 	Models []string `json:"models,omitempty"`
+	// Version is the version of LMCache that a registered server has reported.
+	Version string `json:"lmcache_version,omitempty"`
 	// HitRate is the served hit rate of a registered server, or nil if it had no lookups or was not measured.
 	HitRate *float64 `json:"hit_rate"`
 	// Details is set only if the request names the server.
@@ -199,6 +201,9 @@ func (s *Server) handleFleetServers(w http.ResponseWriter, r *http.Request) erro
 			row.State, row.EventID = serverState(*server, mark, reviews[id]), mark.Event
 			row.Address, row.RegisteredAt = server.Address(), optionalTimestamp(server.At)
 			row.HitRate = activity.Served(id)
+			if s.opts.Probe != nil {
+				row.Version = s.opts.Probe(id).Version
+			}
 		} else if record, hasVanished := lost[id]; hasVanished {
 			row.State, row.Address = codeVanished, record.Address
 			row.RegisteredAt = optionalTimestamp(record.RegisteredAt)

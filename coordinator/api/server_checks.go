@@ -1,11 +1,8 @@
 package api
 
 import (
-	"strings"
-
-	"github.com/google/uuid"
-
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -115,7 +112,10 @@ func (c *serverCheck) findings() (all []replica.Finding) {
 	if c.probe.NoEngines {
 		add(problem.NoEngines.New("no engine is connected, so nothing is cached or copied there"))
 	}
-	if isRandomID(c.ID) {
+	if f, found := checkVersion(c.probe.Version); found {
+		add(f)
+	}
+	if vanished.IsRandomID(c.ID) {
 		add(problem.RandomInstanceID.New("the instance ID is random, so if the server restarts at another IP " +
 			"address, its local L2 chunks stay under the old ID until kvctrld scan runs"))
 	}
@@ -173,13 +173,6 @@ func (c *serverCheck) checkTokenIDs() (f replica.Finding, found bool) {
 	}
 	return problem.NoTokenIDs.
 		New("no token IDs in the cache events, as in the transfer mode engine_driven: " + effect), true
-}
-
-// isRandomID reports whether an instance ID changes at every restart. LMCache generates a UUID, and kvctrl generates
-// mp- and the hex digits of a UUID.
-func isRandomID(id string) bool {
-	parsed, err := uuid.Parse(strings.TrimPrefix(id, "mp-"))
-	return err == nil && parsed.Version() == 4
 }
 
 // checkP2P returns a notice for the servers that cannot exchange chunks with any other server. mounts maps each shared

@@ -60,6 +60,7 @@ func TestServerCheck_SeparatesProblemsFromNotices(t *testing.T) {
 		}, "no_token_ids", []string{"--token-memory 0"}},
 		{"only prefetched chunks", func(c *serverCheck) { c.omitsTokenIDs, c.probe.LMCacheDriven = true, true },
 			"", nil},
+		{"untested", func(c *serverCheck) { c.probe.Version = "0.9.0" }, "lmcache_version", []string{"tested"}},
 		{"no engines", func(c *serverCheck) { c.probe.NoEngines = true }, "no_engines", []string{"lmcache-inject"}},
 		{"ID from LMCache", func(c *serverCheck) { c.ID = "0b0e4b0a-9c5e-4d0b-8a3e-2f6f1c7d9e11" },
 			"random_instance_id", []string{"--instance-id", "spec.extraArgs"}},

@@ -63,7 +63,8 @@ func (t *Tracker) clearReplaced(ctx context.Context) {
 
 // removeEndedRecords shows the fleet to the matcher, and commits its decision.
 func (t *Tracker) removeEndedRecords(ctx context.Context, matcher *vanished.Matcher) error {
-	// In this order, a server that has vanished cannot be missing from both lists.
+	// In this order, a server that has returned or vanished cannot be missing from all lists.
+	departed := t.opts.Directory.DepartedServers()
 	servers := t.opts.Directory.State().Servers
 	records := t.opts.Directory.Vanished()
 	members := make([]vanished.Member, len(servers))
@@ -71,7 +72,7 @@ func (t *Tracker) removeEndedRecords(ctx context.Context, matcher *vanished.Matc
 		members[i] = vanished.Member{ID: server.ID, Address: server.Address(), RegisteredAt: server.At}
 	}
 	change := vanished.Change{At: t.now()}
-	ended := matcher.Ended(members, records, change.At)
+	ended := matcher.Ended(members, records, departed, change.At)
 	if len(ended) == 0 {
 		return nil
 	}

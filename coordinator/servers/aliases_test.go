@@ -15,7 +15,7 @@ func TestAliases_HaveExactlyTheReleasedMembers(t *testing.T) {
 		{new(Client), "Adapters Close CountL1 Delete DiskPaths List Metrics NewProber P2PPeers Prefetch Prefetched " +
 			"ProbeL1"},
 		{new(Prober), "Result Serve TrackEngines"},
-		{new(ProbeResult), "PortError BehindProxy Unhealthy WasReachable KeyRejected NoEngines EngineDriven " +
+		{new(ProbeResult), "PortError BehindProxy Unhealthy WasReachable Version KeyRejected NoEngines EngineDriven " +
 			"LMCacheDriven HasL1Keys HashAlgorithm"},
 		{new(Deletion), "Keys Tier Force Adapter"},
 		{new(Deleted), "Deleted Skipped"},

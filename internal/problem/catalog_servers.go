@@ -61,6 +61,11 @@ var (
 			"lmcache.mp.port in the engines' --kv-transfer-config (LMCache operator: the pod label " +
 			`lmcache.ai/lmcache-inject: "true")`,
 	})
+	LMCacheVersion = ServerSettings.define(Type{
+		Code: "lmcache_version", Severity: Notice,
+		Cause:  "The server's [version](../overview.md#supported-versions) is untested, or has a critical vulnerability",
+		Remedy: "use a tested version, or check that lookups, limits and purges work with this one",
+	})
 	RandomInstanceID = ServerSettings.define(Type{
 		Code: "random_instance_id", Severity: Notice,
 		Cause: "The server gets a new ID at each restart, so at a new IP address its local L2 chunks stay under " +

@@ -275,7 +275,8 @@ func newBadServer(t *testing.T) *badServer {
 			s.led.Add(1)
 			return
 		}
-		if r.URL.Path == "/healthcheck" || r.URL.Path == "/status" || r.URL.Path == "/metrics" { // background probes
+		switch r.URL.Path {
+		case "/healthcheck", "/status", "/metrics", "/lmc_version": // background probes
 			return
 		}
 		s.asks.Add(1)

@@ -66,6 +66,9 @@ type ProbeResult struct {
 	// WasReachable is true if the port has responded since the server last registered.
 	WasReachable bool
 
+	// Version is the server's version of LMCache, or empty if it is not known.
+	Version string
+
 	// The remaining fields come from the server's GET /status.
 
 	// KeyRejected is true if the server rejects this replica's API key.
@@ -114,6 +117,9 @@ type probeTarget struct {
 	failures       int    // consecutive failed health checks
 	listedIn       uint64 // the last of Prober.updates in which the server was registered
 	checked        bool   // true once a health check has ended
+	// version is requested with each status until isVersionFinal is true.
+	version        string
+	isVersionFinal bool
 	// inFlight is true while a probe of this server is running. No second probe starts meanwhile.
 	inFlight bool
 
@@ -232,7 +238,7 @@ func (p *Prober) updateTargets(servers []directory.Server) {
 // result combines the findings of both probes. Those of the health check are more recent.
 func (t *probeTarget) result() ProbeResult {
 	result := t.status
-	result.WasReachable = t.health.WasReachable
+	result.WasReachable, result.Version = t.health.WasReachable, t.version
 	result.Unhealthy = cmp.Or(t.health.Unhealthy, result.Unhealthy)
 	if t.health.PortError != "" {
 		result.PortError, result.BehindProxy = t.health.PortError, t.health.BehindProxy
@@ -341,6 +347,9 @@ func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
 		result, engines = parseProbeStatus(sample.Value)
 		ports.Transport = cmp.Or(ports.Transport, sample.Value.transport())
 	}
+	if sample.Err == nil && sample.Value.invalid == nil {
+		p.requestVersion(ctx, target)
+	}
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -361,6 +370,17 @@ func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
 	}
 	interval = max(interval, target.statusPacer.Pause(sample.Received.Sub(sample.Requested), sample.Err))
 	target.nextStatusRequest = time.Now().Add(interval)
+}
+
+// requestVersion asks a server for its version, unless this registration has answered already.
+func (p *Prober) requestVersion(ctx context.Context, target *probeTarget) {
+	if target.isVersionFinal { // Only the probe in flight writes it.
+		return
+	}
+	version, isFinal := p.client.version(ctx, target.server)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	target.version, target.isVersionFinal = version, isFinal
 }
 
 // checkP2PPorts connects to those P2P ports of a server that are not known to be open. It leaves out a transfer port on

@@ -41,9 +41,9 @@ type Matcher struct {
 	// Delay is the longest time from a server's last heartbeat until it has a record.
 	Delay time.Duration
 
-	// members and recorded are the arguments of the previous call of Ended, by server ID.
-	members  map[string]Member
-	recorded map[string]bool
+	// members, recorded and departed are the arguments of the previous call of Ended, by server ID.
+	members            map[string]Member
+	recorded, departed map[string]bool
 	// history holds the recent arrivals and planned departures.
 	history []*movement
 }
@@ -53,6 +53,8 @@ type movement struct {
 	id, address string
 	at          registry.Micros
 	arrival     bool
+	// mayBeBack is true for the arrival of a server that may have been in the fleet before. It replaces no other.
+	mayBeBack bool
 	// record is the record of a vanished server. It is nil for an arrival or a planned departure.
 	record *Server
 	// earliest is the time from which an arrival can fill the vacancy of this departure.
@@ -63,8 +65,13 @@ type movement struct {
 
 // Ended returns the records that should be removed: those of servers that have been replaced or have exceeded
 // Retention. Call it whenever the fleet has changed. It returns a record again until the record is gone.
-func (m *Matcher) Ended(members []Member, records []Server, now registry.Micros) (ended []Server) {
+// departed has the IDs of the servers that have left recently, also under earlier leaders.
+func (m *Matcher) Ended(members []Member, records []Server, departed []string, now registry.Micros) (ended []Server) {
 	m.observe(members, records, now)
+	m.departed = make(map[string]bool, len(departed))
+	for _, id := range departed {
+		m.departed[id] = true
+	}
 	timeline := slices.Clone(m.history)
 	for i := range records {
 		timeline = append(timeline, departureOf(&records[i]))
@@ -74,6 +81,7 @@ func (m *Matcher) Ended(members []Member, records []Server, now registry.Micros)
 		move.partner = nil
 	}
 	pairByKey(timeline, func(move *movement) string { return move.id })
+	timeline = slices.DeleteFunc(timeline, func(move *movement) bool { return move.mayBeBack })
 	pairByKey(timeline, func(move *movement) string { return move.address })
 	pairByTime(timeline)
 
@@ -115,11 +123,14 @@ func (m *Matcher) observe(members []Member, records []Server, now registry.Micro
 		}
 	}
 	// A new leader treats all servers as arrivals, unless its predecessor may have counted them for other records.
+	// It cannot tell whether those with stable IDs have only restarted.
 	if isFirstCall := m.members == nil; !isFirstCall || len(records) == 0 {
 		for _, member := range members {
 			if _, known := m.members[member.ID]; !known && !m.recorded[member.ID] {
-				m.history = append(m.history,
-					&movement{id: member.ID, address: member.Address, at: member.RegisteredAt, arrival: true})
+				m.history = append(m.history, &movement{
+					id: member.ID, address: member.Address, at: member.RegisteredAt, arrival: true,
+					mayBeBack: m.departed[member.ID] || isFirstCall && !IsRandomID(member.ID),
+				})
 			}
 		}
 	}

@@ -14,11 +14,12 @@ const expiryDelay = 40 * time.Second
 
 // fleet plays the directory and the leader for a Matcher, one second at a time.
 type fleet struct {
-	matcher Matcher
-	now     registry.Micros
-	members []Member
-	records []Server
-	crashes map[string]registry.Micros // time of the crash of each server that has not expired yet
+	matcher  Matcher
+	now      registry.Micros
+	members  []Member
+	records  []Server
+	departed []string
+	crashes  map[string]registry.Micros // time of the crash of each server that has not expired yet
 }
 
 // run performs comma-separated steps: "+ID" or "+ID@ADDRESS" registers, "-ID" deregisters, "!ID" crashes, "failover"
@@ -35,6 +36,7 @@ func (f *fleet) run(t *testing.T, steps string) {
 			f.members = append(f.members, Member{ID: id, Address: address, RegisteredAt: f.now})
 		case '-':
 			f.remove(id)
+			f.departed = append(f.departed, id)
 		case '!':
 			f.crashes[id] = f.now
 		case 'f':
@@ -56,6 +58,7 @@ func (f *fleet) run(t *testing.T, steps string) {
 func (f *fleet) remove(id string) {
 	f.members = slices.DeleteFunc(f.members, func(m Member) bool { return m.ID == id })
 	f.records = slices.DeleteFunc(f.records, func(s Server) bool { return s.ID == id })
+	f.departed = slices.DeleteFunc(f.departed, func(departed string) bool { return departed == id })
 	delete(f.crashes, id)
 }
 
@@ -68,13 +71,14 @@ func (f *fleet) pass(d time.Duration) {
 				Server{ID: m.ID, Address: m.Address, RegisteredAt: m.RegisteredAt, LastSeen: at})
 		}
 	}
-	for _, record := range f.matcher.Ended(f.members, f.records, f.now) {
+	for _, record := range f.matcher.Ended(f.members, f.records, f.departed, f.now) {
 		f.remove(record.ID)
 	}
 }
 
 func TestMatcher(t *testing.T) {
 	const settled = "+a@1, +b@2, +c@3, 1h, "
+	const randomID = "3f2b8c1e-7a4d-4e5f-9b6a-0c1d2e3f4a5b"
 	for _, tt := range []struct{ name, steps, want string }{
 		{"crash", settled + "!a", "a"},
 		{"crash right after the fleet started", "+a, +b, 2s, +c, !a", "a"},
@@ -91,12 +95,16 @@ func TestMatcher(t *testing.T) {
 		{"two crashes, one is replaced at its address", settled + "!a, 1m, !b, 5m, +d@1", "b"},
 		{"two crashes, one is replaced before it expires", settled + "!a, 1s, !b, 10s, +d", "b"},
 		{"two crashes, one is replaced, and the leader changes", settled + "!a, 1s, !b, 1m, +d, 5s, failover", "a"},
+		{"another returns under a new leader", settled + "-b, 5s, failover, 5s, !a, 1m, +b", "a"},
+		{"another returns just before the crash", settled + "-b, 5s, failover, 5s, +b, 5s, !a", "a"},
+		{"another returns just before a failover", settled + "-b, 5s, +b, 5s, failover, !a", "a"},
+		{"another returns hours later at its address", settled + "-b, 3h, !a, 1m, +b@1", "a"},
 		{"forgotten", settled + "!a, !b, 5m, -a", "b"},
 
 		{"replaced before it expires", settled + "!a, 10s, +d", ""},
 		{"replaced a day later", settled + "!a, 24h, +d", ""},
 		{"replaced under a new leader", settled + "!a, 5m, failover, 5s, +d", ""},
-		{"replaced just before a failover", settled + "!a, 10s, +d, 5s, failover", ""},
+		{"replaced just before a failover", settled + "!a, 10s, +" + randomID + ", 5s, failover", ""},
 		{"replaced after a scale-in", settled + "-c, 2m, !a, 10s, +d", ""},
 		{"replaced long after a scale-in", settled + "!a, 5m, -c, 1h, +d", ""},
 		{"rollout that kills", settled + "!a, 10s, +d, !b, 10s, +e, !c, 10s, +f", ""},

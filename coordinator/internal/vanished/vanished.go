@@ -9,7 +9,10 @@
 package vanished
 
 import (
+	"strings"
 	"time"
+
+	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -45,4 +48,11 @@ type Change struct {
 type Timeout struct {
 	RegistrationID uint64
 	LastSeen       registry.Micros
+}
+
+// IsRandomID reports whether an instance ID changes at every restart. LMCache generates a UUID, and kvctrl generates
+// mp- and the hex digits of a UUID.
+func IsRandomID(id string) bool {
+	parsed, err := uuid.Parse(strings.TrimPrefix(id, "mp-"))
+	return err == nil && parsed.Version() == 4
 }

@@ -22,6 +22,7 @@ func (s *Server) routes() http.Handler {
 	m.HandleFunc("GET /healthcheck", func(w http.ResponseWriter, _ *http.Request) {
 		respond(w, 200, map[string]string{"status": "healthy"})
 	})
+	m.HandleFunc("GET /lmc_version", func(w http.ResponseWriter, _ *http.Request) { respond(w, 200, "0.5.7.post1") })
 	m.HandleFunc("GET /status", s.status)
 	m.HandleFunc("GET /metrics", s.metrics)
 	m.HandleFunc("DELETE /cache/objects", s.deleteObjects)

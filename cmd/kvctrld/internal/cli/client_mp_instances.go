@@ -103,6 +103,7 @@ func (c *clientCommand) listServers(filter nameFilter) error {
 		usageByID[usage.ID] = usage
 	}
 	footprintByID, poolsByID := c.fetchFootprints(), c.fetchOwnPools()
+	versions := c.fetchVersions()
 	anyJob := slices.ContainsFunc(fleet.Instances, func(s api.Instance) bool { return formatJobState(s) != "" })
 
 	return printTable(c.Command, func(w io.Writer) {
@@ -114,6 +115,9 @@ func (c *clientCommand) listServers(filter nameFilter) error {
 			row(w)
 		}
 		header := []any{"MP SERVER", "ADDRESS", "HEARTBEAT", "L1 (GIB)", "L2 (GIB)", "UNIQUE", "EVENTS"}
+		if len(versions) > 0 {
+			header = append(header, "VERSION")
+		}
 		if anyJob {
 			header = append(header, "STATE")
 		}
@@ -127,6 +131,9 @@ func (c *clientCommand) listServers(filter nameFilter) error {
 				formatTierUsage(usageByID[server.ID], "l2", poolsByID[server.ID]),
 				cmp.Or(footprintByID[server.ID], "-"),
 				status.formatEventStatus(server.ID),
+			}
+			if len(versions) > 0 {
+				cells = append(cells, cmp.Or(versions[server.ID], "-"))
 			}
 			if anyJob {
 				cells = append(cells, formatJobState(server))
@@ -151,7 +158,7 @@ func (c *clientCommand) printServersAsJSON(response []byte, status coordinatorSt
 		return err
 	}
 	footprints, _ := fetchByID("/instances/worth") // Older releases do not have the route.
-	pools := c.fetchOwnPools()
+	pools, versions := c.fetchOwnPools(), c.fetchVersions()
 	document, err := decodeResponse[jsonObject](response, nil)
 	if err != nil {
 		return err
@@ -164,6 +171,7 @@ func (c *clientCommand) printServersAsJSON(response []byte, status coordinatorSt
 		server.set("usage", valueOrNull(usages, id))
 		server.set("footprint", valueOrNull(footprints, id))
 		server.set("pools", valueOrNull(pools, id))
+		server.set("lmcache_version", valueOrNull(versions, id))
 		state, tiers := status.eventState(id)
 		server.set("events", state)
 		server.set("tiers_with_lost_events", tiers)
@@ -192,6 +200,19 @@ func (c *clientCommand) fetchFootprints() map[string]string {
 		byID[footprint.ID] = "unknown"
 		if footprint.Known() {
 			byID[footprint.ID] = replica.GiB(float64(footprint.Only)/bytesPerGiB) + " GiB"
+		}
+	}
+	return byID
+}
+
+// fetchVersions returns the known versions of LMCache by server ID. Errors are ignored, because older releases do not
+// have the route.
+func (c *clientCommand) fetchVersions() map[string]string {
+	fleet, _ := decodeResponse[struct{ Servers []jsonObject }](c.get(replica.Servers, "/fleet/servers"))
+	byID := map[string]string{}
+	for _, server := range fleet.Servers {
+		if version := fieldOf[string](server, "lmcache_version"); version != "" {
+			byID[fieldOf[string](server, "instance_id")] = version
 		}
 	}
 	return byID

@@ -75,10 +75,11 @@ func TestMPCommands_SendTheRequestAndPrintTheResponse(t *testing.T) {
 				"GET /instances/usage": `{"instances":[{"instance_id":"a","modules":[{"tier":"l1",` +
 					`"used_bytes":1073741824,"capacity_bytes":4294967296}]}]}`,
 				"GET /instances/worth": `{"instances":[{"instance_id":"a","only_here_bytes":536870912}]}`,
+				"GET /fleet/servers":   `{"servers":[{"instance_id":"a","lmcache_version":"0.5.8"}]}`,
 			},
 			wantRequest: "GET /instances/worth",
-			wantStdout: []string{"a          h:1      1s ago     1.0 of 4.0  -         0.5 GiB  complete",
-				"some lost (l1)", "c          h:3      3s ago     -           -         -        none"},
+			wantStdout: []string{"a          h:1      1s ago     1.0 of 4.0  -         0.5 GiB  complete        0.5.8",
+				"some lost (l1)  -", "c          h:3      3s ago     -           -         -        none"},
 		},
 		{
 			name: "events",

@@ -29,10 +29,11 @@ const storesData = module => module.backend !== "p2p" || module.used_bytes > 0;
 const jobCard = job => card(job.kind === "drain" ? "Drain" : "Warm-up", link("Details", "operations", job.event_id),
   el("div.card-body", operationBadge(job), operationResults(job)));
 
-const registrationCard = ({address, registration_time: since, models, details}) => card("Registration", null, facts(
+const registrationCard = ({address, models, details, ...s}) => card("Registration", null, facts(
   ["Models", models?.join(", ")],
+  ["LMCache version", s.lmcache_version ?? unknown],
   ["HTTP address", address],
-  ["Registered", relativeTime(since)],
+  ["Registered", relativeTime(s.registration_time)],
   ["P2P address", details.p2p_advertised_url || "P2P is off"],
   ["Metadata", tagList(details.metadata)]));
 

@@ -23,7 +23,8 @@ const modelName = model => el("div.model-name", {key: model, title: model}, mode
 
 const columns = [
   {id: "name", label: "Server", value: s => s.instance_id,
-    cell: s => [link(s.instance_id, "servers", s.instance_id), note(s.address ?? "not registered")]},
+    cell: s => [link(s.instance_id, "servers", s.instance_id), note(s.address ?? "not registered"),
+      s.lmcache_version && note(`LMCache ${s.lmcache_version}`)]},
   {...statusColumn, value: s => 2 * s.problems.some(isUrgent) + (s.state !== "active"),
     cell: s => [serverBadges(s, s.problems), s.job && jobSummary(s.job), problemLines(s.problems)]},
   {id: "models", label: "Models", value: s => s.models?.join(" "),
@@ -59,7 +60,8 @@ export const servers = {
     const rows = all.map(s => ({...s, problems: problemsOf("MP server", s.instance_id), job: jobs.get(s.event_id)}));
     return el(Table, {
       label: "MP servers", noun: "server", columns, rows, defaultSort: "-status", keyOf: s => s.instance_id,
-      textOf: s => [s.instance_id, s.address, ...s.models ?? [], words(s.state), problemText(s)].join(" "),
+      textOf: s => [s.instance_id, s.address, s.lmcache_version, ...s.models ?? [], words(s.state), problemText(s)]
+        .join(" "),
       filters: [problemFilter(rows), stateFilter(rows), modelFilter(rows)],
       actions: s => actionsButton(`MP server ${s.instance_id}`, () => serverActions(s)),
       empty: emptyState("No MP servers are registered", "Start ", el("code", "lmcache server"), " with ",
