@@ -63,7 +63,7 @@ var (
 	})
 	LMCacheVersion = ServerSettings.define(Type{
 		Code: "lmcache_version", Severity: Notice,
-		Cause:  "The server's [version](../overview.md#supported-versions) is untested, or has a critical vulnerability",
+		Cause:  "The server's [version](../overview.md#supported-versions) is untested or critically vulnerable",
 		Remedy: "use a tested version, or check that lookups, limits and purges work with this one",
 	})
 	RandomInstanceID = ServerSettings.define(Type{
