@@ -14,7 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// drawRecords draws messages that workers may send, with few names so that these repeat.
+// drawRecords draws random records of all kinds. They use only a few names, so that names repeat within a batch.
 func drawRecords(t *rapid.T) []any {
 	name := rapid.SampledFrom([]string{"", "vllm-0", "vllm-1", "LocalCPUBackend", "x\xff\x00y",
 		strings.Repeat("n", MaxName)})
@@ -34,8 +34,7 @@ func drawRecords(t *rapid.T) []any {
 		switch rapid.IntRange(0, 8).Draw(t, "kind") {
 		case 0:
 			r := registry.Registration{WorkerRef: worker.Draw(t, "w"), IP: name.Draw(t, "ip"),
-				Port: number.Draw(t, "port"),
-				At:   at.Draw(t, "at"), ByHeartbeat: rapid.Bool().Draw(t, "hb")}
+				Port: number.Draw(t, "port"), At: at.Draw(t, "at"), ByHeartbeat: rapid.Bool().Draw(t, "hb")}
 			if rapid.Bool().Draw(t, "p2p") {
 				url := name.Draw(t, "url")
 				r.PeerInitURL = &url
@@ -45,12 +44,10 @@ func drawRecords(t *rapid.T) []any {
 			return Deregistration{WorkerRef: worker.Draw(t, "w"), At: at.Draw(t, "at")}
 		case 2:
 			return registry.SyncStart{Stream: stream.Draw(t, "s"), SyncID: name.Draw(t, "id"),
-				TotalKeys:  number.Draw(t, "n"),
-				BatchCount: number.Draw(t, "n"), At: at.Draw(t, "at")}
+				TotalKeys: number.Draw(t, "n"), BatchCount: number.Draw(t, "n"), At: at.Draw(t, "at")}
 		case 3:
 			return registry.SyncBatch{Stream: stream.Draw(t, "s"), SyncID: name.Draw(t, "id"),
-				BatchID: number.Draw(t, "n"),
-				Keys:    keys.Draw(t, "keys"), At: at.Draw(t, "at")}
+				BatchID: number.Draw(t, "n"), Keys: keys.Draw(t, "keys"), At: at.Draw(t, "at")}
 		case 4:
 			return registry.SyncEnd{Stream: stream.Draw(t, "s"), SyncID: name.Draw(t, "id"),
 				TotalKeys: number.Draw(t, "n"), At: at.Draw(t, "at")}
@@ -58,7 +55,7 @@ func drawRecords(t *rapid.T) []any {
 		o := registry.Ops{Stream: stream.Draw(t, "s"), Keys: keys.Draw(t, "keys"),
 			Numbered:  rapid.Bool().Draw(t, "numbered"),
 			Continues: rapid.Bool().Draw(t, "continues"), At: at.Draw(t, "at")}
-		// shorter and longer than the keys, bits beyond them set
+		// The bitmap may be shorter or longer than the keys, and may have extra bits set.
 		o.Evict = registry.Bitmap(rapid.SliceOfN(rapid.Byte(), 0, 7).Draw(t, "evict"))
 		if o.Numbered {
 			o.First = number.Draw(t, "first")
@@ -68,7 +65,8 @@ func drawRecords(t *rapid.T) []any {
 	return rapid.SliceOfN(record, 0, 12).Draw(t, "records")
 }
 
-// sameRecord compares by meaning: a bitmap by its bits, no keys as no keys.
+// sameRecord reports whether two records are equivalent. It ignores unused bits of a bitmap, and treats nil and empty
+// keys alike.
 func sameRecord(a, b any) bool {
 	switch x := a.(type) {
 	case registry.Ops:
@@ -92,6 +90,7 @@ func sameRecord(a, b any) bool {
 	return reflect.DeepEqual(a, b)
 }
 
+// TestBatch_RoundTrip tests that any batch decodes to the records that were added, and that encoding it is repeatable.
 func TestBatch_RoundTrip(t *testing.T) {
 	// Reused for all cases: a batch must not depend on its earlier contents.
 	batches := map[registry.SessionID]*Batch{sampleSession: NewBatch(sampleSession), {}: NewBatch(registry.SessionID{})}
@@ -102,16 +101,17 @@ func TestBatch_RoundTrip(t *testing.T) {
 		records := drawRecords(t)
 		for i, r := range records {
 			if n := addRecord(b, r); n != i {
-				t.Fatalf("record %d got number %d", i, n)
+				t.Fatalf("record index = %d, want %d", n, i)
 			}
 		}
 		number, at := rapid.Uint64().Draw(t, "number"), registry.Micros(rapid.Int64().Draw(t, "at"))
 		entry := b.Encode(number, at)
 		if len(entry) > b.Len() || b.Records() != len(records) {
-			t.Fatalf("%d bytes, Len %d; %d records, want %d", len(entry), b.Len(), b.Records(), len(records))
+			t.Fatalf("got %d bytes and %d records, want at most %d and exactly %d",
+				len(entry), b.Records(), b.Len(), len(records))
 		}
 		if again := b.Encode(number, at); !bytes.Equal(entry, again) || &entry[0] == &again[0] {
-			t.Fatal("encoded again: other bytes, or the same memory")
+			t.Fatalf("second Encode() = %x, want a separate copy of %x", again, entry)
 		}
 		dec, err := Decode(entry)
 		if err != nil {
@@ -119,20 +119,21 @@ func TestBatch_RoundTrip(t *testing.T) {
 		}
 		got := dec.Value.(WorkerBatch)
 		if got.Session != session || got.Number != number || got.At != at || len(got.Records) != len(records) {
-			t.Fatalf("head %v %d %d, %d records", got.Session, got.Number, got.At, len(got.Records))
+			t.Fatalf("got session %v, number %d, time %d and %d records, want %v, %d, %d and %d",
+				got.Session, got.Number, got.At, len(got.Records), session, number, at, len(records))
 		}
 		for i := range records {
 			if !sameRecord(records[i], got.Records[i]) {
-				t.Fatalf("record %d: %+v\nwas %+v", i, got.Records[i], records[i])
+				t.Fatalf("record %d = %+v, want %+v", i, got.Records[i], records[i])
 			}
 		}
 		if err := Check(entry); err != nil {
-			t.Fatalf("decoded, but Check says %v", err)
+			t.Fatalf("Check() = %v, want nil", err)
 		}
 	})
 }
 
-// A stream's number belongs to one batch: after Reset, streams are numbered again.
+// TestBatch_ResetForgetsStreams tests that Reset clears the batch's dictionary of streams.
 func TestBatch_ResetForgetsStreams(t *testing.T) {
 	b := NewBatch(sampleSession)
 	b.Ops(registry.Ops{Stream: streamB})
@@ -144,46 +145,37 @@ func TestBatch_ResetForgetsStreams(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := dec.Value.(WorkerBatch).Records[0].(registry.Ops).Stream; got != streamA {
-		t.Errorf("stream %+v, want %+v", got, streamA)
+		t.Errorf("got stream %+v, want %+v", got, streamA)
 	}
 }
 
-// The memory that encoder and decoder keep between entries is bounded.
-func TestDictionary_KeepsLittle(t *testing.T) {
+// TestDictionary_RetainedMemoryIsBounded tests that the encoder and the decoder keep only a limited number of names
+// between entries.
+func TestDictionary_RetainedMemoryIsBounded(t *testing.T) {
 	var d dictionary
 	for i := range 2 * maxInterned {
 		name := strconv.Itoa(i)
 		d.codeName(&codec.Fields{}, "name", &name)
-		if d.intern([]byte(name)) != name {
-			t.Fatalf("%q came back as another text", name)
+		if got := d.intern([]byte(name)); got != name {
+			t.Fatalf("intern(%q) = %q, want the same string", name, got)
 		}
 	}
 	if n := len(d.interned); n > maxInterned {
-		t.Errorf("%d texts remembered, want at most %d", n, maxInterned)
+		t.Errorf("got %d interned names, want at most %d", n, maxInterned)
 	}
 	if d.reset(); d.names.All != nil {
-		t.Errorf("the memory of %d names is kept for the next entry", 2*maxInterned)
+		t.Errorf("got capacity for %d names after reset, want it released", cap(d.names.All))
 	}
 }
 
-func someKeys(n int) []registry.Key {
-	keys := make([]registry.Key, n)
-	x := uint64(1)
-	for i := range keys {
-		x = x*6364136223846793005 + 1442695040888963407
-		keys[i] = registry.Key(x)
-	}
-	return keys
-}
-
-// The design promises 8 to 9 bytes an operation.
+// TestBatch_Size tests that an operation takes 8 to 9 bytes in an entry.
 func TestBatch_Size(t *testing.T) {
 	everyThird := make(registry.Bitmap, 125)
 	for i := 0; i < 1000; i += 3 {
 		everyThird[i/8] |= 1 << (i % 8)
 	}
-	ops := registry.Ops{Stream: streamA, Keys: someKeys(1000), Numbered: true, First: 123456, At: sampleAt}
-	for _, c := range []struct {
+	ops := registry.Ops{Stream: streamA, Keys: randomKeys(1, 1000), Numbered: true, First: 123456, At: sampleAt}
+	for _, tt := range []struct {
 		name  string
 		evict registry.Bitmap
 		want  int
@@ -192,23 +184,26 @@ func TestBatch_Size(t *testing.T) {
 		{"admits and evicts", everyThird, 8080 + 125},
 	} {
 		b := NewBatch(sampleSession)
-		ops.Evict = c.evict
+		ops.Evict = tt.evict
 		b.Ops(ops)
-		if got := len(b.Encode(1000, sampleAt)); got != c.want {
-			t.Errorf("1 000 %s: %d bytes, want %d", c.name, got, c.want)
+		if got := len(b.Encode(1000, sampleAt)); got != tt.want {
+			t.Errorf("1 000 %s: got %d bytes, want %d", tt.name, got, tt.want)
 		}
 	}
-	// a run of the same stream in the same batch pays no names
+
+	// A second run of the same stream does not repeat its names.
 	b := NewBatch(sampleSession)
 	b.Ops(ops)
 	one := len(b.Encode(1000, sampleAt))
 	b.Ops(ops)
 	if got := len(b.Encode(1000, sampleAt)) - one; got != 8000+125+8 {
-		t.Errorf("a second run of 1 000: %d bytes, want 8133", got)
+		t.Errorf("a second run of 1 000: got %d bytes, want 8133", got)
 	}
 }
 
-func TestBatch_Limits(t *testing.T) {
+// TestBatch_RejectsOversizedRecords tests that a record with an overlong name or too many keys is rejected, and leaves
+// the batch unchanged.
+func TestBatch_RejectsOversizedRecords(t *testing.T) {
 	long := strings.Repeat("n", MaxName+1)
 	for name, rec := range map[string]any{
 		"ops instance":     registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: long}}},
@@ -229,37 +224,38 @@ func TestBatch_Limits(t *testing.T) {
 			b.Deregister(workerA, 1)
 			before := b.Encode(1, 1)
 			if n := addRecord(b, rec); n != -1 {
-				t.Fatalf("record number %d, want -1", n)
+				t.Fatalf("got record number %d, want -1", n)
 			}
-			if !bytes.Equal(before, b.Encode(1, 1)) {
-				t.Error("a refused record changed the batch")
+			if got := b.Encode(1, 1); !bytes.Equal(got, before) {
+				t.Errorf("entry = %x, want %x (unchanged)", got, before)
 			}
 		})
 	}
 }
 
-// A batch that is filled until it refuses is an entry that Check passes.
+// TestBatch_FillsUpToMaxEntry tests that a full batch is a valid entry of almost MaxEntry bytes.
 func TestBatch_FillsUpToMaxEntry(t *testing.T) {
 	b := NewBatch(sampleSession)
 	for i := int64(0); ; i++ {
 		s := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: strings.Repeat("i", int(i%7)), Worker: i},
 			Location: "l"}
-		if b.Ops(registry.Ops{Stream: s, Keys: someKeys(int(i % 50)), At: sampleAt + registry.Micros(i)}) < 0 {
+		if b.Ops(registry.Ops{Stream: s, Keys: randomKeys(1, int(i%50)), At: sampleAt + registry.Micros(i)}) < 0 {
 			break
 		}
 	}
 	entry := b.Encode(math.MaxUint64, math.MinInt64)
 	if len(entry) > MaxEntry || len(entry) < MaxEntry-600 {
-		t.Errorf("%d bytes", len(entry))
+		t.Errorf("got %d bytes, want %d to %d", len(entry), MaxEntry-600, MaxEntry)
 	}
 	if err := Check(entry); err != nil {
 		t.Error(err)
 	}
 }
 
+// TestBatch_EncodeAllocatesOnce tests that a reused batch allocates only the encoded entry.
 func TestBatch_EncodeAllocatesOnce(t *testing.T) {
 	b := NewBatch(sampleSession)
-	keys := someKeys(1000)
+	keys := randomKeys(1, 1000)
 	fillBatch := func() {
 		b.Reset()
 		for range 10 {
@@ -269,20 +265,21 @@ func TestBatch_EncodeAllocatesOnce(t *testing.T) {
 	}
 	fillBatch()
 	if n := testing.AllocsPerRun(20, fillBatch); n != 0 {
-		t.Errorf("filling a batch again allocates %v times, want 0", n)
+		t.Errorf("refilling the batch: got %v allocations, want 0", n)
 	}
 	if n := testing.AllocsPerRun(20, func() { b.Encode(1, 1) }); n != 1 {
-		t.Errorf("Encode allocates %v times, want 1: the entry", n)
+		t.Errorf("Encode: got %v allocations, want 1", n)
 	}
 }
 
-// An empty batch has room for as many keys as in the releases, and a record with the longest numbers does not burst it.
-func TestBatch_RoomForKeys(t *testing.T) {
+// TestBatch_KeyCapacity tests that one record holds at least as many keys as in earlier releases, and that every
+// accepted record fits in an entry, even with the longest varints.
+func TestBatch_KeyCapacity(t *testing.T) {
 	const long = math.MinInt64
-	keys := manyKeys(1, MaxEntry/keyWidth)
+	keys := randomKeys(1, MaxEntry/keyWidth)
 	evict := registry.Bitmap{1}
 	stream := registry.StreamRef{WorkerRef: registry.WorkerRef{Worker: long}}
-	for released, add := range map[int]func(*Batch, []registry.Key) int{
+	for releasedCapacity, add := range map[int]func(*Batch, []registry.Key) int{
 		64_504: func(b *Batch, keys []registry.Key) int {
 			return b.Ops(registry.Ops{Stream: stream, Keys: keys, Evict: evict, Numbered: true, First: long, At: long})
 		},
@@ -290,15 +287,15 @@ func TestBatch_RoomForKeys(t *testing.T) {
 			return b.SyncBatch(registry.SyncBatch{Stream: stream, Keys: keys, BatchID: long, At: long})
 		},
 	} {
-		n := released
+		n := releasedCapacity
 		for b := NewBatch(sampleSession); add(b, keys[:n]) == 0; b.Reset() {
 			if err := Check(b.Encode(math.MaxUint64, long)); err != nil || b.Len() > MaxEntry {
-				t.Errorf("%d keys: %v, Len %d", n, err, b.Len())
+				t.Errorf("%d keys: Check() = %v, Len() = %d, want nil and at most MaxEntry", n, err, b.Len())
 			}
 			n++
 		}
-		if n == released {
-			t.Errorf("no room for %d keys", n)
+		if n == releasedCapacity {
+			t.Errorf("a record of %d keys was rejected, want it accepted", n)
 		}
 	}
 }

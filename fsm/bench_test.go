@@ -13,9 +13,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// benchOps is a worker batch of 10 000 operations as a busy replica would send it:
-// 8 streams, runs of 250, one eviction for three admits.
-func benchOps(b *Batch, first int, keys []registry.Key) {
+// addBenchOps adds 10 000 operations to a batch, as a busy replica would: 8 streams, runs of 250, and one evict for
+// three admits.
+func addBenchOps(b *Batch, first int, keys []registry.Key) {
 	evict := make(registry.Bitmap, 32)
 	for i := 0; i < 250; i += 4 {
 		evict[i/8] |= 1 << (i % 8)
@@ -28,38 +28,38 @@ func benchOps(b *Batch, first int, keys []registry.Key) {
 	}
 }
 
-func perOperation(b *testing.B, n int) {
+func reportPerOperation(b *testing.B, n int) {
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/float64(n), "ns/operation")
 }
 
 func BenchmarkBatch_Encode10k(b *testing.B) {
 	b.ReportAllocs()
-	keys := manyKeys(1, 10_000)
+	keys := randomKeys(1, 10_000)
 	batch := NewBatch(sampleSession)
 	var size int
 	for b.Loop() {
 		batch.Reset()
-		benchOps(batch, 0, keys)
+		addBenchOps(batch, 0, keys)
 		size = len(batch.Encode(1, sampleAt))
 	}
-	perOperation(b, 10_000)
+	reportPerOperation(b, 10_000)
 	b.ReportMetric(float64(size)/10_000, "bytes/operation")
 }
 
 func BenchmarkDecode10k(b *testing.B) {
 	batch := NewBatch(sampleSession)
-	benchOps(batch, 0, manyKeys(1, 10_000))
+	addBenchOps(batch, 0, randomKeys(1, 10_000))
 	entry := batch.Encode(1, sampleAt)
 	b.Run("check", func(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
-			if Check(entry) != nil {
-				b.Fatal()
+			if err := Check(entry); err != nil {
+				b.Fatal(err)
 			}
 		}
-		perOperation(b, 10_000)
+		reportPerOperation(b, 10_000)
 	})
-	b.Run("read", func(b *testing.B) { // what the FSM does, without the registry
+	b.Run("read", func(b *testing.B) { // the FSM's decoding, without the registry
 		b.ReportAllocs()
 		var d decoder
 		for b.Loop() {
@@ -72,26 +72,25 @@ func BenchmarkDecode10k(b *testing.B) {
 				d.decodeNext()
 			}
 		}
-		perOperation(b, 10_000)
+		reportPerOperation(b, 10_000)
 	})
 }
 
-// steady writes what workers with full caches send: each of 8 streams holds its
-// share of the keys, admits new ones and evicts its oldest, turn by turn. So every
-// operation changes the index, and the number of keys stays.
-type steady struct {
+// steadyLoad generates the traffic of 8 workers with full caches, which alternately admit a new key and evict their
+// oldest. Every operation changes the index, but its size stays constant.
+type steadyLoad struct {
 	batch          *Batch
 	number         uint64
-	newest, oldest [8]int // by stream, counting its keys
-	sent           [8]int // by stream, its operations
+	newest, oldest [8]int // each stream's range of keys
+	sent           [8]int // each stream's next sequence number
 }
 
 func steadyKey(stream, i int) registry.Key {
 	return registry.Key(uint64(stream<<40+i) * 0x9e3779b97f4a7c15)
 }
 
-// entry gives the next 10 000 operations; while filling, nothing is evicted.
-func (s *steady) entry(filling bool) *raft.Log {
+// entry returns the next 10 000 operations. If filling is set, they are all admits.
+func (s *steadyLoad) entry(filling bool) *raft.Log {
 	const run = 250
 	s.batch.Reset()
 	var keys [run]registry.Key
@@ -118,26 +117,22 @@ func (s *steady) entry(filling bool) *raft.Log {
 	return command(s.number, s.batch.Encode(s.number, sampleAt))
 }
 
-// BenchmarkFSM_Apply10k applies entries of 10 000 operations, each of which changes
-// the index, over that many keys.
+// BenchmarkFSM_Apply10k measures entries of 10 000 operations on indexes of two sizes.
 func BenchmarkFSM_Apply10k(b *testing.B) {
-	for _, c := range []struct {
+	for _, tt := range []struct {
 		name string
 		keys int64
 	}{{"500k keys", 500_000}, {"10M keys", 10_000_000}} {
-		b.Run(c.name, func(b *testing.B) {
-			if testing.Short() {
-				b.Skip("millions of keys: not in -short")
-			}
+		b.Run(tt.name, func(b *testing.B) {
 			b.ReportAllocs()
 			f := New(Options{})
-			s := steady{batch: NewBatch(sampleSession), number: 1}
+			s := steadyLoad{batch: NewBatch(sampleSession), number: 1}
 			for w := range int64(8) {
 				s.batch.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: workerA.Instance,
 					Worker: w}, At: sampleAt})
 			}
 			f.Apply(command(1, s.batch.Encode(1, sampleAt)))
-			for range c.keys / 10_000 {
+			for range tt.keys / 10_000 {
 				f.Apply(s.entry(true))
 			}
 			var took []time.Duration
@@ -151,27 +146,28 @@ func BenchmarkFSM_Apply10k(b *testing.B) {
 				took = append(took, time.Since(start))
 			}
 			b.StopTimer()
-			perOperation(b, 10_000)
+			reportPerOperation(b, 10_000)
 			slices.Sort(took)
 			b.ReportMetric(float64(took[len(took)/2].Nanoseconds())/10_000, "median-ns/operation")
-			if t := f.Registry().Totals(); f.failure != nil || t.Keys != c.keys || t.Gaps != 0 {
-				b.Fatal(f.failure, t.Keys, t.Gaps)
+			if t := f.Registry().Totals(); f.failure != nil || t.Keys != tt.keys || t.Gaps != 0 {
+				b.Fatalf("got failure %v, %d keys and %d gaps, want nil, %d and 0", f.failure, t.Keys, t.Gaps, tt.keys)
 			}
-			n := len(f.Registry().Holders(steadyKey(0, s.oldest[0]-1))) - len(
-				f.Registry().Holders(steadyKey(0, s.newest[0]-1)))
-			if n != -1 {
-				b.Fatal("the last entry did not change the index")
+			evicted := f.Registry().Holders(steadyKey(0, s.oldest[0]-1))
+			admitted := f.Registry().Holders(steadyKey(0, s.newest[0]-1))
+			if len(evicted) != 0 || len(admitted) != 1 {
+				b.Fatalf("holders of the last evicted and admitted keys = %v and %v, want none and one",
+					evicted, admitted)
 			}
 		})
 	}
 }
 
-// million gives an FSM with a million keys, of 8 streams.
-func million(b *testing.B) *FSM {
+// newMillionKeyFSM returns an FSM with a million keys in 8 streams.
+func newMillionKeyFSM(b *testing.B) *FSM {
 	b.Helper()
 	f := New(Options{})
 	batch := NewBatch(sampleSession)
-	pool := manyKeys(3, 1_000_000)
+	pool := randomKeys(3, 1_000_000)
 	for w := range int64(8) {
 		batch.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: workerA.Instance, Worker: w},
 			At: sampleAt})
@@ -184,13 +180,13 @@ func million(b *testing.B) *FSM {
 		batch.Reset()
 	}
 	if f.failure != nil || f.Registry().Totals().Keys != 1_000_000 {
-		b.Fatal(f.failure, f.Registry().Totals().Keys)
+		b.Fatalf("got failure %v and %d keys, want nil and a million", f.failure, f.Registry().Totals().Keys)
 	}
 	return f
 }
 
 func BenchmarkSnapshot_1MKeys(b *testing.B) {
-	f := million(b)
+	f := newMillionKeyFSM(b)
 	var out sink
 	b.Run("take", func(b *testing.B) {
 		b.ReportAllocs()

@@ -18,7 +18,7 @@ import (
 
 var hexBlock = regexp.MustCompile("(?s)```hex ([a-z-]+)\n(.*?)```")
 
-// fsm/FORMATS.md is normative, so its examples must be what the code writes.
+// TestFormats_Examples tests that the hex examples in FORMATS.md, which is normative, match the encoders' output.
 func TestFormats_Examples(t *testing.T) {
 	text, err := os.ReadFile("FORMATS.md")
 	if err != nil {
@@ -26,7 +26,7 @@ func TestFormats_Examples(t *testing.T) {
 	}
 	want := map[string][]byte{
 		"snapshot-header": (&Contents{Level: registry.Level2, Index: 1001, Term: 3}).appendHeader(nil),
-		"snapshot-keys": section(sectionKeys,
+		"snapshot-keys": encodeSection(sectionKeys,
 			appendKey(appendKey(nil, 0x1122334455667788, []uint32{0}), 2, []uint32{0, 300})),
 	}
 	for _, s := range samples() {
@@ -48,16 +48,16 @@ func TestFormats_Examples(t *testing.T) {
 		}
 		got, err := hex.DecodeString(digits.String())
 		if err != nil || !bytes.Equal(got, want[name]) {
-			t.Errorf("example %q (%v)\n%swant\n%s", name, err, hexLines(got), hexLines(want[name]))
+			t.Errorf("example %q (error %v): got\n%swant\n%s", name, err, hexLines(got), hexLines(want[name]))
 		}
 		delete(want, name)
 	}
 	for name := range want {
-		t.Errorf("no example %q", name)
+		t.Errorf("FORMATS.md lacks the example %q", name)
 	}
 }
 
-// The page's tables say what the code knows.
+// TestFormats_Tables tests that FORMATS.md lists the code's entry types, command kinds, event states and limits.
 func TestFormats_Tables(t *testing.T) {
 	text, err := os.ReadFile("FORMATS.md")
 	if err != nil {
@@ -67,49 +67,49 @@ func TestFormats_Tables(t *testing.T) {
 	for typ, v := range entrySpecs {
 		newest = max(newest, v.newest)
 		if row := fmt.Sprintf("| %d | %s | %d | ", typ, v.name, v.newest); !bytes.Contains(text, []byte(row)) {
-			t.Errorf("no row %q", row)
+			t.Errorf("FORMATS.md lacks the row %q", row)
 		}
 	}
 	if newest != EntryVersion {
-		t.Errorf("EntryVersion is %d, the newest type has %d", EntryVersion, newest)
+		t.Errorf("EntryVersion = %d, want %d, the newest version of any type", EntryVersion, newest)
 	}
 	for i, k := range registry.CommandKinds {
 		if item := fmt.Sprintf("%d %s", i+1, k); !bytes.Contains(text, []byte(item)) {
-			t.Errorf("command kind %q is not named", item)
+			t.Errorf("FORMATS.md lacks the command kind %q", item)
 		}
 	}
 	for i, s := range registry.EventStates {
 		item := fmt.Sprintf("%d %s", i+1, strings.ReplaceAll(string(s), "_", " "))
 		if !bytes.Contains(bytes.ReplaceAll(text, []byte("\n"), []byte(" ")), []byte(item)) {
-			t.Errorf("event state %q is not named", item)
+			t.Errorf("FORMATS.md lacks the event state %q", item)
 		}
 	}
 	for _, number := range []string{
 		"at most 524 288 bytes", "at most 1 024", "at most 1 048 576", "At most 1 048 576 bytes", "at most 256",
 	} {
 		if !bytes.Contains(text, []byte(number)) {
-			t.Errorf("limit %q is not named", number)
+			t.Errorf("FORMATS.md lacks the limit %q", number)
 		}
 	}
 	if MaxEntry != 524_288 || MaxName != 1024 || MaxText != 1024 || maxSection != 1_048_576 || MaxResult != 1_048_576 ||
 		maxTexts != 256 {
-		t.Error("a limit has changed: the page must say so")
+		t.Error("a limit has changed; update FORMATS.md and this test")
 	}
 }
 
-// Snapshots of every level stay readable. What the first release wrote is
-// still written at its level, byte for byte, so that its replicas can restore it.
+// TestSnapshot_Golden tests that the snapshot of each format level can be restored and is still written byte for byte,
+// so that older replicas can restore it too.
 func TestSnapshot_Golden(t *testing.T) {
-	script := writeScript(13, 60)
+	log := generateLog(13, 60)
 	raised := func(level int) []*raft.Log {
-		return append(slices.Clone(script), command(uint64(len(script)+1), EncodeRaiseLevel(level)))
+		return append(slices.Clone(log), command(uint64(len(log)+1), EncodeRaiseLevel(level)))
 	}
-	for _, c := range []struct {
+	for _, tt := range []struct {
 		name  string
 		level int
 		log   []*raft.Log
 	}{
-		{"small.v1.3", registry.Level1, script},
+		{"small.v1.3", registry.Level1, log},
 		{"small.v2", registry.Level2, raised(registry.Level2)},
 		{"small.v3", registry.Level3, raised(registry.Level3)},
 		{"small.v4", registry.Level4, raised(registry.Level4)},
@@ -117,17 +117,17 @@ func TestSnapshot_Golden(t *testing.T) {
 		{"small.v6", registry.Level6, raised(registry.Level6)},
 		{"small.v7", registry.Level7, raised(registry.Level7)},
 	} {
-		file := filepath.Join("testdata", "snapshots", c.name+".golden")
-		was, _ := newFSM(t)
-		was.ApplyBatch(c.log)
-		got := hexLines(persist(t, was))
+		file := filepath.Join("testdata", "snapshots", tt.name+".golden")
+		source, _ := newFSM(t)
+		source.ApplyBatch(tt.log)
+		got := hexLines(persist(t, source))
 		if *update {
 			if err := os.WriteFile(file, []byte(got), 0o644); err != nil {
 				t.Fatal(err)
 			}
 		}
 		if want := hexLines(readHex(t, file)); got != want {
-			t.Errorf("%s: wrote\n%swant\n%s", c.name, got, want)
+			t.Errorf("%s: got\n%swant\n%s", tt.name, got, want)
 		}
 		f := New(Options{Registry: registry.Options{Shards: 4}})
 		if err := restore(f, readHex(t, file)); err != nil {
@@ -135,8 +135,9 @@ func TestSnapshot_Golden(t *testing.T) {
 		}
 		reg := f.Registry()
 		w, e, m := len(reg.Workers("")), len(reg.Events(registry.EventFilter{}, 100)), len(reg.Members())
-		if w != 3 || e != 3 || m != 3 || f.Applied() == 0 || reg.Level() != c.level {
-			t.Errorf("%s: %d workers, %d events, %d members, level %d at %d", c.name, w, e, m, reg.Level(), f.Applied())
+		if w != 3 || e != 3 || m != 3 || f.Applied() == 0 || reg.Level() != tt.level {
+			t.Errorf("%s: got %d workers, %d events, %d members, level %d and index %d, want 3, 3, 3, %d and nonzero",
+				tt.name, w, e, m, reg.Level(), f.Applied(), tt.level)
 		}
 	}
 }

@@ -13,41 +13,42 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// allocated is the number of bytes allocated so far by this process.
-func allocated() uint64 {
+// allocatedBytes returns the total that this process has allocated so far.
+func allocatedBytes() uint64 {
 	s := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}}
 	metrics.Read(s)
 	return s[0].Value.Uint64()
 }
 
-// FuzzDecodeEntry feeds an FSM that holds something with one entry: as it is, and
-// with a checksum that fits, since no fuzzer finds one by itself.
+// FuzzDecodeEntry applies arbitrary bytes to a populated FSM. It also tries them with a valid checksum, which the
+// fuzzer would never find.
 func FuzzDecodeEntry(f *testing.F) {
 	for _, s := range samples() {
 		f.Add(s.entry())
 	}
-	for _, log := range writeScript(1, 40) {
+	for _, log := range generateLog(1, 40) {
 		f.Add(log.Data)
 	}
 	f.Fuzz(func(t *testing.T, entry []byte) {
-		applyAnything(t, entry)
+		checkApply(t, entry)
 		if len(entry) >= trailerSize {
-			applyAnything(t, reseal(entry, func(b []byte) []byte { return b }))
+			checkApply(t, reseal(entry, func(b []byte) []byte { return b }))
 		}
 	})
 }
 
-func applyAnything(t *testing.T, entry []byte) {
-	before := allocated()
+// checkApply checks that Decode, Check and Apply agree on an entry, with bounded memory and without a panic. An
+// accepted batch must survive a round trip, and a rejected entry must not change the state.
+func checkApply(t *testing.T, entry []byte) {
+	before := allocatedBytes()
 	dec, err := Decode(entry)
-	checked := Check(entry)
-	// a dictionary's smallest entry is 2 bytes, a decoded stream 48; a growing
-	// slice allocates twice as much again
-	if got, bound := allocated()-before, uint64(2<<20+400*len(entry)); got > bound {
-		t.Errorf("%d bytes allocated for an entry of %d, bound %d", got, len(entry), bound)
+	checkErr := Check(entry)
+	// A 2-byte dictionary item decodes to 48 bytes, and growing a slice multiplies that.
+	if got, bound := allocatedBytes()-before, uint64(2<<20+400*len(entry)); got > bound {
+		t.Errorf("got %d bytes allocated for an entry of %d, want at most %d", got, len(entry), bound)
 	}
-	if (err == nil) != (checked == nil) {
-		t.Fatalf("Decode says %v, Check says %v", err, checked)
+	if (err == nil) != (checkErr == nil) {
+		t.Fatalf("Check() = %v, want %v, as from Decode", checkErr, err)
 	}
 	fsm := New(Options{Registry: registry.Options{Shards: 1, MaxEvents: 4, MaxWorkers: 8}})
 	fsm.ApplyBatch(fuzzBase)
@@ -58,16 +59,16 @@ func applyAnything(t *testing.T, entry []byte) {
 	}
 	if err == nil {
 		if fsm.failure != nil || fsm.Applied() != 1000 {
-			t.Fatalf("Check passed it, Apply says %v", fsm.failure)
+			t.Fatalf("applying a valid entry: got failure %v, want it applied", fsm.failure)
 		}
 		if w, ok := dec.Value.(WorkerBatch); ok {
 			again, err := Decode(encodeBatch(w))
 			if err != nil || len(again.Value.(WorkerBatch).Records) != len(w.Records) {
-				t.Fatalf("encoded again: %v", err)
+				t.Fatalf("round trip = %+v, %v, want %d records", again, err, len(w.Records))
 			}
 			for i, r := range again.Value.(WorkerBatch).Records {
 				if !sameRecord(r, w.Records[i]) {
-					t.Fatalf("record %d: %+v\nwas %+v", i, r, w.Records[i])
+					t.Fatalf("record %d after a round trip = %+v, want %+v", i, r, w.Records[i])
 				}
 			}
 		}
@@ -75,46 +76,49 @@ func applyAnything(t *testing.T, entry []byte) {
 	}
 	var refused *RefusedError
 	if !errors.As(err, &refused) || fsm.failure == nil || result != any(fsm.failure) {
-		t.Fatalf("Check refuses it with %v, Apply says %v", err, result)
+		t.Fatalf("Apply() = %v, want it to stop with %v", result, err)
 	}
 	if fsm.Registry().Digest() != digest || fsm.Applied() != fuzzBase[len(fuzzBase)-1].Index {
-		t.Fatal("a refused entry changed the state")
+		t.Fatal("the state changed, want no effect from a rejected entry")
 	}
 }
 
-var fuzzBase = writeScript(9, 30)
+// fuzzBase is the log that populates the FSM before each input.
+var fuzzBase = generateLog(9, 30)
 
-// FuzzRestore restores anything over an FSM that holds something: as it is, and
-// with all checksums made to fit.
+// FuzzRestore restores arbitrary bytes into a populated FSM, both as they are and with valid checksums.
 func FuzzRestore(f *testing.F) {
 	empty, _ := newFSM(f)
 	f.Add(persist(f, empty))
 	f.Add(smallSnapshot(f))
-	f.Add(persist(f, applied(f, 10, 150)))
+	f.Add(persist(f, newPopulatedFSM(f, 10, 150)))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		restoreAnything(t, b)
-		restoreAnything(t, resealSnapshot(b))
+		checkRestore(t, b)
+		checkRestore(t, resealSnapshot(b))
 	})
 }
 
-func restoreAnything(t *testing.T, b []byte) {
+// checkRestore checks that Restore uses bounded memory, and either yields a usable state or returns a SnapshotError and
+// keeps the old one.
+func checkRestore(t *testing.T, b []byte) {
 	fsm := New(Options{Registry: registry.Options{Shards: 1}})
 	fsm.ApplyBatch(fuzzBase)
 	reg, digest, index := fsm.Registry(), fsm.Registry().Digest(), fsm.Applied()
-	before := allocated()
+	before := allocatedBytes()
 	err := restore(fsm, b)
-	if err == nil && fsm.Registry() == reg { // whole, and older than the state: into one of no age, then
+	if err == nil && fsm.Registry() == reg {
+		// The snapshot is valid, but was skipped because it is older than the state. Use an empty FSM instead.
 		fsm = New(Options{Registry: registry.Options{Shards: 1}})
 		reg, digest, index = fsm.Registry(), fsm.Registry().Digest(), fsm.Applied()
-		before = allocated()
+		before = allocatedBytes()
 		err = restore(fsm, b)
 	}
-	// a worker of 11 bytes becomes one of a kilobyte, and may claim 128 holders
-	if got, bound := allocated()-before, uint64(8<<20+4000*len(b)); got > bound {
-		t.Errorf("%d bytes allocated for a snapshot of %d, bound %d", got, len(b), bound)
+	// An 11-byte worker decodes to a kilobyte, and may declare 128 holders.
+	if got, bound := allocatedBytes()-before, uint64(8<<20+4000*len(b)); got > bound {
+		t.Errorf("got %d bytes allocated for a snapshot of %d, want at most %d", got, len(b), bound)
 	}
 	if err == nil {
-		for _, log := range fuzzBase { // what the loader let pass must not break later
+		for _, log := range fuzzBase { // The restored state must accept further entries.
 			next := *log
 			next.Index = fsm.index + 1
 			fsm.Apply(&next)
@@ -127,23 +131,22 @@ func restoreAnything(t *testing.T, b []byte) {
 	}
 	var se *SnapshotError
 	if !errors.As(err, &se) {
-		t.Fatalf("error of type %T: %v", err, err)
+		t.Fatalf("got error %T (%v), want a *SnapshotError", err, err)
 	}
 	if bytes.Contains([]byte(err.Error()), []byte("bug:")) {
 		t.Fatal(err)
 	}
 	if fsm.Registry() != reg || reg.Digest() != digest || fsm.Applied() != index {
-		t.Fatal("a refused snapshot changed the state")
+		t.Fatal("the state changed, want no effect from a rejected snapshot")
 	}
 }
 
-// resealSnapshot puts fitting checksums, counts and, where the state can be read,
-// the digest that the fuzzed state would have.
+// resealSnapshot corrects a snapshot's checksums, section count and digest.
 func resealSnapshot(b []byte) []byte {
 	if len(b) < snapshotHeaderSize {
 		return b
 	}
-	parts := sections(b)
+	parts := splitSections(b)
 	parts[0] = seal(bytes.Clone(parts[0][:snapshotHeaderSize-4]))
 	for i, p := range parts[1:] {
 		p = bytes.Clone(p)
@@ -152,7 +155,7 @@ func resealSnapshot(b []byte) []byte {
 			if e := readEnd(&c); c.Err == nil {
 				e.sections = uint64(i)
 				e.Digest = digestOf(int(parts[0][8]), parts[1:i+1])
-				p = section(sectionEnd, appendEnd(nil, e))
+				p = encodeSection(sectionEnd, appendEnd(nil, e))
 			}
 		}
 		binary.LittleEndian.PutUint32(p[5:], sectionChecksum(p[:5], p[sectionHeaderSize:]))
@@ -161,6 +164,7 @@ func resealSnapshot(b []byte) []byte {
 	return bytes.Join(parts, nil)
 }
 
+// digestOf returns the digest of the state in the given sections, or zero if it cannot be decoded.
 func digestOf(level int, parts [][]byte) registry.Digest {
 	var b []byte
 	for _, p := range parts {

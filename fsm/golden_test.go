@@ -11,10 +11,10 @@ import (
 	"testing"
 )
 
-var update = flag.Bool("update", false, "write the golden files anew")
+var update = flag.Bool("update", false, "rewrite the golden files")
 
-// Every entry of every released version stays readable, and what an encoder
-// writes does not change unless its version does.
+// TestEntry_Golden tests that every released version of every entry type can be decoded, and that an encoder's output
+// does not change without a new version.
 func TestEntry_Golden(t *testing.T) {
 	seen := map[Type]bool{}
 	for _, s := range samples() {
@@ -28,7 +28,7 @@ func TestEntry_Golden(t *testing.T) {
 				}
 			}
 			if want := readHex(t, file); hexLines(got) != hexLines(want) {
-				t.Errorf("encoded\n%swant\n%s", hexLines(got), hexLines(want))
+				t.Errorf("got\n%swant\n%s", hexLines(got), hexLines(want))
 			}
 			for v := entrySpecs[s.typ].oldest; v <= entrySpecs[s.typ].newest; v++ {
 				entry := readHex(t, filepath.Join("testdata", "entries", fmt.Sprintf("%s.v%d.golden", s.name, v)))
@@ -37,11 +37,11 @@ func TestEntry_Golden(t *testing.T) {
 					t.Fatal(err)
 				}
 				want := s.want
-				if v < entrySpecs[s.typ].newest && s.before != nil {
-					want = s.before
+				if v < entrySpecs[s.typ].newest && s.wantOlder != nil {
+					want = s.wantOlder
 				}
 				if dec.Type != s.typ || dec.Version != v || !reflect.DeepEqual(dec.Value, want) {
-					t.Errorf("version %d decoded as %+v\nwant %+v", v, dec, want)
+					t.Errorf("version %d: Decode() = %+v, want %+v", v, dec, want)
 				}
 			}
 		})
@@ -53,7 +53,7 @@ func TestEntry_Golden(t *testing.T) {
 	}
 }
 
-// hexLines shows bytes as lines of 32.
+// hexLines formats b in hex, with 32 bytes per line.
 func hexLines(b []byte) string {
 	var s strings.Builder
 	for len(b) > 0 {

@@ -6,9 +6,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// A worker moves to another replica, whose batch reaches the log before one that the
-// first replica still has. The late batch arrives twice, also after a snapshot. It is
-// dropped as late the first time, and is a duplicate after that.
+// TestFSM_LateBatch tests that a batch is dropped as late if a newer one from the worker's next replica has overtaken
+// it, and that its retry is a duplicate. A restore at any point must not change that.
 func TestFSM_LateBatch(t *testing.T) {
 	first, second := registry.SessionID{1}, registry.SessionID{2}
 	batch := func(session registry.SessionID, number uint64, records ...any) []byte {
@@ -17,12 +16,12 @@ func TestFSM_LateBatch(t *testing.T) {
 	ops := func(from int64, evict registry.Bitmap, keys ...registry.Key) registry.Ops {
 		return registry.Ops{Stream: streamA, First: from, Keys: keys, Evict: evict, Numbered: true, At: sampleAt}
 	}
-	held := batch(first, 2, ops(1, nil, 11, 12), ops(3, nil, 13))
+	late := batch(first, 2, ops(1, nil, 11, 12), ops(3, nil, 13))
 	log := [][]byte{
 		batch(first, 1, registry.Registration{WorkerRef: workerA, At: sampleAt}, ops(0, nil, 10)),
 		batch(second, 1, ops(4, registry.Bitmap{1}, 11, 14)), // 11 is evicted
-		held,
-		held,
+		late,
+		late,
 		batch(second, 2, ops(6, nil, 15)),
 	}
 	for restoreBefore := range len(log) + 1 {
@@ -39,31 +38,32 @@ func TestFSM_LateBatch(t *testing.T) {
 			switch i {
 			case 1:
 				if !got.Records[0].Ops.Gap {
-					t.Errorf("the overtaking batch: %+v", got)
+					t.Errorf("overtaking batch: got %+v, want a gap", got)
 				}
 			case 2:
 				if got.Records[0].Ops.Late != 2 || got.Records[1].Ops.Late != 1 {
-					t.Errorf("the late batch: %+v", got)
+					t.Errorf("late batch: got %+v, want 2 and 1 late operations", got)
 				}
 			case 3:
 				if !got.Duplicate {
-					t.Errorf("the late batch again: %+v", got)
+					t.Errorf("retried batch: got %+v, want a duplicate", got)
 				}
 			case 4:
 				if got.Records[0].Ops != (registry.OpsResult{}) {
-					t.Errorf("the batch that goes on: %+v", got)
+					t.Errorf("next batch: got %+v, want no gap and nothing late", got)
 				}
 			}
 		}
 		reg := f.Registry()
 		for key, holders := range map[registry.Key]int{10: 1, 11: 0, 12: 0, 13: 0, 14: 1, 15: 1} {
 			if got := len(reg.Holders(key)); got != holders {
-				t.Errorf("restored before entry %d: key %d has %d holders, want %d", restoreBefore, key, got, holders)
+				t.Errorf("restored before entry %d: key %d: got %d holders, want %d", restoreBefore, key, got, holders)
 			}
 		}
 		w, _ := reg.Worker(workerA)
 		if l := w.Locations[0]; !l.Lossy || l.Gaps != 1 || l.NextSeq != 7 || reg.Totals().Late != 3 {
-			t.Errorf("restored before entry %d: %+v, %d late", restoreBefore, l, reg.Totals().Late)
+			t.Errorf("restored before entry %d: got %+v and %d late, want lossy, 1 gap, NextSeq 7 and 3 late",
+				restoreBefore, l, reg.Totals().Late)
 		}
 	}
 }

@@ -8,13 +8,12 @@ import (
 	"testing"
 )
 
-// At the first release's format level, every entry has the effect that this release gives
-// it: scripts of entries lead to the states that it recorded. Only odd seeds stay at that
-// level. writeScript must not change for them; another script goes beside it.
+// TestFSM_EffectsOfTheFirstRelease tests that at format level 1, generated logs still produce the digests that the
+// first release recorded. Only odd seeds stay at that level.
 func TestFSM_EffectsOfTheFirstRelease(t *testing.T) {
 	var got strings.Builder
 	for seed := uint64(1); seed < 100; seed += 2 {
-		f := applied(t, seed, 600)
+		f := newPopulatedFSM(t, seed, 600)
 		fmt.Fprintf(&got, "%d %s\n", seed, f.Registry().Digest())
 	}
 	file := filepath.Join("testdata", "effects.level1.golden")
@@ -35,7 +34,7 @@ func TestFSM_EffectsOfTheFirstRelease(t *testing.T) {
 		}
 	}
 	if wrong > 0 {
-		t.Errorf("%d of %d states are not those of the first release: an effect has changed below its format level",
+		t.Errorf("got %d of %d digests that differ from the first release, want 0; new effects need a new level",
 			wrong, len(wants)-1)
 	}
 }

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
@@ -9,26 +10,25 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// steps returns the entries that send a backup in pieces of the given size.
-func steps(id byte, backup []byte, piece int) (all [][]byte) {
+// replaceEntries returns the entries that replace the state with a backup, which they carry in pieces.
+func replaceEntries(id byte, backup []byte, pieceSize int) (all [][]byte) {
 	step := func(s ReplaceStep, offset int, data []byte) {
 		all = append(all,
 			EncodeReplace(Replace{ID: [16]byte{id}, Step: s, At: sampleAt + 1000, Offset: uint64(offset), Data: data}))
 	}
 	step(ReplaceBegin, 0, nil)
-	for at := 0; at < len(backup); at += piece {
-		step(ReplaceData, at, backup[at:min(at+piece, len(backup))])
+	for at := 0; at < len(backup); at += pieceSize {
+		step(ReplaceData, at, backup[at:min(at+pieceSize, len(backup))])
 	}
 	step(ReplaceFinish, len(backup), nil)
 	return all
 }
 
-// commit applies entries behind everything else at replicas, and returns the results of the first.
-func commit(t *testing.T, entries [][]byte, replicas ...*FSM) (results []any) {
+// applyToAll applies entries to each replica, and returns the first replica's results.
+func applyToAll(t *testing.T, entries [][]byte, replicas ...*FSM) (results []any) {
 	t.Helper()
 	for _, e := range entries {
-		var logs []*raft.Log
-		logs = append(logs, command(replicas[0].index+1, e))
+		logs := []*raft.Log{command(replicas[0].index+1, e)}
 		for i, f := range replicas {
 			r := f.ApplyBatch(logs)[0]
 			if i == 0 {
@@ -39,120 +39,124 @@ func commit(t *testing.T, entries [][]byte, replicas ...*FSM) (results []any) {
 	return results
 }
 
-func sameDigest(t *testing.T, replicas ...*FSM) {
+func checkSameDigest(t *testing.T, replicas ...*FSM) {
 	t.Helper()
 	index, want := replicas[0].Digest()
 	for _, f := range replicas[1:] {
 		if i, d := f.Digest(); i != index || d != want {
-			t.Errorf("digest %v at %d, another replica has %v at %d", d, i, want, index)
+			t.Errorf("got digest %v at index %d, want %v at %d", d, i, want, index)
 		}
 	}
 }
 
-// A backup replaces the state at every replica alike, whatever the pieces, also if steps arrive
-// twice. What is about the replicas themselves stays.
+// TestReplace tests that restoring a backup through the log gives all replicas the same state, with any piece size and
+// with duplicate entries. The cluster keeps its term and members, all workers need a sync, and no command stays open.
 func TestReplace(t *testing.T) {
 	source, _ := newFSM(t)
-	source.ApplyBatch(writeScript(13, 60))
+	source.ApplyBatch(generateLog(13, 60))
 	backup := persist(t, source)
-	for _, piece := range []int{1, 7, 100, 4096} {
+	for _, pieceSize := range []int{1, 7, 100, 4096} {
 		a, _ := newFSM(t)
 		b, _ := newFSM(t)
 		member := registry.Member{NodeID: "new-1", PeerAddr: "10.1.1.1:9400", Voter: true}
-		commit(t,
-			[][]byte{EncodeRaiseLevel(registry.Level2), EncodeTermBegin(registry.TermBegin{Term: 9, Node: "new-1",
-				At: sampleAt + 900}), EncodeSetMember(member)}, a, b)
-		var twice [][]byte
-		for _, e := range steps(1, backup, piece) {
-			twice = append(twice, e, e)
+		applyToAll(t, [][]byte{
+			EncodeRaiseLevel(registry.Level2),
+			EncodeTermBegin(registry.TermBegin{Term: 9, Node: "new-1", At: sampleAt + 900}),
+			EncodeSetMember(member),
+		}, a, b)
+		var duplicated [][]byte
+		for _, e := range replaceEntries(1, backup, pieceSize) {
+			duplicated = append(duplicated, e, e)
 		}
-		for i, r := range commit(t, twice, a, b) {
-			if err, bad := r.(error); bad {
-				t.Fatalf("pieces of %d, step %d: %v", piece, i, err)
+		for i, r := range applyToAll(t, duplicated, a, b) {
+			if err, isErr := r.(error); isErr {
+				t.Fatalf("piece size %d, entry %d: got %v, want no error", pieceSize, i, err)
 			}
 		}
-		sameDigest(t, a, b)
+		checkSameDigest(t, a, b)
 		got, want := a.Registry().State(), source.Registry().State()
 		if len(got.Workers) != len(want.Workers) || len(got.Workers) == 0 || got.Term != 9 || got.Leader != "new-1" ||
 			len(got.Members) != 1 || got.Members[0] != member {
-			t.Errorf("state %+v", got)
+			t.Errorf("state = %+v, want the backup's workers, term 9, and new-1 as the leader and only member", got)
 		}
 		for i, w := range got.Workers {
 			if w.Wanted == "" {
-				t.Errorf("%v owes no full sync", w.WorkerRef)
+				t.Errorf("%v: Wanted is empty, want a reason for a full sync", w.WorkerRef)
 			}
 			for j, s := range w.Streams {
-				was := want.Workers[i].Streams[j]
-				if !s.Lossy || s.Holder.Count != was.Holder.Count || s.Holder.Sum != was.Holder.Sum {
-					t.Errorf("%v: %+v, was %+v", w.WorkerRef, s, was)
+				original := want.Workers[i].Streams[j]
+				if !s.Lossy || s.Holder.Count != original.Holder.Count || s.Holder.Sum != original.Holder.Sum {
+					t.Errorf("%v: stream = %+v, want lossy with the keys of %+v", w.WorkerRef, s, original)
 				}
 			}
 		}
 		for _, e := range got.Events {
 			if !e.Event.State.Final() {
-				t.Errorf("event %q is %s", e.Event.ID, e.Event.State)
+				t.Errorf("event %q: state = %s, want a final one", e.Event.ID, e.Event.State)
 			}
 		}
-		// What follows has the same effect at a replica that begins with a snapshot.
+
+		// A replica that starts from a snapshot of the new state stays in step.
 		c, _ := newFSM(t)
 		if err := restore(c, persist(t, a)); err != nil {
 			t.Fatal(err)
 		}
-		commit(t,
+		applyToAll(t,
 			[][]byte{encodeBatch(WorkerBatch{Session: sampleSession, Number: 1 << 40, At: sampleAt + 2000,
 				Records: sampleRecords()})}, a, b, c)
-		sameDigest(t, a, b, c)
+		checkSameDigest(t, a, b, c)
 	}
 }
 
-// What is no backup, or not all of one, changes nothing.
-func TestReplace_Refused(t *testing.T) {
+// TestReplace_RejectsInvalidBackup tests that a corrupt, incomplete or aborted restore leaves the state unchanged.
+func TestReplace_RejectsInvalidBackup(t *testing.T) {
 	source, _ := newFSM(t)
-	source.ApplyBatch(writeScript(13, 60))
+	source.ApplyBatch(generateLog(13, 60))
 	backup := persist(t, source)
 	f, _ := newFSM(t)
-	commit(t, append([][]byte{EncodeRaiseLevel(registry.Level2)},
+	applyToAll(t, append([][]byte{EncodeRaiseLevel(registry.Level2)},
 		encodeBatch(WorkerBatch{Session: sampleSession, Number: 1, At: sampleAt, Records: sampleRecords()})), f)
 	_, before := f.Digest()
-	try := func(what string, entries [][]byte) {
+	checkRejected := func(what string, entries [][]byte) {
 		t.Helper()
-		var last error
-		for _, r := range commit(t, entries, f) {
-			if err, bad := r.(error); bad && last == nil {
-				last = err
+		var firstErr error
+		for _, r := range applyToAll(t, entries, f) {
+			if err, isErr := r.(error); isErr && firstErr == nil {
+				firstErr = err
 			}
 		}
-		if _, _, on := f.Replacing(); last == nil || on {
-			t.Errorf("%s: error %v, goes on: %v", what, last, on)
+		if _, _, inProgress := f.Replacing(); firstErr == nil || inProgress {
+			t.Errorf("%s: got error %v, in progress = %t, want an error and false", what, firstErr, inProgress)
 		}
-		if _, now := f.Digest(); now != before {
-			t.Fatalf("%s: the state has changed", what)
+		if _, got := f.Digest(); got != before {
+			t.Fatalf("%s: digest = %v, want %v (unchanged)", what, got, before)
 		}
 	}
 	for at := 0; at < len(backup); at += 1 + len(backup)/200 {
 		damaged := append([]byte(nil), backup...)
 		damaged[at] ^= 0x10
-		try("damaged", steps(2, damaged, 512))
-		try("cut off", steps(2, backup[:at], 512))
+		checkRejected("damaged", replaceEntries(2, damaged, 512))
+		checkRejected("truncated", replaceEntries(2, backup[:at], 512))
 	}
-	try("longer", steps(2, append(append([]byte(nil), backup...), 0), 512))
-	all := steps(2, backup, 512)
-	try("a piece is missing", append(append([][]byte(nil), all[:2]...), all[3:]...))
-	try("not begun", all[1:])
+	checkRejected("trailing byte", replaceEntries(2, append(slices.Clone(backup), 0), 512))
+	all := replaceEntries(2, backup, 512)
+	checkRejected("missing piece", slices.Concat(all[:2], all[3:]))
+	checkRejected("missing begin", all[1:])
 
-	// One at a time, and no snapshot meanwhile.
-	commit(t, all[:3], f)
+	// A restore in progress blocks snapshots and other restores, until it is aborted.
+	applyToAll(t, all[:3], f)
 	if _, err := f.Snapshot(); err != ErrReplacing {
-		t.Errorf("snapshot: %v", err)
+		t.Errorf("Snapshot() = %v, want ErrReplacing", err)
 	}
-	if r := commit(t, steps(3, backup, 512)[:1], f); !strings.Contains(r[0].(error).Error(), "another backup") {
-		t.Errorf("a second one: %v", r[0])
+	result := applyToAll(t, replaceEntries(3, backup, 512)[:1], f)[0]
+	if !strings.Contains(result.(error).Error(), "another backup") {
+		t.Errorf("second restore: got %v, want an error about another backup", result)
 	}
-	commit(t, [][]byte{EncodeReplace(Replace{ID: [16]byte{2}, Step: ReplaceAbort})}, f)
-	if _, now := f.Digest(); now != before {
-		t.Error("the state has changed")
+	applyToAll(t, [][]byte{EncodeReplace(Replace{ID: [16]byte{2}, Step: ReplaceAbort})}, f)
+	if _, got := f.Digest(); got != before {
+		t.Errorf("digest after the abort = %v, want %v (unchanged)", got, before)
 	}
 	if _, err := f.Snapshot(); err != nil {
-		t.Error(err)
+		t.Errorf("Snapshot() after the abort = %v, want nil", err)
 	}
 }

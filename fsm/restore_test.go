@@ -11,49 +11,48 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// A replica that has fallen behind installs snapshots while it goes on answering. Every
-// answer must come entirely from the state before or after a restore, and every digest
-// must be the one that belongs to its index.
-func TestRestore_BesideReaders(t *testing.T) {
+// TestRestore_ConcurrentReads tests that readers see either the whole old state or the whole new one during a restore,
+// and that each digest matches its index.
+func TestRestore_ConcurrentReads(t *testing.T) {
 	const generations, keys = 5, 2000
 	f, _ := newFSM(t)
 	leader, _ := newFSM(t)
 
-	// In generation g the fleet's one worker holds the keys 1 to keys and the key
-	// 1000000+g, and no other; entries of generation g end at index 3g.
-	var saved [][]byte
+	// Take one snapshot per generation g, at index 3g. Its only worker holds all the common keys, and the marker key
+	// 1000000+g.
+	var snapshots [][]byte
 	digests := map[uint64]registry.Digest{}
 	all := make([]registry.Key, keys)
 	for i := range all {
 		all[i] = registry.Key(i + 1)
 	}
 	for g := uint64(1); g <= generations; g++ {
-		marks := []registry.Key{registry.Key(1_000_000 + g), registry.Key(1_000_000 + g - 1)}
+		markers := []registry.Key{registry.Key(1_000_000 + g), registry.Key(1_000_000 + g - 1)}
 		for i, rec := range []any{
 			registry.Registration{WorkerRef: workerA, IP: fmt.Sprintf("10.0.0.%d", g), At: sampleAt},
 			registry.Ops{Stream: streamA, Keys: all, Numbered: true, At: sampleAt},
-			registry.Ops{Stream: streamA, Keys: marks, Evict: registry.Bitmap{2}, First: keys, Numbered: true,
+			registry.Ops{Stream: streamA, Keys: markers, Evict: registry.Bitmap{2}, First: keys, Numbered: true,
 				At: sampleAt},
 		} {
 			at := 3*(g-1) + uint64(i) + 1
 			leader.Apply(command(at,
 				encodeBatch(WorkerBatch{Session: sampleSession, Number: at, At: sampleAt, Records: []any{rec}})))
 		}
-		saved = append(saved, persist(t, leader))
+		snapshots = append(snapshots, persist(t, leader))
 		index, digest := leader.Digest()
 		digests[index] = digest
 	}
-	if err := restore(f, saved[0]); err != nil {
+	if err := restore(f, snapshots[0]); err != nil {
 		t.Fatal(err)
 	}
 
 	done := make(chan struct{})
 	var readers sync.WaitGroup
 	defer readers.Wait()
-	read := func(look func() error) {
+	startReader := func(check func() error) {
 		readers.Go(func() { // until done is closed
 			for {
-				if err := look(); err != nil {
+				if err := check(); err != nil {
 					t.Error(err)
 					return
 				}
@@ -65,7 +64,7 @@ func TestRestore_BesideReaders(t *testing.T) {
 			}
 		})
 	}
-	// generation is that of the present registry, by its key.
+	// generation identifies a registry by its marker key. It returns 0 unless there is exactly one.
 	generation := func(reg *registry.Registry) (at uint64) {
 		for g := uint64(1); g <= generations; g++ {
 			if len(reg.Holders(registry.Key(1_000_000+g))) > 0 {
@@ -77,12 +76,12 @@ func TestRestore_BesideReaders(t *testing.T) {
 		}
 		return at
 	}
-	read(func() error { // lookups, of one registry each
+	startReader(func() error { // lookups
 		applied := f.Applied()
 		reg := f.Registry()
 		g := generation(reg)
 		if g == 0 || 3*g < applied {
-			return fmt.Errorf("at index %d or later the registry is of generation %d", applied, g)
+			return fmt.Errorf("at index %d: got generation %d, want at least %d", applied, g, applied/3)
 		}
 		s := reg.NewSearch("")
 		defer s.Close()
@@ -92,28 +91,29 @@ func TestRestore_BesideReaders(t *testing.T) {
 		}
 		s.Next(registry.Key(1_000_000 + g))
 		if hits := s.Hits(); n != keys || len(hits) != 1 || hits[0].Chunks != keys+1 {
-			return fmt.Errorf("generation %d: %d of %d keys, hits %v", g, n, keys, hits)
+			return fmt.Errorf("generation %d: got %d of %d keys and hits %v, want one full hit", g, n, keys, hits)
 		}
 		return nil
 	})
-	read(func() error { // lists
+	startReader(func() error { // lists
 		reg := f.Registry()
 		w, ok := reg.Worker(workerA)
 		if g := generation(reg); !ok || w.IP != fmt.Sprintf("10.0.0.%d", g) || w.Keys != keys+1 {
-			return fmt.Errorf("generation %d: %+v", g, w)
+			return fmt.Errorf("got generation %d with worker %+v, want that generation's address and keys", g, w)
 		}
 		return nil
 	})
-	read(func() error { // digests
+	startReader(func() error { // digests
 		if index, digest := f.Digest(); digests[index] != digest {
-			return fmt.Errorf("digest %v at %d, want %v", digest, index, digests[index])
+			return fmt.Errorf("got digest %v at index %d, want %v", digest, index, digests[index])
 		}
 		return nil
 	})
-	read(func() error { // who waits for an index that has been reached
+	startReader(func() error { // waits for an index that is already applied
 		last := f.Applied()
 		if err := f.WaitApplied(t.Context(), last); err != nil || f.Applied() < last {
-			return fmt.Errorf("index %d after %d, %v", f.Applied(), last, err)
+			return fmt.Errorf("got index %d after WaitApplied(%d) = %v, want no decrease and nil",
+				f.Applied(), last, err)
 		}
 		return nil
 	})
@@ -124,15 +124,15 @@ func TestRestore_BesideReaders(t *testing.T) {
 	go func() { // ends with the last restore
 		err := f.WaitApplied(ctx, 3*generations)
 		if g := generation(f.Registry()); err == nil && g != generations {
-			err = fmt.Errorf("woken up for the last generation, the registry is of generation %d", g)
+			err = fmt.Errorf("after WaitApplied: got generation %d, want %d", g, generations)
 		}
 		waiting <- err
 	}()
-	for _, b := range saved[1:] {
+	for _, b := range snapshots[1:] {
 		damaged := slices.Clone(b)
 		damaged[len(damaged)-1] ^= 1
 		if err := restore(f, damaged); err == nil {
-			t.Error("a damaged snapshot was restored")
+			t.Error("restoring a corrupt snapshot succeeded, want an error")
 		}
 		if err := restore(f, b); err != nil {
 			t.Error(err)
@@ -143,5 +143,5 @@ func TestRestore_BesideReaders(t *testing.T) {
 	}
 	close(done)
 	readers.Wait()
-	sameState(t, f, leader)
+	checkSameState(t, f, leader)
 }

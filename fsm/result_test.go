@@ -41,7 +41,7 @@ func resultSamples() []resultSample {
 	}
 }
 
-// Every result of every released version stays readable.
+// TestResult_Golden tests that the encoding of results does not change without a new version.
 func TestResult_Golden(t *testing.T) {
 	for _, s := range resultSamples() {
 		file := filepath.Join("testdata", "results", fmt.Sprintf("%s.v%d.golden", s.name, ResultVersion))
@@ -55,12 +55,13 @@ func TestResult_Golden(t *testing.T) {
 			}
 		}
 		if want := readHex(t, file); !bytes.Equal(got, want) {
-			t.Errorf("%s: encoded\n%swant\n%s", s.name, hexLines(got), hexLines(want))
+			t.Errorf("%s: got\n%swant\n%s", s.name, hexLines(got), hexLines(want))
 		}
 	}
 }
 
-func mustResult(t testing.TB, result any) any {
+// roundTripResult appends a result to a nonempty buffer, and decodes it again.
+func roundTripResult(t testing.TB, result any) any {
 	t.Helper()
 	b, err := AppendResult([]byte("before"), result)
 	if err != nil {
@@ -73,6 +74,7 @@ func mustResult(t testing.TB, result any) any {
 	return got
 }
 
+// TestResult_EveryField tests that every field of a BatchResult survives a round trip.
 func TestResult_EveryField(t *testing.T) {
 	for _, want := range []BatchResult{
 		{Records: filled[BatchResult]().Records},
@@ -80,13 +82,14 @@ func TestResult_EveryField(t *testing.T) {
 		{Records: []RecordResult{}},
 		resultSamples()[0].result.(BatchResult),
 	} {
-		if got := mustResult(t, want); !reflect.DeepEqual(got, want) {
+		if got := roundTripResult(t, want); !reflect.DeepEqual(got, want) {
 			t.Errorf("got %+v\nwant %+v", got, want)
 		}
 	}
 }
 
-// Every result of the registry survives encoding, one flag at a time: no two share a bit.
+// TestResult_EveryFieldAlone tests that each field of a RecordResult survives a round trip on its own, so that no two
+// can share a bit.
 func TestResult_EveryFieldAlone(t *testing.T) {
 	var walk func(v reflect.Value, path string, root *RecordResult)
 	walk = func(v reflect.Value, path string, root *RecordResult) {
@@ -103,11 +106,11 @@ func TestResult_EveryFieldAlone(t *testing.T) {
 		case reflect.Int:
 			v.SetInt(7)
 		default:
-			t.Fatalf("%s is of kind %s: give it an encoding", path, v.Kind())
+			t.Fatalf("%s has the unsupported kind %s", path, v.Kind())
 		}
 		want := BatchResult{Records: []RecordResult{{}, *root}}
-		if got := mustResult(t, want); !reflect.DeepEqual(got, want) {
-			t.Errorf("%s: got %+v", path, got)
+		if got := roundTripResult(t, want); !reflect.DeepEqual(got, want) {
+			t.Errorf("%s: got %+v, want %+v", path, got, want)
 		}
 		v.SetZero()
 	}
@@ -115,6 +118,8 @@ func TestResult_EveryFieldAlone(t *testing.T) {
 	walk(reflect.ValueOf(&r).Elem(), "", &r)
 }
 
+// TestResult_Errors tests that an error keeps its text, up to MaxText, and any RefusedError that it wraps. Results
+// other than batches and errors cannot be encoded.
 func TestResult_Errors(t *testing.T) {
 	refused := resultSamples()[1].result.(*RefusedError)
 	for _, err := range []error{
@@ -123,64 +128,69 @@ func TestResult_Errors(t *testing.T) {
 		refused,
 		fmt.Errorf("apply: %w", refused),
 	} {
-		got, ok := mustResult(t, err).(*RemoteError)
+		got, ok := roundTripResult(t, err).(*RemoteError)
 		if !ok || got.Error() != err.Error() {
-			t.Errorf("%v came back as %v", err, got)
+			t.Errorf("round trip = %v, want %v", got, err)
 		}
-		var want, back *RefusedError
-		if errors.As(err, &want) != errors.As(got, &back) || !reflect.DeepEqual(back, want) {
-			t.Errorf("%v: refused %+v, want %+v", err, back, want)
+		var want, decoded *RefusedError
+		if errors.As(err, &want) != errors.As(got, &decoded) || !reflect.DeepEqual(decoded, want) {
+			t.Errorf("%v: wrapped error = %+v, want %+v", err, decoded, want)
 		}
 	}
 	long := strings.Repeat("x", MaxText-1) + "é and more"
-	if got := mustResult(t, errors.New(long)).(*RemoteError).Words; got != long[:MaxText-1] {
-		t.Errorf("cut to %d bytes", len(got))
+	if got := roundTripResult(t, errors.New(long)).(*RemoteError).Words; got != long[:MaxText-1] {
+		t.Errorf("got a text of %d bytes, want %d", len(got), MaxText-1)
 	}
 	for _, result := range []any{nil, []string{"e1"}, registry.EventCreateResult{}} {
 		if b, err := AppendResult([]byte("x"), result); err == nil || string(b) != "x" {
-			t.Errorf("%T has no encoding, got %q, %v", result, b, err)
+			t.Errorf("AppendResult(%T) = %q, %v, want an unchanged buffer and an error", result, b, err)
 		}
 	}
 }
 
-// The size of a result is bounded, whatever the reasons for refusing its records.
+// TestResult_TextsAreBounded tests that a result fits in MaxResult, however many different reasons its records were
+// rejected for.
 func TestResult_TextsAreBounded(t *testing.T) {
 	var r BatchResult
 	name := strings.Repeat("n", MaxText)
 	for i := range 1000 {
 		r.Records = append(r.Records, RecordResult{Ops: registry.OpsResult{Refused: fmt.Sprintf("%04d %s", i, name)}})
 	}
-	got := mustResult(t, r).(BatchResult)
+	got := roundTripResult(t, r).(BatchResult)
 	for i := range got.Records {
 		want := r.Records[i].Ops.Refused[:MaxText]
 		if i >= maxTexts-1 {
 			want = overflowText
 		}
 		if got.Records[i].Ops.Refused != want {
-			t.Fatalf("record %d: %.40q, want %.40q", i, got.Records[i].Ops.Refused, want)
+			t.Fatalf("record %d: got %.40q, want %.40q", i, got.Records[i].Ops.Refused, want)
 		}
 	}
-	// the largest entry has no more records than this, each with one text at most
+
+	// A record takes at least 3 bytes, so no entry has more than this many.
 	for len(r.Records) < MaxEntry/3 {
 		r.Records = append(r.Records, r.Records[:min(1000, MaxEntry/3-len(r.Records))]...)
 	}
 	if b, err := AppendResult(nil, r); err != nil || len(b) > MaxResult {
-		t.Errorf("%d bytes, %v", len(b), err)
+		t.Errorf("got %d bytes and error %v, want at most %d and nil", len(b), err, MaxResult)
 	}
 }
 
-func TestResult_Small(t *testing.T) {
+// TestResult_Size tests that the result of a successful record takes one byte.
+func TestResult_Size(t *testing.T) {
 	b, err := AppendResult(nil, BatchResult{Records: make([]RecordResult, 100)})
 	if err != nil || len(b) != 105 {
-		t.Errorf("100 records that went well: %d bytes, %v", len(b), err)
+		t.Errorf("got %d bytes and error %v, want 105 and nil", len(b), err)
 	}
 }
 
-func TestDecodeResult_Refusals(t *testing.T) {
-	for _, c := range []struct {
+// TestDecodeResult_RejectsInvalidResults tests that a malformed or truncated result is rejected with a specific reason.
+// A batch result consists of its version, kind, flags, texts and records; see FORMATS.md.
+func TestDecodeResult_RejectsInvalidResults(t *testing.T) {
+	for _, tt := range []struct {
 		name string
 		b    []byte
-		want string
+		want string // a part of the error; "|" separates alternatives
 	}{
 		{"empty", nil, "1 bytes wanted, 0 left"},
 		{"version 0", []byte{0, 1}, "version 0, this build reads version 1"},
@@ -189,65 +199,68 @@ func TestDecodeResult_Refusals(t *testing.T) {
 		{"kind 5", []byte{1, 5}, "kind 5"},
 		{"no kind", []byte{1}, "1 bytes wanted, 0 left"},
 		{"flag", []byte{1, 1, 2, 0, 0}, "flags 00000010"},
-		{"records beyond bytes", []byte{1, 1, 0, 0, 2, 0}, "2 records of at least 1 bytes do not fit in the 1"},
+		{"records exceed the input", []byte{1, 1, 0, 0, 2, 0}, "2 records of at least 1 bytes do not fit in the 1"},
 		{"many records claimed", []byte{1, 1, 0, 0, 0xff, 0xff, 0xff, 0x7f}, "do not fit"},
-		{"texts beyond bytes", []byte{1, 1, 0, 3, 1, 'x', 0, 0}, "3 texts of at least 2 bytes do not fit"},
+		{"texts exceed the input", []byte{1, 1, 0, 3, 1, 'x', 0, 0}, "3 texts of at least 2 bytes do not fit"},
 		{"too many texts", append([]byte{1, 1, 0, 0x81, 0x02}, bytes.Repeat([]byte{1, 'x'}, 257)...),
 			"more than 256 texts"},
 		{"empty text", []byte{1, 1, 0, 1, 0, 0}, "text is empty"},
 		{"text too long", append([]byte{1, 2, 0x81, 0x08}, make([]byte, 1025)...), "error of 1025 bytes, limit 1024"},
-		{"text of no place", []byte{1, 1, 0, 0, 1, 4}, "1 bytes wanted|text 0 of 0|number cut off"},
-		{"text out of place", []byte{1, 1, 0, 1, 1, 'x', 1, 4, 1}, "text 1 of 1"},
+		{"text index missing", []byte{1, 1, 0, 0, 1, 4}, "1 bytes wanted|text 0 of 0|number cut off"},
+		{"text index out of range", []byte{1, 1, 0, 1, 1, 'x', 1, 4, 1}, "text 1 of 1"},
 		{"unknown bit", []byte{1, 1, 0, 0, 1, 0x80, 0x40}, "result bits 2000"},
-		{"none late", []byte{1, 1, 0, 0, 1, 0x80, 0x08, 0}, "late operations 0, want 1 to 65536"},
-		{"all too late", []byte{1, 1, 0, 0, 1, 0x80, 0x08, 0x81, 0x80, 0x04}, "late operations 65537"},
+		{"late count of zero", []byte{1, 1, 0, 0, 1, 0x80, 0x08, 0}, "late operations 0, want 1 to 65536"},
+		{"late count too large", []byte{1, 1, 0, 0, 1, 0x80, 0x08, 0x81, 0x80, 0x04}, "late operations 65537"},
 		{"bits not shortest", []byte{1, 1, 0, 0, 1, 0x81, 0}, "shortest form"},
 		{"duplicate with records", []byte{1, 1, 1, 0, 1, 0}, "a duplicate has 0 texts and 1 records"},
 		{"left over", []byte{1, 1, 1, 0, 0, 0}, "1 bytes left over"},
 		{"too large", make([]byte, MaxResult+1), "limit 1048576"},
 	} {
-		got, err := DecodeResult(c.b)
+		got, err := DecodeResult(tt.b)
 		if err == nil {
-			t.Errorf("%s: accepted as %+v", c.name, got)
+			t.Errorf("%s: DecodeResult() = %+v, want an error", tt.name, got)
 			continue
 		}
 		ok := false
-		for w := range strings.SplitSeq(c.want, "|") {
+		for w := range strings.SplitSeq(tt.want, "|") {
 			ok = ok || strings.Contains(err.Error(), w)
 		}
 		if !ok || got != nil || !strings.HasPrefix(err.Error(), "result") {
-			t.Errorf("%s: %v, %v\nwant %s", c.name, got, err, c.want)
+			t.Errorf("%s: got %v, %v\nwant %s", tt.name, got, err, tt.want)
 		}
 	}
 	for _, s := range resultSamples() {
 		b, _ := AppendResult(nil, s.result)
 		for n := range b {
 			if got, err := DecodeResult(b[:n]); err == nil {
-				t.Errorf("%s: first %d of %d bytes accepted as %+v", s.name, n, len(b), got)
+				t.Errorf("%s truncated to %d of %d bytes: got %+v, want an error", s.name, n, len(b), got)
 			}
 		}
 	}
 }
 
+// TestResult_RoundTrip tests that random batch results survive a round trip, apart from the truncation of long texts.
 func TestResult_RoundTrip(t *testing.T) {
 	text := rapid.SampledFrom([]string{"", "", "no", "full", strings.Repeat("é", 600)})
-	flag := rapid.Bool()
+	anyBool := rapid.Bool()
 	record := rapid.Custom(func(t *rapid.T) RecordResult {
 		return RecordResult{
-			Register: registry.RegisterResult{Known: flag.Draw(t, "known"), Refused: text.Draw(t, "refused")},
-			Ops: registry.OpsResult{Unknown: flag.Draw(t, "unknown"), Gap: flag.Draw(t, "gap"),
+			Register: registry.RegisterResult{Known: anyBool.Draw(t, "known"), Refused: text.Draw(t, "refused")},
+			Ops: registry.OpsResult{Unknown: anyBool.Draw(t, "unknown"), Gap: anyBool.Draw(t, "gap"),
 				Late: rapid.IntRange(0, 300).Draw(t, "late"), Refused: text.Draw(t, "refused")},
-			SyncStart:    registry.SyncStartResult{Accepted: flag.Draw(t, "accepted"), Reason: text.Draw(t, "reason")},
-			Sync:         registry.SyncResult{Ignored: flag.Draw(t, "ignored"), Complete: flag.Draw(t, "complete")},
-			Deregistered: flag.Draw(t, "deregistered"),
+			SyncStart: registry.SyncStartResult{Accepted: anyBool.Draw(t, "accepted"),
+				Reason: text.Draw(t, "reason")},
+			Sync: registry.SyncResult{Ignored: anyBool.Draw(t, "ignored"),
+				Complete: anyBool.Draw(t, "complete")},
+			Deregistered: anyBool.Draw(t, "deregistered"),
 		}
 	})
 	rapid.Check(t, func(t *rapid.T) {
 		r := BatchResult{Records: rapid.SliceOf(record).Draw(t, "records")}
 		want := BatchResult{Records: append([]RecordResult{}, r.Records...)}
 		for i := range want.Records {
-			one := &want.Records[i]
-			for _, text := range []*string{&one.Ops.Refused, &one.Register.Refused, &one.SyncStart.Reason} {
+			record := &want.Records[i]
+			for _, text := range []*string{&record.Ops.Refused, &record.Register.Refused, &record.SyncStart.Reason} {
 				*text = codec.CutText(*text)
 			}
 		}
@@ -256,13 +269,12 @@ func TestResult_RoundTrip(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got, err := DecodeResult(b); err != nil || !reflect.DeepEqual(got, want) {
-			t.Fatalf("%+v, %v", got, err)
+			t.Fatalf("DecodeResult() = %+v, %v, want %+v", got, err, want)
 		}
 	})
 }
 
-// FuzzDecodeResult: what is accepted is small in memory and means the same when it is
-// written again.
+// FuzzDecodeResult checks that decoding uses bounded memory, and that every accepted result survives a round trip.
 func FuzzDecodeResult(f *testing.F) {
 	for _, s := range resultSamples() {
 		b, _ := AppendResult(nil, s.result)
@@ -271,15 +283,15 @@ func FuzzDecodeResult(f *testing.F) {
 	b, _ := AppendResult(nil, errors.New("no"))
 	f.Add(b)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		before := allocated()
+		before := allocatedBytes()
 		got, err := DecodeResult(b)
-		// a record of one byte becomes one of a hundred
-		if n, bound := allocated()-before, uint64(1<<20+200*len(b)); n > bound {
-			t.Errorf("%d bytes allocated for a result of %d, bound %d", n, len(b), bound)
+		// A one-byte record decodes to about a hundred bytes.
+		if n, bound := allocatedBytes()-before, uint64(1<<20+200*len(b)); n > bound {
+			t.Errorf("got %d bytes allocated for a result of %d, want at most %d", n, len(b), bound)
 		}
 		if err != nil {
 			if got != nil {
-				t.Fatalf("%v with %v", got, err)
+				t.Fatalf("DecodeResult() = %v, %v, want no value with an error", got, err)
 			}
 			return
 		}
@@ -291,9 +303,9 @@ func FuzzDecodeResult(f *testing.F) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		back, err := DecodeResult(b2)
-		if err != nil || !reflect.DeepEqual(back, got) {
-			t.Fatalf("%+v written again is %+v, %v", got, back, err)
+		decoded, err := DecodeResult(b2)
+		if err != nil || !reflect.DeepEqual(decoded, got) {
+			t.Fatalf("round trip = %+v, %v, want %+v", decoded, err, got)
 		}
 	})
 }

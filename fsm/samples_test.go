@@ -2,15 +2,14 @@ package fsm
 
 import "github.com/kvctrl/kvctrl/registry"
 
-// sample is one entry of the golden set: built by the encoders, kept as hex under
-// testdata/entries, shown in fsm/FORMATS.md.
+// sample is an example entry. Its encoding is kept in testdata/entries, and shown in FORMATS.md.
 type sample struct {
 	name  string
 	typ   Type
 	entry func() []byte
-	want  any // what Decode gives
-	// before is what it gives of earlier versions' golden files; nil for the same.
-	before any
+	want  any // the decoded value
+	// wantOlder is the decoded value of the earlier versions' golden files, if that differs.
+	wantOlder any
 }
 
 const sampleAt = registry.Micros(1_760_000_000_000_000)
@@ -24,7 +23,7 @@ var (
 	streamB       = registry.StreamRef{WorkerRef: workerB, Location: "LocalDiskBackend"}
 )
 
-// sampleRecords has every kind of record and every flag.
+// sampleRecords returns records of every kind, which together use every flag.
 func sampleRecords() []any {
 	return []any{
 		registry.Registration{WorkerRef: workerA, IP: "10.0.0.7", Port: 8000, PeerInitURL: &sampleURL, At: sampleAt},
@@ -41,7 +40,7 @@ func sampleRecords() []any {
 	}
 }
 
-// addRecord appends one decoded record to a batch again.
+// addRecord adds a record of any kind to a batch. It returns the record's index, or -1 if it does not fit.
 func addRecord(b *Batch, rec any) int {
 	switch r := rec.(type) {
 	case registry.Ops:
@@ -70,10 +69,11 @@ func encodeBatch(w WorkerBatch) []byte {
 	return b.Encode(w.Number, w.At)
 }
 
+// samples returns one sample of each entry type.
 func samples() []sample {
 	batch := WorkerBatch{Session: sampleSession, Number: 42, At: sampleAt + 50, Records: sampleRecords()}
 	term := registry.TermBegin{Term: 3, Node: "node-1", At: sampleAt}
-	lease := registry.LivenessReport{
+	report := registry.LivenessReport{
 		At: sampleAt,
 		Heard: []registry.Heard{{WorkerRef: workerA, Any: sampleAt - 5, Heartbeat: sampleAt - 900},
 			{WorkerRef: workerB, Any: sampleAt - 7}},
@@ -99,17 +99,17 @@ func samples() []sample {
 		Confirm: &registry.Confirmation{Key: 0x1122334455667788, Ranks: []int64{0, 1}},
 		At:      sampleAt + 200,
 	}
-	finishBefore := finish
-	finishBefore.Confirm = nil
+	finishV1 := finish
+	finishV1.Confirm = nil
 	member := registry.Member{NodeID: "node-1", PeerAddr: "10.0.0.1:7400", URL: "http://10.0.0.1:9000", Voter: true}
 	replace := Replace{ID: sampleSession, Step: ReplaceData, At: sampleAt, Offset: 4, Data: []byte("RLSN")}
 	return []sample{
 		{"worker-batch", TypeWorkerBatch, func() []byte { return encodeBatch(batch) }, batch, nil},
 		{"term-begin", TypeTermBegin, func() []byte { return EncodeTermBegin(term) }, term, nil},
-		{"lease", TypeLivenessReport, func() []byte { return EncodeLivenessReport(lease) }, lease, nil},
+		{"lease", TypeLivenessReport, func() []byte { return EncodeLivenessReport(report) }, report, nil},
 		{"create-event", TypeCreateEvent, func() []byte { return EncodeCreateEvent(create) }, create, nil},
 		{"run-event", TypeRunEvent, func() []byte { return EncodeRunEvent(run) }, run, nil},
-		{"finish-event", TypeFinishEvent, func() []byte { return EncodeFinishEvent(finish) }, finish, finishBefore},
+		{"finish-event", TypeFinishEvent, func() []byte { return EncodeFinishEvent(finish) }, finish, finishV1},
 		{"set-member", TypeSetMember, func() []byte { return EncodeSetMember(member) }, member, nil},
 		{"remove-member", TypeRemoveMember, func() []byte { return EncodeRemoveMember("node-1") },
 			RemoveMember{NodeID: "node-1"}, nil},

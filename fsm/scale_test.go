@@ -26,13 +26,13 @@ import (
 
 const fleetWorkers = 1000
 
-// fleet is a state of so many workers, with their keys, and 10 000 finished events.
+// fleet is an FSM with fleetWorkers workers, their keys, and 10 000 finished commands.
 type fleet struct {
 	*FSM
-	batch  *Batch
-	index  uint64
-	number uint64
-	sent   [fleetWorkers]int64 // by worker
+	batch   *Batch
+	index   uint64
+	number  uint64
+	nextSeq [fleetWorkers]int64 // by worker
 }
 
 func fleetStream(w int) registry.StreamRef {
@@ -50,10 +50,10 @@ func newFleet(b *testing.B, keys int) *fleet {
 	for w := range fleetWorkers {
 		f.batch.Register(registry.Registration{WorkerRef: fleetStream(w).WorkerRef, At: sampleAt})
 	}
-	f.apply(f.sealed())
+	f.apply(f.encodeEntry())
 	for range keys / fleetWorkers / 100 {
 		for w := 0; w < fleetWorkers; w += 100 {
-			f.apply(f.admits(w, 100, 100))
+			f.apply(f.admitEntry(w, 100, 100))
 		}
 	}
 	for i := range 10_000 {
@@ -63,25 +63,25 @@ func newFleet(b *testing.B, keys int) *fleet {
 			Workers: []registry.WorkerOutcome{{WorkerRef: workerA, State: registry.EventDone}}}))
 	}
 	if t := f.Registry().Totals(); f.failure != nil || t.Keys != int64(keys) || t.Events != 10_000 {
-		b.Fatal(f.failure, t.Keys, t.Events)
+		b.Fatalf("got failure %v, %d keys and %d events, want nil, %d and 10000", f.failure, t.Keys, t.Events, keys)
 	}
 	return f
 }
 
-// admits makes an entry in which so many workers, from the first on, admit so many keys.
-func (f *fleet) admits(first, workers, each int) []byte {
-	keys := make([]registry.Key, each)
+// admitEntry returns an entry in which a range of workers admit new keys.
+func (f *fleet) admitEntry(first, workers, keysPerWorker int) []byte {
+	keys := make([]registry.Key, keysPerWorker)
 	for w := first; w < first+workers; w++ {
 		for i := range keys {
-			keys[i] = fleetKey(w, f.sent[w]+int64(i))
+			keys[i] = fleetKey(w, f.nextSeq[w]+int64(i))
 		}
-		f.batch.Ops(registry.Ops{Stream: fleetStream(w), Keys: keys, Numbered: true, First: f.sent[w], At: sampleAt})
-		f.sent[w] += int64(each)
+		f.batch.Ops(registry.Ops{Stream: fleetStream(w), Keys: keys, Numbered: true, First: f.nextSeq[w], At: sampleAt})
+		f.nextSeq[w] += int64(keysPerWorker)
 	}
-	return f.sealed()
+	return f.encodeEntry()
 }
 
-func (f *fleet) sealed() []byte {
+func (f *fleet) encodeEntry() []byte {
 	f.number++
 	entry := f.batch.Encode(f.number, sampleAt)
 	f.batch.Reset()
@@ -93,19 +93,19 @@ func (f *fleet) apply(entry []byte) {
 	f.ApplyBatch([]*raft.Log{command(f.index, entry)})
 }
 
-// pauses are how long entries took, in elapsed time and in CPU time. On a machine shared
-// with other work, the longest elapsed times are caused by that work.
-type pauses struct{ wall, cpu []time.Duration }
+// latencies records the time to apply each entry. On a shared machine, the CPU time is more reliable than the wall
+// time.
+type latencies struct{ wall, cpu []time.Duration }
 
-// load applies entries of 1 000 operations until stop says so.
-func (p *pauses) load(f *fleet, stop func(n int) bool) {
+// measure applies entries of 1 000 operations until stop returns true.
+func (p *latencies) measure(f *fleet, stop func(n int) bool) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	for n := 0; !stop(n); n++ {
-		entry := f.admits(n*10%fleetWorkers, 10, 100)
-		begin, cpu := time.Now(), threadTime()
+		entry := f.admitEntry(n*10%fleetWorkers, 10, 100)
+		start, cpu := time.Now(), threadTime()
 		f.apply(entry)
-		p.wall, p.cpu = append(p.wall, time.Since(begin)), append(p.cpu, threadTime()-cpu)
+		p.wall, p.cpu = append(p.wall, time.Since(start)), append(p.cpu, threadTime()-cpu)
 	}
 }
 
@@ -118,7 +118,7 @@ func threadTime() time.Duration {
 	return time.Duration(t.Nano())
 }
 
-func (p *pauses) report(b *testing.B, when string) {
+func (p *latencies) report(b *testing.B, when string) {
 	slices.Sort(p.wall)
 	slices.Sort(p.cpu)
 	b.ReportMetric(ms(p.wall[len(p.wall)/2]), "ms-entry-"+when)
@@ -128,36 +128,32 @@ func (p *pauses) report(b *testing.B, when string) {
 
 func ms(d time.Duration) float64 { return float64(d.Microseconds()) / 1000 }
 
-// BenchmarkFSM_SnapshotPause: entries of 1 000 operations, one after the other, before
-// and while a snapshot is taken and persisted.
+// BenchmarkFSM_SnapshotPause measures the latency of entries before and while a snapshot is taken and persisted.
 func BenchmarkFSM_SnapshotPause(b *testing.B) {
 	for _, keys := range []int{4_000_000, 10_000_000} {
 		b.Run(fmt.Sprintf("%dM keys", keys/1_000_000), func(b *testing.B) {
-			if testing.Short() {
-				b.Skip("millions of keys: not in -short")
-			}
 			f := newFleet(b, keys)
-			var takes []time.Duration
-			var calm, busy pauses
+			var snapshotTimes []time.Duration
+			var before, during latencies
 			var persisting time.Duration
 			for b.Loop() {
-				calm.load(f, func(n int) bool { return n == 500 })
-				begin := time.Now()
+				before.measure(f, func(n int) bool { return n == 500 })
+				start := time.Now()
 				snap, err := f.Snapshot()
-				takes = append(takes, time.Since(begin))
+				snapshotTimes = append(snapshotTimes, time.Since(start))
 				if err != nil {
 					b.Fatal(err)
 				}
 				done := make(chan time.Duration, 1)
-				go func() { // ended by Persist
-					begin := time.Now()
-					if err := snap.Persist(&discard{}); err != nil {
+				go func() {
+					start := time.Now()
+					if err := snap.Persist(&discardSink{}); err != nil {
 						b.Error(err)
 					}
 					snap.Release()
-					done <- time.Since(begin)
+					done <- time.Since(start)
 				}()
-				busy.load(f, func(int) bool {
+				during.measure(f, func(int) bool {
 					select {
 					case persisting = <-done:
 						return true
@@ -166,68 +162,62 @@ func BenchmarkFSM_SnapshotPause(b *testing.B) {
 					}
 				})
 			}
-			slices.Sort(takes)
-			b.ReportMetric(ms(takes[len(takes)/2]), "ms-take")
-			b.ReportMetric(ms(takes[len(takes)-1]), "ms-take-max")
+			slices.Sort(snapshotTimes)
+			b.ReportMetric(ms(snapshotTimes[len(snapshotTimes)/2]), "ms-take")
+			b.ReportMetric(ms(snapshotTimes[len(snapshotTimes)-1]), "ms-take-max")
 			b.ReportMetric(ms(persisting), "ms-persist")
-			calm.report(b, "before")
-			busy.report(b, "during")
+			before.report(b, "before")
+			during.report(b, "during")
 		})
 	}
 }
 
-// BenchmarkFSM_Deregister ends a worker with a million keys among ten million: how long its
-// entry takes, and how many small entries later its memory is reusable.
+// BenchmarkFSM_Deregister measures the removal of a worker that holds one million of ten million keys: the latency of
+// its entry, and the number of small entries until its memory is swept.
 func BenchmarkFSM_Deregister(b *testing.B) {
-	if testing.Short() {
-		b.Skip("millions of keys: not in -short")
-	}
 	const big = 1_000_000
 	f := newFleet(b, 9*big)
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	var took pauses
+	var took latencies
 	entries := 0
 	for range b.N {
 		for range big / 10_000 {
-			f.apply(f.admits(0, 1, 10_000))
+			f.apply(f.admitEntry(0, 1, 10_000))
 		}
 		f.batch.Deregister(fleetStream(0).WorkerRef, sampleAt)
-		entry := f.sealed()
-		begin, cpu := time.Now(), threadTime()
+		entry := f.encodeEntry()
+		start, cpu := time.Now(), threadTime()
 		f.apply(entry)
-		took.wall, took.cpu = append(took.wall, time.Since(begin)), append(took.cpu, threadTime()-cpu)
+		took.wall, took.cpu = append(took.wall, time.Since(start)), append(took.cpu, threadTime()-cpu)
 		if dead := f.Registry().Totals().DeadSlots; dead < big/2 {
-			b.Fatalf("%d dead entries right after the worker's end", dead)
+			b.Fatalf("got %d dead entries after the deregistration, want at least %d", dead, big/2)
 		}
 		for ; f.Registry().Totals().DeadSlots > 0; entries++ {
-			f.apply(f.admits(1+entries%(fleetWorkers-1), 1, 10))
+			f.apply(f.admitEntry(1+entries%(fleetWorkers-1), 1, 10))
 		}
 		f.batch.Register(registry.Registration{WorkerRef: fleetStream(0).WorkerRef, At: sampleAt})
-		f.apply(f.sealed())
-		f.sent[0] = 0
+		f.apply(f.encodeEntry())
+		f.nextSeq[0] = 0
 	}
 	took.report(b, "deregister")
 	b.ReportMetric(float64(entries)/float64(b.N), "entries-until-swept")
 	b.ReportMetric(0, "ns/op")
 }
 
-// discard is a sink that costs nothing.
-type discard struct{}
+// discardSink is a raft.SnapshotSink that discards its input.
+type discardSink struct{}
 
-func (*discard) Write(p []byte) (int, error) { return len(p), nil }
-func (*discard) ID() string                  { return "discard" }
-func (*discard) Close() error                { return nil }
-func (*discard) Cancel() error               { return nil }
+func (*discardSink) Write(p []byte) (int, error) { return len(p), nil }
+func (*discardSink) ID() string                  { return "discard" }
+func (*discardSink) Close() error                { return nil }
+func (*discardSink) Cancel() error               { return nil }
 
-// BenchmarkFSM_RestoreUnderReaders: a replica that holds as much installs a snapshot,
+// BenchmarkFSM_RestoreUnderReaders measures the time and memory to restore a snapshot over a state of the same size,
 // while two readers look up prompts of 100 chunks.
 func BenchmarkFSM_RestoreUnderReaders(b *testing.B) {
 	for _, keys := range []int{4_000_000, 10_000_000} {
 		b.Run(fmt.Sprintf("%dM keys", keys/1_000_000), func(b *testing.B) {
-			if testing.Short() {
-				b.Skip("millions of keys: not in -short")
-			}
 			f := newFleet(b, keys)
 			file := b.TempDir() + "/state.bin"
 			saved := persist(b, f.FSM)
@@ -239,8 +229,8 @@ func BenchmarkFSM_RestoreUnderReaders(b *testing.B) {
 				b.StopTimer()
 				debug.FreeOSMemory()
 				debug.FreeOSMemory()
-				before, _ := resident(b)
-				slowest, lookups, stop := f.readers(2)
+				before, _ := residentBytes(b)
+				slowest, lookups, stop := f.startReaders(2)
 				b.StartTimer()
 				src, err := os.Open(file)
 				if err == nil {
@@ -252,10 +242,10 @@ func BenchmarkFSM_RestoreUnderReaders(b *testing.B) {
 				}
 				src.Close()
 				stop()
-				_, peak := resident(b)
+				_, peak := residentBytes(b)
 				debug.FreeOSMemory()
 				debug.FreeOSMemory() // the pools of searches hold on to a registry for one more collection
-				after, _ := resident(b)
+				after, _ := residentBytes(b)
 				b.ReportMetric(float64(before)/1e6, "MB-before")
 				b.ReportMetric(float64(peak)/1e6, "MB-peak")
 				b.ReportMetric(float64(after)/1e6, "MB-after")
@@ -267,8 +257,8 @@ func BenchmarkFSM_RestoreUnderReaders(b *testing.B) {
 	}
 }
 
-// readers look up what the fleet holds until stopped.
-func (f *fleet) readers(n int) (slowest *time.Duration, lookups *int, stop func()) {
+// startReaders runs lookups in n goroutines. The results are valid once stop has returned.
+func (f *fleet) startReaders(n int) (slowest *time.Duration, lookups *int, stop func()) {
 	slowest, lookups = new(time.Duration), new(int)
 	done := make(chan struct{})
 	var group sync.WaitGroup
@@ -281,16 +271,16 @@ func (f *fleet) readers(n int) (slowest *time.Duration, lookups *int, stop func(
 					return
 				default:
 				}
-				begin := time.Now()
+				start := time.Now()
 				s := f.Registry().NewSearch("")
 				chunks := int64(0)
 				for chunks < 100 && s.Next(fleetKey(w, chunks)) {
 					chunks++
 				}
 				s.Close()
-				took := time.Since(begin)
+				took := time.Since(start)
 				if chunks != 100 {
-					panic("a chunk of the fleet is not found")
+					panic(fmt.Sprintf("lookup found %d chunks, want 100", chunks))
 				}
 				mu.Lock()
 				*slowest = max(*slowest, took)
@@ -302,8 +292,8 @@ func (f *fleet) readers(n int) (slowest *time.Duration, lookups *int, stop func(
 	return slowest, lookups, func() { close(done); group.Wait() }
 }
 
-// resident gives the memory of this process now and at its highest since the last call.
-func resident(b *testing.B) (now, peak uint64) {
+// residentBytes returns the process's resident memory, and its peak since the last call.
+func residentBytes(b *testing.B) (now, peak uint64) {
 	b.Helper()
 	text, err := os.ReadFile("/proc/self/status")
 	if err != nil {

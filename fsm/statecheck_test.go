@@ -8,12 +8,13 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Builds of one scheme compare their digests. If this test fails, increase statecheck.Scheme, and add the new digest.
+// TestHashContents_IsFixedByTheScheme tests that a state's hash does not change within a statecheck.Scheme, because
+// different builds compare it. If this test fails, increase the scheme and add the new hash.
 func TestHashContents_IsFixedByTheScheme(t *testing.T) {
 	want := map[int]string{1: "621713715a11a64dcbe1aeeeb505ec88"}[statecheck.Scheme]
 	for _, shards := range []int{1, 16} {
 		f := New(Options{Registry: registry.Options{Shards: shards}})
-		f.ApplyBatch(writeScript(1, 500))
+		f.ApplyBatch(generateLog(1, 500))
 		state, err := f.Snapshot()
 		if err != nil {
 			t.Fatal(err)
