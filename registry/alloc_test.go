@@ -4,11 +4,10 @@ package registry
 
 import "testing"
 
-// TestLookup_AllocatesNothingPerKey counts for a whole lookup, pool and all: a pooled
-// search that has grown to the fleet has room for every key. Not under the race
-// detector, which empties pools at random.
+// TestLookup_AllocatesNothingPerKey tests that a lookup does not allocate once its pooled buffers have grown. The race
+// detector empties pools at random, so this file excludes it.
 func TestLookup_AllocatesNothingPerKey(t *testing.T) {
-	reg := fleet(50, 2, 64)
+	reg := newFleet(50, 2, 64)
 	keys := keyRange(1, 65)
 	search := func() {
 		s := reg.NewSearch("")
@@ -19,13 +18,13 @@ func TestLookup_AllocatesNothingPerKey(t *testing.T) {
 		}
 		s.Close()
 	}
-	peer := func() { reg.P2PLookup(WorkerRef{"asker", 0}, keys) }
+	peerLookup := func() { reg.P2PLookup(WorkerRef{"requester", 0}, keys) }
 	search()
-	peer()
+	peerLookup()
 	if n := testing.AllocsPerRun(100, search); n >= 1 {
-		t.Errorf("a search of 65 keys allocates %v times", n)
+		t.Errorf("search: got %v allocations, want 0", n)
 	}
-	if n := testing.AllocsPerRun(100, peer); n >= 1 {
-		t.Errorf("a peer lookup of 65 keys allocates %v times", n)
+	if n := testing.AllocsPerRun(100, peerLookup); n >= 1 {
+		t.Errorf("peer lookup: got %v allocations, want 0", n)
 	}
 }

@@ -6,27 +6,11 @@ import (
 	"testing"
 )
 
-// fleet makes instances of so many ranks that all hold the same prompt of so many
-// chunks, keys 1 to chunks, in their CPU cache.
-func fleet(instances, ranks, chunks int) *Registry {
-	reg := New(Options{})
-	peer := "h:1"
-	for i := range instances {
-		for rank := range ranks {
-			ref := WorkerRef{fmt.Sprintf("instance-%04d", i), int64(rank)}
-			reg.Register(Registration{WorkerRef: ref, PeerInitURL: &peer})
-			admit(reg, ref, CPULocation, keyRange(1, chunks))
-		}
-	}
-	return reg
-}
-
-// BenchmarkLookup measures a whole lookup: search, hits and all. "shared" is a prompt
-// that all instances hold, "own" one that four hold and that ends at different
-// chunks, "miss" one that nobody holds.
+// BenchmarkLookup measures complete lookups of a prompt that all instances hold ("shared"), of one that four hold to
+// different lengths ("own"), and of one that none holds ("miss").
 func BenchmarkLookup(b *testing.B) {
 	for _, instances := range []int{10, 1000} {
-		reg := fleet(instances, 1, 128)
+		reg := newFleet(instances, 1, 128)
 		for i := range 4 {
 			admit(reg, WorkerRef{fmt.Sprintf("instance-%04d", i), 0}, CPULocation, keyRange(1001, 1128-i*8))
 		}
@@ -47,10 +31,9 @@ func BenchmarkLookup(b *testing.B) {
 	}
 }
 
-// BenchmarkLookup_Ragged is the worst case: every chunk has other holders than the
-// one before.
+// BenchmarkLookup_Ragged measures the worst case, in which each chunk has a different set of holders.
 func BenchmarkLookup_Ragged(b *testing.B) {
-	reg := fleet(1000, 1, 128)
+	reg := newFleet(1000, 1, 128)
 	for k := range 128 {
 		reg.ApplyOps(Ops{Stream: StreamRef{WorkerRef{fmt.Sprintf("instance-%04d", k), 0}, CPULocation},
 			Keys: keyRange(k+1, k+1), Evict: Bitmap{1}})
@@ -64,7 +47,7 @@ func BenchmarkLookup_Ragged(b *testing.B) {
 
 func BenchmarkP2PLookup(b *testing.B) {
 	for _, instances := range []int{10, 1000} {
-		reg := fleet(instances, 1, 128)
+		reg := newFleet(instances, 1, 128)
 		keys := keyRange(1, 128)
 		b.Run(fmt.Sprintf("instances=%d/chunks=128", instances), func(b *testing.B) {
 			b.ReportAllocs()
@@ -75,8 +58,8 @@ func BenchmarkP2PLookup(b *testing.B) {
 	}
 }
 
-// BenchmarkApplyOps measures a run of 10 000 operations, two admits to an evict, on
-// an index of a million keys of 16 workers.
+// BenchmarkApplyOps measures runs of 10 000 operations, a quarter of them evicts, on an index with a million keys and
+// 16 workers.
 func BenchmarkApplyOps(b *testing.B) {
 	const run, population = 10_000, 1 << 20
 	reg := New(Options{})
@@ -108,10 +91,9 @@ func BenchmarkApplyOps(b *testing.B) {
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/run, "ns/operation")
 }
 
-// BenchmarkDigest and BenchmarkSnapshot are at 2 000 workers and 10 000 finished
-// events.
+// benchmarkState returns a registry with 2 000 workers and 10 000 finished commands.
 func benchmarkState() *Registry {
-	reg := fleet(1000, 2, 16)
+	reg := newFleet(1000, 2, 16)
 	for i := range 10_000 {
 		id := fmt.Sprint("Move", i)
 		reg.CreateEvent(EventCreate{ID: id, Kind: CommandMove})
@@ -137,8 +119,7 @@ func BenchmarkSnapshot(b *testing.B) {
 	}
 }
 
-// BenchmarkSnapshot_Syncs is in the midst of four full syncs during which 240 000 keys
-// each were evicted.
+// BenchmarkSnapshot_Syncs measures a snapshot during four full syncs, each with 240 000 evicted keys.
 func BenchmarkSnapshot_Syncs(b *testing.B) {
 	reg := New(Options{})
 	rng := rand.New(rand.NewPCG(1, 2))

@@ -6,22 +6,9 @@ import (
 	"testing"
 )
 
-func keyRange(from, to int) []Key {
-	var out []Key
-	for k := from; k <= to; k++ {
-		out = append(out, Key(k))
-	}
-	return out
-}
-
-func admit(reg *Registry, ref WorkerRef, location string, keys []Key) {
-	reg.ApplyOps(Ops{Stream: StreamRef{ref, location}, Keys: keys})
-}
-
-// TestConcurrent_ReadersBesideTheWriter has readers ask while the writer changes
-// everything. An instance that holds a prompt throughout, through full syncs that
-// replace its holders, must be named with all of it in every answer.
-func TestConcurrent_ReadersBesideTheWriter(t *testing.T) {
+// TestRegistry_ConcurrentReads tests that readers always find an instance's whole prompt while the writer adds and
+// removes other workers and replaces that instance's keys in full syncs.
+func TestRegistry_ConcurrentReads(t *testing.T) {
 	reg := New(Options{Shards: 4})
 	peer := "h:1"
 	steady := WorkerRef{"steady", 0}
@@ -31,10 +18,10 @@ func TestConcurrent_ReadersBesideTheWriter(t *testing.T) {
 
 	done := make(chan struct{})
 	var readers sync.WaitGroup
-	read := func(ask func() error) {
-		readers.Go(func() { // ends when done is closed; blocks on nothing but the registry
+	startReader := func(check func() error) {
+		readers.Go(func() {
 			for {
-				if err := ask(); err != nil {
+				if err := check(); err != nil {
 					t.Error(err)
 					return
 				}
@@ -48,32 +35,33 @@ func TestConcurrent_ReadersBesideTheWriter(t *testing.T) {
 	}
 	defer readers.Wait()
 	defer close(done)
-	read(func() error {
+	startReader(func() error {
 		for _, h := range lookup(reg, "", prompt) {
 			if h.Instance == steady.Instance {
 				if h.Chunks != len(prompt) || h.Location != CPULocation {
-					return fmt.Errorf("lookup: %+v, want all %d chunks", h, len(prompt))
+					return fmt.Errorf("lookup: got %+v, want all %d chunks", h, len(prompt))
 				}
 				return nil
 			}
 		}
-		return fmt.Errorf("lookup does not name %v", steady)
+		return fmt.Errorf("lookup: got no hit for %v, want one", steady)
 	})
-	read(func() error {
-		hit, ok := reg.P2PLookup(WorkerRef{"asker", 0}, prompt)
+	startReader(func() error {
+		hit, ok := reg.P2PLookup(WorkerRef{"requester", 0}, prompt)
 		if want := (P2PHit{"steady", CPULocation, len(prompt), peer}); !ok || hit != want {
-			return fmt.Errorf("p2p: %+v, want %+v", hit, want)
+			return fmt.Errorf("P2PLookup() = %+v, want %+v", hit, want)
 		}
 		return nil
 	})
-	read(func() error {
+	startReader(func() error {
 		var keys int64
 		for _, i := range reg.Instances() {
 			keys += i.Keys
 		}
 		if keys < int64(len(prompt)) {
-			return fmt.Errorf("instances hold %d keys in all, want at least %d", keys, len(prompt))
+			return fmt.Errorf("got %d keys in all instances, want at least %d", keys, len(prompt))
 		}
+		// These calls are for the race detector.
 		reg.Totals()
 		reg.Digest()
 		reg.Holders(1)
@@ -84,7 +72,7 @@ func TestConcurrent_ReadersBesideTheWriter(t *testing.T) {
 
 	for round := range 60 {
 		at := Micros(round)
-		for i := range 6 { // others come and go, on the same seats
+		for i := range 6 { // Other workers come and go, and reuse each other's slots.
 			ref := WorkerRef{fmt.Sprintf("other-%d", (round+i)%9), int64(i % 2)}
 			reg.Register(Registration{WorkerRef: ref, At: at})
 			admit(reg, ref, CPULocation, keyRange(1, 10*i))
@@ -99,7 +87,7 @@ func TestConcurrent_ReadersBesideTheWriter(t *testing.T) {
 		admit(reg, steady, CPULocation, keyRange(100+round, 110+round))
 		reg.SyncBatch(SyncBatch{Stream: stream, SyncID: id, BatchID: 1, Keys: prompt[32:]})
 		if res := reg.SyncEnd(SyncEnd{Stream: stream, SyncID: id, At: at}); !res.Complete {
-			t.Fatalf("sync %d is not complete", round)
+			t.Fatalf("sync %d: Complete = false, want true", round)
 		}
 		event := fmt.Sprint("e", round)
 		reg.CreateEvent(EventCreate{ID: event, Kind: CommandClear, At: at})
@@ -113,9 +101,9 @@ func TestConcurrent_ReadersBesideTheWriter(t *testing.T) {
 	}
 }
 
-// TestSnapshot_BesideTheWriter changes everything while a snapshot is read; the
-// snapshot must be of the moment it was taken.
-func TestSnapshot_BesideTheWriter(t *testing.T) {
+// TestSnapshot_IgnoresConcurrentWrites tests that a snapshot keeps the state from when it was taken, even if the
+// registry changes while it is read.
+func TestSnapshot_IgnoresConcurrentWrites(t *testing.T) {
 	reg := New(Options{Shards: 4})
 	for i := range 8 {
 		ref := WorkerRef{fmt.Sprint(i), 0}
@@ -131,7 +119,7 @@ func TestSnapshot_BesideTheWriter(t *testing.T) {
 
 	loaded := make(chan *Registry, 1)
 	failed := make(chan error, 1)
-	go func() { // reads the snapshot beside the writer, and ends
+	go func() {
 		l, err := NewLoader(s.State(), Options{})
 		for i := 0; err == nil && i < s.Shards(); i++ {
 			s.Shard(i, func(k Key, holders []uint32) {
@@ -168,19 +156,17 @@ func TestSnapshot_BesideTheWriter(t *testing.T) {
 		t.Fatal(err)
 	case r := <-loaded:
 		if got := r.Digest(); got != want || s.Digest() != want {
-			t.Errorf("loaded %v, snapshot %v, want %v", got, s.Digest(), want)
+			t.Errorf("loaded digest = %v, snapshot digest = %v, want both %v", got, s.Digest(), want)
 		}
 	}
 	if reg.Digest() == want {
-		t.Error("the writer changed nothing")
+		t.Error("the live digest is unchanged, want the writes to change it")
 	}
 }
 
-// TestSearch_SeatChangesHands stops a reader during the walk of the first chunk. The
-// stream that it has just met ends, and another one takes over its seat and the key. A
-// holder that died makes the reader repeat the walk, which must then name the new
-// stream's instance.
-func TestSearch_SeatChangesHands(t *testing.T) {
+// TestSearch_StreamSlotReusedDuringProbe tests that a search finds a stream that has taken over the slot of one that it
+// has already visited. A slot is a stream's position in the search's tables.
+func TestSearch_StreamSlotReusedDuringProbe(t *testing.T) {
 	reg := New(Options{})
 	peer := "h:1"
 	a, b, c := WorkerRef{"a", 0}, WorkerRef{"b", 0}, WorkerRef{"c", 0}
@@ -195,6 +181,8 @@ func TestSearch_SeatChangesHands(t *testing.T) {
 	defer s.Close()
 	first := reg.workers[a].stream(CPULocation)
 	moved := false
+	// Do the work of s.Next(1) by hand, in order to write in the middle of it. After the probe has visited a's stream,
+	// b takes over its slot and key. Removing c then makes the probe start over.
 	reg.probe(1, reg.idx.Holders(1), func(st *stream) {
 		s.addFirstChunkHolder(st)
 		if !moved {
@@ -205,7 +193,7 @@ func TestSearch_SeatChangesHands(t *testing.T) {
 		}
 	})
 	if next := reg.workers[b].stream(CPULocation); next.slot != first.slot {
-		t.Fatalf("stream seats %d and %d: the test wants one seat for both", first.slot, next.slot)
+		t.Fatalf("setup: slot of b's stream = %d, want %d (reused)", next.slot, first.slot)
 	}
 	s.ends = append(s.ends, 1) // the rest of Next
 	for i := range s.candidates {
@@ -216,9 +204,9 @@ func TestSearch_SeatChangesHands(t *testing.T) {
 		found = found || h.Instance == b.Instance && h.Location == CPULocation
 	}
 	if !found {
-		t.Errorf("hits %+v, want %q among them", s.Hits(), b.Instance)
+		t.Errorf("got hits %+v, want %q among them", s.Hits(), b.Instance)
 	}
 	if n := len(s.runs); n != 2 || s.runs[1].stream.worker.WorkerRef != b {
-		t.Errorf("%d streams met, want a's and then b's", n)
+		t.Errorf("got %d visited streams, want a's and then b's", n)
 	}
 }

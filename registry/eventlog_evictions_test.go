@@ -5,6 +5,8 @@ import (
 	"testing"
 )
 
+// TestEvents_EvictionsDoNotDisplaceOtherOperations tests that from format level 6 on, frequent eviction records use
+// only the part of the history that other operations leave, down to a tenth of it.
 func TestEvents_EvictionsDoNotDisplaceOtherOperations(t *testing.T) {
 	for _, tt := range []struct{ level, operations, wantPins, wantEvictions int }{
 		{level: Level5, operations: 1000, wantPins: 5, wantEvictions: 95},
@@ -28,10 +30,11 @@ func TestEvents_EvictionsDoNotDisplaceOtherOperations(t *testing.T) {
 				reg = reload(t, reg, opts)
 			}
 		}
-		pins, rounds := reg.Events(EventFilter{Kind: CommandPin}, 0), reg.Events(EventFilter{Kind: CommandEvict}, 0)
+		pins, evictions := reg.Events(EventFilter{Kind: CommandPin}, 0), reg.Events(EventFilter{Kind: CommandEvict}, 0)
 		newest := fmt.Sprint("e", tt.operations-1)
-		if len(pins) != tt.wantPins || len(rounds) != tt.wantEvictions || rounds[0].ID != newest {
-			t.Errorf("%+v: got %d pins and %d rounds, the newest being %s", tt, len(pins), len(rounds), rounds[0].ID)
+		if len(pins) != tt.wantPins || len(evictions) != tt.wantEvictions || evictions[0].ID != newest {
+			t.Errorf("level %d: got %d pins and %d evictions up to %s, want %d and %d up to %s",
+				tt.level, len(pins), len(evictions), evictions[0].ID, tt.wantPins, tt.wantEvictions, newest)
 		}
 	}
 }

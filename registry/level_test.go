@@ -2,12 +2,13 @@ package registry
 
 import "testing"
 
-func TestRaiseLevel_NeverDown(t *testing.T) {
+// TestRaiseLevel_NeverLowers tests that the format level only increases.
+func TestRaiseLevel_NeverLowers(t *testing.T) {
 	r := New(Options{})
-	for _, c := range []struct{ raise, want int }{{Level1, Level1}, {Level2, Level2}, {Level1, Level2}} {
-		r.RaiseLevel(c.raise)
-		if got := r.Level(); got != c.want {
-			t.Errorf("level %d after raising it to %d, want %d", got, c.raise, c.want)
+	for _, tt := range []struct{ raise, want int }{{Level1, Level1}, {Level2, Level2}, {Level1, Level2}} {
+		r.RaiseLevel(tt.raise)
+		if got := r.Level(); got != tt.want {
+			t.Errorf("got level %d after raising it to %d, want %d", got, tt.raise, tt.want)
 		}
 	}
 }

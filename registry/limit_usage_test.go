@@ -2,6 +2,8 @@ package registry
 
 import "testing"
 
+// TestLimitUsage_IsHighBeforeAWorkerIsRejected tests that a limit is reported as nearly reached at 4 of 5, but not at 4
+// of 10.
 func TestLimitUsage_IsHighBeforeAWorkerIsRejected(t *testing.T) {
 	r := New(Options{MaxWorkers: 10, MaxRanks: 5})
 	for rank := range int64(4) {

@@ -1,7 +1,6 @@
 package registry
 
 import (
-	"bufio"
 	"bytes"
 	"encoding/json"
 	"os"
@@ -11,12 +10,14 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-// recorded is a row of testdata/lmcache.jsonl: what LMCache's own controller answered
-// (registrations, events, lists, lookups of chunk keys), in order.
-type recorded struct {
+// recordedRow is a row of testdata/lmcache.jsonl: worker messages or a query, and the response of LMCache's own
+// controller. The rows of one scenario build on each other.
+type recordedRow struct {
 	Name     string
 	Scenario string
-	Verdict  string // contract, superset, shape, defect, optional
+	// Verdict is "contract" if kvctrl must return the same result, or "superset" if it may return more. Rows marked
+	// "shape", "defect" or "optional" are replayed but not compared.
+	Verdict string
 
 	Messages []recordedMessage
 	Reply    json.RawMessage
@@ -32,7 +33,7 @@ type recorded struct {
 	} `json:"key_stats"`
 
 	Workers []recordedWorker
-	Of      string // the instance asked for
+	Of      string // the instance whose workers were listed
 
 	Lookup []json.Number
 	Hits   map[string][2]any // instance -> location, chunks
@@ -73,8 +74,8 @@ type recordedMessage struct {
 	Actual     int64 `json:"actual_total_keys"`
 }
 
-// key is the 64-bit pattern of a number as LMCache writes it, signed or not.
-func key(t *testing.T, n json.Number) Key {
+// parseKey parses a key, which LMCache may write as a signed or an unsigned number.
+func parseKey(t *testing.T, n json.Number) Key {
 	t.Helper()
 	if i, err := strconv.ParseInt(n.String(), 10, 64); err == nil {
 		return Key(i)
@@ -86,20 +87,19 @@ func key(t *testing.T, n json.Number) Key {
 	return Key(u)
 }
 
-func keysOf(t *testing.T, ns []json.Number) []Key {
+func parseKeys(t *testing.T, ns []json.Number) []Key {
 	out := make([]Key, len(ns))
 	for i, n := range ns {
-		out[i] = key(t, n)
+		out[i] = parseKey(t, n)
 	}
 	return out
 }
 
-// TestLMCache_Recording replays what LMCache's workers said and compares the answers
-// that clients rely on.
+// TestLMCache_Recording tests that the registry gives the same results as LMCache's controller for a recorded sequence
+// of messages and queries.
 func TestLMCache_Recording(t *testing.T) {
-	// What we say instead, where LMCache is wrong (verdict defect), or names
-	// one holder of a chunk where we name all.
-	better := map[string]any{
+	// The intended differences: LMCache's result is wrong, or has only one of several holders.
+	overrides := map[string]any{
 		"registry: lookup: inst-b was there first": map[string][2]any{"inst-b": {CPULocation, 1.0},
 			"inst-a": {CPULocation, 1.0}},
 		"p2p: p2p hit":                                  P2PHit{"later", CPULocation, 3, "127.0.0.1:21905"},
@@ -108,82 +108,93 @@ func TestLMCache_Recording(t *testing.T) {
 		"fleet: lookup ranks disagree":                  map[string][2]any{"tp2-b": {"LocalDiskBackend", 1.0}},
 		"fleet: lookup chunks at two instances in turn": map[string][2]any{},
 	}
-	f, err := os.Open("testdata/lmcache.jsonl")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer f.Close()
+
 	var reg *Registry
 	var scenario string
 	compared := 0
-	lines := bufio.NewScanner(f)
-	lines.Buffer(nil, 1<<20)
-	for lines.Scan() {
-		var row recorded
-		dec := json.NewDecoder(bytes.NewReader(lines.Bytes()))
-		if err := dec.Decode(&row); err != nil {
-			t.Fatal(err)
-		}
+	for _, row := range loadRecording(t) {
 		if row.Scenario != scenario {
 			reg, scenario = New(Options{}), row.Scenario
 		}
-		want, isBetter := better[row.Name]
-		binding := row.Verdict == "contract" || row.Verdict == "superset" || isBetter
-		check := func(got, recorded any) {
-			t.Helper()
-			if !isBetter {
-				want = recorded
-			}
-			if !binding {
-				return
+		for _, result := range replay(t, reg, row) {
+			if override, ok := overrides[row.Name]; ok {
+				result.want = override
+			} else if row.Verdict != "contract" && row.Verdict != "superset" {
+				continue
 			}
 			compared++
-			if diff := cmp.Diff(want, got); diff != "" {
+			if diff := cmp.Diff(result.want, result.got); diff != "" {
 				t.Errorf("%s (%s): -want +got\n%s", row.Name, row.Verdict, diff)
 			}
 		}
-		for _, m := range row.Messages {
-			if got, asked := say(t, reg, m); asked {
-				var reply struct {
-					Layout [][4]any `json:"layout_info"`
-				}
-				if err := json.Unmarshal(row.Reply, &reply); err != nil || len(reply.Layout) != 1 {
-					t.Fatalf("%s: %v in %s", row.Name, err, row.Reply)
-				}
-				l := reply.Layout[0]
-				check(got, P2PHit{l[0].(string), l[1].(string), int(l[2].(float64)), l[3].(string)})
-			}
-		}
-		switch {
-		case row.KeyStats != nil:
-			check(keyStats(reg), keyStatsOf(row))
-		case row.Workers != nil:
-			check(workersOf(reg, row.Of), row.Workers)
-		case row.Hits != nil:
-			got := lookupOf(reg, keysOf(t, row.Lookup))
-			if row.Verdict == "superset" {
-				for inst := range got {
-					if _, named := row.Hits[inst]; !named {
-						delete(got, inst)
-					}
-				}
-			}
-			check(got, row.Hits)
-		case row.IP != "":
-			got, _ := reg.InstanceByIP(row.IP)
-			check(got, row.Instance)
-		}
-	}
-	if err := lines.Err(); err != nil {
-		t.Fatal(err)
 	}
 	if compared < 60 {
-		t.Errorf("compared %d answers, want at least 60: has the recording lost rows?", compared)
+		t.Errorf("compared %d results, want at least 60", compared)
 	}
 }
 
-// say applies a worker's message; a P2P lookup is answered.
-func say(t *testing.T, reg *Registry, m recordedMessage) (P2PHit, bool) {
+func loadRecording(t *testing.T) (rows []recordedRow) {
+	t.Helper()
+	data, err := os.ReadFile("testdata/lmcache.jsonl")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for line := range bytes.Lines(data) {
+		var row recordedRow
+		if err := json.Unmarshal(line, &row); err != nil {
+			t.Fatal(err)
+		}
+		rows = append(rows, row)
+	}
+	return rows
+}
+
+// queryResult pairs the registry's result with the one that LMCache returned.
+type queryResult struct{ got, want any }
+
+// replay applies a row's messages, and runs its queries.
+func replay(t *testing.T, reg *Registry, row recordedRow) (results []queryResult) {
+	t.Helper()
+	for _, m := range row.Messages {
+		if got, isLookup := applyRecorded(t, reg, m); isLookup {
+			results = append(results, queryResult{got, recordedPeer(t, row)})
+		}
+	}
+	switch {
+	case row.KeyStats != nil:
+		results = append(results, queryResult{keyStats(reg), recordedKeyStats(row)})
+	case row.Workers != nil:
+		results = append(results, queryResult{workersOf(reg, row.Of), row.Workers})
+	case row.Hits != nil:
+		got := lookupOf(reg, parseKeys(t, row.Lookup))
+		for instance := range got {
+			if _, recorded := row.Hits[instance]; !recorded && row.Verdict == "superset" {
+				delete(got, instance)
+			}
+		}
+		results = append(results, queryResult{got, row.Hits})
+	case row.IP != "":
+		got, _ := reg.InstanceByIP(row.IP)
+		results = append(results, queryResult{got, row.Instance})
+	}
+	return results
+}
+
+// recordedPeer decodes LMCache's response to a peer lookup.
+func recordedPeer(t *testing.T, row recordedRow) P2PHit {
+	t.Helper()
+	var reply struct {
+		Layout [][4]any `json:"layout_info"` // instance, location, chunks, peer URL
+	}
+	if err := json.Unmarshal(row.Reply, &reply); err != nil || len(reply.Layout) != 1 {
+		t.Fatalf("%s: got reply %s (error %v), want one layout", row.Name, row.Reply, err)
+	}
+	l := reply.Layout[0]
+	return P2PHit{l[0].(string), l[1].(string), int(l[2].(float64)), l[3].(string)}
+}
+
+// applyRecorded applies a worker's message. For a peer lookup, it returns the result and true.
+func applyRecorded(t *testing.T, reg *Registry, m recordedMessage) (P2PHit, bool) {
 	t.Helper()
 	ref := WorkerRef{m.Instance, m.Worker}
 	stream := StreamRef{ref, m.Location}
@@ -195,7 +206,7 @@ func say(t *testing.T, reg *Registry, m recordedMessage) (P2PHit, bool) {
 		reg.Deregister(ref, 0)
 	case "BatchedKVOperationMsg":
 		for i, op := range m.Operations {
-			o := Ops{Stream: stream, Keys: []Key{key(t, op.Key)}, First: op.Seq, Numbered: true, Continues: i > 0}
+			o := Ops{Stream: stream, Keys: []Key{parseKey(t, op.Key)}, First: op.Seq, Numbered: true, Continues: i > 0}
 			if op.Type == "evict" {
 				o.Evict = Bitmap{1}
 			}
@@ -204,14 +215,14 @@ func say(t *testing.T, reg *Registry, m recordedMessage) (P2PHit, bool) {
 	case "FullSyncStartMsg":
 		reg.SyncStart(SyncStart{Stream: stream, SyncID: m.SyncID, TotalKeys: m.TotalKeys, BatchCount: m.BatchCount})
 	case "FullSyncBatchMsg":
-		reg.SyncBatch(SyncBatch{Stream: stream, SyncID: m.SyncID, BatchID: m.BatchID, Keys: keysOf(t, m.Keys)})
+		reg.SyncBatch(SyncBatch{Stream: stream, SyncID: m.SyncID, BatchID: m.BatchID, Keys: parseKeys(t, m.Keys)})
 	case "FullSyncEndMsg":
 		reg.SyncEnd(SyncEnd{Stream: stream, SyncID: m.SyncID, TotalKeys: m.Actual})
 	case "BatchedP2PLookupMsg":
-		hit, _ := reg.P2PLookup(ref, keysOf(t, m.Hashes))
+		hit, _ := reg.P2PLookup(ref, parseKeys(t, m.Hashes))
 		return hit, true
 	default:
-		t.Fatalf("message type %q", m.Type)
+		t.Fatalf("unknown message type %q", m.Type)
 	}
 	return P2PHit{}, false
 }
@@ -224,21 +235,6 @@ func lookupOf(reg *Registry, keys []Key) map[string][2]any {
 	return got
 }
 
-func lookup(reg *Registry, instance string, keys []Key) []Hit {
-	s := reg.NewSearch(instance)
-	defer s.Close()
-	for _, k := range keys {
-		if !s.Next(k) {
-			break
-		}
-	}
-	hits := s.Hits()
-	for i := range hits {
-		hits[i].Order = 0 // a number of ours: what it does is seen in the order of hits
-	}
-	return hits
-}
-
 func workersOf(reg *Registry, instance string) []recordedWorker {
 	var out []recordedWorker
 	for _, w := range reg.Workers(instance) {
@@ -247,23 +243,23 @@ func workersOf(reg *Registry, instance string) []recordedWorker {
 	return out
 }
 
-type stats struct {
+type keyCounts struct {
 	Keys      int64
 	Workers   int
 	Instances [][3]any
 }
 
-func keyStats(reg *Registry) stats {
+func keyStats(reg *Registry) keyCounts {
 	totals := reg.Totals()
-	s := stats{Keys: totals.Keys, Workers: totals.Workers}
+	s := keyCounts{Keys: totals.Keys, Workers: totals.Workers}
 	for _, i := range reg.Instances() {
 		s.Instances = append(s.Instances, [3]any{i.Instance, i.Keys, len(i.Workers)})
 	}
 	return s
 }
 
-func keyStatsOf(row recorded) stats {
-	s := stats{Keys: row.KeyStats.Keys, Workers: row.KeyStats.Workers}
+func recordedKeyStats(row recordedRow) keyCounts {
+	s := keyCounts{Keys: row.KeyStats.Keys, Workers: row.KeyStats.Workers}
 	for _, i := range row.KeyStats.Instances {
 		s.Instances = append(s.Instances, [3]any{i.ID, i.Keys, i.Workers})
 	}

@@ -2,6 +2,8 @@ package registry
 
 import "testing"
 
+// TestSetPeerRefuses tests that a worker whose P2P port refuses connections is skipped by peer lookups and ranked last
+// by lookups, until it recovers or registers again. The mark is not replicated.
 func TestSetPeerRefuses(t *testing.T) {
 	reg := New(Options{})
 	keys := keyRange(1, 4)
@@ -12,31 +14,34 @@ func TestSetPeerRefuses(t *testing.T) {
 	register("a", "a:1", second)
 	register("b", "b:1", second)
 	digest := reg.Digest()
-	want := func(when, peer, first string) {
+	check := func(when, wantPeer, wantFirst string) {
 		t.Helper()
-		if hit, _ := reg.P2PLookup(WorkerRef{"asker", 0}, keys); hit.Instance != peer {
-			t.Errorf("%s: the peer is %q, want %q", when, hit.Instance, peer)
+		if hit, _ := reg.P2PLookup(WorkerRef{"requester", 0}, keys); hit.Instance != wantPeer {
+			t.Errorf("%s: peer = %q, want %q", when, hit.Instance, wantPeer)
 		}
 		hits := lookup(reg, "", keys)
-		if hits[0].Instance != first || hits[1].Suspect != (peer != "a" || first != "a") {
-			t.Errorf("%s: %+v, want %s first", when, hits, first)
+		wantSuspect := wantPeer != "a" // a wins ties, so it loses only by being suspect
+		if hits[0].Instance != wantFirst || hits[1].Suspect != wantSuspect {
+			t.Errorf("%s: hits = %+v, want %s first, and Suspect = %t for the second",
+				when, hits, wantFirst, wantSuspect)
 		}
 	}
-	want("at first", "a", "a")
-	reg.SetPeerRefuses("b", "a:1", true) // another machine's address of this name
-	want("a's address refuses elsewhere", "a", "a")
+	check("at first", "a", "a")
+	reg.SetPeerRefuses("b", "a:1", true)
+	check("a's address is marked for another instance", "a", "a")
 	reg.SetPeerRefuses("a", "a:1", true)
-	want("a refuses", "b", "b")
+	check("a refuses", "b", "b")
 	if info, _ := reg.Worker(WorkerRef{"a", 0}); info.Liveness != Suspect {
-		t.Errorf("a refuses connections and is %s", info.Liveness)
+		t.Errorf("liveness of a = %s, want suspect", info.Liveness)
 	}
+
 	reg.SetPeerRefuses("b", "b:1", true)
-	want("both refuse", "", "a")
+	check("both refuse", "", "a")
 	reg.SetPeerRefuses("b", "b:1", false)
 	if reg.Digest() != digest {
-		t.Error("a port that refuses is in the digest")
+		t.Errorf("digest = %v, want %v (unchanged)", reg.Digest(), digest)
 	}
-	want("b answers again", "b", "b")
+	check("b has recovered", "b", "b")
 	register("a", "a:1", 60*second)
-	want("a registered again", "a", "a")
+	check("a registered again", "a", "a")
 }

@@ -6,78 +6,79 @@ import (
 	"strings"
 )
 
-// commands are the words of the scenario files, by topic. Times are in seconds.
-var commands = map[string]func(*player, *words) string{
-	// Time: every later command carries it.
-	"at": func(p *player, w *words) string {
-		p.now = Micros(w.int(w.next())) * second
+// commands implements the commands of the scenario files that TestScenarios runs. Each returns its output. Times are in
+// seconds.
+var commands = map[string]func(*interpreter, *arguments) string{
+	// Setting the time of the following commands.
+	"at": func(in *interpreter, args *arguments) string {
+		in.now = Micros(args.parseInt(args.next())) * second
 		return ""
 	},
-	"after": func(p *player, w *words) string {
-		p.now += Micros(w.int(w.next())) * second
+	"after": func(in *interpreter, args *arguments) string {
+		in.now += Micros(args.parseInt(args.next())) * second
 		return ""
 	},
 
-	"pass": func(p *player, w *words) string { // with a lease a minute
-		for left := Micros(w.int(w.next())) * second; left > 0; left -= MaxTick {
-			p.now += min(left, MaxTick)
-			p.reg.ApplyLivenessReport(LivenessReport{At: p.now})
+	"pass": func(in *interpreter, args *arguments) string { // with a liveness report every minute
+		for left := Micros(args.parseInt(args.next())) * second; left > 0; left -= MaxTick {
+			in.now += min(left, MaxTick)
+			in.reg.ApplyLivenessReport(LivenessReport{At: in.now})
 		}
 		return ""
 	},
 
-	// Bounds: only as the first command.
-	"options": func(p *player, w *words) string {
-		p.opts.MaxEvents = int(w.number("max-events", 0))
-		p.opts.MaxOpenEvents = int(w.number("max-open-events", 0))
-		p.opts.MaxSessions = int(w.number("max-sessions", 0))
-		p.opts.MaxWorkers = int(w.number("max-workers", 0))
-		p.opts.MaxRanks = int(w.number("max-ranks", 0))
-		p.opts.MaxLocations = int(w.number("max-locations", 0))
-		p.opts.MaxSyncEvicts = int(w.number("max-sync-evicts", 0))
-		p.opts.ConfirmWithin = Micros(w.number("confirm-within", 0)) * second
-		p.opts.SyncThreshold = float64(w.number("sync-threshold-percent", 0)) / 100
-		p.reg = New(p.opts)
+	// Limits. This resets the registry, so it must be the first command.
+	"options": func(in *interpreter, args *arguments) string {
+		in.opts.MaxEvents = int(args.number("max-events", 0))
+		in.opts.MaxOpenEvents = int(args.number("max-open-events", 0))
+		in.opts.MaxSessions = int(args.number("max-sessions", 0))
+		in.opts.MaxWorkers = int(args.number("max-workers", 0))
+		in.opts.MaxRanks = int(args.number("max-ranks", 0))
+		in.opts.MaxLocations = int(args.number("max-locations", 0))
+		in.opts.MaxSyncEvicts = int(args.number("max-sync-evicts", 0))
+		in.opts.ConfirmWithin = Micros(args.number("confirm-within", 0)) * second
+		in.opts.SyncThreshold = float64(args.number("sync-threshold-percent", 0)) / 100
+		in.reg = New(in.opts)
 		return ""
 	},
 
-	"level": func(p *player, w *words) string {
-		p.reg.RaiseLevel(int(w.int(w.next())))
+	"level": func(in *interpreter, args *arguments) string {
+		in.reg.RaiseLevel(int(args.parseInt(args.next())))
 		return ""
 	},
 
 	// Workers.
-	"register":  func(p *player, w *words) string { return p.register(w, false) },
-	"heartbeat": func(p *player, w *words) string { return p.register(w, true) },
-	"deregister": func(p *player, w *words) string {
-		if !p.reg.Deregister(w.worker(w.next()), p.said(w)) {
+	"register":  func(in *interpreter, args *arguments) string { return in.register(args, false) },
+	"heartbeat": func(in *interpreter, args *arguments) string { return in.register(args, true) },
+	"deregister": func(in *interpreter, args *arguments) string {
+		if !in.reg.Deregister(args.worker(args.next()), in.receivedAt(args)) {
 			return "unknown"
 		}
 		return ""
 	},
-	"lease": func(p *player, w *words) string {
-		l := LivenessReport{At: p.now, Expired: w.workers("expired")}
-		l.SuspectAfter = Micros(w.number("suspect-after", 0)) * second
-		l.SyncTimeout = Micros(w.number("sync-timeout", 0)) * second
-		for _, ref := range w.workers("heard") {
-			l.Heard = append(l.Heard, Heard{WorkerRef: ref, Any: p.now})
+	"lease": func(in *interpreter, args *arguments) string { // applies a liveness report
+		l := LivenessReport{At: in.now, Expired: args.workers("expired")}
+		l.SuspectAfter = Micros(args.number("suspect-after", 0)) * second
+		l.SyncTimeout = Micros(args.number("sync-timeout", 0)) * second
+		for _, ref := range args.workers("heard") {
+			l.Heard = append(l.Heard, Heard{WorkerRef: ref, Any: in.now})
 		}
-		for _, ref := range w.workers("beat") {
-			l.Heard = append(l.Heard, Heard{WorkerRef: ref, Any: p.now, Heartbeat: p.now})
+		for _, ref := range args.workers("beat") {
+			l.Heard = append(l.Heard, Heard{WorkerRef: ref, Any: in.now, Heartbeat: in.now})
 		}
-		p.reg.ApplyLivenessReport(l)
+		in.reg.ApplyLivenessReport(l)
 		return ""
 	},
 
-	// Events of streams: ops WORKER LOCATION [seq=N] [by=SESSION] [ago=SECONDS] +1..3 -2
-	"ops": func(p *player, w *words) string {
-		o := Ops{Stream: w.stream(), At: p.said(w), Continues: w.has("continues")}
-		copy(o.Session[:], w.named["by"])
-		_, o.Numbered = w.named["seq"]
-		o.First = w.number("seq", 0)
-		for len(w.plain) > 0 {
-			word := w.next()
-			for _, k := range w.keyRange(word[1:]) {
+	// Cache events, with + for admits and - for evicts: ops WORKER LOCATION [seq=N] [by=SESSION] [ago=SECONDS] +1..3 -2
+	"ops": func(in *interpreter, args *arguments) string {
+		o := Ops{Stream: args.stream(), At: in.receivedAt(args), Continues: args.flag("continues")}
+		copy(o.Session[:], args.named["by"])
+		_, o.Numbered = args.named["seq"]
+		o.First = args.number("seq", 0)
+		for len(args.positional) > 0 {
+			word := args.next()
+			for _, k := range args.keyRange(word[1:]) {
 				if n := len(o.Keys); word[0] == '-' {
 					for len(o.Evict) <= n/8 {
 						o.Evict = append(o.Evict, 0)
@@ -87,7 +88,7 @@ var commands = map[string]func(*player, *words) string{
 				o.Keys = append(o.Keys, k)
 			}
 		}
-		res := p.reg.ApplyOps(o)
+		res := in.reg.ApplyOps(o)
 		switch {
 		case res.Unknown:
 			return "unknown worker"
@@ -105,29 +106,29 @@ var commands = map[string]func(*player, *words) string{
 	},
 
 	// Full syncs.
-	"sync-start": func(p *player, w *words) string {
-		s := SyncStart{Stream: w.stream(), SyncID: w.named["id"], BatchCount: w.number("batches", 1),
-			TotalKeys: w.number("keys", 0), At: p.said(w)}
-		if res := p.reg.SyncStart(s); !res.Accepted {
+	"sync-start": func(in *interpreter, args *arguments) string {
+		s := SyncStart{Stream: args.stream(), SyncID: args.named["id"], BatchCount: args.number("batches", 1),
+			TotalKeys: args.number("keys", 0), At: in.receivedAt(args)}
+		if res := in.reg.SyncStart(s); !res.Accepted {
 			return "refused: " + res.Reason
 		}
 		return ""
 	},
-	"sync-batch": func(p *player, w *words) string {
-		b := SyncBatch{Stream: w.stream(), SyncID: w.named["id"], BatchID: w.number("batch", 0), At: p.now}
-		b.Keys = w.keys()
-		return syncWord(p.reg.SyncBatch(b))
+	"sync-batch": func(in *interpreter, args *arguments) string {
+		b := SyncBatch{Stream: args.stream(), SyncID: args.named["id"], BatchID: args.number("batch", 0), At: in.now}
+		b.Keys = args.keys()
+		return formatSyncResult(in.reg.SyncBatch(b))
 	},
-	"sync-end": func(p *player, w *words) string {
-		return syncWord(p.reg.SyncEnd(SyncEnd{Stream: w.stream(), SyncID: w.named["id"], At: p.now}))
+	"sync-end": func(in *interpreter, args *arguments) string {
+		return formatSyncResult(in.reg.SyncEnd(SyncEnd{Stream: args.stream(), SyncID: args.named["id"], At: in.now}))
 	},
-	"sync-status": func(p *player, w *words) string {
-		s := p.reg.SyncStatus(w.worker(w.next()), w.named["id"], p.now)
+	"sync-status": func(in *interpreter, args *arguments) string {
+		s := in.reg.SyncStatus(args.worker(args.next()), args.named["id"], in.now)
 		return fmt.Sprintf("complete=%v exit=%v progress=%.2f missing=%v", s.Complete, s.CanExitFreeze, s.Progress,
 			s.MissingBatches)
 	},
-	"wanted": func(p *player, w *words) string {
-		owed, ok := p.reg.SyncWanted(w.worker(w.next()))
+	"wanted": func(in *interpreter, args *arguments) string {
+		owed, ok := in.reg.SyncWanted(args.worker(args.next()))
 		switch {
 		case !ok:
 			return "no"
@@ -137,73 +138,75 @@ var commands = map[string]func(*player, *words) string{
 		return owed.Reason
 	},
 
-	// Commands of operators.
-	"event-create": func(p *player, w *words) string {
-		c := EventCreate{ID: w.next(), Kind: CommandKind(w.next()), Dest: w.target("dest"),
-			Term: uint64(w.number("term", 0)), At: p.now}
-		binary.BigEndian.PutUint64(c.Fingerprint[:], uint64(w.number("fingerprint", 0)))
-		switch res := p.reg.CreateEvent(c); {
+	// Operators' commands, which the registry calls events.
+	"event-create": func(in *interpreter, args *arguments) string {
+		c := EventCreate{ID: args.next(), Kind: CommandKind(args.next()), Dest: args.target("dest"),
+			Term: uint64(args.number("term", 0)), At: in.now}
+		binary.BigEndian.PutUint64(c.Fingerprint[:], uint64(args.number("fingerprint", 0)))
+		switch res := in.reg.CreateEvent(c); {
 		case res.Refused != "":
 			return "refused: " + res.Refused
 		case res.Conflict:
-			return "conflict with " + eventWord(res.Event)
+			return "conflict with " + formatEvent(res.Event)
 		case res.Existing:
-			return "there is " + eventWord(res.Event)
+			return "there is " + formatEvent(res.Event)
 		}
 		return ""
 	},
-	"event-run": func(p *player, w *words) string {
-		return errWord(p.reg.RunEvent(EventRun{ID: w.next(), Term: uint64(w.number("term", 0)),
-			Workers: w.workers("workers"), At: p.now}))
+	"event-run": func(in *interpreter, args *arguments) string {
+		return formatError(in.reg.RunEvent(EventRun{ID: args.next(), Term: uint64(args.number("term", 0)),
+			Workers: args.workers("workers"), At: in.now}))
 	},
-	"event-finish": func(p *player, w *words) string {
-		f := EventFinish{ID: w.next(), State: EventState(w.next()), Term: uint64(w.number("term", 0)),
-			NumTokens: w.number("tokens", 0), At: p.now}
-		for _, ref := range w.workers("workers") {
+	"event-finish": func(in *interpreter, args *arguments) string {
+		f := EventFinish{ID: args.next(), State: EventState(args.next()), Term: uint64(args.number("term", 0)),
+			NumTokens: args.number("tokens", 0), At: in.now}
+		for _, ref := range args.workers("workers") {
 			f.Workers = append(f.Workers, WorkerOutcome{WorkerRef: ref, State: f.State, NumTokens: f.NumTokens})
 		}
-		if _, ok := w.named["confirm"]; ok {
-			f.Confirm = &Confirmation{Key: Key(w.number("confirm", 0))}
-			for _, rank := range strings.Split(w.named["ranks"], ",") {
-				f.Confirm.Ranks = append(f.Confirm.Ranks, w.int(rank))
+		if _, ok := args.named["confirm"]; ok {
+			f.Confirm = &Confirmation{Key: Key(args.number("confirm", 0))}
+			for _, rank := range strings.Split(args.named["ranks"], ",") {
+				f.Confirm.Ranks = append(f.Confirm.Ranks, args.parseInt(rank))
 			}
 		}
-		return errWord(p.reg.FinishEvent(f))
+		return formatError(in.reg.FinishEvent(f))
 	},
-	"event": func(p *player, w *words) string {
-		e, ok := p.reg.Event(w.next())
+	"event": func(in *interpreter, args *arguments) string {
+		e, ok := in.reg.Event(args.next())
 		if !ok {
 			return "unknown"
 		}
-		return eventWord(e)
+		return formatEvent(e)
 	},
-	"events": func(p *player, w *words) string {
+	"events": func(in *interpreter, args *arguments) string {
 		var b strings.Builder
-		for _, e := range p.reg.Events(EventFilter{}, int(w.number("limit", 0))) {
-			fmt.Fprintln(&b, eventWord(e))
+		for _, e := range in.reg.Events(EventFilter{}, int(args.number("limit", 0))) {
+			fmt.Fprintln(&b, formatEvent(e))
 		}
 		return b.String()
 	},
-	"term": func(p *player, w *words) string {
-		lost := p.reg.BeginTerm(TermBegin{Term: uint64(w.int(w.next())), Node: w.named["node"], At: p.now})
-		if len(lost) > 0 {
-			return "interrupted " + strings.Join(lost, " ")
+	"term": func(in *interpreter, args *arguments) string {
+		interrupted := in.reg.BeginTerm(TermBegin{Term: uint64(args.parseInt(args.next())), Node: args.named["node"],
+			At: in.now})
+		if len(interrupted) > 0 {
+			return "interrupted " + strings.Join(interrupted, " ")
 		}
 		return ""
 	},
 
 	// Replicas.
-	"member": func(p *player, w *words) string {
-		p.reg.SetMember(Member{NodeID: w.next(), PeerAddr: w.named["peer"], URL: w.named["url"], Voter: w.has("voter")})
+	"member": func(in *interpreter, args *arguments) string {
+		in.reg.SetMember(Member{NodeID: args.next(), PeerAddr: args.named["peer"], URL: args.named["url"],
+			Voter: args.flag("voter")})
 		return ""
 	},
-	"remove-member": func(p *player, w *words) string {
-		p.reg.RemoveMember(w.next())
+	"remove-member": func(in *interpreter, args *arguments) string {
+		in.reg.RemoveMember(args.next())
 		return ""
 	},
-	"members": func(p *player, w *words) string {
+	"members": func(in *interpreter, args *arguments) string {
 		var b strings.Builder
-		for _, m := range p.reg.Members() {
+		for _, m := range in.reg.Members() {
 			fmt.Fprint(&b, m.NodeID, " ", m.PeerAddr, " ", m.URL)
 			if m.Voter {
 				b.WriteString(" voter")
@@ -212,20 +215,20 @@ var commands = map[string]func(*player, *words) string{
 		}
 		return b.String()
 	},
-	"batch": func(p *player, w *words) string {
+	"batch": func(in *interpreter, args *arguments) string {
 		var id SessionID
-		copy(id[:], w.next())
-		if !p.reg.AcceptBatch(id, uint64(w.int(w.next()))) {
+		copy(id[:], args.next())
+		if !in.reg.AcceptBatch(id, uint64(args.parseInt(args.next()))) {
 			return "applied before"
 		}
 		return "new"
 	},
 
-	// Questions.
-	"lookup": func(p *player, w *words) string {
+	// Queries.
+	"lookup": func(in *interpreter, args *arguments) string {
 		var b strings.Builder
-		for _, h := range lookup(p.reg, w.named["instance"], w.keys()) {
-			fmt.Fprintf(&b, "%s %s %d", h.Instance, short(h.Location), h.Chunks)
+		for _, h := range lookup(in.reg, args.named["instance"], args.keys()) {
+			fmt.Fprintf(&b, "%s %s %d", h.Instance, shortLocation(h.Location), h.Chunks)
 			if h.Suspect {
 				b.WriteString(" suspect")
 			}
@@ -239,32 +242,32 @@ var commands = map[string]func(*player, *words) string{
 		}
 		return b.String()
 	},
-	"p2p": func(p *player, w *words) string {
-		asker := w.worker(w.next())
-		hit, ok := p.reg.P2PLookup(asker, w.keys())
+	"p2p": func(in *interpreter, args *arguments) string {
+		asker := args.worker(args.next())
+		hit, ok := in.reg.P2PLookup(asker, args.keys())
 		if !ok {
 			return "nobody"
 		}
-		return fmt.Sprintf("%s %s %d at %s", hit.Instance, short(hit.Location), hit.Chunks, hit.PeerInitURL)
+		return fmt.Sprintf("%s %s %d at %s", hit.Instance, shortLocation(hit.Location), hit.Chunks, hit.PeerInitURL)
 	},
-	"holders": func(p *player, w *words) string {
+	"holders": func(in *interpreter, args *arguments) string {
 		var b strings.Builder
-		for _, k := range w.keys() {
+		for _, k := range args.keys() {
 			fmt.Fprintf(&b, "%d:", k)
-			for _, ref := range p.reg.Holders(k) {
-				fmt.Fprintf(&b, " %s %s", str(ref.WorkerRef), short(ref.Location))
+			for _, ref := range in.reg.Holders(k) {
+				fmt.Fprintf(&b, " %s %s", formatWorker(ref.WorkerRef), shortLocation(ref.Location))
 			}
 			b.WriteByte('\n')
 		}
 		return b.String()
 	},
-	"workers": func(p *player, w *words) string {
+	"workers": func(in *interpreter, args *arguments) string {
 		var b strings.Builder
 		instance := ""
-		if len(w.plain) > 0 {
-			instance = w.next()
+		if len(args.positional) > 0 {
+			instance = args.next()
 		}
-		for _, i := range p.reg.Workers(instance) {
+		for _, i := range in.reg.Workers(instance) {
 			peer := "-"
 			if i.PeerInitURL != nil {
 				peer = *i.PeerInitURL
@@ -277,10 +280,10 @@ var commands = map[string]func(*player, *words) string{
 			if i.Unregistered {
 				address = "unregistered"
 			}
-			fmt.Fprintf(&b, "%s %s peer %s, %s, heard at %d, sync %s%s, %d keys\n", str(i.WorkerRef), address, peer,
-				i.Liveness, i.LastHeard/second, i.SyncState, failures, i.Keys)
+			fmt.Fprintf(&b, "%s %s peer %s, %s, heard at %d, sync %s%s, %d keys\n", formatWorker(i.WorkerRef), address,
+				peer, i.Liveness, i.LastHeard/second, i.SyncState, failures, i.Keys)
 			for _, l := range i.Locations {
-				fmt.Fprintf(&b, "  %s: %d keys", short(l.Location), l.Keys)
+				fmt.Fprintf(&b, "  %s: %d keys", shortLocation(l.Location), l.Keys)
 				if l.Numbered {
 					fmt.Fprintf(&b, ", next %d", l.NextSeq)
 				}
@@ -295,15 +298,15 @@ var commands = map[string]func(*player, *words) string{
 		}
 		return b.String()
 	},
-	"instance-by-ip": func(p *player, w *words) string {
-		instance, ok := p.reg.InstanceByIP(w.next())
+	"instance-by-ip": func(in *interpreter, args *arguments) string {
+		instance, ok := in.reg.InstanceByIP(args.next())
 		if !ok {
 			return "nobody"
 		}
 		return instance
 	},
-	"totals": func(p *player, w *words) string {
-		t := p.reg.Totals()
+	"totals": func(in *interpreter, args *arguments) string {
+		t := in.reg.Totals()
 		late := ""
 		if t.Late > 0 {
 			late = fmt.Sprintf("%d late, ", t.Late)
@@ -322,29 +325,29 @@ var commands = map[string]func(*player, *words) string{
 			late, t.LossyStreams, t.MissingBatches, t.SyncProgress, t.Events, t.OpenEvents, awaited, t.Sessions)
 	},
 
-	// Digests: mark one, and ask later whether it is that again.
-	"mark": func(p *player, w *words) string {
-		p.marked[w.next()] = p.reg.Digest()
+	// Digests: "mark NAME" saves the current digest, and "is NAME" compares the current one with it.
+	"mark": func(in *interpreter, args *arguments) string {
+		in.marked[args.next()] = in.reg.Digest()
 		return ""
 	},
-	"is": func(p *player, w *words) string {
-		if p.marked[w.next()] == p.reg.Digest() {
+	"is": func(in *interpreter, args *arguments) string {
+		if in.marked[args.next()] == in.reg.Digest() {
 			return "the same"
 		}
 		return "another"
 	},
 }
 
-func (p *player) register(w *words, byHeartbeat bool) string {
-	g := Registration{WorkerRef: w.worker(w.next()), IP: "10.0.0.1", Port: w.number("port", 1), At: p.said(w),
-		ByHeartbeat: byHeartbeat}
-	if ip, ok := w.named["ip"]; ok {
-		g.IP = ip
+func (in *interpreter) register(args *arguments, byHeartbeat bool) string {
+	r := Registration{WorkerRef: args.worker(args.next()), IP: "10.0.0.1", Port: args.number("port", 1),
+		At: in.receivedAt(args), ByHeartbeat: byHeartbeat}
+	if ip, ok := args.named["ip"]; ok {
+		r.IP = ip
 	}
-	if peer, ok := w.named["peer"]; ok {
-		g.PeerInitURL = &peer
+	if peer, ok := args.named["peer"]; ok {
+		r.PeerInitURL = &peer
 	}
-	switch res := p.reg.Register(g); {
+	switch res := in.reg.Register(r); {
 	case res.Refused != "":
 		return "refused: " + res.Refused
 	case res.Known && !byHeartbeat:
@@ -355,10 +358,12 @@ func (p *player) register(w *words, byHeartbeat bool) string {
 	return ""
 }
 
-// said returns when a worker sent a message: now, or ago=SECONDS.
-func (p *player) said(w *words) Micros { return p.now - Micros(w.number("ago", 0))*second }
+// receivedAt returns a message's timestamp: the current time, minus the argument ago=SECONDS.
+func (in *interpreter) receivedAt(args *arguments) Micros {
+	return in.now - Micros(args.number("ago", 0))*second
+}
 
-func syncWord(res SyncResult) string {
+func formatSyncResult(res SyncResult) string {
 	switch {
 	case res.Complete:
 		return "complete"
@@ -368,21 +373,21 @@ func syncWord(res SyncResult) string {
 	return ""
 }
 
-func errWord(err error) string {
+func formatError(err error) string {
 	if err == nil {
 		return ""
 	}
 	return "refused: " + err.Error()
 }
 
-func eventWord(e Event) string {
+func formatEvent(e Event) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s %s %s", e.ID, e.Kind, e.State)
 	if e.NumTokens > 0 {
 		fmt.Fprintf(&b, " tokens=%d", e.NumTokens)
 	}
 	for _, w := range e.Workers {
-		fmt.Fprintf(&b, " [%s %s]", str(w.WorkerRef), w.State)
+		fmt.Fprintf(&b, " [%s %s]", formatWorker(w.WorkerRef), w.State)
 	}
 	if e.Confirmed != "" {
 		fmt.Fprintf(&b, " %s", e.Confirmed)

@@ -14,10 +14,9 @@ var update = flag.Bool("update", false, "rewrite the expected output of the scen
 
 const scenarioFiles = "../testdata/scenarios/*.txt"
 
-// TestScenarios runs the stories in testdata/scenarios: commands, a line of four
-// dashes, and what they print. Each runs three times, and must read the same: as it
-// is, on an index of one shard that is swept after every command, and with a
-// snapshot written and loaded after every command.
+// TestScenarios tests that the commands in each file of testdata/scenarios produce the output that follows their "----"
+// line. The output must be the same with a single shard that is swept after every command, and with a snapshot and
+// restore after every command.
 func TestScenarios(t *testing.T) {
 	files, err := filepath.Glob(scenarioFiles)
 	if err != nil || len(files) == 0 {
@@ -29,45 +28,45 @@ func TestScenarios(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			got := runScenario(t, string(text), newPlayer(Options{}))
+			got := runScenario(t, string(text), newInterpreter(Options{}))
 			if *update {
 				if err := os.WriteFile(file, []byte(got), 0o644); err != nil {
 					t.Fatal(err)
 				}
 				text = []byte(got)
 			}
-			expect(t, file, string(text), got)
+			compareLines(t, file, string(text), got)
 
-			swept := newPlayer(Options{Shards: 1})
-			swept.after = func() { swept.reg.Sweep(1 << 20) }
-			expect(t, file+", one shard, swept", string(text), runScenario(t, string(text), swept))
+			swept := newInterpreter(Options{Shards: 1})
+			swept.afterCommand = func() { swept.reg.Sweep(1 << 20) }
+			compareLines(t, file+", one shard, swept", string(text), runScenario(t, string(text), swept))
 
-			reloaded := newPlayer(Options{})
-			reloaded.after = func() { reloaded.reg = reload(t, reloaded.reg, reloaded.opts) }
-			expect(t, file+", reloaded", string(text), runScenario(t, string(text), reloaded))
+			reloaded := newInterpreter(Options{})
+			reloaded.afterCommand = func() { reloaded.reg = reload(t, reloaded.reg, reloaded.opts) }
+			compareLines(t, file+", reloaded", string(text), runScenario(t, string(text), reloaded))
 		})
 	}
 }
 
-func expect(t *testing.T, what, want, got string) {
+func compareLines(t *testing.T, what, want, got string) {
 	t.Helper()
 	w, g := strings.Split(want, "\n"), strings.Split(got, "\n")
 	for i := range max(len(w), len(g)) {
-		a, b := "(end)", "(end)"
+		wantLine, gotLine := "(end)", "(end)"
 		if i < len(w) {
-			a = w[i]
+			wantLine = w[i]
 		}
 		if i < len(g) {
-			b = g[i]
+			gotLine = g[i]
 		}
-		if a != b {
-			t.Fatalf("%s: line %d\nwant %s\ngot  %s", what, i+1, a, b)
+		if wantLine != gotLine {
+			t.Fatalf("%s: line %d:\ngot  %s\nwant %s", what, i+1, gotLine, wantLine)
 		}
 	}
 }
 
-// runScenario returns the file with the output that the player gives.
-func runScenario(t *testing.T, text string, p *player) string {
+// runScenario returns the text of a scenario file, with the actual output in place of the expected output.
+func runScenario(t *testing.T, text string, in *interpreter) string {
 	t.Helper()
 	var out strings.Builder
 	var commands []string
@@ -82,7 +81,7 @@ func runScenario(t *testing.T, text string, p *player) string {
 		case line == "----":
 			out.WriteString("----\n")
 			for _, c := range commands {
-				out.WriteString(p.play(t, c))
+				out.WriteString(in.run(t, c))
 			}
 			commands, skipping = nil, true
 			continue
@@ -97,133 +96,138 @@ func runScenario(t *testing.T, text string, p *player) string {
 	return out.String()
 }
 
-// player turns the words of a scenario into calls.
-type player struct {
-	reg    *Registry
-	opts   Options
-	now    Micros
-	marked map[string]Digest
-	after  func()
+// interpreter runs scenario commands against a registry.
+type interpreter struct {
+	reg          *Registry
+	opts         Options
+	now          Micros
+	marked       map[string]Digest
+	afterCommand func()
 }
 
-func newPlayer(opts Options) *player {
-	return &player{reg: New(opts), opts: opts, marked: make(map[string]Digest), after: func() {}}
+func newInterpreter(opts Options) *interpreter {
+	return &interpreter{reg: New(opts), opts: opts, marked: make(map[string]Digest), afterCommand: func() {}}
 }
 
-// words is a command line: plain words in order, and name=value pairs.
-type words struct {
-	t     *testing.T
-	line  string
-	plain []string
-	named map[string]string
+// arguments holds the positional and the name=value arguments of one command. Its methods fail the test on a syntax
+// error.
+type arguments struct {
+	t          *testing.T
+	line       string
+	positional []string
+	named      map[string]string
 }
 
-func (p *player) play(t *testing.T, line string) string {
+// run executes one command and returns its output.
+func (in *interpreter) run(t *testing.T, line string) string {
 	t.Helper()
-	w := &words{t: t, line: line, named: make(map[string]string)}
+	args := &arguments{t: t, line: line, named: make(map[string]string)}
 	for _, f := range strings.Fields(line) {
 		if name, value, ok := strings.Cut(f, "="); ok {
-			w.named[name] = value
+			args.named[name] = value
 		} else {
-			w.plain = append(w.plain, f)
+			args.positional = append(args.positional, f)
 		}
 	}
-	command, ok := commands[w.plain[0]]
+	command, ok := commands[args.positional[0]]
 	if !ok {
 		t.Fatalf("unknown command in %q", line)
 	}
-	w.plain = w.plain[1:]
-	out := command(p, w)
-	p.after()
+	args.positional = args.positional[1:]
+	out := command(in, args)
+	in.afterCommand()
 	if out != "" && !strings.HasSuffix(out, "\n") {
 		out += "\n"
 	}
 	return out
 }
 
-func (w *words) next() string {
-	w.t.Helper()
-	if len(w.plain) == 0 {
-		w.t.Fatalf("a word is missing in %q", w.line)
+// next consumes the next positional argument.
+func (args *arguments) next() string {
+	args.t.Helper()
+	if len(args.positional) == 0 {
+		args.t.Fatalf("missing argument in %q", args.line)
 	}
-	word := w.plain[0]
-	w.plain = w.plain[1:]
+	word := args.positional[0]
+	args.positional = args.positional[1:]
 	return word
 }
 
-func (w *words) has(word string) bool {
-	for i, p := range w.plain {
+// flag consumes the given positional argument, and reports whether it was present.
+func (args *arguments) flag(word string) bool {
+	for i, p := range args.positional {
 		if p == word {
-			w.plain = append(w.plain[:i], w.plain[i+1:]...)
+			args.positional = append(args.positional[:i], args.positional[i+1:]...)
 			return true
 		}
 	}
 	return false
 }
 
-func (w *words) int(s string) int64 {
-	w.t.Helper()
+func (args *arguments) parseInt(s string) int64 {
+	args.t.Helper()
 	n, err := strconv.ParseInt(s, 10, 64)
 	if err != nil {
-		w.t.Fatalf("%v in %q", err, w.line)
+		args.t.Fatalf("%v in %q", err, args.line)
 	}
 	return n
 }
 
-func (w *words) number(name string, def int64) int64 {
-	w.t.Helper()
-	if s, ok := w.named[name]; ok {
-		return w.int(s)
+// number returns a named integer argument, or def if it is absent.
+func (args *arguments) number(name string, def int64) int64 {
+	args.t.Helper()
+	if s, ok := args.named[name]; ok {
+		return args.parseInt(s)
 	}
 	return def
 }
 
 // worker reads instance/rank.
-func (w *words) worker(s string) WorkerRef {
-	w.t.Helper()
+func (args *arguments) worker(s string) WorkerRef {
+	args.t.Helper()
 	instance, rank, ok := strings.Cut(s, "/")
 	if !ok {
-		w.t.Fatalf("%q is no instance/rank in %q", s, w.line)
+		args.t.Fatalf("got %q, want instance/rank in %q", s, args.line)
 	}
-	return WorkerRef{instance, w.int(rank)}
+	return WorkerRef{instance, args.parseInt(rank)}
 }
 
-func (w *words) workers(name string) (out []WorkerRef) {
-	w.t.Helper()
-	if w.named[name] == "" {
+func (args *arguments) workers(name string) (out []WorkerRef) {
+	args.t.Helper()
+	if args.named[name] == "" {
 		return nil
 	}
-	for _, s := range strings.Split(w.named[name], ",") {
-		out = append(out, w.worker(s))
+	for _, s := range strings.Split(args.named[name], ",") {
+		out = append(out, args.worker(s))
 	}
 	return out
 }
 
-var locationWords = map[string]string{"cpu": CPULocation, "disk": "LocalDiskBackend"}
+var locationAliases = map[string]string{"cpu": CPULocation, "disk": "LocalDiskBackend"}
 
 // stream reads a worker and a location.
-func (w *words) stream() StreamRef {
-	w.t.Helper()
-	ref := w.worker(w.next())
-	location := w.next()
-	if full, ok := locationWords[location]; ok {
+func (args *arguments) stream() StreamRef {
+	args.t.Helper()
+	ref := args.worker(args.next())
+	location := args.next()
+	if full, ok := locationAliases[location]; ok {
 		location = full
 	}
 	return StreamRef{ref, location}
 }
 
 // target reads instance/location.
-func (w *words) target(name string) Target {
-	w.t.Helper()
-	instance, location, _ := strings.Cut(w.named[name], "/")
-	if full, ok := locationWords[location]; ok {
+func (args *arguments) target(name string) Target {
+	args.t.Helper()
+	instance, location, _ := strings.Cut(args.named[name], "/")
+	if full, ok := locationAliases[location]; ok {
 		location = full
 	}
 	return Target{Instance: instance, Location: location}
 }
 
-func short(location string) string {
-	for s, full := range locationWords {
+func shortLocation(location string) string {
+	for s, full := range locationAliases {
 		if full == location {
 			return s
 		}
@@ -231,54 +235,25 @@ func short(location string) string {
 	return location
 }
 
-// keys reads the rest: 3, 1..5.
-func (w *words) keys() (out []Key) {
-	w.t.Helper()
-	for len(w.plain) > 0 {
-		out = append(out, w.keyRange(w.next())...)
+// keys consumes the remaining arguments, which are keys such as 3 or ranges such as 1..5.
+func (args *arguments) keys() (out []Key) {
+	args.t.Helper()
+	for len(args.positional) > 0 {
+		out = append(out, args.keyRange(args.next())...)
 	}
 	return out
 }
 
-func (w *words) keyRange(s string) (out []Key) {
-	w.t.Helper()
+func (args *arguments) keyRange(s string) (out []Key) {
+	args.t.Helper()
 	from, to, isRange := strings.Cut(s, "..")
 	if !isRange {
 		to = from
 	}
-	for k := w.int(from); k <= w.int(to); k++ {
+	for k := args.parseInt(from); k <= args.parseInt(to); k++ {
 		out = append(out, Key(k))
 	}
 	return out
 }
 
-func str(ref WorkerRef) string { return fmt.Sprintf("%s/%d", ref.Instance, ref.Worker) }
-
-// reload writes the registry to a snapshot and builds it anew from that.
-func reload(t interface {
-	Helper()
-	Fatalf(string, ...any)
-}, reg *Registry, opts Options) *Registry {
-	t.Helper()
-	s := reg.Snapshot()
-	defer s.Release()
-	l, err := NewLoader(s.State(), opts)
-	if err != nil {
-		t.Fatalf("load: %v", err)
-	}
-	for i := range s.Shards() {
-		s.Shard(i, func(k Key, holders []uint32) {
-			if err := l.Add(k, holders); err != nil {
-				t.Fatalf("load: %v", err)
-			}
-		})
-	}
-	loaded, err := l.Finish()
-	if err != nil {
-		t.Fatalf("load: %v", err)
-	}
-	if a, b := reg.Digest(), loaded.Digest(); a != b || s.Digest() != a {
-		t.Fatalf("digest %v, after loading %v, of the snapshot %v", a, b, s.Digest())
-	}
-	return loaded
-}
+func formatWorker(ref WorkerRef) string { return fmt.Sprintf("%s/%d", ref.Instance, ref.Worker) }

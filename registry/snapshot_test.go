@@ -10,10 +10,10 @@ import (
 	"testing"
 )
 
-// richRegistry has something in every field of its State.
-func richRegistry(t *testing.T) *Registry {
+// populatedRegistry returns a registry with a value in every field of its State.
+func populatedRegistry(t *testing.T) *Registry {
 	t.Helper()
-	p := newPlayer(Options{})
+	in := newInterpreter(Options{})
 	for line := range strings.Lines(`
 		at 100
 		member n1 peer=h:1 url=http://h voter
@@ -50,13 +50,13 @@ func richRegistry(t *testing.T) *Registry {
 		event-finish e3 done term=3 tokens=5 confirm=99 ranks=0,1
 		lease heard=a/0 sync-timeout=65`) {
 		if line = strings.TrimSpace(line); line != "" {
-			p.play(t, line)
+			in.run(t, line)
 		}
 	}
-	return p.reg
+	return in.reg
 }
 
-func contents(reg *Registry) (State, map[Key][]uint32) {
+func snapshotContents(reg *Registry) (State, map[Key][]uint32) {
 	s := reg.Snapshot()
 	defer s.Release()
 	keys := make(map[Key][]uint32)
@@ -79,58 +79,58 @@ func load(st State, keys map[Key][]uint32) (*Registry, error) {
 	return l.Finish()
 }
 
-// TestState_SetsOfSyncsInOrder: the sets of running syncs, which are sorted without the
-// lock, must be sorted both in a snapshot and in what is hashed.
-func TestState_SetsOfSyncsInOrder(t *testing.T) {
+// TestState_SyncSetsAreSorted tests that a running sync's received batches and evicted keys are sorted in snapshots and
+// digests, although the registry keeps them in maps.
+func TestState_SyncSetsAreSorted(t *testing.T) {
 	reg := New(Options{})
 	ref := WorkerRef{"a", 0}
 	cpu := StreamRef{ref, CPULocation}
 	reg.Register(Registration{WorkerRef: ref})
 	reg.SyncStart(SyncStart{Stream: cpu, SyncID: "s", BatchCount: 10_000})
-	for id := int64(9_999); id > 0; id -= 100 { // one or two to a word: in the order of a map
+	for id := int64(9_999); id > 0; id -= 100 { // far enough apart to use separate map entries
 		reg.SyncBatch(SyncBatch{Stream: cpu, SyncID: "s", BatchID: id})
 	}
 	reg.ApplyOps(Ops{Stream: cpu, Keys: keyRange(1, 100), Evict: bytes.Repeat([]byte{0xff}, 13)})
 	var digests []Digest
 	for range 2 {
-		st, _ := contents(reg)
-		y := st.Workers[0].Streams[0].Sync
-		if !slices.IsSorted(y.Received) || len(y.Received) != 100 {
-			t.Errorf("%d batches received: %v, want 100 ascending", len(y.Received), y.Received)
+		st, _ := snapshotContents(reg)
+		running := st.Workers[0].Streams[0].Sync
+		if !slices.IsSorted(running.Received) || len(running.Received) != 100 {
+			t.Errorf("%d batches received: got %v, want 100 ascending", len(running.Received), running.Received)
 		}
-		if !slices.Equal(y.Evicted, keyRange(1, 100)) {
-			t.Errorf("evicted %v, want 1 to 100", y.Evicted)
+		if !slices.Equal(running.Evicted, keyRange(1, 100)) {
+			t.Errorf("got evicted %v, want 1 to 100", running.Evicted)
 		}
 		fresh := reg.State()
 		digests = append(digests, st.Digest(), fresh.Digest(), reg.Digest())
 	}
 	if len(slices.Compact(digests)) != 1 {
-		t.Errorf("digests of one state: %v", digests)
+		t.Errorf("digests = %v, want all equal", digests)
 	}
 }
 
-// leaves calls visit for every number, string and flag in v.
-func leaves(v reflect.Value, path string, visit func(path string, leaf reflect.Value)) {
+// walkLeaves calls visit for every number, string and flag in v.
+func walkLeaves(v reflect.Value, path string, visit func(path string, leaf reflect.Value)) {
 	switch v.Kind() {
 	case reflect.Pointer:
 		if !v.IsNil() {
-			leaves(v.Elem(), path, visit)
+			walkLeaves(v.Elem(), path, visit)
 		}
 	case reflect.Struct:
 		for i := range v.NumField() {
-			leaves(v.Field(i), path+"."+v.Type().Field(i).Name, visit)
+			walkLeaves(v.Field(i), path+"."+v.Type().Field(i).Name, visit)
 		}
 	case reflect.Slice, reflect.Array:
 		for i := range v.Len() {
-			leaves(v.Index(i), fmt.Sprintf("%s[%d]", path, i), visit)
+			walkLeaves(v.Index(i), fmt.Sprintf("%s[%d]", path, i), visit)
 		}
 	default:
 		visit(path, v)
 	}
 }
 
-// changed sets a leaf to another value and returns what puts it back.
-func changed(leaf reflect.Value) (undo func()) {
+// mutate changes a value, and returns a function that restores it.
+func mutate(leaf reflect.Value) (undo func()) {
 	old := reflect.New(leaf.Type()).Elem()
 	old.Set(leaf)
 	switch leaf.Kind() {
@@ -139,7 +139,7 @@ func changed(leaf reflect.Value) (undo func()) {
 	case reflect.String:
 		leaf.SetString(leaf.String() + "x")
 	case reflect.Int, reflect.Int64:
-		leaf.SetInt(leaf.Int() + 5) // nobody else has it
+		leaf.SetInt(leaf.Int() + 5) // avoids colliding with a neighbor's value
 	case reflect.Uint8, reflect.Uint32, reflect.Uint64:
 		leaf.SetUint(leaf.Uint() + 1)
 	default:
@@ -148,50 +148,50 @@ func changed(leaf reflect.Value) (undo func()) {
 	return func() { leaf.Set(old) }
 }
 
-// TestDigest_CoversEveryField changes each value of a State on its own: each must change the
-// digest. What a load then makes of it is a registry in which the value is as changed, or it is
-// noticed: by an error, or because the registry has another digest.
+// TestDigest_CoversEveryField tests that changing any single value of a State changes its digest, and that loading the
+// changed State preserves the value or fails with ErrDamaged. Values that derive from the keys must be recomputed
+// instead.
 func TestDigest_CoversEveryField(t *testing.T) {
-	rich := richRegistry(t)
-	rich.RaiseLevel(NewestLevel)
-	st, keys := contents(rich)
+	populated := populatedRegistry(t)
+	populated.RaiseLevel(NewestLevel)
+	st, keys := snapshotContents(populated)
 	want := st.Digest()
 	if reg, err := load(st, keys); err != nil || reg.Digest() != want {
-		t.Fatalf("loaded unchanged: %v, or another digest", err)
+		t.Fatalf("unchanged state: got error %v or a different digest, want neither", err)
 	}
 	count := 0
-	leaves(reflect.ValueOf(&st), "State", func(path string, leaf reflect.Value) {
+	walkLeaves(reflect.ValueOf(&st), "State", func(path string, leaf reflect.Value) {
 		count++
-		undo := changed(leaf)
+		undo := mutate(leaf)
 		defer undo()
 		digest := st.Digest()
 		if digest == want {
-			t.Errorf("%s does not change the digest", path)
+			t.Errorf("%s: the digest is unchanged, want it to cover this field", path)
 		}
 		reg, err := load(st, keys)
-		// These follow from the rest: the number of a holder, and which keys it has.
-		follows := strings.Contains(path, "Holder") || strings.Contains(path, "Shadow")
-		order := strings.HasSuffix(path, "].Number") // it may be another's now
+		// A holder's ID, key count and checksum derive from the rest of the snapshot.
+		derived := strings.Contains(path, "Holder") || strings.Contains(path, "Shadow")
+		isOrdinal := strings.HasSuffix(path, "].Number") // A changed ordinal may reorder the state.
 		switch {
 		case err != nil && !errors.Is(err, ErrDamaged):
-			t.Errorf("%s: %v, want %v", path, err, ErrDamaged)
-		case err == nil && reg.Digest() != digest && !follows && !order:
-			t.Errorf("%s was lost in loading", path)
-		case err == nil && reg.Digest() == digest && follows:
-			t.Errorf("%s was believed", path)
+			t.Errorf("%s: got %v, want %v", path, err, ErrDamaged)
+		case err == nil && reg.Digest() != digest && !derived && !isOrdinal:
+			t.Errorf("%s: loaded digest = %v, want %v", path, reg.Digest(), digest)
+		case err == nil && reg.Digest() == digest && derived:
+			t.Errorf("%s: the loader kept the changed value, want it recomputed", path)
 		}
 	})
 	if count < 150 {
-		t.Errorf("visited %d values, want at least 150", count)
+		t.Errorf("got %d values, want at least 150", count)
 	}
 	if st.Digest() != want {
-		t.Fatal("the walk did not put everything back")
+		t.Fatalf("digest after undoing all changes = %v, want %v", st.Digest(), want)
 	}
 }
 
-// TestLoader_Damage: whatever else a snapshot has wrong, it is refused, or the registry has
-// another digest than its state.
-func TestLoader_Damage(t *testing.T) {
+// TestLoader_DetectsInconsistentSnapshots tests that an inconsistent snapshot either fails with ErrDamaged or loads
+// with a different digest.
+func TestLoader_DetectsInconsistentSnapshots(t *testing.T) {
 	for name, damage := range map[string]func(*State, map[Key][]uint32){
 		"key lost":       func(_ *State, k map[Key][]uint32) { delete(k, 5) },
 		"key changed":    func(_ *State, k map[Key][]uint32) { k[77] = k[5]; delete(k, 5) },
@@ -224,11 +224,11 @@ func TestLoader_Damage(t *testing.T) {
 		"member twice":           func(s *State, _ map[Key][]uint32) { s.Members = append(s.Members, s.Members[0]) },
 		"session twice":          func(s *State, _ map[Key][]uint32) { s.Sessions = append(s.Sessions, s.Sessions[0]) },
 	} {
-		st, keys := contents(richRegistry(t))
+		st, keys := snapshotContents(populatedRegistry(t))
 		damage(&st, keys)
 		reg, err := load(st, keys)
 		if err != nil && !errors.Is(err, ErrDamaged) || err == nil && reg.Digest() == st.Digest() {
-			t.Errorf("%s: %v, and the digest fits", name, err)
+			t.Errorf("%s: got error %v, want ErrDamaged or a digest mismatch", name, err)
 		}
 	}
 }

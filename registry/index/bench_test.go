@@ -13,9 +13,9 @@ import (
 
 const benchKeys = 10_000_000
 
-var inHeap = flag.Bool("heap", false, "benchmarks: tables in Go's heap, to compare")
+var inHeap = flag.Bool("heap", false, "allocate the benchmarks' tables on the Go heap")
 
-// benchOptions are kvctrld's.
+// benchOptions returns the options that kvctrld uses, unless -heap is set.
 func benchOptions() Options {
 	if *inHeap {
 		return Options{}
@@ -23,20 +23,15 @@ func benchOptions() Options {
 	return Options{Memory: hugemem.New()}
 }
 
-// benchKey is the i-th key of a benchmark: spread like a chunk hash, and new for
-// every i.
+// benchKey returns a unique key for each i, distributed like a chunk hash.
 func benchKey(i int) Key { return mix(uint64(i) + 1) }
 
-// benchIndex holds keys 0..n-1, in batches of 256 as engines send them, each batch by
-// a rank's worth of holders out of a few.
-func benchIndex(b testing.TB, n, holdersPerKey int) (*Index[int], []*Holder[int]) {
-	if testing.Short() {
-		b.Skip("ten million keys: not in -short")
-	}
-	x := New[int](benchOptions())
+// benchIndex returns an index of n keys. 64 engines take turns to admit 256 keys, each on holdersPerKey ranks.
+func benchIndex(n, holdersPerKey int) (*Index[int], []*Holder[int]) {
+	idx := New[int](benchOptions())
 	holders := make([]*Holder[int], 64*holdersPerKey)
 	for i := range holders {
-		holders[i] = x.NewHolder(i)
+		holders[i] = idx.NewHolder(i)
 	}
 	var keys [256]Key
 	for at := 0; at < n; at += len(keys) {
@@ -45,19 +40,19 @@ func benchIndex(b testing.TB, n, holdersPerKey int) (*Index[int], []*Holder[int]
 		}
 		engine := at / len(keys) % 64
 		for _, h := range holders[engine*holdersPerKey:][:holdersPerKey] {
-			Apply(x, h, keys[:min(len(keys), n-at)], nil)
+			Apply(idx, h, keys[:min(len(keys), n-at)], nil)
 		}
 	}
-	return x, holders
+	return idx, holders
 }
 
-// BenchmarkHolders probes ten million keys at random. "apart" makes each probe wait for
-// the one before, so it pays the whole latency of memory; "floor" is one plain read of
-// as much memory in the same way: what no index could undercut on the machine.
-// "beside" leaves probes to overlap, as those of one lookup do. (A miss is always
-// beside: the processor foresees the answer and goes on.)
+// BenchmarkHolders measures random probes of ten million keys:
+//
+//   - hit-apart: each probe depends on the previous one, and so pays the full memory latency.
+//   - hit-beside, miss: the probes are independent and can overlap, like those of one lookup.
+//   - floor-apart: dependent reads of a plain array of the same size, which is the lower bound for hit-apart.
 func BenchmarkHolders(b *testing.B) {
-	x, _ := benchIndex(b, benchKeys, 1)
+	idx, _ := benchIndex(benchKeys, 1)
 	rng := rand.New(rand.NewPCG(1, 2))
 	order := make([]Key, 1<<20)
 	fill := func(from int) {
@@ -65,19 +60,19 @@ func BenchmarkHolders(b *testing.B) {
 			order[i] = benchKey(rng.IntN(benchKeys) + from)
 		}
 	}
-	apart := func(b *testing.B) {
+	dependent := func(b *testing.B) {
 		b.ReportAllocs()
 		seen, at := 0, 0
 		for b.Loop() {
-			seen = len(x.Holders(order[at&(len(order)-1)]))
-			at += 1 + seen&^1 // always 1, which the processor cannot know
+			seen = len(idx.Holders(order[at&(len(order)-1)]))
+			at += 1 + seen&^1 // always 1, but creates a data dependency
 		}
 	}
-	beside := func(b *testing.B) {
+	independent := func(b *testing.B) {
 		b.ReportAllocs()
 		seen, at := 0, 0
 		for b.Loop() {
-			for _, h := range x.Holders(order[at&(len(order)-1)]) {
+			for _, h := range idx.Holders(order[at&(len(order)-1)]) {
 				if h.Visible() {
 					seen++
 				}
@@ -86,13 +81,13 @@ func BenchmarkHolders(b *testing.B) {
 		}
 	}
 	fill(0)
-	b.Run("hit-apart", apart)
-	b.Run("hit-beside", beside)
-	b.Run("hit-all-cores", func(b *testing.B) { // -cpu 1,2 shows what a second core brings
+	b.Run("hit-apart", dependent)
+	b.Run("hit-beside", independent)
+	b.Run("hit-all-cores", func(b *testing.B) { // Run with -cpu 1,2 to see how reads scale.
 		b.RunParallel(func(pb *testing.PB) {
 			seen, at := 0, int(rand.Uint32())
 			for pb.Next() {
-				for _, h := range x.Holders(order[at&(len(order)-1)]) {
+				for _, h := range idx.Holders(order[at&(len(order)-1)]) {
 					if h.Visible() {
 						seen++
 					}
@@ -102,11 +97,11 @@ func BenchmarkHolders(b *testing.B) {
 		})
 	})
 	fill(2 * benchKeys)
-	b.Run("miss", beside)
+	b.Run("miss", independent)
 	b.Run("floor-apart", func(b *testing.B) {
-		words := make([]uint64, x.Bytes()/8)
+		words := make([]uint64, idx.Bytes()/8)
 		for i := range words {
-			words[i] = uint64(i) >> 63 // 0, in memory of its own
+			words[i] = uint64(i) >> 63 // Writing a zero makes the kernel allocate the page.
 		}
 		sum, at := uint64(0), 0
 		for b.Loop() {
@@ -116,12 +111,12 @@ func BenchmarkHolders(b *testing.B) {
 	})
 }
 
-// BenchmarkApply is the steady state of full caches: batches of 10 000 operations on
-// ten million keys, three in four admit a new key, one in four evicts an old one.
+// BenchmarkApply measures batches of 10 000 operations on ten million keys, with and without an open snapshot. Three in
+// four operations admit a new key, and the fourth evicts an old one.
 func BenchmarkApply(b *testing.B) {
 	for _, mode := range []string{"plain", "frozen"} {
 		b.Run(mode, func(b *testing.B) {
-			x, holders := benchIndex(b, benchKeys, 1)
+			idx, holders := benchIndex(benchKeys, 1)
 			const batch = 10_000
 			keys, evict := make([]Key, batch), make([]byte, batch/8)
 			fresh, old, took := benchKeys, make([]int, len(holders)), []time.Duration(nil)
@@ -134,7 +129,7 @@ func BenchmarkApply(b *testing.B) {
 				clear(evict)
 				for i := range keys {
 					if i%4 == 3 {
-						// An old key of this holder's: its batches of 256 come every 64th.
+						// This holder's oldest key. benchIndex gave it every 64th batch of 256.
 						keys[i] = benchKey((old[engine]/256*64+engine)*256 + old[engine]%256)
 						old[engine]++
 						evict[i/8] |= 1 << (i % 8)
@@ -147,11 +142,11 @@ func BenchmarkApply(b *testing.B) {
 					if f != nil {
 						f.Release()
 					}
-					f = x.Freeze()
+					f = idx.Freeze()
 				}
 				b.StartTimer()
 				start := time.Now()
-				Apply(x, holders[engine], keys, evict)
+				Apply(idx, holders[engine], keys, evict)
 				took = append(took, time.Since(start))
 			}
 			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/batch, "ns/operation")
@@ -162,58 +157,54 @@ func BenchmarkApply(b *testing.B) {
 	}
 }
 
-// BenchmarkBytes is not about time: bytes a (key, holder) pair takes, by the index's
-// own account and by the heap's growth (with -heap; else tables are not in it).
-// What a process takes: BenchmarkRestart of tests/e2e.
+// BenchmarkBytes measures the memory per (key, holder) pair, both as the index reports it and as heap growth, which
+// includes the tables only with -heap. BenchmarkRestart in tests/e2e measures a whole process.
 func BenchmarkBytes(b *testing.B) {
-	for _, c := range []struct {
-		name       string
-		keys, each int
-		scattered  bool
+	for _, tt := range []struct {
+		name                string
+		keys, holdersPerKey int
+		scattered           bool
 	}{
 		{"1-holder", benchKeys, 1, false},
 		{"3-holders", benchKeys, 3, false},
 		{"3-of-10000-at-random", 1_000_000, 3, true},
 	} {
-		b.Run(c.name, func(b *testing.B) {
+		b.Run(tt.name, func(b *testing.B) {
 			for b.Loop() {
-				before := heap()
-				var x *Index[int]
-				if c.scattered {
-					x = scattered(b, c.keys, c.each)
+				before := liveHeapBytes()
+				var idx *Index[int]
+				if tt.scattered {
+					idx = scatteredIndex(tt.keys, tt.holdersPerKey)
 				} else {
-					x, _ = benchIndex(b, c.keys, c.each)
+					idx, _ = benchIndex(tt.keys, tt.holdersPerKey)
 				}
-				pairs := float64(c.keys * c.each)
-				b.ReportMetric(float64(heap()-before)/pairs, "heap-B/pair")
-				b.ReportMetric(float64(x.Bytes())/pairs, "B/pair")
-				b.ReportMetric(float64(x.Bytes())/float64(c.keys), "B/key")
-				runtime.KeepAlive(x)
+				pairs := float64(tt.keys * tt.holdersPerKey)
+				b.ReportMetric(float64(liveHeapBytes()-before)/pairs, "heap-B/pair")
+				b.ReportMetric(float64(idx.Bytes())/pairs, "B/pair")
+				b.ReportMetric(float64(idx.Bytes())/float64(tt.keys), "B/key")
+				runtime.KeepAlive(idx)
 			}
 		})
 	}
 }
 
-// scattered gives every key a set of holders of its own.
-func scattered(b *testing.B, keys, each int) *Index[int] {
-	if testing.Short() {
-		b.Skip("a million sets: not in -short")
-	}
-	x := New[int](Options{})
+// scatteredIndex returns an index in which almost every key has a different set of holders.
+func scatteredIndex(keys, holdersPerKey int) *Index[int] {
+	idx := New[int](Options{})
 	all := make([]*Holder[int], 10_000)
 	for i := range all {
-		all[i] = x.NewHolder(i)
+		all[i] = idx.NewHolder(i)
 	}
 	rng := rand.New(rand.NewPCG(5, 5))
 	for k := range keys {
-		for range each {
-			x.Admit(all[rng.IntN(len(all))], benchKey(k))
+		for range holdersPerKey {
+			idx.Admit(all[rng.IntN(len(all))], benchKey(k))
 		}
 	}
-	return x
+	return idx
 }
 
-func heap() int64 {
+func liveHeapBytes() int64 {
 	runtime.GC()
 	runtime.GC()
 	var m runtime.MemStats
@@ -221,33 +212,30 @@ func heap() int64 {
 	return int64(m.HeapAlloc)
 }
 
-// BenchmarkDrop drops a holder of a million keys, then sweeps it away: the first is
-// the pause, the second is spread over log entries.
+// BenchmarkDrop measures dropping a holder of a million keys, which blocks the writer, and sweeping its entries, which
+// is spread over later log entries.
 func BenchmarkDrop(b *testing.B) {
 	const n = 1_000_000
 	keys := make([]Key, n)
 	for i := range keys {
 		keys[i] = benchKey(i)
 	}
-	if testing.Short() {
-		b.Skip("a million keys: not in -short")
-	}
-	x := New[int](Options{})
+	idx := New[int](Options{})
 	var drop, sweep, freeze time.Duration
 	slots := 0
 	for range b.N {
-		h := x.NewHolder(0)
-		Apply(x, h, keys, nil)
+		h := idx.NewHolder(0)
+		Apply(idx, h, keys, nil)
 		start := time.Now()
-		f := x.Freeze()
+		f := idx.Freeze()
 		freeze += time.Since(start)
 		f.Release()
 		start = time.Now()
-		x.Drop(h)
+		idx.Drop(h)
 		drop += time.Since(start)
 		start = time.Now()
-		for x.DeadEntries() > 0 {
-			x.Sweep(1024)
+		for idx.DeadEntries() > 0 {
+			idx.Sweep(1024)
 			slots += 1024
 		}
 		sweep += time.Since(start)
@@ -257,38 +245,37 @@ func BenchmarkDrop(b *testing.B) {
 	b.ReportMetric(float64(sweep.Nanoseconds())/float64(slots), "ns/swept-slot")
 }
 
-// BenchmarkWideSet is one key that 16 000 holders have, while they come and go: each
-// change copies the set.
+// BenchmarkWideSet measures admits and evicts of a key with 16 000 holders. Each change copies the set.
 func BenchmarkWideSet(b *testing.B) {
-	x := New[int](Options{})
+	idx := New[int](Options{})
 	all := make([]*Holder[int], 16_000)
 	for i := range all {
-		all[i] = x.NewHolder(i)
-		x.Admit(all[i], 1)
+		all[i] = idx.NewHolder(i)
+		idx.Admit(all[i], 1)
 	}
 	b.ReportAllocs()
 	for n := 0; b.Loop(); n++ {
 		h := all[n/2*7919%len(all)]
 		if n%2 == 0 {
-			x.Evict(h, 1)
+			idx.Evict(h, 1)
 		} else {
-			x.Admit(h, 1)
+			idx.Admit(h, 1)
 		}
 	}
 }
 
-// BenchmarkScattered is the worst case of interning: a third holder comes to and goes
-// from keys of which each has its own set.
+// BenchmarkScattered measures the worst case for interning: adding and removing a third holder on keys that all have
+// different sets.
 func BenchmarkScattered(b *testing.B) {
-	x := scattered(b, 1_000_000, 2)
-	h := x.NewHolder(-1)
+	idx := scatteredIndex(1_000_000, 2)
+	h := idx.NewHolder(-1)
 	b.ReportAllocs()
 	b.ResetTimer()
 	for n := 0; b.Loop(); n++ {
 		if k := benchKey(n / 2 * 7919 % 1_000_000); n%2 == 0 {
-			x.Admit(h, k)
+			idx.Admit(h, k)
 		} else {
-			x.Evict(h, k)
+			idx.Evict(h, k)
 		}
 	}
 }

@@ -2,108 +2,110 @@ package index
 
 import "testing"
 
-// TestIndex_SweepBetweenDrops: a set that one step of the sweep has cleaned may have to
-// be cleaned again of a holder dropped since.
+// TestIndex_SweepBetweenDrops tests that a sweep also removes a holder that is dropped after the sweep has cleaned part
+// of its keys.
 func TestIndex_SweepBetweenDrops(t *testing.T) {
-	x := New[int](Options{Shards: 1})
-	a, b, c := x.NewHolder(0), x.NewHolder(1), x.NewHolder(2)
+	idx := New[int](Options{Shards: 1})
+	a, b, c := idx.NewHolder(0), idx.NewHolder(1), idx.NewHolder(2)
 	for k := range Key(8) {
-		x.Put(k, []*Holder[int]{a, b, c})
+		idx.Put(k, []*Holder[int]{a, b, c})
 	}
-	x.Drop(a)
-	for x.DeadEntries() == 8 {
-		x.Sweep(1)
+	idx.Drop(a)
+	for idx.DeadEntries() == 8 {
+		idx.Sweep(1)
 	}
-	x.Drop(b)
+	idx.Drop(b)
 	for range 10 {
-		x.Sweep(len(x.shards[0].table.Load().slots))
+		idx.Sweep(len(idx.shards[0].table.Load().slots))
 	}
-	checkBooks(t, x)
+	checkAccounting(t, idx)
 	for k := range Key(8) {
-		if got := x.Holders(k); len(got) != 1 || got[0] != c {
-			t.Fatalf("key %d: %d holders after the sweep, want the living one", k, len(got))
+		if got := idx.Holders(k); len(got) != 1 || got[0] != c {
+			t.Fatalf("key %d: got %d holders after the sweep, want only c", k, len(got))
 		}
 	}
 }
 
-// TestSetTable_FreedIDIsNoticed: a reader may be held up between reading a slot and
-// asking for its set, for as long as it takes to free the set and use its id again.
-func TestSetTable_FreedIDIsNoticed(t *testing.T) {
-	x := New[int](Options{})
-	x.sets.maxRetired = 0
-	a, b := x.NewHolder(0), x.NewHolder(1)
-	value := func(k Key) uint64 {
-		_, val := x.shardFor(mix(k)).table.Load().find(k, mix(k)<<x.shardBits)
+// TestSetTable_DetectsStaleID tests that the slot value of a freed holder set resolves to nothing, even after its ID is
+// reused. A slow reader may still have such a value.
+func TestSetTable_DetectsStaleID(t *testing.T) {
+	idx := New[int](Options{})
+	idx.sets.maxRetired = 0 // Free unused sets immediately.
+	a, b := idx.NewHolder(0), idx.NewHolder(1)
+	slotValue := func(k Key) uint64 {
+		_, val := idx.shardFor(mix(k)).table.Load().find(k, mix(k)<<idx.shardBits)
 		return val
 	}
-	x.Admit(a, 1)
-	old := value(1)
-	x.Evict(a, 1)
-	if x.sets.get(old) != nil {
-		t.Fatal("the value of a freed set still finds one")
+	idx.Admit(a, 1)
+	old := slotValue(1)
+	idx.Evict(a, 1)
+	if idx.sets.get(old) != nil {
+		t.Fatal("get(freed set) returned a set, want nil")
 	}
-	x.Admit(b, 2)
-	if uint32(value(2)) != uint32(old) {
-		t.Fatalf("set id %d, want %d again", uint32(value(2)), uint32(old))
+	idx.Admit(b, 2)
+	if uint32(slotValue(2)) != uint32(old) {
+		t.Fatalf("got set id %d, want %d again", uint32(slotValue(2)), uint32(old))
 	}
-	if x.sets.get(old) != nil {
-		t.Fatal("the value of a freed set finds the next set of that id")
+	if idx.sets.get(old) != nil {
+		t.Fatal("get(freed set) returned the set that reuses its ID, want nil")
 	}
 }
 
-func TestIndex_GivesBackTables(t *testing.T) {
+// TestIndex_ShrinksWhenEmptied tests that the index releases at least three quarters of its growth once all keys are
+// evicted or swept.
+func TestIndex_ShrinksWhenEmptied(t *testing.T) {
 	empty := New[int](Options{}).Bytes()
-	keys, all := make([]Key, 100_000), []byte(nil)
+	keys, evictAll := make([]Key, 100_000), []byte(nil)
 	for i := range keys {
 		keys[i] = Key(i)
 	}
 	for range len(keys) / 8 {
-		all = append(all, 0xff)
+		evictAll = append(evictAll, 0xff)
 	}
-	for name, end := range map[string]func(*Index[int], *Holder[int]){
-		"evict": func(x *Index[int], h *Holder[int]) { Apply(x, h, keys, all) },
-		"sweep": func(x *Index[int], h *Holder[int]) {
-			x.Drop(h)
-			for x.DeadEntries() > 0 {
-				x.Sweep(1000)
+	for name, removeKeys := range map[string]func(*Index[int], *Holder[int]){
+		"evict": func(idx *Index[int], h *Holder[int]) { Apply(idx, h, keys, evictAll) },
+		"sweep": func(idx *Index[int], h *Holder[int]) {
+			idx.Drop(h)
+			for idx.DeadEntries() > 0 {
+				idx.Sweep(1000)
 			}
 		},
 	} {
-		x := New[int](Options{})
-		h := x.NewHolder(0)
-		Apply(x, h, keys, nil)
-		full := x.Bytes()
-		end(x, h)
-		if got := x.Bytes(); x.Len() != 0 || got-empty > (full-empty)/4 {
-			t.Errorf("%s: %d keys, %d bytes, of %d when full and %d when new", name, x.Len(), got, full, empty)
+		idx := New[int](Options{})
+		h := idx.NewHolder(0)
+		Apply(idx, h, keys, nil)
+		full := idx.Bytes()
+		removeKeys(idx, h)
+		if got := idx.Bytes(); idx.Len() != 0 || got-empty > (full-empty)/4 {
+			t.Errorf("%s: got %d keys and %d bytes, want 0 and at most %d", name, idx.Len(), got, empty+(full-empty)/4)
 		}
 	}
 }
 
-// TestFrozen_UndoIsBounded: a freeze that is kept costs at most about the tables once
-// more, however much is written meanwhile.
+// TestFrozen_UndoIsBounded tests that the undo log of a frozen view never outgrows its table, however many writes
+// follow.
 func TestFrozen_UndoIsBounded(t *testing.T) {
-	x := New[int](Options{Shards: 1})
-	h := x.NewHolder(0)
-	x.Admit(h, 1)
-	f := x.Freeze()
+	idx := New[int](Options{Shards: 1})
+	h := idx.NewHolder(0)
+	idx.Admit(h, 1)
+	f := idx.Freeze()
 	defer f.Release()
 	for range 1000 {
-		x.Evict(h, 1)
-		x.Admit(h, 1)
+		idx.Evict(h, 1)
+		idx.Admit(h, 1)
 	}
 	if n := len(f.shards[0].undo); n > minSlots {
-		t.Errorf("%d overwritten values kept, want at most %d", n, minSlots)
+		t.Errorf("got %d undo records, want at most %d", n, minSlots)
 	}
 	seen := 0
 	f.Range(0, func(Key, []*Holder[int]) { seen++ })
 	if seen != 1 {
-		t.Errorf("freeze: %d keys, want 1", seen)
+		t.Errorf("freeze: got %d keys, want 1", seen)
 	}
 }
 
-// TestIndex_LoadsWithoutGrowing: an index that is loaded shard by shard, as a freeze
-// gives it, makes each table but the first once. It is beside the one it replaces.
+// TestIndex_LoadsWithoutGrowing tests that loading a snapshot shard by shard allocates each table but the first at its
+// final size. A restore must be frugal, because the old index is still in memory.
 func TestIndex_LoadsWithoutGrowing(t *testing.T) {
 	const shards, keys = 32, 200_000
 	from := New[int](Options{Shards: shards})
@@ -115,22 +117,22 @@ func TestIndex_LoadsWithoutGrowing(t *testing.T) {
 	defer f.Release()
 	to := New[int](Options{Shards: shards})
 	loaded := []*Holder[int]{to.NewHolder(0)}
-	made, tables := 0, map[*table]bool{}
+	allocated, tables := 0, map[*table]bool{}
 	for i := range f.Shards() {
 		f.Range(i, func(key Key, _ []*Holder[int]) {
 			to.Put(key, loaded)
-			if at := to.shards[i].table.Load(); !tables[at] {
-				tables[at] = true
-				made += len(at.slots)
+			if current := to.shards[i].table.Load(); !tables[current] {
+				tables[current] = true
+				allocated += len(current.slots)
 			}
 		})
 	}
-	checkBooks(t, to)
+	checkAccounting(t, to)
 	if to.Len() != keys {
-		t.Fatalf("%d keys, want %d", to.Len(), keys)
+		t.Fatalf("got %d keys, want %d", to.Len(), keys)
 	}
-	// at best 1/0.65 slots a key; 5 when every shard grows from nothing
-	if perKey := float64(made) / keys; perKey > 2 {
-		t.Errorf("%.1f slots made for each key", perKey)
+	// The optimum is 1/0.65 slots per key. Growing every shard from empty takes 5.
+	if perKey := float64(allocated) / keys; perKey > 2 {
+		t.Errorf("got %.1f allocated slots per key, want at most 2", perKey)
 	}
 }

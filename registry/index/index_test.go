@@ -2,54 +2,63 @@ package index
 
 import "testing"
 
+// TestIndex_AdmitEvictDrop tests that the index tracks a key's holders through admits and evicts, and as a holder is
+// hidden, dropped and swept.
 func TestIndex_AdmitEvictDrop(t *testing.T) {
-	x := New[string](Options{Shards: 2})
-	a, b := x.NewHolder("a"), x.NewHolder("b")
-	if !x.Admit(b, 7) || !x.Admit(a, 7) || x.Admit(a, 7) {
-		t.Fatal("admit: want true, true, false for b, a, a again")
+	idx := New[string](Options{Shards: 2})
+	a, b := idx.NewHolder("a"), idx.NewHolder("b")
+	if byB, byA, again := idx.Admit(b, 7), idx.Admit(a, 7), idx.Admit(a, 7); !byB || !byA || again {
+		t.Fatalf("Admit by b, a and a again = %t, %t, %t, want true, true, false", byB, byA, again)
 	}
-	got := x.Holders(7)
+	got := idx.Holders(7)
 	if len(got) != 2 || got[0] != a || got[1] != b {
 		t.Fatalf("holders of 7: got %d, want a and b in order of NewHolder", len(got))
 	}
-	if x.Holders(8) != nil {
-		t.Fatal("holders of 8: want nil")
+	if idx.Holders(8) != nil {
+		t.Fatalf("Holders(8) = %v, want nil", idx.Holders(8))
 	}
-	if a.Count() != 1 || a.Sum() != KeySum(7) || x.Len() != 1 {
-		t.Fatalf("count %d, sum %x, len %d: want 1, %x, 1", a.Count(), a.Sum(), x.Len(), KeySum(7))
+	if a.Count() != 1 || a.Sum() != KeySum(7) || idx.Len() != 1 {
+		t.Fatalf("got count %d, sum %x and len %d, want 1, %x and 1", a.Count(), a.Sum(), idx.Len(), KeySum(7))
 	}
-	x.Hide(a)
+
+	idx.Hide(a)
 	if a.Visible() || a.State() != Hidden {
-		t.Fatal("hidden holder is visible")
+		t.Fatalf("hidden holder: got visible %t and state %d, want false and Hidden", a.Visible(), a.State())
 	}
-	x.Show(a)
-	x.Drop(a)
-	x.Drop(a)
-	if a.Visible() || a.State() != Dead || a.Count() != 0 || a.Sum() != 0 || x.DeadEntries() != 1 {
-		t.Fatalf("dropped holder: state %d, count %d, sum %x, dead entries %d", a.State(), a.Count(), a.Sum(),
-			x.DeadEntries())
+
+	idx.Show(a)
+	idx.Drop(a)
+	idx.Drop(a) // Drop is idempotent.
+	if a.Visible() || a.State() != Dead || a.Count() != 0 || a.Sum() != 0 || idx.DeadEntries() != 1 {
+		t.Fatalf("dropped holder: got state %d, count %d, sum %x and %d dead entries, want Dead, 0, 0 and 1",
+			a.State(), a.Count(), a.Sum(), idx.DeadEntries())
 	}
-	if x.Admit(a, 9) || x.Evict(a, 7) || x.Put(9, []*Holder[string]{a}) != 0 {
-		t.Fatal("a dropped holder took part in a change")
+	if idx.Admit(a, 9) || idx.Evict(a, 7) || idx.Put(9, []*Holder[string]{a}) != 0 {
+		t.Fatal("a dropped holder changed the index, want Admit, Evict and Put to ignore it")
 	}
-	x.Sweep(1 << 20)
-	if got := x.Holders(7); x.DeadEntries() != 0 || len(got) != 1 || got[0] != b {
-		t.Fatalf("after the sweep: %d dead entries, %d holders, want 0 and b", x.DeadEntries(), len(got))
+
+	idx.Sweep(1 << 20)
+	if got := idx.Holders(7); idx.DeadEntries() != 0 || len(got) != 1 || got[0] != b {
+		t.Fatalf("after the sweep: got %d dead entries, %d holders, want 0 and b", idx.DeadEntries(), len(got))
 	}
-	if x.Evict(a, 7) || !x.Evict(b, 7) || x.Evict(b, 7) || x.Len() != 0 || x.Holders(7) != nil {
-		t.Fatal("evict: want false, true, false, and the key gone")
+	if byA, byB, again := idx.Evict(a, 7), idx.Evict(b, 7), idx.Evict(b, 7); byA || !byB || again {
+		t.Fatalf("Evict by a, b and b again = %t, %t, %t, want false, true, false", byA, byB, again)
+	}
+	if idx.Len() != 0 || idx.Holders(7) != nil {
+		t.Fatalf("Len() = %d, Holders(7) = %v, want 0 and nil", idx.Len(), idx.Holders(7))
 	}
 }
 
+// TestOptions_Validate tests that Shards must be a power of two up to 65 536, and that Keys must not be negative.
 func TestOptions_Validate(t *testing.T) {
 	for _, o := range []Options{{Shards: -1}, {Shards: 3}, {Shards: 1 << 17}, {Keys: -1}} {
 		if o.Validate() == nil {
-			t.Errorf("%+v: want an error", o)
+			t.Errorf("%+v: Validate() = nil, want an error", o)
 		}
 	}
 	for _, o := range []Options{{}, {Shards: 1}, {Shards: 1 << 16, Keys: 5}} {
 		if err := o.Validate(); err != nil {
-			t.Errorf("%+v: %v", o, err)
+			t.Errorf("%+v: Validate() = %v, want nil", o, err)
 		}
 	}
 }

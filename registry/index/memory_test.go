@@ -8,28 +8,27 @@ import (
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 )
 
-// harshMemory also provides memory for small tables, fills freed memory with values that
-// would mislead a reader, and reuses it at once. It is outside of Go's heap, because the
-// race detector cannot know that a reader of reused memory notices and discards what it
-// read.
-type harshMemory struct {
+// poisoningMemory is an allocator that exposes use after free: it overwrites freed blocks and reuses them immediately.
+// The blocks are outside the Go heap, because the race detector would report readers that correctly detect and discard
+// a stale read.
+type poisoningMemory struct {
 	region *hugemem.Region
 
-	mu    sync.Mutex
-	free  [][]byte
-	given int // and not freed
+	mu        sync.Mutex
+	free      [][]byte
+	allocated int // blocks in use
 }
 
-const harshPiece = 64 << 10
+const blockSize = 64 << 10
 
-func (m *harshMemory) Alloc(size int) []byte {
+func (m *poisoningMemory) Alloc(size int) []byte {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if size > harshPiece {
+	if size > blockSize {
 		return nil
 	}
 	if len(m.free) == 0 {
-		mem := m.region.Alloc(harshPiece)
+		mem := m.region.Alloc(blockSize)
 		if mem == nil {
 			return nil
 		}
@@ -37,51 +36,52 @@ func (m *harshMemory) Alloc(size int) []byte {
 	}
 	mem := m.free[len(m.free)-1]
 	m.free = m.free[:len(m.free)-1]
-	m.given++
+	m.allocated++
 	clear(mem)
 	return mem[:size]
 }
 
-func (m *harshMemory) Free(mem []byte) {
+func (m *poisoningMemory) Free(mem []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	mem = mem[:harshPiece]
+	mem = mem[:blockSize]
 	for i := range mem {
 		mem[i] = 0xa5
 	}
 	m.free = append(m.free, mem)
-	m.given--
+	m.allocated--
 }
 
-// TestIndex_GivesBackMemory: each shard has one table's memory, whatever was rebuilt and
-// frozen meanwhile, once the freezes are released.
-func TestIndex_GivesBackMemory(t *testing.T) {
+// TestIndex_FreesReplacedTables tests that a replaced table is kept while a frozen view needs it, and freed when the
+// last one is released.
+func TestIndex_FreesReplacedTables(t *testing.T) {
 	if runtime.GOOS != "linux" {
-		t.Skip("no memory but Go's")
+		t.Skip("off-heap memory needs Linux")
 	}
-	m := &harshMemory{region: hugemem.New()}
-	x := New[int](Options{Shards: 4, Memory: m})
-	h := x.NewHolder(0)
+	m := &poisoningMemory{region: hugemem.New()}
+	idx := New[int](Options{Shards: 4, Memory: m})
+	h := idx.NewHolder(0)
 	for k := range Key(2000) {
-		x.Admit(h, k)
+		idx.Admit(h, k)
 	}
-	f, g := x.Freeze(), x.Freeze()
+	f, g := idx.Freeze(), idx.Freeze()
 	for k := range Key(4000) {
-		x.Admit(h, 2000+k)
+		idx.Admit(h, 2000+k)
 	}
-	if m.given <= 4 {
-		t.Errorf("%d tables beside two freezes, want those of the freezes too", m.given)
+	if m.allocated <= 4 {
+		t.Errorf("got %d tables while frozen, want more than 4", m.allocated)
 	}
 	seen := 0
 	for i := range f.Shards() {
 		f.Range(i, func(Key, []*Holder[int]) { seen++ })
 	}
 	if seen != 2000 {
-		t.Errorf("%d keys in the freeze, want 2000", seen)
+		t.Errorf("got %d keys in the freeze, want 2000", seen)
 	}
+
 	f.Release()
 	g.Release()
-	if m.given != 4 {
-		t.Errorf("%d tables have memory, want one for each of 4 shards", m.given)
+	if m.allocated != 4 {
+		t.Errorf("got %d tables after the release, want 4, one per shard", m.allocated)
 	}
 }
