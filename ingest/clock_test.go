@@ -15,39 +15,43 @@ type clockedReplica struct {
 
 func (r clockedReplica) Clock() *clustertime.Clock { return r.clock }
 
+// TestServe_WaitsForClusterTime tests that a replica whose own clock is wrong does not timestamp messages until it has
+// cluster time.
 func TestServe_WaitsForClusterTime(t *testing.T) {
 	clock := clustertime.New(func() time.Time { return time.Now().Add(24 * time.Hour) })
-	r := start(t, func(o *Options) { o.Leader = clockedReplica{clock: clock} })
-	r.push().parts(registerMsg("pull"))
-	r.dealer().request(registerMsg("reply"))
+	ts := startServer(t, func(o *Options) { o.Leader = clockedReplica{clock: clock} })
+	ts.dialPull().send(registerMsg("pull"))
+	ts.dialReply().sendRequest(registerMsg("reply"))
 	registered := func(instance string) bool {
-		_, ok := r.log.Registry().Worker(ref(instance))
+		_, ok := ts.log.Registry().Worker(workerRef(instance))
 		return ok
 	}
 	eventually(t, "both messages have arrived", func() bool {
-		return (len(r.s.pullers[0].sock.Messages()) > 0 || registered("pull")) &&
-			(len(r.s.routers[0].sock.Messages()) > 0 || registered("reply"))
+		return (len(ts.server.pullers[0].sock.Messages()) > 0 || registered("pull")) &&
+			(len(ts.server.routers[0].sock.Messages()) > 0 || registered("reply"))
 	})
 
 	now := time.Now()
 	clock.Adjust([]clustertime.Sample{{At: now, Wall: now, Cluster: now}}, 2, time.Time{})
 	for _, instance := range []string{"pull", "reply"} {
 		eventually(t, "the worker is registered", func() bool { return registered(instance) })
-		w, _ := r.log.Registry().Worker(ref(instance))
+		w := ts.worker(instance)
 		if offset := time.UnixMicro(int64(w.Registered)).Sub(now); offset.Abs() > time.Hour {
-			t.Errorf("%s socket: the registration is %v ahead of cluster time", instance, offset)
+			t.Errorf("%s socket: got a timestamp %v from cluster time, want about 0", instance, offset)
 		}
 	}
 }
 
+// TestServe_CommitsWaitingEventsWhenClosedWithoutClusterTime tests that messages that are waiting for cluster time are
+// not lost at shutdown.
 func TestServe_CommitsWaitingEventsWhenClosedWithoutClusterTime(t *testing.T) {
-	r := start(t, func(o *Options) { o.Leader = clockedReplica{clock: clustertime.New(time.Now)} })
-	r.push().parts(registerMsg("i"))
+	ts := startServer(t, func(o *Options) { o.Leader = clockedReplica{clock: clustertime.New(time.Now)} })
+	ts.dialPull().send(registerMsg("i"))
 	eventually(t, "the message has arrived", func() bool {
-		return len(r.s.pullers[0].sock.Messages()) > 0 || r.s.Stats().Pull.Messages > 0
+		return len(ts.server.pullers[0].sock.Messages()) > 0 || ts.server.Stats().Pull.Messages > 0
 	})
-	must(t, r.s.Close())
-	if _, ok := r.log.Registry().Worker(ref("i")); !ok {
-		t.Error("the registration was lost")
+	must(t, ts.server.Close())
+	if _, ok := ts.log.Registry().Worker(workerRef("i")); !ok {
+		t.Error("the worker is unknown after Close, want it registered")
 	}
 }

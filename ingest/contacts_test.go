@@ -2,6 +2,7 @@ package ingest
 
 import (
 	"context"
+	"reflect"
 	"strings"
 	"testing"
 
@@ -11,35 +12,52 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// TestNotes_NamesThatCannotBe checks that a name that is too long to be registered is not
-// kept, whatever message contains it. A frame may contain names of any length.
-func TestNotes_NamesThatCannotBe(t *testing.T) {
-	r := start(t, nil)
+// TestContacts_IgnoreOverlongNames tests that no message records a last-seen time for a name that is too long to
+// register.
+func TestContacts_IgnoreOverlongNames(t *testing.T) {
+	ts := startServer(t, nil)
 	long := strings.Repeat("x", fsm.MaxName+1)
-	d := r.dealer()
-	d.ask(&lmcache.BatchedP2PLookupMsg{InstanceID: long, WorkerID: 1})
-	d.ask(&lmcache.FullSyncStatusMsg{InstanceID: long, WorkerID: 1})
-	d.ask(heartbeatMsg(long))
-	d.ask(registerMsg(long))
-	r.push().parts(opsMsg(long, "L", 0, 1))
-	eventually(t, "the events are refused", func() bool { return r.s.Stats().BadFrames[reasonTooLong] == 3 })
-	if heard := r.s.TakeHeard(context.Background()); len(heard) != 0 {
-		t.Errorf("%d of them are noted", len(heard))
+	d := ts.dialReply()
+	d.call(&lmcache.BatchedP2PLookupMsg{InstanceID: long, WorkerID: 1})
+	d.call(&lmcache.FullSyncStatusMsg{InstanceID: long, WorkerID: 1})
+	d.call(heartbeatMsg(long))
+	d.call(registerMsg(long))
+	ts.dialPull().send(admitMsg(long, "L", 0, 1))
+	eventually(t, "the events are refused", func() bool { return ts.server.Stats().BadFrames[reasonTooLong] == 3 })
+	if heard := ts.server.TakeHeard(context.Background()); len(heard) != 0 {
+		t.Errorf("got %d contacts, want 0", len(heard))
 	}
 }
 
-// TestNotes_StrangersMakeRoom checks that invented names cannot prevent a worker from being
-// noted.
-func TestNotes_StrangersMakeRoom(t *testing.T) {
-	r := start(t, nil)
-	r.register("i")
-	r.s.TakeHeard(t.Context())
+// TestContacts_UnregisteredNamesAreDroppedFirst tests that a table full of unregistered names still accepts the
+// last-seen time of a registered worker.
+func TestContacts_UnregisteredNamesAreDroppedFirst(t *testing.T) {
+	ts := startServer(t, nil)
+	ts.register("i")
+	ts.server.TakeHeard(t.Context())
 	for i := range int64(leaderrpc.MaxKeys) {
-		r.s.recordContact(registry.WorkerRef{Instance: "stranger", Worker: i}, 1, false)
+		ts.server.recordContact(registry.WorkerRef{Instance: "unregistered", Worker: i}, 1, false)
 	}
-	r.s.recordContact(ref("i"), 2, true)
-	heard := r.s.TakeHeard(context.Background())
-	if len(heard) != 1 || heard[0] != (registry.Heard{WorkerRef: ref("i"), Any: 2, Heartbeat: 2}) {
-		t.Errorf("%d were heard, want the worker alone", len(heard))
+	ts.server.recordContact(workerRef("i"), 2, true)
+	heard := ts.server.TakeHeard(context.Background())
+	if len(heard) != 1 || heard[0] != (registry.Heard{WorkerRef: workerRef("i"), Any: 2, Heartbeat: 2}) {
+		t.Errorf("got %d contacts, want only that of worker i", len(heard))
+	}
+}
+
+// TestContacts_KeepLatestTimes tests that merging contacts keeps each worker's latest times, and that TakeHeard clears
+// them.
+func TestContacts_KeepLatestTimes(t *testing.T) {
+	s := New(Options{})
+	s.recordContact(workerRef("b"), 10, true)
+	s.recordContact(workerRef("b"), 12, false)
+	s.recordContact(workerRef("a"), 11, false)
+	s.PutBackHeard([]registry.Heard{{WorkerRef: workerRef("b"), Any: 5, Heartbeat: 11}})
+	want := []registry.Heard{{WorkerRef: workerRef("a"), Any: 11}, {WorkerRef: workerRef("b"), Any: 12, Heartbeat: 11}}
+	if got := s.TakeHeard(t.Context()); !reflect.DeepEqual(got, want) {
+		t.Errorf("TakeHeard() = %v, want %v", got, want)
+	}
+	if got := s.TakeHeard(t.Context()); len(got) != 0 {
+		t.Errorf("second TakeHeard() = %v, want none", got)
 	}
 }

@@ -11,21 +11,22 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-func TestDisconnectWorkers_KeepsAConnectionUntilItsRequestIsAnswered(t *testing.T) {
-	r := start(t, nil)
+// TestDisconnectWorkers_WaitsForPendingResponse tests that a connection is closed only when it has no request in
+// progress.
+func TestDisconnectWorkers_WaitsForPendingResponse(t *testing.T) {
+	ts := startServer(t, nil)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	link, err := zmtp.Dial(ctx, zmtp.Dealer, net.JoinHostPort("127.0.0.1", strconv.Itoa(r.s.Ports().Reply)), 1<<20)
+	link, err := zmtp.Dial(ctx, zmtp.Dealer, net.JoinHostPort("127.0.0.1", strconv.Itoa(ts.server.Ports().Reply)),
+		1<<20)
 	must(t, err)
 	defer link.Close()
 
-	waiting, release := r.log.Hold()
+	waiting, release := ts.log.Hold()
 	must(t, link.Send(nil, lmcache.Append(nil, registerMsg("i"))))
 	<-waiting
-	for !hasAnyRequestInProgress(r.s.routers[0]) {
-		time.Sleep(time.Millisecond)
-	}
-	r.s.DisconnectWorkers()
+	eventually(t, "the request is in progress", func() bool { return hasAnyRequestInProgress(ts.server.routers[0]) })
+	ts.server.DisconnectWorkers()
 	release()
 	if _, err := link.Receive(); err != nil {
 		t.Fatalf("got %v, want the response to the registration", err)
@@ -37,7 +38,7 @@ func TestDisconnectWorkers_KeepsAConnectionUntilItsRequestIsAnswered(t *testing.
 		_, _ = link.Receive() // fails when the connection ends
 	}()
 	for {
-		r.s.DisconnectWorkers()
+		ts.server.DisconnectWorkers()
 		select {
 		case <-closed:
 			if ctx.Err() != nil {

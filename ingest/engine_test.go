@@ -2,67 +2,61 @@ package ingest
 
 import (
 	"fmt"
-	"math/rand/v2"
+	"maps"
 	"slices"
 	"sync/atomic"
-	"testing"
-	"time"
 
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// What LMCache's worker does in a full sync (full_sync_sender.py), without its pauses.
+// The retry limits of a full sync in LMCache's full_sync_sender.py.
 const (
-	syncStarts  = 3
-	syncPolls   = 60
-	syncResends = 3
+	maxSyncStarts  = 3
+	maxSyncPolls   = 60
+	maxSyncResends = 3
 )
 
-// engine is a worker that knows what it holds, with its own sockets. Only its owner's
-// goroutine may use it.
-type engine struct {
-	r    *rig
-	name string
-	ask  *client
-	push *client
-	sent *atomic.Uint64 // on PULL, of all engines of the rig
+// fakeEngine is a scripted worker with real sockets, which tracks the keys in its CPU cache. It is not safe for
+// concurrent use.
+type fakeEngine struct {
+	ts     *testServer
+	name   string
+	dealer *client
+	push   *client
+	sent   *atomic.Uint64 // messages that all engines together have sent to the PULL socket
 
-	held map[lmcache.Key]bool
-	seq  int64
-	id   int // of the last sync
+	held       map[lmcache.Key]bool
+	nextSeq    int64
+	syncNumber int // identifies the latest sync
 
-	batchKeys int
-	// drop selects the parts of a sync that are lost on the way to the controller or back.
-	// The parts are "start", "accepted", "batch" and "end". Nil: nothing is lost.
+	batchKeys int // keys per sync batch
+	// drop, if not nil, selects the sync messages that are lost. part is "start", "accepted" (the response to the
+	// start), "batch" or "end"; number is the batch's ID; and round is 0 for the first attempt.
 	drop func(part string, number, round int) bool
-	// twice is called between two batches, so that a test can do something else there.
-	between func()
+	// afterBatch, if not nil, is called after each batch of a sync's first round.
+	afterBatch func()
 }
 
-// engines creates the workers of a rig, which are not registered yet. All workers of one
-// rig must be created together, because they share the count of what they have sent.
-func (r *rig) engines(names ...string) []*engine {
+// newEngines returns unregistered engines. Call it once per server, because the engines share a message counter.
+func (ts *testServer) newEngines(names ...string) []*fakeEngine {
 	sent := new(atomic.Uint64)
-	var out []*engine
+	var out []*fakeEngine
 	for _, name := range names {
-		out = append(out, &engine{r: r, name: name, ask: r.dealer(), push: r.push(), sent: sent,
+		out = append(out, &fakeEngine{ts: ts, name: name, dealer: ts.dialReply(), push: ts.dialPull(), sent: sent,
 			held: make(map[lmcache.Key]bool), batchKeys: 2})
 	}
 	return out
 }
 
-func (e *engine) register() {
-	e.r.t.Helper()
-	if m := e.ask.ask(registerMsg(e.name)); m.Type() != "RegisterRetMsg" {
-		e.r.t.Fatalf("registration of %s was answered with %s", e.name, m.Type())
-	}
+func (e *fakeEngine) register() {
+	e.ts.t.Helper()
+	wantType(e.ts.t, e.dealer.call(registerMsg(e.name)), "RegisterRetMsg")
 }
 
-// operations changes what the engine holds and sends the events, unless they are lost on
-// the way.
-func (e *engine) operations(kind lmcache.OpKind, lost bool, keys ...lmcache.Key) {
-	m := opsMsg(e.name, registry.CPULocation, e.seq, keys...)
+// apply changes the engine's cache, and returns the message that reports the change.
+func (e *fakeEngine) apply(kind lmcache.OpKind, keys ...lmcache.Key) lmcache.Message {
+	m := admitMsg(e.name, registry.CPULocation, e.nextSeq, keys...)
 	for i := range m.Operations {
 		m.Operations[i].Kind = kind
 		if kind == lmcache.Admit {
@@ -71,191 +65,168 @@ func (e *engine) operations(kind lmcache.OpKind, lost bool, keys ...lmcache.Key)
 			delete(e.held, keys[i])
 		}
 	}
-	e.seq += int64(len(keys))
-	if !lost {
-		e.say(m)
-	}
+	e.nextSeq += int64(len(keys))
+	return m
 }
 
-func (e *engine) admit(keys ...lmcache.Key) { e.operations(lmcache.Admit, false, keys...) }
-func (e *engine) evict(keys ...lmcache.Key) { e.operations(lmcache.Evict, false, keys...) }
+func (e *fakeEngine) admit(keys ...lmcache.Key) { e.send(e.apply(lmcache.Admit, keys...)) }
+func (e *fakeEngine) evict(keys ...lmcache.Key) { e.send(e.apply(lmcache.Evict, keys...)) }
 
-func (e *engine) say(ms ...lmcache.Message) {
-	e.push.parts(ms...)
+// loseEvents changes the cache without sending the events. The engine's next message reveals the gap.
+func (e *fakeEngine) loseEvents(kind lmcache.OpKind, keys ...lmcache.Key) { e.apply(kind, keys...) }
+
+func (e *fakeEngine) send(ms ...lmcache.Message) {
+	e.push.send(ms...)
 	e.sent.Add(uint64(len(ms)))
 }
 
-// keys is what the engine holds.
-func (e *engine) keys() []lmcache.Key {
-	keys := make([]lmcache.Key, 0, len(e.held))
-	for k := range e.held {
-		keys = append(keys, k)
-	}
-	slices.Sort(keys)
-	return keys
+func (e *fakeEngine) keys() []lmcache.Key { return slices.Sorted(maps.Keys(e.held)) }
+
+// waitApplied waits until the messages of all engines are applied.
+func (e *fakeEngine) waitApplied() {
+	e.ts.t.Helper()
+	eventually(e.ts.t, "all messages are received", func() bool {
+		return e.ts.server.Stats().Pull.Messages >= e.sent.Load()
+	})
+	e.ts.waitApplied()
 }
 
-// taken waits until everything that the engines of this rig have sent is applied.
-func (e *engine) taken() {
-	e.r.t.Helper()
-	eventually(e.r.t, "everything sent is taken", func() bool { return e.r.s.Stats().Pull.Messages >= e.sent.Load() })
-	e.r.settled()
+// heartbeatRequestsSync sends a heartbeat, and reports whether the response requests a full sync.
+func (e *fakeEngine) heartbeatRequestsSync() bool {
+	e.ts.t.Helper()
+	resp := e.dealer.call(heartbeatMsg(e.name))
+	wantType(e.ts.t, resp, "HeartbeatRetMsg")
+	commands := resp.(*lmcache.HeartbeatRetMsg).Commands
+	return len(commands) == 1 && commands[0].CommandType == "full_sync"
 }
 
-// beat sends a heartbeat and reports whether the answer asks for a sync.
-func (e *engine) beat() (told bool) {
-	e.r.t.Helper()
-	ret, ok := e.ask.ask(heartbeatMsg(e.name)).(*lmcache.HeartbeatRetMsg)
-	if !ok {
-		e.r.t.Fatal("the heartbeat was not answered with HeartbeatRetMsg")
-	}
-	return len(ret.Commands) == 1 && ret.Commands[0].CommandType == "full_sync"
-}
-
-func (e *engine) drops(part string, number, round int) bool {
+func (e *fakeEngine) drops(part string, number, round int) bool {
 	return e.drop != nil && e.drop(part, number, round)
 }
 
-func (e *engine) startMsg(keys, batches int) *lmcache.FullSyncStartMsg {
+func (e *fakeEngine) startMsg(keys, batches int) *lmcache.FullSyncStartMsg {
 	return &lmcache.FullSyncStartMsg{InstanceID: e.name, WorkerID: 1, Location: registry.CPULocation,
-		SyncID:    e.syncID(),
-		TotalKeys: int64(keys), BatchCount: int64(batches)}
+		SyncID: e.syncID(), TotalKeys: int64(keys), BatchCount: int64(batches)}
 }
 
-func (e *engine) batchMsg(number int, keys []lmcache.Key) *lmcache.FullSyncBatchMsg {
+func (e *fakeEngine) batchMsg(number int, keys []lmcache.Key) *lmcache.FullSyncBatchMsg {
 	return &lmcache.FullSyncBatchMsg{InstanceID: e.name, WorkerID: 1, Location: registry.CPULocation,
-		SyncID:  e.syncID(),
-		BatchID: int64(number), Keys: keys}
+		SyncID: e.syncID(), BatchID: int64(number), Keys: keys}
 }
 
-func (e *engine) endMsg(keys int) *lmcache.FullSyncEndMsg {
+func (e *fakeEngine) endMsg(keys int) *lmcache.FullSyncEndMsg {
 	return &lmcache.FullSyncEndMsg{InstanceID: e.name, WorkerID: 1, Location: registry.CPULocation, SyncID: e.syncID(),
 		ActualTotalKeys: int64(keys)}
 }
 
-func (e *engine) statusMsg() *lmcache.FullSyncStatusMsg {
+func (e *fakeEngine) statusMsg() *lmcache.FullSyncStatusMsg {
 	return &lmcache.FullSyncStatusMsg{InstanceID: e.name, WorkerID: 1, SyncID: e.syncID()}
 }
 
-func (e *engine) syncID() string { return fmt.Sprintf("%s_1_%08x", e.name, e.id) }
+func (e *fakeEngine) syncID() string { return fmt.Sprintf("%s_1_%08x", e.name, e.syncNumber) }
 
-func (e *engine) status() *lmcache.FullSyncStatusRetMsg {
-	e.r.t.Helper()
-	ret, ok := e.ask.ask(e.statusMsg()).(*lmcache.FullSyncStatusRetMsg)
-	if !ok {
-		e.r.t.Fatal("the status was not answered with FullSyncStatusRetMsg")
-	}
-	return ret
+func (e *fakeEngine) syncStatus() *lmcache.FullSyncStatusRetMsg {
+	e.ts.t.Helper()
+	resp := e.dealer.call(e.statusMsg())
+	wantType(e.ts.t, resp, "FullSyncStatusRetMsg")
+	return resp.(*lmcache.FullSyncStatusRetMsg)
 }
 
-// begin starts a sync of what the engine holds now, and reports whether the engine received
-// the acceptance.
-func (e *engine) begin() (batches [][]lmcache.Key, accepted bool) {
-	e.r.t.Helper()
-	e.id++
+// startSync splits the engine's keys into batches, and sends the start message of a new sync.
+func (e *fakeEngine) startSync() (batches [][]lmcache.Key, accepted bool) {
+	e.ts.t.Helper()
+	e.syncNumber++
 	batches = slices.Collect(slices.Chunk(e.keys(), e.batchKeys))
 	if len(batches) == 0 {
 		batches = [][]lmcache.Key{nil}
 	}
-	for attempt := range syncStarts {
+	for attempt := range maxSyncStarts {
 		if e.drops("start", 0, attempt) {
 			continue
 		}
-		ret, ok := e.ask.ask(e.startMsg(len(e.held), len(batches))).(*lmcache.FullSyncStartRetMsg)
-		if ok && ret.Accepted && !e.drops("accepted", 0, attempt) {
+		resp, ok := e.dealer.call(e.startMsg(len(e.held), len(batches))).(*lmcache.FullSyncStartRetMsg)
+		if ok && resp.Accepted && !e.drops("accepted", 0, attempt) {
 			return batches, true
 		}
 	}
 	return batches, false
 }
 
-// sync runs a full sync as LMCache's worker does, and returns how many status requests the
+// fullSync runs a full sync as LMCache's worker does, and returns how many status requests the
 // engine sent until it was allowed to unfreeze, or -1 if it gave up.
-func (e *engine) sync() (polls int) {
-	e.r.t.Helper()
-	batches, accepted := e.begin()
+func (e *fakeEngine) fullSync() (polls int) {
+	e.ts.t.Helper()
+	batches, accepted := e.startSync()
 	if !accepted {
 		return -1
 	}
 	count := len(e.held)
 	for i, keys := range batches {
 		if !e.drops("batch", i, 0) {
-			e.say(e.batchMsg(i, keys))
+			e.send(e.batchMsg(i, keys))
 		}
-		if e.between != nil {
-			e.between()
+		if e.afterBatch != nil {
+			e.afterBatch()
 		}
 	}
 	if !e.drops("end", 0, 0) {
-		e.say(e.endMsg(count))
+		e.send(e.endMsg(count))
 	}
-	for poll, round := 1, 0; poll <= syncPolls; poll++ {
-		e.taken() // LMCache's waits 5 s
-		st := e.status()
+	for poll, round := 1, 0; poll <= maxSyncPolls; poll++ {
+		e.waitApplied() // LMCache sleeps for 5 s here.
+		st := e.syncStatus()
 		if st.CanExitFreeze {
 			return poll
 		}
-		if len(st.MissingBatches) == 0 || round == syncResends {
+		if len(st.MissingBatches) == 0 || round == maxSyncResends {
 			continue
 		}
 		round++
 		for _, i := range st.MissingBatches {
 			if !e.drops("batch", int(i), round) {
-				e.say(e.batchMsg(int(i), batches[i]))
+				e.send(e.batchMsg(int(i), batches[i]))
 			}
 		}
 		if !e.drops("end", 0, round) {
-			e.say(e.endMsg(count))
+			e.send(e.endMsg(count))
 		}
 	}
 	return -1
 }
 
-// holds checks that the registry matches what the engine holds, once everything sent is
-// applied.
-func (e *engine) holds(when string) {
-	e.r.t.Helper()
-	e.taken()
-	e.known(when)
+// mustSync runs a full sync, which must be complete at the first status request.
+func (e *fakeEngine) mustSync() {
+	e.ts.t.Helper()
+	if polls := e.fullSync(); polls != 1 {
+		e.ts.t.Fatalf("%s: fullSync() = %d status requests, want 1", e.name, polls)
+	}
 }
 
-// known does the same check immediately.
-func (e *engine) known(when string) {
-	e.r.t.Helper()
-	reg := e.r.log.Registry()
-	info, _ := reg.Worker(ref(e.name))
+// wantSyncRequest sends a heartbeat, whose response must request a full sync.
+func (e *fakeEngine) wantSyncRequest() {
+	e.ts.t.Helper()
+	if !e.heartbeatRequestsSync() {
+		e.ts.t.Fatalf("%s: got no command in the heartbeat response, want full_sync", e.name)
+	}
+}
+
+// checkIndex waits until all messages are applied, and checks that the registry has exactly the engine's keys.
+func (e *fakeEngine) checkIndex(when string) {
+	e.ts.t.Helper()
+	e.waitApplied()
+	reg := e.ts.log.Registry()
+	info, _ := reg.Worker(workerRef(e.name))
 	if info.Keys != int64(len(e.held)) {
-		e.r.t.Errorf("%s: %d keys are known of %s, it holds %d", when, info.Keys, e.name, len(e.held))
+		e.ts.t.Errorf("%s: got %d keys for %s, want %d", when, info.Keys, e.name, len(e.held))
 	}
 	for k := range e.held {
 		if !slices.Contains(reg.Holders(registry.Key(k)), e.stream()) {
-			e.r.t.Errorf("%s: key %d of %s is not known", when, k, e.name)
+			e.ts.t.Errorf("%s: key %d of %s is missing from the index", when, k, e.name)
 			return
 		}
 	}
 }
 
-func (e *engine) stream() registry.StreamRef {
-	return registry.StreamRef{WorkerRef: ref(e.name), Location: registry.CPULocation}
+func (e *fakeEngine) stream() registry.StreamRef {
+	return registry.StreamRef{WorkerRef: workerRef(e.name), Location: registry.CPULocation}
 }
-
-// turned is a clock that only the test advances.
-type turned struct{ ahead atomic.Int64 }
-
-var begun = time.Now()
-
-func (c *turned) now() time.Time        { return begun.Add(time.Duration(c.ahead.Load())) }
-func (c *turned) turn(by time.Duration) { c.ahead.Add(int64(by)) }
-
-// lease commits a lease at the clock's time.
-func (r *rig) lease(t testing.TB, clock *turned) {
-	t.Helper()
-	o := LivenessOptions{Log: r.s.opts.Log, State: r.log, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard,
-		Gone: r.s.Gone}
-	now := micros(clock.now())
-	if err := o.commitReport(t.Context(), now, now); err != nil {
-		t.Fatal(err)
-	}
-}
-
-func seeded(seed uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, 0)) }

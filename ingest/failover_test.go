@@ -17,27 +17,33 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// TestBatcher_ExactlyOnceInOrderOverLeaderChanges runs three replicas' batchers on one log
-// whose leader changes. Attempts fail in every possible way, and copies of them arrive long
-// after their batch is in the log. The registry detects errors: it counts a duplicate, a
-// wrong order or a loss as a gap.
+// TestBatcher_ExactlyOnceInOrderOverLeaderChanges tests that the batchers of three replicas apply every operation once
+// and in order, while leaders change and proposals are lost, delayed or rejected. The registry would count a duplicate,
+// a reordering or a loss as a gap.
 func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
-	const per = 300
+	const opsPerStream = 300
+	// Each element applies to 6% of the proposals.
+	faults := []fault{
+		faultRequestLost, faultResponseLost, faultUncommitted, faultDelayed, faultNotLeader,
+		faultBusy, faultNotLeader, faultUncommitted, faultResponseLost, faultDelayed,
+	}
 	for seed := range uint64(60) {
 		synctest.Test(t, func(t *testing.T) {
-			bad := true
-			c := newReplicas(t, seed, func(roll int) fate {
-				if !bad || roll >= 60 {
-					return fine
+			injectFaults := true
+			c := newFakeCluster(t, seed, func(roll int) fault {
+				if !injectFaults || roll >= 60 {
+					return faultNone
 				}
-				return []fate{unsent, answerLost, stuck, delayed, notLeader, busy, notLeader, stuck, answerLost,
-					delayed}[roll/6]
+				return faults[roll/6]
 			})
-			var told atomic.Int64
+
+			// On each replica, one worker writes to two streams.
+			var acked atomic.Int64
 			var adding, running sync.WaitGroup
 			var queues []*batcher
 			for _, n := range c.nodes {
-				o := Options{Log: n, State: n, Session: session(), MaxBatch: 4 << 10, MaxQueue: 16 << 10}.withDefaults()
+				o := Options{Log: n, State: n, Session: newSession(), MaxBatch: 4 << 10,
+					MaxQueue: 16 << 10}.withDefaults()
 				q := newBatcher(o, newCounters())
 				queues = append(queues, q)
 				running.Go(func() { q.run(context.Background()) })
@@ -47,7 +53,7 @@ func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
 				}, nil))
 				for _, location := range []string{"L", "M"} {
 					adding.Go(func() {
-						for seq := range int64(per) {
+						for seq := range int64(opsPerStream) {
 							if seq%50 == 49 {
 								time.Sleep(200 * time.Millisecond)
 							}
@@ -56,7 +62,7 @@ func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
 									Keys: []registry.Key{registry.Key(seq + 1)}, First: seq, Numbered: true, At: 1})
 							}, func(o outcome) {
 								if o.Err == nil {
-									told.Add(1)
+									acked.Add(1)
 								}
 							})
 							if err != nil {
@@ -66,13 +72,15 @@ func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
 					})
 				}
 			}
+
+			// Change the leader 20 times, then end the faults and drain the queues.
 			rng := rand.New(rand.NewPCG(seed, 2))
 			for range 20 {
-				c.elect(rng.IntN(4) - 1)
+				c.elect(rng.IntN(4) - 1) // -1 is noLeader
 				time.Sleep(time.Duration(rng.IntN(400)) * time.Millisecond)
 			}
 			c.mu.Lock()
-			bad = false
+			injectFaults = false
 			c.mu.Unlock()
 			c.elect(0)
 			adding.Wait()
@@ -80,24 +88,25 @@ func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
 				q.close()
 			}
 			running.Wait()
-			c.late.Wait()
+			c.delayed.Wait()
 
-			if told.Load() != 6*per {
-				t.Errorf("seed %d: %d operations were acknowledged, want %d", seed, told.Load(), 6*per)
+			if acked.Load() != 6*opsPerStream {
+				t.Errorf("seed %d: got %d acknowledged operations, want %d", seed, acked.Load(), 6*opsPerStream)
 			}
 			for _, w := range c.nodes[1].Registry().Workers("") {
 				for _, l := range w.Locations {
-					if l.Gaps != 0 || l.NextSeq != per || l.Keys != per {
-						t.Errorf("seed %d: worker %s: %+v, want %d operations without a gap", seed, w.Instance, l, per)
+					if l.Gaps != 0 || l.NextSeq != opsPerStream || l.Keys != opsPerStream {
+						t.Errorf("seed %d: worker %s: got %+v, want %d operations without a gap",
+							seed, w.Instance, l, opsPerStream)
 					}
 				}
 			}
-			if totals := c.nodes[1].Registry().Totals(); totals.Keys != 6*per {
-				t.Errorf("seed %d: %d keys, want %d", seed, totals.Keys, 6*per)
+			if totals := c.nodes[1].Registry().Totals(); totals.Keys != 6*opsPerStream {
+				t.Errorf("seed %d: got %d keys, want %d", seed, totals.Keys, 6*opsPerStream)
 			}
 			for _, n := range c.nodes[1:] {
-				if n.Registry().Digest() != c.nodes[0].Registry().Digest() {
-					t.Errorf("seed %d: replica %d differs", seed, n.id)
+				if got, want := n.Registry().Digest(), c.nodes[0].Registry().Digest(); got != want {
+					t.Errorf("seed %d: digest of replica %d = %v, want %v", seed, n.id, got, want)
 				}
 			}
 		})
@@ -107,52 +116,52 @@ func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
 	}
 }
 
-// longestPause is that of cluster.Commit.
-const longestPause = 150 * time.Millisecond
+// maxRetryDelay is the longest backoff of cluster.Commit.
+const maxRetryDelay = 150 * time.Millisecond
 
-// TestBatcher_PromptWithTheNextLeader checks that the waiting batch is in the log soon
-// after there is a new leader, however long there was none.
-func TestBatcher_PromptWithTheNextLeader(t *testing.T) {
-	for name, meanwhile := range map[string]error{
-		"refused at once":       &cluster.NotLeaderError{},
-		"no connection at once": cluster.ErrUnknownOutcome,
-		"nobody leads":          cluster.ErrNoLeader,
+// TestBatcher_CommitsPromptlyAfterElection tests that a waiting batch is committed soon after an election, however long
+// the cluster had no leader.
+func TestBatcher_CommitsPromptlyAfterElection(t *testing.T) {
+	for name, proposeErr := range map[string]error{
+		"not leader":        &cluster.NotLeaderError{},
+		"connection failed": cluster.ErrUnknownOutcome,
+		"no leader":         cluster.ErrNoLeader,
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				log := memlog.New()
-				began := time.Now()
-				const away = 5 * time.Second
+				start := time.Now()
+				const outage = 5 * time.Second
 				log.SetFault(func(context.Context, []byte) (bool, error) {
-					if time.Since(began) < away {
-						return false, meanwhile
+					if time.Since(start) < outage {
+						return false, proposeErr
 					}
 					return true, nil
 				})
-				if o := await(t, runBatcher(t, log, nil), register); o.Err != nil {
+				if o := addAndWait(t, runBatcher(t, log, nil), registerRecord); o.Err != nil {
 					t.Fatal(o.Err)
 				}
-				if took := time.Since(began); took > away+longestPause {
-					t.Errorf("in the log %v after there was a leader, want at most %v", took-away, longestPause)
+				if took := time.Since(start); took > outage+maxRetryDelay {
+					t.Errorf("committed %v after the election, want at most %v", took-outage, maxRetryDelay)
 				}
 			})
 		})
 	}
-	t.Run("held by the log", func(t *testing.T) {
+	t.Run("proposal blocks until the election", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			c := newReplicas(t, 1, func(int) fate { return fine })
-			q := newBatcher(Options{Log: c.nodes[2], State: c.nodes[2], Session: session()}.withDefaults(),
+			c := newFakeCluster(t, 1, noFaults)
+			q := newBatcher(Options{Log: c.nodes[2], State: c.nodes[2], Session: newSession()}.withDefaults(),
 				newCounters())
 			ctx, cancel := context.WithCancel(context.Background())
 			var running sync.WaitGroup
 			running.Go(func() { q.run(ctx) })
-			told := make(chan time.Time, 1)
-			must(t, q.add(priorityRequest, 0, register, func(outcome) { told <- time.Now() }))
+			notified := make(chan time.Time, 1)
+			must(t, q.add(priorityRequest, 0, registerRecord, func(outcome) { notified <- time.Now() }))
 			time.Sleep(3333 * time.Millisecond)
-			since := time.Now()
+			electedAt := time.Now()
 			c.elect(0)
-			if at := <-told; at.Sub(since) > longestPause {
-				t.Errorf("told %v after the election", at.Sub(since))
+			if at := <-notified; at.Sub(electedAt) > maxRetryDelay {
+				t.Errorf("committed %v after the election, want at most %v", at.Sub(electedAt), maxRetryDelay)
 			}
 			cancel()
 			running.Wait()
@@ -160,27 +169,26 @@ func TestBatcher_PromptWithTheNextLeader(t *testing.T) {
 	})
 }
 
-// TestBatcher_StoppedLogIsFinal checks that a batch is given up when this replica's own log has stopped:
-// there is no way left to another one.
-func TestBatcher_StoppedLogIsFinal(t *testing.T) {
+// TestBatcher_DoesNotRetryStoppedLog tests that a batch fails immediately if this replica's own log has stopped.
+func TestBatcher_DoesNotRetryStoppedLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
 		log.SetFault(memlog.Refuse(cluster.ErrStopped))
-		began := time.Now()
-		o := await(t, runBatcher(t, log, nil), register)
-		if !errors.Is(o.Err, cluster.ErrStopped) || time.Since(began) > time.Second {
-			t.Errorf("%+v after %v, want given up", o, time.Since(began))
+		start := time.Now()
+		o := addAndWait(t, runBatcher(t, log, nil), registerRecord)
+		if !errors.Is(o.Err, cluster.ErrStopped) || time.Since(start) > time.Second {
+			t.Errorf("got %+v after %v, want ErrStopped within 1s", o, time.Since(start))
 		}
 	})
 }
 
-// lagging is a state that applies nothing until it is told to.
-type lagging struct {
+// laggingState is a State whose WaitApplied blocks until caughtUp is closed.
+type laggingState struct {
 	*memlog.Log
 	caughtUp chan struct{}
 }
 
-func (l *lagging) WaitApplied(ctx context.Context, index uint64) error {
+func (l *laggingState) WaitApplied(ctx context.Context, index uint64) error {
 	select {
 	case <-l.caughtUp:
 		return nil
@@ -189,56 +197,55 @@ func (l *lagging) WaitApplied(ctx context.Context, index uint64) error {
 	}
 }
 
-// TestBatcher_TellsAfterTheLocalApply checks that the waiters of a batch are notified when
-// this replica has applied it, or after a short time, because they may read this replica's
-// state immediately. Later batches do not wait for that.
-func TestBatcher_TellsAfterTheLocalApply(t *testing.T) {
+// TestBatcher_NotifiesAfterLocalApply tests that a batch's waiters are notified once this replica has applied it, or
+// after localApplyTimeout, because they may read the local state. Later batches are not delayed.
+func TestBatcher_NotifiesAfterLocalApply(t *testing.T) {
 	for name, tt := range map[string]struct {
-		after, told time.Duration // the state catches up; the waiters are told
+		lag, want time.Duration // when the state catches up, and when the waiters are notified
 	}{
-		"soon":          {20 * time.Millisecond, 20 * time.Millisecond},
-		"not soon":      {time.Hour, localApplyTimeout},
-		"was there all": {0, 0},
+		"short lag": {20 * time.Millisecond, 20 * time.Millisecond},
+		"long lag":  {time.Hour, localApplyTimeout},
+		"no lag":    {0, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				log := memlog.New()
-				state := &lagging{log, make(chan struct{})}
+				state := &laggingState{log, make(chan struct{})}
 				q := runBatcher(t, log, func(o *Options) { o.State = state })
-				began := time.Now()
-				told := make(chan time.Duration, 10)
-				tell := func(o outcome) {
+				start := time.Now()
+				notified := make(chan time.Duration, 10)
+				notify := func(o outcome) {
 					if o.Err != nil {
 						t.Error(o.Err)
 					}
-					told <- time.Since(began)
+					notified <- time.Since(start)
 				}
-				must(t, q.add(priorityRequest, 0, register, tell))
+				must(t, q.add(priorityRequest, 0, registerRecord, notify))
 				synctest.Wait()
-				must(t, q.add(priorityEvent, 1, op(0), nil))
+				must(t, q.add(priorityEvent, 1, admitRecord(0), nil))
 				synctest.Wait()
-				must(t, q.add(priorityEvent, 1, op(1), tell))
+				must(t, q.add(priorityEvent, 1, admitRecord(1), notify))
 				synctest.Wait()
 				if n := log.Len(); n != 3 {
-					t.Errorf("%d batches are in the log, want all three at once", n)
+					t.Errorf("got %d entries before the state caught up, want 3", n)
 				}
-				q.barrier(tell) // nothing is under way: it waits for the state alone
-				if tt.after > 0 {
+				q.barrier(notify) // With an empty queue, a barrier waits only for the state.
+				if tt.lag > 0 {
 					synctest.Wait()
-					if len(told) > 0 {
-						t.Error("somebody was told before the state had it")
+					if len(notified) > 0 {
+						t.Errorf("got %d notifications before the state caught up, want 0", len(notified))
 					}
 				}
-				time.Sleep(tt.after)
+				time.Sleep(tt.lag)
 				close(state.caughtUp)
 				for range 3 {
-					if at := <-told; at != tt.told {
-						t.Errorf("told after %v, want %v", at, tt.told)
+					if got := <-notified; got != tt.want {
+						t.Errorf("notified after %v, want %v", got, tt.want)
 					}
 				}
 				synctest.Wait()
 				if n, _, _ := q.queueStats(); n != 0 {
-					t.Errorf("%d bytes are left in the queue", n)
+					t.Errorf("queued bytes = %d, want 0", n)
 				}
 			})
 		})

@@ -11,38 +11,43 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// TestForget tests that Forget removes one rank or a whole instance and returns the removed ranks, and that a removed
+// worker can register again.
 func TestForget(t *testing.T) {
-	r := start(t, nil)
-	d := r.dealer()
+	ts := startServer(t, nil)
+	d := ts.dialReply()
 	for i, w := range []registry.WorkerRef{
 		{Instance: "a", Worker: 0}, {Instance: "a", Worker: 1}, {Instance: "a", Worker: 2}, {Instance: "b", Worker: 0},
 	} {
-		d.ask(&lmcache.RegisterMsg{InstanceID: w.Instance, WorkerID: w.Worker, IP: "10.0.0.1", Port: int64(i + 1)})
+		d.call(&lmcache.RegisterMsg{InstanceID: w.Instance, WorkerID: w.Worker, IP: "10.0.0.1", Port: int64(i + 1)})
 	}
-	forget := func(instance string, worker *int64, want ...int64) {
+	forget := func(instance string, worker *int64, want []int64) {
 		t.Helper()
-		if got, err := r.s.Forget(t.Context(), instance, worker); err != nil || !slices.Equal(got, want) {
-			t.Errorf("forget %s: %v, %v; want %v", instance, got, err, want)
+		if got, err := ts.server.Forget(t.Context(), instance, worker); err != nil || !slices.Equal(got, want) {
+			t.Errorf("Forget(%q) = %v, %v, want %v", instance, got, err, want)
 		}
 	}
-	forget("a", ptr[int64](1), 1)
-	forget("a", ptr[int64](1))
-	forget("a", nil, 0, 2)
-	forget("a", nil)
-	forget("", nil) // means all in the registry
-	if left := r.log.Registry().Workers(""); len(left) != 1 || left[0].Instance != "b" {
-		t.Errorf("%+v are left, want b", left)
+	forget("a", ptr[int64](1), []int64{1})
+	forget("a", ptr[int64](1), nil)
+	forget("a", nil, []int64{0, 2})
+	forget("a", nil, nil)
+	forget("", nil, nil) // An empty name must not match all instances, as it does in Registry.Workers.
+	if left := ts.log.Registry().Workers(""); len(left) != 1 || left[0].Instance != "b" {
+		t.Errorf("remaining workers = %+v, want only b", left)
 	}
-	// An engine that still runs comes back.
-	d.ask(&lmcache.HeartbeatMsg{InstanceID: "a", IP: "10.0.0.1", Port: 1})
-	if !r.log.Registry().Registered("a") {
-		t.Error("a has sent a heartbeat and is not back")
+
+	// A running engine is registered again by its next heartbeat.
+	d.call(&lmcache.HeartbeatMsg{InstanceID: "a", IP: "10.0.0.1", Port: 1})
+	if !ts.log.Registry().Registered("a") {
+		t.Error("Registered(a) = false after a heartbeat, want true")
 	}
-	_, resume := r.log.Hold()
+
+	// If the caller gives up before the commit, the outcome is unknown.
+	_, resume := ts.log.Hold()
 	defer resume()
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := r.s.Forget(ctx, "a", nil); !errors.Is(err, cluster.ErrUnknownOutcome) {
-		t.Errorf("without a log: %v", err)
+	if _, err := ts.server.Forget(ctx, "a", nil); !errors.Is(err, cluster.ErrUnknownOutcome) {
+		t.Errorf("Forget with a blocked log = %v, want ErrUnknownOutcome", err)
 	}
 }

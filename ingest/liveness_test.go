@@ -21,133 +21,139 @@ import (
 
 const sec registry.Micros = 1_000_000
 
-func info(instance string, registered, heard registry.Micros) registry.WorkerInfo {
-	return registry.WorkerInfo{WorkerRef: ref(instance), Registered: registered, LastHeard: heard,
+func workerInfo(instance string, registered, seen registry.Micros) registry.WorkerInfo {
+	return registry.WorkerInfo{WorkerRef: workerRef(instance), Registered: registered, LastHeard: seen,
 		LastHeartbeat: registered, Liveness: registry.Alive}
 }
 
-func heard(instance string, any, beat registry.Micros) registry.Heard {
-	return registry.Heard{WorkerRef: ref(instance), Any: any, Heartbeat: beat}
+func lastSeen(instance string, seen, heartbeat registry.Micros) registry.Heard {
+	return registry.Heard{WorkerRef: workerRef(instance), Any: seen, Heartbeat: heartbeat}
 }
 
-func TestLeasePlan(t *testing.T) {
-	beats := func(w registry.WorkerInfo) registry.WorkerInfo { w.Beats = true; return w }
+// TestBuildReport tests that the leader builds a liveness report only when one is needed, and that it lists the right
+// workers as seen and as expired.
+func TestBuildReport(t *testing.T) {
+	heartbeating := func(w registry.WorkerInfo) registry.WorkerInfo { w.Beats = true; return w }
 	suspect := func(w registry.WorkerInfo) registry.WorkerInfo { w.Liveness = registry.Suspect; return w }
 	type workers = []registry.WorkerInfo
 	for _, tt := range []struct {
-		name    string
-		plan    reportInputs
-		heard   []registry.Heard
-		expired []registry.WorkerRef
-		none    bool
-		spared  bool // nobody becomes suspect by this lease
+		name           string
+		in             reportInputs
+		wantSeen       []registry.Heard
+		wantExpired    []registry.WorkerRef
+		wantNoReport   bool
+		wantNoSuspects bool // the report disables suspicion
 	}{
-		{name: "nothing heard, nothing expires: no entry", none: true,
-			plan: reportInputs{Now: 1000 * sec, Workers: workers{info("a", 0, 0)}}},
-		{name: "heard is what the log has not seen yet, sorted",
-			plan: reportInputs{Now: 100 * sec, Workers: workers{info("b", 0, 0), info("a", 0, 0)},
-				Heard: []registry.Heard{heard("b", 99*sec, 0), heard("a", 98*sec, 97*sec)}},
-			heard: []registry.Heard{heard("a", 98*sec, 97*sec), heard("b", 99*sec, 0)}},
-		{name: "who is not registered is not named", none: true,
-			plan: reportInputs{Now: 100 * sec, Workers: workers{info("a", 0, 0)},
-				Heard: []registry.Heard{heard("stranger", 99*sec, 99*sec)}}},
-		{name: "without a timeout nobody expires, however silent", none: true,
-			plan: reportInputs{Now: 1e9 * sec, Workers: workers{info("a", 0, 0)}}},
+		{name: "no contacts and no expiry", wantNoReport: true,
+			in: reportInputs{Now: 1000 * sec, Workers: workers{workerInfo("a", 0, 0)}}},
+		{name: "contacts are sorted",
+			in: reportInputs{Now: 100 * sec, Workers: workers{workerInfo("b", 0, 0), workerInfo("a", 0, 0)},
+				Heard: []registry.Heard{lastSeen("b", 99*sec, 0), lastSeen("a", 98*sec, 97*sec)}},
+			wantSeen: []registry.Heard{lastSeen("a", 98*sec, 97*sec), lastSeen("b", 99*sec, 0)}},
+		{name: "unregistered workers are omitted", wantNoReport: true,
+			in: reportInputs{Now: 100 * sec, Workers: workers{workerInfo("a", 0, 0)},
+				Heard: []registry.Heard{lastSeen("stranger", 99*sec, 99*sec)}}},
+		{name: "no expiry without a timeout", wantNoReport: true,
+			in: reportInputs{Now: 1e9 * sec, Workers: workers{workerInfo("a", 0, 0)}}},
 		{name: "silent for longer than the timeout",
-			plan:    reportInputs{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{beats(info("a", 0, 99*sec))}},
-			expired: []registry.WorkerRef{ref("a")}},
-		{name: "silent for exactly the timeout", none: true,
-			plan: reportInputs{Now: 400 * sec, Timeout: 300 * sec,
-				Workers: workers{suspect(beats(info("a", 0, 100*sec)))}}},
-		{name: "any message is life: heard without a heartbeat",
-			plan: reportInputs{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{beats(info("a", 0, 0))},
-				Heard: []registry.Heard{heard("a", 399*sec, 0)}},
-			heard: []registry.Heard{heard("a", 399*sec, 0)}},
-		{name: "heard, but long ago: noted and expired",
-			plan: reportInputs{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{beats(info("a", 0, 0))},
-				Heard: []registry.Heard{heard("a", 50*sec, 0)}},
-			heard:   []registry.Heard{heard("a", 50*sec, 0)},
-			expired: []registry.WorkerRef{ref("a")}},
-		{name: "never said anything: counts from its registration",
-			plan: reportInputs{Now: 400 * sec, Timeout: 300 * sec,
-				Workers: workers{beats(info("new", 200*sec, 0)), beats(info("old", 50*sec, 0))}},
-			expired: []registry.WorkerRef{ref("old")}},
-		{name: "a new leader gives everybody a fresh period", none: true,
-			plan: reportInputs{Now: 1000 * sec, Since: 800 * sec, Timeout: 300 * sec,
-				Workers: workers{suspect(beats(info("a", 0, 0)))}}},
-		{name: "and no more than that",
-			plan: reportInputs{Now: 1101 * sec, Since: 800 * sec, Timeout: 300 * sec,
-				Workers: workers{beats(info("a", 0, 0))}},
-			expired: []registry.WorkerRef{ref("a")}},
-		{name: "several expire, sorted",
-			plan: reportInputs{Now: 1000 * sec, Timeout: 300 * sec,
-				Workers: workers{beats(info("b", 0, 0)), beats(info("a", 0, 0))}},
-			expired: []registry.WorkerRef{ref("a"), ref("b")}},
-		{name: "never sent a heartbeat: may be idle for as long as it likes", none: true,
-			plan: reportInputs{Now: 1e6 * sec, Timeout: 300 * sec, Workers: workers{info("a", 0, 99*sec)}}},
-		{name: "unless its ports say that it is gone",
-			plan: reportInputs{Now: 1e6 * sec, Timeout: 300 * sec, Workers: workers{info("a", 0, 99*sec)},
-				Gone: map[registry.WorkerRef]bool{ref("a"): true}},
-			expired: []registry.WorkerRef{ref("a")}},
-		{name: "a running sync or an awaited move needs the clock",
-			plan: reportInputs{Now: 1000 * sec, Waits: true, Workers: workers{info("a", 0, 0)}}},
-		{name: "so does a worker whose heartbeats stopped",
-			plan: reportInputs{Now: 100 * sec, Workers: workers{beats(info("a", 0, 39*sec))}}},
-		{name: "not yet", none: true, plan: reportInputs{Now: 100 * sec,
-			Workers: workers{beats(info("a", 0, 40*sec))}}},
-		{name: "not again", none: true,
-			plan: reportInputs{Now: 100 * sec, Workers: workers{suspect(beats(info("a", 0, 0)))}}},
-		{name: "not by heartbeats it never sent", none: true,
-			plan: reportInputs{Now: 100 * sec, Workers: workers{info("a", 0, 0)}}},
-		{name: "the period can be set",
-			plan: reportInputs{Now: 100 * sec, SuspectAfter: 10 * sec, Workers: workers{beats(info("a", 0, 89*sec))}}},
-		{name: "nobody is suspect while the term is younger than that", none: true, spared: true,
-			plan: reportInputs{Now: 1000 * sec, Since: 940 * sec, Workers: workers{beats(info("a", 0, 0))}}},
-		{name: "not by a lease that is for others either", spared: true,
-			plan: reportInputs{Now: 1000 * sec, Since: 940 * sec, Workers: workers{beats(info("a", 0, 0)),
-				info("b", 0, 0)}, Heard: []registry.Heard{heard("b", 999*sec, 0)}},
-			heard: []registry.Heard{heard("b", 999*sec, 0)}},
-		{name: "and then by its silence",
-			plan: reportInputs{Now: 1001 * sec, Since: 940 * sec, Workers: workers{beats(info("a", 0, 0))}}},
-		{name: "or switched off", none: true,
-			plan: reportInputs{Now: 1e6 * sec, SuspectAfter: -1, Workers: workers{beats(info("a", 0, 0))}}},
+			in: reportInputs{Now: 400 * sec, Timeout: 300 * sec,
+				Workers: workers{heartbeating(workerInfo("a", 0, 99*sec))}},
+			wantExpired: []registry.WorkerRef{workerRef("a")}},
+		{name: "silent for exactly the timeout", wantNoReport: true,
+			in: reportInputs{Now: 400 * sec, Timeout: 300 * sec,
+				Workers: workers{suspect(heartbeating(workerInfo("a", 0, 100*sec)))}}},
+		{name: "any message prevents expiry",
+			in: reportInputs{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{heartbeating(workerInfo("a", 0, 0))},
+				Heard: []registry.Heard{lastSeen("a", 399*sec, 0)}},
+			wantSeen: []registry.Heard{lastSeen("a", 399*sec, 0)}},
+		{name: "an old contact does not prevent expiry",
+			in: reportInputs{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{heartbeating(workerInfo("a", 0, 0))},
+				Heard: []registry.Heard{lastSeen("a", 50*sec, 0)}},
+			wantSeen:    []registry.Heard{lastSeen("a", 50*sec, 0)},
+			wantExpired: []registry.WorkerRef{workerRef("a")}},
+		{name: "the timeout starts at the registration",
+			in: reportInputs{Now: 400 * sec, Timeout: 300 * sec,
+				Workers: workers{heartbeating(workerInfo("new", 200*sec, 0)),
+					heartbeating(workerInfo("old", 50*sec, 0))}},
+			wantExpired: []registry.WorkerRef{workerRef("old")}},
+		{name: "a new term restarts the timeout", wantNoReport: true,
+			in: reportInputs{Now: 1000 * sec, Since: 800 * sec, Timeout: 300 * sec,
+				Workers: workers{suspect(heartbeating(workerInfo("a", 0, 0)))}}},
+		{name: "the restarted timeout expires",
+			in: reportInputs{Now: 1101 * sec, Since: 800 * sec, Timeout: 300 * sec,
+				Workers: workers{heartbeating(workerInfo("a", 0, 0))}},
+			wantExpired: []registry.WorkerRef{workerRef("a")}},
+		{name: "expired workers are sorted",
+			in: reportInputs{Now: 1000 * sec, Timeout: 300 * sec,
+				Workers: workers{heartbeating(workerInfo("b", 0, 0)), heartbeating(workerInfo("a", 0, 0))}},
+			wantExpired: []registry.WorkerRef{workerRef("a"), workerRef("b")}},
+		{name: "a worker without heartbeats may be idle", wantNoReport: true,
+			in: reportInputs{Now: 1e6 * sec, Timeout: 300 * sec, Workers: workers{workerInfo("a", 0, 99*sec)}}},
+		{name: "a worker without heartbeats expires if probes fail",
+			in: reportInputs{Now: 1e6 * sec, Timeout: 300 * sec, Workers: workers{workerInfo("a", 0, 99*sec)},
+				Gone: map[registry.WorkerRef]bool{workerRef("a"): true}},
+			wantExpired: []registry.WorkerRef{workerRef("a")}},
+		{name: "a running sync or an unconfirmed move needs a report",
+			in: reportInputs{Now: 1000 * sec, Waits: true, Workers: workers{workerInfo("a", 0, 0)}}},
+		{name: "a worker that becomes suspect needs a report",
+			in: reportInputs{Now: 100 * sec, Workers: workers{heartbeating(workerInfo("a", 0, 39*sec))}}},
+		{name: "silent for exactly SuspectAfter", wantNoReport: true, in: reportInputs{Now: 100 * sec,
+			Workers: workers{heartbeating(workerInfo("a", 0, 40*sec))}}},
+		{name: "already suspect", wantNoReport: true,
+			in: reportInputs{Now: 100 * sec, Workers: workers{suspect(heartbeating(workerInfo("a", 0, 0)))}}},
+		{name: "a worker without heartbeats is never suspect", wantNoReport: true,
+			in: reportInputs{Now: 100 * sec, Workers: workers{workerInfo("a", 0, 0)}}},
+		{name: "custom SuspectAfter",
+			in: reportInputs{Now: 100 * sec, SuspectAfter: 10 * sec,
+				Workers: workers{heartbeating(workerInfo("a", 0, 89*sec))}}},
+		{name: "no suspects early in a term", wantNoReport: true, wantNoSuspects: true,
+			in: reportInputs{Now: 1000 * sec, Since: 940 * sec, Workers: workers{heartbeating(workerInfo("a", 0, 0))}}},
+		{name: "no suspects early in a term, with other contacts", wantNoSuspects: true,
+			in: reportInputs{Now: 1000 * sec, Since: 940 * sec, Workers: workers{heartbeating(workerInfo("a", 0, 0)),
+				workerInfo("b", 0, 0)}, Heard: []registry.Heard{lastSeen("b", 999*sec, 0)}},
+			wantSeen: []registry.Heard{lastSeen("b", 999*sec, 0)}},
+		{name: "suspect later in the term",
+			in: reportInputs{Now: 1001 * sec, Since: 940 * sec, Workers: workers{heartbeating(workerInfo("a", 0, 0))}}},
+		{name: "a negative SuspectAfter disables suspicion", wantNoReport: true,
+			in: reportInputs{Now: 1e6 * sec, SuspectAfter: -1, Workers: workers{heartbeating(workerInfo("a", 0, 0))}}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			lease, ok := tt.plan.buildReport()
-			if ok == tt.none {
-				t.Fatalf("something to say: %v, want %v", ok, !tt.none)
+			report, ok := tt.in.buildReport()
+			if ok == tt.wantNoReport {
+				t.Fatalf("report needed = %t, want %t", ok, !tt.wantNoReport)
 			}
-			if !reflect.DeepEqual(lease.Heard, tt.heard) || !reflect.DeepEqual(lease.Expired, tt.expired) {
-				t.Errorf("heard %v, expired %v, want %v and %v", lease.Heard, lease.Expired, tt.heard, tt.expired)
+			if !reflect.DeepEqual(report.Heard, tt.wantSeen) || !reflect.DeepEqual(report.Expired, tt.wantExpired) {
+				t.Errorf("Heard = %v, Expired = %v, want %v and %v",
+					report.Heard, report.Expired, tt.wantSeen, tt.wantExpired)
 			}
-			suspectAfter := tt.plan.SuspectAfter
-			if tt.spared {
+			suspectAfter := tt.in.SuspectAfter
+			if tt.wantNoSuspects {
 				suspectAfter = -1
 			}
-			if lease.At != tt.plan.Now || lease.SuspectAfter != suspectAfter ||
-				lease.SyncTimeout != tt.plan.SyncTimeout {
-				t.Errorf("lease %+v does not carry the plan's time and periods", lease)
+			if report.At != tt.in.Now || report.SuspectAfter != suspectAfter ||
+				report.SyncTimeout != tt.in.SyncTimeout {
+				t.Errorf("report = %+v, want At %d, SuspectAfter %d and SyncTimeout %d",
+					report, tt.in.Now, suspectAfter, tt.in.SyncTimeout)
 			}
 		})
 	}
 }
 
-// leaseRig is a memlog.Log with worker i, and the Server that receives its messages.
-func leaseRig(t *testing.T) (*memlog.Log, *Server) {
+// newLivenessFixture returns a log in which worker i is registered, and a Server without sockets.
+func newLivenessFixture(t *testing.T) (*memlog.Log, *Server) {
 	log := memlog.New()
-	b := fsm.NewBatch(session())
-	register(b)
+	b := fsm.NewBatch(newSession())
+	registerRecord(b)
 	_, err := log.Propose(context.Background(), b.Encode(1, 1))
 	must(t, err)
 	return log, New(Options{Log: log, State: log})
 }
 
-// lead runs a lease task with an interval of a second and a worker timeout of 5 s until the
-// test ends. Call it in a synctest bubble.
-func lead(t *testing.T, log *memlog.Log, heard *Server, now func() time.Time) {
+// runLivenessTask runs the task until the test ends, with a worker timeout of 5 s. It needs a synctest bubble.
+func runLivenessTask(t *testing.T, log *memlog.Log, server *Server, now func() time.Time) {
 	task := LivenessTask(LivenessOptions{
-		Log: log, State: log, PutBack: heard.PutBackHeard,
-		Heard: heard.TakeHeard, Expired: heard.CountExpired,
+		Log: log, State: log, PutBack: server.PutBackHeard,
+		Heard: server.TakeHeard, Expired: server.CountExpired,
 		Interval: time.Second, HealthCheckInterval: time.Hour, WorkerTimeout: 5 * time.Second, Now: now,
 	})
 	ctx, cancel := context.WithCancel(context.Background())
@@ -159,56 +165,58 @@ func lead(t *testing.T, log *memlog.Log, heard *Server, now func() time.Time) {
 	})
 }
 
-func TestLeaseTask_CommitsAndExpires(t *testing.T) {
+// TestLivenessTask_RecordsHeartbeatsAndExpiresWorkers tests that the task commits a worker's heartbeat, and later
+// expires the silent worker with a single entry.
+func TestLivenessTask_RecordsHeartbeatsAndExpiresWorkers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		log, heard := leaseRig(t)
-		lead(t, log, heard, time.Now)
+		log, server := newLivenessFixture(t)
+		runLivenessTask(t, log, server, time.Now)
 		at := micros(time.Now())
-		heard.recordContact(ref("i"), at, true)
+		server.recordContact(workerRef("i"), at, true)
 		time.Sleep(1500 * time.Millisecond)
-		if w, _ := log.Registry().Worker(ref("i")); w.LastHeartbeat != at || w.LastHeard != at {
-			t.Errorf("the heartbeat of %d is not in the registry: %+v", at, w)
+		if w, _ := log.Registry().Worker(workerRef("i")); w.LastHeartbeat != at || w.LastHeard != at {
+			t.Errorf("LastHeartbeat = %d, LastHeard = %d, want both %d", w.LastHeartbeat, w.LastHeard, at)
 		}
 		entries := log.Len()
 		time.Sleep(6 * time.Second)
-		if _, known := log.Registry().Worker(ref("i")); known {
-			t.Error("the worker is not expired")
+		if _, known := log.Registry().Worker(workerRef("i")); known {
+			t.Error("the worker is registered after its timeout, want it expired")
 		}
 		if n := log.Len() - entries; n != 1 {
-			t.Errorf("%d entries to expire one worker", n)
+			t.Errorf("got %d entries, want 1", n)
 		}
-		if got := heard.Stats().ExpiredWorkers; got != 1 {
+		if got := server.Stats().ExpiredWorkers; got != 1 {
 			t.Errorf("ExpiredWorkers = %d, want 1", got)
 		}
 	})
 }
 
-// While the process is stopped, the machine is suspended or the clock is set forward,
-// nothing is received from workers. They must not be counted as silent for that time.
-func TestLeaseTask_ItsOwnPauseExpiresNobody(t *testing.T) {
+// TestLivenessTask_IgnoresOwnPause tests that a pause of the leader, or a forward jump of its clock, does not count
+// toward a worker's timeout.
+func TestLivenessTask_IgnoresOwnPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		log, heard := leaseRig(t)
+		log, server := newLivenessFixture(t)
 		var ahead atomic.Int64
-		lead(t, log, heard, func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) })
-		heard.recordContact(ref("i"), micros(time.Now()), true)
+		runLivenessTask(t, log, server, func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) })
+		server.recordContact(workerRef("i"), micros(time.Now()), true)
 		time.Sleep(1500 * time.Millisecond)
 		ahead.Store(int64(time.Hour))
 		time.Sleep(4500 * time.Millisecond)
-		if _, known := log.Registry().Worker(ref("i")); !known {
-			t.Error("the worker is expired by the pause")
+		if _, known := log.Registry().Worker(workerRef("i")); !known {
+			t.Error("the worker expired 4.5 s after the pause, want it registered for 5 s")
 		}
 		time.Sleep(3 * time.Second)
-		if _, known := log.Registry().Worker(ref("i")); known {
-			t.Error("the worker is not expired by its own silence after the pause")
+		if _, known := log.Registry().Worker(workerRef("i")); known {
+			t.Error("the worker is registered 7.5 s after the pause, want it expired")
 		}
 	})
 }
 
-// Finished events are forgotten after a day by the leases' time, also where nobody says
-// anything, and for one lease a minute.
-func TestLease_EventsGrowOldInAQuietFleet(t *testing.T) {
-	const sec, day = registry.Micros(1_000_000), 24 * 3600 * registry.Micros(1_000_000)
-	log, heard := leaseRig(t)
+// TestLivenessTask_ExpiresOperationsInIdleFleet tests that a finished operation is dropped after a day even if no
+// worker sends anything, at the cost of one report per minute.
+func TestLivenessTask_ExpiresOperationsInIdleFleet(t *testing.T) {
+	const day = 24 * 3600 * sec
+	log, server := newLivenessFixture(t)
 	for _, entry := range [][]byte{
 		fsm.EncodeTermBegin(registry.TermBegin{Term: 1, At: day}),
 		fsm.EncodeCreateEvent(registry.EventCreate{ID: "e", Kind: registry.CommandClear, Term: 1, At: day}),
@@ -218,81 +226,66 @@ func TestLease_EventsGrowOldInAQuietFleet(t *testing.T) {
 		must(t, err)
 	}
 	entries := log.Len()
-	o := LivenessOptions{Log: log, State: log, PutBack: heard.PutBackHeard,
-		Heard: heard.TakeHeard}
+	o := LivenessOptions{Log: log, State: log, PutBack: server.PutBackHeard,
+		Heard: server.TakeHeard}
 	for now := day; now <= 2*day+3600*sec; now += 20 * sec {
 		must(t, o.commitReport(t.Context(), now, day))
 		if _, known := log.Registry().Event("e"); known != (now < 2*day+60*sec) {
-			t.Fatalf("%d s after its end the event is known: %v", (now-day)/sec, known)
+			t.Fatalf("%d s after it finished: operation retained = %t, want %t", (now-day)/sec, known, !known)
 		}
 	}
 	if n := log.Len() - entries; n != 24*60+1 {
-		t.Errorf("%d leases in a day and an hour in which nobody said anything", n)
+		t.Errorf("got %d reports, want %d", n, 24*60+1)
 	}
 }
 
-func TestLeaseTask_PutsBackWhatIsNotCommitted(t *testing.T) {
-	log, heard := leaseRig(t)
+// TestLivenessTask_KeepsContactsOnFailure tests that the contacts of a report that was not committed are kept for the
+// next one.
+func TestLivenessTask_KeepsContactsOnFailure(t *testing.T) {
+	log, server := newLivenessFixture(t)
 	log.SetFault(memlog.Refuse(cluster.ErrNoLeader))
-	o := LivenessOptions{Log: log, State: log, PutBack: heard.PutBackHeard, Now: time.Now,
-		Heard: heard.TakeHeard}
-	heard.recordContact(ref("i"), 7, true)
+	o := LivenessOptions{Log: log, State: log, PutBack: server.PutBackHeard, Now: time.Now,
+		Heard: server.TakeHeard}
+	server.recordContact(workerRef("i"), 7, true)
 	if err := o.commitReport(context.Background(), 1, 0); !errors.Is(err, cluster.ErrNoLeader) {
-		t.Fatalf("lease without a leader: %v", err)
+		t.Fatalf("commitReport() = %v, want ErrNoLeader", err)
 	}
-	want := []registry.Heard{{WorkerRef: ref("i"), Any: 7, Heartbeat: 7}}
-	if got := heard.TakeHeard(t.Context()); !reflect.DeepEqual(got, want) {
-		t.Errorf("contacts after the failure: %v, want %v", got, want)
-	}
-}
-
-func TestNotes_LaterTimesWin(t *testing.T) {
-	s := New(Options{})
-	s.recordContact(ref("b"), 10, true)
-	s.recordContact(ref("b"), 12, false)
-	s.recordContact(ref("a"), 11, false)
-	s.PutBackHeard([]registry.Heard{{WorkerRef: ref("b"), Any: 5, Heartbeat: 11}})
-	want := []registry.Heard{{WorkerRef: ref("a"), Any: 11}, {WorkerRef: ref("b"), Any: 12, Heartbeat: 11}}
-	if got := s.TakeHeard(t.Context()); !reflect.DeepEqual(got, want) {
-		t.Errorf("took %v, want %v", got, want)
-	}
-	if got := s.TakeHeard(t.Context()); len(got) != 0 {
-		t.Errorf("took %v again", got)
+	want := []registry.Heard{{WorkerRef: workerRef("i"), Any: 7, Heartbeat: 7}}
+	if got := server.TakeHeard(t.Context()); !reflect.DeepEqual(got, want) {
+		t.Errorf("contacts after the failure: got %v, want %v", got, want)
 	}
 }
 
-// Names are chosen by the workers. However long and many they are, the log must accept
-// every part of a lease, and no worker may expire before all that were heard from are
-// named.
-func TestLeaseParts_FitTheLog(t *testing.T) {
-	lease := registry.LivenessReport{At: 5, SuspectAfter: 6, SyncTimeout: 7}
+// TestSplitReport tests that a large report is split into valid entries, with all contacts ahead of the first expiry.
+func TestSplitReport(t *testing.T) {
+	report := registry.LivenessReport{At: 5, SuspectAfter: 6, SyncTimeout: 7}
 	for i := range 3000 {
 		w := registry.WorkerRef{Instance: fmt.Sprintf("%s-%d", strings.Repeat("n", fsm.MaxName-5), i), Worker: int64(i)}
-		lease.Heard = append(lease.Heard, registry.Heard{WorkerRef: w, Any: 1 << 50, Heartbeat: 1 << 50})
-		lease.Expired = append(lease.Expired, w)
+		report.Heard = append(report.Heard, registry.Heard{WorkerRef: w, Any: 1 << 50, Heartbeat: 1 << 50})
+		report.Expired = append(report.Expired, w)
 	}
-	parts := splitReport(lease, maxReportBytes)
+	parts := splitReport(report, maxReportBytes)
 	if len(parts) < 2 {
-		t.Fatalf("%d parts", len(parts))
+		t.Fatalf("got %d parts, want at least 2", len(parts))
 	}
-	whole := registry.LivenessReport{At: 5, SuspectAfter: 6, SyncTimeout: 7}
+	merged := registry.LivenessReport{At: 5, SuspectAfter: 6, SyncTimeout: 7}
 	for i, p := range parts {
 		if err := fsm.Check(fsm.EncodeLivenessReport(p)); err != nil {
 			t.Errorf("part %d: %v", i, err)
 		}
-		if p.At != lease.At || p.SuspectAfter != lease.SuspectAfter || p.SyncTimeout != lease.SyncTimeout {
-			t.Errorf("part %d lost its times: %+v", i, p)
+		if p.At != report.At || p.SuspectAfter != report.SuspectAfter || p.SyncTimeout != report.SyncTimeout {
+			t.Errorf("part %d = %+v, want the time and timeouts of the whole report", i, p)
 		}
-		if len(whole.Expired) > 0 && len(p.Heard) > 0 {
-			t.Errorf("part %d names who was heard after somebody was given up", i)
+		if len(merged.Expired) > 0 && len(p.Heard) > 0 {
+			t.Errorf("part %d has contacts after an expiry, want all contacts first", i)
 		}
-		whole.Heard = append(whole.Heard, p.Heard...)
-		whole.Expired = append(whole.Expired, p.Expired...)
+		merged.Heard = append(merged.Heard, p.Heard...)
+		merged.Expired = append(merged.Expired, p.Expired...)
 	}
-	if diff := cmp.Diff(lease, whole); diff != "" {
-		t.Errorf("parts (-lease +together):\n%s", diff)
+	if diff := cmp.Diff(report, merged); diff != "" {
+		t.Errorf("merged parts differ from the report (-want +got):\n%s", diff)
 	}
 	if n := len(splitReport(registry.LivenessReport{At: 5}, maxReportBytes)); n != 1 {
-		t.Errorf("an empty lease has %d parts, want the one", n)
+		t.Errorf("empty report: got %d parts, want 1", n)
 	}
 }

@@ -3,13 +3,18 @@ package ingest
 import (
 	"context"
 	"crypto/rand"
+	"fmt"
+	"runtime"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 	zmq "github.com/pebbe/zmq4"
+	"pgregory.net/rapid"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
@@ -28,160 +33,169 @@ var (
 	_ State  = (*fsm.FSM)(nil)
 )
 
-// submitter is how a replica's batches reach the log.
+// submitter adapts a cluster.Node to Log.
 type submitter struct{ *cluster.Node }
 
 func (s submitter) Propose(ctx context.Context, entry []byte) (cluster.Applied, error) {
 	return s.Submit(ctx, entry)
 }
 
-func session() (s registry.SessionID) {
+func newSession() (s registry.SessionID) {
 	rand.Read(s[:])
 	return s
 }
 
-// everyPeer stands for the P2P ports of workers that are only names.
-func everyPeer(context.Context, string, string) error { return nil }
+// probeAlwaysSucceeds replaces the probe of a worker's ports, so that tests never dial their made-up addresses.
+func probeAlwaysSucceeds(context.Context, string, string) error { return nil }
 
-// rig is a Server on free ports in front of a memlog.Log.
-type rig struct {
-	t    testing.TB
-	s    *Server
-	log  *memlog.Log
-	zctx *zmq.Context
+// testServer is a Server that listens on free loopback ports and writes to an in-memory log.
+type testServer struct {
+	t      testing.TB
+	server *Server
+	log    *memlog.Log
+	zctx   *zmq.Context
 }
 
-// start runs a Server; change may alter its options, and opened the Server before it serves.
-func start(t testing.TB, change func(*Options), opened ...func(*Server)) *rig {
+// startServer runs a Server until the test ends. configure, if not nil, adjusts its options.
+func startServer(t testing.TB, configure func(*Options), beforeServe ...func(*Server)) *testServer {
 	t.Helper()
 	log := memlog.New()
 	o := Options{
-		Log: log, State: log, Session: session(), Host: "127.0.0.1",
-		PullPorts: []int{AnyPort, AnyPort}, ReplyPort: AnyPort, HeartbeatPort: AnyPort, PeerAnswers: everyPeer,
-		Logger: hclog.New(&hclog.LoggerOptions{Output: &testWriter{t: t}, Level: hclog.Debug}),
+		Log: log, State: log, Session: newSession(), Host: "127.0.0.1",
+		PullPorts: []int{AnyPort, AnyPort}, ReplyPort: AnyPort, HeartbeatPort: AnyPort,
+		PeerAnswers: probeAlwaysSucceeds,
+		Logger:      hclog.New(&hclog.LoggerOptions{Output: testWriter{t}, Level: hclog.Debug}),
+		// The production timeouts can expire on a busy machine. Tests of these timeouts set their own.
+		LogPatience: waitTimeout, DrainTimeout: waitTimeout, ProposeTimeout: waitTimeout,
 	}
-	if change != nil {
-		change(&o)
+	if configure != nil {
+		configure(&o)
 	}
-	r := &rig{t: t, s: New(o), log: log}
-	r.s.probeWait = patience // On a busy machine, even a probe that answers at once can be late.
-	if err := r.s.Open(); err != nil {
+	ts := &testServer{t: t, server: New(o), log: log}
+	ts.server.probeWait = waitTimeout
+	if err := ts.server.Open(); err != nil {
 		t.Fatal(err)
 	}
-	for _, f := range opened {
-		f(r.s)
+	for _, f := range beforeServe {
+		f(ts.server)
 	}
 	served := make(chan error, 1)
 	ctx, cancel := context.WithCancel(context.Background())
-	go func() { served <- r.s.Serve(ctx) }()
-	eventually(t, "the server is serving", func() bool { return r.s.serving.Inside() > 0 })
+	go func() { served <- ts.server.Serve(ctx) }()
+	eventually(t, "the server is serving", func() bool { return ts.server.serving.Inside() > 0 })
 	zctx, err := zmq.NewContext()
 	if err != nil {
 		t.Fatal(err)
 	}
-	r.zctx = zctx
-	t.Cleanup(func() { // after the sockets of the test, which are closed by their own cleanups
+	ts.zctx = zctx
+	t.Cleanup(func() { // This runs after the cleanups that close the test's sockets.
 		cancel()
 		if err := <-served; err != nil {
 			t.Errorf("serve: %v", err)
 		}
-		if err := r.s.Close(); err != nil {
+		if err := ts.server.Close(); err != nil {
 			t.Errorf("close: %v", err)
 		}
 		if err := zctx.Term(); err != nil {
 			t.Errorf("term: %v", err)
 		}
 	})
-	return r
+	return ts
 }
 
-// testWriter sends log lines to the test, until it ends.
-type testWriter struct {
-	t    testing.TB
-	mu   sync.Mutex
-	over bool
-}
+// testWriter sends log lines to the test's log.
+type testWriter struct{ t testing.TB }
 
-func (w *testWriter) Write(p []byte) (int, error) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if !w.over {
-		w.t.Log(string(p))
-	}
+func (w testWriter) Write(p []byte) (int, error) {
+	w.t.Log(string(p))
 	return len(p), nil
 }
 
-const patience = time.Minute
+// waitTimeout limits waits that are expected to succeed. It is generous, for busy machines.
+const waitTimeout = time.Minute
 
 var eventually = memlog.Eventually
 
-// client is a socket of a worker.
+// client is a worker's ZeroMQ socket.
 type client struct {
-	t    testing.TB
-	sock *zmq.Socket
-	req  bool
+	t     testing.TB
+	sock  *zmq.Socket
+	isREQ bool
 }
 
-func (r *rig) dial(kind zmq.Type, port int) *client {
-	r.t.Helper()
-	sock, err := r.zctx.NewSocket(kind)
+func (ts *testServer) dial(kind zmq.Type, port int) *client {
+	ts.t.Helper()
+	sock, err := ts.zctx.NewSocket(kind)
 	if err != nil {
-		r.t.Fatal(err)
+		ts.t.Fatal(err)
 	}
-	r.t.Cleanup(func() { sock.Close() })
-	must(r.t, sock.SetLinger(0))
-	must(r.t, sock.SetRcvtimeo(patience))
-	must(r.t, sock.SetSndtimeo(patience))
-	must(r.t, sock.Connect(endpoint(port)))
-	return &client{t: r.t, sock: sock, req: kind == zmq.REQ}
+	ts.t.Cleanup(func() { sock.Close() })
+	must(ts.t, sock.SetLinger(0))
+	must(ts.t, sock.SetRcvtimeo(waitTimeout))
+	must(ts.t, sock.SetSndtimeo(waitTimeout))
+	must(ts.t, sock.Connect(endpoint(port)))
+	return &client{t: ts.t, sock: sock, isREQ: kind == zmq.REQ}
 }
 
-func (r *rig) dealer() *client    { return r.dial(zmq.DEALER, r.s.Ports().Reply) }
-func (r *rig) heartbeat() *client { return r.dial(zmq.DEALER, r.s.Ports().Heartbeat) }
-func (r *rig) push() *client      { return r.dial(zmq.PUSH, r.s.Ports().Pull[0]) }
+func (ts *testServer) dialReply() *client { return ts.dial(zmq.DEALER, ts.server.Ports().Reply) }
+func (ts *testServer) dialHeartbeat() *client {
+	return ts.dial(zmq.DEALER, ts.server.Ports().Heartbeat)
+}
+func (ts *testServer) dialPull() *client { return ts.dial(zmq.PUSH, ts.server.Ports().Pull[0]) }
 
-// send sends messages: a PUSH as the parts of one, a DEALER one request each.
-func (c *client) raw(frames ...[]byte) {
+// sendFrames sends raw frames as one multipart message.
+func (c *client) sendFrames(frames ...[]byte) {
 	c.t.Helper()
 	_, err := c.sock.SendMessage(frames)
 	must(c.t, err)
 }
 
-func (c *client) request(m lmcache.Message) {
+// sendRequest sends a request without waiting for the response.
+func (c *client) sendRequest(m lmcache.Message) {
 	c.t.Helper()
-	if c.req {
-		c.raw(lmcache.Append(nil, m))
+	if c.isREQ {
+		c.sendFrames(lmcache.Append(nil, m))
 	} else {
-		c.raw(nil, lmcache.Append(nil, m))
+		c.sendFrames(nil, lmcache.Append(nil, m))
 	}
 }
 
-func (c *client) parts(ms ...lmcache.Message) {
+// send sends messages on a PUSH socket, as the parts of one multipart message.
+func (c *client) send(ms ...lmcache.Message) {
 	c.t.Helper()
 	var frames [][]byte
 	for _, m := range ms {
 		frames = append(frames, lmcache.Append(nil, m))
 	}
-	c.raw(frames...)
+	c.sendFrames(frames...)
 }
 
-// answer receives one answer.
-func (c *client) answer() lmcache.Message {
+// receive returns the next response.
+func (c *client) receive() lmcache.Message {
 	c.t.Helper()
 	frames, err := c.sock.RecvMessageBytes(0)
 	must(c.t, err)
-	if !c.req && (len(frames) != 2 || len(frames[0]) != 0) {
-		c.t.Fatalf("answer of %d frames, want an empty one and the payload", len(frames))
+	if !c.isREQ && (len(frames) != 2 || len(frames[0]) != 0) {
+		c.t.Fatalf("got a response of %d frames, want an empty delimiter and a payload", len(frames))
 	}
 	m, err := lmcache.Decode(frames[len(frames)-1])
 	must(c.t, err)
 	return m
 }
 
-func (c *client) ask(m lmcache.Message) lmcache.Message {
+// call sends a request and returns the response.
+func (c *client) call(m lmcache.Message) lmcache.Message {
 	c.t.Helper()
-	c.request(m)
-	return c.answer()
+	c.sendRequest(m)
+	return c.receive()
+}
+
+// wantType fails the test unless a response has the given message type.
+func wantType(t testing.TB, resp lmcache.Message, want string) {
+	t.Helper()
+	if got := resp.Type(); got != want {
+		t.Fatalf("response = %s %+v, want %s", got, resp, want)
+	}
 }
 
 func must(t testing.TB, err error) {
@@ -193,13 +207,13 @@ func must(t testing.TB, err error) {
 
 func ptr[T any](v T) *T { return &v }
 
-// Messages from worker i/1, unless stated otherwise.
+// registerMsg returns the registration of an instance's worker. All helpers use rank 1.
 func registerMsg(instance string) *lmcache.RegisterMsg {
 	return &lmcache.RegisterMsg{InstanceID: instance, WorkerID: 1, IP: "10.0.0.1", Port: portOf(instance),
 		PeerInitURL: ptr("10.0.0.1:8201")}
 }
 
-// ports are the instances' ports. An address belongs to one process, so each has its own.
+// ports gives each instance its own port, because a registration removes the previous owner of its address.
 var ports struct {
 	sync.Mutex
 	of map[string]int64
@@ -221,7 +235,8 @@ func heartbeatMsg(instance string) *lmcache.HeartbeatMsg {
 	return (*lmcache.HeartbeatMsg)(registerMsg(instance))
 }
 
-func opsMsg(instance, location string, first int64, keys ...lmcache.Key) *lmcache.BatchedKVOperationMsg {
+// admitMsg returns a message that admits keys, with sequence numbers from first on.
+func admitMsg(instance, location string, first int64, keys ...lmcache.Key) *lmcache.BatchedKVOperationMsg {
 	m := &lmcache.BatchedKVOperationMsg{InstanceID: instance, WorkerID: 1, Location: location}
 	for i, k := range keys {
 		m.Operations = append(m.Operations, lmcache.KVOp{Key: k, Seq: first + int64(i)})
@@ -229,33 +244,90 @@ func opsMsg(instance, location string, first int64, keys ...lmcache.Key) *lmcach
 	return m
 }
 
-func ref(instance string) registry.WorkerRef {
+func workerRef(instance string) registry.WorkerRef {
 	return registry.WorkerRef{Instance: instance, Worker: 1}
 }
 
-func (r *rig) register(instance string) {
-	r.t.Helper()
-	if m := r.dealer().ask(registerMsg(instance)); m.Type() != "RegisterRetMsg" {
-		r.t.Fatalf("registration was answered with %s", m.Type())
-	}
+func (ts *testServer) register(instance string) {
+	ts.t.Helper()
+	wantType(ts.t, ts.dialReply().call(registerMsg(instance)), "RegisterRetMsg")
 }
 
-// keys is how many (chunk, location) pairs a worker holds.
-func (r *rig) keys(instance string) int64 {
-	info, _ := r.log.Registry().Worker(ref(instance))
-	return info.Keys
+// keyCount returns how many keys the registry has for a worker, over all its locations.
+func (ts *testServer) keyCount(instance string) int64 { return ts.worker(instance).Keys }
+
+// worker returns the registry's record of an instance's worker, which is zero if it is unknown.
+func (ts *testServer) worker(instance string) registry.WorkerInfo {
+	info, _ := ts.log.Registry().Worker(workerRef(instance))
+	return info
 }
 
-// settled waits until everything received on PULL is applied.
-func (r *rig) settled() {
-	r.t.Helper()
-	eventually(r.t, "everything taken is applied", func() bool {
-		st := r.s.Stats()
+// waitApplied waits until everything received on PULL is applied.
+func (ts *testServer) waitApplied() {
+	ts.t.Helper()
+	eventually(ts.t, "all received messages are applied", func() bool {
+		st := ts.server.Stats()
 		return st.Pull.Active == 0 && st.QueueBytes == 0
 	})
 }
 
 func endpoint(port int) string { return "tcp://127.0.0.1:" + strconv.Itoa(port) }
 
-// smallFSM is a state machine with lower limits.
-func smallFSM(o registry.Options) *fsm.FSM { return fsm.New(fsm.Options{Registry: o}) }
+// fakeClock is a clock that only the test advances.
+type fakeClock struct{ elapsed atomic.Int64 }
+
+var fakeClockStart = time.Now()
+
+func (c *fakeClock) now() time.Time           { return fakeClockStart.Add(time.Duration(c.elapsed.Load())) }
+func (c *fakeClock) advance(by time.Duration) { c.elapsed.Add(int64(by)) }
+
+// reportLiveness commits a liveness report at the clock's time.
+func (ts *testServer) reportLiveness(t testing.TB, clock *fakeClock) {
+	t.Helper()
+	o := LivenessOptions{Log: ts.server.opts.Log, State: ts.log, Heard: ts.server.TakeHeard,
+		PutBack: ts.server.PutBackHeard, Gone: ts.server.Gone}
+	now := micros(clock.now())
+	if err := o.commitReport(t.Context(), now, now); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// checkInVirtualTime is like rapid.Check, but runs each case in its own synctest bubble.
+func checkInVirtualTime(t *testing.T, prop func(*rapid.T)) {
+	t.Helper()
+	rapid.Check(t, func(rt *rapid.T) {
+		var failure any // rapid reports failures by panicking, so the panic must be passed out of the bubble.
+		synctest.Test(t, func(*testing.T) {
+			defer func() {
+				failure = recover()
+				time.Sleep(time.Minute) // Let pending responses time out.
+			}()
+			prop(rt)
+		})
+		if failure != nil {
+			panic(failure)
+		}
+	})
+}
+
+func numberedNames(prefix string, n int) (out []string) {
+	for i := range n {
+		out = append(out, fmt.Sprint(prefix, i))
+	}
+	return out
+}
+
+func liveHeapBytes() int64 {
+	runtime.GC()
+	runtime.GC() // collects what the first cycle's finalizers released
+	var m runtime.MemStats
+	runtime.ReadMemStats(&m)
+	return int64(m.HeapAlloc)
+}
+
+func (ts *testServer) badFrames() (n uint64) {
+	for _, k := range ts.server.Stats().BadFrames {
+		n += k
+	}
+	return n
+}

@@ -1,7 +1,8 @@
 package ingest
 
 import (
-	"slices"
+	"context"
+	"fmt"
 	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
@@ -9,214 +10,243 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// engine returns an engine that is running and may send.
-func (m *model) engine() *modelEngine {
-	var alive []*modelEngine
-	for _, e := range m.engines {
-		if !e.gone {
+// This file defines the random actions of TestModel.
+
+// pickEngine returns a random running engine, or nil if there is none.
+func (sim *simulation) pickEngine() *simEngine {
+	var alive []*simEngine
+	for _, e := range sim.engines {
+		if !e.stopped {
 			alive = append(alive, e)
 		}
 	}
 	if len(alive) == 0 {
 		return nil
 	}
-	return pick(m.t, "worker", alive)
+	return pick(sim.t, "worker", alive)
 }
 
-// with runs an action on a running engine that has registered.
-func (m *model) with(act func(e *modelEngine)) func() {
+// onEngine returns an action that calls act on a random running engine, if that engine has registered.
+func (sim *simulation) onEngine(act func(e *simEngine)) func() {
 	return func() {
-		if e := m.engine(); e != nil && e.speaks {
+		if e := sim.pickEngine(); e != nil && e.registered {
 			act(e)
 		}
 	}
 }
 
+// modelKeys are the keys that engines store. There are few, so that operations often collide.
 var modelKeys = []lmcache.Key{1, 2, 3, 4, 5, 6}
 
-func (m *model) location() string {
-	return pick(m.t, "location", []string{modelCPU, modelCPU, modelCPU, modelDisk})
+func (sim *simulation) pickLocation() string {
+	return pick(sim.t, "location", []string{cpuLocation, cpuLocation, cpuLocation, diskLocation})
 }
 
-// actions returns what may happen next. An action with a weight of n is in the list n
-// times.
-func (m *model) actions() (all []func()) {
-	may := func(times int, act func()) {
-		for range times {
-			all = append(all, act)
+// actions returns the possible steps of a scenario. Each appears as many times as its weight.
+func (sim *simulation) actions() (all []func()) {
+	for _, action := range []struct {
+		weight int
+		run    func()
+	}{
+		{1, func() {}}, // rapid shrinks every step toward this one
+		{18, sim.healthyStep},
+
+		// Normal activity, in small steps.
+		{6, sim.onEngine(sim.store)},
+		{3, sim.onEngine(sim.evict)},
+		{1, sim.onEngine(sim.clearCache)},
+		{1, sim.onEngine(sim.compress)},
+		{6, sim.onEngine((*simEngine).flush)},
+		{5, sim.deliverMessage},
+		{3, sim.deliverRequests},
+		{2, sim.onEngine((*simEngine).heartbeat)},
+		{3, sim.onEngine((*simEngine).stepSync)},
+		{3, func() { sim.pickReplica().propose(faultNone) }},
+		{1, func() { sim.pickReplica().catchUp(uint64(len(sim.log))) }},
+		{2, sim.skipTime},
+		{2, sim.reportLiveness},
+		{1, sim.onEngine(sim.removeByMistake)},
+		{1, sim.idleUntilWorkersExpire},
+		{1, func() { sim.pickReplica().server.sendContacts(context.Background()) }},
+		{1, sim.raiseLevel},
+		{1, sim.commitCommand},
+		{4, sim.check},
+
+		// Faults.
+		{2, sim.dropMessages},
+		{1, sim.duplicateMessage},
+		{1, sim.onEngine(sim.switchReplica)},
+		{2, sim.onEngine(func(e *simEngine) { e.dial(&e.replyConn) })},
+		{2, sim.restartEngine},
+		{3, sim.failProposal},
+		{1, sim.commitDelayedBatch},
+		{1, func() { sim.pickReplica().installSnapshot(sim.upToDate) }},
+		{1, func() { sim.pickReplica().Registry().Sweep(1 << 12) }},
+		{1, sim.crashReplica},
+		{1, sim.togglePartition},
+		{1, sim.changeLeader},
+		{1, sim.loseLeader},
+	} {
+		for range action.weight {
+			all = append(all, action.run)
 		}
 	}
-	replica := func() *modelReplica { return pick(m.t, "replica", m.replicas) }
-	may(1, func() {}) // what all else shrinks to
-	may(18, m.goOn)
-
-	may(6, m.with(m.store))
-	may(3, m.with(func(e *modelEngine) { e.operation(m.location(), pick(m.t, "key", modelKeys), lmcache.Evict) }))
-	may(1, m.with(func(e *modelEngine) { // clear
-		for _, k := range e.held(modelCPU) {
-			e.operation(modelCPU, k, lmcache.Evict)
-		}
-	}))
-	may(1, m.with(func(e *modelEngine) { // compress
-		l := m.location()
-		for _, k := range e.held(l)[:min(2, len(e.holds[l]))] {
-			e.operation(l, k, lmcache.Evict)
-			e.operation(l, k, lmcache.Admit)
-		}
-	}))
-	may(6, m.with((*modelEngine).flush))
-	may(5, m.deliver)
-	may(3, m.question)
-	may(2, m.with((*modelEngine).beat))
-	may(3, m.with((*modelEngine).stepSync))
-	may(3, func() { replica().propose(modelApplied) })
-	may(1, func() { replica().catchUp(uint64(len(m.log))) })
-	may(2, func() {
-		if rarely(m.t, "two hours", 20) { // sessions are forgotten
-			m.pass(2 * time.Hour)
-		}
-		m.pass(pick(m.t, "time", []time.Duration{time.Second, 6 * time.Second, 31 * time.Second, 130 * time.Second}))
-	})
-	may(2, func() {
-		if m.leader != nil {
-			m.leader.lease()
-		}
-	})
-	may(1, m.with(func(e *modelEngine) { // a person removes it by mistake
-		if r := replica(); rarely(m.t, "forget", 4) {
-			m.t.Logf("# %v is removed", e.ref)
-			// unless the queue is full
-			_ = r.s.queue.add(priorityRequest, 0, func(b *fsm.Batch) int {
-				return b.Deregister(e.ref, micros(r.clock()))
-			}, nil)
-		}
-	}))
-	may(1, func() { // nobody says anything for long
-		if m.leader != nil && m.timeout > 0 && rarely(m.t, "silence", 3) {
-			for silent := time.Duration(0); silent <= m.timeout; silent += 5 * time.Second {
-				m.pass(5 * time.Second)
-				m.leader.lease()
-			}
-		}
-	})
-	may(1, func() { m.heard(replica()) })
-	may(1, func() {
-		if m.leader != nil && rarely(m.t, "level 2", 10) {
-			m.commit(fsm.EncodeRaiseLevel(registry.Level2))
-		}
-	})
-	may(1, m.command)
-	may(4, m.compare)
-
-	// Faults.
-	may(2, func() {
-		if p := m.pipe(); p != nil {
-			n := min(1+draw(m.t, "frames", 3), len(p.frames))
-			m.t.Logf("# %d messages of %v are lost", n, p.owner.ref)
-			p.lose(n)
-		}
-	})
-	may(1, func() {
-		if p := m.pipe(); p != nil && rarely(m.t, "twice", 3) {
-			m.t.Logf("# a message of %v comes twice", p.owner.ref)
-			p.frames = slices.Insert(p.frames, 0, p.frames[0])
-		}
-	})
-	may(1, m.with(func(e *modelEngine) {
-		e.connect(replica())
-		m.t.Logf("# %v goes on at replica %d", e.ref, e.push.to.id)
-	}))
-	may(2, m.with(func(e *modelEngine) { e.dial(&e.asks) }))
-	may(2, m.restart)
-	may(3, func() { replica().propose(pick(m.t, "fate", []modelFate{modelUntold, modelLate, modelLost})) })
-	may(1, func() {
-		if m.leader != nil && len(m.late) > 0 {
-			i := draw(m.t, "copy", len(m.late))
-			entry := m.late[i]
-			m.late = slices.Delete(m.late, i, i+1)
-			m.commit(entry)
-		}
-	})
-	may(1, func() { replica().reload(m.front) })
-	may(1, func() { replica().Registry().Sweep(1 << 12) })
-	may(1, func() {
-		if r := replica(); rarely(m.t, "crash", 4) {
-			m.crash(r)
-		}
-	})
-	may(1, func() { r := replica(); r.cut = !r.cut && rarely(m.t, "cut", 3) })
-	may(1, func() {
-		if r := replica(); m.leader == nil || rarely(m.t, "elect", 3) {
-			m.elect(r)
-		}
-	})
-	may(1, func() {
-		if rarely(m.t, "leaderless", 5) {
-			m.leader = nil
-		}
-	})
 	return all
 }
 
-// store puts a chunk into a cache, unless the engine is frozen; stores that are in progress
-// then are still completed.
-func (m *model) store(e *modelEngine) {
-	if e.speaks && (e.sync == nil || e.sync.stage == syncTold || rarely(m.t, "under way", 3)) {
-		l, k := m.location(), pick(m.t, "key", modelKeys)
-		if held := e.held(l); len(held) >= 3 && !e.holds[l][k] { // full
-			e.operation(l, pick(m.t, "evicted", held), lmcache.Evict)
-		}
-		if !e.operation(l, k, lmcache.Admit) {
-			e.operation(l, k, lmcache.Evict)
+func (sim *simulation) pickReplica() *simReplica { return pick(sim.t, "replica", sim.replicas) }
+
+func (sim *simulation) evict(e *simEngine) {
+	e.apply(sim.pickLocation(), pick(sim.t, "key", modelKeys), lmcache.Evict)
+}
+
+func (sim *simulation) clearCache(e *simEngine) {
+	for _, key := range e.keys(cpuLocation) {
+		e.apply(cpuLocation, key, lmcache.Evict)
+	}
+}
+
+// compress evicts and readmits up to two keys, as LMCache does when it compresses chunks.
+func (sim *simulation) compress(e *simEngine) {
+	location := sim.pickLocation()
+	keys := e.keys(location)
+	for _, key := range keys[:min(2, len(keys))] {
+		e.apply(location, key, lmcache.Evict)
+		e.apply(location, key, lmcache.Admit)
+	}
+}
+
+func (sim *simulation) skipTime() {
+	if oneIn(sim.t, "expire sessions", 20) {
+		sim.advance(2 * time.Hour)
+	}
+	sim.advance(pick(sim.t, "time", []time.Duration{time.Second, 6 * time.Second, 31 * time.Second, 130 * time.Second}))
+}
+
+func (sim *simulation) reportLiveness() {
+	if sim.leader != nil {
+		sim.leader.reportLiveness()
+	}
+}
+
+// removeByMistake may deregister a running engine, as an operator could.
+func (sim *simulation) removeByMistake(e *simEngine) {
+	if r := sim.pickReplica(); oneIn(sim.t, "remove", 4) {
+		sim.t.Logf("# %v is removed", e.ref)
+		record := func(b *fsm.Batch) int { return b.Deregister(e.ref, micros(r.clock())) }
+		_ = r.server.queue.add(priorityRequest, 0, record, nil) // With a full queue, the step has no effect.
+	}
+}
+
+func (sim *simulation) idleUntilWorkersExpire() {
+	if sim.leader != nil && sim.workerTimeout > 0 && oneIn(sim.t, "idle", 3) {
+		for idle := time.Duration(0); idle <= sim.workerTimeout; idle += livenessInterval {
+			sim.advance(livenessInterval)
+			sim.leader.reportLiveness()
 		}
 	}
 }
 
-// restart ends a process, or finds that it has gone silent, and starts the next one.
-func (m *model) restart() {
-	e := pick(m.t, "worker", m.newest)
-	if !e.gone && !rarely(m.t, "restart", 8) {
+func (sim *simulation) raiseLevel() {
+	if sim.leader != nil && oneIn(sim.t, "level 2", 10) {
+		sim.commit(fsm.EncodeRaiseLevel(registry.Level2))
+	}
+}
+
+// store admits a random key, or evicts it if it is cached already. An engine that is frozen for a sync only completes
+// the stores that were in progress.
+func (sim *simulation) store(e *simEngine) {
+	if e.registered && (e.sync == nil || e.sync.stage == syncRequested || oneIn(sim.t, "in progress", 3)) {
+		l, k := sim.pickLocation(), pick(sim.t, "key", modelKeys)
+		if held := e.keys(l); len(held) >= 3 && !e.cache[l][k] { // The cache is full.
+			e.apply(l, pick(sim.t, "evicted", held), lmcache.Evict)
+		}
+		if !e.apply(l, k, lmcache.Admit) {
+			e.apply(l, k, lmcache.Evict)
+		}
+	}
+}
+
+// restartEngine replaces a random engine with a new process: always if it has stopped, and sometimes if it is running.
+func (sim *simulation) restartEngine() {
+	e := pick(sim.t, "worker", sim.newest)
+	if !e.stopped && !oneIn(sim.t, "restart", 8) {
 		return
 	}
-	if !e.gone && e.speaks && rarely(m.t, "with a word", 4) {
+	if !e.stopped && e.registered && oneIn(sim.t, "deregister", 4) {
 		e.send(&lmcache.DeRegisterMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, IP: "10.0.0.1", Port: e.port})
 	}
-	e.end()
-	m.t.Logf("# %v starts anew", e.ref)
-	m.start(e.ref, e.beating, e.peer)
+	e.stop()
+	sim.t.Logf("# %v restarts", e.ref)
+	sim.startEngine(e.ref, e.sendsHeartbeats, e.peerURL)
 }
 
-// goOn is a step in which everything goes well for an engine.
-func (m *model) goOn() {
-	e := m.engine()
+// healthyStep lets one engine make progress without faults: its messages are delivered, committed and applied.
+func (sim *simulation) healthyStep() {
+	e := sim.pickEngine()
 	if e == nil {
 		return
 	}
-	if m.leader == nil {
-		m.elect(m.front)
+	if sim.leader == nil {
+		sim.elect(sim.upToDate)
 	}
-	m.store(e)
-	e.beat()
-	if to := pick(m.t, "replica", m.replicas); !to.cut {
-		e.put(&e.asks, to, to.reply)
-		e.put(&e.beats, to, to.beat)
+	sim.store(e)
+	e.heartbeat()
+	if to := pick(sim.t, "replica", sim.replicas); !to.partitioned {
+		e.deliverRequest(&e.replyConn, to, to.reply)
+		e.deliverRequest(&e.heartbeatConn, to, to.heartbeat)
 	}
 	e.stepSync()
-	if draw(m.t, "flush", 2) == 0 {
+	if draw(sim.t, "flush", 2) == 0 {
 		e.flush()
 	}
 	for len(e.push.frames) > 0 {
 		e.push.deliver()
-		m.pass(modelStep)
+		sim.advance(stepDuration)
 	}
-	for _, r := range m.replicas {
-		for r.propose(modelApplied) {
+	for _, r := range sim.replicas {
+		for r.propose(faultNone) {
 		}
-		r.catchUp(uint64(len(m.log)))
+		r.catchUp(uint64(len(sim.log)))
 	}
-	m.settle()
+	sim.deliverResponses()
 	e.stepSync()
-	if draw(m.t, "pass", 4) == 3 {
-		m.pass(5 * time.Second)
+	if oneIn(sim.t, "advance time", 4) {
+		sim.advance(5 * time.Second)
+	}
+}
+
+// commitCommand commits a random step of an operator's move command: its creation, its start or its outcome.
+func (sim *simulation) commitCommand() {
+	if sim.leader == nil {
+		return
+	}
+	id := fmt.Sprintf("e%d", draw(sim.t, "event", sim.commands+1))
+	term, at := sim.term, micros(sim.leader.clock())
+	if oneIn(sim.t, "stale term", 8) {
+		term--
+	}
+	switch draw(sim.t, "step", 3) {
+	case 0:
+		sim.commands++
+		sim.commit(fsm.EncodeCreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandMove,
+			Source: registry.Target{Instance: "a", Location: cpuLocation},
+			Dest: registry.Target{Instance: pick(sim.t, "to", []string{"a", "b"}),
+				Location: pick(sim.t, "location", []string{cpuLocation, diskLocation, ""})}, Tokens: 7, Term: term,
+			At: at}))
+	case 1:
+		sim.commit(fsm.EncodeRunEvent(registry.EventRun{ID: id, Term: term,
+			Workers: []registry.WorkerRef{{Instance: "a"}}, At: at}))
+	case 2:
+		var confirm *registry.Confirmation
+		if draw(sim.t, "confirm", 4) > 0 {
+			confirm = &registry.Confirmation{Key: registry.Key(pick(sim.t, "key", modelKeys)),
+				Ranks: pick(sim.t, "ranks", [][]int64{{0}, {0, 1}})}
+		}
+		sim.commit(fsm.EncodeFinishEvent(registry.EventFinish{ID: id, Term: term, State: registry.EventDone,
+			NumTokens: 7,
+			Confirm:   confirm, At: at,
+			Workers: []registry.WorkerOutcome{{WorkerRef: registry.WorkerRef{Instance: "a"}, State: registry.EventDone,
+				NumTokens: 7}}}))
 	}
 }

@@ -11,159 +11,157 @@ import (
 )
 
 const (
-	modelCPU  = registry.CPULocation
-	modelDisk = "LocalDiskBackend"
+	cpuLocation  = registry.CPULocation
+	diskLocation = "LocalDiskBackend"
 )
 
-// modelEngine is one process of one rank of an engine: what it really holds, and LMCache's
-// side of the protocol. It uses a pipe (PUSH) and two dealers (for the reply and the
-// heartbeat port), each of which may be connected to a different replica.
-type modelEngine struct {
-	m       *model
-	ref     registry.WorkerRef
-	peer    *string
-	port    int64
-	process int
-	gone    bool // ended, or mute since its registration was not answered
-	speaks  bool // its registration was answered
-	beating bool // it sends heartbeats
+// simEngine is one worker process in TestModel. It tracks the real contents of its caches and implements LMCache's side
+// of the protocol. Each of its three connections may lead to a different replica.
+type simEngine struct {
+	sim             *simulation
+	ref             registry.WorkerRef
+	peerURL         *string
+	port            int64 // unique to this process
+	process         int   // counts all processes of the scenario
+	stopped         bool  // it has exited, or its registration timed out
+	registered      bool  // it has received the response to its registration
+	sendsHeartbeats bool
 
-	// haunted means that messages of its predecessor may be applied after it registered. If
-	// some of its own messages are lost as well, its next number may be the one that follows
-	// the predecessor's, and nothing shows the loss.
-	haunted bool
-	lost    map[string]bool // whether operations were lost, by location
+	// overlapsPredecessor means that messages of the worker's previous process may be applied after this one has
+	// registered. Their sequence numbers can then mask the loss of this process's own messages.
+	overlapsPredecessor bool
+	lost                map[string]bool // whether operations were lost, by location
 
-	holds map[string]map[lmcache.Key]bool
-	queue map[string][]modelOp // not sent yet
-	next  map[string]int64
+	cache   map[string]map[lmcache.Key]bool // by location
+	queue   map[string][]queuedOp           // unsent operations, by location
+	nextSeq map[string]int64                // by location
 
-	push        *modelPipe
-	asks, beats modelDealer
-	sync        *modelSync
-	syncs       int
+	push                     *pushConn
+	replyConn, heartbeatConn dealerConn
+	sync                     *engineSync // the running sync, or nil
+	syncs                    int         // how many it has started
 }
 
-// modelOp is an operation. list is the sync whose list of keys is older than the operation,
-// if the start of that sync has not been accepted yet.
-type modelOp struct {
-	op   lmcache.KVOp
-	list *modelSync
+// queuedOp is an operation that has not been sent yet.
+type queuedOp struct {
+	op        lmcache.KVOp
+	racesWith *engineSync // the sync that had listed its keys but was not yet accepted, if any
 }
 
-// modelPipe is a connection to a PULL socket. When a worker connects elsewhere, the old
-// pipe remains with its contents.
-type modelPipe struct {
-	to     *modelReplica
-	owner  *modelEngine
+// pushConn is a connection to a PULL socket. Its frames can still be delivered after the engine has reconnected.
+type pushConn struct {
+	to     *simReplica
+	owner  *simEngine
 	frames [][]byte
 }
 
-// modelDealer is a connection to a ROUTER, with one request at a time.
-type modelDealer struct {
-	identity string
-	question lmcache.Message // nil: none is open
-	sent     bool            // the replica has it
-	asked    time.Time
+// dealerConn is a connection to a ROUTER, with one request at a time.
+type dealerConn struct {
+	identity  string
+	pending   lmcache.Message // the request that awaits a response, or nil
+	delivered bool            // a replica has received it
+	sentAt    time.Time
 }
 
 type syncStage uint8
 
 const (
-	syncTold    syncStage = iota // to begin
-	syncListed                   // frozen, the keys are listed
-	syncSending                  // accepted
-	syncPolling
+	syncRequested syncStage = iota // a heartbeat response has requested a sync
+	syncListed                     // the engine is frozen and has listed its keys
+	syncSending                    // the start was accepted
+	syncPolling                    // all batches and the end message are sent
 )
 
-// modelSync is a full sync as full_sync_sender.py makes it.
-type modelSync struct {
-	id      string
-	stage   syncStage
-	frozen  time.Time // since then
-	keys    [][]lmcache.Key
-	tries   int // of the start
-	sent    int // batches
-	polls   int
-	resends int
-	polled  time.Time
-	after   []lmcache.KVOp // said after the list and before the start was accepted
+// engineSync is the engine's side of a full sync, which follows LMCache's full_sync_sender.py.
+type engineSync struct {
+	id          string
+	stage       syncStage
+	frozenAt    time.Time
+	batches     [][]lmcache.Key
+	rejections  int
+	batchesSent int
+	polls       int
+	resends     int
+	polledAt    time.Time
+	racingOps   []lmcache.KVOp // operations between the listing of the keys and the acceptance of the start
 }
 
-func (m *model) start(ref registry.WorkerRef, beating bool, peer *string) *modelEngine {
-	m.processes++
-	e := &modelEngine{m: m, ref: ref, process: m.processes, beating: beating, peer: peer,
-		port:  int64(8000 + m.processes),
-		holds: make(map[string]map[lmcache.Key]bool), queue: make(map[string][]modelOp), next: make(map[string]int64),
-		lost: make(map[string]bool)}
-	m.engines = append(m.engines, e)
-	if i := slices.IndexFunc(m.newest, func(old *modelEngine) bool { return old.ref == ref }); i >= 0 {
-		m.newest[i] = e
-		e.haunted = len(m.late) > 0 || slices.ContainsFunc(m.replicas, (*modelReplica).holdsRecords)
+// startEngine starts a new process for a worker, and sends its registration.
+func (sim *simulation) startEngine(ref registry.WorkerRef, sendsHeartbeats bool, peer *string) *simEngine {
+	sim.processes++
+	e := &simEngine{sim: sim, ref: ref, process: sim.processes, sendsHeartbeats: sendsHeartbeats, peerURL: peer,
+		port:  int64(8000 + sim.processes),
+		cache: make(map[string]map[lmcache.Key]bool), queue: make(map[string][]queuedOp),
+		nextSeq: make(map[string]int64),
+		lost:    make(map[string]bool)}
+	sim.engines = append(sim.engines, e)
+	if i := slices.IndexFunc(sim.newest, func(old *simEngine) bool { return old.ref == ref }); i >= 0 {
+		sim.newest[i] = e
+		e.overlapsPredecessor = len(sim.delayed) > 0 ||
+			slices.ContainsFunc(sim.replicas, (*simReplica).hasQueuedRecords)
 	} else {
-		m.newest = append(m.newest, e)
+		sim.newest = append(sim.newest, e)
 	}
-	e.connect(m.replicas[m.processes%len(m.replicas)])
-	e.dial(&e.asks)
-	e.dial(&e.beats)
-	e.ask(&e.asks, &lmcache.RegisterMsg{InstanceID: ref.Instance, WorkerID: ref.Worker, IP: "10.0.0.1", Port: e.port,
-		PeerInitURL: peer})
+	e.connect(sim.replicas[sim.processes%len(sim.replicas)])
+	e.dial(&e.replyConn)
+	e.dial(&e.heartbeatConn)
+	e.request(&e.replyConn, &lmcache.RegisterMsg{InstanceID: ref.Instance, WorkerID: ref.Worker, IP: "10.0.0.1",
+		Port: e.port, PeerInitURL: peer})
 	return e
 }
 
-// connect creates a new connection for events. The old one, with its contents, stays with
-// its replica.
-func (e *modelEngine) connect(to *modelReplica) {
-	e.push = &modelPipe{to: to, owner: e}
-	e.m.pipes = append(e.m.pipes, e.push)
+// connect opens a new connection for events.
+func (e *simEngine) connect(to *simReplica) {
+	e.push = &pushConn{to: to, owner: e}
+	e.sim.pushConns = append(e.sim.pushConns, e.push)
 }
 
-// dial creates a new connection to a ROUTER; an open request is lost.
-func (e *modelEngine) dial(d *modelDealer) {
-	delete(e.m.dealers, d.identity)
-	e.m.identities++
-	*d = modelDealer{identity: fmt.Sprint(e.m.identities)}
-	e.m.dealers[d.identity] = e
+// dial opens a new connection to a ROUTER socket. A pending request is lost.
+func (e *simEngine) dial(d *dealerConn) {
+	delete(e.sim.dealers, d.identity)
+	e.sim.identities++
+	*d = dealerConn{identity: fmt.Sprint(e.sim.identities)}
+	e.sim.dealers[d.identity] = e
 }
 
-func (e *modelEngine) ask(d *modelDealer, q lmcache.Message) {
-	d.question, d.sent, d.asked = q, false, e.m.now()
+func (e *simEngine) request(d *dealerConn, req lmcache.Message) {
+	d.pending, d.delivered, d.sentAt = req, false, time.Now()
 }
 
-// operation is a change of what the engine holds.
-func (e *modelEngine) operation(location string, key lmcache.Key, kind lmcache.OpKind) bool {
-	if e.holds[location] == nil {
-		e.holds[location] = make(map[lmcache.Key]bool)
+// apply admits or evicts a key and queues the event. It returns false if the cache did not change.
+func (e *simEngine) apply(location string, key lmcache.Key, kind lmcache.OpKind) bool {
+	if e.cache[location] == nil {
+		e.cache[location] = make(map[lmcache.Key]bool)
 	}
-	if e.holds[location][key] == (kind == lmcache.Admit) {
+	if e.cache[location][key] == (kind == lmcache.Admit) {
 		return false
 	}
 	if kind == lmcache.Admit {
-		e.holds[location][key] = true
+		e.cache[location][key] = true
 	} else {
-		delete(e.holds[location], key)
+		delete(e.cache[location], key)
 	}
-	q := modelOp{op: lmcache.KVOp{Kind: kind, Key: key}}
-	if location == modelCPU && e.sync != nil && e.sync.stage == syncListed {
-		q.list = e.sync
+	q := queuedOp{op: lmcache.KVOp{Kind: kind, Key: key}}
+	if location == cpuLocation && e.sync != nil && e.sync.stage == syncListed {
+		q.racesWith = e.sync
 	}
 	e.queue[location] = append(e.queue[location], q)
 	return true
 }
 
-// flush sends what is queued, a message for each location.
-func (e *modelEngine) flush() {
-	for _, location := range []string{modelCPU, modelDisk} {
+// flush sends the queued operations, in one message per location.
+func (e *simEngine) flush() {
+	for _, location := range []string{cpuLocation, diskLocation} {
 		if len(e.queue[location]) == 0 {
 			continue
 		}
 		msg := &lmcache.BatchedKVOperationMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, Location: location}
 		for _, q := range e.queue[location] {
-			q.op.Seq = e.next[location]
-			e.next[location]++
+			q.op.Seq = e.nextSeq[location]
+			e.nextSeq[location]++
 			msg.Operations = append(msg.Operations, q.op)
-			if q.list != nil {
-				q.list.after = append(q.list.after, q.op)
+			if q.racesWith != nil {
+				q.racesWith.racingOps = append(q.racesWith.racingOps, q.op)
 			}
 		}
 		e.queue[location] = nil
@@ -171,154 +169,159 @@ func (e *modelEngine) flush() {
 	}
 }
 
-func (e *modelEngine) send(msg lmcache.Message) {
+func (e *simEngine) send(msg lmcache.Message) {
 	e.push.frames = append(e.push.frames, lmcache.Append(nil, msg))
 }
 
-// held returns the keys of a location, ascending.
-func (e *modelEngine) held(location string) []lmcache.Key {
-	return slices.Sorted(maps.Keys(e.holds[location]))
+// keys returns the keys of a location, ascending.
+func (e *simEngine) keys(location string) []lmcache.Key {
+	return slices.Sorted(maps.Keys(e.cache[location]))
 }
 
-// beat sends a heartbeat, unless one is open.
-func (e *modelEngine) beat() {
-	if e.beating && e.speaks && e.beats.question == nil {
-		e.ask(&e.beats, &lmcache.HeartbeatMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, IP: "10.0.0.1",
-			Port: e.port, PeerInitURL: e.peer})
+// heartbeat sends a heartbeat, unless the previous one is still pending.
+func (e *simEngine) heartbeat() {
+	if e.sendsHeartbeats && e.registered && e.heartbeatConn.pending == nil {
+		e.request(&e.heartbeatConn, &lmcache.HeartbeatMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker,
+			IP: "10.0.0.1", Port: e.port, PeerInitURL: e.peerURL})
 	}
 }
 
-// patience is how long LMCache's worker waits for an answer.
-const modelWait = 30 * time.Second
+// responseTimeout is how long LMCache's worker waits for a response.
+const responseTimeout = 30 * time.Second
 
-// modelFreeze is how long a full sync without faults may freeze an engine: until its first
+// syncPollInterval is how often a worker requests the status of its sync.
+const syncPollInterval = 5 * time.Second
+
+// maxFreeze is how long a full sync without faults may freeze an engine: until its first
 // status request, 5 s after the end message.
-const modelFreeze = 8 * time.Second
+const maxFreeze = 8 * time.Second
 
-// overdue gives up requests that were not answered in time.
-func (e *modelEngine) overdue() {
-	for _, d := range []*modelDealer{&e.asks, &e.beats} {
-		if q := d.question; q != nil && e.m.now().Sub(d.asked) > modelWait {
+// expireRequests abandons the requests that have timed out.
+func (e *simEngine) expireRequests() {
+	for _, d := range []*dealerConn{&e.replyConn, &e.heartbeatConn} {
+		if req := d.pending; req != nil && time.Since(d.sentAt) > responseTimeout {
 			e.dial(d)
-			switch q.(type) {
+			switch req.(type) {
 			case *lmcache.RegisterMsg:
-				e.end() // for good, as far as we can tell
+				e.stop() // LMCache never retries a registration.
 			case *lmcache.FullSyncStartMsg:
-				e.refused()
+				e.handleSyncRejected()
 			}
 		}
 	}
 }
 
-// end ends the process, or at least its connections to us.
-func (e *modelEngine) end() {
-	e.gone = true
-	delete(e.m.dealers, e.asks.identity)
-	delete(e.m.dealers, e.beats.identity)
+// stop ends the process.
+func (e *simEngine) stop() {
+	e.stopped = true
+	delete(e.sim.dealers, e.replyConn.identity)
+	delete(e.sim.dealers, e.heartbeatConn.identity)
 }
 
-// answer takes the answer to the open question of a dealer.
-func (e *modelEngine) answer(d *modelDealer, frame []byte) {
+// handleResponse handles the response to a connection's pending request.
+func (e *simEngine) handleResponse(d *dealerConn, frame []byte) {
 	msg, err := lmcache.Decode(frame)
-	if err != nil || d.question == nil {
-		e.m.fatalf("%v is answered with %x: %v", e.ref, frame, err)
+	if err != nil || d.pending == nil {
+		e.sim.t.Fatalf("%v: got frame %x (error %v), want a valid response to a pending request", e.ref, frame, err)
 	}
-	d.question = nil
-	switch a := msg.(type) {
+	d.pending = nil
+	switch resp := msg.(type) {
 	case *lmcache.RegisterRetMsg:
-		e.speaks = true
+		e.registered = true
 	case *lmcache.HeartbeatRetMsg:
-		if len(a.Commands) > 0 && e.sync == nil {
-			e.sync = &modelSync{}
+		if len(resp.Commands) > 0 && e.sync == nil {
+			e.sync = &engineSync{}
 		}
 	case *lmcache.FullSyncStartRetMsg:
-		if a.Accepted {
+		if resp.Accepted {
 			e.sync.stage = syncSending
 		} else {
-			e.refused()
+			e.handleSyncRejected()
 		}
 	case *lmcache.FullSyncStatusRetMsg:
-		e.status(a)
+		e.handleSyncStatus(resp)
 	default:
-		e.m.fatalf("%v is answered with %s", e.ref, msg.Type())
+		e.sim.t.Fatalf("%v: unexpected response %s", e.ref, msg.Type())
 	}
 }
 
-// refused handles a start that was not accepted.
-func (e *modelEngine) refused() {
-	if e.sync.tries++; e.sync.tries == 3 {
+// handleSyncRejected handles a start that was not accepted.
+func (e *simEngine) handleSyncRejected() {
+	if e.sync.rejections++; e.sync.rejections == maxSyncStarts {
 		e.sync = nil
 	}
 }
 
-func (e *modelEngine) status(a *lmcache.FullSyncStatusRetMsg) {
+// handleSyncStatus unfreezes the engine or resends missing batches. It also checks that a sync without faults is quick.
+func (e *simEngine) handleSyncStatus(resp *lmcache.FullSyncStatusRetMsg) {
 	s := e.sync
 	s.polls++
 	switch {
-	case a.CanExitFreeze || s.polls >= 60:
-		if m := e.m; !m.mended.IsZero() && s.frozen.After(m.mended) && m.now().Sub(s.frozen) > modelFreeze {
-			m.fatalf("%v was frozen for %v, and nothing went wrong", e.ref, m.now().Sub(s.frozen))
+	case resp.CanExitFreeze || s.polls >= maxSyncPolls:
+		faultFree := !e.sim.healedAt.IsZero() && s.frozenAt.After(e.sim.healedAt)
+		if frozen := time.Since(s.frozenAt); faultFree && frozen > maxFreeze {
+			e.sim.t.Fatalf("%v was frozen for %v, want at most %v without faults", e.ref, frozen, maxFreeze)
 		}
 		e.sync = nil
-	case len(a.MissingBatches) > 0 && s.resends < 3:
+	case len(resp.MissingBatches) > 0 && s.resends < maxSyncResends:
 		s.resends++
-		for _, i := range a.MissingBatches {
+		for _, i := range resp.MissingBatches {
 			e.sendBatch(i)
 		}
 		e.sendEnd()
 	}
 }
 
-func (e *modelEngine) sendBatch(i int64) {
-	b := &lmcache.FullSyncBatchMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, Location: modelCPU,
+func (e *simEngine) sendBatch(i int64) {
+	b := &lmcache.FullSyncBatchMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, Location: cpuLocation,
 		SyncID: e.sync.id, BatchID: i}
-	if i >= 0 && i < int64(len(e.sync.keys)) {
-		b.Keys = e.sync.keys[i]
+	if i >= 0 && i < int64(len(e.sync.batches)) {
+		b.Keys = e.sync.batches[i]
 	}
 	e.send(b)
 }
 
-func (e *modelEngine) sendEnd() {
-	e.send(&lmcache.FullSyncEndMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, Location: modelCPU,
-		SyncID: e.sync.id, ActualTotalKeys: int64(len(e.held(modelCPU)))})
+func (e *simEngine) sendEnd() {
+	e.send(&lmcache.FullSyncEndMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, Location: cpuLocation,
+		SyncID: e.sync.id, ActualTotalKeys: int64(len(e.keys(cpuLocation)))})
 }
 
-// stepSync continues the sync, if one is running and does not wait for an answer.
-func (e *modelEngine) stepSync() {
+// stepSync takes the next step of the running sync, unless a request is pending.
+func (e *simEngine) stepSync() {
 	s := e.sync
-	if s == nil || e.asks.question != nil {
+	if s == nil || e.replyConn.pending != nil {
 		return
 	}
 	switch s.stage {
-	case syncTold:
+	case syncRequested:
 		e.syncs++
-		s.stage, s.frozen = syncListed, e.m.now()
+		s.stage, s.frozenAt = syncListed, time.Now()
 		s.id = fmt.Sprintf("%s_%d_%d.%d", e.ref.Instance, e.ref.Worker, e.process, e.syncs)
-		e.m.lists[s.id] = s
-		s.keys = slices.Collect(slices.Chunk(e.held(modelCPU), 2))
-		if len(s.keys) == 0 {
-			s.keys = [][]lmcache.Key{nil}
+		e.sim.syncs[s.id] = s
+		s.batches = slices.Collect(slices.Chunk(e.keys(cpuLocation), 2))
+		if len(s.batches) == 0 {
+			s.batches = [][]lmcache.Key{nil}
 		}
 	case syncListed:
 		total := 0
-		for _, b := range s.keys {
+		for _, b := range s.batches {
 			total += len(b)
 		}
-		e.ask(&e.asks, &lmcache.FullSyncStartMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker,
-			Location: modelCPU, SyncID: s.id,
-			TotalKeys: int64(total), BatchCount: int64(len(s.keys))})
+		e.request(&e.replyConn, &lmcache.FullSyncStartMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker,
+			Location: cpuLocation, SyncID: s.id, TotalKeys: int64(total), BatchCount: int64(len(s.batches))})
 	case syncSending:
-		if s.sent < len(s.keys) {
-			e.sendBatch(int64(s.sent))
-			s.sent++
+		if s.batchesSent < len(s.batches) {
+			e.sendBatch(int64(s.batchesSent))
+			s.batchesSent++
 			return
 		}
 		e.sendEnd()
-		s.stage, s.polled = syncPolling, e.m.now()
+		s.stage, s.polledAt = syncPolling, time.Now()
 	case syncPolling:
-		if e.m.now().Sub(s.polled) >= 5*time.Second {
-			s.polled = e.m.now()
-			e.ask(&e.asks, &lmcache.FullSyncStatusMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, SyncID: s.id})
+		if time.Since(s.polledAt) >= syncPollInterval {
+			s.polledAt = time.Now()
+			e.request(&e.replyConn, &lmcache.FullSyncStatusMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker,
+				SyncID: s.id})
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package ingest
 
 import (
+	"context"
 	"slices"
 	"time"
 
@@ -8,132 +9,131 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// The promise: when all connections work again and the owed syncs have run, the index
-// matches what the engines hold.
+// This file contains the last phase of each scenario of TestModel.
 
-// proofKey is stored and dropped by each stream at the end, because the loss of a stream's
-// last operations only becomes visible with another one.
-const proofKey = lmcache.Key(77)
+// markerKey is admitted and evicted on every stream at the end, because only a later sequence number reveals that a
+// stream's last operations were lost.
+const markerKey = lmcache.Key(77)
 
-// healTime is how long it may take, by the engines' clocks, until no worker owes a sync.
-// Workers whose syncs fail are asked again after pauses.
-const healTime = 3 * time.Hour
+// healTimeout is the simulated time within which all syncs must complete. It allows for the backoff after failed syncs.
+const healTimeout = 3 * time.Hour
 
-// heal repairs all connections and checks the promise.
-func (m *model) heal() {
-	m.t.Logf("# everything is mended")
-	if m.leader == nil {
-		m.elect(m.front)
+// healAndCheck ends all faults, runs until no worker needs a sync, and checks that the index then matches the engines'
+// caches.
+func (sim *simulation) healAndCheck() {
+	sim.t.Logf("# all faults end")
+	if sim.leader == nil {
+		sim.elect(sim.upToDate)
 	}
-	for _, r := range m.replicas {
-		r.cut = false
+	for _, r := range sim.replicas {
+		r.partitioned = false
 	}
-	for _, entry := range m.late {
-		m.commit(entry)
+	for _, entry := range sim.delayed {
+		sim.commit(entry)
 	}
-	m.late = nil
-	m.calm()
-	m.mended = m.now()
-	m.prove()
-	for until := m.now().Add(healTime); ; {
-		if !m.owed() {
-			m.prove()
-			if !m.owed() {
+	sim.delayed = nil
+	sim.runUntilIdle()
+	sim.healedAt = time.Now()
+	sim.sendMarkers()
+	for until := time.Now().Add(healTimeout); ; {
+		if !sim.syncPending() {
+			sim.sendMarkers()
+			if !sim.syncPending() {
 				break
 			}
 		}
-		if m.now().After(until) {
-			workers, _ := m.naive.infos()
-			m.fatalf("after %v of good weather workers still owe a sync: %+v", healTime, workers)
+		if time.Now().After(until) {
+			sim.t.Fatalf("%v after the last fault: got workers %+v, want none that needs a sync",
+				healTimeout, sim.leader.Registry().Workers(""))
 		}
-		m.pass(5 * time.Second)
-		for _, e := range m.engines {
-			if !e.gone {
-				e.beat()
+		sim.advance(livenessInterval)
+		for _, e := range sim.engines {
+			if !e.stopped {
+				e.heartbeat()
 			}
 		}
-		for _, r := range m.replicas {
-			m.heard(r)
+		for _, r := range sim.replicas {
+			r.server.sendContacts(context.Background())
 		}
-		m.leader.lease()
-		m.calm()
+		sim.leader.reportLiveness()
+		sim.runUntilIdle()
 	}
-	m.compare()
-	for _, r := range m.replicas {
-		r.catchUp(uint64(len(m.log)))
+	sim.check()
+	for _, r := range sim.replicas {
+		r.catchUp(uint64(len(sim.log)))
 	}
-	for _, e := range m.engines {
-		if !e.gone && e.speaks {
-			e.verify()
+	for _, e := range sim.engines {
+		if !e.stopped && e.registered {
+			sim.checkConverged(e)
 		}
 	}
 }
 
-// prove makes every stream send something.
-func (m *model) prove() {
-	for _, e := range m.engines {
-		for _, l := range []string{modelCPU, modelDisk} {
-			if !e.gone && e.speaks {
-				e.operation(l, proofKey, lmcache.Admit)
-				e.operation(l, proofKey, lmcache.Evict)
+// sendMarkers sends an event on every stream, which exposes any gap at its end.
+func (sim *simulation) sendMarkers() {
+	for _, e := range sim.engines {
+		for _, l := range []string{cpuLocation, diskLocation} {
+			if !e.stopped && e.registered {
+				e.apply(l, markerKey, lmcache.Admit)
+				e.apply(l, markerKey, lmcache.Evict)
 			}
 		}
 	}
-	m.calm()
+	sim.runUntilIdle()
 }
 
-// calm delivers all messages, and those that result from them.
-func (m *model) calm() {
+// runUntilIdle delivers and commits all messages, including those that they trigger.
+func (sim *simulation) runUntilIdle() {
 	for busy := true; busy; {
 		busy = false
-		for _, e := range m.engines {
-			if e.gone {
+		for _, e := range sim.engines {
+			if e.stopped {
 				continue
 			}
 			e.flush()
-			for _, d := range []*modelDealer{&e.asks, &e.beats} {
-				if d.question == nil || d.sent {
+			for _, d := range []*dealerConn{&e.replyConn, &e.heartbeatConn} {
+				if d.pending == nil || d.delivered {
 					continue
 				}
 				busy = true
-				if to := m.replicas[e.process%len(m.replicas)]; d == &e.asks {
-					e.put(d, to, to.reply)
+				if to := sim.replicas[e.process%len(sim.replicas)]; d == &e.replyConn {
+					e.deliverRequest(d, to, to.reply)
 				} else {
-					e.put(d, to, to.beat)
+					e.deliverRequest(d, to, to.heartbeat)
 				}
 			}
 			s := e.sync
-			if s != nil && e.asks.question == nil &&
-				(s.stage != syncPolling || m.now().Sub(s.polled) >= 5*time.Second) {
+			if s != nil && e.replyConn.pending == nil &&
+				(s.stage != syncPolling || time.Since(s.polledAt) >= syncPollInterval) {
 				busy = true
 				e.stepSync()
 			}
 		}
-		for _, p := range m.pipes {
+		for _, p := range sim.pushConns {
 			for len(p.frames) > 0 {
 				busy = true
-				m.pass(modelStep)
+				sim.advance(stepDuration)
 				p.deliver()
 			}
 		}
-		for _, r := range m.replicas {
-			for r.flying != nil || len(r.s.queue.sealed) > 0 || r.s.queue.records.Records() > 0 {
+		for _, r := range sim.replicas {
+			for r.hasQueuedRecords() {
 				busy = true
-				r.propose(modelApplied)
+				r.propose(faultNone)
 			}
-			r.catchUp(uint64(len(m.log)))
+			r.catchUp(uint64(len(sim.log)))
 		}
-		m.settle()
+		sim.deliverResponses()
 	}
 }
 
-// owed reports whether a worker that can be asked owes a sync or has one running.
-func (m *model) owed() bool {
-	for _, e := range m.engines {
-		if e.gone || !e.speaks || !e.beating {
+// syncPending reports whether any engine that sends heartbeats needs a sync or is running one.
+func (sim *simulation) syncPending() bool {
+	for _, e := range sim.engines {
+		if e.stopped || !e.registered || !e.sendsHeartbeats {
 			continue
 		}
-		info, known := m.leader.Registry().Worker(e.ref)
+		info, known := sim.leader.Registry().Worker(e.ref)
 		if !known || e.sync != nil || slices.Contains([]string{registry.SyncWanted, registry.SyncUnrepaired,
 			registry.SyncSyncing}, info.SyncState) {
 			return true

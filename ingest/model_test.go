@@ -13,178 +13,159 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil/refmodel"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-var modelSteps = flag.Int("model.steps", 20_000, "steps of the model test, over all stories")
+var modelSteps = flag.Int("model.steps", 20_000, "total number of steps that TestModel runs")
 
-// modelStep is the duration of a step: more than the difference between the replicas'
-// clocks.
-const modelStep = 20 * time.Millisecond
+// stepDuration is the simulated time per step. It exceeds the skew between the replicas' clocks.
+const stepDuration = 20 * time.Millisecond
 
-// model consists of a few engines that send messages, connections that lose and delay them,
-// one to three replicas that receive them, their log, and a simple reference model of the
-// log. See "The model" in DESIGN.md.
-type model struct {
+// simulation is one scenario of TestModel: a few engines, an unreliable network, one to three replicas, their log, and
+// a reference model that reads the same log. See "The model" in DESIGN.md.
+type simulation struct {
 	t *rapid.T
 
-	engines []*modelEngine // also those that have ended
-	newest  []*modelEngine // of each worker
-	pipes   []*modelPipe
-	dealers map[string]*modelEngine
-	lists   map[string]*modelSync // by id, all there were
+	engines   []*simEngine // including those that have stopped
+	newest    []*simEngine // the latest process of each worker
+	pushConns []*pushConn
+	dealers   map[string]*simEngine  // by ROUTER identity
+	syncs     map[string]*engineSync // all syncs so far, by ID
 
-	replicas []*modelReplica
-	leader   *modelReplica
-	front    *modelReplica // who has all of the log: it leads, or has led
+	replicas []*simReplica
+	leader   *simReplica // nil if there is none
+	upToDate *simReplica // the replica that check last used
 	term     uint64
 	log      []*raft.Log
-	late     [][]byte // copies of batches that are still under way
-	digests  map[uint64]registry.Digest
-	naive    naive
+	delayed  [][]byte                   // proposals that may still reach the log
+	digests  map[uint64]registry.Digest // the leader's, by log index
+	model    *refmodel.Model
 
-	mended   time.Time     // since then nothing goes wrong
-	timeout  time.Duration // of a worker; 0: nobody expires
-	tooLong  time.Duration // for a sync; 0: as by default
-	maxSyncs int
-	commands int
+	healedAt      time.Time     // when all faults ended; zero until then
+	workerTimeout time.Duration // 0 disables expiry
+	syncTimeout   time.Duration // 0 selects the default
+	maxSyncs      int
 
-	sessions, processes, identities int
+	// Counters for unique IDs.
+	commands, sessions, processes, identities int
 }
 
-// TestModel runs random scenarios. All the time, it compares the registry's answers with
-// the reference model, and the replicas with each other. At the end of each scenario, all
-// connections are repaired and the owed syncs run, and then the index must match what the
-// engines hold.
+// TestModel tests that in random scenarios with faults, the registry always agrees with the reference model and the
+// replicas agree with each other. Once the faults end, the index must converge on the engines' real caches.
 func TestModel(t *testing.T) {
-	const story = 200
-	checks := max(1, *modelSteps/story)
-	for name, n := range map[string]int{"rapid.checks": checks, "rapid.steps": story} {
+	const stepsPerScenario = 200
+	scenarios := max(1, *modelSteps/stepsPerScenario)
+	// rapid can be configured only through its flags.
+	for name, n := range map[string]int{"rapid.checks": scenarios, "rapid.steps": stepsPerScenario} {
 		before := flag.Lookup(name).Value.String()
 		must(t, flag.Set(name, fmt.Sprint(n)))
-		t.Cleanup(func() { must(t, flag.Set(name, before)) }) // other tests have their own
+		t.Cleanup(func() { must(t, flag.Set(name, before)) })
 	}
 	steps := 0
-	count, healed := make(map[string]int), make(map[string]int)
-	checkInBubbles(t, func(t *rapid.T) {
-		m := newModel(t, count)
-		actions := m.actions()
+	// These counts are only logged, to show what the scenarios have covered.
+	cases, casesWhileHealing := make(map[string]int), make(map[string]int)
+	checkInVirtualTime(t, func(t *rapid.T) {
+		sim := newSimulation(t)
+		actions := sim.actions()
 		t.Repeat(map[string]func(*rapid.T){"step": func(t *rapid.T) {
 			steps++
-			m.t = t
-			m.pass(modelStep)
+			sim.t = t
+			sim.advance(stepDuration)
 			actions[draw(t, "action", len(actions))]()
-			m.settle()
+			sim.deliverResponses()
 		}})
-		m.t = t
-		m.compare()
-		for _, e := range m.engines {
+		sim.t = t
+		sim.check()
+		for _, e := range sim.engines {
 			if e.sync != nil {
-				count["frozen at the end"]++
+				cases["engines frozen when the faults ended"]++
 			}
 		}
-		before := maps.Clone(count)
-		m.heal()
-		for what, n := range count {
-			healed[what] += n - before[what]
+		before := maps.Clone(sim.model.Cases)
+		sim.healAndCheck()
+		for name, n := range sim.model.Cases {
+			cases[name] += n
+			casesWhileHealing[name] += n - before[name]
 		}
 	})
-	t.Logf("%d steps in %d stories", steps, checks)
-	for _, what := range slices.Sorted(maps.Keys(count)) {
-		t.Logf("%8d %s (%d of them at the end)", count[what], what, healed[what])
+	t.Logf("%d steps in %d scenarios", steps, scenarios)
+	for _, name := range slices.Sorted(maps.Keys(cases)) {
+		t.Logf("%8d %s (%d after the faults ended)", cases[name], name, casesWhileHealing[name])
 	}
 }
 
-// checkInBubbles is rapid.Check with a clock for each case that starts anew.
-func checkInBubbles(t *testing.T, prop func(*rapid.T)) {
-	t.Helper()
-	rapid.Check(t, func(rt *rapid.T) {
-		var failure any // is a panic, and belongs to rapid
-		synctest.Test(t, func(*testing.T) {
-			defer func() {
-				failure = recover()
-				time.Sleep(time.Minute) // answers that crashed replicas owe end when they are late
-			}()
-			prop(rt)
-		})
-		if failure != nil {
-			panic(failure)
-		}
-	})
-}
-
-func (m *model) now() time.Time { return time.Now() }
-
-// pass lets time pass, and answers that wait be late.
-func (m *model) pass(d time.Duration) {
+// advance advances the virtual time, and waits for the goroutines that this wakes.
+func (sim *simulation) advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 }
 
-func newModel(t *rapid.T, count map[string]int) *model {
-	m := &model{t: t, dealers: make(map[string]*modelEngine), lists: make(map[string]*modelSync),
+// newSimulation draws a configuration, and starts the replicas and engines.
+func newSimulation(t *rapid.T) *simulation {
+	sim := &simulation{
+		t:       t,
+		dealers: make(map[string]*simEngine),
+		syncs:   make(map[string]*engineSync),
 		digests: make(map[uint64]registry.Digest),
-		naive: naive{count: count, sessions: make(map[registry.SessionID]uint64),
-			seen: make(map[registry.SessionID]registry.Micros)}}
-	m.maxSyncs = 1 + draw(t, "max syncs", 3)
-	m.timeout = pick(t, "worker timeout", []time.Duration{0, 0, 100 * time.Second})
-	m.tooLong = pick(t, "sync timeout", []time.Duration{0, 40 * time.Second})
+	}
+	sim.maxSyncs = 1 + draw(t, "max syncs", 3)
+	sim.workerTimeout = pick(t, "worker timeout", []time.Duration{0, 0, 100 * time.Second})
+	sim.syncTimeout = pick(t, "sync timeout", []time.Duration{0, 40 * time.Second})
 	evicts := pick(t, "max sync evicts", []int{1 << 18, 3})
-	m.naive.maxEvicts = evicts
+	sim.model = refmodel.New(registry.Options{MaxSyncEvicts: evicts})
 	for id := range 1 + draw(t, "replicas", 3) {
-		r := &modelReplica{m: m, id: id, opts: registry.Options{Shards: 1 << id, MaxSyncEvicts: evicts}}
+		r := &simReplica{sim: sim, id: id, opts: registry.Options{Shards: 1 << id, MaxSyncEvicts: evicts}}
 		r.skew = pick(t, "clock", []time.Duration{0, 0, 5 * time.Millisecond, -5 * time.Millisecond})
 		r.fsm = fsm.New(fsm.Options{Registry: r.opts})
 		r.boot()
-		m.replicas = append(m.replicas, r)
+		sim.replicas = append(sim.replicas, r)
 	}
-	m.front = m.replicas[0]
-	m.elect(m.front)
-	if rarely(t, "level 2", 2) {
-		m.commit(fsm.EncodeRaiseLevel(registry.Level2))
+	sim.upToDate = sim.replicas[0]
+	sim.elect(sim.upToDate)
+	if oneIn(t, "level 2", 2) {
+		sim.commit(fsm.EncodeRaiseLevel(registry.Level2))
 	}
 	peer := "10.0.0.1:9001"
-	for i, ref := range []registry.WorkerRef{
-		{Instance: "a"}, {Instance: "a", Worker: 1}, {Instance: "b"},
-	}[:1+draw(t, "workers", 3)] {
+	workers := []registry.WorkerRef{{Instance: "a"}, {Instance: "a", Worker: 1}, {Instance: "b"}}
+	for _, ref := range workers[:1+draw(t, "workers", 3)] {
 		var url *string
-		if i != 1 {
+		if ref.Worker == 0 { // Rank 1 has no P2P port.
 			url = &peer
 		}
-		m.start(ref, !rarely(t, "no heartbeats", 5), url)
+		sim.startEngine(ref, !oneIn(t, "no heartbeats", 5), url)
 	}
-	m.naive.unsure = func(id string, next int64) map[registry.Key]bool {
-		keys := make(map[registry.Key]bool)
-		for _, op := range m.lists[id].after {
-			if op.Seq < next {
-				keys[registry.Key(op.Key)] = true
-			}
-		}
-		return keys
+	if !oneIn(t, "registrations pending", 4) {
+		sim.runUntilIdle()
 	}
-	if !rarely(t, "no answer", 4) {
-		m.calm()
-	}
-	for _, e := range m.engines { // many stories are of the repair of a loss
-		if e.speaks && !rarely(t, "sound", 2) {
-			e.lose()
+	// Start about half of the engines with a gap, so that many scenarios include a full sync.
+	for _, e := range sim.engines {
+		if e.registered && !oneIn(t, "no gap", 2) {
+			e.injectGap()
 		}
 	}
-	return m
+	return sim
 }
 
-// lose loses an operation, and makes the loss visible.
-func (e *modelEngine) lose() {
+// injectGap sends three messages and drops the second.
+func (e *simEngine) injectGap() {
 	for _, k := range []lmcache.Key{1, 2, 3} {
-		e.operation(modelCPU, k, lmcache.Admit)
+		e.apply(cpuLocation, k, lmcache.Admit)
 		e.flush()
 	}
 	e.push.frames = slices.Delete(e.push.frames, 1, 2)
-	e.m.calm()
+	e.sim.runUntilIdle()
 }
 
-func (m *model) fatalf(format string, args ...any) {
-	m.t.Helper()
-	m.t.Fatalf(format, args...)
+var drawBits = rapid.Uint32()
+
+// draw returns a number below n. It scrambles rapid's output, which favors small numbers, but still shrinks to 0.
+func draw(t *rapid.T, what string, n int) int {
+	return int(uint64(drawBits.Draw(t, what)*0x9e3779b1) * uint64(n) >> 32)
 }
+
+func pick[T any](t *rapid.T, what string, from []T) T { return from[draw(t, what, len(from))] }
+
+// oneIn returns true with a probability of 1/n, and shrinks to false.
+func oneIn(t *rapid.T, what string, n int) bool { return draw(t, what, n) == n-1 }

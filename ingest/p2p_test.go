@@ -23,10 +23,10 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// A worker waits without limit for a peer that is gone, so it is sent to one whose port
-// answers, even if another one holds more.
-func TestP2PLookup_PortRefuses(t *testing.T) {
-	r := start(t, func(o *Options) {
+// TestP2PLookup_SkipsDeadPeer tests that a peer lookup never returns a peer whose ports refuse connections, even if it
+// has the longest prefix. LMCache would wait for that peer forever.
+func TestP2PLookup_SkipsDeadPeer(t *testing.T) {
+	ts := startServer(t, func(o *Options) {
 		o.PeerAnswers = func(ctx context.Context, url, command string) error {
 			if !strings.HasPrefix(url, "127.0.0.1:") || !strings.HasPrefix(command, "127.0.0.1:") {
 				t.Errorf("the test would connect to %s or %s", url, command)
@@ -35,254 +35,261 @@ func TestP2PLookup_PortRefuses(t *testing.T) {
 			return p2pport.Alive(ctx, url, command)
 		}
 	})
-	there := fmt.Sprintf("127.0.0.1:%d", r.s.Ports().Reply) // a ZeroMQ socket, as an engine's P2P port
-	holder := func(instance, url string, keys ...lmcache.Key) {
+	liveAddr := fmt.Sprintf("127.0.0.1:%d", ts.server.Ports().Reply) // Any ZeroMQ socket passes the probe.
+	addHolder := func(instance, url string, keys ...lmcache.Key) {
 		m := registerMsg(instance)
 		m.IP, m.PeerInitURL = "127.0.0.1", &url
 		_, port, err := net.SplitHostPort(url)
 		must(t, err)
-		m.Port, err = strconv.ParseInt(port, 10, 64) // no other one may be tried here
+		m.Port, err = strconv.ParseInt(port, 10, 64) // so that the probe dials only this test's ports
 		must(t, err)
-		r.dealer().ask(m)
-		r.push().parts(opsMsg(instance, "LocalCPUBackend", 0, keys...))
-		eventually(t, "keys of "+instance, func() bool { return r.keys(instance) == int64(len(keys)) })
+		ts.dialReply().call(m)
+		ts.dialPull().send(admitMsg(instance, "LocalCPUBackend", 0, keys...))
+		eventually(t, "keys of "+instance, func() bool { return ts.keyCount(instance) == int64(len(keys)) })
 	}
-	named := func() string {
-		ret := r.dealer().ask(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1, 2}, InstanceID: "asker"})
-		return ret.(*lmcache.BatchedP2PLookupRetMsg).LayoutInfo[0].InstanceID
+	lookup := func() string {
+		resp := ts.dialReply().call(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1, 2}, InstanceID: "asker"})
+		return resp.(*lmcache.BatchedP2PLookupRetMsg).LayoutInfo[0].InstanceID
 	}
-	holder("gone", testutil.ClosedAddr(t), 1, 2)
-	if got := named(); got != "" {
-		t.Errorf("the only holder is gone: the worker is sent to %q", got)
+	addHolder("dead", testutil.ClosedAddr(t), 1, 2)
+	if got := lookup(); got != "" {
+		t.Errorf("peer = %q, want none", got)
 	}
-	holder("there", there, 1)
+	addHolder("live", liveAddr, 1)
 	var got string
-	eventually(t, "a peer has been probed", func() bool { got = named(); return got != "" })
-	if got != "there" {
-		t.Errorf("the worker is sent to %q, want the one that is there", got)
+	eventually(t, "a peer has been probed", func() bool { got = lookup(); return got != "" })
+	if got != "live" {
+		t.Errorf("peer = %q, want live", got)
 	}
 }
 
-// Whatever happens to a port, the worker gets its answer soon.
-func TestP2PLookup_PortSaysNothing(t *testing.T) {
-	r := start(t, func(o *Options) {
+// TestP2PLookup_MissesWhileProbeHangs tests that a lookup returns a miss instead of waiting for a slow probe.
+func TestP2PLookup_MissesWhileProbeHangs(t *testing.T) {
+	ts := startServer(t, func(o *Options) {
 		o.PeerAnswers = func(ctx context.Context, _, _ string) error { <-ctx.Done(); return ctx.Err() }
 	}, func(s *Server) { s.probeWait = probeWaitTimeout })
-	r.register("i")
-	r.push().parts(opsMsg("i", "L", 0, 1))
-	eventually(t, "keys", func() bool { return r.keys("i") == 1 })
-	// The attempt lasts as long as the server, or probeTimeout. The answer does not.
-	ret := r.dealer().ask(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1},
+	ts.register("i")
+	ts.dialPull().send(admitMsg("i", "L", 0, 1))
+	eventually(t, "keys", func() bool { return ts.keyCount("i") == 1 })
+	resp := ts.dialReply().call(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1},
 		InstanceID: "j"}).(*lmcache.BatchedP2PLookupRetMsg)
-	if ret.LayoutInfo[0] != (lmcache.P2PLayout{}) || r.s.Stats().LateAnswers != 1 {
-		t.Errorf("%+v, %d late answers", ret, r.s.Stats().LateAnswers)
+	if resp.LayoutInfo[0] != (lmcache.P2PLayout{}) || ts.server.Stats().LateAnswers != 1 {
+		t.Errorf("got %+v with LateAnswers = %d, want a miss and 1", resp, ts.server.Stats().LateAnswers)
 	}
 }
 
-// port does what a port does when somebody connects.
-type port func(ctx context.Context, addr string) error
+// probeFunc simulates the probe of an address.
+type probeFunc func(ctx context.Context, addr string) error
 
-// portRig is a Server without sockets in virtual time, with holders of chunk 1 whose ports do
-// as the test says.
-type portRig struct {
+// probeFixture is a Server without sockets whose probes the test controls. It needs a synctest bubble.
+type probeFixture struct {
 	*testing.T
-	s     *Server
-	says  port // what the ports do now; see turn
-	turns sync.Mutex
-	tries atomic.Int64
+	server *Server
+	probe  probeFunc // guarded by mu
+	mu     sync.Mutex
+	probes atomic.Int64 // since the last checkLookup
 }
 
-func newPortRig(t *testing.T, holders ...string) *portRig {
-	r := &portRig{T: t}
+func newProbeFixture(t *testing.T, holders ...string) *probeFixture {
+	f := &probeFixture{T: t}
 	log := memlog.New()
-	r.s = New(Options{Log: log, State: log, Session: session(),
+	f.server = New(Options{Log: log, State: log, Session: newSession(),
 		PeerAnswers: func(ctx context.Context, url, command string) error {
-			r.tries.Add(1)
-			r.turns.Lock()
-			says := r.says
-			r.turns.Unlock()
-			return says(ctx, cmp.Or(url, command))
+			f.probes.Add(1)
+			f.mu.Lock()
+			probe := f.probe
+			f.mu.Unlock()
+			return probe(ctx, cmp.Or(url, command))
 		}})
 	for _, h := range holders {
-		r.register(h)
+		f.register(h)
 	}
-	r.s.peers.serve(t.Context())
-	t.Cleanup(r.s.peers.probes.Wait)
+	f.server.peers.serve(t.Context())
+	t.Cleanup(f.server.peers.probes.Wait)
 	ctx, stop := context.WithCancel(t.Context())
 	ended := make(chan struct{})
-	go func() { defer close(ended); r.s.runPeriodicTasks(ctx) }()
+	go func() { defer close(ended); f.server.runPeriodicTasks(ctx) }()
 	t.Cleanup(func() { stop(); <-ended })
-	return r
+	return f
 }
 
-// turn changes what the ports do.
-func (r *portRig) turn(says port) {
-	r.turns.Lock()
-	defer r.turns.Unlock()
-	r.says = says
+// setProbe sets the behavior of future probes.
+func (f *probeFixture) setProbe(probe probeFunc) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.probe = probe
 }
 
-func (r *portRig) register(instance string) {
-	reg, w := r.s.opts.State.Registry(), registry.WorkerRef{Instance: instance}
+// register adds a worker that holds key 1 and has the peer address "<instance>:1".
+func (f *probeFixture) register(instance string) {
+	reg, w := f.server.opts.State.Registry(), registry.WorkerRef{Instance: instance}
 	reg.Register(registry.Registration{WorkerRef: w, PeerInitURL: ptr(instance + ":1"), At: micros(time.Now())})
 	reg.ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: w, Location: registry.CPULocation},
 		Keys: []registry.Key{1}, At: micros(time.Now())})
 }
 
-// want checks whom a lookup names in the end, and how many ports were tried meanwhile.
-func (r *portRig) want(what, instance string, tries int64) {
-	r.Helper()
-	got := r.s.bestPeer(time.Now().Add(time.Hour), registry.WorkerRef{Instance: "asker"}, []registry.Key{1}).InstanceID
+// checkLookup checks which peer a lookup of key 1 returns ("" for a miss), and how many probes that takes.
+func (f *probeFixture) checkLookup(when, want string, wantProbes int64) {
+	f.Helper()
+	got := f.server.bestPeer(time.Now().Add(time.Hour), workerRef("requester"), []registry.Key{1}).InstanceID
 	synctest.Wait()
-	if got != instance || r.tries.Swap(0) != tries {
-		r.Errorf("%s: %q, want %q and %d attempts", what, got, instance, tries)
+	if probes := f.probes.Swap(0); got != want || probes != wantProbes {
+		f.Errorf("%s: got peer %q after %d probes, want %q after %d", when, got, probes, want, wantProbes)
 	}
 }
 
-func refuses(context.Context, string) error {
+func probeRefused(context.Context, string) error {
 	return fmt.Errorf("dial: %w", syscall.ECONNREFUSED)
 }
 
-func answers(context.Context, string) error { return nil }
+func probeSucceeds(context.Context, string) error { return nil }
 
-func silent(ctx context.Context, _ string) error { <-ctx.Done(); return ctx.Err() }
+func probeHangs(ctx context.Context, _ string) error { <-ctx.Done(); return ctx.Err() }
 
-func TestPeerPorts_RememberedForSeconds(t *testing.T) {
+// TestProbes_ResultsAreCached tests that lookups reuse a recent probe, and that idle and dead peers are probed again in
+// the background.
+func TestProbes_ResultsAreCached(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newPortRig(t, "a")
-		r.turn(answers)
-		r.want("the first lookup", "a", 1)
-		r.want("the next", "a", 0)
+		f := newProbeFixture(t, "a")
+		f.setProbe(probeSucceeds)
+		f.checkLookup("the first lookup", "a", 1)
+		f.checkLookup("cached success", "a", 0)
 		time.Sleep(time.Hour)
-		if n := r.tries.Swap(0); n > 60 {
-			t.Errorf("%d attempts in an hour while nobody asks", n)
+		if n := f.probes.Swap(0); n > 60 {
+			t.Errorf("got %d probes in an idle hour, want at most 60", n)
 		}
-		r.register("a") // heard from
+		f.register("a") // resets its last-seen time
 		time.Sleep(responsiveTTL)
-		r.turn(refuses)
-		r.want("an hour later, when it is gone", "", 1)
-		r.want("and the next", "", 0)
-		r.turn(answers)
+		f.setProbe(probeRefused)
+		f.checkLookup("after the peer died", "", 1)
+		f.checkLookup("cached failure", "", 0)
+		f.setProbe(probeSucceeds)
 		time.Sleep(reprobeInterval + time.Second)
-		if w, _ := r.s.opts.State.Registry().Worker(registry.WorkerRef{Instance: "a"}); w.Liveness != registry.Alive {
-			t.Errorf("it is back, nobody asks, and it is %s", w.Liveness)
+		w, _ := f.server.opts.State.Registry().Worker(registry.WorkerRef{Instance: "a"})
+		if w.Liveness != registry.Alive {
+			t.Errorf("liveness after recovery = %s, want alive", w.Liveness)
 		}
 	})
 }
 
-func TestPeerPorts_RegisteredAnew(t *testing.T) {
+// TestProbes_RegistrationClearsFailure tests that a failed probe does not count against a worker's next process.
+func TestProbes_RegistrationClearsFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newPortRig(t, "a")
-		r.turn(refuses)
-		r.want("gone", "", 1)
-		r.turn(answers)
+		f := newProbeFixture(t, "a")
+		f.setProbe(probeRefused)
+		f.checkLookup("the dead process", "", 1)
+		f.setProbe(probeSucceeds)
 		time.Sleep(time.Millisecond)
-		r.register("a")
-		r.want("the new process", "a", 1)
+		f.register("a")
+		f.checkLookup("the new process", "a", 1)
 	})
 }
 
-// An engine without heartbeats that is gone expires, although no lookup would have named it.
-// An idle one does not, and a short failure of the network changes nothing.
-func TestLease_GoneWithoutHeartbeats(t *testing.T) {
+// TestLivenessTask_ExpiresUnreachableWorker tests that a worker without heartbeats expires when its probes keep
+// failing, but not when it is merely idle or briefly unreachable.
+func TestLivenessTask_ExpiresUnreachableWorker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newPortRig(t, "gone", "idle")
-		r.turn(answers)
-		log := r.s.opts.Log
-		o := LivenessOptions{Log: log, State: r.s.opts.State, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard,
-			Gone:                r.s.Gone,
-			HealthCheckInterval: time.Minute, WorkerTimeout: 5 * time.Minute, Logger: r.s.opts.Logger}
-		began := micros(time.Now())
-		pass := func(d time.Duration) (left []string) {
+		f := newProbeFixture(t, "gone", "idle")
+		f.setProbe(probeSucceeds)
+		log := f.server.opts.Log
+		o := LivenessOptions{Log: log, State: f.server.opts.State, Heard: f.server.TakeHeard,
+			PutBack:             f.server.PutBackHeard,
+			Gone:                f.server.Gone,
+			HealthCheckInterval: time.Minute, WorkerTimeout: 5 * time.Minute, Logger: f.server.opts.Logger}
+		start := micros(time.Now())
+		runFor := func(d time.Duration) (remaining []string) {
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(5 * time.Second) {
-				must(t, o.commitReport(t.Context(), micros(time.Now()), began))
+				must(t, o.commitReport(t.Context(), micros(time.Now()), start))
 			}
-			for _, w := range r.s.opts.State.Registry().Workers("") {
-				left = append(left, w.Instance)
+			for _, w := range f.server.opts.State.Registry().Workers("") {
+				remaining = append(remaining, w.Instance)
 			}
-			return left
+			return remaining
 		}
-		if left := pass(time.Hour); len(left) != 2 {
-			t.Errorf("after an hour without a word: %q", left)
+		if remaining := runFor(time.Hour); len(remaining) != 2 {
+			t.Errorf("workers after an idle hour = %q, want both", remaining)
 		}
-		r.turn(refuses)
-		pass(unresponsiveExpiry / 2)
-		r.turn(answers)
-		if left := pass(time.Hour); len(left) != 2 {
-			t.Errorf("after a short failure: %q", left)
+
+		f.setProbe(probeRefused)
+		runFor(unresponsiveExpiry / 2)
+		f.setProbe(probeSucceeds)
+		if remaining := runFor(time.Hour); len(remaining) != 2 {
+			t.Errorf("workers after a short outage = %q, want both", remaining)
 		}
-		r.turn(func(ctx context.Context, url string) error {
+		f.setProbe(func(ctx context.Context, url string) error {
 			if url == "gone:1" {
-				return refuses(ctx, url)
+				return probeRefused(ctx, url)
 			}
 			return nil
 		})
-		if left := pass(5 * time.Minute); !slices.Equal(left, []string{"idle"}) {
-			t.Errorf("%q are left", left)
+		if remaining := runFor(5 * time.Minute); !slices.Equal(remaining, []string{"idle"}) {
+			t.Errorf("workers = %q, want only idle", remaining)
 		}
 	})
 }
 
-// An engine that is gone is not named first, although nobody has asked for a peer, whether it
-// has a P2P port or not. One that answers is, as is one whose address says nothing.
-func TestLookup_GoneIsLast(t *testing.T) {
+// TestProbes_MarkUnreachableEnginesSuspect tests that a silent engine whose probes fail is suspect until it is seen or
+// responds again, with or without a P2P port. A loopback address proves nothing, so that engine is never suspect.
+func TestProbes_MarkUnreachableEnginesSuspect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newPortRig(t, "peer")
-		reg := r.s.opts.State.Registry()
-		for instance, ip := range map[string]string{"plain": "10.0.0.1", "there": "10.0.0.2", "anywhere": "127.0.0.1"} {
+		f := newProbeFixture(t, "p2p")
+		reg := f.server.opts.State.Registry()
+		for instance, ip := range map[string]string{"plain": "10.0.0.1", "live": "10.0.0.2", "loopback": "127.0.0.1"} {
 			w := registry.WorkerRef{Instance: instance}
 			reg.Register(registry.Registration{WorkerRef: w, IP: ip, Port: 1, At: micros(time.Now())})
 			reg.ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: w, Location: registry.CPULocation},
 				Keys: []registry.Key{1}, At: micros(time.Now())})
 		}
-		r.turn(func(ctx context.Context, addr string) error {
+		f.setProbe(func(ctx context.Context, addr string) error {
 			if addr == "10.0.0.2:1" {
 				return nil
 			}
-			return refuses(ctx, addr)
+			return probeRefused(ctx, addr)
 		})
-		suspects := func() (gone []string) {
+		suspects := func() (got []string) {
 			s := reg.NewSearch("")
 			defer s.Close()
 			s.Next(1)
 			for _, hit := range s.Hits() {
 				if hit.Suspect {
-					gone = append(gone, hit.Instance)
+					got = append(got, hit.Instance)
 				}
 			}
-			slices.Sort(gone)
-			return gone
+			slices.Sort(got)
+			return got
 		}
 		time.Sleep(50 * time.Second)
-		if gone := suspects(); len(gone) > 0 {
-			t.Errorf("%q were heard from a moment ago", gone)
+		if got := suspects(); len(got) > 0 {
+			t.Errorf("suspects after 50 s = %q, want none", got)
 		}
+
 		time.Sleep(20 * time.Second)
-		if gone := suspects(); !slices.Equal(gone, []string{"peer", "plain"}) {
-			t.Errorf("%q are last, want those that are gone", gone)
+		if got := suspects(); !slices.Equal(got, []string{"p2p", "plain"}) {
+			t.Errorf("suspects after 70 s = %q, want p2p and plain", got)
 		}
 		reg.ApplyLivenessReport(registry.LivenessReport{At: micros(time.Now()),
 			Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "plain"}, Any: micros(time.Now())}}})
 		time.Sleep(reprobeInterval + time.Second)
-		if gone := suspects(); !slices.Equal(gone, []string{"peer"}) {
-			t.Errorf("%q are last, and one of them speaks", gone)
+		if got := suspects(); !slices.Equal(got, []string{"p2p"}) {
+			t.Errorf("suspects after plain was seen = %q, want p2p", got)
 		}
-		r.turn(answers)
+
+		f.setProbe(probeSucceeds)
 		time.Sleep(reprobeInterval + time.Second)
-		if gone := suspects(); len(gone) > 0 {
-			t.Errorf("%q are last, and all are back", gone)
+		if got := suspects(); len(got) > 0 {
+			t.Errorf("suspects after recovery = %q, want none", got)
 		}
 	})
 }
 
-// A rolling update: both engines have the prompt, nobody's ports say anything, and nothing else
-// happens. The one that was heard last comes first, and silence costs an entry for each engine.
-func TestLookup_HeardLastIsFirst(t *testing.T) {
+// TestLookup_PrefersMostRecentlySeen tests that the newer of two silent engines ranks first, as after a rolling update,
+// and that this costs at most one log entry per engine.
+func TestLookup_PrefersMostRecentlySeen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
 		reg := log.Registry()
 		o := LivenessOptions{Log: log, State: log, Heard: func(context.Context) []registry.Heard { return nil }}
-		began := micros(time.Now())
+		start := micros(time.Now())
 		for _, instance := range []string{"old", "new"} {
 			w := registry.WorkerRef{Instance: instance}
 			reg.Register(registry.Registration{WorkerRef: w, At: micros(time.Now())})
@@ -292,92 +299,95 @@ func TestLookup_HeardLastIsFirst(t *testing.T) {
 		}
 		for range 12 {
 			time.Sleep(5 * time.Second)
-			must(t, o.commitReport(t.Context(), micros(time.Now()), began))
+			must(t, o.commitReport(t.Context(), micros(time.Now()), start))
 		}
 		s := reg.NewSearch("")
 		defer s.Close()
 		s.Next(1)
 		if hits := s.Hits(); len(hits) != 2 || hits[0].Instance != "new" {
-			t.Errorf("%+v, want the new one first", hits)
+			t.Errorf("got %+v, want the new one first", hits)
 		}
 		if n := log.Len(); n > 2 {
-			t.Errorf("%d entries for two engines that fell silent", n)
+			t.Errorf("got %d entries, want at most 2", n)
 		}
 	})
 }
 
-// One host after the other is gone: the lookup ends at the one that is there.
-func TestPeerPorts_NextHolder(t *testing.T) {
+// TestProbes_FallBackToNextHolder tests that a lookup probes one holder after another until one responds.
+func TestProbes_FallBackToNextHolder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newPortRig(t, "a", "b", "c")
-		r.turn(func(ctx context.Context, url string) error {
+		f := newProbeFixture(t, "a", "b", "c")
+		f.setProbe(func(ctx context.Context, url string) error {
 			if url == "c:1" {
 				return nil
 			}
-			return refuses(ctx, url)
+			return probeRefused(ctx, url)
 		})
-		r.want("two are gone", "c", 3)
+		f.checkLookup("a and b are dead", "c", 3)
 	})
 }
 
-// Silence says that a peer is gone, unless a firewall keeps this replica from all of them.
-func TestPeerPorts_Silence(t *testing.T) {
+// TestProbes_TimeoutCountsOnlyAfterASuccess tests that a timeout marks a peer as dead only once some probe has
+// succeeded. Until then, a firewall may be blocking all probes.
+func TestProbes_TimeoutCountsOnlyAfterASuccess(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newPortRig(t, "a")
-		r.turn(silent)
-		r.want("no port has ever answered", "a", 1)
-		r.want("and for a while", "a", 0)
+		f := newProbeFixture(t, "a")
+		f.setProbe(probeHangs)
+		f.checkLookup("timeout before any success", "a", 1)
+		f.checkLookup("cached timeout", "a", 0)
 		time.Sleep(inconclusiveTTL)
-		r.turn(answers)
-		r.want("it answers", "a", 1)
+		f.setProbe(probeSucceeds)
+		f.checkLookup("success", "a", 1)
 		time.Sleep(responsiveTTL + time.Second)
-		r.turn(silent)
-		r.want("and no longer", "", 1)
+		f.setProbe(probeHangs)
+		f.checkLookup("timeout after a success", "", 1)
 	})
 }
 
-// However many lookups come while ports say nothing, few wait, and few ports are tried.
-func TestPeerPorts_Bounds(t *testing.T) {
+// TestProbes_AreBounded tests that hanging probes and the lookups that wait for them are limited, and that further
+// lookups return immediately.
+func TestProbes_AreBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newPortRig(t)
-		r.turn(silent)
-		ask := func(which peer, told chan<- bool) {
+		f := newProbeFixture(t)
+		f.setProbe(probeHangs)
+		startLookup := func(target peer, results chan<- bool) {
 			go func() {
-				_, tried := r.s.peers.check(time.Now().Add(time.Hour), which)
-				told <- tried
+				_, probed := f.server.peers.check(time.Now().Add(time.Hour), target)
+				results <- probed
 			}()
 			synctest.Wait()
 		}
 		for i := range 2 * maxProbes {
-			ask(peer{"a", fmt.Sprint(i)}, make(chan bool, 1)) // not registered: costs no attempt
-			r.register(fmt.Sprint(i))
+			startLookup(peer{"a", fmt.Sprint(i)}, make(chan bool, 1)) // An unregistered peer is not probed.
+			f.register(fmt.Sprint(i))
 		}
 		lookups := make(chan bool, 2*(maxProbes+maxProbeWaiters))
 		for i := range 2 * maxProbes {
-			ask(peer{fmt.Sprint(i), fmt.Sprint(i, ":1")}, lookups)
+			startLookup(peer{fmt.Sprint(i), fmt.Sprint(i, ":1")}, lookups)
 		}
 		if len(lookups) != maxProbes {
-			t.Errorf("%d of %d lookups do not wait", len(lookups), 2*maxProbes)
+			t.Errorf("%d lookups returned immediately, want %d", len(lookups), maxProbes)
 		}
 		for range 2 * maxProbeWaiters {
-			ask(peer{"0", "0:1"}, lookups)
+			startLookup(peer{"0", "0:1"}, lookups)
 		}
 		if waiting := cap(lookups) - len(lookups); waiting != maxProbeWaiters {
-			t.Errorf("%d lookups wait, want %d", waiting, maxProbeWaiters)
+			t.Errorf("got %d waiting lookups, want %d", waiting, maxProbeWaiters)
 		}
+
 		time.Sleep(probeTimeout)
 		synctest.Wait()
-		if p := &r.s.peers; p.numProbes != 0 || p.numWaiters != 0 {
-			t.Errorf("at the end %d attempts run and %d lookups wait", p.numProbes, p.numWaiters)
+		if p := &f.server.peers; p.numProbes != 0 || p.numWaiters != 0 {
+			t.Errorf("after the timeout: got %d probes and %d waiters, want none", p.numProbes, p.numWaiters)
 		}
-		told := 0
+		completed := 0
 		for range cap(lookups) {
 			if <-lookups {
-				told++
+				completed++
 			}
 		}
-		if told != maxProbeWaiters {
-			t.Errorf("%d lookups were told, %d waited", told, maxProbeWaiters)
+		if completed != maxProbeWaiters {
+			t.Errorf("got %d lookups with a probe result, want %d", completed, maxProbeWaiters)
 		}
 	})
 }

@@ -16,24 +16,25 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-// TestRouter_EveryAnswerOnceAndInOrder has requests of several connections answered after random times:
-// each connection must get the answers in the order of its requests, each once, and wait for its own alone.
-func TestRouter_EveryAnswerOnceAndInOrder(t *testing.T) {
+// TestRouter_RespondsOnceAndInOrder tests that with random handler delays, each request gets one response, as soon as
+// it and all earlier requests on its connection are done.
+func TestRouter_RespondsOnceAndInOrder(t *testing.T) {
 	log := memlog.New()
-	s := New(Options{Log: log, State: log, Session: session()})
-	checkInBubbles(t, func(t *rapid.T) {
+	s := New(Options{Log: log, State: log, Session: newSession()})
+	checkInVirtualTime(t, func(t *rapid.T) {
+		// The handler echoes each message, after a delay in seconds that the test passes in its Port field.
 		r := s.newRouter("test", new(SocketStats), func(m lmcache.Message, _ origin) responder {
 			return func(context.Context) lmcache.Message {
 				time.Sleep(time.Duration(m.(*lmcache.DeRegisterMsg).Port) * time.Second)
 				return m
 			}
 		})
-		type said struct {
+		type response struct {
 			name string
 			at   time.Duration
 		}
 		var mu sync.Mutex
-		began, got, want := time.Now(), map[string][]said{}, map[string][]said{}
+		start, got, want := time.Now(), map[string][]response{}, map[string][]response{}
 		r.send = func(peer string, parts ...[]byte) error {
 			m, err := lmcache.Decode(parts[1])
 			if err != nil {
@@ -41,18 +42,18 @@ func TestRouter_EveryAnswerOnceAndInOrder(t *testing.T) {
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			got[peer] = append(got[peer], said{m.(*lmcache.DeRegisterMsg).InstanceID, time.Since(began)})
+			got[peer] = append(got[peer], response{m.(*lmcache.DeRegisterMsg).InstanceID, time.Since(start)})
 			return nil
 		}
 		for i := range rapid.IntRange(1, 40).Draw(t, "requests") {
-			peer, takes := rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "from"),
-				rapid.Int64Range(0, 9).Draw(t, "seconds")
-			ready := time.Duration(takes) * time.Second
+			peer := rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "from")
+			delay := rapid.Int64Range(0, 9).Draw(t, "seconds")
+			ready := time.Duration(delay) * time.Second
 			if before := want[peer]; len(before) > 0 {
 				ready = max(ready, before[len(before)-1].at)
 			}
-			want[peer] = append(want[peer], said{fmt.Sprint(i), ready})
-			m := &lmcache.DeRegisterMsg{InstanceID: fmt.Sprint(i), Port: takes}
+			want[peer] = append(want[peer], response{fmt.Sprint(i), ready})
+			m := &lmcache.DeRegisterMsg{InstanceID: fmt.Sprint(i), Port: delay}
 			r.handleRequest(context.Background(),
 				zmtp.Message{Peer: peer, Parts: [][]byte{nil, lmcache.Append(nil, m)}})
 		}
@@ -64,27 +65,28 @@ func TestRouter_EveryAnswerOnceAndInOrder(t *testing.T) {
 			}
 		}
 		if len(r.last) != 0 || len(r.slots) != 0 || r.counts.Active != 0 {
-			t.Fatalf("left over: %d connections, %d requests, %d counted", len(r.last), len(r.slots), r.counts.Active)
+			t.Fatalf("got %d connections, %d used slots and %d active requests, want none",
+				len(r.last), len(r.slots), r.counts.Active)
 		}
 	})
 }
 
-// TestRouter_Full checks that no more requests are read than may be unanswered.
-func TestRouter_Full(t *testing.T) {
+// TestRouter_LimitsPendingRequests tests that the router handles at most MaxPending requests at once.
+func TestRouter_LimitsPendingRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
-		s := New(Options{Log: log, State: log, Session: session(), MaxPending: 2})
+		s := New(Options{Log: log, State: log, Session: newSession(), MaxPending: 2})
 		r := s.newRouter("test", new(SocketStats), func(m lmcache.Message, _ origin) responder {
 			return func(context.Context) lmcache.Message { time.Sleep(time.Second); return m }
 		})
 		r.send = func(string, ...[]byte) error { return nil }
-		began := time.Now()
+		start := time.Now()
 		for i := range 5 {
 			r.handleRequest(t.Context(),
 				zmtp.Message{Peer: fmt.Sprint(i), Parts: [][]byte{nil, lmcache.Append(nil, heartbeatMsg("i"))}})
 		}
-		if took := time.Since(began); took != 2*time.Second {
-			t.Errorf("the fifth request was read after %v, want 2s", took)
+		if took := time.Since(start); took != 2*time.Second {
+			t.Errorf("time until the fifth request was read = %v, want 2s", took)
 		}
 		r.responders.Wait()
 	})

@@ -17,198 +17,221 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-func TestServer_RegisterAnswersWithTheHeartbeatPort(t *testing.T) {
-	r := start(t, nil)
-	want := []lmcache.StringPair{{Key: "heartbeat_url", Value: fmt.Sprintf("127.0.0.1:%d", r.s.Ports().Heartbeat)}}
-	d := r.dealer()
-	for range 2 { // the second time as the first
-		ret, ok := d.ask(registerMsg("i")).(*lmcache.RegisterRetMsg)
-		if !ok || !slices.Equal(ret.ExtraConfig, want) {
-			t.Fatalf("answer %+v, want %v", ret, want)
+// TestServer_RegistrationReturnsHeartbeatURL tests that a registration records the worker's address, and that the
+// response tells it where to send heartbeats.
+func TestServer_RegistrationReturnsHeartbeatURL(t *testing.T) {
+	ts := startServer(t, nil)
+	want := []lmcache.StringPair{{Key: "heartbeat_url",
+		Value: fmt.Sprintf("127.0.0.1:%d", ts.server.Ports().Heartbeat)}}
+	d := ts.dialReply()
+	for range 2 { // A retry gets the same response.
+		resp, ok := d.call(registerMsg("i")).(*lmcache.RegisterRetMsg)
+		if !ok || !slices.Equal(resp.ExtraConfig, want) {
+			t.Fatalf("response = %+v, want %v", resp, want)
 		}
 	}
-	info, known := r.log.Registry().Worker(ref("i"))
+	info, known := ts.log.Registry().Worker(workerRef("i"))
 	if !known || !sameAddress(info, registration(registerMsg("i"), 0)) {
-		t.Errorf("registered as %+v", info)
+		t.Errorf("got worker %+v, want the address of its registration", info)
 	}
 }
 
+// TestServer_WithoutHeartbeatPort tests that a server without a heartbeat port advertises none, and accepts heartbeats
+// on the reply port.
 func TestServer_WithoutHeartbeatPort(t *testing.T) {
-	r := start(t, func(o *Options) { o.HeartbeatPort = 0 })
-	ret, ok := r.dealer().ask(registerMsg("i")).(*lmcache.RegisterRetMsg)
-	if !ok || len(ret.ExtraConfig) != 0 {
-		t.Fatalf("answer %+v, want an empty extra_config", ret)
+	ts := startServer(t, func(o *Options) { o.HeartbeatPort = 0 })
+	resp, ok := ts.dialReply().call(registerMsg("i")).(*lmcache.RegisterRetMsg)
+	if !ok || len(resp.ExtraConfig) != 0 {
+		t.Fatalf("response = %+v, want an empty extra_config", resp)
 	}
-	if ret, ok := r.dealer().ask(heartbeatMsg("i")).(*lmcache.HeartbeatRetMsg); !ok || len(ret.Commands) != 0 {
-		t.Errorf("heartbeat on the reply port: %+v, want no command", ret)
+	if resp, ok := ts.dialReply().call(heartbeatMsg("i")).(*lmcache.HeartbeatRetMsg); !ok || len(resp.Commands) != 0 {
+		t.Errorf("heartbeat on the reply port: got %+v, want no command", resp)
 	}
 }
 
+// TestServer_AdvertiseHost tests that AdvertiseHost replaces the host of the heartbeat URL.
 func TestServer_AdvertiseHost(t *testing.T) {
-	r := start(t, func(o *Options) { o.AdvertiseHost = "kvctrl.example" })
-	ret := r.dealer().ask(registerMsg("i")).(*lmcache.RegisterRetMsg)
-	if got, want := ret.ExtraConfig[0].Value, fmt.Sprintf("kvctrl.example:%d", r.s.Ports().Heartbeat); got != want {
-		t.Errorf("heartbeat_url %s, want %s", got, want)
+	ts := startServer(t, func(o *Options) { o.AdvertiseHost = "kvctrl.example" })
+	resp := ts.dialReply().call(registerMsg("i")).(*lmcache.RegisterRetMsg)
+	if got, want := resp.ExtraConfig[0].Value,
+		fmt.Sprintf("kvctrl.example:%d", ts.server.Ports().Heartbeat); got != want {
+		t.Errorf("got heartbeat_url %s, want %s", got, want)
 	}
 }
 
+// TestServer_EventsReachTheRegistry tests that admits, evicts and deregistrations are applied, and that gaps and
+// unknown workers are counted.
 func TestServer_EventsReachTheRegistry(t *testing.T) {
-	r := start(t, nil)
-	r.register("i")
-	p := r.push()
-	p.parts(opsMsg("i", "L", 0, 1, 2, 3), opsMsg("i", "D", 0, 9), opsMsg("i", "L", 3, 4))
-	evict := opsMsg("i", "L", 4, 2)
+	ts := startServer(t, nil)
+	ts.register("i")
+	p := ts.dialPull()
+	p.send(admitMsg("i", "L", 0, 1, 2, 3), admitMsg("i", "D", 0, 9), admitMsg("i", "L", 3, 4))
+	evict := admitMsg("i", "L", 4, 2)
 	evict.Operations[0].Kind = lmcache.Evict
-	p.parts(evict)
-	p.parts(opsMsg("nobody", "L", 0, 1, 2), &lmcache.BatchedKVOperationMsg{InstanceID: "i", WorkerID: 1, Location: "L"})
-	eventually(t, "all messages are read", func() bool { return r.s.Stats().Pull.Messages >= 6 })
-	r.settled()
-	if keys, unknown := r.keys("i"), r.s.Stats().UnknownOperations; keys != 4 || unknown != 2 {
+	p.send(evict)
+	p.send(admitMsg("nobody", "L", 0, 1, 2),
+		&lmcache.BatchedKVOperationMsg{InstanceID: "i", WorkerID: 1, Location: "L"})
+	eventually(t, "all messages are read", func() bool { return ts.server.Stats().Pull.Messages >= 6 })
+	ts.waitApplied()
+	if keys, unknown := ts.keyCount("i"), ts.server.Stats().UnknownOperations; keys != 4 || unknown != 2 {
 		t.Errorf("got %d keys and %d operations of unknown workers, want 4 and 2", keys, unknown)
 	}
-	st := r.s.Stats()
+	st := ts.server.Stats()
 	if st.Pull.Messages != 6 || st.Admits != 7 || st.Evicts != 1 || st.UnknownRecords != 1 || st.Gaps != 0 {
-		t.Errorf("stats %+v, want 6 messages, 7 admits, 1 evict, 1 unknown record", st)
+		t.Errorf("got stats %+v, want 6 messages, 7 admits, 1 evict, 1 unknown record", st)
 	}
-	if h := r.log.Registry().Holders(2); len(h) != 0 {
-		t.Errorf("the evicted key is held by %v", h)
+	if h := ts.log.Registry().Holders(2); len(h) != 0 {
+		t.Errorf("holders of the evicted key = %v, want none", h)
 	}
-	p.parts(opsMsg("i", "L", 9, 5, 6))
-	eventually(t, "the gap is counted", func() bool { return r.s.Stats().Gaps == 1 })
-	p.parts(&lmcache.DeRegisterMsg{InstanceID: "i", WorkerID: 1})
-	eventually(t, "the worker is gone", func() bool { _, known := r.log.Registry().Worker(ref("i")); return !known })
+
+	p.send(admitMsg("i", "L", 9, 5, 6))
+	eventually(t, "the gap is counted", func() bool { return ts.server.Stats().Gaps == 1 })
+	p.send(&lmcache.DeRegisterMsg{InstanceID: "i", WorkerID: 1})
+	eventually(t, "the worker is gone", func() bool {
+		_, known := ts.log.Registry().Worker(workerRef("i"))
+		return !known
+	})
 }
 
+// TestServer_SecondPullPort tests that events are accepted on every PULL port.
 func TestServer_SecondPullPort(t *testing.T) {
-	r := start(t, nil)
-	r.register("i")
-	r.dial(zmq.PUSH, r.s.Ports().Pull[1]).parts(opsMsg("i", "L", 0, 1))
-	eventually(t, "the key is there", func() bool { return r.keys("i") == 1 })
+	ts := startServer(t, nil)
+	ts.register("i")
+	ts.dial(zmq.PUSH, ts.server.Ports().Pull[1]).send(admitMsg("i", "L", 0, 1))
+	eventually(t, "the key is there", func() bool { return ts.keyCount("i") == 1 })
 }
 
+// TestServer_Heartbeats tests that a heartbeat registers an unknown worker and requests a sync, writes no log entry for
+// a known worker, and updates a changed address.
 func TestServer_Heartbeats(t *testing.T) {
-	r := start(t, nil)
+	ts := startServer(t, nil)
 	commands := func(c *client, m lmcache.Message) []lmcache.HeartbeatCommand {
 		t.Helper()
-		ret, ok := c.ask(m).(*lmcache.HeartbeatRetMsg)
-		if !ok {
-			t.Fatal("not answered with HeartbeatRetMsg")
-		}
-		return ret.Commands
+		resp := c.call(m)
+		wantType(t, resp, "HeartbeatRetMsg")
+		return resp.(*lmcache.HeartbeatRetMsg).Commands
 	}
-	hb := r.heartbeat()
+	hb := ts.dialHeartbeat()
 	got := commands(hb, heartbeatMsg("unknown"))
 	if len(got) != 1 || got[0].CommandType != "full_sync" || *got[0].Reason != "worker_re_registered" {
-		t.Fatalf("unknown worker: %+v, want full_sync", got)
+		t.Fatalf("unknown worker: got %+v, want full_sync", got)
 	}
-	if _, known := r.log.Registry().Worker(ref("unknown")); !known {
-		t.Error("the unknown worker is not registered")
+	if _, known := ts.log.Registry().Worker(workerRef("unknown")); !known {
+		t.Error("the worker is unknown after its heartbeat, want it registered")
 	}
 
-	r.register("i")
-	r.settled()
-	entries := r.log.Len()
+	ts.register("i")
+	ts.waitApplied()
+	entries := ts.log.Len()
 	if got := commands(hb, heartbeatMsg("i")); len(got) != 0 {
-		t.Errorf("known worker: %+v, want no command", got)
+		t.Errorf("known worker: got %+v, want no command", got)
 	}
-	if got := commands(r.dealer(), heartbeatMsg("i")); len(got) != 0 {
-		t.Errorf("on the reply port: %+v, want no command", got)
+	if got := commands(ts.dialReply(), heartbeatMsg("i")); len(got) != 0 {
+		t.Errorf("on the reply port: got %+v, want no command", got)
 	}
-	if n := r.log.Len() - entries; n != 0 {
-		t.Errorf("heartbeats of a known worker made %d entries", n)
+	if n := ts.log.Len() - entries; n != 0 {
+		t.Errorf("got %d entries for a known worker's heartbeats, want 0", n)
 	}
-	if h := r.s.TakeHeard(context.Background()); len(h) != 2 || h[0].Instance != "i" || h[0].Heartbeat == 0 {
-		t.Errorf("heard %v", h)
+	if h := ts.server.TakeHeard(context.Background()); len(h) != 2 || h[0].Instance != "i" || h[0].Heartbeat == 0 {
+		t.Errorf("contacts = %v, want two, starting with the heartbeat of worker i", h)
 	}
 
 	moved := heartbeatMsg("i")
 	moved.Port, moved.PeerInitURL = 9999, nil
 	commands(hb, moved)
-	eventually(t, "the new port beside the old peer address", func() bool {
-		w, _ := r.log.Registry().Worker(ref("i"))
+	eventually(t, "the port is updated and the peer URL is kept", func() bool {
+		w := ts.worker("i")
 		return w.Port == 9999 && w.PeerInitURL != nil
 	})
 }
 
-func TestServer_HeartbeatsWithoutALogMakeOneRecord(t *testing.T) {
-	r := start(t, func(o *Options) { o.LogPatience = 100 * time.Millisecond })
-	_, resume := r.log.Hold()
-	hb := r.heartbeat()
+// TestServer_CoalescesHeartbeatsWhileLogIsBlocked tests that an unknown worker's repeated heartbeats queue only one
+// registration.
+func TestServer_CoalescesHeartbeatsWhileLogIsBlocked(t *testing.T) {
+	ts := startServer(t, func(o *Options) { o.LogPatience = 100 * time.Millisecond })
+	_, resume := ts.log.Hold()
+	hb := ts.dialHeartbeat()
 	for range 20 {
-		if ret, ok := hb.ask(heartbeatMsg("i")).(*lmcache.HeartbeatRetMsg); !ok || len(ret.Commands) != 0 {
-			t.Fatalf("answer %+v, want no command while nothing is known", ret)
+		if resp, ok := hb.call(heartbeatMsg("i")).(*lmcache.HeartbeatRetMsg); !ok || len(resp.Commands) != 0 {
+			t.Fatalf("response = %+v, want no command before the commit", resp)
 		}
 	}
 	resume()
-	r.settled()
-	if n := r.log.Len(); n != 1 {
-		t.Errorf("%d entries for one worker's heartbeats, want 1", n)
+	ts.waitApplied()
+	if n := ts.log.Len(); n != 1 {
+		t.Errorf("got %d entries for one worker's heartbeats, want 1", n)
 	}
-	if ret := hb.ask(heartbeatMsg("i")).(*lmcache.HeartbeatRetMsg); len(ret.Commands) != 1 {
-		t.Errorf("the sync it owes is not asked for: %+v", ret)
+	if resp := hb.call(heartbeatMsg("i")).(*lmcache.HeartbeatRetMsg); len(resp.Commands) != 1 {
+		t.Errorf("response after the commit = %+v, want full_sync", resp)
 	}
 }
 
-// TestServer_LastAddressOfAHeartbeatWins has a worker move twice while nothing can be applied.
-func TestServer_LastAddressOfAHeartbeatWins(t *testing.T) {
-	r := start(t, nil)
-	r.register("i")
-	r.settled()
-	home := r.log.Len()
-	_, resume := r.log.Hold()
-	hb := r.heartbeat()
+// TestServer_KeepsLatestHeartbeatAddress tests that the latest address wins if a worker's address changes several times
+// while the log is blocked.
+func TestServer_KeepsLatestHeartbeatAddress(t *testing.T) {
+	ts := startServer(t, nil)
+	ts.register("i")
+	ts.waitApplied()
+	entriesBefore := ts.log.Len()
+	_, resume := ts.log.Hold()
+	hb := ts.dialHeartbeat()
 	for _, port := range []int64{9998, 9999, 9999, registerMsg("i").Port} {
 		m := heartbeatMsg("i")
 		m.Port = port
-		hb.ask(m)
+		hb.call(m)
 	}
 	resume()
-	r.settled()
-	if w, _ := r.log.Registry().Worker(ref("i")); w.Port != registerMsg("i").Port {
-		t.Errorf("its port is %d, want the last one, %d", w.Port, registerMsg("i").Port)
+	ts.waitApplied()
+	if w := ts.worker("i"); w.Port != registerMsg("i").Port {
+		t.Errorf("port = %d, want %d", w.Port, registerMsg("i").Port)
 	}
-	if n := r.log.Len() - home; n < 1 || n > 3 {
-		t.Errorf("%d entries for three changes of the address", n)
+	if n := ts.log.Len() - entriesBefore; n < 1 || n > 3 {
+		t.Errorf("got %d entries for three address changes, want 1 to 3", n)
 	}
 }
 
+// TestServer_AtMostMaxSyncsAtOnce tests that no more than MaxSyncs workers are asked to sync at the same time.
 func TestServer_AtMostMaxSyncsAtOnce(t *testing.T) {
-	clock := new(turned)
-	r := start(t, func(o *Options) { o.MaxSyncs, o.Now = 2, clock.now })
-	hb := r.heartbeat()
-	asked := 0
+	clock := new(fakeClock)
+	ts := startServer(t, func(o *Options) { o.MaxSyncs, o.Now = 2, clock.now })
+	hb := ts.dialHeartbeat()
+	requested := 0
 	for i := range 5 {
-		clock.turn(minSyncDuration / 2)
-		asked += len(hb.ask(heartbeatMsg(fmt.Sprint(i))).(*lmcache.HeartbeatRetMsg).Commands)
+		clock.advance(minSyncDuration / 2)
+		requested += len(hb.call(heartbeatMsg(fmt.Sprint(i))).(*lmcache.HeartbeatRetMsg).Commands)
 	}
-	if asked != 2 || r.s.Stats().SyncsAsked != 2 {
-		t.Errorf("%d workers were asked to sync, %d counted, want 2", asked, r.s.Stats().SyncsAsked)
+	if requested != 2 || ts.server.Stats().SyncsAsked != 2 {
+		t.Errorf("got %d sync commands and SyncsAsked = %d, want 2 and 2", requested, ts.server.Stats().SyncsAsked)
 	}
 }
 
-// TestServer_HeartbeatOnPullTakesNoSyncSlot: workers up to 0.3.11 cannot be told to
-// sync, so nobody must wait for them.
+// TestServer_HeartbeatOnPullTakesNoSyncSlot tests that a heartbeat on the PULL socket uses no sync slot. Workers up to
+// LMCache 0.3.11 send them there, and cannot receive commands.
 func TestServer_HeartbeatOnPullTakesNoSyncSlot(t *testing.T) {
-	r := start(t, func(o *Options) { o.MaxSyncs = 1 })
-	r.push().parts(heartbeatMsg("old"), heartbeatMsg("old"))
-	eventually(t, "it is registered", func() bool { _, known := r.log.Registry().Worker(ref("old")); return known })
-	r.push().parts(heartbeatMsg("old"))
-	eventually(t, "its heartbeats are heard", func() bool { return r.s.Stats().Pull.Messages == 3 })
-	if ret := r.heartbeat().ask(heartbeatMsg("new")).(*lmcache.HeartbeatRetMsg); len(ret.Commands) != 1 {
-		t.Errorf("the new worker is not asked to sync: %+v", ret)
+	ts := startServer(t, func(o *Options) { o.MaxSyncs = 1 })
+	ts.dialPull().send(heartbeatMsg("old"), heartbeatMsg("old"))
+	eventually(t, "it is registered", func() bool {
+		_, known := ts.log.Registry().Worker(workerRef("old"))
+		return known
+	})
+	ts.dialPull().send(heartbeatMsg("old"))
+	eventually(t, "its heartbeats are read", func() bool { return ts.server.Stats().Pull.Messages == 3 })
+	if resp := ts.dialHeartbeat().call(heartbeatMsg("new")).(*lmcache.HeartbeatRetMsg); len(resp.Commands) != 1 {
+		t.Errorf("response to the new worker = %+v, want full_sync", resp)
 	}
 }
 
+// TestServer_P2PLookup tests that a peer lookup returns the length of the prefix that another instance holds.
 func TestServer_P2PLookup(t *testing.T) {
-	r := start(t, nil)
-	r.register("i")
-	r.push().parts(opsMsg("i", "L", 0, 1, 2, 3))
-	eventually(t, "keys", func() bool { return r.keys("i") == 3 })
-	d := r.dealer()
+	ts := startServer(t, nil)
+	ts.register("i")
+	ts.dialPull().send(admitMsg("i", "L", 0, 1, 2, 3))
+	eventually(t, "the keys are indexed", func() bool { return ts.keyCount("i") == 3 })
+	d := ts.dialReply()
 	for _, tt := range []struct {
-		asker string
-		keys  []lmcache.Key
-		want  lmcache.P2PLayout
+		requester string
+		keys      []lmcache.Key
+		want      lmcache.P2PLayout
 	}{
 		{"j", []lmcache.Key{1, 2, 9},
 			lmcache.P2PLayout{InstanceID: "i", Location: "L", HitChunks: 2, PeerInitURL: "10.0.0.1:8201"}},
@@ -216,32 +239,35 @@ func TestServer_P2PLookup(t *testing.T) {
 		{"j", nil, lmcache.P2PLayout{}},
 		{"i", []lmcache.Key{1}, lmcache.P2PLayout{}},
 	} {
-		ret, ok := d.ask(&lmcache.BatchedP2PLookupMsg{Hashes: tt.keys,
-			InstanceID: tt.asker}).(*lmcache.BatchedP2PLookupRetMsg)
-		if !ok || len(ret.LayoutInfo) != 1 || ret.LayoutInfo[0] != tt.want {
-			t.Errorf("%s asks for %v: %+v, want %+v", tt.asker, tt.keys, ret, tt.want)
+		resp, ok := d.call(&lmcache.BatchedP2PLookupMsg{Hashes: tt.keys,
+			InstanceID: tt.requester}).(*lmcache.BatchedP2PLookupRetMsg)
+		if !ok || len(resp.LayoutInfo) != 1 || resp.LayoutInfo[0] != tt.want {
+			t.Errorf("%s asks for %v: got %+v, want %+v", tt.requester, tt.keys, resp, tt.want)
 		}
 	}
 }
 
+// TestServer_FullSync tests that a full sync reports its missing batches, and replaces the worker's keys once all have
+// arrived.
 func TestServer_FullSync(t *testing.T) {
-	r := start(t, nil)
-	r.register("i")
-	d, p := r.dealer(), r.push()
-	p.parts(opsMsg("i", "L", 0, 1, 2, 3))
-	eventually(t, "keys", func() bool { return r.keys("i") == 3 })
+	ts := startServer(t, nil)
+	ts.register("i")
+	d, p := ts.dialReply(), ts.dialPull()
+	p.send(admitMsg("i", "L", 0, 1, 2, 3))
+	eventually(t, "the keys are indexed", func() bool { return ts.keyCount("i") == 3 })
 
 	startMsg := &lmcache.FullSyncStartMsg{InstanceID: "nobody", WorkerID: 1, Location: "L", SyncID: "s", TotalKeys: 3,
 		BatchCount: 2}
-	if ret := d.ask(startMsg).(*lmcache.FullSyncStartRetMsg); ret.Accepted || ret.SyncID != "s" || ret.ErrorMsg == nil {
-		t.Fatalf("unknown worker: %+v, want a refusal", ret)
+	if resp := d.call(startMsg).(*lmcache.FullSyncStartRetMsg); resp.Accepted || resp.SyncID != "s" ||
+		resp.ErrorMsg == nil {
+		t.Fatalf("unknown worker: got %+v, want a refusal", resp)
 	}
 	startMsg.InstanceID = "i"
-	if ret := d.ask(startMsg).(*lmcache.FullSyncStartRetMsg); !ret.Accepted || ret.ErrorMsg != nil {
-		t.Fatalf("start: %+v, want accepted", ret)
+	if resp := d.call(startMsg).(*lmcache.FullSyncStartRetMsg); !resp.Accepted || resp.ErrorMsg != nil {
+		t.Fatalf("start: got %+v, want accepted", resp)
 	}
 	status := func() *lmcache.FullSyncStatusRetMsg {
-		return d.ask(&lmcache.FullSyncStatusMsg{InstanceID: "i", WorkerID: 1,
+		return d.call(&lmcache.FullSyncStatusMsg{InstanceID: "i", WorkerID: 1,
 			SyncID: "s"}).(*lmcache.FullSyncStatusRetMsg)
 	}
 	batch := func(id int64, keys ...lmcache.Key) *lmcache.FullSyncBatchMsg {
@@ -249,113 +275,119 @@ func TestServer_FullSync(t *testing.T) {
 			BatchID: id, Keys: keys}
 	}
 	end := &lmcache.FullSyncEndMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s", ActualTotalKeys: 3}
-	p.parts(batch(0, 2, 3), end)
+	p.send(batch(0, 2, 3), end)
 	eventually(t, "one batch is missing", func() bool { return slices.Equal(status().MissingBatches, []int64{1}) })
 	if st := status(); st.IsComplete || st.SyncID != "s" {
-		t.Errorf("status %+v, want incomplete", st)
+		t.Errorf("got status %+v, want incomplete", st)
 	}
-	// What was sent before the request counts for the answer, so the request waits for it.
-	p.parts(batch(1, 4))
+
+	// Send the missing batch.
+	p.send(batch(1, 4))
 	eventually(t, "complete", func() bool {
 		st := status()
 		return st.IsComplete && st.CanExitFreeze && st.GlobalProgress == 1
 	})
 	for key, want := range map[registry.Key]int{1: 0, 2: 1, 3: 1, 4: 1} {
-		if got := len(r.log.Registry().Holders(key)); got != want {
-			t.Errorf("key %d has %d holders, want %d", key, got, want)
+		if got := len(ts.log.Registry().Holders(key)); got != want {
+			t.Errorf("key %d: got %d holders, want %d", key, got, want)
 		}
 	}
 }
 
+// TestServer_FullSyncBatchLargerThanARecord tests that a sync batch that needs several records loses no keys.
 func TestServer_FullSyncBatchLargerThanARecord(t *testing.T) {
-	r := start(t, nil)
-	r.register("i")
-	d, p := r.dealer(), r.push()
+	ts := startServer(t, nil)
+	ts.register("i")
+	d, p := ts.dialReply(), ts.dialPull()
 	keys := make([]lmcache.Key, 3*maxSyncRun+5)
 	for i := range keys {
 		keys[i] = lmcache.Key(i + 1)
 	}
-	d.ask(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s",
+	d.call(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s",
 		TotalKeys: int64(len(keys)), BatchCount: 1})
-	p.parts(&lmcache.FullSyncBatchMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s", Keys: keys},
+	p.send(&lmcache.FullSyncBatchMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s", Keys: keys},
 		&lmcache.FullSyncEndMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s"})
-	eventually(t, "all keys", func() bool { return r.keys("i") == int64(len(keys)) })
+	eventually(t, "all keys", func() bool { return ts.keyCount("i") == int64(len(keys)) })
 }
 
+// TestServer_LargeMessageIsSplitOverEntries tests that a message that exceeds a log entry is split without causing a
+// gap.
 func TestServer_LargeMessageIsSplitOverEntries(t *testing.T) {
-	r := start(t, nil)
-	r.register("i")
+	ts := startServer(t, nil)
+	ts.register("i")
 	keys := make([]lmcache.Key, 200_000)
 	for i := range keys {
 		keys[i] = lmcache.Key(uint64(i+1) * 0x9e3779b97f4a7c15)
 	}
-	r.push().parts(opsMsg("i", "L", 0, keys...))
-	eventually(t, "all keys", func() bool { return r.keys("i") == int64(len(keys)) })
-	w, _ := r.log.Registry().Worker(ref("i"))
+	ts.dialPull().send(admitMsg("i", "L", 0, keys...))
+	eventually(t, "all keys", func() bool { return ts.keyCount("i") == int64(len(keys)) })
+	w := ts.worker("i")
 	if l := w.Locations[0]; l.Gaps != 0 || l.NextSeq != int64(len(keys)) {
-		t.Errorf("stream %+v, want no gap", l)
+		t.Errorf("got stream %+v, want no gap", l)
 	}
-	for i, e := range r.log.Entries() {
+	for i, e := range ts.log.Entries() {
 		if len(e) > fsm.MaxEntry {
-			t.Errorf("entry %d has %d bytes", i, len(e))
+			t.Errorf("entry %d: got %d bytes, want at most %d", i, len(e), fsm.MaxEntry)
 		}
 	}
 }
 
-func TestServer_Refusals(t *testing.T) {
-	r := start(t, nil)
-	r.register("i")
-	r.settled()
-	before := r.log.Registry().Digest()
+// TestServer_RejectsInvalidMessages tests that orchestrator commands, messages on the wrong socket and overlong names
+// are rejected and counted, and do not change the state.
+func TestServer_RejectsInvalidMessages(t *testing.T) {
+	ts := startServer(t, nil)
+	ts.register("i")
+	ts.waitApplied()
+	before := ts.log.Registry().Digest()
 	for _, tt := range []struct {
 		port int
 		m    lmcache.Message
 		want string
 	}{
-		{r.s.Ports().Reply, &lmcache.DeRegisterMsg{InstanceID: "i", WorkerID: 1},
+		{ts.server.Ports().Reply, &lmcache.DeRegisterMsg{InstanceID: "i", WorkerID: 1},
 			"Unknown message type: DeRegisterMsg"},
-		{r.s.Ports().Reply, &lmcache.ClearMsg{InstanceID: "i"}, "Unknown message type: ClearMsg"},
-		{r.s.Ports().Heartbeat, registerMsg("j"), "Expected HeartbeatMsg, got RegisterMsg"},
-		{r.s.Ports().Heartbeat, &lmcache.LookupMsg{}, "Expected HeartbeatMsg, got LookupMsg"},
+		{ts.server.Ports().Reply, &lmcache.ClearMsg{InstanceID: "i"}, "Unknown message type: ClearMsg"},
+		{ts.server.Ports().Heartbeat, registerMsg("j"), "Expected HeartbeatMsg, got RegisterMsg"},
+		{ts.server.Ports().Heartbeat, &lmcache.LookupMsg{}, "Expected HeartbeatMsg, got LookupMsg"},
 	} {
-		if ret, ok := r.dial(zmq.DEALER, tt.port).ask(tt.m).(*lmcache.ErrorMsg); !ok || ret.Error != tt.want {
-			t.Errorf("%s: %+v, want %q", tt.m.Type(), ret, tt.want)
+		if resp, ok := ts.dial(zmq.DEALER, tt.port).call(tt.m).(*lmcache.ErrorMsg); !ok || resp.Error != tt.want {
+			t.Errorf("%s: got %+v, want %q", tt.m.Type(), resp, tt.want)
 		}
 	}
 	long := registerMsg(strings.Repeat("x", 2000))
-	if ret, ok := r.dealer().ask(long).(*lmcache.ErrorMsg); !ok || !strings.Contains(ret.Error, "too long") {
-		t.Errorf("an instance id of 2000 bytes: %+v, want a refusal", ret)
+	if resp, ok := ts.dialReply().call(long).(*lmcache.ErrorMsg); !ok || !strings.Contains(resp.Error, "too long") {
+		t.Errorf("an instance id of 2000 bytes: got %+v, want a refusal", resp)
 	}
-	r.push().parts(&lmcache.ClearMsg{EventID: "e", InstanceID: "i", Location: "L"}, &lmcache.ErrorMsg{},
-		&lmcache.FullSyncStartMsg{InstanceID: "i"},
-		opsMsg(strings.Repeat("x", 2000), "L", 0, 1))
-	eventually(t, "all is counted", func() bool {
-		st := r.s.Stats()
+	ts.dialPull().send(&lmcache.ClearMsg{EventID: "e", InstanceID: "i", Location: "L"}, &lmcache.ErrorMsg{},
+		&lmcache.FullSyncStartMsg{InstanceID: "i"}, admitMsg(strings.Repeat("x", 2000), "L", 0, 1))
+	eventually(t, "all rejections are counted", func() bool {
+		st := ts.server.Stats()
 		return st.Refused[RefusedOrchestrator] == 3 && st.Refused[RefusedWrongSocket] == 4 &&
 			st.BadFrames[reasonTooLong] == 2
 	})
-	if r.log.Registry().Digest() != before {
-		t.Error("a refused message has changed the state")
+	if got := ts.log.Registry().Digest(); got != before {
+		t.Errorf("digest = %v, want %v (unchanged)", got, before)
 	}
 }
 
-func TestServer_BadPartLeavesTheOthersAlone(t *testing.T) {
-	r := start(t, nil)
-	r.register("i")
-	p := r.push()
-	p.raw(lmcache.Append(nil, opsMsg("i", "L", 0, 1)), []byte{0xc1}, lmcache.Append(nil, opsMsg("i", "L", 1, 2)), nil,
-		[]byte(`{"type":`), lmcache.Append(nil, opsMsg("i", "L", 2, 3)))
-	eventually(t, "the good parts", func() bool { return r.keys("i") == 3 })
-	st := r.s.Stats()
-	var bad uint64
-	for _, n := range st.BadFrames {
-		bad += n
-	}
+// TestServer_SkipsBadParts tests that the valid parts of a multipart message are applied even if other parts cannot be
+// decoded.
+func TestServer_SkipsBadParts(t *testing.T) {
+	ts := startServer(t, nil)
+	ts.register("i")
+	p := ts.dialPull()
+	p.sendFrames(lmcache.Append(nil, admitMsg("i", "L", 0, 1)), []byte{0xc1},
+		lmcache.Append(nil, admitMsg("i", "L", 1, 2)), nil,
+		[]byte(`{"type":`), lmcache.Append(nil, admitMsg("i", "L", 2, 3)))
+	eventually(t, "the valid parts are applied", func() bool { return ts.keyCount("i") == 3 })
+	st := ts.server.Stats()
+	bad := ts.badFrames()
 	if bad != 3 || st.BadFrames[lmcache.ReasonEmpty] != 1 || st.Pull.Messages != 6 || st.Gaps != 0 {
-		t.Errorf("stats %+v, want 6 parts, 3 of them bad", st)
+		t.Errorf("got stats %+v, want 6 parts, 3 of them bad", st)
 	}
 }
 
+// TestServer_PortInUse tests that the error for an occupied port names the flag that sets it.
 func TestServer_PortInUse(t *testing.T) {
 	l, err := net.Listen("tcp4", "127.0.0.1:0")
 	must(t, err)
@@ -368,69 +400,76 @@ func TestServer_PortInUse(t *testing.T) {
 		`--monitor-ports "reply"`:     {PullPorts: []int{AnyPort}, ReplyPort: port},
 		`--monitor-ports "heartbeat"`: {PullPorts: []int{AnyPort}, ReplyPort: AnyPort, HeartbeatPort: port},
 	} {
-		o.Log, o.State, o.Session, o.Host = log, log, session(), "127.0.0.1"
+		o.Log, o.State, o.Session, o.Host = log, log, newSession(), "127.0.0.1"
 		s := New(o)
 		err := s.Open()
 		want := fmt.Sprintf("%s: listen tcp 127.0.0.1:%d: bind: address already in use: stop the process", flag, port)
 		if err == nil || !strings.HasPrefix(err.Error(), want) {
-			t.Errorf("error %v, want %q", err, want)
+			t.Errorf("got error %v, want %q", err, want)
 		}
 		must(t, s.Close())
 	}
 }
 
-func TestServer_LifeWithoutServe(t *testing.T) {
+// TestServer_CloseWithoutServe tests that a server that never served can be closed repeatedly, and cannot serve
+// afterward.
+func TestServer_CloseWithoutServe(t *testing.T) {
 	log := memlog.New()
-	s := New(Options{Log: log, State: log, Session: session(), Host: "localhost", PullPorts: []int{AnyPort}})
+	s := New(Options{Log: log, State: log, Session: newSession(), Host: "localhost", PullPorts: []int{AnyPort}})
 	if err := s.Open(); err != nil {
 		t.Fatal(err)
 	}
 	if p := s.Ports(); p.Reply != 0 || p.Heartbeat != 0 || len(p.Pull) != 1 || p.Pull[0] == 0 {
-		t.Errorf("ports %+v, want a pull port alone", p)
+		t.Errorf("ports = %+v, want only a PULL port", p)
 	}
 	must(t, s.Close())
 	must(t, s.Close())
 	if err := s.Serve(context.Background()); err == nil {
-		t.Error("Serve after Close has no error")
+		t.Error("Serve after Close = nil, want an error")
 	}
 }
 
-func TestServer_StopDrains(t *testing.T) {
-	r := start(t, nil)
-	r.register("i")
-	_, resume := r.log.Hold()
-	r.push().parts(opsMsg("i", "L", 0, 1, 2, 3))
-	d := r.dealer()
-	d.request(registerMsg("j"))
-	eventually(t, "both are taken", func() bool { st := r.s.Stats(); return st.Admits == 3 && st.Reply.Active == 1 })
+// TestServer_CloseDrainsQueue tests that Close commits the queued events and responds to pending requests.
+func TestServer_CloseDrainsQueue(t *testing.T) {
+	ts := startServer(t, nil)
+	ts.register("i")
+	_, resume := ts.log.Hold()
+	ts.dialPull().send(admitMsg("i", "L", 0, 1, 2, 3))
+	d := ts.dialReply()
+	d.sendRequest(registerMsg("j"))
+	eventually(t, "both messages are queued", func() bool {
+		st := ts.server.Stats()
+		return st.Admits == 3 && st.Reply.Active == 1
+	})
 	closed := make(chan error, 1)
-	go func() { closed <- r.s.Close() }()
+	go func() { closed <- ts.server.Close() }()
 	resume()
 	must(t, <-closed)
-	if r.keys("i") != 3 {
-		t.Errorf("%d keys after the stop, want 3: what was taken is proposed", r.keys("i"))
+	if ts.keyCount("i") != 3 {
+		t.Errorf("got %d keys after Close, want 3", ts.keyCount("i"))
 	}
-	if m := d.answer(); m.Type() != "RegisterRetMsg" {
-		t.Errorf("the waiting request was answered with %s", m.Type())
-	}
+	wantType(t, d.receive(), "RegisterRetMsg")
 }
 
-func TestServer_StopWithoutALogIsBounded(t *testing.T) {
-	r := start(t, func(o *Options) { o.DrainTimeout = 50 * time.Millisecond })
-	r.log.Hold()
-	r.push().parts(opsMsg("i", "L", 0, 1, 2, 3))
-	workers := []*client{r.dealer(), r.dealer(), r.dealer()}
+// TestServer_CloseGivesUpAfterDrainTimeout tests that with a blocked log, Close counts the queued events as lost, but
+// still responds to registrations, which workers never retry.
+func TestServer_CloseGivesUpAfterDrainTimeout(t *testing.T) {
+	ts := startServer(t, func(o *Options) { o.DrainTimeout = 50 * time.Millisecond })
+	ts.log.Hold()
+	ts.dialPull().send(admitMsg("i", "L", 0, 1, 2, 3))
+	workers := []*client{ts.dialReply(), ts.dialReply(), ts.dialReply()}
 	for _, d := range workers {
-		d.request(registerMsg("i"))
+		d.sendRequest(registerMsg("i"))
 	}
-	eventually(t, "all is taken", func() bool { st := r.s.Stats(); return st.Admits == 3 && st.Reply.Active == 3 })
-	must(t, r.s.Close())
-	if st := r.s.Stats(); st.LostOperations != 3 {
-		t.Errorf("%d operations counted as lost, want 3", st.LostOperations)
+	eventually(t, "all messages are queued", func() bool {
+		st := ts.server.Stats()
+		return st.Admits == 3 && st.Reply.Active == 3
+	})
+	must(t, ts.server.Close())
+	if st := ts.server.Stats(); st.LostOperations != 3 {
+		t.Errorf("got %d operations counted as lost, want 3", st.LostOperations)
 	}
-	for i, d := range workers { // without an answer they would stay mute for good
-		if m := d.answer(); m.Type() != "RegisterRetMsg" {
-			t.Errorf("registration %d was answered with %s", i, m.Type())
-		}
+	for _, d := range workers {
+		wantType(t, d.receive(), "RegisterRetMsg")
 	}
 }

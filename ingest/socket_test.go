@@ -12,17 +12,17 @@ import (
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 )
 
-// TestListen_Hosts: every form of an address of this machine can be listened on, among them
-// a name that has only an IPv6 address.
+// TestListen_Hosts tests that listen accepts every form of a local address, including a name that has only an IPv6
+// address.
 func TestListen_Hosts(t *testing.T) {
 	resolveTo(t, net.IPv6loopback)
-	for host, reached := range map[string]string{
+	for host, dialHost := range map[string]string{
 		"127.0.0.1": "127.0.0.1", "::1": "::1", "[::1]": "::1", "only-ipv6.test.": "::1", "": "127.0.0.1",
 		"*":       "127.0.0.1",
 		"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "::1",
 	} {
 		t.Run(host, func(t *testing.T) {
-			if reached == "::1" && !haveIPv6() {
+			if dialHost == "::1" && !haveIPv6() {
 				t.Skip("this machine has no IPv6")
 			}
 			sock, err := listen(zmtp.Pull, host, AnyPort, 1<<20, "--monitor-ports")
@@ -30,7 +30,7 @@ func TestListen_Hosts(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer sock.Close()
-			c, err := net.Dial("tcp", net.JoinHostPort(reached, strconv.Itoa(sock.Port())))
+			c, err := net.Dial("tcp", net.JoinHostPort(dialHost, strconv.Itoa(sock.Port())))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -39,8 +39,8 @@ func TestListen_Hosts(t *testing.T) {
 	}
 }
 
-// TestListen_Faults: the error names the flag that has to change.
-func TestListen_Faults(t *testing.T) {
+// TestListen_ErrorNamesFlag tests that a bind error names the flag to change.
+func TestListen_ErrorNamesFlag(t *testing.T) {
 	taken, err := net.Listen("tcp4", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -53,9 +53,9 @@ func TestListen_Faults(t *testing.T) {
 	} {
 		if sock, err := listen(zmtp.Pull, host, port, 1<<20, "--monitor-ports"); err == nil {
 			sock.Close()
-			t.Errorf("%s could be bound", host)
+			t.Errorf("listen(%s) succeeded, want an error", host)
 		} else if !strings.HasPrefix(err.Error(), flag) {
-			t.Errorf("%s: %q, want %q", host, err, flag)
+			t.Errorf("%s: got %q, want %q", host, err, flag)
 		}
 	}
 }

@@ -14,71 +14,63 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// The storm: the controller loses the state of all engines, with this many chunks each, at
-// once. Later all engines restart at once.
+// The keys that each engine of a storm holds.
 const (
-	stormOwn    = 40 // chunks of each alone
-	stormShared = 10 // chunks that all of them hold: a system prompt
+	privateKeys = 40
+	sharedKeys  = 10 // held by all engines, like a system prompt
 )
 
-func stormEngines() int {
-	if testing.Short() {
-		return 250
-	}
-	return 1000
-}
-
-// TestStorm lets all unknown workers send a heartbeat at once. Each owes a full sync
-// and gets it in turn. Then, in the middle of the syncs and with losses, all of them
-// register again at once. Other workers' events must stay visible in time, the queue and
-// the memory must stay bounded, and afterwards the registry must match what each worker
-// holds.
+// TestStorm tests that the server copes when a whole fleet needs a full sync at once, and when it then restarts at
+// once. Other workers' events must still be applied, memory must stay bounded, and the index must end up exact.
 func TestStorm(t *testing.T) {
-	s := newStorm(t, 2, nil)
-	s.quiet(300 * time.Millisecond)
-	s.strangers()
-	s.lossesAndSyncs()
-	s.startAnew()
-	s.end()
+	engines := 250
+	if testutil.Long() {
+		engines = 1000
+	}
+	s := newStorm(t, engines, 2, nil)
+	s.heartbeatAll()
+	s.syncAll()
+	s.restartAll()
+	s.finish()
 	for _, p := range s.phases {
-		if worst := p.at(1); worst > patience { // they were held up, and not only by a busy machine
-			t.Errorf("%s: an event of another worker was visible after %v", p.name, worst)
+		if worst := p.quantile(1); worst > waitTimeout {
+			t.Errorf("%s: maximum event latency = %v, want at most %v", p.name, worst, waitTimeout)
 		}
 	}
 }
 
-// BenchmarkStorm measures how long the events of uninvolved workers take to become visible
-// in each part of the storm, with an in-memory log that takes 2 ms per entry, and with a
-// single replica whose log is on disk.
+// BenchmarkStorm measures the event latency of uninvolved workers in each phase of TestStorm, with an in-memory log
+// that takes 2 ms per entry, and with a single replica on disk.
 func BenchmarkStorm(b *testing.B) {
 	for _, name := range []string{"memory", "disk"} {
 		b.Run(name, func(b *testing.B) {
 			var onDisk func(*Options)
 			if name == "disk" {
-				onDisk = func(o *Options) { o.Log = submitter{alone(b, o.Log.(*memlog.Log).FSM)} }
+				onDisk = func(o *Options) { o.Log = submitter{startSingleNode(b, o.Log.(*memlog.Log).FSM)} }
 			}
 			for b.Loop() {
-				s := newStorm(b, 8, onDisk)
-				s.quiet(2 * time.Second)
-				s.strangers()
-				s.lossesAndSyncs()
-				s.startAnew()
-				s.end()
+				s := newStorm(b, 1000, 8, onDisk)
+				s.measureBaseline(2 * time.Second)
+				s.heartbeatAll()
+				s.syncAll()
+				s.restartAll()
+				s.finish()
 				for _, p := range s.phases[:len(s.phases)-1] {
-					b.ReportMetric(float64(p.at(.99).Microseconds())/1000, p.name+"-p99-ms")
+					b.ReportMetric(float64(p.quantile(.99).Microseconds())/1000, p.name+"-p99-ms")
 				}
 			}
 		})
 	}
 }
 
-// alone is the leading node of a cluster of one.
-func alone(t testing.TB, state *fsm.FSM) *cluster.Node {
+// startSingleNode starts a real cluster of one node, and waits until it is the leader.
+func startSingleNode(t testing.TB, state *fsm.FSM) *cluster.Node {
 	node, err := cluster.Open(t.Context(),
 		cluster.Options{DataDir: t.TempDir(), PeerAddr: "127.0.0.1:0", BootstrapExpect: 1, FSM: state,
 			Members: func() []registry.Member { return state.Registry().Members() }})
@@ -88,213 +80,207 @@ func alone(t testing.TB, state *fsm.FSM) *cluster.Node {
 	return node
 }
 
+// storm is a server with a large fleet, and a few observers that measure event latency.
 type storm struct {
-	*rig
-	clock   *turned
-	engines []*engine
+	*testServer
+	clock   *fakeClock
+	engines []*fakeEngine
 	phases  []*phase
-	now     atomic.Pointer[phase]
+	current atomic.Pointer[phase]
 
-	cancel   context.CancelFunc
-	watching sync.WaitGroup
-	before   int64 // heap
-	peak     atomic.Int64
+	cancel         context.CancelFunc
+	observers      sync.WaitGroup
+	initialHeap    int64
+	peakQueueBytes atomic.Int64
 }
 
-// phase is a part of the storm, with the latencies of other workers' events during it.
+// phase is one stage of a storm, with the latencies that the observers measured during it.
 type phase struct {
 	name  string
-	began time.Time
+	start time.Time
 	took  time.Duration
 
-	mu   sync.Mutex
-	seen []time.Duration
+	mu        sync.Mutex
+	latencies []time.Duration
 }
 
-// at returns the time within which the given share of the events was visible.
-func (p *phase) at(share float64) time.Duration {
+// quantile returns the q-quantile of the latencies.
+func (p *phase) quantile(q float64) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if len(p.seen) == 0 {
+	if len(p.latencies) == 0 {
 		return 0
 	}
-	slices.Sort(p.seen)
-	return p.seen[min(int(share*float64(len(p.seen))), len(p.seen)-1)]
+	slices.Sort(p.latencies)
+	return p.latencies[min(int(q*float64(len(p.latencies))), len(p.latencies)-1)]
 }
 
-func newStorm(t testing.TB, witnesses int, change func(*Options)) *storm {
-	s := &storm{clock: new(turned)}
-	s.rig = start(t, func(o *Options) {
+func newStorm(t testing.TB, engines, observers int, configure func(*Options)) *storm {
+	s := &storm{clock: new(fakeClock)}
+	s.testServer = startServer(t, func(o *Options) {
 		o.Now = s.clock.now
 		o.Logger = hclog.NewNullLogger()
 		o.Log.(*memlog.Log).SetFault(func(context.Context, []byte) (apply bool, err error) {
 			time.Sleep(2 * time.Millisecond) // a good disk's fsync
 			return true, nil
 		})
-		if change != nil {
-			change(o)
+		if configure != nil {
+			configure(o)
 		}
 	})
-	must(t, s.zctx.SetMaxSockets(4*stormEngines()))
-	s.engines = s.rig.engines(names("engine-", stormEngines())...)
-	s.before = heap()
+	must(t, s.zctx.SetMaxSockets(4*engines))
+	s.engines = s.newEngines(numberedNames("engine-", engines)...)
+	s.initialHeap = liveHeapBytes()
 	ctx, cancel := context.WithCancel(context.Background())
 	s.cancel = cancel
-	t.Cleanup(func() { cancel(); s.watching.Wait() })
-	s.begin("quiet")
-	for i := range witnesses {
-		w := newWitness(s, fmt.Sprint("witness-", i), registry.Key(i+1)<<40)
-		s.watching.Go(func() { w.run(ctx) })
+	t.Cleanup(func() { cancel(); s.observers.Wait() })
+	s.beginPhase("baseline")
+	for i := range observers {
+		o := newObserver(s, fmt.Sprint("observer-", i), registry.Key(i+1)<<40)
+		s.observers.Go(func() { o.run(ctx) })
 	}
 	return s
 }
 
-// begin begins a part.
-func (s *storm) begin(name string) {
-	p := &phase{name: name, began: time.Now()}
-	if old := s.now.Swap(p); old != nil {
-		old.took = time.Since(old.began)
+func (s *storm) beginPhase(name string) {
+	p := &phase{name: name, start: time.Now()}
+	if old := s.current.Swap(p); old != nil {
+		old.took = time.Since(old.start)
 	}
 	s.phases = append(s.phases, p)
 }
 
-// stormKeys returns the keys of an engine: its own, starting at a number, and those shared
-// by all.
+// stormKeys returns an engine's private keys, which start at an offset, and the shared keys.
 func stormKeys(engine, from int) (keys []lmcache.Key) {
-	for k := range stormOwn {
+	for k := range privateKeys {
 		keys = append(keys, lmcache.Key(engine*1000+from+k))
 	}
-	for k := range stormShared {
+	for k := range sharedKeys {
 		keys = append(keys, lmcache.Key(1<<30+k))
 	}
 	return keys
 }
 
-func (s *storm) quiet(d time.Duration) { <-time.After(d) }
+func (s *storm) measureBaseline(d time.Duration) { <-time.After(d) }
 
-// strangers lets all unknown workers send a heartbeat at the same time.
-func (s *storm) strangers() {
-	s.begin("strangers")
+// heartbeatAll sends a heartbeat from every engine at once. They have full caches but are unknown, as if the controller
+// had lost its state.
+func (s *storm) heartbeatAll() {
+	s.beginPhase("heartbeats")
 	for i, e := range s.engines {
 		for _, k := range stormKeys(i, 0) {
 			e.held[k] = true
 		}
-		e.seq, e.batchKeys = 1000, 20
-		e.ask.request(heartbeatMsg(e.name))
+		e.nextSeq, e.batchKeys = 1000, 20
+		e.dealer.sendRequest(heartbeatMsg(e.name))
 	}
-	told := 0
+	commands := 0
 	for _, e := range s.engines {
-		if ret, ok := e.ask.answer().(*lmcache.HeartbeatRetMsg); !ok {
-			s.t.Fatalf("the heartbeat of %s was not answered", e.name)
-		} else {
-			told += len(ret.Commands)
-		}
+		resp := e.dealer.receive()
+		wantType(s.t, resp, "HeartbeatRetMsg")
+		commands += len(resp.(*lmcache.HeartbeatRetMsg).Commands)
 	}
-	if most := s.s.opts.MaxSyncs; told > most {
-		s.t.Errorf("%d were asked for a sync at once, want at most %d", told, most)
+	if limit := s.server.opts.MaxSyncs; commands > limit {
+		s.t.Errorf("got %d sync commands, want at most %d", commands, limit)
 	}
-	if n := s.log.Registry().Totals(); n.WantedWorkers != stormEngines() {
-		s.t.Errorf("%d workers owe a sync, want all %d", n.WantedWorkers, stormEngines())
+	if got := s.log.Registry().Totals().WantedWorkers; got != len(s.engines) {
+		s.t.Errorf("got %d workers that need a sync, want %d", got, len(s.engines))
 	}
 }
 
-// lossesAndSyncs lets all workers lose events and continue. Each syncs in turn, four at a
-// time, while the others send more events.
-func (s *storm) lossesAndSyncs() {
-	s.begin("syncs")
+// syncAll makes every engine lose an event, and then syncs them in groups of MaxSyncs.
+func (s *storm) syncAll() {
+	s.beginPhase("syncs")
 	for i, e := range s.engines {
-		e.operations(lmcache.Evict, true, lmcache.Key(i*1000))
+		e.loseEvents(lmcache.Evict, lmcache.Key(i*1000))
 		e.admit(lmcache.Key(i*1000 + 500))
 	}
-	for group := range slices.Chunk(s.engines, s.s.opts.MaxSyncs) {
+	for group := range slices.Chunk(s.engines, s.server.opts.MaxSyncs) {
 		for _, e := range group {
 			eventually(s.t, e.name+" is asked for a sync", func() bool {
-				s.clock.turn(minSyncDuration)
-				return e.beat()
+				s.clock.advance(minSyncDuration)
+				return e.heartbeatRequestsSync()
 			})
 		}
 		for _, e := range group {
-			e.id++
-			e.ask.request(e.startMsg(len(e.held), (len(e.held)+e.batchKeys-1)/e.batchKeys))
+			e.syncNumber++
+			e.dealer.sendRequest(e.startMsg(len(e.held), (len(e.held)+e.batchKeys-1)/e.batchKeys))
 		}
 		for _, e := range group {
-			if ret, ok := e.ask.answer().(*lmcache.FullSyncStartRetMsg); !ok || !ret.Accepted {
-				s.t.Fatalf("the sync of %s is refused: %+v", e.name, ret)
+			if resp, ok := e.dealer.receive().(*lmcache.FullSyncStartRetMsg); !ok || !resp.Accepted {
+				s.t.Fatalf("%s: sync start = %+v, want it accepted", e.name, resp)
 			}
 			for i, keys := range slices.Collect(slices.Chunk(e.keys(), e.batchKeys)) {
-				e.say(e.batchMsg(i, keys))
+				e.send(e.batchMsg(i, keys))
 			}
-			e.say(e.endMsg(len(e.held)))
-			e.admit(1 << 31) // a chunk that all get meanwhile
+			e.send(e.endMsg(len(e.held)))
+			e.admit(1 << 31) // an event that races with the sync
 		}
 		for waiting := slices.Clone(group); len(waiting) > 0; {
 			for _, e := range waiting {
-				e.ask.request(e.statusMsg())
+				e.dealer.sendRequest(e.statusMsg())
 			}
-			waiting = slices.DeleteFunc(waiting, func(e *engine) bool {
-				ret, ok := e.ask.answer().(*lmcache.FullSyncStatusRetMsg)
-				return ok && ret.CanExitFreeze
+			waiting = slices.DeleteFunc(waiting, func(e *fakeEngine) bool {
+				resp, ok := e.dealer.receive().(*lmcache.FullSyncStatusRetMsg)
+				return ok && resp.CanExitFreeze
 			})
 		}
-		s.peak.Store(max(s.peak.Load(), int64(s.s.Stats().QueueBytes)))
+		s.peakQueueBytes.Store(max(s.peakQueueBytes.Load(), int64(s.server.Stats().QueueBytes)))
 	}
-	s.lease(s.t, s.clock)
-	s.right("after the syncs")
+	s.reportLiveness(s.t, s.clock)
+	s.checkIndex("after the syncs")
 }
 
-// startAnew lets all workers lose events again. Then, with some of them in the middle of a
-// sync, all engines restart at the same time and fill up again.
-func (s *storm) startAnew() {
-	s.begin("restarts")
+// restartAll restarts all engines at once, while they have gaps and some are syncing, and refills their caches.
+func (s *storm) restartAll() {
+	s.beginPhase("restarts")
 	for i, e := range s.engines {
-		e.operations(lmcache.Evict, true, lmcache.Key(i*1000+1))
+		e.loseEvents(lmcache.Evict, lmcache.Key(i*1000+1))
 		e.admit(lmcache.Key(i*1000 + 501))
 	}
-	s.engines[0].taken()
+	s.engines[0].waitApplied()
 	for _, e := range s.engines[:50] {
-		s.clock.turn(minSyncDuration)
-		if e.beat() {
-			if batches, accepted := e.begin(); accepted {
-				e.say(e.batchMsg(0, batches[0]))
+		s.clock.advance(minSyncDuration)
+		if e.heartbeatRequestsSync() {
+			if batches, accepted := e.startSync(); accepted {
+				e.send(e.batchMsg(0, batches[0]))
 			}
 		}
 	}
-	if n := s.log.Registry().Totals().SyncingWorkers; n != s.s.opts.MaxSyncs {
-		s.t.Errorf("%d workers are in mid-sync, want %d", n, s.s.opts.MaxSyncs)
+	if n := s.log.Registry().Totals().SyncingWorkers; n != s.server.opts.MaxSyncs {
+		s.t.Errorf("got %d syncing workers, want %d", n, s.server.opts.MaxSyncs)
 	}
 	for _, e := range s.engines {
-		e.ask.request(registerMsg(e.name))
+		e.dealer.sendRequest(registerMsg(e.name))
 		clear(e.held)
-		e.seq = 0
+		e.nextSeq = 0
 	}
 	for i, e := range s.engines {
-		if m := e.ask.answer(); m.Type() != "RegisterRetMsg" {
-			s.t.Fatalf("the registration of %s was answered with %s", e.name, m.Type())
-		}
+		wantType(s.t, e.dealer.receive(), "RegisterRetMsg")
 		e.admit(stormKeys(i, 600)...)
 	}
-	s.peak.Store(max(s.peak.Load(), int64(s.s.Stats().QueueBytes)))
-	s.right("after all were restarted")
+	s.peakQueueBytes.Store(max(s.peakQueueBytes.Load(), int64(s.server.Stats().QueueBytes)))
+	s.checkIndex("after all were restarted")
 	for _, e := range s.engines {
-		if e.beat() {
-			s.t.Fatalf("%s has lost nothing since it was restarted, and is asked for a sync", e.name)
+		if e.heartbeatRequestsSync() {
+			s.t.Fatalf("%s: got a sync command after its restart, want none", e.name)
 		}
 	}
 }
 
-// right checks that the registry matches what each engine holds.
-func (s *storm) right(when string) {
-	s.engines[0].taken()
+// checkIndex checks that the registry matches what each engine holds.
+func (s *storm) checkIndex(when string) {
+	s.engines[0].waitApplied()
 	reg := s.log.Registry()
 	totals := reg.Totals()
 	if totals.LossyStreams != 0 || totals.WantedWorkers != 0 || totals.SyncingWorkers != 0 {
-		s.t.Errorf("%s: %d lossy streams, %d workers owe a sync, %d sync", when, totals.LossyStreams,
-			totals.WantedWorkers, totals.SyncingWorkers)
+		s.t.Errorf("%s: got %d lossy streams, %d needed syncs and %d running syncs, want none",
+			when, totals.LossyStreams, totals.WantedWorkers, totals.SyncingWorkers)
 	}
 	holders := make(map[registry.Key]map[registry.StreamRef]bool)
 	for _, e := range s.engines {
-		if info, _ := reg.Worker(ref(e.name)); info.Keys != int64(len(e.held)) {
-			s.t.Fatalf("%s: %d keys are known of %s, it holds %d", when, info.Keys, e.name, len(e.held))
+		if info, _ := reg.Worker(workerRef(e.name)); info.Keys != int64(len(e.held)) {
+			s.t.Fatalf("%s: got %d keys for %s, want %d", when, info.Keys, e.name, len(e.held))
 		}
 		for k := range e.held {
 			k := registry.Key(k)
@@ -307,76 +293,77 @@ func (s *storm) right(when string) {
 	for k, want := range holders {
 		got := reg.Holders(k)
 		if len(got) != len(want) || slices.ContainsFunc(got, func(st registry.StreamRef) bool { return !want[st] }) {
-			s.t.Fatalf("%s: key %d is known of %v, %d engines hold it", when, k, got, len(want))
+			s.t.Fatalf("%s: Holders(%d) = %v, want %v", when, k, got, want)
 		}
 	}
 }
 
-func (s *storm) end() {
-	s.begin("over")
+// finish stops the observers, logs the measurements, and checks that memory was bounded and nothing was lost.
+func (s *storm) finish() {
+	s.beginPhase("over")
 	s.cancel()
-	s.watching.Wait()
-	used := heap() - s.before
-	st := s.s.Stats()
+	s.observers.Wait()
+	used := liveHeapBytes() - s.initialHeap
+	st := s.server.Stats()
 	for _, p := range s.phases[:len(s.phases)-1] {
-		s.t.Logf("%-9s %5.1f s: %5d events of others, visible after: p50 %v, p99 %v, worst %v",
-			p.name, p.took.Seconds(), len(p.seen), p.at(.5).Round(10*time.Microsecond),
-			p.at(.99).Round(10*time.Microsecond), p.at(1).Round(10*time.Microsecond))
+		s.t.Logf("%-10s %5.1f s: %5d events, latency p50 %v, p99 %v, max %v",
+			p.name, p.took.Seconds(), len(p.latencies), p.quantile(.5).Round(10*time.Microsecond),
+			p.quantile(.99).Round(10*time.Microsecond), p.quantile(1).Round(10*time.Microsecond))
 	}
 	keys := s.log.Registry().Totals().Keys
-	s.t.Logf("%d engines, %d keys, heap %d KiB more than before (with the log's %d entries in memory), queue at most "+
-		"%d KiB seen, %d syncs asked, %d late answers, %d blocked",
-		stormEngines(), keys, used>>10, s.log.Len(), s.peak.Load()>>10, st.SyncsAsked, st.LateAnswers, st.Blocked)
+	s.t.Logf("%d engines, %d keys, %d log entries, heap growth %d KiB, peak queue %d KiB",
+		len(s.engines), keys, s.log.Len(), used>>10, s.peakQueueBytes.Load()>>10)
+	s.t.Logf("%d syncs requested, %d late responses, blocked %d times", st.SyncsAsked, st.LateAnswers, st.Blocked)
 	if used > 64<<20 {
-		s.t.Errorf("the heap has grown by %d MiB, want at most 64", used>>20)
+		s.t.Errorf("heap growth = %d MiB, want at most 64", used>>20)
 	}
 	if st.LostRecords+st.UndeliveredReplies+st.Refused[RefusedQueueFull] > 0 || st.QueueBytes > st.QueueMaxBytes {
-		s.t.Errorf("stats %+v: want nothing lost", st)
+		s.t.Errorf("stats = %+v, want no losses or rejections, and the queue within its limit", st)
 	}
 }
 
-// witness is a worker that is not part of the storm. It sends one event after the other and
+// observer is a worker that is not part of the storm. It sends one event after the other and
 // measures how long each takes to become visible.
-type witness struct {
-	s    *storm
-	name string
-	sock *zmq.Socket
-	key  registry.Key
-	seq  int64
+type observer struct {
+	storm *storm
+	name  string
+	sock  *zmq.Socket
+	key   registry.Key
+	seq   int64
 }
 
-func newWitness(s *storm, name string, first registry.Key) *witness {
+func newObserver(s *storm, name string, first registry.Key) *observer {
 	s.register(name)
-	c := s.push()
-	return &witness{s: s, name: name, sock: c.sock, key: first}
+	c := s.dialPull()
+	return &observer{storm: s, name: name, sock: c.sock, key: first}
 }
 
-// run is owned by the storm and ends with ctx. It waits for its events.
-func (w *witness) run(ctx context.Context) {
-	look := time.NewTicker(300 * time.Microsecond)
-	defer look.Stop()
+// run sends events and records their latencies until ctx ends.
+func (o *observer) run(ctx context.Context) {
+	poll := time.NewTicker(300 * time.Microsecond)
+	defer poll.Stop()
 	for ctx.Err() == nil {
-		p, began := w.s.now.Load(), time.Now()
-		w.key++
-		w.s.engines[0].sent.Add(1) // of all who send
-		_, err := w.sock.SendMessage(lmcache.Append(nil,
-			opsMsg(w.name, registry.CPULocation, w.seq, lmcache.Key(w.key))))
+		p, start := o.storm.current.Load(), time.Now()
+		o.key++
+		o.storm.engines[0].sent.Add(1) // All senders share this counter.
+		_, err := o.sock.SendMessage(lmcache.Append(nil,
+			admitMsg(o.name, registry.CPULocation, o.seq, lmcache.Key(o.key))))
 		if err != nil {
-			w.s.t.Errorf("%s: %v", w.name, err)
+			o.storm.t.Errorf("%s: %v", o.name, err)
 			return
 		}
-		w.seq++
-		for len(w.s.log.Registry().Holders(w.key)) == 0 {
+		o.seq++
+		for len(o.storm.log.Registry().Holders(o.key)) == 0 {
 			select {
-			case <-look.C:
+			case <-poll.C:
 			case <-ctx.Done():
 				return
 			}
 		}
 		p.mu.Lock()
-		p.seen = append(p.seen, time.Since(began))
+		p.latencies = append(p.latencies, time.Since(start))
 		p.mu.Unlock()
-		select { // some 100 events a second each
+		select {
 		case <-time.After(3 * time.Millisecond):
 		case <-ctx.Done():
 		}

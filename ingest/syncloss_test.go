@@ -2,6 +2,7 @@ package ingest
 
 import (
 	"context"
+	"slices"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/cluster"
@@ -9,78 +10,69 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// TestSync_WhatIsLostIsRepaired covers an engine that has lost events. Whatever part of its
-// full sync is lost too, the worker's own three rounds repair it, the engine may unfreeze,
-// and the registry matches what it holds. Its old keys are visible all the time.
-func TestSync_WhatIsLostIsRepaired(t *testing.T) {
-	first := func(parts ...string) func(string, int, int) bool {
-		return func(part string, _, round int) bool {
-			for _, p := range parts {
-				if p == part {
-					return round == 0
-				}
-			}
-			return false
-		}
+// TestSync_RecoversFromLostMessages tests that a full sync repairs a gap even if some of its own messages are lost, and
+// that the old keys stay visible meanwhile.
+func TestSync_RecoversFromLostMessages(t *testing.T) {
+	dropOnce := func(parts ...string) func(string, int, int) bool {
+		return func(part string, _, round int) bool { return round == 0 && slices.Contains(parts, part) }
 	}
 	for name, tt := range map[string]struct {
 		drop  func(part string, number, round int) bool
-		polls int // at most
+		polls int // the most status requests that the sync may take
 	}{
-		"nothing":            {nil, 1},
-		"the start":          {first("start"), 1},
-		"the start's answer": {first("accepted"), 1},
+		"nothing":                   {nil, 1},
+		"the start":                 {dropOnce("start"), 1},
+		"the response to the start": {dropOnce("accepted"), 1},
 		"one batch": {func(part string, n, round int) bool {
 			return part == "batch" && n == 1 && round == 0
 		}, 2},
 		"every other batch twice": {func(part string, n, round int) bool {
 			return part == "batch" && n%2 == 0 && round < 2
 		}, 3},
-		"all batches":             {first("batch"), 2},
-		"the end":                 {first("end"), 1},
-		"all batches and the end": {first("batch", "end"), 2},
+		"all batches":             {dropOnce("batch"), 2},
+		"the end":                 {dropOnce("end"), 1},
+		"all batches and the end": {dropOnce("batch", "end"), 2},
 		"the end every time":      {func(part string, n, _ int) bool { return part == "end" }, 1},
 		"the end every time, and a batch": {func(part string, n, round int) bool {
 			return part == "end" || part == "batch" && n == 0 && round == 0
 		}, 2},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := start(t, nil)
-			e := r.engines("i")[0]
+			ts := startServer(t, nil)
+			e := ts.newEngines("i")[0]
 			e.register()
 			e.admit(1, 2, 3, 4, 5, 6, 7)
-			e.operations(lmcache.Evict, true, 2, 3) // lost
-			e.operations(lmcache.Admit, true, 20, 21)
+			e.loseEvents(lmcache.Evict, 2, 3)
+			e.loseEvents(lmcache.Admit, 20, 21)
 			e.admit(22)
-			e.taken()
-			if !e.beat() {
-				t.Fatal("after a gap the engine is not asked for a sync")
-			}
+			e.waitApplied()
+			e.wantSyncRequest()
 			e.drop = tt.drop
-			e.between = func() {
-				if n := len(r.log.Registry().Holders(1)); n != 1 {
-					t.Errorf("in mid-sync %d hold a key that was known before, want 1", n)
+			e.afterBatch = func() {
+				if n := len(ts.log.Registry().Holders(1)); n != 1 {
+					t.Errorf("during the sync: got %d holders of key 1, want 1", n)
 				}
 			}
-			if polls := e.sync(); polls < 1 || polls > tt.polls {
-				t.Errorf("the engine was let go at question %d, want at most %d", polls, tt.polls)
+			if polls := e.fullSync(); polls < 1 || polls > tt.polls {
+				t.Errorf("fullSync() = %d status requests, want 1 to %d", polls, tt.polls)
 			}
-			e.holds("after the sync")
-			info, _ := r.log.Registry().Worker(ref("i"))
+			e.checkIndex("after the sync")
+			info := ts.worker("i")
 			if info.SyncState != registry.SyncCompleted || info.Locations[0].Lossy {
-				t.Errorf("state %s, lossy %v, want completed and sound", info.SyncState, info.Locations[0].Lossy)
+				t.Errorf("sync state = %s, lossy = %t, want completed and false",
+					info.SyncState, info.Locations[0].Lossy)
 			}
-			if e.beat() {
-				t.Error("asked again")
+			if e.heartbeatRequestsSync() {
+				t.Error("got another sync command, want none")
 			}
 		})
 	}
 }
 
-// TestSync_RepeatedStart covers a start whose first attempt was applied and whose answer was
-// lost between the replicas. The worker gets the answer that it would have got.
-func TestSync_RepeatedStart(t *testing.T) {
-	for name, c := range map[string]struct {
+// TestSync_RetriedStartKeepsItsResult tests that a worker gets the right response to a sync start whose proposal was
+// applied, lost its acknowledgement, and was retried.
+func TestSync_RetriedStartKeepsItsResult(t *testing.T) {
+	for name, tt := range map[string]struct {
 		batches  int
 		register bool
 		accepted bool
@@ -90,25 +82,25 @@ func TestSync_RepeatedStart(t *testing.T) {
 		"of an unregistered worker": {1, false, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := start(t, nil)
-			e := r.engines("i")[0]
-			if c.register {
+			ts := startServer(t, nil)
+			e := ts.newEngines("i")[0]
+			if tt.register {
 				e.register()
 			}
 			lost := false
-			r.log.SetFault(func(context.Context, []byte) (apply bool, err error) {
+			ts.log.SetFault(func(context.Context, []byte) (apply bool, err error) {
 				if lost {
 					return true, nil
 				}
 				lost = true
 				return true, cluster.ErrUnknownOutcome
 			})
-			ret, ok := e.ask.ask(e.startMsg(0, c.batches)).(*lmcache.FullSyncStartRetMsg)
-			if !ok || ret.Accepted != c.accepted || (ret.ErrorMsg == nil) != c.accepted {
-				t.Errorf("answered with %+v, want accepted: %v", ret, c.accepted)
+			resp, ok := e.dealer.call(e.startMsg(0, tt.batches)).(*lmcache.FullSyncStartRetMsg)
+			if !ok || resp.Accepted != tt.accepted || (resp.ErrorMsg == nil) != tt.accepted {
+				t.Errorf("response = %+v, want accepted = %t", resp, tt.accepted)
 			}
-			if n := r.s.Stats().Duplicates; n != 1 {
-				t.Errorf("%d batches were repeated, want 1", n)
+			if n := ts.server.Stats().Duplicates; n != 1 {
+				t.Errorf("Duplicates = %d, want 1", n)
 			}
 		})
 	}

@@ -10,13 +10,12 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-// BenchmarkPull_Operations sends messages of 50 operations, 20 to a ZeroMQ message,
-// through one PULL socket into the state machine; the log is a mutex. One iteration is
-// one operation.
+// BenchmarkPull_Operations measures the throughput from one PULL socket to the state machine, with an in-memory log.
+// One iteration is one operation.
 func BenchmarkPull_Operations(b *testing.B) {
 	log := memlog.New()
-	s := New(Options{Log: log, State: log, Session: session(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
-		ReplyPort: AnyPort, PeerAnswers: everyPeer})
+	s := New(Options{Log: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
+		ReplyPort: AnyPort, PeerAnswers: probeAlwaysSucceeds})
 	if err := s.Open(); err != nil {
 		b.Fatal(err)
 	}
@@ -43,36 +42,36 @@ func BenchmarkPull_Operations(b *testing.B) {
 	}
 	send([][]byte{lmcache.Append(nil, registerMsg("i"))})
 
-	const per, perMessage = 50, 20
+	const opsPerPart, partsPerMessage = 50, 20
 	var messages [][][]byte
 	for seq := int64(0); seq < int64(b.N); {
 		var parts [][]byte
-		for range perMessage {
-			keys := make([]lmcache.Key, per)
+		for range partsPerMessage {
+			keys := make([]lmcache.Key, opsPerPart)
 			for k := range keys {
 				keys[k] = lmcache.Key(uint64(seq+int64(k)) % (1 << 20) * 0x9e3779b97f4a7c15)
 			}
-			parts = append(parts, lmcache.Append(nil, opsMsg("i", "L", seq, keys...)))
-			seq += per
+			parts = append(parts, lmcache.Append(nil, admitMsg("i", "L", seq, keys...)))
+			seq += opsPerPart
 		}
 		messages = append(messages, parts)
 	}
-	want := int64(len(messages) * per * perMessage)
+	want := int64(len(messages) * opsPerPart * partsPerMessage)
 	applied := func() int64 {
-		w, _ := log.Registry().Worker(ref("i"))
+		w, _ := log.Registry().Worker(workerRef("i"))
 		if len(w.Locations) == 0 {
 			return 0
 		}
 		return w.Locations[0].NextSeq
 	}
-	look := time.NewTicker(time.Millisecond)
-	defer look.Stop()
+	poll := time.NewTicker(time.Millisecond)
+	defer poll.Stop()
 	b.ResetTimer()
 	for _, m := range messages {
 		send(m)
 	}
 	for applied() < want {
-		<-look.C
+		<-poll.C
 	}
 	b.StopTimer()
 	st := s.Stats()
@@ -85,8 +84,8 @@ func BenchmarkPull_Operations(b *testing.B) {
 // connection; all of them are held.
 func BenchmarkRouter_P2PLookup(b *testing.B) {
 	log := memlog.New()
-	s := New(Options{Log: log, State: log, Session: session(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
-		ReplyPort: AnyPort, PeerAnswers: everyPeer})
+	s := New(Options{Log: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
+		ReplyPort: AnyPort, PeerAnswers: probeAlwaysSucceeds})
 	if err := s.Open(); err != nil {
 		b.Fatal(err)
 	}
@@ -106,7 +105,7 @@ func BenchmarkRouter_P2PLookup(b *testing.B) {
 	if err := sock.Connect(endpoint(s.Ports().Reply)); err != nil {
 		b.Fatal(err)
 	}
-	ask := func(frame []byte) {
+	call := func(frame []byte) {
 		if _, err := sock.SendMessage("", frame); err != nil {
 			b.Fatal(err)
 		}
@@ -114,20 +113,20 @@ func BenchmarkRouter_P2PLookup(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
-	ask(lmcache.Append(nil, registerMsg("i")))
+	call(lmcache.Append(nil, registerMsg("i")))
 	keys := make([]lmcache.Key, 100)
 	for i := range keys {
 		keys[i] = lmcache.Key(uint64(i+1) * 0x9e3779b97f4a7c15)
 	}
 	p := &puller{s: s, name: "benchmark"}
-	p.handleMessage(lmcache.Append(nil, opsMsg("i", "L", 0, keys...)), origin{})
-	question := lmcache.Append(nil, &lmcache.BatchedP2PLookupMsg{Hashes: keys, InstanceID: "j"})
-	look := time.NewTicker(time.Millisecond)
-	defer look.Stop()
+	p.handleMessage(lmcache.Append(nil, admitMsg("i", "L", 0, keys...)), origin{})
+	request := lmcache.Append(nil, &lmcache.BatchedP2PLookupMsg{Hashes: keys, InstanceID: "j"})
+	poll := time.NewTicker(time.Millisecond)
+	defer poll.Stop()
 	for log.Registry().Totals().Keys < 100 {
-		<-look.C
+		<-poll.C
 	}
 	for b.Loop() {
-		ask(question)
+		call(request)
 	}
 }
