@@ -31,7 +31,7 @@ class SlowLink(ThreadingHTTPServer):
 
     def admits(self, report: bytes) -> bool:
         """Waits until a report is old enough, and returns False if that takes too long."""
-        sent = max(batch["ts"] for batch in json.loads(report)["batches"])
+        sent = max((batch["ts"] for batch in json.loads(report)["batches"]), default=0)
         deadline = time.monotonic() + HOLD_SECONDS
         while time.time() < sent + self.delay:
             if time.monotonic() > deadline:

@@ -2,16 +2,13 @@ package relay
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"net/url"
 	"syscall"
 	"time"
 
-	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -53,9 +50,9 @@ func (r *Relay) deliverWithRetry(ctx context.Context, entry spoolEntry) bool {
 		var err error
 		for range r.replicas.urls {
 			replica = r.replicas.preferred.Load()
-			var status int
-			status, err = r.deliverTo(ctx, replica, entry, timeout)
-			switch {
+			var isHopeless bool
+			isHopeless, err = r.deliverTo(ctx, r.replicas.urls[replica], entry, timeout)
+			switch status := refusalStatus(err); {
 			case err == nil:
 				r.removeDelivered(entry)
 				if outageLogged {
@@ -68,7 +65,7 @@ func (r *Relay) deliverWithRetry(ctx context.Context, entry spoolEntry) bool {
 				status == http.StatusInternalServerError:
 				rejections++
 			}
-			if status == http.StatusUnprocessableEntity || rejections == maxRejections {
+			if isHopeless || rejections == maxRejections {
 				r.deadLetter(entry, replica, err)
 				return true
 			}
@@ -105,56 +102,22 @@ func (r *Relay) deadLetter(entry spoolEntry, replica int32, cause error) {
 	r.counters.deadLettered.Add(1)
 }
 
-// deliverTo sends a spooled body to one replica, and returns a nil error if the events are committed. status is the
-// HTTP status, or 0 if there was no response. A corrupted spool file is reported as status 422.
+// deliverTo sends a spooled body to one replica, and returns a nil error if the events are committed. isHopeless is
+// true if no other attempt can succeed.
 func (r *Relay) deliverTo(
-	ctx context.Context, replica int32, entry spoolEntry, timeout time.Duration,
-) (status int, err error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
+	ctx context.Context, replica *url.URL, entry spoolEntry, timeout time.Duration,
+) (isHopeless bool, err error) {
 	body, err := r.spool.open(entry)
 	if err != nil {
-		err = fmt.Errorf("the file cannot be read: %w", err)
-		if errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) {
-			return 0, err // A shortage of file descriptors is temporary.
-		}
-		return http.StatusUnprocessableEntity, err
+		isTemporary := errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
+		return !isTemporary, fmt.Errorf("the file cannot be read: %w", err)
 	}
-	req := (&http.Request{
-		Method:        http.MethodPost,
-		URL:           &url.URL{Path: "/events"},
-		Header:        http.Header{"Content-Type": {"application/json"}, rest.HeaderCommit: {"required"}},
-		ContentLength: -1,
-		Body:          body,
-	}).WithContext(ctx)
-	r.replicas.apiKey.addTo(req.Header)
-	resp, err := r.replicas.send(replica, req)
-	if err != nil {
-		return 0, err
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	c, isFinal := r.credentialFor(body.unverifiedSender)
+	err = r.replicas.postEvents(ctx, replica, c, body, body.size)
+	if verdictOf(err).isRefusal() {
+		return r.replicas.confirmRefusal(ctx, c) && isFinal, err
 	}
-	defer resp.Body.Close()
-	text, err := io.ReadAll(io.LimitReader(resp.Body, 64<<10))
-	if resp.StatusCode/100 == 2 {
-		return resp.StatusCode, nil
-	}
-	rejection := fmt.Errorf("%d %s: %s", resp.StatusCode, http.StatusText(resp.StatusCode), redactError(text))
-	return resp.StatusCode, errors.Join(rejection, err)
-}
-
-// redactError returns the part of an error response that is safe to log, truncated to 1 KiB. Validation errors are
-// reduced to their location and message, because they also echo the input, with its salts and token IDs.
-func redactError(responseBody []byte) string {
-	var response struct{ Detail json.RawMessage }
-	if json.Unmarshal(responseBody, &response) != nil {
-		return "invalid response"
-	}
-	var validationErrors []struct {
-		Loc json.RawMessage `json:"loc"`
-		Msg string          `json:"msg"`
-	}
-	text := []byte(response.Detail)
-	if json.Unmarshal(text, &validationErrors) == nil {
-		text, _ = json.Marshal(validationErrors[:min(len(validationErrors), 10)])
-	}
-	return string(text[:min(len(text), 1<<10)])
+	return refusalStatus(err) == http.StatusUnprocessableEntity, err
 }

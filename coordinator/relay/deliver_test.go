@@ -92,8 +92,8 @@ func TestDeliver_RejectedBodyDoesNotBlockTheQueue(t *testing.T) {
 		rejections int
 	}{
 		"invalid":      {respondsWith(422, `{"detail":[{"loc":["body"],"msg":"Input should be valid"}]}`), 1},
-		"too large":    {respondsWith(413, `{"detail":"the body is larger"}`), maxRejections},
-		"server error": {respondsWith(500, "Internal Server Error"), maxRejections},
+		"too large":    {respondsWith(413, `{"detail":"the body is larger","code":"too_large"}`), maxRejections},
+		"server error": {respondsWith(500, `{"detail":"a bug","code":"internal"}`), maxRejections},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

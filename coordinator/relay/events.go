@@ -13,10 +13,22 @@ const bodyReadTimeout = time.Minute
 // handleEvents handles POST /events, and responds with 200 once the body is durable in the spool. If the relay
 // rejects a request, the MP server counts the lost events and reports the count with its next batch.
 func (r *Relay) handleEvents(w http.ResponseWriter, req *http.Request) {
-	r.replicas.apiKey.remember(req.Header)
 	// The error is ignored because not every ResponseWriter supports deadlines.
 	_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(bodyReadTimeout))
-	isReadError, err := r.spool.append(req.Body)
+	unverifiedSender := ""
+	switch sender, verdict := r.replicas.authorize(req); verdict {
+	case unauthorized:
+		w.Header().Set("WWW-Authenticate", "Bearer")
+		writeJSON(w, http.StatusUnauthorized, errorResponse{Detail: "Invalid or missing API key", Code: "unauthorized"})
+		return
+	case forbidden:
+		writeJSON(w, http.StatusForbidden,
+			errorResponse{Detail: "this request requires the role operate", Code: "forbidden"})
+		return
+	case unverified:
+		unverifiedSender = sender.fingerprint()
+	}
+	isReadError, err := r.spool.append(req.Body, unverifiedSender)
 	switch {
 	case err == nil:
 		r.counters.spooled.Add(1)

@@ -103,7 +103,9 @@ func (coord *fakeCoordinator) ingest(req *http.Request) int {
 	if err != nil {
 		return http.StatusBadRequest // the relay was killed, or could not read the body itself
 	}
-	err = json.Unmarshal(text, &body)
+	if err = json.Unmarshal(text, &body); err == nil && len(body.Batches) == 0 {
+		return http.StatusOK
+	}
 	coord.mu.Lock()
 	defer coord.mu.Unlock()
 	if err != nil || len(body.Batches) != 1 || req.Header.Get(rest.HeaderCommit) == "" {

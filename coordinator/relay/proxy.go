@@ -20,8 +20,7 @@ import (
 // maxReplayBytes is the size limit of a request body that is buffered, so that it can be sent to another replica.
 const maxReplayBytes = 8 << 20
 
-// RoundTrip implements http.RoundTripper by sending req to the replicas with sendHedged. RoundTrip remembers the
-// client's API key unless the response is 401 or 403.
+// RoundTrip implements http.RoundTripper by sending req to the replicas with sendHedged.
 func (s *replicaSet) RoundTrip(req *http.Request) (*http.Response, error) {
 	var body []byte
 	var unbuffered io.Reader
@@ -34,14 +33,21 @@ func (s *replicaSet) RoundTrip(req *http.Request) (*http.Response, error) {
 			unbuffered = req.Body
 		}
 	}
-	clientHeader := req.Header
-	if isSentWithoutKey(req) && !copyAPIKey(http.Header{}, clientHeader) {
+	c, _ := s.keys.credentialOf(req.Header)
+	lendsKey := c == anonymous && isSentWithoutKey(req)
+	if lendsKey {
 		req = req.Clone(req.Context())
-		s.apiKey.addTo(req.Header)
+		c, _ = s.keys.own()
+		c.addTo(req.Header)
 	}
 	resp, err := s.sendHedged(req, body, unbuffered)
-	if err == nil && resp.StatusCode != http.StatusUnauthorized && resp.StatusCode != http.StatusForbidden {
-		s.apiKey.remember(clientHeader)
+	switch {
+	case isRegistrationOrHeartbeat(req) && err == nil && resp.StatusCode/100 == 2:
+		s.keys.record(c, accepted)
+	case isRegistrationOrHeartbeat(req):
+		s.keys.remember(c) // Unverified events from before a restart may be waiting for it.
+	case lendsKey && c != anonymous && err == nil && resp.StatusCode == http.StatusUnauthorized:
+		s.confirmRefusal(req.Context(), c) // The next request then gets another key.
 	}
 	return resp, err
 }
@@ -163,7 +169,7 @@ func (s *replicaSet) startAttempt(
 		req.ContentLength = 0
 	}
 	s.inFlight.Go(func() {
-		resp, err := s.send(replica, req)
+		resp, err := s.send(s.urls[replica], req)
 		results <- attemptResult{replica: replica, resp: resp, err: err}
 	})
 }
@@ -219,7 +225,7 @@ func wasNotExecuted(resp *http.Response) bool {
 	if resp.StatusCode != http.StatusServiceUnavailable {
 		return false
 	}
-	text, _ := io.ReadAll(io.LimitReader(resp.Body, 64<<10))
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes))
 	resp.Body.Close()
 	resp.Body = io.NopCloser(bytes.NewReader(text))
 	var body struct{ Code rest.Code }

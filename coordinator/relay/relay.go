@@ -32,7 +32,7 @@ type Options struct {
 	// ReloadTLS, if set, replaces TLS for certificates that change. It is called for every request, and must return the
 	// same pointer while nothing has changed.
 	ReloadTLS func() *tls.Config
-	// Key is the API key with which the relay delivers events until the MP server presents a key of its own.
+	// Key is the API key of the MP servers. The relay checks any other key with the cluster.
 	Key string
 
 	// DataDir is the directory for undelivered events. The relay locks the directory for its exclusive use.
@@ -98,8 +98,9 @@ func (o Options) validate() (replicas []*url.URL, err error) {
 // Relay is the relay server. Create a Relay with New, and then call Open and Serve.
 type Relay struct {
 	Options
-	replicas *replicaSet
-	counters counters
+	replicas  *replicaSet
+	counters  counters
+	startedAt time.Time
 
 	lock     *dirlock.Lock
 	spool    *spool
@@ -117,11 +118,7 @@ func New(o Options) (*Relay, error) {
 	if o.ReloadTLS == nil {
 		o.ReloadTLS = func() *tls.Config { return o.TLS }
 	}
-	r := &Relay{Options: o, replicas: newReplicaSet(urls, o.ReloadTLS)}
-	if o.Key != "" {
-		r.replicas.apiKey.remember(http.Header{"Authorization": {"Bearer " + o.Key}})
-	}
-	return r, nil
+	return &Relay{Options: o, replicas: newReplicaSet(urls, o.Key, o.ReloadTLS), startedAt: time.Now()}, nil
 }
 
 // Open locks and loads the data directory, and starts listening. Connections are queued until Serve is called.

@@ -245,7 +245,7 @@ func TestRelay_AddsAPIKeyOnlyToPeerListAndBlendLookup(t *testing.T) {
 			if key != "" {
 				req.Header.Set("Authorization", key)
 			}
-			r.replicas.apiKey.remember(http.Header{"Authorization": {"Bearer k"}})
+			r.replicas.keys = newKeyring("k")
 			resp, err := r.replicas.RoundTrip(req)
 			if err != nil {
 				t.Fatal(err)

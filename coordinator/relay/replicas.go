@@ -18,19 +18,19 @@ import (
 type replicaSet struct {
 	urls      []*url.URL
 	preferred atomic.Int32 // index in urls of the replica to try first, normally the last one that responded
-	apiKey    apiKeyCache
+	keys      *keyring
 	transport http.RoundTripper
 
-	inFlight sync.WaitGroup // goroutines of startAttempt
+	inFlight sync.WaitGroup // goroutines of startAttempt and verify
 }
 
 // newReplicaSet returns a replicaSet that prefers a random replica, which spreads the relays of a fleet across the
 // cluster.
-func newReplicaSet(urls []*url.URL, tlsConfig func() *tls.Config) *replicaSet {
+func newReplicaSet(urls []*url.URL, key string, tlsConfig func() *tls.Config) *replicaSet {
 	if len(urls) == 1 { // The URL may be a load balancer, so a second connection may reach another replica.
 		urls = append(urls, urls[0])
 	}
-	s := &replicaSet{urls: urls, transport: tlsreload.NewTransport(&http.Transport{
+	s := &replicaSet{urls: urls, keys: newKeyring(key), transport: tlsreload.NewTransport(&http.Transport{
 		Proxy:               nil, // Ignore HTTP_PROXY: the replicas are on the local network.
 		DialContext:         (&net.Dialer{Timeout: 2 * time.Second}).DialContext,
 		TLSHandshakeTimeout: 2 * time.Second,
@@ -45,9 +45,8 @@ func newReplicaSet(urls []*url.URL, tlsConfig func() *tls.Config) *replicaSet {
 // indexAfter returns the index of the replica n positions after first, in round-robin order.
 func (s *replicaSet) indexAfter(first, n int32) int32 { return (first + n) % int32(len(s.urls)) }
 
-// send sends req to the replica with the given index. send rewrites req.URL.
-func (s *replicaSet) send(replica int32, req *http.Request) (*http.Response, error) {
-	base := s.urls[replica]
+// send sends req to the replica at base. It rewrites req.URL.
+func (s *replicaSet) send(base *url.URL, req *http.Request) (*http.Response, error) {
 	target := *req.URL
 	target.Scheme = base.Scheme
 	target.Host = base.Host

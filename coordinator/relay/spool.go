@@ -128,7 +128,7 @@ func entryPath(dir string, seq uint64) string {
 
 // append adds a body to the end of the queue. If err is nil, the body is durable. isReadError distinguishes a
 // failure to read the body from a full spool or a disk error.
-func (s *spool) append(body io.Reader) (isReadError bool, err error) {
+func (s *spool) append(body io.Reader, unverifiedSender string) (isReadError bool, err error) {
 	if err := diskspace.Check(s.dir, 0, s.diskReserve); err != nil {
 		return false, err
 	}
@@ -143,7 +143,7 @@ func (s *spool) append(body io.Reader) (isReadError bool, err error) {
 			s.reserve(-out.reservedBytes)
 		}
 	}()
-	if err = compress(out, body); err != nil {
+	if err = compress(out, body, unverifiedSender); err != nil {
 		f.Close()
 		return out.err == nil, err
 	}
@@ -194,20 +194,21 @@ func newGzipWriter(level int) *gzip.Writer {
 
 // compress copies in to out in gzip format. Data beyond maxCompressedBytes is stored uncompressed, in a second gzip
 // member.
-func compress(out io.Writer, in io.Reader) error {
+func compress(out io.Writer, in io.Reader, comment string) error {
 	fast := gzipWriters.Get().(*gzip.Writer)
 	defer gzipWriters.Put(fast)
-	n, err := writeGzipMember(fast, out, in, maxCompressedBytes)
+	n, err := writeGzipMember(fast, out, in, maxCompressedBytes, comment)
 	if err != nil || n < maxCompressedBytes {
 		return err
 	}
-	_, err = writeGzipMember(newGzipWriter(gzip.NoCompression), out, in, math.MaxInt64)
+	_, err = writeGzipMember(newGzipWriter(gzip.NoCompression), out, in, math.MaxInt64, "")
 	return err
 }
 
 // writeGzipMember compresses up to maxBytes of in as one gzip member, and returns the number of bytes read.
-func writeGzipMember(w *gzip.Writer, out io.Writer, in io.Reader, maxBytes int64) (int64, error) {
+func writeGzipMember(w *gzip.Writer, out io.Writer, in io.Reader, maxBytes int64, comment string) (int64, error) {
 	w.Reset(out)
+	w.Comment = comment
 	n, err := io.CopyN(w, in, maxBytes)
 	if err != nil && err != io.EOF {
 		return n, err
@@ -252,15 +253,26 @@ func (s *spool) oldest() (entry spoolEntry, ok bool) {
 	return s.waiting[0], true
 }
 
+// queuedBody reads the original body of an entry.
+type queuedBody struct {
+	io.Reader
+	io.Closer
+	size int64
+	// unverifiedSender is the fingerprint of the sender's credential, or "" if the relay has authorized it. It is
+	// stored as the gzip comment.
+	unverifiedSender string
+}
+
 // open verifies an entry's checksum and returns a reader of the original body. The caller must close the reader.
-func (s *spool) open(entry spoolEntry) (io.ReadCloser, error) {
+func (s *spool) open(entry spoolEntry) (*queuedBody, error) {
 	f, err := os.Open(entryPath(s.dir, entry.seq))
 	if err != nil {
 		return nil, err
 	}
+	var size int64
 	unzipped, err := gzip.NewReader(f)
 	if err == nil {
-		_, err = io.Copy(io.Discard, unzipped) // Reading to the end verifies the checksum.
+		size, err = io.Copy(io.Discard, unzipped) // Reading to the end verifies the checksum.
 	}
 	if err == nil {
 		_, err = f.Seek(0, io.SeekStart)
@@ -271,10 +283,7 @@ func (s *spool) open(entry spoolEntry) (io.ReadCloser, error) {
 	if err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
-	return struct {
-		io.Reader
-		io.Closer
-	}{unzipped, f}, nil
+	return &queuedBody{Reader: unzipped, Closer: f, size: size, unverifiedSender: unzipped.Comment}, nil
 }
 
 // remove dequeues the oldest entry, which the caller passes in, and deletes its file.

@@ -27,7 +27,7 @@ func mustOpen(t *testing.T, dir string, maxBytes int64) *spool {
 func mustAppend(t *testing.T, s *spool, bodies ...string) {
 	t.Helper()
 	for _, b := range bodies {
-		if _, err := s.append(strings.NewReader(b)); err != nil {
+		if _, err := s.append(strings.NewReader(b), ""); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -83,7 +83,7 @@ func TestSpool_RecoversFromWriteErrors(t *testing.T) {
 	wantWriteError := func(when string) {
 		t.Helper()
 		_, before, _ := s.backlog()
-		isReadError, err := s.append(strings.NewReader("lost"))
+		isReadError, err := s.append(strings.NewReader("lost"), "")
 		if _, bytes, _ := s.backlog(); isReadError || err == nil || bytes != before {
 			t.Errorf("%s: got isReadError %t, error %v, %d leaked bytes; want a write error and no leak",
 				when, isReadError, err, bytes-before)
@@ -117,7 +117,7 @@ func TestSpool_RecoversFromWriteErrors(t *testing.T) {
 func TestSpool_RejectsBodyOverLimit(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 70)
 	mustAppend(t, s, "1", "2")
-	if _, err := s.append(strings.NewReader("3 is too many")); !errors.Is(err, errFull) {
+	if _, err := s.append(strings.NewReader("3 is too many"), ""); !errors.Is(err, errFull) {
 		t.Errorf("got %v, want errFull", err)
 	}
 	if got := strings.Join(drain(t, s), " "); got != "1 2" {
@@ -132,10 +132,10 @@ func TestSpool_StopsReadingAtLimit(t *testing.T) {
 		t.Fatal(err)
 	}
 	read := countingReader(0)
-	if _, err := s.append(&read); !errors.Is(err, errFull) || read > 8<<20 {
+	if _, err := s.append(&read, ""); !errors.Is(err, errFull) || read > 8<<20 {
 		t.Errorf("read %d bytes and got %v, want errFull within 8 MiB", read, err)
 	}
-	if _, err := s.append(strings.NewReader("fits")); err != nil {
+	if _, err := s.append(strings.NewReader("fits"), ""); err != nil {
 		t.Error(err)
 	}
 }
@@ -150,7 +150,7 @@ func (n *countingReader) Read(b []byte) (int, error) {
 
 func TestSpool_DiscardsIncompleteBody(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
-	isReadError, err := s.append(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF)))
+	isReadError, err := s.append(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF)), "")
 	if !isReadError || err == nil {
 		t.Errorf("got isReadError %t, error %v; want a read error", isReadError, err)
 	}
@@ -189,7 +189,7 @@ func TestSpool_CompressesOnlyStartOfLongBody(t *testing.T) {
 func TestSpool_LeavesTheDiskReserve(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
 	s.diskReserve = 1 << 60
-	if isReadError, err := s.append(strings.NewReader("1")); isReadError || !errors.Is(err, syscall.ENOSPC) {
+	if isReadError, err := s.append(strings.NewReader("1"), ""); isReadError || !errors.Is(err, syscall.ENOSPC) {
 		t.Errorf("got %v, want ENOSPC", err)
 	}
 	s.diskReserve = 1
@@ -198,7 +198,7 @@ func TestSpool_LeavesTheDiskReserve(t *testing.T) {
 
 func TestRelay_BacklogShowsLateAndRejectedEvents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newTestRelay(t, &fakeReplicas{hosts: map[string]replicaFunc{"a": hangs}}, Options{})
+		r := newTestRelay(t, &fakeReplicas{hosts: map[string]replicaFunc{"a": refusesConnection}}, Options{})
 		post := func() {
 			r.handleEvents(httptest.NewRecorder(), httptest.NewRequest("POST", "/events", strings.NewReader("{}")))
 		}

@@ -1,0 +1,95 @@
+package relay
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+// maxResponseBytes limits the responses that the relay reads itself.
+const maxResponseBytes = 64 << 10
+
+// postEvents sends a body of events to one replica, and closes it. It returns nil if they are committed.
+func (s *replicaSet) postEvents(
+	ctx context.Context, replica *url.URL, c credential, body io.ReadCloser, size int64,
+) error {
+	req := (&http.Request{
+		Method:        http.MethodPost,
+		URL:           &url.URL{Path: "/events"},
+		Header:        http.Header{"Content-Type": {"application/json"}, rest.HeaderCommit: {"required"}},
+		ContentLength: size,
+		Body:          body,
+	}).WithContext(ctx)
+	c.addTo(req.Header)
+	resp, err := s.send(replica, req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes)) // The status counts even without the text.
+	isWebPage := strings.HasPrefix(resp.Header.Get("Content-Type"), "text/html")
+	if resp.StatusCode/100 == 2 && !isWebPage {
+		return nil
+	}
+	err = fmt.Errorf("%d %s: %s", resp.StatusCode, http.StatusText(resp.StatusCode), redactError(text))
+	if isRefusal(resp.StatusCode, text) {
+		return refusal{error: err, status: resp.StatusCode}
+	}
+	return err
+}
+
+// refusal is an error with which kvctrl itself has refused events.
+type refusal struct {
+	error
+	status int
+}
+
+// refusalStatus returns the HTTP status of a refusal, and 0 for any other error.
+func refusalStatus(err error) int {
+	r, _ := errors.AsType[refusal](err)
+	return r.status
+}
+
+// isRefusal tells kvctrl's refusals from the errors of a proxy or a TLS listener, which use the same statuses.
+func isRefusal(status int, body []byte) bool {
+	if status == http.StatusUnprocessableEntity { // Validation errors have no code, and may be truncated.
+		return bytes.Contains(body, []byte(`"detail"`))
+	}
+	var response errorResponse
+	if json.Unmarshal(body, &response) != nil {
+		return false
+	}
+	switch response.Code {
+	case "bad_body":
+		return !strings.HasPrefix(response.Detail, "incomplete request body") // That is the network's fault.
+	case "unauthorized", "forbidden", "too_large", "internal":
+		return true
+	}
+	return false
+}
+
+// redactError returns the part of an error response that is safe to log, truncated to 1 KiB. Validation errors are
+// reduced to their location and message, because they also echo the input, with its salts and token IDs.
+func redactError(responseBody []byte) string {
+	var response struct{ Detail json.RawMessage }
+	if json.Unmarshal(responseBody, &response) != nil {
+		return "invalid response"
+	}
+	var validationErrors []struct {
+		Loc json.RawMessage `json:"loc"`
+		Msg string          `json:"msg"`
+	}
+	text := []byte(response.Detail)
+	if json.Unmarshal(text, &validationErrors) == nil {
+		text, _ = json.Marshal(validationErrors[:min(len(validationErrors), 10)])
+	}
+	return string(text[:min(len(text), 1<<10)])
+}
