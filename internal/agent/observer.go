@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"encoding/json"
 	"io"
+	"maps"
 	"net/http"
+	"slices"
 	"strings"
 )
 
@@ -27,7 +29,7 @@ func (o observer) RoundTrip(req *http.Request) (*http.Response, error) {
 	case req.Method == http.MethodPut && isInstance && isHeartbeat:
 		return o.heartbeat(req, id)
 	case req.Method == http.MethodDelete && isInstance:
-		o.agent.forget(subpath) // The server stops whatever the response is.
+		return o.deregister(req, subpath)
 	}
 	return o.next.RoundTrip(req)
 }
@@ -47,6 +49,23 @@ func (o observer) register(req *http.Request) (*http.Response, error) {
 func (o observer) heartbeat(req *http.Request, id string) (*http.Response, error) {
 	resp, err := o.next.RoundTrip(req)
 	o.agent.heard(id, credentialsOf(req.Header), err == nil && resp.StatusCode/100 == 2)
+	return resp, err
+}
+
+// deregister ends a server's scans at once if the request has its key, because it stops whatever the response is. Other
+// clients need the cluster's consent.
+func (o observer) deregister(req *http.Request, id string) (*http.Response, error) {
+	o.agent.mu.Lock()
+	s := o.agent.servers[id]
+	o.agent.mu.Unlock()
+	if s == nil || maps.EqualFunc(s.credentials, credentialsOf(req.Header), slices.Equal) {
+		o.agent.forget(id)
+		return o.next.RoundTrip(req)
+	}
+	resp, err := o.next.RoundTrip(req)
+	if err == nil && resp.StatusCode/100 == 2 {
+		o.agent.forget(id)
+	}
 	return resp, err
 }
 
