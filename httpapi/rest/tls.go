@@ -5,10 +5,10 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
-	"os"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/netutil/certexpiry"
+	"github.com/kvctrl/kvctrl/internal/netutil/pemfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
@@ -39,14 +39,14 @@ func (s *Server) reloadingTLSConfig() (*tls.Config, error) {
 
 // loadTLS reads the certificate, the key and the optional client CA into a server TLS configuration.
 func (o Options) loadTLS() (*tls.Config, error) {
-	cert, err := tls.LoadX509KeyPair(o.TLSCert, o.TLSKey)
+	cert, err := pemfile.LoadKeyPair(o.TLSCert, o.TLSKey)
 	if err != nil {
 		return nil, fmt.Errorf("%s certificate %s with key %s: %w", o.Name, o.TLSCert, o.TLSKey, err)
 	}
 	config := &tls.Config{Certificates: []tls.Certificate{cert}, MinVersion: tls.VersionTLS12,
 		NextProtos: []string{"h2", "http/1.1"}}
 	if o.TLSClientCA != "" {
-		pem, err := os.ReadFile(o.TLSClientCA)
+		pem, err := pemfile.Read(o.TLSClientCA)
 		if err != nil {
 			return nil, fmt.Errorf("%s client CA: %w", o.Name, err)
 		}
@@ -66,7 +66,7 @@ func (s *Server) loadExpiry() (certexpiry.Expiry, error) {
 		if name == "" {
 			continue
 		}
-		pem, err := os.ReadFile(name)
+		pem, err := pemfile.Read(name)
 		if err != nil {
 			return certexpiry.Expiry{}, err
 		}

@@ -15,6 +15,8 @@ import (
 	"os"
 	"strings"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/netutil/pemfile"
 )
 
 const (
@@ -130,7 +132,7 @@ func (c apiClient) newTransport() (*http.Transport, error) {
 	if c.caFile == "" {
 		return transport, nil
 	}
-	pem, err := os.ReadFile(c.caFile)
+	pem, err := pemfile.Read(c.caFile)
 	if err != nil {
 		return nil, err
 	}

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -15,6 +14,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/internal/netutil/certexpiry"
+	"github.com/kvctrl/kvctrl/internal/netutil/pemfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
@@ -59,14 +59,14 @@ func (t TLS) load(log hclog.Logger) (func() *certificates, error) {
 // read reads the files and checks that other replicas will accept the certificate.
 func (t TLS) read() (*certificates, error) {
 	c := &certificates{ca: x509.NewCertPool()}
-	authorities, err := os.ReadFile(t.CA)
+	authorities, err := pemfile.Read(t.CA)
 	if err != nil {
 		return nil, fmt.Errorf("%w: peer TLS: %w", ErrOptions, err)
 	}
 	if !c.ca.AppendCertsFromPEM(authorities) {
 		return nil, fmt.Errorf("%w: peer TLS: %q contains no PEM certificate", ErrOptions, t.CA)
 	}
-	if c.cert, err = tls.LoadX509KeyPair(t.Cert, t.Key); err != nil {
+	if c.cert, err = pemfile.LoadKeyPair(t.Cert, t.Key); err != nil {
 		return nil, fmt.Errorf("%w: peer TLS: certificate %q with key %q: %w", ErrOptions, t.Cert, t.Key, err)
 	}
 	chain, err := x509.ParseCertificates(slices.Concat(c.cert.Certificate...))

@@ -2,7 +2,6 @@ package app
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -16,6 +15,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/netutil/pemfile"
 	"github.com/kvctrl/kvctrl/routers/publish"
 )
 
@@ -34,7 +34,7 @@ func Check(c Config, discover func(context.Context, string) (cluster.Identity, e
 		_, message, _ := strings.Cut(line, "]") // Drop the level.
 		warnings = append(warnings, strings.TrimSpace(message))
 	}
-	if pair, err := tls.LoadX509KeyPair(c.TLSCert, c.TLSKey); err == nil {
+	if pair, err := pemfile.LoadKeyPair(c.TLSCert, c.TLSKey); err == nil {
 		if now := time.Now(); now.Before(pair.Leaf.NotBefore) || now.After(pair.Leaf.NotAfter) {
 			warnings = append(warnings, fmt.Sprintf("tls-cert: %s has expired or is not yet valid", c.TLSCert))
 		}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/kvctrl/kvctrl/internal/netutil/pemfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
 )
 
@@ -49,13 +50,13 @@ func (f tlsFiles) loadConfig() (*tls.Config, error) {
 	if f.certFile == "" {
 		return config, nil
 	}
-	initial, err := tls.LoadX509KeyPair(f.certFile, f.keyFile)
+	initial, err := pemfile.LoadKeyPair(f.certFile, f.keyFile)
 	if err != nil {
 		return nil, fmt.Errorf("certificate %s with key %s: %w", f.certFile, f.keyFile, err)
 	}
 	config.Certificates = []tls.Certificate{initial}
 	config.GetClientCertificate = func(info *tls.CertificateRequestInfo) (*tls.Certificate, error) {
-		current, err := tls.LoadX509KeyPair(f.certFile, f.keyFile)
+		current, err := pemfile.LoadKeyPair(f.certFile, f.keyFile)
 		if err != nil {
 			current = initial
 		}
@@ -80,7 +81,7 @@ func (f tlsFiles) watch(failed func(error)) (current func() *tls.Config, err err
 
 // addCAFile adds the certificates of a PEM file to pool. It fails if the file has no certificate.
 func addCAFile(pool *x509.CertPool, file string) error {
-	pem, err := os.ReadFile(file)
+	pem, err := pemfile.Read(file)
 	if err != nil {
 		return fmt.Errorf("cannot read the CA file: %w", err)
 	}
