@@ -86,6 +86,9 @@ func bodyCapacity(size int) int { return size + min(size/8, KeepBody) }
 // readBody reads a request body into buf. It grows buf to the Content-Length in few steps, but takes each step only
 // after a part of the body has arrived, so that a client cannot reserve memory with a header alone.
 func readBody(buf *bytes.Buffer, in io.Reader, contentLength int64) error {
+	if contentLength < 0 {
+		return readBodyOfUnknownLength(buf, in)
+	}
 	for _, step := range [...]struct{ after, upTo int64 }{{KeepBody / 32, KeepBody}, {KeepBody, contentLength}} {
 		if contentLength <= step.after {
 			break
@@ -100,6 +103,26 @@ func readBody(buf *bytes.Buffer, in io.Reader, contentLength int64) error {
 	}
 	_, err := buf.ReadFrom(in)
 	return err
+}
+
+// readBodyOfUnknownLength collects a long body in pieces. Doubling buf instead would take several times the size limit
+// before an oversized body is refused.
+func readBodyOfUnknownLength(buf *bytes.Buffer, in io.Reader) error {
+	var pieces [][]byte
+	n, err := buf.ReadFrom(io.LimitReader(in, KeepBody))
+	for n == KeepBody && err == nil {
+		piece := bytes.NewBuffer(make([]byte, 0, KeepBody+bytes.MinRead))
+		n, err = piece.ReadFrom(io.LimitReader(in, KeepBody))
+		pieces = append(pieces, piece.Bytes())
+	}
+	if err != nil {
+		return err
+	}
+	buf.Grow(len(pieces) * KeepBody)
+	for _, piece := range pieces {
+		buf.Write(piece)
+	}
+	return nil
 }
 
 // CountedBody is a request body reader that enforces a limit on the total size of all bodies in progress. Bytes are

@@ -21,3 +21,13 @@ func TestBodyBuffers_AreReusedAroundKeepBody(t *testing.T) {
 		}
 	}
 }
+
+func TestReadBody_OfUnknownLength(t *testing.T) {
+	for _, size := range []int{0, 1, KeepBody, KeepBody + 1, 3 * KeepBody} {
+		body := bytes.Repeat([]byte("1234567"), size/7+1)[:size]
+		var buf bytes.Buffer
+		if err := readBody(&buf, bytes.NewReader(body), -1); err != nil || !bytes.Equal(buf.Bytes(), body) {
+			t.Errorf("got %d bytes and %v, want the original %d", buf.Len(), err, size)
+		}
+	}
+}
