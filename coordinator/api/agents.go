@@ -27,7 +27,7 @@ const agentReportTTL = 30 * time.Second
 var bodyAgentReport = rest.Schema{
 	{Name: "backlog_seconds", Kind: rest.KindInt, Most: math.MaxInt32,
 		Doc: "Age of the oldest undelivered cache event, if delivery is late."},
-	{Name: "rejects_events", Kind: rest.KindBool, Doc: "Whether the agent has recently failed to queue events."},
+	{Name: "rejects_events", Kind: rest.KindBool, Doc: "Whether the agent has recently dropped events."},
 	{Name: "scan_error", Kind: rest.KindString, MaxBytes: 1 << 10, Doc: "Why the server's disk cannot be scanned."},
 }
 
@@ -91,7 +91,7 @@ func (s *Server) addAgentProblems(registered []directory.Server, problems *repli
 		add := func(f replica.Finding) { problems.AddFinding(f.Of(problem.Server, server.ID)) }
 		switch {
 		case report.rejectsEvents:
-			add(problem.AgentRejectsEvents.New("its agent cannot queue cache events, so they are lost"))
+			add(problem.AgentRejectsEvents.New("its agent has dropped cache events that it could not queue or deliver"))
 		case report.backlog > 0:
 			add(problem.AgentBacklog.Newf("cache events have waited at its agent for %s, so its index is out of date",
 				replica.Ago(report.backlog)))

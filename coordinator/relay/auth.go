@@ -42,7 +42,7 @@ func (s *replicaSet) verify(ctx context.Context, c credential) verdict {
 	const noEvents = `{"batches":[]}`
 	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
-	urls := s.urls
+	urls := s.list.Load().urls
 	verdicts := make(chan verdict, len(urls))
 	for _, replica := range urls {
 		s.inFlight.Go(func() {

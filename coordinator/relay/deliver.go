@@ -35,7 +35,7 @@ func (r *Relay) deliverLoop(ctx context.Context, stopping <-chan struct{}) {
 	}
 }
 
-// maxRejections is the number of 400, 413 or 500 responses after which a body is dead-lettered. One rejection is
+// maxRejections is the number of refusals with 400, 413 or 500 after which a body is dead-lettered. One is
 // not enough, because that replica may run another version or have a lower size limit.
 const maxRejections = 10
 
@@ -46,17 +46,19 @@ func (r *Relay) deliverWithRetry(ctx context.Context, entry spoolEntry) bool {
 	rejections := 0
 	outageLogged := false
 	for range backoff.Attempts(ctx, minBackoff, maxBackoff) {
-		var replica int32
+		list := r.replicas.list.Load()
+		var replica *url.URL
 		var err error
-		for range r.replicas.urls {
-			replica = r.replicas.preferred.Load()
+		for range list.urls {
+			index := list.preferred.Load()
+			replica = list.urls[index]
 			var isHopeless bool
-			isHopeless, err = r.deliverTo(ctx, r.replicas.urls[replica], entry, timeout)
+			isHopeless, err = r.deliverTo(ctx, replica, entry, timeout)
 			switch status := refusalStatus(err); {
 			case err == nil:
 				r.removeDelivered(entry)
 				if outageLogged {
-					r.Logger.Info("event delivery resumed", "replica", r.replicas.urls[replica])
+					r.Logger.Info("event delivery resumed", "replica", replica.String())
 				}
 				return true
 			case ctx.Err() != nil:
@@ -70,13 +72,13 @@ func (r *Relay) deliverWithRetry(ctx context.Context, entry spoolEntry) bool {
 				return true
 			}
 			r.counters.failedAttempts.Add(1)
-			r.Logger.Debug("event delivery to a replica failed", "replica", r.replicas.urls[replica], "error", err)
-			r.replicas.preferred.CompareAndSwap(replica, r.replicas.indexAfter(replica, 1))
+			r.Logger.Debug("event delivery to a replica failed", "replica", replica.String(), "error", err)
+			list.preferred.CompareAndSwap(index, list.indexAfter(index, 1))
 		}
 		if !outageLogged {
 			outageLogged = true
 			r.Logger.Warn("event delivery failed on all replicas; buffering events on disk",
-				"replica", r.replicas.urls[replica], "error", err)
+				"replica", replica.String(), "error", err)
 		}
 		if errors.Is(err, context.DeadlineExceeded) {
 			timeout = max(timeout, min(2*timeout, maxDeliveryTimeout))
@@ -95,11 +97,12 @@ func (r *Relay) removeDelivered(entry spoolEntry) {
 }
 
 // deadLetter moves a permanently rejected entry to the dead-letter directory, and logs and counts the rejection.
-func (r *Relay) deadLetter(entry spoolEntry, replica int32, cause error) {
+func (r *Relay) deadLetter(entry spoolEntry, replica *url.URL, cause error) {
 	path, err := r.spool.moveToDeadLetter(entry)
 	r.Logger.Error("coordinator permanently rejected cache events; moved the events to a dead-letter file",
-		"replica", r.replicas.urls[replica], "file", path, "error", errors.Join(cause, err))
+		"replica", replica.String(), "file", path, "error", errors.Join(cause, err))
 	r.counters.deadLettered.Add(1)
+	r.counters.rejectedAt.Store(new(time.Now()))
 }
 
 // deliverTo sends a spooled body to one replica, and returns a nil error if the events are committed. isHopeless is

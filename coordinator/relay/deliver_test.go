@@ -114,6 +114,9 @@ func TestDeliver_RejectedBodyDoesNotBlockTheQueue(t *testing.T) {
 				mustAppend(t, r.spool, "bad", eventBody(1), eventBody(2))
 				deliverAll(t, r)
 				coord.wantAllUpTo(t, 2)
+				if _, droppedAt := r.Backlog(); droppedAt.IsZero() {
+					t.Error("the loss is not reported")
+				}
 				deadLetters, err := os.ReadDir(r.spool.deadLetterDir)
 				if err != nil || len(deadLetters) != 1 || r.counters.deadLettered.Load() != 1 {
 					t.Errorf("got dead letters %v, counter %d, error %v; want one dead letter",
@@ -122,6 +125,48 @@ func TestDeliver_RejectedBodyDoesNotBlockTheQueue(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestDeliver_KeepsEventsThatKvctrlHasNotRefused(t *testing.T) {
+	for name, obstacle := range map[string]replicaFunc{
+		"TLS listener":  respondsWith(400, "Client sent an HTTP request to an HTTPS server.\n"),
+		"proxy's limit": respondsWith(413, "<html>Request Entity Too Large</html>"),
+		"broken proxy":  respondsWith(500, `{"detail":"upstream error"}`),
+		"other service": respondsWith(422, "Unprocessable"),
+		"broken upload": respondsWith(400, `{"detail":"incomplete request body: timeout","code":"bad_body"}`),
+		"revoked key":   respondsWith(401, `{"detail":"Invalid or missing API key","code":"unauthorized"}`),
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				coord, fixedAt := &fakeCoordinator{}, time.Now().Add(time.Minute)
+				r := newTestRelay(t, &fakeReplicas{hosts: map[string]replicaFunc{
+					"a": func(req *http.Request) (*http.Response, error) {
+						if time.Now().Before(fixedAt) {
+							return obstacle(req)
+						}
+						return coord.respond(req)
+					},
+				}}, Options{Key: "k"})
+				mustAppend(t, r.spool, eventBody(1), eventBody(2))
+				deliverAll(t, r)
+				coord.wantAllUpTo(t, 2)
+			})
+		})
+	}
+}
+
+// The 0.7.0 binary wrote these files. The second is longer than maxCompressedBytes, so it has two gzip members.
+func TestDeliver_QueueOfRelease070(t *testing.T) {
+	withSecuredCluster(t, "k", func(t *testing.T, c *securedCluster, r *Relay) {
+		if err := os.CopyFS(r.spool.dir, os.DirFS("testdata/queue-0.7.0")); err != nil {
+			t.Fatal(err)
+		}
+		r = restart(t, r)
+		c.accept("k")
+		wantStatus(t, r, 200, "POST /events", "k", eventBody(3))
+		deliverAll(t, r)
+		c.wantAllUpTo(t, 3)
+	})
 }
 
 func TestDeliver_DeadLettersCorruptedFile(t *testing.T) {

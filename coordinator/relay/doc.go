@@ -14,6 +14,6 @@
 //
 // Callers: cmd/kvctrld and internal/agent.
 //
-// Goroutines: Serve owns the HTTP server and one delivery goroutine. A proxied request starts one goroutine per
-// attempt, which ends with the request.
+// Goroutines: Serve owns the HTTP server, one goroutine for the delivery and one that follows the cluster's members. A
+// request starts one goroutine per attempt, which ends with the request.
 package relay

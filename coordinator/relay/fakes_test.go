@@ -73,7 +73,7 @@ func newTestRelay(t *testing.T, f *fakeReplicas, o Options) *Relay {
 		t.Fatal(err)
 	}
 	r.replicas.transport = f
-	r.replicas.preferred.Store(0)
+	r.replicas.list.Load().preferred.Store(0)
 	if r.spool, err = openSpool(r.DataDir, r.MaxBytes); err != nil {
 		t.Fatal(err)
 	}
@@ -98,6 +98,9 @@ func eventBody(seq int) string { return fmt.Sprintf(`{"batches":[{"seq":%d}]}`, 
 
 // ingest records the batch in req and returns the response status.
 func (coord *fakeCoordinator) ingest(req *http.Request) int {
+	if req.URL.Path != "/events" {
+		return http.StatusNotFound
+	}
 	var body struct{ Batches []batch }
 	text, err := io.ReadAll(req.Body)
 	if err != nil {
@@ -128,6 +131,10 @@ func (coord *fakeCoordinator) ingest(req *http.Request) int {
 // respond is the replicaFunc of a healthy replica.
 func (coord *fakeCoordinator) respond(req *http.Request) (*http.Response, error) {
 	return respondsWith(coord.ingest(req), "{}")(req)
+}
+
+func (coord *fakeCoordinator) ServeHTTP(w http.ResponseWriter, req *http.Request) {
+	w.WriteHeader(coord.ingest(req))
 }
 
 // wantAllUpTo fails the test unless exactly the batches 1 to last arrived, in order.

@@ -13,14 +13,14 @@ import (
 
 // counters count POST /events requests by outcome, since the relay started.
 type counters struct {
-	spooled           atomic.Uint64 // written to disk and acknowledged
+	spooled           atomic.Uint64 // queued and acknowledged
 	delivered         atomic.Uint64 // committed by the coordinator
 	deadLettered      atomic.Uint64 // permanently rejected by the coordinator
 	rejectedFull      atomic.Uint64 // rejected by the relay because the spool was full
 	rejectedDiskError atomic.Uint64 // rejected by the relay because of a write error
 	failedAttempts    atomic.Uint64 // delivery attempts that failed and were retried
 
-	rejectedAt atomic.Pointer[time.Time] // when the relay last rejected a request
+	rejectedAt atomic.Pointer[time.Time] // when the relay last rejected or dead-lettered a request
 }
 
 // metricsHandler returns the handler of /relay/metrics.
@@ -45,7 +45,7 @@ func (r *Relay) Collector() prometheus.Collector {
 	}
 	return scrape.New(sample, []scrape.Family[backlog]{
 		count("kvctrl_relay_spooled_total",
-			"Number of cache-event requests that the relay wrote to disk and acknowledged.",
+			"Number of cache-event requests that the relay queued and acknowledged.",
 			&r.counters.spooled),
 		count("kvctrl_relay_delivered_total",
 			"Number of cache-event requests that the relay delivered and the coordinator committed.",

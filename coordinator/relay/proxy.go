@@ -85,8 +85,9 @@ func isIdempotent(req *http.Request) bool {
 // body is the buffered request body. If the body exceeds maxReplayBytes, unbuffered is its remainder, and the
 // request is treated as not idempotent. Otherwise unbuffered is nil.
 func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Reader) (*http.Response, error) {
-	first := s.preferred.Load()
-	numReplicas := int32(len(s.urls))
+	list := s.list.Load()
+	first := list.preferred.Load()
+	numReplicas := int32(len(list.urls))
 	idempotent := unbuffered == nil && isIdempotent(req)
 	results := make(chan attemptResult, numReplicas)
 	running := map[int32]context.CancelFunc{} // replica index -> cancels its attempt
@@ -96,7 +97,7 @@ func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Re
 		}
 	}()
 	bestFailure := attemptResult{err: fmt.Errorf("no replica responded within %s", proxyTimeout)}
-	attempts := int32(0)
+	attempts, onlyWrongURLs := int32(0), true
 	nextAttempt := time.After(0)
 	roundDelay := backoff.Exponential{Initial: hedgeDelay, Max: maxBackoff}
 	var deadline <-chan time.Time
@@ -110,12 +111,12 @@ func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Re
 			if roundComplete && bestFailure.isNotWorthRetrying(req) {
 				return bestFailure.resp, nil
 			}
-			replica := s.indexAfter(first, attempts)
+			replica := list.indexAfter(first, attempts)
 			attempts++
 			if running[replica] == nil {
 				ctx, cancel := context.WithCancel(req.Context())
 				running[replica] = cancel
-				s.startAttempt(replica, req.Clone(ctx), body, unbuffered, results)
+				s.startAttempt(list, replica, req.Clone(ctx), body, unbuffered, results)
 			}
 			nextAttempt = nil
 			if idempotent {
@@ -123,9 +124,9 @@ func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Re
 			}
 		case result := <-results:
 			delete(running, result.replica)
-			bodyConsumed := unbuffered != nil && result.err == nil
+			bodyConsumed := unbuffered != nil && (result.err == nil || errors.Is(result.err, errWrongURL))
 			if result.isFinal(idempotent) || bodyConsumed {
-				s.preferred.Store(result.replica)
+				list.preferred.Store(result.replica)
 				bestFailure.closeBody()
 				return result.resp, result.err
 			}
@@ -136,10 +137,11 @@ func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Re
 			} else {
 				result.closeBody()
 			}
+			onlyWrongURLs = onlyWrongURLs && errors.Is(result.err, errWrongURL)
 			switch {
 			case attempts%numReplicas != 0: // This round has untried replicas.
 				nextAttempt = time.After(0)
-			case !idempotent, len(running) == 0 && bestFailure.isNotWorthRetrying(req):
+			case !idempotent, len(running) == 0 && (onlyWrongURLs || bestFailure.isNotWorthRetrying(req)):
 				return bestFailure.resp, bestFailure.err
 			default:
 				nextAttempt = time.After(roundDelay.Next())
@@ -156,7 +158,8 @@ func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Re
 // startAttempt sends req to one replica in a new goroutine, which ends with req's context. The request body is body
 // followed by unbuffered. results must have capacity for one result per replica.
 func (s *replicaSet) startAttempt(
-	replica int32, req *http.Request, body []byte, unbuffered io.Reader, results chan<- attemptResult,
+	list *replicaList, replica int32, req *http.Request, body []byte, unbuffered io.Reader,
+	results chan<- attemptResult,
 ) {
 	switch {
 	case unbuffered != nil:
@@ -169,14 +172,14 @@ func (s *replicaSet) startAttempt(
 		req.ContentLength = 0
 	}
 	s.inFlight.Go(func() {
-		resp, err := s.send(s.urls[replica], req)
+		resp, err := s.send(list.urls[replica], req)
 		results <- attemptResult{replica: replica, resp: resp, err: err}
 	})
 }
 
 // attemptResult is the outcome of sending a request to one replica.
 type attemptResult struct {
-	replica int32          // index in replicaSet.urls
+	replica int32          // index in replicaList.urls
 	resp    *http.Response // nil if err is set
 	err     error
 }
@@ -190,7 +193,7 @@ func (r *attemptResult) isFinal(idempotent bool) bool {
 	switch {
 	case !idempotent && r.err != nil:
 		opErr, isOpErr := errors.AsType[*net.OpError](r.err)
-		return !isOpErr || opErr.Op != "dial"
+		return (!isOpErr || opErr.Op != "dial") && !errors.Is(r.err, errWrongURL)
 	case !idempotent:
 		return !wasNotExecuted(r.resp)
 	case r.err != nil:
@@ -225,9 +228,6 @@ func wasNotExecuted(resp *http.Response) bool {
 	if resp.StatusCode != http.StatusServiceUnavailable {
 		return false
 	}
-	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes))
-	resp.Body.Close()
-	resp.Body = io.NopCloser(bytes.NewReader(text))
 	var body struct{ Code rest.Code }
-	return json.Unmarshal(text, &body) == nil && rest.Kinds[body.Code].Verdict == rest.NotDone
+	return json.Unmarshal(peekBody(resp), &body) == nil && rest.Kinds[body.Code].Verdict == rest.NotDone
 }

@@ -2,11 +2,13 @@ package relay
 
 import (
 	"bufio"
-	"compress/gzip"
+	"context"
 	"errors"
 	"io"
 	"os"
 	"path/filepath"
+
+	"github.com/klauspost/compress/gzip"
 )
 
 // Dead letters stay until newer ones displace them, and a purge cannot reach them. They are therefore stored without
@@ -45,6 +47,18 @@ func copyWithoutTokenIDs(out io.ByteWriter, in io.ByteReader) error {
 	}
 }
 
+// redactDeadLetters removes the token IDs that an earlier release, or a crash, has left in the dead letters. Only the
+// consumer may call it.
+func (s *spool) redactDeadLetters(ctx context.Context) {
+	letters, _ := loadEntries(s.deadLetterDir) // openSpool has reported any error.
+	for _, letter := range letters {
+		if ctx.Err() != nil {
+			return
+		}
+		_ = redact(entryPath(s.deadLetterDir, letter.seq)) // On failure, the letter is deleted.
+	}
+}
+
 // redact replaces the spool entry at path with one that has no token IDs. Of a damaged entry, it keeps the readable
 // beginning. If the new entry cannot be written, redact deletes the old one.
 func redact(path string) (err error) {
@@ -62,7 +76,10 @@ func redact(path string) (err error) {
 	if err != nil {
 		return err
 	}
-	zipped := gzip.NewWriter(to)
+	c := compressors.Get().(*compressor)
+	defer compressors.Put(c)
+	zipped := c.fast
+	zipped.Reset(to)
 	out := bufio.NewWriter(zipped)
 	if unzipped, err := gzip.NewReader(from); err == nil {
 		_ = copyWithoutTokenIDs(out, bufio.NewReader(unzipped)) // Flush repeats a write error.

@@ -59,8 +59,6 @@ func TestSpool_DeadLettersHaveNoTokenIDs(t *testing.T) {
 	if err := os.Rename(entryPath(s.dir, entry.seq), path); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := openSpool(dir, 1<<20); err != nil {
-		t.Fatal(err)
-	}
+	mustOpen(t, dir, 1<<20).redactDeadLetters(t.Context())
 	check(path)
 }

@@ -2,7 +2,6 @@ package relay
 
 import (
 	"cmp"
-	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -11,21 +10,25 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"os"
-	"sync"
+	"slices"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
+	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
 // Options configure a Relay. Replicas and DataDir are required.
 type Options struct {
 	// Addr is the address to listen on. With port 0, the system chooses a port.
 	Addr string
-	// Replicas are the URLs of the coordinator's replicas. Any replica can serve any request.
+	// Listener, if set, is used instead of Addr. It is meant for a socket that stays open between two processes.
+	Listener net.Listener
+	// Replicas are the URLs of some of the coordinator's replicas, the seeds. The relay learns the others from them.
 	Replicas []string
 	// TLS configures connections to https replicas. If TLS is nil, the system's CAs are used.
 	TLS *tls.Config
@@ -59,8 +62,6 @@ const (
 	// minBackoff and maxBackoff bound the delay after a round in which every replica failed.
 	minBackoff = 100 * time.Millisecond
 	maxBackoff = time.Second
-	// shutdownGracePeriod is the time that a stopping relay allows for running requests, and again for delivery.
-	shutdownGracePeriod = 5 * time.Second
 
 	// minDeliveryTimeout is the initial timeout of a delivery attempt, to which one second per MiB is added. A
 	// replica may wait 5 s for the commit.
@@ -86,6 +87,10 @@ func (o Options) validate() (replicas []*url.URL, err error) {
 	if len(o.Replicas) == 0 {
 		errs = append(errs, errors.New("no replica URL given"))
 	}
+	if len(replicas) == 1 && isOwnAddress(replicas[0], o.Addr) {
+		errs = append(errs, fmt.Errorf("coordinator %s points at this process itself: want a replica's URL",
+			replicas[0]))
+	}
 	if o.DataDir == "" {
 		errs = append(errs, errors.New("no data directory given"))
 	}
@@ -95,12 +100,20 @@ func (o Options) validate() (replicas []*url.URL, err error) {
 	return replicas, errors.Join(errs...)
 }
 
+// isOwnAddress reports whether a URL obviously leads to the listen address. headerRelay catches the other loops.
+func isOwnAddress(u *url.URL, listen string) bool {
+	host, port, _ := net.SplitHostPort(listen)
+	return u.Port() == port && (u.Hostname() == host || u.Hostname() == "localhost" && host == "127.0.0.1" ||
+		loopback.IsWildcard(host) && loopback.Is(u.Hostname()))
+}
+
 // Relay is the relay server. Create a Relay with New, and then call Open and Serve.
 type Relay struct {
 	Options
 	replicas  *replicaSet
 	counters  counters
 	startedAt time.Time
+	logLimit  loglimit.Limiter
 
 	lock     *dirlock.Lock
 	spool    *spool
@@ -118,13 +131,20 @@ func New(o Options) (*Relay, error) {
 	if o.ReloadTLS == nil {
 		o.ReloadTLS = func() *tls.Config { return o.TLS }
 	}
-	return &Relay{Options: o, replicas: newReplicaSet(urls, o.Key, o.ReloadTLS), startedAt: time.Now()}, nil
+	return &Relay{
+		Options: o, replicas: newReplicaSet(urls, o.Key, o.ReloadTLS), startedAt: time.Now(),
+		logLimit: loglimit.Limiter{Every: time.Minute, Max: 2},
+	}, nil
 }
 
 // Open locks and loads the data directory, and starts listening. Connections are queued until Serve is called.
 // After an error, nothing is left open.
 func (r *Relay) Open() (err error) {
-	listener, listenErr := net.Listen("tcp", r.Options.Addr)
+	listener := r.Listener
+	var listenErr error
+	if listener == nil {
+		listener, listenErr = net.Listen("tcp", r.Options.Addr)
+	}
 	if listenErr != nil {
 		listenErr = listenerr.Explain(listenErr, "stop the process that uses the port, or choose another one")
 		// Create no files. If there are some, their lock may give a better error, which names the other process.
@@ -153,7 +173,7 @@ func (r *Relay) Open() (err error) {
 	return nil
 }
 
-// Backlog returns the age of the oldest event that awaits delivery, and when the relay last failed to queue events.
+// Backlog returns the age of the oldest event that awaits delivery, and when the relay last dropped events.
 // Each is zero if there is none. Open must have succeeded.
 func (r *Relay) Backlog() (age time.Duration, rejectedAt time.Time) {
 	if _, _, since := r.spool.backlog(); !since.IsZero() {
@@ -168,50 +188,13 @@ func (r *Relay) Backlog() (age time.Duration, rejectedAt time.Time) {
 // Addr returns the address that the relay listens on.
 func (r *Relay) Addr() string { return r.listener.Addr().String() }
 
-// Serve handles requests and delivers events until ctx is canceled. Serve then allows one grace period for running
-// requests and another for spooled events, and unlocks the data directory. The error is nil unless the listener or
-// the unlocking failed.
-func (r *Relay) Serve(ctx context.Context) error {
-	workCtx, cancelWork := context.WithCancel(context.WithoutCancel(ctx))
-	defer cancelWork()
-	server := &http.Server{
-		Handler:           r.handler(),
-		ReadHeaderTimeout: 10 * time.Second,
-		IdleTimeout:       2 * time.Minute,
-		ErrorLog:          r.Logger.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug}),
-		BaseContext:       func(net.Listener) context.Context { return workCtx },
+// CurrentReplicas returns the URLs of the seeds, and of the replicas that the relay has learned from the cluster.
+func (r *Relay) CurrentReplicas() []string {
+	var urls []string
+	for _, u := range r.replicas.list.Load().urls {
+		urls = append(urls, u.String())
 	}
-	stopping := make(chan struct{})
-	var wg sync.WaitGroup
-	wg.Go(func() { r.deliverLoop(workCtx, stopping) })
-	serveErr := make(chan error, 1)
-	wg.Go(func() { serveErr <- server.Serve(r.listener) }) // Serve returns after Shutdown.
-	if n, bytes, _ := r.spool.backlog(); n > 0 {
-		r.Logger.Info("found buffered events from a previous run", "requests", n, "bytes", bytes)
-	}
-
-	var err error
-	select {
-	case err = <-serveErr:
-		serveErr <- nil
-	case <-ctx.Done():
-	}
-	shutdownCtx, cancel := context.WithTimeout(workCtx, shutdownGracePeriod)
-	defer cancel()
-	if server.Shutdown(shutdownCtx) != nil {
-		_ = server.Close()
-	}
-	close(stopping)
-	timer := time.AfterFunc(shutdownGracePeriod, cancelWork)
-	defer timer.Stop()
-	wg.Wait()
-	cancelWork()
-	r.replicas.close()
-	if n, bytes, _ := r.spool.backlog(); n > 0 {
-		r.Logger.Warn("undelivered events remain on disk until the next start", "requests", n, "bytes", bytes,
-			"data_dir", r.DataDir)
-	}
-	return errors.Join(err, r.lock.Release())
+	return slices.Compact(urls)
 }
 
 // handler returns the relay's HTTP handler. The relay's own endpoints are below /relay/, a path that the
@@ -234,6 +217,9 @@ func (r *Relay) handler() http.Handler {
 	metrics := r.metricsHandler()
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		switch {
+		case slices.Contains(req.Header.Values(headerRelay), r.replicas.id):
+			writeJSON(w, http.StatusLoopDetected,
+				errorResponse{Detail: "the relay is its own coordinator", Code: "no_coordinator"})
 		case rest.IsCrossOriginWrite(req) || rest.IsWriteFromUntrustedHost(req, nil):
 			// Block CSRF and DNS rebinding: a web page could otherwise use the MP server's API key.
 			writeJSON(w, http.StatusForbidden,

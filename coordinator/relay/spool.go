@@ -1,17 +1,18 @@
 package relay
 
 import (
-	"compress/gzip"
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
-	"math"
 	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
@@ -21,7 +22,8 @@ import (
 var errFull = errors.New("the relay's event buffer is full")
 
 // spool is a durable FIFO queue of request bodies. Each body is a gzip file named after its sequence number. A file
-// gets that name only when it is complete and synced, so a crash never leaves a truncated entry.
+// gets that name only when it is complete and synced, so a crash never leaves a truncated entry. While the disk
+// cannot be written, new entries take their place in the same queue, but are held in memory.
 //
 // Concurrency: any number of goroutines may append, and one goroutine consumes.
 type spool struct {
@@ -29,6 +31,9 @@ type spool struct {
 	deadLetterDir string // directory of the entries that the coordinator rejected permanently
 	maxBytes      int64  // limit of usedBytes
 	diskReserve   int64  // free space that the spool leaves on its file system
+
+	maxMemoryBytes int64        // limit of memoryBytes
+	memoryBytes    atomic.Int64 // compressed bytes that entries and drafts hold in memory
 
 	// appendMu is held while a body is synced and numbered, which keeps the queue in sequence order. appendMu
 	// guards lastSeq and is acquired before mu.
@@ -42,11 +47,19 @@ type spool struct {
 	appended chan struct{} // wakes the consumer after an append
 }
 
-// spoolEntry describes the file of one request body in the spool.
+// spoolEntry describes one request body in the spool.
 type spoolEntry struct {
 	seq        uint64 // sequence number, in order of arrival
 	bytes      int64  // compressed size
 	receivedAt time.Time
+	memory     *memoryEntry // nil if the entry has a file
+}
+
+// memoryEntry holds a body that could not be written to disk.
+type memoryEntry struct {
+	body     []byte // compressed
+	diskErr  error
+	dequeued chan struct{}
 }
 
 const (
@@ -54,18 +67,21 @@ const (
 	partialSuffix = ".part"    // file name suffix of a body that is being written
 	// deadLetterDivisor limits the dead-letter directory to spool.maxBytes / deadLetterDivisor.
 	deadLetterDivisor = 10
+	// maxMemoryBytes limits the compressed bodies in memory.
+	maxMemoryBytes = 32 << 20
 )
 
 // openSpool opens or creates the spool in dataDir, and queues the entries that a previous run left undelivered.
 func openSpool(dataDir string, maxBytes int64) (*spool, error) {
 	s := &spool{
-		dir:           filepath.Join(dataDir, "events"),
-		deadLetterDir: filepath.Join(dataDir, "refused"),
-		maxBytes:      maxBytes,
-		appended:      make(chan struct{}, 1),
+		dir:            filepath.Join(dataDir, "events"),
+		deadLetterDir:  filepath.Join(dataDir, "refused"),
+		maxBytes:       maxBytes,
+		maxMemoryBytes: maxMemoryBytes,
+		appended:       make(chan struct{}, 1),
 	}
 	for _, dir := range []string{s.dir, s.deadLetterDir} {
-		if err := os.MkdirAll(dir, 0o700); err != nil {
+		if err := os.MkdirAll(dir, 0o700); err != nil && !isDiskFull(err) {
 			return nil, err
 		}
 	}
@@ -78,10 +94,7 @@ func openSpool(dataDir string, maxBytes int64) (*spool, error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, letter := range deadLetters { // An earlier release, or a crash, may have left token IDs in it.
-		_ = redact(entryPath(s.deadLetterDir, letter.seq)) // On failure, the letter is deleted.
-	}
-	if err := syncDir(dataDir); err != nil {
+	if err := syncDir(dataDir); err != nil && !isDiskFull(err) {
 		return nil, err
 	}
 	for _, entry := range s.waiting {
@@ -93,11 +106,15 @@ func openSpool(dataDir string, maxBytes int64) (*spool, error) {
 	return s, nil
 }
 
+func isDiskFull(err error) bool {
+	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+}
+
 // loadEntries returns the spool entries in dir, oldest first. It deletes partial files, whose requests were never
 // acknowledged.
 func loadEntries(dir string) (entries []spoolEntry, err error) {
 	files, err := os.ReadDir(dir)
-	if err != nil {
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, err
 	}
 	for _, file := range files {
@@ -126,40 +143,35 @@ func entryPath(dir string, seq uint64) string {
 	return filepath.Join(dir, fmt.Sprintf("%020d%s", seq, entrySuffix))
 }
 
-// append adds a body to the end of the queue. If err is nil, the body is durable. isReadError distinguishes a
-// failure to read the body from a full spool or a disk error.
-func (s *spool) append(body io.Reader, unverifiedSender string) (isReadError bool, err error) {
-	if err := diskspace.Check(s.dir, 0, s.diskReserve); err != nil {
-		return false, err
-	}
-	f, err := os.CreateTemp(s.dir, "*"+partialSuffix)
-	if err != nil {
-		return false, err
-	}
-	out := &limitedFile{file: &diskspace.Guard{Writer: f, Path: s.dir, Reserve: s.diskReserve}, spool: s}
-	defer func() {
-		if err != nil {
-			os.Remove(f.Name())
-			s.reserve(-out.reservedBytes)
+// errBadBody wraps a failure to read a body, as opposed to a failure to store it.
+var errBadBody = errors.New("incomplete request body")
+
+// append adds a body to the end of the queue. The entry is durable unless its field memory is set.
+func (s *spool) append(body io.Reader, unverifiedSender string) (spoolEntry, error) {
+	d := s.newDraft()
+	if err := compress(d, body, unverifiedSender); err != nil {
+		d.discard()
+		if d.err == nil {
+			err = fmt.Errorf("%w: %w", errBadBody, err)
 		}
-	}()
-	if err = compress(out, body, unverifiedSender); err != nil {
-		f.Close()
-		return out.err == nil, err
+		return spoolEntry{}, err
 	}
 	s.appendMu.Lock()
 	defer s.appendMu.Unlock()
-	if err = errors.Join(f.Sync(), f.Close()); err != nil {
-		return false, err
-	}
 	s.lastSeq++
-	entry := spoolEntry{seq: s.lastSeq, bytes: out.reservedBytes, receivedAt: time.Now()}
-	if err = os.Rename(f.Name(), entryPath(s.dir, entry.seq)); err != nil {
-		return false, err
+	entry := spoolEntry{seq: s.lastSeq, bytes: d.size, receivedAt: time.Now()}
+	if d.diskErr == nil {
+		d.diskErr = s.commit(d.file, entry.seq)
 	}
-	if err = syncDir(s.dir); err != nil {
-		os.Remove(entryPath(s.dir, entry.seq)) // If this fails, the body is delivered after a restart.
-		return false, err
+	switch {
+	case d.diskErr == nil:
+		d.dropMemory()
+	case d.isInMemory():
+		d.dropFile()
+		entry.memory = &memoryEntry{body: slices.Concat(d.memory...), diskErr: d.diskErr, dequeued: make(chan struct{})}
+	default:
+		d.discard()
+		return spoolEntry{}, d.diskErr
 	}
 	s.mu.Lock()
 	s.waiting = append(s.waiting, entry)
@@ -168,7 +180,23 @@ func (s *spool) append(body io.Reader, unverifiedSender string) (isReadError boo
 	case s.appended <- struct{}{}:
 	default:
 	}
-	return false, nil
+	return entry, nil
+}
+
+// flush tries once more to write the entries that are only in memory, and returns how many have failed. The consumer
+// must have stopped.
+func (s *spool) flush() (failed int, lastErr error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, entry := range s.waiting {
+		if entry.memory == nil {
+			continue
+		}
+		if err := s.persist(entry); err != nil {
+			failed, lastErr = failed+1, err
+		}
+	}
+	return failed, lastErr
 }
 
 // syncDir flushes a directory to disk, which makes new and renamed files durable.
@@ -178,60 +206,6 @@ func syncDir(dir string) error {
 		return err
 	}
 	return errors.Join(d.Sync(), d.Close())
-}
-
-// maxCompressedBytes limits how much of a body is compressed. Compression runs at 30 to 100 MB/s, and an MP server
-// waits only 2 s for the response.
-const maxCompressedBytes = 32 << 20
-
-// gzipWriters saves each request the allocation of a compressor, which takes more than 1 MiB.
-var gzipWriters = sync.Pool{New: func() any { return newGzipWriter(gzip.BestSpeed) }}
-
-func newGzipWriter(level int) *gzip.Writer {
-	w, _ := gzip.NewWriterLevel(nil, level) // Only an invalid level fails.
-	return w
-}
-
-// compress copies in to out in gzip format. Data beyond maxCompressedBytes is stored uncompressed, in a second gzip
-// member.
-func compress(out io.Writer, in io.Reader, comment string) error {
-	fast := gzipWriters.Get().(*gzip.Writer)
-	defer gzipWriters.Put(fast)
-	n, err := writeGzipMember(fast, out, in, maxCompressedBytes, comment)
-	if err != nil || n < maxCompressedBytes {
-		return err
-	}
-	_, err = writeGzipMember(newGzipWriter(gzip.NoCompression), out, in, math.MaxInt64, "")
-	return err
-}
-
-// writeGzipMember compresses up to maxBytes of in as one gzip member, and returns the number of bytes read.
-func writeGzipMember(w *gzip.Writer, out io.Writer, in io.Reader, maxBytes int64, comment string) (int64, error) {
-	w.Reset(out)
-	w.Comment = comment
-	n, err := io.CopyN(w, in, maxBytes)
-	if err != nil && err != io.EOF {
-		return n, err
-	}
-	return n, w.Close()
-}
-
-// limitedFile is a file whose writes count toward the spool's size limit, and fail with errFull beyond the limit.
-type limitedFile struct {
-	file          io.Writer
-	spool         *spool
-	reservedBytes int64 // bytes that this file has added to spool.usedBytes
-	err           error // error of the last write
-}
-
-func (f *limitedFile) Write(p []byte) (n int, err error) {
-	f.reservedBytes += int64(len(p))
-	if f.spool.reserve(int64(len(p))) {
-		n, f.err = f.file.Write(p)
-	} else {
-		f.err = errFull
-	}
-	return n, f.err
 }
 
 // reserve adds n to the bytes in use, and reports whether the total is within the limit. The bytes are added even
@@ -253,42 +227,25 @@ func (s *spool) oldest() (entry spoolEntry, ok bool) {
 	return s.waiting[0], true
 }
 
-// queuedBody reads the original body of an entry.
-type queuedBody struct {
-	io.Reader
-	io.Closer
-	size int64
-	// unverifiedSender is the fingerprint of the sender's credential, or "" if the relay has authorized it. It is
-	// stored as the gzip comment.
-	unverifiedSender string
-}
-
 // open verifies an entry's checksum and returns a reader of the original body. The caller must close the reader.
 func (s *spool) open(entry spoolEntry) (*queuedBody, error) {
+	if entry.memory != nil {
+		body := bytes.NewReader(entry.memory.body)
+		return decompress(body, io.NopCloser(body))
+	}
 	f, err := os.Open(entryPath(s.dir, entry.seq))
 	if err != nil {
 		return nil, err
 	}
-	var size int64
-	unzipped, err := gzip.NewReader(f)
-	if err == nil {
-		size, err = io.Copy(io.Discard, unzipped) // Reading to the end verifies the checksum.
-	}
-	if err == nil {
-		_, err = f.Seek(0, io.SeekStart)
-	}
-	if err == nil {
-		err = unzipped.Reset(f)
-	}
-	if err != nil {
-		return nil, errors.Join(err, f.Close())
-	}
-	return &queuedBody{Reader: unzipped, Closer: f, size: size, unverifiedSender: unzipped.Comment}, nil
+	return decompress(f, f)
 }
 
 // remove dequeues the oldest entry, which the caller passes in, and deletes its file.
 func (s *spool) remove(entry spoolEntry) error {
 	s.pop(entry)
+	if entry.memory != nil {
+		return nil
+	}
 	return os.Remove(entryPath(s.dir, entry.seq))
 }
 
@@ -297,6 +254,12 @@ func (s *spool) remove(entry spoolEntry) error {
 // exceeds its limit.
 func (s *spool) moveToDeadLetter(entry spoolEntry) (path string, err error) {
 	s.pop(entry)
+	if entry.memory != nil {
+		return "", entry.memory.diskErr
+	}
+	if err := os.MkdirAll(s.deadLetterDir, 0o700); err != nil {
+		return "", errors.Join(err, os.Remove(entryPath(s.dir, entry.seq)))
+	}
 	path = entryPath(s.deadLetterDir, entry.seq)
 	if err := os.Rename(entryPath(s.dir, entry.seq), path); err != nil {
 		return "", err
@@ -322,6 +285,11 @@ func (s *spool) moveToDeadLetter(entry spoolEntry) (path string, err error) {
 func (s *spool) pop(entry spoolEntry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if entry.memory != nil {
+		s.memoryBytes.Add(-entry.bytes)
+		close(entry.memory.dequeued)
+	}
+	s.waiting[0] = spoolEntry{} // Release the body.
 	s.waiting = s.waiting[1:]
 	s.usedBytes -= entry.bytes
 }

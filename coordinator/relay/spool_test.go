@@ -76,41 +76,66 @@ func TestSpool_KeepsOrderOverRestarts(t *testing.T) {
 	}
 }
 
-// A failed write is reported and leaves no file behind. Later writes succeed once the disk works again.
-func TestSpool_RecoversFromWriteErrors(t *testing.T) {
+func TestSpool_KeepsOrderThroughWriteErrors(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
 	mustAppend(t, s, "1")
-	wantWriteError := func(when string) {
-		t.Helper()
-		_, before, _ := s.backlog()
-		isReadError, err := s.append(strings.NewReader("lost"), "")
-		if _, bytes, _ := s.backlog(); isReadError || err == nil || bytes != before {
-			t.Errorf("%s: got isReadError %t, error %v, %d leaked bytes; want a write error and no leak",
-				when, isReadError, err, bytes-before)
-		}
-	}
-	moved := s.dir + "-away"
-	if err := os.Rename(s.dir, moved); err != nil {
-		t.Fatal(err)
-	}
-	wantWriteError("without the directory")
-	if err := os.Rename(moved, s.dir); err != nil {
-		t.Fatal(err)
-	}
 	obstacle := entryPath(s.dir, 2)
 	if err := os.Mkdir(obstacle, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	wantWriteError("with a directory at the entry's path")
+	mustAppend(t, s, "2")
 	if err := os.Remove(obstacle); err != nil {
 		t.Fatal(err)
 	}
+	s.diskReserve = fullDisk
+	mustAppend(t, s, "3")
+	s.diskReserve = 0
+	mustAppend(t, s, "4")
+	if got := strings.Join(drain(t, s), " "); got != "1 2 3 4" {
+		t.Errorf("got bodies %q, want 1 2 3 4", got)
+	}
+	wantEmpty(t, s)
+}
+
+// fullDisk is a reserve that no file system has room for.
+const fullDisk = 1 << 60
+
+func wantEmpty(t *testing.T, s *spool) {
+	t.Helper()
+	files, err := os.ReadDir(s.dir)
+	if n, bytes, _ := s.backlog(); err != nil || len(files) != 0 || n != 0 || bytes != 0 || s.memoryBytes.Load() != 0 {
+		t.Errorf("got files %v, %v, %d entries, %d bytes and %d in memory; want an empty spool",
+			files, err, n, bytes, s.memoryBytes.Load())
+	}
+}
+
+func TestSpool_FlushSavesWhatIsInMemory(t *testing.T) {
+	dir := t.TempDir()
+	s := mustOpen(t, dir, 1<<20)
+	s.diskReserve = fullDisk
+	mustAppend(t, s, "1")
+	if failed, err := s.flush(); failed != 1 || !errors.Is(err, syscall.ENOSPC) {
+		t.Errorf("got %d failures, %v; want 1 with ENOSPC", failed, err)
+	}
+	s.diskReserve = 0
 	mustAppend(t, s, "2")
-	if got := strings.Join(drain(t, s), " "); got != "1 2" {
+	if _, err := s.flush(); err != nil {
+		t.Fatal(err)
+	}
+	if got := strings.Join(drain(t, mustOpen(t, dir, 1<<20)), " "); got != "1 2" {
 		t.Errorf("got bodies %q, want 1 2", got)
 	}
-	if left, err := os.ReadDir(s.dir); err != nil || len(left) != 0 {
-		t.Errorf("got files %v, %v; want none", left, err)
+}
+
+func TestDecompress_DetectsEveryTruncation(t *testing.T) {
+	var whole strings.Builder
+	if err := compress(&whole, strings.NewReader(strings.Repeat(eventBody(1), 100)), "sender"); err != nil {
+		t.Fatal(err)
+	}
+	for n := range whole.Len() {
+		if _, err := decompress(strings.NewReader(whole.String()[:n]), io.NopCloser(nil)); err == nil {
+			t.Errorf("%d of %d bytes were accepted", n, whole.Len())
+		}
 	}
 }
 
@@ -150,9 +175,9 @@ func (n *countingReader) Read(b []byte) (int, error) {
 
 func TestSpool_DiscardsIncompleteBody(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
-	isReadError, err := s.append(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF)), "")
-	if !isReadError || err == nil {
-		t.Errorf("got isReadError %t, error %v; want a read error", isReadError, err)
+	_, err := s.append(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF)), "")
+	if !errors.Is(err, errBadBody) {
+		t.Errorf("got %v, want a read error", err)
 	}
 	if _, ok := s.oldest(); ok {
 		t.Error("got a queued entry, want none for an incomplete body")
@@ -186,14 +211,20 @@ func TestSpool_CompressesOnlyStartOfLongBody(t *testing.T) {
 	}
 }
 
-func TestSpool_LeavesTheDiskReserve(t *testing.T) {
+func TestSpool_BodyBeyondTheMemoryLimitNeedsTheDisk(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
-	s.diskReserve = 1 << 60
-	if isReadError, err := s.append(strings.NewReader("1"), ""); isReadError || !errors.Is(err, syscall.ENOSPC) {
+	s.diskReserve, s.maxMemoryBytes = fullDisk, 100<<10
+	if _, err := s.append(io.LimitReader(rand.Reader, 300<<10), ""); !errors.Is(err, syscall.ENOSPC) {
 		t.Errorf("got %v, want ENOSPC", err)
 	}
 	s.diskReserve = 1
-	mustAppend(t, s, "2")
+	if _, err := s.append(io.LimitReader(rand.Reader, 300<<10), ""); err != nil {
+		t.Fatal(err)
+	}
+	if got := drain(t, s); len(got) != 1 || len(got[0]) != 300<<10 {
+		t.Errorf("got %d bodies, want one of 300 KiB", len(got))
+	}
+	wantEmpty(t, s)
 }
 
 func TestRelay_BacklogShowsLateAndRejectedEvents(t *testing.T) {

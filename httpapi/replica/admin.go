@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/memberlist"
 )
 
 // CommonRoutes returns the routes that every plane serves: probes, metrics, status and cluster administration.
@@ -31,6 +32,8 @@ func (s *Server) CommonRoutes() []Route {
 		{Method: "GET", Path: "/admin/status", Handle: s.adminStatus, Answer: "Status",
 			Params: []string{"problems"}, Errors: []int{422},
 			Summary: "Get the status of this replica and the cluster, including problems with engines and MP servers"},
+		{Method: "GET", Path: memberlist.Path, Handle: s.handleMembers, Answer: "Members", Errors: []int{503},
+			Summary: "List the replicas, for agents"},
 		{Method: "GET", Path: "/admin/digest", Handle: s.handleDigest,
 			Summary: "Get the state digest, which is identical on all replicas at the same log index",
 			Params:  ReadParams, Answer: "Digest", Errors: []int{422, 503}},

@@ -3,6 +3,7 @@ package replica
 import (
 	"context"
 	"fmt"
+	"net"
 	"net/http"
 	"regexp"
 	"slices"
@@ -11,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/memberlist"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -21,6 +23,27 @@ const membershipChangeTimeout = 15 * time.Second
 // change.
 func AdminWait(opts RequestOptions) time.Duration {
 	return max(opts.Timeout, DefaultHold) + membershipChangeTimeout
+}
+
+// handleMembers handles GET /admin/members. Every agent polls it, so unlike the status, it does not examine the fleet.
+func (s *Server) handleMembers(w http.ResponseWriter, r *http.Request) error {
+	if err := s.opts.Node.Ready(); err != nil { // The list may be outdated.
+		return &rest.Problem{Code: rest.CodeNotReady, Detail: err.Error()}
+	}
+	status, me := s.Status()
+	view := memberlist.View{ClusterID: me.ClusterID, NodeID: status.NodeID, Members: []memberlist.Member{}}
+	if addr, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
+		view.LocalAddr = addr.String()
+	}
+	for _, p := range s.opts.Planes.reporters {
+		if p.plane == Servers {
+			view.CoordinatorPort = p.port()
+		}
+	}
+	for _, node := range status.Nodes {
+		view.Members = append(view.Members, memberlist.Member{NodeID: node.NodeID, URL: node.URL})
+	}
+	return s.WriteJSON(w, http.StatusOK, view)
 }
 
 // joinMutation builds the mutation of POST /admin/join. The mutation is idempotent: a replica that is already a

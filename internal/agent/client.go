@@ -34,20 +34,20 @@ var errNotRegistered = errors.New("the MP server is not registered")
 type clusterClient struct {
 	transport   http.RoundTripper
 	credentials http.Header
-	replicas    []string
-	preferred   int
+	replicas    func() []string
+	preferred   int // modulo the number of replicas
 }
 
 func (a *Agent) newClusterClient(credentials http.Header) *clusterClient {
-	replicas := a.opts.Relay.Replicas
+	replicas := a.relay.CurrentReplicas
 	return &clusterClient{
-		transport: a.toReplicas, credentials: credentials, replicas: replicas, preferred: rand.N(len(replicas)),
+		transport: a.toReplicas, credentials: credentials, replicas: replicas, preferred: rand.N(len(replicas())),
 	}
 }
 
 // send tries each replica once, briefly.
 func (c *clusterClient) send(ctx context.Context, call diskscan.Call) (body []byte, err error) {
-	for range c.replicas {
+	for range c.replicas() {
 		attemptCtx, cancel := context.WithTimeout(ctx, pollTimeout)
 		body, err = c.attempt(attemptCtx, call)
 		cancel()
@@ -72,9 +72,10 @@ func (c *clusterClient) sendPatiently(ctx context.Context, call diskscan.Call) (
 // attempt sends a call to the preferred replica, and prefers the next one after an error. The next one may also succeed
 // where this one has refused, as during an upgrade.
 func (c *clusterClient) attempt(ctx context.Context, call diskscan.Call) ([]byte, error) {
-	body, err := send(ctx, c.transport, c.replicas[c.preferred], c.credentials, call)
+	replicas := c.replicas()
+	body, err := send(ctx, c.transport, replicas[c.preferred%len(replicas)], c.credentials, call)
 	if err != nil {
-		c.preferred = (c.preferred + 1) % len(c.replicas)
+		c.preferred++
 	}
 	return body, err
 }

@@ -45,7 +45,7 @@ func (a *Agent) sendReports(ctx context.Context, s *server) {
 		call := diskscan.Call{Method: http.MethodPut, Path: path, Body: current}
 		sendCtx, cancel := context.WithTimeout(ctx, pollTimeout)
 		var requests sync.WaitGroup
-		for _, replica := range a.opts.Relay.Replicas {
+		for _, replica := range a.relay.CurrentReplicas() {
 			requests.Go(func() {
 				if _, err := send(sendCtx, a.toReplicas, replica, s.credentials, call); err != nil {
 					a.logger.Debug("cannot report to a replica", "replica", replica, "error", err)

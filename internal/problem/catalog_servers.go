@@ -151,9 +151,10 @@ var (
 	})
 	AgentRejectsEvents = ServerHealth.define(Type{
 		Code: "agent_rejects_events", Severity: Urgent,
-		Cause: "In the last minute, the agent has dropped cache events, because its queue or its disk was full",
-		Remedy: "see the agent's log; free space in its data directory, or fix what keeps it from delivering " +
-			"its queue",
+		Cause: "In the last minute, the agent has dropped cache events, because its queue was full or kvctrl " +
+			"refused them",
+		Remedy: "see the agent's log for the cause; if the events are invalid, check that kvctrl supports the " +
+			"server's version of LMCache",
 	})
 	ScanFails = ServerHealth.define(Type{
 		Code: "scan_fails", Severity: Urgent,

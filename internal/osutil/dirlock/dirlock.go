@@ -42,14 +42,8 @@ func Acquire(dir string) (*Lock, error) {
 	if err != nil {
 		return nil, err
 	}
-	pid := []byte(strconv.Itoa(os.Getpid()) + "\n")
-	err = f.Truncate(0)
-	if err == nil {
-		_, err = f.WriteAt(pid, 0)
-	}
-	if err != nil {
-		f.Close()
-		return nil, fmt.Errorf("write the process id to %s: %w", f.Name(), err)
+	if f.Truncate(0) == nil { // The ID only improves an error message, so a full disk must not prevent the lock.
+		_, _ = f.WriteAt([]byte(strconv.Itoa(os.Getpid())+"\n"), 0)
 	}
 	return &Lock{f}, nil
 }

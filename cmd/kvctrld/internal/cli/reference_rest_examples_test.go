@@ -152,7 +152,7 @@ var routesWithoutExample = []string{
 	"POST /instances", "DELETE /instances/{instance_id}", "PUT /instances/{instance_id}/heartbeat", "POST /events",
 	"PUT /config/chunk-size",
 	// The agent and kvctrld scan call these.
-	"PUT /instances/{instance_id}/agent",
+	"PUT /instances/{instance_id}/agent", "GET /admin/members",
 	"GET /cache/purge-scans", "POST /cache/purge-scans", "GET /storage/scan", "POST /storage/scan",
 	// These exist for compatibility with LMCache's debugging tools.
 	"GET /env", "GET /threads", "POST /metrics/reset", "GET /periodic-threads", "GET /periodic-threads-health",

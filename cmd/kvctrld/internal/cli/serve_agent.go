@@ -8,11 +8,14 @@ import (
 	"runtime/debug"
 	"strings"
 
+	"github.com/hashicorp/go-hclog"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/agent"
+	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
 )
 
 // newAgent returns the command that runs on each GPU node.
@@ -35,7 +38,12 @@ func newAgent() *cobra.Command {
 			if o.Relay, err = flags.options(cmd); err != nil {
 				return configError(err)
 			}
+			warnAboutUnknownVariables(cmd.Flags(), o.Relay.Logger)
 			stopOnHangup()
+			notifyReady, err := listenThroughSystemd(&o.Relay)
+			if err != nil {
+				return relayExit(err)
+			}
 			a, err := agent.New(o)
 			if err != nil {
 				return configError(err)
@@ -49,6 +57,7 @@ func newAgent() *cobra.Command {
 			o.Relay.Logger.Info("agent started", "listen", a.Addr(), "coordinator", strings.Join(o.Relay.Replicas, ","),
 				"data_dir", o.Relay.DataDir, "metrics_listen", o.MetricsAddr)
 			enableGracefulShutdown()
+			notifyReady()
 			return relayExit(a.Serve(cmd.Context()))
 		},
 	}
@@ -64,7 +73,7 @@ func newAgent() *cobra.Command {
 func setFlagsFromEnvironment(flags *pflag.FlagSet) error {
 	var errs []error
 	flags.VisitAll(func(f *pflag.Flag) {
-		name := "KVCTRL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
+		name := variableOf(f)
 		value := strings.TrimSpace(os.Getenv(name))
 		if value == "" || f.Changed || f.Name == "help" || flags.Set(f.Name, value) == nil {
 			return
@@ -73,4 +82,22 @@ func setFlagsFromEnvironment(flags *pflag.FlagSet) error {
 		errs = append(errs, fmt.Errorf("%s is %q, want %s", name, value, expected))
 	})
 	return errors.Join(errs...)
+}
+
+func variableOf(f *pflag.Flag) string {
+	return "KVCTRL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
+}
+
+// warnAboutUnknownVariables logs the KVCTRL_ variables that match no flag. They are not errors, because other commands
+// may share the environment.
+func warnAboutUnknownVariables(flags *pflag.FlagSet, logger hclog.Logger) {
+	var known []string
+	flags.VisitAll(func(f *pflag.Flag) { known = append(known, variableOf(f)) })
+	for _, name := range settings.UnknownVariables(settings.Environment(os.Environ()), known) {
+		fields := []any{"variable", name}
+		if similar, ok := suggest.Name(name, known); ok && suggest.IsTypo(name, similar) {
+			fields = append(fields, "did_you_mean", similar)
+		}
+		logger.Warn("ignoring an unknown environment variable", fields...)
+	}
 }

@@ -40,6 +40,8 @@ func TestAgent_RejectsBadInputAndWritesNothing(t *testing.T) {
 		{"KVCTRL_SCAN_EVERY", "0s", "at least 1s", exitConfig},
 		{"KVCTRL_MAX_BYTES", "lots", `KVCTRL_MAX_BYTES is "lots"`, exitConfig},
 		{"KVCTRL_CACERT", "/no/such/file", "cannot read the CA file", exitConfig},
+		{"KVCTRL_CACERT", "/dev/zero", "too large for a PEM file", exitConfig},
+		{"KVCTRL_LISTEN", "127.0.0.1:1", "points at this process itself", exitConfig},
 		{"KVCTRL_API_KEY_FILE", "/no/such/file", "api-key-file", exitConfig},
 	} {
 		t.Run(tt.variable+"="+tt.value, func(t *testing.T) {
@@ -66,5 +68,15 @@ func TestAgent_FlagsOverrideTheEnvironment(t *testing.T) {
 	code, output := runAgent(t, "--coordinator", "127.0.0.1:2,127.0.0.1:3")
 	if want := `coordinator="http://127.0.0.1:2,http://127.0.0.1:3"`; code != 0 || !strings.Contains(output, want) {
 		t.Errorf("got exit code %d and:\n%swant 0 and %s", code, output, want)
+	}
+}
+
+func TestAgent_WarnsAboutMisspelledVariables(t *testing.T) {
+	t.Setenv("KVCTRL_SCAN_EVRY", "secret")
+	t.Setenv("KVCTRL_SERVICE_HOST", "10.0.0.1") // Kubernetes sets this.
+	code, output := runAgent(t, "--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0", "--data-dir", t.TempDir())
+	if code != 0 || !strings.Contains(output, "variable=KVCTRL_SCAN_EVRY did_you_mean=KVCTRL_SCAN_EVERY") ||
+		strings.Contains(output, "SERVICE_HOST") || strings.Contains(output, "secret") {
+		t.Errorf("got exit code %d and:\n%swant 0 and a warning about KVCTRL_SCAN_EVRY", code, output)
 	}
 }

@@ -13,7 +13,9 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/relay"
+	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
 	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
+	"github.com/kvctrl/kvctrl/internal/osutil/systemd"
 )
 
 // newRelay returns the command that runs an event relay next to an MP server.
@@ -33,6 +35,10 @@ func newRelay() *cobra.Command {
 				return configError(err)
 			}
 			stopOnHangup()
+			notifyReady, err := listenThroughSystemd(&o)
+			if err != nil {
+				return relayExit(err)
+			}
 			r, err := relay.New(o)
 			if err != nil {
 				return configError(err)
@@ -43,6 +49,7 @@ func newRelay() *cobra.Command {
 			o.Logger.Info("relay started", "listen", r.Addr(),
 				"coordinator", strings.Join(o.Replicas, ","), "data_dir", o.DataDir)
 			enableGracefulShutdown()
+			notifyReady()
 			return relayExit(r.Serve(cmd.Context()))
 		},
 	}
@@ -62,15 +69,16 @@ type relayFlags struct {
 func (r *relayFlags) add(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.SortFlags = false
-	f.StringSliceVar(&r.replicas, "coordinator", nil, "comma-separated URLs of the replicas' MP port")
+	f.StringSliceVar(&r.replicas, "coordinator", nil,
+		"comma-separated URLs of the replicas' MP port; other replicas are learned from these")
 	must(cmd.MarkFlagRequired("coordinator"))
-	f.StringVar(&r.listen, "listen", "127.0.0.1:9300", "address to listen on; clients are not authenticated")
+	f.StringVar(&r.listen, "listen", "127.0.0.1:9300", "address to listen on, without TLS")
 	f.StringVar(&r.dataDir, "data-dir", "kvctrl-relay", "directory for undelivered events")
 	f.Int64Var(&r.maxBytes, "max-bytes", relay.DefaultMaxBytes,
 		"maximum compressed size of undelivered events, in bytes. At the limit, new events are rejected, and "+
 			"the MP server counts them as dropped")
-	f.StringSliceVar(&r.keyFiles, "api-key-file", nil, "file with the API key for delivering events "+
-		"until the MP server has sent its own (or set LMCACHE_API_KEY_FILE or LMCACHE_API_KEY)")
+	f.StringSliceVar(&r.keyFiles, "api-key-file", nil, "file with the MP servers' API key; any other key "+
+		"is checked with the cluster (or set LMCACHE_API_KEY_FILE or LMCACHE_API_KEY)")
 	r.tls.addFlags(f)
 	f.StringVar(&r.logLevel, "log-level", "info", "log level: trace, debug, info, warn or error")
 	f.StringVar(&r.logFormat, "log-format", "text", "log format: text or json")
@@ -100,6 +108,23 @@ func (r *relayFlags) options(cmd *cobra.Command) (o relay.Options, err error) {
 		logger.Warn("cannot reload the TLS files; using their previous contents", "error", err)
 	})
 	return o, err
+}
+
+// listenThroughSystemd sets o.Listener if systemd can hold it during a restart. It leaves an invalid address to
+// relay.New.
+func listenThroughSystemd(o *relay.Options) (notifyReady func(), err error) {
+	manager := systemd.FromEnvironment()
+	if listenerr.IsAddress(o.Addr) {
+		o.Listener, err = manager.Listen(o.Addr, func(err error) {
+			o.Logger.Warn("systemd does not hold the socket, so a restart may lose cache events", "error", err)
+		})
+	}
+	notifyReady = func() {
+		if err := manager.Ready(); err != nil {
+			o.Logger.Warn("cannot report the start to systemd", "error", err)
+		}
+	}
+	return notifyReady, listenerr.Explain(err, "stop the process that uses the port, or change --listen")
 }
 
 // relayExit wraps an error of the relay with the exit code that a replica would use.

@@ -199,6 +199,14 @@ func (sc Command) loadEnvironment(s *loadState) {
 	}
 }
 
+// UnknownVariables returns the KVCTRL_ variables in environ that are not in known, and have no other purpose.
+func UnknownVariables(environ map[string]string, known []string) []string {
+	return slices.DeleteFunc(sortedKeys(environ), func(name string) bool {
+		return !strings.HasPrefix(name, "KVCTRL_") || slices.Contains(known, name) || isReservedVariable(name) ||
+			isServiceLink(name, environ[name])
+	})
+}
+
 // isReservedVariable reports whether a variable has the prefix of a setting but another purpose.
 func isReservedVariable(name string) bool {
 	switch name {
