@@ -10,7 +10,7 @@ cd "$(dirname "$0")/.."
 
 # The files keep their paths from the repository, which the links, the help texts and kvctrld status use.
 cp -r --parents README.md CHANGELOG.md SECURITY.md LICENSE docs deploy/haproxy*.cfg deploy/prometheus.yml \
-	deploy/alerts.yml deploy/grafana/kvctrl.json deploy/kubernetes "$dest"
+	deploy/alerts.yml deploy/lmcache.service deploy/grafana/kvctrl.json deploy/kubernetes "$dest"
 
 cd "$dest"
 find . -name '*.md' | while read -r page; do
