@@ -237,8 +237,8 @@ soak: build
 walkthrough: go
 	@cd interop && python3 -m acceptance --only tutorial
 
-acceptance: go ## run the tutorial, and then an ordinary week with real MP servers; MINUTES=60 checks the memory instead
-	@cd interop && python3 -m acceptance $(if $(MINUTES),--soak $(MINUTES)) $(if $(PART),--only $(PART))
+acceptance: go ## run the tutorial, and then an ordinary week with real MP servers of the version LMCACHE; MINUTES=60 checks the memory instead
+	@cd interop && LMCACHE=$(LMCACHE) python3 -m acceptance $(if $(DEBUG_STEPS),--debug) $(if $(MINUTES),--soak $(MINUTES)) $(if $(PART),--only $(PART))
 
 release: go ## build the Debian package, the archive and checksums for VERSION in dist/
 	scripts/release.sh "$(or $(VERSION),$$(scripts/version.sh))" $(COMMIT)

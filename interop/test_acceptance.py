@@ -1,15 +1,25 @@
+import os
+import re
+import shlex
 import unittest
 
 from acceptance import commands, judge
-from acceptance.pages import Block, PageError
+from acceptance.pages import ROOT, Block, PageError, block
 from acceptance.shell import CommandFailed, Shell
 from processes import GaveUp
 
 
 class PagesTest(unittest.TestCase):
     def test_the_manual_has_the_commands_of_the_week(self):
-        self.assertIn("--l1-size-gb 0.0625", commands.START_SERVER)
+        self.assertIn("--l1-size-gb 0.0625", commands.START_SERVER["mp-1"])
         self.assertNotIn("mp-3", commands.REMOVE_SERVER)
+
+    def test_the_manual_shows_the_command_of_the_example_unit(self):
+        with open(os.path.join(ROOT, "deploy", "lmcache.service"), encoding="utf-8") as file:
+            command = re.search(r"^ExecStart=/opt/lmcache/bin/(.*?[^\\])$", file.read(), re.M | re.S)[1]
+        shown = block("mp-servers.md", "Starting the MP server", "lmcache server").adapted({"$(hostname)": "%H", "$NODE_IP": "${NODE_IP}"})
+        self.assertEqual(shlex.split(shown), shlex.split(command))
+        self.assertIn("--l1-size-gb 60 ", command)
 
     def test_an_adaptation_that_no_longer_applies_is_an_error(self):
         with self.assertRaises(PageError):

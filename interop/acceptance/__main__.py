@@ -11,7 +11,7 @@ import sys
 import tempfile
 
 import release
-from acceptance import judge, tutorial, week
+from acceptance import debug, judge, nodes, tutorial, week
 from acceptance.fleet import Fleet
 from acceptance.machines import Machines
 from acceptance.pages import ROOT, PageError
@@ -24,21 +24,23 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--only", choices=["tutorial", "week"], help="run one of the two parts")
     parser.add_argument("--soak", type=int, metavar="MINUTES", help="instead, run a full fleet without restarts, and check its memory")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without failures too")
+    parser.add_argument("--debug", action="store_true", help="pause after a failed step of the week, and ask where to continue")
     return parser.parse_args()
 
 
-def run_fleet(machines: Machines, steps: list[judge.Step], logs: str) -> list[str]:
+def run_fleet(machines: Machines, steps: list[judge.Step], logs: str, pauses: bool = False) -> list[str]:
     venv = os.environ.get("KVCTRL_INTEROP_VENV") or os.path.join(ROOT, ".interop", "venv")
     lmcache = release.prepare(os.environ.get("LMCACHE") or release.BASE, os.path.realpath(venv))
     lmcache.add_p2p()
+    nodes.compile_modules(lmcache)
     machines.reset()
     fleet = Fleet(machines, lmcache, logs)
     try:
-        failures = judge.run(fleet, steps)
+        failures = debug.run_week(fleet) if pauses else judge.run(fleet, steps)
     finally:
         fleet.close()
     traffic = fleet.traffic
-    print(f"\n{traffic.requests} requests found {traffic.found_tokens / traffic.asked_tokens:.0%} of their tokens. "
+    print(f"\n{traffic.requests} requests found {traffic.found_tokens / max(traffic.asked_tokens, 1):.0%} of their tokens. "
           f"The slowest lookup that was not reported took {traffic.slowest_lookup:.1f} s.")
     return failures
 
@@ -52,7 +54,7 @@ def run(args: argparse.Namespace, machines: Machines, logs: str) -> list[str]:
         machines.reset()
         failures += tutorial.follow(machines)
     if args.only != "tutorial":
-        failures += run_fleet(machines, week.STEPS, logs)
+        failures += run_fleet(machines, week.STEPS, logs, args.debug)
     return failures
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from typing import Any
 
 from acceptance.machines import CLUSTER_DIR, Machine
 from acceptance.nodes import Node
@@ -25,6 +26,12 @@ def lasting_differences(workstation: Machine, node: Node) -> set[tuple[str, int]
     return differences
 
 
+def get(workstation: Machine, path: str) -> Any:
+    """Returns the first replica's response."""
+    return json.loads(workstation.run(f""". {CLUSTER_DIR}/operator/env
+        curl -sSf -m 30 --cacert "$KVCTRL_CACERT" -H "Authorization: Bearer $(cat {CLUSTER_DIR}/operator/token)" "${{KVCTRL_ADDR%%,*}}{path}" """))
+
+
 def _compare(workstation: Machine, node: Node) -> set[tuple[str, int]]:
     return set(node.files().items()) ^ set(_indexed(workstation, node).items())
 
@@ -33,9 +40,7 @@ def _indexed(workstation: Machine, node: Node) -> dict[str, int]:
     """Returns the file names and sizes that the first replica lists for a node's disk."""
     sizes: dict[str, int] = {}
     while True:
-        page = json.loads(workstation.run(f""". {CLUSTER_DIR}/operator/env
-            curl -sSf -m 30 --cacert "$KVCTRL_CACERT" -H "Authorization: Bearer $(cat {CLUSTER_DIR}/operator/token)" \\
-                "${{KVCTRL_ADDR%%,*}}/directory/keys?tier=l2&instance_id={node.name}&limit={PAGE_SIZE}&offset={len(sizes)}" """))
+        page = get(workstation, f"/directory/keys?tier=l2&instance_id={node.name}&limit={PAGE_SIZE}&offset={len(sizes)}")
         for item in page["keys"]:
             name = "{model_name}@0x{kv_rank:08x}@{object_group_id}@{chunk_hash_hex}@{cache_salt}.data".format(**item["key"])
             sizes[name] = next(p["size_bytes"] for p in item["placements"] if (p["instance_id"], p["tier"]) == (node.name, "l2"))

@@ -21,7 +21,11 @@ CHECK_REPLICAS = block("walkthrough.md", "2. Start three replicas", "kvctrld sta
 SET_UP_AGENT = {name: block("walkthrough.md", "3. Connect a GPU node", "setup agent").adapted({"10.0.0.5": f"10.0.0.{number}"})
                 for name, number in NODES.items()}
 # Allocating L1 lazily needs CUDA.
-START_SERVER = block("mp-servers.md", "Starting the MP server").adapted({"--l1-size-gb 60": f"--l1-size-gb {L1_GB} --no-l1-use-lazy"})
+_EDIT_UNIT = f"sed -i 's/--l1-size-gb 60/--l1-size-gb {L1_GB} --no-l1-use-lazy/' /etc/systemd/system/lmcache.service"
+START_SERVER = {name: block("mp-servers.md", "Starting the MP server", "systemctl")
+                .adapted({"10.0.0.5": f"10.0.0.{number}", "systemctl": f"{_EDIT_UNIT}\nsystemctl"}) for name, number in NODES.items()}
+ENGINE_SETTINGS = block("mp-servers.md", "Starting the engines").adapted({"vllm serve": "# vllm serve"})
+REPLACE_REPLICA = block("walkthrough.md", "6. Replace a replica", "kvctrld leave").commands
 LIMIT_STORAGE = block("walkthrough.md", "4. Limit the storage", "--set").adapted({"5GiB": f"{LIMIT_MIB}MiB"})
 RESTART_SERVERS = block("draining.md", "Rolling restart of MP servers").commands
 DRAIN_AND_RESTART_SERVERS = block("draining.md", "Keeping the memory cache").adapted({"--restart ||": "--restart; #"})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -15,15 +16,18 @@ from acceptance.watch import Watch
 from processes import wait_until
 from release import Release
 
-REPLICAS = (1, 2, 3)
+SMALL_NODE = "mp-1"
+SMALL_DISK_MIB = 136  # slightly more than two L1s
 
 
 class Fleet:
     def __init__(self, machines: Machines, release: Release, logs: str) -> None:
+        self.began = time.monotonic()
         self.machines = machines
         self.workstation = machines[WORKSTATION]
         self.watch = Watch(self.workstation)
         self.traffic = Traffic(self.watch.report)
+        self.replicas = [1, 2, 3]  # their machines
         self.nodes: dict[str, Node] = {}
         self._release, self._logs = release, logs
 
@@ -47,8 +51,10 @@ class Fleet:
         """Sets up GPU nodes as the tutorial does, starts their servers, and sends them traffic."""
         for name in names:
             node = self.nodes[name] = Node(name, commands.NODES[name], self.machines, self._release, self._logs)
+            if name == SMALL_NODE:
+                node.mount_small_disk(SMALL_DISK_MIB)
             self.machines.type(commands.SET_UP_AGENT[name])
-            node.machine.run("systemctl start lmcache")
+            node.start()
         for name in names:
             self.nodes[name].await_engine()
             self.traffic.add(self.nodes[name])
@@ -61,16 +67,19 @@ class Fleet:
         self.expect("all servers to read from their peers", lambda: all(map(is_ready, self.nodes.values())), 300)
 
     def inspect(self) -> None:
-        """Reports the ERROR lines in the logs, and any difference between the index and the running servers' disks."""
-        for machine in [*(self.machines[number] for number in REPLICAS), *(node.machine for node in self.nodes.values())]:
+        """Reports the ERROR lines in the logs, lost events, and any difference between the index and the running servers' disks."""
+        for machine in [*(self.machines[number] for number in self.replicas), *(node.machine for node in self.nodes.values())]:
             self.watch.read_logs(machine)
         for node in self.nodes.values():
             if node.is_running() and (differences := audit.lasting_differences(self.workstation, node)):
                 self.watch.report("index differs from the disk", f"{len(differences)} files on {node.name}, such as {min(differences)}")
+        for name, stream in audit.get(self.workstation, "/status")["ingest"]["streams"].items():
+            if stream["gap_detected"] or stream["missing_batches"] or stream["events_dropped"]:
+                self.watch.report(f"lost events of {name}", json.dumps(stream))
 
     def memory(self) -> dict[str, float]:
         """Returns the resident MiB of each replica and agent."""
-        processes = [(f"n{number}", self.machines[number], "kvctrld") for number in REPLICAS]
+        processes = [(f"n{number}", self.machines[number], "kvctrld") for number in self.replicas]
         processes += [(f"agent of {name}", node.machine, "kvctrld-agent") for name, node in self.nodes.items()]
         return {name: int(machine.run(f"awk '/^VmRSS/ {{ print $2 }}' /proc/{machine.unit(unit, 'MainPID')}/status")) / 1024
                 for name, machine, unit in processes}

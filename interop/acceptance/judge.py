@@ -38,9 +38,8 @@ def unexpected(signals: Iterable[str], patterns: Iterable[str]) -> list[str]:
 def run(fleet: Fleet, steps: list[Step]) -> list[str]:
     """Returns the failures that are not known. A step that cannot finish raises an exception."""
     failures = []
-    began = time.monotonic()
     for step in steps:
-        print(f"\n== {step.name} (at {time.monotonic() - began:.0f} s)", flush=True)
+        print(f"\n== {step.name} (at {time.monotonic() - fleet.began:.0f} s)", flush=True)
         step.run(fleet)
         fleet.inspect()
         lasting = _settle(fleet, step)

@@ -34,6 +34,10 @@ class Machine:
             raise CommandFailed(f"exit code {done.returncode} on {self.address}:\n{commands}\n{done.stdout}{done.stderr}")
         return done.stdout
 
+    def ip(self, arguments: str) -> None:
+        """Changes the machine's network with this one's ip command."""
+        subprocess.run(["nsenter", "-t", str(self._init_pid), "-n", "ip", *arguments.split()], check=True)
+
     def path(self, path: str) -> str:
         """Returns the path under which this process sees one of the machine's files."""
         return f"/proc/{self._init_pid}/root{path}"

@@ -1,4 +1,4 @@
-"""GPU nodes: a real MP server under systemd, started with the manual's command, and a scripted engine."""
+"""GPU nodes: a real MP server under systemd, started with the example unit, and a scripted engine."""
 
 from __future__ import annotations
 
@@ -16,15 +16,7 @@ from release import Release
 
 CHUNK_KIB = 256  # on each of the engine's two workers
 DISK = "/var/cache/lmcache"
-
-UNIT = """[Unit]
-After=kvctrld-agent.service
-[Service]
-ExecStart=/usr/local/bin/start-lmcache
-Environment={environment}
-[Install]
-WantedBy=multi-user.target
-"""
+AGENT_DATA = "/var/lib/kvctrl-agent"
 
 
 class Node:
@@ -32,20 +24,32 @@ class Node:
 
     def __init__(self, name: str, number: int, machines: Machines, release: Release, logs: str) -> None:
         self.name = name
-        self.machine = machines.boot(number, _directories_of(release))
+        shared = _directories_of(release)
+        self.machine = machines.boot(number, shared)
+        self._python, self._logs = release.python, logs
         machines[WORKSTATION].run(f"echo {self.machine.address} {name} >>/etc/hosts")
         self.machine.run(f"hostname {name}; echo {self.machine.address} {name} >>/etc/hosts")
 
         # Without RDMA, NIXL transfers over TCP.
         variables = {name: value for name, value in release.env().items() if name not in os.environ or name.startswith(("PYTHON", "HF_HUB_OFF"))}
-        variables.update(NODE_IP=self.machine.address, UCX_TLS="tcp,sm,self", UCX_NET_DEVICES="eth0",
-                         PATH=f"{os.path.dirname(release.python)}:/usr/bin:/bin")
-        environment = [f"{name}={value}" for name, value in variables.items()]
-        self.machine.write("/usr/local/bin/start-lmcache", f"#!/bin/bash\nexec {commands.START_SERVER}", 0o755)
-        self.machine.write("/etc/systemd/system/lmcache.service", UNIT.format(environment=shlex.join(environment)))
-        engine = [release.python, os.path.join(INSIDE, "mp_conversations.py"), "tcp://localhost:5555", str(CHUNK_KIB)]
-        self._engine = Process(f"{name}-engine", self.machine.command(*environment, *engine),
-                               os.path.join(logs, f"{name}-engine.log"), None, "/", answers=True)
+        variables.update(UCX_TLS="tcp,sm,self", UCX_NET_DEVICES="eth0")
+        self._environment = [f"{name}={value}" for name, value in variables.items()]
+        self.machine.write("/etc/systemd/system/lmcache.service.d/test.conf", f"[Service]\nEnvironment={shlex.join(self._environment)}\n")
+        # The shared directories may be below /root.
+        self.machine.run(f"chmod o+x /root; ln -s {shlex.quote(shared[0])} /opt/lmcache")
+
+    def mount_small_disk(self, mib: int) -> None:
+        """Puts the cache and the agent's queue on one small file system, /srv."""
+        self.machine.run(f"""mount -t tmpfs -o size={mib}m tmpfs /srv
+            for dir in {DISK} {AGENT_DATA}; do mkdir -p $dir /srv$dir; mount --bind /srv$dir $dir; done""")
+
+    def start(self) -> None:
+        """Starts the server and its engine, as an ordinary user."""
+        self.machine.run(commands.START_SERVER[self.name])
+        engine = shlex.join([self._python, os.path.join(INSIDE, "mp_conversations.py"), "tcp://localhost:5555", str(CHUNK_KIB)])
+        command = self.machine.command(*self._environment, "HOME=/home/lmcache", "setpriv", "--reuid=lmcache", "--regid=lmcache",
+                                       "--init-groups", "bash", "-ec", f"{commands.ENGINE_SETTINGS}exec {engine}")
+        self._engine = Process(f"{self.name}-engine", command, os.path.join(self._logs, f"{self.name}-engine.log"), None, "/", answers=True)
 
     def await_engine(self) -> None:
         self._engine.answer(START)
@@ -84,8 +88,14 @@ class Node:
         return sizes
 
 
+def compile_modules(release: Release) -> None:
+    """Caches the bytecode of the server's modules. Its user may not write it, and would compile them at every start."""
+    subprocess.run([release.python, "-c", "import lmcache.cli.main, lmcache.v1.multiprocess.http_server, nixl"],
+                   env=release.env(), capture_output=True, check=False)  # A failure only costs time.
+
+
 def _directories_of(release: Release) -> tuple[str, ...]:
-    """Returns the directories that LMCache and the engine need. The machines have Debian's own Python."""
+    """Returns the directories that LMCache and the engine need, the virtual environment first. The machines have Debian's own Python."""
     ask = "import sys; print(sys.prefix); print(sys.base_prefix)"
     prefixes = subprocess.run([release.python, "-c", ask], capture_output=True, text=True, check=True).stdout.splitlines()
     return (*(prefix for prefix in prefixes if prefix != "/usr"), *release.env()["PYTHONPATH"].split(":"), INSIDE)

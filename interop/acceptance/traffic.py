@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 import random
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from acceptance.nodes import Node
@@ -60,6 +61,15 @@ class Traffic:
     def stop(self) -> None:
         for _, stop in self._workers.values():
             stop.set()
+
+    @contextmanager
+    def rush(self, pause_seconds: float) -> Iterator[None]:
+        """Shortens the pause between the requests for a while."""
+        usual, self.pause_seconds = self.pause_seconds, pause_seconds
+        try:
+            yield
+        finally:
+            self.pause_seconds = usual
 
     def stop_tenant(self, tenant: str) -> None:
         """Returns when the tenant's last request has ended."""
