@@ -133,7 +133,7 @@ func (w *memberWatcher) locateAll(ctx context.Context, view memberlist.View, sch
 }
 
 // locate returns the URL of a member's port for MP servers. The member may advertise its other REST port, which a
-// firewall may close, so the first guess is that all replicas use the same ports.
+// firewall may close, so it first tries the ports of other replicas.
 func (w *memberWatcher) locate(
 	ctx context.Context, view memberlist.View, member memberlist.Member, scheme string,
 ) (string, bool) {
@@ -147,8 +147,11 @@ func (w *memberWatcher) locate(
 		isMember := err == nil && got.ClusterID == view.ClusterID && got.NodeID == member.NodeID
 		return u.String(), isMember && got.CoordinatorPort == port
 	}
-	if address, ok := try(view.CoordinatorPort); ok {
-		return address, true
+	seedPort, _ := strconv.Atoi(w.replicas.seeds[0].Port())
+	for _, port := range slices.Compact([]int{view.CoordinatorPort, seedPort}) {
+		if address, ok := try(port); ok {
+			return address, true
+		}
 	}
 	own, _, err := w.fetch(ctx, &url.URL{Scheme: scheme, Host: advertised.Host})
 	if err != nil || own.CoordinatorPort == 0 {

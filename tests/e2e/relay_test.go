@@ -70,9 +70,18 @@ func TestRelay_LosesNothing(t *testing.T) {
 	t.Parallel()
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true})
 	dir := filepath.Join(t.TempDir(), "spool")
-	r := &relayed{t: t, dir: dir, addr: fmt.Sprintf("127.0.0.1:%d", FreePorts(t, 1)), replicas: c.urls()}
+	r := &relayed{t: t, dir: dir, addr: fmt.Sprintf("127.0.0.1:%d", FreePorts(t, 1)), replicas: c.Leader().URL("")}
 	r.start()
 	defer func() { r.kill() }()
+	Eventually(t, formTimeout, "the relay to learn the other replicas", func() error {
+		saved, err := os.ReadFile(filepath.Join(dir, "replicas.json"))
+		for _, replica := range c.Replicas() {
+			if err == nil && !strings.Contains(string(saved), replica.URL("")) {
+				err = fmt.Errorf("%s lacks %s", saved, replica.URL(""))
+			}
+		}
+		return err
+	})
 	url, seq := "http://"+r.addr, 0
 	post := func() bool {
 		status, _ := doRequest(t, http.MethodPost, url+"/events", fmt.Sprintf(
