@@ -19,7 +19,7 @@ import (
 // cluster again, with everything that was acknowledged, and empty replicas join it.
 func TestCluster_LostQuorum(t *testing.T) {
 	testutil.SkipUnlessLong(t)
-	c := StartCluster(t, 3, ClusterOptions{Args: clusterArgs, ProductionTimeouts: true})
+	c := StartCluster(t, 3, ClusterOptions{Args: clusterArgs})
 	last := c.Followers()[0]
 	at := newClient(t, last)
 	w := startWorker(t, last, simworker.Options{Instance: "kept", HeartbeatEvery: 200 * time.Millisecond})
@@ -33,19 +33,8 @@ func TestCluster_LostQuorum(t *testing.T) {
 		return err
 	}
 	Eventually(t, readyTimeout, "the prompt", found)
-	pin := map[string]any{"instance_id": "kept", "location": simworker.LocalCPU, "tokens": prompt}
-	var answeredID string
-	attempts := 0
-	Eventually(t, readyTimeout, "a pin that no election interrupts", func() error {
-		attempts++
-		answeredID = fmt.Sprintf("pin-1-%d", attempts)
-		pin["event_id"] = answeredID
-		status, answer, err := at.post("/pin", pin)
-		if err == nil && status != http.StatusOK {
-			err = fmt.Errorf("got %d %s", status, answer)
-		}
-		return err
-	})
+	pin := map[string]any{"instance_id": "kept", "location": simworker.LocalCPU, "tokens": prompt, "event_id": "pin-1"}
+	c.mustPost(last, http.StatusOK, "/pin", pin)
 	s, err := c.Status(last)
 	if err != nil {
 		t.Fatal(err)
@@ -107,7 +96,7 @@ func TestCluster_LostQuorum(t *testing.T) {
 	last.Restart()
 	c.AwaitMembers(1)
 	Eventually(t, readyTimeout, "the prompt, after the recovery", found)
-	if e, known, err := at.event(answeredID); err != nil || !known || e.Status != "done" {
+	if e, known, err := at.event("pin-1"); err != nil || !known || e.Status != "done" {
 		t.Errorf("after the recovery the answered command is %+v, known %v, %v", e, known, err)
 	}
 	pin["event_id"] = "pin-3"
@@ -137,7 +126,7 @@ func TestCluster_LostQuorum(t *testing.T) {
 	for id, n := range countDeliveries([]*simworker.Worker{w}) {
 		reached[strings.TrimPrefix(id, "Worker0")] = n
 	}
-	if reached[answeredID] != 1 || reached["pin-2"] > 1 || reached["pin-3"] != 1 {
+	if reached["pin-1"] != 1 || reached["pin-2"] > 1 || reached["pin-3"] != 1 {
 		t.Errorf("the worker got %v", reached)
 	}
 }

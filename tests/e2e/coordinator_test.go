@@ -9,7 +9,6 @@ import (
 	"io"
 	"math/rand/v2"
 	"net/http"
-	"os/exec"
 	"slices"
 	"strings"
 	"sync"
@@ -159,19 +158,12 @@ func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	}
 	leader.Restart()
 	c.Converge()
-	for _, c := range [][2]string{
-		{"status", "MP servers: 1, chunk size 256"}, {"instances", "lives"}, {"digest", "DIGEST"},
-		{"forget lives", `"lives"`},
-	} {
-		forgotten.Store(strings.HasPrefix(c[0], "forget"))
-		verb := append(strings.Fields(c[0]), "--addr", others[0].URL(""))
-		Eventually(t, formTimeout, c[0], func() error { // a busy machine may have no leader for a moment
-			if out, err := exec.Command(Binary(t), verb...).CombinedOutput(); !strings.Contains(string(out), c[1]) {
-				return fmt.Errorf("%v, %s", err, out)
-			}
-			return nil
-		})
-	}
+	url := others[0].URL("")
+	awaitCLI(t, url, 0, []string{"MP servers: 1, chunk size 256"}, "status")
+	wantCLI(t, url, 0, []string{"lives"}, "instances")
+	wantCLI(t, url, 0, []string{"DIGEST"}, "digest")
+	forgotten.Store(true)
+	wantCLI(t, url, 0, []string{`"lives"`}, "forget", "lives")
 	awaitListed(t, others[1].URL(""))
 }
 
