@@ -72,11 +72,6 @@ func (r *Run) waitUntil(ready func() bool, checkAt time.Time, then func()) {
 	r.After(delay, func() { r.waitUntil(ready, checkAt, then) })
 }
 
-// awaitRegistered calls then once the job's server has a registration, which it may have lost temporarily.
-func (r *Run) awaitRegistered(then func()) {
-	r.waitUntil(func() bool { return r.absentSince.IsZero() }, time.Time{}, then)
-}
-
 // sample is like Run.sampleStatus, but also passes the statuses to the trackers.
 func (s *streams) sample(servers []directory.Server, then func(map[string]plan.Status)) {
 	for _, server := range servers {

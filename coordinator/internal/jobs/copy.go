@@ -45,7 +45,10 @@ type copier struct {
 	order    chunkOrder // in which chunks are copied
 	// updateProgress recomputes progress from the wanted chunks.
 	updateProgress func()
-	stopping       bool
+
+	// supervisor is the parent of the job's tasks. It waits for outcome, to which each of them can send an error.
+	supervisor *plan.Task
+	outcome    plan.Mailbox[error]
 
 	startedAt time.Time // when this leader began to work on the job
 	// lastProgress is when a target last reported a load, or else startedAt.
@@ -103,27 +106,30 @@ func newCopier(run *Run) *copier {
 		prefetchable: map[string]bool{},
 	}
 	c.limiter = &rateLimiter{agenda: run.Agenda, bytesPerSecond: func() int64 { return run.job.Copy.BytesPerSecond }}
-	run.stop = c.stopCopying
 	return c
 }
 
-// stopCopying ends the job early. It abandons the running loads, and deletes what they have staged.
-func (c *copier) stopCopying(err error) {
-	if c.stopping {
-		return
+// supervise runs work until it returns or a background task fails. After an error, it abandons the running loads, and
+// deletes what they have staged.
+func (c *copier) supervise(t *plan.Task, work func(*plan.Task) error) error {
+	c.supervisor = t
+	t.Go(func(t *plan.Task) { c.outcome.Send(work(t)) })
+	err := c.outcome.Receive(t)
+	if err != nil {
+		c.stopBackground(t)
+		c.updateProgress()
+		c.unstageAbandoned(t)
 	}
-	c.stopping = true
-	c.updateProgress()
-	c.abandonPrefetches()
-	c.Forget()
-	var staged []chunks.Key
-	var source directory.Server
-	for _, l := range c.queue.running {
-		if l.isStaged {
-			staged, source = append(staged, c.releaseStaged(l)...), l.source
+	return err
+}
+
+// background starts a task whose error ends the job.
+func (c *copier) background(work func(*plan.Task) error) *plan.Task {
+	return c.supervisor.Go(func(t *plan.Task) {
+		if err := work(t); err != nil {
+			c.outcome.Send(err)
 		}
-	}
-	c.deleteStaged(source, staged, false, func() { c.finish(err) })
+	})
 }
 
 // historyOf returns the job's record of a prefix.
@@ -138,9 +144,9 @@ func entryOf[K comparable, V any](m map[K]*V, key K) *V {
 }
 
 // saveProgress recomputes the job's progress and stores it.
-func (c *copier) saveProgress(then func()) {
+func (c *copier) saveProgress(t *plan.Task) error {
 	c.updateProgress()
-	c.save(func(directory.JobVerdict) { then() })
+	return c.saveStatus(t)
 }
 
 // totals is a number of keys and their size.

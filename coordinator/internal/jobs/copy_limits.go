@@ -17,47 +17,50 @@ type rateLimiter struct {
 	lastAt    time.Time
 	lastBytes int64
 	waiting   []*admission
-	timerSet  bool
+	timer     *plan.Task // runs while requests are waiting
 }
 
-// admission is a request that may have to wait for a rateLimiter.
+// admission is a request that waits for a rateLimiter.
 type admission struct {
-	bytes     int64
-	then      func()
-	withdrawn bool
+	task    *plan.Task
+	bytes   int64
+	granted plan.Mailbox[struct{}]
 }
 
-func (a *admission) withdraw() { a.withdrawn = true }
-
-// admit calls then when the request may start, unless it is withdrawn first. A request of 0 bytes never waits.
-func (l *rateLimiter) admit(request *admission, then func()) {
-	if request.bytes == 0 {
-		then()
+// wait returns when a request may start. One of 0 bytes never waits.
+func (l *rateLimiter) wait(t *plan.Task, bytes int64) {
+	if bytes == 0 {
 		return
 	}
-	request.then = then
+	request := &admission{task: t, bytes: bytes}
 	l.waiting = append(l.waiting, request)
-	l.release()
+	l.admitDue()
+	if len(l.waiting) > 0 && !l.timer.Running() {
+		l.timer = l.agenda.Go(l.admitRest)
+	}
+	request.granted.Receive(t)
 }
 
-func (l *rateLimiter) release() {
+// admitDue admits the requests that may start now, and drops those whose task has been stopped.
+func (l *rateLimiter) admitDue() {
 	for len(l.waiting) > 0 {
 		next := l.waiting[0]
-		if delay := l.delay(); delay > 0 && !next.withdrawn {
-			if !l.timerSet {
-				l.timerSet = true
-				l.agenda.After(delay, func() {
-					l.timerSet = false
-					l.release()
-				})
-			}
+		if next.task.Running() && l.delay() > 0 {
 			return
 		}
 		l.waiting = slices.Delete(l.waiting, 0, 1)
-		if !next.withdrawn {
+		if next.task.Running() {
 			l.lastAt, l.lastBytes = l.agenda.Now(), next.bytes
-			next.then()
+			next.granted.HandOver(struct{}{}) // The caller's own request must not overtake it.
 		}
+	}
+}
+
+// admitRest admits the waiting requests as they become due.
+func (l *rateLimiter) admitRest(t *plan.Task) {
+	for len(l.waiting) > 0 {
+		t.Sleep(l.delay())
+		l.admitDue()
 	}
 }
 

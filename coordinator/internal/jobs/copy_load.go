@@ -92,125 +92,149 @@ func (l *load) request(chunkCount int) plan.Prompt {
 	}
 }
 
-// transfer makes a target prefetch successively longer parts of a load's prefix.
-type transfer struct {
-	c *copier
-	*load
-	// isRepair is true if the target should have the prefix already, so the duration says nothing about the link.
-	isRepair bool
-	done     func(plan.PrefetchResult, error)
+// canStage reports whether the load has the drained server read chunks from its L2.
+func (l *load) canStage() bool { return l.isStaged && l.stagingObstacle == "" }
 
-	// The running request adds the chunks from begin to end.
-	begin, end int
-	running    *prefetch
-	waiting    *admission
-}
-
-// startTransfer starts a transfer, and passes the result of its last prefetch to done. The error is nil if the target
-// has all chunks that it can load. done is not called before startTransfer returns.
-func (c *copier) startTransfer(l *load, isRepair bool, done func(plan.PrefetchResult, error)) *transfer {
-	t := &transfer{c: c, load: l, isRepair: isRepair, done: done, begin: l.presentChunks}
-	// A target that seems to have everything still gets one request, which proves that it does.
-	t.next()
-	return t
-}
-
-func (t *transfer) cancel() {
-	t.waiting.withdraw()
-	t.c.abandonPrefetch(t.running)
-}
-
-func (t *transfer) bytes() int64 { return int64(t.end-t.begin) * t.bytesPerChunk() }
-
-// next chooses the size of the next part, and requests it when the rate limits allow.
-func (t *transfer) next() {
-	partBytes := t.target.maxRequestBytes
-	if limit := t.c.job.Copy.BytesPerSecond; limit > 0 {
-		partBytes = min(partBytes, limit)
+// runLoad copies a prefix to its target, records the outcome, and deletes what it has staged. A failed copy is retried
+// or skipped, so an error means that the whole job must end.
+func (c *copier) runLoad(t *plan.Task, l *load) error {
+	result, err := c.transfer(t, l)
+	l.complete = result.FoundAll()
+	if l.probeModel && errors.Is(err, errFoundNothing) {
+		c.probeModel(t, l)
 	}
-	partChunks := max(partBytes/t.bytesPerChunk(), int64(len(t.hashes)/maxParts))
-	partChunks = max(min(partChunks, t.c.sizer.size(t.target.Lease)/t.bytesPerChunk()), 1)
-	t.end = t.begin + int(min(partChunks, int64(len(t.hashes)-t.begin)))
-
-	t.waiting = &admission{bytes: t.bytes()}
-	t.c.limiter.admit(t.waiting, func() {
-		t.target.pacer.admit(t.waiting, func() {
-			if t.isStaged && t.stagingObstacle == "" && !t.isRepair {
-				t.stage()
-			} else {
-				t.fetch()
-			}
-		})
-	})
+	l.tokens = nil
+	if err == nil {
+		c.handleLoaded(l)
+	} else {
+		c.handleFailure(l, err)
+	}
+	return c.unstage(t, l, err == nil && l.complete)
 }
 
-// stage has the drained server load the part from its L2, because peers read only each other's L1.
-func (t *transfer) stage() {
-	timeout := prefetchTimeout(t.bytes(), false)
-	t.running = t.c.prefetchThen(t.source, t.request(t.end), timeout, func(result plan.PrefetchResult, err error) {
-		if err != nil {
-			t.c.handleStagingFailure(t.load, err)
-			t.done(result, errNotStaged)
-			return
-		}
-		t.sourceFellShort = !result.Forgotten && !t.foundLoadable(result)
-		t.fetch()
-	})
+// part is what one request adds to a target: the chunks of a prefix from begin up to end.
+type part struct {
+	begin, end int
+	bytes      int64
 }
 
-func (t *transfer) fetch() {
-	began, timeout := t.c.Now(), prefetchTimeout(t.bytes(), t.hasAlternative)
-	t.running = t.c.prefetchThen(t.target.Server, t.request(t.end), timeout, func(result plan.PrefetchResult, err error) {
-		took, sizer := t.c.Since(began), &t.c.sizer
-		if err != nil {
-			if errors.Is(err, errPrefetchTimeout) && !t.isRepair {
-				sizer.failed(t.target.Lease, t.bytes())
+// transfer makes a load's target prefetch successively longer parts of the prefix, and returns the last result. The
+// error is nil if the target has all chunks that it can load. A target that seems to have everything still gets one
+// request, which proves that it does.
+func (c *copier) transfer(t *plan.Task, l *load) (plan.PrefetchResult, error) {
+	present := l.presentChunks
+	for {
+		p := c.awaitNextPart(t, l, present)
+		if l.canStage() {
+			if result, err := c.stage(t, l, p); err != nil {
+				return result, err
 			}
-			t.done(result, err)
-			return
 		}
+		began := c.Now()
+		result, err := c.fetchPart(t, l, p)
+		took := c.Since(began)
+		missedChunks := errors.Is(err, errFoundNothing) || errors.Is(err, errFoundPart)
+
 		switch {
-		case t.foundLoadable(result):
-			if !t.isRepair {
-				sizer.succeeded(t.target.Lease, t.bytes(), took)
+		case err == nil:
+			c.sizer.succeeded(l.target.Lease, p.bytes, took)
+			if present = p.end; present == len(l.hashes) {
+				return result, nil
 			}
-			if t.begin = t.end; t.end < len(t.hashes) {
-				t.next()
-			} else {
-				t.done(result, nil)
-			}
-		case took >= slowFailure && t.end-t.begin > 1 && !t.sourceFellShort && !t.isRepair:
-			sizer.failed(t.target.Lease, t.bytes())
-			t.next()
-		case result.FoundKeys*int64(t.end) <= result.TotalKeys*int64(t.begin):
-			t.done(result, errFoundNothing)
+		case missedChunks && took >= slowFailure && p.end-p.begin > 1 && !l.sourceFellShort:
+			c.sizer.failed(l.target.Lease, p.bytes) // A smaller part may meet LMCache's deadline.
+		case errors.Is(err, errPrefetchTimeout):
+			c.sizer.failed(l.target.Lease, p.bytes)
+			return result, err
 		default:
-			t.done(result, errFoundPart)
+			return result, err
 		}
-	})
+	}
 }
 
-// foundLoadable reports whether a prefetch of the current part has found all chunks that exist. LRU often evicts the
+// repeatTransfer is like transfer, for a target that should have the prefix already. It stages nothing, and its
+// duration says nothing about the link.
+func (c *copier) repeatTransfer(t *plan.Task, l *load) (plan.PrefetchResult, error) {
+	present := l.presentChunks
+	for {
+		p := c.awaitNextPart(t, l, present)
+		if result, err := c.fetchPart(t, l, p); err != nil || p.end == len(l.hashes) {
+			return result, err
+		}
+		present = p.end
+	}
+}
+
+// awaitNextPart chooses the size of the part that starts at begin, and waits until the rate limits allow it.
+func (c *copier) awaitNextPart(t *plan.Task, l *load, begin int) part {
+	maxBytes := l.target.maxRequestBytes
+	if limit := c.job.Copy.BytesPerSecond; limit > 0 {
+		maxBytes = min(maxBytes, limit)
+	}
+	count := max(maxBytes/l.bytesPerChunk(), int64(len(l.hashes)/maxParts))
+	count = max(min(count, c.sizer.size(l.target.Lease)/l.bytesPerChunk()), 1)
+	count = min(count, int64(len(l.hashes)-begin))
+	p := part{begin: begin, end: begin + int(count), bytes: count * l.bytesPerChunk()}
+
+	c.limiter.wait(t, p.bytes)
+	l.target.pacer.wait(t, p.bytes)
+	return p
+}
+
+// stage has the drained server load a part from its L2, because peers read only each other's L1.
+func (c *copier) stage(t *plan.Task, l *load, p part) (plan.PrefetchResult, error) {
+	result, err := c.prefetch(t, l.source, l.request(p.end), prefetchTimeout(p.bytes, false))
+	if err != nil {
+		c.handleStagingFailure(l, err)
+		return result, errNotStaged
+	}
+	l.sourceFellShort = !result.Forgotten && !c.foundLoadable(l, p, result)
+	return result, nil
+}
+
+// fetchPart has the target prefetch the prefix up to the end of a part. It fails if the target misses any chunk that it
+// should be able to load.
+func (c *copier) fetchPart(t *plan.Task, l *load, p part) (plan.PrefetchResult, error) {
+	result, err := c.prefetch(t, l.target.Server, l.request(p.end), prefetchTimeout(p.bytes, l.hasAlternative))
+	switch {
+	case err != nil || c.foundLoadable(l, p, result):
+		return result, err
+	case result.FoundKeys*int64(p.end) <= result.TotalKeys*int64(p.begin):
+		return result, errFoundNothing
+	}
+	return result, errFoundPart
+}
+
+// probeModel finds out whether a load has failed because of its model. LMCache finds nothing for a model that it
+// cannot prefetch, not even on the server that has the prompt.
+func (c *copier) probeModel(t *plan.Task, l *load) {
+	result, err := c.prefetch(t, l.source, l.request(len(l.hashes)), shortPrefetchTimeout)
+	if err == nil && !result.Forgotten {
+		c.prefetchable[l.last.Model] = result.FoundKeys > 0 || result.TotalKeys == 0
+	}
+}
+
+// foundLoadable reports whether a prefetch of a part has found all chunks that exist. LRU often evicts the
 // beginning of a prompt first. The rest is still worth saving, because an engine recomputes only what is missing.
-func (t *transfer) foundLoadable(result plan.PrefetchResult) bool {
+func (c *copier) foundLoadable(l *load, p part, result plan.PrefetchResult) bool {
 	if result.FoundAll() || result.Forgotten {
 		return result.FoundAll()
 	}
-	family := t.wanted[0].Family
+	family := l.wanted[0].Family
 	family.Group = 0
 	var loadable int64
-	for _, hash := range t.hashes[:t.end] {
-		if t.c.loadable(t.load, family, hash) {
+	for _, hash := range l.hashes[:p.end] {
+		if c.loadable(l, family, hash) {
 			loadable++
 		}
 	}
-	return result.FoundKeys*int64(t.end) >= result.TotalKeys*loadable
+	return result.FoundKeys*int64(p.end) >= result.TotalKeys*loadable
 }
 
 // loadable reports whether the directory lists a chunk in a place from which a load can get it.
 func (c *copier) loadable(l *load, family chunks.Family, hash string) bool {
 	var entry chunks.Entry
-	canStage := l.isStaged && l.stagingObstacle == ""
+	canStage := l.canStage()
 	reachable := func(p chunks.Placement) bool {
 		return p.Tier == chunks.L1 || p.Shared || p.Instance == l.target.ID || canStage && p.Instance == l.source.ID
 	}

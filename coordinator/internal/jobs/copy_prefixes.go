@@ -71,37 +71,33 @@ func (env *Env) tokenIDs(hashes []string) (tokens []int64, known bool) {
 
 // enqueue replaces the queue with prefixes that cover the chunks in toLoad. If token IDs are missing, it first asks the
 // other replicas for them. A chunk that still has none is skipped with the reason that noTokens returns.
-func (c *copier) enqueue(toLoad []*wantedChunk, noTokens func() string, then func()) {
+func (c *copier) enqueue(t *plan.Task, toLoad []*wantedChunk, noTokens func() string) error {
 	c.queue = loadQueue{assignedTo: map[chunkRef]*target{}}
 	if len(toLoad) == 0 {
-		then()
-		return
+		return nil
 	}
-	var resolve func(fetch bool)
-	resolve = func(fetch bool) {
-		action := &plan.ResolveParents{Fetch: fetch}
-		c.Do(action, func() {
-			if action.Err != nil {
-				c.stop(action.Err)
-				return
-			}
-			prefixes, orphans := groupIntoPrefixes(toLoad, c.tokens())
-			lacksTokens := slices.ContainsFunc(orphans, func(w *wantedChunk) bool {
-				return !IsPartial(c.Directory, w.Hash)
-			})
-			if lacksTokens && !c.tokensFetched {
-				c.tokensFetched = true
-				resolve(true)
-				return
-			}
-			if len(orphans) > 0 {
-				c.skipOrphans(orphans, noTokens())
-			}
-			c.fillQueue(prefixes)
-			then()
-		})
+	if err := resolveParents(t, plan.ResolveParents{}); err != nil {
+		return err
 	}
-	resolve(false)
+	prefixes, orphans := groupIntoPrefixes(toLoad, c.tokens())
+	lacksTokens := func(w *wantedChunk) bool { return !IsPartial(c.Directory, w.Hash) }
+	if slices.ContainsFunc(orphans, lacksTokens) && !c.tokensFetched {
+		c.tokensFetched = true
+		if err := resolveParents(t, plan.ResolveParents{Fetch: true}); err != nil {
+			return err
+		}
+		prefixes, orphans = groupIntoPrefixes(toLoad, c.tokens())
+	}
+	if len(orphans) > 0 {
+		c.skipOrphans(orphans, noTokens())
+	}
+	c.fillQueue(prefixes)
+	return nil
+}
+
+func resolveParents(t *plan.Task, action plan.ResolveParents) error {
+	t.Do(&action)
+	return action.Err
 }
 
 func (c *copier) skipOrphans(orphans []*wantedChunk, noTokens string) {

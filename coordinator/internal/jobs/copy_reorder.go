@@ -43,11 +43,14 @@ func (c *copier) postpone(l *load) {
 	if q.postponed = append(q.postponed, l.prefix); len(q.postponed) > 1 {
 		return
 	}
-	c.After(0, func() {
-		c.protectLastCopies(l.target, func() {
-			q.prefixes, q.postponed = append(q.postponed, q.prefixes...), nil
-			c.dispatch()
-		})
+	c.background(func(t *plan.Task) error {
+		t.Sleep(0) // Let dispatch finish with the queue first.
+		if err := c.protectLastCopies(t, l.target); err != nil {
+			return err
+		}
+		q.prefixes, q.postponed = append(q.postponed, q.prefixes...), nil
+		q.notify()
+		return nil
 	})
 }
 
@@ -62,7 +65,7 @@ func (q *loadQueue) mayOvertake() bool {
 //
 // It leaves out those that are older than everything the pass has left to load. They are worth less, and a
 // prefetch would make them look new to later drains.
-func (c *copier) protectLastCopies(t *target, then func()) {
+func (c *copier) protectLastCopies(t *plan.Task, target *target) error {
 	var oldest int64
 	for _, p := range slices.Concat(c.queue.postponed, c.queue.prefixes) {
 		oldest = max(oldest, p.age)
@@ -71,29 +74,30 @@ func (c *copier) protectLastCopies(t *target, then func()) {
 		oldest = max(oldest, l.age)
 	}
 	spare := map[chunkRef][]chunks.Candidate{}
-	prefixes := c.prefixesInL1(t.ID, c.scope, byValue, func(held *chunks.Candidate) (omit bool) {
-		if ref := chunkRefOf(held); held.Spare && !t.history.ancestors[ref] {
+	prefixes := c.prefixesInL1(target.ID, c.scope, byValue, func(held *chunks.Candidate) (omit bool) {
+		if ref := chunkRefOf(held); held.Spare && !target.history.ancestors[ref] {
 			spare[ref] = append(spare[ref], *held)
 		}
 		return held.Spare || c.ageOnTarget(held) > oldest
 	})
-	c.discountAncestors(t, prefixes, spare)
-	if !t.hasSpareRoom() {
-		then() // Most of the spare copies were shared beginnings, such as system prompts.
-		return
+	c.discountAncestors(target, prefixes, spare)
+	if !target.hasSpareRoom() {
+		return nil // Most of the spare copies were shared beginnings, such as system prompts.
 	}
 	slices.SortStableFunc(prefixes, func(a, b *prefix) int { return cmp.Compare(a.age, b.age) })
-	c.touch(t.Server, prefixes, reorderBudget, func(touched []*prefix) {
-		t.history.reordered = true
-		reportedBy := time.UnixMicro(int64(c.timestamp())).Add(directory.ReportLag).Unix() / 60
-		for _, p := range touched {
-			for _, w := range p.wanted {
-				usedAt := c.scope.NowMinute - max(c.ageOnTarget(&w.Candidate), 0)
-				c.touched[chunkRefOf(&w.Candidate)] = touchedChunk{usedAt: usedAt, touchedAt: reportedBy}
-			}
+	touched, err := c.touch(t, target.Server, prefixes, reorderBudget)
+	if err != nil {
+		return err
+	}
+	target.history.reordered = true
+	reportedBy := time.UnixMicro(int64(c.timestamp())).Add(directory.ReportLag).Unix() / 60
+	for _, p := range touched {
+		for _, w := range p.wanted {
+			usedAt := c.scope.NowMinute - max(c.ageOnTarget(&w.Candidate), 0)
+			c.touched[chunkRefOf(&w.Candidate)] = touchedChunk{usedAt: usedAt, touchedAt: reportedBy}
 		}
-		then()
-	})
+	}
+	return nil
 }
 
 // discountAncestors stops counting a target's spare copies as room if they are part of the given prefixes.
@@ -134,48 +138,44 @@ func (c *copier) prefixesInL1(server string, scope chunks.Scope, order chunkOrde
 
 // touch has a server prefetch prefixes that it already holds, in reverse order, so that it evicts the first one last.
 // If they will not all fit into the time budget, it skips ahead to the first ones. It is best effort: it ends at the
-// first request that the server does not answer, and passes the prefixes that it has requested to then.
-func (c *copier) touch(server directory.Server, prefixes []*prefix, budget time.Duration, then func([]*prefix)) {
+// first request that the server does not answer, and returns the prefixes that it has requested.
+func (c *copier) touch(t *plan.Task, server directory.Server, prefixes []*prefix,
+	budget time.Duration) (requested []*prefix, err error) {
 	deadline := c.Now().Add(budget)
-	var requested []*prefix
+	var results plan.Mailbox[error]
 	var latency time.Duration // the sum over the finished requests
-	running := 0
-	var next func()
-	next = func() {
+	for finished := 0; ; finished++ {
 		if err := c.refresh(); err != nil {
-			c.stop(err)
-			return
+			return nil, err
 		}
-		if finished := len(requested) - running; latency > 0 {
+		if latency > 0 {
 			rounds := max(int(deadline.Sub(c.Now()).Seconds()/latency.Seconds()*float64(finished)), 1)
 			prefixes = prefixes[:min(len(prefixes), rounds*c.maxRequests())]
 		}
-		for len(prefixes) > 0 && running < c.maxRequests() {
-			l := &load{prefix: prefixes[len(prefixes)-1]}
+		for len(prefixes) > 0 && len(requested)-finished < c.maxRequests() {
+			next := prefixes[len(prefixes)-1]
 			prefixes = prefixes[:len(prefixes)-1]
-			request, held := c.heldPart(server.ID, l)
+			request, held := c.heldPart(server.ID, &load{prefix: next})
 			if !held {
 				continue
 			}
-			running++
-			requested = append(requested, l.prefix)
-			sentAt := c.Now()
-			c.prefetchThen(server, request, min(budget, shortPrefetchTimeout), func(_ plan.PrefetchResult, err error) {
-				running--
+			requested = append(requested, next)
+			t.Go(func(t *plan.Task) {
+				sentAt := c.Now()
+				_, err := c.prefetch(t, server, request, min(budget, shortPrefetchTimeout))
 				latency += c.Since(sentAt)
-				if err != nil && !plan.Refuses(err, "") && len(prefixes) > 0 {
-					c.Logger.Warn("cannot update the LRU order of an MP server's chunks",
-						"event_id", c.job.ID, "instance", server.ID, "error", err)
-					prefixes = nil
-				}
-				next()
+				results.Send(err)
 			})
 		}
-		if running == 0 {
-			then(requested)
+		if finished == len(requested) {
+			return requested, nil
+		}
+		if err := results.Receive(t); err != nil && !plan.Refuses(err, "") && len(prefixes) > 0 {
+			c.Logger.Warn("cannot update the LRU order of an MP server's chunks",
+				"event_id", c.job.ID, "instance", server.ID, "error", err)
+			prefixes = nil
 		}
 	}
-	next()
 }
 
 // heldPart returns a request for the leading chunks of a prefix that a server has in L1, which transfers nothing.

@@ -1,13 +1,6 @@
 package jobs
 
-// drainPhase names what a drain is doing. A pass leads from phaseSample to phaseProbe, and the drain repeats passes
-// until phasePlan finds nothing more to do:
-//
-//	phaseStart -> phaseSample -> phasePlan -> phaseCopy -> phaseProbe -> phaseSample ...
-//	                                 \-> phaseConclude
-//
-// A drain with a minimum skips the first phaseCopy if it has to probe its server. The phase is not replicated. A new
-// leader begins with phaseStart.
+// drainPhase names what a drain is doing, for the debug log. It is not replicated.
 type drainPhase string
 
 const (

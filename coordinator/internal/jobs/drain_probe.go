@@ -19,7 +19,7 @@ const (
 )
 
 // probeServers probes the drained server if necessary, and the silent peers on whose copies the drain relies.
-func (d *drain) probeServers(then func()) {
+func (d *drain) probeServers(t *plan.Task) error {
 	d.enter(phaseProbe)
 	d.freshAfter = d.Now().Add(-recentReport)
 	held := map[string][]*wantedChunk{} // by server ID
@@ -28,53 +28,46 @@ func (d *drain) probeServers(then func()) {
 			held[w.copy.server] = append(held[w.copy.server], w)
 		}
 	}
-	var silent []*target
-	for _, t := range d.targets {
-		if len(held[t.ID]) > 0 && t.status.Reachable && d.streams.tracker(t.ID).LastReport().Before(d.freshAfter) {
-			silent = append(silent, t)
+	probes := t.NewGroup()
+	for _, peer := range d.targets {
+		reliedOn := len(held[peer.ID]) > 0 && peer.status.Reachable
+		if reliedOn && d.streams.tracker(peer.ID).LastReport().Before(d.freshAfter) {
+			probes.Go(func(t *plan.Task) error {
+				d.probePeer(t, peer, held[peer.ID])
+				return nil
+			})
 		}
 	}
-	probed := joinAll(len(silent)+1, then)
-	for _, t := range silent {
-		d.probePeer(t, held[t.ID], probed)
+	if d.sourceNeedsProbe() {
+		probes.Go(d.probeSource)
 	}
-	d.probeSource(probed)
+	return probes.Wait()
 }
 
 // probePeer probes a peer with the prompts of the chunks that it holds for the drained server. A peer that never
 // evicts is not probed, because a prompt that it lacks after all would stay in its buffer.
-func (d *drain) probePeer(t *target, held []*wantedChunk, then func()) {
+func (d *drain) probePeer(t *plan.Task, peer *target, held []*wantedChunk) {
 	var prefixes []*prefix
-	if !t.status.BufferOnly {
+	if !peer.status.BufferOnly {
 		prefixes, _ = groupIntoPrefixes(held[:min(len(held), maxProbeChunks)], d.tokens())
 	}
-	d.probe(t.Server, prefixes, func(possible bool) {
-		d.peers[t.ID].cannotProbe = !possible
-		then()
-	})
+	d.peers[peer.ID].cannotProbe = !d.probe(t, peer.Server, prefixes)
 }
 
-// probeSource probes the drained server if sourceNeedsProbe is true.
-func (d *drain) probeSource(then func()) {
-	if !d.sourceNeedsProbe() {
-		then()
-		return
-	}
+// probeSource probes the drained server.
+func (d *drain) probeSource(t *plan.Task) error {
 	d.source.probes++
 	// If the first attempt has failed, only other replicas may have the token IDs.
-	resolve := &plan.ResolveParents{Fetch: d.source.probes == 2}
-	d.Do(resolve, func() {
-		if resolve.Err != nil {
-			d.stop(resolve.Err)
-			return
-		}
-		prefixes := d.prefixesInL1(d.server.ID, withoutWindow(d.scope), byValue, nil)
-		requests := d.heldParts(d.server.ID, prefixes)
-		if len(requests) == 0 {
-			requests = d.smallestLoads(prefixes)
-		}
-		d.streams.probe(d.server, requests, func(probeOutcome) { then() })
-	})
+	if err := resolveParents(t, plan.ResolveParents{Fetch: d.source.probes == 2}); err != nil {
+		return err
+	}
+	prefixes := d.prefixesInL1(d.server.ID, withoutWindow(d.scope), byValue, nil)
+	requests := d.heldParts(d.server.ID, prefixes)
+	if len(requests) == 0 {
+		requests = d.smallestLoads(prefixes)
+	}
+	d.streams.probeServer(t, d.server, requests)
+	return nil
 }
 
 // smallestLoads returns probes for a drained server that has the beginning of no prompt in L1. That is common with
@@ -126,10 +119,9 @@ func (d *drain) sourceNeedsProbe() bool {
 
 // probe has a server prefetch what it holds of the first few prefixes, until one is found. possible is false if the
 // server cannot be made to report: it has no engine, or there is no prompt that LMCache can prefetch.
-func (d *drain) probe(server directory.Server, prefixes []*prefix, then func(possible bool)) {
-	d.streams.probe(server, d.heldParts(server.ID, prefixes), func(outcome probeOutcome) {
-		then(outcome == probeExecuted || outcome == probeFailed) // After a failure, the next pass tries again.
-	})
+func (d *drain) probe(t *plan.Task, server directory.Server, prefixes []*prefix) (possible bool) {
+	outcome := d.streams.probeServer(t, server, d.heldParts(server.ID, prefixes))
+	return outcome == probeExecuted || outcome == probeFailed // After a failure, the next pass tries again.
 }
 
 // heldParts returns requests for the first few prefixes whose beginning a server has in L1.

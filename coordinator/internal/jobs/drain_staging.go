@@ -34,8 +34,8 @@ type stagingArea struct {
 
 // originalChecker decides whether staged chunks may be deleted although no target has them.
 type originalChecker interface {
-	// awaitSourceReport has the server report a prefix, and calls then when the report has arrived or is overdue.
-	awaitSourceReport(p *prefix, then func())
+	// awaitSourceReport has the server report a prefix, and waits until the report has arrived or is overdue.
+	awaitSourceReport(t *plan.Task, p *prefix) error
 	// trustsOriginals reports whether the keys that the directory lists in the server's L2 can be taken to exist.
 	trustsOriginals() bool
 }
@@ -120,20 +120,33 @@ func (c *copier) releaseStaged(l *load) []chunks.Key {
 }
 
 // unstage deletes what a finished load has staged.
-func (c *copier) unstage(l *load, targetLoaded bool, then func()) {
+func (c *copier) unstage(t *plan.Task, l *load, targetLoaded bool) error {
 	staged := c.releaseStaged(l)
-	if targetLoaded || len(staged) == 0 {
-		c.deleteStaged(l.source, staged, targetLoaded, then)
-		return
+	if !targetLoaded && len(staged) > 0 {
+		if err := c.staging.originals.awaitSourceReport(t, l.prefix); err != nil {
+			return err
+		}
 	}
-	c.staging.originals.awaitSourceReport(l.prefix, func() { c.deleteStaged(l.source, staged, false, then) })
+	c.deleteStaged(t, l.source, staged, targetLoaded)
+	return nil
+}
+
+// unstageAbandoned deletes what the loads had staged that were running when the job failed.
+func (c *copier) unstageAbandoned(t *plan.Task) {
+	var staged []chunks.Key
+	var source directory.Server
+	for _, l := range c.queue.running {
+		if l.isStaged {
+			staged, source = append(staged, c.releaseStaged(l)...), l.source
+		}
+	}
+	c.deleteStaged(t, source, staged, false)
 }
 
 // deleteStaged deletes staged keys from a server's L1, but only those that the directory also lists in its L2. Unless a
 // target has just loaded the keys, that listing must be reliable. Locked keys are retried, and errors are logged.
-func (c *copier) deleteStaged(server directory.Server, staged []chunks.Key, targetLoaded bool, then func()) {
+func (c *copier) deleteStaged(t *plan.Task, server directory.Server, staged []chunks.Key, targetLoaded bool) {
 	if len(staged) == 0 {
-		then()
 		return
 	}
 	decide := func() (plan.Deletion, error) {
@@ -149,37 +162,33 @@ func (c *copier) deleteStaged(server directory.Server, staged []chunks.Key, targ
 		}
 		return deletion, nil
 	}
-	var attempt func(retries int)
-	attempt = func(retries int) {
-		action := &plan.Delete{Server: server}
-		c.Delete(action, decide, func() {
-			if action.Err != nil {
-				c.Logger.Warn("cannot delete the temporary L1 copies that a drain created",
-					"instance", server.ID, "error", action.Err)
-			}
-			if action.Err != nil || action.Skipped == 0 || retries == lockedRetries {
-				then()
-				return
-			}
-			c.After(lockedRetryInterval, func() { attempt(retries + 1) })
-		})
+	for retries := 0; ; retries++ {
+		request := &plan.Delete{Server: server}
+		t.Delete(request, decide)
+		if request.Err != nil {
+			c.Logger.Warn("cannot delete the temporary L1 copies that a drain created",
+				"instance", server.ID, "error", request.Err)
+			return
+		}
+		if request.Skipped == 0 || retries == lockedRetries {
+			return
+		}
+		t.Sleep(lockedRetryInterval)
 	}
-	attempt(0)
 }
 
 // awaitSourceReport implements originalChecker.
-func (d *drain) awaitSourceReport(p *prefix, then func()) {
+func (d *drain) awaitSourceReport(t *plan.Task, p *prefix) error {
 	if d.ownStatus.BufferOnly || d.streams.judge(d.server.ID).State() == evidence.Delayed {
-		then()
-		return
+		return nil
 	}
 	began := d.Now()
-	ended := func() bool {
+	d.probe(t, d.server, []*prefix{p})
+	return d.await(t, func() bool {
 		// If there was nothing to probe with, the report of the staging itself may still be on its way.
 		stream := d.streams.judge(d.server.ID)
 		return !stream.LastReport().Before(began) || !stream.AwaitsProbe() && d.Since(began) >= directory.ReportLag
-	}
-	d.probe(d.server, []*prefix{p}, func(bool) { d.waitUntil(ended, time.Time{}, then) })
+	})
 }
 
 // trustsOriginals implements originalChecker. Without a recent, timely report, an original may have been evicted, so
@@ -192,7 +201,7 @@ func (d *drain) trustsOriginals() bool {
 
 // clearLeftoverStaging deletes what a previous leader may have staged on a server that never evicts from L1. A resumed
 // drain does this at the start to free L1, and at the end for chunks that were reported late.
-func (d *drain) clearLeftoverStaging(then func()) {
+func (d *drain) clearLeftoverStaging(t *plan.Task) {
 	var keys []chunks.Key
 	if d.previous.Surveyed && d.ownStatus.BufferOnly {
 		scope := withoutWindow(d.Directory.Scope(d.timestamp(), 0))
@@ -202,5 +211,5 @@ func (d *drain) clearLeftoverStaging(then func()) {
 			}
 		}
 	}
-	d.deleteStaged(d.server, keys, false, then)
+	d.deleteStaged(t, d.server, keys, false)
 }

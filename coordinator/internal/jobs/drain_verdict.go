@@ -77,34 +77,12 @@ func (d *drain) hasNothingToLose() bool {
 	return d.ownStatus.ResidentKeys == 0 && !slices.ContainsFunc(d.Directory.Pools(), isAtRisk)
 }
 
-// cleanUpAndConclude removes leftover staged chunks. If that is slow, it repeats the outdated scan.
-func (d *drain) cleanUpAndConclude() {
-	d.enter(phaseConclude)
-	if d.cleanedUp {
-		d.conclude()
-		return
-	}
-	d.cleanedUp = true
-	began := d.Now()
-	d.clearLeftoverStaging(func() {
-		if d.Since(began) >= directory.ReportLag {
-			d.beginPass()
-		} else {
-			d.conclude()
-		}
-	})
-}
-
-// conclude stores the result of a drain that has nothing left to do.
-func (d *drain) conclude() {
-	if err := d.refresh(); err != nil {
-		d.stop(err)
-		return
-	}
+// conclude completes the account of a drain that has nothing left to do, and returns its verdict.
+func (d *drain) conclude() error {
 	d.confirmByTemporaryCount()
 	d.updateProgress()
 	d.listAccount()
-	d.finish(d.verdict())
+	return d.verdict()
 }
 
 // verdict returns why the drain has failed, or nil.
@@ -158,30 +136,4 @@ func (d *drain) tokenHint() string {
 // omitsTokenIDs reports whether the drained server's status or its events show that it reports no token IDs.
 func (d *drain) omitsTokenIDs() bool {
 	return d.ownStatus.NoTokenIDs || d.Directory.OmitsTokenIDs(d.server.ID)
-}
-
-// confirmByTemporaryCount confirms copies that could still be temporary. A peer that reports n temporary keys cannot
-// have more than n among these copies, so n keys stay unconfirmed on each peer, and the rest count as confirmed.
-func (d *drain) confirmByTemporaryCount() {
-	suspected := map[string]int64{}                   // server ID -> keys that stay unconfirmed
-	for _, loadedByJob := range []bool{false, true} { // The job's own copies are the least likely ones.
-		for w := range d.tracked() {
-			affectsResult := w.lastPass == d.pass || w.seenAtRisk() && !w.durable
-			if !affectsResult || w.state != chunkReported || w.copy.evidence.NewCopy != loadedByJob {
-				continue
-			}
-			holder := d.peers[w.copy.server]
-			status := &holder.status
-			if !holder.current || status.TemporaryKeys == directory.UnknownCount ||
-				status.Requested.Before(w.copy.since) {
-				continue
-			}
-			if suspected[w.copy.server] < status.TemporaryKeys {
-				suspected[w.copy.server] += w.Keys()
-			} else {
-				w.state = chunkConfirmed
-				d.countCopied(w)
-			}
-		}
-	}
 }

@@ -26,8 +26,8 @@ const (
 	maxKeysPerRepairEntry = 2048
 )
 
-// fetchFunc makes a target prefetch a whole prompt, and passes the result to done unless it is cancelled first.
-type fetchFunc func(done func(plan.PrefetchResult, error)) (cancel func())
+// fetchFunc makes a target prefetch a whole prompt.
+type fetchFunc func(*plan.Task) (plan.PrefetchResult, error)
 
 // indexRepair indexes the keys of one prompt that a target holds in L1 but whose store events were lost.
 type indexRepair struct {
@@ -35,117 +35,113 @@ type indexRepair struct {
 	target directory.Server
 	prompt chunks.Prompt
 	fetch  fetchFunc
+	task   *plan.Task
 
-	evidence  *residency
-	watch     *plan.Watch
-	next      plan.Action // the pause or the proposal that is running
-	stopFetch func()      // nil unless a prefetch is running
-	fetchedAt time.Time
-	fetches   int // the prefetches that have ended
-	ended     bool
+	fetches   int       // the prefetches that have ended
+	fetchedAt time.Time // when the latest one of the current attempt ended, or zero
 }
 
-// repairIndex starts an index repair, which needs format level 4. prompt and request are the same prompt, as chunk
-// hashes and as token IDs. The repair ends when the keys are indexed or cannot be indexed, when the target's
-// registration ends, or when cancel is called.
-func (r *Run) repairIndex(target directory.Server, prompt chunks.Prompt, request plan.Prompt) (cancel func()) {
-	return r.repairIndexWith(target, prompt, func(done func(plan.PrefetchResult, error)) func() {
-		p := r.prefetchThen(target, request, shortPrefetchTimeout, done)
-		return func() { r.abandonPrefetch(p) }
-	}).end
-}
-
-// repairIndexWith is like repairIndex, but leaves the prefetches to fetch.
-func (r *Run) repairIndexWith(target directory.Server, prompt chunks.Prompt, fetch fetchFunc) *indexRepair {
+// startIndexRepair runs an index repair as a child of t. It needs format level 4. The repair ends when the keys are
+// indexed or cannot be indexed, or when the target's registration ends.
+func (r *Run) startIndexRepair(t *plan.Task, target directory.Server, prompt chunks.Prompt,
+	fetch fetchFunc) *indexRepair {
 	repair := &indexRepair{Run: r, target: target, prompt: prompt, fetch: fetch}
-	repair.restart()
+	repair.task = t.Go(func(t *plan.Task) {
+		for done := false; !done; {
+			done = repair.attempt(t)
+		}
+	})
 	return repair
 }
 
-// restart discards the evidence and begins to collect it again.
-func (r *indexRepair) restart() {
-	r.end()
-	r.ended = false
-	stream, _ := r.Directory.StreamState(r.target.ID)
-	r.evidence = newResidency(r.prompt.World, stream)
-	r.watch = &plan.Watch{Server: r.target.ID, Chunks: map[plan.Chunk]bool{}, Accesses: true}
-	for hash := range slices.Chunk(r.prompt.Hashes, r.prompt.Width) {
-		r.watch.Chunks[plan.Chunk{Space: r.prompt.Space, Hash: string(hash)}] = true
-	}
-	r.Watch(r.watch, r.evidence.observe)
+// attempt prefetches the prompt at intervals until its keys are proven to be resident, and then indexes them. It
+// returns false if another loss of events invalidates the evidence. The first prefetch often reveals one, if the target
+// was idle.
+func (r *indexRepair) attempt(t *plan.Task) (done bool) {
+	initial, _ := r.Directory.StreamState(r.target.ID)
+	evidence := newResidency(r.prompt.World, initial)
+	watch := r.watchPrompt(evidence.observe)
+	defer r.Cancel(watch)
+	defer t.StopChildren()
+
 	r.fetchedAt = time.Time{}
-	r.advance()
-}
-
-// end cancels everything that the repair has running.
-func (r *indexRepair) end() {
-	r.ended = true
-	r.Cancel(r.watch)
-	r.Cancel(r.next)
-	if r.stopFetch != nil {
-		r.stopFetch()
-		r.stopFetch = nil
-		r.repairPrefetches--
-	}
-}
-
-// advance commits the repair if the evidence is complete, and otherwise prefetches the prompt when that is due.
-func (r *indexRepair) advance() {
-	if !r.stillRegistered(r.target) {
-		r.end()
-		return
-	}
-	// The first prefetch often reveals that an idle target has lost events.
-	if stream, _ := r.Directory.StreamState(r.target.ID); !stream.Continues(r.evidence.initial) {
-		r.restart()
-		return
-	}
-	if keys, proven := r.evidence.residentKeys(); proven {
-		table := r.Directory.Chunks()
-		r.commit(slices.DeleteFunc(keys, func(key chunks.Key) bool { return listedInL1(table, r.target.ID, key) }),
-			r.evidence.stream.StreamRef)
-		return
-	}
-	due := r.fetchedAt.IsZero() || r.Since(r.fetchedAt) >= indexRepairDelay
-	if due && r.stopFetch == nil && r.repairPrefetches < maxRepairPrefetches {
-		r.repairPrefetches++
-		r.stopFetch = r.fetch(func(result plan.PrefetchResult, err error) {
-			r.repairPrefetches--
-			r.stopFetch, r.fetchedAt = nil, r.Now()
-			r.fetches++
-			if err == nil && result.FoundAll() {
-				r.evidence.foundKeys = result.TotalKeys
-			}
-		})
-	}
-	r.next = r.After(pollInterval, r.advance)
-}
-
-// commit proposes the entries that add keys to the index. An entry applies only at the stream position for which it
-// was computed, so it cannot undo a later delete event.
-func (r *indexRepair) commit(keys []chunks.Key, position directory.StreamRef) {
-	backend, known := r.soleL1Backend(r.target.ID)
-	if !known || len(keys) == 0 {
-		r.end()
-		return
-	}
-	batch := keys[:min(len(keys), maxKeysPerRepairEntry)]
-	entry := directory.L1Repair{Stream: position, Backend: backend, Change: directory.KeepGap}
-	entry.Add.Families, entry.Add.Runs = coordinator.Runs(batch, slices.Repeat([]int64{chunks.SizeKept}, len(batch)))
-	proposal := &plan.Propose{Entry: coordinator.EncodeL1Repair(entry)}
-	r.next = proposal
-	r.Do(proposal, func() {
-		if proposal.Err == nil {
-			if result, err := coordinator.DecodeL1Repaired(proposal.Result); err == nil && result.Applied {
-				r.Logger.Debug("indexed copied chunks whose store events were lost",
-					"target", r.target.ID, "keys", len(batch))
-				r.commit(keys[len(batch):], position)
-				return
-			}
+	var fetching *plan.Task
+	for r.stillRegistered(r.target) {
+		if stream, _ := r.Directory.StreamState(r.target.ID); !stream.Continues(initial) {
+			return false
 		}
-		r.evidence.rejectedAt = position
-		r.next = r.After(pollInterval, r.advance)
-	})
+		switch keys, proven := evidence.residentKeys(); {
+		case proven:
+			position := evidence.stream.StreamRef
+			if r.commit(t, keys, position) {
+				return true
+			}
+			evidence.rejectedAt = position
+		case !fetching.Running() && r.mayFetch():
+			fetching = t.Go(func(t *plan.Task) { r.fetchEvidence(t, evidence) })
+		}
+		t.Sleep(pollInterval)
+	}
+	return true
+}
+
+// stop ends the repair. It does nothing if r is nil.
+func (r *indexRepair) stop() {
+	if r != nil {
+		r.task.Stop()
+	}
+}
+
+// watchPrompt passes the target's events about the prompt to observe, including accesses.
+func (r *indexRepair) watchPrompt(observe func(plan.Events)) *plan.Watch {
+	watch := &plan.Watch{Server: r.target.ID, Chunks: map[plan.Chunk]bool{}, Accesses: true}
+	for hash := range slices.Chunk(r.prompt.Hashes, r.prompt.Width) {
+		watch.Chunks[plan.Chunk{Space: r.prompt.Space, Hash: string(hash)}] = true
+	}
+	r.Watch(watch, observe)
+	return watch
+}
+
+// mayFetch reports whether another prefetch is due and within the job's limit.
+func (r *indexRepair) mayFetch() bool {
+	due := r.fetchedAt.IsZero() || r.Since(r.fetchedAt) >= indexRepairDelay
+	return due && r.repairPrefetches < maxRepairPrefetches
+}
+
+// fetchEvidence prefetches the prompt, and records whether the target has all of it.
+func (r *indexRepair) fetchEvidence(t *plan.Task, evidence *residency) {
+	r.repairPrefetches++
+	defer func() { r.repairPrefetches-- }()
+	if result, err := r.fetch(t); err == nil && result.FoundAll() {
+		evidence.foundKeys = result.TotalKeys
+	}
+	r.fetches++
+	r.fetchedAt = r.Now()
+}
+
+// commit adds the resident keys that the index lacks, and returns false if that should be tried again. An entry applies
+// only at the stream position for which it was computed, so it cannot undo a later delete event.
+func (r *indexRepair) commit(t *plan.Task, resident []chunks.Key, position directory.StreamRef) (done bool) {
+	table := r.Directory.Chunks()
+	missing := slices.DeleteFunc(resident, func(key chunks.Key) bool { return listedInL1(table, r.target.ID, key) })
+	for keys := range slices.Chunk(missing, maxKeysPerRepairEntry) {
+		backend, known := r.soleL1Backend(r.target.ID)
+		if !known {
+			return true
+		}
+		entry := directory.L1Repair{Stream: position, Backend: backend, Change: directory.KeepGap}
+		entry.Add.Families, entry.Add.Runs = coordinator.Runs(keys, slices.Repeat([]int64{chunks.SizeKept}, len(keys)))
+		proposal := &plan.Propose{Entry: coordinator.EncodeL1Repair(entry)}
+		t.Do(proposal)
+		if proposal.Err != nil {
+			return false
+		}
+		if result, err := coordinator.DecodeL1Repaired(proposal.Result); err != nil || !result.Applied {
+			return false
+		}
+		r.Logger.Debug("indexed copied chunks whose store events were lost", "target", r.target.ID, "keys", len(keys))
+	}
+	return true
 }
 
 // residency is the evidence that a server holds the keys of one prompt in L1. It is valid only as long as the server

@@ -28,11 +28,11 @@ var kinds = map[registry.CommandKind]kind{
 		encodeUpdate: coordinator.EncodeUpdateJob, logFields: moveLogFields,
 	},
 	registry.CommandDrain: {
-		noun: "drain", run: withCallbacks(startDrain), hasServer: true,
+		noun: "drain", run: runDrain, hasServer: true,
 		encodeUpdate: coordinator.EncodeUpdateJob, logFields: drainLogFields,
 	},
 	registry.CommandWarm: {
-		noun: "warm-up", run: withCallbacks(startWarmUp), hasServer: true,
+		noun: "warm-up", run: runWarmUp, hasServer: true,
 		encodeUpdate: coordinator.EncodeUpdateJob, logFields: warmUpLogFields,
 	},
 	registry.CommandPurge: {

@@ -75,7 +75,8 @@ func (m *move) confirm(t *plan.Task, epoch directory.StreamEpoch) error {
 	m.observeCopies(epoch)
 	began := m.Now()
 	var sampledAt time.Time
-	repairing := false
+	var repair *indexRepair
+	defer func() { repair.stop() }()
 	for {
 		if m.needsSample() && m.Since(sampledAt) >= moveSampleInterval {
 			status := m.streams.sampleOne(t, m.target)
@@ -85,20 +86,29 @@ func (m *move) confirm(t *plan.Task, epoch directory.StreamEpoch) error {
 		if err != nil || state == targetConfirmed {
 			return err
 		}
-		if state == targetUnreported && !repairing && m.Since(began) >= indexRepairDelay && m.Directory.KnowsLevel4() {
-			// The next leader cannot tell which chunks the repair has added, so it must treat all of them as inherited.
-			m.progress.InheritedChunks = int64(len(m.chunks))
-			if err := m.saveStatus(t); err != nil {
+		eventsLost := state == targetUnreported && m.Since(began) >= indexRepairDelay
+		if eventsLost && repair == nil && m.Directory.KnowsLevel4() {
+			if repair, err = m.startRepair(t); err != nil {
 				return err
 			}
-			repairing = true
-			cancelRepair := m.repairIndex(m.target, m.prompt, m.request)
-			defer cancelRepair()
 		}
 		if err := m.pause(t, pollInterval); err != nil {
 			return err
 		}
 	}
+}
+
+// startRepair begins to index the chunks that the target has not reported.
+func (m *move) startRepair(t *plan.Task) (*indexRepair, error) {
+	// The next leader cannot tell which chunks the repair has added, so it must treat all of them as inherited.
+	m.progress.InheritedChunks = int64(len(m.chunks))
+	if err := m.saveStatus(t); err != nil {
+		return nil, err
+	}
+	target := m.target
+	return m.startIndexRepair(t, target, m.prompt, func(t *plan.Task) (plan.PrefetchResult, error) {
+		return m.prefetch(t, target, m.request, shortPrefetchTimeout)
+	}), nil
 }
 
 // observeCopies discards the evidence about the target's copies, except that a prefetch has just found them.

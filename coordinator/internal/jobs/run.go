@@ -156,6 +156,11 @@ func (r *Run) awaitUntil(t *plan.Task, deadline time.Time, ready func() bool) er
 	}
 }
 
+// awaitRegistered waits until the job's server has a registration, which it may have lost temporarily.
+func (r *Run) awaitRegistered(t *plan.Task) error {
+	return r.await(t, func() bool { return r.absentSince.IsZero() })
+}
+
 // saveStatus stores the job's status unless it is unchanged. It fails if the job has ended.
 func (r *Run) saveStatus(t *plan.Task) error {
 	_, err := r.trySaveStatus(t)

@@ -22,6 +22,15 @@ func (m *Mailbox[T]) Send(value T) {
 	}
 }
 
+// HandOver is like Send, but a waiting receiver runs first, until it waits again. It must not stop the sender.
+func (m *Mailbox[T]) HandOver(value T) {
+	m.values = append(m.values, value)
+	if receiver := m.receiver; receiver != nil {
+		m.receiver = nil
+		receiver.resume()
+	}
+}
+
 // Receive removes the oldest value, and waits for one if necessary.
 func (m *Mailbox[T]) Receive(t *Task) T {
 	if len(m.values) == 0 {
