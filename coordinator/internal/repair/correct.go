@@ -23,44 +23,48 @@ const (
 	reopenRetryInterval = 5 * time.Second
 )
 
-// correct removes stale keys from the index. If the resident keys are known exactly, it also adds the missing ones and
-// closes the gap. done gets the latest inference.
-func (r *repair) correct(inferred inference, done func(latest inference, closed bool, err error)) {
-	indexed, _ := r.partitionSurvivors(inferred)
-	if r.Directory.Chunks().L1Keys(r.id) == int64(len(r.tracker.keys.stored)+len(indexed)) {
-		r.commitCorrections(nil, 0, done) // The count shows that no key is stale.
-		return
-	}
-	isStale := func(key chunks.Key) bool { return !r.tracker.mayBeResident(inferred, key) }
-	r.scan(r.id, isStale, func(stale []indexedKey) { r.commitCorrections(stale, 0, done) })
+// correction is the outcome of an attempt to correct the index.
+type correction struct {
+	inferred  inference // the latest one
+	closedGap bool
 }
 
-// commitCorrections commits one entry at a time, each from a new inference that includes the latest batches.
-func (r *repair) commitCorrections(stale []indexedKey, conflicts int, done func(inference, bool, error)) {
-	r.applyQueuedBatches()
-	inferred := r.infer()
-	if !inferred.allowsCorrections() || conflicts == maxCorrectionConflicts {
-		done(inferred, false, nil)
-		return
-	}
-	stale = slices.DeleteFunc(stale, func(k indexedKey) bool { return r.tracker.mayBeResident(inferred, k.Key) })
-	entry, removed := r.nextCorrection(inferred, stale)
-	if entry.Change == directory.KeepGap && removed == 0 && len(entry.Add.Runs) == 0 {
-		done(inferred, false, nil)
-		return
-	}
-	r.commit(entry, func(result directory.L1Repaired, err error) {
-		switch {
-		case err != nil:
-			done(inferred, false, err)
-		case !result.Applied:
-			r.commitCorrections(stale, conflicts+1, done)
-		case entry.Change == directory.CloseGap:
-			done(inferred, result.Closed, nil)
-		default:
-			r.commitCorrections(stale[removed:], conflicts, done)
+// correct removes stale keys from the index. If the resident keys are known exactly, it also adds the missing ones and
+// closes the gap. It commits one entry at a time, each from a new inference that includes the latest batches.
+func (r *repair) correct(t *plan.Task, inferred inference) (correction, error) {
+	stale := r.findStaleKeys(t, inferred)
+	conflicts := 0
+	for {
+		r.applyQueuedBatches()
+		inferred = r.infer()
+		if !inferred.allowsCorrections() || conflicts == maxCorrectionConflicts {
+			return correction{inferred: inferred}, nil
 		}
-	})
+		stale = slices.DeleteFunc(stale, func(k indexedKey) bool { return r.tracker.mayBeResident(inferred, k.Key) })
+		entry, removed := r.nextCorrection(inferred, stale)
+		if entry.Change == directory.KeepGap && removed == 0 && len(entry.Add.Runs) == 0 {
+			return correction{inferred: inferred}, nil
+		}
+		switch result, err := commit(t, entry); {
+		case err != nil:
+			return correction{}, err
+		case !result.Applied:
+			conflicts++
+		case entry.Change == directory.CloseGap:
+			return correction{inferred: inferred, closedGap: result.Closed}, nil
+		default:
+			stale = stale[removed:]
+		}
+	}
+}
+
+// findStaleKeys returns keys that the index lists in the server's L1, but that cannot be resident.
+func (r *repair) findStaleKeys(t *plan.Task, inferred inference) []indexedKey {
+	indexed, _ := r.partitionSurvivors(inferred)
+	if r.Directory.Chunks().L1Keys(r.id) == int64(len(r.tracker.keys.stored)+len(indexed)) {
+		return nil // The count shows that no key is stale.
+	}
+	return r.scan(t, r.id, func(key chunks.Key) bool { return !r.tracker.mayBeResident(inferred, key) })
 }
 
 // partitionSurvivors divides the survivors into those that the index lists in the server's own L1 and the others, each
@@ -122,48 +126,44 @@ func compareKeys(a, b *chunks.Key) int {
 		cmp.Compare(a.Group, b.Group), bytes.Compare(a.Hash, b.Hash), cmp.Compare(a.Rank, b.Rank))
 }
 
-func (r *repair) commit(entry directory.L1Repair, done func(directory.L1Repaired, error)) {
+func commit(t *plan.Task, entry directory.L1Repair) (directory.L1Repaired, error) {
 	proposal := &plan.Propose{Entry: coordinator.EncodeL1Repair(entry)}
-	r.Do(proposal, func() {
-		if proposal.Err != nil {
-			done(directory.L1Repaired{}, proposal.Err)
-			return
-		}
-		done(coordinator.DecodeL1Repaired(proposal.Result))
-	})
+	t.Do(proposal)
+	if proposal.Err != nil {
+		return directory.L1Repaired{}, proposal.Err
+	}
+	return coordinator.DecodeL1Repaired(proposal.Result)
 }
 
-// reopenIfReportsWereDelayed verifies a repair that has assumed that an idle server had reported all of its events. It
-// waits for the server's next batch, and reopens the gap if that was sent before the sample idle, by the server's own
-// clock, or if that clock has been set. idle is nil if the repair made no such assumption.
-func (r *repair) reopenIfReportsWereDelayed(idle *statusSample, then func()) {
+// reportsWereDelayed checks a repair's assumption that an idle server had reported all of its events. It waits for the
+// server's next batch, and returns true if that was sent before the sample idle, by the server's own clock, or if that
+// clock has been set. idle is nil if the repair made no such assumption.
+func (r *repair) reportsWereDelayed(t *plan.Task, idle *statusSample) bool {
 	if idle == nil || idle.ServerTime.IsZero() {
-		then()
-		return
+		return false
 	}
-	r.feed.refresh(r.Now())
-	switch update, continues := r.feed.takeUnlessInterruptedSince(idle.requested); {
-	case !continues:
-		then()
-	case len(update.batches) == 0:
-		r.awaitBatch(r.feed, slowSampleInterval, func() { r.reopenIfReportsWereDelayed(idle, then) })
-	case idle.asEvidence().Follows(update.batches[0].asEvidence()),
-		idle.asEvidence().Contradicts(update.batches[0].asEvidence()):
-		r.reopenGap(then)
-	default:
-		then()
+	for {
+		r.feed.refresh(r.Now())
+		update, continues := r.feed.takeUnlessInterruptedSince(idle.requested)
+		if !continues {
+			return false
+		}
+		if len(update.batches) > 0 {
+			sample, next := idle.asEvidence(), update.batches[0].asEvidence()
+			return sample.Follows(next) || sample.Contradicts(next)
+		}
+		r.awaitBatch(t, r.feed, slowSampleInterval)
 	}
 }
 
 // reopenGap retries its entry, which is idempotent, until it is committed.
-func (r *repair) reopenGap(then func()) {
-	entry := directory.L1Repair{Stream: r.stream.StreamRef, Change: directory.ReopenGap}
-	r.commit(entry, func(_ directory.L1Repaired, err error) {
+func (r *repair) reopenGap(t *plan.Task) {
+	for {
+		_, err := commit(t, directory.L1Repair{Stream: r.stream.StreamRef, Change: directory.ReopenGap})
 		if err == nil {
-			then()
 			return
 		}
 		r.warn(r.id, err)
-		r.After(reopenRetryInterval, func() { r.reopenGap(then) })
-	})
+		t.Sleep(reopenRetryInterval)
+	}
 }

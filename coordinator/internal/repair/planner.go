@@ -70,107 +70,73 @@ type planner struct {
 	*plan.Agenda
 	Env
 
-	trackedKeys int64 // in the trackers of all repairs
-	requests    int   // in flight
-	// waitingRequests holds the functions that start the requests beyond maxConcurrentRequests.
-	waitingRequests []func()
-	batchWaits      []*batchWait
-	scans           []*scanRequest
-	scanning        bool // a scan is scheduled, or the pause after one has not ended
-	warnedAt        time.Time
+	trackedKeys  int64 // in the trackers of all repairs
+	requestSlots *plan.Semaphore
+	batchWaits   []*batchWait
+	scans        []*scanRequest // for the next scan
+	scanner      *plan.Task     // runs while there are such requests, and during the pause after a scan
+	warnedAt     time.Time
 }
 
 // batchWait is a repair's wait for the next batch of its server.
 type batchWait struct {
 	feed    *feed
-	timeout *plan.Sleep
-	then    func()
+	arrived plan.Mailbox[struct{}]
 }
 
 // New returns the planner for one leader term. It never exits.
 func New(env Env) plan.Planner {
-	p := &planner{Env: env}
-	p.Agenda = plan.NewAgenda(func() {
-		p.After(gapCheckInterval, p.findGaps)
-		p.awaitAnyBatch()
+	p := &planner{Env: env, requestSlots: plan.NewSemaphore(maxConcurrentRequests)}
+	p.Agenda = plan.New(func(t *plan.Task) {
+		t.Go(p.findGaps)
+		p.followBatches(t)
 	})
 	return p
 }
 
 // findGaps starts the repairs of idle servers, whose gaps no batch reveals.
-func (p *planner) findGaps() {
-	for _, stream := range p.Directory.Streams() {
-		if stream.Gap {
-			p.Inbox.follow(stream.Instance)
+func (p *planner) findGaps(t *plan.Task) {
+	for {
+		t.Sleep(gapCheckInterval)
+		for _, stream := range p.Directory.Streams() {
+			if stream.Gap {
+				p.Inbox.follow(stream.Instance)
+			}
 		}
+		p.startRepairs()
 	}
-	p.startRepairs()
-	p.After(gapCheckInterval, p.findGaps)
 }
 
+// followBatches starts repairs and ends their waits as batches arrive.
+func (p *planner) followBatches(t *plan.Task) {
+	for {
+		t.Do(&plan.AwaitBatch{})
+		t.Sleep(reportSettleTime)
+		p.batchWaits = slices.DeleteFunc(p.batchWaits, func(w *batchWait) bool {
+			active := w.feed.takeActivity()
+			if active {
+				w.arrived.Send(struct{}{})
+			}
+			return active
+		})
+		p.startRepairs()
+	}
+}
+
+// startRepairs starts a task for each server that the inbox has begun to follow.
 func (p *planner) startRepairs() {
 	for _, f := range p.Inbox.takeNewFeeds() {
-		r := &repair{planner: p, id: f.server, feed: f, began: p.Now()}
-		r.iterate()
+		r := &repair{planner: p, id: f.server, feed: f}
+		p.Go(r.run)
 	}
 }
 
-// awaitAnyBatch starts repairs and ends their waits as batches arrive.
-func (p *planner) awaitAnyBatch() {
-	p.Do(&plan.AwaitBatch{}, func() {
-		p.After(reportSettleTime, func() {
-			var ended []*batchWait
-			p.batchWaits = slices.DeleteFunc(p.batchWaits, func(w *batchWait) bool {
-				arrived := w.feed.takeActivity()
-				if arrived {
-					ended = append(ended, w)
-				}
-				return arrived
-			})
-			for _, w := range ended {
-				p.Cancel(w.timeout)
-				w.then()
-			}
-			p.startRepairs()
-			p.awaitAnyBatch()
-		})
-	})
-}
-
-// awaitBatch calls then after the next report in a feed, or after a timeout.
-func (p *planner) awaitBatch(f *feed, timeout time.Duration, then func()) {
-	w := &batchWait{feed: f, then: then}
-	w.timeout = p.After(timeout, func() {
-		p.batchWaits = slices.DeleteFunc(p.batchWaits, func(other *batchWait) bool { return other == w })
-		then()
-	})
+// awaitBatch waits for the next report in a feed, or for a timeout.
+func (p *planner) awaitBatch(t *plan.Task, f *feed, timeout time.Duration) {
+	w := &batchWait{feed: f}
 	p.batchWaits = append(p.batchWaits, w)
-}
-
-// request starts an action as soon as fewer than maxConcurrentRequests are running. done gets the time of its start.
-// If wanted returns false by then, done is called without starting the action.
-func (p *planner) request(action plan.Action, wanted func() bool, done func(started time.Time)) {
-	p.waitingRequests = append(p.waitingRequests, func() {
-		started := p.Now()
-		if wanted != nil && !wanted() {
-			done(started)
-			return
-		}
-		p.requests++
-		p.Do(action, func() {
-			p.requests--
-			p.startRequests()
-			done(started)
-		})
-	})
-	p.startRequests()
-}
-
-func (p *planner) startRequests() {
-	for p.requests < maxConcurrentRequests && len(p.waitingRequests) > 0 {
-		start := p.waitingRequests[0]
-		p.waitingRequests = p.waitingRequests[1:]
-		start()
+	if !t.Within(timeout, func(t *plan.Task) { w.arrived.Receive(t) }) {
+		p.batchWaits = slices.DeleteFunc(p.batchWaits, func(other *batchWait) bool { return other == w })
 	}
 }
 

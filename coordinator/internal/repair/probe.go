@@ -36,83 +36,91 @@ func compareChunks(a, b chunkRef) int {
 		cmp.Compare(a.Tags, b.Tags), cmp.Compare(a.worldSize, b.worldSize))
 }
 
-// probing is the state of the probes of one iteration.
-type probing struct {
-	server     directory.Server
-	unverified map[chunkRef][]*candidate
-	leaves     []chunkRef // the last chunks of the prompts that remain to be probed
-	sent       int
-	done       func(error)
+// survivorsByChunk groups presumed survivors by their chunk.
+type survivorsByChunk map[chunkRef][]*candidate
+
+func (s survivorsByChunk) setProbed(chunk chunkRef, probed bool) {
+	for _, survivor := range s[chunk] {
+		survivor.probed = probed
+	}
 }
 
-// probeSurvivors prefetches the prompts of the presumed survivors that the index lists. It does nothing if verifying
-// all of them could not complete the repair.
-func (r *repair) probeSurvivors(server directory.Server, inferred inference, done func(error)) {
+func (s survivorsByChunk) setFound(chain []chunkRef, now time.Time) {
+	for _, chunk := range chain {
+		for _, survivor := range s[chunk] {
+			survivor.foundAt = now
+		}
+	}
+}
+
+// probeSurvivors prefetches the prompts of presumed survivors, as far as their token IDs are known. A prompt is probed
+// again only after a failure other than a rejection.
+func (r *repair) probeSurvivors(t *plan.Task, server directory.Server, inferred inference) error {
+	unverified := r.unverifiedSurvivors(inferred)
+	sent := 0
+	for _, last := range r.leafChunks(unverified) {
+		if sent == maxProbesPerIteration || !r.mayProbe() {
+			break
+		}
+		unverified.setProbed(last, true)
+		prompt, chain, known := r.promptEndingIn(last)
+		if !known {
+			continue
+		}
+		sent++
+		switch found, took, err := r.probe(t, server, prompt); {
+		case took > slowSampleInterval:
+			// The probe has kept its keys locked while no sample could show that, so evictions have skipped them.
+			r.applyQueuedBatches()
+			r.restartTracker()
+			return err
+		case err != nil:
+			unverified.setProbed(last, plan.FailureOf(err) == plan.Refused)
+			return fmt.Errorf("cannot verify a cached prompt with a prefetch: %w", err)
+		case found:
+			unverified.setFound(chain, r.Now())
+		case !r.mayProbe():
+			unverified.setProbed(last, false) // The drain may be cancelled.
+		}
+	}
+	return nil
+}
+
+// unverifiedSurvivors returns the presumed survivors that the index lists and that no probe has covered. It returns
+// none if verifying all of them could not complete the repair.
+func (r *repair) unverifiedSurvivors(inferred inference) survivorsByChunk {
 	indexed, _ := r.partitionSurvivors(inferred)
 	if inferred.maxSurvivors > int64(len(indexed)) {
-		done(nil)
-		return
+		return nil
 	}
-	unverified := map[chunkRef][]*candidate{}
+	unverified := survivorsByChunk{}
 	for _, survivor := range indexed {
 		if !survivor.probed && survivor.foundAt.IsZero() {
 			chunk := chunkOf(&survivor.key)
 			unverified[chunk] = append(unverified[chunk], survivor)
 		}
 	}
-	r.probeNext(&probing{server: server, unverified: unverified, leaves: r.leafChunks(unverified), done: done})
+	return unverified
 }
 
-// probeNext probes the next prompt whose token IDs are known. A prompt is probed again only after a failure other than
-// a rejection.
-func (r *repair) probeNext(p *probing) {
-	// A probe loads a prompt that is not resident, and a drained server must not gain data.
-	allowed := func() bool { return !r.Directory.Draining(r.id) }
-	for len(p.leaves) > 0 && p.sent < maxProbesPerIteration && allowed() {
-		last := p.leaves[0]
-		p.leaves = p.leaves[1:]
-		setProbed := func(probed bool) {
-			for _, survivor := range p.unverified[last] {
-				survivor.probed = probed
-			}
-		}
-		setProbed(true)
-		prompt, chain, known := r.promptEndingIn(last)
-		if !known {
-			continue
-		}
-		p.sent++
-		probe := &plan.ProbeL1{Server: p.server, Prompt: prompt}
-		r.request(probe, allowed, func(began time.Time) {
-			switch {
-			case r.Since(began) > slowSampleInterval:
-				// The probe has kept its keys locked while no sample could show that, so evictions have skipped them.
-				r.applyQueuedBatches()
-				r.restartTracker()
-				p.done(probe.Err)
-				return
-			case probe.Err != nil:
-				setProbed(plan.FailureOf(probe.Err) == plan.Refused)
-				p.done(fmt.Errorf("cannot verify a cached prompt with a prefetch: %w", probe.Err))
-				return
-			case probe.FoundAll:
-				for _, chunk := range chain {
-					for _, survivor := range p.unverified[chunk] {
-						survivor.foundAt = r.Now()
-					}
-				}
-			case !allowed():
-				setProbed(false) // The drain may be cancelled.
-			}
-			r.probeNext(p)
-		})
-		return
+// mayProbe is false for a drained server, which must not gain data: a probe loads a prompt that is not resident.
+func (r *repair) mayProbe() bool { return !r.Directory.Draining(r.id) }
+
+// probe prefetches a prompt, unless the server is drained by the time that a request slot is free.
+func (r *repair) probe(t *plan.Task, server directory.Server,
+	prompt plan.Prompt) (foundAll bool, took time.Duration, err error) {
+	r.requestSlots.Acquire(t)
+	defer r.requestSlots.Release()
+	if !r.mayProbe() {
+		return false, 0, nil
 	}
-	p.done(nil)
+	probe, began := &plan.ProbeL1{Server: server, Prompt: prompt}, r.Now()
+	t.Do(probe)
+	return probe.FoundAll, r.Since(began), probe.Err
 }
 
 // leafChunks returns, sorted, the chunks that are not the parent of another chunk in all.
-func (r *repair) leafChunks(all map[chunkRef][]*candidate) (leaves []chunkRef) {
+func (r *repair) leafChunks(all survivorsByChunk) (leaves []chunkRef) {
 	isParent := map[chunkRef]bool{}
 	for chunk := range all {
 		info, _ := r.Directory.Prefixes().Lookup([]byte(chunk.hash))

@@ -4,6 +4,7 @@ import (
 	"bytes"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 )
 
 const (
@@ -24,25 +25,38 @@ type scanRequest struct {
 	server  string
 	matches func(chunks.Key) bool
 	found   []indexedKey
-	done    func([]indexedKey)
+	done    plan.Mailbox[struct{}]
 }
 
-// scan passes up to maxKeysPerScan matching keys to done. A scan reads the whole index, so one scan serves all repairs
-// that are waiting.
-func (p *planner) scan(server string, matches func(chunks.Key) bool, done func([]indexedKey)) {
-	p.scans = append(p.scans, &scanRequest{server: server, matches: matches, done: done})
-	if !p.scanning {
-		p.scanning = true
-		p.After(0, p.serveScans)
+// scan returns up to maxKeysPerScan matching keys. A scan reads the whole index, so one scan serves all repairs that
+// are waiting.
+func (p *planner) scan(t *plan.Task, server string, matches func(chunks.Key) bool) []indexedKey {
+	request := &scanRequest{server: server, matches: matches}
+	p.scans = append(p.scans, request)
+	if !p.scanner.Running() {
+		p.scanner = p.Go(p.serveScans)
+	}
+	request.done.Receive(t)
+	return request.found
+}
+
+// serveScans scans and pauses until no request is left.
+func (p *planner) serveScans(t *plan.Task) {
+	t.Sleep(0) // Other repairs may add their requests in this step.
+	for len(p.scans) > 0 {
+		requests, began := p.scans, p.Now()
+		p.scans = nil
+		p.walkIndex(requests)
+		t.Sleep(0) // The time of the next step shows how long the scan has taken.
+		for _, request := range requests {
+			request.done.Send(struct{}{})
+		}
+		t.Sleep(scanIdleFactor * p.Since(began))
 	}
 }
 
-func (p *planner) serveScans() {
-	requests := p.scans
-	p.scans = nil
-	if p.scanning = len(requests) > 0; !p.scanning {
-		return
-	}
+// walkIndex collects the keys for each request.
+func (p *planner) walkIndex(requests []*scanRequest) {
 	byServer := make(map[string]*scanRequest, len(requests))
 	servers := make(map[string]bool, len(requests))
 	for _, request := range requests {
@@ -53,14 +67,6 @@ func (p *planner) serveScans() {
 		if len(request.found) < maxKeysPerScan && request.matches(key) {
 			key.Hash = bytes.Clone(key.Hash)
 			request.found = append(request.found, indexedKey{Key: key, backend: holder.Backend})
-		}
-	})
-	// The time of the next step shows how long the scan has taken.
-	began := p.Now()
-	p.After(0, func() {
-		p.After(scanIdleFactor*p.Since(began), p.serveScans)
-		for _, request := range requests {
-			request.done(request.found)
 		}
 	})
 }

@@ -30,13 +30,11 @@ const (
 	maxTrackedKeys = 8 << 20
 )
 
-// repair corrects the index of one server. Each iteration takes a sample, infers the resident keys, commits corrections
-// and probes. It ends when the server has no gap or is no longer registered.
+// repair corrects the index of one server.
 type repair struct {
 	*planner
-	id    string
-	feed  *feed
-	began time.Time
+	id   string
+	feed *feed // the server's batches that the tracker has not seen yet
 
 	// tracker is nil before the first iteration, after the gap is closed, and while maxTrackedKeys is exceeded.
 	tracker *tracker
@@ -52,99 +50,105 @@ type repair struct {
 	entry              chunks.Entry  // scratch space
 }
 
-// iterate runs one iteration, and schedules the next.
-func (r *repair) iterate() {
-	if r.feed.closeUnlessNeeded() {
+// run iterates until the server has no gap or is no longer registered.
+func (r *repair) run(t *plan.Task) {
+	defer r.discardTracker()
+	began := r.Now()
+	for !r.feed.closeUnlessNeeded() {
+		result, err := r.iterate(t)
+		if err != nil {
+			r.warn(r.id, err)
+		}
+		if !result.closedGap {
+			r.awaitNextIteration(t)
+			continue
+		}
+		r.Logger.Info("repaired the index of an MP server's L1 after an event gap",
+			"server", r.id, "keys", r.Directory.Chunks().L1Keys(r.id), "took", r.Since(began).Round(time.Second))
 		r.discardTracker()
-		return
+		if r.reportsWereDelayed(t, result.inferred.idleSample) {
+			r.reopenGap(t)
+		}
+		began = r.Now() // The server may have a new gap already.
 	}
+}
+
+// iterate takes a sample, infers the resident keys, corrects the index, and probes the keys that remain in doubt.
+func (r *repair) iterate(t *plan.Task) (correction, error) {
 	server, registered := r.Directory.Server(r.id)
-	if !registered { // It has only just left, which the next iteration will see.
-		r.scheduleNext(nil)
-		return
+	if !registered || !r.ensureTracker() {
+		return correction{}, nil
 	}
+	if err := r.sample(t, server); err != nil {
+		return correction{}, err
+	}
+	inferred := r.infer()
+	r.speedUpAfterTurnover()
+	if !inferred.allowsCorrections() {
+		return correction{}, nil
+	}
+	result, err := r.correct(t, inferred)
+	if err == nil && result.inferred.kind == inferredSuperset && !r.NoPrefetch {
+		err = r.probeSurvivors(t, server, result.inferred)
+	}
+	return result, err
+}
+
+// ensureTracker reports whether the repair has a tracker, which it starts or discards as maxTrackedKeys requires.
+func (r *repair) ensureTracker() bool {
 	if r.trackedKeys > maxTrackedKeys {
 		r.discardTracker()
 	}
-	if r.tracker == nil {
-		if r.trackedKeys > maxTrackedKeys/2 {
-			r.feed.take()
-			r.scheduleNext(nil)
-			return
-		}
-		r.restartTracker()
+	if r.tracker != nil {
+		return true
 	}
-	r.sample(server, func() {
-		inferred := r.infer()
-		if !r.sawPartialTurnover && r.tracker.keys.unlockedEvictedBefore > 0 {
-			r.sawPartialTurnover = true
-			r.fastSamplingUntil = r.Now().Add(fastSamplePeriod)
-		}
-		if !inferred.allowsCorrections() {
-			r.scheduleNext(nil)
-			return
-		}
-		r.correct(inferred, func(inferred inference, closed bool, err error) {
-			switch {
-			case closed:
-				r.finish(inferred)
-			case err == nil && inferred.kind == inferredSuperset && !r.NoPrefetch:
-				r.probeSurvivors(server, inferred, r.scheduleNext)
-			default:
-				r.scheduleNext(err)
-			}
-		})
-	})
+	if r.trackedKeys > maxTrackedKeys/2 {
+		r.feed.take() // Without a tracker, the queued batches are of no use.
+		return false
+	}
+	r.restartTracker()
+	return true
 }
 
-// finish follows the closing of the gap.
-func (r *repair) finish(inferred inference) {
-	r.Logger.Info("repaired the index of an MP server's L1 after an event gap",
-		"server", r.id, "keys", r.Directory.Chunks().L1Keys(r.id), "took", r.Since(r.began).Round(time.Second))
-	r.discardTracker()
-	r.reopenIfReportsWereDelayed(inferred.idleSample, func() {
-		r.began = r.Now()
-		r.iterate() // The server may have a new gap already.
-	})
+// speedUpAfterTurnover resumes fast sampling when the tracker has seen its first partial turnover.
+func (r *repair) speedUpAfterTurnover() {
+	if !r.sawPartialTurnover && r.tracker.keys.unlockedEvictedBefore > 0 {
+		r.sawPartialTurnover = true
+		r.fastSamplingUntil = r.Now().Add(fastSamplePeriod)
+	}
 }
 
-// scheduleNext logs the error that has ended an iteration, if any, and waits for the next one.
-func (r *repair) scheduleNext(err error) {
-	if err != nil {
-		r.warn(r.id, err)
-	}
+// awaitNextIteration waits for the sampling interval, and then for the next report if the server is active.
+func (r *repair) awaitNextIteration(t *plan.Task) {
 	interval := slowSampleInterval
 	if r.Now().Before(r.fastSamplingUntil) && r.failedSamples < maxFailedSamples {
 		interval = fastSampleInterval
 	}
-	interval = max(interval, min(sampleRestFactor*r.sampleTime, maxSampleInterval))
-	r.After(interval, func() {
-		if r.feed.takeActivity() {
-			r.awaitBatch(r.feed, maxReportWait, r.iterate)
-		} else {
-			r.iterate()
-		}
-	})
+	t.Sleep(max(interval, min(sampleRestFactor*r.sampleTime, maxSampleInterval)))
+	if r.feed.takeActivity() {
+		r.awaitBatch(t, r.feed, maxReportWait)
+	}
 }
 
-// sample requests a sample, passes it to the tracker and calls then. A failure ends the iteration instead.
-func (r *repair) sample(server directory.Server, then func()) {
+// sample requests a sample, and passes it to the tracker.
+func (r *repair) sample(t *plan.Task, server directory.Server) error {
 	r.feed.refresh(r.Now())
-	count := &plan.CountL1{Server: server}
-	r.request(count, nil, func(requested time.Time) {
-		r.sampleTime = r.Since(requested)
-		if count.Err != nil {
-			r.applyQueuedBatches()
-			if r.failedSamples++; r.failedSamples >= maxFailedSamples && !r.tracker.hasSample() {
-				r.advanceStream(r.feed.take()) // The queue of an unreachable server would crowd out the others.
-			}
-			r.scheduleNext(fmt.Errorf("cannot get the server's status: %w", count.Err))
-			return
+	r.requestSlots.Acquire(t)
+	defer r.requestSlots.Release()
+
+	count, requested := &plan.CountL1{Server: server}, r.Now()
+	t.Do(count)
+	r.sampleTime = r.Since(requested)
+	if count.Err != nil {
+		r.applyQueuedBatches()
+		if r.failedSamples++; r.failedSamples >= maxFailedSamples && !r.tracker.hasSample() {
+			r.advanceStream(r.feed.take()) // The queue of an unreachable server would crowd out the others.
 		}
-		r.failedSamples = 0
-		r.addSample(server, statusSample{L1Census: count.Census, requested: requested, received: r.Now()})
-		then()
-	})
+		return fmt.Errorf("cannot get the server's status: %w", count.Err)
+	}
+	r.failedSamples = 0
+	r.addSample(server, statusSample{L1Census: count.Census, requested: requested, received: r.Now()})
+	return nil
 }
 
 // addSample passes a sample and the queued batches to the tracker, in the order of their arrival.
