@@ -63,23 +63,31 @@ func (s *streams) sampleAll(t *plan.Task, servers []directory.Server) map[string
 		statuses[server.ID] = sampleStatus(t, server)
 	})
 	for _, server := range servers {
-		switch status := statuses[server.ID]; {
-		case !s.run.stillRegistered(server): // The response may be from another process.
-		case !status.Reachable:
-			s.tracker(server.ID).SampleFailed()
-		default:
-			s.tracker(server.ID).Sampled(evidence.Sample{
-				Requested: status.Requested, Received: status.Received,
-				ServerTime: status.ServerTime, ResidentKeys: status.ResidentKeys,
-			})
-		}
+		s.record(server, statuses[server.ID])
 	}
 	return statuses
 }
 
 // sampleOne is like sampleAll, for one server.
 func (s *streams) sampleOne(t *plan.Task, server directory.Server) plan.Status {
-	return s.sampleAll(t, []directory.Server{server})[server.ID]
+	s.tracker(server.ID) // It must see the reports that arrive during the request.
+	status := sampleStatus(t, server)
+	s.record(server, status)
+	return status
+}
+
+// record passes a server's status to its tracker.
+func (s *streams) record(server directory.Server, status plan.Status) {
+	switch {
+	case !s.run.stillRegistered(server): // The response may be from another process.
+	case !status.Reachable:
+		s.tracker(server.ID).SampleFailed()
+	default:
+		s.tracker(server.ID).Sampled(evidence.Sample{
+			Requested: status.Requested, Received: status.Received,
+			ServerTime: status.ServerTime, ResidentKeys: status.ResidentKeys,
+		})
+	}
 }
 
 // sampleStatus obtains the status of a server.

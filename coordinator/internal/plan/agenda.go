@@ -19,8 +19,9 @@ type Agenda struct {
 	woken   []*Task   // to be resumed in the current step
 }
 
-// callbacks are the functions that receive the observations about one action. Each may be nil.
+// callbacks are the task and the functions that receive the observations about one action. Each may be nil.
 type callbacks struct {
+	waiter  *Task
 	done    func()
 	barrier func() (Deletion, error)
 	events  func(Events)
@@ -51,10 +52,12 @@ func (a *Agenda) Step(now time.Time, o Observation) []Action {
 	case Start:
 		a.start()
 	case Done:
-		done := a.running[o.Action].done
+		registered := a.running[o.Action]
 		delete(a.running, o.Action)
-		if done != nil {
-			done()
+		if registered.waiter != nil {
+			registered.waiter.resume()
+		} else if registered.done != nil {
+			registered.done()
 		}
 	case Barrier:
 		o.Delete.Deletion, o.Delete.Veto = Deletion{}, nil

@@ -94,9 +94,13 @@ func recoverStop() {
 }
 
 func (t *Task) perform(action Action, c callbacks) {
-	c.done = t.resume
+	c.waiter = t
 	t.agenda.add(action, c)
-	defer t.agenda.Cancel(action)
+	defer func() {
+		if t.ended {
+			t.agenda.Cancel(action)
+		}
+	}()
 	t.suspend()
 }
 
