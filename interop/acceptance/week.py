@@ -205,6 +205,8 @@ VANISHED = ("problem vanished", "alert KvctrlMPServerVanished")
 DISK_FULL = ("problem l2_stores_failing", "alert KvctrlL2StoresFail")  # The problem outlasts the last failure.
 REPLICA_DOWN = ("problem replica_silent", "alert KvctrlReplicaDown", "alert KvctrlMemberMissing",
                 "error failed to heartbeat to", "error failed to appendEntries to")
+# kvctrld init gives the CLI the new address before a replica listens there.
+REPLICA_MISSING = ("notice few_replicas", "problem address_unusable")
 
 STEPS = [
     Step("install", install),
@@ -221,7 +223,7 @@ STEPS = [
     Step("the leader crashes", crash_replica, causes=REPLICA_DOWN, leaves=VANISHED),
     # These two use the time until the server's alert fires.
     Step("upgrade the agents", upgrade_agents, leaves=VANISHED),
-    Step("replace a replica", replace_replica, causes=("notice few_replicas",), leaves=VANISHED),
+    Step("replace a replica", replace_replica, causes=REPLICA_MISSING, leaves=VANISHED),
     Step("the server returns", repair_server, causes=VANISHED),
 ]
 
