@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"iter"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -29,18 +30,43 @@ func purgeProgressFields(f *codec.Fields, p *purge.Progress) {
 	for _, n := range []*int64{&p.DeletedKeys, &p.DeletedBytes, &p.LeftKeys, &p.LeftBytes, &p.ReleasedPins} {
 		boundedCount(f, "purge progress", maxJobCount, n)
 	}
-	for _, findings := range []*[]purge.Finding{&p.Obstacles, &p.Warnings} {
-		codec.List(f, "findings", 4, findings, func(finding *purge.Finding) {
-			f.String("reason", maxReasonBytes, &finding.Reason)
-			f.Text("subject", &finding.Subject)
-			boundedCount(f, "keys", maxJobCount, &finding.Keys)
-			f.Text("error", &finding.Error)
-		})
-		f.Require(len(*findings) <= purge.MaxFindings, "%d findings, limit %d", len(*findings), purge.MaxFindings)
-	}
+	findingsFields(f, &p.Obstacles)
+	warningsFields(f, p)
 	if hasUnverified {
 		codec.List(f, "unverified stores", 1, &p.Unverified, func(store *string) { f.Text("store", store) })
 		f.Require(len(p.Unverified) > 0 && len(p.Unverified) <= purge.MaxFindings, "%d stores", len(p.Unverified))
+	}
+}
+
+func findingsFields(f *codec.Fields, findings *[]purge.Finding) {
+	codec.List(f, "findings", 4, findings, func(finding *purge.Finding) {
+		f.String("reason", maxReasonBytes, &finding.Reason)
+		f.Text("subject", &finding.Subject)
+		boundedCount(f, "keys", maxJobCount, &finding.Keys)
+		f.Text("error", &finding.Error)
+	})
+	f.Require(len(*findings) <= purge.MaxFindings, "%d findings, limit %d", len(*findings), purge.MaxFindings)
+}
+
+// warningsFields stores the pages of the inventory as further warnings. Earlier releases preserve those, so the
+// inventory needs no format level.
+func warningsFields(f *codec.Fields, p *purge.Progress) {
+	asFinding := func(page string) purge.Finding { return purge.Finding{Reason: "inspected", Error: page} }
+	stored := slices.Clone(p.Warnings)
+	for _, page := range p.Inspected {
+		stored = append(stored, asFinding(page))
+	}
+	findingsFields(f, &stored)
+	if f.In == nil {
+		return
+	}
+	n := len(stored)
+	for n > 0 && stored[n-1] == asFinding(stored[n-1].Error) {
+		n--
+	}
+	p.Warnings = append(p.Warnings, stored[:n]...)
+	for _, page := range stored[n:] {
+		p.Inspected = append(p.Inspected, page.Error)
 	}
 }
 

@@ -55,6 +55,12 @@ func TestPurgeVerification_MatchesGoldenFiles(t *testing.T) {
 	for name, progress := range map[string]purge.Progress{
 		"verified":   {Phase: purge.PhaseVerify, IndexWasComplete: true, Verified: true},
 		"unverified": {Phase: purge.PhaseVerify, Unverified: []string{"mp-1/fs", "shared/valkey"}},
+		"inspected": {
+			Warnings: []purge.Finding{{Reason: purge.NothingMatched}},
+			Inspected: purge.NewInventory([]purge.Inspection{{
+				Server: "mp-1", Storage: "mp-1/fs", Method: purge.ByScan, Location: "/l2", StoreID: "net:1", At: 7,
+			}}, 1),
+		},
 	} {
 		want := &updateJob{id: "purge-1", status: directory.JobStatus{Sequence: 2, PurgeProgress: progress}}
 		entry := EncodeUpdatePurge(want.id, want.status)

@@ -30,6 +30,7 @@ import steps_gaps
 import steps_gone
 import steps_hitrate
 import steps_jobs
+import steps_purges
 import steps_repair
 import steps_restarts
 import steps_soak
@@ -48,6 +49,7 @@ from stand_drains import DrainsStand
 from stand_gaps import GapsStand
 from stand_hitrate import HitRateStand
 from stand_jobs import JobsStand
+from stand_purges import PurgesStand
 from stand_repair import RepairStand
 from stand_restarts import RestartsStand
 from stand_soak import SoakStand
@@ -60,19 +62,19 @@ NOT_REACHED = "not reached"
 STORES = ["storage-fs", "storage-fs_native", "storage-s3", "storage-valkey"]
 ZONES = list(steps_zones.SCRIPTS)
 RESTARTS = ["restarts-zmq", "restarts-grpc"]
-ON_REQUEST = ["backlog", "drains", *RESTARTS, *STORES, *ZONES[1:]]  # these run only with --only
+ON_REQUEST = ["backlog", "drains", "purges", *RESTARTS, *STORES, *ZONES[1:]]  # these run only with --only
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
          "hitrate": steps_hitrate.STEPS, "backlog": steps_backlog.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
          **steps_zones.SCRIPTS, **dict.fromkeys(RESTARTS, steps_restarts.STEPS),
-         "drains": steps_drains.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
+         "drains": steps_drains.STEPS, "purges": steps_purges.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
 TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
-          ("hitrate",), ("backlog",), ("drains",), *((name,) for name in STORES + ZONES + RESTARTS), ("cluster",), ("soak",)]
+          ("hitrate",), ("backlog",), ("drains",), ("purges",), *((name,) for name in STORES + ZONES + RESTARTS), ("cluster",), ("soak",)]
 MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", "backlog", "drains", *STORES, *ZONES,
-              *RESTARTS}
+              "purges", *RESTARTS}
 BEHIND_THE_FRONT = {"cluster", "soak"}
 # CI runs these parts for every change. The soak test and the side-by-side runs with LMCache's own controllers run nightly.
 PLANES = {"controller": [name for name in STEPS if name not in {*MP_SERVERS, *LMCACHES, "soak"}],
@@ -116,7 +118,7 @@ def main():
         except CannotHave as why:
             skip("P2P BETWEEN MP SERVERS, JOBS AND THE HIT RATE", why)
             steps_coordinator.STEPS[:] = [step for step in steps_coordinator.STEPS if not step.id.startswith("p2p")]
-            names = [name for name in names if name not in ("jobs", "hitrate", "backlog", "drains", *RESTARTS)]
+            names = [name for name in names if name not in ("jobs", "hitrate", "backlog", "drains", "purges", *RESTARTS)]
     if {"adapters", "storage-valkey"} & set(names):
         try:
             valkey = programs.install(os.path.join(os.path.dirname(venv), "valkey"), "valkey-server", "valkey-server")
@@ -161,6 +163,8 @@ def main():
             return RestartsStand(Coordinators(binary, ports, home, flags=[]), package, ports, name.removeprefix("restarts-"))
         if name == "backlog":
             return BacklogStand(binary, package, ports, home)
+        if name == "purges":
+            return PurgesStand(binary, package, ports, home)
         if name == "drains":
             return DrainsStand(binary, package, ports, home)
         if name == "hitrate":
@@ -213,7 +217,7 @@ def arguments():
                         "replica and an engine that is gone, one replica with losses, MP servers with three coordinators, the same with "
                         "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
                         "the hit rate, relays with a backlog, a storage limit on one of four stores, two zones with a store each, "
-                        "thirty drains, restarts of P2P servers over one of two transports, "
+                        "thirty drains, purges under traffic and after an overflow, restarts of P2P servers over one of two transports, "
                         "three replicas behind the front, or those with busy engines")
     parser.add_argument("--plane", choices=list(PLANES), help="run the parts that CI runs for this plane")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without faults too")

@@ -5,10 +5,12 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/coordinator/internal/hitrate"
+	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/internal/routehealth"
 )
 
@@ -36,7 +38,7 @@ func (p *Plane) addLivenessProbe() {
 
 // addHitMeter adds the measurement of the served hit rate and the recomputed share.
 func (p *Plane) addHitMeter() {
-	options := hitrate.Options{Cluster: p.opts.Node, Directory: p.opts.Directory}
+	options := hitrate.Options{Cluster: p.opts.Node, Directory: p.opts.Directory, MarkIncomplete: p.markIncomplete}
 	if p.opts.ScrapeServers {
 		options.Scrape = client.NewForMonitoring(p.apiKey()).Metrics
 	}
@@ -44,6 +46,31 @@ func (p *Plane) addHitMeter() {
 	p.parts.PeerHandlers[hitrate.PeerPrefix] = p.hitMeter.PeerHandler()
 	p.serve(p.hitMeter.Follow)
 	p.lead(cluster.LeaderTask{Name: "hit rate", Run: p.hitMeter.Lead})
+}
+
+// markIncomplete marks the index of a server's L1 and pools as incomplete, which starts their repair.
+func (p *Plane) markIncomplete(ctx context.Context, id string) error {
+	d := p.opts.Directory
+	stream, reports := d.StreamState(id)
+	if !reports || !d.KnowsLevel4() {
+		return nil
+	}
+	gap := directory.L1Repair{Stream: stream.StreamRef, Change: directory.ReopenGap}
+	if _, err := p.opts.Node.Propose(ctx, coordinator.EncodeL1Repair(gap)); err != nil {
+		return err
+	}
+	if !stream.Gap {
+		p.opts.Logger.Warn("the event queue of an MP server has overflowed, so its index is incomplete; "+
+			"consider a larger --event-bus-queue-size", "server", id)
+	}
+	for _, adapter := range d.ServerAdapters(id) {
+		if pool, found := pools.Reached(d, id, adapter.Type); found {
+			if _, err := p.opts.Node.Propose(ctx, coordinator.EncodeLost(pool.Holder(), nil)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // Models returns the models that MP servers store or have an engine for. A name can occur more than once.

@@ -41,6 +41,9 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 		c.performList(ctx, a)
 	case *plan.ListAdapters:
 		c.performListAdapters(ctx, a)
+	case *plan.ReadCounters:
+		counters, err := client.ReadL1Counters(ctx, c.opts.Client, a.Server, a.Salt)
+		a.Counters, a.Err = counters, planError(err)
 	case *plan.Operation:
 		c.performOperation(ctx, a)
 	case *plan.ConfirmErasure:

@@ -158,6 +158,8 @@ func checkOperations(p *browser.Page, proxy *proxy) {
 			drain("c", "partial", `, "error": "why"`),
 			operation("d", `"kind": "move", "status": "done", "detail": "{\"skipped\": 8}"`),
 			purge,
+			operation("g", `"kind": "purge", "status": "done", "detail": "{\"verified\": true}"`),
+			operation("h", `"kind": "purge", "status": "done", "detail": "{\"verified\": false}"`),
 			`{"event_id": "f", "kind": "evict", "status": "interrupted", "source": {"location": "l2"}, "detail": "",
 				"created_us": 1, "workers": []}`,
 			`{"event_id": "e", "kind": "evict", "status": "partial", "source": {}, "detail": "", "num_tokens": 9,
@@ -173,6 +175,8 @@ func checkOperations(p *browser.Page, proxy *proxy) {
 	awaitRow(p, "^move d done 8 keys kept on the source")
 	awaitText(p, "tbody", "purge tenant (no cache salt), model m running deleting, 2 keys (9 B) deleted, 1 key left "+
 		"a cannot be reached: start it")
+	awaitRow(p, "^purge g verified")
+	awaitRow(p, "^purge h unverified")
 	awaitRow(p, "^evict L2 interrupted")
 	awaitRow(p, "^evict 4 servers partial 9 keys · 1 failure · Results by server")
 	p.Click(".partial a", "Load more")

@@ -27,10 +27,13 @@ def replies(*bodies: Any) -> Fleet:
 @patch("kvctrl._storage.POLL_INTERVAL", 0)
 class PurgeTest(unittest.IsolatedAsyncioTestCase):
     async def test_waits_through_a_leader_change(self) -> None:
-        fleet = replies(PENDING, None, PENDING, PENDING | {"status": "completed", "deleted_keys": 8, "verified": True})
+        disk = {"instance_id": "mp-1", "storage": "mp-1/fs", "method": "scan", "location": "/l2", "store_id": "net:1", "time_us": 7}
+        result = {"status": "completed", "deleted_keys": 8, "verified": True, "scope": "s", "inspected": [disk]}
+        fleet = replies(PENDING, None, PENDING, PENDING | result)
         async with fleet.client() as client:
             purged = (await client.purge(cache_salt="")).raise_for_status()
         self.assertEqual((purged.status, purged.deleted_keys, purged.verified), ("completed", 8, True))
+        self.assertEqual((purged.scope, [vars(i) for i in purged.inspected]), ("s", [disk]))
         request = json.loads(fleet.asked[0].content)
         self.assertEqual((request.pop("event_id")[:5], request), ("Purge", {"cache_salt": "", "force": False}))
         self.assertEqual(fleet.asked[-1].url.raw_path, b"/cache/purges/a%2Fb?consistency=linearizable")

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"strconv"
+	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -28,4 +30,48 @@ func (c *Client) Metrics(ctx context.Context, server directory.Server) (text []b
 			http.StatusText(resp.status))
 	}
 	return resp.body, resp.serverTime(), nil
+}
+
+// maxCounter is the largest value that a float64 counts exactly.
+const maxCounter = 1 << 53
+
+// ParseSample parses the labels and the value that follow a metric name. It returns one label, or "" if that is absent.
+func ParseSample(text, labelName string) (labelValue string, value float64, ok bool) {
+	text, hasLabels := strings.CutPrefix(strings.TrimSpace(text), "{")
+	for hasLabels {
+		text = strings.TrimLeft(text, ", \t")
+		if rest, closed := strings.CutPrefix(text, "}"); closed {
+			text = rest
+			break
+		}
+		name, rest, _ := strings.Cut(text, "=")
+		var label string
+		if label, text, ok = cutQuoted(strings.TrimSpace(rest)); !ok {
+			return "", 0, false
+		}
+		if strings.TrimSpace(name) == labelName {
+			labelValue = label
+		}
+	}
+	number, _, _ := strings.Cut(strings.TrimSpace(text), " ") // A timestamp may follow.
+	value, err := strconv.ParseFloat(number, 64)
+	return labelValue, value, err == nil && value >= 0 && value <= maxCounter
+}
+
+var unescapeLabel = strings.NewReplacer(`\\`, `\`, `\"`, `"`, `\n`, "\n")
+
+// cutQuoted returns the label value at the start of text, and the text after it.
+func cutQuoted(text string) (value, rest string, ok bool) {
+	if !strings.HasPrefix(text, `"`) {
+		return "", "", false
+	}
+	for i := 1; i < len(text); i++ {
+		switch text[i] {
+		case '\\':
+			i++
+		case '"':
+			return unescapeLabel.Replace(text[1:i]), text[i+1:], true
+		}
+	}
+	return "", "", false
 }

@@ -43,6 +43,8 @@ type serverReading struct {
 	Round   uint64  `json:"round"`
 	Started float64 `json:"started"`
 	Models  byModel `json:"models"`
+
+	DroppedEvents int64 `json:"dropped_events,omitempty"`
 }
 
 // period holds the increase of the counts during one round.
@@ -99,7 +101,9 @@ func (l *ledger) record(server string, r reading) {
 	} else {
 		l.noteIncrease(server, nil, new(time.Duration)) // The server's history resumes from here.
 	}
-	l.Servers[server] = serverReading{Round: l.Round, Started: r.started, Models: r.models}
+	l.Servers[server] = serverReading{
+		Round: l.Round, Started: r.started, Models: r.models, DroppedEvents: r.droppedEvents,
+	}
 }
 
 // isInWindow reports whether a server's last reading is from one of the rounds that the rates cover. The current round

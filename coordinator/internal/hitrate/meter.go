@@ -40,6 +40,9 @@ type Options struct {
 	// Scrape returns a server's GET /metrics, and the server's time, which is zero if unknown. It is nil if
 	// scrapes are turned off.
 	Scrape func(context.Context, directory.Server) (text []byte, serverTime time.Time, err error)
+	// MarkIncomplete is called when a scrape shows that a server's event queue has overflowed. That leaves no gap in
+	// its reports, so nothing else notices the loss.
+	MarkIncomplete func(ctx context.Context, server string) error
 }
 
 // Meter holds the figures of one replica. Every replica runs Follow, and the leader also runs Lead.

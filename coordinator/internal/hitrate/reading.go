@@ -5,10 +5,10 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
@@ -55,6 +55,8 @@ type reading struct {
 	countsLoads bool
 	l2Stores    storeCounters
 	outcomes    outcomes
+	// droppedEvents counts the events that did not fit into the server's internal queue.
+	droppedEvents int64
 }
 
 const (
@@ -105,10 +107,13 @@ func parseReading(text []byte, now time.Time) (reading, error) {
 		hasWrites = hasWrites || string(name) == writesMetric
 		var tokens figures.Tokens
 		field, counter := tokenField(&tokens, name), cmp.Or(r.l2Stores.field(name), r.outcomes.field(name, line))
+		if string(name) == client.DroppedEventsMetric {
+			counter = &r.droppedEvents
+		}
 		if field == nil && counter == nil && string(name) != loadsMetric && string(name) != startTimeMetric {
 			continue
 		}
-		model, value, ok := parseSample(string(line[nameEnd:]))
+		model, value, ok := client.ParseSample(string(line[nameEnd:]), "model_name")
 		switch {
 		case !ok:
 			return reading{}, fmt.Errorf("/metrics has an invalid sample of %s", name)
@@ -145,48 +150,4 @@ func parseReading(text []byte, now time.Time) (reading, error) {
 		r.uptime = max(now.Sub(time.Unix(int64(r.started), 0)), time.Second)
 	}
 	return r, nil
-}
-
-// maxCounter is the largest value that a float64 counts exactly.
-const maxCounter = 1 << 53
-
-// parseSample parses the labels and the value that follow a metric name, and returns the model_name label.
-func parseSample(text string) (model string, value float64, ok bool) {
-	text, hasLabels := strings.CutPrefix(strings.TrimSpace(text), "{")
-	for hasLabels {
-		text = strings.TrimLeft(text, ", \t")
-		if rest, closed := strings.CutPrefix(text, "}"); closed {
-			text = rest
-			break
-		}
-		name, rest, _ := strings.Cut(text, "=")
-		var label string
-		if label, text, ok = cutQuoted(strings.TrimSpace(rest)); !ok {
-			return "", 0, false
-		}
-		if strings.TrimSpace(name) == "model_name" {
-			model = label
-		}
-	}
-	number, _, _ := strings.Cut(strings.TrimSpace(text), " ") // A timestamp may follow.
-	value, err := strconv.ParseFloat(number, 64)
-	return model, value, err == nil && value >= 0 && value <= maxCounter
-}
-
-var unescapeLabel = strings.NewReplacer(`\\`, `\`, `\"`, `"`, `\n`, "\n")
-
-// cutQuoted returns the label value at the start of text, and the text after it.
-func cutQuoted(text string) (value, rest string, ok bool) {
-	if !strings.HasPrefix(text, `"`) {
-		return "", "", false
-	}
-	for i := 1; i < len(text); i++ {
-		switch text[i] {
-		case '\\':
-			i++
-		case '"':
-			return unescapeLabel.Replace(text[1:i]), text[i+1:], true
-		}
-	}
-	return "", "", false
 }

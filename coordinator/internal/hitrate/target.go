@@ -65,6 +65,7 @@ func (l *leadership) runScrape(ctx context.Context, id string, s *scrape) {
 	s.ended, s.responseBytes = time.Now(), len(text)
 	if s.err = err; err == nil {
 		s.reading, s.err = parseReading(text, serverTime)
+		l.reportOverflow(ctx, id, &s.reading)
 	}
 }
 

@@ -46,10 +46,9 @@ type purgeDirectory interface {
 	RequestedErasure() int64
 }
 
-// purger is the planner of a purge. It checks that the index is complete (purge_survey.go), deletes in passes until the
-// index lists nothing that matches (purge_delete.go, purge_confirm.go), and then has every replica erase the unused
-// token IDs. A purge that cannot delete everything still erases what it can. Finally it inspects the stores
-// (purge_verify.go), and starts over if they still have matching chunks.
+// purger is the planner of a purge. It deletes in passes until the index lists nothing that matches (purge_delete.go,
+// purge_confirm.go), asks the servers what their memory still holds (purge_survey.go), and has every replica erase the
+// unused token IDs. Finally it inspects the stores (purge_verify.go), and starts over if they have matching chunks.
 //
 // Success means that every chunk that was cached when the purge began is gone, except where a warning says otherwise,
 // and that the index listed no newer one after the erasure.
@@ -70,17 +69,16 @@ type purger struct {
 	failedAt map[l2adapter.Adapter]time.Time
 	// lostDeletes holds the servers that lacked keys in L1 without having reported their deletion.
 	lostDeletes map[string]bool
-	// probeFailed holds the servers that did not respond to their latest probe.
-	probeFailed map[string]bool
+	// lostBefore holds the names of the storages that had already lost reports when the deletes began.
+	lostBefore map[string]bool
+	// memory holds the latest check of each server, and nextCountAt the earliest time of its next count.
+	memory      map[string]memoryCheck
+	nextCountAt map[string]time.Time
 	// doubts is the result of the latest survey.
 	doubts []purge.Finding
 	// streams judges whether the servers' reports cover began, which is when this leader started the job.
 	streams *streams
 	began   time.Time
-	// silent holds the IDs of the servers that passed the latest survey without a report, and have sent none since.
-	silent []string
-	// surveyedAt is when that survey ended.
-	surveyedAt time.Time
 	// warned holds the warnings so far. The record may have a condensed list.
 	warned []purge.Finding
 
@@ -100,15 +98,28 @@ func startPurge(r *Run) {
 		fewestKeys: math.MaxInt64, progressAt: r.Now(), lastDeleteAt: r.Now(),
 		storages: map[chunks.Holder]*purgedStorage{}, failedAt: map[l2adapter.Adapter]time.Time{},
 		warned: slices.Clone(r.job.PurgeProgress.Warnings), sidecars: map[l2adapter.Adapter]sidecarContact{},
-		lostDeletes: map[string]bool{}, probeFailed: map[string]bool{}, streams: r.watchStreams(""), began: r.Now(),
+		lostDeletes: map[string]bool{}, lostBefore: map[string]bool{}, streams: r.watchStreams(""), began: r.Now(),
+		memory: map[string]memoryCheck{}, nextCountAt: map[string]time.Time{},
 	}
-	p.watchSilentServers()
+	// Every leader makes its own survey.
+	p.progress.IndexWasComplete = false
+	p.warned = slices.DeleteFunc(p.warned, func(f purge.Finding) bool { return f.Reason != purge.NotConfirmed })
+
+	awaitScans := func(then func()) { then() }
 	if p.progress.Phase == purge.PhaseSurvey {
-		awaitScans := p.scanBeforeDeletes()
-		p.survey(func() { awaitScans(p.pass) })
-	} else {
-		p.pass()
+		awaitScans = p.scanBeforeDeletes()
 	}
+	// After this wait, the report of a delete is demonstrably newer than the purge, even by a coarse clock.
+	p.streams.sample(p.reachableServers(), func(map[string]plan.Status) {
+		p.wait(directory.ReportLag, func() {
+			if p.progress.Phase == purge.PhaseSurvey {
+				for _, doubt := range IndexDoubts(p.Directory) {
+					p.lostBefore[doubt.Subject] = true
+				}
+			}
+			awaitScans(p.pass)
+		})
+	})
 }
 
 // count returns the storages with matching keys in a fixed order, and records the progress.
@@ -136,21 +147,26 @@ func (p *purger) pass() {
 	left := p.count()
 	pins := p.Directory.CountPinsIn(p.spec.Filter)
 	p.progress.Phase, p.verification = purge.PhaseDelete, nil
+	if len(left) > 0 || pins > 0 {
+		p.progress.IndexWasComplete, p.doubts = false, nil
+	}
 	p.progress.Obstacles = limitFindings(slices.DeleteFunc(p.obstacles(left, pins), func(f purge.Finding) bool {
 		return f.Reason == purge.StoredAgain // It may only be that storage's turn.
 	}))
 	p.saveProgress(func() {
 		switch {
+		case p.progress.IndexWasComplete:
+			p.erase(false)
 		case p.Since(p.progressAt) >= purgePatience:
 			p.erase(true)
 		case pins > 0 && p.spec.Force:
 			p.apply(directory.PurgeStep{ReleasePins: true}, func() { p.deletePage(left, p.pass) })
 		case len(left) > 0 || pins > 0:
 			p.deletePage(left, p.pass)
-		case !p.progress.IndexWasComplete:
-			p.rescanIncompleteDisks(func() { p.survey(p.pass) })
+		case len(p.doubts) > 0:
+			p.wait(purgeRetryDelay, func() { p.rescanIncompleteDisks(func() { p.survey(p.pass) }) })
 		default:
-			p.erase(false)
+			p.survey(p.pass)
 		}
 	})
 }
@@ -192,10 +208,7 @@ func (p *purger) obstacles(left []chunks.Usage, pins int64) (found []purge.Findi
 	if len(found) == 0 && len(left) > 0 { // The pins have just been released.
 		found = append(found, purge.Finding{Reason: purge.Pinned})
 	}
-	if !p.progress.IndexWasComplete {
-		found = append(found, p.doubts...)
-	}
-	return found
+	return append(found, p.doubts...)
 }
 
 // erase requests an erasure and waits for every replica. gaveUp is true if the deletes have stopped making progress.
@@ -257,23 +270,17 @@ func (p *purger) awaitReplicas(request int64, then func([]purge.Finding)) {
 
 // erased verifies the purge, unless it is already clear that it must fail or start over.
 func (p *purger) erased(gaveUp bool, replicas []purge.Finding) {
-	p.checkSilentServers()
 	remaining := p.obstacles(p.count(), p.Directory.CountPinsIn(p.spec.Filter))
 	if gaveUp || len(replicas)+len(remaining) > 0 || !p.canVerify() {
 		p.conclude(gaveUp, replicas)
 		return
 	}
-	p.verify(func() { p.conclude(false, nil) })
+	// Servers may join meanwhile, and a listing deletes what it finds.
+	p.verify(func() { p.survey(func() { p.conclude(false, nil) }) })
 }
 
 // conclude checks the index once more after an erasure, and finishes the purge or starts over.
 func (p *purger) conclude(gaveUp bool, replicas []purge.Finding) {
-	if !gaveUp && len(replicas) == 0 && p.expiredServerReturned() {
-		p.progress.IndexWasComplete, p.progressAt = false, p.Now()
-		p.survey(p.pass)
-		return
-	}
-	p.checkSilentServers()
 	before := p.progress.Obstacles
 	remaining := p.withFoundChunks(p.obstacles(p.count(), p.Directory.CountPinsIn(p.spec.Filter)))
 	// If the last chunks have gone during the erasure, their token IDs may have survived it.

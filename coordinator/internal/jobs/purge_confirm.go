@@ -130,7 +130,7 @@ func (p *purger) judgeUnreported(requests []*purgeRequest) {
 func (p *purger) explainsSilence(q *purgeRequest) bool {
 	pool := directory.PoolOf(&q.holder)
 	mark, _ := p.Directory.IncompletePool(pool)
-	return p.lostDeletes[q.server.ID] || mark.Certain && p.progress.IndexWasComplete ||
+	return p.lostDeletes[q.server.ID] || mark.Certain && !p.lostBefore[pools.ID(pool)] ||
 		pools.Overlap(p.Inspector.Directory(), pool) != ""
 }
 

@@ -228,8 +228,7 @@ func (p *purger) deletedFromL1(q *purgeRequest, s *purgedStorage, response *plan
 		s.lockedSince, q.unreported = time.Time{}, q.keys
 	case len(s.overdue) > 0: // The server has none of the keys, and its delete events are overdue.
 		p.lostDeletes[q.server.ID], s.overdue = true, nil
-		p.doubtSilence(q.server.ID)
-		p.saveProgress(func() { p.removeFromIndex(q.holder, q.keys, then) })
+		p.removeFromIndex(q.holder, q.keys, then)
 		return
 	default:
 		q.unreported = q.keys

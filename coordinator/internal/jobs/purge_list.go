@@ -128,6 +128,7 @@ func (p *purger) readPage(l *listing, page *plan.List) {
 	}
 	next := func() {
 		if l.done = page.Next == ""; l.done {
+			l.at = p.Now()
 			l.then()
 			return
 		}

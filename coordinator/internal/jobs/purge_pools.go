@@ -102,7 +102,7 @@ func (p *purger) coverStores(c *coverage) {
 	}
 	for _, a := range pools.Replaced(d, p.timestamp()) {
 		missStoreOf(a, "%s has returned with another store in the last 24 hours; if the previous one still exists, "+
-			"erase it yourself")
+			"erase it yourself; then stop the server, run kvctrld forget %[1]s --storage, and start it again")
 	}
 }
 

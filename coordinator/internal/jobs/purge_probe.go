@@ -22,7 +22,6 @@ func (p *purger) probeSilentServers(servers []directory.Server, statuses map[str
 	forEachServer(silent, func(server directory.Server, done func()) {
 		p.streams.probe(server, prompts[server.ID], func(outcome probeOutcome) {
 			p.lostDeletes[server.ID] = p.lostDeletes[server.ID] || outcome == probeFoundNothing
-			p.probeFailed[server.ID] = outcome == probeFailed
 			done()
 		})
 	}, func() { p.streams.awaitProbes(silent, then) })

@@ -109,6 +109,9 @@ func (p *purger) collectScans(scans []*inspection, firstContact time.Duration, a
 		contact, known := p.sidecars[adapter]
 		switch result := sidecar.Result; {
 		case result != nil:
+			if !i.done {
+				i.at = p.Now()
+			}
 			i.done, i.err = result.Error == "", result.Error
 			i.keys, i.bytes, i.leftovers, i.leftover = result.Files, result.Bytes, result.Leftovers, result.Leftover
 			complete = complete && (i.done || acceptErrors)

@@ -1,7 +1,10 @@
 package jobs
 
 import (
+	"fmt"
 	"slices"
+	"strings"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -11,130 +14,147 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 )
 
-// A purge deletes only what the index lists, so it succeeds only if the index was complete at some moment while it ran.
+// A purge deletes only what the index lists, and events can be lost without leaving a gap. After the deletes, a survey
+// therefore asks each server what its memory still holds.
 
-// maxSurveyRounds is how often a survey asks the servers while reports seem delayed. A server that falls idle during a
-// round looks like one with a backlog, so even a healthy fleet can need more than one.
-const maxSurveyRounds = 3
+// memoryCheck is the result of the survey for one registration of a server.
+type memoryCheck struct {
+	registrationID uint64
+	at             time.Time
+	// Exactly one of these is set. method says how the L1 was found to have no matching key, and unknown why the server
+	// cannot tell. A doubt keeps the purge from succeeding, and is checked again.
+	method, unknown string
+	doubt           *purge.Finding
+	// missesReports is true if events seem to be missing although there is no gap, which also affects the server's L2.
+	missesReports bool
+}
 
-// survey checks whether any report is missing. A lost report leaves a gap only when a later one arrives, and a relay
-// or Kafka may be delivering a backlog, so a server passes if a report that it sent during the purge has arrived. A
-// silent server is probed. If that is impossible, it must have no more keys than its index. One that has expired is
-// unlikely to return, so it only gets a warning.
-func (p *purger) survey(then func()) { p.surveyRound(1, then) }
+// reachableServers returns the registered servers, except those that are known only from a backup.
+func (p *purger) reachableServers() []directory.Server {
+	return slices.DeleteFunc(p.Directory.State().Servers, func(s directory.Server) bool { return s.Unverified() })
+}
 
-func (p *purger) surveyRound(round int, then func()) {
-	servers := p.Directory.State().Servers
-	servers = slices.DeleteFunc(servers, func(s directory.Server) bool { return s.Unverified() })
-	var unasked []purge.Finding
-	for _, id := range p.Directory.ExpiredServers() {
-		unasked = append(unasked, purge.Finding{Reason: purge.ServerExpired, Subject: id})
-	}
-	for _, reporter := range p.Directory.ActiveReporters() {
-		if server, registered := p.Directory.Server(reporter.Instance); !registered || server.Unverified() {
-			unasked = append(unasked, purge.Finding{Reason: purge.NotVerified, Subject: reporter.Instance})
+// checkOf returns the check of a server, and whether it is free of doubt, follows the latest delete and is about the
+// running process.
+func (p *purger) checkOf(server directory.Server) (check memoryCheck, valid bool) {
+	check = p.memory[server.ID]
+	inDoubt := check.doubt != nil || check.unknown != "" && p.hasGap(server.ID)
+	return check, !inDoubt && check.at.After(p.lastDeleteAt) && check.registrationID == server.Lease
+}
+
+// survey checks the servers that have no valid check, and updates the doubts.
+func (p *purger) survey(then func()) {
+	unchecked := slices.DeleteFunc(p.reachableServers(), func(s directory.Server) bool {
+		_, valid := p.checkOf(s)
+		return valid
+	})
+	isFirst := len(p.memory) == 0 && len(unchecked) > 0
+	p.checkServers(unchecked, func() {
+		if isFirst { // Asking a large fleet can outlast the purge's patience.
+			p.progressAt = p.Now()
 		}
-	}
-	conclude := func(statuses map[string]plan.Status) {
-		p.withdrawWarnings(purge.ServerExpired, "")
-		p.withdrawWarnings(purge.NotVerified, "")
-		p.warned = append(p.warned, unasked...)
-		p.doubts, p.silent, p.surveyedAt = IndexDoubts(p.Directory), nil, p.Now()
-		for _, server := range servers {
-			p.checkServer(server.ID, statuses[server.ID].Reachable)
-		}
-		delayed := slices.ContainsFunc(p.doubts, func(f purge.Finding) bool { return f.Reason == purge.ReportsDelayed })
-		if delayed && round < maxSurveyRounds {
-			p.surveyRound(round+1, then)
-			return
-		}
+		p.doubts = p.collectDoubts()
 		p.progress.IndexWasComplete = len(p.doubts) == 0
 		then()
-	}
+	})
+}
 
+// checkServers gives the servers time to report, and then asks each for its count.
+func (p *purger) checkServers(servers []directory.Server, then func()) {
+	if len(servers) == 0 {
+		then()
+		return
+	}
 	p.streams.sample(servers, func(statuses map[string]plan.Status) {
 		p.wait(directory.ReportLag, func() {
-			p.probeSilentServers(servers, statuses, func() { conclude(statuses) })
+			p.probeSilentServers(servers, statuses, func() {
+				forEach(servers, maxConcurrentServers, func(server directory.Server, done func()) {
+					status := statuses[server.ID]
+					record := func(count tenantCount) {
+						p.memory[server.ID] = p.judgeMemory(server, status, count)
+						done()
+					}
+					if status.Reachable && status.ResidentKeys != 0 {
+						p.countTenant(server, p.Now(), record)
+					} else {
+						record(tenantCount{})
+					}
+				}, then)
+			})
 		})
 	})
 }
 
-// checkServer records the doubt or the warning about one server.
-func (p *purger) checkServer(id string, reachable bool) {
+// judgeMemory decides whether a server's L1 may have matching keys that the index lacks. The server's own count settles
+// that for a tenant. It does not distinguish models, so their purges rely on the index, provided that the server has
+// dropped no event and that a report from during the purge has arrived without a gap.
+func (p *purger) judgeMemory(server directory.Server, status plan.Status, count tenantCount) memoryCheck {
+	id := server.ID
 	stream := p.streams.judge(id)
 	unlisted, silent := stream.Surplus()
-	switch {
-	case p.hasGap(id), stream.Covers(p.began) && stream.Timed():
-	case !reachable:
-		p.doubts = append(p.doubts, purge.Finding{Reason: purge.ServerUnreachable, Subject: id})
-	case !silent && stream.State() != evidence.Unknown && !stream.Timed():
-		p.warn(purge.Finding{Reason: purge.NotVerified, Subject: id})
-	case !silent, stream.State() == evidence.Delayed && !stream.Unanswered():
-		p.doubts = append(p.doubts, purge.Finding{Reason: purge.ReportsDelayed, Subject: id})
-	case unlisted > 0:
-		p.doubts = append(p.doubts, purge.Finding{Reason: purge.IndexIncomplete, Subject: l1Name(id)})
-	default:
-		p.silent = append(p.silent, id)
-		// A lower count means that reports of deletes are missing, and perhaps others with them.
-		missesReports := unlisted < 0 || p.lostDeletes[id] || stream.WasDelayed() || stream.Unanswered()
-		if missesReports || !stream.Counted() || p.probeFailed[id] {
-			p.doubtSilence(id)
-		}
+	caughtUp := stream.Timed() && stream.Covers(p.began)
+	hasBacklog := stream.Timed() && !caughtUp && (!silent || stream.State() == evidence.Delayed && !stream.Unanswered())
+	seemsIdle := silent && unlisted == 0 && !p.lostDeletes[id] && !stream.WasDelayed() && !stream.Unanswered()
+
+	check := memoryCheck{
+		registrationID: server.Lease, at: p.Now(),
+		missesReports: !caughtUp && !seemsIdle || count.err == errQueueOverflowed,
 	}
+	incomplete := &purge.Finding{Reason: purge.IndexIncomplete, Subject: l1Name(id)}
+	if count.err != nil {
+		incomplete.Error = count.err.Error()
+	}
+	switch {
+	case !status.Reachable:
+		check.doubt = &purge.Finding{Reason: purge.ServerUnreachable, Subject: id}
+	case hasBacklog:
+		check.doubt = &purge.Finding{Reason: purge.ReportsDelayed, Subject: id}
+	case status.ResidentKeys == 0, p.spec.BySalt && count.err == nil && count.keys == 0:
+		check.method = purge.ByCount
+	case p.spec.Model == "" && count.err == nil:
+		incomplete.Error = fmt.Sprintf("it still counts %d of the tenant's keys", count.keys)
+		check.doubt = incomplete
+	case p.hasGap(id), silent && unlisted > 0:
+		check.doubt = incomplete
+	case count.err != nil:
+		check.unknown = count.err.Error()
+	case !caughtUp:
+		check.unknown = "none of its reports is known to be from after the start of the purge"
+	default:
+		check.method = purge.ByEvents
+	}
+	return check
 }
 
-// hasGap reports whether a server's stream has a gap mark, which IndexDoubts lists.
+// collectDoubts returns the doubts about the servers, registered or not, and about the stores that had lost reports
+// when the deletes began. A later loss in a store only causes a warning.
+func (p *purger) collectDoubts() (doubts []purge.Finding) {
+	for _, server := range p.reachableServers() {
+		if doubt := p.memory[server.ID].doubt; doubt != nil {
+			doubts = append(doubts, *doubt)
+		}
+	}
+	for _, doubt := range p.unsurveyedLosses() {
+		if p.lostBefore[doubt.Subject] || strings.HasSuffix(doubt.Subject, "/l1") {
+			doubts = append(doubts, doubt)
+		}
+	}
+	return doubts
+}
+
+// unsurveyedLosses is IndexDoubts without the L1s that the survey judges.
+func (p *purger) unsurveyedLosses() []purge.Finding {
+	surveyed := map[string]bool{}
+	for _, server := range p.reachableServers() {
+		surveyed[l1Name(server.ID)] = true
+	}
+	return slices.DeleteFunc(IndexDoubts(p.Directory), func(f purge.Finding) bool { return surveyed[f.Subject] })
+}
+
+// hasGap reports whether a server's stream has a gap mark.
 func (p *purger) hasGap(id string) bool {
 	stream, _ := p.Directory.StreamState(id)
 	return stream.Gap
-}
-
-// doubtSilence warns about a server that passed the survey as idle although its reports do not arrive. Its next report
-// settles the question.
-func (p *purger) doubtSilence(id string) {
-	if slices.Contains(p.silent, id) {
-		p.warn(purge.Finding{Reason: purge.NotVerified, Subject: id})
-	}
-}
-
-// checkSilentServers withdraws the survey's result if the next report of a server that was silent reveals a gap or a
-// backlog. The key count has then proved nothing, because the missing reports may have as many deletes as stores. A new
-// leader does not check this: the change of leaders explains a gap.
-func (p *purger) checkSilentServers() {
-	p.silent = slices.DeleteFunc(p.silent, func(id string) bool {
-		stream, gap := p.streams.tracker(id), p.hasGap(id)
-		if gap {
-			p.progress.IndexWasComplete, p.doubts = false, IndexDoubts(p.Directory)
-		}
-		if stream.LastReport().Before(p.surveyedAt) {
-			return false
-		}
-		switch {
-		case gap, !stream.Timed():
-		case stream.Covers(p.began):
-			p.withdrawWarnings(purge.NotVerified, id)
-		default:
-			p.progress.IndexWasComplete = false
-			p.doubts = append(p.doubts, purge.Finding{Reason: purge.ReportsDelayed, Subject: id})
-		}
-		return true
-	})
-}
-
-// watchSilentServers stores a withdrawal at once, because a pass can take long and the leader can change meanwhile.
-func (p *purger) watchSilentServers() {
-	wasComplete := p.progress.IndexWasComplete
-	if p.checkSilentServers(); wasComplete && !p.progress.IndexWasComplete {
-		p.saveProgress(func() {})
-	}
-	p.After(pollInterval, p.watchSilentServers)
-}
-
-// expiredServerReturned reports whether a server is back that the latest survey could not check.
-func (p *purger) expiredServerReturned() bool {
-	return slices.ContainsFunc(p.warned, func(f purge.Finding) bool {
-		return f.Reason == purge.ServerExpired && p.Directory.IsActive(f.Subject)
-	})
 }
 
 // joinAll returns a function whose nth call calls then. If n is 0, joinAll calls then itself.

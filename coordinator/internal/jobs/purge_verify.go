@@ -1,6 +1,7 @@
 package jobs
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"slices"
@@ -28,6 +29,7 @@ type inspection struct {
 	// done is true if the whole store was seen. Otherwise err says why not, or is empty if nothing can look there.
 	done bool
 	err  string
+	at   time.Time // when it was done
 	// keys and bytes count the matching chunks that were found.
 	keys, bytes int64
 	// leftovers counts the matching files that cannot be deleted, and leftover names one of them.
@@ -64,8 +66,7 @@ func (p *purger) verify(then func()) {
 	p.progress.Phase = purge.PhaseVerify
 	p.saveProgress(func() {
 		v := &verification{inspections: p.newInspections(), adapters: map[string]*plan.ListAdapters{}}
-		servers := p.Directory.State().Servers
-		servers = slices.DeleteFunc(servers, func(s directory.Server) bool { return s.Unverified() })
+		servers := p.reachableServers()
 		finished := joinAll(len(servers)+2, func() {
 			p.verification = v
 			p.recount(v)
@@ -199,7 +200,7 @@ func (p *purger) coverage() coverage {
 		for _, server := range servers {
 			mounted[server.ID] = append(mounted[server.ID], topology.Type(pool.Backend))
 			i := byMount[mount{pool, server.ID}]
-			if i == nil || !i.done {
+			if i == nil || !i.done || i.server.Lease != server.Lease { // A new process may have another store.
 				missed = append(missed, server.ID)
 			}
 			if i != nil && i.err != "" {
@@ -279,4 +280,41 @@ func (p *purger) knownPools() (list []directory.Pool) {
 		}
 	}
 	return list
+}
+
+// inventory lists the L1s and stores that the purge has inspected since its last delete, by server.
+func (p *purger) inventory() (list []purge.Inspection) {
+	for _, server := range p.reachableServers() {
+		if check, valid := p.checkOf(server); valid && check.method != "" {
+			list = append(list, purge.Inspection{
+				Server: server.ID, Storage: l1Name(server.ID), Method: check.method, At: p.clusterMicros(check.at),
+			})
+		}
+	}
+	if p.verification != nil {
+		d, names := p.Inspector.Directory(), map[directory.Pool]string{}
+		for _, i := range p.verification.inspections {
+			if !i.done {
+				continue
+			}
+			if names[i.pool] == "" {
+				names[i.pool] = pools.Name(d, i.pool)
+			}
+			store, method := pools.Record(d, i.server.ID, i.pool), purge.ByListing
+			if i.isDisk() {
+				method = purge.ByScan
+			}
+			list = append(list, purge.Inspection{
+				Server: i.server.ID, Storage: names[i.pool], Method: method,
+				Location: store.Location, StoreID: store.Store, At: p.clusterMicros(i.at),
+			})
+		}
+	}
+	slices.SortStableFunc(list, func(a, b purge.Inspection) int { return cmp.Compare(a.Server, b.Server) })
+	return list
+}
+
+// clusterMicros converts the time of an earlier step to cluster time.
+func (p *purger) clusterMicros(at time.Time) int64 {
+	return int64(p.timestamp()) - p.Since(at).Microseconds()
 }

@@ -21,16 +21,9 @@ func (p *purger) warn(warning purge.Finding) {
 	}
 }
 
-// withdrawWarnings removes the warnings with a reason, about one subject or, if that is empty, about all.
-func (p *purger) withdrawWarnings(reason, subject string) {
-	p.warned = slices.DeleteFunc(p.warned, func(f purge.Finding) bool {
-		return f.Reason == reason && (subject == "" || f.Subject == subject)
-	})
-}
-
 // saveProgress stores the progress with the warnings so far, so that they survive a leader change.
 func (p *purger) saveProgress(then func()) {
-	p.progress.Warnings = condenseWarnings(p.warned)
+	p.progress.Warnings = condenseWarnings(p.warned, purge.MaxFindings)
 	p.save(func(directory.JobVerdict) { then() })
 }
 
@@ -53,23 +46,23 @@ func (p *purger) recordVerdict(obstacles []purge.Finding) {
 	if !matched && len(obstacles) == 0 {
 		warnings = append(warnings, purge.Finding{Reason: purge.NothingMatched})
 	}
-	p.progress.Obstacles, p.progress.Warnings = limitFindings(obstacles), condenseWarnings(warnings)
+	p.progress.Obstacles = limitFindings(obstacles)
+	p.progress.Warnings = condenseWarnings(warnings, purge.MaxFindings-1) // The inventory needs at least one page.
+	if p.canVerify() {
+		p.progress.Inspected = purge.NewInventory(p.inventory(), purge.MaxFindings-len(p.progress.Warnings))
+	}
 	p.usePoolNames()
 }
 
 // indexWarnings lists what may remain because the index may lack it, other than the obstacles.
 func (p *purger) indexWarnings() []purge.Finding {
 	found := slices.Clone(p.warned)
-	// A server that has expired since the survey began has left the index, but may still be running with its chunks.
+	// An expired server has left the index, but may still be running with its chunks.
 	for _, id := range p.Directory.ExpiredServers() {
-		if warning := (purge.Finding{Reason: purge.ServerExpired, Subject: id}); !slices.Contains(p.warned, warning) {
-			found = append(found, warning)
-		}
+		found = append(found, purge.Finding{Reason: purge.ServerExpired, Subject: id})
 	}
 	if p.progress.IndexWasComplete {
-		for _, doubt := range IndexDoubts(p.Directory) {
-			found = append(found, purge.Finding{Reason: purge.ReportsLost, Subject: doubt.Subject})
-		}
+		found = slices.Concat(found, p.uncheckedServers(), p.lostReports())
 	}
 	for _, pool := range p.knownPools() {
 		if s := p.storages[pool.Holder()]; p.needsListing(pool) && (s == nil || !s.markedByPurge) {
@@ -80,15 +73,54 @@ func (p *purger) indexWarnings() []purge.Finding {
 	return found
 }
 
+// uncheckedServers returns a warning for each running server whose memory the survey could not check.
+func (p *purger) uncheckedServers() (found []purge.Finding) {
+	add := func(id, cause string) {
+		found = append(found, purge.Finding{Reason: purge.NotVerified, Subject: id, Error: cause})
+	}
+	for _, server := range p.reachableServers() {
+		if check, valid := p.checkOf(server); !valid {
+			add(server.ID, "it has registered or lost reports since the survey")
+		} else if check.unknown != "" {
+			add(server.ID, check.unknown)
+		}
+	}
+	for _, reporter := range p.Directory.ActiveReporters() {
+		if server, registered := p.Directory.Server(reporter.Instance); !registered || server.Unverified() {
+			add(reporter.Instance, "it is not registered")
+		}
+	}
+	return found
+}
+
+// lostReports returns a warning for each storage whose reports are known or suspected to be missing.
+func (p *purger) lostReports() (found []purge.Finding) {
+	var names []string
+	for _, doubt := range p.unsurveyedLosses() {
+		names = append(names, doubt.Subject)
+	}
+	missesReports := func(s directory.Server) bool { return p.memory[s.ID].missesReports }
+	for _, pool := range p.Directory.Pools() {
+		if slices.ContainsFunc(p.Directory.MountingServers(pool), missesReports) {
+			names = append(names, pools.ID(pool))
+		}
+	}
+	slices.Sort(names)
+	for _, name := range slices.Compact(names) {
+		found = append(found, purge.Finding{Reason: purge.ReportsLost, Subject: name})
+	}
+	return found
+}
+
 // needsListing reports whether a pool may hold keys that were never reported. Lost reports have their own findings.
 func (p *purger) needsListing(pool directory.Pool) bool {
 	state := pools.CompletenessOf(p.Directory, pool)
 	return state == pools.AwaitsListing || state == pools.NotInspected
 }
 
-// condenseWarnings returns a copy that fits into the record of a purge. If there are too many warnings, the last one
-// for each frequent reason stands for the rest, so that no reason and no key goes unmentioned.
-func condenseWarnings(warnings []purge.Finding) (kept []purge.Finding) {
+// condenseWarnings returns at most limit warnings. If there are more, the last one for each frequent reason
+// stands for the rest, so that no reason and no key goes unmentioned.
+func condenseWarnings(warnings []purge.Finding, limit int) (kept []purge.Finding) {
 	var reasons []string
 	byReason := map[string][]purge.Finding{}
 	for _, f := range warnings {
@@ -97,7 +129,7 @@ func condenseWarnings(warnings []purge.Finding) (kept []purge.Finding) {
 		}
 		byReason[f.Reason] = append(byReason[f.Reason], f)
 	}
-	for perReason := purge.MaxFindings; ; perReason-- {
+	for perReason := limit; ; perReason-- {
 		kept = nil
 		for _, reason := range reasons {
 			group := byReason[reason]
@@ -112,8 +144,8 @@ func condenseWarnings(warnings []purge.Finding) (kept []purge.Finding) {
 			}
 			kept = append(append(kept, named...), summary)
 		}
-		if len(kept) <= purge.MaxFindings || perReason == 1 {
-			return limitFindings(kept)
+		if len(kept) <= limit || perReason == 1 {
+			return kept[:min(len(kept), limit)]
 		}
 	}
 }

@@ -112,7 +112,7 @@ var views = map[registry.CommandKind]view{
 	registry.CommandMove:  {func(j *directory.Job) any { return moveReport(j) }, describeMove},
 	registry.CommandDrain: {func(j *directory.Job) any { return drainReport(j) }, describeCopy},
 	registry.CommandWarm:  {func(j *directory.Job) any { return copyReport(j) }, describeCopy},
-	registry.CommandPurge: {func(j *directory.Job) any { return Purge(j) }, describePurge},
+	registry.CommandPurge: {func(j *directory.Job) any { return purgeSummary(j) }, describePurge},
 }
 
 // viewOf returns the view of a job. The state holds no job of an unknown kind.
@@ -135,6 +135,14 @@ func Report(j *directory.Job) []byte {
 
 // Purge returns the progress report of a job of kind registry.CommandPurge.
 func Purge(j *directory.Job) purge.Report {
+	report := purgeSummary(j)
+	report.Scope = purge.Scope
+	report.Inspected, report.InspectedOmitted = j.PurgeProgress.Inspected.List()
+	return report
+}
+
+// purgeSummary omits the inspections, which grow with the fleet.
+func purgeSummary(j *directory.Job) purge.Report {
 	report := purge.NewReport(j.Purge, &j.PurgeProgress)
 	report.FailureReason, report.Error = j.Result.Cause, Message(j)
 	return report

@@ -44,7 +44,7 @@ type Spec struct {
 type Phase string
 
 const (
-	// PhaseSurvey checks whether the index is complete. It is the zero value.
+	// PhaseSurvey lets the index catch up. It is the zero value.
 	PhaseSurvey Phase = ""
 	// PhaseDelete deletes chunks on the MP servers.
 	PhaseDelete Phase = "delete"
@@ -57,18 +57,19 @@ const (
 // Progress is the part of the record that the leader updates.
 type Progress struct {
 	Phase Phase
-	// IndexWasComplete is true once no report was missing at some moment of the purge. Reports that are lost afterwards
-	// cannot hide a chunk from before the purge.
+	// IndexWasComplete is true if the survey after the latest delete has left no doubt.
 	IndexWasComplete bool
 	// DeletedKeys and DeletedBytes count the copies that have left the index, and LeftKeys and LeftBytes the others.
 	DeletedKeys, DeletedBytes, LeftKeys, LeftBytes int64
 	ReleasedPins                                   int64
 	// Obstacles are what keeps the purge from succeeding. Warnings are limits of its evidence that do not.
 	Obstacles, Warnings []Finding
-	// Verified is true if every store was inspected after the deletes, and nothing remains on any MP server. Unverified
+	// Verified is true if everything within Scope was inspected after the deletes, and nothing matched. Unverified
 	// names the stores that were not inspected. Both need format level 6.
 	Verified   bool
 	Unverified []string
+	// Inspected is set when the purge ends. Its pages and the warnings together must not exceed MaxFindings.
+	Inspected Inventory
 }
 
 // Finding is an obstacle or a warning.
@@ -118,11 +119,11 @@ const (
 	NotConfirmed = "not_confirmed"
 	// NotListed means that a pool may hold files that were never reported, because it has not been listed or scanned.
 	NotListed = "not_listed"
-	// NotVerified means that the survey could not establish that a server's reports have arrived.
+	// NotVerified means that a server's memory could not be checked.
 	NotVerified = "not_verified"
 	// ServerExpired means that a server has stopped its heartbeats, so it may hold chunks that the index lacks.
 	ServerExpired = "server_expired"
-	// ReportsLost means that reports were lost while the purge ran.
+	// ReportsLost means that reports about a store turned out to be missing while the purge ran.
 	ReportsLost = "reports_lost"
 	// LeftoverFiles means that a disk has matching files that LMCache cannot delete, such as temporary ones.
 	LeftoverFiles = "leftover_files"

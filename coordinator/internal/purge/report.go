@@ -23,6 +23,10 @@ type Report struct {
 	Warnings     []FindingReport `json:"warnings"`
 	Verified     bool            `json:"verified"`
 	Unverified   []string        `json:"unverified"`
+	// The next three fields are omitted from lists of operations.
+	Scope            string       `json:"scope,omitzero"`
+	Inspected        []Inspection `json:"inspected,omitzero"`
+	InspectedOmitted int          `json:"inspected_omitted,omitzero"`
 	// FailureReason and Error are empty unless the purge has failed.
 	FailureReason string `json:"failure_reason,omitempty"`
 	Error         string `json:"error,omitempty"`
@@ -37,7 +41,7 @@ type FindingReport struct {
 	Advice  string `json:"advice"`
 }
 
-// NewReport returns the report of a purge, without its failure.
+// NewReport returns the report of a purge, without its failure, scope and inspections.
 func NewReport(spec Spec, p *Progress) Report {
 	r := Report{
 		Force: spec.Force, Phase: cmp.Or(p.Phase, "survey"), ReleasedPins: p.ReleasedPins,
@@ -53,6 +57,10 @@ func NewReport(spec Spec, p *Progress) Report {
 	}
 	return r
 }
+
+const inspectionAdvice = "for a disk, purge again while kvctrld agent runs next to its server, and if the agent " +
+	"cannot confirm the directory, first run kvctrld scan DIR --instance ID --force there; " +
+	"check any other storage yourself"
 
 // explanations holds, by reason, the text that follows the subject, and the advice.
 var explanations = map[string]struct{ detail, advice string }{
@@ -73,22 +81,23 @@ var explanations = map[string]struct{ detail, advice string }{
 	StillPresent: {"still has matching chunks after repeated deletes",
 		"stop the traffic, and check that the MP server can delete from this storage"},
 	IndexIncomplete: {"may hold chunks whose reports were lost",
-		"wait until the index is repaired, or restart the MP server (for L1) or run kvctrld scan (for a disk)"},
+		"restart the MP server (for L1) or run kvctrld scan (for a disk), and purge again"},
 	ReportsDelayed: {"has a backlog of reports, which may name more chunks",
 		"wait until its agent or Kafka has caught up, and purge again"},
 	ReplicaUnreachable: {"has not confirmed that it has erased the token IDs",
 		"start the replica, which then erases them by itself, or remove it and destroy its data directory"},
 	ErasureFailed: {"cannot erase the token IDs", "check the replica's log and its free disk space"},
 	NotConfirmed: {"has not confirmed some deletes, so those chunks may remain",
-		"for a disk, purge again while kvctrld agent runs next to its server; check any other storage yourself"},
+		inspectionAdvice},
 	NotListed: {"has not been listed or scanned, or has leftover files, so unindexed files are not covered",
-		"for a disk, purge again while kvctrld agent runs next to its server; check any other storage yourself"},
-	NotVerified: {"could not be checked for missing reports, so the chunks in those may remain",
-		"check that the server is registered and that its events arrive, and purge again"},
+		inspectionAdvice},
+	NotVerified: {"could not be checked, so chunks may remain in its memory",
+		"restart the MP server with its metrics enabled, or pause its traffic and send it POST /cache/clear; " +
+			"then purge again"},
 	ServerExpired: {"has expired, so chunks that only it holds may remain",
 		"if the server is still running, purge again when it is back"},
-	ReportsLost: {"has lost reports since the survey, so the chunks in those reports may remain",
-		"to be certain, purge again when the index is repaired"},
+	ReportsLost: {"has missing reports, so the chunks in them may remain",
+		inspectionAdvice},
 	LeftoverFiles: {"has files that may hold matching data, and that the MP server cannot delete",
 		"delete them on the server's machine, and purge again"},
 	EngineCache: {"still holds matching blocks in its own caches", "restart the engine"},

@@ -163,6 +163,8 @@ func (s *session) start(action plan.Action) {
 		s.startConfirmErasure(c, a)
 	case *plan.ListAdapters:
 		s.startListAdapters(c, a)
+	case *plan.ReadCounters:
+		s.startReadCounters(c, a)
 	case *plan.List:
 		s.startList(c, a)
 	case *plan.Delete:
@@ -183,6 +185,7 @@ func (s *session) spawn(c *call, name string, planner plan.Planner, setResult fu
 // startPropose commits an entry. Sometimes the outcome of the first attempt is unknown although it was applied.
 func (s *session) startPropose(c *call, a *plan.Propose) {
 	s.w.oracle.recordProposal(s.name)
+	s.w.recordPurgeScope(s.name)
 	if s.w.tracing {
 		s.w.tracef("%s proposes an entry of %d bytes, crc %08x", s.name, len(a.Entry), crc32.ChecksumIEEE(a.Entry))
 	}

@@ -72,6 +72,8 @@ type change struct {
 	byJob   bool // a move or a drain has deleted the copy
 	// undelivered is true if the process ended before the event or a later one had arrived.
 	undelivered bool
+	// dropped is true if the event did not fit into the server's queue.
+	dropped bool
 }
 
 // deletion is a delete request.
@@ -111,7 +113,11 @@ func (o *oracle) recordChange(s *server, event mpmodel.Change) {
 		h.ordered = append(h.ordered, c)
 	}
 	latest := &change{at: o.w.now, knownAt: never}
-	h.unreported = append(h.unreported, latest)
+	if latest.dropped = s.latest.cache.QueueFull(); !latest.dropped {
+		h.unreported = append(h.unreported, latest)
+	} else {
+		h.diskUnknowable = true
+	}
 	if event.Added {
 		c.stored, c.lost = latest, nil
 		return

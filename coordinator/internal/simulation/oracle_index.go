@@ -47,7 +47,8 @@ func (r *reported) add(report *mpmodel.Report) {
 // the latest report, once that report has been applied.
 func (o *oracle) checkIndex(s *server) {
 	d, h := o.w.directory(), o.history(s)
-	if s.process == nil {
+	// Reports do not describe a server that has dropped events, and the scrapes that mark its index are not simulated.
+	if s.process == nil || s.process.cache.Counters().DroppedEvents > 0 {
 		return
 	}
 	stream, found := d.StreamState(s.id)

@@ -16,10 +16,11 @@ type purgeRecord struct {
 	spec  purge.Spec
 	began time.Duration
 	ended bool
-	// surveyedAt is when the purge last took the index for complete, in the term surveyedIn. countAgreed holds the
-	// servers that then had no more keys than their index.
-	surveyedAt  time.Duration
-	surveyedIn  uint64
+	// scope holds the processes that were registered when the purge last proposed an entry, and their stores.
+	scope map[*process]*mount
+	// decidedAt is the time of that proposal.
+	decidedAt time.Duration
+	// countAgreed holds the servers that had no more keys than their index at the end of the survey.
 	countAgreed map[*server]bool
 }
 
@@ -33,6 +34,61 @@ func (o *oracle) purgeNamed(name string) *purgeRecord {
 		return o.purges[i]
 	}
 	return nil
+}
+
+// recordPurgeScope records what a purge must have inspected, in case the entry that it proposes is its verdict.
+func (w *world) recordPurgeScope(planner string) {
+	var purges []*purgeRecord
+	if w.layout != nil {
+		purges = w.layout.purges
+	} else if w.oracle != nil {
+		purges = w.oracle.purges
+	}
+	for _, p := range purges {
+		if p.id != planner {
+			continue
+		}
+		p.scope, p.decidedAt = map[*process]*mount{}, w.now
+		for _, s := range w.servers {
+			if _, registered := w.directory().Server(s.id); registered && s.latest.hasRegistered {
+				p.scope[s.latest] = s.mount
+			}
+		}
+	}
+}
+
+// covers reports whether a server's latest process is within the purge's scope.
+func (p *purgeRecord) covers(s *server) bool {
+	_, found := p.scope[s.latest]
+	return found
+}
+
+// coversStore reports whether a process within the purge's scope uses a store.
+func (p *purgeRecord) coversStore(st *store) bool {
+	for _, m := range p.scope {
+		if m.store == st || m.second == st {
+			return true
+		}
+	}
+	return false
+}
+
+// checkInventory checks that a verified purge lists each tier of each server within its scope.
+func (w *world) checkInventory(p *purgeRecord, inventory purge.Inventory) {
+	inspections, _ := inventory.List()
+	l1, l2 := map[string]bool{}, map[string]bool{}
+	for _, i := range inspections {
+		if i.Storage == i.Server+"/l1" {
+			l1[i.Server] = true
+		} else {
+			l2[i.Server] = true
+		}
+	}
+	for _, s := range w.servers {
+		if p.covers(s) && (!l1[s.id] || s.config.Adapter != "" && !l2[s.id]) {
+			w.violate("a verified purge lists its scope", "%s lacks a tier of %s: %v", p.id, s.id, inspections)
+		}
+	}
 }
 
 // checkPurgeDelete checks an object that a purge has deleted.
@@ -86,7 +142,7 @@ func (o *oracle) checkPurges() {
 		if !job.PurgeProgress.IndexWasComplete {
 			p.countAgreed = nil
 		} else if p.countAgreed == nil {
-			p.surveyedAt, p.surveyedIn, p.countAgreed = o.w.now, o.w.cluster.term, map[*server]bool{}
+			p.countAgreed = map[*server]bool{}
 			for _, s := range o.w.servers {
 				sampled, asked := o.history(s).sampledKeys[p.id]
 				p.countAgreed[s] = asked && sampled >= 0 && sampled <= d.Chunks().L1Keys(s.id)
@@ -97,18 +153,22 @@ func (o *oracle) checkPurges() {
 		}
 		if job.PurgeProgress.Verified {
 			o.checkVerified(p)
+			o.w.checkInventory(p, job.PurgeProgress.Inspected)
 		}
 	}
 }
 
-// checkVerified reads the caches and the stores. It allows only the objects that were stored during the purge.
+// checkVerified reads the caches and stores within a purge's scope. It allows only objects that are newer than it.
 func (o *oracle) checkVerified(p *purgeRecord) {
 	const invariant = "no verified purge leaves a byte"
 	w := o.w
 	w.count("purges that were verified")
 	for _, s := range w.servers {
+		if !p.covers(s) {
+			continue
+		}
 		for _, tier := range []mpmodel.Tier{mpmodel.L1, mpmodel.L2} {
-			if s.latest == nil || tier == mpmodel.L1 && s.process == nil {
+			if tier == mpmodel.L1 && s.process == nil {
 				continue
 			}
 			for object := range s.latest.cache.Objects(tier) {
@@ -132,16 +192,21 @@ func (o *oracle) checkPurged(p *purgeRecord, warnings []purge.Finding) {
 	w := o.w
 	w.advanceCaches()
 	for _, s := range w.servers {
-		warned := slices.Contains(warnings, purge.Finding{Reason: purge.ServerExpired, Subject: s.id}) ||
-			slices.Contains(warnings, purge.Finding{Reason: purge.NotVerified, Subject: s.id})
-		diskNamed := slices.ContainsFunc(warnings, func(f purge.Finding) bool {
-			return (f.Reason == purge.NotConfirmed || f.Reason == purge.NotListed) &&
-				f.Subject == s.id+"/"+s.config.Adapter
-		})
+		warnsOf := func(subject string, reasons ...string) bool {
+			return slices.ContainsFunc(warnings, func(f purge.Finding) bool {
+				return f.Subject == subject && slices.Contains(reasons, f.Reason)
+			})
+		}
+		disk := s.id + "/" + s.config.Adapter
 		for _, c := range o.history(s).ordered {
-			unnoticed := c.stored.knownAt == never || c.stored.knownAt > p.surveyedAt && w.cluster.term > p.surveyedIn
-			excused := c.stored.undelivered || warned && c.stored.knownAt == never || unnoticed && p.countAgreed[s]
-			excused = excused || c.tier == mpmodel.L2 && diskNamed && slices.Contains(s.undeletable, c.Object)
+			excused := c.stored.undelivered ||
+				c.stored.knownAt == never && warnsOf(s.id, purge.ServerExpired, purge.NotVerified)
+			if c.tier == mpmodel.L2 {
+				// A report about a disk may turn out to be lost during the deletes, or only after the verdict.
+				excused = excused || warnsOf(disk, purge.ReportsLost) ||
+					c.stored.knownAt > p.decidedAt && p.countAgreed[s] ||
+					slices.Contains(s.undeletable, c.Object) && warnsOf(disk, purge.NotConfirmed, purge.NotListed)
+			}
 			if c.lost == nil && c.stored.at < p.began && matchesObject(p.spec.Filter, c.Object) && !excused {
 				w.violate(invariant, "%s has left %v in the %s of %s", p.id, w.names(c.Object), c.tier, s.id)
 			}

@@ -19,8 +19,13 @@ import (
 // ignores the warning that nothing has matched.
 func (s *script) wantPurge(want string) {
 	s.t.Helper()
+	s.wantPurgeOf(purge.Filter{BySalt: true}, want)
+}
+
+func (s *script) wantPurgeOf(filter purge.Filter, want string) {
+	s.t.Helper()
 	done, await := s.finished()
-	s.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true}}, done)
+	s.operator.purge(purge.Spec{Filter: filter}, done)
 	job := await()
 	got := []string{"success"}
 	if job.Result.Cause != "" {
@@ -284,7 +289,7 @@ func TestPurge_WaitsForABacklog(t *testing.T) {
 		}
 	})
 	for delay, want := range map[time.Duration]string{
-		6 * time.Second: "success", 5 * time.Minute: "success, not_verified mp-1",
+		6 * time.Second: "success", 5 * time.Minute: "failure, index_incomplete mp-1/l1",
 	} {
 		t.Run(fmt.Sprint("an idle server's key count hides a delay of ", delay), func(t *testing.T) {
 			s := newScript(t, "")
@@ -306,7 +311,7 @@ func TestPurge_WaitsForABacklog(t *testing.T) {
 		s.store(s.b, dense, 1)
 		s.runFor(3 * time.Second)
 		s.b.backlog = time.Hour
-		s.wantPurge("success, not_verified mp-1")
+		s.wantPurge("success")
 	})
 	t.Run("the server falls idle during the survey", func(t *testing.T) {
 		s := newScript(t, "")
@@ -335,4 +340,26 @@ func TestPurge_WarnsAboutDisksWithoutAScan(t *testing.T) {
 	s.runFor(10 * time.Second)
 	s.repairPool(pool, false, directory.Unlistable)
 	s.wantPurge("success, not_listed mp-0/fs")
+}
+
+// The server's count says nothing about its disk, and only the reports of the deletes reveal the gap.
+func TestPurge_NamesOrScansADiskWhoseLastReportWasLost(t *testing.T) {
+	for hasAgent, want := range map[bool]string{false: "success, reports_lost mp-2/fs", true: "success"} {
+		t.Run(fmt.Sprint("agent ", hasAgent), func(t *testing.T) {
+			s := newScript(t, "")
+			server := s.addPool("fs", 1)[0]
+			s.fill(server, 1)
+			if hasAgent {
+				s.addSidecar(server, func(*sidecar) {})
+			}
+			server.reportFault = reportsLost
+			s.fill(server, 1)
+			server.reportFault = reportsDelivered
+			if s.wantPurge(want); hasAgent {
+				s.wantVerification(true)
+			} else {
+				s.wantVerification(false, "mp-2/fs")
+			}
+		})
+	}
 }

@@ -46,7 +46,14 @@ func runPurgeScenario(seed uint64, tracing bool) *world {
 			s.serve(server, p, s.workload.between(0, 3*time.Second)*time.Duration(1+4*s.workload.IntN(2)))
 		}
 	})
-	s.repeat(s.operator.random, 8*time.Second, s.operate)
+	// Other jobs promise nothing about events that a server has dropped, so they do not run beside an overflow.
+	if queues := w.random("queues"); queues.oneIn(6) {
+		server := pick(queues, s.servers)
+		s.temporarily("queue overflows", server.id, queues.between(time.Second, 20*time.Second),
+			server.process.cache.FloodQueue)
+	} else {
+		s.repeat(s.operator.random, 8*time.Second, s.operate)
+	}
 	s.repeat(s.pinner.random, 10*time.Second, s.pinOrRelease)
 	s.repeat(s.faults, pick(setup, []time.Duration{3 * time.Second, 10 * time.Second}), func() {
 		if purging || earlyFaults {
@@ -93,9 +100,10 @@ func TestPurge_RandomRuns(t *testing.T) {
 	runsWith, runs := runSeeds(t, "sim-purges", 60, shortPurgeRuns, runPurgeScenario)
 	checkCoverage(t, runsWith, runs, shortPurgeRuns, map[string]float64{
 		"purges that ended with success":                  0.35,
-		"purges that ended with " + purge.IndexIncomplete: 0.20,
+		"purges that ended with " + purge.IndexIncomplete: 0.15,
 		"purges that warned of " + purge.NotListed:        0.35,
-		"purges that were verified":                       0.08,
+		"purges that were verified":                       0.15,
+		"queue overflows":                                 0.15,
 		"objects deleted by purges":                       0.90,
 		"pins released by purges":                         0.25,
 	})

@@ -128,6 +128,28 @@ func (p *process) status() plan.Status {
 	}
 }
 
+func (s *session) startReadCounters(c *call, a *plan.ReadCounters) {
+	s.send(c, request{
+		to: s.w.server(a.Server.ID), timeout: requestTimeout,
+		handle: func(p *process) func() {
+			if p.noMetrics {
+				return func() { a.Err = errRejected }
+			}
+			flows := p.cache.L1Flows()
+			counters := plan.L1Counters{
+				Tenant: plan.KeyFlow(flows[a.Salt]), DroppedEvents: int64(p.cache.Counters().DroppedEvents),
+			}
+			for _, flow := range flows {
+				counters.All.Written += flow.Written
+				counters.All.Removed += flow.Removed
+			}
+			s.w.tracef("%s reads the counters of %s: %+v", s.name, p.id, counters)
+			return func() { a.Counters = counters }
+		},
+		fail: func(err *plan.Error) { a.Err = err },
+	})
+}
+
 func (s *session) startPrefetch(c *call, a *plan.Prefetch) {
 	server := s.w.server(a.Server.ID)
 	engine := server.engine(a.Prompt.Model)

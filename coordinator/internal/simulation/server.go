@@ -43,6 +43,7 @@ type server struct {
 	clockOffset    time.Duration
 	partitioned    bool // from the replicas, but not from its peers
 	reportFault    reportFault
+	noMetrics      bool
 	deleteDelay    time.Duration    // holds back the next delete request
 	slowDeletes    time.Duration    // holds back every delete request
 	rejectsDeletes bool             // with an HTTP error

@@ -3,6 +3,7 @@ package mpmodel
 import (
 	"encoding/hex"
 	"encoding/json"
+	"maps"
 	"strconv"
 	"time"
 
@@ -11,7 +12,7 @@ import (
 
 const (
 	// MaxPendingEvents is how many events can wait for the next report. LMCache drops further events before it numbers
-	// them.
+	// or counts them, so only Counters.DroppedEvents shows the loss.
 	MaxPendingEvents = 100_000
 	// maxTokenBindings is the number of chunks whose token IDs LMCache remembers for its store events.
 	maxTokenBindings = 1 << 16
@@ -58,6 +59,7 @@ type eventQueue struct {
 	seq      int  // of the last batch that was taken
 	declare  bool // the next report declares the capacities
 	revision int  // of the last declaration
+	flooded  bool // see FloodQueue
 
 	// bound and boundEarlier are two generations of the chunk hashes whose token IDs the server knows. LMCache learns
 	// token IDs only from an engine's store, so the store event of a fetched chunk usually has none.
@@ -75,11 +77,14 @@ func (q *eventQueue) bindTokens(hash string) {
 
 func (s *Server) queueEvent(kind EventType, t *tier, p Part) {
 	q := &s.events
-	if s.cfg.NoEvents {
+	if s.QueueFull() {
+		s.counters.DroppedEvents++
 		return
 	}
-	if q.events >= MaxPendingEvents {
-		s.counters.LostEvents++
+	if t == s.l1 && kind != AccessEvent {
+		s.countL1Change(kind, p.Salt)
+	}
+	if s.cfg.NoEvents {
 		return
 	}
 	if n := len(q.batches); n == 0 || q.batches[n-1].Type != kind || q.batches[n-1].Tier != t.name {
@@ -95,6 +100,28 @@ func (s *Server) queueEvent(kind EventType, t *tier, p Part) {
 	last := &q.batches[len(q.batches)-1]
 	last.Parts = append(last.Parts, p)
 	q.events++
+}
+
+// FloodQueue keeps the event queue full, as a burst of requests does, or ends that.
+func (s *Server) FloodQueue(on bool) { s.events.flooded = on }
+
+// QueueFull reports whether the server drops new events.
+func (s *Server) QueueFull() bool { return s.events.flooded || s.events.events >= MaxPendingEvents }
+
+// KeyFlow counts the objects that have entered and left L1.
+type KeyFlow struct{ Written, Removed int64 }
+
+// L1Flows returns the flow of each cache salt. LMCache derives these metrics from the events in its queue.
+func (s *Server) L1Flows() map[string]KeyFlow { return maps.Clone(s.l1Flows) }
+
+func (s *Server) countL1Change(kind EventType, salt string) {
+	flow := s.l1Flows[salt]
+	if kind == StoreEvent {
+		flow.Written++
+	} else {
+		flow.Removed++
+	}
+	s.l1Flows[salt] = flow
 }
 
 // PendingEvents returns the number of events that wait for the next report.

@@ -72,11 +72,11 @@ type Counters struct {
 	Deletes         int // delete requests received
 	SkippedKeys     int // keys that delete requests skipped because they were locked
 	Prefetches      int // prefetch jobs accepted
-	L1Writes        int // objects added to L1
 	Fetches         int // objects whose load from L2 or from a peer has begun
 	TemporaryCopies int // objects that lookups fetched as temporary copies
 	Evicted         int // objects evicted from L1
-	LostEvents      int // events that were dropped or whose report failed
+	LostEvents      int // events whose report failed
+	DroppedEvents   int // events that did not fit into the queue
 	PeerTimeouts    int // P2P lookups that timed out because the peer had stopped
 	LoadTimeouts    int // transfers from a peer that exceeded LoadTimeout
 	// LongestStall is the longest time that a lookup or prefetch has waited for the prefetch thread.
@@ -113,6 +113,7 @@ type Server struct {
 
 	events   eventQueue
 	counters Counters
+	l1Flows  map[string]KeyFlow // by cache salt
 }
 
 // New returns a server with empty tiers. Its engines work at once, but it responds to peers only after Start.
@@ -128,6 +129,7 @@ func New(now time.Time, cfg Config) *Server {
 		nextEviction: now.Add(cfg.EvictionInterval),
 		link:         link{rate: float64(cfg.Link), at: now},
 		jobs:         map[string]*prefetchJob{},
+		l1Flows:      map[string]KeyFlow{},
 	}
 	s.tiers = []*tier{s.l1}
 	if cfg.Adapter != "" {

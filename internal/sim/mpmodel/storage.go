@@ -78,9 +78,6 @@ func (s *Server) evictAfterWrite() {
 func (s *Server) add(t *tier, p Part, shard int, temporary bool) *entry {
 	e := t.add(p.Object, shard)
 	e.temporary = temporary
-	if t == s.l1 {
-		s.counters.L1Writes++
-	}
 	s.queueEvent(StoreEvent, t, p)
 	if s.cfg.OnChange != nil {
 		s.cfg.OnChange(Change{Object: p.Object, Tier: t.name, Added: true, Temporary: temporary})

@@ -34,14 +34,22 @@ var escapeLabel = strings.NewReplacer(`\`, `\\`, `"`, `\"`, "\n", `\n`)
 func (s *Server) metrics(w http.ResponseWriter, _ *http.Request) {
 	s.mu.Lock()
 	s.cache.Advance(s.now())
-	counters, lookups := s.cache.Counters(), maps.Clone(s.lookups)
+	counters, flows, lookups := s.cache.Counters(), s.cache.L1Flows(), maps.Clone(s.lookups)
 	s.mu.Unlock()
 
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	fmt.Fprintf(w, "process_start_time_seconds %d\n", s.opts.Incarnation)
 	fmt.Fprintln(w, "lmcache_mp_event_bus_queue_depth 0")
-	if counters.L1Writes > 0 {
-		fmt.Fprintf(w, "lmcache_mp_l1_write_chunks_total{l1_tag=\"_default\"} %d\n", counters.L1Writes)
+	fmt.Fprintln(w, "lmcache_mp_event_bus_dropped_events_total", counters.DroppedEvents)
+	for _, salt := range slices.Sorted(maps.Keys(flows)) {
+		labels := `l1_tag="_default"`
+		if salt != "" {
+			labels = `cache_salt="` + escapeLabel.Replace(salt) + `",` + labels
+		}
+		fmt.Fprintf(w, "lmcache_mp_l1_write_chunks_total{%s} %d\n", labels, flows[salt].Written)
+		if removed := flows[salt].Removed; removed > 0 {
+			fmt.Fprintf(w, "lmcache_mp_l1_evicted_chunks_total{%s} %d\n", labels, removed)
+		}
 	}
 	if counters.Fetches > 0 {
 		fmt.Fprintf(w, "lmcache_mp_l2_prefetch_load_submitted_objects_chunks_total %d\n", counters.Fetches)

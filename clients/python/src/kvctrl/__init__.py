@@ -2,7 +2,7 @@
 
 from ._answers import Answer, Copied, Holder, Lease, Lookup, Match, NoAnswer, Pool, Query, Reach, Release, Server, Unsaved, Worth, Worths
 from ._client import AsyncClient
-from ._storage import Finding, Purged, PurgePreview, Storage, StoragePool, StorageProblem
+from ._storage import Finding, Inspection, Purged, PurgePreview, Storage, StoragePool, StorageProblem
 from ._tokens import Tokens
 
 __version__ = "0.8.0.dev0"
@@ -13,6 +13,7 @@ __all__ = [
     "Copied",
     "Finding",
     "Holder",
+    "Inspection",
     "Lease",
     "Lookup",
     "Match",

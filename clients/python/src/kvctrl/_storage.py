@@ -96,11 +96,28 @@ class PurgePreview(Answer):
 
 
 @dataclass(frozen=True)
+class Inspection:
+    """A storage, such as mp-1/l1 or shared/s3, that a purge has inspected through one server after its deletes."""
+
+    instance_id: str
+    storage: str
+    method: str  # count, events, scan or listing
+    location: str  # the directory or endpoint of a store, if known
+    store_id: str
+    time_us: int
+
+    @classmethod
+    def read(cls, body: Any) -> Inspection:
+        return cls(body["instance_id"], body["storage"], body["method"], body["location"], body["store_id"], body["time_us"])
+
+
+@dataclass(frozen=True)
 class Purged(Answer):
     """The result of a purge. error says why it failed or was refused, or that it is still running after the deadline.
 
     obstacles names the servers and replicas that kept it from succeeding. warnings says what may remain nonetheless.
-    verified is true if every store was listed or scanned after the deletes and had nothing left. unverified names the others."""
+    verified is true if everything that scope describes was inspected after the deletes, and nothing matched.
+    inspected lists what was inspected, and unverified the stores that were not."""
 
     purge_id: str = ""
     status: str = ""  # pending, completed or failed
@@ -112,6 +129,9 @@ class Purged(Answer):
     warnings: tuple[Finding, ...] = ()
     verified: bool = False
     unverified: tuple[str, ...] = ()
+    scope: str = ""
+    inspected: tuple[Inspection, ...] = ()
+    inspected_omitted: int = 0  # inspections that did not fit into the list
 
     @classmethod
     def read(cls, replica: str, body: Any) -> Purged:
@@ -128,6 +148,9 @@ class Purged(Answer):
             warnings=findings(body["warnings"]),
             verified=body.get("verified", False),
             unverified=tuple(body.get("unverified", ())),
+            scope=body.get("scope", ""),
+            inspected=tuple(map(Inspection.read, body.get("inspected", ()))),
+            inspected_omitted=body.get("inspected_omitted", 0),
         )
 
 

@@ -33,8 +33,9 @@ func newPurge() *clientCommand {
 	c.Long = "Delete the chunks of a tenant, of a model, or of one tenant in one model from every tier of every MP " +
 		"server. Every replica then erases the token IDs that no other tenant or model uses from its files. Backups " +
 		"that were written earlier are not changed. Stop the tenant's or the model's traffic, and restart " +
-		"its engines, before you purge. The purge is verified if it has inspected every store and found nothing; " +
-		"for a disk, that needs kvctrld agent or kvctrld scan --every next to its server.\n\n" +
+		"its engines, before you purge. The purge is verified if it then finds nothing in the memory and the " +
+		"stores of the registered servers. " +
+		"For a disk, that needs kvctrld agent or kvctrld scan --every next to its server.\n\n" +
 		"The job runs in the cluster and survives leader changes. Running the command again attaches to the running " +
 		"job. A purge that makes no progress gives up, and names the servers and replicas that it could not " +
 		"reach.\n\n" +
@@ -50,7 +51,7 @@ func newPurge() *clientCommand {
 	flags.BoolVar(&c.force, "force", false,
 		"also release the matching pins and leases, and delete keys that stay locked")
 	flags.BoolVar(&c.requireVerified, "require-verified", false,
-		"exit with 1 unless every store was inspected after the deletes and nothing was found")
+		"exit with 1 unless every server and store was inspected after the deletes and nothing was found")
 	return c.withYesFlag()
 }
 
@@ -100,6 +101,13 @@ func describePurge(salt, model *string) string {
 // purgeFinding is an obstacle or a warning of a purge.
 type purgeFinding struct{ Reason, Detail, Advice string }
 
+// purgeInspection is a storage that a purge has inspected through one server.
+type purgeInspection struct {
+	Server                    string `json:"instance_id"`
+	Storage, Method, Location string
+	StoreID                   string `json:"store_id"`
+}
+
 // purgePreview is the response of POST /cache/purge-preview.
 type purgePreview struct {
 	Keys, Bytes, Pins int64
@@ -124,6 +132,9 @@ type purgeReport struct {
 	Obstacles, Warnings []purgeFinding
 	Verified            bool
 	Unverified          []string
+	Scope               string
+	Inspected           []purgeInspection
+	InspectedOmitted    int    `json:"inspected_omitted"`
 	FailureReason       string `json:"failure_reason"`
 	Error               string
 }
@@ -252,6 +263,7 @@ func (r *purgeReport) progress() string {
 
 // print prints the result of a finished purge.
 func (r *purgeReport) print(w io.Writer, what string) {
+	r.printInspected(w)
 	summary := fmt.Sprintf("deleted %s (%s)", formatCount(r.DeletedKeys, "key"), bytesize.Format(r.DeletedBytes))
 	if r.ReleasedPins > 0 {
 		summary += " and released " + formatCount(r.ReleasedPins, "pin")
@@ -273,14 +285,32 @@ func (r *purgeReport) print(w io.Writer, what string) {
 			outcome += " with " + formatCount(int64(len(r.Warnings)), "warning")
 		}
 		if r.Verified {
-			rowf(w, "purge of %s %s, and is verified: no MP server or store has its chunks", what, outcome)
+			rowf(w, "purge of %s %s, and is verified", what, outcome)
 		} else {
 			rowf(w, "purge of %s %s, but is not verified, so some chunks may remain", what, outcome)
+		}
+		if r.Scope != "" { // Releases before 0.8 state none.
+			row(w, "verification covers "+r.Scope)
 		}
 		row(w, "every replica has erased the token IDs that nothing else uses")
 	}
 	row(w, "engines keep the prompts in their own GPU and CPU caches until they restart")
 	row(w, "earlier backups are not changed, and still contain the token IDs")
+}
+
+// printInspected prints a table of what the purge has inspected.
+func (r *purgeReport) printInspected(w io.Writer) {
+	if len(r.Inspected) == 0 {
+		return
+	}
+	row(w, "INSPECTED", "SERVER", "METHOD", "LOCATION", "STORE ID")
+	for _, i := range r.Inspected {
+		row(w, i.Storage, i.Server, i.Method, cmp.Or(i.Location, "-"), cmp.Or(i.StoreID, "-"))
+	}
+	if r.InspectedOmitted > 0 {
+		rowf(w, "and %d more", r.InspectedOmitted)
+	}
+	row(w)
 }
 
 // printFindings prints one line for each finding, and each advice once after the findings that it applies to.

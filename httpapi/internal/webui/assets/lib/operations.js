@@ -27,12 +27,16 @@ export function errorOf(operation) {
 
 // statusOf returns the status of an operation. A drain or warm-up is either done or failed, as in the CLI's exit code.
 // Releases up to 0.3.0 recorded both outcomes as "partial" if only a part was copied.
+// A successful purge is either verified or unverified.
 export function statusOf(operation) {
   if (isCopyJob(operation) && operation.status === "partial") return errorOf(operation) ? "failed" : "done";
+  const purge = operation.kind === "purge" && operation.status === "done" && (operation.purge ?? reportOf(operation));
+  if (purge) return purge.verified ? "verified" : "unverified";
   return operation.status;
 }
 
-export const toneOf = status => ({done: "good", pending: "busy", running: "busy"})[status] ?? "bad";
+const tones = {done: "good", verified: "good", unverified: "warn", pending: "busy", running: "busy"};
+export const toneOf = status => tones[status] ?? "bad";
 
 export const getOperation = (id, params) => getOptional("/events/" + encodeURIComponent(id), params);
 

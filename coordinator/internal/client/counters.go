@@ -1,0 +1,60 @@
+package client
+
+import (
+	"bytes"
+	"context"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+)
+
+const (
+	// DroppedEventsMetric counts the events that did not fit into a server's internal queue. Unlike most of LMCache's
+	// counters, it is exported even while it is 0.
+	DroppedEventsMetric = "lmcache_mp_event_bus_dropped_events_total"
+
+	l1WritesMetric   = "lmcache_mp_l1_write_chunks_total"
+	l1RemovalsMetric = "lmcache_mp_l1_evicted_chunks_total" // includes deletes
+)
+
+// ReadL1Counters returns the counters of a server's L1, in total and for one tenant.
+func ReadL1Counters(ctx context.Context, c *Client, server directory.Server, salt string) (plan.L1Counters, error) {
+	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)
+	defer cancel()
+	text, _, err := c.Metrics(ctx, server)
+	if err != nil {
+		return plan.L1Counters{}, err
+	}
+	return parseL1Counters(text, salt)
+}
+
+func parseL1Counters(text []byte, salt string) (plan.L1Counters, error) {
+	var c plan.L1Counters
+	var exported bool
+	for line := range bytes.Lines(text) {
+		name := line[:max(bytes.IndexAny(line, "{ \t"), 0)]
+		var total, tenant *int64
+		switch string(name) {
+		case l1WritesMetric:
+			total, tenant = &c.All.Written, &c.Tenant.Written
+		case l1RemovalsMetric:
+			total, tenant = &c.All.Removed, &c.Tenant.Removed
+		case DroppedEventsMetric:
+			total, exported = &c.DroppedEvents, true
+		default:
+			continue
+		}
+		label, value, ok := ParseSample(string(line[len(name):]), "cache_salt")
+		if !ok {
+			return plan.L1Counters{}, errorf(BadAnswer, "/metrics has an invalid sample of %s", name)
+		}
+		addCount(total, int64(value))
+		if tenant != nil && label == salt {
+			addCount(tenant, int64(value))
+		}
+	}
+	if !exported {
+		return plan.L1Counters{}, errorf(Refused, "/metrics lacks LMCache's counters")
+	}
+	return c, nil
+}

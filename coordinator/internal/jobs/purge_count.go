@@ -1,0 +1,82 @@
+package jobs
+
+import (
+	"cmp"
+	"errors"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+)
+
+// LMCache cannot list L1, but its metrics count the keys that each tenant has written there and removed again.
+
+// scrapeRestFactor is the ratio of the pause between two counts to their duration. A server with many tenants takes
+// seconds to render its metrics, and sends no heartbeats meanwhile.
+const scrapeRestFactor = 2
+
+var (
+	errQueueOverflowed = errors.New("its event queue has overflowed since it started")
+	errCountersDiffer  = errors.New("its metrics do not account for the keys in its L1")
+)
+
+// tenantCount is a server's answer to the question of how many keys of the purged tenant its L1 holds.
+type tenantCount struct {
+	keys int64 // an upper bound
+	err  error
+}
+
+// isFinal reports whether asking again cannot help.
+func (c tenantCount) isFinal() bool {
+	return c.err == nil || c.err == errQueueOverflowed || plan.FailureOf(c.err) == plan.Refused
+}
+
+// countTenant asks a server until its answer is final, or inspectionPatience has passed since began.
+func (p *purger) countTenant(server directory.Server, began time.Time, then func(tenantCount)) {
+	p.wait(p.nextCountAt[server.ID].Sub(p.Now()), func() {
+		asked := p.Now()
+		p.readCount(server, func(count tenantCount) {
+			rest := min(max(scrapeRestFactor*p.Since(asked), purgeRetryDelay), inspectionPatience)
+			p.nextCountAt[server.ID] = p.Now().Add(rest)
+			if count.isFinal() || p.Since(began) >= inspectionPatience {
+				then(count)
+				return
+			}
+			p.countTenant(server, began, then)
+		})
+	})
+}
+
+// readCount reads a server's counters before and after its key count.
+func (p *purger) readCount(server directory.Server, then func(tenantCount)) {
+	before := &plan.ReadCounters{Server: server, Salt: p.spec.Salt}
+	sample := &plan.Sample{Server: server}
+	after := &plan.ReadCounters{Server: server, Salt: p.spec.Salt}
+	p.Do(before, func() {
+		if before.Err != nil {
+			then(tenantCount{err: before.Err})
+			return
+		}
+		p.Do(sample, func() {
+			p.Do(after, func() {
+				keys, err := boundTenantKeys(before.Counters, sample.Status.ResidentKeys, after.Counters)
+				then(tenantCount{keys: keys, err: cmp.Or(after.Err, err)})
+			})
+		})
+	})
+}
+
+// boundTenantKeys returns the most keys that a tenant can have had between two scrapes. A scrape is not atomic, so it
+// subtracts the earlier removals from the later writes. The same sum for all tenants must explain the number of
+// resident keys, or else events are still waiting in the server's queue.
+func boundTenantKeys(before plan.L1Counters, resident int64, after plan.L1Counters) (int64, error) {
+	if after.DroppedEvents > 0 {
+		return 0, errQueueOverflowed
+	}
+	keys := after.Tenant.Written - before.Tenant.Removed
+	fewest, most := max(before.All.Written-after.All.Removed, 0), after.All.Written-before.All.Removed
+	if keys < 0 || resident < fewest || resident > most {
+		return 0, errCountersDiffer
+	}
+	return keys, nil
+}

@@ -1,0 +1,79 @@
+package simulation
+
+import (
+	"cmp"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+)
+
+// Server b serves another tenant and model throughout, so its L1 is never empty and its reports look current.
+func TestPurge_AsksEachServerWhatItHolds(t *testing.T) {
+	lose := func(salt string) func(*script) {
+		return func(s *script) {
+			s.b.reportFault = reportsLost
+			s.b.process.cache.Store(s.time(), s.newPrompt(dense, salt, []int64{9, 9, 9, 9}).Prompt)
+			s.runFor(2 * flushInterval)
+			s.b.reportFault = reportsDelivered
+		}
+	}
+	overflow := func(s *script) {
+		s.b.process.cache.FloodQueue(true)
+		s.store(s.b, dense, 2)
+		s.b.process.cache.FloodQueue(false)
+	}
+	const unchecked, incomplete = "success, not_verified mp-1", "failure, index_incomplete mp-1/l1"
+	for _, tt := range []struct {
+		name   string
+		before func(*script)
+		// wantForModel is the result of the purge of a whole model, if that differs.
+		want, wantForModel string
+	}{
+		{name: "healthy", before: func(*script) {}, want: "success"},
+		{name: "overflow", before: overflow, want: unchecked},
+		{name: "restart after an overflow", want: "success", before: func(s *script) {
+			overflow(s)
+			s.b.stop(true)
+			s.b.start()
+		}},
+		{name: "no metrics", before: func(s *script) { s.b.noMetrics = true }, want: unchecked},
+		{name: "no metrics and an empty L1", before: func(s *script) { s.a.noMetrics = true }, want: "success"},
+		{name: "lost report", before: lose(""), want: incomplete},
+		{name: "lost report of another tenant", before: lose("other"), want: "success", wantForModel: incomplete},
+		{name: "server joins after the survey", want: "success", before: func(s *script) {
+			s.inPhase(purge.PhaseErase, s.addServer(s.b.config).start)
+		}},
+		{name: "leader changes after the survey", want: unchecked, before: func(s *script) {
+			overflow(s)
+			s.inPhase(purge.PhaseErase, func() {
+				s.cluster.depose()
+				s.cluster.elect(1)
+			})
+		}},
+	} {
+		for name, filter := range map[string]purge.Filter{
+			"tenant": {BySalt: true}, "model": {Model: dense.Model}, "both": {BySalt: true, Model: dense.Model},
+		} {
+			t.Run(tt.name+"/"+name, func(t *testing.T) {
+				s := newScript(t, "")
+				other := s.newPrompt(hybrid, "other", []int64{1, 2, 3, 4})
+				s.every(fixed(time.Second), func() bool {
+					s.b.process.cache.Lookup(s.time(), other.Prompt).Finish(s.time())
+					return true
+				})
+				s.store(s.b, dense, 1)
+				s.runFor(3 * time.Second)
+				tt.before(s)
+				s.runFor(3 * time.Second)
+
+				want := tt.want
+				if !filter.BySalt {
+					want = cmp.Or(tt.wantForModel, want)
+				}
+				s.wantPurgeOf(filter, want)
+				s.wantVerification(want == "success")
+			})
+		}
+	}
+}

@@ -1,0 +1,70 @@
+"""Purges are verified in a healthy fleet, and never while an engine can read one of the tenant's chunks."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from script import Script
+from stand_purges import PurgesStand, ShortQueueServer
+
+STEPS = Script()
+step = STEPS.step
+
+PURGES = 10
+MAX_STALLS = 20
+REPORT_SECONDS = 3  # longer than a server's flush interval
+STORAGES = [f"mp-{n}/{tier}" for n in range(3) for tier in ("l1", "fs")]
+
+
+@step("start", "three servers start with their agents: the P2P peers of each", [2, 2, 2])
+def _(stand: PurgesStand) -> Any:
+    stand.start()
+    return lambda: [len(server.status()["p2p_peers"]) for server in stand.servers]
+
+
+@step("healthy", "ten tenants are purged under other tenants' traffic, while one node is idle",
+      {"verified": PURGES, "inspected everything": PURGES, "readable": 0})
+def _(stand: PurgesStand) -> Any:
+    verified = inspected = readable = 0
+    began = time.monotonic()
+    for number in range(PURGES):
+        tenant, prompts = f"leaver-{number}", [next(stand.prompts), next(stand.prompts)]
+        stand.store_for(stand.busy[number % 2], prompts, tenant)
+        if stand.hits(stand.busy[1 - number % 2], prompts, tenant) != prompts:
+            raise RuntimeError("the peer cannot read the tenant's prompts")
+        with stand.traffic():
+            result = stand.purge(tenant)
+        verified += result["verified"]
+        inspected += [entry["storage"] for entry in result["inspected"]] == STORAGES
+        readable += len(stand.readable(prompts, tenant))
+    stand.remarks.append(f"{(time.monotonic() - began) / PURGES:.0f} s each, beside {stand.requests} requests")
+    return {"verified": verified, "inspected everything": inspected, "readable": readable}
+
+
+@step("overflow", "a tenant is purged after the event queue of mp-0 has overflowed, and again after the advised restart",
+      {"marked incomplete": True, "verified": False, "readable": True, "verified after the restart": True, "readable after the restart": []})
+def _(stand: PurgesStand) -> Any:
+    server, tenant = stand.busy[0], "alice"
+    stand.replace(ShortQueueServer(**vars(server)))
+    prompts: list[int] = []
+    for _attempt in range(MAX_STALLS):
+        prompts += stand.store_while_stalled(server, tenant)
+        time.sleep(REPORT_SECONDS)
+        if server.status()["kv_events"]["lost_markers"] and any(stand.is_unindexed(p, tenant) for p in stand.hits(server, prompts, tenant)):
+            break
+    else:
+        raise RuntimeError("the server has not dropped the store events of any prompt")
+
+    verified = stand.purge(tenant)["verified"]
+    stream = stand.request("GET", "/status")["ingest"]["streams"][server.name]
+    readable = stand.readable(prompts, tenant)
+    stand.remarks.append(f"{len(readable)} of {len(prompts)} prompts were readable, with {stream['missing_batches']} missing batches")
+    stand.replace(server)
+    return {
+        "marked incomplete": stream["gap_detected"],
+        "verified": verified,
+        "readable": bool(readable),
+        "verified after the restart": stand.purge(tenant)["verified"],
+        "readable after the restart": stand.readable(prompts, tenant),
+    }
