@@ -14,15 +14,17 @@ import (
 	"testing"
 
 	"go.etcd.io/bbolt"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
-var seed = flag.Uint64("boltcheck.seed", rand.Uint64(), "makes the same damaged files again")
+var seed = flag.Uint64("boltcheck.seed", rand.Uint64(), "seed of the random files and their damage")
 
-// fileBytes is what mustFile writes.
-func fileBytes(t *testing.T, rnd *rand.Rand, noFreelistSync bool) []byte {
+// validFile returns the content of a file from createLogFile.
+func validFile(t *testing.T, rnd *rand.Rand, noFreelistSync bool) []byte {
 	t.Helper()
-	path := filepath.Join(t.TempDir(), "db")
-	mustFile(t, rnd, path, noFreelistSync)
+	path := filepath.Join(testutil.MemoryDir(t), "db")
+	createLogFile(t, rnd, path, noFreelistSync)
 	b, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
@@ -30,9 +32,9 @@ func fileBytes(t *testing.T, rnd *rand.Rand, noFreelistSync bool) []byte {
 	return b
 }
 
-// mustFile creates a bbolt file like that of a raft log: many large values, some of them
-// deleted, and a small second bucket.
-func mustFile(t *testing.T, rnd *rand.Rand, path string, noFreelistSync bool) {
+// createLogFile creates a bbolt file that resembles a Raft log: many large values, some of them deleted, and a small
+// second bucket.
+func createLogFile(t *testing.T, rnd *rand.Rand, path string, noFreelistSync bool) {
 	t.Helper()
 	db, err := bbolt.Open(path, 0o600, options(noFreelistSync))
 	if err != nil {
@@ -71,21 +73,22 @@ func mustFile(t *testing.T, rnd *rand.Rand, path string, noFreelistSync bool) {
 	}
 }
 
-// TestCheck_Sound: whatever raft does with its log, the file is sound after each step.
-func TestCheck_Sound(t *testing.T) {
+// TestCheck_AcceptsValidFiles tests that Check accepts a missing file, and a log after any number of appends and
+// compactions.
+func TestCheck_AcceptsValidFiles(t *testing.T) {
 	t.Logf("-boltcheck.seed %d", *seed)
 	for _, noFreelistSync := range []bool{true, false} {
 		rnd := rand.New(rand.NewPCG(*seed, 3))
-		path := filepath.Join(t.TempDir(), "db")
+		path := filepath.Join(testutil.MemoryDir(t), "db")
 		if err := Check(path); err != nil {
-			t.Errorf("missing file: %v", err)
+			t.Errorf("missing file: got %v, want success", err)
 		}
-		mustFile(t, rnd, path, noFreelistSync)
+		createLogFile(t, rnd, path, noFreelistSync)
 		for last := uint64(1000); last < 1060; last++ {
 			if err := Check(path); err != nil {
-				t.Fatalf("noFreelistSync=%v, before entry %d: %v", noFreelistSync, last, err)
+				t.Fatalf("noFreelistSync=%v, before entry %d: got %v, want success", noFreelistSync, last, err)
 			}
-			err := useFile(t, path, noFreelistSync, last, rnd.Uint64N(last), make([]byte, rnd.IntN(20000)))
+			err := compactAndAppend(t, path, noFreelistSync, last, rnd.Uint64N(last), make([]byte, rnd.IntN(20000)))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -93,18 +96,19 @@ func TestCheck_Sound(t *testing.T) {
 	}
 }
 
-func TestCheck_Damaged(t *testing.T) {
-	sound := fileBytes(t, rand.New(rand.NewPCG(*seed, 4)), true)
+// TestCheck_RejectsDamagedFiles tests that Check detects truncated and overwritten files.
+func TestCheck_RejectsDamagedFiles(t *testing.T) {
+	valid := validFile(t, rand.New(rand.NewPCG(*seed, 4)), true)
 	for name, change := range map[string]func([]byte) []byte{
-		"text":         func([]byte) []byte { return []byte("this is not a log\n") },
-		"zeros":        func(b []byte) []byte { clear(b); return b },
-		"cut short":    func(b []byte) []byte { return b[:5*os.Getpagesize()] },
-		"cut to one":   func(b []byte) []byte { return b[:100] },
-		"no metas":     func(b []byte) []byte { clear(b[:2*os.Getpagesize()]); return b },
-		"pages zeroed": func(b []byte) []byte { clear(b[2*os.Getpagesize():]); return b },
+		"text":              func([]byte) []byte { return []byte("this is not a log\n") },
+		"zeros":             func(b []byte) []byte { clear(b); return b },
+		"five pages left":   func(b []byte) []byte { return b[:5*os.Getpagesize()] },
+		"100 bytes left":    func(b []byte) []byte { return b[:100] },
+		"meta pages zeroed": func(b []byte) []byte { clear(b[:2*os.Getpagesize()]); return b },
+		"pages zeroed":      func(b []byte) []byte { clear(b[2*os.Getpagesize():]); return b },
 	} {
 		t.Run(name, func(t *testing.T) {
-			err := checkBytes(t, filepath.Join(t.TempDir(), "db"), change(slices.Clone(sound)))
+			err := checkBytes(t, filepath.Join(testutil.MemoryDir(t), "db"), change(slices.Clone(valid)))
 			if !errors.Is(err, ErrDamaged) {
 				t.Errorf("got %v, want ErrDamaged", err)
 			}
@@ -112,9 +116,9 @@ func TestCheck_Damaged(t *testing.T) {
 	}
 }
 
-// TestCheck_WhatPassesOpens overwrites random places in files. bbolt opens those that Check accepts
-// in another process, reads them and writes to them, and must not panic.
-func TestCheck_WhatPassesOpens(t *testing.T) {
+// TestCheck_AcceptedFilesDoNotCrashBolt tests that a randomly corrupted file is either rejected by Check or safe for
+// bbolt to use. A child process uses the accepted files, because such a crash cannot be recovered.
+func TestCheck_AcceptedFilesDoNotCrashBolt(t *testing.T) {
 	if dir := os.Getenv("BOLTCHECK_CHILD"); dir != "" {
 		for _, path := range filesIn(t, dir) {
 			useDamaged(t, path)
@@ -123,15 +127,15 @@ func TestCheck_WhatPassesOpens(t *testing.T) {
 	}
 	t.Logf("-boltcheck.seed %d", *seed)
 	rnd := rand.New(rand.NewPCG(*seed, 1))
-	dir := t.TempDir()
-	passed, refused := 0, 0
+	dir := testutil.MemoryDir(t)
+	passed, rejected := 0, 0
 	for _, noFreelistSync := range []bool{true, false} {
-		sound := fileBytes(t, rnd, noFreelistSync)
-		heads := pageHeads(sound)
+		valid := validFile(t, rnd, noFreelistSync)
+		offsets := pageOffsets(valid)
 		for range 200 {
-			b := slices.Clone(sound)
+			b := slices.Clone(valid)
 			for range 1 + rnd.IntN(3) {
-				at := heads[rnd.IntN(len(heads))] + rnd.IntN([]int{16, 64, 1024}[rnd.IntN(3)])
+				at := offsets[rnd.IntN(len(offsets))] + rnd.IntN([]int{16, 64, 1024}[rnd.IntN(3)])
 				b[at] ^= byte(1 + rnd.IntN(255))
 			}
 			path := filepath.Join(dir, fmt.Sprint(passed))
@@ -139,45 +143,45 @@ func TestCheck_WhatPassesOpens(t *testing.T) {
 				passed++
 				continue
 			}
-			refused++
+			rejected++
 			if err := os.Remove(path); err != nil {
 				t.Fatal(err)
 			}
 		}
 	}
-	cmd := exec.Command(os.Args[0], "-test.v", "-test.run", "^TestCheck_WhatPassesOpens$")
+	cmd := exec.Command(os.Args[0], "-test.v", "-test.run", "^"+t.Name()+"$")
 	cmd.Env = append(os.Environ(), "BOLTCHECK_CHILD="+dir)
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("bbolt died of a file that Check passed: %v\n%s", err, out)
+		t.Fatalf("child process: got %v, want no crash\n%s", err, out)
 	}
-	t.Logf("%d passed, %d refused", passed, refused)
-	if refused == 0 || passed == 0 {
-		t.Errorf("%d passed, %d refused: the damage is not in the right places", passed, refused)
+	t.Logf("%d accepted, %d rejected", passed, rejected)
+	if rejected == 0 || passed == 0 {
+		t.Errorf("got %d accepted and %d rejected files, want some of each", passed, rejected)
 	}
 }
 
-// pageHeads returns where pages begin that are no continuation of others: the tree is there.
-func pageHeads(b []byte) (at []int) {
+// pageOffsets returns the offsets of the pages that have a header, which excludes overflow pages.
+func pageOffsets(b []byte) (offsets []int) {
 	size := os.Getpagesize()
 	for i := 0; i < len(b); i += size {
 		if binary.LittleEndian.Uint64(b[i:]) == uint64(i/size) {
-			at = append(at, i)
+			offsets = append(offsets, i)
 		}
 	}
-	return at
+	return offsets
 }
 
 func filesIn(t *testing.T, dir string) []string {
 	t.Helper()
 	list, err := filepath.Glob(filepath.Join(dir, "*"))
 	if err != nil || len(list) == 0 {
-		t.Fatalf("%d files in %s: %v", len(list), dir, err)
+		t.Fatalf("got %d files in %s (%v), want at least one", len(list), dir, err)
 	}
 	return list
 }
 
-// useDamaged uses a file until it is refused. What bbolt does on the caller's goroutine is no harm:
-// a replica recovers from that, and ends with words.
+// useDamaged writes to a file for as long as Check accepts it. A panic on this goroutine is tolerated, because a
+// replica recovers from it and reports an error.
 func useDamaged(t *testing.T, path string) {
 	t.Helper()
 	defer func() {
@@ -186,15 +190,15 @@ func useDamaged(t *testing.T, path string) {
 		}
 	}()
 	for i := uint64(0); i < 3 && Check(path) == nil; i++ {
-		if err := useFile(t, path, true, 1000+i, 20*i, make([]byte, 9000)); err != nil {
+		if err := compactAndAppend(t, path, true, 1000+i, 20*i, make([]byte, 9000)); err != nil {
 			t.Logf("%s: %v", path, err)
 			return
 		}
 	}
 }
 
-// useFile does what raft does with its log: it opens it, removes the start, and appends.
-func useFile(t *testing.T, path string, noFreelistSync bool, last, first uint64, value []byte) error {
+// compactAndAppend opens a log, deletes the entries before first, and appends the entry last.
+func compactAndAppend(t *testing.T, path string, noFreelistSync bool, last, first uint64, value []byte) error {
 	t.Helper()
 	db, err := bbolt.Open(path, 0o600, options(noFreelistSync))
 	if err != nil {
@@ -206,10 +210,9 @@ func useFile(t *testing.T, path string, noFreelistSync bool, last, first uint64,
 		if err != nil {
 			return err
 		}
-		at := logs.Cursor()
-		for k, _ := at.First(); k != nil &&
-			bytes.Compare(k, binary.BigEndian.AppendUint64(nil, first)) < 0; k, _ = at.Next() {
-			if err := at.Delete(); err != nil {
+		cursor, firstKey := logs.Cursor(), binary.BigEndian.AppendUint64(nil, first)
+		for k, _ := cursor.First(); k != nil && bytes.Compare(k, firstKey) < 0; k, _ = cursor.Next() {
+			if err := cursor.Delete(); err != nil {
 				return err
 			}
 		}
@@ -222,19 +225,20 @@ func options(noFreelistSync bool) *bbolt.Options {
 		NoSync: true, NoGrowSync: true}
 }
 
-func TestCheck_AnyBytes(t *testing.T) {
+// TestCheck_NeverPanics tests that Check returns for arbitrarily truncated and corrupted files.
+func TestCheck_NeverPanics(t *testing.T) {
 	t.Logf("-boltcheck.seed %d", *seed)
 	rnd := rand.New(rand.NewPCG(*seed, 2))
-	path := filepath.Join(t.TempDir(), "db")
-	sound := fileBytes(t, rnd, false)
+	path := filepath.Join(testutil.MemoryDir(t), "db")
+	valid := validFile(t, rnd, false)
 	for range 300 {
-		b := slices.Clone(sound[:rnd.IntN(len(sound))])
+		b := slices.Clone(valid[:rnd.IntN(len(valid))])
 		for range rnd.IntN(200) {
 			if len(b) > 0 {
 				b[rnd.IntN(len(b))] = byte(rnd.IntN(256))
 			}
 		}
-		_ = checkBytes(t, path, b) // must return
+		_ = checkBytes(t, path, b)
 		if err := os.Remove(path); err != nil {
 			t.Fatal(err)
 		}

@@ -3,54 +3,46 @@ package disk
 import (
 	"os"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
-// The newest committed entry is read back as it was written. Of a damaged file nothing is
-// believed: an entry that is not committed must never be applied.
-func TestCommittedOnDisk(t *testing.T) {
-	dir := &Dir{Path: t.TempDir()}
+// TestCommitted_RoundTripAndCorruption tests that Load returns the last saved entry, and rejects any damaged file. A
+// wrong index could make a replica apply an uncommitted entry.
+func TestCommitted_RoundTripAndCorruption(t *testing.T) {
+	dir := &Dir{Path: testutil.MemoryDir(t)}
 	open := func() *Committed {
 		t.Helper()
 		c, err := dir.OpenCommitted()
-		if err != nil {
-			t.Fatal(err)
-		}
+		must(t, err)
 		t.Cleanup(func() { _ = c.Close() })
 		return c
 	}
 	c := open()
 	if e, err := c.Load(); err != nil || e != (EntryID{}) {
-		t.Errorf("a new file: %+v, %v", e, err)
+		t.Errorf("new file: got %+v, %v, want a zero entry", e, err)
 	}
 	want := EntryID{Index: 1<<64 - 1, Term: 7}
 	for _, e := range []EntryID{{5, 6}, {12345, 7}, want} {
-		if err := c.Save(e); err != nil {
-			t.Fatal(err)
-		}
+		must(t, c.Save(e))
 	}
 	if e, err := open().Load(); err != nil || e != want { // as after a kill: c is still open
-		t.Errorf("read back %+v, %v, want %+v", e, err, want)
+		t.Errorf("got %+v, %v, want %+v", e, err, want)
 	}
 	good, err := os.ReadFile(dir.File(CommittedFile))
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	for at := range good {
 		bad := append([]byte(nil), good...)
 		bad[at] ^= 1
-		if err := os.WriteFile(dir.File(CommittedFile), bad, 0o600); err != nil {
-			t.Fatal(err)
-		}
+		must(t, os.WriteFile(dir.File(CommittedFile), bad, 0o600))
 		if e, err := open().Load(); err == nil {
-			t.Errorf("with byte %d changed: %+v, want an error", at, e)
+			t.Errorf("byte %d changed: got %+v, want an error", at, e)
 		}
 	}
 	for _, size := range []int{1, len(good) / 2, len(good) - 1} {
-		if err := os.WriteFile(dir.File(CommittedFile), good[:size], 0o600); err != nil {
-			t.Fatal(err)
-		}
+		must(t, os.WriteFile(dir.File(CommittedFile), good[:size], 0o600))
 		if e, err := open().Load(); err == nil {
-			t.Errorf("cut to %d bytes: %+v, want an error", size, e)
+			t.Errorf("truncated to %d bytes: got %+v, want an error", size, e)
 		}
 	}
 }

@@ -12,6 +12,8 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // markedEntry returns an entry whose data repeats a marker. The sizes range from a few bytes to several pages.
@@ -29,45 +31,43 @@ func filesContain(t *testing.T, dir, marker string) (found bool) {
 		found = found || bytes.Contains(content, []byte(marker))
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	return found
 }
 
 func openWatchedLog(t *testing.T, dir, kind string) *WatchedStore {
 	t.Helper()
 	store, path, err := (&Dir{Path: dir}).OpenLog(kind, hclog.NewNullLogger())
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	return &WatchedStore{Store: store, Path: path, Limit: time.Hour, Fatal: func(err error) { t.Error(err) }}
 }
 
-func requireNoError(t *testing.T, err error) {
+func must(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
 	}
 }
 
+// TestScrub_RemovesDeletedEntriesWhileRaftAppends tests that Scrub removes the data of deleted entries from the files,
+// while preserving concurrent appends and the stable store.
 func TestScrub_RemovesDeletedEntriesWhileRaftAppends(t *testing.T) {
 	const deleted, last = 1000, 1040 // The deleted entries take more than one step.
 	for _, kind := range []string{Bolt, WAL} {
 		t.Run(kind, func(t *testing.T) {
-			dir := t.TempDir()
+			dir := testutil.MemoryDir(t)
 			w := openWatchedLog(t, dir, kind)
 			var entries []*raft.Log
 			for index := uint64(1); index <= deleted; index++ {
 				entries = append(entries, markedEntry(index, "<secret>"))
 			}
-			requireNoError(t, w.StoreLogs(append(entries, markedEntry(deleted+1, "<public>"))))
+			must(t, w.StoreLogs(append(entries, markedEntry(deleted+1, "<public>"))))
 			for _, key := range stableKeys {
-				requireNoError(t, w.SetUint64(key, uint64(len(key))))
+				must(t, w.SetUint64(key, uint64(len(key))))
 			}
-			requireNoError(t, w.DeleteRange(1, deleted))
+			must(t, w.DeleteRange(1, deleted))
 			if !filesContain(t, dir, "<secret>") {
-				t.Fatal("the deletion alone has removed the data, so the test proves nothing")
+				t.Fatal("before Scrub: got no deleted data in the files, want some")
 			}
 
 			var appender sync.WaitGroup
@@ -80,19 +80,19 @@ func TestScrub_RemovesDeletedEntriesWhileRaftAppends(t *testing.T) {
 			})
 			err := w.Scrub(t.Context())
 			appender.Wait()
-			requireNoError(t, err)
+			must(t, err)
 			if filesContain(t, dir, "<secret>") {
-				t.Error("a deleted entry is still in a file")
+				t.Error("after Scrub: got deleted data in the files, want none")
 			}
 
-			requireNoError(t, w.Close())
+			must(t, w.Close())
 			w = openWatchedLog(t, dir, kind)
 			defer w.Close()
 			for index := uint64(deleted + 1); index <= last; index++ {
 				var got raft.Log
 				err := w.GetLog(index, &got)
 				if err != nil || !bytes.Equal(got.Data, markedEntry(index, "<public>").Data) {
-					t.Fatalf("entry %d is damaged: %v", index, err)
+					t.Fatalf("entry %d: got different data or error %v, want it intact", index, err)
 				}
 			}
 			for _, key := range stableKeys {
@@ -104,22 +104,23 @@ func TestScrub_RemovesDeletedEntriesWhileRaftAppends(t *testing.T) {
 	}
 }
 
-// A crash can leave the directories of a rewrite in three states. Each holds one complete log.
-func TestOpenLog_SettlesAnInterruptedRewrite(t *testing.T) {
-	for _, c := range []struct{ complete, leftover string }{
+// TestOpenLog_RecoversInterruptedRewrite tests that OpenLog keeps the complete log and removes the leftover, in each
+// state that a crash during a WAL rewrite can leave.
+func TestOpenLog_RecoversInterruptedRewrite(t *testing.T) {
+	for _, tt := range []struct{ complete, leftover string }{
 		{complete: WALDir, leftover: WALDir + newWALSuffix},
 		{complete: WALDir + newWALSuffix, leftover: WALDir + oldWALSuffix},
 		{complete: WALDir, leftover: WALDir + oldWALSuffix},
 	} {
-		t.Run(fmt.Sprint(c), func(t *testing.T) {
-			dir := t.TempDir()
+		t.Run(fmt.Sprint(tt), func(t *testing.T) {
+			dir := testutil.MemoryDir(t)
 			w := openWatchedLog(t, dir, WAL)
-			requireNoError(t, w.StoreLog(markedEntry(7, "<public>")))
-			requireNoError(t, w.Close())
-			if c.complete != WALDir {
-				requireNoError(t, os.Rename(w.Path, filepath.Join(dir, c.complete)))
+			must(t, w.StoreLog(markedEntry(7, "<public>")))
+			must(t, w.Close())
+			if tt.complete != WALDir {
+				must(t, os.Rename(w.Path, filepath.Join(dir, tt.complete)))
 			}
-			requireNoError(t, os.Mkdir(filepath.Join(dir, c.leftover), 0o700))
+			must(t, os.Mkdir(filepath.Join(dir, tt.leftover), 0o700))
 
 			w = openWatchedLog(t, dir, WAL)
 			defer w.Close()

@@ -18,15 +18,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
-
-func mustSucceed(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 // tokenReplica is a state machine with a durable prefix store and snapshots.
 type tokenReplica struct {
@@ -41,88 +35,91 @@ func openTokenReplica(t *testing.T, path string) tokenReplica {
 	r.directory.OpenPrefixStore(directory.PrefixStoreOptions{Path: dir.File("prefixes.dat"), Durable: true,
 		Hash: hasher.Next})
 	store := r.directory.Prefixes()
-	t.Cleanup(func() { mustSucceed(t, store.Close()) })
-	mustSucceed(t, store.Recover(dir.File(SnapshotDir)))
+	t.Cleanup(func() { must(t, store.Close()) })
+	must(t, store.Recover(dir.File(SnapshotDir)))
 	r.FSM = fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: r.directory}},
 		Registry: registry.Options{Shards: 1}})
 	var err error
 	r.snapshots, err = dir.OpenSnapshots(0, nil, store, hclog.NewNullLogger())
-	mustSucceed(t, err)
+	must(t, err)
 	return r
 }
 
-// A local snapshot has a sidecar only from level 5 on. In both forms, a restart and a peer get all token IDs.
+// TestSnapshotWithSidecar tests that a restarted replica and a peer both restore all token IDs from a snapshot. From
+// format level 5 on, a local snapshot refers to them through a companion file, the sidecar.
 func TestSnapshotWithSidecar(t *testing.T) {
-	for _, c := range []struct{ level, chunks int }{
+	for _, tt := range []struct{ level, chunks int }{
 		{registry.Level4, 3000}, {registry.Level5, 3000}, {registry.Level5, 1}, {registry.Level5, 0},
 	} {
-		path := t.TempDir()
+		path := testutil.MemoryDir(t)
 		r := openTokenReplica(t, path)
-		r.Apply(&raft.Log{Index: 1, Term: 1, Data: fsm.EncodeRaiseLevel(c.level)})
+		r.Apply(&raft.Log{Index: 1, Term: 1, Data: fsm.EncodeRaiseLevel(tt.level)})
 		r.directory.DropGenerations()
 		chunk := func(i int) []uint32 { return slices.Repeat([]uint32{uint32(70000 + i)}, 256) }
 		var hashes [][]byte
-		for i := range c.chunks {
+		for i := range tt.chunks {
 			hashes = append(hashes, r.directory.Prefixes().Learn(nil, chunk(i)))
 		}
 		_, digest := r.Digest()
 		wantRestored := func(how string, to tokenReplica, source io.ReadCloser) {
-			mustSucceed(t, to.Restore(source))
-			mustSucceed(t, source.Close())
+			must(t, to.Restore(source))
+			must(t, source.Close())
 			if _, got := to.Digest(); got != digest {
-				t.Errorf("%+v, %s: got digest %v, want %v", c, how, got, digest)
+				t.Errorf("%+v, %s: got digest %v, want %v", tt, how, got, digest)
 			}
 			for i, hash := range hashes {
 				if got, _ := to.directory.ChunkTokens(hash); !slices.Equal(got.Tokens, chunk(i)) {
-					t.Fatalf("%+v, %s: chunk %d has the token IDs %v", c, how, i, got.Tokens)
+					t.Fatalf("%+v, %s: chunk %d: got token IDs %v, want the original ones", tt, how, i, got.Tokens)
 				}
 			}
 		}
 
 		_, transport := raft.NewInmemTransport("")
 		sink, err := r.snapshots.Create(1, 1, 1, raft.Configuration{}, 1, transport)
-		mustSucceed(t, err)
+		must(t, err)
 		snapshot, err := r.Snapshot()
-		mustSucceed(t, err)
-		mustSucceed(t, snapshot.Persist(sink))
+		must(t, err)
+		must(t, snapshot.Persist(sink))
 		snapshot.Release()
 		sidecarPath := filepath.Join(path, SnapshotDir, sink.ID(), sidecar.FileName)
-		if _, err := os.Stat(sidecarPath); (err == nil) != (c.level >= registry.Level5) {
-			t.Errorf("%+v: got error %v for the sidecar, want one only below level 5", c, err)
+		if _, err := os.Stat(sidecarPath); (err == nil) != (tt.level >= registry.Level5) {
+			t.Errorf("%+v: got error %v for the sidecar, want one only below level 5", tt, err)
 		}
 
 		meta, source, err := r.snapshots.Open(sink.ID())
-		mustSucceed(t, err)
+		must(t, err)
 		complete, err := io.ReadAll(source)
-		mustSucceed(t, err)
-		mustSucceed(t, source.Close())
+		must(t, err)
+		must(t, source.Close())
 		if int64(len(complete)) != meta.Size {
-			t.Errorf("%+v: got %d bytes, want the announced %d", c, len(complete), meta.Size)
+			t.Errorf("%+v: got %d bytes, want the announced %d", tt, len(complete), meta.Size)
 		}
-		wantRestored("peer", openTokenReplica(t, t.TempDir()), io.NopCloser(bytes.NewReader(complete)))
+		wantRestored("peer", openTokenReplica(t, testutil.MemoryDir(t)), io.NopCloser(bytes.NewReader(complete)))
 
-		if got := r.snapshots.TransferSize(); (got == meta.Size) != (c.level >= registry.Level5) {
-			t.Errorf("%+v: got a transfer size of %d after sending %d bytes", c, got, meta.Size)
+		if got := r.snapshots.TransferSize(); (got == meta.Size) != (tt.level >= registry.Level5) {
+			t.Errorf("%+v: got transfer size %d, want %d only from level 5 on", tt, got, meta.Size)
 		}
 
-		mustSucceed(t, r.directory.Prefixes().Release())
+		must(t, r.directory.Prefixes().Release())
 		restarted := openTokenReplica(t, path)
 		_, source, err = restarted.snapshots.Open(sink.ID())
-		mustSucceed(t, err)
+		must(t, err)
 		wantRestored("restart", restarted, source)
 		if got := restarted.snapshots.TransferSize(); got != 0 {
-			t.Errorf("%+v: got a transfer size of %d after a restart, want 0", c, got)
+			t.Errorf("%+v: got a transfer size of %d after a restart, want 0", tt, got)
 		}
 
 		if os.Remove(sidecarPath) == nil {
 			if _, _, err := restarted.snapshots.Open(sink.ID()); err == nil {
-				t.Errorf("%+v: got no error for a snapshot that has lost its sidecar, want one", c)
+				t.Errorf("%+v: got no error for a snapshot that has lost its sidecar, want one", tt)
 			}
 		}
 	}
 }
 
-func TestTransferCountsUntilTheReceiverHasHadTimeToCatchUp(t *testing.T) {
+// TestTransfers_CountUntilReceiverCatchesUp tests that a completed snapshot transfer counts for as long again as it
+// took, and that one without a receiver stops counting immediately.
+func TestTransfers_CountUntilReceiverCatchesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var all transfers
 		endLarge, endSmall := all.begin(100), all.begin(10)
@@ -147,24 +144,28 @@ func TestTransferCountsUntilTheReceiverHasHadTimeToCatchUp(t *testing.T) {
 func writeEmptySnapshot(t *testing.T, files *snapshotFiles, index uint64) string {
 	_, transport := raft.NewInmemTransport("")
 	sink, err := files.Create(1, index, 1, raft.Configuration{}, 1, transport)
-	mustSucceed(t, err)
-	mustSucceed(t, sink.Close())
+	must(t, err)
+	must(t, sink.Close())
 	return filepath.Join(files.dir, sink.ID())
 }
 
-func TestNewSnapshotRemovesOneThatLostItsMetadata(t *testing.T) {
-	files := openTokenReplica(t, t.TempDir()).snapshots.(*snapshotFiles)
+// TestSnapshotFiles_RemovesSnapshotWithoutMetadata tests that a new snapshot cleans up one that lost its meta.json, but
+// leaves unrelated directories alone.
+func TestSnapshotFiles_RemovesSnapshotWithoutMetadata(t *testing.T) {
+	files := openTokenReplica(t, testutil.MemoryDir(t)).snapshots.(*snapshotFiles)
 	broken, foreign := writeEmptySnapshot(t, files, 1), filepath.Join(files.dir, "1-1-1.copy")
-	mustSucceed(t, os.Remove(filepath.Join(broken, "meta.json")))
-	mustSucceed(t, os.Mkdir(foreign, 0o700))
+	must(t, os.Remove(filepath.Join(broken, "meta.json")))
+	must(t, os.Mkdir(foreign, 0o700))
 	want := []string{foreign, writeEmptySnapshot(t, files, 2), writeEmptySnapshot(t, files, 3)}
 	if got, _ := filepath.Glob(filepath.Join(files.dir, "*")); !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }
 
-func TestFullDiskKeepsTheSnapshotThatTheReplicaFellBackTo(t *testing.T) {
-	files := openTokenReplica(t, t.TempDir()).snapshots.(*snapshotFiles)
+// TestSnapshotFiles_FullDiskKeepsFallback tests that freeing space spares an older snapshot that the replica has
+// restored from, until a new one is written.
+func TestSnapshotFiles_FullDiskKeepsFallback(t *testing.T) {
+	files := openTokenReplica(t, testutil.MemoryDir(t)).snapshots.(*snapshotFiles)
 	files.reclaim, files.reserve = func() {}, 1<<60
 	wantAfterMakeRoom := func(want int) {
 		t.Helper()
@@ -176,8 +177,8 @@ func TestFullDiskKeepsTheSnapshotThatTheReplicaFellBackTo(t *testing.T) {
 	older := writeEmptySnapshot(t, files, 1)
 	writeEmptySnapshot(t, files, 2)
 	_, source, err := files.Open(filepath.Base(older))
-	mustSucceed(t, err)
-	mustSucceed(t, source.Close())
+	must(t, err)
+	must(t, source.Close())
 	wantAfterMakeRoom(2)
 	writeEmptySnapshot(t, files, 3)
 	wantAfterMakeRoom(1)

@@ -9,10 +9,12 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
-// fullDisk is raft's store on a disk that is full when a snapshot ends: raft returns the error and
-// leaves the files.
+// fullDisk is a snapshot store whose sinks fail in Close and Cancel and leave their files behind, as Raft's do on a
+// full disk.
 type fullDisk struct{ raft.SnapshotStore }
 
 type fullSink struct{ raft.SnapshotSink }
@@ -26,33 +28,28 @@ func (d fullDisk) Create(v raft.SnapshotVersion, index, term uint64, c raft.Conf
 func (fullSink) Close() error  { return syscall.ENOSPC }
 func (fullSink) Cancel() error { return syscall.ENOSPC }
 
-// A snapshot that fails leaves nothing on the disk, and a whole one stays.
-func TestSnapshotFiles(t *testing.T) {
-	dir := t.TempDir()
+// TestSnapshotFiles_CleansUpAfterFailure tests that canceled and failed snapshots leave no files behind.
+func TestSnapshotFiles_CleansUpAfterFailure(t *testing.T) {
+	dir := testutil.MemoryDir(t)
 	store, err := raft.NewFileSnapshotStoreWithLogger(dir, 2, hclog.NewNullLogger())
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	_, transport := raft.NewInmemTransport("")
 	defer transport.Close()
-	for i, end := range []func(raft.SnapshotSink) error{raft.SnapshotSink.Close, raft.SnapshotSink.Cancel} {
+	for i, finish := range []func(raft.SnapshotSink) error{raft.SnapshotSink.Close, raft.SnapshotSink.Cancel} {
 		for _, full := range []bool{false, true} {
-			under := raft.SnapshotStore(store)
+			inner := raft.SnapshotStore(store)
 			if full {
-				under = fullDisk{store}
+				inner = fullDisk{store}
 			}
-			files := &snapshotFiles{SnapshotStore: under, dir: filepath.Join(dir, SnapshotDir)}
-			sink, err := files.Create(1, uint64(i+1), 1,
-				raft.Configuration{}, 1, transport)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if err := end(sink); errors.Is(err, syscall.ENOSPC) != full {
-				t.Errorf("full %v: %v", full, err)
+			files := &snapshotFiles{SnapshotStore: inner, dir: filepath.Join(dir, SnapshotDir)}
+			sink, err := files.Create(1, uint64(i+1), 1, raft.Configuration{}, 1, transport)
+			must(t, err)
+			if err := finish(sink); errors.Is(err, syscall.ENOSPC) != full {
+				t.Errorf("disk full: %t: got %v, want ENOSPC only on a full disk", full, err)
 			}
 		}
 	}
 	if left, err := os.ReadDir(filepath.Join(dir, SnapshotDir)); err != nil || len(left) != 1 {
-		t.Errorf("left: %v, %v", left, err)
+		t.Errorf("got files %v, %v, want only the completed snapshot", left, err)
 	}
 }

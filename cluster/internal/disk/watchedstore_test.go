@@ -15,6 +15,7 @@ import (
 	wal "github.com/hashicorp/raft-wal"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 var errDisk = errors.New("no space left on device")
@@ -50,79 +51,83 @@ func (s *memStore) SetUint64(k []byte, v uint64) error {
 	return s.InmemStore.SetUint64(k, v)
 }
 
-// watched gives a store above f with an OnFatal that counts.
-func watched(f *memStore, told *atomic.Int32) *WatchedStore {
-	w := &WatchedStore{Store: f, Path: "memory", Limit: time.Minute, Fatal: func(error) { told.Add(1) }}
+// newArmedStore returns a WatchedStore in the state after Raft's start, which counts its fatal errors.
+func newArmedStore(store *memStore, fatals *atomic.Int32) *WatchedStore {
+	w := &WatchedStore{Store: store, Path: "memory", Limit: time.Minute, Fatal: func(error) { fatals.Add(1) }}
 	w.Armed.Store(true)
 	return w
 }
 
-func TestWatchedStore_EndsGoroutineThatRaftWouldPanicOn(t *testing.T) {
-	f := newMemStore()
-	var told atomic.Int32
-	w := watched(f, &told)
-	f.fault = errDisk
+// TestWatchedStore_ExitsInsteadOfRaftPanic tests that an error on which Raft would panic is reported as fatal, and ends
+// the calling goroutine.
+func TestWatchedStore_ExitsInsteadOfRaftPanic(t *testing.T) {
+	store := newMemStore()
+	var fatals atomic.Int32
+	w := newArmedStore(store, &fatals)
+	store.fault = errDisk
 	for name, call := range map[string]func() error{
 		"read an entry": func() error { return w.GetLog(1, new(raft.Log)) },
 		"write a term":  func() error { return w.SetUint64([]byte("CurrentTerm"), 1) },
 	} {
-		returned, deferred := make(chan struct{}, 1), make(chan struct{})
+		returned, exited := make(chan struct{}, 1), make(chan struct{})
 		go func() {
-			defer close(deferred)
+			defer close(exited)
 			_ = call()
 			returned <- struct{}{}
 		}()
-		<-deferred
+		<-exited
 		if len(returned) > 0 {
-			t.Errorf("%s: came back, raft would panic now", name)
+			t.Errorf("%s: got a return, want the goroutine to exit", name)
 		}
 	}
-	if told.Load() != 2 {
-		t.Errorf("told %d times, want 2", told.Load())
+	if fatals.Load() != 2 {
+		t.Errorf("got %d fatal errors, want 2", fatals.Load())
 	}
-	// While Open reads, its caller gets the error.
+	// During startup, the error is returned to the caller instead.
 	w.Armed.Store(false)
-	if err := w.GetLog(1, new(raft.Log)); !errors.Is(err, errDisk) || told.Load() != 2 {
-		t.Errorf("while opening: %v, told %d times", err, told.Load())
+	if err := w.GetLog(1, new(raft.Log)); !errors.Is(err, errDisk) || fatals.Load() != 2 {
+		t.Errorf("during startup: got %v and %d fatal errors, want errDisk and still 2", err, fatals.Load())
 	}
 }
 
-// That something is not there is an answer.
-func TestWatchedStore_NotFoundIsNoFailure(t *testing.T) {
-	var told atomic.Int32
-	w := watched(newMemStore(), &told)
+// TestWatchedStore_NotFoundIsNotFatal tests that a missing entry or key is passed on to Raft as an ordinary result.
+func TestWatchedStore_NotFoundIsNotFatal(t *testing.T) {
+	var fatals atomic.Int32
+	w := newArmedStore(newMemStore(), &fatals)
 	if err := w.GetLog(7, new(raft.Log)); !errors.Is(err, raft.ErrLogNotFound) {
-		t.Errorf("missing entry: %v", err)
+		t.Errorf("missing entry: got %v, want ErrLogNotFound", err)
 	}
 	if _, err := w.Get([]byte("k")); err == nil || err.Error() != "not found" { // the text that raft compares
-		t.Errorf("missing key: %v", err)
+		t.Errorf("missing key: got %v, want not found", err)
 	}
 	for _, err := range []error{raft.ErrLogNotFound, raftboltdb.ErrKeyNotFound, wal.ErrNotFound} {
 		if !NotFound(err) {
-			t.Errorf("%v counts as a failure", err)
+			t.Errorf("NotFound(%v): got false, want true", err)
 		}
 	}
-	if told.Load() != 0 || w.Fails.Load() != 0 {
-		t.Errorf("told %d times, %d failures", told.Load(), w.Fails.Load())
+	if fatals.Load() != 0 || w.Fails.Load() != 0 {
+		t.Errorf("got %d fatal errors and %d failures, want none", fatals.Load(), w.Fails.Load())
 	}
 }
 
-// stepStore notes deletions.
-type stepStore struct {
+// deleteRecorder records the ranges passed to DeleteRange.
+type deleteRecorder struct {
 	*memStore
 	monotonic bool
 	deleted   [][2]uint64
 }
 
-func (s *stepStore) IsMonotonic() bool { return s.monotonic }
+func (s *deleteRecorder) IsMonotonic() bool { return s.monotonic }
 
-func (s *stepStore) DeleteRange(lo, hi uint64) error {
+func (s *deleteRecorder) DeleteRange(lo, hi uint64) error {
 	s.deleted = append(s.deleted, [2]uint64{lo, hi})
 	return s.memStore.DeleteRange(lo, hi)
 }
 
+// TestWatchedStore_DeletesPrefixInSteps tests that compaction deletes in small steps, so that it does not block
+// appends. A range that includes the last entry is deleted at once, because a crash between steps would leave a gap.
 func TestWatchedStore_DeletesPrefixInSteps(t *testing.T) {
-	for _, c := range []struct {
+	for _, tt := range []struct {
 		name      string
 		monotonic bool
 		lo, hi    uint64
@@ -132,75 +137,66 @@ func TestWatchedStore_DeletesPrefixInSteps(t *testing.T) {
 		{"prefix, one step", false, 1, 64, [][2]uint64{{1, 64}}},
 		{"suffix", false, 80, 200, [][2]uint64{{80, 200}}},
 		{"monotonic", true, 1, 150, [][2]uint64{{1, 150}}},
-		{"all, whose last ones are a suffix", false, 1, 200, [][2]uint64{{1, 200}}},
+		{"whole log", false, 1, 200, [][2]uint64{{1, 200}}},
 	} {
-		s := &stepStore{memStore: newMemStore(), monotonic: c.monotonic}
-		mustFill(t, s, 1, 200)
+		s := &deleteRecorder{memStore: newMemStore(), monotonic: tt.monotonic}
+		appendRange(t, s, 1, 200)
 		w := &WatchedStore{Store: s, Limit: time.Minute}
-		if err := w.DeleteRange(c.lo, c.hi); err != nil {
-			t.Fatal(err)
-		}
-		if fmt.Sprint(s.deleted) != fmt.Sprint(c.want) {
-			t.Errorf("%s: deleted %v, want %v", c.name, s.deleted, c.want)
+		must(t, w.DeleteRange(tt.lo, tt.hi))
+		if fmt.Sprint(s.deleted) != fmt.Sprint(tt.want) {
+			t.Errorf("%s: got deletions %v, want %v", tt.name, s.deleted, tt.want)
 		}
 	}
 }
 
-// A follower that got a snapshot has old entries, none for as long as it was away, and the
-// new ones. What is not there takes no steps: each is a write to the
+// TestWatchedStore_DeletesOverAGap tests that compaction skips the gap that an installed snapshot leaves in the log.
+// Each step costs a disk write.
 func TestWatchedStore_DeletesOverAGap(t *testing.T) {
-	s, err := boltlog.Open(filepath.Join(t.TempDir(), BoltFile), false)
-	if err != nil {
-		t.Fatal(err)
-	}
+	s, err := boltlog.Open(filepath.Join(testutil.MemoryDir(t), BoltFile), false)
+	must(t, err)
 	defer s.Close()
-	const away = 100_000_000
-	mustFill(t, s, 1, 100)
-	mustFill(t, s, away, away+100)
+	const gapEnd = 100_000_000
+	appendRange(t, s, 1, 100)
+	appendRange(t, s, gapEnd, gapEnd+100)
 	deletions := 0
 	w := &WatchedStore{Store: s, Limit: time.Minute, Hook: func(call string, _ time.Duration, _ error) {
 		if call == "delete" {
 			if deletions++; deletions > 10 {
-				t.Fatal("more than 10 steps for 150 entries")
+				t.Fatal("got more than 10 steps for 150 entries, want at most 10")
 			}
 		}
 	}}
-	if err := w.DeleteRange(1, away+49); err != nil {
-		t.Fatal(err)
-	}
-	if first, err := s.FirstIndex(); err != nil || first != away+50 {
-		t.Errorf("the first entry is %d, %v, want %d", first, err, away+50)
+	must(t, w.DeleteRange(1, gapEnd+49))
+	if first, err := s.FirstIndex(); err != nil || first != gapEnd+50 {
+		t.Errorf("first index: got %d, %v, want %d", first, err, gapEnd+50)
 	}
 }
 
-func mustFill(t *testing.T, s raft.LogStore, from, to uint64) {
+func appendRange(t *testing.T, s raft.LogStore, from, to uint64) {
 	t.Helper()
 	var logs []*raft.Log
 	for i := from; i <= to; i++ {
 		logs = append(logs, &raft.Log{Index: i})
 	}
-	if err := s.StoreLogs(logs); err != nil {
-		t.Fatal(err)
-	}
+	must(t, s.StoreLogs(logs))
 }
 
-// What a follower got behind a snapshot follows its old entries, in either log.
-func TestWatchedStore_TakesEntriesBehindASnapshot(t *testing.T) {
+// TestWatchedStore_AppendsAfterAGap tests that both log stores accept the entries that follow an installed snapshot.
+// The WAL cannot have gaps, so it drops its older entries.
+func TestWatchedStore_AppendsAfterAGap(t *testing.T) {
 	for store, first := range map[string]uint64{Bolt: 1, WAL: 1000} {
-		s, path, err := (&Dir{Path: t.TempDir()}).OpenLog(store, hclog.NewNullLogger())
-		if err != nil {
-			t.Fatal(err)
-		}
+		s, path, err := (&Dir{Path: testutil.MemoryDir(t)}).OpenLog(store, hclog.NewNullLogger())
+		must(t, err)
 		w := &WatchedStore{Store: s, Path: path, Limit: time.Minute}
-		mustFill(t, w, 1, 10)
-		mustFill(t, w, 11, 20)
-		mustFill(t, w, 1000, 1010)
-		mustFill(t, w, 1011, 1020)
+		appendRange(t, w, 1, 10)
+		appendRange(t, w, 11, 20)
+		appendRange(t, w, 1000, 1010)
+		appendRange(t, w, 1011, 1020)
 		if got, err := w.FirstIndex(); err != nil || got != first {
-			t.Errorf("%s: the first entry is %d, %v, want %d", store, got, err, first)
+			t.Errorf("%s: first index: got %d, %v, want %d", store, got, err, first)
 		}
 		if err := w.GetLog(1020, new(raft.Log)); err != nil {
-			t.Errorf("%s: the last entry: %v", store, err)
+			t.Errorf("%s: reading the last entry: got %v, want success", store, err)
 		}
 		if err := w.Close(); err != nil {
 			t.Error(err)
@@ -208,73 +204,74 @@ func TestWatchedStore_TakesEntriesBehindASnapshot(t *testing.T) {
 	}
 }
 
-// That there is a log is noted when the first entry is in it, once, and before raft
-// hears that it is.
-func TestWatchedStore_NotesTheFirstEntry(t *testing.T) {
+// TestWatchedStore_CallsBeginAfterFirstAppend tests that Begin, which records that a log exists, runs after a
+// successful append until it has succeeded once. Its error fails the append.
+func TestWatchedStore_CallsBeginAfterFirstAppend(t *testing.T) {
 	s := newMemStore()
-	noted := 0
+	calls := 0
 	w := &WatchedStore{Store: s, Limit: time.Minute, Begin: func() error {
-		noted++
+		calls++
 		if last, err := s.LastIndex(); err != nil || last == 0 {
-			t.Errorf("noted with last index %d, %v", last, err)
+			t.Errorf("last index in Begin: got %d, %v, want at least 1", last, err)
 		}
-		if noted == 1 {
+		if calls == 1 {
 			return errDisk
 		}
 		return nil
 	}}
 	for i, want := range []error{errDisk, nil, nil} {
 		if err := w.StoreLog(&raft.Log{Index: uint64(i + 1)}); !errors.Is(err, want) {
-			t.Errorf("entry %d: %v, want %v", i+1, err, want)
+			t.Errorf("append %d: got %v, want %v", i+1, err, want)
 		}
 	}
-	if noted != 2 {
-		t.Errorf("noted %d times, want 2: until it is", noted)
+	if calls != 2 {
+		t.Errorf("got %d calls of Begin, want 2", calls)
 	}
 	s.fault = errDisk
-	noted, w = 1, &WatchedStore{Store: s, Limit: time.Minute, Begin: w.Begin}
-	if err := w.StoreLog(&raft.Log{Index: 4}); !errors.Is(err, errDisk) || noted != 1 {
-		t.Errorf("an entry that is not written: %v, noted %d times", err, noted-1)
+	calls, w = 0, &WatchedStore{Store: s, Limit: time.Minute, Begin: w.Begin}
+	if err := w.StoreLog(&raft.Log{Index: 4}); !errors.Is(err, errDisk) || calls != 0 {
+		t.Errorf("failed append: got %v and %d calls of Begin, want errDisk and 0", err, calls)
 	}
 }
 
-// A call that is as old as the limit because the process stood still does not hang: that
-// takes looks, not time.
-func TestWatchedStore_PauseIsNoHang(t *testing.T) {
-	told := 0
-	h := watchHang(time.Hour, func() { told++ })
+// TestWatchHang_CountsChecks tests that a call counts as hung after hangChecks checks that are spread over the time
+// limit. A long pause of the process therefore counts as only one check.
+func TestWatchHang_CountsChecks(t *testing.T) {
+	fatals := 0
+	h := watchHang(time.Hour, func() { fatals++ })
 	for i := range hangChecks {
-		if told != 0 {
-			t.Fatalf("told after %d looks, want %d", i, hangChecks)
+		if fatals != 0 {
+			t.Fatalf("got a hang after %d checks, want it after %d", i, hangChecks)
 		}
 		h.check()
 	}
-	if told != 1 {
-		t.Errorf("told %d times after %d looks, want once", told, hangChecks)
+	if fatals != 1 {
+		t.Errorf("got %d hangs after %d checks, want 1", fatals, hangChecks)
 	}
 	h.stop()
 	h.check() // a timer that fired as the call returned
-	if told != 1 {
-		t.Error("told of a call that has returned")
+	if fatals != 1 {
+		t.Error("got a hang after stop, want none")
 	}
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		hangs := make(chan time.Duration)
 		h := watchHang(10*time.Second, func() { hangs <- time.Since(began) })
 		if after := <-hangs; after != 10*time.Second {
-			t.Errorf("told after %v, want 10s", after)
+			t.Errorf("got a hang after %v, want 10s", after)
 		}
 		h.stop()
 	})
 }
 
+// TestDeleteStep tests that a compaction step covers about 16 MiB, within the limits of 64 and 4096 entries.
 func TestDeleteStep(t *testing.T) {
-	for _, c := range []struct{ entries, bytes, want uint64 }{
+	for _, tt := range []struct{ entries, bytes, want uint64 }{
 		{0, 0, 64}, {10, 0, 4096}, {1000, 100_000, 4096}, {100, 100 * 16 << 10, 1023}, {100, 100 * 256 << 10, 64},
 		{3, 3 * 512 << 10, 64},
 	} {
-		if got := deleteStep(c.entries, c.bytes); got != c.want {
-			t.Errorf("%d entries of %d bytes: steps of %d, want %d", c.entries, c.bytes, got, c.want)
+		if got := deleteStep(tt.entries, tt.bytes); got != tt.want {
+			t.Errorf("deleteStep(%d, %d): got %d, want %d", tt.entries, tt.bytes, got, tt.want)
 		}
 	}
 }

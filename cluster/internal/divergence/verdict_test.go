@@ -10,10 +10,10 @@ import (
 // non-voter (n), another scheme (s), and a member that knows that it has diverged (d).
 func ballots(text string) (all []Ballot, quorum int) {
 	voters := 0
-	for i, word := range strings.Fields(text) {
-		has := func(flag string) bool { return strings.Contains(word[1:], flag) }
+	for i, token := range strings.Fields(text) {
+		has := func(flag string) bool { return strings.Contains(token[1:], flag) }
 		b := Ballot{Node: fmt.Sprint(i), Voter: !has("n"), Diverged: has("d")}
-		if result := (Result{Index: 9, Scheme: 1, Digest: word[:1]}); result.Digest != "-" {
+		if result := (Result{Index: 9, Scheme: 1, Digest: token[:1]}); result.Digest != "-" {
 			if has("s") {
 				result.Scheme++
 			}
@@ -27,6 +27,8 @@ func ballots(text string) (all []Ballot, quorum int) {
 	return all, voters/2 + 1
 }
 
+// TestJudge tests that a replica is outvoted only if a quorum of voters, confirmed by at least two members, has another
+// digest. Differing digests without such a majority are disputed. With nothing to compare, the check is inconclusive.
 func TestJudge(t *testing.T) {
 	// The first member is the one that judges.
 	for text, want := range map[string]string{

@@ -9,6 +9,8 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 )
 
+// TestExplainFailedJoin_NamesTheReplicaWithALoopbackAddress tests that the advice for a failed join points at whichever
+// replica advertises a loopback address to another machine.
 func TestExplainFailedJoin_NamesTheReplicaWithALoopbackAddress(t *testing.T) {
 	for _, test := range []struct{ joinURL, memberAddr, ownAddr, want string }{
 		{"http://10.0.0.1:9000", "127.0.0.1:9400", "10.0.0.2:9400", "--peer-addr 10.0.0.1:9400"},
@@ -25,14 +27,16 @@ func TestExplainFailedJoin_NamesTheReplicaWithALoopbackAddress(t *testing.T) {
 		self := peer.Identity{NodeID: "n2", PeerAddr: test.ownAddr}
 		reason := explainFailedJoin(m.discoverAll(t.Context()), self, "c", errors.New("connection refused"))
 		if !strings.Contains(reason.Advice(), test.want) {
-			t.Errorf("%+v: got %q with the advice %q", test, reason, reason.Advice())
+			t.Errorf("%+v: got advice %q, want it to contain %q", test, reason.Advice(), test.want)
 		}
 	}
 }
 
+// TestExplainFailedJoin_DefersToTheLeadersRefusal tests that an explicit refusal is passed on instead of advice about
+// the network.
 func TestExplainFailedJoin_DefersToTheLeadersRefusal(t *testing.T) {
 	reason := explainFailedJoin(discovery{}, peer.Identity{}, "c", conflict("see the runbook"))
 	if reason.Advice() != adviceFollowRefusal || !strings.Contains(reason.Error(), "see the runbook") {
-		t.Errorf("got %q with the advice %q", reason, reason.Advice())
+		t.Errorf("got %q with advice %q, want the refusal and adviceFollowRefusal", reason, reason.Advice())
 	}
 }

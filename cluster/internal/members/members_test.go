@@ -17,18 +17,16 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 )
 
-// The way of whole replicas into a cluster and out of it is tested in package cluster.
+// Package cluster tests bootstrapping, joining and leaving with complete replicas. These tests cover races that are
+// hard to provoke there. An attempt is the two-phase commit that bootstraps a cluster, and its founder coordinates it.
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
-// patience is for a machine that does much else.
-const patience = time.Minute
-
-// memFiles are the small files of a data directory in memory.
+// memFiles is an in-memory implementation of Files.
 type memFiles struct {
-	mu      sync.Mutex
-	texts   map[string]string
-	writing func(name string) // told before a write
+	mu          sync.Mutex
+	texts       map[string]string
+	beforeWrite func(name string) // optional
 }
 
 func (f *memFiles) Read(name string) (string, error) {
@@ -38,8 +36,8 @@ func (f *memFiles) Read(name string) (string, error) {
 }
 
 func (f *memFiles) Write(name, text string) error {
-	if f.writing != nil {
-		f.writing(name)
+	if f.beforeWrite != nil {
+		f.beforeWrite(name)
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -54,12 +52,7 @@ func (f *memFiles) Remove(name string) error {
 	return nil
 }
 
-// virtually runs a test with a network and a time of its own, which no other work on the machine delays.
-func virtually(t *testing.T, f func(t *testing.T, net *memnet.Network)) {
-	synctest.Test(t, func(t *testing.T) { f(t, memnet.New(1)) })
-}
-
-// listen opens the port of a replica, which handles what the function returns.
+// listen starts a replica's peer port with the given handlers.
 func listen(t *testing.T, net *memnet.Network, id string, c *peer.Cluster,
 	handlers func(*peer.Port) map[string]peer.Handler) *peer.Port {
 	t.Helper()
@@ -69,7 +62,7 @@ func listen(t *testing.T, net *memnet.Network, id string, c *peer.Cluster,
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
 		if err := errors.Join(p.Close(), p.Shutdown(ctx)); err != nil {
 			t.Error(err)
@@ -85,9 +78,9 @@ func listen(t *testing.T, net *memnet.Network, id string, c *peer.Cluster,
 	return p
 }
 
-// empty is the membership of a replica without a log that is to found a cluster of three. It sees n1
-// to n3.
-func empty(t *testing.T, net *memnet.Network, id string) (*Membership, *memFiles) {
+// newEmptyMember returns the Membership of an empty replica with --bootstrap-expect=3 that has discovered n1, n2 and
+// n3.
+func newEmptyMember(t *testing.T, net *memnet.Network, id string) (*Membership, *memFiles) {
 	t.Helper()
 	conf := raft.DefaultConfig()
 	conf.LocalID, conf.Logger = raft.ServerID(id), hclog.NewNullLogger()
@@ -143,142 +136,154 @@ type leaderNode struct {
 func (n *leaderNode) Leads() (uint64, bool)             { return n.leads() }
 func (n *leaderNode) Barrier(ctx context.Context) error { return n.barrier(ctx) }
 
-// attempt is one of n1 to found a cluster with m and another.
-func attempt(cluster string, founder string, m *Membership) *Attempt {
+// newAttempt returns an attempt by n1, at the address founder, to bootstrap a cluster with m and n3.
+func newAttempt(cluster string, founder string, m *Membership) *Attempt {
 	return &Attempt{cluster, []peer.Identity{
 		{NodeID: "n1", PeerAddr: founder}, m.Identity(), {NodeID: "n3", PeerAddr: "n3:9400"},
 	}}
 }
 
-func TestPrepare_BindsToOne(t *testing.T) { virtually(t, testPrepare_BindsToOne) }
+// TestPrepare_BindsToOneAttempt tests that a replica prepares at most one attempt, and is released only when that
+// attempt's founder aborts it.
+func TestPrepare_BindsToOneAttempt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := memnet.New(1)
+		m, _ := newEmptyMember(t, net, "n2")
+		first, second := newAttempt("c1", "n1:9400", m), newAttempt("c2", "n1:9400", m)
+		for range 2 {
+			if err := m.prepare(first); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := m.prepare(second); !errors.Is(err, peer.ErrConflict) {
+			t.Errorf("second attempt: got %v, want ErrConflict", err)
+		}
+		for _, tt := range []struct {
+			from, cluster string
+			wantBound     bool
+		}{{"n3", "c1", true}, {"n1", "c2", true}, {"n1", "c1", false}} {
+			_, err := m.handleAbort(t.Context(), peer.Identity{NodeID: tt.from}, attemptCall{tt.cluster})
+			if err != nil || (m.preparedAttempt() != nil) != tt.wantBound {
+				t.Errorf("%s aborts %s: got attempt %+v, %v, want bound: %t",
+					tt.from, tt.cluster, m.preparedAttempt(), err, tt.wantBound)
+			}
+		}
+	})
+}
 
-func testPrepare_BindsToOne(t *testing.T, net *memnet.Network) {
-	m, _ := empty(t, net, "n2")
-	first, second := attempt("c1", "n1:9400", m), attempt("c2", "n1:9400", m)
-	for range 2 {
+// TestPrepare_RacesWithJoin tests that a replica that has asked to join a cluster either prepares an attempt or accepts
+// that cluster's Raft connection, but never both.
+func TestPrepare_RacesWithJoin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := memnet.New(1)
+		m, files := newEmptyMember(t, net, "n2")
+		c0 := listen(t, net, "n0", peer.NewCluster("n0", "c0", nil),
+			func(*peer.Port) map[string]peer.Handler { return nil })
+		var dialErr error
+		files.beforeWrite = func(string) { // Cluster c0 connects just before the attempt is stored.
+			c, err := c0.Dial(raft.ServerAddress(m.Port.Addr().String()), time.Minute)
+			if err == nil {
+				c.Close()
+			}
+			dialErr = err
+		}
+		m.Cluster.Expect("c0") // as after a join request
+		if err := m.prepare(newAttempt("c1", "n1:9400", m)); (err == nil) == (dialErr == nil) {
+			t.Errorf("got prepare error %v and dial error %v, want exactly one of them", err, dialErr)
+		}
+	})
+}
+
+// TestPollFounder_IgnoresStaleAbort tests that a delayed response about an aborted attempt does not release a replica
+// from a newer one.
+func TestPollFounder_IgnoresStaleAbort(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := memnet.New(1)
+		m, files := newEmptyMember(t, net, "n2")
+		var second *Attempt
+		founder := listen(t, net, "n1", peer.NewCluster("n1", "", nil), func(*peer.Port) map[string]peer.Handler {
+			respond := func(context.Context, peer.Identity, attemptCall) (attemptState, error) {
+				// The abort and the next attempt overtake this response.
+				if err := m.release(m.preparedAttempt()); err != nil {
+					return attemptState{}, err
+				}
+				return attemptState{Aborted: true}, m.prepare(second)
+			}
+			return map[string]peer.Handler{pathAttempt: peer.JSONHandler(respond)}
+		})
+		founderAddr := founder.Addr().String()
+		first := newAttempt("c1", founderAddr, m)
+		second = newAttempt("c2", founderAddr, m)
 		if err := m.prepare(first); err != nil {
 			t.Fatal(err)
 		}
-	}
-	if err := m.prepare(second); !errors.Is(err, peer.ErrConflict) {
-		t.Errorf("to another attempt: %v", err)
-	}
-	// Who is not the founder cannot release it, nor can a message about another attempt.
-	for _, c := range []struct {
-		from, cluster string
-		bound         bool
-	}{{"n3", "c1", true}, {"n1", "c2", true}, {"n1", "c1", false}} {
-		_, err := m.handleAbort(t.Context(), peer.Identity{NodeID: c.from}, attemptCall{c.cluster})
-		if err != nil || (m.preparedAttempt() != nil) != c.bound {
-			t.Errorf("%s aborts %s: %v, bound to %+v", c.from, c.cluster, err, m.preparedAttempt())
+		if got := m.pollFounder(t.Context(), first); got != second {
+			t.Errorf("pollFounder: got %+v, want %+v", got, second)
 		}
-	}
-}
-
-// A replica that asked to join a cluster may be taken in at any moment: from then on, and
-// not only from when the next discovery shows it, it agrees to no attempt.
-func TestPrepare_OrMember(t *testing.T) { virtually(t, testPrepare_OrMember) }
-
-func testPrepare_OrMember(t *testing.T, net *memnet.Network) {
-	m, files := empty(t, net, "n2")
-	c0 := listen(t, net, "n0", peer.NewCluster("n0", "c0", nil),
-		func(*peer.Port) map[string]peer.Handler { return nil })
-	var member error
-	files.writing = func(string) { // it is about to agree
-		c, err := c0.Dial(raft.ServerAddress(m.Port.Addr().String()), patience)
-		if err == nil {
-			c.Close()
+		if text, _ := files.Read(AttemptFile); !strings.Contains(text, "c2") || m.preparedAttempt() != second {
+			t.Errorf("got attempt %+v and file %q, want %+v in both", m.preparedAttempt(), text, second)
 		}
-		member = err
-	}
-	m.Cluster.Expect("c0") // it has asked c0
-	if err := m.prepare(attempt("c1", "n1:9400", m)); (err == nil) == (member == nil) {
-		t.Errorf("prepared: %v; member of c0: %v; want one of them", err, member)
-	}
-}
-
-// The founder's word that it has aborted an attempt releases nobody from another
-// attempt, however late it comes.
-func TestAskFounder_LateAnswer(t *testing.T) { virtually(t, testAskFounder_LateAnswer) }
-
-func testAskFounder_LateAnswer(t *testing.T, net *memnet.Network) {
-	m, files := empty(t, net, "n2")
-	var second *Attempt
-	founder := listen(t, net, "n1", peer.NewCluster("n1", "", nil), func(*peer.Port) map[string]peer.Handler {
-		answer := func(context.Context, peer.Identity, attemptCall) (attemptState, error) {
-			// While this answer is under way the abort arrives, and then the next attempt.
-			if err := m.release(m.preparedAttempt()); err != nil {
-				return attemptState{}, err
-			}
-			return attemptState{Aborted: true}, m.prepare(second)
-		}
-		return map[string]peer.Handler{pathAttempt: peer.JSONHandler(answer)}
 	})
-	at := founder.Addr().String()
-	first := attempt("c1", at, m)
-	second = attempt("c2", at, m)
-	if err := m.prepare(first); err != nil {
-		t.Fatal(err)
-	}
-	if got := m.pollFounder(t.Context(), first); got != second {
-		t.Errorf("bound to %+v, want %+v", got, second)
-	}
-	if text, _ := files.Read(AttemptFile); !strings.Contains(text, "c2") || m.preparedAttempt() != second {
-		t.Errorf("released from %+v (the file says %q) by a message about another attempt", second, text)
-	}
 }
 
-// One process at both addresses, the old one and the new, has moved.
-func TestMovedAway(t *testing.T) { virtually(t, testMovedAway) }
-
-func testMovedAway(t *testing.T, net *memnet.Network) {
-	m, _ := empty(t, net, "n2")
-	old, _ := empty(t, net, "n3")
-	known := raft.Server{ID: "n3", Address: raft.ServerAddress(old.Port.Addr().String())}
-	if err := m.checkMoved(t.Context(), known, Description{Run: old.run}); err != nil {
-		t.Errorf("the same run: %v", err)
-	}
-	err := m.checkMoved(t.Context(), known, Description{Run: "another"})
-	if !errors.Is(err, peer.ErrConflict) {
-		t.Errorf("another run: %v", err)
-	}
+// TestCheckMoved tests that a member whose old address still responds may change its address only if the same process,
+// identified by its run ID, responds at both.
+func TestCheckMoved(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := memnet.New(1)
+		m, _ := newEmptyMember(t, net, "n2")
+		old, _ := newEmptyMember(t, net, "n3")
+		known := raft.Server{ID: "n3", Address: raft.ServerAddress(old.Port.Addr().String())}
+		if err := m.checkMoved(t.Context(), known, Description{Run: old.run}); err != nil {
+			t.Errorf("same process: got %v, want success", err)
+		}
+		err := m.checkMoved(t.Context(), known, Description{Run: "another"})
+		if !errors.Is(err, peer.ErrConflict) {
+			t.Errorf("different process: got %v, want ErrConflict", err)
+		}
+	})
 }
 
-// Where a member was found counts until the configuration has another address for it.
+// TestAddress_Moved tests that a member's discovered address overrides the configured one only until the configuration
+// is updated.
 func TestAddress_Moved(t *testing.T) {
 	m := &Membership{}
-	m.list.moved = map[raft.ServerID]movedMember{"n2": {"a:1", "b:1"}}
-	for _, c := range []struct{ listed, want string }{
-		{"a:1", "b:1"}, {"n2:" + movedPort, "b:1"}, {"b:1", "b:1"}, {"a:1", "a:1"},
+	m.list.moved = map[raft.ServerID]movedMember{"n2": {"a:1", "b:1"}} // configured at a:1, discovered at b:1
+	for _, tt := range []struct{ listed, want string }{
+		{"a:1", "b:1"},
+		{"n2:" + movedPort, "b:1"}, // a placeholder does not count as an update
+		{"b:1", "b:1"},             // the update ends the override
+		{"a:1", "a:1"},
 	} {
-		if got := m.Address(raft.Server{ID: "n2", Address: raft.ServerAddress(c.listed)}); got != c.want {
-			t.Errorf("listed at %s: %s, want %s", c.listed, got, c.want)
+		if got := m.Address(raft.Server{ID: "n2", Address: raft.ServerAddress(tt.listed)}); got != tt.want {
+			t.Errorf("configured at %s: got %s, want %s", tt.listed, got, tt.want)
 		}
 	}
 }
 
-// What the configuration says is certain once a later entry of the same term is committed.
-func TestAnswerMember(t *testing.T) { virtually(t, testAnswerMember) }
-
-func testAnswerMember(t *testing.T, net *memnet.Network) {
-	m, _ := empty(t, net, "n2")
-	term, committed := uint64(3), error(nil)
-	node := &leaderNode{Node: m.Node}
-	m.Node = node
-	node.leads = func() (uint64, bool) { return term, true }
-	node.barrier = func(context.Context) error { return committed }
-	s, err := m.handleMembershipStatus(t.Context(), peer.Identity{NodeID: "n9"}, none{})
-	if err != nil || !s.Leading || s.Member || s.Certain {
-		t.Errorf("of no member: %+v, %v", s, err)
-	}
-	node.barrier = func(context.Context) error { term++; return nil }
-	sender := peer.Identity{NodeID: "n9"}
-	if s, err := m.handleMembershipStatus(t.Context(), sender, none{}); err != nil || s.Leading {
-		t.Errorf("the term has ended meanwhile: %+v, %v", s, err)
-	}
-	committed = peer.ErrNoLeader
-	node.barrier = func(context.Context) error { return committed }
-	if s, err := m.handleMembershipStatus(t.Context(), sender, none{}); !errors.Is(err, committed) {
-		t.Errorf("without a quorum: %+v, %v", s, err)
-	}
+// TestMembershipStatus_NeedsBarrier tests that a leader's response about a node's membership is authoritative only if
+// it then commits a barrier in the same term.
+func TestMembershipStatus_NeedsBarrier(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := memnet.New(1)
+		m, _ := newEmptyMember(t, net, "n2")
+		term := uint64(3)
+		node := &leaderNode{Node: m.Node}
+		m.Node = node
+		node.leads = func() (uint64, bool) { return term, true }
+		node.barrier = func(context.Context) error { return nil }
+		s, err := m.handleMembershipStatus(t.Context(), peer.Identity{NodeID: "n9"}, none{})
+		if err != nil || !s.Leading || s.Member || s.Certain {
+			t.Errorf("barrier committed: got %+v, %v, want only Leading set", s, err)
+		}
+		node.barrier = func(context.Context) error { term++; return nil }
+		sender := peer.Identity{NodeID: "n9"}
+		if s, err := m.handleMembershipStatus(t.Context(), sender, none{}); err != nil || s.Leading {
+			t.Errorf("term changed: got %+v, %v, want Leading unset", s, err)
+		}
+		node.barrier = func(context.Context) error { return peer.ErrNoLeader }
+		if s, err := m.handleMembershipStatus(t.Context(), sender, none{}); !errors.Is(err, peer.ErrNoLeader) {
+			t.Errorf("barrier failed: got %+v, %v, want ErrNoLeader", s, err)
+		}
+	})
 }

@@ -65,6 +65,8 @@ func newDetector(c *fakeCluster, dns *fakeDNS) *Detector {
 	return NewDetector(config)
 }
 
+// TestClassify_AppliesTheFirstMatchingRule tests that a replica without a leader counts as partitioned only if its
+// peers have, or could have, a leader without it.
 func TestClassify_AppliesTheFirstMatchingRule(t *testing.T) {
 	const lost, stopped = HostUnreachable, NotResponding
 	withNonVoter := voters(lost, stopped)
@@ -97,6 +99,8 @@ func TestClassify_AppliesTheFirstMatchingRule(t *testing.T) {
 	}
 }
 
+// TestClassify_MutuallyIsolatedReplicasStayReadyOnceNoneWas tests that once DNS has listed no ready replica, the outage
+// counts as a lost quorum until the next contact with a leader.
 func TestClassify_MutuallyIsolatedReplicasStayReadyOnceNoneWas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dns := &fakeDNS{}
@@ -117,6 +121,8 @@ func TestClassify_MutuallyIsolatedReplicasStayReadyOnceNoneWas(t *testing.T) {
 	})
 }
 
+// TestHasRecentContact_EndsBeforeTheGracePeriod tests that a replica stops claiming to have a leader before its peers
+// start to probe it.
 func TestHasRecentContact_EndsBeforeTheGracePeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newDetector(voters(HasNoLeader, HasNoLeader), nil)
@@ -134,6 +140,8 @@ func TestHasRecentContact_EndsBeforeTheGracePeriod(t *testing.T) {
 	})
 }
 
+// TestRun_LeaderContactDuringAProbeDiscardsItsResult tests that an outdated probe does not mark a reconnected replica
+// as partitioned.
 func TestRun_LeaderContactDuringAProbeDiscardsItsResult(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := voters(HasLeader, HasLeader)
@@ -153,6 +161,8 @@ func TestRun_LeaderContactDuringAProbeDiscardsItsResult(t *testing.T) {
 	})
 }
 
+// TestStatusAfterDial_OnlySilenceMeansUnreachable tests that a host counts as unreachable after a timeout or a routing
+// error, but not after a refusal or an unknown name.
 func TestStatusAfterDial_OnlySilenceMeansUnreachable(t *testing.T) {
 	for err, want := range map[error]PeerStatus{
 		nil:                                       NotResponding,

@@ -11,10 +11,12 @@ import (
 	"testing"
 )
 
+// peerBlock matches a named hex dump in fsm/FORMATS.md.
 var peerBlock = regexp.MustCompile("(?ms)^```peer (\\S+)\n(.*?)^```")
 
-// The examples of fsm/FORMATS.md are what is sent, and its codes are all there are.
-func TestHello_Formats(t *testing.T) {
+// TestHello_MatchesDocumentation tests that the examples, refusal codes and limits in fsm/FORMATS.md match the
+// handshake's implementation.
+func TestHello_MatchesDocumentation(t *testing.T) {
 	text, err := os.ReadFile(filepath.Join("..", "..", "..", "fsm", "FORMATS.md"))
 	if err != nil {
 		t.Fatal(err)
@@ -33,26 +35,27 @@ func TestHello_Formats(t *testing.T) {
 		}
 		got, err := hex.DecodeString(digits.String())
 		if name := string(m[1]); err != nil || !bytes.Equal(got, want[name]) {
-			t.Errorf("example %q (%v)\n% x\nwant\n% x", name, err, got, want[name])
+			t.Errorf("example %q (%v): got\n% x\nwant\n% x", name, err, got, want[name])
 		}
 		delete(want, string(m[1]))
 	}
 	for name := range want {
-		t.Errorf("no example %q", name)
+		t.Errorf("got no example %q in FORMATS.md, want one", name)
 	}
 	for _, code := range []string{
 		malformed, otherVersion, wrongNode, SameNode, WrongCluster, noCluster, notExpected, notMember, tooMany,
 	} {
 		if !bytes.Contains(text, []byte("| "+code+" |")) {
-			t.Errorf("code %q is not named", code)
+			t.Errorf("got no row for code %q in FORMATS.md, want one", code)
 		}
 	}
 	if maxHello != 1024 || MaxAddr != 512 || helloVersion != 1 || MaxBody != 64<<10 {
-		t.Error("a limit has changed: the page must say so")
+		t.Error("got changed limits, want those in FORMATS.md; update the page and this test")
 	}
 }
 
-// No bytes from a stranger do more than be refused.
+// FuzzHello tests that arbitrary bytes are either refused with a reason, or parse into a message that survives a round
+// trip.
 func FuzzHello(f *testing.F) {
 	f.Add(hello{Identity{ClusterID: "c", NodeID: "n1", PeerAddr: "a:1"}, "n2", Process{}}.frame())
 	f.Add(hello{Identity{NodeID: "n1", PeerAddr: "a:1"}, "", Process{"run", Progress{1, 2, 3}}}.frame())
@@ -63,21 +66,21 @@ func FuzzHello(f *testing.F) {
 		frame, err := readHelloFrame(bytes.NewReader(b))
 		if err != nil {
 			if len(b) > maxHello+2 && !errors.Is(err, errHelloSize) {
-				t.Errorf("%d bytes are too few: %v", len(b), err)
+				t.Errorf("%d bytes: got %v, want a frame or errHelloSize", len(b), err)
 			}
 			return
 		}
 		if h, refused := parseHello(frame); refused == nil {
-			again, refused := parseHello(h.frame()[2:])
-			if refused != nil || again != h {
-				t.Errorf("%+v is read back as %+v, %v", h, again, refused)
+			got, refused := parseHello(h.frame()[2:])
+			if refused != nil || got != h {
+				t.Errorf("round trip of %+v: got %+v, %v, want it unchanged", h, got, refused)
 			}
 		} else if refused.Code == "" || refused.Reason == "" {
-			t.Errorf("refused without a word: %+v", refused)
+			t.Errorf("got refusal %+v, want a code and a reason", refused)
 		}
-		if w, err := parseHelloResponse(frame); err == nil {
-			if again, err := parseHelloResponse(w.frame()[2:]); err != nil || again != w {
-				t.Errorf("%+v is read back as %+v, %v", w, again, err)
+		if resp, err := parseHelloResponse(frame); err == nil {
+			if got, err := parseHelloResponse(resp.frame()[2:]); err != nil || got != resp {
+				t.Errorf("round trip of %+v: got %+v, %v, want it unchanged", resp, got, err)
 			}
 		}
 	})

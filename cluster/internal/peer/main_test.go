@@ -10,35 +10,26 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 )
 
 func TestMain(m *testing.M) { leaks.Main(m) }
 
-// patience is for a machine that does much else; tests that pass never use it up.
-const patience = time.Minute
+// waitTimeout bounds every wait. It is generous so that the tests pass on a busy machine.
+const waitTimeout = time.Minute
 
 var errDisk = errors.New("no space left on device")
 
-func ctxFor(t testing.TB, d time.Duration) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), d)
+func testContext(t testing.TB) context.Context {
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// await waits until ok returns nil.
-func await(t testing.TB, what string, ok func() error) {
+func waitFor(t testing.TB, what string, check func() error) {
 	t.Helper()
-	for began := time.Now(); ; <-time.After(2 * time.Millisecond) {
-		late := time.Since(began) > patience
-		err := ok()
-		if err == nil {
-			return
-		}
-		if late {
-			t.Fatalf("%s: %v", what, err)
-		}
-	}
+	testutil.Eventually(t, waitTimeout, what, check)
 }
 
 // testPort is a peer port without a node.
@@ -47,11 +38,12 @@ type testPort struct {
 	cluster *Cluster
 }
 
-// startPort starts the port of a node in a cluster, "" for none yet, with what it answers.
-func startPort(t testing.TB, c Config, id, cluster string, answers ...func(*Port)) testPort {
+// startPort starts the port of a node, by default on loopback TCP. cluster is empty for a node that has not joined one.
+// The setup functions run before the start.
+func startPort(t testing.TB, c Config, id, cluster string, setup ...func(*Port)) testPort {
 	t.Helper()
 	p := testPort{listen(t, c), NewCluster(id, cluster, nil)}
-	for _, f := range answers {
+	for _, f := range setup {
 		f(p.Port)
 	}
 	p.start()
@@ -72,7 +64,7 @@ func listen(t testing.TB, c Config) *Port {
 	}
 	t.Cleanup(func() {
 		_ = p.Close()
-		if err := p.Shutdown(ctxFor(t, patience)); err != nil {
+		if err := p.Shutdown(testContext(t)); err != nil {
 			t.Error(err)
 		}
 	})
@@ -88,10 +80,10 @@ func (p testPort) start() {
 
 func (p testPort) target() Target { return Target{p.cluster.node, p.Addr().String()} }
 
-// below answers whole requests.
-func below(path string, h http.HandlerFunc) func(*Port) {
+// handleBelow is a setup function that registers an HTTP handler for a path prefix.
+func handleBelow(path string, h http.HandlerFunc) func(*Port) {
 	return func(p *Port) { p.HandleBelow(path, h) }
 }
 
-// at answers the requests for a path.
-func at(path string, h Handler) func(*Port) { return func(p *Port) { p.Handle(path, MaxBody, h) } }
+// handle is a setup function that registers a Handler for one path.
+func handle(path string, h Handler) func(*Port) { return func(p *Port) { p.Handle(path, MaxBody, h) } }

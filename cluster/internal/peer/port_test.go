@@ -28,7 +28,7 @@ func mustDial(t *testing.T, p *Port) net.Conn {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = c.Close() })
-	if err := c.SetDeadline(time.Now().Add(patience)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(waitTimeout)); err != nil {
 		t.Fatal(err)
 	}
 	return c
@@ -37,284 +37,303 @@ func mustDial(t *testing.T, p *Port) net.Conn {
 func wantClosed(t *testing.T, what string, c net.Conn) {
 	t.Helper()
 	if _, err := c.Read(make([]byte, 1)); err == nil || errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("%s: read gives %v, want a closed connection", what, err)
+		t.Errorf("%s: got read error %v, want a closed connection", what, err)
 	} else if ne, ok := err.(net.Error); ok && ne.Timeout() {
-		t.Errorf("%s: still open", what)
+		t.Errorf("%s: got an open connection, want a closed one", what)
 	}
 }
 
-// open returns how many connections the port keeps track of.
-func (p *Port) open() int {
+// openConns returns the number of connections that the port tracks.
+func (p *Port) openConns() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return len(p.conns)
 }
 
-func wantNone(t *testing.T, p *Port) {
+func waitNoConns(t *testing.T, p *Port) {
 	t.Helper()
-	await(t, "connections", func() error {
-		if n := p.open(); n > 0 {
-			return fmt.Errorf("%d are left over", n)
+	waitFor(t, "connections", func() error {
+		if n := p.openConns(); n > 0 {
+			return fmt.Errorf("got %d, want 0", n)
 		}
 		return nil
 	})
 }
 
+// TestPort_RaftConnections tests that Accept returns a Raft connection positioned after the handshake, and that Close
+// closes all connections in any state.
 func TestPort_RaftConnections(t *testing.T) {
-	p, q := startPort(t, Config{}, "n1", "c"), startPort(t, Config{}, "n2", "c")
-	out, err := q.Dial(p.raftAddr(), patience)
+	server, client := startPort(t, Config{}, "n1", "c"), startPort(t, Config{}, "n2", "c")
+	out, err := client.Dial(server.raftAddr(), waitTimeout)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer out.Close()
-	in, err := p.Accept()
+	in, err := server.Accept()
 	if err != nil {
 		t.Fatal(err)
 	}
 	from := in.(*conn).from.Identity
-	if from != (Identity{NodeID: "n2", PeerAddr: q.Addr().String(), ClusterID: "c"}) {
-		t.Errorf("from %+v", from)
+	if from != (Identity{NodeID: "n2", PeerAddr: client.Addr().String(), ClusterID: "c"}) {
+		t.Errorf("got sender %+v, want n2 of cluster c", from)
 	}
 	if _, err := io.WriteString(out, "hello\n"); err != nil {
 		t.Fatal(err)
 	}
 	if line, err := bufio.NewReader(in).ReadString('\n'); err != nil || line != "hello\n" {
-		t.Errorf("raft reads %q, %v: what comes before belongs to the port", line, err)
+		t.Errorf("got %q, %v, want only the bytes after the handshake", line, err)
 	}
 
-	// Close ends those that raft has, those that wait for it, and the silent.
-	waiting, err := q.Dial(p.raftAddr(), patience)
+	// Add a connection that Raft has not accepted yet, and one that sends no handshake.
+	waiting, err := client.Dial(server.raftAddr(), waitTimeout)
 	if err != nil {
 		t.Fatal(err)
 	}
-	silent := mustDial(t, p.Port)
-	await(t, "connections", func() error {
-		if n := p.open(); n != 3 {
-			return fmt.Errorf("%d are accepted, want 3", n)
+	silent := mustDial(t, server.Port)
+	waitFor(t, "connections", func() error {
+		if n := server.openConns(); n != 3 {
+			return fmt.Errorf("got %d, want 3", n)
 		}
 		return nil
 	})
-	if err := p.Close(); err != nil {
+	if err := server.Close(); err != nil {
 		t.Fatal(err)
 	}
 	wantClosed(t, "waiting", waiting)
 	wantClosed(t, "silent", silent)
-	wantClosed(t, "raft's", out)
-	if _, err := p.Accept(); !errors.Is(err, net.ErrClosed) {
-		t.Errorf("accept after Close: %v", err)
+	wantClosed(t, "accepted", out)
+	if _, err := server.Accept(); !errors.Is(err, net.ErrClosed) {
+		t.Errorf("Accept after Close: got %v, want ErrClosed", err)
 	}
-	if _, err := p.Dial(q.raftAddr(), patience); err == nil {
-		t.Error("dial after Close")
+	if _, err := server.Dial(client.raftAddr(), waitTimeout); err == nil {
+		t.Error("Dial after Close: got success, want an error")
 	}
-	if err := p.Close(); err != nil {
-		t.Errorf("second Close: %v", err)
+	if err := server.Close(); err != nil {
+		t.Errorf("second Close: got %v, want success", err)
 	}
-	wantNone(t, p.Port)
+	waitNoConns(t, server.Port)
 }
 
-// A hello that is not right is refused in words, and counted.
+// TestPort_Hello tests that the port accepts a handshake (hello) only if it is well-formed and names the right node and
+// cluster. A node without a cluster accepts Raft connections only from the one that it expects to join. Refusals have a
+// reason and are counted.
 func TestPort_Hello(t *testing.T) {
-	const raftOf, httpOf = streamRaft, streamHTTP
-	good := hello{Identity: Identity{ClusterID: "c", NodeID: "n2", PeerAddr: "n2:9400"}}
-	with := func(f func(*hello)) []byte { h := good; f(&h); return h.frame() }
-	for _, c := range []struct {
-		name    string
-		kind    byte
-		own     string // cluster of who is dialled
-		prepare func(*Cluster)
-		frame   []byte
-		code    string // "" = let in
-		words   string
+	valid := hello{Identity: Identity{ClusterID: "c", NodeID: "n2", PeerAddr: "n2:9400"}}
+	with := func(f func(*hello)) []byte { h := valid; f(&h); return h.frame() }
+	for _, tt := range []struct {
+		name       string
+		kind       byte
+		cluster    string // of the server; empty if it has none
+		prepare    func(*Cluster)
+		frame      []byte
+		wantCode   string // empty if the hello is accepted
+		wantReason string
 	}{
-		{name: "raft, our cluster", kind: raftOf, own: "c", frame: good.frame()},
-		{name: "requests, our cluster", kind: httpOf, own: "c", frame: with(func(h *hello) { h.Wanted = "n1" })},
-		{name: "another cluster", kind: raftOf, own: "other", frame: good.frame(), code: WrongCluster,
-			words: `in cluster "other", not "c"`},
-		{name: "another cluster, requests", kind: httpOf, own: "other", frame: good.frame(), code: WrongCluster},
-		{name: "another node", kind: raftOf, own: "c", frame: with(func(h *hello) { h.Wanted = "n3" }), code: wrongNode,
-			words: `this is node "n1", not "n3"`},
-		{name: "another node, requests", kind: httpOf, own: "c", frame: with(func(h *hello) { h.Wanted = "n3" }),
-			code: wrongNode},
-		{name: "the same node", kind: raftOf, own: "c", frame: with(func(h *hello) { h.NodeID = "n1" }),
-			code: SameNode},
-		{name: "raft without a cluster", kind: raftOf, own: "c", frame: with(func(h *hello) { h.ClusterID = "" }),
-			code: noCluster},
-		{name: "requests without a cluster", kind: httpOf, own: "c", frame: with(func(h *hello) { h.ClusterID = "" })},
-		{name: "requests, both without a cluster", kind: httpOf, frame: with(func(h *hello) { h.ClusterID = "" })},
-		{name: "requests for a node without a cluster", kind: httpOf, frame: good.frame()},
-		{name: "raft, nothing agreed", kind: raftOf, frame: with(func(h *hello) { h.Wanted = "n1" }),
-			code: notExpected},
-		{name: "raft, this cluster agreed", kind: raftOf, frame: good.frame(),
-			prepare: func(k *Cluster) { k.Expect("c") }},
-		{name: "raft, another cluster agreed", kind: raftOf, frame: with(func(h *hello) { h.Wanted = "n1" }),
-			code:    notExpected,
-			prepare: func(k *Cluster) { k.Expect("other") }},
-		{name: "raft, agreement taken back", kind: raftOf, frame: good.frame(), code: notExpected,
-			prepare: func(k *Cluster) { k.Expect("c"); k.Expect("") }},
-		{name: "raft, the id cannot be kept", kind: raftOf, frame: good.frame(), code: notExpected,
-			words:   errDisk.Error(),
-			prepare: func(k *Cluster) { k.Expect("c"); k.persist = func(string) error { return errDisk } }},
-		{name: "no node id", kind: httpOf, own: "c", frame: with(func(h *hello) { h.NodeID = "" }), code: malformed},
-		{name: "bad cluster id", kind: httpOf, own: "c", frame: with(func(h *hello) { h.ClusterID = "a b" }),
-			code: malformed},
-		{name: "bad wanted id", kind: httpOf, own: "c", frame: with(func(h *hello) { h.Wanted = "\n" }),
-			code: malformed},
-		{name: "no address", kind: httpOf, own: "c", frame: with(func(h *hello) { h.PeerAddr = "" }), code: malformed},
-		{name: "endless address", kind: httpOf, own: "c", frame: with(func(h *hello) {
+		{name: "raft, same cluster", kind: streamRaft, cluster: "c", frame: valid.frame()},
+		{name: "HTTP, same cluster", kind: streamHTTP, cluster: "c", frame: with(func(h *hello) { h.Wanted = "n1" })},
+		{name: "another cluster", kind: streamRaft, cluster: "other", frame: valid.frame(), wantCode: WrongCluster,
+			wantReason: `in cluster "other", not "c"`},
+		{name: "HTTP, another cluster", kind: streamHTTP, cluster: "other", frame: valid.frame(),
+			wantCode: WrongCluster},
+		{name: "another node", kind: streamRaft, cluster: "c", frame: with(func(h *hello) { h.Wanted = "n3" }),
+			wantCode:   wrongNode,
+			wantReason: `this is node "n1", not "n3"`},
+		{name: "HTTP, another node", kind: streamHTTP, cluster: "c", frame: with(func(h *hello) { h.Wanted = "n3" }),
+			wantCode: wrongNode},
+		{name: "the same node", kind: streamRaft, cluster: "c", frame: with(func(h *hello) { h.NodeID = "n1" }),
+			wantCode: SameNode},
+		{name: "raft without a cluster", kind: streamRaft, cluster: "c", frame: with(func(h *hello) {
+			h.ClusterID = ""
+		}),
+			wantCode: noCluster},
+		{name: "HTTP, client without a cluster", kind: streamHTTP, cluster: "c", frame: with(func(h *hello) {
+			h.ClusterID = ""
+		})},
+		{name: "HTTP, both without a cluster", kind: streamHTTP, frame: with(func(h *hello) { h.ClusterID = "" })},
+		{name: "HTTP, server without a cluster", kind: streamHTTP, frame: valid.frame()},
+		{name: "raft, no cluster expected", kind: streamRaft, frame: with(func(h *hello) { h.Wanted = "n1" }),
+			wantCode: notExpected},
+		{name: "raft, this cluster expected", kind: streamRaft, frame: valid.frame(),
+			prepare: func(cluster *Cluster) { cluster.Expect("c") }},
+		{name: "raft, another cluster expected", kind: streamRaft, frame: with(func(h *hello) { h.Wanted = "n1" }),
+			wantCode: notExpected,
+			prepare:  func(cluster *Cluster) { cluster.Expect("other") }},
+		{name: "raft, expectation withdrawn", kind: streamRaft, frame: valid.frame(), wantCode: notExpected,
+			prepare: func(cluster *Cluster) { cluster.Expect("c"); cluster.Expect("") }},
+		{name: "raft, cluster id cannot be persisted", kind: streamRaft, frame: valid.frame(), wantCode: notExpected,
+			wantReason: errDisk.Error(),
+			prepare: func(cluster *Cluster) {
+				cluster.Expect("c")
+				cluster.persist = func(string) error {
+					return errDisk
+				}
+			}},
+		{name: "no node id", kind: streamHTTP, cluster: "c", frame: with(func(h *hello) { h.NodeID = "" }),
+			wantCode: malformed},
+		{name: "bad cluster id", kind: streamHTTP, cluster: "c", frame: with(func(h *hello) { h.ClusterID = "a b" }),
+			wantCode: malformed},
+		{name: "bad wanted id", kind: streamHTTP, cluster: "c", frame: with(func(h *hello) { h.Wanted = "\n" }),
+			wantCode: malformed},
+		{name: "no address", kind: streamHTTP, cluster: "c", frame: with(func(h *hello) { h.PeerAddr = "" }),
+			wantCode: malformed},
+		{name: "oversized address", kind: streamHTTP, cluster: "c", frame: with(func(h *hello) {
 			h.PeerAddr = strings.Repeat("x", MaxAddr+1)
-		}), code: malformed},
-		{name: "another version", kind: httpOf, own: "c", frame: []byte{0, 1, 9}, code: otherVersion,
-			words: "version 9 of the peer protocol, this one version 1"},
-		{name: "no length", kind: httpOf, own: "c", frame: []byte{0, 0}, code: malformed},
-		{name: "oversize", kind: raftOf, own: "c", frame: []byte{4, 1}, code: malformed, words: "larger than 1024"},
-		{name: "cut short", kind: raftOf, own: "c", frame: []byte{0, 4, 1, 0, 9, 'x'}, code: malformed},
-		{name: "a field too few", kind: raftOf, own: "c", frame: appendHelloFrame("c", "n2", "n2:9400"),
-			code: malformed},
-		{name: "a field of a later version", kind: raftOf, own: "c",
+		}), wantCode: malformed},
+		{name: "another version", kind: streamHTTP, cluster: "c", frame: []byte{0, 1, 9}, wantCode: otherVersion,
+			wantReason: "version 9 of the peer protocol, this one version 1"},
+		{name: "no length", kind: streamHTTP, cluster: "c", frame: []byte{0, 0}, wantCode: malformed},
+		{name: "oversize", kind: streamRaft, cluster: "c", frame: []byte{4, 1}, wantCode: malformed,
+			wantReason: "larger than 1024"},
+		{name: "truncated", kind: streamRaft, cluster: "c", frame: []byte{0, 4, 1, 0, 9, 'x'}, wantCode: malformed},
+		{name: "missing field", kind: streamRaft, cluster: "c", frame: appendHelloFrame("c", "n2", "n2:9400"),
+			wantCode: malformed},
+		{name: "a field of a later version", kind: streamRaft, cluster: "c",
 			frame: appendHelloFrame("c", "n2", "n2:9400", "", "more")},
 	} {
-		t.Run(c.name, func(t *testing.T) {
-			p := testPort{listen(t, Config{}), NewCluster("n1", c.own, nil)}
-			kept := ""
-			p.cluster.persist = func(id string) error { kept = id; return nil }
-			if c.prepare != nil {
-				c.prepare(p.cluster)
+		t.Run(tt.name, func(t *testing.T) {
+			server := testPort{listen(t, Config{}), NewCluster("n1", tt.cluster, nil)}
+			persisted := ""
+			server.cluster.persist = func(id string) error { persisted = id; return nil }
+			if tt.prepare != nil {
+				tt.prepare(server.cluster)
 			}
-			p.start()
-			conn := mustDial(t, p.Port)
-			if _, err := conn.Write(append([]byte{c.kind}, c.frame...)); err != nil {
+			server.start()
+			conn := mustDial(t, server.Port)
+			if _, err := conn.Write(append([]byte{tt.kind}, tt.frame...)); err != nil {
 				t.Fatal(err)
 			}
 			frame, err := readHelloFrame(conn)
 			if err != nil {
-				t.Fatalf("no answer: %v", err)
+				t.Fatalf("got %v, want a response", err)
 			}
-			w, err := parseHelloResponse(frame)
+			resp, err := parseHelloResponse(frame)
 			if err != nil {
 				t.Fatal(err)
 			}
-			if w.Code != c.code || !strings.Contains(w.Reason, c.words) || w.NodeID != "n1" ||
-				w.Code != "" && w.Reason == "" {
-				t.Errorf("answer %+v, want code %q and %q", w, c.code, c.words)
+			if resp.Code != tt.wantCode || !strings.Contains(resp.Reason, tt.wantReason) || resp.NodeID != "n1" ||
+				resp.Code != "" && resp.Reason == "" {
+				t.Errorf("got %+v, want code %q and reason %q from n1", resp, tt.wantCode, tt.wantReason)
 			}
-			if c.code != "" {
+			if tt.wantCode != "" {
 				wantClosed(t, "refused", conn)
-				if p.Refused.Load() != 1 {
-					t.Errorf("%d refused, want 1", p.Refused.Load())
+				if server.Refused.Load() != 1 {
+					t.Errorf("got %d refusals, want 1", server.Refused.Load())
 				}
-				if got := p.cluster.ID(); got != c.own {
-					t.Errorf("in cluster %q after a refusal", got)
+				if got := server.cluster.ID(); got != tt.cluster {
+					t.Errorf("cluster ID after a refusal: got %q, want it unchanged", got)
 				}
 				return
 			}
-			if c.kind == streamRaft {
-				in, err := p.Accept()
+			if tt.kind == streamRaft {
+				in, err := server.Accept()
 				if err != nil {
 					t.Fatal(err)
 				}
 				in.Close()
-				if c.own == "" && (kept != "c" || w.ClusterID != "c") {
-					t.Errorf("cluster id %q kept and %q answered, want it kept before raft is let in",
-						kept, w.ClusterID)
+				if tt.cluster == "" && (persisted != "c" || resp.ClusterID != "c") {
+					t.Errorf("got cluster ID %q on disk and %q in the response, want c in both",
+						persisted, resp.ClusterID)
 				}
-			} else if p.cluster.ID() != c.own {
-				t.Error("a request's hello changed the cluster")
+			} else if server.cluster.ID() != tt.cluster {
+				t.Errorf("cluster ID after an HTTP hello: got %q, want %q", server.cluster.ID(), tt.cluster)
 			}
 			conn.Close()
-			wantNone(t, p.Port)
+			waitNoConns(t, server.Port)
 		})
 	}
 }
 
-// What is no replica at all is closed and counted.
-func TestPort_NoReplica(t *testing.T) {
-	p := startPort(t, Config{}, "n1", "c")
+// TestPort_RefusesOtherProtocols tests that connections that do not speak the peer protocol are closed and counted.
+func TestPort_RefusesOtherProtocols(t *testing.T) {
+	server := startPort(t, Config{}, "n1", "c")
 	for i, bytes := range []string{
 		"GET / HTTP/1.1\r\n\r\n", "HEAD / HTTP/1.1\r\n\r\n", "\x16\x03\x01\x02\x00", "\x00\x00\x00\x00",
 		strings.Repeat("\xff", 5000), "R\xff\xff",
 	} {
-		c := mustDial(t, p.Port)
+		c := mustDial(t, server.Port)
 		if _, err := io.WriteString(c, bytes); err != nil {
 			t.Fatal(err)
 		}
-		await(t, "refused", func() error {
-			if n := p.Refused.Load(); n != uint64(i+1) {
-				return fmt.Errorf("%d are counted, want %d", n, i+1)
+		waitFor(t, "refused", func() error {
+			if n := server.Refused.Load(); n != uint64(i+1) {
+				return fmt.Errorf("got %d, want %d", n, i+1)
 			}
 			return nil
 		})
-		_, _ = io.Copy(io.Discard, c) // ends: closed by the port
+		_, _ = io.Copy(io.Discard, c) // returns when the port closes the connection
 	}
-	wantNone(t, p.Port)
+	waitNoConns(t, server.Port)
 }
 
-// Who says nothing, or says it by the byte, is out after helloTimeout; and does not
-// keep replicas out meanwhile.
-func TestPort_Slow(t *testing.T) {
+// TestPort_SlowHandshakes tests that silent or very slow clients are disconnected after helloTimeout, and cannot lock
+// replicas out in the meantime.
+func TestPort_SlowHandshakes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := memnet.New(1)
-		p := startPort(t, Config{Network: net.Host("a"), Listen: "a:1"}, "n1", "c")
-		q := startPort(t, Config{Network: net.Host("b"), Listen: "b:1"}, "n2", "c")
-		stranger := net.Host("x")
+		server := startPort(t, Config{Network: net.Host("a"), Listen: "a:1"}, "n1", "c")
+		client := startPort(t, Config{Network: net.Host("b"), Listen: "b:1"}, "n2", "c")
+		slowHost := net.Host("x")
 		begin := time.Now()
-		var ended []time.Duration
+		var lifetimes []time.Duration
 		done := make(chan time.Duration, 3*maxConns)
 		for i := range 3 * maxConns {
-			c, err := stranger.Dial(context.Background(), "a:1")
+			c, err := slowHost.Dial(context.Background(), "a:1")
 			if err != nil {
 				t.Fatal(err)
 			}
 			go func() {
 				if i%2 == 0 {
-					_, _ = c.Read(make([]byte, 1)) // says nothing
+					_, _ = c.Read(make([]byte, 1)) // Half of the clients send nothing.
 				}
 				for _, b := range append([]byte{streamHTTP},
 					hello{Identity: Identity{ClusterID: "c", NodeID: "n9", PeerAddr: "x:1"}}.frame()...) {
 					if _, err := c.Write([]byte{b}); err != nil {
 						break
 					}
-					<-time.After(time.Second)
+					time.Sleep(time.Second)
 				}
 				done <- time.Since(begin)
 				c.Close()
 			}()
 		}
 		synctest.Wait()
-		if n := p.open(); n != maxConns {
-			t.Errorf("%d are open, want the limit %d", n, maxConns)
+		if n := server.openConns(); n != maxConns {
+			t.Errorf("got %d open connections, want %d", n, maxConns)
 		}
 		for range 10 {
-			c, err := q.Dial("a:1", time.Second)
+			c, err := client.Dial("a:1", time.Second)
 			if err != nil {
-				t.Fatalf("a replica is kept out: %v", err)
+				t.Fatalf("dial by a replica: got %v, want success", err)
 			}
 			c.Close()
 		}
 		for range 3 * maxConns {
-			ended = append(ended, <-done)
+			lifetimes = append(lifetimes, <-done)
 		}
-		for _, d := range ended {
+		for _, d := range lifetimes {
 			if d > helloTimeout+2*time.Second {
-				t.Errorf("one held out for %v", d)
+				t.Errorf("got a connection open for %v, want it closed after helloTimeout", d)
 			}
 		}
-		if got := p.Refused.Load(); got != 3*maxConns {
-			t.Errorf("%d refused, want %d", got, 3*maxConns)
+		if got := server.Refused.Load(); got != 3*maxConns {
+			t.Errorf("got %d refusals, want %d", got, 3*maxConns)
 		}
-		p.Close()
-		q.Close()
+		server.Close()
+		client.Close()
 	})
 }
 
-// The connections of replicas in a cluster are bounded, and so are all others, which do not take
-// their places. One that goes makes room.
-func TestPort_TooMany(t *testing.T) {
-	p := startPort(t, Config{}, "n1", "c")
-	dial := func(q testPort, kind byte) (net.Conn, error) { return q.dial(ctxFor(t, patience), kind, p.target()) }
-	outside, inside := startPort(t, Config{}, "n2", ""), startPort(t, Config{}, "n3", "c")
-	go func() { // raft notices that a connection has gone
+// TestPort_ConnectionLimits tests that members and non-members have separate connection limits. At the limit, a
+// non-member's oldest connection is closed, and a member's new one is refused.
+func TestPort_ConnectionLimits(t *testing.T) {
+	server := startPort(t, Config{}, "n1", "c")
+	dial := func(client testPort, kind byte) (net.Conn, error) {
+		return client.dial(testContext(t), kind, server.target())
+	}
+	nonMember, member := startPort(t, Config{}, "n2", ""), startPort(t, Config{}, "n3", "c")
+	go func() { // Like Raft, close each connection when its peer does.
 		for {
-			c, err := p.Accept()
+			c, err := server.Accept()
 			if err != nil {
 				return
 			}
@@ -326,7 +345,7 @@ func TestPort_TooMany(t *testing.T) {
 	}()
 	var first net.Conn
 	for i := range maxConns + 1 {
-		c, err := dial(outside, streamHTTP)
+		c, err := dial(nonMember, streamHTTP)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -334,46 +353,47 @@ func TestPort_TooMany(t *testing.T) {
 			first = c
 		}
 	}
-	if err := first.SetDeadline(time.Now().Add(patience)); err != nil {
+	if err := first.SetDeadline(time.Now().Add(waitTimeout)); err != nil {
 		t.Fatal(err)
 	}
-	wantClosed(t, "the oldest of those in no cluster", first)
+	wantClosed(t, "oldest connection of the non-member", first)
 	var last net.Conn
 	for range maxConns {
-		c, err := dial(inside, streamRaft)
+		c, err := dial(member, streamRaft)
 		if err != nil {
 			t.Fatal(err)
 		}
 		last = c
 	}
 	var refused *Refusal
-	if _, err := dial(inside, streamRaft); !errors.As(err, &refused) || refused.Code != tooMany {
-		t.Fatalf("one too many: %v, want a refusal", err)
+	if _, err := dial(member, streamRaft); !errors.As(err, &refused) || refused.Code != tooMany {
+		t.Fatalf("dial above the limit: got %v, want a refusal", err)
 	}
-	if dialled, accepted := inside.DialsRefused.Load(), p.Full.Load(); dialled != 1 || accepted != 1 {
-		t.Errorf("%d refusals counted by the dialer and %d by the port, want 1", dialled, accepted)
+	if dialed, accepted := member.DialsRefused.Load(), server.Full.Load(); dialed != 1 || accepted != 1 {
+		t.Errorf("got %d refusals counted by the client and %d by the server, want 1 each", dialed, accepted)
 	}
 	last.Close()
-	await(t, "room", func() error { _, err := dial(inside, streamRaft); return err })
+	waitFor(t, "a free slot", func() error { _, err := dial(member, streamRaft); return err })
 }
 
+// TestPort_Advertise tests that an advertised host name is not resolved.
 func TestPort_Advertise(t *testing.T) {
-	p := startPort(t, Config{Network: TCP{}, Listen: "127.0.0.1:0", Advertise: "replica-0.example:9400"}, "n1", "c")
-	if got := p.Addr().String(); got != "replica-0.example:9400" {
-		t.Errorf("address %q: a name must stay a name", got)
+	server := startPort(t, Config{Network: TCP{}, Listen: "127.0.0.1:0", Advertise: "replica-0.example:9400"}, "n1",
+		"c")
+	if got := server.Addr().String(); got != "replica-0.example:9400" {
+		t.Errorf("got address %q, want replica-0.example:9400", got)
 	}
 }
 
-// Regression for hashicorp/raft #695: a heartbeat must reach the consumer (raft's
-// main loop) and never the fast path. InmemTransport has no fast path, so this
-// needs the real one.
+// TestRaftTransport_HeartbeatsTakeTheMainLoop tests that a heartbeat reaches Raft's main loop, and never the fast path
+// (hashicorp/raft#695).
 func TestRaftTransport_HeartbeatsTakeTheMainLoop(t *testing.T) {
 	a := raftnet.New(startPort(t, Config{}, "n1", "c").Port, hclog.NewNullLogger())
 	b := raftnet.New(startPort(t, Config{}, "n2", "c").Port, hclog.NewNullLogger())
 	defer a.Close()
 	defer b.Close()
 	var tr raft.Transport = b
-	tr.SetHeartbeatHandler(func(raft.RPC) { t.Error("a heartbeat took the fast path") })
+	tr.SetHeartbeatHandler(func(raft.RPC) { t.Error("got a heartbeat on the fast path, want none") })
 
 	answered := make(chan error, 1)
 	go func() {
@@ -381,21 +401,21 @@ func TestRaftTransport_HeartbeatsTakeTheMainLoop(t *testing.T) {
 		case rpc := <-b.Consumer():
 			req, ok := rpc.Command.(*raft.AppendEntriesRequest)
 			if !ok || req.Term != 3 {
-				rpc.Respond(nil, errors.New("not the heartbeat"))
+				rpc.Respond(nil, errors.New("got another request, want the heartbeat"))
 				return
 			}
 			rpc.Respond(&raft.AppendEntriesResponse{Term: 3, Success: true}, nil)
-		case <-time.After(patience):
+		case <-time.After(waitTimeout):
 		}
 	}()
 	go func() {
 		var resp raft.AppendEntriesResponse
-		// As raft's heartbeat goroutine builds it: term and leader, nothing else.
+		// A heartbeat has only a term and a leader.
 		err := a.AppendEntries("n2", b.LocalAddr(), &raft.AppendEntriesRequest{
 			RPCHeader: raft.RPCHeader{ProtocolVersion: 3, ID: []byte("a"), Addr: []byte(a.LocalAddr())}, Term: 3,
 		}, &resp)
 		if err == nil && !resp.Success {
-			err = errors.New("no success")
+			err = errors.New("got a rejection, want success")
 		}
 		answered <- err
 	}()
@@ -403,6 +423,6 @@ func TestRaftTransport_HeartbeatsTakeTheMainLoop(t *testing.T) {
 		t.Error(err)
 	}
 	if _, ok := tr.(raft.WithPreVote); !ok {
-		t.Error("pre-vote is hidden from raft")
+		t.Error("got a transport without pre-vote, want raft.WithPreVote")
 	}
 }

@@ -12,11 +12,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
-// leaf makes a certificate for 127.0.0.1, changed by tune.
-func leaf(ca *testcert.CA, tune ...func(*x509.Certificate)) TLS {
+// issueCert issues a certificate for 127.0.0.1. tune can change its template.
+func issueCert(ca *testcert.CA, tune ...func(*x509.Certificate)) TLS {
 	cert, key := ca.Leaf(tune...)
 	return TLS{Cert: cert, Key: key, CA: ca.File}
 }
@@ -25,8 +26,8 @@ func usage(u ...x509.ExtKeyUsage) func(*x509.Certificate) {
 	return func(c *x509.Certificate) { c.ExtKeyUsage = u }
 }
 
-// unchecked reads a certificate that read would refuse.
-func unchecked(t *testing.T, files TLS, ca *x509.CertPool) *certificates {
+// loadUnverified loads a certificate without the checks of TLS.read.
+func loadUnverified(t *testing.T, files TLS, ca *x509.CertPool) *certificates {
 	t.Helper()
 	cert, err := tls.LoadX509KeyPair(files.Cert, files.Key)
 	if err != nil {
@@ -35,75 +36,80 @@ func unchecked(t *testing.T, files TLS, ca *x509.CertPool) *certificates {
 	return &certificates{cert: cert, ca: ca}
 }
 
-// with gives a port these certificates.
-func with(c *certificates) func(*Port) {
+// withCerts is a setup function that sets a port's certificates.
+func withCerts(c *certificates) func(*Port) {
 	return func(p *Port) { p.tls = func() *certificates { return c } }
 }
 
-// Who shows another certificate than a replica's own kind is refused, whichever end it
-// is at.
-func TestTLS_Refused(t *testing.T) {
+// TestTLS_VerifiesBothSides tests that a peer's certificate must be current, signed by the CA, and valid for both
+// client and server use. A server's must also match its address.
+func TestTLS_VerifiesBothSides(t *testing.T) {
 	ca, other := testcert.New(t, "peers"), testcert.New(t, "others")
-	good, err := leaf(ca).read()
+	good, err := issueCert(ca).read()
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, c := range []struct {
-		name   string
-		tls    *certificates
-		dials  bool // may it dial; it may not be dialled anyway
-		dialed bool
+	for _, tt := range []struct {
+		name         string
+		tls          *certificates
+		wantAsClient bool // whether the certificate is accepted in this role
+		wantAsServer bool
 	}{
 		{"good", good, true, true},
-		{"client only", unchecked(t, leaf(ca, usage(x509.ExtKeyUsageClientAuth)), good.ca), false, false},
-		{"server only", unchecked(t, leaf(ca, usage(x509.ExtKeyUsageServerAuth)), good.ca), false, false},
-		{"for code signing", unchecked(t, leaf(ca, usage(x509.ExtKeyUsageCodeSigning)), good.ca), false, false},
-		{"of another CA", unchecked(t, leaf(other), good.ca), false, false},
-		{"expired", unchecked(t, leaf(ca, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) }),
+		{"client only", loadUnverified(t, issueCert(ca, usage(x509.ExtKeyUsageClientAuth)), good.ca), false, false},
+		{"server only", loadUnverified(t, issueCert(ca, usage(x509.ExtKeyUsageServerAuth)), good.ca), false, false},
+		{"for code signing", loadUnverified(t, issueCert(ca, usage(x509.ExtKeyUsageCodeSigning)), good.ca), false,
+			false},
+		{"of another CA", loadUnverified(t, issueCert(other), good.ca), false, false},
+		{"expired", loadUnverified(t, issueCert(ca, func(c *x509.Certificate) {
+			c.NotAfter = time.Now().Add(-time.Minute)
+		}),
 			good.ca), false, false},
-		{"for another address", unchecked(t, leaf(ca, func(c *x509.Certificate) {
+		{"for another address", loadUnverified(t, issueCert(ca, func(c *x509.Certificate) {
 			c.IPAddresses = []net.IP{net.IPv4(10, 0, 0, 1)}
 		}), good.ca), true, false},
 	} {
-		t.Run(c.name, func(t *testing.T) {
-			p := startPort(t, Config{}, "n1", "c", with(good))
-			q := startPort(t, Config{}, "n2", "c", with(c.tls))
+		t.Run(tt.name, func(t *testing.T) {
+			p := startPort(t, Config{}, "n1", "c", withCerts(good))
+			q := startPort(t, Config{}, "n2", "c", withCerts(tt.tls))
 			for _, try := range []struct {
 				what     string
 				from, to testPort
 				want     bool
-			}{{"dials", q, p, c.dials}, {"is dialled", p, q, c.dialed}} {
-				open, err := try.from.dial(ctxFor(t, patience), streamRaft, Target{"", try.to.Addr().String()})
+			}{{"as client", q, p, tt.wantAsClient}, {"as server", p, q, tt.wantAsServer}} {
+				opened, err := try.from.dial(testContext(t), streamRaft, Target{"", try.to.Addr().String()})
 				if (err == nil) != try.want {
-					t.Errorf("%s: %v, want it let in: %v", try.what, err, try.want)
+					t.Errorf("%s: got %v, want success: %t", try.what, err, try.want)
 				}
 				if err == nil {
-					if v := open.(*conn).Conn.(*tls.Conn).ConnectionState().Version; v < tls.VersionTLS12 {
-						t.Errorf("TLS version %x", v)
+					if v := opened.(*conn).Conn.(*tls.Conn).ConnectionState().Version; v < tls.VersionTLS12 {
+						t.Errorf("got TLS version %x, want at least 1.2", v)
 					}
-					open.Close()
+					opened.Close()
 				}
 			}
 		})
 	}
-	// An old version is not spoken.
-	p := startPort(t, Config{}, "n1", "c", with(good))
+	// Versions before TLS 1.2 are refused.
+	p := startPort(t, Config{}, "n1", "c", withCerts(good))
 	old := good.config(p.Addr().String())
 	old.MinVersion, old.MaxVersion = tls.VersionTLS10, tls.VersionTLS11
 	if conn, err := tls.Dial("tcp", p.Addr().String(), old); err == nil {
 		conn.Close()
-		t.Error("TLS 1.1 was spoken")
+		t.Error("TLS 1.1: got success, want an error")
 	} else if !strings.Contains(err.Error(), "protocol version") {
-		t.Errorf("TLS 1.1: %v, want it refused for the version", err)
+		t.Errorf("TLS 1.1: got %v, want a protocol version error", err)
 	}
 }
 
-// Certificates of another authority take the place of the old ones without a restart.
-func TestTLS_Renewed(t *testing.T) {
+// TestTLS_RotatesWithoutRestart tests that connections keep working through each step of a CA rotation, and that a
+// mismatched key is ignored.
+func TestTLS_RotatesWithoutRestart(t *testing.T) {
 	ca, next := testcert.New(t, "before"), testcert.New(t, "after")
 	var files [2]TLS
 	var ports [2]testPort
 	clock := time.Now()
+	// write concatenates files into another, and advances its modification time.
 	write := func(to string, from ...string) {
 		t.Helper()
 		var all []byte
@@ -114,14 +120,14 @@ func TestTLS_Renewed(t *testing.T) {
 			}
 			all = append(all, b...)
 		}
-		clock = clock.Add(time.Second) // the file system's own may tick too slowly
+		clock = clock.Add(time.Second) // The file system's timestamps may be too coarse.
 		if err := errors.Join(os.WriteFile(to, all, 0o600), os.Chtimes(to, clock, clock)); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for i := range files {
-		files[i] = leaf(ca)
-		files[i].CA = filepath.Join(t.TempDir(), "ca")
+		files[i] = issueCert(ca)
+		files[i].CA = filepath.Join(testutil.MemoryDir(t), "ca")
 		write(files[i].CA, ca.File)
 		ports[i] = startPort(t, Config{TLS: files[i]}, fmt.Sprint("n", i), "c")
 	}
@@ -130,11 +136,11 @@ func TestTLS_Renewed(t *testing.T) {
 		change func(f TLS)
 		signer string
 	}{
-		{"as at the start", func(TLS) {}, "before"},
+		{"initial files", func(TLS) {}, "before"},
 		{"both authorities", func(f TLS) { write(f.CA, ca.File, next.File) }, "before"},
-		{"half a pair", func(f TLS) { write(f.Key, leaf(ca).Key) }, "before"},
+		{"mismatched key", func(f TLS) { write(f.Key, issueCert(ca).Key) }, "before"},
 		{"new certificates", func(f TLS) {
-			renewed := leaf(next)
+			renewed := issueCert(next)
 			write(f.Cert, renewed.Cert)
 			write(f.Key, renewed.Key)
 		}, "after"},
@@ -144,13 +150,13 @@ func TestTLS_Renewed(t *testing.T) {
 			step.change(f)
 		}
 		for i, p := range ports {
-			open, err := p.dial(ctxFor(t, patience), streamRaft, ports[1-i].target())
+			open, err := p.dial(testContext(t), streamRaft, ports[1-i].target())
 			if err != nil {
-				t.Fatalf("%s: %v", step.name, err)
+				t.Fatalf("%s: got %v, want a connection", step.name, err)
 			}
 			state := open.(*conn).Conn.(*tls.Conn).ConnectionState()
 			if signer := state.PeerCertificates[0].Issuer.CommonName; signer != step.signer {
-				t.Errorf("%s: a certificate of %q is shown, want one of %q", step.name, signer, step.signer)
+				t.Errorf("%s: got issuer %q, want %q", step.name, signer, step.signer)
 			}
 			open.Close()
 		}

@@ -10,8 +10,9 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// A leader is sure of the past by the answers of a majority of the voters.
-func TestNobodyElseLed(t *testing.T) {
+// TestLeadershipConfirmedAt tests that leadership is confirmed up to the latest time at which requests were sent that a
+// majority of the voters acknowledged in the leader's term. Here, node a leads term 7, and the time is 1000 ms.
+func TestLeadershipConfirmedAt(t *testing.T) {
 	t0 := time.Now()
 	at := func(ms int) time.Time { return t0.Add(time.Duration(ms) * time.Millisecond) }
 	voters := func(ids ...string) (c raft.Configuration) {
@@ -21,115 +22,123 @@ func TestNobodyElseLed(t *testing.T) {
 		return c
 	}
 	three, five := voters("a", "b", "c"), voters("a", "b", "c", "d", "e")
-	withReader := voters("a", "b", "c")
-	withReader.Servers = append(withReader.Servers, raft.Server{ID: "r", Suffrage: raft.Nonvoter})
-	type answer struct {
+	withNonVoter := voters("a", "b", "c")
+	withNonVoter.Servers = append(withNonVoter.Servers, raft.Server{ID: "r", Suffrage: raft.Nonvoter})
+	type ack struct {
 		node raft.ServerID
-		term uint64 // 0: in a later one than the leader
-		sent int    // ms
+		term uint64 // 0 if the peer responded with a higher term
+		sent int    // when the request was sent, in ms
 	}
-	for name, c := range map[string]struct {
+	for name, tt := range map[string]struct {
 		members raft.Configuration
-		answers []answer
-		want    int // ms; -1: unknown
+		acks    []ack
+		want    int // in ms, or -1 if unconfirmed
 	}{
-		"nobody has answered":            {three, nil, -1},
-		"alone":                          {voters("a"), nil, 1000},
-		"one of two others":              {three, []answer{{"b", 7, 900}}, 900},
-		"the later of two":               {three, []answer{{"b", 7, 900}, {"c", 7, 950}}, 950},
-		"the latest of each":             {three, []answer{{"b", 7, 900}, {"b", 7, 100}}, 900},
-		"the process stood still":        {three, []answer{{"b", 7, 300}, {"c", 7, 310}}, 310},
-		"a reader has no vote":           {withReader, []answer{{"r", 7, 900}}, -1},
-		"somebody unknown":               {three, []answer{{"x", 7, 900}}, -1},
-		"two of four others":             {five, []answer{{"b", 7, 900}, {"c", 7, 800}, {"d", 7, 700}}, 800},
-		"one of four others":             {five, []answer{{"b", 7, 900}}, -1},
-		"in an earlier term":             {three, []answer{{"b", 6, 900}}, -1},
-		"in an earlier and in this term": {three, []answer{{"b", 6, 900}, {"c", 7, 910}}, 910},
-		"in a later term":                {three, []answer{{"b", 0, 900}}, -1},
-		"after the clock was read":       {three, []answer{{"b", 7, 1010}, {"c", 7, 1020}}, 1000},
-		"not a voter itself":             {voters("b", "c", "d"), []answer{{"b", 7, 900}, {"c", 7, 800}}, 800},
+		"no responses":                   {three, nil, -1},
+		"sole voter":                     {voters("a"), nil, 1000},
+		"one of two others":              {three, []ack{{"b", 7, 900}}, 900},
+		"the later of two":               {three, []ack{{"b", 7, 900}, {"c", 7, 950}}, 950},
+		"reordered responses":            {three, []ack{{"b", 7, 900}, {"b", 7, 100}}, 900},
+		"only old responses":             {three, []ack{{"b", 7, 300}, {"c", 7, 310}}, 310},
+		"non-voter":                      {withNonVoter, []ack{{"r", 7, 900}}, -1},
+		"non-member":                     {three, []ack{{"x", 7, 900}}, -1},
+		"two of four others":             {five, []ack{{"b", 7, 900}, {"c", 7, 800}, {"d", 7, 700}}, 800},
+		"one of four others":             {five, []ack{{"b", 7, 900}}, -1},
+		"in an earlier term":             {three, []ack{{"b", 6, 900}}, -1},
+		"in an earlier and in this term": {three, []ack{{"b", 6, 900}, {"c", 7, 910}}, 910},
+		"in a later term":                {three, []ack{{"b", 0, 900}}, -1},
+		"capped at the current time":     {three, []ack{{"b", 7, 1010}, {"c", 7, 1020}}, 1000},
+		"leader is not a voter":          {voters("b", "c", "d"), []ack{{"b", 7, 900}, {"c", 7, 800}}, 800},
 	} {
 		t.Run(name, func(t *testing.T) {
-			var n Transport
-			for _, a := range c.answers {
-				n.contacts.record(a.node, at(a.sent), a.term, nil)
+			var transport Transport
+			for _, a := range tt.acks {
+				transport.contacts.record(a.node, at(a.sent), a.term, nil)
 			}
-			until, ok := n.LeadershipConfirmedAt(at(1000), 7, "a", c.members)
-			if ok != (c.want >= 0) || ok && !until.Equal(at(c.want)) {
-				t.Errorf("sure until %v (%v), want %d ms", until.Sub(t0), ok, c.want)
+			until, ok := transport.LeadershipConfirmedAt(at(1000), 7, "a", tt.members)
+			if ok != (tt.want >= 0) || ok && !until.Equal(at(tt.want)) {
+				t.Errorf("got %v (confirmed: %t), want %d ms", until.Sub(t0), ok, tt.want)
 			}
 		})
 	}
 }
 
+// TestLastContact tests that a peer's reachability follows the most recently sent request, even if results arrive out
+// of order.
 func TestLastContact(t *testing.T) {
-	var n Transport
-	t0, away := time.Now(), errors.New("connection refused")
+	var transport Transport
+	t0, refused := time.Now(), errors.New("connection refused")
 	at := func(ms int) time.Time { return t0.Add(time.Duration(ms) * time.Millisecond) }
-	if _, _, known := n.LastContact("b"); known {
-		t.Error("of a peer that nothing was sent to, something is known")
+	if _, _, known := transport.LastContact("b"); known {
+		t.Error("before any request: got a contact, want none")
 	}
 	for _, step := range []struct {
-		what    string
-		sent    int
-		err     error
-		last    int
-		answers bool
+		what          string
+		sent          int // in ms
+		err           error
+		wantLast      int
+		wantReachable bool
 	}{
-		{"it has never answered", 0, away, 0, false},
-		{"still not", 100, away, 0, false},
-		{"it answers", 200, nil, 200, true},
-		{"what was sent to the one before it fails late", 150, away, 200, true},
-		{"an answer comes late", 190, nil, 200, true},
-		{"it is gone", 300, away, 200, false},
-		{"and back", 400, nil, 400, true},
+		{"first failure", 0, refused, 0, false},
+		{"second failure", 100, refused, 0, false},
+		{"success", 200, nil, 200, true},
+		{"late failure of an older request", 150, refused, 200, true},
+		{"late success of an older request", 190, nil, 200, true},
+		{"new failure", 300, refused, 200, false},
+		{"new success", 400, nil, 400, true},
 	} {
-		n.contacts.record("b", at(step.sent), 7, step.err)
-		if last, answers, known := n.LastContact("b"); !known || !last.Equal(at(step.last)) || answers != step.answers {
-			t.Errorf("%s: last contact at %v, answers: %v", step.what, last.Sub(t0), answers)
+		transport.contacts.record("b", at(step.sent), 7, step.err)
+		last, reachable, known := transport.LastContact("b")
+		if !known || !last.Equal(at(step.wantLast)) || reachable != step.wantReachable {
+			t.Errorf("%s: got last contact %v and reachable %t, want %dms and %t",
+				step.what, last.Sub(t0), reachable, step.wantLast, step.wantReachable)
 		}
 	}
-	n.ResetContacts()
-	if _, _, known := n.LastContact("b"); known {
-		t.Error("it is not forgotten")
+	transport.ResetContacts()
+	if _, _, known := transport.LastContact("b"); known {
+		t.Error("after ResetContacts: got a contact, want none")
 	}
 }
 
+// TestCommitPoint_Encoding tests that a commit point survives a round trip through an AppendEntries request, and that
+// the leader address that older releases send in the same field is not mistaken for one.
 func TestCommitPoint_Encoding(t *testing.T) {
 	want := CommitPoint{Term: 7, Index: 1 << 40, At: time.Hour}
 	r := &raft.AppendEntriesRequest{Term: 7}
 	want.encodeInto(r)
 	if got, ok := decodeCommitPoint(r); !ok || got != want {
-		t.Errorf("%+v, %v, want %+v", got, ok, want)
+		t.Errorf("got %+v, %v, want %+v", got, ok, want)
 	}
-	for _, address := range []string{"", "n1:9400", "peer-with-17b:400"} { // as releases before send it
+	for _, address := range []string{"", "n1:9400", "peer-with-17b:400"} {
 		*pointField(r) = []byte(address)
 		if got, ok := decodeCommitPoint(r); ok {
-			t.Errorf("%q is read as %+v", address, got)
+			t.Errorf("address %q: got %+v, want no commit point", address, got)
 		}
 	}
 }
 
+// TestAwaitPeer tests that replication to an unreachable peer waits until the peer responds, maxBackoff passes, or the
+// transport stops.
 func TestAwaitPeer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var p Transport
-		p.lifetime, p.stop = context.WithCancel(t.Context())
-		record := func(id raft.ServerID, err error) { p.contacts.record(id, time.Now(), 0, err) }
-		returned := func(id raft.ServerID) <-chan error {
+		var transport Transport
+		transport.lifetime, transport.stop = context.WithCancel(t.Context())
+		record := func(id raft.ServerID, err error) { transport.contacts.record(id, time.Now(), 0, err) }
+		startWaiting := func(id raft.ServerID) <-chan error {
 			ch := make(chan error, 1)
-			go func() { ch <- p.awaitPeer(id) }()
+			go func() { ch <- transport.awaitPeer(id) }()
 			synctest.Wait()
 			return ch
 		}
-		if err := <-returned("a"); err != nil {
-			t.Errorf("of a peer that nothing is known of: %v", err)
+		if err := <-startWaiting("a"); err != nil {
+			t.Errorf("unknown peer: got %v, want nil", err)
 		}
 		record("a", errors.New("connection refused"))
 		record("a", errors.New("connection refused"))
-		first, second := returned("a"), returned("a")
+		first, second := startWaiting("a"), startWaiting("a")
 		select {
 		case <-first:
-			t.Fatal("it did not wait for a silent peer")
+			t.Fatal("unreachable peer: got an immediate return, want a wait")
 		default:
 		}
 		record("b", nil)
@@ -142,13 +151,14 @@ func TestAwaitPeer(t *testing.T) {
 
 		record("a", errors.New("connection refused"))
 		begin := time.Now()
-		if err := p.awaitPeer("a"); err != nil || time.Since(begin) != maxBackoff {
-			t.Errorf("a peer that stays silent: %v after %v, want none after %v", err, time.Since(begin), maxBackoff)
+		if err := transport.awaitPeer("a"); err != nil || time.Since(begin) != maxBackoff {
+			t.Errorf("peer that stays unreachable: got %v after %v, want nil after %v",
+				err, time.Since(begin), maxBackoff)
 		}
-		last := returned("a")
-		p.stop()
+		last := startWaiting("a")
+		transport.stop()
 		if err := <-last; !errors.Is(err, raft.ErrTransportShutdown) {
-			t.Errorf("at the end: %v", err)
+			t.Errorf("after the stop: got %v, want ErrTransportShutdown", err)
 		}
 	})
 }

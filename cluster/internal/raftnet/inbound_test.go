@@ -30,9 +30,12 @@ type historyNode struct{ noNode }
 
 func (historyNode) History() History { return testHistory() }
 
+// TestTransport_AppendEntries tests that the transport rewrites an incoming request for Raft. It delivers the commit
+// index ahead of the new entries, caps it at what the request covers, and drops entries that were already applied and
+// erased.
 func TestTransport_AppendEntries(t *testing.T) {
 	type delivery struct{ prev, commit, entries uint64 }
-	for name, tc := range map[string]struct {
+	for name, tt := range map[string]struct {
 		request *raft.AppendEntriesRequest
 		want    []delivery
 	}{
@@ -49,24 +52,26 @@ func TestTransport_AppendEntries(t *testing.T) {
 				node: historyNode{}, requests: make(chan raft.RPC, 2), dispatching: make(chan struct{}, 1),
 				lifetime: context.Background(),
 			}
-			transport.dispatch(raft.RPC{Command: tc.request})
+			transport.dispatch(raft.RPC{Command: tt.request})
 			close(transport.requests)
 			var got []delivery
 			for rpc := range transport.requests {
 				r := rpc.Command.(*raft.AppendEntriesRequest)
 				got = append(got, delivery{r.PrevLogEntry, r.LeaderCommitIndex, uint64(len(r.Entries))})
 			}
-			if !slices.Equal(got, tc.want) {
-				t.Errorf("Raft got %+v, want %+v", got, tc.want)
+			if !slices.Equal(got, tt.want) {
+				t.Errorf("got deliveries %+v, want %+v", got, tt.want)
 			}
 		})
 	}
 }
 
+// TestHistory_Conflict tests that conflict returns the index at which a request contradicts the applied entries, or 0
+// if it does not.
 func TestHistory_Conflict(t *testing.T) {
 	otherData := appendRequest(6, 2, 0, 2)
 	otherData.Entries[0].Data = []byte("other")
-	for name, tc := range map[string]struct {
+	for name, tt := range map[string]struct {
 		request *raft.AppendEntriesRequest
 		want    uint64
 	}{
@@ -77,8 +82,8 @@ func TestHistory_Conflict(t *testing.T) {
 		"new term over an erased entry": {appendRequest(3, 1, 0, 3), 4},
 		"same term with other data":     {otherData, 7},
 	} {
-		if got := testHistory().conflict(tc.request); got != tc.want {
-			t.Errorf("%s: conflict at index %d, want %d", name, got, tc.want)
+		if got := testHistory().conflict(tt.request); got != tt.want {
+			t.Errorf("%s: got index %d, want %d", name, got, tt.want)
 		}
 	}
 }
