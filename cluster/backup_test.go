@@ -2,9 +2,6 @@ package cluster
 
 import (
 	"bytes"
-	"context"
-	"errors"
-	"fmt"
 	"io"
 	"testing"
 	"time"
@@ -13,22 +10,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// withState gives replicas the real state machine, and returns where to find the present one.
-func withState(replicas ...*virtualReplica) map[*virtualReplica]*fsm.FSM {
-	states := map[*virtualReplica]*fsm.FSM{}
-	for _, h := range replicas {
-		h.tweak = func(o *Options) {
-			state := fsm.New(fsm.Options{Registry: registry.Options{Shards: 1}})
-			states[h] = state
-			o.FSM, o.Members = state, func() []registry.Member { return state.Registry().Members() }
-			o.Level = func() int { return state.Registry().Level() }
-		}
-	}
-	return states
-}
-
-// stored is a batch in which a worker stores keys from a number on. With 0, it registers first.
-func stored(instance string, number uint64, first, count int) []byte {
+// storeBatch returns a batch in which a worker stores count consecutive keys. If first is 0, it also registers the
+// worker.
+func storeBatch(instance string, number uint64, first, count int) []byte {
 	b := fsm.NewBatch(registry.SessionID{1})
 	ref := registry.WorkerRef{Instance: instance}
 	if first == 0 {
@@ -43,131 +27,105 @@ func stored(instance string, number uint64, first, count int) []byte {
 	return b.Encode(number, now())
 }
 
-// slowly reads a backup in pieces, and calls between before each.
-type slowly struct {
+// stepReader returns the data of one ReplaceState entry per call, and calls beforeStep first.
+type stepReader struct {
 	io.Reader
-	piece   int
-	between func(n int)
-	n       int
+	beforeStep func(step int)
+	step       int
 }
 
-func (s *slowly) Read(p []byte) (int, error) {
-	s.between(s.n)
-	s.n++
-	return s.Reader.Read(p[:min(len(p), s.piece)])
+func (s *stepReader) Read(p []byte) (int, error) {
+	s.beforeStep(s.step)
+	s.step++
+	return s.Reader.Read(p[:min(len(p), replaceStepBytes)])
 }
 
-// TestReplaceState: the state of three replicas is replaced through a follower, while the leader
-// fails and another replica restarts. All of them then have the same state, that of the backup. An
-// attempt whose sender is gone is given up.
-func TestReplaceState(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := w.three()
-		states := withState(n1, n2, n3)
-		for _, h := range []*virtualReplica{n1, n2, n3} {
-			h.start()
-		}
-		w.leader()
-		ctx := t.Context()
-		submit := func(h *virtualReplica, entry []byte) {
-			t.Helper()
-			if _, err := h.node.Submit(ctx, entry); err != nil {
-				t.Fatal(err)
-			}
-		}
-		await(t, "format level", func() error {
-			if l := states[n1].Registry().Level(); l < registry.Level2 {
-				return fmt.Errorf("level %d", l)
-			}
-			return nil
-		})
-		const chunks = 100_000 // more than one step
-		for i := range 4 {
-			submit(n1, stored("old", uint64(i+1), i*chunks/4, chunks/4))
-		}
-		b, err := n2.node.Backup(ctx)
-		if err != nil {
-			t.Fatal(err)
-		}
-		backup, err := io.ReadAll(b)
-		if err != nil || int64(len(backup)) != b.Size || b.Size < 3*replaceStepBytes {
-			t.Fatalf("%d bytes of %d, %v", len(backup), b.Size, err)
-		}
-		submit(n1, stored("new", 5, 0, 10))
-		same := func(what string, instances int) {
-			t.Helper()
-			await(t, what, func() error {
-				var last string
-				for _, h := range []*virtualReplica{n1, n2, n3} {
-					index, digest := states[h].Digest()
-					totals := states[h].Registry().Totals()
-					now := fmt.Sprint(index, digest)
-					if last != "" && now != last || totals.Instances != instances || totals.Keys < chunks {
-						return fmt.Errorf("%s has %s, another %s; %+v", h.id, now, last, totals)
-					}
-					last = now
-				}
-				return nil
-			})
-		}
-		same("before", 2)
+const backupKeys = 100_000 // enough for a backup that takes several entries
 
-		// Nothing comes of half a backup, nor of a damaged one.
-		leader := w.leader()
-		from := n1
-		if from == leader {
-			from = n2
-		}
-		if _, err := from.node.ReplaceState(ctx, bytes.NewReader(backup[:len(backup)/2])); !errors.Is(err, ErrBackup) {
-			t.Errorf("half a backup: %v", err)
-		}
-		damaged := bytes.Clone(backup)
-		damaged[len(damaged)*2/3] ^= 1
-		if _, err := from.node.ReplaceState(ctx, bytes.NewReader(damaged)); !errors.Is(err, ErrBackup) {
-			t.Errorf("a damaged backup: %v", err)
-		}
-		same("after refusals", 2)
+// startWithBackup returns a cluster that has two instances, and a backup from when it had only one.
+func startWithBackup(t *testing.T) (*simCluster, []byte) {
+	t.Helper()
+	c := startSim(t, simOptions{tune: func(o *Options) {
+		noSnapshots(o)
+		fewIdleMessages(o)
+	}})
+	c.waitFormatLevel(registry.Level2)
+	follower := c.followers()[0]
+	for i := range 4 {
+		mustSubmit(t, follower, storeBatch("old", uint64(i+1), i*backupKeys/4, backupKeys/4))
+	}
+	reader, err := follower.Backup(t.Context())
+	must(t, err)
+	backup, err := io.ReadAll(reader)
+	must(t, err)
+	wantEqual(t, "bytes read", int64(len(backup)), reader.Size)
+	wantAtLeast(t, "backup size", reader.Size, 3*replaceStepBytes)
+	mustSubmit(t, follower, storeBatch("new", 5, 0, 10))
+	c.wantInstances(2)
+	return c, backup
+}
 
-		var third *virtualReplica
-		for _, h := range []*virtualReplica{n1, n2, n3} {
-			if h != leader && h != from {
-				third = h
+// wantInstances checks that all replicas have the same state, with this many instances and the backup's keys.
+func (c *simCluster) wantInstances(want int) {
+	c.t.Helper()
+	c.waitConverged()
+	for _, n := range c.nodes() {
+		totals := n.state.Registry().Totals()
+		wantEqual(c.t, "instances on "+n.id, totals.Instances, want)
+		wantAtLeast(c.t, "keys on "+n.id, totals.Keys, backupKeys)
+	}
+}
+
+// TestReplaceState_IsAtomic tests that a damaged backup changes nothing, and that an intact one replaces the state of
+// every replica, even if a follower restarts and the leader crashes during the upload.
+func TestReplaceState_IsAtomic(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c, backup := startWithBackup(t)
+		leader, uploader, other := c.waitLeader().replica, c.followers()[0], c.followers()[1].replica
+
+		corrupt := bytes.Clone(backup)
+		corrupt[len(corrupt)*2/3] ^= 1
+		for name, damaged := range map[string][]byte{"truncated": backup[:len(backup)/2], "corrupt": corrupt} {
+			_, err := uploader.ReplaceState(t.Context(), bytes.NewReader(damaged))
+			wantError(t, name+" backup", err, ErrBackup)
+		}
+		c.wantInstances(2)
+
+		upload := &stepReader{Reader: bytes.NewReader(backup), beforeStep: func(step int) {
+			switch step {
+			case 1:
+				other.crash()
+				other.start()
+			case 2:
+				time.Sleep(5 * time.Second)
+				leader.crash()
 			}
-		}
-		_, err = from.node.ReplaceState(ctx,
-			&slowly{Reader: bytes.NewReader(backup), piece: replaceStepBytes, between: func(n int) {
-				switch n {
-				case 1:
-					third.kill()
-					third.start()
-				case 2:
-					wait(5 * time.Second)
-					leader.kill()
-				}
-			}})
-		if err != nil {
-			t.Fatal(err)
-		}
+		}}
+		_, err := uploader.ReplaceState(t.Context(), upload)
+		must(t, err)
 		leader.start()
-		same("replaced", 1)
-		submit(from, stored("new", 6, 0, 10))
-		same("afterwards", 2)
+		c.wantInstances(1)
+		mustSubmit(t, uploader, storeBatch("new", 6, 0, 10))
+		c.wantInstances(2)
+	})
+}
 
-		// Whoever sends it goes away without a word.
-		id := [16]byte{7}
-		submit(from, fsm.EncodeReplace(fsm.Replace{ID: id, Step: fsm.ReplaceBegin, At: now()}))
-		if err := w.leader().node.Snapshot(ctx); err == nil {
-			t.Error("a snapshot while a backup comes")
+// TestReplaceState_AbandonedUploadTimesOut tests that an upload blocks snapshots and other uploads only until the
+// leader aborts it for lack of progress.
+func TestReplaceState_AbandonedUploadTimesOut(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c, backup := startWithBackup(t)
+		leader, follower := c.waitLeader(), c.followers()[0]
+		mustSubmit(t, follower, fsm.EncodeReplace(fsm.Replace{ID: [16]byte{7}, Step: fsm.ReplaceBegin, At: now()}))
+		if err := leader.Snapshot(t.Context()); err == nil {
+			t.Error("Snapshot during an upload: got success, want an error")
 		}
-		if _, err := from.node.ReplaceState(ctx, bytes.NewReader(backup)); !errors.Is(err, ErrBackup) {
-			t.Errorf("two at a time: %v", err)
-		}
-		wait(replaceIdleTimeout + time.Second)
-		if _, _, on := states[from].Replacing(); on {
-			t.Error("it is not given up")
-		}
-		if err := w.leader().node.Snapshot(context.Background()); err != nil {
-			t.Errorf("a snapshot afterwards: %v", err)
-		}
+		_, err := follower.ReplaceState(t.Context(), bytes.NewReader(backup))
+		wantError(t, "second upload", err, ErrBackup)
+
+		time.Sleep(replaceIdleTimeout + time.Second)
+		_, _, inProgress := follower.state.Replacing()
+		wantEqual(t, "upload in progress after the timeout", inProgress, false)
+		must(t, leader.Snapshot(t.Context()))
 	})
 }

@@ -24,21 +24,24 @@ func (c *simCluster) refusesDial(from, to string) bool {
 
 // refuseAllDials applies refuseDials in both directions between a replica and all others.
 func (c *simCluster) refuseAllDials(id string) {
-	for _, other := range c.others(id) {
+	for _, other := range c.idsExcept(id) {
 		c.refuseDials(id, other)
 		c.refuseDials(other, id)
 	}
 }
 
+// wantConnectivity checks the connectivity of each running node. Nodes that are missing from want must be connected.
 func (c *simCluster) wantConnectivity(want map[string]Connectivity) {
 	c.t.Helper()
-	for _, l := range c.up() {
-		if got := l.Connectivity(); got != want[l.NodeID()] {
-			c.t.Errorf("connectivity of %s: got %v, want %v", l.NodeID(), got, want[l.NodeID()])
+	for _, node := range c.nodes() {
+		if got := node.Connectivity(); got != want[node.NodeID()] {
+			c.t.Errorf("connectivity of %s: got %v, want %v", node.NodeID(), got, want[node.NodeID()])
 		}
 	}
 }
 
+// TestSim_OnlyTheMinorityOfAPartitionIsPartitioned tests that replicas that are cut off from a working leader report
+// Partitioned after a grace period, and still serve stale reads.
 func TestSim_OnlyTheMinorityOfAPartitionIsPartitioned(t *testing.T) {
 	// Each fault returns the replicas that it cuts off.
 	type fault func(c *simCluster, leader string, followers []string) []string
@@ -55,11 +58,11 @@ func TestSim_OnlyTheMinorityOfAPartitionIsPartitioned(t *testing.T) {
 			return []string{leader}
 		}},
 		"follower cannot send": {3, func(c *simCluster, _ string, followers []string) []string {
-			c.deafen(followers[0], true)
+			c.cutOutbound(followers[0])
 			return followers[:1]
 		}},
 		"follower cannot receive": {3, func(c *simCluster, _ string, followers []string) []string {
-			c.deafen(followers[0], false)
+			c.cutInbound(followers[0])
 			return followers[:1]
 		}},
 		"follower reaches only a follower": {3, func(c *simCluster, leader string, followers []string) []string {
@@ -76,50 +79,53 @@ func TestSim_OnlyTheMinorityOfAPartitionIsPartitioned(t *testing.T) {
 			return followers[:1]
 		}},
 		"two of five": {5, func(c *simCluster, _ string, followers []string) []string {
-			c.net.Partition(followers[:2], c.others(followers[:2]...))
+			c.net.Partition(followers[:2], c.idsExcept(followers[:2]...))
 			return followers[:2]
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				c := startSim(t, simOptions{seed: 1, replicas: tt.replicas, delay: time.Millisecond})
-				c.settle()
-				c.wait(reportInterval)
-				leader := c.mustLead().NodeID()
+			inVirtualTime(t, func(t *testing.T) {
+				c := startSim(t, simOptions{seed: 1, replicas: tt.replicas, latency: time.Millisecond,
+					tune: fewIdleMessages})
+				c.waitConverged()
+				time.Sleep(reportInterval)
+				leader := c.waitLeader().NodeID()
 				want := map[string]Connectivity{}
-				for _, id := range tt.fault(c, leader, c.others(leader)) {
+				for _, id := range tt.fault(c, leader, c.idsExcept(leader)) {
 					want[id] = Partitioned
 				}
-				c.wait(3 * time.Second)
+				time.Sleep(3 * time.Second)
 				c.wantConnectivity(nil) // A short interruption moves no clients.
-				c.wait(detectionLimit - 3*time.Second)
+				time.Sleep(detectionLimit - 3*time.Second)
 				c.wantConnectivity(want)
-				for _, l := range c.up() {
-					if err := l.Ready(); errors.Is(err, ErrPartitioned) != (want[l.NodeID()] == Partitioned) {
-						t.Errorf("Ready of %s: got %v, want ErrPartitioned only in the minority", l.NodeID(), err)
+				for _, node := range c.nodes() {
+					if err := node.Ready(); errors.Is(err, ErrPartitioned) != (want[node.NodeID()] == Partitioned) {
+						t.Errorf("Ready of %s: got %v, want ErrPartitioned only in the minority", node.NodeID(), err)
 					}
-					if _, err := l.Read(t.Context(), Read{}); err != nil {
-						t.Errorf("stale read at %s: got %v, want success", l.NodeID(), err)
+					if _, err := node.Read(t.Context(), Read{}); err != nil {
+						t.Errorf("stale read at %s: got %v, want success", node.NodeID(), err)
 					}
 				}
 
 				c.refusedDials.Clear()
 				c.net.HealAll()
-				c.settle()
-				c.wait(2 * reportInterval)
+				c.waitConverged()
+				time.Sleep(2 * reportInterval)
 				c.wantConnectivity(nil)
 			})
 		})
 	}
 }
 
+// TestSim_SurvivorOfQuorumLossIsNotPartitioned tests that a replica whose peers have crashed reports Leaderless,
+// because its clients have no better replica to go to.
 func TestSim_SurvivorOfQuorumLossIsNotPartitioned(t *testing.T) {
 	for name, machineLost := range map[string]bool{"two crashes": false, "a crash and a lost machine": true} {
 		t.Run(name, func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
-				c.settle()
-				leader, followers := c.mustLead(), c.followers()
+			inVirtualTime(t, func(t *testing.T) {
+				c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, tune: fewIdleMessages})
+				c.waitConverged()
+				leader, followers := c.waitLeader(), c.followers()
 				if machineLost {
 					c.isolate(leader.NodeID())
 				}
@@ -127,7 +133,7 @@ func TestSim_SurvivorOfQuorumLossIsNotPartitioned(t *testing.T) {
 				followers[0].replica.crash()
 				survivor := followers[1]
 				for range 30 {
-					c.wait(time.Second)
+					time.Sleep(time.Second)
 					if got := survivor.Connectivity(); got == Partitioned {
 						t.Fatalf("got %v, want connected and then leaderless", got)
 					}
@@ -138,36 +144,39 @@ func TestSim_SurvivorOfQuorumLossIsNotPartitioned(t *testing.T) {
 	}
 }
 
-// If only the peer ports are blocked, REST shows whether the other replicas have a leader.
+// TestSim_RESTProbeDistinguishesPartitionFromQuorumLoss tests that a replica whose peer connections are refused learns
+// over REST whether the others have a leader.
 func TestSim_RESTProbeDistinguishesPartitionFromQuorumLoss(t *testing.T) {
-	simulated(t, func(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
 		var c *simCluster
 		clusterSet := make(chan struct{})
 		checkReady := func(_ context.Context, nodeID, _ string) (bool, error) {
 			<-clusterSet
-			for _, l := range c.up() {
-				if l.NodeID() == nodeID {
-					return l.Ready() == nil, nil
+			for _, node := range c.nodes() {
+				if node.NodeID() == nodeID {
+					return node.Ready() == nil, nil
 				}
 			}
 			return false, errors.New("connection refused")
 		}
 		tune := func(o *Options) { o.CheckReady = checkReady }
-		c = startSim(t, simOptions{seed: 1, delay: time.Millisecond, tune: tune})
+		c = startSim(t, simOptions{seed: 1, latency: time.Millisecond, tune: tune})
 		close(clusterSet)
-		c.settle()
-		c.wait(2 * reportInterval)
+		c.waitConverged()
+		time.Sleep(2 * reportInterval)
 		follower := c.followers()[0].NodeID()
 		c.refuseAllDials(follower)
-		c.wait(detectionLimit)
+		time.Sleep(detectionLimit)
 		c.wantConnectivity(map[string]Connectivity{follower: Partitioned})
 
-		c.isolate(c.mustLead().NodeID())
-		c.wait(detectionLimit)
+		c.isolate(c.waitLeader().NodeID())
+		time.Sleep(detectionLimit)
 		c.wantConnectivity(map[string]Connectivity{"n1": Leaderless, "n2": Leaderless, "n3": Leaderless})
 	})
 }
 
+// TestSim_CutOffFollowerDoesNotDeposeTheLeader tests that a follower whose connections to the leader are refused does
+// not force a new term.
 func TestSim_CutOffFollowerDoesNotDeposeTheLeader(t *testing.T) {
 	for name, tt := range map[string]struct {
 		replicas int
@@ -186,18 +195,18 @@ func TestSim_CutOffFollowerDoesNotDeposeTheLeader(t *testing.T) {
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				c := startSim(t, simOptions{seed: 1, replicas: tt.replicas, delay: time.Millisecond})
-				c.settle()
-				leader := c.mustLead()
+			inVirtualTime(t, func(t *testing.T) {
+				c := startSim(t, simOptions{seed: 1, replicas: tt.replicas, latency: time.Millisecond})
+				c.waitConverged()
+				leader := c.waitLeader()
 				term := leader.Term()
 				for _, outage := range []time.Duration{100 * time.Millisecond, time.Second, 4 * time.Second} {
-					tt.fault(c, leader.NodeID(), c.others(leader.NodeID()))
-					c.wait(outage)
+					tt.fault(c, leader.NodeID(), c.idsExcept(leader.NodeID()))
+					time.Sleep(outage)
 					c.refusedDials.Clear()
-					c.wait(time.Second)
-					c.settle()
-					if got := c.mustLead(); got != leader || got.Term() != term {
+					time.Sleep(time.Second)
+					c.waitConverged()
+					if got := c.waitLeader(); got != leader || got.Term() != term {
 						t.Fatalf("after an outage of %v: got leader %s in term %d, want %s in term %d",
 							outage, got.NodeID(), got.Term(), leader.NodeID(), term)
 					}

@@ -4,54 +4,49 @@ import (
 	"errors"
 	"os"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
+	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 )
 
-func TestDetach(t *testing.T) {
-	t.Parallel()
-	v := newDiskCluster(t)
-	ids := []string{"n1", "n2", "n3"}
-	v.found(ids...)
-	for _, id := range ids {
-		v.open(v.options(id, 3, ids...))
-	}
-	v.ready(ids...)
-	v.propose("x:shared")
-	await(t, "replication", isTrue("n3 lacks the line", func() bool { return v.state["n3"].has("x:shared") }))
-	if _, err := Detach(v.dirs["n3"]); !errors.Is(err, ErrDataDir) {
-		t.Errorf("detach of a directory in use: %v", err)
-	}
-	if _, err := Detach(t.TempDir()); !errors.Is(err, ErrDataDir) {
-		t.Errorf("detach of an empty directory: %v", err)
-	}
+// TestDetach_TurnsCopyIntoNewCluster tests that a copy of a member's data directory can run only after Detach. It then
+// forms a separate cluster with the same state.
+func TestDetach_TurnsCopyIntoNewCluster(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startRealCluster(t, realOptions{fakeFSM: true, network: memnet.New(1)})
+		c.waitMembers()
+		mustPropose(t, c.waitLeader(), "cmd:shared")
+		waitCommand(t, c.fake("n3"), "cmd:shared")
+		_, err := Detach(c.dirs["n3"])
+		wantError(t, "Detach of a directory in use", err, ErrDataDir)
+		_, err = Detach(t.TempDir())
+		wantError(t, "Detach of an empty directory", err, ErrDataDir)
 
-	v.close("n3")
-	v.dirs["copy"] = t.TempDir()
-	if err := os.CopyFS(v.dirs["copy"], os.DirFS(v.dirs["n3"])); err != nil {
-		t.Fatal(err)
-	}
-	v.open(v.options("n3", 3, ids...))
-	v.ready(ids...)
-	copyOptions := func() Options {
-		o := v.options("copy", 3)
-		o.NodeID, o.OnFatal = "n3", func(error) {}
-		return o
-	}
-	refused := mustOpen(t, copyOptions())
-	await(t, "refusal", isTrue("the copy runs", func() bool { return errors.Is(refused.Ready(), ErrDataDir) }))
-	mustClose(t, refused)
+		c.close("n3")
+		c.dirs["copy"] = testutil.MemoryDir(t)
+		must(t, os.CopyFS(c.dirs["copy"], os.DirFS(c.dirs["n3"])))
+		c.open("n3", "n1", "n2", "n3")
+		c.waitMembers()
+		openCopy := func() *Node {
+			o := c.options("copy")
+			o.NodeID, o.BootstrapExpect, o.OnFatal = "n3", 3, func(error) {}
+			return mustOpen(t, o)
+		}
+		rejected := openCopy()
+		waitUntil(t, "the copy is rejected", func() bool { return errors.Is(rejected.Ready(), ErrDataDir) })
+		mustClose(t, rejected)
 
-	clusterID, err := Detach(v.dirs["copy"])
-	if err != nil {
-		t.Fatal(err)
-	}
-	detached := mustOpen(t, copyOptions())
-	await(t, "ready", detached.Ready)
-	mustPropose(t, detached, "x:detached")
-	if got := detached.Identity().ClusterID; got != clusterID || got == v.leader().Identity().ClusterID {
-		t.Errorf("the detached replica is in cluster %q, want the new cluster %q", got, clusterID)
-	}
-	v.want("copy", "x:shared", "x:detached")
-	v.propose("x:original")
-	await(t, "replication", isTrue("n3 lacks the line", func() bool { return v.state["n3"].has("x:original") }))
-	v.want("n3", "x:shared", "x:original")
+		newID, err := Detach(c.dirs["copy"])
+		must(t, err)
+		detached := openCopy()
+		waitFor(t, "ready", detached.Ready)
+		if got := detached.Identity().ClusterID; got != newID || got == realClusterID {
+			t.Errorf("got cluster ID %q, want the new ID %q", got, newID)
+		}
+		mustPropose(t, detached, "cmd:detached")
+		mustPropose(t, c.waitLeader(), "cmd:original")
+		waitCommand(t, c.fake("n3"), "cmd:original")
+		wantCommands(t, detached.opts.FSM.(*fakeFSM), "cmd:shared", "cmd:detached")
+		wantCommands(t, c.fake("n3"), "cmd:shared", "cmd:original")
+	})
 }

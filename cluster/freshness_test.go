@@ -9,6 +9,11 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 )
 
+// healthyStaleness is the highest staleness that a replica of a healthy cluster reports.
+const healthyStaleness = 4 * reportRetryInterval
+
+// TestFreshnessTracker_AdvancesWhenTheCheckpointIsApplied tests that the state counts as current as of a checkpoint, a
+// time and the commit index at that time, once that index is applied.
 func TestFreshnessTracker_AdvancesWhenTheCheckpointIsApplied(t *testing.T) {
 	var f freshnessTracker
 	start := time.Now()
@@ -34,6 +39,8 @@ func TestFreshnessTracker_AdvancesWhenTheCheckpointIsApplied(t *testing.T) {
 	}
 }
 
+// TestFreshnessTracker_ConvertsLeaderTimeOnlyWithAValidClockSample tests that a follower converts the leader's
+// timestamps to its own clock with a 10% margin, and only with a plausible clock sample from the same term.
 func TestFreshnessTracker_ConvertsLeaderTimeOnlyWithAValidClockSample(t *testing.T) {
 	var f freshnessTracker
 	start := time.Now()
@@ -87,32 +94,30 @@ func TestFreshnessTracker_ConvertsLeaderTimeOnlyWithAValidClockSample(t *testing
 	}
 }
 
-// Staleness is small in a healthy cluster. It grows from the moment at which a leader is cut off, even while raft still
-// considers that replica the leader.
+// TestStaleness_IsConfirmed tests that staleness is small in a healthy cluster, and grows from the moment at which a
+// leader is isolated, even while Raft still considers it the leader.
 func TestStaleness_IsConfirmed(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 4, delay: time.Millisecond})
-		leader := c.mustLead()
-		c.settle()
-		c.wait(time.Second)
-		stale := func(l *simLife) time.Duration {
-			f, err := l.Read(context.Background(), Read{})
-			if err != nil {
-				t.Fatal(err)
-			}
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 4, latency: time.Millisecond})
+		leader := c.waitLeader()
+		c.waitConverged()
+		time.Sleep(time.Second)
+		staleness := func(node *simNode) time.Duration {
+			f, err := node.Read(context.Background(), Read{})
+			must(t, err)
 			return f.Staleness
 		}
-		for _, l := range c.up() {
-			if old := stale(l); old > 4*reportRetryInterval {
-				t.Errorf("staleness of %s: got %v, want at most %v", l.NodeID(), old, 4*reportRetryInterval)
+		for _, node := range c.nodes() {
+			if got := staleness(node); got > healthyStaleness {
+				t.Errorf("staleness of %s: got %v, want at most %v", node.NodeID(), got, healthyStaleness)
 			}
 		}
 		c.isolate(leader.NodeID())
 		cut := time.Now()
 		for range 6 {
-			c.wait(leader.timeout / 10)
-			if old := stale(leader); old < time.Since(cut) {
-				t.Errorf("staleness of the isolated leader: got %v, want at least %v", old, time.Since(cut))
+			time.Sleep(leader.timeout / 10)
+			if got := staleness(leader); got < time.Since(cut) {
+				t.Errorf("staleness of the isolated leader: got %v, want at least %v", got, time.Since(cut))
 			}
 		}
 	})

@@ -1,87 +1,63 @@
 package cluster
 
 import (
-	"context"
 	"errors"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
-// The id of a cluster of one is made with the cluster and stays; a directory from
-// before there were ids gets one.
-func TestIdentity_ClusterOfOne(t *testing.T) {
-	o := testOptions(t, t.TempDir())
+// TestClusterID_SingleNode tests that a single node keeps its cluster ID across restarts, generates one if the file is
+// missing, and rejects a malformed one.
+func TestClusterID_SingleNode(t *testing.T) {
+	o := testOptions(t, testutil.MemoryDir(t))
 	file := filepath.Join(o.DataDir, disk.ClusterIDFile)
 	start := func() string {
 		t.Helper()
-		o.FSM = &ledger{}
+		o.FSM = &fakeFSM{}
 		n := mustOpen(t, o)
-		await(t, "ready", n.Ready)
+		waitFor(t, "ready", n.Ready)
 		id := n.Identity().ClusterID
 		mustClose(t, n)
 		b, err := os.ReadFile(file)
 		if err != nil || id == "" || strings.TrimSpace(string(b)) != id {
-			t.Fatalf("file says %q, %v, the node %q", b, err, id)
+			t.Fatalf("cluster ID file: got %q, %v, want the node's non-empty ID %q", b, err, id)
 		}
 		return id
 	}
 	first := start()
-	if again := start(); again != first {
-		t.Errorf("cluster id %q after a restart, was %q", again, first)
+	wantEqual(t, "cluster ID after a restart", start(), first)
+	must(t, os.Remove(file))
+	if got := start(); got == first {
+		t.Errorf("after deleting the file: got the old ID %q, want a new one", first)
 	}
-	if err := os.Remove(file); err != nil {
-		t.Fatal(err)
-	}
-	if old := start(); old == first {
-		t.Errorf("the same id %q twice", first)
-	}
-	if err := os.WriteFile(file, []byte("no id\n"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	_, err := Open(context.Background(), o)
-	if !errors.Is(err, ErrDataDir) || !strings.Contains(err.Error(), disk.ClusterIDFile) {
-		t.Errorf("with a file that is no id: %v", err)
-	}
+	must(t, os.WriteFile(file, []byte("no id\n"), 0o600))
+	wantError(t, "Open with a malformed ID", openError(t, o), ErrDataDir, disk.ClusterIDFile)
 }
 
-// A node that is in a cluster and has not had an entry of it yet waits for one; it
-// does not form a cluster of its own.
-func TestIdentity_WaitsForEntries(t *testing.T) {
-	o := testOptions(t, t.TempDir())
+// TestClusterID_PreventsBootstrap tests that a node with a cluster ID but no log waits for that cluster's leader
+// instead of bootstrapping.
+func TestClusterID_PreventsBootstrap(t *testing.T) {
+	o := testOptions(t, testutil.MemoryDir(t))
 	dir, err := disk.Open(o.DataDir, o.NodeID, LogStoreBolt, testLogger(t))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := errors.Join(dir.Write(disk.ClusterIDFile, "c"), dir.Release()); err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
+	must(t, errors.Join(dir.Write(disk.ClusterIDFile, "c"), dir.Release()))
 	n := mustOpen(t, o)
 	if s := n.configuration().Servers; len(s) != 0 || n.Identity().ClusterID != "c" {
-		t.Errorf("members %v of cluster %q, want none yet of \"c\"", s, n.Identity().ClusterID)
+		t.Errorf("got members %v in cluster %q, want none in \"c\"", s, n.Identity().ClusterID)
 	}
 	mustClose(t, n)
 }
 
-// One of several that has lost its file cannot make up another.
-func TestIdentity_FileGone(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		m := newMemory(t, 2)
-		p := m.parts(1)
-		p.dir = &memFiles{}
-		o := testOptions(t, "data")
-		o.BootstrapExpect = 0
-		if _, err := start(o.withDefaults(), p); !errors.Is(err, ErrDataDir) ||
-			!strings.Contains(err.Error(), disk.ClusterIDFile) {
-			t.Errorf("error %v", err)
-		}
-		if err := p.transport.Close(); err != nil {
-			t.Error(err)
-		}
-		<-time.After(time.Minute)
+// TestClusterID_MissingOnMember tests that a member of a larger cluster does not start without its cluster ID file.
+func TestClusterID_MissingOnMember(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		r := newSim(t, simOptions{fakeFSM: true}).addVoters(2)[0]
+		r.disk.setFile(disk.ClusterIDFile, "")
+		wantError(t, "start", r.tryStart(), ErrDataDir, disk.ClusterIDFile)
 	})
 }

@@ -1,61 +1,43 @@
 package cluster
 
 import (
-	"bytes"
 	"fmt"
 	"strings"
-	"sync"
 	"testing"
 	"time"
-
-	"github.com/hashicorp/go-hclog"
 )
 
-// Replicas are all stopped and come back with their data at new addresses, as pods do that
-// are all recreated: they find each other by --join. So do those that stay among those that
-// move, and those that have changed places.
-func TestSim_AllAddressesNew(t *testing.T) {
-	movesMember(t)
+// TestSim_AllReplicasChangeAddress tests that replicas that all restart with their data at different addresses, like
+// recreated pods, find each other through --join and remain the same cluster.
+func TestSim_AllReplicasChangeAddress(t *testing.T) {
+	skipAddressChangeUnderRace(t)
 	for _, tt := range []struct {
-		what  string
-		hosts [3]string
+		name  string
+		hosts []string // the new hosts of n1, n2 and n3
 	}{
-		{"all new", [3]string{"a", "b", "c"}},
-		{"two of three new", [3]string{"n1", "b", "c"}},
-		{"two have changed places", [3]string{"n2", "n1", "n3"}},
-		{"each has another's", [3]string{"n2", "n3", "n1"}},
-		{"one has another's, and that one is new", [3]string{"n2", "b", "n3"}},
+		{"all new", []string{"a", "b", "c"}},
+		{"two new", []string{"n1", "b", "c"}},
+		{"two swapped", []string{"n2", "n1", "n3"}},
+		{"all rotated", []string{"n2", "n3", "n1"}},
+		{"one reused and one new", []string{"n2", "b", "n3"}},
 	} {
-		t.Run(tt.what, func(t *testing.T) {
-			virtually(t, func(t *testing.T, w *virtualCluster) {
-				n1, n2, n3 := formThree(w)
-				all := []*virtualReplica{n1, n2, n3}
-				id := n1.node.Identity().ClusterID
-				mustPropose(t, w.leader().node, "x:before")
-				for range 2 { // and again, to where they were
-					for _, h := range all {
-						h.stop()
+		t.Run(tt.name, func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T) {
+				c := newSim(t, simOptions{fakeFSM: true})
+				c.bootstrapThree()
+				clusterID := c.waitLeader().Identity().ClusterID
+				mustPropose(t, c.waitLeader(), "cmd:before")
+				originalHosts := []string{"n1", "n2", "n3"}
+				for _, hosts := range [][]string{tt.hosts, originalHosts} {
+					c.stopAll()
+					for i, r := range c.replicas() {
+						r.hostname, r.join = hosts[i], hosts
 					}
-					var urls []string
-					for i, h := range all {
-						h.host, tt.hosts[i] = tt.hosts[i], h.host
-						h.url = urlOf(h.host)
-						urls = append(urls, h.url)
-					}
-					for _, h := range all {
-						h.join = urls
-						h.start()
-					}
-					begin := time.Now()
-					w.together(all...)
-					t.Logf("one cluster after %v", time.Since(begin))
-					for _, h := range all {
-						if now := h.node.Identity().ClusterID; now != id {
-							t.Errorf("%s is in cluster %q, it was in %q", h.id, now, id)
-						}
-						if !h.state.has("x:before") {
-							t.Errorf("%s has lost an entry", h.id)
-						}
+					c.startAll()
+					c.waitMembers(c.replicas()...)
+					for _, n := range c.nodes() {
+						wantEqual(t, "cluster ID of "+n.id, n.Identity().ClusterID, clusterID)
+						wantCommands(t, n.fake, "cmd:before")
 					}
 				}
 			})
@@ -63,138 +45,107 @@ func TestSim_AllAddressesNew(t *testing.T) {
 	}
 }
 
-// A member that was found at a new address returns to its old one. Those that found it
-// follow it back, whoever led in the meantime.
+// TestSim_MemberReturnsToItsAddress tests that a replica that discovered a member at a new address stops using that
+// address when the member moves back, whether or not it is the leader at the time.
 func TestSim_MemberReturnsToItsAddress(t *testing.T) {
-	movesMember(t)
-	for _, leads := range []string{"n1", "n3"} {
-		t.Run(leads+" leads", func(t *testing.T) {
-			virtually(t, func(t *testing.T, w *virtualCluster) {
-				n1, n2, n3 := formThree(w)
-				move := func(host string) {
-					n2.stop()
-					n2.host, n2.url = host, urlOf(host)
-					n2.start()
-				}
-				lead := func(id string) {
-					t.Helper()
-					if err := w.leader().node.Transfer(t.Context(), id); err != nil {
-						t.Fatal(err)
-					}
-					await(t, id+" leads", isTrue("it does not", func() bool { return w.leader().id == id }))
+	skipAddressChangeUnderRace(t)
+	for _, leaderID := range []string{"n1", "n3"} {
+		t.Run("leader "+leaderID, func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T) {
+				c := newSim(t, simOptions{fakeFSM: true})
+				n1, n2, n3 := c.bootstrapThree()
+				transferTo := func(id string) {
+					must(t, c.waitLeader().Transfer(t.Context(), id))
+					c.waitLeaderAmong(c.replica(id))
 				}
 				n1.stop()
-				n1.join = append(n1.join, urlOf("b"))
+				n1.join = append(n1.join, "temporary")
 				n1.start()
-				w.together(n1, n2, n3)
+				c.waitMembers(n1, n2, n3)
+
+				// Without a leader, n1 searches its --join list and finds n2 at the temporary address.
 				n3.stop()
 				n2.stop()
-				wait(2 * formTick) // n1 has no leader
-				move("b")
-				w.leader(n1, n2)
+				time.Sleep(2 * membershipTick)
+				n2.hostname = "temporary"
+				n2.start()
+				c.waitLeaderAmong(n1, n2)
 				n3.start()
-				w.together(n1, n2, n3)
-				lead(leads)
-				wait(2 * formTick)
-				move("n2")
-				w.together(n1, n2, n3)
-				lead("n1")
-				mustPropose(t, n1.node, "x:back")
-				await(t, "entry", isTrue("n2 has not got it", func() bool { return n2.state.has("x:back") }))
+				c.waitMembers(n1, n2, n3)
+
+				// n2 moves back.
+				transferTo(leaderID)
+				time.Sleep(2 * membershipTick)
+				n2.stop()
+				n2.hostname = "n2"
+				n2.start()
+				c.waitMembers(n1, n2, n3)
+
+				// n1 must replicate to the original address.
+				transferTo("n1")
+				mustPropose(t, n1.node(), "cmd:1")
+				waitCommand(t, n2.node().fake, "cmd:1")
 			})
 		})
 	}
 }
 
-// Three replicas are started before their settings: each is a cluster of its own. With the
-// settings, each says that they are ignored, and names the others that it shares nothing
-// with.
-func TestJoinList_ThreeClustersInsteadOfOne(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		var all []*virtualReplica
-		for _, id := range []string{"n1", "n2", "n3"} {
-			all = append(all, w.virtualReplica(id, 1).start())
+// TestJoinList_ReportsForeignClusters tests that replicas that were accidentally bootstrapped as three separate
+// clusters stay ready when they later list each other in --join, but report the mistake and how to fix it.
+func TestJoinList_ReportsForeignClusters(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		ids := []string{"n1", "n2", "n3"}
+		logs := map[string]*logBuffer{"n1": {}, "n2": {}, "n3": {}}
+		for _, id := range ids {
+			c.waitMembers(c.addEmpty(id, 1).start())
 		}
-		for _, h := range all {
-			w.together(h)
+		for _, r := range c.replicas() {
+			r.stop()
+			r.join, r.bootstrapExpect, r.tune = ids, 3, logs[r.id].capture
+			r.start()
 		}
-		logs := map[string]*syncedLog{}
-		for _, h := range all {
-			h.stop()
-			h.join, h.expect = []string{urlOf("n1"), urlOf("n2"), urlOf("n3")}, 3
-			log := &syncedLog{}
-			logs[h.id] = log
-			h.tweak = func(o *Options) { o.Logger = hclog.New(&hclog.LoggerOptions{Output: log}) }
-			h.start()
-		}
-		wait(joinListEvery + 2*formTick)
-		for _, h := range all {
-			if err := h.node.Ready(); err != nil {
-				t.Errorf("%s is not ready: %v", h.id, err)
-			}
+		time.Sleep(joinListInterval + 2*membershipTick)
+		for _, n := range c.nodes() {
+			wantError(t, "Ready of "+n.id, n.Ready(), nil)
+			log := logs[n.id].String()
+			wantContains(t, "log", log, "--join and --bootstrap-expect are ignored", "move its --data-dir away")
 			var foreign []string
-			for _, m := range h.node.Status().Foreign {
+			for _, m := range n.Status().Foreign {
 				foreign = append(foreign, m.NodeID)
 			}
-			text := logs[h.id].text()
-			for _, o := range without(all, h) {
-				if !strings.Contains(fmt.Sprint(foreign), o.id) || !strings.Contains(text, "other_node="+o.id) {
-					t.Errorf("%s names %v as members of other clusters, want %s among them\n%s", h.id,
-						foreign, o.id, text)
-				}
-			}
-			for _, want := range []string{"--join and --bootstrap-expect are ignored", "move its --data-dir away"} {
-				if !strings.Contains(text, want) {
-					t.Errorf("%s does not say %q:\n%s", h.id, want, text)
-				}
+			for _, other := range c.idsExcept(n.id) {
+				wantContains(t, "foreign replicas of "+n.id, fmt.Sprint(foreign), other)
+				wantContains(t, "log", log, "other_node="+other)
 			}
 		}
 
-		// What the text says helps.
-		for _, h := range all[1:] {
-			h.stop()
-			h.wipe()
-			h.start()
+		// Following the advice on n2 and n3 yields one cluster.
+		for _, r := range c.replicas()[1:] {
+			r.stop()
+			r.disk.wipe()
+			r.start()
 		}
-		w.together(all...)
-		wait(joinListEvery + 2*formTick)
-		if got := all[0].node.Status().Foreign; len(got) > 0 {
-			t.Errorf("%v are still said to be in another cluster", got)
-		}
+		c.waitMembers(c.replicas()...)
+		time.Sleep(joinListInterval + 2*membershipTick)
+		wantEqual(t, "foreign replicas of n1", len(c.replica("n1").node().Status().Foreign), 0)
 	})
 }
 
-// Members of one cluster are started again with the settings that formed it: nothing is
-// wrong, and nothing is said.
-func TestJoinList_QuietInOrder(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := formThree(w)
-		log := &syncedLog{}
+// TestJoinList_NoWarningOnOrdinaryRestart tests that a member that restarts with its original settings logs nothing
+// about --join.
+func TestJoinList_NoWarningOnOrdinaryRestart(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.bootstrapThree()
+		var log logBuffer
 		n1.stop()
-		n1.tweak = func(o *Options) { o.Logger = hclog.New(&hclog.LoggerOptions{Output: log}) }
+		n1.tune = log.capture
 		n1.start()
-		w.together(n1, n2, n3)
-		wait(2 * time.Minute)
-		if text := log.text(); strings.Contains(text, "--join") {
-			t.Errorf("it complains:\n%s", text)
+		c.waitMembers(n1, n2, n3)
+		time.Sleep(2 * time.Minute)
+		if got := log.String(); strings.Contains(got, "--join") {
+			t.Errorf("got log %q, want no mention of --join", got)
 		}
 	})
-}
-
-// syncedLog collects a log.
-type syncedLog struct {
-	mu  sync.Mutex
-	buf bytes.Buffer
-}
-
-func (l *syncedLog) Write(b []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.buf.Write(b)
-}
-
-func (l *syncedLog) text() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.buf.String()
 }

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"context"
 	"errors"
 	"strings"
 	"testing"
@@ -12,229 +11,206 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 )
 
-// gone waits until a replica has noticed that it was removed, and holds its data
-// directory to refuse.
-func (h *virtualReplica) gone() {
-	t := h.virtualCluster.t
+// waitRemoved waits until the replica has noticed its removal, stops it, and checks that it cannot restart with its old
+// data.
+func (r *simReplica) waitRemoved() {
+	t := r.c.t
 	t.Helper()
-	select {
-	case err := <-h.fatal:
-		wantError(t, h.id, err, ErrRemoved, h.id, "--data-dir")
-	case <-time.After(30 * time.Second):
-		t.Fatalf("%s has not noticed that it was removed", h.id)
-	}
-	wantError(t, "ready", h.node.Ready(), ErrStopped)
-	h.stop()
-	wantError(t, "open", h.open(), ErrRemoved, "empty --data-dir")
+	wantError(t, "fatal error of "+r.id, r.waitFatal(30*time.Second), ErrRemoved, r.id, "--data-dir")
+	wantError(t, "Ready after the removal", r.node().Ready(), ErrStopped)
+	r.stop()
+	wantError(t, "restart after the removal", r.tryStart(), ErrRemoved, "empty --data-dir")
 }
 
+// TestLeave_Follower tests that the leader removes a follower without losing writes, and that the follower can rejoin
+// with an empty disk.
 func TestLeave_Follower(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := formThree(w)
-		leader := w.leader()
-		rest := without([]*virtualReplica{n1, n2, n3}, leader)
-		stop := w.load()
-		wait(time.Second)
-		if err := rest[0].node.Leave(context.Background(), rest[0].id, false); !errors.Is(err, ErrNotLeader) {
-			t.Errorf("asked of a follower: %v", err)
-		}
-		if err := leader.node.Leave(context.Background(), rest[0].id, false); err != nil {
-			t.Fatal(err)
-		}
-		rest[0].gone()
-		w.together(leader, rest[1])
-		wantError(t, "again", leader.node.Leave(context.Background(), rest[0].id, false), ErrUnknownNode, rest[0].id,
-			leader.id, rest[1].id)
-		w.wantAll(stop(), leader, rest[1])
-		// With an empty disk it is a new member.
-		rest[0].wipe()
-		rest[0].start()
-		w.together(n1, n2, n3)
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.bootstrapThree()
+		leader := c.waitLeader().replica
+		leaving, other := c.followers()[0].replica, c.followers()[1].replica
+		stop := c.startProposing()
+		time.Sleep(time.Second)
+		wantError(t, "Leave on a follower", leaving.node().Leave(t.Context(), leaving.id, false), ErrNotLeader)
+
+		must(t, leader.node().Leave(t.Context(), leaving.id, false))
+		leaving.waitRemoved()
+		c.waitMembers(leader, other)
+		err := leader.node().Leave(t.Context(), leaving.id, false)
+		wantError(t, "second Leave", err, ErrUnknownNode, leaving.id, leader.id, other.id)
+		c.wantApplied(stop(), leader, other)
+
+		leaving.disk.wipe()
+		leaving.start()
+		c.waitMembers(n1, n2, n3)
 	})
 }
 
-// A leader that leaves hands over first; its tasks end, and the next one removes it.
+// TestLeave_Leader tests that a leader that leaves hands over to a successor, which removes it. The last voter cannot
+// leave.
 func TestLeave_Leader(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := formThree(w)
-		leader := w.leader()
-		rest := without([]*virtualReplica{n1, n2, n3}, leader)
-		stop := w.load()
-		wait(time.Second)
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.bootstrapThree()
+		leader := c.waitLeader().replica
+		followers := except([]*simReplica{n1, n2, n3}, leader)
+		stop := c.startProposing()
+		time.Sleep(time.Second)
 		begin := time.Now()
-		if err := leader.node.Leave(context.Background(), leader.id, false); err != nil {
-			t.Fatal(err)
-		}
-		if took := time.Since(begin); took > time.Second {
-			t.Errorf("took %v", took)
-		}
-		w.leader(rest...)
-		leader.gone()
-		w.together(rest...)
-		w.wantAll(stop(), rest...)
-		// And the next, until one is left, who stays.
-		leader = w.leader(rest...)
-		last := without(rest, leader)[0]
-		if err := leader.node.Leave(context.Background(), leader.id, false); err != nil {
-			t.Fatal(err)
-		}
-		leader.gone()
-		w.together(last)
+		must(t, leader.node().Leave(t.Context(), leader.id, false))
+		wantAtMost(t, "duration of Leave", time.Since(begin), time.Second)
+		c.waitLeaderAmong(followers...)
+		leader.waitRemoved()
+		c.waitMembers(followers...)
+		c.wantApplied(stop(), followers...)
+
+		leader = c.waitLeaderAmong(followers...)
+		last := except(followers, leader)[0]
+		must(t, leader.node().Leave(t.Context(), leader.id, false))
+		leader.waitRemoved()
+		c.waitMembers(last)
 		for _, force := range []bool{false, true} {
-			wantError(t, "the last", last.node.Leave(context.Background(), last.id, force), ErrQuorum, "last voter")
+			wantError(t, "Leave of the last voter", last.node().Leave(t.Context(), last.id, force), ErrQuorum,
+				"last voter")
 		}
-		mustPropose(t, last.node, "x:still")
+		mustPropose(t, last.node(), "cmd:still")
 	})
 }
 
-func TestLeave_Quorum(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := formThree(w)
-		leader := w.leader()
-		rest := without([]*virtualReplica{n1, n2, n3}, leader)
-		down, up := rest[0], rest[1]
+// TestLeave_PreservesQuorum tests that a voter can be removed only if a majority of the remaining voters is reachable.
+func TestLeave_PreservesQuorum(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.bootstrapThree()
+		leader := c.waitLeader().replica
+		followers := except([]*simReplica{n1, n2, n3}, leader)
+		down, up := followers[0], followers[1]
 		down.stop()
-		wait(3 * time.Second)
-		err := leader.node.Leave(context.Background(), up.id, false)
-		wantError(t, "the one that is needed", err, ErrQuorum, down.id, down.addr(), "force")
-		wantError(t, "the leader", leader.node.Leave(context.Background(), leader.id, false), ErrQuorum, down.id)
-		if !leader.node.IsLeader() {
-			t.Error("the leader handed over for a leave that it refused")
-		}
-		if err := leader.node.Leave(context.Background(), down.id, false); err != nil {
-			t.Errorf("the one that is down: %v", err)
-		}
-		w.together(leader, up)
-		// It returns with its old data, at an address that answers nobody any more.
-		if err := down.open(); err != nil {
-			t.Fatal(err)
-		}
-		down.gone()
-		w.together(leader, up)
+		time.Sleep(3 * time.Second)
+		err := leader.node().Leave(t.Context(), up.id, false)
+		wantError(t, "Leave of the running follower", err, ErrQuorum, down.id, down.addr(), "force")
+		wantError(t, "Leave of the leader", leader.node().Leave(t.Context(), leader.id, false), ErrQuorum, down.id)
+		wantEqual(t, "IsLeader after the rejected Leave", leader.node().IsLeader(), true)
+		must(t, leader.node().Leave(t.Context(), down.id, false))
+		c.waitMembers(leader, up)
+		// The removed replica learns of its removal when it restarts.
+		down.start()
+		down.waitRemoved()
+		c.waitMembers(leader, up)
 	})
 }
 
-// By force a voter goes although the rest is no majority: the cluster stands still
-// until the others are back.
+// TestLeave_Force tests that force removes a voter that the quorum needs. The cluster resumes when the stopped voter
+// returns.
 func TestLeave_Force(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := formThree(w)
-		leader := w.leader()
-		rest := without([]*virtualReplica{n1, n2, n3}, leader)
-		down, up := rest[0], rest[1]
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.bootstrapThree()
+		leader := c.waitLeader().replica
+		followers := except([]*simReplica{n1, n2, n3}, leader)
+		down, up := followers[0], followers[1]
 		down.stop()
-		err := leader.node.Leave(context.Background(), up.id, true)
+		err := leader.node().Leave(t.Context(), up.id, true)
 		if err != nil && !errors.Is(err, ErrUnknownOutcome) {
-			t.Errorf("by force: %v", err)
+			t.Errorf("forced Leave: got %v, want success or ErrUnknownOutcome", err)
 		}
 		down.start()
-		w.together(leader, down)
-		up.gone()
+		c.waitMembers(leader, down)
+		up.waitRemoved()
 	})
 }
 
-func TestLeave_Unknown(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := formThree(w)
-		wantError(t, "unknown", w.leader().node.Leave(context.Background(), "n9", false), ErrUnknownNode, `"n9"`,
+// TestLeave_UnknownNode tests that the error for an unknown node lists the members.
+func TestLeave_UnknownNode(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.bootstrapThree()
+		wantError(t, "Leave", c.waitLeader().Leave(t.Context(), "n9", false), ErrUnknownNode, `"n9"`,
 			`"n1", "n2", "n3"`)
-		w.together(n1, n2, n3)
+		c.waitMembers(n1, n2, n3)
 	})
 }
 
-// A member that does not vote goes whatever the voters do.
+// TestLeave_NonVoter tests that a non-voter can be removed, and notices it.
 func TestLeave_NonVoter(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := formThree(w)
-		n4 := w.virtualReplica("n4", 0).start()
-		r := request(n4)
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.bootstrapThree()
+		n4 := c.addEmpty("n4", 0).start()
+		r := joinRequest(n4)
 		r.Voter = false
-		if _, err := w.leader().node.Join(context.Background(), r); err != nil {
+		if _, err := c.waitLeader().Join(t.Context(), r); err != nil {
 			t.Fatal(err)
 		}
-		await(t, "member", n4.node.Ready)
-		if err := w.leader().node.Leave(context.Background(), "n4", false); err != nil {
-			t.Fatal(err)
-		}
-		n4.gone()
-		w.together(n1, n2, n3)
+		waitFor(t, "member", n4.node().Ready)
+		must(t, c.waitLeader().Leave(t.Context(), "n4", false))
+		n4.waitRemoved()
+		c.waitMembers(n1, n2, n3)
 	})
 }
 
-// Removed while it was away, by a cluster that has moved on to other replicas since:
-// it learns it from who leads now, whom it does not know.
-func TestRemoved_WhileAway(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := formThree(w)
+// TestLeave_WhileReplicaIsDown tests that a replica that was removed while it was down learns of that, even if the
+// current leader is not in its old configuration.
+func TestLeave_WhileReplicaIsDown(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.bootstrapThree()
 		n3.stop()
-		n4 := w.virtualReplica("n4", 1, "n1", "n2").start()
-		await(t, "vote", func() error { return n4.node.Ready() })
-		wait(10 * time.Second)
-		if err := w.leader().node.Leave(context.Background(), "n3", false); err != nil {
-			t.Fatal(err)
-		}
-		w.together(n1, n2, n4)
-		if err := w.leader().node.Transfer(context.Background(), "n4"); err != nil && w.leader() != n4 {
+		n4 := c.addEmpty("n4", 1, "n1", "n2").start()
+		waitFor(t, "ready", n4.node().Ready)
+		time.Sleep(10 * time.Second)
+		must(t, c.waitLeader().Leave(t.Context(), "n3", false))
+		c.waitMembers(n1, n2, n4)
+		if err := c.waitLeader().Transfer(t.Context(), "n4"); err != nil && c.waitLeader().replica != n4 {
 			t.Fatal(err)
 		}
 		n3.start()
-		n3.gone()
-		w.together(n1, n2, n4)
+		n3.waitRemoved()
+		c.waitMembers(n1, n2, n4)
 	})
 }
 
-// Who is alone with an old word stays: only a leader of a term that has begun, and no
-// older than its own, can say that it was removed.
-func TestRemoved_NotByLess(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := formThree(w)
-		leader := w.leader()
-		f := without([]*virtualReplica{n1, n2, n3}, leader)[0]
-		w.net.Partition([]string{f.host}, []string{"n1", "n2", "n3"})
-		wait(10 * time.Second)
-		select {
-		case err := <-f.fatal:
-			t.Errorf("cut off: %v", err)
-		default:
-		}
-		w.net.HealAll()
-		w.together(n1, n2, n3)
+// TestLeave_RequiresCommittedRemoval tests that a replica does not consider itself removed merely because it is
+// isolated, or because the leader has appended a removal that is not committed.
+func TestLeave_RequiresCommittedRemoval(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true, peerFaultsOnly: true})
+		n1, n2, n3 := c.bootstrapThree()
+		leader := c.waitLeader().replica
+		follower := except([]*simReplica{n1, n2, n3}, leader)[0]
+		c.isolate(follower.id)
+		time.Sleep(10 * time.Second)
+		follower.wantNoFatal()
+		c.net.HealAll()
+		c.waitMembers(n1, n2, n3)
 
-		// A removal that is in the leader's log and not committed is none.
-		leader = w.leader()
-		rest := without([]*virtualReplica{n1, n2, n3}, leader)
-		f = rest[0]
-		w.net.Partition([]string{rest[1].host}, []string{leader.host, f.host})
-		leader.node.raft().RemoveServer(raft.ServerID(f.id), 0, 0)
-		at := peer.Target{ID: leader.id, Addr: leader.addr()}
-		if b, err := f.node.port.Call(context.Background(), at, "/cluster/member", nil); err == nil &&
-			strings.Contains(string(b), `"leading":true`) {
-			t.Errorf("the leader knows already: %s", b)
+		// With the other follower isolated, the removal cannot commit.
+		leader = c.waitLeader().replica
+		followers := except([]*simReplica{n1, n2, n3}, leader)
+		follower = followers[0]
+		c.isolate(followers[1].id)
+		leader.node().raft().RemoveServer(raft.ServerID(follower.id), 0, 0)
+		to := peer.Target{ID: leader.id, Addr: leader.addr()}
+		b, err := follower.node().port.Call(t.Context(), to, "/cluster/member", nil)
+		if err == nil && strings.Contains(string(b), `"leading":true`) {
+			t.Errorf("membership query: got %s, want no authoritative response", b)
 		}
-		wait(10 * time.Second)
-		select {
-		case err := <-f.fatal:
-			t.Errorf("told of a removal that is not committed: %v", err)
-		default:
-		}
+		time.Sleep(10 * time.Second)
+		follower.wantNoFatal()
+		c.stopAll() // before the network heals and the removal commits
 	})
 }
 
-// A removed node asks nothing of the cluster any more: its directory does not open.
-func TestRemoved_MarkSaysWho(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := formThree(w)
-		leader := w.leader()
-		f := without([]*virtualReplica{n1, n2, n3}, leader)[0]
-		if err := leader.node.Leave(context.Background(), f.id, false); err != nil {
-			t.Fatal(err)
-		}
-		f.gone()
-		mark, _ := f.disk.files.Read("removed")
-		for _, word := range []string{leader.id, leader.node.Identity().ClusterID} {
-			if !strings.Contains(mark, word) {
-				t.Errorf("the mark does not say %q: %s", word, mark)
-			}
-		}
+// TestLeave_RecordsRemoval tests that a removed replica records the cluster and the leader that removed it.
+func TestLeave_RecordsRemoval(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.bootstrapThree()
+		leader := c.waitLeader().replica
+		follower := except([]*simReplica{n1, n2, n3}, leader)[0]
+		must(t, leader.node().Leave(t.Context(), follower.id, false))
+		follower.waitRemoved()
+		wantContains(t, "removal file", follower.disk.file("removed"), leader.id, leader.node().Identity().ClusterID)
 	})
 }

@@ -2,10 +2,8 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"strconv"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -15,69 +13,64 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// The format level rises when every member accepts it, and not before: neither while one
-// holds it down or says nothing, as an older build does, nor while one cannot be reached.
+// TestSim_FormatLevel tests that the format level rises only when every member is reachable and accepts it. Afterwards,
+// an older release cannot join.
 func TestSim_FormatLevel(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		var held atomic.Bool
-		held.Store(true)
-		c := startSim(t, simOptions{seed: 4, delay: time.Millisecond, tune: func(o *Options) {
-			if o.NodeID == "n3" && held.Load() {
+	inVirtualTime(t, func(t *testing.T) {
+		var capN3 atomic.Bool
+		capN3.Store(true)
+		c := startSim(t, simOptions{seed: 4, latency: time.Millisecond, tune: func(o *Options) {
+			if o.NodeID == "n3" && capN3.Load() {
 				o.FormatLevel = registry.Level1
 			}
 		}})
-		levels := func(want int) error {
-			for _, l := range c.up() {
-				if got := l.Status().FormatLevel; got != want {
-					return fmt.Errorf("%s is at level %d, want %d", l.NodeID(), got, want)
+		checkLevel := func(want int) error {
+			for _, node := range c.nodes() {
+				if got := node.Status().FormatLevel; got != want {
+					return fmt.Errorf("%s: got level %d, want %d", node.NodeID(), got, want)
 				}
 			}
 			return nil
 		}
-		stays := func(what string) {
+		wantLevel1 := func(what string) {
 			t.Helper()
-			c.mustLead()
-			c.wait(5 * time.Second)
-			if err := levels(registry.Level1); err != nil {
+			c.waitLeader()
+			time.Sleep(5 * time.Second)
+			if err := checkLevel(registry.Level1); err != nil {
 				t.Fatalf("%s: %v", what, err)
 			}
 		}
-		stays("n3 holds it down")
-		for _, node := range c.mustLead().Status().Nodes {
+		must(t, c.waitLeader().Transfer(t.Context(), "n1")) // As the leader, n3 would not even try to raise the level.
+		wantLevel1("n3 accepts only level 1")
+		for _, node := range c.waitLeader().Status().Nodes {
 			want := registry.NewestLevel
 			if node.NodeID == "n3" {
 				want = registry.Level1
 			}
 			if node.FormatLevel != want || node.Version != "1.2-test" {
-				t.Errorf("%+v, want level %d of version 1.2-test", node, want)
+				t.Errorf("got %+v, want level %d and version 1.2-test", node, want)
 			}
 		}
 
-		held.Store(false)
-		n3 := c.all()[2]
+		capN3.Store(false)
+		n3 := c.replicas()[2]
 		n3.crash()
-		stays("n3 is down")
+		wantLevel1("n3 is down")
 		n3.start()
-		await(t, "raised", func() error { return levels(registry.NewestLevel) })
-		c.wait(2 * diskCheckInterval)
-		for _, r := range c.all() {
-			if got := r.disk.file(disk.VersionFile); got != strconv.Itoa(disk.NewestVersion) {
-				t.Errorf("the data directory of %s has format %q, so that an older build takes it for its own",
-					r.id, got)
-			}
+		waitFor(t, "raised", func() error { return checkLevel(registry.NewestLevel) })
+		time.Sleep(2 * diskCheckInterval)
+		for _, r := range c.replicas() {
+			wantEqual(t, "directory format of "+r.id, r.disk.file(disk.VersionFile), strconv.Itoa(disk.NewestVersion))
 		}
 
-		// The first release's answer does not say what it can read.
-		older := barePort(t, "older", "", c.net.Host("older"), "older:9400", func(p *peer.Port) {
+		// The first release reports no format level.
+		older := startPeerPort(t, "older", "", c.net.Host("older"), "older:9400", func(p *peer.Port) {
 			p.Handle("/cluster/found/look", 0, func(context.Context, Identity, []byte) ([]byte, error) {
 				return []byte(`{"node_id":"older","peer_addr":"older:9400"}`), nil
 			})
 		})
-		_, err := c.mustLead().Join(t.Context(), JoinRequest{NodeID: "older", PeerAddr: "older:9400"})
-		if !errors.Is(err, ErrConflict) ||
-			!strings.Contains(err.Error(), "start it with the release that this cluster runs") {
-			t.Errorf("an older build that wants to join: %v", err)
-		}
+		_, err := c.waitLeader().Join(t.Context(), JoinRequest{NodeID: "older", PeerAddr: "older:9400"})
+		wantError(t, "Join of an older release", err, ErrConflict, "start it with the release that this cluster runs")
 		older.Close()
 	})
 }

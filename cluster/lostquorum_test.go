@@ -6,160 +6,142 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"testing"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
+	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 )
 
-// lostQuorum is a cluster of three with entries, of which n1 alone is left, stopped.
-func lostQuorum(t *testing.T, store string) (v *diskCluster, clusterID string, lines []string) {
+// stoppedCluster returns a stopped cluster of three, and the commands that it committed. Some are in a snapshot.
+func stoppedCluster(t *testing.T, store string) (c *realCluster, commands []string) {
 	t.Helper()
-	t.Parallel()
-	v = newDiskCluster(t)
-	names := []string{"n1", "n2", "n3"}
-	v.found(names...)
-	for _, id := range names {
-		o := v.options(id, 3, names...)
-		o.LogStore = store
-		v.open(o)
-	}
-	v.ready(names...)
+	c = startRealCluster(t, realOptions{
+		fakeFSM: true, network: memnet.New(1), tune: func(o *Options) { o.LogStore = store },
+	})
+	c.waitMembers()
 	for i := range 100 {
-		lines = append(lines, fmt.Sprintf("x:%d", i))
-		v.propose(lines[i])
+		commands = append(commands, fmt.Sprintf("cmd:%d", i))
+		mustPropose(t, c.waitLeader(), commands[i])
 		if i == 40 {
-			for _, n := range v.nodes {
-				if err := n.Snapshot(t.Context()); err != nil {
-					t.Fatal(err)
-				}
+			for _, n := range c.nodes() {
+				must(t, n.Snapshot(t.Context()))
 			}
 		}
 	}
-	await(t, "entries", isTrue("n1 has not got them", func() bool { return v.state["n1"].has(lines[99]) }))
-	clusterID = v.nodes["n1"].Identity().ClusterID
-	for _, id := range names {
-		v.close(id)
+	waitCommand(t, c.fake("n1"), commands[99])
+	for _, n := range c.nodes() {
+		c.close(n.id)
 	}
-	return v, clusterID, lines
+	return c, commands
 }
 
-func putPeers(t *testing.T, dir, text string) {
+func writePeersFile(t *testing.T, dir, text string) {
 	t.Helper()
-	if err := os.WriteFile(filepath.Join(dir, disk.PeersFile), []byte(text), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	mustWrite(t, filepath.Join(dir, disk.PeersFile), text)
 }
 
-// One survivor of three goes on alone with everything, keeps the cluster's id, and
-// others join it.
+// TestRecovery_OneOfThree tests that peers.json turns a sole survivor into a single-node cluster with the same state
+// and cluster ID, which new replicas can join. The file is used only once.
 func TestRecovery_OneOfThree(t *testing.T) {
 	for _, store := range []string{LogStoreBolt, LogStoreWAL} {
 		t.Run(store, func(t *testing.T) {
-			v, clusterID, lines := lostQuorum(t, store)
-			o := v.options("n1", 3, "n1", "n2", "n3")
-			o.LogStore = store
-			putPeers(t, v.dirs["n1"], `[{"id": "n1", "address": "n1:9400"}]`)
-			n1 := v.open(o)
-			v.ready("n1")
-			v.want("n1", lines...)
-			if got := n1.Identity().ClusterID; got != clusterID {
-				t.Errorf("cluster id is %q, was %q", got, clusterID)
-			}
-			v.propose("x:alone")
-			for _, name := range []string{disk.PeersFile, disk.UsedPeersFile} {
-				_, err := os.Stat(filepath.Join(v.dirs["n1"], name))
-				if (err == nil) != (name == disk.UsedPeersFile) {
-					t.Errorf("%s: %v", name, err)
+			inVirtualTime(t, func(t *testing.T) {
+				c, commands := stoppedCluster(t, store)
+				writePeersFile(t, c.dirs["n1"], `[{"id": "n1", "address": "n1:9400"}]`)
+				n1 := c.open("n1", "n1", "n2", "n3")
+				c.waitMembers()
+				wantCommands(t, c.fake("n1"), commands...)
+				wantEqual(t, "cluster ID", n1.Identity().ClusterID, realClusterID)
+				mustPropose(t, n1, "cmd:recovered")
+				for name, want := range map[string]error{disk.PeersFile: os.ErrNotExist, disk.UsedPeersFile: nil} {
+					_, err := os.Stat(filepath.Join(c.dirs["n1"], name))
+					wantError(t, "stat "+name, err, want)
 				}
-			}
-			// It is followed once.
-			v.close("n1")
-			o = v.options("n1", 3, "n1", "n2", "n3")
-			o.LogStore = store
-			v.open(o)
-			v.ready("n1")
-			delete(v.dirs, "n2") // an empty one
-			n2 := v.open(v.options("n2", 1, "n1"))
-			await(t, "n2", func() error { return n2.Ready() })
-			v.want("n2", append(lines, "x:alone")...)
+
+				c.close("n1")
+				c.open("n1", "n1", "n2", "n3")
+				c.waitMembers()
+				c.dirs["n2"] = testutil.MemoryDir(t)
+				waitFor(t, "n2 has joined", c.open("n2", "n1").Ready)
+				wantCommands(t, c.fake("n2"), append(commands, "cmd:recovered")...)
+			})
 		})
 	}
 }
 
-// Two survivors are given the same file and are a cluster of two.
+// TestRecovery_TwoOfThree tests that two survivors with the same peers.json form a cluster of two.
 func TestRecovery_TwoOfThree(t *testing.T) {
-	v, clusterID, lines := lostQuorum(t, LogStoreBolt)
-	for _, id := range []string{"n1", "n3"} {
-		putPeers(t, v.dirs[id], `[{"id": "n1", "address": "n1:9400"}, {"id": "n3", "address": "n3:9400"}]`)
-		v.open(v.options(id, 1))
-	}
-	v.ready("n1", "n3")
-	v.want("n1", lines...)
-	v.propose("x:two")
-	if got := v.nodes["n3"].Identity().ClusterID; got != clusterID {
-		t.Errorf("cluster id is %q, was %q", got, clusterID)
-	}
+	inVirtualTime(t, func(t *testing.T) {
+		c, commands := stoppedCluster(t, LogStoreBolt)
+		for _, id := range []string{"n1", "n3"} {
+			writePeersFile(t, c.dirs[id], `[{"id": "n1", "address": "n1:9400"}, {"id": "n3", "address": "n3:9400"}]`)
+			c.open(id)
+		}
+		c.waitMembers()
+		wantCommands(t, c.fake("n1"), commands...)
+		mustPropose(t, c.waitLeader(), "cmd:recovered")
+		wantEqual(t, "cluster ID", c.node("n3").Identity().ClusterID, realClusterID)
+	})
 }
 
-func TestRecovery_Refusals(t *testing.T) {
-	v, _, lines := lostQuorum(t, LogStoreBolt)
-	dir := v.dirs["n1"]
-	for _, c := range []struct{ name, text, word string }{
-		{"no JSON", `n1`, "is not valid"},
-		{"nobody", `[]`, "at least one voter"},
-		{"without this node", `[{"id": "n2", "address": "n2:9400"}]`, `does not list this node, "n1"`},
-		{"one twice", `[{"id": "n1", "address": "a:1"}, {"id": "n1", "address": "b:1"}]`, "duplicate ID"},
-	} {
-		putPeers(t, dir, c.text)
-		_, err := Open(t.Context(), v.options("n1", 1))
-		wantError(t, c.name, err, ErrDataDir, disk.PeersFile, c.word)
-	}
-	// An entry that this program cannot apply must not vanish in the snapshot.
-	putPeers(t, dir, `[{"id": "n1", "address": "n1:9400"}]`)
-	o := v.options("n1", 1)
-	o.FSM = &poisoned{ledger: &ledger{}, line: lines[70]}
-	_, err := Open(t.Context(), o)
-	wantError(t, "poisoned", err, ErrDataDir, "cannot apply peers.json", "entry ")
-	if _, err := os.Stat(filepath.Join(dir, disk.PeersFile)); err != nil {
-		t.Errorf("peers.json after a recovery that failed: %v", err)
-	}
-	// And it has harmed nothing.
-	v.open(v.options("n1", 1))
-	v.ready("n1")
-	v.want("n1", lines...)
+// TestRecovery_FailsSafely tests that a recovery fails without harming the data if peers.json is invalid, an entry
+// cannot be applied, or there is no state to recover.
+func TestRecovery_FailsSafely(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c, commands := stoppedCluster(t, LogStoreBolt)
+		dir := c.dirs["n1"]
+		for _, tt := range []struct{ name, peers, want string }{
+			{"not JSON", `n1`, "is not valid"},
+			{"empty list", `[]`, "at least one voter"},
+			{"without this node", `[{"id": "n2", "address": "n2:9400"}]`, `does not list this node, "n1"`},
+			{"duplicate", `[{"id": "n1", "address": "a:1"}, {"id": "n1", "address": "b:1"}]`, "duplicate ID"},
+		} {
+			writePeersFile(t, dir, tt.peers)
+			wantError(t, tt.name, openError(t, c.options("n1")), ErrDataDir, disk.PeersFile, tt.want)
+		}
 
-	v.dirs["n9"] = t.TempDir()
-	if err := os.WriteFile(filepath.Join(v.dirs["n9"], disk.VersionFile), []byte(strconv.Itoa(disk.Version)+"\n"),
-		0o600); err != nil {
-		t.Fatal(err)
-	}
-	putPeers(t, v.dirs["n9"], `[{"id": "n9", "address": "n9:9400"}]`)
-	_, err = Open(t.Context(), v.options("n9", 1))
-	wantError(t, "nothing to recover", err, ErrDataDir, "peers.json", "no initial state")
+		// A recovery compacts the log, so it would silently drop an entry that this build cannot apply.
+		writePeersFile(t, dir, `[{"id": "n1", "address": "n1:9400"}]`)
+		o := c.options("n1")
+		o.FSM = &refusingFSM{fakeFSM: &fakeFSM{}, command: commands[70]}
+		wantError(t, "unsupported entry", openError(t, o), ErrDataDir, "cannot apply peers.json", "entry ")
+		_, err := os.Stat(filepath.Join(dir, disk.PeersFile))
+		wantError(t, "stat peers.json after the failed recovery", err, nil)
+		c.open("n1")
+		c.waitMembers()
+		wantCommands(t, c.fake("n1"), commands...)
+
+		empty := c.options("n9")
+		mustWrite(t, filepath.Join(empty.DataDir, disk.VersionFile), fmt.Sprintln(disk.Version))
+		writePeersFile(t, empty.DataDir, `[{"id": "n9", "address": "n9:9400"}]`)
+		wantError(t, "empty directory", openError(t, empty), ErrDataDir, "peers.json", "no initial state")
+	})
 }
 
-// poisoned cannot apply one entry.
-type poisoned struct {
-	*ledger
-	line string
+// refusingFSM cannot apply one command.
+type refusingFSM struct {
+	*fakeFSM
+	command string
 }
 
-func (p *poisoned) ApplyBatch(logs []*raft.Log) []any {
-	out := p.ledger.ApplyBatch(logs)
-	if i := slices.IndexFunc(logs, func(l *raft.Log) bool { return bytes.Equal(l.Data, []byte(p.line)) }); i >= 0 {
+func (f *refusingFSM) ApplyBatch(logs []*raft.Log) []any {
+	out := f.fakeFSM.ApplyBatch(logs)
+	if i := slices.IndexFunc(logs, func(l *raft.Log) bool { return bytes.Equal(l.Data, []byte(f.command)) }); i >= 0 {
 		out[i] = &fsm.RefusedError{}
 	}
 	return out
 }
 
-func TestRecoveryMachine_VerdictsAreNoRefusals(t *testing.T) {
-	m := &recoveryMachine{StateMachine: &ledger{}}
-	m.Apply(&raft.Log{Index: 1, Data: []byte("x:refuse")})
+// TestRecovery_ToleratesErrorResults tests that an entry that is applied with an error as its result does not fail a
+// recovery.
+func TestRecovery_ToleratesErrorResults(t *testing.T) {
+	m := &recoveryMachine{StateMachine: &fakeFSM{}}
+	m.Apply(&raft.Log{Index: 1, Data: []byte(failingCommand)})
 	if _, err := m.Snapshot(); err != nil {
-		t.Errorf("a verdict on an entry that was applied: %v", err)
+		t.Errorf("Snapshot: got %v, want success", err)
 	}
 }

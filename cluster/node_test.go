@@ -4,9 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
+	"net/http"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -16,184 +19,163 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// TestNode_RestartKeepsEntries tests that a node keeps its ID and its committed entries across a restart.
 func TestNode_RestartKeepsEntries(t *testing.T) {
 	for _, store := range []string{LogStoreBolt, LogStoreWAL} {
 		t.Run(store, func(t *testing.T) {
-			o := testOptions(t, t.TempDir())
+			o := testOptions(t, testutil.MemoryDir(t))
 			o.LogStore = store
 			n := mustOpen(t, o)
 			id := n.NodeID()
-			a := mustPropose(t, n, "x:1")
-			b := mustPropose(t, n, "x:2")
+			a := mustPropose(t, n, "cmd:1")
+			b := mustPropose(t, n, "cmd:2")
 			if b.Index <= a.Index || b.Result != 2 {
-				t.Errorf("applied %+v after %+v, want a larger index and result 2", b, a)
+				t.Errorf("got %+v after %+v, want a higher index and result 2", b, a)
 			}
 			mustClose(t, n)
 
-			state := &ledger{}
+			state := &fakeFSM{}
 			o.FSM = state
 			n = mustOpen(t, o)
-			if n.NodeID() != id {
-				t.Errorf("node id is %q after the restart, was %q", n.NodeID(), id)
-			}
-			await(t, "ready", n.Ready)
-			wantLines(t, state, "x:1", "x:2")
-			mustPropose(t, n, "x:3")
+			wantEqual(t, "node ID after the restart", n.NodeID(), id)
+			waitFor(t, "ready", n.Ready)
+			wantCommands(t, state, "cmd:1", "cmd:2")
+			mustPropose(t, n, "cmd:3")
 			mustClose(t, n)
-			wantLines(t, state, "x:1", "x:2", "x:3")
+			wantCommands(t, state, "cmd:1", "cmd:2", "cmd:3")
 		})
 	}
 }
 
-// The embedded default is ready within a second of an empty directory. That is a
-// promise about an idle machine, so it is only logged.
+// TestNode_ReadySoon tests that a single node becomes ready after its first start and after a restart. It only logs how
+// long that takes on a real disk, because that depends on the machine.
 func TestNode_ReadySoon(t *testing.T) {
 	o := testOptions(t, t.TempDir())
 	for _, what := range []string{"first start", "restart"} {
 		begin := time.Now()
 		n := mustOpen(t, o)
 		opened := time.Since(begin)
-		await(t, "ready", n.Ready)
+		waitFor(t, "ready", n.Ready)
 		t.Logf("%s: open after %v, ready after %v", what, opened.Round(time.Millisecond),
 			time.Since(begin).Round(time.Millisecond))
 		mustClose(t, n)
-		o.FSM = &ledger{}
+		o.FSM = &fakeFSM{}
 	}
 }
 
-// Without the hurried election a cluster of one waits 0.5 to 1 s for a leader that
-// nobody else can be; with timings stretched by ten the difference is plain.
+// TestNode_SoleVoterDoesNotWait tests that the only voter elects itself without waiting for an election timeout.
 func TestNode_SoleVoterDoesNotWait(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		o := testOptions(t, "")
-		o.TimingFactor = 10 // an election by itself: 5 to 10 s
-		begin := time.Now()
-		n := mustStart(t, o, newMemory(t, 1).parts(1))
-		await(t, "ready", n.Ready)
-		if took := time.Since(begin); took > 4*time.Second {
-			t.Errorf("ready after %v: the first election was not hurried", took)
-		}
-		mustClose(t, n)
-		<-time.After(time.Minute) // raft's last timers fire while the bubble lives
+	inVirtualTime(t, func(t *testing.T) {
+		start := time.Now()
+		startSingleNode(t, simOptions{tune: func(o *Options) { o.TimingFactor = 10 }}) // a timeout of 5 to 10 s
+		wantAtMost(t, "time until ready", time.Since(start), 4*time.Second)
 	})
 }
 
-func TestNode_SnapshotAndRestartFromIt(t *testing.T) {
-	o := testOptions(t, t.TempDir())
+// TestNode_RestartsFromSnapshot tests that snapshots compact the log, and that a restart restores the newest one and
+// replays the entries after it.
+func TestNode_RestartsFromSnapshot(t *testing.T) {
+	o := testOptions(t, testutil.MemoryDir(t))
 	o.SnapshotThreshold, o.TrailingLogs = 16, 24
 	n := mustOpen(t, o)
 	var want []string
 	propose := func(k int) {
 		for range k {
-			want = append(want, fmt.Sprintf("x:%d", len(want)))
+			want = append(want, fmt.Sprintf("cmd:%d", len(want)))
 			mustPropose(t, n, want[len(want)-1])
 		}
 	}
-	var at uint64
-	// If the first 40 entries take longer than diskCheckInterval, all of them are kept behind the
-	// first snapshot. Some are always deleted after the second.
+	var snapshotIndex uint64
+	// Take two snapshots, because on a slow machine the first may retain the whole log.
 	for range 2 {
 		propose(40)
-		if err := n.Snapshot(ctxFor(t, patience)); err != nil {
-			t.Fatal(err)
-		}
-		at = n.Status().LastSnapshotIndex
-		if at == 0 || at > n.Status().AppliedIndex {
-			t.Fatalf("snapshot at %d, applied %d", at, n.Status().AppliedIndex)
+		must(t, n.Snapshot(testContext(t)))
+		snapshotIndex = n.Status().LastSnapshotIndex
+		if snapshotIndex == 0 || snapshotIndex > n.Status().AppliedIndex {
+			t.Fatalf("got snapshot index %d, want 1 to %d", snapshotIndex, n.Status().AppliedIndex)
 		}
 	}
 	first, err := n.resources.store.FirstIndex()
 	if err != nil || first < 2 {
-		t.Errorf("the log begins at %d, %v after two snapshots: nothing was deleted", first, err)
+		t.Errorf("first index after two snapshots: got %d, %v, want at least 2", first, err)
 	}
 	propose(3)
 	mustClose(t, n)
 
-	state := &ledger{}
+	state := &fakeFSM{}
 	o.FSM = state
-	n, err = Open(ctxFor(t, patience), o)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got := n.Status().LastSnapshotIndex; got != at {
-		t.Errorf("started from snapshot %d, want %d", got, at)
-	}
-	await(t, "ready", n.Ready)
-	wantLines(t, state, want...)
-	// Right after a restart there is little new; both answers of raft are fine.
-	if err := n.Snapshot(ctxFor(t, patience)); err != nil {
-		t.Error(err)
-	}
+	n = mustOpen(t, o)
+	wantEqual(t, "snapshot index after the restart", n.Status().LastSnapshotIndex, snapshotIndex)
+	waitFor(t, "ready", n.Ready)
+	wantCommands(t, state, want...)
+	must(t, n.Snapshot(testContext(t)))
 	mustClose(t, n)
 }
 
+// TestNode_AddressChange tests that a single node that restarts with a new address updates its configuration.
 func TestNode_AddressChange(t *testing.T) {
-	o := testOptions(t, t.TempDir())
-	var mu sync.Mutex
-	var members []registry.Member
-	o.Members = func() []registry.Member { mu.Lock(); defer mu.Unlock(); return members }
+	o := testOptions(t, testutil.MemoryDir(t))
+	o.Members = func() []registry.Member { return nil }
 	n := mustOpen(t, o)
-	await(t, "ready", n.Ready)
-	old := n.PeerAddr()
+	waitFor(t, "ready", n.Ready)
 	mustClose(t, n)
 
-	o.FSM = &ledger{}
+	o.FSM = &fakeFSM{}
 	o.PeerAddr, o.PeerAdvertise = "127.0.0.1:0", "replica-0.example:9400"
 	n = mustOpen(t, o)
-	await(t, "new address", isTrue("configuration has the old address", func() bool {
+	waitUntil(t, "new address", func() bool {
 		s := n.configuration().Servers
 		return len(s) == 1 && s[0].Address == "replica-0.example:9400"
-	}))
-	await(t, "ready", n.Ready)
-	mustPropose(t, n, "x:1")
-	st := n.Status()
-	if st.Nodes[0].PeerAddr == old || st.Role != "leader" || st.Leader.NodeID != n.NodeID() || st.Leader.URL != o.URL {
-		t.Errorf("status %+v after the address changed from %s", st, old)
-	}
+	})
+	waitFor(t, "ready", n.Ready)
+	mustPropose(t, n, "cmd:1")
+	status := n.Status()
+	wantEqual(t, "peer address", status.Nodes[0].PeerAddr, o.PeerAdvertise)
+	wantEqual(t, "role", status.Role, "leader")
+	wantEqual(t, "leader ID", status.Leader.NodeID, n.NodeID())
+	wantEqual(t, "leader URL", status.Leader.URL, o.URL)
 	mustClose(t, n)
 }
 
-// The state learns this replica's addresses once, not at every start.
+// TestNode_RealStateMachine tests that a node with the real state machine records itself as a member, rejects entries
+// that the format cannot hold, and restores its state after a restart.
 func TestNode_RealStateMachine(t *testing.T) {
-	o := testOptions(t, t.TempDir())
+	o := testOptions(t, testutil.MemoryDir(t))
 	open := func() (*Node, *fsm.FSM) {
-		state := fsm.New(fsm.Options{OnFatal: func(err error) { t.Errorf("state machine: %v", err) }})
+		state := fsm.New(fsm.Options{OnFatal: o.OnFatal})
 		o.FSM = state
 		o.Members = func() []registry.Member { return state.Registry().Members() }
 		o.PeerAdvertise = "127.0.0.1:1234"
 		n := mustOpen(t, o)
-		await(t, "ready", n.Ready)
-		await(t, "member", isTrue("not announced", func() bool { return len(state.Registry().Members()) == 1 }))
+		waitFor(t, "ready", n.Ready)
+		waitUntil(t, "member", func() bool { return len(state.Registry().Members()) == 1 })
 		return n, state
 	}
 	n, state := open()
 	want := registry.Member{NodeID: n.NodeID(), PeerAddr: "127.0.0.1:1234", URL: o.URL, Voter: true}
 	if got := state.Registry().Members(); !slices.Equal(got, []registry.Member{want}) {
-		t.Errorf("members %+v, want %+v", got, want)
+		t.Errorf("got members %+v, want %+v", got, want)
 	}
 	w := registry.WorkerRef{Instance: "vllm-0", Worker: 0}
 	b := fsm.NewBatch(registry.SessionID{1})
 	b.Register(registry.Registration{WorkerRef: w, IP: "10.0.0.1", Port: 8000})
-	a, err := n.Propose(ctxFor(t, patience), b.Encode(1, now()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	a, err := n.Propose(testContext(t), b.Encode(1, now()))
+	must(t, err)
 	if res, ok := a.Result.(fsm.BatchResult); !ok || len(res.Records) != 1 || res.Duplicate {
-		t.Errorf("result %+v, want one record", a.Result)
+		t.Errorf("got result %+v, want one record", a.Result)
 	}
-	// A name beyond what the format allows would stop every replica for good.
+	// If it were committed, an entry with an oversized name would stop every replica.
 	long := registry.EventCreate{ID: "e", Kind: registry.CommandClear,
 		Source: registry.Target{Instance: "vllm-0", Location: strings.Repeat("x", fsm.MaxName+1)}}
-	if _, err := n.Propose(ctxFor(t, patience), fsm.EncodeCreateEvent(long)); !errors.Is(err, ErrInvalid) {
-		t.Errorf("an event with a location of %d bytes: %v, want ErrInvalid", fsm.MaxName+1, err)
+	if _, err := n.Propose(testContext(t), fsm.EncodeCreateEvent(long)); !errors.Is(err, ErrInvalid) {
+		t.Errorf("location of %d bytes: got %v, want ErrInvalid", fsm.MaxName+1, err)
 	}
-	if err := n.Snapshot(ctxFor(t, patience)); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := n.Read(ctxFor(t, patience), Read{Consistency: Linearizable}); err != nil {
+	must(t, n.Snapshot(testContext(t)))
+	if _, err := n.Read(testContext(t), Read{Consistency: Linearizable}); err != nil {
 		t.Fatal(err)
 	}
 	digest := state.Registry().Digest()
@@ -201,201 +183,133 @@ func TestNode_RealStateMachine(t *testing.T) {
 
 	n, state = open()
 	if _, ok := state.Registry().Worker(w); !ok {
-		t.Error("the worker is gone after the restart")
+		t.Error("got no worker after the restart, want it restored")
 	}
 	if state.Registry().Digest() == (registry.Digest{}) || digest == (registry.Digest{}) {
-		t.Error("digest of nothing")
+		t.Error("got a zero digest, want a non-zero one before and after the restart")
 	}
 	mustClose(t, n)
 }
 
-// TestPropose_Errors has what callers of Propose branch on.
+// TestPropose_Errors tests that callers of Propose can tell apart an entry that was rejected, one that was applied with
+// an error as its result, and one whose outcome is unknown.
 func TestPropose_Errors(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		state := &ledger{}
-		o := testOptions(t, "")
-		o.FSM, o.MaxEntry = state, 2000
-		n := mustStart(t, o, newMemory(t, 1).parts(1))
-		await(t, "ready", n.Ready)
+	inVirtualTime(t, func(t *testing.T) {
+		n := startSingleNode(t, simOptions{tune: func(o *Options) { o.MaxEntry = 2000 }})
+		_, err := n.Propose(t.Context(), []byte(invalidCommand))
+		wantErrors(t, "invalid entry", err, ErrInvalid, errInvalidCommand)
+		_, err = n.Propose(t.Context(), make([]byte, 2001))
+		wantError(t, "oversized entry", err, ErrTooLarge, "2001")
+		_, err = n.Propose(canceledContext(), []byte("cmd:1"))
+		wantError(t, "canceled context", err, context.Canceled)
 
-		if _, err := n.Propose(context.Background(), []byte("x:invalid")); !errors.Is(err, ErrInvalid) ||
-			!errors.Is(err, errNoEntry) {
-			t.Errorf("an entry that cannot be applied: %v, want ErrInvalid with the reason", err)
-		}
-		if _, err := n.Propose(context.Background(), make([]byte, 2001)); !errors.Is(err, ErrTooLarge) ||
-			!strings.Contains(err.Error(), "2001") {
-			t.Errorf("too large: %v", err)
-		}
-		a, err := n.Propose(context.Background(), []byte("x:refuse"))
-		if err != nil || a.Result != error(errRefusedByLedger) || a.Index == 0 {
-			t.Errorf("refused by the state machine: %+v, %v; want its verdict as a result", a, err)
-		}
-		gone, cancel := context.WithCancel(context.Background())
-		cancel()
-		if _, err := n.Propose(gone, []byte("x:late")); !errors.Is(err, context.Canceled) {
-			t.Errorf("cancelled before: %v", err)
+		if got := mustPropose(t, n, failingCommand); got.Result != errCommandFailed || got.Index == 0 {
+			t.Errorf("failing command: got %+v, want an index and errCommandFailed as the result", got)
 		}
 
-		// An entry that the state machine is slow to apply: the caller goes, the outcome is open.
-		gate := make(chan struct{})
-		state.mu.Lock()
-		state.gate = gate
-		state.mu.Unlock()
-		short, cancel := context.WithTimeout(context.Background(), 30*time.Millisecond)
-		defer cancel()
-		if _, err := n.Propose(short, []byte("x:slow")); !errors.Is(err, ErrUnknownOutcome) ||
-			!errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("timed out in between: %v, want unknown and deadline", err)
-		}
-		close(gate)
-		await(t, "slow entry", isTrue("not applied", func() bool { return state.has("x:slow") }))
+		resume := n.fake.pause()
+		_, err = n.Propose(timeoutContext(t, 30*time.Millisecond), []byte("cmd:slow"))
+		wantErrors(t, "timeout before the entry is applied", err, ErrUnknownOutcome, context.DeadlineExceeded)
+		resume()
+		waitCommand(t, n.fake, "cmd:slow")
 
 		mustClose(t, n)
-		if _, err := n.Propose(context.Background(), []byte("x:1")); !errors.Is(err, ErrStopped) {
-			t.Errorf("after Close: %v", err)
-		}
-		if _, err := n.Read(context.Background(), Read{}); !errors.Is(err, ErrStopped) {
-			t.Errorf("read after Close: %v", err)
-		}
-		if err := n.Ready(); !errors.Is(err, ErrStopped) {
-			t.Errorf("ready after Close: %v", err)
-		}
-		mustClose(t, n)           // again
-		<-time.After(time.Minute) // raft's last timers fire while the bubble lives
+		_, err = n.Propose(t.Context(), []byte("cmd:1"))
+		wantError(t, "Propose after Close", err, ErrStopped)
+		_, err = n.Read(t.Context(), Read{})
+		wantError(t, "Read after Close", err, ErrStopped)
+		wantError(t, "Ready after Close", n.Ready(), ErrStopped)
+		mustClose(t, n)
 	})
 }
 
-// Close answers what is under way: applied, or unknown, never silence.
+// TestClose_DuringProposals tests that every proposal that races with Close returns, and that the acknowledged ones
+// were applied.
 func TestClose_DuringProposals(t *testing.T) {
 	for range 5 {
-		state := &ledger{}
-		o := testOptions(t, "")
+		state := &fakeFSM{}
+		o := testOptions(t, testutil.MemoryDir(t))
 		o.FSM = state
-		n := mustStart(t, o, newMemory(t, 1).parts(1))
-		await(t, "ready", n.Ready)
+		n := mustOpen(t, o)
+		waitFor(t, "ready", n.Ready)
 		var wg sync.WaitGroup
-		begun := make(chan struct{}, 64)
+		proposing := make(chan struct{}, 64)
 		for g := range 8 {
-			wg.Add(1)
-			go func() {
-				defer wg.Done()
+			wg.Go(func() {
 				for i := 0; ; i++ {
-					line := fmt.Sprintf("x:%d.%d", g, i)
-					_, err := n.Propose(context.Background(), []byte(line))
+					command := fmt.Sprintf("cmd:%d.%d", g, i)
+					_, err := n.Propose(context.Background(), []byte(command))
 					switch {
-					case err == nil && !state.has(line):
-						t.Errorf("%s acknowledged and not applied", line)
+					case err == nil && !state.has(command):
+						t.Errorf("%s: got acknowledged but not applied, want both", command)
 					case err == nil:
 						if i == 3 {
-							begun <- struct{}{}
+							proposing <- struct{}{}
 						}
 						continue
 					case errors.Is(err, ErrUnknownOutcome), errors.Is(err, ErrStopped):
 					default:
-						t.Errorf("%s: %v", line, err)
+						t.Errorf("%s: got %v, want success, ErrUnknownOutcome or ErrStopped", command, err)
 					}
 					return
 				}
-			}()
+			})
 		}
-		<-begun
+		<-proposing
 		mustClose(t, n)
 		wg.Wait()
 	}
 }
 
-// TestClose_Again: a call after the first has the first one's outcome, also with a ctx
-// that has ended; one beside the first waits no longer than its ctx.
-func TestClose_Again(t *testing.T) {
-	ended, cancel := context.WithCancel(context.Background())
-	cancel()
-	release := make(chan struct{})
-	o := testOptions(t, "")
-	o.LeaderTasks = []LeaderTask{{Name: "stays", Run: func(context.Context, uint64) error { <-release; return nil }}}
-	n := mustStart(t, o, newMemory(t, 1).parts(1))
-	await(t, "ready", n.Ready)
-	first := make(chan error, 1)
-	go func() { first <- n.Close(ctxFor(t, patience)) }()
-	<-n.lifetime.Done()
-	if err := n.Close(ended); !errors.Is(err, context.Canceled) {
-		t.Errorf("beside the first: %v, want its own ctx's error", err)
-	}
-	close(release)
-	want := <-first
-	if want != nil {
-		t.Errorf("first: %v", want)
-	}
-	for range 20 {
-		if err := n.Close(ended); err != want {
-			t.Fatalf("after the first: %v, want %v", err, want)
+// TestClose_IsIdempotent tests that a concurrent Close waits no longer than its own context, and that a later one
+// returns the first one's result.
+func TestClose_IsIdempotent(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		release := make(chan struct{})
+		task := LeaderTask{Name: "blocks Close", Run: func(context.Context, uint64) error { <-release; return nil }}
+		n := startSingleNode(t, simOptions{tune: func(o *Options) { o.LeaderTasks = []LeaderTask{task} }})
+		first := make(chan error, 1)
+		go func() { first <- n.Close(testContext(t)) }()
+		<-n.lifetime.Done()
+		wantError(t, "concurrent Close", n.Close(canceledContext()), context.Canceled)
+		close(release)
+		wantError(t, "first Close", <-first, nil)
+		for range 20 { // A select between the result and the context would pick at random.
+			wantError(t, "later Close", n.Close(canceledContext()), nil)
 		}
-	}
+	})
 }
 
+// TestOpen_PortInUse tests that Open names the flag if the peer port is taken, and releases the data directory.
 func TestOpen_PortInUse(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	defer l.Close()
-	o := testOptions(t, t.TempDir())
+	o := testOptions(t, testutil.MemoryDir(t))
 	o.PeerAddr = l.Addr().String()
 	if _, err := Open(context.Background(), o); err == nil || !strings.Contains(err.Error(), "--peer-addr") {
 		t.Fatalf("got %v, want an error that names the flag", err)
 	}
-	o.PeerAddr = "127.0.0.1:0" // what the failed Open took is given back
+	o.PeerAddr = "127.0.0.1:0"
 	mustClose(t, mustOpen(t, o))
 }
 
-// A node keeps no more of a data directory than its files.
+// TestNode_DirectoryIsPrivate tests that Open creates the data directory with access for its owner only.
 func TestNode_DirectoryIsPrivate(t *testing.T) {
-	dir := filepath.Join(t.TempDir(), "a", "b")
+	dir := filepath.Join(testutil.MemoryDir(t), "a", "b")
 	n := mustOpen(t, testOptions(t, dir))
 	mustClose(t, n)
 	info, err := os.Stat(dir)
 	if err != nil || info.Mode().Perm() != 0o700 {
-		t.Errorf("mode %v, %v, want 0700", info.Mode(), err)
+		t.Errorf("got mode %v, %v, want 0700", info.Mode(), err)
 	}
 }
 
-func TestNode_StatusOfOne(t *testing.T) {
-	n := mustOpen(t, testOptions(t, t.TempDir()))
-	await(t, "ready", n.Ready)
-	a := mustPropose(t, n, "x:1")
-	await(t, "announced", isTrue("not yet", func() bool { return n.Counters().InFlight == 0 }))
-	s := n.Status()
-	if s.NodeID != n.NodeID() || s.Role != "leader" || s.Term == 0 || s.CommitIndex < a.Index ||
-		s.AppliedIndex < a.Index || s.LogBytes <= 0 || len(s.Nodes) != 1 {
-		t.Fatalf("status %+v", s)
-	}
-	self := s.Nodes[0]
-	if !self.Voter || self.Role != "leader" || self.Reachable == nil || !*self.Reachable ||
-		*self.AppliedIndex < a.Index || self.PeerAddr != n.PeerAddr() {
-		t.Errorf("node %+v", self)
-	}
-	if !n.IsLeader() || n.Term() != s.Term {
-		t.Errorf("leader %v, term %d, want true, %d", n.IsLeader(), n.Term(), s.Term)
-	}
-	c := n.Counters()
-	if c.Applied == 0 || c.StoreCalls == 0 || c.StoreTime == 0 || c.LogBytesSinceSnapshot == 0 || c.InFlight != 0 ||
-		c.CommitSeconds.Count != c.Applied || c.CommitSeconds.Sum <= 0 {
-		t.Errorf("counters %+v", c)
-	}
-	if err := n.Transfer(context.Background(), n.NodeID()); err != nil {
-		t.Errorf("transfer to itself: %v", err)
-	}
-	if err := n.Transfer(context.Background(), ""); !errors.Is(err, ErrNotVoter) {
-		t.Errorf("transfer without anybody to take it: %v", err)
-	}
-	if err := n.Transfer(context.Background(), "n9"); !errors.Is(err, ErrNotVoter) {
-		t.Errorf("transfer to a stranger: %v", err)
-	}
-	mustClose(t, n)
-}
-
-func TestJudge(t *testing.T) {
+// TestProposalError tests that a proposal counts as refused only if it has no index and Raft's error proves that it was
+// not appended. After any other error, its outcome is unknown.
+func TestProposalError(t *testing.T) {
 	storeErr := errors.New(`unable to store logs within log store, err: "no space left on device"`)
-	for _, c := range []struct {
+	for _, tt := range []struct {
 		name  string
 		err   error
 		index uint64
@@ -408,15 +322,53 @@ func TestJudge(t *testing.T) {
 		{"shutdown from Apply", raft.ErrRaftShutdown, 0, "refused"},
 		{"shutdown from a future", raft.ErrRaftShutdown, 7, "unknown"},
 		{"leadership lost", raft.ErrLeadershipLost, 7, "unknown"},
-		{"leadership lost, no position", raft.ErrLeadershipLost, 0, "unknown"},
-		{"not leader, with a position", raft.ErrNotLeader, 7, "unknown"},
+		{"leadership lost, no index", raft.ErrLeadershipLost, 0, "unknown"},
+		{"not leader, with an index", raft.ErrNotLeader, 7, "unknown"},
 		{"aborted by restore", raft.ErrAbortedByRestore, 7, "unknown"},
 		{"store error", storeErr, 7, "unknown"},
-		{"store error, no position", storeErr, 0, "unknown"},
-		{"something new", errors.New("what raft may say one day"), 0, "unknown"},
+		{"store error, no index", storeErr, 0, "unknown"},
+		{"unrecognized error", errors.New("a future Raft error"), 0, "unknown"},
 	} {
-		if got := newProposalCounters().count(proposalError(c.err, c.index), 0); got != c.want {
-			t.Errorf("%s: %v, want %v", c.name, got, c.want)
+		if got := newProposalCounters().count(proposalError(tt.err, tt.index), 0); got != tt.want {
+			t.Errorf("%s: got %v, want %v", tt.name, got, tt.want)
 		}
 	}
 }
+
+// TestNode_NotStarted tests that before Start, accessors return zero values, and other methods fail with ErrStarting.
+// That error also matches ErrNoLeader, so that callers retry.
+func TestNode_NotStarted(t *testing.T) {
+	n := New()
+	ctx := context.Background()
+	_, submitErr := n.Submit(ctx, []byte("entry"))
+	_, proposeErr := n.Propose(ctx, []byte("entry"))
+	_, askErr := n.AskLeader(ctx, "/ingest/heard", nil)
+	_, joinErr := n.Join(ctx, JoinRequest{})
+	_, readErr := n.Read(ctx, Read{})
+	body := &closeRecorder{Reader: strings.NewReader("x")}
+	_, sendErr := n.LeaderTransport().RoundTrip(&http.Request{Body: body})
+	for what, err := range map[string]error{"submit": submitErr, "propose": proposeErr, "ask": askErr, "join": joinErr,
+		"read": readErr, "send": sendErr, "ready": n.Ready(),
+		"leave": n.Leave(ctx, "n", false), "transfer": n.Transfer(ctx, ""), "snapshot": n.Snapshot(ctx)} {
+		wantErrors(t, what, err, ErrStarting, ErrNoLeader)
+	}
+	wantEqual(t, "request body is closed", body.closed, true)
+	_, hasLeader := n.Leader()
+	wantEqual(t, "has a leader", hasLeader, false)
+	wantEqual(t, "IsLeader", n.IsLeader(), false)
+	wantEqual(t, "NodeID", n.NodeID(), "")
+	wantEqual(t, "PeerAddr", n.PeerAddr(), "")
+	wantEqual(t, "Term", n.Term(), 0)
+	wantEqual(t, "Identity", n.Identity(), Identity{})
+	if !reflect.DeepEqual(n.Status(), Status{Role: "follower"}) || !reflect.DeepEqual(n.Counters(), Counters{}) {
+		t.Errorf("got %+v and %+v, want a follower with zero values", n.Status(), n.Counters())
+	}
+	mustClose(t, n)
+}
+
+type closeRecorder struct {
+	io.Reader
+	closed bool
+}
+
+func (c *closeRecorder) Close() error { c.closed = true; return nil }

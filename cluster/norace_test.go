@@ -4,5 +4,6 @@ package cluster
 
 import "testing"
 
-func movesMember(*testing.T)    {}
-func runsManyTimers(*testing.T) {}
+// These tests are skipped only under the race detector; see race_test.go.
+func skipAddressChangeUnderRace(*testing.T) {}
+func skipManyTimersUnderRace(*testing.T)    {}

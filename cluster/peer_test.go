@@ -1,15 +1,10 @@
 package cluster
 
 import (
-	"bytes"
 	"context"
 	"crypto/x509"
-	"encoding/json"
-	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 	"time"
 
@@ -17,18 +12,18 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/testutil"
+	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
-// barePort is a peer port without a node, with what it answers.
-func barePort(t testing.TB, id, cluster string, net Network, addr string, answers ...func(*peer.Port)) *peer.Port {
+// startPeerPort starts a peer port without a node. Each setup function can register handlers.
+func startPeerPort(t testing.TB, id, cluster string, net Network, addr string, setup ...func(*peer.Port)) *peer.Port {
 	t.Helper()
 	p, err := peer.Listen(context.Background(), peer.Config{Network: net, Listen: addr, Log: hclog.NewNullLogger()})
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	t.Cleanup(func() { _ = p.Close() })
-	for _, f := range answers {
+	for _, f := range setup {
 		f(p)
 	}
 	p.Start(peer.Hooks{
@@ -38,181 +33,147 @@ func barePort(t testing.TB, id, cluster string, net Network, addr string, answer
 	return p
 }
 
-func mustMarshal(v any) []byte {
-	b, err := json.Marshal(v)
-	if err != nil {
-		panic(err)
-	}
-	return b
-}
-
-// Times and files of internal/members that tests wait for or look at.
-const (
-	foundingFile  = "founding"
-	formTick      = time.Second
-	joinListEvery = 30 * time.Second
-	promoteLag    = 250
-	promoteAfter  = 3 * time.Second
-)
-
+// TestNode_Identity tests that a node reports the same identity to its peers as it does locally.
 func TestNode_Identity(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startCluster(t, 2, nil)
-		c.mustLead()
-		got, err := c.nodes[0].membership.Describe(context.Background(), peer.Target{ID: "n2", Addr: "peer2:9400"})
-		want := Identity{NodeID: "n2", PeerAddr: "peer2:9400", URL: "http://n2:9000", ClusterID: "in-memory"}
-		if err != nil || got.Identity != want || c.nodes[1].Identity() != want {
-			t.Errorf("identity %+v, %v, want %+v", got.Identity, err, want)
-		}
-		c.stop()
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{fakeFSM: true, replicas: 2})
+		c.waitLeader()
+		n1, n2 := c.nodes()[0], c.nodes()[1]
+		want := Identity{NodeID: "n2", PeerAddr: "n2:9400", URL: "http://n2:9000", ClusterID: simClusterID}
+		got, err := n1.membership.Describe(t.Context(), peer.Target{ID: "n2", Addr: "n2:9400"})
+		must(t, err)
+		wantEqual(t, "identity seen by a peer", got.Identity, want)
+		wantEqual(t, "local identity", n2.Identity(), want)
 	})
 }
 
-// leaf makes a certificate for 127.0.0.1, changed by tune.
-func leaf(ca *testcert.CA, tune ...func(*x509.Certificate)) PeerTLS {
+// issueCert issues a certificate for 127.0.0.1. tune can change its template.
+func issueCert(ca *testcert.CA, tune ...func(*x509.Certificate)) PeerTLS {
 	cert, key := ca.Leaf(tune...)
 	return PeerTLS{Cert: cert, Key: key, CA: ca.File}
 }
 
-// A cluster forms over mutual TLS and does all that it does without.
+// TestPeerTLS_Cluster tests that writes, reads and transfers work over mutual TLS, and that plaintext connections are
+// refused.
 func TestPeerTLS_Cluster(t *testing.T) {
 	ca := testcert.New(t, "peers")
-	c := openCluster(t, 3, func(i int, o *Options) {
-		// A certificate without usages is good for any.
-		o.PeerTLS = leaf(ca, func(c *x509.Certificate) {
-			if i == 2 {
-				c.ExtKeyUsage = nil
+	c := startRealCluster(t, realOptions{tune: func(o *Options) {
+		o.PeerTLS = issueCert(ca, func(c *x509.Certificate) {
+			if o.NodeID == "n3" {
+				c.ExtKeyUsage = nil // valid for any usage
 			}
 		})
-	})
-	leader, others := c.leader()
-	for i, n := range c.nodes {
-		if _, err := n.Submit(ctxFor(t, patience), batch(byte(i+1), 1, i)); err != nil {
-			t.Errorf("%s: %v", n.id, err)
+	}})
+	leader, follower := c.waitLeader(), c.followers()[0]
+	for i, n := range c.nodes() {
+		if _, err := n.Submit(testContext(t), registerBatch(byte(i+1), 1, i)); err != nil {
+			t.Errorf("Submit on %s: got %v, want success", n.id, err)
 		}
-		if _, err := n.Read(ctxFor(t, patience), Read{Consistency: Linearizable}); err != nil {
-			t.Errorf("%s: %v", n.id, err)
+		if _, err := n.Read(testContext(t), Read{Consistency: Linearizable}); err != nil {
+			t.Errorf("Read on %s: got %v, want success", n.id, err)
 		}
-		await(t, "ready", n.Ready)
+		waitFor(t, "ready", n.Ready)
 	}
-	// Without a certificate nothing is heard of, or told to, the cluster.
-	plain := barePort(t, "n9", "real", peer.TCP{}, "127.0.0.1:0")
-	if _, err := plain.Call(ctxFor(t, patience), peer.Target{Addr: leader.PeerAddr()}, "/",
-		nil); !errors.Is(err, ErrUnreachable) {
-		t.Errorf("a connection without TLS was let in: %v", err)
-	}
-	if leader.Counters().PeerConnectionsRefused == 0 {
-		t.Error("it was not counted")
-	}
+
+	plaintext := startPeerPort(t, "n9", realClusterID, peer.TCP{}, "127.0.0.1:0")
+	_, err := plaintext.Call(testContext(t), peer.Target{Addr: leader.PeerAddr()}, "/", nil)
+	wantError(t, "call without TLS", err, ErrUnreachable)
+	waitUntil(t, "the refusal is counted", func() bool { return leader.Counters().PeerConnectionsRefused > 0 })
+
 	// On a busy machine, a transfer can take longer than Raft allows.
-	await(t, "the transfer", func() error {
-		current, _ := c.leader()
-		return current.Transfer(ctxFor(t, patience), others[0].id)
-	})
-	c.leader()
-	for _, n := range c.nodes {
+	waitFor(t, "the transfer succeeds", func() error { return c.waitLeader().Transfer(testContext(t), follower.id) })
+	c.waitLeader()
+	for _, n := range c.nodes() {
 		mustClose(t, n)
 	}
 }
 
-// Faults of the files are found at the start, in words.
-func TestPeerTLS_Files(t *testing.T) {
+// TestPeerTLS_RejectsInvalidFiles tests that Open explains what is wrong with the certificate files.
+func TestPeerTLS_RejectsInvalidFiles(t *testing.T) {
 	ca, other := testcert.New(t, "peers"), testcert.New(t, "others")
-	good := leaf(ca)
-	empty := filepath.Join(t.TempDir(), "empty")
-	if err := os.WriteFile(empty, nil, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	for _, c := range []struct {
+	good := issueCert(ca)
+	empty := filepath.Join(testutil.MemoryDir(t), "empty")
+	must(t, os.WriteFile(empty, nil, 0o600))
+	for _, tt := range []struct {
 		name  string
 		files PeerTLS
-		words string
+		want  string
 	}{
-		{"half of them", PeerTLS{Cert: good.Cert, Key: good.Key}, "all three or none"},
+		{"CA not set", PeerTLS{Cert: good.Cert, Key: good.Key}, "all three or none"},
 		{"no such file", PeerTLS{Cert: good.Cert, Key: good.Key, CA: empty + "-not"}, "no such file"},
-		{"no CA in it", PeerTLS{Cert: good.Cert, Key: good.Key, CA: empty}, "no PEM certificate"},
-		{"no certificate in it", PeerTLS{Cert: empty, Key: good.Key, CA: good.CA}, "certificate"},
-		{"another key", PeerTLS{Cert: good.Cert, Key: leaf(ca).Key, CA: good.CA}, "does not match"},
-		{"another CA", PeerTLS{Cert: good.Cert, Key: good.Key, CA: leaf(other).CA}, "rejected by the other replicas"},
-		{"for clients only", leaf(ca, func(c *x509.Certificate) {
+		{"empty CA file", PeerTLS{Cert: good.Cert, Key: good.Key, CA: empty}, "no PEM certificate"},
+		{"empty certificate file", PeerTLS{Cert: empty, Key: good.Key, CA: good.CA}, "certificate"},
+		{"another key", PeerTLS{Cert: good.Cert, Key: issueCert(ca).Key, CA: good.CA}, "does not match"},
+		{"another CA", PeerTLS{Cert: good.Cert, Key: good.Key, CA: issueCert(other).CA},
+			"rejected by the other replicas"},
+		{"for clients only", issueCert(ca, func(c *x509.Certificate) {
 			c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 		}), "serverAuth and clientAuth"},
 	} {
-		o := testOptions(t, t.TempDir())
-		o.PeerTLS = c.files
-		_, err := Open(context.Background(), o)
-		if !errors.Is(err, ErrOptions) || !strings.Contains(err.Error(), c.words) {
-			t.Errorf("%s: %v, want ErrOptions and %q", c.name, err, c.words)
-		}
+		o := testOptions(t, testutil.MemoryDir(t))
+		o.PeerTLS = tt.files
+		wantError(t, tt.name, openError(t, o), ErrOptions, tt.want)
 	}
 }
 
-// A certificate outside its dates does not end the start: the replica says what it waits for, and goes on with better
-// files, of which the first may be there alone for a while, or when the clock is right.
-func TestPeerTLS_Dates(t *testing.T) {
-	ca := testcert.New(t, "peers")
-	for name, dates := range map[string]func(*x509.Certificate){
-		"expired": func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) },
-		"long ago": func(c *x509.Certificate) {
-			c.NotBefore, c.NotAfter = c.NotBefore.AddDate(-2, 0, 0), c.NotAfter.AddDate(-1, 0, 0)
-		},
-		"not yet valid": func(c *x509.Certificate) {
-			c.NotBefore = time.Now().Add(time.Hour)
-			c.NotAfter = c.NotBefore.Add(time.Hour)
-		},
-		"soon": func(c *x509.Certificate) { c.NotBefore = time.Now().Add(5 * time.Second) },
+// validFor sets a certificate's validity period, relative to now.
+func validFor(from, until time.Duration) func(*x509.Certificate) {
+	return func(c *x509.Certificate) { c.NotBefore, c.NotAfter = time.Now().Add(from), time.Now().Add(until) }
+}
+
+// TestPeerTLS_WaitsForValidCertificate tests that Start waits, and says why, while the certificate is outside its
+// validity period. It continues when the files are replaced or the period begins.
+func TestPeerTLS_WaitsForValidCertificate(t *testing.T) {
+	for _, tt := range []struct {
+		name        string
+		from, until time.Duration
+		replace     bool
+	}{
+		{"just expired", -time.Hour, -time.Minute, true},
+		{"expired a year ago", -730 * day, -365 * day, true},
+		{"valid in an hour", time.Hour, 2 * time.Hour, true},
+		{"valid in five seconds", 5 * time.Second, time.Hour, false},
 	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			var log bytes.Buffer
-			o := testOptions(t, t.TempDir())
-			o.PeerTLS, o.Logger = leaf(ca, dates), hclog.New(&hclog.LoggerOptions{Output: &log})
-			n, started := New(), make(chan error, 1)
-			go func() { started <- n.Start(t.Context(), o) }()
-			if name != "soon" { // on a busy machine, the clock is right before anybody looks
-				await(t, "waits", func() error {
-					err := n.Ready()
-					if !errors.Is(err, ErrStarting) ||
-						!strings.Contains(err.Error(), "has expired or is not yet valid") {
-						return fmt.Errorf("%w", err)
-					}
-					return nil
-				})
-				better := leaf(ca)
-				for _, f := range [][2]string{{better.Cert, o.PeerTLS.Cert}, {better.Key, o.PeerTLS.Key}} {
-					select {
-					case err := <-started:
-						t.Fatalf("it did not wait: %v", err)
-					case <-time.After(1100 * time.Millisecond): // it looks every second
-					}
-					if err := os.Rename(f[0], f[1]); err != nil {
-						t.Fatal(err)
-					}
+		t.Run(tt.name, func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T) {
+				ca := testcert.New(t, "peers")
+				o := testOptions(t, testutil.MemoryDir(t))
+				o.Network, o.PeerAddr = memnet.New(1).Host("127.0.0.1"), "127.0.0.1:9400"
+				o.PeerTLS = issueCert(ca, validFor(tt.from, tt.until))
+				var log logBuffer
+				log.capture(&o)
+
+				n, started := New(), make(chan error, 1)
+				go func() { started <- n.Start(testContext(t), o) }()
+				wantWaiting := func() {
+					time.Sleep(1100 * time.Millisecond) // Start checks the files every second.
+					wantError(t, "Ready", n.Ready(), ErrStarting, "has expired or is not yet valid")
+					wantEqual(t, "Start has returned", len(started) > 0, false)
 				}
-			}
-			if err := <-started; err != nil {
-				t.Fatal(err)
-			}
-			await(t, "ready", n.Ready)
-			mustClose(t, n)
-			said := log.String()
-			if name != "soon" &&
-				(!strings.Contains(said, "waiting for a valid peer certificate") ||
-					!strings.Contains(said, o.PeerTLS.Cert)) {
-				t.Errorf("the log does not say why it waited:\n%s", said)
-			}
+				wantWaiting()
+				if tt.replace {
+					renewed := issueCert(ca)
+					must(t, os.Rename(renewed.Cert, o.PeerTLS.Cert))
+					wantWaiting() // The key does not match yet.
+					must(t, os.Rename(renewed.Key, o.PeerTLS.Key))
+				}
+				must(t, <-started)
+				waitFor(t, "ready", n.Ready)
+				mustClose(t, n)
+				wantContains(t, "log", log.String(), "waiting for a valid peer certificate", o.PeerTLS.Cert)
+			})
 		})
 	}
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	o := testOptions(t, t.TempDir())
-	o.PeerTLS = leaf(ca, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) })
-	if _, err := Open(ctx, o); !errors.Is(err, context.Canceled) {
-		t.Errorf("told to stop: %v", err)
-	}
-	o.PeerTLS = leaf(testcert.New(t, "others"), func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) })
-	o.PeerTLS.CA = ca.File
-	if _, err := Open(t.Context(), o); !errors.Is(err, ErrOptions) {
-		t.Errorf("expired and of another CA: %v", err)
-	}
+}
+
+// TestPeerTLS_DoesNotWaitInVain tests that Open does not wait for an expired certificate's renewal if its context is
+// canceled, or if the certificate is also from the wrong CA.
+func TestPeerTLS_DoesNotWaitInVain(t *testing.T) {
+	o := testOptions(t, testutil.MemoryDir(t))
+	o.PeerTLS = issueCert(testcert.New(t, "peers"), validFor(-time.Hour, -time.Minute))
+	_, err := Open(canceledContext(), o)
+	wantError(t, "canceled context", err, context.Canceled)
+
+	o.PeerTLS.CA = testcert.New(t, "others").File
+	wantError(t, "wrong CA", openError(t, o), ErrOptions)
 }

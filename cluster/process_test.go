@@ -11,15 +11,17 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
-// childMain is the test binary as a replica of its own: it proposes as fast as it
-// can and says what is acknowledged, until it is killed.
+// childMain runs a single node in a child process. It proposes commands and prints the acknowledged ones until it is
+// killed.
 func childMain(dir string) int {
 	n, err := Open(context.Background(), Options{
 		DataDir: dir, BootstrapExpect: 1, LogStore: os.Getenv("CLUSTER_CHILD_STORE"), PeerAddr: "127.0.0.1:0",
-		FSM: &ledger{}, MinFreeBytes: -1,
-		SnapshotThreshold: 64, TrailingLogs: 128, SnapshotInterval: 20 * time.Millisecond, // snapshots happen meanwhile
+		FSM: &fakeFSM{}, MinFreeBytes: -1,
+		SnapshotThreshold: 64, TrailingLogs: 128, SnapshotInterval: 20 * time.Millisecond,
 	})
 	if err != nil {
 		fmt.Println("error:", err)
@@ -27,95 +29,88 @@ func childMain(dir string) int {
 	}
 	var wg sync.WaitGroup
 	for g := range 8 {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			for i := 0; ; i++ {
-				line := fmt.Sprintf("x:%d.%d.%d.%s", os.Getpid(), g, i, strings.Repeat("v", 1000))
-				if _, err := n.Propose(context.Background(), []byte(line)); err != nil {
+				command := fmt.Sprintf("cmd:%d.%d.%d.%s", os.Getpid(), g, i, strings.Repeat("v", 1000))
+				if _, err := n.Propose(context.Background(), []byte(command)); err != nil {
 					fmt.Println("error:", err)
 					return
 				}
-				fmt.Println(line) // one write per line
+				fmt.Println(command) // A single write, so lines do not interleave.
 			}
-		}()
+		})
 	}
 	wg.Wait()
 	return 1
 }
 
+// startChild runs childMain in a new process, and returns a scanner of its output.
 func startChild(t *testing.T, dir, store string) (*exec.Cmd, *bufio.Scanner) {
 	t.Helper()
 	cmd := exec.Command(os.Args[0])
 	cmd.Env = append(os.Environ(), "CLUSTER_CHILD_DIR="+dir, "CLUSTER_CHILD_STORE="+store)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
+	must(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
 	return cmd, bufio.NewScanner(out)
 }
 
-// Everything that was acknowledged is there after kill -9 (promise 1, for a
-// majority of one).
+// TestProcess_KilledUnderLoad tests that every acknowledged entry survives kill -9, even while snapshots are being
+// taken.
 func TestProcess_KilledUnderLoad(t *testing.T) {
 	for _, store := range []string{LogStoreBolt, LogStoreWAL} {
 		t.Run(store, func(t *testing.T) {
-			dir := t.TempDir()
+			dir := testutil.MemoryDir(t)
 			acked := map[string]bool{}
-			for _, round := range []int{150, 300} { // the second on what the first left behind
+			for _, killAfter := range []int{150, 300} { // The second child starts from the first one's data.
 				cmd, out := startChild(t, dir, store)
 				seen := 0
 				for out.Scan() {
-					if !strings.HasPrefix(out.Text(), "x:") {
-						t.Fatalf("child says %q", out.Text())
+					if !strings.HasPrefix(out.Text(), "cmd:") {
+						t.Fatalf("child: got output %q, want a command", out.Text())
 					}
 					acked[out.Text()] = true
-					if seen++; seen == round {
-						if err := cmd.Process.Kill(); err != nil {
-							t.Fatal(err)
-						}
+					if seen++; seen == killAfter {
+						must(t, cmd.Process.Kill())
 					}
 				}
-				if err := cmd.Wait(); err == nil || seen < round {
-					t.Fatalf("child ended by itself after %d lines: %v", seen, err)
+				if err := cmd.Wait(); err == nil || seen < killAfter {
+					t.Fatalf("child: got exit after %d commands with %v, want it to run until killed", seen, err)
 				}
 			}
-			state := &ledger{}
+			state := &fakeFSM{}
 			o := testOptions(t, dir)
 			o.FSM, o.LogStore = state, store
 			n := mustOpen(t, o)
-			await(t, "ready", n.Ready)
-			have := map[string]bool{}
-			for _, line := range state.all() {
-				have[line] = true
+			waitFor(t, "ready", n.Ready)
+			applied := map[string]bool{}
+			for _, command := range state.commands() {
+				applied[command] = true
 			}
 			missing := 0
-			for line := range acked {
-				if !have[line] {
+			for command := range acked {
+				if !applied[command] {
 					missing++
 				}
 			}
 			if missing > 0 {
-				t.Errorf("%d of %d acknowledged entries are gone", missing, len(acked))
+				t.Errorf("got %d of %d acknowledged entries lost, want 0", missing, len(acked))
 			}
-			t.Logf("%d acknowledged, %d in the state, snapshot at %d", len(acked), len(have),
+			t.Logf("%d acknowledged, %d in the state, snapshot at %d", len(acked), len(applied),
 				n.Status().LastSnapshotIndex)
 			mustClose(t, n)
 		})
 	}
 }
 
-// A second process is told who is in its way.
+// TestProcess_DirectoryInUse tests that the error for a locked data directory names the process that holds the lock.
 func TestProcess_DirectoryInUse(t *testing.T) {
-	dir := t.TempDir()
+	dir := testutil.MemoryDir(t)
 	cmd, out := startChild(t, dir, LogStoreBolt)
 	if !out.Scan() {
-		t.Fatalf("child says nothing: %v", out.Err())
+		t.Fatalf("child: got no output (%v), want a command", out.Err())
 	}
 	_, err := Open(context.Background(), testOptions(t, dir))
 	want := fmt.Sprintf("process %d", cmd.Process.Pid)

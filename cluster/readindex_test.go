@@ -11,132 +11,111 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 )
 
-// Readers at a follower share questions to the leader, and the leader's no-ops.
-func TestRead_FollowersShareRounds(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 6, delay: time.Millisecond})
-		leader, follower := c.mustLead(), c.followers()[0]
-		await(t, "ready", follower.Ready)
-		asked, applied := leader.Counters().PeerRequests, leader.Counters().Applied
+// TestReadIndex_FollowerBatchesReads tests that concurrent linearizable reads on a follower share requests to the
+// leader, and the leader's no-op entries.
+func TestReadIndex_FollowerBatchesReads(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 6, latency: time.Millisecond})
+		leader, follower := c.waitLeader(), c.followers()[0]
+		waitFor(t, "ready", follower.Ready)
+		requests, applied := leader.Counters().PeerRequests, leader.Counters().Applied
 		begin := time.Now()
 		var wg sync.WaitGroup
 		for range 200 {
-			wg.Add(1)
-			go func() {
-				defer wg.Done()
+			wg.Go(func() {
 				f, err := follower.Read(context.Background(), Read{Consistency: Linearizable})
 				if err != nil || f.Staleness != 0 {
-					t.Errorf("%+v, %v", f, err)
+					t.Errorf("got %+v, %v, want staleness 0", f, err)
 				}
-			}()
+			})
 		}
 		wg.Wait()
-		polls := 2 * uint64(1+time.Since(begin)/reportRetryInterval)
-		if got := leader.Counters().PeerRequests - asked; got > 3+polls {
-			t.Errorf("%d requests for 200 readers, want at most 3 and at most %d polls", got, polls)
-		}
-		if got := leader.Counters().Applied - applied; got > 3 {
-			t.Errorf("%d entries for 200 readers, want at most 3", got)
-		}
+		reports := 2 * uint64(1+time.Since(begin)/reportRetryInterval) // Both followers also report periodically.
+		wantAtMost(t, "requests to the leader", leader.Counters().PeerRequests-requests, 3+reports)
+		wantAtMost(t, "no-op entries", leader.Counters().Applied-applied, 3)
 	})
 }
 
-// A linearizable read at a follower goes on at the next leader; without one it says so.
-func TestRead_FollowerWhoseLeaderGoes(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 7, delay: time.Millisecond})
-		leader, follower := c.mustLead(), c.followers()[0]
-		await(t, "ready", follower.Ready)
+// TestReadIndex_LeaderIsolated tests that a follower's linearizable read completes under the next leader, while the
+// isolated leader serves only stale reads.
+func TestReadIndex_LeaderIsolated(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 7, latency: time.Millisecond})
+		leader, follower := c.waitLeader(), c.followers()[0]
+		waitFor(t, "ready", follower.Ready)
 		c.isolate(leader.NodeID())
 		begin := time.Now()
-		if _, err := follower.Read(context.Background(), Read{Consistency: Linearizable}); err != nil ||
-			time.Since(begin) > 3*time.Second {
-			t.Errorf("the leader is cut off: %v after %v, want the next one to answer", err, time.Since(begin))
-		}
-		// The one that is cut off knows nothing and does not say otherwise.
-		if _, err := leader.Read(context.Background(), Read{Consistency: Linearizable}); !errors.Is(err, ErrNoLeader) {
-			t.Errorf("at the one that is cut off: %v", err)
-		}
-		if f, err := leader.Read(context.Background(), Read{}); err != nil || f.Staleness < time.Since(begin) {
-			t.Errorf("at the one that is cut off: %+v, %v, %v after the cut", f, err, time.Since(begin))
-		}
-		short, cancel := context.WithTimeout(context.Background(), time.Second)
-		defer cancel()
-		if _, err := leader.Read(short, Read{Consistency: Bounded, MaxStaleness: 500 * time.Millisecond}); !errors.Is(
-			err, ErrStale) || !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("bounded, at the one that is cut off: %v", err)
-		}
+		mustRead(t, follower, Read{Consistency: Linearizable})
+		wantAtMost(t, "duration of the follower's read", time.Since(begin), 3*time.Second)
+
+		_, err := leader.Read(t.Context(), Read{Consistency: Linearizable})
+		wantError(t, "linearizable read on the old leader", err, ErrNoLeader)
+		wantAtLeast(t, "staleness of the old leader", mustRead(t, leader, Read{}).Staleness, time.Since(begin))
+		bounded := Read{Consistency: Bounded, MaxStaleness: 500 * time.Millisecond}
+		_, err = leader.Read(timeoutContext(t, time.Second), bounded)
+		wantErrors(t, "bounded read on the old leader", err, ErrStale, context.DeadlineExceeded)
+
 		c.heal()
-		c.settle()
-		_, err := leader.Read(context.Background(), Read{Consistency: Bounded, MaxStaleness: 500 * time.Millisecond})
-		if err != nil {
-			t.Errorf("bounded, after it is back: %v", err)
-		}
+		c.waitConverged()
+		mustRead(t, leader, bounded)
 	})
 }
 
-// Who does not lead does not say what is committed.
-func TestServeReport(t *testing.T) {
-	simulated(t, func(t *testing.T) {
+// TestReport_OnlyLeaderResponds tests that a follower rejects another follower's progress report, since only the leader
+// knows the commit index.
+func TestReport_OnlyLeaderResponds(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 8})
-		leader, follower := c.mustLead(), c.followers()[0]
-		ask := func(l *simLife) error {
-			from := c.followers()[1]
-			if from == l {
-				from = c.followers()[0]
-			}
-			_, err := from.port.Call(context.Background(), peer.Target{ID: l.NodeID(), Addr: l.PeerAddr()}, pathReport,
-				[]byte(`{"applied":7}`))
+		leader, follower, sender := c.waitLeader(), c.followers()[0], c.followers()[1]
+		reportTo := func(n *simNode) error {
+			to := peer.Target{ID: n.id, Addr: n.PeerAddr()}
+			_, err := sender.port.Call(t.Context(), to, pathReport, []byte(`{"applied":7}`))
 			return err
 		}
-		c.wait(time.Second)
-		if err := ask(leader); err != nil {
-			t.Errorf("the leader: %v", err)
-		}
-		var e *PeerError
-		err := ask(follower)
-		if !errors.Is(err, ErrNotLeader) || !errors.As(err, &e) || e.Status != http.StatusMisdirectedRequest {
-			t.Errorf("a follower: %v", err)
+		time.Sleep(time.Second)
+		wantError(t, "report to the leader", reportTo(leader), nil)
+		err := reportTo(follower)
+		wantError(t, "report to a follower", err, ErrNotLeader)
+		if e, ok := errors.AsType[*PeerError](err); !ok || e.Status != http.StatusMisdirectedRequest {
+			t.Errorf("report to a follower: got %v, want status 421", err)
 		}
 	})
 }
 
-// slowToTell is a state machine whose waiters learn of an index long after it is applied.
-type slowToTell struct {
+// slowWaitFSM delays the return of WaitApplied.
+type slowWaitFSM struct {
 	StateMachine
-	late time.Duration
+	delay time.Duration
 }
 
-func (s slowToTell) WaitApplied(ctx context.Context, index uint64) error {
+func (s slowWaitFSM) WaitApplied(ctx context.Context, index uint64) error {
 	err := s.StateMachine.WaitApplied(ctx, index)
-	<-time.After(s.late)
+	time.Sleep(s.delay)
 	return err
 }
 
-// A read with a bound and a least index waits for the index. The bound holds for the
-// answer, not for the moment of the question.
-func TestRead_BoundHoldsAfterTheWaitForAnIndex(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		const bound, late = 600 * time.Millisecond, 5 * time.Second
-		c := startSim(t,
-			simOptions{seed: 1, delay: time.Millisecond, tune: func(o *Options) { o.FSM = slowToTell{o.FSM, late} }})
-		await(t, "a leader that has begun", isTrue("its term has not begun", func() bool {
+// TestRead_BoundIsCheckedAfterMinIndex tests that a read with both MinIndex and MaxStaleness fails if the state became
+// too stale while it waited for the index.
+func TestRead_BoundIsCheckedAfterMinIndex(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		const bound, delay = 600 * time.Millisecond, 5 * time.Second
+		c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, tune: func(o *Options) {
+			o.FSM = slowWaitFSM{o.FSM, delay}
+		}})
+		waitUntil(t, "the leader is ready", func() bool {
 			return c.leader() != nil && c.leader().Ready() == nil
-		}))
+		})
 		follower := c.followers()[0]
-		await(t, "a fresh follower", follower.Ready)
-		index := follower.machine.Applied() + 1
-		go func() { // ends before late is over
-			<-time.After(time.Second)
-			c.mark()
-			<-time.After(time.Second)
+		waitFor(t, "the follower is ready", follower.Ready)
+		index := follower.state.Applied() + 1
+		go func() { // While the read waits, commit the index and then isolate the follower.
+			time.Sleep(time.Second)
+			c.commitNoop()
+			time.Sleep(time.Second)
 			c.isolate(follower.NodeID())
 		}()
-		ctx, cancel := context.WithTimeout(context.Background(), 7*time.Second)
-		defer cancel()
-		f, err := follower.Read(ctx, Read{Consistency: Bounded, MaxStaleness: bound, MinIndex: index})
-		if !errors.Is(err, ErrStale) {
-			t.Errorf("read of a replica that is cut off, with bound %v: %+v, %v", bound, f, err)
-		}
+		read := Read{Consistency: Bounded, MaxStaleness: bound, MinIndex: index}
+		_, err := follower.Read(timeoutContext(t, 7*time.Second), read)
+		wantError(t, "Read", err, ErrStale)
 	})
 }

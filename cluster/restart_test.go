@@ -1,108 +1,74 @@
 package cluster
 
 import (
-	"errors"
+	"bytes"
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
-	"time"
-
-	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// A cluster of one whose first run was killed between raft's first two writes begins
-// its log at the next.
-func TestBeginning_CutShort(t *testing.T) {
-	for _, c := range []struct {
-		name   string
-		vote   uint64
-		begins bool
-	}{{"no vote", 0, true}, {"with a vote: there has been a log", 1, false}} {
-		t.Run(c.name, func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				m := newMemory(t, 1)
-				p := m.parts(1)
-				p.dir = &memFiles{}
-				if c.begins { // the mark comes before the entry
-					p.dir = &memFiles{texts: map[string]string{disk.LogStoreFile: disk.Bolt}}
+// TestRestart_ResumesInterruptedBootstrap tests that a single node that crashed after storing its first term, but
+// before its first entry, bootstraps again. A stored vote proves that it once had a log, so then it must not.
+func TestRestart_ResumesInterruptedBootstrap(t *testing.T) {
+	for name, voted := range map[string]bool{"without a vote": false, "with a vote": true} {
+		t.Run(name, func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T) {
+				r := newSim(t, simOptions{fakeFSM: true}).addEmpty("n1", 1)
+				store := r.disk.open()
+				must(t, store.SetUint64(raftTermKey, 1))
+				if voted {
+					must(t, store.SetUint64(raftVoteKey, 1))
+					wantEqual(t, "members", len(r.start().node().configuration().Servers), 0)
+					return
 				}
-				mustSet(t, p.store, raftTermKey, 1)
-				mustSet(t, p.store, raftVoteKey, c.vote)
-				n := mustStart(t, testOptions(t, ""), p)
-				if c.begins {
-					await(t, "ready", n.Ready)
-					mustPropose(t, n, "x:1")
-				} else if conf := n.configuration(); len(conf.Servers) > 0 {
-					t.Errorf("began a log: %v", conf)
-				}
-				mustClose(t, n)
-				<-time.After(time.Minute)
+				r.disk.setFile(disk.LogStoreFile, disk.Bolt)
+				waitFor(t, "ready", r.start().node().Ready)
+				mustPropose(t, r.node(), "cmd:1")
 			})
 		})
 	}
 }
 
-// So does a founder that has decided.
-func TestBeginning_FounderCutShort(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := w.three()
-		p := members.Attempt{Cluster: "c1"}
-		for _, h := range []*virtualReplica{n1, n2, n3} {
-			p.Nodes = append(p.Nodes, Identity{NodeID: h.id, PeerAddr: h.addr(), URL: h.url})
+// TestRestart_FounderResumesInterruptedBootstrap tests that the replica that coordinates the bootstrap of three also
+// recovers from a crash between its first term and its first entry.
+func TestRestart_FounderResumesInterruptedBootstrap(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.addThreeEmpty()
+		for _, r := range c.replicas() {
+			r.disk.setFile(members.AttemptFile, string(newAttempt("c1", "n1", "n2", "n3")))
 		}
-		for _, h := range []*virtualReplica{n1, n2, n3} {
-			if err := h.disk.files.Write(foundingFile, string(mustMarshal(p))); err != nil {
-				t.Fatal(err)
-			}
-		}
-		if err := n1.disk.files.Write(disk.ClusterIDFile, p.Cluster); err != nil {
-			t.Fatal(err)
-		}
-		mustSet(t, n1.disk.store, raftTermKey, 1)
-		for _, h := range []*virtualReplica{n1, n2, n3} {
-			h.start()
-		}
-		w.together(n1, n2, n3)
+		n1.disk.setFile(disk.ClusterIDFile, "c1")
+		must(t, n1.disk.open().SetUint64(raftTermKey, 1))
+		c.startAll()
+		c.waitMembers(n1, n2, n3)
 	})
 }
 
-// A cluster that begins with a backup continues its terms. Any other replica whose log is gone behind a snapshot has
-// forgotten how it has voted.
-func TestBeginning_BehindASnapshot(t *testing.T) {
-	for _, backup := range []bool{true, false} {
-		o := testOptions(t, t.TempDir())
-		begins := NewDir{Path: o.DataDir, Index: 5, Term: 7, Level: registry.Level1}
-		if _, err := begins.Prepare(strings.NewReader(`{"Applied":5,"Lines":["x:1"]}`)); err != nil {
-			t.Fatal(err)
-		}
-		if !backup {
-			if err := os.Remove(filepath.Join(o.DataDir, disk.RestoredFile)); err != nil {
-				t.Fatal(err)
-			}
-			err := openError(t, o)
-			if !errors.Is(err, ErrDamaged) || !strings.Contains(err.Error(), "the vote is of term 0") {
-				t.Errorf("without a vote: %v, want ErrDamaged", err)
-			}
-			continue
-		}
-		n := mustOpen(t, o)
-		await(t, "ready", n.Ready)
-		wantLines(t, o.FSM.(*ledger), "x:1")
-		if term := n.Term(); term <= begins.Term {
-			t.Errorf("leads in term %d, and the backup is of term %d", term, begins.Term)
-		}
-		mustClose(t, n)
+// TestRestart_SnapshotWithoutLog tests that a directory with a snapshot but no log is valid only if it was restored
+// from a backup, whose terms it then continues. Otherwise the node has lost its vote.
+func TestRestart_SnapshotWithoutLog(t *testing.T) {
+	const backupTerm = 7
+	restore := func() Options {
+		dir := NewDir{Path: testutil.MemoryDir(t), Index: 5, Term: backupTerm, Level: registry.Level1}
+		_, err := dir.Prepare(bytes.NewReader(mustMarshal(fakeSnapshot{Applied: 5, Commands: []string{"cmd:1"}})))
+		must(t, err)
+		return testOptions(t, dir.Path)
 	}
-}
 
-func mustSet(t *testing.T, s raft.StableStore, key []byte, v uint64) {
-	t.Helper()
-	if err := s.SetUint64(key, v); err != nil {
-		t.Fatal(err)
-	}
+	o := restore()
+	n := mustOpen(t, o)
+	waitFor(t, "ready", n.Ready)
+	wantCommands(t, o.FSM.(*fakeFSM), "cmd:1")
+	wantAtLeast(t, "term", n.Term(), backupTerm+1)
+	mustClose(t, n)
+
+	o = restore()
+	must(t, os.Remove(filepath.Join(o.DataDir, disk.RestoredFile)))
+	wantError(t, "Open without the restore marker", openError(t, o), ErrDamaged, "the vote is of term 0")
 }

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"fmt"
 	"net/http"
 	"testing"
 	"time"
@@ -48,55 +47,45 @@ type SimParts struct {
 type SimApp func(SimProcess) SimParts
 
 // startApp builds and starts the components of a new process, and adds them to the options of its node.
-func (r *simReplica) startApp(l *simLife, n *Node, o *Options) {
+func (r *simReplica) startApp(node *simNode, o *Options) {
 	ctx, cancel := context.WithCancel(context.Background())
 	r.c.closing.Go(func() {
-		<-l.dead
+		<-node.exited
 		cancel()
 	})
 	parts := r.c.opts.app(SimProcess{
-		ID: r.id, Node: n, State: l.machine.FSM, Directory: l.machine.directory, Logger: o.Logger.Named(r.id),
-		Context: ctx,
+		ID: r.id, Node: node.Node, State: node.state.FSM, Directory: node.state.directory,
+		Logger: o.Logger.Named(r.id), Context: ctx,
 	})
 	// Digests and snapshots are costly, and the other scenarios cover them densely.
-	l.machine.digestInterval = 256
-	if !r.c.opts.everything {
-		o.SnapshotInterval = 5 * time.Second
+	node.state.digestInterval = 256
+	if !r.c.opts.frequentCommits {
+		o.SnapshotInterval, o.CommitTimeout = 5*time.Second, simAppCommitTimeout
 	}
 	o.LeaderTasks = parts.LeaderTasks
 	o.PeerHandlers = parts.PeerHandlers
 	for _, serve := range parts.Services {
 		r.c.closing.Go(func() {
 			if err := serve(ctx); err != nil && ctx.Err() == nil {
-				r.c.h.failf("%s: a service failed: %v", r.id, err)
+				r.c.history.failf("%s: a service failed: %v", r.id, err)
 			}
 		})
 	}
-	r.c.wait(simAppStartup)
+	time.Sleep(simAppStartup)
 }
 
 // SimCluster is a simulated cluster of three replicas, n1 to n3. Only one goroutine may call its methods, except
 // Failf and RunSpare.
 type SimCluster struct{ c *simCluster }
 
-// RunSimSeeds runs a scenario in virtual time, in one parallel subtest per seed. -sim.runs and -sim.seed select the
-// seeds. With -short, there are shortRuns seeds.
-func RunSimSeeds(t *testing.T, shortRuns int, scenario func(t *testing.T, seed uint64)) {
-	runs := *simRuns
-	if testing.Short() {
-		runs = shortRuns
-	}
-	first, last := simSeeds(runs)
-	for seed := first; seed <= last; seed++ {
-		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
-			simulated(t, func(t *testing.T) { scenario(t, seed) })
-		})
-	}
+// RunSimSeeds runs a scenario in virtual time with the given number of seeds, or with -sim.runs seeds in a long run.
+func RunSimSeeds(t *testing.T, quick int, scenario func(t *testing.T, seed uint64)) {
+	forEachSeed(t, seeds{quick: quick, long: defaultSimRuns}, scenario)
 }
 
 // StartSimCluster starts a cluster and waits until it writes the newest format level. It stops when the test ends.
 func StartSimCluster(t *testing.T, seed uint64, app SimApp) SimCluster {
-	return startApps(t, simOptions{seed: seed, delay: time.Millisecond, wal: seed%2 == 0, app: app, checks: true})
+	return startApps(t, simOptions{seed: seed, latency: time.Millisecond, wal: seed%2 == 0, app: app, checks: true})
 }
 
 // StartSoleReplica is StartSimCluster for a cluster of one.
@@ -106,40 +95,32 @@ func StartSoleReplica(t *testing.T, app SimApp) SimCluster {
 
 func startApps(t *testing.T, o simOptions) SimCluster {
 	c := startSim(t, o)
-	await(t, "the newest format level", isTrue("not reached", func() bool {
-		return c.mustLead().Status().FormatLevel == registry.NewestLevel
-	}))
+	c.waitFormatLevel(registry.NewestLevel)
 	return SimCluster{c: c}
 }
 
 // InjectFault starts a random fault of the network or of replicas, and returns its name.
-func (s SimCluster) InjectFault() string {
-	fault := simFaults[s.c.rand.IntN(len(simFaults))]
-	fault.begin(s.c)
-	return fault.name
-}
+func (s SimCluster) InjectFault() string { return s.c.injectRandom(simFaults) }
 
 // Heal ends all faults and restarts the replicas that have crashed.
 func (s SimCluster) Heal() { s.c.heal() }
 
-// Suspend lets all machines sleep for a while.
+// Suspend simulates a suspend of all machines.
 func (s SimCluster) Suspend(d time.Duration) { s.c.suspend(d) }
 
 // Restart kills all replicas, and starts them again.
 func (s SimCluster) Restart() {
-	for _, r := range s.c.all() {
-		r.crash()
-	}
+	s.c.crashAll()
 	s.c.heal()
 }
 
 // Settle waits until all replicas have applied the whole log, and compares their digests.
-func (s SimCluster) Settle() { s.c.settle() }
+func (s SimCluster) Settle() { s.c.waitConverged() }
 
 // Failf fails the test, with the virtual time in the message.
 func (s SimCluster) Failf(format string, args ...any) {
 	s.c.t.Helper()
-	s.c.h.failf(format, args...)
+	s.c.history.failf(format, args...)
 }
 
 // SimBackup is the content of a Backup.
@@ -151,23 +132,24 @@ type SimBackup struct {
 // RunSpare restores a backup into the empty data directory of a separate cluster of one, as kvctrld restore does. It
 // runs that cluster for a while, and reports whether its replica became the leader.
 func (s SimCluster) RunSpare(b SimBackup, app SimApp, d time.Duration) (led bool) {
-	spare := &simCluster{t: s.c.t, net: s.c.net, h: newHistory(s.c.t), opts: simOptions{seed: s.c.opts.seed, app: app}}
-	r := spare.add("spare")
-	r.expect = 1
-	only := raft.Server{Suffrage: raft.Voter, ID: raft.ServerID(r.id), Address: raft.ServerAddress(r.addr())}
+	spare := &simCluster{
+		t: s.c.t, net: s.c.net, history: newHistory(s.c.t), opts: simOptions{seed: s.c.opts.seed, app: app},
+	}
+	r := spare.addEmpty("spare", 1)
 	r.disk.snaps = []*simSnapshot{{data: b.Snapshot, meta: raft.SnapshotMeta{
 		Version: raft.SnapshotVersionMax, ID: "backup", Index: b.Index, Term: b.Term, Size: int64(len(b.Snapshot)),
-		Configuration: raft.Configuration{Servers: []raft.Server{only}}, ConfigurationIndex: 1,
+		Configuration: raft.Configuration{Servers: []raft.Server{r.voter()}}, ConfigurationIndex: 1,
 	}}}
-	r.disk.vars[string(fileKey(disk.ClusterIDFile))] = "spare"
-	r.disk.vars[string(fileKey(disk.RestoredFile))] = time.Now().UTC().Format(time.RFC3339)
+	r.disk.setFile(disk.ClusterIDFile, "spare")
+	r.disk.setFile(disk.RestoredFile, time.Now().UTC().Format(time.RFC3339))
 	if err := r.tryStart(); err != nil {
 		s.Failf("cannot start a replica from the backup: %v", err)
 		return false
 	}
-	spare.wait(d)
+	time.Sleep(d)
 	led = spare.leader() != nil
 	r.stop()
 	spare.closing.Wait()
+	r.wantNoFatal()
 	return led
 }

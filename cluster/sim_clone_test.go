@@ -2,25 +2,20 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
-	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // clone returns a replica on another host with a snapshot of r's disk. The clone is not started, and the cluster's
 // faults and checks ignore it. If it leads or applies a foreign entry, the history reports that.
-func (r *simReplica) clone(place string) *simReplica {
+func (r *simReplica) clone(hostname string) *simReplica {
 	d := r.disk.snapshotVolume(r.c.opts.seed)
-	clone := &simReplica{c: r.c, id: r.id, place: place, host: r.c.net.Host(place), disk: d}
-	clone.fatal = func(error) { clone.crash() }
+	clone := &simReplica{c: r.c, id: r.id, hostname: hostname, disk: d, isClone: true}
 	r.c.mu.Lock()
 	defer r.c.mu.Unlock()
 	r.c.clones = append(r.c.clones, clone)
@@ -29,64 +24,66 @@ func (r *simReplica) clone(place string) *simReplica {
 
 // cloneAll clones all replicas. The clones list each other in --join, as in a cloned namespace.
 func (c *simCluster) cloneAll(prefix string) (clones []*simReplica) {
-	var places []string
-	for _, r := range c.all() {
-		places = append(places, prefix+r.id)
+	var hostnames []string
+	for _, r := range c.replicas() {
+		hostnames = append(hostnames, prefix+r.id)
 		clones = append(clones, r.clone(prefix+r.id))
 	}
 	for _, clone := range clones {
-		clone.join = places
+		clone.join = hostnames
 	}
 	return clones
 }
 
-// wantKeptOut checks that a clone is not a member, does not lead, and cannot write.
-func (c *simCluster) wantKeptOut(clone *simReplica) {
+// wantExcluded checks that a clone is not a member, does not lead, and cannot write.
+func (c *simCluster) wantExcluded(clone *simReplica) {
 	c.t.Helper()
-	for _, l := range c.up() {
-		for _, s := range l.configuration().Servers {
+	for _, node := range c.nodes() {
+		for _, s := range node.configuration().Servers {
 			if string(s.Address) == clone.addr() {
-				c.t.Errorf("%s lists the clone at %s as a member", l.NodeID(), clone.addr())
+				c.t.Errorf("%s: got the clone at %s in the configuration, want only originals",
+					node.NodeID(), clone.addr())
 			}
 		}
 	}
-	l := clone.now()
-	if l == nil {
+	node := clone.node()
+	if node == nil {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
 	defer cancel()
-	_, err := l.Submit(ctx, fsm.EncodeLivenessReport(registry.LivenessReport{At: now()}))
-	if err == nil || l.raft().State() == raft.Leader || l.Ready() == nil {
-		c.t.Errorf("the clone at %s is a %s; write: %v; ready: %v", clone.place, l.Role(), err, l.Ready())
+	_, err := node.Submit(ctx, noopEntry())
+	if err == nil || node.raft().State() == raft.Leader || node.Ready() == nil {
+		c.t.Errorf("clone at %s: got role %s, Submit error %v and Ready error %v, want no leader and two errors",
+			clone.hostname, node.Role(), err, node.Ready())
 	}
 }
 
 // wantRefused checks that a clone has stopped with an error that says what to do.
 func (c *simCluster) wantRefused(clone *simReplica) {
 	c.t.Helper()
-	if clone.now() != nil {
-		c.t.Fatalf("the clone at %s still runs: %v", clone.place, clone.now().Ready())
+	if clone.node() != nil {
+		c.t.Fatalf("clone at %s: got running (Ready: %v), want stopped", clone.hostname, clone.node().Ready())
 	}
-	if err := clone.tryStart(); !errors.Is(err, ErrDataDir) || !strings.Contains(err.Error(), "kvctrld detach") {
-		c.t.Errorf("restart of the clone at %s: %v, want a refusal that names kvctrld detach", clone.place, err)
-	}
+	wantError(c.t, "restart of the clone at "+clone.hostname, clone.tryStart(), ErrDataDir, "kvctrld detach")
 }
 
+// TestSim_CloneIsNotTheMember tests that a process on a copy of a member's disk never takes that member's place, even
+// while the original is down, and that it stops with an explanation.
 func TestSim_CloneIsNotTheMember(t *testing.T) {
-	// Each case clones the victim, and may stop it. It returns the clones, which are started afterward.
-	for name, prepare := range map[string]func(c *simCluster, victim *simReplica) []*simReplica{
-		"one volume": func(_ *simCluster, victim *simReplica) []*simReplica {
-			return []*simReplica{victim.clone("copy")}
+	// Each case clones the original, and may stop it. It returns the clones, which are started afterward.
+	for name, prepare := range map[string]func(c *simCluster, original *simReplica) []*simReplica{
+		"one volume": func(_ *simCluster, original *simReplica) []*simReplica {
+			return []*simReplica{original.clone("copy")}
 		},
-		"one volume with the original's join list": func(c *simCluster, victim *simReplica) []*simReplica {
-			clone := victim.clone("copy")
-			clone.join = c.others()
+		"one volume with the original's join list": func(c *simCluster, original *simReplica) []*simReplica {
+			clone := original.clone("copy")
+			clone.join = c.idsExcept()
 			return []*simReplica{clone}
 		},
-		"a VM that advertises the original's address": func(_ *simCluster, victim *simReplica) []*simReplica {
-			clone := victim.clone("copy")
-			clone.advertise = victim.addr()
+		"a VM that advertises the original's address": func(_ *simCluster, original *simReplica) []*simReplica {
+			clone := original.clone("copy")
+			clone.advertise = original.addr()
 			return []*simReplica{clone}
 		},
 		"all volumes": func(c *simCluster, _ *simReplica) []*simReplica { return c.cloneAll("copy-") },
@@ -97,52 +94,53 @@ func TestSim_CloneIsNotTheMember(t *testing.T) {
 			}
 			return clones
 		},
-		"one volume after a write, with the original down": func(c *simCluster, victim *simReplica) []*simReplica {
-			clone := victim.clone("copy")
-			c.settle()
-			c.wait(1500 * time.Millisecond)
-			victim.crash()
+		"one volume after a write, with the original down": func(c *simCluster, original *simReplica) []*simReplica {
+			clone := original.clone("copy")
+			c.waitConverged()
+			time.Sleep(1500 * time.Millisecond)
+			original.crash()
 			return []*simReplica{clone}
 		},
-		"one volume of an idle cluster, with the original down": func(c *simCluster, victim *simReplica) []*simReplica {
-			clone := victim.clone("copy")
-			c.wait(5 * time.Second)
-			victim.stop()
+		"one volume of an idle cluster, with the original down": func(c *simCluster,
+			original *simReplica) []*simReplica {
+			clone := original.clone("copy")
+			time.Sleep(5 * time.Second)
+			original.stop()
 			return []*simReplica{clone}
 		},
-		"all volumes, copied while the original is down": func(c *simCluster, victim *simReplica) []*simReplica {
-			victim.crash()
+		"all volumes, copied while the original is down": func(c *simCluster, original *simReplica) []*simReplica {
+			original.crash()
 			return c.cloneAll("copy-")
 		},
 	} {
 		for _, role := range []string{"leader", "follower"} {
 			t.Run(name+"/"+role, func(t *testing.T) {
-				simulated(t, func(t *testing.T) {
-					c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
-					c.wait(3 * time.Second)
-					c.settle()
-					victim := c.mustLead().replica
+				inVirtualTime(t, func(t *testing.T) {
+					c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, tune: fewIdleMessages})
+					time.Sleep(3 * time.Second)
+					c.waitConverged()
+					original := c.waitLeader().replica
 					if role == "follower" {
-						victim = c.followers()[0].replica
+						original = c.followers()[0].replica
 					}
-					clones := prepare(c, victim)
+					clones := prepare(c, original)
 					for _, clone := range clones {
 						clone.start()
 					}
-					watch := func(d time.Duration) {
-						for end := time.Now().Add(d); time.Now().Before(end); c.wait(200 * time.Millisecond) {
+					wantExcludedFor := func(d time.Duration) {
+						for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(200 * time.Millisecond) {
 							for _, clone := range clones {
-								c.wantKeptOut(clone)
+								c.wantExcluded(clone)
 							}
 						}
 					}
-					watch(6 * time.Second)
-					victim.stop()
-					watch(6 * time.Second)
-					victim.start()
-					watch(4 * time.Second)
-					c.settle()
-					await(t, "the original is ready", victim.now().Ready)
+					wantExcludedFor(6 * time.Second)
+					original.stop()
+					wantExcludedFor(6 * time.Second)
+					original.start()
+					wantExcludedFor(4 * time.Second)
+					c.waitConverged()
+					waitFor(t, "the original is ready", original.node().Ready)
 					for _, clone := range clones {
 						c.wantRefused(clone)
 					}
@@ -152,12 +150,13 @@ func TestSim_CloneIsNotTheMember(t *testing.T) {
 	}
 }
 
-// A replica that really moves remains a member, and its old volume becomes the copy.
-func TestSim_MovedReplicaIsNoCopy(t *testing.T) {
-	movesMember(t)
-	for name, tc := range map[string]struct {
-		moving   int
-		withJoin bool
+// TestSim_MovedReplicaIsNotAClone tests that a replica that moves to another host with its disk remains a member, and
+// that the volume it left behind counts as the clone.
+func TestSim_MovedReplicaIsNotAClone(t *testing.T) {
+	skipAddressChangeUnderRace(t)
+	for name, tt := range map[string]struct {
+		moving   int  // number of replicas, starting with the leader
+		withJoin bool // they list all replicas in --join
 		// sameJoin is true if the moved replicas list only each other, by names that have moved with them.
 		sameJoin bool
 	}{
@@ -165,53 +164,50 @@ func TestSim_MovedReplicaIsNoCopy(t *testing.T) {
 		"two that list only each other": {2, false, true}, "all": {3, true, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
-				c.wait(5 * time.Second)
-				c.settle()
-				moving := append([]*simLife{c.mustLead()}, c.followers()...)[:tc.moving]
+			inVirtualTime(t, func(t *testing.T) {
+				c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, tune: fewIdleMessages})
+				time.Sleep(5 * time.Second)
+				c.waitConverged()
+				moving := append([]*simNode{c.waitLeader()}, c.followers()...)[:tt.moving]
 				first := moving[0].replica
-				for _, l := range moving {
-					l.replica.crash()
+				for _, node := range moving {
+					node.replica.crash()
 				}
-				old := first.clone(first.place)
-				for _, l := range moving {
-					l.replica.place = "new-" + l.NodeID()
-					l.replica.host = c.net.Host(l.replica.place)
+				old := first.clone(first.hostname)
+				for _, node := range moving {
+					node.replica.hostname = "new-" + node.NodeID()
 				}
-				for _, l := range moving {
-					for _, r := range c.all() {
-						if tc.withJoin {
-							l.replica.join = append(l.replica.join, r.place)
+				for _, node := range moving {
+					for _, r := range c.replicas() {
+						if tt.withJoin {
+							node.replica.join = append(node.replica.join, r.hostname)
 						}
 					}
-					if tc.sameJoin {
-						l.replica.join = slices.Sorted(slices.Values([]string{first.place, moving[1].replica.place}))
-						l.replica.disk.vars[string(fileKey("join"))] =
-							urlOf(l.replica.join[0]) + "," + urlOf(l.replica.join[1])
+					if tt.sameJoin {
+						node.replica.join = slices.Sorted(slices.Values([]string{first.hostname,
+							moving[1].replica.hostname}))
+						previousList := urlOf(node.replica.join[0]) + "," + urlOf(node.replica.join[1])
+						node.replica.disk.setFile("join", previousList)
 					}
-					l.replica.start()
+					node.replica.start()
 				}
 				began := time.Now()
-				for _, l := range c.up() {
-					await(t, "ready", l.Ready)
+				for _, node := range c.nodes() {
+					waitFor(t, "ready", node.Ready)
 				}
-				if took := time.Since(began); took > 8*time.Second {
-					t.Errorf("ready after %v", took)
-				}
-				c.wait(3 * time.Second)
-				c.settle()
+				wantAtMost(t, "time until ready", time.Since(began), 8*time.Second)
+				time.Sleep(3 * time.Second)
+				c.waitConverged()
 
 				old.start()
-				c.wait(5 * time.Second)
-				c.wantKeptOut(old)
-				if tc.moving == 1 { // Otherwise it knows the address of no majority.
+				time.Sleep(5 * time.Second)
+				c.wantExcluded(old)
+				if tt.moving == 1 { // Otherwise it cannot reach a majority to confirm that it is a clone.
 					c.wantRefused(old)
 				}
-				for _, l := range c.up() {
-					if err := l.Ready(); err != nil || l.replica.disk.file(disk.CopiedFile) != "" {
-						t.Errorf("%s after the old volume came back: %v", l.NodeID(), err)
-					}
+				for _, node := range c.nodes() {
+					wantError(t, "Ready of "+node.id, node.Ready(), nil)
+					wantEqual(t, "clone marker of "+node.id, node.replica.disk.file(disk.CopiedFile), "")
 				}
 			})
 		})

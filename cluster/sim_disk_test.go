@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -9,50 +10,69 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
-	"github.com/kvctrl/kvctrl/cluster/internal/members"
 )
 
-// simDisk is what survives a crash of a simulated replica: the log, the votes and
-// the snapshots that had been written and synced. A replica reaches it through a
-// simStore, one for each of its lives.
+// simDisk is the durable storage of a simulated replica: everything that was synced, and so survives a crash. Each
+// process accesses it through its own simStore.
 type simDisk struct {
-	mu    sync.Mutex
-	rand  *rand.Rand
-	syncs time.Duration // the longest time that a write takes to be safe
-	stall time.Duration // added to every write
-	// monotonic: the log takes entries without a gap only, as raft-wal does.
+	mu          sync.Mutex
+	rand        *rand.Rand
+	maxSyncTime time.Duration // a write takes a random time up to this
+	stall       time.Duration // added to every write
+	// monotonic makes the log reject gaps, as raft-wal does.
 	monotonic bool
-	stuck     chan struct{} // while not nil, writes wait for it to close
+	unblocked chan struct{} // while not nil, writes wait for it to close
 	log       map[uint64]*raft.Log
-	vars      map[string]string
-	snaps     []*simSnapshot // whole ones, the newest first
-	committed disk.EntryID   // survives a kill of the process
-	writer    *simStore      // who may write now
+	vars      map[string]string // Raft's stable store, and the small files of the data directory
+	snaps     []*simSnapshot    // complete snapshots, newest first
+	committed disk.EntryID      // the last entry that is known to be committed
+	writer    *simStore         // the store of the running process; writes of other stores are lost
+
+	fault       atomic.Pointer[diskFault]
+	onFileWrite func(name string) // if set, called after a small file is written
+}
+
+// diskFault runs before each call of a log store method. It may return an error, block or panic.
+type diskFault struct {
+	method string // StoreLogs, GetLog or SetUint64
+	run    func() error
+}
+
+func (d *simDisk) injectFault(method string, run func() error) {
+	d.fault.Store(&diskFault{method, run})
+}
+
+func (d *simDisk) runFault(method string) error {
+	if fault := d.fault.Load(); fault != nil && fault.method == method {
+		return fault.run()
+	}
+	return nil
 }
 
 func newSimDisk(seed uint64) *simDisk {
 	return &simDisk{
-		rand: rand.New(rand.NewPCG(seed, 7)), syncs: 2 * time.Millisecond,
+		rand: rand.New(rand.NewPCG(seed, 7)), maxSyncTime: 2 * time.Millisecond,
 		log: map[uint64]*raft.Log{}, vars: map[string]string{},
 	}
 }
 
-// open begins a new life of the replica on this disk.
+// open returns the store for a new process.
 func (d *simDisk) open() *simStore {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	s := &simStore{disk: d, log: maps.Clone(d.log), vars: maps.Clone(d.vars), pending: map[*simWrite]bool{}}
+	s.findBounds()
 	d.writer = s
 	return s
 }
 
-// crash ends the present life: whatever is written from now on goes nowhere, and
-// of what was being written a part is there or is not.
+// crash persists a random part of each write in progress, and discards all later writes of the process.
 func (d *simDisk) crash() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -60,23 +80,23 @@ func (d *simDisk) crash() {
 		return
 	}
 	for w := range d.writer.pending {
-		w.keep(d, d.rand.IntN(len(w.logs)+1), d.rand.IntN(2) == 0)
+		w.persist(d, d.rand.IntN(len(w.logs)+1), d.rand.IntN(2) == 0)
 	}
 	d.writer = nil
 }
 
-// wipe makes the disk an empty one.
+// wipe erases the disk.
 func (d *simDisk) wipe() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.log, d.vars, d.snaps, d.committed = map[uint64]*raft.Log{}, map[string]string{}, nil, disk.EntryID{}
 }
 
-// slow makes writes take up to that long.
-func (d *simDisk) slow(syncs time.Duration) {
+// setMaxSyncTime makes each write take a random time up to the given one.
+func (d *simDisk) setMaxSyncTime(maxSyncTime time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.syncs = syncs
+	d.maxSyncTime = maxSyncTime
 }
 
 // stallFor makes every write take that much longer.
@@ -90,25 +110,25 @@ func (d *simDisk) stallFor(stall time.Duration) {
 func (d *simDisk) hang() (release func()) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	stuck := make(chan struct{})
-	d.stuck = stuck
+	unblocked := make(chan struct{})
+	d.unblocked = unblocked
 	return func() {
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		d.stuck = nil
-		close(stuck)
+		d.unblocked = nil
+		close(unblocked)
 	}
 }
 
-// newest gives the newest snapshot.
-func (d *simDisk) newest() *simSnapshot {
+// newestSnapshot returns the snapshot with the highest index.
+func (d *simDisk) newestSnapshot() *simSnapshot {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.snaps[0]
 }
 
-// holdsTerm gives the index of an entry of that term, 0 when there is none.
-func (d *simDisk) holdsTerm(term uint64) uint64 {
+// indexOfTerm returns the index of any entry of the term, or 0 if there is none.
+func (d *simDisk) indexOfTerm(term uint64) uint64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for index, l := range d.log {
@@ -119,15 +139,14 @@ func (d *simDisk) holdsTerm(term uint64) uint64 {
 	return 0
 }
 
-// simWrite is one write: entries, or one named value.
+// simWrite is a write of either log entries or one key.
 type simWrite struct {
 	logs     []*raft.Log
 	key, val string
 }
 
-// keep makes the first of the write's entries, or its value, survive. It needs the
-// disk's mutex.
-func (w *simWrite) keep(d *simDisk, entries int, value bool) {
+// persist makes the given number of the write's entries durable, and optionally its value. The caller holds d.mu.
+func (w *simWrite) persist(d *simDisk, entries int, value bool) {
 	for _, l := range w.logs[:entries] {
 		d.log[l.Index] = l
 	}
@@ -136,51 +155,54 @@ func (w *simWrite) keep(d *simDisk, entries int, value bool) {
 	}
 }
 
-// simStore is a log and stable store in memory. What is written shows at once, as
-// with a file in the page cache, and is safe when the call returns.
+// simStore is the log store and stable store of one process. As with a page cache, a write is visible immediately, but
+// durable only when the call returns.
 type simStore struct {
 	disk *simDisk
 
-	// of disk.mu
-	log     map[uint64]*raft.Log
-	vars    map[string]string
-	pending map[*simWrite]bool
+	// guarded by disk.mu
+	first, last uint64
+	log         map[uint64]*raft.Log
+	vars        map[string]string
+	pending     map[*simWrite]bool
 }
 
 var _ disk.LogStore = (*simStore)(nil)
 
-// write shows the write, waits for the disk, and makes it safe if this life still
-// owns the disk.
-func (s *simStore) write(w *simWrite, show func()) {
+// write makes a write visible, waits for the sync, and persists it unless the process has crashed meanwhile.
+func (s *simStore) write(w *simWrite, makeVisible func()) {
 	d := s.disk
 	d.mu.Lock()
-	show()
+	makeVisible()
 	s.pending[w] = true
-	took := d.stall + time.Duration(d.rand.Int64N(int64(d.syncs)+1))
-	stuck := d.stuck
+	took := d.stall + time.Duration(d.rand.Int64N(int64(d.maxSyncTime)+1))
+	unblocked := d.unblocked
 	d.mu.Unlock()
-	if stuck != nil {
-		<-stuck
+	if unblocked != nil {
+		<-unblocked
 	}
 	if took > 0 {
-		<-time.After(took)
+		time.Sleep(took)
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	delete(s.pending, w)
 	if d.writer == s {
-		w.keep(d, len(w.logs), true)
+		w.persist(d, len(w.logs), true)
 	}
 }
 
 func (s *simStore) StoreLog(l *raft.Log) error { return s.StoreLogs([]*raft.Log{l}) }
 
-// IsMonotonic is for disk.WatchedStore.
+// IsMonotonic implements raft.MonotonicLogStore.
 func (s *simStore) IsMonotonic() bool { return s.disk.monotonic }
 
 func (s *simStore) StoreLogs(logs []*raft.Log) error {
+	if err := s.disk.runFault("StoreLogs"); err != nil {
+		return err
+	}
 	if last, _ := s.LastIndex(); s.disk.monotonic && last != 0 && logs[0].Index != last+1 {
-		return fmt.Errorf("entry %d behind entry %d", logs[0].Index, last)
+		return fmt.Errorf("entry %d does not follow entry %d", logs[0].Index, last)
 	}
 	w := &simWrite{}
 	for _, l := range logs {
@@ -190,12 +212,16 @@ func (s *simStore) StoreLogs(logs []*raft.Log) error {
 	s.write(w, func() {
 		for _, l := range w.logs {
 			s.log[l.Index] = l
+			s.extendBounds(l.Index)
 		}
 	})
 	return nil
 }
 
 func (s *simStore) GetLog(index uint64, out *raft.Log) error {
+	if err := s.disk.runFault("GetLog"); err != nil {
+		return err
+	}
 	s.disk.mu.Lock()
 	defer s.disk.mu.Unlock()
 	l := s.log[index]
@@ -206,28 +232,40 @@ func (s *simStore) GetLog(index uint64, out *raft.Log) error {
 	return nil
 }
 
-// DeleteRange is safe at once.
+// DeleteRange is durable immediately.
 func (s *simStore) DeleteRange(lo, hi uint64) error {
 	s.disk.mu.Lock()
 	defer s.disk.mu.Unlock()
 	within := func(i uint64, _ *raft.Log) bool { return lo <= i && i <= hi }
 	maps.DeleteFunc(s.log, within)
+	s.findBounds()
 	if s.disk.writer == s {
 		maps.DeleteFunc(s.disk.log, within)
 	}
 	return nil
 }
 
-func (s *simStore) FirstIndex() (uint64, error) { return s.edge(slices.Min[[]uint64]) }
-func (s *simStore) LastIndex() (uint64, error)  { return s.edge(slices.Max[[]uint64]) }
+func (s *simStore) findBounds() {
+	s.first, s.last = 0, 0
+	for index := range s.log {
+		s.extendBounds(index)
+	}
+}
 
-func (s *simStore) edge(pick func([]uint64) uint64) (uint64, error) {
+func (s *simStore) extendBounds(index uint64) {
+	s.first, s.last = min(cmp.Or(s.first, index), index), max(s.last, index)
+}
+
+func (s *simStore) FirstIndex() (uint64, error) {
 	s.disk.mu.Lock()
 	defer s.disk.mu.Unlock()
-	if len(s.log) == 0 {
-		return 0, nil
-	}
-	return pick(slices.Collect(maps.Keys(s.log))), nil
+	return s.first, nil
+}
+
+func (s *simStore) LastIndex() (uint64, error) {
+	s.disk.mu.Lock()
+	defer s.disk.mu.Unlock()
+	return s.last, nil
 }
 
 func (s *simStore) Set(key, val []byte) error {
@@ -236,20 +274,25 @@ func (s *simStore) Set(key, val []byte) error {
 	return nil
 }
 
-// errNoValue is in raft's own words, by which it knows that there is no value.
-var errNoValue = fmt.Errorf("not found")
+// errKeyNotFound has the text by which Raft recognizes a missing key.
+var errKeyNotFound = fmt.Errorf("not found")
 
 func (s *simStore) Get(key []byte) ([]byte, error) {
 	s.disk.mu.Lock()
 	defer s.disk.mu.Unlock()
 	v, ok := s.vars[string(key)]
 	if !ok {
-		return nil, errNoValue
+		return nil, errKeyNotFound
 	}
 	return []byte(v), nil
 }
 
-func (s *simStore) SetUint64(key []byte, v uint64) error { return s.Set(key, fmt.Append(nil, v)) }
+func (s *simStore) SetUint64(key []byte, v uint64) error {
+	if err := s.disk.runFault("SetUint64"); err != nil {
+		return err
+	}
+	return s.Set(key, fmt.Append(nil, v))
+}
 
 func (s *simStore) GetUint64(key []byte) (v uint64, err error) {
 	b, err := s.Get(key)
@@ -261,20 +304,23 @@ func (s *simStore) GetUint64(key []byte) (v uint64, err error) {
 
 func (s *simStore) Close() error { return nil }
 
-// simFiles are the small files beside the log. A write is safe at once: nodes write
-// them with a mutex held, and who waits for a mutex stops a bubble's clock.
+// simFiles holds the small files of a data directory. Writes take no time, because nodes hold a mutex during them, and
+// virtual time cannot advance while a goroutine waits for a mutex.
 type simFiles struct {
-	noDisk
 	store *simStore
 }
 
-var _ members.Files = simFiles{}
+func (simFiles) FreeBytes() (int64, error)               { return 1 << 60, nil }
+func (simFiles) LogBytes() int64                         { return 0 }
+func (simFiles) ReadPeers() (*raft.Configuration, error) { return nil, nil }
+func (simFiles) MarkPeersUsed() error                    { return nil }
+func (simFiles) Release() error                          { return nil }
 
 func fileKey(name string) []byte { return []byte("file " + name) }
 
 func (f simFiles) Read(name string) (string, error) {
 	text, err := f.store.Get(fileKey(name))
-	if errors.Is(err, errNoValue) {
+	if errors.Is(err, errKeyNotFound) {
 		return "", nil
 	}
 	return string(text), err
@@ -282,6 +328,9 @@ func (f simFiles) Read(name string) (string, error) {
 
 func (f simFiles) Write(name, text string) error {
 	d, key := f.store.disk, string(fileKey(name))
+	if d.onFileWrite != nil {
+		defer d.onFileWrite(name)
+	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	f.store.vars[key] = text
@@ -293,23 +342,21 @@ func (f simFiles) Write(name, text string) error {
 
 func (f simFiles) Remove(name string) error { return f.Write(name, "") }
 
-// belongsTo makes it the disk of a member of that cluster.
-func (d *simDisk) belongsTo(cluster string) {
+// setFile writes a small file while the replica is down.
+func (d *simDisk) setFile(name, text string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.vars[string(fileKey(disk.ClusterIDFile))] = cluster
-	d.vars[string(fileKey(members.MemberFile))] = cluster
+	d.vars[string(fileKey(name))] = text
 }
 
-// file gives what a small file will say after a crash.
+// file returns the durable content of a small file.
 func (d *simDisk) file(name string) string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.vars[string(fileKey(name))]
 }
 
-// simSnapshots is the snapshot store of one life. It keeps the newest two, and only
-// what was closed.
+// simSnapshots is the snapshot store of one process. It retains the two newest complete snapshots.
 type simSnapshots struct {
 	disk  *simDisk
 	store *simStore
@@ -372,22 +419,22 @@ func (s simSnapshots) DeleteFunc(del func(id string) bool) error {
 	return nil
 }
 
-func (k *simSink) ID() string                  { return k.meta.ID }
-func (k *simSink) Write(b []byte) (int, error) { return k.buf.Write(b) }
-func (k *simSink) Cancel() error               { k.done = true; return nil }
+func (sink *simSink) ID() string                  { return sink.meta.ID }
+func (sink *simSink) Write(b []byte) (int, error) { return sink.buf.Write(b) }
+func (sink *simSink) Cancel() error               { sink.done = true; return nil }
 
-func (k *simSink) Close() error {
-	if k.done {
+func (sink *simSink) Close() error {
+	if sink.done {
 		return nil
 	}
-	k.done = true
-	snap := k.simSnapshot
-	snap.data = k.buf.Bytes()
+	sink.done = true
+	snap := sink.simSnapshot
+	snap.data = sink.buf.Bytes()
 	snap.meta.Size = int64(len(snap.data))
-	d := k.store.disk
+	d := sink.store.disk
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.writer != k.store.store {
+	if d.writer != sink.store.store {
 		return nil
 	}
 	d.snaps = append(d.snaps, &snap)
@@ -396,7 +443,7 @@ func (k *simSink) Close() error {
 	return nil
 }
 
-// simCommitted is the committedStore of one life.
+// simCommitted is the committedStore of one process.
 type simCommitted struct{ store *simStore }
 
 func (s simCommitted) Load() (disk.EntryID, error) {

@@ -4,13 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"testing"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/divergence"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/statecheck"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -23,46 +23,48 @@ func registration(session byte, instance string, at registry.Micros) []byte {
 }
 
 // corrupt commits an entry that each of the victims applies in its own way, as after a bug in Apply.
-func (c *simCluster) corrupt(session byte, victims ...*simLife) {
+func (c *simCluster) corrupt(session byte, victims ...*simNode) {
 	entry := registration(session, "right", now())
-	for _, l := range victims {
-		l.machine.misread.Store(&[2][]byte{entry, registration(session, "wrong-"+l.NodeID(), now())})
+	for _, node := range victims {
+		node.state.corruption.Store(&corruption{entry, registration(session, "wrong-"+node.id, now())})
 	}
-	if _, err := c.mustLead().Propose(context.Background(), entry); err != nil {
+	if _, err := c.waitLeader().Propose(context.Background(), entry); err != nil {
 		c.t.Fatal(err)
 	}
 }
 
+// TestSim_CorruptedReplicaIsRepaired tests that a replica whose state differs from the majority's is detected and
+// repaired within two checks, without losing writes.
 func TestSim_CorruptedReplicaIsRepaired(t *testing.T) {
 	for _, role := range []string{"follower", "leader"} {
 		t.Run(role, func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, checks: true})
-				c.load.pace = 4
+			inVirtualTime(t, func(t *testing.T) {
+				c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, checks: true})
+				c.load.slowdown = 4
 				c.load.start()
-				c.wait(3 * time.Second)
-				victim := c.mustLead()
+				time.Sleep(3 * time.Second)
+				victim := c.waitLeader()
 				if role == "follower" {
 					victim = c.followers()[0]
 				}
 				c.corrupt(1, victim)
-				err := c.within(2*simCheckInterval+time.Second, func() error {
-					if c.h.seen().repairs == 0 {
-						return errors.New("no repair")
+				err := testutil.Poll(2*simCheckInterval+time.Second, func() error {
+					if c.history.stats().repairs == 0 {
+						return errors.New("got no repair, want one")
 					}
 					return victim.Ready()
 				})
 				if err != nil {
-					t.Fatalf("%v\n%s", err, c.state())
+					t.Fatalf("%v\n%s", err, c.describe())
 				}
 				c.load.stop()
-				c.settle()
-				c.wait(2 * simCheckInterval)
-				for _, l := range c.up() {
-					c.load.verify(l)
-					h, totals := l.Health()[victim.NodeID()], l.CheckTotals()
-					if h.Repaired == nil || totals.Uncertain || l == victim && totals.Divergences != 1 {
-						t.Errorf("%s reports %+v and %+v, want one repair", l.NodeID(), h, totals)
+				c.waitConverged()
+				time.Sleep(2 * simCheckInterval)
+				for _, node := range c.nodes() {
+					c.load.verify(node)
+					h, totals := node.Health()[victim.NodeID()], node.CheckTotals()
+					if h.Repaired == nil || totals.Uncertain || node == victim && totals.Divergences != 1 {
+						t.Errorf("%s: got %+v and %+v, want one repair", node.NodeID(), h, totals)
 					}
 				}
 			})
@@ -70,20 +72,23 @@ func TestSim_CorruptedReplicaIsRepaired(t *testing.T) {
 	}
 }
 
+// TestSim_NothingIsRepairedWithoutAMajority tests that if no state has a majority, the replicas pause deletes but stay
+// ready.
 func TestSim_NothingIsRepairedWithoutAMajority(t *testing.T) {
 	for _, replicas := range []int{2, 3} {
 		t.Run(fmt.Sprint(replicas, " replicas"), func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				c := startSim(t, simOptions{seed: 1, replicas: replicas, delay: time.Millisecond, checks: true})
-				c.settle()
+			inVirtualTime(t, func(t *testing.T) {
+				c := startSim(t, simOptions{seed: 1, replicas: replicas, latency: time.Millisecond,
+					tune: fewIdleMessages, checks: true})
+				c.waitConverged()
 				c.corrupt(1, c.followers()...)
-				c.wait(5 * simCheckInterval)
-				if repairs := c.h.seen().repairs; repairs != 0 {
-					t.Errorf("%d repairs, want none", repairs)
+				time.Sleep(5 * simCheckInterval)
+				if repairs := c.history.stats().repairs; repairs != 0 {
+					t.Errorf("got %d repairs, want none", repairs)
 				}
-				for _, l := range c.up() {
-					if err := l.CheckDeletes(); !errors.Is(err, statecheck.ErrUncertain) {
-						t.Errorf("%s: deletes get %v, want them paused", l.NodeID(), err)
+				for _, node := range c.nodes() {
+					if err := node.CheckDeletes(); !errors.Is(err, statecheck.ErrUncertain) {
+						t.Errorf("CheckDeletes on %s: got %v, want ErrUncertain", node.NodeID(), err)
 					}
 				}
 				if err := c.allReady(); err != nil {
@@ -94,109 +99,92 @@ func TestSim_NothingIsRepairedWithoutAMajority(t *testing.T) {
 	}
 }
 
+// TestSim_EmptyReplicaDoesNotDecideADispute tests that no replica can join while the states differ without a majority.
+// It would copy the leader's state and so break the tie.
 func TestSim_EmptyReplicaDoesNotDecideADispute(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 1, replicas: 2, delay: time.Millisecond, checks: true})
-		c.settle()
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, replicas: 2, latency: time.Millisecond, tune: fewIdleMessages,
+			checks: true})
+		c.waitConverged()
 		c.corrupt(1, c.followers()...)
-		c.wait(3 * simCheckInterval)
+		time.Sleep(3 * simCheckInterval)
 		c.joinEmpty(c.add("newcomer"))
-		c.wait(5 * simCheckInterval)
-		if members, _ := c.voters(); members != 2 || c.h.seen().repairs != 0 {
-			t.Errorf("got %d members and %d repairs, want 2 and none", members, c.h.seen().repairs)
+		time.Sleep(5 * simCheckInterval)
+		if members, _ := c.countMembers(); members != 2 || c.history.stats().repairs != 0 {
+			t.Errorf("got %d members and %d repairs, want 2 and none", members, c.history.stats().repairs)
 		}
 	})
 }
 
-// Whichever follower restarts first, the leader hands over to a replica that has already restarted.
-func TestSim_RolloutNeedsOneElection(t *testing.T) {
-	for first := range 2 {
-		t.Run(fmt.Sprint("follower ", first, " first"), func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
-				c.settle()
-				leader, followers := c.mustLead(), c.followers()
-				term := leader.raft().CurrentTerm()
-				for _, l := range []*simLife{followers[first], leader, followers[1-first]} {
-					c.wait(5 * time.Second)
-					l.replica.stop()
-					l.replica.start()
-					c.settle()
-				}
-				if elections := c.mustLead().raft().CurrentTerm() - term; elections != 1 {
-					t.Errorf("got %d elections, want 1", elections)
-				}
-			})
-		})
-	}
-}
-
+// TestSim_RepairsAreRateLimited tests that a replica that keeps diverging stops repairing itself and rejects reads.
 func TestSim_RepairsAreRateLimited(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, checks: true})
-		c.settle()
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, tune: fewIdleMessages, checks: true})
+		c.waitConverged()
 		victim := c.followers()[0]
 		for i := range byte(divergence.MaxRepairs + 1) {
 			c.corrupt(i, victim)
-			c.wait(3 * simCheckInterval)
+			time.Sleep(3 * simCheckInterval)
 		}
 		_, err := victim.Read(context.Background(), Read{})
-		if repairs := c.h.seen().repairs; repairs != divergence.MaxRepairs || !errors.Is(err, ErrStarting) {
-			t.Errorf("%d repairs, and a read gets %v; want %d and a refusal", repairs, err, divergence.MaxRepairs)
+		if repairs := c.history.stats().repairs; repairs != divergence.MaxRepairs || !errors.Is(err, ErrStarting) {
+			t.Errorf("got %d repairs and read error %v, want %d and ErrStarting", repairs, err, divergence.MaxRepairs)
 		}
-		if d := c.mustLead().Health()[victim.NodeID()].Diverged; d == nil || d.Obstacle == "" {
-			t.Errorf("the leader reports %+v, want a divergence with its obstacle", d)
+		if d := c.waitLeader().Health()[victim.NodeID()].Diverged; d == nil || d.Obstacle == "" {
+			t.Errorf("health on the leader: got %+v, want a divergence with its obstacle", d)
 		}
 	})
 }
 
-// The two older volumes elect a leader before the newest one starts.
+// TestSim_NewestVolumeStartsLast tests that if two replicas are restored from older volumes and elect a leader, the
+// third is repaired to match them.
 func TestSim_NewestVolumeStartsLast(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, latency: time.Millisecond})
 		c.load.start()
-		c.wait(time.Second)
-		older := c.all()[:2]
+		time.Sleep(time.Second)
+		older := c.replicas()[:2]
 		volumes := []*simDisk{older[0].disk.snapshotVolume(1), older[1].disk.snapshotVolume(1)}
-		c.wait(time.Second)
+		time.Sleep(time.Second)
 		c.load.stop()
-		c.settle()
-		c.h.suspended.Store(true)
-		for _, r := range c.all() {
-			r.crash()
-		}
+		c.waitConverged()
+		c.history.suspended.Store(true)
+		c.crashAll()
 		c.closing.Wait()
 		for i, r := range older {
 			r.disk = volumes[i]
 			r.start()
 		}
-		c.mark()
+		c.commitNoop()
 		c.heal()
-		if err := c.within(convergenceLimit, c.agree); err != nil || c.h.seen().repairs != 1 {
-			t.Errorf("%v after %d repairs, want agreement after one\n%s", err, c.h.seen().repairs, c.state())
+		if err := testutil.Poll(convergenceLimit, c.checkAgreement); err != nil || c.history.stats().repairs != 1 {
+			t.Errorf("got %v after %d repairs, want agreement after one\n%s",
+				err, c.history.stats().repairs, c.describe())
 		}
 	})
 }
 
+// TestSim_OutdatedCopiesDoNotOutvoteTheSurvivor tests that two outdated clones cannot form a quorum and roll back the
+// writes of the only remaining member.
 func TestSim_OutdatedCopiesDoNotOutvoteTheSurvivor(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
-		c.settle()
-		survivor, lost := c.mustLead(), c.followers()
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, latency: time.Millisecond})
+		c.waitConverged()
+		survivor, lost := c.waitLeader(), c.followers()
 		copies := []*simReplica{lost[0].replica.clone("copy-a"), lost[1].replica.clone("copy-b")}
 		c.load.start()
-		c.wait(2 * time.Second)
+		time.Sleep(2 * time.Second)
 		c.load.stop()
-		c.wait(2 * time.Second)
-		for i, l := range lost {
-			l.replica.crash()
-			copies[i].join = []string{"copy-a", "copy-b", survivor.replica.place}
+		time.Sleep(2 * time.Second)
+		for i, node := range lost {
+			node.replica.crash()
+			copies[i].join = []string{"copy-a", "copy-b", survivor.replica.hostname}
 		}
-		c.wait(3 * time.Second)
+		time.Sleep(3 * time.Second)
 		for _, r := range copies {
 			r.start()
 		}
-		c.wait(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		for _, r := range copies {
 			c.wantRefused(r)
 		}
@@ -204,47 +192,49 @@ func TestSim_OutdatedCopiesDoNotOutvoteTheSurvivor(t *testing.T) {
 	})
 }
 
+// TestSim_NonVoterMissesAReplacement tests that a non-voter follows a leader that replaced a voter at a new address
+// while the non-voter was partitioned, and does not mistake it for a clone.
 func TestSim_NonVoterMissesAReplacement(t *testing.T) {
 	RunSimSeeds(t, 6, func(t *testing.T, seed uint64) {
-		c := startSim(t, simOptions{seed: seed, delay: time.Millisecond})
-		c.settle()
+		c := startSim(t, simOptions{seed: seed, latency: time.Millisecond, tune: fewIdleMessages})
+		c.waitConverged()
 		replaced, nonVoter := c.followers()[0].replica, c.add("n4")
 		nonVoter.noVote = true
 		c.joinEmpty(nonVoter)
-		c.wait(time.Minute) // The replaced voter's ticks advance while the log is idle.
+		time.Sleep(time.Minute) // The old voter's idle counter advances, so its replacement will look older.
 
-		c.net.Partition([]string{nonVoter.id}, append(c.others(nonVoter.id), "new"))
+		c.net.Partition([]string{nonVoter.id}, append(c.idsExcept(nonVoter.id), "new"))
 		replaced.crash()
 		replaced.disk.wipe()
-		replaced.place, replaced.host = "new", c.net.Host("new")
+		replaced.hostname = "new"
 		c.joinEmpty(replaced)
-		awaitLong(t, "the replacement leads", func() error {
-			return c.mustLead().Transfer(context.Background(), replaced.id)
+		testutil.Eventually(t, membershipTimeout, "the replacement leads", func() error {
+			return c.waitLeader().Transfer(context.Background(), replaced.id)
 		})
 		// The previous leader's requests must not deliver the new configuration late.
-		c.wait(10 * time.Second)
-		for _, id := range c.others(nonVoter.id) {
+		time.Sleep(10 * time.Second)
+		for _, id := range c.idsExcept(nonVoter.id) {
 			c.net.Reset(id, nonVoter.id)
 		}
 		c.heal()
-		c.settle()
+		c.waitConverged()
 	})
 }
 
-// A non-voter starts no election, so only its polls can show it that the quorum is lost.
+// TestSim_NonVoterSeesWhichVotersAreDown tests that a non-voter reports which voters are unreachable, although it sends
+// no vote requests.
 func TestSim_NonVoterSeesWhichVotersAreDown(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
-		c.settle()
-		leader, follower, nonVoter := c.mustLead().replica, c.followers()[0].replica, c.add("n4")
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, tune: fewIdleMessages})
+		c.waitConverged()
+		leader, follower, nonVoter := c.waitLeader().replica, c.followers()[0].replica, c.add("n4")
 		nonVoter.noVote = true
 		c.joinEmpty(nonVoter)
-		c.settle()
+		c.waitConverged()
 		leader.crash()
 		follower.crash()
-		c.wait(time.Minute)
-		observer := c.up()[slices.IndexFunc(c.up(), func(l *simLife) bool { return l.replica == nonVoter })]
-		for _, n := range observer.Status().Nodes {
+		time.Sleep(time.Minute)
+		for _, n := range nonVoter.node().Status().Nodes {
 			if want := n.NodeID != leader.id && n.NodeID != follower.id; n.Reachable == nil || *n.Reachable != want {
 				t.Errorf("got %+v, want reachable: %t", n, want)
 			}
@@ -252,75 +242,69 @@ func TestSim_NonVoterSeesWhichVotersAreDown(t *testing.T) {
 	})
 }
 
-// A follower applies entries, erases them, and loses the acknowledgment. The leader then refers to an entry that the
-// follower no longer has. Its own snapshot is either missing or older than the follower's state.
+// TestSim_ErasureOutrunsTheAcknowledgment tests that a follower catches up after it has erased entries whose
+// acknowledgment was lost. The leader then refers to an entry that the follower no longer has, and its own snapshot is
+// missing or older than the follower's state.
 func TestSim_ErasureOutrunsTheAcknowledgment(t *testing.T) {
 	for _, wal := range []bool{false, true} {
 		for _, leaderErases := range []bool{false, true} {
 			t.Run(fmt.Sprintf("wal=%v,leaderErases=%v", wal, leaderErases), func(t *testing.T) {
-				simulated(t, func(t *testing.T) {
-					c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, wal: wal, tune: noSnapshots})
-					c.settle()
-					leader, follower := c.mustLead(), c.followers()[0]
+				inVirtualTime(t, func(t *testing.T) {
+					c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, wal: wal, tune: noSnapshots})
+					c.waitConverged()
+					leader, follower := c.waitLeader(), c.followers()[0]
 					c.net.Delay(follower.NodeID(), leader.NodeID(), 200*time.Millisecond, 0)
 					var last Applied
 					for i := range 20 {
-						if last = c.mark(); i == 10 && leaderErases {
+						if last = c.commitNoop(); i == 10 && leaderErases {
 							leader.replica.erase()
 						}
 					}
-					if err := follower.machine.WaitApplied(ctxFor(t, time.Minute), last.Index); err != nil {
-						t.Fatal(err)
-					}
+					must(t, follower.state.WaitApplied(timeoutContext(t, time.Minute), last.Index))
 					follower.replica.erase()
 					c.net.Reset(follower.NodeID(), leader.NodeID())
 					c.heal()
-					c.settle()
-					if c.mustLead() != leader {
-						t.Error("the leader has changed")
-					}
+					c.waitConverged()
+					wantEqual(t, "leader", c.waitLeader().id, leader.id)
 				})
 			})
 		}
 	}
 }
 
-// Two restored replicas reuse the survivor's term, and the survivor has erased the entries that would reveal the
-// conflict. It must be repaired all the same, and take part in the checks afterwards.
+// TestSim_RestoredReplicasReuseATerm tests that a replica is repaired when two restored replicas reuse its term, even
+// though it has erased the entries that would reveal the conflict.
 func TestSim_RestoredReplicasReuseATerm(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, checks: true})
-		c.settle()
-		survivor, restored := c.followers()[0].replica, []*simReplica{c.followers()[1].replica, c.mustLead().replica}
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, checks: true})
+		c.waitConverged()
+		survivor, restored := c.followers()[0].replica, []*simReplica{c.followers()[1].replica, c.waitLeader().replica}
 		volumes := []*simDisk{restored[0].disk.snapshotVolume(1), restored[1].disk.snapshotVolume(1)}
-		awaitLong(t, "the survivor leads", func() error { return c.mustLead().Transfer(t.Context(), survivor.id) })
+		testutil.Eventually(t, membershipTimeout, "the survivor leads", func() error {
+			return c.waitLeader().Transfer(t.Context(), survivor.id)
+		})
 		for range 300 {
-			c.mark()
+			c.commitNoop()
 		}
-		c.settle()
-		term := survivor.now().Term()
+		c.waitConverged()
+		term := survivor.node().Term()
 		survivor.erase()
 
-		c.h.suspended.Store(true)
-		for _, r := range c.all() {
-			r.crash()
-		}
+		c.history.suspended.Store(true)
+		c.crashAll()
 		for i, r := range restored {
 			r.disk = volumes[i]
 			r.start()
 		}
-		c.mark()
-		t.Logf("the survivor is in term %d, and the restored replicas in term %d", term, c.mustLead().Term())
+		c.commitNoop()
+		t.Logf("the survivor is in term %d, and the restored replicas in term %d", term, c.waitLeader().Term())
 		c.heal()
-		if err := c.within(convergenceLimit, c.agree); err != nil || c.h.seen().repairs != 1 {
-			t.Fatalf("%v after %d repairs, want agreement after one\n%s", err, c.h.seen().repairs, c.state())
+		if err := testutil.Poll(convergenceLimit, c.checkAgreement); err != nil || c.history.stats().repairs != 1 {
+			t.Fatalf("got %v after %d repairs, want agreement after one\n%s",
+				err, c.history.stats().repairs, c.describe())
 		}
-		if applied := survivor.now().machine.Applied(); applied > 200 {
-			t.Errorf("the replicas agree at index %d, want the log of the restored ones", applied)
-		}
-		c.wait(3 * simCheckInterval)
-		if checks := survivor.now().monitor.Totals().Checks; checks == 0 {
-			t.Error("the repaired replica takes no part in the checks")
-		}
+		wantAtMost(t, "applied index after discarding 300 entries", survivor.node().state.Applied(), 200)
+		time.Sleep(3 * simCheckInterval)
+		wantAtLeast(t, "consistency checks after the repair", survivor.node().monitor.Totals().Checks, 1)
 	})
 }

@@ -32,7 +32,7 @@ func TestSim_Everything(t *testing.T) {
 		debug.SetGCPercent(gcPercent)
 		t.Logf("%d purges were verified in %d runs", verified.Load(), runs.Load())
 		if !t.Failed() && verified.Load() < runs.Load() {
-			t.Error("too few purges were verified for the test to mean anything")
+			t.Errorf("got %d verified purges, want at least %d", verified.Load(), runs.Load())
 		}
 	})
 	cluster.RunSimSeeds(t, 2, func(t *testing.T, seed uint64) {
@@ -56,8 +56,8 @@ func TestSim_Everything(t *testing.T) {
 	})
 }
 
-// A lease that is taken after the machine of a single replica has slept lasts for its TTL, although a restart makes
-// cluster time catch up. The same goes for a renewal.
+// TestSim_LeaseAfterSleep tests that a lease that is taken or renewed after a single replica's machine was suspended
+// lasts for its TTL, even if a restart then makes cluster time catch up.
 func TestSim_LeaseAfterSleep(t *testing.T) {
 	cluster.RunSimSeeds(t, 1, func(t *testing.T, seed uint64) {
 		s := newTenantScenario(t, seed, func(t *testing.T, _ uint64, app cluster.SimApp) cluster.SimCluster {
@@ -68,7 +68,7 @@ func TestSim_LeaseAfterSleep(t *testing.T) {
 				"pin_id": id, "model_name": ordinaryModel, "world_size": 1, "token_ids": s.kept, "ttl_seconds": ttl,
 			}
 			if response, _ := s.replicas.retry(http.MethodPost, "/cache/pins", request, nil); !response.ok() {
-				t.Fatalf("lease %s: %s", id, response)
+				t.Fatalf("lease %s: got %s, want success", id, response)
 			}
 		}
 		lease("old", 3600)
@@ -171,8 +171,8 @@ func (s *tenantScenario) startPurge(id string) {
 // After a lost report, a purge would wait in vain for the repair of the index. The operator then cancels it, and
 // restarts the servers.
 func (s *tenantScenario) checkPurge(id string, rolledBack bool) bool {
-	const patience = 3 * time.Minute // After an interrupted snapshot, a replica erases nothing for two minutes.
-	for deadline := time.Now().Add(patience); !s.t.Failed(); time.Sleep(500 * time.Millisecond) {
+	const waitTimeout = 3 * time.Minute // After an interrupted snapshot, a replica erases nothing for two minutes.
+	for deadline := time.Now().Add(waitTimeout); !s.t.Failed(); time.Sleep(500 * time.Millisecond) {
 		var purge struct {
 			Status    string
 			Verified  bool

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -14,161 +13,118 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// These make what a replica has for MP servers (sim_plane_test.go).
+// These constructors build a replica's components for MP servers. sim_plane_test.go sets them.
 var (
 	NewSimOutbox func(*Node, *directory.Directory) SimOutbox
-	NewSimTasks  func(SimLog, *directory.Directory, SimFleet) []LeaderTask // repairs, and the ends of leases
+	NewSimTasks  func(*Node, *directory.Directory, SimFleet) []LeaderTask // L2 repair and lease expiry
 )
 
-// SimOutbox takes batches of MP servers until the end.
+// SimOutbox commits the event batches of MP servers. Serve runs until end is closed.
 type SimOutbox interface {
 	Put(ctx context.Context, b directory.Batch) (directory.Verdict, error)
 	Serve(end <-chan struct{})
 }
 
-// SimLog is Node.Propose.
-type SimLog interface {
-	Propose(ctx context.Context, entry []byte) (Applied, error)
-}
-
-// SimFleet lists what a server has in a backend, with sizes.
+// SimFleet lists the keys that a server has in an L2 backend, with their sizes.
 type SimFleet interface {
 	List(server, backend string) (keys []chunks.Key, sizes []int64, shared bool)
 }
 
-// lateLog is the log of a node that has not been started yet.
-type lateLog struct{ life *simLife }
+// TestSim_Fleet tests that the directory tracks what MP servers hold, despite partitions and crashes of the replicas.
+// The servers report to random replicas, restart (sometimes with their clock set back), deregister and expire. After
+// each cycle of faults, the directory must match their contents, except where it reports itself as incomplete.
+func TestSim_Fleet(t *testing.T) { forEachSeed(t, seeds{quick: 2, long: 2}, testFleet) }
 
-func (l lateLog) Clock() *clustertime.Clock { return l.life.clock }
-
-func (l lateLog) Propose(ctx context.Context, entry []byte) (Applied, error) {
-	select {
-	case <-l.life.begun:
-		return l.life.Propose(ctx, entry)
-	case <-ctx.Done():
-		return Applied{}, ctx.Err()
-	}
-}
-
-// MP servers report to whichever replica answers, while the cluster is taken apart. They
-// restart, also with a clock that was set back, leave, and are forgotten by mistake. After each
-// time all replicas have the same state, and it is what the servers hold, except where the state
-// itself says that something was lost.
-//
-// One seed again: go test -race -run TestSim_Fleet ./cluster -sim.seed 7
-func TestSim_Fleet(t *testing.T) { withSeeds(t, 2, 12, reportAndHeal) }
-
-// withSeeds runs a test with a tenth of -sim.runs seeds. Its short form has as many seeds as given, and two thirds of
-// the cycles.
-func withSeeds(t *testing.T, short, cycles int, run func(t *testing.T, seed uint64, cycles int)) {
-	runs := max(*simRuns/10, 1)
-	if testing.Short() {
-		runs, cycles = short, cycles*2/3
-	}
-	first, last := simSeeds(runs)
-	for seed := first; seed <= last; seed++ {
-		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
-			simulated(t, func(t *testing.T) { run(t, seed, cycles) })
-		})
-	}
-}
-
-func reportAndHeal(t *testing.T, seed uint64, cycles int) {
+func testFleet(t *testing.T, seed uint64) {
+	cycles := quickOrLong(8, 12)
 	f := newMPFleet(seed)
-	c := startSim(t, simOptions{seed: seed, delay: time.Millisecond, wal: seed%2 == 0, fleet: f})
-	f.c, c.load.pace = c, 8
-	await(t, "the format level of leases", isTrue("not yet", func() bool {
-		return c.mustLead().Status().FormatLevel >= registry.Level3
-	}))
+	c := startSim(t, simOptions{seed: seed, latency: time.Millisecond, wal: seed%2 == 0, fleet: f})
+	f.c, c.load.slowdown = c, 8
+	c.waitFormatLevel(registry.Level3) // needed for leases
 	for _, s := range f.servers {
-		s.begin()
+		s.startProcess()
 	}
 	for cycle := range cycles {
 		c.load.start()
 		f.start()
 		var faults []string
 		for range 1 + c.rand.IntN(2) {
-			fault := simFaults[c.rand.IntN(len(simFaults))]
-			faults = append(faults, fault.name)
-			fault.begin(c)
-			c.wait(c.upTo(2 * time.Second))
+			faults = append(faults, c.injectRandom(simFaults))
+			time.Sleep(c.randomDuration(2 * time.Second))
 		}
 		c.heal()
-		c.wait(c.upTo(300 * time.Millisecond))
+		time.Sleep(c.randomDuration(300 * time.Millisecond))
 		c.load.stop()
 		f.stop()
-		c.wait(time.Second) // for leases whose time was over
-		index := c.settle()
-		var worth map[string]chunks.Footprint
-		for _, l := range c.up() {
-			f.verify(l)
-			before := worth
-			if worth = l.machine.directory.Footprints(now(), time.Minute); before != nil && !maps.Equal(worth, before) {
-				t.Errorf("%s: MP servers are worth %v, at another replica %v", l.NodeID(), worth, before)
+		time.Sleep(time.Second) // The leader removes expired leases.
+		c.waitConverged()
+		want := c.nodes()[0].state.directory.Footprints(now(), time.Minute)
+		for _, node := range c.nodes() {
+			f.verify(node)
+			if got := node.state.directory.Footprints(now(), time.Minute); !maps.Equal(got, want) {
+				t.Errorf("%s: got footprints %v, want %v as on the first replica", node.id, got, want)
 			}
 		}
-		if t.Failed() {
-			t.Fatalf("seed %d, cycle %d (%s), index %d\n%s", seed, cycle, strings.Join(faults, ", "), index, c.state())
-		}
+		c.abortIfFailed(cycle, faults...)
 	}
-	c.wait(3 * time.Minute) // for repairs, some three a minute
-	last := c.settle()
-	for _, l := range c.up() {
-		f.verify(l)
+	time.Sleep(3 * time.Minute) // The leader repairs about three pools per minute.
+	last := c.waitConverged()
+	for _, node := range c.nodes() {
+		f.verify(node)
 	}
-	d := c.mustLead().machine.directory
+	d := c.waitLeader().state.directory
 	repairs := d.RepairState().Repairs
-	// With some seeds, no server that could list a pool is registered in the end.
-	for _, l := range d.IncompletePools() {
-		if repairs == 0 && len(d.MountingServers(l.Pool)) > 0 {
-			t.Errorf("nothing was repaired, although %+v can be", l)
+	// A pool can be repaired only if a registered server can list it.
+	for _, incomplete := range d.IncompletePools() {
+		if repairs == 0 && len(d.MountingServers(incomplete.Pool)) > 0 {
+			t.Errorf("got no repairs, want one of %+v", incomplete)
 		}
 	}
-	if _, got := c.h.replay(last).Digest(); got != c.h.digestAfter(last) {
-		t.Errorf("a replica that was there all the time has digest %s after index %d, the others %s", got, last,
-			c.h.digestAfter(last))
-	}
-	t.Logf("seed %d: %+v, %d repairs, %+v", seed, f.counts, repairs, c.h.seen())
-	if n := f.counts; n.sure < 15*cycles || n.unsure < cycles/2 || n.equal < 100*cycles || n.restarts < cycles/4 {
-		t.Error("too little has happened for this run to mean anything")
-	}
+	_, replayed := c.history.replay(last).Digest()
+	wantEqual(t, "digest after replaying the whole log", replayed, c.history.digestAfter(last))
+
+	// Guard against a run that passes because nothing happened.
+	t.Logf("%+v, %d repairs, %+v", f.counts, repairs, c.history.stats())
+	wantAtLeast(t, "acknowledged batches", f.counts.acked, 15*cycles)
+	wantAtLeast(t, "unacknowledged batches", f.counts.unacked, cycles/2)
+	wantAtLeast(t, "matching copies", f.counts.matched, 100*cycles)
+	wantAtLeast(t, "server restarts", f.counts.restarts, cycles/4)
 }
 
-// mpFleet is MP servers, and an operator who sets quotas, pins and leases.
+// mpFleet is a set of modeled MP servers (sim_server_test.go) and their operator (sim_operator_test.go).
 type mpFleet struct {
 	c        *simCluster
 	servers  []*mpServer
 	operator *mpOperator
-	// forgets: now and then a leader whose clock is ahead forgets servers for good that are
-	// only silent.
-	forgets  bool
-	stopping chan struct{}
-	running  sync.WaitGroup
+	// forgetsExpired timestamps some expirations two hours ahead, as a leader with a wrong clock would. The directory
+	// then drops the expired servers' L1 contents.
+	forgetsExpired bool
+	stopping       chan struct{}
+	running        sync.WaitGroup
 
-	attempts atomic.Int64 // that were in vain, or may have been
+	retries atomic.Int64 // failed attempts of submit, which may still be applied
 
-	mu     sync.Mutex // guards also the facts of all servers
+	mu     sync.Mutex // also guards the servers' copies
 	counts fleetCounts
 }
 
-// List is part of SimFleet.
+// List implements SimFleet.
 func (f *mpFleet) List(server, backend string) (keys []chunks.Key, sizes []int64, shared bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, s := range f.servers {
-		for k, fact := range s.facts {
-			at := mpPlaces[k.place]
-			if at.Backend != backend || !at.Shared && s.id != server {
+		for k, held := range s.copies {
+			holder := mpBackends[k.backend]
+			if holder.Backend != backend || !holder.Shared && s.id != server {
 				continue
 			}
-			for place := range 2 {
-				if shared = at.Shared; fact.size > 0 {
-					keys = append(keys, s.key(k.chunk, place))
-					sizes = append(sizes, fact.size)
+			for rank := range 2 {
+				if shared = holder.Shared; held.size > 0 {
+					keys = append(keys, s.key(k.chunk, rank))
+					sizes = append(sizes, held.size)
 				}
 			}
 		}
@@ -176,27 +132,30 @@ func (f *mpFleet) List(server, backend string) (keys []chunks.Key, sizes []int64
 	return keys, sizes, shared
 }
 
-// fleetCounts say what has happened: batches whose outcome the server knew or not, and what
-// the state was found to be of what servers hold.
-type fleetCounts struct{ sure, unsure, restarts, equal, lost int }
+type fleetCounts struct {
+	acked, unacked int // event batches
+	restarts       int
+	matched        int // copies for which the directory was right
+	excused        int // copies for which it was allowed to be wrong
+}
 
 func newMPFleet(seed uint64) *mpFleet {
-	f := &mpFleet{forgets: seed%4 == 0}
+	f := &mpFleet{forgetsExpired: seed%4 == 0}
 	for i := range 5 {
-		s := &mpServer{f: f, id: fmt.Sprintf("mp-%d", i), relayed: i < 2,
-			rand: rand.New(rand.NewPCG(seed, 300+uint64(i))), facts: map[mpKey]mpFact{}}
+		s := &mpServer{fleet: f, id: fmt.Sprintf("mp-%d", i), relayed: i < 2,
+			rand: rand.New(rand.NewPCG(seed, 300+uint64(i))), copies: map[mpCopyID]mpCopy{}}
 		f.servers = append(f.servers, s)
 	}
-	f.operator = &mpOperator{f: f, rand: rand.New(rand.NewPCG(seed, 400)), quotas: map[string]int64{},
-		late: map[string]map[int64]bool{}, pins: map[int]int64{}, leases: map[int]int64{}}
+	f.operator = &mpOperator{fleet: f, rand: rand.New(rand.NewPCG(seed, 400)), quotas: map[string]int64{},
+		retriedQuotas: map[string]map[int64]bool{}, pins: map[int]int64{}, leases: map[int]int64{}}
 	return f
 }
 
+// start runs the servers and the operator in the background until stop is called.
 func (f *mpFleet) start() {
-	stopping := make(chan struct{})
-	f.stopping = stopping
+	f.stopping = make(chan struct{})
 	for _, s := range f.servers {
-		f.running.Go(func() { f.loop(s.rand, s.step); s.settle() })
+		f.running.Go(func() { f.loop(s.rand, s.step); s.flush() })
 	}
 	f.running.Go(func() { f.loop(f.operator.rand, f.operator.step) })
 }
@@ -206,6 +165,7 @@ func (f *mpFleet) stop() {
 	f.running.Wait()
 }
 
+// loop calls step at random intervals until the fleet stops.
 func (f *mpFleet) loop(r *rand.Rand, step func()) {
 	for stopping := f.stopping; ; step() {
 		select {
@@ -222,47 +182,48 @@ func (f *mpFleet) count(change func(*fleetCounts)) {
 	change(&f.counts)
 }
 
-// submit has an entry applied, however often it takes.
+// submit retries an entry on random replicas until it is applied, and returns its result.
 func (f *mpFleet) submit(r *rand.Rand, entry []byte) any {
-	for began := time.Now(); time.Since(began) < time.Minute; <-time.After(
-		time.Duration(1+r.IntN(50)) * time.Millisecond) {
-		l := f.c.all()[r.IntN(3)].now()
-		if l == nil {
+	pause := func() { time.Sleep(time.Duration(1+r.IntN(50)) * time.Millisecond) }
+	for start := time.Now(); time.Since(start) < time.Minute; pause() {
+		node := f.c.replicas()[r.IntN(3)].node()
+		if node == nil {
 			continue
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
-		a, err := l.Submit(ctx, bytes.Clone(entry))
+		a, err := node.Submit(ctx, bytes.Clone(entry))
 		cancel()
-		if err == nil && !l.isDead() {
+		if err == nil && !node.hasExited() {
 			return a.Result
 		}
-		f.attempts.Add(1)
+		f.retries.Add(1)
 		if err != nil && !retryable(err) {
-			f.c.h.failf("%s: submit: %v", l.NodeID(), err)
+			f.c.history.failf("Submit on %s: got %v, want success or a retryable error", node.NodeID(), err)
 		}
 	}
-	f.c.h.failf("an entry of an MP server was not applied for a minute\n%s", f.c.state())
+	f.c.history.failf("Submit: got errors for a minute, want success\n%s", f.c.describe())
 	return nil
 }
 
-// verify holds a replica's state against what the servers know.
-func (f *mpFleet) verify(l *simLife) {
-	d := l.machine.directory
+// verify compares a replica's directory with the state of the servers and the operator.
+func (f *mpFleet) verify(node *simNode) {
+	d := node.state.directory
 	streams := map[string]directory.Stream{}
 	for _, s := range d.Streams() {
 		streams[s.Instance] = s
 	}
-	lossy := map[directory.Pool]bool{}
+	incomplete := map[directory.Pool]bool{}
 	for _, loss := range d.IncompletePools() {
-		lossy[loss.Pool] = true
+		incomplete[loss.Pool] = true
 	}
 	for _, s := range f.servers {
 		stream := streams[s.id]
-		if !s.left && (stream.Incarnation != s.incarnation || stream.Seq != s.seq) {
-			f.c.h.failf("%s: the stream of %s is %+v, want batch %d of %d", l.NodeID(), s.id, stream, s.seq,
+		if !s.deregistered && (stream.Incarnation != s.incarnation || stream.Seq != s.seq) {
+			f.c.history.failf("%s: stream of %s: got %+v, want batch %d of incarnation %d",
+				node.NodeID(), s.id, stream, s.seq,
 				s.incarnation)
 		}
-		s.verify(l.NodeID(), d, stream.Gap || s.left, lossy)
+		s.verify(node.NodeID(), d, stream.Gap || s.deregistered, incomplete)
 	}
-	f.operator.verify(l.NodeID(), d)
+	f.operator.verify(node.NodeID(), d)
 }

@@ -22,52 +22,58 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// history is what all replicas of a simulated cluster together have applied, and
-// what its clients were told. It fails the test at the moment when two replicas
-// differ.
+// history records what the replicas of a simCluster apply and what its clients are told. It fails the test as soon as
+// one of these properties is violated:
+//   - Election safety: a term has at most one leader.
+//   - State machine safety: all replicas apply the same entry at an index, and have the same digest after it.
+//   - An acknowledged entry is the one that was applied at its index.
+//   - A worker's batch takes effect exactly once, however often it is retried.
 type history struct {
 	t        testing.TB
 	failures atomic.Int64
 	// suspended is set while restored volumes make the replicas differ legitimately.
 	suspended atomic.Bool
 
-	mu              sync.Mutex
-	entries         []historyEntry // by index - 1; raft's own entries leave a gap
-	firsts          []firstApplied // in the order of both
-	batches         map[batchID]uint64
-	logged, earlier map[batchID]bool // the batches in any log so far, and at the latest resume
-	resumedAt       uint64           // the index up to which batches are unknown
-	acked           uint64           // the highest index of an entry that a client knows to be applied
-	lastAck         time.Time
-	gap             time.Duration // the longest between two acknowledgements since watchGap
-	leaders         map[uint64]string
-	counts          historyCounts
+	mu           sync.Mutex
+	entries      []historyEntry     // by index - 1
+	firstApplies []firstApplied     // ordered by index, and therefore by time
+	batches      map[batchID]uint64 // the index at which each batch took effect
+	leaders      map[uint64]string  // by term
+	counts       historyStats
+
+	acked    uint64 // the highest acknowledged index
+	lastAck  time.Time
+	maxStall time.Duration // the longest time between two acknowledgments since measureWriteStall
+
+	logged             map[batchID]bool // all batches that any replica has ever applied
+	loggedBeforeResume map[batchID]bool
+	resumedAt          uint64 // batches up to this index are not checked
 }
 
-// historyCounts say what a run has seen, so that a test can tell that it has
-// tested something.
-type historyCounts struct {
-	applied, duplicates, digests, terms             int
-	restores, repairs                               int
-	acked, retried, events, finished                int
-	reads, refusedReads, bounded, stale, staleKnown int
-	staleness                                       time.Duration // the largest bound among those that were known
+// historyStats counts what happened in a run, so that a test can check that it exercised enough.
+type historyStats struct {
+	applied, duplicates, digests, terms                int
+	restores, repairs                                  int
+	acked, retried, operationSteps, finishedOperations int
+
+	linearizableReads, refusedReads, boundedReads, staleReads, knownStalenessReads int
+
+	maxStaleness time.Duration
 }
 
 type historyEntry struct {
-	data   []byte // nil: nobody has applied a command there
+	data   []byte // nil for Raft's own entries, and until the entry is applied
 	term   uint64
 	digest *registry.Digest
 }
 
-// firstApplied says when an index was first applied anywhere. It was committed then,
-// and not long before.
+// firstApplied is the time at which any replica first applied an index. It approximates the time of the commit.
 type firstApplied struct {
 	index uint64
 	when  time.Time
 }
 
-// batchID is a worker batch as a client knows it.
+// batchID is the key by which the state machine deduplicates a worker's batch.
 type batchID struct {
 	session registry.SessionID
 	number  uint64
@@ -78,8 +84,8 @@ func newHistory(t testing.TB) *history {
 		leaders: map[uint64]string{}}
 }
 
-// failf fails the test, and says so a few times only: one divergence shows at every
-// index after it.
+// failf fails the test. It prints only the first 20 failures, because one divergence causes another at every later
+// index.
 func (h *history) failf(format string, args ...any) {
 	h.t.Helper()
 	if h.suspended.Load() {
@@ -96,31 +102,31 @@ func (h *history) failf(format string, args ...any) {
 func (h *history) resume(index uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.entries, h.firsts, h.acked, h.resumedAt = nil, nil, 0, index
-	h.earlier = maps.Clone(h.logged) // Their senders may still repeat them.
+	h.entries, h.firstApplies, h.acked, h.resumedAt = nil, nil, 0, index
+	h.loggedBeforeResume = maps.Clone(h.logged) // Their senders may still repeat them.
 	clear(h.batches)
 	clear(h.leaders)
 	h.suspended.Store(false)
 }
 
-// simStart is when every bubble's clock begins.
+// simStart is the initial time in a synctest bubble.
 var simStart = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC)
 
-// at gives the place of an index. It needs mu.
-func (h *history) at(index uint64) *historyEntry {
+// entry returns the record of an index, and creates it if necessary. The caller holds mu.
+func (h *history) entry(index uint64) *historyEntry {
 	for uint64(len(h.entries)) < index {
 		h.entries = append(h.entries, historyEntry{})
 	}
 	return &h.entries[index-1]
 }
 
-// applied notes that a replica has applied an entry and what came of it.
-func (h *history) applied(node string, log *raft.Log, result any) {
+// recordApply checks and records an entry that a replica has applied.
+func (h *history) recordApply(node string, log *raft.Log, result any) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	e := h.at(log.Index)
-	if log.Index > h.last() {
-		h.firsts = append(h.firsts, firstApplied{log.Index, time.Now()})
+	e := h.entry(log.Index)
+	if log.Index > h.lastApplied() {
+		h.firstApplies = append(h.firstApplies, firstApplied{log.Index, time.Now()})
 	}
 	if log.Type != raft.LogCommand {
 		return
@@ -129,7 +135,7 @@ func (h *history) applied(node string, log *raft.Log, result any) {
 		e.data, e.term = log.Data, log.Term
 		h.counts.applied++
 	} else if !bytes.Equal(e.data, log.Data) || e.term != log.Term {
-		h.failf("%s applies at index %d an entry of term %d, another replica one of term %d: the logs diverge", node,
+		h.failf("%s, index %d: got an entry of term %d, want the one of term %d that another replica applied", node,
 			log.Index, log.Term, e.term)
 	}
 	id, ok := parseBatch(log.Data)
@@ -141,25 +147,26 @@ func (h *history) applied(node string, log *raft.Log, result any) {
 	}
 	res, ok := result.(fsm.BatchResult)
 	if !ok {
-		h.failf("%s answers the batch at index %d with %v", node, log.Index, result)
+		h.failf("%s, index %d: got result %v, want a BatchResult", node, log.Index, result)
 		return
 	}
-	where, known := h.batches[id]
+	firstIndex, known := h.batches[id]
 	switch {
-	case res.Duplicate && h.earlier[id]:
-	case res.Duplicate && (!known || where >= log.Index):
-		h.failf("%s takes batch %d at index %d for a duplicate of one that nobody has applied", node,
+	case res.Duplicate && h.loggedBeforeResume[id]:
+	case res.Duplicate && (!known || firstIndex >= log.Index):
+		h.failf("%s: batch %d at index %d: got a duplicate, want its first application", node,
 			id.number, log.Index)
 	case res.Duplicate:
 		h.counts.duplicates++
-	case known && where != log.Index:
-		h.failf("%s applies batch %d at index %d, and it was applied at index %d", node, id.number, log.Index, where)
+	case known && firstIndex != log.Index:
+		h.failf("%s: batch %d at index %d: got applied again, want a duplicate of index %d",
+			node, id.number, log.Index, firstIndex)
 	default:
 		h.batches[id] = log.Index
 	}
 }
 
-// parseBatch reads session and number of a worker batch (fsm/FORMATS.md).
+// parseBatch returns the ID of an entry that is a worker's batch (fsm/FORMATS.md).
 func parseBatch(entry []byte) (id batchID, ok bool) {
 	const header = 4
 	if len(entry) < header+len(id.session) || fsm.Type(entry[0]) != fsm.TypeWorkerBatch {
@@ -170,103 +177,101 @@ func parseBatch(entry []byte) (id batchID, ok bool) {
 	return id, k > 0
 }
 
-// digest notes the state's digest after an index.
-func (h *history) digest(node string, index uint64, d registry.Digest) {
+// recordDigest checks and records a replica's digest after an index.
+func (h *history) recordDigest(node string, index uint64, d registry.Digest) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if e := h.at(index); e.digest == nil {
+	if e := h.entry(index); e.digest == nil {
 		e.digest = &d
 	} else if *e.digest != d {
-		h.failf("%s has digest %s after index %d, another replica %s", node, d, index, e.digest)
+		h.failf("%s: got digest %s after index %d, want %s as on another replica", node, d, index, e.digest)
 	}
 	h.counts.digests++
 }
 
-// digestAfter gives the digest that was noted after an index.
+// digestAfter returns the recorded digest after an index.
 func (h *history) digestAfter(index uint64) registry.Digest {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return *h.at(index).digest
+	return *h.entry(index).digest
 }
 
-// ack notes what a client was told. It must be what was applied there.
-func (h *history) ack(node string, entry []byte, a Applied) {
+// recordAck checks and records an acknowledgment that a client has received.
+func (h *history) recordAck(node string, entry []byte, a Applied) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.acked = max(h.acked, a.Index)
-	h.gap = max(h.gap, time.Since(h.lastAck))
+	h.maxStall = max(h.maxStall, time.Since(h.lastAck))
 	h.lastAck = time.Now()
 	h.counts.acked++
-	if e := h.at(a.Index); !bytes.Equal(e.data, entry) {
-		h.failf("%s acknowledged an entry at index %d, where another one was applied", node, a.Index)
+	if e := h.entry(a.Index); !bytes.Equal(e.data, entry) {
+		h.failf("%s, index %d: got a different entry applied, want the acknowledged one", node, a.Index)
 	}
 }
 
-// watchGap begins to measure the longest time without an acknowledgement, which the
-// returned function tells.
-func (h *history) watchGap() (longest func() time.Duration) {
+// measureWriteStall returns a function that reports the longest time without an acknowledged write since this call.
+func (h *history) measureWriteStall() (longestStall func() time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.gap, h.lastAck = 0, time.Now()
+	h.maxStall, h.lastAck = 0, time.Now()
 	return func() time.Duration {
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		return max(h.gap, time.Since(h.lastAck))
+		return max(h.maxStall, time.Since(h.lastAck))
 	}
 }
 
-// ackedIndex is what a linearizable read that begins now must see.
+// ackedIndex returns the highest acknowledged index, which any later linearizable read must see.
 func (h *history) ackedIndex() uint64 {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.acked
 }
 
-// last is the highest index applied anywhere. It needs mu.
-func (h *history) last() uint64 {
-	if len(h.firsts) == 0 {
+// lastApplied returns the highest index that any replica has applied. The caller holds mu.
+func (h *history) lastApplied() uint64 {
+	if len(h.firstApplies) == 0 {
 		return 0
 	}
-	return h.firsts[len(h.firsts)-1].index
+	return h.firstApplies[len(h.firstApplies)-1].index
 }
 
-// appliedBefore is the highest index that some replica had applied before then.
+// appliedBefore returns the highest index that any replica had applied before the given time.
 func (h *history) appliedBefore(then time.Time) uint64 {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	k := sort.Search(len(h.firsts), func(k int) bool { return !h.firsts[k].when.Before(then) })
+	k := sort.Search(len(h.firstApplies), func(k int) bool { return !h.firstApplies[k].when.Before(then) })
 	if k == 0 {
 		return 0
 	}
-	return h.firsts[k-1].index
+	return h.firstApplies[k-1].index
 }
 
-// leads notes that a node has become leader of a term.
-func (h *history) leads(node string, term uint64) {
+// recordLeader checks and records that a node has won an election.
+func (h *history) recordLeader(node string, term uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if other, ok := h.leaders[term]; ok && other != node {
-		h.failf("%s and %s both lead term %d", other, node, term)
+		h.failf("got the leaders %s and %s in term %d, want only one", other, node, term)
 	}
 	h.leaders[term] = node
 	h.counts.terms = len(h.leaders)
 }
 
-// count changes the counts.
-func (h *history) count(f func(*historyCounts)) {
+// count updates the statistics.
+func (h *history) count(f func(*historyStats)) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	f(&h.counts)
 }
 
-func (h *history) seen() historyCounts {
+func (h *history) stats() historyStats {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.counts
 }
 
-// replay gives the state of a replica that was there from the first entry to the
-// given one and never restored a snapshot.
+// replay applies the recorded entries up to an index to a new state machine, without any snapshot.
 func (h *history) replay(upTo uint64) *fsm.FSM {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -279,21 +284,23 @@ func (h *history) replay(upTo uint64) *fsm.FSM {
 	return f
 }
 
-// recorder is the real state machine of one life of a replica, whose steps go into
-// the history.
-type recorder struct {
+// recordingFSM wraps the real state machine of one node, and reports every entry and snapshot to the history.
+type recordingFSM struct {
 	*fsm.FSM
 	directory *directory.Directory // of the coordinator plane
 	node      string
-	h         *history
+	history   *history
 	// digestInterval is the number of entries between two periodic comparisons of the digest.
 	digestInterval uint64
 
-	// misread holds an entry and what this replica applies in its place. It is cleared by a repair.
-	misread atomic.Pointer[[2][]byte]
+	// corruption simulates a bug in Apply. A repair clears it.
+	corruption atomic.Pointer[corruption]
 
-	last uint64 // of raft's FSM goroutine
+	lastIndex uint64 // only used by Raft's FSM goroutine
 }
+
+// corruption makes a replica apply replacement instead of entry.
+type corruption struct{ entry, replacement []byte }
 
 // newSimState returns a state machine with the planes that a replica has.
 func newSimState(d *directory.Directory) *fsm.FSM {
@@ -303,14 +310,14 @@ func newSimState(d *directory.Directory) *fsm.FSM {
 	return f
 }
 
-func newRecorder(node string, h *history) *recorder {
+func newRecordingFSM(node string, h *history) *recordingFSM {
 	d := &directory.Directory{}
-	return &recorder{FSM: newSimState(d), directory: d, node: node, h: h, digestInterval: 64}
+	return &recordingFSM{FSM: newSimState(d), directory: d, node: node, history: h, digestInterval: 64}
 }
 
-// checkpoint reports whether the digest after an entry is compared: after every
-// lease (by which tests mark a place), after what begins a term, and now and then.
-func (r *recorder) checkpoint(log *raft.Log) bool {
+// comparesDigest reports whether digests are compared after an entry. That happens after a noopEntry, after the first
+// entry of a term, and every digestInterval entries.
+func (r *recordingFSM) comparesDigest(log *raft.Log) bool {
 	if log.Type != raft.LogCommand || len(log.Data) == 0 {
 		return false
 	}
@@ -318,27 +325,29 @@ func (r *recorder) checkpoint(log *raft.Log) bool {
 	return t == fsm.TypeLivenessReport || t == fsm.TypeTermBegin || log.Index%r.digestInterval == 0
 }
 
-func (r *recorder) ApplyBatch(logs []*raft.Log) []any {
+// ApplyBatch splits the batch after each entry at which digests are compared.
+func (r *recordingFSM) ApplyBatch(logs []*raft.Log) []any {
 	out := make([]any, 0, len(logs))
 	for begin := 0; begin < len(logs); {
 		end := begin
-		for end < len(logs) && !r.checkpoint(logs[end]) {
+		for end < len(logs) && !r.comparesDigest(logs[end]) {
 			end++
 		}
 		end = min(end+1, len(logs))
 		part := logs[begin:end]
-		results := r.FSM.ApplyBatch(r.read(part))
+		results := r.FSM.ApplyBatch(r.corrupt(part))
 		for i, log := range part {
-			if log.Index <= r.last {
-				r.h.failf("%s applies index %d after %d, result %v", r.node, log.Index, r.last, results[i])
+			if log.Index <= r.lastIndex {
+				r.history.failf("%s: got index %d after %d (result %v), want increasing indexes",
+					r.node, log.Index, r.lastIndex, results[i])
 				continue
 			}
-			r.last = log.Index
-			r.h.applied(r.node, log, results[i])
+			r.lastIndex = log.Index
+			r.history.recordApply(r.node, log, results[i])
 		}
-		if r.checkpoint(part[len(part)-1]) && r.misread.Load() == nil {
+		if r.comparesDigest(part[len(part)-1]) && r.corruption.Load() == nil {
 			index, d := r.FSM.Digest()
-			r.h.digest(r.node, index, d)
+			r.history.recordDigest(r.node, index, d)
 		}
 		out = append(out, results...)
 		begin = end
@@ -346,42 +355,43 @@ func (r *recorder) ApplyBatch(logs []*raft.Log) []any {
 	return out
 }
 
-// read returns the entries as this replica understands them.
-func (r *recorder) read(logs []*raft.Log) []*raft.Log {
-	misread := r.misread.Load()
-	if misread == nil {
+// corrupt returns the entries with any corruption applied.
+func (r *recordingFSM) corrupt(logs []*raft.Log) []*raft.Log {
+	corruption := r.corruption.Load()
+	if corruption == nil {
 		return logs
 	}
 	logs = slices.Clone(logs)
 	for i, log := range logs {
-		if bytes.Equal(log.Data, misread[0]) {
-			logs[i] = &raft.Log{Index: log.Index, Term: log.Term, Type: log.Type, Data: misread[1]}
+		if bytes.Equal(log.Data, corruption.entry) {
+			logs[i] = &raft.Log{Index: log.Index, Term: log.Term, Type: log.Type, Data: corruption.replacement}
 		}
 	}
 	return logs
 }
 
-func (r *recorder) Apply(log *raft.Log) any { return r.ApplyBatch([]*raft.Log{log})[0] }
+func (r *recordingFSM) Apply(log *raft.Log) any { return r.ApplyBatch([]*raft.Log{log})[0] }
 
-func (r *recorder) Restore(from io.ReadCloser) error {
-	was := r.FSM.Stats().Restores
+// Restore checks that a snapshot never moves the state backward, except to repair a corruption.
+func (r *recordingFSM) Restore(from io.ReadCloser) error {
+	restoresBefore := r.FSM.Stats().Restores
 	_, repair := from.(statecheck.Replacement)
 	if err := r.FSM.Restore(from); err != nil {
-		r.h.failf("%s cannot restore: %v", r.node, err)
+		r.history.failf("Restore on %s: got %v, want success", r.node, err)
 		return err
 	}
 	index, d := r.FSM.Digest()
 	switch {
 	case repair:
-		if r.misread.Swap(nil) == nil {
-			r.h.failf("%s is repaired at index %d without a cause", r.node, r.last)
+		if r.corruption.Swap(nil) == nil {
+			r.history.failf("%s: got a repair at index %d, want none without a corruption", r.node, r.lastIndex)
 		}
-		r.h.count(func(c *historyCounts) { c.repairs++ })
-	case index < r.last || r.FSM.Stats().Restores == was:
-		r.h.failf("%s gets a snapshot that is older than its state at index %d", r.node, r.last)
+		r.history.count(func(c *historyStats) { c.repairs++ })
+	case index < r.lastIndex || r.FSM.Stats().Restores == restoresBefore:
+		r.history.failf("%s: got an outdated snapshot, want one of at least index %d", r.node, r.lastIndex)
 	}
-	r.last = index
-	r.h.digest(r.node, index, d)
-	r.h.count(func(c *historyCounts) { c.restores++ })
+	r.lastIndex = index
+	r.history.recordDigest(r.node, index, d)
+	r.history.count(func(c *historyStats) { c.restores++ })
 	return nil
 }

@@ -107,11 +107,11 @@ func (f *jobFleet) chooseVariant(i int) func(*simserver.Options) {
 			o.BufferOnly = true
 		}},
 	}
-	var lots []int
+	var weighted []int
 	for n, v := range variants {
-		lots = append(lots, slices.Repeat([]int{n}, v.weight)...)
+		weighted = append(weighted, slices.Repeat([]int{n}, v.weight)...)
 	}
-	chosen := variants[lots[f.s.rand.IntN(len(lots))]]
+	chosen := variants[weighted[f.s.rand.IntN(len(weighted))]]
 	if i == 0 {
 		chosen = variants[1] // The quota needs an L2.
 	}

@@ -34,6 +34,7 @@ type jobStatus struct {
 
 func (j jobStatus) ended() bool { return j.Status != "pending" && j.Status != "running" }
 
+// behind reports whether the job shows less progress than it did earlier.
 func (j jobStatus) behind(earlier jobStatus) bool {
 	return j.CopiedBytes < earlier.CopiedBytes || j.Loaded < earlier.Loaded || j.Deleted < earlier.Deleted ||
 		(earlier.Phase == "delete" && j.Phase != "delete") || (earlier.Status == "running" && j.Status == "pending")

@@ -22,6 +22,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 var replicaIDs = []string{"n1", "n2", "n3"}
@@ -72,7 +73,8 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 	}
 	var dataDir string
 	if r.erases {
-		dataDir = r.s.t.TempDir() // A new process does not know of earlier erasures, and repeats the last one.
+		// A new process does not know of earlier erasures, and repeats the last one.
+		dataDir = testutil.MemoryDir(r.s.t)
 	}
 	coordinator, err := plane.New(plane.Options{
 		Coordinator: plane.Coordinator{

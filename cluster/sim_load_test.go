@@ -14,42 +14,45 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// simLoad is what clients do to a simulated cluster: at every replica one writes
-// batches and one reads, and the leader runs events. They remember what they were
-// told, and check each answer by it.
+// simLoad is the clients of a simCluster: a writer and a reader for each replica, and optionally operations on the
+// leader. They check every response against what was acknowledged earlier.
 type simLoad struct {
 	c       *simCluster
 	writers []*simWriter
 	readers []*simReader
 
-	mu   sync.Mutex
-	runs map[string]registry.EventState // of events: what was acknowledged last
+	mu         sync.Mutex
+	operations map[string]registry.EventState // the last acknowledged state, by operation ID
 
-	pace     time.Duration // clients pause so many times longer
+	slowdown time.Duration // multiplies the clients' pauses
 	stopping chan struct{} // nil while nothing runs
 	running  sync.WaitGroup
 }
 
-// simPace is the pace of tests that set none.
-var simPace time.Duration = 1
-
 // Pauses of the clients in virtual time.
 const (
-	writePause = 40 * time.Millisecond
-	readPause  = 60 * time.Millisecond
-	eventPause = 80 * time.Millisecond
+	writePause     = 40 * time.Millisecond
+	readPause      = 60 * time.Millisecond
+	operationPause = 80 * time.Millisecond
 )
 
 func (s *simLoad) init(c *simCluster, seed uint64) {
-	s.c, s.pace = c, simPace
-	s.runs = map[string]registry.EventState{}
+	s.c, s.slowdown = c, quickOrLong[time.Duration](3, 1)
+	s.operations = map[string]registry.EventState{}
 	for i := range 3 {
 		s.writers = append(s.writers, newSimWriter(c, i, seed))
-		s.readers = append(s.readers, &simReader{c: c, home: i, rand: rand.New(rand.NewPCG(seed, 200+uint64(i)))})
+		s.addReader()
 	}
 }
 
-// start lets the clients run until stop.
+// addReader adds a reader for the next replica.
+func (s *simLoad) addReader() {
+	i := len(s.readers)
+	s.readers = append(s.readers,
+		&simReader{c: s.c, home: i, rand: rand.New(rand.NewPCG(s.c.opts.seed, 200+uint64(i)))})
+}
+
+// start runs the clients in the background until stop is called.
 func (s *simLoad) start() {
 	stopping := make(chan struct{})
 	s.stopping = stopping
@@ -61,8 +64,7 @@ func (s *simLoad) start() {
 	}
 }
 
-// stop lets every client end what it has begun: a batch once sent is repeated until
-// it is acknowledged.
+// stop stops the clients, and waits until their pending writes are acknowledged.
 func (s *simLoad) stop() {
 	if s.stopping != nil {
 		close(s.stopping)
@@ -71,19 +73,19 @@ func (s *simLoad) stop() {
 	}
 }
 
-// simWriter is a worker behind a batcher: one session, one numbered stream, batches
-// one after the other, each repeated with its number until it is acknowledged.
+// simWriter models a worker that admits and evicts keys. It sends one numbered batch at a time, and retries it until it
+// is acknowledged.
 type simWriter struct {
 	c       *simCluster
-	home    int // the replica that it prefers
+	home    int // index of its preferred replica
 	rand    *rand.Rand
 	session registry.SessionID
 	stream  registry.StreamRef
 
-	mu     sync.Mutex
-	number uint64 // of the last acknowledged batch
-	next   int64  // number of the next operation
-	keys   map[registry.Key]bool
+	mu      sync.Mutex
+	number  uint64                // of the last acknowledged batch
+	nextSeq int64                 // sequence number of the next admit or evict
+	keys    map[registry.Key]bool // the keys that the worker holds after that batch
 }
 
 // simKeys is how many different keys a writer admits and evicts.
@@ -105,7 +107,7 @@ func (w *simWriter) run(stopping <-chan struct{}) {
 		select {
 		case <-stopping:
 			return
-		case <-time.After(time.Duration(w.rand.Int64N(int64(writePause * w.c.load.pace)))):
+		case <-time.After(time.Duration(w.rand.Int64N(int64(writePause * w.c.load.slowdown)))):
 		}
 		w.write()
 	}
@@ -114,10 +116,7 @@ func (w *simWriter) run(stopping <-chan struct{}) {
 // write sends one batch and waits for its acknowledgement.
 func (w *simWriter) write() (a Applied) {
 	number, keys, evict := w.number+1, make([]registry.Key, 1+w.rand.IntN(12)), registry.Bitmap{0, 0}
-	after := map[registry.Key]bool{}
-	for k := range w.keys {
-		after[k] = true
-	}
+	after := maps.Clone(w.keys)
 	for i := range keys {
 		keys[i] = registry.Key(w.home*1000 + w.rand.IntN(simKeys))
 		if w.rand.IntN(3) == 0 {
@@ -132,55 +131,56 @@ func (w *simWriter) write() (a Applied) {
 	if number == 1 {
 		b.Register(registry.Registration{WorkerRef: w.stream.WorkerRef, IP: "10.0.0.1", Port: 9000, At: at})
 	}
-	record := b.Ops(registry.Ops{Stream: w.stream, Keys: keys, Evict: evict, First: w.next, Numbered: true, At: at})
-	a, node := w.repeat(func() []byte { return b.Encode(number, at) })
+	record := b.Ops(registry.Ops{Stream: w.stream, Keys: keys, Evict: evict, First: w.nextSeq, Numbered: true, At: at})
+	a, node := w.submit(func() []byte { return b.Encode(number, at) })
 	if a.Index == 0 {
-		return a // given up, the test has failed
+		return a // submit has already failed the test.
 	}
 	res, ok := a.Result.(fsm.BatchResult)
 	if !ok {
-		w.c.h.failf("%s answers batch %d of writer %d with %v", node, number, w.home, a.Result)
+		w.c.history.failf("%s: batch %d of writer %d: got result %v, want a BatchResult",
+			node, number, w.home, a.Result)
 	} else if !res.Duplicate {
 		if ops := res.Records[record].Ops; ops != (registry.OpsResult{}) {
-			w.c.h.failf("%s answers batch %d of writer %d with %+v: batches before it are missing, or there twice",
+			w.c.history.failf("%s: batch %d of writer %d: got %+v, want no gap and no overlap",
 				node, number, w.home, ops)
 		}
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.number, w.next, w.keys = number, w.next+int64(len(keys)), after
+	w.number, w.nextSeq, w.keys = number, w.nextSeq+int64(len(keys)), after
 	return a
 }
 
-// repeat submits the entry, at one replica after the other if need be, until it is
-// acknowledged. The zero Applied means that it gave up.
-func (w *simWriter) repeat(entry func() []byte) (a Applied, node string) {
+// submit retries an entry until it is acknowledged, and moves on to the next replica after three attempts. After a
+// minute, it fails the test and returns zero values.
+func (w *simWriter) submit(entry func() []byte) (a Applied, nodeID string) {
 	begin := time.Now()
 	var err error
 	for try := 0; time.Since(begin) < time.Minute; try++ {
-		all := w.c.all()
+		all := w.c.replicas()
 		r := all[(w.home+try/3)%len(all)]
-		if l := r.now(); l != nil {
+		if node := r.node(); node != nil {
 			ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
-			a, err = l.Submit(ctx, entry())
+			a, err = node.Submit(ctx, entry())
 			cancel()
-			if err == nil && !l.isDead() {
-				w.c.h.ack(r.id, entry(), a)
+			if err == nil && !node.hasExited() {
+				w.c.history.recordAck(r.id, entry(), a)
 				return a, r.id
 			}
 			if err != nil && !retryable(err) {
-				w.c.h.failf("%s: submit: %v", r.id, err)
+				w.c.history.failf("Submit on %s: got %v, want success or a retryable error", r.id, err)
 			}
-			w.c.h.count(func(c *historyCounts) { c.retried++ })
+			w.c.history.count(func(c *historyStats) { c.retried++ })
 		}
-		<-time.After(time.Duration(10+w.rand.IntN(50)) * time.Millisecond)
+		time.Sleep(time.Duration(10+w.rand.IntN(50)) * time.Millisecond)
 	}
-	w.c.h.failf("batch of writer %d was not acknowledged for a minute, at last: %v\n%s", w.home, err, w.c.state())
+	w.c.history.failf("writer %d: got errors for a minute, most recently %v, want success\n%s",
+		w.home, err, w.c.describe())
 	return Applied{}, ""
 }
 
-// retryable reports whether a submission may be made again, with the same session
-// and number.
+// retryable reports whether a client may retry an idempotent request after err.
 func retryable(err error) bool {
 	for _, e := range []error{
 		ErrNotLeader, ErrNoLeader, ErrUnknownOutcome, ErrStopped, ErrBusy, context.DeadlineExceeded,
@@ -192,10 +192,10 @@ func retryable(err error) bool {
 	return false
 }
 
-// progress is how far a writer is known to have come.
+// progress is the acknowledged position in a writer's stream.
 type progress struct {
-	stream registry.StreamRef
-	next   int64
+	stream  registry.StreamRef
+	nextSeq int64
 }
 
 func (s *simLoad) progress() []progress {
@@ -203,38 +203,38 @@ func (s *simLoad) progress() []progress {
 	for _, w := range s.writers {
 		w.mu.Lock()
 		if w.number > 0 {
-			out = append(out, progress{w.stream, w.next})
+			out = append(out, progress{w.stream, w.nextSeq})
 		}
 		w.mu.Unlock()
 	}
 	return out
 }
 
-// verify holds a replica's state against what was acknowledged. Nothing may be
-// under way.
-func (s *simLoad) verify(l *simLife) {
-	reg := l.machine.Registry()
+// verify checks that a replica has exactly the acknowledged keys and operations. The load must be stopped.
+func (s *simLoad) verify(node *simNode) {
+	reg := node.state.Registry()
 	for _, w := range s.writers {
 		if w.number == 0 {
 			continue
 		}
-		loc, ok := location(reg, w.stream)
-		if !ok || loc.NextSeq != w.next || loc.Keys != int64(len(w.keys)) || loc.Gaps != 0 || loc.Lossy {
-			s.c.h.failf("%s says of writer %d: %+v; acknowledged are %d keys and operations up to %d", l.NodeID(),
-				w.home, loc, len(w.keys), w.next-1)
+		loc, ok := locationInfo(reg, w.stream)
+		if !ok || loc.NextSeq != w.nextSeq || loc.Keys != int64(len(w.keys)) || loc.Gaps != 0 || loc.Lossy {
+			s.c.history.failf("%s: writer %d: got %+v, want %d keys and no gaps up to sequence number %d",
+				node.NodeID(),
+				w.home, loc, len(w.keys), w.nextSeq-1)
 		}
 		for k := range registry.Key(simKeys) {
 			k += registry.Key(w.home * 1000)
 			if held := slices.Contains(reg.Holders(k), w.stream); held != w.keys[k] {
-				s.c.h.failf("%s: key %d of writer %d is held: %v, acknowledged: %v", l.NodeID(), k, w.home,
+				s.c.history.failf("%s: key %d of writer %d: got present %t, want %t", node.NodeID(), k, w.home,
 					held, w.keys[k])
 			}
 		}
 	}
-	s.verifyEvents(l)
+	s.verifyOperations(node)
 }
 
-func location(reg *registry.Registry, s registry.StreamRef) (registry.LocationInfo, bool) {
+func locationInfo(reg *registry.Registry, s registry.StreamRef) (registry.LocationInfo, bool) {
 	info, _ := reg.Worker(s.WorkerRef)
 	for _, loc := range info.Locations {
 		if loc.Location == s.Location {
@@ -244,10 +244,11 @@ func location(reg *registry.Registry, s registry.StreamRef) (registry.LocationIn
 	return registry.LocationInfo{}, false
 }
 
-// events is the leader's task: it opens, runs and closes events.
-func (s *simLoad) events(ctx context.Context, l *simLife, term uint64) error {
+// runOperations is a leader task that creates, starts and finishes one operation after another. The registry calls them
+// events.
+func (s *simLoad) runOperations(ctx context.Context, node *simNode, term uint64) error {
 	for i := 0; ; i++ {
-		id := fmt.Sprintf("Clear-%d-%s-%d", term, l.replica.id, i)
+		id := fmt.Sprintf("Clear-%d-%s-%d", term, node.replica.id, i)
 		worker := s.writers[i%len(s.writers)].stream.WorkerRef
 		steps := []struct {
 			state registry.EventState
@@ -264,67 +265,69 @@ func (s *simLoad) events(ctx context.Context, l *simLife, term uint64) error {
 			select {
 			case <-ctx.Done():
 				return nil
-			case <-time.After(eventPause * s.pace):
+			case <-time.After(operationPause * s.slowdown):
 			}
-			a, err := l.Propose(ctx, step.entry)
-			if err != nil || l.isDead() {
+			a, err := node.Propose(ctx, step.entry)
+			if err != nil || node.hasExited() {
 				if ctx.Err() == nil && err != nil && !retryable(err) {
-					s.c.h.failf("%s: event %s, %s: %v", l.replica.id, id, step.state, err)
+					s.c.history.failf("%s: operation %s, step %s: got %v, want success or a retryable error",
+						node.replica.id, id, step.state, err)
 				}
-				<-ctx.Done() // what became of it, the next leader knows
+				<-ctx.Done() // The next leader finalizes the operation.
 				return nil
 			}
-			if verdict, refused := a.Result.(error); refused {
-				s.c.h.failf("%s: event %s, %s: %v, in its own term", l.replica.id, id, step.state, verdict)
+			if result, refused := a.Result.(error); refused {
+				s.c.history.failf("%s: operation %s, step %s: got result %v, want success",
+					node.replica.id, id, step.state, result)
 			}
-			s.c.h.ack(l.replica.id, step.entry, a)
+			s.c.history.recordAck(node.replica.id, step.entry, a)
 			s.mu.Lock()
-			s.runs[id] = step.state
+			s.operations[id] = step.state
 			s.mu.Unlock()
-			s.c.h.count(func(c *historyCounts) { c.events++ })
+			s.c.history.count(func(c *historyStats) { c.operationSteps++ })
 		}
 	}
 }
 
-// verifyEvents wants every acknowledged step of an event, and no event of an earlier
-// term open. What is checked and final is not looked at again. Events go on meanwhile.
-func (s *simLoad) verifyEvents(l *simLife) {
+// verifyOperations checks that a replica has every acknowledged step of each operation, and that no operation of an
+// earlier term is still open. It then forgets the finished ones.
+func (s *simLoad) verifyOperations(node *simNode) {
 	s.mu.Lock()
-	runs, acked := maps.Clone(s.runs), s.c.h.ackedIndex()
+	operations, acked := maps.Clone(s.operations), s.c.history.ackedIndex()
 	s.mu.Unlock()
-	ctx, cancel := context.WithTimeout(context.Background(), settleLimit)
+	ctx, cancel := context.WithTimeout(context.Background(), catchUpLimit)
 	defer cancel()
-	if err := l.machine.WaitApplied(ctx, acked); err != nil {
-		s.c.h.failf("%s stands at index %d, acknowledged is %d: %v", l.NodeID(), l.machine.Applied(), acked, err)
+	if err := node.state.WaitApplied(ctx, acked); err != nil {
+		s.c.history.failf("%s: got applied index %d, want %d: %v", node.NodeID(), node.state.Applied(), acked, err)
 		return
 	}
-	reg := l.machine.Registry()
+	reg := node.state.Registry()
 	term, _ := reg.Term()
-	for id, state := range runs {
+	for id, state := range operations {
 		e, ok := reg.Event(id)
 		switch {
 		case !ok:
-			s.c.h.failf("%s does not know event %s, acknowledged as %s", l.NodeID(), id, state)
-		case state == registry.EventDone && e.State != registry.EventDone:
-			s.c.h.failf("%s: event %s is %s, acknowledged as %s", l.NodeID(), id, e.State, state)
-		case state == registry.EventRunning && e.State == registry.EventPending:
-			s.c.h.failf("%s: event %s is %s, acknowledged as %s", l.NodeID(), id, e.State, state)
+			s.c.history.failf("%s: operation %s: got not found, want %s", node.NodeID(), id, state)
+		case state == registry.EventDone && e.State != registry.EventDone,
+			state == registry.EventRunning && e.State == registry.EventPending:
+			s.c.history.failf("%s: operation %s: got %s, want at least %s", node.id, id, e.State, state)
 		case e.Term < term && !e.State.Final():
-			s.c.h.failf("%s: event %s of term %d is %s in term %d", l.NodeID(), id, e.Term, e.State, term)
+			s.c.history.failf("%s: operation %s of term %d: got %s in term %d, want a final state",
+				node.NodeID(), id, e.Term, e.State, term)
 		}
 		if e.State.Final() {
 			s.mu.Lock()
-			delete(s.runs, id)
+			delete(s.operations, id)
 			s.mu.Unlock()
-			s.c.h.count(func(c *historyCounts) { c.finished++ })
+			s.c.history.count(func(c *historyStats) { c.finishedOperations++ })
 		}
 	}
 }
 
-// simReader reads at one replica and checks what the answers promise.
+// simReader reads from one replica at all consistency levels, and checks their guarantees.
 type simReader struct {
 	c    *simCluster
-	home int
+	home int // index of the replica
 	rand *rand.Rand
 }
 
@@ -333,100 +336,99 @@ func (r *simReader) run(stopping <-chan struct{}) {
 		select {
 		case <-stopping:
 			return
-		case <-time.After(time.Duration(r.rand.Int64N(int64(readPause * r.c.load.pace)))):
+		case <-time.After(time.Duration(r.rand.Int64N(int64(readPause * r.c.load.slowdown)))):
 		}
-		all := r.c.all()
-		l := all[r.home%len(all)].now()
-		if l == nil {
+		all := r.c.replicas()
+		node := all[r.home%len(all)].node()
+		if node == nil {
 			continue
 		}
-		r.read(l, Read{}, time.Second)
+		r.c.checkRead(node, Read{}, time.Second)
 		if r.rand.IntN(3) == 0 {
-			r.read(l, Read{Consistency: Bounded, MaxStaleness: time.Duration(1+r.rand.IntN(1000)) * time.Millisecond},
-				500*time.Millisecond)
+			bound := time.Duration(1+r.rand.IntN(1000)) * time.Millisecond
+			r.c.checkRead(node, Read{Consistency: Bounded, MaxStaleness: bound}, 500*time.Millisecond)
 		}
-		r.readLinearizable(l)
+		r.c.checkLinearizableRead(node)
 	}
 }
 
-// readLinearizable wants everything in the state that was acknowledged before.
-func (r *simReader) readLinearizable(l *simLife) {
-	acked, written := r.c.h.ackedIndex(), r.c.load.progress()
+// checkLinearizableRead checks that a linearizable read sees every write that was acknowledged before it began.
+func (c *simCluster) checkLinearizableRead(node *simNode) {
+	acked, written := c.history.ackedIndex(), c.load.progress()
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 	defer cancel()
-	f, err := l.Read(ctx, Read{Consistency: Linearizable})
-	if l.isDead() {
+	f, err := node.Read(ctx, Read{Consistency: Linearizable})
+	if node.hasExited() {
 		return
 	}
 	if err != nil {
 		if !errors.Is(err, ErrStale) && !retryable(err) || errors.Is(err, ErrNotLeader) {
-			r.c.h.failf("%s: linearizable read: %v", l.NodeID(), err)
+			c.history.failf("%s: linearizable read: got %v, want success or a transient error", node.NodeID(), err)
 		}
-		r.c.h.count(func(c *historyCounts) { c.refusedReads++ })
+		c.history.count(func(s *historyStats) { s.refusedReads++ })
 		return
 	}
-	reg := l.machine.Registry()
-	if f.Index < acked || l.machine.Applied() < f.Index {
-		r.c.h.failf("%s: linearizable read at index %d (applied %d), acknowledged before it began: %d", l.NodeID(),
-			f.Index, l.machine.Applied(), acked)
+	reg := node.state.Registry()
+	if f.Index < acked || node.state.Applied() < f.Index {
+		c.history.failf("%s: linearizable read: got index %d (applied %d), want at least %d", node.NodeID(),
+			f.Index, node.state.Applied(), acked)
 	}
 	for _, p := range written {
-		if loc, _ := location(reg, p.stream); loc.NextSeq < p.next {
-			r.c.h.failf("%s: linearizable read sees %v at operation %d, acknowledged before it began: %d", l.NodeID(),
-				p.stream, loc.NextSeq, p.next)
+		if loc, _ := locationInfo(reg, p.stream); loc.NextSeq < p.nextSeq {
+			c.history.failf("%s: linearizable read of %v: got sequence number %d, want at least %d", node.NodeID(),
+				p.stream, loc.NextSeq, p.nextSeq)
 		}
 	}
-	r.c.h.count(func(c *historyCounts) { c.reads++ })
+	c.history.count(func(s *historyStats) { s.linearizableReads++ })
 }
 
-// read wants the staleness that is claimed to be true, whatever was committed longer
-// ago is in the state, and within the bound if one was given.
-func (r *simReader) read(l *simLife, want Read, limit time.Duration) {
-	begin, before := time.Now(), l.replica.answered.Load()
-	ctx, cancel := context.WithTimeout(context.Background(), limit)
+// checkRead checks a stale or bounded read. Its index never decreases, its staleness is within the bound, and it
+// includes every entry that was committed longer ago than that staleness.
+func (c *simCluster) checkRead(node *simNode, read Read, timeout time.Duration) {
+	begin, before := time.Now(), node.replica.lastReadIndex.Load()
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	f, err := l.Read(ctx, want)
-	if l.isDead() {
+	f, err := node.Read(ctx, read)
+	if node.hasExited() {
 		return
 	}
-	bounded := want.Consistency == Bounded
+	bounded := read.Consistency == Bounded
 	if err != nil {
 		if !errors.Is(err, ErrStopped) && !errors.Is(err, ErrStarting) &&
 			!(bounded && (errors.Is(err, ErrStale) || retryable(err))) {
-			r.c.h.failf("%s: read %+v: %v", l.NodeID(), want, err)
+			c.history.failf("%s: read %+v: got %v, want success or a transient error", node.NodeID(), read, err)
 		}
 		return
 	}
 	if f.Index < before {
-		r.c.h.failf("%s: read %+v answers from index %d, and this replica has answered from index %d before",
-			l.NodeID(), want, f.Index, before)
+		c.history.failf("%s: read %+v: got index %d, want at least %d as in an earlier read",
+			node.NodeID(), read, f.Index, before)
 	}
-	for old := before; old < f.Index &&
-		!l.replica.answered.CompareAndSwap(old, f.Index); old = l.replica.answered.Load() {
-	}
-	r.c.h.count(func(c *historyCounts) {
+	storeMax(&node.replica.lastReadIndex, f.Index)
+	c.history.count(func(s *historyStats) {
 		switch {
 		case bounded:
-			c.bounded++
+			s.boundedReads++
 		case f.Staleness != StalenessUnknown:
-			c.staleKnown++
-			c.staleness = max(c.staleness, f.Staleness)
+			s.knownStalenessReads++
+			s.maxStaleness = max(s.maxStaleness, f.Staleness)
 			fallthrough
 		default:
-			c.stale++
+			s.staleReads++
 		}
 	})
-	if bounded && f.Staleness > want.MaxStaleness {
-		r.c.h.failf("%s: read %+v gives a staleness of %v", l.NodeID(), want, f.Staleness)
+	if bounded && f.Staleness > read.MaxStaleness {
+		c.history.failf("%s: read %+v: got staleness %v, want it within the bound", node.NodeID(), read, f.Staleness)
 	}
 	if f.Staleness == StalenessUnknown {
 		return
 	}
-	if must := r.c.h.appliedBefore(begin.Add(-f.Staleness)); f.Index < must {
-		r.c.h.failf("%s: read %+v claims a staleness of %v at index %d, but index %d was applied elsewhere before that",
-			l.NodeID(), want, f.Staleness, f.Index, must)
+	if want := c.history.appliedBefore(begin.Add(-f.Staleness)); f.Index < want {
+		c.history.failf("%s: read %+v: got staleness %v at index %d, want at least index %d for that staleness",
+			node.NodeID(), read, f.Staleness, f.Index, want)
 	}
-	if f.Index > l.machine.Applied() {
-		r.c.h.failf("%s: read %+v names index %d, applied is %d", l.NodeID(), want, f.Index, l.machine.Applied())
+	if f.Index > node.state.Applied() {
+		c.history.failf("%s: read %+v: got index %d, want at most the applied index %d",
+			node.NodeID(), read, f.Index, node.state.Applied())
 	}
 }

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -11,26 +10,12 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
-// newForming lays out n1 to nN that are told of each other and have empty disks.
-func newForming(t *testing.T, o simOptions) *simCluster {
-	c := newSim(t, o)
-	var names []string
-	for i := range o.replicas {
-		names = append(names, fmt.Sprintf("n%d", i+1))
-	}
-	for _, name := range names {
-		r := c.add(name)
-		r.join, r.expect = names, o.replicas
-	}
-	c.setDelay(o.delay)
-	return c
-}
-
-// voters gives the members as the leader sees them and how many of them vote.
-func (c *simCluster) voters() (members, voters int) {
-	for _, s := range c.mustLead().configuration().Servers {
+// countMembers returns the number of members and voters in the leader's configuration.
+func (c *simCluster) countMembers() (members, voters int) {
+	for _, s := range c.waitLeader().configuration().Servers {
 		members++
 		if s.Suffrage == raft.Voter {
 			voters++
@@ -39,224 +24,162 @@ func (c *simCluster) voters() (members, voters int) {
 	return members, voters
 }
 
-// wantOneCluster wants every replica that is up to be a voter of one cluster, ready,
-// and its disk to say so.
-func (c *simCluster) wantOneCluster(voters int) {
+// waitVoters waits until checkVoters succeeds, and checks that all running replicas have stored the same cluster ID.
+func (c *simCluster) waitVoters(voters int) {
 	c.t.Helper()
-	awaitLong(c.t, "one cluster of all", func() error { return c.together(voters) })
-	id := c.mustLead().Identity().ClusterID
-	for _, l := range c.up() {
-		if got := l.replica.disk.file(disk.ClusterIDFile); got != id {
-			c.t.Errorf("%s has written down cluster %q, the leader's is %q", l.NodeID(), got, id)
-		}
+	testutil.Eventually(c.t, membershipTimeout, "all are voters", func() error { return c.checkVoters(voters) })
+	id := c.waitLeader().Identity().ClusterID
+	for _, node := range c.nodes() {
+		wantEqual(c.t, "cluster ID on the disk of "+node.id, node.replica.disk.file(disk.ClusterIDFile), id)
 	}
 }
 
-// awaitLong is await for what takes more than seconds of virtual time.
-func awaitLong(t testing.TB, what string, ok func() error) {
-	t.Helper()
-	var err error
-	for deadline := time.Now().Add(2 * time.Minute); time.Now().Before(deadline); {
-		if err = ok(); err == nil {
-			return
-		}
-		<-time.After(20 * time.Millisecond)
-	}
-	t.Fatalf("%s: %v", what, err)
-}
-
-// Empty replicas that are started in any order, late, and crash, while links fail in
-// any direction: they found one cluster, once, and it works.
-func TestSim_Forming(t *testing.T) {
-	first, last := simSeeds(*simRuns / 2)
-	for seed := first; seed <= last; seed++ {
-		replicas := 3
+// TestSim_BootstrapUnderFaults tests that empty replicas form exactly one working cluster, despite random start times,
+// crashes and one-way link failures.
+func TestSim_BootstrapUnderFaults(t *testing.T) {
+	forEachSeed(t, seeds{quick: 1, long: 10}, func(t *testing.T, seed uint64) {
+		c := newSim(t, simOptions{seed: seed, latency: time.Millisecond, operations: true})
+		ids := []string{"n1", "n2", "n3"}
 		if seed%5 == 0 {
-			replicas = 5
+			ids = append(ids, "n4", "n5")
 		}
-		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				c := newForming(t, simOptions{seed: seed, replicas: replicas, delay: time.Millisecond, events: true})
-				c.load.pace = 4
-				all := c.all()
-				for range 4 + c.rand.IntN(12) {
-					r := c.pick()
-					switch c.rand.IntN(6) {
-					case 0, 1, 2:
-						if r.now() == nil {
-							r.start()
-						}
-					case 3:
-						r.crash()
-					case 4:
-						a, b := c.pickPair()
-						c.net.Cut(a.id, b.id)
-					case 5:
-						c.net.HealAll()
-					}
-					c.wait(c.upTo(1500 * time.Millisecond))
+		for _, id := range ids {
+			c.addEmpty(id, len(ids), ids...)
+		}
+		c.setLatency(c.opts.latency)
+		c.load.slowdown = 4
+		all := c.replicas()
+		for range 4 + c.rand.IntN(12) {
+			r := c.randomReplica()
+			switch c.rand.IntN(6) {
+			case 0, 1, 2:
+				if r.node() == nil {
+					r.start()
 				}
-				c.heal()
-				c.wantOneCluster(len(all))
-				c.load.start()
-				c.wait(time.Second)
-				c.load.stop()
-				c.settle()
-				c.load.verify(c.mustLead())
+			case 3:
+				r.crash()
+			case 4:
+				a, b := c.randomPair()
+				c.net.Cut(a.id, b.id)
+			case 5:
+				c.net.HealAll()
+			}
+			time.Sleep(c.randomDuration(1500 * time.Millisecond))
+		}
+		c.heal()
+		c.waitVoters(len(all))
+		c.load.start()
+		time.Sleep(time.Second)
+		c.load.stop()
+		c.waitConverged()
+		c.load.verify(c.waitLeader())
 
-				// All at once again: nobody forms a second one.
-				id := c.mustLead().Identity().ClusterID
-				for _, r := range all {
-					r.crash()
-				}
-				c.heal()
-				c.wantOneCluster(len(all))
-				if now := c.mustLead().Identity().ClusterID; now != id {
-					t.Errorf("cluster %q after a restart of all, it was %q", now, id)
-				}
-				c.settle()
-				c.load.verify(c.mustLead())
-			})
-		})
-	}
+		// A restart of all replicas must not bootstrap a second cluster.
+		id := c.waitLeader().Identity().ClusterID
+		c.crashAll()
+		c.heal()
+		c.waitVoters(len(all))
+		wantEqual(t, "cluster ID after the restart", c.waitLeader().Identity().ClusterID, id)
+		c.waitConverged()
+		c.load.verify(c.waitLeader())
+	})
 }
 
-// An empty replica joins a cluster under load, becomes a voter when it has caught up,
-// and has the state of the others; one that leaves is gone, says so, and may come back
-// empty; one that lost its disk is replaced by itself. Nobody waits for any of it.
+// TestSim_JoinAndLeaveUnderLoad tests that writes neither stall nor get lost while a replica joins, a follower and the
+// leader leave and rejoin, and a disk is replaced.
 func TestSim_JoinAndLeaveUnderLoad(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, events: true})
-		c.mustLead()
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, operations: true})
+		c.waitLeader()
 		c.load.start()
-		c.wait(5 * time.Second) // the log has been cut: who comes is sent a snapshot
-		longest := c.h.watchGap()
-		restores := c.h.seen().restores
+		time.Sleep(5 * time.Second) // The log is compacted, so a new replica needs a snapshot.
+		longestStall := c.history.measureWriteStall()
+		restores := c.history.stats().restores
 
-		newcomer := c.add("n4")
-		newcomer.join, newcomer.expect = c.others("n4"), 1
-		c.setDelay(c.opts.delay)
-		newcomer.start()
-		c.wantOneCluster(4)
-		if c.h.seen().restores == restores {
-			t.Error("the new one was not sent a snapshot: the test proves less than it says")
-		}
+		c.joinEmpty(c.add("n4"))
+		c.waitVoters(4)
+		wantAtLeast(t, "installed snapshots", c.history.stats().restores-restores, 1)
 
-		for _, leads := range []bool{false, true} { // a follower leaves, the leader leaves
-			leader := c.mustLead()
-			who := leader
-			if !leads {
-				who = c.followers()[0]
+		for _, leaderLeaves := range []bool{false, true} {
+			leader := c.waitLeader()
+			leaving := leader
+			if !leaderLeaves {
+				leaving = c.followers()[0]
 			}
-			r := who.replica
-			told := r.expectFatal()
-			ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
-			if err := leader.Leave(ctx, r.id, false); err != nil {
-				t.Errorf("leave of %s: %v", r.id, err)
-			}
-			cancel()
-			c.wantRemoved(r, told)
-			r.stop()
-			r.gone = true
-			if err := r.tryStart(); !errors.Is(err, ErrRemoved) {
-				t.Errorf("%s starts on the disk of a removed replica: %v", r.id, err)
-			}
-			c.wantOneCluster(3)
+			r := leaving.replica
+			must(t, leader.Leave(timeoutContext(t, 30*time.Second), r.id, false))
+			r.waitRemoved()
+			c.waitVoters(3)
 
 			r.disk.wipe()
-			r.founding, r.gone, r.fatal = false, false, nil
-			r.join, r.expect = c.others(r.id), 1
-			r.start()
-			c.wantOneCluster(4)
+			c.joinEmpty(r)
+			c.waitVoters(4)
 		}
 
 		// A disk is replaced.
 		r := c.followers()[0].replica
 		r.crash()
-		c.wait(time.Second)
+		time.Sleep(time.Second)
 		r.disk.wipe()
-		r.founding = false
-		r.join, r.expect = c.others(r.id), 1
-		r.start()
-		c.wantOneCluster(4)
+		c.joinEmpty(r)
+		c.waitVoters(4)
 
-		if d := longest(); d > 500*time.Millisecond {
-			t.Errorf("%v without an acknowledgement while members came and went", d)
-		}
+		wantAtMost(t, "longest write stall", longestStall(), 500*time.Millisecond)
 		c.load.stop()
-		c.settle()
-		for _, l := range c.members() {
-			c.load.verify(l)
+		c.waitConverged()
+		for _, node := range c.members() {
+			c.load.verify(node)
 		}
 	})
 }
 
-// Members come, go and lose their disks, while links fail and replicas crash, all
-// under load: nothing acknowledged is lost.
-func TestSim_MembersChangeThroughFaults(t *testing.T) {
-	first, last := simSeeds(*simRuns / 7)
-	for seed := first; seed <= last; seed++ {
-		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				c := startSim(t, simOptions{seed: seed, delay: time.Millisecond, events: true})
-				c.load.pace = 4 // seconds go by until a new one votes
-				c.mustLead()
-				for cycle := range 10 {
-					c.load.start()
-					if c.rand.IntN(2) == 0 {
-						simFaults[c.rand.IntN(len(simFaults))].begin(c)
-					}
-					c.wait(c.upTo(300 * time.Millisecond))
-					what := c.changeMembers(fmt.Sprintf("x%d", cycle))
-					c.wait(c.upTo(2 * time.Second))
-					c.heal()
-					present := 0
-					for _, r := range c.all() {
-						if !r.gone {
-							present++
-						}
-					}
-					awaitLong(t, "one cluster of all", func() error { return c.together(present) })
-					c.load.stop()
-					c.settle()
-					for _, l := range c.members() {
-						c.load.verify(l)
-					}
-					if t.Failed() {
-						t.Fatalf("seed %d, cycle %d (%s)\n%s", seed, cycle, what, c.state())
-					}
-				}
-			})
-		})
-	}
+// TestSim_MembershipChangesUnderFaults tests that no acknowledged write is lost when replicas join, leave and lose
+// their disks during random partitions and crashes.
+func TestSim_MembershipChangesUnderFaults(t *testing.T) {
+	forEachSeed(t, seeds{quick: 1, long: 3}, func(t *testing.T, seed uint64) {
+		c := startSim(t, simOptions{seed: seed, latency: time.Millisecond, operations: true})
+		c.load.slowdown = 4 // Each promotion takes seconds.
+		c.waitLeader()
+		for cycle := range 10 {
+			c.load.start()
+			if c.rand.IntN(2) == 0 {
+				c.injectRandom(simFaults)
+			}
+			time.Sleep(c.randomDuration(300 * time.Millisecond))
+			change := c.changeMembers(fmt.Sprintf("x%d", cycle))
+			time.Sleep(c.randomDuration(2 * time.Second))
+			c.heal()
+			c.waitVoters(len(c.notRemoved()))
+			c.load.stop()
+			c.waitConverged()
+			for _, node := range c.members() {
+				c.load.verify(node)
+			}
+			c.abortIfFailed(cycle, change)
+		}
+	})
 }
 
-// together wants so many voters, all of them up and ready. Who was removed is up no
-// longer.
-func (c *simCluster) together(voters int) error {
+// checkVoters returns an error unless the cluster has exactly this many members, all voters, and all running replicas
+// are ready.
+func (c *simCluster) checkVoters(want int) error {
 	if c.leader() == nil {
-		return errors.New("nobody leads")
+		return ErrNoLeader
 	}
-	for _, l := range c.up() {
-		if err := l.Ready(); err != nil {
-			return fmt.Errorf("%s: %w", l.NodeID(), err)
-		}
+	if total, voters := c.countMembers(); total != want || voters != want {
+		return fmt.Errorf("got %d members and %d voters, want %d of each", total, voters, want)
 	}
-	if m, v := c.voters(); m != voters || v != voters {
-		return fmt.Errorf("%d members, %d of them vote, want %d", m, v, voters)
-	}
-	return nil
+	return c.allReady()
 }
 
-// changeMembers lets somebody join, leave, or come back with an empty disk. What it
-// begins comes to its end when the faults have.
+func (c *simCluster) notRemoved() []*simReplica {
+	return slices.DeleteFunc(c.replicas(), func(r *simReplica) bool { return r.removed })
+}
+
+// changeMembers adds a replica, removes one, or replaces a disk, and returns a description. The change may complete
+// only after the faults are healed.
 func (c *simCluster) changeMembers(newcomer string) (what string) {
-	var present []*simReplica
-	for _, r := range c.all() {
-		if !r.gone {
-			present = append(present, r)
-		}
-	}
+	present := c.notRemoved()
 	r := present[c.rand.IntN(len(present))]
 	switch k := c.rand.IntN(3); {
 	case k == 0 && len(present) < 5, len(present) <= 3 && k < 2:
@@ -264,9 +187,9 @@ func (c *simCluster) changeMembers(newcomer string) (what string) {
 		c.joinEmpty(r)
 		return newcomer + " joins"
 	case k == 1:
-		return r.id + c.removeFor(r)
-	default: // at most one at a time may have lost its disk
-		if r.now() != nil && len(c.up()) == len(present) {
+		return c.tryRemove(r)
+	default: // Replace a disk only while all replicas are running.
+		if r.node() != nil && len(c.nodes()) == len(present) {
 			r.crash()
 			r.disk.wipe()
 			c.joinEmpty(r)
@@ -276,61 +199,31 @@ func (c *simCluster) changeMembers(newcomer string) (what string) {
 	}
 }
 
+// joinEmpty starts a replica with an empty disk, and all others in its --join list.
 func (c *simCluster) joinEmpty(r *simReplica) {
-	r.founding = false
-	r.join, r.expect = c.others(r.id), 1
-	c.setDelay(c.opts.delay)
+	r.initialVoter = false
+	r.join, r.bootstrapExpect = c.idsExcept(r.id), 1
+	c.setLatency(c.opts.latency)
 	r.start()
 }
 
-// removeFor removes a replica if the leader lets it. When the outcome is unknown it
-// waits until it is known.
-func (c *simCluster) removeFor(r *simReplica) string {
-	l := c.leader()
-	if l == nil || r.now() == nil {
-		return " would leave, and nobody leads"
+// tryRemove asks the leader to remove a replica, heals all faults, and describes the outcome.
+func (c *simCluster) tryRemove(r *simReplica) string {
+	leader := c.leader()
+	if leader == nil || r.node() == nil {
+		return "nothing"
 	}
-	told := r.expectFatal()
-	defer func() {
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		r.fatal = nil
-	}()
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-	err := l.Leave(ctx, r.id, false)
-	cancel()
+	err := leader.Leave(timeoutContext(c.t, 10*time.Second), r.id, false)
 	c.heal()
-	removed := err == nil
+	r.removed = err == nil
 	if err != nil && !errors.Is(err, ErrQuorum) && !errors.Is(err, ErrUnknownNode) {
-		c.wait(10 * time.Second)
-		awaitLong(c.t, "a leader that says who is a member", func() error {
-			l := c.leader()
-			if l == nil {
-				return errors.New("nobody leads")
-			}
-			removed = !slices.ContainsFunc(l.configuration().Servers,
-				func(s raft.Server) bool { return string(s.ID) == r.id })
-			return nil
-		})
+		time.Sleep(10 * time.Second) // The removal may still commit.
+		r.removed = c.waitLeader().suffrageOf(r.id) == notMember
 	}
-	if !removed {
-		return fmt.Sprintf(" stays: %v", err)
+	if !r.removed {
+		return fmt.Sprintf("%s stays: %v", r.id, err)
 	}
-	c.wantRemoved(r, told)
+	wantError(c.t, "fatal error of "+r.id, r.waitFatal(time.Minute), ErrRemoved)
 	r.stop()
-	r.gone = true
-	return " leaves"
-}
-
-// wantRemoved wants a removed replica to notice.
-func (c *simCluster) wantRemoved(r *simReplica, told <-chan error) {
-	c.t.Helper()
-	select {
-	case err := <-told:
-		if !errors.Is(err, ErrRemoved) {
-			c.t.Errorf("%s, which was removed, says %v", r.id, err)
-		}
-	case <-time.After(time.Minute):
-		c.t.Fatalf("%s was removed a minute ago and has not noticed\n%s", r.id, c.state())
-	}
+	return r.id + " leaves"
 }

@@ -10,53 +10,61 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// mpOperator sets quotas, pins and leases, and knows what is set. It also drains servers.
+// mpOperator is the operator in TestSim_Fleet. It sets quotas, pins, leases and drain marks, and keeps a model of the
+// expected results.
 type mpOperator struct {
-	f      *mpFleet
+	fleet  *mpFleet
 	rand   *rand.Rand
-	quotas map[string]int64
-	// quotas that were sent more than once: a copy may be under way for longer than a newer one
-	late   map[string]map[int64]bool
-	pins   map[int]int64
-	leases map[int]int64 // their ends, in Unix seconds, of other keys
-	drains int
+	quotas map[string]int64 // by tenant
+	// retriedQuotas has the values that were sent more than once. A delayed duplicate can overwrite a newer value.
+	retriedQuotas map[string]map[int64]bool
+	pins          map[int]int64 // key number -> pin count
+	leases        map[int]int64 // key number -> expiry in Unix seconds
+	drains        int
 }
 
-const mpPins = 8 // keys that are pinned, and as many that are leased
+const mpPins = 8 // number of keys for pins; leases use as many other keys
 
+// step performs one random action.
 func (o *mpOperator) step() {
 	i := o.rand.IntN(mpPins)
-	switch o.rand.IntN(12) {
-	case 0, 1, 2, 3:
+	switch n := o.rand.IntN(12); {
+	case n < 4:
 		o.lease(i)
-		return
-	case 4:
-		o.drain(o.f.servers[i%len(o.f.servers)])
-		return
+	case n == 4:
+		o.toggleDrain(o.fleet.servers[i%len(o.fleet.servers)])
+	case o.rand.IntN(2) == 0:
+		o.setQuota(i)
+	default:
+		o.changePin(i)
 	}
-	if o.rand.IntN(2) == 0 {
-		salt, size := fmt.Sprint("tenant-", i), o.rand.Int64N(1000)
-		if size < 200 {
-			size = directory.NoQuota
-		}
-		began := o.f.attempts.Load()
-		if _, err := coordinator.DecodeQuota(o.f.submit(o.rand, coordinator.EncodeQuota(salt, size))); err != nil {
-			o.f.c.h.failf("quota: %v", err)
-		}
-		if o.f.attempts.Load() > began { // maybe for another entry
-			if o.late[salt] == nil {
-				o.late[salt] = map[int64]bool{}
-			}
-			o.late[salt][size] = true
-		}
-		o.quotas[salt] = size
-		return
+}
+
+func (o *mpOperator) setQuota(i int) {
+	salt, size := fmt.Sprint("tenant-", i), o.rand.Int64N(1000)
+	if size < 200 {
+		size = directory.NoQuota
 	}
+	retries := o.fleet.retries.Load()
+	if _, err := coordinator.DecodeQuota(o.fleet.submit(o.rand, coordinator.EncodeQuota(salt, size))); err != nil {
+		o.fleet.c.history.failf("set quota: got %v, want success", err)
+	}
+	if o.fleet.retries.Load() > retries { // The counter is shared, so this may include another entry's retries.
+		if o.retriedQuotas[salt] == nil {
+			o.retriedQuotas[salt] = map[int64]bool{}
+		}
+		o.retriedQuotas[salt][size] = true
+	}
+	o.quotas[salt] = size
+}
+
+// changePin pins a key (+1), unpins it (-1), or removes all its pins (0).
+func (o *mpOperator) changePin(i int) {
 	change := o.rand.IntN(3) - 1
-	err := coordinator.DecodePins(o.f.submit(o.rand,
+	err := coordinator.DecodePins(o.fleet.submit(o.rand,
 		coordinator.EncodePins(o.rand.Uint64(), []chunks.Key{o.key(i)}, change)))
 	if err != nil {
-		o.f.c.h.failf("pins: %v", err)
+		o.fleet.c.history.failf("change pin: got %v, want success", err)
 	}
 	if o.pins[i] = max(0, o.pins[i]+int64(change)); change == 0 {
 		o.pins[i] = 0
@@ -64,63 +72,68 @@ func (o *mpOperator) step() {
 }
 
 func (o *mpOperator) lease(i int) {
-	x := directory.Lease{Until: int64(now()/1e6) + 1 + o.rand.Int64N(20)}
+	lease := directory.Lease{Until: int64(now()/1e6) + 1 + o.rand.Int64N(20)}
 	keys := []chunks.Key{o.key(mpPins + i)}
-	result, err := coordinator.DecodeLeased(o.f.submit(o.rand,
-		coordinator.EncodeLease(o.rand.Uint64(), keys, x, directory.NoQuota)))
+	result, err := coordinator.DecodeLeased(o.fleet.submit(o.rand,
+		coordinator.EncodeLease(o.rand.Uint64(), keys, lease, directory.NoQuota)))
 	if err != nil || result.Full {
-		o.f.c.h.failf("lease: %+v, %v", result, err)
+		o.fleet.c.history.failf("lease: got %+v, %v, want success", result, err)
 	}
-	o.leases[i] = max(o.leases[i], x.Until)
+	o.leases[i] = max(o.leases[i], lease.Until)
 }
 
-// drain notes that a server is to leave, or no more, unless it has registered anew or is noted by then.
-func (o *mpOperator) drain(s *mpServer) {
-	known, registered := o.f.known(o.rand).Server(s.id)
-	was := known.CopyMark()
-	x := directory.CopyMark{Event: fmt.Sprint("drain ", o.drains), Drain: true, Requests: 4, Window: 3600}
-	if o.drains++; was.Event != "" {
-		x = directory.CopyMark{}
+// toggleDrain sets or clears a server's drain mark. The entry has no effect if the registration or the mark has changed
+// since it was read.
+func (o *mpOperator) toggleDrain(s *mpServer) {
+	server, registered := o.fleet.randomDirectory(o.rand).Server(s.id)
+	previous := server.CopyMark()
+	mark := directory.CopyMark{Event: fmt.Sprint("drain ", o.drains), Drain: true, Requests: 4, Window: 3600}
+	if o.drains++; previous.Event != "" {
+		mark = directory.CopyMark{}
 	}
-	noted, err := coordinator.DecodeCopyMark(o.f.submit(o.rand,
-		coordinator.EncodeCopyMark(s.id, known.Lease, was.Event, x)))
-	if err != nil || noted && !registered {
-		o.f.c.h.failf("drain of %s: noted %v, registered %v, %v", s.id, noted, registered, err)
+	marked, err := coordinator.DecodeCopyMark(o.fleet.submit(o.rand,
+		coordinator.EncodeCopyMark(s.id, server.Lease, previous.Event, mark)))
+	if err != nil || marked && !registered {
+		o.fleet.c.history.failf("drain %s: got marked %t, registered %t, %v, want a mark only on a registered server",
+			s.id, marked, registered, err)
 	}
 }
 
 func (o *mpOperator) key(i int) chunks.Key {
-	return chunks.Key{Hash: o.f.servers[0].hash(i), Model: "model", Rank: mpFamily.Ranks}
+	return chunks.Key{Hash: o.fleet.servers[0].hash(i), Model: "model", Rank: mpFamily.Ranks}
 }
 
+// verify compares a replica's directory with the model.
 func (o *mpOperator) verify(node string, d *directory.Directory) {
 	for salt, want := range o.quotas {
 		got, ok := d.Quota(salt)
 		if !ok {
 			got = directory.NoQuota
 		}
-		if got != want && !o.late[salt][got] {
-			o.f.c.h.failf("%s: the quota of %s is %d (%v), it was set to %d", node, salt, got, ok, want)
+		if got != want && !o.retriedQuotas[salt][got] {
+			o.fleet.c.history.failf("%s: quota of %s: got %d (set: %t), want %d", node, salt, got, ok, want)
 		}
 	}
 	for i, want := range o.pins {
 		if got := d.Pinned(o.key(i)); got != want {
-			o.f.c.h.failf("%s: key %d is pinned %d times, want %d", node, i, got, want)
+			o.fleet.c.history.failf("%s: pin count of key %d: got %d, want %d", node, i, got, want)
 		}
 	}
-	for _, s := range o.f.servers {
-		if known, _ := d.Server(s.id); d.Draining(s.id) != known.CopyMark().Drain || s.left && d.Draining(s.id) {
-			o.f.c.h.failf("%s: %s is drained: %v, its registration says %+v", node, s.id, d.Draining(s.id),
-				known.CopyMark())
+	for _, s := range o.fleet.servers {
+		server, _ := d.Server(s.id)
+		if got := d.Draining(s.id); got != server.CopyMark().Drain || got && s.deregistered {
+			o.fleet.c.history.failf("%s: %s (deregistered: %t): got draining %t, want it to match %+v",
+				node, s.id, s.deregistered, got, server.CopyMark())
 		}
 	}
 	for i, until := range o.leases {
-		over := now() - registry.Micros(until*1e6)
-		switch kept := d.Pinned(o.key(mpPins+i)) > 0; {
-		case kept && over >= 1e6:
-			o.f.c.h.failf("%s: the lease of key %d still holds %d µs after its end", node, i, over)
-		case !kept && over < 0 && !o.f.forgets:
-			o.f.c.h.failf("%s: the lease of key %d has ended %d µs early", node, i, -over)
+		sinceExpiry := now() - registry.Micros(until*1e6)
+		switch pinned := d.Pinned(o.key(mpPins+i)) > 0; {
+		case pinned && sinceExpiry >= 1e6:
+			o.fleet.c.history.failf("%s: lease of key %d: got active %d µs after its expiry, want expired",
+				node, i, sinceExpiry)
+		case !pinned && sinceExpiry < 0 && !o.fleet.forgetsExpired:
+			o.fleet.c.history.failf("%s: lease of key %d: got expired %d µs early, want active", node, i, -sinceExpiry)
 		}
 	}
 }

@@ -26,13 +26,14 @@ func init() {
 			outbox.New(outbox.Options{Log: n, Directory: d, TokenMemory: 2 << 10, DrainTimeout: time.Millisecond}),
 		}
 	}
-	cluster.NewSimTasks = func(log cluster.SimLog, d *directory.Directory, f cluster.SimFleet) []cluster.LeaderTask {
+	cluster.NewSimTasks = func(log *cluster.Node, d *directory.Directory, f cluster.SimFleet) []cluster.LeaderTask {
 		tasks := servers.NewCommander(servers.Options{Log: log, Directory: d}).LeaderTasks()
 		tasks = slices.DeleteFunc(tasks, func(t cluster.LeaderTask) bool { return t.Name != "leases" })
 		return append(tasks, heal.New(heal.Options{Log: log, Directory: d, Servers: simServers{f}}).LeaderTask())
 	}
 }
 
+// simOutbox adapts the real outbox to cluster.SimOutbox.
 type simOutbox struct{ *outbox.Outbox }
 
 func (o simOutbox) Put(ctx context.Context, b directory.Batch) (directory.Verdict, error) {
@@ -49,7 +50,7 @@ func (o simOutbox) Serve(end <-chan struct{}) {
 	_ = o.Outbox.Serve(ctx)
 }
 
-// simServers list what they have, all on one page.
+// simServers serves the listings for L2 repair. Each takes 40 ms and fits on one page.
 type simServers struct{ cluster.SimFleet }
 
 func (simServers) Adapters(context.Context, directory.Server) ([]string, error) {
@@ -57,12 +58,12 @@ func (simServers) Adapters(context.Context, directory.Server) ([]string, error) 
 }
 
 func (s simServers) List(_ context.Context, from directory.Server, adapter, _ string, _ int) (servers.Page, error) {
-	<-time.After(20 * time.Millisecond)
+	time.Sleep(20 * time.Millisecond)
 	keys, sizes, shared := s.SimFleet.List(from.ID, adapter)
 	p := servers.Page{Adapter: adapter, Shared: shared}
 	for i, k := range keys {
 		p.Entries = append(p.Entries, servers.Object{Key: k, Size: sizes[i]})
 	}
-	<-time.After(20 * time.Millisecond)
+	time.Sleep(20 * time.Millisecond)
 	return p, nil
 }

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 const (
@@ -18,45 +20,48 @@ const (
 	convergenceLimit = 30 * time.Second
 )
 
-// safetyFaults involve the safety mechanisms. Like simFaults, they must not lose a write or cause a divergence.
+// safetyFaults are the additional faults of TestSim_Everything: log erasure and clock jumps. Like simFaults, they must
+// not lose a write or cause a divergence.
 var safetyFaults = []simFault{
-	{"a replica erases its history", func(c *simCluster) { c.pick().erase() }},
+	{"a replica erases its history", func(c *simCluster) { c.randomReplica().erase() }},
 	{"all erase their history", func(c *simCluster) {
-		for _, r := range c.all() {
+		for _, r := range c.replicas() {
 			r.erase()
 		}
 	}},
 	{"an erasure follows lost acknowledgments", func(c *simCluster) {
-		leader, follower := c.leaderOr(), c.pick()
+		leader, follower := c.leaderOrRandom(), c.randomReplica()
 		c.net.Delay(follower.id, leader.id, 300*time.Millisecond, 0) // The follower then receives committed entries.
-		c.wait(time.Second + c.upTo(300*time.Millisecond))
+		time.Sleep(time.Second + c.randomDuration(300*time.Millisecond))
 		c.net.Cut(follower.id, leader.id)
-		c.wait(50 * time.Millisecond)
+		time.Sleep(50 * time.Millisecond)
 		follower.erase()
 		c.net.Reset(follower.id, leader.id)
 	}},
-	{"a clock jumps", func(c *simCluster) { c.pick().skew.Store(int64(c.slept + c.upTo(8*time.Hour))) }},
-	{"all machines are suspended", func(c *simCluster) { c.suspend(c.upTo(8 * time.Hour)) }},
+	{"a clock jumps", func(c *simCluster) {
+		c.randomReplica().skew.Store(int64(c.slept + c.randomDuration(8*time.Hour)))
+	}},
+	{"all machines are suspended", func(c *simCluster) { c.suspend(c.randomDuration(8 * time.Hour)) }},
 	{"a machine is suspended", func(c *simCluster) { // Its cluster time stays behind, while the others' moves on.
-		c.isolate(c.pick().id)
-		c.suspend(c.upTo(8 * time.Hour))
+		c.isolate(c.randomReplica().id)
+		c.suspend(c.randomDuration(8 * time.Hour))
 	}},
 }
 
 // suspend has the effect that a suspend has on a process: the wall clocks jump, and the monotonic clocks do not.
 func (c *simCluster) suspend(d time.Duration) {
 	c.slept += d
-	for _, r := range c.all() {
+	for _, r := range c.replicas() {
 		r.skew.Add(int64(d))
 	}
 }
 
-// erase does what the hourly erasure does.
+// erase takes a snapshot and deletes the log and the snapshots before it, as a replica does after a purge.
 func (r *simReplica) erase() {
-	if l := r.now(); l != nil {
+	if node := r.node(); node != nil {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		_ = l.EraseHistory(ctx) // It fails if the replica has applied nothing since its start.
+		_ = node.EraseHistory(ctx) // It fails if the replica has applied nothing since its start.
 	}
 }
 
@@ -74,22 +79,22 @@ func (d *simDisk) snapshotVolume(seed uint64) *simDisk {
 // earlier writes, so it replaces the clients, and suspends the history's checks.
 func (c *simCluster) rollBack(count int) {
 	volumes := map[*simReplica]*simDisk{}
-	for _, i := range c.rand.Perm(len(c.all()))[:count] {
-		volumes[c.all()[i]] = c.all()[i].disk.snapshotVolume(c.opts.seed)
-		c.wait(c.upTo(time.Second))
+	for _, i := range c.rand.Perm(len(c.replicas()))[:count] {
+		volumes[c.replicas()[i]] = c.replicas()[i].disk.snapshotVolume(c.opts.seed)
+		time.Sleep(c.randomDuration(time.Second))
 	}
 	c.load.stop()
-	c.h.suspended.Store(true)
+	c.history.suspended.Store(true)
 	for r := range volumes {
 		r.crash()
 	}
 	for r, volume := range volumes {
 		r.disk = volume
 	}
-	for _, i := range c.rand.Perm(len(c.all())) {
-		if r := c.all()[i]; r.now() == nil {
+	for _, i := range c.rand.Perm(len(c.replicas())) {
+		if r := c.replicas()[i]; r.node() == nil {
 			r.start()
-			c.wait(c.upTo(1500 * time.Millisecond))
+			time.Sleep(c.randomDuration(1500 * time.Millisecond))
 		}
 	}
 	for i, w := range c.load.writers {
@@ -98,92 +103,82 @@ func (c *simCluster) rollBack(count int) {
 	c.load.start()
 }
 
-// agree returns an error unless all replicas are ready, and have the same state at the same index.
-func (c *simCluster) agree() error {
-	if err := c.together(len(c.all())); err != nil {
+// checkAgreement returns an error unless all replicas are ready, and have the same state at the same index.
+func (c *simCluster) checkAgreement() error {
+	if err := c.checkVoters(len(c.replicas())); err != nil {
 		return err
 	}
-	index, digest := c.up()[0].machine.Digest()
-	for _, l := range c.up() {
-		if err := l.monitor.CheckState(); err != nil {
-			return fmt.Errorf("%s: %w", l.NodeID(), err)
+	index, digest := c.nodes()[0].state.Digest()
+	for _, node := range c.nodes() {
+		if err := node.monitor.CheckState(); err != nil {
+			return fmt.Errorf("%s: %w", node.NodeID(), err)
 		}
-		if i, d := l.machine.Digest(); i != index || d != digest {
-			return fmt.Errorf("%s has digest %s at index %d, want %s at %d", l.NodeID(), d, i, digest, index)
+		if i, d := node.state.Digest(); i != index || d != digest {
+			return fmt.Errorf("%s: got digest %s at index %d, want %s at %d", node.NodeID(), d, i, digest, index)
 		}
 	}
 	return nil
 }
 
-// within waits until check succeeds, and returns its last error if that takes longer than the limit.
-func (c *simCluster) within(limit time.Duration, check func() error) error {
-	for deadline := time.Now().Add(limit); ; c.wait(50 * time.Millisecond) {
-		if err := check(); err == nil || time.Now().After(deadline) {
-			return err
-		}
-	}
-}
-
 // StartEverything starts the cluster of TestSim_Everything.
 func StartEverything(t *testing.T, seed uint64, app SimApp) SimCluster {
 	s := startApps(t, simOptions{
-		seed: seed, delay: time.Millisecond, wal: seed%2 == 0, checks: true, app: app, everything: true,
+		seed: seed, latency: time.Millisecond, wal: seed%2 == 0, checks: true, app: app, frequentCommits: true,
 	})
-	s.c.load.pace = 4
+	s.c.load.slowdown = 4
 	return s
 }
 
 // RunEverything runs one cycle of TestSim_Everything: it injects faults under load, ends them, and checks that the
 // replicas converge.
-func (s SimCluster) RunEverything(cycle int, rollBack bool) { s.c.everythingOnce(cycle, rollBack) }
-
-func (c *simCluster) everythingOnce(cycle int, rollBack bool) {
+func (s SimCluster) RunEverything(cycle int, rollBack bool) {
+	c := s.c
 	var faults []string
 	c.load.start()
 	switch {
 	case rollBack:
-		count := 1 + c.rand.IntN(len(c.all()))
+		count := 1 + c.rand.IntN(len(c.replicas()))
 		faults = append(faults, fmt.Sprintf("%d volumes are restored", count))
 		c.rollBack(count)
 	case c.rand.IntN(4) == 0:
 		faults = append(faults, "a replica is replaced")
-		r := c.pick()
+		r := c.randomReplica()
 		r.crash()
 		r.disk.wipe()
 		c.joinEmpty(r)
 	}
 	for _, list := range [][]simFault{safetyFaults, simFaults, safetyFaults} {
-		f := list[c.rand.IntN(len(list))]
-		faults = append(faults, f.name)
-		f.begin(c)
-		c.wait(c.upTo(time.Second))
+		faults = append(faults, c.injectRandom(list))
+		time.Sleep(c.randomDuration(time.Second))
 	}
 	c.heal()
-	for _, r := range c.all() {
+	for _, r := range c.replicas() {
 		r.skew.Store(int64(c.slept))
 	}
 	c.load.stop()
-	err := c.within(convergenceLimit, c.agree)
+	err := testutil.Poll(convergenceLimit, c.checkAgreement)
 	if err == nil && rollBack {
-		c.h.resume(c.settle())
-		for _, r := range c.all() {
-			r.answered.Store(0)
+		c.history.resume(c.waitConverged())
+		for _, r := range c.replicas() {
+			r.lastReadIndex.Store(0)
 		}
 	}
 	if err == nil {
-		for _, l := range c.up() {
-			c.load.verify(l)
+		for _, node := range c.nodes() {
+			c.load.verify(node)
 		}
 	}
 	if err != nil || c.t.Failed() {
-		c.t.Fatalf("cycle %d (%s): %v\n%s", cycle, strings.Join(faults, ", "), err, c.state())
+		c.t.Fatalf("cycle %d (%s): %v\n%s", cycle, strings.Join(faults, ", "), err, c.describe())
 	}
 }
 
 // allReady returns an error unless every running replica is ready.
 func (c *simCluster) allReady() (err error) {
-	for _, l := range c.up() {
-		err = errors.Join(err, l.Ready())
+	for _, node := range c.nodes() {
+		if notReady := node.Ready(); notReady != nil {
+			err = errors.Join(err, fmt.Errorf("%s: %w", node.id, notReady))
+		}
 	}
 	return err
 }

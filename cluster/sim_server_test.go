@@ -13,20 +13,21 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// mpServer is an MP server: what it holds, and what it knows of its reports.
+// mpServer is the model of an MP server in TestSim_Fleet. It stores and deletes random chunks, reports that in numbered
+// batches, and remembers which reports were acknowledged.
 type mpServer struct {
-	f    *mpFleet
-	id   string
-	rand *rand.Rand
-	// relayed: its batches are repeated until the log has them. Otherwise each is sent once.
+	fleet *mpFleet
+	id    string
+	rand  *rand.Rand
+	// relayed is true if a relay retries its batches until they are acknowledged.
 	relayed bool
 
-	incarnation, seq int64
-	slow             registry.Micros // how far its clock was set back
-	left             bool            // it has deregistered and not come back
-	heard            bool            // a report of it is in the log
-	absent           bool            // it was taken for silent since it began
-	facts            map[mpKey]mpFact
+	incarnation, seq int64           // the start time of its process, and the number of its last batch
+	clockLag         registry.Micros // how far its clock was set back
+	deregistered     bool
+	reported         bool // a batch of this process was acknowledged
+	expired          bool // this process has been expired at least once
+	copies           map[mpCopyID]mpCopy
 
 	// highestIncarnation is that of the process with the latest start time by the server's clock.
 	highestIncarnation int64
@@ -34,20 +35,21 @@ type mpServer struct {
 	rejected bool
 }
 
-// mpPlaces are where servers keep chunks. Each has chunks of its own in the shared pool.
-var mpPlaces = []chunks.Holder{{Tier: chunks.L1}, {Tier: chunks.L2, Backend: "fs"},
+// mpBackends are a server's memory, its disk and a shared pool. No two servers have the same chunk.
+var mpBackends = []chunks.Holder{{Tier: chunks.L1}, {Tier: chunks.L2, Backend: "fs"},
 	{Tier: chunks.L2, Backend: "s3", Shared: true}}
 
-type mpKey struct{ place, chunk int }
+// mpCopyID identifies a chunk in one of mpBackends.
+type mpCopyID struct{ backend, chunk int }
 
-// mpFact is what a server knows of one of its chunks.
-type mpFact struct {
-	size        int64 // 0: it does not have it
-	incarnation int64 // that reported it
-	sure        bool  // it knows that the log has the report
+// mpCopy is the true state of a chunk in a backend.
+type mpCopy struct {
+	size        int64 // 0 if it was deleted
+	incarnation int64 // the process that last changed it
+	acked       bool  // the report of that change was acknowledged
 }
 
-const mpChunks = 24 // that a server stores and deletes at each place
+const mpChunks = 24 // number of distinct chunks per server
 
 func (s *mpServer) hash(chunk int) []byte {
 	h := make([]byte, 32)
@@ -56,78 +58,82 @@ func (s *mpServer) hash(chunk int) []byte {
 	return h
 }
 
-func (s *mpServer) key(chunk, place int) chunks.Key {
+func (s *mpServer) key(chunk, rank int) chunks.Key {
 	return chunks.Key{Hash: s.hash(chunk), Model: mpFamily.Model, Salt: mpFamily.Salt,
-		Rank: chunks.JoinRank(mpFamily.Ranks, place)}
+		Rank: chunks.JoinRank(mpFamily.Ranks, rank)}
 }
 
-// set notes a fact.
-func (s *mpServer) set(k mpKey, fact mpFact) {
-	s.f.mu.Lock()
-	defer s.f.mu.Unlock()
-	s.facts[k] = fact
+func (s *mpServer) set(k mpCopyID, held mpCopy) {
+	s.fleet.mu.Lock()
+	defer s.fleet.mu.Unlock()
+	s.copies[k] = held
 }
 
+// mpFamily describes the keys of all servers: one model with two ranks.
 var mpFamily = chunks.Family{Model: "model", Salt: "tenant", Ranks: 2<<24 | 2<<8, Width: 32}
 
-// begin starts a process: it registers, and has an empty L1.
-func (s *mpServer) begin() {
-	s.slow, s.heard = 0, false
+// startProcess starts a new process with an empty L1, sometimes with its clock set back, and registers it.
+func (s *mpServer) startProcess() {
+	s.clockLag, s.reported = 0, false
 	if s.rand.IntN(3) == 0 {
-		s.slow = registry.Micros(s.rand.Int64N(3600e6))
+		s.clockLag = registry.Micros(s.rand.Int64N(3600e6))
 	}
-	s.incarnation, s.seq, s.left, s.absent = int64(s.clock()), 0, false, false
+	s.incarnation, s.seq, s.deregistered, s.expired = int64(s.clock()), 0, false, false
 	s.highestIncarnation = max(s.highestIncarnation, s.incarnation)
-	for k := range s.facts {
-		if mpPlaces[k.place].Tier == chunks.L1 {
-			s.set(k, mpFact{incarnation: s.incarnation, sure: true})
-		}
-	}
+	s.clearL1()
 	s.register()
 }
 
-func (s *mpServer) clock() registry.Micros { return now() - s.slow }
-
-func (s *mpServer) register() {
-	r := directory.Registration{ID: s.id, IP: s.id, HTTPPort: 8080, Lease: s.rand.Uint64(), At: now()}
-	result, err := coordinator.DecodeRegistered(s.f.submit(s.rand, coordinator.EncodeRegister(r, 256)))
-	if err != nil || result.Bound != 0 || result.Full {
-		s.f.c.h.failf("registration of %s: %+v, %v", s.id, result, err)
+// clearL1 empties L1. The directory must infer this from a restart or a deregistration, without any report.
+func (s *mpServer) clearL1() {
+	for k := range s.copies {
+		if mpBackends[k.backend].Tier == chunks.L1 {
+			s.set(k, mpCopy{incarnation: s.incarnation, acked: true})
+		}
 	}
 }
 
+func (s *mpServer) clock() registry.Micros { return now() - s.clockLag }
+
+func (s *mpServer) register() {
+	r := directory.Registration{ID: s.id, IP: s.id, HTTPPort: 8080, Lease: s.rand.Uint64(), At: now()}
+	result, err := coordinator.DecodeRegistered(s.fleet.submit(s.rand, coordinator.EncodeRegister(r, 256)))
+	if err != nil || result.Bound != 0 || result.Full {
+		s.fleet.c.history.failf("register %s: got %+v, %v, want success", s.id, result, err)
+	}
+}
+
+// step performs one random action, usually a report.
 func (s *mpServer) step() {
-	what := s.rand.IntN(100)
+	roll := s.rand.IntN(100)
 	switch {
-	case s.left:
-		if what < 10 {
-			s.begin()
+	case s.deregistered:
+		if roll < 10 {
+			s.startProcess()
 		}
-	case !s.heard: // Its late events would look like those of a new process (coordinator/DESIGN.md, "Event streams")
+	case !s.reported:
+		// Do not stop a process that has never reported, because its late events would look like those of a new one
+		// (coordinator/DESIGN.md, "Event streams").
 		s.report()
-	case what < 4: // killed
-		s.f.count(func(c *fleetCounts) { c.restarts++ })
-		last := s.batch()
+	case roll < 4: // The server crashes and restarts.
+		s.fleet.count(func(c *fleetCounts) { c.restarts++ })
+		last := s.nextBatch()
 		if s.rand.IntN(2) == 0 {
-			s.begin()
-			s.put(last) // by a relay, or a replica that had it all the time
+			s.startProcess()
+			s.deliver(last) // The old process's last batch arrives late.
 		} else {
-			s.put(last)
-			s.begin()
+			s.deliver(last)
+			s.startProcess()
 		}
-	case what < 6:
+	case roll < 6: // It shuts down.
 		s.deregister()
-		for k := range s.facts {
-			if mpPlaces[k.place].Tier == chunks.L1 {
-				s.set(k, mpFact{incarnation: s.incarnation, sure: true})
-			}
-		}
-		s.left = true
-	case what < 7: // by an operator who takes it for gone
+		s.clearL1()
+		s.deregistered = true
+	case roll < 7: // An operator deregisters it by mistake.
 		s.deregister()
-		s.doubt()
+		s.markL1Unacked()
 		s.register()
-	case what < 11:
+	case roll < 11: // It misses its heartbeats.
 		s.expire()
 		if s.rand.IntN(2) == 0 {
 			s.register()
@@ -137,88 +143,89 @@ func (s *mpServer) step() {
 	}
 }
 
-func (s *mpServer) doubt() {
-	for k, fact := range s.facts {
-		if mpPlaces[k.place].Tier == chunks.L1 {
-			fact.sure = false
-			s.set(k, fact)
+// markL1Unacked records that the directory has dropped the server's L1 contents, although they still exist.
+func (s *mpServer) markL1Unacked() {
+	for k, held := range s.copies {
+		if mpBackends[k.backend].Tier == chunks.L1 {
+			held.acked = false
+			s.set(k, held)
 		}
 	}
 }
 
-// known returns a replica's state, which may be old.
-func (f *mpFleet) known(r *rand.Rand) *directory.Directory {
+// randomDirectory returns the directory of a random running replica, which may be stale.
+func (f *mpFleet) randomDirectory(r *rand.Rand) *directory.Directory {
 	for {
-		if l := f.c.all()[r.IntN(3)].now(); l != nil {
-			return l.machine.directory
+		if node := f.c.replicas()[r.IntN(3)].node(); node != nil {
+			return node.state.directory
 		}
-		<-time.After(10 * time.Millisecond)
+		time.Sleep(10 * time.Millisecond)
 	}
 }
 
 func (s *mpServer) deregister() {
-	server, _ := s.f.known(s.rand).Server(s.id)
-	s.f.submit(s.rand, coordinator.EncodeDeregister(s.id, server.Lease, now()))
-	s.f.submit(s.rand, coordinator.EncodeDeregister(s.id, 0, now())) // if that was an old one
+	server, _ := s.fleet.randomDirectory(s.rand).Server(s.id)
+	s.fleet.submit(s.rand, coordinator.EncodeDeregister(s.id, server.Lease, now()))
+	s.fleet.submit(s.rand, coordinator.EncodeDeregister(s.id, 0, now())) // in case that registration ID was stale
 }
 
-// expire takes the server for silent, by what some replica knows.
+// expire commits the entry by which the leader expires a server without heartbeats.
 func (s *mpServer) expire() {
-	d, at := s.f.known(s.rand), now()
+	d, at := s.fleet.randomDirectory(s.rand), now()
 	server, _ := d.Server(s.id)
-	var silent []directory.Reporter
-	for _, speaker := range d.ActiveReporters() {
-		if speaker.Instance == s.id {
-			silent = append(silent, speaker)
+	var reporters []directory.Reporter
+	for _, reporter := range d.ActiveReporters() {
+		if reporter.Instance == s.id {
+			reporters = append(reporters, reporter)
 		}
 	}
-	if s.f.forgets && s.rand.IntN(2) == 0 {
+	if s.fleet.forgetsExpired && s.rand.IntN(2) == 0 {
 		at += 2 * 3600e6
 	}
-	s.absent = true
-	s.f.submit(s.rand, coordinator.EncodeExpire([]uint64{server.Lease}, silent, at))
+	s.expired = true
+	s.fleet.submit(s.rand, coordinator.EncodeExpire([]uint64{server.Lease}, reporters, at))
 }
 
-// mpReport is a batch, and what it says of the chunks in it.
-type mpReport struct {
+// mpBatch is an event batch, with the copies that it changes and their new size.
+type mpBatch struct {
 	directory.Batch
-	keys []mpKey
+	keys []mpCopyID
 	size int64
 }
 
-// batch makes changes and the report on them.
-func (s *mpServer) batch() mpReport {
+// nextBatch makes a random change in one backend, and returns the batch that reports it.
+func (s *mpServer) nextBatch() mpBatch {
 	s.seq++
-	place, first := s.rand.IntN(len(mpPlaces)), s.seq <= int64(len(mpPlaces))
-	if first { // a process begins with where it keeps chunks
-		place = int(s.seq) - 1
+	backend, first := s.rand.IntN(len(mpBackends)), s.seq <= int64(len(mpBackends))
+	if first { // A new process first announces each of its backends.
+		backend = int(s.seq) - 1
 	}
-	r := mpReport{Batch: directory.Batch{Holder: mpPlaces[place], Seq: s.seq, Type: directory.Store, Sent: s.clock(),
+	r := mpBatch{Batch: directory.Batch{Holder: mpBackends[backend], Seq: s.seq, Type: directory.Store, Sent: s.clock(),
 		Families: []chunks.Family{mpFamily}}}
 	r.Instance, r.Incarnation = s.id, s.incarnation
-	switch what := s.rand.IntN(10); {
-	case what == 0 || first:
+	switch roll := s.rand.IntN(10); {
+	case roll == 0 || first:
 		r.Type, r.Capacity, r.Revision = directory.Config, 1<<30, 1
 		return r
-	case what == 1:
+	case roll == 1:
 		r.Type = directory.Access
-	case what < 5:
+	case roll < 5:
 		r.Type = directory.Delete
 	default:
 		r.size = 1 + s.rand.Int64N(1000)
 	}
-	run := chunks.Run{Ranks: 3, Size: r.size}
+	run := chunks.Run{Ranks: 3, Size: r.size} // Ranks is a bit mask.
 	if r.Type == directory.Access {
 		run.Times = 1
 	}
 	for range 1 + s.rand.IntN(8) {
-		k := mpKey{place, s.rand.IntN(mpChunks)}
+		k := mpCopyID{backend, s.rand.IntN(mpChunks)}
 		run.Hashes = append(run.Hashes, s.hash(k.chunk)...)
 		if r.Type == directory.Access {
 			continue
 		}
 		r.keys = append(r.keys, k)
-		s.set(k, mpFact{r.size, s.incarnation, false})
+		s.set(k, mpCopy{r.size, s.incarnation, false})
 		if r.Type == directory.Store {
 			r.Contents = append(r.Contents,
 				directory.ChunkTokens{Hash: s.hash(k.chunk), Tokens: []uint32{uint32(k.chunk), 7}})
@@ -228,116 +235,134 @@ func (s *mpServer) batch() mpReport {
 	return r
 }
 
-func (s *mpServer) report() bool { return s.put(s.batch()) }
+func (s *mpServer) report() bool { return s.deliver(s.nextBatch()) }
 
-// put delivers a batch, and reports whether the log has it for certain.
-func (s *mpServer) put(r mpReport) bool {
+// deliver sends a batch, and reports whether it was acknowledged. Without a relay, it is sent once or occasionally
+// twice.
+func (s *mpServer) deliver(r mpBatch) bool {
 	s.rejected = false
-	sure := s.send(r)
-	for began := time.Now(); s.relayed && !sure && !s.rejected; sure = s.send(r) {
+	acked := s.send(r)
+	for began := time.Now(); s.relayed && !acked && !s.rejected; acked = s.send(r) {
 		if time.Since(began) > time.Minute {
-			s.f.c.h.failf("batch %d of %s was not applied for a minute", r.Seq, s.id)
+			s.fleet.c.history.failf("batch %d of %s: got errors for a minute, want success", r.Seq, s.id)
 			return false
 		}
-		<-time.After(20 * time.Millisecond)
+		time.Sleep(20 * time.Millisecond)
 	}
 	if !s.relayed && s.rand.IntN(20) == 0 {
-		sure = s.send(r) || sure
+		acked = s.send(r) || acked
 	}
-	s.heard = s.heard || sure && r.Incarnation == s.incarnation
-	s.f.count(func(c *fleetCounts) {
-		if sure {
-			c.sure++
+	s.reported = s.reported || acked && r.Incarnation == s.incarnation
+	s.fleet.count(func(c *fleetCounts) {
+		if acked {
+			c.acked++
 		} else {
-			c.unsure++
+			c.unacked++
 		}
 	})
 	for _, k := range r.keys {
-		if fact := s.facts[k]; sure && fact.incarnation == r.Incarnation {
-			fact.sure = true
-			s.set(k, fact)
+		if held := s.copies[k]; acked && held.incarnation == r.Incarnation {
+			held.acked = true
+			s.set(k, held)
 		}
 	}
-	return sure
+	return acked
 }
 
-func (s *mpServer) send(r mpReport) bool {
-	l := s.f.c.all()[s.rand.IntN(3)].now()
-	if l == nil {
+// send sends a batch to a random replica once, and reports whether it was acknowledged.
+func (s *mpServer) send(r mpBatch) bool {
+	node := s.fleet.c.replicas()[s.rand.IntN(3)].node()
+	if node == nil {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 1500*time.Millisecond)
 	defer cancel()
-	v, err := l.outbox.Put(ctx, r.Batch)
+	verdict, err := node.outbox.Put(ctx, r.Batch)
 	switch {
-	case err != nil || l.isDead() || s.rand.IntN(20) == 0: // the answer is lost
+	case err != nil || node.hasExited() || s.rand.IntN(20) == 0: // The request or its response is lost.
 		return false
-	case !s.relayed && (v == directory.Late || v == directory.Stale && r.Incarnation != s.incarnation):
+	case !s.relayed && (verdict == directory.Late || verdict == directory.Stale && r.Incarnation != s.incarnation):
 		return false
-	case v == directory.Stale && r.Incarnation == s.incarnation && s.incarnation < s.highestIncarnation:
+	case verdict == directory.Stale && r.Incarnation == s.incarnation && s.incarnation < s.highestIncarnation:
 		// The process looks older than its predecessor. The leader accepts it once it has reported for 10 s.
 		s.rejected = true
 		return false
-	case v != directory.Applied && v != directory.Duplicate:
-		s.f.c.h.failf("%s: batch %d of process %d of %s has verdict %d; process %d lives, the state has %+v",
-			l.NodeID(), r.Seq, r.Incarnation, s.id, v, s.incarnation, l.machine.directory.Streams())
+	case verdict != directory.Applied && verdict != directory.Duplicate:
+		s.fleet.c.history.failf("%s: batch %d of %s, incarnation %d (now %d): got verdict %d, want accepted\n%+v",
+			node.id, r.Seq, s.id, r.Incarnation, s.incarnation, verdict, node.state.directory.Streams())
 	}
 	return true
 }
 
-// settle ends a time of faults: the server is registered, and the newest of its reports is in
-// the log.
-func (s *mpServer) settle() {
-	if s.left {
+// flush registers the server and reports until a batch is acknowledged, so that the directory can detect any lost ones.
+func (s *mpServer) flush() {
+	if s.deregistered {
 		return
 	}
 	s.register()
-	for began := time.Now(); !s.report(); <-time.After(20 * time.Millisecond) {
+	for began := time.Now(); !s.report(); time.Sleep(20 * time.Millisecond) {
 		if time.Since(began) > time.Minute {
-			s.f.c.h.failf("no batch of %s was applied for a minute", s.id)
+			s.fleet.c.history.failf("batches of %s: got errors for a minute, want success", s.id)
 			return
 		}
 	}
 }
 
-// verify checks what a replica knows of each chunk. gap: the state says that something of L1 is
-// lost. lossy are the pools in L2 of which it says so.
-func (s *mpServer) verify(node string, d *directory.Directory, gap bool, lossy map[directory.Pool]bool) {
-	var entry chunks.Entry
-	for k, fact := range s.facts {
-		said, pool := gap, directory.Pool{Instance: s.id, Backend: mpPlaces[k.place].Backend}
-		if mpPlaces[k.place].Shared {
-			pool.Instance = ""
+// verify compares a replica's directory with the server's true contents. A copy may differ only if its last report was
+// not acknowledged. If it is wrongly present or absent, the directory must also know that it is incomplete, through a
+// gap in the server's stream or an incomplete pool.
+func (s *mpServer) verify(node string, d *directory.Directory, gap bool, incomplete map[directory.Pool]bool) {
+	for id, want := range s.copies {
+		backend := mpBackends[id.backend]
+		mustMatch, knownIncomplete := want.acked, gap
+		if backend.Tier == chunks.L2 {
+			pool, mounted := s.pool(d, backend)
+			// If the pool's announcement was lost, only a gap can show that, and a restart clears the gap.
+			knownIncomplete = incomplete[pool] || !mounted && (gap || want.incarnation != s.incarnation)
+		} else if s.fleet.forgetsExpired && s.expired {
+			mustMatch = false
 		}
-		if mpPlaces[k.place].Tier == chunks.L2 {
-			mounts := slices.ContainsFunc(d.MountingServers(pool),
-				func(by directory.Server) bool { return by.ID == s.id })
-			// Of a pool that was never reported, only the stream can tell, and that has ended with its process.
-			said = lossy[pool] || !mounts && (gap || fact.incarnation != s.incarnation)
-		}
-		for place := range 2 {
-			size := int64(0)
-			if d.Chunks().Find(s.key(k.chunk, place), &entry) {
-				for _, p := range entry.Placements {
-					h := mpPlaces[k.place]
-					if (p.Instance == s.id || h.Shared) && p.Tier == h.Tier && p.Backend == h.Backend {
-						size = p.Size
-					}
-				}
-			}
-			sure := fact.sure && !(s.f.forgets && s.absent && mpPlaces[k.place].Tier == chunks.L1)
+		for rank := range 2 {
+			got := s.indexedSize(d, id, rank)
+			onlySizeDiffers := got != 0 && want.size != 0 // A repair does not correct sizes.
 			switch {
-			case size == fact.size:
-				s.f.count(func(c *fleetCounts) { c.equal++ })
-			case sure, !said && (size == 0 || fact.size == 0): // a comparison does not correct sizes
-				s.f.c.h.failf("%s: chunk %d of %s at %v has %d bytes, not %d (%+v, process %d, loss known: %v)", node,
-					k.chunk, s.id, mpPlaces[k.place], size, fact.size, fact, s.incarnation, said)
+			case got == want.size:
+				s.fleet.count(func(c *fleetCounts) { c.matched++ })
+			case !mustMatch && (knownIncomplete || onlySizeDiffers):
+				s.fleet.count(func(c *fleetCounts) { c.excused++ })
 			default:
-				s.f.count(func(c *fleetCounts) { c.lost++ })
+				s.fleet.c.history.failf("%s: chunk %d of %s in %v: got size %d (known incomplete: %t), want %+v",
+					node, id.chunk, s.id, backend, got, knownIncomplete, want)
 			}
 		}
-		if c, ok := d.ChunkTokens(s.hash(k.chunk)); ok && !slices.Equal(c.Tokens, []uint32{uint32(k.chunk), 7}) {
-			s.f.c.h.failf("%s: chunk %d of %s consists of %v", node, k.chunk, s.id, c.Tokens)
+		wantTokens := []uint32{uint32(id.chunk), 7}
+		if got, ok := d.ChunkTokens(s.hash(id.chunk)); ok && !slices.Equal(got.Tokens, wantTokens) {
+			s.fleet.c.history.failf("%s: chunk %d of %s: got tokens %v, want %v",
+				node, id.chunk, s.id, got.Tokens, wantTokens)
 		}
 	}
+}
+
+// pool returns the pool of an L2 backend, and whether the directory knows that this server mounts it.
+func (s *mpServer) pool(d *directory.Directory, backend chunks.Holder) (pool directory.Pool, mounted bool) {
+	pool.Backend = backend.Backend
+	if !backend.Shared {
+		pool.Instance = s.id
+	}
+	return pool, slices.ContainsFunc(d.MountingServers(pool), func(m directory.Server) bool { return m.ID == s.id })
+}
+
+// indexedSize returns the size that the directory has for one rank of a copy, or 0 if it does not list it.
+func (s *mpServer) indexedSize(d *directory.Directory, id mpCopyID, rank int) (size int64) {
+	var entry chunks.Entry
+	if !d.Chunks().Find(s.key(id.chunk, rank), &entry) {
+		return 0
+	}
+	backend := mpBackends[id.backend]
+	for _, p := range entry.Placements {
+		if (p.Instance == s.id || backend.Shared) && p.Tier == backend.Tier && p.Backend == backend.Backend {
+			size = p.Size
+		}
+	}
+	return size
 }

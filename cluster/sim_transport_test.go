@@ -12,188 +12,198 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// noSnapshots is for tests that want the whole log.
-func noSnapshots(o *Options) { o.SnapshotThreshold, o.TrailingLogs = 1<<20, 2<<20 }
+// TestSim_DeposedLeaderDropsItsEntries tests that a former leader never applies an uncommitted entry that only it has.
+// The new leader's AppendEntries can carry a commit index that covers that entry's index, without the entry that
+// replaces it.
+func TestSim_DeposedLeaderDropsItsEntries(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, tune: noSnapshots})
+		for _, r := range c.replicas() {
+			r.disk.setMaxSyncTime(0)
+		}
+		c.waitConverged()
+		old := c.waitLeader()
+		c.isolate(old.NodeID())
+		if got, err := old.Propose(timeoutContext(t, 10*time.Millisecond), registerBatch(1, 1, 0)); err == nil {
+			t.Fatalf("Propose on the isolated leader: got index %d, want an error", got.Index)
+		}
+		old.replica.crash()
+		c.net.HealAll()
 
-// A heartbeat of a newer term takes the main loop like every other request
-// (hashicorp/raft #695). On raft's fast path it would change term and state beside the
-// leader's loop, which would then store the next entry under a term that it does not
-// lead: an entry that no later check can tell from the true leader's.
+		// Provoke such a request by making the new leader's first write take 12 ms. Raft picks the entries of its
+		// second request to the crashed node after 5 to 10 ms (CommitTimeout), but reads the commit index only after a
+		// further backoff of 10 ms.
+		for _, node := range c.nodes() {
+			node.raft().RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
+				if o.Data == raft.Leader {
+					time.AfterFunc(12*time.Millisecond, node.replica.disk.hang())
+				}
+				return false
+			}))
+		}
+		c.commitNoop()
+		old.replica.start()
+		c.waitConverged() // compares the digests
+	})
+}
+
+// sendHeartbeat sends an empty AppendEntries request from one node to another.
+func sendHeartbeat(from, to *simNode, term uint64) (resp raft.AppendEntriesResponse, err error) {
+	req, server := &raft.AppendEntriesRequest{RPCHeader: rpcHeader(from.Node), Term: term}, to.replica.voter()
+	err = from.resources.transport.AppendEntries(server.ID, server.Address, req, &resp)
+	return resp, err
+}
+
+// TestSim_HeartbeatsTakeTheMainLoop tests that a leader that receives a heartbeat with a higher term steps down without
+// storing an entry in that term. Raft's heartbeat fast path would race with the leader's loop (hashicorp/raft#695).
 func TestSim_HeartbeatsTakeTheMainLoop(t *testing.T) {
-	simulated(t, func(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 1, tune: noSnapshots})
 		for range 5 {
-			leader, other := c.mustLead(), c.followers()[0]
-			term := leader.Term() + 7 // nobody will ever be elected for it
-			var answer raft.AppendEntriesResponse
-			err := other.resources.transport.AppendEntries(raft.ServerID(leader.NodeID()),
-				leader.resources.transport.LocalAddr(), &raft.AppendEntriesRequest{
-					RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(other.NodeID()),
-						Addr: []byte(other.PeerAddr())},
-					Term: term,
-				}, &answer)
-			if err != nil || answer.Term != term {
-				t.Fatalf("heartbeat: %+v, %v", answer, err)
+			leader, other := c.waitLeader(), c.followers()[0]
+			term := leader.Term() + 7 // This term never has a leader.
+			resp, err := sendHeartbeat(other, leader, term)
+			must(t, err)
+			wantEqual(t, "term of the response", resp.Term, term)
+			if _, err := leader.Propose(timeoutContext(t, 2*time.Second), noopEntry()); err == nil {
+				t.Error("Propose on the deposed leader: got success, want an error")
 			}
-			ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
-			if _, err := leader.Propose(ctx, fsm.EncodeLivenessReport(registry.LivenessReport{At: now()})); err == nil {
-				t.Error("an entry was committed by who leads no more")
-			}
-			cancel()
-			c.settle()
-			for _, r := range c.all() {
-				if index := r.disk.holdsTerm(term); index != 0 {
-					t.Errorf("%s has stored index %d under term %d, which nobody led", r.id, index, term)
+			c.waitConverged()
+			for _, r := range c.replicas() {
+				if index := r.disk.indexOfTerm(term); index != 0 {
+					t.Errorf("%s: got an entry at index %d in term %d, want none", r.id, index, term)
 				}
 			}
 		}
 	})
 }
 
-// A follower whose main loop is held up answers no heartbeat: else its leader would
-// count on it.
+// TestSim_HeartbeatsWaitForTheMainLoop tests that a follower whose main loop is blocked does not respond to heartbeats,
+// so that its leader does not count it toward the quorum.
 func TestSim_HeartbeatsWaitForTheMainLoop(t *testing.T) {
-	simulated(t, func(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 1})
-		leader, follower := c.mustLead(), c.followers()[0]
-		beat := func() (answer raft.AppendEntriesResponse, err error) {
-			err = leader.resources.transport.AppendEntries(raft.ServerID(follower.NodeID()),
-				follower.resources.transport.LocalAddr(), &raft.AppendEntriesRequest{
-					RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.NodeID()),
-						Addr: []byte(leader.PeerAddr())},
-					Term: leader.Term(),
-				}, &answer)
-			return answer, err
-		}
-		c.mark()
-		if answer, err := beat(); err != nil || !answer.Success {
-			t.Fatalf("heartbeat with nothing in its way: %+v, %v", answer, err)
+		leader, follower := c.waitLeader(), c.followers()[0]
+		c.commitNoop()
+		if resp, err := sendHeartbeat(leader, follower, leader.Term()); err != nil || !resp.Success {
+			t.Fatalf("heartbeat to a healthy follower: got %+v, %v, want success", resp, err)
 		}
 		release := follower.replica.disk.hang()
-		c.mark() // an entry for it to hang on
-		c.wait(100 * time.Millisecond)
+		c.commitNoop() // The follower blocks while it appends this entry.
+		time.Sleep(100 * time.Millisecond)
 		begin := time.Now()
-		if answer, err := beat(); err == nil {
-			t.Errorf("heartbeat answered after %v: %+v", time.Since(begin), answer)
+		if resp, err := sendHeartbeat(leader, follower, leader.Term()); err == nil {
+			t.Errorf("heartbeat to a blocked follower: got a response after %v (%+v), want a timeout",
+				time.Since(begin), resp)
 		}
 		release()
-		c.settle()
+		c.waitConverged()
 	})
 }
 
-// A leader that was cut off, and learns of a newer term by the answers to what it had
-// sent, ends its replication: later it stops in order (hashicorp/raft #612: with two
-// requests under way the sender hangs for good, and where a follower only refuses one,
-// it is never sent an entry again).
-func TestSim_CutOffLeaderEndsItsReplication(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, events: true})
+// TestSim_DeposedLeaderStopsReplicating tests that a leader that learns of a higher term from delayed responses stops
+// replicating, and can shut down cleanly. With two requests in flight, Raft's pipeline would hang (hashicorp/raft#612).
+func TestSim_DeposedLeaderStopsReplicating(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, latency: time.Millisecond, operations: true})
 		c.load.start()
 		for range 12 {
-			c.wait(500 * time.Millisecond)
-			leader := c.mustLead()
+			time.Sleep(500 * time.Millisecond)
+			leader := c.waitLeader()
 			c.isolate(leader.NodeID())
-			c.wait(1500 * time.Millisecond)
-			if now := c.mustLead(); now == leader {
-				t.Fatalf("%s still leads", leader.NodeID())
+			time.Sleep(1500 * time.Millisecond)
+			if c.waitLeader() == leader {
+				t.Fatalf("got the isolated %s as the leader, want another replica", leader.id)
 			}
 			c.heal()
 		}
 		c.load.stop()
-		c.settle()
-		c.load.verify(c.mustLead())
-	}) // the replicas stop here, each within its limits
+		c.waitConverged()
+		c.load.verify(c.waitLeader())
+	}) // The cluster's cleanup fails the test if a node does not close in time.
 }
 
-// A snapshot that was sent long ago, over a connection that is given up by now, does
-// not take a follower back to what it was then: raft itself would install it, and empty a
-// log as raft-wal has it.
-func TestSim_LateSnapshotDoesNotTakeTheStateBack(t *testing.T) {
+// TestSim_OutdatedSnapshotIsIgnored tests that a follower acknowledges a delayed InstallSnapshot that is older than its
+// state, but does not install it. Raft itself would, and would also empty a raft-wal log.
+func TestSim_OutdatedSnapshotIsIgnored(t *testing.T) {
 	for _, store := range []string{LogStoreBolt, LogStoreWAL} {
 		t.Run(store, func(t *testing.T) {
-			simulated(t, func(t *testing.T) { lateSnapshot(t, store == LogStoreWAL) })
+			inVirtualTime(t, func(t *testing.T) { testOutdatedSnapshot(t, store == LogStoreWAL) })
 		})
 	}
 }
 
-func lateSnapshot(t *testing.T, wal bool) {
-	c := startSim(t, simOptions{seed: 1, wal: wal, tune: noSnapshots}) // a store that has two newer ones would drop it
-	leader, follower := c.mustLead(), c.followers()[0]
+func testOutdatedSnapshot(t *testing.T, wal bool) {
+	c := startSim(t, simOptions{seed: 1, wal: wal, tune: noSnapshots})
+	leader, follower := c.waitLeader(), c.followers()[0]
 	c.load.start()
-	c.wait(time.Second)
-	if err := leader.Snapshot(context.Background()); err != nil {
-		t.Fatal(err)
-	}
-	snap := leader.replica.disk.newest()
-	c.wait(time.Second)
+	time.Sleep(time.Second)
+	must(t, leader.Snapshot(context.Background()))
+	snap := leader.replica.disk.newestSnapshot()
+	time.Sleep(time.Second)
 	c.load.stop()
-	c.settle()
+	c.waitConverged()
 	snapshotIndex := follower.snapshotIndex()
-	was := follower.machine.Applied()
-	if was <= snap.meta.Index {
-		t.Fatalf("the snapshot is of index %d, the follower at %d", snap.meta.Index, was)
+	applied := follower.state.Applied()
+	if applied <= snap.meta.Index {
+		t.Fatalf("got snapshot index %d, want less than the follower's applied index %d", snap.meta.Index, applied)
 	}
 
-	var answer raft.InstallSnapshotResponse
+	var resp raft.InstallSnapshotResponse
 	err := leader.resources.transport.InstallSnapshot(raft.ServerID(follower.NodeID()),
 		follower.resources.transport.LocalAddr(), &raft.InstallSnapshotRequest{
-			RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.NodeID()),
-				Addr: []byte(leader.PeerAddr())},
+			RPCHeader:       rpcHeader(leader.Node),
 			SnapshotVersion: snap.meta.Version, Term: leader.Term(),
 			LastLogIndex: snap.meta.Index, LastLogTerm: snap.meta.Term,
 			Configuration:      raft.EncodeConfiguration(snap.meta.Configuration),
 			ConfigurationIndex: snap.meta.ConfigurationIndex,
 			Size:               snap.meta.Size,
-		}, &answer, bytes.NewReader(snap.data))
-	if err != nil || !answer.Success {
-		t.Errorf("the follower has what is in it, and says %+v, %v", answer, err)
+		}, &resp, bytes.NewReader(snap.data))
+	if err != nil || !resp.Success {
+		t.Errorf("InstallSnapshot: got %+v, %v, want success", resp, err)
 	}
-	if now := follower.machine.Applied(); now < was {
-		t.Errorf("the follower went from index %d back to %d", was, now)
-	}
-	c.settle()
+	wantAtLeast(t, "applied index", follower.state.Applied(), applied)
+	c.waitConverged()
 	c.load.verify(follower)
 	c.load.start()
-	c.wait(time.Second)
+	time.Sleep(time.Second)
 	c.load.stop()
-	c.settle()
+	c.waitConverged()
 	c.load.verify(follower)
-	if index := follower.snapshotIndex(); index != snapshotIndex {
-		t.Errorf("the follower has installed the snapshot at index %d, want it only acknowledged", index)
-	}
+	wantEqual(t, "snapshot index", follower.snapshotIndex(), snapshotIndex)
 }
 
-// A replica that was away is sent entries as soon as it is back, however long it was
-// away: raft alone waits for up to ten seconds more.
-func TestSim_BackAtOnce(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond})
-		for _, away := range []time.Duration{time.Second, 12 * time.Second, 40 * time.Second} {
-			leader, follower := c.mustLead(), c.followers()[0]
+// TestSim_ReplicationResumesWithoutBackoff tests that a restarted follower receives entries immediately, however long
+// it was down. Raft's own backoff would add up to 10 s.
+func TestSim_ReplicationResumesWithoutBackoff(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startSim(t, simOptions{seed: 1, latency: time.Millisecond})
+		for _, downtime := range []time.Duration{time.Second, 12 * time.Second, 40 * time.Second} {
+			leader, follower := c.waitLeader(), c.followers()[0]
 			follower.replica.crash()
-			c.mark() // something to catch up with
-			c.wait(away)
+			c.commitNoop() // something to catch up with
+			time.Sleep(downtime)
 			begin := time.Now()
 			follower.replica.start()
-			back := follower.replica.now()
-			await(t, "caught up", isTrue("still behind", func() bool {
-				return back.machine.Applied() >= leader.machine.Applied()
-			}))
+			restarted := follower.replica.node()
+			waitUntil(t, "caught up", func() bool {
+				return restarted.state.Applied() >= leader.state.Applied()
+			})
 			if took := time.Since(begin); took > 1500*time.Millisecond {
-				t.Errorf("after %v away it took %v to catch up", away, took)
+				t.Errorf("time to catch up after %v of downtime: got %v, want at most 1.5s", downtime, took)
 			}
-			c.settle()
+			c.waitConverged()
 		}
 	})
 }
 
-// A replica has missed more than its link can carry within the timeout of one message. It
-// catches up with smaller messages; a single large one would fail again and again.
-func TestSim_ThinLink(t *testing.T) {
-	simulated(t, func(t *testing.T) {
+// TestSim_CatchUpOverSlowLink tests that the leader falls back to smaller AppendEntries requests if a full one cannot
+// reach a follower within the timeout.
+func TestSim_CatchUpOverSlowLink(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 1, tune: noSnapshots})
-		leader, away := c.mustLead(), c.followers()[0].replica
-		away.crash()
+		leader, follower := c.waitLeader(), c.followers()[0].replica
+		follower.crash()
 		b := fsm.NewBatch(registry.SessionID{1})
 		for number := range uint64(64) { // 28 MB
 			for b.Reset(); b.Len() < 440<<10; {
@@ -202,13 +212,11 @@ func TestSim_ThinLink(t *testing.T) {
 			}
 			entry := b.Encode(number+1, now())
 			a, err := leader.Propose(context.Background(), entry)
-			if err != nil {
-				t.Fatal(err)
-			}
-			c.h.ack(leader.NodeID(), entry, a)
+			must(t, err)
+			c.history.recordAck(leader.NodeID(), entry, a)
 		}
-		c.net.Delay(leader.NodeID(), away.id, 50*time.Millisecond, 0) // and memnet.Window: 5 MB a second
-		away.start()
-		c.settle()
+		c.net.Delay(leader.NodeID(), follower.id, 50*time.Millisecond, 0) // With memnet.Window, this allows 5 MB/s.
+		follower.start()
+		c.waitConverged()
 	})
 }

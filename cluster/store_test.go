@@ -6,150 +6,144 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 var errDisk = errors.New("no space left on device")
 
-// A store that fails or hangs ends the node, once, with the file and what to do.
+// TestStore_FaultIsFatal tests that an append that fails, panics or hangs stops the node with exactly one call of
+// OnFatal. Stale reads keep working, and Close does not wait for a hung disk.
 func TestStore_FaultIsFatal(t *testing.T) {
-	for _, c := range []struct {
-		name  string
-		fault func(release chan struct{}) func(call string) error
-		call  string // named in the message
-		text  string
+	for _, tt := range []struct {
+		name         string
+		fault        func() error
+		wantText     string
+		wantCloseErr bool
 	}{
-		{"append fails", func(chan struct{}) func(string) error {
-			return func(call string) error {
-				if call == "StoreLogs" {
-					return errDisk
-				}
-				return nil
-			}
-		}, "append", errDisk.Error()},
-		{"append hangs", func(release chan struct{}) func(string) error {
-			return func(call string) error {
-				if call == "StoreLogs" {
-					<-release
-				}
-				return nil
-			}
-		}, "append", "has not returned for 10s"},
-		{"append panics", func(chan struct{}) func(string) error {
-			return func(call string) error {
-				if call == "StoreLogs" {
-					panic("freelist: page 7 already freed")
-				}
-				return nil
-			}
-		}, "append", "page 7 already freed"},
+		{"error", func() error { return errDisk }, errDisk.Error(), false},
+		{"panic", func() error { panic("freelist: page 7 already freed") }, "page 7 already freed", false},
+		{"hang", func() error { time.Sleep(30 * time.Second); return nil }, "has not returned for 10s", true},
 	} {
-		t.Run(c.name, func(t *testing.T) {
-			simulated(t, func(t *testing.T) {
-				o := testOptions(t, "")
-				told := make(fatals, 10)
-				o.OnFatal = told.tell
-				p := newMemory(t, 1).parts(1)
-				n := mustStart(t, o, p)
-				await(t, "ready", n.Ready)
-				mustPropose(t, n, "x:1")
+		t.Run(tt.name, func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T) {
+				fatals := make(chan error, 10)
+				n := startSingleNode(t, simOptions{tune: func(o *Options) {
+					o.OnFatal = func(err error) { fatals <- err }
+				}})
+				mustPropose(t, n, "cmd:1")
+				synctest.Wait()
 
-				release := make(chan struct{})
-				p.store.(*memStore).break_(c.fault(release))
-				short, cancel := context.WithTimeout(context.Background(), 15*time.Second)
-				defer cancel()
-				begin := time.Now()
-				_, err := n.Propose(short, []byte("x:2"))
-				if !errors.Is(err, ErrUnknownOutcome) {
-					t.Errorf("propose: %v, want ErrUnknownOutcome", err)
+				n.replica.disk.injectFault("StoreLogs", tt.fault)
+				start := time.Now()
+				_, err := n.Propose(testContext(t), []byte("cmd:2"))
+				wantError(t, "Propose", err, ErrUnknownOutcome)
+				wantAtMost(t, "duration of Propose", time.Since(start), 11*time.Second)
+				wantError(t, "fatal error", <-fatals, ErrStore, "memory", "append", tt.wantText, "restart this replica")
+				wantErrors(t, "Ready", n.Ready(), ErrStopped, ErrStore)
+				_, err = n.Propose(testContext(t), []byte("cmd:3"))
+				wantError(t, "next Propose", err, ErrStore)
+				wantAtLeast(t, "index of a stale read", mustRead(t, n, Read{}).Index, 1)
+
+				start = time.Now()
+				if err := n.replica.exitAfterFatal(); (err != nil) != tt.wantCloseErr {
+					t.Errorf("Close: got %v, want an error: %t", err, tt.wantCloseErr)
 				}
-				if took := time.Since(begin); took > 11*time.Second {
-					t.Errorf("propose was answered after %v: it waited on although OnFatal had been told", took)
-				}
-				fatal := <-told
-				for _, want := range []string{"memory", c.call, c.text, "restart this replica"} {
-					if !errors.Is(fatal, ErrStore) || !strings.Contains(fatal.Error(), want) {
-						t.Errorf("OnFatal was told %q, want ErrStore with %q", fatal, want)
-					}
-				}
-				if err := n.Ready(); !errors.Is(err, ErrStopped) || !errors.Is(err, ErrStore) {
-					t.Errorf("ready: %v, want ErrStopped and ErrStore", err)
-				}
-				if _, err := n.Propose(short, []byte("x:3")); !errors.Is(err, ErrStore) {
-					t.Errorf("propose after: %v", err)
-				}
-				if f, err := n.Read(short, Read{}); err != nil || f.Index == 0 {
-					t.Errorf("stale read after: %+v, %v: the state in memory is sound", f, err)
-				}
-				// OnFatal's receiver closes the node; a hanging disk does not hold it.
-				begin = time.Now()
-				err = n.Close(context.Background())
-				hangs := strings.Contains(c.name, "hangs")
-				if hangs == (err == nil) || time.Since(begin) > 10*time.Second {
-					t.Errorf("close: %v after %v", err, time.Since(begin))
-				}
-				close(release)
-				<-time.After(time.Minute)
-				if len(told) > 0 {
-					t.Errorf("OnFatal was told again: %v", <-told)
-				}
+				wantAtMost(t, "duration of Close", time.Since(start), 10*time.Second)
+				time.Sleep(time.Minute)
+				wantEqual(t, "further calls of OnFatal", len(fatals), 0)
 			})
 		})
 	}
 }
 
-// When the vote cannot be written, raft panics on a goroutine of its own; that must
-// not be how an operator learns of it.
-func TestStore_VoteCannotBeWritten(t *testing.T) {
-	simulated(t, func(t *testing.T) {
-		c := startCluster(t, 3, nil)
-		leader := c.mustLead()
-		told := make(fatals, 10)
-		tell := told.tell
-		c.onFatal.Store(&tell)
-		for i := range c.nodes {
-			c.stores[i].break_(func(call string) error {
-				if call == "SetUint64" {
-					return errDisk
-				}
-				return nil
-			})
+// TestStore_TermWriteErrorIsFatal tests that a failure to persist the term goes to OnFatal. Raft itself would panic.
+func TestStore_TermWriteErrorIsFatal(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		fatals := make(chan error, 10)
+		c := startSim(t, simOptions{fakeFSM: true, tune: func(o *Options) {
+			o.OnFatal = func(err error) { fatals <- err }
+		}})
+		leader := c.waitLeader()
+		for _, r := range c.replicas() {
+			r.disk.injectFault("SetUint64", func() error { return errDisk })
 		}
-		c.memory.cut(leader) // the others must vote
-		if fatal := <-told; !errors.Is(fatal, ErrStore) || !strings.Contains(fatal.Error(), "write term") {
-			t.Errorf("OnFatal was told %v", fatal)
-		}
-		c.stop()
+		c.isolate(leader.id) // forces an election
+		wantError(t, "fatal error", <-fatals, ErrStore, "write term")
 	})
 }
 
-// When a replica that has just started cannot read its log again, to apply it, OnFatal is
-// told, too.
-func TestStore_CannotBeReadAfterStart(t *testing.T) {
-	virtually(t, func(t *testing.T, w *virtualCluster) {
-		n1, n2, n3 := formThree(w)
-		mustPropose(t, w.leader().node, "x:1")
-		w.together(n1, n2, n3)
-		for _, h := range w.all {
-			h.stop()
-		}
+// TestStore_ReadErrorDuringReplayIsFatal tests that a read error goes to OnFatal if it occurs after Raft has started,
+// while the node replays its committed entries.
+func TestStore_ReadErrorDuringReplayIsFatal(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newSim(t, simOptions{fakeFSM: true})
+		n1, n2, n3 := c.bootstrapThree()
+		mustPropose(t, c.waitLeader(), "cmd:1")
+		c.waitMembers(n1, n2, n3)
+		c.stopAll()
+
+		// Count the reads of a start that replays nothing.
+		committed := n1.disk.committed
+		n1.disk.committed = disk.EntryID{}
 		var reads atomic.Int64
-		n1.disk.store.break_(func(call string) error {
-			if call == "GetLog" && reads.Add(-1) == 0 {
+		n1.disk.injectFault("GetLog", func() error { reads.Add(1); return nil })
+		n1.start().stop()
+
+		// With a commit index, the start reads one more entry to verify it. The next read belongs to the replay.
+		n1.disk.committed = committed
+		firstReplayRead := reads.Swap(0) + 2
+		n1.disk.injectFault("GetLog", func() error {
+			if reads.Add(1) == firstReplayRead {
 				return errDisk
 			}
 			return nil
 		})
-		known := n1.disk.committed.e
-		n1.disk.committed.e = disk.EntryID{} // nothing is applied: only Open reads
-		n1.start().stop()
-		n1.disk.committed.e = known
-		reads.Store(-reads.Load() + 2) // the first after Open's, which then also reads the entry that is known
-		n1.start()
-		if err := <-n1.fatal; !errors.Is(err, ErrStore) || !strings.Contains(err.Error(), "read on memory") {
-			t.Errorf("OnFatal was told %v", err)
-		}
+		wantError(t, "fatal error", n1.start().waitFatal(time.Second), ErrStore, "read on memory")
+	})
+}
+
+// TestDiskSpace_CheckedAtStart tests that a node does not start with less than MinFreeBytes available.
+func TestDiskSpace_CheckedAtStart(t *testing.T) {
+	o := testOptions(t, testutil.MemoryDir(t))
+	o.MinFreeBytes = 1 << 60
+	_, err := Open(context.Background(), o)
+	if !errors.Is(err, ErrDiskSpace) || !strings.Contains(err.Error(), "the minimum is") {
+		t.Fatalf("got %v, want ErrDiskSpace", err)
+	}
+	o.MinFreeBytes = 1
+	mustClose(t, mustOpen(t, o))
+}
+
+// fillingDir is a data directory whose free space a test sets.
+type fillingDir struct {
+	dataDir
+	free *atomic.Int64
+}
+
+func (d fillingDir) FreeBytes() (int64, error) { return d.free.Load(), nil }
+
+// TestDiskSpace_CheckedWhileRunning tests that a node stops when its free space falls below MinFreeBytes, while it can
+// still shut down cleanly.
+func TestDiskSpace_CheckedWhileRunning(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		var free atomic.Int64
+		free.Store(2000)
+		n := startSingleNode(t, simOptions{
+			tune:          func(o *Options) { o.MinFreeBytes = 1000 },
+			tuneResources: func(r *resources) { r.dir = fillingDir{r.dir, &free} },
+		})
+		time.Sleep(time.Minute)
+		n.replica.wantNoFatal()
+		wantEqual(t, "FreeBytes", n.Counters().FreeBytes, 2000)
+		wantEqual(t, "MinFreeBytes", n.Counters().MinFreeBytes, 1000)
+
+		free.Store(999)
+		err := n.replica.waitFatal(waitTimeout)
+		wantError(t, "fatal error", err, ErrDiskSpace, "999 bytes are free, the minimum is 1000")
+		wantError(t, "Ready", n.Ready(), ErrDiskSpace)
 	})
 }
