@@ -83,24 +83,11 @@ func TestCLI_AgainstCluster(t *testing.T) {
 
 	tokens := []string{"--tokens", strings.TrimSuffix(strings.Repeat("0,", len(prompt)), ",")}
 	verb := func(args ...string) []string { return append(args, tokens...) }
-	// ended runs a command until no leader is lost under it, as happens on a busy machine, and returns its event id.
-	ended := func(name string, args ...string) (id string) {
-		for n := 1; ; n++ {
-			id = fmt.Sprint(name, "-", n)
-			_, out, errs := runCLI(t, addrs, append(args, "--event-id", id)...)
-			if !strings.Contains(out+errs, "leader was lost") {
-				return id
-			}
-			if name == "mv" { // The interrupted move may have been executed.
-				to.Evict(simworker.LocalCPU, to.Chunks(prompt))
-				from.Store(prompt)
-			}
-		}
+	const mv, cl = "mv", "cl"
+	for range 2 { // The second request returns the recorded result.
+		wantCLI(t, addrs, 0, []string{"moved 32 tokens (operation mv)"},
+			verb("move", "from", dest, "--event-id", mv)...)
 	}
-	mv := ended("mv", verb("move", "from", dest)...)
-	// not done twice
-	wantCLI(t, addrs, 0, []string{"moved 32 tokens (operation " + mv + ")"},
-		verb("move", "from", dest, "--event-id", mv)...)
 	Eventually(t, readyTimeout, "the move is seen to have arrived", func() error {
 		_, out, errs := runCLI(t, addrs, "events", mv)
 		if !strings.Contains(out, "instance "+dest+" has reported the chunks") {
@@ -110,19 +97,15 @@ func TestCLI_AgainstCluster(t *testing.T) {
 	})
 	wantCLI(t, addrs, 1, []string{"are both"}, verb("move", "from", "from")...)
 	for _, kind := range []string{"compress", "decompress"} { // in the worker's own words
-		id := ended(kind, verb(kind, "broken")...)
+		id := kind + "-1"
 		wantCLI(t, addrs, 1, []string{"the disk is on fire", "worker_error", id},
 			verb(kind, "broken", "--event-id", id)...)
 		awaitCLI(t, leader.URL(""), 0,
 			[]string{id + ": " + kind + " on broken/LocalCPUBackend: failed", "the disk is on fire"}, "events", id)
 	}
-	cl := "cl"
 	wantCLI(t, addrs, 0, []string{"operation cl is in progress"}, "clear", dest, "--event-id", cl, "--wait=false")
 	Eventually(t, readyTimeout, "what was not waited for is done", func() error {
 		_, out, _ := runCLI(t, addrs, "check-finish", cl)
-		if out == "interrupted\n" {
-			cl = ended("cl", "clear", dest)
-		}
 		if out != "done\n" {
 			return errors.New(out)
 		}
@@ -160,22 +143,13 @@ func TestCLI_AgainstCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	followers[0].Kill()
-	// says repeats a command until it says something: a busy machine may have no leader for a moment.
-	says := func(code int, words string, args ...string) {
-		t.Helper()
-		Eventually(t, formTimeout, strings.Join(args, " "), func() error {
-			if got, out, errs := runCLI(t, addrs, args...); got != code || !strings.Contains(out+errs, words) {
-				return fmt.Errorf("exit code %d, want %d with %q:\n%s%s", got, code, words, out, errs)
-			}
-			return nil
-		})
-	}
-	says(1, "quorum", "leave", needed.NodeID)
-	says(0, `node "`+needed.NodeID+`" is the leader`, "transfer") // not to the lost one
-	says(0, `node "`+lost.NodeID+`" has left`, "leave", lost.NodeID)
+	awaitCLI(t, addrs, 0, []string{"unreachable for"}, "status")
+	wantCLI(t, addrs, 1, []string{"quorum"}, "leave", needed.NodeID)
+	wantCLI(t, addrs, 0, []string{`node "` + needed.NodeID + `" is the leader`}, "transfer") // not to the lost one
+	wantCLI(t, addrs, 0, []string{`node "` + lost.NodeID + `" has left`}, "leave", lost.NodeID)
 	c.Forget(followers[0])
 	followers[1].ExpectDown()
-	says(0, `node "`+needed.NodeID+`" has left`, "leave", needed.NodeID) // it leads
+	wantCLI(t, addrs, 0, []string{`node "` + needed.NodeID + `" has left`}, "leave", needed.NodeID) // it leads
 	wantExit(t, followers[1].AwaitExit(), followers[1].Log(), codeRemoved, "removed")
 	c.Forget(followers[1])
 	c.AwaitMembers(1)

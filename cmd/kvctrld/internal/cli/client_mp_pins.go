@@ -33,7 +33,8 @@ type pinFlags struct {
 // the coordinator, which covers all MP servers.
 func newPin() *clientCommand {
 	c := newEngineOperation("pin [INSTANCE[/LOCATION]] --tokens ...",
-		"protect a prompt's chunks from eviction in an engine, or in the MP servers' L2", "pinned", (*clientCommand).locationRequest)
+		"protect a prompt's chunks from eviction in an engine, or in the MP servers' L2",
+		"pinned", (*clientCommand).locationRequest)
 	c.Long = "Pin protects a prompt's chunks from L2 eviction and deletes.\n\n" +
 		"Without an INSTANCE, the pin covers all MP servers: L2 eviction skips the chunks until kvctrld unpin, or " +
 		"until the --ttl expires. A pin does not keep chunks in a server's memory (L1). With --id, the command is " +
