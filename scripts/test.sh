@@ -29,6 +29,9 @@ long_e2e='^Test(Cluster|Backup)_|^Test(Coordinator_OneIsLeft|Upgrade_PreviousRel
 race_e2e='^Test(Agent|Coordinator|Crash|Purge|Relay|Router|Scan)_|^TestVectors$'
 race_simulations='^TestSim_(PartitionAndHeal|JoinAndLeaveUnderLoad|SnapshotInstall|LeaderChangesUnderLoad|Everything|CorruptedReplicaIsRepaired)$'
 
+# The tasks of these planners are coroutines, which never run in parallel.
+single_threaded="$planner_simulation ./coordinator/internal/jobs ./coordinator/internal/repair"
+
 # The tests of this package start no replica, and mostly process large data on one goroutine. The race tier runs only
 # those of its files that start goroutines.
 race_selective=./coordinator/internal/prefixstore
@@ -90,7 +93,7 @@ python_tests() { (cd "$1" && python3 -m unittest -q); }
 # race_tier selects packages and tests by where goroutines start.
 race_tier() {
 	concurrent='' tests=''
-	for package in $(packages_except $e2e $planner_simulation); do
+	for package in $(packages_except $e2e $single_threaded); do
 		files=$(with_goroutines "$package"/*.go)
 		if [ "$package" = "$race_selective" ]; then
 			tests="$tests $(with_go_statements "$package"/*_test.go)"
