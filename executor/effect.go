@@ -46,6 +46,11 @@ func (e *Executor) promptKeys(c *Command, instance string) (last func(n int) (re
 	return nil
 }
 
+// firstChunkEnd returns the length of a prompt's first chunk, but at most limit.
+func firstChunkEnd(last func(n int) (registry.Key, bool), limit int) int {
+	return sort.Search(limit, func(n int) bool { _, ok := last(n); return ok && n > 0 })
+}
+
 // awaitIndex polls a condition on the index, and reports whether it became true before the timeout or the end of ctx.
 func awaitIndex(ctx context.Context, timeout time.Duration, condition func() bool) bool {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -63,7 +68,7 @@ func awaitIndex(ctx context.Context, timeout time.Duration, condition func() boo
 func (e *Executor) expectsEffect(c *Command) bool {
 	var streams []registry.StreamRef
 	for _, w := range e.opts.Registry().Workers(c.Source.Instance) {
-		if l := locationOf(w, c.Source.Location); l.Keys > 0 && !(l.Lossy && l.Location == cpuBackend) {
+		if l := locationOf(w, c.Source.Location); l.Keys > 0 && !(l.Lossy && w.Beats && l.Location == cpuBackend) {
 			streams = append(streams, registry.StreamRef{WorkerRef: w.WorkerRef, Location: l.Location})
 		}
 	}
@@ -74,8 +79,7 @@ func (e *Executor) expectsEffect(c *Command) bool {
 	if last == nil {
 		return false
 	}
-	chunkSize := sort.Search(len(c.tokens()), func(n int) bool { _, ok := last(n); return ok })
-	first, ok := last(chunkSize)
+	first, ok := last(firstChunkEnd(last, len(c.tokens())))
 	return ok && slices.ContainsFunc(e.opts.Registry().Holders(first), func(holder registry.StreamRef) bool {
 		return slices.Contains(streams, holder)
 	})
@@ -99,20 +103,25 @@ func (e *Executor) checkEffect(ctx context.Context, c *Command, f *registry.Even
 		return
 	}
 	held, reason := "the prompt", "the engine may be unhealthy, or may have evicted it without a report; see its log"
-	switch c.Kind {
-	case registry.CommandClear:
+	if c.Kind == registry.CommandClear {
 		held, reason = "chunks", "LMCache keeps chunks that are pinned, in use, or were part of a move"
 		if c.Source.Location != cpuBackend {
 			reason = "LMCache can clear only " + cpuBackend
-		}
-	case registry.CommandCompress, registry.CommandDecompress:
-		if c.Method != "cachegen" {
-			reason = fmt.Sprintf(`LMCache supports only the method "cachegen", not %.64q`, c.Method)
 		}
 	}
 	f.State, f.Cause = registry.EventFailed, string(CauseNoEffect)
 	f.Detail = fmt.Sprintf("%s had no effect, although instance %q has %s in %s: %s",
 		c.Kind, c.Source.Instance, held, c.Source.Location, reason)
+}
+
+// checkMethod turns a success without any tokens into an error if LMCache does not know the compression method.
+func checkMethod(c *Command, f *registry.EventFinish) {
+	hasMethod := c.Kind == registry.CommandCompress || c.Kind == registry.CommandDecompress
+	if hasMethod && c.Method != "cachegen" && f.State == registry.EventDone && f.NumTokens == 0 {
+		f.State, f.Cause = registry.EventFailed, string(CauseNoEffect)
+		f.Detail = fmt.Sprintf(`%s had no effect: LMCache supports only the method "cachegen", not %.64q`,
+			c.Kind, c.Method)
+	}
 }
 
 // checkLocation turns a success without any tokens into an error if no worker of the instance

@@ -24,7 +24,7 @@ func TestDo_NoEffect(t *testing.T) {
 		{registry.CommandDecompress, cpu, `not "CacheGen"`},
 		{registry.CommandPin, disk, ""},
 		{registry.CommandMove, disk, ""},
-		{registry.CommandCompress, disk, ""},
+		{registry.CommandCompress, disk, `not "CacheGen"`},
 	} {
 		inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
 			f.startEngine("a", replyTokens(0))

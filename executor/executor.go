@@ -111,6 +111,7 @@ func (e *Executor) execute(execution *lifecycle.Execution, c *Command, planned [
 	} else {
 		f = e.sendAll(ctx, c, tasks)
 	}
+	checkMethod(c, &f)
 	if expectsEffect {
 		e.checkEffect(ctx, c, &f)
 	} else {

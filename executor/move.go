@@ -65,7 +65,7 @@ func (e *Executor) move(ctx context.Context, execution *lifecycle.Execution, c *
 	a := arrival{executor: e, command: c, tokens: len(copied), last: last, began: time.Now()}
 	for i, w := range f.Workers {
 		if w.NumTokens > 0 { // With an MLA model, only rank 0 has chunks.
-			a.ranks = append(a.ranks, tasks[i].partner.Worker)
+			a.partners = append(a.partners, tasks[i].partner)
 		}
 	}
 	if !awaitIndex(ctx, arrivalTimeout, a.isReported) {
@@ -90,8 +90,11 @@ func (e *Executor) move(ctx context.Context, execution *lifecycle.Execution, c *
 				c.Dest.Instance, c.Source.Instance, f.Detail)
 		}
 	}
-	if key, ok := a.lastKey(); ok {
-		f.Confirm = &registry.Confirmation{Key: key, Ranks: a.ranks}
+	if len(a.keys) > 0 {
+		f.Confirm = &registry.Confirmation{Key: a.keys[len(a.keys)-1]}
+		for _, p := range a.partners {
+			f.Confirm.Ranks = append(f.Confirm.Ranks, p.Worker)
+		}
 	}
 	return f
 }
@@ -111,40 +114,59 @@ func moveStep(tasks []task, tokens []lmcache.Token, keep bool) []task {
 type arrival struct {
 	executor *Executor
 	command  *Command
-	tokens   int     // length of the copied prefix
-	ranks    []int64 // the destination's ranks that were sent chunks
+	tokens   int                   // length of the copied prefix
+	partners []registry.WorkerInfo // the destination's workers that were sent chunks, as they were before the copy
 	began    time.Time
 	last     func(n int) (registry.Key, bool) // nil until the prompt is found in the index
+	keys     []registry.Key                   // set by findKeys
 }
 
-// lastKey returns the key of the last copied chunk. Chunks are stored in order, so it stands for all of them.
-func (a *arrival) lastKey() (registry.Key, bool) {
+// maxCheckedChunks limits the keys that confirm a move, because KeysOf hashes the whole prefix for each. A longer
+// prompt is checked at even intervals, including both ends.
+const maxCheckedChunks = 256
+
+// findKeys computes the keys of the copied chunks, once the index has the prompt at either engine.
+func (a *arrival) findKeys() {
 	for _, instance := range []string{a.command.Source.Instance, a.command.Dest.Instance} {
 		if a.last == nil {
 			a.last = a.executor.promptKeys(a.command, instance)
 		}
 	}
-	if a.last == nil {
-		return 0, false
+	if a.last == nil || a.keys != nil {
+		return
 	}
-	return a.last(a.tokens)
+	size := firstChunkEnd(a.last, a.tokens)
+	step := size * (1 + (a.tokens-1)/size/maxCheckedChunks)
+	for end := size; end < a.tokens+step; end += step {
+		if key, ok := a.last(min(end, a.tokens)); ok {
+			a.keys = append(a.keys, key)
+		}
+	}
 }
 
-// isReported reports whether every expected rank holds the last chunk. If the engines' hash profile is unknown, it
-// settles for any chunk in the location, which at least proves that the destination has such a cache.
+// isReported reports whether every partner holds the chunks. If their keys are unknown, or the partner's index may be
+// stale, it requires cache events that are newer than the copy.
 func (a *arrival) isReported() bool {
-	reg, dest := a.executor.opts.Registry(), a.command.Dest
-	key, known := a.lastKey()
+	reg, location := a.executor.opts.Registry(), a.command.Dest.Location
+	a.findKeys()
+	known := len(a.keys) > 0
 	if !known && time.Since(a.began) < min(eventLag, a.command.Deadline/2) { // The source may just have stored it.
 		return false
 	}
-	isMissing := func(rank int64) bool {
-		ref := registry.WorkerRef{Instance: dest.Instance, Worker: rank}
-		if known {
-			return !slices.Contains(reg.Holders(key), registry.StreamRef{WorkerRef: ref, Location: dest.Location})
+	for _, partner := range a.partners {
+		current, _ := reg.Worker(partner.WorkerRef)
+		before, now := locationOf(partner, location), locationOf(current, location)
+		// A full cache evicts as many chunks as it admits.
+		hasAdmitted := now.Keys > before.Keys || now.Keys == before.Keys && now.NextSeq > before.NextSeq
+		if (!known || now.Lossy) && !hasAdmitted {
+			return false
 		}
-		w, _ := reg.Worker(ref)
-		return locationOf(w, dest.Location).Keys == 0
+		stream := registry.StreamRef{WorkerRef: partner.WorkerRef, Location: location}
+		for _, key := range a.keys {
+			if !slices.Contains(reg.Holders(key), stream) {
+				return false
+			}
+		}
 	}
-	return !slices.ContainsFunc(a.ranks, isMissing)
+	return true
 }

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -28,7 +29,7 @@ func (f *fixture) admitAll(instance, location string, keys keysByRank) {
 	}
 }
 
-// A move deletes only after every destination rank that was sent chunks has reported the last one. The response of the
+// A move deletes only after every destination rank that was sent chunks has reported all of them. The response of the
 // source proves nothing.
 func TestMove_DeletesOnlyAfterTheDestinationReports(t *testing.T) {
 	indexed, unknownProfile := keysByRank{0: {4, 8}, 1: {4, 8}}, keysByRank{0: {99}, 1: {99}}
@@ -49,6 +50,8 @@ func TestMove_DeletesOnlyAfterTheDestinationReports(t *testing.T) {
 		{"new engine reports nothing", 8, indexed, [2]int64{8, 8}, nil, cpu, copyOnly, CauseNotArrived, false},
 		{"disk-only engine", 8, indexed, [2]int64{8, 8}, arrived, disk, copyOnly, CauseNotArrived, false},
 		{"one rank lacks a chunk", 8, indexed, [2]int64{8, 8}, keysByRank{3: {4, 8}, 5: {4}}, cpu,
+			copyOnly, CauseNotArrived, false},
+		{"one rank has only the tail", 8, indexed, [2]int64{8, 8}, keysByRank{3: {4, 8}, 5: {8}}, cpu,
 			copyOnly, CauseNotArrived, false},
 		{"MLA model", 8, keysByRank{0: {4, 8}}, [2]int64{8, 0}, keysByRank{3: {4, 8}}, cpu, copyAndDelete, "", true},
 		{"partial chunk is ignored", 8, indexed, [2]int64{6, 6}, keysByRank{3: {4}, 5: {4}}, cpu,
@@ -91,6 +94,29 @@ func TestMove_DeletesOnlyAfterTheDestinationReports(t *testing.T) {
 						t.Errorf("rank %d: got copy flags %v, want %v", rank, got, tt.wantSteps)
 					}
 				}
+			})
+		})
+	}
+}
+
+// Chunks that the destination reported before the copy prove nothing if the keys are unknown or events were lost.
+func TestMove_DistrustsEarlierReports(t *testing.T) {
+	for name, key := range map[string]registry.Key{"unknown profile": 99, "lossy index": 4} {
+		t.Run(name, func(t *testing.T) {
+			inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, f *fixture) {
+				source := f.startEngine("a", replyTokens(4))[0]
+				f.startEngine("b", noReply)
+				f.admit("a", 0, cpu, key)
+				f.admit("b", 0, cpu, key)
+				if name == "lossy index" {
+					stream := registry.StreamRef{WorkerRef: workerRef("b", 0), Location: cpu}
+					for _, seq := range []int64{0, 5} {
+						ops := registry.Ops{Stream: stream, Keys: []registry.Key{key}, Numbered: true, First: seq}
+						f.commitBatch(1, func(b *fsm.Batch) { b.Ops(ops) })
+					}
+				}
+				f.wantFailure(moveOf("a", "b", 256), registry.EventFailed, CauseNotArrived, "keeps them")
+				source.wantRequests(t, 1)
 			})
 		})
 	}

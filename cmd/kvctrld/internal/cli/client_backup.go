@@ -81,6 +81,7 @@ func (c *clientCommand) saveBackup(path string) error {
 		method:     http.MethodGet,
 		path:       "/admin/backup",
 		idempotent: true,
+		isRead:     true,
 		readResponse: func(body io.Reader) (err error) {
 			contents, err = backup.Save(path, body)
 			return err

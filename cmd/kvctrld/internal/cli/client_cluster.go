@@ -136,7 +136,8 @@ func newTransfer() *clientCommand {
 func newSnapshot() *clientCommand {
 	return newRequestCommand("snapshot", "take a Raft snapshot on one replica and compact its log",
 		func(c *clientCommand, _ []string) ([]byte, error) {
-			return c.postQuery(anyPlane, "/admin/snapshot", map[string]any{})
+			return c.send(restRequest{method: http.MethodPost, path: "/admin/snapshot", body: map[string]any{},
+				idempotent: true})
 		},
 		func(w io.Writer, status cluster.Status) {
 			rowf(w, "snapshot taken at index %d", status.LastSnapshotIndex)
