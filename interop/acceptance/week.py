@@ -180,6 +180,7 @@ def upgrade_agents(fleet: Fleet) -> None:
 def replace_replica(fleet: Fleet) -> None:
     """Replaces n3 without touching an agent. One of them then loses its route to the other seeds, and must use n4."""
     fleet.machines.boot(4)
+    fleet.type("kvctrld transfer n1")  # In the tutorial, n3 is not the leader either.
     fleet.type(commands.REPLACE_REPLICA + ". ~/kvctrl-cluster/operator/env")
     fleet.replicas = [1, 2, 4]
     fleet.watch.reload_targets()
