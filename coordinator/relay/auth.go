@@ -23,7 +23,7 @@ const (
 // authorize decides whether a request may send events.
 func (s *replicaSet) authorize(req *http.Request) (credential, verdict) {
 	c, isConfigured := s.keys.credentialOf(req.Header)
-	if isConfigured {
+	if isConfigured && !s.keys.hasOtherKey() { // Otherwise, a revoked key could write by means of its successor.
 		return c, accepted
 	}
 	v, isRecent := s.keys.recentVerdict(c)

@@ -80,6 +80,7 @@ func TestAuth_OtherClientsNeitherBorrowNorReplaceTheKey(t *testing.T) {
 			c.accept("server")
 			wantStatus(t, r, 200, "POST /events", "server", eventBody(1))
 			wantStatus(t, r, 401, "POST /events", "", eventBody(9))
+			wantStatus(t, r, 401, "POST /events", "revoked", eventBody(9))
 			wantStatus(t, r, 403, "POST /events", "router", eventBody(9))
 			for i := range 2 * maxCredentials {
 				wantStatus(t, r, 401, "POST /events", fmt.Sprint("wrong-", i), eventBody(9))

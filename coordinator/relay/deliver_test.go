@@ -97,13 +97,15 @@ func TestDeliver_RejectedBodyDoesNotBlockTheQueue(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				coord, rejections := &fakeCoordinator{}, 0
+				coord, rejections, began := &fakeCoordinator{}, 0, time.Now()
 				respond := func(req *http.Request) (*http.Response, error) {
 					if req.Header.Get("Authorization") != "Bearer k" {
 						t.Errorf("got headers %v, want the API key k", req.Header)
 					}
 					if rejections < c.rejections {
-						rejections++
+						if name != "server error" || time.Since(began) > internalErrorGrace {
+							rejections++
+						}
 						return c.respond(req)
 					}
 					return respondsWith(coord.ingest(req), "{}")(req)

@@ -26,7 +26,7 @@ type draft struct {
 
 func (s *spool) newDraft() *draft {
 	d := &draft{spool: s}
-	if d.file, d.diskErr = s.createPartial(); d.diskErr == nil {
+	if d.file, d.diskErr = s.createPartial(s.diskReserve); d.diskErr == nil {
 		d.guard = &diskspace.Guard{Writer: d.file, Path: s.dir, Reserve: s.diskReserve}
 	}
 	return d
@@ -75,9 +75,9 @@ func (d *draft) discard() {
 	d.spool.reserve(-d.size)
 }
 
-// createPartial creates the file for a new entry.
-func (s *spool) createPartial() (*os.File, error) {
-	if err := diskspace.Check(s.dir, 0, s.diskReserve); err != nil {
+// createPartial creates the file for a new entry, if more than reserve bytes are free.
+func (s *spool) createPartial(reserve int64) (*os.File, error) {
+	if err := diskspace.Check(s.dir, 0, reserve); err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(s.dir, 0o700); err != nil { // The disk may have been full at the start.
@@ -101,9 +101,9 @@ func (s *spool) commit(f *os.File, seq uint64) error {
 	return err
 }
 
-// persist writes an entry that is only in memory to disk.
+// persist writes an entry that is only in memory to disk. It may use the disk's reserve, as a last resort.
 func (s *spool) persist(entry spoolEntry) error {
-	f, err := s.createPartial()
+	f, err := s.createPartial(0)
 	if err != nil {
 		return err
 	}

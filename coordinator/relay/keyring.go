@@ -157,6 +157,15 @@ func (k *keyring) own() (c credential, isAccepted bool) {
 	return c, isAccepted
 }
 
+// hasOtherKey reports whether the cluster has accepted a key other than the configured one.
+func (k *keyring) hasOtherKey() bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return slices.ContainsFunc(k.records, func(r keyRecord) bool {
+		return r.verdict == accepted && r.credential != anonymous && r.credential != k.configured
+	})
+}
+
 // find returns the credential with a fingerprint. After a restart, it is unknown until its owner presents it again.
 func (k *keyring) find(fingerprint string) (credential, bool) {
 	k.mu.Lock()

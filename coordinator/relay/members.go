@@ -40,8 +40,9 @@ const (
 // savedMembers is what the relay has learned. It applies only to the same seeds, because others may belong to another
 // cluster.
 type savedMembers struct {
-	Seeds []string          `json:"seeds"`
-	URLs  map[string]string `json:"replicas"` // by node ID
+	Seeds     []string          `json:"seeds"`
+	ClusterID string            `json:"cluster_id"`
+	URLs      map[string]string `json:"replicas"` // by node ID
 }
 
 // memberWatcher adds the cluster's current members to the seeds of a replicaSet. It adds only addresses at which the
@@ -92,8 +93,8 @@ func (w *memberWatcher) refresh(ctx context.Context) error {
 			errs = append(errs, fmt.Errorf("%s: %w", replica, err))
 			continue
 		}
-		if isDirect && (!slices.Equal(view.Members, w.members) || time.Now().After(w.locateAt)) {
-			w.locateAll(ctx, view, replica.Scheme)
+		if !slices.Equal(view.Members, w.members) || time.Now().After(w.locateAt) {
+			w.locateAll(ctx, view, replica.Scheme, isDirect)
 		}
 		w.isUnsaved = w.isUnsaved && w.save() != nil // The disk may be full.
 		return nil
@@ -102,12 +103,22 @@ func (w *memberWatcher) refresh(ctx context.Context) error {
 }
 
 // locateAll finds an address for each member. It prefers the seeds, so that no replica is listed under two names.
-func (w *memberWatcher) locateAll(ctx context.Context, view memberlist.View, scheme string) {
-	seeds := map[string]string{}
+func (w *memberWatcher) locateAll(ctx context.Context, view memberlist.View, scheme string, isDirect bool) {
+	seeds, leadElsewhere := map[string]string{}, !isDirect
 	for _, seed := range w.replicas.seeds {
 		if found, isDirect, err := w.fetch(ctx, seed); err == nil && isDirect && found.ClusterID == view.ClusterID {
 			seeds[found.NodeID] = seed.String()
+		} else if err == nil {
+			leadElsewhere = true
 		}
+	}
+	if len(seeds) == 0 && leadElsewhere {
+		if w.members == nil || len(w.known.URLs) > 0 {
+			w.logger.Info("using only --coordinator, which leads to a proxy, through NAT or to a new cluster")
+			w.setKnown(nil)
+		}
+		w.members, w.locateAt = view.Members, time.Now().Add(relocateInterval)
+		return
 	}
 	urls, delay := map[string]string{}, relocateInterval
 	for _, member := range view.Members {
@@ -118,18 +129,24 @@ func (w *memberWatcher) locateAll(ctx context.Context, view memberlist.View, sch
 		if !ok {
 			delay = locateRetry
 			address, ok = w.known.URLs[member.NodeID] // It may only be restarting.
+			ok = ok && w.known.ClusterID == view.ClusterID
 		}
 		if ok {
 			urls[member.NodeID] = address
 		}
 	}
 	w.members, w.locateAt = view.Members, time.Now().Add(delay)
-	if !maps.Equal(urls, w.known.URLs) {
-		w.known.URLs, w.isUnsaved = urls, true
-		w.replicas.setLearned(urls)
+	if !maps.Equal(urls, w.known.URLs) || w.known.ClusterID != view.ClusterID {
+		w.known.ClusterID = view.ClusterID
+		w.setKnown(urls)
 		w.logger.Info("learned the cluster's replicas", "members", len(view.Members),
 			"reachable", strings.Join(slices.Sorted(maps.Values(urls)), ","))
 	}
+}
+
+func (w *memberWatcher) setKnown(urls map[string]string) {
+	w.known.URLs, w.isUnsaved = urls, true
+	w.replicas.setLearned(urls)
 }
 
 // locate returns the URL of a member's port for MP servers. The member may advertise its other REST port, which a

@@ -88,3 +88,17 @@ func TestMembers_AProxyIsNotBypassed(t *testing.T) {
 	f.views["proxy:9300"] = f.views["a:9300"]
 	f.watch(t, t.TempDir(), "proxy:9300")("proxy:9300")
 }
+
+func TestMembers_AreForgottenWhenTheSeedLeadsElsewhere(t *testing.T) {
+	for _, elsewhere := range []memberlist.View{
+		{ClusterID: "new", NodeID: "z", LocalAddr: "name:9300"},
+		{ClusterID: "ours", NodeID: "a", LocalAddr: "a:9300"},
+	} {
+		f, dir := &fakeMembers{members: "a b", views: map[string]memberlist.View{}}, t.TempDir()
+		f.listen("name:9300", "a", 9300)
+		f.listen("b:9300", "b", 9300)
+		f.watch(t, dir, "name:9300")("b:9300 name:9300")
+		f.views["name:9300"] = elsewhere
+		f.watch(t, dir, "name:9300")("name:9300")
+	}
+}

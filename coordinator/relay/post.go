@@ -60,7 +60,10 @@ func refusalStatus(err error) int {
 
 // isRefusal tells kvctrl's refusals from the errors of a proxy or a TLS listener, which use the same statuses.
 func isRefusal(status int, body []byte) bool {
-	if status == http.StatusUnprocessableEntity { // Validation errors have no code, and may be truncated.
+	switch status {
+	case http.StatusUnauthorized: // A proxy may check the keys on kvctrl's behalf.
+		return true
+	case http.StatusUnprocessableEntity: // Validation errors have no code, and may be truncated.
 		return bytes.Contains(body, []byte(`"detail"`))
 	}
 	var response errorResponse
@@ -70,7 +73,7 @@ func isRefusal(status int, body []byte) bool {
 	switch response.Code {
 	case "bad_body":
 		return !strings.HasPrefix(response.Detail, "incomplete request body") // That is the network's fault.
-	case "unauthorized", "forbidden", "too_large", "internal":
+	case "forbidden", "too_large", "internal":
 		return true
 	}
 	return false

@@ -114,11 +114,9 @@ func TestSpool_FlushSavesWhatIsInMemory(t *testing.T) {
 	s := mustOpen(t, dir, 1<<20)
 	s.diskReserve = fullDisk
 	mustAppend(t, s, "1")
-	if failed, err := s.flush(); failed != 1 || !errors.Is(err, syscall.ENOSPC) {
-		t.Errorf("got %d failures, %v; want 1 with ENOSPC", failed, err)
-	}
 	s.diskReserve = 0
 	mustAppend(t, s, "2")
+	s.diskReserve = fullDisk
 	if _, err := s.flush(); err != nil {
 		t.Fatal(err)
 	}

@@ -48,7 +48,11 @@ func (o observer) register(req *http.Request) (*http.Response, error) {
 
 func (o observer) heartbeat(req *http.Request, id string) (*http.Response, error) {
 	resp, err := o.next.RoundTrip(req)
-	o.agent.heard(id, credentialsOf(req.Header), err == nil && resp.StatusCode/100 == 2)
+	status := 0
+	if err == nil {
+		status = resp.StatusCode
+	}
+	o.agent.heard(id, credentialsOf(req.Header), status)
 	return resp, err
 }
 

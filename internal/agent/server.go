@@ -68,10 +68,12 @@ func (a *Agent) registered(r registration, credentials http.Header) {
 }
 
 // heard records a heartbeat. It is all that an agent sees of a server that registered before the agent started.
-func (a *Agent) heard(id string, credentials http.Header, accepted bool) {
+// status is 0 if no replica has responded.
+func (a *Agent) heard(id string, credentials http.Header, status int) {
+	accepted, refused := status/100 == 2, status == http.StatusUnauthorized || status == http.StatusForbidden
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if s := a.servers[id]; s != nil {
+	if s := a.servers[id]; s != nil && !refused {
 		s.silence.Reset(silenceTimeout)
 	} else if accepted {
 		a.addLocked(registration{ID: id}, credentials)
