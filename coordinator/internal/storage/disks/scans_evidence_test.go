@@ -242,3 +242,19 @@ func TestSidecar_TellsAnEmptiedDirectoryFromAnUnknownLayout(t *testing.T) {
 	d.wantScan(sidecar, true, true)
 	d.wantIndex()
 }
+
+// A scan that cannot see the server's process must not take the old files for proof that it understands the new ones.
+func TestScan_NoticesAnUnknownLayoutAmongOldFiles(t *testing.T) {
+	d := newFleet(t).startWithDisk("a")
+	d.location = diskscan.SamePath
+	d.write(keys(10, 200)...)
+	d.scan()
+	for _, k := range keys(0, 10) {
+		d.writeFile(diskscan.FileName(k)+".zst", time.Hour)
+	}
+	d.server.store(keys(0, 10)...)
+	if _, err := d.tryScan(d.path); !errors.Is(err, diskscan.ErrUnknownLayout) {
+		t.Errorf("got the error %v, want %v", err, diskscan.ErrUnknownLayout)
+	}
+	d.wantIndex(keys(0, 200)...)
+}
