@@ -1,13 +1,33 @@
-"""Three replicas of kvctrld that form one controller, behind the front."""
+"""Three replicas and HAProxy with the files of kvctrld init, so with TLS and authentication."""
 
+import json
+import os
 import random
+import subprocess
 from dataclasses import replace
 
+from cluster_files import ClusterFiles, inherited_environment
 from controllers import Endpoint, Kvctrld
 from front import Front
 from processes import wait_until
 
 REPLICAS = 3
+
+
+class Replica(Kvctrld):
+    """A replica that takes its settings from init's replica.env."""
+
+    def __init__(self, binary: str, files: ClusterFiles, endpoint: Endpoint, run_dir: str, name: str) -> None:
+        super().__init__(binary, None, endpoint, run_dir, name)
+        self._files = files
+
+    def command(self) -> list[str]:
+        return [self._binary, "serve", "--host", self.endpoint.host, "--port", str(self.endpoint.rest),
+                "--peer-addr", f"{self.endpoint.host}:{self.endpoint.peer}",
+                "--data-dir", os.path.join(self.run_dir, self.name + "-data")]
+
+    def env(self) -> dict[str, str]:
+        return self._files.environment(self.name, "kvctrl/replica.env")
 
 
 class Cluster:
@@ -16,21 +36,20 @@ class Cluster:
 
     name = "cluster"
 
-    def __init__(self, binary, haproxy, hash_profile, ports, run_dir):
-        self.run_dir = run_dir
+    def __init__(self, binary, haproxy, hash_profile, ports, run_dir, in_process=True, init_flags=()):
+        self.binary, self.run_dir = binary, run_dir
         # The front expects all replicas on its own ports, so each has a different address of the loopback network.
         self.network = f"127.{random.randint(1, 200)}.{random.randint(0, 249)}"
-        self.endpoint = Endpoint.take(ports, f"{self.network}.10")
-        hosts = [f"{self.network}.{i}" for i in range(1, REPLICAS + 1)]
-        join = ",".join(f"http://{host}:{self.endpoint.rest}" for host in hosts)
-        self.replicas = []
-        for i, host in enumerate(hosts, 1):
-            name = f"kv-{i}"  # the front's name for it
-            more = ["--node-id", name, "--join", join, "--bootstrap-expect", str(REPLICAS),
-                    "--advertise-host", self.endpoint.host]
-            self.replicas.append(
-                Kvctrld(binary, hash_profile, replace(self.endpoint, host=host), run_dir, name, more))
-        self.front = Front(haproxy, self.endpoint, self.replicas, ports, run_dir)
+        shared, self.coordinator_port = Endpoint.take(ports, f"{self.network}.10"), ports.take()
+        hosts = {f"kv-{i}": f"{self.network}.{i}" for i in range(1, REPLICAS + 1)}  # named as in haproxy.cfg
+        flags = [f"--replica={name}={host}" for name, host in hosts.items()] + ["--set", f"advertise-host={shared.host}"]
+        if in_process:
+            flags += ["--set", f"in-process=true,monitor-ports={json.dumps(shared.worker)},hash={hash_profile or ''}"]
+        self.files = ClusterFiles(binary, run_dir, [*flags, *init_flags], {9300: self.coordinator_port, 9400: shared.peer})
+        self.endpoint = replace(shared, tls=self.files.tls, token=self.files.read("operator/token"))
+        self.replicas = [Replica(binary, self.files, replace(self.endpoint, host=host), run_dir, name)
+                         for name, host in hosts.items()]
+        self.front = Front(haproxy, self.files, self.endpoint, self.replicas, ports, run_dir)
 
     @property
     def process(self):
@@ -38,10 +57,21 @@ class Cluster:
         return self.front.process
 
     def start(self):
+        """Starts what is not running, and waits until all replicas are ready."""
         for replica in self.replicas:
-            replica.launch()
-        self.front.start()
-        self.wait_whole()
+            if not replica.process or not replica.process.running():
+                replica.launch()
+        if not self.front.process:
+            self.front.start()
+            self.wait_whole()
+        for replica in self.replicas:
+            replica.wait_ready()
+
+    def cli(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Runs a kvctrld command as the operator, through HAProxy. Like operator/env, it names the port for MP servers."""
+        url = replace(self.endpoint, rest=self.coordinator_port).url
+        return subprocess.run(["bash", "-c", f'. "$0" && KVCTRL_ADDR={url} "$@"', self.files.path("operator/env"), self.binary, *arguments],
+                              env=inherited_environment(), capture_output=True, text=True, timeout=120)
 
     def running(self):
         return [replica for replica in self.replicas if replica.process.running()]

@@ -2,6 +2,7 @@
 
 import json
 import os
+import ssl
 import urllib.error
 import urllib.request
 from dataclasses import dataclass
@@ -16,10 +17,16 @@ class Endpoint:
     rest: int
     worker: dict  # pull, reply, heartbeat
     peer: int
+    tls: "ssl.SSLContext | None" = None
+    token: str = ""
 
     @classmethod
     def take(cls, ports, host="127.0.0.1"):
         return cls(host, ports.take(), {name: ports.take() for name in ("pull", "reply", "heartbeat")}, ports.take())
+
+    @property
+    def url(self) -> str:
+        return f"{'https' if self.tls else 'http'}://{self.host}:{self.rest}"
 
     def address(self, name):
         return f"{self.host}:{self.worker[name]}"
@@ -28,12 +35,14 @@ class Endpoint:
         """Returns (status, body); the body is parsed if it is JSON. Status None means that there was no answer within
         the timeout.
         """
-        request = urllib.request.Request(f"http://{self.host}:{self.rest}{path}", method=method)
+        request = urllib.request.Request(self.url + path, method=method)
+        if self.token:
+            request.add_header("Authorization", f"Bearer {self.token}")
         if body is not None:
             request.data = json.dumps(body).encode()
             request.add_header("Content-Type", "application/json")
         try:
-            with urllib.request.urlopen(request, timeout=timeout) as response:
+            with urllib.request.urlopen(request, timeout=timeout, context=self.tls) as response:
                 status, data = response.status, response.read()
         except urllib.error.HTTPError as error:
             status, data = error.code, error.read()

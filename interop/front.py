@@ -25,22 +25,17 @@ def prepare():
 class Front:
     """One address in front of three replicas, which all listen on the same ports as the front."""
 
-    def __init__(self, program, endpoint, replicas, ports, run_dir):
-        self.process = None
+    def __init__(self, program, files, endpoint, replicas, ports, run_dir):
+        self.process, self._files = None, files
         self.endpoint, self._program, self._replicas, self._run_dir = endpoint, program, replicas, run_dir
         self._old_pull, self._stats = ports.take(), ports.take()
         self._socket = os.path.join(run_dir, "front.sock")
 
     def start(self):
-        env = {k: v for k, v in os.environ.items() if not k.startswith("FRONT_")}
-        worker = self.endpoint.worker
-        env.update(
-            FRONT_HOST=self.endpoint.host, FRONT_REST_PORT=str(self.endpoint.rest), FRONT_PULL_PORT=str(worker["pull"]),
-            FRONT_OLD_PULL_PORT=str(self._old_pull), FRONT_REPLY_PORT=str(worker["reply"]),
-            FRONT_HEARTBEAT_PORT=str(worker["heartbeat"]), FRONT_STATS=f"{self.endpoint.host}:{self._stats}",
-            FRONT_SOCKET=self._socket)
-        for i, replica in enumerate(self._replicas, 1):
-            env[f"FRONT_REPLICA_{i}"] = replica.endpoint.host
+        env = self._files.environment("haproxy", "default/haproxy")
+        del env["FRONT_USER"]  # Only root can switch users.
+        env.update(FRONT_HOST=self.endpoint.host, FRONT_REST_PORT=str(self.endpoint.rest), FRONT_OLD_PULL_PORT=str(self._old_pull),
+                   FRONT_STATS=f"{self.endpoint.host}:{self._stats}", FRONT_SOCKET=self._socket)
         self.process = Process("haproxy", [self._program, "-db", "-f", os.path.join(ROOT, "deploy", "haproxy.cfg")],
                                os.path.join(self._run_dir, "haproxy.log"), env, self._run_dir)
         wait_until("haproxy answers", self._answers, 30, self.process)

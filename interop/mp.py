@@ -22,13 +22,14 @@ class MPServer:
     """One server, which registers by itself, and its engine, which has not yet attached."""
 
     def __init__(self, name: str, release: Release, addresses: list[str], port: int, ports: Ports, run_dir: str,
-                 bucket: Bucket | None) -> None:
+                 bucket: Bucket | None, credentials: str = "") -> None:
         """addresses are those to which the coordinator's name resolves, in the order in which they are tried. Without a bucket,
-        the server's L2 is a directory.
+        the server's L2 is a directory. With credentials, a GPU node's directory from kvctrld init, it uses TLS and the API key.
         """
         self.name, self._release, self._run_dir, self._bucket = name, release, run_dir, bucket
         self._engines, self._http, self._p2p = ports.take(), ports.take(), ports.take()
-        self._names, self._url = json.dumps({NAME: addresses}), f"http://{NAME}:{port}"
+        self._names, self._url = json.dumps({NAME: addresses}), f"{'https' if credentials else 'http'}://{NAME}:{port}"
+        self._credentials = credentials
         self.trace = os.path.join(run_dir, name + ".lct")
         self._server: Process | None = None
         self._engine: Process | None = None
@@ -42,6 +43,8 @@ class MPServer:
         p2p = ["--p2p-advertise-url", f"127.0.0.1:{self._p2p}"] if self._release.p2p else []
         env = self._release.env()
         env.update(INTEROP_NAMES=self._names, UCX_TLS="tcp,sm,self", UCX_NET_DEVICES="lo")
+        if self._credentials:
+            env.update(SSL_CERT_FILE=f"{self._credentials}/ca.crt", LMCACHE_API_KEY_FILE=f"{self._credentials}/api.key")
         self._server = Process(self.name, [
             self._release.python, os.path.join(INSIDE, "mp_server.py"), "server", "--instance-id", self.name,
             "--host", "127.0.0.1", "--port", str(self._engines), "--http-host", "127.0.0.1", "--http-port", str(self._http),

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs real routers, three kvctrld coordinators and MP servers that only report. All of it is in a network namespace of its
+"""Runs real routers, three replicas and MP servers that only report. All of it is in a network namespace of its
 own, with nothing but loopback, because Dynamo's indexer listens on all interfaces.
 """
 

@@ -86,9 +86,7 @@ class ClusterStand(Stand):
         """Starts the replicas that are not running, and returns how many different states the replicas have afterwards.
         """
         begun = time.monotonic()
-        for replica in self.controller.replicas:
-            if not replica.process.running():
-                replica.launch()
+        self.controller.start()
         states = len(self.controller.wait_whole())
         self.remarks.append(f"all equal {time.monotonic() - begun:.2f} s after the start")
         return states

@@ -52,15 +52,14 @@ class Coordinators(Cluster):
 
     process = None
 
-    def __init__(self, binary: str, ports: Ports, run_dir: str, flags: list[str] = FLAGS,
-                 kind: type[Coordinator] = Coordinator) -> None:
+    def __init__(self, binary: str, ports: Ports, run_dir: str, flags: list[str] = FLAGS) -> None:
         self.binary, self.run_dir = binary, run_dir
         network = f"127.{random.randint(1, 200)}.{random.randint(0, 249)}"
         first = Endpoint.take(ports, f"{network}.1")
         endpoints = [replace(first, host=f"{network}.{i}") for i in range(1, REPLICAS + 1)]
         join = ",".join(f"http://{e.host}:{e.rest}" for e in endpoints)
         more = ["--join", join, "--bootstrap-expect", str(REPLICAS), *flags]
-        self.replicas = [kind(binary, None, e, run_dir, f"kv-{i}", ["--node-id", f"kv-{i}", *more])
+        self.replicas = [Coordinator(binary, None, e, run_dir, f"kv-{i}", ["--node-id", f"kv-{i}", *more])
                          for i, e in enumerate(endpoints, 1)]
         self.relay = Relay(binary, None, Endpoint.take(ports), run_dir, "relay", ["--coordinator", join])
 

@@ -1,4 +1,4 @@
-"""Three coordinators behind HAProxy, MP servers that report what they store, and routers that choose between their engines."""
+"""Three replicas from kvctrld init behind HAProxy, MP servers that report what they store, and routers that choose between their engines."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any
 
+from cluster import Cluster
 from controllers import Endpoint
-from mp import MPServer
-from processes import GaveUp, Ports, Process, wait_until
+from mp import NAME, MPServer
+from processes import GaveUp, Ports, wait_until
 from release import Release
-from routers import BLOCK, MODEL, Dynamo, Engine, Mock, VLLMRouter, Worker, ask, source_of
-from stand_coordinator import Coordinator, Coordinators
+from routers import BLOCK, MODEL, Dynamo, Engine, Mock, VLLMRouter, Worker, source_of
 
-ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 CHUNK = 256
 MP_MODEL = "m"  # as the MP servers call MODEL
 OURS = 99  # as which rank Dynamo knows kvctrl's events: one that no engine has
@@ -26,45 +26,11 @@ TIERS = {"l1": "dram", "l2": "fs"}
 EVENTS = (5601, 5602, 5603)  # the ports with the events for pod-0, pod-1 and pod-2
 
 
-class Replica(Coordinator):
-    """A coordinator that has KV events for routers."""
-
-    def command(self) -> list[str]:
-        return [*super().command(), "--kv-events-map", self.file("map"), "--vllm-events", self.file("engines")]
-
-    def file(self, kind: str) -> str:
-        return f"{self.run_dir}/{self.name}-{kind}.yml"
-
-
-class Front:
-    """HAProxy with deploy/haproxy-coordinator.cfg: one address for the servers, for questions, and for routers that want events."""
-
-    def __init__(self, haproxy: str, replicas: list[Endpoint], run_dir: str) -> None:
-        self.host = replicas[0].host.rpartition(".")[0] + ".10"
-        self.port = replicas[0].rest
-        self.url = f"http://{self.host}:{self.port}"
-        self._command = [haproxy, "-db", "-f", os.path.join(ROOT, "deploy", "haproxy-coordinator.cfg")]
-        self._env = {"FRONT_HOST": self.host, "FRONT_PORT": str(self.port),
-                     "FRONT_KV_EVENTS_PORTS": f"{EVENTS[0]}-{EVENTS[-1]}",
-                     **{f"FRONT_REPLICA_{i}": replica.host for i, replica in enumerate(replicas, 1)}}
-        self._run_dir = run_dir
-
-    def start(self) -> None:
-        process = Process("haproxy", self._command, os.path.join(self._run_dir, "haproxy.log"), self._env, self._run_dir)
-        wait_until("a replica answers behind haproxy", self._answers, 30, process)
-
-    def _answers(self) -> bool:
-        try:
-            return ask(self.url + "/healthz", timeout=2)[0] == 200
-        except OSError:
-            return False
-
-
 class Server:
     """Tells the coordinator what an MP server would, with the same requests."""
 
-    def __init__(self, name: str, url: str, port: int) -> None:
-        self.name, self._url, self._port = name, url, port
+    def __init__(self, name: str, coordinator: Endpoint, port: int) -> None:
+        self.name, self._coordinator, self._port = name, coordinator, port
         self._http = Mock(port, {"detail": "this adapter does not support listing"}, 400)  # as that of a directory says
         self._numbers, self._started = itertools.count(1), int(time.time())
 
@@ -98,12 +64,12 @@ class Server:
         deadline = time.monotonic() + 10
         while True:
             try:
-                status, answer = ask(self._url + path, body)
+                status, answer = self._coordinator.request("POST", path, body, timeout=10)
             except OSError as why:
                 status, answer = 0, why
             if status == 200:
                 return answer
-            if status < 500 and status or time.monotonic() > deadline:
+            if status and status < 500 or time.monotonic() > deadline:
                 raise GaveUp(f"{path}: {status} {answer}")
             time.sleep(0.05)
 
@@ -114,18 +80,23 @@ class RoutersStand:
     def __init__(self, binary: str, haproxy: str, python: str, lmcache: Release | None, ports: Ports, run_dir: str) -> None:
         self.remarks: list[str] = []
         self.workers = [Worker(f"pod-{i}", ports.take()) for i in range(len(EVENTS))]
-        self.coordinators = Coordinators(binary, ports, run_dir, ["--instance-timeout", "600"], Replica)
+        self.coordinators = Cluster(binary, haproxy, None, ports, run_dir, in_process=False, init_flags=[
+            "--client", "router=query", "--tls-san", NAME,
+            "--set", "instance-timeout=600,kv-events-map=/etc/kvctrl/map.yml,vllm-events=/etc/kvctrl/engines.yml"])
+        files = self.coordinators.files
         newest = source_of(os.path.dirname(os.path.dirname(python)))
         self.engines = [Engine(python, source, ports, run_dir) for source in (newest, "")]  # those of pod-0 and pod-1
         engines = {"pods": {worker.address: {"events": engine.events, "replay": engine.replay, "server": f"mp-{i}", "model": MODEL}
                             for i, (worker, engine) in enumerate(zip(self.workers, self.engines))}}
         for replica in self.coordinators.replicas:
             for kind, content in {"map": self._map(replica.endpoint.host), "engines": engines}.items():
-                with open(replica.file(kind), "w") as f:
+                with open(files.path(f"{replica.name}/kvctrl/{kind}.yml"), "w") as f:
                     json.dump(content, f, indent=2)  # which is YAML, too
-        self.front = Front(haproxy, [replica.endpoint for replica in self.coordinators.replicas], run_dir)
-        self.servers = [Server(f"mp-{i}", self.front.url, ports.take()) for i in range(2)]
-        self.real = MPServer("mp-2", lmcache, [self.front.host], self.front.port, ports, run_dir, None) if lmcache else None
+        self.front = replace(self.coordinators.endpoint, rest=self.coordinators.coordinator_port, token=files.read("router/token"))
+        with_api_key = replace(self.front, token=files.read("agent/kvctrl-agent/api.key"))
+        self.servers = [Server(f"mp-{i}", with_api_key, ports.take()) for i in range(2)]
+        self.real = lmcache and MPServer("mp-2", lmcache, [self.front.host], self.front.rest, ports, run_dir, None,
+                                         credentials=files.path("agent/kvctrl-agent"))
         self.sources = [f"tcp://{self.front.host}:{port}" for port in EVENTS]
         self.dynamo = Dynamo(python, ports, run_dir)
         self.vllm_router = VLLMRouter(python, ports, run_dir, {
@@ -139,7 +110,6 @@ class RoutersStand:
 
     def start(self) -> None:
         self.coordinators.start()
-        self.front.start()
         if self.real:
             self.real.start()  # which takes some time
         for server in self.servers:
@@ -160,15 +130,16 @@ class RoutersStand:
         """Returns the workers to which vllm-router sends that many requests with a prompt."""
         return sorted({self.vllm_router.choose(tokens) for _ in range(requests)})
 
-    def asked(self, tokens: list[int], replica: str = "") -> Any:
-        """Returns what a replica answers to POST /query, by pod; any one if none is named. On a busy machine, HAProxy may take all
+    def asked(self, tokens: list[int], host: str = "") -> Any:
+        """Returns what a replica answers to POST /query, by pod; any one without a host. On a busy machine, HAProxy may take all
         of them for dead for a moment.
         """
         names = {worker.address: worker.name for worker in self.workers}
+        endpoint = replace(self.front, host=host or self.front.host)
         status, deadline = 503, time.monotonic() + 10
         answer: Any = None
         while status == 503 and time.monotonic() < deadline:
-            status, answer = ask((replica or self.front.url) + "/query", {"model_name": MODEL, "token_ids": tokens})
+            status, answer = endpoint.request("POST", "/query", {"model_name": MODEL, "token_ids": tokens})
         if status != 200:
             return {"status": status, "answer": answer}
         return {names.get(pod, pod): {tier: found[tier] for tier in ("gpu", "cpu", "disk") if found[tier]}

@@ -7,15 +7,17 @@ may be lost, because LMCache's PUSH has no acknowledgements; then there is a gap
 """
 
 import time
+from dataclasses import replace
 
 from script import Script, error
 from stand import CPU
-from steps import MISS
+from steps import MISS, compressing
 
 KEPT, WITHOUT_LEADER = (0, 1024), (10000, 10512)
 PINNED, MOVED, COPIED, CLEARED = (20000, 20512), (30000, 30512), (40000, 41024), (50000, 50768)
 AFTER_MOVE_OF_SOCKETS, WITHOUT_QUORUM, NEWCOMER = (60000, 60512), (70000, 70512), (80000, 80512)
 ROLLING = [(90000, 90512), (100000, 100512), (110000, 110512)]
+COMPRESSED, CLI_PINNED, CLI_MOVED = (120000, 121024), (130000, 130512), (140000, 140512)
 NO_LOSS = {"full syncs": {"inst0": [], "inst1": []}, "gaps": 0}
 
 STEPS = Script()
@@ -30,6 +32,14 @@ def _(stand):
     roles = [status["role"] for status in statuses.values()]
     return {"leaders": roles.count("leader"), "followers": roles.count("follower"),
             "voters": sum(node["voter"] for node in statuses[stand.controller.leader().name]["nodes"])}
+
+
+@step("secure", "status of a request through the front: without TLS, without a token, with the engines' key, as the operator",
+      [None, 401, 401, 200])
+def _(stand):
+    front, engine_key = stand.controller.endpoint, stand.controller.files.read("agent/kvctrl-agent/engine.key")
+    return [replace(front, tls=None, token="").status_of("/healthz"),
+            *(replace(front, token=token).request("GET", "/controller/workers")[0] for token in ("", engine_key, front.token))]
 
 
 @step("register", "the engines as every replica knows them",
@@ -320,6 +330,32 @@ def _(stand):
 @step("quorum-health", "health of all", {"inst0": {"0": 0}, "inst1": {"0": 0}, "inst2": {"0": 0}})
 def _(stand):
     return stand.health()
+
+
+# --- The leader is killed before a compression. Then the operator uses the CLI. ---
+
+@step("compress", "inst0 stores 1024 tokens; kill -9 of the leader; compress with cachegen at once; lookup", compressing("compressed"))
+def _(stand):
+    stand.store(stand.engines[0], *COMPRESSED)
+    stand.engines[0].load_compression()
+    stand.kill(stand.controller.leader())
+    compressed = stand.on_tokens("/compress", COMPRESSED, method="cachegen")
+    stand.since_kill("compressed")
+    return lambda: {"compressed": compressed, "lookup": stand.lookup(*COMPRESSED)}
+
+
+@step("cli", "inst2 stores three prompts; the CLI's lookup, pin, move and clear; lookup of each",
+      {"failed": {}, "lookups": [{"inst2": [CPU, 512]}, {"inst1": [CPU, 512]}, {}]})
+def _(stand):
+    for engine in stand.engines:
+        stand.home(engine)
+    prompts = CLI_PINNED, CLI_MOVED, CLEARED
+    for prompt in prompts:
+        stand.store(stand.engines[2], *prompt)
+    pinned, moved = (f"--tokens={start}..{end - 1}" for start, end in prompts[:2])
+    commands = [["lookup", pinned], ["pin", "inst2", pinned], ["move", "inst2", "inst1", moved], ["clear", "inst2"]]
+    failed = {command[0]: done.stdout + done.stderr for command in commands if (done := stand.controller.cli(*command)).returncode}
+    return lambda: {"failed": failed, "lookups": [stand.lookup(*prompt) for prompt in prompts]}
 
 
 @step("end-loss", "full syncs and gaps up to the end",

@@ -158,10 +158,10 @@ def _(stand: RoutersStand) -> Any:
     replica = next(r for r in stand.coordinators.replicas if r is not stand.coordinators.leader())
     replica.kill()
     stand.coordinators.start()
-    url = f"http://{replica.endpoint.host}:{replica.endpoint.rest}"
+    host = replica.endpoint.host
     prompts = [list(range(first, first + 960)) for first in range(10_000_000, 19_000_000, 500_000)]
     everything = {pod: {"gpu": 960, "cpu": 960, "disk": 960} for pod in ("pod-0", "pod-1")}
-    seconds = stand.seconds_until("the replica knows all of them", lambda: all(stand.asked(prompt, url) == everything for prompt in prompts))
+    seconds = stand.seconds_until("the replica knows all of them", lambda: all(stand.asked(prompt, host) == everything for prompt in prompts))
     stand.remarks.append(f"after {seconds:.1f} s")
     return True
 
