@@ -96,6 +96,27 @@ func (f *Front) finds(ctx context.Context, t testing.TB) error {
 	return err
 }
 
+func pinRequest(t testing.TB, id string) string {
+	return tokens0to1023(t, map[string]any{"instance_id": "sim-0", "location": "LocalCPUBackend", "event_id": id})
+}
+
+// pin pins the prompt through the front, and returns the ID and the response of the request that succeeded. As the
+// manual advises, it retries with the same ID, unless an election has interrupted the operation, which is final.
+func (f *Front) pin(t *testing.T, id string) (finalID, response string) {
+	t.Helper()
+	Eventually(t, readyTimeout, "the pin "+id, func() (err error) {
+		response, err = f.post(t.Context(), "/pin", pinRequest(t, id))
+		if err != nil && strings.Contains(err.Error(), `"code":"interrupted"`) {
+			id += "-again"
+		}
+		return err
+	})
+	if !strings.Contains(response, "1024") {
+		t.Errorf("pin %s: got %q, want 1024 tokens", id, response)
+	}
+	return id, response
+}
+
 // TestFront_ThreeReplicas runs workers and clients that only know the front, and kills each replica
 // in turn with kill -9. No lookup through the
 // front may fail, and a command must complete through the front within seconds, if
@@ -137,17 +158,7 @@ func TestFront_ThreeReplicas(t *testing.T) {
 		looked := f.keepLooking(t)
 		r.Kill()
 		killed := time.Now()
-		attempts := 0
-		Eventually(t, readyTimeout, "a command after the death of "+name, func() error {
-			attempts++ // A command that an election has interrupted keeps that result.
-			pin := tokens0to1023(t, map[string]any{"instance_id": "sim-0", "location": "LocalCPUBackend",
-				"event_id": fmt.Sprintf("after-%s-%d", name, attempts)})
-			pinned, err := f.post(t.Context(), "/pin", pin)
-			if err == nil && !strings.Contains(pinned, "1024") {
-				t.Errorf("pin through the front: %q", pinned)
-			}
-			return err
-		})
+		id, pinned := f.pin(t, "after-"+name)
 		took := time.Since(killed)
 		f.AwaitState("workers", name, "DOWN")
 		t.Logf("%s, %s: command done %s after its death, meanwhile %d lookups", name, status.Role,
@@ -155,6 +166,15 @@ func TestFront_ThreeReplicas(t *testing.T) {
 		r.Restart()
 		f.AwaitState("workers", name, "UP")
 		c.Converge()
+		record := f.request(t, http.MethodGet, "/events/"+id).body
+		for range o.Replicas { // HAProxy takes them in turn.
+			if got, err := f.post(t.Context(), "/pin", pinRequest(t, id)); err != nil || got != pinned {
+				t.Errorf("repeating %s: got %q and error %v, want %q", id, got, err, pinned)
+			}
+		}
+		if got := f.request(t, http.MethodGet, "/events/"+id); got.status != http.StatusOK || got.body != record {
+			t.Errorf("after repeating %s: got the record %s, want it unchanged: %s", id, got.body, record)
+		}
 	}
 	heartbeats, syncs := stop()
 	gaps, err := newClient(t, c.Leader()).metric("kvctrl_registry_sequence_gaps_total")
