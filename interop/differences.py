@@ -11,6 +11,7 @@ REASONS = {
     "check-finish": "LMCache stores no events, its check_finish always fails; kvctrld remembers each command",
     "copy-confirmed": "LMCache stores no events, and never asks whether a move's destination has the chunks",
     "move-disk": WORDS,
+    "compress-unknown": "LMCache reports a success with 0 tokens; kvctrld reports that the command had no effect",
     "compress": WORDS,
     "decompress": WORDS,
     "decompress-plain": WORDS,

@@ -88,7 +88,7 @@ class RepairStand(Stand):
         return next(row for row in worker["locations"] if row["location"] == CPU)
 
     def traffic(self, seed):
-        return Traffic(self, self.audit, seed)
+        return Traffic(self, self.audit, seed, lossy=self.other)
 
     def wait_sound(self, engine, seconds=120):
         """Waits until an engine's events are complete, as far as the controller can tell, and it is not in a full sync.

@@ -159,7 +159,7 @@ def _(stand):
     return stand.move("inst0", "inst1", *COPIED, copy=True, location=DISK)
 
 
-@step("compress-unknown", "compress with a method the worker does not know", 0)
+@step("compress-unknown", "compress with a method the worker does not know", error(502, "no effect", "cachegen"))
 def _(stand):
     return stand.on_tokens("/compress", COPIED, method="none")
 

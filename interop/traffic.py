@@ -4,8 +4,10 @@ import random
 import threading
 import time
 from collections import Counter
+from typing import Any
 
-from engine import CHUNK
+from engine import CHUNK, Engine
+from script import error
 from stand import CPU
 
 PROMPTS, LONGEST = 64, 8  # the longest prompt, in chunks; a shorter one is the beginning of it
@@ -16,7 +18,9 @@ RATE = 25  # per second, so that two cores have time for the engines as well
 class Traffic:
     """Runs one action after the other without waiting for the index, which is compared when everything is quiet."""
 
-    def __init__(self, stand, audit, seed):
+    def __init__(self, stand, audit, seed, lossy=None):
+        """lossy is an engine whose events are being lost, so that the index may be wrong about it."""
+        self._lossy = lossy
         self._stand, self._audit, self._random = stand, audit, random.Random(seed)
         self.done = Counter()
         self.refused = Counter()
@@ -43,8 +47,21 @@ class Traffic:
         else:
             answer = self._stand.move(engine.instance, other.instance, *prompt, copy=what == "copy")
         self.done[what] += 1
-        if not isinstance(answer, int):
+        if isinstance(answer, int):
+            return
+        if self._is_justified(answer, what, engine, other, prompt):
+            self.done["justified failures"] += 1
+        else:
             self.refused[f"{what}: {answer}"] += 1
+
+    def _is_justified(self, failure: Any, what: str, source: Engine, destination: Engine, prompt: tuple[int, int]) -> bool:
+        """Checks a reported failure against what the engines hold."""
+        if error(502, "had no effect")(failure):  # LMCache cannot clear chunks that were part of a move.
+            return source is self._lossy or what == "clear" and bool(source.keys())
+        if error(502, "has not reported the chunks")(failure):
+            kept = set(source.hashes(*prompt)) & set(source.keys())
+            return bool(kept) and (destination is self._lossy or not kept <= set(destination.keys()))
+        return False
 
 
 class Watch:
