@@ -44,6 +44,10 @@ func (c *cluster) resolveSharedHost() (warnings []string) {
 		return []string{"HAProxy's files are not written, because a replica or client is named " + proxyTarget}
 	case !slices.Contains(slices.Collect(maps.Values(c.Replicas)), c.sharedHost):
 		c.hasProxy = true
+		if names := sortedKeys(c.Replicas); len(names) > proxiedReplicas {
+			return []string{fmt.Sprintf("haproxy.cfg has %d servers, so HAProxy will not use %s", proxiedReplicas,
+				strings.Join(names[proxiedReplicas:], ", "))}
+		}
 	case len(c.Replicas) > 1:
 		return []string{fmt.Sprintf("advertise-host is %s, the address of one replica; a load balancer needs its own, "+
 			"because it uses the same ports", c.sharedHost)}

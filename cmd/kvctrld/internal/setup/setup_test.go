@@ -132,6 +132,7 @@ func TestRun_Warnings(t *testing.T) {
 		"cannot fail over":           {Settings: []string{"in-process=true"}},
 		"address of one replica":     {Settings: []string{"advertise-host=10.0.0.1"}},
 		"cannot name advertise-host": {Settings: []string{"advertise-host=10.0.0.256"}},
+		"will not use n4":            {Settings: []string{"advertise-host=lb"}, Replicas: []string{"n4=10.0.0.4"}},
 		"is named haproxy":           {Settings: []string{"advertise-host=lb"}, Clients: []string{"haproxy=read"}},
 	} {
 		result, err := Run(newCluster(t), r, now)
