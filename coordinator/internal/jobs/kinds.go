@@ -36,7 +36,7 @@ var kinds = map[registry.CommandKind]kind{
 		encodeUpdate: coordinator.EncodeUpdateJob, logFields: warmUpLogFields,
 	},
 	registry.CommandPurge: {
-		noun: "purge", run: withCallbacks(startPurge),
+		noun: "purge", run: runPurge,
 		encodeUpdate: coordinator.EncodeUpdatePurge, logFields: purgeLogFields,
 	},
 }

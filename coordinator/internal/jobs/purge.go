@@ -2,16 +2,13 @@ package jobs
 
 import (
 	"cmp"
-	"fmt"
 	"math"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/erasure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
@@ -21,8 +18,6 @@ const (
 	// purgePatience is how long a purge retries without progress, once for the servers and once for the replicas. It
 	// outlasts the restart of a process, and the expiry of a dead server.
 	purgePatience = 45 * time.Second
-	// maxErasureTime is how long a replica that is erasing counts as making progress.
-	maxErasureTime = 30 * time.Minute
 	// maxErasures is how often a purge erases if matching chunks appear during each erasure.
 	maxErasures = 3
 )
@@ -48,7 +43,7 @@ type purgeDirectory interface {
 
 // purger is the planner of a purge. It deletes in passes until the index lists nothing that matches (purge_delete.go,
 // purge_confirm.go), asks the servers what their memory still holds (purge_survey.go), and has every replica erase the
-// unused token IDs. Finally it inspects the stores (purge_verify.go), and starts over if they have matching chunks.
+// unused token IDs (purge_erase.go). Finally it inspects the stores (purge_verify.go).
 //
 // Success means that every chunk that was cached when the purge began is gone, except where a warning says otherwise,
 // and that the index listed no newer one after the erasure.
@@ -62,7 +57,6 @@ type purger struct {
 	progressAt time.Time
 	// lastDeleteAt is when the latest delete request ended.
 	lastDeleteAt time.Time
-	erasures     int
 
 	storages map[chunks.Holder]*purgedStorage
 	// failedAt holds the time of the latest failed request of each adapter.
@@ -92,34 +86,116 @@ type purger struct {
 	entry chunks.Entry // scratch space
 }
 
-func startPurge(r *Run) {
-	p := &purger{
-		Run: r, spec: r.job.Purge, progress: &r.job.PurgeProgress,
-		fewestKeys: math.MaxInt64, progressAt: r.Now(), lastDeleteAt: r.Now(),
-		storages: map[chunks.Holder]*purgedStorage{}, failedAt: map[l2adapter.Adapter]time.Time{},
-		warned: slices.Clone(r.job.PurgeProgress.Warnings), sidecars: map[l2adapter.Adapter]sidecarContact{},
-		lostDeletes: map[string]bool{}, lostBefore: map[string]bool{}, streams: r.watchStreams(""), began: r.Now(),
-		memory: map[string]memoryCheck{}, nextCountAt: map[string]time.Time{},
+// runPurge deletes, erases and verifies, and starts over if matching chunks have come or gone meanwhile. A purge that
+// cannot delete everything still erases what it can.
+func runPurge(t *plan.Task, r *Run) error {
+	p := newPurger(r)
+	if err := p.prepare(t); err != nil {
+		return err
 	}
-	// Every leader makes its own survey.
-	p.progress.IndexWasComplete = false
-	p.warned = slices.DeleteFunc(p.warned, func(f purge.Finding) bool { return f.Reason != purge.NotConfirmed })
-
-	awaitScans := func(then func()) { then() }
-	if p.progress.Phase == purge.PhaseSurvey {
-		awaitScans = p.scanBeforeDeletes()
-	}
-	// After this wait, the report of a delete is demonstrably newer than the purge, even by a coarse clock.
-	p.streams.sample(p.reachableServers(), func(map[string]plan.Status) {
-		p.wait(directory.ReportLag, func() {
-			if p.progress.Phase == purge.PhaseSurvey {
-				for _, doubt := range IndexDoubts(p.Directory) {
-					p.lostBefore[doubt.Subject] = true
-				}
+	for round := 1; ; round++ {
+		deletedAll, err := p.deleteAll(t)
+		if err != nil {
+			return err
+		}
+		unerased, err := p.erase(t)
+		if err != nil {
+			return err
+		}
+		if len(p.currentObstacles()) == 0 && deletedAll && len(unerased) == 0 && p.canVerify() {
+			if err := p.verify(t); err != nil {
+				return err
 			}
-			awaitScans(p.pass)
-		})
-	})
+		}
+
+		remaining := p.withFoundChunks(p.currentObstacles())
+		reappeared := deletedAll && len(remaining) > 0
+		// If the last chunks went only during the erasure, their token IDs may have survived it.
+		wentLate := !deletedAll && len(remaining) == 0
+		switch {
+		case len(unerased) > 0:
+			return p.conclude(append(unerased, remaining...))
+		case (reappeared || wentLate) && round < maxErasures:
+			p.progressAt = p.Now()
+		case wentLate:
+			return p.conclude(p.obstaclesOfLastPass())
+		default:
+			return p.conclude(remaining)
+		}
+	}
+}
+
+func newPurger(r *Run) *purger {
+	p := &purger{
+		Run: r, spec: r.job.Purge, progress: &r.job.PurgeProgress, streams: r.watchStreams(""),
+		began: r.Now(), progressAt: r.Now(), lastDeleteAt: r.Now(), fewestKeys: math.MaxInt64,
+		storages:    map[chunks.Holder]*purgedStorage{},
+		failedAt:    map[l2adapter.Adapter]time.Time{},
+		sidecars:    map[l2adapter.Adapter]sidecarContact{},
+		lostDeletes: map[string]bool{},
+		lostBefore:  map[string]bool{},
+		memory:      map[string]memoryCheck{},
+		nextCountAt: map[string]time.Time{},
+	}
+	// Every leader makes its own survey, and inherits only the warnings that it could not reconstruct.
+	p.progress.IndexWasComplete = false
+	for _, warning := range p.progress.Warnings {
+		if warning.Reason == purge.NotConfirmed {
+			p.warned = append(p.warned, warning)
+		}
+	}
+	return p
+}
+
+// prepare lets the index catch up with the servers' reports and, unless the deletes have already begun, their disks.
+func (p *purger) prepare(t *plan.Task) error {
+	if p.progress.Phase != purge.PhaseSurvey {
+		return p.readClocks(t)
+	}
+	scans := p.startIndexingScans()
+	if err := p.readClocks(t); err != nil {
+		return err
+	}
+	for _, doubt := range IndexDoubts(p.Directory) {
+		p.lostBefore[doubt.Subject] = true
+	}
+	return p.awaitIndexingScans(t, scans)
+}
+
+// deleteAll deletes in passes until the index lists no matching key and a survey confirms that. It returns false if it
+// gives up for lack of progress.
+func (p *purger) deleteAll(t *plan.Task) (deletedAll bool, err error) {
+	for err == nil {
+		left, pins := p.count(), p.Directory.CountPinsIn(p.spec.Filter)
+		if err := p.beginPass(t, left, pins); err != nil {
+			return false, err
+		}
+		switch {
+		case p.progress.IndexWasComplete:
+			return true, nil
+		case p.Since(p.progressAt) >= purgePatience:
+			return false, nil
+		case len(left) > 0 || pins > 0:
+			err = p.deletePage(t, left, pins)
+		case len(p.doubts) > 0:
+			err = p.repeatSurvey(t)
+		default:
+			err = p.survey(t)
+		}
+	}
+	return false, err
+}
+
+// beginPass discards the evidence that another delete would outdate, and publishes what holds the purge up.
+func (p *purger) beginPass(t *plan.Task, left []chunks.Usage, pins int64) error {
+	p.progress.Phase, p.verification = purge.PhaseDelete, nil
+	if len(left) > 0 || pins > 0 {
+		p.progress.IndexWasComplete, p.doubts = false, nil
+	}
+	p.progress.Obstacles = limitFindings(slices.DeleteFunc(p.obstacles(left, pins), func(f purge.Finding) bool {
+		return f.Reason == purge.StoredAgain // The storage may only be waiting for its turn.
+	}))
+	return p.saveProgress(t)
 }
 
 // count returns the storages with matching keys in a fixed order, and records the progress.
@@ -142,180 +218,10 @@ func (p *purger) count() []chunks.Usage {
 	return left
 }
 
-// pass decides what comes next: releasing pins, deleting, waiting for the index to be repaired, or erasing.
-func (p *purger) pass() {
-	left := p.count()
-	pins := p.Directory.CountPinsIn(p.spec.Filter)
-	p.progress.Phase, p.verification = purge.PhaseDelete, nil
-	if len(left) > 0 || pins > 0 {
-		p.progress.IndexWasComplete, p.doubts = false, nil
-	}
-	p.progress.Obstacles = limitFindings(slices.DeleteFunc(p.obstacles(left, pins), func(f purge.Finding) bool {
-		return f.Reason == purge.StoredAgain // It may only be that storage's turn.
-	}))
-	p.saveProgress(func() {
-		switch {
-		case p.progress.IndexWasComplete:
-			p.erase(false)
-		case p.Since(p.progressAt) >= purgePatience:
-			p.erase(true)
-		case pins > 0 && p.spec.Force:
-			p.apply(directory.PurgeStep{ReleasePins: true}, func() { p.deletePage(left, p.pass) })
-		case len(left) > 0 || pins > 0:
-			p.deletePage(left, p.pass)
-		case len(p.doubts) > 0:
-			p.wait(purgeRetryDelay, func() { p.rescanIncompleteDisks(func() { p.survey(p.pass) }) })
-		default:
-			p.survey(p.pass)
-		}
-	})
-}
-
-// apply commits a step. It stops the job instead if that fails.
-func (p *purger) apply(step directory.PurgeStep, then func()) {
+// apply commits a step. It fails if the job has ended.
+func (p *purger) apply(t *plan.Task, step directory.PurgeStep) error {
 	step.JobID = p.job.ID
 	proposal := &plan.Propose{Entry: coordinator.EncodePurgeStep(step), Retry: true}
-	p.Do(proposal, func() {
-		if err := cmp.Or(proposal.Err, p.refresh()); err != nil {
-			p.stop(err)
-			return
-		}
-		then()
-	})
-}
-
-// obstacles explains why each of the storages still has matching keys, and adds the other reasons not to succeed.
-func (p *purger) obstacles(left []chunks.Usage, pins int64) (found []purge.Finding) {
-	if pins > 0 {
-		finding := purge.Finding{Reason: purge.Pinned}
-		if p.spec.Force {
-			finding = purge.Finding{Reason: purge.StoredAgain, Subject: "the pin table"}
-		}
-		found = append(found, finding)
-	}
-	unmanaged := UnmanagedStorages(p.Inspector.Directory(), left)
-	for _, usage := range left {
-		s := p.storage(usage.Holder)
-		if finding, isUnmanaged := unmanaged[usage.Holder]; isUnmanaged && s.obstacle != "" && s.lastError == "" {
-			found = append(found, finding)
-			continue
-		}
-		finding := purge.Finding{Subject: purge.StorageName(usage.Holder), Keys: usage.Keys, Error: s.lastError}
-		if finding.Reason = cmp.Or(s.obstacle, purge.StoredAgain); finding.Reason != purge.Pinned {
-			found = append(found, finding)
-		}
-	}
-	if len(found) == 0 && len(left) > 0 { // The pins have just been released.
-		found = append(found, purge.Finding{Reason: purge.Pinned})
-	}
-	return append(found, p.doubts...)
-}
-
-// erase requests an erasure and waits for every replica. gaveUp is true if the deletes have stopped making progress.
-func (p *purger) erase(gaveUp bool) {
-	p.erasures++
-	p.progress.Phase = purge.PhaseErase
-	p.saveProgress(func() {
-		p.apply(directory.PurgeStep{EraseAt: max(p.timestamp(), 1)}, func() {
-			p.awaitReplicas(p.Directory.RequestedErasure(), func(replicas []purge.Finding) {
-				// A copy that was being made during the last delete must have had time to be reported.
-				p.wait(directory.ReportLag-p.Since(p.lastDeleteAt), func() { p.erased(gaveUp, replicas) })
-			})
-		})
-	})
-}
-
-// awaitReplicas polls until all replicas have fulfilled a request, or make no progress. then gets the remaining ones.
-//
-// A retry is not progress, or a replica with a full disk would keep the purge waiting. It may succeed, though, so the
-// purge does not give up before the attempt has ended.
-func (p *purger) awaitReplicas(request int64, then func([]purge.Finding)) {
-	began, progressAt := p.Now(), p.Now()
-	erased := map[string]bool{} // A replica that stops after its confirmation stays erased.
-	failed := map[string]bool{} // These have failed after the purge ran out of patience.
-	var poll func()
-	poll = func() {
-		ask := &plan.ConfirmErasure{Request: request}
-		p.Do(ask, func() {
-			var pending []purge.Finding
-			retrying := false
-			for _, answer := range ask.Replicas {
-				finding := purge.Finding{Reason: purge.ReplicaUnreachable, Subject: answer.Replica, Error: answer.Error}
-				switch {
-				case erased[answer.Replica]:
-					continue
-				case answer.State == erasure.Erased:
-					erased[answer.Replica], progressAt = true, p.Now()
-					continue
-				case answer.State == erasure.Working && p.Since(began) < maxErasureTime:
-					progressAt = p.Now()
-				case answer.State == erasure.Failing:
-					finding.Reason = purge.ErasureFailed
-					failed[answer.Replica] = p.Since(progressAt) >= purgePatience
-				case answer.State == erasure.Retrying:
-					finding.Reason = purge.ErasureFailed
-					retrying = retrying || !failed[answer.Replica] && p.Since(began) < maxErasureTime
-				}
-				pending = append(pending, finding)
-			}
-			if len(pending) == 0 || p.Since(progressAt) >= purgePatience && !retrying {
-				then(pending)
-				return
-			}
-			p.wait(pollInterval, poll)
-		})
-	}
-	poll()
-}
-
-// erased verifies the purge, unless it is already clear that it must fail or start over.
-func (p *purger) erased(gaveUp bool, replicas []purge.Finding) {
-	remaining := p.obstacles(p.count(), p.Directory.CountPinsIn(p.spec.Filter))
-	if gaveUp || len(replicas)+len(remaining) > 0 || !p.canVerify() {
-		p.conclude(gaveUp, replicas)
-		return
-	}
-	// Servers may join meanwhile, and a listing deletes what it finds.
-	p.verify(func() { p.survey(func() { p.conclude(false, nil) }) })
-}
-
-// conclude checks the index once more after an erasure, and finishes the purge or starts over.
-func (p *purger) conclude(gaveUp bool, replicas []purge.Finding) {
-	before := p.progress.Obstacles
-	remaining := p.withFoundChunks(p.obstacles(p.count(), p.Directory.CountPinsIn(p.spec.Filter)))
-	// If the last chunks have gone during the erasure, their token IDs may have survived it.
-	changed := gaveUp == (len(remaining) == 0)
-	if changed && len(replicas) == 0 && p.erasures < maxErasures {
-		p.progressAt = p.Now()
-		p.pass()
-		return
-	}
-	if gaveUp && len(remaining) == 0 && len(replicas) == 0 {
-		if remaining = before; len(before) == 0 {
-			remaining = []purge.Finding{{Reason: purge.StoredAgain, Subject: "the fleet"}}
-		}
-	}
-	obstacles := slices.Concat(replicas, remaining, p.hiddenAdapters())
-	p.recordVerdict(obstacles)
-	if len(obstacles) == 0 {
-		p.finish(nil)
-		return
-	}
-	const maxNamed = 4
-	var named []string
-	for _, finding := range obstacles[:min(len(obstacles), maxNamed)] {
-		named = append(named, finding.String())
-	}
-	if len(obstacles) > maxNamed {
-		named = append(named, fmt.Sprintf("and %d more", len(obstacles)-maxNamed))
-	}
-	p.finish(&Error{Cause: obstacles[0].Reason, Message: strings.Join(named, "; ")})
-}
-
-// limitFindings returns as many findings as the record of a purge can hold, and nil if there are none.
-func limitFindings(findings []purge.Finding) []purge.Finding {
-	if len(findings) == 0 {
-		return nil
-	}
-	return findings[:min(len(findings), purge.MaxFindings)]
+	t.Do(proposal)
+	return cmp.Or(proposal.Err, p.refresh())
 }

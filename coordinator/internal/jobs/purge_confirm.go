@@ -22,7 +22,7 @@ import (
 
 // deletedFromL2 handles a response. Keys leave the index without a report only here, right after they were deleted,
 // because a key that is still listed later may have been stored again.
-func (p *purger) deletedFromL2(q *purgeRequest, s *purgedStorage, then func()) {
+func (p *purger) deletedFromL2(t *plan.Task, q *purgeRequest, s *purgedStorage) error {
 	silent := l2adapter.DeletesWithoutReport(p.Directory, q.server.ID, &chunks.Placement{Holder: q.holder})
 	var unconfirmed []chunks.Key
 	q.keys = slices.DeleteFunc(q.keys, func(key chunks.Key) bool {
@@ -35,28 +35,30 @@ func (p *purger) deletedFromL2(q *purgeRequest, s *purgedStorage, then func()) {
 		return true
 	})
 	if q.unreported = q.keys; len(unconfirmed) == 0 {
-		then()
-		return
+		return nil
 	}
 	p.warn(purge.Finding{
 		Reason: purge.NotConfirmed, Subject: purge.StorageName(q.holder), Keys: int64(len(unconfirmed)),
 	})
 	s.markedByPurge = s.markedByPurge || !p.needsListing(directory.PoolOf(&q.holder))
 	// The warning is stored first, because a new leader could not tell that the keys had existed.
-	p.saveProgress(func() { p.removeFromIndex(q.holder, unconfirmed, then) })
+	if err := p.saveProgress(t); err != nil {
+		return err
+	}
+	return p.removeFromIndex(t, q.holder, unconfirmed)
 }
 
 // confirmPage waits for the reports of a page's deletes.
-func (p *purger) confirmPage(requests []*purgeRequest, then func()) {
+func (p *purger) confirmPage(t *plan.Task, requests []*purgeRequest) error {
 	awaited := slices.DeleteFunc(slices.Clone(requests), func(q *purgeRequest) bool { return len(q.unreported) == 0 })
 	if len(awaited) == 0 {
-		p.wait(purgeRetryDelay, then)
-		return
+		return p.sleep(t, purgeRetryDelay)
 	}
-	p.awaitReports(awaited, func() {
-		p.judgeUnreported(awaited)
-		then()
-	})
+	if err := p.awaitReports(t, awaited); err != nil {
+		return err
+	}
+	p.judgeUnreported(awaited)
+	return nil
 }
 
 // isListed reports whether the index has a key in the storage of a request.
@@ -66,20 +68,19 @@ func (p *purger) isListed(q *purgeRequest, key chunks.Key) bool {
 }
 
 // awaitReports waits until the index no longer lists the deleted keys, or the reports are overdue.
-func (p *purger) awaitReports(requests []*purgeRequest, then func()) {
-	deadline := p.Now().Add(purgeReportWait)
+func (p *purger) awaitReports(t *plan.Task, requests []*purgeRequest) error {
 	allReported := func() bool {
 		for _, q := range requests {
 			for len(q.unreported) > 0 && !p.isListed(q, q.unreported[0]) {
 				q.unreported = q.unreported[1:]
 			}
 			if len(q.unreported) > 0 {
-				return !p.Now().Before(deadline)
+				return false
 			}
 		}
 		return true
 	}
-	p.waitUntil(allReported, deadline, then)
+	return p.awaitUntil(t, p.Now().Add(purgeReportWait), allReported)
 }
 
 // judgeUnreported decides for each unreported key whether it is presumed gone or must still be reported.
@@ -135,21 +136,22 @@ func (p *purger) explainsSilence(q *purgeRequest) bool {
 }
 
 // removeFromIndex removes keys although no report says that they are gone. It marks an L2 pool as incomplete.
-func (p *purger) removeFromIndex(holder chunks.Holder, keys []chunks.Key, then func()) {
-	if len(keys) == 0 {
-		then()
-		return
+func (p *purger) removeFromIndex(t *plan.Task, holder chunks.Holder, keys []chunks.Key) error {
+	for len(keys) > 0 {
+		var batch keybatch.Batch
+		count := 0
+		for ; count < min(len(keys), coordinator.MaxLost) && !batch.Full(); count++ {
+			batch.Add(keys[count], 0)
+		}
+		if holder.Tier == chunks.L1 {
+			if err := p.apply(t, directory.PurgeStep{Holder: holder, Absent: batch.Take()}); err != nil {
+				return err
+			}
+		} else {
+			// If this fails, a later pass deletes the keys again, and the warning counts them twice.
+			t.Do(&plan.Propose{Entry: coordinator.EncodeLost(directory.PoolOf(&holder).Holder(), keys[:count])})
+		}
+		keys = keys[count:]
 	}
-	var batch keybatch.Batch
-	count := 0
-	for ; count < min(len(keys), coordinator.MaxLost) && !batch.Full(); count++ {
-		batch.Add(keys[count], 0)
-	}
-	next := func() { p.removeFromIndex(holder, keys[count:], then) }
-	if holder.Tier == chunks.L1 {
-		p.apply(directory.PurgeStep{Holder: holder, Absent: batch.Take()}, next)
-		return
-	}
-	// If this fails, a later pass deletes the keys again, and the warning counts them twice.
-	p.Do(&plan.Propose{Entry: coordinator.EncodeLost(directory.PoolOf(&holder).Holder(), keys[:count])}, next)
+	return nil
 }

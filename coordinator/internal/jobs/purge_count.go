@@ -1,9 +1,7 @@
 package jobs
 
 import (
-	"cmp"
 	"errors"
-	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
@@ -31,39 +29,36 @@ func (c tenantCount) isFinal() bool {
 	return c.err == nil || c.err == errQueueOverflowed || plan.FailureOf(c.err) == plan.Refused
 }
 
-// countTenant asks a server until its answer is final, or inspectionPatience has passed since began.
-func (p *purger) countTenant(server directory.Server, began time.Time, then func(tenantCount)) {
-	p.wait(p.nextCountAt[server.ID].Sub(p.Now()), func() {
+// countTenant asks a server until its answer is final, or inspectionPatience has passed. It fails if the job ends.
+func (p *purger) countTenant(t *plan.Task, server directory.Server) (tenantCount, error) {
+	began := p.Now()
+	for {
+		if err := p.sleep(t, p.nextCountAt[server.ID].Sub(p.Now())); err != nil {
+			return tenantCount{}, err
+		}
 		asked := p.Now()
-		p.readCount(server, func(count tenantCount) {
-			rest := min(max(scrapeRestFactor*p.Since(asked), purgeRetryDelay), inspectionPatience)
-			p.nextCountAt[server.ID] = p.Now().Add(rest)
-			if count.isFinal() || p.Since(began) >= inspectionPatience {
-				then(count)
-				return
-			}
-			p.countTenant(server, began, then)
-		})
-	})
+		count := p.readCount(t, server)
+		rest := min(max(scrapeRestFactor*p.Since(asked), purgeRetryDelay), inspectionPatience)
+		p.nextCountAt[server.ID] = p.Now().Add(rest)
+		if count.isFinal() || p.Since(began) >= inspectionPatience {
+			return count, nil
+		}
+	}
 }
 
 // readCount reads a server's counters before and after its key count.
-func (p *purger) readCount(server directory.Server, then func(tenantCount)) {
+func (p *purger) readCount(t *plan.Task, server directory.Server) tenantCount {
 	before := &plan.ReadCounters{Server: server, Salt: p.spec.Salt}
-	sample := &plan.Sample{Server: server}
+	if t.Do(before); before.Err != nil {
+		return tenantCount{err: before.Err}
+	}
+	status := sampleStatus(t, server)
 	after := &plan.ReadCounters{Server: server, Salt: p.spec.Salt}
-	p.Do(before, func() {
-		if before.Err != nil {
-			then(tenantCount{err: before.Err})
-			return
-		}
-		p.Do(sample, func() {
-			p.Do(after, func() {
-				keys, err := boundTenantKeys(before.Counters, sample.Status.ResidentKeys, after.Counters)
-				then(tenantCount{keys: keys, err: cmp.Or(after.Err, err)})
-			})
-		})
-	})
+	if t.Do(after); after.Err != nil {
+		return tenantCount{err: after.Err}
+	}
+	keys, err := boundTenantKeys(before.Counters, status.ResidentKeys, after.Counters)
+	return tenantCount{keys: keys, err: err}
 }
 
 // boundTenantKeys returns the most keys that a tenant can have had between two scrapes. A scrape is not atomic, so it

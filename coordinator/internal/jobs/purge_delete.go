@@ -74,13 +74,19 @@ func (q *purgeRequest) adapter() l2adapter.Adapter {
 	return l2adapter.Adapter{Server: q.server.ID, Backend: q.holder.Backend}
 }
 
-// deletePage deletes a page of the keys in the given storages, and waits for the reports.
-func (p *purger) deletePage(left []chunks.Usage, then func()) {
-	requests := p.selectPage(left)
-	sent := joinAll(len(requests), func() { p.confirmPage(requests, then) })
-	for _, q := range requests {
-		p.send(q, sent)
+// deletePage deletes a page of the keys in the given storages, and waits for the reports. A forced purge first
+// releases the matching pins.
+func (p *purger) deletePage(t *plan.Task, left []chunks.Usage, pins int64) error {
+	if pins > 0 && p.spec.Force {
+		if err := p.apply(t, directory.PurgeStep{ReleasePins: true}); err != nil {
+			return err
+		}
 	}
+	requests := p.selectPage(left)
+	if err := plan.TryEach(t, requests, len(requests), p.send); err != nil {
+		return err
+	}
+	return p.confirmPage(t, requests)
 }
 
 // selectPage returns the requests of one pass.
@@ -172,7 +178,7 @@ func (p *purger) deleter(h chunks.Holder) (directory.Server, bool) {
 }
 
 // send sends a request through the gate, and records what its response proves.
-func (p *purger) send(q *purgeRequest, then func()) {
+func (p *purger) send(t *plan.Task, q *purgeRequest) error {
 	s := p.storage(storageOf(q.holder))
 	adapter := q.adapter()
 	decide := func() (plan.Deletion, error) {
@@ -190,34 +196,31 @@ func (p *purger) send(q *purgeRequest, then func()) {
 		return deletion, nil
 	}
 	action := &plan.Delete{Server: q.server}
-	p.Delete(action, decide, func() {
-		p.lastDeleteAt = p.Now()
-		switch failure := plan.FailureOf(action.Err); {
-		case action.Err != nil:
-			p.failedAt[adapter] = p.Now()
-			s.obstacle, s.lastError = purge.ServerUnreachable, action.Err.Error()
-			if failure == plan.Refused || failure == plan.BadAnswer {
-				s.obstacle = purge.DeleteFailed
-			} else if plan.IsPaused(action.Err) {
-				s.obstacle = purge.DeletesPaused
-			}
-			then()
-		case len(q.keys) == 0:
-			then()
-		case q.holder.Tier == chunks.L1:
-			p.deletedFromL1(q, s, action, then)
-		case action.Deleted < int64(len(q.keys)):
-			p.failedAt[adapter] = p.Now()
-			s.obstacle, s.lastError = purge.DeleteFailed, "the server does not have this L2 adapter"
-			then()
-		default:
-			p.deletedFromL2(q, s, then)
+	t.Delete(action, decide)
+	p.lastDeleteAt = p.Now()
+	switch failure := plan.FailureOf(action.Err); {
+	case action.Err != nil:
+		p.failedAt[adapter] = p.Now()
+		s.obstacle, s.lastError = purge.ServerUnreachable, action.Err.Error()
+		if failure == plan.Refused || failure == plan.BadAnswer {
+			s.obstacle = purge.DeleteFailed
+		} else if plan.IsPaused(action.Err) {
+			s.obstacle = purge.DeletesPaused
 		}
-	})
+	case len(q.keys) == 0: // All have been pinned meanwhile.
+	case q.holder.Tier == chunks.L1:
+		return p.deletedFromL1(t, q, s, action)
+	case action.Deleted < int64(len(q.keys)):
+		p.failedAt[adapter] = p.Now()
+		s.obstacle, s.lastError = purge.DeleteFailed, "the server does not have this L2 adapter"
+	default:
+		return p.deletedFromL2(t, q, s)
+	}
+	return nil
 }
 
 // deletedFromL1 handles a response, whose counts are exact for L1.
-func (p *purger) deletedFromL1(q *purgeRequest, s *purgedStorage, response *plan.Delete, then func()) {
+func (p *purger) deletedFromL1(t *plan.Task, q *purgeRequest, s *purgedStorage, response *plan.Delete) error {
 	switch {
 	case response.Skipped > 0:
 		s.obstacle = purge.Locked
@@ -228,10 +231,9 @@ func (p *purger) deletedFromL1(q *purgeRequest, s *purgedStorage, response *plan
 		s.lockedSince, q.unreported = time.Time{}, q.keys
 	case len(s.overdue) > 0: // The server has none of the keys, and its delete events are overdue.
 		p.lostDeletes[q.server.ID], s.overdue = true, nil
-		p.removeFromIndex(q.holder, q.keys, then)
-		return
+		return p.removeFromIndex(t, q.holder, q.keys)
 	default:
 		q.unreported = q.keys
 	}
-	then()
+	return nil
 }

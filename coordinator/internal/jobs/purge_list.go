@@ -1,8 +1,6 @@
 package jobs
 
 import (
-	"math"
-	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
@@ -23,7 +21,7 @@ const (
 )
 
 // listPools completes the inspections other than those of disks.
-func (p *purger) listPools(inspections []*inspection, then func()) {
+func (p *purger) listPools(t *plan.Task, inspections []*inspection) error {
 	var byPool [][]*inspection
 	for _, i := range inspections {
 		if i.isDisk() {
@@ -34,110 +32,91 @@ func (p *purger) listPools(inspections []*inspection, then func()) {
 		}
 		byPool[len(byPool)-1] = append(byPool[len(byPool)-1], i)
 	}
-	forEach(byPool, maxListedPools, p.listPool, then)
+	return plan.TryEach(t, byPool, maxListedPools, p.listPool)
 }
 
 // listPool empties a pool through its first server, and then looks through the others at the same time. Those that
 // still see matches delete them one after the other, so that no object is counted twice.
-func (p *purger) listPool(inspections []*inspection, then func()) {
-	others := inspections[1:]
-	look := func(i *inspection, then func()) { p.list(i, false, then) }
-	p.deleteListed(inspections[0], func() {
-		forEach(others, maxListers, look, func() {
-			withMatches := slices.DeleteFunc(slices.Clone(others), func(i *inspection) bool { return i.keys == 0 })
-			forEach(withMatches, 1, p.deleteListed, then)
-		})
-	})
-}
-
-// forEach runs work for each item, at most limit at a time, and calls then when all have finished.
-func forEach[T any](items []T, limit int, work func(item T, then func()), then func()) {
-	finished := joinAll(limit, then)
-	var next func()
-	next = func() {
-		if len(items) == 0 {
-			finished()
-			return
-		}
-		item := items[0]
-		items = items[1:]
-		work(item, next)
+func (p *purger) listPool(t *plan.Task, inspections []*inspection) error {
+	first, others := inspections[0], inspections[1:]
+	if err := p.deleteListed(t, first); err != nil {
+		return err
 	}
-	for range limit {
-		next()
+	look := func(t *plan.Task, i *inspection) error { return p.list(t, i, false) }
+	if err := plan.TryEach(t, others, maxListers, look); err != nil {
+		return err
 	}
-}
-
-// deleteListed lists a store and deletes the matches, again and again for as long as that reduces them.
-func (p *purger) deleteListed(i *inspection, then func()) {
-	var previousKeys, previousBytes int64 = math.MaxInt64, 0
-	var listed func()
-	listed = func() {
-		if i.done && previousKeys != math.MaxInt64 {
-			p.progress.DeletedKeys += max(previousKeys-i.keys, 0)
-			p.progress.DeletedBytes += max(previousBytes-i.bytes, 0)
+	for _, i := range others {
+		if i.keys == 0 {
+			continue
 		}
-		if !i.done || i.keys == 0 || i.keys >= previousKeys {
-			then()
-			return
+		if err := p.deleteListed(t, i); err != nil {
+			return err
 		}
-		previousKeys, previousBytes = i.keys, i.bytes
-		p.list(i, true, listed)
 	}
-	p.list(i, true, listed)
+	return nil
 }
 
-// listing is one pass over a store.
-type listing struct {
-	*inspection
-	deletes     bool
-	respondedAt time.Time
-	then        func()
+// deleteListed lists a store and deletes the matches, for as long as that reduces them.
+func (p *purger) deleteListed(t *plan.Task, i *inspection) error {
+	if err := p.list(t, i, true); err != nil {
+		return err
+	}
+	for i.done && i.keys > 0 {
+		keys, bytes := i.keys, i.bytes
+		if err := p.list(t, i, true); err != nil || !i.done {
+			return err
+		}
+		p.progress.DeletedKeys += max(keys-i.keys, 0)
+		p.progress.DeletedBytes += max(bytes-i.bytes, 0)
+		if i.keys >= keys {
+			break
+		}
+	}
+	return nil
 }
 
-// list counts the matching objects in a store, and sends a delete for them if deletes is true.
-func (p *purger) list(i *inspection, deletes bool, then func()) {
+// list counts the matching objects in a store, and sends a delete for them if deletes is true. A failed listing is
+// recorded in the inspection, and is not an error.
+func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 	i.done, i.err, i.keys, i.bytes = false, "", 0, 0
-	p.listPage(&listing{inspection: i, deletes: deletes, respondedAt: p.Now(), then: then}, "")
-}
-
-func (p *purger) listPage(l *listing, token string) {
-	page := &plan.List{Server: l.server, Adapter: topology.Type(l.pool.Backend), Token: token}
-	p.Do(page, func() {
+	token, respondedAt := "", p.Now()
+	for {
+		page := &plan.List{Server: i.server, Adapter: topology.Type(i.pool.Backend), Token: token}
+		t.Do(page)
+		pause := purgeRetryDelay
 		switch {
+		case page.Err == nil:
+			if err := p.readPage(t, i, page, deletes); err != nil {
+				return err
+			}
+			if page.Next == "" {
+				i.done, i.at = true, p.Now()
+				return nil
+			}
+			token, respondedAt, pause = page.Next, p.Now(), listPageDelay
 		case plan.Refuses(page.Err, "does not support listing"):
-			l.then()
-		case page.Err != nil && p.Since(l.respondedAt) < inspectionPatience:
-			p.wait(purgeRetryDelay, func() { p.listPage(l, token) })
-		case page.Err != nil:
-			l.err = page.Err.Error()
-			l.then()
-		default:
-			p.readPage(l, page)
+			return nil
+		case p.Since(respondedAt) >= inspectionPatience:
+			i.err = page.Err.Error()
+			return nil
 		}
-	})
+		if err := p.sleep(t, pause); err != nil {
+			return err
+		}
+	}
 }
 
-func (p *purger) readPage(l *listing, page *plan.List) {
-	q := &purgeRequest{holder: l.pool.Holder(), server: l.server}
+func (p *purger) readPage(t *plan.Task, i *inspection, page *plan.List, deletes bool) error {
+	q := &purgeRequest{holder: i.pool.Holder(), server: i.server}
 	for _, object := range page.Objects {
 		if p.spec.Matches(object.Space()) {
 			q.keys = append(q.keys, object.Key)
-			l.keys, l.bytes = l.keys+1, l.bytes+object.Size
+			i.keys, i.bytes = i.keys+1, i.bytes+object.Size
 		}
 	}
-	next := func() {
-		if l.done = page.Next == ""; l.done {
-			l.at = p.Now()
-			l.then()
-			return
-		}
-		l.respondedAt = p.Now()
-		p.wait(listPageDelay, func() { p.listPage(l, page.Next) })
+	if !deletes || len(q.keys) == 0 {
+		return nil
 	}
-	if l.deletes && len(q.keys) > 0 {
-		p.send(q, next)
-	} else {
-		next()
-	}
+	return p.send(t, q)
 }

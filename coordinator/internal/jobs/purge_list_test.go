@@ -37,7 +37,7 @@ func TestListPools_ListsThroughEveryServer(t *testing.T) {
 		failedAt: map[l2adapter.Adapter]time.Time{},
 	}
 	finished := false
-	p.Agenda = plan.NewAgenda(func() { p.listPools(inspections, func() { finished = true }) })
+	p.Agenda = plan.New(func(t *plan.Task) { finished = p.listPools(t, inspections) == nil })
 
 	common := make([]plan.ListedObject, pageKeys)
 	for n := range common {

@@ -11,7 +11,7 @@ import (
 
 // probeSilentServers makes the servers report that have been silent since their sample. Their key counts can agree with
 // the index although a backlog holds matching stores, if it has as many deletes.
-func (p *purger) probeSilentServers(servers []directory.Server, statuses map[string]plan.Status, then func()) {
+func (p *purger) probeSilentServers(t *plan.Task, servers []directory.Server, statuses map[string]plan.Status) error {
 	silent := slices.DeleteFunc(slices.Clone(servers), func(s directory.Server) bool {
 		stream, status := p.streams.judge(s.ID), statuses[s.ID]
 		_, isSilent := stream.Surplus()
@@ -19,12 +19,12 @@ func (p *purger) probeSilentServers(servers []directory.Server, statuses map[str
 	})
 	prompts := p.probePrompts(silent)
 	silent = slices.DeleteFunc(silent, func(s directory.Server) bool { return prompts[s.ID] == nil })
-	forEachServer(silent, func(server directory.Server, done func()) {
-		p.streams.probe(server, prompts[server.ID], func(outcome probeOutcome) {
-			p.lostDeletes[server.ID] = p.lostDeletes[server.ID] || outcome == probeFoundNothing
-			done()
-		})
-	}, func() { p.streams.awaitProbes(silent, then) })
+	plan.ForEach(t, silent, maxConcurrentServers, func(t *plan.Task, server directory.Server) {
+		if p.streams.probeServer(t, server, prompts[server.ID]) == probeFoundNothing {
+			p.lostDeletes[server.ID] = true
+		}
+	})
+	return p.streams.awaitProbeReports(t, silent)
 }
 
 // probePrompts returns, by server ID, a prompt of one chunk that the index lists in the server's L1. A prompt that the

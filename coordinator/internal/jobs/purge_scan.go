@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/diskscan"
@@ -52,49 +53,50 @@ func (p *purger) openSearch(inspections []*inspection) []*inspection {
 	return scans
 }
 
-// scanBeforeDeletes starts the first scan, and returns a function that waits for it.
-func (p *purger) scanBeforeDeletes() (await func(then func())) {
-	var scans []*inspection
-	if p.canVerify() {
-		scans = p.openSearch(p.newInspections())
+// startIndexingScans requests the first scan, and returns the inspections of disks.
+func (p *purger) startIndexingScans() []*inspection {
+	if !p.canVerify() {
+		return nil
 	}
-	return func(then func()) {
-		began := p.Now()
-		p.waitUntil(func() bool {
-			return p.collectScans(scans, firstSidecarWait, true) || p.Since(began) >= maxFirstScanTime
-		}, time.Time{}, then)
-	}
+	return p.openSearch(p.newInspections())
+}
+
+// awaitIndexingScans waits for those scans, at most for maxFirstScanTime.
+func (p *purger) awaitIndexingScans(t *plan.Task, scans []*inspection) error {
+	began := p.Now()
+	return p.await(t, func() bool {
+		return p.collectScans(scans, firstSidecarWait, true) || p.Since(began) >= maxFirstScanTime
+	})
 }
 
 // rescanIncompleteDisks repeats the first scan if cache events for a disk were lost. That may show only after the scan,
 // as when an idle server first reports to a restored cluster.
-func (p *purger) rescanIncompleteDisks(then func()) {
+func (p *purger) rescanIncompleteDisks(t *plan.Task) error {
 	needsScan := func(mark directory.IncompletePool) bool {
 		return mark.Certain && l2type.Of(mark.Backend).Scannable
 	}
 	if p.searches >= maxEarlySearches || !slices.ContainsFunc(p.Directory.IncompletePools(), needsScan) {
-		then()
-		return
+		return nil
 	}
-	searches := p.searches
-	p.scanBeforeDeletes()(func() {
-		if p.searches > searches { // The scan can outlast the purge's patience, and may have found more keys.
-			p.progressAt, p.fewestKeys = p.Now(), math.MaxInt64
-		}
-		then()
-	})
+	scans := p.startIndexingScans()
+	if err := p.awaitIndexingScans(t, scans); err != nil {
+		return err
+	}
+	if len(scans) > 0 { // The scan can outlast the purge's patience, and may have found more keys.
+		p.progressAt, p.fewestKeys = p.Now(), math.MaxInt64
+	}
+	return nil
 }
 
 // scanAfterDeletes completes the inspections of disks.
-func (p *purger) scanAfterDeletes(inspections []*inspection, then func()) {
+func (p *purger) scanAfterDeletes(t *plan.Task, inspections []*inspection) error {
 	scans, began := p.openSearch(inspections), p.Now()
-	p.waitUntil(func() bool {
+	err := p.await(t, func() bool {
 		// A sidecar repeats a failed scan by itself.
 		return p.collectScans(scans, sidecarWait, p.Since(began) >= inspectionPatience) || p.Since(began) >= maxScanTime
-	}, time.Time{}, func() {
-		p.Inspector.Close(p.job.ID)
-		then()
 	})
+	p.Inspector.Close(p.job.ID)
+	return err
 }
 
 // collectScans copies the sidecars' results into the inspections, and reports whether no more are to be expected.

@@ -42,46 +42,64 @@ func (p *purger) checkOf(server directory.Server) (check memoryCheck, valid bool
 	return check, !inDoubt && check.at.After(p.lastDeleteAt) && check.registrationID == server.Lease
 }
 
+// readClocks samples the servers' clocks, which are coarse, and waits until the report of a delete would be
+// demonstrably newer than the purge.
+func (p *purger) readClocks(t *plan.Task) error {
+	p.streams.sampleAll(t, p.reachableServers())
+	return p.sleep(t, directory.ReportLag)
+}
+
 // survey checks the servers that have no valid check, and updates the doubts.
-func (p *purger) survey(then func()) {
+func (p *purger) survey(t *plan.Task) error {
 	unchecked := slices.DeleteFunc(p.reachableServers(), func(s directory.Server) bool {
 		_, valid := p.checkOf(s)
 		return valid
 	})
 	isFirst := len(p.memory) == 0 && len(unchecked) > 0
-	p.checkServers(unchecked, func() {
-		if isFirst { // Asking a large fleet can outlast the purge's patience.
-			p.progressAt = p.Now()
-		}
-		p.doubts = p.collectDoubts()
-		p.progress.IndexWasComplete = len(p.doubts) == 0
-		then()
-	})
+	if err := p.checkServers(t, unchecked); err != nil {
+		return err
+	}
+	if isFirst { // Asking a large fleet can outlast the purge's patience.
+		p.progressAt = p.Now()
+	}
+	p.doubts = p.collectDoubts()
+	p.progress.IndexWasComplete = len(p.doubts) == 0
+	return nil
+}
+
+// repeatSurvey gives the index a chance to be repaired, and checks the doubts again.
+func (p *purger) repeatSurvey(t *plan.Task) error {
+	if err := p.sleep(t, purgeRetryDelay); err != nil {
+		return err
+	}
+	if err := p.rescanIncompleteDisks(t); err != nil {
+		return err
+	}
+	return p.survey(t)
 }
 
 // checkServers gives the servers time to report, and then asks each for its count.
-func (p *purger) checkServers(servers []directory.Server, then func()) {
+func (p *purger) checkServers(t *plan.Task, servers []directory.Server) error {
 	if len(servers) == 0 {
-		then()
-		return
+		return nil
 	}
-	p.streams.sample(servers, func(statuses map[string]plan.Status) {
-		p.wait(directory.ReportLag, func() {
-			p.probeSilentServers(servers, statuses, func() {
-				forEach(servers, maxConcurrentServers, func(server directory.Server, done func()) {
-					status := statuses[server.ID]
-					record := func(count tenantCount) {
-						p.memory[server.ID] = p.judgeMemory(server, status, count)
-						done()
-					}
-					if status.Reachable && status.ResidentKeys != 0 {
-						p.countTenant(server, p.Now(), record)
-					} else {
-						record(tenantCount{})
-					}
-				}, then)
-			})
-		})
+	statuses := p.streams.sampleAll(t, servers)
+	if err := p.sleep(t, directory.ReportLag); err != nil {
+		return err
+	}
+	if err := p.probeSilentServers(t, servers, statuses); err != nil {
+		return err
+	}
+	return plan.TryEach(t, servers, maxConcurrentServers, func(t *plan.Task, server directory.Server) (err error) {
+		var count tenantCount
+		status := statuses[server.ID]
+		if status.Reachable && status.ResidentKeys != 0 {
+			if count, err = p.countTenant(t, server); err != nil {
+				return err
+			}
+		}
+		p.memory[server.ID] = p.judgeMemory(server, status, count)
+		return nil
 	})
 }
 
@@ -155,18 +173,6 @@ func (p *purger) unsurveyedLosses() []purge.Finding {
 func (p *purger) hasGap(id string) bool {
 	stream, _ := p.Directory.StreamState(id)
 	return stream.Gap
-}
-
-// joinAll returns a function whose nth call calls then. If n is 0, joinAll calls then itself.
-func joinAll(n int, then func()) func() {
-	if n == 0 {
-		then()
-	}
-	return func() {
-		if n--; n == 0 {
-			then()
-		}
-	}
 }
 
 func l1Name(server string) string {

@@ -62,36 +62,42 @@ func (p *purger) newInspections() (all []*inspection) {
 }
 
 // verify inspects all stores.
-func (p *purger) verify(then func()) {
+func (p *purger) verify(t *plan.Task) error {
 	p.progress.Phase = purge.PhaseVerify
-	p.saveProgress(func() {
-		v := &verification{inspections: p.newInspections(), adapters: map[string]*plan.ListAdapters{}}
-		servers := p.reachableServers()
-		finished := joinAll(len(servers)+2, func() {
-			p.verification = v
-			p.recount(v)
-			then()
-		})
-		for _, server := range servers {
-			p.listAdapters(v, server, p.Now(), finished)
-		}
-		p.scanAfterDeletes(v.inspections, finished)
-		p.listPools(v.inspections, finished)
-	})
+	if err := p.saveProgress(t); err != nil {
+		return err
+	}
+	v := &verification{inspections: p.newInspections(), adapters: map[string]*plan.ListAdapters{}}
+	group := t.NewGroup()
+	for _, server := range p.reachableServers() {
+		group.Go(func(t *plan.Task) error { return p.listAdapters(t, v, server) })
+	}
+	group.Go(func(t *plan.Task) error { return p.scanAfterDeletes(t, v.inspections) })
+	group.Go(func(t *plan.Task) error { return p.listPools(t, v.inspections) })
+	if err := group.Wait(); err != nil {
+		return err
+	}
+	p.verification = v
+	p.recount(v)
+	// Servers may have joined meanwhile, and a listing deletes what it finds.
+	return p.survey(t)
 }
 
 // listAdapters asks a server for its adapters. The index knows neither those that have sent no event, nor a second one
 // of the same type.
-func (p *purger) listAdapters(v *verification, server directory.Server, began time.Time, then func()) {
-	ask := &plan.ListAdapters{Server: server}
-	p.Do(ask, func() {
-		if ask.Err != nil && plan.FailureOf(ask.Err) != plan.Refused && p.Since(began) < inspectionPatience {
-			p.wait(purgeRetryDelay, func() { p.listAdapters(v, server, began, then) })
-			return
+func (p *purger) listAdapters(t *plan.Task, v *verification, server directory.Server) error {
+	began := p.Now()
+	for {
+		ask := &plan.ListAdapters{Server: server}
+		t.Do(ask)
+		if ask.Err == nil || plan.FailureOf(ask.Err) == plan.Refused || p.Since(began) >= inspectionPatience {
+			v.adapters[server.ID] = ask
+			return nil
 		}
-		v.adapters[server.ID] = ask
-		then()
-	})
+		if err := p.sleep(t, purgeRetryDelay); err != nil {
+			return err
+		}
+	}
 }
 
 // found returns, for each pool with matching chunks, the inspection that has found the most.

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 )
@@ -22,9 +23,9 @@ func (p *purger) warn(warning purge.Finding) {
 }
 
 // saveProgress stores the progress with the warnings so far, so that they survive a leader change.
-func (p *purger) saveProgress(then func()) {
+func (p *purger) saveProgress(t *plan.Task) error {
 	p.progress.Warnings = condenseWarnings(p.warned, purge.MaxFindings)
-	p.save(func(directory.JobVerdict) { then() })
+	return p.saveStatus(t)
 }
 
 // recordVerdict puts the obstacles, the final warnings and the result of the verification into the progress.

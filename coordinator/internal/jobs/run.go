@@ -37,7 +37,6 @@ type Run struct {
 	kind   kind
 	// job is the working copy. The planner changes its status, and refresh updates everything else.
 	job directory.Job
-	callbackState
 	// keepsClaim leaves a move's claim in its final record. See lateDeletes.
 	keepsClaim bool
 
