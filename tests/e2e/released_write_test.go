@@ -87,7 +87,7 @@ func TestReleased_WriteData(t *testing.T) {
 				}
 				_ = fleet.Wait()
 			}
-			digest := c.Converge()
+			c.Converge()
 			prompt, shown, err := answersOfRelease(at)
 			if err != nil {
 				t.Fatal(err)
@@ -105,8 +105,9 @@ func TestReleased_WriteData(t *testing.T) {
 			for _, r := range c.replicas {
 				r.Kill()
 			}
+			index, digest := inspectDigest(t, binary, c.replicas[0].DataDir)
 			text, err := json.MarshalIndent(releasedDir{
-				LogStore: store, NodeID: s.NodeID, Index: digest.Index, Digest: digest.Digest, Prompt: prompt,
+				LogStore: store, NodeID: s.NodeID, Index: index, Digest: digest, Prompt: prompt,
 				Shown: shown, Servers: servers, Coordinator: responses, Chunks: chunks,
 			}, "", " ")
 			if err != nil {
@@ -123,6 +124,21 @@ func TestReleased_WriteData(t *testing.T) {
 			}
 		})
 	}
+}
+
+// inspectDigest returns the last index of a stopped replica and its digest there. Running jobs write to the log until
+// the replica stops, so a digest from before that may be outdated.
+func inspectDigest(t *testing.T, binary, dir string) (index uint64, digest string) {
+	t.Helper()
+	var state releasedDir
+	out, err := exec.Command(binary, "inspect", "--json", dir).Output()
+	if err == nil {
+		err = json.Unmarshal(out, &state)
+	}
+	if err != nil {
+		t.Fatalf("inspect %s: %v", dir, err)
+	}
+	return state.Index, state.Digest
 }
 
 // simulateMP lets a replica serve MP servers, too, and runs some that store, pin and have quotas.
