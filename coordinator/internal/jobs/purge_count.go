@@ -24,15 +24,17 @@ type tenantCount struct {
 	err  error
 }
 
-// isFinal reports whether asking again cannot help.
-func (c tenantCount) isFinal() bool {
-	return c.err == nil || c.err == errQueueOverflowed || plan.FailureOf(c.err) == plan.Refused
+// isFinal reports whether asking again is futile. A single refusal may be a passing HTTP error.
+func (c tenantCount) isFinal(attempts int) bool {
+	const maxRefusals = 3
+	refused := plan.FailureOf(c.err) == plan.Refused && attempts >= maxRefusals
+	return c.err == nil || c.err == errQueueOverflowed || refused
 }
 
 // countTenant asks a server until its answer is final, or inspectionPatience has passed. It fails if the job ends.
 func (p *purger) countTenant(t *plan.Task, server directory.Server) (tenantCount, error) {
 	began := p.Now()
-	for {
+	for attempts := 1; ; attempts++ {
 		if err := p.sleep(t, p.nextCountAt[server.ID].Sub(p.Now())); err != nil {
 			return tenantCount{}, err
 		}
@@ -40,7 +42,7 @@ func (p *purger) countTenant(t *plan.Task, server directory.Server) (tenantCount
 		count := p.readCount(t, server)
 		rest := min(max(scrapeRestFactor*p.Since(asked), purgeRetryDelay), inspectionPatience)
 		p.nextCountAt[server.ID] = p.Now().Add(rest)
-		if count.isFinal() || p.Since(began) >= inspectionPatience {
+		if count.isFinal(attempts) || p.Since(began) >= inspectionPatience {
 			return count, nil
 		}
 	}

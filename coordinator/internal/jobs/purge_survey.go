@@ -21,6 +21,7 @@ import (
 type memoryCheck struct {
 	registrationID uint64
 	at             time.Time
+	stream         directory.StreamState // at that time
 	// Exactly one of these is set. method says how the L1 was found to have no matching key, and unknown why the server
 	// cannot tell. A doubt keeps the purge from succeeding, and is checked again.
 	method, unknown string
@@ -34,12 +35,14 @@ func (p *purger) reachableServers() []directory.Server {
 	return slices.DeleteFunc(p.Directory.State().Servers, func(s directory.Server) bool { return s.Unverified() })
 }
 
-// checkOf returns the check of a server, and whether it is free of doubt, follows the latest delete and is about the
-// running process.
+// checkOf returns the check of a server. It is valid if it left no doubt, and if there has been no delete, restart or
+// loss of events since.
 func (p *purger) checkOf(server directory.Server) (check memoryCheck, valid bool) {
 	check = p.memory[server.ID]
-	inDoubt := check.doubt != nil || check.unknown != "" && p.hasGap(server.ID)
-	return check, !inDoubt && check.at.After(p.lastDeleteAt) && check.registrationID == server.Lease
+	stream, _ := p.Directory.StreamState(server.ID)
+	lostEvents := !stream.Continues(check.stream) || stream.Gap && !check.stream.Gap
+	isCurrent := check.at.After(p.lastDeleteAt) && check.registrationID == server.Lease && !lostEvents
+	return check, check.doubt == nil && isCurrent
 }
 
 // readClocks samples the servers' clocks, which are coarse, and waits until the report of a delete would be
@@ -118,6 +121,7 @@ func (p *purger) judgeMemory(server directory.Server, status plan.Status, count 
 		registrationID: server.Lease, at: p.Now(),
 		missesReports: !caughtUp && !seemsIdle || count.err == errQueueOverflowed,
 	}
+	check.stream, _ = p.Directory.StreamState(id)
 	incomplete := &purge.Finding{Reason: purge.IndexIncomplete, Subject: l1Name(id)}
 	if count.err != nil {
 		incomplete.Error = count.err.Error()

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 )
 
@@ -41,6 +42,23 @@ func TestPurge_AsksEachServerWhatItHolds(t *testing.T) {
 		{name: "no metrics and an empty L1", before: func(s *script) { s.a.noMetrics = true }, want: "success"},
 		{name: "lost report", before: lose(""), want: incomplete},
 		{name: "lost report of another tenant", before: lose("other"), want: "success", wantForModel: incomplete},
+		{name: "lost report after the survey", want: incomplete, before: func(s *script) {
+			s.erasers.downUntil[2] = s.now + 30*time.Second
+			s.inPhase(purge.PhaseErase, func() {
+				s.b.reportFault = reportsLost
+				s.store(s.b, dense, 2)
+				s.after(2*flushInterval, func() { s.b.reportFault = reportsDelivered })
+			})
+		}},
+		{name: "one failed scrape", want: "success", before: func(s *script) {
+			s.intercept = func(action plan.Action) bool {
+				read, isRead := action.(*plan.ReadCounters)
+				if isRead {
+					read.Err, s.intercept = errRejected, nil
+				}
+				return isRead
+			}
+		}},
 		{name: "server joins after the survey", want: "success", before: func(s *script) {
 			s.inPhase(purge.PhaseErase, s.addServer(s.b.config).start)
 		}},
