@@ -73,7 +73,7 @@ auth:
   # Enables authentication with a Secret that has these keys:
   #   tokens.yaml    the API tokens' hashes and roles
   #   replica.token  an API token with the read role, for replicas and for "kubectl exec ... kvctrld status"
-  #   api-key        the MP servers' API key (optional)
+  #   api-key        the MP servers' API key (optional without mpServers)
   existingSecret: ""
 
 tls:
@@ -85,9 +85,11 @@ tls:
   peer: true
 
 networkPolicy:
-  # Allows only the replicas to connect to the Raft port.
+  # Allows only the replicas to connect to the Raft port. With mpServers, it also closes the
+  # servers' HTTP and P2P ports to other pods.
   enabled: false
-  # NetworkPolicy peers that may connect to the other ports. An empty list allows all clients.
+  # NetworkPolicy peers that may connect to the other ports: routers, engines and Prometheus. An
+  # empty list allows all clients.
   clients: []
   #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: llm}}
 
@@ -138,6 +140,7 @@ rbac:
 # The ServiceMonitor and the PrometheusRule require the Prometheus Operator. Set the labels that
 # your Prometheus selects, such as {release: prometheus}.
 serviceMonitor:
+  # With mpServers, this also creates a PodMonitor for the agents.
   enabled: false
   interval: 15s
   labels: {}
@@ -177,3 +180,66 @@ priorityClassName: ""
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
+
+# A DaemonSet of LMCache MP servers, each with the kvctrl agent. It needs Kubernetes 1.29 or later.
+# A change to the pods, including kvctrl's image, restarts the servers and empties their L1.
+mpServers:
+  enabled: false
+  # LMCache 0.5.7 or later. The engines must run the same version.
+  image:
+    repository: lmcache/vllm-openai
+    tag: v0.5.7
+    digest: ""
+    pullPolicy: IfNotPresent
+  # The size of each server's cache in CPU memory.
+  l1SizeGB: 20
+  # L2 storage in a directory of each node, which is given to the pod's user. Limit it with l2.limit.
+  # Releases that share a node need different directories.
+  disk:
+    enabled: true
+    hostPath: /var/cache/lmcache
+  # Lets the servers load chunks from each other. It needs IPv4, and an image with NIXL.
+  p2p:
+    enabled: false
+  # Copies a server's chunks to the others before its pod stops. It needs P2P or shared L2 storage.
+  drain:
+    enabled: false
+    timeoutSeconds: 570
+  # A Secret with the key engine-key, which the servers accept from engines, and kvctrl does not.
+  engineKeySecret: ""
+  # LMCache's --isolated-ipc, for vLLM on NVIDIA GPUs. If it is false, the servers mount the node's
+  # /dev/shm, and so must the engines.
+  isolatedIPC: true
+  # Other flags of "lmcache server", such as --max-workers=4.
+  extraArgs: []
+  extraEnv: []
+  # These volumes are also mounted in the agent, so that it can scan further disks.
+  extraVolumes: []
+  extraVolumeMounts: []
+  # Replaces the default, which requests 2 CPUs, and 5 GiB more memory than l1SizeGB.
+  resources: {}
+  agent:
+    # Other flags of "kvctrld agent".
+    extraArgs: []
+    # Enough to scan a million files.
+    resources:
+      requests: {cpu: 50m, memory: 200Mi}
+
+  # The pause between two pods of a rollout, in which the P2P peers connect to the new server.
+  minReadySeconds: 20
+  # The default replaces one pod at a time. With {type: OnDelete}, you choose when.
+  updateStrategy: {}
+
+  # Select the GPU nodes, and the runtime that gives a pod access to their GPUs.
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  runtimeClassName: ""
+  priorityClassName: ""
+  serviceAccountName: ""
+  podAnnotations: {}
+  podLabels: {}
+  # By default, both containers run as user 1000, like LMCache's images.
+  podSecurityContext: {}
+  # Replaces the server container's default, {allowPrivilegeEscalation: false}.
+  securityContext: {}

@@ -58,10 +58,14 @@ func checkReferencePage(t *testing.T, name, text string) {
 	}
 }
 
-// TestReference_ChartFiles checks the chart's copies of the alerts and the dashboard. make docs updates them. They are
+// TestReference_ChartFiles checks the chart's copies of other files in deploy. make docs updates them. They are
 // not symbolic links, because Flux omits those, and a chart that is copied elsewhere breaks them.
 func TestReference_ChartFiles(t *testing.T) {
-	for name, source := range map[string]string{"alerts.yml": "alerts.yml", "dashboard.json": "grafana/kvctrl.json"} {
+	for name, source := range map[string]string{
+		"alerts.yml":     "alerts.yml",
+		"dashboard.json": "grafana/kvctrl.json",
+		"drain-hook.py":  "kubernetes/lmcache-operator/drain-hook.py",
+	} {
 		want, err := os.ReadFile(repoRoot + "/deploy/" + source)
 		file := repoRoot + "/deploy/helm/kvctrl/files/" + name
 		if err == nil && *updateReference {

@@ -6,14 +6,22 @@
 {{- end -}}
 {{- end -}}
 
-{{/* kvctrl.image is the container's image. A repository that names its own registry keeps it. */}}
+{{/* kvctrl.image is the image of kvctrld. */}}
 {{- define "kvctrl.image" -}}
-{{- $image := .Values.image.repository -}}
-{{- $registry := (.Values.global).imageRegistry | default .Values.image.registry -}}
-{{- if and $registry (not (regexMatch "^(localhost|[^/]*[.:][^/]*)/" $image)) -}}
-  {{- $image = printf "%s/%s" (trimSuffix "/" $registry) $image -}}
+{{ include "kvctrl.imageReference" (list . (merge (dict) .Values.image (dict "tag" .Chart.AppVersion))) }}
 {{- end -}}
-{{ $image }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
+
+{{/*
+kvctrl.imageReference is the name of an image. Its argument is a list of the root context and the image's values. A
+repository that names its own registry keeps it.
+*/}}
+{{- define "kvctrl.imageReference" -}}
+{{- $image := last . -}}
+{{- $registry := ((first .).Values.global).imageRegistry | default $image.registry -}}
+{{- if and $registry (not (regexMatch "^(localhost|[^/]*[.:][^/]*)/" $image.repository)) -}}
+  {{- trimSuffix "/" $registry }}/
+{{- end -}}
+{{ $image.repository }}:{{ $image.tag }}{{ with $image.digest }}@{{ . }}{{ end }}
 {{- end -}}
 
 {{/* kvctrl.imagePullSecrets is a JSON list. Parent charts write global.imagePullSecrets as names or as objects. */}}
@@ -34,6 +42,15 @@
   {{- end -}}
 {{- end -}}
 {{- toYaml $result -}}
+{{- end -}}
+
+{{/* kvctrl.podSecurityContext is the security context of the replicas and of the test pod. */}}
+{{- define "kvctrl.podSecurityContext" -}}
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") -}}
+{{- if not .Values.openshift.enabled -}}
+  {{- $context = merge $context (dict "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001) -}}
+{{- end -}}
+{{- include "kvctrl.override" (list $context (.Values.podSecurityContext | default dict)) -}}
 {{- end -}}
 
 {{/* kvctrl.env is the container's environment: per-pod settings, secrets, and settings of the CLI. */}}

@@ -42,6 +42,12 @@ app.kubernetes.io/name: {{ include "kvctrl.name" . | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
+{{/* kvctrl.testLabels select the pod of "helm test". They must not match the replicas' selector. */}}
+{{- define "kvctrl.testLabels" -}}
+app.kubernetes.io/name: {{ include "kvctrl.name" . | trunc 58 }}-test
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
 {{/* kvctrl.labels are the labels of all resources. */}}
 {{- define "kvctrl.labels" -}}
 {{ include "kvctrl.selectorLabels" . }}

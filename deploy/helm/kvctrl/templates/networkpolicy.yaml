@@ -22,5 +22,11 @@ spec:
         {{- end }}
       {{- with .Values.networkPolicy.clients }}
       from: {{- toYaml . | nindent 8 }}
+        - podSelector:
+            matchLabels: {{- include "kvctrl.testLabels" $ | nindent 14 }}
+        {{- if ($.Values.mpServers).enabled }}
+        - podSelector:
+            matchLabels: {{- include "kvctrl.mp.selectorLabels" $ | nindent 14 }}
+        {{- end }}
       {{- end }}
 {{- end }}

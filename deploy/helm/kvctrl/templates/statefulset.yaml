@@ -29,11 +29,7 @@ spec:
       terminationGracePeriodSeconds: {{ add $preStopDelay 30 }}
       serviceAccountName: {{ include "kvctrl.serviceAccountName" . | quote }}
       enableServiceLinks: false
-      {{- $podSecurity := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
-      {{- if not .Values.openshift.enabled }}
-      {{- $podSecurity = merge $podSecurity (dict "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001) }}
-      {{- end }}
-      securityContext: {{- include "kvctrl.override" (list $podSecurity (.Values.podSecurityContext | default dict)) | nindent 8 }}
+      securityContext: {{- include "kvctrl.podSecurityContext" . | nindent 8 }}
       affinity:
         {{- with .Values.affinity }}
         {{- toYaml . | nindent 8 }}
