@@ -213,7 +213,7 @@ interop-restarts: build
 interop-routers: build haproxy
 	interop/run_routers.py
 
-# Test the Helm chart, the kustomize manifests and the operator recipe with a real Kubernetes API server.
+# Test the Helm chart and the manifests, and run the Kubernetes guide on real kubelets.
 interop-kubernetes: build netns
 	interop/run_kubernetes.py
 

@@ -21,7 +21,7 @@ RELEASED_COMMIT = "d8770b06"  # version 0.7.0
 TIMEOUT_SECONDS = 120
 
 CUSTOM_RESOURCES = {"ServiceMonitor": "monitoring.coreos.com/v1", "PrometheusRule": "monitoring.coreos.com/v1",
-                    "LMCacheEngine": "lmcache.lmcache.ai/v1alpha1"}
+                    "PodMonitor": "monitoring.coreos.com/v1"}
 POD_MAP = {"kubernetes": {"selector": "app=vllm", "port": 8000}}
 
 # Each entry is rendered as a release of that name.
@@ -88,27 +88,12 @@ class Manifests:
         labels = {"pod-security.kubernetes.io/enforce": "restricted", "pod-security.kubernetes.io/warn": "restricted"}
         self._api.request("POST", "/api/v1/namespaces", {"metadata": {"name": RESTRICTED_NAMESPACE, "labels": labels}})
         for kind, api_version in CUSTOM_RESOURCES.items():
-            group, version = api_version.split("/")
-            plural = kind.lower() + "s"
-            schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-            self._api.request("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", {
-                "metadata": {"name": f"{plural}.{group}"},
-                "spec": {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural},
-                         "versions": [{"name": version, "served": True, "storage": True, "schema": schema}]}})
-        self._api.run("kubectl", "wait", "--for=condition=Established", "crd", "--all", f"--timeout={TIMEOUT_SECONDS}s")
+            self._api.define(kind, api_version)
         shutil.copytree(os.path.join(self._root, KUSTOMIZE_BASE), os.path.join(self._overlays, "kubernetes"))
-        self._extract_released_chart()
+        self.released_chart = extract_released_chart(self._root, self._overlays)
 
-    def _extract_released_chart(self) -> None:
-        archive = subprocess.run(["git", "-C", self._root, "archive", RELEASED_COMMIT, "deploy"], capture_output=True)
-        if archive.returncode:
-            print(f"NOT TESTED, THE UPGRADE OF A RELEASED CHART: git has no commit {RELEASED_COMMIT} here", flush=True)
-            return
-        subprocess.run(["tar", "-x", "-C", self._overlays], input=archive.stdout, check=True)
-        self.released_chart = os.path.join(self._overlays, CHART)
-
-    def render(self, release: str, values: dict[str, Any], chart: str = CHART) -> str:
-        return self._api.run("helm", "template", release, chart, "--namespace", RESTRICTED_NAMESPACE, "--values=-", stdin=json.dumps(values))
+    def render(self, release: str, values: dict[str, Any], chart: str = CHART, namespace: str = RESTRICTED_NAMESPACE) -> str:
+        return self._api.run("helm", "template", release, chart, "--namespace", namespace, "--values=-", stdin=json.dumps(values))
 
     def render_error(self, values: dict[str, Any], chart: str = CHART) -> str:
         """Returns Helm's error for the values, or an empty string."""
@@ -191,6 +176,16 @@ class Manifests:
         return errors
 
 
+def extract_released_chart(root: str, directory: str) -> str:
+    """Returns the path of the last release's chart, or of the current one if the history lacks that release."""
+    archive = subprocess.run(["git", "-C", root, "archive", RELEASED_COMMIT, "deploy"], capture_output=True)
+    if archive.returncode:
+        print(f"NOT TESTED, THE UPGRADE OF A RELEASED CHART: git has no commit {RELEASED_COMMIT} here", flush=True)
+        return CHART
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+    return os.path.join(directory, CHART)
+
+
 def error_of(command: Callable[[], object]) -> str:
     """Returns the error of a command, or an empty string."""
     try:
@@ -238,7 +233,7 @@ def normalize(resources: list[Resource]) -> dict[str, Any]:
             fields[path] = value
 
     for resource in resources:
-        if resource["kind"] != "ConfigMap":
+        if resource["kind"] not in ("ConfigMap", "Pod"):  # The pod is that of helm test.
             add(f"{resource['kind']}/{resource['metadata']['name']}", resource)
     stateful_set = find(resources, "StatefulSet", "kvctrl")
     pod_spec = stateful_set["spec"]["template"]["spec"]

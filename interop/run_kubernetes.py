@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Tests the Helm chart, the kustomize manifests and the operator recipe against a real Kubernetes control plane.
+"""Tests the manifests against a real API server, and then the Kubernetes guide on real kubelets.
 
-The test runs in private network, mount and PID namespaces. No packet leaves the machine, and all processes end with the test.
+Each part runs in private namespaces. No packet leaves the machine, and all processes end with the test.
 """
 
 from __future__ import annotations
@@ -15,101 +15,104 @@ import sys
 import tempfile
 
 import interop
-import kube_api
-import kube_sandbox
+import programs
 import release
 import steps_kubernetes
 import steps_manifests
-from processes import CannotHave, end_all
-from script import Script
-from stand_kubernetes import KubernetesStand
+from processes import CannotHave
+from stand_kubernetes import CLUSTER_SCRIPT, KubernetesStand
+from stand_manifests import ManifestsStand
 
-NAME = "kubernetes"
-ISOLATED = "KVCTRL_INTEROP_ISOLATED"  # set once the script runs in its namespaces
+PARTS = {"manifests": steps_manifests.STEPS, "fleet": steps_kubernetes.STEPS}
+CONDA_PACKAGES = "coredns etcd kubernetes-helm kubernetes-client=1.34 kubernetes-node=1.34 kubernetes-server=1.34"
+# Maps a program to its Debian package.
+DEBIAN_PACKAGES = {
+    "buildah": "buildah", "conntrack": "conntrack", "containerd": "containerd", "debootstrap": "debootstrap", "iptables": "iptables",
+    "pgrep": "procps", "runc": "runc", "/usr/lib/cni/ptp": "containernetworking-plugins",
+}
+CGROUP_CONTROLLERS = {"blkio", "cpu", "cpuacct", "cpuset", "devices", "freezer", "memory", "pids"}
+CACHE = os.path.join(interop.ROOT, ".interop")
+VENV = os.path.realpath(os.environ.get("KVCTRL_INTEROP_VENV") or os.path.join(CACHE, "venv"))
+TOOLS = os.path.abspath(os.environ.get("KVCTRL_INTEROP_KUBERNETES_TOOLS") or os.path.join(CACHE, "kubernetes-tools"))
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=["manifests", "fleet"], help="run only the checks without pods, or only those with pods")
+    parser.add_argument("--only", choices=PARTS, help="run only the checks without pods, or only those with pods")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a successful run")
+    parser.add_argument("--inside", help=argparse.SUPPRESS)  # the run's directory, once the script is in its namespaces
     arguments = parser.parse_args()
-    kvctrld = os.path.realpath(os.environ.get("KVCTRLD") or os.path.join(interop.ROOT, "bin", "kvctrld"))
-    if not os.access(kvctrld, os.X_OK):
-        sys.exit(f"interop: no kvctrld at {kvctrld}: run make build, or set KVCTRLD")
-    venv = os.path.abspath(os.environ.get("KVCTRL_INTEROP_VENV") or os.path.join(interop.ROOT, ".interop", "venv"))
-    try:
-        if ISOLATED not in os.environ:
-            tools = os.path.abspath(os.environ.get("KVCTRL_INTEROP_KUBERNETES_TOOLS") or os.path.join(interop.ROOT, ".interop", "kubernetes-tools"))
-            os.environ["PATH"] = kube_api.find_programs(tools) + ":/usr/sbin:/sbin"
-            unshare = isolation_command()
-            if arguments.only != "manifests" and not install_lmcache(venv):
-                sys.argv.append("--only=manifests")
-            os.execvpe(unshare[0], [*unshare, sys.executable, *sys.argv], {**os.environ, ISOLATED: "1"})
-    except CannotHave as why:
-        print(f"NOT TESTED, KUBERNETES: {why}")
-        sys.exit(0 if os.environ.get("INTEROP_OPTIONAL") == "1" else 3)
-    sys.exit(run(kvctrld, venv, arguments.only, arguments.keep))
-
-
-def install_lmcache(venv: str) -> bool:
-    """Installs LMCache while the package index is still reachable. Returns False if it is unavailable and optional."""
-    try:
-        release.prepare(release.BASE, venv).add_p2p()
-    except CannotHave as why:
-        if os.environ.get("INTEROP_OPTIONAL") != "1":
-            raise
-        print(f"NOT TESTED, KUBERNETES WITH RUNNING PODS: {why}", flush=True)
-        return False
-    return True
-
-
-def isolation_command() -> list[str]:
-    """Returns the command that runs a program in new namespaces."""
-    if missing := kube_sandbox.missing_programs():
-        raise CannotHave(f"{', '.join(missing)} not found: install coreutils, iproute2, mount, openssl and util-linux")
-    user = [] if os.getuid() == 0 else ["--map-root-user"]
-    command = ["unshare", *user, "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-    trial = "ip link add name pods type bridge && ip link add name pod type veth && mount -t sysfs sysfs /sys"
-    done = subprocess.run([*command, "sh", "-c", trial], capture_output=True, text=True)
-    if done.returncode:
-        raise CannotHave(f"cannot create the pods' namespaces: {done.stderr.strip()}")
-    return command
-
-
-def run(kvctrld: str, venv: str, only: str | None, keep: bool) -> int:
-    """Runs the steps and returns the exit code."""
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
-    os.umask(0o022)  # the replicas run as another user
-    # LMCache names its shared memory after process IDs, which are the same in each run's PID namespace.
-    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/dev/shm"], check=True)
-    steps = Script(steps_manifests.START)
-    lmcache = None
-    if only != "fleet":
-        steps += steps_manifests.STEPS
-    if only != "manifests":
-        steps += steps_kubernetes.STEPS
-        lmcache = release.prepare(release.BASE, venv)
-        lmcache.add_p2p()
+    if arguments.inside:
+        return run_steps(arguments.only, arguments.inside)
+
+    os.umask(0o022)  # The pods run as other users.
+    os.environ["PATH"] = f"{TOOLS}/bin:{os.environ['PATH']}:/usr/sbin:/sbin"
     run_dir = tempfile.mkdtemp(prefix="kvctrl-kubernetes-")
-    interop.STEPS[NAME] = steps
-    answers, error, _ = interop.run(NAME, KubernetesStand(interop.ROOT, kvctrld, lmcache, run_dir))
-    failures = interop.compare({NAME: answers}, "Kubernetes") + ([error] if error else [])
-    for failure in failures:
-        print(f"FAILED {failure}")
-    if not failures:
-        print("all steps passed")
-    if failures or keep:
+    code = 0
+    try:
+        programs.install(TOOLS, CONDA_PACKAGES, "kubelet")
+        if arguments.only != "fleet":
+            code = test_manifests(run_dir)
+        if arguments.only != "manifests":
+            code = test_fleet(run_dir) or code
+    except CannotHave as why:
+        print(f"NOT TESTED, KUBERNETES: {why}")
+        code = code or (0 if os.environ.get("INTEROP_OPTIONAL") == "1" else 3)
+    if code or arguments.keep:
         print(f"logs are in {run_dir}")
     else:
         shutil.rmtree(run_dir, ignore_errors=True)
+    return code
+
+
+def test_manifests(run_dir: str) -> int:
+    user = [] if os.getuid() == 0 else ["--map-root-user"]
+    unshare = ["unshare", *user, "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    trial = subprocess.run([*unshare, "true"], capture_output=True, text=True)
+    if trial.returncode:
+        raise CannotHave(f"cannot create namespaces: {trial.stderr.strip()}")
+    return subprocess.call([*unshare, sys.executable, __file__, "--only=manifests", f"--inside={run_dir}"])
+
+
+def test_fleet(run_dir: str) -> int:
+    with open("/proc/self/cgroup") as file:
+        hierarchies = {line.split(":")[1] for line in file}
+    if os.getuid() != 0 or not hierarchies >= CGROUP_CONTROLLERS:
+        print("NOT TESTED, THE GUIDE ON REAL KUBELETS: they need root, and cgroup v1 with one hierarchy for each controller")
+        return 0
+    kvctrld = os.path.realpath(os.environ.get("KVCTRLD") or os.path.join(interop.ROOT, "bin", "kvctrld"))
+    if not os.access(kvctrld, os.X_OK):
+        sys.exit(f"interop: no kvctrld at {kvctrld}: run make build, or set KVCTRLD")
+    missing = [package for program, package in DEBIAN_PACKAGES.items() if not shutil.which(program)]
+    if missing and subprocess.call([os.path.join(interop.ROOT, "scripts", "apt-install.sh"), "the kubelets", *missing]):
+        raise CannotHave(f"cannot install {', '.join(missing)}")
+    release.prepare(release.BASE, VENV).add_p2p()
+    os.mkdir(os.path.join(run_dir, "bin"))
+    shutil.copy(kvctrld, os.path.join(run_dir, "bin", "kvctrld"))
+
+    os.environ.update(STATE=run_dir, TOOLS=TOOLS, IMAGES=os.path.realpath(os.path.join(CACHE, "kubernetes-images")))
+    subprocess.check_call([CLUSTER_SCRIPT, "images", kvctrld])
+    try:
+        subprocess.check_call([CLUSTER_SCRIPT, "up"])
+        return subprocess.call([CLUSTER_SCRIPT, "run", "env", f"KVCTRL_INTEROP_VENV={VENV}",
+                                sys.executable, __file__, "--only=fleet", f"--inside={run_dir}"])
+    finally:
+        subprocess.call([CLUSTER_SCRIPT, "down"])
+
+
+def run_steps(part: str, run_dir: str) -> int:
+    stand = KubernetesStand(interop.ROOT, VENV, run_dir) if part == "fleet" else ManifestsStand(interop.ROOT, run_dir)
+    interop.STEPS[part] = PARTS[part]
+    answers, error, _ = interop.run(part, stand)
+    failures = interop.compare({part: answers}, "Kubernetes") + ([error] if error else [])
+    print("\n".join(f"FAILED {failure}" for failure in failures) or "all steps passed")
     return 1 if failures else 0
 
 
 if __name__ == "__main__":
     try:
-        main()
+        sys.exit(main())
     except KeyboardInterrupt:
         sys.exit("interop: interrupted")
-    finally:
-        end_all()

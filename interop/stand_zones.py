@@ -58,7 +58,7 @@ class ZonesStand(AdaptersStand):
                 os.path.join(zone, "agent.log"), None, zone)
         arguments = self._arguments(server, [self.stores[server]])
         arguments[arguments.index(replica)] = "http://" + self._agents[server]
-        pid: int = self.do("start", server, os.path.join(zone, "mp.log"), arguments, None, zone)
+        pid: int = self.do("start", server, os.path.join(zone, "mp.log"), arguments, zone)
         return pid
 
     def store_as(self, salt: str, server: str, prompts: range) -> None:

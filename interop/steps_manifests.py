@@ -7,32 +7,31 @@ import os
 import re
 from typing import Any
 
-from kube_api import Resource
-from kube_manifests import CHART, RECIPE, RESTRICTED_NAMESPACE, config_of, container_of, error_of, normalize
-from kube_node import NAMESPACE_PATH
+from kube_api import NAMESPACE_PATH, Resource
+from kube_manifests import CHART, RECIPE, RESTRICTED_NAMESPACE, config_of, container_of, error_of, find, match_labels, normalize
+from kube_manual import documented
 from kube_operator import build_daemon_set
 from script import Script
-from stand_kubernetes import KubernetesStand
+from stand_manifests import ManifestsStand
 
-START = Script()
 STEPS = Script()
 step = STEPS.step
 
 HOOK = ["python3", "/etc/kvctrl-drain-hook/drain-hook.py"]
 
 
-@START.step("start", "the control plane starts: its major version", "1")
-def _(stand: KubernetesStand) -> Any:
+@step("start", "the control plane starts: its major version", "1")
+def _(stand: ManifestsStand) -> Any:
     stand.start()
     version = stand.api.request("GET", "/version")
     stand.remarks.append(f"Kubernetes {version['gitVersion']}, Helm {stand.api.run('helm', 'version', '--short').strip()}")
     # The API server loads admission policies asynchronously, so the policy is applied long before its first use.
-    stand.shell(stand.documented("drain-policy.yaml"))
+    stand.api.shell(documented("drain-policy.yaml"))
     return version["major"]
 
 
 @step("options", "the chart with each option under the restricted Pod Security level", {"rejected": {}, "unrestricted pod rejected": True})
-def _(stand: KubernetesStand) -> Any:
+def _(stand: ManifestsStand) -> Any:
     stand.api.run("helm", "lint", "--strict", CHART)
     stand.manifests.submit_options()
     unrestricted = {"containers": [{"name": "root", "image": "kvctrld"}]}
@@ -40,7 +39,7 @@ def _(stand: KubernetesStand) -> Any:
 
 
 @step("effects", "each option has its documented effect: the differences", [])
-def _(stand: KubernetesStand) -> Any:
+def _(stand: ManifestsStand) -> Any:
     option = stand.manifests.option
 
     def env(release: str) -> dict[str, Any]:
@@ -115,7 +114,7 @@ def _(stand: KubernetesStand) -> Any:
 
 
 @step("schema", "invalid values are rejected with an error that names them: the exceptions", [])
-def _(stand: KubernetesStand) -> Any:
+def _(stand: ManifestsStand) -> Any:
     invalid: dict[str, dict[str, Any]] = {
         "replicaCount": {"replicaCount": 0},
         "replicas": {"replicas": 3},
@@ -128,12 +127,20 @@ def _(stand: KubernetesStand) -> Any:
         "backup.enabled": {"backup": {"existingClaim": "backups"}},
         "llmd.routerSelector": {"llmd": {"enabled": True}},
         "podMap": {"llmd": {"enabled": True, "routerSelector": {"app": "router"}}},
+        "l1SizeGB": {"mpServers": {"l1SizeGB": "60Gi"}},
+        "hostPath": {"mpServers": {"disk": {"hostPath": "/"}}},
+        "maxSurge": {"mpServers": {"updateStrategy": {"rollingUpdate": {"maxSurge": 1}}}},
+        "mpServers.extraArgs": {"mpServers": {"enabled": True, "extraArgs": ["--port=6555"]}},
+        "mpServers.engineKeySecret": {"mpServers": {"enabled": True, "engineKeySecret": "engine"}},
+        "mpServers.resources.limits.memory": {"mpServers": {"enabled": True, "resources": {"limits": {"memory": "16Gi"}}}},
+        "config.coordinator-port": {"mpServers": {"enabled": True}, "config": {"coordinator-port": 0}},
+        "config.tls-ca": {"mpServers": {"enabled": True}, "config": {"tls-ca": "ca.crt"}},
     }
     return [name for name, values in invalid.items() if name not in stand.manifests.render_error(values)]
 
 
 @step("files", "a chart that lacks one of its files is rejected: the exceptions", [])
-def _(stand: KubernetesStand) -> Any:
+def _(stand: ManifestsStand) -> Any:
     chart = stand.manifests.copy_chart("incomplete")
     for name in os.listdir(f"{chart}/files"):
         os.remove(f"{chart}/files/{name}")
@@ -142,7 +149,7 @@ def _(stand: KubernetesStand) -> Any:
 
 
 @step("aliases", "two aliases with a common selector or name are rejected: the exceptions", [])
-def _(stand: KubernetesStand) -> Any:
+def _(stand: ManifestsStand) -> Any:
     parent = stand.manifests.copy_chart("colliding", ["dense", "hybrid"])
     colliding = {
         "no values": {},
@@ -155,7 +162,7 @@ def _(stand: KubernetesStand) -> Any:
 @step("upgrade", "releases of the 0.7.0 chart upgrade in place, and their volumes grow as documented", {
     "errors": {}, "recreated": [], "early errors": [True, True, True], "ConfigMap changed": False, "size": "40Gi",
     "fields that the API server adds": []})
-def _(stand: KubernetesStand) -> Any:
+def _(stand: ManifestsStand) -> Any:
     def helm(*arguments: str, values: Any = None) -> str:
         return error_of(lambda: stand.api.run("helm", *arguments, "--namespace=upgrade", "--values=-", stdin=json.dumps(values or {})))
 
@@ -180,7 +187,7 @@ def _(stand: KubernetesStand) -> Any:
     config_map = stand.api.request("GET", "/api/v1/namespaces/upgrade/configmaps/kvctrl-config")
     # Nothing here can bind or resize a volume, or remove the finalizer of --cascade=orphan.
     stand.api.request("DELETE", "/apis/apps/v1/namespaces/upgrade/statefulsets/kvctrl")
-    stand.shell(stand.documented("--cascade=orphan").splitlines()[-1] + " --namespace=upgrade")
+    stand.api.shell(documented("--cascade=orphan").splitlines()[-1] + " --namespace=upgrade")
     stored = stand.api.request("GET", "/apis/apps/v1/namespaces/upgrade/statefulsets/kvctrl")["spec"]["volumeClaimTemplates"][0]
     rendered = stand.manifests.render("kvctrl", {}).partition("volumeClaimTemplates:")[2]
     return {"errors": {name: error for name, error in errors.items() if error}, "recreated": recreated, "early errors": early,
@@ -188,8 +195,53 @@ def _(stand: KubernetesStand) -> Any:
             "fields that the API server adds": [field for field in [*stored, *stored["spec"]] if field != "status" and f"{field}:" not in rendered]}
 
 
+@step("mp-servers", "the values of mpServers have their documented effect: the differences", [])
+def _(stand: ManifestsStand) -> Any:
+    def render(servers: Resource, **values: Any) -> list[Resource]:
+        values["mpServers"] = {"enabled": True, **servers}
+        return stand.manifests.dry_run(stand.manifests.render("kvctrl", values, namespace="default"))
+
+    def pod(resources: list[Resource], kind: str = "DaemonSet") -> Resource:
+        return dict(find(resources, kind, "")["spec"]["template"])
+
+    def selected(*selectors: dict[str, str]) -> list[str]:
+        pods = {"replica": pod(full, "StatefulSet"), "server": pod(full), "test": find(full, "Pod", "-test")}
+        return [name for labels in selectors for name, item in pods.items() if labels.items() <= item["metadata"]["labels"].items()]
+
+    def selected_by(kind: str, name: str, field: str) -> list[str]:
+        return selected(*match_labels(find(full, kind, name)["spec"][field]))
+
+    defaults = render({})
+    full = render({"engineKeySecret": "engine", "p2p": {"enabled": True}, "drain": {"enabled": True, "timeoutSeconds": 100}},
+                  auth={"existingSecret": "tokens"}, tls={"existingSecret": "tls"}, serviceMonitor={"enabled": True},
+                  networkPolicy={"enabled": True, "clients": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]})
+    bare = render({"disk": {"enabled": False}, "isolatedIPC": False, "minReadySeconds": 0, "l1SizeGB": 1.5})
+    rescaled = render({}, replicaCount=1, l2={"limit": "1TiB"})
+    stand.api.run("helm", "install", "kvctrl", stand.manifests.released_chart)
+    stand.api.run("helm", "upgrade", "kvctrl", CHART, "--reuse-values", "--set=mpServers.enabled=true")
+    reused = stand.api.request("GET", "/apis/apps/v1/namespaces/default/daemonsets/kvctrl-lmcache")
+    cases: dict[str, tuple[Any, Any]] = {
+        "defaults after --reuse-values": (reused["spec"], find(defaults, "DaemonSet", "")["spec"]),
+        "scaling and limits restart no server": (pod(rescaled), pod(defaults)),
+        "Services": ([selected(find(full, "Service", name)["spec"]["selector"]) for name in ("kvctrl", "-lmcache")], [["replica"], ["server"]]),
+        "PodMonitor": (selected_by("PodMonitor", "", "selector"), ["server"]),
+        "the servers' policy": ([selected_by("NetworkPolicy", "-lmcache", field) for field in ("podSelector", "ingress")],
+                                [["server"], ["replica", "server"]]),
+        "the replicas' policy": (selected_by("NetworkPolicy", "kvctrl", "ingress"), ["replica", "test", "server"]),
+        "grace period": ([pod(resources)["spec"]["terminationGracePeriodSeconds"] for resources in (defaults, full)], [60, 160]),
+        "pause": ([find(resources, "DaemonSet", "")["spec"].get("minReadySeconds") for resources in (defaults, bare)], [20, None]),
+        "host paths": ([[volume["hostPath"]["path"] for volume in pod(resources)["spec"]["volumes"] if "hostPath" in volume]
+                        for resources in (defaults, bare)], [["/var/cache/lmcache"], ["/dev/shm"]]),
+        "isolated IPC": ([["--isolated-ipc" in pod(resources)["spec"]["containers"][0]["args"],
+                           'isolated_ipc": true' in find(resources, "ConfigMap", "-lmcache")["data"]["kv-transfer-config"]]
+                          for resources in (defaults, bare)], [[True, True], [False, False]]),
+        "memory": (pod(bare)["spec"]["containers"][0]["resources"]["requests"]["memory"], "7Gi"),
+    }
+    return [f"{name}: got {got}, want {want}" for name, (got, want) in cases.items() if got != want]
+
+
 @step("drift", "the chart and the kustomize manifests describe the same installation: the differences", [])
-def _(stand: KubernetesStand) -> Any:
+def _(stand: ManifestsStand) -> Any:
     values = {"auth": {"existingSecret": "kvctrl-tokens"}, "networkPolicy": {"enabled": True}, "serviceMonitor": {"enabled": True}}
     helm = normalize(stand.manifests.dry_run(stand.manifests.render("kvctrl", values)))
     kustomize = normalize(stand.manifests.dry_run(stand.manifests.kustomize("drift", "resources: [../kubernetes]")))
@@ -200,8 +252,8 @@ def _(stand: KubernetesStand) -> Any:
 
 @step("disjoint", "two kustomize installations, a Helm release and two aliases of another share a namespace",
       {"base selector": {"app": "kvctrl"}, "wrong selectors": []})
-def _(stand: KubernetesStand) -> Any:
-    for name, overlay in {"first": "resources: [../kubernetes]", "second": stand.documented("namePrefix")}.items():
+def _(stand: ManifestsStand) -> Any:
+    for name, overlay in {"first": "resources: [../kubernetes]", "second": documented("namePrefix")}.items():
         stand.api.run("kubectl", "apply", "--filename=-", stdin=stand.manifests.kustomize(name, overlay))
     selectors = {"networkPolicy": {"enabled": True}, "serviceMonitor": {"enabled": True}}
     parent = stand.manifests.copy_chart("parent", ["dense", "hybrid"])
@@ -216,7 +268,7 @@ def _(stand: KubernetesStand) -> Any:
 @step("policy", "the admission policy adds the drain hook: each pod's hook, grace period and timeout", {
     "patched": [HOOK, 600, ["570"]], "own timeout": [HOOK, 90, ["60s"]], "second container": [HOOK, 600, ["570"]],
     "own hook": [["true"], 30, []], "not patched": [None, 30, []], "not the operator's": [None, 30, []]})
-def _(stand: KubernetesStand) -> Any:
+def _(stand: ManifestsStand) -> Any:
     def pod(*env: Resource, **fields: Any) -> Resource:
         template = build_daemon_set({"metadata": {"name": "cache"}, "spec": {"l1": {"sizeGB": 1}, "env": list(env)}})["spec"]["template"]
         template["spec"]["containers"][0].update(fields)
@@ -242,17 +294,17 @@ def _(stand: KubernetesStand) -> Any:
 
 
 @step("daemonset", "the DaemonSet patch adds the drain hook: the hook, grace period and timeout", [HOOK, 600, ["570"]])
-def _(stand: KubernetesStand) -> Any:
+def _(stand: ManifestsStand) -> Any:
     daemon_set = build_daemon_set({"metadata": {"name": "own-servers"}, "spec": {"l1": {"sizeGB": 1}}})
     daemon_set["spec"]["template"]["spec"]["nodeSelector"] = {"node": "none"}  # creates no pod
     path = "/apis/apps/v1/namespaces/default/daemonsets"
     stand.api.request("POST", path, daemon_set)
-    stand.shell(stand.documented(f"{RECIPE}/daemonset-patch.yaml"))
+    stand.api.shell(documented(f"{RECIPE}/daemonset-patch.yaml"))
     return describe_hook(stand.api.request("GET", f"{path}/own-servers")["spec"]["template"]["spec"])
 
 
 @step("sidecars", "each patch adds one sidecar, which the restricted level admits: the rejections", {"agent": "", "secure": "", "scan": ""})
-def _(stand: KubernetesStand) -> Any:
+def _(stand: ManifestsStand) -> Any:
     engine = {"apiVersion": "lmcache.lmcache.ai/v1alpha1", "kind": "LMCacheEngine", "metadata": {"name": "disks"},
               "spec": {"volumes": [{"name": "l2-cache", "emptyDir": {}}]}}
 

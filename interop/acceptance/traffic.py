@@ -8,8 +8,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import Any, Protocol
 
-from acceptance.nodes import Node
 from acceptance.shell import CommandFailed
 
 SYSTEM_PROMPT_TOKENS = TURN_TOKENS = 512  # two chunks
@@ -17,6 +17,17 @@ TENANTS = ("tenant-a", "tenant-b", "tenant-c")
 TURNS = 4
 OPEN_CONVERSATIONS = 20
 STALL_SECONDS = 3.0  # how long LMCache waits for a peer that does not respond
+
+
+class Node(Protocol):
+    """An MP server and its engine, on a machine or on Kubernetes."""
+
+    name: str
+
+    def process_id(self) -> str: ...
+    def is_running(self) -> bool: ...
+    def get(self, path: str) -> Any: ...
+    def ask_engine(self, *command: Any) -> Any: ...
 
 
 @dataclass

@@ -4,15 +4,13 @@ Runs inside the virtual environment. Prints "ready" after its imports, and then 
 of JSON:
 
     ["start", NAME, LOG, [ARGUMENT, ...]]     the id of a new process, which runs `lmcache server ARGUMENT...`
-    ["start", NAME, LOG, [ARGUMENT, ...], POD]  the same, in the namespaces of process POD["pid"] and with the variables POD["env"]
-    ["start", NAME, LOG, [ARGUMENT, ...], null, DIR]  the same, in the working directory DIR
+    ["start", NAME, LOG, [ARGUMENT, ...], DIR]  the same, in the working directory DIR
     ["end", NAME, SIGNAL]                     the same id, once that process has ended
     ["engine", NAME, ADDRESS, KIB]            the chunk size that a new engine of this server gets
     [COMMAND, NAME, ARGUMENT, ...]            what mp_engine.py answers, for that engine
 """
 
 import argparse
-import ctypes
 import json
 import os
 import signal
@@ -44,24 +42,12 @@ def nurse(orders: IO[str]) -> None:
         orders.flush()
 
 
-def enter_pod(pid: int, env: dict[str, str]) -> None:
-    """Moves this process into the network and mount namespaces of a pod, and sets the pod's variables."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    for kind in ("net", "mnt"):
-        with open(f"/proc/{pid}/ns/{kind}") as namespace:
-            if libc.setns(namespace.fileno(), 0):
-                raise OSError(ctypes.get_errno(), f"cannot enter the {kind} namespace of process {pid}")
-    os.environ.update(env)
-
-
-def serve(log: str, arguments: list[str], pod: dict[str, Any] | None = None, directory: str = ".") -> None:
+def serve(log: str, arguments: list[str], directory: str = ".") -> None:
     output = os.open(log, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(output, 1)
     os.dup2(output, 2)
     try:
-        if pod:
-            enter_pod(**pod)
         os.chdir(directory)
         main(["server", *arguments])
     finally:

@@ -3,11 +3,12 @@
 #
 #   kubectl patch lmcacheengine NAME --type merge --patch-file engine-patch-agent.yaml
 #
-# A merge patch replaces lists. If your LMCacheEngine already has env, extraArgs, initContainers or
-# volumes, add its entries to this file.
+# A merge patch replaces lists. If your LMCacheEngine already has env, extraArgs, initContainers,
+# volumes or volumeMounts, add its entries to this file.
 #
 # TLS and authentication need no change here. The agent uses them if the Secrets kvctrl-tls and
-# kvctrl-tokens exist when the pod starts, and reads only ca.crt and api-key from them.
+# kvctrl-tokens exist when the pod starts, and reads only ca.crt and api-key from them. With
+# authentication, LMCache 0.5.8 also needs a key for engines: remove the "#keys " prefixes.
 #
 # For a disk, remove the "#disk " prefixes. If your servers already have one, use its volume
 # instead, and mount it in the agent at the same path as in the server.
@@ -32,14 +33,24 @@ spec:
     # On an IPv6-only cluster, write "--http-host=::".
     - --http-host=0.0.0.0
     # P2P lets servers load chunks from each other. Remove these three arguments on an IPv6-only
-    # cluster, and with LMCache's ROCm images, which lack NIXL. See docs/mp-servers.md.
+    # cluster, and with LMCache's ROCm and standalone images, which lack NIXL.
     - --host=0.0.0.0
     - --p2p-advertise-url=$(POD_IP):8500
     - --l1-align-bytes=65536
     #disk - '--l2-adapter={"type": "fs", "base_path": "/var/cache/lmcache"}'
-  #disk volumeMounts:
+    # The order matters, because the server presents its first key to kvctrl.
+    #keys - --api-key-file=/etc/kvctrl-keys/api-key
+    #keys - --api-key-file=/etc/kvctrl-keys/engine-key
+  volumeMounts:
+    - {name: kvctrl-keys, mountPath: /etc/kvctrl-keys, readOnly: true}
     #disk - {name: l2-cache, mountPath: /var/cache/lmcache}
   initContainers:
+    # A new hostPath belongs to root, but LMCache's images run as user 1000.
+    #disk - name: chown-disk
+    #disk   image: REGISTRY/kvctrld:0.8.0-dev
+    #disk   command: [chown, "1000:1000", /var/cache/lmcache]
+    #disk   securityContext: {runAsUser: 0, runAsNonRoot: false}
+    #disk   volumeMounts: [{name: l2-cache, mountPath: /var/cache/lmcache}]
     - name: kvctrl-agent
       image: REGISTRY/kvctrld:0.8.0-dev
       # Makes this init container a sidecar, which starts before the MP server and stops after it.
@@ -82,4 +93,9 @@ spec:
   volumes:
     - {name: kvctrl-agent, emptyDir: {}}
     - {name: kvctrl-ca, secret: {secretName: kvctrl-tls, optional: true, items: [{key: ca.crt, path: ca.crt}]}}
+    - name: kvctrl-keys
+      projected:
+        sources:
+          - secret: {name: kvctrl-tokens, optional: true, items: [{key: api-key, path: api-key}]}
+          - secret: {name: kvctrl-engine, optional: true}
     #disk - {name: l2-cache, hostPath: {path: /var/cache/lmcache, type: DirectoryOrCreate}}
