@@ -35,6 +35,8 @@ class Node:
         variables.update(UCX_TLS="tcp,sm,self", UCX_NET_DEVICES="eth0")
         self._environment = [f"{name}={value}" for name, value in variables.items()]
         self.machine.write("/etc/systemd/system/lmcache.service.d/test.conf", f"[Service]\nEnvironment={shlex.join(self._environment)}\n")
+        # An agent must restart within 2 s, but here it competes with the whole fleet for a core.
+        self.machine.write("/etc/systemd/system/kvctrld-agent.service.d/test.conf", "[Service]\nNice=-20\n")
         # The shared directories may be below /root.
         self.machine.run(f"chmod o+x /root; ln -s {shlex.quote(shared[0])} /opt/lmcache")
 
