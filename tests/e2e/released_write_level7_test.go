@@ -51,10 +51,12 @@ func (w level7Writer) inheritDisk(owner, heir string) {
 	})
 }
 
-// addResponses adds the servers' keys to the responses that later builds must reproduce.
+// addResponses adds the heirs' keys to the responses that later builds must reproduce. Volatile keys expire an hour
+// after their server, so only the digest covers them and the tenants' usage, which includes them.
 func (w level7Writer) addResponses(responses map[string]any) {
 	w.t.Helper()
-	for _, server := range []string{"early-volatile", "early-heir", "late-volatile", "late-heir"} {
+	delete(responses, "/quota")
+	for _, server := range []string{"early-heir", "late-heir"} {
 		w.record(responses, "/directory/keys?instance_id="+server)
 	}
 }
