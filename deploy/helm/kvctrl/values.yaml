@@ -213,7 +213,8 @@ mpServers:
   # Other flags of "lmcache server", such as --max-workers=4.
   extraArgs: []
   extraEnv: []
-  # These volumes are also mounted in the agent, so that it can scan further disks.
+  # These volumes are also mounted in the agent, which scans one adapter of each type. For your own
+  # fs adapter, turn off disk.enabled.
   extraVolumes: []
   extraVolumeMounts: []
   # Replaces the default, which requests 2 CPUs, and 5 GiB more memory than l1SizeGB.
