@@ -46,6 +46,10 @@ class Front:
         return {row["svname"]: row["status"].split()[0] for row in rows
                 if row["pxname"] == "workers" and row["svname"] in {r.name for r in self._replicas}}
 
+    def wait_down(self, *names: str) -> None:
+        """Waits until the health checks have marked these replicas as down."""
+        wait_until(f"haproxy marks {names} as down", lambda: all(self.states()[name] == "DOWN" for name in names), 30, self.process)
+
     def connections(self, source):
         """Returns the replicas to which the worker connections from an address go, one name for each connection."""
         names = []

@@ -271,6 +271,7 @@ def _(stand):
     others = [replica for replica in stand.controller.replicas if replica is not left]
     stand.controller.transfer(others[0])
     stand.kill(*others)
+    stand.controller.front.wait_down(*(replica.name for replica in others))  # Until then, it prefers them to one without a leader.
     return stand.lookup(*KEPT)
 
 
