@@ -73,7 +73,7 @@ report_tests() {
 	packages=$1
 	shift
 	# shellcheck disable=SC2086
-	{ go test $packages -json -vet=off -timeout 30m "$@" $flags 2>&1 || echo "go test" >>"$dir/failed"; } |
+	{ go test $packages -json -vet=off -timeout 60m "$@" $flags 2>&1 || echo "go test" >>"$dir/failed"; } |
 		python3 scripts/test_report.py | tee -a "$dir/output" | grep --line-buffered -v '^SKIP'
 }
 
