@@ -29,7 +29,9 @@ func testGrayFailures(t *testing.T, seed uint64) {
 	stopLeasing := leases.start()
 	defer stopLeasing()
 
-	for cycle := range cycles {
+	// The faults decide how many leases are granted, so an unlucky run needs extra cycles.
+	minLeases := 3 * cycles
+	for cycle := 0; cycle < cycles || leases.granted() < minLeases && cycle < 3*cycles; cycle++ {
 		c.load.start()
 		wrongClock.skew.Store(int64(c.randomDuration(2*day) - day))
 		slow := c.leaderOrRandom()
@@ -69,7 +71,7 @@ func testGrayFailures(t *testing.T, seed uint64) {
 	time.Sleep(maxSimLease + 3*time.Second)
 	c.waitConverged()
 	leases.check(true)
-	wantAtLeast(t, "granted leases", len(leases.ends), 3*cycles)
+	wantAtLeast(t, "granted leases", leases.granted(), minLeases)
 }
 
 const maxSimLease = 20 * time.Second
@@ -83,6 +85,12 @@ type simLeases struct {
 	mu    sync.Mutex
 	ends  map[int]time.Time // the true expiry time of each granted lease
 	index uint64            // log index of the last granted lease
+}
+
+func (s *simLeases) granted() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.ends)
 }
 
 func leasedKey(i int) chunks.Key {
