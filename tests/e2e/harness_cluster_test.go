@@ -87,7 +87,7 @@ func StartCluster(t testing.TB, n int, o ClusterOptions) *Cluster {
 // newReplica adds a replica that is not started.
 func (c *Cluster) newReplica() *Replica {
 	c.t.Helper()
-	o := Options{Binary: c.o.Binary, Coordinator: c.o.Coordinator}
+	o := Options{Binary: c.o.Binary, Coordinator: c.o.Coordinator, Args: c.o.Args}
 	if !c.o.ProductionTimeouts && c.o.Binary == "" && !isBenchmark(c.t) {
 		o.Env = []string{"KVCTRL_RAFT_MULTIPLIER=5"}
 	}

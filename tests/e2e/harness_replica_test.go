@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -96,7 +97,7 @@ func newReplica(t testing.TB, o Options) *Replica {
 		r.Host = loopback
 	}
 	if r.DataDir == "" {
-		r.DataDir = filepath.Join(defaultDataParent(t), "data")
+		r.DataDir = filepath.Join(defaultDataParent(t, o.Args), "data")
 	}
 	r.logPath = filepath.Join(t.TempDir(), "kvctrld.log")
 	if o.Binary == "" {
@@ -114,10 +115,10 @@ func newReplica(t testing.TB, o Options) *Replica {
 	return r
 }
 
-// defaultDataParent returns a temporary directory. It is in memory, so that a slow disk cannot fail a test, except for
-// benchmarks, which measure the disk too.
-func defaultDataParent(t testing.TB) string {
-	if isBenchmark(t) {
+// defaultDataParent returns a temporary directory. It is in memory, so that a slow disk cannot fail a test. The
+// exceptions are benchmarks, which measure the disk too, and the WAL, whose segments are slow to preallocate in memory.
+func defaultDataParent(t testing.TB, args []string) string {
+	if isBenchmark(t) || slices.Contains(args, "wal") {
 		return t.TempDir()
 	}
 	return testutil.MemoryDir(t)

@@ -12,7 +12,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -77,7 +76,7 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			dir := testutil.MemoryDir(t)
+			dir := defaultDataParent(t, []string{"--log-store", want.LogStore})
 			if out, err := exec.Command("tar", "-xzf", strings.TrimSuffix(file, ".json")+".tar.gz", "-C",
 				dir).CombinedOutput(); err != nil {
 				t.Fatalf("unpack: %v %s", err, out)
