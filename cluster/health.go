@@ -8,7 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/internal/statecheck"
+	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
 )
 
 // This file finds the members that cannot serve or make no progress. Each member reports the former with its vitals.

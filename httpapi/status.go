@@ -6,7 +6,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/internal/diagnose"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/limitreport"
+	"github.com/kvctrl/kvctrl/internal/health/limitreport"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -3,7 +3,7 @@ package api
 import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
-	"github.com/kvctrl/kvctrl/internal/problem"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 

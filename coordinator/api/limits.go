@@ -6,8 +6,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/limitreport"
-	"github.com/kvctrl/kvctrl/internal/problem"
+	"github.com/kvctrl/kvctrl/internal/health/limitreport"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 )
 

@@ -7,8 +7,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
-	"github.com/kvctrl/kvctrl/internal/problem"
 )
 
 // This file finds the settings that keep P2P servers from reading from each other.

@@ -6,7 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/problem"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // This file reports the state of the replica's prefix store in the status, the problems and the metrics.

@@ -12,9 +12,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
-	"github.com/kvctrl/kvctrl/internal/limitreport"
+	"github.com/kvctrl/kvctrl/internal/health/limitreport"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
-	"github.com/kvctrl/kvctrl/internal/problem"
 )
 
 // This file finds the problems that GET /status and GET /admin/status report to operators.

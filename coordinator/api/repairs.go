@@ -9,7 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
-	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
 // This file reports the caches whose index may be wrong after lost events, and the progress of their repair.

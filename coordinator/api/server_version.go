@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/problem"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // This file has what kvctrl knows about LMCache's releases. Keep it in line with docs/overview.md.

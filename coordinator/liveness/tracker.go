@@ -16,7 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
 	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
-	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 

@@ -11,7 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/coordinator/internal/hitrate"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
-	"github.com/kvctrl/kvctrl/internal/routehealth"
+	"github.com/kvctrl/kvctrl/internal/health/routehealth"
 )
 
 // This file adds the components that watch MP servers.

@@ -25,7 +25,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
 )
 
 // Plane is the coordinator plane of one replica. It is built in two steps, New and Assemble, because the components

@@ -12,7 +12,7 @@
 //	err = r.Open()     // locks and loads the data directory, and starts listening
 //	err = r.Serve(ctx) // blocks until ctx is canceled
 //
-// Callers: cmd/kvctrld and internal/agent.
+// Callers: cmd/kvctrld and cmd/kvctrld/internal/agent.
 //
 // Goroutines: Serve owns the HTTP server, one goroutine for the delivery and one that follows the cluster's members. A
 // request starts one goroutine per attempt, which ends with the request.

@@ -20,7 +20,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/internal/memberlist"
+	"github.com/kvctrl/kvctrl/internal/replication/memberlist"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 

@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/memberlist"
+	"github.com/kvctrl/kvctrl/internal/replication/memberlist"
 )
 
 // fakeMembers is a cluster whose members advertise NODE:9000. It responds only at the addresses in views.

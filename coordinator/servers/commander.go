@@ -14,7 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/erasure"
 	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
-	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )

@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/memberlist"
+	"github.com/kvctrl/kvctrl/internal/replication/memberlist"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 

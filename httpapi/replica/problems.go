@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/problem"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // Reason is one finding of a diagnosis: what was observed, and what to do about it.

@@ -13,10 +13,10 @@ import (
 	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/internal/memusage"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/netutil/certexpiry"
-	"github.com/kvctrl/kvctrl/internal/osutil/memusage"
-	"github.com/kvctrl/kvctrl/internal/problem"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

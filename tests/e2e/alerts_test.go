@@ -16,7 +16,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/kvctrl/kvctrl/internal/problem"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // clusterLabel is the target label that tells clusters apart. Prometheus adds it, so /metrics does not have it.

@@ -11,7 +11,7 @@ var stateMachine = []string{"fsm", "registry", "coordinator", "coordinator/direc
 
 // changingTables lists the packages whose answers may differ between versions or replicas. If Apply consulted one, the
 // replicas of a cluster could compute different states from the same log.
-var changingTables = []string{"internal/l2type", "internal/l2policy"}
+var changingTables = []string{"internal/l2/l2type", "internal/l2/l2policy"}
 
 func TestStateMachineReadsNoChangingTable(t *testing.T) {
 	imports := map[string][]string{}

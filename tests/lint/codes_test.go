@@ -13,7 +13,7 @@ import (
 var codeLiteral = regexp.MustCompile(`(?:\b(?:Define|(?:d|Reasons)\.Add)\(\s*|\bCode: +|\bcode(?:, \w+)* :?= )"(\w+)"`)
 
 // TestCodesAreDocumented checks that docs/reference/codes.md lists every code of an error or a cache miss. The codes of
-// problems are generated from internal/problem.
+// problems are generated from internal/health/problem.
 func TestCodesAreDocumented(t *testing.T) {
 	root := filepath.Join("..", "..")
 	page, err := os.ReadFile(filepath.Join(root, "docs/reference/codes.md"))

@@ -23,10 +23,10 @@ var layers = []struct {
 	dirs []string
 }{
 	{"utilities", []string{"internal/encoding", "internal/netutil", "internal/osutil",
-		"internal/statecheck", "internal/syncutil", "internal/telemetry"}},
+		"internal/replication/statecheck", "internal/syncutil", "internal/telemetry"}},
 	{"state", []string{"lmcache", "registry", "internal/prompt"}},
 	{"state machine", []string{"fsm"}},
-	{"Raft", []string{"cluster", "internal/leaderrpc"}},
+	{"Raft", []string{"cluster", "internal/replication/leaderrpc"}},
 	{"shared services", []string{"backup", "executor/lifecycle", "httpapi/access", "httpapi/internal", "httpapi/quick",
 		"httpapi/replica", "httpapi/rest", "httpapi/scrape", "internal", "routers"}},
 	{"planes", slices.Concat(controllerPlane, coordinatorPlane)},
@@ -37,7 +37,7 @@ var layers = []struct {
 
 var (
 	controllerPlane  = []string{"executor", "httpapi", "ingest"}
-	coordinatorPlane = []string{"coordinator", "internal/agent", "internal/diskscan"}
+	coordinatorPlane = []string{"coordinator", "cmd/kvctrld/internal/agent", "internal/l2/diskscan"}
 )
 
 // layerOf returns the index of a package's layer, and the listed directory that contains the package. The index is -1

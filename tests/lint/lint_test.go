@@ -26,7 +26,7 @@ var pure = []string{"internal/telemetry/limits", "coordinator/internal/attached"
 	"lmcache", "registry", "registry/index", "coordinator/blend", "coordinator/chunks",
 	"coordinator/chunks/internal/rows", "coordinator/directory", "coordinator/tokens", "internal/sim/mpmodel",
 	"coordinator/internal/storage/evict", "coordinator/internal/repair", "coordinator/internal/oldest",
-	"coordinator/internal/jobs", "coordinator/internal/evidence", "internal/l2policy", "internal/l2type"}
+	"coordinator/internal/jobs", "coordinator/internal/evidence", "internal/l2/l2policy", "internal/l2/l2type"}
 
 // impure are the packages whose import would give a pure package access to a clock, a disk,
 // a network, random numbers or a log.
@@ -40,9 +40,9 @@ func impureInModule(path string) bool {
 	if !inModule || slices.Contains(pure, pkg) || pkg == "internal/osutil/hugemem" || pkg == "internal/osutil/slabmap" {
 		return false
 	}
-	return slices.ContainsFunc([]string{"cluster", "httpapi", "coordinator/internal/client", "internal/leaderrpc",
-		"internal/netutil", "internal/osutil", "internal/syncutil", "internal/telemetry",
-		"coordinator/internal/loopstats"},
+	return slices.ContainsFunc([]string{"cluster", "httpapi", "coordinator/internal/client",
+		"coordinator/internal/loopstats", "internal/netutil", "internal/osutil", "internal/replication/leaderrpc",
+		"internal/syncutil", "internal/telemetry"},
 		func(dir string) bool { return strings.HasPrefix(pkg+"/", dir+"/") })
 }
 

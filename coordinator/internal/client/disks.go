@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
 // adapterStatus is the part of an L2 adapter's status that says where it stores its data.

@@ -21,7 +21,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 )
 
 // PeerPath is the path of a Board on the peer port.

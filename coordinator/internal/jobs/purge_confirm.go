@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
-	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
 // Only a report proves that an L2 key is gone. An adapter that cannot delete a key only logs that, and most are just as

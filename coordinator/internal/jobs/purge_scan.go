@@ -10,8 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
-	"github.com/kvctrl/kvctrl/internal/diskscan"
-	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
 // A purge has the sidecars scan twice. The first scan indexes the files that were never reported, and lets a sidecar

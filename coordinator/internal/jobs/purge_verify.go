@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
-	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
 // After its deletes, a purge inspects every L2 store without relying on the index: sidecars scan the disks

@@ -13,8 +13,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/heal"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/diskscan"
-	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
 

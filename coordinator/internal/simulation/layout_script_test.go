@@ -10,8 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
-	"github.com/kvctrl/kvctrl/internal/diskscan"
-	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/registry"
 )

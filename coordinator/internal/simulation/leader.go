@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
 	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
-	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
 )
 
 // The timeouts of package liveness, with LMCache's defaults.

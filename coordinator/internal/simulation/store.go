@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
 

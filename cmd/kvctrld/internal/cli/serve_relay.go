@@ -11,11 +11,11 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
+	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/systemd"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/relay"
 	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
 	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
-	"github.com/kvctrl/kvctrl/internal/osutil/systemd"
 )
 
 // newRelay returns the command that runs an event relay next to an MP server.

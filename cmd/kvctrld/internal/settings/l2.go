@@ -10,8 +10,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator/plane"
-	"github.com/kvctrl/kvctrl/internal/l2policy"
-	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
+	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
 // minPlainL2Limit is the smallest --l2-limit without a unit. A smaller number was probably meant in gigabytes, like

@@ -11,7 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
-	"github.com/kvctrl/kvctrl/internal/statecheck"
+	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
-	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
 )
 
 type noPurges struct{ diskscan.Purges }

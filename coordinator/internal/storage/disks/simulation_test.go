@@ -16,7 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/simulation"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/disks"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/registry"
 )

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/internal/l2policy"
-	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
+	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
 // This file decides what an unreported delete means. LMCache confirms every delete, so there are two explanations: the

@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/simulation"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
-	"github.com/kvctrl/kvctrl/internal/l2policy"
+	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 

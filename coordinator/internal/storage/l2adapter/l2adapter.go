@@ -7,7 +7,7 @@ package l2adapter
 import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
-	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
 // LMCache's L2 adapters remember the keys that their own process has stored, and some know no others. If another

@@ -2,7 +2,7 @@ package pools
 
 import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
 // Completeness says whether the index of a pool has every key of its store, or why it may not. GET /status, GET

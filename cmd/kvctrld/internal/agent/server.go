@@ -13,8 +13,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/diskscan"
-	"github.com/kvctrl/kvctrl/internal/l2type"
+	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 

@@ -10,7 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
-	"github.com/kvctrl/kvctrl/internal/problem"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // This file compares the models section of the pod map with the names that MP servers, engines and routers use. An

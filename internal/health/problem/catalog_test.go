@@ -26,7 +26,7 @@ func readFile(t *testing.T, path string) string {
 
 // TestAlerts_EveryProblemRaisesOne in tests/e2e evaluates the rules for each type.
 func TestCatalog_DeclarationsAreComplete(t *testing.T) {
-	rules := readFile(t, "../../deploy/alerts.yml")
+	rules := readFile(t, "../../../deploy/alerts.yml")
 	for _, p := range Types() {
 		if !regexp.MustCompile(`^[a-z][a-z0-9_]+$`).MatchString(p.Code) || !slices.Contains(Areas, p.Area) {
 			t.Errorf("%q: want a code in snake case, in one of Areas", p.Code)
@@ -52,8 +52,8 @@ func TestCatalog_DeclarationsAreComplete(t *testing.T) {
 // TestReference checks the generated part of docs/reference/codes.md. make docs regenerates it.
 func TestReference(t *testing.T) {
 	const (
-		file  = "../../docs/reference/codes.md"
-		begin = "<!-- Generated from internal/problem by `make docs`. Do not edit. -->\n"
+		file  = "../../../docs/reference/codes.md"
+		begin = "<!-- Generated from internal/health/problem by `make docs`. Do not edit. -->\n"
 		end   = "<!-- End of the generated part. -->\n"
 	)
 	page := readFile(t, file)

@@ -12,7 +12,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 

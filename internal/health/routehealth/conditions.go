@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/problem"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/routers/engines"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )

@@ -6,7 +6,7 @@ import (
 	"maps"
 	"net/http"
 
-	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 )
 
 // A router may connect to any replica, and only the leader connects to routers. So the replicas exchange their router

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/diskscan"
+	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 

@@ -5,5 +5,5 @@
 //
 // AskAll collects what only each replica knows, such as its lookup rate, its settings or the progress of an erasure.
 //
-// Callers: both planes, httpapi/replica and internal/routehealth.
+// Callers: both planes, httpapi/replica and internal/health/routehealth.
 package leaderrpc
