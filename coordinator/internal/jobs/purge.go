@@ -73,6 +73,8 @@ type purger struct {
 	// streams judges whether the servers' reports cover began, which is when this leader started the job.
 	streams *streams
 	began   time.Time
+	// initialWrites holds, by registration ID, how many keys had entered each L1 by then. Only a model's purge has it.
+	initialWrites map[uint64]int64
 	// warned holds the warnings so far. The record may have a condensed list.
 	warned []purge.Finding
 
@@ -149,6 +151,10 @@ func newPurger(r *Run) *purger {
 
 // prepare lets the index catch up with the servers' reports and, unless the deletes have already begun, their disks.
 func (p *purger) prepare(t *plan.Task) error {
+	if p.spec.Model != "" {
+		p.initialWrites = p.readWrites(t)
+		p.began = p.Now()
+	}
 	if p.progress.Phase != purge.PhaseSurvey {
 		return p.readClocks(t)
 	}

@@ -20,7 +20,8 @@ var (
 
 // tenantCount is a server's answer to the question of how many keys of the purged tenant its L1 holds.
 type tenantCount struct {
-	keys int64 // an upper bound
+	keys int64        // an upper bound
+	all  plan.KeyFlow // of all tenants
 	err  error
 }
 
@@ -60,7 +61,19 @@ func (p *purger) readCount(t *plan.Task, server directory.Server) tenantCount {
 		return tenantCount{err: after.Err}
 	}
 	keys, err := boundTenantKeys(before.Counters, status.ResidentKeys, after.Counters)
-	return tenantCount{keys: keys, err: err}
+	return tenantCount{keys: keys, all: after.Counters.All, err: err}
+}
+
+// readWrites returns, by registration ID, how many keys have ever entered the L1 of each server that responds.
+func (p *purger) readWrites(t *plan.Task) map[uint64]int64 {
+	writes := map[uint64]int64{}
+	plan.ForEach(t, p.reachableServers(), maxConcurrentServers, func(t *plan.Task, server directory.Server) {
+		read := &plan.ReadCounters{Server: server}
+		if t.Do(read); read.Err == nil {
+			writes[server.Lease] = read.Counters.All.Written
+		}
+	})
+	return writes
 }
 
 // boundTenantKeys returns the most keys that a tenant can have had between two scrapes. A scrape is not atomic, so it

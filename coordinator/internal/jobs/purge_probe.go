@@ -12,10 +12,14 @@ import (
 // probeSilentServers makes the servers report that have been silent since their sample. Their key counts can agree with
 // the index although a backlog holds matching stores, if it has as many deletes.
 func (p *purger) probeSilentServers(t *plan.Task, servers []directory.Server, statuses map[string]plan.Status) error {
+	since := p.began
+	if p.spec.Model != "" {
+		since = p.lastDeleteAt
+	}
 	silent := slices.DeleteFunc(slices.Clone(servers), func(s directory.Server) bool {
 		stream, status := p.streams.judge(s.ID), statuses[s.ID]
 		_, isSilent := stream.Surplus()
-		return !isSilent || stream.Covers(p.began) || p.hasGap(s.ID) || status.ResidentKeys == 0 || status.BufferOnly
+		return !isSilent || stream.Covers(since) || p.hasGap(s.ID) || status.ResidentKeys == 0 || status.BufferOnly
 	})
 	prompts := p.probePrompts(silent)
 	silent = slices.DeleteFunc(silent, func(s directory.Server) bool { return prompts[s.ID] == nil })
@@ -27,12 +31,19 @@ func (p *purger) probeSilentServers(t *plan.Task, servers []directory.Server, st
 	return p.streams.awaitProbeReports(t, silent)
 }
 
-// probePrompts returns, by server ID, a prompt of one chunk that the index lists in the server's L1. A prompt that the
+// probePrompts returns, by server ID, prompts of which the index lists a chunk in the server's L1. A prompt that the
 // purge selects is of no use, because the server would load it from elsewhere if it has just deleted it.
+//
+// The first chunk of a prompt is best, because its prefetch transfers nothing. A server that reads its system prompts
+// from peers has none. A model's purge depends on the report, so it then accepts a later chunk.
 func (p *purger) probePrompts(servers []directory.Server) map[string][]plan.Prompt {
 	prompts, lacking := map[string][]plan.Prompt{}, map[string]bool{}
+	laterChunks := map[string]int{} // how many may still be tried
 	for _, server := range servers {
 		lacking[server.ID] = true
+		if p.spec.Model != "" && !p.Directory.Draining(server.ID) {
+			laterChunks[server.ID] = maxProbeChunks
+		}
 	}
 	if len(lacking) == 0 {
 		return prompts
@@ -42,30 +53,46 @@ func (p *purger) probePrompts(servers []directory.Server) map[string][]plan.Prom
 		if !lacking[id] || p.spec.Matches(c.Family.Space()) {
 			continue
 		}
-		if prompt, usable := p.promptOfFirstChunk(id, c); usable {
-			prompts[id] = []plan.Prompt{prompt}
-			if delete(lacking, id); len(lacking) == 0 {
-				break
+		switch parent, known := p.tokens().Parent(c.Hash); {
+		case known && parent == "":
+			if found := p.promptsUpTo(id, c); found != nil {
+				prompts[id] = found
+				delete(lacking, id)
 			}
+		case prompts[id] == nil && laterChunks[id] > 0:
+			laterChunks[id]--
+			prompts[id] = p.promptsUpTo(id, c)
+		}
+		if len(lacking) == 0 {
+			break
 		}
 	}
 	return prompts
 }
 
-// promptOfFirstChunk returns a prefetch that finds a chunk in a server's L1. usable is false unless the chunk begins a
-// prompt, the server has all of its ranks, and its model has only one object group, as LMCache's prefetch requires.
-func (env *Env) promptOfFirstChunk(server string, c *chunks.Candidate) (prompt plan.Prompt, usable bool) {
-	if parent, known := env.tokens().Parent(c.Hash); !known || parent != "" || IsPartial(env.Directory, c.Hash) {
-		return prompt, false
-	}
+// promptsUpTo returns a prefetch of the first chunk of c's prompt, followed by one that extends to c if that is a later
+// chunk. It returns nil unless the token IDs are known, the server has all ranks of c, and its model has only one
+// object group, as LMCache's prefetch requires.
+func (env *Env) promptsUpTo(server string, c *chunks.Candidate) []plan.Prompt {
 	table, space, worldSize := env.Directory.Chunks(), c.Family.Space(), worldSizeOf(c.Family.Ranks)
 	for _, part := range slices.Concat(table.EnginesIn(space)...) {
 		incomplete := table.RanksAt(server, chunks.L1, part.Family, []byte(c.Hash))&part.All != part.All
 		if part.Group != 0 || worldSizeOf(part.Ranks) == worldSize && incomplete {
-			return prompt, false
+			return nil
 		}
 	}
-	prompt = plan.Prompt{Model: space.Model, WorldSize: int64(worldSize), Salt: space.Salt, Tags: space.Tags}
-	prompt.Tokens, usable = env.tokenIDs([]string{c.Hash})
-	return prompt, usable
+	hashes, known := env.chain(c.Hash)
+	if !known || IsPartial(env.Directory, c.Hash) {
+		return nil
+	}
+	whole := plan.Prompt{Model: space.Model, WorldSize: int64(worldSize), Salt: space.Salt, Tags: space.Tags}
+	if whole.Tokens, known = env.tokenIDs(hashes); !known {
+		return nil
+	}
+	if len(hashes) == 1 {
+		return []plan.Prompt{whole}
+	}
+	head := whole
+	head.Tokens = whole.Tokens[:len(whole.Tokens)/len(hashes)]
+	return []plan.Prompt{head, whole}
 }

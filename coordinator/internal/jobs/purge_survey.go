@@ -86,6 +86,11 @@ func (p *purger) checkServers(t *plan.Task, servers []directory.Server) error {
 	if len(servers) == 0 {
 		return nil
 	}
+	if p.spec.Model != "" { // The reports that follow the samples must be demonstrably newer than the last delete.
+		if err := p.sleep(t, directory.ReportLag-p.Since(p.lastDeleteAt)); err != nil {
+			return err
+		}
+	}
 	statuses := p.streams.sampleAll(t, servers)
 	if err := p.sleep(t, directory.ReportLag); err != nil {
 		return err
@@ -108,12 +113,12 @@ func (p *purger) checkServers(t *plan.Task, servers []directory.Server) error {
 
 // judgeMemory decides whether a server's L1 may have matching keys that the index lacks. The server's own count settles
 // that for a tenant. It does not distinguish models, so their purges rely on the index, provided that the server has
-// dropped no event and that a report from during the purge has arrived without a gap.
+// dropped no event and that all of its stores up to the last delete have been reported.
 func (p *purger) judgeMemory(server directory.Server, status plan.Status, count tenantCount) memoryCheck {
 	id := server.ID
 	stream := p.streams.judge(id)
 	unlisted, silent := stream.Surplus()
-	caughtUp := stream.Timed() && stream.Covers(p.began)
+	caughtUp := stream.Timed() && stream.Covers(p.reportsNeededUntil(server, count))
 	hasBacklog := stream.Timed() && !caughtUp && (!silent || stream.State() == evidence.Delayed && !stream.Unanswered())
 	seemsIdle := silent && unlisted == 0 && !p.lostDeletes[id] && !stream.WasDelayed() && !stream.Unanswered()
 
@@ -140,12 +145,29 @@ func (p *purger) judgeMemory(server directory.Server, status plan.Status, count 
 		check.doubt = incomplete
 	case count.err != nil:
 		check.unknown = count.err.Error()
-	case !caughtUp:
-		check.unknown = "none of its reports is known to be from after the start of the purge"
+	case !caughtUp && !p.indexHasEveryWrite(id, count):
+		check.unknown = "it could not be made to report after the last delete"
 	default:
 		check.method = purge.ByEvents
 	}
 	return check
+}
+
+// reportsNeededUntil returns the time that a server's reports must cover. A model's chunks can be copied to it until
+// the last delete, unless its count shows that it has stored nothing since the purge began.
+func (p *purger) reportsNeededUntil(server directory.Server, count tenantCount) time.Time {
+	writes, known := p.initialWrites[server.Lease]
+	if p.spec.Model == "" || known && count.all.Written == writes {
+		return p.began
+	}
+	return p.lastDeleteAt
+}
+
+// indexHasEveryWrite reports whether a server has never removed a key from L1, and the index lists as many as it has
+// stored. No report is then needed, because no lost delete can hide a lost store.
+func (p *purger) indexHasEveryWrite(id string, count tenantCount) bool {
+	stream, _ := p.Directory.StreamState(id)
+	return !stream.AwaitsReport && count.all == plan.KeyFlow{Written: p.Directory.Chunks().L1Keys(id)}
 }
 
 // collectDoubts returns the doubts about the servers, registered or not, and about the stores that had lost reports

@@ -16,6 +16,8 @@ type purgeRecord struct {
 	spec  purge.Spec
 	began time.Duration
 	ended bool
+	// lastDeleteAt is when the purge decided on its latest delete.
+	lastDeleteAt time.Duration
 	// scope holds the processes that were registered when the purge last proposed an entry, and their stores.
 	scope map[*process]*mount
 	// decidedAt is the time of that proposal.
@@ -94,6 +96,7 @@ func (w *world) checkInventory(p *purgeRecord, inventory purge.Inventory) {
 // checkPurgeDelete checks an object that a purge has deleted.
 func (o *oracle) checkPurgeDelete(p *purgeRecord, d deletion, object mpmodel.Object) {
 	o.w.count("objects deleted by purges")
+	p.lastDeleteAt = max(p.lastDeleteAt, d.decidedAt)
 	if !matchesObject(p.spec.Filter, object) {
 		o.w.violate("a purge deletes only what it names", "%s has deleted %v", p.id, o.w.names(object))
 	}
@@ -158,7 +161,8 @@ func (o *oracle) checkPurges() {
 	}
 }
 
-// checkVerified reads the caches and stores within a purge's scope. It allows only objects that are newer than it.
+// checkVerified reads the caches and stores within a purge's scope. It allows only objects that are newer than the
+// purge, and in L1 only those that are newer than its last delete.
 func (o *oracle) checkVerified(p *purgeRecord) {
 	const invariant = "no verified purge leaves a byte"
 	w := o.w
@@ -171,9 +175,13 @@ func (o *oracle) checkVerified(p *purgeRecord) {
 			if tier == mpmodel.L1 && s.process == nil {
 				continue
 			}
+			allowedFrom := p.began
+			if tier == mpmodel.L1 {
+				allowedFrom = max(p.began, p.lastDeleteAt)
+			}
 			for object := range s.latest.cache.Objects(tier) {
 				c := o.history(s).copies[copyID{Object: object, tier: tier}]
-				if matchesObject(p.spec.Filter, object) && (c == nil || c.stored.at < p.began) {
+				if matchesObject(p.spec.Filter, object) && (c == nil || c.stored.at < allowedFrom) {
 					w.violate(invariant, "%s has left %v in the %s of %s", p.id, w.names(object), tier, s.id)
 				}
 			}

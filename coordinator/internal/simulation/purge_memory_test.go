@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
 
 // Server b serves another tenant and model throughout, so its L1 is never empty and its reports look current.
@@ -93,5 +94,74 @@ func TestPurge_AsksEachServerWhatItHolds(t *testing.T) {
 				s.wantVerification(want == "success")
 			})
 		}
+	}
+}
+
+// Server b reports on time while a lock holds up the deletes on server a. Its reports then stall, and it replaces a
+// prompt of another model with one of the purged model, so that its key count still agrees with the index.
+func TestPurge_OfAModelIsNotVerifiedIfReportsStallDuringTheDeletes(t *testing.T) {
+	s := newScript(t, "")
+	p, other := s.store(s.a, dense, 1), s.store(s.b, hybrid, 2)
+	s.runFor(3 * time.Second)
+	lock := s.a.process.cache.Lookup(s.time(), p.Prompt)
+	s.after(5*time.Second, func() { s.store(s.b, hybrid, 3) })
+	s.after(10*time.Second, func() {
+		s.b.backlog = time.Hour
+		s.b.process.cache.Delete(s.time(), objectsOf(other.Parts[:len(p.Parts)]), "l1", false)
+		s.store(s.b, dense, 1)
+	})
+	s.after(15*time.Second, func() { lock.Finish(s.time()) })
+	s.wantPurgeOf(purge.Filter{Model: dense.Model}, "success, not_verified mp-1")
+	s.wantVerification(false)
+}
+
+// Server b is idle, and holds two prompts of a model that is not purged.
+func TestPurge_OfAModelChecksAnIdleServer(t *testing.T) {
+	purged := mpmodel.Engine{Model: "purged", Ranks: 1}
+	evictHeads := func(s *script, held []*prompt) {
+		for _, p := range held {
+			s.b.process.cache.Delete(s.time(), objectsOf(p.Parts[:1]), "l1", false)
+		}
+	}
+	const unchecked = "success, not_verified mp-2"
+	for _, tt := range []struct {
+		name      string
+		hasEngine bool
+		before    func(s *script, held []*prompt)
+		want      string
+	}{
+		{name: "only later chunks", hasEngine: true, before: evictHeads, want: "success"},
+		{name: "first chunks on a peer", hasEngine: true, want: "success", before: func(s *script, held []*prompt) {
+			evictHeads(s, held)
+			for _, p := range held {
+				s.a.process.cache.Store(s.time(), p.Prompt)
+			}
+		}},
+		{name: "no engine and no eviction", before: func(*script, []*prompt) {}, want: "success"},
+		{name: "no engine, but the purge deletes there", want: "success", before: func(s *script, held []*prompt) {
+			evictHeads(s, held)
+			s.store(s.b, purged, 3)
+		}},
+		{name: "no engine, and a lost report", want: unchecked, before: func(s *script, held []*prompt) {
+			s.b.reportFault = reportsLost
+			evictHeads(s, held)
+			s.store(s.b, purged, 3)
+		}},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			s := newScript(t, "")
+			s.b = s.addServer(baseConfig([]mpmodel.Engine{dense, purged}, 100, objectBytes))
+			s.b.start()
+			s.runFor(time.Minute)
+			held := []*prompt{s.store(s.b, dense, 1), s.store(s.b, dense, 2)}
+			s.runFor(3 * time.Second)
+			tt.before(s, held)
+			s.b.process.cache.SetConnected(dense.Model, tt.hasEngine)
+			s.runFor(3 * time.Second)
+			s.b.reportFault = reportsDelivered
+
+			s.wantPurgeOf(purge.Filter{Model: purged.Model}, tt.want)
+			s.wantVerification(tt.want == "success")
+		})
 	}
 }
