@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
@@ -19,9 +20,12 @@ func (h *Healer) repairL1(ctx context.Context, inbox *repair.Inbox) {
 		case *plan.CountL1:
 			a.Census, a.Err = h.opts.L1Servers.CountL1(ctx, a.Server)
 		case *plan.ProbeL1:
-			a.FoundAll, a.Err = h.opts.L1Servers.ProbeL1(ctx, a.Server, a.Prompt)
-			if requestErr, ok := errors.AsType[*servers.Error](a.Err); ok {
-				a.Err = &plan.Error{Failure: requestErr.Failure, Message: a.Err.Error()}
+			foundAll, err := h.opts.L1Servers.ProbeL1(ctx, a.Server, a.Prompt)
+			a.FoundAll, a.Err = foundAll, planError(err)
+		case *plan.ReadCounters:
+			if c, ok := h.opts.L1Servers.(*servers.Client); ok { // The released interface has no method for this.
+				counters, err := client.ReadL1Counters(ctx, c, a.Server, a.Salt)
+				a.Counters, a.Err = counters, planError(err)
 			}
 		case *plan.AwaitBatch:
 			select {
@@ -34,4 +38,12 @@ func (h *Healer) repairL1(ctx context.Context, inbox *repair.Inbox) {
 	}
 	env := repair.Env{Directory: h.opts.Directory, Inbox: inbox, Logger: h.opts.Logger, NoPrefetch: h.opts.NoPrefetch}
 	plan.Driver{Perform: perform}.Run(ctx, repair.New(env))
+}
+
+// planError converts an error that wraps a *servers.Error into a *plan.Error, and returns other errors unchanged.
+func planError(err error) error {
+	if requestErr, ok := errors.AsType[*servers.Error](err); ok {
+		return &plan.Error{Failure: requestErr.Failure, Message: err.Error()}
+	}
+	return err
 }

@@ -31,9 +31,9 @@ type correction struct {
 
 // correct removes stale keys from the index. If the resident keys are known exactly, it also adds the missing ones and
 // closes the gap. It commits one entry at a time, each from a new inference that includes the latest batches.
-func (r *repair) correct(t *plan.Task, inferred inference) (correction, error) {
+func (r *repair) correct(t *plan.Task, server directory.Server, inferred inference) (correction, error) {
 	stale := r.findStaleKeys(t, inferred)
-	conflicts := 0
+	conflicts, overflowChecked := 0, false
 	for {
 		r.applyQueuedBatches()
 		inferred = r.infer()
@@ -44,6 +44,13 @@ func (r *repair) correct(t *plan.Task, inferred inference) (correction, error) {
 		entry, removed := r.nextCorrection(inferred, stale)
 		if entry.Change == directory.KeepGap && removed == 0 && len(entry.Add.Runs) == 0 {
 			return correction{inferred: inferred}, nil
+		}
+		if entry.Change == directory.CloseGap && !overflowChecked {
+			if restarted, err := r.checkOverflow(t, server); restarted || err != nil {
+				return correction{}, err
+			}
+			overflowChecked = true
+			continue
 		}
 		switch result, err := commit(t, entry); {
 		case err != nil:

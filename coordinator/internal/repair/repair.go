@@ -42,6 +42,9 @@ type repair struct {
 	stream directory.StreamState
 	// accountedKeys is this repair's share of planner.trackedKeys.
 	accountedKeys int64
+	// droppedEvents is the server's count at the latest checkOverflow, and dropsEnded is true if it had not changed.
+	droppedEvents int64
+	dropsEnded    bool
 
 	fastSamplingUntil  time.Time
 	sawPartialTurnover bool
@@ -69,7 +72,7 @@ func (r *repair) run(t *plan.Task) {
 		if r.reportsWereDelayed(t, result.inferred.idleSample) {
 			r.reopenGap(t)
 		}
-		began = r.Now() // The server may have a new gap already.
+		began, r.dropsEnded = r.Now(), false // The server may have a new gap already.
 	}
 }
 
@@ -82,12 +85,17 @@ func (r *repair) iterate(t *plan.Task) (correction, error) {
 	if err := r.sample(t, server); err != nil {
 		return correction{}, err
 	}
+	if !r.dropsEnded {
+		if restarted, err := r.checkOverflow(t, server); restarted || err != nil {
+			return correction{}, err
+		}
+	}
 	inferred := r.infer()
 	r.speedUpAfterTurnover()
 	if !inferred.allowsCorrections() {
 		return correction{}, nil
 	}
-	result, err := r.correct(t, inferred)
+	result, err := r.correct(t, server, inferred)
 	if err == nil && result.inferred.kind == inferredSuperset && !r.NoPrefetch {
 		err = r.probeSurvivors(t, server, result.inferred)
 	}

@@ -71,3 +71,38 @@ func TestRepair_DistrustsReportsFromBeforeTheClockWasSetBack(t *testing.T) {
 		t.Errorf("got %d keys and no gap, want %d keys or a gap", got, want)
 	}
 }
+
+// The overflow hides as many deletes as stores, so the key counts do not contradict the repair's inference.
+func TestRepair_StartsOverAfterAnOverflow(t *testing.T) {
+	s := newScript(t, "")
+	cache := s.a.process.cache
+	// reload replaces everything in L1, which lets a repair finish.
+	reload := func(old *prompt, number int64) *prompt {
+		cache.Evict(s.time(), old.Prompt, 0)
+		return s.store(s.a, dense, number)
+	}
+	hasGap := func() bool {
+		stream, _ := s.directory().StreamState(s.a.id)
+		return stream.Gap
+	}
+	s.a.reportFault = reportsLost
+	unreported := s.store(s.a, dense, 1)
+	s.runFor(3 * time.Second)
+	s.a.reportFault = reportsDelivered
+	reported := s.store(s.a, dense, 2)
+	s.runFor(10 * time.Second)
+
+	cache.FloodQueue(true)
+	hidden := reload(reported, 3)
+	cache.FloodQueue(false)
+	latest := reload(unreported, 4)
+	if s.runFor(time.Minute); !hasGap() {
+		t.Fatal("got no gap, want one until the keys that the overflow has hidden are gone")
+	}
+	reload(hidden, 5)
+	reload(latest, 6)
+	s.mustReach("the index is repaired", func() bool { return !hasGap() })
+	if got, want := s.directory().Chunks().L1Keys(s.a.id), int64(cache.Len(mpmodel.L1)); got != want {
+		t.Errorf("got %d keys, want %d", got, want)
+	}
+}
