@@ -30,7 +30,7 @@ const (
 	firstReportWait = time.Minute
 	// warmEngineWait is how long a warm-up waits for its server's engine, which loads its model first.
 	warmEngineWait = 15 * time.Minute
-	// drainEngineWait is how long after a target's registration a drain waits for the target's first engine.
+	// drainEngineWait is how long after a target's start a drain waits for the target's first engine.
 	drainEngineWait = 5 * time.Minute
 	// engineRetryInterval is the time between two requests to a server that has no engine for a model.
 	engineRetryInterval = 30 * time.Second
@@ -244,9 +244,20 @@ func (c *copier) engineMayBeStarting(t *target) bool {
 	case c.Since(c.lastProgress) >= warmEngineWait:
 		return false
 	case c.isDrain:
-		return !t.status.HasEngine && max(c.age(t.At), c.Since(t.history.firstSeen)) < drainEngineWait
+		return !t.status.HasEngine && c.uptime(t) < drainEngineWait
 	}
 	return c.progress.CopiedBytes == 0
+}
+
+// uptime returns the least time for which a target's process has been running. Its registration can be much younger,
+// because every server registers again after a restore. LMCache's incarnation is its start time by its own clock.
+func (c *copier) uptime(t *target) time.Duration {
+	uptime := max(c.age(t.At), c.Since(t.history.firstSeen))
+	stream, _ := c.Directory.StreamState(t.ID)
+	if stream.Incarnation > 0 && !stream.AwaitsReport && !t.status.ServerTime.IsZero() {
+		uptime = max(uptime, t.status.ServerTime.Sub(time.Unix(stream.Incarnation, 0)))
+	}
+	return uptime
 }
 
 // lacksPeer reports whether a target does not list the P2P peer that it would load from. A warmed server needs any.

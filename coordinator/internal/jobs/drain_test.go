@@ -272,6 +272,29 @@ func TestDrain_WaitsForEngineOfNewTarget(t *testing.T) {
 	})
 }
 
+// After a restore, every server registers again. Server 1 has too little room, and server 2 has never had an engine.
+func TestDrain_DoesNotWaitForEngineOfTargetThatOnlyRegisteredAgain(t *testing.T) {
+	withFleet(t, 3, withCapacities(10_000, 100, 10_000), func(f *fleet) {
+		f.Server(2).SetConnected(false)
+		f.store(0, 1, 50)
+		f.Directory().MarkRestored()
+		for i := range 3 {
+			f.Server(i).Expire()
+		}
+		f.Run(30 * time.Second)
+
+		id, began := f.drain(0), f.Now()
+		for n := 0; !f.finished(id); n++ {
+			f.Server(0).Serve(testPrompt(1 + n%50))
+			f.Run(time.Second)
+		}
+		got, took := f.describe(id), f.Now().Sub(began)
+		if !strings.HasPrefix(got, "done") || !strings.Contains(got, "no_room") || took > time.Minute {
+			t.Errorf("got %q after %v, want a success with no_room within a minute", got, took)
+		}
+	})
+}
+
 func TestDrain_UnreachableTargetDoesNotUseUpRetryOfPrefix(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
 		f.store(0, 1, 1)
