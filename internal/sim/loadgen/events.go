@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"net/http"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -20,6 +21,8 @@ import (
 
 // Events generates a load of admits and evicts.
 type Events struct {
+	Credentials // for URLs; workers have none
+
 	Pull, Reply []string // the controller's sockets, host:port, one of each per replica
 	URLs        []string // REST addresses of the replicas, which must all show every operation
 	IP          string   // this host's address, which the workers register
@@ -54,6 +57,14 @@ type EventStats struct {
 // Run registers the workers, sends the operations, waits until the controller shows all of
 // them, and deregisters the workers.
 func (e *Events) Run(ctx context.Context) (*EventStats, error) {
+	transport := http.DefaultTransport.(*http.Transport).Clone()
+	transport.TLSClientConfig = e.TLS.Clone() // The transport modifies its configuration.
+	client := &http.Client{Transport: transport}
+	defer client.CloseIdleConnections()
+	// Wrong credentials must fail now, while there are no workers to leave behind.
+	if _, err := e.countKeys(ctx, client, e.URLs[0]); err != nil {
+		return nil, err
+	}
 	zctx, err := zmq.NewContext()
 	if err != nil {
 		return nil, err
@@ -105,7 +116,7 @@ func (e *Events) Run(ctx context.Context) (*EventStats, error) {
 		f.Keys += s.held()
 	}
 	for _, url := range e.URLs {
-		if err := awaitKeyCount(ctx, url, e.Name, f.Keys); err != nil {
+		if err := e.awaitKeyCount(ctx, client, url, f.Keys); err != nil {
 			return nil, err
 		}
 	}

@@ -1,9 +1,11 @@
 package loadgen
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"net/http"
 	"strings"
 	"time"
@@ -11,18 +13,18 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// countKeys requests from a controller the number of keys held by the instances whose names start with prefix.
-func countKeys(ctx context.Context, url, prefix string) (keys uint64, err error) {
+// countKeys asks a controller how many keys the workers hold.
+func (e *Events) countKeys(ctx context.Context, client *http.Client, url string) (keys uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 60*time.Second)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url+"/controller/key-stats", nil)
 	if err != nil {
 		return 0, err
 	}
-	if name, value, ok := strings.Cut(strings.TrimSpace(authorization()), ": "); ok {
-		req.Header.Set(name, value)
+	if e.Token != "" {
+		req.Header.Set("Authorization", "Bearer "+e.Token)
 	}
-	resp, err := http.DefaultClient.Do(req)
+	resp, err := client.Do(req)
 	if err != nil {
 		return 0, err
 	}
@@ -34,13 +36,14 @@ func countKeys(ctx context.Context, url, prefix string) (keys uint64, err error)
 		} `json:"instances"`
 	}
 	if resp.StatusCode != http.StatusOK {
-		return 0, fmt.Errorf("get key counts from %s: status %s", url, resp.Status)
+		body, _ := io.ReadAll(io.LimitReader(resp.Body, 200))
+		return 0, fmt.Errorf("get key counts from %s: status %s: %s", url, resp.Status, bytes.TrimSpace(body))
 	}
 	if err := json.NewDecoder(resp.Body).Decode(&stats); err != nil {
 		return 0, fmt.Errorf("get key counts from %s: %w", url, err)
 	}
 	for _, i := range stats.Instances {
-		if strings.HasPrefix(i.Instance, prefix) {
+		if strings.HasPrefix(i.Instance, e.Name) {
 			keys += i.Keys
 		}
 	}
@@ -48,12 +51,12 @@ func countKeys(ctx context.Context, url, prefix string) (keys uint64, err error)
 }
 
 // awaitKeyCount waits until a controller reports want keys. It fails if the count stops making progress.
-func awaitKeyCount(ctx context.Context, url, prefix string, want uint64) error {
+func (e *Events) awaitKeyCount(ctx context.Context, client *http.Client, url string, want uint64) error {
 	const patience = 30 * time.Second
 	seen, since := uint64(0), time.Now()
 	for {
 		asked := time.Now()
-		keys, err := countKeys(ctx, url, prefix)
+		keys, err := e.countKeys(ctx, client, url)
 		if err != nil {
 			return err
 		}

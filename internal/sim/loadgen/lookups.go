@@ -2,10 +2,13 @@ package loadgen
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"net"
+	"net/http"
 	"os"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -19,7 +22,8 @@ const responseGracePeriod = 5 * time.Second
 
 // Lookups generates a load of lookups.
 type Lookups struct {
-	Addrs       []string // host:port of REST; the connections are spread over them
+	Credentials
+	URLs        []string // http(s)://host:port of the replicas; the connections are spread over them
 	Connections int
 	// Rate is the number of lookups per second. Latency is then measured from a lookup's scheduled time, which avoids
 	// coordinated omission. With 0, each connection sends its next lookup as soon as it has a response.
@@ -44,8 +48,11 @@ func (l *Lookups) Learn(ctx context.Context, prompts []*Prompt, instance string,
 
 func (l *Lookups) learn(ctx context.Context, prompts []*Prompt, limit time.Duration,
 	learn func(p *Prompt, status int, response []byte) error) error {
-	for _, addr := range l.Addrs {
-		c, err := dial(ctx, addr, time.Now().Add(limit))
+	for _, p := range prompts {
+		p.encodeRequest(l.Credentials)
+	}
+	for _, url := range l.URLs {
+		c, err := l.dial(ctx, url, time.Now().Add(limit))
 		if err != nil {
 			return err
 		}
@@ -58,6 +65,9 @@ func (l *Lookups) learn(ctx context.Context, prompts []*Prompt, limit time.Durat
 				}
 				if err = learn(p, status, response); err == nil {
 					break
+				}
+				if status == http.StatusUnauthorized || status == http.StatusForbidden {
+					return err
 				}
 				if time.Now().Add(time.Second).After(c.deadline) {
 					return fmt.Errorf("%w (for %s)", err, limit)
@@ -79,7 +89,7 @@ func (l *Lookups) Run(ctx context.Context, prompts []*Prompt) (*LookupStats, err
 	group, ctx := errgroup.WithContext(ctx)
 	for i := range stats {
 		group.Go(func() error { // until the end, plus grace at most
-			c, err := dial(ctx, l.Addrs[i%len(l.Addrs)], r.end.Add(responseGracePeriod))
+			c, err := l.dial(ctx, l.URLs[i%len(l.URLs)], r.end.Add(responseGracePeriod))
 			if err != nil {
 				return err
 			}
@@ -143,13 +153,21 @@ func (r *lookupRun) runConnection(c *connection, f *LookupStats) error {
 
 // connection is a keep-alive connection to a REST port.
 type connection struct {
-	conn      net.Conn
-	responses responseReader
-	deadline  time.Time
+	conn          net.Conn
+	authorization string // header line
+	responses     responseReader
+	deadline      time.Time
 }
 
-func dial(ctx context.Context, addr string, until time.Time) (*connection, error) {
-	conn, err := (&net.Dialer{Timeout: 10 * time.Second}).DialContext(ctx, "tcp", addr)
+// dial connects to http://host:port or https://host:port. until is the deadline for all requests.
+func (c Credentials) dial(ctx context.Context, url string, until time.Time) (*connection, error) {
+	dialer := &net.Dialer{Timeout: 10 * time.Second}
+	dial := dialer.DialContext
+	scheme, addr, _ := strings.Cut(url, "://")
+	if scheme == "https" {
+		dial = (&tls.Dialer{NetDialer: dialer, Config: c.TLS}).DialContext
+	}
+	conn, err := dial(ctx, "tcp", addr)
 	if err != nil {
 		return nil, err
 	}
@@ -157,7 +175,9 @@ func dial(ctx context.Context, addr string, until time.Time) (*connection, error
 		conn.Close()
 		return nil, err
 	}
-	return &connection{conn: conn, responses: responseReader{r: conn}, deadline: until}, nil
+	return &connection{
+		conn: conn, authorization: c.authorization(), responses: responseReader{r: conn}, deadline: until,
+	}, nil
 }
 
 func (c *connection) lookup(p *Prompt) (status int, response []byte, err error) {

@@ -12,7 +12,7 @@ import (
 
 // serve answers lookups like a controller where instance "i" holds every prompt. The
 // fault-th answer, from 1 on, is made by fault.
-func serve(t *testing.T, tokens int, fault int64, instead http.HandlerFunc) (addr string) {
+func serve(t *testing.T, tokens int, fault int64, instead http.HandlerFunc) (url string) {
 	var asked atomic.Int64
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if n := asked.Add(1); n == fault {
@@ -22,18 +22,18 @@ func serve(t *testing.T, tokens int, fault int64, instead http.HandlerFunc) (add
 		fmt.Fprintf(w, `{"event_id":"Lookup%d","layout_info":{"i":["LocalCPUBackend",%d]}}`, asked.Load(), tokens)
 	}))
 	t.Cleanup(s.Close)
-	return strings.TrimPrefix(s.URL, "http://")
+	return s.URL
 }
 
 // TestLookups_OpenLoop checks that one slow answer adds to the latency of all lookups that
 // were due meanwhile, including those that could not even be sent.
 func TestLookups_OpenLoop(t *testing.T) {
 	const stall = 300 * time.Millisecond
-	addr := serve(t, 512, 20, func(w http.ResponseWriter, r *http.Request) {
+	url := serve(t, 512, 20, func(w http.ResponseWriter, r *http.Request) {
 		<-time.After(stall)
 		fmt.Fprint(w, `{"event_id":"late","layout_info":{"i":["LocalCPUBackend",512]}}`)
 	})
-	l := Lookups{Addrs: []string{addr}, Connections: 1, Rate: 200, Duration: time.Second}
+	l := Lookups{URLs: []string{url}, Connections: 1, Rate: 200, Duration: time.Second}
 	prompts := NewPrompts(1, 2, 512)
 	if err := l.Learn(t.Context(), prompts, "i", time.Minute); err != nil {
 		t.Fatal(err)
@@ -54,8 +54,8 @@ func TestLookups_ClosedLoop(t *testing.T) {
 	for _, fault := range []string{
 		`{"event_id":"x","layout_info":{}}`, `{"event_id":"x","layout_info":{"i":["LocalCPUBackend",256]}}`,
 	} {
-		addr := serve(t, 512, 50, func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, fault) })
-		l := Lookups{Addrs: []string{addr}, Connections: 2, Duration: 10 * time.Second}
+		url := serve(t, 512, 50, func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, fault) })
+		l := Lookups{URLs: []string{url}, Connections: 2, Duration: 10 * time.Second}
 		prompts := NewPrompts(1, 2, 512)
 		if err := l.Learn(t.Context(), prompts, "i", time.Minute); err != nil {
 			t.Fatal(err)
@@ -68,7 +68,7 @@ func TestLookups_ClosedLoop(t *testing.T) {
 
 // TestLookups_Learn checks that prompts that are not found completely are not measured.
 func TestLookups_Learn(t *testing.T) {
-	l := Lookups{Addrs: []string{serve(t, 256, 0, nil)}}
+	l := Lookups{URLs: []string{serve(t, 256, 0, nil)}}
 	for instance, want := range map[string]string{
 		"i": "did not find all", "other": "did not find all", "": "never stored",
 	} {
@@ -79,15 +79,14 @@ func TestLookups_Learn(t *testing.T) {
 	}
 }
 
-// TestLookups_Token checks that replicas which ask for a token see the one in the environment.
+// TestLookups_Token checks that replicas which ask for a token receive it.
 func TestLookups_Token(t *testing.T) {
-	t.Setenv("KVCTRL_TOKEN", "secret\n")
 	var shown string
-	addr := serve(t, 512, 1, func(w http.ResponseWriter, r *http.Request) {
+	url := serve(t, 512, 1, func(w http.ResponseWriter, r *http.Request) {
 		shown = r.Header.Get("Authorization")
 		fmt.Fprint(w, `{"event_id":"x","layout_info":{"i":["LocalCPUBackend",512]}}`)
 	})
-	l := Lookups{Addrs: []string{addr}}
+	l := Lookups{Credentials: Credentials{Token: "secret"}, URLs: []string{url}}
 	if err := l.Learn(t.Context(), NewPrompts(1, 1, 512), "i", time.Minute); err != nil || shown != "Bearer secret" {
 		t.Errorf("%q was shown: %v", shown, err)
 	}

@@ -15,8 +15,11 @@ const vocabulary = 152_064
 
 // Prompt is an encoded lookup request and, after Lookups.Learn, its expected response.
 type Prompt struct {
-	Tokens  []int64
-	request []byte
+	Tokens []int64
+
+	path, contentType string
+	body              []byte
+	request           []byte // the headers and the body; set by encodeRequest
 	// layout is the stable part of the expected response. It excludes the event ID and the miss reason, which can
 	// change.
 	layout []byte
@@ -32,23 +35,22 @@ func newPrompts(seed uint64, prompts, tokens int, path, before, after string) []
 	rng := rand.New(rand.NewPCG(seed, uint64(tokens)))
 	out := make([]*Prompt, prompts)
 	for i := range out {
-		p := &Prompt{Tokens: make([]int64, tokens)}
+		p := &Prompt{Tokens: make([]int64, tokens), path: path, contentType: "application/json"}
 		body := []byte(before)
 		for t := range p.Tokens {
 			p.Tokens[t] = rng.Int64N(vocabulary)
 			body = append(strconv.AppendInt(body, p.Tokens[t], 10), ',')
 		}
-		body = append(bytes.TrimSuffix(body, []byte(",")), after...)
-		p.request = request(path, "application/json", body)
+		p.body = append(bytes.TrimSuffix(body, []byte(",")), after...)
 		out[i] = p
 	}
 	return out
 }
 
-func request(path, contentType string, body []byte) []byte {
-	return fmt.Appendf(nil,
-		"POST %s HTTP/1.1\r\nHost: controller\r\n%sContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s", path,
-		authorization(), contentType, len(body), body)
+func (p *Prompt) encodeRequest(c Credentials) {
+	p.request = fmt.Appendf(nil,
+		"POST %s HTTP/1.1\r\nHost: controller\r\n%sContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s", p.path,
+		c.authorization(), p.contentType, len(p.body), p.body)
 }
 
 // learn verifies the first response and stores it as the expected response. The response must show that instance holds

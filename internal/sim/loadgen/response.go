@@ -49,7 +49,7 @@ func (a *responseReader) next() (status int, body []byte, err error) {
 			head = end + 4
 			length := 0
 			if status, length, err = readHead(a.buf[:end]); err != nil {
-				return 0, nil, err
+				return 0, nil, fmt.Errorf("%w; its body is %.200q", err, a.buf[head:n])
 			}
 			if length >= 0 {
 				whole = head + length

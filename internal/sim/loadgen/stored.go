@@ -46,20 +46,20 @@ func (all *StoredPrompts) Pack() {
 		if err != nil {
 			panic("bug: msgpack: " + err.Error())
 		}
-		p.request = request(pathQuery, "application/msgpack", body)
+		p.contentType, p.body = "application/msgpack", body
 	}
 }
 
-// StorePrompts makes an MP server store prompts with all ranks of an engine. They are for POST
+// StorePrompts makes an MP server report prompts to the first replica, with all ranks of an engine. They are for POST
 // path: /directory/lookup, /directory/match or /query.
-func StorePrompts(ctx context.Context, addr, name, path string, seed uint64,
+func (l *Lookups) StorePrompts(ctx context.Context, name, path string, seed uint64,
 	prompts, size, ranks int) (*StoredPrompts, error) {
 	all := newStoredPrompts(seed, prompts, size, path, ranks)
 	hasher, err := tokens.New(tokens.Blake3, chunkSize)
 	if err != nil {
 		return nil, err
 	}
-	s := &Stores{Addrs: []string{addr}, Name: name, Ranks: ranks}
+	s := &Stores{Credentials: l.Credentials, URLs: l.URLs, Name: name, Ranks: ranks}
 	r, err := s.reporter(ctx, 0)
 	if err != nil {
 		return nil, err

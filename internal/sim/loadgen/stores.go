@@ -23,7 +23,8 @@ const chunkSize = tokens.DefaultChunkSize
 
 // Stores generates the load of MP servers that report new chunks to a coordinator.
 type Stores struct {
-	Addrs   []string // host:port of the coordinator's replicas; the servers are spread over them
+	Credentials
+	URLs    []string // http(s)://host:port of the coordinator's replicas; the servers are spread over them
 	Name    string   // prefix of the instance names; a number follows
 	Servers int      // each sends one request at a time, over a connection of its own
 	Entries int      // entries per request: half for L1, and the same chunks again for L2
@@ -115,7 +116,7 @@ type reporter struct {
 }
 
 func (s *Stores) reporter(ctx context.Context, number int) (*reporter, error) {
-	c, err := dial(ctx, s.Addrs[number%len(s.Addrs)], time.Time{})
+	c, err := s.dial(ctx, s.URLs[number%len(s.URLs)], time.Time{})
 	if err != nil {
 		return nil, err
 	}
@@ -276,7 +277,7 @@ func (r *reporter) report() error {
 
 // sendHeartbeats sends heartbeats of the first server until ended is closed, and records their latencies.
 func (s *Stores) sendHeartbeats(ctx context.Context, latencies *Latencies, ended chan struct{}) error {
-	c, err := dial(ctx, s.Addrs[0], time.Time{})
+	c, err := s.dial(ctx, s.URLs[0], time.Time{})
 	if err != nil {
 		return err
 	}
@@ -317,7 +318,7 @@ func (c *connection) send(method, path string, body ...[]byte) (status int, resp
 	}
 	head := fmt.Appendf(nil,
 		"%s %s HTTP/1.1\r\nHost: coordinator\r\n%sContent-Type: application/json\r\nContent-Length: %d\r\n\r\n", method,
-		path, authorization(), size)
+		path, c.authorization, size)
 	all := net.Buffers(append([][]byte{head}, body...))
 	if _, err := all.WriteTo(c.conn); err != nil {
 		return 0, nil, err

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/url"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -22,9 +21,9 @@ func newBench() *cobra.Command {
 		Use:   "bench",
 		Short: "benchmark lookups and cache events against kvctrl or LMCache",
 		Long: "Benchmarks a running controller, or a coordinator with the mp- subcommands. The benchmarks use only " +
-			"REST and LMCache's protocols, so they also work against LMCache's own controller and coordinator. For a " +
-			"cluster with authentication, set KVCTRL_TOKEN. docs/benchmarks.md has the results of a full run (make " +
-			"bench).",
+			"REST and LMCache's protocols, so they also work against LMCache's own controller and coordinator. They " +
+			"take the TLS and token settings of the other commands, but ignore KVCTRL_ADDR, so that they never load " +
+			"a production cluster by accident. docs/benchmarks.md has the results of a full run (make bench).",
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	cmd.AddCommand(newBenchLookup(), newBenchEvents(), newBenchMPEvents(), newBenchMPLookup(), newBenchTrace())
@@ -39,13 +38,15 @@ type benchOptions struct {
 	duration    time.Duration // --duration of one measurement
 	pids        []int         // --pid: the local processes whose CPU time is measured
 	jsonOutput  bool          // --json
+	credentialFlags
 
 	// Flags of the lookup benchmarks.
 	promptLengths    []int   // --tokens: one measurement per length, in tokens
 	promptsPerLength int     // --prompts
 	lookupsPerSecond float64 // --rate; 0 for a closed loop
 
-	startCPUTime time.Duration // CPU time that the processes in pids had used at startMeasurement
+	credentials  loadgen.Credentials // set by loadConnectionFlags
+	startCPUTime time.Duration       // CPU time that the processes in pids had used at startMeasurement
 }
 
 // addControllerFlags adds the flags of a benchmark for in-process engines: the common flags, --pull and --reply.
@@ -54,10 +55,11 @@ func (b *benchOptions) addControllerFlags(cmd *cobra.Command) {
 	b.workerPorts.addFlags(cmd.Flags())
 }
 
-// addCommonFlags adds --addr, --duration, --pid and --json. defaultAddr is the default of --addr.
+// addCommonFlags adds --addr, the credentials, --duration, --pid and --json. defaultAddr is the default of --addr.
 func (b *benchOptions) addCommonFlags(cmd *cobra.Command, defaultAddr string) {
 	f := cmd.Flags()
 	f.StringSliceVar(&b.addrs, "addr", []string{defaultAddr}, "comma-separated REST URLs of all replicas")
+	b.addCredentialFlags(f)
 	f.DurationVar(&b.duration, "duration", 10*time.Second, "duration of the measurement")
 	f.IntSliceVar(&b.pids, "pid", nil,
 		"comma-separated process IDs of local servers; the output includes the CPU time that these processes use per "+
@@ -65,33 +67,39 @@ func (b *benchOptions) addCommonFlags(cmd *cobra.Command, defaultAddr string) {
 	f.BoolVar(&b.jsonOutput, "json", false, "print the results as JSON")
 }
 
-// validateControllerFlags validates --addr, --pull, --reply and --connections, and normalizes the addresses.
+// validateControllerFlags is like loadConnectionFlags, but also validates --pull, --reply and --connections.
 func (b *benchOptions) validateControllerFlags() error {
-	return errors.Join(b.normalizeAddrs(), b.workerPorts.normalize(), checkPositive("connections", b.connections))
+	return errors.Join(b.loadConnectionFlags(), b.workerPorts.normalize(), checkPositive("connections", b.connections))
 }
 
-// normalizeAddrs rewrites each URL of --addr as http://host:port. It rejects HTTPS and URLs without a port.
-func (b *benchOptions) normalizeAddrs() error {
+// loadConnectionFlags rewrites each URL of --addr as scheme://host:port, and loads the credentials.
+func (b *benchOptions) loadConnectionFlags() error {
 	if len(b.addrs) == 0 {
 		return errors.New("--addr is empty")
 	}
 	for i, addr := range b.addrs {
 		baseURL, err := values.ParseRESTURL(addr)
 		parsed, _ := url.Parse(baseURL)
-		if err != nil || parsed.Scheme != "http" || parsed.Port() == "" {
-			return fmt.Errorf("address %q: want http://host:port", addr)
+		if err != nil || parsed.Port() == "" {
+			return fmt.Errorf("address %q: want http://host:port or https://host:port", addr)
 		}
-		b.addrs[i] = "http://" + parsed.Host
+		b.addrs[i] = parsed.Scheme + "://" + parsed.Host
 	}
-	return nil
+	tlsConfig, tlsErr := b.tls.loadConfig()
+	token, tokenErr := ownToken(b.tokenFile)
+	b.credentials = loadgen.Credentials{TLS: tlsConfig, Token: token}
+	return errors.Join(tlsErr, tokenErr)
 }
 
-// hostPorts returns the addresses of --addr as host:port. Call it after normalizeAddrs.
-func (b *benchOptions) hostPorts() (hosts []string) {
-	for _, addr := range b.addrs {
-		hosts = append(hosts, strings.TrimPrefix(addr, "http://"))
+// withTLSAdvice adds advice to the TLS errors of a load generator. It returns other errors unchanged.
+func withTLSAdvice(err error) error {
+	if err == nil {
+		return nil
 	}
-	return hosts
+	if advice := tlsAdvice(err, "--addr", "--cacert", "--cert and --key"); advice != "" {
+		return fmt.Errorf("%w\n%s", err, advice)
+	}
+	return err
 }
 
 // startMeasurement records the baseline for cpuMicrosPerOperation. It also enables graceful shutdown, so that an

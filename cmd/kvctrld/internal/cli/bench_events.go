@@ -46,7 +46,7 @@ func newBenchEvents() *cobra.Command {
 			}
 			load.Pull = b.pull
 			load.Reply = b.reply
-			load.URLs = b.addrs
+			load.URLs, load.Credentials = b.addrs, b.credentials
 			load.Connections = b.connections
 			load.Duration = b.duration
 			if load.Name == "" {
@@ -64,7 +64,7 @@ func newBenchEvents() *cobra.Command {
 				}
 			}
 			_, err = load.Run(cmd.Context())
-			return errors.Join(err, printErr)
+			return errors.Join(withTLSAdvice(err), printErr)
 		},
 	}
 	b.addControllerFlags(cmd)
@@ -128,7 +128,7 @@ func newBenchMPEvents() *cobra.Command {
 			"L1 before L2, and one rank after another. The servers and their chunks stay registered afterwards.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			err := configError(
-				b.normalizeAddrs(),
+				b.loadConnectionFlags(),
 				checkPositive("servers", load.Servers),
 				checkPositive("entries", load.Entries),
 				checkPositive("ranks", load.Ranks),
@@ -141,7 +141,7 @@ func newBenchMPEvents() *cobra.Command {
 					"ranks, a non-negative --token-ids, and a --duration or --placements "+
 					"limit", load.Ranks, load.TokenIDs, b.duration))
 			}
-			load.Addrs = b.hostPorts()
+			load.URLs, load.Credentials = b.addrs, b.credentials
 			load.Name = randomNamePrefix()
 			load.Duration = b.duration
 			if load.Beats > 0 {
@@ -154,7 +154,7 @@ func newBenchMPEvents() *cobra.Command {
 			}
 			stats, err := load.Run(cmd.Context())
 			if err != nil {
-				return err
+				return withTLSAdvice(err)
 			}
 			return b.printMPEventResults(cmd, stats)
 		},

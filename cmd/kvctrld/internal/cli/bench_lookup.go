@@ -41,7 +41,8 @@ func (b *benchOptions) measureLookups(cmd *cobra.Command, expectHit bool, prepar
 	defer runtime.GOMAXPROCS(previousProcs)
 
 	load := loadgen.Lookups{
-		Addrs:       b.hostPorts(),
+		Credentials: b.credentials,
+		URLs:        b.addrs,
 		Connections: b.connections,
 		Rate:        b.lookupsPerSecond,
 		Duration:    b.duration,
@@ -50,7 +51,7 @@ func (b *benchOptions) measureLookups(cmd *cobra.Command, expectHit bool, prepar
 	for i, promptLength := range b.promptLengths {
 		prompts, err := prepare(&load, i)
 		if err != nil {
-			return err
+			return withTLSAdvice(err)
 		}
 		if err := b.startMeasurement(); err != nil {
 			return err
@@ -171,7 +172,7 @@ func newBenchMPLookup() *cobra.Command {
 			"response.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			err := configError(
-				b.normalizeAddrs(),
+				b.loadConnectionFlags(),
 				checkPositive("prompts", b.promptsPerLength),
 				checkPositive("ranks", ranks),
 				checkPositive("connections", b.connections),
@@ -200,7 +201,7 @@ func newBenchMPLookup() *cobra.Command {
 						b.promptsPerLength,
 						b.promptLengths[i])
 				} else {
-					stored, err = loadgen.StorePrompts(cmd.Context(), load.Addrs[0], randomNamePrefix(),
+					stored, err = load.StorePrompts(cmd.Context(), randomNamePrefix(),
 						path, seed, b.promptsPerLength, b.promptLengths[i], ranks)
 				}
 				if err != nil {

@@ -41,7 +41,7 @@ func newBenchTrace() *cobra.Command {
 			ownReplica := len(b.addrs) == 0 && !cmd.Flags().Changed("addr")
 			var addrErr error
 			if !ownReplica {
-				addrErr = b.normalizeAddrs()
+				addrErr = b.loadConnectionFlags()
 			}
 			if err := configError(addrErr, benchmark.Validate()); err != nil {
 				return err
@@ -64,13 +64,13 @@ func newBenchTrace() *cobra.Command {
 					fmt.Fprintln(cmd.ErrOrStderr(), describeTrace(recorded, benchmark.ReplaySpeed))
 				}
 				benchmark.Addrs, benchmark.Name = addrs, randomNamePrefix()
-				benchmark.APIKey, _ = ownToken("")
+				benchmark.APIKey, benchmark.TLS = b.credentials.Token, b.credentials.TLS
 				return b.replayTrace(cmd, &benchmark, recorded, &progress)
 			}
 			if ownReplica {
 				return withTemporaryReplica(cmd.Context(), replayAt)
 			}
-			addrs, err := coordinatorURLs(cmd, b.addrs)
+			addrs, err := b.coordinatorURLs(cmd)
 			if err != nil {
 				return err
 			}
@@ -80,6 +80,7 @@ func newBenchTrace() *cobra.Command {
 	f := cmd.Flags()
 	f.StringSliceVar(&b.addrs, "addr", nil,
 		"comma-separated REST URLs of all replicas (default: a temporary replica, or http://127.0.0.1:9300 with --pid)")
+	b.addCredentialFlags(f)
 	f.IntSliceVar(&b.pids, "pid", nil,
 		"comma-separated process IDs of local replicas; the output includes the CPU time that these processes use "+
 			"per request")

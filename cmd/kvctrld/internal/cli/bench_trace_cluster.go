@@ -17,10 +17,12 @@ import (
 
 // This file finds or starts the cluster for bench trace.
 
-// coordinatorURLs returns the URLs at which the replicas at addrs serve MP servers. It warns about unreachable
+// coordinatorURLs returns the URLs at which the replicas of --addr serve MP servers. It warns about unreachable
 // replicas, and fails if none is usable.
-func coordinatorURLs(cmd *cobra.Command, addrs []string) ([]string, error) {
-	c := &clientCommand{Command: cmd, addrList: strings.Join(addrs, ","), timeout: probeTimeout}
+func (b *benchOptions) coordinatorURLs(cmd *cobra.Command) ([]string, error) {
+	c := &clientCommand{
+		Command: cmd, addrList: strings.Join(b.addrs, ","), timeout: probeTimeout, credentialFlags: b.credentialFlags,
+	}
 	if err := c.connect(); err != nil {
 		return nil, err
 	}

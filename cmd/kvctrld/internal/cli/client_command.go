@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
@@ -33,8 +34,7 @@ type clientCommand struct {
 	timeout    time.Duration // --timeout; 0 means no limit
 	jsonOutput bool          // --json: print the response body instead of a table
 	assumeYes  bool          // --yes: skip the confirmation prompt
-	tls        tlsFiles      // --cacert, --cert and --key
-	tokenFile  string        // --token-file: path of a file with an API token
+	credentialFlags
 
 	// Flags of the commands that take an LLM prompt.
 	tokensArg  string        // --tokens, not yet parsed
@@ -53,6 +53,18 @@ type clientCommand struct {
 	replicas     []probeResult // usable replicas, the preferred replica first
 	failedProbes []probeResult // unusable addresses that the user has not been warned about yet
 	connectErr   error         // not nil if no replica is usable
+}
+
+// credentialFlags has the flags with which a command connects to a cluster that uses TLS and API tokens.
+type credentialFlags struct {
+	tls       tlsFiles // --cacert, --cert and --key
+	tokenFile string   // --token-file: path of a file with an API token
+}
+
+func (c *credentialFlags) addCredentialFlags(flags *pflag.FlagSet) {
+	c.tls.addFlags(flags)
+	flags.StringVar(&c.tokenFile, "token-file", "",
+		"file with an API token, for clusters with authentication (or set KVCTRL_TOKEN to the token)")
 }
 
 // newClientCommands returns all client commands.
@@ -85,9 +97,7 @@ func newClientCommand(use, short string, run func(c *clientCommand, args []strin
 		"comma-separated REST URLs of the replicas, on the port for in-process engines or for MP servers; "+
 			"unreachable replicas are skipped (env KVCTRL_ADDR)")
 	flags.DurationVar(&c.timeout, "timeout", 60*time.Second, "request timeout; 0 for none")
-	c.tls.addFlags(flags)
-	flags.StringVar(&c.tokenFile, "token-file", "",
-		"file with an API token, for clusters with authentication (or set KVCTRL_TOKEN to the token)")
+	c.addCredentialFlags(flags)
 	flags.BoolVar(&c.jsonOutput, "json", false, "print JSON instead of a table")
 	return c
 }

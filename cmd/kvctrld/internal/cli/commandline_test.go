@@ -42,7 +42,7 @@ func TestCommandLine_UsageErrorsExitWithCode2AndNameTheCause(t *testing.T) {
 		{[]string{"simulate", "--pull", "a,b"}, "want one of each"},
 		{[]string{"simulate", "--pull", "http://a:1"}, `--pull is "http://a:1", want host:port`},
 		{[]string{"bench", "events", "--reply", "a"}, `--reply is "a", want host:port`},
-		{[]string{"bench", "lookup", "--addr", "https://a:1"}, "want http://host:port"},
+		{[]string{"bench", "lookup", "--addr", "https://a"}, "want http://host:port or https://host:port"},
 		{[]string{"bench", "trace", "x", "--drain"}, "--drain and --warm need --restart-every"},
 		{[]string{"bench", "trace", "x", "--restart-every", "1m"}, "--restart-every needs --memory-only"},
 		{[]string{"bench", "trace", "x", "--time-unit", "h"}, `--time-unit is "h", want auto, s, ms`},

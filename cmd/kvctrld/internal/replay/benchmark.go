@@ -2,8 +2,10 @@ package replay
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 	"time"
 
@@ -26,8 +28,9 @@ type Benchmark struct {
 	Rollout RollingRestart
 
 	Name   string   // a prefix for the server IDs and the model name that is not yet in use
-	Addrs  []string // http://host:port of the replicas
+	Addrs  []string // http(s)://host:port of the replicas
 	APIKey string
+	TLS    *tls.Config // for https; nil trusts the system's CAs
 }
 
 const (
@@ -133,13 +136,15 @@ func (b *Benchmark) RunQuery(
 	clock := NewClock(b.ReplaySpeed)
 	model := b.Name + "model"
 	fleet, err := NewFleet(b.Servers, b.Capacity, b.PrefillSpeed, simserver.Options{
-		ID: b.Name, Model: model, Coordinators: b.Addrs, Key: b.APIKey, MemoryOnly: b.MemoryOnly,
+		ID: b.Name, Model: model, Coordinators: b.Addrs, Key: b.APIKey, TLS: b.TLS, MemoryOnly: b.MemoryOnly,
 		Link: linkBytesPerSecond, Clock: clock,
 	})
 	if err != nil {
 		return nil, 0, err
 	}
-	client := &Client{Addrs: b.Addrs, APIKey: b.APIKey}
+	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: b.TLS} // HTTP/1.1, like routers
+	defer transport.CloseIdleConnections()
+	client := &Client{Addrs: b.Addrs, APIKey: b.APIKey, http: http.Client{Transport: transport}}
 	b.Rollout.Downtime = restartDowntime
 	b.Rollout.Client = client
 	b.Rollout.Clock = clock

@@ -24,7 +24,7 @@ const (
 //
 // Concurrency: one goroutine at a time.
 type Client struct {
-	Addrs  []string // http://host:port of the replicas
+	Addrs  []string // http(s)://host:port of the replicas
 	APIKey string   // empty for none
 
 	http         http.Client
