@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import subprocess
 from typing import Any
 
 from kube_api import NAMESPACE_PATH, Resource
@@ -18,6 +19,8 @@ STEPS = Script()
 step = STEPS.step
 
 HOOK = ["python3", "/etc/kvctrl-drain-hook/drain-hook.py"]
+SEED = {"name": "PYTHONHASHSEED", "value": "7"}
+SHARED_DIRECTORY = '{"type": "fs", "base_path": "/mnt/shared", "shared": true}'
 
 
 @step("start", "the control plane starts: its major version", "1")
@@ -115,6 +118,9 @@ def _(stand: ManifestsStand) -> Any:
 
 @step("schema", "invalid values are rejected with an error that names them: the exceptions", [])
 def _(stand: ManifestsStand) -> Any:
+    def servers(**values: Any) -> dict[str, Any]:
+        return {"mpServers": {"enabled": True, **values}}
+
     invalid: dict[str, dict[str, Any]] = {
         "replicaCount": {"replicaCount": 0},
         "replicas": {"replicas": 3},
@@ -130,11 +136,23 @@ def _(stand: ManifestsStand) -> Any:
         "l1SizeGB": {"mpServers": {"l1SizeGB": "60Gi"}},
         "hostPath": {"mpServers": {"disk": {"hostPath": "/"}}},
         "maxSurge": {"mpServers": {"updateStrategy": {"rollingUpdate": {"maxSurge": 1}}}},
-        "mpServers.extraArgs": {"mpServers": {"enabled": True, "extraArgs": ["--port=6555"]}},
-        "mpServers.engineKeySecret": {"mpServers": {"enabled": True, "engineKeySecret": "engine"}},
-        "mpServers.resources.limits.memory": {"mpServers": {"enabled": True, "resources": {"limits": {"memory": "16Gi"}}}},
-        "config.coordinator-port": {"mpServers": {"enabled": True}, "config": {"coordinator-port": 0}},
-        "config.tls-ca": {"mpServers": {"enabled": True}, "config": {"tls-ca": "ca.crt"}},
+        "mpServers.extraArgs": servers(extraArgs=["--port=6555"]),
+        "mpServers.engineKeySecret": servers(engineKeySecret="engine"),
+        "mpServers.resources.limits.memory": servers(resources={"limits": {"memory": "16Gi"}}),
+        "config.coordinator-port": {**servers(), "config": {"coordinator-port": 0}},
+        "config.tls-ca": {**servers(), "config": {"tls-ca": "ca.crt"}},
+        "use config.hash-algorithm": servers(extraArgs=["--hash-algorithm", "builtin"]),
+        "use config.mp-chunk-size": servers(extraArgs=["--chunk-size=512"]),
+        "mpServers.extraEnv": servers(extraEnv=[SEED]),
+        "config.hash-algorithm must be": {**servers(), "config": {"hash-algorithm": "md5"}},
+        "config.hash-algorithm sha256 requires PYTHONHASHSEED": {**servers(), "config": {"hash-algorithm": "sha256"}},
+        "config.mp-chunk-size must be": {**servers(), "config": {"mp-chunk-size": "large"}},
+        "config.chunk-size": {**servers(), "inProcess": {"enabled": False}, "config": {"chunk-size": 512}},
+        "mpServers.drain.enabled": servers(drain={"enabled": True}),
+        "mpServers.drain.enabled requires": servers(drain={"enabled": True}, extraArgs=['--l2-adapter={"type": "fs_native"}']),
+        "mpServers.extraArgs adds a second fs adapter": servers(extraArgs=["--l2-adapter", SHARED_DIRECTORY]),
+        "mpServers.extraArgs adds a second s3 adapter": servers(extraArgs=['--l2-adapter={"type": "s3"}'] * 2),
+        "mpServers.extraArgs has an --l2-adapter that is not": servers(extraArgs=["--l2-adapter=fs"]),
     }
     return [name for name, values in invalid.items() if name not in stand.manifests.render_error(values)]
 
@@ -211,19 +229,35 @@ def _(stand: ManifestsStand) -> Any:
     def selected_by(kind: str, name: str, field: str) -> list[str]:
         return selected(*match_labels(find(full, kind, name)["spec"][field]))
 
+    def hashing(resources: list[Resource]) -> list[str]:
+        server = pod(resources)["spec"]["containers"][0]
+        settings = server["args"] + [f"{variable['name']}={variable.get('value')}" for variable in server["env"]]
+        return [setting for setting in settings if re.search("(?i)hash|chunk|KVCTRL_LOG", setting)]
+
+    def disk_setup(resources: list[Resource]) -> list[Any]:
+        spec = pod(resources)["spec"]
+        return [spec["securityContext"].get("runAsUser"), [container["name"] for container in spec["initContainers"]],
+                next(volume["hostPath"]["type"] for volume in spec["volumes"] if volume["name"] == "disk")]
+
     defaults = render({})
     full = render({"engineKeySecret": "engine", "p2p": {"enabled": True}, "drain": {"enabled": True, "timeoutSeconds": 100}},
                   auth={"existingSecret": "tokens"}, tls={"existingSecret": "tls"}, serviceMonitor={"enabled": True},
                   networkPolicy={"enabled": True, "clients": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]})
     bare = render({"disk": {"enabled": False}, "isolatedIPC": False, "minReadySeconds": 0, "l1SizeGB": 1.5})
     rescaled = render({}, replicaCount=1, l2={"limit": "1TiB"})
+    hashed = render({}, config={"hashAlgorithm": "sha256_cbor", "mp-chunk-size": 1048576},
+                    extraEnv=[SEED, {"name": "KVCTRL_LOG_LEVEL", "value": "debug"}])
+    shared = render({"disk": {"enabled": False}, "drain": {"enabled": True}, "extraArgs": [f"--l2-adapter={SHARED_DIRECTORY}"]})
+    openshift = [render(servers, openshift={"enabled": True}) for servers in ({}, {"podSecurityContext": {"runAsUser": 2000}})]
+    chown = pod(defaults)["spec"]["initContainers"][0]["command"]
     stand.api.run("helm", "install", "kvctrl", stand.manifests.released_chart)
     stand.api.run("helm", "upgrade", "kvctrl", CHART, "--reuse-values", "--set=mpServers.enabled=true")
     reused = stand.api.request("GET", "/apis/apps/v1/namespaces/default/daemonsets/kvctrl-lmcache")
     cases: dict[str, tuple[Any, Any]] = {
         "defaults after --reuse-values": (reused["spec"], find(defaults, "DaemonSet", "")["spec"]),
         "scaling and limits restart no server": (pod(rescaled), pod(defaults)),
-        "Services": ([selected(find(full, "Service", name)["spec"]["selector"]) for name in ("kvctrl", "-lmcache")], [["replica"], ["server"]]),
+        "Services": ([selected(find(full, "Service", name)["spec"]["selector"]) for name in ("kvctrl", "-lmcache", "-servers")],
+                     [["replica"], ["server"], ["server"]]),
         "PodMonitor": (selected_by("PodMonitor", "", "selector"), ["server"]),
         "the servers' policy": ([selected_by("NetworkPolicy", "-lmcache", field) for field in ("podSelector", "ingress")],
                                 [["server"], ["replica", "server"]]),
@@ -236,8 +270,31 @@ def _(stand: ManifestsStand) -> Any:
                            'isolated_ipc": true' in find(resources, "ConfigMap", "-lmcache")["data"]["kv-transfer-config"]]
                           for resources in (defaults, bare)], [[True, True], [False, False]]),
         "memory": (pod(bare)["spec"]["containers"][0]["resources"]["requests"]["memory"], "7Gi"),
+        "hashing": ([hashing(defaults), hashing(hashed)], [[], ["--hash-algorithm=sha256_cbor", "--chunk-size=1048576", "PYTHONHASHSEED=7"]]),
+        "drain to shared storage": (pod(shared)["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"], HOOK),
+        "user": (disk_setup(defaults), [1000, ["chown-disk", "kvctrl-agent"], "DirectoryOrCreate"]),
+        "user on OpenShift": ([disk_setup(resources) for resources in openshift],
+                              [[None, ["kvctrl-agent"], "Directory"], [2000, ["chown-disk", "kvctrl-agent"], "DirectoryOrCreate"]]),
+        "refused chown": (run_script(chown, chown="false"), [0, "Make sure that 1000:1000 can write to mpServers.disk.hostPath."]),
     }
     return [f"{name}: got {got}, want {want}" for name, (got, want) in cases.items() if got != want]
+
+
+@step("helm-test", "helm test requires every server's pod to be registered: its exit code and first sentence", {
+    "all": [0, "All is well"], "one missing": [1, "The MP server at 10.0.0.1 has not registered"],
+    "no pod": [1, "kvctrl-new-lmcache has no running pod"]})
+def _(stand: ManifestsStand) -> Any:
+    resources = stand.manifests.dry_run(stand.manifests.render("kvctrl-new", {"mpServers": {"enabled": True}}, namespace="default"))
+    command = find(resources, "Pod", "-test")["spec"]["containers"][0]["command"]
+
+    def test(pods: list[str], registered: list[str]) -> list[Any]:
+        instances = json.dumps({"instances": [{"instance_id": f"node-{i}", "ip": ip} for i, ip in enumerate(registered)]})
+        code, output = run_script(command, sleep="true", getent=f"for ip in {' '.join(pods)}; do echo $ip STREAM; done",
+                                  kvctrld=f"if [ $1 = instances ]; then echo '{instances}'; else echo All is well; fi")
+        return [code, output.partition(". ")[0]]
+
+    pods = ["10.0.0.1", "10.0.0.2"]
+    return {"all": test(pods, pods), "one missing": test(pods, ["10.0.0.10", "10.0.0.2"]), "no pod": test([], pods)}
 
 
 @step("drift", "the chart and the kustomize manifests describe the same installation: the differences", [])
@@ -318,6 +375,13 @@ def _(stand: ManifestsStand) -> Any:
         return stand.manifests.pod_rejection({"initContainers": [sidecar], "volumes": patched["volumes"], "containers": [server]})
 
     return {patch: rejection(patch) for patch in ("agent", "secure", "scan")}
+
+
+def run_script(command: list[str], **programs: str) -> list[Any]:
+    """Runs a container's shell script with functions in place of some programs, and returns its exit code and output."""
+    functions = "".join(f"{name}() {{ {body}; }}\n" for name, body in programs.items())
+    done = subprocess.run([*command[:-1], functions + command[-1]], capture_output=True, text=True, timeout=60)
+    return [done.returncode, (done.stdout + done.stderr).strip()]
 
 
 def describe_hook(pod_spec: Resource) -> list[Any]:

@@ -157,6 +157,7 @@ grafanaDashboard:
 
 openshift:
   # Omits the pods' user and group IDs, so that OpenShift assigns them from the namespace's range.
+  # mpServers.disk.hostPath must then exist on each node, and be writable by group 0.
   enabled: false
 
 # Seconds for which a terminating pod keeps serving while the nodes remove it from the Service.
@@ -210,7 +211,8 @@ mpServers:
   # LMCache's --isolated-ipc, for vLLM on NVIDIA GPUs. If it is false, the servers mount the node's
   # /dev/shm, and so must the engines.
   isolatedIPC: true
-  # Other flags of "lmcache server", such as --max-workers=4.
+  # Other flags of "lmcache server", such as --max-workers=4. The servers share the replicas'
+  # config.hash-algorithm, config.mp-chunk-size, and PYTHONHASHSEED in the top-level extraEnv.
   extraArgs: []
   extraEnv: []
   # These volumes are also mounted in the agent, which scans one adapter of each type. For your own

@@ -45,10 +45,10 @@ spec:
     - {name: kvctrl-keys, mountPath: /etc/kvctrl-keys, readOnly: true}
     #disk - {name: l2-cache, mountPath: /var/cache/lmcache}
   initContainers:
-    # A new hostPath belongs to root, but LMCache's images run as user 1000.
+    # A new hostPath belongs to root, but LMCache's images run as user 1000. NFS may refuse the chown.
     #disk - name: chown-disk
     #disk   image: REGISTRY/kvctrld:0.8.0-dev
-    #disk   command: [chown, "1000:1000", /var/cache/lmcache]
+    #disk   command: [sh, -c, "chown 1000:1000 /var/cache/lmcache || true"]
     #disk   securityContext: {runAsUser: 0, runAsNonRoot: false}
     #disk   volumeMounts: [{name: l2-cache, mountPath: /var/cache/lmcache}]
     - name: kvctrl-agent

@@ -16,6 +16,13 @@ args:
   - --coordinator-url=http://127.0.0.1:9300
   - --coordinator-advertise-ip=$(POD_IP)
   - --coordinator-event-reporting
+  {{- $config := include "kvctrl.config" . | fromJson }}
+  {{- with get $config "hash-algorithm" }}
+  - --hash-algorithm={{ toString . | splitList "@" | first }}
+  {{- end }}
+  {{- with get $config "mp-chunk-size" }}
+  - --chunk-size={{ int . }}
+  {{- end }}
   {{- if $mp.isolatedIPC }}
   - --isolated-ipc
   {{- end }}
@@ -88,6 +95,11 @@ volumeMounts:
     {{- $_ := set $variables "LMCACHE_API_KEY_FILE" (dict "value" "/etc/kvctrl-keys/api-key") -}}
   {{- end -}}
 {{- end -}}
+{{- range .Values.extraEnv -}}
+  {{- if eq .name "PYTHONHASHSEED" -}}
+    {{- $_ := set $variables .name (omit . "name") -}}
+  {{- end -}}
+{{- end -}}
 {{- range $mp.extraEnv -}}
   {{- $_ := unset $variables .name -}}
 {{- end -}}
@@ -158,13 +170,17 @@ and needs write access to confirm the disk of an idle one.
 {{- end }}
 {{- end -}}
 
-{{/* kvctrl.mp.chown gives the disk to the pod's user. The kubelet creates a hostPath for root, and ignores fsGroup. */}}
+{{/*
+kvctrl.mp.chown gives the disk to the pod's user, because the kubelet creates a hostPath for root and ignores fsGroup.
+A failure does not stop the pod: NFS with root_squash refuses any chown, although the directory may be writable.
+*/}}
 {{- define "kvctrl.mp.chown" -}}
 {{- $mp := include "kvctrl.mp.values" . | fromJson -}}
 name: chown-disk
 image: {{ include "kvctrl.image" . | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy | default "IfNotPresent" }}
-command: [chown, "{{ int $mp.podSecurityContext.runAsUser }}:{{ int $mp.podSecurityContext.runAsGroup }}", /var/cache/lmcache]
+{{- $owner := printf "%d:%d" (int $mp.podSecurityContext.runAsUser) (int $mp.podSecurityContext.runAsGroup) }}
+command: [sh, -c, "chown {{ $owner }} /var/cache/lmcache || echo Make sure that {{ $owner }} can write to mpServers.disk.hostPath."]
 workingDir: /
 resources: {{- toYaml $mp.agent.resources | nindent 2 }}
 securityContext:

@@ -16,13 +16,17 @@ kvctrl.mp.values is .Values.mpServers as JSON. It repeats the defaults of values
 {{- define "kvctrl.mp.values" -}}
 {{- $defaults := dict "l1SizeGB" 20 "isolatedIPC" true "minReadySeconds" 20 -}}
 {{- $mp := include "kvctrl.override" (list $defaults .Values.mpServers) | fromYaml -}}
+{{- $user := dict -}}
+{{- if not .Values.openshift.enabled -}}
+  {{- $user = dict "runAsUser" 1000 "runAsGroup" 1000 "fsGroup" 1000 -}}
+{{- end -}}
 {{- range $section, $fields := dict
   "image" (dict "repository" "lmcache/vllm-openai" "tag" "v0.5.7" "pullPolicy" "IfNotPresent")
   "disk" (dict "enabled" true "hostPath" "/var/cache/lmcache")
   "p2p" (dict "enabled" false)
   "drain" (dict "enabled" false "timeoutSeconds" 570)
   "agent" (dict "resources" (dict "requests" (dict "cpu" "50m" "memory" "200Mi")))
-  "podSecurityContext" (dict "runAsUser" 1000 "runAsGroup" 1000 "fsGroup" 1000)
+  "podSecurityContext" $user
 -}}
   {{- $_ := set $mp $section (include "kvctrl.override" (list $fields (get $mp $section | default dict)) | fromYaml) -}}
 {{- end -}}
@@ -50,7 +54,9 @@ kvctrl.mp.values is .Values.mpServers as JSON. It repeats the defaults of values
   {{- end -}}
 {{- end -}}
 {{- $reserved := dict
+  "--chunk-size" "use config.mp-chunk-size"
   "--coordinator-url" "the servers connect through their agents"
+  "--hash-algorithm" "use config.hash-algorithm"
   "--http-port" "the probes use port 8080"
   "--instance-id" "each server is named after its node"
   "--isolated-ipc" "use mpServers.isolatedIPC"
@@ -63,5 +69,60 @@ kvctrl.mp.values is .Values.mpServers as JSON. It repeats the defaults of values
   {{- with get $reserved $flag -}}
     {{- fail (printf "mpServers.extraArgs must not set %s: %s" $flag .) -}}
   {{- end -}}
+{{- end -}}
+{{- include "kvctrl.mp.checkHashing" . -}}
+{{- include "kvctrl.mp.checkStorage" . -}}
+{{- end -}}
+
+{{/* kvctrl.mp.checkHashing fails if the servers and the replicas would not compute the same keys for a prompt. */}}
+{{- define "kvctrl.mp.checkHashing" -}}
+{{- $config := include "kvctrl.config" . | fromJson -}}
+{{- range .Values.mpServers.extraEnv -}}
+  {{- if eq .name "PYTHONHASHSEED" -}}
+    {{- fail "mpServers.extraEnv must not set PYTHONHASHSEED: use extraEnv, which passes it to the replicas and the servers" -}}
+  {{- end -}}
+{{- end -}}
+{{- $hasSeed := false -}}
+{{- range .Values.extraEnv -}}
+  {{- $hasSeed = or $hasSeed (eq .name "PYTHONHASHSEED") -}}
+{{- end -}}
+{{- $algorithm := get $config "hash-algorithm" | default "blake3" | toString -}}
+{{- if not (regexMatch "^(blake3|(builtin|(sha256|xxhash)(_cbor)?)(@seed=.+)?)$" $algorithm) -}}
+  {{- fail (printf "config.hash-algorithm must be blake3, builtin, sha256, sha256_cbor, xxhash or xxhash_cbor, not %s" $algorithm) -}}
+{{- else if not (or $hasSeed (has $algorithm (list "blake3" "builtin"))) -}}
+  {{- fail (printf "config.hash-algorithm %s requires PYTHONHASHSEED in extraEnv" $algorithm) -}}
+{{- end -}}
+{{- if and (hasKey $config "mp-chunk-size") (lt (get $config "mp-chunk-size" | int) 1) -}}
+  {{- fail (printf "config.mp-chunk-size must be a positive number of tokens, not %v" (get $config "mp-chunk-size")) -}}
+{{- end -}}
+{{- if and (hasKey $config "chunk-size") (not (include "kvctrl.ports" . | fromJson).pull) -}}
+  {{- fail "config.chunk-size applies only to in-process engines, which are turned off: use config.mp-chunk-size" -}}
+{{- end -}}
+{{- end -}}
+
+{{/* kvctrl.mp.checkStorage fails if kvctrl could not manage the servers' L2 adapters, or a drain would have no target. */}}
+{{- define "kvctrl.mp.checkStorage" -}}
+{{- $mp := include "kvctrl.mp.values" . | fromJson -}}
+{{- $types := $mp.disk.enabled | ternary (list "fs") (list) -}}
+{{- $hasTarget := $mp.p2p.enabled -}}
+{{- /* An adapter's JSON follows its flag, in the same argument or in the next. */ -}}
+{{- $previous := "" -}}
+{{- range $mp.extraArgs -}}
+  {{- if or (hasPrefix "--l2-adapter=" .) (eq $previous "--l2-adapter") -}}
+    {{- $adapter := trimPrefix "--l2-adapter=" . | fromJson -}}
+    {{- if not $adapter.type -}}
+      {{- fail (printf "mpServers.extraArgs has an --l2-adapter that is not a JSON object with a type: %s" .) -}}
+    {{- end -}}
+    {{- if has $adapter.type $types -}}
+      {{- fail (printf "mpServers.extraArgs adds a second %s adapter, which kvctrl could not limit or purge. mpServers.disk.enabled counts as an fs adapter" $adapter.type) -}}
+    {{- end -}}
+    {{- $types = append $types $adapter.type -}}
+    {{- $hasTarget = or $hasTarget $adapter.shared -}}
+  {{- end -}}
+  {{- $hasTarget = or $hasTarget (hasPrefix "--p2p-advertise-url" .) -}}
+  {{- $previous = . -}}
+{{- end -}}
+{{- if and $mp.drain.enabled (not $hasTarget) -}}
+  {{- fail `mpServers.drain.enabled requires mpServers.p2p.enabled, or an --l2-adapter with "shared": true in mpServers.extraArgs` -}}
 {{- end -}}
 {{- end -}}

@@ -3,6 +3,8 @@
 {{- $mp := include "kvctrl.mp.values" . | fromJson }}
 {{- $name := include "kvctrl.mp.fullname" . }}
 {{- $selector := include "kvctrl.mp.selectorLabels" . | fromYaml }}
+{{- /* If OpenShift assigns the user, no container may run as root, so the administrator must prepare the directory. */}}
+{{- $preparesDisk := and $mp.disk.enabled (hasKey $mp.podSecurityContext "runAsUser") }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {{- include "kvctrl.metadata" (dict "root" . "name" $name) | nindent 2 }}
@@ -33,7 +35,7 @@ spec:
       {{- end }}
       {{- end }}
       initContainers:
-        {{- if $mp.disk.enabled }}
+        {{- if $preparesDisk }}
         - {{ include "kvctrl.mp.chown" . | indent 10 | trim }}
         {{- end }}
         - {{ include "kvctrl.mp.agent" . | indent 10 | trim }}
@@ -58,7 +60,7 @@ spec:
         {{- end }}
         {{- if $mp.disk.enabled }}
         - name: disk
-          hostPath: {path: {{ quote $mp.disk.hostPath }}, type: DirectoryOrCreate}
+          hostPath: {path: {{ quote $mp.disk.hostPath }}, type: {{ $preparesDisk | ternary "DirectoryOrCreate" "Directory" }}}
         {{- end }}
         {{- if not $mp.isolatedIPC }}
         - name: shm

@@ -1,7 +1,7 @@
 {{- $ports := include "kvctrl.ports" . | fromJson -}}
 {{- $config := include "kvctrl.config" . | fromJson -}}
 {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation" -}}
-# "helm test" connects through the Service, and fails if the cluster reports a problem.
+# "helm test" connects through the Service, and fails if the cluster reports a problem or lacks one of the MP servers.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -32,11 +32,24 @@ spec:
         - -ec
         - |
           {{- if (.Values.mpServers).enabled }}
+          check_servers() {
+            pods=$(getent ahosts {{ include "kvctrl.fullname" . }}-servers.{{ .Release.Namespace }}.svc | cut -d ' ' -f 1 | sort -u)
+            [ -n "$pods" ] || echo "{{ include "kvctrl.mp.fullname" . }} has no running pod. Check mpServers.nodeSelector."
+            instances=$(kvctrld instances --json) || true
+            for ip in $pods; do
+              case $instances in
+              *"\"$ip\""*) ;;
+              *) echo "The MP server at $ip has not registered. Check the logs of its pod and its agent." ;;
+              esac
+            done
+          }
           # A server that has started before the replicas registers a few seconds after them.
-          if ! timeout 60 sh -c 'until kvctrld instances --json | grep -q instance_id; do sleep 2; done'; then
-            echo "No MP server has registered. Check mpServers.nodeSelector, and the pods of {{ include "kvctrl.mp.fullname" . }}."
-            exit 1
-          fi
+          for attempt in $(seq 30); do
+            errors=$(check_servers)
+            [ -n "$errors" ] || break
+            sleep 2
+          done
+          [ -z "$errors" ] || { echo "$errors"; exit 1; }
           {{- end }}
           kvctrld status --strict
       env:
