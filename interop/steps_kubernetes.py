@@ -116,21 +116,26 @@ def _(stand: KubernetesStand) -> Any:
     return {"quota": [before, has_quota(stand)], "faults": stand.take_faults()}
 
 
-@step("drain", "the idle node's server stops: whether its drain hook reports success", True)
+@step("drain", "a busy server's pod is deleted, and its hook drains it", {"drained": True, "faults": []})
 def _(stand: KubernetesStand) -> Any:
-    pod = stand.nodes[2].process_id()
+    stand.await_peer_reads()
+    pod = stand.busy_nodes[1].process_id()
     follower = stand.background("drained-server", f"kubectl logs --follow {pod}")
     stand.wait("the log is open", follower.log)
-    stand.api.shell("kubectl label node node-3 nvidia.com/gpu.present-")
-    stand.wait("the server has stopped", lambda: not follower.running())
+    with stand.undisturbed():
+        stand.api.shell(f"kubectl delete pod {pod} --wait=false")
+        stand.wait("the server has stopped", lambda: not follower.running())
+        stand.await_peer_reads()
     stand.remarks += re.findall("kvctrl drain hook: (.*)", follower.log())[-1:]
-    return "drained node-3:" in follower.log()
+    return {"drained": "drained node-2:" in follower.log(), "faults": stand.take_faults()}
 
 
-@step("lost-node", "that node is removed, along with its replica", {"voters": REPLICAS, "error of a verified purge": "", "problems": []})
+@step("lost-node", "the idle node is removed, along with its replica", {"voters": REPLICAS, "error of a verified purge": "", "problems": []})
 def _(stand: KubernetesStand) -> Any:
     for node in stand.busy_nodes:
         stand.traffic.remove(node.name)
+    pod = stand.nodes[2].process_id()
+    stand.api.shell(f"kubectl label node node-3 nvidia.com/gpu.present- && kubectl wait --for=delete pod/{pod} --timeout=5m")
     lost = [pod["metadata"]["name"] for pod in stand.replicas() if pod["spec"]["nodeName"] == "node-3"]
     subprocess.check_call([CLUSTER_SCRIPT, "stop-node", "3"])
     stand.api.shell("kubectl delete node node-3")
