@@ -33,7 +33,7 @@ PACKAGES    ?= ./...
 AT          ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough acceptance clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance clean page screenshots tools go libzmq haproxy promtool netns python chromium
 .PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-stores test-compile
 
 help:
@@ -216,6 +216,10 @@ interop-routers: build haproxy
 # Test the Helm chart and the manifests, and run the Kubernetes guide on real kubelets.
 interop-kubernetes: build netns
 	interop/run_kubernetes.py
+
+# Run the README's Compose commands, kill the leader's container, and restart all containers (nightly).
+interop-compose:
+	interop/compose.sh
 
 # Test with llm-d's KV event index (needs Go 1.27; the first build takes several minutes).
 interop-llmd: build

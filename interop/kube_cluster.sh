@@ -1,13 +1,14 @@
 #!/bin/bash
 # A Kubernetes cluster on one machine. Each of its three nodes has a real kubelet, containerd and kube-proxy.
 #
-#   kube_cluster.sh images KVCTRLD    builds the images, without Docker or a registry
+#   kube_cluster.sh images KVCTRLD NAME...  builds the images pause, lmcache, kvctrld or front, without Docker or a registry
 #   kube_cluster.sh up | down
-#   kube_cluster.sh run COMMAND...    runs kubectl, helm or any other command in the cluster's network
-#   kube_cluster.sh stop-node N       cuts a node's power; it works only under "run"
+#   kube_cluster.sh run COMMAND...          runs kubectl, helm or any other command in the cluster's network
+#   kube_cluster.sh stop-node N             cuts a node's power; it works only under "run"
+#   kube_cluster.sh docker COMMAND...       starts a Docker engine instead of the cluster, and runs a command beside it
 #
 # STATE is a directory for the cluster, and IMAGES one for the images and their build cache. TOOLS has etcd, helm,
-# coredns and the Kubernetes programs in bin/. The script needs root and cgroup v1.
+# coredns and the Kubernetes programs in bin/, or Docker's. The script needs root and cgroup v1.
 #
 # The cluster runs in private network, mount, PID, IPC, UTS and cgroup namespaces, with no route out. Keep it that way,
 # because the kubelets have no authentication.
@@ -23,7 +24,7 @@ clean=(env -i "PATH=$path" "STATE=$STATE" "TOOLS=$TOOLS" "IMAGES=$IMAGES" "HOME=
 namespaces=(unshare --mount --pid --ipc --uts --cgroup --fork --kill-child --mount-proc)
 
 await() {
-	for _ in $(seq 300); do "$@" >/dev/null 2>&1 && return; sleep 1; done
+	for _ in $(seq 300); do "$@" >/dev/null 2>&1 && return 0; sleep 1; done
 	echo "gave up: $*" >&2
 	return 1
 }
@@ -38,6 +39,8 @@ enter_cgroups() {
 		if [ "$name" = cpuset ]; then
 			for file in cpuset.cpus cpuset.mems; do cat "$parent/$file" >"$parent/$1/$file"; done
 		fi
+		# By default, a whole group gets the CPU share of a single process, and would starve on a busy machine.
+		[ "$name" != cpu ] || echo $((16 * 1024)) >"$parent/$1/cpu.shares"
 		echo $$ >"$parent/$1/cgroup.procs"
 		echo "$parent/$1"
 	done
@@ -76,7 +79,9 @@ images() {
 	fi
 	# The project's Dockerfile, with the given binary in place of its first stage.
 	install -m 755 "$1" "$work/context/kvctrld"
+	install -D -m 644 "$root/deploy/haproxy.cfg" "$work/context/deploy/haproxy.cfg"
 	sed -n '/^FROM debian/,$p' "$root/Dockerfile" | sed 's,--from=build /kvctrld,kvctrld,' >"$work/kvctrld"
+	sed '/ AS kvctrld$/,$d' "$work/kvctrld" >"$work/front"
 	cat >"$work/pause" <<-'END'
 		FROM debian:bookworm-slim
 		ENTRYPOINT ["sleep", "infinity"]
@@ -91,7 +96,7 @@ images() {
 			UCX_TLS=tcp,self UCX_NET_DEVICES=eth0
 		USER 1000:1000
 	END
-	for name in pause lmcache kvctrld; do
+	for name in "${@:2}"; do
 		buildah build --quiet --layers --pull-never --isolation chroot --format docker -t localhost/$name:test -f "$work/$name" "$work/context"
 		rm -f "$IMAGES/$name.tar"
 		buildah push --quiet localhost/$name:test "docker-archive:$IMAGES/$name.tar:localhost/$name:test"
@@ -217,6 +222,27 @@ node() {
 	while :; do sleep 3600 & wait $!; done
 }
 
+# Runs a command with a private Docker engine. The engine ends with the command, which is the namespaces' first process.
+with_docker() {
+	confine
+	mount -t tmpfs tmpfs /var/lib
+	# Docker configures its bridges through /sys. This directory has only the devices of this network namespace.
+	mkdir /run/sys
+	mount -t sysfs sysfs /run/sys
+	mount --bind /run/sys/devices/virtual/net /sys/devices/virtual/net
+	umount /run/sys
+	echo 'version = 2
+disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.grpc.v1.cri", "io.containerd.snapshotter.v1.aufs"]' >/run/containerd.toml
+	echo '{"deprecated-key-path": "/run/docker-key.json"}' >/run/docker.json
+	containerd --config /run/containerd.toml >"$cluster/containerd.log" 2>&1 &
+	await ctr version
+	dockerd --config-file /run/docker.json --containerd /run/containerd/containerd.sock --data-root "$cluster/docker" \
+		--host unix:///run/docker-test.sock --oom-score-adjust 0 >"$cluster/docker.log" 2>&1 &
+	export DOCKER_HOST=unix:///run/docker-test.sock DOCKER_CONFIG=$TOOLS/config
+	await docker version
+	"$@"
+}
+
 # A default storage class with local volumes that look like new ext4 disks.
 volumes() {
 	echo '---
@@ -256,14 +282,25 @@ run)
 stop-node) # Outside the cluster, the link does not exist, and the process ID would be another's.
 	ip link set "node-$1" down && kill -KILL "$(child_of "$cluster/node-$1/pid")"
 	;;
+docker)
+	mkdir "$cluster"
+	echo "nameserver $API" >"$cluster/resolv.conf"
+	trap 'while read -r directory; do await find "$directory" -depth -type d -delete; done <"$cluster/cgroups"' EXIT
+	"$self" _launch-docker "$@"
+	;;
 _images) images "$@" ;;
 _launch)
 	enter_cgroups "kvctrl-kubelet-$$" >"$cluster/cgroups"
 	setsid "${clean[@]}" "${namespaces[@]}" --net "$self" _control-plane </dev/null >"$cluster/log" 2>&1 &
 	echo $! >"$cluster/pid"
 	;;
+_launch-docker)
+	enter_cgroups "kvctrl-docker-$$" >"$cluster/cgroups"
+	exec "${clean[@]}" "${namespaces[@]}" --net "$self" _docker "$@"
+	;;
+_docker) with_docker "$@" ;;
 _control-plane) control_plane ;;
 _start-node) start_node "$1" ;;
 _node) node "$1" ;;
-*) sed -n '2,10p' "$self" && exit 2 ;;
+*) sed -n '2,11p' "$self" && exit 2 ;;
 esac

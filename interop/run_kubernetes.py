@@ -93,7 +93,7 @@ def test_fleet(run_dir: str) -> int:
     shutil.copy(kvctrld, os.path.join(run_dir, "bin", "kvctrld"))
 
     os.environ.update(STATE=run_dir, TOOLS=TOOLS, IMAGES=os.path.realpath(os.path.join(CACHE, "kubernetes-images")))
-    subprocess.check_call([CLUSTER_SCRIPT, "images", kvctrld])
+    subprocess.check_call([CLUSTER_SCRIPT, "images", kvctrld, "pause", "lmcache", "kvctrld"])
     try:
         subprocess.check_call([CLUSTER_SCRIPT, "up"])
         return subprocess.call([CLUSTER_SCRIPT, "run", "env", f"KVCTRL_INTEROP_VENV={VENV}",

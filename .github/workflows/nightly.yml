@@ -47,3 +47,17 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: FIRST=$((GITHUB_RUN_NUMBER * 10000)) .ci/run ${{ matrix.stages }}
+
+  # These stages use the runner's Docker engine, whose published ports a job in a container cannot reach.
+  docker:
+    strategy:
+      matrix:
+        stages:
+          - interop-compose
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: .ci/run ${{ matrix.stages }}
