@@ -3,6 +3,7 @@ package httpapi
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -55,11 +56,19 @@ func (r *rig) serveSlowly() {
 	r.run()
 }
 
+// target returns the server's address for package quicktest.
+func (r *rig) target() string {
+	if r.s.TLSCert != "" {
+		return "https://" + r.s.Addr()
+	}
+	return r.s.Addr()
+}
+
 // ask sends the parts to the quick server, and checks how many requests net/http handles.
 func (tw *twins) ask(t *testing.T, handled int64, parts ...string) (answers string) {
 	t.Helper()
 	tw.handled.Store(0)
-	answers = quicktest.Converse(t, tw.quick.s.Addr(), time.Millisecond, parts...)
+	answers = quicktest.Converse(t, tw.quick.target(), time.Millisecond, parts...)
 	if n := tw.handled.Load(); n != handled {
 		t.Errorf("%d requests handled by net/http, want %d", n, handled)
 	}
@@ -80,8 +89,10 @@ func queryRequest(headers string, tokens int) string {
 
 // TestQuick_AnswersAsNetHTTP: the answers are identical byte for byte, whatever is sent,
 // and however it is split.
-func TestQuick_AnswersAsNetHTTP(t *testing.T) {
-	tw := newTwins(t, func(o *Options) { o.MaxBody = 100_000 })
+func TestQuick_AnswersAsNetHTTP(t *testing.T) { withAndWithoutTLS(t, testAnswersAsNetHTTP) }
+
+func testAnswersAsNetHTTP(t *testing.T, transport func(*Options)) {
+	tw := newTwins(t, transport, func(o *Options) { o.MaxBody = 100_000 })
 	hit, long := lookupRequest("", lookupBody(counting(0, 600), "")),
 		lookupRequest("", lookupBody(counting(0, 5000), ""))
 	for _, c := range []struct {
@@ -166,7 +177,7 @@ func TestQuick_AnswersAsNetHTTP(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			all := strings.Join(c.requests, "")
-			want := quicktest.Converse(t, tw.plain.s.Addr(), 0, all)
+			want := quicktest.Converse(t, tw.plain.target(), 0, all)
 			for _, parts := range [][]string{
 				{all}, c.requests, {all[:len(all)/2], all[len(all)/2:]}, {all[:len(all)/30], all[len(all)/30:]},
 			} {
@@ -216,7 +227,7 @@ func TestQuick_SaysWhoAnswers(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			tw := newTwins(t, func(o *Options) { change(o.Node.(*fakeNode)) })
 			request := lookupRequest("", `{"tokens":[0]}`)
-			want := quicktest.Converse(t, tw.plain.s.Addr(), 0, request)
+			want := quicktest.Converse(t, tw.plain.target(), 0, request)
 			if got := tw.ask(t, 0, request); got != want {
 				t.Errorf("%s\nwant:\n%s", got, want)
 			}
@@ -265,18 +276,20 @@ func TestQuick_Panic(t *testing.T) {
 
 // TestQuick_BodiesAreBounded: a body that exceeds the limit for all bodies is refused as by
 // net/http's handler, and no longer counts afterwards.
-func TestQuick_BodiesAreBounded(t *testing.T) {
-	tw := newTwins(t)
+func TestQuick_BodiesAreBounded(t *testing.T) { withAndWithoutTLS(t, testBodiesAreBounded) }
+
+func testBodiesAreBounded(t *testing.T, transport func(*Options)) {
+	tw := newTwins(t, transport)
 	body := lookupBody(counting(0, 5000), "")
 	request := lookupRequest("", body)
 	for _, r := range []*rig{tw.quick, tw.plain} {
 		full := r.s.MaxBodies + 1 - int64(len(body)) // the last byte is too much
 		r.s.Bodies.Add(full)
-		if answers := quicktest.Converse(t, r.s.Addr(), 0, request); !strings.Contains(answers, "HTTP/1.1 503 ") {
+		if answers := quicktest.Converse(t, r.target(), 0, request); !strings.Contains(answers, "HTTP/1.1 503 ") {
 			t.Error(answers)
 		}
 		r.s.Bodies.Add(-full)
-		answers := quicktest.Converse(t, r.s.Addr(), 0, request)
+		answers := quicktest.Converse(t, r.target(), 0, request)
 		if !strings.Contains(answers, `["LocalCPUBackend",5000]`) {
 			t.Error(answers)
 		}
@@ -288,9 +301,11 @@ func TestQuick_BodiesAreBounded(t *testing.T) {
 
 // TestQuick_OddRequests: whatever is unusual in a request, the answers are the same, and so is what
 // the metrics count.
-func TestQuick_OddRequests(t *testing.T) {
-	tw := newTwins(t, func(o *Options) { o.MaxBody = 10_000 })
-	quicktest.Compare(t, tw.quick.s.Addr(), tw.plain.s.Addr(), 300, "/lookup", "/query")
+func TestQuick_OddRequests(t *testing.T) { withAndWithoutTLS(t, testOddRequests) }
+
+func testOddRequests(t *testing.T, transport func(*Options)) {
+	tw := newTwins(t, transport, func(o *Options) { o.MaxBody = 10_000 })
+	quicktest.Compare(t, tw.quick.target(), tw.plain.target(), 300, "/lookup", "/query")
 	counts := regexp.MustCompile(`(?m)^kvctrl_(http_requests|query|lookup).*_total.*`)
 	var got, want []string
 	// a request counts after its answer
@@ -328,8 +343,8 @@ func FuzzQuick(f *testing.F) {
 		at := min(int(cut), len(s))
 		var got, want string
 		for range 3 { // a reset may swallow the end of an answer
-			want = quicktest.Converse(t, tw.plain.s.Addr(), 200*time.Microsecond, s[:at], s[at:])
-			if got = quicktest.Converse(t, tw.quick.s.Addr(), 200*time.Microsecond, s[:at], s[at:]); got == want {
+			want = quicktest.Converse(t, tw.plain.target(), 200*time.Microsecond, s[:at], s[at:])
+			if got = quicktest.Converse(t, tw.quick.target(), 200*time.Microsecond, s[:at], s[at:]); got == want {
 				return
 			}
 		}
@@ -337,8 +352,8 @@ func FuzzQuick(f *testing.F) {
 	})
 }
 
-// begin opens a connection on which a lookup has been answered. It sends more right behind that one.
-func begin(t *testing.T, r *rig, more ...string) (net.Conn, *bufio.Reader) {
+// dialTCP connects to a server, and sends nothing.
+func dialTCP(t *testing.T, r *rig) net.Conn {
 	t.Helper()
 	conn, err := net.Dial("tcp", r.s.Addr())
 	if err != nil {
@@ -348,6 +363,22 @@ func begin(t *testing.T, r *rig, more ...string) (net.Conn, *bufio.Reader) {
 	if err := conn.SetDeadline(time.Now().Add(time.Minute)); err != nil {
 		t.Fatal(err)
 	}
+	return conn
+}
+
+// dialHTTP is like dialTCP, but adds TLS if the server uses it.
+func dialHTTP(t *testing.T, r *rig) net.Conn {
+	t.Helper()
+	if r.s.TLSCert == "" {
+		return dialTCP(t, r)
+	}
+	return tls.Client(dialTCP(t, r), &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"http/1.1"}})
+}
+
+// begin opens a connection on which a lookup has been answered. It sends more right behind that one.
+func begin(t *testing.T, r *rig, more ...string) (net.Conn, *bufio.Reader) {
+	t.Helper()
+	conn := dialHTTP(t, r)
 	in := bufio.NewReader(conn)
 	io.WriteString(conn, lookupRequest("", `{"tokens":[7]}`)+strings.Join(more, ""))
 	resp, err := http.ReadResponse(in, nil)
@@ -359,8 +390,10 @@ func begin(t *testing.T, r *rig, more ...string) (net.Conn, *bufio.Reader) {
 
 // TestQuick_StopLetsLookupsFinish: a lookup whose body is still arriving is answered, as it
 // is by net/http, and then the connection is closed. An idle connection is closed at once.
-func TestQuick_StopLetsLookupsFinish(t *testing.T) {
-	tw := newTwins(t)
+func TestQuick_StopLetsLookupsFinish(t *testing.T) { withAndWithoutTLS(t, testStopLetsLookupsFinish) }
+
+func testStopLetsLookupsFinish(t *testing.T, transport func(*Options)) {
+	tw := newTwins(t, transport)
 	request := lookupRequest("", lookupBody(counting(0, 5000), `,"instance_id":"i"`))
 	for _, r := range []*rig{tw.quick, tw.plain} {
 		conn, in := begin(t, r)

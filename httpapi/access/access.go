@@ -125,8 +125,13 @@ func (a *Authenticator) Caller(h http.Header) (Caller, bool) {
 func (a *Authenticator) Authenticate(authorization, apiKey string) (Caller, bool) {
 	callers := a.tokens.Get()
 	for _, credential := range [...]string{bearerToken(authorization), apiKey} {
+		if credential == "" {
+			continue
+		}
+		var buf [128]byte // keeps tokens of the usual length off the heap
+		token := append(buf[:0], credential...)
 		for _, end := range lineEnds {
-			if caller, ok := callers[sha256.Sum256([]byte(credential+end))]; ok && credential != "" {
+			if caller, ok := callers[sha256.Sum256(append(token, end...))]; ok {
 				return caller, true
 			}
 		}

@@ -18,7 +18,7 @@ import (
 //
 // Concurrency: one goroutine calls serve. Any goroutine may call closeIdle.
 type fastConn struct {
-	*rest.ClientConn
+	*stream
 	listener     *Listener
 	server       *rest.Server
 	in           *bufio.Reader
@@ -43,24 +43,25 @@ const (
 )
 
 // serve handles requests until one is not eligible for the fast path. It then returns true, and net/http can read that
-// request from its first byte. It returns false if the connection must be closed. timeout and blank apply to the first
-// request; see awaitRequest.
+// request from its first byte. Otherwise it closes the connection and returns false. timeout and blank apply to the
+// first request; see awaitRequest.
 func (c *fastConn) serve(timeout time.Duration, blank int) (handOff bool) {
 	defer context.AfterFunc(c.server.Serving, c.closeIdle)()
-	defer context.AfterFunc(c.server.Life, func() { c.Close() })()
+	defer context.AfterFunc(c.server.Life, c.abort)()
 	for {
 		read, ok := c.awaitRequest(timeout, blank)
 		if !ok {
+			c.Close()
 			return false
 		}
 		h, eligible := parseHead(read, c.listener.requestLines)
-		ok = c.Failed == nil && eligible && int64(h.bodyBytes) <= min(rest.KeepBody, c.server.MaxBody) &&
+		ok = c.failed == nil && eligible && int64(h.bodyBytes) <= min(rest.KeepBody, c.server.MaxBody) &&
 			c.listener.routes[h.route].May(string(h.authorization), string(h.apiKey)) && c.server.Requests.Enter()
 		if ok {
 			read, ok = c.handle(read, h)
 		}
 		if !ok {
-			c.GiveBack(read)
+			c.giveBack(read)
 			// Clear the last response's deadline. net/http sets no deadline for writes that precede a response.
 			_ = c.SetWriteDeadline(time.Time{})
 			return true
@@ -88,7 +89,7 @@ func (c *fastConn) awaitRequest(timeout time.Duration, blank int) (b []byte, ok 
 			b = b[1:]
 			minBytes--
 		}
-		if c.Failed != nil || len(b) >= minBytes && !isPartialHead(b, c.listener.requestLines) {
+		if c.failed != nil || len(b) >= minBytes && !isPartialHead(b, c.listener.requestLines) {
 			return b, len(b) >= max(minBytes, 1) && c.idle.CompareAndSwap(true, false)
 		}
 		switch {
@@ -98,7 +99,7 @@ func (c *fastConn) awaitRequest(timeout time.Duration, blank int) (b []byte, ok 
 			begun = true
 			_ = c.SetReadDeadline(time.Now().Add(c.server.HeaderTimeout))
 		}
-		_, c.Failed = c.in.Peek(len(b) + 1)
+		_, c.failed = c.in.Peek(len(b) + 1)
 	}
 }
 
@@ -140,14 +141,14 @@ func (c *fastConn) readBody(into *bytes.Buffer, h requestHead) bool {
 	_ = c.SetReadDeadline(time.Now().Add(c.server.BodyTimeout))
 	buffered := int64(into.Len() - h.headBytes)
 	c.server.Bodies.Add(buffered)
-	c.remainder = io.LimitedReader{R: c.ClientConn, N: int64(h.bodyBytes) - buffered}
+	c.remainder = io.LimitedReader{R: c.stream, N: int64(h.bodyBytes) - buffered}
 	c.body = rest.CountedBody{From: &c.remainder, All: &c.server.Bodies, Most: c.server.MaxBodies, N: buffered}
 	_, err := into.ReadFrom(&c.body)
 	if err == nil && c.remainder.N > 0 {
 		err = io.EOF
 	}
 	if !errors.As(err, new(*rest.Problem)) { // net/http's handler reports a Problem.
-		c.Failed = err
+		c.failed = err
 	}
 	return err == nil
 }
@@ -161,6 +162,9 @@ func (c *fastConn) respond(h requestHead, body []byte, began time.Time) bool {
 	}
 	_ = c.SetWriteDeadline(time.Now().Add(c.server.WriteTimeout))
 	_, err := c.Write(c.response)
+	if err != nil {
+		c.abort()
+	}
 	c.closing = last || err != nil
 	if cap(c.response) > Buffer {
 		c.response = nil

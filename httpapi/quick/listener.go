@@ -8,6 +8,7 @@ package quick
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
 	"errors"
 	"net"
 	"net/http"
@@ -30,10 +31,10 @@ type Route struct {
 	May func(authorization, key string) bool
 }
 
-// Listener accepts all plaintext client connections and starts each on the fast path. To net/http, it is a net.Listener
-// that returns the connections that have left the fast path.
+// Listener accepts all client connections and starts each on the fast path, unless it uses HTTP/2. To net/http, it is
+// a net.Listener that returns the connections that have left the fast path.
 type Listener struct {
-	net.Listener // the underlying TCP listener
+	net.Listener // the underlying TCP or TLS listener
 	server       *rest.Server
 	routes       []Route
 	requestLines []string               // the HTTP request line of each route
@@ -76,14 +77,13 @@ func (l *Listener) AcceptEarly() {
 		case err != nil:
 			l.handOff(nil, err) // net/http backs off after an error, which also throttles this loop.
 		default:
-			l.startConn(conn.(*rest.ClientConn), l.server.HeaderTimeout, 0)
+			l.start(conn, func() { l.serveNew(conn) })
 		}
 	}
 }
 
-// startConn starts a goroutine that serves a connection on the fast path. timeout and blank apply to the first request;
-// see fastConn.awaitRequest.
-func (l *Listener) startConn(conn *rest.ClientConn, timeout time.Duration, blank int) {
+// start runs serve in a new goroutine. serve must close conn or hand it off.
+func (l *Listener) start(conn net.Conn, serve func()) {
 	if !l.conns.Enter() {
 		conn.Close()
 		return
@@ -97,20 +97,39 @@ func (l *Listener) startConn(conn *rest.ClientConn, timeout time.Duration, blank
 				l.server.Panicked("connection", p)
 			}
 		}()
-		c := &fastConn{ClientConn: conn, listener: l, server: l.server, in: bufio.NewReaderSize(conn, Buffer)}
-		if c.serve(timeout, blank) {
-			l.handOff(conn, nil)
-		} else {
-			conn.Close()
-		}
+		serve()
 	}()
+}
+
+// serveNew serves a connection that has just been accepted.
+func (l *Listener) serveNew(conn net.Conn) {
+	if secure, ok := conn.(*tls.Conn); ok {
+		_ = secure.SetDeadline(time.Now().Add(l.server.HeaderTimeout))
+		err := secure.HandshakeContext(l.server.Serving)
+		_ = secure.SetDeadline(time.Time{})
+		// A tls.Conn remembers a failed handshake. net/http logs it, and explains the error to a plaintext client.
+		if err != nil || secure.ConnectionState().NegotiatedProtocol == "h2" {
+			l.handOff(secure, nil)
+			return
+		}
+	}
+	l.serveStream(&stream{halfCloser: conn.(halfCloser)}, l.server.HeaderTimeout, 0)
+}
+
+// serveStream serves requests on the fast path, until the connection ends or needs net/http. timeout and blank apply to
+// the first request; see fastConn.awaitRequest.
+func (l *Listener) serveStream(s *stream, timeout time.Duration, blank int) {
+	c := &fastConn{stream: s, listener: l, server: l.server, in: bufio.NewReaderSize(s, Buffer)}
+	if c.serve(timeout, blank) {
+		l.handOff(s.forNetHTTP(), nil)
+	}
 }
 
 // Resume moves a connection from net/http back to the fast path, after a request for a fast-path route. A connection
 // that carries mixed requests therefore does not stay on the slow path.
 func (l *Listener) Resume(w http.ResponseWriter, r *http.Request) {
 	isNotKeepAlive := func(connection string) bool { return !strings.EqualFold(connection, "keep-alive") }
-	if !r.ProtoAtLeast(1, 1) || slices.ContainsFunc(r.Header["Connection"], isNotKeepAlive) ||
+	if r.ProtoMajor != 1 || r.ProtoMinor < 1 || slices.ContainsFunc(r.Header["Connection"], isNotKeepAlive) ||
 		l.server.Serving.Err() != nil {
 		return // r.Close is not enough: for "keep-alive close", it is false, and net/http closes
 	}
@@ -122,10 +141,10 @@ func (l *Listener) Resume(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if conn, in, err := control.Hijack(); err == nil {
-		conn := conn.(*rest.ClientConn)
+		s := streamOf(conn)
 		read, _ := in.Reader.Peek(in.Reader.Buffered())
-		conn.GiveBack(read)
-		l.startConn(conn, l.server.IdleTimeout, maxBlankBytes)
+		s.giveBack(read)
+		l.start(s, func() { l.serveStream(s, l.server.IdleTimeout, maxBlankBytes) })
 	}
 }
 

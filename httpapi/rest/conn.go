@@ -29,8 +29,7 @@ func (l *connections) Accept() (net.Conn, error) {
 	}
 }
 
-// ClientConn is a client connection that counts toward Options.MaxConns until it is closed. Bytes can be pushed
-// back into it, which lets the fast path hand a partly read request to net/http.
+// ClientConn is a client connection that counts toward Options.MaxConns until it is closed.
 //
 // Concurrency: as for net.Conn, but only one goroutine may read at a time.
 type ClientConn struct {
@@ -56,6 +55,8 @@ func (c *ClientConn) Read(p []byte) (int, error) {
 }
 
 // GiveBack pushes bytes back, so that Read returns them next. The connection takes ownership of the slice.
+//
+// Deprecated: kvctrl no longer uses it, because bytes must be pushed back above TLS.
 func (c *ClientConn) GiveBack(read []byte) { c.unread = append(read, c.unread...) }
 
 func (c *ClientConn) Close() error {

@@ -93,8 +93,8 @@ func (s *Server) Handle(h http.Handler) {
 // listener.
 func (s *Server) Handler() http.Handler { return s.handler }
 
-// Listen opens the listener. Connections are queued until Serve is called. If newFastPath is not nil and TLS is
-// off, connections first pass through the EarlyListener that it returns.
+// Listen opens the listener. Connections are queued until Serve is called. If newFastPath is not nil,
+// connections first pass through the EarlyListener that it returns. With TLS, its argument accepts *tls.Conn values.
 func (s *Server) Listen(newFastPath func(net.Listener) EarlyListener) error {
 	tlsConfig, err := s.reloadingTLSConfig()
 	if err != nil {
@@ -106,14 +106,13 @@ func (s *Server) Listen(newFastPath func(net.Listener) EarlyListener) error {
 			listenerr.Explain(err, "is another "+s.Rival+" running, or is the port taken?"))
 	}
 	s.Conns.Listener = l
-	switch {
-	case tlsConfig != nil: // net/http needs a *tls.Conn for HTTP/2
-		s.listener = tls.NewListener(&s.Conns, tlsConfig)
-	case newFastPath != nil:
-		s.fastPath = newFastPath(&s.Conns)
+	s.listener = &s.Conns
+	if tlsConfig != nil {
+		s.listener = tls.NewListener(s.listener, tlsConfig)
+	}
+	if newFastPath != nil {
+		s.fastPath = newFastPath(s.listener)
 		s.listener = s.fastPath
-	default:
-		s.listener = &s.Conns
 	}
 	return nil
 }

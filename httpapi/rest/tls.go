@@ -43,8 +43,13 @@ func (o Options) loadTLS() (*tls.Config, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s certificate %s with key %s: %w", o.Name, o.TLSCert, o.TLSKey, err)
 	}
-	config := &tls.Config{Certificates: []tls.Certificate{cert}, MinVersion: tls.VersionTLS12,
-		NextProtos: []string{"h2", "http/1.1"}}
+	config := &tls.Config{
+		Certificates: []tls.Certificate{cert},
+		MinVersion:   tls.VersionTLS12,
+		NextProtos:   []string{"h2", "http/1.1"},
+		// Small first records only help clients that use a partial response, and each takes a system call.
+		DynamicRecordSizingDisabled: true,
+	}
 	if o.TLSClientCA != "" {
 		pem, err := pemfile.Read(o.TLSClientCA)
 		if err != nil {

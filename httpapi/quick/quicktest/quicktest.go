@@ -5,10 +5,12 @@
 package quicktest
 
 import (
+	"crypto/tls"
 	"io"
 	"math/rand/v2"
 	"net"
 	"regexp"
+	"strings"
 	"testing"
 	"time"
 )
@@ -18,8 +20,10 @@ var changing = regexp.MustCompile(`Lookup[0-9a-f-]{36}|Date: [^\r]*`)
 
 // Converse sends the parts to a server, with a pause between them, and returns everything
 // that the server sends until it closes the connection or no more answers are expected.
+// addr is host:port, or https://host:port for TLS without verification.
 func Converse(t testing.TB, addr string, pause time.Duration, parts ...string) string {
 	t.Helper()
+	addr, secure := strings.CutPrefix(addr, "https://")
 	conn, err := net.DialTimeout("tcp", addr, time.Minute)
 	if err != nil {
 		t.Fatal(err)
@@ -27,6 +31,9 @@ func Converse(t testing.TB, addr string, pause time.Duration, parts ...string) s
 	defer conn.Close()
 	if err := conn.SetDeadline(time.Now().Add(time.Minute)); err != nil {
 		t.Fatal(err)
+	}
+	if secure {
+		conn = tls.Client(conn, &tls.Config{InsecureSkipVerify: true, CurvePreferences: []tls.CurveID{tls.X25519}})
 	}
 	answers := make(chan []byte, 1)
 	go func() { // a server whose answers are not read soon reads no more requests
@@ -41,7 +48,7 @@ func Converse(t testing.TB, addr string, pause time.Duration, parts ...string) s
 			break // it has hung up
 		}
 	}
-	_ = conn.(*net.TCPConn).CloseWrite()
+	_ = conn.(interface{ CloseWrite() error }).CloseWrite()
 	return changing.ReplaceAllString(string(<-answers), "…")
 }
 
