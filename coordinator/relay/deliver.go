@@ -39,15 +39,15 @@ func (r *Relay) deliverLoop(ctx context.Context, stopping <-chan struct{}) {
 // not enough, because that replica may run another version or have a lower size limit.
 const maxRejections = 10
 
-// internalErrorGrace is how long status 500 does not count as a refusal, because its cause may pass.
-const internalErrorGrace = time.Minute
+// refusalGrace is how long status 500 and a proxy's 413 do not count as refusals, because their cause may pass.
+const refusalGrace = time.Minute
 
 // deliverWithRetry sends a spooled body to the replicas in turn, with backoff between rounds, until the body is
 // committed or dead-lettered. The result is false if ctx was canceled first.
 func (r *Relay) deliverWithRetry(ctx context.Context, entry spoolEntry) bool {
 	timeout := minDeliveryTimeout + time.Duration(entry.bytes>>20)*time.Second
 	rejections := 0
-	var firstInternalError time.Time
+	var graceEnd time.Time
 	outageLogged := false
 	for range backoff.Attempts(ctx, minBackoff, maxBackoff) {
 		list := r.replicas.list.Load()
@@ -69,10 +69,12 @@ func (r *Relay) deliverWithRetry(ctx context.Context, entry spoolEntry) bool {
 				return false
 			case status == http.StatusBadRequest, status == http.StatusRequestEntityTooLarge:
 				rejections++
-			case status == http.StatusInternalServerError && firstInternalError.IsZero():
-				firstInternalError = time.Now()
-			case status == http.StatusInternalServerError && time.Since(firstInternalError) > internalErrorGrace:
-				rejections++
+			case status == http.StatusInternalServerError, errors.Is(err, errProxyLimit):
+				if graceEnd.IsZero() {
+					graceEnd = time.Now().Add(refusalGrace)
+				} else if time.Now().After(graceEnd) {
+					rejections++
+				}
 			}
 			if isHopeless || rejections == maxRejections {
 				r.deadLetter(entry, replica, err)

@@ -90,10 +90,12 @@ func TestDeliver_RejectedBodyDoesNotBlockTheQueue(t *testing.T) {
 	for name, c := range map[string]struct {
 		respond    replicaFunc
 		rejections int
+		grace      time.Duration // before the rejections count
 	}{
-		"invalid":      {respondsWith(422, `{"detail":[{"loc":["body"],"msg":"Input should be valid"}]}`), 1},
-		"too large":    {respondsWith(413, `{"detail":"the body is larger","code":"too_large"}`), maxRejections},
-		"server error": {respondsWith(500, `{"detail":"a bug","code":"internal"}`), maxRejections},
+		"invalid":      {respondsWith(422, `{"detail":[{"loc":["body"],"msg":"Input should be valid"}]}`), 1, 0},
+		"too large":    {respondsWith(413, `{"detail":"the body is larger","code":"too_large"}`), maxRejections, 0},
+		"server error": {respondsWith(500, `{"detail":"a bug","code":"internal"}`), maxRejections, refusalGrace},
+		"proxy limit":  {respondsWith(413, "<html>Request Entity Too Large</html>"), maxRejections, refusalGrace},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -103,7 +105,7 @@ func TestDeliver_RejectedBodyDoesNotBlockTheQueue(t *testing.T) {
 						t.Errorf("got headers %v, want the API key k", req.Header)
 					}
 					if rejections < c.rejections {
-						if name != "server error" || time.Since(began) > internalErrorGrace {
+						if c.grace == 0 || time.Since(began) > c.grace {
 							rejections++
 						}
 						return c.respond(req)

@@ -43,8 +43,14 @@ func (s *replicaSet) postEvents(
 	if isRefusal(resp.StatusCode, text) {
 		return refusal{error: err, status: resp.StatusCode}
 	}
+	if resp.StatusCode == http.StatusRequestEntityTooLarge {
+		return fmt.Errorf("%w: %d bytes", errProxyLimit, size)
+	}
 	return err
 }
+
+// errProxyLimit means that a proxy in front of the replica has responded with 413.
+var errProxyLimit = errors.New("413 Request Entity Too Large: the body exceeds a proxy's size limit")
 
 // refusal is an error with which kvctrl itself has refused events.
 type refusal struct {
