@@ -2,16 +2,23 @@ package relay
 
 import (
 	"bufio"
+	"bytes"
 	"errors"
 	"io"
 	"math"
+	"slices"
 	"sync"
 
 	"github.com/klauspost/compress/gzip"
 )
 
-// maxCompressedBytes limits how much of a body is compressed, because an MP server waits only 2 s for the response.
-const maxCompressedBytes = 32 << 20
+const (
+	// maxCompressedBytes limits how much of a body is compressed, because an MP server waits only 2 s for the response.
+	maxCompressedBytes = 32 << 20
+	// maxCompressedBytesUnsized applies instead to a body of unknown length, which may turn out to be too large. MP
+	// servers always declare the length.
+	maxCompressedBytesUnsized = 2 << 20
+)
 
 // compressor holds about 1 MiB of state, which compressors saves each request from allocating.
 type compressor struct {
@@ -29,15 +36,19 @@ func newGzipWriter(level int) *gzip.Writer {
 	return w
 }
 
-// compress copies in to out in gzip format. Data beyond maxCompressedBytes is stored uncompressed, in a second gzip
-// member.
-func compress(out io.Writer, in io.Reader, comment string) error {
+// compress copies in to out in gzip format. length is that of in, or -1 if it is unknown. The end of a long body is
+// stored uncompressed, in a second gzip member.
+func compress(out io.Writer, in io.Reader, length int64, comment string) error {
+	limit := int64(maxCompressedBytes)
+	if length < 0 {
+		limit = maxCompressedBytesUnsized
+	}
 	c := compressors.Get().(*compressor)
 	defer compressors.Put(c)
 	c.out.Reset(out)
 	defer c.out.Reset(nil)
-	n, err := c.writeMember(c.fast, in, maxCompressedBytes, comment)
-	if err == nil && n == maxCompressedBytes {
+	n, err := c.writeMember(c.fast, in, limit, comment)
+	if err == nil && n == limit {
 		_, err = c.writeMember(newGzipWriter(gzip.NoCompression), in, math.MaxInt64, "")
 	}
 	if err != nil {
@@ -57,6 +68,27 @@ func (c *compressor) writeMember(w *gzip.Writer, in io.Reader, maxBytes int64, c
 	return n, w.Close()
 }
 
+// maxPlainBytes is the size up to which the next body to deliver is held in memory uncompressed.
+const maxPlainBytes = 4 << 20
+
+// plainCopy collects a body, unless it exceeds maxPlainBytes. Writes never fail.
+type plainCopy struct {
+	body []byte // nil if the body is too long
+	size int64
+}
+
+func (c *plainCopy) Write(p []byte) (int, error) {
+	if c.size += int64(len(p)); c.size > maxPlainBytes {
+		c.body = nil
+		return len(p), nil
+	}
+	if len(p) > cap(c.body)-len(c.body) { // append alone would grow a large slice in many small steps.
+		c.body = slices.Grow(c.body, min(2*int(c.size), maxPlainBytes)-len(c.body))
+	}
+	c.body = append(c.body, p...)
+	return len(p), nil
+}
+
 // queuedBody reads the original body of an entry.
 type queuedBody struct {
 	io.Reader
@@ -70,19 +102,19 @@ type queuedBody struct {
 // decompress verifies the checksum of a compressed body, and returns its reader. It calls closer after an error, or
 // when the reader is closed.
 func decompress(in io.ReadSeeker, closer io.Closer) (*queuedBody, error) {
-	var size int64
+	var plain plainCopy
 	unzipped, err := gzip.NewReader(in)
 	if err == nil {
-		size, err = io.Copy(io.Discard, unzipped) // Reading to the end verifies the checksum.
+		_, err = io.Copy(&plain, unzipped) // Reading to the end verifies the checksum.
 	}
-	if err == nil {
-		_, err = in.Seek(0, io.SeekStart)
-	}
-	if err == nil {
-		err = unzipped.Reset(in)
+	var body io.Reader = bytes.NewReader(plain.body)
+	if err == nil && plain.body == nil {
+		if _, err = in.Seek(0, io.SeekStart); err == nil {
+			body, err = unzipped, unzipped.Reset(in)
+		}
 	}
 	if err != nil {
 		return nil, errors.Join(err, closer.Close())
 	}
-	return &queuedBody{Reader: unzipped, Closer: closer, size: size, unverifiedSender: unzipped.Comment}, nil
+	return &queuedBody{Reader: body, Closer: closer, size: plain.size, unverifiedSender: unzipped.Comment}, nil
 }

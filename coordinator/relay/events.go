@@ -42,7 +42,7 @@ func (r *Relay) handleEvents(w http.ResponseWriter, req *http.Request) {
 		r.rejectOversizedEvents(w)
 		return
 	}
-	entry, err := r.spool.append(http.MaxBytesReader(w, req.Body, maxEventsBytes), unverifiedSender)
+	entry, err := r.spool.append(http.MaxBytesReader(w, req.Body, maxEventsBytes), req.ContentLength, unverifiedSender)
 	switch {
 	case err == nil:
 		if entry.memory != nil {

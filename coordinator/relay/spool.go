@@ -53,6 +53,10 @@ type spoolEntry struct {
 	bytes      int64  // compressed size
 	receivedAt time.Time
 	memory     *memoryEntry // nil if the entry has a file
+
+	// An entry that finds the queue empty keeps its original body, which saves the delivery from decompressing it.
+	plain            []byte
+	unverifiedSender string // valid with plain
 }
 
 // memoryEntry holds a body that could not be written to disk.
@@ -146,10 +150,16 @@ func entryPath(dir string, seq uint64) string {
 // errBadBody wraps a failure to read a body, as opposed to a failure to store it.
 var errBadBody = errors.New("incomplete request body")
 
-// append adds a body to the end of the queue. The entry is durable unless its field memory is set.
-func (s *spool) append(body io.Reader, unverifiedSender string) (spoolEntry, error) {
+// append adds a body to the end of the queue. length is its declared length, or -1. The entry is durable unless its
+// field memory is set.
+func (s *spool) append(body io.Reader, length int64, unverifiedSender string) (spoolEntry, error) {
 	d := s.newDraft()
-	if err := compress(d, body, unverifiedSender); err != nil {
+	var plain plainCopy
+	if _, hasBacklog := s.oldest(); !hasBacklog && length > 0 && length <= maxPlainBytes {
+		plain.body = make([]byte, 0, length)
+		body = io.TeeReader(body, &plain)
+	}
+	if err := compress(d, body, length, unverifiedSender); err != nil {
 		d.discard()
 		if d.err == nil {
 			err = fmt.Errorf("%w: %w", errBadBody, err)
@@ -174,6 +184,9 @@ func (s *spool) append(body io.Reader, unverifiedSender string) (spoolEntry, err
 		return spoolEntry{}, d.diskErr
 	}
 	s.mu.Lock()
+	if len(s.waiting) == 0 {
+		entry.plain, entry.unverifiedSender = plain.body, unverifiedSender
+	}
 	s.waiting = append(s.waiting, entry)
 	s.mu.Unlock()
 	select {
@@ -227,8 +240,14 @@ func (s *spool) oldest() (entry spoolEntry, ok bool) {
 	return s.waiting[0], true
 }
 
-// open verifies an entry's checksum and returns a reader of the original body. The caller must close the reader.
+// open returns a reader of an entry's original body, or an error if it is damaged. The caller must close the reader.
 func (s *spool) open(entry spoolEntry) (*queuedBody, error) {
+	if entry.plain != nil {
+		body := bytes.NewReader(entry.plain)
+		return &queuedBody{
+			Reader: body, Closer: io.NopCloser(body), size: body.Size(), unverifiedSender: entry.unverifiedSender,
+		}, nil
+	}
 	if entry.memory != nil {
 		body := bytes.NewReader(entry.memory.body)
 		return decompress(body, io.NopCloser(body))

@@ -27,7 +27,7 @@ func mustOpen(t *testing.T, dir string, maxBytes int64) *spool {
 func mustAppend(t *testing.T, s *spool, bodies ...string) {
 	t.Helper()
 	for _, b := range bodies {
-		if _, err := s.append(strings.NewReader(b), ""); err != nil {
+		if _, err := s.append(strings.NewReader(b), int64(len(b)), ""); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -127,7 +127,7 @@ func TestSpool_FlushSavesWhatIsInMemory(t *testing.T) {
 
 func TestDecompress_DetectsEveryTruncation(t *testing.T) {
 	var whole strings.Builder
-	if err := compress(&whole, strings.NewReader(strings.Repeat(eventBody(1), 100)), "sender"); err != nil {
+	if err := compress(&whole, strings.NewReader(strings.Repeat(eventBody(1), 100)), -1, "sender"); err != nil {
 		t.Fatal(err)
 	}
 	for n := range whole.Len() {
@@ -140,7 +140,7 @@ func TestDecompress_DetectsEveryTruncation(t *testing.T) {
 func TestSpool_RejectsBodyOverLimit(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 70)
 	mustAppend(t, s, "1", "2")
-	if _, err := s.append(strings.NewReader("3 is too many"), ""); !errors.Is(err, errFull) {
+	if _, err := s.append(strings.NewReader("3 is too many"), -1, ""); !errors.Is(err, errFull) {
 		t.Errorf("got %v, want errFull", err)
 	}
 	if got := strings.Join(drain(t, s), " "); got != "1 2" {
@@ -155,10 +155,10 @@ func TestSpool_StopsReadingAtLimit(t *testing.T) {
 		t.Fatal(err)
 	}
 	read := countingReader(0)
-	if _, err := s.append(&read, ""); !errors.Is(err, errFull) || read > 8<<20 {
+	if _, err := s.append(&read, -1, ""); !errors.Is(err, errFull) || read > 8<<20 {
 		t.Errorf("read %d bytes and got %v, want errFull within 8 MiB", read, err)
 	}
-	if _, err := s.append(strings.NewReader("fits"), ""); err != nil {
+	if _, err := s.append(strings.NewReader("fits"), -1, ""); err != nil {
 		t.Error(err)
 	}
 }
@@ -173,7 +173,7 @@ func (n *countingReader) Read(b []byte) (int, error) {
 
 func TestSpool_DiscardsIncompleteBody(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
-	_, err := s.append(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF)), "")
+	_, err := s.append(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF)), -1, "")
 	if !errors.Is(err, errBadBody) {
 		t.Errorf("got %v, want a read error", err)
 	}
@@ -209,14 +209,51 @@ func TestSpool_CompressesOnlyStartOfLongBody(t *testing.T) {
 	}
 }
 
+// The first entry is delivered from memory if it is short enough, and the second from its file.
+func TestSpool_OpensBodiesAroundThePlainLimit(t *testing.T) {
+	for _, size := range []int{0, 100_000, maxPlainBytes, maxPlainBytes + 1} {
+		s, want := mustOpen(t, t.TempDir(), 1<<30), strings.Repeat("0123456789", size/10+1)[:size]
+		for i := range 2 {
+			entry, err := s.append(strings.NewReader(want), int64(size), "sender")
+			if err != nil {
+				t.Fatal(err)
+			}
+			if isKept, wantKept := entry.plain != nil, i == 0 && size > 0 && size <= maxPlainBytes; isKept != wantKept {
+				t.Errorf("entry %d of %d bytes: got a plain copy %t, want %t", i, size, isKept, wantKept)
+			}
+			body, err := s.open(entry)
+			if err != nil {
+				t.Fatal(err)
+			}
+			got, err := io.ReadAll(body)
+			if err = errors.Join(err, body.Close()); err != nil || string(got) != want || body.size != int64(size) ||
+				body.unverifiedSender != "sender" {
+				t.Errorf("entry %d: got %d of %d bytes from %q, %v; want the original %d bytes from the sender",
+					i, len(got), body.size, body.unverifiedSender, err, size)
+			}
+		}
+	}
+}
+
+func TestSpool_CompressesLessOfBodyOfUnknownLength(t *testing.T) {
+	s := mustOpen(t, t.TempDir(), 1<<30)
+	body := strings.Repeat("x", maxCompressedBytesUnsized+1<<20)
+	if entry, err := s.append(strings.NewReader(body), -1, ""); err != nil || entry.bytes>>20 != 1 {
+		t.Errorf("got %d bytes on disk and error %v, want just over 1 MiB", entry.bytes, err)
+	}
+	if got := drain(t, s); len(got) != 1 || got[0] != body {
+		t.Error("got a different body, want the original")
+	}
+}
+
 func TestSpool_BodyBeyondTheMemoryLimitNeedsTheDisk(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
 	s.diskReserve, s.maxMemoryBytes = fullDisk, 100<<10
-	if _, err := s.append(io.LimitReader(rand.Reader, 300<<10), ""); !errors.Is(err, syscall.ENOSPC) {
+	if _, err := s.append(io.LimitReader(rand.Reader, 300<<10), -1, ""); !errors.Is(err, syscall.ENOSPC) {
 		t.Errorf("got %v, want ENOSPC", err)
 	}
 	s.diskReserve = 1
-	if _, err := s.append(io.LimitReader(rand.Reader, 300<<10), ""); err != nil {
+	if _, err := s.append(io.LimitReader(rand.Reader, 300<<10), -1, ""); err != nil {
 		t.Fatal(err)
 	}
 	if got := drain(t, s); len(got) != 1 || len(got[0]) != 300<<10 {
