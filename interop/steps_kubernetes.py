@@ -9,6 +9,7 @@ import subprocess
 from functools import partial
 from typing import Any
 
+from acceptance.shell import CommandFailed
 from kube_api import NAMESPACE_PATH
 from kube_manifests import RECIPE, error_of, extract_released_chart
 from kube_manual import documented
@@ -25,6 +26,7 @@ TEST_VALUES = "--set image.repository=localhost/kvctrld,image.tag=test,resources
 LIMIT_FILES = 128
 PURGE = "kvctrld purge --tenant tenant-a --require-verified"
 OPERATOR_SETTINGS = ["spec.coordinator.l2EventReporting", "spec.extraArgs", "--http-host"]
+KEY_WORKS = {"accepted by the server": True, "another key refused": True, "refused by kvctrl": True}
 
 
 @step("install", "the quick start, including helm test", {"voters": REPLICAS, "user": "1000", "problems": []})
@@ -40,7 +42,7 @@ def _(stand: KubernetesStand) -> Any:
             "problems": stand.problems()}
 
 
-@step("keys", "the engines' key", {"accepted by the server": True, "refused by kvctrl": True})
+@step("keys", "the engines' key", KEY_WORKS)
 def _(stand: KubernetesStand) -> Any:
     return check_engine_key(stand)
 
@@ -204,7 +206,7 @@ def _(stand: KubernetesStand) -> Any:
 
 
 @step("operator", "the operator's patch adds the agent, a disk and both keys",
-      {"accepted by the server": True, "refused by kvctrl": True, "owner of the disk": 1000, "error of a verified purge": ""})
+      {**KEY_WORKS, "owner of the disk": 1000, "error of a verified purge": ""})
 def _(stand: KubernetesStand) -> Any:
     patch = stand.clone / RECIPE / "engine-patch-agent.yaml"
     patch.write_text(re.sub("#(disk|keys) ", "", re.sub("REGISTRY/.*", "localhost/kvctrld:test", patch.read_text())))
@@ -218,7 +220,15 @@ def _(stand: KubernetesStand) -> Any:
 
 def check_engine_key(stand: KubernetesStand) -> dict[str, bool]:
     key = stand.home / "kvctrl-cluster/private/engine.key"
-    return {"accepted by the server": bool(stand.nodes[0].get("/status", key.read_text().strip())),
+
+    def server_error(key: str) -> str:
+        try:
+            stand.nodes[0].get("/status", key)
+        except CommandFailed as why:
+            return str(why)
+        return ""
+
+    return {"accepted by the server": not server_error(key.read_text().strip()), "another key refused": "401" in server_error("another"),
             "refused by kvctrl": "401" in error_of(lambda: stand.admin(f"kvctrld instances --token-file {key}"))}
 
 
