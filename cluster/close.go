@@ -102,9 +102,9 @@ func (n *Node) close(ctx context.Context) error {
 			return runUntil(ctx, n.resources.committed.Close)
 		})
 	}
-	if sidecars := n.opts.Sidecars; sidecars != nil {
+	if companions := n.opts.Sidecars; companions != nil {
 		step("prefix store", storeCloseTimeout, func(ctx context.Context) error {
-			return runUntil(ctx, sidecars.Release)
+			return runUntil(ctx, companions.Release)
 		})
 	}
 	step("data directory", storeCloseTimeout, func(ctx context.Context) error {

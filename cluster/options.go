@@ -26,8 +26,8 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
+	"github.com/kvctrl/kvctrl/internal/osutil/companion"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
-	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -180,9 +180,9 @@ type Options struct {
 	// SaveDiverged stores the snapshot of a diverged state before a repair replaces it, and returns the file's path.
 	// Optional.
 	SaveDiverged func(snapshot io.Reader) (path string, err error)
-	// Sidecars is the store in the data directory that local snapshots may refer to instead of copying its data.
+	// Sidecars is the store in the data directory that the companion files of local snapshots may refer to.
 	// Optional.
-	Sidecars sidecar.Store
+	Sidecars companion.Store
 	// StoreTimeout is how long a call to the log store may take before the disk is
 	// considered dead. Default 10 s.
 	StoreTimeout time.Duration

@@ -30,11 +30,12 @@ func shouldSnapshot(o Options, entries uint64, bytes, state int64) bool {
 }
 
 // snapshotDue applies shouldSnapshot to the current log. The size of the last snapshot approximates the state's size.
-// A snapshot is also due after a large, self-contained one was loaded, because one with a sidecar is much smaller.
+// A snapshot is also due after a large, self-contained one was loaded, because one with a companion file is much
+// smaller.
 func (n *Node) snapshotDue() bool {
 	entries, bytes := n.logSinceSnapshot()
-	if sidecars := n.opts.Sidecars; sidecars != nil && entries > 0 && n.starting() == nil &&
-		n.level() >= registry.Level5 && sidecars.TakeSnapshotHint() {
+	if companions := n.opts.Sidecars; companions != nil && entries > 0 && n.starting() == nil &&
+		n.level() >= registry.Level5 && companions.TakeSnapshotHint() {
 		return true
 	}
 	if !shouldSnapshot(n.opts, entries, bytes, 0) {

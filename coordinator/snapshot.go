@@ -62,7 +62,8 @@ type captured struct {
 	*directory.Captured
 	// fullState calls Captured.FullState once.
 	fullState func() *directory.FullState
-	// prefixes contributes its content as it is when the snapshot is written. It is nil if a sidecar has the content.
+	// prefixes contributes its content as it is when the snapshot is written. It is nil if a companion file has the
+	// content.
 	prefixes *prefixstore.Store
 	// longStamps is true if the cluster has reached format level 5.
 	longStamps bool

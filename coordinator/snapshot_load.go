@@ -88,7 +88,7 @@ func (l *loader) decodeBlock(kind byte, body []byte) error {
 	}
 	optionalIndex := slices.IndexFunc(optionalSections, func(s optionalSection) bool { return s.kind == kind })
 	if kind == blockPrefixes && l.whole.PrefixStoreOnly {
-		l.lastKind = max(l.lastKind, kind) // A snapshot that was completed from its sidecar has these blocks last.
+		l.lastKind = max(l.lastKind, kind) // A snapshot that was completed from its companion has these blocks last.
 		return l.target.Prefixes().Import(body)
 	}
 	isKnown := kind < blockKindsEnd || optionalIndex >= 0

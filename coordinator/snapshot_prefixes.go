@@ -6,7 +6,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
-	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
+	"github.com/kvctrl/kvctrl/internal/osutil/companion"
 )
 
 const (
@@ -34,12 +34,12 @@ var prefixStoreSection = optionalSection{
 func prefixStoreFields(f *codec.Fields, w *directory.FullState) { f.Flags(&w.PrefixStoreOnly) }
 
 var (
-	_ sidecar.State  = (*captured)(nil)
-	_ sidecar.Loader = (*loader)(nil)
+	_ companion.State  = (*captured)(nil)
+	_ companion.Loader = (*loader)(nil)
 )
 
-// UseSidecar implements sidecar.State. The snapshot then refers to the prefix store's file for token IDs.
-func (s *captured) UseSidecar() sidecar.Writer {
+// UseCompanion implements companion.State. The snapshot then refers to the prefix store's file for token IDs.
+func (s *captured) UseCompanion() companion.Writer {
 	store := s.prefixes
 	if !s.fullState().PrefixStoreOnly || !store.IsDurable() {
 		return nil
@@ -48,7 +48,7 @@ func (s *captured) UseSidecar() sidecar.Writer {
 	return store.WriteCheckpoint
 }
 
-// LoadSidecar implements sidecar.Loader.
-func (l *loader) LoadSidecar(snapshot string) error {
+// LoadCompanion implements companion.Loader.
+func (l *loader) LoadCompanion(snapshot string) error {
 	return l.target.Prefixes().LoadCheckpoint(snapshot)
 }

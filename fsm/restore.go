@@ -30,7 +30,7 @@ func (f *FSM) Restore(source io.ReadCloser) error {
 	r := newSnapshotReader(&f.opts)
 	r.localDir = readLocally(source)
 	if err := r.readAll(source); err != nil {
-		_ = r.sidecarLoad.Wait() // The first error is enough.
+		_ = r.companionLoad.Wait() // The first error is enough.
 		return err
 	}
 	if _, repair := source.(statecheck.Replacement); r.Index < f.index && !repair {
@@ -91,8 +91,8 @@ type snapshotReader struct {
 	keys    uint64           // number of keys loaded
 	holders []uint32         // reused buffer for the holders of one key
 
-	localDir    string // the directory of a local snapshot with a sidecar, or ""
-	sidecarLoad errgroup.Group
+	localDir      string // the directory of a local snapshot with a companion file, or ""
+	companionLoad errgroup.Group
 
 	// Set after the end section.
 	reg      *registry.Registry
@@ -192,8 +192,8 @@ func (r *snapshotReader) readPart(part []byte) (err error) {
 // readSection decodes the payload of a section whose checksum has been verified.
 func (r *snapshotReader) readSection(typ sectionType, payload []byte) error {
 	switch {
-	case typ == sectionSidecar:
-		return r.startSidecarLoad(payload)
+	case typ == sectionCompanion:
+		return r.startCompanionLoad(payload)
 	case typ >= sectionIgnorable: // an optional section from a newer build
 		return nil
 	case typ == sectionState && r.State != nil:
@@ -291,7 +291,7 @@ func (r *snapshotReader) readEndSection(payload []byte) error {
 
 // finish builds the state, and compares its digest with the snapshot's.
 func (r *snapshotReader) finish() (err error) {
-	if err := r.sidecarLoad.Wait(); err != nil {
+	if err := r.companionLoad.Wait(); err != nil {
 		return err
 	}
 	if r.reg, err = r.loader.Finish(); err != nil {

@@ -39,7 +39,7 @@ const (
 	sectionEnd       sectionType = 3 // counts and digest; nothing follows
 	sectionPlane     sectionType = 4 // a plane's number, and a part of its state
 	sectionIgnorable sectionType = 128
-	sectionSidecar   sectionType = 128 // the number of the plane that has a sidecar; only in local snapshots
+	sectionCompanion sectionType = 128 // the number of the plane that has a companion file; only in local snapshots
 )
 
 func (t sectionType) String() string {
@@ -52,8 +52,8 @@ func (t sectionType) String() string {
 		return "end"
 	case sectionPlane:
 		return "plane"
-	case sectionSidecar:
-		return "sidecar"
+	case sectionCompanion:
+		return "companion"
 	}
 	return fmt.Sprintf("type %d", uint8(t))
 }

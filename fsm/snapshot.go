@@ -109,7 +109,7 @@ func (s *snapshot) write(w io.Writer) (err error) {
 		return err
 	}
 	out := newSectionWriter(w)
-	if err := s.writeSidecar(out); err != nil {
+	if err := s.writeCompanion(out); err != nil {
 		return err
 	}
 	state := s.reg.State()

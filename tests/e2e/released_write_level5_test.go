@@ -13,7 +13,7 @@ import (
 )
 
 // level5Writer adds to a release's data what format level 5 introduced: purges, disks and their scans, and leases that
-// follow a conversation. Snapshots get their sidecar without its help.
+// follow a conversation. Snapshots get their companion file without its help.
 type level5Writer struct{ *level3Writer }
 
 // purge leaves a finished purge. It must come first: it erases the log, and fails if a server's index has a gap.
@@ -128,7 +128,7 @@ func (w level5Writer) addResponses(responses map[string]any) {
 	}
 }
 
-// tokenIDs returns the key and the token IDs of one chunk from the snapshot's sidecar, and of one from the log.
+// tokenIDs returns the key and the token IDs of one chunk from the snapshot's companion file, and of one from the log.
 func (w level5Writer) tokenIDs() (chunks []releasedChunk) {
 	w.t.Helper()
 	for tenant, firstToken := range map[string]int64{"early": 600_000, "late": 700_000} {

@@ -11,7 +11,7 @@ import (
 
 // TestUpgrade_KeepsTokenIDsUnderLoad upgrades a release one replica at a time while MP servers serve conversations,
 // rolls back before the format level rises, and upgrades again. After each pass, every replica must have the token IDs
-// and the parent of every chunk. Release 0.4.0 keeps them in its snapshots, and 0.5.0 in sidecars.
+// and the parent of every chunk. Release 0.4.0 keeps them in its snapshots, and 0.5.0 in companion files.
 func TestUpgrade_KeepsTokenIDsUnderLoad(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	t.Parallel()

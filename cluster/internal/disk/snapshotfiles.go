@@ -16,8 +16,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/osutil/companion"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
-	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
 )
 
 // stateFile is the name that Raft gives to a snapshot's content.
@@ -28,19 +28,19 @@ type SnapshotStore interface {
 	raft.SnapshotStore
 	// DeleteFunc deletes the complete snapshots for whose IDs del returns true, including those that List leaves out.
 	DeleteFunc(del func(id string) bool) error
-	// TransferSize returns the complete size of the largest snapshot with a sidecar that is being sent, or 0.
+	// TransferSize returns the complete size of the largest snapshot with a companion file that is being sent, or 0.
 	TransferSize() int64
 }
 
 // snapshotFiles is Raft's file snapshot store, with three extensions. It deletes the partial files of failed
 // snapshots, which Raft leaves behind. It keeps local and received snapshots out of the free-space reserve. It also
-// lets a snapshot have a sidecar, and completes such a snapshot when it is opened.
+// lets a snapshot have a companion file, and completes such a snapshot when it is opened.
 type snapshotFiles struct {
 	raft.SnapshotStore
-	dir      string
-	reserve  int64
-	reclaim  func()
-	sidecars sidecar.Store // nil if snapshots are always self-contained
+	dir        string
+	reserve    int64
+	reclaim    func()
+	companions companion.Store // nil if snapshots are always self-contained
 
 	transfers transfers
 	// usedFallback is true if the older snapshot was opened after the newer one was written, which means that the
@@ -49,15 +49,15 @@ type snapshotFiles struct {
 }
 
 // OpenSnapshots opens the directory's snapshots, of which it keeps the newest two. A snapshot that would leave less
-// than reserve free calls reclaim, and fails if that does not help. sidecars may be nil.
-func (d *Dir) OpenSnapshots(reserve int64, reclaim func(), sidecars sidecar.Store,
+// than reserve free calls reclaim, and fails if that does not help. companions may be nil.
+func (d *Dir) OpenSnapshots(reserve int64, reclaim func(), companions companion.Store,
 	log hclog.Logger) (SnapshotStore, error) {
 	store, err := raft.NewFileSnapshotStoreWithLogger(d.Path, 2, log)
 	if err != nil {
 		return nil, DirError(d.Path, "%w", err)
 	}
 	return &snapshotFiles{SnapshotStore: store, dir: d.File(SnapshotDir), reserve: reserve, reclaim: reclaim,
-		sidecars: sidecars}, nil
+		companions: companions}, nil
 }
 
 func (s *snapshotFiles) Create(
@@ -69,8 +69,8 @@ func (s *snapshotFiles) Create(
 		return nil, err
 	}
 	file := &snapshotFile{SnapshotSink: sink, files: s, guard: s.guard(sink), dir: filepath.Join(s.dir, sink.ID())}
-	if s.sidecars != nil {
-		return sidecarSink{file}, nil
+	if s.companions != nil {
+		return companionSink{file}, nil
 	}
 	return file, nil
 }
@@ -111,7 +111,7 @@ func (s *snapshotFiles) removeUnlisted(newID string) {
 func (s *snapshotFiles) DeleteFunc(del func(id string) bool) error {
 	entries, err := os.ReadDir(s.dir)
 	for _, entry := range entries {
-		if name := entry.Name(); filepath.Ext(name) != sidecar.UnfinishedSuffix && del(name) {
+		if name := entry.Name(); filepath.Ext(name) != companion.UnfinishedSuffix && del(name) {
 			err = errors.Join(err, os.RemoveAll(filepath.Join(s.dir, name)))
 		}
 	}
@@ -131,8 +131,9 @@ func snapshotIndex(id string) (index uint64, ok bool) {
 	return index, err == nil
 }
 
-// TransferSize returns the complete size of the largest snapshot with a sidecar that is being sent, or whose receiver
-// may still be catching up. It returns 0 if there is none, or if the disk is too full to postpone the next snapshot.
+// TransferSize returns the complete size of the largest snapshot with a companion file that is being sent, or whose
+// receiver may still be catching up. It returns 0 if there is none, or if the disk is too full to postpone the next
+// snapshot.
 func (s *snapshotFiles) TransferSize() int64 {
 	size := s.transfers.largest()
 	if size > 0 && diskspace.Check(s.dir, size/4, 2*s.reserve) != nil {
@@ -142,24 +143,24 @@ func (s *snapshotFiles) TransferSize() int64 {
 }
 
 func (s *snapshotFiles) prune() {
-	if s.sidecars != nil {
-		s.sidecars.Prune()
+	if s.companions != nil {
+		s.companions.Prune()
 	}
 }
 
-// List returns the snapshots, newest first. A snapshot's size is that of its own files, including the sidecar.
+// List returns the snapshots, newest first. A snapshot's size is that of its own files, including the companion file.
 func (s *snapshotFiles) List() ([]*raft.SnapshotMeta, error) {
 	list, err := s.SnapshotStore.List()
 	for _, meta := range list {
-		if info, err := os.Stat(filepath.Join(s.dir, meta.ID, sidecar.FileName)); err == nil {
+		if info, err := os.Stat(filepath.Join(s.dir, meta.ID, companion.FileName)); err == nil {
 			meta.Size += info.Size()
 		}
 	}
 	return list, err
 }
 
-// Open returns a snapshot in its complete form, which a peer or a backup needs. The reader of a snapshot with a sidecar
-// is a sidecar.Source.
+// Open returns a snapshot in its complete form, which a peer or a backup needs. The reader of a snapshot with a
+// companion file is a companion.Source.
 func (s *snapshotFiles) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	meta, state, err := s.SnapshotStore.Open(id)
 	if err != nil {
@@ -168,17 +169,17 @@ func (s *snapshotFiles) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 	if list, _ := s.SnapshotStore.List(); len(list) > 1 && list[0].ID != id {
 		s.usedFallback.Store(true)
 	}
-	r := &sidecarSource{dir: filepath.Join(s.dir, id), state: state, opened: []io.Closer{state}}
+	r := &companionSource{dir: filepath.Join(s.dir, id), state: state, opened: []io.Closer{state}}
 	file, err := os.Open(filepath.Join(r.dir, stateFile)) // Raft's reader has no random access.
 	if err != nil {
 		return nil, nil, errors.Join(err, r.Close())
 	}
 	r.opened = append(r.opened, file)
 	complete, size, err := fsm.Complete(file, meta.Size, func() (io.Reader, int64, error) {
-		if s.sidecars == nil {
+		if s.companions == nil {
 			return nil, 0, errors.New("it refers to a prefix store, and this replica has none")
 		}
-		content, size, err := s.sidecars.OpenContent(r.dir)
+		content, size, err := s.companions.OpenContent(r.dir)
 		if err == nil {
 			r.opened = append(r.opened, content)
 		}
@@ -195,24 +196,24 @@ func (s *snapshotFiles) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 	return meta, r, nil
 }
 
-// sidecarSource reads a snapshot that has a sidecar.
-type sidecarSource struct {
+// companionSource reads a snapshot that has a companion file.
+type companionSource struct {
 	io.Reader
 	dir    string
-	state  io.Reader // the snapshot without the data that the sidecar refers to
+	state  io.Reader // the snapshot without the data that the companion file refers to
 	opened []io.Closer
 	// endTransfer is nil unless the complete snapshot is being read.
 	endTransfer func(sent bool)
 }
 
-// ReadLocally implements sidecar.Source.
-func (r *sidecarSource) ReadLocally() string {
+// ReadLocally implements companion.Source.
+func (r *companionSource) ReadLocally() string {
 	r.endTransfer(false)
 	r.Reader, r.endTransfer = r.state, nil
 	return r.dir
 }
 
-func (r *sidecarSource) Close() (err error) {
+func (r *companionSource) Close() (err error) {
 	if r.endTransfer != nil {
 		r.endTransfer(true)
 	}
@@ -249,15 +250,15 @@ func (s *snapshotFile) clean(err error) error {
 	if err == nil {
 		return nil
 	}
-	return errors.Join(err, os.RemoveAll(s.dir+sidecar.UnfinishedSuffix))
+	return errors.Join(err, os.RemoveAll(s.dir+companion.UnfinishedSuffix))
 }
 
-// sidecarSink is a snapshotFile that implements sidecar.Sink.
-type sidecarSink struct{ *snapshotFile }
+// companionSink is a snapshotFile that implements companion.Sink.
+type companionSink struct{ *snapshotFile }
 
-func (s sidecarSink) WriteSidecar(write sidecar.Writer) error {
-	unfinished := s.dir + sidecar.UnfinishedSuffix
-	file, err := os.OpenFile(filepath.Join(unfinished, sidecar.FileName), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+func (s companionSink) WriteCompanion(write companion.Writer) error {
+	unfinished := s.dir + companion.UnfinishedSuffix
+	file, err := os.OpenFile(filepath.Join(unfinished, companion.FileName), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
 	}

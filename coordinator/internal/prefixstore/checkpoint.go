@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
+	"github.com/kvctrl/kvctrl/internal/osutil/companion"
 )
 
 // A checkpoint lists every stored chunk with the place of its token IDs in the file. It holds the token IDs itself only
@@ -24,7 +24,7 @@ import (
 // minImportForHint is the size of imported records from which TakeSnapshotHint asks for a snapshot.
 const minImportForHint = 64 << 20
 
-var _ sidecar.Store = (*Store)(nil)
+var _ companion.Store = (*Store)(nil)
 
 // checkpoint is the claim of one snapshot on the file. Store.mu guards all fields.
 type checkpoint struct {
@@ -56,7 +56,7 @@ func findCheckpoints(snapshotsDir string, numSlots int) (found []*checkpoint, er
 		return nil, err
 	}
 	for _, e := range entries {
-		if !e.IsDir() || filepath.Ext(e.Name()) == sidecar.UnfinishedSuffix {
+		if !e.IsDir() || filepath.Ext(e.Name()) == companion.UnfinishedSuffix {
 			continue
 		}
 		c := &checkpoint{snapshot: filepath.Join(snapshotsDir, e.Name())}
@@ -74,7 +74,7 @@ func findCheckpoints(snapshotsDir string, numSlots int) (found []*checkpoint, er
 	return found, nil
 }
 
-// Prune implements sidecar.Store. It unpins the slots of snapshots whose directories no longer exist.
+// Prune implements companion.Store. It unpins the slots of snapshots whose directories no longer exist.
 func (s *Store) Prune() {
 	s.mu.RLock()
 	known := slices.Clone(s.checkpoints)
@@ -85,8 +85,8 @@ func (s *Store) Prune() {
 	}
 	for _, c := range known {
 		// In this order, the checks cannot both miss a directory that is being renamed.
-		if isMissing(c.snapshot+sidecar.UnfinishedSuffix) && isMissing(c.snapshot) &&
-			sidecar.SyncDir(filepath.Dir(c.snapshot)) == nil {
+		if isMissing(c.snapshot+companion.UnfinishedSuffix) && isMissing(c.snapshot) &&
+			companion.SyncDir(filepath.Dir(c.snapshot)) == nil {
 			s.mu.Lock()
 			c.deleted = true
 			s.dropUnusedCheckpoints()
@@ -104,7 +104,7 @@ func (s *Store) dropUnusedCheckpoints() {
 	signal(s.writeNeeded) // The file may shrink.
 }
 
-// TakeSnapshotHint implements sidecar.Store.
+// TakeSnapshotHint implements companion.Store.
 func (s *Store) TakeSnapshotHint() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -115,7 +115,7 @@ func (s *Store) TakeSnapshotHint() bool {
 	return true
 }
 
-// WriteCheckpoint is a sidecar.Writer. It writes the checkpoint of the snapshot with the given directory to w, and
+// WriteCheckpoint is a companion.Writer. It writes the checkpoint of the snapshot with the given directory to w, and
 // syncs the file. The slots stay pinned until Prune finds the directory gone, even after an error.
 func (s *Store) WriteCheckpoint(snapshot string, w io.Writer) (err error) {
 	s.mu.Lock()

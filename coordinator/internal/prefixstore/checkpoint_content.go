@@ -12,9 +12,9 @@ import (
 // errErased ends the transfer of a snapshot whose token IDs Wipe may have overwritten.
 var errErased = errors.New("token IDs were erased while the snapshot was being read; try again")
 
-// OpenContent implements sidecar.Store. It returns the chunks of a snapshot's checkpoint as snapshot blocks of records.
-// The size is known in advance, so a chunk that has been lost to damage becomes an invalid record of the same size,
-// which readers skip.
+// OpenContent implements companion.Store. It returns the chunks of a snapshot's checkpoint as snapshot blocks of
+// records. The size is known in advance, so a chunk that has been lost to damage becomes an invalid record of the same
+// size, which readers skip.
 func (s *Store) OpenContent(snapshot string) (io.ReadCloser, int64, error) {
 	if s.opts.Discard {
 		return io.NopCloser(new(bytes.Reader)), 0, nil

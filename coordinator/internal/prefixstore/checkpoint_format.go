@@ -13,7 +13,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
-	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
+	"github.com/kvctrl/kvctrl/internal/osutil/companion"
 )
 
 // A checkpoint file is a series of frames with entries, a frame with the summary, and the offset of that frame.
@@ -164,7 +164,7 @@ type checkpointReader struct {
 
 // openCheckpoint opens the checkpoint of a snapshot and reads its summary. The caller closes the file.
 func openCheckpoint(snapshot string) (*checkpointReader, error) {
-	file, err := os.Open(filepath.Join(snapshot, sidecar.FileName))
+	file, err := os.Open(filepath.Join(snapshot, companion.FileName))
 	if err != nil {
 		return nil, err
 	}

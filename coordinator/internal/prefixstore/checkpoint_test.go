@@ -20,7 +20,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/blend"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
-	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
+	"github.com/kvctrl/kvctrl/internal/osutil/companion"
 )
 
 func must(t testing.TB, err error) {
@@ -66,7 +66,7 @@ func (d *dataDir) start(o Options, snapshot string) *Store {
 // takeSnapshot creates a snapshot's directory with a checkpoint. It calls meanwhile, if not nil, during the scan.
 func takeSnapshot(t testing.TB, s *Store, snapshot string, meanwhile func()) {
 	t.Helper()
-	unfinished := snapshot + sidecar.UnfinishedSuffix
+	unfinished := snapshot + companion.UnfinishedSuffix
 	must(t, os.Mkdir(unfinished, 0o700))
 	var content bytes.Buffer
 	must(t, s.WriteCheckpoint(snapshot, writerFunc(func(p []byte) (int, error) {
@@ -76,7 +76,7 @@ func takeSnapshot(t testing.TB, s *Store, snapshot string, meanwhile func()) {
 		}
 		return content.Write(p)
 	})))
-	must(t, os.WriteFile(filepath.Join(unfinished, sidecar.FileName), content.Bytes(), 0o600))
+	must(t, os.WriteFile(filepath.Join(unfinished, companion.FileName), content.Bytes(), 0o600))
 	must(t, os.Rename(unfinished, snapshot))
 }
 
@@ -140,7 +140,7 @@ func TestRestartAndSnapshotCopyNoWrittenTokenIDs(t *testing.T) {
 		must(t, s.LoadCheckpoint(d.file("a")))
 		takeSnapshot(t, s, d.file("b"), nil)
 		synctest.Wait()
-		index, err := os.Stat(d.file("b/" + sidecar.FileName))
+		index, err := os.Stat(d.file("b/" + companion.FileName))
 		must(t, err)
 		if limit := s.Stats().LiveBytes / 8; copied.Load() != 0 || index.Size() > limit {
 			t.Errorf("got %d bytes of file I/O and an index of %d bytes, want 0 and at most %d",
@@ -277,7 +277,7 @@ func TestDamagedCheckpointIsRefusedAndKeepsItsSlots(t *testing.T) {
 		putAll(s, prompt)
 		synctest.Wait()
 		takeSnapshot(t, s, d.file("a"), nil)
-		path := d.file("a/" + sidecar.FileName)
+		path := d.file("a/" + companion.FileName)
 		intact, err := os.ReadFile(path)
 		must(t, err)
 		variants := [][]byte{nil, intact[:len(intact)/2], intact[:len(intact)-1], make([]byte, len(intact))}

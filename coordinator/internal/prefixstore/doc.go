@@ -23,8 +23,8 @@
 //     measured in cycles. Store.Serve starts a cycle 10 seconds to 2 minutes after the previous one.
 //   - The backlog is the queue of full segments that wait to be written to the file.
 //   - A slot is the space for one segment in the file.
-//   - A checkpoint is the list of the store's chunks in the sidecar of a local snapshot. It pins the slots that it
-//     refers to, which are not reused while the snapshot exists.
+//   - A checkpoint is the list of the store's chunks in the companion file of a local snapshot. It pins the slots that
+//     it refers to, which are not reused while the snapshot exists.
 //   - A fragment is a chunk that CacheBlend can match at any position of a prompt (fragments.go).
 //
 // Callers: coordinator, coordinator/directory, coordinator/outbox, coordinator/feed, coordinator/servers.

@@ -10,8 +10,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/osutil/companion"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
-	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
 )
 
 // The file is an array of slots without any metadata. A slot is written once for each segment, and is not written again
@@ -93,7 +93,7 @@ func (s *Store) unlockFile() { <-s.fileSemaphore }
 // IsDurable reports whether the store keeps its file across restarts, so that it can write checkpoints.
 func (s *Store) IsDurable() bool { return s.opts.Durable && s.opts.Path != "" }
 
-// Recover implements sidecar.Store. It opens the existing file, pins the slots that the snapshots refer to, and
+// Recover implements companion.Store. It opens the existing file, pins the slots that the snapshots refer to, and
 // truncates the file after the last pinned slot. It does nothing unless the store is durable.
 func (s *Store) Recover(snapshotsDir string) error {
 	if !s.IsDurable() {
@@ -128,7 +128,7 @@ func (s *Store) Recover(snapshotsDir string) error {
 	return nil
 }
 
-// Release implements sidecar.Store. It waits for a running write. The store can still be read afterwards.
+// Release implements companion.Store. It waits for a running write. The store can still be read afterwards.
 func (s *Store) Release() error {
 	s.lockFile()
 	defer s.unlockFile()
@@ -337,5 +337,5 @@ func (s *Store) syncFile() error {
 			"is restarted: %w", err)
 		return s.file.syncErr
 	}
-	return sidecar.SyncDir(filepath.Dir(s.opts.Path))
+	return companion.SyncDir(filepath.Dir(s.opts.Path))
 }

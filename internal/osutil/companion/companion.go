@@ -1,11 +1,11 @@
-// Package sidecar defines how a local snapshot shares bulk data with a store on the same disk, instead of copying it.
+// Package companion defines how a local snapshot shares bulk data with a store on the same disk, instead of copying it.
 //
-// Such a snapshot has a second file, the sidecar, which refers to the data in the store. The store keeps that data for
-// as long as the snapshot exists. A snapshot that leaves the replica is completed with the data on the way out. See
+// Such a snapshot has a second file, its companion, which refers to the data in the store. The store keeps that data
+// for as long as the snapshot exists. A snapshot that leaves the replica is completed with the data on the way out. See
 // docs/design/snapshots.md.
 //
 // Callers: fsm, cluster and coordinator, which implement and use these interfaces without importing each other.
-package sidecar
+package companion
 
 import (
 	"io"
@@ -13,13 +13,13 @@ import (
 )
 
 const (
-	// FileName is the name of the sidecar in a snapshot's directory.
+	// FileName is the name of the companion file in a snapshot's directory.
 	FileName = "prefixes.idx"
 	// UnfinishedSuffix ends the name of a snapshot's directory until the snapshot is complete.
 	UnfinishedSuffix = ".tmp"
 )
 
-// Store is the store that sidecars refer to. A snapshot is identified by the final path of its directory.
+// Store is the store that companion files refer to. A snapshot is identified by the final path of its directory.
 type Store interface {
 	// Recover allows the store to write, once the data directory is locked. The store keeps the data that the snapshots
 	// in snapshotsDir refer to, and frees the rest.
@@ -36,32 +36,35 @@ type Store interface {
 	TakeSnapshotHint() bool
 }
 
-// Sink is a raft.SnapshotSink that can have a sidecar.
+// Sink is a raft.SnapshotSink that can have a companion file.
 type Sink interface {
-	// WriteSidecar creates the sidecar, calls write to fill it, and syncs it.
-	WriteSidecar(write Writer) error
+	// WriteCompanion creates the companion file, calls write to fill it, and syncs it.
+	WriteCompanion(write Writer) error
 }
 
-// Source is a reader of a snapshot that has a sidecar. It yields the complete snapshot unless ReadLocally is called.
+// Source is a reader of a snapshot that has a companion file. It yields the complete snapshot unless ReadLocally is
+// called.
 type Source interface {
-	// ReadLocally makes the reader omit the data that the sidecar refers to. It must be called before the first read.
+	// ReadLocally makes the reader omit the data that the companion file refers to. It must be called before the first
+	// read.
 	ReadLocally() (snapshot string)
 }
 
-// Writer writes the sidecar of a snapshot. The data that the sidecar refers to is durable when it returns nil.
+// Writer writes the companion file of a snapshot. The data that the companion file refers to is durable when it returns
+// nil.
 type Writer = func(snapshot string, w io.Writer) error
 
 // State is an fsm.PlaneState that can keep its bulk data out of a snapshot.
 type State interface {
-	// UseSidecar removes the bulk data from the state's parts, and returns the writer of the sidecar. It returns nil
-	// and changes nothing if the state needs no sidecar.
-	UseSidecar() Writer
+	// UseCompanion removes the bulk data from the state's parts, and returns the writer of the companion file. It
+	// returns nil and changes nothing if the state needs no companion file.
+	UseCompanion() Writer
 }
 
-// Loader is an fsm.PlaneLoader that can read a sidecar.
+// Loader is an fsm.PlaneLoader that can read a companion file.
 type Loader interface {
-	// LoadSidecar runs concurrently with Add, and returns before Finish is called.
-	LoadSidecar(snapshot string) error
+	// LoadCompanion runs concurrently with Add, and returns before Finish is called.
+	LoadCompanion(snapshot string) error
 }
 
 // SyncDir makes the creation and removal of a directory's entries durable.

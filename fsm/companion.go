@@ -9,70 +9,71 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
-	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
+	"github.com/kvctrl/kvctrl/internal/osutil/companion"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 // From format level 5 on, a local snapshot may leave a plane's bulk data in a store on the same disk, and refer to it
-// from a sidecar file. The snapshot's first section then names that plane. A reader without access to the sidecar skips
-// the section, and gets the same state and digest.
+// from a companion file. The snapshot's first section then names that plane. A reader without access to the companion
+// file skips the section, and gets the same state and digest.
 
-// sidecarSectionSize is the size of the section that names the plane with a sidecar.
-const sidecarSectionSize = sectionHeaderSize + 1
+// companionSectionSize is the size of the section that names the plane with a companion file.
+const companionSectionSize = sectionHeaderSize + 1
 
-// writeSidecar writes the sidecar and its section, if the level, the sink and a plane allow it.
-func (s *snapshot) writeSidecar(out *sectionWriter) error {
-	sink, ok := out.w.(sidecar.Sink)
+// writeCompanion writes the companion file and its section, if the level, the sink and a plane allow it.
+func (s *snapshot) writeCompanion(out *sectionWriter) error {
+	sink, ok := out.w.(companion.Sink)
 	if !ok || s.Level < registry.Level5 {
 		return nil
 	}
 	for _, p := range s.planes {
-		state, ok := p.PlaneState.(sidecar.State)
+		state, ok := p.PlaneState.(companion.State)
 		if !ok {
 			continue
 		}
-		if write := state.UseSidecar(); write != nil {
+		if write := state.UseCompanion(); write != nil {
 			out.buf = append(out.buf, p.number)
-			out.flush(sectionSidecar)
-			return sink.WriteSidecar(write)
+			out.flush(sectionCompanion)
+			return sink.WriteCompanion(write)
 		}
 	}
 	return nil
 }
 
-// readLocally switches a source with a sidecar to its local form, and returns the snapshot's directory. It returns ""
-// for any other source.
+// readLocally switches a source with a companion file to its local form, and returns the snapshot's directory. It
+// returns "" for any other source.
 func readLocally(source io.ReadCloser) string {
 	if counting, ok := source.(raft.ReadCloserWrapper); ok {
 		source = counting.WrappedReadCloser()
 	}
-	if local, ok := source.(sidecar.Source); ok {
+	if local, ok := source.(companion.Source); ok {
 		return local.ReadLocally()
 	}
 	return ""
 }
 
-// startSidecarLoad loads the sidecar in the background, for the plane that payload names.
-func (r *snapshotReader) startSidecarLoad(payload []byte) error {
+// startCompanionLoad loads the companion file in the background, for the plane that payload names.
+func (r *snapshotReader) startCompanionLoad(payload []byte) error {
 	if r.localDir == "" {
 		return nil
 	}
 	if len(payload) == 1 && r.parts == 1 {
 		if i := planeIndex(r.opts.Planes, payload[0]); i >= 0 {
-			if loader, ok := r.planes[i].(sidecar.Loader); ok {
-				r.sidecarLoad.Go(func() error { return loader.LoadSidecar(r.localDir) })
+			if loader, ok := r.planes[i].(companion.Loader); ok {
+				r.companionLoad.Go(func() error { return loader.LoadCompanion(r.localDir) })
 				return nil
 			}
 		}
 	}
-	return fmt.Errorf("this build cannot load a sidecar for plane %v", payload)
+	return fmt.Errorf("this build cannot load a companion file for plane %v", payload)
 }
 
-// Complete returns the self-contained form of a local snapshot that has a sidecar, and the size of that form. file
-// holds the snapshot's size bytes. openContent returns the data that the sidecar refers to, which Complete appends to
-// the plane's state. If the snapshot has no sidecar, Complete returns a nil reader and does not call openContent.
+// Complete returns the self-contained form of a local snapshot that has a companion file, and the size of that form.
+// file holds the snapshot's size bytes. openContent returns the data that the companion file refers to, which Complete
+// appends to the plane's state. If the snapshot has no companion file, Complete returns a nil reader and does not call
+// openContent.
 func Complete(file io.ReaderAt, size int64, openContent func() (io.Reader, int64, error)) (io.Reader, int64, error) {
-	const bodyStart = snapshotHeaderSize + sidecarSectionSize
+	const bodyStart = snapshotHeaderSize + companionSectionSize
 	if size < bodyStart {
 		return nil, 0, nil
 	}
@@ -80,7 +81,7 @@ func Complete(file io.ReaderAt, size int64, openContent func() (io.Reader, int64
 	if _, err := file.ReadAt(head, 0); err != nil {
 		return nil, 0, err
 	}
-	if !bytes.HasPrefix(head, []byte(snapshotMagic)) || sectionType(head[snapshotHeaderSize]) != sectionSidecar {
+	if !bytes.HasPrefix(head, []byte(snapshotMagic)) || sectionType(head[snapshotHeaderSize]) != sectionCompanion {
 		return nil, 0, nil
 	}
 	_, plane, err := openSection(head[snapshotHeaderSize:])
@@ -110,7 +111,7 @@ func Complete(file io.ReaderAt, size int64, openContent func() (io.Reader, int64
 
 	middle := &planeSections{plane: plane[0], content: content, left: contentSize, out: out}
 	out.w = &middle.pending
-	completeSize := bodyEnd - sidecarSectionSize + contentSize + added*(sectionHeaderSize+1) + int64(end.Len())
+	completeSize := bodyEnd - companionSectionSize + contentSize + added*(sectionHeaderSize+1) + int64(end.Len())
 	return io.MultiReader(bytes.NewReader(head[:snapshotHeaderSize]),
 		io.NewSectionReader(file, bodyStart, bodyEnd-bodyStart), middle, &end), completeSize, nil
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/osutil/sidecar"
+	"github.com/kvctrl/kvctrl/internal/osutil/companion"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -45,9 +45,9 @@ func openTokenReplica(t *testing.T, path string) tokenReplica {
 	return r
 }
 
-// TestSnapshotWithSidecar tests that a restarted replica and a peer both restore all token IDs from a snapshot. From
-// format level 5 on, a local snapshot refers to them through a companion file, the sidecar.
-func TestSnapshotWithSidecar(t *testing.T) {
+// TestSnapshotWithCompanion tests that a restarted replica and a peer both restore all token IDs from a snapshot. From
+// format level 5 on, a local snapshot refers to them through a companion file.
+func TestSnapshotWithCompanion(t *testing.T) {
 	for _, tt := range []struct{ level, chunks int }{
 		{registry.Level4, 3000}, {registry.Level5, 3000}, {registry.Level5, 1}, {registry.Level5, 0},
 	} {
@@ -81,9 +81,9 @@ func TestSnapshotWithSidecar(t *testing.T) {
 		must(t, err)
 		must(t, snapshot.Persist(sink))
 		snapshot.Release()
-		sidecarPath := filepath.Join(path, SnapshotDir, sink.ID(), sidecar.FileName)
-		if _, err := os.Stat(sidecarPath); (err == nil) != (tt.level >= registry.Level5) {
-			t.Errorf("%+v: got error %v for the sidecar, want one only below level 5", tt, err)
+		companionPath := filepath.Join(path, SnapshotDir, sink.ID(), companion.FileName)
+		if _, err := os.Stat(companionPath); (err == nil) != (tt.level >= registry.Level5) {
+			t.Errorf("%+v: got error %v for the companion, want one only below level 5", tt, err)
 		}
 
 		meta, source, err := r.snapshots.Open(sink.ID())
@@ -109,9 +109,9 @@ func TestSnapshotWithSidecar(t *testing.T) {
 			t.Errorf("%+v: got a transfer size of %d after a restart, want 0", tt, got)
 		}
 
-		if os.Remove(sidecarPath) == nil {
+		if os.Remove(companionPath) == nil {
 			if _, _, err := restarted.snapshots.Open(sink.ID()); err == nil {
-				t.Errorf("%+v: got no error for a snapshot that has lost its sidecar, want one", tt)
+				t.Errorf("%+v: got no error for a snapshot that has lost its companion, want one", tt)
 			}
 		}
 	}
