@@ -101,7 +101,7 @@ var (
 			"Idempotency-Key header, or else the pin is unnamed."),
 		{Name: "replace", Kind: rest.KindBool, Nullable: true,
 			Doc: "Move the pin with pin_id to this prompt even if it does not continue the pinned prompt, as after " +
-				"an agent has compacted its context."},
+				"a client has compacted its context."},
 		{Name: "event_id", Kind: rest.KindString, Nullable: true,
 			Doc: "An idempotency key: the request cannot create a second pin after the first was released. " +
 				"Without pin_id, the key is also the pin's ID. Default: the Idempotency-Key header."},

@@ -30,7 +30,7 @@ const (
 	seeDrains  = "[Drains and warm-ups](drains.md)"
 	seePurges  = "[Purges](purges.md)"
 	seeStorage = "[Storage](../storage.md)"
-	seeBackups = "[Backups](backup.md)"
+	seeBackups = "[Backups](../backup.md)"
 	seeStatus  = "[Status codes](codes.md#status-codes)"
 	seeMisses  = "[Cache miss codes](codes.md#cache-miss-codes)"
 	seeProbes  = "[Load balancing](load-balancing.md)"
