@@ -59,6 +59,16 @@ def _(stand: KubernetesStand) -> Any:
     return stand.take_faults()
 
 
+@step("rollout", "an upgrade replaces the servers, which have no drain hook yet", {"replicas kept": 3, "servers kept": 0, "faults": []})
+def _(stand: KubernetesStand) -> Any:
+    replicas, servers = replica_uids(stand), server_pods(stand)
+    with stand.undisturbed():
+        stand.api.shell(documented("mpServers.drain.enabled"))
+        stand.api.shell("kubectl rollout status daemonset/kvctrl-lmcache")
+        stand.await_peer_reads()
+    return {"replicas kept": len(replicas & replica_uids(stand)), "servers kept": len(servers & server_pods(stand)), "faults": stand.take_faults()}
+
+
 @step("limit", "an upgrade sets a limit, and the disks shrink", {"replicas kept": 0, "servers kept": 3, "faults": []})
 def _(stand: KubernetesStand) -> Any:
     replicas, servers = replica_uids(stand), server_pods(stand)
@@ -80,16 +90,6 @@ def _(stand: KubernetesStand) -> Any:
         stand.admin(PURGE)
     return {"had files": had_files, "files left": [file.name for node in stand.nodes for file in node.files("tenant-a")],
             "faults": stand.take_faults()}
-
-
-@step("rollout", "an upgrade replaces the servers, which have no drain hook yet", {"replicas kept": 3, "servers kept": 0, "faults": []})
-def _(stand: KubernetesStand) -> Any:
-    replicas, servers = replica_uids(stand), server_pods(stand)
-    with stand.undisturbed():
-        stand.api.shell(documented("mpServers.drain.enabled"))
-        stand.api.shell("kubectl rollout status daemonset/kvctrl-lmcache")
-        stand.await_peer_reads()
-    return {"replicas kept": len(replicas & replica_uids(stand)), "servers kept": len(servers & server_pods(stand)), "faults": stand.take_faults()}
 
 
 @step("lost-volume", "a replica loses its volume", {"voters": REPLICAS, "faults": []})
