@@ -52,6 +52,7 @@ func (c *fastConn) serve(timeout time.Duration, blank int) (handOff bool) {
 		read, ok := c.awaitRequest(timeout, blank)
 		if !ok {
 			c.Close()
+			c.abort() // Close returns early if closeIdle is still sending a TLS alert.
 			return false
 		}
 		h, eligible := parseHead(read, c.listener.requestLines)
