@@ -2,10 +2,18 @@ package e2e
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
+	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
 // TestBench checks with a real replica that the load tool's lookups hit, that all of its
@@ -86,5 +94,37 @@ func TestBench_Coordinator(t *testing.T) {
 		"--token-ids", "3", "--heartbeats", "100")
 	if got := stored().Keys - before; got != 10_000 || !strings.Contains(out, `"placements":20000`) {
 		t.Errorf("%d keys are stored, want 10000: %s", got, out)
+	}
+}
+
+// TestBench_Secured runs every benchmark against a replica that requires a client certificate and a token.
+func TestBench_Secured(t *testing.T) {
+	t.Parallel()
+	ca, dir, port := testcert.New(t, "test"), t.TempDir(), FreePorts(t, 1)
+	cert, key := ca.Leaf()
+	token, trace := filepath.Join(dir, "token"), filepath.Join(dir, "trace.jsonl")
+	request := `{"timestamp":0,"input_length":1024,"output_length":1,"hash_ids":[1,2]}`
+	if err := errors.Join(os.WriteFile(token, []byte("admin"), 0o600),
+		os.WriteFile(trace, []byte(request), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	r := Start(t, Options{NoWait: true, Args: []string{"--tls-cert", cert, "--tls-key", key, "--tls-ca", ca.File,
+		"--auth-file", apidoc.AuthFile(t), "--coordinator-port", strconv.Itoa(port)}})
+	controller, coordinator := "https://"+addr(r.Ports.REST), "https://"+addr(port)
+	credentials := []string{"--cacert", ca.File, "--cert", cert, "--key", key, "--token-file", token}
+	awaitCLI(t, coordinator, 0, nil, append([]string{"pins"}, credentials...)...)
+
+	workers := " --pull " + r.PullAddr() + " --reply " + r.ReplyAddr()
+	for command, url := range map[string]string{
+		"lookup --tokens 512 --duration 10ms" + workers:               controller,
+		"events --operations 100 --duration 0s --workers 1" + workers: controller,
+		"mp-lookup --query --tokens 512 --duration 10ms":              coordinator,
+		"mp-events --placements 16 --entries 16 --duration 0s":        coordinator,
+		"trace --servers 1 --block-size 512 --time-unit ms " + trace:  coordinator,
+	} {
+		args := strings.Fields("bench " + command)
+		wantCLI(t, url, 0, nil, slices.Concat(args, credentials)...)
+		wantCLI(t, url, 1, []string{"--cacert"}, args...)
+		wantCLI(t, url, 1, []string{"missing API key"}, slices.Concat(args, credentials[:6])...)
 	}
 }
