@@ -37,7 +37,7 @@ class CoordinatorSystem(System):
         for name, value in flags.items():
             command += [f"--{name.replace('_', '-')}"] if value is True else [f"--{name.replace('_', '-')}", str(value)]
         self.commands.append(" ".join(["kvctrld", *command[1:]]))
-        command += ["--json", "--addr", ",".join(f"{c.endpoint.host}:{c.endpoint.rest}" for c in self.controllers),
+        command += ["--json", "--addr", ",".join(c.endpoint.url for c in self.controllers), *self.credentials,
                     "--pid", ",".join(str(c.process.popen.pid) for c in self.controllers)]
         return Load(f"{self.name}: {self.commands[-1]}", command)
 
@@ -53,12 +53,7 @@ class Coordinators:
         coordinator = LMCacheCoordinator(s.package, Endpoint.take(s.ports), s.home(), checkpoint_interval)
         return CoordinatorSystem("LMCache's coordinator", s.binary, [coordinator])
 
-    def replicas(self, n, binary=None, more=()):
-        s, home = self._systems, self._systems.home()
-        binary = binary or s.binary
-        endpoints = [Endpoint.take(s.ports) for _ in range(n)]
-        more = [*PATIENCE, *more]
-        if n > 1:
-            more += ["--join", ",".join(f"http://{e.host}:{e.rest}" for e in endpoints), "--bootstrap-expect", str(n)]
+    def replicas(self, n, binary=None, more=(), secured=False):
+        s = self._systems
         return CoordinatorSystem("one replica" if n == 1 else f"{n} replicas", s.binary,
-                                 [Coordinator(binary, None, e, home, f"kv-{i}", more) for i, e in enumerate(endpoints, 1)])
+                                 *s.cluster(Coordinator, n, [*PATIENCE, *more], binary, secured))

@@ -9,6 +9,7 @@ from typing import Any
 
 import document_restarts
 import document_routing
+import document_secured
 import document_storage
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
@@ -17,12 +18,12 @@ README = os.path.join(ROOT, "README.md")
 
 INTRO = """# Benchmarks
 
-{routing}\
+{secured}{routing}\
 - **The main cost of [a restart](#cache-hit-rate-during-a-rolling-restart) is the stall of P2P peers.** Copying a server's cache first
   recovers only part of the lost hits, because every copy displaces something.
 - **[Failover](#failover-time)** typically takes less than a second, and [storage](#storage-limit) \
 exceeds its limit by less than ten seconds of writes.
-- **kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#lookup-throughput)** than LMCache's own services.
+- **In plaintext, kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#lookup-throughput)** than LMCache's own services.
 
 No benchmark uses a GPU. The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. All processes,
 including the load generator, share one two-core machine, so ratios mean more than absolute figures.
@@ -135,7 +136,8 @@ METHOD = """
 ## Method
 
 The machines are virtual, with an AMD EPYC or an Intel Xeon. Comparisons with LMCache run on the same machine under the
-same load, one after the other. Replicas use the default settings, except that the MP benchmarks set `--instance-timeout 3600`, and
+same load, one after the other. Unless a section says otherwise, replicas use neither TLS nor API tokens.
+They have the default settings, except that the MP benchmarks set `--instance-timeout 3600`, and
 the visibility and failover benchmarks set `--chunk-size 16 --hash builtin@0`.
 
 `make bench` regenerates this page. [benchmarks.json](benchmarks.json) has further results, and the date, machine, versions and exact
@@ -182,7 +184,10 @@ def with_figures(readme: str, legs: dict[str, Any]) -> str:
 def page(legs):
     """Returns docs/benchmarks.md."""
     named = {(name, row["what"]): row for name, leg in legs.items() for row in leg["rows"]}
-    sections = [INTRO.format(routing=document_routing.conclusion(legs["routers"]) if "routers" in legs else "")]
+    sections = [INTRO.format(secured=document_secured.conclusion(legs["secured"]) if "secured" in legs else "",
+                             routing=document_routing.conclusion(legs["routers"]) if "routers" in legs else "")]
+    if "secured" in legs:
+        sections.append(document_secured.section(legs["secured"], value))
     if "routers" in legs:
         sections.append(document_routing.routers_section(legs["routers"]))
     if "trace" in legs:

@@ -24,6 +24,7 @@ import legs_coordinator
 import legs_ingest
 import legs_query
 import legs_routers
+import legs_secured
 import legs_storage
 import legs_trace
 import legs_vllm
@@ -31,7 +32,7 @@ import release
 from processes import GaveUp, Ports, end_all
 from systems import Systems
 
-DEFAULT = legs.LEGS | legs_coordinator.LEGS | legs_ingest.LEGS | legs_query.LEGS
+DEFAULT = legs_secured.LEGS | legs.LEGS | legs_coordinator.LEGS | legs_ingest.LEGS | legs_query.LEGS
 KNOWN = DEFAULT | legs_trace.ALONE | legs_routers.ALONE | legs_vllm.ALONE | legs_storage.ALONE | legs.ALONE | legs_before.ALONE
 
 

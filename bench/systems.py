@@ -6,13 +6,15 @@ import subprocess
 
 from controllers import Endpoint, Kvctrld, LMCacheController
 from processes import GaveUp, wait_until
+from security import secure
 
 
 class System:
     """One controller with one or three processes, and the load tool that is pointed at it."""
 
-    def __init__(self, name, binary, controllers):
-        self.name, self.binary, self.controllers = name, binary, controllers
+    def __init__(self, name, binary, controllers, credentials=()):
+        self.name, self.binary, self.controllers = name + (", secured" if credentials else ""), binary, controllers
+        self.credentials = credentials  # the load tool's flags for TLS and its token
         self.commands = []  # the commands used, for the document
         self._held = []  # running load tools whose workers stay registered
 
@@ -40,7 +42,7 @@ class System:
         for name, value in flags.items():
             command += [f"--{name}"] if value is True else [f"--{name}", str(value)]
         self.commands.append(" ".join(["kvctrld", *command[1:]]))
-        command += ["--json", "--addr", ",".join(f"{e.host}:{e.rest}" for e in every),
+        command += ["--json", "--addr", ",".join(e.url for e in every), *self.credentials,
                     "--pull", ",".join(e.address("pull") for e in every),
                     "--reply", ",".join(e.address("reply") for e in every),
                     "--pid", ",".join(str(controller.process.popen.pid) for controller in self.controllers)]
@@ -58,6 +60,15 @@ class System:
     def memory(self):
         """Returns the anonymous memory of all processes in bytes; the kernel can reclaim file mappings at any time."""
         return sum(status_bytes(controller.process.popen.pid, "RssAnon") for controller in self.controllers)
+
+    def cpu_seconds(self) -> float:
+        """Returns the CPU time that all processes have used so far."""
+        ticks = 0
+        for controller in self.controllers:
+            with open(f"/proc/{controller.process.popen.pid}/stat") as f:
+                user, system = f.read().rpartition(")")[2].split()[11:13]
+            ticks += int(user) + int(system)
+        return ticks / os.sysconf("SC_CLK_TCK")
 
     def sizes(self):
         """Returns the size of memory, log and snapshots of all replicas, in MB."""
@@ -126,20 +137,24 @@ class Systems:
         return System("LMCache's controller", self.binary,
                       [LMCacheController(self.package, Endpoint.take(self.ports), self.home())])
 
-    def one(self, *more, binary=None):
-        return self._kvctrld("one replica", 1, more, binary)
+    def one(self, *more, binary=None, secured=False):
+        return self._kvctrld("one replica", 1, more, binary, secured)
 
     def three(self, *more):
         return self._kvctrld("three replicas" + "".join(f" {word}" for word in more), 3, more)
 
-    def _kvctrld(self, name, replicas, more, binary=None):
+    def _kvctrld(self, name, replicas, more, binary=None, secured=False):
+        return System(name, self.binary, *self.cluster(Kvctrld, replicas, ["--monitor-port", "0", *more], binary, secured))
+
+    def cluster(self, kind: type[Kvctrld], replicas: int, flags: list[str], binary: str | None,
+                secured: bool) -> tuple[list[Kvctrld], list[str]]:
+        """Returns the replicas of a new cluster, and the load tool's credentials."""
         home = self.home()
         endpoints = [Endpoint.take(self.ports) for _ in range(replicas)]
-        more = ["--monitor-port", "0", *more]
+        files, credentials = secure(self.binary, home, endpoints) if secured else ([[]] * replicas, [])
         if replicas > 1:
-            more += ["--join", ",".join(f"http://{e.host}:{e.rest}" for e in endpoints), "--bootstrap-expect", str(replicas)]
-        return System(name, self.binary,
-                      [Kvctrld(binary or self.binary, None, e, home, f"kv-{i}", more) for i, e in enumerate(endpoints, 1)])
+            flags = [*flags, "--join", ",".join(e.url for e in endpoints), "--bootstrap-expect", str(replicas)]
+        return [kind(binary or self.binary, None, e, home, f"kv-{i + 1}", flags + files[i]) for i, e in enumerate(endpoints)], credentials
 
     def home(self):
         self._made += 1

@@ -6,6 +6,7 @@ from dataclasses import asdict
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "interop"))
 
 import document
+import document_secured
 from document_routing import router_row_name
 from legs import Row, go_figures, of
 
@@ -40,6 +41,30 @@ class PageTest(unittest.TestCase):
                 self.assertIn(what, [row["what"] for row in legs[leg]["rows"]])
         with open(os.path.splitext(document.RESULTS)[0] + ".md") as f:
             self.assertEqual(f.read(), document.page(legs))
+
+
+class SecuredTest(unittest.TestCase):
+
+    def leg(self, *measures: str) -> dict[str, object]:
+        names = document_secured
+        return {"rows": [asdict(Row("P1", names.row_name(work, setup, measure), "µs" if measure == names.CPU else "/s", ours, lmcache))
+                         for measure in measures
+                         for work, secured, lmcache in ((names.LOOKUP, 60, 600), (names.QUERY, 70, None), (names.EVENTS, 200, 400))
+                         for setup, ours in ((names.SECURED, secured), (names.PLAINTEXT, 50))]}
+
+    def test_conclusion_covers_only_lookups(self) -> None:
+        conclusion = document_secured.conclusion(self.leg(document_secured.CPU))
+        self.assertIn("1.2 to 1.4 times the CPU time", conclusion)
+        self.assertIn("10 to 10 times as much", conclusion)
+
+    def test_busy_machine_shows_only_cpu_time(self) -> None:
+        busy = document_secured.section(self.leg(document_secured.CPU), document.value)
+        self.assertIn("| `POST /lookup` (in-process engines) | 600 µs | 60 µs | 50 µs |", busy)
+        self.assertIn(document_secured.BUSY, busy)
+        self.assertNotIn("| Throughput |", busy)
+        idle = document_secured.section(self.leg(document_secured.CPU, document_secured.THROUGHPUT), document.value)
+        self.assertIn("| `POST /query` | - | 70/s | 50/s |", idle)
+        self.assertNotIn(document_secured.BUSY, idle)
 
 
 class ReadmeTest(unittest.TestCase):

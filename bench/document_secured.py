@@ -1,0 +1,72 @@
+"""The section of docs/benchmarks.md about the deployment with TLS and API tokens."""
+
+from collections.abc import Callable
+from typing import Any
+
+# The parts of the row names in benchmarks.json.
+LOOKUP, QUERY = "POST /lookup", "POST /query"
+DIRECTORY_MATCH, DIRECTORY_LOOKUP = "POST /directory/match", "POST /directory/lookup"
+EVENTS = "POST /events"
+SECURED, PLAINTEXT, LMCACHE = "secured", "plaintext", "LMCache"
+CPU, THROUGHPUT = "CPU time", "throughput"
+
+LABELS = {
+    QUERY: "`POST /query`",
+    DIRECTORY_MATCH: "`POST /directory/match`",
+    DIRECTORY_LOOKUP: "`POST /directory/lookup`",
+    LOOKUP: "`POST /lookup` (in-process engines)",
+    EVENTS: "Cache events, three replicas together",
+}
+
+CONCLUSION = """\
+- **With [TLS and API tokens](#the-secured-deployment), a lookup takes {least:.1f} to {most:.1f} times the CPU time** of a plaintext one.{lmcache}
+"""
+LMCACHE_CONCLUSION = """
+  LMCache's own services, which have no TLS, need {least:.0f} to {most:.0f} times as much as a secured replica."""
+
+SECTION = """
+## The secured deployment
+
+The replicas use the certificates and API tokens that `kvctrld init` creates. LMCache's controller and coordinator have no TLS, so
+they are measured in plaintext, in the same run. A dash means that LMCache lacks the route or was not measured.
+{tables}
+Lookups go to a single replica over four open HTTP/1.1 connections, in runs that alternate between the systems. They hit prompts of 2,048
+tokens, which MP servers hold for 8 ranks. Cache events come from 64 MP servers with one rank, carry their token IDs, and pass through
+no agent. [Sizing](sizing.md) covers a whole deployment.{busy}
+
+Command: `make bench LEGS=secured`
+"""
+BUSY = " The machine was busy with other work, which raises all CPU times, so throughput was not measured."
+
+
+def row_name(work: str, setup: str, measure: str) -> str:
+    return f"{work}, {setup}: {measure}"
+
+
+def rows_of(leg: dict[str, Any], measure: str) -> dict[str, tuple[Any, Any]]:
+    """Returns the secured and the plaintext row of each kind of work that has this measure."""
+    rows = {row["what"]: row for row in leg["rows"]}
+    return {work: (rows[row_name(work, SECURED, measure)], rows[row_name(work, PLAINTEXT, measure)])
+            for work in LABELS if row_name(work, SECURED, measure) in rows}
+
+
+def conclusion(leg: dict[str, Any]) -> str:
+    """Returns the item for the summary at the top of the page."""
+    lookups = [pair for work, pair in rows_of(leg, CPU).items() if work != EVENTS]
+    overheads = [secured["ours"] / plaintext["ours"] for secured, plaintext in lookups]
+    gains = [secured["lmcache"] / secured["ours"] for secured, _ in lookups if secured["lmcache"]]
+    lmcache = LMCACHE_CONCLUSION.format(least=min(gains), most=max(gains)) if gains else ""
+    return CONCLUSION.format(least=min(overheads), most=max(overheads), lmcache=lmcache)
+
+
+def section(leg: dict[str, Any], value: Callable[[float | None, str], str]) -> str:
+    """Returns the section. value formats a figure with its unit."""
+    tables = ""
+    for measure, heading in ((THROUGHPUT, "Throughput"), (CPU, "Server CPU time per lookup or event")):
+        rows = rows_of(leg, measure)
+        if rows:
+            tables += f"\n| {heading} | LMCache, plaintext | kvctrl, secured | kvctrl, plaintext |\n|---|---|---|---|\n"
+        for work, (secured, plaintext) in rows.items():
+            figures = [value(figure, secured["unit"]) for figure in (secured["lmcache"], secured["ours"], plaintext["ours"])]
+            tables += "| " + " | ".join([LABELS[work], *figures]) + " |\n"
+    return SECTION.format(tables=tables, busy="" if rows_of(leg, THROUGHPUT) else BUSY)

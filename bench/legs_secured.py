@@ -1,0 +1,124 @@
+"""Compares LMCache with kvctrl as `kvctrld init` sets it up, with TLS and API tokens, and with kvctrl in plaintext."""
+
+import contextlib
+import os
+from dataclasses import dataclass
+from typing import Any
+
+import document_secured as names
+import legs_ingest
+from coordinators import Coordinators
+from legs import Leg, Row
+from systems import System
+
+TOKENS = 2048
+ROUNDS, ROUND_SECONDS, INGEST_SECONDS = 8, 1, 10
+MAX_CPU_RATIO = 1.35  # of a secured to a plaintext request on the fast path
+MAX_LOAD_AVERAGE = 3  # above it, throughput depends on the machine's other work
+
+
+@dataclass
+class Total:
+    """The sum of a system's runs."""
+    operations: float = 0
+    seconds: float = 0
+    cpu_us: float = 0
+
+    def rate(self) -> float:
+        return self.operations / self.seconds
+
+    def cost(self) -> float:
+        return self.cpu_us / self.operations
+
+
+def secured(leg: Leg) -> list[Row]:
+    """Measures the CPU time of lookups and cache events and, on an idle machine, their throughput."""
+    load_average = os.getloadavg()[0]
+    idle = load_average < MAX_LOAD_AVERAGE
+    if not idle:
+        leg.notes.append(f"The load average was {load_average:.1f}, so throughput is not reported.")
+        print(f"  {leg.notes[-1]}", flush=True)
+    totals = controller_lookups(leg) | coordinator_lookups(leg) | {names.EVENTS: cache_events(leg)}
+
+    rows = []
+    for work, target in ((names.LOOKUP, "P1"), (names.QUERY, "R1"), (names.DIRECTORY_MATCH, "C3"),
+                         (names.DIRECTORY_LOOKUP, "C3"), (names.EVENTS, "C2")):
+        total, baseline = totals[work], totals[work].get(names.LMCACHE)
+        for setup in (names.SECURED, names.PLAINTEXT):
+            rows.append(Row(target, names.row_name(work, setup, names.CPU), "µs", total[setup].cost(),
+                            baseline.cost() if baseline else None))
+            if idle:
+                rows.append(Row(target, names.row_name(work, setup, names.THROUGHPUT), "/s", total[setup].rate(),
+                                baseline.rate() if baseline else None))
+        if work in (names.LOOKUP, names.QUERY):
+            ratio = total[names.SECURED].cost() / total[names.PLAINTEXT].cost()
+            rows.append(Row.most(target, f"{work}: CPU time, secured to plaintext", "x", ratio, MAX_CPU_RATIO))
+    return rows
+
+
+def controller_lookups(leg: Leg) -> dict[str, dict[str, Total]]:
+    new = leg.systems
+    systems = {names.SECURED: new.one(secured=True), names.PLAINTEXT: new.one()}
+    if new.package:
+        systems[names.LMCACHE] = new.lmcache()
+    with running(leg, systems):
+        return {names.LOOKUP: alternate(leg, systems, "lookup")}
+
+
+def coordinator_lookups(leg: Leg) -> dict[str, dict[str, Total]]:
+    new = Coordinators(leg.systems)
+    ours = {names.SECURED: new.replicas(1, secured=True), names.PLAINTEXT: new.replicas(1)}
+    systems = ours | ({names.LMCACHE: new.lmcache(legs_ingest.LMCACHE_DEFAULT_CHECKPOINT_INTERVAL)} if leg.systems.package else {})
+    with running(leg, systems):
+        return {names.QUERY: alternate(leg, ours, "mp-lookup", ranks=8, query=True),
+                names.DIRECTORY_MATCH: alternate(leg, ours, "mp-lookup", ranks=8, match=True),
+                names.DIRECTORY_LOOKUP: alternate(leg, systems, "mp-lookup", ranks=8)}
+
+
+def running(leg: Leg, systems: dict[str, Any]) -> contextlib.ExitStack:
+    """Starts the systems. The returned context stops them, and records their commands."""
+    with contextlib.ExitStack() as stack:
+        for system in systems.values():
+            stack.enter_context(system)
+            stack.callback(record_commands, leg, system)
+        return stack.pop_all()
+
+
+def record_commands(leg: Leg, system: System) -> None:
+    leg.commands = list(dict.fromkeys(leg.commands + system.commands))
+
+
+def alternate(leg: Leg, systems: dict[str, Any], kind: str, **flags: Any) -> dict[str, Total]:
+    """Sends lookups to the systems in turn, so that changes in the machine's speed affect them all."""
+    totals = {setup: Total() for setup in systems}
+    for _ in range(leg.part_of(ROUNDS)):
+        for setup, system in systems.items():
+            run = system.load(kind, tokens=TOKENS, duration=f"{leg.part_of(ROUND_SECONDS)}s", **flags)[0]
+            lookups = run["lookups"] - run["unanswered"]
+            totals[setup].operations += lookups
+            totals[setup].seconds += lookups / run["per_second"]
+            totals[setup].cpu_us += lookups * run["controller_cpu_us"]
+    return totals
+
+
+def cache_events(leg: Leg) -> dict[str, Total]:
+    """Runs the load of the mp-reports leg with one rank, against three replicas and against LMCache's coordinator."""
+    new, totals = Coordinators(leg.systems), {}
+    systems = {names.SECURED: new.replicas(3, secured=True), names.PLAINTEXT: new.replicas(3)}
+    if leg.systems.package:
+        systems[names.LMCACHE] = new.lmcache(legs_ingest.LMCACHE_DEFAULT_CHECKPOINT_INTERVAL)
+    flags = {**legs_ingest.LOAD, "ranks": 1, "duration": f"{leg.part_of(INGEST_SECONDS)}s"}
+    for setup, system in systems.items():
+        with running(leg, {setup: system}):
+            if setup != names.LMCACHE:
+                legs_ingest.await_format_level(system)
+            before = system.cpu_seconds()
+            rate, chunks = legs_ingest.measure_throughput(system, flags)
+            events = 2 * chunks  # for L1 and for L2
+            totals[setup] = Total(events, events / rate, (system.cpu_seconds() - before) * 1e6)
+            if setup != names.LMCACHE:
+                legs_ingest.verify_token_ids_kept(system, chunks)
+    return totals
+
+
+LEGS = {"secured": secured}
