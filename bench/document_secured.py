@@ -27,8 +27,8 @@ LMCACHE_CONCLUSION = """
 SECTION = """
 ## The secured deployment
 
-The replicas use the certificates and API tokens that `kvctrld init` creates. LMCache's controller and coordinator have no TLS, so
-they are measured in plaintext, in the same run. A dash means that LMCache lacks the route or was not measured.
+The replicas use the certificates and API tokens that `kvctrld init` creates. LMCache's controller and coordinator have no TLS.
+{baseline}
 {tables}
 Lookups go to a single replica over four open HTTP/1.1 connections, in runs that alternate between the systems. They hit prompts of 2,048
 tokens, which MP servers hold for 8 ranks. Cache events come from 64 MP servers with one rank, carry their token IDs, and pass through
@@ -36,6 +36,8 @@ no agent. [Sizing](sizing.md) covers a whole deployment.{busy}
 
 Command: `make bench LEGS=secured`
 """
+WITH_LMCACHE = "They are measured in plaintext, in the same run. A dash marks a route that LMCache lacks."
+WITHOUT_LMCACHE = "They were not part of this run."
 BUSY = " The machine was busy with other work, which raises all CPU times, so throughput was not measured."
 
 
@@ -69,4 +71,5 @@ def section(leg: dict[str, Any], value: Callable[[float | None, str], str]) -> s
         for work, (secured, plaintext) in rows.items():
             figures = [value(figure, secured["unit"]) for figure in (secured["lmcache"], secured["ours"], plaintext["ours"])]
             tables += "| " + " | ".join([LABELS[work], *figures]) + " |\n"
-    return SECTION.format(tables=tables, busy="" if rows_of(leg, THROUGHPUT) else BUSY)
+    baseline = WITH_LMCACHE if any(row["lmcache"] for row in leg["rows"]) else WITHOUT_LMCACHE
+    return SECTION.format(baseline=baseline, tables=tables, busy="" if rows_of(leg, THROUGHPUT) else BUSY)
