@@ -39,6 +39,8 @@ type serverHistory struct {
 	// seen lists every object that the server has ever had, even as a temporary copy.
 	seen    []mpmodel.Object
 	hasSeen map[mpmodel.Object]bool
+	// temporarySince holds when each of the current temporary copies was made.
+	temporarySince map[copyID]time.Duration
 	// sampledKeys is, by job ID, the key count in the latest status that the job has received.
 	sampledKeys map[string]int64
 	// unreported holds the changes that no report has carried yet.
@@ -90,7 +92,8 @@ func newOracle(w *world) *oracle { return &oracle{w: w, servers: map[*server]*se
 func (o *oracle) history(s *server) *serverHistory {
 	if o.servers[s] == nil {
 		o.servers[s] = &serverHistory{
-			copies: map[copyID]*copyHistory{}, hasSeen: map[mpmodel.Object]bool{}, sampledKeys: map[string]int64{},
+			copies: map[copyID]*copyHistory{}, hasSeen: map[mpmodel.Object]bool{},
+			temporarySince: map[copyID]time.Duration{}, sampledKeys: map[string]int64{},
 		}
 	}
 	return o.servers[s]
@@ -103,7 +106,10 @@ func (o *oracle) recordChange(s *server, event mpmodel.Change) {
 		h.hasSeen[event.Object] = true
 		h.seen = append(h.seen, event.Object)
 	}
-	if event.Temporary {
+	if delete(h.temporarySince, id); event.Temporary {
+		if event.Added {
+			h.temporarySince[id] = o.w.now
+		}
 		return
 	}
 	c := h.copies[id]

@@ -180,8 +180,12 @@ func (o *oracle) checkVerified(p *purgeRecord) {
 				allowedFrom = max(p.began, p.lastDeleteAt)
 			}
 			for object := range s.latest.cache.Objects(tier) {
-				c := o.history(s).copies[copyID{Object: object, tier: tier}]
-				if matchesObject(p.spec.Filter, object) && (c == nil || c.stored.at < allowedFrom) {
+				h, id := o.history(s), copyID{Object: object, tier: tier}
+				storedAt, isTemporary := h.temporarySince[id]
+				if c := h.copies[id]; c != nil && !isTemporary {
+					storedAt = c.stored.at
+				}
+				if matchesObject(p.spec.Filter, object) && storedAt < allowedFrom {
 					w.violate(invariant, "%s has left %v in the %s of %s", p.id, w.names(object), tier, s.id)
 				}
 			}
