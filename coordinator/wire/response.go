@@ -1,7 +1,10 @@
 package wire
 
 import (
+	"encoding/binary"
 	"encoding/hex"
+	"math/bits"
+	"slices"
 	"strconv"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -71,14 +74,32 @@ func appendPlacement(b []byte, h *chunks.Holder, size int64) []byte {
 
 // AppendTokens appends token IDs as comma-separated numbers, without brackets.
 func AppendTokens(b []byte, ids []uint32) []byte {
-	for i, id := range ids {
-		if i > 0 {
-			b = append(b, ',')
-		}
-		b = strconv.AppendUint(b, uint64(id), 10)
+	if len(ids) == 0 {
+		return b
 	}
-	return b
+	n := len(b)
+	b = slices.Grow(b, len(ids)*len("4294967295,"))
+	b = b[:cap(b)]
+	for _, id := range ids {
+		if id >= 1_000_000 { // larger than any vocabulary
+			n = len(append(strconv.AppendUint(b[:n], uint64(id), 10), ','))
+			continue
+		}
+		digits := uint64(threeDigits[id/1000]) | uint64(threeDigits[id%1000])<<24
+		zeroBits := uint(bits.TrailingZeros64(digits|1<<40)) & 56 // of the leading zeros
+		binary.LittleEndian.PutUint64(b[n:n+8], (digits|'0'*lowBits>>16|','<<48)>>zeroBits)
+		n += 7 - int(zeroBits/8)
+	}
+	return b[:n-1]
 }
+
+// threeDigits holds the decimal digits of each index, one per byte, with the most significant in the low byte.
+var threeDigits = func() (table [1000]uint32) {
+	for n := range uint32(len(table)) {
+		table[n] = n/100 | n/10%10<<8 | n%10<<16
+	}
+	return table
+}()
 
 // Results encodes the results of a lookup by token IDs. JSON fragments that many keys share are encoded once and
 // then copied. The zero value is ready for Reset, which reuses the buffers.
