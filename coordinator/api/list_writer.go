@@ -10,11 +10,13 @@ import (
 
 // listWriter streams a 200 response that consists of a JSON object whose last field is a long array. The caller appends
 // each array element to buf, followed by a comma, and then calls flushIfFull. finish completes the response.
+//
+// Without w, it only collects the response in buf, and the result is unusable if isLong is set.
 type listWriter struct {
-	server     *Server
-	w          http.ResponseWriter
-	buf        []byte // the part of the response that has not been sent yet
-	headerSent bool   // true once the status and the first block have been sent
+	server *Server
+	w      http.ResponseWriter
+	buf    []byte // the part of the response that has not been sent yet
+	isLong bool   // true once the response has outgrown one block; the status and that block are then sent
 }
 
 // listFlushBytes is the size at which a listWriter sends its buffer to the client.
@@ -33,8 +35,12 @@ func (l *listWriter) flushIfFull() {
 	if len(l.buf) < listFlushBytes {
 		return
 	}
-	if !l.headerSent {
-		l.headerSent = true
+	if l.w == nil {
+		l.isLong, l.buf = true, l.buf[:0]
+		return
+	}
+	if !l.isLong {
+		l.isLong = true
 		l.w.Header().Set("Content-Type", "application/json")
 		l.w.WriteHeader(http.StatusOK)
 	}
@@ -44,12 +50,17 @@ func (l *listWriter) flushIfFull() {
 	l.buf = append(l.buf[:0], l.buf[last])
 }
 
+// isAbandoned reports whether the response has become too long to be collected.
+func (l *listWriter) isAbandoned() bool { return l.w == nil && l.isLong }
+
 // finish closes the array and the object, and sends the rest of the response. It returns the buffer for reuse.
 func (l *listWriter) finish() []byte {
 	l.buf = append(closeJSONArray(l.buf), '}')
-	if l.headerSent {
+	switch {
+	case l.w == nil:
+	case l.isLong:
 		_, _ = l.w.Write(l.buf)
-	} else {
+	default:
 		l.server.Write(l.w, http.StatusOK, "application/json", l.buf)
 	}
 	return l.buf

@@ -19,9 +19,11 @@ import (
 // directoryRoutes returns the routes that look up and list the placements of chunks. Every replica serves them from its
 // own state.
 func (s *Server) directoryRoutes() []replica.Route {
+	lookup := postReadRoute("/directory/lookup", s.lookupHandler(wire.ReadLookup, s.serveLookup), bodyLookup, "Lookup",
+		"Look up the placements of a prompt's chunks or of given keys, per rank")
+	lookup.Quick = quickHandler(wire.ReadLookup, s.serveLookup)
 	return []replica.Route{
-		postReadRoute("/directory/lookup", s.lookupHandler(wire.ReadLookup, s.serveLookup), bodyLookup, "Lookup",
-			"Look up the placements of a prompt's chunks or of given keys, per rank"),
+		lookup,
 		s.readRoute("/directory/keys", s.handleListKeys, "Keys", "List the keys in the directory, ordered by hash",
 			"tier", "instance_id", "backend", "offset", "limit:list"),
 		s.readRoute("/directory/stats", s.handleDirectoryStats, "Stats",
@@ -37,10 +39,11 @@ var bodyLookup = rest.Schema{
 // lookupBuffers holds the parsed request and the working memory of one lookup. The buffers are reused through
 // lookupPool to avoid allocations on the hot path.
 type lookupBuffers struct {
-	request  wire.Lookup
-	counted  bool           // true if the lookup counts toward the predicted hit rate
-	search   prompts.Search // the prompt's chunk hashes and their holders
-	response []byte         // the encoded response
+	request       wire.Lookup
+	counted       bool           // true if the lookup counts toward the predicted hit rate
+	search        prompts.Search // the prompt's chunk hashes and their holders
+	response      []byte         // the encoded response
+	suitsFastPath bool           // true if the fast path can send this response
 
 	// Buffers of /directory/lookup. A rank group (chunks.RankSet) is up to 16 ranks of one object group.
 	foundByRankGroup []chunks.Found  // the placements of the current batch of chunks
@@ -89,21 +92,37 @@ func (s *Server) lookupHandler(parse func(body []byte, into *wire.Lookup) error,
 		if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 			return err
 		}
-		bufs.counted = hitrate.Counts(r)
-		return serve(w, bufs)
+		bufs.counted, bufs.suitsFastPath = hitrate.Counts(r), false
+		err = serve(w, bufs)
+		if err == nil && bufs.suitsFastPath && isPlainLookup(r) {
+			s.Resume(w, r)
+		}
+		return err
 	}
 }
 
-// lookupBatchChunks is the number of chunks that serveLookup looks up and encodes at a time. Batching keeps the memory
-// of a lookup independent of the length of the prompt.
+// lookupBatchChunks is the number of chunks that a lookup finds and encodes at a time. Batching keeps the memory of
+// a lookup independent of the length of the prompt.
 const lookupBatchChunks = 64
 
-// serveLookup writes the response of POST /directory/lookup: the placements of each chunk of the prompt, for each rank.
-// It delegates a request that lists keys instead of token IDs to serveLookupByKeys.
+// serveLookup writes the response of POST /directory/lookup. w is nil on the fast path.
 func (s *Server) serveLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
-	if len(bufs.request.Keys) > 0 {
-		return s.serveLookupByKeys(w, bufs)
+	mayBeLong := s.mayHaveLongResponse(&bufs.request)
+	if w == nil && mayBeLong {
+		return nil
 	}
+	out := listWriter{server: s, w: w, buf: bufs.response[:0]}
+	if len(bufs.request.Keys) > 0 {
+		s.serveLookupByKeys(&out, bufs)
+	} else if err := s.serveLookupByTokens(&out, bufs); err != nil {
+		return err
+	}
+	bufs.response, bufs.suitsFastPath = out.finish(), !mayBeLong && !out.isLong
+	return nil
+}
+
+// serveLookupByTokens writes the placements of each chunk of the prompt, for each rank.
+func (s *Server) serveLookupByTokens(out *listWriter, bufs *lookupBuffers) error {
 	engineRanks, err := s.hashPrompt(bufs)
 	if err != nil {
 		return err
@@ -134,7 +153,6 @@ func (s *Server) serveLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
 	numChunks := len(bufs.request.Tokens) / chunkSize
 	hits := 0
 	prefixChunks := 0 // the number of hits before the first miss
-	out := listWriter{server: s, w: w, buf: bufs.response[:0]}
 	out.begin("chunks", numChunks, "results")
 	for first := 0; first < numChunks; first += lookupBatchChunks {
 		hashes := bufs.search.Hashes[first*hashBytes : min(first+lookupBatchChunks, numChunks)*hashBytes]
@@ -157,14 +175,15 @@ func (s *Server) serveLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
 				bufs.tokenIDsJSON = wire.AppendTokens(bufs.tokenIDsJSON, tokenIDs)
 			}
 			out.buf = bufs.results.Append(out.buf, hash, bufs.chunkByRankGroup[:len(rankGroups)], bufs.tokenIDsJSON)
-			out.flushIfFull()
+			if out.flushIfFull(); out.isAbandoned() {
+				return nil
+			}
 		}
 	}
 	if bufs.counted {
 		s.lookupCounters[lookupTypePrefix].observe(numChunks, hits)
 		s.hitCounters.lookup.Observe(len(bufs.request.Tokens), prefixChunks*chunkSize)
 	}
-	bufs.response = out.finish()
 	return nil
 }
 
@@ -181,11 +200,9 @@ func (bufs *lookupBuffers) selectChunk(index int, rankGroups []chunks.RankSet) (
 	return hit
 }
 
-// serveLookupByKeys writes the response of POST /directory/lookup for a request that lists keys: the placements, token
-// IDs and access count of each key.
-func (s *Server) serveLookupByKeys(w http.ResponseWriter, bufs *lookupBuffers) error {
+// serveLookupByKeys writes the placements, token IDs and access count of each key that the request lists.
+func (s *Server) serveLookupByKeys(out *listWriter, bufs *lookupBuffers) {
 	table := s.opts.Directory.Chunks()
-	out := listWriter{server: s, w: w, buf: bufs.response[:0]}
 	out.begin("chunks", len(bufs.request.Keys), "results")
 	hits := 0
 	var entry chunks.Entry
@@ -210,11 +227,11 @@ func (s *Server) serveLookupByKeys(w http.ResponseWriter, bufs *lookupBuffers) e
 		out.buf = append(append(out.buf, `,"token_ids":[`...), bufs.tokenIDsJSON...)
 		out.buf = strconv.AppendUint(append(out.buf, `],"access_count":`...), entry.Accesses, 10)
 		out.buf = append(out.buf, `},`...)
-		out.flushIfFull()
+		if out.flushIfFull(); out.isAbandoned() {
+			return
+		}
 	}
 	if bufs.counted {
 		s.lookupCounters[lookupTypePrefix].observe(len(bufs.request.Keys), hits)
 	}
-	bufs.response = out.finish()
-	return nil
 }

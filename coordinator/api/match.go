@@ -20,6 +20,7 @@ import (
 func (s *Server) routerFeature() feature {
 	match := postReadRoute("/directory/match", s.lookupHandler(wire.ReadMatch, s.serveMatch), bodyMatch, "Match",
 		"Find the longest prefix of a prompt that each MP server holds for all ranks")
+	match.Quick = quickHandler(wire.ReadMatch, s.serveMatch)
 	return feature{routes: append(s.opts.Query.Routes(s.Server), match)}
 }
 
@@ -30,7 +31,7 @@ var bodyMatch = rest.Schema{
 }
 
 // serveMatch writes the response of POST /directory/match: the length of the prompt's cached prefix on each registered
-// MP server, in each shared pool, and for each engine whose KV events this replica reads.
+// MP server, in each shared pool, and for each engine whose KV events this replica reads. w is nil on the fast path.
 func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
 	request, search := &bufs.request, &bufs.search
 	if err := validatePrompt(request); err != nil {
@@ -60,8 +61,10 @@ func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
 	if bufs.counted {
 		s.hitCounters.match.Observe(len(request.Tokens), bufs.longestMatch())
 	}
-	bufs.response = s.appendMatch(bufs.response[:0], bufs)
-	s.Write(w, http.StatusOK, "application/json", bufs.response)
+	bufs.response, bufs.suitsFastPath = s.appendMatch(bufs.response[:0], bufs), true
+	if w != nil {
+		s.Write(w, http.StatusOK, "application/json", bufs.response)
+	}
 	return nil
 }
 

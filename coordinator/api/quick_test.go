@@ -2,6 +2,10 @@ package api
 
 import (
 	"context"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/cluster"
@@ -12,11 +16,14 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/quick/quicktest"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
-func TestQuick_FastPathRespondsLikeNetHTTP(t *testing.T) {
+// startTwins starts two servers on one directory, in which mp-1 holds quicktest.Prompt(2000) of the model m. Only the
+// first has the fast path.
+func startTwins(t *testing.T, maxBody int64) (quick, plain *Server) {
 	dir := &directory.Directory{}
 	dir.Register(directory.Registration{ID: "mp-1", IP: "10.0.0.1", HTTPPort: 8080, Lease: 1}, 256)
 	hasher, err := tokens.New(tokens.Blake3, 256)
@@ -31,10 +38,10 @@ func TestQuick_FastPathRespondsLikeNetHTTP(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	start := func(listen func(s *Server) error) (addr string) {
+	start := func(listen func(s *Server) error) *Server {
 		s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
 			Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0",
-			MaxBody: 10_000, Query: query.New([]routers.Finder{finder}, nil)})
+			MaxBody: maxBody, Query: query.New([]routers.Finder{finder}, nil)})
 		if err == nil {
 			err = listen(s)
 		}
@@ -50,7 +57,75 @@ func TestQuick_FastPathRespondsLikeNetHTTP(t *testing.T) {
 				t.Error(err)
 			}
 		})
-		return s.Addr()
+		return s
 	}
-	quicktest.Compare(t, start((*Server).Open), start(func(s *Server) error { return s.Listen(nil) }), 200, "/query")
+	return start((*Server).Open), start(func(s *Server) error { return s.Listen(nil) })
+}
+
+func TestQuick_FastPathRespondsLikeNetHTTP(t *testing.T) {
+	quick, plain := startTwins(t, 10_000)
+	quicktest.Compare(t, quick.Addr(), plain.Addr(), 200, "/query")
+}
+
+func TestQuick_DirectoryLookupsRespondAndCountLikeNetHTTP(t *testing.T) {
+	quick, plain := startTwins(t, 1<<20)
+	prompt := func(tokens int, fields string) string {
+		return `{"token_ids":` + tokensJSON(quicktest.Prompt(tokens)) + `,"model_name":"m"` + fields + `}`
+	}
+	key := `{"chunk_hash_hex":"` + strings.Repeat("ab", 32) + `","model_name":"m","kv_rank":16777472}`
+	keys := func(n int) string { return `{"keys":[` + strings.Repeat(key+",", n-1) + key + `]}` }
+	// The long name makes the response of a lookup outgrow one block, although the prompt is short.
+	unexpectedlyLong := `{"token_ids":` + tokensJSON(quicktest.Prompt(256)) + `,"world_size":128,"model_name":"` +
+		strings.Repeat(`\u0001`, 400) + `"}`
+	for _, c := range []struct {
+		body                    string
+		quickLookup, quickMatch bool
+	}{
+		{prompt(2000, ""), true, true},
+		{prompt(3000, `,"world_size":2`), true, true},
+		{prompt(10, ""), true, true},
+		{prompt(600, `,"cache_salt":"s","tags":{"lora":"a"}`), true, true},
+		{prompt(600, `,"instance_ids":["mp-2"]`), true, true},
+		{` { "model_name" : "m", "token\u005fids" : [1.0, "2"] } `, true, true},
+		{`{"model_name":"m","tokens_b64":"AQAAAA=="}`, false, true},
+		{keys(2), true, false},
+		{keys(2000), false, false},
+		{prompt(2000, `,"world_size":200`), false, true},
+		{unexpectedlyLong, false, true},
+		{prompt(600, `,"cache_salt":"a@b"`), false, false},
+		{prompt(600, `,"world_size":0`), false, false},
+		{`{"token_ids":[-1],"model_name":"m"}`, false, false},
+		{`{"token_ids":[1,]}`, false, false},
+		{`{}`, false, false},
+	} {
+		for route, wantQuick := range map[string]bool{"lookup": c.quickLookup, "match": c.quickMatch} {
+			path := "/directory/" + route
+			request := func(query, contentType, body string) string {
+				return fmt.Sprintf("POST %s%s HTTP/1.1\r\nHost: x\r\nContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s",
+					path, query, contentType, len(body), body)
+			}
+			// The connection leaves the fast path, and returns to it after the first hit.
+			subject, hit := request("", "application/json", c.body), request("", "application/json", prompt(600, ""))
+			all := subject + request("", "application/msgpack", c.body) + hit + subject +
+				request("?consistency=odd", "application/json", c.body) + hit + hit
+			got, want := quicktest.Converse(t, quick.Addr(), 0, all), quicktest.Converse(t, plain.Addr(), 0, all)
+			if got != want || strings.Count(got, "HTTP/1.1 ") != 7 {
+				t.Errorf("%s %.60s: got\n%.2000q\nwant seven responses:\n%.2000q", path, c.body, got, want)
+			}
+			for _, s := range []*Server{quick, plain} {
+				route := s.Routes[slices.IndexFunc(s.Routes, func(r replica.Route) bool { return r.Path == path })]
+				if _, _, ok := route.Quick("application/json", []byte(c.body), nil); ok != wantQuick {
+					t.Errorf("%s %.60s: got the fast path %t, want %t", path, c.body, ok, wantQuick)
+				}
+			}
+		}
+	}
+
+	// Requests that the fast path declines count only once, so the counters of both servers must agree.
+	counted := func(s *Server) []any {
+		return []any{s.lookupCounters[lookupTypePrefix].stats(), s.hitCounters.lookup, s.hitCounters.match}
+	}
+	if got, want := counted(quick), counted(plain); !reflect.DeepEqual(got, want) {
+		t.Errorf("got the counters %+v, want %+v", got, want)
+	}
 }
