@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -9,6 +10,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -22,6 +24,7 @@ import (
 // agentProcess is a kvctrld agent that is configured only by environment variables, as its systemd unit does.
 type agentProcess struct {
 	t               testing.TB
+	binary          string // default: built from this checkout
 	env             []string
 	url, metricsURL string
 	logPath         string
@@ -32,7 +35,7 @@ func newAgentProcess(t testing.TB, replicas string, env ...string) *agentProcess
 	port, home := FreePorts(t, 2), t.TempDir()
 	a := &agentProcess{
 		t: t, url: "http://" + addr(port), metricsURL: "http://" + addr(port+1), logPath: filepath.Join(home, "log"),
-		env: append(env, "KVCTRL_COORDINATOR="+replicas, "KVCTRL_LISTEN="+addr(port),
+		env: append(slices.Clip(env), "KVCTRL_COORDINATOR="+replicas, "KVCTRL_LISTEN="+addr(port),
 			"KVCTRL_METRICS_LISTEN="+addr(port+1), "KVCTRL_DATA_DIR="+filepath.Join(home, "data")),
 	}
 	t.Cleanup(func() {
@@ -50,7 +53,7 @@ func newAgentProcess(t testing.TB, replicas string, env ...string) *agentProcess
 // start runs the agent, optionally through a command that executes its arguments.
 func (a *agentProcess) start(wrapper ...string) {
 	a.t.Helper()
-	command := append(wrapper, Binary(a.t), "agent")
+	command := append(wrapper, cmp.Or(a.binary, Binary(a.t)), "agent")
 	var err error
 	if a.proc, err = launch(command[0], command[1:], a.env, a.logPath, ""); err != nil {
 		a.t.Fatal(err)

@@ -243,7 +243,10 @@ func BenchmarkConsistencyCheck(b *testing.B) {
 }
 
 // checksOf returns the number of checks that a replica has completed.
-func checksOf(t testing.TB, r *Replica) (checks int) {
+func checksOf(t testing.TB, r *Replica) int { return int(metricOf(t, r, "kvctrl_state_checks_total")) }
+
+// metricOf returns the value of a replica's metric. series is its name, followed by its labels.
+func metricOf(t testing.TB, r *Replica, series string) (sample float64) {
 	response, err := r.client.Get(r.URL("/metrics"))
 	if err != nil {
 		t.Fatal(err)
@@ -251,11 +254,11 @@ func checksOf(t testing.TB, r *Replica) (checks int) {
 	defer response.Body.Close()
 	var text bytes.Buffer
 	_, err = text.ReadFrom(response.Body)
-	_, value, _ := strings.Cut(text.String(), "\nkvctrl_state_checks_total ")
-	if _, scanErr := fmt.Sscan(value, &checks); err != nil || scanErr != nil {
-		t.Fatalf("kvctrl_state_checks_total: %v", errors.Join(err, scanErr))
+	_, value, _ := strings.Cut(text.String(), "\n"+series+" ")
+	if _, scanErr := fmt.Sscan(value, &sample); err != nil || scanErr != nil {
+		t.Fatalf("%s: %v", series, errors.Join(err, scanErr))
 	}
-	return checks
+	return sample
 }
 
 func mustPostText(t testing.TB, url, body string) {

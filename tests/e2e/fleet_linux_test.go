@@ -159,7 +159,7 @@ func (f *chatFleet) withQueries(r *Replica, load func()) *loadgen.Latencies {
 	}
 	var router sync.WaitGroup
 	router.Go(func() {
-		client := &http.Client{Timeout: requestTimeout, Transport: &http.Transport{IdleConnTimeout: idleConnTimeout}}
+		client := r.opts.security.client(requestTimeout, &http.Transport{IdleConnTimeout: idleConnTimeout})
 		defer client.CloseIdleConnections()
 		for prompt := range prompts {
 			body := []byte(`{"model_name":"sim","token_ids":[`)
@@ -270,13 +270,7 @@ func gcPercent(t testing.TB, profiles []string) float64 {
 }
 
 // processCPU returns the CPU time that a replica has used since it started.
-func processCPU(t testing.TB, r *Replica) time.Duration {
-	used, err := loadgen.CPUTime([]int{r.Pid()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	return used
-}
+func processCPU(t testing.TB, r *Replica) time.Duration { return cpuTimeOf(t, r.Pid()) }
 
 // eventCounter follows KV events as a router does, and counts the chunks that it knows of.
 type eventCounter struct {

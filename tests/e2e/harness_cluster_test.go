@@ -37,6 +37,8 @@ type ClusterOptions struct {
 
 	// front sets the replicas' addresses and ports to those that the proxy expects.
 	front *FrontOptions
+	// security is as in Options.
+	security *security
 }
 
 // Cluster is a set of replicas that form one Raft cluster.
@@ -56,7 +58,7 @@ type Cluster struct {
 func StartCluster(t testing.TB, n int, o ClusterOptions) *Cluster {
 	t.Helper()
 	transport := &http.Transport{MaxIdleConnsPerHost: 4, IdleConnTimeout: idleConnTimeout}
-	c := &Cluster{t: t, o: o, client: &http.Client{Timeout: exitTimeout, Transport: transport}}
+	c := &Cluster{t: t, o: o, client: o.security.client(exitTimeout, transport)}
 	t.Cleanup(transport.CloseIdleConnections)
 	if o.Namespaces {
 		c.net = newNetwork(t)
@@ -87,7 +89,7 @@ func StartCluster(t testing.TB, n int, o ClusterOptions) *Cluster {
 // newReplica adds a replica that is not started.
 func (c *Cluster) newReplica() *Replica {
 	c.t.Helper()
-	o := Options{Binary: c.o.Binary, Coordinator: c.o.Coordinator, Args: c.o.Args}
+	o := Options{Binary: c.o.Binary, Coordinator: c.o.Coordinator, Args: c.o.Args, security: c.o.security}
 	if !c.o.ProductionTimeouts && c.o.Binary == "" && !isBenchmark(c.t) {
 		o.Env = []string{"KVCTRL_RAFT_MULTIPLIER=5"}
 	}

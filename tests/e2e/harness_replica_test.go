@@ -37,6 +37,8 @@ type Options struct {
 	host      string // default 127.0.0.1
 	ports     Ports  // default: free ones
 	namespace string // name of the network namespace; default: the test's own
+
+	security *security // default: plaintext without tokens
 }
 
 // Ports are the ports of a replica, all on the same address.
@@ -92,7 +94,10 @@ func Start(t testing.TB, o Options) *Replica {
 func newReplica(t testing.TB, o Options) *Replica {
 	t.Helper()
 	r := &Replica{t: t, opts: o, Host: o.host, Ports: o.ports, DataDir: o.DataDir,
-		client: &http.Client{Timeout: 20 * time.Second, Transport: &http.Transport{DisableKeepAlives: true}}}
+		client: o.security.client(20*time.Second, &http.Transport{DisableKeepAlives: true})}
+	if o.security != nil {
+		r.opts.Env = slices.Concat(o.security.replicaEnv, o.Env)
+	}
 	if r.Host == "" {
 		r.Host = loopback
 	}
@@ -242,7 +247,9 @@ func (r *Replica) setLive(live bool) {
 }
 
 // URL returns the REST address for a path such as "/lookup".
-func (r *Replica) URL(path string) string { return "http://" + r.address(r.Ports.REST) + path }
+func (r *Replica) URL(path string) string {
+	return r.opts.security.scheme() + "://" + r.address(r.Ports.REST) + path
+}
 
 // PullAddr, ReplyAddr and HeartbeatAddr return the worker sockets as host:port; PeerAddr
 // returns the address at which other replicas reach this one.

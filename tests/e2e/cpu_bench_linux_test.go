@@ -1,0 +1,212 @@
+package e2e
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net/http"
+	"regexp"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/loadgen"
+	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+)
+
+// The benchmarks in this file compare the CPU time of this build with that of the previous release. The two take turns,
+// so the ratio is meaningful on a busy machine. Run them with -benchtime 10x.
+
+// workload is a process, and a function that makes it do one round of work.
+type workload struct {
+	pid   int
+	round func()
+}
+
+// compareCPU reports the CPU time per operation of both workloads, and their ratio.
+func compareCPU(b *testing.B, unit string, opsPerRound int, current, previous workload) {
+	current.round() // Warm up.
+	previous.round()
+	currentStart, previousStart := cpuTimeOf(b, current.pid), cpuTimeOf(b, previous.pid)
+	for b.Loop() {
+		current.round()
+		previous.round()
+	}
+	currentUsed, previousUsed := cpuTimeOf(b, current.pid)-currentStart, cpuTimeOf(b, previous.pid)-previousStart
+	ops := float64(b.N * opsPerRound)
+	b.ReportMetric(0, "ns/op")
+	b.ReportMetric(currentUsed.Seconds()*1e6/ops, "cpu-us/"+unit)
+	b.ReportMetric(previousUsed.Seconds()*1e6/ops, "previous-cpu-us/"+unit)
+	b.ReportMetric(currentUsed.Seconds()/previousUsed.Seconds(), "ratio")
+}
+
+// cpuTimeOf returns the CPU time that processes have used since they started.
+func cpuTimeOf(t testing.TB, pids ...int) time.Duration {
+	used, err := loadgen.CPUTime(pids)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return used
+}
+
+// BenchmarkAgentCPU sends batches of 100 new chunks with their token IDs through a secured agent. In steady, each batch
+// is committed before the next one arrives. In outage, the replica is paused while the batches of a round arrive. The
+// replica runs the previous release, with which both agents must work.
+func BenchmarkAgentCPU(b *testing.B) {
+	const chunksPerBatch = 100
+	for _, c := range []struct {
+		name           string
+		ranks, batches int
+	}{{"steady", 1, 20}, {"steady", 8, 5}, {"outage", 1, 20}} {
+		b.Run(fmt.Sprintf("%s/ranks=%d", c.name, c.ranks), func(b *testing.B) {
+			secured := newSecurity(b)
+			r := Start(b, Options{Binary: Released(b, previousRelease), Coordinator: true, security: secured})
+			random, placements := rand.New(rand.NewPCG(1, 2)), 0
+			start := func(id, binary string) workload {
+				agent := newAgentProcess(b, r.URL(""), secured.agentEnv...)
+				agent.binary = binary
+				agent.start()
+				server := startReporter(b, simserver.Options{ID: id, Coordinators: []string{agent.url}, Ranks: c.ranks})
+				return workload{pid: agent.proc.cmd.Process.Pid, round: func() {
+					if c.name == "outage" {
+						r.Pause()
+					}
+					for range c.batches {
+						server.Store(randomPrompt(random, chunksPerBatch*tokensPerChunk))
+						placements += c.ranks * chunksPerBatch
+						server.Report(b.Context())
+						if c.name == "steady" {
+							awaitPlacements(b, r, placements)
+						}
+					}
+					r.Resume()
+					awaitPlacements(b, r, placements)
+				}}
+			}
+			compareCPU(b, "chunk", c.batches*chunksPerBatch,
+				start("current", Binary(b)), start("previous", Released(b, previousRelease)))
+		})
+	}
+}
+
+// BenchmarkDirectoryCPU looks up cached prompts of 2,048 tokens over four connections. Each prompt is on two of eight
+// MP servers. Both releases must send the same responses.
+func BenchmarkDirectoryCPU(b *testing.B) {
+	const servers, connections, requestsPerRound = 8, 4, 1000
+	random := rand.New(rand.NewPCG(1, 2))
+	prompts, bodies := make([][]int64, 64), make([][]byte, 64)
+	for i := range prompts {
+		prompts[i] = randomPrompt(random, 2048)
+		bodies[i], _ = json.Marshal(map[string]any{"model_name": "sim", "token_ids": prompts[i]})
+	}
+	startReplica := func(b *testing.B, binary string, secured *security) *Replica {
+		r := Start(b, Options{Binary: binary, Coordinator: true, security: secured})
+		placements := 0
+		for i := range servers {
+			o := simserver.Options{ID: fmt.Sprint("mp-", i), Coordinators: []string{r.URL("")}, Incarnation: 1}
+			if secured != nil {
+				o.TLS = secured.tls
+			}
+			server := startReporter(b, o)
+			for j := i / 2; j < len(prompts); j += servers / 2 {
+				placements += server.Store(prompts[j]) / tokensPerChunk
+			}
+			server.Report(b.Context())
+		}
+		awaitPlacements(b, r, placements)
+		return r
+	}
+	for _, mode := range []string{"plaintext", "secured"} {
+		b.Run(mode, func(b *testing.B) {
+			var secured *security
+			if mode == "secured" {
+				secured = newSecurity(b)
+			}
+			current := startReplica(b, Binary(b), secured)
+			previous := startReplica(b, Released(b, previousRelease), secured)
+			client := secured.client(requestTimeout, &http.Transport{MaxIdleConnsPerHost: connections})
+			defer client.CloseIdleConnections()
+			for _, route := range []string{"match", "lookup"} {
+				b.Run(route, func(b *testing.B) {
+					post := func(r *Replica, body []byte, response io.Writer) {
+						resp, err := client.Post(r.URL("/directory/"+route), "application/json", bytes.NewReader(body))
+						if err != nil {
+							b.Error(err)
+							return
+						}
+						defer resp.Body.Close()
+						if _, err := io.Copy(response, resp.Body); err != nil || resp.StatusCode != http.StatusOK {
+							b.Errorf("got status %d and error %v, want 200", resp.StatusCode, err)
+						}
+					}
+					var got, want bytes.Buffer
+					post(current, bodies[0], &got)
+					post(previous, bodies[0], &want)
+					port := regexp.MustCompile(`"http_port":\d+`)
+					if !bytes.Equal(port.ReplaceAll(got.Bytes(), nil), port.ReplaceAll(want.Bytes(), nil)) ||
+						!bytes.Contains(got.Bytes(), []byte(`"mp-1"`)) {
+						b.Fatalf("got %.1000s, want a hit and the previous release's %.1000s", &got, &want)
+					}
+					load := func(r *Replica) workload {
+						return workload{pid: r.Pid(), round: func() {
+							var senders sync.WaitGroup
+							for first := range connections {
+								senders.Go(func() {
+									for i := first; i < requestsPerRound && !b.Failed(); i += connections {
+										post(r, bodies[i%len(bodies)], io.Discard)
+									}
+								})
+							}
+							senders.Wait()
+						}}
+					}
+					compareCPU(b, "request", requestsPerRound, load(current), load(previous))
+				})
+			}
+		})
+	}
+}
+
+// randomPrompt returns token IDs from the vocabulary of Llama 3.
+func randomPrompt(random *rand.Rand, tokens int) []int64 {
+	ids := make([]int64, tokens)
+	for i := range ids {
+		ids[i] = random.Int64N(128_256)
+	}
+	return ids
+}
+
+// startReporter starts an MP server without L2 that sends its events only when Report is called.
+func startReporter(t testing.TB, o simserver.Options) *simserver.Server {
+	o.Key, o.MemoryOnly, o.Flush, o.Patience = securedAPIKey, true, time.Hour, readyTimeout
+	server, err := simserver.New(o)
+	if err == nil {
+		err = server.Start(t.Context())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = server.Stop() }) // Its deregistration does not matter.
+	return server
+}
+
+// awaitPlacements waits until the index of a replica has exactly that many placements.
+func awaitPlacements(t testing.TB, r *Replica, want int) {
+	t.Helper()
+	Eventually(t, fleetTimeout(want), "the delivery of all events", func() error {
+		resp, err := r.client.Get(r.URL("/directory/stats"))
+		if err != nil {
+			return err
+		}
+		defer resp.Body.Close()
+		var stats struct {
+			Placements int `json:"num_placements"`
+		}
+		if err = json.NewDecoder(resp.Body).Decode(&stats); err == nil && stats.Placements != want {
+			err = fmt.Errorf("got %d placements, want %d", stats.Placements, want)
+		}
+		return err
+	})
+}
