@@ -10,7 +10,6 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
+	"github.com/kvctrl/kvctrl/internal/osutil/smallfile"
 )
 
 // Role is a permission level. A higher role includes the permissions of all lower roles.
@@ -98,7 +98,7 @@ func New(o Options) (*Authenticator, error) {
 func (o Options) load() (map[tokenHash]Caller, error) {
 	callers := map[tokenHash]Caller{}
 	if o.File != "" {
-		b, err := os.ReadFile(o.File)
+		b, err := smallfile.Read(o.File, smallfile.ConfigMiB)
 		if err != nil {
 			return nil, err
 		}

@@ -3,28 +3,23 @@ package pemfile
 
 import (
 	"crypto/tls"
-	"fmt"
-	"io"
-	"os"
 
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
+
+	"github.com/kvctrl/kvctrl/internal/osutil/smallfile"
 )
 
-// maxBytes is about twenty times the size of a system's whole CA bundle.
-const maxBytes = 4 << 20
+// maxMiB is about twenty times the size of a system's whole CA bundle.
+const maxMiB = 4
 
 // Read returns the text of a PEM file, which may begin with a byte-order mark for UTF-8 or UTF-16.
 func Read(name string) ([]byte, error) {
-	f, err := os.Open(name)
+	text, err := smallfile.Read(name, maxMiB)
 	if err != nil {
 		return nil, err
 	}
-	defer f.Close()
-	text, err := io.ReadAll(io.LimitReader(transform.NewReader(f, unicode.BOMOverride(transform.Nop)), maxBytes+1))
-	if len(text) > maxBytes {
-		return nil, fmt.Errorf("%s is larger than %d MiB, which is too large for a PEM file", name, maxBytes>>20)
-	}
+	text, _, err = transform.Bytes(unicode.BOMOverride(transform.Nop), text)
 	return text, err
 }
 

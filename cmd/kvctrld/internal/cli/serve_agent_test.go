@@ -40,7 +40,7 @@ func TestAgent_RejectsBadInputAndWritesNothing(t *testing.T) {
 		{"KVCTRL_SCAN_EVERY", "0s", "at least 1s", exitConfig},
 		{"KVCTRL_MAX_BYTES", "lots", `KVCTRL_MAX_BYTES is "lots"`, exitConfig},
 		{"KVCTRL_CACERT", "/no/such/file", "cannot read the CA file", exitConfig},
-		{"KVCTRL_CACERT", "/dev/zero", "too large for a PEM file", exitConfig},
+		{"KVCTRL_CACERT", "/dev/zero", "larger than 4 MiB", exitConfig},
 		{"KVCTRL_LISTEN", "127.0.0.1:1", "points at this process itself", exitConfig},
 		{"KVCTRL_API_KEY_FILE", "/no/such/file", "api-key-file", exitConfig},
 	} {

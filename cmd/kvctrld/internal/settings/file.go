@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"os"
 	"regexp"
 	"strings"
 
@@ -15,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
+	"github.com/kvctrl/kvctrl/internal/osutil/smallfile"
 )
 
 // This file reads the config file of a server command.
@@ -63,7 +63,7 @@ func (sc Command) configFile(s *loadState, flags *pflag.FlagSet) (path, source s
 
 // loadFile loads the settings in a YAML file. source is the flag or variable that names the file.
 func (sc Command) loadFile(s *loadState, path, source string) {
-	content, err := os.ReadFile(path)
+	content, err := smallfile.Read(path, smallfile.ConfigMiB)
 	if err != nil {
 		s.errorf("%s %q: %w", source, path, err)
 		return
