@@ -25,10 +25,10 @@ Command: `make bench LEGS=trace TRACE=FILE`
 
 # The rows of the table: a case of routerbench, its name on the page, and the router.
 CASES = (
-    ("rollout", "Agents, disks, rollout", "llm-d"),
-    ("rollout-stable", "Agents, disks, rollout with stable addresses", "vllm-router"),
-    ("agents-l2", "Agents, disks", "vllm-router"),
-    ("agents", "Agents, no disks", "vllm-router"),
+    ("rollout", "Coding, disks, rollout", "llm-d"),
+    ("rollout-stable", "Coding, disks, rollout with stable addresses", "vllm-router"),
+    ("agents-l2", "Coding, disks", "vllm-router"),
+    ("agents", "Coding, no disks", "vllm-router"),
     ("chat", "Chats, no disks", "vllm-router"),
 )
 STATELESS = "consistent_hash"  # chooses alike on every replica, and is measured with one
@@ -68,7 +68,7 @@ policies better than the hit rate, which ignores queues.
 
 {table}
 
-Each figure is the mean over four workloads of agents or two of chats, followed by their range. All setups get the same workloads. A goodput
+Each figure is the mean over four coding workloads or two chat workloads, followed by their range. All setups get the same workloads. A goodput
 of 0 means that the lowest rate tried missed the objective, and a dash that it was not measured. The data file also has hit rates and waits.
 
 The columns say how the router finds a prompt's cache:
@@ -80,7 +80,7 @@ The columns say how the router finds a prompt's cache:
 - **Sessions** adds the router's session affinity to the engines' events, so clients must identify their conversations. For vllm-router, the
   column shows `consistent_hash` where affinity was not measured.
 
-**Traffic.** The agents are the Claude Code sessions of [kv-cache-tester](https://github.com/callanjfox/kv-cache-tester), without those that
+**Traffic.** The coding sessions are the Claude Code sessions of [kv-cache-tester](https://github.com/callanjfox/kv-cache-tester), without those that
 have subagents or files of 4 MiB or more. The chats are [Mooncake](https://github.com/kvcache-ai/Mooncake)'s conversation trace, whose
 session IDs are inferred from prefixes. The rate grows by adding conversations, in steps of 40%, and the goodput is interpolated
 between two steps. A run measures 20 minutes, after 15 minutes of warm-up. Router replicas get requests at random.
@@ -93,7 +93,7 @@ vllm-router, [the address stays the same](routing.md#when-addresses-change).
 
 **Method.** The engines run in virtual time, in lockstep with the routers. Routers break ties at random, so runs vary.
 A turn of a conversation is sent at its recorded time, or one second after the first token of the previous turn if that is later.
-Routers learn of a change within one second of virtual time. A chunk has 1,024 tokens for agents and 512 for chats. It is sent
+Routers learn of a change within one second of virtual time. A chunk has 1,024 tokens for coding sessions and 512 for chats. It is sent
 as 4 tokens, and settings that count tokens shrink with it. llm-d is called through Envoy's ext_proc protocol, without Envoy.
 
 Command: `make bench LEGS=routers TRACE=FILE AGENT_TRACE='traces/*.json'`
@@ -166,7 +166,7 @@ def gain(leg: dict[str, Any], case: str, setup: str, baselines: list[str]) -> st
     """Formats the ratio of a setup's mean goodput to that of the best baseline, and its range, for one router replica."""
     ours, theirs = samples(leg, case, 1, setup, "goodput"), best_goodputs(leg, case, 1, baselines)
     ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
-    return f"{mean(ours) / mean(theirs):.1f} times the coding-agent traffic ({min(ratios):.1f} to {max(ratios):.1f} by workload)"
+    return f"{mean(ours) / mean(theirs):.1f} times the coding-assistant traffic ({min(ratios):.1f} to {max(ratios):.1f} by workload)"
 
 
 def rollout_gain(leg: dict[str, Any]) -> str:

@@ -91,7 +91,7 @@ class ReadmeTest(unittest.TestCase):
                 for seed, goodput in enumerate((10, 20, 20, 30), 1):
                     self.set_row("routers", router_row_name("rollout", 1, "precise+kvctrl", seed, "goodput"), goodput)
                     self.set_row("routers", router_row_name("rollout", 1, best, seed, "goodput"), 10)
-                self.assertIn("[2.0 times the coding-agent traffic (1.0 to 3.0 by workload)]", document.with_figures(self.readme, self.legs))
+                self.assertIn("[2.0 times the coding-assistant traffic (1.0 to 3.0 by workload)]", document.with_figures(self.readme, self.legs))
 
     def test_missing_figure_is_an_error(self):
         with self.assertRaisesRegex(ValueError, "0 links"):
