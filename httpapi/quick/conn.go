@@ -8,6 +8,7 @@ import (
 	"io"
 	"net/http"
 	"strconv"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -19,16 +20,25 @@ import (
 // Concurrency: one goroutine calls serve. Any goroutine may call closeIdle.
 type fastConn struct {
 	*stream
-	listener     *Listener
-	server       *rest.Server
-	in           *bufio.Reader
-	idle         atomic.Bool // true while the connection waits for a request
-	closing      bool        // the last response had "Connection: close", or could not be sent
-	responseBody []byte      // buffer for the response body
-	response     []byte      // buffer for the complete response
+	listener *Listener
+	server   *rest.Server
+	in       *bufio.Reader
+	idle     atomic.Bool // true while the connection waits for a request
+	closing  bool        // the last response had "Connection: close", or could not be sent
 
 	remainder io.LimitedReader // reads the unbuffered remainder of a request body
 	body      rest.CountedBody // wraps remainder, and counts it toward the limit for all bodies
+}
+
+// responseBuffers are pooled, so that long responses need no allocation and idle connections hold no memory.
+type responseBuffers struct{ body, whole []byte }
+
+var responsePool = sync.Pool{New: func() any { return new(responseBuffers) }}
+
+func (r *responseBuffers) release() {
+	if max(cap(r.body), cap(r.whole)) <= rest.KeepBody {
+		responsePool.Put(r)
+	}
 }
 
 const (
@@ -158,28 +168,24 @@ func (c *fastConn) readBody(into *bytes.Buffer, h requestHead) bool {
 // net/http.
 func (c *fastConn) respond(h requestHead, body []byte, began time.Time) bool {
 	last := c.server.Serving.Err() != nil
-	if !c.buildResponse(h, body, last) {
+	response := responsePool.Get().(*responseBuffers)
+	defer response.release()
+	if !c.buildResponse(response, h, body, last) {
 		return false
 	}
 	_ = c.SetWriteDeadline(time.Now().Add(c.server.WriteTimeout))
-	_, err := c.Write(c.response)
+	_, err := c.Write(response.whole)
 	if err != nil {
 		c.abort()
 	}
 	c.closing = last || err != nil
-	if cap(c.response) > Buffer {
-		c.response = nil
-	}
-	if cap(c.responseBody) > Buffer {
-		c.responseBody = nil
-	}
 	c.listener.observers[h.route](http.MethodPost, http.StatusOK, time.Since(began))
 	return true
 }
 
-// buildResponse puts the complete response into c.response. The bytes are identical to what net/http and the route's
+// buildResponse puts the complete response into r.whole. The bytes are identical to what net/http and the route's
 // handler would send. If last is set, the response has "Connection: close".
-func (c *fastConn) buildResponse(h requestHead, body []byte, last bool) (ok bool) {
+func (c *fastConn) buildResponse(r *responseBuffers, h requestHead, body []byte, last bool) (ok bool) {
 	defer func() {
 		if p := recover(); p != nil { // net/http's handler repeats the request and reports the panic
 			ok = false
@@ -190,11 +196,11 @@ func (c *fastConn) buildResponse(h requestHead, body []byte, last bool) (ok bool
 		return false
 	}
 	var miss string
-	if c.responseBody, miss, ok = c.listener.routes[h.route].Answer(h.contentType, body, c.responseBody[:0]); !ok {
+	if r.body, miss, ok = c.listener.routes[h.route].Answer(h.contentType, body, r.body[:0]); !ok {
 		return false
 	}
-	b := append(c.response[:0], "HTTP/1.1 200 OK\r\nContent-Length: "...)
-	b = strconv.AppendInt(b, int64(len(c.responseBody)), 10)
+	b := append(r.whole[:0], "HTTP/1.1 200 OK\r\nContent-Length: "...)
+	b = strconv.AppendInt(b, int64(len(r.body)), 10)
 	b = append(append(b, "\r\nContent-Type: "...), h.contentType...)
 	b = append(b, "\r\nX-Content-Type-Options: nosniff\r\n"+rest.HeaderIndex+": "...)
 	b = strconv.AppendUint(b, info.Fresh.Index, 10)
@@ -210,6 +216,6 @@ func (c *fastConn) buildResponse(h requestHead, body []byte, last bool) (ok bool
 	if last {
 		b = append(b, "\r\nConnection: close"...)
 	}
-	c.response = append(append(b, "\r\n\r\n"...), c.responseBody...)
+	r.whole = append(append(b, "\r\n\r\n"...), r.body...)
 	return true
 }
