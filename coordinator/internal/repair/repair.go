@@ -42,13 +42,11 @@ type repair struct {
 	stream directory.StreamState
 	// accountedKeys is this repair's share of planner.trackedKeys.
 	accountedKeys int64
-	// droppedEvents is the server's count at the latest checkOverflow, and dropsEnded is true if it had not changed.
-	droppedEvents int64
-	dropsEnded    bool
+	drops         dropCounter
 
 	fastSamplingUntil  time.Time
 	sawPartialTurnover bool
-	sampleTime         time.Duration // the response time of the latest sample
+	sampleTime         time.Duration // the response time of the latest sample, and of the scrapes after it
 	failedSamples      int           // in a row
 	entry              chunks.Entry  // scratch space
 }
@@ -72,7 +70,7 @@ func (r *repair) run(t *plan.Task) {
 		if r.reportsWereDelayed(t, result.inferred.idleSample) {
 			r.reopenGap(t)
 		}
-		began, r.dropsEnded = r.Now(), false // The server may have a new gap already.
+		began, r.drops.trend = r.Now(), dropsUnread // The server may have a new gap already.
 	}
 }
 
@@ -85,9 +83,13 @@ func (r *repair) iterate(t *plan.Task) (correction, error) {
 	if err := r.sample(t, server); err != nil {
 		return correction{}, err
 	}
-	if !r.dropsEnded {
-		if restarted, err := r.checkOverflow(t, server); restarted || err != nil {
-			return correction{}, err
+	if r.drops.trend != dropsSteady {
+		restarted, err := r.checkOverflow(t, server)
+		if restarted {
+			return correction{}, nil
+		}
+		if err != nil {
+			r.warn(r.id, err) // Stale keys can still be removed. The gap closes only after a successful check.
 		}
 	}
 	inferred := r.infer()

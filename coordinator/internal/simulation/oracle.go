@@ -106,7 +106,8 @@ func (o *oracle) recordChange(s *server, event mpmodel.Change) {
 		h.hasSeen[event.Object] = true
 		h.seen = append(h.seen, event.Object)
 	}
-	if delete(h.temporarySince, id); event.Temporary {
+	delete(h.temporarySince, id)
+	if event.Temporary {
 		if event.Added {
 			h.temporarySince[id] = o.w.now
 		}

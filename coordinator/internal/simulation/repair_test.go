@@ -74,6 +74,11 @@ func TestRepair_DistrustsReportsFromBeforeTheClockWasSetBack(t *testing.T) {
 
 // The overflow hides as many deletes as stores, so the key counts do not contradict the repair's inference.
 func TestRepair_StartsOverAfterAnOverflow(t *testing.T) {
+	t.Run("metrics are served", func(t *testing.T) { testRepairAfterOverflow(t, 0) })
+	t.Run("two scrapes fail", func(t *testing.T) { testRepairAfterOverflow(t, 2) })
+}
+
+func testRepairAfterOverflow(t *testing.T, refusedScrapes int) {
 	s := newScript(t, "")
 	cache := s.a.process.cache
 	// reload replaces everything in L1, which lets a repair finish.
@@ -92,6 +97,7 @@ func TestRepair_StartsOverAfterAnOverflow(t *testing.T) {
 	reported := s.store(s.a, dense, 2)
 	s.runFor(10 * time.Second)
 
+	s.a.process.refusedScrapes = refusedScrapes
 	cache.FloodQueue(true)
 	hidden := reload(reported, 3)
 	cache.FloodQueue(false)

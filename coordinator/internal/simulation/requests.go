@@ -132,7 +132,8 @@ func (s *session) startReadCounters(c *call, a *plan.ReadCounters) {
 	s.send(c, request{
 		to: s.w.server(a.Server.ID), timeout: requestTimeout,
 		handle: func(p *process) func() {
-			if p.noMetrics {
+			if p.noMetrics || p.refusedScrapes > 0 {
+				p.refusedScrapes--
 				return func() { a.Err = errRejected }
 			}
 			flows := p.cache.L1Flows()

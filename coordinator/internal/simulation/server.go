@@ -44,6 +44,7 @@ type server struct {
 	partitioned    bool // from the replicas, but not from its peers
 	reportFault    reportFault
 	noMetrics      bool
+	refusedScrapes int              // how many of the next requests for its metrics fail
 	deleteDelay    time.Duration    // holds back the next delete request
 	slowDeletes    time.Duration    // holds back every delete request
 	rejectsDeletes bool             // with an HTTP error
