@@ -73,7 +73,7 @@ type purger struct {
 	// streams judges whether the servers' reports cover began, which is when this leader started the job.
 	streams *streams
 	began   time.Time
-	// initialWrites holds, by registration ID, how many keys had entered each L1 by then. Only a model's purge has it.
+	// initialWrites holds, by registration ID, how many keys had entered each L1 when a model's purge began.
 	initialWrites map[uint64]int64
 	// warned holds the warnings so far. The record may have a condensed list.
 	warned []purge.Finding
@@ -153,7 +153,7 @@ func newPurger(r *Run) *purger {
 func (p *purger) prepare(t *plan.Task) error {
 	if p.spec.Model != "" {
 		p.initialWrites = p.readWrites(t)
-		p.began = p.Now()
+		p.began, p.lastDeleteAt = p.Now(), p.Now()
 	}
 	if p.progress.Phase != purge.PhaseSurvey {
 		return p.readClocks(t)

@@ -112,8 +112,9 @@ const (
 )
 
 // probeServer finds out whether a silent server is idle, or whether its last report is lost or stuck in a relay. It has
-// the server prefetch prompts that it should hold, until one is found. That transfers nothing, but causes an access
-// event. The sequence number of its report reveals a loss, and the timestamp a delay.
+// the server prefetch prompts that it should hold, until one is found. That causes an access event, and
+// transfers at most a prefix that the server lacks. The sequence number of its report reveals a loss, and the timestamp
+// a delay.
 func (s *streams) probeServer(t *plan.Task, server directory.Server, prompts []plan.Prompt) probeOutcome {
 	outcome := probeImpossible
 	for _, prompt := range prompts {
