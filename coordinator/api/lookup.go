@@ -175,7 +175,8 @@ func (s *Server) serveLookupByTokens(out *listWriter, bufs *lookupBuffers) error
 				bufs.tokenIDsJSON = wire.AppendTokens(bufs.tokenIDsJSON, tokenIDs)
 			}
 			out.buf = bufs.results.Append(out.buf, hash, bufs.chunkByRankGroup[:len(rankGroups)], bufs.tokenIDsJSON)
-			if out.flushIfFull(); out.isAbandoned() {
+			out.flushIfFull()
+			if out.isAbandoned() {
 				return nil
 			}
 		}
@@ -227,7 +228,8 @@ func (s *Server) serveLookupByKeys(out *listWriter, bufs *lookupBuffers) {
 		out.buf = append(append(out.buf, `,"token_ids":[`...), bufs.tokenIDsJSON...)
 		out.buf = strconv.AppendUint(append(out.buf, `],"access_count":`...), entry.Accesses, 10)
 		out.buf = append(out.buf, `},`...)
-		if out.flushIfFull(); out.isAbandoned() {
+		out.flushIfFull()
+		if out.isAbandoned() {
 			return
 		}
 	}

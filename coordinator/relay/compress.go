@@ -36,7 +36,7 @@ func newGzipWriter(level int) *gzip.Writer {
 	return w
 }
 
-// compress copies in to out in gzip format. length is that of in, or -1 if it is unknown. The end of a long body is
+// compress copies in to out in gzip format. length is the size of the input, or -1. The end of a long body is
 // stored uncompressed, in a second gzip member.
 func compress(out io.Writer, in io.Reader, length int64, comment string) error {
 	limit := int64(maxCompressedBytes)

@@ -85,10 +85,14 @@ func AppendTokens(b []byte, ids []uint32) []byte {
 			n = len(append(strconv.AppendUint(b[:n], uint64(id), 10), ','))
 			continue
 		}
+		const (
+			lastDigit = 1 << 40             // a bit of the sixth digit, which is written even if it is zero
+			template  = 0x2c_3030_3030_3030 // "000000," with the first character in the low byte
+		)
 		digits := uint64(threeDigits[id/1000]) | uint64(threeDigits[id%1000])<<24
-		zeroBits := uint(bits.TrailingZeros64(digits|1<<40)) & 56 // of the leading zeros
-		binary.LittleEndian.PutUint64(b[n:n+8], (digits|'0'*lowBits>>16|','<<48)>>zeroBits)
-		n += 7 - int(zeroBits/8)
+		leadingZeros := uint(bits.TrailingZeros64(digits|lastDigit)) / 8
+		binary.LittleEndian.PutUint64(b[n:n+8], (digits|template)>>(8*leadingZeros))
+		n += len("000000,") - int(leadingZeros)
 	}
 	return b[:n-1]
 }

@@ -38,7 +38,9 @@ type ClientConn struct {
 	closed   atomic.Bool
 
 	unread []byte // pushed-back bytes, which Read returns first
-	Failed error  // if not nil, Read returns this error after the pushed-back bytes
+
+	// Failed, if not nil, is the error that Read returns after the pushed-back bytes. kvctrl no longer sets it.
+	Failed error
 }
 
 func (c *ClientConn) Read(p []byte) (int, error) {
