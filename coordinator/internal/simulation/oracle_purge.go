@@ -215,7 +215,9 @@ func (o *oracle) checkPurged(p *purgeRecord, warnings []purge.Finding) {
 				c.stored.knownAt == never && warnsOf(s.id, purge.ServerExpired, purge.NotVerified)
 			if c.tier == mpmodel.L2 {
 				// A report about a disk may turn out to be lost during the deletes, or only after the verdict.
+				// Only a listing finds a file whose event was dropped in an overflow.
 				excused = excused || warnsOf(disk, purge.ReportsLost) ||
+					c.stored.dropped && warnsOf(disk, purge.NotListed) ||
 					c.stored.knownAt > p.decidedAt && p.countAgreed[s] ||
 					slices.Contains(s.undeletable, c.Object) && warnsOf(disk, purge.NotConfirmed, purge.NotListed)
 			}
