@@ -47,8 +47,10 @@ func BenchmarkAgent(b *testing.B) {
 		r := Start(b, Options{Coordinator: true})
 		dir := b.TempDir()
 		// Every access to a FUSE mount without a daemon blocks, like one to a dead NFS server. Only the agent sees it.
-		deadMount := []string{"unshare", "--mount", "sh", "-c", `exec 3<>/dev/fuse && ` +
-			`mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0 dead "$0" && exec "$@"`, dir}
+		// The server's process is hidden, because the agent would otherwise scan the directory as the server sees it.
+		deadMount := []string{"unshare", "--mount", "sh", "-c",
+			`mount -t tmpfs hidden /proc/$PPID && exec 3<>/dev/fuse && ` +
+				`mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0 dead "$0" && exec "$@"`, dir}
 		if output, err := exec.Command(deadMount[0], append(deadMount[1:], "true")...).CombinedOutput(); err != nil {
 			b.Skipf("cannot mount a FUSE file system: %v: %s", err, output)
 		}
