@@ -210,10 +210,15 @@ func (o *oracle) checkPurged(p *purgeRecord, warnings []purge.Finding) {
 			})
 		}
 		disk := s.id + "/" + s.config.Adapter
+		_, registered := w.directory().Server(s.id)
+		isExiting := s.process != nil && s.process.departing && !registered
 		for _, c := range o.history(s).ordered {
 			excused := c.stored.undelivered ||
 				c.stored.knownAt == never && warnsOf(s.id, purge.ServerExpired, purge.NotVerified)
-			if c.tier == mpmodel.L2 {
+			if c.tier == mpmodel.L1 {
+				// An expired server cannot be asked about the events that it has lost.
+				excused = excused || isExiting || warnsOf(s.id, purge.ServerExpired) && !o.isIndexed(s, c.Object)
+			} else {
 				// A report about a disk may turn out to be lost during the deletes, or only after the verdict.
 				// Only a listing finds a file whose event was dropped in an overflow.
 				excused = excused || warnsOf(disk, purge.ReportsLost) ||

@@ -165,3 +165,41 @@ func TestPurge_OfAModelChecksAnIdleServer(t *testing.T) {
 		})
 	}
 }
+
+// Server b holds a prompt that the index lacks, and leaves the fleet while the purge runs.
+func TestPurge_UncheckedServerLeaves(t *testing.T) {
+	t.Run("expires after a gap", func(t *testing.T) {
+		s := newScript(t, "")
+		s.b.reportFault = reportsLost
+		s.store(s.b, dense, 1)
+		s.runFor(2 * flushInterval)
+		s.b.reportFault = reportsDelivered
+		s.b.process.cache.Store(s.time(), s.newPrompt(dense, "other", []int64{9, 9, 9, 9}).Prompt)
+		s.runFor(2 * flushInterval)
+		s.b.partitioned = true
+
+		s.wantPurge("success, server_expired mp-1")
+		s.wantVerification(false)
+	})
+	t.Run("deregisters after an overflow", func(t *testing.T) {
+		s := newScript(t, "")
+		s.b.process.cache.FloodQueue(true)
+		s.store(s.b, dense, 1)
+		s.b.process.cache.FloodQueue(false)
+		other := s.newPrompt(hybrid, "other", []int64{1, 2, 3, 4})
+		s.every(fixed(time.Second), func() bool {
+			s.b.process.cache.Lookup(s.time(), other.Prompt).Finish(s.time())
+			return !s.b.process.departing
+		})
+		s.inPhase(purge.PhaseErase, func() {
+			s.b.deregister()
+			s.b.process.departing = true
+		})
+
+		s.wantPurge("success")
+		inspected, _ := s.wantVerification(true).Inspected.List()
+		if len(inspected) != 1 || inspected[0].Server != s.a.id {
+			t.Errorf("inspected = %+v, want only %s", inspected, s.a.id)
+		}
+	})
+}
