@@ -2,11 +2,8 @@ package relay
 
 import (
 	"bufio"
-	"bytes"
-	"errors"
 	"io"
 	"math"
-	"slices"
 	"sync"
 
 	"github.com/klauspost/compress/gzip"
@@ -66,55 +63,4 @@ func (c *compressor) writeMember(w *gzip.Writer, in io.Reader, maxBytes int64, c
 		return n, err
 	}
 	return n, w.Close()
-}
-
-// maxPlainBytes is the size up to which the next body to deliver is held in memory uncompressed.
-const maxPlainBytes = 4 << 20
-
-// plainCopy collects a body, unless it exceeds maxPlainBytes. Writes never fail.
-type plainCopy struct {
-	body []byte // nil if the body is too long
-	size int64
-}
-
-func (c *plainCopy) Write(p []byte) (int, error) {
-	if c.size += int64(len(p)); c.size > maxPlainBytes {
-		c.body = nil
-		return len(p), nil
-	}
-	if len(p) > cap(c.body)-len(c.body) { // append alone would grow a large slice in many small steps.
-		c.body = slices.Grow(c.body, min(2*int(c.size), maxPlainBytes)-len(c.body))
-	}
-	c.body = append(c.body, p...)
-	return len(p), nil
-}
-
-// queuedBody reads the original body of an entry.
-type queuedBody struct {
-	io.Reader
-	io.Closer
-	size int64
-	// unverifiedSender is the fingerprint of the sender's credential, or "" if the relay has authorized it. It is
-	// stored as the gzip comment.
-	unverifiedSender string
-}
-
-// decompress verifies the checksum of a compressed body, and returns its reader. It calls closer after an error, or
-// when the reader is closed.
-func decompress(in io.ReadSeeker, closer io.Closer) (*queuedBody, error) {
-	var plain plainCopy
-	unzipped, err := gzip.NewReader(in)
-	if err == nil {
-		_, err = io.Copy(&plain, unzipped) // Reading to the end verifies the checksum.
-	}
-	var body io.Reader = bytes.NewReader(plain.body)
-	if err == nil && plain.body == nil {
-		if _, err = in.Seek(0, io.SeekStart); err == nil {
-			body, err = unzipped, unzipped.Reset(in)
-		}
-	}
-	if err != nil {
-		return nil, errors.Join(err, closer.Close())
-	}
-	return &queuedBody{Reader: body, Closer: closer, size: plain.size, unverifiedSender: unzipped.Comment}, nil
 }

@@ -124,6 +124,7 @@ func (r *Relay) deliverTo(
 		isTemporary := errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
 		return !isTemporary, fmt.Errorf("the file cannot be read: %w", err)
 	}
+	defer body.Close()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	c, isFinal := r.credentialFor(body.unverifiedSender)

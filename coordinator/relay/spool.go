@@ -55,7 +55,7 @@ type spoolEntry struct {
 	memory     *memoryEntry // nil if the entry has a file
 
 	// An entry that finds the queue empty keeps its original body, which saves the delivery from decompressing it.
-	plain            []byte
+	plain            *plainCopy
 	unverifiedSender string // valid with plain
 }
 
@@ -154,10 +154,11 @@ var errBadBody = errors.New("incomplete request body")
 // field memory is set.
 func (s *spool) append(body io.Reader, length int64, unverifiedSender string) (spoolEntry, error) {
 	d := s.newDraft()
-	var plain plainCopy
+	var plain *plainCopy
+	defer func() { plain.release() }() // unless the entry keeps it
 	if _, hasBacklog := s.oldest(); !hasBacklog && length > 0 && length <= maxPlainBytes {
-		plain.body = make([]byte, 0, length)
-		body = io.TeeReader(body, &plain)
+		plain = newPlainCopy()
+		body = io.TeeReader(body, plain)
 	}
 	if err := compress(d, body, length, unverifiedSender); err != nil {
 		d.discard()
@@ -184,8 +185,8 @@ func (s *spool) append(body io.Reader, length int64, unverifiedSender string) (s
 		return spoolEntry{}, d.diskErr
 	}
 	s.mu.Lock()
-	if len(s.waiting) == 0 {
-		entry.plain, entry.unverifiedSender = plain.body, unverifiedSender
+	if len(s.waiting) == 0 && plain != nil && plain.isComplete() {
+		entry.plain, entry.unverifiedSender, plain = plain, unverifiedSender, nil
 	}
 	s.waiting = append(s.waiting, entry)
 	s.mu.Unlock()
@@ -240,12 +241,12 @@ func (s *spool) oldest() (entry spoolEntry, ok bool) {
 	return s.waiting[0], true
 }
 
-// open returns a reader of an entry's original body, or an error if it is damaged. The caller must close the reader.
+// open returns a reader of an entry's original body, or an error if it is damaged. The caller must close the reader
+// before it dequeues the entry.
 func (s *spool) open(entry spoolEntry) (*queuedBody, error) {
 	if entry.plain != nil {
-		body := bytes.NewReader(entry.plain)
 		return &queuedBody{
-			Reader: body, Closer: io.NopCloser(body), size: body.Size(), unverifiedSender: entry.unverifiedSender,
+			size: entry.plain.size, unverifiedSender: entry.unverifiedSender, reader: bytes.NewReader(entry.plain.body),
 		}, nil
 	}
 	if entry.memory != nil {
@@ -308,6 +309,7 @@ func (s *spool) pop(entry spoolEntry) {
 		s.memoryBytes.Add(-entry.bytes)
 		close(entry.memory.dequeued)
 	}
+	entry.plain.release()
 	s.waiting[0] = spoolEntry{} // Release the body.
 	s.waiting = s.waiting[1:]
 	s.usedBytes -= entry.bytes

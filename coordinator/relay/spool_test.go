@@ -7,6 +7,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -232,6 +233,29 @@ func TestSpool_OpensBodiesAroundThePlainLimit(t *testing.T) {
 					i, len(got), body.size, body.unverifiedSender, err, size)
 			}
 		}
+	}
+}
+
+// The HTTP transport may go on reading a request's body after an early response.
+func TestSpool_ClosedBodyDoesNotExposeRecycledMemory(t *testing.T) {
+	s := mustOpen(t, t.TempDir(), 1<<20)
+	mustAppend(t, s, "from memory", "from a file")
+	for range 2 {
+		entry, _ := s.oldest()
+		body, err := s.open(entry)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := errors.Join(body.Close(), body.Close(), s.remove(entry)); err != nil {
+			t.Fatal(err)
+		}
+		if got, err := io.ReadAll(body); len(got) > 0 || err == nil {
+			t.Errorf("entry %d: read %q, %v after Close; want an error", entry.seq, got, err)
+		}
+	}
+	mustAppend(t, s, "a", "b")
+	if got, want := drain(t, s), []string{"a", "b"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }
 
