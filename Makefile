@@ -34,7 +34,7 @@ AT          ?=
 
 .DEFAULT_GOAL := help
 .PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance clean page screenshots tools go libzmq haproxy promtool netns python chromium
-.PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-stores test-compile
+.PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-stores test-compile test-compile-race
 
 help:
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { line = sprintf("  make %-13s %s\n", $$1, $$2); if ($$1 ~ /^(run|check|test)$$/) first = first line; else others = others line } \
@@ -82,6 +82,9 @@ test: tools build ## run make check, the simulated cluster, the end-to-end and b
 # Compile the tests without running them.
 test-compile: go
 	@scripts/test.sh compile
+
+test-compile-race: go
+	@scripts/test.sh compile-race
 
 test-long: tools ## run three replicas under load and faults, and an upgrade from the previous release
 	@scripts/test.sh long $(GOTESTFLAGS)

@@ -84,8 +84,8 @@ list_skipped() {
 	echo "The race detector, the linters and the tests with real LMCache have their own targets; see make help."
 }
 
-# compile builds the tests without linking or running them. A test that does not compile is reported when it runs.
-compile() { GOGC=$test_gogc go list -e -test -export ./... >/dev/null; }
+# compile [FLAG...] PACKAGE... builds tests without linking or running them. Errors are reported when the tests run.
+compile() { GOGC=$test_gogc go list -e -test -export "$@" >/dev/null; }
 
 check_format() { make -s --no-print-directory format; }
 python_tests() { (cd "$1" && python3 -m unittest -q); }
@@ -122,11 +122,15 @@ unit)
 	gotest "unit tests" "$(packages_except $e2e)" -short -p 4 -parallel 8 -tags nosim -skip '^TestSim_' "$@"
 	;;
 compile)
-	compile
+	compile ./...
+	;;
+compile-race)
+	# shellcheck disable=SC2046,SC2086
+	compile -race $(packages_except $single_threaded)
 	;;
 short)
 	echo "compiling the tests"
-	compile
+	compile ./...
 	# The end-to-end and browser tests mostly wait, so they run beside the others.
 	report_tests $e2e -short >"$dir/background" &
 	export GOGC=$test_gogc

@@ -12,7 +12,8 @@ import (
 // The GitHub workflows run the same stages as .ci/run, and each stage is a make target.
 func TestWorkflowsRunEveryStage(t *testing.T) {
 	targets := matchedWords(t, "Makefile", `(?m)^([a-z0-9-]+):`)
-	for workflow, lists := range map[string]string{"ci.yml": "real_time|cpu_bound", "nightly.yml": "nightly"} {
+	stageLists := map[string]string{"ci.yml": "real_time|cpu_bound|background", "nightly.yml": "nightly"}
+	for workflow, lists := range stageLists {
 		want := matchedWords(t, ".ci/run", `(?:`+lists+`)_stages='([^']+)'`)
 		got := matchedWords(t, ".github/workflows/"+workflow, `(?m)^ {10}- ([a-z -]+)$`)
 		if len(want) == 0 || !slices.Equal(got, want) {
