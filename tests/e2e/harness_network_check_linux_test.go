@@ -7,7 +7,6 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"runtime"
 	"testing"
 	"time"
 )
@@ -51,26 +50,16 @@ func TestNetwork_Directions(t *testing.T) {
 // listenIn opens a socket in a namespace.
 func listenIn(t *testing.T, namespace, host string) *net.UDPConn {
 	t.Helper()
-	type opened struct {
-		conn *net.UDPConn
-		err  error
+	var conn *net.UDPConn
+	err := inNamespace(namespace, func() (err error) {
+		conn, err = net.ListenUDP("udp4", &net.UDPAddr{IP: net.ParseIP(host)})
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
 	}
-	done := make(chan opened)
-	go func() { // ends at once, and its thread with it
-		runtime.LockOSThread()
-		err := enterNamespace(namespace)
-		var conn *net.UDPConn
-		if err == nil {
-			conn, err = net.ListenUDP("udp4", &net.UDPAddr{IP: net.ParseIP(host)})
-		}
-		done <- opened{conn, err}
-	}()
-	o := <-done
-	if o.err != nil {
-		t.Fatal(o.err)
-	}
-	t.Cleanup(func() { o.conn.Close() })
-	return o.conn
+	t.Cleanup(func() { conn.Close() })
+	return conn
 }
 
 // sends reports whether what one socket sends reaches another. Packets may be dropped while an address is being

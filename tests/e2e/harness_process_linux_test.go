@@ -5,13 +5,14 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime"
 	"syscall"
 
 	"golang.org/x/sys/unix"
 )
 
-// sysProcAttr makes the kernel kill the replica when the test process ends, for whatever
-// reason. The signal depends on the thread that started the replica: see process.run.
+// sysProcAttr makes the kernel kill a child when the test process ends, for whatever reason. Strictly, that happens when
+// the thread that started the child ends, so no goroutine of these tests may exit while it is locked to its thread.
 func sysProcAttr() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }
@@ -19,21 +20,33 @@ func sysProcAttr() *syscall.SysProcAttr {
 // namespaces is the directory in which ip netns keeps named network namespaces.
 const namespaces = "/run/netns"
 
-// enterNamespace moves the calling thread, which must be locked, into a network namespace.
-// Processes that it starts from now on run there. "" means the current one.
-func enterNamespace(name string) error {
+// inNamespace calls f in a network namespace, where the processes and sockets that f creates remain. "" means the
+// current one.
+func inNamespace(name string, f func() error) error {
 	if name == "" {
-		return nil
+		return f()
 	}
-	f, err := os.Open(filepath.Join(namespaces, name))
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	original, err := os.Open("/proc/thread-self/ns/net")
 	if err != nil {
 		return err
 	}
-	defer f.Close()
-	if err := unix.Setns(int(f.Fd()), unix.CLONE_NEWNET); err != nil {
+	defer original.Close()
+	target, err := os.Open(filepath.Join(namespaces, name))
+	if err != nil {
+		return err
+	}
+	defer target.Close()
+	if err := unix.Setns(int(target.Fd()), unix.CLONE_NEWNET); err != nil {
 		return fmt.Errorf("enter network namespace %s: %w", name, err)
 	}
-	return nil
+	defer func() {
+		if err := unix.Setns(int(original.Fd()), unix.CLONE_NEWNET); err != nil {
+			panic(fmt.Sprintf("leave network namespace %s: %v", name, err)) // Other tests would run there.
+		}
+	}()
+	return f()
 }
 
 // isStopped reports whether all threads of a process are stopped.

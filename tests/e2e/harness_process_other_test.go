@@ -14,12 +14,12 @@ import (
 // kill it.
 func sysProcAttr() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
 
-// enterNamespace is for Linux only.
-func enterNamespace(name string) error {
+// inNamespace supports only the current network namespace.
+func inNamespace(name string, f func() error) error {
 	if name != "" {
 		return fmt.Errorf("network namespace %s: supported only on Linux", name)
 	}
-	return nil
+	return f()
 }
 
 // isStopped reports whether a process is stopped.

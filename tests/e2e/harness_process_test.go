@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"runtime"
 	"syscall"
 	"time"
 )
@@ -24,37 +23,18 @@ func launch(binary string, args, env []string, logPath, namespace string) (*proc
 	if err != nil {
 		return nil, err
 	}
+	defer log.Close()
 	cmd := exec.Command(binary, args...)
 	cmd.Env, cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = env, log, log, sysProcAttr()
-	p := &process{cmd: cmd, done: make(chan struct{})}
-	started := make(chan error, 1)
-	go p.run(log, namespace, started)
-	if err := <-started; err != nil {
-		<-p.done
+	if err := inNamespace(namespace, cmd.Start); err != nil {
 		return nil, fmt.Errorf("start %s: %w", binary, err)
 	}
+	p := &process{cmd: cmd, done: make(chan struct{})}
+	go func() {
+		defer close(p.done)
+		p.err = cmd.Wait()
+	}()
 	return p, nil
-}
-
-// run starts the process and waits for it to exit. It stays on
-// its thread, because the kernel kills the child when the thread that started it ends. A
-// thread that has entered a network namespace is never reused.
-func (p *process) run(log *os.File, namespace string, started chan<- error) {
-	runtime.LockOSThread()
-	if namespace == "" {
-		defer runtime.UnlockOSThread()
-	}
-	defer close(p.done)
-	defer log.Close()
-	err := enterNamespace(namespace)
-	if err == nil {
-		err = p.cmd.Start()
-	}
-	started <- err
-	if err != nil {
-		return
-	}
-	p.err = p.cmd.Wait()
 }
 
 func (p *process) signal(s os.Signal) error {
