@@ -76,6 +76,8 @@ type change struct {
 	undelivered bool
 	// dropped is true if the event did not fit into the server's queue.
 	dropped bool
+	// skipped is true if a later report has arrived without the one that carried the event.
+	skipped bool
 }
 
 // deletion is a delete request.
@@ -221,7 +223,7 @@ func (o *oracle) reportApplied(r reportRecord) {
 	h := o.history(r.process.server)
 	h.inFlight = slices.DeleteFunc(h.inFlight, func(c *change) bool {
 		if c.report <= r.number {
-			c.knownAt = min(c.knownAt, o.w.now)
+			c.knownAt, c.skipped = min(c.knownAt, o.w.now), c.report < r.number
 		}
 		return c.report <= r.number
 	})

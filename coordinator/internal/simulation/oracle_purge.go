@@ -217,7 +217,7 @@ func (o *oracle) checkPurged(p *purgeRecord, warnings []purge.Finding) {
 				c.stored.knownAt == never && warnsOf(s.id, purge.ServerExpired, purge.NotVerified)
 			if c.tier == mpmodel.L1 {
 				// An expired server cannot be asked about the events that it has lost.
-				excused = excused || isExiting || warnsOf(s.id, purge.ServerExpired) && !o.isIndexed(s, c.Object)
+				excused = excused || isExiting || c.stored.skipped && warnsOf(s.id, purge.ServerExpired)
 			} else {
 				// A report about a disk may turn out to be lost during the deletes, or only after the verdict.
 				// Only a listing finds a file whose event was dropped in an overflow.
