@@ -91,6 +91,8 @@ kvctrl.mp.values is .Values.mpServers as JSON. It repeats the defaults of values
   {{- fail (printf "config.hash-algorithm must be blake3, builtin, sha256, sha256_cbor, xxhash or xxhash_cbor, not %s" $algorithm) -}}
 {{- else if not (or $hasSeed (has $algorithm (list "blake3" "builtin"))) -}}
   {{- fail (printf "config.hash-algorithm %s requires PYTHONHASHSEED in extraEnv" $algorithm) -}}
+{{- else if and (eq $algorithm "builtin") (hasSuffix "/vllm-openai" (include "kvctrl.mp.values" . | fromJson).image.repository) -}}
+  {{- fail "config.hash-algorithm builtin is for servers without vLLM, but mpServers.image contains it: use blake3" -}}
 {{- end -}}
 {{- if and (hasKey $config "mp-chunk-size") (lt (get $config "mp-chunk-size" | int) 1) -}}
   {{- fail (printf "config.mp-chunk-size must be a positive number of tokens, not %v" (get $config "mp-chunk-size")) -}}
