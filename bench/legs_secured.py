@@ -13,7 +13,7 @@ from systems import System
 
 TOKENS = 2048
 ROUNDS, ROUND_SECONDS, INGEST_SECONDS = 8, 1, 10
-MAX_CPU_RATIO = 1.35  # of a secured to a plaintext request on the fast path
+MAX_CPU_RATIO = 1.35  # of a secured to a plaintext /lookup or /query, whose responses are short
 MAX_LOAD_AVERAGE = 3  # above it, throughput depends on the machine's other work
 
 

@@ -65,6 +65,7 @@ readme_request() {
 	local block got want
 	block=$(sed -n "\\,^\$ curl .*$1 ,,/^{/p" README.md)
 	want=$(tail -n 1 <<<"$block")
+	[ -n "$want" ] || fail "README.md has no request for $1"
 	got=$(sh -c "$(sed '$d; s/^\$ curl/curl -sS --max-time 60/' <<<"$block")")
 	echo "POST $1: got $got, want $want"
 	grep -qx "$(sed 's/[.[]/\\&/g; s/…/.*/g' <<<"$want")" <<<"$got"

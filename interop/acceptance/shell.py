@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import shlex
@@ -51,11 +52,10 @@ class Shell:
 
     def close(self) -> None:
         """Ends the shell, and waits for its exit trap."""
-        assert self._process.stdin
-        if self._process.poll() is not None:
-            return
-        if self._is_busy:
+        assert self._process.stdin and self._process.stdout
+        if self._is_busy and self._process.poll() is None:  # An idle shell gets no signal, which could interrupt the trap.
             os.killpg(self._process.pid, signal.SIGTERM)
-        else:
-            self._process.stdin.close()  # A signal as well could interrupt the trap.
+        with contextlib.suppress(BrokenPipeError):
+            self._process.stdin.close()
         self._process.wait()
+        self._process.stdout.close()
