@@ -43,6 +43,17 @@ const (
 //
 // Cost: Lookup does not allocate once result has grown to the required size.
 func (t *Table) Lookup(f Family, hashes []byte, result *Found) {
+	t.LookupUnsorted(f, hashes, result)
+	for _, chunk := range result.Chunks {
+		if len(chunk.Copies) > 1 {
+			slices.SortFunc(chunk.Copies, Copy.compare)
+		}
+	}
+}
+
+// LookupUnsorted is like Lookup, but lists each chunk's copies in no particular order. That is about ten times as fast
+// for a chunk that thousands of servers hold.
+func (t *Table) LookupUnsorted(f Family, hashes []byte, result *Found) {
 	result.Chunks = result.Chunks[:0]
 	result.copies = result.copies[:0]
 	if f.Width < 1 || f.Width > MaxHash {
@@ -63,11 +74,6 @@ func (t *Table) Lookup(f Family, hashes []byte, result *Found) {
 		}
 		t.mu.RUnlock()
 
-		for _, chunk := range result.Chunks[batchStart:] {
-			if len(chunk.Copies) > 1 {
-				slices.SortFunc(chunk.Copies, Copy.compare)
-			}
-		}
 		numDone := len(result.Chunks) - batchStart
 		hashes = hashes[numDone*f.Width:]
 	}

@@ -164,7 +164,7 @@ func (w *storeWatcher) classify(server *directory.Server, family *chunks.Family,
 	for hashes := run.Hashes; len(hashes) > 0 && family.Width > 0; {
 		batch := hashes[:min(len(hashes), batchChunks*family.Width)]
 		hashes = hashes[len(batch):]
-		table.Lookup(*family, batch, &w.found)
+		table.LookupUnsorted(*family, batch, &w.found)
 		for i := range w.found.Chunks {
 			var loadable, onOthers, onLeaving bool
 			for _, c := range w.found.Chunks[i].Copies {
