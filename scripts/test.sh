@@ -131,10 +131,9 @@ compile-race)
 short)
 	echo "compiling the tests"
 	compile ./...
-	# The end-to-end and browser tests mostly wait, so they run beside the others.
+	(export GOGC=$test_gogc && report_tests "$(packages_except $e2e)" -short -p 3 -parallel 8)
+	# The end-to-end tests run in real time, so they do not share the cores with the simulations.
 	report_tests $e2e -short >"$dir/background" &
-	export GOGC=$test_gogc
-	report_tests "$(packages_except $e2e)" -short -p 3 -parallel 8
 	step gofmt check_format
 	step "Python tests of bench" python_tests bench
 	step "Python tests of interop" python_tests interop

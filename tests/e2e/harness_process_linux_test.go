@@ -11,8 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// sysProcAttr makes the kernel kill a child when the test process ends, for whatever reason. Strictly, that happens when
-// the thread that started the child ends, so no goroutine of these tests may exit while it is locked to its thread.
+// sysProcAttr makes the kernel kill a child when the test process ends, for whatever reason. It also does so when the
+// thread that started the child ends, so no goroutine of these tests may exit while it is locked to its thread.
 func sysProcAttr() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }

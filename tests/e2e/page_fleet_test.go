@@ -195,9 +195,9 @@ func BenchmarkFirstScreen(b *testing.B) {
 	b.ReportMetric(float64(cpu.Milliseconds())/float64(b.N), "cpu-ms/screen")
 }
 
-// TestPage_LargeFleetWithHostileNames checks every view of the coordinator plane.
+// TestPage_LargeFleetWithHostileNames checks every view of the coordinator plane. It runs alone, because its mock
+// servers would starve those of other tests.
 func TestPage_LargeFleetWithHostileNames(t *testing.T) {
-	t.Parallel()
 	b, r := browser.Start(t), startFleet(t, largeFleet)
 	p := b.Open(r.URL("/"), 1440, 900)
 
