@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"maps"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -74,5 +75,23 @@ func TestStats_LostCommandIsNotTimed(t *testing.T) {
 	s := f.exec.Stats()
 	if s.Commands[registry.CommandClear].Count != 0 || s.Finished[Outcome{registry.CommandClear, "unknown"}] != 1 {
 		t.Errorf("got stats %+v, want one unknown outcome and no duration", s)
+	}
+}
+
+// A scrape reads the stats while commands finish, so they must not share memory with the executor.
+func TestStats_AreACopy(t *testing.T) {
+	f := newFixture(t, Options{})
+	f.startEngine("i", replyTokens(1))
+	clearOnce := func() {
+		if err := <-f.start(clearOf("i")); err != nil {
+			t.Fatal(err)
+		}
+	}
+	clearOnce()
+	stats := f.exec.Stats()
+	want := maps.Clone(stats.Finished)
+	clearOnce()
+	if !maps.Equal(stats.Finished, want) {
+		t.Errorf("got the outcomes %v after another command, want %v as before", stats.Finished, want)
 	}
 }

@@ -44,6 +44,8 @@ func TestLeadershipConfirmedAt(t *testing.T) {
 		"non-member":                     {three, []ack{{"x", 7, 900}}, -1},
 		"two of four others":             {five, []ack{{"b", 7, 900}, {"c", 7, 800}, {"d", 7, 700}}, 800},
 		"one of four others":             {five, []ack{{"b", 7, 900}}, -1},
+		"one of three others":            {voters("a", "b", "c", "d"), []ack{{"b", 7, 900}}, -1},
+		"the only other":                 {voters("a", "b"), []ack{{"b", 7, 900}}, 900},
 		"in an earlier term":             {three, []ack{{"b", 6, 900}}, -1},
 		"in an earlier and in this term": {three, []ack{{"b", 6, 900}, {"c", 7, 910}}, 910},
 		"in a later term":                {three, []ack{{"b", 0, 900}}, -1},

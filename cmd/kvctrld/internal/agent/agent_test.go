@@ -287,6 +287,18 @@ func TestAgent_ForgetsACrashedServer(t *testing.T) {
 	})
 }
 
+func TestAgent_ReplacesAServerThatRestartsWithANewID(t *testing.T) {
+	withNode(t, func(t *testing.T, n *node) {
+		n.addDisk("FSL2Adapter")
+		n.agent.registered(registration{"crashed", "192.0.2.1", 8080}, http.Header{"X-Lmcache-Api-Key": {"key"}})
+		n.register()
+		n.run(5 * time.Second)
+		if s := n.agent.takeSample(); s.servers != 1 || s.disks != 1 {
+			t.Errorf("got %+v, want one server and one disk", s)
+		}
+	})
+}
+
 func TestAgent_IsSilentAndPromptWhileItsServerStarts(t *testing.T) {
 	withNode(t, func(t *testing.T, n *node) {
 		n.addDisk("FSL2Adapter")

@@ -157,6 +157,26 @@ func TestTracker_DropsADiskThatNeverReturns(t *testing.T) {
 	}
 }
 
+func TestTracker_ReportsEndADisksAbsence(t *testing.T) {
+	f := newFleet(t)
+	s := f.start("mp-0", "10.0.0.1", 8080, "/cache")
+	s.store(key(0))
+	f.run(3 * time.Second)
+	s.process.Expire()
+	isAbsent := func() bool {
+		recorded, _ := f.Disks()
+		return recorded[0].AbsentSince != 0
+	}
+	if f.run(disks.Interval); !isAbsent() {
+		t.Fatal("got no absence for an expired server")
+	}
+	s.store(key(1))
+	f.step()
+	if _, registered := f.Server("mp-0"); registered || isAbsent() {
+		t.Errorf("got registered %t and absent %t after a report, want neither", registered, isAbsent())
+	}
+}
+
 func TestTracker_WritesNothingBelowLevel5(t *testing.T) {
 	f := newFleetAt(t, registry.Level4)
 	f.start("a", "10.0.0.1", 8080, "/cache").store(key(0))

@@ -27,6 +27,20 @@ func TestQuota_ConvergesWithoutRepeatingDeletes(t *testing.T) {
 	wantRequests(t, f, 2*time.Minute, "mp-0: [0 1]; mp-0: [2]; mp-0: [3]; mp-0: [4]; mp-0: [5]; mp-0: [6]")
 }
 
+func TestQuota_CountsTheUnreportedDeletesOfALimit(t *testing.T) {
+	f := newFleet(t)
+	s := f.addServer("fs")
+	s.storeEach(0, 20)
+	f.enforce(limitOf(10))
+	s.DelayReports(true)
+	if !f.RunUntil(time.Minute, func() bool { return s.countFiles(0, 20) <= 10 }) {
+		t.Fatal("the limit has evicted nothing")
+	}
+	f.takeRequests()
+	f.Directory().SetDefaultQuota(15 * chunkBytes)
+	wantRequests(t, f, 10*time.Second, "")
+}
+
 // The parts of a multi-node engine's chunk are useless alone, so eviction must not leave one behind.
 func TestQuota_DeletesAllPartsOfAMultiNodeChunk(t *testing.T) {
 	f := newFleet(t)
