@@ -10,15 +10,16 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-// beginSync starts a full sync, unless one is running.
-func (w *Worker) beginSync(ctx context.Context) {
+// beginSync starts a full sync, unless one is running or has ended since the heartbeat that received the command. The
+// controller repeats its command until a sync starts. LMCache's syncs last for seconds, so it ignores the repetitions,
+// but a test's sync can be quicker than a heartbeat.
+func (w *Worker) beginSync(ctx context.Context, syncsAtHeartbeat uint64) {
 	w.mu.Lock()
-	busy := w.syncing
-	w.syncing = true
-	w.mu.Unlock()
-	if busy {
+	defer w.mu.Unlock()
+	if w.syncing || w.stats.Syncs != syncsAtHeartbeat {
 		return
 	}
+	w.syncing = true
 	w.group.Go(func() error {
 		good := w.fullSync(ctx)
 		w.mu.Lock()

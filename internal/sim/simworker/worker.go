@@ -203,6 +203,7 @@ func (w *Worker) sendHeartbeats(ctx context.Context) error {
 		if w.heartbeatsStopped.Load() {
 			break
 		}
+		syncsBefore := w.Stats().Syncs
 		m, err := asks.call(ctx, &lmcache.HeartbeatMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
 			IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL})
 		if err != nil {
@@ -222,7 +223,7 @@ func (w *Worker) sendHeartbeats(ctx context.Context) error {
 		}
 		for _, c := range ret.Commands {
 			if c.CommandType == "full_sync" {
-				w.beginSync(ctx)
+				w.beginSync(ctx, syncsBefore)
 			}
 		}
 	}
