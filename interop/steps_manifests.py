@@ -146,6 +146,7 @@ def _(stand: ManifestsStand) -> Any:
         "mpServers.extraEnv": servers(extraEnv=[SEED]),
         "config.hash-algorithm must be": {**servers(), "config": {"hash-algorithm": "md5"}},
         "config.hash-algorithm sha256 requires PYTHONHASHSEED": {**servers(), "config": {"hash-algorithm": "sha256"}},
+        "config.hash-algorithm has the seed 0": {**servers(), "config": {"hash-algorithm": "sha256@seed=0"}, "extraEnv": [SEED]},
         "builtin is for servers without vLLM": {**servers(), "config": {"hash-algorithm": "builtin"}},
         "config.mp-chunk-size must be": {**servers(), "config": {"mp-chunk-size": "large"}},
         "config.chunk-size": {**servers(), "inProcess": {"enabled": False}, "config": {"chunk-size": 512}},

@@ -82,11 +82,17 @@ kvctrl.mp.values is .Values.mpServers as JSON. It repeats the defaults of values
     {{- fail "mpServers.extraEnv must not set PYTHONHASHSEED: use extraEnv, which passes it to the replicas and the servers" -}}
   {{- end -}}
 {{- end -}}
+{{- $algorithm := get $config "hash-algorithm" | default "blake3" | toString -}}
+{{- $seed := regexFind "@seed=[^,]*" $algorithm | trimPrefix "@seed=" -}}
 {{- $hasSeed := false -}}
 {{- range .Values.extraEnv -}}
-  {{- $hasSeed = or $hasSeed (eq .name "PYTHONHASHSEED") -}}
+  {{- if eq .name "PYTHONHASHSEED" -}}
+    {{- $hasSeed = true -}}
+    {{- if and $seed .value (ne $seed (toString .value)) -}}
+      {{- fail (printf "config.hash-algorithm has the seed %s, but the servers get PYTHONHASHSEED=%v: make them equal" $seed .value) -}}
+    {{- end -}}
+  {{- end -}}
 {{- end -}}
-{{- $algorithm := get $config "hash-algorithm" | default "blake3" | toString -}}
 {{- if not (regexMatch "^(blake3|(builtin|(sha256|xxhash)(_cbor)?)(@seed=.+)?)$" $algorithm) -}}
   {{- fail (printf "config.hash-algorithm must be blake3, builtin, sha256, sha256_cbor, xxhash or xxhash_cbor, not %s" $algorithm) -}}
 {{- else if not (or $hasSeed (has $algorithm (list "blake3" "builtin"))) -}}
