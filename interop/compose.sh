@@ -65,7 +65,6 @@ readme_request() {
 	local block got want
 	block=$(sed -n "\\,^\$ curl .*$1 ,,/^{/p" README.md)
 	want=$(tail -n 1 <<<"$block")
-	[ -n "$want" ] || fail "README.md has no request for $1"
 	got=$(sh -c "$(sed '$d; s/^\$ curl/curl -sS --max-time 60/' <<<"$block")")
 	echo "POST $1: got $got, want $want"
 	grep -qx "$(sed 's/[.[]/\\&/g; s/…/.*/g' <<<"$want")" <<<"$got"
@@ -89,6 +88,9 @@ clean_up() {
 	docker compose --progress quiet down --volumes
 }
 
+for path in /lookup /clear; do
+	grep -q "^\$ curl .*$path " README.md || fail "README.md has no request for $path"
+done
 start=$(grep '^docker compose build' README.md)
 if [ "${1:-}" = --prebuilt ]; then
 	for name in kvctrld front; do docker load --quiet --input "$IMAGES/$name.tar"; done
