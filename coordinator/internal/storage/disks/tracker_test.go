@@ -157,7 +157,7 @@ func TestTracker_DropsADiskThatNeverReturns(t *testing.T) {
 	}
 }
 
-func TestTracker_ReportsEndADisksAbsence(t *testing.T) {
+func TestTracker_ReportClearsAbsence(t *testing.T) {
 	f := newFleet(t)
 	s := f.start("mp-0", "10.0.0.1", 8080, "/cache")
 	s.store(key(0))
@@ -165,6 +165,9 @@ func TestTracker_ReportsEndADisksAbsence(t *testing.T) {
 	s.process.Expire()
 	isAbsent := func() bool {
 		recorded, _ := f.Disks()
+		if len(recorded) != 1 {
+			t.Fatalf("got the records %+v, want one", recorded)
+		}
 		return recorded[0].AbsentSince != 0
 	}
 	if f.run(disks.Interval); !isAbsent() {
