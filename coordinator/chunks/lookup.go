@@ -18,7 +18,8 @@ type Found struct {
 
 // Chunk is the result of a lookup for one chunk in one key family.
 type Chunk struct {
-	// Copies lists the visible copies, sorted by instance, tier and backend. It is empty if the chunk is not stored.
+	// Copies lists the visible copies, and is empty if the chunk is not stored. Lookup sorts them by instance, tier and
+	// backend.
 	Copies []Copy
 	// Accesses has, for each rank index, the number of reads of the chunk, or 0 if that rank has no copy.
 	Accesses [ranksPerFamily]uint64

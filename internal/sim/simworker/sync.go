@@ -10,9 +10,9 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-// beginSync starts a full sync, unless one is running or has ended since the heartbeat that received the command. The
-// controller repeats its command until a sync starts. LMCache's syncs last for seconds, so it ignores the repetitions,
-// but a test's sync can be quicker than a heartbeat.
+// beginSync starts a full sync, unless one is running or has ended since the heartbeat was sent. The controller repeats
+// its command until a sync starts, so a slow response can carry a stale command. LMCache needs no such check, because
+// its syncs last for seconds.
 func (w *Worker) beginSync(ctx context.Context, syncsAtHeartbeat uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
