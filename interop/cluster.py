@@ -93,10 +93,14 @@ class Cluster:
 
     def transfer(self, to):
         """Transfers leadership, through the front."""
-        if self.leader() is not to:
+        def transferred():
             status, body = self.endpoint.request("POST", "/admin/transfer", {"node_id": to.name})
-            if status != 200:
+            # The target has one election timeout to take over, and one fsync on a busy disk can take longer.
+            if status != 200 and "did not take over in time" not in str(body):
                 raise RuntimeError(f"transfer to {to.name}: {status} {body}")
+            return status == 200
+        if self.leader() is not to:
+            wait_until(f"{to.name} takes over", transferred, 10, self.process)
         return self.leader()
 
     def wait_whole(self, seconds=60):
