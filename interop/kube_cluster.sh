@@ -69,7 +69,7 @@ images() {
 	mkdir -p "$work/context"
 	if ! buildah inspect --type image $debian >/dev/null 2>&1; then
 		rm -rf --one-file-system "$work/debian"
-		debootstrap --variant=minbase bookworm "$work/debian" >"$work/debootstrap.log"
+		debootstrap --variant=minbase bookworm "$work/debian" >"$work/debootstrap.log" || { tail "$work/debootstrap.log" >&2 && exit 1; }
 		rm -rf "$work"/debian/var/cache/apt/archives/*.deb "$work"/debian/var/lib/apt/lists/* "$work"/debian/usr/share/{doc,locale}/*
 		echo 'Dir::Cache::pkgcache ""; Dir::Cache::srcpkgcache ""; APT::Keep-Downloaded-Packages "false";' >"$work/debian/etc/apt/apt.conf.d/small"
 		base=$(buildah from scratch)
