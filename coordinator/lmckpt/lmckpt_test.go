@@ -9,6 +9,7 @@ import (
 	"math"
 	"os"
 	"reflect"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -168,6 +169,33 @@ func TestCheckpoint_ReadsLostEventCountAbove127(t *testing.T) {
 	c, err := ReadCheckpoint(bytes.NewReader(file))
 	if err != nil || c.Streams[1].Reported != 200 {
 		t.Errorf("got %+v, %v; want 200 lost events in the second stream", c, err)
+	}
+}
+
+// A damaged length must not make the reader allocate memory for data that the file does not have.
+func TestCheckpoint_RejectsDamagedLengthWithoutAllocatingIt(t *testing.T) {
+	const maxAllocation = 16 << 20
+	file := readTestdata(t, "checkpoint-0.5.7.post1")
+	section := bytes.Index(file, []byte("key_directory"))
+	offsets := map[string]int{
+		"optional field": bytes.Index(file, []byte("\x0a\xc3\x07")) + 2,
+		"hash":           section + bytes.Index(file[section:], []byte("\xc4\x20")),
+		"skipped field":  bytes.Index(file, []byte("placements")) + len("placements"),
+	}
+	codes := map[string]byte{"array": 0xdd, "map": 0xdf, "binary": 0xc6, "string": 0xdb, "extension": 0xc9}
+	for field, offset := range offsets {
+		for kind, code := range codes {
+			damaged := bytes.Clone(file)
+			copy(damaged[offset:], []byte{code, 0x04, 0, 0, 0})
+			var before, after runtime.MemStats
+			runtime.ReadMemStats(&before)
+			_, err := ReadCheckpoint(bytes.NewReader(damaged))
+			runtime.ReadMemStats(&after)
+			if got := after.TotalAlloc - before.TotalAlloc; err == nil || got > maxAllocation {
+				t.Errorf("%s as a huge %s: got %v after allocating %d bytes, want an error within %d",
+					field, kind, err, got, maxAllocation)
+			}
+		}
 	}
 }
 

@@ -1,6 +1,7 @@
 package lmckpt
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
@@ -62,6 +63,19 @@ func (r *msgpackReader) readLength(decodeLength func() (int, error)) int {
 	return max(0, n)
 }
 
+// readAny reads a value of any type. The decoder allocates the declared length of an array or map, which may be
+// damaged, so it only gets a value that has been read in full.
+func (r *msgpackReader) readAny() any {
+	raw, err := r.decoder.DecodeRaw()
+	if err != nil {
+		r.recordError(err)
+		return nil
+	}
+	v, err := msgpack.NewDecoder(bytes.NewReader(raw)).DecodeInterfaceLoose()
+	r.recordError(err)
+	return v
+}
+
 // readTuple decodes an array into fields, by position. Each field is a pointer, or a func() that consumes a nested
 // value. Additional elements, which newer LMCache versions may write, are returned.
 func (r *msgpackReader) readTuple(fields ...any) (extra []any) {
@@ -71,9 +85,7 @@ func (r *msgpackReader) readTuple(fields ...any) (extra []any) {
 	}
 	for i := 0; i < n && r.err == nil; i++ {
 		if i >= len(fields) {
-			v, err := r.decoder.DecodeInterfaceLoose()
-			r.recordError(err)
-			extra = append(extra, v)
+			extra = append(extra, r.readAny())
 			continue
 		}
 		switch v := fields[i].(type) {
@@ -82,6 +94,10 @@ func (r *msgpackReader) readTuple(fields ...any) (extra []any) {
 		case *string: // Names repeat for every key, so they are interned.
 			r.recordError(r.decoder.Decode(v))
 			*v = unique.Make(*v).Value()
+		case *[]byte: // DecodeBytes would allocate the declared length, which may be damaged, before it reads.
+			s, err := r.decoder.DecodeString()
+			r.recordError(err)
+			*v = []byte(s)
 		case *chunks.Tier:
 			name, err := r.decoder.DecodeString()
 			*v = chunks.L1
