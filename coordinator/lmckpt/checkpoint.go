@@ -84,7 +84,7 @@ func ReadCheckpoint(in io.Reader) (*Checkpoint, error) {
 	}
 	r.readMap(func(section string) {
 		if section != "stream_cursors" && section != "server_config" && section != "key_directory" {
-			r.recordError(r.decoder.Skip()) // The other sections can be derived from these three.
+			r.skip(1) // The other sections can be derived from these three.
 			return
 		}
 		r.readMap(func(field string) {
@@ -98,7 +98,7 @@ func ReadCheckpoint(in io.Reader) (*Checkpoint, error) {
 			case "bindings":
 				r.readArray(func() { c.readTokens(r) })
 			default:
-				r.recordError(r.decoder.Skip())
+				r.skip(1)
 			}
 		})
 	})
@@ -198,9 +198,7 @@ func (c *Checkpoint) readKey(r *msgpackReader) {
 // the tags, as "x1-" followed by base64-encoded JSON. With any other field, ok is false: importing the key without
 // that field would confuse it with a different key.
 func parseTags(fields []any) (tags chunks.Tags, ok bool) {
-	fields = slices.DeleteFunc(fields, func(v any) bool {
-		return v == nil || slices.Contains([]string{"", "[]", "map[]"}, fmt.Sprint(v))
-	})
+	fields = slices.DeleteFunc(fields, func(v any) bool { return v == nil || v == "" })
 	if len(fields) != 1 {
 		return "", len(fields) == 0
 	}

@@ -10,6 +10,7 @@ import (
 	"os"
 	"reflect"
 	"runtime"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"testing"
@@ -195,6 +196,33 @@ func TestCheckpoint_RejectsDamagedLengthWithoutAllocatingIt(t *testing.T) {
 				t.Errorf("%s as a huge %s: got %v after allocating %d bytes, want an error within %d",
 					field, kind, err, got, maxAllocation)
 			}
+		}
+	}
+}
+
+func TestCheckpoint_SkipsDeeplyNestedValues(t *testing.T) {
+	defer debug.SetMaxStack(debug.SetMaxStack(8 << 20))
+	nested := append(bytes.Repeat([]byte{0x91, 0x81, 0x00}, 200_000), 0x00) // [{0: [{0: … 0}]}]
+	file := readTestdata(t, "checkpoint-0.5.7.post1")
+	const sections = len(magic) + 4
+	withSection := slices.Concat(file, []byte("\xa3new"), nested)
+	withSection[sections]++
+
+	for _, c := range []struct {
+		name        string
+		file        []byte
+		wantSkipped int
+	}{
+		{"unknown section", withSection, 0},
+		{"unknown field of a key", checkpointWithExtraKeyFields(t, msgpack.RawMessage(nested)), 1},
+	} {
+		read, err := ReadCheckpoint(bytes.NewReader(c.file))
+		if err != nil {
+			t.Fatalf("%s: %v", c.name, err)
+		}
+		if read.Skipped != c.wantSkipped || read.Keys() != 8-c.wantSkipped {
+			t.Errorf("%s: got %d keys and %d skipped, want %d and %d",
+				c.name, read.Keys(), read.Skipped, 8-c.wantSkipped, c.wantSkipped)
 		}
 	}
 }

@@ -1,13 +1,13 @@
 package lmckpt
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"io"
 	"unique"
 
 	"github.com/vmihailenco/msgpack/v5"
+	"github.com/vmihailenco/msgpack/v5/msgpcode"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
@@ -63,17 +63,47 @@ func (r *msgpackReader) readLength(decodeLength func() (int, error)) int {
 	return max(0, n)
 }
 
-// readAny reads a value of any type. The decoder allocates the declared length of an array or map, which may be
-// damaged, so it only gets a value that has been read in full.
-func (r *msgpackReader) readAny() any {
-	raw, err := r.decoder.DecodeRaw()
-	if err != nil {
+// readContainer reads the header of an array or map, and returns the number of values that follow it. If the next
+// value is of another type, it reads nothing and ok is false.
+func (r *msgpackReader) readContainer() (values int, ok bool) {
+	code, _ := r.decoder.PeekCode() // The caller's next read returns the same error.
+	switch {
+	case msgpcode.IsFixedArray(code), code == msgpcode.Array16, code == msgpcode.Array32:
+		return r.readLength(r.decoder.DecodeArrayLen), true
+	case msgpcode.IsFixedMap(code), code == msgpcode.Map16, code == msgpcode.Map32:
+		return 2 * r.readLength(r.decoder.DecodeMapLen), true
+	}
+	return 0, false
+}
+
+// skip discards n values. The decoder's Skip is recursive, so deeply nested values would overflow the stack.
+func (r *msgpackReader) skip(n int) {
+	for ; n > 0 && r.err == nil; n-- {
+		values, ok := r.readContainer()
+		if !ok {
+			r.recordError(r.decoder.Skip())
+		}
+		n += values
+	}
+}
+
+// skippedContainer stands for an array or map that is not empty.
+type skippedContainer struct{}
+
+// readScalar reads a value of any type. It returns nil for an empty array or map, and skips any other, because the
+// decoder would allocate its declared length, which may be damaged.
+func (r *msgpackReader) readScalar() any {
+	values, ok := r.readContainer()
+	switch {
+	case !ok:
+		v, err := r.decoder.DecodeInterfaceLoose()
 		r.recordError(err)
+		return v
+	case values == 0:
 		return nil
 	}
-	v, err := msgpack.NewDecoder(bytes.NewReader(raw)).DecodeInterfaceLoose()
-	r.recordError(err)
-	return v
+	r.skip(values)
+	return skippedContainer{}
 }
 
 // readTuple decodes an array into fields, by position. Each field is a pointer, or a func() that consumes a nested
@@ -85,7 +115,7 @@ func (r *msgpackReader) readTuple(fields ...any) (extra []any) {
 	}
 	for i := 0; i < n && r.err == nil; i++ {
 		if i >= len(fields) {
-			extra = append(extra, r.readAny())
+			extra = append(extra, r.readScalar())
 			continue
 		}
 		switch v := fields[i].(type) {
