@@ -1,7 +1,7 @@
 """Compares LMCache with kvctrl as `kvctrld init` sets it up, with TLS and API tokens, and with kvctrl in plaintext."""
 
 import contextlib
-import os
+import time
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,7 +14,7 @@ from systems import System
 TOKENS = 2048
 ROUNDS, ROUND_SECONDS, INGEST_SECONDS = 8, 1, 10
 MAX_CPU_RATIO = 1.35  # of a secured to a plaintext /lookup or /query, whose responses are short
-MAX_LOAD_AVERAGE = 3  # above it, throughput depends on the machine's other work
+MAX_BUSY_SHARE = 0.1  # of all cores; above it, throughput depends on the machine's other work
 
 
 @dataclass
@@ -33,10 +33,10 @@ class Total:
 
 def secured(leg: Leg) -> list[Row]:
     """Measures the CPU time of lookups and cache events and, on an idle machine, their throughput."""
-    load_average = os.getloadavg()[0]
-    idle = load_average < MAX_LOAD_AVERAGE
+    busy = busy_share()
+    idle = busy < MAX_BUSY_SHARE
     if not idle:
-        leg.notes.append(f"The load average was {load_average:.1f}, so throughput is not reported.")
+        leg.notes.append(f"Other work used {busy:.0%} of the CPU, so throughput is not reported.")
         print(f"  {leg.notes[-1]}", flush=True)
     totals = controller_lookups(leg) | coordinator_lookups(leg) | {names.EVENTS: cache_events(leg)}
 
@@ -54,6 +54,19 @@ def secured(leg: Leg) -> list[Row]:
             ratio = total[names.SECURED].cost() / total[names.PLAINTEXT].cost()
             rows.append(Row.most(target, f"{work}: CPU time, secured to plaintext", "x", ratio, MAX_CPU_RATIO))
     return rows
+
+
+def busy_share() -> float:
+    """Returns the share of the machine's CPU time that is in use during the next three seconds."""
+    def ticks() -> list[int]:
+        with open("/proc/stat") as f:
+            return [int(field) for field in f.readline().split()[1:9]]
+
+    start = ticks()
+    time.sleep(3)
+    spent = [after - before for before, after in zip(start, ticks(), strict=True)]
+    idle, io_wait = spent[3:5]
+    return 1 - (idle + io_wait) / sum(spent)
 
 
 def controller_lookups(leg: Leg) -> dict[str, dict[str, Total]]:
