@@ -26,7 +26,7 @@ exceeds its limit by less than ten seconds of writes.
 - **In plaintext, kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#lookup-throughput)** than LMCache's own services.
 
 No benchmark uses a GPU. The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. All processes,
-including the load generator, share one two-core machine, so ratios mean more than absolute figures.
+including the load generator, share two cores, and the machine varies between benchmarks, so ratios mean more than absolute figures.
 See [Method](#method) to repeat them.
 """
 
@@ -80,9 +80,9 @@ These figures are for a single-node cluster. In a larger one, each replica serve
 FLEET_SIZE = """
 ## Resource usage
 
-One replica serves 16 simulated MP servers until a third of all chunks has been evicted, and publishes KV events to a router, which
+A single replica without TLS serves 16 simulated MP servers until a third of all chunks has been evicted, and publishes KV events to a router, which
 sends a query for every 100 new chunks. The replica is then killed and restarted. Times vary by half or more between runs, and grow with
-the number of servers. To provision a replica, use [Sizing](sizing.md), which adds headroom.
+the number of servers. To provision a replica, use [Sizing](sizing.md), which adds headroom, and the CPU time of replication and TLS.
 
 | Cached chunks | 256,000 | 2,560,000 |
 |---|---|---|
