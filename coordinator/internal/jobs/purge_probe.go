@@ -22,26 +22,36 @@ func (p *purger) probeSilentServers(t *plan.Task, servers []directory.Server, st
 		return !isSilent || stream.Covers(since) || p.hasGap(s.ID) || status.ResidentKeys == 0 || status.BufferOnly
 	})
 	prompts := p.probePrompts(silent)
-	silent = slices.DeleteFunc(silent, func(s directory.Server) bool { return prompts[s.ID] == nil })
+	loads := p.probeLoads(silent, prompts)
+	silent = slices.DeleteFunc(silent, func(s directory.Server) bool {
+		return prompts[s.ID] == nil && loads[s.ID] == nil
+	})
 	plan.ForEach(t, silent, maxConcurrentServers, func(t *plan.Task, server directory.Server) {
-		if p.streams.probeServer(t, server, prompts[server.ID]) == probeFoundNothing {
+		if prompts[server.ID] == nil {
+			p.streams.probeServer(t, server, loads[server.ID])
+		} else if p.streams.probeServer(t, server, prompts[server.ID]) == probeFoundNothing {
 			p.lostDeletes[server.ID] = true
 		}
 	})
 	return p.streams.awaitProbeReports(t, silent)
 }
 
+// mayLoadForProbe reports whether a probe may add chunks to a server's L1. Only a model's purge depends on the report.
+func (p *purger) mayLoadForProbe(server string) bool {
+	return p.spec.Model != "" && !p.Directory.Draining(server)
+}
+
 // probePrompts returns, by server ID, prompts of which the index lists a chunk in the server's L1. A prompt that the
 // purge selects is of no use, because the server would load it from elsewhere if it has just deleted it.
 //
 // The first chunk of a prompt is best, because its prefetch transfers nothing. A server that reads its system prompts
-// from peers has none. A model's purge depends on the report, so it then accepts a later chunk.
+// from peers has none, and then needs a later chunk.
 func (p *purger) probePrompts(servers []directory.Server) map[string][]plan.Prompt {
 	prompts, lacking := map[string][]plan.Prompt{}, map[string]bool{}
 	laterChunks := map[string]int{} // how many may still be tried
 	for _, server := range servers {
 		lacking[server.ID] = true
-		if p.spec.Model != "" && !p.Directory.Draining(server.ID) {
+		if p.mayLoadForProbe(server.ID) {
 			laterChunks[server.ID] = maxProbeChunks
 		}
 	}
@@ -55,13 +65,13 @@ func (p *purger) probePrompts(servers []directory.Server) map[string][]plan.Prom
 		}
 		switch parent, known := p.tokens().Parent(c.Hash); {
 		case known && parent == "":
-			if found := p.promptsUpTo(id, c); found != nil {
+			if found := p.heldPromptsUpTo(id, c); found != nil {
 				prompts[id] = found
 				delete(lacking, id)
 			}
 		case prompts[id] == nil && laterChunks[id] > 0:
 			laterChunks[id]--
-			prompts[id] = p.promptsUpTo(id, c)
+			prompts[id] = p.heldPromptsUpTo(id, c)
 		}
 		if len(lacking) == 0 {
 			break
@@ -70,14 +80,60 @@ func (p *purger) probePrompts(servers []directory.Server) map[string][]plan.Prom
 	return prompts
 }
 
-// promptsUpTo returns a prefetch of the first chunk of c's prompt, followed by one that extends to c if that is a later
-// chunk. It returns nil unless the token IDs are known, the server has all ranks of c, and its model has only one
-// object group, as LMCache's prefetch requires.
-func (env *Env) promptsUpTo(server string, c *chunks.Candidate) []plan.Prompt {
-	table, space, worldSize := env.Directory.Chunks(), c.Family.Space(), worldSizeOf(c.Family.Ranks)
-	for _, part := range slices.Concat(table.EnginesIn(space)...) {
+// probeLoads returns, for the servers that have no prompts, the first chunks of a few that they may be able to load.
+// A server has none if all of its chunks continue prompts that it has read from old files, which lack token IDs.
+func (p *purger) probeLoads(servers []directory.Server, prompts map[string][]plan.Prompt) map[string][]plan.Prompt {
+	tries := map[string]int{} // how many chunks may still be tried
+	for _, server := range servers {
+		if prompts[server.ID] == nil && p.mayLoadForProbe(server.ID) {
+			tries[server.ID] = maxProbeChunks
+		}
+	}
+	if len(tries) == 0 {
+		return nil
+	}
+	loads, heads := map[string][]plan.Prompt{}, map[string][]chunks.Candidate{}
+	table, scope := p.Directory.Chunks(), withoutWindow(p.Directory.Scope(p.timestamp(), 0))
+	for id, c := range table.EachCandidate(slices.Sorted(maps.Keys(tries)), chunks.MissingInL1, scope) {
+		if tries[id] == 0 || p.spec.Matches(c.Family.Space()) {
+			continue
+		}
+		if hashes, known := p.chain(c.Hash); known {
+			head := chunks.Candidate{Family: c.Family, Hash: hashes[0]}
+			if !slices.Contains(heads[id], head) {
+				heads[id] = append(heads[id], head)
+				loads[id] = append(loads[id], p.promptsUpTo(&head)...)
+			}
+		}
+		if tries[id]--; tries[id] == 0 || len(loads[id]) == promptsPerProbe {
+			delete(tries, id)
+		}
+		if len(tries) == 0 {
+			break
+		}
+	}
+	return loads
+}
+
+// heldPromptsUpTo is like promptsUpTo, but returns nil unless the server has all ranks of c in L1.
+func (env *Env) heldPromptsUpTo(server string, c *chunks.Candidate) []plan.Prompt {
+	table := env.Directory.Chunks()
+	for _, part := range slices.Concat(table.EnginesIn(c.Family.Space())...) {
 		incomplete := table.RanksAt(server, chunks.L1, part.Family, []byte(c.Hash))&part.All != part.All
-		if part.Group != 0 || worldSizeOf(part.Ranks) == worldSize && incomplete {
+		if worldSizeOf(part.Ranks) == worldSizeOf(c.Family.Ranks) && incomplete {
+			return nil
+		}
+	}
+	return env.promptsUpTo(c)
+}
+
+// promptsUpTo returns a prefetch of the first chunk of c's prompt, followed by one that extends to c if that is a later
+// chunk. It returns nil unless the token IDs are known and the model has only one object group, as LMCache's prefetch
+// requires.
+func (env *Env) promptsUpTo(c *chunks.Candidate) []plan.Prompt {
+	space, worldSize := c.Family.Space(), worldSizeOf(c.Family.Ranks)
+	for _, part := range slices.Concat(env.Directory.Chunks().EnginesIn(space)...) {
+		if part.Group != 0 {
 			return nil
 		}
 	}

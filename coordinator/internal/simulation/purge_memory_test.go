@@ -125,10 +125,10 @@ func TestPurge_OfAModelChecksAnIdleServer(t *testing.T) {
 	}
 	const unchecked = "success, not_verified mp-2"
 	for _, tt := range []struct {
-		name      string
-		hasEngine bool
-		before    func(s *script, held []*prompt)
-		want      string
+		name                  string
+		hasEngine, noTokenIDs bool
+		before                func(s *script, held []*prompt)
+		want                  string
 	}{
 		{name: "only later chunks", hasEngine: true, before: evictHeads, want: "success"},
 		{name: "first chunks on a peer", hasEngine: true, want: "success", before: func(s *script, held []*prompt) {
@@ -137,6 +137,12 @@ func TestPurge_OfAModelChecksAnIdleServer(t *testing.T) {
 				s.a.process.cache.Store(s.time(), p.Prompt)
 			}
 		}},
+		{name: "no token IDs", hasEngine: true, noTokenIDs: true, before: evictHeads, want: unchecked},
+		{name: "no token IDs, but a peer has another prompt", hasEngine: true, noTokenIDs: true, want: "success",
+			before: func(s *script, held []*prompt) {
+				evictHeads(s, held)
+				s.store(s.a, dense, 3)
+			}},
 		{name: "no engine and no eviction", before: func(*script, []*prompt) {}, want: "success"},
 		{name: "no engine, but the purge deletes there", want: "success", before: func(s *script, held []*prompt) {
 			evictHeads(s, held)
@@ -150,7 +156,9 @@ func TestPurge_OfAModelChecksAnIdleServer(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			s := newScript(t, "")
-			s.b = s.addServer(baseConfig([]mpmodel.Engine{dense, purged}, 100, objectBytes))
+			config := baseConfig([]mpmodel.Engine{dense, purged}, 100, objectBytes)
+			config.NoTokenIDs = tt.noTokenIDs
+			s.b = s.addServer(config)
 			s.b.start()
 			s.runFor(time.Minute)
 			held := []*prompt{s.store(s.b, dense, 1), s.store(s.b, dense, 2)}
