@@ -28,7 +28,7 @@ func (p *purger) probeSilentServers(t *plan.Task, servers []directory.Server, st
 	})
 	plan.ForEach(t, silent, maxConcurrentServers, func(t *plan.Task, server directory.Server) {
 		if prompts[server.ID] == nil {
-			p.streams.probeServer(t, server, loads[server.ID])
+			p.probeByLoading(t, server, loads[server.ID])
 		} else if p.streams.probeServer(t, server, prompts[server.ID]) == probeFoundNothing {
 			p.lostDeletes[server.ID] = true
 		}
@@ -80,41 +80,6 @@ func (p *purger) probePrompts(servers []directory.Server) map[string][]plan.Prom
 	return prompts
 }
 
-// probeLoads returns, for the servers that have no prompts, the first chunks of a few that they may be able to load.
-// A server has none if all of its chunks continue prompts that it has read from old files, which lack token IDs.
-func (p *purger) probeLoads(servers []directory.Server, prompts map[string][]plan.Prompt) map[string][]plan.Prompt {
-	tries := map[string]int{} // how many chunks may still be tried
-	for _, server := range servers {
-		if prompts[server.ID] == nil && p.mayLoadForProbe(server.ID) {
-			tries[server.ID] = maxProbeChunks
-		}
-	}
-	if len(tries) == 0 {
-		return nil
-	}
-	loads, heads := map[string][]plan.Prompt{}, map[string][]chunks.Candidate{}
-	table, scope := p.Directory.Chunks(), withoutWindow(p.Directory.Scope(p.timestamp(), 0))
-	for id, c := range table.EachCandidate(slices.Sorted(maps.Keys(tries)), chunks.MissingInL1, scope) {
-		if tries[id] == 0 || p.spec.Matches(c.Family.Space()) {
-			continue
-		}
-		if hashes, known := p.chain(c.Hash); known {
-			head := chunks.Candidate{Family: c.Family, Hash: hashes[0]}
-			if !slices.Contains(heads[id], head) {
-				heads[id] = append(heads[id], head)
-				loads[id] = append(loads[id], p.promptsUpTo(&head)...)
-			}
-		}
-		if tries[id]--; tries[id] == 0 || len(loads[id]) == promptsPerProbe {
-			delete(tries, id)
-		}
-		if len(tries) == 0 {
-			break
-		}
-	}
-	return loads
-}
-
 // heldPromptsUpTo is like promptsUpTo, but returns nil unless the server has all ranks of c in L1.
 func (env *Env) heldPromptsUpTo(server string, c *chunks.Candidate) []plan.Prompt {
 	table := env.Directory.Chunks()
@@ -128,14 +93,11 @@ func (env *Env) heldPromptsUpTo(server string, c *chunks.Candidate) []plan.Promp
 }
 
 // promptsUpTo returns a prefetch of the first chunk of c's prompt, followed by one that extends to c if that is a later
-// chunk. It returns nil unless the token IDs are known and the model has only one object group, as LMCache's prefetch
-// requires.
+// chunk. It returns nil unless the token IDs are known and LMCache can prefetch the model.
 func (env *Env) promptsUpTo(c *chunks.Candidate) []plan.Prompt {
 	space, worldSize := c.Family.Space(), worldSizeOf(c.Family.Ranks)
-	for _, part := range slices.Concat(env.Directory.Chunks().EnginesIn(space)...) {
-		if part.Group != 0 {
-			return nil
-		}
+	if !env.canPrefetch(space) {
+		return nil
 	}
 	hashes, known := env.chain(c.Hash)
 	if !known || IsPartial(env.Directory, c.Hash) {
@@ -151,4 +113,14 @@ func (env *Env) promptsUpTo(c *chunks.Candidate) []plan.Prompt {
 	head := whole
 	head.Tokens = whole.Tokens[:len(whole.Tokens)/len(hashes)]
 	return []plan.Prompt{head, whole}
+}
+
+// canPrefetch reports whether a model has only one object group, as LMCache's prefetch requires.
+func (env *Env) canPrefetch(space chunks.Space) bool {
+	for _, part := range slices.Concat(env.Directory.Chunks().EnginesIn(space)...) {
+		if part.Group != 0 {
+			return false
+		}
+	}
+	return true
 }

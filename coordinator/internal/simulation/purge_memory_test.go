@@ -123,6 +123,8 @@ func TestPurge_OfAModelChecksAnIdleServer(t *testing.T) {
 			s.b.process.cache.Delete(s.time(), objectsOf(p.Parts[:1]), "l1", false)
 		}
 	}
+	largeWithoutTokenIDs := baseConfig([]mpmodel.Engine{dense}, 5000, objectBytes)
+	largeWithoutTokenIDs.NoTokenIDs = true
 	const unchecked = "success, not_verified mp-2"
 	for _, tt := range []struct {
 		name                  string
@@ -142,6 +144,25 @@ func TestPurge_OfAModelChecksAnIdleServer(t *testing.T) {
 			before: func(s *script, held []*prompt) {
 				evictHeads(s, held)
 				s.store(s.a, dense, 3)
+			}},
+		{name: "no token IDs, and most chunks are of no use", hasEngine: true, noTokenIDs: true, want: "success",
+			before: func(s *script, held []*prompt) {
+				evictHeads(s, held)
+				s.addServer(largeWithoutTokenIDs).start()
+				s.runFor(time.Minute)
+				for number := range int64(600) {
+					s.store(s.servers[len(s.servers)-1], dense, 100+number)
+				}
+				for number := range int64(4) {
+					s.store(s.a, mpmodel.Engine{Model: "third", Ranks: 1}, 10+number)
+				}
+				s.runFor(3 * time.Second)
+				s.store(s.a, dense, 3)
+			}},
+		{name: "no token IDs and no eviction", hasEngine: true, noTokenIDs: true, want: "success",
+			before: func(s *script, _ []*prompt) {
+				s.store(s.a, dense, 3)
+				s.after(4*time.Second, func() { s.b.reportFault = reportsLost }) // after the test has restored delivery
 			}},
 		{name: "no engine and no eviction", before: func(*script, []*prompt) {}, want: "success"},
 		{name: "no engine, but the purge deletes there", want: "success", before: func(s *script, held []*prompt) {
