@@ -40,6 +40,14 @@ class ShortQueueServer(DiskServer):
         return [*super().arguments(coordinator_url), "--event-bus-queue-size", "8"]
 
 
+@dataclass(frozen=True)
+class SilentServer(DiskServer):
+    """A server that sends no events, so kvctrl never learns the token IDs of the files that it writes."""
+
+    def arguments(self, coordinator_url: str) -> list[str]:
+        return [argument for argument in super().arguments(coordinator_url) if argument != "--coordinator-event-reporting"]
+
+
 class PurgesStand(JobsStand):
     """Runs the processes of steps_purges.py."""
 
@@ -116,7 +124,10 @@ class PurgesStand(JobsStand):
         return [p for p in prompts if any(self._engine("retrieve", server, p, tenant) for server in self.busy)]
 
     def purge(self, tenant: str) -> dict[str, Any]:
-        command = [self._binary, "purge", "--tenant", tenant, "--yes", "--json", "--addr", url(self.coordinator.endpoint)]
+        return self.purge_by("--tenant", tenant)
+
+    def purge_by(self, *selection: str) -> dict[str, Any]:
+        command = [self._binary, "purge", *selection, "--yes", "--json", "--addr", url(self.coordinator.endpoint)]
         result: dict[str, Any] = json.loads(subprocess.run(command, capture_output=True, timeout=3 * TIMEOUT_SECONDS).stdout)
         self.remarks += [finding["detail"] for finding in result["obstacles"] + result["warnings"]]
         return result

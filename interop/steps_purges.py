@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import glob
 import time
 from typing import Any
 
+from processes import wait_until
 from script import Script
-from stand_purges import PurgesStand, ShortQueueServer
+from stand_jobs import TIMEOUT_SECONDS, l1_status, prompt_fields
+from stand_purges import PurgesStand, ShortQueueServer, SilentServer
 
 STEPS = Script()
 step = STEPS.step
@@ -40,6 +43,27 @@ def _(stand: PurgesStand) -> Any:
         readable += len(stand.readable(prompts, tenant))
     stand.remarks.append(f"{(time.monotonic() - began) / PURGES:.0f} s each, beside {stand.requests} requests")
     return {"verified": verified, "inspected everything": inspected, "readable": readable}
+
+
+@step("old-files", "another model is purged while idle mp-2 holds only chunks from old files, so it must load one to report",
+      {"verified": True, "keys loaded": 2})
+def _(stand: PurgesStand) -> Any:
+    idle, read, held, on_peer = stand.servers[2], next(stand.prompts), next(stand.prompts), next(stand.prompts)
+    stand.replace(SilentServer(**vars(idle)))
+    stand.store(idle, [read, held])
+    wait_until("mp-2 has written its files", lambda: len(glob.glob(f"{vars(idle)['disk']}/*.data")) == 16, TIMEOUT_SECONDS)
+    stand.replace(idle)
+    if stand.hits(idle, [read]) != [read]:  # A server that has never removed a key from L1 would need no probe.
+        raise RuntimeError("mp-2 cannot read its old files")
+    idle.http.request("POST", "/cache/prefetches", prompt_fields(held))
+    # POST /directory/match would teach kvctrl the token IDs, so ask the server.
+    wait_until("mp-2 has loaded the prompt", lambda: l1_status(idle)["total_object_count"] == 8, TIMEOUT_SECONDS)
+    stand.store(stand.busy[0], [on_peer])
+    time.sleep(REPORT_SECONDS)
+
+    before = l1_status(idle)["total_object_count"]
+    verified = stand.purge_by("--model", "retired")["verified"]
+    return {"verified": verified, "keys loaded": l1_status(idle)["total_object_count"] - before}
 
 
 @step("overflow", "a tenant is purged after the event queue of mp-0 has overflowed, and again after the advised restart",
