@@ -67,10 +67,10 @@ ONE_REPLICA = (
     ("mp", "/directory/lookup by 2048 tokens, 8 ranks", "Lookups, MP servers, 2,048 tokens, 8 ranks"),
     ("mp", "/directory/lookup by 2048 tokens, 8 ranks: p50", "Their latency, p50"),
     ("lookup", "lookups that hit, 2048 tokens", "Lookups, in-process engines, 2,048 tokens"),
-    ("lookup", "lookups of 2048 tokens at 1000/s: p99", "Their latency, p99, at 1,000/s"),
     ("query", "POST /query, 8192 tokens in JSON", "`POST /query`, 8,192 tokens (baseline: NVIDIA Dynamo's indexer)"),
     *(("mp-query", query_row_name(rate), f"`POST /query` latency, p99, at 500/s with {rate:,} new chunks/s")
       for rate in (INGEST_RATES[0], INGEST_RATES[-1])),
+    ("mp-query", achieved_rate_row_name(INGEST_RATES[-1]), f"New chunks accepted, of these {INGEST_RATES[-1]:,}/s"),
 )
 ONE_REPLICA_NOTES = """
 These figures are for a single-node cluster. In a larger one, each replica serves lookups from its own memory.
