@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // Options are what a replica provides to its coordinator plane.
@@ -25,7 +26,9 @@ type Options struct {
 	HasPeers bool
 	// Simulation is nil in a real replica.
 	Simulation *Simulation
-	Logger     hclog.Logger
+	// Panics counts the panics of jobs, commands, eviction and repair. It may be nil.
+	Panics *panics.Guard
+	Logger hclog.Logger
 }
 
 // Simulation connects a plane to a simulated fleet. Such a plane opens no port, keeps token IDs in memory, and sends no

@@ -28,6 +28,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/health/routehealth"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
@@ -54,6 +55,7 @@ type process struct {
 	access      *access.Authenticator // nil if authentication is disabled
 	backups     *backup.Schedule
 	rateLimiter *access.RateLimiter
+	panics      *panics.Guard
 	planes      replica.Planes // lets each REST server report on both planes
 
 	coordinator *plane.Plane
@@ -86,9 +88,10 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 	log hclog.Logger) (*process, cluster.Options) {
 	p := &process{
 		Config: c, log: log, node: cluster.New(), directory: NewDirectory(c.Coordinator),
-		peers:   map[string]http.Handler{},
-		metrics: []prometheus.Collector{newBuildInfoMetric(c.Version, c.Commit)},
+		peers:  map[string]http.Handler{},
+		panics: panics.NewGuard(),
 	}
+	p.metrics = []prometheus.Collector{newBuildInfoMetric(c.Version, c.Commit), p.panics.Metrics()}
 	p.directory.Level = func() int { return p.state.Registry().Level() }
 	p.directory.OnLeftOut = unindexedChunkLogger(log)
 	p.state = fsm.New(fsm.Options{

@@ -315,7 +315,7 @@ func (p *process) newCoordinatorPlane() (err error) {
 	isOther := func(url string) bool { return url != p.AdvertiseURL }
 	p.coordinator, err = plane.New(plane.Options{
 		Coordinator: p.Coordinator, Node: p.node, State: p.state, Directory: p.directory, DataDir: p.DataDir,
-		HasPeers: slices.ContainsFunc(p.Join, isOther), Logger: p.log,
+		HasPeers: slices.ContainsFunc(p.Join, isOther), Panics: p.panics, Logger: p.log,
 	})
 	if err != nil {
 		return Error{err}
