@@ -178,7 +178,7 @@ def _(stand: KubernetesStand) -> Any:
     return stand.await_voters(3)
 
 
-@step("defaults", "the 0.7.0 chart and a server with the operator's defaults: the settings that kvctrld status does not name", [])
+@step("defaults", "the released chart and a server with the operator's defaults: the settings that kvctrld status does not name", [])
 def _(stand: KubernetesStand) -> Any:
     stand.api.shell("helm uninstall kvctrl; kubectl delete pod,pvc,secret --all --grace-period=1")
     shutil.rmtree(stand.nodes[0].disk)

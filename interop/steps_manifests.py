@@ -179,7 +179,7 @@ def _(stand: ManifestsStand) -> Any:
     return [name for name, values in colliding.items() if "own nameOverride" not in stand.manifests.render_error(values, parent)]
 
 
-@step("upgrade", "releases of the 0.7.0 chart upgrade in place, and their volumes grow as documented", {
+@step("upgrade", "releases of the released chart upgrade in place, and their volumes grow as documented", {
     "errors": {}, "recreated": [], "early errors": [True, True, True], "ConfigMap changed": False, "size": "40Gi",
     "fields that the API server adds": []})
 def _(stand: ManifestsStand) -> Any:

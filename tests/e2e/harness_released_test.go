@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// The commits of releases 0.1.0 to 0.7.0, which write format levels 1 to 7.
+// The commits of releases 0.1.0 to 0.8.0. testdata/released/README.md lists their format levels.
 const (
 	firstRelease    = "075946ad2b73"
 	secondRelease   = "63fd4a1d58d3"
@@ -18,7 +18,8 @@ const (
 	fourthRelease   = "aef308821b8a"
 	fifthRelease    = "3d8bef5b6eb5"
 	sixthRelease    = "09fe55def415"
-	previousRelease = "d8770b0653fe"
+	seventhRelease  = "d8770b0653fe"
+	previousRelease = "559673e7dc45"
 )
 
 // releases holds the binaries of earlier releases that this test process has built.

@@ -129,6 +129,9 @@ func (w *level3Writer) writeBackup() {
 		w.t.Fatal(err)
 	}
 	name := fmt.Sprint("../../testdata/backups/level", inspected.Level)
+	if _, err := os.Stat(name + ".backup"); err == nil {
+		return // An earlier release had this level, and its files never change.
+	}
 	for extension, content := range map[string][]byte{".backup": backup, ".json": description} {
 		if err := os.WriteFile(name+extension, content, 0o644); err != nil {
 			w.t.Fatal(err)

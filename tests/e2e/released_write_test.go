@@ -72,6 +72,7 @@ func TestReleased_WriteData(t *testing.T) {
 			for _, r := range c.replicas {
 				c.mustPost(r, http.StatusOK, "/admin/snapshot", nil)
 			}
+			rare.failMove()
 			level6.afterSnapshot()
 			level7.afterSnapshot()
 			level5.afterSnapshot()
@@ -80,7 +81,7 @@ func TestReleased_WriteData(t *testing.T) {
 			if store == "bolt" {
 				level3.writeBackup()
 			}
-			rare.leavesOpen()
+			rare.leaveSyncOpen()
 			for _, fleet := range fleets {
 				if err := fleet.Process.Kill(); err != nil {
 					t.Fatal(err)
@@ -326,9 +327,8 @@ func (w *rareWorker) continues() {
 	}
 }
 
-// leavesOpen begins a full sync that does not end, and a move whose destination never says
-// that it has the chunks.
-func (w *rareWorker) leavesOpen() {
+// leaveSyncOpen begins a full sync that does not end.
+func (w *rareWorker) leaveSyncOpen() {
 	w.t.Helper()
 	w.startSync(rareLocation, "sync-3", 9, 3)
 	w.push(1,
@@ -338,6 +338,11 @@ func (w *rareWorker) leavesOpen() {
 			ActualTotalKeys: 9},
 		rareOps(rareLocation, 21, lmcache.Evict, 30),
 		rareOps(rareLocation, 40, lmcache.Admit, 41))
+}
+
+// failMove runs a move whose destination never reports the chunks. It takes 10 s to fail.
+func (w *rareWorker) failMove() {
+	w.t.Helper()
 	at := w.c.replicas[0]
 	mover, err := simworker.New(simworker.Options{Instance: "mover", Pull: at.PullAddr(), Reply: at.ReplyAddr(),
 		Script: map[string]simworker.Scripted{"MoveWorkerMsg": {Message: &lmcache.MoveWorkerRetMsg{NumTokens: 256}}}})
@@ -360,7 +365,7 @@ func (w *rareWorker) leavesOpen() {
 		}
 		return err
 	})
-	w.c.mustPost(w.c.replicas[1], http.StatusOK, "/move",
+	w.c.mustPost(w.c.replicas[1], http.StatusBadGateway, "/move",
 		map[string]any{"event_id": "move-2", "old_position": []string{"mover", rareLocation},
 			"new_position": []string{"rare", rareLocation}, "tokens": releasedPrompt[:256]})
 }

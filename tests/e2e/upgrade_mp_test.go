@@ -92,6 +92,7 @@ func TestUpgrade_BothPlanes(t *testing.T) {
 	t.Run(fourthRelease, func(t *testing.T) { upgradeBothPlanes(t, fourthRelease, registry.Level4) })
 	t.Run(fifthRelease, func(t *testing.T) { upgradeBothPlanes(t, fifthRelease, registry.Level5) })
 	t.Run(sixthRelease, func(t *testing.T) { upgradeBothPlanes(t, sixthRelease, registry.Level6) })
+	t.Run(seventhRelease, func(t *testing.T) { upgradeBothPlanes(t, seventhRelease, registry.Level7) })
 }
 
 // upgradeBothPlanes upgrades a release, whose newest format level is oldLevel, to this build, rolls back, and upgrades

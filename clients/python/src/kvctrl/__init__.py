@@ -5,7 +5,7 @@ from ._client import AsyncClient
 from ._storage import Finding, Inspection, Purged, PurgePreview, Storage, StoragePool, StorageProblem
 from ._tokens import Tokens
 
-__version__ = "0.8.0.dev0"
+__version__ = "0.9.0.dev0"
 
 __all__ = [
     "Answer",
