@@ -3,7 +3,7 @@
 import os
 
 from controllers import Controller, Endpoint
-from stand_coordinator import Coordinator
+from mp_servers.fixture_coordinator import Coordinator
 from systems import Load, System
 
 PATIENCE = ["--instance-timeout", "3600"]  # the load tool's servers send no heartbeats

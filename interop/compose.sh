@@ -2,7 +2,7 @@
 # Tests docker-compose.yml with the README's commands, a killed leader, and a restart of all containers.
 #
 # It uses the Docker engine that responds here, and needs the ports that the Compose file publishes. Without an engine, it
-# starts Debian's in the private namespaces of kube_cluster.sh. Those have no route out, so the images are built beforehand
+# starts Debian's in the private namespaces of kube/cluster.sh. Those have no route out, so the images are built beforehand
 # from bin/kvctrld, and neither "docker compose build" nor the Dockerfile's Go stage is tested.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -40,8 +40,8 @@ run_with_private_engine() {
 	export STATE TOOLS=$PWD/.interop/docker-tools IMAGES=$PWD/.interop/kubernetes-images
 	install_docker
 	make build
-	interop/kube_cluster.sh images bin/kvctrld kvctrld front
-	interop/kube_cluster.sh docker interop/compose.sh --prebuilt || fail "the engine's logs are in $STATE/cluster"
+	interop/kube/cluster.sh images bin/kvctrld kvctrld front
+	interop/kube/cluster.sh docker interop/compose.sh --prebuilt || fail "the engine's logs are in $STATE/cluster"
 	rm -rf --one-file-system "$STATE"
 	echo "NOT TESTED, DOCKER COMPOSE BUILD: the private engine has no network, so the images were built from bin/kvctrld"
 }

@@ -14,48 +14,50 @@ import tempfile
 import time
 import traceback
 
-import bucket
 import front
-import pools
 import programs
 import release
 import report
 import steps
-import steps_adapters
-import steps_backlog
 import steps_cluster
-import steps_coordinator
-import steps_drains
-import steps_gaps
 import steps_gone
-import steps_hitrate
-import steps_jobs
-import steps_purges
 import steps_repair
-import steps_restarts
 import steps_soak
-import steps_storage
-import steps_zones
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld, LMCacheController
 from differences import REASONS
+from mp_servers import (
+    bucket,
+    pools,
+    steps_adapters,
+    steps_backlog,
+    steps_coordinator,
+    steps_drains,
+    steps_gaps,
+    steps_hitrate,
+    steps_jobs,
+    steps_purges,
+    steps_restarts,
+    steps_storage,
+    steps_zones,
+)
+from mp_servers.fixture_adapters import QUICK, AdaptersFixture
+from mp_servers.fixture_backlog import BacklogFixture
+from mp_servers.fixture_coordinator import Coordinator, CoordinatorFixture, Coordinators, LMCacheCoordinator
+from mp_servers.fixture_drains import DrainsFixture
+from mp_servers.fixture_gaps import GapsFixture
+from mp_servers.fixture_hitrate import HitRateFixture
+from mp_servers.fixture_jobs import JobsFixture
+from mp_servers.fixture_purges import PurgesFixture
+from mp_servers.fixture_restarts import RestartsFixture
+from mp_servers.fixture_storage import Disk, StorageFixture
+from mp_servers.fixture_zones import FLAGS as ZONES_FLAGS
+from mp_servers.fixture_zones import ZonesFixture
 from processes import CannotHave, GaveUp, Ports, Process, end_all
 from stand import Stand
-from stand_adapters import QUICK, AdaptersStand
-from stand_backlog import BacklogStand
 from stand_cluster import ClusterStand
-from stand_coordinator import Coordinator, Coordinators, CoordinatorStand, LMCacheCoordinator
-from stand_drains import DrainsStand
-from stand_gaps import GapsStand
-from stand_hitrate import HitRateStand
-from stand_jobs import JobsStand
-from stand_purges import PurgesStand
 from stand_repair import RepairStand
-from stand_restarts import RestartsStand
 from stand_soak import SoakStand
-from stand_storage import Disk, StorageStand
-from stand_zones import FLAGS as ZONES_FLAGS
-from stand_zones import ZonesStand
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOT_REACHED = "not reached"
@@ -140,37 +142,37 @@ def main():
             kind = ClusterStand if name == "cluster" else SoakStand
             return kind(Cluster(binary, haproxy, profile, ports, home), package, ports)
         if name == "coordinator":
-            return CoordinatorStand(Coordinators(binary, ports, home), package, ports, rclone)
+            return CoordinatorFixture(Coordinators(binary, ports, home), package, ports, rclone)
         if name == "lmcache-coordinator":
-            return CoordinatorStand(LMCacheCoordinator(package, Endpoint.take(ports), home), package, ports, rclone)
+            return CoordinatorFixture(LMCacheCoordinator(package, Endpoint.take(ports), home), package, ports, rclone)
         if name == "adapters":
             shared = [pools.Directory(os.path.join(home, "shared"))]
             shared += [bucket.Bucket(rclone, ports, home)] if rclone else []
             shared += [pools.Valkey(valkey, ports, home)] if valkey else []
             replica = Coordinator(binary, None, Endpoint.take(ports), home, more=QUICK)
-            return AdaptersStand(replica, package, ports, shared)
+            return AdaptersFixture(replica, package, ports, shared)
         if name in STORES:
             adapter = name.removeprefix("storage-")
             pool = (bucket.Bucket(rclone, ports, home) if adapter == "s3" else
                     pools.Valkey(valkey, ports, home) if adapter == "valkey" else Disk(adapter, os.path.join(home, "disk")))
-            return StorageStand(binary, package, ports, home, pool)
+            return StorageFixture(binary, package, ports, home, pool)
         if name in ZONES:
             replica = Coordinator(binary, None, Endpoint.take(ports), home, more=ZONES_FLAGS)
-            return ZonesStand(binary, replica, package, ports, name, rclone)
+            return ZonesFixture(binary, replica, package, ports, name, rclone)
         if name == "jobs":
-            return JobsStand(Coordinator(binary, None, Endpoint.take(ports), home), package, ports)
+            return JobsFixture(Coordinator(binary, None, Endpoint.take(ports), home), package, ports)
         if name in RESTARTS:
-            return RestartsStand(Coordinators(binary, ports, home, flags=[]), package, ports, name.removeprefix("restarts-"))
+            return RestartsFixture(Coordinators(binary, ports, home, flags=[]), package, ports, name.removeprefix("restarts-"))
         if name == "backlog":
-            return BacklogStand(binary, package, ports, home)
+            return BacklogFixture(binary, package, ports, home)
         if name == "purges":
-            return PurgesStand(binary, package, ports, home)
+            return PurgesFixture(binary, package, ports, home)
         if name == "drains":
-            return DrainsStand(binary, package, ports, home)
+            return DrainsFixture(binary, package, ports, home)
         if name == "hitrate":
-            return HitRateStand(Coordinators(binary, ports, home, flags=[]), package, ports)
+            return HitRateFixture(Coordinators(binary, ports, home, flags=[]), package, ports)
         if name == "gaps":
-            return GapsStand(Coordinators(binary, ports, home, flags=[]), package, ports, kills=10 if args.only else 3)
+            return GapsFixture(Coordinators(binary, ports, home, flags=[]), package, ports, kills=10 if args.only else 3)
         if name == "lmcache":
             return Stand(LMCacheController(package, Endpoint.take(ports), home), package, ports)
         kind = RepairStand if name == "repair" else Stand

@@ -17,13 +17,12 @@ import tempfile
 import interop
 import programs
 import release
-import steps_kubernetes
-import steps_manifests
+from kube import steps_fleet, steps_manifests
+from kube.fixture_fleet import CLUSTER_SCRIPT, FleetFixture
+from kube.fixture_manifests import ManifestsFixture
 from processes import CannotHave
-from stand_kubernetes import CLUSTER_SCRIPT, KubernetesStand
-from stand_manifests import ManifestsStand
 
-PARTS = {"manifests": steps_manifests.STEPS, "fleet": steps_kubernetes.STEPS}
+PARTS = {"manifests": steps_manifests.STEPS, "fleet": steps_fleet.STEPS}
 CONDA_PACKAGES = "coredns etcd kubernetes-helm kubernetes-client=1.34 kubernetes-node=1.34 kubernetes-server=1.34"
 # Maps a program to its Debian package.
 DEBIAN_PACKAGES = {
@@ -103,9 +102,9 @@ def test_fleet(run_dir: str) -> int:
 
 
 def run_steps(part: str, run_dir: str) -> int:
-    stand = KubernetesStand(interop.ROOT, VENV, run_dir) if part == "fleet" else ManifestsStand(interop.ROOT, run_dir)
+    fixture = FleetFixture(interop.ROOT, VENV, run_dir) if part == "fleet" else ManifestsFixture(interop.ROOT, run_dir)
     interop.STEPS[part] = PARTS[part]
-    answers, error, _ = interop.run(part, stand)
+    answers, error, _ = interop.run(part, fixture)
     failures = interop.compare({part: answers}, "Kubernetes") + ([error] if error else [])
     print("\n".join(f"FAILED {failure}" for failure in failures) or "all steps passed")
     return 1 if failures else 0

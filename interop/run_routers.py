@@ -14,9 +14,9 @@ import interop
 import namespace
 import release
 import routers
-import steps_routers
 from processes import CannotHave, Ports, end_all
-from stand_routers import RoutersStand
+from routing import steps_routers
+from routing.fixture_routers import RoutersFixture
 
 NAME = "routers"
 APART = "KVCTRL_INTEROP_APART"  # the routers' Python, once the script runs in the namespace
@@ -48,9 +48,9 @@ def main() -> None:
     else:
         print(f"not tested: LMCache's own MP server, because make interop has not installed it in {venv}")
         steps[:] = [step for step in steps if not step.id.startswith("real")]
-    stand = RoutersStand(binary, haproxy, os.environ[APART], lmcache, Ports(), run_dir)
+    fixture = RoutersFixture(binary, haproxy, os.environ[APART], lmcache, Ports(), run_dir)
     interop.STEPS[NAME] = steps
-    answers, fault, _ = interop.run(NAME, stand)
+    answers, fault, _ = interop.run(NAME, fixture)
     faults = interop.compare({NAME: answers}, "routers: " + ", ".join(routers.PACKAGES)) + ([fault] if fault else [])
     for fault in faults:
         print(f"FAILED {fault}")

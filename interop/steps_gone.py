@@ -16,75 +16,75 @@ STEPS = Script()
 step = STEPS.step
 
 
-def fetch(stand: Stand, start: int, end: int) -> Any:
+def fetch(fixture: Stand, start: int, end: int) -> Any:
     """inst1 itself asks the controller who has these tokens, and fetches them from there."""
     try:
-        return stand.engines[1].p2p_lookup(start, end, timeout=IN_TIME)
+        return fixture.engines[1].p2p_lookup(start, end, timeout=IN_TIME)
     except TimeoutError:
         return "inst1 is stuck"
 
 
 @step("start", "three engines start; inst0 stores 1024 tokens, inst2 stores 512; lookups",
       {"inst0's": {"inst0": [CPU, 1024]}, "inst2's": {"inst2": [CPU, 512]}})
-def _(stand: Stand) -> Any:
-    stand.start()
-    stand.wait_settled()
-    stand.store(stand.engines[0], *HELD)
-    stand.store(stand.engines[2], *LOST)
-    return {"inst0's": stand.lookup(*HELD), "inst2's": stand.lookup(*LOST)}
+def _(fixture: Stand) -> Any:
+    fixture.start()
+    fixture.wait_settled()
+    fixture.store(fixture.engines[0], *HELD)
+    fixture.store(fixture.engines[2], *LOST)
+    return {"inst0's": fixture.lookup(*HELD), "inst2's": fixture.lookup(*LOST)}
 
 
 @step("p2p-gone", "kill -9 of inst2; inst1 itself looks up what only inst2 had", {"promised_chunks": 0, "fetched_chunks": 0})
-def _(stand: Stand) -> Any:
-    stand.engines[2].kill()
-    return fetch(stand, *LOST)
+def _(fixture: Stand) -> Any:
+    fixture.engines[2].kill()
+    return fetch(fixture, *LOST)
 
 
 @step("p2p-other", "inst1 looks up and fetches what inst0 has", {"promised_chunks": 4, "fetched_chunks": 4})
-def _(stand: Stand) -> Any:
-    return fetch(stand, *HELD)
+def _(fixture: Stand) -> Any:
+    return fetch(fixture, *HELD)
 
 
 @step("move", "move with copy, inst0 to inst2", error(504, "inst2", "is unreachable on its P2P port"))
-def _(stand: Stand) -> Any:
-    return stand.move("inst0", "inst2", *HELD, copy=True, timeout=IN_TIME)
+def _(fixture: Stand) -> Any:
+    return fixture.move("inst0", "inst2", *HELD, copy=True, timeout=IN_TIME)
 
 
 @step("health", "health of the two that are left", {"inst0": {"0": 0}, "inst1": {"0": 0}})
-def _(stand: Stand) -> Any:
-    return {name: stand.post("/health", timeout=IN_TIME, instance_id=name) for name in ("inst0", "inst1")}
+def _(fixture: Stand) -> Any:
+    return {name: fixture.post("/health", timeout=IN_TIME, instance_id=name) for name in ("inst0", "inst1")}
 
 
 @step("store", "inst0 stores 512 tokens; lookup", {"inst0": [CPU, 512]})
-def _(stand: Stand) -> Any:
-    stand.store(stand.engines[0], *LATER)
-    return stand.lookup(*LATER)
+def _(fixture: Stand) -> Any:
+    fixture.store(fixture.engines[0], *LATER)
+    return fixture.lookup(*LATER)
 
 
 @step("forget", "inst2 is removed; lookup of what it had", {"removed": {"instance_id": "inst2", "workers": [0]}, "lookup": {}})
-def _(stand: Stand) -> Any:
-    return {"removed": stand.post("/admin/forget", instance_id="inst2"), "lookup": stand.lookup(*LOST)}
+def _(fixture: Stand) -> Any:
+    return {"removed": fixture.post("/admin/forget", instance_id="inst2"), "lookup": fixture.lookup(*LOST)}
 
 
 @step("back", "inst2 is started again, without heartbeats; move with copy, inst0 to inst2; lookup",
       {"moved": 1024, "lookup": {"inst0": [CPU, 1024], "inst2": [CPU, 1024]}})
-def _(stand: Stand) -> Any:
-    stand.engines[2].heartbeats = False
-    stand.engines[2].start()
-    stand.engines[2].wait_registered()
-    stand.wait_settled()
-    moved = stand.move("inst0", "inst2", *HELD, copy=True, timeout=IN_TIME)
-    stand.wait_keys("inst2", 4)
-    return {"moved": moved, "lookup": stand.lookup(*HELD)}
+def _(fixture: Stand) -> Any:
+    fixture.engines[2].heartbeats = False
+    fixture.engines[2].start()
+    fixture.engines[2].wait_registered()
+    fixture.wait_settled()
+    moved = fixture.move("inst0", "inst2", *HELD, copy=True, timeout=IN_TIME)
+    fixture.wait_keys("inst2", 4)
+    return {"moved": moved, "lookup": fixture.lookup(*HELD)}
 
 
 @step("mistake", "inst2 is removed although it runs, and stores 512 tokens; lookup", {"inst2": [CPU, 512]})
-def _(stand: Stand) -> Any:
-    stand.post("/admin/forget", instance_id="inst2")
-    stand.store(stand.engines[2], *AGAIN)
-    return stand.lookup(*AGAIN)
+def _(fixture: Stand) -> Any:
+    fixture.post("/admin/forget", instance_id="inst2")
+    fixture.store(fixture.engines[2], *AGAIN)
+    return fixture.lookup(*AGAIN)
 
 
 @step("sync", "full syncs the engines were asked for", {"inst0": [], "inst1": [], "inst2": []})
-def _(stand: Stand) -> Any:
-    return stand.full_syncs()
+def _(fixture: Stand) -> Any:
+    return fixture.full_syncs()

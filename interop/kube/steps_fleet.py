@@ -1,0 +1,248 @@
+"""The procedures of docs/kubernetes.md on real kubelets, with real MP servers under traffic, and then the operator's recipe."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+from functools import partial
+from typing import Any
+
+from acceptance.shell import CommandFailed
+from kube.api import NAMESPACE_PATH
+from kube.fixture_fleet import CLUSTER_SCRIPT, FleetFixture
+from kube.manifests import RECIPE, error_of, extract_released_chart
+from kube.manual import documented
+from kube.servers import CHUNK_KIB, GPUNode
+from script import Script
+
+STEPS = Script()
+step = STEPS.step
+
+REPLICAS = ["kvctrl-0", "kvctrl-1", "kvctrl-2"]
+# All replicas must fit on two nodes. In the test, a node has as many cores as the machine.
+TEST_VALUES = "--set image.repository=localhost/kvctrld,image.tag=test,resources.requests.cpu=250m,resources.requests.memory=256Mi"
+LIMIT_FILES = 128
+PURGE = "kvctrld purge --tenant tenant-a --require-verified"
+OPERATOR_SETTINGS = ["spec.coordinator.l2EventReporting", "spec.extraArgs", "--http-host"]
+KEY_WORKS = {"accepted by the server": True, "another key refused": True, "refused by kvctrl": True}
+
+
+@step("install", "the quick start, including helm test", {"voters": REPLICAS, "user": "1000", "problems": []})
+def _(fixture: FleetFixture) -> Any:
+    # These two requests stand in for NVIDIA's GPU Operator.
+    fixture.api.request("POST", "/apis/node.k8s.io/v1/runtimeclasses", {"metadata": {"name": "nvidia"}, "handler": "runc"})
+    fixture.api.shell("kubectl label nodes --all nvidia.com/gpu.present=true")
+    (fixture.home / "kvctrl-values.yaml").write_text(documented("engineKeySecret"))
+    (fixture.home / "cpu.json").write_text(json.dumps({"mpServers": fixture.cpu_values}))
+    fixture.api.shell(documented("helm install").replace("--wait", f"-f ~/cpu.json {TEST_VALUES} --wait"))
+    fixture.await_servers(3)
+    return {"voters": fixture.await_voters(3), "user": fixture.api.shell("kubectl exec daemonset/kvctrl-lmcache -- id -u").strip(),
+            "problems": fixture.problems()}
+
+
+@step("keys", "the engines' key", KEY_WORKS)
+def _(fixture: FleetFixture) -> Any:
+    return check_engine_key(fixture)
+
+
+@step("traffic", "engines on two nodes connect as in the guide, and their servers use P2P and their disks: the faults", [])
+def _(fixture: FleetFixture) -> Any:
+    for node in fixture.busy_nodes:
+        node.start_engine(fixture.cpu_values)
+    for node in fixture.busy_nodes:
+        node.await_engine()
+        fixture.traffic.add(node)
+    fixture.await_peer_reads()
+    fixture.wait("the disks fill", lambda: all(len(node.files()) > LIMIT_FILES for node in fixture.busy_nodes))
+    return fixture.take_faults()
+
+
+@step("rollout", "an upgrade replaces the servers, which have no drain hook yet", {"replicas kept": 3, "servers kept": 0, "faults": []})
+def _(fixture: FleetFixture) -> Any:
+    replicas, servers = replica_uids(fixture), server_pods(fixture)
+    with fixture.undisturbed():
+        fixture.api.shell(documented("mpServers.drain.enabled"))
+        fixture.api.shell("kubectl rollout status daemonset/kvctrl-lmcache")
+        fixture.await_peer_reads()
+    return {"replicas kept": len(replicas & replica_uids(fixture)), "servers kept": len(servers & server_pods(fixture)), "faults": fixture.take_faults()}
+
+
+@step("limit", "an upgrade sets a limit, and the disks shrink", {"replicas kept": 0, "servers kept": 3, "faults": []})
+def _(fixture: FleetFixture) -> Any:
+    replicas, servers = replica_uids(fixture), server_pods(fixture)
+    limit = documented("l2.limit=").replace("500GiB", f"{LIMIT_FILES * CHUNK_KIB}KiB")
+    with fixture.undisturbed():
+        fixture.api.shell(documented("check-config"))
+        fixture.api.shell(limit)
+        fixture.await_voters(3)
+        for node in fixture.busy_nodes:
+            fixture.wait(f"{node.name} is at its limit", partial(is_at_limit, node))
+    return {"replicas kept": len(replicas & replica_uids(fixture)), "servers kept": len(servers & server_pods(fixture)), "faults": fixture.take_faults()}
+
+
+@step("purge", "a purge is verified although one node is idle", {"had files": True, "files left": [], "faults": []})
+def _(fixture: FleetFixture) -> Any:
+    fixture.traffic.stop_tenant("tenant-a")
+    had_files = any(node.files("tenant-a") for node in fixture.nodes)
+    with fixture.undisturbed():
+        fixture.admin(PURGE)
+    return {"had files": had_files, "files left": [file.name for node in fixture.nodes for file in node.files("tenant-a")],
+            "faults": fixture.take_faults()}
+
+
+@step("lost-volume", "a replica loses its volume", {"voters": REPLICAS, "faults": []})
+def _(fixture: FleetFixture) -> Any:
+    fixture.api.shell(documented("kubectl delete pvc/data-kvctrl-2"))
+    return {"voters": fixture.await_voters(3), "faults": fixture.take_faults()}
+
+
+@step("lost-quorum", "two replicas lose their volumes", {"voters": REPLICAS, "quota kept": True, "faults": []})
+def _(fixture: FleetFixture) -> Any:
+    fixture.admin("kvctrld quota tenant-z 1GiB")
+    fixture.api.shell(documented("peers.json"))
+    voters = fixture.await_voters(3)
+    fixture.await_recovery()
+    return {"voters": voters, "quota kept": has_quota(fixture), "faults": fixture.take_faults()}
+
+
+@step("restore", "all replicas lose their volumes, and a backup is restored", {"quota": [False, True], "faults": []})
+def _(fixture: FleetFixture) -> Any:
+    fixture.admin("kvctrld backup kvctrl.backup")
+    fixture.api.shell("kubectl delete pvc/data-kvctrl-{0..2} pod/kvctrl-{0..2}")
+    fixture.await_voters(3)
+    before = has_quota(fixture)
+    fixture.admin(documented("kvctrld restore").replace("CLUSTER-ID", fixture.status()["cluster_id"]))
+    fixture.await_recovery()
+    return {"quota": [before, has_quota(fixture)], "faults": fixture.take_faults()}
+
+
+@step("drain", "a busy server's pod is deleted, and its hook drains it", {"drained": True, "faults": []})
+def _(fixture: FleetFixture) -> Any:
+    fixture.await_peer_reads()
+    pod = fixture.busy_nodes[1].process_id()
+    follower = fixture.background("drained-server", f"kubectl logs --follow {pod}")
+    fixture.wait("the log is open", follower.log)
+    with fixture.undisturbed():
+        fixture.api.shell(f"kubectl delete pod {pod} --wait=false")
+        fixture.wait("the server has stopped", lambda: not follower.running())
+        fixture.await_peer_reads()
+    fixture.remarks += re.findall("kvctrl drain hook: (.*)", follower.log())[-1:]
+    return {"drained": "drained node-2:" in follower.log(), "faults": fixture.take_faults()}
+
+
+@step("lost-node", "the idle node is removed, along with its replica", {"voters": REPLICAS, "error of a verified purge": "", "problems": []})
+def _(fixture: FleetFixture) -> Any:
+    for node in fixture.busy_nodes:
+        fixture.traffic.remove(node.name)
+    pod = fixture.nodes[2].process_id()
+    fixture.api.shell(f"kubectl label node node-3 nvidia.com/gpu.present- && kubectl wait --for=delete pod/{pod} --timeout=5m")
+    lost = [pod["metadata"]["name"] for pod in fixture.replicas() if pod["spec"]["nodeName"] == "node-3"]
+    subprocess.check_call([CLUSTER_SCRIPT, "stop-node", "3"])
+    fixture.api.shell("kubectl delete node node-3")
+    for name in lost:
+        fixture.api.shell(documented("kubectl delete pvc/data-kvctrl-2").replace("kvctrl-2", name))
+    voters = fixture.await_voters(3)
+    fixture.await_servers(2)
+    fixture.admin(documented("kvctrld forget"))
+    return {"voters": voters, "error of a verified purge": error_of(lambda: fixture.admin(PURGE)), "problems": fixture.problems()}
+
+
+@step("scale-down", "kvctrl scales down: the voters", ["kvctrl-0"])
+def _(fixture: FleetFixture) -> Any:
+    fixture.admin(documented("kvctrld leave"))
+    return fixture.await_voters(1)
+
+
+@step("discovery", "with the llm-d values, the nodes of the engine pods for which POST /query finds a prompt", ["node-2"])
+def _(fixture: FleetFixture) -> Any:
+    fixture.api.shell(documented("llm-d-kvctrl-values.yaml"))
+    fixture.await_voters(1)
+    fixture.nodes[1].ask_engine("serve", [[0, 512]], "")
+    engines = fixture.api.list(f"{NAMESPACE_PATH}/pods", {"llm-d.ai/guide": "lmcache"})
+    nodes = {f"{pod['status']['podIP']}:8000": pod["spec"]["nodeName"] for pod in engines}
+    body = json.dumps({"model_name": "m", "token_ids": list(range(512))})
+
+    def matches() -> list[str]:
+        response = fixture.admin(f"""curl -sSf --cacert "$KVCTRL_CACERT" --oauth2-bearer "$KVCTRL_TOKEN" "$KVCTRL_ADDR/query" \
+            -H 'Content-Type: application/json' -d '{body}'""")
+        return [nodes.get(address, address) for address, match in json.loads(response)["instances"].items() if match["longest_matched"]]
+
+    return fixture.wait("the prompt is found", matches)
+
+
+@step("scale-up", "kvctrl scales up without Helm: the voters", REPLICAS)
+def _(fixture: FleetFixture) -> Any:
+    fixture.api.shell("kubectl scale statefulset kvctrl --replicas=3")
+    return fixture.await_voters(3)
+
+
+@step("defaults", "the released chart and a server with the operator's defaults: the settings that kvctrld status does not name", [])
+def _(fixture: FleetFixture) -> Any:
+    fixture.api.shell("helm uninstall kvctrl; kubectl delete pod,pvc,secret --all --grace-period=1")
+    shutil.rmtree(fixture.nodes[0].disk)
+    fixture.api.shell(f"helm install kvctrl {extract_released_chart(fixture.root, str(fixture.home))} {TEST_VALUES},backup.enabled=true")
+    fixture.api.define("LMCacheEngine", "lmcache.lmcache.ai/v1alpha1")
+    fixture.api.request("POST", "/apis/lmcache.lmcache.ai/v1alpha1/namespaces/default/lmcacheengines", {
+        "apiVersion": "lmcache.lmcache.ai/v1alpha1", "kind": "LMCacheEngine", "metadata": {"name": "cache"},
+        "spec": {"l1": {"sizeGB": 1}, "coordinator": {"url": "http://kvctrl:9300"}}})
+    fixture.reconcile_engine()
+    fixture.await_voters(3)
+    fixture.wait("kvctrl reports the closed HTTP port", lambda: "http_port_unreachable" in str(fixture.problems()))
+    output = fixture.api.shell("kubectl exec kvctrl-0 -- kvctrld status")
+    return [setting for setting in OPERATOR_SETTINGS if setting not in output]
+
+
+@step("secure", "an upgrade to the current chart enables authentication and TLS", {"same cluster": True, "read token refused": True, "backup": True})
+def _(fixture: FleetFixture) -> Any:
+    cluster_id = fixture.status()["cluster_id"]
+    fixture.api.shell(documented("kvctrld init").partition("helm install")[0])
+    fixture.api.shell(documented("tls.existingSecret="))
+    fixture.await_voters(3)
+    return {"same cluster": fixture.status()["cluster_id"] == cluster_id,
+            "read token refused": "403" in error_of(lambda: fixture.api.shell("kubectl exec kvctrl-0 -- kvctrld transfer")),
+            "backup": bool(fixture.api.shell("kubectl exec kvctrl-0 -- ls /backup/kvctrl"))}
+
+
+@step("operator", "the operator's patch adds the agent, a disk and both keys",
+      {**KEY_WORKS, "owner of the disk": 1000, "error of a verified purge": ""})
+def _(fixture: FleetFixture) -> Any:
+    patch = fixture.clone / RECIPE / "engine-patch-agent.yaml"
+    patch.write_text(re.sub("#(disk|keys) ", "", re.sub("REGISTRY/.*", "localhost/kvctrld:test", patch.read_text())))
+    fixture.api.shell(documented("engine-patch-agent.yaml"))
+    fixture.api.shell(documented("restartedAt"))
+    fixture.reconcile_engine()
+    fixture.await_recovery(servers=1)
+    return {**check_engine_key(fixture), "owner of the disk": fixture.nodes[0].disk.stat().st_uid,
+            "error of a verified purge": error_of(lambda: fixture.admin(PURGE))}
+
+
+def check_engine_key(fixture: FleetFixture) -> dict[str, bool]:
+    key = fixture.home / "kvctrl-cluster/private/engine.key"
+
+    def server_error(key: str) -> str:
+        try:
+            fixture.nodes[0].get("/status", key)
+        except CommandFailed as why:
+            return str(why)
+        return ""
+
+    return {"accepted by the server": not server_error(key.read_text().strip()), "another key refused": "401" in server_error("another"),
+            "refused by kvctrl": "401" in error_of(lambda: fixture.admin(f"kvctrld instances --token-file {key}"))}
+
+
+def is_at_limit(node: GPUNode) -> bool:
+    return LIMIT_FILES / 2 < len(node.files()) <= LIMIT_FILES
+
+
+def has_quota(fixture: FleetFixture) -> bool:
+    return "tenant-z" in fixture.admin("kvctrld quota")
+
+
+def replica_uids(fixture: FleetFixture) -> set[str]:
+    return {pod["metadata"]["uid"] for pod in fixture.replicas()}
+
+
+def server_pods(fixture: FleetFixture) -> set[str]:
+    return {node.process_id() for node in fixture.nodes}

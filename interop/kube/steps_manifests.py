@@ -1,0 +1,398 @@
+"""The Helm chart, the kustomize manifests and the operator recipe, as a real API server sees them."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+from typing import Any
+
+from kube.api import NAMESPACE_PATH, Resource
+from kube.fixture_manifests import ManifestsFixture
+from kube.manifests import CHART, RECIPE, RESTRICTED_NAMESPACE, config_of, container_of, error_of, find, match_labels, normalize
+from kube.manual import documented
+from kube.operator import build_daemon_set
+from script import Script
+
+STEPS = Script()
+step = STEPS.step
+
+HOOK = ["python3", "/etc/kvctrl-drain-hook/drain-hook.py"]
+SEED = {"name": "PYTHONHASHSEED", "value": "7"}
+SHARED_DIRECTORY = '{"type": "fs", "base_path": "/mnt/shared", "shared": true}'
+
+
+@step("start", "the control plane starts: its major version", "1")
+def _(fixture: ManifestsFixture) -> Any:
+    fixture.start()
+    version = fixture.api.request("GET", "/version")
+    fixture.remarks.append(f"Kubernetes {version['gitVersion']}, Helm {fixture.api.run('helm', 'version', '--short').strip()}")
+    # The API server loads admission policies asynchronously, so the policy is applied long before its first use.
+    fixture.api.shell(documented("drain-policy.yaml"))
+    return version["major"]
+
+
+@step("options", "the chart with each option under the restricted Pod Security level", {"rejected": {}, "unrestricted pod rejected": True})
+def _(fixture: ManifestsFixture) -> Any:
+    fixture.api.run("helm", "lint", "--strict", CHART)
+    fixture.manifests.submit_options()
+    unrestricted = {"containers": [{"name": "root", "image": "kvctrld"}]}
+    return {"rejected": fixture.manifests.pod_rejections(), "unrestricted pod rejected": "PodSecurity" in fixture.manifests.pod_rejection(unrestricted)}
+
+
+@step("effects", "each option has its documented effect: the differences", [])
+def _(fixture: ManifestsFixture) -> Any:
+    option = fixture.manifests.option
+
+    def env(release: str) -> dict[str, Any]:
+        return {variable["name"]: variable.get("value") for variable in container_of(option(release, "StatefulSet"))["env"]}
+
+    def config(release: str) -> dict[str, Any]:
+        return config_of(option(release, "ConfigMap", "-config"))
+
+    def template(release: str) -> Resource:
+        return dict(option(release, "StatefulSet")["spec"]["template"])
+
+    def ports(rules: list[Resource]) -> list[int]:
+        return sorted(port["port"] for rule in rules for port in rule["ports"])
+
+    def open_ports(release: str) -> list[int]:
+        return ports([rule for rule in option(release, "NetworkPolicy")["spec"]["ingress"] if "from" not in rule])
+
+    def checksum(values: dict[str, Any]) -> list[str]:
+        return re.findall("checksum/config: .*", fixture.manifests.render("kvctrl", values))
+
+    with open(os.path.join(fixture.root, "deploy", "alerts.yml")) as file:
+        alerts = re.findall(r"- alert: (\w+)", file.read())
+    with open(os.path.join(fixture.root, "deploy", "grafana", "kvctrl.json")) as file:
+        dashboard = json.load(file)
+    rule_groups = option("monitoring", "PrometheusRule")["spec"]["groups"]
+    cases: dict[str, tuple[Any, Any]] = {
+        "GOMEMLIMIT": ([env(release).get("GOMEMLIMIT") for release in ("defaults", "sizes", "no-limit", "scheduling")],
+                       ["3865470566", "1350000000", None, "1GiB"]),
+        "bootstrap-expect": ([config(release)["bootstrap-expect"] for release in ("one-replica", "defaults", "five-replicas")], [1, 3, 3]),
+        "join URLs": ([len(config(release).get("join", [])) for release in ("one-replica", "five-replicas", "five-bootstrap")], [1, 3, 5]),
+        "image": (container_of(option("image", "StatefulSet"))["image"], "registry.example/kvctrld:1.0"),
+        "overridden default": (config("config")["health-check-interval"], -1),
+        "large number": (repr(config("config")["token-disk"]), "17179869184"),
+        "overridden variable": ("KVCTRL_ADVERTISE_URL" in env("config"), False),
+        "probe port": (container_of(option("config", "StatefulSet"))["readinessProbe"]["httpGet"]["port"], 9100),
+        "Service ports": (ports([option("config", "Service")["spec"]]), [8301, 8401, 9100]),
+        "open ports": (open_ports("network-policy"), [8082, 8300, 8400, 9000, 9001, 9300]),
+        "MP servers only": ([config("mp-only")["in-process"], open_ports("mp-only"), ports([option("mp-only", "Service")["spec"]])],
+                            [False, [9000, 9300], [9000, 9300]]),
+        "HTTP Service": ([ports([option("external", "Service", "-http")["spec"]]), option("external", "Service", "-http")["spec"]["type"],
+                          option("external", "Service")["spec"]["type"]], [[9000, 9300], "NodePort", "ClusterIP"]),
+        "open ports with config": (open_ports("config"), [8301, 8401, 9100]),
+        "open ports with clients": (open_ports("network-clients"), []),
+        "OpenShift IDs": (sorted({"runAsUser", "runAsGroup", "fsGroup"} & template("openshift")["spec"]["securityContext"].keys()), []),
+        "alerts": ([rule["alert"] for group in rule_groups for rule in group["rules"] if "alert" in rule], alerts),
+        "dashboard": (json.loads(option("monitoring", "ConfigMap", "-dashboard")["data"]["kvctrl.json"]) == dashboard, True),
+        "discovery in all namespaces": (option("namespaces", "ClusterRole")["rules"], option("defaults", "Role")["rules"]),
+        "backup volumes": ([[claim["metadata"]["name"] for claim in option(release, "StatefulSet")["spec"]["volumeClaimTemplates"]]
+                            for release in ("backup", "shared-backup")], [["data", "backup"], ["data"]]),
+        "backup directory": ([config(release).get("backup-dir") for release in ("defaults", "backup")], [None, "/backup/kvctrl"]),
+        "L2 limits": ([[config(release).get(key) for key in ("l2-limit", "l2-max-idle")] for release in ("defaults", "l2-limit", "l2-limits")],
+                      [[None, None], ["500Gi", None], [["fs=500GiB", "s3=declared"], "7d"]]),
+        "registry": ([container_of(option(release, "StatefulSet"))["image"] for release in ("habits", "own-registry")],
+                     ["mirror.example/kvctrld:1.0", "localhost:5000/kvctrld:1.0"]),
+        "pull secrets": (template("habits")["spec"]["imagePullSecrets"], [{"name": "mirror"}]),
+        "common labels": ([option("habits", "Service")["metadata"]["labels"]["team"], template("habits")["metadata"]["labels"]["team"],
+                           "team" in option("habits", "StatefulSet")["spec"]["selector"]["matchLabels"]], ["llm", "llm", False]),
+        "Service type": (option("habits", "Service")["spec"]["type"], "NodePort"),
+        "ServiceAccount": ([option("habits", "ServiceAccount", "kv")["metadata"]["annotations"], template("habits")["spec"]["serviceAccountName"],
+                            option("habits", "RoleBinding")["subjects"][0]["name"]], [{"owner": "llm", "role": "kv"}, "kv", "kv"]),
+        "security context": ([template("habits")["spec"]["securityContext"][field] for field in ("runAsUser", "runAsNonRoot")], [2000, True]),
+        "camelCase": ([config("habits").get(key) for key in ("instance-timeout", "ready-dns-name", "l2-max-idle", "join-ca")],
+                      ["60s", "ready", "1d", "ca.crt"]),
+        "blank auth-file stays visible": (config("blanks").get("auth-file"), ""),
+        "blank Secrets stay visible": ([config("blank-secrets").get(key) for key in ("auth-file", "tls-cert")], ["", ""]),
+        "blanks keep their defaults": ([option("blanks", "Role")["rules"], container_of(option("blanks", "StatefulSet"))["lifecycle"]],
+                                       [option("defaults", "Role")["rules"], container_of(option("defaults", "StatefulSet"))["lifecycle"]]),
+        "config restarts pods": (checksum({}) != checksum({"config": {"log-level": "debug"}}), True),
+        "scaling from 3 to 5 restarts no pod": (checksum({}) == checksum({"replicaCount": 5}), True),
+    }
+    return [f"{name}: got {got}, want {want}" for name, (got, want) in cases.items() if got != want]
+
+
+@step("schema", "invalid values are rejected with an error that names them: the exceptions", [])
+def _(fixture: ManifestsFixture) -> Any:
+    def servers(**values: Any) -> dict[str, Any]:
+        return {"mpServers": {"enabled": True, **values}}
+
+    invalid: dict[str, dict[str, Any]] = {
+        "replicaCount": {"replicaCount": 0},
+        "replicas": {"replicas": 3},
+        "existingSecrets": {"auth": {"existingSecrets": "tokens"}},
+        "tag": {"image": {"tag": 1234567}},
+        "config.monitor-ports": {"config": {"monitor-ports": "8300"}},
+        "size": {"persistence": {"size": "20GB"}},
+        "months or minutes": {"l2": {"maxIdle": "3M"}},
+        "Use a unit": {"l2": {"maxIdle": "180"}},
+        "backup.enabled": {"backup": {"existingClaim": "backups"}},
+        "llmd.routerSelector": {"llmd": {"enabled": True}},
+        "podMap": {"llmd": {"enabled": True, "routerSelector": {"app": "router"}}},
+        "l1SizeGB": {"mpServers": {"l1SizeGB": "60Gi"}},
+        "hostPath": {"mpServers": {"disk": {"hostPath": "/"}}},
+        "maxSurge": {"mpServers": {"updateStrategy": {"rollingUpdate": {"maxSurge": 1}}}},
+        "mpServers.extraArgs": servers(extraArgs=["--port=6555"]),
+        "mpServers.engineKeySecret": servers(engineKeySecret="engine"),
+        "mpServers.resources.limits.memory": servers(resources={"limits": {"memory": "16Gi"}}),
+        "config.coordinator-port": {**servers(), "config": {"coordinator-port": 0}},
+        "config.tls-ca": {**servers(), "config": {"tls-ca": "ca.crt"}},
+        "use config.hash-algorithm": servers(extraArgs=["--hash-algorithm", "builtin"]),
+        "use config.mp-chunk-size": servers(extraArgs=["--chunk-size=512"]),
+        "mpServers.extraEnv": servers(extraEnv=[SEED]),
+        "config.hash-algorithm must be": {**servers(), "config": {"hash-algorithm": "md5"}},
+        "config.hash-algorithm sha256 requires PYTHONHASHSEED": {**servers(), "config": {"hash-algorithm": "sha256"}},
+        "config.hash-algorithm has the seed 0": {**servers(), "config": {"hash-algorithm": "sha256@seed=0"}, "extraEnv": [SEED]},
+        "builtin is for servers without vLLM": {**servers(), "config": {"hash-algorithm": "builtin"}},
+        "config.mp-chunk-size must be": {**servers(), "config": {"mp-chunk-size": "large"}},
+        "config.chunk-size": {**servers(), "inProcess": {"enabled": False}, "config": {"chunk-size": 512}},
+        "mpServers.drain.enabled": servers(drain={"enabled": True}),
+        "mpServers.drain.enabled requires": servers(drain={"enabled": True}, extraArgs=['--l2-adapter={"type": "fs_native"}']),
+        "mpServers.extraArgs adds a second fs adapter": servers(extraArgs=["--l2-adapter", SHARED_DIRECTORY]),
+        "mpServers.extraArgs adds a second s3 adapter": servers(extraArgs=['--l2-adapter={"type": "s3"}'] * 2),
+        "mpServers.extraArgs has an --l2-adapter that is not": servers(extraArgs=["--l2-adapter=fs"]),
+    }
+    return [name for name, values in invalid.items() if name not in fixture.manifests.render_error(values)]
+
+
+@step("files", "a chart that lacks one of its files is rejected: the exceptions", [])
+def _(fixture: ManifestsFixture) -> Any:
+    chart = fixture.manifests.copy_chart("incomplete")
+    for name in os.listdir(f"{chart}/files"):
+        os.remove(f"{chart}/files/{name}")
+    files = {"prometheusRule": "alerts.yml", "grafanaDashboard": "dashboard.json"}
+    return [name for value, name in files.items() if name not in fixture.manifests.render_error({value: {"enabled": True}}, chart)]
+
+
+@step("aliases", "two aliases with a common selector or name are rejected: the exceptions", [])
+def _(fixture: ManifestsFixture) -> Any:
+    parent = fixture.manifests.copy_chart("colliding", ["dense", "hybrid"])
+    colliding = {
+        "no values": {},
+        "common selector": {alias: {"fullnameOverride": alias} for alias in ("dense", "hybrid")},
+        "common name": {alias: {"nameOverride": alias, "fullnameOverride": "kv"} for alias in ("dense", "hybrid")},
+    }
+    return [name for name, values in colliding.items() if "own nameOverride" not in fixture.manifests.render_error(values, parent)]
+
+
+@step("upgrade", "releases of the released chart upgrade in place, and their volumes grow as documented", {
+    "errors": {}, "recreated": [], "early errors": [True, True, True], "ConfigMap changed": False, "size": "40Gi",
+    "fields that the API server adds": []})
+def _(fixture: ManifestsFixture) -> Any:
+    def helm(*arguments: str, values: Any = None) -> str:
+        return error_of(lambda: fixture.api.run("helm", *arguments, "--namespace=upgrade", "--values=-", stdin=json.dumps(values or {})))
+
+    def uids() -> dict[str, str]:
+        return {item["metadata"]["name"]: item["metadata"]["uid"] for item in fixture.api.list("/apis/apps/v1/namespaces/upgrade/statefulsets")}
+
+    released = fixture.manifests.released_chart
+    releases: dict[str, tuple[str, str, Any, list[str]]] = {  # the old chart, the new chart, the values and the flags of the upgrade
+        "kvctrl": (released, CHART, {}, ["--reuse-values"]),
+        "named": (released, CHART, {"fullnameOverride": "kv", "persistence": {"size": "1024Gi", "storageClass": "ssd"}}, []),
+        "aliased": (fixture.manifests.copy_chart("old-parent", ["dense"], released), fixture.manifests.copy_chart("new-parent", ["dense"]), {}, []),
+    }
+    errors = {name: helm("install", name, old, "--create-namespace", values=values) for name, (old, _, values, _) in releases.items()}
+    before = uids()
+    errors = {name: errors[name] or helm("upgrade", name, new, *flags, values=values) for name, (_, new, values, flags) in releases.items()}
+    recreated = [name for name, uid in uids().items() if before.get(name) != uid]
+
+    config = {"log-level": "debug"}
+    early = ["--cascade=orphan" in helm("upgrade", "kvctrl", CHART, values={"config": config, "persistence": {"size": "40Gi"}}),
+             "--cascade=orphan" in helm("upgrade", "kvctrl", CHART, values={"config": config, "backup": {"enabled": True}}),
+             "cannot change" in helm("upgrade", "named", CHART, values={**releases["named"][2], "nameOverride": "other"})]
+    config_map = fixture.api.request("GET", "/api/v1/namespaces/upgrade/configmaps/kvctrl-config")
+    # Nothing here can bind or resize a volume, or remove the finalizer of --cascade=orphan.
+    fixture.api.request("DELETE", "/apis/apps/v1/namespaces/upgrade/statefulsets/kvctrl")
+    fixture.api.shell(documented("--cascade=orphan").splitlines()[-1] + " --namespace=upgrade")
+    stored = fixture.api.request("GET", "/apis/apps/v1/namespaces/upgrade/statefulsets/kvctrl")["spec"]["volumeClaimTemplates"][0]
+    rendered = fixture.manifests.render("kvctrl", {}).partition("volumeClaimTemplates:")[2]
+    return {"errors": {name: error for name, error in errors.items() if error}, "recreated": recreated, "early errors": early,
+            "ConfigMap changed": "log-level" in config_of(config_map), "size": stored["spec"]["resources"]["requests"]["storage"],
+            "fields that the API server adds": [field for field in [*stored, *stored["spec"]] if field != "status" and f"{field}:" not in rendered]}
+
+
+@step("mp-servers", "the values of mpServers have their documented effect: the differences", [])
+def _(fixture: ManifestsFixture) -> Any:
+    def render(servers: Resource, **values: Any) -> list[Resource]:
+        values["mpServers"] = {"enabled": True, **servers}
+        return fixture.manifests.dry_run(fixture.manifests.render("kvctrl", values, namespace="default"))
+
+    def pod(resources: list[Resource], kind: str = "DaemonSet") -> Resource:
+        return dict(find(resources, kind, "")["spec"]["template"])
+
+    def selected(*selectors: dict[str, str]) -> list[str]:
+        pods = {"replica": pod(full, "StatefulSet"), "server": pod(full), "test": find(full, "Pod", "-test")}
+        return [name for labels in selectors for name, item in pods.items() if labels.items() <= item["metadata"]["labels"].items()]
+
+    def selected_by(kind: str, name: str, field: str) -> list[str]:
+        return selected(*match_labels(find(full, kind, name)["spec"][field]))
+
+    def hashing(resources: list[Resource]) -> list[str]:
+        server = pod(resources)["spec"]["containers"][0]
+        settings = server["args"] + [f"{variable['name']}={variable.get('value')}" for variable in server["env"]]
+        return [setting for setting in settings if re.search("(?i)hash|chunk|KVCTRL_LOG", setting)]
+
+    def disk_setup(resources: list[Resource]) -> list[Any]:
+        spec = pod(resources)["spec"]
+        return [spec["securityContext"].get("runAsUser"), [container["name"] for container in spec["initContainers"]],
+                next(volume["hostPath"]["type"] for volume in spec["volumes"] if volume["name"] == "disk")]
+
+    defaults = render({})
+    full = render({"engineKeySecret": "engine", "p2p": {"enabled": True}, "drain": {"enabled": True, "timeoutSeconds": 100}},
+                  auth={"existingSecret": "tokens"}, tls={"existingSecret": "tls"}, serviceMonitor={"enabled": True},
+                  networkPolicy={"enabled": True, "clients": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]})
+    bare = render({"disk": {"enabled": False}, "isolatedIPC": False, "minReadySeconds": 0, "l1SizeGB": 1.5})
+    rescaled = render({}, replicaCount=1, l2={"limit": "1TiB"})
+    hashed = render({}, config={"hashAlgorithm": "sha256_cbor", "mp-chunk-size": 1048576},
+                    extraEnv=[SEED, {"name": "KVCTRL_LOG_LEVEL", "value": "debug"}])
+    shared = render({"disk": {"enabled": False}, "drain": {"enabled": True}, "extraArgs": [f"--l2-adapter={SHARED_DIRECTORY}"]})
+    openshift = [render(servers, openshift={"enabled": True}) for servers in ({}, {"podSecurityContext": {"runAsUser": 2000}})]
+    chown = pod(defaults)["spec"]["initContainers"][0]["command"]
+    fixture.api.run("helm", "install", "kvctrl", fixture.manifests.released_chart)
+    fixture.api.run("helm", "upgrade", "kvctrl", CHART, "--reuse-values", "--set=mpServers.enabled=true")
+    reused = fixture.api.request("GET", "/apis/apps/v1/namespaces/default/daemonsets/kvctrl-lmcache")
+    cases: dict[str, tuple[Any, Any]] = {
+        "defaults after --reuse-values": (reused["spec"], find(defaults, "DaemonSet", "")["spec"]),
+        "scaling and limits restart no server": (pod(rescaled), pod(defaults)),
+        "Services": ([selected(find(full, "Service", name)["spec"]["selector"]) for name in ("kvctrl", "-lmcache", "-servers")],
+                     [["replica"], ["server"], ["server"]]),
+        "PodMonitor": (selected_by("PodMonitor", "", "selector"), ["server"]),
+        "the servers' policy": ([selected_by("NetworkPolicy", "-lmcache", field) for field in ("podSelector", "ingress")],
+                                [["server"], ["replica", "server"]]),
+        "the replicas' policy": (selected_by("NetworkPolicy", "kvctrl", "ingress"), ["replica", "test", "server"]),
+        "grace period": ([pod(resources)["spec"]["terminationGracePeriodSeconds"] for resources in (defaults, full)], [60, 160]),
+        "pause": ([find(resources, "DaemonSet", "")["spec"].get("minReadySeconds") for resources in (defaults, bare)], [20, None]),
+        "host paths": ([[volume["hostPath"]["path"] for volume in pod(resources)["spec"]["volumes"] if "hostPath" in volume]
+                        for resources in (defaults, bare)], [["/var/cache/lmcache"], ["/dev/shm"]]),
+        "isolated IPC": ([["--isolated-ipc" in pod(resources)["spec"]["containers"][0]["args"],
+                           'isolated_ipc": true' in find(resources, "ConfigMap", "-lmcache")["data"]["kv-transfer-config"]]
+                          for resources in (defaults, bare)], [[True, True], [False, False]]),
+        "memory": (pod(bare)["spec"]["containers"][0]["resources"]["requests"]["memory"], "7Gi"),
+        "hashing": ([hashing(defaults), hashing(hashed)], [[], ["--hash-algorithm=sha256_cbor", "--chunk-size=1048576", "PYTHONHASHSEED=7"]]),
+        "drain to shared storage": (pod(shared)["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"], HOOK),
+        "user": (disk_setup(defaults), [1000, ["chown-disk", "kvctrl-agent"], "DirectoryOrCreate"]),
+        "user on OpenShift": ([disk_setup(resources) for resources in openshift],
+                              [[None, ["kvctrl-agent"], "Directory"], [2000, ["chown-disk", "kvctrl-agent"], "DirectoryOrCreate"]]),
+        "refused chown": (run_script(chown, chown="false"), [0, "Make sure that 1000:1000 can write to mpServers.disk.hostPath."]),
+    }
+    return [f"{name}: got {got}, want {want}" for name, (got, want) in cases.items() if got != want]
+
+
+@step("helm-test", "helm test requires every server's pod to be registered: its exit code and first sentence", {
+    "all": [0, "All is well"], "one missing": [1, "The MP server at 10.0.0.1 has not registered"],
+    "no pod": [1, "kvctrl-new-lmcache has no running pod"]})
+def _(fixture: ManifestsFixture) -> Any:
+    resources = fixture.manifests.dry_run(fixture.manifests.render("kvctrl-new", {"mpServers": {"enabled": True}}, namespace="default"))
+    command = find(resources, "Pod", "-test")["spec"]["containers"][0]["command"]
+
+    def test(pods: list[str], registered: list[str]) -> list[Any]:
+        instances = json.dumps({"instances": [{"instance_id": f"node-{i}", "ip": ip} for i, ip in enumerate(registered)]})
+        code, output = run_script(command, sleep="true", getent=f"for ip in {' '.join(pods)}; do echo $ip STREAM; done",
+                                  kvctrld=f"if [ $1 = instances ]; then echo '{instances}'; else echo All is well; fi")
+        return [code, output.partition(". ")[0]]
+
+    pods = ["10.0.0.1", "10.0.0.2"]
+    return {"all": test(pods, pods), "one missing": test(pods, ["10.0.0.10", "10.0.0.2"]), "no pod": test([], pods)}
+
+
+@step("drift", "the chart and the kustomize manifests describe the same installation: the differences", [])
+def _(fixture: ManifestsFixture) -> Any:
+    values = {"auth": {"existingSecret": "kvctrl-tokens"}, "networkPolicy": {"enabled": True}, "serviceMonitor": {"enabled": True}}
+    helm = normalize(fixture.manifests.dry_run(fixture.manifests.render("kvctrl", values)))
+    kustomize = normalize(fixture.manifests.dry_run(fixture.manifests.kustomize("drift", "resources: [../kubernetes]")))
+    fixture.remarks.append(f"{len(helm)} fields")
+    paths = sorted(helm.keys() | kustomize.keys())
+    return [f"{path}: Helm has {helm.get(path)}, kustomize has {kustomize.get(path)}" for path in paths if helm.get(path) != kustomize.get(path)]
+
+
+@step("disjoint", "two kustomize installations, a Helm release and two aliases of another share a namespace",
+      {"base selector": {"app": "kvctrl"}, "wrong selectors": []})
+def _(fixture: ManifestsFixture) -> Any:
+    for name, overlay in {"first": "resources: [../kubernetes]", "second": documented("namePrefix")}.items():
+        fixture.api.run("kubectl", "apply", "--filename=-", stdin=fixture.manifests.kustomize(name, overlay))
+    selectors = {"networkPolicy": {"enabled": True}, "serviceMonitor": {"enabled": True}}
+    parent = fixture.manifests.copy_chart("parent", ["dense", "hybrid"])
+    aliases = {"dense": selectors, "hybrid": {**selectors, "nameOverride": "hybrid"}}
+    for release, chart, values in [("blue", CHART, selectors), ("green", parent, aliases)]:
+        fixture.api.run("helm", "install", release, chart, "--namespace", RESTRICTED_NAMESPACE, "--values=-", stdin=json.dumps(values))
+    base = fixture.api.request("GET", f"/apis/apps/v1/namespaces/{RESTRICTED_NAMESPACE}/statefulsets/kvctrl")
+    return {"base selector": base["spec"]["selector"]["matchLabels"],
+            "wrong selectors": fixture.manifests.selector_errors(["kvctrl", "test-kvctrl", "blue-kvctrl", "green-kvctrl", "green-hybrid"])}
+
+
+@step("policy", "the admission policy adds the drain hook: each pod's hook, grace period and timeout", {
+    "patched": [HOOK, 600, ["570"]], "own timeout": [HOOK, 90, ["60s"]], "second container": [HOOK, 600, ["570"]],
+    "own hook": [["true"], 30, []], "not patched": [None, 30, []], "not the operator's": [None, 30, []]})
+def _(fixture: ManifestsFixture) -> Any:
+    def pod(*env: Resource, **fields: Any) -> Resource:
+        template = build_daemon_set({"metadata": {"name": "cache"}, "spec": {"l1": {"sizeGB": 1}, "env": list(env)}})["spec"]["template"]
+        template["spec"]["containers"][0].update(fields)
+        return dict(template)
+
+    def admit(template: Resource) -> Any:
+        body = {"metadata": {"name": "server", **template["metadata"]}, "spec": template["spec"]}
+        return describe_hook(fixture.api.request("POST", f"{NAMESPACE_PATH}/pods?dryRun=All", body)["spec"])
+
+    instance_id = {"name": "KVCTRL_INSTANCE_ID", "value": "node-1"}
+    second = pod(instance_id, lifecycle={"postStart": {"exec": {"command": ["true"]}}})
+    second["spec"]["containers"].insert(0, {"name": "proxy", "image": "proxy"})
+    second["spec"]["automountServiceAccountToken"] = False  # leaves the pod without volumes
+    pods = {
+        "patched": pod(instance_id),
+        "own timeout": pod(instance_id, {"name": "KVCTRL_DRAIN_TIMEOUT", "value": "60s"}),
+        "second container": second,
+        "own hook": pod(instance_id, lifecycle={"preStop": {"exec": {"command": ["true"]}}}),
+        "not patched": pod(),
+        "not the operator's": {**pod(instance_id), "metadata": {}},
+    }
+    return lambda: {name: admit(template) for name, template in pods.items()}
+
+
+@step("daemonset", "the DaemonSet patch adds the drain hook: the hook, grace period and timeout", [HOOK, 600, ["570"]])
+def _(fixture: ManifestsFixture) -> Any:
+    daemon_set = build_daemon_set({"metadata": {"name": "own-servers"}, "spec": {"l1": {"sizeGB": 1}}})
+    daemon_set["spec"]["template"]["spec"]["nodeSelector"] = {"node": "none"}  # creates no pod
+    path = "/apis/apps/v1/namespaces/default/daemonsets"
+    fixture.api.request("POST", path, daemon_set)
+    fixture.api.shell(documented(f"{RECIPE}/daemonset-patch.yaml"))
+    return describe_hook(fixture.api.request("GET", f"{path}/own-servers")["spec"]["template"]["spec"])
+
+
+@step("sidecars", "each patch adds one sidecar, which the restricted level admits: the rejections", {"agent": "", "secure": "", "scan": ""})
+def _(fixture: ManifestsFixture) -> Any:
+    engine = {"apiVersion": "lmcache.lmcache.ai/v1alpha1", "kind": "LMCacheEngine", "metadata": {"name": "disks"},
+              "spec": {"volumes": [{"name": "l2-cache", "emptyDir": {}}]}}
+
+    def rejection(patch: str) -> str:
+        patched = json.loads(fixture.api.run("kubectl", "patch", "--local", "-f", "-", "-o", "json", "--type", "merge",
+                                           "--patch-file", f"{RECIPE}/engine-patch-{patch}.yaml", stdin=json.dumps(engine)))["spec"]
+        (sidecar,) = patched["initContainers"]
+        if any(mount["name"] == "l2-cache" and not mount.get("readOnly") for mount in sidecar["volumeMounts"]):
+            return "the sidecar can write to the disk"
+        server = {"name": "lmcache", "image": "lmcache", "securityContext": sidecar["securityContext"]}
+        return fixture.manifests.pod_rejection({"initContainers": [sidecar], "volumes": patched["volumes"], "containers": [server]})
+
+    return {patch: rejection(patch) for patch in ("agent", "secure", "scan")}
+
+
+def run_script(command: list[str], **programs: str) -> list[Any]:
+    """Runs a container's shell script with functions in place of some programs, and returns its exit code and output."""
+    functions = "".join(f"{name}() {{ {body}; }}\n" for name, body in programs.items())
+    done = subprocess.run([*command[:-1], functions + command[-1]], capture_output=True, text=True, timeout=60)
+    return [done.returncode, (done.stdout + done.stderr).strip()]
+
+
+def describe_hook(pod_spec: Resource) -> list[Any]:
+    """Returns the MP server's preStop command, the pod's grace period and all values of KVCTRL_DRAIN_TIMEOUT."""
+    server = next(container for container in pod_spec["containers"] if container["name"] == "lmcache")
+    command = server.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command")
+    if command == HOOK:
+        volumes = {volume["name"] for volume in pod_spec["volumes"] if volume.get("configMap", {}).get("name") == "kvctrl-drain-hook"}
+        if not any(mount["name"] in volumes and mount["mountPath"] == os.path.dirname(HOOK[1]) for mount in server["volumeMounts"]):
+            command = "the hook's ConfigMap is not mounted"
+    timeouts = [variable["value"] for variable in server["env"] if variable["name"] == "KVCTRL_DRAIN_TIMEOUT"]
+    return [command, pod_spec["terminationGracePeriodSeconds"], timeouts]

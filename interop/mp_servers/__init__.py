@@ -1,0 +1,1 @@
+"""Tests of the coordinator with real MP servers. interop.py runs them."""

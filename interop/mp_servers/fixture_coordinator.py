@@ -1,0 +1,331 @@
+"""Real MP servers with one coordinator: three replicas of kvctrld, or LMCache's own process."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+import time
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from cluster import REPLICAS, Cluster
+from controllers import Controller, Endpoint, Kvctrld
+from mp_servers import gets
+from mp_servers.bucket import Bucket
+from mp_servers.servers import MPServer
+from processes import START, Ports, wait_until
+from release import Release
+
+# Both take these flags. LMCache's defaults are 30, 10 and 5 seconds; servers send a heartbeat every 5.
+FLAGS = ["--instance-timeout", "12", "--health-check-interval", "1", "--eviction-check-interval", "1"]
+QUIET = ["--instance-timeout", "600"]
+# What `lmcache query coordinator --api` takes.
+QUERIES = ["usage", "instances", "health", "directory", "keys", "quota", "quota-config", "metrics", "prefetch"]
+
+
+class Coordinator(Kvctrld):
+    """A replica that MP servers talk to."""
+
+    def command(self) -> list[str]:
+        return [self._binary, "coordinator", "--host", self.endpoint.host, "--port", str(self.endpoint.rest),
+                "--data-dir", os.path.join(self.run_dir, self.name + "-data"),
+                "--peer-addr", f"{self.endpoint.host}:{self.endpoint.peer}", *self._more]
+
+
+class Relay(Kvctrld):
+    """Stands beside an MP server, and keeps its events on disk until a replica has them."""
+
+    def command(self) -> list[str]:
+        return [self._binary, "relay", "--listen", f"{self.endpoint.host}:{self.endpoint.rest}",
+                "--data-dir", os.path.join(self.run_dir, self.name + "-data"), *self._more]
+
+    def ready(self) -> bool:
+        return bool(self.endpoint.status_of("/relay/healthz") == 200)
+
+
+class Coordinators(Cluster):
+    """The cluster, and a relay. There is nothing in front of the replicas."""
+
+    process = None
+
+    def __init__(self, binary: str, ports: Ports, run_dir: str, flags: list[str] = FLAGS) -> None:
+        self.binary, self.run_dir = binary, run_dir
+        network = f"127.{random.randint(1, 200)}.{random.randint(0, 249)}"
+        first = Endpoint.take(ports, f"{network}.1")
+        endpoints = [replace(first, host=f"{network}.{i}") for i in range(1, REPLICAS + 1)]
+        join = ",".join(f"http://{e.host}:{e.rest}" for e in endpoints)
+        more = ["--join", join, "--bootstrap-expect", str(REPLICAS), *flags]
+        self.replicas = [Coordinator(binary, None, e, run_dir, f"kv-{i}", ["--node-id", f"kv-{i}", *more])
+                         for i, e in enumerate(endpoints, 1)]
+        self.relay = Relay(binary, None, Endpoint.take(ports), run_dir, "relay", ["--coordinator", join])
+
+    def addresses(self, server: int) -> tuple[list[str], int]:
+        """Returns where a server finds the coordinator, as hosts and their port: the first one at the relay, the others at any
+        replica.
+        """
+        at = [self.relay] if server == 0 else self.replicas
+        return [process.endpoint.host for process in at], at[0].endpoint.rest
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """Returns the endpoint for requests that any replica can answer."""
+        endpoint: Endpoint = self.running()[0].endpoint
+        return endpoint
+
+    def start(self) -> None:
+        """Starts what is not running."""
+        for replica in [*self.replicas, self.relay]:
+            if not replica.process or not replica.process.running():
+                replica.launch()
+        for replica in self.replicas:
+            replica.wait_ready()
+
+    def without_leader(self, act: Callable[[], Any]) -> Any:
+        """Does something right after kill -9 of the leader, and returns the result once all replicas are back."""
+        self.leader().kill()
+        return self._then_whole(act)
+
+    def without_quorum(self, act: Callable[[], Any]) -> Any:
+        """The same with kill -9 of a follower, and then of the leader: there is no leader while act runs."""
+        leader = self.leader()
+        next(replica for replica in self.replicas if replica is not leader).kill()
+        leader.kill()
+        return self._then_whole(act)
+
+    def hurt(self) -> None:
+        """Kills the leader (-9), and starts it again after 3 seconds; then the same with a follower."""
+        leader = self.leader()
+        for replica in (leader, next(replica for replica in self.replicas if replica is not leader)):
+            time.sleep(1)
+            replica.kill()
+            time.sleep(3)
+            self.start()
+
+    def _then_whole(self, act: Callable[[], Any]) -> Any:
+        result = act()
+        self.start()
+        self.leader()
+        return result
+
+
+class LMCacheCoordinator(Controller):
+    """LMCache's own coordinator: a single process that is not killed, because it would forget everything."""
+
+    name = "lmcache-coordinator"
+
+    def __init__(self, release: Release, endpoint: Endpoint, run_dir: str, flags: list[str] = FLAGS) -> None:
+        super().__init__(endpoint, run_dir)
+        self._release, self._flags = release, flags
+        self.replicas = [self]
+
+    def command(self) -> list[str]:
+        return [self._release.python, "-m", "lmcache.cli.main", "coordinator", "--host", self.endpoint.host,
+                "--port", str(self.endpoint.rest), *self._flags]
+
+    def env(self) -> dict[str, str]:
+        return self._release.env()
+
+    def ready(self) -> bool:
+        return bool(self.endpoint.status_of("/healthz") == 200)
+
+    def running(self) -> list[LMCacheCoordinator]:
+        return [self]
+
+    def addresses(self, server: int) -> tuple[list[str], int]:
+        return [self.endpoint.host], self.endpoint.rest
+
+    def without_leader(self, act: Callable[[], Any]) -> Any:
+        return act()
+
+    without_quorum = without_leader
+
+    def hurt(self) -> None:
+        pass
+
+
+class CoordinatorFixture:
+    def __init__(self, coordinator: Coordinators | LMCacheCoordinator, release: Release, ports: Ports,
+                 rclone: str | None) -> None:
+        self.coordinator, self.release, self._ports = coordinator, release, ports
+        self.remarks: list[str] = []
+        self.first: dict[str, float] = {}
+        self._ids = {"request_id": ""}
+        self._prefetch = ("", "")
+        self._bucket = Bucket(rclone, ports, coordinator.run_dir) if rclone else None
+        # The bucket is mp-1's alone, so that it has to get mp-0's content from mp-0.
+        self.servers = [MPServer(f"mp-{i}", release, *coordinator.addresses(i), ports, coordinator.run_dir, bucket)
+                        for i, bucket in enumerate((None, self._bucket))]
+
+    def start(self) -> None:
+        if self._bucket:
+            self._bucket.start()
+        for server in self.servers:
+            server.start()
+        self.coordinator.start()
+        for server in self.servers:
+            server.wait_engine()
+        self.first = wait_until("both servers are registered", self._both, START)
+
+    def ask(self, method: str, path: str, body: Any = None) -> Any:
+        """Returns the answer that all running replicas give, or the answer of each one if they differ."""
+        answers = {}
+        for replica in self.coordinator.running():
+            status, answer = replica.endpoint.request(method, path, body)
+            answers[replica.name] = answer if status == 200 else {"status": status, "answer": answer}
+        first = next(iter(answers.values()))
+        return first if all(answer == first for answer in answers.values()) else answers
+
+    def tell(self, method: str, path: str, body: Any = None) -> Any:
+        """Sends a request that changes something to one replica. Returns its answer without ids, which are kept apart."""
+        status, answer = random.choice(self.coordinator.running()).endpoint.request(method, path, body)
+        if status != 200:
+            return {"status": status, "answer": answer}
+        self._ids = {field: answer.pop(field, "") for field in ("request_id", "event_id", "move_id")}
+        return answer
+
+    def registrations(self) -> dict[str, float]:
+        """Returns when each listed server has registered."""
+        return {instance["instance_id"]: instance["registration_time"]
+                for instance in self.ask("GET", "/instances").get("instances", [])}
+
+    def _both(self) -> dict[str, float]:
+        found = self.registrations()
+        return found if len(found) == len(self.servers) else {}
+
+    def prompt(self, start: int, end: int, salt: str = "") -> dict[str, Any]:
+        """Returns the fields of a request that name a prompt."""
+        return {"model_name": "m", "world_size": 2, "token_ids": list(range(start, end)), "cache_salt": salt}
+
+    def holders(self, start: int, end: int, salt: str = "") -> dict[str, int]:
+        """Returns how many keys of a prompt are where, according to the directory."""
+        answer = self.ask("POST", "/directory/lookup", self.prompt(start, end, salt))
+        return dict(sorted(Counter(f"{place['instance_id']} {place['tier']}" for result in answer.get("results", [answer])
+                                   for place in result.get("placements", [])).items())) or answer
+
+    def prefetch(self, server: str, start: int, end: int) -> Any:
+        answer = self.tell("POST", "/cache/prefetches", {"instance_id": server, **self.prompt(start, end)})
+        self._prefetch = (server, self._ids["request_id"])
+        return answer
+
+    def move(self, source: str, target: str, start: int, end: int, **more: Any) -> None:
+        self._ids["move_id"] = ""  # stays empty if the request is rejected
+        answer = self.tell("POST", "/cache/moves", {"source_instance_id": source, "target_instance_id": target,
+                                                    **self.prompt(start, end), **more})
+        self.remarks.append(str(answer.get("status")))
+
+    def wait_for_move(self) -> str:
+        """Waits for the move that the last write started, and returns its final status. LMCache's coordinator has no moves."""
+        move_id = self._ids.get("move_id")
+        if not move_id:
+            return "not started"
+
+        def final_status() -> str:
+            status, move = self.coordinator.running()[0].endpoint.request("GET", f"/cache/moves/{move_id}?consistency=linearizable")
+            return str(move["status"]) if status == 200 and move["status"] != "pending" else ""
+
+        return wait_until("the move has finished", final_status, 120)
+
+    def drain(self, server: str) -> None:
+        """Drains a server, if the coordinator can."""
+        at = self.coordinator.running()[0].endpoint
+        status, answer = at.request("POST", f"/instances/{server}/drain", {})
+        if status != 202:
+            self.remarks.append(f"{status} {answer}")
+            return
+        path = f"/events/{answer['event_id']}"
+        wait_until("the drain has ended", lambda: at.request("GET", path)[1].get("finished_us"), 120)
+        said = at.request("GET", path)[1]
+        self.remarks.append(f"{said['status']}, {said['copied_bytes']} bytes, {said['unsaved']}")
+
+    def query(self) -> Any:
+        """Asks everything with LMCache's own client. Returns what it says about the last prefetch, or what it could not ask."""
+        server, request_id = self._prefetch
+        failed, said = {}, {}
+        for api in QUERIES:
+            command = ["query", "coordinator", "--api", api, "--url", url(self.coordinator.running()[-1].endpoint), "--format", "json"]
+            if api == "prefetch":
+                command += ["--instance", server, "--request-id", request_id]
+            printed = self.servers[0].lmcache(*command)
+            if api == "metrics" and "lmcache_coordinator_" in printed:
+                continue
+            try:
+                said = json.loads(printed)["metrics"]
+            except ValueError:
+                failed[api] = printed
+        return failed or {field: value for field, value in said.items() if field != "request_id"}
+
+    def replay(self) -> Any:
+        """Returns the differences for which differences.py has no reason. The reasons for the others are remarks."""
+        if isinstance(self.coordinator, LMCacheCoordinator):
+            return "nothing to compare it with"
+        home = os.path.join(self.coordinator.run_dir, "replay")
+        os.mkdir(home)
+        theirs = LMCacheCoordinator(self.release, Endpoint.take(self._ports), home, QUIET)
+        ours = Coordinators(self.coordinator.binary, self._ports, home, QUIET)
+        theirs.launch()
+        ours.start()
+        theirs.wait_ready()
+        traces = [server.trace for server in self.servers]
+        for server, endpoint in zip(self.servers, (theirs.endpoint, ours.endpoint)):
+            for method, path, body in (
+                    ("PUT", "/quota/config", {"default_limit_gb": 0.3}), ("PUT", "/quota/alice", {"limit_gb": 0.02}),
+                    ("POST", "/cache/pins", self.prompt(0, 256, "alice"))):
+                status, answer = endpoint.request(method, path, body)
+                if status != 200:
+                    self.remarks.append(f"{method} {path}: {status} {answer}")
+            server.tell("lmcache", "trace", "replay-events", *traces, "--coordinator-url", url(endpoint), "--heartbeat-interval", "0")
+        printed = [server.answer()["printed"] for server in self.servers]
+        self.remarks += [" ".join(re.findall(r"Batches applied: +(\d+)", text)) + " batches" for text in printed]
+        found, reasons = gets.compare(theirs.endpoint, ours.replicas[-1].endpoint, [
+            self.prompt(0, 1024), self.prompt(5000, 6024), self.prompt(0, 4096, "alice"), self.prompt(1_000_000, 1_016_384), self.prompt(7, 999)])
+        self.remarks += sorted(reasons)
+        return found
+
+    def tiers(self) -> list[str]:
+        """Returns the tiers in which the directory has anything."""
+        return [tier for tier in ("l1", "l2") if self.ask("GET", f"/directory/keys?limit=1&tier={tier}").get("total")]
+
+    def audit(self) -> dict[str, Any]:
+        """Compares the directory of every replica with what the servers hold. Returns what is different after 15 seconds, and
+        whether GET /status says that something of this server is missing.
+        """
+        deadline = time.monotonic() + 15
+        while (found := self._audit()) and time.monotonic() < deadline:
+            time.sleep(0.5)
+        if not found:
+            return {}
+        _, status = self.coordinator.running()[0].endpoint.request("GET", "/status")
+        return {where: {**wrong, "said": status["ingest"]["streams"][where.split()[0]]["gap_detected"]} for where, wrong in found.items()}
+
+    def _audit(self) -> dict[str, dict[str, int]]:
+        held = {(server.name, tier): {text(key) for key in keys} for server in self.servers for tier, keys in server.held().items()}
+        found = {}
+        for replica in self.coordinator.running():
+            for (server, tier), has in held.items():
+                listed: set[str] = set()
+                total = 1
+                while len(listed) < total:
+                    path = f"/directory/keys?limit=10000&offset={len(listed)}&instance_id={server}&tier={tier}"
+                    _, page = replica.endpoint.request("GET", path)
+                    total = page["total"]
+                    listed |= {text(row["key"]) for row in page["keys"]}
+                wrong = {"not listed": len(has - listed), "not held": len(listed - has)}
+                if any(wrong.values()):
+                    found[f"{server} {tier} at {replica.name}"] = wrong
+        return found
+
+    def close(self) -> None:
+        """The processes are ended together."""
+
+
+def url(endpoint: Endpoint) -> str:
+    return f"http://{endpoint.host}:{endpoint.rest}"
+
+
+def text(key: dict[str, Any]) -> str:
+    # Releases before 0.5.8 know no tags, and whoever does names them also where there are none.
+    return json.dumps({"tags": {}, **key}, sort_keys=True)

@@ -1,0 +1,133 @@
+"""Test fixture for purges: three real MP servers with P2P, each with a disk and an agent. The third gets no requests."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from controllers import Endpoint
+from mp_servers.fixture_coordinator import Coordinator, Relay, url
+from mp_servers.fixture_drains import DiskServer
+from mp_servers.fixture_jobs import TIMEOUT_SECONDS, JobsFixture, Server, prompt_fields
+from processes import Ports
+from release import Release
+
+L1_PROMPTS = 32
+REQUEST_INTERVAL_SECONDS = 0.25
+STALL_SECONDS = 1.5  # below LMCache's timeout for a report, which would leave a gap
+
+
+class Agent(Relay):
+    def command(self) -> list[str]:
+        return [self._binary, "agent", *super().command()[2:]]
+
+
+@dataclass(frozen=True)
+class ShortQueueServer(DiskServer):
+    """A server whose event queue overflows after a few requests instead of thousands."""
+
+    def arguments(self, coordinator_url: str) -> list[str]:
+        return [*super().arguments(coordinator_url), "--event-bus-queue-size", "8"]
+
+
+@dataclass(frozen=True)
+class SilentServer(DiskServer):
+    """A server that sends no events, so kvctrl never learns the token IDs of the files that it writes."""
+
+    def arguments(self, coordinator_url: str) -> list[str]:
+        return [argument for argument in super().arguments(coordinator_url) if argument != "--coordinator-event-reporting"]
+
+
+class PurgesFixture(JobsFixture):
+    """Runs the processes of steps_purges.py."""
+
+    def __init__(self, binary: str, release: Release, ports: Ports, run_dir: str) -> None:
+        super().__init__(Coordinator(binary, None, Endpoint.take(ports), run_dir), release, ports)
+        self._binary = binary
+        self.servers = tuple(
+            DiskServer(name, L1_PROMPTS, ports.take(), ports.take(), Endpoint.take(ports), os.path.join(run_dir, name + "-disk"))
+            for name in ("mp-0", "mp-1", "mp-2"))
+        self.busy = self.servers[:2]
+        self.prompts = itertools.count(1)
+        self.requests = 0  # of the other tenants
+        flags = ["--coordinator", url(self.coordinator.endpoint)]
+        self._agents = {s.name: Agent(binary, None, Endpoint.take(ports), run_dir, s.name + "-agent", flags) for s in self.servers}
+
+    def start(self) -> None:
+        for agent in self._agents.values():
+            agent.start()
+        super().start()
+
+    def coordinator_url(self, server: Server) -> str:
+        return url(self._agents[server.name].endpoint)
+
+    def replace(self, server: Server) -> None:
+        """Restarts the server of that name with new arguments. It keeps its disk."""
+        self.stop(server)
+        self._launch(server)
+        self._attach_engine(server)
+        self.wait_for_peer(server)
+
+    @contextmanager
+    def traffic(self) -> Iterator[None]:
+        """Has other tenants store prompts on each busy server and read them on the other. No other command may be sent meanwhile."""
+        done = threading.Event()
+
+        def serve() -> None:
+            while not done.wait(REQUEST_INTERVAL_SECONDS):
+                prompt = next(self.prompts)
+                tenant = f"stayer-{prompt % 3}"
+                self._engine("store", self.busy[prompt % 2], prompt, tenant)
+                self.hits(self.busy[1 - prompt % 2], [prompt], tenant)
+                self.requests += 2
+
+        with ThreadPoolExecutor(1) as pool:
+            served = pool.submit(serve)
+            try:
+                yield
+            finally:
+                done.set()
+            served.result()
+
+    def store_while_stalled(self, server: Server, tenant: str) -> list[int]:
+        """Stores prompts while the server's agent does not respond, which blocks the thread that empties the server's queue."""
+        agent, stored = self._agents[server.name].process, []
+        assert agent
+        deadline = time.monotonic() + STALL_SECONDS
+        os.kill(agent.popen.pid, signal.SIGSTOP)
+        try:
+            while time.monotonic() < deadline:
+                stored.append(next(self.prompts))
+                self._engine("store", server, stored[-1], tenant)
+                time.sleep(0.1)
+        finally:
+            os.kill(agent.popen.pid, signal.SIGCONT)
+        return stored
+
+    def is_unindexed(self, prompt: int, tenant: str) -> bool:
+        """Reports whether the index lists no key of a prompt in any L1."""
+        results = self.request("POST", "/directory/lookup", {**prompt_fields(prompt), "cache_salt": tenant})["results"]
+        return not any(placement["tier"] == "l1" for result in results for placement in result["placements"])
+
+    def readable(self, prompts: list[int], tenant: str) -> list[int]:
+        """Returns the prompts of which an engine can read at least one chunk."""
+        return [p for p in prompts if any(self._engine("retrieve", server, p, tenant) for server in self.busy)]
+
+    def purge(self, tenant: str) -> dict[str, Any]:
+        return self.purge_by("--tenant", tenant)
+
+    def purge_by(self, *selection: str) -> dict[str, Any]:
+        command = [self._binary, "purge", *selection, "--yes", "--json", "--addr", url(self.coordinator.endpoint)]
+        result: dict[str, Any] = json.loads(subprocess.run(command, capture_output=True, timeout=3 * TIMEOUT_SECONDS).stdout)
+        self.remarks += [finding["detail"] for finding in result["obstacles"] + result["warnings"]]
+        return result

@@ -1,0 +1,183 @@
+"""The script for the MP coordinator: what MP servers hold is known, evicted, deleted and loaded, whichever replica dies."""
+
+from typing import Any
+
+from mp_servers.fixture_coordinator import CoordinatorFixture
+from processes import wait_until
+from script import Script
+
+STEPS = Script()
+step = STEPS.step
+
+KEYS = 8  # of a prompt of 1024 tokens: 4 chunks, each with a key for either of the engine's two workers
+MIB = 1 / 1024  # in GiB; a chunk has 1/8 MiB
+
+
+@step("engine", "kill -9 of the leader; at that moment mp-0's first engine asks for its chunk size", 256)
+def _(fixture: CoordinatorFixture) -> Any:
+    fixture.start()
+    return fixture.coordinator.without_leader(lambda: fixture.servers[0].do("attach"))
+
+
+@step("no-quorum", "kill -9 of two replicas; mp-1's first engine asks, and stores a prompt; then they return", [256, 1024])
+def _(fixture: CoordinatorFixture) -> Any:
+    return fixture.coordinator.without_quorum(lambda: [fixture.servers[1].do("attach"), fixture.servers[1].do("store", 5000, 6024, "")])
+
+
+@step("list", "the servers that are listed", ["mp-0", "mp-1"])
+def _(fixture: CoordinatorFixture) -> Any:
+    return lambda: sorted(fixture.registrations())
+
+
+@step("no-quorum-store", "how many keys of that prompt are where", {"mp-1 l1": KEYS, "mp-1 l2": KEYS})
+def _(fixture: CoordinatorFixture) -> Any:
+    return lambda: fixture.holders(5000, 6024)
+
+
+@step("store", "mp-0 stores another one", {"mp-0 l1": KEYS, "mp-0 l2": KEYS})
+def _(fixture: CoordinatorFixture) -> Any:
+    fixture.servers[0].do("store", 0, 1024, "")
+    return lambda: fixture.holders(0, 1024)
+
+
+@step("p2p-peers", "the servers from which each one can read", [["mp-1"], ["mp-0"]])
+def _(fixture: CoordinatorFixture) -> Any:
+    return lambda: [server.peers() for server in fixture.servers]
+
+
+@step("p2p", "mp-1 is asked for the prompt of mp-0, and gives its engine the right content", 1024)
+def _(fixture: CoordinatorFixture) -> Any:
+    return fixture.servers[1].do("retrieve", 0, 1024, "")
+
+
+@step("clear", "mp-0's L1 is cleared", {"mp-0 l2": KEYS})
+def _(fixture: CoordinatorFixture) -> Any:
+    fixture.servers[0].do("clear")
+    return lambda: fixture.holders(0, 1024)
+
+
+@step("prefetch", "mp-0 is to load the prompt", {"instance_id": "mp-0", "chunks": 4, "status": "submitted"})
+def _(fixture: CoordinatorFixture) -> Any:
+    return fixture.prefetch("mp-0", 0, 1024)
+
+
+@step("prefetched", "it is in L1 again", {"mp-0 l1": KEYS, "mp-0 l2": KEYS})
+def _(fixture: CoordinatorFixture) -> Any:
+    return lambda: fixture.holders(0, 1024)
+
+
+@step("p2p-move", "the prompt moves from mp-0's memory to that of mp-1", {"mp-0 l2": KEYS, "mp-1 l1": KEYS})
+def _(fixture: CoordinatorFixture) -> Any:
+    fixture.move("mp-0", "mp-1", 0, 1024)
+    fixture.remarks.append(fixture.wait_for_move())
+    return lambda: fixture.holders(0, 1024)
+
+
+@step("p2p-move-back", "the prompt moves back, and the leader is killed meanwhile: the move's status, and where the keys are",
+      ["completed", {"mp-0 l1": KEYS, "mp-0 l2": KEYS}])
+def _(fixture: CoordinatorFixture) -> Any:
+    fixture.move("mp-1", "mp-0", 0, 1024)
+    fixture.coordinator.without_leader(lambda: None)
+    status = fixture.wait_for_move()
+    return (lambda: [status, fixture.holders(0, 1024)]) if status == "completed" else status
+
+
+@step("p2p-copy", "the prompt is copied to mp-1, which then clears its memory: the copy's status, and where the keys are",
+      ["completed", {"mp-0 l1": KEYS, "mp-0 l2": KEYS}])
+def _(fixture: CoordinatorFixture) -> Any:
+    fixture.move("mp-0", "mp-1", 0, 1024, keep_source=True)
+    status = fixture.wait_for_move()
+    fixture.servers[1].do("clear")
+    return (lambda: [status, fixture.holders(0, 1024)]) if status == "completed" else status
+
+
+@step("query", "`lmcache query coordinator` with every --api: what it says about the prefetch",
+      {"status": "completed", "found_keys": KEYS, "total_keys": KEYS})
+def _(fixture: CoordinatorFixture) -> Any:
+    return fixture.query()
+
+
+@step("pin", "the first chunk is pinned", {"requested": 1, "affected": 2, "status": "pinned"})
+def _(fixture: CoordinatorFixture) -> Any:
+    answer = fixture.tell("POST", "/cache/pins", fixture.prompt(0, 256))
+    return {field: answer.get(field) for field in ("requested", "affected", "status")}  # kvctrl adds further fields
+
+
+@step("delete", "the prompt is deleted at mp-0",
+      {"instance_id": "mp-0", "requested": 4, "affected": 12, "skipped": 2, "status": "deleted"})
+def _(fixture: CoordinatorFixture) -> Any:
+    return fixture.tell("POST", "/cache/delete", {"instance_id": "mp-0", **fixture.prompt(0, 1024)})
+
+
+@step("deleted", "only the pinned chunk is left", {"mp-0 l1": 2, "mp-0 l2": 2})
+def _(fixture: CoordinatorFixture) -> Any:
+    return lambda: fixture.holders(0, 1024)
+
+
+@step("quota", "alice has 2 MiB, and her first chunk is pinned; kill -9 of the leader; she may use 1 MiB",
+      {"set": "ok", "within": True, "pinned": 2})
+def _(fixture: CoordinatorFixture) -> Any:
+    fixture.tell("POST", "/cache/pins", fixture.prompt(0, 256, "alice"))
+    fixture.servers[1].do("store", 0, 4096, "alice")
+    answer = fixture.coordinator.without_leader(lambda: fixture.tell("PUT", "/quota/alice", {"limit_gb": MIB}))
+    return lambda: {"set": answer.get("status"), "within": 0 < fixture.ask("GET", "/quota/alice").get("usage_gb", 0) < MIB,
+                    "pinned": fixture.holders(0, 256, "alice").get("mp-1 l2", 0)}
+
+
+@step("lease", "alice leases a prompt, and stores more than she may use, while bob fills mp-1's memory: how much of it she hits", 512)
+def _(fixture: CoordinatorFixture) -> Any:
+    mp1 = fixture.servers[1]
+    mp1.do("store", 10_000, 10_512, "alice")
+    wait_until("her prompt is known", lambda: fixture.holders(10_000, 10_512, "alice").get("mp-1 l2") == KEYS / 2, 15)
+    fixture.remarks.append(str(fixture.tell("POST", "/cache/pins", {**fixture.prompt(10_000, 10_512, "alice"), "ttl_seconds": 600})))
+    mp1.do("store", 20_000, 24_096, "alice")
+    for start in range(7_000_000, 7_500_000, 4096):  # 16 chunks each, of 128 KiB
+        mp1.do("store", start, start + 4096, "bob")
+    wait_until("it has left the memory", lambda: "mp-1 l1" not in fixture.holders(10_000, 10_512, "alice"), 15)
+    hit = mp1.do("retrieve", 10_000, 10_512, "alice")
+    mp1.do("clear")  # bob needs it no more
+    return hit
+
+
+def admitted(answer: Any) -> bool:
+    """mp-0 has a relay, so nothing of it may be lost. mp-1 may lose what a killed replica had not yet passed on."""
+    return all(where.startswith("mp-1") and wrong["said"] for where, wrong in answer.items())
+
+
+admitted.text = "{}, or what GET /status says is missing of mp-1"  # type: ignore[attr-defined]
+
+
+@step("busy", "both store for 12 s; kill -9 of the leader, and then of a follower: where the directory is wrong", admitted)
+def _(fixture: CoordinatorFixture) -> Any:
+    for i, server in enumerate(fixture.servers):
+        server.tell("traffic", (i + 1) * 1_000_000, 12, 0.1)
+    fixture.coordinator.hurt()
+    fixture.remarks.append(f"{sum(server.answer() for server in fixture.servers)} prompts")
+    return fixture.audit()
+
+
+@step("registrations", "both servers are still registered as at the beginning", True)
+def _(fixture: CoordinatorFixture) -> Any:
+    return fixture.registrations() == fixture.first
+
+
+@step("drain", "mp-0 stores, is drained meanwhile, and killed (-9): how much of its first prompt mp-1's engine hits", 1024)
+def _(fixture: CoordinatorFixture) -> Any:
+    mp0, mp1 = fixture.servers
+    mp0.do("store", 3_000_000, 3_001_024, "")
+    mp0.tell("traffic", 4_000_000, 5, 0.2)
+    fixture.drain("mp-0")
+    fixture.remarks.append(f"{mp0.answer()} prompts")
+    mp0.kill()
+    return mp1.do("retrieve", 3_000_000, 3_001_024, "")
+
+
+@step("server", "SIGTERM to mp-1: the servers that are listed, and what is", [[], ["l2"]])
+def _(fixture: CoordinatorFixture) -> Any:
+    fixture.servers[1].terminate()
+    return lambda: [list(fixture.registrations()), fixture.tiers()]
+
+
+@step("replay", "`lmcache trace replay-events` with what both have reported, into new coordinators: what GET answers differently", {})
+def _(fixture: CoordinatorFixture) -> Any:
+    return fixture.replay()
