@@ -82,23 +82,23 @@ func (t *Table) PageCandidates(server string, draining bool, query CandidateQuer
 	selected := best.sorted()
 	page.More = len(selected) == query.Most && query.Most > 0
 	for batch := range slices.Chunk(selected, scanRowsPerLock) {
-		t.mu.RLock()
-		for _, c := range batch {
-			page.Next = c.Cursor
-			row := t.rows.At(c.rowNum)
-			if row.Family() == 0 { // The row was freed after the scan.
-				continue
+		t.withReadLock(func() {
+			for _, c := range batch {
+				page.Next = c.Cursor
+				row := t.rows.At(c.rowNum)
+				if row.Family() == 0 { // The row was freed after the scan.
+					continue
+				}
+				page.Wanted = append(page.Wanted, PagedCandidate{
+					Family: t.families.entries[row.Family()].key,
+					Hash:   string(t.appendHash(nil, row, t.longHashes[c.rowNum])),
+					Idle:   c.idleMinutes,
+					Keys:   c.keys,
+					Bytes:  c.bytes,
+					OnDisk: c.onDisk,
+				})
 			}
-			page.Wanted = append(page.Wanted, PagedCandidate{
-				Family: t.families.entries[row.Family()].key,
-				Hash:   string(t.appendHash(nil, row, t.longHashes[c.rowNum])),
-				Idle:   c.idleMinutes,
-				Keys:   c.keys,
-				Bytes:  c.bytes,
-				OnDisk: c.onDisk,
-			})
-		}
-		t.mu.RUnlock()
+		})
 	}
 	return page
 }

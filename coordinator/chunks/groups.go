@@ -33,22 +33,22 @@ func (t *Table) FindCompleteGroups(layout []RankSet, hashes []byte, lists [][]Co
 	for len(hashes) > 0 {
 		batch := hashes[:min(batchBytes, len(hashes))]
 		hashes = hashes[len(batch):]
-		t.mu.RLock()
-		scanner.scan(t, batch, func(bool) bool {
-			for i := range scanner.owners {
-				owner := &scanner.owners[i]
-				if owner.complete[anyTier] == 0 {
-					continue
+		t.withReadLock(func() {
+			scanner.scan(t, batch, func(bool) bool {
+				for i := range scanner.owners {
+					owner := &scanner.owners[i]
+					if owner.complete[anyTier] == 0 {
+						continue
+					}
+					key := &t.storages.entries[owner.ownerID].key
+					name := key.instance + key.backend // An owner key has only one of the two.
+					lists[0] = append(lists[0], CompleteGroups{Name: name, Shared: key.shared, Groups: owner.complete})
 				}
-				key := &t.storages.entries[owner.ownerID].key
-				name := key.instance + key.backend // An owner key has only one of the two.
-				lists[0] = append(lists[0], CompleteGroups{Name: name, Shared: key.shared, Groups: owner.complete})
-			}
-			slices.SortFunc(lists[0], CompleteGroups.compare)
-			lists = lists[1:]
-			return true
+				slices.SortFunc(lists[0], CompleteGroups.compare)
+				lists = lists[1:]
+				return true
+			})
 		})
-		t.mu.RUnlock()
 		scanner.resetOwners() // Owner IDs may be reused while the lock is released.
 	}
 	return scanner.allGroups

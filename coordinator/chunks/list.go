@@ -25,12 +25,11 @@ func (t *Table) List(filter Filter, offset, limit int) (total int, page []Entry)
 	keys := t.smallestKeys(filter, minPrefix, skip+min(limit, total-offset))
 	for _, key := range keys[min(skip, len(keys)):] {
 		var entry Entry
-		t.mu.RLock()
-		found := t.findEntry(key, filter, &entry)
-		t.mu.RUnlock()
-		if found {
-			page = append(page, entry)
-		}
+		t.withReadLock(func() {
+			if t.findEntry(key, filter, &entry) {
+				page = append(page, entry)
+			}
+		})
 	}
 	return total, page
 }

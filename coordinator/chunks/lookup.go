@@ -66,14 +66,14 @@ func (t *Table) LookupUnsorted(f Family, hashes []byte, result *Found) {
 		var rowBuf [lookupChunksPerLock]*rows.Row
 		batchLen := min(len(hashes)/f.Width, len(rowBuf))
 
-		t.mu.RLock()
-		for _, row := range t.appendRows(rowBuf[:0], f, hashes[:batchLen*f.Width]) {
-			t.appendChunkResult(result, row)
-			if len(result.copies) >= copiesLimit {
-				break
+		t.withReadLock(func() {
+			for _, row := range t.appendRows(rowBuf[:0], f, hashes[:batchLen*f.Width]) {
+				t.appendChunkResult(result, row)
+				if len(result.copies) >= copiesLimit {
+					break
+				}
 			}
-		}
-		t.mu.RUnlock()
+		})
 
 		numDone := len(result.Chunks) - batchStart
 		hashes = hashes[numDone*f.Width:]

@@ -12,6 +12,14 @@ const (
 	scanRecordsPerLock = 8192
 )
 
+// withReadLock calls read under the read lock. Planners and handlers survive their panics, so a panic in read must
+// release the lock, or the writer would block forever.
+func (t *Table) withReadLock(read func()) {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	read()
+}
+
 // scanRows reads the whole table in batches. For each row with a visible placement whose holder satisfies match, it
 // calls visit with the mask of the matching ranks. A nil match selects every holder.
 //
@@ -22,29 +30,29 @@ func (t *Table) scanRows(
 ) {
 	rowNum := uint32(1)
 	for more := true; more; {
-		t.mu.RLock()
-		tableEnd := t.rows.End()
-		batchEnd := min(tableEnd, rowNum+scanRowsPerLock)
-		for numRecords := 0; rowNum < batchEnd && numRecords < scanRecordsPerLock; rowNum++ {
-			row := t.rows.At(rowNum)
-			records := t.rows.Records(row) // A free row has no records.
-			numRecords += len(records)
-			var ranks uint16
-			for _, record := range records {
-				holderID := record.Holder()
-				if t.isVisible(holderID) && (match == nil || match(t.holders.entries[holderID].value.Holder)) {
-					ranks |= record.Ranks()
+		t.withReadLock(func() {
+			tableEnd := t.rows.End()
+			batchEnd := min(tableEnd, rowNum+scanRowsPerLock)
+			for numRecords := 0; rowNum < batchEnd && numRecords < scanRecordsPerLock; rowNum++ {
+				row := t.rows.At(rowNum)
+				records := t.rows.Records(row) // A free row has no records.
+				numRecords += len(records)
+				var ranks uint16
+				for _, record := range records {
+					holderID := record.Holder()
+					if t.isVisible(holderID) && (match == nil || match(t.holders.entries[holderID].value.Holder)) {
+						ranks |= record.Ranks()
+					}
+				}
+				if ranks != 0 {
+					visit(rowNum, row, ranks)
 				}
 			}
-			if ranks != 0 {
-				visit(rowNum, row, ranks)
-			}
-		}
-		t.mu.RUnlock()
+			more = rowNum < tableEnd
+		})
 		if !afterBatch() {
 			return
 		}
-		more = rowNum < tableEnd
 	}
 }
 

@@ -13,27 +13,29 @@ import (
 func (t *Table) UsageIn(match func(Space) bool) (result []Usage) {
 	indexOf := map[storageKey]int{}
 	for holderID, more := 0, true; more; {
-		t.mu.RLock()
-		numHolders := len(t.holders.entries)
-		for numRead := 0; holderID < numHolders && numRead < usageEntriesPerLock; holderID++ {
-			holder := &t.holders.entries[holderID].value
-			numRead += 1 + len(holder.usage)
-			for familyID, usage := range holder.usage {
-				if usage.keys == 0 || !match(t.families.entries[familyID].key.Space()) {
-					continue
+		t.withReadLock(func() {
+			numHolders := len(t.holders.entries)
+			for numRead := 0; holderID < numHolders && numRead < usageEntriesPerLock; holderID++ {
+				holder := &t.holders.entries[holderID].value
+				numRead += 1 + len(holder.usage)
+				for familyID, usage := range holder.usage {
+					if usage.keys == 0 || !match(t.families.entries[familyID].key.Space()) {
+						continue
+					}
+					key := holder.storageKey()
+					if _, seen := indexOf[key]; !seen {
+						indexOf[key] = len(result)
+						storage := Holder{
+							Instance: key.instance, Tier: key.tier, Backend: key.backend, Shared: key.shared,
+						}
+						result = append(result, Usage{Holder: storage})
+					}
+					result[indexOf[key]].Keys += usage.keys
+					result[indexOf[key]].Bytes += usage.bytes
 				}
-				key := holder.storageKey()
-				if _, seen := indexOf[key]; !seen {
-					indexOf[key] = len(result)
-					storage := Holder{Instance: key.instance, Tier: key.tier, Backend: key.backend, Shared: key.shared}
-					result = append(result, Usage{Holder: storage})
-				}
-				result[indexOf[key]].Keys += usage.keys
-				result[indexOf[key]].Bytes += usage.bytes
 			}
-		}
-		t.mu.RUnlock()
-		more = holderID < numHolders
+			more = holderID < numHolders
+		})
 	}
 	return result
 }

@@ -78,14 +78,14 @@ func (t *Table) BytesByTenant(tier Tier) map[string]int64 {
 		return bySalt
 	}
 	for id, more := 0, true; more; {
-		t.mu.RLock()
-		for end := min(id+usageEntriesPerLock, len(t.families.entries)); id < end; id++ {
-			if family := &t.families.entries[id]; family.value.inL2.keys > 0 {
-				bySalt[family.key.Salt] += family.value.inL2.bytes
+		t.withReadLock(func() {
+			for end := min(id+usageEntriesPerLock, len(t.families.entries)); id < end; id++ {
+				if family := &t.families.entries[id]; family.value.inL2.keys > 0 {
+					bySalt[family.key.Salt] += family.value.inL2.bytes
+				}
 			}
-		}
-		more = id < len(t.families.entries)
-		t.mu.RUnlock()
+			more = id < len(t.families.entries)
+		})
 	}
 	return bySalt
 }
@@ -131,19 +131,19 @@ const usageEntriesPerLock = 4096
 func (t *Table) forEachUsage(visit func(*Holder, *Family, totals)) {
 	holderID := 0
 	for more := true; more; {
-		t.mu.RLock()
-		numHolders := len(t.holders.entries)
-		for numRead := 0; holderID < numHolders && numRead < usageEntriesPerLock; holderID++ {
-			holder := &t.holders.entries[holderID].value
-			numRead += 1 + len(holder.usage)
-			if !t.isVisible(uint32(holderID)) {
-				continue
+		t.withReadLock(func() {
+			numHolders := len(t.holders.entries)
+			for numRead := 0; holderID < numHolders && numRead < usageEntriesPerLock; holderID++ {
+				holder := &t.holders.entries[holderID].value
+				numRead += 1 + len(holder.usage)
+				if !t.isVisible(uint32(holderID)) {
+					continue
+				}
+				for familyID, usage := range holder.usage {
+					visit(holder.Holder, &t.families.entries[familyID].key, usage.totals)
+				}
 			}
-			for familyID, usage := range holder.usage {
-				visit(holder.Holder, &t.families.entries[familyID].key, usage.totals)
-			}
-		}
-		t.mu.RUnlock()
-		more = holderID < numHolders
+			more = holderID < numHolders
+		})
 	}
 }

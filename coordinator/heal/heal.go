@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // proposeTimeout limits the wait for one log entry to be committed and applied.
@@ -44,6 +45,8 @@ type Options struct {
 	Log       Log
 	Servers   Servers
 	Directory *directory.Directory
+	// Panics counts the panics of repairs. It may be nil.
+	Panics *panics.Guard
 	// Logger defaults to a logger that discards all messages.
 	Logger hclog.Logger
 	// L1Servers may be nil. L1 is then not repaired, and an adoption does not check the server's clock.
@@ -95,15 +98,20 @@ func (h *Healer) runRepairs(ctx context.Context, term uint64) error {
 		})
 	defer stopObserving()
 
-	tasks.Go(func() { adopter.run(ctx) })
+	tasks.Go(func() { h.keepRunning(ctx, "stream adoption", func() { adopter.run(ctx) }) })
 	if repairsL1 {
 		tasks.Go(func() { h.repairL1(ctx, inbox) })
 	}
 	if lister, ok := h.opts.Servers.(pathLister); ok {
-		tasks.Go(func() { h.trackDisks(ctx, lister) })
+		tasks.Go(func() { h.keepRunning(ctx, "disk tracking", func() { h.trackDisks(ctx, lister) }) })
 	}
 	h.repairPools(ctx, term)
 	return nil
+}
+
+// keepRunning calls run, and restarts it with a backoff whenever it panics.
+func (h *Healer) keepRunning(ctx context.Context, name string, run func()) {
+	panics.Retry(ctx, func() error { return h.opts.Panics.Run(h.opts.Logger, name, run) })
 }
 
 // commit proposes an entry once, and returns the state machine's result.

@@ -9,6 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // repairL1 runs the planner of the L1 repairs until ctx ends.
@@ -37,7 +38,11 @@ func (h *Healer) repairL1(ctx context.Context, inbox *repair.Inbox) {
 		}
 	}
 	env := repair.Env{Directory: h.opts.Directory, Inbox: inbox, Logger: h.opts.Logger, NoPrefetch: h.opts.NoPrefetch}
-	plan.Driver{Perform: perform}.Run(ctx, repair.New(env))
+	driver := plan.Driver{Perform: perform, Panics: h.opts.Panics, Logger: h.opts.Logger}
+	panics.Retry(ctx, func() error {
+		inbox.Reset()
+		return driver.Run(ctx, "L1 repair", repair.New(env))
+	})
 }
 
 // planError converts an error that wraps a *servers.Error into a *plan.Error, and returns other errors unchanged.

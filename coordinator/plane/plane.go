@@ -64,7 +64,7 @@ func New(o Options) (*Plane, error) {
 	})
 	commands := servers.Options{
 		Log: o.Node, Registry: o.State.Registry, Directory: o.Directory, Client: p.client, Eviction: o.Eviction,
-		Leader: o.Node, Logger: o.Logger.Named("servers"),
+		Leader: o.Node, Panics: o.Panics, Logger: o.Logger.Named("servers"),
 	}
 	if o.Simulation == nil {
 		if err := p.openPrefixStore(); err != nil {
@@ -85,7 +85,7 @@ func New(o Options) (*Plane, error) {
 	p.commander = servers.NewCommander(commands)
 	p.healer = heal.New(heal.Options{
 		Log: o.Node, Directory: o.Directory, Servers: p.client, L1Servers: p.client, NoPrefetch: o.NoPrefetch,
-		Logger: o.Logger.Named("healing"),
+		Panics: o.Panics, Logger: o.Logger.Named("healing"),
 	})
 
 	p.serve(p.tracker.Serve, p.servePrefixes)

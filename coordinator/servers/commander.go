@@ -16,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -44,6 +45,8 @@ type Options struct {
 	ConfirmErasure func(ctx context.Context, request int64) []erasure.Confirmation
 	// Deadline is the timeout of one request to an MP server. The default is DefaultDeadline.
 	Deadline time.Duration
+	// Panics counts the panics of commands, jobs and eviction. It may be nil.
+	Panics *panics.Guard
 	// Logger receives the Commander's log messages. The default discards them.
 	Logger hclog.Logger
 	// Now returns the current time for operation records, leases and eviction. The default is the cluster time of

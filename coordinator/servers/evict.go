@@ -4,11 +4,13 @@ import (
 	"context"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -33,13 +35,19 @@ func (e Eviction) policy() l2policy.Policy {
 
 // evict is the leader task that runs the eviction planner until ctx ends.
 func (c *Commander) evict(ctx context.Context, _ uint64) error {
-	config := c.opts.Eviction
-	if config.Every <= 0 {
-		return nil
+	if c.opts.Eviction.Every > 0 {
+		// An error would transfer the leadership, and the next leader has the same bug.
+		panics.Retry(ctx, func() error { return c.runEviction(ctx) })
 	}
+	return nil
+}
+
+// runEviction runs a new eviction planner until ctx ends or it panics.
+func (c *Commander) runEviction(ctx context.Context) error {
+	config := c.opts.Eviction
 	defer c.storage.pools.Store(nil)
 	_, inherited := newestOperation(c.opts.Registry(), registry.CommandEvict)
-	c.driver().Run(ctx, evict.New(evict.Env{
+	err := c.driver().Run(ctx, "eviction", evict.New(evict.Env{
 		Directory: c.opts.Directory,
 		Logger:    c.opts.Logger,
 		Every:     config.Every,
@@ -63,7 +71,10 @@ func (c *Commander) evict(ctx context.Context, _ uint64) error {
 			}
 		},
 	}))
-	return nil
+	if err != nil {
+		c.Looks.Done(c.opts.Now(), err)
+	}
+	return err
 }
 
 // Evicted returns the number of copies whose eviction servers have confirmed, and the number of copies in
@@ -78,14 +89,22 @@ func (c *Commander) performOperation(ctx context.Context, a *plan.Operation) {
 	for _, id := range a.Servers {
 		servers = append(servers, registry.WorkerRef{Instance: id})
 	}
-	ran := make(chan struct{})
+	ran := make(chan error, 1)
 	work := func(turn *lifecycle.Execution) (registry.EventFinish, error) {
 		if err := turn.Begin(servers); err != nil {
 			return registry.EventFinish{}, err
 		}
-		defer close(ran)
-		c.driver().Run(turn.Context(), a.Planner)
-		if a.Result.State == "" { // The term has ended, so the next leader marks the operation as interrupted.
+		// The planner must also end with its parent, whose replacement would not know of its deletes.
+		plannerCtx, cancel := context.WithCancel(turn.Context())
+		defer cancel()
+		defer context.AfterFunc(ctx, cancel)()
+		err := c.driver().Run(plannerCtx, string(a.Kind), a.Planner)
+		ran <- err
+		switch {
+		case err != nil:
+			failure := registry.EventFinish{State: registry.EventFailed, Cause: jobs.CauseInternal, Detail: err.Error()}
+			return failure, nil
+		case a.Result.State == "": // If the term has ended, the next leader marks the operation as interrupted instead.
 			return registry.EventFinish{State: registry.EventPartial, Cause: "partial"}, nil
 		}
 		return a.Result, nil
@@ -99,8 +118,8 @@ func (c *Commander) performOperation(ctx context.Context, a *plan.Operation) {
 	const detach = false
 	_, err := c.commands.Do(ctx, operation, detach, func() (lifecycle.Work, error) { return work, nil })
 	select {
-	case <-ran:
-		a.Started = true
+	case plannerErr := <-ran:
+		a.Started, a.Panicked = true, plannerErr != nil
 	default:
 		a.Err = err
 	}

@@ -15,6 +15,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
+	"github.com/prometheus/client_golang/prometheus/testutil"
+
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -23,6 +26,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -49,11 +53,12 @@ func nowMicros() registry.Micros { return registry.Micros(time.Now().UnixMicro()
 // jobs has the tests of the planners' decisions.
 type jobFleet struct {
 	*Commander
-	t      *testing.T
-	state  *memlog.Log
-	dir    *directory.Directory
-	sim    *simserver.Fleet
-	resign func() // ends the current term
+	t          *testing.T
+	state      *memlog.Log
+	dir        *directory.Directory
+	sim        *simserver.Fleet
+	resign     func() // ends the current term
+	panicsSeen int    // by wantPanics
 
 	mu            sync.Mutex
 	level         int
@@ -81,7 +86,8 @@ func withJobFleet(t *testing.T, servers int, configure func(i int, o *simserver.
 		var err error
 		f.Commander = NewCommander(Options{
 			Log: f.state, Registry: f.state.Registry, Directory: f.dir, Client: NewClient("", f),
-			Leader: soleLeader{},
+			Leader: soleLeader{}, Panics: panics.NewGuard(),
+			Logger: hclog.New(&hclog.LoggerOptions{Output: t.Output(), Level: hclog.Error}),
 		})
 		f.sim, err = simserver.NewFleet(simserver.FleetOptions{
 			Servers:   servers,
@@ -101,6 +107,7 @@ func withJobFleet(t *testing.T, servers int, configure func(i int, o *simserver.
 			_ = f.sim.Stop()
 		}()
 		test(f)
+		f.wantPanics(0, 0)
 	})
 }
 
@@ -116,6 +123,16 @@ func (f *jobFleet) check(err error) {
 	f.t.Helper()
 	if err != nil {
 		f.t.Fatal(err)
+	}
+}
+
+// wantPanics checks the number of panics since the previous call.
+func (f *jobFleet) wantPanics(atLeast, atMost int) {
+	f.t.Helper()
+	got := int(testutil.ToFloat64(f.opts.Panics.Metrics())) - f.panicsSeen
+	f.panicsSeen += got
+	if got < atLeast || got > atMost {
+		f.t.Errorf("got %d panics, want %d to %d", got, atLeast, atMost)
 	}
 }
 

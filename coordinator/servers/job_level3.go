@@ -177,8 +177,12 @@ func (l *level3Jobs) work(job directory.Job, accepted func()) lifecycle.Work {
 		l.running[job.ID] = job
 		l.mu.Unlock()
 
-		run := jobs.New(l.runner.env, &memoryJob{jobs: l, id: job.ID, accepted: accepted})
-		l.runner.driver.Run(turn.Context(), run)
+		record := &memoryJob{jobs: l, id: job.ID, accepted: accepted}
+		run := jobs.New(l.runner.env, record)
+		if err := l.runner.driver.Run(turn.Context(), job.ID, run); err != nil {
+			run = jobs.NewFailure(l.runner.env, record)
+			_ = l.runner.driver.Run(turn.Context(), job.ID, run) // A job without a result fails below.
+		}
 		finished := run.Job()
 		if finished.Running() { // The term has ended, so the operation is recorded as interrupted.
 			finished = job

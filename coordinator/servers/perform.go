@@ -15,7 +15,9 @@ import (
 
 // driver returns the driver that runs the Commander's planners.
 func (c *Commander) driver() plan.Driver {
-	return plan.Driver{Observe: c.opts.Directory.ObserveDeletes, Perform: c.perform}
+	return plan.Driver{
+		Observe: c.opts.Directory.ObserveDeletes, Perform: c.perform, Panics: c.opts.Panics, Logger: c.opts.Logger,
+	}
 }
 
 // perform implements plan.Driver.Perform.

@@ -39,7 +39,7 @@ func withStorageFleet(t *testing.T, eviction Eviction, tenants []string, test fu
 		f.resign()
 		f.Commander = NewCommander(Options{
 			Log: f.state, Registry: f.state.Registry, Directory: f.dir, Client: NewClient("", jobs),
-			Leader: soleLeader{}, Eviction: eviction,
+			Leader: soleLeader{}, Eviction: eviction, Panics: f.opts.Panics, Logger: f.opts.Logger,
 		})
 		f.setIntercept(f.recordDelete)
 		f.elect()

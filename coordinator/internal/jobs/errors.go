@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -22,10 +23,14 @@ const (
 	CauseNothingCopied = "nothing_copied"
 	// CauseBelowMinSaved means that a drain cannot show that it has saved the requested minimum.
 	CauseBelowMinSaved = "below_min_saved"
+	// CauseInternal means that the planner has panicked.
+	CauseInternal = "internal"
 )
 
 // errJobEnded means that the job was cancelled or otherwise finished by someone else.
 var errJobEnded = &Error{Cause: directory.CauseCancelled, Message: "the job was cancelled"}
+
+var errPanicked = &Error{Cause: CauseInternal, Message: panics.ErrPanicked.Error()}
 
 // Error is a job failure with a machine-readable cause.
 type Error struct {

@@ -66,8 +66,6 @@ type move struct {
 
 // runMove attempts a move, and starts over whenever it can no longer rely on the target's copy.
 func runMove(t *plan.Task, r *Run) error {
-	// The source may still execute a delete that the previous leader has sent.
-	r.keepsClaim = r.job.MoveProgress.ClaimsSource && r.job.MoveProgress.DeleteStarted
 	if err := awaitPrompt(t, r); err != nil {
 		return err
 	}

@@ -13,8 +13,8 @@ const lateDeleteWindow = 2 * time.Minute
 // lateDeletes holds, by job ID, the moves whose source may execute a delete after the move has finished. A move to
 // such a server must not rely on its copy yet.
 //
-// Those are the moves whose delete has timed out, and those that a leader change interrupted while they were deleting.
-// The latter keep their claim when they finish, so that every later leader knows of them.
+// Those are the moves whose delete has timed out, and those that a leader change or a panic interrupted while they were
+// deleting. The latter keep their claim when they finish, so that every later leader knows of them.
 //
 // The wait counts from the moment at which this leader first saw the move, by its own monotonic clock. The job's
 // timestamps come from other machines, so a new leader starts every wait again.
@@ -25,8 +25,8 @@ type lateDeletes map[string]lateDelete
 type lateDelete struct {
 	source directory.ServerProcess
 	since  time.Time
-	// timedOut is false for a move that was only interrupted. If its next delete times out, the wait starts again.
-	timedOut bool
+	// unanswered is false for an inherited move. If its next delete gets no response, the wait starts again.
+	unanswered bool
 }
 
 // inheritLateDeletes returns the late deletes at the start of a leader term. They include the moves that are still
@@ -41,21 +41,26 @@ func inheritLateDeletes(d Directory, now time.Time) lateDeletes {
 	return late.update(d, now)
 }
 
-// update returns a copy with the moves whose delete has timed out, and without those whose record has expired.
+// lacksResponse reports whether a job has failed while a request may have been in flight.
+func lacksResponse(job *directory.Job) bool {
+	return job.Result.Cause == plan.Cause(plan.NoAnswer) || job.Result.Cause == CauseInternal
+}
+
+// update returns a copy with the moves whose delete got no response, and without those whose record has expired.
 func (l lateDeletes) update(d Directory, now time.Time) lateDeletes {
-	timedOut := func(job *directory.Job) bool {
-		return job.MoveProgress.DeleteStarted && job.Result.Cause == plan.Cause(plan.NoAnswer)
+	unanswered := func(job *directory.Job) bool {
+		return job.MoveProgress.DeleteStarted && lacksResponse(job)
 	}
 	isLate := func(job *directory.Job) bool {
 		_, known := l[job.ID]
 		interrupted := !job.Running() && job.MoveProgress.DeleteStarted && job.MoveProgress.ClaimsSource
-		return known || timedOut(job) || interrupted
+		return known || unanswered(job) || interrupted
 	}
 	updated := lateDeletes{}
 	for _, job := range d.NewestJobs(isLate, 0) {
 		late, known := l[job.ID]
-		if !known || (timedOut(&job) && !late.timedOut) {
-			late = lateDelete{source: job.Server, since: now, timedOut: timedOut(&job)}
+		if !known || (unanswered(&job) && !late.unanswered) {
+			late = lateDelete{source: job.Server, since: now, unanswered: unanswered(&job)}
 		}
 		updated[job.ID] = late
 	}

@@ -68,7 +68,7 @@ func (r *Run) awaitPrefetch(t *plan.Task, server directory.Server, id string,
 	acceptedAt, ended := r.Now(), false
 	defer func() {
 		if !ended {
-			r.Do(&plan.Abandon{ServerID: server.ID, ID: id}, nil)
+			r.Launch(&plan.Abandon{ServerID: server.ID, ID: id})
 		}
 	}()
 	for {

@@ -24,24 +24,22 @@ type reconciler struct {
 // NewReconciler returns the planner that runs all replicated jobs during one leader term. It never exits.
 func NewReconciler(env *Env) plan.Planner {
 	r := &reconciler{Env: env, working: map[string]bool{}, marking: map[string]bool{}}
-	r.Agenda = plan.NewAgenda(func() {
+	r.Agenda = plan.New(func(t *plan.Task) {
 		r.lateDeletes = inheritLateDeletes(r.Directory, r.Now())
-		r.poll()
-		r.awaitJob()
+		t.Go(r.poll)
+		for {
+			t.Do(&plan.AwaitJob{})
+			r.reconcile()
+		}
 	})
 	return r
 }
 
-func (r *reconciler) poll() {
-	r.reconcile()
-	r.After(pollInterval, r.poll)
-}
-
-func (r *reconciler) awaitJob() {
-	r.Do(&plan.AwaitJob{}, func() {
+func (r *reconciler) poll(t *plan.Task) {
+	for {
 		r.reconcile()
-		r.awaitJob()
-	})
+		t.Sleep(pollInterval)
+	}
 }
 
 func (r *reconciler) reconcile() {
@@ -52,25 +50,47 @@ func (r *reconciler) reconcile() {
 			r.reconcileMark(&job)
 		}
 		if job.Running() && !r.working[job.ID] {
-			r.startJob(job.ID)
+			id := job.ID
+			r.Go(func(t *plan.Task) { r.runJob(t, id) })
 		}
 	}
 }
 
-// startJob spawns the planner of a job. If it cannot commit its result, the job stays running and is started again.
-func (r *reconciler) startJob(id string) {
+// runJob spawns the planner of a job. If it cannot commit its result, the job stays running and is started again.
+func (r *reconciler) runJob(t *plan.Task, id string) {
 	r.working[id] = true
-	run := New(r.Env, replicatedJob{directory: r.Directory, id: id})
+	defer delete(r.working, id)
+
+	record := replicatedJob{directory: r.Directory, id: id}
+	run := New(r.Env, record)
 	run.lateDeletes = r.lateDeletes
-	r.Do(&plan.Spawn{Name: id, Planner: run}, func() {
-		delete(r.working, id)
-		if job, known := r.Directory.Job(id); known && !job.Running() {
-			r.LogResult(&job)
-			if job.Result.Cause == plan.Cause(plan.NoAnswer) {
-				r.lateDeletes = r.lateDeletes.update(r.Directory, r.Now())
-			}
+	spawn := &plan.Spawn{Name: id, Planner: run}
+	t.Do(spawn)
+	if spawn.Panicked {
+		r.failJob(t, record)
+	}
+
+	if job, known := r.Directory.Job(id); known && !job.Running() {
+		r.LogResult(&job)
+		if lacksResponse(&job) {
+			r.lateDeletes = r.lateDeletes.update(r.Directory, r.Now())
 		}
-	})
+	}
+}
+
+// failJob stores the failure of a job whose planner has panicked, and returns when the job has finished. An update that
+// the planner left in flight can make the first attempt stale. If an attempt panics too, the job can only be cancelled.
+func (r *reconciler) failJob(t *plan.Task, record replicatedJob) {
+	for canStore := true; ; t.Sleep(pollInterval) {
+		if canStore {
+			spawn := &plan.Spawn{Name: record.id, Planner: NewFailure(r.Env, record)}
+			t.Do(spawn)
+			canStore = !spawn.Panicked
+		}
+		if _, running := record.Load(); !running {
+			return
+		}
+	}
 }
 
 // reconcileMark binds a job to the new registration of the same process, so that the server stays marked. If the
@@ -87,7 +107,10 @@ func (r *reconciler) reconcileMark(job *directory.Job) {
 	}
 	id := job.ID
 	r.marking[id] = true
-	r.Do(&plan.Propose{Entry: entry}, func() { delete(r.marking, id) })
+	r.Go(func(t *plan.Task) {
+		t.Do(&plan.Propose{Entry: entry})
+		delete(r.marking, id)
+	})
 }
 
 // LogResult logs the outcome and the totals of a finished job.

@@ -37,8 +37,6 @@ type Run struct {
 	kind   kind
 	// job is the working copy. The planner changes its status, and refresh updates everything else.
 	job directory.Job
-	// keepsClaim leaves a move's claim in its final record. See lateDeletes.
-	keepsClaim bool
 
 	saved   directory.JobStatus // the status that was last stored
 	savedAt time.Time           // when the latest update began
@@ -54,24 +52,38 @@ type Run struct {
 // New returns the planner of a job. It exits when it has stored the job's result.
 func New(env *Env, record Record) *Run {
 	r := &Run{Env: env, record: record}
-	r.Agenda = plan.New(r.main)
+	r.Agenda = plan.New(func(t *plan.Task) {
+		r.main(t, func() error { return r.kind.run(t, r) })
+	})
 	return r
 }
 
-// main runs the job and stores its result.
-func (r *Run) main(t *plan.Task) {
+// NewFailure returns a planner that only fails a job, because its own planner has panicked. The job keeps the progress
+// that was last stored.
+func NewFailure(env *Env, record Record) *Run {
+	r := &Run{Env: env, record: record}
+	r.Agenda = plan.New(func(t *plan.Task) {
+		r.main(t, func() error { return errPanicked })
+	})
+	return r
+}
+
+// main loads the job, calls work, and stores the result.
+func (r *Run) main(t *plan.Task, work func() error) {
 	job, running := r.record.Load()
 	r.job, r.saved, r.kind = job, job.JobStatus, kindOf(job.Kind)
 	if !running {
 		r.job.Result = r.result(errJobEnded)
 		return
 	}
-	err := r.kind.run(t, r)
+	// The source of a move may still execute a delete that an earlier planner has sent. See lateDeletes.
+	keepsClaim := job.MoveProgress.ClaimsSource && job.MoveProgress.DeleteStarted
+	err := work()
 	r.stopBackground(t)
 
 	r.job.Result = r.result(err)
 	r.job.Sequence++
-	r.job.MoveProgress.ClaimsSource = r.keepsClaim // A new claim could be rejected.
+	r.job.MoveProgress.ClaimsSource = keepsClaim // A new claim could be rejected.
 	// If the update fails, the job is still running in the state, and is started again.
 	_, _ = r.record.Update(t, r.job.JobStatus)
 }

@@ -13,8 +13,10 @@ type Sleep struct{ For time.Duration }
 // Spawn runs another planner, and is done when that planner exits. The two may be stepped concurrently, so they must
 // not share mutable state.
 type Spawn struct {
-	Name    string // for traces
+	Name    string // for logs and traces
 	Planner Planner
+
+	Panicked bool // the planner has ended because of a bug
 }
 
 // Cancel ends a running action early. The action still gets its Done, possibly with a regular result.

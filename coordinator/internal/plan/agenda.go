@@ -5,10 +5,9 @@ import (
 	"time"
 )
 
-// Agenda is a Planner that routes each observation to the Task that waits for it, or to the callback that was
-// registered with its action. Both run inside Step, one at a time, and start further actions.
+// Agenda is a Planner that runs tasks, and routes each observation to the one that waits for it.
 type Agenda struct {
-	start   func()
+	main    func(*Task)
 	now     time.Time
 	actions []Action // started during the current step
 	running map[Action]callbacks
@@ -22,42 +21,28 @@ type Agenda struct {
 // callbacks are the task and the functions that receive the observations about one action. Each may be nil.
 type callbacks struct {
 	waiter  *Task
-	done    func()
 	barrier func() (Deletion, error)
 	events  func(Events)
 }
 
 // New returns an agenda that runs main as a task, and exits when it returns.
-func New(main func(*Task)) *Agenda {
-	a := NewAgenda(nil)
-	a.start = func() {
-		a.Go(func(t *Task) {
-			main(t)
-			t.StopChildren() // Their deferred actions must precede the exit.
-			a.Exit()
-		})
-	}
-	return a
-}
-
-// NewAgenda returns an agenda that calls start in its first step.
-func NewAgenda(start func()) *Agenda {
-	return &Agenda{start: start, running: map[Action]callbacks{}}
-}
+func New(main func(*Task)) *Agenda { return &Agenda{main: main, running: map[Action]callbacks{}} }
 
 // Step implements Planner.
 func (a *Agenda) Step(now time.Time, o Observation) []Action {
 	a.now = now
 	switch o := o.(type) {
 	case Start:
-		a.start()
+		a.Go(func(t *Task) {
+			a.main(t)
+			t.StopChildren() // Their deferred actions must precede the exit.
+			a.exit()
+		})
 	case Done:
 		registered := a.running[o.Action]
 		delete(a.running, o.Action)
 		if registered.waiter != nil {
 			registered.waiter.resume()
-		} else if registered.done != nil {
-			registered.done()
 		}
 	case Barrier:
 		o.Delete.Deletion, o.Delete.Veto = Deletion{}, nil
@@ -69,7 +54,7 @@ func (a *Agenda) Step(now time.Time, o Observation) []Action {
 			observe(o)
 		}
 	case End:
-		a.Exit()
+		a.exit()
 	}
 	for i := 0; i < len(a.woken) && !a.exited; i++ { // A task may wake further ones.
 		a.woken[i].resume()
@@ -89,20 +74,8 @@ func (a *Agenda) Now() time.Time { return a.now }
 // Since returns the time from t, which is an earlier Now, to the current step.
 func (a *Agenda) Since(t time.Time) time.Duration { return a.now.Sub(t) }
 
-// Do starts an action, and calls done, unless it is nil, when the action has its result.
-func (a *Agenda) Do(action Action, done func()) { a.add(action, callbacks{done: done}) }
-
-// After calls then after a delay.
-func (a *Agenda) After(delay time.Duration, then func()) *Sleep {
-	sleep := &Sleep{For: delay}
-	a.Do(sleep, then)
-	return sleep
-}
-
-// Delete starts a delete. decide is called after each barrier, and returns what may be deleted at that moment.
-func (a *Agenda) Delete(d *Delete, decide func() (Deletion, error), done func()) {
-	a.add(d, callbacks{done: done, barrier: decide})
-}
+// Launch starts an action whose result is of no interest.
+func (a *Agenda) Launch(action Action) { a.add(action, callbacks{}) }
 
 // Watch starts a watch, and passes its events to observe.
 func (a *Agenda) Watch(w *Watch, observe func(Events)) { a.add(w, callbacks{events: observe}) }
@@ -120,8 +93,8 @@ func (a *Agenda) Cancel(action Action) {
 // that waits for one of them never continues.
 func (a *Agenda) Forget() { clear(a.running) }
 
-// Exit ends the planner and its tasks. Actions that are started afterwards are ignored.
-func (a *Agenda) Exit() {
+// exit ends the planner and its tasks. Actions that are started afterwards are ignored.
+func (a *Agenda) exit() {
 	if !a.exited {
 		a.exited = true
 		a.actions = append(a.actions, &Exit{})

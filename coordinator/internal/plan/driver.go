@@ -4,10 +4,14 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // Driver runs planners in real time. It handles Sleep, Spawn, Watch, Cancel and Exit itself.
@@ -18,30 +22,55 @@ type Driver struct {
 	// promptly when ctx ends. step delivers an observation, such as Barrier, and waits until the planner has
 	// consumed it. It returns false if the planner has ended.
 	Perform func(ctx context.Context, action Action, step func(Observation) bool)
+	// Panics counts the panics of planners, and may be nil. Logger receives their stacks.
+	Panics *panics.Guard
+	Logger hclog.Logger
 }
 
 // Run steps a planner until it exits or ctx ends, and then waits for its actions and tasks to end.
-func (d Driver) Run(ctx context.Context, planner Planner) {
-	s := &session{Driver: d, planner: planner, cancels: map[Action]context.CancelFunc{}}
+//
+// A panic in the planner or in one of its actions ends it as a leader change would. Run then logs the stack under the
+// given name, and returns panics.ErrPanicked, which is its only error.
+func (d Driver) Run(ctx context.Context, name string, planner Planner) error {
+	s := &session{Driver: d, name: name, planner: planner, cancels: map[Action]context.CancelFunc{}}
 	s.ctx, s.exit = context.WithCancel(ctx)
 	defer s.exit()
 	s.observe(Start{})
 	<-s.ctx.Done()
 	s.actions.Wait()
-	planner.Step(time.Now(), End{})
+	s.guard(func() { planner.Step(time.Now(), End{}) })
+	if s.panicked.Load() {
+		return panics.ErrPanicked
+	}
+	return nil
 }
 
 // session is one run of a planner.
 type session struct {
 	Driver
-	ctx     context.Context // ends when the planner exits
-	exit    context.CancelFunc
-	actions sync.WaitGroup
+	name     string
+	ctx      context.Context // ends when the planner exits
+	exit     context.CancelFunc
+	actions  sync.WaitGroup
+	panicked atomic.Bool
 
 	mu         sync.Mutex // serializes the steps, and guards the fields below
 	planner    Planner
 	cancels    map[Action]context.CancelFunc // of the running actions
 	collectors []*Collector                  // of the running watches
+}
+
+// guard calls work, and aborts the session if it panics.
+func (s *session) guard(work func()) {
+	if err := s.Panics.Run(s.Logger, s.name, work); err != nil {
+		s.abort()
+	}
+}
+
+// abort ends the session after a panic.
+func (s *session) abort() {
+	s.panicked.Store(true)
+	s.exit()
 }
 
 // observe delivers the pending events, and then o. It returns false if the planner has ended.
@@ -66,7 +95,9 @@ func (s *session) step(o Observation) {
 	if s.ctx.Err() != nil {
 		return
 	}
-	for _, action := range s.planner.Step(time.Now(), o) {
+	var actions []Action
+	s.guard(func() { actions = s.planner.Step(time.Now(), o) })
+	for _, action := range actions {
 		switch action := action.(type) {
 		case *Exit:
 			s.exit()
@@ -96,12 +127,15 @@ func (s *session) start(action Action) {
 		case *Sleep:
 			backoff.Sleep(ctx, action.For)
 		case *Spawn:
-			s.Driver.Run(ctx, action.Planner)
+			action.Panicked = s.Run(ctx, action.Name, action.Planner) != nil
 		case *Watch:
 			<-ctx.Done()
 			stopWatch()
 		default:
-			s.Perform(ctx, action, s.observe)
+			s.guard(func() { s.Perform(ctx, action, s.observe) })
+		}
+		if operation, ok := action.(*Operation); ok && operation.Panicked {
+			s.abort()
 		}
 		s.observe(Done{Action: action})
 	})

@@ -2,37 +2,54 @@ package plan
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
+
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
+
+// mustRun runs a planner, and fails the test if it panics.
+func mustRun(ctx context.Context, t *testing.T, d Driver, planner Planner) {
+	t.Helper()
+	d.Logger = hclog.New(&hclog.LoggerOptions{Output: t.Output()})
+	if err := d.Run(ctx, t.Name(), planner); err != nil {
+		t.Errorf("Run = %v, want nil", err)
+	}
+}
 
 func TestDriver_DeliversResultsInTimeOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var trace []string
-		var a *Agenda
 		began := time.Now()
-		note := func(what string) func() {
-			return func() { trace = append(trace, fmt.Sprint(what, " ", a.Since(began))) }
+		note := func(what string) { trace = append(trace, fmt.Sprint(what, " ", time.Since(began))) }
+		noteAfter := func(action Action, what string) func(*Task) {
+			return func(task *Task) {
+				task.Do(action)
+				note(what)
+			}
 		}
-		var child *Agenda
-		child = NewAgenda(func() { child.After(2*time.Second, child.Exit) })
-		a = NewAgenda(func() {
+		child := New(func(task *Task) { task.Sleep(2 * time.Second) })
+		planner := New(func(task *Task) {
+			task.Go(noteAfter(&Spawn{Planner: child}, "child"))
+			task.Go(noteAfter(&Sleep{For: time.Second}, "cancelled")).Stop()
+			task.Go(noteAfter(&Sleep{For: time.Hour}, "after the exit"))
 			poll := &Poll{}
-			a.Do(poll, func() { note(fmt.Sprint("ended=", poll.Ended))() })
-			a.Do(&Spawn{Planner: child}, note("child"))
-			a.Cancel(a.After(time.Second, note("cancelled")))
-			a.After(time.Hour, note("after the exit"))
-			a.After(3*time.Second, a.Exit)
+			task.Do(poll)
+			note(fmt.Sprint("ended=", poll.Ended))
+			task.Sleep(3 * time.Second)
 		})
-		Driver{Perform: func(_ context.Context, action Action, _ func(Observation) bool) {
+		mustRun(t.Context(), t, Driver{Perform: func(_ context.Context, action Action, _ func(Observation) bool) {
 			action.(*Poll).Ended = true
-		}}.Run(t.Context(), a)
+		}}, planner)
 
 		if want := []string{"ended=true 0s", "child 2s"}; !slices.Equal(trace, want) {
 			t.Errorf("trace = %q, want %q", trace, want)
@@ -49,12 +66,12 @@ func TestDriver_DeliversEventsBeforeBarrier(t *testing.T) {
 	var a *Agenda
 	var deleted []Copy
 	del := &Delete{}
-	a = NewAgenda(func() {
+	a = New(func(task *Task) {
 		watch := &Watch{Chunks: map[Chunk]bool{{Hash: "watched"}: true}}
 		a.Watch(watch, func(events Events) { deleted = append(deleted, events.Deleted...) })
-		a.Delete(del, func() (Deletion, error) { return Deletion{Keys: make([]chunks.Key, len(deleted))}, nil }, a.Exit)
+		task.Delete(del, func() (Deletion, error) { return Deletion{Keys: make([]chunks.Key, len(deleted))}, nil })
 	})
-	Driver{
+	mustRun(t.Context(), t, Driver{
 		Observe: func(o directory.DeleteObserver) func() {
 			observer = o
 			return func() { stopped = true }
@@ -65,7 +82,7 @@ func TestDriver_DeliversEventsBeforeBarrier(t *testing.T) {
 			}
 			step(Barrier{Delete: del})
 		},
-	}.Run(t.Context(), a)
+	}, a)
 
 	if len(del.Deletion.Keys) != 1 || !stopped {
 		t.Errorf("got %d deletes at the barrier, want 1; watch stopped: %v", len(del.Deletion.Keys), stopped)
@@ -74,17 +91,100 @@ func TestDriver_DeliversEventsBeforeBarrier(t *testing.T) {
 
 func TestDriver_StopsSteppingWhenTheTermEnds(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
-	var a *Agenda
-	a = NewAgenda(func() {
-		a.Delete(&Delete{}, func() (Deletion, error) {
+	a := New(func(task *Task) {
+		task.Delete(&Delete{}, func() (Deletion, error) {
 			t.Error("the planner was asked for keys after its term")
 			return Deletion{}, nil
-		}, func() { t.Error("the planner got a result after its term") })
+		})
+		t.Error("the planner got a result after its term")
 	})
-	Driver{Perform: func(_ context.Context, action Action, step func(Observation) bool) {
+	mustRun(ctx, t, Driver{Perform: func(_ context.Context, action Action, step func(Observation) bool) {
 		cancel()
 		if step(Barrier{Delete: action.(*Delete)}) {
 			t.Error("step reported a running planner")
 		}
-	}}.Run(ctx, a)
+	}}, a)
+}
+
+func plantedBug() { panic("planted bug") }
+
+// synctest fails this test if a task or an action outlives the driver.
+func TestDriver_PanicEndsOnlyItsPlanner(t *testing.T) {
+	perform := func(_ context.Context, action Action, step func(Observation) bool) {
+		del, isDelete := action.(*Delete)
+		if !isDelete {
+			plantedBug()
+		}
+		if step(Barrier{Delete: del}) {
+			t.Error("the gate may send a delete whose planner has panicked")
+		}
+	}
+	for name, faulty := range map[string]func(*Task){
+		"in the first step": func(*Task) { plantedBug() },
+		"in an action":      func(task *Task) { task.Do(&Poll{}) },
+		"in a child": func(task *Task) {
+			task.Within(time.Minute, func(task *Task) {
+				task.Sleep(time.Second)
+				plantedBug()
+			})
+		},
+		"at the gate": func(task *Task) {
+			task.Delete(&Delete{}, func() (Deletion, error) {
+				plantedBug()
+				return Deletion{}, nil
+			})
+		},
+		"in several deferred calls": func(task *Task) {
+			for range 5 {
+				task.Go(func(task *Task) {
+					defer plantedBug()
+					task.Sleep(time.Hour)
+				})
+			}
+		},
+		"in a task that its child has resumed": func(task *Task) {
+			var mailbox Mailbox[int]
+			task.Go(func(task *Task) {
+				task.Sleep(time.Second)
+				mailbox.HandOver(1)
+			})
+			mailbox.Receive(task)
+			plantedBug()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var log strings.Builder
+				driver := Driver{Perform: perform, Logger: hclog.New(&hclog.LoggerOptions{Output: &log})}
+				stopped := false
+				spawn := &Spawn{Name: "faulty-job", Planner: New(func(task *Task) {
+					task.Go(sleeper("sibling", func(...any) { stopped = true }))
+					faulty(task)
+				})}
+
+				if err := driver.Run(t.Context(), "parent", New(func(task *Task) { task.Do(spawn) })); err != nil {
+					t.Errorf("Run of the parent = %v, want nil", err)
+				}
+				if !spawn.Panicked || !stopped {
+					t.Errorf("Panicked = %t, sibling stopped = %t, want both true", spawn.Panicked, stopped)
+				}
+				if got := log.String(); !strings.Contains(got, "faulty-job") || !strings.Contains(got, "plantedBug") {
+					t.Errorf("log = %s, want the planner's name and the function that panicked", got)
+				}
+			})
+		})
+	}
+}
+
+func TestDriver_PanicOfOperationEndsItsParent(t *testing.T) {
+	driver := Driver{Perform: func(_ context.Context, action Action, _ func(Observation) bool) {
+		action.(*Operation).Panicked = true
+	}}
+	err := driver.Run(t.Context(), "parent", New(func(task *Task) {
+		task.Do(&Operation{})
+		t.Error("the parent has continued")
+	}))
+	if !errors.Is(err, panics.ErrPanicked) {
+		t.Errorf("Run = %v, want %v", err, panics.ErrPanicked)
+	}
 }

@@ -6,7 +6,7 @@
 // and the next leader builds a new one from the replicated state.
 //
 // A driver performs the actions and feeds the results back. Driver is the one used in production; the simulation has
-// another. Planners are usually written as sequential code, which an Agenda runs as a Task.
+// another. Planners are written as sequential code, which an Agenda runs as a Task.
 //
 // Callers: coordinator/servers and coordinator/heal run planners, and coordinator/internal/jobs implements some.
 package plan
@@ -37,8 +37,8 @@ type Done struct{ Action Action }
 // current, and all earlier Events have been delivered. The planner must set Deletion or Veto during this step.
 type Barrier struct{ Delete *Delete }
 
-// End is the last observation of every planner, whether it has exited or is being discarded. It lets the planner stop
-// its tasks. The driver ignores the actions of this step.
+// End is the last observation of every planner, whether it has exited, has panicked or is being discarded. It lets the
+// planner stop its tasks. The driver ignores the actions of this step.
 type End struct{}
 
 func (Start) observation()   {}

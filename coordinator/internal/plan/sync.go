@@ -45,8 +45,11 @@ func (m *Mailbox[T]) Receive(t *Task) T {
 // Within calls run in a child task, which it stops after a timeout. It reports whether run has returned in time.
 func (t *Task) Within(timeout time.Duration, run func(*Task)) bool {
 	var inTime Mailbox[bool]
-	timer := t.agenda.After(timeout, func() { inTime.Send(false) })
-	defer t.agenda.Cancel(timer)
+	timer := t.Go(func(t *Task) {
+		t.Sleep(timeout)
+		inTime.Send(false)
+	})
+	defer timer.Stop()
 	child := t.Go(func(t *Task) {
 		run(t)
 		inTime.Send(true)

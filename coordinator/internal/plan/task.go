@@ -19,6 +19,7 @@ type Task struct {
 	agenda   *Agenda
 	children list.List // of *Task
 	ended    bool      // it has returned or is being stopped
+	entered  bool      // it is executing, or has resumed a task that is
 
 	// The coroutine, from iter.Pull.
 	next  func() (struct{}, bool)
@@ -53,8 +54,12 @@ func (t *Task) Running() bool { return t != nil && !t.ended }
 // Stop ends a waiting task and its descendants, and returns when their deferred calls have run. It does nothing unless
 // the task is running. A task must not stop itself or an ancestor.
 func (t *Task) Stop() {
-	if t.Running() {
-		t.ended = true
+	if !t.Running() {
+		return
+	}
+	t.ended = true
+	// A panicking task stops its children, one of which may have resumed it. The panic will unwind that child next.
+	if !t.entered {
 		t.switchTo(t.stop)
 	}
 }
@@ -63,6 +68,11 @@ func (t *Task) Stop() {
 func (t *Task) StopChildren() { stopAll(&t.children) }
 
 func stopAll(tasks *list.List) {
+	defer func() {
+		if tasks.Len() > 0 { // A task's deferred call has panicked.
+			stopAll(tasks)
+		}
+	}()
 	for tasks.Len() > 0 {
 		tasks.Remove(tasks.Front()).(*Task).Stop()
 	}
@@ -109,7 +119,7 @@ func (t *Task) suspend() {
 	if t.agenda.current != t {
 		panic("plan: a task can wait only in its own function")
 	}
-	if !t.yield(struct{}{}) {
+	if t.ended || !t.yield(struct{}{}) {
 		panic(stopSignal{})
 	}
 }
@@ -120,9 +130,9 @@ func (t *Task) resume() { t.switchTo(func() { t.next() }) }
 // switchTo makes t the current task while enter runs its coroutine.
 func (t *Task) switchTo(enter func()) {
 	caller := t.agenda.current
-	t.agenda.current = t
+	t.agenda.current, t.entered = t, true
+	defer func() { t.agenda.current, t.entered = caller, false }()
 	enter()
-	t.agenda.current = caller
 }
 
 // wake resumes a suspended task later in the current step.

@@ -26,7 +26,7 @@ func wantLog(t *testing.T, run func(task *Task, log logFunc), want ...string) {
 		log := func(values ...any) { got = append(got, fmt.Sprint(time.Since(began), " ", fmt.Sprint(values...))) }
 		ctx, cancel := context.WithTimeout(t.Context(), termLength)
 		defer cancel()
-		Driver{}.Run(ctx, New(func(task *Task) { run(task, log) }))
+		mustRun(ctx, t, Driver{}, New(func(task *Task) { run(task, log) }))
 	})
 	if !slices.Equal(got, want) {
 		t.Errorf("log = %q, want %q", got, want)

@@ -60,19 +60,26 @@ func (s *Store) AppendPacked(dst, hash []byte) (packed []byte, width int, ok boo
 	r := s.readers.Get().(*reader)
 	defer s.readers.Put(r)
 	for {
-		s.mu.RLock()
-		_, n := s.index.findNear(hash, &r.cursor)
-		if n == nil || !n.hasTokens() {
-			s.mu.RUnlock()
+		ref, found := s.findTokens(hash, &r.cursor)
+		if !found {
 			return dst, 0, false
 		}
-		ref := s.refOf(n)
-		s.mu.RUnlock()
 		if packed, ok = r.read(dst, &ref); ok {
 			return packed, ref.width, true
 		}
 		s.dropIfUnmoved(hash, ref.location)
 	}
+}
+
+// findTokens returns where the token IDs of a chunk are stored.
+func (s *Store) findTokens(hash []byte, cursor *nodeID) (ref tokenRef, found bool) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	_, n := s.index.findNear(hash, cursor)
+	if n == nil || !n.hasTokens() {
+		return tokenRef{}, false
+	}
+	return s.refOf(n), true
 }
 
 // readAheadBytes is how much a reader reads at once when it finds that its reads are sequential.

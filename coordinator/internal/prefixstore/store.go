@@ -273,15 +273,19 @@ const scanBatch = 512
 // only reads. After each batch of scanBatch node IDs, scan releases the lock and calls afterBatch, which may be nil.
 // The scan ends if afterBatch returns false. Nodes that are added during the scan may be missed.
 func (s *Store) scan(lock sync.Locker, visit func(id nodeID, n *node), afterBatch func() bool) {
-	for id, done := nodeID(1), false; !done; {
+	id := nodeID(1)
+	visitBatch := func() (done bool) {
 		lock.Lock()
+		defer lock.Unlock()
 		for end := min(id+scanBatch, s.index.idLimit()); id < end; id++ {
 			if s.index.nodes.Listed(id) {
 				visit(id, s.index.at(id))
 			}
 		}
-		done = id >= s.index.idLimit()
-		lock.Unlock()
+		return id >= s.index.idLimit()
+	}
+	for done := false; !done; {
+		done = visitBatch()
 		if afterBatch != nil && !afterBatch() {
 			return
 		}

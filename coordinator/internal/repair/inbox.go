@@ -19,7 +19,7 @@ const (
 )
 
 // Inbox passes the batches of the servers that have a gap from the state machine to the planner, without blocking the
-// state machine. It serves one planner.
+// state machine. It serves one planner at a time.
 //
 // Concurrency: all methods may be called from any goroutine.
 type Inbox struct {
@@ -62,6 +62,14 @@ type feedUpdate struct {
 // NewInbox returns an empty inbox. The driver must pass it every batch that the directory handles.
 func NewInbox(d Directory) *Inbox {
 	return &Inbox{directory: d, arrived: make(chan struct{}, 1), feeds: map[string]*feed{}}
+}
+
+// Reset discards all feeds, so that a new planner starts every repair over. No planner may be running.
+func (in *Inbox) Reset() {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	clear(in.feeds)
+	in.newFeeds, in.bytes = nil, 0
 }
 
 // Arrived receives a value when a batch has been queued, which completes plan.AwaitBatch.

@@ -2,15 +2,19 @@
 //
 // It must not be used for the state machine or for Raft, whose state a panic may have damaged.
 //
-// Callers: coordinator/internal/plan and executor/lifecycle.
+// Callers: the leader tasks of the coordinator plane, and the executor.
 package panics
 
 import (
+	"context"
 	"errors"
 	"runtime/debug"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // ErrPanicked is the error of work that has panicked. Clients see it, so it omits the panic's value, which may contain
@@ -49,4 +53,19 @@ func (g *Guard) Run(logger hclog.Logger, task string, work func()) (err error) {
 	}()
 	work()
 	return nil
+}
+
+// The delays between the attempts of Retry. A disk may fill while eviction is down, so they stay short.
+const (
+	firstRetryDelay = time.Second
+	maxRetryDelay   = 30 * time.Second
+)
+
+// Retry calls run, and repeats that with a backoff while it returns ErrPanicked, until ctx ends.
+func Retry(ctx context.Context, run func() error) {
+	for range backoff.Attempts(ctx, firstRetryDelay, maxRetryDelay) {
+		if !errors.Is(run(), ErrPanicked) {
+			return
+		}
+	}
 }

@@ -94,7 +94,7 @@ func (r *round) allRequests() (all []*request) {
 	return all
 }
 
-// operation returns the action that sends the round's requests, concurrently to all servers.
+// operation returns the action that runs the round.
 func (r *round) operation() *plan.Operation {
 	op := &plan.Operation{
 		Kind:     registry.CommandEvict,
@@ -104,101 +104,104 @@ func (r *round) operation() *plan.Operation {
 		Planner:  r,
 	}
 	r.reports = map[l2adapter.Adapter]reportCount{}
-	r.Agenda = plan.NewAgenda(func() {
-		outcomes := make([]registry.WorkerOutcome, len(op.Servers))
-		var finish func()
-		finish = func() {
-			if r.isRetry && r.awaitsReports(r.Now()) {
-				r.After(reportPollInterval, finish)
-				return
-			}
-			op.Result = r.summarize(outcomes)
-			r.Exit()
-		}
-		sending := len(op.Servers)
-		for i, id := range op.Servers {
-			outcomes[i] = registry.WorkerOutcome{WorkerRef: registry.WorkerRef{Instance: id}, State: registry.EventDone}
-			r.sendAll(r.requests[id], &outcomes[i], func() {
-				if sending--; sending == 0 {
-					r.reportDeadline = r.Now().Add(reportTimeout)
-					finish()
-				}
-			})
-		}
-	})
+	r.Agenda = plan.New(func(t *plan.Task) { op.Result = r.run(t, op.Servers) })
 	return op
 }
 
-// sendAll sends the requests of one server in turn. After a failure, it skips the remaining ones for that adapter.
-func (r *round) sendAll(requests []*request, outcome *registry.WorkerOutcome, then func()) {
-	if len(requests) == 0 {
-		then()
-		return
+// run sends the requests to all servers concurrently, and returns the result of the operation.
+func (r *round) run(t *plan.Task, servers []string) registry.EventFinish {
+	outcomes := make([]registry.WorkerOutcome, len(servers))
+	senders := t.NewGroup()
+	for i, id := range servers {
+		senders.Go(func(t *plan.Task) error {
+			outcomes[i] = r.sendAll(t, id)
+			return nil // One server's failure must not stop the others.
+		})
 	}
-	first, rest := requests[0], requests[1:]
-	r.send(first, func(deleted int64, err error) {
+	_ = senders.Wait()
+
+	r.reportDeadline = r.Now().Add(reportTimeout)
+	for r.isRetry && r.awaitsReports(r.Now()) {
+		t.Sleep(reportPollInterval)
+	}
+	return r.summarize(outcomes)
+}
+
+// sendAll sends the requests of one server in turn. After a failure, it skips the remaining ones for that adapter.
+func (r *round) sendAll(t *plan.Task, server string) registry.WorkerOutcome {
+	outcome := registry.WorkerOutcome{WorkerRef: registry.WorkerRef{Instance: server}, State: registry.EventDone}
+	failed := map[l2adapter.Adapter]bool{}
+	for _, q := range r.requests[server] {
+		if failed[q.Adapter] {
+			continue
+		}
+		deleted, err := r.send(t, q)
 		outcome.NumTokens += deleted
 		if err != nil {
+			failed[q.Adapter] = true
 			outcome.Error = err.Error()
 			outcome.State, _ = plan.Outcome(err, outcome.NumTokens)
-			rest = slices.DeleteFunc(slices.Clone(rest), func(q *request) bool { return q.Adapter == first.Adapter })
 		}
-		r.sendAll(rest, outcome, then)
-	})
+	}
+	return outcome
 }
 
 // isSpared reports whether a victim must no longer be deleted: it has been pinned, its goal no longer holds, or it has
 // been used since it expired.
 func (r *round) isSpared(v victim) bool {
-	return !v.goal.stillHolds() || r.Directory.Pinned(v.Key) > 0 ||
-		v.goal.reason == idle && r.Directory.Chunks().LastUseMinute(v.Key, r.minute(r.Now())) > v.goal.lastIdleMinute
+	if !v.goal.stillHolds() || r.Directory.Pinned(v.Key) > 0 {
+		return true
+	}
+	return v.goal.reason == idle && r.Directory.Chunks().LastUseMinute(v.Key, r.minute(r.Now())) > v.goal.lastIdleMinute
 }
 
-// send sends one request through the gate. A round can take minutes, so it checks the victims again.
-func (r *round) send(q *request, done func(deleted int64, err error)) {
-	decide := func() (plan.Deletion, error) {
-		q.victims = slices.DeleteFunc(slices.Clone(q.selected), r.isSpared)
-		// Within a request, the order has no effect. LMCache's coordinator sends the oldest key first.
-		slices.SortStableFunc(q.victims, func(a, b victim) int { return a.candidate.Compare(b.candidate) })
-		q.sentAtClock = r.Directory.Chunks().Clock()
-		deletion := plan.Deletion{Adapter: q.Parameter(r.Directory)}
-		for _, v := range q.victims {
-			deletion.Keys = append(deletion.Keys, v.Key)
-		}
-		return deletion, nil
+// confirmVictims returns what a request may delete at the gate. A round can take minutes, so it checks them again.
+func (r *round) confirmVictims(q *request) plan.Deletion {
+	q.victims = slices.DeleteFunc(slices.Clone(q.selected), r.isSpared)
+	// Within a request, the order has no effect. LMCache's coordinator sends the oldest key first.
+	slices.SortStableFunc(q.victims, func(a, b victim) int { return a.candidate.Compare(b.candidate) })
+	q.sentAtClock = r.Directory.Chunks().Clock()
+	deletion := plan.Deletion{Adapter: q.Parameter(r.Directory)}
+	for _, v := range q.victims {
+		deletion.Keys = append(deletion.Keys, v.Key)
 	}
+	return deletion
+}
+
+// send sends one request through the gate, and records its outcome in q.
+func (r *round) send(t *plan.Task, q *request) (deleted int64, err error) {
 	action := &plan.Delete{Server: q.server}
-	r.Delete(action, decide, func() {
-		requestErr, isRequestErr := errors.AsType[*plan.Error](action.Err)
-		if isRequestErr && requestErr.Withheld || len(q.victims) == 0 {
-			if plan.IsPaused(action.Err) {
-				q.err = action.Err
-			}
-			done(0, action.Err) // Nothing was sent, so the adapter is not suspended.
-			return
-		}
-		if r.OnRequest != nil {
-			r.OnRequest(len(q.victims), action.Err == nil)
-		}
-		if action.Err != nil {
+	t.Delete(action, func() (plan.Deletion, error) { return r.confirmVictims(q), nil })
+
+	requestErr, isRequestErr := errors.AsType[*plan.Error](action.Err)
+	withheld := isRequestErr && requestErr.Withheld
+	if withheld || len(q.victims) == 0 {
+		if plan.IsPaused(action.Err) {
 			q.err = action.Err
-			done(action.Deleted, action.Err)
-			return
 		}
-		q.succeeded = true
-		for _, v := range q.victims {
-			switch {
-			case !v.noReport:
-				q.unreported = append(q.unreported, v)
-			case v.isDoubted:
-				q.retried = append(q.retried, v)
-			default:
-				q.assumed = append(q.assumed, v)
-			}
+		return 0, action.Err // Nothing was sent, so the adapter is not suspended.
+	}
+	if r.OnRequest != nil {
+		r.OnRequest(len(q.victims), action.Err == nil)
+	}
+	if action.Err != nil {
+		q.err = action.Err
+		return action.Deleted, action.Err
+	}
+
+	q.succeeded = true
+	for _, v := range q.victims {
+		switch {
+		case !v.noReport:
+			q.unreported = append(q.unreported, v)
+		case v.isDoubted:
+			q.retried = append(q.retried, v)
+		default:
+			q.assumed = append(q.assumed, v)
 		}
-		// If this fails, a later round evicts the same keys again.
-		removeFromIndex(r.Agenda, groupByPool(q.assumed), func(err error) { done(action.Deleted, err) })
-	})
+	}
+	// If this fails, a later round evicts the same keys again.
+	return action.Deleted, removeFromIndex(t, q.assumed)
 }
 
 // awaitsReports updates which deletes have been reported, and returns whether it is worth waiting for the others.
@@ -242,23 +245,16 @@ func groupByPool(victims []victim) (removals []removal) {
 	return removals
 }
 
-// removeFromIndex commits the removals one entry at a time, and stops at the first error.
-func removeFromIndex(a *plan.Agenda, removals []removal, done func(error)) {
-	if len(removals) == 0 {
-		done(nil)
-		return
-	}
-	first := &removals[0]
-	count := min(len(first.keys), coordinator.MaxLost)
-	proposal := &plan.Propose{Entry: coordinator.EncodeLost(first.pool.Holder(), first.keys[:count])}
-	if first.keys = first.keys[count:]; len(first.keys) == 0 {
-		removals = removals[1:]
-	}
-	a.Do(proposal, func() {
-		if proposal.Err != nil {
-			done(fmt.Errorf("cannot remove deleted keys from the directory: %w", proposal.Err))
-			return
+// removeFromIndex commits the removal of victims one entry at a time, and stops at the first error.
+func removeFromIndex(t *plan.Task, victims []victim) error {
+	for _, removed := range groupByPool(victims) {
+		for keys := range slices.Chunk(removed.keys, coordinator.MaxLost) {
+			proposal := &plan.Propose{Entry: coordinator.EncodeLost(removed.pool.Holder(), keys)}
+			t.Do(proposal)
+			if proposal.Err != nil {
+				return fmt.Errorf("cannot remove deleted keys from the directory: %w", proposal.Err)
+			}
 		}
-		removeFromIndex(a, removals, done)
-	})
+	}
+	return nil
 }
