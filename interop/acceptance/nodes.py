@@ -30,11 +30,12 @@ class Node:
         machines[WORKSTATION].run(f"echo {self.machine.address} {name} >>/etc/hosts")
         self.machine.run(f"hostname {name}; echo {self.machine.address} {name} >>/etc/hosts")
 
-        # Without RDMA, NIXL transfers over TCP.
+        # Without RDMA, NIXL transfers over TCP. Without a GPU, the server must not insist on CUDA.
         variables = {name: value for name, value in release.env().items() if name not in os.environ or name.startswith(("PYTHON", "HF_HUB_OFF"))}
         variables.update(UCX_TLS="tcp,sm,self", UCX_NET_DEVICES="eth0")
         self._environment = [f"{name}={value}" for name, value in variables.items()]
-        self.machine.write("/etc/systemd/system/lmcache.service.d/test.conf", f"[Service]\nEnvironment={shlex.join(self._environment)}\n")
+        self.machine.write("/etc/systemd/system/lmcache.service.d/test.conf",
+                           f"[Service]\nEnvironment={shlex.join(self._environment)}\nUnsetEnvironment=LMCACHE_DEVICE_BACKEND\n")
         # An agent must restart within 2 s, but here it competes with the whole fleet for a core.
         self.machine.write("/etc/systemd/system/kvctrld-agent.service.d/test.conf", "[Service]\nNice=-20\n")
         # The shared directories may be below /root.
@@ -48,6 +49,14 @@ class Node:
     def start(self) -> None:
         """Starts the server and its engine, as an ordinary user."""
         self.machine.run(commands.START_SERVER[self.name])
+        self._start_engine()
+
+    def restart_engine(self) -> None:
+        self._engine.kill()
+        self._start_engine()
+        self.await_engine()
+
+    def _start_engine(self) -> None:
         engine = shlex.join([self._python, os.path.join(INSIDE, "mp_conversations.py"), "tcp://localhost:5555", str(CHUNK_KIB)])
         command = self.machine.command(*self._environment, "HOME=/home/lmcache", "setpriv", "--reuid=lmcache", "--regid=lmcache",
                                        "--init-groups", "bash", "-ec", f"{commands.ENGINE_SETTINGS}exec {engine}")
