@@ -8,6 +8,7 @@ fail() { echo "${0##*/}: $*" >&2; exit 1; }
 
 dir=$(mktemp -d)
 base=${BASE:-$dir/base} # BASE=/var/tmp/bookworm keeps debootstrap's system there for next time
+layers=$dir/layers       # what each machine has changed in that system
 processes=
 cpu_group=
 # This shell's control groups, in the hierarchies in which systemd tracks its services. Each machine gets a group below
@@ -32,8 +33,8 @@ cleanup() {
 	for process in $processes; do
 		kill -9 "$process" && wait "$process" || true
 	done 2>/dev/null
-	for mounted in "$dir"/machine-*; do
-		umount "$mounted" 2>/dev/null || true
+	for mounted in "$dir"/machine-* "$layers"; do
+		umount -l "$mounted" 2>/dev/null || true
 	done
 	for _ in 1 2 3 4 5 6 7 8 9 10; do # The machines' processes may still be exiting.
 		remove_groups 2>/dev/null && break
@@ -68,6 +69,10 @@ machines() {
 	echo '127.0.0.1 localhost' >"$base/etc/hosts"
 	cp /etc/resolv.conf "$base/etc/resolv.conf"
 	chroot "$base" apt-get install --download-only "/${deb##*/}" >"$dir/log" 2>&1 || { tail "$dir/log"; fail "its dependencies cannot be had"; }
+
+	mkdir "$layers"
+	# The upper layer of an overlay cannot be on another overlay, such as a container's /tmp.
+	[ "$(stat -f -c %T "$layers")" != overlayfs ] || mount -t tmpfs -o size=16g tmpfs "$layers"
 
 	unshare --net sleep infinity & hub=$!
 	processes="$hub"
@@ -110,10 +115,10 @@ machine() {
 	power_off "$1"
 	umount "$root" 2>/dev/null || true
 	nsenter -t "$hub" -n ip link del "to-$1" 2>/dev/null || true
-	rm -rf "$dir/upper-$1" "$dir/work-$1"
-	mkdir -p "$root" "$dir/upper-$1" "$dir/work-$1"
+	rm -rf "$layers/upper-$1" "$layers/work-$1"
+	mkdir -p "$root" "$layers/upper-$1" "$layers/work-$1"
 	# Without volatile, each fsync of a machine would wait for the writes of everything else on this disk.
-	mount -t overlay overlay -o "volatile,lowerdir=$base,upperdir=$dir/upper-$1,workdir=$dir/work-$1" "$root"
+	mount -t overlay overlay -o "volatile,lowerdir=$base,upperdir=$layers/upper-$1,workdir=$layers/work-$1" "$root"
 	CGROUPS=$cgroups MACHINE=$1 sh -c '
 		for group in $CGROUPS; do
 			mkdir -p "$group/$MACHINE" && echo $$ >"$group/$MACHINE/cgroup.procs"
@@ -160,7 +165,7 @@ machine() {
 	done
 	eval "init_$1=$init parent_$1=$!"
 	# The same MAC each time: others remember it when a machine is replaced.
-	ip link add eth0 address "02:00:0a:00:00:0$1" netns "$init" type veth peer name "to-$1" netns "$hub"
+	ip link add eth0 address "02:00:0a:00:00:$(printf %02x "$1")" netns "$init" type veth peer name "to-$1" netns "$hub"
 	nsenter -t "$hub" -n ip link set "to-$1" master hub up
 	nsenter -t "$init" -n sh -c "ip link set lo up && ip addr add 10.0.0.$1/24 dev eth0 && ip link set eth0 up && ip route add default dev eth0"
 	await on "$1" systemctl is-system-running
