@@ -105,8 +105,8 @@ func Open(dataDir, nodeID, logStore string, log hclog.Logger) (_ *Dir, err error
 		return nil, DirError(path, "cannot be opened: %w (check ulimit -n)", err)
 	case err != nil:
 		return nil, DirError(path,
-			"cannot be used by user id %d (%w); make that user its owner, or choose another directory with --data-dir",
-			os.Geteuid(), err)
+			"cannot be used by user id %d (%w); make that user the owner of it and its files (chown -R), or choose "+
+				"another directory with --data-dir", os.Geteuid(), err)
 	}
 	defer func() {
 		if err != nil {
@@ -271,9 +271,14 @@ func (d *Dir) ensureNodeID(want string) error {
 		return DirError(d.Path,
 			"the %s file contains %q, which is not a valid node id; write the correct id to the file", NodeIDFile, have)
 	case have != "" && want != "" && want != have:
-		return DirError(d.Path,
-			"belongs to node %q, not %q; start without --node-id, or with an empty --data-dir for a new node",
-			have, want)
+		if isGenerated := uuid.Validate(have) == nil; !isGenerated || !d.isUnusedRestore() {
+			return DirError(d.Path,
+				"belongs to node %q, not %q; start without --node-id, or with an empty --data-dir for a new node",
+				have, want)
+		}
+		if err := d.renameOnlyMember(have, want); err != nil {
+			return err
+		}
 	case have != "":
 		d.NodeID = have
 		return nil

@@ -24,6 +24,7 @@ func Detach(path string) (clusterID string, err error) {
 	if err != nil {
 		return "", err
 	}
+	defer func() { err = errors.Join(err, giveToOwner(path)) }()
 	d, err := Open(path, "", logStore, hclog.NewNullLogger())
 	if err != nil {
 		return "", err

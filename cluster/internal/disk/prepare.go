@@ -4,9 +4,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/google/uuid"
@@ -49,14 +51,18 @@ func (d NewDir) Prepare(snapshot io.Reader) (clusterID string, err error) {
 		return "", DirError(d.Path, "%w", err)
 	}
 	files := &Dir{Path: d.Path}
-	if err := files.mustBeEmpty(": a backup can only be restored into an empty directory"); err != nil {
+	hint := ": a backup can only be restored into an empty directory"
+	if id, _ := files.Read(ClusterIDFile); id != "" {
+		hint += ". This one belongs to a cluster; if that is running, use --replace " + id + " instead of --data-dir"
+	}
+	if err := files.mustBeEmpty(hint); err != nil {
 		return "", err
 	}
 	lock, err := dirlock.Acquire(d.Path)
 	if err != nil {
 		return "", DirError(d.Path, "%w", err)
 	}
-	defer func() { err = errors.Join(err, lock.Release()) }()
+	defer func() { err = errors.Join(err, giveToOwner(d.Path), lock.Release()) }()
 	defer func() {
 		if err != nil { // so that it can be tried again
 			for _, name := range []string{SnapshotDir, NodeIDFile, ClusterIDFile, RestoredFile, VersionFile} {
@@ -102,4 +108,32 @@ func (d NewDir) writeSnapshot(from io.Reader) error {
 		return err
 	}
 	return syncDir(filepath.Join(d.Path, SnapshotDir))
+}
+
+// isUnusedRestore reports whether Prepare has created the directory, and no replica has run on it yet.
+func (d *Dir) isUnusedRestore() bool {
+	restored, _ := d.Read(RestoredFile)
+	return restored != "" && d.LogStore == "" && d.LogBytes() == 0
+}
+
+// renameOnlyMember replaces the node ID that Prepare has generated in its snapshot. The cluster gets another ID too, so
+// that copies of the directory that start under different names cannot be taken for one cluster.
+func (d *Dir) renameOnlyMember(generated, nodeID string) error {
+	metas, err := fs.Glob(os.DirFS(d.Path), SnapshotDir+"/*/meta.json")
+	if err != nil {
+		return DirError(d.Path, "%w", err)
+	}
+	for _, name := range metas {
+		meta, err := d.Read(name)
+		if err != nil {
+			return err
+		}
+		if err := d.Write(name, strings.ReplaceAll(meta, generated, nodeID)); err != nil {
+			return err
+		}
+		if err := syncDir(filepath.Dir(d.File(name))); err != nil {
+			return DirError(d.Path, "%w", err)
+		}
+	}
+	return d.Write(ClusterIDFile, uuid.NewString())
 }

@@ -49,6 +49,10 @@ func newRestore() *clientCommand {
 // no replica.
 func (c *clientCommand) restoreToDataDir(file string, dir cluster.NewDir) error {
 	report, err := inspectBackup(c.Context(), file)
+	if errors.Is(err, os.ErrPermission) {
+		return fmt.Errorf("%w; run the command as root, which gives the restored files to the owner of %s",
+			err, dir.Path)
+	}
 	if err != nil {
 		return err
 	}
@@ -79,6 +83,10 @@ func (c *clientCommand) restoreToDataDir(file string, dir cluster.NewDir) error 
 		dir.Path, clusterID, report.ClusterID, report.Index, report.Digest)
 	fmt.Fprintf(c.OutOrStdout(),
 		"Start a replica with --data-dir %s, then join the others with empty data directories.\n", dir.Path)
+	if dir.NodeID == "" {
+		fmt.Fprintln(c.OutOrStdout(), "If that replica has a --node-id, the cluster gets another ID when it starts.")
+	}
+	fmt.Fprintln(c.OutOrStdout(), "If the replicas have new addresses, give them to the agents, and restart those.")
 	return nil
 }
 
