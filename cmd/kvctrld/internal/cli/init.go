@@ -92,10 +92,15 @@ func printInitResult(cmd *cobra.Command, dir string, result setup.Result) error 
 		fmt.Fprintf(cmd.OutOrStdout(), "The directories in %s are up to date.\n", dir)
 		return nil
 	}
-	return printTable(cmd, func(w io.Writer) {
+	err := printTable(cmd, func(w io.Writer) {
 		row(w, "WRITTEN", "NEXT STEP")
 		for _, target := range result.Changed {
 			row(w, filepath.Join(dir, target.Name), target.Use)
 		}
 	})
+	if err == nil && result.IsNew {
+		fmt.Fprintln(cmd.OutOrStdout(), "\nThese files have new keys. If the cluster already exists, do not copy "+
+			"them yet; see\ndocs/backup.md#recreating-the-init-directory")
+	}
+	return err
 }

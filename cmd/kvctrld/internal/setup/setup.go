@@ -27,6 +27,7 @@ type Request struct {
 
 // Result describes a successful run.
 type Result struct {
+	IsNew    bool     // whether the run has created the CA and the keys
 	Changed  []Target // the directories whose files were created or changed
 	Removed  []string // the names that were removed from the cluster
 	Warnings []string
@@ -86,6 +87,6 @@ func Run(dir string, r Request, now time.Time) (result Result, err error) {
 			result.Changed = append(result.Changed, target)
 		}
 	}
-	result.Removed = r.Remove
+	result.IsNew, result.Removed = isNew, r.Remove
 	return result, t.commit()
 }

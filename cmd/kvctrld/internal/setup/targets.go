@@ -27,6 +27,9 @@ const (
 	prometheusTarget = "prometheus"
 	kubernetesTarget = "kubernetes"
 
+	agentDir    = agentTarget + "/kvctrl-agent/"
+	secretsFile = kubernetesTarget + "/secrets.yaml"
+
 	replicaToken  = "replica" // the name of the token that all replicas share
 	apiKeyFile    = "private/api.key"
 	engineKeyFile = "private/engine.key"
@@ -127,17 +130,18 @@ func (w *writer) writeTargets() ([]Target, error) {
 		if err := w.writeSecrets(); err != nil {
 			return nil, err
 		}
-		targets = append(targets, Target{kubernetesTarget, "apply secrets.yaml with kubectl"})
+		targets = append(targets, Target{kubernetesTarget, "apply secrets.yaml with kubectl" + w.podRestarts()})
 	} else {
 		for _, name := range sortedKeys(c.Replicas) {
 			if err := w.writeReplica(name); err != nil {
 				return nil, err
 			}
-			targets = append(targets, Target{name, "copy its contents to /etc on " + c.Replicas[name]})
+			use := "copy its contents to /etc on " + c.Replicas[name] + w.replicaRestart(name)
+			targets = append(targets, Target{name, use})
 		}
 		w.writeAgent()
 		w.writePrometheus()
-		targets = append(targets, Target{agentTarget, "copy its contents to /etc on every GPU node"},
+		targets = append(targets, Target{agentTarget, "copy its contents to /etc on every GPU node" + w.nodeRestarts()},
 			Target{prometheusTarget, "add its scrape jobs and ca.crt to Prometheus"})
 	}
 	if c.hasProxy {
@@ -177,7 +181,7 @@ func (w *writer) writeReplica(name string) error {
 // writeAgent writes the directory that all GPU nodes share. It has no certificate, with which a node could act as a
 // replica, and its API key has only the role operate.
 func (w *writer) writeAgent() {
-	const dir, etc = agentTarget + "/kvctrl-agent/", "/etc/kvctrl-agent/"
+	const dir, etc = agentDir, "/etc/kvctrl-agent/"
 	w.tree.put(dir+"agent.env", []byte(generatedHeader+
 		"# /etc/default/kvctrld-agent can override these settings on this machine.\n"+
 		variable("KVCTRL_COORDINATOR", w.cluster.urls())+
@@ -259,7 +263,7 @@ func (w *writer) writeSecrets() error {
 		secret("-tls", map[string]string{"tls.crt": string(pair.cert), "tls.key": string(pair.key), "ca.crt": bundle}),
 		secret("-agent", map[string]string{"ca.crt": bundle, "api-key": w.apiKey}),
 		secret("-engine", map[string]string{"engine-key": w.engineKey}))
-	w.tree.put(kubernetesTarget+"/secrets.yaml", append([]byte(generatedHeader), text...))
+	w.tree.put(secretsFile, append([]byte(generatedHeader), text...))
 	return err
 }
 

@@ -107,6 +107,22 @@ func (t *tree) changes(dir string) bool {
 	return slices.ContainsFunc(t.writes, func(f file) bool { return strings.HasPrefix(f.name, dir+"/") })
 }
 
+// replacement returns the old and the new content of an existing file for which a write is scheduled.
+func (t *tree) replacement(name string) (before, after string, found bool) {
+	i := slices.IndexFunc(t.writes, func(f file) bool { return f.name == name })
+	old, err := t.read(name)
+	if i < 0 || err != nil {
+		return "", "", false
+	}
+	return string(old), string(t.writes[i].content), true
+}
+
+// replaces reports whether a write to an existing file is scheduled.
+func (t *tree) replaces(name string) bool {
+	_, _, found := t.replacement(name)
+	return found
+}
+
 // commit writes all files under temporary names before it renames the first, so that a full or read-only disk leaves
 // the directory as it was.
 func (t *tree) commit() error {
