@@ -70,6 +70,12 @@ func TestProblems_OfTheCluster(t *testing.T) {
 			Foreign: []cluster.Identity{{URL: "http://h4:9000", ClusterID: "c2"}}},
 			want: []string{"http://h4:9000 is listed in --join but belongs to another cluster, c2",
 				"keep the data of one cluster"}},
+		"a member was restored": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
+			Nodes: three(&yes, &yes, &no), Foreign: []cluster.Identity{{NodeID: "n3", ClusterID: "c2"}}},
+			want: []string{"correct --join\ntrue replica n3 is unreachable", "decide which cluster to keep"}},
+		"two machines are gone": {status: cluster.Status{NodeID: "n1", Nodes: three(&yes, &no, &no)},
+			change: func(r *rig) { r.node.connectivity.Store(int32(cluster.Partitioned)) },
+			want:   []string{"is partitioned", `write [{"address":"h1:9400","id":"n1"}] to peers.json`}},
 		"a held format level": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
 			FormatLevel: registry.Level5, Nodes: []cluster.NodeStatus{
 				{NodeID: "n1", FormatLevel: registry.NewestLevel}, {NodeID: "n2", FormatLevel: registry.Level5}}},

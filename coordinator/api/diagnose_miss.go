@@ -273,7 +273,7 @@ func (d *diagnoser) incompleteTiers() (lost, preexisting []string) {
 func (d *diagnoser) explainLostEvents(lost []string) {
 	if len(lost) > 0 {
 		d.Add("events_lost", "kvctrld status lists the incomplete indexes and how each is repaired. "+
-			"To prevent event loss, run kvctrld agent next to each MP server.",
+			"If an MP server has no agent, run kvctrld agent next to it to prevent losses.",
 			"events were lost, so the index of %s may be incomplete", replica.List(lost))
 	}
 }

@@ -120,6 +120,9 @@ func (s *Server) addMissedHeartbeats(sample *planeSample, problems *replica.Prob
 	if s.loopEnabled("health") {
 		advice = "check that the server is running; it will expire soon, and registers again when it recovers"
 	}
+	if s.opts.Directory.AwaitingContact() {
+		advice = restoredAdvice
+	}
 	for _, server := range sample.Servers {
 		if age := sample.heartbeatAges[server.ID]; age > heartbeatWarningAge {
 			silent := problem.Silent.New("no heartbeat for " + replica.Ago(age)).WithAdvice(advice)
@@ -154,12 +157,13 @@ func (s *Server) addTenantsOverQuota(problems *replica.Problems) {
 // addIncompleteIndexes adds a notice for each cache whose index may be incomplete. The notices are not urgent, because
 // the index converges as chunks are replaced.
 func (s *Server) addIncompleteIndexes(caches []Incomplete, problems *replica.Problems) {
+	scraped := s.hitRateReport()
 	for _, cache := range caches {
 		if !s.deservesNotice(&cache) {
 			continue
 		}
 		tier := strings.ToUpper(cache.Tier)
-		detail, advice := tier+" index may be incomplete ("+cache.Why+")", cache.advice()
+		detail, advice := tier+" index may be incomplete ("+cache.Why+")", cache.advice(scraped)
 		if !cache.eventsWereLost() {
 			detail = tier + " may hold more chunks than are indexed (stored before the server started)"
 		}
@@ -168,7 +172,10 @@ func (s *Server) addIncompleteIndexes(caches []Incomplete, problems *replica.Pro
 				problem.PoolIncomplete.New(detail).WithAdvice(advice).Of(problem.SharedPool, *cache.Backend))
 			continue
 		}
-		if !s.opts.Directory.IsActive(*cache.Instance) { // No server is left that could list the backend for a repair.
+		if s.opts.Directory.HasVanished(*cache.Instance) {
+			advice = "the repair waits for the server to return; if it is permanently gone, run kvctrld forget NAME " +
+				"--storage"
+		} else if !s.opts.Directory.IsActive(*cache.Instance) { // No server could list the backend for a repair.
 			advice = "the server has left; if it is permanently gone, run kvctrld forget NAME --storage"
 		}
 		problems.AddFinding(problem.Incomplete.New(detail).WithAdvice(advice).Of(problem.Server, *cache.Instance))

@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/internal/l2/l2type"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
 // This file reports the caches whose index may be wrong after lost events, and the progress of their repair.
@@ -63,9 +64,9 @@ const (
 
 // repairAdvice maps each value of Incomplete.Repair to the advice for the operator.
 var repairAdvice = map[string]string{
-	repairTurnover: "no action needed: the index is repaired automatically as the server's L1 turns over, and " +
-		"lookups may be inaccurate only for the affected chunks until then. To prevent event loss, run " +
-		"kvctrld agent next to each server",
+	repairTurnover: "the index is repaired automatically as the server's L1 turns over; until then, lookups may be " +
+		"wrong for the affected chunks, and a purge can fail. If the server has an agent, check its log; " +
+		"otherwise run kvctrld agent next to it to prevent losses",
 	repairRestart: "no action needed: automatic repair starts when all replicas run this release and the cluster " +
 		"has reached format level 4",
 	repairListing: "no action needed: the next L2 reconciliation will repair the index, if LMCache can list this " +
@@ -74,11 +75,15 @@ var repairAdvice = map[string]string{
 		"chunks are indexed",
 }
 
-// advice returns the advice for the operator.
-func (i *Incomplete) advice() string {
-	if i.Backend != nil && l2type.Of(*i.Backend).Scannable {
-		return "LMCache cannot list this backend, so only a scan repairs the index; run kvctrld agent next to the " +
-			"server, or kvctrld scan DIR --instance ID on its machine"
+// advice returns the advice for the operator. scraped is nil if the servers' metrics are not read.
+func (i *Incomplete) advice(scraped *hitrate.Report) string {
+	switch {
+	case i.Backend != nil && l2type.Of(*i.Backend).Scannable:
+		return "the agent's next scan repairs the index; if the server has no agent, run kvctrld agent next to it, " +
+			"or kvctrld scan DIR --instance ID on its machine"
+	case i.Repair == repairTurnover && scraped != nil && scraped.Overflowed[*i.Instance]:
+		return "the server's event queue has overflowed, so purges can fail until it restarts; restart it with a " +
+			"larger --event-bus-queue-size"
 	}
 	return repairAdvice[i.Repair]
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -113,4 +114,17 @@ func testIncompleteHoldersReported(t *testing.T, level int, l1Repair string) {
 			t.Errorf("after a restart: got status %s, want no incomplete L1", w.Body)
 		}
 	})
+}
+
+func TestIncomplete_AdviceFitsTheCause(t *testing.T) {
+	scraped := &hitrate.Report{Overflowed: map[string]bool{"b": true}}
+	for want, cache := range map[string]Incomplete{
+		"If the server has an agent": {Repair: repairTurnover, Instance: new("a"), Events: 1},
+		"--event-bus-queue-size":     {Repair: repairTurnover, Instance: new("b")},
+		"if the server has no agent": {Repair: repairNone, Backend: new("fs"), Events: 1},
+	} {
+		if got := cache.advice(scraped); !strings.Contains(got, want) || strings.Contains(got, "no action") {
+			t.Errorf("got the advice %q, want an action with %q", got, want)
+		}
+	}
 }

@@ -30,10 +30,21 @@ func vanishedByID(dir *directory.Directory, usages map[string]*Usage) map[string
 	return records
 }
 
+// restoredAdvice is for the servers of a backup while none of them has reached the restored cluster.
+const restoredAdvice = "no server has connected since the restore. If the replicas have new addresses, copy the " +
+	"files from kvctrld init and restart every agent, or correct the servers' coordinator URL; if a server is " +
+	"permanently gone, run kvctrld forget NAME"
+
 // addVanishedServers adds a problem for each vanished MP server.
 func (s *Server) addVanishedServers(records []vanished.Server, problems *replica.Problems) {
+	isRestored := s.opts.Directory.AwaitingContact()
 	for _, record := range records {
-		problems.AddFinding(problem.Vanished.Newf("expired without deregistering, last seen %s ago at %s",
-			replica.Ago(s.sinceLastSeen(record)), record.Address).Of(problem.Server, record.ID))
+		finding := problem.Vanished.Newf("expired without deregistering, last seen %s ago at %s",
+			replica.Ago(s.sinceLastSeen(record)), record.Address)
+		if isRestored {
+			finding = problem.Vanished.Newf("is in the backup at %s, but has not connected to the restored cluster",
+				record.Address).WithAdvice(restoredAdvice)
+		}
+		problems.AddFinding(finding.Of(problem.Server, record.ID))
 	}
 }

@@ -72,3 +72,23 @@ func TestVanished_IsNotRecordedDuringAnUpgrade(t *testing.T) {
 		m.wantVanished("after the timeout")
 	})
 }
+
+func TestVanished_IncludesServersThatDoNotReturnAfterARestore(t *testing.T) {
+	withExpiringServers(t, registry.NewestLevel, []string{"a", "b", "c"}, func(m *moveFixture) {
+		m.keepAlive(10, "a", "b", "c")
+		for _, r := range m.all {
+			r.dir.MarkRestored()
+		}
+		m.keepAlive(20)
+		m.wantVanished("after the restore", "a", "b", "c")
+		m.wantBodyOnAll("after the restore", "/admin/status", "the restored cluster", "restart every agent")
+
+		want(m.t, m.all[0].send(m.t, "POST", "/instances", registration("a", "a.host", 8080)), 200, "")
+		m.keepAlive(3, "a")
+		m.wantVanished("after one has returned", "b", "c")
+
+		want(m.t, m.all[0].send(m.t, "POST", "/instances", registration("new", "b.host", 8080)), 200, "")
+		m.keepAlive(3, "a", "new")
+		m.wantVanished("after one has returned with a new ID", "c")
+	})
+}

@@ -13,8 +13,8 @@ import (
 // This file maintains the records of vanished servers on the leader.
 
 // splitExpired separates the servers that have vanished from those whose end was to be expected: a server may be
-// stopped once its drain has succeeded, and one that is known only from a backup may be long gone. Below format level
-// 6, it returns the registration IDs of all servers as expected.
+// stopped once its drain has succeeded. Below format level 6, it returns the registration IDs of all servers as
+// expected.
 func (t *Tracker) splitExpired(expired []directory.Server, now registry.Micros) (lost []vanished.Timeout,
 	expected []uint64) {
 	dir := t.opts.Directory
@@ -22,7 +22,7 @@ func (t *Tracker) splitExpired(expired []directory.Server, now registry.Micros) 
 	ages := t.lastSeen.heartbeatAges()
 	for _, server := range expired {
 		lastSeen := now - registry.Micros(ages[server.Lease].duration().Microseconds())
-		if !canRecord || server.Unverified() || wasDrained(dir, server.ID, lastSeen) {
+		if !canRecord || wasDrained(dir, server.ID, lastSeen) {
 			expected = append(expected, server.Lease)
 			continue
 		}

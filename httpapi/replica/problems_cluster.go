@@ -72,15 +72,23 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 		}
 	}
 	slices.Sort(unreachable)
+	// This comes first, because it can explain the other problems.
+	for _, f := range st.Foreign {
+		add(problem.Foreign.Newf("%s is listed in --join but belongs to another cluster, %s",
+			cmp.Or(f.URL, f.PeerAddr), f.ClusterID))
+	}
 	quorum := voters/2 + 1
 	switch {
 	case s.partitioned():
+		// To a survivor, machines that are gone look the same as a partition.
+		advice := "check the other replicas' status and the network between the replicas. Only if they are " +
+			"permanently lost: " + recoveryAdvice(survivors) + " (docs/troubleshooting.md#recovering-from-quorum-loss)"
 		add(problem.Partitioned.Newf("%s is partitioned from the rest of the cluster: its lookups are stale, and it "+
-			"sends its clients to other replicas", replicaName))
+			"sends its clients to other replicas", replicaName).WithAdvice(advice))
 	case st.Leader.NodeID != "":
 		oneFailureFromQuorumLoss := voters-len(unreachable) == quorum
 		for _, n := range st.Nodes {
-			addMemberProblem(n, oneFailureFromQuorumLoss, problems)
+			addMemberProblem(n, st.Foreign, oneFailureFromQuorumLoss, problems)
 		}
 	case voters-len(unreachable) < quorum:
 		advice := fmt.Sprintf("start %s. Only if they are permanently lost: %s "+
@@ -94,10 +102,6 @@ func (s *Server) addClusterProblems(st *Status, problems *Problems) {
 	}
 	addVitalsProblems(st.Nodes, problems)
 	addHealthProblems(st, s.health(), problems)
-	for _, f := range st.Foreign {
-		add(problem.Foreign.Newf("%s is listed in --join but belongs to another cluster, %s",
-			cmp.Or(f.URL, f.PeerAddr), f.ClusterID))
-	}
 	if voters < minFaultTolerantVoters {
 		add(problem.FewReplicas.Newf("no fault tolerance: every write needs %d of %d replicas", quorum, voters))
 	}
@@ -152,7 +156,8 @@ func addUpgradeProblems(st *Status, problems *Problems) {
 }
 
 // addMemberProblem adds a problem if the replica n is unreachable or lagging, in a cluster that has a leader.
-func addMemberProblem(n cluster.NodeStatus, oneFailureFromQuorumLoss bool, problems *Problems) {
+func addMemberProblem(n cluster.NodeStatus, foreign []cluster.Identity, oneFailureFromQuorumLoss bool,
+	problems *Problems) {
 	switch {
 	case n.DiskSlow:
 		// The replica responds, and its disk explains why Raft's messages time out.
@@ -164,7 +169,12 @@ func addMemberProblem(n cluster.NodeStatus, oneFailureFromQuorumLoss bool, probl
 		if n.Voter && oneFailureFromQuorumLoss {
 			detail += "; one more failure will lose quorum and block writes"
 		}
-		problems.AddFinding(problem.ReplicaSilent.New(detail).On(n.NodeID))
+		silent := problem.ReplicaSilent.New(detail)
+		if slices.ContainsFunc(foreign, func(f cluster.Identity) bool { return f.NodeID == n.NodeID }) {
+			silent = silent.WithAdvice("it runs in another cluster, for example after a restore; decide which " +
+				"cluster to keep before you delete any data")
+		}
+		problems.AddFinding(silent.On(n.NodeID))
 	case n.Lag != nil && *n.Lag > maxLagEntries:
 		problems.AddFinding(
 			problem.ReplicaBehind.Newf("replica %s is %d entries behind", displayName(n), *n.Lag).On(n.NodeID))

@@ -177,6 +177,7 @@ func (l *ledger) report(stale bool) *figures.Report {
 		lastMinute, _ := l.sum(time.Minute)
 		report.Rates, report.LastMinute, report.Servers = fleet.Rates(), lastMinute.Rates(), l.Coverage
 		report.FailingStores, report.Failures = l.FailingStores, l.Failures
+		report.Overflowed = l.overflowed()
 		report.Activity = figures.Activity{Samples: l.Samples, Clock: l.Clock, At: time.Now()}
 	}
 	for model, total := range l.Totals {

@@ -16,3 +16,14 @@ func (l *leadership) reportOverflow(ctx context.Context, id string, r *reading) 
 		r.droppedEvents = reported // The next scrape tries again.
 	}
 }
+
+// overflowed returns the IDs of the servers whose current process has dropped events.
+func (l *ledger) overflowed() map[string]bool {
+	ids := map[string]bool{}
+	for id, server := range l.Servers {
+		if server.DroppedEvents > 0 {
+			ids[id] = true
+		}
+	}
+	return ids
+}

@@ -44,5 +44,8 @@ func TestReportOverflow_MarksEachOverflowOnce(t *testing.T) {
 		}
 		inherited = inherited.next()
 		inherited.record("mp-0", r)
+		if got, want := inherited.report(false).Overflowed["mp-0"], step.dropped > 0; got != want {
+			t.Errorf("%s: got overflowed %t in the report, want %t", step.name, got, want)
+		}
 	}
 }

@@ -92,8 +92,7 @@ var explanations = map[string]struct{ detail, advice string }{
 	NotListed: {"has not been listed or scanned, or has leftover files, so unindexed files are not covered",
 		inspectionAdvice},
 	NotVerified: {"could not be checked, so chunks may remain in its memory",
-		"restart the MP server with its metrics enabled, or pause its traffic and send it POST /cache/clear; " +
-			"then purge again"},
+		"restart the MP server with its metrics enabled, and purge again"},
 	ServerExpired: {"has expired, so chunks that only it holds may remain",
 		"if the server is still running, purge again when it is back"},
 	ReportsLost: {"has missing reports, so the chunks in them may remain",
@@ -121,6 +120,13 @@ func (f Finding) String() string {
 	return text
 }
 
+// formerStore splits a warning about a store that its server no longer uses. No scan can reach such a store, so the
+// warning carries its own remedy. Only that text distinguishes it in the stored records.
+func (f Finding) formerStore() (cause, remedy string, found bool) {
+	cause, remedy, _ = strings.Cut(f.Error, "; ")
+	return cause, remedy, f.Reason == NotListed && strings.Contains(remedy, "kvctrld forget")
+}
+
 // Explain adds the explanations to findings. The result is never nil.
 func Explain(findings []Finding) []FindingReport {
 	reports := make([]FindingReport, len(findings))
@@ -129,7 +135,9 @@ func Explain(findings []Finding) []FindingReport {
 			Reason: f.Reason, Subject: f.Subject, Keys: f.Keys, Detail: f.String(),
 			Advice: explanations[f.Reason].advice,
 		}
-		if f.Error != "" {
+		if cause, remedy, found := f.formerStore(); found {
+			reports[i].Detail, reports[i].Advice = f.Subject+": "+cause, remedy
+		} else if f.Error != "" {
 			reports[i].Detail += ": " + f.Error
 		}
 	}

@@ -116,6 +116,8 @@ type Report struct {
 	FailingStores map[string]StoreFailures `json:"-"`
 	// Failures lists the other operations that fail, according to the servers' counters.
 	Failures []Failures `json:"-"`
+	// Overflowed holds the IDs of the MP servers whose event queue has overflowed since they started.
+	Overflowed map[string]bool `json:"-"`
 }
 
 // Operation is something that an MP server does with a chunk. Replicas exchange these numbers, so they must not change.

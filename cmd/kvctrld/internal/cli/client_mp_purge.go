@@ -7,6 +7,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"unicode/utf8"
 
@@ -99,7 +100,7 @@ func describePurge(salt, model *string) string {
 }
 
 // purgeFinding is an obstacle or a warning of a purge.
-type purgeFinding struct{ Reason, Detail, Advice string }
+type purgeFinding struct{ Reason, Subject, Detail, Advice string }
 
 // purgeInspection is a storage that a purge has inspected through one server.
 type purgeInspection struct {
@@ -274,11 +275,7 @@ func (r *purgeReport) print(w io.Writer, what string) {
 	row(w, summary)
 	printFindings(w, "obstacle", r.Obstacles)
 	printFindings(w, "warning", r.Warnings)
-	if len(r.Unverified) > 0 {
-		rowf(w, "not inspected after the deletes: %s", strings.Join(r.Unverified, ", "))
-		row(w, "  hint: a disk needs its server and kvctrld agent, or kvctrld forget ID --storage if it has been "+
-			"destroyed; other stores must be listable")
-	}
+	r.printUninspected(w)
 	if r.Status == "completed" {
 		outcome := "succeeded"
 		if len(r.Warnings) > 0 {
@@ -296,6 +293,23 @@ func (r *purgeReport) print(w io.Writer, what string) {
 	}
 	row(w, "engines keep the prompts in their own GPU and CPU caches until they restart")
 	row(w, "earlier backups are not changed, and still contain the token IDs")
+}
+
+// printUninspected names the stores that the verification has missed, unless a warning has already explained why.
+func (r *purgeReport) printUninspected(w io.Writer) {
+	if r.Status != "completed" && r.Phase != "verify" {
+		return // It never began, so nothing is wrong with the stores.
+	}
+	stores := slices.DeleteFunc(slices.Clone(r.Unverified), func(store string) bool {
+		return slices.ContainsFunc(r.Warnings, func(f purgeFinding) bool {
+			return f.Reason == "not_listed" && f.Subject == store
+		})
+	})
+	if len(stores) > 0 {
+		rowf(w, "not inspected after the deletes: %s", strings.Join(stores, ", "))
+		row(w, "  hint: a disk needs its server and kvctrld agent, or kvctrld forget ID --storage if it has been "+
+			"destroyed; other stores must be listable")
+	}
 }
 
 // printInspected prints a table of what the purge has inspected.
@@ -317,12 +331,12 @@ func (r *purgeReport) printInspected(w io.Writer) {
 func printFindings(w io.Writer, label string, findings []purgeFinding) {
 	printed := map[string]bool{}
 	for _, first := range findings {
-		if printed[first.Reason] {
+		if printed[first.Advice] {
 			continue
 		}
-		printed[first.Reason] = true
+		printed[first.Advice] = true
 		for _, finding := range findings {
-			if finding.Reason == first.Reason {
+			if finding.Advice == first.Advice {
 				rowf(w, "%s: %s", label, finding.Detail)
 			}
 		}

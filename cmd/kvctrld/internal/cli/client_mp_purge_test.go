@@ -54,6 +54,14 @@ func TestPurge_PrintsVerdictAndExitCode(t *testing.T) {
 		{name: "unverified stores", args: []string{"--model", "m"}, started: true,
 			final:  `{"purge_id":"p","status":"completed","unverified":["mp-1/fs","mp-2/fs"]}`,
 			output: "not inspected after the deletes: mp-1/fs, mp-2/fs\n  hint:"},
+		{name: "failure before the verification", args: []string{"--model", "m"}, started: true, code: 1,
+			final:  `{"status":"failed","phase":"delete","unverified":["mp-1/fs"]}`,
+			output: "deleted 0 keys (0 B)\nengines keep"},
+		{name: "stores with their own warnings", args: []string{"--model", "m"}, started: true,
+			final: `{"status":"completed","unverified":["a/fs","b/fs","c/fs"],"warnings":[` +
+				`{"reason":"not_listed","subject":"a/fs","detail":"a","advice":"erase"},` +
+				`{"reason":"not_listed","subject":"b/fs","detail":"b","advice":"scan"}]}`,
+			output: "warning: a\n  hint: erase\nwarning: b\n  hint: scan\nnot inspected after the deletes: c/fs\n"},
 		{name: "replica is down", args: []string{"--model", "m"}, started: true, code: 1,
 			final: `{"purge_id":"p","status":"failed","error":"e","obstacles":[{"reason":"r","detail":"replica n2 ` +
 				`is down","advice":"start it"},{"reason":"r","detail":"replica n3 is down","advice":"start it"}]}`,
