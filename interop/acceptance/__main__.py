@@ -1,4 +1,4 @@
-"""make acceptance and make walkthrough. interop/README.md describes them."""
+"""make acceptance, make acceptance-recovery and make walkthrough. interop/README.md describes them."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 
 import release
-from acceptance import debug, judge, nodes, tutorial, week
+from acceptance import debug, judge, nodes, recovery, tutorial, week
 from acceptance.fleet import Fleet
 from acceptance.machines import Machines
 from acceptance.pages import ROOT, PageError
@@ -21,14 +22,14 @@ from processes import CannotHave, GaveUp, end_all
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="acceptance", description="Runs the manual's commands on clean Debian machines.")
-    parser.add_argument("--only", choices=["tutorial", "week"], help="run one of the two parts")
+    parser.add_argument("--only", choices=["tutorial", "week", "recovery"], help="run one part, instead of the first two")
     parser.add_argument("--soak", type=int, metavar="MINUTES", help="instead, run a full fleet without restarts, and check its memory")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without failures too")
-    parser.add_argument("--debug", action="store_true", help="pause after a failed step of the week, and ask where to continue")
+    parser.add_argument("--debug", action="store_true", help="pause after a failed step, and ask where to continue")
     return parser.parse_args()
 
 
-def run_fleet(machines: Machines, steps: list[judge.Step], logs: str, pauses: bool = False) -> list[str]:
+def run_fleet(machines: Machines, logs: str, run_steps: Callable[[Fleet], list[str]]) -> list[str]:
     venv = os.environ.get("KVCTRL_INTEROP_VENV") or os.path.join(ROOT, ".interop", "venv")
     lmcache = release.prepare(os.environ.get("LMCACHE") or release.BASE, os.path.realpath(venv))
     lmcache.add_p2p()
@@ -36,7 +37,7 @@ def run_fleet(machines: Machines, steps: list[judge.Step], logs: str, pauses: bo
     machines.reset()
     fleet = Fleet(machines, lmcache, logs)
     try:
-        failures = debug.run_week(fleet) if pauses else judge.run(fleet, steps)
+        failures = run_steps(fleet)
     finally:
         fleet.close()
     traffic = fleet.traffic
@@ -48,13 +49,14 @@ def run_fleet(machines: Machines, steps: list[judge.Step], logs: str, pauses: bo
 def run(args: argparse.Namespace, machines: Machines, logs: str) -> list[str]:
     machines.prepare()
     if args.soak:
-        return run_fleet(machines, week.soak(args.soak), logs)
+        return run_fleet(machines, logs, lambda fleet: judge.run(fleet, week.soak(args.soak)))
     failures = []
-    if args.only != "week":
+    if args.only in (None, "tutorial"):
         machines.reset()
         failures += tutorial.follow(machines)
     if args.only != "tutorial":
-        failures += run_fleet(machines, week.STEPS, logs, args.debug)
+        part = recovery if args.only == "recovery" else week
+        failures += run_fleet(machines, logs, lambda fleet: debug.run(fleet, part) if args.debug else judge.run(fleet, part.STEPS))
     return failures
 
 

@@ -1,4 +1,4 @@
-"""The manual's commands for the week, and every way in which the test changes them.
+"""The manual's commands for the week and the recovery procedures, and every way in which the test changes them.
 
 Only sizes, names and addresses change, and what a machine without a GPU needs. Where the manual continues after a failed
 drain, the test does not.
@@ -6,13 +6,18 @@ drain, the test does not.
 
 from __future__ import annotations
 
-from acceptance.pages import block
+from acceptance.pages import block, previous_release
 
 L1_GB = 0.0625
 LIMIT_MIB = 96
 NODES = {"mp-1": 5, "mp-2": 6, "mp-3": 7, "mp-4": 8}  # name -> machine; the last one is added and removed again
 
 _FIRST_AGENTS = ",".join(f"{name}=10.0.0.{number}" for name, number in list(NODES.items())[:3])
+
+
+def shell_functions(*nodes: str) -> str:
+    return block("install.md", "Changing the cluster").adapted({"mp-1 mp-2": " ".join(nodes)})
+
 
 INSTALL_CLI = block("walkthrough.md", "1. Create the cluster's files", "apt-get install")
 INIT = block("walkthrough.md", "1. Create the cluster's files", "kvctrld init").adapted({"gpu-1=10.0.0.5": _FIRST_AGENTS})
@@ -33,4 +38,23 @@ REMOVE_SERVER = block("draining.md", "Removing a server").adapted({"drain mp-3 |
 PURGE = block("storage.md", "Purging a tenant or a model").commands
 FORCED_PURGE = block("storage.md", "Purging a tenant or a model").adapted({"--require-verified": "--require-verified --force"})
 BACK_UP = block("backup.md", "Taking a backup").commands
-RENEW_CERTIFICATES = block("security.md", "Renewing certificates").commands
+RENEW_CERTIFICATES = shell_functions("mp-1", "mp-2", "mp-3") + block("security.md", "Renewing certificates").commands
+
+# The recovery procedures run on two nodes, with a limit that light traffic reaches soon.
+SMALL_LIMIT_MIB = 24
+_SMALL_LIMIT = {"5GiB": f"{SMALL_LIMIT_MIB}MiB"}
+SET_SMALL_LIMIT = block("walkthrough.md", "4. Limit the storage", "--set").adapted(_SMALL_LIMIT)
+RESTART_TWO_SERVERS = block("draining.md", "Rolling restart of MP servers").adapted({" mp-3": ""})
+HOLD_FORMAT_LEVEL = block("upgrades.md", "Rollback", "format-level").adapted({"level=7": f"level={previous_release().format_level}"})
+UPGRADE_FILES = block("upgrades.md", "Rolling upgrade", "copy_files").commands
+UPGRADE_PACKAGES = block("upgrades.md", "Rolling upgrade", "on_replicas").commands
+UPDATE_SERVER_UNIT = f"cp /usr/share/kvctrld/deploy/lmcache.service /etc/systemd/system; {_EDIT_UNIT}; systemctl daemon-reload"
+ROLL_BACK = block("upgrades.md", "Rollback", "on_replicas").commands
+ADD_API_KEY = block("reference/security.md", "Rotating the API key", "openssl").commands
+REMOVE_API_KEY = block("reference/security.md", "Rotating the API key", "rm -f").commands
+ROTATE_ENGINE_KEY = block("reference/security.md", "Rotating the engine key").commands
+RECREATE_INIT_DIRECTORY = block("backup.md", "Recreating the init directory").adapted(_SMALL_LIMIT)
+RECOVER_QUORUM = block("troubleshooting.md", "Recovering from quorum loss").commands
+# The quorum recovery has left replicas with other names.
+RESTORE = block("backup.md", "Restoring into a new cluster", "setup").adapted({"--replica": "--remove n4,n5 --replica"})
+REPLACE_STATE = block("backup.md", "Restoring into a running cluster").adapted({"CLUSTER-ID": "$(kvctrld status --json | jq -r .cluster_id)"})

@@ -47,6 +47,15 @@ class Fleet:
     def expect_signal(self, signal: str, seconds: float) -> None:
         self.expect(signal, lambda: self.watch.has_seen(signal), seconds)
 
+    def install_replicas(self) -> None:
+        """Follows the first two steps of the tutorial."""
+        for number in self.replicas:
+            self.machines.boot(number)
+        self.machines.follow(commands.INSTALL_CLI)
+        self.type(commands.INIT)
+        self.machines.follow(commands.SET_UP_REPLICAS)
+        self.machines.follow(commands.CHECK_REPLICAS)
+
     def add_nodes(self, *names: str) -> None:
         """Sets up GPU nodes as the tutorial does, starts their servers, and sends them traffic."""
         for name in names:

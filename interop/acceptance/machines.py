@@ -6,7 +6,7 @@ import os
 import shlex
 import subprocess
 
-from acceptance.pages import ROOT, Block
+from acceptance.pages import ROOT, Block, previous_release
 from acceptance.shell import CommandFailed, Shell
 from processes import wait_until
 
@@ -73,12 +73,22 @@ class Machines:
         # From here on, other work on this machine must not look like a stalled server.
         self._host.run(f"prioritize $$ {os.getpid()}")
 
+    def previous_package(self) -> str:
+        """Returns the path of the previous release's package, which is built from the Git history once."""
+        release = previous_release()
+        path = os.path.join(ROOT, ".interop", f"kvctrld_{release.commit}.deb")
+        if not os.path.exists(path):
+            self._host.run(f"""mkdir "$dir/previous"
+                git archive -o "$dir/previous.tar" {release.commit}
+                tar -xf "$dir/previous.tar" -C "$dir/previous"
+                "$dir/previous/scripts/release.sh" {release.version} {release.commit}
+                install -D -m 644 "$dir"/previous/dist/*.deb {shlex.quote(path)}""", seconds=1800)
+        return path
+
     def reset(self) -> None:
         """Replaces all machines with a new workstation."""
         self._close_terminal()
-        for number in self._running:
-            self._host.run(f"power_off {number}")
-        self._running = {}
+        self.power_off(*self._running)
         workstation = self.boot(WORKSTATION)
         workstation.write("/root/.ssh/id_ed25519", self._host.run('cat "$dir/key"'), 0o600)
         workstation.write("/root/.ssh/config", "StrictHostKeyChecking accept-new\nLogLevel error\n")
@@ -92,6 +102,11 @@ class Machines:
         machine = self._running[number] = Machine(number, int(output.split()[-1]))
         machine.write("/root/.ssh/authorized_keys", self._host.run('cat "$dir/key.pub"'), 0o600)
         return machine
+
+    def power_off(self, *numbers: int) -> None:
+        for number in numbers:
+            self._host.run(f"power_off {number}")
+            del self._running[number]
 
     def __getitem__(self, number: int) -> Machine:
         return self._running[number]

@@ -71,3 +71,16 @@ def block(page: str, heading: str, containing: str = "") -> Block:
     if len(matches) != 1:
         raise PageError(f"docs/{page} has {len(matches)} sh blocks with {containing!r} under {heading!r}, want 1")
     return matches[0]
+
+
+@dataclass(frozen=True)
+class KvctrlRelease:
+    commit: str
+    version: str
+    format_level: str
+
+
+def previous_release() -> KvctrlRelease:
+    """Returns the last row of the table of releases."""
+    with open(os.path.join(ROOT, "testdata", "released", "README.md"), encoding="utf-8") as file:
+        return KvctrlRelease(*re.findall(r"^\| ([0-9a-f]+) \| ([\d.]+) \| (\d+) \|$", file.read(), re.M)[-1])

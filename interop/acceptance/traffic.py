@@ -58,6 +58,7 @@ class Traffic:
 
     def add(self, node: Node) -> None:
         """Starts to send requests to a node's engine."""
+        self._attached.pop(node.name, None)
         stop = threading.Event()
         thread = threading.Thread(target=self._work, args=(node, stop), daemon=True)
         self._workers[node.name] = thread, stop

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from acceptance import pages
+from acceptance import commands, pages
 from acceptance.machines import CLUSTER_DIR, WORKSTATION, Machines
 
 GPU_NODE = 5
@@ -33,4 +33,5 @@ def _blocks() -> list[pages.Block]:
     """Adds the rotation of the CA before step 4, whose restarts make every machine connect again."""
     blocks = pages.blocks("walkthrough.md")
     step4 = next(i for i, block in enumerate(blocks) if block.heading.startswith("4. "))
-    return [*blocks[:step4], pages.block("security.md", "Rotating the CA"), *blocks[step4:]]
+    functions = pages.Block("Rotating the CA", commands.shell_functions(f"10.0.0.{GPU_NODE}"))
+    return [*blocks[:step4], functions, pages.block("security.md", "Rotating the CA"), *blocks[step4:]]

@@ -29,10 +29,15 @@ class Watch:
         self._seen: dict[str, str] = {}  # signal -> its first detail, since the last call of take
         self._current: set[str] = set()
         self._polls = 0
+        self._has_prometheus = False
         self._stop = threading.Event()
 
     def start(self) -> None:
-        """Starts Prometheus with the configuration from kvctrld init and the shipped rules, and begins to poll."""
+        """Begins to poll."""
+        threading.Thread(target=self._poll, daemon=True).start()
+
+    def start_prometheus(self) -> None:
+        """Starts Prometheus with the configuration from kvctrld init and the shipped rules."""
         with tempfile.TemporaryDirectory() as downloads:
             os.chmod(downloads, 0o755)  # apt-get downloads as a user of its own.
             subprocess.run(["apt-get", "download", "prometheus"], cwd=downloads, capture_output=True, check=True)
@@ -41,7 +46,7 @@ class Watch:
         self._workstation.run(f"""dpkg-deb --fsys-tarfile /tmp/prometheus.deb | tar -x -C / ./usr/bin/prometheus ./usr/share/prometheus
             systemd-run --unit prometheus prometheus --config.file {CLUSTER_DIR}/prometheus/prometheus.yml""")
         self._workstation.run("until curl -sf http://localhost:9090/-/ready; do sleep 0.2; done")
-        threading.Thread(target=self._poll, daemon=True).start()
+        self._has_prometheus = True
 
     def stop(self) -> None:
         self._stop.set()
@@ -91,7 +96,7 @@ class Watch:
     def _poll(self) -> None:
         while not self._stop.wait(POLL_SECONDS):
             try:
-                signals = self._problems() | self._alerts()
+                signals = self._problems() | (self._alerts() if self._has_prometheus else {})
             except (CommandFailed, subprocess.TimeoutExpired, ValueError) as why:
                 signals = {"poll failed": str(why)}
             for signal, detail in signals.items():

@@ -19,12 +19,8 @@ AGENT_RESTARTS = 20
 
 
 def install(fleet: Fleet) -> None:
-    for number in fleet.replicas:
-        fleet.machines.boot(number)
-    fleet.machines.follow(commands.INSTALL_CLI)
-    fleet.type(commands.INIT)
-    fleet.machines.follow(commands.SET_UP_REPLICAS)
-    fleet.machines.follow(commands.CHECK_REPLICAS)
+    fleet.install_replicas()
+    fleet.watch.start_prometheus()
     fleet.watch.start()
     fleet.add_nodes("mp-1", "mp-2", "mp-3")
     fleet.watch.await_targets()
