@@ -33,7 +33,7 @@ PACKAGES    ?= ./...
 AT          ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance acceptance-recovery clean page screenshots tools go libzmq haproxy promtool netns python chromium
 .PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-stores test-compile test-compile-race
 
 help:
@@ -246,6 +246,10 @@ walkthrough: go
 
 acceptance: go ## run the tutorial, and then an ordinary week with real MP servers of the version LMCACHE; MINUTES=60 checks the memory instead
 	@cd interop && LMCACHE=$(LMCACHE) python3 -m acceptance $(if $(DEBUG_STEPS),--debug) $(if $(MINUTES),--soak $(MINUTES)) $(if $(PART),--only $(PART))
+
+# Run the manual's procedures for upgrades, key rotation and recovery on such machines.
+acceptance-recovery:
+	@$(MAKE) --no-print-directory acceptance PART=recovery
 
 release: go ## build the Debian package, the archive and checksums for VERSION in dist/
 	scripts/release.sh "$(or $(VERSION),$$(scripts/version.sh))" $(COMMIT)
