@@ -70,9 +70,6 @@ func TestProblems_OfTheCluster(t *testing.T) {
 			Foreign: []cluster.Identity{{URL: "http://h4:9000", ClusterID: "c2"}}},
 			want: []string{"http://h4:9000 is listed in --join but belongs to another cluster, c2",
 				"keep the data of one cluster"}},
-		"a member was restored": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
-			Nodes: three(&yes, &yes, &no), Foreign: []cluster.Identity{{NodeID: "n3", ClusterID: "c2"}}},
-			want: []string{"correct --join\ntrue replica n3 is unreachable", "decide which cluster to keep"}},
 		"two machines are gone": {status: cluster.Status{NodeID: "n1", Nodes: three(&yes, &no, &no)},
 			change: func(r *rig) { r.node.connectivity.Store(int32(cluster.Partitioned)) },
 			want:   []string{"is partitioned", `write [{"address":"h1:9400","id":"n1"}] to peers.json`}},
@@ -114,6 +111,18 @@ func TestProblems_OfTheCluster(t *testing.T) {
 				t.Errorf("too much:\n%s", got)
 			}
 		})
+	}
+}
+
+// A member that was restored by itself may have the only data, so the status must not advise emptying it.
+func TestProblems_MemberInAnotherCluster(t *testing.T) {
+	r := newRig(t)
+	r.node.status = cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
+		Nodes:   []cluster.NodeStatus{{NodeID: "n1", Voter: true}, {NodeID: "n2", Reachable: new(false)}},
+		Foreign: []cluster.Identity{{NodeID: "n2", ClusterID: "c2"}}}
+	first, others, _ := strings.Cut(r.problems(), "\n")
+	if !strings.Contains(first, "belongs to another cluster") || !strings.Contains(others, "which cluster to keep") {
+		t.Errorf("got %q and then %q, want the other cluster first, and advice to choose one", first, others)
 	}
 }
 
