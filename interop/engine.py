@@ -9,6 +9,7 @@ from datetime import datetime
 from processes import START, Process, wait_until
 
 CHUNK = 256
+CHUNK_GB = 128 / 2**20  # A chunk of the standalone engine takes 128 KiB.
 INSIDE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "inside")
 # How an engine runs a full sync. LMCache's defaults: it begins after up to 5 s, and sends status requests 5 s apart.
 LMCACHES_SYNC: dict[str, float] = {}
@@ -30,6 +31,7 @@ class Engine:
         self.pull = None  # where to push events, if not to the controller itself: HOST:PORT
         self.sync = SHORT_SYNC
         self.cpu_gb = 0.2
+        self.disk_gb = 0.0
         self.heartbeats = True  # LMCache's default is to send none
         self._release, self._controller, self._ports, self._run_dir = release, controller, ports, run_dir
         self._patience = patience
@@ -60,7 +62,7 @@ class Engine:
             "p2p_host": "127.0.0.1",
             "p2p_init_ports": [self.p2p_port],
             "p2p_lookup_ports": [lookup_port],
-            "transfer_channel": "mock_memory",
+            "transfer_channel": "nixl",
             **self._release.settings,
             "extra_config": {
                 **self.sync,
@@ -68,6 +70,8 @@ class Engine:
                 "p2p_socket_recv_timeout_ms": 3000,  # how long a move waits for a dead peer
             },
         }
+        if self.disk_gb:
+            config.update(local_disk=os.path.join(home, "disk"), max_local_disk_size=self.disk_gb)
         path = os.path.join(home, "engine.yaml")
         with open(path, "w") as f:
             json.dump(config, f)  # JSON is YAML
@@ -75,6 +79,7 @@ class Engine:
         with open(os.path.join(home, "model", "config.json"), "w") as f:
             json.dump(MODEL, f)
         env = self._release.env()
+        env.update(UCX_TLS="tcp,self", UCX_NET_DEVICES="lo")
         if self.source:
             env.update(INTEROP_SOURCE=self.source, INTEROP_CONTROLLER=self._controller.host)
         self.process = Process(
@@ -129,9 +134,14 @@ class Engine:
         return self._post(f"/interop/hashes?start={start}&end={end}")["hashes"]
 
     def store(self, start, end):
-        answer = self._post(f"/cache/store?tokens_mock={start},{end}")
-        if answer.get("status") != "success":
-            raise RuntimeError(f"{self.instance} did not store tokens {start} to {end}: {answer}")
+        self._post(f"/interop/store?start={start}&end={end}")
+
+    def verify(self, start: int, end: int) -> int:
+        """Returns how many chunks of a prompt are in the CPU cache. Raises an error if any has the wrong bytes."""
+        chunks: dict[str, int] = self._post(f"/interop/verify?start={start}&end={end}")
+        if chunks["corrupt"]:
+            raise RuntimeError(f"{self.instance} has the wrong bytes for tokens {start} to {end}: {chunks}")
+        return chunks["intact"]
 
     def load_compression(self) -> None:
         """Imports and compiles what the engine would otherwise load during its first compression. In a new installation,

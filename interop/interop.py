@@ -103,6 +103,8 @@ def main():
 
     try:
         package = release.prepare(version, venv)
+        if set(names) - MP_SERVERS:  # in-process engines
+            package.add_p2p()
     except CannotHave as why:
         print(f"interop: {why}")
         sys.exit(0 if optional else 3)

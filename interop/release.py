@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from processes import CannotHave
 
 BASE = "0.5.7.post1"
-NIXL = ("nixl==1.5.2", "nixl-cu13==1.5.1")  # what MP servers read from each other with; it works without CUDA
+NIXL = ("nixl==1.5.2", "nixl-cu13==1.5.1")  # what engines and MP servers read from each other with; it works without CUDA
 GLIDE = "valkey-glide-sync==2.6.0"
 FREE_GB_NEEDED = 9  # 6.2 GB installed; the rest is for unpacking
 INSTALL_SECONDS = 1800
@@ -45,7 +45,7 @@ class Release:
         return env
 
     def add_p2p(self) -> None:
-        """Adds what P2P between MP servers needs (230 MB)."""
+        """Adds what P2P needs (230 MB)."""
         self._add("nixl", *NIXL)
         _let_nixl_sleep(self._packages[-1])
         self.p2p = True
@@ -84,8 +84,8 @@ def numbers(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in re.findall(r"\d+", version)[:3])
 
 
-def prepare(version: str, venv: str) -> Release:
-    """Installs what is missing and returns the Release."""
+def prepare(version: str, venv: str, *others: str) -> Release:
+    """Installs what is missing, including any other packages for the same environment, and returns the Release."""
     if numbers(version) < (0, 3, 12):
         raise CannotHave(f"lmcache {version} has no engine that runs without vLLM (0.3.12 is the first)")
     oldest = (3, 10)
@@ -97,7 +97,9 @@ def prepare(version: str, venv: str) -> Release:
             venv += "-for-0.3"
     with _installing(venv):
         if not installed(venv):
-            _install_base(venv, _find_python(oldest, version))
+            _install_base(venv, _find_python(oldest, version), *others)
+        elif others:
+            _install(venv, f"lmcache=={BASE}", *others)
     packages = None
     if version != BASE:
         packages = os.path.join(os.path.dirname(venv), f"lmcache-{version}")
@@ -156,7 +158,7 @@ def _python_version(python: str) -> tuple[int, ...]:
     return tuple(int(n) for n in answer.stdout.split()) if answer.returncode == 0 else (0, 0)
 
 
-def _install_base(venv: str, python: str) -> None:
+def _install_base(venv: str, python: str, *others: str) -> None:
     parent = os.path.dirname(venv)
     if os.path.basename(parent) == ".interop":
         with open(os.path.join(parent, ".gitignore"), "w") as f:
@@ -172,7 +174,7 @@ def _install_base(venv: str, python: str) -> None:
     made = subprocess.run([python, "-m", "venv", venv], capture_output=True, text=True)
     if made.returncode:
         raise CannotHave(f"cannot make a virtual environment at {venv}: {_last_line(made.stdout + made.stderr)}")
-    _install(venv, f"lmcache=={BASE}")
+    _install(venv, f"lmcache=={BASE}", *others)
 
 
 def _install(venv: str, *args: str) -> None:

@@ -44,6 +44,7 @@ class Stand:
         if isinstance(body, dict):
             body.pop("event_id", None)
             body.pop("miss", None)  # why a lookup found nothing, which LMCache does not say
+            self.remarks += body.pop("warnings", [])
             if status == 200 and len(body) == 1:
                 body = next(iter(body.values()))
         body = json.loads(self._named_ports(json.dumps(body)))
@@ -60,12 +61,14 @@ class Stand:
     def health(self):
         return {engine.instance: self.post("/health", instance_id=engine.instance) for engine in self.engines}
 
-    def move(self, source, target, start, end, copy, location=CPU, timeout=30):
-        body = {"old_position": [source, CPU], "new_position": [target, location],
+    def move(self, source, target, start, end, copy, location=CPU, timeout=30, source_location=CPU):
+        """Moves a prompt, and checks the bytes that arrive."""
+        body = {"old_position": [source, source_location], "new_position": [target, location],
                 "tokens": list(range(start, end)), "should_copy": copy}
         status, answer = self.controller.endpoint.request("POST", "/move", body, timeout)
         if status == 200:
             self.last_move = answer["event_id"]
+            next(engine for engine in self.engines if engine.instance == target).verify(start, end)
         return self.plain(status, answer)
 
     def on_tokens(self, path, prompt, **more):

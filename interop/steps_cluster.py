@@ -356,6 +356,7 @@ def _(stand):
     pinned, moved = (f"--tokens={start}..{end - 1}" for start, end in prompts[:2])
     commands = [["lookup", pinned], ["pin", "inst2", pinned], ["move", "inst2", "inst1", moved], ["clear", "inst2"]]
     failed = {command[0]: done.stdout + done.stderr for command in commands if (done := stand.controller.cli(*command)).returncode}
+    stand.engines[1].verify(*CLI_MOVED)
     return lambda: {"failed": failed, "lookups": [stand.lookup(*prompt) for prompt in prompts]}
 
 

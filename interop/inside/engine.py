@@ -5,6 +5,9 @@ model server. One added route makes it do exactly that, with the engine's own co
 others return the chunk hashes that its CPU cache holds, which are those that a full sync sends, and the chunk hashes of
 a prompt. The last one compresses and decompresses a copy of one chunk, which loads the code for that.
 
+The standalone engine leaves its chunks empty. /interop/store fills each one with values derived from its hash, so that
+/interop/verify and the P2P lookup can check the bytes that a transfer delivers.
+
 Engines on different hosts have different addresses. Here all of them are on one host: INTEROP_SOURCE is the loopback
 address from which this engine connects to the controller (INTEROP_CONTROLLER).
 """
@@ -14,11 +17,46 @@ import contextlib
 import importlib
 import os
 import runpy
+from typing import Any
 
+import torch
 import zmq
 from starlette.requests import Request
 
 cache_api = importlib.import_module(os.environ["INTEROP_MODULES"] + ".internal_api_server.vllm.cache_api")
+
+
+def expected_content(key: Any, chunk: Any) -> torch.Tensor:
+    generator = torch.Generator().manual_seed(key.chunk_hash)
+    return torch.rand(chunk.tensor.shape, generator=generator).to(chunk.tensor.dtype)
+
+
+def is_intact(key: Any, chunk: Any) -> bool:
+    return torch.equal(chunk.tensor, expected_content(key, chunk))
+
+
+@cache_api.router.post("/interop/store")
+async def store(request: Request, start: int, end: int) -> None:
+    engine = request.app.state.lmcache_adapter.lmcache_engine
+    tokens = list(range(start, end))
+    keys = {offset: key for offset, _, key in engine.token_database.process_tokens(tokens)}
+
+    def fill(chunks: list[Any], offsets: list[int], *_: Any, **__: Any) -> None:
+        for chunk, offset in zip(chunks, offsets):
+            chunk.tensor.copy_(expected_content(keys[offset], chunk))
+
+    engine.gpu_connector.batched_from_gpu = fill
+    engine.store(tokens=tokens)
+
+
+@cache_api.router.post("/interop/verify")
+async def verify(request: Request, start: int, end: int) -> dict[str, int]:
+    engine = request.app.state.lmcache_adapter.lmcache_engine
+    backend = engine.storage_manager.local_cpu_backend
+    keys = [key for _, _, key in engine.token_database.process_tokens(list(range(start, end)))]
+    with backend.cpu_lock:  # Reading the cache directly leaves its eviction order and reference counts unchanged.
+        intact = [is_intact(key, backend.hot_cache[key]) for key in keys if key in backend.hot_cache]
+    return {"intact": intact.count(True), "corrupt": intact.count(False)}
 
 
 @cache_api.router.post("/interop/p2p_lookup")
@@ -36,6 +74,8 @@ async def p2p_lookup(request: Request, start: int, end: int):
         ends = [0] + [end for _, end, _ in chunks]
         objects = await backend.batched_get_non_blocking(
             "interop", keys[:promised], {"cum_chunk_lengths": ends[:promised + 1]})
+        if not all(map(is_intact, keys, objects)):
+            return {"promised_chunks": promised, "error": "the peer sent the wrong bytes"}
         for memory in objects:
             memory.unpin()
             memory.ref_count_down()
