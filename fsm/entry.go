@@ -26,6 +26,7 @@ const (
 	TypeRemoveMember   Type = 8
 	TypeRaiseLevel     Type = 9
 	TypeReplace        Type = 10
+	TypeEventEffects   Type = 11
 	// Types up to 63 are reserved for this package.
 
 	// TypePlane is the first type of the planes' own entries (Plane). Several planes may use

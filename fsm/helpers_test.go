@@ -22,9 +22,9 @@ func fill(v reflect.Value, n *int) {
 	switch v.Kind() {
 	case reflect.Struct:
 		for i := range v.NumField() {
-			if v.Type().Field(i).Name == "Unverified" {
-				// A field from level 4 must not advance the counter, or the values of older levels would change.
-				v.Field(i).SetBool(true)
+			if slices.Contains([]string{"Unverified", "Warnings", "Remaining"}, v.Type().Field(i).Name) {
+				// A field of a later level must not advance the counter, or the values of older levels would change.
+				fill(v.Field(i), new(*n))
 				continue
 			}
 			fill(v.Field(i), n)
@@ -50,6 +50,8 @@ func fill(v reflect.Value, n *int) {
 			v.SetString(string(registry.CommandPin))
 		case reflect.TypeFor[registry.EventState]():
 			v.SetString(string(registry.EventFailed))
+		case reflect.TypeFor[registry.MarkKind]():
+			v.SetString(string(registry.MarkMoved))
 		default:
 			v.SetString(fmt.Sprintf("text-%d", *n))
 		}

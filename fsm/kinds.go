@@ -55,6 +55,8 @@ var entrySpecs = map[Type]entrySpec{
 	TypeRaiseLevel: newEntrySpec("raise level", 1, 1, registry.Level1, (*RaiseLevel).fields,
 		func(f *FSM, r RaiseLevel) any { f.Registry().RaiseLevel(r.Level); return nil }),
 	TypeReplace: newEntrySpec("replace state", 1, 1, registry.Level2, (*Replace).fields, (*FSM).applyReplace),
+	TypeEventEffects: newEntrySpec("event effects", 1, 1, registry.Level8, (*registry.EventEffects).Fields,
+		func(f *FSM, e registry.EventEffects) any { return f.Registry().RecordEffects(e) }),
 }
 
 // encode returns a complete log entry for value, in the newest version of type t.
@@ -83,6 +85,11 @@ func EncodeRunEvent(e registry.EventRun) []byte {
 // workers' errors are cut to MaxText.
 func EncodeFinishEvent(e registry.EventFinish) []byte {
 	return encode(TypeFinishEvent, e, (*registry.EventFinish).Fields)
+}
+
+// EncodeEventEffects returns the entry that records the warnings and marks of an open operation.
+func EncodeEventEffects(e registry.EventEffects) []byte {
+	return encode(TypeEventEffects, e, (*registry.EventEffects).Fields)
 }
 
 // EncodeSetMember returns the entry that records a replica's addresses and whether it should vote.

@@ -114,7 +114,17 @@ func samples() []sample {
 		{"remove-member", TypeRemoveMember, func() []byte { return EncodeRemoveMember("node-1") },
 			RemoveMember{NodeID: "node-1"}, nil},
 		{"replace-state", TypeReplace, func() []byte { return EncodeReplace(replace) }, replace, nil},
+		{"event-effects", TypeEventEffects, func() []byte { return EncodeEventEffects(sampleEffects) },
+			sampleEffects, nil},
 		{"raise-level", TypeRaiseLevel, func() []byte { return EncodeRaiseLevel(registry.Level2) },
 			RaiseLevel{Level: 2}, nil},
 	}
+}
+
+var sampleEffects = registry.EventEffects{
+	ID: "c1", Term: 3, Warnings: []string{"lossy"},
+	Marks: []registry.MarkChange{{
+		Target: registry.Target{Instance: "a", Location: "cpu"}, Ranks: []int64{0, 1}, Kind: registry.MarkCompressed,
+		Keys: []registry.Key{0x1122334455667788}, Head: 7, Evictions: registry.EvictionsPerCompression,
+	}},
 }

@@ -42,6 +42,9 @@ func (r *Registry) capture() *captured {
 	for i, e := range r.events.finished {
 		st.Finished[i] = e.Number
 	}
+	for w := range r.marks.byWorker {
+		st.MarkSets = r.marks.appendSets(st.MarkSets, w)
+	}
 	st.Holders = uint32(len(c.holders))
 	return c
 }
@@ -60,9 +63,16 @@ func (c *captured) complete() *State {
 	return &c.state
 }
 
-// sortSets sorts the sets of running syncs. They are large (a quarter of a million evicted
+// sortSets sorts the marks and the sets of running syncs. They are large (up to a quarter of a million
 // keys each), and sorting takes most of the time, so it is done without the lock.
 func (s *State) sortSets() {
+	slices.SortFunc(s.MarkSets, func(a, b MarkSetState) int {
+		return cmp.Or(cmp.Compare(a.Stream.Instance, b.Stream.Instance), cmp.Compare(a.Stream.Worker, b.Stream.Worker),
+			cmp.Compare(a.Stream.Location, b.Stream.Location), cmp.Compare(a.Kind, b.Kind))
+	})
+	for _, set := range s.MarkSets {
+		slices.SortFunc(set.Marks, func(a, b Mark) int { return cmp.Compare(a.Key, b.Key) })
+	}
 	for i := range s.Workers {
 		for j := range s.Workers[i].Streams {
 			if y := s.Workers[i].Streams[j].Sync; y != nil {

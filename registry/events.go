@@ -210,6 +210,10 @@ type Event struct {
 	Finished    Micros // 0 while open
 	Confirmed   Confirmed
 	Confirm     *Confirmation // the awaited confirmation, or nil; read-only
+
+	// From Level8 on.
+	Warnings  []string // read-only
+	Remaining int64    // chunks that a clear or move has left on its source
 }
 
 // fields encodes or decodes the record for a snapshot. Kinds and states are stored as strings, so that any value
@@ -234,4 +238,8 @@ func (e *Event) fields(f *codec.Fields) {
 	codec.Ints(f, &e.Created, &e.Finished)
 	f.Name("confirmed", (*string)(&e.Confirmed))
 	confirmFields(f, &e.Confirm)
+	if f.Version >= Level8 {
+		codec.List(f, "warnings", 1, &e.Warnings, func(w *string) { f.Name("warning", w) })
+		f.Int(&e.Remaining)
+	}
 }

@@ -48,6 +48,8 @@ type worker struct {
 	// Local hints, not replicated; see hints.go.
 	syncsStarted uint64
 	duplicates   duplicateDetector
+	asksForPeers atomic.Bool
+	cacheFailed  atomic.Bool
 }
 
 // resetForRegistration resets a worker's state when a new process registers.
@@ -57,6 +59,8 @@ func (w *worker) resetForRegistration(at Micros) {
 	w.Beats, w.Adopted, w.Wanted = false, false, ""
 	w.SyncFailures, w.SyncFailed = 0, 0
 	w.Suspect.Store(false)
+	w.asksForPeers.Store(false)
+	w.cacheFailed.Store(false)
 }
 
 // registeredAfter reports whether the worker registered after the given time, by more than the clock skew allowed
@@ -180,12 +184,14 @@ func (r *Registry) Register(g Registration) RegisterResult {
 		w.recordContact(g.At, g.At)
 	case overtaken:
 		w.Registered, w.Adopted = g.At, false
+		r.marks.drop(w.WorkerRef)
 	case g.ByHeartbeat:
 		w.resetForRegistration(g.At)
 		w.Beats, w.Adopted = true, true
 		w.Wanted = ReasonReRegistered
 	default:
 		r.dropStreams(w)
+		r.marks.drop(w.WorkerRef)
 		w.resetForRegistration(g.At)
 	}
 	return RegisterResult{Known: known}

@@ -84,6 +84,28 @@ func (r *Registry) SetPeerRefuses(instance, url string, refuses bool) {
 	}
 }
 
+// RecordP2PLookup records that a worker has asked this replica for a peer. The hint lasts until the worker registers
+// again. If the writer is busy, it is left to the worker's next lookup, so that none has to wait.
+func (r *Registry) RecordP2PLookup(ref WorkerRef) {
+	if !r.mu.TryRLock() {
+		return
+	}
+	defer r.mu.RUnlock()
+	if w := r.workers[ref]; w != nil {
+		w.asksForPeers.Store(true)
+	}
+}
+
+// SetCacheFailed records whether a health check has found a worker without a cache. The hint lasts until the worker
+// registers again.
+func (r *Registry) SetCacheFailed(ref WorkerRef, failed bool) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	if w := r.workers[ref]; w != nil {
+		w.cacheFailed.Store(failed)
+	}
+}
+
 // isSuspect reports whether a worker has probably exited: its heartbeats have stopped, or its ports refuse connections.
 func (w *worker) isSuspect() bool { return w.Suspect.Load() || w.refuses.Load() }
 

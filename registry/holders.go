@@ -35,13 +35,14 @@ type P2PHit struct {
 // location of one worker of another instance, with a peer address. It returns false when
 // there is none.
 //
-// A suspect worker is never returned, because the requester would block on it. Otherwise it
+// A suspect worker is never returned, because the requester would block on it. Nor is one that may have
+// compressed any of the chunks. Otherwise it
 // prefers, in this order: the requester's own rank (another rank's chunks belong to other
 // heads, unless the model stores on rank 0 alone), the CPU cache (peers serve from
 // nothing else), workers heard recently, streams that have lost no events, the longest run, and the one
 // registered first.
 //
-// Concurrency: any goroutine, no lock. Cost: as for a Search.
+// Concurrency: any goroutine, without the registry's lock. Cost: as for a Search.
 func (r *Registry) P2PLookup(requester WorkerRef, keys []Key) (hit P2PHit, found bool) {
 	s := r.NewSearch("")
 	defer s.Close()
@@ -58,6 +59,9 @@ func (r *Registry) P2PLookup(requester WorkerRef, keys []Key) (hit P2PHit, found
 		url := w.PeerInitURL.Load()
 		if w.Instance == requester.Instance || w.isSuspect() || w.restored.Load() || url == nil || *url == "" ||
 			best != nil && comparePeers(run, best, requester.Worker, now) >= 0 {
+			continue
+		}
+		if r.marks.mayServeCompressed(w.WorkerRef, keys[:s.ends[run.steps-1]]) {
 			continue
 		}
 		best, found = run, true
@@ -104,6 +108,13 @@ func (r *Registry) HeldBy(k Key, instance string) bool {
 	r.probe(k, r.idx.Holders(index.Key(k)), func(st *stream) {
 		held = held || st.worker.instance.ID == instance
 	})
+	return held
+}
+
+// Holds reports whether one location of a worker holds a chunk.
+func (r *Registry) Holds(ref StreamRef, k Key) bool {
+	held := false
+	r.probe(k, r.idx.Holders(index.Key(k)), func(st *stream) { held = held || st.ref() == ref })
 	return held
 }
 

@@ -15,9 +15,10 @@ const (
 	Level5 = 5 // pin IDs belong to a tenant, and a lease can follow a conversation
 	Level6 = 6 // the layout of the L2 stores, vanished servers and verified purges
 	Level7 = 7 // stores have IDs
+	Level8 = 8 // operations have warnings, and compressed and moved chunks have marks
 
 	// NewestLevel is the highest level that this build reads.
-	NewestLevel = Level7
+	NewestLevel = Level8
 )
 
 // Level returns the format level of the state.

@@ -43,6 +43,9 @@ type WorkerInfo struct {
 	SyncFailures int    // full syncs aborted since the last completed sync
 	SyncFailed   Micros // time of the last aborted sync; 0 for never
 	Locations    []LocationInfo
+
+	// AsksForPeers and CacheFailed are local hints; see RecordP2PLookup and SetCacheFailed.
+	AsksForPeers, CacheFailed bool
 }
 
 // Address returns host:port of the worker's command socket.
@@ -244,6 +247,8 @@ func (w *worker) info(now Micros) WorkerInfo {
 		SyncState:     w.syncState(),
 		SyncFailures:  w.SyncFailures,
 		SyncFailed:    w.SyncFailed,
+		AsksForPeers:  w.asksForPeers.Load(),
+		CacheFailed:   w.cacheFailed.Load(),
 	}
 	if w.isSuspect() {
 		info.Liveness = Suspect

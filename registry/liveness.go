@@ -36,6 +36,7 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 	r.confirmMoves(l.At)
 	r.events.expire(r.state.Time, r.opts)
 	r.expireSessions()
+	r.expireMarks()
 }
 
 // markSuspects marks the workers that have sent no message for longer than silence. A worker that has never sent a

@@ -57,7 +57,7 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 	r.state = st
 	r.state.Level = max(st.Level, Level1)
 	r.state.Instances, r.state.Workers, r.state.Events = nil, nil, nil
-	r.state.Finished, r.state.Members, r.state.Sessions = nil, nil, nil
+	r.state.Finished, r.state.Members, r.state.Sessions, r.state.MarkSets = nil, nil, nil, nil
 	r.clock.store(st.Time)
 	previous := uint64(0)
 	for _, inst := range st.Instances {
@@ -71,6 +71,12 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 		l.loadWorker(&st.Workers[i])
 	}
 	l.loadEvents(&st)
+	for _, set := range st.MarkSets {
+		if len(set.Marks) == 0 || r.marks.find(set.Stream, set.Kind) != nil {
+			l.fail("the %s marks of %v are empty or appear twice", set.Kind, set.Stream)
+		}
+		r.marks.add(set)
+	}
 	if l.err != nil {
 		return nil, l.err
 	}
@@ -207,6 +213,12 @@ func (r *Registry) Succeed(old *Registry, at Micros) {
 	r.clock.store(r.state.Time)
 	r.members.Store(old.members.Load())
 	r.sessions = maps.Clone(old.sessions)
+	for w := range old.marks.byWorker { // The engines have not gone back in time.
+		delete(r.marks.byWorker, w)
+		for _, set := range old.marks.appendSets(nil, w) {
+			r.marks.add(set)
+		}
+	}
 	r.events.interrupt(math.MaxUint64, at, r.state.Level, r.opts)
 }
 

@@ -30,6 +30,7 @@ type Registry struct {
 	workers   map[WorkerRef]*worker
 
 	events   eventLog
+	marks    markTable
 	members  atomic.Pointer[[]Member] // sorted by node ID; copy-on-write, so readers never wait
 	sessions map[SessionID]SessionState
 	departed []Departed // oldest first
@@ -59,6 +60,7 @@ func New(opts Options) *Registry {
 		sessions: make(map[SessionID]SessionState),
 	}
 	r.events.byID = make(map[string]*EventEntry)
+	r.marks.byWorker = make(map[WorkerRef][]*markSet)
 	r.members.Store(new([]Member))
 	r.searches.New = func() any { return &Search{reg: r} }
 	return r

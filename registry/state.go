@@ -27,6 +27,7 @@ type State struct {
 	Finished  []uint64        // numbers of the final events, in order of finish
 	Members   []Member        // by node id
 	Sessions  []SessionState  // least recently seen first
+	MarkSets  []MarkSetState  // by stream and kind; from Level8 on
 }
 
 // Fields encodes, decodes or hashes the state. It omits Level, which is stored as the format version.
@@ -53,6 +54,9 @@ func (s *State) Fields(f *codec.Fields) {
 		f.Uint(&x.Last)
 		codec.Ints(f, &x.Seen)
 	})
+	if f.Version >= Level8 {
+		codec.List(f, "mark sets", 7, &s.MarkSets, func(set *MarkSetState) { set.fields(f) })
+	}
 }
 
 // InstanceState is an instance and its position in registration order.
@@ -235,4 +239,28 @@ type SessionState struct {
 	ID   SessionID
 	Last uint64
 	Seen Micros
+}
+
+// MarkSetState holds the marks of one kind in one location of a worker, which need not be registered.
+type MarkSetState struct {
+	Stream StreamRef
+	Kind   MarkKind
+	Seen   Micros // when the worker was last known to be registered
+	// Capacity is the largest number of keys at which the location has evicted an unmarked one, or 0. LMCache does not
+	// report the size of a cache, so this is the only estimate.
+	Capacity int64
+	Marks    []Mark // by key
+}
+
+func (s *MarkSetState) fields(f *codec.Fields) {
+	refFields(f, &s.Stream.WorkerRef)
+	f.Name("location", &s.Stream.Location)
+	f.Name("mark kind", (*string)(&s.Kind))
+	codec.Ints(f, &s.Seen)
+	f.Int(&s.Capacity)
+	codec.List(f, "marks", 17, &s.Marks, func(m *Mark) {
+		f.Fixed((*uint64)(&m.Key))
+		f.Fixed(&m.Head)
+		f.Int(&m.Evictions)
+	})
 }

@@ -81,6 +81,7 @@ func (r *Registry) checkAndApplyRun(st *stream, o Ops) OpsResult {
 			r.state.Gaps++
 		}
 	}
+	r.marks.countEvictions(st, o)
 	admitted := r.applyRun(st, o)
 	if st.Sync != nil {
 		r.applyToShadow(st, o)

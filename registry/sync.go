@@ -159,6 +159,7 @@ func (r *Registry) completeSync(st *stream, at Micros) bool {
 	switch {
 	case !s.Tainted:
 		st.Lossy.Store(false)
+		r.dropMarksMissingFromSync(st, s)
 	case st.Location == CPULocation:
 		st.worker.requireSync(ReasonEventsLost)
 	}

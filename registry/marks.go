@@ -1,0 +1,240 @@
+package registry
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+)
+
+// Marks record what commands have done to cached chunks, which cache events do not show. They exist from Level8 on.
+
+// MarkKind says what a mark records.
+type MarkKind string
+
+const (
+	// MarkCompressed is a chunk that may be compressed. LMCache would transfer another chunk's data in its place.
+	MarkCompressed MarkKind = "compressed"
+	// MarkCompressedPrompt stands for all chunks of a compressed prompt whose keys are unknown. Its key is a hash of
+	// the prompt.
+	MarkCompressedPrompt MarkKind = "compressed prompt"
+	// MarkMoved is a chunk that was sent or received in a move. LMCache never evicts it.
+	MarkMoved MarkKind = "moved"
+)
+
+// markKinds is append-only, because a kind's index is its encoding.
+var markKinds = []MarkKind{MarkCompressed, MarkCompressedPrompt, MarkMoved}
+
+const (
+	// maxMarks limits the marks of each kind in the whole fleet.
+	maxMarks = 1 << 18
+	// markRetention is how long marks outlive their worker, which may have been removed while its engine still runs.
+	markRetention = 24 * hour
+)
+
+// Mark is the record of one chunk.
+type Mark struct {
+	Key Key
+	// Head is a hash of the first tokens of the chunk's prompt. It relates prompts whose keys are unknown.
+	Head uint64
+	// Evictions is the number of evictions of the key after which the mark ends.
+	Evictions int64
+}
+
+// EvictionsPerCompression is what a compression adds to Mark.Evictions. LMCache reports one eviction when it replaces
+// a chunk with the compressed form, and another when it drops or decompresses that.
+const EvictionsPerCompression = 2
+
+// MarkChange adds or removes marks on some ranks of an instance.
+type MarkChange struct {
+	Target Target
+	Ranks  []int64
+	Kind   MarkKind
+	Keys   []Key
+	Head   uint64
+	// Evictions is added to each mark. 0 removes the marks.
+	Evictions int64
+}
+
+// markSet holds the marks of one kind in one location of a worker. byKey shadows MarkSetState.Marks.
+type markSet struct {
+	MarkSetState
+	byKey map[Key]Mark
+}
+
+// markTable holds all marks. The writer holds both Registry.mu and mu, and a reader needs either, so that P2P lookups
+// do not wait for unrelated changes.
+type markTable struct {
+	mu       sync.RWMutex
+	byWorker map[WorkerRef][]*markSet // no set is empty
+}
+
+// find returns a set, or nil.
+func (t *markTable) find(ref StreamRef, kind MarkKind) *markSet {
+	for _, set := range t.byWorker[ref.WorkerRef] {
+		if set.Stream == ref && set.Kind == kind {
+			return set
+		}
+	}
+	return nil
+}
+
+// add creates a set.
+func (t *markTable) add(state MarkSetState) *markSet {
+	set := &markSet{MarkSetState: state, byKey: make(map[Key]Mark, len(state.Marks))}
+	set.Marks = nil
+	for _, m := range state.Marks {
+		set.byKey[m.Key] = m
+	}
+	t.byWorker[state.Stream.WorkerRef] = append(t.byWorker[state.Stream.WorkerRef], set)
+	return set
+}
+
+// update calls change for each set of a worker, and drops the sets that become empty.
+func (t *markTable) update(w WorkerRef, change func(*markSet)) {
+	if len(t.byWorker[w]) == 0 {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, set := range t.byWorker[w] {
+		change(set)
+	}
+	t.prune(w)
+}
+
+func (t *markTable) prune(w WorkerRef) {
+	t.byWorker[w] = slices.DeleteFunc(t.byWorker[w], func(set *markSet) bool { return len(set.byKey) == 0 })
+	if len(t.byWorker[w]) == 0 {
+		delete(t.byWorker, w)
+	}
+}
+
+func (t *markTable) count(kind MarkKind) (n int) {
+	for _, sets := range t.byWorker {
+		for _, set := range sets {
+			if set.Kind == kind {
+				n += len(set.byKey)
+			}
+		}
+	}
+	return n
+}
+
+// adjust adds to the evictions of a mark, and removes it if none are left.
+func (set *markSet) adjust(m Mark, evictions int64) {
+	m.Evictions += evictions
+	if m.Evictions > 0 {
+		set.byKey[m.Key] = m
+	} else {
+		delete(set.byKey, m.Key)
+	}
+}
+
+// apply applies a change, or none of it if it would exceed maxMarks.
+func (t *markTable) apply(c MarkChange, now Micros) error {
+	if c.Evictions > 0 && t.count(c.Kind)+len(c.Ranks)*len(c.Keys) > maxMarks {
+		return fmt.Errorf("the cluster tracks at most %d %s chunks", maxMarks, c.Kind)
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, rank := range c.Ranks {
+		ref := StreamRef{WorkerRef{c.Target.Instance, rank}, c.Target.Location}
+		set := t.find(ref, c.Kind)
+		if set == nil {
+			set = t.add(MarkSetState{Stream: ref, Kind: c.Kind, Seen: now})
+		}
+		for _, key := range c.Keys {
+			if c.Evictions == 0 {
+				delete(set.byKey, key)
+			} else {
+				set.adjust(Mark{Key: key, Head: c.Head, Evictions: set.byKey[key].Evictions}, c.Evictions)
+			}
+		}
+		t.prune(ref.WorkerRef)
+	}
+	return nil
+}
+
+// countEvictions updates a stream's marks for a run that is about to be applied.
+func (t *markTable) countEvictions(st *stream, o Ops) {
+	t.update(st.worker.WorkerRef, func(set *markSet) {
+		if set.Stream.Location != st.Location {
+			return
+		}
+		for i, key := range o.Keys {
+			if !o.Evict.Has(i) {
+				continue
+			}
+			if m, marked := set.byKey[key]; marked {
+				set.adjust(m, -1)
+			} else {
+				set.Capacity = max(set.Capacity, st.Holder.Count())
+			}
+		}
+	})
+}
+
+// drop removes the marks of a worker whose engine has restarted.
+func (t *markTable) drop(w WorkerRef) { t.update(w, func(set *markSet) { clear(set.byKey) }) }
+
+// dropMarksMissingFromSync removes the marks of the chunks that a completed full sync did not list. A chunk that was
+// evicted during the sync keeps its mark, because its compressed form may be about to be reported.
+func (r *Registry) dropMarksMissingFromSync(st *stream, s *fullSync) {
+	r.marks.update(st.worker.WorkerRef, func(set *markSet) {
+		if set.Stream.Location != st.Location || set.Kind == MarkCompressedPrompt {
+			return
+		}
+		maps.DeleteFunc(set.byKey, func(key Key, _ Mark) bool {
+			_, evicted := s.Evicted[key]
+			return !evicted && !r.Holds(set.Stream, key)
+		})
+	})
+}
+
+// expireMarks drops the marks of workers that have been gone for markRetention.
+func (r *Registry) expireMarks() {
+	for w := range r.marks.byWorker {
+		r.marks.update(w, func(set *markSet) {
+			if r.workers[w] != nil || set.Seen == 0 {
+				set.Seen = r.state.Time
+			} else if r.state.Time-set.Seen > markRetention {
+				clear(set.byKey)
+			}
+		})
+	}
+}
+
+// mayServeCompressed reports whether a peer that reads the keys from a worker could be sent a compressed chunk. The
+// location is irrelevant, because workers serve their CPU cache whichever one the peer was offered.
+func (t *markTable) mayServeCompressed(w WorkerRef, keys []Key) bool {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	for _, set := range t.byWorker[w] {
+		switch set.Kind {
+		case MarkCompressedPrompt:
+			return true
+		case MarkCompressed:
+			if slices.ContainsFunc(keys, func(key Key) bool { return set.byKey[key].Evictions > 0 }) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// Marks returns copies of a worker's marks. Neither the sets nor their marks are in any particular order.
+func (r *Registry) Marks(w WorkerRef) []MarkSetState {
+	r.marks.mu.RLock()
+	defer r.marks.mu.RUnlock()
+	return r.marks.appendSets(nil, w)
+}
+
+func (t *markTable) appendSets(dst []MarkSetState, w WorkerRef) []MarkSetState {
+	for _, set := range t.byWorker[w] {
+		state := set.MarkSetState
+		state.Marks = slices.AppendSeq(make([]Mark, 0, len(set.byKey)), maps.Values(set.byKey))
+		dst = append(dst, state)
+	}
+	return dst
+}
