@@ -105,7 +105,7 @@ func (m membershipNode) Await(ctx context.Context, call func() error) error {
 }
 
 func (m membershipNode) HandOver(ctx context.Context) error {
-	return m.node.transferError(m.node.transferTo(ctx, ""), "")
+	return m.node.transferGracefully(ctx, "")
 }
 
 func (m membershipNode) Lag(nodeID string) (entries uint64, known bool) {

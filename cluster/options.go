@@ -59,6 +59,9 @@ type StateMachine interface {
 type LeaderTask struct {
 	Name string
 	Run  func(ctx context.Context, term uint64) error
+	// Pause, if set, is called before a planned change of leader. It returns when the work that the change would
+	// interrupt has ended, or ctx ends, and holds back new work until resume is called.
+	Pause func(ctx context.Context) (resume func())
 }
 
 // Hooks report events for metrics. Nil fields are not called. Hooks run on the goroutines

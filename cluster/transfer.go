@@ -20,7 +20,7 @@ import (
 var ErrTransferStuck = errors.New("a leadership transfer is stuck")
 
 // Transfer hands leadership to a voter. If nodeID is empty, it chooses one of the fittest voters that respond and
-// have caught up. If nodeID already leads, there is nothing to do.
+// have caught up. If nodeID already leads, there is nothing to do. Running commands may finish first.
 //
 // Errors: *NotLeaderError if this replica does not lead, ErrNotVoter for a target that
 // cannot lead, ErrUnreachable if the target, or every other voter, does not respond, and
@@ -42,6 +42,30 @@ func (n *Node) Transfer(ctx context.Context, nodeID string) error {
 		}[handicap]
 		return peer.Errorf(ErrConflict, "node %q would give up leadership at once, because %s: see kvctrld status",
 			nodeID, fault)
+	}
+	return n.transferGracefully(ctx, nodeID)
+}
+
+const (
+	// pauseTimeout limits how long a planned transfer waits for running commands.
+	pauseTimeout = 5 * time.Second
+	// transferReserve is the part of the caller's time that this wait leaves for the transfer itself.
+	transferReserve = 3 * time.Second
+)
+
+// transferGracefully pauses the leader tasks, and then transfers leadership.
+func (n *Node) transferGracefully(ctx context.Context, nodeID string) error {
+	timeout := pauseTimeout
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = min(timeout, time.Until(deadline)-transferReserve)
+	}
+	pauseCtx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	for _, task := range n.opts.LeaderTasks {
+		if task.Pause != nil {
+			resume := task.Pause(pauseCtx)
+			defer resume()
+		}
 	}
 	return n.transferError(n.transferTo(ctx, nodeID), nodeID)
 }

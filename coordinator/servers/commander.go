@@ -121,7 +121,7 @@ func NewCommander(o Options) *Commander {
 // lease expiry and the listing of shared pools.
 func (c *Commander) LeaderTasks() []cluster.LeaderTask {
 	return []cluster.LeaderTask{
-		{Name: "commands to MP servers", Run: c.commands.Lead},
+		{Name: "commands to MP servers", Run: c.commands.Lead, Pause: c.commands.Pause},
 		{Name: "eviction", Run: c.evict},
 		{Name: "storage settings", Run: c.comparePolicies},
 		{Name: "jobs", Run: c.jobs.lead},

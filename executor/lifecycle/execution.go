@@ -20,7 +20,8 @@ type Execution struct {
 	term   uint64
 	job    Job
 
-	checker statecheck.Checker // from the entry that created the event; may be nil
+	checker statecheck.Checker     // from the entry that created the event; may be nil
+	effects *registry.EventEffects // from the last call of Record, or nil
 
 	created chan struct{} // closed once the event is in the log; may stay open if the command fails
 	done    chan struct{}
@@ -40,9 +41,9 @@ func (e *Execution) CheckDeletes() error {
 }
 
 // run executes the command, on a goroutine that Lead waits for.
-func (e *Execution) run(work Work) {
+func (e *Execution) run(task Task) {
 	r, began := e.runner, e.runner.opts.Now()
-	event, err := e.execute(work)
+	event, err := e.execute(task)
 	e.event = &event
 	e.err = err
 	took := time.Duration(0)
@@ -64,7 +65,7 @@ func (e *Execution) run(work Work) {
 }
 
 // execute runs steps 2 to 4 of the package comment.
-func (e *Execution) execute(work Work) (registry.Event, error) {
+func (e *Execution) execute(task Task) (registry.Event, error) {
 	j := e.job
 	blank := registry.Event{ID: j.ID, Kind: j.Kind}
 	applied, err := e.propose(fsm.EncodeCreateEvent(registry.EventCreate{
@@ -88,17 +89,52 @@ func (e *Execution) execute(work Work) (registry.Event, error) {
 	e.checker = applied.Checker
 	close(e.created)
 
-	finish, err := work(e)
+	finish, err := e.runGuarded(task)
 	if err != nil {
 		return e.abandon(err)
 	}
 	ev, err := e.finish(finish)
+	if e.effects != nil { // The client gets them even if the log does not.
+		ev.Warnings, ev.Remaining = e.effects.Warnings, e.effects.Remaining
+	}
 	if err == nil && finish.Cause != "" {
 		e.runner.opts.Logger.Info("cache command did not succeed", "event_id", ev.ID, "state", string(ev.State),
 			"instance", j.Source.Instance, "detail", ev.Detail)
 		err = &CommandError{ev}
 	}
 	return ev, err
+}
+
+// runGuarded executes a task. After a panic, the command ends as interrupted, because it may have been sent.
+func (e *Execution) runGuarded(task Task) (finish registry.EventFinish, err error) {
+	opts := &e.runner.opts
+	panicked := opts.Panics.Run(opts.Logger, string(e.job.Kind), func() { finish, err = task.Execute(e) })
+	if panicked == nil {
+		return finish, err
+	}
+	ev, _ := opts.Registry().Event(e.job.ID)
+	for i := range ev.Workers {
+		ev.Workers[i].State = registry.EventInterrupted
+	}
+	return registry.EventFinish{
+		State: registry.EventInterrupted, Cause: string(registry.EventInterrupted), Workers: ev.Workers,
+		Detail: fmt.Sprintf("%s may or may not have run: %v", e.job.Kind, panicked),
+	}, nil
+}
+
+// Record commits the command's side effects, and fills in their ID and term. Below registry.Level8 it commits nothing,
+// and only the waiting clients get the warnings.
+func (e *Execution) Record(effects registry.EventEffects) error {
+	effects.ID, effects.Term = e.job.ID, e.term
+	e.effects = &effects
+	if e.runner.opts.Registry().Level() < registry.Level8 {
+		return nil
+	}
+	applied, err := e.propose(fsm.EncodeEventEffects(effects))
+	if refusal, refused := applied.Result.(error); refused {
+		return refusal
+	}
+	return err
 }
 
 // pauseLimit is how long committing the entry "running" may take before this replica

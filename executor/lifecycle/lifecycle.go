@@ -10,13 +10,14 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 // Log commits the entries of commands; *cluster.Node implements it.
 type Log = cluster.Log
 
-// Options are the dependencies and limits of a Runner. All fields except Ended are required.
+// Options are the dependencies and limits of a Runner. All fields except Ended and Panics are required.
 type Options struct {
 	Log      Log
 	Registry func() *registry.Registry // called for each command
@@ -30,6 +31,8 @@ type Options struct {
 	// Ended is called when a command ends. took is the time from the command's creation to its final entry, or 0 unless
 	// this replica committed both.
 	Ended func(kind registry.CommandKind, ev registry.Event, err error, took time.Duration)
+	// Panics counts the panics of commands. Such a command ends as interrupted.
+	Panics *panics.Guard
 }
 
 // Runner runs commands while this replica leads.
@@ -42,6 +45,8 @@ type Runner struct {
 	term       uint64                // 0 while this replica does not lead
 	executions map[string]*Execution // event ID -> running command of this term
 	tokens     int64                 // total tokens of the running commands
+	pauses     int                   // calls of Pause that have not resumed
+	resumed    chan struct{}         // closed when pauses returns to 0
 }
 
 // Job describes a command with the fields that are recorded in the log.
@@ -56,6 +61,27 @@ type Job struct {
 // Work executes a command whose operation has been created in the log, and returns the entry that finishes the
 // operation. The Runner fills in the entry's ID, term and time. An error means that nothing was sent.
 type Work func(t *Execution) (registry.EventFinish, error)
+
+// Task is a command that a Runner can run.
+type Task interface {
+	// Plan returns an error if the command is impossible. Nothing is logged then.
+	Plan() error
+	// Execute is the command's Work.
+	Execute(*Execution) (registry.EventFinish, error)
+}
+
+// funcTask is the Task of Runner.Do.
+type funcTask struct {
+	plan func() (Work, error)
+	work Work
+}
+
+func (t *funcTask) Plan() (err error) {
+	t.work, err = t.plan()
+	return err
+}
+
+func (t *funcTask) Execute(e *Execution) (registry.EventFinish, error) { return t.work(e) }
 
 // New creates a runner. It runs commands once Lead is called.
 func New(o Options) *Runner { return &Runner{opts: o, executions: map[string]*Execution{}} }
@@ -90,8 +116,13 @@ func (r *Runner) InFlight() int {
 	return len(r.executions)
 }
 
-// Do runs a command and returns its event. plan is called unless the event id is known; its
-// error is returned, and then nothing is logged. Do waits for the outcome unless detach is set
+// Do is like Run, with functions in place of a Task.
+func (r *Runner) Do(ctx context.Context, j Job, detach bool, plan func() (Work, error)) (registry.Event, error) {
+	return r.Run(ctx, j, detach, &funcTask{plan: plan})
+}
+
+// Run runs a command and returns its event. The task is used only if the event id is new.
+// Run waits for the outcome unless detach is set
 // or ctx ends. The command itself continues in both cases.
 //
 // Errors: *ConflictError, ErrNotLeading and ErrBusy mean that nothing was sent. *CommandError
@@ -99,12 +130,12 @@ func (r *Runner) InFlight() int {
 // own error, the outcome is open; the returned event contains the id under which it can be
 // looked up later.
 //
-// If leadership is lost, Do returns at once: with ErrNotLeading if there is no event, and
+// If leadership is lost, Run returns at once: with ErrNotLeading if there is no event, and
 // with ErrOutcomeUnknown otherwise. The same command with the same id returns the outcome
 // at the next leader. A command that this leader had begun returns a *CommandError with
 // an interrupted event there. A command that never got into the log is carried out.
-func (r *Runner) Do(ctx context.Context, j Job, detach bool, plan func() (Work, error)) (registry.Event, error) {
-	e, ev, err := r.start(j, plan)
+func (r *Runner) Run(ctx context.Context, j Job, detach bool, task Task) (registry.Event, error) {
+	e, ev, err := r.start(ctx, j, task)
 	if e == nil {
 		return ev, err
 	}
@@ -127,10 +158,10 @@ func (r *Runner) Do(ctx context.Context, j Job, detach bool, plan func() (Work, 
 
 // start starts a command, or returns the running execution with the same event ID. If the ID belongs to a recorded
 // operation that is not running, start returns that operation and a nil execution.
-func (r *Runner) start(j Job, plan func() (Work, error)) (e *Execution, ev registry.Event, err error) {
+func (r *Runner) start(ctx context.Context, j Job, task Task) (e *Execution, ev registry.Event, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.term == 0 || r.ctx.Err() != nil {
+	if !r.awaitResume(ctx) || r.term == 0 || r.ctx.Err() != nil {
 		return nil, ev, ErrNotLeading
 	}
 	if e := r.executions[j.ID]; e != nil {
@@ -142,8 +173,7 @@ func (r *Runner) start(j Job, plan func() (Work, error)) (e *Execution, ev regis
 	if ev, known := r.opts.Registry().Event(j.ID); known {
 		return nil, ev, errorOf(j, ev)
 	}
-	work, err := plan()
-	if err != nil {
+	if err := task.Plan(); err != nil {
 		return nil, ev, err
 	}
 	if len(r.executions) >= r.opts.MaxOpen {
@@ -157,7 +187,7 @@ func (r *Runner) start(j Job, plan func() (Work, error)) (e *Execution, ev regis
 	e = &Execution{runner: r, ctx: r.ctx, term: r.term, job: j, created: make(chan struct{}), done: make(chan struct{})}
 	r.executions[j.ID] = e
 	r.tokens += j.Tokens
-	r.running.Go(func() { e.run(work) }) // ends with the last deadline of the command or with x.ctx
+	r.running.Go(func() { e.run(task) }) // ends with the last deadline of the command or with x.ctx
 	return e, ev, nil
 }
 

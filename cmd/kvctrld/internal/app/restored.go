@@ -21,7 +21,7 @@ type restoreState interface {
 // afterFirstContact delays the task that connects to routers until an MP server has registered with a
 // restored cluster. A trial copy with the production settings thus never publishes to production routers.
 func afterFirstContact(d restoreState, log hclog.Logger, task cluster.LeaderTask) cluster.LeaderTask {
-	return cluster.LeaderTask{Name: task.Name, Run: func(ctx context.Context, term uint64) error {
+	return cluster.LeaderTask{Name: task.Name, Pause: task.Pause, Run: func(ctx context.Context, term uint64) error {
 		if d.AwaitingContact() {
 			log.Info("not connecting to routers until an MP server registers with the restored cluster")
 		}
