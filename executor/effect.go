@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sort"
 	"strings"
 	"time"
 
@@ -21,36 +20,6 @@ const cpuBackend = "LocalCPUBackend"
 // eventLag is how far the index may trail a worker's response. It is normally about 20 ms behind.
 const eventLag = 2 * time.Second
 
-// KeysOf returns a function that computes the keys under which an instance stores the
-// chunks of a prompt, judging by what the instance holds now. last returns the key of the
-// last chunk within the first n tokens. ok is false if the instance does not hold the
-// start of the prompt under any known profile.
-type KeysOf func(r *registry.Registry, instance string, tokens []int64) (last func(n int) (registry.Key, bool), ok bool)
-
-// promptKeys calls Options.KeysOf with the prompt of a command. It returns nil if the keys are unknown.
-func (e *Executor) promptKeys(c *Command, instance string) (last func(n int) (registry.Key, bool)) {
-	if e.opts.KeysOf == nil || len(c.tokens()) == 0 {
-		return nil
-	}
-	ids := make([]int64, len(c.tokens()))
-	for i, t := range c.tokens() {
-		id, ok := t.Int64()
-		if !ok { // No vocabulary contains such a number.
-			return nil
-		}
-		ids[i] = id
-	}
-	if last, ok := e.opts.KeysOf(e.opts.Registry(), instance, ids); ok {
-		return last
-	}
-	return nil
-}
-
-// firstChunkEnd returns the length of a prompt's first chunk, but at most limit.
-func firstChunkEnd(last func(n int) (registry.Key, bool), limit int) int {
-	return sort.Search(limit, func(n int) bool { _, ok := last(n); return ok && n > 0 })
-}
-
 // awaitIndex polls a condition on the index, and reports whether it became true before the timeout or the end of ctx.
 func awaitIndex(ctx context.Context, timeout time.Duration, condition func() bool) bool {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -63,26 +32,28 @@ func awaitIndex(ctx context.Context, timeout time.Duration, condition func() boo
 	return condition()
 }
 
-// expectsEffect reports whether the index lists chunks that a command should act on: any chunk in the location for a
-// clear, and otherwise the first chunk of the prompt. It ignores a CPU cache that is waiting for a full sync.
-func (e *Executor) expectsEffect(c *Command) bool {
-	var streams []registry.StreamRef
-	for _, w := range e.opts.Registry().Workers(c.Source.Instance) {
-		if l := locationOf(w, c.Source.Location); l.Keys > 0 && !(l.Lossy && w.Beats && l.Location == cpuBackend) {
-			streams = append(streams, registry.StreamRef{WorkerRef: w.WorkerRef, Location: l.Location})
+// expectsEffect reports whether the index lists chunks that the command should act on: any chunk in the location for a
+// clear, and otherwise the first chunk of the prompt. An index that has lost events is no evidence.
+func (op *operation) expectsEffect() bool {
+	c, reg := op.command, op.registry()
+	return slices.ContainsFunc(reg.Workers(c.Source.Instance), func(w registry.WorkerInfo) bool {
+		l := locationOf(w, c.Source.Location)
+		if c.Kind != registry.CommandClear {
+			return !l.Lossy && op.chunks.known() && reg.Holds(streamOf(w, l.Location), op.chunks.keys[0])
 		}
-	}
-	if c.Kind == registry.CommandClear {
-		return len(streams) > 0
-	}
-	last := e.promptKeys(c, c.Source.Instance)
-	if last == nil {
-		return false
-	}
-	first, ok := last(firstChunkEnd(last, len(c.tokens())))
-	return ok && slices.ContainsFunc(e.opts.Registry().Holders(first), func(holder registry.StreamRef) bool {
-		return slices.Contains(streams, holder)
+		mayBeEmpty := l.Lossy && l.Location == cpuBackend // Clearing another location always fails.
+		return l.Keys > 0 && !mayBeEmpty
 	})
+}
+
+func streamOf(w registry.WorkerInfo, location string) registry.StreamRef {
+	return registry.StreamRef{WorkerRef: w.WorkerRef, Location: location}
+}
+
+// current returns what the index says now about one location of a worker.
+func (op *operation) current(w registry.WorkerRef, location string) registry.LocationInfo {
+	info, _ := op.registry().Worker(w)
+	return locationOf(info, location)
 }
 
 // locationOf returns what a worker has reported about a location, or the zero value.
@@ -97,16 +68,19 @@ func locationOf(w registry.WorkerInfo, location string) registry.LocationInfo {
 
 // checkEffect turns a success without any tokens into an error, for a command that was expected to have an effect. It
 // first waits for evictions that may be on their way, such as those of a previous clear.
-func (e *Executor) checkEffect(ctx context.Context, c *Command, f *registry.EventFinish) {
+func (op *operation) checkEffect(ctx context.Context, f *registry.EventFinish) {
+	c := op.command
 	if f.State != registry.EventDone || f.NumTokens != 0 ||
-		awaitIndex(ctx, eventLag, func() bool { return !e.expectsEffect(c) }) {
+		awaitIndex(ctx, eventLag, func() bool { return !op.expectsEffect() }) {
 		return
 	}
-	held, reason := "the prompt", "the engine may be unhealthy, or may have evicted it without a report; see its log"
+	held, reason := "the prompt", "commands cannot reach a prompt that was sent with lmcache.tag.* parameters. "+
+		"Otherwise, the engine may be unhealthy, or may have evicted it without a report; see its log"
 	if c.Kind == registry.CommandClear {
-		held, reason = "chunks", "LMCache keeps chunks that are pinned, in use, or were part of a move"
+		held, reason = "chunks", "LMCache keeps chunks that are pinned, in use, or were part of a move; "+
+			"restart the engine to remove them"
 		if c.Source.Location != cpuBackend {
-			reason = "LMCache can clear only " + cpuBackend
+			reason = "LMCache can clear only " + cpuBackend + "; stop the engine and delete the data instead"
 		}
 	}
 	f.State, f.Cause = registry.EventFailed, string(CauseNoEffect)
@@ -147,4 +121,26 @@ func (e *Executor) checkLocation(c *Command, f *registry.EventFinish) {
 	f.State, f.Cause = registry.EventFailed, string(CauseNoLocation)
 	f.Detail = fmt.Sprintf("%s: no worker of instance %q stores anything in location %q; it has %s",
 		c.Kind, c.Source.Instance, c.Source.Location, strings.Join(slices.Compact(has), ", "))
+}
+
+// explainWorkerError adds the likely cause to a worker's error, which is often a bare Python exception.
+func (op *operation) explainWorkerError(f *registry.EventFinish) {
+	if f.Cause != string(CauseWorkerError) {
+		return
+	}
+	c, source := op.command, op.tasks[0].source
+	switch {
+	case c.Kind != registry.CommandClear && c.Tokens == nil:
+		f.Detail += " (the request needs tokens)"
+	case c.Kind == registry.CommandMove && c.Dest.Location != cpuBackend:
+		f.Detail += " (the destination's location must be local_cpu)"
+	case c.Kind == registry.CommandMove && source.PeerInitURL == nil:
+		f.Detail += " (set enable_p2p on the source too, and restart it)"
+	case source.CacheFailed:
+		f.Detail += " (its cache has not started; see kvctrld status)"
+	case c.Kind == registry.CommandCompress && source.Stores:
+		f.Detail += " (LMCache compresses only in local_cpu, and only if no chunk of the prompt is compressed yet)"
+	case c.Kind == registry.CommandDecompress && source.Stores:
+		f.Detail += " (every cached chunk of the prompt must be compressed, so send the same tokens as for compress)"
+	}
 }

@@ -26,7 +26,7 @@ func (e *UnknownInstanceError) Error() string {
 // Nothing was sent. Nothing was logged either, unless the workers changed while the
 // command waited.
 type PlanError struct {
-	Code   string // "ranks", "no_p2p", "same_place", "unregistered" or "unverified"
+	Code   string // "ranks", "no_p2p", "same_place", "unregistered", "unverified" or "compressed"
 	Detail string
 }
 
@@ -52,6 +52,8 @@ const (
 	CauseNotArrived  Cause = "not_arrived"  // the destination of a move did not report the chunks
 	CauseDisagree    Cause = "disagree"     // all ranks carried it out, but reported different counts
 	CausePartial     Cause = "partial"      // some ranks carried it out, others did not
+	CauseCompressed  Cause = "compressed"   // a move was not sent, because a command before it compressed the prompt
+	CauseNoRoom      Cause = "no_room"      // a move was not sent, because its source may lack the memory to load the prompt
 	CauseUnsent      Cause = lifecycle.CauseUnsent
 	CauseInterrupted Cause = "interrupted" // the leader that ran it was lost
 )

@@ -13,7 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
-	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -45,7 +45,7 @@ func New(o Options) (*Executor, error) {
 	e.opts = o
 	e.commands = lifecycle.New(lifecycle.Options{
 		Log: o.Log, Registry: o.Registry, Logger: o.Logger, LogWait: o.LogWait, MaxOpen: o.MaxOpen,
-		MaxTokens: int64(o.MaxTokens), Now: o.Now, Ended: e.stats.recordFinished,
+		MaxTokens: int64(o.MaxTokens), Now: o.Now, Ended: e.stats.recordFinished, Panics: o.Panics,
 	})
 	return e, nil
 }
@@ -54,10 +54,18 @@ func New(o Options) (*Executor, error) {
 // ended. It is a cluster.LeaderTask, so terms do not overlap.
 func (e *Executor) Lead(ctx context.Context, term uint64) error { return e.commands.Lead(ctx, term) }
 
+// LeaderTasks returns the executor's work on the leader: Lead, and the health checks of engines that store nothing.
+func (e *Executor) LeaderTasks() []cluster.LeaderTask {
+	return []cluster.LeaderTask{
+		{Name: "executor", Run: e.Lead, Pause: e.commands.Pause},
+		{Name: "cache checks", Run: e.checkCaches},
+	}
+}
+
 // Do carries out a command and returns its event. It waits for the outcome unless the
 // command is detached or ctx ends. The command itself continues in both cases.
 //
-// Errors: *UnknownInstanceError, *PlanError, and those of lifecycle.Runner.Do.
+// Errors: *UnknownInstanceError, *PlanError, and those of lifecycle.Runner.Run.
 func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 	if err := c.validate(); err != nil {
 		return registry.Event{}, err
@@ -66,58 +74,8 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 	if c.Deadline <= 0 {
 		c.Deadline = e.opts.Deadline
 	}
-	ev, err := e.commands.Do(ctx, c.job(), c.Detach, func() (lifecycle.Work, error) {
-		planned, err := plan(e.opts.Registry(), &c)
-		return func(t *lifecycle.Execution) (registry.EventFinish, error) { return e.execute(t, &c, planned) }, err
-	})
+	ev, err := e.commands.Run(ctx, c.job(), c.Detach, &operation{executor: e, command: &c})
 	return ev, convertError(err)
-}
-
-// execute runs steps 3 to 5 of the package comment, and returns the entry that finishes the operation.
-func (e *Executor) execute(execution *lifecycle.Execution, c *Command, planned []task) (f registry.EventFinish,
-	err error) {
-	termCtx := execution.Context()
-	tasks, release, err := e.acquireWorkers(termCtx, c, planned)
-	if err != nil {
-		return f, err
-	}
-	defer release()
-	if gone := e.checkPartners(termCtx, c, tasks); gone != "" {
-		return registry.EventFinish{State: registry.EventFailed, Cause: string(CauseUnreachable), Detail: gone}, nil
-	}
-	if c.deletes() {
-		if err := execution.CheckDeletes(); err != nil {
-			f.State, f.Cause, f.Detail = registry.EventFailed, string(CauseUnsent), err.Error()
-			return f, nil
-		}
-	}
-	proof := &leadershipProof{execution: execution, workers: refsOf(tasks), pauses: fence.DetectPauses(e.pauseClock)}
-	defer proof.pauses.Stop()
-	if err := execution.Begin(proof.workers); err != nil {
-		return f, err
-	}
-	if err := proof.renew(); err != nil {
-		return f, err
-	}
-	// The state is current only now. A restore may have made the workers unverified in the meantime.
-	if _, err := plan(e.opts.Registry(), c); err != nil {
-		return f, err
-	}
-	ctx, cancel := context.WithTimeout(context.WithValue(termCtx, proofKey{}, proof), c.Deadline)
-	defer cancel()
-	expectsEffect := e.expectsEffect(c)
-	if e.needsConfirmation(c) {
-		f = e.move(ctx, execution, c, tasks)
-	} else {
-		f = e.sendAll(ctx, c, tasks)
-	}
-	checkMethod(c, &f)
-	if expectsEffect {
-		e.checkEffect(ctx, c, &f)
-	} else {
-		e.checkLocation(c, &f)
-	}
-	return f, nil
 }
 
 // Recorded returns what Do would return for a command whose event has ended. It uses only
@@ -142,6 +100,7 @@ type Options struct {
 	// PeerAnswers returns nil if an engine's P2P port answers; see p2pport.Check, the default.
 	PeerAnswers func(ctx context.Context, url, command string) error
 	Logger      hclog.Logger
+	Panics      *panics.Guard // counts the panics of commands; may be nil
 
 	// Deadline is the longest wait for a worker's answer (DefaultDeadline), and also for
 	// earlier commands to release the workers.

@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"strings"
@@ -33,6 +34,7 @@ type fixture struct {
 	exec     *Executor
 	stepDown func()      // ends the term, and waits for its commands
 	dialer   *fakeDialer // nil if the workers use real sockets
+	batchMu  sync.Mutex  // keeps the batches in the order of their numbers
 }
 
 // newFixture returns a fixture in real time, whose workers use ZeroMQ sockets.
@@ -100,6 +102,8 @@ func runLead(t *testing.T, e *Executor, term uint64) (stepDown func()) {
 
 // commitBatch commits the worker messages that add puts into a batch.
 func (f *fixture) commitBatch(at registry.Micros, add func(*fsm.Batch)) {
+	f.batchMu.Lock()
+	defer f.batchMu.Unlock()
 	b := fsm.NewBatch(registry.SessionID{1})
 	add(b)
 	f.log.Commit(f.t, b.Encode(uint64(f.log.Len())+1, at))
@@ -141,14 +145,26 @@ func (f *fixture) startEngine(instance string, replies ...replyFunc) (workers []
 
 // admit adds chunks of a worker to the index.
 func (f *fixture) admit(instance string, rank int64, location string, keys ...registry.Key) {
-	stream := registry.StreamRef{WorkerRef: workerRef(instance, rank), Location: location}
-	f.commitBatch(1, func(b *fsm.Batch) { b.Ops(registry.Ops{Stream: stream, Keys: keys, At: 1}) })
+	f.report(instance, rank, location, registry.Ops{Keys: keys})
 }
 
-// evict removes a chunk of a worker from the index.
-func (f *fixture) evict(instance string, rank int64, location string, key registry.Key) {
-	stream := registry.StreamRef{WorkerRef: workerRef(instance, rank), Location: location}
-	ops := registry.Ops{Stream: stream, Keys: []registry.Key{key}, Evict: registry.Bitmap{1}, At: 1}
+// evict removes chunks of a worker from the index.
+func (f *fixture) evict(instance string, rank int64, location string, keys ...registry.Key) {
+	f.report(instance, rank, location, registry.Ops{Keys: keys, Evict: bytes.Repeat([]byte{0xff}, len(keys))})
+}
+
+// loseEvent makes the CPU cache of rank 0 lossy.
+func (f *fixture) loseEvent(instance string) {
+	f.report(instance, 0, cpu, registry.Ops{Keys: []registry.Key{999}, Evict: registry.Bitmap{1}, First: 1})
+}
+
+// report commits cache events, after skipping ops.First sequence numbers. An instance whose name starts with "old"
+// sends no numbers, like LMCache 0.3.9.
+func (f *fixture) report(instance string, rank int64, location string, ops registry.Ops) {
+	w, _ := f.log.Registry().Worker(workerRef(instance, rank))
+	ops.Stream = registry.StreamRef{WorkerRef: workerRef(instance, rank), Location: location}
+	ops.Numbered, ops.At = !strings.HasPrefix(instance, "old"), w.Registered
+	ops.First += locationOf(w, location).NextSeq
 	f.commitBatch(1, func(b *fsm.Batch) { b.Ops(ops) })
 }
 
@@ -220,10 +236,11 @@ func workerRef(instance string, rank int64) registry.WorkerRef {
 	return registry.WorkerRef{Instance: instance, Worker: rank}
 }
 
-// keysOf is a KeysOf in which a chunk's key is the position of its end: 4, 8, 12 and so on.
-func keysOf(r *registry.Registry, instance string, _ []int64) (last func(int) (registry.Key, bool), ok bool) {
-	last = func(n int) (registry.Key, bool) { return registry.Key(n - n%chunkSize), n >= chunkSize }
-	return last, r.HeldBy(chunkSize, instance)
+// keysOf is a KeysOf in which a chunk's key is the position of its end (4, 8, 12 and so on), plus the
+// prompt's first token.
+func keysOf(r *registry.Registry, instance string, ids []int64) (last func(int) (registry.Key, bool), ok bool) {
+	last = func(n int) (registry.Key, bool) { return registry.Key(int(ids[0]) + n - n%chunkSize), n >= chunkSize }
+	return last, r.HeldBy(registry.Key(ids[0]+chunkSize), instance)
 }
 
 func prompt(tokens int) *[]lmcache.Token { return new(lmcache.TokensOf(make([]int64, tokens)...)) }

@@ -43,37 +43,41 @@ func (e *Executor) Health(ctx context.Context, instance string, deadline time.Du
 	}
 	ctx, cancel := context.WithTimeout(ctx, deadline)
 	defer cancel()
-	check := func(w registry.WorkerInfo) WorkerHealth { return WorkerHealth{w.WorkerRef, e.healthOf(ctx, w)} }
+	check := func(w registry.WorkerInfo) WorkerHealth {
+		code, _ := e.healthOf(ctx, w)
+		return WorkerHealth{w.WorkerRef, code}
+	}
 	return mapConcurrently(ws, check), nil
 }
 
-func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo) int64 {
+// healthOf checks one worker. message is the worker's text for CodeErrorAnswer.
+func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo) (code int64, message string) {
 	if w.Unverified {
-		return CodeNotReached
+		return CodeNotReached, ""
 	}
 	asked := []process{processOf(w)}
 	release, free := e.queues.acquire(ctx, asked, func() bool { return true })
 	defer release()
 	if !free {
-		return CodeNotAsked
+		return CodeNotAsked, ""
 	}
 	msg := &lmcache.HealthWorkerMsg{WorkerEventID: fmt.Sprintf("HealthWorker%d%s", w.Worker, uuid.NewString())}
 	reply, err := e.opts.Dialer.Ask(ctx, asked[0].addr, lmcache.Append(nil, msg))
 	switch {
 	case errors.Is(err, errUnreachable):
-		return CodeNotReached
+		return CodeNotReached, ""
 	case err != nil:
-		return CodeNotAnswering
+		return CodeNotAnswering, ""
 	}
 	m, err := lmcache.Decode(reply)
 	if err != nil {
-		return CodeBadAnswer
+		return CodeBadAnswer, ""
 	}
 	switch m := m.(type) {
 	case *lmcache.HealthWorkerRetMsg:
-		return m.ErrorCode
+		return m.ErrorCode, ""
 	case *lmcache.ErrorMsg:
-		return CodeErrorAnswer
+		return CodeErrorAnswer, m.Error
 	}
-	return CodeOtherAnswer
+	return CodeOtherAnswer, ""
 }

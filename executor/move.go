@@ -5,9 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
-	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -41,132 +39,151 @@ func (e *Executor) checkPartners(ctx context.Context, c *Command, tasks []task) 
 		c.Source.Instance, strings.Join(faults, "; "))
 }
 
-// arrivalTimeout is how long a move waits for the destination's cache events. A worker needs up to 6 s to leave a
-// frozen replica.
-const arrivalTimeout = 10 * time.Second
-
-// needsConfirmation reports whether a command is a move that may transfer chunks. A prompt that is shorter than a chunk
-// has none, unless the index says otherwise.
-func (e *Executor) needsConfirmation(c *Command) bool {
-	return c.Kind == registry.CommandMove && e.opts.KeysOf != nil &&
-		(len(c.tokens()) >= lmcache.DefaultChunkSize || e.promptKeys(c, c.Source.Instance) != nil)
-}
-
-// move copies a prompt, waits until the destination has reported it, and only then lets the source delete it. LMCache's
-// own move deletes the chunks and reports success even if the destination has stored nothing.
-func (e *Executor) move(ctx context.Context, execution *lifecycle.Execution, c *Command,
-	tasks []task) registry.EventFinish {
-	last := e.promptKeys(c, c.Source.Instance)
-	f := e.sendAll(ctx, c, moveStep(tasks, c.tokens(), true))
+// move sends a move or a copy, using only sequences of messages that real engines survive. DESIGN.md has the reasons.
+func (op *operation) move(ctx context.Context) registry.EventFinish {
+	c := op.command
+	if !op.needsConfirmation() {
+		f := finishOf(c, op.sendAll(ctx, op.tasks))
+		if f.NumTokens > 0 {
+			op.addCaveats()
+		}
+		return f
+	}
+	m := op.planMove()
+	if err := op.checkRoom(m); err != nil {
+		return failure(CauseNoRoom, err.Error())
+	}
+	defer op.markMoved(op.heldByPartners()) // A transfer that has failed takes memory too.
+	f := op.transfer(ctx, m)
 	if f.State != registry.EventDone || f.NumTokens == 0 {
 		return f
 	}
-	copied := c.tokens()[:min(f.NumTokens, int64(len(c.tokens())))]
-	a := arrival{executor: e, command: c, tokens: len(copied), last: last, began: time.Now()}
-	for i, w := range f.Workers {
-		if w.NumTokens > 0 { // With an MLA model, only rank 0 has chunks.
-			a.partners = append(a.partners, tasks[i].partner)
-		}
-	}
-	if !awaitIndex(ctx, arrivalTimeout, a.isReported) {
+	a := newArrival(op, f)
+	switch a.await(ctx) {
+	case missing:
 		f.State, f.Cause, f.NumTokens = registry.EventFailed, string(CauseNotArrived), 0
-		f.Detail = fmt.Sprintf("move: instance %q has not reported the chunks, so %q keeps them; check that the "+
-			"destination has a CPU cache (local_cpu: true) with free space, and see its log",
-			c.Dest.Instance, c.Source.Instance)
+		f.Detail = explainMissing(c, m.deletesAtOnce)
 		return f
+	case doubtful:
+		op.warnf("the index cannot confirm that instance %q has the prompt: %s", c.Dest.Instance, a.doubt())
+		m.keepBecause("the copy is not confirmed")
+	case confirmed:
+		f.Confirm = a.confirmation()
+		if !a.toleratesEmptyTransfer() {
+			m.keepBecause("deleting it would hang an engine before LMCache 0.3.10")
+		}
 	}
+	op.addCaveats()
 	if c.deletes() {
-		if err := execution.CheckDeletes(); err != nil {
-			f.Detail = err.Error()
-		} else {
-			// LMCache has no command that deletes one prompt. This move transfers nothing, because the destination
-			// skips the chunks that it has.
-			deleted := e.sendAll(ctx, c, moveStep(tasks, copied, false))
-			f.Workers, f.Detail = deleted.Workers, deleted.Detail
-		}
-		if f.Detail != "" {
-			f.State, f.Cause, f.NumTokens = registry.EventPartial, string(CausePartial), 0
-			f.Detail = fmt.Sprintf("the chunks were copied to instance %q, but %q may still have them: %s",
-				c.Dest.Instance, c.Source.Instance, f.Detail)
-		}
+		op.deleteSource(ctx, m, &f)
 	}
-	if len(a.keys) > 0 {
-		f.Confirm = &registry.Confirmation{Key: a.keys[len(a.keys)-1]}
-		for _, p := range a.partners {
-			f.Confirm.Ranks = append(f.Confirm.Ranks, p.Worker)
-		}
+	if !c.deletes() || m.keepReason != "" || c.Source.Location != cpuBackend {
+		op.warnf("the chunks also take CPU memory on instance %q until it restarts", c.Source.Instance)
 	}
 	return f
 }
 
-// moveStep returns the tasks of a move for one of its two steps.
-func moveStep(tasks []task, tokens []lmcache.Token, keep bool) []task {
+// needsConfirmation reports whether a move may transfer chunks. A prompt that is shorter than a chunk has none, unless
+// the index says otherwise.
+func (op *operation) needsConfirmation() bool {
+	if op.executor.opts.KeysOf == nil {
+		return false
+	}
+	return len(op.command.tokens()) >= lmcache.DefaultChunkSize || op.chunks.known()
+}
+
+// transfer sends the first message of a move to the ranks that need it.
+func (op *operation) transfer(ctx context.Context, m *movePlan) registry.EventFinish {
+	tasks := moveStep(op.tasks, m.from, op.command.tokens(), !m.deletesAtOnce)
+	return finishOf(op.command, mapConcurrently(tasks, func(t task) workerResult {
+		if tokens := m.skipped[t.worker.Worker]; tokens > 0 {
+			return workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef, NumTokens: tokens}}
+		}
+		return op.executor.send(ctx, op.command.Deadline, t)
+	}))
+}
+
+// deleteSource completes a move after its transfer, and reports the chunks that the source still has.
+func (op *operation) deleteSource(ctx context.Context, m *movePlan, f *registry.EventFinish) {
+	c := op.command
+	keys := op.chunks.within(f.NumTokens)
+	if m.keepReason != "" {
+		op.effects.Remaining = op.countOnSource(keys)
+		op.warnf("instance %q keeps the prompt, because %s", c.Source.Instance, m.keepReason)
+		return
+	}
+	if !m.deletesAtOnce {
+		op.sendDelete(ctx, f)
+	}
+	switch {
+	case f.State != registry.EventDone:
+	case !op.chunks.known():
+		op.awaitEvictions(ctx, f)
+	case !awaitIndex(ctx, eventLag, func() bool { return op.countOnSource(keys) == 0 }):
+		op.effects.Remaining = op.countOnSource(keys)
+		op.warnf("instance %q has deleted the prompt, but the index still lists %d of its chunks there",
+			c.Source.Instance, op.effects.Remaining)
+	}
+}
+
+// sendDelete sends the second message of a move. LMCache has no command that deletes one prompt, so this is a move
+// that transfers nothing, because the destination skips the chunks that it has.
+func (op *operation) sendDelete(ctx context.Context, f *registry.EventFinish) {
+	c := op.command
+	if err := op.execution.CheckDeletes(); err != nil {
+		f.Detail = err.Error()
+	} else {
+		copied := c.tokens()[:min(f.NumTokens, int64(len(c.tokens())))]
+		deleted := finishOf(c, op.sendAll(ctx, moveStep(op.tasks, cpuBackend, copied, false)))
+		f.Workers, f.Detail = deleted.Workers, deleted.Detail
+	}
+	if f.Detail != "" {
+		f.State, f.Cause, f.NumTokens = registry.EventPartial, string(CausePartial), 0
+		f.Detail = fmt.Sprintf("the chunks were copied to instance %q, but %q may still have them: %s",
+			c.Dest.Instance, c.Source.Instance, f.Detail)
+	}
+}
+
+// moveStep returns the tasks for one message of a move.
+func moveStep(tasks []task, from string, tokens []lmcache.Token, keep bool) []task {
 	step := slices.Clone(tasks)
 	for i, t := range tasks {
 		msg := *t.msg.(*lmcache.MoveWorkerMsg)
-		msg.WorkerEventID, msg.Tokens, msg.Copy = "Move"+newWorkerEventID(t.worker.Worker), &tokens, &keep
+		msg.WorkerEventID = "Move" + newWorkerEventID(t.worker.Worker)
+		msg.OldPosition, msg.Tokens, msg.Copy = from, &tokens, &keep
 		step[i].msg = &msg
 	}
 	return step
 }
 
-// arrival describes the chunks that the destination of a move is expected to report.
-type arrival struct {
-	executor *Executor
-	command  *Command
-	tokens   int                   // length of the copied prefix
-	partners []registry.WorkerInfo // the destination's workers that were sent chunks, as they were before the copy
-	began    time.Time
-	last     func(n int) (registry.Key, bool) // nil until the prompt is found in the index
-	keys     []registry.Key                   // set by findKeys
+// countOnSource returns the largest number of the keys that a rank holds in the source location.
+func (op *operation) countOnSource(keys []registry.Key) (n int64) {
+	for _, t := range op.tasks {
+		n = max(n, int64(len(op.held(streamOf(t.source, op.command.Source.Location), keys))))
+	}
+	return n
 }
 
-// maxCheckedChunks limits the keys that confirm a move, because KeysOf hashes the whole prefix for each. A longer
-// prompt is checked at even intervals, including both ends.
-const maxCheckedChunks = 256
-
-// findKeys computes the keys of the copied chunks, once the index has the prompt at either engine.
-func (a *arrival) findKeys() {
-	for _, instance := range []string{a.command.Source.Instance, a.command.Dest.Instance} {
-		if a.last == nil {
-			a.last = a.executor.promptKeys(a.command, instance)
-		}
+// heldByPartners returns, for each task, the prompt's chunks in the CPU cache of its destination.
+func (op *operation) heldByPartners() (held [][]registry.Key) {
+	for _, t := range op.tasks {
+		held = append(held, op.held(streamOf(t.partner, cpuBackend), op.chunks.keys))
 	}
-	if a.last == nil || a.keys != nil {
-		return
-	}
-	size := firstChunkEnd(a.last, a.tokens)
-	step := size * (1 + (a.tokens-1)/size/maxCheckedChunks)
-	for end := size; end < a.tokens+step; end += step {
-		if key, ok := a.last(min(end, a.tokens)); ok {
-			a.keys = append(a.keys, key)
-		}
-	}
+	return held
 }
 
-// isReported reports whether every partner holds the chunks. If their keys are unknown, or the partner's index may be
-// stale, it requires cache events that are newer than the copy.
-func (a *arrival) isReported() bool {
-	reg, location := a.executor.opts.Registry(), a.command.Dest.Location
-	a.findKeys()
-	known := len(a.keys) > 0
-	if !known && time.Since(a.began) < min(eventLag, a.command.Deadline/2) { // The source may just have stored it.
-		return false
+// markMoved marks the chunks that a move has made unevictable: those that are left in the source's CPU cache, and
+// those that are new on the destination. before is the earlier result of heldByPartners.
+func (op *operation) markMoved(before [][]registry.Key) {
+	mark := func(w registry.WorkerInfo, except []registry.Key) {
+		stream := streamOf(w, cpuBackend)
+		except = append(op.marked(stream, registry.MarkMoved), except...)
+		op.changeMarks(stream, registry.MarkMoved, without(op.held(stream, op.chunks.keys), except), 1)
 	}
-	for _, partner := range a.partners {
-		current, _ := reg.Worker(partner.WorkerRef)
-		before, now := locationOf(partner, location), locationOf(current, location)
-		// A full cache evicts as many chunks as it admits.
-		hasAdmitted := now.Keys > before.Keys || now.Keys == before.Keys && now.NextSeq > before.NextSeq
-		if (!known || now.Lossy) && !hasAdmitted {
-			return false
-		}
-		stream := registry.StreamRef{WorkerRef: partner.WorkerRef, Location: location}
-		for _, key := range a.keys {
-			if !slices.Contains(reg.Holders(key), stream) {
-				return false
-			}
+	for i, t := range op.tasks {
+		mark(t.source, nil)
+		if t.partner.WorkerRef != t.source.WorkerRef {
+			mark(t.partner, before[i])
 		}
 	}
-	return true
 }

@@ -6,7 +6,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -100,6 +99,7 @@ func TestMove_DeletesOnlyAfterTheDestinationReports(t *testing.T) {
 }
 
 // Chunks that the destination reported before the copy prove nothing if the keys are unknown or events were lost.
+// The move succeeds with a warning, and deletes nothing.
 func TestMove_DistrustsEarlierReports(t *testing.T) {
 	for name, key := range map[string]registry.Key{"unknown profile": 99, "lossy index": 4} {
 		t.Run(name, func(t *testing.T) {
@@ -109,14 +109,12 @@ func TestMove_DistrustsEarlierReports(t *testing.T) {
 				f.admit("a", 0, cpu, key)
 				f.admit("b", 0, cpu, key)
 				if name == "lossy index" {
-					stream := registry.StreamRef{WorkerRef: workerRef("b", 0), Location: cpu}
-					for _, seq := range []int64{0, 5} {
-						ops := registry.Ops{Stream: stream, Keys: []registry.Key{key}, Numbered: true, First: seq}
-						f.commitBatch(1, func(b *fsm.Batch) { b.Ops(ops) })
-					}
+					f.loseEvent("b")
 				}
-				f.wantFailure(moveOf("a", "b", 256), registry.EventFailed, CauseNotArrived, "keeps them")
-				source.wantRequests(t, 1)
+				wantWarnings(t, f.wantDone(moveOf("a", "b", 256), 4), "cannot confirm", `"a" keeps the prompt`)
+				if got, want := source.copyFlags(), []bool{true}; !slices.Equal(got, want) {
+					t.Errorf("got copy flags %v, want %v", got, want)
+				}
 			})
 		})
 	}

@@ -28,8 +28,9 @@ func processOf(w registry.WorkerInfo) process {
 type task struct {
 	worker process
 	msg    lmcache.Message
-	stores bool // the worker has held chunks since it registered
 
+	// The workers as they were before the command was sent.
+	source  registry.WorkerInfo
 	partner registry.WorkerInfo // the destination worker of a move
 }
 
@@ -72,7 +73,7 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 	}
 	tasks := make([]task, len(source))
 	for i, w := range source {
-		t := task{worker: processOf(w), stores: w.Stores}
+		t := task{worker: processOf(w), source: w}
 		rank, at := strconv.FormatInt(w.Worker, 10), c.Source.Location
 		switch known, fresh := "Worker"+rank+c.EventID, newWorkerEventID(w.Worker); c.Kind {
 		case registry.CommandClear:
@@ -119,7 +120,8 @@ func destinations(r *registry.Registry, c *Command, source []registry.WorkerInfo
 	for i, w := range dest {
 		if w.PeerInitURL == nil && !w.Unregistered {
 			return nil, planErrorf("no_p2p", "worker %d of instance %q has no destination: "+
-				"worker %d of instance %q registered without a peer_init_url; enable P2P there",
+				"worker %d of instance %q registered without a peer_init_url; set enable_p2p there, "+
+				"and restart it",
 				source[i].Worker, c.Source.Instance, w.Worker, c.Dest.Instance)
 		}
 	}

@@ -76,35 +76,44 @@ func (l *workerQueues) blocker(mine ticket, workers []process) ticket {
 	return nil
 }
 
-// acquireWorkers waits for exclusive use of a command's workers. It returns a new plan, because a worker may have
+// acquireWorkers waits for exclusive use of the command's workers. It then plans again, because a worker may have
 // restarted during the wait, possibly at another address. The new process is available even if the old process still
-// hangs. Unless there is an error, the caller must call release.
-func (e *Executor) acquireWorkers(termCtx context.Context, c *Command, tasks []task) (_ []task, release func(),
-	err error) {
+// hangs. The caller must call releaseWorkers, also after an error.
+func (op *operation) acquireWorkers(termCtx context.Context) error {
+	e, c := op.executor, op.command
 	ctx, cancel := context.WithTimeout(termCtx, c.Deadline)
 	defer cancel()
 	for {
-		workers := workersOf(tasks)
+		workers := workersOf(op.tasks)
 		unchanged := func() bool { return e.workersUnchanged(c.Source.Instance, workers) }
-		release, free := e.queues.acquire(ctx, workers, unchanged)
+		var free bool
+		op.release, free = e.queues.acquire(ctx, workers, unchanged)
 		again, err := plan(e.opts.Registry(), c)
-		if free && termCtx.Err() == nil && err == nil && slices.Equal(workersOf(again), workers) {
-			return again, release, nil
-		}
-		release()
 		switch {
 		case termCtx.Err() != nil:
-			return nil, nil, ErrNotLeading
+			return ErrNotLeading
 		case !free && ctx.Err() != nil:
-			return nil, nil, fmt.Errorf("the workers of instance %q were busy with earlier commands for %s: %w",
+			return fmt.Errorf("the workers of instance %q were busy with earlier commands for %s: %w",
 				c.Source.Instance, c.Deadline, ErrBusy)
 		case err != nil:
-			return nil, nil, err
-		case !slices.Equal(refsOf(again), refsOf(tasks)):
-			return nil, nil, planErrorf("ranks", "the workers of instance %q changed while the %s command waited for "+
+			return err
+		case !slices.Equal(refsOf(again), refsOf(op.tasks)):
+			return planErrorf("ranks", "the workers of instance %q changed while the %s command waited for "+
 				"them: send it again with a new event id", c.Source.Instance, c.Kind)
 		}
-		tasks = again
+		op.tasks = again
+		if free && slices.Equal(workersOf(again), workers) {
+			return nil
+		}
+		op.releaseWorkers()
+	}
+}
+
+// releaseWorkers leaves the workers' queues, if the command is in them.
+func (op *operation) releaseWorkers() {
+	if op.release != nil {
+		op.release()
+		op.release = nil
 	}
 }
 

@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvctrl/kvctrl/lmcache"
@@ -14,20 +16,31 @@ import (
 )
 
 // mapConcurrently calls do concurrently for all items, and returns the results in input order. do must enforce its own
-// deadline.
+// deadline. If it panics, so does mapConcurrently, once all calls have ended.
 func mapConcurrently[T, R any](items []T, do func(T) R) []R {
 	results := make([]R, len(items))
 	var wg sync.WaitGroup
+	var panicked atomic.Value
 	for i, item := range items {
-		wg.Go(func() { results[i] = do(item) })
+		wg.Go(func() {
+			defer func() {
+				if p := recover(); p != nil {
+					panicked.Store(fmt.Sprintf("%v\n%s", p, debug.Stack()))
+				}
+			}()
+			results[i] = do(item)
+		})
 	}
 	wg.Wait()
+	if p := panicked.Load(); p != nil {
+		panic(p)
+	}
 	return results
 }
 
-// sendAll sends each task to its worker, and returns the combined result.
-func (e *Executor) sendAll(ctx context.Context, c *Command, tasks []task) registry.EventFinish {
-	return finishOf(c, mapConcurrently(tasks, func(t task) workerResult { return e.send(ctx, c.Deadline, t) }))
+// sendAll sends each task to its worker, and returns the results in the same order.
+func (op *operation) sendAll(ctx context.Context, tasks []task) []workerResult {
+	return mapConcurrently(tasks, func(t task) workerResult { return op.executor.send(ctx, op.command.Deadline, t) })
 }
 
 // send sends a task to its worker and waits for the response. ctx ends at the deadline, or when leadership is lost.
@@ -35,7 +48,7 @@ func (e *Executor) send(ctx context.Context, deadline time.Duration, t task) wor
 	began := e.opts.Now()
 	reply, err := e.opts.Dialer.Ask(ctx, t.worker.addr, lmcache.Append(nil, t.msg))
 	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
-	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.stores}
+	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.source.Stores}
 	if err == nil {
 		a.parseReply(t.msg, reply)
 		return a

@@ -55,32 +55,50 @@ func commandTokens(v rest.Value) (*[]lmcache.Token, error) {
 	return &tokens, nil
 }
 
-// command makes a mutation from a command.
-func (s *Server) command(kind registry.CommandKind) replica.Mutator {
-	return func(t replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
-		c, err := commandOf(kind, vs)
-		if err != nil {
-			return nil, err
-		}
-		c.Deadline, c.Detach = t.Timeout, !t.Wait
-		m := &replica.Mutation{What: fmt.Sprintf("%s on instance %q", c.Kind, c.Source.Instance),
-			Longest: s.commandWait(c)}
-		c.EventID = s.AssignOperationID(m, t, c.EventID, executor.NewEventID(c.Kind))
-		m.Act = func(ctx context.Context) (int, any, error) {
-			ev, err := s.opts.Executor.Do(ctx, resolveLocations(s.opts.State.Registry(), c))
-			return responseOf(c, ev, err)
-		}
-		m.Recorded = func() (status int, body any, known bool, err error) {
-			reg := s.opts.State.Registry()
-			ev, known, err := executor.Recorded(reg, resolveLocations(reg, c))
-			if !known {
-				return 0, nil, false, nil
-			}
-			status, body, err = responseOf(c, ev, err)
-			return status, body, true, err
-		}
-		return m, nil
+// commandRequest is a validated request for a command. Its methods are the steps of a replica.Mutation.
+type commandRequest struct {
+	server  *Server
+	command executor.Command
+}
+
+// commandEndpoint handles the requests for one kind of command.
+type commandEndpoint struct {
+	server *Server
+	kind   registry.CommandKind
+}
+
+// parse converts a request to a mutation, which the replica then executes or forwards to the leader.
+func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
+	c, err := commandOf(e.kind, vs)
+	if err != nil {
+		return nil, err
 	}
+	c.Deadline, c.Detach = opts.Timeout, !opts.Wait
+	m := &replica.Mutation{
+		What: fmt.Sprintf("%s on instance %q", c.Kind, c.Source.Instance), Longest: e.server.commandWait(c),
+	}
+	c.EventID = e.server.AssignOperationID(m, opts, c.EventID, executor.NewEventID(c.Kind))
+	request := commandRequest{server: e.server, command: c}
+	m.Act, m.Recorded = request.execute, request.recorded
+	return m, nil
+}
+
+// execute runs the command on the leader.
+func (r commandRequest) execute(ctx context.Context) (status int, body any, err error) {
+	opts := &r.server.opts
+	ev, err := opts.Executor.Do(ctx, resolveLocations(opts.State.Registry(), r.command))
+	return responseOf(r.command, ev, err)
+}
+
+// recorded returns the command's result from this replica's state, if it has one.
+func (r commandRequest) recorded() (status int, body any, known bool, err error) {
+	reg := r.server.opts.State.Registry()
+	ev, known, err := executor.Recorded(reg, resolveLocations(reg, r.command))
+	if !known {
+		return 0, nil, false, nil
+	}
+	status, body, err = responseOf(r.command, ev, err)
+	return status, body, true, err
 }
 
 // responseOf converts the executor's result for a command to a response. A detached command is accepted as soon as it
@@ -94,15 +112,25 @@ func responseOf(c executor.Command, ev registry.Event, err error) (status int, b
 	case err != nil:
 		return 0, nil, err
 	case c.Detach:
-		return http.StatusAccepted, map[string]string{"event_id": ev.ID}, nil
+		return http.StatusAccepted, accepted{EventID: ev.ID, Warnings: c.Caveats()}, nil
 	}
-	return http.StatusOK, outcome{EventID: ev.ID, NumTokens: ev.NumTokens}, nil
+	return http.StatusOK, outcome{
+		EventID: ev.ID, NumTokens: ev.NumTokens, Remaining: ev.Remaining, Warnings: ev.Warnings,
+	}, nil
 }
 
-// outcome returns the response to a command in LMCache's format.
+// outcome is the response to a command. The first two fields are LMCache's.
 type outcome struct {
-	EventID   string `json:"event_id"`
-	NumTokens int64  `json:"num_tokens"`
+	EventID   string   `json:"event_id"`
+	NumTokens int64    `json:"num_tokens"`
+	Remaining int64    `json:"remaining_chunks,omitempty"`
+	Warnings  []string `json:"warnings,omitempty"`
+}
+
+// accepted is the response to a detached command.
+type accepted struct {
+	EventID  string   `json:"event_id"`
+	Warnings []string `json:"warnings,omitempty"`
 }
 
 // commandWait is the longest wait for a command's outcome: earlier commands may keep the
@@ -213,6 +241,8 @@ var (
 	_ = rest.Define("ranks", rest.ErrorClass{Status: 409})
 	_ = rest.Define("no_p2p", rest.ErrorClass{Status: 409})
 	_ = rest.Define("same_place", rest.ErrorClass{Status: 409})
+	_ = rest.Define("compressed", rest.ErrorClass{Status: 409})
+	_ = rest.Define("no_room", rest.ErrorClass{Status: 409})
 	_ = rest.Define("no_location", rest.ErrorClass{Status: 404})
 	_ = rest.Define("unregistered", rest.ErrorClass{Status: 409})
 	_ = rest.Define("unverified", rest.ErrorClass{Status: 409})
@@ -241,7 +271,7 @@ func problemOf(err error) *rest.Problem {
 		if _, known := rest.Kinds[p.Code]; !known {
 			p.Code = codeWorkerError
 		}
-		p.Detail, p.More = failed.Error(), replica.FailedEvent(failed.Event)
+		p.Detail, p.More = replica.DetailOf(failed.Event), replica.FailedEvent(failed.Event)
 	case errors.Is(err, executor.ErrBusy):
 		p.Code = rest.CodeBusy
 	case errors.Is(err, executor.ErrOutcomeUnknown):

@@ -23,11 +23,14 @@ func (s *Server) routeTable() []replica.Route {
 		{Method: "POST", Path: "/lookup", Role: access.Read, Handle: s.lookup, Quick: s.quickLookup,
 			Summary: "Find the instances that hold a prefix of a prompt, best match first",
 			Body:    bodyLookup, Params: replica.ReadParams, Answer: "Lookup", Errors: read},
-		s.commandRoute(registry.CommandClear, bodyClear, "Remove all chunks from an instance's location"),
-		s.commandRoute(registry.CommandPin, bodyPin, "Protect a prompt's chunks from eviction"),
-		s.commandRoute(registry.CommandCompress, bodyCompress, "Compress a prompt's chunks in place"),
-		s.commandRoute(registry.CommandDecompress, bodyCompress, "Decompress a prompt's chunks in place"),
-		s.commandRoute(registry.CommandMove, bodyMove, "Move or copy a prompt's chunks between instances"),
+		s.commandRoute("/clear", registry.CommandClear, bodyClear, "Remove all chunks from an instance's location"),
+		s.commandRoute("/pin", registry.CommandPin, bodyPin, "Protect a prompt's chunks from eviction"),
+		s.commandRoute("/compress", registry.CommandCompress, bodyCompress,
+			"Compress a prompt's chunks in place; until they are decompressed, loading them crashes the engine"),
+		s.commandRoute("/decompress", registry.CommandDecompress, bodyCompress,
+			"Decompress a prompt's chunks in place"),
+		s.commandRoute("/move", registry.CommandMove, bodyMove,
+			"Move or copy a prompt's chunks to another instance, which cannot evict them until it restarts"),
 		{Method: "POST", Path: "/health", Role: access.Read, Fields: s.health,
 			Summary: "Run a health check on every worker of an instance",
 			Body:    bodyHealth, Params: []string{"timeout"}, Answer: "Health", Errors: []int{400, 413, 422, 503, 504}},
@@ -80,8 +83,8 @@ func (s *Server) routeTable() []replica.Route {
 }
 
 // commandRoute is the endpoint of one of LMCache's commands.
-func (s *Server) commandRoute(kind registry.CommandKind, body rest.Schema, summary string) replica.Route {
-	return replica.Route{Method: "POST", Path: "/" + string(kind), Mutate: s.command(kind), Summary: summary,
+func (s *Server) commandRoute(path string, kind registry.CommandKind, body rest.Schema, summary string) replica.Route {
+	return replica.Route{Method: "POST", Path: path, Mutate: commandEndpoint{s, kind}.parse, Summary: summary,
 		Body: body, Params: []string{"wait", "timeout"}, Answer: "Outcome",
 		Errors: []int{400, 404, 409, 413, 422, 502, 503, 504}}
 }
@@ -109,7 +112,7 @@ var bodyDiagnose = rest.Schema{
 // fieldEventID is kvctrl's own field in every command.
 var fieldEventID = rest.Field{Name: "event_id", Kind: rest.KindString, Nullable: true, MaxChars: executor.MaxEventID,
 	Doc: "Idempotency key: reusing an ID returns the outcome of the first command and sends nothing to the workers. " +
-		"Default: generated."}
+		"The response then has the header Idempotent-Replayed. Default: generated."}
 
 // What most commands act on.
 var (

@@ -22,6 +22,7 @@ const probeWaitTimeout = 200 * time.Millisecond
 func (s *Server) lookup(m *lmcache.BatchedP2PLookupMsg) responder {
 	asker, keys := worker(m.InstanceID, m.WorkerID), toKeys(nil, m.Hashes)
 	s.recordContact(asker, micros(s.opts.Now()), false)
+	s.opts.State.Registry().RecordP2PLookup(asker)
 	return func(context.Context) lmcache.Message {
 		until := time.Now().Add(s.probeWait)
 		layout := s.bestPeer(until, asker, keys)

@@ -165,7 +165,9 @@ func parseProblem(body []byte) *rest.Problem {
 // contacted.
 func copyResponse(resp *http.Response, body []byte) *bufferedResponse {
 	header := http.Header{}
-	for _, name := range []string{"Content-Type", "Retry-After", "Allow", rest.HeaderIndex, rest.HeaderStaleness} {
+	for _, name := range []string{
+		"Content-Type", "Retry-After", "Allow", rest.HeaderIndex, rest.HeaderStaleness, HeaderReplayed,
+	} {
 		if v := resp.Header.Values(name); len(v) > 0 {
 			header[name] = v
 		}

@@ -52,6 +52,8 @@ type Mutation struct {
 	Longest time.Duration
 	// leaderWait is how long the mutation waits while the cluster has no leader.
 	leaderWait time.Duration
+	// replayed is true if the client's operation ID was already in use when the request arrived.
+	replayed bool
 	// Repeats is true if the mutation is idempotent, and may therefore be retried after an unknown outcome.
 	Repeats bool
 	// DoneIf is an optional error code. If a retry after an unknown outcome fails with this code, the earlier
@@ -87,15 +89,32 @@ func jsonResponse(status int, body any) (*bufferedResponse, error) {
 	return &bufferedResponse{status: status, header: http.Header{"Content-Type": {"application/json"}}, body: b}, err
 }
 
+// HeaderReplayed marks a response with the result of an earlier request that had the same operation ID.
+const HeaderReplayed = "Idempotent-Replayed"
+
 // writeMutationResponse writes a mutation's response, or returns err if it is not nil. The replica headers are
 // refreshed first, so that a read with the returned index as min_index observes the mutation on any replica.
-func (s *Server) writeMutationResponse(w http.ResponseWriter, response *bufferedResponse, err error) error {
+func (s *Server) writeMutationResponse(w http.ResponseWriter, m *Mutation, response *bufferedResponse,
+	err error) error {
 	s.SetReplicaHeaders(w.Header())
+	if m.replayed && s.isResult(response, err) {
+		w.Header().Set(HeaderReplayed, "true")
+	}
 	if err == nil {
 		maps.Copy(w.Header(), response.header)
 		s.Write(w, response.status, response.header.Get("Content-Type"), response.body)
 	}
 	return err
+}
+
+// isResult reports whether a response or an error is the result of an operation, as opposed to a refusal of the request.
+// A forwarded error already has the leader's HeaderReplayed.
+func (s *Server) isResult(response *bufferedResponse, err error) bool {
+	if err == nil {
+		return response.status < http.StatusBadRequest
+	}
+	_, failed := s.Explain(err).More.(FailedEvent)
+	return failed
 }
 
 // mutationHandler returns the handler for client requests to a route with a Mutator.
@@ -109,7 +128,7 @@ func (s *Server) mutationHandler(rt Route) rest.Handler {
 				}
 			}
 			response, err := s.executeOnLeader(r, rt, m, body)
-			return s.writeMutationResponse(w, response, err)
+			return s.writeMutationResponse(w, m, response, err)
 		})
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"math"
 	"net/http"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gorilla/mux"
@@ -62,10 +63,11 @@ type FailedEvent registry.Event
 // MarshalJSON is part of json.Marshaler.
 func (e FailedEvent) MarshalJSON() ([]byte, error) {
 	return rest.PlainJSON(struct {
-		EventID string       `json:"event_id,omitempty"`
-		Status  string       `json:"status,omitempty"`
-		Workers []WorkerPart `json:"workers,omitempty"`
-	}{EventID: e.ID, Status: string(e.State), Workers: PartsOf(e.Workers)})
+		EventID  string       `json:"event_id,omitempty"`
+		Status   string       `json:"status,omitempty"`
+		Workers  []WorkerPart `json:"workers,omitempty"`
+		Warnings []string     `json:"warnings,omitempty"`
+	}{EventID: e.ID, Status: string(e.State), Workers: PartsOf(e.Workers), Warnings: e.Warnings})
 }
 
 // AssignOperationID makes m an idempotent operation and returns its ID. The ID is clientID if the client sent one,
@@ -75,6 +77,8 @@ func (s *Server) AssignOperationID(m *Mutation, opts RequestOptions, clientID, n
 	id = cmp.Or(clientID, opts.EventID, newID)
 	if clientID == "" {
 		m.EventID = id
+	} else {
+		_, m.replayed = s.Operation(id)
 	}
 	m.Repeats = true
 	m.Open = func(code rest.Code, running bool, detail string) error {
@@ -101,13 +105,25 @@ type Event struct {
 	Created     registry.Micros      `json:"created_us"`
 	Finished    registry.Micros      `json:"finished_us"`
 	Workers     []WorkerPart         `json:"workers"`
+	Remaining   int64                `json:"remaining_chunks,omitempty"`
+	Warnings    []string             `json:"warnings,omitempty"`
+}
+
+// DetailOf returns an operation's detail for users. It rewords that of an interrupted command, which cannot change in
+// the replicated state.
+func DetailOf(e registry.Event) string {
+	if strings.HasSuffix(e.Detail, "may have done it: look before you send it again") {
+		return "the leader was lost while the command ran, so it may or may not have taken effect"
+	}
+	return e.Detail
 }
 
 // toEvent converts an operation's replicated record to its JSON form.
 func toEvent(e registry.Event) Event {
 	row := Event{
 		ID: e.ID, Kind: e.Kind, Status: e.State, Source: e.Source, NumTokens: e.NumTokens, Confirmed: e.Confirmed,
-		Detail: e.Detail, Created: e.Created, Finished: e.Finished, Workers: PartsOf(e.Workers),
+		Detail: DetailOf(e), Created: e.Created, Finished: e.Finished, Workers: PartsOf(e.Workers),
+		Remaining: e.Remaining, Warnings: e.Warnings,
 	}
 	if e.Kind == registry.CommandMove {
 		row.Destination = &e.Dest

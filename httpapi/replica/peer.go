@@ -69,7 +69,7 @@ func (s *Server) forwardedMutationHandler(rt Route) rest.Handler {
 			}
 			defer s.mutations.Leave()
 			response, err := s.executeLocally(ctx, m, time.Now().Add(remainingTime(r, m.Longest)))
-			return s.writeMutationResponse(w, response, err)
+			return s.writeMutationResponse(w, m, response, err)
 		})
 	}
 }

@@ -25,6 +25,29 @@ var (
 		Cause:  "Two engines share an instance ID and overwrite each other's entries",
 		Remedy: "give each engine its own lmcache_instance_id, and restart them",
 	})
+	CacheNotStarted = Workers.define(Type{
+		Code: "cache_not_started", Severity: Urgent,
+		Cause: "An engine has stored nothing and fails its health check, 45 s or more after it registered",
+		Remedy: "unless it is still starting, search its log for 'degraded mode', fix the cause and restart it; " +
+			"with enable_p2p, it needs the Python package nixl",
+	})
+	AsyncLoading = Workers.define(Type{
+		Code: "async_loading", Severity: Urgent,
+		Cause:  "An engine sends P2P lookups, so it uses [asynchronous loading](in-process.md#known-lmcache-bugs)",
+		Remedy: "remove enable_async_loading from its LMCache settings, and restart it",
+	})
+	CompressedPrompts = Workers.define(Type{
+		Code: "compressed_prompts", Severity: Urgent,
+		Cause: "An engine holds compressed chunks, and crashes if a request loads one",
+		Remedy: "keep those prompts away from it until you run kvctrld decompress NAME with the same tokens, or " +
+			"kvctrld clear NAME",
+	})
+	FilledByMoves = Workers.define(Type{
+		Code: "filled_by_moves", Severity: Urgent,
+		NoticeIf: "the cache is not known to be full",
+		Cause:    "Most chunks in an engine's CPU cache, and at least 16, were part of a move and cannot be evicted",
+		Remedy:   "restart the engine before moves fill its max_local_cpu_size, or it stops caching",
+	})
 	Syncing = Workers.define(Type{
 		Code: "syncing", Severity: Urgent,
 		NoticeIf: "no sync has failed",

@@ -155,19 +155,18 @@ func (f *Finder) probeUnused(l *lookup, unused []*candidate) {
 	}
 }
 
-// Keys computes a prompt's chunk keys with the hash profile and chunk size of one instance.
+// Keys are a prompt's chunk keys with the hash profile and chunk size of one instance.
 type Keys struct {
 	candidate *candidate
-	tokens    []int64
+	numTokens int
+	keys      []registry.Key // including that of a partial last chunk
 }
 
 // KeysOf returns the Keys for a candidate under which the instance currently holds the prompt's first chunk. It
 // prefers the candidate with which the instance was last found, then the candidates in use, then the unused ones. It
 // returns false if no candidate matches.
 //
-// Ownership: the result retains tokens, so the caller must not modify the slice while it uses the result.
-//
-// Cost: one hash of the first chunk per candidate tried.
+// Cost: one hash of the first chunk per candidate tried, and one of the prompt.
 func (f *Finder) KeysOf(reg *registry.Registry, instance string, tokens []int64) (Keys, bool) {
 	if len(tokens) == 0 || instance == "" {
 		return Keys{}, false
@@ -181,7 +180,7 @@ func (f *Finder) KeysOf(reg *registry.Registry, instance string, tokens []int64)
 	}
 	for _, c := range slices.Concat(lastUsed, sets.inUse, sets.unused) {
 		if reg.HeldBy(l.firstKey(c), instance) {
-			return Keys{candidate: c, tokens: tokens}, true
+			return c.keysOf(tokens), true
 		}
 	}
 	return Keys{}, false
@@ -189,19 +188,24 @@ func (f *Finder) KeysOf(reg *registry.Registry, instance string, tokens []int64)
 
 // Last returns the key of the last chunk that ends within the first n tokens. A partial chunk counts only at the end
 // of the prompt. Last returns false if there is no such chunk.
-//
-// Cost: hashes up to n tokens.
 func (k Keys) Last(n int) (key registry.Key, ok bool) {
-	if k.candidate == nil || n <= 0 {
+	switch {
+	case len(k.keys) == 0:
+		return 0, false
+	case n >= k.numTokens:
+		return k.keys[len(k.keys)-1], true
+	case n < k.candidate.size:
 		return 0, false
 	}
-	if n < len(k.tokens) {
-		n -= n % k.candidate.size // only the prompt's last chunk may be short
+	return k.keys[n/k.candidate.size-1], true
+}
+
+func (c *candidate) keysOf(tokens []int64) Keys {
+	k := Keys{candidate: c, numTokens: len(tokens)}
+	h := c.acquireHasher(tokens)
+	defer c.releaseHasher(h)
+	for key, _, more := h.Next(); more; key, _, more = h.Next() {
+		k.keys = append(k.keys, registry.Key(key))
 	}
-	h := k.candidate.acquireHasher(k.tokens[:min(n, len(k.tokens))])
-	defer k.candidate.releaseHasher(h)
-	for next, _, more := h.Next(); more; next, _, more = h.Next() {
-		key, ok = registry.Key(next), true
-	}
-	return key, ok
+	return k
 }

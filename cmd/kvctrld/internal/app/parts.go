@@ -213,7 +213,7 @@ func (p *process) registeredInstances() (all []podmap.Instance) {
 func (p *process) addController() error {
 	exec, err := executor.New(executor.Options{
 		Log: p.node, Registry: p.state.Registry, Deadline: p.WorkerDeadline,
-		Logger: p.log.Named("executor"),
+		Logger: p.log.Named("executor"), Panics: p.panics,
 		KeysOf: func(r *registry.Registry, instance string, tokens []int64) (func(int) (registry.Key, bool), bool) {
 			keys, ok := p.prompts.KeysOf(r, instance, tokens)
 			return keys.Last, ok
@@ -268,7 +268,8 @@ func (p *process) addController() error {
 	p.disconnects = append(p.disconnects, workers.DisconnectWorkers)
 	p.rest = append(p.rest, rest.Server)
 	p.peers["/rest/"], p.peers["/ingest/"] = rest.PeerHandler(), workers.PeerHandler()
-	p.tasks = append(p.tasks, cluster.LeaderTask{Name: "executor", Run: exec.Lead},
+	p.tasks = append(p.tasks, exec.LeaderTasks()...)
+	p.tasks = append(p.tasks,
 		ingest.LivenessTask(ingest.LivenessOptions{
 			Log: p.node, State: p.state, Heard: workers.TakeHeard, PutBack: workers.PutBackHeard, Gone: workers.Gone,
 			HealthCheckInterval: p.HealthCheckInterval, WorkerTimeout: p.WorkerTimeout, SyncTimeout: p.SyncTimeout,

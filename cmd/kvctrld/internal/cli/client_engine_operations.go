@@ -92,7 +92,17 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 	result, err := decodeResponse[struct {
 		OperationID string `json:"event_id"`
 		Tokens      int64  `json:"num_tokens"`
+		Remaining   int64  `json:"remaining_chunks"`
+		Warnings    []string
 	}](response, err)
+	defer func() { // after the result
+		for _, warning := range append(result.Warnings, asResponseError(err).warnings...) {
+			warnf(c.Command, "%s", warning)
+		}
+	}()
+	if c.Name() == "move" && result.Remaining > 0 {
+		pastTense = "copied"
+	}
 	if err == nil && op.wait && result.Tokens == 0 && tokens != nil {
 		return fmt.Errorf("%s 0 tokens (operation %s): %s",
 			pastTense, result.OperationID, c.explainNoEffect(tokens, body))

@@ -25,9 +25,10 @@ var errTimeout = fmt.Errorf("%w", errNoResponse)
 
 // responseError is an HTTP response whose status is not 2xx.
 type responseError struct {
-	status int    // HTTP status code
-	detail string // error message for the user
-	code   string // machine-readable error code, such as "no_leader"; "" if the server sent none
+	status   int      // HTTP status code
+	detail   string   // error message for the user
+	code     string   // machine-readable error code, such as "no_leader"; "" if the server sent none
+	warnings []string // of a failed operation
 }
 
 func (e *responseError) Error() string {
@@ -101,11 +102,12 @@ func unknownOutcomeError(operationID any, err error) error {
 func parseErrorResponse(status int, body []byte) error {
 	respErr := &responseError{status: status, detail: strings.TrimSpace(string(body))}
 	var parsed struct {
-		Detail json.RawMessage `json:"detail"`
-		Code   string          `json:"code"`
+		Detail   json.RawMessage `json:"detail"`
+		Code     string          `json:"code"`
+		Warnings []string        `json:"warnings"`
 	}
 	if json.Unmarshal(body, &parsed) == nil && len(parsed.Detail) > 0 {
-		respErr.code = parsed.Code
+		respErr.code, respErr.warnings = parsed.Code, parsed.Warnings
 		respErr.detail = formatErrorDetail(parsed.Detail)
 	}
 	if respErr.detail == "" {

@@ -125,6 +125,9 @@ func printOperation(w io.Writer, response operationResponse) {
 		rowf(w, "instance %s has reported the chunks", op.Destination.Instance)
 	}
 	rowf(w, "created %s, took %s", formatTimestamp(int64(op.Created)), formatOperationDuration(op))
+	for _, warning := range op.Warnings {
+		rowf(w, "warning: %s", warning)
+	}
 	if response.Purge != nil {
 		printFindings(w, "obstacle", response.Purge.Obstacles)
 		printFindings(w, "warning", response.Purge.Warnings)

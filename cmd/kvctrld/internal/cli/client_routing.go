@@ -161,13 +161,18 @@ func (c *clientCommand) postQuery(plane replica.Plane, path string, body any) ([
 // idempotency key: the request can then fail over, and errors name the operation if it exists or may exist.
 func (c *clientCommand) mutate(plane replica.Plane, method, path string, body map[string]any) ([]byte, error) {
 	operationID := body["event_id"]
+	var replayed bool
 	response, err := c.send(restRequest{
 		plane:      plane,
 		method:     method,
 		path:       path,
 		body:       body,
 		idempotent: operationID != nil,
+		replayed:   &replayed,
 	})
+	if replayed && c.Flags().Changed("event-id") { // A generated ID repeats only in this command's own retries.
+		warnf(c.Command, "operation %q was not run again; this is its earlier result", operationID)
+	}
 	if err == nil && !json.Valid(response) { // The response may be a proxy's HTML page.
 		err = fmt.Errorf("%w: unexpected response: %.200q", errNoResponse, response)
 	}

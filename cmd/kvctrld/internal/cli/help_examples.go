@@ -139,7 +139,7 @@ kvctrld workers vllm-0`,
 	"move": `
 kvctrld move mp-1 mp-2 --tokens @prompt.json
 
-# Copy between in-process engines, keeping the chunks on the source
+# Copy between in-process engines. Neither can evict the chunks until it restarts
 kvctrld move vllm-0 vllm-1 --tokens @prompt.json --copy`,
 
 	"pin": `
@@ -164,6 +164,7 @@ kvctrld pins`,
 kvctrld clear vllm-0`,
 
 	"compress": `
+# Until you decompress it, a request with this prefix crashes the engine
 kvctrld compress vllm-0 --tokens @prompt.json`,
 
 	"decompress": `

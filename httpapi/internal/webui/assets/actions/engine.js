@@ -15,7 +15,7 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
   const clear = { // LMCache cannot clear any other location.
     name: "Clear CPU cache", confirm: "Clear", danger: true,
     describe: () => `Deletes ${plural(chunks.get(cpuLocation), "chunk")} from the CPU memory of ${id} `
-      + `(${plural(workers.length, "worker")}), except chunks that are pinned or in use. `
+      + `(${plural(workers.length, "worker")}), except chunks that are pinned, in use or moved. `
       + "Prompts that need the deleted chunks are recomputed or read from another tier.",
     request: () => ({path: "/clear", body: {instance_id: id, location: cpuLocation}}),
     result: body => `Cleared ${plural(body.num_tokens, "token")}.`,
@@ -37,7 +37,8 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
     name: verb + " to another engine", confirm: verb,
     fields: [{name: "to", label: "Destination", options: targets}],
     describe: ({to}) => `Copies this prompt's chunks from ${location} on ${source} to the CPU memory of ${to}. `
-      + `${source} ${keepsSource ? "keeps" : "then deletes"} its copy.`,
+      + `${source} ${keepsSource ? "keeps" : "then deletes"} its copy. `
+      + `LMCache never evicts moved chunks, so they take memory on ${to} until it restarts.`,
     request: ({to}) => ({
       path: "/move",
       body: {old_position: [source, location], new_position: [to, cpuLocation], tokens, should_copy: keepsSource},
@@ -54,7 +55,8 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
     inPlace("Pin", "Pinned", `Protects ${chunks} from eviction. Since LMCache 0.5.7, a pin lasts until the engine `
       + "restarts. In earlier versions, it expires after the engine's pin_timeout_sec (default: 5 minutes)."),
     ...targets.length ? [transfer("Copy", "Copied", true), transfer("Move", "Moved", false)] : [],
-    inPlace("Compress", "Compressed", `Compresses ${chunks} with CacheGen. The compression is lossy.`, cachegen),
+    inPlace("Compress", "Compressed", `Compresses ${chunks} with CacheGen. The compression is lossy. `
+      + `Until you decompress them, a request with this prefix crashes ${source}.`, cachegen),
     inPlace("Decompress", "Decompressed", `Decompresses ${chunks}.`, cachegen),
   ];
 }

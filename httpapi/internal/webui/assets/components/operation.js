@@ -103,6 +103,7 @@ export function operationResults(operation) {
       : operation.num_tokens > 0 && el("div", amount(operation.num_tokens, operation)),
     showsError && errorOf(operation) && note(errorOf(operation)),
     operation.confirmed === "unconfirmed" && el("div.text-bad", "not confirmed by the destination"),
+    (operation.warnings ?? []).map(warning => note(`Warning: ${warning}`)),
     skipped > 0 && note(`${plural(skipped, "key")} kept on the source: in use, or not confirmed on the destination`),
   ];
 }

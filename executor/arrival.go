@@ -1,0 +1,116 @@
+package executor
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// arrivalTimeout is how long a move waits for the destination's cache events. A worker needs up to 6 s to leave a
+// frozen replica.
+const arrivalTimeout = 10 * time.Second
+
+// verdict is what the index says about the chunks of a transfer, from worst to best.
+type verdict int
+
+const (
+	missing  verdict = iota // the destination has not reported them, and its index has no gaps
+	doubtful                // the index has lost events, or the keys are unknown
+	confirmed
+)
+
+// arrival checks that the destination of a move has the chunks. The source reports success even if it has none.
+type arrival struct {
+	op       *operation
+	tokens   int64                 // length of the transferred prefix
+	partners []registry.WorkerInfo // the workers that should have the chunks, as they were before the transfer
+}
+
+func newArrival(op *operation, transfer registry.EventFinish) *arrival {
+	a := &arrival{op: op, tokens: transfer.NumTokens}
+	for i, w := range transfer.Workers {
+		if w.NumTokens > 0 { // With an MLA model, only rank 0 has chunks.
+			a.partners = append(a.partners, op.tasks[i].partner)
+		}
+	}
+	return a
+}
+
+func (a *arrival) keys() []registry.Key { return a.op.chunks.within(a.tokens) }
+
+// await waits for the destination's cache events. Only a failure is worth the whole arrivalTimeout.
+func (a *arrival) await(ctx context.Context) (v verdict) {
+	c, began := a.op.command, time.Now()
+	awaitIndex(ctx, arrivalTimeout, func() bool {
+		known := a.op.findChunks(c.Source.Instance) || a.op.findChunks(c.Dest.Instance)
+		v = confirmed
+		for _, partner := range a.partners {
+			v = min(v, a.judge(partner))
+		}
+		if time.Since(began) < min(eventLag, c.Deadline/2) { // The source may just have stored the prompt.
+			return known && v == confirmed
+		}
+		return v != missing
+	})
+	return v
+}
+
+// judge returns the verdict for one rank. If the keys are unknown or the index may be stale, only cache events that are
+// newer than the transfer confirm it. Their absence proves nothing, because a worker skips the chunks that it has.
+func (a *arrival) judge(partner registry.WorkerInfo) verdict {
+	location, keys := a.op.command.Dest.Location, a.keys()
+	before, now := locationOf(partner, location), a.op.current(partner.WorkerRef, location)
+	isListed := now.Keys > 0 && a.op.prefixChunks(streamOf(partner, location)) >= len(keys)
+	hasReplaced := now.Keys == before.Keys && now.NextSeq > before.NextSeq // as a full cache does
+	hasAdmitted := now.Keys > before.Keys || hasReplaced
+	isExact := len(keys) > 0 && !now.Lossy
+	switch {
+	case isListed && (isExact || hasAdmitted):
+		return confirmed
+	case isListed || now.Lossy:
+		return doubtful
+	}
+	return missing
+}
+
+// doubt explains a doubtful verdict.
+func (a *arrival) doubt() string {
+	if len(a.keys()) == 0 {
+		return "lookups do not find it on either engine; see kvctrld diagnose"
+	}
+	return "some of its cache events were lost; see kvctrld status"
+}
+
+// toleratesEmptyTransfer reports whether the destination survives the second message of a move. A new engine shows its
+// version only when it reports the chunks.
+func (a *arrival) toleratesEmptyTransfer() bool {
+	return !slices.ContainsFunc(a.op.registry().Workers(a.op.command.Dest.Instance), isOld)
+}
+
+// confirmation returns the evidence for the operation's record, or nil if the keys are unknown.
+func (a *arrival) confirmation() *registry.Confirmation {
+	keys := a.keys()
+	if len(keys) == 0 {
+		return nil
+	}
+	c := &registry.Confirmation{Key: keys[len(keys)-1]}
+	for _, p := range a.partners {
+		c.Ranks = append(c.Ranks, p.Worker)
+	}
+	return c
+}
+
+// explainMissing returns the error text for chunks that have not arrived.
+func explainMissing(c *Command, deleted bool) string {
+	fate := "keeps them"
+	if deleted {
+		fate = "has deleted them"
+	}
+	return fmt.Sprintf("move: instance %[1]q has not reported the chunks, and %[2]q %[3]s. Check that %[1]q has a CPU "+
+		"cache (local_cpu: true) with free space. If it has restarted since an earlier move, copy any prompt from it "+
+		"to %[2]q to renew their connection. A decompressed prompt cannot be moved",
+		c.Dest.Instance, c.Source.Instance, fate)
+}

@@ -1,0 +1,153 @@
+package executor
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"slices"
+	"sort"
+
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file finds a command's chunks in the index and among the registry's marks.
+
+// KeysOf returns a function that computes the keys under which an instance stores the
+// chunks of a prompt, judging by what the instance holds now. last returns the key of the
+// last chunk within the first n tokens, and is called for every chunk. ok is false if the
+// instance does not hold the start of the prompt under any known profile.
+type KeysOf func(r *registry.Registry, instance string, tokens []int64) (last func(n int) (registry.Key, bool), ok bool)
+
+// promptChunks are the chunks of a command's prompt. The zero value means that their keys are unknown.
+type promptChunks struct {
+	keys         []registry.Key // the last chunk may be partial
+	size, tokens int64          // the lengths of a chunk and of the prompt
+}
+
+func (p promptChunks) known() bool { return len(p.keys) > 0 }
+
+// within returns the keys of the chunks that end within the first n tokens.
+func (p promptChunks) within(n int64) []registry.Key {
+	if n >= p.tokens {
+		return p.keys
+	}
+	return p.keys[:min(int(n/p.size), len(p.keys))]
+}
+
+// findChunks sets op.chunks if an instance holds the start of the prompt, and reports whether they are known.
+func (op *operation) findChunks(instance string) bool {
+	if !op.chunks.known() {
+		op.chunks = op.executor.chunksOf(op.command.tokens(), instance)
+	}
+	return op.chunks.known()
+}
+
+func (e *Executor) chunksOf(tokens []lmcache.Token, instance string) (p promptChunks) {
+	if e.opts.KeysOf == nil || len(tokens) == 0 {
+		return p
+	}
+	ids := make([]int64, len(tokens))
+	for i, t := range tokens {
+		id, ok := t.Int64()
+		if !ok { // No vocabulary contains such a number.
+			return p
+		}
+		ids[i] = id
+	}
+	last, ok := e.opts.KeysOf(e.opts.Registry(), instance, ids)
+	if !ok {
+		return p
+	}
+	size := sort.Search(len(ids), func(n int) bool { _, ok := last(n); return ok && n > 0 })
+	for end := size; end < len(ids)+size; end += size {
+		if key, ok := last(min(end, len(ids))); ok {
+			p.keys = append(p.keys, key)
+		}
+	}
+	return promptChunks{keys: slices.Compact(p.keys), size: int64(size), tokens: int64(len(ids))}
+}
+
+// held returns those of the keys that a stream holds.
+func (op *operation) held(stream registry.StreamRef, keys []registry.Key) []registry.Key {
+	reg := op.registry()
+	return slices.DeleteFunc(slices.Clone(keys), func(key registry.Key) bool { return !reg.Holds(stream, key) })
+}
+
+// prefixChunks returns the number of the prompt's leading chunks that a stream holds. LMCache's commands act on these.
+func (op *operation) prefixChunks(stream registry.StreamRef) (n int) {
+	reg := op.registry()
+	for n < len(op.chunks.keys) && reg.Holds(stream, op.chunks.keys[n]) {
+		n++
+	}
+	return n
+}
+
+// marked returns the keys of a stream's marks of one kind, in ascending order.
+func (op *operation) marked(stream registry.StreamRef, kind registry.MarkKind) (keys []registry.Key) {
+	for _, set := range op.registry().Marks(stream.WorkerRef) {
+		if set.Stream == stream && set.Kind == kind {
+			for _, m := range set.Marks {
+				keys = append(keys, m.Key)
+			}
+		}
+	}
+	slices.Sort(keys)
+	return keys
+}
+
+// anyMarked reports whether any of the keys has a mark of the given kind.
+func (op *operation) anyMarked(stream registry.StreamRef, kind registry.MarkKind, keys []registry.Key) bool {
+	return len(without(keys, op.marked(stream, kind))) < len(keys)
+}
+
+// changeMarks adds a registry.MarkChange to the operation's effects. Ranks share equal changes, to keep the entry small.
+func (op *operation) changeMarks(stream registry.StreamRef, kind registry.MarkKind, keys []registry.Key,
+	evictions int64) {
+	if len(keys) == 0 {
+		return
+	}
+	target := registry.Target{Instance: stream.Instance, Location: stream.Location}
+	for i, c := range op.effects.Marks {
+		if c.Target == target && c.Kind == kind && c.Evictions == evictions && slices.Equal(c.Keys, keys) {
+			op.effects.Marks[i].Ranks = append(c.Ranks, stream.Worker)
+			return
+		}
+	}
+	op.effects.Marks = append(op.effects.Marks, registry.MarkChange{
+		Target: target, Ranks: []int64{stream.Worker}, Kind: kind, Keys: keys, Head: op.command.head(),
+		Evictions: evictions,
+	})
+}
+
+// headTokens is the smallest chunk size in LMCache's examples. Prompts that differ within it share no chunk.
+const headTokens = 8
+
+// head returns the registry.Mark.Head of the command's prompt.
+func (c *Command) head() uint64 { return hashTokens(c.tokens()[:min(headTokens, len(c.tokens()))]) }
+
+// promptKey returns the key of a registry.MarkCompressedPrompt for the command's prompt.
+func (c *Command) promptKey() registry.Key { return registry.Key(hashTokens(c.tokens())) }
+
+// hashTokens must not change, because its results are stored.
+func hashTokens(tokens []lmcache.Token) uint64 {
+	var buf []byte
+	for _, t := range tokens {
+		buf = t.Append(buf)
+	}
+	sum := sha256.Sum256(buf)
+	return binary.LittleEndian.Uint64(sum[:])
+}
+
+// without returns the keys that are not in except.
+func without(keys, except []registry.Key) []registry.Key {
+	excluded := setOf(except)
+	return slices.DeleteFunc(slices.Clone(keys), func(key registry.Key) bool { return excluded[key] })
+}
+
+func setOf(keys []registry.Key) map[registry.Key]bool {
+	set := make(map[registry.Key]bool, len(keys))
+	for _, key := range keys {
+		set[key] = true
+	}
+	return set
+}

@@ -1,0 +1,38 @@
+package executor
+
+import (
+	"testing"
+	"time"
+)
+
+func TestClear(t *testing.T) {
+	for _, name := range []string{"a", "old-a"} {
+		withFleet(t, "waits for the evictions of "+name, func(t *testing.T, f *fleet) {
+			f.store(name, cpu, 4, 8)
+			ev := f.wantDone(clearOf(name), 8)
+			if keys := f.log.Registry().Totals().Keys; keys != 0 || ev.Warnings != nil {
+				t.Errorf("got %d keys and warnings %q, want none", keys, ev.Warnings)
+			}
+		})
+	}
+	withFleet(t, "reports kept chunks, but not new ones", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4, 8)
+		f.store("b", cpu, 104)
+		f.wantDone(moveOf("a", "b", 8), 8)
+		time.AfterFunc(reportDelay/2, func() { f.admit("b", 0, cpu, 204, 208, 212) })
+		began := time.Now()
+		ev := f.wantDone(clearOf("b"), 4)
+		if took := time.Since(began); ev.Remaining != 2 || took >= eventLag {
+			t.Errorf("got %d remaining chunks after %s, want 2 within %s", ev.Remaining, took, eventLag)
+		}
+		wantWarnings(t, ev, "2 of its chunks")
+	})
+	withFleet(t, "a lossy index causes no error", func(t *testing.T, f *fleet) {
+		f.admit("a", 0, cpu, 4)
+		f.loseEvent("a")
+		wantWarnings(t, f.wantDone(clearOf("a"), 0), "lost events")
+		for _, c := range []Command{pinOf("a", 4), moveOf("a", "b", 4), compressOf("a", 4), decompressOf("a", 4)} {
+			f.wantDone(c, 0)
+		}
+	})
+}

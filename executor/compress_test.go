@@ -1,0 +1,140 @@
+package executor
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func compressOf(instance string, tokens int) Command {
+	return Command{Kind: registry.CommandCompress, Source: cpuOf(instance), Method: "cachegen", Tokens: prompt(tokens)}
+}
+
+func decompressOf(instance string, tokens int) Command {
+	c := compressOf(instance, tokens)
+	c.Kind = registry.CommandDecompress
+	return c
+}
+
+// wantProtected checks whether the first two chunks on engine a are withheld from peers and moves.
+func (f *fleet) wantProtected(want bool) {
+	f.t.Helper()
+	f.settle()
+	if _, offered := f.log.Registry().P2PLookup(workerRef("c", 0), []registry.Key{4, 8}); offered == want {
+		f.t.Errorf("got offered to a peer = %t, want %t", offered, !want)
+	}
+	_, err := f.do(moveOf("a", "b", 256))
+	if refusal, ok := errors.AsType[*PlanError](err); want && (!ok || refusal.Code != "compressed") {
+		f.t.Errorf("move: got error %v, want a refusal", err)
+	} else if !want && err != nil {
+		f.t.Errorf("move: got error %v, want none", err)
+	}
+}
+
+func TestCompress_ProtectsChunks(t *testing.T) {
+	for _, tt := range []struct {
+		name string
+		then func(f *fleet)
+		want bool
+	}{
+		{"at once", func(*fleet) {}, true},
+		{"failed second compression", func(f *fleet) {
+			f.wantFailure(compressOf("a", 8), registry.EventFailed, CauseWorkerError, "compressed yet")
+		}, true},
+		{"decompressed", func(f *fleet) { f.wantDone(decompressOf("a", 8), 8) }, false},
+		{"partly decompressed", func(f *fleet) { f.wantDone(decompressOf("a", 4), 4) }, true},
+		{"decompressed and compressed again", func(f *fleet) {
+			f.wantDone(decompressOf("a", 8), 8)
+			f.wantDone(compressOf("a", 8), 8)
+		}, true},
+		{"evicted and stored again", func(f *fleet) {
+			f.engines["a"].remove(cpu, 4, 8)
+			f.store("a", cpu, 4, 8, 12)
+		}, false},
+		{"first chunk evicted and stored again", func(f *fleet) {
+			f.engines["a"].remove(cpu, 4)
+			f.store("a", cpu, 4)
+		}, true},
+		{"cleared and stored again", func(f *fleet) {
+			f.wantDone(clearOf("a"), 8)
+			f.store("a", cpu, 4, 8)
+		}, false},
+		{"restarted", func(f *fleet) {
+			f.settle()
+			f.register("a", 0, f.engines["a"].port, f.engines["a"].peerURL())
+			f.store("a", cpu, 4, 8)
+		}, false},
+	} {
+		withFleet(t, tt.name, func(t *testing.T, f *fleet) {
+			f.store("a", cpu, 4, 8)
+			wantWarnings(t, f.wantDone(compressOf("a", 12), 8), "decompress")
+			tt.then(f)
+			f.wantProtected(tt.want)
+
+			f.store("a", cpu, 104)
+			other := moveOf("a", "b", 4)
+			(*other.Tokens)[0] = lmcache.TokensOf(100)[0]
+			f.wantDone(other, 4)
+		})
+	}
+}
+
+func TestCompress_Uncertain(t *testing.T) {
+	withFleet(t, "timeout", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4, 8)
+		f.engines["a"].silent = true
+		wantWarnings(t, f.wantFailure(compressOf("a", 12), registry.EventTimedOut, CauseTimeout, ""), "decompress")
+		f.engines["a"].silent = false
+		f.wantProtected(true)
+		f.wantDone(decompressOf("a", 12), 8)
+		f.wantProtected(false)
+	})
+	withFleet(t, "failover", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4, 8)
+		f.engines["a"].silent = true
+		c := f.detach(compressOf("a", 8))
+		f.settle()
+		f.log.Commit(t, fsm.EncodeTermBegin(registry.TermBegin{Term: 2, Node: "n2", At: 1}))
+		f.stepDown()
+		f.lead(3)
+		wantWarnings(t, f.wantFailure(c, registry.EventInterrupted, CauseInterrupted, ""), "decompress")
+		f.wantProtected(true)
+	})
+	withFleet(t, "prompt is not indexed", func(t *testing.T, f *fleet) {
+		f.engines["a"].put(cpu, 4, chunk{})
+		wantWarnings(t, f.wantDone(compressOf("a", 8), 4), "not in the index")
+		f.wantProtected(true)
+		f.wantDone(decompressOf("a", 8), 4)
+		f.wantProtected(false)
+	})
+	withFleet(t, "prompt is not cached", func(t *testing.T, f *fleet) {
+		if ev, _ := f.log.Registry().Event(f.wantDone(compressOf("a", 8), 0).ID); ev.Warnings != nil {
+			t.Errorf("got warnings %q, want none", ev.Warnings)
+		}
+		f.store("a", cpu, 4, 8)
+		f.wantProtected(false)
+	})
+	withFleet(t, "move is queued behind it", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4, 8)
+		f.engines["a"].silent = true
+		pin, compress := pinOf("a", 4), compressOf("a", 8)
+		pin.Deadline, compress.Deadline = 5*time.Second, 10*time.Second
+		for _, c := range []Command{pin, compress} {
+			f.detach(c)
+			f.settle()
+		}
+		f.wantFailure(moveOf("a", "b", 8), registry.EventFailed, CauseCompressed, "decompress")
+	})
+	withFleet(t, "compressed on the destination", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4, 8)
+		f.store("b", cpu, 4)
+		f.wantDone(compressOf("b", 4), 4)
+		if _, err := f.do(moveOf("a", "b", 8)); !isA[*PlanError](err) {
+			t.Errorf("got error %v, want a refusal", err)
+		}
+	})
+}

@@ -1,0 +1,133 @@
+package executor
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// operation is a command on its way through the steps of the package comment. It implements lifecycle.Task.
+type operation struct {
+	executor  *Executor
+	command   *Command
+	execution *lifecycle.Execution
+
+	tasks   []task // one for each rank of the source
+	release func() // leaves the workers' queues; nil while the command is not in them
+	chunks  promptChunks
+	effects registry.EventEffects // recorded when the command ends
+}
+
+// Plan runs step 1 of the package comment.
+func (op *operation) Plan() (err error) {
+	op.tasks, err = plan(op.registry(), op.command)
+	if err != nil {
+		return err
+	}
+	return op.refuseCompressed()
+}
+
+// Execute runs steps 3 to 5, and returns the entry that finishes the operation.
+func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFinish, err error) {
+	op.execution = execution
+	e, c, termCtx := op.executor, op.command, execution.Context()
+	defer op.releaseWorkers()
+	if err := op.acquireWorkers(termCtx); err != nil {
+		return f, err
+	}
+	if gone := e.checkPartners(termCtx, c, op.tasks); gone != "" {
+		return failure(CauseUnreachable, gone), nil
+	}
+	if err := op.refuseCompressed(); err != nil { // A compression may have been ahead in the queue.
+		return failure(CauseCompressed, err.Error()), nil
+	}
+	if c.deletes() {
+		if err := execution.CheckDeletes(); err != nil {
+			return failure(CauseUnsent, err.Error()), nil
+		}
+	}
+	proof := &leadershipProof{execution: execution, workers: refsOf(op.tasks), pauses: fence.DetectPauses(e.pauseClock)}
+	defer proof.pauses.Stop()
+	if err := execution.Begin(proof.workers); err != nil {
+		return f, err
+	}
+	if err := proof.renew(); err != nil {
+		return f, err
+	}
+	// The state is current only now. A restore may have made the workers unverified in the meantime.
+	if _, err := plan(op.registry(), c); err != nil {
+		return f, err
+	}
+	ctx, cancel := context.WithTimeout(context.WithValue(termCtx, proofKey{}, proof), c.Deadline)
+	defer cancel()
+	f = op.run(ctx)
+	if err := op.recordEffects(); err != nil && termCtx.Err() == nil {
+		e.opts.Logger.Warn("cannot record the side effects of a command", "event_id", c.EventID, "error", err)
+	}
+	return f, nil
+}
+
+// run sends the command, and compares the responses with the index.
+func (op *operation) run(ctx context.Context) (f registry.EventFinish) {
+	c := op.command
+	op.findChunks(c.Source.Instance)
+	expectsEffect := op.expectsEffect()
+	switch c.Kind {
+	case registry.CommandClear:
+		f = op.clear(ctx)
+	case registry.CommandPin:
+		f = op.pin(ctx)
+	case registry.CommandCompress:
+		f = op.compress(ctx)
+	case registry.CommandDecompress:
+		f = op.decompress(ctx)
+	case registry.CommandMove:
+		f = op.move(ctx)
+	}
+	checkMethod(c, &f)
+	if expectsEffect {
+		op.checkEffect(ctx, &f)
+	} else {
+		op.executor.checkLocation(c, &f)
+	}
+	if c.Kind == registry.CommandClear {
+		op.reportUncleared(&f)
+	}
+	op.explainWorkerError(&f)
+	return f
+}
+
+func (op *operation) pin(ctx context.Context) registry.EventFinish {
+	f := finishOf(op.command, op.sendAll(ctx, op.tasks))
+	if f.NumTokens > 0 {
+		op.addCaveats()
+	}
+	return f
+}
+
+func failure(cause Cause, detail string) registry.EventFinish {
+	return registry.EventFinish{State: registry.EventFailed, Cause: string(cause), Detail: detail}
+}
+
+func (op *operation) registry() *registry.Registry { return op.executor.opts.Registry() }
+
+func (op *operation) warnf(format string, args ...any) {
+	op.effects.Warnings = append(op.effects.Warnings, fmt.Sprintf(format, args...))
+}
+
+func (op *operation) addCaveats() {
+	op.effects.Warnings = append(op.effects.Warnings, op.command.Caveats()...)
+}
+
+// recordEffects commits the warnings, and the changes to marks since the last call.
+func (op *operation) recordEffects() error {
+	effects := op.effects
+	if len(effects.Warnings) == 0 && len(effects.Marks) == 0 {
+		return nil
+	}
+	op.effects.Marks = nil
+	return op.execution.Record(effects)
+}

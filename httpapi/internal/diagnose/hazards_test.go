@@ -1,0 +1,67 @@
+package diagnose
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func TestReportHazards(t *testing.T) {
+	for _, tt := range []struct {
+		name                      string
+		kind                      registry.MarkKind
+		stored, marked            int
+		evicts, asksPeers, failed bool
+		want                      string
+	}{
+		{name: "idle"},
+		{name: "no cache", failed: true, want: "cache_not_started problem"},
+		{name: "cache has started since", failed: true, stored: 1},
+		{name: "P2P lookups", asksPeers: true, want: "async_loading problem"},
+		{name: "compressed", kind: registry.MarkCompressed, stored: 4, marked: 1, want: "compressed_prompts problem"},
+		{name: "compressed chunks are gone", kind: registry.MarkCompressed, marked: 1},
+		{name: "short prompt on a new engine", kind: registry.MarkMoved, stored: 4, marked: 4},
+		{name: "few moves", kind: registry.MarkMoved, stored: 80, marked: 32, evicts: true},
+		{name: "many moves", kind: registry.MarkMoved, stored: 80, marked: 48, want: "filled_by_moves notice"},
+		{name: "many moves to a full cache", kind: registry.MarkMoved, stored: 80, marked: 48, evicts: true,
+			want: "filled_by_moves problem"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			keys := make([]registry.Key, 80)
+			for i := range keys {
+				keys[i] = registry.Key(i + 1)
+			}
+			reg := registry.New(registry.Options{Shards: 1})
+			reg.RaiseLevel(registry.Level8)
+			reg.CreateEvent(registry.EventCreate{ID: "op"})
+			for rank := range int64(2) {
+				w := registry.WorkerRef{Instance: "a", Worker: rank}
+				stream := registry.StreamRef{WorkerRef: w, Location: registry.CPULocation}
+				reg.Register(registry.Registration{WorkerRef: w})
+				reg.ApplyOps(registry.Ops{Stream: stream, Keys: keys[:tt.stored]})
+				if err := reg.RecordEffects(registry.EventEffects{ID: "op", Marks: []registry.MarkChange{{
+					Target: registry.Target{Instance: "a", Location: stream.Location}, Ranks: []int64{rank},
+					Kind: tt.kind, Keys: keys[:tt.marked], Evictions: 1,
+				}}}); err != nil {
+					t.Fatal(err)
+				}
+				if tt.evicts {
+					reg.ApplyOps(registry.Ops{Stream: stream, Keys: keys[79:], Evict: registry.Bitmap{1}})
+				}
+				if tt.asksPeers {
+					reg.RecordP2PLookup(w)
+				}
+				reg.SetCacheFailed(w, tt.failed)
+			}
+			got := ""
+			ReportHazards(reg, reg.Instances()[0], "n1", func(f problem.Finding) {
+				got += fmt.Sprintf("%s %s", f.Code, problem.SeverityOf(f))
+			})
+			if got != tt.want {
+				t.Errorf("got findings %q, want %q", got, tt.want)
+			}
+		})
+	}
+}
