@@ -61,7 +61,13 @@ func (op *operation) evictedSince(w registry.WorkerInfo) (evicted int64, now reg
 	return max(evicted, 0), now
 }
 
-// reportUncleared reports the chunks that a successful clear has left, not counting those that were stored meanwhile.
+// uncleared returns the number of chunks that a clear has left on a worker, not counting those stored meanwhile.
+func (op *operation) uncleared(w registry.WorkerInfo) int64 {
+	evicted, now := op.evictedSince(w)
+	return min(locationOf(w, op.command.Source.Location).Keys-evicted, now.Keys)
+}
+
+// reportUncleared reports the chunks that a successful clear has left.
 func (op *operation) reportUncleared(f *registry.EventFinish) {
 	if f.State != registry.EventDone {
 		return
@@ -69,10 +75,8 @@ func (op *operation) reportUncleared(f *registry.EventFinish) {
 	source := op.command.Source
 	reason := "LMCache keeps those that are pinned, in use, decompressed or moved"
 	for _, t := range op.tasks {
-		evicted, now := op.evictedSince(t.source)
-		remaining := min(locationOf(t.source, source.Location).Keys-evicted, now.Keys)
-		op.effects.Remaining = max(op.effects.Remaining, remaining)
-		if now.Lossy {
+		op.effects.Remaining = max(op.effects.Remaining, op.uncleared(t.source))
+		if op.current(t.source.WorkerRef, source.Location).Lossy {
 			reason = "the index has lost events, so the engine may no longer have them"
 		}
 	}
@@ -91,7 +95,7 @@ func (op *operation) unmarkCleared() {
 		}
 		marked := op.marked(stream, registry.MarkCompressed)
 		op.changeMarks(stream, registry.MarkCompressed, without(marked, op.held(stream, marked)), 0)
-		if now.Keys == 0 {
+		if op.uncleared(t.source) <= int64(len(op.marked(stream, registry.MarkMoved))) {
 			op.changeMarks(stream, registry.MarkCompressedPrompt, op.marked(stream, registry.MarkCompressedPrompt), 0)
 		}
 	}

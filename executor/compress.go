@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -24,6 +25,7 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 	}
 	op.addCaveats()
 	if err := op.recordEffects(); err != nil {
+		op.effects.Warnings = nil
 		return failure(CauseUnsent,
 			fmt.Sprintf("compress: nothing was sent, because its chunks cannot be recorded: %v", err))
 	}
@@ -48,8 +50,8 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 		op.warnf("a move or P2P read of this prompt would deliver another prompt's data, which kvctrl cannot " +
 			"prevent below format level 8")
 	case !op.chunks.known():
-		op.warnf("the prompt was not in the index, so until then the instance serves no peers, and moves no prompt " +
-			"that begins like this one")
+		op.warnf("the prompt was not in the index, so until you decompress it, the instance is excluded from P2P " +
+			"reads, and from moves of prompts that begin with the same tokens")
 	}
 	return finishOf(c, results)
 }
@@ -78,7 +80,12 @@ func (op *operation) decompress(ctx context.Context) registry.EventFinish {
 			return !op.anyMarked(stream, registry.MarkCompressed, keys) && op.prefixChunks(stream) >= len(keys)
 		})
 		op.changeMarks(stream, registry.MarkCompressed, keys, 0)
-		op.changeMarks(stream, registry.MarkCompressedPrompt, []registry.Key{c.promptKey()}, 0)
+		prompt := []registry.Key{c.promptKey()}
+		if int64(len(c.tokens()))-result.NumTokens < lmcache.DefaultChunkSize {
+			op.changeMarks(stream, registry.MarkCompressedPrompt, prompt, 0)
+		} else if op.anyMarked(stream, registry.MarkCompressedPrompt, prompt) {
+			isIncomplete = true
+		}
 		if op.anyMarked(stream, registry.MarkCompressed, op.held(stream, op.chunks.keys[len(keys):])) {
 			isIncomplete = true
 		}
@@ -87,7 +94,7 @@ func (op *operation) decompress(ctx context.Context) registry.EventFinish {
 		op.addCaveats()
 	}
 	if isIncomplete {
-		op.warnf("LMCache stopped at an evicted chunk, so the rest of the prompt is still compressed; clear "+
+		op.warnf("LMCache stopped at a missing chunk, so the rest of the prompt may still be compressed; clear "+
 			"instance %q to remove it", c.Source.Instance)
 	}
 	return finishOf(c, results)
@@ -103,7 +110,7 @@ func (op *operation) refuseCompressed() error {
 		for _, w := range []registry.WorkerInfo{t.source, t.partner} {
 			if op.mayBeCompressedOn(w) {
 				return planErrorf(string(CauseCompressed), "instance %q may hold chunks of this prompt in compressed "+
-					"form, which LMCache cannot transfer or serve: run kvctrld clear %[1]s, and have the source "+
+					"form, which LMCache cannot transfer or serve: clear or restart that engine, and have the source "+
 					"compute the prompt again. After decompress, the engine can serve it, but still not send it", w.Instance)
 			}
 		}

@@ -53,8 +53,14 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 	if err := op.checkRoom(m); err != nil {
 		return failure(CauseNoRoom, err.Error())
 	}
-	defer op.markMoved(op.heldByPartners()) // A transfer that has failed takes memory too.
+	before := op.heldByPartners()
 	f := op.transfer(ctx, m)
+	transferred := slices.ContainsFunc(f.Workers, func(w registry.WorkerOutcome) bool {
+		return w.NumTokens > 0 && m.skipped[w.Worker] == 0
+	})
+	if transferred {
+		defer op.markMoved(before) // The source's chunks stay in memory even if they do not arrive.
+	}
 	if f.State != registry.EventDone || f.NumTokens == 0 {
 		return f
 	}
@@ -73,10 +79,13 @@ func (op *operation) move(ctx context.Context) registry.EventFinish {
 			m.keepBecause("deleting it would hang an engine before LMCache 0.3.10")
 		}
 	}
-	op.addCaveats()
 	if c.deletes() {
 		op.deleteSource(ctx, m, &f)
 	}
+	if !transferred {
+		return f
+	}
+	op.addCaveats()
 	if !c.deletes() || m.keepReason != "" || c.Source.Location != cpuBackend {
 		op.warnf("the chunks also take CPU memory on instance %q until it restarts", c.Source.Instance)
 	}

@@ -75,23 +75,18 @@ func (op *operation) wasLoadedByMove() bool {
 }
 
 // checkRoom returns an error if the source may lack the CPU memory to load the prompt, for which it would wait forever.
-// LMCache does not report the size of a cache, so only one that has evicted chunks is taken to be full.
+// LMCache does not report the size of a cache, so one that has never evicted a chunk is not checked.
 func (op *operation) checkRoom(m *movePlan) error {
 	if m.from == cpuBackend {
 		return nil
 	}
 	for _, t := range op.tasks {
-		cache := locationOf(t.source, cpuBackend)
-		isFull := cache.Keys > 0 && cache.NextSeq > cache.Keys && !cache.Lossy
-		if !isFull || m.skipped[t.worker.Worker] > 0 {
+		cpu, cache := streamOf(t.source, cpuBackend), locationOf(t.source, cpuBackend)
+		capacity := op.registry().Capacity(cpu)
+		if capacity == 0 || m.skipped[t.worker.Worker] > 0 {
 			continue
 		}
-		room := cache.Keys
-		for _, set := range op.registry().Marks(t.source.WorkerRef) {
-			if set.Kind == registry.MarkMoved {
-				room = max(max(cache.Keys, set.Capacity)-int64(len(set.Marks)), 0)
-			}
-		}
+		room := max(max(capacity, cache.Keys)-int64(len(op.marked(cpu, registry.MarkMoved))), 0)
 		if need := int64(op.prefixChunks(streamOf(t.source, m.from))); need > room {
 			return fmt.Errorf("move: nothing was sent, because instance %q could hang: it must load %d chunks into "+
 				"its CPU cache, where only %d are known to fit; move at most %d tokens, or have the destination "+

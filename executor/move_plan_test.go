@@ -93,7 +93,7 @@ func TestMove_MarksUnevictableChunks(t *testing.T) {
 func TestMove_FromDiskNeedsRoom(t *testing.T) {
 	withFleet(t, "cache of three chunks", func(t *testing.T, f *fleet) {
 		f.store("a", disk, 4, 8, 12, 16, 104, 108)
-		f.store("a", cpu, 201, 202, 203, 204)
+		f.store("a", cpu, 201, 202, 203)
 		f.engines["a"].remove(cpu, 201)
 		f.store("b", cpu, 301)
 		c := moveOf("a", "b", 16)
@@ -106,5 +106,16 @@ func TestMove_FromDiskNeedsRoom(t *testing.T) {
 		(*c.Tokens)[0] = lmcache.TokensOf(100)[0]
 		f.wantFailure(c, registry.EventFailed, CauseNoRoom, "at most 4 tokens")
 		f.engines["a"].wantRequests(t, 1)
+	})
+}
+
+func TestMove_ConcurrentlyToOldEngine(t *testing.T) {
+	withFleet(t, "same prompt", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4)
+		f.store("old-a", cpu, 4)
+		f.store("old-b", cpu, 104)
+		first, second := f.start(moveOf("a", "old-b", 4)), f.start(moveOf("old-a", "old-b", 4))
+		wantError(t, <-first, nil)
+		wantError(t, <-second, nil)
 	})
 }

@@ -19,6 +19,8 @@ type operation struct {
 	release func() // leaves the workers' queues; nil while the command is not in them
 	chunks  promptChunks
 	effects registry.EventEffects // recorded when the command ends
+
+	hasRecorded bool // the log has earlier effects, whose warnings must be replaced
 }
 
 // Plan runs step 1 of the package comment.
@@ -125,9 +127,9 @@ func (op *operation) addCaveats() {
 // recordEffects commits the warnings, and the changes to marks since the last call.
 func (op *operation) recordEffects() error {
 	effects := op.effects
-	if len(effects.Warnings) == 0 && len(effects.Marks) == 0 {
+	if len(effects.Warnings) == 0 && len(effects.Marks) == 0 && !op.hasRecorded {
 		return nil
 	}
-	op.effects.Marks = nil
+	op.effects.Marks, op.hasRecorded = nil, true
 	return op.execution.Record(effects)
 }

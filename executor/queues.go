@@ -87,7 +87,7 @@ func (op *operation) acquireWorkers(termCtx context.Context) error {
 		workers := workersOf(op.tasks)
 		unchanged := func() bool { return e.workersUnchanged(c.Source.Instance, workers) }
 		var free bool
-		op.release, free = e.queues.acquire(ctx, workers, unchanged)
+		op.release, free = e.queues.acquire(ctx, append(oldDestinations(op.tasks), workers...), unchanged)
 		again, err := plan(e.opts.Registry(), c)
 		switch {
 		case termCtx.Err() != nil:
@@ -131,6 +131,17 @@ func workersOf(tasks []task) []process {
 		out[i] = t.worker
 	}
 	return out
+}
+
+// oldDestinations returns a queue for each destination of a move that involves LMCache before 0.3.10. Concurrent moves
+// of one prompt would each find it missing there, and the later transfer would be empty.
+func oldDestinations(tasks []task) (queues []process) {
+	for _, t := range tasks {
+		if t.partner.Instance != "" && (isOld(t.source) || isOld(t.partner)) {
+			queues = append(queues, process{WorkerRef: t.partner.WorkerRef})
+		}
+	}
+	return queues
 }
 
 // refsOf returns the identities of the tasks' workers, as recorded in the log.

@@ -213,7 +213,7 @@ func (r *Registry) Succeed(old *Registry, at Micros) {
 	r.clock.store(r.state.Time)
 	r.members.Store(old.members.Load())
 	r.sessions = maps.Clone(old.sessions)
-	for w := range old.marks.byWorker { // The engines have not gone back in time.
+	for w := range old.marks.byWorker { // A restore does not change the engines' caches.
 		delete(r.marks.byWorker, w)
 		for _, set := range old.marks.appendSets(nil, w) {
 			r.marks.add(set)

@@ -163,13 +163,8 @@ func (t *markTable) countEvictions(st *stream, o Ops) {
 			return
 		}
 		for i, key := range o.Keys {
-			if !o.Evict.Has(i) {
-				continue
-			}
-			if m, marked := set.byKey[key]; marked {
+			if m, marked := set.byKey[key]; marked && o.Evict.Has(i) {
 				set.adjust(m, -1)
-			} else {
-				set.Capacity = max(set.Capacity, st.Holder.Count())
 			}
 		}
 	})

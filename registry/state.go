@@ -55,7 +55,7 @@ func (s *State) Fields(f *codec.Fields) {
 		codec.Ints(f, &x.Seen)
 	})
 	if f.Version >= Level8 {
-		codec.List(f, "mark sets", 7, &s.MarkSets, func(set *MarkSetState) { set.fields(f) })
+		codec.List(f, "mark sets", 6, &s.MarkSets, func(set *MarkSetState) { set.fields(f) })
 	}
 }
 
@@ -246,10 +246,7 @@ type MarkSetState struct {
 	Stream StreamRef
 	Kind   MarkKind
 	Seen   Micros // when the worker was last known to be registered
-	// Capacity is the largest number of keys at which the location has evicted an unmarked one, or 0. LMCache does not
-	// report the size of a cache, so this is the only estimate.
-	Capacity int64
-	Marks    []Mark // by key
+	Marks  []Mark // by key
 }
 
 func (s *MarkSetState) fields(f *codec.Fields) {
@@ -257,7 +254,6 @@ func (s *MarkSetState) fields(f *codec.Fields) {
 	f.Name("location", &s.Stream.Location)
 	f.Name("mark kind", (*string)(&s.Kind))
 	codec.Ints(f, &s.Seen)
-	f.Int(&s.Capacity)
 	codec.List(f, "marks", 17, &s.Marks, func(m *Mark) {
 		f.Fixed((*uint64)(&m.Key))
 		f.Fixed(&m.Head)

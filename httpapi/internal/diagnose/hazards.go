@@ -27,7 +27,7 @@ func ReportHazards(reg *registry.Registry, engine registry.InstanceInfo, nodeID 
 		}
 		for _, set := range reg.Marks(w.WorkerRef) {
 			if set.Kind == registry.MarkMoved {
-				report(filledByMoves(w, set))
+				report(filledByMoves(w, set, reg.Capacity(set.Stream)))
 			} else if holdsCompressed(reg, w, set) {
 				report(problem.CompressedPrompts.New("it holds compressed prompts, and a request for one crashes it"))
 			}
@@ -46,13 +46,13 @@ func holdsCompressed(reg *registry.Registry, w registry.WorkerInfo, set registry
 const minMovedChunks = 16
 
 // filledByMoves returns a finding if moved chunks take most of a worker's cache, and otherwise the zero value.
-func filledByMoves(w registry.WorkerInfo, set registry.MarkSetState) problem.Finding {
+func filledByMoves(w registry.WorkerInfo, set registry.MarkSetState, capacity int64) problem.Finding {
 	keys := keysIn(w, set.Stream.Location)
 	moved := min(int64(len(set.Marks)), keys)
-	if moved < minMovedChunks || 2*moved <= max(keys, set.Capacity) {
+	if moved < minMovedChunks || 2*moved <= max(keys, capacity) {
 		return problem.Finding{}
 	}
-	isFull := set.Capacity > 0 && 10*keys >= 9*set.Capacity
+	isFull := 10*min(keys, capacity) >= 9*max(keys, capacity)
 	return problem.FilledByMoves.Newf("%d of the %d chunks in its CPU cache were moved, and cannot be evicted",
 		moved, keys).NoticeIf(!isFull)
 }

@@ -40,7 +40,7 @@ var (
 		Code: "compressed_prompts", Severity: Urgent,
 		Cause: "An engine holds compressed chunks, and crashes if a request loads one",
 		Remedy: "keep those prompts away from it until you run kvctrld decompress NAME with the same tokens, or " +
-			"kvctrld clear NAME",
+			"clear or restart it",
 	})
 	FilledByMoves = Workers.define(Type{
 		Code: "filled_by_moves", Severity: Urgent,
