@@ -10,7 +10,8 @@ import (
 
 func TestCheckCaches(t *testing.T) {
 	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
-		healthy, broken := replyWith(&lmcache.HealthWorkerRetMsg{}), replyWith(&lmcache.ErrorMsg{Error: "Worker error: "})
+		healthy := replyWith(&lmcache.HealthWorkerRetMsg{})
+		broken := replyWith(&lmcache.ErrorMsg{Error: "Worker error: "})
 		idle, busy := f.startEngine("idle", healthy)[0], f.startEngine("busy", healthy)[0]
 		f.admit("busy", 0, cpu, 4)
 		f.startEngine("broken", broken)

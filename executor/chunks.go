@@ -100,7 +100,7 @@ func (op *operation) anyMarked(stream registry.StreamRef, kind registry.MarkKind
 	return len(without(keys, op.marked(stream, kind))) < len(keys)
 }
 
-// changeMarks adds a registry.MarkChange to the operation's effects. Ranks share equal changes, to keep the entry small.
+// changeMarks adds a registry.MarkChange to the operation's effects. Ranks share equal changes, to save space.
 func (op *operation) changeMarks(stream registry.StreamRef, kind registry.MarkKind, keys []registry.Key,
 	evictions int64) {
 	if len(keys) == 0 {

@@ -111,7 +111,8 @@ func (op *operation) refuseCompressed() error {
 			if op.mayBeCompressedOn(w) {
 				return planErrorf(string(CauseCompressed), "instance %q may hold chunks of this prompt in compressed "+
 					"form, which LMCache cannot transfer or serve: clear or restart that engine, and have the source "+
-					"compute the prompt again. After decompress, the engine can serve it, but still not send it", w.Instance)
+					"compute the prompt again. After decompress, the engine can serve it, but still not send it",
+					w.Instance)
 			}
 		}
 	}

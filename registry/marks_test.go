@@ -41,7 +41,8 @@ func TestMarks_Lifetime(t *testing.T) {
 			r.ApplyOps(Ops{Stream: ref, Keys: []Key{1, 2}})
 			r.CreateEvent(EventCreate{ID: "c", Kind: CommandCompress})
 			change := MarkChange{
-				Target: Target{"a", CPULocation}, Ranks: []int64{0}, Kind: MarkCompressed, Keys: []Key{1, 2}, Evictions: 1,
+				Target: Target{"a", CPULocation}, Ranks: []int64{0}, Kind: MarkCompressed, Keys: []Key{1, 2},
+				Evictions: 1,
 			}
 			if err := r.RecordEffects(EventEffects{ID: "c", Marks: []MarkChange{change}}); err != nil {
 				t.Fatal(err)

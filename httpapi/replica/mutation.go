@@ -107,7 +107,7 @@ func (s *Server) writeMutationResponse(w http.ResponseWriter, m *Mutation, respo
 	return err
 }
 
-// isResult reports whether a response or an error is the result of an operation, as opposed to a refusal of the request.
+// isResult reports whether a response or an error is the result of an operation, as opposed to a refusal.
 // A forwarded error already has the leader's HeaderReplayed.
 func (s *Server) isResult(response *bufferedResponse, err error) bool {
 	if err == nil {

@@ -178,6 +178,9 @@ func (c *comparison) value(path string, want, got any) {
 // ordered are the objects whose order of keys is significant also where there may be more keys.
 var ordered = []string{"$.layout_info", "$.error_codes"}
 
+// additions are the fields that kvctrl adds to LMCache's responses.
+var additions = []string{"$.miss", "$.warnings", "$.remaining_chunks"}
+
 func (c *comparison) object(path string, want, got object) {
 	var order []string
 	for _, m := range want {
@@ -194,7 +197,7 @@ func (c *comparison) object(path string, want, got object) {
 		switch {
 		case slices.Contains(order, m.key):
 			gotOrder = append(gotOrder, m.key)
-		case !c.superset && path+"."+m.key != "$.miss": // why a lookup is empty, which LMCache does not say
+		case !c.superset && !slices.Contains(additions, path+"."+m.key):
 			if _, known := want.get(m.key); !known {
 				c.fault(path, "%q is not in the recording: %s", m.key, show(m.value))
 			}
