@@ -9,7 +9,7 @@ from typing import Any
 from document import VLLM_EXACT, VLLM_LAST_BLOCK, VLLM_P2P_HITS, VLLM_REQUESTS, ttft_row_name
 from legs import ROOT, Leg, Row
 from processes import GaveUp
-from vllm_predictions import EXACT, LAST_BLOCK, P2P_HIT
+from real_vllm.predictions import EXACT, LAST_BLOCK, P2P_HIT
 
 UNITS = {"seconds": "s", "percent": "%", "turns": ""}  # by the last word of a statistic's name
 
@@ -18,11 +18,11 @@ def vllm(leg: Leg) -> list[Row]:
     """Measures the accuracy of POST /query and the time to first token, with the vLLM that the variable VLLM names."""
     with tempfile.TemporaryDirectory() as directory:
         path = os.path.join(directory, "results.json")
-        if subprocess.run([os.path.join(ROOT, "interop", "run_vllm.py"), "--output", path]).returncode:
+        if subprocess.run([os.path.join(ROOT, "interop", "run_vllm.py"), "--only", "routing", "--output", path]).returncode:
             raise GaveUp("interop/run_vllm.py failed")
         with open(path) as output:
             results = json.load(output)
-    leg.commands.append("make interop-vllm VLLM=$VLLM")
+    leg.commands.append("interop/run_vllm.py --only routing --output FILE")
     leg.notes.append(f"The run used {results['versions']} and the model {results['model']}.")
     leg.notes.append(f"The machine's load average was {results['load_average']:.0f} on {os.cpu_count()} cores.")
     return rows(results)

@@ -23,6 +23,7 @@ import steps_cluster
 import steps_gone
 import steps_repair
 import steps_soak
+import steps_transfers
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld, LMCacheController
 from differences import REASONS
@@ -65,7 +66,7 @@ STORES = ["storage-fs", "storage-fs_native", "storage-s3", "storage-valkey"]
 ZONES = list(steps_zones.SCRIPTS)
 RESTARTS = ["restarts-zmq", "restarts-grpc"]
 ON_REQUEST = ["backlog", "drains", "purges", *RESTARTS, *STORES, *ZONES[1:]]  # these run only with --only
-STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS,
+STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS, "transfers": steps_transfers.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
          "hitrate": steps_hitrate.STEPS, "backlog": steps_backlog.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
@@ -73,7 +74,8 @@ STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEP
          "drains": steps_drains.STEPS, "purges": steps_purges.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
-TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
+TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("transfers",),
+          ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
           ("hitrate",), ("backlog",), ("drains",), ("purges",), *((name,) for name in STORES + ZONES + RESTARTS), ("cluster",), ("soak",)]
 MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", "backlog", "drains", *STORES, *ZONES,
               "purges", *RESTARTS}
@@ -108,6 +110,9 @@ def main():
     except CannotHave as why:
         print(f"interop: {why}")
         sys.exit(0 if optional else 3)
+    if "transfers" in names and release.numbers(version) < (0, 4, 7):
+        print("not tested: transfers of compressed chunks, because this release compresses only on a GPU")
+        steps_transfers.STEPS[:] = [step for step in steps_transfers.STEPS if not step.id.startswith("compressed")]
     if MP_SERVERS & set(names) and release.numbers(version) < (0, 5, 7):
         print("not tested: the MP coordinator, because engines of this release do not ask it for their chunk size")
         names = [name for name in names if name not in MP_SERVERS]
@@ -218,7 +223,8 @@ def main():
 def arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=list(STEPS), help="run one of the parts: one replica, LMCache's controller, one "
-                        "replica and an engine that is gone, one replica with losses, MP servers with three coordinators, the same with "
+                        "replica and an engine that is gone, one replica with losses, transfers from disk and of compressed chunks, "
+                        "MP servers with three coordinators, the same with "
                         "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
                         "the hit rate, relays with a backlog, a storage limit on one of four stores, two zones with a store each, "
                         "thirty drains, purges under traffic and after an overflow, restarts of P2P servers over one of two transports, "

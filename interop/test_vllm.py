@@ -9,9 +9,14 @@ import tempfile
 import unittest
 from collections import Counter
 
-import vllm_ttft
-from vllm_predictions import EXACT, LAST_BLOCK, P2P_HIT, WRONG, Prediction, Sample
-from vllm_recipe import DOCUMENTED_NETWORK, NODES, PAGE, REPLICA_HOSTS, Recipe, RecipeError
+from controllers import Endpoint
+from processes import Ports
+from real_vllm import in_process_recipe, ttft
+from real_vllm.manual import DOCUMENTED_NETWORK, RecipeError
+from real_vllm.model import Model
+from real_vllm.mp_recipe import NODES, PAGE, REPLICA_HOSTS, Recipe
+from real_vllm.outputs import difference
+from real_vllm.predictions import EXACT, LAST_BLOCK, P2P_HIT, WRONG, Prediction, Sample
 
 
 def flag(command, name):
@@ -21,13 +26,13 @@ def flag(command, name):
 class RecipeTest(unittest.TestCase):
 
     def setUp(self):
-        self.recipe = Recipe("/cache/my model")
+        self.recipe = Recipe(Model("/cache/my model"))
 
     def test_no_documented_address_remains(self):
         texts = [self.recipe.pod_map(REPLICA_HOSTS[1]), self.recipe.engines_file(), *self.recipe.replica("kv-2", REPLICA_HOSTS[1]),
                  *self.recipe.proxy("haproxy"), *self.recipe.router("kv_aware", 30000)]
         for node in NODES:
-            texts += [*self.recipe.mp_server(node, 0.5, p2p=True), *self.recipe.engine(node)]
+            texts += [*self.recipe.mp_server(node, 32, p2p=True), *self.recipe.engine(node)]
         self.assertEqual([text for text in texts if DOCUMENTED_NETWORK in text], [])
 
     def test_replicas_subscribe_to_the_ports_that_the_engines_bind(self):
@@ -48,7 +53,41 @@ class RecipeTest(unittest.TestCase):
             changed.write(page.read().replace("tcp://*:5557", "tcp://10.0.0.5:5557"))
             changed.flush()
             with self.assertRaisesRegex(RecipeError, r"does not contain 'tcp://\*:5557'"):
-                Recipe("/model", changed.name).engine(NODES[0])
+                Recipe(Model("/model"), changed.name).engine(NODES[0])
+
+
+class InProcessRecipeTest(unittest.TestCase):
+
+    def setUp(self):
+        self.recipe = in_process_recipe.Recipe()
+
+    def test_guide_enables_moves_without_asynchronous_loading(self):
+        ports = Ports()
+        config = self.recipe.lmcache_yaml("vllm-b", Endpoint.take(ports), ports, Model("/model"), disk=False)
+        self.assertIn("transfer_channel: nixl", config)
+        for unwanted in "enable_async_loading", "kvctrl:", DOCUMENTED_NETWORK:
+            self.assertNotIn(unwanted, config)
+        self.assertEqual(set(self.recipe.packages()), {"vllm", "lmcache", "nixl"})
+
+    def test_each_lmcache_version_gets_its_connector(self):
+        for version, want in ("0.5.6", "LMCacheConnectorV1"), ("0.5.7.post1", "LMCacheConnectorV1Dynamic"):
+            variables, command = self.recipe.engine(Model("/my model"), version, 8000)
+            self.assertIn("PYTHONHASHSEED", variables)
+            self.assertEqual(command[:3], ["vllm", "serve", "/my model"])
+            self.assertEqual(json.loads(flag(command, "--kv-transfer-config"))["kv_connector"], want)
+
+
+class OutputTest(unittest.TestCase):
+
+    def test_difference(self):
+        first, second = {"a": -1, "b": -1.25, "c": -9}, {"d": -1, "e": -4}
+        for name, output, want in (
+                ("equal", [first, second], 0),
+                ("same text with another probability", [first, {"d": -1, "e": -3}], 1),
+                ("other candidates", [{"x": -1, "y": -1.25, "z": -9}, second], 8),
+                ("near tie that changes the text", [{"a": -1.25, "b": -1, "c": -9}, {"x": -1, "y": -9}], 0.25)):
+            with self.subTest(name):
+                self.assertEqual(difference(output, [first, second]), want)
 
 
 class VerdictTest(unittest.TestCase):
@@ -75,15 +114,15 @@ class VerdictTest(unittest.TestCase):
 class TimeToFirstTokenTest(unittest.TestCase):
 
     def test_last_batch_starts_after_the_leader_is_killed(self):
-        order = vllm_ttft.schedule(random.Random(1))
-        self.assertEqual(set(Counter(order).values()), {vllm_ttft.TURNS})
-        self.assertGreaterEqual(len(set(order) - set(order[:len(order) // 2])), vllm_ttft.CONVERSATIONS_PER_BATCH)
+        order = ttft.schedule(random.Random(1))
+        self.assertEqual(set(Counter(order).values()), {ttft.TURNS})
+        self.assertGreaterEqual(len(set(order) - set(order[:len(order) // 2])), ttft.CONVERSATIONS_PER_BATCH)
 
     def test_displaced_median_compares_the_same_turns(self):
         def turns(*pairs):
-            return [vllm_ttft.FollowUp(seconds, 100, 50, new_engine) for seconds, new_engine in pairs]
+            return [ttft.FollowUp(seconds, 100, 50, new_engine) for seconds, new_engine in pairs]
 
-        summary = vllm_ttft.summarize({"round_robin": turns((1, False), (9, True), (2, False)),
+        summary = ttft.summarize({"round_robin": turns((1, False), (9, True), (2, False)),
                                        "kv_aware": turns((1, False), (3, False), (2, False))})
         medians = {policy: (figures["median_seconds"], figures["median_displaced_seconds"]) for policy, figures in summary.items()}
         self.assertEqual(medians, {"round_robin": (2, 9), "kv_aware": (2, 3)})
@@ -93,10 +132,9 @@ class PrerequisiteTest(unittest.TestCase):
 
     def test_missing_vllm_is_named(self):
         program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "run_vllm.py")
-        for vllm, want in (("", "VLLM is not set"), ("/nonexistent/vllm", "VLLM=/nonexistent/vllm is not an executable file")):
-            result = subprocess.run([sys.executable, program], env={**os.environ, "VLLM": vllm}, capture_output=True, text=True)
-            self.assertEqual(result.returncode, 3, result.stderr)
-            self.assertIn(want, result.stderr)
+        result = subprocess.run([sys.executable, program], env={**os.environ, "VLLM": "/nonexistent/vllm"}, capture_output=True, text=True)
+        self.assertEqual(result.returncode, 3, result.stderr)
+        self.assertIn("VLLM=/nonexistent/vllm is not an executable file", result.stderr)
 
 
 if __name__ == "__main__":

@@ -1,21 +1,19 @@
 """Reads the commands and files of docs/reference/vllm.md, and adapts them to a single machine.
 
-The test runs the documented text, so the page cannot drift from what is tested. Every adaptation is in this file, and an
-adaptation that no longer matches the page is an error.
+Every adaptation is in this file, and one that no longer matches the page is an error.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import shlex
 from dataclasses import dataclass
 
-ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+from real_vllm.manual import NETWORK, ROOT, Page
+from real_vllm.model import BLOCK_TOKENS, Model
+
 PAGE = os.path.join(ROOT, "docs", "reference", "vllm.md")
 
-DOCUMENTED_NETWORK = "10.0.0."
-NETWORK = "127.0.1."
 DOCUMENTED_MODEL_PATH = "/models/llama"
 SERVED_MODEL = "llama"
 
@@ -23,14 +21,6 @@ REPLICA_HOSTS = [f"{NETWORK}{i}" for i in (1, 2, 3)]
 PROXY_HOST = f"{NETWORK}10"
 COORDINATOR_PORT = 9300
 PEER_PORT = 9400
-
-BLOCK_TOKENS = 32  # vLLM's CPU backend rejects the documented 16.
-CHUNK_TOKENS = 256  # LMCache's default
-ENGINE_CACHE_TOKENS = 2048  # Small enough that a few requests evict a prompt from the engine's own cache.
-
-
-class RecipeError(Exception):
-    """The page does not contain a command or a value that the test expects."""
 
 
 @dataclass(frozen=True)
@@ -67,62 +57,58 @@ NODES = (Node("mp-1", f"{NETWORK}5", 5557, 5657), Node("mp-2", f"{NETWORK}6", 55
 class Recipe:
     """The documented commands and files, with loopback addresses and sizes that suit a small model."""
 
-    def __init__(self, model_path: str, page_path: str = PAGE) -> None:
-        self._model_path = model_path
-        with open(page_path, encoding="utf-8") as page:
-            self._blocks: list[str] = re.findall(r"^```\w+\n(.*?)^```$", page.read(), re.MULTILINE | re.DOTALL)
+    def __init__(self, model: Model, page_path: str = PAGE) -> None:
+        self._model, self._page = model, Page(page_path)
 
     def pod_map(self, replica_host: str) -> str:
-        return self._block("# map.yml", {
+        return self._page.block("# map.yml", {
             "block_size: 16": f"block_size: {BLOCK_TOKENS}",
             "tcp://*:": f"tcp://{replica_host}:",
-            DOCUMENTED_MODEL_PATH: self._model_path,
+            DOCUMENTED_MODEL_PATH: self._model.path,
         })
 
     def engines_file(self) -> str:
         second = NODES[1]
-        return self._block("# engines.yml", {
+        return self._page.block("# engines.yml", {
             "10.0.0.6:5557": f"{second.host}:{second.events_port}",
             "10.0.0.6:5657": f"{second.host}:{second.replay_port}",
         })
 
     def replica(self, name: str, host: str) -> list[str]:
-        command = self._command("kvctrld serve", {
+        command = self._page.command("kvctrld serve", {
             f"10.0.0.1:{PEER_PORT}": f"{host}:{PEER_PORT}",
             "map.yml": f"{name}-map.yml",
         })
         return [*command, "--host", host, "--node-id", name, "--data-dir", f"{name}-data"]
 
     def proxy(self, haproxy: str) -> list[str]:
-        return self._command("env FRONT_", {"haproxy -f deploy/": f"{shlex.quote(haproxy)} -f {shlex.quote(ROOT)}/deploy/"})
+        return self._page.command("env FRONT_", {"haproxy -f deploy/": f"{shlex.quote(haproxy)} -f {shlex.quote(ROOT)}/deploy/"})
 
-    def mp_server(self, node: Node, l1_gib: float, p2p: bool) -> list[str]:
-        command = self._command("lmcache server --instance-id", {
+    def mp_server(self, node: Node, l1_chunks: int, p2p: bool) -> list[str]:
+        command = self._page.command("lmcache server --instance-id", {
             "mp-1": node.server_id,
             "10.0.0.5": node.host,
-            "--l1-size-gb 60": f"--l1-size-gb {l1_gib}",
+            "--l1-size-gb 60": f"--l1-size-gb {self._model.gib(l1_chunks)}",
             "/var/cache/lmcache": node.l2_dir,
         })
         command += ["--no-l1-use-lazy"]
         if p2p:
-            command += self._command("--p2p-advertise-url", {"10.0.0.5": node.host})
+            command += self._page.command("--p2p-advertise-url", {"10.0.0.5": node.host})
         return command
 
     def engine(self, node: Node) -> list[str]:
-        command = self._command(f"vllm serve {DOCUMENTED_MODEL_PATH}", {
-            DOCUMENTED_MODEL_PATH: shlex.quote(self._model_path),
+        command = self._page.command(f"vllm serve {DOCUMENTED_MODEL_PATH}", {
+            DOCUMENTED_MODEL_PATH: shlex.quote(self._model.path),
             "10.0.0.5": node.host,
             "--block-size 16": f"--block-size {BLOCK_TOKENS}",
             "tcp://*:5557": f"tcp://*:{node.events_port}",
             "tcp://*:5657": f"tcp://*:{node.replay_port}",
         })
-        return [*command, "--enforce-eager", "--max-model-len", "1536", "--max-num-seqs", "4",
-                "--gpu-memory-utilization", "0.2", "--kv-cache-memory-bytes", "200000000",
-                "--num-gpu-blocks-override", str(ENGINE_CACHE_TOKENS // BLOCK_TOKENS)]
+        return [*command, *self._model.engine_flags()]
 
     def router(self, policy: str, port: int) -> list[str]:
         """Returns the documented router command, or for another policy the same command without the flags of kv_aware."""
-        command = self._command("vllm-router", {
+        command = self._page.command("vllm-router", {
             "--port 30000": f"--port {port}",
             "--policy kv_aware": f"--policy {policy}",
             "--kv-event-block-size 16": f"--kv-event-block-size {BLOCK_TOKENS}",
@@ -132,19 +118,3 @@ class Recipe:
             command = [word for previous, word in zip(previous_words, command)
                        if not word.startswith(flags) and not previous.startswith(flags)]
         return [*command, "--prometheus-port", str(port + 1)]
-
-    def _command(self, start: str, replacements: dict[str, str]) -> list[str]:
-        return shlex.split(self._block(start, replacements).replace("\\\n", ""))
-
-    def _block(self, start: str, replacements: dict[str, str]) -> str:
-        """Returns the only code block that begins with start, after the replacements and with loopback addresses."""
-        matches = [block for block in self._blocks if block.startswith(start)]
-        if len(matches) != 1:
-            raise RecipeError(f"docs/reference/vllm.md has {len(matches)} code blocks that begin with {start!r}, want 1")
-        text = matches[0]
-        for old in replacements:
-            if old not in text:
-                raise RecipeError(f"the code block {start!r} of docs/reference/vllm.md does not contain {old!r}")
-        # A single pass keeps one replacement from rewriting the result of another.
-        replacements = {**replacements, DOCUMENTED_NETWORK: NETWORK}
-        return re.sub("|".join(map(re.escape, replacements)), lambda match: replacements[match[0]], text)

@@ -7,12 +7,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from processes import GaveUp, wait_until
+from real_vllm.chat import Conversation, random_text
+from real_vllm.client import call
+from real_vllm.model import BLOCK_TOKENS, CHUNK_TOKENS, ENGINE_CACHE_TOKENS
+from real_vllm.mp_fixture import MPFixture
+from real_vllm.mp_recipe import NODES, SERVED_MODEL, Node
 from routers import ask
-from vllm_chat import Conversation, random_text
-from vllm_recipe import BLOCK_TOKENS, CHUNK_TOKENS, ENGINE_CACHE_TOKENS, NODES, SERVED_MODEL, Node
-from vllm_stack import Stack, call
 
-L1_GIB = 0.125  # 22 chunks of the test model, so that the scenarios overflow L1
+L1_CHUNKS = 22  # few enough that the scenarios overflow L1
 TENANTS = ("alice", "bob")
 
 EXACT = "exact"
@@ -90,14 +92,14 @@ def missing_cases(samples: list[Sample]) -> list[str]:
 class PredictionTest:
     """Sends chat requests directly to the engines, and records and prints a Sample for each request."""
 
-    def __init__(self, stack: Stack, seed: int) -> None:
-        self._stack = stack
+    def __init__(self, fixture: MPFixture, seed: int) -> None:
+        self._fixture = fixture
         self._rng = random.Random(f"predictions-{seed}")
         self._scenario = ""
         self.samples: list[Sample] = []
 
     def run_without_p2p(self) -> None:
-        """Runs the scenarios that need MP servers with an L1 of L1_GIB and no P2P."""
+        """Runs the scenarios that need MP servers with an L1 of L1_CHUNKS and no P2P."""
         print(HEADER, flush=True)
         self._separate_tenants()
         aligned = self._aligned_prompt()
@@ -178,8 +180,8 @@ class PredictionTest:
         """Continues conversations after their MP server has lost its L1, and starts a new conversation."""
         self._scenario = "restarted server"
         node = NODES[0]
-        self._stack.wait_index_current()
-        self._stack.restart_servers([node], L1_GIB)
+        self._fixture.wait_index_current()
+        self._fixture.restart_servers([node], L1_CHUNKS)
         new_conversation = Conversation(tenant=TENANTS[0])
         self._send_turn(node, new_conversation, 300)
         for conversation in [*conversations[4:], new_conversation]:
@@ -191,7 +193,7 @@ class PredictionTest:
 
     def _send(self, node: Node, conversation: Conversation) -> None:
         token_ids = self._tokenize(conversation)
-        self._stack.wait_index_current()
+        self._fixture.wait_index_current()
         predictions = wait_until("all replicas return the same prediction", lambda: self._agreed_predictions(token_ids, conversation.tenant))
         # cached_token_stats makes LMCache's connector report the hit in the engine's own cache separately.
         body = {**conversation.request(), "kv_transfer_params": {"cached_token_stats": True}}
@@ -206,7 +208,7 @@ class PredictionTest:
             tenant=conversation.tenant,
             prompt_tokens=len(token_ids),
             predicted=predictions[node],
-            peer_predicted=predictions[peer] if self._stack.p2p else None,
+            peer_predicted=predictions[peer] if self._fixture.p2p else None,
             cached_tokens=usage["prompt_tokens_details"]["cached_tokens"],
             gpu_cached_tokens=response["kv_transfer_params"]["cached_token_stats"]["num_vllm_cached_tokens"],
         )
@@ -217,7 +219,7 @@ class PredictionTest:
 
     def _agreed_predictions(self, token_ids: list[int], tenant: str) -> dict[Node, Prediction]:
         """Returns the prediction for each engine, or an empty dictionary while the replicas disagree."""
-        first, *others = (self._query(replica.url, token_ids, tenant) for replica in self._stack.cluster.running())
+        first, *others = (self._query(replica.url, token_ids, tenant) for replica in self._fixture.cluster.running())
         return first if all(other == first for other in others) else {}
 
     @staticmethod
@@ -242,7 +244,7 @@ class PredictionTest:
 
     def _delete(self, node: Node, token_ids: list[int]) -> None:
         """Deletes the unsalted chunks of a prompt from L1 and L2."""
-        self._stack.wait_index_current()
-        result = self._stack.kvctrld("delete", node.server_id, "--salt", "", "--tokens", ",".join(map(str, token_ids)))
+        self._fixture.wait_index_current()
+        result = self._fixture.kvctrld("delete", node.server_id, "--salt", "", "--tokens", ",".join(map(str, token_ids)))
         if result.returncode:
             raise GaveUp(f"kvctrld delete exited with {result.returncode}: {result.stderr.strip()}")

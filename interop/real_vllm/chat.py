@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass, field
 from typing import Any
 
-from vllm_recipe import SERVED_MODEL
+from real_vllm.mp_recipe import SERVED_MODEL
 
 # Each word is one token for the test model, so a word count is also a token count.
 WORDS = ("river", "stone", "cloud", "market", "window", "garden", "letter", "engine", "yellow", "table", "winter", "music", "paper", "light")

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import re
 import subprocess
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any
 
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld
-from processes import GaveUp, Process, end_all, wait_until
-from routers import ask
-from vllm_recipe import COORDINATOR_PORT, NODES, PEER_PORT, PROXY_HOST, REPLICA_HOSTS, Node, Recipe
+from processes import Process, wait_until
+from real_vllm.client import call, is_healthy
+from real_vllm.launcher import Launcher, wait_healthy
+from real_vllm.model import Model
+from real_vllm.mp_recipe import COORDINATOR_PORT, NODES, PEER_PORT, PROXY_HOST, REPLICA_HOSTS, Node, Recipe
 
 COORDINATOR_URL = f"http://{PROXY_HOST}:{COORDINATOR_PORT}"
 CACHE_AWARE, ROUND_ROBIN = "kv_aware", "round_robin"  # vllm-router's policies
@@ -23,72 +21,11 @@ HISTORY_REPLICAS, HISTORY_RESTARTED = "cache_aware, 3 replicas", "cache_aware, r
 # The ports of the router replicas of each setup. A setup's name begins with its policy.
 ROUTER_PORTS = {CACHE_AWARE: [30000], ROUND_ROBIN: [30010], ROUTER_HISTORY: [30020], SESSION_AFFINITY: [30030],
                 HISTORY_RESTARTED: [30040], HISTORY_REPLICAS: [30050, 30060, 30070]}
-START_TIMEOUT_SECONDS = 1800  # An engine takes six minutes to start on two busy cores.
 
 # LMCache's connector logs these lines when its heartbeat to the MP server fails, and when the heartbeat succeeds again.
 DISCONNECTED = "LMCache server is unhealthy"
 RECONNECTED = "resuming normal operation"
 HEARTBEATS_PER_ENGINE = 2  # The scheduler and the worker each have their own connection.
-
-ENVIRONMENT = {
-    "HF_HUB_OFFLINE": "1",
-    "DO_NOT_TRACK": "1",
-    "VLLM_NO_USAGE_STATS": "1",
-    "LMCACHE_TRACK_USAGE": "false",
-    "PYTHONUNBUFFERED": "1",
-    # The network namespace has only a loopback interface.
-    "VLLM_HOST_IP": "127.0.0.1",
-    "GLOO_SOCKET_IFNAME": "lo",
-    "UCX_TLS": "tcp,sm,self",
-    "UCX_NET_DEVICES": "lo",
-    # Two engines share the machine, so each engine computes on one thread and compiles no kernels.
-    "OMP_NUM_THREADS": "1",
-    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
-    "TORCHDYNAMO_DISABLE": "1",
-}
-
-
-@dataclass(frozen=True)
-class Programs:
-    """The absolute paths of the programs under test."""
-
-    kvctrld: str
-    haproxy: str
-    vllm: str
-    lmcache: str
-    router: str
-
-
-def call(url: str, body: Any = None) -> Any:
-    """Sends a GET request, or a POST request if there is a body, and returns the body of the 200 response."""
-    status, response = ask(url, body, timeout=120)
-    if status != 200:
-        raise GaveUp(f"{url} returned {status}: {response}")
-    return response
-
-
-def is_healthy(url: str) -> bool:
-    try:
-        return ask(url, timeout=5)[0] == 200
-    except OSError:
-        return False
-
-
-def metric_sum(base_url: str, name: str) -> float:
-    """Returns the sum of all series of a Prometheus metric, or 0 if the metric is absent."""
-    lines = call(f"{base_url}/metrics").splitlines()
-    return sum(float(line.split()[-1]) for line in lines if line.startswith((name + "{", name + " ")))
-
-
-def shared_memory_paths(process_groups: set[int]) -> set[str]:
-    """Returns the vLLM and LMCache shared memory files that the processes of these process groups have mapped."""
-    paths: set[str] = set()
-    for pid in filter(str.isdigit, os.listdir("/proc")):
-        with contextlib.suppress(OSError):  # The process has exited.
-            if os.getpgid(int(pid)) in process_groups:
-                with open(f"/proc/{pid}/maps") as maps:
-                    paths.update(re.findall(r"/dev/shm/(?:lmcache_kv|psm)_\w+$", maps.read(), re.MULTILINE))
-    return paths
 
 
 def router_url(setup: str, replica: int = 0) -> str:
@@ -133,50 +70,40 @@ class Replicas(Cluster):
             replica.wait_ready()
 
 
-class Stack:
-    """Starts, restarts and stops the processes of the recipe."""
+class MPFixture:
+    """Starts and restarts the processes of the recipe."""
 
-    def __init__(self, programs: Programs, recipe: Recipe, run_dir: str) -> None:
-        self._programs, self._recipe, self._run_dir = programs, recipe, run_dir
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("KVCTRL", "LMCACHE", "FRONT_"))}
-        self._env = {**inherited, **ENVIRONMENT}
+    def __init__(self, launcher: Launcher, model: Model) -> None:
+        self._launcher, self._recipe, self._run_dir = launcher, Recipe(model), launcher.run_dir
         self._servers: dict[Node, Process] = {}
         self._engines: dict[Node, Process] = {}
         self._routers: dict[int, Process] = {}  # by port
-        self.cluster = Replicas(programs.kvctrld, recipe, run_dir)
+        self.cluster = Replicas(launcher.installation.kvctrld, self._recipe, self._run_dir)
+        self.model = model
         self.p2p = False
 
-    def start(self, l1_gib: float) -> None:
-        """Starts all processes, without P2P between the MP servers."""
+    def start(self, l1_chunks: int, p2p: bool = False) -> None:
+        """Starts all processes except the routers."""
+        self.p2p = p2p
         self.cluster.start()
-        proxy = self._launch("haproxy", self._recipe.proxy(self._programs.haproxy))
+        proxy = self._launcher.start("haproxy", self._recipe.proxy(self._launcher.installation.haproxy))
         wait_until("HAProxy forwards requests", lambda: is_healthy(f"{COORDINATOR_URL}/healthz"), 60, proxy)
-        self._start_servers(NODES, l1_gib)
+        self._start_servers(NODES, l1_chunks)
         for i, node in enumerate(NODES, 1):
-            self._engines[node] = self._launch(f"engine-{i}", [self._programs.vllm, *self._recipe.engine(node)[1:]])
+            self._engines[node] = self._launcher.start(f"engine-{i}", self._recipe.engine(node))
         for node, engine in self._engines.items():
-            self._wait_healthy(engine, f"{node.engine_url}/health")
-        for setup in ROUTER_PORTS:
-            self.restart_routers(setup)
+            wait_healthy(engine, f"{node.engine_url}/health")
 
     def restart_routers(self, setup: str) -> None:
         """Kills the router replicas of a setup, if they are running, and starts them."""
         for replica, port in enumerate(ROUTER_PORTS[setup]):
             if port in self._routers:
                 self._routers[port].kill()
-            arguments = self._recipe.router(setup.split(",")[0], port)[1:]
-            self._routers[port] = self._launch(f"router-{port}", [self._programs.router, *arguments])
-            self._wait_healthy(self._routers[port], f"{router_url(setup, replica)}/health")
+            command = self._recipe.router(setup.split(",")[0], port)
+            self._routers[port] = self._launcher.start(f"router-{port}", command)
+            wait_healthy(self._routers[port], f"{router_url(setup, replica)}/health")
 
-    def stop(self) -> None:
-        """Stops all processes, and removes the shared memory that the engines leave behind."""
-        paths = shared_memory_paths({engine.popen.pid for engine in self._engines.values()})
-        end_all()
-        for path in paths:
-            with contextlib.suppress(FileNotFoundError):
-                os.remove(path)
-
-    def restart_servers(self, nodes: Sequence[Node], l1_gib: float, p2p: bool = False) -> None:
+    def restart_servers(self, nodes: Sequence[Node], l1_chunks: int, p2p: bool = False) -> None:
         """Kills MP servers with SIGKILL, starts them again, and waits until their engines have reconnected.
 
         Each engine must have served a request before, because the connector starts its heartbeats with the first request.
@@ -187,20 +114,22 @@ class Stack:
         for node in nodes:
             self._wait_failed_heartbeats(node, HEARTBEATS_PER_ENGINE)
         self.p2p = p2p
-        self._start_servers(nodes, l1_gib)
+        self._start_servers(nodes, l1_chunks)
         for node in nodes:
             self._wait_failed_heartbeats(node, 0)
-        if p2p:
-            wait_until("each MP server has a P2P peer", lambda: all(call(f"{n.server_url}/status")["p2p_peers"] for n in nodes), 120)
 
     def wait_index_current(self) -> None:
         """Waits until the MP servers are idle and every running replica has indexed as many bytes as the servers hold."""
         wait_until("the index matches the contents of the MP servers", lambda: all(map(self._index_is_current, NODES)), 60)
 
+    def engine_log(self, node: Node) -> str:
+        return self._engines[node].log()
+
     def kvctrld(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Runs a kvctrld client command against the cluster."""
-        command = [self._programs.kvctrld, *arguments, "--addr", ",".join(replica.url for replica in self.cluster.replicas)]
-        return subprocess.run(command, env=self._env, capture_output=True, text=True, timeout=120)
+        addresses = ",".join(replica.url for replica in self.cluster.replicas)
+        command = [self._launcher.installation.kvctrld, *arguments, "--addr", addresses]
+        return subprocess.run(command, env=self._launcher.env, capture_output=True, text=True, timeout=120)
 
     def _index_is_current(self, node: Node) -> bool:
         status = call(f"{node.server_url}/status")
@@ -220,12 +149,14 @@ class Stack:
                 return False
         return True
 
-    def _start_servers(self, nodes: Sequence[Node], l1_gib: float) -> None:
+    def _start_servers(self, nodes: Sequence[Node], l1_chunks: int) -> None:
         for node in nodes:
-            arguments = self._recipe.mp_server(node, l1_gib, self.p2p)[1:]
-            self._servers[node] = self._launch(node.server_id, [self._programs.lmcache, *arguments])
+            command = self._recipe.mp_server(node, l1_chunks, self.p2p)
+            self._servers[node] = self._launcher.start(node.server_id, command)
         for node in nodes:
-            self._wait_healthy(self._servers[node], f"{node.server_url}/healthcheck")
+            wait_healthy(self._servers[node], f"{node.server_url}/healthcheck")
+        if self.p2p:
+            wait_until("each MP server has a P2P peer", lambda: all(call(f"{n.server_url}/status")["p2p_peers"] for n in nodes), 120)
 
     def _wait_failed_heartbeats(self, node: Node, want: int) -> None:
         engine = self._engines[node]
@@ -235,10 +166,3 @@ class Stack:
             return log.count(DISCONNECTED) - log.count(RECONNECTED) == want
 
         wait_until(f"{engine.name} has {want} failing heartbeats to {node.server_id}", reached, 180, engine)
-
-    def _launch(self, name: str, command: list[str]) -> Process:
-        return Process(name, command, os.path.join(self._run_dir, f"{name}.log"), self._env, self._run_dir)
-
-    @staticmethod
-    def _wait_healthy(process: Process, url: str) -> None:
-        wait_until(f"{process.name} is healthy", lambda: is_healthy(url), START_TIMEOUT_SECONDS, process)

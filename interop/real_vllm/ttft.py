@@ -15,13 +15,14 @@ import urllib.request
 from dataclasses import dataclass
 
 from processes import GaveUp, wait_until
-from vllm_chat import Conversation, random_text
-from vllm_recipe import NODES, Node
-from vllm_stack import CACHE_AWARE, HISTORY_RESTARTED, ROUND_ROBIN, ROUTER_PORTS, Stack, metric_sum, router_url
+from real_vllm.chat import Conversation, random_text
+from real_vllm.client import metric_sum
+from real_vllm.mp_fixture import CACHE_AWARE, HISTORY_RESTARTED, ROUND_ROBIN, ROUTER_PORTS, MPFixture, router_url
+from real_vllm.mp_recipe import NODES, Node
 
 POLICIES = tuple(ROUTER_PORTS)
 
-L1_GIB = 1.5  # enough for the active conversations of all policies
+L1_CHUNKS = 273  # enough for the active conversations of all policies
 BATCHES = 3  # The leader is killed during the second batch, so the third batch depends entirely on the new leader.
 CONVERSATIONS_PER_BATCH = 6
 TURNS = 3
@@ -62,23 +63,23 @@ def schedule(rng: random.Random) -> list[int]:
     return order
 
 
-def measure(stack: Stack, seed: int) -> dict[str, list[FollowUp]]:
+def measure(fixture: MPFixture, seed: int) -> dict[str, list[FollowUp]]:
     """Returns the follow-up turns of each policy. The lists have the same order, so equal indexes are the same turn."""
     workload = random.Random(seed)
-    words = random.Random(f"ttft-{seed}-{stack.p2p}")
+    words = random.Random(f"ttft-{seed}-{fixture.p2p}")
     balancer = random.Random(f"replicas-{seed}")
     order = schedule(workload)
-    sessions = {(policy, number): Session(f"{stack.p2p}-{number}", Conversation(), set()) for policy in POLICIES for number in order}
+    sessions = {(policy, number): Session(f"{fixture.p2p}-{number}", Conversation(), set()) for policy in POLICIES for number in order}
     follow_ups: dict[str, list[FollowUp]] = {policy: [] for policy in POLICIES}
     # Killing a replica that serves no router would not test the router's failover.
-    publisher = max(stack.cluster.running(), key=lambda replica: metric_sum(replica.url, "kvctrl_kv_events_routers"))
-    stack.cluster.transfer(publisher)
+    publisher = max(fixture.cluster.running(), key=lambda replica: metric_sum(replica.url, "kvctrl_kv_events_routers"))
+    fixture.cluster.transfer(publisher)
     for position, number in enumerate(order):
         if position == len(order) // 2:
-            leader = stack.cluster.leader()
+            leader = fixture.cluster.leader()
             leader.kill()
             print(f"killed the leader, {leader.name}", flush=True)
-            stack.restart_routers(HISTORY_RESTARTED)
+            fixture.restart_routers(HISTORY_RESTARTED)
         first_turn = number not in order[:position]
         tokens = workload.randint(*(FIRST_TURN_TOKENS if first_turn else FOLLOW_UP_TOKENS))
         for policy in POLICIES if position % 2 else POLICIES[::-1]:
@@ -93,7 +94,7 @@ def measure(stack: Stack, seed: int) -> dict[str, list[FollowUp]]:
             follow_ups[policy].append(turn)
             print(f"{policy:<23}  conversation {number:>2}: {turn.cached_tokens:>4} of {turn.prompt_tokens:>4} tokens cached, "
                   f"TTFT {turn.ttft_seconds:.2f} s{', new engine' if turn.new_engine else ''}", flush=True)
-    stack.cluster.start()
+    fixture.cluster.start()
     return follow_ups
 
 

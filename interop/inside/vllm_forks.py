@@ -1,0 +1,82 @@
+"""Imports vLLM and LMCache once, and forks their programs from that process, because importing is most of their start time.
+
+    vllm_forks.py serve SOCKET                      prints "ready" after the imports
+    vllm_forks.py run SOCKET PROGRAM [ARGUMENT...]  runs vllm or lmcache in a fork of the server
+
+The fork takes its directory, environment and output from the `run` process, and each ends when the other does.
+"""
+
+import contextlib
+import importlib
+import json
+import multiprocessing
+import os
+import select
+import signal
+import socket
+import sys
+
+ENTRY_POINTS = {"vllm": "vllm.entrypoints.cli.main", "lmcache": "lmcache.cli.main"}
+PRELOADED = ("vllm.entrypoints.cli.serve", "vllm.v1.worker.cpu_worker", "vllm.model_executor.models.llama",
+             "lmcache.integration.vllm.lmcache_connector_v1", *ENTRY_POINTS.values())
+MAX_REQUEST_BYTES = 1 << 20
+
+
+def serve(path: str) -> None:
+    with contextlib.redirect_stdout(sys.stderr):
+        for module in PRELOADED:
+            importlib.import_module(module)
+    # vLLM's CPU backend would spawn its subprocesses, which would import everything again.
+    context = multiprocessing.get_context("fork")
+    multiprocessing.get_context = lambda method=None: context
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(path)
+        listener.listen()
+        print("ready", flush=True)
+        while True:
+            client, _ = listener.accept()
+            if os.fork() == 0:
+                break
+            client.close()
+    os.setsid()
+    if program := os.fork():
+        supervise(client, program)
+    else:
+        start_program(client)
+
+
+def supervise(client: socket.socket, program: int) -> None:
+    """Waits until the program or its client ends, kills the program's process group, and reports the exit code."""
+    poller = select.poll()
+    poller.register(client, select.POLLRDHUP)
+    poller.register(os.pidfd_open(program), select.POLLIN)
+    poller.poll()
+    os.killpg(program, signal.SIGKILL)
+    _, status = os.waitpid(program, 0)
+    with contextlib.suppress(BrokenPipeError):
+        client.send(str(os.waitstatus_to_exitcode(status)).encode())
+    os._exit(0)
+
+
+def start_program(client: socket.socket) -> None:
+    os.setsid()
+    request, streams, _, _ = socket.recv_fds(client, MAX_REQUEST_BYTES, 3)
+    client.close()
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+    sys.argv, directory, environment = json.loads(request)
+    os.chdir(directory)
+    os.environ.update(environment)
+    importlib.import_module(ENTRY_POINTS[sys.argv[0]]).main()
+
+
+def run(path: str, *command: str) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
+        server.connect(path)
+        socket.send_fds(server, [json.dumps([command, os.getcwd(), dict(os.environ)]).encode()], [0, 1, 2])
+        signal.signal(signal.SIGTERM, lambda *_: server.shutdown(socket.SHUT_WR))
+        sys.exit(int(server.recv(16)))
+
+
+if __name__ == "__main__":
+    {"serve": serve, "run": run}[sys.argv[1]](*sys.argv[2:])

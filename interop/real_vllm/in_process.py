@@ -1,0 +1,125 @@
+"""Runs the five operations on in-process engines, each after the leader was killed, and checks the model's outputs."""
+
+from real_vllm.in_process_fixture import CPU, DISK, InProcessFixture
+from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
+from real_vllm.outputs import HIT, LOSSY_TOLERANCE, Engine, OutputChecker, Prompt, expect
+
+
+class InProcessTest:
+    """Each scenario returns its prompt, whose output must then survive a turnover of both caches."""
+
+    def __init__(self, fixture: InProcessFixture, seed: int) -> None:
+        self._fixture, self._outputs = fixture, OutputChecker(seed)
+        self._a, self._b = fixture.a, fixture.b
+
+    def run(self) -> None:
+        self._outputs.check_sensitivity(self._a)
+        for scenario in self.lookup, self.move, self.copy, self.move_from_disk, self.pin, self.clear, self.compress:
+            print(f"  {scenario.__name__}", flush=True)
+            prompt = scenario()
+            for engine in self._a, self._b:
+                self._check_still_caches(engine, prompt)
+            self._fixture.check_logs("degraded mode")
+            if scenario != self.compress:  # LMCache gives decompressed chunks a negative reference count.
+                self._fixture.check_logs("Double free")
+        self._fixture.cluster.start()
+        expect("number of different states among the replicas", len(self._fixture.cluster.wait_whole()), 1)
+        self._fixture.kvctrld("status", "--strict")
+        print(f"  {self._outputs.summary()}", flush=True)
+
+    def lookup(self) -> Prompt:
+        prompt = self._store(self._b, "looked-up")
+        self._fixture.fail_over()
+        self._fixture.wait_lookup(prompt, {self._b: CPU})
+        self._outputs.check(self._b, prompt)
+        return prompt
+
+    def move(self) -> Prompt:
+        prompt = self._store(self._b, "moved")
+        self._fixture.fail_over()
+        self._command(prompt, "move", self._b.name, self._a.name)
+        self._fixture.wait_lookup(prompt, {self._a: CPU})
+        self._outputs.check(self._a, prompt)
+        self._outputs.check(self._b, prompt, cached=0)
+        return prompt
+
+    def copy(self) -> Prompt:
+        prompt = self._store(self._a, "copied")
+        self._fixture.fail_over()
+        self._command(prompt, "move", self._a.name, self._b.name, "--copy")
+        self._fixture.wait_lookup(prompt, {self._a: CPU, self._b: CPU})
+        for engine in self._a, self._b:
+            self._outputs.check(engine, prompt)
+        return prompt
+
+    def move_from_disk(self) -> Prompt:
+        moved, loaded = self._store(self._a, "moved"), self._store(self._a, "loaded")
+        self._turn_over(self._a)
+        for prompt in moved, loaded:
+            self._fixture.wait_lookup(prompt, {self._a: DISK})
+        self._fixture.fail_over()
+        self._command(moved, "move", f"{self._a.name}/{DISK}", self._b.name)
+        self._outputs.check(self._b, moved)
+        self._outputs.check(self._a, loaded)
+        return moved
+
+    def pin(self) -> Prompt:
+        pinned, unpinned = self._store(self._b, "pinned"), self._store(self._b, "unpinned")
+        self._fixture.fail_over()
+        self._command(pinned, "pin", self._b.name)
+        self._turn_over(self._b)
+        self._fixture.wait_lookup(unpinned, {})
+        self._outputs.check(self._b, unpinned, cached=0)
+        self._outputs.check(self._b, pinned)
+        return pinned
+
+    def clear(self) -> Prompt:
+        on_disk, cleared = self._store(self._a, "disk"), self._store(self._b, "cleared")
+        self._fixture.fail_over()
+        for engine in self._a, self._b:
+            self._fixture.kvctrld("clear", engine.name)
+        self._fixture.wait_lookup(on_disk, {self._a: DISK})
+        self._fixture.wait_lookup(cleared, {})
+        self._outputs.check(self._a, on_disk)
+        self._outputs.check(self._b, cleared, cached=0)
+        return cleared
+
+    def compress(self) -> Prompt:
+        prompt, other = self._store(self._b, "compressed"), self._store(self._b, "uncompressed")
+        prompt.tolerance = LOSSY_TOLERANCE
+        slow = "--deadline=100s", "--timeout=110s"  # The first use of CacheGen compiles it.
+        response = self._command(prompt, "compress", self._b.name, *slow)
+        self._fixture.fail_over()
+
+        # LMCache would send another prompt's KV cache, so the new leader must refuse.
+        status, refusal = self._fixture.cluster.endpoint.request("POST", "/move", {
+            "old_position": [self._b.name, CPU], "new_position": [self._a.name, CPU], "tokens": prompt.tokens})
+        self._outputs.check(self._a, prompt, cached=0)
+        expect("response to a move of compressed chunks", (status, refusal.get("code")), (409, "compressed"))
+        expect(f"whether {response} has a warning", bool(response.get("warnings")), True)
+
+        self._command(other, "move", self._b.name, self._a.name)
+        self._outputs.check(self._a, other)
+        self._command(prompt, "decompress", self._b.name, *slow)
+        self._outputs.check(self._b, prompt)
+        return prompt
+
+    def _store(self, engine: Engine, name: str) -> Prompt:
+        prompt = self._outputs.store(engine, name)
+        self._fixture.wait_lookup(prompt, {engine: CPU})
+        return prompt
+
+    def _command(self, prompt: Prompt, *arguments: str) -> dict[str, object]:
+        response: dict[str, object] = self._fixture.kvctrld(*arguments, prompt.flag)
+        expect(f"tokens that kvctrld {arguments[0]} reports", response["num_tokens"], HIT)
+        return response
+
+    def _turn_over(self, engine: Engine, *watched: Prompt) -> list[Prompt]:
+        newest = self._outputs.turn_over(engine, CPU_CACHE_CHUNKS, watched)
+        for prompt in newest:
+            self._fixture.wait_lookup(prompt, {engine: CPU})
+        return newest
+
+    def _check_still_caches(self, engine: Engine, watched: Prompt) -> None:
+        self._outputs.check(engine, watched, *self._turn_over(engine, watched))
+        self._fixture.check_health(engine)

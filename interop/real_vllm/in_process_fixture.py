@@ -1,0 +1,75 @@
+"""The processes of docs/in-process.md on one machine: three replicas from kvctrld init, HAProxy and two engines."""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import Any
+
+from cluster import Cluster
+from processes import Ports, Process
+from real_vllm.in_process_recipe import Recipe
+from real_vllm.launcher import Launcher, wait_healthy
+from real_vllm.model import Model
+from real_vllm.outputs import HIT, CheckFailed, Engine, Prompt, eventually, expect
+
+CPU, DISK = "LocalCPUBackend", "LocalDiskBackend"
+
+
+class InProcessFixture:
+    """Engine a has a disk, and engine b has only its CPU cache."""
+
+    def __init__(self, launcher: Launcher, model: Model) -> None:
+        """Starts all processes."""
+        self._launcher, self._model, self._ports = launcher, model, Ports()
+        self._processes: dict[Engine, Process] = {}
+        self.cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self._ports, launcher.run_dir)
+        self.cluster.start()
+        self.a, self.b = self._start_engine("vllm-a", disk=True), self._start_engine("vllm-b", disk=False)
+        for engine, process in self._processes.items():
+            wait_healthy(process, f"{engine.url}/health")
+
+    def kvctrld(self, *arguments: str) -> Any:
+        """Runs a client command that must succeed, and returns its JSON output."""
+        result = self.cluster.cli(*arguments, "--json")
+        if result.returncode:
+            raise CheckFailed(f"kvctrld {arguments[0]} exited with {result.returncode}: {result.stdout}{result.stderr}")
+        return json.loads(result.stdout)
+
+    def wait_lookup(self, prompt: Prompt, locations: dict[Engine, str]) -> None:
+        """Waits until every replica finds the whole prompt in these locations, and on no other engine."""
+        want = {engine.name: [location, HIT] for engine, location in locations.items()}
+        replicas = self.cluster.running()
+
+        def lookups() -> list[Any]:
+            return [replica.endpoint.request("POST", "/lookup", {"tokens": prompt.tokens})[1].get("layout_info") for replica in replicas]
+
+        eventually(f"each replica's lookup of the {prompt.name} prompt", lookups, [want] * len(replicas))
+
+    def fail_over(self) -> None:
+        """Restarts the previous victim, kills the leader with SIGKILL, and waits for its successor."""
+        self.cluster.start()
+        self.cluster.wait_whole()
+        leader = self.cluster.leader()
+        leader.kill()
+        self.cluster.front.wait_down(leader.name)
+        self.cluster.leader()
+
+    def check_health(self, engine: Engine) -> None:
+        _, response = self.cluster.endpoint.request("POST", "/health", {"instance_id": engine.name})
+        expect(f"error codes of {engine.name} in {response}", response.get("error_codes"), {"0": 0})
+
+    def check_logs(self, *unwanted: str) -> None:
+        for engine, process in self._processes.items():
+            log = process.log()
+            expect(f"unwanted messages in the log of {engine.name}", [text for text in unwanted if text in log], [])
+
+    def _start_engine(self, name: str, disk: bool) -> Engine:
+        recipe, port, directory = Recipe(), self._ports.take(), os.path.join(self._launcher.run_dir, name)
+        os.mkdir(directory)
+        with open(os.path.join(directory, "lmcache.yaml"), "w") as config:
+            config.write(recipe.lmcache_yaml(name, self.cluster.endpoint, self._ports, self._model, disk))
+        variables, command = recipe.engine(self._model, self._launcher.lmcache_version, port)
+        engine = Engine(name, f"http://127.0.0.1:{port}")
+        self._processes[engine] = self._launcher.start(name, command, directory, variables)
+        return engine

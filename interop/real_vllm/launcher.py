@@ -1,0 +1,84 @@
+"""Starts and stops the programs of vLLM's Python environment."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+
+from cluster_files import inherited_environment
+from engine import INSIDE
+from processes import Process, end_all, wait_until
+from real_vllm.client import is_healthy
+from real_vllm.install import Installation
+
+START_TIMEOUT_SECONDS = 1800  # An engine that is not forked takes six minutes to start on two busy cores.
+
+ENVIRONMENT = {
+    "HF_HUB_OFFLINE": "1",
+    "DO_NOT_TRACK": "1",
+    "VLLM_NO_USAGE_STATS": "1",
+    "LMCACHE_TRACK_USAGE": "false",
+    "PYTHONUNBUFFERED": "1",
+    "VLLM_SERVER_DEV_MODE": "1",  # enables POST /reset_prefix_cache
+    # The network namespace has only a loopback interface.
+    "VLLM_HOST_IP": "127.0.0.1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "UCX_TLS": "tcp,self",
+    "UCX_NET_DEVICES": "lo",
+    # Two engines share the machine, so each has its scheduler and worker in one process, uses one thread, and compiles nothing.
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
+    "OMP_NUM_THREADS": "1",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "TORCHDYNAMO_DISABLE": "1",
+}
+
+
+class Launcher:
+    """Runs programs with one version of LMCache, and keeps their files in run_dir."""
+
+    def __init__(self, installation: Installation, lmcache_version: str, run_dir: str) -> None:
+        self.installation, self.lmcache_version, self.run_dir = installation, lmcache_version, os.path.realpath(run_dir)
+        os.mkdir(run_dir)
+        self.env = inherited_environment() | ENVIRONMENT
+        paths = [installation.lmcache_paths[lmcache_version], self.env.get("PYTHONPATH")]
+        if not installation.gpu:
+            self.env["VLLM_TARGET_DEVICE"] = "cpu"
+            paths.append(os.path.join(INSIDE, "vllm_plugins"))
+        self.env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+        self._fork_server: Process | None = None
+
+    def start(self, name: str, command: list[str], directory: str = "", variables: dict[str, str] | None = None) -> Process:
+        """Starts a command of the manual, by default in run_dir."""
+        env = self.env | (variables or {})
+        env["PATH"] = self.installation.bin_dir + os.pathsep + env["PATH"]
+        # Forking relies on the internals of one vLLM release, and does not work with CUDA.
+        if command[0] in ("vllm", "lmcache") and not self.installation.user_supplied:
+            command = self._forked(command, env)
+        return Process(name, command, os.path.join(self.run_dir, f"{name}.log"), env, directory or self.run_dir)
+
+    def stop(self) -> None:
+        """Stops all processes, and removes the shared memory that they leave behind."""
+        paths: set[str] = set()
+        for pid in filter(str.isdigit, os.listdir("/proc")):
+            with contextlib.suppress(OSError):  # The process has exited, or belongs to another user.
+                if os.readlink(f"/proc/{pid}/cwd").startswith(self.run_dir):
+                    with open(f"/proc/{pid}/maps") as maps:
+                        paths.update(re.findall(r"/dev/shm/(?:lmcache|psm)_\w+$", maps.read(), re.MULTILINE))
+        end_all()
+        for path in paths:
+            with contextlib.suppress(FileNotFoundError):
+                os.remove(path)
+
+    def _forked(self, command: list[str], env: dict[str, str]) -> list[str]:
+        """Wraps a command so that it runs in a fork. All forks share the first command's PYTHONHASHSEED."""
+        script, socket = ["python3", os.path.join(INSIDE, "vllm_forks.py")], os.path.join(self.run_dir, "forks.sock")
+        if not self._fork_server:
+            log = os.path.join(self.run_dir, "forks.log")
+            self._fork_server = Process("the fork server", [*script, "serve", socket], log, env, self.run_dir, answers=True)
+            self._fork_server.answer(START_TIMEOUT_SECONDS)
+        return [*script, "run", socket, *command]
+
+
+def wait_healthy(process: Process, url: str) -> None:
+    wait_until(f"{process.name} is healthy", lambda: is_healthy(url), START_TIMEOUT_SECONDS, process, interval=0.5)

@@ -1,0 +1,123 @@
+"""Checks the model's outputs while MP servers evict, load, share, move and drain its KV cache."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+from processes import wait_until
+from real_vllm.client import call
+from real_vllm.mp_fixture import COORDINATOR_URL, MPFixture
+from real_vllm.mp_recipe import NODES
+from real_vllm.outputs import CheckFailed, Engine, OutputChecker, Prompt, eventually
+
+L1_CHUNKS = 32
+A, B = (Engine(node.server_id, node.engine_url) for node in NODES)  # Each engine goes by the name of its MP server.
+L1, L2 = "l1", "l2"
+
+
+class MPTest:
+    """Each scenario returns its prompt, whose output must then survive a turnover of both L1 caches."""
+
+    def __init__(self, fixture: MPFixture, seed: int) -> None:
+        self._fixture, self._outputs = fixture, OutputChecker(seed)
+
+    def run(self) -> None:
+        self._fixture.start(L1_CHUNKS, p2p=True)
+        self._outputs.check_sensitivity(A)
+        for scenario in self.hit, self.load_from_disk, self.p2p_read, self.move, self.delete, self.failed_load, self.drain:
+            print(f"  {scenario.__name__}", flush=True)
+            prompt = scenario()
+            for engine in A, B:
+                self._outputs.turn_over(engine, L1_CHUNKS, [prompt])
+                self._outputs.check(engine, prompt, self._store(engine, "new"))
+        print(f"  {self._outputs.summary()}", flush=True)
+
+    def hit(self) -> Prompt:
+        prompt = self._store(A, "hit")
+        self._outputs.check(A, prompt)
+        return prompt
+
+    def load_from_disk(self) -> Prompt:
+        prompt = self._store(A, "evicted")
+        self._evict(A, prompt)
+        self._wait_lookup(prompt, {A: L2})
+        self._outputs.check(A, prompt)
+        return prompt
+
+    def p2p_read(self) -> Prompt:
+        prompt = self._store(A, "shared")
+        self._outputs.check(B, prompt)
+        return prompt
+
+    def move(self) -> Prompt:
+        prompt = self._store(A, "moved")
+        self._kvctrld("move", A.name, B.name, prompt.flag)
+        self._wait_lookup(prompt, {A: L2, B: L1})  # Peers read only L1, so the hit must come from the moved chunks.
+        self._outputs.check(B, prompt)
+        self._evict(B, prompt)  # In-process engines can never evict moved chunks.
+        return prompt
+
+    def delete(self) -> Prompt:
+        prompt = self._store(A, "deleted")
+        self._kvctrld("delete", A.name, prompt.flag)
+        self._wait_lookup(prompt, {})
+        self._outputs.check(A, prompt, cached=0)
+        return prompt
+
+    def failed_load(self) -> Prompt:
+        """Deletes a prompt by force while the engine uses it, until a delete falls between a lookup and its load."""
+        prompt = self._store(A, "contested")
+
+        def load_has_failed() -> bool:
+            with ThreadPoolExecutor(1) as pool:
+                deletion = pool.submit(self._kvctrld, "delete", A.name, "--force", "--tier", L1, prompt.flag)
+                while not deletion.done():
+                    self._outputs.check(A, prompt, cached=None)
+                deletion.result()
+            return "KV load failure" in self._fixture.engine_log(NODES[0])
+
+        wait_until("a forced delete makes a load fail", load_has_failed, 300)
+        return prompt
+
+    def drain(self) -> Prompt:
+        # The destination needs room for everything that the drain copies.
+        self._fixture.wait_index_current()
+        self._kvctrld("purge", "--tenant", "_default", "--yes")
+        prompts = [self._store(A, "drained") for _ in range(4)]
+        self._kvctrld("delete", A.name, "--tier", L1, prompts[0].flag)
+        self._wait_lookup(prompts[0], {A: L2})
+        self._kvctrld("drain", A.name, "--min-saved", "1")
+        for prompt in prompts:
+            self._kvctrld("delete", A.name, prompt.flag)
+            self._wait_lookup(prompt, {B: L1})
+        self._outputs.check(B, *prompts)
+        self._kvctrld("undrain", A.name)
+        return prompts[0]
+
+    def _store(self, engine: Engine, name: str) -> Prompt:
+        self._fixture.wait_index_current()  # A full server stores nothing until its next eviction.
+        prompt = self._outputs.store(engine, name)
+        self._wait_lookup(prompt, {engine: L1})
+        self._fixture.wait_index_current()
+        return prompt
+
+    def _evict(self, engine: Engine, prompt: Prompt) -> None:
+        def evicted() -> bool:
+            self._outputs.turn_over(engine, L1_CHUNKS)
+            self._fixture.wait_index_current()
+            return self._lookup(prompt).get(engine) != L1
+
+        wait_until(f"{engine.name} evicts the {prompt.name} prompt", evicted, 120)
+
+    def _wait_lookup(self, prompt: Prompt, want: dict[Engine, str]) -> None:
+        eventually(f"tiers that hold the {prompt.name} prompt", lambda: self._lookup(prompt), want)
+
+    def _lookup(self, prompt: Prompt) -> dict[Engine, str]:
+        """Returns the fastest tier of each MP server that holds the whole prompt."""
+        body = {"model_name": self._fixture.model.path, "world_size": 1, "token_ids": prompt.tokens}
+        chunks = call(f"{COORDINATOR_URL}/directory/lookup", body)["results"]
+        holders = set.intersection(*({(place["instance_id"], place["tier"]) for place in chunk["placements"]} for chunk in chunks))
+        return {engine: tier for tier in (L2, L1) for engine in (A, B) if (engine.name, tier) in holders}
+
+    def _kvctrld(self, *arguments: str) -> None:
+        result = self._fixture.kvctrld(*arguments)
+        if result.returncode:
+            raise CheckFailed(f"kvctrld {arguments[0]} exited with {result.returncode}: {result.stdout}{result.stderr}")

@@ -1,0 +1,151 @@
+"""Checks that a cached prompt produces the same output as its cold run, in which vLLM computed the whole prompt."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+from processes import GaveUp, wait_until
+from real_vllm.client import call
+from real_vllm.model import CHUNK_TOKENS, VOCABULARY
+
+# The largest accepted difference in a log probability. The first allows for rounding, and the second for lossy compression.
+TOLERANCE = 0.001
+LOSSY_TOLERANCE = 0.3
+
+PROMPT_CHUNKS = 2
+HIT = PROMPT_CHUNKS * CHUNK_TOKENS  # the cached tokens of a complete hit
+SUFFIX = [198, 504]  # Every prompt ends with these uncached tokens, so that only the cached ones distinguish the outputs.
+OUTPUT_TOKENS = 3
+REPORTED_CANDIDATES, COMPARED_CANDIDATES = 20, 5
+CONCURRENCY = 3
+
+Output = list[dict[str, float]]  # the log probabilities of the likeliest candidates for each output token
+
+
+class CheckFailed(Exception):
+    """An engine or kvctrl has given a wrong result."""
+
+
+def expect(what: str, got: object, want: object) -> None:
+    if got != want:
+        raise CheckFailed(f"{what}: got {got}, want {want}")
+
+
+def eventually(what: str, get: Callable[[], object], want: object) -> None:
+    try:
+        wait_until(what, lambda: get() == want)
+    except GaveUp:
+        expect(what, get(), want)
+
+
+@dataclass(frozen=True)
+class Engine:
+    name: str
+    url: str
+
+
+@dataclass
+class Prompt:
+    name: str
+    tokens: list[int]
+    cold_output: Output
+    tolerance: float = TOLERANCE
+
+    @property
+    def flag(self) -> str:
+        """The prompt as an argument of kvctrld."""
+        return "--tokens=" + ",".join(map(str, self.tokens))
+
+
+def difference(got: Output, want: Output) -> float:
+    """Returns the largest difference between the log probabilities of either output's likeliest candidates."""
+    largest = 0.0
+    for step in zip(got, want, strict=True):
+        rankings = [sorted(candidates, key=candidates.__getitem__, reverse=True)[:COMPARED_CANDIDATES] for candidates in step]
+        for token in rankings[0] + rankings[1]:
+            # An unreported candidate is at most as likely as the last reported one.
+            first, second = (candidates.get(token, min(candidates.values())) for candidates in step)
+            largest = max(largest, abs(first - second))
+        if rankings[0][0] != rankings[1][0]:
+            break  # The outputs continue different texts, which a near tie can cause.
+    return largest
+
+
+class OutputChecker:
+    """Sends prompts to engines. It first empties vLLM's own prefix cache, so that every hit comes from LMCache."""
+
+    def __init__(self, seed: int) -> None:
+        self._rng = random.Random(f"outputs-{seed}")
+        self._hit_differences: dict[float, list[float]] = {}  # by tolerance
+
+    def check_sensitivity(self, engine: Engine) -> None:
+        """Checks that the tolerances are tight enough to reveal a wrong chunk, or after compression a wrong prompt."""
+        prompt = self.store(engine, "control")
+        for what, chunks, tolerance in (("the first chunk", [0], TOLERANCE), ("the last chunk", [PROMPT_CHUNKS - 1], TOLERANCE),
+                                        ("all chunks", range(PROMPT_CHUNKS), LOSSY_TOLERANCE)):
+            tokens = prompt.tokens.copy()
+            for chunk in chunks:
+                tokens[chunk * CHUNK_TOKENS:(chunk + 1) * CHUNK_TOKENS] = self._random_chunk()
+            [(_, output)] = self._complete(engine, [tokens])
+            change = difference(output, prompt.cold_output)
+            result = f"replacing {what} changes a log probability by {change:.2g}"
+            if change <= tolerance:
+                raise CheckFailed(f"{result}, want more than {tolerance}")
+            print(f"  {result}", flush=True)
+
+    def store(self, engine: Engine, name: str) -> Prompt:
+        """Runs a new prompt, which the engine then caches."""
+        return self._store(engine, name, 1)[0]
+
+    def check(self, engine: Engine, *prompts: Prompt, cached: int | None = HIT) -> None:
+        """Sends prompts concurrently, and checks their outputs. With cached=None, they may hit or miss."""
+        for prompt, (cached_tokens, output) in zip(prompts, self._complete(engine, [prompt.tokens for prompt in prompts])):
+            self._compare(engine, prompt, cached_tokens, output)
+            if cached is not None:
+                expect(f"cached tokens of the {prompt.name} prompt on {engine.name}", cached_tokens, cached)
+
+    def turn_over(self, engine: Engine, chunks: int, watched: Sequence[Prompt] = ()) -> list[Prompt]:
+        """Stores more than this many new chunks while it checks the watched prompts, and returns the last new prompts."""
+        for _ in range(chunks // (CONCURRENCY * PROMPT_CHUNKS) + 1):
+            prompts = self._store(engine, "filler", CONCURRENCY, watched)
+        return prompts
+
+    def summary(self) -> str:
+        return "; ".join(f"{len(differences)} hits differed from their cold runs by at most {max(differences):.2g} (tolerance {tolerance})"
+                         for tolerance, differences in self._hit_differences.items())
+
+    def _store(self, engine: Engine, name: str, count: int, watched: Sequence[Prompt] = ()) -> list[Prompt]:
+        new = [[token for _ in range(PROMPT_CHUNKS) for token in self._random_chunk()] + SUFFIX for _ in range(count)]
+        results = self._complete(engine, new + [prompt.tokens for prompt in watched])
+        for prompt, (cached_tokens, output) in zip(watched, results[count:]):
+            self._compare(engine, prompt, cached_tokens, output)
+        expect(f"cached tokens of new prompts on {engine.name}", sum(cached for cached, _ in results[:count]), 0)
+        return [Prompt(name, tokens, output) for tokens, (_, output) in zip(new, results)]
+
+    def _compare(self, engine: Engine, prompt: Prompt, cached_tokens: int, output: Output) -> None:
+        change = difference(output, prompt.cold_output)
+        if change > prompt.tolerance:
+            raise CheckFailed(f"wrong output for the {prompt.name} prompt on {engine.name}, with {cached_tokens} cached tokens: "
+                              f"a log probability differs from the cold run by {change:.2g}, want at most {prompt.tolerance}")
+        if cached_tokens:
+            self._hit_differences.setdefault(prompt.tolerance, []).append(change)
+
+    def _random_chunk(self) -> list[int]:
+        # Each chunk repeats a few tokens. With many different ones, attention would average all chunks to similar values.
+        return self._rng.choices(self._rng.sample(VOCABULARY, 3), k=CHUNK_TOKENS)
+
+    @staticmethod
+    def _complete(engine: Engine, prompts: list[list[int]]) -> list[tuple[int, Output]]:
+        """Returns the cached tokens and the output of each prompt."""
+        def complete(tokens: list[int]) -> tuple[int, Output]:
+            response = call(f"{engine.url}/v1/completions", {
+                "prompt": tokens, "max_tokens": OUTPUT_TOKENS, "ignore_eos": True, "temperature": 0,
+                "logprobs": REPORTED_CANDIDATES, "return_tokens_as_token_ids": True})
+            return response["usage"]["prompt_tokens_details"]["cached_tokens"], response["choices"][0]["logprobs"]["top_logprobs"]
+
+        wait_until(f"{engine.name} resets its prefix cache", lambda: call(f"{engine.url}/reset_prefix_cache", {})["success"])
+        with ThreadPoolExecutor(CONCURRENCY) as pool:
+            return list(pool.map(complete, prompts))
