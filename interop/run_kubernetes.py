@@ -79,8 +79,7 @@ def test_fleet(run_dir: str) -> int:
     with open("/proc/self/cgroup") as file:
         hierarchies = {line.split(":")[1] for line in file}
     if os.getuid() != 0 or not hierarchies >= CGROUP_CONTROLLERS:
-        print("NOT TESTED, THE GUIDE ON REAL KUBELETS: they need root, and cgroup v1 with one hierarchy for each controller")
-        return 0
+        raise CannotHave("real kubelets need root, and cgroup v1 with one hierarchy for each controller; make interop-manifests does not")
     kvctrld = os.path.realpath(os.environ.get("KVCTRLD") or os.path.join(interop.ROOT, "bin", "kvctrld"))
     if not os.access(kvctrld, os.X_OK):
         sys.exit(f"interop: no kvctrld at {kvctrld}: run make build, or set KVCTRLD")

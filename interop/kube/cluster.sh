@@ -1,5 +1,5 @@
 #!/bin/bash
-# A Kubernetes cluster on one machine. Each of its three nodes has a real kubelet, containerd and kube-proxy.
+# A Kubernetes cluster on one machine. Each of its four nodes has a real kubelet, containerd and kube-proxy.
 #
 #   cluster.sh images KVCTRLD NAME...  builds the images pause, lmcache, kvctrld or front, without Docker or a registry
 #   cluster.sh up | down
@@ -14,7 +14,7 @@
 # because the kubelets have no authentication.
 set -euo pipefail
 : "${STATE:?}" "${IMAGES:?}" "${TOOLS:?}"
-NODES=3
+NODES=4
 API=10.77.0.1
 self=$(realpath "$0")
 cluster=$STATE/cluster

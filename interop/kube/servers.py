@@ -28,7 +28,7 @@ def cpu_values(venv: str) -> Resource:
               "/opt/inside": INSIDE, "/dev/shm": "/dev/shm"}
     return {
         "image": {"repository": IMAGE, "tag": "test"}, "l1SizeGB": L1_SIZE_GB, "resources": {"requests": {"cpu": "500m"}},
-        "extraArgs": ["--no-l1-use-lazy"],  # Without a GPU, P2P needs an L1 that is allocated at startup.
+        "extraArgs": ["--max-gpu-workers=8", "--no-l1-use-lazy"],  # Without a GPU, P2P needs an L1 that is allocated at startup.
         "extraEnv": [{"name": "PYTHONPATH", "value": "/opt/nixl"}],
         "extraVolumes": [{"name": f"host-{i}", "hostPath": {"path": source}} for i, source in enumerate(mounts.values())],
         "extraVolumeMounts": [{"name": f"host-{i}", "mountPath": path, "readOnly": path != "/dev/shm"} for i, path in enumerate(mounts)],
@@ -87,7 +87,7 @@ class GPUNode:
         name = f"vllm-{self.name}"
         pod = json.loads(self._api.run("kubectl", "create", "--dry-run=server", "--output=json", "--filename=-", stdin=documented("kind: Pod")))
         pod["metadata"] = {"name": name, "labels": {"llm-d.ai/guide": "lmcache"}}
-        pod["spec"].update(nodeName=self.name, terminationGracePeriodSeconds=1)
+        pod["spec"].update(nodeSelector={"kubernetes.io/hostname": self.name}, terminationGracePeriodSeconds=1)
         pod["spec"]["containers"][0].update(command=["sleep", "infinity"], args=[])
         adapt_to_cpu(pod["spec"], values)
         self._api.request("POST", f"{NAMESPACE_PATH}/pods", pod)

@@ -21,7 +21,10 @@ STEPS = Script()
 step = STEPS.step
 
 REPLICAS = ["kvctrl-0", "kvctrl-1", "kvctrl-2"]
-# All replicas must fit on two nodes. In the test, a node has as many cores as the machine.
+RELEASE = "cache"  # The guide must work with another release name than its own.
+GPU_NODES = ["node-1", "node-2", "node-3"]
+SPARE_NODE = "node-4"
+# In the test, a node has as many cores as the machine.
 TEST_VALUES = "--set image.repository=localhost/kvctrld,image.tag=test,resources.requests.cpu=250m,resources.requests.memory=256Mi"
 LIMIT_FILES = 128
 PURGE = "kvctrld purge --tenant tenant-a --require-verified"
@@ -29,17 +32,18 @@ OPERATOR_SETTINGS = ["spec.coordinator.l2EventReporting", "spec.extraArgs", "--h
 KEY_WORKS = {"accepted by the server": True, "another key refused": True, "refused by kvctrl": True}
 
 
-@step("install", "the quick start, including helm test", {"voters": REPLICAS, "user": "1000", "problems": []})
+@step("install", "the quick start on tainted nodes, including helm test", {"voters": REPLICAS, "nodes": GPU_NODES, "user": "1000", "problems": []})
 def _(fixture: FleetFixture) -> Any:
     # These two requests stand in for NVIDIA's GPU Operator.
     fixture.api.request("POST", "/apis/node.k8s.io/v1/runtimeclasses", {"metadata": {"name": "nvidia"}, "handler": "runc"})
-    fixture.api.shell("kubectl label nodes --all nvidia.com/gpu.present=true")
+    fixture.api.shell(f"kubectl label nodes {' '.join(GPU_NODES)} nvidia.com/gpu.present=true")
+    fixture.api.shell(f"kubectl taint nodes {' '.join(GPU_NODES)} nvidia.com/gpu=present:NoSchedule; kubectl cordon {SPARE_NODE}")
     (fixture.home / "kvctrl-values.yaml").write_text(documented("engineKeySecret"))
     (fixture.home / "cpu.json").write_text(json.dumps({"mpServers": fixture.cpu_values}))
-    fixture.api.shell(documented("helm install").replace("--wait", f"-f ~/cpu.json {TEST_VALUES} --wait"))
+    fixture.api.shell(for_release("helm install").replace("--wait", f"-f ~/cpu.json {TEST_VALUES} --wait"))
     fixture.await_servers(3)
     return {"voters": fixture.await_voters(3), "user": fixture.api.shell("kubectl exec daemonset/kvctrl-lmcache -- id -u").strip(),
-            "problems": fixture.problems()}
+            "nodes": replica_nodes(fixture), "problems": fixture.problems()}
 
 
 @step("keys", "the engines' key", KEY_WORKS)
@@ -63,23 +67,25 @@ def _(fixture: FleetFixture) -> Any:
 def _(fixture: FleetFixture) -> Any:
     replicas, servers = replica_uids(fixture), server_pods(fixture)
     with fixture.undisturbed():
-        fixture.api.shell(documented("mpServers.drain.enabled"))
+        fixture.api.shell(for_release("mpServers.drain.enabled"))
         fixture.api.shell("kubectl rollout status daemonset/kvctrl-lmcache")
         fixture.await_peer_reads()
-    return {"replicas kept": len(replicas & replica_uids(fixture)), "servers kept": len(servers & server_pods(fixture)), "faults": fixture.take_faults()}
+    return {"replicas kept": len(replicas & replica_uids(fixture)), "servers kept": len(servers & server_pods(fixture)),
+            "faults": fixture.take_faults()}
 
 
 @step("limit", "an upgrade sets a limit, and the disks shrink", {"replicas kept": 0, "servers kept": 3, "faults": []})
 def _(fixture: FleetFixture) -> Any:
     replicas, servers = replica_uids(fixture), server_pods(fixture)
-    limit = documented("l2.limit=").replace("500GiB", f"{LIMIT_FILES * CHUNK_KIB}KiB")
+    limit = for_release("l2.limit=").replace("500GiB", f"{LIMIT_FILES * CHUNK_KIB}KiB")
     with fixture.undisturbed():
         fixture.api.shell(documented("check-config"))
         fixture.api.shell(limit)
         fixture.await_voters(3)
         for node in fixture.busy_nodes:
             fixture.wait(f"{node.name} is at its limit", partial(is_at_limit, node))
-    return {"replicas kept": len(replicas & replica_uids(fixture)), "servers kept": len(servers & server_pods(fixture)), "faults": fixture.take_faults()}
+    return {"replicas kept": len(replicas & replica_uids(fixture)), "servers kept": len(servers & server_pods(fixture)),
+            "faults": fixture.take_faults()}
 
 
 @step("purge", "a purge is verified although one node is idle", {"had files": True, "files left": [], "faults": []})
@@ -132,32 +138,36 @@ def _(fixture: FleetFixture) -> Any:
     return {"drained": "drained node-2:" in follower.log(), "faults": fixture.take_faults()}
 
 
-@step("lost-node", "the idle node is removed, along with its replica", {"voters": REPLICAS, "error of a verified purge": "", "problems": []})
+@step("lost-node", "the idle node is removed, and its replica waits for a spare one",
+      {"voters": REPLICAS, "nodes": ["node-1", "node-2", SPARE_NODE], "error of a verified purge": "", "problems": []})
 def _(fixture: FleetFixture) -> Any:
     for node in fixture.busy_nodes:
         fixture.traffic.remove(node.name)
     pod = fixture.nodes[2].process_id()
     fixture.api.shell(f"kubectl label node node-3 nvidia.com/gpu.present- && kubectl wait --for=delete pod/{pod} --timeout=5m")
-    lost = [pod["metadata"]["name"] for pod in fixture.replicas() if pod["spec"]["nodeName"] == "node-3"]
+    lost = next(pod["metadata"]["name"] for pod in fixture.replicas() if pod["spec"]["nodeName"] == "node-3")
     subprocess.check_call([CLUSTER_SCRIPT, "stop-node", "3"])
     fixture.api.shell("kubectl delete node node-3")
-    for name in lost:
-        fixture.api.shell(documented("kubectl delete pvc/data-kvctrl-2").replace("kvctrl-2", name))
+    fixture.api.shell(documented("kubectl delete pvc/data-kvctrl-2").replace("kvctrl-2", lost))
+    fixture.wait("the new pod refuses to share a node",
+                 lambda: "anti-affinity" in fixture.api.shell(f"kubectl get pod {lost} --ignore-not-found -o jsonpath={{.status.conditions}}"))
+    fixture.api.shell(f"kubectl uncordon {SPARE_NODE}")
     voters = fixture.await_voters(3)
     fixture.await_servers(2)
     fixture.admin(documented("kvctrld forget"))
-    return {"voters": voters, "error of a verified purge": error_of(lambda: fixture.admin(PURGE)), "problems": fixture.problems()}
+    return {"voters": voters, "nodes": replica_nodes(fixture), "error of a verified purge": error_of(lambda: fixture.admin(PURGE)),
+            "problems": fixture.problems()}
 
 
 @step("scale-down", "kvctrl scales down: the voters", ["kvctrl-0"])
 def _(fixture: FleetFixture) -> Any:
-    fixture.admin(documented("kvctrld leave"))
+    fixture.admin(for_release("kvctrld leave"))
     return fixture.await_voters(1)
 
 
 @step("discovery", "with the llm-d values, the nodes of the engine pods for which POST /query finds a prompt", ["node-2"])
 def _(fixture: FleetFixture) -> Any:
-    fixture.api.shell(documented("llm-d-kvctrl-values.yaml"))
+    fixture.api.shell(for_release("llm-d-kvctrl-values.yaml"))
     fixture.await_voters(1)
     fixture.nodes[1].ask_engine("serve", [[0, 512]], "")
     engines = fixture.api.list(f"{NAMESPACE_PATH}/pods", {"llm-d.ai/guide": "lmcache"})
@@ -180,7 +190,8 @@ def _(fixture: FleetFixture) -> Any:
 
 @step("defaults", "the released chart and a server with the operator's defaults: the settings that kvctrld status does not name", [])
 def _(fixture: FleetFixture) -> Any:
-    fixture.api.shell("helm uninstall kvctrl; kubectl delete pod,pvc,secret --all --grace-period=1")
+    fixture.api.shell(f"helm uninstall {RELEASE}; kubectl delete pod,pvc,secret --all --grace-period=1")
+    fixture.api.shell("kubectl taint nodes --selector=nvidia.com/gpu.present nvidia.com/gpu-")
     shutil.rmtree(fixture.nodes[0].disk)
     fixture.api.shell(f"helm install kvctrl {extract_released_chart(fixture.root, str(fixture.home))} {TEST_VALUES},backup.enabled=true")
     fixture.api.define("LMCacheEngine", "lmcache.lmcache.ai/v1alpha1")
@@ -218,6 +229,11 @@ def _(fixture: FleetFixture) -> Any:
             "error of a verified purge": error_of(lambda: fixture.admin(PURGE))}
 
 
+def for_release(text: str) -> str:
+    """Returns the guide's commands that contain the text, with the test's release name."""
+    return re.sub(r"(helm \w+) kvctrl ", rf"\1 {RELEASE} ", documented(text))
+
+
 def check_engine_key(fixture: FleetFixture) -> dict[str, bool]:
     key = fixture.home / "kvctrl-cluster/private/engine.key"
 
@@ -238,6 +254,10 @@ def is_at_limit(node: GPUNode) -> bool:
 
 def has_quota(fixture: FleetFixture) -> bool:
     return "tenant-z" in fixture.admin("kvctrld quota")
+
+
+def replica_nodes(fixture: FleetFixture) -> list[str]:
+    return sorted(pod["spec"]["nodeName"] for pod in fixture.replicas())
 
 
 def replica_uids(fixture: FleetFixture) -> set[str]:

@@ -38,7 +38,8 @@ def _(fixture: ManifestsFixture) -> Any:
     fixture.api.run("helm", "lint", "--strict", CHART)
     fixture.manifests.submit_options()
     unrestricted = {"containers": [{"name": "root", "image": "kvctrld"}]}
-    return {"rejected": fixture.manifests.pod_rejections(), "unrestricted pod rejected": "PodSecurity" in fixture.manifests.pod_rejection(unrestricted)}
+    return {"rejected": fixture.manifests.pod_rejections(),
+            "unrestricted pod rejected": "PodSecurity" in fixture.manifests.pod_rejection(unrestricted)}
 
 
 @step("effects", "each option has its documented effect: the differences", [])
@@ -137,6 +138,14 @@ def _(fixture: ManifestsFixture) -> Any:
         "hostPath": {"mpServers": {"disk": {"hostPath": "/"}}},
         "maxSurge": {"mpServers": {"updateStrategy": {"rollingUpdate": {"maxSurge": 1}}}},
         "mpServers.extraArgs": servers(extraArgs=["--port=6555"]),
+        "--host=127.0.0.1": servers(extraArgs=["--host=127.0.0.1"]),
+        "--http-host localhost": servers(extraArgs=["--http-host", "localhost"]),
+        "--max-workers 4": servers(extraArgs=["--max-workers 4"]),
+        "--log-level debug": servers(agent={"extraArgs": ["--log-level debug"]}),
+        "lmcache/vllm-openai:v0.5.7": servers(image={"repository": "lmcache/vllm-openai:v0.5.7"}),
+        "image.repository": {"image": {"repository": "localhost:5000/kvctrld:1"}},
+        "extraEnv": servers(extraEnv=[{"name": "OMP_NUM_THREADS", "value": 4}]),
+        "separateNodes": {"separateNodes": True, "affinity": {"nodeAffinity": {}}},
         "mpServers.engineKeySecret": servers(engineKeySecret="engine"),
         "mpServers.resources.limits.memory": servers(resources={"limits": {"memory": "16Gi"}}),
         "config.coordinator-port": {**servers(), "config": {"coordinator-port": 0}},
@@ -157,6 +166,23 @@ def _(fixture: ManifestsFixture) -> Any:
         "mpServers.extraArgs has an --l2-adapter that is not": servers(extraArgs=["--l2-adapter=fs"]),
     }
     return [name for name, values in invalid.items() if name not in fixture.manifests.render_error(values)]
+
+
+@step("certificate", "only a release whose certificate has other names is rejected: the exceptions", {})
+def _(fixture: ManifestsFixture) -> Any:
+    fixture.api.shell("""kubectl create namespace tls
+        openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=kvctrl -addext 'subjectAltName=DNS:kvctrl,DNS:*.kvctrl-peers.tls.svc' \
+            -keyout ~/tls.key -out ~/tls.crt
+        kubectl create secret tls kvctrl-tls --namespace=tls --key ~/tls.key --cert ~/tls.crt""")
+
+    def install(release: str) -> str:
+        command = f"helm install --dry-run=server --namespace=tls --set=tls.existingSecret=kvctrl-tls {release} {CHART}"
+        return error_of(lambda: fixture.api.shell(command)) or "installed"
+
+    mismatch = "is for *.kvctrl-peers.tls.svc"
+    cases = {"kvctrl": "installed", "cache": mismatch, "cache --set=fullnameOverride=kvctrl": "installed",
+             "cache --set=fullnameOverride=ctrl": mismatch, "cache --set=tls.existingSecret=not-issued-yet": "installed"}
+    return {release: got for release, want in cases.items() if want not in (got := install(release))}
 
 
 @step("files", "a chart that lacks one of its files is rejected: the exceptions", [])
@@ -252,7 +278,8 @@ def _(fixture: ManifestsFixture) -> Any:
     shared = render({"disk": {"enabled": False}, "drain": {"enabled": True}, "extraArgs": [f"--l2-adapter={SHARED_DIRECTORY}"]})
     openshift = [render(servers, openshift={"enabled": True}) for servers in ({}, {"podSecurityContext": {"runAsUser": 2000}})]
     chown = pod(defaults)["spec"]["initContainers"][0]["command"]
-    fixture.api.run("helm", "install", "kvctrl", fixture.manifests.released_chart)
+    old_chart = fixture.manifests.copy_chart("without-servers")  # Before 0.8.0, the chart had no such values.
+    fixture.api.shell(f"sed -i '/^mpServers:/,$d' {old_chart}/values.yaml; helm install kvctrl {old_chart}")
     fixture.api.run("helm", "upgrade", "kvctrl", CHART, "--reuse-values", "--set=mpServers.enabled=true")
     reused = fixture.api.request("GET", "/apis/apps/v1/namespaces/default/daemonsets/kvctrl-lmcache")
     cases: dict[str, tuple[Any, Any]] = {

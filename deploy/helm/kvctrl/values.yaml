@@ -172,6 +172,9 @@ podAnnotations: {}
 podLabels: {}
 nodeSelector: {}
 tolerations: []
+# Never puts two replicas on one node, whose loss could cost the quorum. A replica stays Pending
+# until a node is free, so first move any replicas that share one and have local volumes.
+separateNodes: false
 # Replaces the default affinity, which spreads the replicas over nodes and zones where possible.
 affinity: {}
 topologySpreadConstraints: []
@@ -211,7 +214,7 @@ mpServers:
   # LMCache's --isolated-ipc, for vLLM on NVIDIA GPUs. If it is false, the servers mount the node's
   # /dev/shm, and so must the engines.
   isolatedIPC: true
-  # Other flags of "lmcache server", such as --max-workers=4. The servers share the replicas'
+  # Other flags of "lmcache server", such as --max-gpu-workers=8. The servers share the replicas'
   # config.hash-algorithm, config.mp-chunk-size, and PYTHONHASHSEED in the top-level extraEnv.
   extraArgs: []
   extraEnv: []
@@ -224,7 +227,7 @@ mpServers:
   agent:
     # Other flags of "kvctrld agent".
     extraArgs: []
-    # Enough to scan a million files.
+    # Enough to scan a million files. With long prompts on eight GPUs, request 100m and 256Mi.
     resources:
       requests: {cpu: 50m, memory: 200Mi}
 

@@ -74,8 +74,8 @@ spec:
       ports:
         - {name: agent-metrics, containerPort: 9310}
       resources:
-        # Enough to scan a million files.
-        requests: {cpu: 50m, memory: 200Mi}
+        # Enough for long prompts on eight GPUs, and to scan a million files.
+        requests: {cpu: 100m, memory: 256Mi}
       securityContext:
         # The user of LMCache's images. To verify a purge on an idle node, the agent creates an empty
         # file on the disk, and has the server delete it.

@@ -46,7 +46,7 @@ spec:
         - {name: LMCACHE_API_KEY, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: api-key, optional: true}}}
         - {name: KVCTRL_CACERT, value: /etc/kvctrl-ca/ca.crt}
       resources:
-        requests: {cpu: 50m, memory: 128Mi}
+        requests: {cpu: 100m, memory: 128Mi}
       securityContext:
         runAsNonRoot: true
         allowPrivilegeEscalation: false

@@ -47,6 +47,23 @@ Helm would notice only after it has updated the ConfigMap and the Services. With
 {{- end -}}
 {{- end -}}
 
+{{/*
+kvctrl.checkCertificate fails if a new release's certificate was issued for another name or namespace, because its
+replicas would never form a cluster. Helm cannot parse a certificate, but the names are plain text in its DER encoding.
+*/}}
+{{- define "kvctrl.checkCertificate" -}}
+{{- $usesOwnNames := pick (include "kvctrl.overrides" . | fromJson) "join" "tls-cert" -}}
+{{- if and .Release.IsInstall .Values.tls.existingSecret (not $usesOwnNames) -}}
+  {{- $pem := lookup "v1" "Secret" .Release.Namespace .Values.tls.existingSecret | dig "data" "tls.crt" "" | b64dec -}}
+  {{- $der := regexFind "BEGIN CERTIFICATE-----[^-]*" $pem | trimPrefix "BEGIN CERTIFICATE-----" | nospace | b64dec -}}
+  {{- $certified := regexFind `[a-z0-9-]+-peers\.[a-z0-9-]+\.svc` $der -}}
+  {{- $domain := include "kvctrl.peerDomain" . -}}
+  {{- if and $certified (not (contains (print "." $domain) $der)) -}}
+    {{- fail (printf "the certificate in the Secret %s is for *.%s, but the replicas are *.%s. Match it with fullnameOverride and the namespace, or issue another with \"kvctrld init DIR --kubernetes %s/%s\"" .Values.tls.existingSecret $certified $domain .Release.Namespace (include "kvctrl.fullname" .)) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{/* kvctrl.file is the content of a file of the chart. Its argument is a list of the root context and the path. */}}
 {{- define "kvctrl.file" -}}
 {{- (first .).Files.Get (last .) | required (printf "the chart's %s is missing or empty" (last .)) -}}

@@ -17,6 +17,9 @@ repository that names its own registry keeps it.
 */}}
 {{- define "kvctrl.imageReference" -}}
 {{- $image := last . -}}
+{{- if regexMatch ":[^/]*$" $image.repository -}}
+  {{- fail (printf "image.repository must not include a tag or digest, but is %s: use the values tag and digest" $image.repository) -}}
+{{- end -}}
 {{- $registry := ((first .).Values.global).imageRegistry | default $image.registry -}}
 {{- if and $registry (not (regexMatch "^(localhost|[^/]*[.:][^/]*)/" $image.repository)) -}}
   {{- trimSuffix "/" $registry }}/

@@ -3,6 +3,10 @@
 {{- $preStopDelay := kindIs "invalid" .Values.preStopDelaySeconds | ternary 5 .Values.preStopDelaySeconds -}}
 {{- include "kvctrl.checkDistinct" . -}}
 {{- include "kvctrl.checkImmutable" . -}}
+{{- include "kvctrl.checkCertificate" . -}}
+{{- if and .Values.separateNodes .Values.affinity -}}
+  {{- fail "affinity replaces the rule of separateNodes: add a required podAntiAffinity to it, and turn separateNodes off" -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {{- include "kvctrl.metadata" (dict "root" . "name" $name) | nindent 2 }}
@@ -35,6 +39,12 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- else }}
         podAntiAffinity:
+          {{- if .Values.separateNodes }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- toYaml $selector | nindent 18 }}
+          {{- end }}
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:

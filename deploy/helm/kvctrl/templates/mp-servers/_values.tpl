@@ -70,6 +70,14 @@ kvctrl.mp.values is .Values.mpServers as JSON. It repeats the defaults of values
     {{- fail (printf "mpServers.extraArgs must not set %s: %s" $flag .) -}}
   {{- end -}}
 {{- end -}}
+{{- range concat ($mp.extraArgs | default list) ($mp.agent.extraArgs | default list) -}}
+  {{- if regexMatch "^--[^= ]+ " . -}}
+    {{- fail (printf "extraArgs has %q as one argument: write --flag=value" .) -}}
+  {{- end -}}
+{{- end -}}
+{{- with join " " $mp.extraArgs | regexFind `--(http-)?host[= ](127\.[0-9.]+|localhost|::1)` -}}
+  {{- fail (printf "mpServers.extraArgs must not set %s: other pods could not reach the server" .) -}}
+{{- end -}}
 {{- include "kvctrl.mp.checkHashing" . -}}
 {{- include "kvctrl.mp.checkStorage" . -}}
 {{- end -}}
