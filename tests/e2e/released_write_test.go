@@ -33,7 +33,7 @@ func TestReleased_WriteData(t *testing.T) {
 		t.Run(store, func(t *testing.T) {
 			t.Parallel()
 			c := StartCluster(t, 3, ClusterOptions{Binary: binary, Args: []string{"--log-store", store, "--max-syncs",
-				"32", "--full-sync-timeout", "20s", "--worker-deadline", "2s"}})
+				"32", "--full-sync-timeout", "20s", "--worker-deadline", "2s", "--raft-multiplier", "5"}})
 			c.AwaitMembers(3)
 			rare := newRareWorker(t, c)
 			mpFleet, url := simulateMP(t, binary, c)
