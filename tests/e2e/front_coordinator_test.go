@@ -65,12 +65,20 @@ func serveAt(t *testing.T, o FrontOptions, port int, answer http.HandlerFunc) {
 // replica, also if no check notices that the first one hangs.
 func TestFront_QueriesAvoidAFrozenReplica(t *testing.T) {
 	t.Parallel()
+	t.Run("default buffer", func(t *testing.T) { testQueriesAvoidAFrozenReplica(t, 8_000) })
+	t.Run("large buffer", func(t *testing.T) {
+		testQueriesAvoidAFrozenReplica(t, 128_000, "FRONT_BUFFER_BYTES=1048576")
+	})
+}
+
+func testQueriesAvoidAFrozenReplica(t *testing.T, tokens int, env ...string) {
+	t.Parallel()
 	for name, start := range map[string]func(t *testing.T, o FrontOptions) (url string){
 		"for MP servers": func(t *testing.T, o FrontOptions) string {
 			return startCoordinatorFront(t, o, o.Ports.peer)
 		},
 		"for both kinds": func(t *testing.T, o FrontOptions) string {
-			o.Env = []string{"FRONT_COORDINATOR_PORT=" + strconv.Itoa(o.Ports.peer)}
+			o.Env = append(o.Env, "FRONT_COORDINATOR_PORT="+strconv.Itoa(o.Ports.peer))
 			f, _ := startFrontWith(t, o)
 			return "http://" + f.Addr(o.Ports.peer)
 		},
@@ -78,6 +86,7 @@ func TestFront_QueriesAvoidAFrozenReplica(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			o := FrontNetwork(t)
+			o.Env = env
 			var frozen sync.Map // by path: the replica that was asked first
 			serveAt(t, o, o.Ports.peer, func(w http.ResponseWriter, r *http.Request) {
 				me := r.Context().Value(http.LocalAddrContextKey).(net.Addr).String()
@@ -103,7 +112,8 @@ func TestFront_QueriesAvoidAFrozenReplica(t *testing.T) {
 				"/query", "/directory/match", "/directory/lookup", "/directory/blend-lookup",
 			} {
 				all.Go(func() {
-					resp, err := client.Post(front+path, "application/json", strings.NewReader("{}"))
+					body := strings.NewReader(strings.Repeat("123456, ", tokens))
+					resp, err := client.Post(front+path, "application/json", body)
 					if err != nil {
 						t.Errorf("%s: %v", path, err)
 					} else if resp.Body.Close(); resp.StatusCode != http.StatusOK {

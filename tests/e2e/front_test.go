@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 	"sync"
@@ -285,6 +286,7 @@ func TestFront_Config(t *testing.T) {
 	ca := testcert.New(t, "replicas")
 	own := pemOf(t, ca)
 	const unknown, wrong = "kv-1.invalid", "FRONT_RESOLVE has to be yes or no"
+	offline := regexp.MustCompile(`(?mi)^\[WARNING\].*(nameserver|resolvers).*(can't connect|unreachable).*$`)
 	const atStart = "could not resolve address 'kv-1.invalid'"
 	for _, tt := range []struct {
 		env   []string
@@ -316,7 +318,7 @@ func TestFront_Config(t *testing.T) {
 		cmd := exec.Command(HAProxy(t), "-c", "-f", FrontConfig(t))
 		cmd.Env = f.environment()
 		out, err := cmd.CombinedOutput()
-		said := string(out)
+		said := offline.ReplaceAllString(string(out), "")
 		if (err == nil) != (tt.want == "") || !strings.Contains(said, tt.want) ||
 			tt.first == "" && strings.Contains(said, "WARNING") {
 			t.Errorf("%q with %s: %v, want %q\n%s", tt.env, f.Replicas[0], err, tt.want, out)
