@@ -4,12 +4,14 @@
 # Implements `make run`: starts three replicas on NET.1 to NET.3 (default 127.0.0) with simulated MP
 # servers, in-process engines and conversations, and runs until Ctrl-C. If the ports are in use, it picks other
 # addresses. On exit, it stops every process that it started and removes its temporary data directory.
+#
+# With SCRIPTED=1, as in `make demo`, it runs the suggested commands itself, and then exits.
 set -eu
 
 kvctrld=${KVCTRLD:-bin/kvctrld}
 dir=$(mktemp -d)
 started=
-pid_file=
+readme_files=
 
 # Configuration in the caller's environment is meant for a real cluster.
 for name in $(env | sed -n 's/^\(KVCTRL_[A-Z_]*\)=.*/\1/p; s/^\(LMCACHE_CONTROLLER_[A-Z_]*\)=.*/\1/p'); do
@@ -28,7 +30,8 @@ cleanup() {
 	status=$?
 	trap '' EXIT HUP INT TERM
 	stop_all
-	rm -rf "$dir" ${pid_file:+"$pid_file"}
+	# shellcheck disable=SC2086
+	rm -rf "$dir" $readme_files
 	exit "$status"
 }
 trap cleanup EXIT
@@ -47,6 +50,14 @@ all_running() {
 fail() {
 	echo "error: $1. The last lines of the logs are:" >&2
 	tail -n 5 "$dir"/*.log >&2
+	exit 1
+}
+missing_addresses() {
+	cat >&2 <<-END
+		error: the demo needs the loopback addresses $1.1 to $1.4, and this machine lacks some. On macOS, add them:
+		  for n in 1 2 3 4; do sudo ifconfig lo0 alias $1.\$n; done
+		Or use Docker Compose, as the README describes.
+	END
 	exit 1
 }
 # wait_for DESCRIPTION COMMAND... retries a command until it succeeds, for at least two minutes.
@@ -69,30 +80,37 @@ start_replicas() {
 	for n in 1 2 3; do
 		if "$kvctrld" alive "http://$1.$n:$rest/healthz" 2>/dev/null; then return 1; fi
 	done
+	cat >"$dir/demo.yaml" <<-END
+		port: $rest
+		coordinator-port: $mp
+		health-check-interval: 60s
+		l2-limit: 10GiB
+	END
 	for n in 1 2 3; do
-		start "n$n" serve --node-id "n$n" --host "$1.$n" --port "$rest" --coordinator-port "$mp" --peer-addr "$1.$n:$peer" \
+		start "n$n" serve --config "$dir/demo.yaml" --node-id "n$n" --host "$1.$n" --peer-addr "$1.$n:$peer" \
 			--monitor-ports "{\"pull\":$pull,\"reply\":$reply,\"heartbeat\":$beat}" --data-dir "$dir/n$n" \
-			--join "$urls" --bootstrap-expect 3 --health-check-interval 60 --l2-limit 10GiB
+			--join "$urls" --bootstrap-expect 3
 	done
 	n3_pid=$!
 	until "$kvctrld" status --addr "$urls" >/dev/null 2>&1; do
-		for n in 1 2 3; do
-			if grep -q 'address already in use' "$dir/n$n.log"; then return 1; fi
-		done
-		all_running || fail "a replica exited"
+		if ! all_running; then
+			if grep -q 'address already in use' "$dir"/*.log; then return 1; fi
+			if grep -q 'assign requested address' "$dir"/*.log; then missing_addresses "$1"; fi
+			fail "a replica exited"
+		fi
 		sleep 0.2
 	done
 }
 
 echo "Starting three replicas"
-fallback=127.$(($$ % 250 + 1)).$(($$ / 250 % 250 + 1))
 net=${1:-127.0.0}
+# Other ports come first, because other addresses exist only on Linux.
 if ! start_replicas "$net" 0; then
 	stop_all
-	echo "The ports on $net.1 to $net.3 are in use; using $fallback.1 to $fallback.3 instead"
-	net=$fallback
-	if ! start_replicas "$net" 0; then # another process listens on all addresses
+	echo "The usual ports on $net.1 to $net.3 are in use; trying others"
+	if ! start_replicas "$net" 10000; then
 		stop_all
+		net=127.$(($$ % 250 + 1)).$(($$ / 250 % 250 + 1))
 		start_replicas "$net" 10000 || fail "no free ports found"
 	fi
 fi
@@ -121,25 +139,36 @@ done
 measured() { "$kvctrld" status --addr "$mp_urls" | grep -q '^Served hit rate .*%'; }
 wait_for "the first hit rate" measured
 
-# For the README's kill command. If the addresses were in use, the file may belong to another demo.
-if [ "$net" = "${1:-127.0.0}" ]; then
-	pid_file=bin/n3.pid
+commands="  export KVCTRL_ADDR=$urls
+  $kvctrld lookup --tokens 0..1023
+  kill -9 $n3_pid
+  $kvctrld pin sim-0 --tokens 0..1023
+  $kvctrld status"
+if [ "${SCRIPTED:-}" = 1 ]; then
+	PS4='$ ' sh -exc "$commands"
+	exit
+fi
+
+if [ "$rest" = 9000 ]; then
+	readme_files="bin/n3.pid bin/demo.yaml"
 	mkdir -p bin
-	echo "$n3_pid" >"$pid_file"
+	echo "$n3_pid" >bin/n3.pid
+	cp "$dir/demo.yaml" bin/
+	advice="Follow the README's quick start in another terminal."
+else
+	advice="WARNING: do not run the README's commands. Another program uses their ports, and could receive them,
+including /clear. To follow the README, stop that program and start this demo again."
 fi
 
 cat <<TEXT
 
 Web UI: http://$net.1:$mp (in-process engines: http://$net.1:$rest)
 
-Follow the README's quick start in another terminal. In short, look up a prompt, kill the leader (n3),
-and see that the cluster keeps working:
+$advice
 
-  export KVCTRL_ADDR=$urls
-  $kvctrld lookup --tokens 0..1023
-  kill -9 $n3_pid
-  $kvctrld pin sim-0 --tokens 0..1023
-  $kvctrld status
+These commands look up a prompt, kill the leader (n3), and show that the cluster keeps working:
+
+$commands
 
 Press Ctrl-C to stop all processes and delete their data.
 TEXT

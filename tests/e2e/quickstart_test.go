@@ -39,6 +39,9 @@ func parseReadmeSteps(readme string) (steps []readmeStep) {
 
 // checkOutput returns an error unless the output has every line of the step. An ellipsis stands for any text.
 func (s readmeStep) checkOutput(got []byte) error {
+	if slices.Contains(s.output, "All is well\n") && regexp.MustCompile(`(?m)^\d+ notice`).Match(got) {
+		return fmt.Errorf("got\n%s\nwant no notice", got)
+	}
 	for _, line := range s.output {
 		pattern := strings.ReplaceAll(strings.Join(strings.Fields(regexp.QuoteMeta(line)), " +"), "…", ".*")
 		if !regexp.MustCompile("(?m)^" + pattern + "$").Match(got) {

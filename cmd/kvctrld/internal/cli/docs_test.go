@@ -48,7 +48,7 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, file := range append(manualPages(t), repoRoot+"/CHANGELOG.md", repoRoot+"/scripts/demo.sh") {
+	for _, file := range append(manualPages(t), repoRoot+"/CHANGELOG.md", repoRoot+"/scripts/run.sh") {
 		b, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
