@@ -34,7 +34,7 @@ AT          ?=
 
 .DEFAULT_GOAL := help
 .PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance acceptance-recovery clean page screenshots tools go libzmq haproxy promtool netns python chromium
-.PHONY: image chart wheel check test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-stores test-compile test-compile-race
+.PHONY: image chart wheel check test-all interop-manifests interop-kubelets test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-stores test-compile test-compile-race
 
 help:
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { line = sprintf("  make %-13s %s\n", $$1, $$2); if ($$1 ~ /^(run|check|test)$$/) first = first line; else others = others line } \
@@ -76,8 +76,11 @@ docs: go ## regenerate docs/reference (settings, commands, REST API, metrics, st
 check: go ## run gofmt, the unit tests and the deterministic simulation; needs no tools beyond those of make build
 	@scripts/test.sh unit $(GOTESTFLAGS)
 
-test: tools build ## run make check, the simulated cluster, the end-to-end and browser tests, and the Python tests
-	@scripts/test.sh short $(GOTESTFLAGS)
+test: go ## run the unit tests and real replicas of both planes; needs only the tools of make build
+	@scripts/test.sh basic $(GOTESTFLAGS)
+
+test-all: tools build test ## run make test, and then the simulations and the other end-to-end, browser and Python tests
+	@scripts/test.sh extended $(GOTESTFLAGS)
 
 # Compile the tests without running them.
 test-compile: go
@@ -93,7 +96,7 @@ test-long: tools ## run three replicas under load and faults, and an upgrade fro
 test-long-all: tools
 	@scripts/test.sh long-all $(GOTESTFLAGS)
 
-test-race: tools ## run the tests of concurrent code with the race detector
+test-race: tools ## run the tests of the controller, Raft and the agent with the race detector
 	@scripts/test.sh race $(GOTESTFLAGS)
 
 # Also run the other unit tests, cluster simulations and end-to-end tests with the race detector (nightly).
@@ -173,7 +176,7 @@ visibility: go
 idle: go
 	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkIdleLeader$$' -benchtime 24x ./tests/e2e
 
-# Test the web UI in headless Chromium, including accessibility (part of make test).
+# Test the web UI in headless Chromium, including accessibility (part of make test-all).
 page: go chromium
 	go test -count=1 -v -run '^TestPage_' ./tests/e2e
 
@@ -181,9 +184,9 @@ page: go chromium
 screenshots: go chromium
 	go test -count=1 ./tests/e2e -run '^TestPage_Screenshots$$' -shots $(CURDIR)/docs
 
-# Run a scripted demo: bootstrap, lookups, operations and leader failover.
+# Run a scripted demo: start what make run starts, look up a prompt, kill the leader, and pin the prompt.
 demo: build
-	scripts/demo.sh
+	@SCRIPTED=1 scripts/run.sh
 
 interop: build ## test with real LMCache engines and MP servers; LMCACHE (0.5.7.post1) selects the version, PART=kvctrld one part
 	cd interop && python3 -m unittest -q
@@ -216,9 +219,15 @@ interop-restarts: build
 interop-routers: build haproxy
 	interop/run_routers.py
 
-# Test the Helm chart and the manifests, and run the Kubernetes guide on real kubelets.
-interop-kubernetes: build netns
-	interop/run_kubernetes.py
+interop-kubernetes: interop-manifests interop-kubelets
+
+# Test the Helm chart and the manifests against a real API server (nightly).
+interop-manifests: build netns
+	interop/run_kubernetes.py --only manifests
+
+# Run the Kubernetes guide on real kubelets, which need root and cgroup v1.
+interop-kubelets: build netns
+	interop/run_kubernetes.py --only fleet
 
 # Run the README's Compose commands, kill the leader's container, and restart all containers (nightly).
 interop-compose:

@@ -1,17 +1,18 @@
 #!/bin/sh
-# apt-install.sh WHAT-FOR PACKAGE...: installs Debian packages, and shows apt-get's own
-# words only if it fails. Exit code 3: there is no apt-get, or nobody may use it.
+# apt-install.sh WHAT-FOR PACKAGE...: installs Debian packages, and shows the output of apt-get only if it fails.
+# It exits with 3 if there is no apt-get, or if the user may not run it.
 set -eu
 
 what_for=$1
 shift
 command -v apt-get >/dev/null 2>&1 || exit 3
+echo "installing $* with apt-get (needed for $what_for)"
 sudo=
 if [ "$(id -u)" != 0 ]; then
 	command -v sudo >/dev/null 2>&1 || exit 3
+	sudo true || exit 3
 	sudo=sudo
 fi
-echo "installing $* with apt-get (needed for $what_for)"
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 apt() { $sudo "$(dirname "$0")/apt-get.sh" "$@" >"$log"; }

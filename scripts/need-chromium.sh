@@ -8,7 +8,6 @@ for name in chromium-headless-shell chromium chromium-browser google-chrome; do
 	command -v "$name" >/dev/null 2>&1 && exit 0
 done
 install() { "$(dirname "$0")/apt-install.sh" "the web UI tests" "$1"; }
-install chromium-headless-shell || install chromium || {
-	[ $? = 3 ] || exit 1
-	echo "chromium is not installed: the web UI tests will be skipped" >&2
-}
+install chromium-headless-shell && exit 0
+[ $? != 3 ] && install chromium && exit 0
+"$(dirname "$0")/skip.sh" Chromium "the web UI tests"

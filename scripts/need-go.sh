@@ -21,9 +21,15 @@ newer "$wanted" && exit 0
 # fetch: what Go 1.21 and newer do by themselves, unless a distribution has turned it off.
 fetch() {
 	echo "fetching Go $wanted from the module proxy"
-	root=$(cd / && export GOTOOLCHAIN=local GOFLAGS= && go mod download -json \
-		"golang.org/toolchain@v0.0.1-go$wanted.$(go env GOOS)-$(go env GOARCH)" | sed -n 's/^\t"Dir": "\(.*\)",*$/\1/p')
-	[ -n "$root" ] || return 1
+	result=$(cd / && export GOTOOLCHAIN=local GOFLAGS= && go mod download -json \
+		"golang.org/toolchain@v0.0.1-go$wanted.$(go env GOOS)-$(go env GOARCH)")
+	field() { printf '%s\n' "$result" | sed -n "s/^[[:space:]]*\"$1\": \"\(.*\)\",*\$/\1/p"; }
+	root=$(field Dir)
+	if [ -z "$root" ]; then
+		field Error | sed 's/\\"/"/g' >&2
+		echo "The download failed. Behind a firewall, set HTTPS_PROXY or GOPROXY." >&2
+		return 1
+	fi
 	chmod +x "$root"/bin/* "$root"/pkg/tool/*/* # the proxy's archives know no permissions
 	mkdir -p bin
 	ln -sf "$root/bin/go" "$root/bin/gofmt" bin/

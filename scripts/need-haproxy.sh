@@ -5,7 +5,5 @@ set -eu
 
 [ -x /usr/sbin/haproxy ] && exit 0
 command -v haproxy >/dev/null 2>&1 && exit 0
-"$(dirname "$0")/apt-install.sh" "the tests of deploy/haproxy.cfg" haproxy || {
-	[ $? = 3 ] || exit 1
-	echo "haproxy is not installed: the tests of deploy/haproxy.cfg will be skipped" >&2
-}
+"$(dirname "$0")/apt-install.sh" "the tests of deploy/haproxy.cfg" haproxy ||
+	"$(dirname "$0")/skip.sh" HAProxy "the tests of deploy/haproxy.cfg"

@@ -5,7 +5,7 @@
 set -eu
 
 cannot() {
-	echo "skipping the acceptance test because Debian machines cannot be started: $*" >&2
+	echo "cannot run the acceptance test because Debian machines cannot be started: $*" >&2
 	exit 3
 }
 [ "$(id -u)" = 0 ] || cannot "only root can start them"

@@ -9,11 +9,6 @@ missing=
 command -v ip >/dev/null 2>&1 || missing="$missing iproute2"
 command -v iptables >/dev/null 2>&1 || missing="$missing iptables"
 [ -n "$missing" ] || exit 0
-code=3
-if [ "$(id -u)" = 0 ]; then
-	code=0
-	# shellcheck disable=SC2086 # one word a package
-	"$(dirname "$0")/apt-install.sh" "the network partition tests" $missing || code=$?
-fi
-[ "$code" != 3 ] || echo "the network partition tests will be skipped because these packages are missing:$missing" >&2
-[ "$code" != 1 ]
+# shellcheck disable=SC2086 # one word a package
+[ "$(id -u)" = 0 ] && "$(dirname "$0")/apt-install.sh" "the network partition tests" $missing && exit 0
+"$(dirname "$0")/skip.sh" "${missing# }" "the network partition tests"

@@ -8,8 +8,8 @@ cd "$(dirname "$0")/.."
 command -v promtool >/dev/null 2>&1 && exit 0
 [ -x bin/promtool ] && exit 0
 skip() {
-	echo "promtool is not installed: the tests of deploy/alerts.yml will be skipped" >&2
-	exit 0
+	scripts/skip.sh promtool "the tests of deploy/alerts.yml"
+	exit
 }
 command -v apt-get >/dev/null 2>&1 || skip
 
@@ -24,8 +24,7 @@ if ! fetch; then
 	[ "$(id -u)" = 0 ] || sudo=$(command -v sudo) || skip
 	if ! { $sudo scripts/apt-get.sh update >"$dir/log" && fetch; }; then
 		tail -n 5 "$dir/log" >&2
-		echo "error: apt-get could not download prometheus; see its output above" >&2
-		exit 1
+		skip
 	fi
 fi
 dpkg-deb --fsys-tarfile "$dir"/prometheus_*.deb | tar -x -C "$dir" ./usr/bin/promtool

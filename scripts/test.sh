@@ -22,36 +22,25 @@ unoptimized='./cmd/kvctrld/internal/app ./cmd/kvctrld/internal/cli ./cmd/kvctrld
 	./coordinator/internal/jobs ./coordinator/internal/storage/disks ./coordinator/internal/storage/evict
 	./coordinator/internal/simulation'
 
+# make test runs these end-to-end tests. They need no other program, and no address but 127.0.0.1.
+basic_e2e='^Test(Operations_ThroughAFollower|Cluster_Kill|Cluster_JoinAndLeave|Coordinator_LeaderIsKilled|Coordinator_Drain|Coordinator_BesideServe)$'
+
+# It leaves these packages to make test-all: the deterministic simulation, the simulators and the benchmarks.
+simulations="$planner_simulation ./internal/sim/... ./bench/... ./cmd/kvctrld/internal/simrouter"
+
 # CI runs these long end-to-end tests for every change, and the others nightly.
 long_e2e='^Test(Cluster|Backup)_|^Test(Coordinator_OneIsLeft|Upgrade_PreviousRelease)$'
 
-# The race tier runs these end-to-end tests and simulations of the cluster.
-race_e2e='^Test(Agent|Coordinator|Crash|Purge|Relay|Router|Scan)_|^TestVectors$'
+# The race tier runs these packages, end-to-end tests and simulations of the cluster. The nightly run has the others.
+race_packages='./cluster/... ./executor/... ./fsm ./httpapi/... ./ingest ./registry/... ./coordinator/outbox
+	./coordinator/relay ./cmd/kvctrld/internal/agent ./cmd/kvctrld/internal/app'
+race_e2e='^Test(Agent|Crash|Relay)_|^TestVectors$'
 race_simulations='^TestSim_(PartitionAndHeal|JoinAndLeaveUnderLoad|SnapshotInstall|LeaderChangesUnderLoad|Everything|CorruptedReplicaIsRepaired)$'
 
-# The tasks of these planners are coroutines, which never run in parallel.
-single_threaded="$planner_simulation ./coordinator/internal/jobs ./coordinator/internal/repair"
-
-# The tests of this package start no replica, and mostly process large data on one goroutine. The race tier runs only
-# those of its files that start goroutines.
-race_selective=./coordinator/internal/prefixstore
-
-# packages_except PACKAGE... prints the other packages that have tests.
+# packages_except PATTERN... prints the other packages that have tests.
 packages_except() {
-	go list -e -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | sed "s|^$(go list -m)|.|" |
-		grep -v -x -F "$(printf '%s\n' "$@")"
+	go list -e -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | grep -v -x -F "$(go list -e "$@")"
 }
-
-# tests_in FILE... prints a pattern that matches the tests in these files, and packages_of FILE... their packages.
-tests_in() { echo "^($(sed -n 's/^func \(Test[A-Za-z0-9_]*\)(.*/\1/p' "$@" </dev/null | paste -s -d '|' -))\$"; }
-packages_of() { for file; do dirname "$file"; done | sort -u; }
-
-# with_goroutines FILE... prints the files that start a goroutine, or let net/http start one.
-with_goroutines() { grep -l -E '^[[:space:]]*go [A-Za-z_]|\.Go\(|AfterFunc\(|"net/http"' "$@" </dev/null || true; }
-with_go_statements() { grep -l -E '^[[:space:]]*go [A-Za-z_]|\.Go\(' "$@" </dev/null || true; }
-
-# starts_replicas PACKAGE reports whether the tests of a package create a Raft node.
-starts_replicas() { grep -q -E 'cluster\.(New|Open)\(' "$1"/*_test.go; }
 
 # step NAME COMMAND... runs a command and records whether it failed.
 step() {
@@ -68,20 +57,22 @@ gotest() {
 	step "$name" scripts/go-test.sh "$packages" -vet=off -timeout 60m "$@" $flags
 }
 
-# report_tests 'PACKAGE...' FLAG... runs go test, and records the skipped tests.
-report_tests() {
-	packages=$1
-	shift
-	# shellcheck disable=SC2086
-	{ go test $packages -json -vet=off -timeout 60m "$@" $flags 2>&1 || echo "go test" >>"$dir/failed"; } |
-		python3 scripts/test_report.py | tee -a "$dir/output" | grep --line-buffered -v '^SKIP'
+# reported FUNCTION runs a tier whose steps use try and json_tests, shows its progress, and ends with a count.
+reported() {
+	go build -buildvcs=false -o "$dir/report" ./tests/internal/report
+	try "the $tier tier" "$1" | "$dir/report"
 }
 
-# list_skipped prints the skipped tests, grouped by their reason.
-list_skipped() {
-	printf '\nSkipped:\n'
-	grep '^SKIP' "$dir/output" | sort -u | awk -F '\t' '$2 != reason { reason = $2; print "  " reason } { print "    " $3 }'
-	echo "The race detector, the linters and the tests with real LMCache have their own targets; see make help."
+# try NAME COMMAND... runs a command, and tells the report if it fails.
+try() { (shift && "$@" 2>&1) || printf '\nFAILED: %s\n' "$1"; }
+
+# json_tests NAME 'PACKAGE...' FLAG... runs the short form of Go tests for the report.
+json_tests() {
+	name=$1 packages=$2
+	shift 2
+	echo "== $name"
+	# shellcheck disable=SC2086
+	try "$name" go test $packages -json -short -vet=off -timeout 60m "$@" $flags
 }
 
 # compile [FLAG...] PACKAGE... builds tests without linking or running them. Errors are reported when the tests run.
@@ -90,26 +81,31 @@ compile() { GOGC=$test_gogc go list -e -test -export "$@" >/dev/null; }
 check_format() { make -s --no-print-directory format; }
 python_tests() { (cd "$1" && python3 -m unittest -q); }
 
-# race_tier selects packages and tests by where goroutines start.
-race_tier() {
-	concurrent='' tests=''
-	for package in $(packages_except $e2e $single_threaded); do
-		files=$(with_goroutines "$package"/*.go)
-		if [ "$package" = "$race_selective" ]; then
-			tests="$tests $(with_go_statements "$package"/*_test.go)"
-		elif starts_replicas "$package" || echo "$files" | grep -q -v -e '_test\.go$' -e '^$'; then
-			concurrent="$concurrent $package"
-		else
-			tests="$tests $files"
-		fi
-	done
-	gotest "end-to-end tests" $e2e -short -race -parallel 4 -run "$race_e2e"
+basic_tier() {
+	json_tests "end-to-end tests of both planes" $e2e -run "$basic_e2e"
 	export GOGC=$test_gogc
-	gotest "packages that start goroutines or replicas" "$concurrent" -short -race -p 3 -skip '^TestSim_'
-	# Of the other packages, some tests are concurrent.
 	# shellcheck disable=SC2086
-	gotest "concurrent tests of other packages" "$(packages_of $tests)" -short -race -run "$(tests_in $tests)"
-	gotest "cluster simulations" ./cluster -short -race -run "$race_simulations"
+	json_tests "unit tests" "$(packages_except $e2e $simulations)" -p 4 -parallel 8 -skip '^TestSim_'
+}
+
+# extended_tier runs every short test that basic_tier does not.
+extended_tier() {
+	(
+		export GOGC=$test_gogc
+		json_tests "simulations" "$simulations" -p 3 -parallel 8
+		json_tests "simulated cluster" ./cluster -parallel 8 -run '^TestSim_'
+	)
+	{
+		try gofmt check_format
+		try "Python tests of bench" python_tests bench
+		try "Python tests of interop" python_tests interop
+		try "tests of the Python client" scripts/test-python-client.sh
+	} >"$dir/background" &
+	# The end-to-end tests run in real time, so they do not share the cores with the simulations.
+	json_tests "other end-to-end and browser tests" $e2e -skip "$basic_e2e"
+	echo "== gofmt and the Python tests"
+	wait
+	cat "$dir/background"
 }
 
 case $tier in
@@ -125,23 +121,11 @@ compile)
 	compile ./...
 	;;
 compile-race)
-	# shellcheck disable=SC2046,SC2086
-	compile -race $(packages_except $single_threaded)
+	# shellcheck disable=SC2086
+	compile -race $race_packages $e2e ./cmd/kvctrld
 	;;
-short)
-	echo "compiling the tests"
-	compile ./...
-	(export GOGC=$test_gogc && report_tests "$(packages_except $e2e)" -short -p 3 -parallel 8)
-	# The end-to-end tests run in real time, so they do not share the cores with the simulations.
-	report_tests $e2e -short >"$dir/background" &
-	step gofmt check_format
-	step "Python tests of bench" python_tests bench
-	step "Python tests of interop" python_tests interop
-	step "tests of the Python client" scripts/test-python-client.sh
-	echo "waiting for the end-to-end and browser tests"
-	wait
-	cat "$dir/background"
-	list_skipped
+basic | extended)
+	reported "${tier}_tier"
 	;;
 long)
 	export LONG_TESTS=1
@@ -153,7 +137,10 @@ long-all)
 	gotest "end-to-end tests" $e2e -parallel 4
 	;;
 race)
-	race_tier
+	gotest "end-to-end tests" $e2e -short -race -parallel 4 -run "$race_e2e"
+	export GOGC=$test_gogc
+	gotest "unit tests" "$race_packages" -short -race -p 3 -skip '^TestSim_'
+	gotest "cluster simulations" ./cluster -short -race -run "$race_simulations"
 	;;
 race-all)
 	gotest "unit tests and simulations" "$(packages_except $e2e $planner_simulation)" -short -race -p 4

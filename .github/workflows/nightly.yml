@@ -1,5 +1,5 @@
 # Runs the nightly stages of .ci/run. The deterministic simulation uses seeds that no earlier run has used, and a failure
-# prints the command that replays it.
+# prints the command that replays it. GitHub's runners lack cgroup v1, so only .ci/run all tests real kubelets.
 name: nightly
 on:
   schedule:
@@ -22,23 +22,27 @@ jobs:
           - openapi kafka
           - interop
           - interop-routers interop-llmd
-          - interop-kubernetes
+          - interop-manifests
           - interop-stores
           - interop-restarts
           - interop-drains
+          - acceptance-recovery
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
       image: golang:1.26-bookworm
       # The tests create network namespaces and start systemd, which needs a privileged container. The init process
-      # reaps the children of the processes that the tests kill.
-      options: --privileged --init
+      # reaps the children of the processes that the tests kill. Their data is in /dev/shm and /tmp, which by default
+      # are too small and an overlay.
+      options: --privileged --init --shm-size 4g --volume /tmp
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # The upgrade tests build earlier releases from the history.
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
+      - name: Let uv link LMCache's 6 GB instead of copying them
+        run: echo "UV_CACHE_DIR=$PWD/.interop/uv-cache" >>"$GITHUB_ENV"
       - name: Install Python
         run: scripts/need-python.sh
       - name: Install micromamba, which provides the Kubernetes test tools

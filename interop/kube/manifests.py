@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from kube.api import APIError, CommandError, ControlPlane, Resource
-from processes import wait_until
+from processes import CannotHave, wait_until
 
 CHART = "deploy/helm/kvctrl"
 KUSTOMIZE_BASE = "deploy/kubernetes"
@@ -177,11 +177,10 @@ class Manifests:
 
 
 def extract_released_chart(root: str, directory: str) -> str:
-    """Returns the path of the last release's chart, or of the current one if the history lacks that release."""
+    """Returns the path of the last release's chart."""
     archive = subprocess.run(["git", "-C", root, "archive", RELEASED_COMMIT, "deploy"], capture_output=True)
     if archive.returncode:
-        print(f"NOT TESTED, THE UPGRADE OF A RELEASED CHART: git has no commit {RELEASED_COMMIT} here", flush=True)
-        return CHART
+        raise CannotHave(f"git has no commit {RELEASED_COMMIT} with the released chart: fetch the whole history")
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return os.path.join(directory, CHART)
 

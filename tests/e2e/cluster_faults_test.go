@@ -20,6 +20,9 @@ var clusterArgs = []string{"--chunk-size", "16", "--hash", "builtin@0", "--max-s
 // frequentChecks make the replicas compare their states during every fault. wantNoFaults notices a divergence.
 var frequentChecks = []string{"--consistency-check-interval", "1s"}
 
+// lightRates are the load of a test's short form, which shares the machine with other tests.
+var lightRates = rates{admits: 2_000, lookups: 20, commands: 10}
+
 // loadInterval is how long the load runs before each fault, and again after it.
 func loadInterval() time.Duration {
 	if *long {
@@ -54,6 +57,9 @@ func (ft faultTest) run(t *testing.T) {
 	size, want := 3, fullRates()
 	if ft.single {
 		size, want = 1, slowRates
+	} else if !testutil.Long() {
+		t.Parallel()
+		want, ft.options.ProductionTimeouts = lightRates, false
 	}
 	c := StartCluster(t, size, ft.options)
 	for range ft.nonVoters {
@@ -88,7 +94,6 @@ func TestCluster_NoFaults(t *testing.T) {
 
 // TestCluster_Kill kills the leader, and then a follower, with kill -9.
 func TestCluster_Kill(t *testing.T) {
-	testutil.SkipUnlessLong(t)
 	faultTest{inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		for _, pick := range []func() *Replica{c.Leader, func() *Replica { return c.Followers()[0] }} {
 			r := pick()
@@ -238,7 +243,6 @@ func TestCluster_ReplaceNode(t *testing.T) {
 // TestCluster_JoinAndLeave lets a fourth replica join, lead, and leave, and another one
 // join and leave as a follower.
 func TestCluster_JoinAndLeave(t *testing.T) {
-	testutil.SkipUnlessLong(t)
 	faultTest{drained: true, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		leave := func(r *Replica, by *Replica) {
 			t.Helper()

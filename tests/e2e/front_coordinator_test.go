@@ -29,6 +29,7 @@ func startCoordinatorFront(t *testing.T, o FrontOptions, port int) string {
 func startCoordinatorFrontWithLog(t *testing.T, o FrontOptions, port int) (url, logPath string) {
 	logPath = filepath.Join(t.TempDir(), "haproxy.log")
 	env := append(cleanEnv(), "FRONT_HOST="+o.Host, "FRONT_PORT="+strconv.Itoa(port))
+	env = append(env, o.Env...)
 	for i, r := range o.Replicas {
 		env = append(env, fmt.Sprintf("FRONT_REPLICA_%d=%s", i+1, r))
 	}

@@ -24,18 +24,23 @@ func TestAptInstall(t *testing.T) {
 	for name, tc := range map[string]struct {
 		errors        []string
 		calls, output string
-		fails         bool
+		sudoRefuses   bool
+		code          int
 	}{
 		"install is locked": {errors: []string{locked, locked}, calls: "install install install", output: "process 7"},
 		"update is locked": {errors: []string{unknown, locked}, calls: "install update update install",
 			output: "waiting"},
 		"another error": {errors: []string{unknown, "", unknown}, calls: "install update install", output: unknown,
-			fails: true},
+			code: 1},
+		"sudo refuses": {sudoRefuses: true, output: "not in the sudoers file", code: 3},
 	} {
 		t.Run(name, func(t *testing.T) {
-			dir := t.TempDir()
+			dir, sudo := t.TempDir(), `exec "$@"`
+			if tc.sudoRefuses {
+				sudo = "echo user is not in the sudoers file >&2; exit 1"
+			}
 			for name, text := range map[string]string{"apt-get": fakeAptGet, "errors": strings.Join(tc.errors, "\n"),
-				"sudo": "#!/bin/sh\nexec \"$@\"\n", "sleep": "#!/bin/sh\n"} {
+				"sudo": "#!/bin/sh\n" + sudo, "id": "#!/bin/sh\necho 1000", "sleep": "#!/bin/sh\n"} {
 				if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o700); err != nil {
 					t.Fatal(err)
 				}
@@ -48,8 +53,8 @@ func TestAptInstall(t *testing.T) {
 			cmd := exec.Command("../../scripts/apt-install.sh", "a test", "haproxy")
 			cmd.Env = append(os.Environ(), "PATH="+dir+":"+os.Getenv("PATH"))
 			output, err := cmd.CombinedOutput()
-			if (err != nil) != tc.fails || !strings.Contains(string(output), tc.output) {
-				t.Errorf("got error %v and output %q, want failure %v and %q", err, output, tc.fails, tc.output)
+			if cmd.ProcessState.ExitCode() != tc.code || !strings.Contains(string(output), tc.output) {
+				t.Errorf("got error %v and output %q, want exit code %d and %q", err, output, tc.code, tc.output)
 			}
 			calls, _ := os.ReadFile(filepath.Join(dir, "calls"))
 			if got := strings.Join(strings.Fields(string(calls)), " "); got != tc.calls {

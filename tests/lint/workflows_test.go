@@ -1,6 +1,7 @@
 package lint
 
 import (
+	"go/ast"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -24,6 +25,29 @@ func TestWorkflowsRunEveryStage(t *testing.T) {
 				t.Errorf("stage %s is not a make target", stage)
 			}
 		}
+	}
+}
+
+// scripts/test.sh selects tests by name, so a renamed or misplaced test could silently drop out of its tier.
+func TestTiersFindTheirTests(t *testing.T) {
+	missing := strings.Split(strings.Join(matchedWords(t, "scripts/test.sh", `basic_e2e='\^Test\((.*)\)`), ""), "|")
+	eachFile(t, func(t *testing.T, pkg, file string, f *ast.File) {
+		for _, declaration := range f.Decls {
+			function, ok := declaration.(*ast.FuncDecl)
+			if !ok {
+				continue
+			}
+			name := function.Name.Name
+			if strings.HasPrefix(name, "TestSim_") && pkg != "cluster" {
+				t.Errorf("%s has %s, but make test-all runs such tests only in the package cluster", file, name)
+			}
+			if pkg == "tests/e2e" {
+				missing = slices.DeleteFunc(missing, func(selected string) bool { return "Test"+selected == name })
+			}
+		}
+	})
+	if len(missing) > 0 {
+		t.Errorf("make test selects end-to-end tests that do not exist: %q", missing)
 	}
 }
 
