@@ -4,10 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/hex"
-	"io"
 	"maps"
-	"slices"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -54,65 +51,6 @@ type pendingCheck struct {
 	state raft.FSMSnapshot
 }
 
-// checkedMachine captures the state at each check.
-type checkedMachine struct {
-	StateMachine
-	// wanted reports whether to take part in the check at an index.
-	wanted func(index uint64) bool
-	// pending holds the newest check that is waiting to be hashed.
-	pending chan pendingCheck
-
-	mu sync.Mutex // held while the state changes or is captured, so that any goroutine can call Snapshot
-}
-
-func (m *checkedMachine) ApplyBatch(logs []*raft.Log) []any {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	for i, log := range slices.Backward(logs) {
-		if string(log.Extensions) != checkMark || !m.wanted(log.Index) {
-			continue
-		}
-		results := m.StateMachine.ApplyBatch(logs[:i+1])
-		m.capture(log.Index)
-		if rest := logs[i+1:]; len(rest) > 0 {
-			results = append(results, m.StateMachine.ApplyBatch(rest)...)
-		}
-		return results
-	}
-	return m.StateMachine.ApplyBatch(logs)
-}
-
-// capture queues the current state. While a backup is being restored, there is none, and the digest is missing.
-func (m *checkedMachine) capture(index uint64) {
-	if m.Applied() != index {
-		return
-	}
-	if state, err := m.StateMachine.Snapshot(); err == nil {
-		m.discardPending()
-		m.pending <- pendingCheck{index, state}
-	}
-}
-
-func (m *checkedMachine) discardPending() {
-	select {
-	case check := <-m.pending:
-		check.state.Release()
-	default:
-	}
-}
-
-func (m *checkedMachine) Snapshot() (raft.FSMSnapshot, error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.StateMachine.Snapshot()
-}
-
-func (m *checkedMachine) Restore(source io.ReadCloser) error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.StateMachine.Restore(source)
-}
-
 // wantsCheck reports whether this replica takes part in the check at an index. It skips those from before its start,
 // whose digests the others no longer have. After a conflict, the indexes of that time mean nothing.
 func (n *Node) wantsCheck(index uint64) bool {
@@ -122,7 +60,7 @@ func (n *Node) wantsCheck(index uint64) bool {
 // hashAndRepair hashes the state of each check, and repairs this replica when it has diverged. Doing both on one
 // goroutine keeps digests of the old state from appearing after a repair. Owner: Node, until it stops.
 func (n *Node) hashAndRepair() {
-	defer n.checked.discardPending()
+	defer n.machine.discardPending()
 	retries := backoff.Exponential{Initial: checkPollInterval, Max: maxRepairPause}
 	costlyRetries := backoff.Exponential{Initial: time.Second, Max: maxTransferPause}
 	var nextRepair time.Time
@@ -137,7 +75,7 @@ func (n *Node) hashAndRepair() {
 		select {
 		case <-n.lifetime.Done():
 			return
-		case check := <-n.checked.pending:
+		case check := <-n.machine.pending:
 			n.hash(check)
 		case <-n.monitor.Found():
 		case <-repairDue:

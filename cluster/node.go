@@ -39,11 +39,10 @@ type Node struct {
 	instance  atomic.Pointer[raftInstance]
 	store     *disk.WatchedStore
 	cachedLog *raft.LogCache // Raft's view of store; all deletions go through it
-	machine   StateMachine
+	machine   *raftMachine
 	history   historyEnd
 
 	// Consistency checks and repairs.
-	checked     *checkedMachine // a layer of machine
 	monitor     *divergence.Monitor
 	hashing     atomic.Bool
 	repairing   atomic.Bool // from the replacement of the state until it has caught up again

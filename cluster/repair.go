@@ -149,9 +149,9 @@ func (n *Node) saveState() (path string, err error) {
 		return "", err
 	}
 	if r, ok := n.opts.FSM.(replaceable); ok && n.monitor.Diverged().IsConflict() {
-		n.checked.mu.Lock()
+		n.machine.mu.Lock()
 		r.AbortReplace() // The rest of that backup will never arrive.
-		n.checked.mu.Unlock()
+		n.machine.mu.Unlock()
 	}
 	state, err := n.machine.Snapshot()
 	if err != nil {
@@ -193,7 +193,7 @@ func (n *Node) switchToSnapshot(ctx context.Context, sink raft.SnapshotSink) err
 	stopped := n.raft().Shutdown()
 	n.resources.transport.ResetContacts() // Goroutines from a time as the leader may be waiting for a peer.
 	_ = stopped.Error()                   // It only waits.
-	n.checked.discardPending()
+	n.machine.discardPending()
 
 	loadErr := n.loadIncoming(sink)
 	if loadErr == nil {

@@ -4,11 +4,9 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
-	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
 // The keys under which raft keeps its term and its vote.
@@ -98,27 +96,6 @@ type committedStore interface {
 	Save(disk.EntryID) error
 	Sync() error
 	Close() error
-}
-
-// committedMachine records which entries are committed before it applies them, so that
-// whatever has been read is recorded.
-type committedMachine struct {
-	StateMachine
-	store    committedStore
-	history  *historyEnd
-	log      hclog.Logger
-	warnings loglimit.Limiter
-}
-
-func (m *committedMachine) ApplyBatch(logs []*raft.Log) []any {
-	last := disk.EntryID{Index: logs[len(logs)-1].Index, Term: logs[len(logs)-1].Term}
-	m.history.advance(last)
-	if err := m.store.Save(last); err != nil {
-		m.warnings.Log(m.log.Warn, "committed",
-			"cannot record the commit index; after a restart without a leader, this replica will not serve lookups",
-			"file", disk.CommittedFile, "error", err)
-	}
-	return m.StateMachine.ApplyBatch(logs)
 }
 
 // loadCommitIndex returns the newest committed entry that was recorded before the restart, or the zero value if there

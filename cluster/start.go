@@ -130,9 +130,9 @@ func (n *Node) start(o Options, p resources) error {
 	n.abandoned, n.abandon = context.WithCancelCause(context.Background())
 	n.closed, n.leaderLost = make(chan struct{}), make(chan struct{}, 1)
 	n.proposals, n.forwards = newProposalCounters(), newProposalCounters()
-	n.checked = &checkedMachine{StateMachine: o.FSM, wanted: n.wantsCheck, pending: make(chan pendingCheck, 1)}
-	n.machine = &committedMachine{
-		StateMachine: n.checked, store: p.committed, history: &n.history,
+	n.machine = &raftMachine{
+		StateMachine: o.FSM, committed: p.committed, history: &n.history,
+		wantsCheck: n.wantsCheck, pending: make(chan pendingCheck, 1),
 		log: n.log, warnings: loglimit.Limiter{Every: time.Minute, Max: 1},
 	}
 	n.port, n.snapshots = p.port, newSnapshotTracker()
