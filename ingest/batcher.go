@@ -265,7 +265,7 @@ func (q *batcher) commit(ctx context.Context, b *batch) {
 		forwarded = !q.opts.Leader.IsLeader()
 		ctx, cancel := context.WithTimeout(ctx, q.opts.ProposeTimeout)
 		defer cancel()
-		return q.opts.Log.Propose(ctx, b.entry)
+		return q.opts.Submitter.Submit(ctx, b.entry)
 	}, func(err error) {
 		q.stats.count(func(n *Stats) { n.Retries[retryCause(err)]++ })
 		if time.Since(b.began) < loglimit.ElectionTime {

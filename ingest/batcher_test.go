@@ -20,7 +20,7 @@ import (
 
 // runBatcher runs a batcher on log until the test ends.
 func runBatcher(t testing.TB, log *memlog.Log, configure func(*Options)) *batcher {
-	o := Options{Log: log, State: log, Session: newSession()}.withDefaults()
+	o := Options{Submitter: log, State: log, Session: newSession()}.withDefaults()
 	if configure != nil {
 		configure(&o)
 	}
@@ -296,7 +296,7 @@ func TestBatcher_RetriesIdenticalEntry(t *testing.T) {
 func TestBatcher_CloseDrainsAndCancelAborts(t *testing.T) {
 	log := memlog.New()
 	proposed, resume := log.Hold()
-	o := Options{Log: log, State: log, Session: newSession()}.withDefaults()
+	o := Options{Submitter: log, State: log, Session: newSession()}.withDefaults()
 	q := newBatcher(o, newCounters())
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -356,7 +356,8 @@ func TestBatcher_ExactlyOnceInOrder(t *testing.T) {
 				return true, nil
 			}
 		})
-		o := Options{Log: log, State: log, Session: newSession(), MaxBatch: 4 << 10, MaxQueue: 16 << 10}.withDefaults()
+		o := Options{Submitter: log, State: log, Session: newSession(),
+			MaxBatch: 4 << 10, MaxQueue: 16 << 10}.withDefaults()
 		q := newBatcher(o, newCounters())
 		ended := make(chan struct{})
 		go func() { defer close(ended); q.run(context.Background()) }()

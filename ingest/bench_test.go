@@ -14,7 +14,7 @@ import (
 // One iteration is one operation.
 func BenchmarkPull_Operations(b *testing.B) {
 	log := memlog.New()
-	s := New(Options{Log: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
+	s := New(Options{Submitter: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
 		ReplyPort: AnyPort, PeerAnswers: probeAlwaysSucceeds})
 	if err := s.Open(); err != nil {
 		b.Fatal(err)
@@ -84,7 +84,7 @@ func BenchmarkPull_Operations(b *testing.B) {
 // connection; all of them are held.
 func BenchmarkRouter_P2PLookup(b *testing.B) {
 	log := memlog.New()
-	s := New(Options{Log: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
+	s := New(Options{Submitter: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
 		ReplyPort: AnyPort, PeerAnswers: probeAlwaysSucceeds})
 	if err := s.Open(); err != nil {
 		b.Fatal(err)

@@ -265,7 +265,7 @@ func TestContacts_FlushedOnClose(t *testing.T) {
 	c.elect(0)
 	c.register("i")
 	ts := startServer(t, func(o *Options) {
-		o.Log, o.State, o.Leader, o.HeardEvery = c.nodes[1], c.nodes[1], c.nodes[1], time.Hour
+		o.Submitter, o.State, o.Leader, o.HeardEvery = c.nodes[1], c.nodes[1], c.nodes[1], time.Hour
 	})
 	ts.dialHeartbeat().call(heartbeatMsg("i"))
 	must(t, ts.server.Close())

@@ -17,7 +17,7 @@
 // Usage:
 //
 //	s, err := ingest.New(ingest.Options{Host: "0.0.0.0", PullPorts: []int{8300, 9001},
-//		ReplyPort: 8400, HeartbeatPort: 8082, Log: node, State: fsm, Session: session})
+//		ReplyPort: 8400, HeartbeatPort: 8082, Submitter: node, State: fsm, Session: session})
 //	err = s.Open()      // binds; Ports returns the bound ports
 //	err = s.Serve(ctx)  // until ctx ends; then drains what was accepted
 //	err = s.Close()

@@ -42,7 +42,7 @@ func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
 			var adding, running sync.WaitGroup
 			var queues []*batcher
 			for _, n := range c.nodes {
-				o := Options{Log: n, State: n, Session: newSession(), MaxBatch: 4 << 10,
+				o := Options{Submitter: n, State: n, Session: newSession(), MaxBatch: 4 << 10,
 					MaxQueue: 16 << 10}.withDefaults()
 				q := newBatcher(o, newCounters())
 				queues = append(queues, q)
@@ -150,7 +150,7 @@ func TestBatcher_CommitsPromptlyAfterElection(t *testing.T) {
 	t.Run("proposal blocks until the election", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := newFakeCluster(t, 1, noFaults)
-			q := newBatcher(Options{Log: c.nodes[2], State: c.nodes[2], Session: newSession()}.withDefaults(),
+			q := newBatcher(Options{Submitter: c.nodes[2], State: c.nodes[2], Session: newSession()}.withDefaults(),
 				newCounters())
 			ctx, cancel := context.WithCancel(context.Background())
 			var running sync.WaitGroup

@@ -109,7 +109,7 @@ func (n *fakeNode) post(path string, body []byte) (status int, resp []byte) {
 // createServers gives every replica a Server without sockets.
 func (c *fakeCluster) createServers(configure func(id int, o *Options)) {
 	for _, n := range c.nodes {
-		o := Options{Log: n, State: n, Leader: n, Session: newSession()}
+		o := Options{Submitter: n, State: n, Leader: n, Session: newSession()}
 		if configure != nil {
 			configure(n.id, &o)
 		}
@@ -187,9 +187,13 @@ func (c *fakeCluster) commit(entry []byte) (index uint64, result any) {
 	return index, result
 }
 
-// Propose simulates cluster.Node.Submit. It waits up to a second for a leader, and then commits the entry or injects a
-// fault.
 func (n *fakeNode) Propose(ctx context.Context, entry []byte) (cluster.Applied, error) {
+	return n.Submit(ctx, entry)
+}
+
+// Submit simulates cluster.Node.Submit. It waits up to a second for a leader, and then commits the entry or injects a
+// fault.
+func (n *fakeNode) Submit(ctx context.Context, entry []byte) (cluster.Applied, error) {
 	c := n.cluster
 	c.mu.Lock()
 	held := n.held

@@ -28,17 +28,9 @@ func TestMain(m *testing.M) { leaks.Main(m) }
 
 // The types that cmd passes in satisfy the interfaces.
 var (
-	_ Log    = submitter{}
 	_ Leader = (*cluster.Node)(nil)
 	_ State  = (*fsm.FSM)(nil)
 )
-
-// submitter adapts a cluster.Node to Log.
-type submitter struct{ *cluster.Node }
-
-func (s submitter) Propose(ctx context.Context, entry []byte) (cluster.Applied, error) {
-	return s.Submit(ctx, entry)
-}
 
 func newSession() (s registry.SessionID) {
 	rand.Read(s[:])
@@ -61,7 +53,7 @@ func startServer(t testing.TB, configure func(*Options), beforeServe ...func(*Se
 	t.Helper()
 	log := memlog.New()
 	o := Options{
-		Log: log, State: log, Session: newSession(), Host: "127.0.0.1",
+		Submitter: log, State: log, Session: newSession(), Host: "127.0.0.1",
 		PullPorts: []int{AnyPort, AnyPort}, ReplyPort: AnyPort, HeartbeatPort: AnyPort,
 		PeerAnswers: probeAlwaysSucceeds,
 		Logger:      hclog.New(&hclog.LoggerOptions{Output: testWriter{t}, Level: hclog.Debug}),
@@ -284,7 +276,7 @@ func (c *fakeClock) advance(by time.Duration) { c.elapsed.Add(int64(by)) }
 // reportLiveness commits a liveness report at the clock's time.
 func (ts *testServer) reportLiveness(t testing.TB, clock *fakeClock) {
 	t.Helper()
-	o := LivenessOptions{Log: ts.server.opts.Log, State: ts.log, Heard: ts.server.TakeHeard,
+	o := LivenessOptions{Log: ts.server.opts.Submitter.(Log), State: ts.log, Heard: ts.server.TakeHeard,
 		PutBack: ts.server.PutBackHeard, Gone: ts.server.Gone}
 	now := micros(clock.now())
 	if err := o.commitReport(t.Context(), now, now); err != nil {

@@ -37,7 +37,7 @@ type simReplica struct {
 // boot starts a new Server. The state machine is kept, as if it had been restored from disk.
 func (r *simReplica) boot() {
 	r.sim.sessions++
-	s := New(Options{Log: r, State: r, Leader: r, Session: registry.SessionID{byte(r.sim.sessions),
+	s := New(Options{Submitter: r, State: r, Leader: r, Session: registry.SessionID{byte(r.sim.sessions),
 		byte(r.sim.sessions >> 8), 1}, MaxSyncs: r.sim.maxSyncs, Now: r.clock})
 	s.ports.Heartbeat = 1
 	r.server, r.inFlight, r.responses = s, nil, new(responseRecorder)
@@ -93,8 +93,12 @@ func (r *simReplica) AskLeader(_ context.Context, path string, body []byte) ([]b
 	}
 }
 
-// Propose commits an entry if the leader is reachable.
-func (r *simReplica) Propose(_ context.Context, entry []byte) (cluster.Applied, error) {
+func (r *simReplica) Propose(ctx context.Context, entry []byte) (cluster.Applied, error) {
+	return r.Submit(ctx, entry)
+}
+
+// Submit commits an entry if the leader is reachable.
+func (r *simReplica) Submit(_ context.Context, entry []byte) (cluster.Applied, error) {
 	if r.sim.leader == nil || r.partitioned || r.sim.leader.partitioned {
 		return cluster.Applied{}, cluster.ErrNoLeader
 	}

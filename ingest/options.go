@@ -15,13 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Log commits entries from any replica, as cluster.Node.Submit does.
-//
-// Errors: those of cluster.Node.Submit. A batch is abandoned after cluster.ErrTooLarge, ErrInvalid and ErrStopped.
-// After any other error, the same entry is retried, because the entry may have been accepted.
-//
-// An attempt ends with ErrUnknownOutcome as soon as a different leader is known. ProposeTimeout covers undetected
-// failures.
+// Log commits entries on the leader.
 type Log = cluster.Log
 
 // State is this replica's copy of the replicated state.
@@ -36,10 +30,16 @@ type State interface {
 // AnyPort binds a free port; Ports returns its number.
 const AnyPort = -1
 
-// Options configures a Server. Log, State and Session are required, and so is Leader if
+// Options configures a Server. Submitter, State and Session are required, and so is Leader if
 // there are other replicas.
 type Options struct {
-	Log   Log
+	// Submitter commits the batches, from any replica. A batch is abandoned after cluster.ErrTooLarge, ErrInvalid and
+	// ErrStopped. After any other error it is retried, because the leader may have accepted it. An attempt ends as soon
+	// as a different leader is known, or after ProposeTimeout.
+	Submitter cluster.Submitter
+	// Deprecated: Use Submitter. Without one, batches go to Log.Propose, which must then forward them to the leader.
+	Log Log
+
 	State State
 	// Leader gives access to the replica that leads. Default: this replica is alone.
 	Leader Leader
@@ -109,6 +109,9 @@ type Options struct {
 }
 
 func (o Options) withDefaults() Options {
+	if o.Submitter == nil && o.Log != nil {
+		o.Submitter = forwardingLog{o.Log}
+	}
 	if o.PeerAnswers == nil {
 		o.PeerAnswers = p2pport.Alive
 	}
@@ -135,8 +138,8 @@ func (o Options) Validate() error {
 	o = o.withDefaults()
 	var faults []error
 	fault := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }
-	if o.Log == nil {
-		fault("ingest: log is nil")
+	if o.Submitter == nil {
+		fault("ingest: submitter is nil")
 	}
 	if o.State == nil {
 		fault("ingest: state is nil")

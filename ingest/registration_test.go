@@ -65,7 +65,7 @@ func sequentialKeys(n int) []lmcache.Key {
 func TestRegistration_RespondsAfterLogPatience(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
-		s := New(Options{Log: log, State: log, Session: newSession()}) // Its batcher never runs.
+		s := New(Options{Submitter: log, State: log, Session: newSession()}) // Its batcher never runs.
 		r := s.newRouter("reply", &s.stats.all.Reply, s.handleReplySocket)
 		var responses responseRecorder
 		r.send = responses.add
@@ -94,7 +94,7 @@ func TestRegistration_RespondsAfterLogPatience(t *testing.T) {
 func TestRegistration_CommittedWhenQuorumReturns(t *testing.T) {
 	log := memlog.New()
 	log.SetFault(noQuorum)
-	ts := startServer(t, func(o *Options) { o.Log, o.State, o.LogPatience = log, log, 200*time.Millisecond })
+	ts := startServer(t, func(o *Options) { o.Submitter, o.State, o.LogPatience = log, log, 200*time.Millisecond })
 	start := time.Now()
 	w := startSimWorker(t, ts.server.Ports(), func(o *simworker.Options) { o.HeartbeatEvery = 30 * time.Millisecond })
 	if took := time.Since(start); took < 200*time.Millisecond {
@@ -125,7 +125,7 @@ func TestRegistration_RecoveredByHeartbeat(t *testing.T) {
 	log.SetFault(noQuorum)
 	var ports Ports
 	serve := func() (stop func()) {
-		o := Options{Log: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
+		o := Options{Submitter: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
 			ReplyPort: AnyPort, HeartbeatPort: AnyPort, PeerAnswers: probeAlwaysSucceeds,
 			LogPatience: 100 * time.Millisecond, DrainTimeout: 10 * time.Millisecond}
 		if ports.Reply != 0 {

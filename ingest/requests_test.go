@@ -20,7 +20,7 @@ import (
 // it and all earlier requests on its connection are done.
 func TestRouter_RespondsOnceAndInOrder(t *testing.T) {
 	log := memlog.New()
-	s := New(Options{Log: log, State: log, Session: newSession()})
+	s := New(Options{Submitter: log, State: log, Session: newSession()})
 	checkInVirtualTime(t, func(t *rapid.T) {
 		// The handler echoes each message, after a delay in seconds that the test passes in its Port field.
 		r := s.newRouter("test", new(SocketStats), func(m lmcache.Message, _ origin) responder {
@@ -75,7 +75,7 @@ func TestRouter_RespondsOnceAndInOrder(t *testing.T) {
 func TestRouter_LimitsPendingRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
-		s := New(Options{Log: log, State: log, Session: newSession(), MaxPending: 2})
+		s := New(Options{Submitter: log, State: log, Session: newSession(), MaxPending: 2})
 		r := s.newRouter("test", new(SocketStats), func(m lmcache.Message, _ origin) responder {
 			return func(context.Context) lmcache.Message { time.Sleep(time.Second); return m }
 		})

@@ -400,7 +400,7 @@ func TestServer_PortInUse(t *testing.T) {
 		`--monitor-ports "reply"`:     {PullPorts: []int{AnyPort}, ReplyPort: port},
 		`--monitor-ports "heartbeat"`: {PullPorts: []int{AnyPort}, ReplyPort: AnyPort, HeartbeatPort: port},
 	} {
-		o.Log, o.State, o.Session, o.Host = log, log, newSession(), "127.0.0.1"
+		o.Submitter, o.State, o.Session, o.Host = log, log, newSession(), "127.0.0.1"
 		s := New(o)
 		err := s.Open()
 		want := fmt.Sprintf("%s: listen tcp 127.0.0.1:%d: bind: address already in use: stop the process", flag, port)
@@ -415,7 +415,7 @@ func TestServer_PortInUse(t *testing.T) {
 // afterward.
 func TestServer_CloseWithoutServe(t *testing.T) {
 	log := memlog.New()
-	s := New(Options{Log: log, State: log, Session: newSession(), Host: "localhost", PullPorts: []int{AnyPort}})
+	s := New(Options{Submitter: log, State: log, Session: newSession(), Host: "localhost", PullPorts: []int{AnyPort}})
 	if err := s.Open(); err != nil {
 		t.Fatal(err)
 	}

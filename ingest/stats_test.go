@@ -53,7 +53,7 @@ func TestCounters_Forwarding(t *testing.T) {
 		c := newFakeCluster(t, 1, noFaults)
 		c.elect(0)
 		n := c.nodes[1]
-		q := newBatcher(Options{Log: n, State: n, Leader: n, Session: newSession()}.withDefaults(), newCounters())
+		q := newBatcher(Options{Submitter: n, State: n, Leader: n, Session: newSession()}.withDefaults(), newCounters())
 		ctx, cancel := context.WithCancel(context.Background())
 		var running sync.WaitGroup
 		running.Go(func() { q.run(ctx) })

@@ -52,7 +52,7 @@ func BenchmarkStorm(b *testing.B) {
 		b.Run(name, func(b *testing.B) {
 			var onDisk func(*Options)
 			if name == "disk" {
-				onDisk = func(o *Options) { o.Log = submitter{startSingleNode(b, o.Log.(*memlog.Log).FSM)} }
+				onDisk = func(o *Options) { o.Submitter = startSingleNode(b, o.Submitter.(*memlog.Log).FSM) }
 			}
 			for b.Loop() {
 				s := newStorm(b, 1000, 8, onDisk)
@@ -120,7 +120,7 @@ func newStorm(t testing.TB, engines, observers int, configure func(*Options)) *s
 	s.testServer = startServer(t, func(o *Options) {
 		o.Now = s.clock.now
 		o.Logger = hclog.NewNullLogger()
-		o.Log.(*memlog.Log).SetFault(func(context.Context, []byte) (apply bool, err error) {
+		o.Submitter.(*memlog.Log).SetFault(func(context.Context, []byte) (apply bool, err error) {
 			time.Sleep(2 * time.Millisecond) // a good disk's fsync
 			return true, nil
 		})

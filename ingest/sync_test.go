@@ -339,7 +339,7 @@ func TestSync_NeedsHeartbeats(t *testing.T) {
 // aborted its sync.
 func TestSync_AbortUnfreezesEngine(t *testing.T) {
 	ts := startServer(t, func(o *Options) {
-		o.Log.(*memlog.Log).FSM = fsm.New(fsm.Options{Registry: registry.Options{MaxSyncEvicts: 3}})
+		o.Submitter.(*memlog.Log).FSM = fsm.New(fsm.Options{Registry: registry.Options{MaxSyncEvicts: 3}})
 	})
 	e := ts.newEngines("i")[0]
 	e.register()

@@ -18,7 +18,7 @@ func startCluster(t *testing.T) (*fakeCluster, [3]*testServer) {
 	c.elect(0)
 	for id, n := range c.nodes {
 		servers[id] = startServer(t, func(o *Options) {
-			o.Log, o.State, o.Leader, o.HeardEvery = n, n, n, 20*time.Millisecond
+			o.Submitter, o.State, o.Leader, o.HeardEvery = n, n, n, 20*time.Millisecond
 		})
 		n.server = servers[id].server
 	}

@@ -32,7 +32,7 @@ type controller struct {
 func startController(t *testing.T) *controller {
 	t.Helper()
 	log := memlog.New()
-	s := ingest.New(ingest.Options{Log: log, State: log, Session: registry.SessionID{1}, Host: "127.0.0.1",
+	s := ingest.New(ingest.Options{Submitter: log, State: log, Session: registry.SessionID{1}, Host: "127.0.0.1",
 		PullPorts: []int{ingest.AnyPort}, ReplyPort: ingest.AnyPort, HeartbeatPort: ingest.AnyPort})
 	must(t, s.Open())
 	served := make(chan error, 1)

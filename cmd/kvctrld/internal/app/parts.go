@@ -17,7 +17,6 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/backup"
-	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -225,7 +224,7 @@ func (p *process) addController() error {
 	var session registry.SessionID
 	rand.Read(session[:])
 	options := ingest.Options{
-		Log: submitter{p.node}, Leader: p.node, State: p.state, Whole: p.node.CaughtUp(), Session: session,
+		Submitter: p.node, Leader: p.node, State: p.state, Whole: p.node.CaughtUp(), Session: session,
 		Host: p.Host, PullPorts: zmqPorts(p.PullPorts), ReplyPort: p.ReplyPort, HeartbeatPort: p.HeartbeatPort,
 		AdvertiseHost: p.AdvertiseHost, MaxSyncs: p.MaxSyncs, Logger: p.log.Named("ingest"),
 	}
@@ -276,13 +275,6 @@ func (p *process) addController() error {
 			Expired: workers.CountExpired, Logger: p.log.Named("lease"),
 		}))
 	return nil
-}
-
-// submitter implements ingest.Log. It forwards proposals to the current leader.
-type submitter struct{ node *cluster.Node }
-
-func (s submitter) Propose(ctx context.Context, entry []byte) (cluster.Applied, error) {
-	return s.node.Submit(ctx, entry)
 }
 
 // zmqPorts converts ports for ingest: 0 on the command line means any free port.
