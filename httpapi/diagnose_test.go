@@ -354,7 +354,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 				disk.First, disk.Keys = n, []registry.Key{registry.Key(n)}
 				r.state.Registry().ApplyOps(disk)
 			}
-		}, want: []string{"stream_lossy", "unknown_profile", "not_stored"}, miss: "stream_lossy",
+		}, want: []string{"unknown_profile", "not_stored", "stream_lossy"}, miss: "unknown_profile",
 			words: "events were lost for LocalDiskBackend"},
 		{name: "unknown_profile", options: auto(256), fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)

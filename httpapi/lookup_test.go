@@ -172,7 +172,7 @@ func TestStatus_ShowsWhatAutoHasFound(t *testing.T) {
 		}
 		return string(st.Hash)
 	}
-	const head = `{"mode":"auto","chunk_size":256,"chunk_sizes":[256,64],"candidates":118,"profiles":[`
+	const head = `{"mode":"auto","chunk_size":256,"chunk_sizes":[256,64],"candidates":122,"profiles":[`
 	if got, want := status(), head+`]}`; got != want {
 		t.Errorf("%s\nwant %s", got, want)
 	}

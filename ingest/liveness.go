@@ -24,6 +24,10 @@ const (
 	reportBytesPerWorker = 40 // the rank and two times as varints, and the length of the name
 )
 
+// leftoverWait is how long after an engine's restart, or after an election, its ranks have to get a message to the
+// leader before they can be removed as leftovers.
+const leftoverWait = registry.Micros(15 * time.Second / time.Microsecond)
+
 // LivenessOptions configures LivenessTask.
 type LivenessOptions struct {
 	Log   Log
@@ -118,6 +122,10 @@ func (o LivenessOptions) commitReport(ctx context.Context, now, since registry.M
 		SyncTimeout:  registry.Micros(o.SyncTimeout.Microseconds()),
 		Waits:        totals.SyncingWorkers > 0 || totals.AwaitedMoves > 0 || retentionDue || becomesSuspect,
 		Workers:      workers,
+		Leftovers:    map[registry.WorkerRef]bool{},
+	}
+	for _, w := range reg.LeftoverRanks(now - leftoverWait) {
+		plan.Leftovers[w] = true
 	}
 	plan.Heard = o.Heard(ctx)
 	if o.Gone != nil {
@@ -141,6 +149,11 @@ func (o LivenessOptions) commitReport(ctx context.Context, now, since registry.M
 			o.Expired(len(part.Expired))
 		}
 		for _, w := range part.Expired {
+			if plan.Leftovers[w] {
+				o.Logger.Info("Removed instance-worker: its engine has restarted with fewer ranks",
+					"instance", w.Instance, "worker", w.Worker)
+				continue
+			}
 			o.Logger.Warn("worker expired: no message received within the timeout", "instance", w.Instance,
 				"worker", w.Worker, "timeout", o.WorkerTimeout)
 		}
@@ -183,6 +196,7 @@ type reportInputs struct {
 	Workers      []registry.WorkerInfo
 	Heard        []registry.Heard
 	Gone         map[registry.WorkerRef]bool // the workers from silent whose processes have exited
+	Leftovers    map[registry.WorkerRef]bool // the ranks whose engines have restarted without them
 	// Waits is true if something in the registry waits for its time to advance: a running full sync, a move that awaits
 	// confirmation, the retention of finished operations, or a worker that is about to become suspect.
 	Waits bool
@@ -208,7 +222,8 @@ func (p reportInputs) overdue(last registry.Micros) bool {
 //
 // The report lists last-seen times only for registered workers. A worker expires if the timeout has passed since its
 // last-seen time in the registry, its last-seen time in Heard, and the start of the term. A worker that never sent
-// heartbeats must also be in Gone. No worker becomes suspect until the term is older than SuspectAfter.
+// heartbeats must also be in Gone. Leftover ranks expire even without a timeout. No worker becomes suspect until the
+// term is older than SuspectAfter.
 //
 // The registry uses the report's time to mark suspect workers, abort syncs and delete finished operations. Even an
 // empty report is therefore needed when a worker becomes suspect, at every interval during a sync, and at least once a
@@ -233,7 +248,9 @@ func (p reportInputs) buildReport() (registry.LivenessReport, bool) {
 			report.Heard = append(report.Heard, h)
 		}
 		last := max(w.Registered, w.LastHeard, w.LastHeartbeat, h.Any, h.Heartbeat)
-		if p.overdue(last) && (w.Beats || p.Gone[w.WorkerRef]) {
+		hasTimedOut := p.overdue(last) && (w.Beats || p.Gone[w.WorkerRef])
+		isLeftover := p.Leftovers[w.WorkerRef] && !wasHeard && p.Now-p.Since > leftoverWait
+		if hasTimedOut || isLeftover {
 			report.Expired = append(report.Expired, w.WorkerRef)
 		}
 		if silence > 0 && w.Beats && w.Liveness == registry.Alive && p.Now-last > silence {

@@ -146,7 +146,7 @@ func newLivenessFixture(t *testing.T) (*memlog.Log, *Server) {
 	registerRecord(b)
 	_, err := log.Propose(context.Background(), b.Encode(1, 1))
 	must(t, err)
-	return log, New(Options{Log: log, State: log})
+	return log, New(Options{Submitter: log, State: log})
 }
 
 // runLivenessTask runs the task until the test ends, with a worker timeout of 5 s. It needs a synctest bubble.

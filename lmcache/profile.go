@@ -138,6 +138,9 @@ func (p Profile) Validate(chunkSize int) error {
 	return nil
 }
 
+// vllmDefaultSeed is the seed that vLLM 0.28 and later uses for SHA-256 if PYTHONHASHSEED is not set.
+const vllmDefaultSeed = "vllm-none-hash"
+
 // AutoCandidates returns the profiles that "auto" tries, most likely first, without
 // duplicates that give the same keys. seeds are additional values of PYTHONHASHSEED that
 // are in use: they come before the guesses, in the given order. A seed that a family does
@@ -145,7 +148,7 @@ func (p Profile) Validate(chunkSize int) error {
 //
 // The order is: builtin without vLLM; builtin with the seeds from LMCache's own
 // documentation (0 and 123), then with common ones (1 and 42), each for both Python
-// generations; the folded digests with the same seeds; builtin of older releases; and last
+// generations; the folded digests with the same seeds and vLLM's default; builtin of older releases; and last
 // the unfolded and old 64-bit digests, only with given and documented seeds, because they
 // are rare and each costs a digest on a miss.
 //
@@ -159,6 +162,7 @@ func AutoCandidates(seeds []string) []Profile {
 	c.add("builtin@0")
 	c.addSeeds(all, "builtin")
 	c.addSeeds(all, "sha256_cbor", "sha256", "xxhash_cbor", "xxhash")
+	c.addSeeds([]string{vllmDefaultSeed}, "sha256_cbor", "sha256")
 	c.add("builtin-none@0")
 	c.addSeeds(all, "builtin-none")
 	c.add("builtin-pair@0")

@@ -33,7 +33,8 @@ func TestAutoCandidates_Order(t *testing.T) {
 			t.Errorf("%s is at %d, %s at %d: want the former first", a, i, b, j)
 		}
 	}
-	after("xxhash@seed=42", "builtin-none@0")
+	after("xxhash@seed=42", "sha256_cbor@seed=vllm-none-hash")
+	after("sha256@seed=vllm-none-hash", "builtin-none@0")
 	after("builtin-none@seed=42", "builtin-pair@0")
 	after("builtin-pair@seed=42,py310", "sha256_cbor-bytes@seed=0")
 	after("xxhash-bytes@seed=123", "sha256_cbor-bytes-none@seed=0")

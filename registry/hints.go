@@ -15,7 +15,7 @@ const maxDeparted = 64
 // Values of Departed.Why.
 const (
 	DepartedExpired      = "expired"      // silent for too long
-	DepartedDeregistered = "deregistered" // by itself, or by an operator
+	DepartedDeregistered = "deregistered" // by itself, by an operator, or by a restart of its engine
 )
 
 // Departed describes a worker that was recently removed.

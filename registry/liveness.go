@@ -30,7 +30,11 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 	}
 	for _, ref := range l.Expired {
 		if w := r.workers[ref]; w != nil && l.At-w.LastHeard.load() > expiryGrace {
-			r.deregister(w, l.At, DepartedExpired)
+			why := DepartedExpired
+			if _, isLeftover := r.restartWithout(w); isLeftover {
+				why = DepartedDeregistered // The engine is running, so there is no failure to report.
+			}
+			r.deregister(w, l.At, why)
 		}
 	}
 	r.confirmMoves(l.At)

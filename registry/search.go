@@ -192,10 +192,9 @@ func (r *rankRun) markGapFree(st *stream, step int) {
 	}
 }
 
-// Hits returns the instances that hold the beginning of the prompt, each once. Hits are sorted by Class, then by
-// descending prefix length, then by CompareQuiet, and then by registration order. A hit's location is the one that
-// alone holds the longest prefix on all storing ranks. Ties go to a location that has lost no events, and then to
-// the location that was used first.
+// Hits returns the instances that hold the beginning of the prompt, each once, in the order of CompareHits. A hit's
+// location is the one that alone holds the longest prefix on all storing ranks. Ties go to a location that has lost no
+// events, and then to the location that was used first.
 func (s *Search) Hits() []Hit {
 	for i := range s.ranks {
 		rank := &s.ranks[i]
@@ -222,15 +221,23 @@ func (s *Search) Hits() []Hit {
 			Order:      c.instance.Number,
 		})
 	}
-	slices.SortFunc(hits, func(a, b Hit) int {
-		return cmp.Or(
-			cmp.Compare(a.Class(), b.Class()),
-			cmp.Compare(b.Chunks, a.Chunks),
-			CompareQuiet(a.QuietSince, b.QuietSince),
-			cmp.Compare(a.Order, b.Order),
-		)
-	})
+	slices.SortFunc(hits, func(a, b Hit) int { return CompareHits(&a, &b, a.Chunks, b.Chunks) })
 	return hits
+}
+
+// CompareHits orders hits by preference: live engines before suspect ones, and then the longest prefix first. The
+// lengths may be in any unit, so that hits with different chunk sizes can be compared.
+//
+// Lost events only break ties. They make a few entries wrong, at the cost of one miss each, but a disk or an engine
+// without heartbeats stays marked until it restarts.
+func CompareHits(a, b *Hit, lengthA, lengthB int) int {
+	return cmp.Or(
+		falseFirst(a.Suspect, b.Suspect),
+		cmp.Compare(lengthB, lengthA),
+		falseFirst(a.Lossy, b.Lossy),
+		CompareQuiet(a.QuietSince, b.QuietSince),
+		cmp.Compare(a.Order, b.Order),
+	)
 }
 
 // quietSince computes Hit.QuietSince from the rank with the most recent last-seen time.
@@ -255,8 +262,7 @@ func CompareQuiet(a, b Micros) int {
 	return cmp.Compare(b, a)
 }
 
-// Class is the sort key that comes before a hit's length: 0 is best, lossy hits come
-// next, and suspect hits come last.
+// Class ranks hits of equal length: 0 is best, lossy hits come next, and suspect hits come last.
 func (h *Hit) Class() (class int) {
 	if h.Suspect {
 		class = 2

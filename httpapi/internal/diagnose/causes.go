@@ -146,7 +146,9 @@ func (x *explainer) checkEvicted() bool {
 	x.Reasons.Add("all_evicted", "No action needed after a clear. Otherwise, enlarge the engine's cache "+
 		"(max_local_cpu_size, a disk or remote backend), or route such prompts to the same engine so that they stay "+
 		"in use. kvctrld pin protects chunks for five minutes up to LMCache 0.5.6 (pin_timeout_sec). "+
-		"From 0.5.7, pinned chunks stay until the engine restarts and cannot be unpinned.",
+		"From 0.5.7, pinned chunks stay until the engine restarts and cannot be unpinned. "+
+		"If requests have tags (lmcache.tag.*), the engine may still hold a copy with other tags, because its "+
+		"events do not tell the copies apart.",
 		"the prompt's first chunk was stored (under %s), but its last holder has evicted it",
 		describeProfile(&x.Profiles[i]))
 	return true
@@ -207,7 +209,11 @@ func (x *explainer) checkIncompleteIndex(instance string) {
 		}
 	}
 	for _, p := range wrong.List() {
-		x.Reasons = append(x.Reasons, p.Reason)
+		if rarelyCausesMisses(p.Code) {
+			x.unlikely = append(x.unlikely, p.Reason)
+		} else {
+			x.Reasons = append(x.Reasons, p.Reason)
+		}
 	}
 }
 
@@ -227,7 +233,8 @@ func (x *explainer) checkNeverHit() {
 	x.Reasons.Add("unknown_profile", "If prompts that these engines have served are not found either, compare their "+
 		"PYTHONHASHSEED, pre_caching_hash_algorithm and chunk_size with kvctrld status --verbose. Add the seed to "+
 		"--hash-seeds and the size to --chunk-sizes, or set PYTHONHASHSEED to the same number on all engines. "+
-		"Without it, each vLLM process picks a random seed, and kvctrl cannot compute its keys.",
+		"Without it, each vLLM process picks a random seed, and kvctrl cannot compute its keys; only sha256 and "+
+		"sha256_cbor have a fixed default, from vLLM 0.28 on.",
 		"lookups on this replica have not found any prompt at %s yet (%s): either no lookup was for a prompt stored "+
 			"there, or the engine's hash profile is not among the %s tried",
 		replica.List(names), pluralize(keys, "chunk"), pluralize(x.finder.Stats(x.reg).Candidates, "profile"))
@@ -250,7 +257,8 @@ func (x *explainer) addNotStored() {
 		"their rewritten tokens. If the tokens are the same, check in the engine's log whether it stores anything."
 	if silent := x.silentEngines(); len(silent) > 0 {
 		advice = fmt.Sprintf("No chunk has been reported by %s. If such an engine has served prompts, check that "+
-			"its controller_pull_url names the port for cache events (8300 by default), not the REST port (9000). ",
+			"its controller_pull_url names the port for cache events (8300 by default), not the REST port (9000). "+
+			"Also search its log for \"degraded mode\", which means that LMCache failed to start. ",
 			replica.List(silent)) + advice
 	}
 	x.Reasons.Add("not_stored", advice, "%s", what)

@@ -45,6 +45,7 @@ func Explain(f *promptkeys.Finder, reg *registry.Registry, p promptkeys.Prompt, 
 	if !x.explainHit() {
 		x.explainMiss()
 	}
+	x.Reasons = append(x.Reasons, x.unlikely...)
 	slices.SortStableFunc(x.Holders, func(a, b promptkeys.Holder) int {
 		return cmp.Compare(b.Prefix*b.ChunkSize, a.Prefix*a.ChunkSize)
 	})
@@ -65,13 +66,14 @@ type explainer struct {
 	staleness time.Duration
 	now       time.Time
 	departed  []registry.Departed
+	unlikely  replica.Reasons // listed after the other reasons
 	// engines are the requested instances. They are read after departed, so that a worker that is removed between the
 	// two reads does not appear to have registered again.
 	engines []registry.InstanceInfo
 }
 
 // longestHit returns the longest hit, and its profile, among the profiles whose Tried field equals tried. The longest
-// hit is not always the first, because lookups rank suspect and lossy holders last.
+// hit is not always the first, because lookups rank suspect holders last.
 func (x *explainer) longestHit(tried bool) (profile *promptkeys.Finding, hit promptkeys.Instance) {
 	for i := range x.Profiles {
 		for _, h := range x.Profiles[i].Instances {

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -57,8 +58,8 @@ func (m *Misses) healthReason(reg *registry.Registry, instance string, now time.
 			return "no_workers"
 		}
 		for _, w := range workers {
-			if problem := workerProblem(w, now); problem.Code != "" {
-				return problem.Code
+			if code := workerProblem(w, now).Code; code != "" && !rarelyCausesMisses(code) {
+				return code
 			}
 		}
 		return ""
@@ -73,6 +74,10 @@ func (m *Misses) healthReason(reg *registry.Registry, instance string, now time.
 	m.refreshing.Store(false)
 	return fresh.code
 }
+
+// rarelyCausesMisses reports whether a worker's problem is an unlikely reason for any one miss. A disk that has lost a
+// few events stays marked for as long as its engine runs.
+func rarelyCausesMisses(code string) bool { return code == problem.StreamLossy.Code }
 
 // fleetReason returns the code of the fleet's problem that most likely causes misses, or "".
 func (m *Misses) fleetReason(reg *registry.Registry, now time.Time) string {
@@ -90,8 +95,6 @@ func (m *Misses) fleetReason(reg *registry.Registry, now time.Time) string {
 		return "worker_unregistered"
 	case t.UnrepairedWorkers > 0:
 		return "unrepaired"
-	case t.LossyStreams > 0:
-		return "stream_lossy"
 	case t.Keys > 0 && !m.Finder.HasFound():
 		return "unknown_profile"
 	}

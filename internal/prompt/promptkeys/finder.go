@@ -239,15 +239,7 @@ func mergeMatches(matches []match, promptLen int) []Hit {
 			}
 		}
 	}
-	// Sort in the same order as registry.Search.Hits.
-	slices.SortStableFunc(hits, func(a, b Hit) int {
-		return cmp.Or(
-			cmp.Compare(a.Class(), b.Class()),
-			cmp.Compare(b.Tokens, a.Tokens),
-			registry.CompareQuiet(a.QuietSince, b.QuietSince),
-			cmp.Compare(a.Order, b.Order),
-		)
-	})
+	slices.SortStableFunc(hits, func(a, b Hit) int { return registry.CompareHits(&a.Hit, &b.Hit, a.Tokens, b.Tokens) })
 	return hits
 }
 

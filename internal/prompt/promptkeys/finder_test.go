@@ -216,16 +216,17 @@ func TestFind_SuspectsComeLast(t *testing.T) {
 	}
 }
 
-// TestFind_LossyComeAfterSound checks this across profiles, whatever the lengths.
-func TestFind_LossyComeAfterSound(t *testing.T) {
+func TestFind_LostEventsOnlyBreakTiesAcrossProfiles(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
 	tokens := prompt(1, 512)
-	reg.store("sound", "builtin@seed=0", 256, tokens, 1)
 	reg.store("lossy", "builtin@0", 256, tokens, 2)
+	reg.store("sound", "builtin@seed=0", 256, tokens, 1)
 	reg.lose("lossy")
-	hits := f.Find(reg.Registry, Prompt{Tokens: tokens}).Hits
-	if len(hits) != 2 || hits[0].Instance != "sound" || hits[0].Lossy || hits[1].Tokens != 512 || !hits[1].Lossy {
-		t.Errorf("found %+v", hits)
+	for length, want := range map[int]string{512: "lossy", 256: "sound"} {
+		hits := f.Find(reg.Registry, Prompt{Tokens: tokens[:length]}).Hits
+		if len(hits) != 2 || hits[0].Instance != want {
+			t.Errorf("%d tokens: got %+v, want two hits with %q first", length, hits, want)
+		}
 	}
 }
 

@@ -30,8 +30,8 @@ func (m *Model) lookup(keys []registry.Key) []registry.Hit {
 	slices.SortStableFunc(hits, func(a, b registry.Hit) int {
 		return cmp.Or(
 			cmp.Compare(btoi(a.Suspect), btoi(b.Suspect)),
-			cmp.Compare(btoi(a.Lossy), btoi(b.Lossy)),
 			cmp.Compare(b.Chunks, a.Chunks),
+			cmp.Compare(btoi(a.Lossy), btoi(b.Lossy)),
 			registry.CompareQuiet(a.QuietSince, b.QuietSince),
 		)
 	})
