@@ -157,7 +157,8 @@ func (n *Node) chooseSuccessor(ctx context.Context, id string) (raft.Server, err
 	case ctx.Err() != nil:
 		return best, context.Cause(ctx)
 	case best.ID == "":
-		return best, peer.Errorf(ErrUnreachable, "no transfer target is reachable: %s", strings.Join(silent, ", "))
+		return best, peer.Errorf(ErrUnreachable, "no transfer target is reachable: %s; start it first",
+			strings.Join(silent, ", "))
 	}
 	return best, nil
 }

@@ -134,10 +134,11 @@ var nodeIDPattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
 var bodyJoin = rest.Schema{
 	{Name: "node_id", Kind: rest.KindString, Required: true, Pattern: nodeIDPattern, Doc: "The replica's node id."},
 	{Name: "peer_addr", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
-		Pattern: regexp.MustCompile(`^[^\s/]+:[0-9]{1,5}$`), Doc: "Address that other replicas dial: host:port."},
+		Pattern: regexp.MustCompile(`^[^\s/]+:[0-9]{1,5}$`),
+		Doc:     "Address that other replicas dial: host:port. Start a new replica with --bootstrap-expect 0."},
 	{Name: "url", Kind: rest.KindString, Nullable: true, MaxBytes: fsm.MaxName,
 		Pattern: regexp.MustCompile(`^https?://[^\s/]+(/\S*)?$`),
-		Doc:     "REST URL at which clients reach the replica. Default: the replica's own --advertise-url."},
+		Doc:     "REST URL to record for a member that is down. A running replica reports its own --advertise-url."},
 	{Name: "voter", Kind: rest.KindBool, Nullable: true,
 		Doc: "Whether the replica becomes a voter once it has caught up. Default: true."},
 }

@@ -91,14 +91,15 @@ func (m *Membership) checkMoved(ctx context.Context, known raft.Server, moved De
 	old, err := m.Describe(ctx, peer.Target{ID: string(known.ID), Addr: string(known.Address)})
 	if err == nil && old.Run != moved.Run {
 		return conflict(
-			"node %q is still running at %s: stop it first, or give the new node a different --node-id",
+			"node %q is still running at %s: stop it first, or give the new node a different --node-id "+
+				"and an empty --data-dir",
 			known.ID, known.Address)
 	}
 	if err == nil || moved.ClusterID == "" {
 		return nil
 	}
 	if err := m.checkCurrent(known, peer.Claim{Identity: moved.Identity, Process: moved.process()}); err != nil {
-		return conflict("%v, so this data directory is an older copy: start with an empty --data-dir", err)
+		return conflict("%v, so this data directory is an older copy: %s", err, startEmptyAdvice)
 	}
 	return nil
 }

@@ -16,12 +16,17 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// startEmptyAdvice says how to prepare a replica for joining. An empty directory alone is not enough, because by
+// default the replica then forms a cluster of its own.
+const startEmptyAdvice = "restart it with an empty --data-dir, and with either --bootstrap-expect 0 to wait for this " +
+	"request, or --join to join by itself"
+
 // JoinRequest asks the cluster to add a replica. If its node id is already a member, the
 // member gets the addresses given here.
 type JoinRequest struct {
 	NodeID   string `json:"node_id"`
 	PeerAddr string `json:"peer_addr"`
-	URL      string `json:"url"` // "" for the one that the replica reports
+	URL      string `json:"url"` // used only if the replica reports none
 	Voter    bool   `json:"voter"`
 }
 
@@ -69,8 +74,8 @@ func (r JoinRequest) check() error {
 	}
 	host, port, err := net.SplitHostPort(r.PeerAddr)
 	if err != nil || loopback.IsWildcard(host) || port == "" || port == "0" || len(r.PeerAddr) > peer.MaxAddr {
-		return fmt.Errorf("%w: peer address %.80q of node %q: want a host:port that every replica can dial",
-			peer.ErrUnreachable, r.PeerAddr, r.NodeID)
+		return peer.Errorf(peer.ErrUnreachable,
+			"peer address %.80q of node %q: want a host:port that every replica can dial", r.PeerAddr, r.NodeID)
 	}
 	if len(r.URL) > fsm.MaxName {
 		return conflict("REST URL of %d bytes of node %q: want at most %d", len(r.URL), r.NodeID, fsm.MaxName)
@@ -125,6 +130,7 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	if self := m.Identity(); r.NodeID == self.NodeID {
 		if r.PeerAddr != self.PeerAddr {
 			return JoinResult{}, conflict("that node is the leader and its peer address is %s; "+
+				"a new replica needs a node id of its own; "+
 				"to change the address, restart that node with a different --peer-advertise", self.PeerAddr)
 		}
 		return m.recordMember(ctx, desired, changed)
@@ -135,7 +141,7 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 		if isMember && known.Address == addr {
 			return m.recordMember(ctx, desired, changed) // a member that does not respond now
 		}
-		return JoinResult{}, explainJoinError(err)
+		return JoinResult{}, explainJoinError(r.NodeID, err)
 	}
 	if reads, level := max(description.Reads, registry.Level1), m.Level(); reads < level {
 		return JoinResult{}, conflict("the node supports format levels up to %d, and this cluster writes level %d: "+
@@ -150,11 +156,10 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	switch {
 	case !empty && description.ClusterID != m.Cluster.ID():
 		return JoinResult{},
-			conflict("the node is in cluster %q, and this is cluster %q; start it with an empty --data-dir",
-				description.ClusterID, m.Cluster.ID())
+			conflict("the node is in cluster %q, and this is cluster %q; %s",
+				description.ClusterID, m.Cluster.ID(), startEmptyAdvice)
 	case !isMember && description.WasMember:
-		return JoinResult{}, fmt.Errorf("%w and still has its old data: start it with an empty --data-dir",
-			peer.ErrRemoved)
+		return JoinResult{}, fmt.Errorf("%w and still has its old data: %s", peer.ErrRemoved, startEmptyAdvice)
 	case isMember && known.Address != addr:
 		if err := m.checkMoved(ctx, known, description); err != nil {
 			return JoinResult{}, err
@@ -186,7 +191,7 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	}
 	if empty {
 		if err := m.notifyAdded(ctx, at); err != nil {
-			return JoinResult{}, explainJoinError(err)
+			return JoinResult{}, explainJoinError(r.NodeID, err)
 		}
 	}
 	// Write the state first, so that any leader can look up the intended voter status of every member in the
@@ -215,20 +220,23 @@ func (m *Membership) recordMember(ctx context.Context, r registry.Member, change
 }
 
 // explainJoinError adds a remedy to an error from contacting the joining replica.
-func explainJoinError(err error) error {
+func explainJoinError(nodeID string, err error) error {
 	refused, ok := errors.AsType[*peer.Refusal](err)
 	switch {
 	case ok && refused.Code == peer.WrongCluster:
-		return conflict("%w; start it with an empty --data-dir", err)
+		return conflict("%w; %s", refused, startEmptyAdvice)
+	case ok && refused.Code == peer.WrongNode:
+		return peer.Errorf(peer.ErrUnreachable, "the replica at that address is node %q, not %q; "+
+			"correct the id or the address", refused.NodeID, nodeID)
 	case ok && refused.Code == peer.SameNode:
-		return conflict("%w; give one of the two a different --node-id", err)
+		return conflict("%w; give the new one a different --node-id and an empty --data-dir", refused)
 	case errors.Is(err, peer.ErrConflict):
 		return err
 	case !errors.Is(err, peer.ErrUnreachable):
 		err = fmt.Errorf("%w: %w", peer.ErrUnreachable, err)
 	}
-	return fmt.Errorf("%w; check that it is running and that other replicas can reach this address (--peer-advertise)",
-		err)
+	return fmt.Errorf("%w; check that it is running, that this is its peer port (--peer-addr) rather than its REST "+
+		"port, and that other replicas can reach this address (--peer-advertise)", err)
 }
 
 // pathAdded is the peer route that notifies an empty replica that the cluster has added it. The replica then accepts
@@ -250,15 +258,17 @@ func (m *Membership) handleAdded(_ context.Context, from peer.Identity, c attemp
 	case own == c.Cluster:
 		return none{}, nil
 	case own != "" || from.ClusterID != c.Cluster:
-		return none{}, conflict("this node is in cluster %q", own)
+		return none{}, conflict("this node is in cluster %q; %s", own, startEmptyAdvice)
 	case s.attempt != nil && s.attempt.Cluster != c.Cluster:
 		return none{},
-			conflict("this node has already agreed to bootstrap a cluster with node %q", s.attempt.Founder().NodeID)
+			conflict("this node has already agreed to bootstrap a cluster with node %q; %s",
+				s.attempt.Founder().NodeID, startEmptyAdvice)
 	case len(m.JoinURLs) > 0 && s.requestedCluster != c.Cluster:
 		return none{}, conflict("this node was started with --join and has not requested to join cluster %q; "+
-			"start it without --join, or list replicas of that cluster in --join", c.Cluster)
+			"start it with --bootstrap-expect 0 and without --join, or list replicas of that cluster in --join",
+			c.Cluster)
 	case !m.Cluster.Expect(c.Cluster):
-		return none{}, conflict("this node is now in cluster %q", m.Cluster.ID())
+		return none{}, conflict("this node is now in cluster %q; %s", m.Cluster.ID(), startEmptyAdvice)
 	}
 	return none{}, nil
 }

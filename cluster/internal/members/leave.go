@@ -73,7 +73,8 @@ func (m *Membership) checkQuorumWithout(ctx context.Context, conf raft.Configura
 	}
 	rest := OtherVoters(conf, string(s.ID))
 	if len(rest) == 0 {
-		return fmt.Errorf("%w: node %q is the last voter", peer.ErrQuorum, s.ID)
+		return fmt.Errorf("%w: node %q is the last voter: add another one first, or simply stop it",
+			peer.ErrQuorum, s.ID)
 	}
 	if force {
 		return nil
@@ -86,7 +87,8 @@ func (m *Membership) checkQuorumWithout(ctx context.Context, conf raft.Configura
 	}
 	if healthy, need := len(rest)-len(silent), len(rest)/2+1; healthy < need {
 		return fmt.Errorf("%w: of the %d voters that remain without node %q, %d must be reachable, but only %d are; "+
-			"unreachable: %s: restart them, remove them first, or use force",
+			"unreachable: %s: restart them, remove them first, or use kvctrld leave --force, after which writes "+
+			"fail until they return",
 			peer.ErrQuorum, len(rest), s.ID, need, healthy, strings.Join(silent, ", "))
 	}
 	return nil

@@ -122,6 +122,9 @@ func (m *Membership) Waiting() error {
 func (m *Membership) recordJoined() {
 	s := &m.search
 	s.mu.Lock()
+	if s.waitReason != "" {
+		m.Log.Info("joined the cluster", "node", m.NodeID, "cluster", m.Cluster.ID())
+	}
 	s.waitReason, s.waitAdvice, s.requestedCluster, s.emptyPeers, s.cluster = "", "", "", nil, ""
 	s.mu.Unlock()
 	if leftover := m.preparedAttempt(); leftover != nil {

@@ -150,7 +150,7 @@ func TestCall_Unreachable(t *testing.T) {
 		code string
 	}{
 		{"closed port", closed.target(), ""},
-		{"another node at the address", Target{"n9", server.target().Addr}, wrongNode},
+		{"another node at the address", Target{"n9", server.target().Addr}, WrongNode},
 		{"another cluster", other.target(), WrongCluster},
 		{"no address", Target{"n1", "nonsense"}, ""},
 	} {

@@ -82,7 +82,7 @@ func (c *Cluster) check(kind byte, h hello) *Refusal {
 	defer c.mu.Unlock()
 	switch {
 	case h.Wanted != "" && h.Wanted != c.node:
-		return refuse(wrongNode, "this is node %q, not %q: the address now belongs to another node", c.node, h.Wanted)
+		return refuse(WrongNode, "this is node %q, not %q: the address now belongs to another node", c.node, h.Wanted)
 	case h.NodeID == c.node:
 		return refuse(SameNode,
 			"this is also node %q: two replicas have the same node id, or a replica is connecting to itself", c.node)

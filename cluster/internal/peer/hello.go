@@ -49,7 +49,7 @@ type helloResponse struct {
 const (
 	malformed    = "malformed"     // not a valid hello
 	otherVersion = "version"       // a version that this build does not know
-	wrongNode    = "wrong-node"    // the address now belongs to another node
+	WrongNode    = "wrong-node"    // the address now belongs to another node
 	SameNode     = "same-node"     // two replicas with one node id
 	WrongCluster = "wrong-cluster" // the dialer is in another cluster
 	noCluster    = "no-cluster"    // raft connection from a node in no cluster

@@ -24,7 +24,7 @@ func TestHello_MatchesDocumentation(t *testing.T) {
 	want := map[string][]byte{
 		"hello": append([]byte{streamRaft},
 			hello{Identity: Identity{ClusterID: "c1", NodeID: "n1", PeerAddr: "host1:9400"}, Wanted: "n2"}.frame()...),
-		"answer": helloResponse{Code: wrongNode, NodeID: "n3", ClusterID: "c1",
+		"answer": helloResponse{Code: WrongNode, NodeID: "n3", ClusterID: "c1",
 			Reason: `this is node "n3", not`}.frame(),
 	}
 	for _, m := range peerBlock.FindAllSubmatch(text, -1) {
@@ -43,7 +43,7 @@ func TestHello_MatchesDocumentation(t *testing.T) {
 		t.Errorf("got no example %q in FORMATS.md, want one", name)
 	}
 	for _, code := range []string{
-		malformed, otherVersion, wrongNode, SameNode, WrongCluster, noCluster, notExpected, notMember, tooMany,
+		malformed, otherVersion, WrongNode, SameNode, WrongCluster, noCluster, notExpected, notMember, tooMany,
 	} {
 		if !bytes.Contains(text, []byte("| "+code+" |")) {
 			t.Errorf("got no row for code %q in FORMATS.md, want one", code)

@@ -136,10 +136,10 @@ func TestPort_Hello(t *testing.T) {
 		{name: "HTTP, another cluster", kind: streamHTTP, cluster: "other", frame: valid.frame(),
 			wantCode: WrongCluster},
 		{name: "another node", kind: streamRaft, cluster: "c", frame: with(func(h *hello) { h.Wanted = "n3" }),
-			wantCode:   wrongNode,
+			wantCode:   WrongNode,
 			wantReason: `this is node "n1", not "n3"`},
 		{name: "HTTP, another node", kind: streamHTTP, cluster: "c", frame: with(func(h *hello) { h.Wanted = "n3" }),
-			wantCode: wrongNode},
+			wantCode: WrongNode},
 		{name: "the same node", kind: streamRaft, cluster: "c", frame: with(func(h *hello) { h.NodeID = "n1" }),
 			wantCode: SameNode},
 		{name: "raft without a cluster", kind: streamRaft, cluster: "c", frame: with(func(h *hello) {

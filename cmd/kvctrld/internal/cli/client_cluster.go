@@ -43,12 +43,15 @@ func newJoin() *clientCommand {
 				rowf(w, "node %q joined the cluster and becomes a voter once it has caught up", nodeID)
 			}
 		})
+	c.Long = "Join adds a running replica to the cluster, or changes a member's address. Start a new replica with an " +
+		"empty data directory and --bootstrap-expect 0, so that it waits instead of forming its own cluster. One " +
+		"that you start with --join adds itself, and does not need this command."
 	flags := c.Flags()
 	flags.StringVar(&nodeID, "node-id", "", "node ID of the replica to add, as shown by kvctrld status --addr REPLICA")
 	flags.StringVar(&peerAddr, "peer-addr", "",
 		"Raft address (host:port) at which the other replicas reach the replica")
 	flags.StringVar(&restAddr, "url", "",
-		"REST URL at which clients reach the replica (default: the replica's --advertise-url)")
+		"REST URL to record for a member that is down; a running replica reports its own --advertise-url")
 	flags.BoolVar(&noVote, "no-vote", false, "add the replica as a non-voting replica")
 	c.Args = func(cmd *cobra.Command, args []string) error {
 		if len(args) == 1 && strings.Contains(args[0], ":") {

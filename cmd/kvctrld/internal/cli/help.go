@@ -91,7 +91,9 @@ func setServerHelp(cmd *cobra.Command, sc settings.Command) (helpAll *bool) {
 			return
 		}
 		w := cmd.OutOrStdout()
-		fmt.Fprintf(w, "%s\n\nUsage: %s\n\n", cmd.Long, cmd.UseLine())
+		fmt.Fprintf(w, "%s\n\nUsage: %s\n", cmd.Long, cmd.UseLine())
+		fmt.Fprintf(w, "Example: %s --peer-addr 10.0.0.1:9400 --join URL1,URL2,URL3 --bootstrap-expect 3\n\n",
+			cmd.CommandPath())
 		for _, name := range sc.CommonFlags {
 			printFlagSummary(w, cmd.Flags().Lookup(name))
 		}
