@@ -71,11 +71,15 @@ func (s *Server) checkInMutation(opts replica.RequestOptions, body rest.Values) 
 	}, nil
 }
 
-// purgedInEngines returns a warning for each engine whose KV events show blocks that a purge selects.
+// purgedInEngines returns a warning for each engine whose KV events show blocks that a purge selects, and one
+// for all in-process engines if they hold any chunks.
 func (s *Server) purgedInEngines(filter purge.Filter) (warnings []purge.Finding) {
+	if keys := s.opts.State.Registry().Totals().Keys; keys > 0 {
+		warnings = append(warnings, purge.Finding{Reason: purge.InProcessEngines, Keys: keys})
+	}
 	engines, ok := s.opts.Engines.(routers.TenantIndex)
 	if !ok {
-		return nil
+		return warnings
 	}
 	var salt *string
 	if filter.BySalt {

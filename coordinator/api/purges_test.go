@@ -116,6 +116,19 @@ func TestPurges_WarnAboutEngines(t *testing.T) {
 	}, withEngines)
 }
 
+func TestPurges_AreNotVerifiedWithOnlyInProcessEngines(t *testing.T) {
+	var state State
+	withReplicasAt(t, 1, registry.Level6, func(t *testing.T, c *replicas) {
+		disk := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "vllm-0"}, Location: "LocalDiskBackend"}
+		state.Registry().Register(registry.Registration{WorkerRef: disk.WorkerRef})
+		state.Registry().ApplyOps(registry.Ops{Stream: disk, Keys: []registry.Key{1, 2}})
+		want(t, c.all[0].send(t, "POST", "/cache/purges", `{"model_name":"m","event_id":"p"}`), 200, "")
+		time.Sleep(time.Minute)
+		wantPurgeResponse(t, c.all[0].send(t, "GET", "/cache/purges/p", ""), 200, `"status":"completed"`,
+			`"reason":"in_process_engines","subject":"","keys":2`, "kvctrld clear", `"verified":false`)
+	}, func(o *Options) { state = o.State })
+}
+
 func TestPurges_ResolveServedModelNames(t *testing.T) {
 	pods, err := podmap.Parse([]byte(`adapters: {sql: {model: org/llama, path: /sql}}
 servers:

@@ -39,8 +39,12 @@ func (p *purger) recordVerdict(obstacles []purge.Finding) {
 		p.progress.Unverified = append(c.unverified[:named], fmt.Sprintf("%d others", len(c.unverified)-named))
 	}
 
-	// These two do not mean that anything may remain on an MP server.
+	// The remaining warnings do not mean that anything may remain on an MP server.
 	warnings = append(warnings, p.Inspector.InEngines(p.spec.Filter)...)
+	isInProcess := func(f purge.Finding) bool { return f.Reason == purge.InProcessEngines }
+	if slices.ContainsFunc(warnings, isInProcess) && len(p.inventory()) == 0 {
+		p.progress.Verified = false // Every cache of the fleet is out of reach.
+	}
 	isMatch := func(f purge.Finding) bool { return f.Reason == purge.LeftoverFiles || f.Reason == purge.EngineCache }
 	stored, _ := p.record.Load()
 	matched := p.progress.DeletedKeys+stored.PurgeProgress.ReleasedPins > 0 || slices.ContainsFunc(warnings, isMatch)

@@ -129,6 +129,8 @@ const (
 	LeftoverFiles = "leftover_files"
 	// EngineCache means that an engine holds matching blocks in its own caches.
 	EngineCache = "engine_cache"
+	// InProcessEngines means that in-process engines hold chunks. Their models and tenants are unknown.
+	InProcessEngines = "in_process_engines"
 	// NothingMatched means that the purge has found no chunk and no pin.
 	NothingMatched = "nothing_matched"
 )

@@ -100,6 +100,9 @@ var explanations = map[string]struct{ detail, advice string }{
 	LeftoverFiles: {"has files that may hold matching data, and that the MP server cannot delete",
 		"delete them on the server's machine, and purge again"},
 	EngineCache: {"still holds matching blocks in its own caches", "restart the engine"},
+	InProcessEngines: {"a purge does not cover in-process engines, whose chunks may match",
+		"kvctrld clear INSTANCE empties an engine's CPU cache; to erase everything, stop the engine and delete its " +
+			"local_disk directory and its remote storage"},
 	NothingMatched: {"no chunk or pin matched",
 		"unless you have purged them before, check the spelling; names must match exactly"},
 }

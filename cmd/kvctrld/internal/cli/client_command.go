@@ -69,7 +69,7 @@ func (c *credentialFlags) addCredentialFlags(flags *pflag.FlagSet) {
 
 // newClientCommands returns all client commands.
 func newClientCommands() []*clientCommand {
-	return []*clientCommand{
+	commands := []*clientCommand{
 		// Cluster administration.
 		newStatus(), newJoin(), newLeave(), newTransfer(), newSnapshot(), newDigest(), newBackup(), newRestore(),
 		newDetach(),
@@ -81,6 +81,10 @@ func newClientCommands() []*clientCommand {
 		newDelete(), newPrefetch(), newUnpin(), newPins(), newQuota(), newChunkSize(), newDrain(), newUndrain(),
 		newWarm(), newStorage(), newPurge(), newScan(),
 	}
+	for _, c := range commands {
+		c.addEngineWarning()
+	}
+	return commands
 }
 
 // newClientCommand returns a command that has the common client flags and calls run when it is executed. use and short

@@ -29,7 +29,7 @@ type purgeCommand struct {
 // newPurge returns the purge command, which deletes a tenant or a model everywhere and erases its token IDs.
 func newPurge() *clientCommand {
 	c := &purgeCommand{}
-	c.clientCommand = newClientCommand("purge", "delete a tenant or a model everywhere, and erase its token IDs",
+	c.clientCommand = newClientCommand("purge", "delete a tenant or a model on MP servers, and erase its token IDs",
 		func(*clientCommand, []string) error { return c.run() })
 	c.Long = "Delete the chunks of a tenant, of a model, or of one tenant in one model from every tier of every MP " +
 		"server. Every replica then erases the token IDs that no other tenant or model uses from its files. Backups " +

@@ -171,7 +171,11 @@ func (c *clientCommand) wrongPlaneError(queried replica.Plane, name string) erro
 	case instance.isKnownServer && queried == replica.Engines:
 		return fmt.Errorf("%q is an MP server, but %s applies only to in-process engines", name, c.Name())
 	case instance.kind == kindEngine && queried == replica.Servers:
-		return fmt.Errorf("%q is an engine, but %s applies only to MP servers", name, c.Name())
+		err := fmt.Errorf("%q is an engine, but %s applies only to MP servers", name, c.Name())
+		if alternative, ok := engineAlternatives[c.Name()]; ok {
+			err = fmt.Errorf("%w; %s", err, alternative)
+		}
+		return err
 	}
 	return nil
 }

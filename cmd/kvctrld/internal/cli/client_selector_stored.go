@@ -201,7 +201,7 @@ func (c *clientCommand) selectOneModel(rule variantRule) (modelIdentity, error) 
 			"pass both --model and --ranks to use it anyway. Chunks are stored for:", c.selector)
 	}
 	return modelIdentity{}, usageErrorf(
-		"no chunks are stored yet, so the model cannot be inferred: pass --model and --ranks")
+		"no chunks are stored yet on MP servers, so the model cannot be inferred: pass --model and --ranks")
 }
 
 // equal reports whether two identities have the same model name, salt, world size and tags.
