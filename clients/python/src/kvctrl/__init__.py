@@ -2,6 +2,7 @@
 
 from ._answers import Answer, Copied, Holder, Lease, Lookup, Match, NoAnswer, Pool, Query, Reach, Release, Server, Unsaved, Worth, Worths
 from ._client import AsyncClient
+from ._commands import CommandResult
 from ._storage import Finding, Inspection, Purged, PurgePreview, Storage, StoragePool, StorageProblem
 from ._tokens import Tokens
 
@@ -10,6 +11,7 @@ __version__ = "0.9.0.dev0"
 __all__ = [
     "Answer",
     "AsyncClient",
+    "CommandResult",
     "Copied",
     "Finding",
     "Holder",

@@ -42,13 +42,16 @@ class Holder:
 
 @dataclass(frozen=True)
 class Lookup(Answer):
-    """The engines that have the beginning of a prompt, best first."""
+    """The engines that have the beginning of a prompt, best first. If there is none, miss is the code of the most
+    likely reason, such as not_stored or all_evicted."""
 
     instances: tuple[Holder, ...] = ()
+    miss: str = ""
 
     @classmethod
     def read(cls, replica: str, body: Any) -> Lookup:
-        return cls(replica=replica, instances=tuple(Holder(name, where, tokens) for name, (where, tokens) in body["layout_info"].items()))
+        holders = tuple(Holder(name, where, tokens) for name, (where, tokens) in body["layout_info"].items())
+        return cls(replica=replica, instances=holders, miss=body.get("miss", ""))
 
 
 @dataclass(frozen=True)

@@ -33,6 +33,10 @@ NO_SUCH_ROUTE = re.compile(r'"detail":\s*"Not Found"')
 Outcome = httpx.Response | str  # or why there is none
 
 
+def is_answer(response: httpx.Response) -> bool:
+    return response.is_success or response.status_code in FINAL
+
+
 class Asker:
     def __init__(self, connect: Callable[[], httpx.AsyncClient], urls: Iterable[str], headers: dict[str, str]) -> None:
         self._connect = connect
@@ -43,15 +47,29 @@ class Asker:
         self._headers = headers
         self._late: set[asyncio.Task[Outcome]] = set()
 
-    async def ask(self, method: str, path: str, body: str | None, deadline: float, hedge_after: float) -> tuple[str, httpx.Response]:
+    async def ask(
+        self,
+        method: str,
+        path: str,
+        body: str | None,
+        deadline: float,
+        hedge_after: float,
+        *,
+        is_final: Callable[[httpx.Response], bool] = is_answer,
+        probe: bool = True,
+    ) -> tuple[str, httpx.Response]:
         """Returns the first answer and the URL that it is from. While there is none, it asks one replica more
         as soon as one has failed, or has said nothing for hedge_after, unless that is this program's own fault.
-        Raises NoAnswer."""
+        Raises NoAnswer.
+
+        is_final: tells an answer from a replica's failure
+        probe: also send the request to a failed replica, to learn whether it has recovered
+        """
         self._enter_loop()
         end = time.monotonic() + deadline
         waiting = self._replicas.order()
-        if trial := self._replicas.on_trial():
-            self._leave(asyncio.create_task(self._send(trial, method, path, body, deadline)))
+        if probe and (trial := self._replicas.on_trial()):
+            self._leave(asyncio.create_task(self._send(trial, method, path, body, deadline, is_final)))
         asked: dict[asyncio.Task[Outcome], Replica] = {}
         slow: set[Replica] = set()
         failures: list[str] = []
@@ -60,7 +78,7 @@ class Asker:
             while waiting or asked:
                 if waiting and not busy:
                     replica = waiting.pop(0)
-                    asked[asyncio.create_task(self._send(replica, method, path, body, deadline))] = replica
+                    asked[asyncio.create_task(self._send(replica, method, path, body, deadline, is_final))] = replica
                 now = time.monotonic()
                 left = max(0.0, end - now)
                 pause = min(left, hedge_after) if waiting else left
@@ -83,14 +101,16 @@ class Asker:
                     replica.failed()
                 self._leave(task)
 
-    async def _send(self, replica: Replica, method: str, path: str, body: str | None, deadline: float) -> Outcome:
+    async def _send(
+        self, replica: Replica, method: str, path: str, body: str | None, deadline: float, is_final: Callable[[httpx.Response], bool]
+    ) -> Outcome:
         began = time.monotonic()
         try:
             response = await self.http.request(method, replica.url + path, content=body, headers=self._headers, timeout=max(deadline, LATE_STEP))
         except Exception as e:  # httpx has many, and none of them may reach a user's request
             replica.failed()
             return f"{replica.url}: {type(e).__name__}: {e}"
-        if not response.is_success and response.status_code not in FINAL:
+        if not is_final(response):
             replica.failed()
             return f"{replica.url}: {reason(response)}"
         staleness = response.headers.get("x-kvctrl-staleness-ms", "0")
@@ -129,6 +149,7 @@ def reason(response: httpx.Response) -> str:
     if response.status_code == 404 and NO_SUCH_ROUTE.search(response.text):
         text += (
             f"; this port does not serve {response.request.url.path}: lookup() needs the port for in-process engines (9000),"
+            " as do commands such as move(),"
             " and match(), leases, drains and warm-ups need the port for MP servers (9300)"
         )
     return text

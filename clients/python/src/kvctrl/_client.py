@@ -14,6 +14,7 @@ import httpx
 from ._addresses import Addresses
 from ._answers import A, Copied, Lease, Lookup, Match, NoAnswer, Query, Release, Worths
 from ._ask import Asker, reason
+from ._commands import CPU, DEADLINE, CommandResult, run_command
 from ._copying import copy
 from ._storage import Purged, PurgePreview, Storage, purge, purge_filter
 from ._tokens import Tokens, as_base64, as_json
@@ -64,6 +65,64 @@ class AsyncClient:
     async def lookup(self, tokens: Tokens, *, deadline: float | None = None) -> Lookup:
         """Which engines have the beginning of a prompt (port 9000)."""
         return await self._post(Lookup, "/lookup", lambda: f'{{"tokens":{as_json(tokens)}}}', deadline)
+
+    async def move(
+        self,
+        source: str,
+        destination: str,
+        tokens: Tokens,
+        *,
+        copy: bool = False,
+        location: str = CPU,
+        event_id: str | None = None,
+        deadline: float = DEADLINE,
+    ) -> CommandResult:
+        """Moves a prompt from one engine's location to another's CPU cache (port 9000). With copy, the source keeps it.
+        The chunks take the destination's memory until it restarts.
+
+        Like the other commands, it is retried until the deadline, and runs at most once for an event_id."""
+        fields = {"old_position": [source, location], "new_position": [destination, CPU], "copy": copy}
+        return await run_command(self._asker, "/move", fields, tokens, event_id, deadline)
+
+    async def pin(
+        self, instance_id: str, tokens: Tokens, *, location: str = CPU, event_id: str | None = None, deadline: float = DEADLINE
+    ) -> CommandResult:
+        """Protects a prompt from eviction in an engine (port 9000). From LMCache 0.5.7, the pin lasts until the engine
+        restarts. For MP servers, use lease()."""
+        return await run_command(self._asker, "/pin", {"instance_id": instance_id, "location": location}, tokens, event_id, deadline)
+
+    async def clear(self, instance_id: str, *, location: str = CPU, event_id: str | None = None, deadline: float = DEADLINE) -> CommandResult:
+        """Empties an engine's CPU cache (port 9000). Pinned and moved chunks stay; see the result's remaining_chunks."""
+        return await run_command(self._asker, "/clear", {"instance_id": instance_id, "location": location}, None, event_id, deadline)
+
+    async def compress(
+        self,
+        instance_id: str,
+        tokens: Tokens,
+        *,
+        method: str = "cachegen",
+        location: str = CPU,
+        event_id: str | None = None,
+        deadline: float = DEADLINE,
+    ) -> CommandResult:
+        """Compresses a prompt's chunks in an engine, with some loss (port 9000). Until decompress(), a request that
+        starts with those chunks crashes the engine."""
+        fields = {"instance_id": instance_id, "location": location, "method": method}
+        return await run_command(self._asker, "/compress", fields, tokens, event_id, deadline)
+
+    async def decompress(
+        self,
+        instance_id: str,
+        tokens: Tokens,
+        *,
+        method: str = "cachegen",
+        location: str = CPU,
+        event_id: str | None = None,
+        deadline: float = DEADLINE,
+    ) -> CommandResult:
+        """Makes a compressed prompt usable again (port 9000)."""
+        fields = {"instance_id": instance_id, "location": location, "method": method}
+        return await run_command(self._asker, "/decompress", fields, tokens, event_id, deadline)
 
     async def match(
         self,
