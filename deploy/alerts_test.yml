@@ -69,7 +69,7 @@ tests:
       - {series: 'kvctrl_registry_syncs_ended_total{instance="a", outcome="failed"}', values: 50x60 50x240}
       - {series: 'kvctrl_ingest_syncs_not_started_total{instance="a"}', values: 0x60 1x240}
       - {series: 'kvctrl_registry_sequence_gaps_total{instance="a"}', values: 5000x60 5003x240}
-      - {series: 'kvctrl_registry_workers{instance="a", liveness="suspect"}', values: 0x60 1x2 0x240}
+      - {series: 'kvctrl_registry_workers{instance="a", liveness="suspect"}', values: 0x60 1x1 0x240}
       - {series: 'kvctrl_ingest_bad_frames_total{instance="a", reason="utf8"}', values: 0x60 1x240}
       - {series: 'kvctrl_registry_open_events{instance="a"}', values: 0x60 1x10 0x1 3x10 0x240}
       - {series: 'kvctrl_problems{instance="a", code="silent", severity="problem"}', values: 0x60 1x2 0x238}
@@ -356,12 +356,13 @@ tests:
       - *leader
       - {series: 'kvctrl_start_time_seconds{instance="a"}', values: -7200x120}
       - {series: 'kvctrl_registry_lossy_streams{instance="a"}', values: 2x120}
+      - {series: 'kvctrl_registry_sync_workers{instance="a", state="wanted"}', values: 1x120}
       - {series: 'kvctrl_registry_sync_workers{instance="a", state="unrepaired"}', values: 1x120}
       - {series: 'kvctrl_registry_workers{instance="a", liveness="suspect"}', values: 1x120}
       - {series: 'kvctrl_registry_syncs_ended_total{instance="a", outcome="failed"}', values: 0x60 1+1x60}
       - {series: 'kvctrl_ingest_syncs_not_started_total{instance="a"}', values: 0x60 1+1x60}
     promql_expr_test:
-      - {eval_time: 4m, expr: *firing}
+      - {eval_time: 1m, expr: *firing}
       - eval_time: 60m
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlStreamsLossy"}', value: 1}, {labels: '{alertname="KvctrlWorkersUnrepaired"}', value: 1}, {labels: '{alertname="KvctrlWorkersSuspect"}', value: 1}]
@@ -373,6 +374,39 @@ tests:
           - {labels: '{alertname="KvctrlWorkersSuspect"}', value: 1}
           - {labels: '{alertname="KvctrlSyncsFail"}', value: 1}
           - {labels: '{alertname="KvctrlSyncsNotStarted"}', value: 1}
+
+  - name: a failover leaves a disk lossy and interrupts a command, and a caller makes mistakes
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_registry_lossy_streams{instance="a"}', values: 0x9 2 1x60}
+      - {series: 'kvctrl_registry_sync_workers{instance="a", state="wanted"}', values: 0x9 1 0x60}
+      - {series: 'kvctrl_commands_total{instance="a", command="pin", outcome="interrupted"}', values: 0x9 1x60}
+      - {series: 'kvctrl_commands_total{instance="a", command="pin", outcome="refused"}', values: 0+1x70}
+    promql_expr_test:
+      - {eval_time: 12m, expr: *firing}
+      - {eval_time: 60m, expr: *firing}
+
+  - name: an engine dies, fails a command, and expires
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_registry_workers{instance="a", liveness="suspect"}', values: 0x9 1x2 0x30}
+      - {series: 'kvctrl_commands_total{instance="a", command="move", outcome="failed"}', values: 0x9 1x30}
+    promql_expr_test:
+      - eval_time: 12m
+        expr: *firing
+        exp_samples: [{labels: '{alertname="KvctrlWorkersSuspect"}', value: 1}, {labels: '{alertname="KvctrlCommandsFail"}', value: 1}]
+      - {eval_time: 30m, expr: *firing}
+
+  - name: a background task panics
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_task_panics_total{job="kvctrl", instance="a"}', values: 0x10 1x20}
+    promql_expr_test:
+      - {eval_time: 9m, expr: *firing}
+      - {eval_time: 12m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlPanics"}', value: 1}]}
 
   - name: a rollout expires workers, and later six engines crash
     interval: 1m

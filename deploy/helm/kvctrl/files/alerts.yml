@@ -231,13 +231,16 @@ groups:
           summary: "Replica {{ $labels.instance }} dropped worker events"
           description: "The index is inaccurate for the affected workers until they complete a full sync."
       - alert: KvctrlStreamsLossy
-        expr: max by (kvctrl_cluster) (kvctrl_registry_lossy_streams) > 0
+        # Counts only while a repair is overdue. No sync covers a disk, so it stays lossy for as long as its engine runs.
+        expr: >-
+          max by (kvctrl_cluster) (kvctrl_registry_lossy_streams) > 0
+          and max by (kvctrl_cluster) (kvctrl_registry_sync_workers{state=~"wanted|syncing"}) > 0
         for: 15m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlStreamsLossy"
           summary: "The index of {{ $value }} cache locations is incomplete because events were lost"
-          description: "Lookups may return false hits or misses for these locations, and rank them last. A full sync repairs the index, but requires worker heartbeats and does not cover disks. The index of a disk is repaired when the disk is empty or its engine restarts."
+          description: "Full syncs have been pending for 15 minutes, so lookups may return false hits or misses. Run kvctrld instances to list the workers, and check their engines' logs."
       - alert: KvctrlWorkersUnrepaired
         expr: max by (kvctrl_cluster) (kvctrl_registry_sync_workers{state="unrepaired"}) > 0
         for: 5m
@@ -275,8 +278,9 @@ groups:
           summary: "{{ $value }} gaps in worker event streams in the last 30 minutes"
           description: "Connections from the workers to the proxy or the replicas keep breaking. Each gap triggers a full sync."
       - alert: KvctrlWorkersSuspect
+        # By default, a dead worker is suspect for only four minutes before it expires.
         expr: max by (kvctrl_cluster) (kvctrl_registry_workers{liveness="suspect"}) > 0
-        for: 5m
+        for: 2m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlWorkersSuspect"
@@ -293,6 +297,14 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlWorkersExpired"
           summary: "Workers have expired, and there are {{ $value }} fewer engines than an hour ago"
           description: "The engines stopped without deregistering. Run kvctrld status to list them."
+      - alert: KvctrlCommandsFail
+        # A refused command is the caller's mistake, and an interrupted one is normal in a failover.
+        expr: sum by (kvctrl_cluster, command) (increase(kvctrl_commands_total{outcome=~"failed|partial|timed_out"}[15m])) > 0
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCommandsFail"
+          summary: "An engine failed a {{ $labels.command }} command in the last 15 minutes"
+          description: "Run kvctrld events to find the operation, and kvctrld events ID for each worker's error."
       - alert: KvctrlBadFrames
         expr: sum by (kvctrl_cluster, instance, reason) (increase(kvctrl_ingest_bad_frames_total[10m])) > 10
         labels: {severity: ticket}
@@ -318,7 +330,7 @@ groups:
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheEventsLost"
           summary: "{{ $value }} cache events or event batches from MP servers were lost in the last 30 minutes"
-          description: "No replica accepted the events in time, and MP servers do not resend them. The healing section of GET /status on port 9300 lists the incomplete indexes. To prevent such losses, run kvctrld agent next to each MP server."
+          description: "No replica accepted the events in time, and MP servers do not resend them. The healing section of GET /status on port 9300 lists the incomplete indexes. kvctrld status has advice for each."
       - alert: KvctrlCacheIncomplete
         # An L1 gap closes as the cache turns over, and storage that cannot be listed cannot be repaired. An operator
         # can do nothing about either, so both are excluded.
@@ -503,10 +515,12 @@ groups:
         expr: >-
           increase(kvctrl_http_panics_total[1h]) > 0
           or kvctrl_http_panics_total > 0 unless max_over_time(kvctrl_http_panics_total[1h] offset 1h)
+          or increase(kvctrl_task_panics_total[1h]) > 0
+          or kvctrl_task_panics_total > 0 unless max_over_time(kvctrl_task_panics_total[1h] offset 1h)
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlPanics"
-          summary: "A request handler on {{ $labels.instance }} panicked"
+          summary: "A request or background task on {{ $labels.instance }} panicked"
           description: "This is a bug in kvctrl. Please report it, with the stack trace from the replica's log."
       - alert: KvctrlConnectionsFull
         expr: kvctrl_http_connections / kvctrl_http_connections_max > 0.9
