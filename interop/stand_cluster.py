@@ -34,8 +34,9 @@ class ClusterStand(Stand):
             engine.start()
             engine.wait_registered()
 
-    def add_engine(self, instance):
+    def add_engine(self, instance, disk_gb=0):
         engine = self.make_engine(instance)
+        engine.disk_gb = disk_gb
         engine.source = next(self._sources)
         self.engines.append(engine)
         engine.start()

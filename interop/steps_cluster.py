@@ -9,6 +9,7 @@ may be lost, because LMCache's PUSH has no acknowledgements; then there is a gap
 import time
 from dataclasses import replace
 
+import steps_disk_ranking
 from script import Script, error
 from stand import CPU
 from steps import MISS, compressing
@@ -369,3 +370,8 @@ def _(stand):
 @step("end-engines", "engines that still run as the process they were started as", ["inst0", "inst1", "inst2"])
 def _(stand):
     return [engine.instance for engine in stand.engines if engine.process.running()]
+
+
+@step("disk-ranking", "kill -9 of a follower while its engine writes to disk; order of two lookups", steps_disk_ranking.EXPECTED)
+def _(stand):
+    return steps_disk_ranking.rank_after_lost_disk_events(stand)

@@ -1,0 +1,61 @@
+"""A step of the cluster script: the order of lookups after an engine's disk has lost events in a failover."""
+
+import os
+import signal
+from typing import Any
+
+from engine import CHUNK
+from processes import wait_until
+from stand import CPU
+
+DISK = "LocalDiskBackend"
+EARLIER, LATER, TRAFFIC = 200_000, 300_000, 400_000  # first tokens
+LENGTH = 8192
+EXPECTED = [[["on-disk", DISK, LENGTH], ["inst0", CPU, CHUNK]]] * 2
+
+
+def rank_after_lost_disk_events(stand: Any) -> Any:
+    """Kills the follower of an engine that is writing to its disk. Returns a function that looks up two conversations,
+    from before and after the kill, which are only on that disk. inst0 has the first chunk of each."""
+    engine = stand.add_engine("on-disk", disk_gb=1)
+    engine.wait_registered()
+    engine.wait_settled()
+
+    def locations() -> dict[str, Any]:
+        instances = stand.controller.leader().endpoint.request("GET", "/instances")[1]["instances"]
+        (worker,) = next(i["workers"] for i in instances if i["instance_id"] == engine.instance)
+        return {location["location"]: location for location in worker["locations"]}
+
+    def store_conversation(start: int) -> None:
+        stand.engines[0].store(start, start + CHUNK)
+        engine.store(start, start + LENGTH)
+
+    store_conversation(EARLIER)
+    wait_until("the conversation is on disk", lambda: locations().get(DISK, {}).get("key_count") == LENGTH // CHUNK, 60, engine.process)
+
+    # The follower is paused first, so that some events are certain to be in its socket when it dies.
+    follower = stand.home(engine)
+    stand.controller.transfer(stand.somebody_elses(engine))
+    os.kill(follower.process.popen.pid, signal.SIGSTOP)
+    for i in range(40):
+        if i == 20:
+            stand.kill(follower)
+        engine.store(TRAFFIC + i * CHUNK, TRAFFIC + (i + 1) * CHUNK)
+    for each in engine, stand.engines[0]:
+        stand.home(each)
+        each.wait_settled()
+    store_conversation(LATER)
+    wait_until("the disk is lossy", lambda: locations()[DISK]["lossy"], 60, engine.process)
+
+    def is_only_on_disk() -> bool:
+        stand.post("/clear", instance_id=engine.instance, location=CPU)  # It skips chunks that are still being written.
+        return not engine.keys()
+
+    wait_until("the CPU cache is empty", is_only_on_disk, 60, engine.process)
+    stand.remarks.append(f"gaps in the disk's events: {locations()[DISK]['gaps']}")
+
+    def ranking(endpoint: Any, start: int) -> list[list[Any]]:
+        found = endpoint.request("POST", "/lookup", {"tokens": list(range(start, start + LENGTH))})[1]
+        return [[instance, *hit] for instance, hit in found["layout_info"].items()]
+
+    return lambda: stand.everywhere(lambda endpoint: [ranking(endpoint, start) for start in (EARLIER, LATER)])
