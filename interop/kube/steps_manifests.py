@@ -205,7 +205,7 @@ def _(fixture: ManifestsFixture) -> Any:
     return [name for name, values in colliding.items() if "own nameOverride" not in fixture.manifests.render_error(values, parent)]
 
 
-@step("upgrade", "releases of the released chart upgrade in place, and their volumes grow as documented", {
+@step("upgrade", "installations of the released chart upgrade in place, and their volumes grow as documented", {
     "errors": {}, "recreated": [], "early errors": [True, True, True], "ConfigMap changed": False, "size": "40Gi",
     "fields that the API server adds": []})
 def _(fixture: ManifestsFixture) -> Any:
