@@ -99,8 +99,8 @@ func printInitResult(cmd *cobra.Command, dir string, result setup.Result) error 
 		}
 	})
 	if err == nil && result.IsNew {
-		fmt.Fprintln(cmd.OutOrStdout(), "\nThese files have new keys. If the cluster already exists, do not copy "+
-			"them yet; see\ndocs/backup.md#recreating-the-init-directory")
+		fmt.Fprintln(cmd.OutOrStdout(), "These files have new keys. If the cluster already exists, first see "+
+			"docs/backup.md#recreating-the-init-directory")
 	}
 	return err
 }
