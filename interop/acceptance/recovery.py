@@ -125,7 +125,7 @@ def crash(fleet: Fleet) -> None:
 
 def _abort(fleet: Fleet, machine: Machine, unit: str) -> None:
     process = machine.unit(unit, "MainPID")
-    limits = machine.run(f"prlimit --pid {process} --core --noheadings -o HARD; cat /proc/{process}/coredump_filter").split()
+    limits = machine.run(f"cd /proc/{process}; awk '/core file/ {{ print $6 }}' limits; cat coredump_filter").split()
     check_equal(fleet, f"core limit and filter of {unit}", limits, ["0", "00000000"])
     machine.run(f"kill -ABRT {process}")
     fleet.expect(f"systemd to restart {unit}",
@@ -197,7 +197,7 @@ LEVEL_HELD = ("notice format_level_held",)
 # A server's counters of lost events last until it restarts.
 EVENTS_LOST = ("lost events of *", "notice incomplete")
 REPLICA_DOWN = ("error failed to heartbeat to", "error failed to appendEntries to")
-OUTAGE = (*REPLICA_DOWN, "poll failed", "problem address_unusable", "notice few_replicas")
+OUTAGE = (*REPLICA_DOWN, "poll failed", "notice forming", "problem address_unusable", "notice few_replicas")
 
 STEPS = [
     _step("install the previous release", install_previous_release),
