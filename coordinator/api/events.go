@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/encoding/contentcoding"
 )
 
 const (
@@ -74,12 +75,9 @@ func (s *Server) handleEvents(w http.ResponseWriter, r *http.Request) error {
 	}
 	var batches []directory.Batch
 	var receivedAt time.Time // The sender's timeout starts when it has sent the body.
-	err := s.WithBodyUpTo(w, r, max(maxEventsBodyBytes, s.MaxBody), func(body []byte) (err error) {
+	err := s.WithCompressibleBody(w, r, s.maxEventsBytes(), func(body []byte, isCompressed bool) (err error) {
 		receivedAt = time.Now()
-		if err := rest.ContentType(r, body); err != nil {
-			return err
-		}
-		batches, err = s.decodeEvents(r.Context(), body)
+		batches, err = s.decodeEvents(r, body, isCompressed)
 		return err
 	})
 	if err != nil {
@@ -126,18 +124,35 @@ func (s *Server) handleEvents(w http.ResponseWriter, r *http.Request) error {
 	return s.WriteJSON(w, http.StatusOK, response)
 }
 
-// decodeEvents parses the body of POST /events. A large body first waits for one of s.largeDecodeSlots, so that
-// decoding never occupies all cores and delays heartbeats.
-func (s *Server) decodeEvents(ctx context.Context, body []byte) ([]directory.Batch, error) {
-	if len(body) >= largeEventsBodyBytes {
+func (s *Server) maxEventsBytes() int64 { return max(maxEventsBodyBytes, s.MaxBody) }
+
+// decodeEvents expands and parses the body of POST /events. A large body first waits for one of s.largeDecodeSlots, so
+// that decoding never occupies all cores and delays heartbeats.
+func (s *Server) decodeEvents(r *http.Request, body []byte, isCompressed bool) (batches []directory.Batch, err error) {
+	size := int64(len(body))
+	if isCompressed {
+		size = contentcoding.DeclaredSize(body)
+	}
+	if size < 0 || size >= largeEventsBodyBytes {
 		select {
 		case s.largeDecodeSlots <- struct{}{}:
 			defer func() { <-s.largeDecodeSlots }()
-		case <-ctx.Done():
-			return nil, ctx.Err()
+		case <-r.Context().Done():
+			return nil, r.Context().Err()
 		}
 	}
-	return wire.ReadEvents(body, s.opts.Outbox.TokenIDFilter())
+	parse := func(body []byte) (err error) {
+		if err = rest.ContentType(r, body); err == nil {
+			batches, err = wire.ReadEvents(body, s.opts.Outbox.TokenIDFilter())
+		}
+		return err
+	}
+	if isCompressed {
+		err = s.WithExpandedBody(body, s.maxEventsBytes(), parse)
+	} else {
+		err = parse(body)
+	}
+	return batches, err
 }
 
 // countBatchResults builds the response of POST /events from the result of each batch.

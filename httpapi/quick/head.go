@@ -68,7 +68,8 @@ func parseHead(b []byte, requestLines []string) (h requestHead, ok bool) {
 		case equalFold(name, "connection"):
 			ok = equalFold(value, "keep-alive")
 		case equalFold(name, "transfer-encoding"), equalFold(name, "expect"), equalFold(name, "origin"),
-			equalFold(name, "sec-fetch-site"), equalFold(name, hitrate.UncountedHeader):
+			equalFold(name, "content-encoding"), equalFold(name, "sec-fetch-site"),
+			equalFold(name, hitrate.UncountedHeader):
 			ok = false
 		}
 		if !ok {

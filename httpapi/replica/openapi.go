@@ -220,6 +220,9 @@ func responseDocs(rt Route) map[string]any {
 		out["200"] = Response("Success.", "application/json", SchemaRef(rt.Answer))
 	}
 	statuses := slices.Clone(rt.Errors)
+	if slices.Contains(statuses, http.StatusRequestEntityTooLarge) { // The route reads a body.
+		statuses = append(statuses, http.StatusUnsupportedMediaType)
+	}
 	if requiredRole(rt) != access.Open {
 		statuses = append(statuses, http.StatusUnauthorized, http.StatusForbidden)
 	}

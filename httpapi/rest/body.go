@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/contentcoding"
 	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 )
 
@@ -46,7 +47,8 @@ func PutBody(buf *bytes.Buffer) {
 	}
 }
 
-// WithBody reads the whole request body, enforcing MaxBody and MaxBodies, and calls f with it.
+// WithBody reads the whole request body, enforcing MaxBody and MaxBodies, and calls f with it. It refuses a
+// compressed body.
 //
 // Ownership: body is valid only until f returns.
 func (s *Server) WithBody(w http.ResponseWriter, r *http.Request, f func(body []byte) error) error {
@@ -55,6 +57,20 @@ func (s *Server) WithBody(w http.ResponseWriter, r *http.Request, f func(body []
 
 // WithBodyUpTo is like WithBody, with maxBytes in place of MaxBody.
 func (s *Server) WithBodyUpTo(w http.ResponseWriter, r *http.Request, maxBytes int64, f func(body []byte) error) error {
+	if coding := contentcoding.Of(r); coding != "" {
+		w.Header().Set("Accept-Encoding", "identity")
+		return Problemf(codeUnsupportedEncoding, "%v", contentcoding.Unsupported(coding))
+	}
+	return s.withRawBody(w, r, maxBytes, func(body []byte) error {
+		if err := contentcoding.CheckPlain(body); err != nil {
+			return &UnparsableBodyError{Why: err.Error()}
+		}
+		return f(body)
+	})
+}
+
+// withRawBody is like WithBodyUpTo, but accepts any encoding.
+func (s *Server) withRawBody(w http.ResponseWriter, r *http.Request, maxBytes int64, f func(body []byte) error) error {
 	if r.ContentLength > maxBytes {
 		return errBodyTooLarge(maxBytes)
 	}
@@ -139,10 +155,14 @@ func (b *CountedBody) Read(p []byte) (int, error) {
 	b.N += int64(n)
 	total := b.All.Add(int64(n))
 	if n > 0 && total > b.Most {
-		return n, &Problem{Code: CodeBusy, closeConn: true,
-			Detail: fmt.Sprintf("requests of %d bytes are in progress, the limit is %d: try again", total, b.Most)}
+		return n, errTooManyBodies(total, b.Most)
 	}
 	return n, err
+}
+
+func errTooManyBodies(total, limit int64) error {
+	return &Problem{Code: CodeBusy, closeConn: true,
+		Detail: fmt.Sprintf("requests of %d bytes are in progress, the limit is %d: try again", total, limit)}
 }
 
 // Release subtracts the body's bytes from the total, once the body is no longer needed.

@@ -77,6 +77,8 @@ var (
 	CodeUnsent = Define("unsent",
 		ErrorClass{Status: 503, Retry: 1, Advice: "send the command again with a new event id"})
 	CodeInternal = Define("internal", ErrorClass{Status: 500})
+
+	codeUnsupportedEncoding = Define("unsupported_encoding", ErrorClass{Status: 415})
 )
 
 // sentinelCodes maps sentinel errors to codes. An error can wrap several sentinels; the first match wins.

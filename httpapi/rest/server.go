@@ -13,6 +13,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/contentcoding"
 	"github.com/kvctrl/kvctrl/internal/netutil/certexpiry"
 	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
@@ -45,6 +46,8 @@ type Server struct {
 	LastWords time.Duration
 	closeOnce sync.Once
 	closeErr  error
+
+	expander contentcoding.Expander
 }
 
 // EarlyListener is a fast path that handles simple requests itself, before net/http sees them. Its Accept method

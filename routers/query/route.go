@@ -58,7 +58,7 @@ func AmendOpenAPI(route string, operation map[string]any) {
 		"properties": map[string]any{"error": stringSchema, "reason": stringSchema},
 		"required":   []string{"error", "reason"},
 	}}
-	for _, status := range []string{"400", "404", "413", "503"} {
+	for _, status := range []string{"400", "404", "413", "415", "503"} {
 		setContent(responses[status], msgpackError)
 	}
 }
