@@ -46,8 +46,8 @@ func (s *replicaSet) verify(ctx context.Context, c credential) verdict {
 	verdicts := make(chan verdict, len(urls))
 	for _, replica := range urls {
 		s.inFlight.Go(func() {
-			body := io.NopCloser(strings.NewReader(noEvents))
-			verdicts <- verdictOf(s.postEvents(ctx, replica, c, body, int64(len(noEvents))))
+			body := payload{ReadCloser: io.NopCloser(strings.NewReader(noEvents)), size: int64(len(noEvents))}
+			verdicts <- verdictOf(s.postEvents(ctx, replica, c, body))
 		})
 	}
 	best := unverified

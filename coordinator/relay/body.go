@@ -9,57 +9,113 @@ import (
 	"sync"
 
 	"github.com/klauspost/compress/gzip"
+	"github.com/klauspost/compress/zstd"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/contentcoding"
 )
 
-// maxPlainBytes is the size up to which the next body to deliver is held in memory uncompressed.
-const maxPlainBytes = 4 << 20
-
-// plainCopy collects a body, unless it exceeds maxPlainBytes. Writes never fail.
-type plainCopy struct {
-	body []byte
-	size int64 // more than len(body) if the body is too long
+// queuedBody is an open entry of the queue.
+type queuedBody struct {
+	io.Closer
+	data   *io.SectionReader // the compressed body
+	isGzip bool
+	// unverifiedSender is the fingerprint of the sender's credential, or "" if the relay has authorized it.
+	unverifiedSender string
 }
 
-// The relay's heap is so small that allocating each body would cause a garbage collection for nearly every request.
-var plainCopies = sync.Pool{New: func() any { return new(plainCopy) }}
+// maxSenderBytes limits the fingerprint in an entry, which may be damaged.
+const maxSenderBytes = 128
 
-func newPlainCopy() *plainCopy { return plainCopies.Get().(*plainCopy) }
-
-// release recycles the copy, which may be nil.
-func (c *plainCopy) release() {
-	if c != nil {
-		c.body, c.size = c.body[:0], 0
-		plainCopies.Put(c)
+// readHeader reads the sender, and removes it from b.data.
+func (b *queuedBody) readHeader() error {
+	if b.isGzip {
+		unzipped, err := gzip.NewReader(b.compressed())
+		if err == nil {
+			b.unverifiedSender = unzipped.Comment
+		}
+		return err
 	}
+	start := make([]byte, min(b.data.Size(), zstd.HeaderMaxSize+maxSenderBytes))
+	if _, err := io.ReadFull(b.compressed(), start); err != nil {
+		return err
+	}
+	var header zstd.Header
+	rest, err := header.DecodeAndStrip(start)
+	if err != nil || !header.Skippable {
+		return err
+	}
+	if header.SkippableSize >= uint32(len(rest)) {
+		return errors.New("no body follows the header")
+	}
+	b.unverifiedSender = string(rest[:header.SkippableSize])
+	offset := int64(header.HeaderSize + len(b.unverifiedSender))
+	b.data = io.NewSectionReader(b.data, offset, b.data.Size()-offset)
+	return nil
 }
 
-func (c *plainCopy) isComplete() bool { return c.size <= maxPlainBytes }
+// compressed returns a new reader of the compressed body.
+func (b *queuedBody) compressed() io.Reader { return io.NewSectionReader(b.data, 0, b.data.Size()) }
 
-func (c *plainCopy) Write(p []byte) (int, error) {
-	if c.size += int64(len(p)); !c.isComplete() {
+// expanded returns a new reader of the original body, which may use the decoder.
+func (b *queuedBody) expanded(decoder *zstd.Decoder) (io.Reader, error) {
+	if b.isGzip {
+		return gzip.NewReader(b.compressed())
+	}
+	return decoder, decoder.Reset(b.compressed())
+}
+
+// maxBufferedBytes is the size up to which a body is sent from memory. A longer one is read twice.
+const maxBufferedBytes = 4 << 20
+
+// expansion is the reusable memory for expanding a body. It collects what is written to it, up to maxBufferedBytes.
+type expansion struct {
+	decoder *zstd.Decoder
+	body    []byte
+	size    int64 // more than len(body) if the body is too long
+}
+
+func (e *expansion) Write(p []byte) (int, error) {
+	if e.size += int64(len(p)); e.size > maxBufferedBytes {
 		return len(p), nil
 	}
-	if len(p) > cap(c.body)-len(c.body) { // append alone would grow a large slice in many small steps.
-		c.body = slices.Grow(c.body, min(2*int(c.size), maxPlainBytes)-len(c.body))
+	if len(p) > cap(e.body)-len(e.body) { // append alone would grow a large slice in many small steps.
+		e.body = slices.Grow(e.body, min(2*int(e.size), maxBufferedBytes)-len(e.body))
 	}
-	c.body = append(c.body, p...)
+	e.body = append(e.body, p...)
 	return len(p), nil
 }
 
-// queuedBody reads the original body of an entry. Close may be called concurrently with Read, and more than once. After
-// it returns, the body's memory can be recycled, even if the HTTP transport has not finished with the request.
-type queuedBody struct {
-	size int64
-	// unverifiedSender is the fingerprint of the sender's credential, or "" if the relay has authorized it. It is
-	// stored as the gzip comment.
-	unverifiedSender string
-
-	mu      sync.Mutex
-	reader  io.Reader    // nil after Close
-	onClose func() error // may be nil
+// expand verifies the checksum of a body, and returns the original.
+func (s *spool) expand(b *queuedBody) (payload, error) {
+	e := s.expansions.Get()
+	if e.decoder == nil {
+		e.decoder = contentcoding.NewDecoder()
+	}
+	e.body, e.size = e.body[:0], 0
+	release := func() { s.expansions.Put(e, maxBufferedBytes+2*wideWindow) }
+	reader, err := b.expanded(e.decoder)
+	if err == nil {
+		_, err = io.Copy(e, reader)
+	}
+	if reader = bytes.NewReader(e.body); err == nil && e.size > maxBufferedBytes {
+		reader, err = b.expanded(e.decoder)
+	}
+	if err != nil {
+		release()
+		return payload{}, err
+	}
+	return payload{ReadCloser: &borrowedReader{reader: reader, release: release}, size: e.size}, nil
 }
 
-func (b *queuedBody) Read(p []byte) (int, error) {
+// borrowedReader reads from memory that Close recycles. The HTTP transport may still be reading at that time, and may
+// close it again.
+type borrowedReader struct {
+	mu      sync.Mutex
+	reader  io.Reader // nil after Close
+	release func()
+}
+
+func (b *borrowedReader) Read(p []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.reader == nil {
@@ -68,37 +124,26 @@ func (b *queuedBody) Read(p []byte) (int, error) {
 	return b.reader.Read(p)
 }
 
-func (b *queuedBody) Close() error {
+func (b *borrowedReader) Close() error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	onClose := b.onClose
-	b.reader, b.onClose = nil, nil
-	if onClose == nil {
-		return nil
+	if b.reader != nil {
+		b.reader = nil
+		b.release()
 	}
-	return onClose()
+	return nil
 }
 
-// decompress verifies the checksum of a compressed body, and returns its reader. It calls closer after an error, or
-// when the reader is closed.
-func decompress(in io.ReadSeeker, closer io.Closer) (*queuedBody, error) {
-	plain := newPlainCopy()
-	onClose := func() error {
-		plain.release()
-		return closer.Close()
+// payload returns the compressed body as it is sent. It reads the file first, so that a read error is not mistaken for
+// a failure of the network, which would be retried forever.
+func (b *queuedBody) payload() (p payload, err error) {
+	p = payload{size: b.data.Size(), coding: contentcoding.Zstd, ReadCloser: io.NopCloser(b.compressed())}
+	if p.size > maxBufferedBytes {
+		_, err = io.CopyN(io.Discard, b.compressed(), p.size)
+		return p, err
 	}
-	unzipped, err := gzip.NewReader(in)
-	if err == nil {
-		_, err = io.Copy(plain, unzipped) // Reading to the end verifies the checksum.
-	}
-	var reader io.Reader = bytes.NewReader(plain.body)
-	if err == nil && !plain.isComplete() {
-		if _, err = in.Seek(0, io.SeekStart); err == nil {
-			reader, err = unzipped, unzipped.Reset(in)
-		}
-	}
-	if err != nil {
-		return nil, errors.Join(err, onClose())
-	}
-	return &queuedBody{size: plain.size, unverifiedSender: unzipped.Comment, reader: reader, onClose: onClose}, nil
+	data := make([]byte, p.size)
+	_, err = io.ReadFull(p, data)
+	p.ReadCloser = io.NopCloser(bytes.NewReader(data))
+	return p, err
 }

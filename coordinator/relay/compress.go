@@ -2,65 +2,74 @@ package relay
 
 import (
 	"bufio"
+	"cmp"
 	"io"
-	"math"
 	"sync"
+	"sync/atomic"
 
-	"github.com/klauspost/compress/gzip"
+	"github.com/klauspost/compress/zstd"
+
+	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 )
 
+// A report repeats itself over long distances: every rank and tier lists the same token IDs, and a request lists its
+// keys three times. That takes a wide window, and an encoder needs twice its window in memory. Only a few requests at a
+// time therefore get one. The others use a narrow window, because waiting would let a slow client block them.
 const (
-	// maxCompressedBytes limits how much of a body is compressed, because an MP server waits only 2 s for the response.
-	maxCompressedBytes = 32 << 20
-	// maxCompressedBytesUnsized applies instead to a body of unknown length, which may turn out to be too large. MP
-	// servers always declare the length.
-	maxCompressedBytesUnsized = 2 << 20
+	wideWindow      = 4 << 20
+	narrowWindow    = 512 << 10
+	maxWideEncoders = 2
 )
 
-// compressor holds about 1 MiB of state, which compressors saves each request from allocating.
+// compressor writes queue entries. The zero value is ready, and is safe for concurrent use.
+//
+// An entry is one zstd frame with a checksum. If the sender is unverified, a skippable frame with its fingerprint comes
+// first.
 type compressor struct {
-	fast *gzip.Writer
-	in   [32 << 10]byte
-	out  *bufio.Writer // gzip writes a few hundred bytes at a time
+	wide      warmpool.Pool[encoder]
+	wideInUse atomic.Int32
+	narrow    sync.Pool
 }
 
-var compressors = sync.Pool{New: func() any {
-	return &compressor{fast: newGzipWriter(gzip.BestSpeed), out: bufio.NewWriterSize(nil, 64<<10)}
-}}
-
-func newGzipWriter(level int) *gzip.Writer {
-	w, _ := gzip.NewWriterLevel(nil, level) // Only an invalid level fails.
-	return w
+type encoder struct {
+	zstd *zstd.Encoder
+	out  *bufio.Writer // A block often shrinks to a few hundred bytes.
 }
 
-// compress copies in to out in gzip format. length is the size of the input, or -1. The end of a long body is
-// stored uncompressed, in a second gzip member.
-func compress(out io.Writer, in io.Reader, length int64, comment string) error {
-	limit := int64(maxCompressedBytes)
-	if length < 0 {
-		limit = maxCompressedBytesUnsized
+// compress writes the entry for a body to out. length is the size of the body, or -1.
+func (c *compressor) compress(out io.Writer, body io.Reader, length int64, unverifiedSender string) error {
+	if unverifiedSender != "" {
+		header := zstd.Header{Skippable: true, SkippableSize: uint32(len(unverifiedSender))}
+		frame, _ := header.AppendTo(nil) // It cannot fail for a skippable frame.
+		if _, err := out.Write(append(frame, unverifiedSender...)); err != nil {
+			return err
+		}
 	}
-	c := compressors.Get().(*compressor)
-	defer compressors.Put(c)
-	c.out.Reset(out)
-	defer c.out.Reset(nil)
-	n, err := c.writeMember(c.fast, in, limit, comment)
-	if err == nil && n == limit {
-		_, err = c.writeMember(newGzipWriter(gzip.NoCompression), in, math.MaxInt64, "")
+	if c.wideInUse.Add(1) <= maxWideEncoders {
+		defer c.wideInUse.Add(-1)
+		e := c.wide.Get()
+		defer c.wide.Put(e, 2*wideWindow)
+		return e.encode(out, body, length, wideWindow)
 	}
-	if err != nil {
+	c.wideInUse.Add(-1)
+	pooled, _ := c.narrow.Get().(*encoder)
+	e := cmp.Or(pooled, new(encoder))
+	defer c.narrow.Put(e)
+	return e.encode(out, body, length, narrowWindow)
+}
+
+// encode writes one frame. An encoder keeps the window of its first use.
+func (e *encoder) encode(out io.Writer, body io.Reader, length int64, window int) error {
+	if e.zstd == nil {
+		e.zstd, _ = zstd.NewWriter(nil, zstd.WithWindowSize(window), zstd.WithEncoderLevel(zstd.SpeedFastest),
+			zstd.WithEncoderConcurrency(1)) // Only invalid options fail.
+		e.out = bufio.NewWriterSize(nil, 64<<10)
+	}
+	e.out.Reset(out)
+	defer e.out.Reset(nil)
+	e.zstd.ResetContentSize(e.out, length)
+	if _, err := e.zstd.ReadFrom(body); err != nil {
 		return err
 	}
-	return c.out.Flush()
-}
-
-// writeMember compresses up to maxBytes of in as one gzip member, and returns the number of bytes read.
-func (c *compressor) writeMember(w *gzip.Writer, in io.Reader, maxBytes int64, comment string) (int64, error) {
-	w.Reset(c.out)
-	w.Comment = comment
-	n, err := io.CopyBuffer(w, io.LimitReader(in, maxBytes), c.in[:])
-	if err != nil {
-		return n, err
-	}
-	return n, w.Close()
+	return cmp.Or(e.zstd.Close(), e.out.Flush())
 }

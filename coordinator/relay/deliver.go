@@ -119,18 +119,55 @@ func (r *Relay) deadLetter(entry spoolEntry, replica *url.URL, cause error) {
 func (r *Relay) deliverTo(
 	ctx context.Context, replica *url.URL, entry spoolEntry, timeout time.Duration,
 ) (isHopeless bool, err error) {
-	body, err := r.spool.open(entry)
+	body, err := entry.open(r.spool.dir)
 	if err != nil {
 		isTemporary := errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
-		return !isTemporary, fmt.Errorf("the file cannot be read: %w", err)
+		return !isTemporary, fmt.Errorf("%w: %w", errUnreadable, err)
 	}
 	defer body.Close()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	c, isFinal := r.credentialFor(body.unverifiedSender)
-	err = r.replicas.postEvents(ctx, replica, c, body, body.size)
+	err = r.post(ctx, replica, c, body)
 	if verdictOf(err).isRefusal() {
 		return r.replicas.confirmRefusal(ctx, c) && isFinal, err
 	}
-	return refusalStatus(err) == http.StatusUnprocessableEntity, err
+	return refusalStatus(err) == http.StatusUnprocessableEntity || errors.Is(err, errUnreadable), err
+}
+
+var errUnreadable = errors.New("the file cannot be read")
+
+// plainPeriod is how long the relay sends uncompressed events after a replica has accepted only those.
+const plainPeriod = 30 * time.Second
+
+// post sends a body as it is stored, and once more uncompressed if that is refused. Replicas up to 0.8.0 call a
+// compressed body invalid, and asking for their version would not help: a proxy can hide a mix of versions, and a
+// replica can be rolled back at any time.
+func (r *Relay) post(ctx context.Context, replica *url.URL, c credential, body *queuedBody) error {
+	send := func(p payload, readErr error) error {
+		if readErr != nil {
+			return fmt.Errorf("%w: %w", errUnreadable, readErr)
+		}
+		return r.replicas.postEvents(ctx, replica, c, p)
+	}
+	if body.isGzip || time.Now().Before(r.plainUntil) {
+		return send(r.spool.expand(body))
+	}
+	compressedErr := send(body.payload())
+	if compressedErr == nil && !r.plainUntil.IsZero() {
+		r.plainUntil = time.Time{}
+		r.Logger.Info("sending compressed events again", "replica", replica.String())
+	}
+	if !errors.Is(compressedErr, errCompressedRefused) {
+		return compressedErr
+	}
+	if err := send(r.spool.expand(body)); err != nil {
+		return err
+	}
+	if r.plainUntil.IsZero() {
+		r.Logger.Info("sending events uncompressed; the replica may be older than 0.9.0",
+			"replica", replica.String(), "reason", compressedErr)
+	}
+	r.plainUntil = time.Now().Add(plainPeriod)
+	return nil
 }

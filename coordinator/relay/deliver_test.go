@@ -105,7 +105,8 @@ func TestDeliver_RejectedBodyDoesNotBlockTheQueue(t *testing.T) {
 						t.Errorf("got headers %v, want the API key k", req.Header)
 					}
 					if rejections < c.rejections {
-						if c.grace == 0 || time.Since(began) > c.grace {
+						isPlain := req.Header.Get("Content-Encoding") == ""
+						if isPlain && (c.grace == 0 || time.Since(began) > c.grace) {
 							rejections++
 						}
 						return c.respond(req)
@@ -159,7 +160,7 @@ func TestDeliver_KeepsEventsThatKvctrlHasNotRefused(t *testing.T) {
 	}
 }
 
-// The 0.7.0 binary wrote these files. The second is longer than maxCompressedBytes, so it has two gzip members.
+// The 0.7.0 binary wrote these files. The second is longer than 32 MiB, so it has two gzip members.
 func TestDeliver_QueueOfRelease070(t *testing.T) {
 	withSecuredCluster(t, "k", func(t *testing.T, c *securedCluster, r *Relay) {
 		if err := os.CopyFS(r.spool.dir, os.DirFS("testdata/queue-0.7.0")); err != nil {
@@ -186,9 +187,10 @@ func TestDeliver_DeadLettersCorruptedFile(t *testing.T) {
 			},
 		}}, Options{})
 		mustAppend(t, r.spool, eventBody(1), strings.Repeat(eventBody(1), 1000), eventBody(2))
-		b, err := os.ReadFile(entryPath(r.spool.dir, 2))
+		path := spoolEntry{seq: 2}.path(r.spool.dir)
+		b, err := os.ReadFile(path)
 		if err == nil {
-			err = os.WriteFile(entryPath(r.spool.dir, 2), b[:20], 0o600)
+			err = os.WriteFile(path, b[:20], 0o600)
 		}
 		if err != nil {
 			t.Fatal(err)

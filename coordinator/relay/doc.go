@@ -14,6 +14,6 @@
 //
 // Callers: cmd/kvctrld and cmd/kvctrld/internal/agent.
 //
-// Goroutines: Serve owns the HTTP server, one goroutine for the delivery and one that follows the cluster's members. A
-// request starts one goroutine per attempt, which ends with the request.
+// Goroutines: Serve owns the HTTP server, and one goroutine each to deliver, to follow the cluster's members and to
+// rebalance. A request starts one goroutine per attempt, which ends with the request.
 package relay

@@ -86,17 +86,17 @@ func (s *spool) createPartial(reserve int64) (*os.File, error) {
 	return os.CreateTemp(s.dir, "*"+partialSuffix)
 }
 
-// commit closes a partial file, and makes it the durable entry with the given sequence number.
-func (s *spool) commit(f *os.File, seq uint64) error {
+// commit closes a partial file, and makes it the durable entry at path.
+func (s *spool) commit(f *os.File, path string) error {
 	if err := errors.Join(f.Sync(), f.Close()); err != nil {
 		return err
 	}
-	if err := os.Rename(f.Name(), entryPath(s.dir, seq)); err != nil {
+	if err := os.Rename(f.Name(), path); err != nil {
 		return err
 	}
 	err := syncDir(s.dir)
 	if err != nil {
-		os.Remove(entryPath(s.dir, seq)) // If this fails, the body is delivered again after a restart.
+		os.Remove(path) // If this fails, the body is delivered again after a restart.
 	}
 	return err
 }
@@ -111,5 +111,5 @@ func (s *spool) persist(entry spoolEntry) error {
 	if _, err := f.Write(entry.memory.body); err != nil {
 		return errors.Join(err, f.Close())
 	}
-	return s.commit(f, entry.seq)
+	return s.commit(f, entry.path(s.dir))
 }

@@ -1,10 +1,13 @@
 package relay
 
 import (
+	"bufio"
 	"errors"
 	"fmt"
 	"net/http"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/contentcoding"
 )
 
 const (
@@ -42,7 +45,11 @@ func (r *Relay) handleEvents(w http.ResponseWriter, req *http.Request) {
 		r.rejectOversizedEvents(w)
 		return
 	}
-	entry, err := r.spool.append(http.MaxBytesReader(w, req.Body, maxEventsBytes), req.ContentLength, unverifiedSender)
+	body := bufio.NewReader(http.MaxBytesReader(w, req.Body, maxEventsBytes))
+	if rejectCompressedEvents(w, req, body) {
+		return
+	}
+	entry, err := r.spool.append(body, req.ContentLength, unverifiedSender)
 	switch {
 	case err == nil:
 		if entry.memory != nil {
@@ -62,6 +69,23 @@ func (r *Relay) handleEvents(w http.ResponseWriter, req *http.Request) {
 		r.counters.rejectedDiskError.Add(1)
 		r.rejectEvents(w, fmt.Errorf("events cannot be written to %s: %w", r.DataDir, err))
 	}
+}
+
+// rejectCompressedEvents responds with an error if the body is compressed, and reports whether it has. The relay would
+// otherwise acknowledge events that no replica can read.
+func rejectCompressedEvents(w http.ResponseWriter, req *http.Request, body *bufio.Reader) bool {
+	if coding := contentcoding.Of(req); coding != "" {
+		w.Header().Set("Accept-Encoding", "identity")
+		writeJSON(w, http.StatusUnsupportedMediaType,
+			errorResponse{Detail: contentcoding.Unsupported(coding).Error(), Code: "unsupported_encoding"})
+		return true
+	}
+	start, _ := body.Peek(contentcoding.MagicBytes) // http.MaxBytesReader repeats an error on the next read.
+	err := contentcoding.CheckPlain(start)
+	if err != nil {
+		writeJSON(w, http.StatusBadRequest, errorResponse{Detail: "invalid body: " + err.Error(), Code: "bad_body"})
+	}
+	return err != nil
 }
 
 // awaitDelivery waits briefly for the cluster to commit events that a crash would lose. It does not wait behind a

@@ -3,6 +3,7 @@ package relay
 import (
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"testing"
 	"time"
 )
@@ -37,6 +38,20 @@ func TestEvents_OversizedBodyIsRefusedUnread(t *testing.T) {
 		req.ContentLength = maxEventsBytes + 1
 		if r.handleEvents(w, req); w.Code != http.StatusRequestEntityTooLarge || read != 0 {
 			t.Errorf("got status %d after %d bytes, want 413 at once", w.Code, read)
+		}
+		wantEmpty(t, r.spool)
+	})
+}
+
+func TestEvents_CompressedBodyIsRefusedByName(t *testing.T) {
+	withSecuredCluster(t, "", func(t *testing.T, _ *securedCluster, r *Relay) {
+		for coding, want := range map[string]int{"gzip": 415, "": 400} {
+			req := httptest.NewRequest(http.MethodPost, "/events", strings.NewReader("\x1f\x8b\x08\x00"))
+			req.Header.Set("Content-Encoding", coding)
+			w := httptest.NewRecorder()
+			if r.handleEvents(w, req); w.Code != want || !strings.Contains(w.Body.String(), "gzip") {
+				t.Errorf("Content-Encoding %q: got %d %s, want %d and the format's name", coding, w.Code, w.Body, want)
+			}
 		}
 		wantEmpty(t, r.spool)
 	})

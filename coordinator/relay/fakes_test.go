@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/encoding/contentcoding"
 )
 
 // fakeReplicas is an http.RoundTripper that simulates replicas with one function per host, and records the hosts
@@ -103,6 +104,9 @@ func (coord *fakeCoordinator) ingest(req *http.Request) int {
 	}
 	var body struct{ Batches []batch }
 	text, err := io.ReadAll(req.Body)
+	if err == nil && req.Header.Get("Content-Encoding") == "zstd" {
+		text, err = contentcoding.NewDecoder().DecodeAll(text, make([]byte, 0, 64<<10))
+	}
 	if err != nil {
 		return http.StatusBadRequest // the relay was killed, or could not read the body itself
 	}

@@ -17,17 +17,26 @@ import (
 // maxResponseBytes limits the responses that the relay reads itself.
 const maxResponseBytes = 64 << 10
 
+// payload is the body of one POST /events.
+type payload struct {
+	io.ReadCloser
+	size   int64
+	coding string // the Content-Encoding, if any
+}
+
 // postEvents sends a body of events to one replica, and closes it. It returns nil if they are committed.
-func (s *replicaSet) postEvents(
-	ctx context.Context, replica *url.URL, c credential, body io.ReadCloser, size int64,
-) error {
+func (s *replicaSet) postEvents(ctx context.Context, replica *url.URL, c credential, body payload) error {
+	defer body.Close()
 	req := (&http.Request{
 		Method:        http.MethodPost,
 		URL:           &url.URL{Path: "/events"},
 		Header:        http.Header{"Content-Type": {"application/json"}, rest.HeaderCommit: {"required"}},
-		ContentLength: size,
-		Body:          body,
+		ContentLength: body.size,
+		Body:          body.ReadCloser,
 	}).WithContext(ctx)
+	if body.coding != "" {
+		req.Header.Set("Content-Encoding", body.coding)
+	}
 	c.addTo(req.Header)
 	resp, err := s.send(replica, req)
 	if err != nil {
@@ -41,13 +50,18 @@ func (s *replicaSet) postEvents(
 	}
 	err = fmt.Errorf("%d %s: %s", resp.StatusCode, http.StatusText(resp.StatusCode), redactError(text))
 	if isRefusal(resp.StatusCode, text) {
-		return refusal{error: err, status: resp.StatusCode}
+		err = refusal{error: err, status: resp.StatusCode}
+	} else if resp.StatusCode == http.StatusRequestEntityTooLarge {
+		err = fmt.Errorf("%w: %d bytes", errProxyLimit, body.size)
 	}
-	if resp.StatusCode == http.StatusRequestEntityTooLarge {
-		return fmt.Errorf("%w: %d bytes", errProxyLimit, size)
+	if body.coding != "" && !isTransient(resp) && !verdictOf(err).isRefusal() {
+		return fmt.Errorf("%w: %w", errCompressedRefused, err)
 	}
 	return err
 }
+
+// errCompressedRefused marks a response that may only mean that the replica, or a proxy, does not understand zstd.
+var errCompressedRefused = errors.New("compressed events were refused")
 
 // errProxyLimit means that a proxy in front of the replica has responded with 413.
 var errProxyLimit = errors.New("413 Request Entity Too Large: the body exceeds a proxy's size limit")

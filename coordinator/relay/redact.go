@@ -6,9 +6,10 @@ import (
 	"errors"
 	"io"
 	"os"
-	"path/filepath"
 
 	"github.com/klauspost/compress/gzip"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/contentcoding"
 )
 
 // Dead letters stay until newer ones displace them, and a purge cannot reach them. They are therefore stored without
@@ -47,48 +48,44 @@ func copyWithoutTokenIDs(out io.ByteWriter, in io.ByteReader) error {
 	}
 }
 
-// redactDeadLetters removes the token IDs that an earlier release, or a crash, has left in the dead letters. Only the
-// consumer may call it.
+// redactDeadLetters removes the token IDs that an earlier release has left in the dead letters. Only the consumer may
+// call it.
 func (s *spool) redactDeadLetters(ctx context.Context) {
 	letters, _ := loadEntries(s.deadLetterDir) // openSpool has reported any error.
 	for _, letter := range letters {
 		if ctx.Err() != nil {
 			return
 		}
-		_ = redact(entryPath(s.deadLetterDir, letter.seq)) // On failure, the letter is deleted.
+		if _, err := s.writeDeadLetter(letter, s.deadLetterDir); err != nil {
+			os.Remove(letter.path(s.deadLetterDir))
+		}
 	}
 }
 
-// redact replaces the spool entry at path with one that has no token IDs. Of a damaged entry, it keeps the readable
-// beginning. If the new entry cannot be written, redact deletes the old one.
-func redact(path string) (err error) {
-	defer func() {
-		if err != nil {
-			err = errors.Join(err, os.Remove(path))
-		}
-	}()
-	from, err := os.Open(path)
-	if err != nil {
-		return err
+// writeDeadLetter copies an entry in dir to the dead-letter directory, without its token IDs. Of a damaged entry, it
+// keeps the readable beginning. Dead letters use gzip, which operators can read on any machine.
+func (s *spool) writeDeadLetter(entry spoolEntry, dir string) (path string, err error) {
+	if err := os.MkdirAll(s.deadLetterDir, 0o700); err != nil {
+		return "", err
 	}
-	defer from.Close()
-	to, err := os.CreateTemp(filepath.Dir(path), "*"+partialSuffix)
+	to, err := os.CreateTemp(s.deadLetterDir, "*"+partialSuffix)
 	if err != nil {
-		return err
+		return "", err
 	}
-	c := compressors.Get().(*compressor)
-	defer compressors.Put(c)
-	zipped := c.fast
-	zipped.Reset(to)
+	zipped, _ := gzip.NewWriterLevel(to, gzip.BestSpeed) // The level is valid.
 	out := bufio.NewWriter(zipped)
-	if unzipped, err := gzip.NewReader(from); err == nil {
-		_ = copyWithoutTokenIDs(out, bufio.NewReader(unzipped)) // Flush repeats a write error.
+	if body, err := entry.open(dir); err == nil {
+		defer body.Close()
+		if in, err := body.expanded(contentcoding.NewDecoder()); err == nil {
+			_ = copyWithoutTokenIDs(out, bufio.NewReader(in)) // Flush repeats a write error.
+		}
 	}
+	path = spoolEntry{seq: entry.seq, isGzip: true}.path(s.deadLetterDir)
 	if err = errors.Join(out.Flush(), zipped.Close(), to.Sync(), to.Close()); err == nil {
 		err = os.Rename(to.Name(), path)
 	}
 	if err != nil {
-		return errors.Join(err, os.Remove(to.Name()))
+		return "", errors.Join(err, os.Remove(to.Name()))
 	}
-	return nil
+	return path, nil
 }

@@ -45,7 +45,6 @@ func TestSpool_DeadLettersHaveNoTokenIDs(t *testing.T) {
 		}
 	}
 	mustAppend(t, s, `{"token_ids":[11,12],"seq":1}`)
-	mustAppend(t, s, `{"token_ids":[13,14],"seq":1}`)
 	entry, _ := s.oldest()
 	path, err := s.moveToDeadLetter(entry)
 	if err != nil {
@@ -54,11 +53,7 @@ func TestSpool_DeadLettersHaveNoTokenIDs(t *testing.T) {
 	check(path)
 
 	// Earlier releases moved the file unchanged.
-	entry, _ = s.oldest()
-	path = entryPath(s.deadLetterDir, entry.seq)
-	if err := os.Rename(entryPath(s.dir, entry.seq), path); err != nil {
-		t.Fatal(err)
-	}
+	writeGzipFile(t, path, `{"token_ids":[13,14],"seq":1}`, "")
 	mustOpen(t, dir, 1<<20).redactDeadLetters(t.Context())
 	check(path)
 }

@@ -118,6 +118,8 @@ type Relay struct {
 	lock     *dirlock.Lock
 	spool    *spool
 	listener net.Listener
+
+	plainUntil time.Time // when to try compressed events again; only the delivery uses it
 }
 
 // New validates the options and returns a relay that is not listening yet.

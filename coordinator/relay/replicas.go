@@ -38,8 +38,10 @@ const headerRelay = "X-Kvctrl-Relay"
 
 // replicaList is one version of the list of replicas. Its URLs never change.
 type replicaList struct {
-	urls      []*url.URL
-	preferred atomic.Int32 // index in urls of the replica to try first, normally the last one that responded
+	urls       []*url.URL
+	preferred  atomic.Int32 // index in urls of the replica to try first, normally the last one that responded
+	home       int32        // index of the replica to which the relay returns after a failover
+	hasMembers bool         // false if there are only seeds, which may be load balancers
 }
 
 func newReplicaSet(seeds []*url.URL, key string, tlsConfig func() *tls.Config) *replicaSet {
@@ -77,7 +79,8 @@ func (s *replicaSet) setLearned(members map[string]string) {
 	if len(list.urls) == 1 { // The URL may be a load balancer, so a second connection may reach another replica.
 		list.urls = append(list.urls, list.urls[0])
 	}
-	list.preferred.Store(rand.Int32N(int32(cmp.Or(learned, len(list.urls)))))
+	list.home, list.hasMembers = rand.Int32N(int32(cmp.Or(learned, len(list.urls)))), learned > 0
+	list.preferred.Store(list.home)
 	s.list.Store(list)
 }
 
@@ -128,5 +131,9 @@ func peekBody(resp *http.Response) []byte {
 // canceled.
 func (s *replicaSet) close() {
 	s.inFlight.Wait()
+	s.closeIdleConnections()
+}
+
+func (s *replicaSet) closeIdleConnections() {
 	(&http.Client{Transport: s.transport}).CloseIdleConnections()
 }

@@ -47,6 +47,7 @@ func (r *Relay) Serve(ctx context.Context) error {
 	members, stopping, served := r.newMemberWatcher(), make(chan struct{}), make(chan error, 1)
 	var wg sync.WaitGroup
 	wg.Go(func() { members.run(ctx) })
+	wg.Go(func() { r.replicas.rebalance(ctx) })
 	wg.Go(func() {
 		r.spool.redactDeadLetters(deliveryCtx)
 		r.deliverLoop(deliveryCtx, stopping)

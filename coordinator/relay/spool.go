@@ -16,12 +16,13 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
+	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 )
 
 // errFull is returned if a body would exceed the spool's size limit.
 var errFull = errors.New("the relay's event buffer is full")
 
-// spool is a durable FIFO queue of request bodies. Each body is a gzip file named after its sequence number. A file
+// spool is a durable FIFO queue of request bodies. Each body is a zstd file named after its sequence number. A file
 // gets that name only when it is complete and synced, so a crash never leaves a truncated entry. While the disk
 // cannot be written, new entries take their place in the same queue, but are held in memory.
 //
@@ -45,6 +46,9 @@ type spool struct {
 	usedBytes int64        // compressed bytes of the queued entries and of the bodies being written
 
 	appended chan struct{} // wakes the consumer after an append
+
+	compressor compressor
+	expansions warmpool.Pool[expansion]
 }
 
 // spoolEntry describes one request body in the spool.
@@ -53,10 +57,7 @@ type spoolEntry struct {
 	bytes      int64  // compressed size
 	receivedAt time.Time
 	memory     *memoryEntry // nil if the entry has a file
-
-	// An entry that finds the queue empty keeps its original body, which saves the delivery from decompressing it.
-	plain            *plainCopy
-	unverifiedSender string // valid with plain
+	isGzip     bool
 }
 
 // memoryEntry holds a body that could not be written to disk.
@@ -67,8 +68,9 @@ type memoryEntry struct {
 }
 
 const (
-	entrySuffix   = ".json.gz" // file name suffix of a complete entry
-	partialSuffix = ".part"    // file name suffix of a body that is being written
+	entrySuffix   = ".json.zst" // file name suffix of a complete entry
+	gzipSuffix    = ".json.gz"  // file name suffix of a dead letter, and of an entry of 0.8.0 or earlier
+	partialSuffix = ".part"     // file name suffix of a body that is being written
 	// deadLetterDivisor limits the dead-letter directory to spool.maxBytes / deadLetterDivisor.
 	deadLetterDivisor = 10
 	// maxMemoryBytes limits the compressed bodies in memory.
@@ -127,24 +129,30 @@ func loadEntries(dir string) (entries []spoolEntry, err error) {
 				return nil, err
 			}
 		}
-		digits, ok := strings.CutSuffix(file.Name(), entrySuffix)
+		digits, _, _ := strings.Cut(file.Name(), ".")
+		suffix := file.Name()[len(digits):]
 		seq, err := strconv.ParseUint(digits, 10, 64)
-		if !ok || err != nil {
+		if err != nil || suffix != entrySuffix && suffix != gzipSuffix {
 			continue
 		}
 		info, err := file.Info()
 		if err != nil {
 			return nil, err
 		}
-		entries = append(entries, spoolEntry{seq: seq, bytes: info.Size(), receivedAt: info.ModTime()})
+		entries = append(entries,
+			spoolEntry{seq: seq, bytes: info.Size(), receivedAt: info.ModTime(), isGzip: suffix == gzipSuffix})
 	}
 	slices.SortFunc(entries, func(a, b spoolEntry) int { return int(int64(a.seq - b.seq)) })
 	return entries, nil
 }
 
-// entryPath returns the path of the spool entry with the given sequence number.
-func entryPath(dir string, seq uint64) string {
-	return filepath.Join(dir, fmt.Sprintf("%020d%s", seq, entrySuffix))
+// path returns the path of the entry's file in dir.
+func (e spoolEntry) path(dir string) string {
+	suffix := entrySuffix
+	if e.isGzip {
+		suffix = gzipSuffix
+	}
+	return filepath.Join(dir, fmt.Sprintf("%020d%s", e.seq, suffix))
 }
 
 // errBadBody wraps a failure to read a body, as opposed to a failure to store it.
@@ -154,13 +162,7 @@ var errBadBody = errors.New("incomplete request body")
 // field memory is set.
 func (s *spool) append(body io.Reader, length int64, unverifiedSender string) (spoolEntry, error) {
 	d := s.newDraft()
-	var plain *plainCopy
-	defer func() { plain.release() }() // unless the entry keeps it
-	if _, hasBacklog := s.oldest(); !hasBacklog && length > 0 && length <= maxPlainBytes {
-		plain = newPlainCopy()
-		body = io.TeeReader(body, plain)
-	}
-	if err := compress(d, body, length, unverifiedSender); err != nil {
+	if err := s.compressor.compress(d, body, length, unverifiedSender); err != nil {
 		d.discard()
 		if d.err == nil {
 			err = fmt.Errorf("%w: %w", errBadBody, err)
@@ -172,7 +174,7 @@ func (s *spool) append(body io.Reader, length int64, unverifiedSender string) (s
 	s.lastSeq++
 	entry := spoolEntry{seq: s.lastSeq, bytes: d.size, receivedAt: time.Now()}
 	if d.diskErr == nil {
-		d.diskErr = s.commit(d.file, entry.seq)
+		d.diskErr = s.commit(d.file, entry.path(s.dir))
 	}
 	switch {
 	case d.diskErr == nil:
@@ -185,9 +187,6 @@ func (s *spool) append(body io.Reader, length int64, unverifiedSender string) (s
 		return spoolEntry{}, d.diskErr
 	}
 	s.mu.Lock()
-	if len(s.waiting) == 0 && plain != nil && plain.isComplete() {
-		entry.plain, entry.unverifiedSender, plain = plain, unverifiedSender, nil
-	}
 	s.waiting = append(s.waiting, entry)
 	s.mu.Unlock()
 	select {
@@ -241,23 +240,22 @@ func (s *spool) oldest() (entry spoolEntry, ok bool) {
 	return s.waiting[0], true
 }
 
-// open returns a reader of an entry's original body, or an error if it is damaged. The caller must close the reader
-// before it dequeues the entry.
-func (s *spool) open(entry spoolEntry) (*queuedBody, error) {
-	if entry.plain != nil {
-		return &queuedBody{
-			size: entry.plain.size, unverifiedSender: entry.unverifiedSender, reader: bytes.NewReader(entry.plain.body),
-		}, nil
+// open opens an entry that is in memory or in dir. The caller must close it.
+func (e spoolEntry) open(dir string) (*queuedBody, error) {
+	b := &queuedBody{isGzip: e.isGzip}
+	if e.memory != nil {
+		b.Closer, b.data = io.NopCloser(nil), io.NewSectionReader(bytes.NewReader(e.memory.body), 0, e.bytes)
+	} else {
+		f, err := os.Open(e.path(dir))
+		if err != nil {
+			return nil, err
+		}
+		b.Closer, b.data = f, io.NewSectionReader(f, 0, e.bytes)
 	}
-	if entry.memory != nil {
-		body := bytes.NewReader(entry.memory.body)
-		return decompress(body, io.NopCloser(body))
+	if err := b.readHeader(); err != nil {
+		return nil, errors.Join(err, b.Close())
 	}
-	f, err := os.Open(entryPath(s.dir, entry.seq))
-	if err != nil {
-		return nil, err
-	}
-	return decompress(f, f)
+	return b, nil
 }
 
 // remove dequeues the oldest entry, which the caller passes in, and deletes its file.
@@ -266,7 +264,7 @@ func (s *spool) remove(entry spoolEntry) error {
 	if entry.memory != nil {
 		return nil
 	}
-	return os.Remove(entryPath(s.dir, entry.seq))
+	return os.Remove(entry.path(s.dir))
 }
 
 // moveToDeadLetter dequeues the oldest entry, which the caller passes in, and moves its file to the dead-letter
@@ -277,14 +275,8 @@ func (s *spool) moveToDeadLetter(entry spoolEntry) (path string, err error) {
 	if entry.memory != nil {
 		return "", entry.memory.diskErr
 	}
-	if err := os.MkdirAll(s.deadLetterDir, 0o700); err != nil {
-		return "", errors.Join(err, os.Remove(entryPath(s.dir, entry.seq)))
-	}
-	path = entryPath(s.deadLetterDir, entry.seq)
-	if err := os.Rename(entryPath(s.dir, entry.seq), path); err != nil {
-		return "", err
-	}
-	if err := redact(path); err != nil {
+	path, err = s.writeDeadLetter(entry, s.dir)
+	if err = errors.Join(err, os.Remove(entry.path(s.dir))); err != nil {
 		return "", err
 	}
 	deadLetters, err := loadEntries(s.deadLetterDir)
@@ -295,7 +287,7 @@ func (s *spool) moveToDeadLetter(entry spoolEntry) (path string, err error) {
 	for _, letter := range slices.Backward(deadLetters) {
 		totalBytes += letter.bytes
 		if totalBytes > s.maxBytes/deadLetterDivisor && letter.seq != entry.seq {
-			err = errors.Join(err, os.Remove(entryPath(s.deadLetterDir, letter.seq)))
+			err = errors.Join(err, os.Remove(letter.path(s.deadLetterDir)))
 		}
 	}
 	return path, err
@@ -309,7 +301,6 @@ func (s *spool) pop(entry spoolEntry) {
 		s.memoryBytes.Add(-entry.bytes)
 		close(entry.memory.dequeued)
 	}
-	entry.plain.release()
 	s.waiting[0] = spoolEntry{} // Release the body.
 	s.waiting = s.waiting[1:]
 	s.usedBytes -= entry.bytes

@@ -1,6 +1,7 @@
 package relay
 
 import (
+	"bytes"
 	"crypto/rand"
 	"errors"
 	"io"
@@ -34,6 +35,21 @@ func mustAppend(t *testing.T, s *spool, bodies ...string) {
 	}
 }
 
+// mustExpand returns the original body of an entry, and its unverified sender.
+func mustExpand(t *testing.T, s *spool, entry spoolEntry) (payload, string) {
+	t.Helper()
+	body, err := entry.open(s.dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { body.Close() })
+	plain, err := s.expand(body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return plain, body.unverifiedSender
+}
+
 // drain removes all bodies from the spool and returns them in order.
 func drain(t *testing.T, s *spool) (all []string) {
 	t.Helper()
@@ -42,10 +58,7 @@ func drain(t *testing.T, s *spool) (all []string) {
 		if !ok {
 			return all
 		}
-		in, err := s.open(b)
-		if err != nil {
-			t.Fatal(err)
-		}
+		in, _ := mustExpand(t, s, b)
 		text, err := io.ReadAll(in)
 		if err := errors.Join(err, in.Close(), s.remove(b)); err != nil {
 			t.Fatal(err)
@@ -80,7 +93,7 @@ func TestSpool_KeepsOrderOverRestarts(t *testing.T) {
 func TestSpool_KeepsOrderThroughWriteErrors(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
 	mustAppend(t, s, "1")
-	obstacle := entryPath(s.dir, 2)
+	obstacle := spoolEntry{seq: 2}.path(s.dir)
 	if err := os.Mkdir(obstacle, 0o700); err != nil {
 		t.Fatal(err)
 	}
@@ -126,20 +139,26 @@ func TestSpool_FlushSavesWhatIsInMemory(t *testing.T) {
 	}
 }
 
-func TestDecompress_DetectsEveryTruncation(t *testing.T) {
-	var whole strings.Builder
-	if err := compress(&whole, strings.NewReader(strings.Repeat(eventBody(1), 100)), -1, "sender"); err != nil {
+func TestSpool_DetectsEveryTruncation(t *testing.T) {
+	var s spool
+	var whole bytes.Buffer
+	body := strings.NewReader(strings.Repeat(eventBody(1), 100))
+	if err := s.compressor.compress(&whole, body, -1, "sender"); err != nil {
 		t.Fatal(err)
 	}
-	for n := range whole.Len() {
-		if _, err := decompress(strings.NewReader(whole.String()[:n]), io.NopCloser(nil)); err == nil {
+	for n := range int64(whole.Len()) {
+		body, err := spoolEntry{bytes: n, memory: &memoryEntry{body: whole.Bytes()}}.open("")
+		if err == nil {
+			_, err = s.expand(body)
+		}
+		if err == nil {
 			t.Errorf("%d of %d bytes were accepted", n, whole.Len())
 		}
 	}
 }
 
 func TestSpool_RejectsBodyOverLimit(t *testing.T) {
-	s := mustOpen(t, t.TempDir(), 70)
+	s := mustOpen(t, t.TempDir(), 40)
 	mustAppend(t, s, "1", "2")
 	if _, err := s.append(strings.NewReader("3 is too many"), -1, ""); !errors.Is(err, errFull) {
 		t.Errorf("got %v, want errFull", err)
@@ -188,7 +207,7 @@ func TestSpool_KeepsOnlyNewestDeadLetters(t *testing.T) {
 	for range 20 {
 		mustAppend(t, s, "refused")
 		b, _ := s.oldest()
-		if where, err := s.moveToDeadLetter(b); err != nil || where != entryPath(s.deadLetterDir, b.seq) {
+		if where, err := s.moveToDeadLetter(b); err != nil || filepath.Dir(where) != s.deadLetterDir {
 			t.Fatalf("got path %q, %v; want a file in the dead-letter directory", where, err)
 		}
 	}
@@ -198,54 +217,49 @@ func TestSpool_KeepsOnlyNewestDeadLetters(t *testing.T) {
 	}
 }
 
-func TestSpool_CompressesOnlyStartOfLongBody(t *testing.T) {
+func TestSpool_ExpandsBodiesOfAnySize(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<30)
-	body := strings.Repeat("0123456789abcdef", maxCompressedBytes/16+1<<16) + "end"
-	mustAppend(t, s, body)
-	if _, bytes, _ := s.backlog(); bytes < 1<<20 || bytes > 3<<20 {
-		t.Errorf("got %d bytes on disk for a body of %d, want 1 to 3 MiB", bytes, len(body))
-	}
-	if got := drain(t, s); len(got) != 1 || got[0] != body {
-		t.Error("got a different body, want the original")
+	for _, size := range []int64{0, 100_000, maxBufferedBytes, maxBufferedBytes + 1} {
+		want := strings.Repeat("0123456789", int(size/10+1))[:size]
+		for _, declared := range []int64{size, -1} {
+			entry, err := s.append(strings.NewReader(want), declared, "sender")
+			if err != nil {
+				t.Fatal(err)
+			}
+			body, sender := mustExpand(t, s, entry)
+			got, err := io.ReadAll(body)
+			if err != nil || string(got) != want || body.size != size || sender != "sender" {
+				t.Errorf("got %d of %d bytes from %q, %v; want the original %d bytes from the sender",
+					len(got), body.size, sender, err, size)
+			}
+			body.Close()
+		}
 	}
 }
 
-// The first entry is delivered from memory if it is short enough, and the second from its file.
-func TestSpool_OpensBodiesAroundThePlainLimit(t *testing.T) {
-	for _, size := range []int{0, 100_000, maxPlainBytes, maxPlainBytes + 1} {
-		s, want := mustOpen(t, t.TempDir(), 1<<30), strings.Repeat("0123456789", size/10+1)[:size]
-		for i := range 2 {
-			entry, err := s.append(strings.NewReader(want), int64(size), "sender")
-			if err != nil {
-				t.Fatal(err)
-			}
-			if isKept, wantKept := entry.plain != nil, i == 0 && size > 0 && size <= maxPlainBytes; isKept != wantKept {
-				t.Errorf("entry %d of %d bytes: got a plain copy %t, want %t", i, size, isKept, wantKept)
-			}
-			body, err := s.open(entry)
-			if err != nil {
-				t.Fatal(err)
-			}
-			got, err := io.ReadAll(body)
-			if err = errors.Join(err, body.Close()); err != nil || string(got) != want || body.size != int64(size) ||
-				body.unverifiedSender != "sender" {
-				t.Errorf("entry %d: got %d of %d bytes from %q, %v; want the original %d bytes from the sender",
-					i, len(got), body.size, body.unverifiedSender, err, size)
-			}
+func TestSpool_StalledSendersDoNotBlockOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := mustOpen(t, t.TempDir(), 1<<20)
+		for range maxWideEncoders + 1 {
+			stalled, sender := io.Pipe()
+			defer sender.CloseWithError(io.ErrUnexpectedEOF)
+			go s.append(stalled, -1, "")
 		}
-	}
+		synctest.Wait()
+		mustAppend(t, s, "1")
+		if got := drain(t, s); !slices.Equal(got, []string{"1"}) {
+			t.Errorf("got bodies %q, want 1", got)
+		}
+	})
 }
 
 // The HTTP transport may go on reading a request's body after an early response.
 func TestSpool_ClosedBodyDoesNotExposeRecycledMemory(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
-	mustAppend(t, s, "from memory", "from a file")
+	mustAppend(t, s, "first", "second")
 	for range 2 {
 		entry, _ := s.oldest()
-		body, err := s.open(entry)
-		if err != nil {
-			t.Fatal(err)
-		}
+		body, _ := mustExpand(t, s, entry)
 		if err := errors.Join(body.Close(), body.Close(), s.remove(entry)); err != nil {
 			t.Fatal(err)
 		}
@@ -256,17 +270,6 @@ func TestSpool_ClosedBodyDoesNotExposeRecycledMemory(t *testing.T) {
 	mustAppend(t, s, "a", "b")
 	if got, want := drain(t, s), []string{"a", "b"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
-	}
-}
-
-func TestSpool_CompressesLessOfBodyOfUnknownLength(t *testing.T) {
-	s := mustOpen(t, t.TempDir(), 1<<30)
-	body := strings.Repeat("x", maxCompressedBytesUnsized+1<<20)
-	if entry, err := s.append(strings.NewReader(body), -1, ""); err != nil || entry.bytes>>20 != 1 {
-		t.Errorf("got %d bytes on disk and error %v, want just over 1 MiB", entry.bytes, err)
-	}
-	if got := drain(t, s); len(got) != 1 || got[0] != body {
-		t.Error("got a different body, want the original")
 	}
 }
 
