@@ -30,7 +30,7 @@ const (
 	maxRequestsInFlight = 256
 	// maxConnsPerServer limits the connections, active or idle, to one MP server.
 	maxConnsPerServer = 8
-	// maxResponseBytes limits the size of a response body. It is enough for a listing page of 5,000 keys.
+	// maxResponseBytes limits a response that is held in memory. It is enough for a listing page of 5,000 keys.
 	maxResponseBytes = 16 << 20
 	// maxDetailBytes limits how much of a server's response is quoted in an error message.
 	maxDetailBytes = 300
@@ -135,10 +135,17 @@ func (r response) notExpectedJSON() error {
 	return errorf(BadAnswer, "the server responded with %d, but not with the expected JSON: %s", r.status, r.detail())
 }
 
-// roundTrip sends a request and returns the response. Every request to an MP server passes through it.
-// The path must already be escaped. A body that is not nil is sent as JSON.
+// roundTrip sends a request and returns the response. The path must already be escaped. A body that is not nil is sent
+// as JSON.
 func (c *Client) roundTrip(ctx context.Context, server directory.Server, method, path string, query url.Values,
 	body any) (response, error) {
+	return c.stream(ctx, server, method, path, query, body, nil)
+}
+
+// stream is like roundTrip, but passes the body of a 200 response to read, unless that is nil. Every request to an MP
+// server passes through it.
+func (c *Client) stream(ctx context.Context, server directory.Server, method, path string, query url.Values,
+	body any, read func(io.Reader) error) (response, error) {
 	if err := c.checkAllowed(server, method); err != nil {
 		return response{}, err
 	}
@@ -159,7 +166,12 @@ func (c *Client) roundTrip(ctx context.Context, server directory.Server, method,
 		return response{}, transportError(ctx, err)
 	}
 	defer resp.Body.Close()
-	content, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes+1))
+	var content []byte
+	if read != nil && resp.StatusCode == http.StatusOK {
+		err = read(resp.Body)
+	} else {
+		content, err = io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes+1))
+	}
 	if err != nil {
 		return response{}, transportError(ctx, err)
 	}

@@ -18,20 +18,14 @@ const (
 )
 
 // ReadL1Counters returns the counters of a server's L1, in total and for one tenant.
-func ReadL1Counters(ctx context.Context, c *Client, server directory.Server, salt string) (plan.L1Counters, error) {
+func ReadL1Counters(
+	ctx context.Context, client *Client, server directory.Server, salt string,
+) (plan.L1Counters, error) {
 	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)
 	defer cancel()
-	text, _, err := c.Metrics(ctx, server)
-	if err != nil {
-		return plan.L1Counters{}, err
-	}
-	return parseL1Counters(text, salt)
-}
-
-func parseL1Counters(text []byte, salt string) (plan.L1Counters, error) {
 	var c plan.L1Counters
 	var exported bool
-	for line := range bytes.Lines(text) {
+	_, err := client.Metrics(ctx, server, func(line []byte) error {
 		name := line[:max(bytes.IndexAny(line, "{ \t"), 0)]
 		var total, tenant *int64
 		switch string(name) {
@@ -42,16 +36,20 @@ func parseL1Counters(text []byte, salt string) (plan.L1Counters, error) {
 		case DroppedEventsMetric:
 			total, exported = &c.DroppedEvents, true
 		default:
-			continue
+			return nil
 		}
 		label, value, ok := ParseSample(string(line[len(name):]), "cache_salt")
 		if !ok {
-			return plan.L1Counters{}, errorf(BadAnswer, "/metrics has an invalid sample of %s", name)
+			return errorf(BadAnswer, "/metrics has an invalid sample of %s", name)
 		}
 		addCount(total, int64(value))
 		if tenant != nil && label == salt {
 			addCount(tenant, int64(value))
 		}
+		return nil
+	})
+	if err != nil {
+		return plan.L1Counters{}, err
 	}
 	if !exported {
 		return plan.L1Counters{}, errorf(Refused, "/metrics lacks LMCache's counters")

@@ -1,8 +1,10 @@
 package client
 
 import (
+	"bufio"
 	"context"
 	"errors"
+	"io"
 	"net/http"
 	"strconv"
 	"strings"
@@ -11,25 +13,51 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// Metrics returns a server's GET /metrics, and the time of the response by the server's clock, which is zero if
-// unknown. An error is an *Error with a short cause for display, such as "connection refused".
-func (c *Client) Metrics(ctx context.Context, server directory.Server) (text []byte, serverTime time.Time, err error) {
-	resp, err := c.roundTrip(ctx, server, http.MethodGet, "/metrics", nil, nil)
+// A server's metrics grow by 1 to 2 KB for each cache salt that it has seen, so they are read as a stream.
+const (
+	maxMetricsBytes     = 512 << 20
+	maxMetricsLineBytes = 1 << 20
+)
+
+// Metrics calls visit with each line of a server's GET /metrics, which is valid only during the call. It returns the
+// time of the response by the server's clock, which is zero if unknown. An error either comes from visit, or is an
+// *Error with a short cause for display, such as "connection refused".
+func (c *Client) Metrics(ctx context.Context, server directory.Server, visit func([]byte) error) (time.Time, error) {
+	var invalid error
+	resp, err := c.stream(ctx, server, http.MethodGet, "/metrics", nil, nil, func(body io.Reader) (err error) {
+		invalid, err = visitLines(body, visit)
+		return err
+	})
 	if requestErr, ok := errors.AsType[*Error](err); ok {
-		return nil, time.Time{}, &Error{Failure: requestErr.Failure, Why: portFailure(ctx, err).PortError}
+		return time.Time{}, &Error{Failure: requestErr.Failure, Why: portFailure(ctx, err).PortError}
 	}
 	switch {
 	case err != nil:
-		return nil, time.Time{}, errorf(Unreachable, "%v", err)
+		return time.Time{}, errorf(Unreachable, "%v", err)
 	case resp.rejectsKey():
-		return nil, time.Time{}, errorf(Refused, "the server rejects the API key")
+		return time.Time{}, errorf(Refused, "the server rejects the API key")
 	case resp.status == http.StatusUnauthorized || resp.status == http.StatusForbidden:
-		return nil, time.Time{}, errorf(Refused, "%s", proxyFailure(resp.status).PortError)
+		return time.Time{}, errorf(Refused, "%s", proxyFailure(resp.status).PortError)
 	case resp.status != http.StatusOK:
-		return nil, time.Time{}, errorf(Refused, "GET /metrics returned %d %s", resp.status,
-			http.StatusText(resp.status))
+		return time.Time{}, errorf(Refused, "GET /metrics returned %d %s", resp.status, http.StatusText(resp.status))
 	}
-	return resp.body, resp.serverTime(), nil
+	return resp.serverTime(), invalid
+}
+
+// visitLines calls visit with each line of a body. It tells invalid content from a failure to read.
+func visitLines(body io.Reader, visit func([]byte) error) (invalid, readErr error) {
+	lines, size := bufio.NewScanner(body), 0
+	lines.Buffer(make([]byte, 32<<10), maxMetricsLineBytes)
+	for invalid == nil && lines.Scan() {
+		if size += len(lines.Bytes()) + 1; size > maxMetricsBytes {
+			return errorf(BadAnswer, "/metrics exceeds the limit of %d bytes", maxMetricsBytes), nil
+		}
+		invalid = visit(lines.Bytes())
+	}
+	if errors.Is(lines.Err(), bufio.ErrTooLong) {
+		return errorf(BadAnswer, "a line of /metrics exceeds the limit of %d bytes", maxMetricsLineBytes), nil
+	}
+	return invalid, lines.Err()
 }
 
 // maxCounter is the largest value that a float64 counts exactly.

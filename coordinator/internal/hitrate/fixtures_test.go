@@ -2,6 +2,7 @@ package hitrate
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -130,7 +131,7 @@ func (f *fixture) AskLeader(ctx context.Context, path string, body []byte) ([]by
 	return f.AskMember(ctx, fmt.Sprint(leader), path, body)
 }
 
-func (f *fixture) scrape(ctx context.Context, server directory.Server) ([]byte, time.Time, error) {
+func (f *fixture) scrape(ctx context.Context, server directory.Server, visit func([]byte) error) (time.Time, error) {
 	var s *fakeServer
 	var renderTime time.Duration
 	f.locked(func() {
@@ -140,19 +141,37 @@ func (f *fixture) scrape(ctx context.Context, server directory.Server) ([]byte, 
 		}
 	})
 	if s == nil {
-		return nil, time.Time{}, errors.New("no longer registered")
+		return time.Time{}, errors.New("no longer registered")
 	}
 	if renderTime > 0 && !backoff.Sleep(ctx, renderTime) {
-		return nil, time.Time{}, &client.Error{Failure: client.NoAnswer, Why: "timed out"}
+		return time.Time{}, &client.Error{Failure: client.NoAnswer, Why: "timed out"}
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return fmt.Appendf(nil, "%s %d\n%s 1\n%s %d\n"+
+	text := fmt.Appendf(nil, "%s %d\n%s 1\n%s %d\n"+
 		"lmcache_mp_lookup_requested_tokens_total{model_name=\"m\"} %d\n"+
 		"lmcache_mp_lookup_hit_l2_tokens_total{model_name=\"m\"} 0\n"+
 		"lmcache_mp_lookup_hit_l1_tokens_total{model_name=\"m\"} %d\n",
 		startTimeMetric, s.started.Unix(), writesMetric, loadsMetric, s.loadedKeys, s.requested, s.hit,
-	), time.Now(), s.failure
+	)
+	return time.Now(), cmp.Or(s.failure, visitLines(text, visit))
+}
+
+func visitLines(text []byte, visit func([]byte) error) error {
+	for line := range bytes.Lines(text) {
+		if err := visit(line); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func parseReading(text []byte, now time.Time) (reading, error) {
+	parser := newReadingParser()
+	if err := visitLines(text, parser.addLine); err != nil {
+		return reading{}, err
+	}
+	return parser.finish(now)
 }
 
 // start starts a new process of a server, and registers it.

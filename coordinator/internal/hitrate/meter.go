@@ -37,9 +37,9 @@ type Cluster interface {
 type Options struct {
 	Cluster   Cluster
 	Directory *directory.Directory
-	// Scrape returns a server's GET /metrics, and the server's time, which is zero if unknown. It is nil if
-	// scrapes are turned off.
-	Scrape func(context.Context, directory.Server) (text []byte, serverTime time.Time, err error)
+	// Scrape passes each line of a server's GET /metrics to visit, and returns the server's time, which is zero if
+	// unknown. It is nil if scrapes are turned off.
+	Scrape func(ctx context.Context, server directory.Server, visit func([]byte) error) (serverTime time.Time, err error)
 	// MarkIncomplete is called when a scrape shows that a server's event queue has overflowed. That leaves no gap in
 	// its reports, so nothing else notices the loss.
 	MarkIncomplete func(ctx context.Context, server string) error

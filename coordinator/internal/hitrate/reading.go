@@ -90,55 +90,68 @@ func tokenField(t *figures.Tokens, metric []byte) *uint64 {
 var errNoMetrics = errors.New("/metrics has no LMCache metrics; the server may be running with --disable-metrics, " +
 	"--disable-observability or --otlp-endpoint")
 
-// parseReading extracts the counters from a response in the Prometheus text format. now is the server's time, or zero.
-// Most of a response is histograms, so only the lines with a wanted name are parsed.
-func parseReading(text []byte, now time.Time) (reading, error) {
-	r := reading{models: byModel{}, serverTime: now}
-	var fromLMCache, hasWrites bool
-	var samples figures.Tokens
-	for line := range bytes.Lines(text) {
-		line = bytes.TrimSpace(line)
-		nameEnd := bytes.IndexAny(line, "{ \t")
-		if nameEnd < 0 {
-			continue
-		}
-		name := line[:nameEnd]
-		fromLMCache = fromLMCache || bytes.HasPrefix(name, []byte(lmcachePrefix))
-		hasWrites = hasWrites || string(name) == writesMetric
-		var tokens figures.Tokens
-		field, counter := tokenField(&tokens, name), cmp.Or(r.l2Stores.field(name), r.outcomes.field(name, line))
-		if string(name) == client.DroppedEventsMetric {
-			counter = &r.droppedEvents
-		}
-		if field == nil && counter == nil && string(name) != loadsMetric && string(name) != startTimeMetric {
-			continue
-		}
-		model, value, ok := client.ParseSample(string(line[nameEnd:]), "model_name")
-		switch {
-		case !ok:
-			return reading{}, fmt.Errorf("/metrics has an invalid sample of %s", name)
-		case field != nil:
-			*field = uint64(value)
-			*tokenField(&samples, name)++
-			r.models.add(modelLabel(model), tokens)
-		case counter != nil:
-			*counter += int64(value)
-			if counter == &r.l2Stores.completedRequests && bytes.Contains(line, []byte(`l2_name="p2p"`)) {
-				r.l2Stores.peerRequests += int64(value)
-			}
-		case string(name) == loadsMetric:
-			r.loadedKeys += uint64(value)
-		default:
-			r.started = value
-		}
+// readingParser extracts the counters from a response in the Prometheus text format, line by line.
+type readingParser struct {
+	reading                reading
+	fromLMCache, hasWrites bool
+	samples                figures.Tokens
+	bytes                  int
+}
+
+func newReadingParser() *readingParser { return &readingParser{reading: reading{models: byModel{}}} }
+
+// addLine parses a line if it has a wanted name. Most lines belong to histograms.
+func (p *readingParser) addLine(line []byte) error {
+	r := &p.reading
+	p.bytes += len(line) + 1
+	line = bytes.TrimSpace(line)
+	nameEnd := bytes.IndexAny(line, "{ \t")
+	if nameEnd < 0 {
+		return nil
 	}
-	if !fromLMCache {
+	name := line[:nameEnd]
+	p.fromLMCache = p.fromLMCache || bytes.HasPrefix(name, []byte(lmcachePrefix))
+	p.hasWrites = p.hasWrites || string(name) == writesMetric
+	var tokens figures.Tokens
+	field, counter := tokenField(&tokens, name), cmp.Or(r.l2Stores.field(name), r.outcomes.field(name, line))
+	if string(name) == client.DroppedEventsMetric {
+		counter = &r.droppedEvents
+	}
+	if field == nil && counter == nil && string(name) != loadsMetric && string(name) != startTimeMetric {
+		return nil
+	}
+	model, value, ok := client.ParseSample(string(line[nameEnd:]), "model_name")
+	switch {
+	case !ok:
+		return fmt.Errorf("/metrics has an invalid sample of %s", name)
+	case field != nil:
+		*field = uint64(value)
+		*tokenField(&p.samples, name)++
+		r.models.add(modelLabel(model), tokens)
+	case counter != nil:
+		*counter += int64(value)
+		if counter == &r.l2Stores.completedRequests && bytes.Contains(line, []byte(`l2_name="p2p"`)) {
+			r.l2Stores.peerRequests += int64(value)
+		}
+	case string(name) == loadsMetric:
+		r.loadedKeys += uint64(value)
+	default:
+		r.started = value
+	}
+	return nil
+}
+
+// finish returns the reading. now is the server's time, or zero.
+func (p *readingParser) finish(now time.Time) (reading, error) {
+	r := p.reading
+	r.serverTime = now
+	if !p.fromLMCache {
 		return reading{}, errNoMetrics
 	}
 
-	r.dropIncompleteRates(samples)
+	r.dropIncompleteRates(p.samples)
 	// A counter is absent until it first increases. Hits in L2 without any load mean that it has another name.
-	r.countsLoads = hasWrites
+	r.countsLoads = p.hasWrites
 	for model, tokens := range r.models {
 		r.countsLoads = r.countsLoads && (r.loadedKeys > 0 || tokens.HitL2 == 0)
 		if byTier := tokens.HitL1 + tokens.HitL2; byTier > 0 { // A scrape can fall between the counters' updates.

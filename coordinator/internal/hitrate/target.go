@@ -61,10 +61,11 @@ func (l *leadership) runScrape(ctx context.Context, id string, s *scrape) {
 	s.stores = l.watcher.take(id)
 	server, _ := l.opts.Directory.Server(id) // The address may have changed since the round began.
 	s.began = time.Now()
-	text, serverTime, err := l.opts.Scrape(ctx, server)
-	s.ended, s.responseBytes = time.Now(), len(text)
+	parser := newReadingParser()
+	serverTime, err := l.opts.Scrape(ctx, server, parser.addLine)
+	s.ended, s.responseBytes = time.Now(), parser.bytes
 	if s.err = err; err == nil {
-		s.reading, s.err = parseReading(text, serverTime)
+		s.reading, s.err = parser.finish(serverTime)
 		l.reportOverflow(ctx, id, &s.reading)
 	}
 }
