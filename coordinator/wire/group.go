@@ -139,26 +139,26 @@ func (g *chunkGrouper) addKey(family int32, rank int, hash []byte, size int64) *
 	}
 }
 
-// predictNext returns the chunk that follows the most recently added one, if the quoted hash at body[i:] is that
-// chunk's hash, and otherwise nil. The prediction nearly always holds, because every rank lists the same chunks in
-// the same order. A match saves decoding the hash and looking it up.
-func (g *chunkGrouper) predictNext(body []byte, i int) (hash []byte, c *groupedChunk) {
-	if g.lastChunk+1 >= len(g.chunks) {
-		return nil, nil
+// predict returns the most recently added chunk or the one after it, if the quoted hash at body[i:] is that chunk's
+// hash, and otherwise nil. The prediction nearly always holds, because a batch lists either the ranks of a chunk
+// together, or the same chunks in the same order for every rank. A match saves decoding the hash and looking it up.
+func (g *chunkGrouper) predict(body []byte, i int) (hash []byte, c *groupedChunk) {
+	for index := min(g.lastChunk+1, len(g.chunks)-1); index >= g.lastChunk; index-- {
+		c = &g.chunks[index]
+		width := g.families[c.family].Width
+		n := 2 + 2*width // the hexadecimal digits and their quotes
+		if earlier := c.hashTextOffset; earlier > 0 && bytes.HasPrefix(body[i:], body[earlier:earlier+n]) {
+			return g.hashes[c.hashOffset:][:width], c
+		}
 	}
-	c = &g.chunks[g.lastChunk+1]
-	width := g.families[c.family].Width
-	n := 2 + 2*width // the hexadecimal digits and their quotes
-	earlier := c.hashTextOffset
-	if earlier == 0 || len(body)-i < n || string(body[i:i+n]) != string(body[earlier:earlier+n]) {
-		return nil, nil
-	}
-	return g.hashes[c.hashOffset:][:width], c
+	return nil, nil
 }
 
-// addPredictedKey adds a key of the chunk that predictNext returned, without a hash table lookup.
+// addPredictedKey adds a key of the chunk that predict returned, without a hash table lookup.
 func (g *chunkGrouper) addPredictedKey(c *groupedChunk, rank int, size int64) {
-	g.lastChunk++
+	if c != &g.chunks[g.lastChunk] {
+		g.lastChunk++
+	}
 	g.mergeRank(c, rank, g.keyValue(size))
 }
 

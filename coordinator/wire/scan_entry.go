@@ -21,7 +21,7 @@ type entryList struct {
 type entry struct {
 	hash      []byte
 	hashText  int           // offset of the quoted hash; 0 unless it consists of plain digits
-	predicted *groupedChunk // the chunk with this hash, if it follows the previous entry's chunk
+	predicted *groupedChunk // the chunk with this hash, if it is the previous entry's chunk or the next one
 	size      int64
 	offset    int64
 	tokens    tokenArray
@@ -40,15 +40,20 @@ func (s *scanner) scanEntries(i int, list *entryList) (next int, ok bool) {
 	})
 }
 
-// scanEntry parses an entry into e and returns its layout. It first tries the layout of the previous entry, and then
-// the one that followed that layout the last time.
+// scanEntry parses an entry into e and returns its layout. Stores list the keys rank by rank, so that a layout repeats,
+// and accesses chunk by chunk, so that the layouts take turns. It first tries whichever happened the last time.
 func (s *scanner) scanEntry(i int, g *chunkGrouper, e *entry) (l *layout, next int, ok bool) {
 	previous := s.layouts.current
 	if previous != nil {
-		if next, ok = s.matchLayout(i, previous, g, e); ok {
-			return previous, next, true
+		likely, other := previous, previous.successor
+		if previous.alternates {
+			likely, other = other, likely
 		}
-		if l = previous.successor; l != nil {
+		if next, ok = s.matchLayout(i, likely, g, e); ok {
+			s.layouts.current = likely
+			return likely, next, true
+		}
+		if l = other; l != nil {
 			next, ok = s.matchLayout(i, l, g, e)
 		}
 	}
@@ -59,7 +64,9 @@ func (s *scanner) scanEntry(i int, g *chunkGrouper, e *entry) (l *layout, next i
 		next, ok = s.matchLayout(i, l, g, e)
 	}
 	if previous != nil {
-		previous.successor = l
+		if previous.alternates = l != previous; previous.alternates {
+			previous.successor = l
+		}
 	}
 	s.layouts.current = l
 	return l, next, ok
@@ -69,19 +76,28 @@ func (s *scanner) scanEntry(i int, g *chunkGrouper, e *entry) (l *layout, next i
 // invalid value.
 func (s *scanner) matchLayout(i int, l *layout, g *chunkGrouper, e *entry) (next int, ok bool) {
 	*e = entry{offset: -1}
-	for _, part := range l.parts {
+	afterHash := 0 // set if the hash is the first value
+	for n := range l.parts {
+		part := &l.parts[n]
 		if !bytes.HasPrefix(s.body[i:], part.text) {
 			return i, false
 		}
 		i = rest.Blanks(s.body, i+len(part.text))
 		switch part.slot {
 		case slotHash:
-			if e.hash, e.predicted = g.predictNext(s.body, i); e.predicted != nil {
+			if e.hash, e.predicted = g.predict(s.body, i); e.predicted != nil {
 				i, ok = rest.Blanks(s.body, i+2+2*len(e.hash)), true
 			} else {
 				e.hash, e.hashText, i, ok = s.scanHash(i)
 			}
 			ok = ok && len(e.hash) == l.family.Width
+			if ok && n == 0 {
+				if l.tail.text != nil && bytes.HasPrefix(s.body[i:], l.tail.text) {
+					e.size, e.offset = l.tail.size, l.tail.offset
+					return rest.Blanks(s.body, i+len(l.tail.text)), true
+				}
+				afterHash = i
+			}
 		case slotSize:
 			e.size, i, ok = s.scanInt(i, &entryFields[entrySize])
 		case slotOffset:
@@ -103,6 +119,9 @@ func (s *scanner) matchLayout(i int, l *layout, g *chunkGrouper, e *entry) (next
 		if !ok {
 			return i, false
 		}
+	}
+	if afterHash > 0 && e.tokens == (tokenArray{}) {
+		l.tail = entryTail{text: s.body[afterHash:i], size: e.size, offset: e.offset}
 	}
 	return i, true
 }

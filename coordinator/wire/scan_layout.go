@@ -41,9 +41,19 @@ type layout struct {
 
 	// successor is the layout of the entry that last followed a run of entries with this one.
 	successor *layout
+	// alternates is true if the latest entry with this layout was followed by its successor.
+	alternates bool
+	tail       entryTail
 	// familyIndex is the index of family in the entryList whose ID is listID.
 	listID      int
 	familyIndex int32
+}
+
+// entryTail is the text after the hash in a layout's latest entry without token IDs, and its values. Most events are
+// accesses, which differ only in their hashes.
+type entryTail struct {
+	text         []byte
+	size, offset int64
 }
 
 // layoutPart is fixed text and the value that follows it.
