@@ -38,7 +38,7 @@ func (s *Server) lookup(now time.Time, prompt Prompt, kind loadKind) *Request {
 	s.Advance(now)
 	l := s.startLoad(prompt, kind)
 	r := &Request{server: s, load: l, Stall: l.startsAt.Sub(s.now), L1Chunks: prompt.usableChunks(l.isLocked)}
-	s.admit(l)
+	s.reportByRank(func() { s.admit(l) })
 	r.HitChunks = prompt.usableChunks(l.isLocked)
 	var hits []Part
 	for i, p := range prompt.Parts {
@@ -46,7 +46,7 @@ func (s *Server) lookup(now time.Time, prompt Prompt, kind loadKind) *Request {
 			hits = append(hits, p)
 		}
 	}
-	s.access(s.l1, hits)
+	s.reportByRank(func() { s.access(s.l1, hits) })
 	for i := range prompt.Parts {
 		if !prompt.readsPart(r.HitChunks, i) {
 			s.unlockPart(l, i)
@@ -71,7 +71,7 @@ func (r *Request) end(now time.Time, firstComputed int) (storedTokens int) {
 	r.ended = true
 	s.activeRequests--
 	s.Advance(now)
-	s.unlockLoad(r.load)
+	s.reportByRank(func() { s.unlockLoad(r.load) })
 	storedTokens = s.store(r.load.prompt, firstComputed)
 	for _, t := range s.tiers {
 		s.access(t, r.load.prompt.Parts)

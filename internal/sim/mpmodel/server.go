@@ -57,6 +57,10 @@ type Config struct {
 	NoEvents, NoTokenIDs bool
 	// OnChange, if set, is called after an object has been added to a tier or removed from it.
 	OnChange func(Change)
+
+	// RankByRank reports stores and lookups one rank after the other, as LMCache does. The events are the same without
+	// it, but take fewer batches, and are cheaper to compress and to parse.
+	RankByRank bool
 }
 
 // Change is the addition or removal of an object.

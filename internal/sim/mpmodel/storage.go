@@ -147,14 +147,18 @@ func (s *Server) store(prompt Prompt, first int) (storedTokens int) {
 	if !s.fits(len(fresh)) {
 		return 0
 	}
-	for _, t := range s.tiers {
-		for _, p := range fresh {
-			if t.entries[p.Object] == nil {
-				s.add(t, p, s.cfg.Shard, false)
-			} else if t == s.l2 && s.cfg.ReportsPresentStores {
-				s.reportPresentStore(p)
+	for _, group := range s.splitByRank(fresh) {
+		for _, t := range s.tiers {
+			for _, p := range group {
+				if t.entries[p.Object] == nil {
+					s.add(t, p, s.cfg.Shard, false)
+				} else if t == s.l2 && s.cfg.ReportsPresentStores {
+					s.reportPresentStore(p)
+				}
 			}
 		}
+	}
+	for _, t := range s.tiers {
 		promote(t, fresh)
 	}
 	for i, p := range fresh {

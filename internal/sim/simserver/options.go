@@ -198,6 +198,7 @@ func (o Options) modelConfig() mpmodel.Config {
 		PeerUnlockDelay:  o.PeerUnlockDelay,
 		NoEvents:         o.Flush < 0,
 		NoTokenIDs:       o.NoTokenIDs,
+		RankByRank:       true,
 	}
 	if !o.MemoryOnly {
 		config.Adapter = o.Adapter
