@@ -10,7 +10,9 @@ from typing import Any
 import document_restarts
 import document_routing
 import document_secured
+import document_server
 import document_storage
+import document_traffic
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 RESULTS = os.path.join(ROOT, "docs", "benchmarks.json")
@@ -188,6 +190,10 @@ def page(legs):
                              routing=document_routing.conclusion(legs["routers"]) if "routers" in legs else "")]
     if "secured" in legs:
         sections.append(document_secured.section(legs["secured"], value))
+    if "secured-traces" in legs:
+        sections.append(document_traffic.section(legs["secured-traces"], number))
+    if "server-costs" in legs:
+        sections.append(document_server.section(legs["server-costs"], value))
     if "routers" in legs:
         sections.append(document_routing.routers_section(legs["routers"]))
     if "trace" in legs:

@@ -6,7 +6,6 @@ from typing import Any
 # The parts of the row names in benchmarks.json.
 LOOKUP, QUERY = "POST /lookup", "POST /query"
 DIRECTORY_MATCH, DIRECTORY_LOOKUP = "POST /directory/match", "POST /directory/lookup"
-EVENTS = "POST /events"
 SECURED, PLAINTEXT, LMCACHE = "secured", "plaintext", "LMCache"
 CPU, THROUGHPUT = "CPU time", "throughput"
 
@@ -15,7 +14,6 @@ LABELS = {
     DIRECTORY_MATCH: "`POST /directory/match`",
     DIRECTORY_LOOKUP: "`POST /directory/lookup`",
     LOOKUP: "`POST /lookup` (in-process engines)",
-    EVENTS: "Cache events, three replicas together",
 }
 
 CONCLUSION = """\
@@ -31,8 +29,7 @@ The replicas use the certificates and API tokens that `kvctrld init` creates. LM
 {baseline}
 {tables}
 Lookups go to a single replica over four open HTTP/1.1 connections, in runs that alternate between the systems. They hit prompts of 2,048
-tokens, which MP servers hold for 8 ranks. Cache events come from 64 MP servers with one rank, carry their token IDs, and pass through
-no agent. [Sizing](sizing.md) covers a whole deployment.{busy}
+tokens, which MP servers hold for 8 ranks.{busy}
 
 Command: `make bench LEGS=secured`
 """
@@ -54,7 +51,7 @@ def rows_of(leg: dict[str, Any], measure: str) -> dict[str, tuple[Any, Any]]:
 
 def conclusion(leg: dict[str, Any]) -> str:
     """Returns the item for the summary at the top of the page."""
-    lookups = [pair for work, pair in rows_of(leg, CPU).items() if work != EVENTS]
+    lookups = rows_of(leg, CPU).values()
     overheads = [secured["ours"] / plaintext["ours"] for secured, plaintext in lookups]
     gains = [secured["lmcache"] / secured["ours"] for secured, _ in lookups if secured["lmcache"]]
     lmcache = LMCACHE_CONCLUSION.format(least=min(gains), most=max(gains)) if gains else ""
@@ -64,7 +61,7 @@ def conclusion(leg: dict[str, Any]) -> str:
 def section(leg: dict[str, Any], value: Callable[[float | None, str], str]) -> str:
     """Returns the section. value formats a figure with its unit."""
     tables = ""
-    for measure, heading in ((THROUGHPUT, "Throughput"), (CPU, "Server CPU time per lookup or event")):
+    for measure, heading in ((THROUGHPUT, "Throughput"), (CPU, "Server CPU time per lookup")):
         rows = rows_of(leg, measure)
         if rows:
             tables += f"\n| {heading} | LMCache, plaintext | kvctrl, secured | kvctrl, plaintext |\n|---|---|---|---|\n"

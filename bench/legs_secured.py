@@ -1,6 +1,7 @@
 """Compares LMCache with kvctrl as `kvctrld init` sets it up, with TLS and API tokens, and with kvctrl in plaintext."""
 
 import contextlib
+import os
 import time
 from dataclasses import dataclass
 from typing import Any
@@ -9,10 +10,12 @@ import document_secured as names
 import legs_ingest
 from coordinators import Coordinators
 from legs import Leg, Row
+from processes import GaveUp
 from systems import System
 
 TOKENS = 2048
-ROUNDS, ROUND_SECONDS, INGEST_SECONDS = 8, 1, 10
+ROUNDS, ROUND_SECONDS = 8, 1
+TRACE_REQUESTS = 400
 MAX_CPU_RATIO = 1.35  # of a secured to a plaintext /lookup or /query, whose responses are short
 MAX_BUSY_SHARE = 0.1  # of all cores; above it, throughput depends on the machine's other work
 
@@ -32,17 +35,13 @@ class Total:
 
 
 def secured(leg: Leg) -> list[Row]:
-    """Measures the CPU time of lookups and cache events and, on an idle machine, their throughput."""
-    busy = busy_share()
-    idle = busy < MAX_BUSY_SHARE
-    if not idle:
-        leg.notes.append(f"Other work used {busy:.0%} of the CPU, so throughput is not reported.")
-        print(f"  {leg.notes[-1]}", flush=True)
-    totals = controller_lookups(leg) | coordinator_lookups(leg) | {names.EVENTS: cache_events(leg)}
+    """Measures the CPU time of lookups and, on an idle machine, their throughput."""
+    idle = not note_if_busy(leg)
+    totals = controller_lookups(leg) | coordinator_lookups(leg)
 
     rows = []
     for work, target in ((names.LOOKUP, "P1"), (names.QUERY, "R1"), (names.DIRECTORY_MATCH, "C3"),
-                         (names.DIRECTORY_LOOKUP, "C3"), (names.EVENTS, "C2")):
+                         (names.DIRECTORY_LOOKUP, "C3")):
         total, baseline = totals[work], totals[work].get(names.LMCACHE)
         for setup in (names.SECURED, names.PLAINTEXT):
             rows.append(Row(target, names.row_name(work, setup, names.CPU), "µs", total[setup].cost(),
@@ -54,6 +53,15 @@ def secured(leg: Leg) -> list[Row]:
             ratio = total[names.SECURED].cost() / total[names.PLAINTEXT].cost()
             rows.append(Row.most(target, f"{work}: CPU time, secured to plaintext", "x", ratio, MAX_CPU_RATIO))
     return rows
+
+
+def note_if_busy(leg: Leg) -> bool:
+    """Reports whether the machine has other work, and adds a note to the results if so."""
+    busy = busy_share()
+    if busy >= MAX_BUSY_SHARE:
+        leg.notes.append(f"Other work used {busy:.0%} of the CPU, which inflates all times, and latencies most.")
+        print(f"  {leg.notes[-1]}", flush=True)
+    return busy >= MAX_BUSY_SHARE
 
 
 def busy_share() -> float:
@@ -114,24 +122,21 @@ def alternate(leg: Leg, systems: dict[str, Any], kind: str, **flags: Any) -> dic
     return totals
 
 
-def cache_events(leg: Leg) -> dict[str, Total]:
-    """Runs the load of the mp-reports leg with one rank, against three replicas and against LMCache's coordinator."""
-    new, totals = Coordinators(leg.systems), {}
-    systems = {names.SECURED: new.replicas(3, secured=True), names.PLAINTEXT: new.replicas(3)}
+def secured_traces(leg: Leg) -> list[Row]:
+    """Replays both traces through agents, beside the previous release and LMCache's coordinator."""
+    if not os.environ.get("TRACE") or not os.environ.get("AGENT_TRACE"):
+        raise GaveUp("set TRACE to Mooncake's conversation trace, and AGENT_TRACE to the files of kv-cache-tester")
+    paths = {"chat": os.path.abspath(os.environ["TRACE"]), "coding": os.path.abspath(os.environ["AGENT_TRACE"])}
     if leg.systems.package:
-        systems[names.LMCACHE] = new.lmcache(legs_ingest.LMCACHE_DEFAULT_CHECKPOINT_INTERVAL)
-    flags = {**legs_ingest.LOAD, "ranks": 1, "duration": f"{leg.part_of(INGEST_SECONDS)}s"}
-    for setup, system in systems.items():
-        with running(leg, {setup: system}):
-            if setup != names.LMCACHE:
-                legs_ingest.await_format_level(system)
-            before = system.cpu_seconds()
-            rate, chunks = legs_ingest.measure_throughput(system, flags)
-            events = 2 * chunks  # for L1 and for L2
-            totals[setup] = Total(events, events / rate, (system.cpu_seconds() - before) * 1e6)
-            if setup != names.LMCACHE:
-                legs_ingest.verify_token_ids_kept(system, chunks)
-    return totals
+        paths["lmcache"] = os.path.join(os.path.dirname(leg.systems.package.python), "lmcache")
+    note_if_busy(leg)
+    cases = leg.go("./tests/e2e", "^BenchmarkFleetCapacity$", "-benchtime=1x", "-timeout=1h", f"-fleet-requests={leg.part_of(TRACE_REQUESTS)}",
+                   *(f"-fleet-{name}={path}" for name, path in paths.items()))
+    for path in paths.values():
+        leg.commands[-1] = leg.commands[-1].replace(path, os.path.basename(path))
+    return [Row("C2", case.partition("/")[2], unit, *((None, value) if unit == "lmcache-ms" else (value, None)))
+            for case, figures in cases.items() for unit, value in figures.items()]
 
 
 LEGS = {"secured": secured}
+ALONE = {"secured-traces": secured_traces}

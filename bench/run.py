@@ -25,6 +25,7 @@ import legs_ingest
 import legs_query
 import legs_routers
 import legs_secured
+import legs_server
 import legs_storage
 import legs_trace
 import legs_vllm
@@ -33,7 +34,8 @@ from processes import GaveUp, Ports, end_all
 from systems import Systems
 
 DEFAULT = legs_secured.LEGS | legs.LEGS | legs_coordinator.LEGS | legs_ingest.LEGS | legs_query.LEGS
-KNOWN = DEFAULT | legs_trace.ALONE | legs_routers.ALONE | legs_vllm.ALONE | legs_storage.ALONE | legs.ALONE | legs_before.ALONE
+KNOWN = DEFAULT | legs_secured.ALONE | legs_server.ALONE
+KNOWN |= legs_trace.ALONE | legs_routers.ALONE | legs_vllm.ALONE | legs_storage.ALONE | legs.ALONE | legs_before.ALONE
 
 
 def main():

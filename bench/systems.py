@@ -61,15 +61,6 @@ class System:
         """Returns the anonymous memory of all processes in bytes; the kernel can reclaim file mappings at any time."""
         return sum(status_bytes(controller.process.popen.pid, "RssAnon") for controller in self.controllers)
 
-    def cpu_seconds(self) -> float:
-        """Returns the CPU time that all processes have used so far."""
-        ticks = 0
-        for controller in self.controllers:
-            with open(f"/proc/{controller.process.popen.pid}/stat") as f:
-                user, system = f.read().rpartition(")")[2].split()[11:13]
-            ticks += int(user) + int(system)
-        return ticks / os.sysconf("SC_CLK_TCK")
-
     def sizes(self):
         """Returns the size of memory, log and snapshots of all replicas, in MB."""
         log = snapshots = 0

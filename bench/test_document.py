@@ -49,10 +49,10 @@ class SecuredTest(unittest.TestCase):
         names = document_secured
         return {"rows": [asdict(Row("P1", names.row_name(work, setup, measure), "µs" if measure == names.CPU else "/s", ours, lmcache))
                          for measure in measures
-                         for work, secured, lmcache in ((names.LOOKUP, 60, 600), (names.QUERY, 70, None), (names.EVENTS, 200, 400))
+                         for work, secured, lmcache in ((names.LOOKUP, 60, 600), (names.QUERY, 70, None))
                          for setup, ours in ((names.SECURED, secured), (names.PLAINTEXT, 50))]}
 
-    def test_conclusion_covers_only_lookups(self) -> None:
+    def test_conclusion_gives_the_range_of_lookups(self) -> None:
         conclusion = document_secured.conclusion(self.leg(document_secured.CPU))
         self.assertIn("1.2 to 1.4 times the CPU time", conclusion)
         self.assertIn("10 to 10 times as much", conclusion)

@@ -51,46 +51,6 @@ func cpuTimeOf(t testing.TB, pids ...int) time.Duration {
 	return used
 }
 
-// BenchmarkAgentCPU sends batches of 100 new chunks with their token IDs through a secured agent. In steady, each batch
-// is committed before the next one arrives. In outage, the replica is paused while the batches of a round arrive. The
-// replica runs the previous release, with which both agents must work.
-func BenchmarkAgentCPU(b *testing.B) {
-	const chunksPerBatch = 100
-	for _, c := range []struct {
-		name           string
-		ranks, batches int
-	}{{"steady", 1, 20}, {"steady", 8, 5}, {"outage", 1, 20}} {
-		b.Run(fmt.Sprintf("%s/ranks=%d", c.name, c.ranks), func(b *testing.B) {
-			secured := newSecurity(b)
-			r := Start(b, Options{Binary: Released(b, previousRelease), Coordinator: true, security: secured})
-			random, placements := rand.New(rand.NewPCG(1, 2)), 0
-			start := func(id, binary string) workload {
-				agent := newAgentProcess(b, r.URL(""), secured.agentEnv...)
-				agent.binary = binary
-				agent.start()
-				server := startReporter(b, simserver.Options{ID: id, Coordinators: []string{agent.url}, Ranks: c.ranks})
-				return workload{pid: agent.proc.cmd.Process.Pid, round: func() {
-					if c.name == "outage" {
-						r.Pause()
-					}
-					for range c.batches {
-						server.Store(randomPrompt(random, chunksPerBatch*tokensPerChunk))
-						placements += c.ranks * chunksPerBatch
-						server.Report(b.Context())
-						if c.name == "steady" {
-							awaitPlacements(b, r, placements)
-						}
-					}
-					r.Resume()
-					awaitPlacements(b, r, placements)
-				}}
-			}
-			compareCPU(b, "chunk", c.batches*chunksPerBatch,
-				start("current", Binary(b)), start("previous", Released(b, previousRelease)))
-		})
-	}
-}
-
 // BenchmarkDirectoryCPU looks up cached prompts of 2,048 tokens over four connections. Each prompt is on two of eight
 // MP servers. Both releases must send the same responses.
 func BenchmarkDirectoryCPU(b *testing.B) {

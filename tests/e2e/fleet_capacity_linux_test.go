@@ -1,92 +1,225 @@
 package e2e
 
 import (
+	"cmp"
+	"flag"
 	"fmt"
 	"runtime/debug"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/internal/sim/trace"
 )
 
-// maxCostGrowth limits the CPU time per chunk in a fleet of ten times the size.
-const maxCostGrowth = 1.5
+var (
+	fleetCoding   = flag.String("fleet-coding", "", "files of kv-cache-tester's trace, for BenchmarkFleetCapacity")
+	fleetChat     = flag.String("fleet-chat", "", "file of Mooncake's conversation trace, for BenchmarkFleetCapacity")
+	fleetRequests = flag.Int("fleet-requests", 400, "requests that BenchmarkFleetCapacity takes from each trace")
+	fleetLMCache  = flag.String("fleet-lmcache", "", "the program lmcache, to include its coordinator")
+)
 
-// BenchmarkFleetCapacity runs the load of BenchmarkFleetAtRealSize against the recommended deployment: three secured
-// replicas, and an agent for each MP server. It measures 4 servers, and then 40 servers with ten times as many chunks,
-// which -fleet-chunks sets. Run it with -benchtime 1x.
+const (
+	// smallFleet gives each replica one agent.
+	smallFleet = 3
+	// maxCostGrowth limits the CPU time per request in a fleet of ten times the size.
+	maxCostGrowth = 1.5
+)
+
+// BenchmarkFleetCapacity replays request traces against the recommended deployment, with evictions and a router. All
+// costs are per request, and include the work that the processes do when idle. Run it with -benchtime 1x.
 func BenchmarkFleetCapacity(b *testing.B) {
 	defer debug.SetGCPercent(debug.SetGCPercent(400)) // See BenchmarkFleetAtRealSize.
-	var costs []time.Duration
-	for _, servers := range []int{4, 40} {
-		b.Run(fmt.Sprint("servers=", servers), func(b *testing.B) {
-			costs = append(costs, measureCapacity(b, servers, *fleetChunks*servers/40))
+	b.Run("short", func(b *testing.B) {
+		compareWithRelease(b, shapeOf(readTrace(b, ""), 2**fleetRequests, smallFleet, 1))
+	})
+	for _, c := range []struct{ name, files string }{{"coding", *fleetCoding}, {"chat", *fleetChat}} {
+		b.Run(c.name, func(b *testing.B) {
+			if c.files == "" {
+				b.Skipf("set -fleet-%s", c.name)
+			}
+			source := readTrace(b, c.files)
+			for _, ranks := range []int{8, 1} {
+				b.Run(fmt.Sprint("ranks=", ranks), func(b *testing.B) {
+					compareWithRelease(b, shapeOf(source, *fleetRequests, smallFleet, ranks))
+				})
+			}
+			shape := shapeOf(source, *fleetRequests, smallFleet, 8)
+			b.Run("latency", func(b *testing.B) { measureQueryLatency(b, shape) })
+			b.Run("lmcache", func(b *testing.B) { compareWithLMCache(b, shapeOf(source, *fleetRequests/25+1, 1, 8)) })
+			if c.name == "coding" { // Its sample has too few conversations for a large fleet.
+				return
+			}
+			b.Run("kv-events", func(b *testing.B) {
+				shape.kvEvents = true
+				measureAlone(b, shape)
+			})
+			b.Run("growth", func(b *testing.B) { measureGrowth(b, source) })
 		})
-	}
-	if len(costs) == 2 && costs[1].Seconds() > maxCostGrowth*costs[0].Seconds() {
-		b.Errorf("a chunk costs %v in the large fleet, want at most %.1f times %v", costs[1], maxCostGrowth, costs[0])
 	}
 }
 
-// measureCapacity returns the CPU time per new chunk of the busiest replica. The router uses only the leader, which is
-// the worst case.
-func measureCapacity(b *testing.B, servers, chunks int) time.Duration {
-	const chunksPerReport = 100 // for each server
-	secured := newSecurity(b)
-	c := StartCluster(b, 3, ClusterOptions{Coordinator: true, security: secured,
-		Args: []string{"--health-check-interval", "60", "--raft-multiplier", "5"}})
-	endpoints := map[*Replica][]string{}
-	for _, r := range c.LeaderLast() { // The replicas share an address, so each needs its own ports for KV events.
-		var mapFile string
-		mapFile, endpoints[r] = writeEventsMap(b, servers)
-		r.Terminate()
-		r.Restart(slices.Concat(r.opts.Args, []string{"--kv-events-map", mapFile})...)
+func shapeOf(source *trace.Trace, requests, servers, ranks int) fleetShape {
+	return fleetShape{servers: servers, ranks: ranks, requests: sampleRequests(source, requests, servers)}
+}
+
+// costs holds resource usage by the unit with which the benchmark reports it.
+type costs map[string]float64
+
+func (c costs) report(b *testing.B, prefix string) {
+	b.ReportMetric(0, "ns/op")
+	for unit, value := range c {
+		b.ReportMetric(value, prefix+unit)
 	}
-	leader, followers := c.Roles()
-	router := countEvents(b, endpoints[leader])
-	var agents []int
-	f := startChatFleetWith(b, servers, leader, func(_ int, o *simserver.Options) {
-		agent := newAgentProcess(b, c.urls(), secured.agentEnv...)
-		agent.start()
-		agents = append(agents, agent.proc.cmd.Process.Pid)
-		o.Coordinators, o.Key, o.MemoryOnly = []string{agent.url}, securedAPIKey, false
-		o.Heartbeat, o.PeerDiscovery = 0, 0 // LMCache's defaults
-		o.Flush = time.Hour                 // The size of a report must not depend on the machine's speed.
+}
+
+// usage returns what the deployment has used since it started.
+func (d *deployment) usage() costs {
+	stats := d.Stats()
+	used := costs{"sent-kB": float64(d.link.sent.Load()) / 1e3, "events": float64(stats.Entries),
+		"evicted-keys": float64(stats.Evicted)}
+	for _, r := range d.replicas {
+		used["replicas-ms"] += processCPU(d.t, r).Seconds() * 1e3
+	}
+	for _, a := range d.agents {
+		used["agent-ms"] += cpuTimeOf(d.t, a.proc.cmd.Process.Pid).Seconds() * 1e3
+	}
+	return used
+}
+
+// measure replays a part of the deployment's requests, then sends their queries, and adds the costs to total.
+func (d *deployment) measure(part []tracedRequest, total costs) {
+	n := float64(len(d.requests))
+	before, began := d.usage(), time.Now()
+	d.replay(part)
+	d.settle()
+	after, took := d.usage(), time.Since(began)
+	for unit := range after {
+		total[unit] += (after[unit] - before[unit]) / n
+	}
+	inParallel(part, func(i int, r tracedRequest) { d.query(i, r) })
+	queried, began := d.usage(), time.Now()
+	total["query-ms"] += (queried["replicas-ms"] - after["replicas-ms"]) / n
+
+	// The slower the replay, the more of the replicas' time goes to heartbeats and other periodic work.
+	time.Sleep(took / 4)
+	idleRate := (d.usage()["replicas-ms"] - queried["replicas-ms"]) / time.Since(began).Seconds()
+	total["replicas-idle-ms"] += idleRate * took.Seconds() / n
+	for _, r := range part {
+		total["tokens"] += float64(r.tokens()) / n
+	}
+}
+
+// applyTime returns the milliseconds per request in the serial apply loop. Its metric includes waits for a core, so the
+// fastest replica is the most accurate.
+func (d *deployment) applyTime() float64 {
+	var seconds []float64
+	for _, r := range d.replicas {
+		seconds = append(seconds,
+			metricOf(d.t, r, `lmcache_coordinator_ingest_batch_apply_time_seconds_total{consumer="KeyDirectory"}`))
+	}
+	return slices.Min(seconds) * 1e3 / float64(len(d.requests))
+}
+
+// queueGrowth replays some requests with new prompts during an outage, and returns the queues' kB per request.
+func (d *deployment) queueGrowth() float64 {
+	defer d.settle()
+	d.link.hold.Lock()
+	defer d.link.hold.Unlock()
+	d.seed++
+	part := d.requests[:len(d.requests)/4+1]
+	d.replay(part)
+	return float64(d.queuedBytes()) / 1e3 / float64(len(part))
+}
+
+// compareWithRelease lets this build and the previous release take turns, so that the machine affects both alike.
+func compareWithRelease(b *testing.B, shape fleetShape) {
+	const turns = 4
+	ours, theirs := costs{}, costs{}
+	current := startDeployment(b, cmp.Or(*fleetBinary, Binary(b)), shape)
+	previous := startDeployment(b, Released(b, previousRelease), shape)
+	for part := range slices.Chunk(shape.requests, len(shape.requests)/turns+1) {
+		current.measure(part, ours)
+		previous.measure(part, theirs)
+	}
+	ours["apply-ms"], theirs["apply-ms"] = current.applyTime(), previous.applyTime()
+	ours["queue-kB"], theirs["queue-kB"] = current.queueGrowth(), previous.queueGrowth()
+	ours.report(b, "")
+	theirs.report(b, "previous-")
+	current.agents[0].wantMemoryBelow(b, "VmRSS", "agent-MiB", agentMaxIdleMiB)
+}
+
+func measureAlone(b *testing.B, shape fleetShape) costs {
+	d, total := startDeployment(b, cmp.Or(*fleetBinary, Binary(b)), shape), costs{}
+	d.measure(shape.requests, total)
+	total["apply-ms"] = d.applyTime()
+	total.report(b, "")
+	return total
+}
+
+// compareWithLMCache sends the same reports to LMCache's coordinator, which has neither agents nor POST /query.
+func compareWithLMCache(b *testing.B, shape fleetShape) {
+	if *fleetLMCache == "" {
+		b.Skip("set -fleet-lmcache")
+	}
+	url, pid := startLMCacheCoordinator(b, *fleetLMCache)
+	fleet, before := startTracedFleet(b, shape, func(int) string { return url }), cpuTimeOf(b, pid)
+	fleet.replay(shape.requests)
+	b.ReportMetric((cpuTimeOf(b, pid)-before).Seconds()*1e3/float64(len(shape.requests)), "lmcache-ms")
+	measureAlone(b, shape)
+}
+
+// measureGrowth spreads the same requests over 20 and over 200 servers.
+func measureGrowth(b *testing.B, source *trace.Trace) {
+	var cost []float64
+	for _, servers := range []int{20, 200} {
+		b.Run(fmt.Sprint("servers=", servers), func(b *testing.B) {
+			total := measureAlone(b, shapeOf(source, 2**fleetRequests, servers, 8))
+			cost = append(cost, total["replicas-ms"]+total["query-ms"])
+		})
+	}
+	if len(cost) == 2 && cost[1] > maxCostGrowth*cost[0] {
+		b.Errorf("a request costs %.1f ms in the large fleet, want at most %.1f times %.1f",
+			cost[1], maxCostGrowth, cost[0])
+	}
+}
+
+// measureQueryLatency finds the rate that the whole machine sustains, including the simulated servers, and then times
+// the queries at half that rate. It needs an idle machine.
+func measureQueryLatency(b *testing.B, shape fleetShape) {
+	d := startDeployment(b, cmp.Or(*fleetBinary, Binary(b)), shape)
+	d.replay(shape.requests[:1]) // A query for an unknown model fails.
+	d.settle()
+	began := time.Now()
+	inParallel(shape.requests, func(i int, r tracedRequest) {
+		d.query(i, r)
+		d.serve(r)
 	})
+	d.flush()
+	d.settle()
+	interval := 2 * time.Since(began) / time.Duration(len(shape.requests))
 
-	seconds := func() map[string]float64 {
-		return map[string]float64{
-			"leader":   processCPU(b, leader).Seconds(),
-			"follower": cpuTimeOf(b, followers[0].Pid(), followers[1].Pid()).Seconds() / 2,
-			"agent":    cpuTimeOf(b, agents...).Seconds(),
-			// The manual names these metrics as the measure of a cluster's headroom.
-			"leader-metric": metricOf(b, leader, "process_cpu_seconds_total"),
-			"leader-apply": metricOf(b, leader,
-				`lmcache_coordinator_ingest_batch_apply_time_seconds_total{consumer="KeyDirectory"}`),
-		}
+	d.seed++
+	began = time.Now()
+	awaitTurn := func(i int) { time.Sleep(time.Until(began.Add(time.Duration(i) * interval))) }
+	latencies := make([]time.Duration, len(shape.requests))
+	var queries sync.WaitGroup
+	for i, r := range shape.requests {
+		queries.Go(func() { // A slow response must not delay the next query.
+			awaitTurn(i)
+			latencies[i] = d.query(i, r)
+		})
 	}
-	before := seconds()
-	f.withQueries(leader, func() { f.chat(chunks, chunksPerReport*servers) })
-	stats := f.Stats()
-	for _, r := range c.Replicas() {
-		awaitPlacements(b, r, stats.L1+stats.L2)
-	}
-	if share := router.await(b.Context(), f.copies(), fleetTimeout(chunks)); share != 1 || stats.Lost > 0 {
-		b.Errorf("the router knows %.2f%% of the copies, and %d events were lost; want all and none",
-			100*share, stats.Lost)
-	}
-	if c.Leader() != leader {
-		b.Error("the leader has changed")
-	}
-
-	newChunks, perChunk := float64(chunks*3/2), seconds()
-	for name := range perChunk {
-		perChunk[name] = (perChunk[name] - before[name]) / newChunks
-		b.ReportMetric(perChunk[name]*1e6, name+"-us/chunk")
-	}
-	busiest := max(perChunk["leader"], perChunk["follower"])
-	b.ReportMetric(float64(stats.Entries)/newChunks, "events/chunk")
-	b.ReportMetric(tokensPerChunk/busiest, "tokens/core-s")
-	return time.Duration(busiest * float64(time.Second))
+	inParallel(shape.requests, func(i int, r tracedRequest) {
+		awaitTurn(i)
+		d.serve(r)
+	})
+	queries.Wait()
+	slices.Sort(latencies)
+	costs{
+		"requests/s":   1 / interval.Seconds(),
+		"query-p50-ms": latencies[len(latencies)/2].Seconds() * 1e3,
+		"query-p99-ms": latencies[len(latencies)*99/100].Seconds() * 1e3,
+	}.report(b, "")
 }

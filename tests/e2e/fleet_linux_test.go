@@ -27,7 +27,7 @@ import (
 )
 
 var (
-	fleetBinary   = flag.String("fleet-binary", "", "another kvctrld for BenchmarkFleetAtRealSize to measure")
+	fleetBinary   = flag.String("fleet-binary", "", "another kvctrld for the fleet benchmarks to measure")
 	fleetProfiles = flag.String("fleet-profiles", "", "directory in which BenchmarkFleetAtRealSize keeps CPU profiles")
 )
 
@@ -162,11 +162,7 @@ func (f *chatFleet) withQueries(r *Replica, load func()) *loadgen.Latencies {
 		client := r.opts.security.client(requestTimeout, &http.Transport{IdleConnTimeout: idleConnTimeout})
 		defer client.CloseIdleConnections()
 		for prompt := range prompts {
-			body := []byte(`{"model_name":"sim","token_ids":[`)
-			for _, id := range prompt {
-				body = append(strconv.AppendInt(body, id, 10), ',')
-			}
-			body = append(body[:len(body)-1], "]}"...)
+			body := queryBody("sim", prompt)
 			sent := time.Now()
 			response, err := client.Post(r.URL("/query"), "application/json", bytes.NewReader(body))
 			if err != nil {

@@ -77,19 +77,12 @@ type chatFleet struct {
 }
 
 func startChatFleet(t testing.TB, servers int, reports *Replica) *chatFleet {
-	return startChatFleetWith(t, servers, reports, nil)
-}
-
-// startChatFleetWith is like startChatFleet, and lets configure change the options of each server.
-func startChatFleetWith(
-	t testing.TB, servers int, reports *Replica, configure func(i int, o *simserver.Options),
-) *chatFleet {
 	template := simserver.Options{
 		Coordinators: []string{reports.URL("")}, MemoryOnly: true, LocalLookups: true,
 		Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyTimeout, PeerDiscovery: time.Second / 2,
 		Capacity: 1 << 24, // The test evicts, so that the other servers have room for a drain.
 	}
-	fleet, err := simserver.NewFleet(simserver.FleetOptions{Servers: servers, Server: template, Configure: configure})
+	fleet, err := simserver.NewFleet(simserver.FleetOptions{Servers: servers, Server: template})
 	if err == nil {
 		err = fleet.Start(t.Context())
 	}

@@ -1,0 +1,66 @@
+"""The section of docs/benchmarks.md about the cost of real requests."""
+
+from collections.abc import Callable
+from typing import Any
+
+# The cases and the units of BenchmarkFleetCapacity.
+COLUMNS = {"coding/ranks=8": "Coding, 8 ranks", "coding/ranks=1": "Coding, 1 rank", "chat/ranks=8": "Chat, 8 ranks", "chat/ranks=1": "Chat, 1 rank"}
+ROWS = {
+    "tokens": "Prompt tokens",
+    "events": "Cache events",
+    "sent-kB": "Sent by the agent, kB",
+    "queue-kB": "Queued in an outage, kB",
+    "agent-ms": "Agent's CPU, ms",
+    "replicas-ms": "Three replicas' CPU for events, ms",
+    "replicas-idle-ms": "Of that, their idle usage, ms",
+    "apply-ms": "Serial apply loop, ms",
+    "query-ms": "CPU for `POST /query`, ms",
+}
+
+SECTION = """
+## Cost of a request
+
+Three secured replicas serve three simulated MP servers through agents. The servers report what a real one was recorded to, once for every two
+requests. Each has a disk, and an L1 small enough to evict. They replay 400 requests of whole conversations from
+[each trace](#routing-with-real-routers), with random token IDs; the outage lasts for the first 100.
+Figures are per request, with the previous release's in parentheses.{notes}
+
+{table}
+
+With 8 ranks:
+
+- For chats, events cost the replicas {small} ms with 20 servers and {large} ms with 200, or {kv_events} ms with three servers and KV events.
+- At half the rate that the machine sustains with all processes, the p99 of `POST /query` is {coding_p99} ms for coding ({coding_rate} requests/s)
+  and {chat_p99} ms for chats ({chat_rate}/s).
+{lmcache}
+Command: `make bench LEGS=secured-traces TRACE=FILE AGENT_TRACE='traces/*.json'`
+"""
+LMCACHE = """\
+- On 17 requests, LMCache's coordinator needs {coding:.0f} times the CPU time of the replicas and the agent together for coding,
+  and {chat:.0f} times for chats.
+"""
+
+
+def section(leg: dict[str, Any], number: Callable[[float], str]) -> str:
+    """Returns the section. number formats a figure."""
+    figures = {(row["what"], row["unit"]): row["lmcache"] or row["ours"] for row in leg["rows"]}
+
+    def figure(case: str, unit: str) -> str:
+        return number(figures[case, unit])
+
+    def cell(case: str, unit: str) -> str:
+        return figure(case, unit) + ("" if unit in ("tokens", "events") else f" ({figure(case, 'previous-' + unit)})")
+
+    def gain(case: str) -> float:
+        return float(figures[case, "lmcache-ms"] / (figures[case, "replicas-ms"] + figures[case, "agent-ms"]))
+
+    table = [["Per request", *COLUMNS.values()], ["---"] * (1 + len(COLUMNS))]
+    table += [[label, *(cell(case, unit) for case in COLUMNS)] for unit, label in ROWS.items()]
+    has_lmcache = ("chat/lmcache", "lmcache-ms") in figures
+    return SECTION.format(
+        notes="".join("\n" + note for note in leg["notes"]), table="\n".join("| " + " | ".join(row) + " |" for row in table),
+        small=figure("chat/growth/servers=20", "replicas-ms"), large=figure("chat/growth/servers=200", "replicas-ms"),
+        kv_events=figure("chat/kv-events", "replicas-ms"),
+        coding_p99=figure("coding/latency", "query-p99-ms"), coding_rate=figure("coding/latency", "requests/s"),
+        chat_p99=figure("chat/latency", "query-p99-ms"), chat_rate=figure("chat/latency", "requests/s"),
+        lmcache=LMCACHE.format(coding=gain("coding/lmcache"), chat=gain("chat/lmcache")) if has_lmcache else "")
