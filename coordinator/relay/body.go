@@ -87,12 +87,12 @@ func (e *expansion) Write(p []byte) (int, error) {
 
 // expand verifies the checksum of a body, and returns the original.
 func (s *spool) expand(b *queuedBody) (payload, error) {
-	e := s.expansions.Get()
-	if e.decoder == nil {
-		e.decoder = contentcoding.NewDecoder()
+	e, ok := s.expansions.Get().(*expansion)
+	if !ok {
+		e = &expansion{decoder: contentcoding.NewDecoder()}
 	}
 	e.body, e.size = e.body[:0], 0
-	release := func() { s.expansions.Put(e, maxBufferedBytes+2*wideWindow) }
+	release := func() { s.expansions.Put(e) }
 	reader, err := b.expanded(e.decoder)
 	if err == nil {
 		_, err = io.Copy(e, reader)

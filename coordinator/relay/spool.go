@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
-	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 )
 
 // errFull is returned if a body would exceed the spool's size limit.
@@ -48,7 +47,7 @@ type spool struct {
 	appended chan struct{} // wakes the consumer after an append
 
 	compressor compressor
-	expansions warmpool.Pool[expansion]
+	expansions sync.Pool // of *expansion
 }
 
 // spoolEntry describes one request body in the spool.

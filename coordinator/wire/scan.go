@@ -37,8 +37,8 @@ type scanBuffers struct {
 	tokenSources []tokenSource
 	sourceHashes []byte // the concatenated hashes of tokenSources
 	packed       []byte // the token IDs of every tokenArray
-	// prevTokens holds the token ID arrays of the previous batch, by chunk index. An L2 batch often repeats the
-	// chunks of the preceding L1 batch.
+	// prevTokens holds the token ID arrays of the previous store batch, by chunk index. The next one often repeats its
+	// chunks for another rank or tier.
 	prevTokens []tokenArray
 
 	// Scratch buffers for the current entry.
@@ -148,9 +148,11 @@ func (s *scanner) scanBatch(i, index int) (b directory.Batch, next int, ok bool)
 	if entries.grouper.event != b.Type { // event_type came after the entries
 		scanEntries(b.Type)
 	}
-	s.prevTokens = s.prevTokens[:0]
-	for i := range entries.grouper.chunks {
-		s.prevTokens = append(s.prevTokens, entries.grouper.chunks[i].tokens)
+	if b.Type == directory.Store {
+		s.prevTokens = s.prevTokens[:0]
+		for i := range entries.grouper.chunks {
+			s.prevTokens = append(s.prevTokens, entries.grouper.chunks[i].tokens)
+		}
 	}
 	entries.grouper.finish(&b)
 	return b, next, true

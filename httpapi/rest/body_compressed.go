@@ -57,7 +57,11 @@ func (s *Server) withBodyOfSize(compressed []byte, size int64, f func([]byte) er
 	buf := getBodyFor(size)
 	defer PutBody(buf)
 	if needed := int(size) + bytes.MinRead; needed > buf.Cap() {
-		*buf = *bytes.NewBuffer(make([]byte, 0, bodyCapacity(needed)))
+		capacity := bodyCapacity(needed)
+		if needed > KeepBody && needed <= maxTrustedSize { // Sizes vary widely, and new memory costs more than parsing.
+			capacity = min(2*needed, maxTrustedSize)
+		}
+		*buf = *bytes.NewBuffer(make([]byte, 0, capacity))
 	}
 	body := buf.AvailableBuffer()[:size]
 	if err := s.expander.Expand(body, compressed); err != nil {

@@ -68,10 +68,11 @@ func TestCompressibleBody_IsAcceptedUpToTheLimit(t *testing.T) {
 		"skippable frame": {"zstd", slices.Concat([]byte("\x50\x2a\x4d\x18\x01\x00\x00\x00x"), sized)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if got, err := readCompressible(t, c.coding, c.body, limit, 2*limit); err != nil || !bytes.Equal(got, text) {
+			got, err := readCompressible(t, c.coding, c.body, limit, 2*limit)
+			if err != nil || !bytes.Equal(got, text) {
 				t.Errorf("got %d bytes and %v, want the original %d", len(got), err, limit)
 			}
-			_, err := readCompressible(t, c.coding, c.body, limit-1, 2*limit)
+			_, err = readCompressible(t, c.coding, c.body, limit-1, 2*limit)
 			wantProblem(t, err, codeTooLarge, "399999 bytes")
 			_, err = readCompressible(t, c.coding, c.body, limit, limit-1)
 			wantProblem(t, err, CodeBusy, "in progress")

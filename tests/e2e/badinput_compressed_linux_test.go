@@ -28,7 +28,8 @@ func wantEncodedResponse(t *testing.T, r *Replica, method, url, coding string, b
 	}
 	defer resp.Body.Close()
 	if got, _ := io.ReadAll(resp.Body); resp.StatusCode != status || !strings.Contains(string(got), text) {
-		t.Errorf("%s %s with %q: got %d %.300s, want %d with %q", method, url, coding, resp.StatusCode, got, status, text)
+		t.Errorf("%s %s with %q: got %d %.300s, want %d with %q",
+			method, url, coding, resp.StatusCode, got, status, text)
 	}
 }
 

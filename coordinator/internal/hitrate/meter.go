@@ -39,7 +39,7 @@ type Options struct {
 	Directory *directory.Directory
 	// Scrape passes each line of a server's GET /metrics to visit, and returns the server's time, which is zero if
 	// unknown. It is nil if scrapes are turned off.
-	Scrape func(ctx context.Context, server directory.Server, visit func([]byte) error) (serverTime time.Time, err error)
+	Scrape func(ctx context.Context, server directory.Server, visit func([]byte) error) (time.Time, error)
 	// MarkIncomplete is called when a scrape shows that a server's event queue has overflowed. That leaves no gap in
 	// its reports, so nothing else notices the loss.
 	MarkIncomplete func(ctx context.Context, server string) error

@@ -27,8 +27,9 @@ func (p *Pool[T]) Get() *T {
 	return new(T)
 }
 
-// MaxWarmBytes is the size of the largest value that a Pool keeps permanently.
-const MaxWarmBytes = 8 << 20
+// MaxWarmBytes is the size of the largest value that a Pool keeps permanently. One second of cache events from a server
+// with long prompts and eight ranks takes 10 to 20 MiB.
+const MaxWarmBytes = 32 << 20
 
 // Put offers a value that holds about size bytes for reuse.
 func (p *Pool[T]) Put(value *T, size int) {
