@@ -116,13 +116,18 @@ func TestJoin_PromotedByTheNextLeader(t *testing.T) {
 
 // TestJoin_NotPromotedWhileBehind tests that a new member becomes a voter only after it has caught up.
 func TestJoin_NotPromotedWhileBehind(t *testing.T) {
+	t.Run("long log", func(t *testing.T) { testNotPromotedWhileBehind(t, 2*promoteLag) })
+	t.Run("short log", func(t *testing.T) { testNotPromotedWhileBehind(t, 5) })
+}
+
+func testNotPromotedWhileBehind(t *testing.T, entries int) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := newSim(t, simOptions{fakeFSM: true})
 		c.bootstrapThree()
 		leader := c.waitLeader().replica
 		n4 := c.addEmpty("n4", 0).start()
 		resume := n4.node().fake.pause()
-		for i := range 2 * promoteLag {
+		for i := range entries {
 			mustPropose(t, leader.node(), fmt.Sprintf("cmd:%d", i))
 		}
 		if _, err := leader.node().Join(t.Context(), joinRequest(n4)); err != nil {

@@ -108,6 +108,11 @@ func (m membershipNode) HandOver(ctx context.Context) error {
 	return m.node.transferGracefully(ctx, "")
 }
 
+func (m membershipNode) AppliedBy(nodeID string) uint64 {
+	report, _ := m.node.followerReports.latest(nodeID)
+	return report.Applied
+}
+
 func (m membershipNode) Lag(nodeID string) (entries uint64, known bool) {
 	return m.node.followerReports.lag(nodeID, m.node.reachableWindow())
 }

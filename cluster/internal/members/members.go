@@ -89,6 +89,8 @@ type Node interface {
 	// Lag returns how many entries a follower was behind at its latest report to this leader. known is false if the
 	// follower has not reported recently.
 	Lag(nodeID string) (entries uint64, known bool)
+	// AppliedBy returns the applied index in that report, or 0 if there is none.
+	AppliedBy(nodeID string) uint64
 
 	// Applied returns the index of the last applied entry.
 	Applied() uint64

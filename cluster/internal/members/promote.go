@@ -1,7 +1,6 @@
 package members
 
 import (
-	"cmp"
 	"context"
 	"time"
 
@@ -11,16 +10,23 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// A non-voter becomes a voter once it has been within promoteLag entries of the leader
-// for promoteAfter, because a voter that is behind delays every commit.
+// A non-voter becomes a voter once it has been within promoteLag entries of the leader for promoteAfter, because a
+// voter that is behind delays every commit. A few entries can hold the whole state, so it must also have applied
+// everything that the leader had at the start of that time.
 const (
 	promoteLag   = 250
 	promoteAfter = 3 * time.Second
 )
 
+// catchUp is an uninterrupted period in which a non-voter has been within promoteLag entries of the leader.
+type catchUp struct {
+	began time.Time
+	index uint64 // the leader's applied index at that time
+}
+
 // promoteLearners promotes the non-voters that joined as voters and have caught up, until ctx ends.
 func (m *Membership) promoteLearners(ctx context.Context) {
-	caughtUpSince := map[raft.Server]time.Time{} // member -> time since which it has been caught up
+	periods := map[raft.Server]catchUp{}
 	for backoff.Sleep(ctx, memberCheckInterval) {
 		var learners []raft.Server
 		for _, s := range m.configuration().Servers {
@@ -28,15 +34,23 @@ func (m *Membership) promoteLearners(ctx context.Context) {
 				learners = append(learners, s)
 			}
 		}
-		before, now := caughtUpSince, time.Now()
-		caughtUpSince = map[raft.Server]time.Time{}
+		before, now := periods, time.Now()
+		periods = map[raft.Server]catchUp{}
 		for i, caughtUp := range MapConcurrently(learners, func(s raft.Server) bool { return m.caughtUp(ctx, s) }) {
 			if !caughtUp {
 				continue
 			}
 			s := learners[i]
-			caughtUpSince[s] = cmp.Or(before[s], now)
-			if now.Sub(caughtUpSince[s]) < promoteAfter {
+			period, continues := before[s]
+			if !continues {
+				period = catchUp{began: now, index: m.Applied()}
+			}
+			periods[s] = period
+			if now.Sub(period.began) < promoteAfter {
+				continue
+			}
+			if m.AppliedBy(string(s.ID)) < period.index {
+				delete(periods, s) // The next period includes the entries that were committed meanwhile.
 				continue
 			}
 			if err := m.runChange(ctx, func(ctx context.Context) error { return m.promote(ctx, s) }); err != nil {
