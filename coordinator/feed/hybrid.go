@@ -16,9 +16,8 @@ import (
 type hybridIndex map[string]*hybridNode
 
 // resumePath identifies a run of consecutive chunks of a hybrid model that one server or shared pool stores in one
-// object group, and that ends at a resume point (a chunk at which an engine can resume a prompt, because it is stored
-// in all object groups). A chunk is published only if it lies on such a path. The value does not name the chunks: each
-// hybridNode lists the paths that its chunk lies on.
+// object group (the KV data of one kind of model layer), and that ends at a resume point. A chunk is published only if
+// it lies on such a path. The value does not name the chunks: each hybridNode lists the paths that its chunk lies on.
 type resumePath struct {
 	// holder is the server's ID, or the backend name of the shared pool.
 	holder string
@@ -32,9 +31,6 @@ type resumePath struct {
 
 // hybridNode is the entry of one chunk in a hybridIndex. It exists while the chunk or one of its children lies on a
 // resumePath.
-//
-// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
-// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 type hybridNode struct {
 	// parent is the hash of the preceding chunk, or "" for the first chunk of a prompt. Only setResumePaths for this
 	// chunk sets it.
@@ -46,10 +42,10 @@ type hybridNode struct {
 	childPaths resumePathCounts
 }
 
-// usableGroups returns the bit mask of the object groups in which a holder's copy of a chunk leads to a resume point (a
-// chunk at which an engine can resume a prompt, because it is stored in all object groups). That is allGroups, the mask
-// of the layout's groups, if the holder stores the chunk in all of them. Otherwise it is the stored groups in which a
-// child of the chunk lies on a resumePath of the same holder. layout is an index in namespace.layouts.
+// usableGroups returns the bit mask of the object groups in which a holder's copy of a chunk leads to a resume point.
+// That is allGroups, the mask of the layout's groups, if the holder stores the chunk in all of them. Otherwise it is
+// the stored groups in which a child of the chunk lies on a resumePath of the same holder. layout is an index in
+// namespace.layouts.
 func (x hybridIndex) usableGroups(hash string, layout int, holder *chunks.CompleteGroups, allGroups uint32) uint32 {
 	stored := holder.Groups[anyTier]
 	if stored == allGroups {
@@ -70,9 +66,6 @@ func (x hybridIndex) usableGroups(hash string, layout int, holder *chunks.Comple
 
 // appendResumePaths appends to paths one resumePath of the given holder and layout for each object group in the bit
 // mask groups, and returns the extended slice.
-//
-// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
-// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func appendResumePaths(paths []resumePath, layout int, holder *chunks.CompleteGroups, groups uint32) []resumePath {
 	for ; groups != 0; groups &= groups - 1 {
 		paths = append(paths,
@@ -84,9 +77,6 @@ func appendResumePaths(paths []resumePath, layout int, holder *chunks.CompleteGr
 // setResumePaths replaces the resume paths that the chunk with the given hash lies on, and reports whether they
 // changed. It updates the childPaths of the chunk's parent ("" if there is none), and deletes the nodes that become
 // unused. The index keeps the paths slice.
-//
-// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
-// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (x hybridIndex) setResumePaths(hash, parent string, paths []resumePath) (changed bool) {
 	var previous []resumePath
 	if n := x[hash]; n != nil {
@@ -113,9 +103,6 @@ func (x hybridIndex) setResumePaths(hash, parent string, paths []resumePath) (ch
 
 // clearResumePaths removes a chunk from all resume paths. It returns the chunk's recorded parent and whether anything
 // changed, in which case the parent's paths must be computed again. It may be called on a nil index.
-//
-// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
-// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (x hybridIndex) clearResumePaths(hash string) (parent string, changed bool) {
 	n := x[hash]
 	if n == nil {
@@ -136,9 +123,6 @@ func (x hybridIndex) getOrCreate(hash string) *hybridNode {
 
 // deleteIfUnused deletes the node of a chunk if neither the chunk nor any of its children lies on a resume path. The
 // node must exist.
-//
-// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
-// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (x hybridIndex) deleteIfUnused(hash string) {
 	if n := x[hash]; len(n.paths) == 0 && len(n.childPaths) == 0 {
 		delete(x, hash)
@@ -147,15 +131,9 @@ func (x hybridIndex) deleteIfUnused(hash string) {
 
 // resumePathCounts is a multiset of resume paths. It is a sorted slice because most chunks lie on only one or two
 // paths.
-//
-// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
-// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 type resumePathCounts []resumePathCount
 
 // resumePathCount is one element of a resumePathCounts: a resume path and its multiplicity.
-//
-// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
-// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 type resumePathCount struct {
 	// resumePath is the path that is counted.
 	resumePath
@@ -165,9 +143,6 @@ type resumePathCount struct {
 
 // search does a binary search for r in the sorted slice c. It returns the index of r and true, or the index at which r
 // would be inserted and false. The order is servers before shared pools, and then by holder name, layout and group.
-//
-// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
-// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (c resumePathCounts) search(r resumePath) (index int, found bool) {
 	return slices.BinarySearchFunc(c, r, func(a resumePathCount, b resumePath) int {
 		if a.shared != b.shared {
@@ -182,9 +157,6 @@ func (c resumePathCounts) search(r resumePath) (index int, found bool) {
 
 // add adds delta, which may be negative, to the count of path r. It inserts r if r is absent, and removes r if the
 // count becomes 0.
-//
-// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
-// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (c *resumePathCounts) add(r resumePath, delta int32) {
 	i, found := c.search(r)
 	if !found {
