@@ -13,23 +13,16 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-func (f *jobFleet) wantHeld(first, last, want int, servers ...int) {
-	f.t.Helper()
-	if got := f.countHeld(first, last, servers...); got != want {
-		f.t.Errorf("servers %v hold %d of the prompts %d to %d, want %d", servers, got, first, last, want)
-	}
-}
-
 func TestDrain_CopiesUniqueChunksAndMarksServer(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		withJobFleet(t, 3, nil, func(f *jobFleet) {
 			f.setLevel(level)
-			f.store(0, 1, 10)
-			f.store(1, 9, 12)
-			if took := f.wantResult(f.drain(0), "done, copied 3200, saved 1.00"); took > 10*time.Second {
+			f.Store(0, 1, 10)
+			f.Store(1, 9, 12)
+			if took := f.WantResult(f.drain(0), "done, copied 3200, saved 1.00"); took > 10*time.Second {
 				t.Errorf("level %d: the drain took %v, want at most 10s", level, took)
 			}
-			f.wantHeld(1, 10, 10, 1, 2)
+			f.WantHeld(1, 10, 10, 1, 2)
 			time.Sleep(time.Second)
 			mark := f.dir.CopyMark("mp-0")
 			if !mark.Drain || !mark.Ended || mark.Failed || !f.dir.Members().Drained["mp-0"] {
@@ -59,23 +52,23 @@ func slowCopy() CopyRequest {
 
 func TestDrain_KeepsIDAndProgressAcrossLeaderChanges(t *testing.T) {
 	withJobFleet(t, 3, func(i int, o *simserver.Options) { o.Capacity = []int{1000, 50, 50}[i] }, func(f *jobFleet) {
-		f.store(0, 1, 20)
+		f.Store(0, 1, 20)
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		var copied int64
-		for elections := 0; !f.finished(id) && elections < 4; elections++ {
+		for elections := 0; !f.Finished(id) && elections < 4; elections++ {
 			time.Sleep(6 * time.Second)
 			f.elect()
 			job, _ := f.dir.Job(id)
 			if job.CopyProgress.CopiedBytes <= copied || f.drain(0) != id {
-				t.Errorf("after an election: got %s, want the same job with more than %d bytes", f.describe(id), copied)
+				t.Errorf("after an election: got %s, want the same job with more than %d bytes", f.Describe(id), copied)
 			}
 			copied = job.CopyProgress.CopiedBytes
 		}
-		f.await(id)
+		f.Await(id)
 		job, _ := f.dir.Job(id)
-		truth := float64(f.countHeld(1, 20, 1, 2)) / 20
+		truth := float64(f.CountHeld(1, 20, 1, 2)) / 20
 		if got := job.CopyProgress.SavedFraction(); truth != 0.8 || got > truth || got < truth-0.1 {
-			t.Errorf("got %s and a true fraction of %.2f, want 0.8 and a close lower bound", f.describe(id), truth)
+			t.Errorf("got %s and a true fraction of %.2f, want 0.8 and a close lower bound", f.Describe(id), truth)
 		}
 	})
 }
@@ -84,15 +77,15 @@ func TestDrain_SecondRequestChangesOnlyGivenLimits(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
 			f.setLevel(level)
-			f.store(0, 1, 90)
+			f.Store(0, 1, 90)
 			id := f.start(registry.CommandDrain, 0, slowCopy())
-			f.wantRunning(id, 20*time.Second)
+			f.WantRunning(id, 20*time.Second)
 			want := directory.CopyMark{Event: f.drain(0), Drain: true, Bytes: promptBytes, Requests: 1, Window: 3600}
 			if got := f.dir.CopyMark("mp-0"); got != want || got.Event != id {
 				t.Errorf("level %d: got the mark %+v, want %+v with the ID %s", level, got, want, id)
 			}
 			f.start(registry.CommandDrain, 0, CopyRequest{BytesPerSecond: new(int64(0)), MaxRequests: MaxRequests})
-			if took := f.wantResult(id, "done, copied 36000, saved 1.00"); took > 10*time.Second {
+			if took := f.WantResult(id, "done, copied 36000, saved 1.00"); took > 10*time.Second {
 				t.Errorf("level %d: the drain took %v without limits, want at most 10s", level, took)
 			}
 		})
@@ -106,15 +99,15 @@ func TestDrain_EndsWhenCancelledOrServerLeaves(t *testing.T) {
 		"failed restored":    func(f *jobFleet) { f.dir.MarkRestored() },
 	} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
-			f.store(0, 1, 20)
+			f.Store(0, 1, 20)
 			id := f.start(registry.CommandDrain, 0, slowCopy())
 			f.check(f.StopCopying(f.t.Context(), "mp-0", false)) // Cancelling a warm-up does not end a drain.
-			f.wantRunning(id, 8*time.Second)
+			f.WantRunning(id, 8*time.Second)
 			end(f)
 			time.Sleep(5 * time.Second)
 			sent := f.prefetchesTo(1)
 			time.Sleep(time.Minute)
-			if got := f.describe(id); !strings.HasPrefix(got, want) || f.prefetchesTo(1) != sent {
+			if got := f.Describe(id); !strings.HasPrefix(got, want) || f.prefetchesTo(1) != sent {
 				t.Errorf("got %s and %d more prefetches, want %s and none", got, f.prefetchesTo(1)-sent, want)
 			}
 			if _, marked := f.dir.MarkingJob("mp-0"); marked || f.dir.Draining("mp-0") {
@@ -128,14 +121,14 @@ func TestDrain_MarkSurvivesPartitionButNotRestart(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
 			f.setLevel(level)
-			f.store(0, 1, 1)
-			f.await(f.drain(0))
+			f.Store(0, 1, 1)
+			f.Await(f.drain(0))
 			time.Sleep(time.Second)
 			f.expire(0)
 			f.elect()
 			time.Sleep(time.Minute)
 			if level == registry.Level3 {
-				f.store(0, 2, 2) // At this level, only the next report proves that the process is the same.
+				f.Store(0, 2, 2) // At this level, only the next report proves that the process is the same.
 			}
 			if !f.dir.Draining("mp-0") {
 				t.Errorf("level %d: the same process has registered again and is not drained", level)
@@ -152,7 +145,7 @@ func TestDrain_MarkSurvivesPartitionButNotRestart(t *testing.T) {
 func TestDrain_Level3DrainResumesAndIsAdoptedAtLevel4(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
 		f.setLevel(registry.Level3)
-		f.store(0, 1, 30)
+		f.Store(0, 1, 30)
 		minSaved := CopyRequest{Kind: registry.CommandDrain, Server: "mp-0", MinSaved: new(0.5)}
 		if _, err := f.StartCopy(f.t.Context(), minSaved); !errors.Is(err, ErrMinSavedUnsupported) {
 			t.Errorf("min_saved at level 3: got %v, want ErrMinSavedUnsupported", err)
@@ -167,13 +160,13 @@ func TestDrain_Level3DrainResumesAndIsAdoptedAtLevel4(t *testing.T) {
 		}
 
 		f.setLevel(registry.Level4)
-		f.wantRunning(id, 3*time.Second)
+		f.WantRunning(id, 3*time.Second)
 		f.elect()
-		f.await(id)
-		if got := f.describe(id); !strings.HasPrefix(got, "done") || !strings.HasSuffix(got, "saved 1.00") {
+		f.Await(id)
+		if got := f.Describe(id); !strings.HasPrefix(got, "done") || !strings.HasSuffix(got, "saved 1.00") {
 			t.Errorf("got %s, want a drain that has saved everything", got)
 		}
-		f.wantHeld(1, 30, 30, 1)
+		f.WantHeld(1, 30, 30, 1)
 		if listed := f.state.Operations(registry.EventFilter{Kind: registry.CommandDrain}, 10); len(listed) != 2 {
 			t.Errorf("got %d drains in the list of operations, want 2", len(listed))
 		}
@@ -186,13 +179,13 @@ func TestDrain_AfterRestoreWaitsForTheServerToRegisterAgain(t *testing.T) {
 		false: "failed no_reports, copied 0, saved 0.00",
 	} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
-			f.store(0, 1, 1)
+			f.Store(0, 1, 1)
 			time.Sleep(firstEventsWait)
 			f.dir.MarkRestored()
 			if !running {
 				f.check(f.sim.Server(0).Kill())
 			}
-			f.wantResult(f.drain(0), want)
+			f.WantResult(f.drain(0), want)
 		})
 	}
 }
@@ -240,9 +233,9 @@ func TestDrain_RetriesDamagedTokenIDs(t *testing.T) {
 					store.damaged[string(key.Hash)] = true
 				}
 			}
-			f.awaitReports()
+			f.AwaitReports()
 			f.jobs.env.Tokens = &customTokens{open: func() (TokenReader, error) { return store, nil }}
-			f.wantResult(f.drain(0), want)
+			f.WantResult(f.drain(0), want)
 		})
 	}
 }
@@ -270,17 +263,17 @@ func TestDrain_IncludesPinnedPromptsOfAnyAge(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, withCapacities(100, 16), func(f *jobFleet) {
-				f.store(0, 1, 2)
+				f.Store(0, 1, 2)
 				f.state.Commit(f.t, encode(f.newMove("", 0, 1, testPrompt(1))))
 				time.Sleep(62 * time.Minute)
-				f.store(0, 3, 3)
-				f.store(1, 5, 6)
+				f.Store(0, 3, 3)
+				f.Store(1, 5, 6)
 				if only := f.dir.Footprints(nowMicros(), time.Hour)["mp-0"][0].Only; only != 2*promptBytes {
 					t.Errorf("got %d unique bytes, want those of the recent and the pinned prompt", only)
 				}
-				f.await(f.drain(0))
-				f.wantHeld(1, 1, 1, 1)
-				f.wantHeld(2, 2, 0, 1)
+				f.Await(f.drain(0))
+				f.WantHeld(1, 1, 1, 1)
+				f.WantHeld(2, 2, 0, 1)
 			})
 		})
 	}
@@ -290,7 +283,7 @@ func TestDrain_WindowDoesNotDependOnClocks(t *testing.T) {
 	for _, skew := range []time.Duration{62 * time.Minute, -62 * time.Minute, 30 * time.Hour, -30 * time.Hour} {
 		for _, jumps := range []bool{false, true} {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
-				f.store(0, 1, 10)
+				f.Store(0, 1, 10)
 				from := time.Now()
 				if jumps {
 					from = from.Add(5 * time.Second)
@@ -301,7 +294,7 @@ func TestDrain_WindowDoesNotDependOnClocks(t *testing.T) {
 					}
 					return now.Add(skew)
 				}
-				f.wantResult(f.start(registry.CommandDrain, 0, slowCopy()), "done, copied 4000, saved 1.00")
+				f.WantResult(f.start(registry.CommandDrain, 0, slowCopy()), "done, copied 4000, saved 1.00")
 			})
 		}
 	}
@@ -309,12 +302,12 @@ func TestDrain_WindowDoesNotDependOnClocks(t *testing.T) {
 
 func TestWarm_IsReplacedByDrain(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.store(0, 1, 20)
+		f.Store(0, 1, 20)
 		id := f.start(registry.CommandWarm, 1, slowCopy())
-		f.wantRunning(id, 3*time.Second)
-		f.await(f.drain(1))
+		f.WantRunning(id, 3*time.Second)
+		f.Await(f.drain(1))
 		if event, _ := f.state.Operation(id); event.Cause != "cancelled" {
-			t.Errorf("got %s, want a cancelled warm-up", f.describe(id))
+			t.Errorf("got %s, want a cancelled warm-up", f.Describe(id))
 		}
 	})
 }

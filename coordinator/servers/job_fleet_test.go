@@ -22,6 +22,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/simulation/jobtest"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/fsm"
@@ -31,12 +32,11 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Sizes in the job tests. A prompt has promptChunks chunks, and a chunk has one key.
+// Sizes in the job tests. A chunk has one key.
 const (
-	testChunkSize = 4
+	testChunkSize = jobtest.ChunkSize
 	chunkBytes    = 100
-	promptChunks  = 4
-	promptBytes   = promptChunks * chunkBytes
+	promptBytes   = jobtest.PromptChunks * chunkBytes
 )
 
 // Limits and waiting periods of the planners, as documented.
@@ -46,6 +46,8 @@ const (
 	drainEngineWait = 5 * time.Minute
 )
 
+var serverID, testPrompt, longPrompt = jobtest.ServerID, jobtest.Prompt, jobtest.LongPrompt
+
 func nowMicros() registry.Micros { return registry.Micros(time.Now().UnixMicro()) }
 
 // jobFleet is a leader with the real state machine, and simulated MP servers with P2P that are named
@@ -53,6 +55,7 @@ func nowMicros() registry.Micros { return registry.Micros(time.Now().UnixMicro()
 // jobs has the tests of the planners' decisions.
 type jobFleet struct {
 	*Commander
+	*jobtest.Fixture
 	t          *testing.T
 	state      *memlog.Log
 	dir        *directory.Directory
@@ -77,6 +80,7 @@ func withJobFleet(t *testing.T, servers int, configure func(i int, o *simserver.
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		f := &jobFleet{t: t, level: registry.NewestLevel, prefetches: map[string]int{}}
+		f.Fixture = jobtest.New(t, f)
 		f.dir = &directory.Directory{Level: func() int {
 			f.mu.Lock()
 			defer f.mu.Unlock()
@@ -259,69 +263,10 @@ func (f *jobFleet) prefetchesTo(server int) int {
 	return f.prefetches[serverID(server)]
 }
 
-func serverID(i int) string { return fmt.Sprint("mp-", i) }
-
-// testPrompt returns prompt number n. Its first token is 1000*n.
-func testPrompt(n int) []int64 { return longPrompt(n, promptChunks) }
-
-func longPrompt(n, chunkCount int) []int64 {
-	prompt := make([]int64, chunkCount*testChunkSize)
-	for i := range prompt {
-		prompt[i] = int64(1000*n + i)
-	}
-	return prompt
-}
-
-// store gives a server permanent copies of the prompts from first to last, and waits for its report.
-func (f *jobFleet) store(server, first, last int) {
-	for n := first; n <= last; n++ {
-		f.sim.Server(server).Store(testPrompt(n))
-		if (n-first+1)%1000 == 0 {
-			f.awaitReports() // Each report must fit into one log entry.
-		}
-	}
-	f.awaitReports()
-}
-
-func (f *jobFleet) awaitReports() { time.Sleep(directory.ReportLag) }
-
-// holders returns the servers that really have a permanent copy of a whole prompt in L1.
-func (f *jobFleet) holders(prompt []int64, servers ...int) (holding []int) {
-	for _, i := range servers {
-		if f.sim.Server(i).HoldsInL1(prompt) == len(prompt) {
-			holding = append(holding, i)
-		}
-	}
-	return holding
-}
-
-// countHeld returns how many of the prompts from first to last at least one of the servers really has.
-func (f *jobFleet) countHeld(first, last int, servers ...int) (held int) {
-	for n := first; n <= last; n++ {
-		held += min(len(f.holders(testPrompt(n), servers...)), 1)
-	}
-	return held
-}
-
 // expire removes a server's registration, as the leader does after missed heartbeats.
 func (f *jobFleet) expire(server int) {
 	s, _ := f.dir.Server(serverID(server))
 	f.state.Commit(f.t, coordinator.EncodeExpire([]uint64{s.Lease}, nil, nowMicros()))
-}
-
-// loseReports runs a function while a server's reports are lost. With reveal, the server then reports
-// something else, which shows the gap.
-func (f *jobFleet) loseReports(server int, reveal bool, during func(s *simserver.Server)) {
-	s := f.sim.Server(server)
-	s.LoseReports(true)
-	during(s)
-	f.awaitReports()
-	s.LoseReports(false)
-	if reveal {
-		s.Store(longPrompt(900, 1))
-		s.Evict(longPrompt(900, 1))
-		f.awaitReports()
-	}
 }
 
 func (f *jobFleet) newMove(id string, from, to int, prompt []int64) Move {
@@ -370,69 +315,29 @@ func (f *jobFleet) warm(server int) string {
 	return f.start(registry.CommandWarm, server, CopyRequest{})
 }
 
-// describe returns the state of a job in one line.
-func (f *jobFleet) describe(id string) string {
-	event, _ := f.state.Operation(id)
-	parts := []string{strings.TrimSpace(string(event.State) + " " + event.Cause)}
-	if event.Kind == registry.CommandMove {
-		moved := f.Moved(f.t.Context(), &event)
-		parts = append(parts, fmt.Sprintf("deleted %d, skipped %d", moved.Deleted, moved.Skipped))
-		if moved.Unconfirmed > 0 {
-			parts = append(parts, fmt.Sprint("unconfirmed ", moved.Unconfirmed))
-		}
-		return strings.Join(parts, ", ")
-	}
-	copied := f.Copied(f.t.Context(), &event)
-	parts = append(parts, fmt.Sprint("copied ", copied.Copied))
-	if copied.Left > 0 {
-		parts = append(parts, fmt.Sprint("left ", copied.Left))
-	}
-	for _, u := range copied.Unsaved {
-		parts = append(parts, fmt.Sprint(u.Reason, " ", u.Bytes))
-	}
-	if copied.SavedFraction != nil {
-		parts = append(parts, fmt.Sprintf("saved %.2f", *copied.SavedFraction))
-	}
-	if copied.IndexIncomplete {
-		parts = append(parts, "index incomplete")
-	}
-	return strings.Join(parts, ", ")
-}
+// These methods implement jobtest.Fleet.
 
-func (f *jobFleet) finished(id string) bool {
-	event, known := f.state.Operation(id)
-	return known && event.State.Final()
-}
+func (f *jobFleet) Now() time.Time                         { return time.Now() }
+func (f *jobFleet) Run(d time.Duration)                    { time.Sleep(d) }
+func (f *jobFleet) StorePrompt(server int, prompt []int64) { f.sim.Server(server).Store(prompt) }
 
-// await waits until a job has finished, and returns how long that took.
-func (f *jobFleet) await(id string) time.Duration {
-	f.t.Helper()
-	began := time.Now()
-	for !f.finished(id) {
-		if time.Since(began) > time.Hour {
-			f.t.Fatalf("job has not finished after an hour: %s", f.describe(id))
-		}
+func (f *jobFleet) RunUntil(timeout time.Duration, done func() bool) bool {
+	for began := time.Now(); !done() && time.Since(began) < timeout; {
 		time.Sleep(jobPollInterval)
 	}
-	return time.Since(began)
+	return done()
 }
 
-// wantResult waits until a job has finished, and compares its description.
-func (f *jobFleet) wantResult(id, want string) time.Duration {
-	f.t.Helper()
-	took := f.await(id)
-	if got := f.describe(id); got != want {
-		event, _ := f.state.Operation(id)
-		f.t.Errorf("job result after %v:\n got %s\nwant %s\n%s", took, got, want, event.Detail)
-	}
-	return took
+func (f *jobFleet) HoldsPrompt(server int, prompt []int64) bool {
+	return f.sim.Server(server).HoldsInL1(prompt) == len(prompt)
 }
 
-// wantRunning checks that a job has not finished after some time.
-func (f *jobFleet) wantRunning(id string, after time.Duration) {
-	f.t.Helper()
-	time.Sleep(after)
-	if f.finished(id) {
-		f.t.Fatalf("job has finished within %v, want it still running: %s", after, f.describe(id))
-	}
+func (f *jobFleet) Operation(id string) registry.Event {
+	event, _ := f.state.Operation(id)
+	return event
+}
+
+func (f *jobFleet) Reports(id string) (Moved, Copied) {
+	event := f.Operation(id)
+	return f.Moved(f.t.Context(), &event), f.Copied(f.t.Context(), &event)
 }

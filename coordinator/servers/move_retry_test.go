@@ -36,12 +36,12 @@ func TestMove_RetriesLostRequest(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
-				f.store(0, 1, 2)
+				f.Store(0, 1, 2)
 				// With a temporary copy on the target, the move depends on its first status request.
 				defer f.sim.Server(1).Lookup(testPrompt(2)).Abort()
 				f.failRequests(c.method, c.path, 1, c.failure)
-				f.wantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0")
-				f.wantHolders(testPrompt(1), 1)
+				f.WantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0")
+				f.WantHolders(testPrompt(1), 1)
 			})
 		})
 	}
@@ -62,10 +62,10 @@ func TestMove_LimitsRetries(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
-				f.store(0, 1, 1)
+				f.Store(0, 1, 1)
 				requests := f.failRequests(c.method, c.path, 100, c.failure)
 				_ = f.Move(f.t.Context(), f.newMove("move", 0, 1, testPrompt(1))) // The job's result has the error.
-				f.wantResult("move", c.want+", deleted 0, skipped 0")
+				f.WantResult("move", c.want+", deleted 0, skipped 0")
 				time.Sleep(time.Minute)
 				if got := requests.Load(); got != c.wantRequests {
 					t.Errorf("got %d requests, want %d", got, c.wantRequests)

@@ -16,22 +16,15 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-func (f *jobFleet) wantHolders(prompt []int64, want ...int) {
-	f.t.Helper()
-	if got := f.holders(prompt, 0, 1); !slices.Equal(got, want) {
-		f.t.Errorf("servers with a permanent copy: got %v, want %v", got, want)
-	}
-}
-
 func TestMove_DeletesFromSourceOnceTargetIsConfirmed(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
 			f.setLevel(level)
-			f.store(0, 1, 1)
-			if took := f.wantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0"); took > 5*time.Second {
+			f.Store(0, 1, 1)
+			if took := f.WantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0"); took > 5*time.Second {
 				t.Errorf("level %d: the move took %v, want at most 5s", level, took)
 			}
-			f.wantHolders(testPrompt(1), 1)
+			f.WantHolders(testPrompt(1), 1)
 			if open := f.sim.Stats().OpenPrefetchJobs; open != 0 {
 				t.Errorf("level %d: the move left %d prefetch jobs on the servers, want 0", level, open)
 			}
@@ -69,7 +62,7 @@ func TestMove_SourceKeepsPromptOnFailure(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, c.configure, func(f *jobFleet) {
-				f.store(0, 1, 1)
+				f.Store(0, 1, 1)
 				if c.before != nil {
 					c.before(f)
 				}
@@ -77,9 +70,9 @@ func TestMove_SourceKeepsPromptOnFailure(t *testing.T) {
 				if c.after != nil {
 					c.after(f)
 				}
-				f.wantResult(id, "failed "+c.want+", deleted 0, skipped 0")
+				f.WantResult(id, "failed "+c.want+", deleted 0, skipped 0")
 				time.Sleep(time.Minute)
-				if len(f.holders(testPrompt(1), 0)) == 0 {
+				if len(f.Holders(testPrompt(1), 0)) == 0 {
 					t.Error("the source has lost the prompt")
 				}
 			})
@@ -92,7 +85,7 @@ func TestMove_CycleOfMovesLeavesACopy(t *testing.T) {
 		withJobFleet(t, 3, nil, func(f *jobFleet) {
 			f.setLevel(level)
 			for server := range 3 {
-				f.store(server, 1, 1)
+				f.Store(server, 1, 1)
 			}
 			f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
 				if r.Method == http.MethodDelete {
@@ -102,9 +95,9 @@ func TestMove_CycleOfMovesLeavesACopy(t *testing.T) {
 			})
 			ids := []string{f.move(0, 1, testPrompt(1)), f.move(1, 2, testPrompt(1)), f.move(2, 0, testPrompt(1))}
 			for _, id := range ids {
-				f.await(id)
+				f.Await(id)
 			}
-			if len(f.holders(testPrompt(1), 0, 1, 2)) == 0 {
+			if len(f.Holders(testPrompt(1), 0, 1, 2)) == 0 {
 				t.Errorf("level %d: no server has the prompt", level)
 			}
 		})
@@ -127,7 +120,7 @@ func TestMove_ReplicatesPromptThatExceedsOneEntry(t *testing.T) {
 
 func TestMove_IsIdempotent(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.store(0, 1, 2)
+		f.Store(0, 1, 2)
 		var deletes atomic.Int64
 		f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
 			if r.Method == http.MethodDelete {
@@ -139,7 +132,7 @@ func TestMove_IsIdempotent(t *testing.T) {
 			f.check(f.Move(f.t.Context(), f.newMove("same", 0, 1, testPrompt(1))))
 			time.Sleep(2 * time.Second)
 		}
-		f.wantResult("same", "done, deleted 4, skipped 0")
+		f.WantResult("same", "done, deleted 4, skipped 0")
 		if deletes.Load() != 1 {
 			t.Errorf("got %d deletes, want 1", deletes.Load())
 		}
@@ -150,25 +143,11 @@ func TestMove_IsIdempotent(t *testing.T) {
 	})
 }
 
-// wantSomeHolder waits until all requests have ended, and checks that server 0 or 1 has the prompt.
-func (f *jobFleet) wantSomeHolder(prompt []int64, jobs ...string) {
-	f.t.Helper()
-	var results []string
-	for _, id := range jobs {
-		f.await(id)
-		results = append(results, f.describe(id))
-	}
-	time.Sleep(2 * time.Minute)
-	if len(f.holders(prompt, 0, 1)) == 0 {
-		f.t.Errorf("no server has the prompt after the jobs: %q", results)
-	}
-}
-
 func TestMove_OpposingMovesWithRequestAfterFirstDelete(t *testing.T) {
 	for offset := time.Duration(0); offset < time.Second; offset += 250 * time.Millisecond {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
-			f.store(0, 1, 1)
-			f.store(1, 1, 1)
+			f.Store(0, 1, 1)
+			f.Store(1, 1, 1)
 			time.Sleep(offset)
 			var once sync.Once
 			f.setIntercept(func(server string, r *http.Request, _ *Prompt) (*http.Response, error) {
@@ -185,7 +164,7 @@ func TestMove_OpposingMovesWithRequestAfterFirstDelete(t *testing.T) {
 				})
 				return response, err
 			})
-			f.wantSomeHolder(testPrompt(1), f.move(0, 1, testPrompt(1)), f.move(1, 0, testPrompt(1)))
+			f.WantSomeHolder(testPrompt(1), f.move(0, 1, testPrompt(1)), f.move(1, 0, testPrompt(1)))
 		})
 	}
 }

@@ -31,17 +31,17 @@ func (f *jobFleet) commitTimedOutMove(skew time.Duration) {
 func TestMove_WaitsForUnansweredDeleteWhateverTheClocks(t *testing.T) {
 	for _, skew := range []time.Duration{-24 * time.Hour, -3 * time.Minute, 0, 24 * time.Hour} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
-			f.store(0, 1, 1)
-			f.store(1, 1, 2)
+			f.Store(0, 1, 1)
+			f.Store(1, 1, 2)
 			f.commitTimedOutMove(skew)
 			id := f.move(1, 0, testPrompt(1))
-			f.wantRunning(id, 100*time.Second)
+			f.WantRunning(id, 100*time.Second)
 			f.elect() // The wait starts again.
-			f.wantRunning(id, 115*time.Second)
-			if took := f.wantResult(id, "done, deleted 4, skipped 0"); took > 15*time.Second {
+			f.WantRunning(id, 115*time.Second)
+			if took := f.WantResult(id, "done, deleted 4, skipped 0"); took > 15*time.Second {
 				t.Errorf("skew %v: the move took another %v, want at most 15s", skew, took)
 			}
-			if took := f.await(f.move(1, 0, testPrompt(2))); took > 5*time.Second {
+			if took := f.Await(f.move(1, 0, testPrompt(2))); took > 5*time.Second {
 				t.Errorf("skew %v: a later move took %v, want no further wait", skew, took)
 			}
 		})
@@ -52,7 +52,7 @@ func TestMove_DoesNotRelyOnServerWithDeleteInFlight(t *testing.T) {
 	for name, leaderChanges := range map[string]bool{"the request times out": false, "the leader changes": true} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
-				f.store(0, 1, 1)
+				f.Store(0, 1, 1)
 				sent := make(chan struct{})
 				f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
 					if r.Method != http.MethodDelete {
@@ -69,10 +69,10 @@ func TestMove_DoesNotRelyOnServerWithDeleteInFlight(t *testing.T) {
 				if leaderChanges {
 					f.elect()
 				}
-				f.await(first)
-				f.wantResult(f.move(1, 0, testPrompt(1)), "done, deleted 4, skipped 0")
+				f.Await(first)
+				f.WantResult(f.move(1, 0, testPrompt(1)), "done, deleted 4, skipped 0")
 				time.Sleep(2 * time.Minute)
-				f.wantHolders(testPrompt(1), 0)
+				f.WantHolders(testPrompt(1), 0)
 			})
 		})
 	}
@@ -80,12 +80,12 @@ func TestMove_DoesNotRelyOnServerWithDeleteInFlight(t *testing.T) {
 
 func TestMove_DoesNotWaitForDeleteOfEndedProcess(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.store(0, 1, 1)
-		f.store(1, 1, 1)
+		f.Store(0, 1, 1)
+		f.Store(1, 1, 1)
 		f.commitTimedOutMove(0)
 		f.check(f.sim.Restart(f.t.Context(), 0))
-		f.store(0, 2, 2)
-		if took := f.wantResult(f.move(1, 0, testPrompt(1)), "done, deleted 4, skipped 0"); took > 30*time.Second {
+		f.Store(0, 2, 2)
+		if took := f.WantResult(f.move(1, 0, testPrompt(1)), "done, deleted 4, skipped 0"); took > 30*time.Second {
 			t.Errorf("the move took %v, want at most 30s", took)
 		}
 	})

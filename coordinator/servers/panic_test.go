@@ -47,7 +47,7 @@ func (f *jobFleet) useFaultyDirectory() *faultyDirectory {
 
 func (f *jobFleet) wantOutcome(id string, state registry.EventState, cause string) {
 	f.t.Helper()
-	f.await(id)
+	f.Await(id)
 	if event, _ := f.state.Operation(id); event.State != state || event.Cause != cause {
 		f.t.Errorf("got the state %s with the cause %q, want %s with %q", event.State, event.Cause, state, cause)
 	}
@@ -79,7 +79,7 @@ func TestPanic_FailsOneJob(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
 				f.setLevel(c.level)
-				f.store(0, 1, 1)
+				f.Store(0, 1, 1)
 				faulty := f.useFaultyDirectory()
 				faulty.failsJobs.Store(true)
 				f.wantOutcome(c.start(f), registry.EventFailed, jobs.CauseInternal)
@@ -96,7 +96,7 @@ func TestPanic_FailsOneJob(t *testing.T) {
 
 func TestPanic_MoveKeepsItsClaimWithDeleteInFlight(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
 			if r.Method != http.MethodDelete {
 				return nil, nil
@@ -114,18 +114,18 @@ func TestPanic_MoveKeepsItsClaimWithDeleteInFlight(t *testing.T) {
 
 		f.wantOutcome(f.move(1, 0, testPrompt(1)), registry.EventDone, "")
 		time.Sleep(2 * time.Minute)
-		f.wantHolders(testPrompt(1), 0)
+		f.WantHolders(testPrompt(1), 0)
 	})
 }
 
 func TestPanic_ReconcilerRestartsAndResumesItsJobs(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
-		f.store(0, 1, 20)
+		f.Store(0, 1, 20)
 		faulty := f.useFaultyDirectory()
 		id := f.start(registry.CommandWarm, 1, slowCopy())
-		f.wantRunning(id, 3*time.Second)
+		f.WantRunning(id, 3*time.Second)
 		faulty.failsReconciler.Store(true)
-		f.wantRunning(id, time.Minute)
+		f.WantRunning(id, time.Minute)
 		faulty.failsReconciler.Store(false)
 		f.wantOutcome(id, registry.EventDone, "")
 		f.wantPanics(5, 9)

@@ -24,7 +24,7 @@ func (f *fleet) drainForRestart(server int, spec directory.CopySpec) string {
 // wantReview compares the present account of a finished drain.
 func (f *fleet) wantReview(id, want string) {
 	f.t.Helper()
-	f.awaitReports()
+	f.AwaitReports()
 	job := f.job(id)
 	r := jobs.ReviewDrains(f.Directory(), []directory.Job{*job}, registry.Micros(f.Now().UnixMicro()))[job.Server.ID]
 	got := fmt.Sprintf("saved %.2f, lost %d, new %d", r.SavedFraction, r.LostBytes, r.NewBytes)
@@ -46,14 +46,14 @@ func TestDrain_RestartReliesOnlyOnPersistentL2(t *testing.T) {
 		"unknown": "done, copied 1600, saved 1.00",
 	} {
 		withFleet(t, 2, func(_ int, o *options) { o.Adapter = adapter }, func(f *fleet) {
-			f.store(0, 1, 4)
+			f.Store(0, 1, 4)
 			s := f.Server(0)
 			s.Evict(testPrompt(1))
 			s.Cache().Delete(f.Now(), s.Objects(testPrompt(2)), "l2", false)
-			f.awaitReports()
+			f.AwaitReports()
 			id := f.drainForRestart(0, minSaved(1))
-			f.wantResult(id, want)
-			f.wantHeld(2, 2, 1, 1)
+			f.WantResult(id, want)
+			f.WantHeld(2, 2, 1, 1)
 			f.wantReview(id, "saved 1.00, lost 0, new 0")
 		})
 	}
@@ -61,45 +61,45 @@ func TestDrain_RestartReliesOnlyOnPersistentL2(t *testing.T) {
 
 func TestDrain_RestartOfFullFleetDisplacesNothing(t *testing.T) {
 	withFleet(t, 2, func(_ int, o *options) { o.Adapter, o.L1Objects = "fs", 20 }, func(f *fleet) {
-		f.store(1, 11, 13)
-		f.store(0, 1, 3)
-		f.wantResult(f.drainForRestart(0, minSaved(1)), "done, copied 0, saved 1.00")
-		f.wantHeld(11, 13, 3, 1)
-		f.wantResult(f.drain(0), "failed nothing_copied, copied 0, no_room 1200, saved 0.00")
+		f.Store(1, 11, 13)
+		f.Store(0, 1, 3)
+		f.WantResult(f.drainForRestart(0, minSaved(1)), "done, copied 0, saved 1.00")
+		f.WantHeld(11, 13, 3, 1)
+		f.WantResult(f.drain(0), "failed nothing_copied, copied 0, no_room 1200, saved 0.00")
 	})
 }
 
 func TestDrain_RepetitionContinuesTheAccount(t *testing.T) {
 	withFleet(t, 2, withCapacities(100, 20), func(f *fleet) { // The target takes three prompts.
-		f.store(1, 9, 9)
-		f.store(0, 9, 9) // This one is never at risk.
-		f.store(0, 1, 4)
-		f.wantResult(f.drain(0), "done, copied 800, no_room 800, saved 0.50")
+		f.Store(1, 9, 9)
+		f.Store(0, 9, 9) // This one is never at risk.
+		f.Store(0, 1, 4)
+		f.WantResult(f.drain(0), "done, copied 800, no_room 800, saved 0.50")
 		for range 2 {
-			f.wantResult(f.start(registry.CommandDrain, 0, minSaved(0.5)), "done, copied 0, no_room 800, saved 0.50")
+			f.WantResult(f.start(registry.CommandDrain, 0, minSaved(0.5)), "done, copied 0, no_room 800, saved 0.50")
 		}
-		f.store(0, 5, 8)
-		f.wantResult(f.drain(0), "done, copied 0, no_room 2400, saved 0.25")
+		f.Store(0, 5, 8)
+		f.WantResult(f.drain(0), "done, copied 0, no_room 2400, saved 0.25")
 	})
 }
 
 func TestDrain_RepetitionDoesNotCountLostCopies(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(1, 5, 8)
-		f.store(0, 1, 8)
-		f.wantResult(f.drain(0), "done, copied 1600, saved 1.00")
-		f.wantResult(f.drain(0), "done, copied 0, saved 1.00")
+		f.Store(1, 5, 8)
+		f.Store(0, 1, 8)
+		f.WantResult(f.drain(0), "done, copied 1600, saved 1.00")
+		f.WantResult(f.drain(0), "done, copied 0, saved 1.00")
 
 		f.Server(1).Evict(testPrompt(1))
 		f.Server(1).SetConnected(false)
-		f.awaitReports()
-		f.wantResult(f.drain(0), "done, copied 0, no_other_server 400, saved 0.75")
+		f.AwaitReports()
+		f.WantResult(f.drain(0), "done, copied 0, no_other_server 400, saved 0.75")
 	})
 }
 
 func TestDrain_AccountOmitsWhatIsStoredDuringTheDrain(t *testing.T) {
 	withFleet(t, 2, withCapacities(1000, 64), func(f *fleet) { // The target takes ten prompts.
-		f.store(0, 1, 10)
+		f.Store(0, 1, 10)
 		for range 3 { // These are worth more than the new ones.
 			for n := 1; n <= 10; n++ {
 				f.Server(0).Serve(testPrompt(n))
@@ -108,25 +108,25 @@ func TestDrain_AccountOmitsWhatIsStoredDuringTheDrain(t *testing.T) {
 		spec := slowCopy()
 		spec.MinSavedPPM = 1e6
 		id := f.start(registry.CommandDrain, 0, spec)
-		for n := 100; !f.finished(id); n++ {
+		for n := 100; !f.Finished(id); n++ {
 			f.Server(0).Store(longPrompt(n, 1))
 			f.Run(500 * time.Millisecond)
 		}
 		progress := f.job(id).CopyProgress
-		held := int64(f.countHeld(1, 10, 1)) * promptBytes
+		held := int64(f.CountHeld(1, 10, 1)) * promptBytes
 		// The first scan cannot tell what was stored in the two seconds before it.
 		if total := progress.TotalBytes(); total > 10*promptBytes+5*chunkBytes || progress.SavedBytes < held {
 			t.Errorf("got %d of %d bytes saved (%s), and the target has %d of the original 4000",
-				progress.SavedBytes, total, f.describe(id), held)
+				progress.SavedBytes, total, f.Describe(id), held)
 		}
 	})
 }
 
 func TestDrain_ReportsUnconfirmedCopiesAsPendingWhileItRuns(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 20)
+		f.Store(0, 1, 20)
 		id := f.start(registry.CommandDrain, 0, slowCopy())
-		f.wantRunning(id, 10*time.Second)
+		f.WantRunning(id, 10*time.Second)
 		report := string(jobview.Report(f.job(id)))
 		if !strings.Contains(report, `"unsaved":[],"pending_bytes":`) ||
 			!strings.Contains(report, `"at_risk_bytes":8000`) {
@@ -150,7 +150,7 @@ func TestDrain_VerifiesIdleServerThatHoldsNoBeginningOfAPrompt(t *testing.T) {
 	} {
 		for _, losesReport := range []bool{false, true} {
 			withFleet(t, 2, c.configure, func(f *fleet) {
-				f.store(0, 1, 1)
+				f.Store(0, 1, 1)
 				c.prepare(f)
 				f.Run(10 * time.Second)
 				if losesReport {
@@ -161,8 +161,8 @@ func TestDrain_VerifiesIdleServerThatHoldsNoBeginningOfAPrompt(t *testing.T) {
 				}
 				before := f.Server(0).Cache().Len(mpmodel.L1)
 				id := f.start(registry.CommandDrain, 0, minSaved(1))
-				f.await(id)
-				if got := f.describe(id); strings.HasPrefix(got, "done") == losesReport {
+				f.Await(id)
+				if got := f.Describe(id); strings.HasPrefix(got, "done") == losesReport {
 					t.Errorf("%s, lost report: %t: got %s (%s)", name, losesReport, got, f.job(id).Result.Message)
 				}
 				if loaded := f.Server(0).Cache().Len(mpmodel.L1) - before; loaded > 1 {
@@ -195,19 +195,19 @@ func TestDrain_MinimumOfIdleServerWithoutIndexedChunks(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 2, func(_ int, o *options) { o.Adapter = c.adapter }, func(f *fleet) {
 				if c.peerHasData {
-					f.store(1, 1, 1)
+					f.Store(1, 1, 1)
 				}
 				if c.hiddenFile {
 					f.loseReports(0, false, func(s simulation.Server) {
 						s.Store(testPrompt(2))
-						f.awaitReports()
+						f.AwaitReports()
 						s.Evict(testPrompt(2))
 					})
 				}
 				if c.restart {
-					f.wantResult(f.drainForRestart(0, minSaved(1)), c.want)
+					f.WantResult(f.drainForRestart(0, minSaved(1)), c.want)
 				} else {
-					f.wantResult(f.start(registry.CommandDrain, 0, minSaved(1)), c.want)
+					f.WantResult(f.start(registry.CommandDrain, 0, minSaved(1)), c.want)
 				}
 			})
 		})
@@ -217,10 +217,10 @@ func TestDrain_MinimumOfIdleServerWithoutIndexedChunks(t *testing.T) {
 func TestReviewDrains_TellsLostCopiesFromNewData(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
 		source, peer := f.Server(0), f.Server(1)
-		f.store(1, 6, 20)
-		f.store(0, 1, 20)
+		f.Store(1, 6, 20)
+		f.Store(0, 1, 20)
 		id := f.start(registry.CommandDrain, 0, minSaved(0.8))
-		f.wantResult(id, "done, copied 2000, saved 1.00")
+		f.WantResult(id, "done, copied 2000, saved 1.00")
 		f.wantReview(id, "saved 1.00, lost 0, new 0")
 
 		peer.Evict(testPrompt(6))
@@ -240,10 +240,10 @@ func TestReviewDrains_TellsLostCopiesFromNewData(t *testing.T) {
 
 func TestReviewDrains_NoticesLossOfCopiesThatPrecededTheDrain(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 20)
-		f.store(1, 1, 20)
+		f.Store(0, 1, 20)
+		f.Store(1, 1, 20)
 		id := f.drain(0)
-		f.wantResult(id, "done, copied 0, saved 1.00")
+		f.WantResult(id, "done, copied 0, saved 1.00")
 		f.Server(1).Evict(testPrompt(1))
 		f.wantReview(id, "saved 0.95, lost 400, new 0")
 		f.Server(1).Restart()
@@ -253,9 +253,9 @@ func TestReviewDrains_NoticesLossOfCopiesThatPrecededTheDrain(t *testing.T) {
 
 func TestReviewDrains_EvictionsOnTheServerHideNoLostCopy(t *testing.T) {
 	withFleet(t, 2, withCapacities(100, 26), func(f *fleet) { // The target takes four prompts.
-		f.store(0, 1, 5)
+		f.Store(0, 1, 5)
 		id := f.drain(0)
-		f.wantResult(id, "done, copied 1600, no_room 400, saved 0.80")
+		f.WantResult(id, "done, copied 1600, no_room 400, saved 0.80")
 		var saved []int
 		for n := 1; n <= 5; n++ {
 			if f.Server(1).Holds(testPrompt(n)) {
@@ -272,8 +272,8 @@ func TestReviewDrains_EvictionsOnTheServerHideNoLostCopy(t *testing.T) {
 
 func TestReviewDrains_EstimatesKeysOfUnknownSize(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 4)
-		f.awaitReports()
+		f.Store(0, 1, 4)
+		f.AwaitReports()
 		// Remove the sizes of the first prompt's keys, as if a repair had added them.
 		table, keys := f.Directory().Chunks(), f.Server(0).Keys(testPrompt(1))
 		var entry chunks.Entry
@@ -284,7 +284,7 @@ func TestReviewDrains_EstimatesKeysOfUnknownSize(t *testing.T) {
 		table.Store(source, families, runs)
 
 		id := f.drain(0)
-		f.wantResult(id, "done, copied 1600, saved 1.00")
+		f.WantResult(id, "done, copied 1600, saved 1.00")
 		f.Server(1).Evict(testPrompt(1))
 		f.wantReview(id, "saved 0.75, lost 400, new 0")
 	})

@@ -51,17 +51,17 @@ func drainBusyFleet(f *fleet, random *rand.Rand) {
 	id := f.start(registry.CommandDrain, drained, minSaved([]float64{0, 0.1}[random.IntN(2)]))
 	f.RunUntil(time.Minute, func() bool { return f.job(id).CopyProgress.Surveyed })
 	maxPause, peerRecomputes := 100+random.IntN(2000), random.IntN(2) == 0
-	for !f.finished(id) {
+	for !f.Finished(id) {
 		serve()
 		if peerRecomputes {
 			f.Server((drained + 1) % exactFleetSize).Store(withSystemPrompt(requests - random.IntN(100)))
 		}
-		f.RunUntil(time.Duration(1+random.IntN(maxPause))*time.Millisecond, func() bool { return f.finished(id) })
+		f.RunUntil(time.Duration(1+random.IntN(maxPause))*time.Millisecond, func() bool { return f.Finished(id) })
 	}
 
 	progress := f.job(id).CopyProgress
 	if got, want := progress.TotalBytes(), int64(len(atRisk))*chunkBytes; got != want {
-		f.t.Errorf("got %d bytes at risk, want %d (%s)", got, want, f.describe(id))
+		f.t.Errorf("got %d bytes at risk, want %d (%s)", got, want, f.Describe(id))
 	}
 	if peerRecomputes {
 		return // The drain cannot know yet what the peer has stored in the last second.
@@ -72,7 +72,7 @@ func drainBusyFleet(f *fleet, random *rand.Rand) {
 	}
 	saved := slices.DeleteFunc(atRisk, func(o mpmodel.Object) bool { return incomplete[o.Hash] })
 	if got, want := progress.SavedBytes, int64(len(saved))*chunkBytes; got != want {
-		f.t.Errorf("got %d bytes saved, want %d (%s)", got, want, f.describe(id))
+		f.t.Errorf("got %d bytes saved, want %d (%s)", got, want, f.Describe(id))
 	}
 }
 
@@ -131,19 +131,19 @@ func TestDrain_AccountKeepsChunksThatLeaveTheScan(t *testing.T) {
 					o.Adapter = "fs"
 				}
 			}, func(f *fleet) {
-				f.store(0, 1, 10)
+				f.Store(0, 1, 10)
 				for n := 1; n < 10; n++ {
 					f.Server(0).Serve(testPrompt(n))
 				}
 				id := f.start(registry.CommandDrain, 0, slowCopy())
 				f.RunUntil(time.Minute, func() bool { return f.Server(peer).Holds(testPrompt(9)) })
-				f.wantRunning(id, 500*time.Millisecond)
+				f.WantRunning(id, 500*time.Millisecond)
 				c.change(f, testPrompt(10))
-				f.await(id)
+				f.Await(id)
 				progress, wantSaved := f.job(id).CopyProgress, 18*promptBytes+c.wantSaved
 				if progress.SavedBytes != wantSaved || progress.TotalBytes() != 20*promptBytes {
 					t.Errorf("got %d of %d bytes saved, want %d of %d (%s)",
-						progress.SavedBytes, progress.TotalBytes(), wantSaved, 20*promptBytes, f.describe(id))
+						progress.SavedBytes, progress.TotalBytes(), wantSaved, 20*promptBytes, f.Describe(id))
 				}
 			})
 		})
@@ -153,15 +153,15 @@ func TestDrain_AccountKeepsChunksThatLeaveTheScan(t *testing.T) {
 func TestDrain_RepetitionKeepsChunksThatReachedAnotherDisk(t *testing.T) {
 	withFleet(t, 2, func(i int, o *options) { o.Adapter = []string{"", "fs"}[i] }, func(f *fleet) {
 		peer := f.Server(1)
-		f.store(0, 1, 4)
-		f.wantResult(f.drain(0), "done, copied 1600, saved 1.00")
+		f.Store(0, 1, 4)
+		f.WantResult(f.drain(0), "done, copied 1600, saved 1.00")
 		for n := 1; n <= 4; n++ {
 			peer.Evict(testPrompt(n))
 		}
-		f.store(1, 1, 3)
+		f.Store(1, 1, 3)
 		peer.SetConnected(false)
 		for range 2 {
-			f.wantResult(f.drain(0), "done, copied 0, no_other_server 400, saved 0.75")
+			f.WantResult(f.drain(0), "done, copied 0, no_other_server 400, saved 0.75")
 		}
 	})
 }
@@ -169,15 +169,15 @@ func TestDrain_RepetitionKeepsChunksThatReachedAnotherDisk(t *testing.T) {
 func TestDrain_RestartForgetsChunksThatReachTheOwnDisk(t *testing.T) {
 	withFleet(t, 2, withDisks, func(f *fleet) {
 		source, prompt := f.Server(0), testPrompt(1)
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		source.Cache().Delete(f.Now(), source.Objects(prompt), "l2", false)
-		f.awaitReports()
+		f.AwaitReports()
 		id := f.drainForRestart(0, minSaved(1))
 		f.RunUntil(time.Minute, func() bool { return f.Server(1).Holds(prompt) })
 		f.Server(1).SetBacklog(time.Minute) // The drain cannot confirm the copy.
 		source.Evict(prompt)
 		source.Store(prompt)
-		f.wantResult(id, "done, copied 0, saved 1.00")
+		f.WantResult(id, "done, copied 0, saved 1.00")
 	})
 }
 
@@ -196,7 +196,7 @@ func TestDrain_AccountIncludesChunksThatAreReportedLate(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 2, withCapacities(100, 7), func(f *fleet) { // The target takes one prompt.
 				source := f.Server(0)
-				f.store(0, 1, 2)
+				f.Store(0, 1, 2)
 				c.delay(f, source)
 				source.Evict(testPrompt(2))
 				source.Store(testPrompt(3))
@@ -205,7 +205,7 @@ func TestDrain_AccountIncludesChunksThatAreReportedLate(t *testing.T) {
 				spec.MinSavedPPM = minSaved(c.minimum).MinSavedPPM
 				// The account has all three prompts, because the first scan still finds the evicted one.
 				id := f.start(registry.CommandDrain, 0, spec)
-				f.wantResult(id, "done, copied 400, evicted 400, no_room 400, saved 0.33")
+				f.WantResult(id, "done, copied 400, evicted 400, no_room 400, saved 0.33")
 			})
 		})
 	}
@@ -214,30 +214,30 @@ func TestDrain_AccountIncludesChunksThatAreReportedLate(t *testing.T) {
 // In a scale-down, the only other copy of a chunk is often on a server that has been drained already.
 func TestDrain_AccountKeepsEvictedChunksWhoseOtherCopyIsOnDrainedServer(t *testing.T) {
 	withFleet(t, 3, nil, func(f *fleet) {
-		f.store(0, 1, 5)
-		f.store(1, 5, 5)
-		f.wantResult(f.drain(1), "done, copied 0, saved 1.00")
+		f.Store(0, 1, 5)
+		f.Store(1, 5, 5)
+		f.WantResult(f.drain(1), "done, copied 0, saved 1.00")
 		for n := 1; n < 5; n++ {
 			f.Server(0).Serve(testPrompt(n))
 		}
 		id := f.start(registry.CommandDrain, 0, slowCopy())
-		f.wantRunning(id, 3*time.Second)
+		f.WantRunning(id, 3*time.Second)
 		f.Server(0).Evict(testPrompt(5))
 		f.Server(1).Evict(testPrompt(5))
-		f.wantResult(id, "done, copied 1600, evicted 400, saved 0.80")
+		f.WantResult(id, "done, copied 1600, evicted 400, saved 0.80")
 	})
 }
 
 func TestDrain_CatchesUpAfterVerifyingItsServer(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 10)
+		f.Store(0, 1, 10)
 		spec := slowCopy()
 		spec.MinSavedPPM = 1e6
 		id := f.start(registry.CommandDrain, 0, spec)
 		f.RunUntil(time.Minute, func() bool { return f.prefetchesTo(0) > 0 })
 		f.Server(0).Store(testPrompt(11))
-		f.wantRunning(id, 5*time.Second)
-		f.store(0, 12, 13)
-		f.wantResult(id, "done, copied 5200, saved 1.00")
+		f.WantRunning(id, 5*time.Second)
+		f.Store(0, 12, 13)
+		f.WantResult(id, "done, copied 5200, saved 1.00")
 	})
 }

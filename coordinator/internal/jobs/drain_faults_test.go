@@ -27,9 +27,9 @@ func TestJob_KeepsRequestsWithinLoadTimeout(t *testing.T) {
 				for n := 1; n <= 4; n++ {
 					f.Server(0).Store(longPrompt(n, 128))
 				}
-				f.awaitReports()
+				f.AwaitReports()
 				server := map[registry.CommandKind]int{registry.CommandWarm: 1}[kind]
-				took := f.await(f.start(kind, server, directory.CopySpec{}))
+				took := f.Await(f.start(kind, server, directory.CopySpec{}))
 				held, timeouts := f.Server(1).Cache().Len(mpmodel.L1), f.Server(1).Cache().Counters().LoadTimeouts
 				ideal := time.Duration(512*c.chunkBytes/c.link) * time.Second
 				if held != 512 || int(timeouts) > c.maxTimeouts || took > ideal*5/4+10*time.Second {
@@ -62,11 +62,11 @@ func TestDrain_BlamesItsOwnServerForFailedStaging(t *testing.T) {
 		"done, copied 1200, saved 1.00":                func(f *fleet) { failPrefetches(f, 3) },
 	} {
 		withFleet(t, 2, withDisks, func(f *fleet) {
-			f.store(0, 1, 3)
+			f.Store(0, 1, 3)
 			f.Server(0).Evict(testPrompt(2))
 			f.Server(0).EvictSuffix(testPrompt(3), 2*simulation.ChunkSize)
 			spoil(f)
-			f.wantResult(f.drain(0), want)
+			f.WantResult(f.drain(0), want)
 		})
 	}
 }
@@ -79,24 +79,24 @@ func TestJob_CopiesPromptWhoseBeginningIsMissing(t *testing.T) {
 		withFleet(t, 2, withCapacities(100, 20), func(f *fleet) { // Each request loads one chunk.
 			prompt := longPrompt(1, 8)
 			f.Server(0).Store(prompt)
-			f.awaitReports()
+			f.AwaitReports()
 			objects := f.Server(0).Objects(prompt)
 			f.Server(0).Cache().Delete(f.Now(), []mpmodel.Object{objects[0], objects[3]}, "l1", false)
-			f.awaitReports()
-			f.wantResult(job.start(f), strings.Replace(job.want, "400", "600", 1))
+			f.AwaitReports()
+			f.WantResult(job.start(f), strings.Replace(job.want, "400", "600", 1))
 		})
 	}
 }
 
 func TestDrain_SpendsNoTimeOnChunksEvictedSinceTheScan(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 100)
+		f.Store(0, 1, 100)
 		id := f.start(registry.CommandDrain, 0, slowCopy())
-		f.wantRunning(id, 5*time.Second)
+		f.WantRunning(id, 5*time.Second)
 		for n := 11; n <= 100; n++ {
 			f.Server(0).Evict(testPrompt(n))
 		}
-		if took := f.wantResult(id, "done, copied 4000, evicted 36000, saved 0.10"); took > 20*time.Second {
+		if took := f.WantResult(id, "done, copied 4000, evicted 36000, saved 0.10"); took > 20*time.Second {
 			t.Errorf("the drain took another %v, want at most 20s", took)
 		}
 	})
@@ -106,8 +106,8 @@ func TestDrain_LostReportCannotSatisfyMinSaved(t *testing.T) {
 	for _, reveal := range []bool{false, true} {
 		for evictions := range 3 { // The index then lists fewer keys than the server, as many, or more.
 			withFleet(t, 2, nil, func(f *fleet) {
-				f.store(0, 1, 4)
-				f.store(1, 1, 2)
+				f.Store(0, 1, 4)
+				f.Store(1, 1, 2)
 				f.loseReports(0, reveal, func(s simulation.Server) {
 					s.Store(testPrompt(5))
 					for n := range evictions {
@@ -115,8 +115,8 @@ func TestDrain_LostReportCannotSatisfyMinSaved(t *testing.T) {
 					}
 				})
 				id := f.start(registry.CommandDrain, 0, minSaved(0.1))
-				f.await(id)
-				got := f.describe(id)
+				f.Await(id)
+				got := f.Describe(id)
 				if !strings.HasPrefix(got, "failed below_min_saved") || !strings.HasSuffix(got, "index incomplete") {
 					t.Errorf("%d lost evictions, gap visible: %t: got %s, want a failure", evictions, reveal, got)
 				}
@@ -136,17 +136,17 @@ func TestDrain_MinSavedRequiresReportFromIdleServer(t *testing.T) {
 		"the server has no status": func(f *fleet) { f.noStatus = true },
 	} {
 		withFleet(t, 2, nil, func(f *fleet) {
-			f.store(0, 1, 4)
-			f.store(1, 1, 4)
+			f.Store(0, 1, 4)
+			f.Store(1, 1, 4)
 			f.loseReports(0, false, func(s simulation.Server) { // The key count stays the same.
 				s.Store(testPrompt(5))
 				s.Evict(testPrompt(4))
 			})
 			fault(f)
 			id := f.start(registry.CommandDrain, 0, minSaved(1.0))
-			f.await(id)
+			f.Await(id)
 			if message := f.job(id).Result.Message; !strings.Contains(message, "cannot be verified") {
-				t.Errorf("%s: got %s (%s), want an unverifiable minimum", name, f.describe(id), message)
+				t.Errorf("%s: got %s (%s), want an unverifiable minimum", name, f.Describe(id), message)
 			}
 		})
 	}
@@ -154,15 +154,15 @@ func TestDrain_MinSavedRequiresReportFromIdleServer(t *testing.T) {
 
 func TestDrain_MinSavedRetriesRefusedRequestForReport(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 1)
-		f.store(1, 1, 1)
+		f.Store(0, 1, 1)
+		f.Store(1, 1, 1)
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			if f.prefetchesTo(0) <= 2 {
 				return refusal("busy")
 			}
 			return nil
 		}
-		f.wantResult(f.start(registry.CommandDrain, 0, minSaved(1.0)), "done, copied 0, saved 1.00")
+		f.WantResult(f.start(registry.CommandDrain, 0, minSaved(1.0)), "done, copied 0, saved 1.00")
 		if sent := f.prefetchesTo(0); sent != 3 {
 			t.Errorf("got %d prefetches, want 3", sent)
 		}
@@ -171,27 +171,27 @@ func TestDrain_MinSavedRetriesRefusedRequestForReport(t *testing.T) {
 
 func TestDrain_EmptyServerSatisfiesMinSaved(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.wantResult(f.start(registry.CommandDrain, 0, minSaved(1.0)), "done, copied 0, saved 1.00")
+		f.WantResult(f.start(registry.CommandDrain, 0, minSaved(1.0)), "done, copied 0, saved 1.00")
 	})
 }
 
 func TestDrain_LateReportDoesNotFailMinSaved(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 1)
-		f.store(1, 1, 2)
+		f.Store(0, 1, 1)
+		f.Store(1, 1, 2)
 		f.Server(0).DelayReports(true)
 		f.Server(0).Store(testPrompt(2))
 		f.After(2500*time.Millisecond, func() { f.Server(0).DelayReports(false) })
-		f.wantResult(f.start(registry.CommandDrain, 0, minSaved(1.0)), "done, copied 0, saved 1.00")
+		f.WantResult(f.start(registry.CommandDrain, 0, minSaved(1.0)), "done, copied 0, saved 1.00")
 	})
 }
 
 func TestDrain_DoesNotWaitForNewServerThatServesAnotherModel(t *testing.T) {
 	twoModels := func(i int, o *options) { o.Engines = engines([]string{"m", "other"}[i]) }
 	withFleet(t, 2, twoModels, func(f *fleet) {
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		f.Server(1).Restart()
-		took := f.wantResult(f.drain(0), "failed nothing_copied, copied 0, no_other_server 400, saved 0.00")
+		took := f.WantResult(f.drain(0), "failed nothing_copied, copied 0, no_other_server 400, saved 0.00")
 		if took > 20*time.Second {
 			t.Errorf("the drain took %v, want at most 20s", took)
 		}
@@ -204,22 +204,22 @@ func TestJob_WaitsForSlowPeerHandshake(t *testing.T) {
 			continue
 		}
 		withFleet(t, 2, func(_ int, o *options) { o.PeerDiscovery = time.Minute }, func(f *fleet) {
-			f.store(0, 1, 1)
+			f.Store(0, 1, 1)
 			f.Server(1).Restart()
-			f.wantResult(job.start(f), job.want)
+			f.WantResult(job.start(f), job.want)
 		})
 	}
 }
 
 func TestDrain_IndexRepairsObeyRateLimit(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 8)
+		f.Store(0, 1, 8)
 		f.loseReportsAtFirstPrefetch(20*time.Second, nil)
 		id := f.start(registry.CommandDrain, 0, directory.CopySpec{BytesPerSecond: promptBytes})
-		f.wantRunning(id, 20*time.Second)
+		f.WantRunning(id, 20*time.Second)
 		if sent := f.prefetchesTo(1); sent <= 8 || sent > 20 {
 			t.Errorf("got %d prefetches in 20s, want some repairs and at most one prefetch per second", sent)
 		}
-		f.wantResult(id, "done, copied 3200, saved 1.00")
+		f.WantResult(id, "done, copied 3200, saved 1.00")
 	})
 }

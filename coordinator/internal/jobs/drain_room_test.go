@@ -15,45 +15,45 @@ import (
 
 func TestDrain_DisplacesSecondCopiesOfWarmUp(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 100), func(f *fleet) {
-		f.store(1, 1, 16)
-		f.store(2, 21, 36)
-		f.await(f.warm(0))
-		f.await(f.drain(1))
-		f.awaitReports()
-		f.wantHeld(1, 16, 16, 0, 2)
-		f.wantHeld(21, 36, 16, 0, 2)
+		f.Store(1, 1, 16)
+		f.Store(2, 21, 36)
+		f.Await(f.warm(0))
+		f.Await(f.drain(1))
+		f.AwaitReports()
+		f.WantHeld(1, 16, 16, 0, 2)
+		f.WantHeld(21, 36, 16, 0, 2)
 	})
 }
 
 func TestDrain_KeepsOldLastCopiesBeforeNewSecondCopies(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 100), func(f *fleet) {
-		f.store(1, 11, 14) // LRU would evict these first.
-		f.store(1, 21, 32)
-		f.store(2, 21, 37)
-		f.store(0, 1, 8)
+		f.Store(1, 11, 14) // LRU would evict these first.
+		f.Store(1, 21, 32)
+		f.Store(2, 21, 37)
+		f.Store(0, 1, 8)
 		f.Server(2).SetConnected(false)
-		f.wantResult(f.drain(0), "done, copied 3200, saved 1.00")
-		f.wantHeld(1, 14, 12, 1)
-		f.wantHeld(21, 37, 17, 2)
+		f.WantResult(f.drain(0), "done, copied 3200, saved 1.00")
+		f.WantHeld(1, 14, 12, 1)
+		f.WantHeld(21, 37, 17, 2)
 	})
 }
 
 // storeSpareCopies stores prompts on server 1 whose last copies are on server 2, which takes no loads.
 func (f *fleet) storeSpareCopies(first, last int) {
-	f.store(1, first, last)
-	f.store(2, first, last)
-	f.store(2, 10_000, 10_000+5*(last-first)) // Server 2 has the higher share of unique data.
+	f.Store(1, first, last)
+	f.Store(2, first, last)
+	f.Store(2, 10_000, 10_000+5*(last-first)) // Server 2 has the higher share of unique data.
 	f.Server(2).SetConnected(false)
 }
 
 func TestDrain_DoesNotReorderChunksOlderThanItsOwn(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 16_000), func(f *fleet) {
-		f.store(1, 11, 14)
+		f.Store(1, 11, 14)
 		f.Run(40 * time.Minute)
-		f.store(0, 1, 4)
-		f.store(1, 15, 16)
+		f.Store(0, 1, 4)
+		f.Store(1, 15, 16)
 		f.storeSpareCopies(21, 30)
-		f.wantResult(f.drain(0), "done, copied 1600, saved 1.00")
+		f.WantResult(f.drain(0), "done, copied 1600, saved 1.00")
 		if got := f.prefetched(1); !slices.Contains(got, 15) || slices.Contains(got, 11) {
 			t.Errorf("got prefetches of %v, want the recent prompt 15 and not the old prompt 11", got)
 		}
@@ -62,11 +62,11 @@ func TestDrain_DoesNotReorderChunksOlderThanItsOwn(t *testing.T) {
 
 func TestDrain_RemembersAgesOfReorderedChunks(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 16_000), func(f *fleet) {
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		f.Run(10 * time.Minute)
-		f.store(1, 31, 42)
+		f.Store(1, 31, 42)
 		f.Run(40 * time.Minute)
-		f.store(0, 2, 3)
+		f.Store(0, 2, 3)
 		f.storeSpareCopies(21, 24)
 		stored := false
 		f.onPrefetch = func(server string, _ *plan.Prompt) error {
@@ -77,22 +77,22 @@ func TestDrain_RemembersAgesOfReorderedChunks(t *testing.T) {
 			}
 			return nil
 		}
-		f.await(f.drain(0))
+		f.Await(f.drain(0))
 		if got := f.prefetched(1); !slices.Contains(got, 31) {
 			t.Fatalf("got prefetches of %v, want the old prompts to be reordered", got)
 		}
-		f.wantHeld(2, 5, 4, 1)
+		f.WantHeld(2, 5, 4, 1)
 	})
 }
 
 func TestDrain_ReordersMostRecentChunksWithinBudget(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 16_000, 20_000), func(f *fleet) {
-		f.store(0, 1, 2)
-		f.store(1, 1001, 2900)
+		f.Store(0, 1, 2)
+		f.Store(1, 1001, 2900)
 		f.Run(time.Minute)
-		f.store(1, 2901, 3000)
+		f.Store(1, 2901, 3000)
 		f.storeSpareCopies(5001, 5600)
-		if took := f.wantResult(f.drain(0), "done, copied 800, saved 1.00"); took > 12*time.Second {
+		if took := f.WantResult(f.drain(0), "done, copied 800, saved 1.00"); took > 12*time.Second {
 			t.Errorf("the drain took %v, want at most 12s", took)
 		}
 		got := f.prefetched(1)
@@ -108,30 +108,30 @@ func TestDrain_KeepsLoadingWhileTargetIsReordered(t *testing.T) {
 	withFleet(t, 4, withCapacities(100, 4000, 16_000, 7), func(f *fleet) {
 		f.Server(0).Store(longPrompt(1, 8)) // It comes first, and does not fit on server 3.
 		f.Server(0).Serve(longPrompt(1, 8))
-		f.store(0, 2, 2)
-		f.store(1, 1001, 1500)
+		f.Store(0, 2, 2)
+		f.Store(1, 1001, 1500)
 		f.storeSpareCopies(5001, 5150)
 		id := f.start(registry.CommandDrain, 0, directory.CopySpec{MaxRequests: 1})
-		for f.countHeld(2, 2, 3) == 0 && !f.finished(id) {
+		for f.CountHeld(2, 2, 3) == 0 && !f.Finished(id) {
 			f.Run(10 * time.Millisecond)
 		}
 		if sent := f.prefetchesTo(1); sent > 20 {
 			t.Errorf("server 3 got its prompt after %d prefetches on server 1, want it not to wait for them", sent)
 		}
-		f.wantResult(id, "done, copied 1200, saved 1.00")
+		f.WantResult(id, "done, copied 1200, saved 1.00")
 	})
 }
 
 func TestDrain_DoesNotTakeSharedBeginningsForRoom(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 100), func(f *fleet) {
-		f.store(0, 1, 8)
+		f.Store(0, 1, 8)
 		for server := 1; server <= 2; server++ {
 			for n := range 8 {
 				f.Server(server).Store(append(longPrompt(50, 32), testPrompt(100*server+n)...))
 			}
 		}
-		f.awaitReports()
-		f.wantResult(f.drain(0), "failed nothing_copied, copied 0, no_room 3200, saved 0.00")
+		f.AwaitReports()
+		f.WantResult(f.drain(0), "failed nothing_copied, copied 0, no_room 3200, saved 0.00")
 		if sent := f.prefetchesTo(1) + f.prefetchesTo(2); sent != 0 {
 			t.Errorf("got %d prefetches, want 0", sent)
 		}
@@ -140,7 +140,7 @@ func TestDrain_DoesNotTakeSharedBeginningsForRoom(t *testing.T) {
 
 func TestDrain_RetryOfFailedLoadNeedsRoom(t *testing.T) {
 	withFleet(t, 2, withCapacities(100, 14), func(f *fleet) {
-		f.store(0, 1, 4)
+		f.Store(0, 1, 4)
 		attempts := 0
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			if attempts++; attempts == 1 {
@@ -149,7 +149,7 @@ func TestDrain_RetryOfFailedLoadNeedsRoom(t *testing.T) {
 			return nil
 		}
 		id := f.start(registry.CommandDrain, 0, directory.CopySpec{MaxRequests: 1})
-		f.wantResult(id, "done, copied 800, no_room 800, saved 0.50")
+		f.WantResult(id, "done, copied 800, no_room 800, saved 0.50")
 	})
 }
 
@@ -158,28 +158,28 @@ func TestDrain_DisplacesOlderChunksOfFullServers(t *testing.T) {
 		for minute := range 6 { // Every server is 72 % full.
 			for server := range 3 {
 				first := 100*(server+1) + 3*minute
-				f.store(server, first, first+2)
+				f.Store(server, first, first+2)
 			}
 			f.Run(time.Minute - 3*directory.ReportLag)
 		}
-		f.await(f.drain(0))
-		f.awaitReports()
+		f.Await(f.drain(0))
+		f.AwaitReports()
 		// The fleet keeps the most recent two thirds of each server.
 		for _, first := range []int{109, 209, 309} {
-			f.wantHeld(first, first+8, 9, 1, 2)
+			f.WantHeld(first, first+8, 9, 1, 2)
 		}
 	})
 }
 
 func TestDrain_PrefersFreeRoomToDisplacing(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 100), func(f *fleet) {
-		f.store(1, 21, 36)
+		f.Store(1, 21, 36)
 		f.Run(10 * time.Minute)
-		f.store(0, 1, 12)
+		f.Store(0, 1, 12)
 		f.Server(2).Restart()
-		f.wantResult(f.drain(0), "done, copied 4800, saved 1.00")
-		f.wantHeld(1, 12, 12, 2)
-		f.wantHeld(21, 36, 16, 1)
+		f.WantResult(f.drain(0), "done, copied 4800, saved 1.00")
+		f.WantHeld(1, 12, 12, 2)
+		f.WantHeld(21, 36, 16, 1)
 	})
 }
 
@@ -194,9 +194,9 @@ func TestJob_WaitsForLazilyAllocatedL1(t *testing.T) {
 			}
 		}
 		withFleet(t, 2, lazy, func(f *fleet) {
-			f.store(0, 1, 30)
+			f.Store(0, 1, 30)
 			f.Server(1).Restart()
-			f.wantResult(job.start(f), strings.Replace(job.want, "400", "12000", 1))
+			f.WantResult(job.start(f), strings.Replace(job.want, "400", "12000", 1))
 			if evicted := f.Server(1).Cache().Counters().Evicted; evicted != 0 {
 				t.Errorf("%s: the target evicted %d chunks, want 0", name, evicted)
 			}
@@ -206,8 +206,8 @@ func TestJob_WaitsForLazilyAllocatedL1(t *testing.T) {
 
 func TestWarm_LeavesRoomForRunningDrain(t *testing.T) {
 	withFleet(t, 3, withCapacities(100, 100, 100), func(f *fleet) {
-		f.store(1, 1, 12)
-		f.store(2, 21, 36)
+		f.Store(1, 1, 12)
+		f.Store(2, 21, 36)
 		for range 3 {
 			for n := 21; n <= 36; n++ {
 				f.Server(2).Serve(testPrompt(n))
@@ -215,8 +215,8 @@ func TestWarm_LeavesRoomForRunningDrain(t *testing.T) {
 		}
 		drain := f.start(registry.CommandDrain, 1, slowCopy())
 		f.Run(3 * time.Second)
-		f.await(f.warm(0))
-		f.wantResult(drain, "done, copied 4800, saved 1.00")
+		f.Await(f.warm(0))
+		f.WantResult(drain, "done, copied 4800, saved 1.00")
 		if evicted := f.Server(0).Cache().Counters().Evicted; evicted != 0 {
 			t.Errorf("the warmed server evicted %d chunks, want 0", evicted)
 		}
@@ -230,15 +230,15 @@ func TestJob_ReachesChunksBeyondFirstPage(t *testing.T) {
 		}
 		withFleet(t, 2, nil, func(f *fleet) {
 			f.SetPageSize(10)
-			f.store(0, 1, 12)
-			f.wantResult(job.start(f), strings.Replace(job.want, "400", "4800", 1))
-			f.wantHeld(1, 12, 12, 1)
+			f.Store(0, 1, 12)
+			f.WantResult(job.start(f), strings.Replace(job.want, "400", "4800", 1))
+			f.WantHeld(1, 12, 12, 1)
 		})
 	}
 	withFleet(t, 2, withCapacities(100, 14), func(f *fleet) {
 		f.SetPageSize(12)
-		f.store(0, 1, 12)
-		f.wantResult(f.drain(0), "done, copied 800, no_room 4000, saved 0.17")
+		f.Store(0, 1, 12)
+		f.WantResult(f.drain(0), "done, copied 800, no_room 4000, saved 0.17")
 	})
 }
 
@@ -248,7 +248,7 @@ func TestDrain_EndsAlthoughPeersKeepEvictingCopies(t *testing.T) {
 	t.Run("overlapping reads", func(t *testing.T) {
 		withBusyPeers(t, 256, func(f *fleet) {
 			id := f.drain(0)
-			if took, got := f.await(id), f.describe(id); took > 90*time.Second || !strings.HasPrefix(got, "done") {
+			if took, got := f.Await(id), f.Describe(id); took > 90*time.Second || !strings.HasPrefix(got, "done") {
 				t.Errorf("got %s after %v, want a successful drain within 90s", got, took)
 			}
 		})
@@ -256,14 +256,14 @@ func TestDrain_EndsAlthoughPeersKeepEvictingCopies(t *testing.T) {
 	// An abandoned request keeps its temporary copies for minutes, so the peers never report that they have none.
 	t.Run("abandoned reads", func(t *testing.T) {
 		withBusyPeers(t, 160, func(f *fleet) {
-			f.store(0, 5, 5)
+			f.Store(0, 5, 5)
 			for peer := 1; peer <= 3; peer++ {
 				f.Server(peer).Lookup(testPrompt(5))
 			}
-			f.awaitReports()
+			f.AwaitReports()
 			id := f.drain(0)
-			if took := f.await(id); took > 2*time.Minute {
-				t.Errorf("got %s after %v, want a result within 2m", f.describe(id), took)
+			if took := f.Await(id); took > 2*time.Minute {
+				t.Errorf("got %s after %v, want a result within 2m", f.Describe(id), took)
 			}
 		})
 	})
@@ -295,13 +295,13 @@ func withBusyPeers(t *testing.T, capacity int, test func(f *fleet)) {
 
 func TestDrain_ReplacesEvictedCopyWhileItKeepsUp(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 40)
+		f.Store(0, 1, 40)
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		f.Run(5 * time.Second)
 		first := testPrompt(f.prefetched(1)[0])
 		f.Run(directory.BusyObservation)
 		f.Server(1).Evict(first)
-		f.wantResult(id, "done, copied 16000, saved 1.00")
-		f.wantHeld(1, 40, 40, 1)
+		f.WantResult(id, "done, copied 16000, saved 1.00")
+		f.WantHeld(1, 40, 40, 1)
 	})
 }

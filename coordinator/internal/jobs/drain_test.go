@@ -20,7 +20,7 @@ func TestDrain_DoesNotCountUnconfirmedCopies(t *testing.T) {
 		"the holder has an event gap":   func(f *fleet) { f.loseReports(1, true, evict) },
 		"the holder's last report lost": func(f *fleet) { f.loseReports(1, false, evict) },
 		"the holder has restarted":      func(f *fleet) { f.Server(1).Restart() },
-		"the holder is drained":         func(f *fleet) { f.await(f.drain(1)); evict(f.Server(1)) },
+		"the holder is drained":         func(f *fleet) { f.Await(f.drain(1)); evict(f.Server(1)) },
 		"the holder is a shard": func(f *fleet) {
 			f.Directory().SetMultiNode(map[string]bool{"mp-1": true})
 			f.Server(1).DelayReports(true)
@@ -29,20 +29,20 @@ func TestDrain_DoesNotCountUnconfirmedCopies(t *testing.T) {
 		"the copy is temporary": func(f *fleet) {
 			evict(f.Server(1))
 			f.After(12*time.Second, f.Server(1).Lookup(testPrompt(1)))
-			f.awaitReports()
+			f.AwaitReports()
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 3, nil, func(f *fleet) {
-				f.store(0, 1, 1)
-				f.store(1, 1, 1)
+				f.Store(0, 1, 1)
+				f.Store(1, 1, 1)
 				spoil(f)
 				id := f.drain(0)
-				f.await(id)
-				if got := f.describe(id); !strings.HasPrefix(got, "done") || !strings.HasSuffix(got, "saved 1.00") {
+				f.Await(id)
+				if got := f.Describe(id); !strings.HasPrefix(got, "done") || !strings.HasSuffix(got, "saved 1.00") {
 					t.Errorf("got %s, want a drain that has saved everything", got)
 				}
-				f.wantHeld(1, 1, 1, 1, 2)
+				f.WantHeld(1, 1, 1, 1, 2)
 			})
 		})
 	}
@@ -50,24 +50,24 @@ func TestDrain_DoesNotCountUnconfirmedCopies(t *testing.T) {
 
 func TestDrain_CopiesPromptsThatPeersKeepReading(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 6)
+		f.Store(0, 1, 6)
 		id := f.drain(0)
-		for n := 0; !f.finished(id); n++ {
+		for n := 0; !f.Finished(id); n++ {
 			abort := f.Server(1).Lookup(testPrompt(1 + n%6))
 			f.Run(330 * time.Millisecond)
 			abort()
 			f.Run(170 * time.Millisecond)
 		}
-		f.wantResult(id, "done, copied 2400, saved 1.00")
-		f.wantHeld(1, 6, 6, 1)
+		f.WantResult(id, "done, copied 2400, saved 1.00")
+		f.WantHeld(1, 6, 6, 1)
 	})
 }
 
 func TestDrain_ReportsCopiesThatStayTemporary(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 4)
+		f.Store(0, 1, 4)
 		f.Server(1).Lookup(testPrompt(1))
-		f.wantResult(f.drain(0), "done, copied 1200, unconfirmed 400, saved 0.75")
+		f.WantResult(f.drain(0), "done, copied 1200, unconfirmed 400, saved 0.75")
 	})
 }
 
@@ -111,11 +111,11 @@ func TestDrain_FailsIfNothingIsSavedOrKnown(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, 2, c.configure, func(f *fleet) {
-				f.store(0, 1, 2)
+				f.Store(0, 1, 2)
 				if c.prepare != nil {
 					c.prepare(f)
 				}
-				f.wantResult(f.drain(0), c.want)
+				f.WantResult(f.drain(0), c.want)
 				if mark := f.Directory().CopyMark("mp-0"); !mark.Failed || f.Directory().Members().Drained["mp-0"] {
 					t.Errorf("got the mark %+v, want a drain that has failed", mark)
 				}
@@ -128,9 +128,9 @@ func TestDrain_SucceedsWithNothingToSave(t *testing.T) {
 	for _, noStatus := range []bool{false, true} {
 		withFleet(t, 2, nil, func(f *fleet) {
 			f.noStatus = noStatus
-			f.store(0, 1, 2)
-			f.store(1, 1, 2)
-			f.wantResult(f.drain(0), "done, copied 0, saved 1.00")
+			f.Store(0, 1, 2)
+			f.Store(1, 1, 2)
+			f.WantResult(f.drain(0), "done, copied 0, saved 1.00")
 			if n := f.prefetchesTo(1); n != 1 && !noStatus {
 				t.Errorf("got %d prefetches, want one that probes the peer", n)
 			}
@@ -141,9 +141,9 @@ func TestDrain_SucceedsWithNothingToSave(t *testing.T) {
 func TestDrain_CountsChunksWhoseReportsWereLost(t *testing.T) {
 	for _, gapIsVisible := range []bool{true, false} {
 		withFleet(t, 2, nil, func(f *fleet) {
-			f.store(0, 1, 3)
+			f.Store(0, 1, 3)
 			f.loseReports(0, gapIsVisible, func(s simulation.Server) { s.Store(testPrompt(4)) })
-			f.wantResult(f.drain(0), "done, copied 1200, not_indexed 400, saved 0.75, index incomplete")
+			f.WantResult(f.drain(0), "done, copied 1200, not_indexed 400, saved 0.75, index incomplete")
 		})
 	}
 }
@@ -152,26 +152,26 @@ func TestDrain_FillsTargetWithMostUsedAndHonorsMinSaved(t *testing.T) {
 	for minimum, verdict := range map[float64]string{0.25: "done", 0.26: "failed below_min_saved"} {
 		// 64 % of 14 chunks survive an eviction, and the target's own prompt takes half of that.
 		withFleet(t, 2, withCapacities(100, 14), func(f *fleet) {
-			f.store(0, 1, 4)
-			f.store(1, 5, 5)
+			f.Store(0, 1, 4)
+			f.Store(1, 5, 5)
 			f.Server(0).Serve(testPrompt(3))
-			f.awaitReports()
+			f.AwaitReports()
 			id := f.start(registry.CommandDrain, 0, minSaved(minimum))
-			f.wantResult(id, verdict+", copied 400, no_room 1200, saved 0.25")
-			f.wantHeld(3, 3, 1, 1)
-			f.wantHeld(5, 5, 1, 1)
+			f.WantResult(id, verdict+", copied 400, no_room 1200, saved 0.25")
+			f.WantHeld(3, 3, 1, 1)
+			f.WantHeld(5, 5, 1, 1)
 		})
 	}
 }
 
 func TestDrain_DisplacesOnlyOlderChunks(t *testing.T) {
 	withFleet(t, 2, withCapacities(100, 16), func(f *fleet) {
-		f.store(0, 1, 1)
-		f.store(1, 5, 6)
+		f.Store(0, 1, 1)
+		f.Store(1, 5, 6)
 		f.Run(20 * time.Minute)
-		f.store(0, 2, 2)
-		f.wantResult(f.drain(0), "done, copied 400, no_room 400, saved 0.50")
-		f.wantHeld(2, 2, 1, 1)
+		f.Store(0, 2, 2)
+		f.WantResult(f.drain(0), "done, copied 400, no_room 400, saved 0.50")
+		f.WantHeld(2, 2, 1, 1)
 	})
 }
 
@@ -185,15 +185,15 @@ func TestDrain_UnstagesChunksFromDisk(t *testing.T) {
 		}
 		withFleet(t, 2, configure, func(f *fleet) {
 			for n := 1; n <= 20; n++ {
-				f.store(0, n, n)
+				f.Store(0, n, n)
 			}
 			id := f.drain(0)
 			for range elections {
 				f.Run(4500 * time.Millisecond)
 				f.Elect()
 			}
-			f.await(id)
-			f.wantHeld(1, 20, 20, 1)
+			f.Await(id)
+			f.WantHeld(1, 20, 20, 1)
 			if buffered := f.Server(0).Cache().Len(mpmodel.L1); buffered != 0 {
 				t.Errorf("%d elections: the buffer-only server keeps %d staged chunks, want 0", elections, buffered)
 			}
@@ -203,7 +203,7 @@ func TestDrain_UnstagesChunksFromDisk(t *testing.T) {
 
 func TestDrain_SavesMemoryAlthoughOwnDiskHangs(t *testing.T) {
 	withFleet(t, 2, withDisks, func(f *fleet) {
-		f.store(0, 1, 12)
+		f.Store(0, 1, 12)
 		for n := 1; n <= 8; n++ {
 			f.Server(0).Serve(testPrompt(n))
 			f.Server(0).Evict(testPrompt(n))
@@ -211,8 +211,8 @@ func TestDrain_SavesMemoryAlthoughOwnDiskHangs(t *testing.T) {
 		f.Server(0).HangPrefetches()
 		id := f.drain(0)
 		f.Run(10 * time.Second)
-		f.wantHeld(9, 12, 4, 1)
-		f.wantResult(id, "done, copied 1600, not_staged 3200, saved 0.33")
+		f.WantHeld(9, 12, 4, 1)
+		f.WantResult(id, "done, copied 1600, not_staged 3200, saved 0.33")
 	})
 }
 
@@ -224,18 +224,18 @@ func TestDrain_HybridModelDoesNotStopOrdinaryModel(t *testing.T) {
 			hybrid.Store(testPrompt(n))
 			hybrid.Serve(testPrompt(n))
 		}
-		f.store(0, 1, 4)
-		f.wantResult(f.drain(0), "done, copied 1600, prefetch_unsupported 24000, saved 0.06")
-		f.wantHeld(1, 4, 4, 1)
+		f.Store(0, 1, 4)
+		f.WantResult(f.drain(0), "done, copied 1600, prefetch_unsupported 24000, saved 0.06")
+		f.WantHeld(1, 4, 4, 1)
 	})
 }
 
 func TestDrain_HangingTargetsDoNotStallOthers(t *testing.T) {
 	withFleet(t, 4, nil, func(f *fleet) {
-		f.store(0, 1, 40)
+		f.Store(0, 1, 40)
 		f.Server(1).HangPrefetches()
 		f.Server(2).HangPrefetches()
-		if took := f.wantResult(f.drain(0), "done, copied 16000, saved 1.00"); took > 40*time.Second {
+		if took := f.WantResult(f.drain(0), "done, copied 16000, saved 1.00"); took > 40*time.Second {
 			t.Errorf("the drain took %v, want at most 40s", took)
 		}
 	})
@@ -244,9 +244,9 @@ func TestDrain_HangingTargetsDoNotStallOthers(t *testing.T) {
 func TestDrain_WaitsForRestartedTarget(t *testing.T) {
 	for _, skew := range []time.Duration{0, -5 * time.Second, 5 * time.Second} {
 		withFleet(t, 2, func(_ int, o *options) { o.ClockSkew = skew }, func(f *fleet) {
-			f.store(0, 1, 3)
+			f.Store(0, 1, 3)
 			f.Server(1).Restart()
-			if took := f.wantResult(f.drain(0), "done, copied 1200, saved 1.00"); took > 30*time.Second {
+			if took := f.WantResult(f.drain(0), "done, copied 1200, saved 1.00"); took > 30*time.Second {
 				t.Errorf("clock skew %v: the drain took %v, want at most 30s", skew, took)
 			}
 		})
@@ -256,19 +256,19 @@ func TestDrain_WaitsForRestartedTarget(t *testing.T) {
 func TestDrain_AcceptsIdleServerWithSlowClock(t *testing.T) {
 	withFleet(t, 2, func(_ int, o *options) { o.ClockSkew = -5 * time.Second }, func(f *fleet) {
 		f.Server(0).Restart()
-		f.wantResult(f.drain(0), "done, copied 0, saved 1.00")
+		f.WantResult(f.drain(0), "done, copied 0, saved 1.00")
 	})
 }
 
 func TestDrain_WaitsForEngineOfNewTarget(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		f.Server(1).Restart()
 		f.Server(1).SetConnected(false)
 		id := f.drain(0)
-		f.wantRunning(id, 2*time.Minute)
+		f.WantRunning(id, 2*time.Minute)
 		f.Server(1).SetConnected(true)
-		f.wantResult(id, "done, copied 400, saved 1.00")
+		f.WantResult(id, "done, copied 400, saved 1.00")
 	})
 }
 
@@ -276,7 +276,7 @@ func TestDrain_WaitsForEngineOfNewTarget(t *testing.T) {
 func TestDrain_DoesNotWaitForEngineOfTargetThatOnlyRegisteredAgain(t *testing.T) {
 	withFleet(t, 3, withCapacities(10_000, 100, 10_000), func(f *fleet) {
 		f.Server(2).SetConnected(false)
-		f.store(0, 1, 50)
+		f.Store(0, 1, 50)
 		f.Directory().MarkRestored()
 		for i := range 3 {
 			f.Server(i).Expire()
@@ -284,11 +284,11 @@ func TestDrain_DoesNotWaitForEngineOfTargetThatOnlyRegisteredAgain(t *testing.T)
 		f.Run(30 * time.Second)
 
 		id, began := f.drain(0), f.Now()
-		for n := 0; !f.finished(id); n++ {
+		for n := 0; !f.Finished(id); n++ {
 			f.Server(0).Serve(testPrompt(1 + n%50))
 			f.Run(time.Second)
 		}
-		got, took := f.describe(id), f.Now().Sub(began)
+		got, took := f.Describe(id), f.Now().Sub(began)
 		if !strings.HasPrefix(got, "done") || !strings.Contains(got, "no_room") || took > time.Minute {
 			t.Errorf("got %q after %v, want a success with no_room within a minute", got, took)
 		}
@@ -297,7 +297,7 @@ func TestDrain_DoesNotWaitForEngineOfTargetThatOnlyRegisteredAgain(t *testing.T)
 
 func TestDrain_UnreachableTargetDoesNotUseUpRetryOfPrefix(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		attempts := 0
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			if attempts++; attempts <= 4 {
@@ -305,13 +305,13 @@ func TestDrain_UnreachableTargetDoesNotUseUpRetryOfPrefix(t *testing.T) {
 			}
 			return nil
 		}
-		f.wantResult(f.drain(0), "done, copied 400, saved 1.00")
+		f.WantResult(f.drain(0), "done, copied 400, saved 1.00")
 	})
 }
 
 func TestDrain_PausesTargetAfterHTTPError(t *testing.T) {
 	withFleet(t, 3, nil, func(f *fleet) {
-		f.store(0, 1, 30)
+		f.Store(0, 1, 30)
 		f.onPrefetch = func(server string, _ *plan.Prompt) error {
 			if server == "mp-1" {
 				return refusal("broken")
@@ -319,7 +319,7 @@ func TestDrain_PausesTargetAfterHTTPError(t *testing.T) {
 			return nil
 		}
 		id := f.start(registry.CommandDrain, 0, directory.CopySpec{MaxRequests: 1})
-		f.wantResult(id, "done, copied 12000, saved 1.00")
+		f.WantResult(id, "done, copied 12000, saved 1.00")
 		if n := f.prefetchesTo(1); n != 1 {
 			t.Errorf("the failing target got %d prefetches, want 1", n)
 		}
@@ -329,7 +329,7 @@ func TestDrain_PausesTargetAfterHTTPError(t *testing.T) {
 func TestDrain_SuccessResetsFailureCountOfTarget(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
 		const prompts = 3 * failuresBeforeGivingUp
-		f.store(0, 1, prompts)
+		f.Store(0, 1, prompts)
 		attempts := 0
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			if attempts++; attempts%2 == 0 {
@@ -338,7 +338,7 @@ func TestDrain_SuccessResetsFailureCountOfTarget(t *testing.T) {
 			return nil
 		}
 		id := f.start(registry.CommandDrain, 0, directory.CopySpec{MaxRequests: 1})
-		f.wantResult(id, fmt.Sprintf("done, copied %d, saved 1.00", prompts*promptBytes))
+		f.WantResult(id, fmt.Sprintf("done, copied %d, saved 1.00", prompts*promptBytes))
 	})
 }
 
@@ -347,9 +347,9 @@ func TestDrain_PrefersTargetThatIsReceivingThePrefix(t *testing.T) {
 		for turn := range 12 {
 			f.Server(0).Store(append(longPrompt(1, 8), longPrompt(100+turn, 1)...))
 		}
-		f.awaitReports()
-		f.wantResult(f.drain(0), "done, copied 2000, saved 1.00")
-		if holders := f.holders(longPrompt(1, 8), 1, 2, 3, 4, 5); len(holders) != 1 {
+		f.AwaitReports()
+		f.WantResult(f.drain(0), "done, copied 2000, saved 1.00")
+		if holders := f.Holders(longPrompt(1, 8), 1, 2, 3, 4, 5); len(holders) != 1 {
 			t.Errorf("the shared prefix was copied to the servers %v, want one server", holders)
 		}
 	})
@@ -362,9 +362,9 @@ func TestDrain_StopsUsingTargetThatLoadsNothing(t *testing.T) {
 		}
 	}
 	withFleet(t, 3, withoutP2P, func(f *fleet) {
-		f.store(0, 1, 30)
+		f.Store(0, 1, 30)
 		id := f.start(registry.CommandDrain, 0, directory.CopySpec{MaxRequests: 1})
-		f.wantResult(id, "done, copied 12000, saved 1.00")
+		f.WantResult(id, "done, copied 12000, saved 1.00")
 		if n := f.prefetchesTo(1); n > failuresBeforePause {
 			t.Errorf("the target without P2P got %d prefetches, want at most %d", n, failuresBeforePause)
 		}
@@ -373,32 +373,32 @@ func TestDrain_StopsUsingTargetThatLoadsNothing(t *testing.T) {
 
 func TestDrain_CopiesOnWhatAMoveHasJustDelivered(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(1, 1, 1)
+		f.Store(1, 1, 1)
 		f.Server(1).DelayNextDelete(10 * time.Second)
 		move := f.move(1, 0, testPrompt(1))
 		f.RunUntil(time.Minute, func() bool { return f.job(move).MoveProgress.DeleteStarted })
 		f.Run(time.Second) // The request has passed the gate.
-		f.wantResult(f.drain(0), "done, copied 400, saved 1.00")
+		f.WantResult(f.drain(0), "done, copied 400, saved 1.00")
 		f.Run(time.Minute)
-		f.wantHeld(1, 1, 1, 1)
+		f.WantHeld(1, 1, 1, 1)
 	})
 }
 
 func TestDrain_EndsAlthoughEnginesKeepStoring(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 50)
+		f.Store(0, 1, 50)
 		id := f.drain(0)
-		for n := 100; !f.finished(id); n++ {
+		for n := 100; !f.Finished(id); n++ {
 			if n == 300 {
-				t.Fatalf("the drain is still running: %s", f.describe(id))
+				t.Fatalf("the drain is still running: %s", f.Describe(id))
 			}
 			f.Server(0).Store(testPrompt(n))
 			f.Run(300 * time.Millisecond)
 		}
-		if got := f.describe(id); !strings.HasPrefix(got, "done") || !strings.Contains(got, "left") {
+		if got := f.Describe(id); !strings.HasPrefix(got, "done") || !strings.Contains(got, "left") {
 			t.Errorf("got %s, want a drain that has succeeded with something left", got)
 		}
-		f.wantHeld(1, 50, 50, 1)
+		f.WantHeld(1, 50, 50, 1)
 	})
 }
 
@@ -409,8 +409,8 @@ func TestDrain_WorksWithBoundedSetOfPeers(t *testing.T) {
 		for i := servers - 10; i < servers; i++ {
 			f.Server(i).Store(testPrompt(i))
 		}
-		f.store(0, servers-12, servers-1)
-		f.wantResult(f.drain(0), "done, copied 800, saved 1.00")
+		f.Store(0, servers-12, servers-1)
+		f.WantResult(f.drain(0), "done, copied 800, saved 1.00")
 		if limit := 2*(maxPeers+1) + 1; f.samples > limit {
 			t.Errorf("got %d status requests, want at most %d in two passes", f.samples, limit)
 		}
@@ -419,13 +419,13 @@ func TestDrain_WorksWithBoundedSetOfPeers(t *testing.T) {
 
 func TestDrain_DoesNotCountCopiesLostAfterLeaderChange(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 20)
+		f.Store(0, 1, 20)
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		f.Run(12 * time.Second)
 		f.Server(1).Kill()
 		f.Elect()
-		f.await(id)
-		if got := f.describe(id); !strings.HasPrefix(got, "failed") || !strings.HasSuffix(got, "saved 0.00") {
+		f.Await(id)
+		if got := f.Describe(id); !strings.HasPrefix(got, "failed") || !strings.HasSuffix(got, "saved 0.00") {
 			t.Errorf("got %s, want a failure with nothing saved", got)
 		}
 	})
@@ -435,13 +435,13 @@ func TestDrain_MakesProgressInShortTermsAtLowRate(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
 		prompt := longPrompt(1, 100)
 		f.Server(0).Store(prompt)
-		f.awaitReports()
+		f.AwaitReports()
 		f.start(registry.CommandDrain, 0, directory.CopySpec{BytesPerSecond: 1})
 		for range 2 * maxParts {
 			f.Run(3 * time.Second)
 			f.Elect()
 		}
-		if len(f.holders(prompt, 1)) == 0 {
+		if len(f.Holders(prompt, 1)) == 0 {
 			t.Errorf("the target has %d of 100 chunks", f.Server(1).Cache().Len(mpmodel.L1))
 		}
 	})
@@ -449,11 +449,11 @@ func TestDrain_MakesProgressInShortTermsAtLowRate(t *testing.T) {
 
 func TestDrain_ContinuesWhenServerRegistersAgain(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 20)
+		f.Store(0, 1, 20)
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		f.Run(8 * time.Second)
 		f.Server(0).Expire()
-		f.wantResult(id, "done, copied 8000, saved 1.00")
+		f.WantResult(id, "done, copied 8000, saved 1.00")
 	})
 }
 
@@ -461,17 +461,17 @@ func TestDrain_ContinuesWhenServerRegistersAgain(t *testing.T) {
 func TestDrain_NoticesLostDeleteOnHolderWithUnindexedKeys(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
 		holder := f.Server(1)
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		f.loseReports(1, true, func(s simulation.Server) { s.Store(longPrompt(7, 3*promptChunks)) })
 		abort := holder.Lookup(testPrompt(1))
-		f.awaitReports()
+		f.AwaitReports()
 
 		id := f.drain(0)
 		f.Run(10300 * time.Millisecond)
 		holder.LoseReports(true)
 		abort()
-		f.await(id)
-		if got := f.describe(id); strings.HasSuffix(got, "saved 1.00") && len(f.holders(testPrompt(1), 1)) == 0 {
+		f.Await(id)
+		if got := f.Describe(id); strings.HasSuffix(got, "saved 1.00") && len(f.Holders(testPrompt(1), 1)) == 0 {
 			t.Errorf("got %s, but the holder has deleted its temporary copy", got)
 		}
 	})
@@ -481,10 +481,10 @@ func TestDrain_NoticesLostDeleteOnHolderWithUnindexedKeys(t *testing.T) {
 func TestDrain_WaitsWhileItsServerIsWithdrawn(t *testing.T) {
 	for _, after := range []time.Duration{0, 5 * time.Second, 90 * time.Second} {
 		withFleet(t, 3, nil, func(f *fleet) {
-			f.store(0, 1, 150)
+			f.Store(0, 1, 150)
 			f.After(after, func() { f.Server(0).SetWithdrawn(true) })
 			f.After(after+40*time.Second, func() { f.Server(0).SetWithdrawn(false) })
-			f.wantResult(f.start(registry.CommandDrain, 0, slowCopy()), "done, copied 60000, saved 1.00")
+			f.WantResult(f.start(registry.CommandDrain, 0, slowCopy()), "done, copied 60000, saved 1.00")
 		})
 	}
 }

@@ -4,9 +4,6 @@ import (
 	"cmp"
 	"encoding/json"
 	"flag"
-	"fmt"
-	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -14,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/simulation"
+	"github.com/kvctrl/kvctrl/coordinator/internal/simulation/jobtest"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -25,7 +23,7 @@ var traceFlag = flag.Bool("trace-fleet", false, "log every event of the simulate
 // Sizes in the tests. A prompt has promptChunks chunks, and a chunk has one key.
 const (
 	chunkBytes   = 100
-	promptChunks = 4
+	promptChunks = jobtest.PromptChunks
 	promptBytes  = promptChunks * chunkBytes
 )
 
@@ -39,11 +37,14 @@ const (
 	maxPeers               = 128
 )
 
+var serverID, testPrompt, longPrompt = jobtest.ServerID, jobtest.Prompt, jobtest.LongPrompt
+
 type options = simulation.ServerOptions
 
 // fleet is a leader and MP servers with P2P.
 type fleet struct {
 	*simulation.Fleet
+	*jobtest.Fixture
 	t *testing.T
 	// prefetches lists, by server ID, the number of the prompt in each prefetch that was requested.
 	prefetches map[string][]int
@@ -65,6 +66,7 @@ func withFleet(t *testing.T, count int, configure func(i int, o *options), test 
 		}
 	}
 	f := &fleet{Fleet: simulation.NewFleet(t, servers, *traceFlag), t: t, prefetches: map[string][]int{}}
+	f.Fixture = jobtest.New(t, f)
 	f.Intercept(f.intercept)
 	f.Run(drainEngineWait + time.Second)
 	test(f)
@@ -129,44 +131,18 @@ func withBufferOnly(server int) func(int, *options) {
 	}
 }
 
-func serverID(i int) string { return fmt.Sprint("mp-", i) }
-
-// testPrompt returns prompt number n. Its first token is 1000*n.
-func testPrompt(n int) []int64 { return longPrompt(n, promptChunks) }
-
-func longPrompt(n, chunkCount int) []int64 {
-	prompt := make([]int64, chunkCount*simulation.ChunkSize)
-	for i := range prompt {
-		prompt[i] = int64(1000*n + i)
-	}
-	return prompt
-}
-
-// store gives a server permanent copies of the prompts from first to last, and waits for its report.
-func (f *fleet) store(server, first, last int) {
-	for n := first; n <= last; n++ {
-		f.Server(server).Store(testPrompt(n))
-		if (n-first+1)%1000 == 0 {
-			f.awaitReports() // The server's queue of events would overflow.
-		}
-	}
-	f.awaitReports()
-}
-
-func (f *fleet) awaitReports() { f.Run(directory.ReportLag) }
-
 // loseReports runs a function while a server's reports are lost. With reveal, the server then reports something else,
 // which shows the gap.
 func (f *fleet) loseReports(server int, reveal bool, during func(s simulation.Server)) {
 	s := f.Server(server)
 	s.LoseReports(true)
 	during(s)
-	f.awaitReports()
+	f.AwaitReports()
 	s.LoseReports(false)
 	if reveal {
 		s.Store(longPrompt(900, 1))
 		s.Evict(longPrompt(900, 1))
-		f.awaitReports()
+		f.AwaitReports()
 	}
 }
 
@@ -174,33 +150,6 @@ func (f *fleet) loseReports(server int, reveal bool, during func(s simulation.Se
 func (f *fleet) prefetched(server int) []int { return f.prefetches[serverID(server)] }
 
 func (f *fleet) prefetchesTo(server int) int { return len(f.prefetched(server)) }
-
-// holders returns those of the servers that really have a permanent copy of a whole prompt in L1.
-func (f *fleet) holders(prompt []int64, servers ...int) []int {
-	return slices.DeleteFunc(slices.Clone(servers), func(i int) bool { return !f.Server(i).Holds(prompt) })
-}
-
-func (f *fleet) wantHolders(prompt []int64, want ...int) {
-	f.t.Helper()
-	if got := f.holders(prompt, 0, 1); !slices.Equal(got, want) {
-		f.t.Errorf("servers with a permanent copy: got %v, want %v", got, want)
-	}
-}
-
-// countHeld returns how many of the prompts from first to last at least one of the servers really has.
-func (f *fleet) countHeld(first, last int, servers ...int) (held int) {
-	for n := first; n <= last; n++ {
-		held += min(len(f.holders(testPrompt(n), servers...)), 1)
-	}
-	return held
-}
-
-func (f *fleet) wantHeld(first, last, want int, servers ...int) {
-	f.t.Helper()
-	if got := f.countHeld(first, last, servers...); got != want {
-		f.t.Errorf("servers %v hold %d of the prompts %d to %d, want %d", servers, got, first, last, want)
-	}
-}
 
 // start starts a drain or a warm-up, and returns its ID. The settings that spec omits have the defaults of the API.
 func (f *fleet) start(kind registry.CommandKind, server int, spec directory.CopySpec) string {
@@ -248,65 +197,20 @@ func (f *fleet) job(id string) *directory.Job {
 	return &job
 }
 
-// describe returns the report of a job in one line.
-func (f *fleet) describe(id string) string {
-	job := f.job(id)
-	var moved jobview.Move
-	var copied jobview.Copy
-	report := jobview.Report(job)
+// These methods complete jobtest.Fleet.
+
+func (f *fleet) StorePrompt(server int, prompt []int64)      { f.Server(server).Store(prompt) }
+func (f *fleet) HoldsPrompt(server int, prompt []int64) bool { return f.Server(server).Holds(prompt) }
+
+func (f *fleet) Operation(id string) registry.Event {
+	job := f.job(id) // jobview.Event is too slow to be called after every step.
+	return registry.Event{Kind: job.Kind, State: job.Result.State, Cause: job.Result.Cause, Detail: job.Result.Message}
+}
+
+func (f *fleet) Reports(id string) (moved jobview.Move, copied jobview.Copy) {
+	report := jobview.Report(f.job(id))
 	if err := cmp.Or(json.Unmarshal(report, &moved), json.Unmarshal(report, &copied)); err != nil {
 		f.t.Fatal(err)
 	}
-	parts := []string{strings.TrimSpace(string(job.Result.State) + " " + job.Result.Cause)}
-	if job.Kind == registry.CommandMove {
-		parts = append(parts, fmt.Sprintf("deleted %d, skipped %d", moved.Deleted, moved.Skipped))
-		if moved.Unconfirmed > 0 {
-			parts = append(parts, fmt.Sprint("unconfirmed ", moved.Unconfirmed))
-		}
-		return strings.Join(parts, ", ")
-	}
-	parts = append(parts, fmt.Sprint("copied ", copied.Copied))
-	if copied.Left > 0 {
-		parts = append(parts, fmt.Sprint("left ", copied.Left))
-	}
-	for _, u := range copied.Unsaved {
-		parts = append(parts, fmt.Sprint(u.Reason, " ", u.Bytes))
-	}
-	if copied.SavedFraction != nil {
-		parts = append(parts, fmt.Sprintf("saved %.2f", *copied.SavedFraction))
-	}
-	if copied.IndexIncomplete {
-		parts = append(parts, "index incomplete")
-	}
-	return strings.Join(parts, ", ")
-}
-
-func (f *fleet) finished(id string) bool { return !f.job(id).Running() }
-
-// await waits until a job has finished, and returns how long that took.
-func (f *fleet) await(id string) time.Duration {
-	f.t.Helper()
-	began := f.Now()
-	if !f.RunUntil(time.Hour, func() bool { return f.finished(id) }) {
-		f.t.Fatalf("job has not finished after an hour: %s", f.describe(id))
-	}
-	return f.Now().Sub(began)
-}
-
-// wantResult waits until a job has finished, and compares its description.
-func (f *fleet) wantResult(id, want string) time.Duration {
-	f.t.Helper()
-	took := f.await(id)
-	if got := f.describe(id); got != want {
-		f.t.Errorf("job result after %v:\n got %s\nwant %s\n%s", took, got, want, f.job(id).Result.Message)
-	}
-	return took
-}
-
-// wantRunning checks that a job has not finished after some time.
-func (f *fleet) wantRunning(id string, after time.Duration) {
-	f.t.Helper()
-	if f.Run(after); f.finished(id) {
-		f.t.Fatalf("job has finished within %v, want it still running: %s", after, f.describe(id))
-	}
+	return moved, copied
 }

@@ -22,32 +22,32 @@ func TestMove_NeverReliesOnTemporaryCopy(t *testing.T) {
 						if !hasStatus {
 							f.noStatus = true
 						}
-						f.store(0, 1, 1)
+						f.Store(0, 1, 1)
 						abort := f.Server(1).Lookup(testPrompt(1))
 						f.Run(lookupBefore)
 						f.After(requestWaits, abort)
 						id := f.move(0, 1, testPrompt(1))
 						if !hasStatus && requestWaits < 2*directory.ReportLag {
 							// Without a count, the move cannot tell who loaded the chunks after their delete.
-							f.await(id)
+							f.Await(id)
 							f.Run(time.Minute)
-							if !slices.Contains(f.holders(testPrompt(1), 0, 1), 1) {
-								f.t.Errorf("the target lacks the prompt after the move: %s", f.describe(id))
+							if !slices.Contains(f.Holders(testPrompt(1), 0, 1), 1) {
+								f.t.Errorf("the target lacks the prompt after the move: %s", f.Describe(id))
 							}
 							return
 						}
 						if requestWaits < time.Minute {
-							f.wantResult(id, "done, deleted 4, skipped 0")
-							f.wantHolders(testPrompt(1), 1)
+							f.WantResult(id, "done, deleted 4, skipped 0")
+							f.WantHolders(testPrompt(1), 1)
 							return
 						}
 						want := "failed incomplete, deleted 0, skipped 0, unconfirmed 4"
 						if !hasStatus {
 							want = "done, deleted 0, skipped 4, unconfirmed 4"
 						}
-						f.wantResult(id, want)
+						f.WantResult(id, want)
 						f.Run(requestWaits)
-						f.wantHolders(testPrompt(1), 0)
+						f.WantHolders(testPrompt(1), 0)
 					})
 				})
 			}
@@ -67,29 +67,29 @@ func TestMove_ReportsUnconfirmedPrefix(t *testing.T) {
 			f.Server(1).Lookup(testPrompt(1))
 			f.Run(5 * time.Second)
 
-			f.wantResult(f.StartMove(0, 1, prompt, simulation.MoveOptions{KeepSource: keep}), want)
+			f.WantResult(f.StartMove(0, 1, prompt, simulation.MoveOptions{KeepSource: keep}), want)
 		})
 	}
 }
 
 func TestMove_NoticesRequestThatOvertakesItsPrefetch(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		var once sync.Once
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			once.Do(func() { f.After(2*time.Minute, f.Server(1).Lookup(testPrompt(1))) })
 			return nil
 		}
 		id := f.move(0, 1, testPrompt(1))
-		f.wantRunning(id, 110*time.Second)
-		f.wantResult(id, "done, deleted 4, skipped 0")
-		f.wantHolders(testPrompt(1), 1)
+		f.WantRunning(id, 110*time.Second)
+		f.WantResult(id, "done, deleted 4, skipped 0")
+		f.WantHolders(testPrompt(1), 1)
 	})
 }
 
 func TestMove_KeepsSourceIfTemporaryCopyReplacesConfirmedOneDuringBacklog(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		target, replaced := f.Server(1), false
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			if !replaced && target.Holds(testPrompt(1)) { // This is the last check before the delete.
@@ -101,39 +101,39 @@ func TestMove_KeepsSourceIfTemporaryCopyReplacesConfirmedOneDuringBacklog(t *tes
 			return nil
 		}
 		id := f.move(0, 1, testPrompt(1))
-		f.wantRunning(id, 20*time.Second)
+		f.WantRunning(id, 20*time.Second)
 		if !replaced || !f.Server(0).Holds(testPrompt(1)) {
-			f.t.Fatalf("replaced = %v, and the source must still have the prompt: %s", replaced, f.describe(id))
+			f.t.Fatalf("replaced = %v, and the source must still have the prompt: %s", replaced, f.Describe(id))
 		}
 		target.DelayReports(false)
-		f.wantResult(id, "done, deleted 4, skipped 0")
-		f.wantHolders(testPrompt(1), 1)
+		f.WantResult(id, "done, deleted 4, skipped 0")
+		f.WantHolders(testPrompt(1), 1)
 	})
 }
 
 func TestMove_SucceedsBesideUnrelatedTraffic(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 2)
+		f.Store(0, 1, 2)
 		f.Server(1).Lookup(testPrompt(2))
 		id := f.move(0, 1, testPrompt(1))
-		for n := 10; !f.finished(id) && n < 200; n++ {
+		for n := 10; !f.Finished(id) && n < 200; n++ {
 			f.Server(1).Store(testPrompt(n))
 			f.Run(time.Second)
 			f.Server(1).Evict(testPrompt(n))
 		}
-		f.wantResult(id, "done, deleted 4, skipped 0")
-		f.wantHolders(testPrompt(1), 1)
+		f.WantResult(id, "done, deleted 4, skipped 0")
+		f.WantHolders(testPrompt(1), 1)
 	})
 }
 
 func TestMove_DoesNotTrustIndexAfterLostEviction(t *testing.T) {
 	for _, gapIsVisible := range []bool{true, false} {
 		withFleet(t, 2, func(_ int, o *options) { o.Link = promptBytes / 8 }, func(f *fleet) {
-			f.store(0, 1, 1)
-			f.store(1, 1, 1)
+			f.Store(0, 1, 1)
+			f.Store(1, 1, 1)
 			f.loseReports(1, gapIsVisible, func(s simulation.Server) { s.Evict(testPrompt(1)) })
-			f.wantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0")
-			f.wantHolders(testPrompt(1), 1)
+			f.WantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0")
+			f.WantHolders(testPrompt(1), 1)
 		})
 	}
 }
@@ -143,15 +143,15 @@ func TestMove_KeepsItsIDAcrossLeaderChanges(t *testing.T) {
 	for delay := time.Duration(0); delay < 8*time.Second; delay += 450 * time.Millisecond {
 		withFleet(t, 2, func(_ int, o *options) { o.Link = promptBytes / 2 }, func(f *fleet) {
 			f.noStatus = true
-			f.store(0, 1, 1)
+			f.Store(0, 1, 1)
 			id := f.move(0, 1, testPrompt(1))
 			f.Run(delay)
 			f.Elect()
-			f.await(id)
+			f.Await(id)
 			if f.job(id).Result.State != registry.EventDone {
-				t.Errorf("election after %v: got %s, want done", delay, f.describe(id))
+				t.Errorf("election after %v: got %s, want done", delay, f.Describe(id))
 			}
-			f.wantHolders(testPrompt(1), 1)
+			f.WantHolders(testPrompt(1), 1)
 		})
 	}
 }
@@ -160,7 +160,7 @@ func TestMove_ChecksTargetAgainWhileKeysStayLocked(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
 		prompt := longPrompt(1, 2*promptChunks)
 		f.Server(0).Store(prompt)
-		f.awaitReports()
+		f.AwaitReports()
 		unlock := f.Server(0).Lookup(testPrompt(1))
 		id := f.move(0, 1, prompt)
 		f.RunUntil(time.Minute, func() bool { return !f.Server(0).Holds(prompt) })
@@ -168,15 +168,15 @@ func TestMove_ChecksTargetAgainWhileKeysStayLocked(t *testing.T) {
 		f.Server(1).LoseReports(true)
 		f.Server(1).Evict(prompt)
 		f.After(4400*time.Millisecond, unlock)
-		f.wantResult(id, "done, deleted 4, skipped 4")
-		f.wantHeld(1, 1, 1, 0)
+		f.WantResult(id, "done, deleted 4, skipped 4")
+		f.WantHeld(1, 1, 1, 0)
 	})
 }
 
 // The last check succeeds, but its polls fail until the target has evicted the prompt without a report.
 func TestMove_DoesNotRelyOnAnOldCheckOfItsTarget(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		id := f.move(0, 1, testPrompt(1))
 		f.RunUntil(time.Minute, func() bool { return f.job(id).MoveProgress.ClaimsSource })
 		failsPolls := true
@@ -189,9 +189,9 @@ func TestMove_DoesNotRelyOnAnOldCheckOfItsTarget(t *testing.T) {
 		f.Server(1).Evict(testPrompt(1))
 		f.Run(10 * time.Second)
 		failsPolls = false
-		f.await(id)
+		f.Await(id)
 		if !f.Server(0).Holds(testPrompt(1)) && !f.Server(1).Holds(testPrompt(1)) {
-			t.Errorf("got %s, and no server has the prompt", f.describe(id))
+			t.Errorf("got %s, and no server has the prompt", f.Describe(id))
 		}
 	})
 }
@@ -215,7 +215,7 @@ func TestMove_CompletesWithSlowTarget(t *testing.T) {
 		for _, locked := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%v,locked=%t", duration, locked), func(t *testing.T) {
 				withFleet(t, 2, nil, func(f *fleet) {
-					f.store(0, 1, 1)
+					f.Store(0, 1, 1)
 					f.slowPrefetches(duration)
 					id := f.move(0, 1, testPrompt(1))
 					if locked { // The lock lasts long enough for the move to check its target again.
@@ -223,8 +223,8 @@ func TestMove_CompletesWithSlowTarget(t *testing.T) {
 						f.RunUntil(time.Hour, func() bool { return f.job(id).MoveProgress.DeleteStarted })
 						f.After(3*time.Second, unlock)
 					}
-					f.wantResult(id, "done, deleted 4, skipped 0")
-					f.wantHolders(testPrompt(1), 1)
+					f.WantResult(id, "done, deleted 4, skipped 0")
+					f.WantHolders(testPrompt(1), 1)
 				})
 			})
 		}
@@ -237,9 +237,9 @@ func TestMove_RetriesLockedKeysAndReportsTheRest(t *testing.T) {
 		time.Minute:     "done, deleted 0, skipped 4",
 	} {
 		withFleet(t, 2, nil, func(f *fleet) {
-			f.store(0, 1, 1)
+			f.Store(0, 1, 1)
 			f.After(lockedFor, f.Server(0).Lookup(testPrompt(1)))
-			f.wantResult(f.move(0, 1, testPrompt(1)), want)
+			f.WantResult(f.move(0, 1, testPrompt(1)), want)
 			f.Run(lockedFor)
 		})
 	}
@@ -253,9 +253,9 @@ func TestMove_SizesRequestsToFitTheLoadDeadline(t *testing.T) {
 		withFleet(t, 2, configure, func(f *fleet) {
 			prompt := longPrompt(1, 128)
 			f.Server(0).Store(prompt)
-			f.awaitReports()
+			f.AwaitReports()
 			id := f.StartMove(0, 1, prompt, simulation.MoveOptions{Timeout: time.Hour})
-			f.wantResult(id, "done, deleted 128, skipped 0")
+			f.WantResult(id, "done, deleted 128, skipped 0")
 			timeouts := f.Server(1).Cache().Counters().LoadTimeouts
 			if timeouts > 0 || f.prefetchesTo(1) > maxRequests {
 				t.Errorf("%d MiB/s: got %d load timeouts in %d requests, want none in at most %d",
@@ -267,10 +267,10 @@ func TestMove_SizesRequestsToFitTheLoadDeadline(t *testing.T) {
 
 func TestMove_FromDrainedServerWaitsUntilItIsAPeerAgain(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 1)
-		f.await(f.drain(0))
+		f.Store(0, 1, 1)
+		f.Await(f.drain(0))
 		f.Run(time.Minute)
-		f.store(0, 2, 2)
-		f.wantResult(f.move(0, 1, testPrompt(2)), "done, deleted 4, skipped 0")
+		f.Store(0, 2, 2)
+		f.WantResult(f.move(0, 1, testPrompt(2)), "done, deleted 4, skipped 0")
 	})
 }

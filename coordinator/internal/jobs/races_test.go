@@ -13,20 +13,6 @@ import (
 
 // This file tests jobs against requests and evictions that happen while the job runs.
 
-// wantSomeHolder waits until all requests have ended, and checks that server 0 or 1 has the prompt.
-func (f *fleet) wantSomeHolder(prompt []int64, jobs ...string) {
-	f.t.Helper()
-	var results []string
-	for _, id := range jobs {
-		f.await(id)
-		results = append(results, f.describe(id))
-	}
-	f.Run(2 * time.Minute)
-	if len(f.holders(prompt, 0, 1)) == 0 {
-		f.t.Errorf("no server has the prompt after the jobs: %q", results)
-	}
-}
-
 // withAndWithoutStatus runs a test with two servers that have GET /status, and with two that do not.
 func withAndWithoutStatus(t *testing.T, test func(f *fleet)) {
 	withFleet(t, 2, nil, test)
@@ -39,22 +25,22 @@ func withAndWithoutStatus(t *testing.T, test func(f *fleet)) {
 func TestMove_TemporaryCopyReplacesConfirmedCopy(t *testing.T) {
 	for after := 500 * time.Millisecond; after <= 2*time.Second; after += 250 * time.Millisecond {
 		withAndWithoutStatus(t, func(f *fleet) {
-			f.store(0, 1, 1)
+			f.Store(0, 1, 1)
 			id := f.move(0, 1, testPrompt(1))
 			f.Run(after)
-			if f.finished(id) {
+			if f.Finished(id) {
 				return
 			}
 			f.Server(1).Evict(testPrompt(1))
 			f.After(3*time.Second, f.Server(1).Lookup(testPrompt(1)))
-			f.wantSomeHolder(testPrompt(1), id)
+			f.WantSomeHolder(testPrompt(1), id)
 		})
 	}
 }
 
 func TestMove_SecondSurveyDoesNotHideOvertakingRequest(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		var once sync.Once
 		f.onPrefetch = func(string, *plan.Prompt) error {
 			once.Do(func() { f.After(time.Minute, f.Server(1).Lookup(testPrompt(1))) })
@@ -63,7 +49,7 @@ func TestMove_SecondSurveyDoesNotHideOvertakingRequest(t *testing.T) {
 		id := f.move(0, 1, testPrompt(1))
 		f.Run(3 * time.Second)
 		f.loseReports(1, true, func(s simulation.Server) { s.Store(testPrompt(7)) })
-		f.wantSomeHolder(testPrompt(1), id)
+		f.WantSomeHolder(testPrompt(1), id)
 	})
 }
 
@@ -82,56 +68,56 @@ func TestJob_IgnoresOtherModelWithSameTokens(t *testing.T) {
 		"done, copied 400, saved 1.00": func(f *fleet) string { return f.drain(0) },
 	} {
 		withFleet(t, 3, withOtherModel, func(f *fleet) {
-			f.store(0, 1, 1)
-			f.store(2, 1, 1)
+			f.Store(0, 1, 1)
+			f.Store(2, 1, 1)
 			id := start(f)
-			for !f.finished(id) {
+			for !f.Finished(id) {
 				abort := f.Server(1).Engine("other").Lookup(testPrompt(1))
 				f.Run(100 * time.Millisecond)
 				abort()
 				f.Run(900 * time.Millisecond)
 			}
-			f.wantResult(id, want)
+			f.WantResult(id, want)
 		})
 	}
 }
 
 func TestDrain_EndsWithSparseStoresAndBusyTarget(t *testing.T) {
 	withFleet(t, 3, withOtherModel, func(f *fleet) {
-		f.store(0, 1, 5)
-		f.store(2, 50, 50)
+		f.Store(0, 1, 5)
+		f.Store(2, 50, 50)
 		f.Server(1).Engine("other").Lookup(testPrompt(50))
-		f.awaitReports()
+		f.AwaitReports()
 		id := f.drain(0)
 		began := f.Now()
-		for n := 100; !f.finished(id); n++ {
+		for n := 100; !f.Finished(id); n++ {
 			if f.Now().Sub(began) > 3*time.Minute {
-				f.t.Fatalf("the drain is still running: %s", f.describe(id))
+				f.t.Fatalf("the drain is still running: %s", f.Describe(id))
 			}
 			f.Server(0).Store(testPrompt(n))
 			f.Run(10 * time.Second)
 		}
-		if held := f.countHeld(1, 5, 1); held != 5 {
-			f.t.Errorf("the target has %d of the 5 prompts that preceded the drain: %s", held, f.describe(id))
+		if held := f.CountHeld(1, 5, 1); held != 5 {
+			f.t.Errorf("the target has %d of the 5 prompts that preceded the drain: %s", held, f.Describe(id))
 		}
 	})
 }
 
 func TestDrain_StagesChunksThatLeaveL1DuringPass(t *testing.T) {
 	withFleet(t, 3, withDisks, func(f *fleet) {
-		f.store(0, 1, 20)
+		f.Store(0, 1, 20)
 		id := f.start(registry.CommandDrain, 0, slowCopy())
 		f.Run(4 * time.Second)
 		for n := 17; n <= 20; n++ {
 			f.Server(0).Evict(testPrompt(n))
 		}
-		f.wantResult(id, "done, copied 8000, saved 1.00")
+		f.WantResult(id, "done, copied 8000, saved 1.00")
 	})
 }
 
 func TestDrain_CountsEvictedChunksAsUnsaved(t *testing.T) {
 	withFleet(t, 2, nil, func(f *fleet) {
-		f.store(0, 1, 20)
+		f.Store(0, 1, 20)
 		request := slowCopy()
 		request.MinSavedPPM = 1_000_000
 		id := f.start(registry.CommandDrain, 0, request)
@@ -139,9 +125,9 @@ func TestDrain_CountsEvictedChunksAsUnsaved(t *testing.T) {
 		for n := 11; n <= 20; n++ {
 			f.Server(0).Evict(testPrompt(n))
 		}
-		f.await(id)
-		held := float64(f.countHeld(1, 20, 1)) / 20
-		result := f.describe(id)
+		f.Await(id)
+		held := float64(f.CountHeld(1, 20, 1)) / 20
+		result := f.Describe(id)
 		if f.job(id).CopyProgress.SavedFraction() != held || !strings.Contains(result, "evicted") ||
 			!strings.HasPrefix(result, "failed below_min_saved") {
 			f.t.Errorf("the target has %.2f of the prompts, and the drain reports: %s", held, result)

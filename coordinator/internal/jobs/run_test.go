@@ -21,7 +21,7 @@ func TestRun_LeavesNoGoroutines(t *testing.T) {
 	endings := map[string]func(f *fleet, id string){
 		"finished": func(f *fleet, id string) {
 			f.Server(1).LoseReports(false)
-			f.await(id)
+			f.Await(id)
 		},
 		"cancelled": func(f *fleet, id string) {
 			f.Commit(coordinator.EncodeCancelJob(id, registry.Micros(f.Now().UnixMicro())))
@@ -32,7 +32,7 @@ func TestRun_LeavesNoGoroutines(t *testing.T) {
 		for ending, end := range endings {
 			t.Run(kind+"/"+ending, func(t *testing.T) {
 				withFleet(t, 2, nil, func(f *fleet) {
-					f.store(0, 1, 1)
+					f.Store(0, 1, 1)
 					f.Server(1).LoseReports(true)
 					idle := countTasks()
 					id := job.start(f)

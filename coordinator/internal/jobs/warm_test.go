@@ -16,7 +16,7 @@ func (f *fleet) storeByUse(server, last int) {
 		for range last - n {
 			f.Server(server).Serve(testPrompt(n))
 		}
-		f.awaitReports()
+		f.AwaitReports()
 	}
 }
 
@@ -35,7 +35,7 @@ func TestWarm_MostUsedPromptsSurviveTheFirstEviction(t *testing.T) {
 		}
 		withFleet(t, 2, configure, func(f *fleet) {
 			f.storeByUse(0, 30)
-			f.wantResult(f.start(registry.CommandWarm, 1, directory.CopySpec{MaxRequests: 1}), c.want)
+			f.WantResult(f.start(registry.CommandWarm, 1, directory.CopySpec{MaxRequests: 1}), c.want)
 			if mark := f.Directory().CopyMark("mp-1"); mark.Event != "" {
 				t.Errorf("got the mark %+v after the warm-up, want none", mark)
 			}
@@ -43,9 +43,9 @@ func TestWarm_MostUsedPromptsSurviveTheFirstEviction(t *testing.T) {
 				return // Half of L1 is more than the warm-up has loaded.
 			}
 			for n := 100; f.Server(1).Cache().Counters().Evicted == 0; n++ {
-				f.store(1, n, n)
+				f.Store(1, n, n)
 			}
-			f.wantHeld(1, 8, 8, 1)
+			f.WantHeld(1, 8, 8, 1)
 		})
 	}
 }
@@ -56,23 +56,23 @@ func TestWarm_WaitsForPeersOfNewServer(t *testing.T) {
 			f.noStatus = noStatus
 			f.storeByUse(0, 10)
 			f.Server(1).Restart()
-			f.wantResult(f.warm(1), "done, copied 4000")
-			f.wantHeld(1, 10, 10, 1)
+			f.WantResult(f.warm(1), "done, copied 4000")
+			f.WantHeld(1, 10, 10, 1)
 		})
 	}
 }
 
 func TestWarm_WaitsForEngineThenGivesUp(t *testing.T) {
 	withFleet(t, 3, nil, func(f *fleet) {
-		f.store(0, 1, 1)
+		f.Store(0, 1, 1)
 		f.onPrefetch = withoutEngine
 		id := f.warm(1)
-		f.wantRunning(id, 5*time.Minute)
+		f.WantRunning(id, 5*time.Minute)
 		f.onPrefetch = nil
-		f.wantResult(id, "done, copied 400")
+		f.WantResult(id, "done, copied 400")
 
 		f.onPrefetch = withoutEngine
-		f.wantResult(f.warm(2), "failed nothing_copied, copied 0, no_other_server 400")
+		f.WantResult(f.warm(2), "failed nothing_copied, copied 0, no_other_server 400")
 	})
 }
 
@@ -90,8 +90,8 @@ func TestWarm_OtherModelsTakeNoRoom(t *testing.T) {
 			other.Store(testPrompt(n))
 			other.Serve(testPrompt(n))
 		}
-		f.store(0, 1, 1)
-		if took := f.wantResult(f.warm(1), "done, copied 400"); took > time.Minute {
+		f.Store(0, 1, 1)
+		if took := f.WantResult(f.warm(1), "done, copied 400"); took > time.Minute {
 			t.Errorf("the warm-up took %v, want at most a minute", took)
 		}
 	})
@@ -107,7 +107,7 @@ func TestWarm_RejectedPromptsDoNotBlockOthers(t *testing.T) {
 			return nil
 		}
 		id := f.start(registry.CommandWarm, 1, directory.CopySpec{MaxRequests: 1})
-		f.wantResult(id, "done, copied 6800, not_loaded 1200")
+		f.WantResult(id, "done, copied 6800, not_loaded 1200")
 	})
 }
 
@@ -120,8 +120,8 @@ func TestWarm_FailsIfNothingCanBeLoaded(t *testing.T) {
 		"failed unsupported, copied 0": withBufferOnly(1),
 	} {
 		withFleet(t, 2, configure, func(f *fleet) {
-			f.store(0, 1, 1)
-			f.wantResult(f.warm(1), want)
+			f.Store(0, 1, 1)
+			f.WantResult(f.warm(1), want)
 		})
 	}
 }
@@ -130,13 +130,13 @@ func TestWarm_FailsIfNothingCanBeLoaded(t *testing.T) {
 func TestWarm_SecondCopiesAreEvictedBeforeLastCopies(t *testing.T) {
 	withFleet(t, 2, withCapacities(10_000, 101), func(f *fleet) {
 		f.storeByUse(0, 30)
-		f.store(1, 51, 54)
-		f.wantResult(f.warm(1), "done, copied 4800")
+		f.Store(1, 51, 54)
+		f.WantResult(f.warm(1), "done, copied 4800")
 		for n := 100; f.Server(1).Cache().Counters().Evicted == 0; n++ {
-			f.store(1, n, n)
+			f.Store(1, n, n)
 		}
-		f.wantHeld(51, 54, 4, 1)
-		f.wantHeld(1, 4, 4, 1)
+		f.WantHeld(51, 54, 4, 1)
+		f.WantHeld(1, 4, 4, 1)
 	})
 }
 
@@ -146,14 +146,14 @@ func TestWarm_PrefersPromptsThatAreStillInUse(t *testing.T) {
 			for range times {
 				f.Server(0).Serve(testPrompt(n))
 			}
-			f.awaitReports()
+			f.AwaitReports()
 		}
 		use(1, 10)
 		f.Run(30 * time.Minute)
 		use(2, 3)
 		use(3, 1)
-		f.wantResult(f.warm(1), "done, copied 400")
-		f.wantHeld(2, 2, 1, 1)
+		f.WantResult(f.warm(1), "done, copied 400")
+		f.WantHeld(2, 2, 1, 1)
 	})
 }
 
@@ -167,11 +167,11 @@ func TestWarm_FillsAnL1ThatIsStillGrowing(t *testing.T) {
 		f.storeByUse(0, 30)
 		f.Server(1).Restart()
 		id := f.warm(1)
-		f.wantRunning(id, time.Minute)
-		f.wantHeld(1, 1, 1, 1)
-		if took := f.wantResult(id, "done, copied 6400"); took > 3*time.Minute {
+		f.WantRunning(id, time.Minute)
+		f.WantHeld(1, 1, 1, 1)
+		if took := f.WantResult(id, "done, copied 6400"); took > 3*time.Minute {
 			t.Errorf("the warm-up took another %v, want it to end soon after L1 has its full size", took)
 		}
-		f.wantHeld(1, 16, 16, 1)
+		f.WantHeld(1, 16, 16, 1)
 	})
 }
