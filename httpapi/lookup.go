@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"net/http"
+	"slices"
 	"strconv"
 	"sync"
 	"time"
@@ -102,6 +103,9 @@ func (s *Server) find(p promptkeys.Prompt) (hits []promptkeys.Hit, miss, why str
 
 // lookupPrompt parses the body. The usual form takes a single pass.
 func lookupPrompt(body []byte, slice *[]int64) (p promptkeys.Prompt, err error) {
+	if err := bodyLookup.CheckLengths(body); err != nil {
+		return p, err
+	}
 	tokens, instance, usual := scanLookup(body, *slice)
 	if *slice = tokens; usual {
 		return promptkeys.Prompt{Tokens: tokens, Instance: instance}, nil
@@ -178,9 +182,9 @@ func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.P
 	}
 	slice := tokenPool.Get().(*[]int64)
 	defer putTokens(slice)
-	tokens := (*slice)[:0]
-	for _, id := range q.Tokens {
-		tokens = append(tokens, int64(id))
+	tokens := slices.Grow((*slice)[:0], len(q.Tokens))[:len(q.Tokens)]
+	for i, id := range q.Tokens {
+		tokens[i] = int64(id)
 	}
 	*slice = tokens
 	for _, hit := range e.Prompts.Find(reg, promptkeys.Prompt{Tokens: tokens}).Hits {

@@ -64,9 +64,6 @@ type prefetchResponse struct {
 // into L1. The mutation completes when the server has accepted the request, before the chunks are loaded.
 func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values) (*replica.Mutation, error) {
 	prompt := promptFromBody(body)
-	if len(prompt.Tokens) > maxPromptTokens { // The MP server validates everything except the length.
-		return nil, validatePrompt(&prompt)
-	}
 	if err := s.resolveModel(&prompt, body["instance_id"].Str); err != nil {
 		return nil, err
 	}

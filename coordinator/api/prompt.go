@@ -60,22 +60,16 @@ func promptFromBody(body rest.Values) wire.Lookup {
 	return prompt
 }
 
-// maxPromptTokens is LMCache's limit for a prompt, and maxKeys ours for the keys that it stands for.
 const (
-	// maxPromptTokens is LMCache's limit for the number of token IDs in one request.
-	maxPromptTokens = 1_000_000
 	// maxPromptKeys limits the number of keys (chunks times ranks) that one request's prompt may expand to.
 	maxPromptKeys = 1_000_000
 	// bytesPerTokenID is the size of a token ID in memory and in log entries.
 	bytesPerTokenID = 4
 )
 
-// validatePrompt returns a 400 error with LMCache's message if a prompt is too long, or if its salt or its model name
-// is invalid.
+// validatePrompt returns a 400 error with LMCache's message if a prompt's salt or model name is invalid. The parser has
+// checked its length.
 func validatePrompt(prompt *wire.Lookup) error {
-	if n := len(prompt.Tokens); n > maxPromptTokens {
-		return badRequest(fmt.Sprintf("too many token_ids in a single request (limit=%d, got=%d)", maxPromptTokens, n))
-	}
 	if err := wire.CheckSalt(prompt.Salt); err != nil {
 		return badRequest(err.Error())
 	}

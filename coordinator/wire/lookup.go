@@ -6,11 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"sync"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
 )
 
 // Lookup is a parsed lookup request. A request selects chunks either by Keys, or by the Tokens of a prompt together
@@ -51,7 +53,8 @@ var (
 		Doc:   "Keys to look up instead of token_ids, in the same format as in the response.",
 		Shape: arraySchema(map[string]any{"$ref": "#/components/schemas/Key"})}
 	FieldTokens = rest.Field{Name: "token_ids", Kind: rest.KindInts, Most: math.MaxUint32,
-		Doc: "Token IDs of the whole prompt, starting with its first token."}
+		MaxItems: promptlimit.Coordinator,
+		Doc:      "Token IDs of the whole prompt, starting with its first token."}
 	FieldModel = rest.Field{Name: "model_name", Kind: rest.KindString, MaxBytes: fsm.MaxName,
 		Doc: "Model name. Required with token IDs.", Shape: map[string]any{"pattern": `^[^@]*$`}}
 	FieldWorld = rest.Field{Name: "world_size", Kind: rest.KindInt, Least: 1, Most: MaxWorld,
@@ -62,10 +65,10 @@ var (
 	FieldTags = rest.Field{Name: "tags", Kind: rest.KindTexts, Check: validateTags,
 		Doc:   "Exact set of tags on the keys, such as lora. Default: no tags, which matches the base model.",
 		Shape: map[string]any{"propertyNames": map[string]any{"minLength": 1}}}
-	FieldPacked = rest.Field{Name: "tokens_b64", Kind: rest.KindString,
+	FieldPacked = rest.Field{Name: "tokens_b64", Kind: rest.KindString, MaxItems: promptlimit.Coordinator,
 		Doc:   "Alternative to token_ids: the token IDs as base64-encoded little-endian uint32.",
 		Shape: map[string]any{"pattern": `^([A-Za-z0-9+/]{16})*([A-Za-z0-9+/]{6}==|[A-Za-z0-9+/]{11}=)?$`}}
-	FieldInstances = rest.Field{Name: "instance_ids", Kind: rest.KindAny,
+	FieldInstances = rest.Field{Name: "instance_ids", Kind: rest.KindAny, MaxItems: chunks.MaxHolders,
 		Doc: "Only these MP servers. Default: all.", Shape: arraySchema(map[string]any{"type": "string"})}
 
 	lookupFields = rest.Schema{FieldKeys, FieldTokens, FieldModel, FieldWorld, FieldSalt, FieldTags, FieldPacked,
@@ -78,8 +81,8 @@ func arraySchema(items map[string]any) map[string]any {
 	return map[string]any{"type": "array", "items": items}
 }
 
-// ReadLookup parses and validates the body of POST /directory/lookup. The error is a rest.Faults or a
-// *rest.UnparsableBodyError.
+// ReadLookup parses and validates the body of POST /directory/lookup. The error is a rest.Faults, a
+// *rest.UnparsableBodyError, or a *rest.Problem for a prompt that is too long.
 //
 // Ownership: into does not refer to body. The slices of into are reused.
 func ReadLookup(body []byte, into *Lookup) error {
@@ -131,6 +134,9 @@ const maxPooledTokenIDs = 1 << 18
 // parse parses a request that accepts the first numFields of lookupFields into q. If all fields are valid on their
 // own, validate checks the endpoint's rules across fields.
 func (q *Lookup) parse(body []byte, numFields int, validate func([]rest.Value) error) (err error) {
+	if err := lookupFields[:numFields].CheckLengths(body); err != nil {
+		return err
+	}
 	scratch := tokenIDPool.Get().(*[]int64)
 	defer func() {
 		if cap(*scratch) <= maxPooledTokenIDs {
@@ -223,6 +229,7 @@ func Unpack(text string, dst []uint32) ([]uint32, error) {
 		return dst, fmt.Errorf("tokens_b64 byte length %d is not a multiple of 4 (malformed uint32 token buffer)",
 			len(raw))
 	}
+	dst = slices.Grow(dst, len(raw)/4)
 	for ; len(raw) > 0; raw = raw[4:] {
 		dst = append(dst, binary.LittleEndian.Uint32(raw))
 	}

@@ -6,6 +6,7 @@ import (
 	"net/http"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
 	"github.com/kvctrl/kvctrl/internal/prompt/tokenizer"
 )
 
@@ -31,9 +32,10 @@ func (s *Server) handleTokenize(w http.ResponseWriter, r *http.Request, vs rest.
 		return rest.Faults{{Type: "value_error", Loc: []any{"body", "tokenizer"},
 			Msg: err.Error(), Input: json.RawMessage("null")}}
 	}
-	encode := t.Encode
-	if add := vs["add_special_tokens"]; add.Present && !add.Boolean {
-		encode = t.EncodeBare
+	addSpecial := vs["add_special_tokens"]
+	ids, err := t.EncodeUpTo(vs["text"].Str, addSpecial.Present && !addSpecial.Boolean, promptlimit.Default)
+	if err != nil {
+		return &rest.Problem{Code: rest.CodeBadBody, Detail: err.Error()}
 	}
-	return s.WriteJSON(w, http.StatusOK, map[string][]int64{"tokens": append([]int64{}, encode(vs["text"].Str)...)})
+	return s.WriteJSON(w, http.StatusOK, map[string][]int64{"tokens": append([]int64{}, ids...)})
 }

@@ -54,6 +54,9 @@ func (f *Field) Read(raw []byte, parentLoc []any, faults *Faults) Value {
 // checkBounds adds a fault for each integer of v that is outside the field's bounds.
 func (f *Faults) checkBounds(v *Value, field *Field) {
 	for i, n := range v.Ints {
+		if len(*f) == MaxFaults {
+			return
+		}
 		tooLow := n < field.Least
 		tooHigh := n > field.Most
 		largeText := ""
@@ -209,18 +212,21 @@ func (f *Faults) coercePair(raw []byte, field *Field) (p [2]string) {
 	return p
 }
 
+// maxLargeInts limits Value.Large, in which each integer takes over 100 bytes. No vocabulary has such token IDs.
+const maxLargeInts = 1 << 17
+
 // coerceInts converts a JSON array to integers, in the form of Value.Ints and Value.Large. Errors are added to f.
 func (f *Faults) coerceInts(raw []byte) (out []int64, large map[int]*big.Int) {
 	if raw[0] != '[' {
 		f.Add(Fault{Type: "list_type", Msg: "Input should be a valid list"})
 		return nil, nil
 	}
-	plain, end, ok := ScanInts(raw, 0, make([]int64, 0, len(raw)/8))
+	plain, end, ok := ScanInts(raw, 0, make([]int64, 0, maxInts(raw)))
 	if ok && end == len(raw) {
 		return plain, nil
 	}
 	// The array has an element that needs conversion, or is invalid.
-	out = make([]int64, 0, len(raw)/8)
+	out = plain[:0]
 	EachElement(raw, func(i int, item []byte) bool {
 		v, n, fault := parseIntValue(item)
 		if fault != nil {
@@ -228,6 +234,11 @@ func (f *Faults) coerceInts(raw []byte) (out []int64, large map[int]*big.Int) {
 			fault.Input = item
 			f.Add(*fault)
 			return len(*f) < MaxFaults
+		}
+		if n != nil && len(large) == maxLargeInts {
+			f.Add(Fault{Type: "too_long",
+				Msg: fmt.Sprintf("List should have at most %d integers that exceed 63 bits", maxLargeInts)})
+			return false
 		}
 		out = append(out, v)
 		if n != nil {
@@ -337,13 +348,15 @@ func parseIntString(s string) (v int64, large *big.Int, ok bool) {
 // TokenIDs appends ids to dst as 32-bit token IDs. It stops at the first ID that is out of range and returns that
 // ID's index as invalidAt; otherwise invalidAt is -1.
 func TokenIDs(ids []int64, dst []uint32) (tokens []uint32, invalidAt int) {
+	tokens = slices.Grow(dst, len(ids))[:len(dst)+len(ids)]
+	added := tokens[len(dst):][:len(ids)]
 	for i, id := range ids {
-		if id < 0 || id > math.MaxUint32 {
-			return dst, i
+		if uint64(id) > math.MaxUint32 {
+			return tokens[:len(dst)+i], i
 		}
-		dst = append(dst, uint32(id))
+		added[i] = uint32(id)
 	}
-	return dst, -1
+	return tokens, -1
 }
 
 // Texts decodes a JSON object whose values must be strings. The locations of the faults are relative to the object.

@@ -4,7 +4,10 @@ import (
 	"bytes"
 	"encoding/binary"
 	"math/bits"
+	"slices"
 	"unicode/utf8"
+
+	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
 )
 
 // ScanObject is a single-pass fast path for a JSON object in which the field names[intsField] is an array of
@@ -12,11 +15,14 @@ import (
 // at the index of its name.
 //
 // ok is false for invalid or unusual input, such as an escaped or repeated name; the caller then falls back to
-// Document. Document accepts everything that ScanObject accepts.
+// Document. Document accepts everything that ScanObject accepts. Neither limits the array: see Schema.CheckLengths.
 //
 // Cost: about 1 ns per byte.
 func ScanObject(b []byte, names []string, intsField int, values [][]byte, dst []int64) (ints []int64, ok bool) {
 	clear(values[:len(names)])
+	if len(b) > KeepBody { // Growing dst in steps would allocate five times its final size.
+		dst = slices.Grow(dst, maxInts(b))
+	}
 	i, ok := Expect(b, Blanks(b, 0), "{")
 	if ok {
 		i, ok = ScanFields(b, i, 1, names, values, intsField, func(i int) (next int, ok bool) {
@@ -26,6 +32,9 @@ func ScanObject(b []byte, names []string, intsField int, values [][]byte, dst []
 	}
 	return dst, ok && i == len(b)
 }
+
+// maxInts returns the capacity to reserve for the integers in a JSON text.
+func maxInts(b []byte) int { return min(bytes.Count(b, []byte(","))+1, promptlimit.Default) }
 
 // ScanFields scans the fields of an object for ScanObject, from the first name at b[i:] through the whitespace
 // after the closing brace. depth is the nesting depth of the fields. The value of names[customField] is consumed by

@@ -46,6 +46,9 @@ type Field struct {
 	// Least and Most are the minimum and maximum of a number, or of each number in an array. If both are 0, the
 	// number is unbounded.
 	Least, Most int64
+	// MaxItems limits the elements of an array, or the 32-bit token IDs in a base64 string; see Schema.CheckLengths.
+	// The default is 2,097,152 for KindInts, and no limit otherwise.
+	MaxItems int
 	// Check is an optional validator that runs if the value satisfies all other constraints.
 	Check func(Value) error
 }
@@ -101,10 +104,13 @@ func (v Value) Int() int64 {
 }
 
 // Parse validates a body and returns its fields. An empty body is valid if no field is required. The error is
-// Faults or an *UnparsableBodyError.
+// Faults, an *UnparsableBodyError, or that of CheckLengths.
 func (sc Schema) Parse(body []byte) (Values, error) {
 	if len(body) == 0 && !sc.Required() {
 		return nil, nil
+	}
+	if err := sc.CheckLengths(body); err != nil {
+		return nil, err
 	}
 	object, err := Document(body)
 	if err != nil {

@@ -50,6 +50,9 @@ var (
 // decodeJSON parses a JSON request body. It tries the single-pass scanner first, and falls back to the general parser.
 // Both produce the same result for every body that the scanner accepts.
 func decodeJSON(body []byte, into *request) error {
+	if err := jsonSchema.CheckLengths(body); err != nil {
+		return err
+	}
 	if !into.decodeJSONFast(body) {
 		if err := into.decodeJSONWithSchema(body); err != nil {
 			return err

@@ -5,12 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strconv"
 	"unicode/utf8"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
@@ -113,21 +115,37 @@ func readStringMap(r *msgpack.Reader) (map[string]string, error) {
 	return values, nil
 }
 
+var errNotTokens = errors.New("want a bin of 32-bit integers, little endian, or an array of integers")
+
 // decodeMsgpackTokens reads the value of token_ids into q.Tokens. The value is either binary data with little-endian
 // 32-bit integers, or an array of integers.
 func (q *request) decodeMsgpackTokens(r *msgpack.Reader) error {
 	v, err := r.Next()
-	q.Tokens = q.Tokens[:0]
-	ok := err == nil && v.Kind == msgpack.Bin && v.N%4 == 0
-	if ok {
-		for b := r.Bytes(v); len(b) > 0; b = b[4:] {
-			q.Tokens = append(q.Tokens, binary.LittleEndian.Uint32(b))
-		}
-	} else if v.Kind == msgpack.Array {
-		q.Tokens, ok = r.AppendTokens(q.Tokens, v.N)
+	count := v.N
+	switch {
+	case err != nil:
+		return errNotTokens
+	case v.Kind == msgpack.Bin && v.N%4 == 0:
+		count /= 4
+	case v.Kind != msgpack.Array:
+		return errNotTokens
 	}
-	if !ok {
-		return errors.New("want a bin of 32-bit integers, little endian, or an array of integers")
+	if count > promptlimit.Default {
+		return errors.New(promptlimit.Message("token_ids", promptlimit.Default, int(count)))
+	}
+	q.Tokens = slices.Grow(q.Tokens[:0], min(int(count), len(r.Data)))
+
+	if v.Kind == msgpack.Bin {
+		tokens, packed := q.Tokens[:count], r.Bytes(v)
+		for i := range tokens {
+			tokens[i] = binary.LittleEndian.Uint32(packed[4*i : 4*i+4])
+		}
+		q.Tokens = tokens
+		return nil
+	}
+	var ok bool
+	if q.Tokens, ok = r.AppendTokens(q.Tokens, count); !ok {
+		return errNotTokens
 	}
 	return nil
 }

@@ -1,6 +1,8 @@
 package tokenizer
 
 import (
+	"fmt"
+	"math"
 	"regexp"
 	"slices"
 	"strings"
@@ -24,28 +26,74 @@ type Tokenizer struct {
 // text. The text must be valid UTF-8.
 //
 // Cost: a few microseconds per token, and the memory for the ids.
-func (t *Tokenizer) Encode(text string) []int64 {
-	return append(t.append(slices.Clone(t.prefix), text), t.suffix...)
-}
+func (t *Tokenizer) Encode(text string) []int64 { return t.encodeAll(text, false) }
 
 // EncodeBare returns the ids of the text alone, for text in which a chat template has
 // already written the special tokens.
-func (t *Tokenizer) EncodeBare(text string) []int64 { return t.append(nil, text) }
+func (t *Tokenizer) EncodeBare(text string) []int64 { return t.encodeAll(text, true) }
 
-func (t *Tokenizer) append(ids []int64, text string) []int64 {
-	t.raw.cut(text, func(id int64) { ids = append(ids, id) }, func(piece string) {
-		if t.nfc {
+// maxWordBytes is the longest word that EncodeUpTo accepts. Merging takes about 100 times a word's size in memory.
+const maxWordBytes = 256 << 10
+
+// EncodeUpTo is Encode, or EncodeBare if bare is set, for an untrusted text. It stops with an error at more than
+// maxTokens tokens, or at a word that is too long.
+func (t *Tokenizer) EncodeUpTo(text string, bare bool, maxTokens int) ([]int64, error) {
+	e := encoder{Tokenizer: t, maxTokens: maxTokens, maxWordBytes: maxWordBytes}
+	return e.encode(text, bare)
+}
+
+func (t *Tokenizer) encodeAll(text string, bare bool) []int64 {
+	e := encoder{Tokenizer: t, maxTokens: math.MaxInt, maxWordBytes: math.MaxInt}
+	ids, _ := e.encode(text, bare)
+	return ids
+}
+
+// encoder collects the ids of one text.
+type encoder struct {
+	*Tokenizer
+	maxTokens, maxWordBytes int
+
+	ids []int64
+	err error
+}
+
+func (e *encoder) encode(text string, bare bool) ([]int64, error) {
+	if !bare {
+		e.ids = slices.Clone(e.prefix)
+	}
+	e.raw.cut(text, e.addToken, func(piece string) {
+		if e.nfc {
 			piece = norm.NFC.String(piece)
 		}
-		t.normalized.cut(piece, func(id int64) { ids = append(ids, id) }, func(piece string) {
-			for piece != "" {
-				n := t.split.word(piece)
-				ids = t.model.append(ids, piece[:n])
-				piece = piece[n:]
-			}
-		})
+		e.normalized.cut(piece, e.addToken, e.addWords)
 	})
-	return ids
+	if !bare {
+		e.ids = append(e.ids, e.suffix...)
+	}
+	if len(e.ids) > e.maxTokens {
+		return nil, fmt.Errorf("the text has more than %d tokens", e.maxTokens)
+	}
+	return e.ids, e.err
+}
+
+func (e *encoder) stopped() bool { return e.err != nil || len(e.ids) > e.maxTokens }
+
+func (e *encoder) addToken(id int64) {
+	if !e.stopped() {
+		e.ids = append(e.ids, id)
+	}
+}
+
+func (e *encoder) addWords(text string) {
+	for text != "" && !e.stopped() {
+		n := e.split.word(text)
+		if n > e.maxWordBytes {
+			e.err = fmt.Errorf("the text has a word of more than %d bytes", e.maxWordBytes)
+			return
+		}
+		e.ids = e.model.append(e.ids, text[:n])
+		text = text[n:]
+	}
 }
 
 // added is a set of tokens that are matched as a whole, before a text is split.

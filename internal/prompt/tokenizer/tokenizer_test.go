@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 )
 
@@ -51,5 +52,19 @@ func TestEncode_AsThePythonPackage(t *testing.T) {
 		if compared < 600 {
 			t.Errorf("%s: %d texts compared", name, compared)
 		}
+	}
+}
+
+func TestEncodeUpTo(t *testing.T) {
+	tokenizer, text := load(t, "llama3"), "A prompt of a few words."
+	want := tokenizer.Encode(text)
+	if got, err := tokenizer.EncodeUpTo(text, false, len(want)); err != nil || !slices.Equal(got, want) {
+		t.Errorf("at the limit: got %v, %v, want %v", got, err, want)
+	}
+	if _, err := tokenizer.EncodeUpTo(text, false, len(want)-1); err == nil {
+		t.Error("above the limit: got no error, want one")
+	}
+	if _, err := tokenizer.EncodeUpTo(strings.Repeat("a", maxWordBytes+1), true, 1<<30); err == nil {
+		t.Error("with an overlong word: got no error, want one")
 	}
 }
