@@ -104,7 +104,7 @@ func NewCommander(o Options) *Commander {
 		o.Client, deleter = client.ForCommands(o.Client, cmp.Or(o.Deadline, DefaultDeadline))
 	}
 	commands := lifecycle.Options{
-		Log: o.Log, Registry: o.Registry, Logger: o.Logger, Now: o.Now,
+		Log: o.Log, Registry: o.Registry, Logger: o.Logger, Panics: o.Panics, Now: o.Now,
 		LogWait: commitTimeout, MaxOpen: maxCommandsInFlight, MaxTokens: maxTokensInFlight,
 	}
 	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: loopstats.Loop{Interval: o.Eviction.Every}}
