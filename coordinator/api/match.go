@@ -37,13 +37,9 @@ func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
 	if err := validatePrompt(request); err != nil {
 		return err
 	}
-	if err := s.prompts.Hash(request.Tokens, search); err != nil {
+	if err := s.findPrefixes(bufs); err != nil {
 		return err
 	}
-	selector := prompts.Selector{Space: s.lookupSpace(request, search), World: request.World}
-	bufs.engines = s.findEngines(selector.Space, request.Tokens, bufs.engines[:0])
-	s.prompts.Learn(selector.Space, request.Tokens, search)
-	s.prompts.Match(selector, bufs.engines, search)
 
 	slices.Sort(request.Instances) // Sort for a binary search, because a router may name the whole fleet.
 	isRequested := func(id string) bool {
@@ -66,6 +62,24 @@ func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
 		s.Write(w, http.StatusOK, "application/json", bufs.response)
 	}
 	return nil
+}
+
+// findPrefixes fills bufs.search and bufs.engines for the prompt in bufs.request.
+func (s *Server) findPrefixes(bufs *lookupBuffers) error {
+	request, search := &bufs.request, &bufs.search
+	selector := prompts.Selector{Space: request.Space(), World: request.World}
+	if s.opts.PodMap() != nil {
+		spaces := s.storedSpaces(selector.Space)
+		selector.Space = spaces[0]
+		if len(spaces) > 1 { // During a rollout, the whole prompt decides between the models with this name.
+			if err := s.prompts.Hash(request.Tokens, search); err != nil {
+				return err
+			}
+			selector.Space = s.lookupSpace(request, search)
+		}
+	}
+	bufs.engines = s.findEngines(selector.Space, request.Tokens, bufs.engines[:0])
+	return s.prompts.Find(request.Tokens, selector, bufs.engines, search)
 }
 
 // serverMatch is one MP server in the response of /directory/match. All lengths are in tokens.

@@ -51,13 +51,11 @@ func (f *Feed) FindAndExtend(q *routers.Query, engines []routers.EnginePrefix,
 		tokens = nil // no hashes are needed, but Match must still overrule the engines' connector events
 	}
 	search := searchPool.Get().(*prompts.Search)
-	if f.prompts.Hash(tokens, search) != nil {
+	space := chunks.Space{Model: q.Model, Salt: q.Salt, Tags: chunks.NewTags(q.Tags)}
+	selector := prompts.Selector{Space: space, World: q.WorldSize, Attached: f.directory.Attached()}
+	if f.prompts.Find(tokens, selector, engines, search) != nil {
 		return into
 	}
-	space := chunks.Space{Model: q.Model, Salt: q.Salt, Tags: chunks.NewTags(q.Tags)}
-	f.prompts.Learn(space, tokens, search)
-	selector := prompts.Selector{Space: space, World: q.WorldSize, Attached: f.directory.Attached()}
-	f.prompts.Match(selector, engines, search)
 	for i := range search.Servers {
 		if server := &search.Servers[i]; server.Registered && server.Usable > 0 {
 			into = append(into, routers.PrefixMatch{

@@ -81,6 +81,11 @@ func (h *Hasher) Hashes(dst []byte, ids []uint32) []byte {
 	return h.appendChain(dst, nil, ids, h.chunkSize)
 }
 
+// HashesAfter is like Hashes for the rest of a prompt. parent is the hash of the preceding chunk, and may be in dst.
+func (h *Hasher) HashesAfter(dst, parent []byte, ids []uint32) []byte {
+	return h.appendChain(dst, parent, ids, h.chunkSize)
+}
+
 // Next appends the hash of a single chunk of any length to dst. parent is the hash of the preceding chunk, or nil for
 // the first chunk of a prompt.
 func (h *Hasher) Next(dst, parent []byte, ids []uint32) []byte {

@@ -221,7 +221,10 @@ var bodyLoc = []any{"body"}
 // Unpack decodes the value of tokens_b64, which is little-endian uint32 values in base64, and appends the token IDs
 // to dst.
 func Unpack(text string, dst []uint32) ([]uint32, error) {
-	raw, err := base64.StdEncoding.DecodeString(text)
+	scratch := rest.GetBody()
+	defer rest.PutBody(scratch)
+	scratch.Grow(base64.StdEncoding.DecodedLen(len(text)))
+	raw, err := base64.StdEncoding.AppendDecode(scratch.AvailableBuffer(), []byte(text))
 	if err != nil {
 		return dst, fmt.Errorf("tokens_b64 is not valid base64: %w", err)
 	}

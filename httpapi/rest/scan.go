@@ -2,8 +2,10 @@ package rest
 
 import (
 	"bytes"
+	"encoding/binary"
 	"encoding/json"
 	"fmt"
+	"math/bits"
 	"strconv"
 	"unicode/utf16"
 	"unicode/utf8"
@@ -251,10 +253,24 @@ func (s *scanner) skipString() {
 			s.syntaxErrorAt("Invalid control character at", s.pos)
 			return
 		default:
-			s.pos++
+			s.pos = skipPlainText(s.buf, s.pos+1)
 		}
 	}
 	s.syntaxErrorAt("Unterminated string starting at", stringStart)
+}
+
+// skipPlainText advances to the next quote, backslash or control character, or into the last seven bytes of b. It tests
+// eight bytes at a time, because a prompt in base64 is one long string.
+func skipPlainText(b []byte, i int) int {
+	for ; i <= len(b)-8; i += 8 {
+		x := binary.LittleEndian.Uint64(b[i : i+8])
+		// A subtraction sets the high bit of an ASCII byte if it is too small. Borrows affect only later bytes.
+		tooSmall := (x - ' '*lowBits) | ((x ^ '"'*lowBits) - lowBits) | ((x ^ '\\'*lowBits) - lowBits)
+		if special := tooSmall &^ x & (0x80 * lowBits); special != 0 {
+			return i + bits.TrailingZeros64(special)/8
+		}
+	}
+	return i
 }
 
 // skipEscape skips an escape sequence or a surrogate pair, and reports whether it is valid. stringStart is the

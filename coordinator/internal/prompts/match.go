@@ -117,10 +117,7 @@ func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Sea
 		return
 	}
 
-	maxStart := 0
-	for i := range engines {
-		maxStart = max(maxStart, engines[i].GPU/s.Size)
-	}
+	maxStart := chunksInGPU(engines, s.Size)
 	table := f.directory.Chunks()
 	if selector.ExactTags {
 		s.variants = append(s.variants[:0], selector.Tags)

@@ -76,9 +76,13 @@ func (f *Finder) Hash(ids []uint32, s *Search) error {
 	if err != nil {
 		return err
 	}
+	s.hash(h, ids)
+	return nil
+}
+
+func (s *Search) hash(h *tokens.Hasher, ids []uint32) {
 	s.Size, s.Width, s.Hashes = h.ChunkSize(), 0, h.Hashes(s.Hashes[:0], ids)
 	if n := len(ids) / s.Size; n > 0 {
 		s.Width = len(s.Hashes) / n
 	}
-	return nil
 }

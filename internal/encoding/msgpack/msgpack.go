@@ -225,23 +225,36 @@ func PeekInt(b []byte) (bits uint64, size int) {
 	return 0, 0
 }
 
-// AppendTokens reads n integers of 32 bits, with or without a sign. Almost all are written in one of three forms. ok is
-// false if there is anything else.
+// uintForm tells how to extract an unsigned integer of up to 32 bits from the eight bytes that begin with its marker.
+type uintForm struct {
+	size, shift uint8 // size is 0 for any other value
+	mask        uint32
+}
+
+// uintForms is indexed by marker. The widths of token IDs follow no pattern, so a branch would often be mispredicted.
+var uintForms = func() (forms [256]uintForm) {
+	for marker := range 0x80 {
+		forms[marker] = uintForm{size: 1, shift: 56, mask: math.MaxUint8}
+	}
+	forms[0xcc] = uintForm{size: 2, shift: 48, mask: math.MaxUint8}
+	forms[0xcd] = uintForm{size: 3, shift: 40, mask: math.MaxUint16}
+	forms[0xce] = uintForm{size: 5, shift: 24, mask: math.MaxUint32}
+	return forms
+}()
+
+// AppendTokens reads n integers of 32 bits, with or without a sign. ok is false if there is anything else.
 func (r *Reader) AppendTokens(dst []uint32, n uint64) (all []uint32, ok bool) {
 	for n > 0 {
-		b := r.Data[r.At:]
-		for ; n > 0 && len(b) >= 5; n-- {
-			if c := b[0]; c == 0xcd {
-				dst, b = append(dst, uint32(binary.BigEndian.Uint16(b[1:]))), b[3:]
-			} else if c == 0xce {
-				dst, b = append(dst, binary.BigEndian.Uint32(b[1:])), b[5:]
-			} else if c < 0x80 {
-				dst, b = append(dst, uint32(c)), b[1:]
-			} else {
+		b, at := r.Data, r.At
+		for ; n > 0 && at <= len(b)-8; n-- {
+			form := &uintForms[b[at]]
+			if form.size == 0 {
 				break
 			}
+			dst = append(dst, uint32(binary.BigEndian.Uint64(b[at:at+8])>>(form.shift&63))&form.mask)
+			at += int(form.size)
 		}
-		r.At = len(r.Data) - len(b)
+		r.At = at
 		if n == 0 {
 			break
 		}
