@@ -45,7 +45,7 @@ type Options struct {
 	Log       Log
 	Servers   Servers
 	Directory *directory.Directory
-	// Panics counts the panics of repairs. It may be nil.
+	// Panics contains the panics of repairs. If it is nil, as in simulations, a panic ends the process.
 	Panics *panics.Guard
 	// Logger defaults to a logger that discards all messages.
 	Logger hclog.Logger
@@ -111,6 +111,10 @@ func (h *Healer) runRepairs(ctx context.Context, term uint64) error {
 
 // keepRunning calls run, and restarts it with a backoff whenever it panics.
 func (h *Healer) keepRunning(ctx context.Context, name string, run func()) {
+	if h.opts.Panics == nil {
+		run()
+		return
+	}
 	panics.Retry(ctx, func() error { return h.opts.Panics.Run(h.opts.Logger, name, run) })
 }
 

@@ -26,7 +26,7 @@ type Options struct {
 	HasPeers bool
 	// Simulation is nil in a real replica.
 	Simulation *Simulation
-	// Panics counts the panics of jobs, commands, eviction and repair. It may be nil.
+	// Panics contains the panics of jobs, commands, eviction and repair. It is nil in a simulation.
 	Panics *panics.Guard
 	Logger hclog.Logger
 }

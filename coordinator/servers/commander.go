@@ -45,7 +45,7 @@ type Options struct {
 	ConfirmErasure func(ctx context.Context, request int64) []erasure.Confirmation
 	// Deadline is the timeout of one request to an MP server. The default is DefaultDeadline.
 	Deadline time.Duration
-	// Panics counts the panics of commands, jobs and eviction. It may be nil.
+	// Panics contains the panics of commands, jobs and eviction. If it is nil, a planner's panic ends the process.
 	Panics *panics.Guard
 	// Logger receives the Commander's log messages. The default discards them.
 	Logger hclog.Logger

@@ -22,7 +22,8 @@ type Driver struct {
 	// promptly when ctx ends. step delivers an observation, such as Barrier, and waits until the planner has
 	// consumed it. It returns false if the planner has ended.
 	Perform func(ctx context.Context, action Action, step func(Observation) bool)
-	// Panics counts the panics of planners, and may be nil. Logger receives their stacks.
+	// Panics contains the panics of planners, and Logger receives their stacks. If Panics is nil, as in simulations, a
+	// panic ends the process.
 	Panics *panics.Guard
 	Logger hclog.Logger
 }
@@ -62,6 +63,10 @@ type session struct {
 
 // guard calls work, and aborts the session if it panics.
 func (s *session) guard(work func()) {
+	if s.Panics == nil {
+		work()
+		return
+	}
 	if err := s.Panics.Run(s.Logger, s.name, work); err != nil {
 		s.abort()
 	}

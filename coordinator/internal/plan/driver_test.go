@@ -17,10 +17,9 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
-// mustRun runs a planner, and fails the test if it panics.
+// mustRun runs a planner, and fails the test on an error.
 func mustRun(ctx context.Context, t *testing.T, d Driver, planner Planner) {
 	t.Helper()
-	d.Logger = hclog.New(&hclog.LoggerOptions{Output: t.Output()})
 	if err := d.Run(ctx, t.Name(), planner); err != nil {
 		t.Errorf("Run = %v, want nil", err)
 	}
@@ -155,7 +154,8 @@ func TestDriver_PanicEndsOnlyItsPlanner(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var log strings.Builder
-				driver := Driver{Perform: perform, Logger: hclog.New(&hclog.LoggerOptions{Output: &log})}
+				logger := hclog.New(&hclog.LoggerOptions{Output: &log})
+				driver := Driver{Perform: perform, Panics: panics.NewGuard(), Logger: logger}
 				stopped := false
 				spawn := &Spawn{Name: "faulty-job", Planner: New(func(task *Task) {
 					task.Go(sleeper("sibling", func(...any) { stopped = true }))
