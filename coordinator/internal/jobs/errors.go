@@ -5,7 +5,6 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -30,7 +29,7 @@ const (
 // errJobEnded means that the job was cancelled or otherwise finished by someone else.
 var errJobEnded = &Error{Cause: directory.CauseCancelled, Message: "the job was cancelled"}
 
-var errPanicked = &Error{Cause: CauseInternal, Message: panics.ErrPanicked.Error()}
+var errPanicked = &Error{Cause: CauseInternal, Message: "internal error in kvctrl; search the leader's log for 'panic'"}
 
 // Error is a job failure with a machine-readable cause.
 type Error struct {
