@@ -237,9 +237,9 @@ interop-compose:
 interop-llmd: build
 	interop/llmd/run.sh
 
-# Run the setup of docs/reference/vllm.md with your own vLLM, VLLM=/path/to/bin/vllm (not part of CI).
+# Check the outputs of real vLLM engines in both modes (nightly). VLLM=/path/to/bin/vllm uses your own, PART=mp runs one part.
 interop-vllm: build haproxy
-	@VLLM='$(VLLM)' interop/run_vllm.py
+	@VLLM='$(VLLM)' interop/run_vllm.py $(if $(PART),--only $(PART))
 
 # Test the Kafka transport with a real broker and LMCache's producer while leaders fail.
 kafka: go

@@ -16,6 +16,7 @@ REASONS = {
     "decompress": WORDS,
     "decompress-plain": WORDS,
     "dead-peer": "LMCache sends the source to a peer that is gone; kvctrld looks first whether it answers",
+    "clear": "kvctrld also reports the chunks that the engine keeps",
     "clear-disk": "LMCache clears nothing and says so with a 0; kvctrld names the locations that there are, with 404",
     "clear-unknown": "LMCache answers every failure with 500 and a text about ranks; kvctrld names the instance, with 404",
     "controller-kill": MEMORY,

@@ -57,6 +57,8 @@ class Release:
     def _add(self, name: str, *packages: str) -> None:
         """Installs packages next to the environment, if they are missing."""
         venv = os.path.dirname(os.path.dirname(self.python))
+        if venv.endswith("-for-0.3"):  # It has another Python, which needs other wheels.
+            name += "-for-0.3"
         home = os.path.join(os.path.dirname(venv), name)
         _install_beside(venv, home, *packages)
         self._packages.append(home)

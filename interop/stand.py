@@ -44,7 +44,7 @@ class Stand:
         if isinstance(body, dict):
             body.pop("event_id", None)
             body.pop("miss", None)  # why a lookup found nothing, which LMCache does not say
-            self.remarks += body.pop("warnings", [])
+            body.pop("warnings", None)  # LMCache has none
             if status == 200 and len(body) == 1:
                 body = next(iter(body.values()))
         body = json.loads(self._named_ports(json.dumps(body)))

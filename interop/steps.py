@@ -164,7 +164,7 @@ def _(stand):
     return stand.on_tokens("/compress", COPIED, method="none")
 
 
-@step("clear", "inst0 stores 768 tokens; clear inst0", 768)
+@step("clear", "inst0 stores 768 tokens; clear inst0", {"num_tokens": 768, "remaining_chunks": 6})
 def _(stand):
     before = stand.keys("inst0")
     stand.store(stand.engines[0], *CLEARED)
@@ -292,7 +292,7 @@ def _(stand):
     return stand.post("/health", instance_id="inst0", timeout=10)
 
 
-@step("engine-restart-clear", "clear of the new inst0", 512)
+@step("engine-restart-clear", "clear of the new inst0", {"num_tokens": 512, "remaining_chunks": 4})
 def _(stand):
     return stand.post("/clear", instance_id="inst0", location=CPU, timeout=10)
 

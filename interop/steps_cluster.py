@@ -186,7 +186,7 @@ def _(stand):
     return stand.engines[0].p2p_lookup(*MOVED)
 
 
-@step("own-clear", "inst0 stores 768 tokens; clear inst0", 768)
+@step("own-clear", "inst0 stores 768 tokens; clear inst0", {"num_tokens": 768, "remaining_chunks": 10})
 def _(stand):
     stand.store(stand.engines[0], *CLEARED)
     cleared = stand.post("/clear", instance_id="inst0", location=CPU)

@@ -79,22 +79,22 @@ def _(stand):
 
 
 @step("evicts", "inst0 stores 1024 tokens and is cleared, of which all messages are lost; then stores 256; lookups once it "
-      "is repaired", repaired(cleared=1024, lost=True, found=0))
+      "is repaired", repaired(cleared={"num_tokens": 1024, "remaining_chunks": 8}, lost=True, found=0))
 def _(stand):
     stand.store_apart(*EVICTED)
     stand.wait_keys("inst0", 8)
+    before = stand.link.seen()
+    stand.link.lose_all()
+    cleared = stand.post("/clear", instance_id="inst0", location=CPU)
+    stand.link.wait_seen(before + 1)
     with stand.repair(AGAIN) as seen:
-        before = stand.link.seen()
-        stand.link.lose_all()
-        seen["cleared"] = stand.post("/clear", instance_id="inst0", location=CPU)
-        stand.link.wait_seen(before + 1)
         stand.remarks.append(f"{found(stand, EVICTED)} of 2 prompts found that are gone")
         # Evicts that have not arrived yet are lost with the first admit, which belongs to the same stream.
         stand.store_apart(SHOWN_AGAIN)
         stand.link.lose_nothing()
         stand.store_apart(SHOWN)
         seen["lost"] = stand.link.lost() > 0
-    return {**seen, "found": found(stand, EVICTED)}
+    return {**seen, "cleared": cleared, "found": found(stand, EVICTED)}
 
 
 @step("batch", "a message of inst0 is lost, and so is the first batch of its full sync", repaired(2, found=1))

@@ -47,7 +47,7 @@ class Traffic:
         else:
             answer = self._stand.move(engine.instance, other.instance, *prompt, copy=what == "copy")
         self.done[what] += 1
-        if isinstance(answer, int):
+        if isinstance(answer, int) or "remaining_chunks" in answer:
             return
         if self._is_justified(answer, what, engine, other, prompt):
             self.done["justified failures"] += 1

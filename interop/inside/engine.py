@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 import zmq
+from nixl._api import nixl_agent
 from starlette.requests import Request
 
 cache_api = importlib.import_module(os.environ["INTEROP_MODULES"] + ".internal_api_server.vllm.cache_api")
@@ -120,6 +121,18 @@ def load_compression(request: Request) -> None:
         finally:
             chunk.ref_count_down()
 
+
+def with_cpu_memory(method: Any) -> Any:
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("mem_type") == "cuda":
+            kwargs["mem_type"] = "cpu"
+        return method(*args, **kwargs)
+    return call
+
+
+# Older releases tell NIXL that their CPU cache is GPU memory, which fails without a GPU.
+for name in "get_reg_descs", "get_xfer_descs", "prep_xfer_dlist":
+    setattr(nixl_agent, name, with_cpu_memory(getattr(nixl_agent, name)))
 
 source, controller = os.environ.get("INTEROP_SOURCE"), os.environ.get("INTEROP_CONTROLLER")
 if source:
