@@ -305,3 +305,18 @@ func FuzzRESTBody(f *testing.F) {
 		}
 	})
 }
+
+func TestContentType_RefusalNamesTheHeader(t *testing.T) {
+	r := newRig(t)
+	for _, path := range []string{"/lookup", "/move", "/pin", "/clear", "/compress", "/admin/join", "/admin/leave"} {
+		for contentType, wantHint := range map[string]bool{
+			"application/x-www-form-urlencoded": true, "text/plain": true, "application/json": false,
+		} {
+			w := r.send("POST", path, `"text"`, "Content-Type", contentType)
+			hasHint := strings.Contains(w.Body.String(), "-H 'Content-Type: application/json'")
+			if w.Code != 422 || hasHint != wantHint {
+				t.Errorf("%s as %s: got %d %s, want 422 with hint = %v", path, contentType, w.Code, w.Body, wantHint)
+			}
+		}
+	}
+}

@@ -196,15 +196,30 @@ func (s *Server) Parsed(w http.ResponseWriter, r *http.Request, sc Schema, f fun
 // ContentType returns FastAPI's validation error if a non-empty body is not declared as JSON. A missing
 // Content-Type counts as JSON, as in older FastAPI versions, which LMCache also supports.
 func ContentType(r *http.Request, body []byte) error {
-	contentType := r.Header.Get("Content-Type")
-	if contentType == "" || contentType == "application/json" || len(body) == 0 {
+	if len(body) == 0 || declaresJSON(r) {
 		return nil
 	}
-	media, _, err := mime.ParseMediaType(contentType)
-	if media == "application/json" || strings.HasPrefix(media, "application/") && strings.HasSuffix(media, "+json") {
-		if err == nil || errors.Is(err, mime.ErrInvalidMediaParameter) {
-			return nil
-		}
-	}
 	return Faults{notAnObject(truncatedJSONString(body))}
+}
+
+func declaresJSON(r *http.Request) bool {
+	contentType := r.Header.Get("Content-Type")
+	if contentType == "" || contentType == "application/json" {
+		return true
+	}
+	media, _, err := mime.ParseMediaType(contentType)
+	if err != nil && !errors.Is(err, mime.ErrInvalidMediaParameter) {
+		return false
+	}
+	subtype, ok := strings.CutPrefix(media, "application/")
+	return ok && (subtype == "json" || strings.HasSuffix(subtype, "+json"))
+}
+
+// contentTypeHint explains the error of ContentType, whose text is FastAPI's and does not name the cause. It returns ""
+// for other faults.
+func contentTypeHint(r *http.Request, fs Faults) string {
+	if len(fs) != 1 || fs[0].Type != notAnObject(nil).Type || declaresJSON(r) {
+		return ""
+	}
+	return "the body is not declared as JSON; with curl, add -H 'Content-Type: application/json'"
 }

@@ -64,14 +64,10 @@ var (
 	CodeStopping = Define("stopping",
 		ErrorClass{Verdict: NotDone, Status: 503, Retry: 1, Advice: "use another replica"})
 	CodeUnknownNode = Define("unknown_node", ErrorClass{Status: 404, Advice: "GET /admin/status lists the replicas"})
-	codeQuorum      = Define("quorum",
-		ErrorClass{Status: 409,
-			Advice: "force overrides this check, but the cluster may then be unable to commit writes"})
-	codeNotVoter = Define("not_voter", ErrorClass{Status: 409})
-	CodePeer     = Define("peer_unreachable",
-		ErrorClass{Status: 409, Advice: "check that the replica is running and that this is its peer address"})
-	codeRemoved = Define("removed",
-		ErrorClass{Status: 409, Advice: "start the replica with an empty data directory"})
+	codeQuorum      = Define("quorum", ErrorClass{Status: 409})
+	codeNotVoter    = Define("not_voter", ErrorClass{Status: 409})
+	CodePeer        = Define("peer_unreachable", ErrorClass{Status: 409})
+	codeRemoved     = Define("removed", ErrorClass{Status: 409})
 	CodeInterrupted = Define("interrupted",
 		ErrorClass{Status: 502, Advice: "to retry, send the command with a new event id"})
 	CodeUnsent = Define("unsent",

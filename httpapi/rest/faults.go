@@ -114,7 +114,7 @@ func truncatedJSONString(b []byte) json.RawMessage {
 }
 
 // writeFaults responds with 422 in FastAPI's format. Inputs longer than MaxInput are replaced by their size.
-func (s *Server) writeFaults(w http.ResponseWriter, fs Faults) {
+func (s *Server) writeFaults(w http.ResponseWriter, fs Faults, hint string) {
 	trimmed := make(Faults, len(fs))
 	for i, f := range fs {
 		trimmed[i] = f
@@ -125,7 +125,8 @@ func (s *Server) writeFaults(w http.ResponseWriter, fs Faults) {
 	// Every input is valid JSON, so encoding cannot fail.
 	response := struct {
 		Detail Faults `json:"detail"`
-	}{Detail: trimmed}
+		Hint   string `json:"hint,omitempty"`
+	}{Detail: trimmed, Hint: hint}
 	if err := s.WriteJSON(w, http.StatusUnprocessableEntity, response); err != nil {
 		panic("bug: faults as JSON: " + err.Error())
 	}

@@ -64,7 +64,7 @@ func (s *Server) writeProblem(w http.ResponseWriter, r *http.Request, err error)
 	}
 	var fs Faults
 	if errors.As(err, &fs) {
-		s.writeFaults(w, fs)
+		s.writeFaults(w, fs, contentTypeHint(r, fs))
 		return
 	}
 	p := s.Explain(err)

@@ -8,6 +8,10 @@ var exceptions = []rule{
 		expectation{status: 200, body: `{"event_id":"Lookup<uuid>","layout_info":{}}`}},
 	{[]string{"fleet: lookup no content type"}, "a missing content type is taken as JSON, as FastAPI did for years",
 		expectation{status: 200, body: `{"event_id":"Lookup<uuid>","layout_info":{"tp1-a":["LocalCPUBackend",1]}}`}},
+	{[]string{"empty: /lookup content type: text/plain", "empty: /lookup content type: form",
+		"empty: /lookup content type: octet stream"},
+		"a hint names the missing header", wrongContentType("1,2,3")},
+	{[]string{"fleet: lookup text/plain"}, "as above", wrongContentType("7")},
 	{[]string{"fleet: move other location"},
 		"recorded for its location; it is a move of two ranks to one, which is refused before anything is sent",
 		expectation{status: 409, code: "ranks", detail: []string{"tp2-b", "tp1-a"}, received: none}},
@@ -37,4 +41,11 @@ var exceptions = []rule{
 		expectation{
 			reply: `{"type":"FullSyncStartRetMsg","sync_id":"inst-a_0_00000001","accepted":false,"error_msg":"<text>"}`,
 		}},
+}
+
+// wrongContentType expects LMCache's response to a lookup that is not declared as JSON, plus a hint.
+func wrongContentType(tokens string) expectation {
+	return expectation{status: 422, list: true, body: `{"detail":[{"type":"model_attributes_type","loc":["body"],` +
+		`"msg":"Input should be a valid dictionary or object to extract fields from",` +
+		`"input":"{\"tokens\":[` + tokens + `]}"}],"hint":"<text>"}`}
 }
