@@ -25,7 +25,7 @@ INTRO = """# Benchmarks
   recovers only part of the lost hits, because every copy displaces something.
 - **[Failover](#failover-time)** typically takes less than a second, and [storage](#storage-limit) \
 exceeds its limit by less than ten seconds of writes.
-- **In plaintext, kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#lookup-throughput)** than LMCache's own services.
+- **In plaintext, kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#the-secured-deployment)** than LMCache's own services.
 
 No benchmark uses a GPU. The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. All processes,
 including the load generator, share two cores, and the machine varies between benchmarks, so ratios mean more than absolute figures.
@@ -66,9 +66,6 @@ for L2, and every replica must keep them all.
 """
 
 ONE_REPLICA = (
-    ("mp", "/directory/lookup by 2048 tokens, 8 ranks", "Lookups, MP servers, 2,048 tokens, 8 ranks"),
-    ("mp", "/directory/lookup by 2048 tokens, 8 ranks: p50", "Their latency, p50"),
-    ("lookup", "lookups that hit, 2048 tokens", "Lookups, in-process engines, 2,048 tokens"),
     ("query", "POST /query, 8192 tokens in JSON", "`POST /query`, 8,192 tokens (baseline: NVIDIA Dynamo's indexer)"),
     *(("mp-query", query_row_name(rate), f"`POST /query` latency, p99, at 500/s with {rate:,} new chunks/s")
       for rate in (INGEST_RATES[0], INGEST_RATES[-1])),
