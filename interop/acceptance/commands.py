@@ -29,7 +29,7 @@ SET_UP_AGENT = {name: block("walkthrough.md", "3. Connect a GPU node", "setup ag
 _EDIT_UNIT = f"sed -i 's/--l1-size-gb 60/--l1-size-gb {L1_GB} --no-l1-use-lazy/' /etc/systemd/system/lmcache.service"
 START_SERVER = {name: block("mp-servers.md", "Starting the MP server", "systemctl")
                 .adapted({"10.0.0.5": f"10.0.0.{number}", "systemctl": f"{_EDIT_UNIT}\nsystemctl"}) for name, number in NODES.items()}
-ENGINE_SETTINGS = block("mp-servers.md", "Starting the engines").adapted({"vllm serve": "# vllm serve"})
+ENGINE_SETTINGS = block("mp-servers.md", "Starting the engines").adapted({"vllm serve": "true"})
 REPLACE_REPLICA = block("walkthrough.md", "6. Replace a replica", "kvctrld leave").commands
 LIMIT_STORAGE = block("walkthrough.md", "4. Limit the storage", "--set").adapted({"5GiB": f"{LIMIT_MIB}MiB"})
 RESTART_SERVERS = block("draining.md", "Rolling restart of MP servers").commands

@@ -200,7 +200,7 @@ REPLICA_DOWN = ("error failed to heartbeat to", "error failed to appendEntries t
 OUTAGE = (*REPLICA_DOWN, "poll failed", "notice forming", "problem address_unusable", "notice few_replicas")
 
 STEPS = [
-    _step("install the previous release", install_previous_release),
+    _step("install the previous release", install_previous_release, causes=("notice storage_settings_differ",)),
     _step("upgrade", upgrade, leaves=LEVEL_HELD),
     _step("roll back", roll_back, causes=LEVEL_HELD),
     _step("finish the upgrade", finish_upgrade, causes=LEVEL_HELD),
