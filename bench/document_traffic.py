@@ -21,19 +21,20 @@ SECTION = """
 ## Cost of a request
 
 Three secured replicas serve three simulated MP servers through agents. The servers report what a real one was recorded to, once for every two
-requests. Each has a disk, and an L1 small enough to evict. They replay 400 requests of whole conversations from
-[each trace](#routing-with-real-routers), with random token IDs; the outage lasts for the first 100.
+requests. Each has a disk, and an L1 small enough to evict. They replay whole conversations from
+[each trace](#routing-with-real-routers), with random token IDs; the outage lasts for the first quarter.
 Figures are per request, with the previous release's in parentheses.{notes}
 
 {table}
-
+{details}
+Command: `make bench LEGS=secured-traces TRACE=FILE AGENT_TRACE='traces/*.json'`
+"""
+DETAILS = """
 With 8 ranks:
 
 - For chats, events cost the replicas {small} ms with 20 servers and {large} ms with 200, or {kv_events} ms with three servers and KV events.
 - At half the rate that the machine sustains with all processes, the p99 of `POST /query` is {coding_p99} ms for coding ({coding_rate} requests/s)
   and {chat_p99} ms for chats ({chat_rate}/s).
-{lmcache}
-Command: `make bench LEGS=secured-traces TRACE=FILE AGENT_TRACE='traces/*.json'`
 """
 LMCACHE = """\
 - On 17 requests, LMCache's coordinator needs {coding:.0f} times the CPU time of the replicas and the agent together for coding,
@@ -54,13 +55,18 @@ def section(leg: dict[str, Any], number: Callable[[float], str]) -> str:
     def gain(case: str) -> float:
         return float(figures[case, "lmcache-ms"] / (figures[case, "replicas-ms"] + figures[case, "agent-ms"]))
 
-    table = [["Per request", *COLUMNS.values()], ["---"] * (1 + len(COLUMNS))]
-    table += [[label, *(cell(case, unit) for case in COLUMNS)] for unit, label in ROWS.items()]
-    has_lmcache = ("chat/lmcache", "lmcache-ms") in figures
-    return SECTION.format(
-        notes="".join("\n" + note for note in leg["notes"]), table="\n".join("| " + " | ".join(row) + " |" for row in table),
-        small=figure("chat/growth/servers=20", "replicas-ms"), large=figure("chat/growth/servers=200", "replicas-ms"),
-        kv_events=figure("chat/kv-events", "replicas-ms"),
-        coding_p99=figure("coding/latency", "query-p99-ms"), coding_rate=figure("coding/latency", "requests/s"),
-        chat_p99=figure("chat/latency", "query-p99-ms"), chat_rate=figure("chat/latency", "requests/s"),
-        lmcache=LMCACHE.format(coding=gain("coding/lmcache"), chat=gain("chat/lmcache")) if has_lmcache else "")
+    measured = {case for case, _ in figures}
+    columns = {case: title for case, title in COLUMNS.items() if case in measured}
+    table = [["Per request", *columns.values()], ["---"] * (1 + len(columns))]
+    table += [[label, *(cell(case, unit) for case in columns)] for unit, label in ROWS.items()]
+    details = ""
+    if "chat/latency" in measured:
+        details = DETAILS.format(
+            small=figure("chat/growth/servers=20", "replicas-ms"), large=figure("chat/growth/servers=200", "replicas-ms"),
+            kv_events=figure("chat/kv-events", "replicas-ms"),
+            coding_p99=figure("coding/latency", "query-p99-ms"), coding_rate=figure("coding/latency", "requests/s"),
+            chat_p99=figure("chat/latency", "query-p99-ms"), chat_rate=figure("chat/latency", "requests/s"))
+    if "chat/lmcache" in measured:
+        details += LMCACHE.format(coding=gain("coding/lmcache"), chat=gain("chat/lmcache"))
+    return SECTION.format(notes="".join("\n" + note for note in leg["notes"]), details=details,
+                          table="\n".join("| " + " | ".join(row) + " |" for row in table))

@@ -129,6 +129,7 @@ def secured_traces(leg: Leg) -> list[Row]:
     paths = {"chat": os.path.abspath(os.environ["TRACE"]), "coding": os.path.abspath(os.environ["AGENT_TRACE"])}
     if leg.systems.package:
         paths["lmcache"] = os.path.join(os.path.dirname(leg.systems.package.python), "lmcache")
+    leg.notes.append(f"Each run has {leg.part_of(TRACE_REQUESTS)} requests.")
     note_if_busy(leg)
     cases = leg.go("./tests/e2e", "^BenchmarkFleetCapacity$", "-benchtime=1x", "-timeout=1h", f"-fleet-requests={leg.part_of(TRACE_REQUESTS)}",
                    *(f"-fleet-{name}={path}" for name, path in paths.items()))
