@@ -25,7 +25,8 @@ INTRO = """# Benchmarks
   recovers only part of the lost hits, because every copy displaces something.
 - **[Failover](#failover-time)** typically takes less than a second, and [storage](#storage-limit) \
 exceeds its limit by less than ten seconds of writes.
-- **In plaintext, kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#the-secured-deployment)** than LMCache's own services.
+- **In plaintext, kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#the-secured-deployment)** \
+than LMCache's own services.
 
 No benchmark uses a GPU. The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. All processes,
 including the load generator, share two cores, and the machine varies between benchmarks, so ratios mean more than absolute figures.
