@@ -17,6 +17,7 @@ EXPECTED = [[["on-disk", DISK, LENGTH], ["inst0", CPU, CHUNK]]] * 2
 def rank_after_lost_disk_events(stand: Any) -> Any:
     """Kills the follower of an engine that is writing to its disk. Returns a function that looks up two conversations,
     from before and after the kill, which are only on that disk. inst0 has the first chunk of each."""
+    stand.start_missing()  # An earlier step has killed a replica.
     engine = stand.add_engine("on-disk", disk_gb=1)
     engine.wait_registered()
     engine.wait_settled()
