@@ -6,7 +6,7 @@ from processes import wait_until
 from real_vllm.client import call
 from real_vllm.mp_fixture import COORDINATOR_URL, MPFixture
 from real_vllm.mp_recipe import NODES
-from real_vllm.outputs import CheckFailed, Engine, OutputChecker, Prompt, eventually
+from real_vllm.outputs import CONCURRENCY, CheckFailed, Engine, OutputChecker, Prompt, eventually
 
 L1_CHUNKS = 32
 A, B = (Engine(node.server_id, node.engine_url) for node in NODES)  # Each engine goes by the name of its MP server.
@@ -63,19 +63,20 @@ class MPTest:
         return prompt
 
     def failed_load(self) -> Prompt:
-        """Deletes a prompt by force while the engine uses it, until a delete falls between a lookup and its load."""
-        prompt = self._store(A, "contested")
+        """Deletes prompts by force while the engine uses them, until a delete falls between a lookup and its load."""
+        prompts = [self._store(A, "contested") for _ in range(CONCURRENCY)]
 
-        def load_has_failed() -> bool:
-            with ThreadPoolExecutor(1) as pool:
-                deletion = pool.submit(self._kvctrld, "delete", A.name, "--force", "--tier", L1, prompt.flag)
-                while not deletion.done():
-                    self._outputs.check(A, prompt, cached=None)
-                deletion.result()
+        def delete_all() -> bool:
+            for prompt in prompts:
+                self._kvctrld("delete", A.name, "--force", "--tier", L1, prompt.flag)
             return "KV load failure" in self._fixture.engine_log(NODES[0])
 
-        wait_until("a forced delete makes a load fail", load_has_failed, 300)
-        return prompt
+        with ThreadPoolExecutor(1) as pool:
+            deletes = pool.submit(wait_until, "a forced delete makes a load fail", delete_all, 300)
+            while not deletes.done():
+                self._outputs.check(A, *prompts, cached=None)
+            deletes.result()
+        return prompts[0]
 
     def drain(self) -> Prompt:
         # The destination needs room for everything that the drain copies.
