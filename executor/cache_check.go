@@ -66,7 +66,7 @@ func (e *Executor) checkEmptyEngines(ctx context.Context, known map[process]bool
 
 // checkCache records the result of a worker's health check, and reports whether its cache has started.
 func (e *Executor) checkCache(ctx context.Context, w registry.WorkerInfo) bool {
-	code, message := e.healthOf(ctx, w)
+	code, message := e.healthOf(ctx, w, "CacheCheck")
 	if code == CodeNotAnswering || code == CodeNotReached || code == CodeNotAsked {
 		return false
 	}

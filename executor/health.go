@@ -3,10 +3,7 @@ package executor
 import (
 	"context"
 	"errors"
-	"fmt"
 	"time"
-
-	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -44,14 +41,15 @@ func (e *Executor) Health(ctx context.Context, instance string, deadline time.Du
 	ctx, cancel := context.WithTimeout(ctx, deadline)
 	defer cancel()
 	check := func(w registry.WorkerInfo) WorkerHealth {
-		code, _ := e.healthOf(ctx, w)
+		code, _ := e.healthOf(ctx, w, "Health")
 		return WorkerHealth{w.WorkerRef, code}
 	}
 	return mapConcurrently(ws, check), nil
 }
 
-// healthOf checks one worker. message is the worker's text for CodeErrorAnswer.
-func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo) (code int64, message string) {
+// healthOf checks one worker, with a request whose ID starts with idPrefix. message is the worker's text for
+// CodeErrorAnswer.
+func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix string) (code int64, message string) {
 	if w.Unverified {
 		return CodeNotReached, ""
 	}
@@ -61,7 +59,7 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo) (code in
 	if !free {
 		return CodeNotAsked, ""
 	}
-	msg := &lmcache.HealthWorkerMsg{WorkerEventID: fmt.Sprintf("HealthWorker%d%s", w.Worker, uuid.NewString())}
+	msg := &lmcache.HealthWorkerMsg{WorkerEventID: idPrefix + newWorkerEventID(w.Worker)}
 	reply, err := e.opts.Dialer.Ask(ctx, asked[0].addr, lmcache.Append(nil, msg))
 	switch {
 	case errors.Is(err, errUnreachable):

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -77,6 +78,9 @@ func (k *rank) handle(ctx context.Context, parts [][]byte) ([]byte, bool) {
 	kind := ""
 	if m, ok := h.message.(object); ok {
 		kind = m.text("type")
+		if strings.HasPrefix(m.text("worker_event_id"), "CacheCheck") { // The leader's own check is in no script.
+			return mustPack(`{"type":"HealthWorkerRetMsg","error_code":0}`), true
+		}
 	}
 	k.mu.Lock()
 	script, ok := k.replies[kind]

@@ -22,14 +22,14 @@ func ReportHazards(reg *registry.Registry, engine registry.InstanceInfo, nodeID 
 			report(problem.CacheNotStarted.New("LMCache has not started its storage, so nothing is cached").On(nodeID))
 		}
 		if w.AsksForPeers {
-			report(problem.AsyncLoading.New("it loads chunks asynchronously, so vLLM can answer from another " +
+			report(problem.AsyncLoading.New("asynchronous loading is on, so vLLM can answer from another " +
 				"request's KV cache").On(nodeID))
 		}
 		for _, set := range reg.Marks(w.WorkerRef) {
 			if set.Kind == registry.MarkMoved {
 				report(filledByMoves(w, set, reg.Capacity(set.Stream)))
 			} else if holdsCompressed(reg, w, set) {
-				report(problem.CompressedPrompts.New("it holds compressed prompts, and a request for one crashes it"))
+				report(problem.CompressedPrompts.New("compressed prompts are cached, and loading one crashes vLLM"))
 			}
 		}
 	}
