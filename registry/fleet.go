@@ -47,6 +47,7 @@ type worker struct {
 
 	// Local hints, not replicated; see hints.go.
 	syncsStarted uint64
+	lastEvent    Micros // of the latest cache event, which LastHeard shows only seconds later
 	duplicates   duplicateDetector
 	asksForPeers atomic.Bool
 	cacheFailed  atomic.Bool

@@ -26,7 +26,7 @@ func (r *Registry) restartWithout(w *worker) (at Micros, ok bool) {
 	if first == nil || first == w || first.Adopted || first.isSuspect() {
 		return 0, false
 	}
-	if first.Registered-w.LastHeard.load() <= expiryGrace {
+	if first.Registered-max(w.LastHeard.load(), w.lastEvent) <= expiryGrace {
 		return 0, false
 	}
 	// The worker has been silent since rank 0 started, but so is an idle worker that merely registered first.

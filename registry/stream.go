@@ -42,6 +42,7 @@ func (r *Registry) ApplyOps(o Ops) OpsResult {
 	if len(o.Keys) == 0 {
 		return OpsResult{}
 	}
+	w.lastEvent = max(w.lastEvent, o.At)
 	st, refused := r.openStream(w, o.Stream.Location)
 	if st == nil {
 		return OpsResult{Refused: refused}
