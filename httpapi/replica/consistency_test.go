@@ -15,7 +15,7 @@ func TestDisputeReplacesTheAdviceForOtherMembers(t *testing.T) {
 	st.Leader.NodeID = "n1"
 	st.Nodes = []cluster.NodeStatus{{NodeID: "n1"}, {NodeID: "n2"}, {NodeID: "n3", Reachable: &unreachable}}
 	var problems Problems
-	addMemberProblem(st.Nodes[2], true, &problems)
+	addMemberProblem(st.Nodes[2], nil, true, &problems)
 	addHealthProblems(&st, map[string]statecheck.Health{
 		"n1": {Dispute: &statecheck.Dispute{}}, "n2": {Stalled: time.Minute},
 	}, &problems)

@@ -300,6 +300,7 @@ func TestPort_SlowHandshakes(t *testing.T) {
 		if n := server.openConns(); n != maxConns {
 			t.Errorf("got %d open connections, want %d", n, maxConns)
 		}
+		time.Sleep(time.Millisecond) // In virtual time, new connections would otherwise be as old as the slow ones.
 		for range 10 {
 			c, err := client.Dial("a:1", time.Second)
 			if err != nil {

@@ -22,7 +22,8 @@ func enforcePermissions(t *testing.T, dir string) {
 	if err := os.Chown(filepath.Dir(dir), nobody, -1); err != nil {
 		t.Skipf("cannot change the owner of a directory: %v", err)
 	}
-	runtime.LockOSThread() // The file system's user ID belongs to a thread, and this one exits with the goroutine.
+	runtime.LockOSThread()            // The file system's user ID belongs to a thread.
+	t.Cleanup(runtime.UnlockOSThread) // The planners' coroutines cannot be stopped from a locked thread.
 	_ = syscall.Setfsuid(nobody)
 	t.Cleanup(func() { _ = syscall.Setfsuid(0) })
 	if _, err := os.Stat(filepath.Dir(dir)); err != nil {
