@@ -76,6 +76,8 @@ tests:
       - {series: 'kvctrl_problems{instance="a", code="drained", severity="notice"}', values: 1x300}
       - &vanishedInfo {series: 'kvctrl_problem_alert_info{instance="a", code="vanished", alertname="KvctrlMPServerVanished"}', values: 1x300}
       - {series: 'kvctrl_http_panics_total{instance="a"}', values: 0x300}
+      - {series: 'kvctrl_task_panics_total{instance="a"}', values: 0x300}
+      - {series: 'kvctrl_commands_total{instance="a", command="pin", outcome="done"}', values: 0+1x300}
       - {series: 'kvctrl_http_connections{instance="a"}', values: 900x300}
       - {series: 'kvctrl_http_connections_max{instance="a"}', values: 8192x300}
     promql_expr_test:

@@ -35,7 +35,7 @@ func badRequests() []badRequest {
 		{"first field is a number", "POST", "/clear", "", `{"instance_id":7}`, 422, `"instance_id"`},
 		{"as text", "POST", "/clear", "text/plain", clear, 422, "model_attributes_type"},
 		{"a type that is none", "POST", "/lookup", ";;;", `{"tokens":[1]}`, 422, "model_attributes_type"},
-		{"gzip", "POST", "/lookup", "application/gzip", "\x1f\x8b\x08", 422, "model_attributes_type"},
+		{"gzip", "POST", "/lookup", "application/gzip", "\x1f\x8b\x08", 400, "compressed with gzip"},
 		{"too large", "POST", "/clear", "", clear[:len(clear)-1] + `,"x":"` + large + `"}`, 413, "--max-body"},
 		{"too large for a lookup", "POST", "/lookup", "", `{"tokens":[1],"x":"` + large + `"}`, 413, "--max-body"},
 		{"invalid UTF-8", "POST", "/lookup", "", "\xff\xfe{\x00\"\x00", 400, "not valid UTF-8"},

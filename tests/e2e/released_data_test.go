@@ -43,7 +43,12 @@ type releasedChunk struct {
 
 // fieldLevels gives the format level of the state's fields that the first release lacks. Data of a lower level cannot
 // have them.
-var fieldLevels = map[string]int{"State.Workers.Unverified": registry.Level4}
+var fieldLevels = map[string]int{
+	"State.Workers.Unverified":     registry.Level4,
+	"State.Events.Event.Remaining": registry.Level8,
+	"State.Events.Event.Warnings":  registry.Level8,
+	"State.MarkSets":               registry.Level8,
+}
 
 // releasedPrompt is what kvctrld simulate stores at the start.
 var releasedPrompt = tokenSequence(0, 1024)
@@ -88,7 +93,13 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 				t.Errorf("the state at index %d has digest %s, want %s", want.Index, got, want.Digest)
 			}
 			st := whole.Registry().State()
+			// From 0.8.0, a move whose chunks do not arrive fails, instead of awaiting its confirmation.
+			failsMoves := slices.ContainsFunc(st.Events,
+				func(e registry.EventEntry) bool { return e.Cause == "not_arrived" })
 			for _, path := range empty(reflect.ValueOf(st)) {
+				if failsMoves && path == "State.Events.Event.Confirm" {
+					continue
+				}
 				if st.Level >= fieldLevels[path] {
 					t.Errorf("the data says nothing about %s", path)
 				}
