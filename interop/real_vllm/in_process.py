@@ -2,7 +2,7 @@
 
 from real_vllm.in_process_fixture import CPU, DISK, InProcessFixture
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
-from real_vllm.outputs import HIT, LOSSY_TOLERANCE, Engine, OutputChecker, Prompt, expect
+from real_vllm.outputs import HIT, LOSSY_TOLERANCE, Engine, OutputChecker, Prompt, eventually, expect
 
 
 class InProcessTest:
@@ -24,7 +24,7 @@ class InProcessTest:
                 self._fixture.check_logs("Double free")
         self._fixture.cluster.start()
         expect("number of different states among the replicas", len(self._fixture.cluster.wait_whole()), 1)
-        self._fixture.kvctrld("status", "--strict")
+        eventually("exit code of status --strict", lambda: self._fixture.cluster.cli("status", "--strict").returncode, 0)
         print(f"  {self._outputs.summary()}", flush=True)
 
     def lookup(self) -> Prompt:
