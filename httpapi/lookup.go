@@ -11,15 +11,14 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// tokenPool keeps token slices of up to keepTokens.
+// tokenPool keeps token slices of up to promptlimit.Pooled.
 var tokenPool = sync.Pool{New: func() any { return new([]int64) }}
-
-const keepTokens = 1 << 18
 
 // lookup handles POST /lookup: it returns the instances that hold a prefix of a prompt.
 func (s *Server) lookup(w http.ResponseWriter, r *http.Request) error {
@@ -72,7 +71,7 @@ func (s *Server) appendLookupResponse(body, into []byte, counted bool, fresh fun
 }
 
 func putTokens(slice *[]int64) {
-	if cap(*slice) <= keepTokens {
+	if cap(*slice) <= promptlimit.Pooled {
 		tokenPool.Put(slice)
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/routers"
 )
@@ -63,12 +64,12 @@ type lookupBuffers struct {
 // lookupPool holds idle *lookupBuffers.
 var lookupPool = sync.Pool{New: func() any { return new(lookupBuffers) }}
 
-// maxPooledBufferBytes is the largest response buffer or token buffer that lookupPool retains.
+// maxPooledBufferBytes is the largest response buffer that lookupPool retains.
 const maxPooledBufferBytes = 1 << 20
 
-// release returns the buffers to lookupPool, unless a large request has grown them beyond maxPooledBufferBytes.
+// release returns the buffers to lookupPool, unless a request has made them too large.
 func (bufs *lookupBuffers) release() {
-	if cap(bufs.response) <= maxPooledBufferBytes && cap(bufs.request.Tokens) <= maxPooledBufferBytes/bytesPerTokenID {
+	if cap(bufs.response) <= maxPooledBufferBytes && cap(bufs.request.Tokens) <= promptlimit.Pooled {
 		lookupPool.Put(bufs)
 	}
 }

@@ -128,9 +128,6 @@ func ReadBlend(body []byte, into *Lookup) error {
 // tokenIDPool holds scratch buffers for parsing token IDs.
 var tokenIDPool = sync.Pool{New: func() any { return new([]int64) }}
 
-// maxPooledTokenIDs is the capacity above which a buffer is not returned to tokenIDPool.
-const maxPooledTokenIDs = 1 << 18
-
 // parse parses a request that accepts the first numFields of lookupFields into q. If all fields are valid on their
 // own, validate checks the endpoint's rules across fields.
 func (q *Lookup) parse(body []byte, numFields int, validate func([]rest.Value) error) (err error) {
@@ -139,7 +136,7 @@ func (q *Lookup) parse(body []byte, numFields int, validate func([]rest.Value) e
 	}
 	scratch := tokenIDPool.Get().(*[]int64)
 	defer func() {
-		if cap(*scratch) <= maxPooledTokenIDs {
+		if cap(*scratch) <= promptlimit.Pooled {
 			tokenIDPool.Put(scratch)
 		}
 	}()

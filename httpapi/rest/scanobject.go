@@ -20,7 +20,7 @@ import (
 // Cost: about 1 ns per byte.
 func ScanObject(b []byte, names []string, intsField int, values [][]byte, dst []int64) (ints []int64, ok bool) {
 	clear(values[:len(names)])
-	if len(b) > KeepBody { // Growing dst in steps would allocate five times its final size.
+	if len(b) > presizeFromBytes { // Growing dst in steps would allocate five times its final size.
 		dst = slices.Grow(dst, maxInts(b))
 	}
 	i, ok := Expect(b, Blanks(b, 0), "{")
@@ -32,6 +32,9 @@ func ScanObject(b []byte, names []string, intsField int, values [][]byte, dst []
 	}
 	return dst, ok && i == len(b)
 }
+
+// presizeFromBytes is the length of a JSON text from which counting its integers first pays off.
+const presizeFromBytes = 64 << 10
 
 // maxInts returns the capacity to reserve for the integers in a JSON text.
 func maxInts(b []byte) int { return min(bytes.Count(b, []byte(","))+1, promptlimit.Default) }

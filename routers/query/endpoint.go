@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
@@ -78,13 +79,9 @@ type request struct {
 // requestPool reuses requests and their buffers between queries.
 var requestPool = sync.Pool{New: func() any { return new(request) }}
 
-// maxPooledTokens is the prompt length above which a request is not returned to requestPool, so that one huge prompt
-// does not pin its memory.
-const maxPooledTokens = 1 << 18
-
 // release returns the request to requestPool, unless its buffers are too large. The caller must not use it afterwards.
 func (q *request) release() {
-	if cap(q.Tokens) <= maxPooledTokens && cap(q.rawTokenIDs) <= maxPooledTokens {
+	if cap(q.Tokens) <= promptlimit.Pooled && cap(q.rawTokenIDs) <= promptlimit.Pooled {
 		requestPool.Put(q)
 	}
 }

@@ -19,7 +19,7 @@ type client struct {
 	http *http.Client
 }
 
-func newClient(t *testing.T, r *Replica) *client {
+func newClient(t testing.TB, r *Replica) *client {
 	t.Helper()
 	transport := &http.Transport{MaxIdleConnsPerHost: 16, IdleConnTimeout: idleConnTimeout}
 	t.Cleanup(transport.CloseIdleConnections)

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"net/http"
@@ -134,7 +135,7 @@ func TestCluster_LostQuorum(t *testing.T) {
 // startWorker starts a simulated worker at a replica; the test's cleanup kills it.
 func startWorker(t testing.TB, at *Replica, o simworker.Options) *simworker.Worker {
 	t.Helper()
-	o.Pull, o.Reply, o.ChunkSize = at.PullAddr(), at.ReplyAddr(), testChunkSize
+	o.Pull, o.Reply, o.ChunkSize = at.PullAddr(), at.ReplyAddr(), cmp.Or(o.ChunkSize, testChunkSize)
 	w, err := simworker.New(o)
 	if err == nil {
 		err = w.Start(t.Context())

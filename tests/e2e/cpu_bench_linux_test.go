@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/sim/loadgen"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
 // The benchmarks in this file compare the CPU time of this build with that of the previous release. The two take turns,
@@ -127,6 +128,86 @@ func BenchmarkDirectoryCPU(b *testing.B) {
 			}
 		})
 	}
+}
+
+// BenchmarkLongLookupCPU looks up long prompts on both ports. A hit is cached entirely, and a miss not at all.
+func BenchmarkLongLookupCPU(b *testing.B) {
+	for _, tokens := range []int{100_000, 400_000} {
+		random := rand.New(rand.NewPCG(1, 2))
+		prompts := map[string][]int64{"hit": randomPrompt(random, tokens), "miss": randomPrompt(random, tokens)}
+		for _, plane := range []struct {
+			name   string
+			start  func(b *testing.B, binary string, prompt []int64) *Replica
+			routes []string
+		}{
+			{"controller", startControllerWith, []string{"/lookup", "/query"}},
+			{"coordinator", startCoordinatorWith, []string{"/directory/match", "/directory/lookup", "/query"}},
+		} {
+			b.Run(fmt.Sprint(tokens, "/", plane.name), func(b *testing.B) {
+				current := plane.start(b, Binary(b), prompts["hit"])
+				previous := plane.start(b, Released(b, previousRelease), prompts["hit"])
+				for _, route := range plane.routes {
+					for _, outcome := range []string{"hit", "miss"} {
+						b.Run(route[1:]+"/"+outcome, func(b *testing.B) {
+							compareCPU(b, "request", longLookupsPerRound,
+								repeatedLookup(b, current, route, prompts[outcome], outcome == "hit"),
+								repeatedLookup(b, previous, route, prompts[outcome], outcome == "hit"))
+						})
+					}
+				}
+			})
+		}
+	}
+}
+
+const (
+	holderID            = "holder"
+	longLookupsPerRound = 20
+)
+
+// startControllerWith starts a replica and an engine that holds a prompt.
+func startControllerWith(b *testing.B, binary string, prompt []int64) *Replica {
+	r := Start(b, Options{Binary: binary})
+	startWorker(b, r, simworker.Options{Instance: holderID, ChunkSize: tokensPerChunk}).Store(prompt)
+	at := newClient(b, r)
+	Eventually(b, readyTimeout, "the delivery of all events", func() error {
+		got, err := at.lookup(prompt)
+		if err == nil && got[holderID] <= len(prompt)-tokensPerChunk {
+			err = fmt.Errorf("got %v, want all chunks of %d tokens", got, len(prompt))
+		}
+		return err
+	})
+	return r
+}
+
+// startCoordinatorWith starts a replica and an MP server that holds a prompt.
+func startCoordinatorWith(b *testing.B, binary string, prompt []int64) *Replica {
+	r := Start(b, Options{Binary: binary, Coordinator: true})
+	server := startReporter(b, simserver.Options{ID: holderID, Coordinators: []string{r.URL("")}})
+	server.Store(prompt)
+	server.Report(b.Context())
+	awaitPlacements(b, r, len(prompt)/tokensPerChunk)
+	return r
+}
+
+func repeatedLookup(b *testing.B, r *Replica, route string, prompt []int64, wantHit bool) workload {
+	body := queryBody("sim", prompt)
+	if route == "/lookup" {
+		body, _ = json.Marshal(map[string]any{"tokens": prompt})
+	}
+	return workload{pid: r.Pid(), round: func() {
+		for range longLookupsPerRound {
+			resp, err := r.client.Post(r.URL(route), "application/json", bytes.NewReader(body))
+			if err != nil {
+				b.Fatal(err)
+			}
+			got, err := io.ReadAll(resp.Body)
+			resp.Body.Close()
+			if err != nil || resp.StatusCode != http.StatusOK || bytes.Contains(got, []byte(holderID)) != wantHit {
+				b.Fatalf("got %d %.300s and error %v, want 200 and hit=%t", resp.StatusCode, got, err, wantHit)
+			}
+		}
+	}}
 }
 
 // randomPrompt returns token IDs from the vocabulary of Llama 3.

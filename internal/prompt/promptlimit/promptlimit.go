@@ -10,6 +10,9 @@ const (
 	Coordinator = 1_000_000
 	// Default applies to all other routes. Some models have a context of 1,048,576 tokens.
 	Default = 1 << 21
+	// Pooled is the largest capacity with which a buffer of token IDs is reused. Coding assistants send hundreds of
+	// thousands, and new memory for them costs more than parsing.
+	Pooled = 1 << 20
 )
 
 // Message returns LMCache's error message for a field with too many elements.
