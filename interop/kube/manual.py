@@ -8,7 +8,8 @@ import re
 from acceptance.pages import ROOT, PageError
 
 PAGES = ("docs/kubernetes.md", "docs/reference/kubernetes.md")
-PLACEHOLDERS = {"REGISTRY": "localhost", "ENGINE": "cache", "DAEMONSET": "own-servers", "NAMESPACE": "default", "NODE": "node-3"}
+PLACEHOLDERS = {"REGISTRY": "localhost", "ENGINE": "cache", "DAEMONSET": "own-servers", "NAMESPACE": "default", "NODE": "node-3",
+                "RELEASE": "kvctrl"}
 
 
 def documented(text: str) -> str:

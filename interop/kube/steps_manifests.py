@@ -271,7 +271,7 @@ def _(fixture: ManifestsFixture) -> Any:
     full = render({"engineKeySecret": "engine", "p2p": {"enabled": True}, "drain": {"enabled": True, "timeoutSeconds": 100}},
                   auth={"existingSecret": "tokens"}, tls={"existingSecret": "tls"}, serviceMonitor={"enabled": True},
                   networkPolicy={"enabled": True, "clients": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]})
-    bare = render({"disk": {"enabled": False}, "isolatedIPC": False, "minReadySeconds": 0, "l1SizeGB": 1.5})
+    bare = render({"disk": {"enabled": False}, "isolatedIPC": False, "recomputeFailedLoads": True, "minReadySeconds": 0, "l1SizeGB": 1.5})
     rescaled = render({}, replicaCount=1, l2={"limit": "1TiB"})
     hashed = render({}, config={"hashAlgorithm": "sha256_cbor", "mp-chunk-size": 1048576},
                     extraEnv=[SEED, {"name": "KVCTRL_LOG_LEVEL", "value": "debug"}])
@@ -298,6 +298,8 @@ def _(fixture: ManifestsFixture) -> Any:
         "isolated IPC": ([["--isolated-ipc" in pod(resources)["spec"]["containers"][0]["args"],
                            'isolated_ipc": true' in find(resources, "ConfigMap", "-lmcache")["data"]["kv-transfer-config"]]
                           for resources in (defaults, bare)], [[True, True], [False, False]]),
+        "failed loads": ([json.loads(find(resources, "ConfigMap", "-lmcache")["data"]["kv-transfer-config"]).get("kv_load_failure_policy")
+                          for resources in (defaults, bare)], [None, "recompute"]),
         "memory": (pod(bare)["spec"]["containers"][0]["resources"]["requests"]["memory"], "7Gi"),
         "hashing": ([hashing(defaults), hashing(hashed)], [[], ["--hash-algorithm=sha256_cbor", "--chunk-size=1048576", "PYTHONHASHSEED=7"]]),
         "drain to shared storage": (pod(shared)["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"], HOOK),

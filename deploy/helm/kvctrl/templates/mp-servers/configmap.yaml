@@ -10,7 +10,9 @@ data:
       "kv_connector": "LMCacheMPConnector",
       "kv_connector_module_path": "lmcache.integration.vllm.lmcache_mp_connector",
       "kv_role": "kv_both",
+      {{- if $mp.recomputeFailedLoads }}
       "kv_load_failure_policy": "recompute",
+      {{- end }}
       "kv_connector_extra_config": {
         "lmcache.mp.host": "tcp://{{ include "kvctrl.mp.fullname" . }}.{{ .Release.Namespace }}.svc",
         "lmcache.mp.port": 5555,
