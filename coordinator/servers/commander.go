@@ -36,6 +36,8 @@ type Options struct {
 
 	// Texts returns the TokenReader from which drains and warm-ups get the token IDs for their prefetch requests.
 	// The default reads the directory's prefix store.
+	//
+	// Deprecated: leave it nil, as kvctrld does.
 	Texts func() (TokenReader, error)
 	// Leader lets a follower request the progress of a running job from the leader. Followers need this below format
 	// level 4, where progress is not replicated. If Leader is nil, only final results are reported there.

@@ -34,6 +34,8 @@ type Options struct {
 	Connect []string
 	// SpeaksFor returns the tiers for which a pod publishes KV events itself. The Publisher omits these
 	// tiers on outbound connections. Call Publisher.Resync when the result changes. Default: no tiers.
+	//
+	// Deprecated: leave it nil, as kvctrld does. An engine announces only what it has stored itself.
 	SpeaksFor func(pod string) routers.Tiers
 	// ModelOf returns the model name that a pod's engine reports, or "". The pod then gets no chunks of the models
 	// that other pods run. Call Publisher.Resync("") when the result changes. Default: always "".
