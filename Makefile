@@ -125,7 +125,7 @@ lint-python: python
 	@scripts/lint-python.sh
 
 # Check the REST responses against the OpenAPI documents with schemathesis.
-openapi: build
+openapi: build netns
 	@scripts/openapi.sh
 
 # Check Go and the dependencies for known vulnerabilities with govulncheck.
@@ -224,6 +224,7 @@ interop-kubernetes: interop-manifests interop-kubelets
 # Test the Helm chart and the manifests against a real API server (nightly).
 interop-manifests: build netns
 	interop/run_kubernetes.py --only manifests
+	PATH="$$PATH:$${KVCTRL_INTEROP_KUBERNETES_TOOLS:-$(CURDIR)/.interop/kubernetes-tools}/bin" go test -count=1 -run '^TestDeploy_Kustomize' ./cmd/kvctrld/internal/cli
 
 # Run the Kubernetes guide on real kubelets, which need root and cgroup v1.
 interop-kubelets: build netns

@@ -12,8 +12,10 @@ replicas=(kv-1 kv-2 kv-3)
 say() { printf '\n== %s\n' "$*"; }
 fail() { echo "FAILED: $*" >&2 && exit 1; }
 
-cannot_install() {
-	echo "NOT TESTED, COMPOSE: no Docker engine responds, and $1 cannot be installed"
+cannot_install() { not_tested "$1 cannot be installed"; }
+
+not_tested() {
+	echo "NOT TESTED, COMPOSE: no Docker engine responds, and $1"
 	[ "${INTEROP_OPTIONAL:-}" = 1 ] && exit 0
 	exit 3
 }
@@ -33,8 +35,7 @@ install_docker() {
 
 run_with_private_engine() {
 	if [ "$(id -u)" != 0 ] || ! grep -q '^[0-9]*:cpu:' /proc/self/cgroup; then
-		echo "NOT TESTED, COMPOSE: no Docker engine responds, and a private one needs root, and cgroup v1 with one hierarchy for each controller"
-		return
+		not_tested "a private one needs root, and cgroup v1 with one hierarchy for each controller"
 	fi
 	STATE=$(mktemp -d -t kvctrl-compose-XXXXXX)
 	export STATE TOOLS=$PWD/.interop/docker-tools IMAGES=$PWD/.interop/kubernetes-images

@@ -74,7 +74,7 @@ func newNetwork(t testing.TB) *network {
 
 func skipPartitionTest(t testing.TB, why string) {
 	t.Helper()
-	t.Skipf("NOT TESTED: network partitions: %s", why)
+	skipUnlessRequired(t, "network partitions: %s", why)
 }
 
 // add creates the namespace of the next replica and returns its name and address.

@@ -43,7 +43,7 @@ func Released(t testing.TB, commit string) string {
 		t.Fatal(err)
 	}
 	if out, err := git(root, "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
-		t.Skipf("NOT TESTED: git has no commit %s here (%v %s): fetch the whole history", commit, err, out)
+		skipUnlessRequired(t, "git has no commit %s here (%v %s): fetch the whole history", commit, err, out)
 	}
 	source := filepath.Join(built.dir, "source-"+commit)
 	path := filepath.Join(built.dir, "kvctrld-"+commit)
@@ -61,6 +61,15 @@ func Released(t testing.TB, commit string) string {
 	}
 	releases.built[commit] = path
 	return path
+}
+
+// skipUnlessRequired skips a test that this machine cannot run. With REQUIRE_TOOLS=1, as in CI, the test fails instead.
+func skipUnlessRequired(t testing.TB, format string, args ...any) {
+	t.Helper()
+	if os.Getenv("REQUIRE_TOOLS") == "1" {
+		t.Fatalf("NOT TESTED: "+format, args...)
+	}
+	t.Skipf("NOT TESTED: "+format, args...)
 }
 
 func git(root string, args ...string) *exec.Cmd {
