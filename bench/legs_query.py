@@ -10,7 +10,7 @@ from coordinators import Coordinators, CoordinatorSystem
 from legs import ROOT, Row
 from namespace import loopback_up
 from processes import CannotHave, GaveUp
-from routers import BLOCK, prepare
+from routing.routers import BLOCK, prepare
 
 MODEL = "meta-llama/Llama-3.1-8B-Instruct"  # that of the load tool
 CLONE_NEWNET = 0x40000000

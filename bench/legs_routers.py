@@ -7,11 +7,11 @@ import sys
 from typing import Any
 
 import namespace
-import routers
 from document_routing import ESTIMATE_FLAGS, FLEET_FLAGS, router_row_name
 from legs import ROOT, Leg, Row
 from legs_trace import path_of_trace
 from processes import GaveUp
+from routing import routers
 
 PICKER = "github.com/llm-d/llm-d-router/cmd/epp@v1.0.0"
 # The unit and the scale of each figure that routerbench prints.

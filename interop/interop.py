@@ -20,13 +20,12 @@ import release
 import report
 import steps
 import steps_cluster
-import steps_gone
 import steps_repair
 import steps_soak
-import steps_transfers
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld, LMCacheController
 from differences import REASONS
+from in_process import steps_gone, steps_transfers
 from mp_servers import (
     bucket,
     pools,
@@ -116,6 +115,8 @@ def main():
     if MP_SERVERS & set(names) and release.numbers(version) < (0, 5, 7):
         print("not tested: the MP coordinator, because engines of this release do not ask it for their chunk size")
         names = [name for name in names if name not in MP_SERVERS]
+        if not names:
+            sys.exit(0 if optional else 3)
     elif MP_SERVERS & set(names):
         try:
             if {"coordinator", "lmcache-coordinator", "adapters", "storage-s3", "zones-s3"} & set(names):
@@ -200,6 +201,8 @@ def main():
             print(f"once more with fresh engines: {fault}", flush=True)
         if fault and name not in LMCACHES:
             faults.append(fault)
+        elif fault and not answers[name]:
+            skip("THE COMPARISON WITH LMCACHE", fault)
         elif fault:
             print(f"not judged, as it is LMCache's own controller: {fault}")
     for together in TABLES:

@@ -13,9 +13,8 @@ import front
 import interop
 import namespace
 import release
-import routers
 from processes import CannotHave, Ports, end_all
-from routing import steps_routers
+from routing import routers, steps_routers
 from routing.fixture_routers import RoutersFixture
 
 NAME = "routers"

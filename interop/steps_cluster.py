@@ -9,7 +9,7 @@ may be lost, because LMCache's PUSH has no acknowledgements; then there is a gap
 import time
 from dataclasses import replace
 
-import steps_disk_ranking
+from in_process import steps_disk_ranking
 from script import Script, error
 from stand import CPU
 from steps import MISS, compressing

@@ -3,7 +3,7 @@
 from typing import Any
 
 from processes import GaveUp
-from routers import ask
+from routing.routers import ask
 
 
 def call(url: str, body: Any = None) -> Any:

@@ -12,7 +12,7 @@ from real_vllm.client import call
 from real_vllm.model import BLOCK_TOKENS, CHUNK_TOKENS, ENGINE_CACHE_TOKENS
 from real_vllm.mp_fixture import MPFixture
 from real_vllm.mp_recipe import NODES, SERVED_MODEL, Node
-from routers import ask
+from routing.routers import ask
 
 L1_CHUNKS = 22  # few enough that the scenarios overflow L1
 TENANTS = ("alice", "bob")

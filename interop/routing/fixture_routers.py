@@ -17,7 +17,7 @@ from controllers import Endpoint
 from mp_servers.servers import NAME, MPServer
 from processes import GaveUp, Ports, wait_until
 from release import Release
-from routers import BLOCK, MODEL, Dynamo, Engine, Mock, VLLMRouter, Worker, source_of
+from routing.routers import BLOCK, MODEL, Dynamo, Engine, Mock, VLLMRouter, Worker, source_of
 
 CHUNK = 256
 MP_MODEL = "m"  # as the MP servers call MODEL

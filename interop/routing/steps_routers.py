@@ -3,8 +3,8 @@
 import time
 from typing import Any
 
-from routers import BLOCK, FAULTS
 from routing.fixture_routers import RoutersFixture
+from routing.routers import BLOCK, FAULTS
 from script import Script
 
 STEPS = Script()

@@ -131,7 +131,7 @@ class TimeToFirstTokenTest(unittest.TestCase):
 class PrerequisiteTest(unittest.TestCase):
 
     def test_missing_vllm_is_named(self):
-        program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "run_vllm.py")
+        program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "run_vllm.py")
         result = subprocess.run([sys.executable, program], env={**os.environ, "VLLM": "/nonexistent/vllm"}, capture_output=True, text=True)
         self.assertEqual(result.returncode, 3, result.stderr)
         self.assertIn("VLLM=/nonexistent/vllm is not an executable file", result.stderr)
