@@ -202,7 +202,8 @@ mpServers:
   disk:
     enabled: true
     hostPath: /var/cache/lmcache
-  # Lets the servers load chunks from each other. It needs IPv4, and an image with NIXL.
+  # Lets the servers load chunks from each other. It needs IPv4, and an image with NIXL. Every
+  # miss asks each peer in turn, so it suits only small fleets; see docs/sizing.md.
   p2p:
     enabled: false
   # Copies a server's chunks to the others before its pod stops. It needs P2P or shared L2 storage.
