@@ -48,6 +48,9 @@ class _Handler(BaseHTTPRequestHandler):
 
     def forward(self) -> None:
         body = self._read_body()
+        if "Content-Encoding" in self.headers:  # The link reads the timestamps, so the relay must repeat the report uncompressed.
+            self.send_error(415)
+            return
         if self.path == "/events" and not self.server.admits(body):
             self.send_error(503)
             return
