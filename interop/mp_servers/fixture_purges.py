@@ -9,6 +9,7 @@ import signal
 import subprocess
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -118,6 +119,11 @@ class PurgesFixture(JobsFixture):
         """Reports whether the index lists no key of a prompt in any L1."""
         results = self.request("POST", "/directory/lookup", {**prompt_fields(prompt), "cache_salt": tenant})["results"]
         return not any(placement["tier"] == "l1" for result in results for placement in result["placements"])
+
+    def ranks_in_l1(self, server: Server) -> Counter[str]:
+        """Returns how many ranks of each chunk the index lists in a server's L1."""
+        listed = self.request("GET", f"/directory/keys?tier=l1&instance_id={server.name}&limit=1000")["keys"]
+        return Counter(entry["key"]["chunk_hash_hex"] for entry in listed)
 
     def readable(self, prompts: list[int], tenant: str) -> list[int]:
         """Returns the prompts of which an engine can read at least one chunk."""

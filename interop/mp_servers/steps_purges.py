@@ -46,7 +46,7 @@ def _(fixture: PurgesFixture) -> Any:
 
 
 @step("old-files", "another model is purged while idle mp-2 holds only chunks from old files, so it must load one to report",
-      {"verified": True, "keys loaded": 2})
+      {"verified": True, "chunks loaded": 1})
 def _(fixture: PurgesFixture) -> Any:
     idle, read, held, on_peer = fixture.servers[2], next(fixture.prompts), next(fixture.prompts), next(fixture.prompts)
     fixture.replace(SilentServer(**vars(idle)))
@@ -61,9 +61,13 @@ def _(fixture: PurgesFixture) -> Any:
     fixture.store(fixture.busy[0], [on_peer])
     time.sleep(REPORT_SECONDS)
 
-    before = l1_status(idle)["total_object_count"]
+    before = fixture.ranks_in_l1(idle)
     verified = fixture.purge_by("--model", "retired")["verified"]
-    return {"verified": verified, "keys loaded": l1_status(idle)["total_object_count"] - before}
+    wait_until("the index has every key of mp-2",
+               lambda: fixture.ranks_in_l1(idle).total() == l1_status(idle)["total_object_count"], TIMEOUT_SECONDS)
+    loaded = fixture.ranks_in_l1(idle) - before
+    # If a peer has evicted one rank of a chunk, the server loads the other but reports a miss, and the purge tries another chunk.
+    return {"verified": verified, "chunks loaded": sum(ranks == 2 for ranks in loaded.values())}
 
 
 @step("overflow", "a tenant is purged after the event queue of mp-0 has overflowed, and again after the advised restart",
