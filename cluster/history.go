@@ -140,6 +140,14 @@ func (t transportNode) Term() uint64                { return t.node.Term() }
 func (t transportNode) Heard(p raftnet.CommitPoint) { t.node.handleCommitPoint(p) }
 func (t transportNode) CheckState() error           { return t.node.monitor.CheckState() }
 
+func (t transportNode) HasMember(id raft.ServerID) bool {
+	if !t.node.started.Load() {
+		return true // The configuration is not known yet.
+	}
+	_, ok := members.Find(t.node.configuration(), string(id))
+	return ok
+}
+
 func (t transportNode) History() raftnet.History {
 	return raftnet.History{Last: t.node.history.get(), Lookup: t.node.lookup}
 }

@@ -73,12 +73,15 @@ func (t *Transport) PeerConnected(id raft.ServerID) {
 }
 
 // maxBackoff is how long entries wait for a peer that does not answer heartbeats. It only limits the
-// lifetime of goroutines for peers that get no more heartbeats: a removed peer, or one left over from
-// an earlier leadership.
+// lifetime of goroutines for peers that get no more heartbeats, such as those of an earlier leadership.
 const maxBackoff = time.Minute
 
-// awaitPeer blocks while a peer is known to be unresponsive, for at most maxBackoff. It returns an error only if the
-// transport has been closed.
+// removalCheckInterval is how soon that wait ends for a removed peer. Raft sends it heartbeats, and logs their failure,
+// for as long as entries are waiting.
+const removalCheckInterval = time.Second
+
+// awaitPeer blocks while a member is known to be unresponsive, for at most maxBackoff. It returns an error only if
+// the transport has been closed.
 //
 // Entries and snapshots wait here until the peer responds to a heartbeat or connects to this node. This bypasses Raft's
 // own retry backoff, which doubles up to 10.24 s and is not reset when the peer returns. With that backoff, a replica
@@ -94,11 +97,14 @@ func (t *Transport) awaitPeer(id raft.ServerID) error {
 	if back == nil {
 		return nil
 	}
-	select {
-	case <-back:
-	case <-time.After(maxBackoff):
-	case <-t.lifetime.Done():
-		return fmt.Errorf("peer %q: %w", id, raft.ErrTransportShutdown)
+	for waited := time.Duration(0); waited < maxBackoff && t.node.HasMember(id); waited += removalCheckInterval {
+		select {
+		case <-back:
+			return nil
+		case <-time.After(removalCheckInterval):
+		case <-t.lifetime.Done():
+			return fmt.Errorf("peer %q: %w", id, raft.ErrTransportShutdown)
+		}
 	}
 	return nil
 }

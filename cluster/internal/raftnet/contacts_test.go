@@ -123,7 +123,7 @@ func TestCommitPoint_Encoding(t *testing.T) {
 // transport stops.
 func TestAwaitPeer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var transport Transport
+		transport := Transport{node: noNode{}}
 		transport.lifetime, transport.stop = context.WithCancel(t.Context())
 		record := func(id raft.ServerID, err error) { transport.contacts.record(id, time.Now(), 0, err) }
 		startWaiting := func(id raft.ServerID) <-chan error {
@@ -163,4 +163,26 @@ func TestAwaitPeer(t *testing.T) {
 			t.Errorf("after the stop: got %v, want ErrTransportShutdown", err)
 		}
 	})
+}
+
+// removingNode removes all members at a given time.
+type removingNode struct {
+	noNode
+	at time.Time
+}
+
+func (n removingNode) HasMember(raft.ServerID) bool { return time.Now().Before(n.at) }
+
+func TestAwaitPeer_EndsSoonAfterThePeersRemoval(t *testing.T) {
+	for _, removedAfter := range []time.Duration{0, 2500 * time.Millisecond} {
+		synctest.Test(t, func(t *testing.T) {
+			removal := time.Now().Add(removedAfter)
+			transport := Transport{lifetime: t.Context(), node: removingNode{at: removal}}
+			transport.contacts.record("b", time.Now(), 0, errors.New("connection refused"))
+			err := transport.awaitPeer("b")
+			if late := time.Since(removal); err != nil || late < 0 || late > removalCheckInterval {
+				t.Errorf("got error %v at %v after the removal, want none within %v", err, late, removalCheckInterval)
+			}
+		})
+	}
 }

@@ -15,6 +15,8 @@ type Node interface {
 	Term() uint64
 	// History returns the entries that the replica has applied.
 	History() History
+	// HasMember reports whether the newest configuration lists a replica.
+	HasMember(raft.ServerID) bool
 
 	// CommitPoint returns the commit point to attach to a message. The bool is false unless this node is the leader.
 	CommitPoint(now time.Time) (CommitPoint, bool)
@@ -62,6 +64,7 @@ type noNode struct{}
 
 func (noNode) Term() uint64                                  { return 0 }
 func (noNode) CommitPoint(time.Time) (CommitPoint, bool)     { return CommitPoint{}, false }
+func (noNode) HasMember(raft.ServerID) bool                  { return true }
 func (noNode) Heard(CommitPoint)                             {}
 func (noNode) Consider(Leader, uint64) Stance                { return Follow }
 func (noNode) Supports(string, disk.EntryID) bool            { return true }
