@@ -124,7 +124,8 @@ VLLM_P2P_HITS = "predictions that differ by a P2P hit"
 VLLM = """
 ## Predicted hits with real engines
 
-Two vLLM engines run on the CPU in the [documented setup](reference/vllm.md). The benchmark compares `POST /query` with the `cached_tokens`
+Two vLLM engines with MP servers run on the CPU in the [documented setup](reference/vllm.md).
+The benchmark compares `POST /query` with the `cached_tokens`
 that the engine reports, over {requests} chat requests with evictions, two tenants and a restarted MP server. The prediction was exact
 for {exact} requests. The others differed by the [recomputed last block](reference/vllm.md#predicted-and-actual-hits) ({last_block}) or by a
 P2P hit ({p2p_hits}).
@@ -137,7 +138,8 @@ METHOD = """
 
 The machines are virtual, with an AMD EPYC or an Intel Xeon. Comparisons with LMCache run on the same machine under the
 same load, one after the other. Unless a section says otherwise, replicas use neither TLS nor API tokens.
-They have the default settings, except that the MP benchmarks set `--instance-timeout 3600`, and
+They have the default settings, except that the MP benchmarks set `--instance-timeout 3600`,
+the cost of a request is measured with `--raft-multiplier 5`, and
 the visibility and failover benchmarks set `--chunk-size 16 --hash builtin@0`.
 
 `make bench` regenerates this page. [benchmarks.json](benchmarks.json) has further results, and the date, machine, versions and exact
@@ -190,6 +192,8 @@ def page(legs):
         sections.append(document_secured.section(legs["secured"], value))
     if "secured-traces" in legs:
         sections.append(document_traffic.section(legs["secured-traces"], number))
+    if "long-lookups" in legs:
+        sections.append(document_traffic.long_lookups(legs["long-lookups"]))
     if "server-costs" in legs:
         sections.append(document_server.section(legs["server-costs"], value))
     if "routers" in legs:

@@ -1,4 +1,4 @@
-"""The section of docs/benchmarks.md about the cost of real requests."""
+"""The sections of docs/benchmarks.md about the cost of real requests."""
 
 from collections.abc import Callable
 from typing import Any
@@ -26,6 +26,9 @@ requests. Each has a disk, and an L1 small enough to evict. They replay whole co
 Figures are per request, with the previous release's in parentheses.{notes}
 
 {table}
+
+The previous release replays more slowly, so much of the replicas' saving is idle usage. Compression does not change the cost of logging,
+replicating and applying the events. The idle usage is estimated from pauses between the requests.
 {details}
 Command: `make bench LEGS=secured-traces TRACE=FILE AGENT_TRACE='traces/*.json'`
 """
@@ -41,9 +44,41 @@ LMCACHE = """\
   and {chat:.0f} times for chats.
 """
 
+LONG_LOOKUPS = """
+## Long lookups
+
+The table shows one replica's CPU time for a JSON lookup, in milliseconds, with the previous release's in parentheses. Each figure is the mean
+of 100 lookups, of a prompt that one server with one rank holds entirely or not at all.{notes}
+
+| Route | 100,000 tokens, hit | Miss | 400,000 tokens, hit | Miss |
+|---|---|---|---|---|
+{rows}
+
+Command: `make bench LEGS=long-lookups`
+"""
+LOOKUP_ROUTES = {
+    "controller/lookup": "`/lookup`",
+    "controller/query": "`/query`, in-process engines",
+    "coordinator/query": "`/query`, MP servers",
+    "coordinator/directory/match": "`/directory/match`",
+    "coordinator/directory/lookup": "`/directory/lookup`",
+}
+
+
+def long_lookups(leg: dict[str, Any]) -> str:
+    """Returns the section on BenchmarkLongLookupCPU."""
+    microseconds = {(row["what"], row["unit"]): row["ours"] for row in leg["rows"]}
+
+    def cell(case: str) -> str:
+        return f"{microseconds[case, 'cpu-us/request'] / 1000:.1f} ({microseconds[case, 'previous-cpu-us/request'] / 1000:.1f})"
+
+    rows = [[label, *(cell(f"{tokens}/{route}/{outcome}") for tokens in (100_000, 400_000) for outcome in ("hit", "miss"))]
+            for route, label in LOOKUP_ROUTES.items()]
+    return LONG_LOOKUPS.format(notes="".join("\n" + note for note in leg["notes"]), rows="\n".join("| " + " | ".join(row) + " |" for row in rows))
+
 
 def section(leg: dict[str, Any], number: Callable[[float], str]) -> str:
-    """Returns the section. number formats a figure."""
+    """Returns the section on BenchmarkFleetCapacity. number formats a figure."""
     figures = {(row["what"], row["unit"]): row["lmcache"] or row["ours"] for row in leg["rows"]}
 
     def figure(case: str, unit: str) -> str:

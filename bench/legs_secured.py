@@ -139,5 +139,12 @@ def secured_traces(leg: Leg) -> list[Row]:
             for case, figures in cases.items() for unit, value in figures.items()]
 
 
+def long_lookups(leg: Leg) -> list[Row]:
+    """Measures the CPU time of lookups of 100,000 tokens and more, beside the previous release."""
+    note_if_busy(leg)
+    cases = leg.go("./tests/e2e", "^BenchmarkLongLookupCPU$", "-benchtime=5x")
+    return [Row("R1", case.partition("/")[2], unit, value, None) for case, figures in cases.items() for unit, value in figures.items()]
+
+
 LEGS = {"secured": secured}
-ALONE = {"secured-traces": secured_traces}
+ALONE = {"secured-traces": secured_traces, "long-lookups": long_lookups}
