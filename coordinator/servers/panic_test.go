@@ -1,7 +1,9 @@
 package servers
 
 import (
+	"bytes"
 	"net/http"
+	"runtime/debug"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -30,8 +32,9 @@ func (d *faultyDirectory) Chunks() *chunks.Table {
 	return table
 }
 
+// ActiveJobs spares a warm-up's own calls, in which a panic would rightly fail that job.
 func (d *faultyDirectory) ActiveJobs() []directory.Job {
-	if d.failsReconciler.Load() {
+	if d.failsReconciler.Load() && !bytes.Contains(debug.Stack(), []byte("jobs.(*copier)")) {
 		panic("planted bug")
 	}
 	return d.Directory.ActiveJobs()
