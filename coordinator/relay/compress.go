@@ -61,8 +61,8 @@ func (c *compressor) compress(out io.Writer, body io.Reader, length int64, unver
 // encode writes one frame. An encoder keeps the window of its first use.
 func (e *encoder) encode(out io.Writer, body io.Reader, length int64, window int) error {
 	if e.zstd == nil {
-		// The fastest level saves little time, and its small hash table misses the repetitions in a long prompt.
-		e.zstd, _ = zstd.NewWriter(nil, zstd.WithWindowSize(window), zstd.WithEncoderLevel(zstd.SpeedDefault),
+		// The next level finds more repetitions in the longest prompts, but can double the agent's CPU time.
+		e.zstd, _ = zstd.NewWriter(nil, zstd.WithWindowSize(window), zstd.WithEncoderLevel(zstd.SpeedFastest),
 			zstd.WithEncoderConcurrency(1)) // Only invalid options fail.
 		e.out = bufio.NewWriterSize(nil, 64<<10)
 	}

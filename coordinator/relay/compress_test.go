@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"compress/gzip"
 	"errors"
-	"fmt"
 	"io"
 	"math/rand/v2"
 	"net/http"
@@ -134,21 +133,4 @@ func TestDeliver_GzipEntryKeepsItsUnverifiedSender(t *testing.T) {
 		c.wantAllUpTo(t, 1)
 		wantEmpty(t, r.spool)
 	})
-}
-
-func TestCompress_StoresTheTokenIDsOfALongPromptOnce(t *testing.T) {
-	var ids []byte
-	for random := rand.New(rand.NewPCG(1, 2)); len(ids) < 1<<20; {
-		ids = fmt.Append(ids, random.IntN(128_256), ",")
-	}
-	sizeFor := func(ranks int) int {
-		var out bytes.Buffer
-		if err := new(compressor).compress(&out, bytes.NewReader(bytes.Repeat(ids, ranks)), -1, ""); err != nil {
-			t.Fatal(err)
-		}
-		return out.Len()
-	}
-	if one, eight := sizeFor(1), sizeFor(8); eight > 2*one {
-		t.Errorf("got %d bytes for eight ranks, want at most twice the %d for one", eight, one)
-	}
 }
