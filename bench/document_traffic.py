@@ -36,6 +36,7 @@ DETAILS = """
 With 8 ranks:
 
 - For chats, events cost the replicas {small} ms with 20 servers and {large} ms with 200, or {kv_events} ms with three servers and KV events.
+  The large fleet's 200 agents share the two cores, and the ratio of the fleets varies from 1.3 to 1.9 between runs.
 - At half the rate that the machine sustains with all processes, the p99 of `POST /query` is {coding_p99} ms for coding ({coding_rate} requests/s)
   and {chat_p99} ms for chats ({chat_rate}/s).
 """
