@@ -43,6 +43,7 @@ class Replicas:
             "peer-addr": f"127.0.0.1:{port['peer']}",
             "join": ",".join(self.engines),
             "bootstrap-expect": 3,
+            "raft-multiplier": 5,  # A busy machine must not change the leader.
             "data-dir": os.path.join(self.directory.name, str(i)),
         }
         return self.run(f"replica-{i}", "serve", *(f"--{name}={value}" for name, value in flags.items()))

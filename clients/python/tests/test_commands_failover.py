@@ -46,7 +46,8 @@ class FailoverTest(unittest.IsolatedAsyncioTestCase):
         self.replicas.run("counted", "simulate", "--name=e-", "--instances=2", "--rate=-1", "--heartbeat=0", *addresses, *prompts)
 
         async def is_indexed() -> bool:
-            return "e-0" in (await self.http.post("/lookup", json={"tokens": list(SECOND)})).json()["layout_info"]
+            response = await self.http.post("/lookup", json={"tokens": list(SECOND)})
+            return response.is_success and "e-0" in response.json()["layout_info"]
 
         await until(is_indexed)
         for worker in (await self.http.get("/controller/workers")).json()["workers"]:
@@ -85,7 +86,8 @@ class FailoverTest(unittest.IsolatedAsyncioTestCase):
 
         async def leads() -> bool:
             with contextlib.suppress(httpx.HTTPError):
-                (await self.http.get(url + "/readyz")).raise_for_status()
+                for replica in self.replicas.engines:
+                    (await self.http.get(replica + "/readyz")).raise_for_status()
                 status = (await self.http.get(url + "/admin/status")).json()
                 if status["role"] == "leader":
                     return True
