@@ -114,19 +114,20 @@ class RepairStand(Stand):
         with Watch(self, kept, {"inst0": [CPU, kept[1] - kept[0]]}) as watch:
             yield seen
             wait_until("the loss is noticed", lambda: self.stream()["gaps"] > gaps, 30, self.controller.process)
+            noticed = time.time()
             wait_until("the stream is sound", lambda: not self.stream()["lossy"], seconds, self.controller.process)
             repaired = time.time()
             wait_until("inst0 is released", lambda: self._after(begun, "Exiting freeze mode"), 60, self.lossy.process)
         asked = self._after(begun, "Received full sync command")[0]
         frozen, released = (self._after(asked, text)[0] for text in ("Entering freeze mode", "Exiting freeze mode"))
-        # Heartbeats answered from the time at which the loss became visible, up to the one that asked for the sync.
-        heartbeats = len([t for t in self._after(begun, "Received heartbeat response with") if t <= asked])
+        # The count starts once the gap is committed, which takes seconds on a busy disk.
+        heartbeats = len([t for t in self._after(noticed, "Received heartbeat response with") if t <= asked])
         questions = len([t for t in self._after(frozen, "Sync status:") if t <= released])
         seen.update({
             "asked within two heartbeats": heartbeats <= 2, "questions until released": questions,
             "old keys missing": dict(watch.wrong), "differences": self.differences()})
         self.remarks.append(
-            f"asked after {asked - begun:.2f} s at heartbeat {heartbeats}, "
+            f"noticed after {noticed - begun:.2f} s, asked after {asked - begun:.2f} s at heartbeat {heartbeats}, "
             f"frozen after {frozen - begun:.2f} s, repaired {repaired - frozen:.2f} s later, "
             f"released {released - frozen:.2f} s after it froze; {watch.asked} lookups of old keys meanwhile")
 

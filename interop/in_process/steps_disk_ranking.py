@@ -4,7 +4,7 @@ import os
 import signal
 from typing import Any
 
-from engine import CHUNK
+from engine import CHUNK, Engine
 from processes import wait_until
 from stand import CPU
 
@@ -12,6 +12,15 @@ DISK = "LocalDiskBackend"
 EARLIER, LATER, TRAFFIC = 200_000, 300_000, 400_000  # first tokens
 LENGTH = 8192
 EXPECTED = [[["on-disk", DISK, LENGTH], ["inst0", CPU, CHUNK]]] * 2
+
+
+def store_despite_sync(engine: Engine, start: int, end: int) -> None:
+    """Retries until the engine has the prompt, because it stores nothing during a full sync."""
+    def is_stored() -> bool:
+        engine.store(start, end)
+        return engine.verify(start, end) == (end - start) // CHUNK
+
+    wait_until(f"{engine.instance} stores the prompt", is_stored, 60, engine.process)
 
 
 def rank_after_lost_disk_events(stand: Any) -> Any:
@@ -28,8 +37,8 @@ def rank_after_lost_disk_events(stand: Any) -> Any:
         return {location["location"]: location for location in worker["locations"]}
 
     def store_conversation(start: int) -> None:
-        stand.engines[0].store(start, start + CHUNK)
-        engine.store(start, start + LENGTH)
+        store_despite_sync(stand.engines[0], start, start + CHUNK)
+        store_despite_sync(engine, start, start + LENGTH)
 
     store_conversation(EARLIER)
     wait_until("the conversation is on disk", lambda: locations().get(DISK, {}).get("key_count") == LENGTH // CHUNK, 60, engine.process)
