@@ -224,7 +224,8 @@ interop-kubernetes: interop-manifests interop-kubelets
 # Test the Helm chart and the manifests against a real API server (nightly).
 interop-manifests: build netns
 	interop/run_kubernetes.py --only manifests
-	PATH="$$PATH:$${KVCTRL_INTEROP_KUBERNETES_TOOLS:-$(CURDIR)/.interop/kubernetes-tools}/bin" go test -count=1 -run '^TestDeploy_Kustomize' ./cmd/kvctrld/internal/cli
+	export PATH="$$PATH:$${KVCTRL_INTEROP_KUBERNETES_TOOLS:-$(CURDIR)/.interop/kubernetes-tools}/bin" && \
+		kubectl version --client && go test -count=1 -run '^TestDeploy_Kustomize' ./cmd/kvctrld/internal/cli
 
 # Run the Kubernetes guide on real kubelets, which need root and cgroup v1.
 interop-kubelets: build netns
