@@ -154,7 +154,7 @@ func (c *fastConn) readBody(into *bytes.Buffer, h requestHead) bool {
 	c.server.Bodies.Add(buffered)
 	c.remainder = io.LimitedReader{R: c.stream, N: int64(h.bodyBytes) - buffered}
 	c.body = rest.CountedBody{From: &c.remainder, All: &c.server.Bodies, Most: c.server.MaxBodies, N: buffered}
-	err := readGrowing(into, &c.body, h.headBytes+h.bodyBytes)
+	err := c.body.ReadInto(into, int64(h.headBytes+h.bodyBytes))
 	if err == nil && c.remainder.N > 0 {
 		err = io.EOF
 	}
@@ -162,20 +162,6 @@ func (c *fastConn) readBody(into *bytes.Buffer, h requestHead) bool {
 		c.failed = err
 	}
 	return err == nil
-}
-
-// readGrowing reads the rest of a request of size bytes. Doubling the buffer as ReadFrom does would take a long prompt
-// past rest.KeepBody, and so out of the pool. A part must arrive first, so that a header alone reserves no memory.
-func readGrowing(into *bytes.Buffer, in io.Reader, size int) error {
-	const firstPart = rest.KeepBody / 32
-	if needed := size + bytes.MinRead; size > firstPart && needed > into.Cap() {
-		if _, err := io.CopyN(into, in, int64(firstPart-into.Len())); err != nil {
-			return err
-		}
-		*into = *bytes.NewBuffer(append(make([]byte, 0, max(needed, min(2*needed, rest.KeepBody))), into.Bytes()...))
-	}
-	_, err := into.ReadFrom(in)
-	return err
 }
 
 // respond sends the response to a completely received request. It returns false if the request must fall back to

@@ -31,7 +31,7 @@ func GetBody() *bytes.Buffer { return bodyPool.Get().(*bytes.Buffer) }
 
 // getBodyFor returns an empty pooled buffer that suits a request's declared Content-Length.
 func getBodyFor(contentLength int64) *bytes.Buffer {
-	if bodyCapacity(int(contentLength)+bytes.MinRead) > KeepBody { // the pool that PutBody will return it to
+	if contentLength+bytes.MinRead > KeepBody { // the pool that PutBody will return it to
 		return largeBodyPool.Get()
 	}
 	return GetBody()
@@ -78,7 +78,7 @@ func (s *Server) withRawBody(w http.ResponseWriter, r *http.Request, maxBytes in
 	defer in.Release()
 	buf := getBodyFor(r.ContentLength)
 	defer PutBody(buf)
-	err := readBody(buf, in, r.ContentLength)
+	err := in.ReadInto(buf, r.ContentLength)
 	var tooLarge *http.MaxBytesError
 	var overBudget *Problem
 	switch {
@@ -96,8 +96,14 @@ func (s *Server) withRawBody(w http.ResponseWriter, r *http.Request, maxBytes in
 	return f(buf.Bytes())
 }
 
-// bodyCapacity returns the capacity of a new buffer for size bytes, with room for a slightly larger body.
-func bodyCapacity(size int) int { return size + min(size/8, KeepBody) }
+// bodyCapacity returns the capacity of a new buffer for size bytes, with room for a longer body. That room never
+// turns it into a large buffer.
+func bodyCapacity(size int) int {
+	if size <= KeepBody {
+		return min(2*size, KeepBody)
+	}
+	return size + min(size/8, KeepBody)
+}
 
 // readBody reads a request body into buf. It grows buf to the Content-Length in few steps, but takes each step only
 // after a part of the body has arrived, so that a client cannot reserve memory with a header alone.
@@ -159,6 +165,9 @@ func (b *CountedBody) Read(p []byte) (int, error) {
 	}
 	return n, err
 }
+
+// ReadInto appends the rest of the body to buf. size is the length that buf should then have, or -1 if it is unknown.
+func (b *CountedBody) ReadInto(buf *bytes.Buffer, size int64) error { return readBody(buf, b, size) }
 
 func errTooManyBodies(total, limit int64) error {
 	return &Problem{Code: CodeBusy, closeConn: true,

@@ -2,12 +2,13 @@ package rest
 
 import (
 	"bytes"
+	"strings"
 	"testing"
 )
 
 // The spare capacity makes the buffer of a body just below KeepBody a large one, so it must come from that pool too.
 func TestBodyBuffers_AreReusedAroundKeepBody(t *testing.T) {
-	for _, size := range []int{KeepBody - KeepBody/16, KeepBody, KeepBody + 1} {
+	for _, size := range []int{KeepBody - 1, KeepBody, KeepBody + 1} {
 		read := func() *byte {
 			buf := getBodyFor(int64(size))
 			defer PutBody(buf)
@@ -19,6 +20,26 @@ func TestBodyBuffers_AreReusedAroundKeepBody(t *testing.T) {
 		if first, second := read(), read(); first != second {
 			t.Errorf("the second body of %d bytes got a new buffer", size)
 		}
+	}
+}
+
+func TestReadBody_KeepsLongPromptsInTheSmallPool(t *testing.T) {
+	for _, size := range []int{5000, 32 << 10, 32<<10 + 1, 650_000, 1_000_000} {
+		request := strings.Repeat("1234567", size)[:size]
+		buf := bytes.NewBufferString(request[:300])
+		if err := readBody(buf, strings.NewReader(request[300:]), int64(size)); err != nil || buf.String() != request {
+			t.Errorf("got %d bytes and error %v, want the request of %d bytes", buf.Len(), err, size)
+		}
+		if buf.Cap() > KeepBody {
+			t.Errorf("got a buffer of %d bytes for %d, want at most %d", buf.Cap(), size, KeepBody)
+		}
+	}
+}
+
+func TestReadBody_HeaderReservesNoMemory(t *testing.T) {
+	var buf bytes.Buffer
+	if err := readBody(&buf, strings.NewReader("{"), KeepBody); err == nil || buf.Cap() > 4096 {
+		t.Errorf("got a buffer of %d bytes and error %v, want at most 4096 and an error", buf.Cap(), err)
 	}
 }
 

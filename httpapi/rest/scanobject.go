@@ -33,7 +33,7 @@ func ScanObject(b []byte, names []string, intsField int, values [][]byte, dst []
 	return dst, ok && i == len(b)
 }
 
-// presizeFromBytes is the length of a JSON text from which counting its integers first pays off.
+// presizeFromBytes is the length of a JSON text above which its integers are counted first.
 const presizeFromBytes = 64 << 10
 
 // maxInts returns the capacity to reserve for the integers in a JSON text.
