@@ -17,15 +17,21 @@ import (
 // defaultLegacyPort is the port on which LMCache's controller received events before 0.3.12.
 const defaultLegacyPort = 9001
 
+// listenSettings returns the settings for the listen address.
+func listenSettings(c *Config) Group {
+	return Group{Title: "listen address", serveOnly: true, Options: []*Option{
+		setting(&c.Host, "host", "0.0.0.0", "controller_host",
+			"address that the REST ports and the worker sockets listen on", values.ParseListenHost),
+		setting(&c.Port, "port", 9000, "controller_port",
+			"port of the REST API and the web UI for in-process engines", portNumber),
+	}}
+}
+
 // engineSettings returns the settings for the ports that engines use, and for the expiry of their workers.
 func engineSettings(c *Config) Group {
 	var monitorPorts string
 	var legacyPort int
 	return Group{Title: "engines", serveOnly: true, Options: []*Option{
-		setting(&c.Host, "host", "0.0.0.0", "controller_host",
-			"address that the REST ports and the worker sockets listen on", values.ParseListenHost),
-		setting(&c.Port, "port", 9000, "controller_port",
-			"port of the REST API and the web UI for in-process engines", portNumber),
 		setting(&c.InProcess, "in-process", true, "",
 			"open the ZeroMQ ports for in-process engines. If you run only MP servers, set it to false, which also "+
 				"makes --coordinator-port default to 9300"),

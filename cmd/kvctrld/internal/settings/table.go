@@ -35,6 +35,7 @@ type Config struct {
 // order of the table.
 func settingsTable(c *Config) []Group {
 	return []Group{
+		listenSettings(c),
 		engineSettings(c),
 		hashingSettings(c),
 		workerSettings(c),
