@@ -12,7 +12,7 @@ import (
 // A rolling restart drives the agents away from each replica in turn, which leaves none at the last one.
 func TestAgent_SpreadAfterARollingRestart(t *testing.T) {
 	testutil.SkipUnlessLong(t)
-	// Each agent picks a replica at random. With this many, a replica gets none in fewer than 1 of 100,000 runs.
+	// Agents pick replicas at random. The chance that all 32 avoid the same one is below 1 in 100,000.
 	const agents = 32
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "3600"}})
 	var nodes []*reportingNode
