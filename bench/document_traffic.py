@@ -35,8 +35,9 @@ Command: `make bench LEGS=secured-traces TRACE=FILE AGENT_TRACE='traces/*.json'`
 DETAILS = """
 With 8 ranks:
 
-- For chats, events cost the replicas {small} ms with 20 servers and {large} ms with 200, or {kv_events} ms with three servers and KV events.
-  The large fleet's 200 agents share the two cores, and the ratio of the fleets varies from 1.3 to 1.9 between runs.
+- A chat request costs the replicas {small} ms with 20 servers and {large} ms with 200, including its query. It costs the agents {small_agents} and
+  {large_agents} ms. The two fleets take turns at the same requests, eight times as many as above, so the large one has more idle work per request.
+- With KV events, a chat's cache events cost the replicas {kv_events} ms.
 - At half the rate that the machine sustains with all processes, the p99 of `POST /query` is {coding_p99} ms for coding ({coding_rate} requests/s)
   and {chat_p99} ms for chats ({chat_rate}/s).
 """
@@ -49,7 +50,7 @@ LONG_LOOKUPS = """
 ## Long lookups
 
 The table shows one replica's CPU time for a JSON lookup, in milliseconds, with the previous release's in parentheses. Each figure is the mean
-of 100 lookups, of a prompt that one server with one rank holds entirely or not at all.{notes}
+of 100 lookups. The fleet is one server with one rank, which holds the whole prompt for a hit, and none of it for a miss.{notes}
 
 | Route | 100,000 tokens, hit | Miss | 400,000 tokens, hit | Miss |
 |---|---|---|---|---|
@@ -88,6 +89,9 @@ def section(leg: dict[str, Any], number: Callable[[float], str]) -> str:
     def cell(case: str, unit: str) -> str:
         return figure(case, unit) + ("" if unit in ("tokens", "events") else f" ({figure(case, 'previous-' + unit)})")
 
+    def replicas_cost(fleet: str) -> str:
+        return number(figures["chat/growth", f"{fleet}-replicas-ms"] + figures["chat/growth", f"{fleet}-query-ms"])
+
     def gain(case: str) -> float:
         return float(figures[case, "lmcache-ms"] / (figures[case, "replicas-ms"] + figures[case, "agent-ms"]))
 
@@ -98,7 +102,8 @@ def section(leg: dict[str, Any], number: Callable[[float], str]) -> str:
     details = ""
     if "chat/latency" in measured:
         details = DETAILS.format(
-            small=figure("chat/growth/servers=20", "replicas-ms"), large=figure("chat/growth/servers=200", "replicas-ms"),
+            small=replicas_cost("small"), large=replicas_cost("large"),
+            small_agents=figure("chat/growth", "small-agent-ms"), large_agents=figure("chat/growth", "large-agent-ms"),
             kv_events=figure("chat/kv-events", "replicas-ms"),
             coding_p99=figure("coding/latency", "query-p99-ms"), coding_rate=figure("coding/latency", "requests/s"),
             chat_p99=figure("chat/latency", "query-p99-ms"), chat_rate=figure("chat/latency", "requests/s"))

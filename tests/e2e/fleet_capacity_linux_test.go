@@ -23,7 +23,7 @@ var (
 const (
 	// smallFleet gives each replica one agent.
 	smallFleet = 3
-	// maxCostGrowth limits the CPU time per request in a fleet of ten times the size.
+	// maxCostGrowth limits the replicas' CPU time per request in a fleet of ten times the size.
 	maxCostGrowth = 1.5
 )
 
@@ -133,16 +133,23 @@ func (d *deployment) queueGrowth() float64 {
 	return float64(d.queuedBytes()) / 1e3 / float64(len(part))
 }
 
-// compareWithRelease lets this build and the previous release take turns, so that the machine affects both alike.
-func compareWithRelease(b *testing.B, shape fleetShape) {
+// measureInTurns alternates between two deployments, so that the machine affects both alike.
+func measureInTurns(first, second *deployment) (ofFirst, ofSecond costs) {
 	const turns = 4
-	ours, theirs := costs{}, costs{}
+	ofFirst, ofSecond = costs{}, costs{}
+	for turn := range turns {
+		from, to := turn*len(first.requests)/turns, (turn+1)*len(first.requests)/turns
+		first.measure(first.requests[from:to], ofFirst)
+		second.measure(second.requests[from:to], ofSecond)
+	}
+	return ofFirst, ofSecond
+}
+
+// compareWithRelease measures this build beside the previous release.
+func compareWithRelease(b *testing.B, shape fleetShape) {
 	current := startDeployment(b, cmp.Or(*fleetBinary, Binary(b)), shape)
 	previous := startDeployment(b, Released(b, previousRelease), shape)
-	for part := range slices.Chunk(shape.requests, len(shape.requests)/turns+1) {
-		current.measure(part, ours)
-		previous.measure(part, theirs)
-	}
+	ours, theirs := measureInTurns(current, previous)
 	ours["apply-ms"], theirs["apply-ms"] = current.applyTime(), previous.applyTime()
 	ours["queue-kB"], theirs["queue-kB"] = current.queueGrowth(), previous.queueGrowth()
 	ours.report(b, "")
@@ -150,12 +157,11 @@ func compareWithRelease(b *testing.B, shape fleetShape) {
 	current.agents[0].wantMemoryBelow(b, "VmRSS", "agent-MiB", agentMaxIdleMiB)
 }
 
-func measureAlone(b *testing.B, shape fleetShape) costs {
+func measureAlone(b *testing.B, shape fleetShape) {
 	d, total := startDeployment(b, cmp.Or(*fleetBinary, Binary(b)), shape), costs{}
 	d.measure(shape.requests, total)
 	total["apply-ms"] = d.applyTime()
 	total.report(b, "")
-	return total
 }
 
 // compareWithLMCache sends the same reports to LMCache's coordinator, which has neither agents nor POST /query.
@@ -170,18 +176,20 @@ func compareWithLMCache(b *testing.B, shape fleetShape) {
 	measureAlone(b, shape)
 }
 
-// measureGrowth spreads the same requests over 20 and over 200 servers.
+// measureGrowth spreads the same requests over 20 and over 200 servers. It takes more requests than the other cases,
+// so that the servers of the large fleet also send full reports and evict.
 func measureGrowth(b *testing.B, source *trace.Trace) {
-	var cost []float64
-	for _, servers := range []int{20, 200} {
-		b.Run(fmt.Sprint("servers=", servers), func(b *testing.B) {
-			total := measureAlone(b, shapeOf(source, 2**fleetRequests, servers, 8))
-			cost = append(cost, total["replicas-ms"]+total["query-ms"])
-		})
+	start := func(servers int) *deployment {
+		return startDeployment(b, cmp.Or(*fleetBinary, Binary(b)), shapeOf(source, 8**fleetRequests, servers, 8))
 	}
-	if len(cost) == 2 && cost[1] > maxCostGrowth*cost[0] {
-		b.Errorf("a request costs %.1f ms in the large fleet, want at most %.1f times %.1f",
-			cost[1], maxCostGrowth, cost[0])
+	small, large := measureInTurns(start(20), start(200))
+	small.report(b, "small-")
+	large.report(b, "large-")
+	growth := (large["replicas-ms"] + large["query-ms"]) / (small["replicas-ms"] + small["query-ms"])
+	b.ReportMetric(growth, "growth")
+	if growth > maxCostGrowth {
+		b.Errorf("a request costs %.2f times as much in the large fleet, want at most %.1f\nsmall: %v\nlarge: %v",
+			growth, maxCostGrowth, small, large)
 	}
 }
 
