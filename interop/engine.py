@@ -71,7 +71,8 @@ class Engine:
             },
         }
         if self.disk_gb:
-            config.update(local_disk=os.path.join(home, "disk"), max_local_disk_size=self.disk_gb)
+            self.disk_path = os.path.join(home, "disk")
+            config.update(local_disk=self.disk_path, max_local_disk_size=self.disk_gb)
         path = os.path.join(home, "engine.yaml")
         with open(path, "w") as f:
             json.dump(config, f)  # JSON is YAML

@@ -1,6 +1,7 @@
 """A test stand with one replica and links that can lose the engines' messages, to check how losses are repaired."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from audit import Audit
@@ -111,10 +112,15 @@ class RepairStand(Stand):
         """
         seen = {}
         begun, gaps = time.time(), self.stream()["gaps"]
-        with Watch(self, kept, {"inst0": [CPU, kept[1] - kept[0]]}) as watch:
+
+        def await_gap() -> float:
+            wait_until("the loss is noticed", lambda: self.stream()["gaps"] > gaps, 60, self.controller.process)
+            return time.time()
+
+        with Watch(self, kept, {"inst0": [CPU, kept[1] - kept[0]]}) as watch, ThreadPoolExecutor(1) as poller:
+            gap = poller.submit(await_gap)
             yield seen
-            wait_until("the loss is noticed", lambda: self.stream()["gaps"] > gaps, 30, self.controller.process)
-            noticed = time.time()
+            noticed = gap.result()
             wait_until("the stream is sound", lambda: not self.stream()["lossy"], seconds, self.controller.process)
             repaired = time.time()
             wait_until("inst0 is released", lambda: self._after(begun, "Exiting freeze mode"), 60, self.lossy.process)

@@ -23,6 +23,13 @@ def store_despite_sync(engine: Engine, start: int, end: int) -> None:
     wait_until(f"{engine.instance} stores the prompt", is_stored, 60, engine.process)
 
 
+def write_chunk(engine: Engine, start: int) -> None:
+    """Stores a chunk and waits for its file, because LMCache writes and reports it in the background."""
+    files = len(os.listdir(engine.disk_path))
+    store_despite_sync(engine, start, start + CHUNK)
+    wait_until("the chunk is on disk", lambda: len(os.listdir(engine.disk_path)) > files, 60, engine.process)
+
+
 def rank_after_lost_disk_events(stand: Any) -> Any:
     """Kills the follower of an engine that is writing to its disk. Returns a function that looks up two conversations,
     from before and after the kill, which are only on that disk. inst0 has the first chunk of each."""
@@ -50,7 +57,7 @@ def rank_after_lost_disk_events(stand: Any) -> Any:
     for i in range(40):
         if i == 20:
             stand.kill(follower)
-        engine.store(TRAFFIC + i * CHUNK, TRAFFIC + (i + 1) * CHUNK)
+        write_chunk(engine, TRAFFIC + i * CHUNK)
     for each in engine, stand.engines[0]:
         stand.home(each)
         each.wait_settled()
