@@ -96,8 +96,8 @@ func (s *Server) withRawBody(w http.ResponseWriter, r *http.Request, maxBytes in
 	return f(buf.Bytes())
 }
 
-// bodyCapacity returns the capacity of a new buffer for size bytes, with room for a longer body. That room never
-// turns it into a large buffer.
+// bodyCapacity returns the capacity of a new buffer for size bytes, with room for a longer body. It exceeds KeepBody
+// only if size does.
 func bodyCapacity(size int) int {
 	if size <= KeepBody {
 		return min(2*size, KeepBody)

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// The spare capacity makes the buffer of a body just below KeepBody a large one, so it must come from that pool too.
+// A body within bytes.MinRead of KeepBody needs a large buffer, which must come from that pool.
 func TestBodyBuffers_AreReusedAroundKeepBody(t *testing.T) {
 	for _, size := range []int{KeepBody - 1, KeepBody, KeepBody + 1} {
 		read := func() *byte {
