@@ -28,7 +28,8 @@ Figures are per request, with the previous release's in parentheses.{notes}
 {table}
 
 The previous release replays more slowly, so much of the replicas' saving is idle usage. Compression does not change the cost of logging,
-replicating and applying the events. The idle usage is estimated from pauses between the requests.
+replicating and applying the events. The idle usage is estimated from pauses between the requests. Between runs, CPU times vary by up to a third,
+and the p99 below by a factor of two.
 {details}
 Command: `make bench LEGS=secured-traces TRACE=FILE AGENT_TRACE='traces/*.json'`
 """
@@ -36,7 +37,7 @@ DETAILS = """
 With 8 ranks:
 
 - A chat request costs the replicas {small} ms with 20 servers and {large} ms with 200, including its query. It costs the agents {small_agents} and
-  {large_agents} ms. The two fleets take turns at the same requests, eight times as many as above, so the large one has more idle work per request.
+  {large_agents} ms. Both fleets replay the same requests in alternating batches, eight times as many as above. Idle usage is included.
 - With KV events, a chat's cache events cost the replicas {kv_events} ms.
 - At half the rate that the machine sustains with all processes, the p99 of `POST /query` is {coding_p99} ms for coding ({coding_rate} requests/s)
   and {chat_p99} ms for chats ({chat_rate}/s).
