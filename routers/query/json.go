@@ -48,7 +48,7 @@ var (
 )
 
 // decodeJSON parses a JSON request body. It tries the single-pass scanner first, and falls back to the general parser.
-// Both produce the same result for every body that the scanner accepts.
+// Both produce the same result, except that the scanner does not check the range of token IDs.
 func decodeJSON(body []byte, into *request) error {
 	if err := jsonSchema.CheckLengths(body); err != nil {
 		return err

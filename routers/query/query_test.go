@@ -293,21 +293,23 @@ func TestQuery_UnknownModelIsNotFound(t *testing.T) {
 	}
 }
 
-// FuzzJSON checks that the general parser agrees with the fast scanner on every body that the scanner accepts.
+// FuzzJSON checks that the fast scanner changes neither which bodies are accepted nor what they mean.
 func FuzzJSON(f *testing.F) {
 	for _, body := range []string{`{"token_ids":[1,2],"model_name":"m"}`,
 		`{"model_name":"é","token_ids":[0],"cache_salt":null,"lora_name":"a","x":{}}`,
 		`{"model_name":null,"token_ids":[0]}`,
+		`{"token_ids":[10000000042],"model_name":"m"}`, `{"token_ids":[-1],"model_name":"m"}`,
 		`{"model_name":"m","token_ids":[0],"cache_salt":5}`, `{"model_name":"m","token_ids":null}`} {
 		f.Add([]byte(body))
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var scanned, parsed request
-		if !scanned.decodeJSONFast(body) {
-			return
+		gotErr, wantErr := decodeJSON(body, &scanned), parsed.decodeJSONWithSchema(body)
+		if (gotErr == nil) != (wantErr == nil) {
+			t.Fatalf("%q: got error %v, want %v as from the general parser", body, gotErr, wantErr)
 		}
-		if err := parsed.decodeJSONWithSchema(body); err != nil {
-			t.Fatalf("%q: the scanner accepts the body, but the general parser returns %v", body, err)
+		if gotErr != nil {
+			return
 		}
 		describe := func(q *request) string {
 			return fmt.Sprintf("%d %q %q %q", q.rawTokenIDs, q.Model, q.Salt, q.LoRA)
