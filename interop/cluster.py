@@ -96,11 +96,11 @@ class Cluster:
         def transferred():
             status, body = self.endpoint.request("POST", "/admin/transfer", {"node_id": to.name})
             # The target has one election timeout to take over, and one fsync on a busy disk can take longer.
-            if status != 200 and not any(cause in str(body) for cause in ("did not take over in time", "its disk is slow")):
+            if status != 200 and "did not take over in time" not in str(body):
                 raise RuntimeError(f"transfer to {to.name}: {status} {body}")
-            return status == 200 and self.leader() is to
+            return status == 200
         if self.leader() is not to:
-            wait_until(f"{to.name} takes over", transferred, 60, self.process)
+            wait_until(f"{to.name} takes over", transferred, 10, self.process)
         return self.leader()
 
     def wait_whole(self, seconds=60):

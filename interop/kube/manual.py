@@ -8,8 +8,7 @@ import re
 from acceptance.pages import ROOT, PageError
 
 PAGES = ("docs/kubernetes.md", "docs/reference/kubernetes.md")
-PLACEHOLDERS = {"REGISTRY": "localhost", "ENGINE": "cache", "DAEMONSET": "own-servers", "NAMESPACE": "default", "NODE": "node-3",
-                "RELEASE": "kvctrl"}
+PLACEHOLDERS = {"REGISTRY": "localhost", "ENGINE": "cache", "DAEMONSET": "own-servers", "NAMESPACE": "default", "NODE": "node-3"}
 
 
 def documented(text: str) -> str:
