@@ -28,8 +28,8 @@ Figures are per request, with the previous release's in parentheses.{notes}
 {table}
 
 The previous release replays more slowly, so much of the replicas' saving is idle usage. Compression does not change the cost of logging,
-replicating and applying the events. The idle usage is estimated from pauses between the requests. Between runs, CPU times vary by up to a third,
-and the p99 below by a factor of two.
+replicating and applying the events. The idle usage is estimated from pauses between the requests. Between runs, CPU times can differ by 50%,
+and idle usage and the p99 by a factor of two or more.
 {details}
 Command: `make bench LEGS=secured-traces TRACE=FILE AGENT_TRACE='traces/*.json'`
 """
@@ -38,7 +38,7 @@ With 8 ranks:
 
 - A chat request costs the replicas {small} ms with 20 servers and {large} ms with 200, including its query. It costs the agents {small_agents} and
   {large_agents} ms. Both fleets replay the same requests in alternating batches, eight times as many as above. Idle usage is included.
-- With KV events, a chat's cache events cost the replicas {kv_events} ms.
+- Replicas that also publish KV events need {kv_events} ms per chat request, excluding its query.
 - At half the rate that the machine sustains with all processes, the p99 of `POST /query` is {coding_p99} ms for coding ({coding_rate} requests/s)
   and {chat_p99} ms for chats ({chat_rate}/s).
 """
@@ -51,7 +51,7 @@ LONG_LOOKUPS = """
 ## Long lookups
 
 The table shows one replica's CPU time for a JSON lookup, in milliseconds, with the previous release's in parentheses. Each figure is the mean
-of 100 lookups. The fleet is one server with one rank, which holds the whole prompt for a hit, and none of it for a miss.{notes}
+of 100 lookups. The fleet is a single server with one rank. Hits are fully cached, and misses have no cached prefix.{notes}
 
 | Route | 100,000 tokens, hit | Miss | 400,000 tokens, hit | Miss |
 |---|---|---|---|---|

@@ -14,7 +14,7 @@ from release import Release
 
 HOST = "127.0.0.1"
 QUIET_SECONDS = 5  # A server reports every second.
-IDLE_CPU_SECONDS = 0.2  # in 1.5 s. An idle server polls, which takes about 0.05 s.
+IDLE_CPU_SECONDS = 0.2  # in 1.5 s. Even an idle server polls.
 
 
 class Recorder(ThreadingHTTPServer):

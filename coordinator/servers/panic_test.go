@@ -32,7 +32,7 @@ func (d *faultyDirectory) Chunks() *chunks.Table {
 	return table
 }
 
-// ActiveJobs spares a warm-up's own calls, in which a panic would rightly fail that job.
+// ActiveJobs does not panic when a warm-up calls it, because that would fail the job.
 func (d *faultyDirectory) ActiveJobs() []directory.Job {
 	if d.failsReconciler.Load() && !bytes.Contains(debug.Stack(), []byte("jobs.(*copier)")) {
 		panic("planted bug")
