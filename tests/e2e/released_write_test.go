@@ -64,6 +64,7 @@ func TestReleased_WriteData(t *testing.T) {
 				return err
 			})
 			rare.continues()
+			c.writeLevel8("marked-in-snapshot", 800_000)
 			level6.beforeSnapshot()
 			level7.beforeSnapshot()
 			level4.beforeSnapshot()
@@ -73,6 +74,7 @@ func TestReleased_WriteData(t *testing.T) {
 				c.mustPost(r, http.StatusOK, "/admin/snapshot", nil)
 			}
 			rare.failMove()
+			c.writeLevel8("marked-in-log", 900_000)
 			level6.afterSnapshot()
 			level7.afterSnapshot()
 			level5.afterSnapshot()
@@ -343,31 +345,40 @@ func (w *rareWorker) leaveSyncOpen() {
 // failMove runs a move whose destination never reports the chunks. It takes 10 s to fail.
 func (w *rareWorker) failMove() {
 	w.t.Helper()
-	at := w.c.replicas[0]
-	mover, err := simworker.New(simworker.Options{Instance: "mover", Pull: at.PullAddr(), Reply: at.ReplyAddr(),
-		Script: map[string]simworker.Scripted{"MoveWorkerMsg": {Message: &lmcache.MoveWorkerRetMsg{NumTokens: 256}}}})
-	if err == nil {
-		err = mover.Start(w.t.Context())
-	}
-	if err != nil {
-		w.t.Fatal(err)
-	}
-	w.t.Cleanup(func() {
-		if err := mover.Kill(); err != nil {
-			w.t.Error(err)
-		}
-	})
-	mover.Store(releasedPrompt)
-	Eventually(w.t, readyTimeout, "the mover's prompt", func() error {
-		hits, err := newClient(w.t, at).lookup(releasedPrompt)
-		if err == nil && hits["mover"] == 0 {
-			err = fmt.Errorf("found at %v", hits)
-		}
-		return err
+	w.c.startScriptedWorker("mover", releasedPrompt, map[string]simworker.Scripted{
+		"MoveWorkerMsg": {Message: &lmcache.MoveWorkerRetMsg{NumTokens: 256}},
 	})
 	w.c.mustPost(w.c.replicas[1], http.StatusBadGateway, "/move",
 		map[string]any{"event_id": "move-2", "old_position": []string{"mover", rareLocation},
 			"new_position": []string{"rare", rareLocation}, "tokens": releasedPrompt[:256]})
+}
+
+// startScriptedWorker starts a worker that holds a prompt, and waits until lookups find it.
+func (c *Cluster) startScriptedWorker(instance string, prompt []int64, script map[string]simworker.Scripted) {
+	c.t.Helper()
+	at := c.replicas[0]
+	worker, err := simworker.New(simworker.Options{
+		Instance: instance, Pull: at.PullAddr(), Reply: at.ReplyAddr(), Script: script,
+	})
+	if err == nil {
+		err = worker.Start(c.t.Context())
+	}
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	c.t.Cleanup(func() {
+		if err := worker.Kill(); err != nil {
+			c.t.Error(err)
+		}
+	})
+	worker.Store(prompt)
+	Eventually(c.t, readyTimeout, "the prompt of "+instance, func() error {
+		hits, err := newClient(c.t, at).lookup(prompt)
+		if err == nil && hits[instance] == 0 {
+			err = fmt.Errorf("found at %v", hits)
+		}
+		return err
+	})
 }
 
 func (w *rareWorker) startSync(location, id string, keys, batches int64) {

@@ -81,7 +81,7 @@ func TestUpgrade_MPServers(t *testing.T) {
 // CI builds only the previous release for every change. The rollback also shows that it reads this build's log.
 func TestUpgrade_PreviousRelease(t *testing.T) {
 	testutil.SkipUnlessLong(t)
-	upgradeBothPlanes(t, previousRelease, registry.Level7)
+	upgradeBothPlanes(t, previousRelease, registry.Level8)
 }
 
 // TestUpgrade_BothPlanes covers the older releases that have both planes.
@@ -93,6 +93,7 @@ func TestUpgrade_BothPlanes(t *testing.T) {
 	t.Run(fifthRelease, func(t *testing.T) { upgradeBothPlanes(t, fifthRelease, registry.Level5) })
 	t.Run(sixthRelease, func(t *testing.T) { upgradeBothPlanes(t, sixthRelease, registry.Level6) })
 	t.Run(seventhRelease, func(t *testing.T) { upgradeBothPlanes(t, seventhRelease, registry.Level7) })
+	t.Run(eighthRelease, func(t *testing.T) { upgradeBothPlanes(t, eighthRelease, registry.Level7) })
 }
 
 // upgradeBothPlanes upgrades a release, whose newest format level is oldLevel, to this build, rolls back, and upgrades
