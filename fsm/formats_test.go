@@ -116,6 +116,8 @@ func TestSnapshot_Golden(t *testing.T) {
 		{"small.v5", registry.Level5, raised(registry.Level5)},
 		{"small.v6", registry.Level6, raised(registry.Level6)},
 		{"small.v7", registry.Level7, raised(registry.Level7)},
+		{"small.v8", registry.Level8, raised(registry.Level8)},
+		{"small.v9", registry.Level9, raised(registry.Level9)},
 	} {
 		file := filepath.Join("testdata", "snapshots", tt.name+".golden")
 		source, _ := newFSM(t)

@@ -22,7 +22,7 @@ func fill(v reflect.Value, n *int) {
 	switch v.Kind() {
 	case reflect.Struct:
 		for i := range v.NumField() {
-			if slices.Contains([]string{"Unverified", "Warnings", "Remaining"}, v.Type().Field(i).Name) {
+			if slices.Contains([]string{"Unverified", "Warnings", "Remaining", "Plugin"}, v.Type().Field(i).Name) {
 				// A field of a later level must not advance the counter, or the values of older levels would change.
 				fill(v.Field(i), new(*n))
 				continue
@@ -162,7 +162,7 @@ func checkSameState(t testing.TB, got, want *FSM) {
 	if got, want := a.Events(all, 100), b.Events(all, 100); !reflect.DeepEqual(got, want) {
 		t.Errorf("events = %+v, want %+v", got, want)
 	}
-	if got, want := a.Members(), b.Members(); !reflect.DeepEqual(got, want) {
+	if got, want := a.Members(), b.Members(); !slices.Equal(got, want) {
 		t.Errorf("members = %+v, want %+v", got, want)
 	}
 	for i := range uint64(400) { // all keys that generateLog uses

@@ -78,7 +78,7 @@ func TestRestore_SkipsOlderSnapshot(t *testing.T) {
 // TestSnapshot_ExcludesLaterEntries tests that entries that are applied between Snapshot and Persist are not in the
 // snapshot.
 func TestSnapshot_ExcludesLaterEntries(t *testing.T) {
-	log := generateLog(2, 500)
+	log := generateLogWithMarks(2, 500)
 	f, _ := newFSM(t)
 	f.ApplyBatch(log[:250])
 	atSnapshot, _ := newFSM(t)
@@ -106,7 +106,7 @@ func TestSnapshot_ExcludesLaterEntries(t *testing.T) {
 // intervening restores.
 func TestFSM_Determinism(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		log := generateLog(rapid.Uint64().Draw(rt, "seed"), 200)
+		log := generateLogWithMarks(rapid.Uint64().Draw(rt, "seed"), 200)
 		sequential, _ := newFSM(t)
 		var results, batchedResults []any
 		for _, l := range log {
@@ -268,7 +268,7 @@ func TestRestore_RejectsInconsistentSections(t *testing.T) {
 			p[1] = encodeSection(sectionState, p[1][sectionHeaderSize+1:]) // without its version
 			return p
 		})},
-		{"newer level", "format level 9, this build knows 1 to 8: a newer build wrote it",
+		{"newer level", "format level 10, this build knows 1 to 9: a newer build wrote it",
 			withSections(func(p [][]byte) [][]byte {
 				p[0] = header(func(h []byte) { h[8] = registry.NewestLevel + 1 })
 				return p

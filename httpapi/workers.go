@@ -202,6 +202,7 @@ type listedWorker struct {
 	SyncFailures  int                     `json:"sync_failures"`
 	Unregistered  bool                    `json:"unregistered,omitempty"`
 	Rival         string                  `json:"rival,omitempty"`
+	Plugin        bool                    `json:"plugin,omitempty"`
 	Registered    rest.Seconds            `json:"registration_time"`
 	LastHeartbeat rest.Seconds            `json:"last_heartbeat_time"`
 	Keys          int64                   `json:"key_count"`
@@ -219,7 +220,7 @@ func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
 		for _, x := range inst.Workers {
 			row.Workers = append(row.Workers, listedWorker{
 				x.Worker, x.IP, x.Port, x.PeerInitURL, x.Liveness, x.SyncState, x.SyncFailures,
-				x.Unregistered, x.Rival, rest.Seconds(x.Registered), rest.Seconds(x.LastHeartbeat),
+				x.Unregistered, x.Rival, x.Plugin, rest.Seconds(x.Registered), rest.Seconds(x.LastHeartbeat),
 				x.Keys, append([]registry.LocationInfo{}, x.Locations...),
 			})
 		}

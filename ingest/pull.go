@@ -72,7 +72,7 @@ func (p *puller) handleMessage(frame []byte, from origin) {
 			}
 		})
 	case *lmcache.RegisterMsg: // LMCache up to 0.3.11 registers here and expects no response.
-		err = s.registerNewProcess(registration(m, at), from, priorityEvent, func(outcome) {})
+		err = s.registerNewProcess(s.registration(m, at), from, priorityEvent, func(outcome) {})
 	case *lmcache.HeartbeatMsg: // The same releases send their heartbeats here.
 		_, err = s.heartbeat(m, priorityEvent, from)
 	default:
@@ -182,7 +182,10 @@ func stream(instance string, id lmcache.WorkerID, location string) registry.Stre
 	return registry.StreamRef{WorkerRef: worker(instance, id), Location: location}
 }
 
-func registration(m *lmcache.RegisterMsg, at registry.Micros) registry.Registration {
+// registration converts a worker's message. Older replicas cannot read the plugin flag, so below level 9 it is left to
+// a later heartbeat.
+func (s *Server) registration(m *lmcache.RegisterMsg, at registry.Micros) registry.Registration {
 	return registry.Registration{WorkerRef: worker(m.InstanceID, m.WorkerID),
-		IP: m.IP, Port: m.Port, PeerInitURL: m.PeerInitURL, At: at}
+		IP: m.IP, Port: m.Port, PeerInitURL: m.PeerInitURL, At: at,
+		Plugin: m.Plugin > 0 && s.opts.State.Registry().Level() >= registry.Level9}
 }

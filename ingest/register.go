@@ -20,7 +20,7 @@ import (
 // lost, the first heartbeat registers the worker.
 func (s *Server) register(m *lmcache.RegisterMsg, from origin) responder {
 	applied := s.await(s.opts.LogPatience)
-	err := s.registerNewProcess(registration(m, micros(s.opts.Now())), from, priorityRegistration, applied.notify)
+	err := s.registerNewProcess(s.registration(m, micros(s.opts.Now())), from, priorityRegistration, applied.notify)
 	ret := &lmcache.RegisterRetMsg{}
 	if port := s.ports.Heartbeat; port != 0 {
 		url := heartbeatURL(s.opts.AdvertiseHost, s.opts.Host, addressFor(m.IP, from, s.ownIP), m.IP, port)
@@ -95,16 +95,16 @@ func (s *Server) handleHeartbeat(m *lmcache.HeartbeatMsg, from origin) responder
 // While a registration is pending, further heartbeats with the same address do not enqueue another one. Otherwise the
 // queue would grow every second while there is no leader. The last address wins.
 func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, prio priority, from origin) (registered func() bool, err error) {
-	reg := registration((*lmcache.RegisterMsg)(m), micros(s.opts.Now()))
+	reg := s.registration((*lmcache.RegisterMsg)(m), micros(s.opts.Now()))
 	reg.ByHeartbeat = true
 	s.recordContact(reg.WorkerRef, reg.At, true)
 	var pending *registry.Registration // Read before the state: it stays set until the state has it.
 	s.senders.update(reg.WorkerRef, func(x *sender) { x.address, pending = from.address, x.registering })
 	info, known := s.opts.State.Registry().Worker(reg.WorkerRef)
 	if pending != nil {
-		info.IP, info.Port, info.PeerInitURL = pending.IP, pending.Port, pending.PeerInitURL
+		info.IP, info.Port, info.PeerInitURL, info.Plugin = pending.IP, pending.Port, pending.PeerInitURL, pending.Plugin
 	}
-	if (known || pending != nil) && sameAddress(info, reg) {
+	if (known || pending != nil) && sameAddress(info, reg) && info.Plugin == reg.Plugin {
 		return func() bool { return known }, nil
 	}
 	applied := s.await(s.opts.LogPatience)

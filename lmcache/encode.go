@@ -52,7 +52,7 @@ func AppendWith(dst []byte, m Message, o Options) []byte {
 func appendFields(dst []byte, tag string, m reflect.Value, fields []field, o Options) []byte {
 	n := len(fields)
 	for i := range fields {
-		if fields[i].nameIn(o.Gen) == "-" {
+		if !fields[i].isWritten(o.Gen, m.Field(i)) {
 			n--
 		}
 	}
@@ -63,7 +63,8 @@ func appendFields(dst []byte, tag string, m reflect.Value, fields []field, o Opt
 		dst = msgpack.AppendStr(msgpack.AppendStr(dst, "type"), tag)
 	}
 	for i := range fields {
-		if name := fields[i].nameIn(o.Gen); name != "-" {
+		if fields[i].isWritten(o.Gen, m.Field(i)) {
+			name := fields[i].nameIn(o.Gen)
 			dst = appendValue(msgpack.AppendStr(dst, name), name, m.Field(i), o)
 		}
 	}

@@ -10,12 +10,14 @@ import (
 //
 //	wire:"NAME"            the field's name
 //	wire:"NAME,optional"   the field may be absent
+//	omit:"zero"            the zero value is not written, because LMCache lacks the field
 //	missing:"true"         the default of an absent *bool field
 //	until0309:"NAME"       the field's name up to Gen0309; "-" if the field did not exist
 //	until0303:"NAME"       the same for Gen0303
 type field struct {
 	name         string
 	optional     bool
+	omitZero     bool
 	defaultValue string
 	oldName      string // the earlier name, or "-"
 	until        Gen    // the newest generation that uses oldName; GenCurrent if there is no old name
@@ -29,7 +31,7 @@ func fieldsOf(t reflect.Type) (fields []field) {
 		if name == "" {
 			break // KeySigns, which is the last
 		}
-		f := field{name: name, optional: optional, defaultValue: tag.Get("missing")}
+		f := field{name: name, optional: optional, defaultValue: tag.Get("missing"), omitZero: tag.Get("omit") != ""}
 		if old := tag.Get("until0309"); old != "" {
 			f.oldName, f.until = old, Gen0309
 		} else if old := tag.Get("until0303"); old != "" {
@@ -46,6 +48,11 @@ func (f *field) nameIn(g Gen) string {
 		return f.oldName
 	}
 	return f.name
+}
+
+// isWritten reports whether a message of a generation includes the field, whose value is v.
+func (f *field) isWritten(g Gen, v reflect.Value) bool {
+	return f.nameIn(g) != "-" && !(f.omitZero && v.IsZero())
 }
 
 // fields reads n fields of a map into the struct m. tag is the value that a field "type" must

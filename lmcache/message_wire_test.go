@@ -170,6 +170,9 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, gen Gen) {
 	}
 	got := renderStruct(reflect.ValueOf(m).Elem())
 	got["type"] = m.Type()
+	if got["plugin"] == "0" { // LMCache lacks this field.
+		delete(got, "plugin")
+	}
 	adaptOld(got, gen)
 	if g, w := canonical(got), canonical(want); g != w {
 		t.Errorf("decoded value differs\n got %s\nwant %s", g, w)

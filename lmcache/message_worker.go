@@ -10,6 +10,8 @@ type (
 		IP          string   `wire:"ip"`
 		Port        int64    `wire:"port"`
 		PeerInitURL *string  `wire:"peer_init_url,optional" until0309:"distributed_url"`
+		// Plugin is the protocol version of the engine plugin, kvctrl-lmcache, or 0 for an unmodified engine.
+		Plugin int64 `wire:"kvctrl_plugin,optional" omit:"zero"`
 	}
 	HeartbeatMsg  RegisterMsg
 	DeRegisterMsg struct {

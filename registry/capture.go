@@ -67,8 +67,7 @@ func (c *captured) complete() *State {
 // keys each), and sorting takes most of the time, so it is done without the lock.
 func (s *State) sortSets() {
 	slices.SortFunc(s.MarkSets, func(a, b MarkSetState) int {
-		return cmp.Or(cmp.Compare(a.Stream.Instance, b.Stream.Instance), cmp.Compare(a.Stream.Worker, b.Stream.Worker),
-			cmp.Compare(a.Stream.Location, b.Stream.Location), cmp.Compare(a.Kind, b.Kind))
+		return cmp.Or(compareStreamRefs(a.Stream, b.Stream), cmp.Compare(a.Kind, b.Kind))
 	})
 	for _, set := range s.MarkSets {
 		slices.SortFunc(set.Marks, func(a, b Mark) int { return cmp.Compare(a.Key, b.Key) })

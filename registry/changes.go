@@ -45,6 +45,8 @@ type Registration struct {
 	// nothing is dropped. Without ByHeartbeat the worker's process is new, and what an
 	// earlier process of this name held is dropped.
 	ByHeartbeat bool
+	// Plugin is true if the process runs the engine plugin, kvctrl-lmcache. It must not be set below Level9.
+	Plugin bool
 }
 
 // RegisterResult is the result of applying a Registration.

@@ -48,9 +48,10 @@ func (r *Registry) RecordEffects(e EventEffects) error {
 	}
 	ev.Warnings, ev.Remaining = e.Warnings, e.Remaining
 	for _, change := range e.Marks {
-		if err := r.marks.apply(change, r.state.Time); err != nil {
+		if err := r.makeRoomForMarks(change); err != nil {
 			return err
 		}
+		r.marks.apply(change, r.state.Time)
 	}
 	return nil
 }

@@ -79,6 +79,7 @@ func (r *Registry) RunEvent(e EventRun) error {
 	for i, w := range e.Workers {
 		ev.Workers[i] = WorkerOutcome{WorkerRef: w, State: EventRunning}
 	}
+	r.expectEvictions(ev)
 	return nil
 }
 

@@ -47,7 +47,8 @@ type worker struct {
 
 	// Local hints, not replicated; see hints.go.
 	syncsStarted uint64
-	lastEvent    Micros // of the latest cache event, which LastHeard shows only seconds later
+	lastEvent    Micros      // of the latest cache event, which LastHeard shows only seconds later
+	lastEvicting *EventEntry // the latest command that can evict its chunks, or nil
 	duplicates   duplicateDetector
 	asksForPeers atomic.Bool
 	cacheFailed  atomic.Bool
@@ -59,6 +60,7 @@ func (w *worker) resetForRegistration(at Micros) {
 	w.LastHeard.store(at)
 	w.Beats, w.Adopted, w.Wanted = false, false, ""
 	w.SyncFailures, w.SyncFailed = 0, 0
+	w.lastEvicting = nil
 	w.Suspect.Store(false)
 	w.asksForPeers.Store(false)
 	w.cacheFailed.Store(false)
@@ -78,7 +80,7 @@ const registrationWait = 30 * second
 func (w *worker) isRepeatedRegistration(g Registration) bool {
 	url := w.PeerInitURL.Load()
 	return !g.ByHeartbeat && !w.Adopted && len(w.Streams) == 0 && g.At-w.Registered <= registrationWait &&
-		w.IP == g.IP && w.Port == g.Port &&
+		w.IP == g.IP && w.Port == g.Port && w.Plugin == g.Plugin &&
 		(url == nil) == (g.PeerInitURL == nil) && (url == nil || *url == *g.PeerInitURL)
 }
 
@@ -157,6 +159,7 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
+	g.Plugin = g.Plugin && r.state.Level >= Level9
 	w, known := r.workers[g.WorkerRef]
 	overtaken := known && w.eventsOvertook(g)
 	if !known {
@@ -175,7 +178,7 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	if from, to := addressOf(w.IP, w.Port), addressOf(g.IP, g.Port); known && from != to {
 		w.duplicates.recordAddressChange(from, to, g.ByHeartbeat, g.At)
 	}
-	w.IP, w.Port = g.IP, g.Port
+	w.IP, w.Port, w.Plugin = g.IP, g.Port, g.Plugin
 	// A heartbeat repeats the worker's registration. A heartbeat without a peer address does not clear the known one.
 	if g.PeerInitURL != nil || !known || !g.ByHeartbeat {
 		w.setPeerURL(g.PeerInitURL)

@@ -84,19 +84,6 @@ func (r *Registry) SetPeerRefuses(instance, url string, refuses bool) {
 	}
 }
 
-// Capacity returns the largest number of keys that a location held when this replica saw it evict one, or 0. LMCache
-// does not report the size of a cache, so this is the only estimate. It is too low if commands caused the evictions.
-func (r *Registry) Capacity(ref StreamRef) int64 {
-	r.mu.RLock()
-	defer r.mu.RUnlock()
-	if w := r.workers[ref.WorkerRef]; w != nil {
-		if st := w.stream(ref.Location); st != nil {
-			return st.capacity
-		}
-	}
-	return 0
-}
-
 // RecordP2PLookup records that a worker has asked this replica for a peer. The hint lasts until the worker registers
 // again. If the writer is busy, it is left to the worker's next lookup, so that none has to wait.
 func (r *Registry) RecordP2PLookup(ref WorkerRef) {

@@ -2,8 +2,8 @@ package registry
 
 import "github.com/kvctrl/kvctrl/internal/telemetry/limits"
 
-// LimitUsage returns the usage of the limits on workers and operations. For a limit per engine or per worker, it
-// returns the highest usage.
+// LimitUsage returns the usage of the limits on workers, operations and marks. For a limit per engine or per worker,
+// it returns the highest usage.
 func (r *Registry) LimitUsage() []limits.Usage {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -22,10 +22,18 @@ func (r *Registry) LimitUsage() []limits.Usage {
 		Advice: "kvctrld instances lists the locations; restart the worker's engine with fewer storage backends"}
 	ops := limits.Group{Effect: "new operations are rejected",
 		Advice: "start fewer at a time; kvctrld events --status running lists them"}
+	compressions := limits.Group{Effect: "compress is rejected",
+		Advice: "decompress or clear some prompts, or remove departed engines with kvctrld forget"}
+	moves := limits.Group{Effect: "a move that does not fit may no longer be refused",
+		Advice: "install the engine plugin kvctrl-lmcache, or restart the engines that took part in moves"}
+	compressed, _ := r.markUsage(MarkCompressed)
+	moved, _ := r.markUsage(MarkMoved)
 	return []limits.Usage{
 		fleet.Usage("workers", "in-process workers", int64(len(r.workers)), int64(r.opts.MaxWorkers)),
 		engine.Usage("workers_per_engine", "workers of one engine", int64(ranks), int64(r.opts.MaxRanks)),
 		worker.Usage("locations_per_worker", "locations of one worker", int64(locations), int64(r.opts.MaxLocations)),
 		ops.Usage("open_operations", "open operations", int64(r.events.openCount()), int64(r.opts.MaxOpenEvents)),
+		compressions.Usage("compressed_chunks", "compressed chunks", int64(compressed), maxMarks),
+		moves.Usage("moved_chunks", "moved chunks", int64(moved), maxMarks),
 	}
 }

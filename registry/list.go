@@ -33,6 +33,8 @@ type WorkerInfo struct {
 	// Unverified is true if the worker was restored from a backup and has not contacted this cluster
 	// since. Nothing may be sent to its addresses.
 	Unverified bool
+	// Plugin is true if the worker runs the engine plugin, which repairs moves and compression.
+	Plugin bool
 	// Rival is the address of another engine that uses the same instance ID, or "". Both engines overwrite this
 	// worker's keys, so the keys are unreliable until one engine is renamed.
 	Rival        string
@@ -241,6 +243,7 @@ func (w *worker) info(now Micros) WorkerInfo {
 		Beats:         w.Beats,
 		Unregistered:  w.unregistered(),
 		Unverified:    w.restored.Load(),
+		Plugin:        w.Plugin,
 		Rival:         w.duplicateAddress(now),
 		Liveness:      Alive,
 		Stores:        w.stores(),

@@ -71,6 +71,9 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 		l.loadWorker(&st.Workers[i])
 	}
 	l.loadEvents(&st)
+	for _, e := range r.events.created {
+		r.expectEvictions(e)
+	}
 	for _, set := range st.MarkSets {
 		if len(set.Marks) == 0 || r.marks.find(set.Stream, set.Kind) != nil {
 			l.fail("the %s marks of %v are empty or appear twice", set.Kind, set.Stream)

@@ -1,7 +1,6 @@
 package registry
 
 import (
-	"fmt"
 	"maps"
 	"slices"
 	"sync"
@@ -18,19 +17,15 @@ const (
 	// MarkCompressedPrompt stands for all chunks of a compressed prompt whose keys are unknown. Its key is a hash of
 	// the prompt.
 	MarkCompressedPrompt MarkKind = "compressed prompt"
-	// MarkMoved is a chunk that was sent or received in a move. LMCache never evicts it.
+	// MarkMoved is a chunk that was sent or received in a move. Without the plugin, LMCache never evicts it.
 	MarkMoved MarkKind = "moved"
 )
 
 // markKinds is append-only, because a kind's index is its encoding.
 var markKinds = []MarkKind{MarkCompressed, MarkCompressedPrompt, MarkMoved}
 
-const (
-	// maxMarks limits the marks of each kind in the whole fleet.
-	maxMarks = 1 << 18
-	// markRetention is how long marks outlive their worker, which may have been removed while its engine still runs.
-	markRetention = 24 * hour
-)
+// markRetention is how long marks outlive their worker, which may have been removed while its engine still runs.
+const markRetention = 24 * hour
 
 // Mark is the record of one chunk.
 type Mark struct {
@@ -110,17 +105,6 @@ func (t *markTable) prune(w WorkerRef) {
 	}
 }
 
-func (t *markTable) count(kind MarkKind) (n int) {
-	for _, sets := range t.byWorker {
-		for _, set := range sets {
-			if set.Kind == kind {
-				n += len(set.byKey)
-			}
-		}
-	}
-	return n
-}
-
 // adjust adds to the evictions of a mark, and removes it if none are left.
 func (set *markSet) adjust(m Mark, evictions int64) {
 	m.Evictions += evictions
@@ -131,11 +115,7 @@ func (set *markSet) adjust(m Mark, evictions int64) {
 	}
 }
 
-// apply applies a change, or none of it if it would exceed maxMarks.
-func (t *markTable) apply(c MarkChange, now Micros) error {
-	if c.Evictions > 0 && t.count(c.Kind)+len(c.Ranks)*len(c.Keys) > maxMarks {
-		return fmt.Errorf("the cluster tracks at most %d %s chunks", maxMarks, c.Kind)
-	}
+func (t *markTable) apply(c MarkChange, now Micros) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, rank := range c.Ranks {
@@ -153,21 +133,31 @@ func (t *markTable) apply(c MarkChange, now Micros) error {
 		}
 		t.prune(ref.WorkerRef)
 	}
-	return nil
 }
 
+// markedEvictions counts the evictions of marked chunks in a run.
+type markedEvictions struct{ moved, compressed int64 }
+
 // countEvictions updates a stream's marks for a run that is about to be applied.
-func (t *markTable) countEvictions(st *stream, o Ops) {
+func (t *markTable) countEvictions(st *stream, o Ops) (n markedEvictions) {
 	t.update(st.worker.WorkerRef, func(set *markSet) {
 		if set.Stream.Location != st.Location {
 			return
 		}
 		for i, key := range o.Keys {
-			if m, marked := set.byKey[key]; marked && o.Evict.Has(i) {
-				set.adjust(m, -1)
+			m, marked := set.byKey[key]
+			if !marked || !o.Evict.Has(i) {
+				continue
+			}
+			set.adjust(m, -1)
+			if set.Kind == MarkMoved {
+				n.moved++
+			} else {
+				n.compressed++
 			}
 		}
 	})
+	return n
 }
 
 // drop removes the marks of a worker whose engine has restarted.

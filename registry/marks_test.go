@@ -60,7 +60,8 @@ func TestMarks_Lifetime(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			got, restored := r.marks.count(MarkCompressed), loader.reg.marks.count(MarkCompressed)
+			got, _ := r.markUsage(MarkCompressed)
+			restored, _ := loader.reg.markUsage(MarkCompressed)
 			if got != tt.want || restored != tt.want {
 				t.Errorf("got %d marks, and %d from a snapshot, want %d", got, restored, tt.want)
 			}

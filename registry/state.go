@@ -85,6 +85,7 @@ type WorkerState struct {
 
 	// Unverified is true for a worker from a backup that has not contacted this cluster. From Level4 on.
 	Unverified bool
+	Plugin     bool // see Registration.Plugin; from Level9 on
 }
 
 // fields encodes, decodes or hashes the worker and its streams.
@@ -108,6 +109,9 @@ func (w *WorkerState) fields(f *codec.Fields) {
 	codec.Ints(f, &w.SyncFailed)
 	if f.Version >= Level4 {
 		f.Flags(&w.Unverified)
+	}
+	if f.Version >= Level9 {
+		f.Flags(&w.Plugin)
 	}
 	codec.List(f, "streams", 33, &w.Streams, func(s *StreamState) { s.fields(f) })
 }

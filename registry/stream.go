@@ -14,7 +14,7 @@ type stream struct {
 	slot          uint32
 	Lossy         atomic.Bool // published by the writer
 	nextBeforeGap int64       // expected sequence number before the last gap; a local hint for duplicateDetector
-	capacity      int64       // a local hint; see Registry.Capacity
+	size          sizeEstimate
 
 	// The fields below are guarded by Registry.mu, except for Location and Number, which never change. Lock-free
 	// readers reach the holder through the index, never through this field.
@@ -83,12 +83,10 @@ func (r *Registry) checkAndApplyRun(st *stream, o Ops) OpsResult {
 			r.state.Gaps++
 		}
 	}
-	r.marks.countEvictions(st, o)
+	marked := r.marks.countEvictions(st, o)
 	before := st.Holder.Count()
 	admitted := r.applyRun(st, o)
-	if o.Evict.count() > 0 {
-		st.capacity = max(st.capacity, before, st.Holder.Count())
-	}
+	st.observeSize(o, before, marked)
 	if st.Sync != nil {
 		r.applyToShadow(st, o)
 	}

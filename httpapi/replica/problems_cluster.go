@@ -128,6 +128,7 @@ var levelFeatures = map[int]string{
 	registry.Level6: "reports of crashed MP servers, verified purges, separate shared pools",
 	registry.Level7: "store IDs, volatile L2 adapters, drain --restart",
 	registry.Level8: "the protection of compressed chunks",
+	registry.Level9: "the detection of the engine plugin",
 }
 
 // addUpgradeProblems adds a notice if an upgrade is unfinished, because some replicas still run another version or

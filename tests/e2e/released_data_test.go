@@ -47,6 +47,7 @@ var fieldLevels = map[string]int{
 	"State.Workers.Unverified":     registry.Level4,
 	"State.Events.Event.Remaining": registry.Level8,
 	"State.Events.Event.Warnings":  registry.Level8,
+	"State.Workers.Plugin":         registry.Level9,
 	"State.MarkSets":               registry.Level8,
 }
 

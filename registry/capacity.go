@@ -1,0 +1,101 @@
+package registry
+
+// LMCache does not report the size of a cache, so each replica estimates it from the cache events. Like the hints in
+// hints.go, the estimate is not replicated, and a replica that starts from a snapshot has to learn it again.
+
+// How long after the end of a command its evictions may still arrive.
+const (
+	evictionLag = 3 * second
+	// A worker that has not responded may execute the command much later.
+	unknownOutcomeLag = 600 * second
+)
+
+// sizeEstimate is what a stream's events have shown about the size of its cache.
+type sizeEstimate struct {
+	peak      int64 // the most keys that it has held without lost events
+	hasFilled bool  // it has evicted a chunk without a command
+	movedAway int64 // the chunks that moves have deleted from it
+}
+
+// observeSize updates the estimate for a run that has been applied. The stream held before keys until then.
+func (st *stream) observeSize(o Ops, before int64, marked markedEvictions) {
+	command := st.worker.evictingCommand(o.At)
+	if command == CommandMove {
+		st.size.movedAway += marked.moved
+	}
+	if st.Lossy.Load() {
+		return
+	}
+	st.size.peak = max(st.size.peak, before, st.Holder.Count())
+	if command == "" && o.Evict.count() > marked.moved+marked.compressed {
+		st.size.hasFilled = true
+	}
+}
+
+// expectEvictions records on an operation's workers that it may evict their chunks.
+func (r *Registry) expectEvictions(e *EventEntry) {
+	switch e.Kind {
+	case CommandClear, CommandMove, CommandCompress, CommandDecompress:
+		for _, outcome := range e.Workers {
+			if w := r.workers[outcome.WorkerRef]; w != nil {
+				w.lastEvicting = e
+			}
+		}
+	}
+}
+
+// evictingCommand returns the command that may have caused the evictions that arrived at the given time, or "".
+func (w *worker) evictingCommand(at Micros) CommandKind {
+	e := w.lastEvicting
+	if e == nil {
+		return ""
+	}
+	lag := unknownOutcomeLag
+	if e.State == EventDone || e.State == EventFailed {
+		lag = evictionLag
+	}
+	if e.State.Final() && at-e.Finished > lag {
+		return ""
+	}
+	return e.Kind
+}
+
+// Capacity returns the estimated number of chunks that a location can hold. It is 0 until this replica has seen an
+// eviction there that no command caused.
+func (r *Registry) Capacity(ref StreamRef) int64 {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	if size := r.sizeOf(ref); size.hasFilled {
+		return size.peak
+	}
+	return 0
+}
+
+// LostToMoves returns a lower bound on the part of a location, in chunks, that moves have made unusable.
+//
+// Unmodified LMCache never evicts a chunk that it has sent or received. If a move deletes the chunk, only a finalizer
+// frees its memory page, and Python runs that once for each page. So every deletion beyond the capacity loses a page.
+func (r *Registry) LostToMoves(ref StreamRef) (chunks int64) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	if set := r.marks.find(ref, MarkMoved); set != nil {
+		for key := range set.byKey {
+			if r.Holds(ref, key) {
+				chunks++
+			}
+		}
+	}
+	if size := r.sizeOf(ref); size.hasFilled {
+		return min(chunks+max(size.movedAway-size.peak, 0), size.peak)
+	}
+	return chunks
+}
+
+func (r *Registry) sizeOf(ref StreamRef) sizeEstimate {
+	if w := r.workers[ref.WorkerRef]; w != nil {
+		if st := w.stream(ref.Location); st != nil {
+			return st.size
+		}
+	}
+	return sizeEstimate{}
+}

@@ -1,0 +1,127 @@
+package registry
+
+import (
+	"bytes"
+	"fmt"
+	"testing"
+)
+
+// testCache drives the CPU cache of one worker.
+type testCache struct {
+	*Registry
+	t        *testing.T
+	ref      StreamRef
+	now      Micros
+	seq      int64
+	commands int
+}
+
+func newTestCache(t *testing.T) *testCache {
+	c := &testCache{Registry: New(Options{Shards: 1}), t: t, ref: StreamRef{WorkerRef{"a", 0}, CPULocation}}
+	c.RaiseLevel(NewestLevel)
+	c.Register(Registration{WorkerRef: c.ref.WorkerRef})
+	return c
+}
+
+func (c *testCache) report(evict Bitmap, keys []Key) {
+	c.ApplyOps(Ops{Stream: c.ref, Keys: keys, Evict: evict, Numbered: true, First: c.seq, At: c.now})
+	c.seq += int64(len(keys))
+}
+
+func (c *testCache) admit(keys ...Key) { c.report(nil, keys) }
+
+func (c *testCache) evict(keys ...Key) {
+	c.report(append(bytes.Repeat([]byte{0xff}, len(keys)/8), 1<<(len(keys)%8)-1), keys)
+}
+
+func (c *testCache) must(err error) {
+	c.t.Helper()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+func (c *testCache) begin(kind CommandKind) {
+	c.commands++
+	c.CreateEvent(EventCreate{ID: fmt.Sprint(c.commands), Kind: kind, At: c.now})
+	c.must(c.RunEvent(EventRun{ID: fmt.Sprint(c.commands), Workers: []WorkerRef{c.ref.WorkerRef}}))
+}
+
+func (c *testCache) finish(state EventState) {
+	c.must(c.FinishEvent(EventFinish{ID: fmt.Sprint(c.commands), State: state, At: c.now}))
+}
+
+func (c *testCache) mark(instance string, kind MarkKind, keys ...Key) error {
+	return c.RecordEffects(EventEffects{ID: fmt.Sprint(c.commands), Marks: []MarkChange{
+		{Target: Target{instance, CPULocation}, Ranks: []int64{0}, Kind: kind, Keys: keys, Evictions: 1},
+	}})
+}
+
+func TestCapacity(t *testing.T) {
+	during := func(kind CommandKind) func(*testCache) { return func(c *testCache) { c.begin(kind) } }
+	afterClear := func(state EventState, delay Micros) func(*testCache) {
+		return func(c *testCache) {
+			c.begin(CommandClear)
+			c.finish(state)
+			c.now += delay
+		}
+	}
+	for _, tt := range []struct {
+		name           string
+		beforeEviction func(*testCache)
+		want           int64
+	}{
+		{"no command", func(*testCache) {}, 4},
+		{"during a pin", during(CommandPin), 4},
+		{"during a clear", during(CommandClear), 0},
+		{"during a move", during(CommandMove), 0},
+		{"during a compression", during(CommandCompress), 0},
+		{"during a decompression", during(CommandDecompress), 0},
+		{"just after a clear", afterClear(EventDone, second), 0},
+		{"long after a clear", afterClear(EventDone, 60*second), 4},
+		{"after a clear timed out", afterClear(EventTimedOut, 60*second), 0},
+		{"after a clear was interrupted", afterClear(EventInterrupted, 60*second), 0},
+		{"late event of a compression", func(c *testCache) {
+			c.begin(CommandCompress)
+			c.must(c.mark("a", MarkCompressed, 1))
+			c.finish(EventDone)
+			c.now += hour
+		}, 0},
+		{"snapshot during a clear", func(c *testCache) {
+			c.begin(CommandClear)
+			loader, err := NewLoader(c.State(), Options{Shards: 1})
+			c.must(err)
+			c.Registry = loader.reg
+		}, 0},
+		{"lost events", func(c *testCache) { c.seq++ }, 0},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			c := newTestCache(t)
+			c.admit(1, 2, 3)
+			tt.beforeEviction(c)
+			c.evict(1) // LMCache makes room for a whole request before it reports the new chunks.
+			c.admit(4, 5)
+			if got := c.Capacity(c.ref); got != tt.want {
+				t.Errorf("got capacity %d, want %d", got, tt.want)
+			}
+		})
+	}
+}
+
+func TestLostToMoves(t *testing.T) {
+	c := newTestCache(t)
+	c.admit(1, 2, 3, 4)
+	c.evict(1, 2, 3, 4)
+	for i, want := range []struct{ copied, deleted int64 }{{2, 0}, {2, 0}, {2, 2}, {4, 4}} {
+		c.admit(1, 2)
+		c.begin(CommandMove)
+		c.must(c.mark("a", MarkMoved, 1, 2, 3)) // The last chunk is not cached.
+		copied := c.LostToMoves(c.ref)
+		c.evict(1, 2)
+		c.finish(EventDone)
+		if deleted := c.LostToMoves(c.ref); copied != want.copied || deleted != want.deleted {
+			t.Errorf("move %d: got %d lost chunks after the copy and %d after the delete, want %+v",
+				i+1, copied, deleted, want)
+		}
+	}
+}
