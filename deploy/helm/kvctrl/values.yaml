@@ -189,7 +189,9 @@ extraVolumeMounts: []
 # A change to the pods, including kvctrl's image, restarts the servers and empties their L1.
 mpServers:
   enabled: false
-  # LMCache 0.5.7 or later. The engines must run the same version.
+  # LMCache 0.5.7 or later. The engines must run the same version. For your own image, pair
+  # vLLM 0.33.0 with LMCache 0.5.7.post1. In any image for NVIDIA GPUs, this command must succeed:
+  #   python3 -c "import torch, lmcache.cuda_ops"
   image:
     repository: lmcache/vllm-openai
     tag: v0.5.7
