@@ -33,14 +33,18 @@ class Engine:
         self.cpu_gb = 0.2
         self.disk_gb = 0.0
         self.heartbeats = True  # LMCache's default is to send none
+        self.p2p_seconds = 3  # how long a move waits for a dead peer
+        self.script = "engine.py"  # in INSIDE
+        self.env = {}
         self._release, self._controller, self._ports, self._run_dir = release, controller, ports, run_dir
         self._patience = patience
         self._starts = 0
         self.process = None
 
-    def start(self):
+    def start(self, same_ports=False):
         self._starts += 1
-        self.worker_port, self.p2p_port, lookup_port, self._api_port = (self._ports.take() for _ in range(4))
+        if not same_ports:
+            self.worker_port, self.p2p_port, self._lookup_port, self._api_port = (self._ports.take() for _ in range(4))
         home = os.path.join(self._run_dir, f"{self.instance}-{self._starts}")
         os.makedirs(home)
         config = {
@@ -61,13 +65,13 @@ class Engine:
             "enable_p2p": True,
             "p2p_host": "127.0.0.1",
             "p2p_init_ports": [self.p2p_port],
-            "p2p_lookup_ports": [lookup_port],
+            "p2p_lookup_ports": [self._lookup_port],
             "transfer_channel": "nixl",
             **self._release.settings,
             "extra_config": {
                 **self.sync,
                 "worker_socket_recv_timeout_ms": self._patience * 1000,
-                "p2p_socket_recv_timeout_ms": 3000,  # how long a move waits for a dead peer
+                "p2p_socket_recv_timeout_ms": self.p2p_seconds * 1000,
             },
         }
         if self.disk_gb:
@@ -80,12 +84,12 @@ class Engine:
         with open(os.path.join(home, "model", "config.json"), "w") as f:
             json.dump(MODEL, f)
         env = self._release.env()
-        env.update(UCX_TLS="tcp,self", UCX_NET_DEVICES="lo")
+        env.update(self.env, UCX_TLS="tcp,self", UCX_NET_DEVICES="lo")
         if self.source:
             env.update(INTEROP_SOURCE=self.source, INTEROP_CONTROLLER=self._controller.host)
         self.process = Process(
             f"{self.instance} (start {self._starts})",
-            [self._release.python, os.path.join(INSIDE, "engine.py"), "--config", path, "--model-name", "model"],
+            [self._release.python, os.path.join(INSIDE, self.script), "--config", path, "--model-name", "model"],
             home + ".log", env, home)
 
     def kill(self):

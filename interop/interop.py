@@ -25,7 +25,8 @@ import steps_soak
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld, LMCacheController
 from differences import REASONS
-from in_process import steps_gone, steps_transfers
+from in_process import steps_gone, steps_plugin, steps_transfers
+from in_process.fixture_plugin import PLUGIN_RELEASES, PluginFixture
 from mp_servers import (
     bucket,
     pools,
@@ -66,14 +67,14 @@ ZONES = list(steps_zones.SCRIPTS)
 RESTARTS = ["restarts-zmq", "restarts-grpc"]
 ON_REQUEST = ["backlog", "drains", "purges", *RESTARTS, *STORES, *ZONES[1:]]  # these run only with --only
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS, "transfers": steps_transfers.STEPS,
-         "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
+         "plugin": steps_plugin.STEPS, "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
          "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
          "hitrate": steps_hitrate.STEPS, "backlog": steps_backlog.STEPS, **dict.fromkeys(STORES, steps_storage.STEPS),
          **steps_zones.SCRIPTS, **dict.fromkeys(RESTARTS, steps_restarts.STEPS),
          "drains": steps_drains.STEPS, "purges": steps_purges.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
-TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("transfers",),
+TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("transfers",), ("plugin",),
           ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
           ("hitrate",), ("backlog",), ("drains",), ("purges",), *((name,) for name in STORES + ZONES + RESTARTS), ("cluster",), ("soak",)]
 MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps", "hitrate", "backlog", "drains", *STORES, *ZONES,
@@ -112,6 +113,11 @@ def main():
     if "transfers" in names and release.numbers(version) < (0, 4, 7):
         print("not tested: transfers of compressed chunks, because this release compresses only on a GPU")
         steps_transfers.STEPS[:] = [step for step in steps_transfers.STEPS if not step.id.startswith("compressed")]
+    if "plugin" in names and version not in PLUGIN_RELEASES:
+        print("not tested: the engine plugin, because it does not support this release")
+        names.remove("plugin")
+        if not names:
+            sys.exit(0 if optional else 3)
     if MP_SERVERS & set(names) and release.numbers(version) < (0, 5, 7):
         print("not tested: the MP coordinator, because engines of this release do not ask it for their chunk size")
         names = [name for name in names if name not in MP_SERVERS]
@@ -183,6 +189,8 @@ def main():
             return GapsFixture(Coordinators(binary, ports, home, flags=[]), package, ports, kills=10 if args.only else 3)
         if name == "lmcache":
             return Stand(LMCacheController(package, Endpoint.take(ports), home), package, ports)
+        if name == "plugin":
+            return PluginFixture(Kvctrld(binary, profile, Endpoint.take(ports), home), package, ports)
         kind = RepairStand if name == "repair" else Stand
         return kind(Kvctrld(binary, profile, Endpoint.take(ports), home), package, ports, 3 if name == "gone" else 2)
 
@@ -227,7 +235,7 @@ def arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=list(STEPS), help="run one of the parts: one replica, LMCache's controller, one "
                         "replica and an engine that is gone, one replica with losses, transfers from disk and of compressed chunks, "
-                        "MP servers with three coordinators, the same with "
+                        "the engine plugin, MP servers with three coordinators, the same with "
                         "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
                         "the hit rate, relays with a backlog, a storage limit on one of four stores, two zones with a store each, "
                         "thirty drains, purges under traffic and after an overflow, restarts of P2P servers over one of two transports, "

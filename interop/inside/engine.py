@@ -140,4 +140,5 @@ if source:
     zmq.Socket.connect = lambda self, address: connect(
         self, address.replace(f"tcp://{controller}:", f"tcp://{source}:0;{controller}:"))
 
-runpy.run_module(os.environ["INTEROP_STANDALONE"], run_name="__main__")
+if __name__ == "__main__":
+    runpy.run_module(os.environ["INTEROP_STANDALONE"], run_name="__main__")

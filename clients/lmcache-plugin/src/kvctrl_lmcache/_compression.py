@@ -1,0 +1,96 @@
+"""The compress and decompress commands. Each replacement of a chunk reports an eviction and an admission."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from . import _cache, _requests
+from ._cache import CPU, DISK
+
+
+@dataclass
+class _Chunk:
+    start: int
+    end: int
+    key: Any
+    entry: Any
+
+
+def compress(create_serde: Any, original: Any, engine: Any, tokens: Any, method: str, location: str, event_id: str) -> Any:
+    if not _applies(engine, method, location):
+        return original(engine, tokens, method, location, event_id)
+    cpu = engine.storage_manager.local_cpu_backend
+    serializer, _ = create_serde(method, engine.metadata, engine.config)
+    with _cached_prefix(engine, tokens) as chunks:
+        # Everything is compressed before anything is replaced, so an error leaves the cache unchanged.
+        compressed = {chunk.key: chunk.entry if _cache.is_compressed(chunk.entry) else serializer.serialize(chunk.entry) for chunk in chunks}
+        for key, entry in compressed.items():
+            if cpu.hot_cache.get(key) is entry:
+                # kvctrl expects two evictions for each compression, so report the end of the previous one.
+                cpu.submit_put_task(key, entry)
+        _requests.remove_from_memory(engine, list(compressed))
+        cpu.batched_submit_put_task(list(compressed), list(compressed.values()))
+        return chunks[-1].end if chunks else 0
+
+
+def decompress(create_serde: Any, original: Any, engine: Any, tokens: Any, method: str, location: str, event_id: str) -> Any:
+    if not _applies(engine, method, location):
+        return original(engine, tokens, method, location, event_id)
+    cpu = engine.storage_manager.local_cpu_backend
+    _, deserializer = create_serde(method, engine.metadata, engine.config)
+    pages = []  # held to the end, so that a long prompt does not evict its own beginning
+    with _cached_prefix(engine, tokens) as chunks, torch.inference_mode():
+        try:
+            for chunk in chunks:
+                if not _cache.is_compressed(chunk.entry):
+                    continue
+                with _cache.waiting_at_most(_cache.COMMAND_WAIT_SECONDS):
+                    page = cpu.allocate(engine.metadata.get_shapes(chunk.end - chunk.start), engine.metadata.get_dtypes(), engine.fmt)
+                if page is None:
+                    if pages:
+                        return chunk.start
+                    raise RuntimeError("no room in the CPU cache to decompress a chunk")
+                pages.append(page)
+                page.tensor.copy_(deserializer.deserialize(chunk.entry).tensor)
+                cpu.submit_put_task(chunk.key, page)
+            return chunks[-1].end if chunks else 0
+        finally:
+            _cache.release(pages)
+
+
+def _applies(engine: Any, method: str, location: str) -> bool:
+    """Reports whether the plugin handles a command, instead of leaving it to LMCache."""
+    if location not in engine.storage_manager.storage_backends or method != "cachegen" or not engine.is_healthy():
+        return False
+    if location == DISK:  # LMCache would delete the chunks, and then fail to write their compressed form.
+        raise RuntimeError(f"{DISK} cannot hold compressed chunks")
+    return location == CPU
+
+
+@contextmanager
+def _cached_prefix(engine: Any, tokens: Any) -> Iterator[list[_Chunk]]:
+    """Yields a prompt's chunks up to the first missing one, compressed or not, and protects them from eviction."""
+    cpu = engine.storage_manager.local_cpu_backend
+    prompt = list(engine.token_database.process_tokens(tokens))
+    chunks = []
+    with cpu.cpu_lock:
+        for start, end, key in prompt:
+            if (entry := cpu.hot_cache.get(key)) is None:
+                break
+            if _cache.is_compressed(entry):
+                entry.pin()  # It has no reference count.
+            else:
+                entry.ref_count_up()
+            chunks.append(_Chunk(start, end, key, entry))
+    try:
+        yield chunks
+    finally:
+        with cpu.cpu_lock:
+            for chunk in chunks:
+                if not _cache.is_compressed(chunk.entry):
+                    chunk.entry.ref_count_down()
+                elif chunk.entry.is_pinned:
+                    chunk.entry.unpin()

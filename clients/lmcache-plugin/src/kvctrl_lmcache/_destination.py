@@ -1,0 +1,93 @@
+"""The requests of other engines: the destination's side of a move, and P2P reads."""
+
+import asyncio
+import itertools
+import time
+from typing import Any
+
+import msgspec
+from lmcache.utils import CacheEngineKey
+
+from . import _cache
+
+
+async def receive(protocol: Any, _original: Any, p2p: Any, request: Any) -> Any:
+    """Stores all chunks of a move, or none.
+
+    An unmodified source deletes its chunks after any regular response, whatever the count in it. A failure is therefore
+    reported in place of the message's type: such a source cannot decode that, keeps its chunks, and quotes the text.
+    """
+    try:
+        return protocol.BatchedLookupAndPutRetMsg(num_read_chunks=await _store(p2p, request))
+    except Exception as error:
+        return {"type": f"the destination stored nothing: {error}"}
+
+
+async def _store(p2p: Any, request: Any) -> int:
+    cpu = p2p.local_cpu_backend
+    if not cpu.use_hot:
+        raise RuntimeError("its CPU cache is disabled")
+    if not p2p.transfer_channel.remote_xfer_handler_exists(request.sender_id):
+        raise RuntimeError("it has restarted since the source connected; copy a prompt in the other direction first")
+    if max(request.offsets) > p2p.chunk_size:  # An unmodified source gives the length of a compressed chunk in bytes.
+        raise RuntimeError("the chunks are compressed, or larger than its own")
+    keys = [CacheEngineKey.from_string(key) for key in request.keys]
+    present = [_cache.acquire(cpu, key) for key in keys]  # held, so that the new chunks do not evict them
+    missing = [i for i, page in enumerate(present) if page is None]
+    pages: list[Any] = []
+    try:
+        if missing:
+            pages = await _allocate(p2p, [request.offsets[i] for i in missing])
+            await _read(p2p, request.sender_id, [request.mem_indexes[i] for i in missing], pages)
+            cpu.batched_submit_put_task([keys[i] for i in missing], pages)
+        return len(missing)
+    finally:
+        _cache.release(present + pages)
+
+
+async def _allocate(p2p: Any, lengths: list[int]) -> list[Any]:
+    """Returns a page for each chunk. While it waits, it holds none of them, and lets the event loop finish disk writes."""
+    cpu = p2p.local_cpu_backend
+    deadline = time.monotonic() + _cache.COMMAND_WAIT_SECONDS
+    while True:
+        room = _count_room(cpu, len(lengths))  # Counting first spares the cache if the move cannot fit.
+        if room == len(lengths):
+            pages = _cache.prefix(cpu.allocate(p2p._get_unfull_chunk_shapes(n), p2p.dtypes, p2p.fmt, busy_loop=False) for n in lengths)
+            if (room := len(pages)) == len(lengths):
+                return pages
+            _cache.release(pages)
+        if time.monotonic() > deadline:
+            raise RuntimeError(f"no room in its CPU cache for {len(lengths)} chunks, only for {room}")
+        await asyncio.sleep(_cache.POLL_SECONDS)
+
+
+def _count_room(cpu: Any, limit: int) -> int:
+    """Counts the free and evictable pages, up to a limit."""
+    with cpu.cpu_lock:
+        free = min(len(cpu.memory_allocator.cpu_allocator.free_blocks), limit)
+        evictable = (entry for entry in cpu.hot_cache.values() if entry.can_evict and not _cache.is_compressed(entry))
+        return free + len(list(itertools.islice(evictable, limit - free)))
+
+
+async def _read(p2p: Any, peer: str, addresses: list[int], pages: list[Any]) -> None:
+    try:
+        await p2p.transfer_channel.async_batched_read(pages, {"sender_id": peer, "remote_indexes": addresses})
+    except Exception as error:
+        # NIXL rejects invalid parameters, such as another model's page size, before it starts the transfer.
+        if type(error).__name__ != "nixlInvalidParamError":
+            for page in pages:
+                page.ref_count_up()
+            _cache.leak(pages, f"a failed transfer from {peer} may still write to them")
+        raise RuntimeError(f"the transfer failed: {error}") from error
+
+
+async def serve_read(protocol: Any, original: Any, p2p: Any, request: Any) -> Any:
+    """Holds the pages that a peer reads. If a command removed one meanwhile, LMCache would free it twice."""
+    cpu = p2p.local_cpu_backend
+    pages = _cache.acquire_prefix(cpu, [CacheEngineKey.from_string(key) for key in request.keys])
+    if not pages and p2p.transfer_channel.remote_xfer_handler_exists(request.receiver_id):
+        return protocol.BatchedLookupAndGetRetMsg(num_hit_chunks=0)
+    try:
+        return await original(p2p, msgspec.structs.replace(request, keys=request.keys[:len(pages)]))
+    finally:
+        _cache.release(pages)

@@ -1,0 +1,122 @@
+"""The source's side of a move.
+
+The source sends the addresses of its pages, and the destination reads them and then responds. Between those two
+messages, the pages must not be reused.
+"""
+
+import asyncio
+import concurrent.futures
+import threading
+import time
+from typing import Any
+
+import msgspec
+import zmq
+
+from . import _cache, _requests
+from ._cache import CPU, DISK
+
+CONNECT_SECONDS = 15.0
+LATE_RESPONSE_SECONDS = 600.0
+
+
+def move(protocol: Any, original: Any, engine: Any, tokens: Any, old_position: str, new_position: Any, event_id: str, do_copy: bool = True) -> Any:
+    backends = engine.storage_manager.storage_backends
+    if old_position not in (CPU, DISK):
+        return original(engine, tokens, old_position, new_position, event_id, do_copy)
+    if old_position not in backends or not engine.is_healthy():
+        return 0
+    p2p, peer = backends["P2PBackend"], new_position[0]
+    chunks = list(engine.token_database.process_tokens(tokens))
+    keys = [key for _, _, key in chunks]
+    pages = _cache.acquire_prefix(backends[CPU], keys) if old_position == CPU else _load_prefix(backends[DISK], keys)
+    if not pages:
+        return 0
+    keys = keys[:len(pages)]
+    try:
+        if peer == p2p.peer_init_url:
+            backends[CPU].batched_submit_put_task(keys, pages)
+            do_copy = do_copy or old_position == CPU or not backends[CPU].use_hot  # Never delete the only copy.
+        else:
+            _transfer(protocol, p2p, peer, keys, pages)
+    finally:
+        _cache.release(pages)
+    if not do_copy:
+        remove = _requests.remove_from_memory if old_position == CPU else _requests.remove_from_disk
+        remove(engine, keys)
+    _, end, _ = chunks[len(keys) - 1]
+    return end
+
+
+def _load_prefix(disk: Any, keys: list[Any]) -> list[Any]:
+    """Loads as much of a prompt as fits in memory, without adding it to the CPU cache."""
+    keys = _cache.prefix(key if disk.pin(key) else None for key in keys)
+    try:
+        with _cache.waiting_at_most(_cache.COMMAND_WAIT_SECONDS):
+            loaded = disk.batched_get_blocking(keys)
+    finally:
+        for key in keys:
+            disk.unpin(key)
+    pages = _cache.prefix(loaded)
+    _cache.release(loaded[len(pages):])
+    if keys and not pages:
+        raise RuntimeError("no room in the source's CPU cache to load a chunk, or its file is unreadable")
+    return pages
+
+
+def _transfer(protocol: Any, p2p: Any, peer: str, keys: list[Any], pages: list[Any]) -> None:
+    """Has the destination read the pages, and raises an error unless it reports success."""
+    request = protocol.BatchedLookupAndPutMsg(
+        sender_id=p2p.peer_init_url,
+        keys=[key.to_string() for key in keys],
+        offsets=[page.get_num_tokens() for page in pages],
+        mem_indexes=p2p.transfer_channel.get_local_mem_indices(pages))
+    socket = _connect(protocol, p2p, peer)
+    socket.send(msgspec.msgpack.encode(request))
+    if not socket.poll(p2p.socket_recv_timeout_ms):
+        for page in pages:
+            page.ref_count_up()
+        threading.Thread(target=_release_after_response, args=(socket, peer, pages), name="kvctrl-late-response", daemon=True).start()
+        raise TimeoutError(f"the destination {peer} did not finish the transfer; the source keeps the prompt, and "
+                           f"cannot reuse the memory of {len(pages)} chunks until the destination responds")
+    with socket:
+        outcome = msgspec.msgpack.decode(socket.recv())["type"]
+    if outcome != protocol.BatchedLookupAndPutRetMsg.__name__:
+        raise RuntimeError(outcome)  # See _destination.receive.
+
+
+def _release_after_response(socket: Any, peer: str, pages: list[Any]) -> None:
+    with socket:
+        if socket.poll(int(LATE_RESPONSE_SECONDS * 1000)):
+            _cache.release(pages)
+        else:
+            _cache.leak(pages, f"{peer} never finished reading them")
+
+
+def _connect(protocol: Any, p2p: Any, peer: str) -> Any:
+    """Returns a new socket on which the destination has just responded to an empty read.
+
+    This probe keeps pages from being offered to a destination that is hung, or that has restarted and needs a new
+    handshake. It is repeated because an idle LMCache reopens its socket regularly, and drops what arrives meanwhile.
+    """
+    probe = protocol.BatchedLookupAndGetMsg(lookup_id="kvctrl-probe", receiver_id=p2p.peer_init_url, keys=[], mem_indexes=[])
+    unknown_sender = protocol.P2PErrorMsg(error_code=protocol.P2PErrorCode.REMOTE_XFER_HANDLER_NOT_INITIALIZED)
+    deadline, wait, has_restarted = time.monotonic() + CONNECT_SECONDS, 0.5, False
+    while (remaining := deadline - time.monotonic()) > 0:
+        handshake = asyncio.run_coroutine_threadsafe(p2p._ensure_peer_connection(peer, has_restarted), p2p.loop)
+        try:
+            handshake.result(remaining)
+        except concurrent.futures.TimeoutError:
+            handshake.cancel()
+            break
+        socket = zmq.Context.instance().socket(zmq.REQ)
+        socket.linger = 0
+        socket.connect(f"tcp://{p2p.target_peer_info_mapping[peer].peer_lookup_url}")
+        socket.send(msgspec.msgpack.encode(probe))
+        has_responded = bool(socket.poll(int(min(wait, remaining) * 1000)))
+        has_restarted = has_responded and msgspec.msgpack.decode(socket.recv(), type=protocol.P2PMsg) == unknown_sender
+        if has_responded and not has_restarted:
+            return socket
+        socket.close()
+        wait *= 2
+    raise TimeoutError(f"the destination {peer} does not respond; nothing was transferred")

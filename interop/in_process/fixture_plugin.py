@@ -1,0 +1,115 @@
+"""Two engines with the engine plugin, of which the second has a disk, and an unmodified one."""
+
+import os
+import uuid
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+
+from engine import CHUNK, CHUNK_GB, Engine
+from processes import wait_until
+from stand import CPU, Stand
+
+PLUGIN_RELEASES = ("0.5.6", "0.5.7.post1")
+CACHE_CHUNKS = 16
+
+Prompt = tuple[int, int]  # the tokens [start, end)
+
+
+class PluginEngine(Engine):
+    """An engine with the routes of inside/plugin_engine.py."""
+
+    def admit(self, prompt: Prompt) -> Callable[[], dict[str, int]]:
+        """Starts a request, and returns the function that finishes it and counts its exact, lossy and wrong chunks."""
+        query = f"id={uuid.uuid4()}&start={prompt[0]}"
+        hit = self._post(f"/interop/admit?{query}&end={prompt[1]}")
+        return lambda: dict(Counter(self._post(f"/interop/load?{query}&end={prompt[0] + hit}")))
+
+    def request(self, prompt: Prompt) -> dict[str, int]:
+        return self.admit(prompt)()
+
+    def room(self) -> Any:
+        """Returns the number of usable pages, or the details if the disk has lost space."""
+        room = self._post("/interop/room")
+        return room if room["lost disk bytes"] else room["pages"]
+
+    @contextmanager
+    def pausing(self, action: Callable[[], Any]) -> Iterator[Future[Any]]:
+        """Starts an action, and pauses the transfer that it causes in this engine until the block ends."""
+        before = self._count("A transfer is paused")
+        self._post("/interop/pause?on=true")
+        with ThreadPoolExecutor() as pool:
+            result = pool.submit(action)
+            try:
+                wait_until(f"{self.instance} begins a transfer", lambda: self._count("A transfer is paused") > before or result.done())
+                if result.done():
+                    raise RuntimeError(f"{self.instance} began no transfer: {result.result()}")
+                yield result
+            finally:
+                if self.process.running():
+                    self._post("/interop/pause?on=false")
+
+
+class PluginFixture(Stand):
+    def __init__(self, controller: Any, release: Any, ports: Any) -> None:
+        super().__init__(controller, release, ports, engines=3)
+        self.first, self.second, self.unmodified = self.engines
+        self.first.p2p_seconds = 6  # Two steps wait for this timeout.
+        self.second.disk_gb = 0.1
+        self.unmodified.cpu_gb *= 4
+        self.unmodified.env["INTEROP_PLUGIN"] = "off"
+        self._next_token = 0
+
+    def make_engine(self, instance: str) -> PluginEngine:
+        engine = PluginEngine(instance, self.release, self.controller.endpoint, self._ports, self.controller.run_dir)
+        engine.script, engine.cpu_gb, engine.p2p_seconds = "plugin_engine.py", CACHE_CHUNKS * CHUNK_GB, 30
+        engine.env["INTEROP_PLUGIN"] = os.environ.get("INTEROP_PLUGIN", "on")
+        return engine
+
+    def start(self) -> None:
+        self.controller.start()
+        for engine in self.engines:
+            engine.start()
+        self.wait_settled()
+
+    def new_prompt(self, engine: PluginEngine, chunks: int) -> Prompt:
+        """Stores a new prompt, and waits until the controller and the engine's disk have it."""
+        prompt = self._take_tokens(chunks)
+        engine.store(*prompt)
+        wait_until("the prompt is indexed", lambda: self.lookup(*prompt).get(engine.instance, [CPU, 0])[1] == chunks * CHUNK, 30)
+        wait_until("the prompt is on disk", lambda: isinstance(engine.room(), int), 30)
+        return prompt
+
+    def refill(self, engine: PluginEngine) -> int:
+        """Overwrites every page that the engine can reuse, and returns their number."""
+        prompt = self._take_tokens(CACHE_CHUNKS + 1)
+        engine.store(*prompt)
+        return engine.verify(*prompt)
+
+    def send(self, source: PluginEngine, destination: PluginEngine, prompt: Prompt, copy: bool = False, location: str = CPU) -> Any:
+        """Moves or copies a prompt, and returns the number of chunks or the error."""
+        return _chunks(self.post("/move", 60, old_position=[source.instance, location], new_position=[destination.instance, CPU],
+                                 tokens=list(range(*prompt)), should_copy=copy))
+
+    def command(self, path: str, engine: PluginEngine, prompt: Prompt, location: str = CPU) -> Any:
+        """Pins, compresses or decompresses a prompt, and returns the number of chunks or the error."""
+        method = {} if path == "/pin" else {"method": "cachegen"}
+        return _chunks(self.post(path, 60, instance_id=engine.instance, location=location, tokens=list(range(*prompt)), **method))
+
+    def clear(self, engine: PluginEngine) -> None:
+        self.post("/clear", instance_id=engine.instance, location=CPU)
+
+    def with_room(self, **results: Any) -> Callable[[], dict[str, Any]]:
+        """Returns a step's results together with the current room of both engines that have the plugin."""
+        return lambda: {**results, "room": [self.first.room(), self.second.room()]}
+
+    def _take_tokens(self, chunks: int) -> Prompt:
+        start, self._next_token = self._next_token, self._next_token + chunks * CHUNK
+        return start, self._next_token
+
+
+def _chunks(response: Any) -> Any:
+    tokens = response.get("num_tokens") if isinstance(response, dict) else response
+    return response if tokens is None else tokens // CHUNK

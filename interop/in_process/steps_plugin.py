@@ -1,0 +1,181 @@
+"""The engine plugin. The steps check the contents of what requests load, and that no page is lost or freed twice."""
+
+import os
+from collections import Counter
+from typing import Any
+
+from engine import CHUNK
+from in_process.fixture_plugin import CACHE_CHUNKS, PluginFixture
+from processes import wait_until
+from script import Script
+from stand import CPU
+from steps import DISK
+
+STEPS = Script()
+step = STEPS.step
+
+
+def whole_caches(**results: Any) -> dict[str, Any]:
+    return {**results, "room": [CACHE_CHUNKS, CACHE_CHUNKS]}
+
+
+def exact(chunks: int) -> dict[str, int]:
+    return {"exact": chunks}
+
+
+def fails_with(text: str, response: Any) -> Any:
+    """Returns True for an error that contains the text, and otherwise the response."""
+    return (isinstance(response, dict) and text in str(response.get("detail"))) or response
+
+
+@step("start", "inst0 and inst1 start with the plugin, and inst2 without", whole_caches())
+def _(f: PluginFixture) -> Any:
+    f.start()
+    f.new_prompt(f.first, 1)
+    f.first.load_compression()
+    return f.with_room()
+
+
+@step("compress", "compress a prompt that a request waits for; decompress, move and evict it",
+      whole_caches(compressed=2, new={}, waiting=exact(2), decompressed=2, hit={"lossy": 2}, copied={"lossy": 2}, evicted={}))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.first, 2)
+    finish = f.first.admit(prompt)
+    results = {"compressed": f.command("/compress", f.first, prompt), "new": f.first.request(prompt), "waiting": finish()}
+    results.update(decompressed=f.command("/decompress", f.first, prompt), hit=f.first.request(prompt))
+    f.send(f.first, f.second, prompt, copy=True)
+    f.refill(f.first)
+    return f.with_room(**results, copied=f.second.request(prompt), evicted=f.first.request(prompt))
+
+
+@step("compress-overlap", "compress a pinned prefix and then its prompt; store the prefix again; decompress and move",
+      whole_caches(compressed=[1, 2], stored=exact(1), decompressed=2, moved=2, loaded={"exact": 1, "lossy": 1}))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.first, 2)
+    prefix = (prompt[0], prompt[0] + CHUNK)
+    f.command("/pin", f.first, prefix)
+    compressed = [f.command("/compress", f.first, tokens) for tokens in (prefix, prompt)]
+    f.first.store(*prefix)
+    return f.with_room(compressed=compressed, stored=f.first.request(prompt), decompressed=f.command("/decompress", f.first, prompt),
+                       moved=f.send(f.first, f.second, prompt), loaded=f.second.request(prompt))
+
+
+@step("compress-full", "decompress while requests hold all memory; evict the compressed chunk", whole_caches(refused=True, chunks=CACHE_CHUNKS))
+def _(f: PluginFixture) -> Any:
+    f.clear(f.first)
+    prompt = f.new_prompt(f.first, 1)
+    f.command("/compress", f.first, prompt)
+    finish = f.first.admit(f.new_prompt(f.first, CACHE_CHUNKS))
+    response = f.command("/decompress", f.first, prompt)
+    finish()
+    f.refill(f.first)
+    return f.with_room(refused=fails_with("no room", response), chunks=len(f.first.keys()))
+
+
+@step("compress-disk", "compress a prompt on disk", whole_caches(refused=True, kept=exact(2)))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.second, 2)
+    response = f.command("/compress", f.second, prompt, DISK)
+    f.clear(f.second)
+    return f.with_room(refused=fails_with("compressed", response), kept=f.second.request(prompt))
+
+
+@step("many", "move and copy twelve times the cache, from memory and disk",
+      whole_caches(arrived=exact(12 * CACHE_CHUNKS), left=exact(4 * CACHE_CHUNKS), stored=[CACHE_CHUNKS, CACHE_CHUNKS]))
+def _(f: PluginFixture) -> Any:
+    arrived: Counter[str] = Counter()
+    left: Counter[str] = Counter()
+    for source, destination, location, copy in 8 * [(f.first, f.second, CPU, False), (f.second, f.first, DISK, False), (f.second, f.first, CPU, True)]:
+        prompt = f.new_prompt(source, CACHE_CHUNKS // 2)
+        if location == DISK:
+            f.clear(source)
+        if (response := f.send(source, destination, prompt, copy, location)) != CACHE_CHUNKS // 2:
+            return response
+        arrived.update(destination.request(prompt))
+        left.update(source.request(prompt))
+    return f.with_room(arrived=dict(arrived), left=dict(left), stored=[f.refill(f.first), f.refill(f.second)])
+
+
+@step("waiting", "move a prompt that two requests wait for, and reuse the source's memory", whole_caches(moved=4, new={}, waiting=2 * [exact(4)]))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.first, 4)
+    requests = [f.first.admit(prompt), f.first.admit(prompt)]
+    moved, new, waiting = f.send(f.first, f.second, prompt), f.first.request(prompt), []
+    for finish in requests:
+        f.refill(f.first)
+        waiting.append(finish())
+    return f.with_room(moved=moved, new=new, waiting=waiting)
+
+
+@step("waiting-disk", "move a prompt from disk while a request waits for half of it", whole_caches(moved=4, waiting=exact(2), left=exact(2)))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.second, 4)
+    f.clear(f.second)
+    finish = f.second.admit((prompt[0], prompt[0] + 2 * CHUNK))
+    return f.with_room(moved=f.send(f.second, f.first, prompt, location=DISK), waiting=finish(), left=f.second.request(prompt))
+
+
+@step("peer", "move a prompt while a peer reads it", whole_caches(moved=4, read={"promised_chunks": 4, "fetched_chunks": 4}, left={}))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.first, 4)
+    with f.first.pausing(lambda: f.unmodified.p2p_lookup(*prompt)) as read:
+        moved = f.send(f.first, f.second, prompt)
+        f.refill(f.first)
+    return f.with_room(moved=moved, read=read.result(), left=f.first.request(prompt))
+
+
+@step("full-destination", "move 8 chunks to an engine with room for 4", whole_caches(refused=True, source=exact(8), destination=exact(4)))
+def _(f: PluginFixture) -> Any:
+    finish = f.first.admit(f.new_prompt(f.first, CACHE_CHUNKS - 4))
+    other, prompt = f.new_prompt(f.first, 4), f.new_prompt(f.second, 8)
+    response = f.send(f.second, f.first, prompt)
+    finish()
+    return f.with_room(refused=fails_with("no room", response), source=exact(f.second.verify(*prompt)), destination=f.first.request(other))
+
+
+@step("full-source", "move 8 chunks from the disk of an engine with room for 4", whole_caches(moved=4, arrived=exact(4), deleted=4))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.second, 8)
+    finish = f.second.admit(f.new_prompt(f.second, CACHE_CHUNKS - 4))
+    files = len(os.listdir(f.second.disk_path))
+    moved = f.send(f.second, f.first, prompt, location=DISK)
+    finish()
+    return f.with_room(moved=moved, arrived=f.first.request(prompt), deleted=files - len(os.listdir(f.second.disk_path)))
+
+
+@step("one-side", "move to and from the unmodified engine, and then more than fits",
+      whole_caches(moved=[4, 4], arrived=2 * [exact(4)], left=[{}, {}], refused=True, kept=exact(CACHE_CHUNKS + 1)))
+def _(f: PluginFixture) -> Any:
+    moved, arrived, left = [], [], []
+    for source, destination in (f.first, f.unmodified), (f.unmodified, f.second):
+        prompt = f.new_prompt(source, 4)
+        moved.append(f.send(source, destination, prompt))
+        arrived.append(destination.request(prompt))
+        left.append(source.request(prompt))
+    prompt = f.new_prompt(f.unmodified, CACHE_CHUNKS + 1)
+    response = f.send(f.unmodified, f.second, prompt)
+    return f.with_room(moved=moved, arrived=arrived, left=left, refused=fails_with("no room", response), kept=f.unmodified.request(prompt))
+
+
+@step("late", "the destination reads after the move has timed out and the source has stored other prompts",
+      whole_caches(failed=True, arrived=exact(4)))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.first, 4)
+    with f.second.pausing(lambda: f.send(f.first, f.second, prompt)) as move:
+        f.refill(f.first)
+        response = move.result()
+        f.refill(f.first)
+    wait_until("the chunks arrive", lambda: set(f.second.hashes(*prompt)) <= set(f.second.keys()))
+    return f.with_room(failed=fails_with("did not finish", response), arrived=f.second.request(prompt))
+
+
+@step("killed", "the destination is killed during a transfer, and the move is repeated after its restart",
+      {"failed": True, "stored": CACHE_CHUNKS - 4, "kept": exact(4), "moved": 4, "arrived": exact(4), "room": [CACHE_CHUNKS - 4, CACHE_CHUNKS]})
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.first, 4)
+    with f.second.pausing(lambda: f.send(f.first, f.second, prompt)) as move:
+        f.second.kill()
+    f.second.start(same_ports=True)
+    f.second.wait_settled()
+    return f.with_room(failed=fails_with("did not finish", move.result()), stored=f.refill(f.first), kept=f.first.request(prompt),
+                       moved=f.send(f.first, f.second, prompt), arrived=f.second.request(prompt))

@@ -1,0 +1,91 @@
+"""Starts the engine of engine.py with the engine plugin, and with routes that act like vLLM's requests or pause transfers.
+
+INTEROP_PLUGIN is "on", "off" or "mutant". The mutant releases a move's pages when it times out, which is too early.
+"""
+
+import asyncio
+import importlib
+import os
+import runpy
+import sys
+import threading
+from pathlib import Path
+from typing import Any
+
+import torch
+from starlette.requests import Request
+
+if os.environ["INTEROP_PLUGIN"] != "off":
+    sys.path.append(str(Path(__file__).parents[2] / "clients/lmcache-plugin/src"))
+    assert importlib.import_module("kvctrl_lmcache").install()
+if os.environ["INTEROP_PLUGIN"] == "mutant":
+    from kvctrl_lmcache import _cache, _source
+    _source._release_after_response = lambda socket, peer, pages: _cache.release(pages)
+
+from engine import cache_api, expected_content  # noqa: E402 (vLLM also loads its plugins before LMCache)
+
+# The values are between 0 and 1. Compression changes each by less than this, and another chunk differs by almost 1.
+LOSSY_TOLERANCE = 0.1
+
+paused = threading.Event()
+
+
+@cache_api.router.post("/interop/admit")
+def admit(request: Request, start: int, end: int, id: str) -> int:
+    return request.app.state.lmcache_adapter.lmcache_engine.lookup(list(range(start, end)), lookup_id=id, pin=True)
+
+
+@cache_api.router.post("/interop/load")
+def load(request: Request, start: int, end: int, id: str) -> list[str]:
+    engine = request.app.state.lmcache_adapter.lmcache_engine
+    tokens = list(range(start, end))
+    keys = {offset: key for offset, _, key in engine.token_database.process_tokens(tokens)}
+    verdicts = []
+
+    def check(chunks: list[Any], offsets: list[int], *_: Any, **__: Any) -> None:
+        for chunk, offset in zip(chunks, offsets):
+            if chunk.tensor is None:
+                verdicts.append("unloadable")  # This stops vLLM.
+                continue
+            error = torch.max(torch.abs(chunk.tensor - expected_content(keys[offset], chunk)))
+            verdicts.append("exact" if error == 0 else "lossy" if error < LOSSY_TOLERANCE else "wrong")
+
+    engine.gpu_connector.batched_to_gpu = check
+    if tokens:
+        engine.retrieve(tokens, req_id=id)
+    engine.lookup_unpin(id)
+    return verdicts
+
+
+@cache_api.router.post("/interop/room")
+def room(request: Request) -> dict[str, int]:
+    """Counts the pages that are free or evictable, and the bytes that the disk counts as used but no chunk takes."""
+    storage = request.app.state.lmcache_adapter.lmcache_engine.storage_manager
+    cpu, disk = storage.local_cpu_backend, storage.storage_backends.get("LocalDiskBackend")
+    with cpu.cpu_lock:
+        evictable = sum(chunk.can_evict and chunk.parent() is not None for chunk in cpu.hot_cache.values())
+        pages = len(cpu.memory_allocator.cpu_allocator.free_blocks) + evictable
+    lost = disk.current_cache_size - sum(chunk.size for chunk in list(disk.dict.values())) if disk else 0
+    return {"pages": pages, "lost disk bytes": int(lost)}
+
+
+@cache_api.router.post("/interop/pause")
+def pause(on: bool) -> None:
+    paused.set() if on else paused.clear()
+
+
+def pausable(transfer: Any) -> Any:
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        if paused.is_set():
+            print("A transfer is paused")
+        while paused.is_set():
+            await asyncio.sleep(0.01)
+        return await transfer(*args, **kwargs)
+    return call
+
+
+channel = importlib.import_module(os.environ["INTEROP_MODULES"] + ".transfer_channel.nixl_channel").NixlChannel
+channel.async_batched_read = pausable(channel.async_batched_read)
+channel.async_batched_write = pausable(channel.async_batched_write)
+
+runpy.run_module(os.environ["INTEROP_STANDALONE"], run_name="__main__")
