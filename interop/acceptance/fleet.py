@@ -48,7 +48,7 @@ class Fleet:
         self.expect(signal, lambda: self.watch.has_seen(signal), seconds)
 
     def install_replicas(self) -> None:
-        """Follows the first two steps of the tutorial."""
+        """Follows the first two steps of the installation."""
         for number in self.replicas:
             self.machines.boot(number)
         self.machines.follow(commands.INSTALL_CLI)
@@ -57,7 +57,7 @@ class Fleet:
         self.machines.follow(commands.CHECK_REPLICAS)
 
     def add_nodes(self, *names: str) -> None:
-        """Sets up GPU nodes as the tutorial does, starts their servers, and sends them traffic."""
+        """Sets up GPU nodes as docs/install.md does, starts their servers, and sends them traffic."""
         for name in names:
             node = self.nodes[name] = Node(name, commands.NODES[name], self.machines, self._release, self._logs)
             if name == SMALL_NODE:

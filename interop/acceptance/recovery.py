@@ -24,7 +24,7 @@ def install_previous_release(fleet: Fleet) -> None:
     _use_package(fleet, "/previous.deb")
     fleet.install_replicas()
     fleet.type(commands.SET_SMALL_LIMIT)
-    fleet.type(commands.shell_functions("mp-1", "mp-2"))
+    fleet.type(commands.UPGRADE_FUNCTIONS)
     fleet.type(f"kvctrld quota {TENANT_WITH_QUOTA} 100GiB")
     fleet.watch.start()
     fleet.add_nodes("mp-1", "mp-2")
@@ -70,6 +70,7 @@ def finish_upgrade(fleet: Fleet) -> None:
 
 def rotate_api_key(fleet: Fleet) -> None:
     old = _key(fleet, "api")
+    fleet.type(commands.ROTATION_FUNCTIONS)
     fleet.type(commands.ADD_API_KEY)
     recovery_checks.check_secrets(fleet)
     fleet.type(commands.RESTART_TWO_SERVERS)
@@ -167,7 +168,8 @@ def restore_into_empty_cluster(fleet: Fleet) -> None:
     for command in ("systemctl stop kvctrld; rm -r /var/lib/kvctrl/*", "systemctl start kvctrld"):
         for number in fleet.replicas:
             fleet.machines[number].run(command)
-    fleet.type("on_replicas true")
+    addresses = " ".join(f"10.0.0.{number}" for number in fleet.replicas)
+    fleet.type(f"replicas='{addresses}'; on_replicas true")  # waits until they are ready
     fleet.type(commands.REPLACE_STATE)
 
 

@@ -1,10 +1,11 @@
+import glob
 import os
 import re
 import shlex
 import unittest
 
 from acceptance import commands, judge
-from acceptance.pages import ROOT, Block, PageError, block
+from acceptance.pages import ROOT, Block, PageError, block, blocks
 from acceptance.shell import CommandFailed, Shell
 from processes import GaveUp
 
@@ -20,6 +21,16 @@ class PagesTest(unittest.TestCase):
         shown = block("mp-servers.md", "Starting the MP server", "lmcache server").adapted({"$(hostname)": "%H", "$NODE_IP": "${NODE_IP}"})
         self.assertEqual(shlex.split(shown), shlex.split(command))
         self.assertIn("--l1-size-gb 60 ", command)
+
+    def test_no_page_calls_a_shell_function_of_another_page(self):
+        pages = glob.glob("**/*.md", root_dir=os.path.join(ROOT, "docs"), recursive=True)
+        scripts = {page: "".join(b.commands for b in blocks(page)) for page in pages}
+        defined = {page: set(re.findall(r"^(\w+)\(\) \{", script, re.M)) for page, script in scripts.items()}
+        functions = set().union(*defined.values())
+        self.assertIn("copy_files", functions)
+        for page, script in scripts.items():
+            called = set(re.findall(r"(?:^|&&|;|\bdo) *(\w+)\s", script, re.M))
+            self.assertEqual((called & functions) - defined[page], set(), page)
 
     def test_an_adaptation_that_no_longer_applies_is_an_error(self):
         with self.assertRaises(PageError):

@@ -26,7 +26,7 @@ const (
 
 	seeLookups = "[Lookups](lookups.md)"
 	seePins    = "[Pins](pins.md)"
-	seeMoves   = "[Moves, prefetches and deletes](moves.md)"
+	seeMoves   = "[Moves, prefetches and deletes](../prompts.md#moving-prefetching-and-deleting)"
 	seeDrains  = "[Drains and warm-ups](drains.md)"
 	seePurges  = "[Purges](purges.md)"
 	seeStorage = "[Storage](../storage.md)"
