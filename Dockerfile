@@ -2,7 +2,7 @@
 # (docker build --target front .). BuildKit and the classic builder both work.
 #
 # Behind a proxy: --build-arg HTTP_PROXY=… --build-arg HTTPS_PROXY=… --build-arg GOPROXY=….
-# If no image registry can be reached, deploy/stand-in-images.sh builds the two base images.
+# If no image registry can be reached, scripts/stand-in-images.sh builds the two base images.
 
 FROM golang:1.26-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libzmq3-dev pkg-config && rm -rf /var/lib/apt/lists/*

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes sure that deploy/machines.sh can start Debian machines: as root, with debootstrap, ip and
+# Makes sure that scripts/machines.sh can start Debian machines: as root, with debootstrap, ip and
 # ssh-keygen, which are installed on Debian and Ubuntu, and where namespaces are allowed. Exit
 # code 3: it cannot, and says why.
 set -eu

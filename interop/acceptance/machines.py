@@ -1,4 +1,4 @@
-"""The clean Debian machines of deploy/machines.sh, and the workstation from which a reader manages them."""
+"""The clean Debian machines of scripts/machines.sh, and the workstation from which a reader manages them."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Machines:
     def prepare(self) -> None:
         """Builds the package, and the system that all machines start with."""
         self._host.run(f"""cd {shlex.quote(ROOT)}
-            . deploy/machines.sh
+            . scripts/machines.sh
             make release >"$dir/release" 2>&1 & release=$!
             debian
             wait $release || {{ tail "$dir/release"; fail "make release failed"; }}

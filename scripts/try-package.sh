@@ -3,14 +3,14 @@
 # machines that run systemd: one on which the package is installed, upgraded, removed and purged,
 # three that become one cluster without kvctrld init, a GPU node, and one that takes the archive.
 #
-#   deploy/try-package.sh
-#   BASE=/var/tmp/bookworm deploy/try-package.sh    keeps debootstrap's system there for next time
+#   scripts/try-package.sh
+#   BASE=/var/tmp/bookworm scripts/try-package.sh    keeps debootstrap's system there for next time
 #
 # machines.sh says what it needs.
 set -eu
 cd "$(dirname "$0")/.."
 
-. deploy/machines.sh
+. scripts/machines.sh
 machines
 archive=${deb%_*}_linux_${deb##*_}
 tar -C "$base" -xzf "${archive%.deb}.tar.gz"
