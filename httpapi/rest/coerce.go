@@ -15,6 +15,11 @@ import (
 // Read converts the JSON value raw to the field's Kind and checks its constraints. Errors are added to faults.
 // parentLoc is the error location of the object that contains the field.
 func (f *Field) Read(raw []byte, parentLoc []any, faults *Faults) Value {
+	return f.read(raw, nil, parentLoc, faults)
+}
+
+// read is like Read. If ints is not nil, it holds the integers of raw, which are then not parsed again.
+func (f *Field) read(raw []byte, ints []int64, parentLoc []any, faults *Faults) Value {
 	v := Value{Present: true, Raw: raw}
 	faultsBefore := len(*faults)
 	switch f.Kind {
@@ -25,7 +30,9 @@ func (f *Field) Read(raw []byte, parentLoc []any, faults *Faults) Value {
 	case KindInt:
 		v.Ints, v.Large = faults.coerceInt(raw)
 	case KindInts:
-		v.Ints, v.Large = faults.coerceInts(raw)
+		if v.Ints = ints; ints == nil {
+			v.Ints, v.Large = faults.coerceInts(raw)
+		}
 	case KindPair:
 		v.Pair = faults.coercePair(raw, f)
 	case KindTexts:

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"encoding/json"
 	"fmt"
+	"iter"
 	"math/bits"
 	"strconv"
 	"unicode/utf16"
@@ -371,8 +372,42 @@ func eachField(object []byte, f func(rawName, value []byte)) {
 		s.pos++ // the colon
 		s.skipSpace()
 		start = s.pos
-		s.skipValue(0)
+		s.skimValue()
 		f(name, s.buf[start:s.pos])
+	}
+}
+
+// skimValue is like skipValue, but does not validate the elements of a flat array, such as a prompt.
+func (s *scanner) skimValue() {
+	if s.peek() == '[' {
+		elements, _, isClosed := bytes.Cut(s.buf[s.pos+1:], []byte("]"))
+		if isClosed && bytes.IndexByte(elements, '"') < 0 && bytes.IndexByte(elements, '[') < 0 {
+			s.pos += len(elements) + len("[]")
+			return
+		}
+	}
+	s.skipValue(0)
+}
+
+// RawFields yields the name and the JSON text of each field of an object, including repeated ones. It yields nothing
+// for other values, and stops at a syntax error, except within an array of numbers, which it does not read.
+func RawFields(object []byte) iter.Seq2[string, []byte] {
+	return func(yield func(string, []byte) bool) {
+		s := scanner{buf: bytes.TrimPrefix(object, []byte("\ufeff"))}
+		var more bool
+		for s.pos, more = Expect(s.buf, Blanks(s.buf, 0), "{"); more; more = s.nextElement('}') {
+			start := s.pos
+			if !s.skipName() {
+				return
+			}
+			name := bytes.TrimRight(s.buf[start:s.pos], jsonWhitespace+":")
+			start = s.pos
+			s.skimValue()
+			if s.err != nil || !yield(decodeString(name), s.buf[start:s.pos]) {
+				return
+			}
+			s.skipSpace()
+		}
 	}
 }
 

@@ -112,11 +112,43 @@ func (sc Schema) Parse(body []byte) (Values, error) {
 	if err := sc.CheckLengths(body); err != nil {
 		return nil, err
 	}
+	if found, ok := sc.scanPrompt(body); ok {
+		return sc.validate(found, bytes.Trim(body, jsonWhitespace))
+	}
+	return sc.parseDocument(body)
+}
+
+// scanPrompt does the work of Document and Find in one pass, in which it also parses the schema's first array of
+// integers. ok is false if the schema has none, or ScanObject does not accept the body.
+func (sc Schema) scanPrompt(body []byte) (found []Value, ok bool) {
+	prompt := slices.IndexFunc(sc, func(f Field) bool { return f.Kind == KindInts })
+	if prompt < 0 {
+		return nil, false
+	}
+	raw := make([][]byte, len(sc))
+	ints, ok := ScanObject(body, sc.Names(), prompt, raw, make([]int64, 0, maxInts(body)))
+	if !ok {
+		return nil, false
+	}
+	found = make([]Value, len(sc))
+	for i := range found {
+		found[i].Raw = bytes.TrimRight(raw[i], jsonWhitespace)
+	}
+	found[prompt].Ints = ints
+	return found, true
+}
+
+// parseDocument is the general path of Parse, which explains any syntax error.
+func (sc Schema) parseDocument(body []byte) (Values, error) {
 	object, err := Document(body)
 	if err != nil {
 		return nil, err
 	}
-	found := sc.Find(object)
+	return sc.validate(sc.Find(object), object)
+}
+
+// validate converts and checks the fields that were found in a body's object.
+func (sc Schema) validate(found []Value, object []byte) (Values, error) {
 	var faults Faults
 	sc.Read(found, object, bodyLoc, &faults)
 	if slices.ContainsFunc(sc, func(f Field) bool { return f.Name == Closed.Name }) {
@@ -224,7 +256,7 @@ func (sc Schema) Read(found []Value, object []byte, loc []any, faults *Faults) {
 		case v.Raw[0] == 'n' && f.Nullable:
 			*v = Value{Null: true}
 		default:
-			*v = f.Read(v.Raw, loc, faults)
+			*v = f.read(v.Raw, v.Ints, loc, faults)
 		}
 	}
 }

@@ -73,6 +73,11 @@ func CheckBody(body []byte, schema rest.Schema) error {
 			faults.Add(unknown(loc, f.value, hint(f.name, absent)))
 		}
 	}
+	if len(faults) > 0 { // They quote the body, so it must be valid.
+		if _, err := rest.Document(body); err != nil {
+			return err
+		}
+	}
 	return asError(faults)
 }
 
@@ -82,20 +87,9 @@ type field struct {
 	value json.RawMessage
 }
 
-// fieldsOf returns the fields of a JSON object in order, including repeated ones. It returns nil for any other input.
-func fieldsOf(object []byte) []field {
-	decoder := json.NewDecoder(bytes.NewReader(object))
-	if opening, _ := decoder.Token(); opening != json.Delim('{') {
-		return nil
-	}
-	var fields []field
-	for decoder.More() {
-		token, _ := decoder.Token()
-		name, isName := token.(string)
-		var value json.RawMessage
-		if !isName || decoder.Decode(&value) != nil {
-			return nil
-		}
+// fieldsOf returns the fields of a JSON object in order, including repeated ones. It returns nil for other values.
+func fieldsOf(object []byte) (fields []field) {
+	for name, value := range rest.RawFields(object) {
 		fields = append(fields, field{name, value})
 	}
 	return fields
