@@ -55,6 +55,8 @@ func (s *Server) moveFeature() feature {
 			Method:  "POST",
 			Path:    "/cache/moves",
 			Mutate:  s.moveMutation,
+			Command: true,
+			Targets: []string{"source_instance_id", "target_instance_id"},
 			Body:    bodyMove,
 			Params:  commandParams,
 			Answer:  "MoveBegun",

@@ -33,6 +33,8 @@ func (s *Server) prefetchRoutes() []replica.Route {
 			Path:    "/cache/prefetches",
 			Fleet:   true,
 			Mutate:  s.prefetchMutation,
+			Command: true,
+			Targets: []string{"instance_id"},
 			Body:    bodyPrefetch,
 			Params:  commandParams,
 			Answer:  "Submitted",

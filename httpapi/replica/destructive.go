@@ -41,28 +41,15 @@ func checkingQuery(rt Route) rest.Handler {
 	}
 }
 
-// checkingBody returns the handler of a destructive route without a Mutator, with a check of the body. If the route
-// takes no body, the check finds the parameters that were put there by mistake.
+// checkingBody wraps the handler of a destructive route that takes no body. It finds the parameters that were put there
+// by mistake.
 func (s *Server) checkingBody(rt Route) rest.Handler {
 	return func(w http.ResponseWriter, r *http.Request) error {
 		return s.WithBody(w, r, func(body []byte) error {
-			if rt.Fields == nil {
-				if err := strict.CheckBody(body, nil); err != nil {
-					return err
-				}
-				return rt.Handle(w, r)
-			}
-			if err := rest.ContentType(r, body); err != nil {
+			if err := strict.CheckBody(body, nil); err != nil {
 				return err
 			}
-			values, err := rt.Body.Parse(body)
-			if err != nil {
-				return err
-			}
-			if err := strict.CheckBody(body, rt.Body); err != nil {
-				return err
-			}
-			return rt.Fields(w, r, values)
+			return rt.Handle(w, r)
 		})
 	}
 }

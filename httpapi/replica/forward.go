@@ -92,7 +92,8 @@ func (call *mutationCall) forward(ctx context.Context) (*bufferedResponse, rest.
 // send sends the client's request to the leader once, and returns the response and its whole body. remaining is the
 // time until the mutation's deadline.
 func (call *mutationCall) send(ctx context.Context, remaining time.Duration) (*http.Response, []byte, error) {
-	if !call.bodyCopied { // net/http may read the body after RoundTrip returns, when the pooled buffer is reused.
+	// net/http may read the body after RoundTrip returns, when a pooled buffer is reused. Commands have their own.
+	if !call.bodyCopied && !call.route.Command {
 		call.body = bytes.Clone(call.body)
 		call.bodyCopied = true
 	}

@@ -146,7 +146,7 @@ func (s *Server) readMutation(w http.ResponseWriter, r *http.Request, rt Route,
 	if err := q.Err(); err != nil {
 		return err
 	}
-	return s.WithBody(w, r, func(body []byte) error {
+	return s.withRouteBody(w, r, rt, func(body []byte) error {
 		if err := rest.ContentType(r, body); err != nil {
 			return err
 		}

@@ -63,12 +63,13 @@ func (s *Server) forwardedMutationHandler(rt Route) rest.Handler {
 		ctx, cancel := context.WithCancel(r.Context())
 		defer cancel()
 		defer context.AfterFunc(s.Life, cancel)()
-		return s.readMutation(w, r, rt, r.Header.Get(HeaderEventID), func(m *Mutation, _ []byte) error {
+		arrived := time.Now() // The sender's deadline includes the wait for admission.
+		return s.readMutation(w, r.WithContext(ctx), rt, r.Header.Get(HeaderEventID), func(m *Mutation, _ []byte) error {
 			if !s.opts.Node.IsLeader() || !s.mutations.Enter() {
 				return cluster.ErrNotLeader
 			}
 			defer s.mutations.Leave()
-			response, err := s.executeLocally(ctx, m, time.Now().Add(remainingTime(r, m.Longest)))
+			response, err := s.executeLocally(ctx, m, arrived.Add(remainingTime(r, m.Longest)))
 			return s.writeMutationResponse(w, m, response, err)
 		})
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/gorilla/mux"
 
 	"github.com/kvctrl/kvctrl/httpapi/access"
+	"github.com/kvctrl/kvctrl/httpapi/internal/strict"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
@@ -30,6 +31,12 @@ type Route struct {
 	Role    access.Role // minimum role of the client; if unset, see requiredRole
 	File    bool        // the request body (POST) or the response (other methods) is a binary file
 	Fleet   bool        // engines or MP servers call the route automatically, so it is not rate-limited
+	// Command is true if the route acts on a prompt, and may hold it for long. Such requests have a memory budget of
+	// their own, so they never displace lookups or cache events. The route needs Fields or Mutate.
+	Command bool
+	// Targets are the body fields that name the engines or MP servers for which a command may have to wait. Each is a
+	// string, or an array that begins with one.
+	Targets []string
 	// Quick is an optional fast-path handler that bypasses net/http; see quick.Route. If it is set, the regular
 	// handler must call Resume after responding.
 	Quick func(contentType string, body, into []byte) (response []byte, miss string, ok bool)
@@ -61,12 +68,10 @@ func (s *Server) Routed(routes []Route, d Document) http.Handler {
 		case rt.Mutate != nil:
 			s.forwardMetrics.initRoute(rt.Path)
 			rt.Handle = s.mutationHandler(rt)
+		case rt.Fields != nil:
+			rt.Handle = s.fieldsHandler(rt)
 		case isDestructive(rt) && !rt.File:
 			rt.Handle = s.checkingBody(rt)
-		case rt.Fields != nil:
-			rt.Handle = func(w http.ResponseWriter, r *http.Request) error {
-				return s.Parsed(w, r, rt.Body, func(vs rest.Values) error { return rt.Fields(w, r, vs) })
-			}
 		}
 		if isDestructive(rt) {
 			rt.Handle = checkingQuery(rt)
@@ -79,6 +84,26 @@ func (s *Server) Routed(routes []Route, d Document) http.Handler {
 		endpoints = append(endpoints, rest.Endpoint{Methods: methods, Path: rt.Path, Handle: rt.Handle})
 	}
 	return s.closeIfPartitioned(s.authenticate(s.Router(mux.NewRouter(), endpoints)))
+}
+
+// fieldsHandler returns the handler of a route with Fields.
+func (s *Server) fieldsHandler(rt Route) rest.Handler {
+	destructive := isDestructive(rt)
+	return func(w http.ResponseWriter, r *http.Request) error {
+		return s.withRouteBody(w, r, rt, func(body []byte) error {
+			if err := rest.ContentType(r, body); err != nil {
+				return err
+			}
+			values, err := rt.Body.Parse(body)
+			if err == nil && destructive {
+				err = strict.CheckBody(body, rt.Body)
+			}
+			if err != nil {
+				return err
+			}
+			return rt.Fields(w, r, values)
+		})
+	}
 }
 
 // PathVariable matches {name} or {name:pattern} in a mux pattern.

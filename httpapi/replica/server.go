@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/access"
+	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/quick"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
@@ -101,6 +102,8 @@ type Server struct {
 	Metrics        *prometheus.Registry
 	metricsHandler http.Handler
 	forwardMetrics *forwardMetrics
+
+	commandMemory admission.Budget
 
 	mutations inflight.Gate // running mutations on this replica
 	stopping  atomic.Bool   // true once StopReady has been called

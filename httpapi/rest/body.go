@@ -57,9 +57,8 @@ func (s *Server) WithBody(w http.ResponseWriter, r *http.Request, f func(body []
 
 // WithBodyUpTo is like WithBody, with maxBytes in place of MaxBody.
 func (s *Server) WithBodyUpTo(w http.ResponseWriter, r *http.Request, maxBytes int64, f func(body []byte) error) error {
-	if coding := contentcoding.Of(r); coding != "" {
-		w.Header().Set("Accept-Encoding", "identity")
-		return Problemf(codeUnsupportedEncoding, "%v", contentcoding.Unsupported(coding))
+	if err := refuseEncoding(w, r); err != nil {
+		return err
 	}
 	return s.withRawBody(w, r, maxBytes, func(body []byte) error {
 		if err := contentcoding.CheckPlain(body); err != nil {
@@ -67,6 +66,15 @@ func (s *Server) WithBodyUpTo(w http.ResponseWriter, r *http.Request, maxBytes i
 		}
 		return f(body)
 	})
+}
+
+// refuseEncoding returns an error if a request's body is compressed.
+func refuseEncoding(w http.ResponseWriter, r *http.Request) error {
+	if coding := contentcoding.Of(r); coding != "" {
+		w.Header().Set("Accept-Encoding", "identity")
+		return Problemf(codeUnsupportedEncoding, "%v", contentcoding.Unsupported(coding))
+	}
+	return nil
 }
 
 // withRawBody is like WithBodyUpTo, but accepts any encoding.
@@ -78,22 +86,24 @@ func (s *Server) withRawBody(w http.ResponseWriter, r *http.Request, maxBytes in
 	defer in.Release()
 	buf := getBodyFor(r.ContentLength)
 	defer PutBody(buf)
-	err := in.ReadInto(buf, r.ContentLength)
-	var tooLarge *http.MaxBytesError
-	var overBudget *Problem
-	switch {
-	case errors.As(err, &overBudget):
-		return overBudget
-	case errors.As(err, &tooLarge):
-		return errBodyTooLarge(maxBytes)
-	case err != nil:
-		return &Problem{Code: CodeBadBody,
-			Detail: fmt.Sprintf("incomplete request body: %v", err), closeConn: true}
+	if err := in.ReadInto(buf, r.ContentLength); err != nil {
+		return explainReadError(err, maxBytes)
 	}
 	// The deadline (see Wrap) is for the body only. If it stayed set, it would cancel
 	// commands that take longer, because net/http watches the connection in the meantime.
 	s.setReadDeadline(w, time.Time{})
 	return f(buf.Bytes())
+}
+
+// explainReadError converts the error of reading a body of up to maxBytes to a Problem.
+func explainReadError(err error, maxBytes int64) error {
+	if overBudget, ok := errors.AsType[*Problem](err); ok {
+		return overBudget
+	}
+	if _, ok := errors.AsType[*http.MaxBytesError](err); ok {
+		return errBodyTooLarge(maxBytes)
+	}
+	return &Problem{Code: CodeBadBody, Detail: fmt.Sprintf("incomplete request body: %v", err), closeConn: true}
 }
 
 // bodyCapacity returns the capacity of a new buffer for size bytes, with room for a longer body. It exceeds KeepBody

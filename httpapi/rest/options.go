@@ -50,7 +50,7 @@ type Options struct {
 	MaxBody int64
 	// MaxBodies is the largest total size in bytes of all bodies that are being handled
 	// (256 MiB or twice MaxBody, whichever is larger); beyond it, requests get 503. Token ids
-	// take up to five times as much memory.
+	// take up to five times as much memory. Commands have a separate budget.
 	MaxBodies int64
 	// MaxConns is the largest number of client connections (8192); further ones are closed
 	// at once. An idle connection takes 23 KB and a file descriptor, so keep this well

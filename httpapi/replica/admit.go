@@ -1,0 +1,86 @@
+package replica
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+const (
+	// shortBody is the size up to which a command needs no admission. Its connection takes about as much memory.
+	shortBody = 32 << 10
+	// admissionWait is how long a command waits for admission if the client specifies no timeout. It equals the
+	// default wait for a busy worker.
+	admissionWait = 40 * time.Second
+)
+
+// withRouteBody reads a request's body and calls f with it. For a command, it does so once the prompt may be decoded;
+// see package admission.
+//
+// Ownership: unless the route is a command, body is valid only until f returns.
+func (s *Server) withRouteBody(w http.ResponseWriter, r *http.Request, rt Route, f func(body []byte) error) error {
+	if !rt.Command {
+		return s.WithBody(w, r, f)
+	}
+	ticket := s.commandMemory.NewTicket()
+	defer ticket.Release()
+	reserve := func(body []byte, size int64) error { return notAdmitted(ticket.Reserve(rt.targetOf(body), size)) }
+	body, err := s.ReadReservedBody(w, r, shortBody, reserve)
+	if err != nil {
+		return err
+	}
+	if len(body) <= shortBody {
+		return f(body)
+	}
+	if err := reserve(body, int64(cap(body))); err != nil { // The target may come after the prompt.
+		return err
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), remainingTime(r, cmp.Or(rest.QueryOf(r).Timeout(), admissionWait)))
+	defer cancel()
+	if err := ticket.Expand(ctx, estimateTokens(body)); err != nil {
+		return cmp.Or(r.Context().Err(), notAdmitted(err))
+	}
+	return f(body)
+}
+
+// notAdmitted converts an error of package admission, or nil, to the error for the client.
+func notAdmitted(err error) error {
+	if err == nil {
+		return nil
+	}
+	return rest.Problemf(rest.CodeBusy, "nothing was done: %v", err)
+}
+
+// estimateTokens returns the approximate length of the prompt in a body, as an array or in base64.
+func estimateTokens(body []byte) int64 {
+	return int64(max(bytes.Count(body, []byte(",")), len(body)/8))
+}
+
+// targetOf returns the quoted names in the route's Targets, or "" if one is missing. The body may be incomplete or
+// invalid.
+func (rt Route) targetOf(body []byte) string {
+	names := make([]string, len(rt.Targets))
+	for field, value := range rest.RawFields(body) {
+		i := slices.Index(rt.Targets, field)
+		if i < 0 {
+			continue
+		}
+		value = bytes.TrimLeft(value, "[ \t\r\n")
+		if end, ok := rest.Skip(value, 0, 0); ok {
+			if name, ok := rest.Text(value[:end]); ok {
+				names[i] = fmt.Sprintf("%.256q", name)
+			}
+		}
+	}
+	if slices.Contains(names, "") {
+		return ""
+	}
+	return strings.Join(names, " and ")
+}

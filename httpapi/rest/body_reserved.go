@@ -1,0 +1,51 @@
+package rest
+
+import (
+	"bytes"
+	"io"
+	"net/http"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/contentcoding"
+)
+
+// ReadReservedBody reads a request body that counts toward the caller's budget instead of MaxBodies. The result is not
+// pooled.
+//
+// Before it reads beyond the first headSize bytes, it calls reserve with them and the body's size. If the size is not
+// declared, it does so whenever the buffer has to grow. If reserve fails, the rest of the body is discarded, because
+// many clients read no response until they have sent it all.
+func (s *Server) ReadReservedBody(w http.ResponseWriter, r *http.Request, headSize int64,
+	reserve func(head []byte, size int64) error) ([]byte, error) {
+	if err := refuseEncoding(w, r); err != nil {
+		return nil, err
+	}
+	if r.ContentLength > s.MaxBody {
+		return nil, errBodyTooLarge(s.MaxBody)
+	}
+	in := http.MaxBytesReader(w, r.Body, s.MaxBody)
+	limit := headSize
+	body, err := io.ReadAll(io.LimitReader(in, limit+1))
+	for err == nil && int64(len(body)) > limit {
+		if r.ContentLength > limit {
+			limit = r.ContentLength
+		} else {
+			limit = min(2*limit, s.MaxBody)
+		}
+		if err := reserve(body[:headSize], limit); err != nil {
+			_, _ = io.Copy(io.Discard, in) // After an error, net/http closes the connection.
+			return nil, err
+		}
+		buf := bytes.NewBuffer(append(make([]byte, 0, limit+1+bytes.MinRead), body...))
+		_, err = buf.ReadFrom(io.LimitReader(in, limit+1-int64(len(body))))
+		body = buf.Bytes()
+	}
+	if err != nil {
+		return nil, explainReadError(err, s.MaxBody)
+	}
+	s.setReadDeadline(w, time.Time{}) // See withRawBody.
+	if err := contentcoding.CheckPlain(body); err != nil {
+		return nil, &UnparsableBodyError{Why: err.Error()}
+	}
+	return body, nil
+}
