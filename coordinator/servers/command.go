@@ -99,6 +99,9 @@ func fingerprint(parameters ...any) [16]byte {
 // known is false if the registry has no outcome for the request. Answer must be the command's result type: Removed
 // for Commander.Delete, or Submitted for Commander.Prefetch.
 func Recorded[Answer any](reg *registry.Registry, r Request) (result Answer, known bool, err error) {
+	if _, exists := reg.Event(r.EventID); !exists { // Spare a new command the cost of a second fingerprint.
+		return result, false, nil
+	}
 	operation, known, err := lifecycle.Recorded(reg, r.operation())
 	if !known || err != nil {
 		return result, known, err

@@ -42,6 +42,9 @@ type Move struct {
 	Keys []chunks.Key
 	// ChunkSize is the number of tokens per chunk with which the prompt was hashed. 0 means the fleet's.
 	ChunkSize int64
+
+	// fingerprinted is the fingerprint, once Commander.Move has computed it for its own copy.
+	fingerprinted *[16]byte
 }
 
 // Moved is the progress or the final result of a move, as the REST API returns it.
@@ -49,7 +52,12 @@ type Moved = jobview.Move
 
 // fingerprint hashes the move's servers, prompt and Keep flag. A different fingerprint under the same event ID shows
 // that the ID was reused for another request.
-func (m *Move) fingerprint() [16]byte { return fingerprint(m.From, m.To, m.Prompt, m.Keep) }
+func (m *Move) fingerprint() [16]byte {
+	if m.fingerprinted != nil {
+		return *m.fingerprinted
+	}
+	return fingerprint(m.From, m.To, m.Prompt, m.Keep)
+}
 
 // Begun reports whether the registry has a move with this ID. The error is set if that move was
 // rejected, or is a different one.
@@ -72,14 +80,15 @@ func (c *Commander) MoveAccepted(m *Move) (known bool, err error) {
 	if !isJob {
 		return m.Begun(c.opts.Registry())
 	}
-	event := jobview.Event(&job)
-	switch {
-	case job.Fingerprint != m.fingerprint():
-		return true, &lifecycle.ConflictError{Event: event}
-	case job.MoveProgress.Accepted:
-		return true, nil
+	isSame := job.Fingerprint == m.fingerprint()
+	if isSame && (job.MoveProgress.Accepted || job.Running()) {
+		return job.MoveProgress.Accepted, nil
 	}
-	return !job.Running(), m.rejection(&event)
+	event := jobview.Event(&job)
+	if !isSame {
+		return true, &lifecycle.ConflictError{Event: event}
+	}
+	return true, m.rejection(&event)
 }
 
 // rejection returns the error that the submitter of the move should receive, given the operation record with the
@@ -108,6 +117,7 @@ func (m *Move) rejection(event *registry.Event) error {
 //
 // Errors: *UnknownServerError, *DrainingError, and those of lifecycle.Runner.Do and of the log.
 func (c *Commander) Move(ctx context.Context, m Move) error {
+	m.fingerprinted = new(m.fingerprint())
 	if known, err := c.MoveAccepted(&m); known {
 		return err
 	}
@@ -152,9 +162,10 @@ func (c *Commander) moveJob(m *Move) (directory.Job, error) {
 		WorldSize: cmp.Or(int64(m.Chunks.World), m.Prompt.WorldSize),
 		HashBytes: int64(m.Chunks.Width),
 		Hashes:    slices.Clone(m.Chunks.Hashes),
+		Tokens:    make([]uint32, len(m.Prompt.Tokens)),
 	}
-	for _, token := range m.Prompt.Tokens {
-		prompt.Tokens = append(prompt.Tokens, uint32(token))
+	for i, token := range m.Prompt.Tokens {
+		prompt.Tokens[i] = uint32(token)
 	}
 	chunkCount := len(m.Chunks.Hashes) / m.Chunks.Width
 	for _, key := range m.Keys[:len(m.Keys)/chunkCount] {
