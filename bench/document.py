@@ -7,6 +7,7 @@ import os
 import re
 from typing import Any
 
+import document_commands
 import document_restarts
 import document_routing
 import document_secured
@@ -194,6 +195,8 @@ def page(legs):
         sections.append(document_traffic.section(legs["secured-traces"], number))
     if "long-lookups" in legs:
         sections.append(document_traffic.long_lookups(legs["long-lookups"]))
+    if "commands" in legs:
+        sections.append(document_commands.section(legs["commands"]))
     if "server-costs" in legs:
         sections.append(document_server.section(legs["server-costs"], value))
     if "routers" in legs:

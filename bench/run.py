@@ -20,6 +20,7 @@ sys.path.insert(0, os.path.join(ROOT, "interop"))  # it can find and start both 
 import document
 import legs
 import legs_before
+import legs_commands
 import legs_coordinator
 import legs_ingest
 import legs_query
@@ -34,7 +35,7 @@ from processes import GaveUp, Ports, end_all
 from systems import Systems
 
 DEFAULT = legs_secured.LEGS | legs.LEGS | legs_coordinator.LEGS | legs_ingest.LEGS | legs_query.LEGS
-KNOWN = DEFAULT | legs_secured.ALONE | legs_server.ALONE
+KNOWN = DEFAULT | legs_secured.ALONE | legs_server.ALONE | legs_commands.ALONE
 KNOWN |= legs_trace.ALONE | legs_routers.ALONE | legs_vllm.ALONE | legs_storage.ALONE | legs.ALONE | legs_before.ALONE
 
 

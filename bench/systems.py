@@ -131,8 +131,8 @@ class Systems:
     def one(self, *more, binary=None, secured=False):
         return self._kvctrld("one replica", 1, more, binary, secured)
 
-    def three(self, *more):
-        return self._kvctrld("three replicas" + "".join(f" {word}" for word in more), 3, more)
+    def three(self, *more, binary=None):
+        return self._kvctrld("three replicas" + "".join(f" {word}" for word in more), 3, more, binary)
 
     def _kvctrld(self, name, replicas, more, binary=None, secured=False):
         return System(name, self.binary, *self.cluster(Kvctrld, replicas, ["--monitor-port", "0", *more], binary, secured))

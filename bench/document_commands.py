@@ -1,0 +1,46 @@
+"""The section of docs/benchmarks.md about the latency of the controller's commands."""
+
+from typing import Any
+
+COMMANDS = ("lookup", "pin", "compress", "decompress", "move", "clear")  # in the order in which they are sent
+LENGTHS = (2048, 131_072)
+RANKS = 8
+ROUNDS = 31
+OLDER, OLDER_COMMIT = "0.9.0", "afa88be2"
+
+TEXT = """
+## Command latency
+
+Two mock engines with {ranks} ranks each report their cache events and answer at once, so the figures omit the work of a real engine.
+kvctrl runs as three replicas, and both the client and the engines connect to a follower. The three systems take turns, and each figure
+is the median of {rounds} requests.{notes}
+
+| Request | Tokens | LMCache | kvctrl {older} | kvctrl | Ratio to LMCache |
+|---|---|---|---|---|---|
+{rows}
+
+Commands with a short prompt, or none, take longer than with LMCache, because kvctrl commits at least three log entries for each.
+A move, a decompression and a clear also wait until the index shows their result.
+
+Command: `make bench LEGS=commands`
+"""
+
+
+def row_name(command: str, length: int) -> str:
+    """Returns the name of a row of the commands benchmark in benchmarks.json."""
+    return f"POST /{command}, {length} tokens, {RANKS} ranks: p50"
+
+
+def older_row_name(command: str, length: int) -> str:
+    return f"{row_name(command, length)}, with {OLDER}"
+
+
+def section(leg: dict[str, Any]) -> str:
+    named = {row["what"]: row for row in leg["rows"]}
+    lines = []
+    for length in LENGTHS:
+        for command in COMMANDS:
+            row, older = named[row_name(command, length)], named[older_row_name(command, length)]
+            times = " | ".join(f"{ms:.1f} ms" for ms in (row["lmcache"], older["ours"], row["ours"]))
+            lines.append(f"| `POST /{command}` | {length:,} | {times} | {row['ours'] / row['lmcache']:.2f} |")
+    return TEXT.format(ranks=RANKS, rounds=ROUNDS, older=OLDER, notes="".join(" " + note for note in leg["notes"]), rows="\n".join(lines))
