@@ -53,7 +53,7 @@ func (r *reader) value(name string, v reflect.Value) {
 	case *[]int64:
 		*p = readList(r, 1, func(n *int64) { *n = r.int64() })
 	case *[]Token:
-		*p = readList(r, 1, func(t *Token) { t.bits, t.over = r.number() })
+		*p = readList(r, 1, func(t *Token) { t.set(r.number()) })
 	case *[]byte:
 		*p = r.rawArgs()
 	case *[2]string:

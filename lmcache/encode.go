@@ -22,7 +22,7 @@ const (
 	Gen0303
 )
 
-// Options control how a message is written. kvctrl sends messages with the zero value.
+// Options control how a message is written. The zero value is the format that kvctrl sends.
 type Options struct {
 	// Gen is the generation whose fields are written.
 	Gen Gen
@@ -30,6 +30,8 @@ type Options struct {
 	// are written as uint64, as workers with a digest do. A Key itself does not have this
 	// information.
 	SignedKeys bool
+	// Tokens saves encoding a prompt again, if the message has the same slice of tokens or a prefix of it.
+	Tokens *EncodedTokens
 }
 
 // Append appends m as MessagePack, byte for byte as msgspec writes it in LMCache 0.5.6:
@@ -39,7 +41,7 @@ type Options struct {
 // Concurrency: any number of calls may share m.
 func Append(dst []byte, m Message) []byte { return AppendWith(dst, m, Options{}) }
 
-// AppendWith is Append with the format of another generation, or with signed keys.
+// AppendWith is Append with options.
 func AppendWith(dst []byte, m Message, o Options) []byte {
 	mt, ok := typeByName[m.Type()]
 	if !ok {
@@ -108,10 +110,7 @@ func appendValue(dst []byte, name string, v reflect.Value, o Options) []byte {
 			dst = msgpack.AppendInt(dst, n)
 		}
 	case *[]Token:
-		dst = msgpack.AppendArray(dst, len(*p))
-		for _, t := range *p {
-			dst = t.Append(dst)
-		}
+		dst = appendTokenArray(dst, *p, o.Tokens)
 	case *[]byte:
 		if *p == nil {
 			return msgpack.AppendNil(dst)

@@ -1,6 +1,7 @@
 package lmcache
 
 import (
+	"encoding/binary"
 	"strconv"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
@@ -72,42 +73,55 @@ func (*CheckFinishWorkerRetMsg) Type() string { return "CheckFinishWorkerRetMsg"
 // The hash functions take []int64 instead, for speed; their callers reduce larger ids
 // first.
 type Token struct {
-	bits uint64
-	over bool // bits is the number itself, from 2^63 to 2^64-1
+	bits [8]byte // little-endian; the alignment of a uint64 would almost double the size of a prompt
+	over bool    // bits is the number itself, from 2^63 to 2^64-1
 }
 
+func (t *Token) set(bits uint64, over bool) {
+	binary.LittleEndian.PutUint64(t.bits[:], bits)
+	t.over = over
+}
+
+func (t *Token) uint64() uint64 { return binary.LittleEndian.Uint64(t.bits[:]) }
+
 // TokenOf returns v as a Token.
-func TokenOf(v int64) Token { return Token{bits: uint64(v)} }
+func TokenOf(v int64) (t Token) {
+	t.set(uint64(v), false)
+	return t
+}
 
 // LargeTokenOf returns v, which may be above 2^63-1, as a Token.
-func LargeTokenOf(v uint64) Token { return Token{bits: v, over: v > 1<<63-1} }
+func LargeTokenOf(v uint64) (t Token) {
+	t.set(v, v > 1<<63-1)
+	return t
+}
 
 // TokensOf returns ids as Tokens.
 func TokensOf(ids ...int64) []Token {
 	out := make([]Token, len(ids))
 	for i, v := range ids {
-		out[i] = TokenOf(v)
+		out[i].set(uint64(v), false)
 	}
 	return out
 }
 
 // Int64 returns the id, and false if it is above 2^63-1.
-func (t Token) Int64() (int64, bool) { return int64(t.bits), !t.over }
+func (t Token) Int64() (int64, bool) { return int64(t.uint64()), !t.over }
 
 // Equal reports whether both are the same integer.
 func (t Token) Equal(u Token) bool { return t == u }
 
 func (t Token) String() string {
 	if t.over {
-		return strconv.FormatUint(t.bits, 10)
+		return strconv.FormatUint(t.uint64(), 10)
 	}
-	return strconv.FormatInt(int64(t.bits), 10)
+	return strconv.FormatInt(int64(t.uint64()), 10)
 }
 
 // Append appends the token's MessagePack form, which is unique to it.
 func (t Token) Append(dst []byte) []byte {
 	if t.over {
-		return msgpack.AppendUint(dst, t.bits)
+		return msgpack.AppendUint(dst, t.uint64())
 	}
-	return msgpack.AppendInt(dst, int64(t.bits))
+	return msgpack.AppendInt(dst, int64(t.uint64()))
 }
