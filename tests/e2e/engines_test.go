@@ -17,7 +17,7 @@ import (
 // Engines as they come and go: see docs/in-process.md, "Engine liveness".
 
 // engine starts a simulated engine; the test ends it.
-func engine(t *testing.T, at *Replica, o simworker.Options) *simworker.Worker {
+func engine(t testing.TB, at *Replica, o simworker.Options) *simworker.Worker {
 	t.Helper()
 	o.Pull, o.Reply = at.PullAddr(), at.ReplyAddr()
 	w, err := simworker.New(o)

@@ -39,9 +39,11 @@ func (w *Worker) serveCommands(ctx context.Context) error {
 // respond executes a command and returns the encoded response. It returns false if no response is to be sent.
 func (w *Worker) respond(ctx context.Context, frame []byte) ([]byte, bool) {
 	m, err := lmcache.Decode(frame)
-	w.mu.Lock()
-	w.received = append(w.received, Command{time.Now(), m, frame})
-	w.mu.Unlock()
+	if !w.opts.DiscardCommands {
+		w.mu.Lock()
+		w.received = append(w.received, Command{time.Now(), m, frame})
+		w.mu.Unlock()
+	}
 	if err != nil {
 		return lmcache.Append(nil, &lmcache.ErrorMsg{Error: "Worker error: " + err.Error()}), true
 	}

@@ -66,6 +66,8 @@ type Options struct {
 	Sync SyncOptions
 	// Script replaces the answers to commands, by message type; "*" stands for any type.
 	Script map[string]Scripted
+	// DiscardCommands keeps no commands for Received, which saves memory if their prompts are long.
+	DiscardCommands bool
 
 	// Seed determines what LMCache chooses at random: sync ids and delays.
 	Seed uint64
