@@ -34,7 +34,7 @@ AT          ?=
 
 .DEFAULT_GOAL := help
 .PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim sim-planners sim-purges sim-layouts bench microbench e2e failover visibility idle demo interop interop-restarts interop-routers interop-kubernetes interop-compose interop-llmd interop-vllm kafka soak release walkthrough acceptance acceptance-recovery clean page screenshots tools go libzmq haproxy promtool netns python chromium
-.PHONY: image chart wheel check test-all interop-manifests interop-kubelets test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-stores test-compile test-compile-race
+.PHONY: image chart wheel check test-all interop-manifests interop-kubelets test-long-all test-race test-race-all test-times coverage interop-controller interop-coordinator interop-drains interop-plugin interop-stores test-compile test-compile-race
 
 help:
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { line = sprintf("  make %-13s %s\n", $$1, $$2); if ($$1 ~ /^(run|check|test)$$/) first = first line; else others = others line } \
@@ -196,6 +196,12 @@ interop: build ## test with real LMCache engines and MP servers; LMCACHE (0.5.7.
 interop-drains: build
 	LMCACHE=$(LMCACHE) interop/run.sh --only drains
 
+# Test the engine plugin with LMCache 0.5.6, and check that the test fails without it and with a mutant (nightly).
+interop-plugin: build
+	LMCACHE=0.5.6 interop/run.sh --only plugin
+	INTEROP_PLUGIN=off interop/run.sh --only plugin | grep '^FAILED plugin at step compress:.*"unloadable"'
+	INTEROP_PLUGIN=mutant interop/run.sh --only plugin | grep '^FAILED plugin at step late:.*"wrong"'
+
 # Test limits, purges and late reports with real MP servers and each kind of store (nightly).
 interop-stores: build
 	for part in storage-fs storage-fs_native storage-s3 storage-valkey zones-s3 zones-shared zones-undeclared backlog purges; do \
@@ -272,7 +278,7 @@ image: ## build the container image IMAGE (kvctrld) with Docker, tagged with the
 chart:
 	scripts/release-chart.sh $(BUILD_VERSION) $(IMAGE)
 
-# Build the wheel of the Python client in dist/.
+# Build the wheels of the Python client and the engine plugin in dist/.
 wheel:
 	scripts/release-wheel.sh $(BUILD_VERSION)
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Builds the wheel of the Python client into dist/, with the version of the kvctrld release.
+# Builds the wheels of the Python client and the engine plugin into dist/, with the version of the kvctrld release.
 #
 #   scripts/release-wheel.sh VERSION
 set -eu
@@ -10,12 +10,19 @@ cd "$(dirname "$0")/.."
 version=$(echo "${1#v}" | sed -E 's/-rc\.?/rc/; s/-dev$/.dev0/; s/-dev\.([0-9]+)\./.dev\1+/')
 
 scripts/need-python-tools.sh
-source_copy=$(mktemp -d)
-trap 'rm -rf "$source_copy"' EXIT
-(cd clients/python && cp -R LICENSE README.md pyproject.toml src "$source_copy")
-sed "s/^__version__ = .*/__version__ = \"$version\"/" clients/python/src/kvctrl/__init__.py >"$source_copy/src/kvctrl/__init__.py"
-
+copies=$(mktemp -d)
+trap 'rm -rf "$copies"' EXIT
 mkdir -p dist
-rm -f dist/kvctrl-*.whl
-SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || echo 0) \
-	.interop/lint/bin/python -m flit_core.wheel --outdir "$PWD/dist" "$source_copy"
+
+# build PROJECT PACKAGE
+build() {
+	mkdir "$copies/$2"
+	(cd "$1" && cp -R LICENSE README.md pyproject.toml src "$copies/$2")
+	sed "s/^__version__ = .*/__version__ = \"$version\"/" "$1/src/$2/__init__.py" >"$copies/$2/src/$2/__init__.py"
+	rm -f dist/"$2"-*.whl
+	SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || echo 0) \
+		.interop/lint/bin/python -m flit_core.wheel --outdir "$PWD/dist" "$copies/$2"
+}
+
+build clients/python kvctrl
+build clients/lmcache-plugin kvctrl_lmcache

@@ -100,6 +100,7 @@ extended_tier() {
 		try "Python tests of bench" python_tests bench
 		try "Python tests of interop" python_tests interop
 		try "tests of the Python client" scripts/test-python-client.sh
+		try "tests of the engine plugin" scripts/test-engine-plugin.sh
 	} >"$dir/background" &
 	# The end-to-end tests run in real time, so they do not share the cores with the simulations.
 	json_tests "other end-to-end and browser tests" $e2e -skip "$basic_e2e"

@@ -27,6 +27,7 @@ jobs:
           - interop-restarts
           - interop-drains
           - acceptance-recovery
+          - interop-plugin
           - interop-vllm
     runs-on: ubuntu-24.04
     timeout-minutes: 90

@@ -85,7 +85,8 @@ def _(f: PluginFixture) -> Any:
 def _(f: PluginFixture) -> Any:
     arrived: Counter[str] = Counter()
     left: Counter[str] = Counter()
-    for source, destination, location, copy in 8 * [(f.first, f.second, CPU, False), (f.second, f.first, DISK, False), (f.second, f.first, CPU, True)]:
+    moves = [(f.first, f.second, CPU, False), (f.second, f.first, DISK, False), (f.second, f.first, CPU, True)]
+    for source, destination, location, copy in 8 * moves:
         prompt = f.new_prompt(source, CACHE_CHUNKS // 2)
         if location == DISK:
             f.clear(source)
@@ -141,6 +142,22 @@ def _(f: PluginFixture) -> Any:
     moved = f.send(f.second, f.first, prompt, location=DISK)
     finish()
     return f.with_room(moved=moved, arrived=f.first.request(prompt), deleted=files - len(os.listdir(f.second.disk_path)))
+
+
+@step("full-load", "load from disk while another request holds all memory, and afterward", whole_caches(during=[{}, {}], afterward=exact(2)))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.second, 2)
+    finish = f.second.admit(f.new_prompt(f.second, CACHE_CHUNKS))
+    during = [f.second.request((prompt[0], prompt[0] + CHUNK)), f.second.request(prompt)]  # LMCache has a path for each.
+    finish()
+    return f.with_room(during=during, afterward=f.second.request(prompt))
+
+
+@step("same-engine", "copy from an engine's disk to its own memory", whole_caches(copied=2, intact=2))
+def _(f: PluginFixture) -> Any:
+    prompt = f.new_prompt(f.second, 2)
+    f.clear(f.second)
+    return f.with_room(copied=f.send(f.second, f.second, prompt, copy=True, location=DISK), intact=f.second.verify(*prompt))
 
 
 @step("one-side", "move to and from the unmodified engine, and then more than fits",

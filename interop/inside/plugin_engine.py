@@ -18,6 +18,7 @@ from starlette.requests import Request
 if os.environ["INTEROP_PLUGIN"] != "off":
     sys.path.append(str(Path(__file__).parents[2] / "clients/lmcache-plugin/src"))
     assert importlib.import_module("kvctrl_lmcache").install()
+    importlib.import_module("kvctrl_lmcache._cache").REQUEST_WAIT_SECONDS = 1  # A step waits for this limit.
 if os.environ["INTEROP_PLUGIN"] == "mutant":
     from kvctrl_lmcache import _cache, _source
     _source._release_after_response = lambda socket, peer, pages: _cache.release(pages)

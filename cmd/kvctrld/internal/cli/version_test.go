@@ -99,6 +99,8 @@ func TestAllComponentsHaveTheSameDevelopmentVersion(t *testing.T) {
 		"deploy/helm/kvctrl/Chart.yaml":         "\nversion: " + devVersion + "\nappVersion: \"" + devVersion + "\"\n",
 		"CHANGELOG.md":                          "\n## " + next,
 		"docs/releases.md":                      "| " + next + " |",
+
+		"clients/lmcache-plugin/src/kvctrl_lmcache/__init__.py": `__version__ = "` + next + `.dev0"`,
 	} {
 		content, err := os.ReadFile(filepath.Join(repoRoot, file))
 		if err != nil || !strings.Contains(string(content), want) {
