@@ -25,8 +25,8 @@ SET_UP_REPLICAS = block("install.md", "2. Start three replicas", "setup n1")
 CHECK_REPLICAS = block("install.md", "2. Start three replicas", "kvctrld status")
 SET_UP_AGENT = {name: block("install.md", "3. Connect the GPU nodes", "setup agent").adapted({"10.0.0.5": f"10.0.0.{number}"})
                 for name, number in NODES.items()}
-# Allocating L1 lazily needs CUDA.
-_EDIT_UNIT = f"sed -i 's/--l1-size-gb 60/--l1-size-gb {L1_GB} --no-l1-use-lazy/' /etc/systemd/system/lmcache.service"
+# Allocating L1 lazily needs CUDA. The CUDA kernels are not used, and need not match this environment's PyTorch.
+_EDIT_UNIT = f"sed -i 's/--l1-size-gb 60/--l1-size-gb {L1_GB} --no-l1-use-lazy/; /cuda_ops/d' /etc/systemd/system/lmcache.service"
 START_SERVER = {name: block("mp-servers.md", "Starting the MP server", "systemctl")
                 .adapted({"10.0.0.5": f"10.0.0.{number}", "systemctl": f"{_EDIT_UNIT}\nsystemctl"}) for name, number in NODES.items()}
 ENGINE_SETTINGS = block("mp-servers.md", "Starting the engines").adapted({"vllm serve": "true"})
