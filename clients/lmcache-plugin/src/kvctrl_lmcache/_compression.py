@@ -41,7 +41,7 @@ def decompress(create_serde: Any, original: Any, engine: Any, tokens: Any, metho
         return original(engine, tokens, method, location, event_id)
     cpu = engine.storage_manager.local_cpu_backend
     _, deserializer = create_serde(method, engine.metadata, engine.config)
-    pages = []  # held to the end, so that a long prompt does not evict its own beginning
+    pages: list[Any] = []  # held to the end, so that a long prompt does not evict its own beginning
     with _cached_prefix(engine, tokens) as chunks, torch.inference_mode():
         try:
             for chunk in chunks:
