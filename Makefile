@@ -22,6 +22,7 @@ MODELSTEPS  ?= 1000000
 LMCACHE     ?= 0.5.7.post1
 PART        ?=
 VLLM        ?=
+PAIR        ?=
 SOAK        ?= 600
 MINUTES     ?=
 ROUNDS      ?= 5
@@ -245,9 +246,10 @@ interop-compose:
 interop-llmd: build
 	interop/llmd/run.sh
 
-# Check the outputs of real vLLM engines in both modes (nightly). VLLM=/path/to/bin/vllm uses your own, PART=mp runs one part.
+# Check the outputs of real vLLM engines in both modes (nightly). VLLM=/path/to/bin/vllm uses your own, PART=mp runs one part,
+# and PAIR=0.32 one pair of vLLM and LMCache.
 interop-vllm: build haproxy
-	@VLLM='$(VLLM)' interop/run_vllm.py $(if $(PART),--only $(PART))
+	@VLLM='$(VLLM)' interop/run_vllm.py $(if $(PART),--only $(PART)) $(if $(PAIR),--pair $(PAIR))
 
 # Test the Kafka transport with a real broker and LMCache's producer while leaders fail.
 kafka: go

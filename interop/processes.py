@@ -23,7 +23,7 @@ class GaveUp(Exception):
 
 
 class CannotHave(Exception):
-    """Something that is needed is not available on this machine; the text is a single line."""
+    """Something that is needed is not available on this machine."""
 
 
 def wait_until(what: str, condition: Callable[[], T], seconds: float = 60, process: Process | None = None,

@@ -54,8 +54,8 @@ debian() {
 	touch "$base/complete"
 }
 
-# machines prepares what they have in common: the system, with the newest package in dist as
-# /kvctrld_*.deb, and their network.
+# machines [PACKAGE...] prepares what they have in common: the system, with the newest package in
+# dist as /kvctrld_*.deb, and their network. They can also install the given Debian packages.
 machines() {
 	[ "$(id -u)" = 0 ] || fail "only root can start systemd in a namespace"
 	# shellcheck disable=SC2012 # our own names
@@ -68,7 +68,7 @@ machines() {
 	echo 'APT::Get::Assume-Yes "true";' >"$base/etc/apt/apt.conf.d/yes"
 	echo '127.0.0.1 localhost' >"$base/etc/hosts"
 	cp /etc/resolv.conf "$base/etc/resolv.conf"
-	chroot "$base" apt-get install --download-only "/${deb##*/}" >"$dir/log" 2>&1 || { tail "$dir/log"; fail "its dependencies cannot be had"; }
+	chroot "$base" apt-get install --download-only "/${deb##*/}" "$@" >"$dir/log" 2>&1 || { tail "$dir/log"; fail "its dependencies cannot be had"; }
 
 	mkdir "$layers"
 	# The upper layer of an overlay cannot be on another overlay, such as a container's /tmp.

@@ -61,14 +61,14 @@ class Machines:
         self._running: dict[int, Machine] = {}
         self._terminal: Shell | None = None
 
-    def prepare(self) -> None:
-        """Builds the package, and the system that all machines start with."""
+    def prepare(self, *packages: str) -> None:
+        """Builds the package, and the system that all machines start with. They can also install the given Debian packages."""
         self._host.run(f"""cd {shlex.quote(ROOT)}
             . scripts/machines.sh
             make release >"$dir/release" 2>&1 & release=$!
             debian
             wait $release || {{ tail "$dir/release"; fail "make release failed"; }}
-            machines
+            machines {shlex.join(packages)}
             ssh-keygen -q -t ed25519 -N "" -f "$dir/key" """, seconds=1800)
         # From here on, other work on this machine must not look like a stalled server.
         self._host.run(f"prioritize $$ {os.getpid()}")
