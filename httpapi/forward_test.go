@@ -7,9 +7,9 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -21,588 +21,464 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// several are the replicas of a cluster, in one bubble of virtual time and without a
-// network. Commands are recorded in one place (ran), because there is only one log.
-type several struct {
-	t     *testing.T
-	rigs  []*rig
-	peers []http.Handler
-	lead  atomic.Int32 // who leads; -1: nobody
-	// lose drops answers: the request arrives, but its answer does not. hang makes replica
-	// 0 accept requests and never answer.
-	lose, hang atomic.Bool
+const (
+	clearE1        = `{"instance_id":"a","location":"l","event_id":"e1"}`
+	clearWithoutID = `{"instance_id":"a","location":"l"}`
 
-	mu  sync.Mutex
-	ran map[string]bool // by event id
-	ids []string        // of every attempt that reached an executor
-}
+	unknownOutcomeE1 = `"code":"unknown_outcome","event_id":"e1"`
+	peerPortBusy     = `{"code":"busy","detail":"128 requests from other replicas are in progress"}`
+)
 
-func newSeveral(t *testing.T, n int, change ...func(*Options)) *several {
-	c := &several{t: t, ran: map[string]bool{}}
-	for i := range n {
-		r := newRig(t, change...)
-		r.node.id = fmt.Sprint("n", i)
-		r.node.place = func() (bool, cluster.Leader) {
-			l := int(c.lead.Load())
-			if l < 0 {
-				return false, cluster.Leader{}
-			}
-			return l == i, cluster.Leader{NodeID: fmt.Sprint("n", l), URL: fmt.Sprintf("http://n%d:9000", l)}
-		}
-		r.node.read = func(context.Context, cluster.Read) (cluster.Freshness, error) {
-			return cluster.Freshness{Index: uint64(100 * (i + 1))}, nil
-		}
-		r.node.toLeader = roundTripper(c.roundTrip)
-		r.exec.do = c.do
-		c.rigs = append(c.rigs, r)
-		c.peers = append(c.peers, r.s.PeerHandler())
-	}
-	return c
-}
-
-// do carries out each event once.
-func (c *several) do(_ context.Context, cmd executor.Command) (registry.Event, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.ids = append(c.ids, cmd.EventID)
-	c.ran[cmd.EventID] = true
-	return registry.Event{ID: cmd.EventID, State: registry.EventDone, NumTokens: 5}, nil
-}
-
-func (c *several) roundTrip(req *http.Request) (*http.Response, error) {
-	l := c.lead.Load()
-	if l < 0 {
-		return nil, cluster.ErrNoLeader
-	}
-	return c.ask(int(l), req)
-}
-
-// ask sends a request to a replica's peer port.
-func (c *several) ask(replica int, req *http.Request) (*http.Response, error) {
-	if !strings.HasPrefix(req.URL.Path, "/rest/") {
-		c.t.Errorf("asked for %s on the peer port", req.URL.Path)
-	}
-	if c.hang.Load() && replica == 0 {
-		for tick := time.NewTicker(10 * time.Millisecond); ; {
-			select {
-			case <-tick.C:
-			case <-req.Context().Done():
-				return nil, context.Cause(req.Context())
-			}
-			if l := c.lead.Load(); l > 0 {
-				return nil, errors.New("another replica is the leader now")
-			}
-		}
-	}
-	in := httptest.NewRequestWithContext(req.Context(), req.Method, req.URL.String(), req.Body)
-	in.Header = req.Header.Clone()
-	in.ContentLength = req.ContentLength
-	w := httptest.NewRecorder()
-	done := make(chan struct{})
-	go func() { // ends with the handler, whose context is the caller's
-		defer close(done)
-		c.peers[replica].ServeHTTP(w, in)
-	}()
-	select {
-	case <-done:
-	case <-req.Context().Done():
-		<-done
-		return nil, req.Context().Err()
-	}
-	if c.lose.Load() {
-		return nil, io.ErrUnexpectedEOF
-	}
-	return w.Result(), nil
-}
-
-// same checks that two answers are equal, except for the headers that name the replica that
-// was asked.
-func same(t *testing.T, what string, a, b *httptest.ResponseRecorder) {
+// wantFromFollower checks that the headers identify n1, a follower of n0, as the responding replica.
+func wantFromFollower(t *testing.T, w *httptest.ResponseRecorder) {
 	t.Helper()
-	if a.Code != b.Code || a.Body.String() != b.Body.String() {
-		t.Errorf("%s: by way of a follower %d %s\nat the leader %d %s", what, a.Code, a.Body, b.Code, b.Body)
-	}
-	for _, h := range []string{
-		"Content-Type", "Content-Length", "Retry-After", "Allow", "X-Content-Type-Options", rest.HeaderIndex,
-		rest.HeaderStaleness, rest.HeaderLeader,
-	} {
-		if a.Header().Get(h) != b.Header().Get(h) {
-			t.Errorf("%s: %s is %q by way of a follower, %q at the leader", what, h, a.Header().Get(h),
-				b.Header().Get(h))
-		}
-	}
-	for h := range a.Header() {
-		if strings.HasPrefix(h, "Kvctrl-") {
-			t.Errorf("%s: %s is for replicas only", what, h)
-		}
-	}
+	wantHeader(t, w, rest.HeaderNode, "n1")
+	wantHeader(t, w, rest.HeaderRole, "follower")
+	wantHeader(t, w, rest.HeaderLeader, "http://n0:9000")
 }
 
-// TestForward_AnswersAreTheLeaders: a follower returns the leader's answer, for every kind
-// of request and outcome.
-func TestForward_AnswersAreTheLeaders(t *testing.T) {
+func TestForward_ReturnsLeadersResponse(t *testing.T) {
 	partial := registry.Event{ID: "e1", Kind: registry.CommandClear, State: registry.EventPartial,
-		Detail: "1 of 2 did it",
+		Detail: "1 of 2 workers succeeded",
 		Workers: []registry.WorkerOutcome{{WorkerRef: registry.WorkerRef{Instance: "a", Worker: 1},
 			State: registry.EventFailed, Error: "answered: \"nö\""}}}
-	for _, c := range []struct {
-		target, body string
-		err          error
-		status       int
+	for _, tt := range []struct {
+		name, target, body string
+		executorErr        error
+		wantStatus         int
 	}{
-		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`, nil, 200},
-		{"/clear?wait=false&timeout=2s", `{"instance_id":"a","location":"l","event_id":"é\n"}`, nil, 202},
-		{"/pin", `{"instance_id":"a","location":"l","tokens":[1,2],"event_id":"e1"}`, nil, 200},
-		{"/compress", `{"instance_id":"a","method":"m","location":"l","event_id":"e1"}`, nil, 200},
-		{"/decompress", `{"instance_id":"a","method":"m","location":"l","event_id":"e1"}`, nil, 200},
-		{"/move", `{"old_position":["a","l"],"new_position":["b","l"],"event_id":"e1"}`, nil, 200},
-		{"/clear", `{"instance_id":"a"`, nil, 422},
-		{"/clear", ``, nil, 422},
-		{"/clear?timeout=x", `{"instance_id":"a","location":"l"}`, nil, 422},
-		{"/pin", `{"instance_id":"a","location":"l","tokens":[18446744073709551616]}`, nil, 400},
-		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`,
+		{"clear", "/clear", clearE1, nil, 200},
+		{"asynchronous clear", "/clear?wait=false&timeout=2s", `{"instance_id":"a","location":"l","event_id":"é\n"}`,
+			nil, 202},
+		{"pin", "/pin", `{"instance_id":"a","location":"l","tokens":[1,2],"event_id":"e1"}`, nil, 200},
+		{"compress", "/compress", `{"instance_id":"a","method":"m","location":"l","event_id":"e1"}`, nil, 200},
+		{"decompress", "/decompress", `{"instance_id":"a","method":"m","location":"l","event_id":"e1"}`, nil, 200},
+		{"move", "/move", `{"old_position":["a","l"],"new_position":["b","l"],"event_id":"e1"}`, nil, 200},
+		{"partial failure", "/clear", clearE1,
 			&executor.CommandError{Event: partial, Cause: executor.CausePartial}, 502},
-		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`,
+		{"interrupted", "/clear", clearE1,
 			&executor.CommandError{Event: partial, Cause: executor.CauseInterrupted}, 502},
-		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`,
-			&executor.UnknownInstanceError{Instance: "a"}, 404},
-		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`, fmt.Errorf("x: %w", executor.ErrBusy), 503},
-		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`, errors.New("odd"), 500},
-		{"/clear", strings.Repeat(" ", 3000) + `{}`, nil, 413},
+		{"unknown instance", "/clear", clearE1, &executor.UnknownInstanceError{Instance: "a"}, 404},
+		{"busy", "/clear", clearE1, fmt.Errorf("x: %w", executor.ErrBusy), 503},
+		{"internal error", "/clear", clearE1, errors.New("unexpected"), 500},
 	} {
-		synctest.Test(t, func(t *testing.T) {
-			two := newSeveral(t, 2, func(o *Options) { o.MaxBody = 2048 })
-			if c.err != nil {
-				for _, r := range two.rigs {
-					r.exec.do = func(context.Context,
-						executor.Command) (registry.Event, error) {
-						return registry.Event{}, c.err
-					}
+		runInVirtualTime(t, tt.name, func(t *testing.T) {
+			c := newFakeCluster(t, 2)
+			leader, follower := c.rigs[0], c.rigs[1]
+			if tt.executorErr != nil {
+				leader.exec.do = func(context.Context, executor.Command) (registry.Event, error) {
+					return registry.Event{}, tt.executorErr
 				}
 			}
-			follower, leader := two.rigs[1].post(c.target, c.body), two.rigs[0].post(c.target, c.body)
-			if follower.Code != c.status {
-				t.Errorf("%s: %d %s, want %d", c.target, follower.Code, follower.Body, c.status)
-			}
-			if c.status < 400 || c.status > 422 || c.err != nil { // checked where it is asked
-				same(t, c.target+" "+c.body, follower, leader)
-			}
-			h := follower.Header()
-			if h.Get(rest.HeaderNode) != "n1" || h.Get(rest.HeaderRole) != "follower" ||
-				h.Get(rest.HeaderLeader) != "http://n0:9000" {
-				t.Errorf("headers %v are not of the replica asked", h)
-			}
+			w := follower.post(tt.target, tt.body)
+			wantResponse(t, w, tt.wantStatus)
+			wantFromFollower(t, w)
+			wantSameResponse(t, w, leader.post(tt.target, tt.body))
 		})
 	}
 }
 
-// TestForward_ReadsStayHere: only mutations are forwarded to the leader.
-func TestForward_ReadsStayHere(t *testing.T) {
+func TestForward_RejectsInvalidRequests(t *testing.T) {
+	for _, tt := range []struct {
+		name, target, body string
+		wantStatus         int
+	}{
+		{"truncated JSON", "/clear", `{"instance_id":"a"`, 422},
+		{"empty body", "/clear", ``, 422},
+		{"invalid timeout", "/clear?timeout=x", clearWithoutID, 422},
+		{"token out of range", "/pin", `{"instance_id":"a","location":"l","tokens":[18446744073709551616]}`, 400},
+		{"body too large", "/clear", strings.Repeat(" ", 3000) + `{}`, 413},
+	} {
+		runInVirtualTime(t, tt.name, func(t *testing.T) {
+			c := newFakeCluster(t, 2, func(o *Options) { o.MaxBody = 2048 })
+			w := c.rigs[1].post(tt.target, tt.body)
+			wantResponse(t, w, tt.wantStatus)
+			wantFromFollower(t, w)
+		})
+	}
+}
+
+func TestForward_ReadsAreServedLocally(t *testing.T) {
 	r := newRig(t)
 	r.node.follows, r.node.leader = true, cluster.Leader{NodeID: "n2"}
 	r.node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
-		t.Errorf("%s was forwarded", req.URL)
+		t.Errorf("got a forwarded request for %s, want the follower to serve it", req.URL)
 		return nil, cluster.ErrNoLeader
 	})
-	mutations := 0
-	for _, rt := range r.s.Routes {
+	var forwarded []string
+	for _, route := range r.s.Routes {
 		switch {
-		case rt.Mutate != nil:
-			mutations++
-		case rt.Method == http.MethodGet:
-			r.get(replica.PathVariable.ReplaceAllString(rt.Path, "x"))
+		case route.Mutate != nil:
+			forwarded = append(forwarded, route.Path)
+		case route.Method == http.MethodGet:
+			r.get(replica.PathVariable.ReplaceAllString(route.Path, "x"))
 		default:
-			r.post(rt.Path, `{"tokens":[1],"instance_id":"a","event_id":"e","ip":"1.2.3.4"}`)
+			r.post(route.Path, `{"tokens":[1],"instance_id":"a","event_id":"e","ip":"1.2.3.4"}`)
 		}
 	}
-	if mutations != 9 {
-		t.Errorf("%d routes are forwarded, want the five commands, forget, join, leave and transfer", mutations)
-	}
+	slices.Sort(forwarded)
+	wantEqual(t, "forwarded routes", strings.Join(forwarded, " "),
+		"/admin/forget /admin/join /admin/leave /admin/transfer /clear /compress /decompress /move /pin")
 }
 
-const clearE1 = `{"instance_id":"a","location":"l","event_id":"e1"}`
-
-// TestForward_LeaderChangesMeanwhile: if an answer is lost or never arrives, the request is
-// sent to the next leader with the same id.
-func TestForward_LeaderChangesMeanwhile(t *testing.T) {
-	for _, c := range []struct {
-		name   string
-		before func(*several)
-	}{
-		{"the answer is lost", func(c *several) { c.lose.Store(true) }},
-		{"the leader stops without a word", func(c *several) { c.hang.Store(true) }},
-		{"nobody leads for a while", func(c *several) { c.lead.Store(-1) }},
+// TestForward_RetriesOnNextLeader tests that a request without a response goes to the next leader under the same
+// event ID.
+func TestForward_RetriesOnNextLeader(t *testing.T) {
+	const electionTime = 1500 * time.Millisecond
+	for fault, inject := range map[string]func(*fakeCluster){
+		"response lost": func(c *fakeCluster) { c.dropResponses.Store(true) },
+		"leader hangs":  func(c *fakeCluster) { c.firstLeaderHangs.Store(true) },
+		"no leader":     func(c *fakeCluster) { c.leader.Store(noLeader) },
 	} {
-		for _, body := range []string{clearE1, `{"instance_id":"a","location":"l"}`} {
-			synctest.Test(t, func(t *testing.T) {
-				three := newSeveral(t, 3)
-				c.before(three)
-				began := time.Now()
-				time.AfterFunc(1500*time.Millisecond, func() {
-					three.lose.Store(false)
-					three.lead.Store(2)
+		for name, body := range map[string]string{"given ID": clearE1, "generated ID": clearWithoutID} {
+			runInVirtualTime(t, fault+"/"+name, func(t *testing.T) {
+				c := newFakeCluster(t, 3)
+				inject(c)
+				time.AfterFunc(electionTime, func() {
+					c.dropResponses.Store(false)
+					c.leader.Store(2)
 				})
-				w := three.rigs[1].post("/clear", body)
-				if w.Code != 200 || time.Since(began) < 1500*time.Millisecond ||
-					time.Since(began) > 1700*time.Millisecond {
-					t.Errorf("%s: %d %s after %v", c.name, w.Code, w.Body, time.Since(began))
-				}
-				if w.Header().Get(rest.HeaderLeader) != "http://n2:9000" || w.Header().Get(rest.HeaderIndex) != "300" {
-					t.Errorf("%s: headers %v are not of now", c.name, w.Header())
-				}
-				three.mu.Lock()
-				defer three.mu.Unlock()
-				if len(three.ran) != 1 {
-					t.Errorf("%s: attempts under the ids %v, want one", c.name, three.ids)
-				}
+				start := time.Now()
+				w := c.rigs[1].post("/clear", body)
+				wantResponse(t, w, 200)
+				wantElapsed(t, start, electionTime, 200*time.Millisecond)
+				wantHeader(t, w, rest.HeaderLeader, "http://n2:9000")
+				wantHeader(t, w, rest.HeaderIndex, "300")
+				c.wantOneCommand()
 			})
 		}
 	}
 }
 
-// TestForward_DeposedLeader: the replica that the client asked is itself the leader that
-// loses leadership.
+// TestForward_DeposedLeader tests that a leader that steps down during a client's command gets the result from its
+// successor.
 func TestForward_DeposedLeader(t *testing.T) {
-	for _, lost := range []error{
-		executor.ErrNotLeading, fmt.Errorf("event: %w: %w", executor.ErrOutcomeUnknown, cluster.ErrUnknownOutcome),
+	for name, err := range map[string]error{
+		"before the proposal": executor.ErrNotLeading,
+		"during the proposal": fmt.Errorf("event: %w: %w", executor.ErrOutcomeUnknown, cluster.ErrUnknownOutcome),
 	} {
-		synctest.Test(t, func(t *testing.T) {
-			two := newSeveral(t, 2)
-			two.rigs[0].exec.do = func(context.Context, executor.Command) (registry.Event, error) {
-				time.AfterFunc(time.Second, func() { two.lead.Store(1) })
-				two.lead.Store(-1)
-				return registry.Event{ID: "e1"}, lost
+		runInVirtualTime(t, name, func(t *testing.T) {
+			c := newFakeCluster(t, 2)
+			deposed, successor := c.rigs[0], c.rigs[1]
+			deposed.exec.do = func(context.Context, executor.Command) (registry.Event, error) {
+				c.leader.Store(noLeader)
+				c.setLeaderAfter(time.Second, 1)
+				return registry.Event{ID: "e1"}, err
 			}
-			interrupted := &executor.CommandError{Event: registry.Event{ID: "e1", State: registry.EventInterrupted,
-				Detail: "the leader was lost"}, Cause: executor.CauseInterrupted}
-			two.rigs[1].exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {
-				if c.EventID != "e1" {
-					t.Errorf("event %q", c.EventID)
-				}
-				return interrupted.Event, interrupted
+			successor.exec.do = func(_ context.Context, cmd executor.Command) (registry.Event, error) {
+				wantEqual(t, "event ID of the retry", cmd.EventID, "e1")
+				event := registry.Event{ID: "e1", State: registry.EventInterrupted, Detail: "the leader was lost"}
+				return event, &executor.CommandError{Event: event, Cause: executor.CauseInterrupted}
 			}
-			w := two.rigs[0].post("/clear", clearE1)
-			if w.Code != 502 || !strings.Contains(w.Body.String(), `"code":"interrupted","event_id":"e1"`) {
-				t.Errorf("%v: %d %s", lost, w.Code, w.Body)
-			}
+			wantResponse(t, deposed.post("/clear", clearE1), 502, `"code":"interrupted","event_id":"e1"`)
 		})
 	}
 }
 
-// TestForward_NoLeader: a mutation waits for its timeout, or 5 s, and is then refused. If
-// it may have been carried out, the answer says so.
+// TestForward_NoLeader tests that a write waits for a leader until its timeout. The error then says whether the write
+// may have been executed.
 func TestForward_NoLeader(t *testing.T) {
-	for _, c := range []struct {
-		query string
-		held  time.Duration
-	}{{"", 5 * time.Second}, {"?timeout=700ms", 700 * time.Millisecond}, {"?timeout=9s", 9 * time.Second}} {
-		synctest.Test(t, func(t *testing.T) {
-			two := newSeveral(t, 2)
-			two.lead.Store(-1)
-			began := time.Now()
-			w := two.rigs[1].post("/clear"+c.query, clearE1)
-			took := time.Since(began)
-			if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"no_leader"`) ||
-				w.Header().Get("Retry-After") != "1" || took < c.held || took > c.held+100*time.Millisecond {
-				t.Errorf("%d %s after %v, Retry-After %q", w.Code, w.Body, took, w.Header().Get("Retry-After"))
-			}
+	for _, tt := range []struct {
+		name, target string
+		timeout      time.Duration
+	}{
+		{"default timeout", "/clear", 5 * time.Second},
+		{"short timeout", "/clear?timeout=700ms", 700 * time.Millisecond},
+		{"long timeout", "/clear?timeout=9s", 9 * time.Second},
+	} {
+		runInVirtualTime(t, tt.name+"/never sent", func(t *testing.T) {
+			c := newFakeCluster(t, 2)
+			c.leader.Store(noLeader)
+			start := time.Now()
+			w := c.rigs[1].post(tt.target, clearE1)
+			wantResponse(t, w, 503, `"code":"no_leader"`)
+			wantHeader(t, w, "Retry-After", "1")
+			wantElapsed(t, start, tt.timeout, 100*time.Millisecond)
 		})
-		synctest.Test(t, func(t *testing.T) {
-			two := newSeveral(t, 2)
-			two.lose.Store(true)
-			time.AfterFunc(100*time.Millisecond, func() { two.lead.Store(-1) })
-			began := time.Now()
-			w := two.rigs[1].post("/clear"+c.query, clearE1)
-			took := time.Since(began)
-			if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"unknown_outcome","event_id":"e1"`) ||
-				!strings.Contains(w.Body.String(), "same event_id") || took < c.held ||
-				took > c.held+200*time.Millisecond {
-				t.Errorf("%d %s after %v", w.Code, w.Body, took)
-			}
+		runInVirtualTime(t, tt.name+"/response lost", func(t *testing.T) {
+			c := newFakeCluster(t, 2)
+			c.dropResponses.Store(true)
+			c.setLeaderAfter(100*time.Millisecond, noLeader)
+			start := time.Now()
+			wantResponse(t, c.rigs[1].post(tt.target, clearE1), 503, unknownOutcomeE1, "same event_id")
+			wantElapsed(t, start, tt.timeout, 200*time.Millisecond)
 		})
-		synctest.Test(t, func(t *testing.T) { // and when it is asked and gone, and nobody comes
-			two := newSeveral(t, 2)
-			two.hang.Store(true)
-			time.AfterFunc(100*time.Millisecond, func() { two.lead.Store(-1) })
-			began := time.Now()
-			w := two.rigs[1].post("/clear"+c.query, clearE1)
-			took := time.Since(began)
-			if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"unknown_outcome","event_id":"e1"`) ||
-				took < c.held || took > c.held+300*time.Millisecond {
-				t.Errorf("%d %s after %v", w.Code, w.Body, took)
-			}
+		runInVirtualTime(t, tt.name+"/leader hangs", func(t *testing.T) {
+			c := newFakeCluster(t, 2)
+			c.firstLeaderHangs.Store(true)
+			c.setLeaderAfter(100*time.Millisecond, noLeader)
+			start := time.Now()
+			wantResponse(t, c.rigs[1].post(tt.target, clearE1), 503, unknownOutcomeE1)
+			wantElapsed(t, start, tt.timeout, 300*time.Millisecond)
 		})
 	}
 }
 
-// TestForward_OneHop: a replica that gets a forwarded request but does not lead does not
-// forward it again. The replica that sent it looks for the leader again.
+// TestForward_OneHop tests that a follower rejects a forwarded request instead of forwarding it again. The sender
+// retries until it finds the leader.
 func TestForward_OneHop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		three := newSeveral(t, 3)
-		// Replica 1 thinks that 2 leads, but 2 follows 0.
-		asked := 0
-		three.rigs[1].node.place = func() (bool, cluster.Leader) { return false, cluster.Leader{NodeID: "n2"} }
-		three.rigs[1].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
-			if asked++; asked < 4 {
-				return three.ask(2, req)
+		c := newFakeCluster(t, 3)
+		sender, otherFollower := c.rigs[1], c.rigs[2]
+		requests := 0
+		sender.node.place = func() (bool, cluster.Leader) { return false, cluster.Leader{NodeID: "n2"} }
+		sender.node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
+			if requests++; requests <= 3 {
+				return c.sendTo(2, req)
 			}
-			return three.ask(0, req)
+			return c.sendTo(0, req)
 		})
-		three.rigs[2].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
-			t.Error("forwarded what was forwarded")
+		otherFollower.node.toLeader = roundTripper(func(*http.Request) (*http.Response, error) {
+			t.Error("got a second hop, want the follower to reject the forwarded request")
 			return nil, cluster.ErrNoLeader
 		})
-		if w := three.rigs[1].post("/clear", clearE1); w.Code != 200 || asked != 4 || len(three.ids) != 1 {
-			t.Errorf("%d %s after %d attempts, done %v", w.Code, w.Body, asked, three.ids)
-		}
-		body := three.rigs[1].get("/metrics").Body.String() + three.rigs[2].get("/metrics").Body.String()
-		for _, line := range []string{
+		wantResponse(t, sender.post("/clear", clearE1), 200)
+		wantEqual(t, "forwarded requests", requests, 4)
+		wantEqual(t, "executed commands", len(c.attempts()), 1)
+		wantMetrics(t, sender,
 			`kvctrl_forward_requests_total{outcome="not_leader",route="/clear"} 3`,
 			`kvctrl_forward_requests_total{outcome="answered",route="/clear"} 1`,
-			`kvctrl_forward_seconds_count{route="/clear"} 1`,
-			`kvctrl_forwarded_requests_total{route="/clear",status="503"} 3`,
 			`kvctrl_forward_requests_total{outcome="lost",route="/move"} 0`,
-		} {
-			if !strings.Contains(body, line+"\n") {
-				t.Errorf("no line %s", line)
-			}
-		}
+			`kvctrl_forward_seconds_count{route="/clear"} 1`)
+		wantMetrics(t, otherFollower, `kvctrl_forwarded_requests_total{route="/clear",status="503"} 3`)
 	})
 }
 
-// TestForward_EventID: the replica that the client asks chooses the id, unless the body has
-// one.
+// TestForward_EventID tests that the follower generates an event ID if the body has none, and sends it in a header
+// with every attempt.
 func TestForward_EventID(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		two := newSeveral(t, 2)
-		var named []string
-		two.rigs[1].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
-			named = append(named, req.Header.Get(replica.HeaderEventID))
-			if len(named) == 1 {
-				return nil, io.ErrUnexpectedEOF
-			}
-			return two.ask(0, req)
-		})
-		w := two.rigs[1].post("/clear", `{"instance_id":"a","location":"l"}`)
-		if len(named) != 2 || named[0] == "" || named[0] != named[1] || two.ids[0] != named[0] ||
-			!strings.Contains(w.Body.String(), named[0]) {
-			t.Errorf("named %q, done as %q, answered %s", named, two.ids, w.Body)
-		}
-		two.rigs[1].post("/clear", `{"instance_id":"a","location":"l","event_id":"mine"}`)
-		if named[2] != "" || two.ids[1] != "mine" {
-			t.Errorf("named %q, done as %q", named, two.ids)
-		}
-	})
-}
-
-// TestForward_ClientGoes: when the client disconnects, its request is no longer repeated.
-func TestForward_ClientGoes(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		two := newSeveral(t, 2)
-		two.hang.Store(true)
-		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
-		defer cancel()
-		ctx, gone := context.WithCancel(ctx)
-		time.AfterFunc(200*time.Millisecond, gone)
-		began := time.Now()
-		w := httptest.NewRecorder()
-		two.rigs[1].s.Handler().ServeHTTP(w,
-			httptest.NewRequestWithContext(ctx, "POST", "/clear", strings.NewReader(clearE1)))
-		if w.Code != rest.StatusClientGone || time.Since(began) != 200*time.Millisecond {
-			t.Errorf("%d %s after %v", w.Code, w.Body, time.Since(began))
-		}
-		body := two.rigs[1].get("/metrics").Body.String()
-		if !strings.Contains(body, `kvctrl_forward_requests_total{outcome="cancelled",route="/clear"} 1`+"\n") {
-			t.Error("not counted as cancelled")
-		}
-	})
-}
-
-// TestForward_TimeIsOver: if a command takes too long, the leader's answer arrives before
-// the follower gives up.
-func TestForward_TimeIsOver(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		two := newSeveral(t, 2)
-		two.rigs[0].exec.do = func(ctx context.Context, c executor.Command) (registry.Event, error) {
-			<-ctx.Done()
-			return registry.Event{ID: c.EventID, State: registry.EventRunning}, ctx.Err()
-		}
-		began := time.Now()
-		w := two.rigs[1].post("/clear?timeout=1s", clearE1)
-		if w.Code != 504 || !strings.Contains(w.Body.String(), `is still in progress after 22s`) ||
-			time.Since(began).Round(10*time.Millisecond) != 22*time.Second {
-			t.Errorf("%d %s after %v", w.Code, w.Body, time.Since(began))
-		}
-	})
-}
-
-// TestForward_LeaderStops: commands that arrive while the leader stops are carried out by
-// the next one.
-func TestForward_LeaderStops(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		two := newSeveral(t, 2)
-		if err := two.rigs[0].s.StopActing(t.Context(), time.Second, time.Second); err != nil {
-			t.Fatal(err)
-		}
-		time.AfterFunc(500*time.Millisecond, func() { two.lead.Store(1) })
-		answers := make(chan int, 2)
-		for _, r := range two.rigs { // it holds its own clients' commands, and refuses those of others
-			go func() { answers <- r.post("/clear", `{"instance_id":"a","location":"l"}`).Code }()
-		}
-		if a, b := <-answers, <-answers; a != 200 || b != 200 || len(two.ids) != 2 {
-			t.Errorf("%d and %d, done %v", a, b, two.ids)
-		}
-	})
-}
-
-// TestStopActing_NobodyWaits: commands for which no client waits count as running, too.
-func TestStopActing_NobodyWaits(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
-		r.exec.stats.Open = 1
-		began := time.Now()
-		err := r.s.StopActing(t.Context(), time.Second, time.Second)
-		if !errors.Is(err, replica.ErrActing) || time.Since(began) != 2*time.Second {
-			t.Errorf("%v after %v", err, time.Since(began))
-		}
-	})
-}
-
-// TestStopActing_HangingCommand: StopActing waits for a command that hangs for as long as
-// wait says, and other commands continue in the meantime.
-func TestStopActing_HangingCommand(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
-		hung := make(chan struct{})
-		r.exec.do = func(ctx context.Context, c executor.Command) (registry.Event, error) {
-			if c.EventID == "e1" {
-				<-hung
-			}
-			return registry.Event{ID: c.EventID}, nil
-		}
-		done := make(chan struct{})
-		go func() { defer close(done); r.post("/clear", clearE1) }()
-		synctest.Wait()
-		began := time.Now()
-		time.AfterFunc(time.Second, func() {
-			want(t, r.post("/clear", `{"instance_id":"a","location":"l","event_id":"e2"}`), 200, "")
-		})
-		err := r.s.StopActing(t.Context(), 2*time.Second, 100*time.Millisecond)
-		if !errors.Is(err, replica.ErrActing) || time.Since(began) != 2100*time.Millisecond {
-			t.Errorf("%v after %v", err, time.Since(began))
-		}
-		close(hung)
-		<-done
-	})
-}
-
-// TestForward_LeaderIsClosed: if a leader accepts no more requests, the mutation waits for
-// the next one.
-func TestForward_LeaderIsClosed(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		two := newSeveral(t, 2)
-		if err := two.rigs[0].s.Close(t.Context()); err != nil {
-			t.Fatal(err)
-		}
-		time.AfterFunc(time.Second, func() { two.lead.Store(1) })
-		want(t, two.rigs[1].post("/clear", clearE1), 200, "")
-	})
-}
-
-// TestForward_BusyAfterALostAnswer: if the leader is too busy for another attempt, an
-// earlier one whose answer was lost may still have succeeded. The client must not be told
-// that the command was not carried out, because it would send it again with another id.
-func TestForward_BusyAfterALostAnswer(t *testing.T) {
-	full := `{"code":"busy","detail":"128 requests from other replicas are in progress"}`
-	for name, busy := range map[string]http.Header{
-		"the leader is busy": {rest.HeaderNode: {"n0"}, rest.HeaderCode: {"busy"}}, "its peer port is": nil,
-	} {
-		for _, ends := range []bool{true, false} {
-			synctest.Test(t, func(t *testing.T) {
-				two := newSeveral(t, 2)
-				asked, named := 0, ""
-				two.rigs[1].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
-					asked++
-					named = req.Header.Get(replica.HeaderEventID)
-					switch {
-					case asked == 1: // done, and not heard
-						if _, err := two.ask(0, req); err != nil {
-							t.Error(err)
-						}
-						return nil, io.ErrUnexpectedEOF
-					case asked < 4 || !ends:
-						return &http.Response{StatusCode: 503, Header: busy.Clone(),
-							Body: io.NopCloser(strings.NewReader(full))}, nil
-					}
-					return two.ask(0, req)
-				})
-				w := two.rigs[1].post("/clear", `{"instance_id":"a","location":"l"}`)
-				status, code := 200, ""
-				if !ends {
-					status, code = 503, `"code":"unknown_outcome"`
+	for name, body := range map[string]string{"given": clearE1, "generated": clearWithoutID} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			c := newFakeCluster(t, 2)
+			var headers []string
+			c.rigs[1].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
+				headers = append(headers, req.Header.Get(replica.HeaderEventID))
+				if len(headers) == 1 {
+					return nil, io.ErrUnexpectedEOF
 				}
-				if w.Code != status || !strings.Contains(w.Body.String(), code) ||
-					!strings.Contains(w.Body.String(), `"event_id":"`+named+`"`) || len(two.ran) != 1 {
-					t.Errorf("%s: %d %s, done as %v", name, w.Code, w.Body, two.ran)
-				}
+				return c.sendTo(0, req)
 			})
-		}
+			w := c.rigs[1].post("/clear", body)
+			id := c.wantOneCommand()
+			wantResponse(t, w, 200, `"event_id":"`+id+`"`)
+			wantHeaders := []string{id, id}
+			if body == clearE1 {
+				wantEqual(t, "event ID", id, "e1")
+				wantHeaders = []string{"", ""}
+			}
+			if !slices.Equal(headers, wantHeaders) {
+				t.Errorf("%s of each attempt: got %q, want %q", replica.HeaderEventID, headers, wantHeaders)
+			}
+		})
 	}
 }
 
-// TestForward_LostAnswerOnRecord: if an answer is lost and there is no leader to ask again,
-// the outcome is read from this replica's state, if it is there.
-func TestForward_LostAnswerOnRecord(t *testing.T) {
-	for _, c := range []struct {
-		name   string
-		ends   registry.EventState // "": it runs on
-		kind   registry.CommandKind
-		status int
-		words  string
+func TestForward_StopsWhenClientDisconnects(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newFakeCluster(t, 2)
+		c.firstLeaderHangs.Store(true)
+		ctx, disconnect := context.WithCancel(t.Context())
+		time.AfterFunc(200*time.Millisecond, disconnect)
+		req := httptest.NewRequestWithContext(ctx, "POST", "/clear", strings.NewReader(clearE1))
+		w, start := httptest.NewRecorder(), time.Now()
+		c.rigs[1].s.Handler().ServeHTTP(w, req)
+		wantResponse(t, w, rest.StatusClientGone)
+		wantElapsed(t, start, 200*time.Millisecond, 0)
+		wantMetrics(t, c.rigs[1], `kvctrl_forward_requests_total{outcome="cancelled",route="/clear"} 1`)
+	})
+}
+
+// TestForward_LeaderTimesOutFirst tests that the follower waits long enough to relay the leader's own timeout error.
+func TestForward_LeaderTimesOutFirst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newFakeCluster(t, 2)
+		c.rigs[0].exec.do = func(ctx context.Context, cmd executor.Command) (registry.Event, error) {
+			<-ctx.Done()
+			return registry.Event{ID: cmd.EventID, State: registry.EventRunning}, ctx.Err()
+		}
+		start := time.Now()
+		wantResponse(t, c.rigs[1].post("/clear?timeout=1s", clearE1), 504, "is still in progress after 22s")
+		wantEqual(t, "elapsed time", time.Since(start).Round(10*time.Millisecond), 22*time.Second)
+	})
+}
+
+// TestForward_StoppingLeader tests that commands wait for the next leader, whether a client sends them to the stopping
+// leader or to a follower.
+func TestForward_StoppingLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newFakeCluster(t, 2)
+		must(t, c.rigs[0].s.StopActing(t.Context(), time.Second, time.Second))
+		c.setLeaderAfter(500*time.Millisecond, 1)
+		var clients sync.WaitGroup
+		for _, r := range c.rigs {
+			clients.Go(func() { wantResponse(t, r.post("/clear", clearWithoutID), 200) })
+		}
+		clients.Wait()
+		wantEqual(t, "executed commands", len(c.attempts()), 2)
+	})
+}
+
+// TestForward_ClosedLeader tests that a write waits for the next leader if the current one has closed its server.
+func TestForward_ClosedLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newFakeCluster(t, 2)
+		must(t, c.rigs[0].s.Close(t.Context()))
+		c.setLeaderAfter(time.Second, 1)
+		wantResponse(t, c.rigs[1].post("/clear", clearE1), 200)
+	})
+}
+
+// TestForward_BusyAfterLostResponse tests that a client never gets "busy" after an attempt that may have succeeded.
+// It would conclude that the command had not run, and send it again under a new event ID.
+func TestForward_BusyAfterLostResponse(t *testing.T) {
+	fromHandler := http.Header{rest.HeaderNode: {"n0"}, rest.HeaderCode: {"busy"}}
+	for _, tt := range []struct {
+		name       string
+		header     http.Header
+		staysBusy  bool
+		wantStatus int
+		wantBody   string
+	}{
+		{"leader recovers", fromHandler, false, 200, `"num_tokens":5`},
+		{"leader stays busy", fromHandler, true, 503, `"code":"unknown_outcome"`},
+		{"peer port recovers", nil, false, 200, `"num_tokens":5`},
+		{"peer port stays busy", nil, true, 503, `"code":"unknown_outcome"`},
+	} {
+		runInVirtualTime(t, tt.name, func(t *testing.T) {
+			c := newFakeCluster(t, 2)
+			attempt := 0
+			c.rigs[1].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
+				attempt++
+				c.dropResponses.Store(attempt == 1)
+				if attempt == 1 || attempt >= 4 && !tt.staysBusy {
+					return c.sendTo(0, req)
+				}
+				return &http.Response{StatusCode: 503, Header: tt.header.Clone(),
+					Body: io.NopCloser(strings.NewReader(peerPortBusy))}, nil
+			})
+			w := c.rigs[1].post("/clear", clearWithoutID)
+			wantResponse(t, w, tt.wantStatus, tt.wantBody, `"event_id":"`+c.wantOneCommand()+`"`)
+		})
+	}
+}
+
+// TestForward_ReadsLostResultFromLocalState tests that a follower that loses both the response and the leader looks for
+// the result in its own copy of the state.
+func TestForward_ReadsLostResultFromLocalState(t *testing.T) {
+	for _, tt := range []struct {
+		name       string
+		state      registry.EventState
+		kind       registry.CommandKind
+		wantStatus int
+		wantBody   string
 	}{
 		{"done", registry.EventDone, registry.CommandClear, 200, `{"event_id":"e1","num_tokens":7}`},
 		{"interrupted", registry.EventInterrupted, registry.CommandClear, 502, `"status":"interrupted"`},
-		{"not over", "", registry.CommandClear, 503, `"code":"unknown_outcome","event_id":"e1"`},
-		{"of another command", registry.EventDone, registry.CommandPin, 409, `"code":"conflict"`},
+		{"pending", registry.EventPending, registry.CommandClear, 503, unknownOutcomeE1},
+		{"ID of another command", registry.EventDone, registry.CommandPin, 409, `"code":"conflict"`},
 	} {
-		synctest.Test(t, func(t *testing.T) {
-			two := newSeveral(t, 2)
-			reg := two.rigs[1].state.Registry()
-			two.rigs[1].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
-				two.lead.Store(-1)
-				source := registry.Target{Instance: "a", Location: "l"}
-				create := registry.EventCreate{ID: "e1", Kind: c.kind, Source: source, At: 10,
-					Fingerprint: executor.Command{Kind: registry.CommandClear, Source: source}.Fingerprint()}
-				reg.CreateEvent(create)
-				if c.ends != "" {
-					err := reg.FinishEvent(registry.EventFinish{ID: "e1", State: c.ends, NumTokens: 7, At: 12,
+		runInVirtualTime(t, tt.name, func(t *testing.T) {
+			c := newFakeCluster(t, 2)
+			follower := c.rigs[1]
+			follower.node.toLeader = roundTripper(func(*http.Request) (*http.Response, error) {
+				c.leader.Store(noLeader)
+				reg, source := follower.state.Registry(), registry.Target{Instance: "a", Location: "l"}
+				reg.CreateEvent(registry.EventCreate{ID: "e1", Kind: tt.kind, Source: source, At: 10,
+					Fingerprint: executor.Command{Kind: registry.CommandClear, Source: source}.Fingerprint()})
+				if tt.state.Final() {
+					err := reg.FinishEvent(registry.EventFinish{ID: "e1", State: tt.state, NumTokens: 7, At: 12,
 						Cause: string(executor.CauseInterrupted)})
-					if err != nil {
-						t.Error(err)
-					}
+					wantEqual(t, "error of FinishEvent", err, nil)
 				}
 				return nil, io.ErrUnexpectedEOF
 			})
-			w := two.rigs[1].post("/clear", clearE1)
-			if w.Code != c.status || !strings.Contains(w.Body.String(), c.words) {
-				t.Errorf("%s: %d %s", c.name, w.Code, w.Body)
-			}
+			wantResponse(t, follower.post("/clear", clearE1), tt.wantStatus, tt.wantBody)
 		})
 	}
 }
 
-// TestForward_WhyNobodyTookIt: the error distinguishes a leader that cannot be reached from
-// a cluster without a leader.
-func TestForward_WhyNobodyTookIt(t *testing.T) {
+func TestForward_ReportsWhyLeaderIsUnreachable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		two := newSeveral(t, 2)
-		two.rigs[1].node.toLeader = roundTripper(func(*http.Request) (*http.Response, error) {
+		follower := newFakeCluster(t, 2).rigs[1]
+		follower.node.toLeader = roundTripper(func(*http.Request) (*http.Response, error) {
 			return nil, fmt.Errorf(`%w: node "n0" at 10.0.0.1:9400: certificate has expired`, cluster.ErrUnreachable)
 		})
-		w := two.rigs[1].post("/clear", clearE1)
-		if w.Code != 503 || !strings.Contains(w.Body.String(), "certificate has expired") {
-			t.Errorf("%d %s", w.Code, w.Body)
+		wantResponse(t, follower.post("/clear", clearE1), 503, "certificate has expired")
+	})
+}
+
+// TestForward_NonIdempotentRequest tests that a leadership transfer without a target is retried only after errors that
+// prove that it was not executed.
+func TestForward_NonIdempotentRequest(t *testing.T) {
+	for _, tt := range []struct {
+		name      string
+		err       error // of the transport; without one, the peer port responds with status and body
+		status    int
+		body      string
+		wantBody  string
+		wantRetry bool
+	}{
+		{name: "no leader", err: cluster.ErrNoLeader, wantBody: `"code":"no_leader"`, wantRetry: true},
+		{name: "connection refused", err: fmt.Errorf("%w: n2: connection refused", cluster.ErrUnreachable),
+			wantBody: `"code":"no_leader"`, wantRetry: true},
+		{name: "connection lost", err: io.ErrUnexpectedEOF, wantBody: `"code":"unknown_outcome"`},
+		{name: "peer port busy", status: 503, body: peerPortBusy,
+			wantBody: `{"detail":"128 requests from other replicas are in progress","code":"busy"}`},
+		{name: "peer port stopping", status: 503, body: `{"code":"stopping","detail":"this replica is stopping"}`,
+			wantBody: `"code":"no_leader"`, wantRetry: true},
+		{name: "not a replica", status: 200, body: `<html>`, wantBody: `"code":"no_leader"`, wantRetry: true},
+	} {
+		runInVirtualTime(t, tt.name, func(t *testing.T) {
+			follower := newFakeCluster(t, 2).rigs[1]
+			follower.node.toLeader = roundTripper(func(*http.Request) (*http.Response, error) {
+				if tt.err != nil {
+					return nil, tt.err
+				}
+				return &http.Response{StatusCode: tt.status, Header: http.Header{},
+					Body: io.NopCloser(strings.NewReader(tt.body))}, nil
+			})
+			start := time.Now()
+			wantResponse(t, follower.post("/admin/transfer?timeout=2s", ""), 503, tt.wantBody)
+			wantEqual(t, "retried until the timeout", time.Since(start) >= 2*time.Second, tt.wantRetry)
+		})
+	}
+}
+
+func TestStopActing_WaitsForAsynchronousCommands(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t)
+		r.exec.stats.Open = 1
+		start := time.Now()
+		if err := r.s.StopActing(t.Context(), time.Second, time.Second); !errors.Is(err, replica.ErrActing) {
+			t.Errorf("got error %v, want %v", err, replica.ErrActing)
 		}
+		wantElapsed(t, start, 2*time.Second, 0)
+	})
+}
+
+// TestStopActing_HungCommand tests that StopActing gives up on a hung command, and that other commands succeed while it
+// waits.
+func TestStopActing_HungCommand(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t)
+		release := make(chan struct{})
+		r.exec.do = func(_ context.Context, cmd executor.Command) (registry.Event, error) {
+			if cmd.EventID == "e1" {
+				<-release
+			}
+			return registry.Event{ID: cmd.EventID}, nil
+		}
+		var client sync.WaitGroup
+		client.Go(func() { r.post("/clear", clearE1) })
+		synctest.Wait()
+
+		time.AfterFunc(time.Second, func() { wantResponse(t, r.post("/clear", clearWithoutID), 200) })
+		start := time.Now()
+		if err := r.s.StopActing(t.Context(), 2*time.Second, 100*time.Millisecond); !errors.Is(err, replica.ErrActing) {
+			t.Errorf("got error %v, want %v", err, replica.ErrActing)
+		}
+		wantElapsed(t, start, 2100*time.Millisecond, 0)
+		close(release)
+		client.Wait()
 	})
 }
