@@ -23,14 +23,15 @@ const (
 
 // checkCaches checks the engines that have never stored a chunk, each until it is healthy once. It is a leader task.
 func (e *Executor) checkCaches(ctx context.Context, _ uint64) error {
+	defer func() { // The next leader checks for itself.
+		reg := e.opts.Registry()
+		for _, w := range reg.Workers("") {
+			reg.SetCacheFailed(w.WorkerRef, false)
+		}
+	}()
 	var started map[process]bool
 	for backoff.Sleep(ctx, cacheCheckInterval) {
-		// The guard reports a panic, and the next round tries again.
-		_ = e.opts.Panics.Run(e.opts.Logger, "cache checks", func() { started = e.checkEmptyEngines(ctx, started) })
-	}
-	reg := e.opts.Registry()
-	for _, w := range reg.Workers("") { // The next leader checks for itself.
-		reg.SetCacheFailed(w.WorkerRef, false)
+		started = e.checkEmptyEngines(ctx, started)
 	}
 	return nil
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // pathLister asks an MP server for the directories of its disks. *servers.Client implements it. If Options.Servers does
@@ -36,7 +37,10 @@ func (h *Healer) trackDisks(ctx context.Context, lister pathLister) {
 		errs := make([]error, len(ask))
 		var requests sync.WaitGroup
 		for i, server := range ask {
-			requests.Go(func() { paths[i], errs[i] = h.locateAdapters(ctx, lister, server) })
+			requests.Go(func() {
+				defer panics.Recover(ctx)
+				paths[i], errs[i] = h.locateAdapters(ctx, lister, server)
+			})
 		}
 		requests.Wait()
 		for i, server := range ask {

@@ -98,24 +98,25 @@ func (h *Healer) runRepairs(ctx context.Context, term uint64) error {
 		})
 	defer stopObserving()
 
-	tasks.Go(func() { h.keepRunning(ctx, "stream adoption", func() { adopter.run(ctx) }) })
+	tasks.Go(func() { h.keepRunning(ctx, "stream adoption", adopter.run) })
 	if repairsL1 {
 		tasks.Go(func() { h.repairL1(ctx, inbox) })
 	}
 	if lister, ok := h.opts.Servers.(pathLister); ok {
-		tasks.Go(func() { h.keepRunning(ctx, "disk tracking", func() { h.trackDisks(ctx, lister) }) })
+		tasks.Go(func() {
+			h.keepRunning(ctx, "disk tracking", func(ctx context.Context) { h.trackDisks(ctx, lister) })
+		})
 	}
 	h.repairPools(ctx, term)
 	return nil
 }
 
-// keepRunning calls run, and restarts it with a backoff whenever it panics.
-func (h *Healer) keepRunning(ctx context.Context, name string, run func()) {
-	if h.opts.Panics == nil {
-		run()
-		return
-	}
-	panics.Retry(ctx, func() error { return h.opts.Panics.Run(h.opts.Logger, name, run) })
+// keepRunning supervises one kind of repair, so that its panic does not make the others start over.
+func (h *Healer) keepRunning(ctx context.Context, name string, run func(context.Context)) {
+	_ = h.opts.Panics.Supervise(ctx, h.opts.Logger, name, func(ctx context.Context) error {
+		run(ctx)
+		return nil
+	})
 }
 
 // commit proposes an entry once, and returns the state machine's result.

@@ -9,7 +9,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/repair"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // repairL1 runs the planner of the L1 repairs until ctx ends.
@@ -39,7 +38,7 @@ func (h *Healer) repairL1(ctx context.Context, inbox *repair.Inbox) {
 	}
 	env := repair.Env{Directory: h.opts.Directory, Inbox: inbox, Logger: h.opts.Logger, NoPrefetch: h.opts.NoPrefetch}
 	driver := plan.Driver{Perform: perform, Panics: h.opts.Panics, Logger: h.opts.Logger}
-	panics.Retry(ctx, func() error {
+	_ = h.opts.Panics.Supervise(ctx, h.opts.Logger, "L1 repair", func(ctx context.Context) error {
 		inbox.Reset()
 		return driver.Run(ctx, "L1 repair", repair.New(env))
 	})

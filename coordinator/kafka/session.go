@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // session consumes a fixed set of partitions. It ends when the topic's partitions change.
@@ -50,10 +51,12 @@ func (s *session) run(ctx context.Context) (err error) {
 	var all errgroup.Group
 	all.Go(func() error {
 		defer stop()
+		defer panics.Recover(ctx)
 		return s.watchMetadata(reading, deferred)
 	})
 	all.Go(func() error {
 		defer stop()
+		defer panics.Recover(ctx)
 		return s.poll(reading)
 	})
 	s.queue.Run(reading, ctx) // Records that were already consumed are committed even if the topic changes.
@@ -167,7 +170,10 @@ func (s *session) poll(ctx context.Context) error {
 		var all errgroup.Group
 		all.SetLimit(maxDecoders)
 		fetches.EachPartition(func(p kgo.FetchTopicPartition) {
-			all.Go(func() error { return s.enqueueRecords(&p.FetchPartition) })
+			all.Go(func() error {
+				defer panics.Recover(ctx)
+				return s.enqueueRecords(&p.FetchPartition)
+			})
 		})
 		if all.Wait() != nil { // the queue is closed
 			return nil

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -34,7 +35,10 @@ func (t *Tracker) runOnLeader(ctx context.Context, _ uint64) error {
 	var clearing sync.WaitGroup
 	defer clearing.Wait()
 	defer cancel()
-	clearing.Go(func() { t.clearReplaced(ctx) })
+	clearing.Go(func() {
+		defer panics.Recover(ctx)
+		t.clearReplaced(ctx)
+	})
 	if t.opts.CheckInterval <= 0 {
 		t.trackWithoutExpiry(ctx)
 		return nil

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 // This file gives a server that has timed out a second chance. Its heartbeats may be going to a replica whose machine
@@ -69,6 +70,7 @@ func (t *Tracker) probe(ctx context.Context, servers []directory.Server) (failed
 	started := time.Now()
 	for i, server := range servers {
 		probes.Go(func() error {
+			defer panics.Recover(ctx)
 			if time.Since(started) < probeWindow {
 				probeCtx, cancel := context.WithTimeout(ctx, probeTimeout)
 				defer cancel()

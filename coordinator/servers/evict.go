@@ -10,7 +10,6 @@ import (
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
 	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
-	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -35,16 +34,10 @@ func (e Eviction) policy() l2policy.Policy {
 
 // evict is the leader task that runs the eviction planner until ctx ends.
 func (c *Commander) evict(ctx context.Context, _ uint64) error {
-	if c.opts.Eviction.Every > 0 {
-		// An error would transfer the leadership, and the next leader has the same bug.
-		panics.Retry(ctx, func() error { return c.runEviction(ctx) })
-	}
-	return nil
-}
-
-// runEviction runs a new eviction planner until ctx ends or it panics.
-func (c *Commander) runEviction(ctx context.Context) error {
 	config := c.opts.Eviction
+	if config.Every <= 0 {
+		return nil
+	}
 	defer c.storage.pools.Store(nil)
 	_, inherited := newestOperation(c.opts.Registry(), registry.CommandEvict)
 	err := c.driver().Run(ctx, "eviction", evict.New(evict.Env{

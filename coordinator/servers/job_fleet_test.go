@@ -151,7 +151,8 @@ func (f *jobFleet) elect() {
 	var tasks sync.WaitGroup
 	for _, task := range f.LeaderTasks() {
 		tasks.Go(func() {
-			if err := task.Run(ctx, f.term); err != nil {
+			run := func(ctx context.Context) error { return task.Run(ctx, f.term) }
+			if err := f.opts.Panics.Supervise(ctx, f.opts.Logger, task.Name, run); err != nil {
 				f.t.Errorf("leader task %q: %v", task.Name, err)
 			}
 		})

@@ -13,7 +13,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
-	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -49,8 +48,7 @@ func (r *jobRunner) timestamp() registry.Micros { return r.env.Timestamp(time.No
 func (r *jobRunner) lead(ctx context.Context, _ uint64) error {
 	r.leading.Store(true)
 	defer r.leading.Store(false)
-	panics.Retry(ctx, func() error { return r.driver.Run(ctx, "jobs", jobs.NewReconciler(r.env)) })
-	return nil
+	return r.driver.Run(ctx, "jobs", jobs.NewReconciler(r.env))
 }
 
 // propose commits a log entry that creates or changes a job, and returns whether the state machine applied it or why

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/client"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 const (
@@ -88,6 +89,7 @@ func (c *prefetchCleaner) lead(ctx context.Context, _ uint64) error {
 		polls.SetLimit(maxCleanupPolls)
 		for _, prefetch := range c.dequeue() {
 			polls.Go(func() error {
+				defer panics.Recover(ctx)
 				c.poll(ctx, prefetch)
 				return nil
 			})

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 const (
@@ -45,6 +46,7 @@ func (p *Publisher) maintainEndpoint(ctx context.Context, endpoint string) {
 	host, port, _ := net.SplitHostPort(address)
 	var wg sync.WaitGroup
 	defer wg.Wait()
+	defer panics.Recover(ctx)
 	ticker := time.NewTicker(resolveInterval)
 	defer ticker.Stop()
 
@@ -68,6 +70,7 @@ func (p *Publisher) maintainEndpoint(ctx context.Context, endpoint string) {
 			}
 			active[ip] = true
 			wg.Go(func() {
+				defer panics.Recover(ctx)
 				isResolved := func() bool { return slices.Contains(*resolved.Load(), ip) }
 				p.maintainConnection(ctx, endpoint, net.JoinHostPort(ip, port), isResolved)
 				select {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
@@ -85,8 +86,14 @@ func (p *Publisher) runSession(
 
 	group, ctx := errgroup.WithContext(ctx)
 	defer context.AfterFunc(ctx, func() { link.Close() })()
-	group.Go(func() error { return s.subscriptions.receive(link) })
-	group.Go(func() error { return s.sendLoop(ctx) })
+	group.Go(func() error {
+		defer panics.Recover(ctx)
+		return s.subscriptions.receive(link)
+	})
+	group.Go(func() error {
+		defer panics.Recover(ctx)
+		return s.sendLoop(ctx)
+	})
 	return group.Wait()
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
 const (
@@ -40,6 +41,8 @@ func (m *Meter) Lead(ctx context.Context, term uint64) error {
 	l := &leadership{Meter: m, term: term, watcher: newStoreWatcher(m.opts.Directory), targets: map[string]*target{}}
 	l.scrapes.SetLimit(maxScrapesInFlight)
 	defer m.opts.Directory.ObserveDeletes(l.watcher)()
+	defer l.scrapes.Wait() // Scrapes return no errors.
+	defer panics.Recover(ctx)
 
 	m.fetchFromAll(ctx) // This replica may have just restarted, or missed the last rounds.
 	for pause := followInterval; backoff.Sleep(ctx, pause); {
@@ -48,7 +51,7 @@ func (m *Meter) Lead(ctx context.Context, term uint64) error {
 		length := max(minRoundLength, time.Duration(responseBytes/maxBytesPerSecond)*time.Second)
 		pause = length - time.Since(began)
 	}
-	return l.scrapes.Wait()
+	return nil
 }
 
 // runRound scrapes the servers that are due, and publishes the next ledger. It returns the total size of the responses.

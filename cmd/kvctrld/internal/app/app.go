@@ -173,7 +173,7 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	opening, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(serversCtx, cancel)()
-	options.URL, options.LeaderTasks = advertisedURL(c, p.addr), p.tasks
+	options.URL, options.LeaderTasks = advertisedURL(c, p.addr), p.supervisedTasks()
 	options.Sidecars = p.directory.Prefixes()
 	err := p.node.Start(opening, options)
 	if err != nil {

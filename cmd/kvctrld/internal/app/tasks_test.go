@@ -1,0 +1,36 @@
+package app
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"testing/synctest"
+
+	"github.com/hashicorp/go-hclog"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
+)
+
+func TestSupervisedTasks_RestartInTheSameTerm(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var terms []uint64
+		p := &process{log: hclog.NewNullLogger(), panics: panics.NewGuard(), tasks: []cluster.LeaderTask{{
+			Name: "leases",
+			Run: func(_ context.Context, term uint64) error {
+				if terms = append(terms, term); len(terms) == 1 {
+					panic("planted bug")
+				}
+				return nil
+			},
+			Pause: func(context.Context) func() { return func() {} },
+		}}}
+		task := p.supervisedTasks()[0]
+		if err := task.Run(t.Context(), 7); err != nil || !slices.Equal(terms, []uint64{7, 7}) {
+			t.Errorf("got %v after runs in the terms %v, want nil after two runs in term 7", err, terms)
+		}
+		if task.Pause == nil {
+			t.Error("Pause = nil, want that of the task")
+		}
+	})
+}
