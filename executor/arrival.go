@@ -3,7 +3,6 @@ package executor
 import (
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/registry"
@@ -84,12 +83,6 @@ func (a *arrival) doubt() string {
 	return "some of its cache events were lost; see kvctrld status"
 }
 
-// toleratesEmptyTransfer reports whether the destination survives the second message of a move. A new engine shows its
-// version only when it reports the chunks.
-func (a *arrival) toleratesEmptyTransfer() bool {
-	return !slices.ContainsFunc(a.op.registry().Workers(a.op.command.Dest.Instance), isOld)
-}
-
 // confirmation returns the evidence for the operation's record, or nil if the keys are unknown.
 func (a *arrival) confirmation() *registry.Confirmation {
 	keys := a.keys()
@@ -109,8 +102,9 @@ func explainMissing(c *Command, deleted bool) string {
 	if deleted {
 		fate = "has deleted them"
 	}
-	return fmt.Sprintf("move: instance %[1]q has not reported the chunks, and %[2]q %[3]s. Check that %[1]q has a CPU "+
-		"cache (local_cpu: true) with free space. If it has restarted since an earlier move, copy any prompt from it "+
-		"to %[2]q to renew their connection. A decompressed prompt cannot be moved",
+	return fmt.Sprintf("move: instance %[1]q has not reported the chunks, and %[2]q %[3]s. Check that %[1]q can reach "+
+		"a replica, which takes a load balancer if one is down, and that it has a CPU cache (local_cpu: true) with "+
+		"free space. If it has restarted since an earlier move, copy any prompt from it to %[2]q to renew their "+
+		"connection. A decompressed prompt can be moved only with the engine plugin",
 		c.Dest.Instance, c.Source.Instance, fate)
 }

@@ -97,25 +97,40 @@ func (op *operation) marked(stream registry.StreamRef, kind registry.MarkKind) (
 
 // anyMarked reports whether any of the keys has a mark of the given kind.
 func (op *operation) anyMarked(stream registry.StreamRef, kind registry.MarkKind, keys []registry.Key) bool {
-	return len(without(keys, op.marked(stream, kind))) < len(keys)
+	return len(keys) > 0 && len(without(keys, op.marked(stream, kind))) < len(keys)
 }
+
+// markState is what a command has learned about some chunks. Its value is the registry.MarkChange.Evictions that
+// records it.
+type markState int64
+
+const (
+	// mayBeCompressed lasts from just before a compression until the compressed form is evicted.
+	mayBeCompressed markState = registry.EvictionsPerCompression
+	// compressionSkipped undoes mayBeCompressed, and leaves the marks of earlier compressions.
+	compressionSkipped = -mayBeCompressed
+	// untilEvicted is the state of a moved chunk.
+	untilEvicted markState = 1
+	// unmarked chunks are ordinary, or gone.
+	unmarked markState = 0
+)
 
 // changeMarks adds a registry.MarkChange to the operation's effects. Ranks share equal changes, to save space.
 func (op *operation) changeMarks(stream registry.StreamRef, kind registry.MarkKind, keys []registry.Key,
-	evictions int64) {
+	state markState) {
 	if len(keys) == 0 {
 		return
 	}
 	target := registry.Target{Instance: stream.Instance, Location: stream.Location}
 	for i, c := range op.effects.Marks {
-		if c.Target == target && c.Kind == kind && c.Evictions == evictions && slices.Equal(c.Keys, keys) {
+		if c.Target == target && c.Kind == kind && c.Evictions == int64(state) && slices.Equal(c.Keys, keys) {
 			op.effects.Marks[i].Ranks = append(c.Ranks, stream.Worker)
 			return
 		}
 	}
 	op.effects.Marks = append(op.effects.Marks, registry.MarkChange{
 		Target: target, Ranks: []int64{stream.Worker}, Kind: kind, Keys: keys, Head: op.command.head(),
-		Evictions: evictions,
+		Evictions: int64(state),
 	})
 }
 

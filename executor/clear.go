@@ -73,7 +73,7 @@ func (op *operation) reportUncleared(f *registry.EventFinish) {
 		return
 	}
 	source := op.command.Source
-	reason := "LMCache keeps those that are pinned, in use, decompressed or moved"
+	reason := op.keptByClear()
 	for _, t := range op.tasks {
 		op.effects.Remaining = max(op.effects.Remaining, op.uncleared(t.source))
 		if op.current(t.source.WorkerRef, source.Location).Lossy {
@@ -89,14 +89,20 @@ func (op *operation) reportUncleared(f *registry.EventFinish) {
 // marks of a compression that never ran, or whose keys are unknown.
 func (op *operation) unmarkCleared() {
 	for _, t := range op.tasks {
-		stream, now := streamOf(t.source, cpuBackend), op.current(t.source.WorkerRef, cpuBackend)
-		if now.Lossy {
-			continue
-		}
-		marked := op.marked(stream, registry.MarkCompressed)
-		op.changeMarks(stream, registry.MarkCompressed, without(marked, op.held(stream, marked)), 0)
-		if op.uncleared(t.source) <= int64(len(op.marked(stream, registry.MarkMoved))) {
-			op.changeMarks(stream, registry.MarkCompressedPrompt, op.marked(stream, registry.MarkCompressedPrompt), 0)
+		stream := streamOf(t.source, cpuBackend)
+		op.unmarkAbsent(stream, op.marked(stream, registry.MarkCompressed))
+		onlyMovedRemain := op.uncleared(t.source) <= int64(len(op.held(stream, op.marked(stream, registry.MarkMoved))))
+		if onlyMovedRemain && !op.current(t.source.WorkerRef, cpuBackend).Lossy {
+			prompts := op.marked(stream, registry.MarkCompressedPrompt)
+			op.changeMarks(stream, registry.MarkCompressedPrompt, prompts, unmarked)
 		}
 	}
+}
+
+// keptByClear explains which chunks survive a clear of the source.
+func (op *operation) keptByClear() string {
+	if op.tasks[0].source.Plugin {
+		return "LMCache keeps chunks that are pinned or in use"
+	}
+	return "LMCache keeps chunks that are pinned, in use, decompressed or moved"
 }

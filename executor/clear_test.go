@@ -27,6 +27,15 @@ func TestClear(t *testing.T) {
 		}
 		wantWarnings(t, ev, "2 of its chunks")
 	})
+	withFleet(t, "waits for every batch of evictions", func(t *testing.T, f *fleet) {
+		f.startEngine("small chunks", replyTokens(8))
+		f.admit("small chunks", 0, cpu, 4, 8)
+		time.AfterFunc(time.Millisecond, func() { f.evict("small chunks", 0, cpu, 4) })
+		time.AfterFunc(50*time.Millisecond, func() { f.evict("small chunks", 0, cpu, 8) })
+		if ev := f.wantDone(clearOf("small chunks"), 8); ev.Remaining != 0 {
+			t.Errorf("got %d remaining chunks, want 0", ev.Remaining)
+		}
+	})
 	withFleet(t, "a lossy index causes no error", func(t *testing.T, f *fleet) {
 		f.admit("a", 0, cpu, 4)
 		f.loseEvent("a")

@@ -74,24 +74,6 @@ func (c *Command) deletes() bool {
 	return c.Kind == registry.CommandClear || c.Kind == registry.CommandMove && (c.Copy == nil || !*c.Copy)
 }
 
-// Caveats returns the warnings that apply whenever the command has an effect.
-func (c Command) Caveats() []string {
-	switch c.Kind {
-	case registry.CommandPin:
-		return []string{"from LMCache 0.5.7, a pin lasts until the engine restarts, and no command releases it"}
-	case registry.CommandCompress:
-		return []string{fmt.Sprintf("LMCache cannot load compressed chunks: until you decompress this prompt, a "+
-			"request that shares its first chunk crashes instance %q", c.Source.Instance)}
-	case registry.CommandDecompress:
-		return []string{fmt.Sprintf("LMCache can neither evict nor move decompressed chunks, so they take memory "+
-			"beyond max_local_cpu_size until instance %q restarts", c.Source.Instance)}
-	case registry.CommandMove:
-		return []string{fmt.Sprintf("LMCache never evicts moved chunks, so they take CPU memory on instance %q "+
-			"until it restarts", c.Dest.Instance)}
-	}
-	return nil
-}
-
 // job returns the command's description for package lifecycle.
 func (c *Command) job() lifecycle.Job {
 	return lifecycle.Job{ID: c.EventID, Kind: c.Kind, Source: c.Source, Dest: c.Dest, Fingerprint: c.Fingerprint(),

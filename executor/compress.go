@@ -2,15 +2,15 @@ package executor
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// LMCache can neither serve nor transfer a compressed chunk. Loading one stops vLLM, and a transfer delivers the data
-// of another prompt. Cache events do not tell such chunks from others, so the executor marks them in the registry.
+// LMCache can neither serve nor transfer a compressed chunk. Without the plugin, loading one stops vLLM, and a transfer
+// delivers the data of another prompt. With it, the chunk is a miss. Cache events do not tell such chunks from others,
+// so the executor marks them in the registry.
 
 // compress marks the prompt's chunks before it sends the command, so that the marks stay if the outcome is unknown.
 // Afterward, it removes them from the chunks that were certainly not compressed.
@@ -21,13 +21,11 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 		kind, keys = registry.MarkCompressedPrompt, []registry.Key{c.promptKey()}
 	}
 	for _, t := range op.tasks {
-		op.changeMarks(streamOf(t.source, c.Source.Location), kind, keys, registry.EvictionsPerCompression)
+		op.changeMarks(streamOf(t.source, c.Source.Location), kind, keys, mayBeCompressed)
 	}
 	op.addCaveats()
 	if err := op.recordEffects(); err != nil {
-		op.effects.Warnings = nil
-		return failure(CauseUnsent,
-			fmt.Sprintf("compress: nothing was sent, because its chunks cannot be recorded: %v", err))
+		return op.failUnrecorded(err)
 	}
 
 	results := op.sendAll(ctx, op.tasks)
@@ -41,7 +39,7 @@ func (op *operation) compress(ctx context.Context) registry.EventFinish {
 			continue
 		}
 		stream := streamOf(op.tasks[i].source, c.Source.Location)
-		op.changeMarks(stream, kind, unchanged, -registry.EvictionsPerCompression)
+		op.changeMarks(stream, kind, unchanged, compressionSkipped)
 	}
 	switch {
 	case !slices.ContainsFunc(results, mayHaveCompressed):
@@ -76,14 +74,17 @@ func (op *operation) decompress(ctx context.Context) registry.EventFinish {
 		stream, keys := streamOf(op.tasks[i].source, c.Source.Location), op.chunks.within(result.NumTokens)
 		// The evictions of the compressed chunks end their marks. If they arrived later, they would count toward the
 		// marks of the next compression.
-		awaitIndex(lagCtx, eventLag, func() bool {
+		isCurrent := awaitIndex(lagCtx, eventLag, func() bool {
 			return !op.anyMarked(stream, registry.MarkCompressed, keys) && op.prefixChunks(stream) >= len(keys)
 		})
-		op.changeMarks(stream, registry.MarkCompressed, keys, 0)
-		prompt := []registry.Key{c.promptKey()}
-		if int64(len(c.tokens()))-result.NumTokens < lmcache.DefaultChunkSize {
-			op.changeMarks(stream, registry.MarkCompressedPrompt, prompt, 0)
-		} else if op.anyMarked(stream, registry.MarkCompressedPrompt, prompt) {
+		if isCurrent {
+			op.unmarkAbsent(stream, op.chunks.keys[len(keys):])
+		} else {
+			op.changeMarks(stream, registry.MarkCompressed, keys, unmarked)
+		}
+		if prompt := op.markedPrompt(stream); int64(len(c.tokens()))-result.NumTokens < lmcache.DefaultChunkSize {
+			op.changeMarks(stream, registry.MarkCompressedPrompt, prompt, unmarked)
+		} else if len(prompt) > 0 {
 			isIncomplete = true
 		}
 		if op.anyMarked(stream, registry.MarkCompressed, op.held(stream, op.chunks.keys[len(keys):])) {
@@ -94,52 +95,57 @@ func (op *operation) decompress(ctx context.Context) registry.EventFinish {
 		op.addCaveats()
 	}
 	if isIncomplete {
-		op.warnf("LMCache stopped at a missing chunk, so the rest of the prompt may still be compressed; clear "+
-			"instance %q to remove it", c.Source.Instance)
+		op.warnf("LMCache stopped at a missing chunk or ran out of memory, so the rest of the prompt may still be "+
+			"compressed; clear instance %q to remove it", c.Source.Instance)
 	}
 	return finishOf(c, results)
 }
 
-// refuseCompressed returns a *PlanError for a move of a prompt that may be compressed on either side. A destination
-// would keep its compressed chunks in place of the source's.
-func (op *operation) refuseCompressed() error {
-	if op.command.Kind != registry.CommandMove {
-		return nil
-	}
-	for _, t := range op.tasks {
-		for _, w := range []registry.WorkerInfo{t.source, t.partner} {
-			if op.mayBeCompressedOn(w) {
-				return planErrorf(string(CauseCompressed), "instance %q may hold chunks of this prompt in compressed "+
-					"form, which LMCache cannot transfer or serve: clear or restart that engine, and have the source "+
-					"compute the prompt again. After decompress, the engine can serve it, but still not send it",
-					w.Instance)
-			}
+// markedPrompt returns the key of the command's prompt if a stream has compressed it while it was not indexed.
+func (op *operation) markedPrompt(stream registry.StreamRef) []registry.Key {
+	if marked := op.marked(stream, registry.MarkCompressedPrompt); len(marked) > 0 {
+		if key := op.command.promptKey(); slices.Contains(marked, key) {
+			return []registry.Key{key}
 		}
 	}
 	return nil
 }
 
-// mayBeCompressedOn reports whether a worker may hold a compressed chunk of the command's prompt.
-func (op *operation) mayBeCompressedOn(w registry.WorkerInfo) bool {
-	reg, head := op.registry(), op.command.head()
-	for _, set := range reg.Marks(w.WorkerRef) {
-		if set.Kind == registry.MarkMoved {
-			continue
+// unmarkAbsent removes the marks of the keys that a stream does not hold. A compression with an unknown outcome leaves
+// such marks, and no eviction ends them. The index must have caught up with the worker.
+func (op *operation) unmarkAbsent(stream registry.StreamRef, keys []registry.Key) {
+	absent := without(keys, op.held(stream, keys))
+	if !op.current(stream.WorkerRef, stream.Location).Lossy && op.anyMarked(stream, registry.MarkCompressed, absent) {
+		op.changeMarks(stream, registry.MarkCompressed, absent, unmarked)
+	}
+}
+
+// compressedInstance returns the side of a move that may hold the prompt in compressed form, or "". An unmodified
+// destination would keep its compressed chunks in place of the source's, whereas the plugin replaces them.
+func (op *operation) compressedInstance() string {
+	for _, t := range op.tasks {
+		if op.mayBeCompressedOn(t.source) {
+			return t.source.Instance
 		}
-		byKey := set.Kind == registry.MarkCompressed && op.findChunks(op.command.Source.Instance)
-		inPrompt, lossy := setOf(op.chunks.keys), locationOf(w, set.Stream.Location).Lossy
-		for _, m := range set.Marks {
-			switch {
-			case !byKey && m.Head == head:
-				return true
-			case byKey && inPrompt[m.Key]:
-				// After an unknown outcome, chunks that the worker never had are marked too.
-				wasReplaced := m.Evictions%registry.EvictionsPerCompression != 0
-				if wasReplaced || lossy || reg.Holds(set.Stream, m.Key) {
-					return true
-				}
-			}
+		if !t.partner.Plugin && op.mayBeCompressedOn(t.partner) {
+			return t.partner.Instance
 		}
 	}
-	return false
+	return ""
+}
+
+// mayBeCompressedOn reports whether a worker may hold a compressed chunk of the command's prompt. If the keys of either
+// prompt are unknown, it compares their first tokens.
+func (op *operation) mayBeCompressedOn(w registry.WorkerInfo) bool {
+	head := op.command.head()
+	return slices.ContainsFunc(op.registry().Marks(w.WorkerRef), func(set registry.MarkSetState) bool {
+		switch {
+		case set.Kind == registry.MarkMoved:
+			return false
+		case set.Kind == registry.MarkCompressed && op.findChunks(op.command.Source.Instance):
+			inPrompt := setOf(op.chunks.keys)
+			return slices.ContainsFunc(set.Marks, func(m registry.Mark) bool { return inPrompt[m.Key] })
+		}
+		return slices.ContainsFunc(set.Marks, func(m registry.Mark) bool { return m.Head == head })
+	})
 }

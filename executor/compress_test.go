@@ -112,9 +112,7 @@ func TestCompress_Uncertain(t *testing.T) {
 		f.wantProtected(false)
 	})
 	withFleet(t, "prompt is not cached", func(t *testing.T, f *fleet) {
-		if ev, _ := f.log.Registry().Event(f.wantDone(compressOf("a", 8), 0).ID); ev.Warnings != nil {
-			t.Errorf("got warnings %q, want none", ev.Warnings)
-		}
+		f.wantDone(compressOf("a", 8), 0)
 		f.store("a", cpu, 4, 8)
 		f.wantProtected(false)
 	})
@@ -135,6 +133,58 @@ func TestCompress_Uncertain(t *testing.T) {
 		f.wantDone(compressOf("b", 4), 4)
 		if _, err := f.do(moveOf("a", "b", 8)); !isA[*PlanError](err) {
 			t.Errorf("got error %v, want a refusal", err)
+		}
+	})
+}
+
+// An index that has lost events does not show that a clear has removed the compressed chunks.
+func TestCompress_ClearAfterLostEvents(t *testing.T) {
+	for name, indexed := range map[string]registry.Key{"indexed prompt": 4, "unindexed prompt": 104} {
+		withFleet(t, name, func(t *testing.T, f *fleet) {
+			f.startEngine("lossy", replyTokens(4))
+			f.admit("lossy", 0, cpu, indexed)
+			f.wantDone(compressOf("lossy", 4), 4)
+			f.evict("lossy", 0, cpu, indexed)
+			f.loseEvent("lossy") // the admission of the compressed chunk
+			f.wantDone(clearOf("lossy"), 4)
+			if _, err := f.do(moveOf("lossy", "b", 4)); !isA[*PlanError](err) {
+				t.Errorf("got error %v, want a refusal", err)
+			}
+		})
+	}
+}
+
+func TestDecompress_StopsAtMissingChunk(t *testing.T) {
+	for name, isIndexed := range map[string]bool{"indexed prompt": true, "unindexed prompt": false} {
+		withFleet(t, name, func(t *testing.T, f *fleet) {
+			for _, key := range []registry.Key{4, 8, 12} {
+				f.engines["a"].put(cpu, key, chunk{})
+			}
+			if isIndexed {
+				f.settle()
+			}
+			f.wantDone(compressOf("a", 512), 12)
+			f.engines["a"].remove(cpu, 8)
+			wantWarnings(t, f.wantDone(decompressOf("a", 512), 4), "may still be compressed")
+			f.store("a", cpu, 8)
+			if _, err := f.do(moveOf("a", "b", 512)); !isA[*PlanError](err) {
+				t.Errorf("got error %v, want a refusal", err)
+			}
+		})
+	}
+}
+
+func TestCompress_Plugin(t *testing.T) {
+	withFleet(t, "has no cost", func(t *testing.T, f *fleet) {
+		f.store("plugin-a", cpu, 4)
+		f.store("plugin-b", cpu, 4)
+		for _, c := range []Command{
+			compressOf("plugin-a", 4), decompressOf("plugin-a", 4),
+			compressOf("plugin-b", 4), moveOf("plugin-a", "plugin-b", 4),
+		} {
+			if ev := f.wantDone(c, 4); len(ev.Warnings) != 0 {
+				t.Errorf("%s: got warnings %q, want none", c.Kind, ev.Warnings)
+			}
 		}
 	})
 }

@@ -14,8 +14,12 @@ import (
 // This file compares the workers' responses with the index. LMCache's workers respond with 0 tokens both if there was
 // nothing to do and if they could not do it.
 
-// cpuBackend is the only location that LMCache can clear, move chunks to, or report in a full sync.
-const cpuBackend = "LocalCPUBackend"
+const (
+	// cpuBackend is the only location that LMCache can clear, move chunks to, or report in a full sync.
+	cpuBackend    = "LocalCPUBackend"
+	diskBackend   = "LocalDiskBackend"
+	remoteBackend = "RemoteBackend" // It sends no cache events.
+)
 
 // eventLag is how far the index may trail a worker's response. It is normally about 20 ms behind.
 const eventLag = 2 * time.Second
@@ -76,25 +80,49 @@ func (op *operation) checkEffect(ctx context.Context, f *registry.EventFinish) {
 	}
 	held, reason := "the prompt", "commands cannot reach a prompt that was sent with lmcache.tag.* parameters. "+
 		"Otherwise, the engine may be unhealthy, or may have evicted it without a report; see its log"
-	if c.Kind == registry.CommandClear {
-		held, reason = "chunks", "LMCache keeps chunks that are pinned, in use, or were part of a move; "+
-			"restart the engine to remove them"
-		if c.Source.Location != cpuBackend {
-			reason = "LMCache can clear only " + cpuBackend + "; stop the engine and delete the data instead"
-		}
+	switch {
+	case c.Kind == registry.CommandClear && c.Source.Location == cpuBackend:
+		held, reason = "chunks", op.keptByClear()+"; restart the engine to remove them"
+	case c.Kind == registry.CommandClear:
+		held, reason = "chunks", "LMCache can clear only "+cpuBackend+"; stop the engine and delete the data instead"
+	case c.Kind == registry.CommandPin && op.mayBeCompressedOn(op.tasks[0].source):
+		reason = "it is compressed, so decompress it first"
 	}
 	f.State, f.Cause = registry.EventFailed, string(CauseNoEffect)
 	f.Detail = fmt.Sprintf("%s had no effect, although instance %q has %s in %s: %s",
 		c.Kind, c.Source.Instance, held, c.Source.Location, reason)
 }
 
-// checkMethod turns a success without any tokens into an error if LMCache does not know the compression method.
-func checkMethod(c *Command, f *registry.EventFinish) {
+// checkSupported turns a success without any tokens into an error if LMCache cannot do what the command asks for.
+func checkSupported(c *Command, f *registry.EventFinish) {
 	hasMethod := c.Kind == registry.CommandCompress || c.Kind == registry.CommandDecompress
-	if hasMethod && c.Method != "cachegen" && f.State == registry.EventDone && f.NumTokens == 0 {
-		f.State, f.Cause = registry.EventFailed, string(CauseNoEffect)
-		f.Detail = fmt.Sprintf(`%s had no effect: LMCache supports only the method "cachegen", not %.64q`,
-			c.Kind, c.Method)
+	var reason string
+	switch {
+	case f.State != registry.EventDone || f.NumTokens != 0:
+		return
+	case hasMethod && c.Method != "cachegen":
+		reason = fmt.Sprintf(`LMCache supports only the method "cachegen", not %.64q`, c.Method)
+	case c.Kind == registry.CommandClear && c.Source.Location == remoteBackend:
+		reason = "LMCache cannot clear a remote store; delete the data in the store itself"
+	default:
+		return
+	}
+	f.State, f.Cause = registry.EventFailed, string(CauseNoEffect)
+	f.Detail = fmt.Sprintf("%s had no effect: %s", c.Kind, reason)
+}
+
+// reportNothingDone adds a warning to a command that succeeded without any tokens.
+func (op *operation) reportNothingDone(f *registry.EventFinish) {
+	c := op.command
+	switch {
+	case f.State != registry.EventDone || f.NumTokens != 0:
+	case c.Kind != registry.CommandClear:
+		op.warnf("%s did nothing: instance %q does not hold the prompt's first chunk in %s",
+			c.Kind, c.Source.Instance, c.Source.Location)
+	case c.Source.Location == cpuBackend:
+		op.warnf("clear did nothing: instance %q has no chunks to remove in %s", c.Source.Instance, cpuBackend)
+	default:
+		op.warnf("clear did nothing: LMCache can clear only %s", cpuBackend)
 	}
 }
 
@@ -125,11 +153,17 @@ func (e *Executor) checkLocation(c *Command, f *registry.EventFinish) {
 
 // explainWorkerError adds the likely cause to a worker's error, which is often a bare Python exception.
 func (op *operation) explainWorkerError(f *registry.EventFinish) {
-	if f.Cause != string(CauseWorkerError) {
-		return
-	}
-	c, source := op.command, op.tasks[0].source
+	c, source, partner := op.command, op.tasks[0].source, op.tasks[0].partner
+	// This is how LMCache and the plugin report that the destination has not responded.
+	isStuck := strings.Contains(f.Detail, "Resource temporarily unavailable") ||
+		strings.Contains(f.Detail, "did not finish the transfer")
 	switch {
+	case c.Kind == registry.CommandMove && !partner.Plugin && (isStuck || f.Cause == string(CauseTimeout)):
+		f.Detail += fmt.Sprintf(" (if the prompt did not fit, instance %q caches nothing until you restart it)",
+			partner.Instance)
+	case f.Cause != string(CauseWorkerError):
+	case strings.Contains(f.Detail, "no room in"): // from the plugin
+		f.Cause = string(CauseNoRoom)
 	case c.Kind != registry.CommandClear && c.Tokens == nil:
 		f.Detail += " (the request needs tokens)"
 	case c.Kind == registry.CommandMove && c.Dest.Location != cpuBackend:
@@ -138,6 +172,7 @@ func (op *operation) explainWorkerError(f *registry.EventFinish) {
 		f.Detail += " (set enable_p2p on the source too, and restart it)"
 	case source.CacheFailed:
 		f.Detail += " (its cache has not started; see kvctrld status)"
+	case source.Plugin: // Its errors name their cause.
 	case c.Kind == registry.CommandCompress && source.Stores:
 		f.Detail += " (LMCache compresses only in local_cpu, and only if no chunk of the prompt is compressed yet)"
 	case c.Kind == registry.CommandDecompress && source.Stores:

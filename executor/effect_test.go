@@ -97,3 +97,23 @@ func TestDo_UnknownLocation(t *testing.T) {
 		}
 	}
 }
+
+func TestDo_NothingDone(t *testing.T) {
+	for _, c := range []Command{
+		clearOf("a"), pinOf("a", 4), compressOf("a", 4), decompressOf("a", 4), moveOf("a", "b", 256),
+		{Kind: registry.CommandClear, Source: registry.Target{Instance: "a", Location: disk}},
+	} {
+		withFleet(t, fmt.Sprint(c.Kind, " in ", c.Source.Location), func(t *testing.T, f *fleet) {
+			recorded, _ := f.log.Registry().Event(f.wantDone(c, 0).ID)
+			wantWarnings(t, recorded, fmt.Sprint(c.Kind, " did nothing"))
+			if len(recorded.Warnings) != 1 {
+				t.Errorf("got warnings %q, want only one", recorded.Warnings)
+			}
+		})
+	}
+	withFleet(t, "clear of a remote store", func(t *testing.T, f *fleet) {
+		c := clearOf("a")
+		c.Source.Location = remoteBackend
+		f.wantFailure(c, registry.EventFailed, CauseNoEffect, "remote store")
+	})
+}

@@ -44,7 +44,7 @@ func withFleet(t *testing.T, name string, test func(t *testing.T, f *fleet)) {
 			base.log.Commit(t, fsm.EncodeRaiseLevel(registry.NewestLevel))
 			f := &fleet{fixture: base, engines: map[string]*engine{}}
 			defer f.settle()
-			for _, name := range []string{"a", "b", "c", "old-a", "old-b"} {
+			for _, name := range []string{"a", "b", "c", "old-a", "old-b", "plugin-a", "plugin-b"} {
 				e := &engine{fleet: f, name: name, events: make(chan delayedEvent, 100)}
 				e.chunks = map[string]map[registry.Key]*chunk{cpu: {}, disk: {}}
 				e.worker, f.engines[name] = base.startEngine(name, e.execute)[0], e
@@ -148,16 +148,21 @@ func (e *engine) move(m *lmcache.MoveWorkerMsg) []registry.Key {
 	}
 	for _, key := range keys {
 		switch loaded := e.chunks[cpu][key]; {
+		case hasPlugin(e.name):
 		case loaded == nil:
-			e.put(cpu, key, chunk{})
+			e.put(cpu, key, chunk{moved: true})
 		case m.OldPosition == disk && loaded.moved:
 			t.Errorf("%s hangs: it loads chunk %d from disk again", e.name, key)
 		case loaded.compressed:
 			t.Errorf("%s sends wrong data for the compressed chunk %d", e.name, key)
+		default:
+			loaded.moved = true
 		}
-		e.chunks[cpu][key].moved = true
+		if held := dest.chunks[cpu][key]; held != nil && held.compressed && hasPlugin(dest.name) {
+			dest.remove(cpu, key)
+		}
 		if dest.chunks[cpu][key] == nil {
-			dest.put(cpu, key, chunk{moved: true})
+			dest.put(cpu, key, chunk{moved: !hasPlugin(dest.name)})
 		}
 	}
 	if m.Copy == nil || !*m.Copy {

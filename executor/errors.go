@@ -53,7 +53,7 @@ const (
 	CauseDisagree    Cause = "disagree"     // all ranks carried it out, but reported different counts
 	CausePartial     Cause = "partial"      // some ranks carried it out, others did not
 	CauseCompressed  Cause = "compressed"   // a move was not sent, because a command before it compressed the prompt
-	CauseNoRoom      Cause = "no_room"      // a move was not sent, because its source may lack memory for the prompt
+	CauseNoRoom      Cause = "no_room"      // the prompt does not fit into the CPU cache of an engine
 	CauseUnsent      Cause = lifecycle.CauseUnsent
 	CauseInterrupted Cause = "interrupted" // the leader that ran it was lost
 )

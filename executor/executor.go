@@ -22,10 +22,11 @@ type Log = cluster.Log
 
 // Executor sends commands to workers while this replica leads.
 type Executor struct {
-	opts     Options
-	commands *lifecycle.Runner
-	queues   workerQueues
-	stats    *counters
+	opts         Options
+	commands     *lifecycle.Runner
+	queues       workerQueues
+	reservations reservations
+	stats        *counters
 	// pauseClock detects pauses of the process. Unlike cluster time, it shows that the machine was suspended.
 	pauseClock func() time.Time
 }

@@ -112,11 +112,14 @@ func (f *fixture) commitBatch(at registry.Micros, add func(*fsm.Batch)) {
 // register registers a worker on loopback. An empty peerURL disables P2P.
 func (f *fixture) register(instance string, rank, port int64, peerURL string) {
 	r := registry.Registration{WorkerRef: workerRef(instance, rank), IP: "127.0.0.1", Port: port, At: 1}
+	r.Plugin = hasPlugin(instance)
 	if peerURL != "" {
 		r.PeerInitURL = &peerURL
 	}
 	f.commitBatch(1, func(b *fsm.Batch) { b.Register(r) })
 }
+
+func hasPlugin(instance string) bool { return strings.HasPrefix(instance, "plugin") }
 
 // registerAt registers rank 0 of an instance at any address. It counts as a restart of a worker from register, because
 // it happens a minute later.

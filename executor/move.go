@@ -39,99 +39,136 @@ func (e *Executor) checkPartners(ctx context.Context, c *Command, tasks []task) 
 		c.Source.Instance, strings.Join(faults, "; "))
 }
 
-// move sends a move or a copy, using only sequences of messages that real engines survive. DESIGN.md has the reasons.
+// move decides how to run a move or a copy, and runs it.
 func (op *operation) move(ctx context.Context) registry.EventFinish {
-	c := op.command
-	if !op.needsConfirmation() {
-		f := finishOf(c, op.sendAll(ctx, op.tasks))
-		if f.NumTokens > 0 {
-			op.addCaveats()
-		}
-		return f
+	defer op.executor.reservations.release(op)
+	transfers := op.readTransfers()
+	facts := op.readMoveFacts(transfers)
+	m := decideMove(facts)
+	switch m.strategy {
+	case refuse:
+		return failure(m.cause, "move: nothing was sent, because "+m.reason)
+	case sendNothing:
+		return op.skipMove(transfers, m.reason)
 	}
-	m := op.planMove()
-	if err := op.checkRoom(m); err != nil {
-		return failure(CauseNoRoom, err.Error())
-	}
-	before := op.heldByPartners()
-	f := op.transfer(ctx, m)
-	transferred := slices.ContainsFunc(f.Workers, func(w registry.WorkerOutcome) bool {
-		return w.NumTokens > 0 && m.skipped[w.Worker] == 0
-	})
-	if transferred {
-		defer op.markMoved(before) // The source's chunks stay in memory even if they do not arrive.
-	}
-	if f.State != registry.EventDone || f.NumTokens == 0 {
-		return f
-	}
-	a := newArrival(op, f)
-	switch a.await(ctx) {
-	case missing:
-		f.State, f.Cause, f.NumTokens = registry.EventFailed, string(CauseNotArrived), 0
-		f.Detail = explainMissing(c, m.deletesAtOnce)
-		return f
-	case doubtful:
-		op.warnf("the index cannot confirm that instance %q has the prompt: %s", c.Dest.Instance, a.doubt())
-		m.keepBecause("the copy is not confirmed")
-	case confirmed:
-		f.Confirm = a.confirmation()
-		if !a.toleratesEmptyTransfer() {
-			m.keepBecause("deleting it would hang an engine before LMCache 0.3.10")
-		}
-	}
-	if c.deletes() {
-		op.deleteSource(ctx, m, &f)
-	}
-	if !transferred {
-		return f
-	}
+
 	op.addCaveats()
-	if !c.deletes() || m.keepReason != "" || c.Source.Location != cpuBackend {
-		op.warnf("the chunks also take CPU memory on instance %q until it restarts", c.Source.Instance)
+	marks, err := op.markMoved(transfers, facts)
+	if err != nil {
+		return op.failUnrecorded(err)
+	}
+	var results []workerResult
+	if facts.tooShort {
+		results = op.sendAll(ctx, op.tasks)
+	} else {
+		results = op.transfer(ctx, m, transfers)
+	}
+	if !slices.ContainsFunc(results, mayHaveTransferred) {
+		op.effects.Warnings = nil
+	}
+	f := finishOf(op.command, results)
+	if f.NumTokens > 0 && !facts.tooShort {
+		if held := op.listedResult(transfers[0]).NumTokens; f.NumTokens < held && transfers[0].sourceKnown {
+			op.warnf("instance %q sent only %d of the %d tokens that the index listed there: it lacked the memory "+
+				"to load the rest, or has evicted them", op.command.Source.Instance, f.NumTokens, held)
+		}
+		op.completeMove(ctx, m, facts.destPlugin, &f)
+	}
+	op.correctMovedMarks(marks, results)
+	return f
+}
+
+// skipMove finishes a move whose destination already has the prompt.
+func (op *operation) skipMove(transfers []rankTransfer, reason string) registry.EventFinish {
+	var results []workerResult
+	for _, t := range transfers {
+		results = append(results, op.listedResult(t))
+		if op.command.deletes() {
+			op.effects.Remaining = max(op.effects.Remaining, int64(len(t.chunks)))
+		}
+	}
+	op.warnf("nothing was sent, and instance %q keeps the prompt, because %s", op.command.Source.Instance, reason)
+	f := finishOf(op.command, results)
+	if destHasPrompt(transfers) == yes {
+		f.Confirm = newArrival(op, f).confirmation()
 	}
 	return f
 }
 
-// needsConfirmation reports whether a move may transfer chunks. A prompt that is shorter than a chunk has none, unless
-// the index says otherwise.
-func (op *operation) needsConfirmation() bool {
-	if op.executor.opts.KeysOf == nil {
-		return false
+// listedResult returns the result that the index predicts for a rank.
+func (op *operation) listedResult(t rankTransfer) workerResult {
+	tokens := min(int64(len(t.chunks))*op.chunks.size, op.chunks.tokens)
+	return workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef, NumTokens: tokens}}
+}
+
+// transfer sends the first message of a move.
+func (op *operation) transfer(ctx context.Context, m movePlan, transfers []rankTransfer) []workerResult {
+	from := op.command.Source.Location
+	if m.readsCPU {
+		from = cpuBackend
 	}
-	return len(op.command.tokens()) >= lmcache.DefaultChunkSize || op.chunks.known()
-}
-
-// transfer sends the first message of a move to the ranks that need it.
-func (op *operation) transfer(ctx context.Context, m *movePlan) registry.EventFinish {
-	tasks := moveStep(op.tasks, m.from, op.command.tokens(), !m.deletesAtOnce)
-	return finishOf(op.command, mapConcurrently(tasks, func(t task) workerResult {
-		if tokens := m.skipped[t.worker.Worker]; tokens > 0 {
-			return workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef, NumTokens: tokens}}
+	step := slices.Clone(transfers)
+	for i, t := range moveStep(op.tasks, from, op.command.tokens(), m.strategy != oneMove) {
+		step[i].task = t
+	}
+	return mapConcurrently(step, func(t rankTransfer) workerResult {
+		if t.hangsOldEngine() {
+			return op.listedResult(t)
 		}
-		return op.executor.send(ctx, op.command.Deadline, t)
-	}))
+		return op.executor.send(ctx, op.command.Deadline, t.task)
+	})
 }
 
-// deleteSource completes a move after its transfer, and reports the chunks that the source still has.
-func (op *operation) deleteSource(ctx context.Context, m *movePlan, f *registry.EventFinish) {
-	c := op.command
-	keys := op.chunks.within(f.NumTokens)
-	if m.keepReason != "" {
-		op.effects.Remaining = op.countOnSource(keys)
-		op.warnf("instance %q keeps the prompt, because %s", c.Source.Instance, m.keepReason)
+// completeMove waits for the destination to report a successful transfer, and then deletes the source's chunks if that
+// is safe.
+func (op *operation) completeMove(ctx context.Context, m movePlan, destPlugin bool, f *registry.EventFinish) {
+	c, a := op.command, newArrival(op, *f)
+	v := a.await(ctx)
+	switch {
+	case v == confirmed:
+		f.Confirm = a.confirmation()
+	case v == doubtful:
+		op.warnf("the index cannot confirm that instance %q has the prompt: %s", c.Dest.Instance, a.doubt())
+	case destPlugin: // It would have made the transfer fail.
+		op.warnf("instance %q has stored the prompt, but the index does not list it there: the engine has evicted "+
+			"it again, or cannot reach a replica", c.Dest.Instance)
+	default:
+		f.State, f.Cause, f.NumTokens = registry.EventFailed, string(CauseNotArrived), 0
+		f.Detail = explainMissing(c, m.strategy == oneMove)
 		return
 	}
-	if !m.deletesAtOnce {
-		op.sendDelete(ctx, f)
+
+	keys := a.keys()
+	keepBecause := func(reason string) {
+		op.effects.Remaining = op.countOnSource(keys)
+		op.warnf("instance %q keeps the prompt, because %s", c.Source.Instance, reason)
 	}
+	switch {
+	case !c.deletes():
+	case m.strategy == copyOnly:
+		keepBecause(m.reason)
+	case m.strategy == oneMove:
+		op.awaitDelete(ctx, keys, f)
+	case v != confirmed:
+		keepBecause("the copy is not confirmed")
+	case op.destinationIsOld():
+		keepBecause(reasonOldEngine)
+	default:
+		op.sendDelete(ctx, f)
+		op.awaitDelete(ctx, keys, f)
+	}
+}
+
+// awaitDelete waits for the source's evictions, and reports the chunks that it still has.
+func (op *operation) awaitDelete(ctx context.Context, keys []registry.Key, f *registry.EventFinish) {
 	switch {
 	case f.State != registry.EventDone:
 	case !op.chunks.known():
 		op.awaitEvictions(ctx, f)
 	case !awaitIndex(ctx, eventLag, func() bool { return op.countOnSource(keys) == 0 }):
 		op.effects.Remaining = op.countOnSource(keys)
-		op.warnf("instance %q has deleted the prompt, but the index still lists %d of its chunks there",
-			c.Source.Instance, op.effects.Remaining)
+		op.warnf("the index still lists %d of the prompt's chunks on instance %q, where requests may be using them",
+			op.effects.Remaining, op.command.Source.Instance)
 	}
 }
 
@@ -143,7 +180,7 @@ func (op *operation) sendDelete(ctx context.Context, f *registry.EventFinish) {
 		f.Detail = err.Error()
 	} else {
 		copied := c.tokens()[:min(f.NumTokens, int64(len(c.tokens())))]
-		deleted := finishOf(c, op.sendAll(ctx, moveStep(op.tasks, cpuBackend, copied, false)))
+		deleted := finishOf(c, op.sendAll(ctx, moveStep(op.tasks, c.Source.Location, copied, false)))
 		f.Workers, f.Detail = deleted.Workers, deleted.Detail
 	}
 	if f.Detail != "" {
@@ -171,28 +208,4 @@ func (op *operation) countOnSource(keys []registry.Key) (n int64) {
 		n = max(n, int64(len(op.held(streamOf(t.source, op.command.Source.Location), keys))))
 	}
 	return n
-}
-
-// heldByPartners returns, for each task, the prompt's chunks in the CPU cache of its destination.
-func (op *operation) heldByPartners() (held [][]registry.Key) {
-	for _, t := range op.tasks {
-		held = append(held, op.held(streamOf(t.partner, cpuBackend), op.chunks.keys))
-	}
-	return held
-}
-
-// markMoved marks the chunks that a move has made unevictable: those that are left in the source's CPU cache, and
-// those that are new on the destination. before is the earlier result of heldByPartners.
-func (op *operation) markMoved(before [][]registry.Key) {
-	mark := func(w registry.WorkerInfo, except []registry.Key) {
-		stream := streamOf(w, cpuBackend)
-		except = append(op.marked(stream, registry.MarkMoved), except...)
-		op.changeMarks(stream, registry.MarkMoved, without(op.held(stream, op.chunks.keys), except), 1)
-	}
-	for i, t := range op.tasks {
-		mark(t.source, nil)
-		if t.partner.WorkerRef != t.source.WorkerRef {
-			mark(t.partner, before[i])
-		}
-	}
 }

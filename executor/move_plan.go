@@ -1,110 +1,116 @@
 package executor
 
-import (
-	"fmt"
-	"slices"
+import "fmt"
 
-	"github.com/kvctrl/kvctrl/registry"
+// strategy is the sequence of messages that a move sends.
+type strategy string
+
+const (
+	copyAndDelete strategy = "copy and delete" // deletes only once the destination has reported the chunks
+	oneMove       strategy = "one move"        // deletes whether or not they arrive
+	copyOnly      strategy = "copy only"
+	sendNothing   strategy = "nothing"
+	refuse        strategy = "refuse"
 )
 
-// movePlan says which messages a move sends. Unless it says otherwise, the first copies the chunks, and a second one
-// deletes them once the destination has reported them.
+// movePlan is the decision about a move.
 type movePlan struct {
-	from          string          // the location that the source reads
-	deletesAtOnce bool            // the first message deletes, and there is no second
-	keepReason    string          // why nothing is deleted, or ""
-	skipped       map[int64]int64 // the ranks that get no message, with the tokens that their partners already hold
+	strategy strategy
+	reason   string // completes the sentence "..., because"
+	cause    Cause  // of a refusal
+	// readsCPU makes a move from disk read the source's CPU cache instead.
+	readsCPU bool
 }
 
-// keepBecause cancels the second message, if there is one.
-func (m *movePlan) keepBecause(reason string) {
-	if m.keepReason == "" && !m.deletesAtOnce {
-		m.keepReason = reason
-	}
+// fact is the answer to a question about an engine. A location that has lost events yields no answers.
+type fact int
+
+const (
+	unknown fact = iota
+	no
+	yes
+)
+
+// moveFacts is everything that the decision depends on. Any location other than the CPU cache counts as a disk.
+type moveFacts struct {
+	deletes, fromDisk        bool
+	sourcePlugin, destPlugin bool
+	// tooShort means that the prompt is not indexed, and has no chunk whose arrival could be confirmed.
+	tooShort bool
+	// compressedOn is the instance whose compressed chunks may be in the way, or "".
+	compressedOn string
+	// loadedByMove means that an earlier move has left the prompt in the source's CPU cache.
+	loadedByMove bool
+
+	destHasPrompt        fact
+	destHasCPUCache      fact // unknown until the destination has reported any location
+	sourceRoom, destRoom room
+	old                  oldEngineFacts
 }
 
-// planMove chooses the messages of a move. It avoids two sequences that hang the source:
-//
-//   - Each message that reads from a disk loads the prompt into CPU memory that is never freed.
-//   - Before LMCache 0.3.10, a destination never responds to a transfer of chunks that it already has.
-func (op *operation) planMove() *movePlan {
-	c := op.command
-	m := &movePlan{from: c.Source.Location, skipped: map[int64]int64{}}
-	fromCPU := m.from == cpuBackend
-	hasOldEngine := slices.ContainsFunc(op.tasks, func(t task) bool { return isOld(t.source) || isOld(t.partner) })
-	if fromCPU && !hasOldEngine {
-		return m
-	}
-	for _, t := range op.tasks {
-		n := op.prefixChunks(streamOf(t.source, m.from))
-		if n > 0 && op.prefixChunks(streamOf(t.partner, c.Dest.Location)) >= n {
-			m.skipped[t.worker.Worker] = min(int64(n)*op.chunks.size, op.chunks.tokens)
-			m.keepBecause("the destination already had it, and another transfer could hang the source")
-		}
-	}
-	if !fromCPU && op.wasLoadedByMove() {
-		m.from = cpuBackend
-		m.keepBecause("an earlier move has left it in CPU memory, and loading it again could hang the engine")
-	}
-	if !op.destinationHasCPUCache() {
-		m.keepBecause("the destination was not known to have a CPU cache")
-	}
-	m.deletesAtOnce = c.deletes() && m.keepReason == ""
-	return m
+// room compares the chunks that a move adds to a CPU cache with the part that earlier moves have left usable. The zero
+// value means that one of them is unknown.
+type room struct {
+	instance              string
+	need, free, chunkSize int64
 }
 
-// isOld reports whether a worker appears to run LMCache before 0.3.10, which neither numbers the events of its CPU
-// cache nor does full syncs. It returns false until the worker has reported that cache.
-func isOld(w registry.WorkerInfo) bool {
-	l := locationOf(w, cpuBackend)
-	return l.Location != "" && !l.Numbered && w.SyncState != registry.SyncCompleted
+func (r room) shortfall() int64 { return max(r.need-r.free, 0) }
+
+// decideMove chooses the messages of a move. It is a pure function. DESIGN.md explains the rules.
+func decideMove(f moveFacts) movePlan {
+	// Without the plugin, each message that reads a disk loads the prompt into CPU memory that is never freed.
+	loadLeaks := f.fromDisk && !f.sourcePlugin
+	plan := func(s strategy, reason string) movePlan {
+		return movePlan{strategy: s, reason: reason, readsCPU: loadLeaks && f.loadedByMove}
+	}
+	switch {
+	case f.compressedOn != "":
+		return movePlan{strategy: refuse, cause: CauseCompressed, reason: explainCompressed(f.compressedOn)}
+	case f.old.allTransfersEmpty, loadLeaks && !f.deletes && f.destHasPrompt == yes:
+		return plan(sendNothing, "the index already lists the prompt on the destination, and another transfer "+
+			"could hang the source")
+	case loadLeaks && !f.loadedByMove && f.sourceRoom.shortfall() > 0:
+		return f.sourceRoom.refusal()
+	case !f.destPlugin && f.destRoom.shortfall() > 0:
+		return f.destRoom.refusal()
+	case !f.deletes:
+		return plan(copyOnly, "a copy was requested")
+	case f.tooShort:
+		return plan(oneMove, "there is no chunk to confirm")
+	case !loadLeaks && !f.old.involved:
+		return plan(copyAndDelete, "both engines survive a second message")
+	case f.old.anyTransferEmpty:
+		return plan(copyOnly, reasonOldEngine)
+	case loadLeaks && f.loadedByMove:
+		return plan(copyOnly, "an earlier move has left it in CPU memory, and loading it again could hang the engine")
+	case !f.destWillStore():
+		return plan(copyOnly, "the destination was not known to have a CPU cache")
+	}
+	return plan(oneMove, "a second message could hang the source")
 }
 
-// wasLoadedByMove reports whether the source's CPU cache holds all the chunks to transfer, and cannot evict them.
-func (op *operation) wasLoadedByMove() bool {
-	loaded := false
-	for _, t := range op.tasks {
-		cpu := streamOf(t.source, cpuBackend)
-		n := op.prefixChunks(streamOf(t.source, op.command.Source.Location))
-		if op.prefixChunks(cpu) < n {
-			return false
-		}
-		loaded = loaded || op.anyMarked(cpu, registry.MarkMoved, op.chunks.keys[:n])
-	}
-	return loaded
+// destWillStore reports whether the source may delete the chunks without a confirmation. A destination with the plugin
+// makes it keep them after a failure. A new one is trusted with chunks from a CPU cache, which would be evicted
+// eventually, but not with those from a disk.
+func (f moveFacts) destWillStore() bool {
+	return f.destPlugin || f.destHasCPUCache == yes || f.destHasCPUCache == unknown && !f.fromDisk
 }
 
-// checkRoom returns an error if the source may lack the CPU memory to load the prompt, for which it would wait forever.
-// LMCache does not report the size of a cache, so one that has never evicted a chunk is not checked.
-func (op *operation) checkRoom(m *movePlan) error {
-	if m.from == cpuBackend {
-		return nil
+// refusal returns the plan for a move that does not fit. An unmodified engine would wait for the memory forever.
+func (r room) refusal() movePlan {
+	advice := "restart it"
+	if r.free > 0 {
+		advice = fmt.Sprintf("move at most %d tokens, or restart it if earlier moves have filled its cache",
+			r.free*r.chunkSize)
 	}
-	for _, t := range op.tasks {
-		cpu, cache := streamOf(t.source, cpuBackend), locationOf(t.source, cpuBackend)
-		capacity := op.registry().Capacity(cpu)
-		if capacity == 0 || m.skipped[t.worker.Worker] > 0 {
-			continue
-		}
-		room := max(max(capacity, cache.Keys)-int64(len(op.marked(cpu, registry.MarkMoved))), 0)
-		if need := int64(op.prefixChunks(streamOf(t.source, m.from))); need > room {
-			return fmt.Errorf("move: nothing was sent, because instance %q could hang: it must load %d chunks into "+
-				"its CPU cache, where only %d are known to fit; move at most %d tokens, or have the destination "+
-				"compute the prompt", t.source.Instance, need, room, room*op.chunks.size)
-		}
-	}
-	return nil
+	return movePlan{strategy: refuse, cause: CauseNoRoom, reason: fmt.Sprintf(
+		"instance %q would hang: it needs room for %d chunks in its CPU cache, and has room for %d; %s. With %s, "+
+			"moves return their memory", r.instance, r.need, r.free, advice, pluginName)}
 }
 
-// destinationHasCPUCache reports whether the destination can be trusted to store the chunks. One that has reported
-// nothing yet is trusted with chunks from a CPU cache, which would be evicted eventually, but not from a disk.
-func (op *operation) destinationHasCPUCache() bool {
-	isNew := true
-	for _, t := range op.tasks {
-		if locationOf(t.partner, cpuBackend).Location != "" {
-			return true
-		}
-		isNew = isNew && len(t.partner.Locations) == 0
-	}
-	return isNew && op.command.Source.Location == cpuBackend
+func explainCompressed(instance string) string {
+	return fmt.Sprintf("instance %q may hold chunks of this prompt in compressed form, which LMCache cannot "+
+		"transfer: decompress it if the engine has the plugin kvctrl-lmcache, and otherwise clear or restart the "+
+		"engine", instance)
 }

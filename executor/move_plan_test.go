@@ -1,121 +1,104 @@
 package executor
 
-import (
-	"slices"
-	"testing"
+import "testing"
 
-	"github.com/kvctrl/kvctrl/lmcache"
-	"github.com/kvctrl/kvctrl/registry"
-)
+var tooSmall = room{instance: "x", need: 4, free: 3, chunkSize: 256}
 
-func TestMove_Messages(t *testing.T) {
-	copyOnly, copyAndDelete, plain := []bool{true}, []bool{true, false}, []bool{false}
+func TestDecideMove(t *testing.T) {
+	old := oldEngineFacts{involved: true}
 	for _, tt := range []struct {
-		name, source, location, dest string
-		destLocation                 string // in which the destination has another prompt
-		want                         []bool
+		name               string
+		facts              moveFacts
+		wantCopy, wantMove strategy
 	}{
-		{"from CPU", "a", cpu, "b", "", copyAndDelete},
-		{"from disk", "a", disk, "b", cpu, plain},
-		{"from disk to a new engine", "a", disk, "b", "", copyOnly},
-		{"from disk to an engine with only a disk", "a", disk, "b", disk, copyOnly},
-		{"between old engines", "old-a", cpu, "old-b", cpu, plain},
-		{"between old engines, to a new one", "old-a", cpu, "old-b", "", plain},
-		{"between old engines, to one with only a disk", "old-a", cpu, "old-b", disk, copyOnly},
-		{"to an old engine", "a", cpu, "old-b", cpu, plain},
-		{"to an engine that turns out to be old", "a", cpu, "old-b", "", copyOnly},
+		{"from CPU", moveFacts{}, copyOnly, copyAndDelete},
+		{"from CPU, already there", moveFacts{destHasPrompt: yes}, copyOnly, copyAndDelete},
+		{"too short to confirm", moveFacts{tooShort: true}, copyOnly, oneMove},
+		{"compressed", moveFacts{compressedOn: "x", sourcePlugin: true}, refuse, refuse},
+		{"full destination", moveFacts{destRoom: tooSmall, sourcePlugin: true}, refuse, refuse},
+		{"full destination with the plugin", moveFacts{destRoom: tooSmall, destPlugin: true}, copyOnly, copyAndDelete},
+		{"from disk", moveFacts{fromDisk: true, destHasCPUCache: yes}, copyOnly, oneMove},
+		{"from disk to a new engine", moveFacts{fromDisk: true}, copyOnly, copyOnly},
+		{"from disk to a new engine with the plugin", moveFacts{fromDisk: true, destPlugin: true}, copyOnly, oneMove},
+		{"from disk, already there", moveFacts{fromDisk: true, destHasCPUCache: yes, destHasPrompt: yes},
+			sendNothing, oneMove},
+		{"from the disk of a full source", moveFacts{fromDisk: true, sourceRoom: tooSmall}, refuse, refuse},
+		{"from disk, already loaded", moveFacts{fromDisk: true, sourceRoom: tooSmall, loadedByMove: true},
+			copyOnly, copyOnly},
+		{"from disk with the plugin", moveFacts{fromDisk: true, sourceRoom: tooSmall, sourcePlugin: true},
+			copyOnly, copyAndDelete},
+		{"old engine", moveFacts{old: old}, copyOnly, oneMove},
+		{"old engine with only a disk", moveFacts{old: old, destHasCPUCache: no}, copyOnly, copyOnly},
+		{"old engine, one rank has it", moveFacts{old: oldEngineFacts{true, true, false}}, copyOnly, copyOnly},
+		{"old engine has it", moveFacts{old: oldEngineFacts{true, true, true}}, sendNothing, sendNothing},
 	} {
-		withFleet(t, tt.name, func(t *testing.T, f *fleet) {
-			f.store(tt.source, tt.location, 4, 8)
-			if tt.destLocation != "" {
-				f.store(tt.dest, tt.destLocation, 104)
-			}
-			c := moveOf(tt.source, tt.dest, 8)
-			c.Source.Location = tt.location
-			ev, _ := f.log.Registry().Event(f.wantDone(c, 8).ID)
-			if got := f.engines[tt.source].copyFlags(); !slices.Equal(got, tt.want) {
-				t.Errorf("got copy flags %v, want %v", got, tt.want)
-			}
-			wantWarnings(t, ev, "never evicts")
-			var want int64
-			if slices.Equal(tt.want, copyOnly) {
-				want = 2
-				wantWarnings(t, ev, "keeps the prompt")
-			}
-			w, _ := f.log.Registry().Worker(workerRef(tt.source, 0))
-			if indexed := locationOf(w, tt.location).Keys; indexed != want || ev.Remaining != want {
-				t.Errorf("got %d chunks on the source and %d reported, want %d", indexed, ev.Remaining, want)
-			}
-		})
-	}
-}
-
-// A warm-up copies one prompt repeatedly, and to several engines. The engines check that none would hang.
-func TestMove_RepeatedCopies(t *testing.T) {
-	for _, source := range []registry.Target{cpuOf("a"), cpuOf("old-a"), {Instance: "a", Location: disk}} {
-		withFleet(t, source.Instance+" "+source.Location, func(t *testing.T, f *fleet) {
-			f.store(source.Instance, source.Location, 4, 8)
-			f.loseEvent("b")
-			for i, dest := range []string{"b", "b", "old-b", "old-b", "c", "old-b"} {
-				c := moveOf("", dest, 10)
-				c.Source, c.Copy = source, new(i < 5)
-				f.wantDone(c, 8)
-				if got := len(f.engines[dest].chunks[cpu]); got != 2 {
-					t.Errorf("got %d chunks on %s, want 2", got, dest)
+		t.Run(tt.name, func(t *testing.T) {
+			for deletes, want := range map[bool]strategy{false: tt.wantCopy, true: tt.wantMove} {
+				tt.facts.deletes = deletes
+				if got := decideMove(tt.facts); got.strategy != want {
+					t.Errorf("with deletes = %t: got %+v, want %q", deletes, got, want)
 				}
 			}
 		})
 	}
 }
 
-func TestMove_MarksUnevictableChunks(t *testing.T) {
-	withFleet(t, "copy, then move", func(t *testing.T, f *fleet) {
-		f.store("a", cpu, 4, 8, 12)
-		f.store("b", cpu, 4)
-		for i, want := range []map[string]int{{"a": 3, "b": 2}, {"a": 3, "b": 2}, {"a": 0, "b": 2}} {
-			c := moveOf("a", "b", 12)
-			c.Copy = new(i < 2)
-			f.wantDone(c, 12)
-			for name := range want {
-				got := 0
-				for _, set := range f.log.Registry().Marks(workerRef(name, 0)) {
-					got += len(set.Marks)
-				}
-				if got != want[name] {
-					t.Errorf("step %d: got %d marks on %s, want %d", i, got, name, want[name])
-				}
+// vary returns a copy of each element of all for each value of a field.
+func vary[T any](all []moveFacts, field func(*moveFacts) *T, values ...T) (varied []moveFacts) {
+	for _, f := range all {
+		for _, v := range values {
+			*field(&f) = v
+			varied = append(varied, f)
+		}
+	}
+	return varied
+}
+
+func TestDecideMove_EveryCombination(t *testing.T) {
+	fits := room{instance: "x", need: 4, free: 4}
+	all := []moveFacts{{}}
+	all = vary(all, func(f *moveFacts) *bool { return &f.deletes }, false, true)
+	all = vary(all, func(f *moveFacts) *bool { return &f.fromDisk }, false, true)
+	all = vary(all, func(f *moveFacts) *bool { return &f.sourcePlugin }, false, true)
+	all = vary(all, func(f *moveFacts) *bool { return &f.destPlugin }, false, true)
+	all = vary(all, func(f *moveFacts) *bool { return &f.tooShort }, false, true)
+	all = vary(all, func(f *moveFacts) *bool { return &f.loadedByMove }, false, true)
+	all = vary(all, func(f *moveFacts) *string { return &f.compressedOn }, "", "x")
+	all = vary(all, func(f *moveFacts) *fact { return &f.destHasPrompt }, unknown, no, yes)
+	all = vary(all, func(f *moveFacts) *fact { return &f.destHasCPUCache }, unknown, no, yes)
+	all = vary(all, func(f *moveFacts) *room { return &f.sourceRoom }, room{}, fits, tooSmall)
+	all = vary(all, func(f *moveFacts) *room { return &f.destRoom }, room{}, fits, tooSmall)
+	all = vary(all, func(f *moveFacts) *oldEngineFacts { return &f.old }, oldEngineFacts{},
+		oldEngineFacts{true, false, false}, oldEngineFacts{true, true, false}, oldEngineFacts{true, true, true})
+
+	for _, f := range all {
+		m := decideMove(f)
+		want := func(rule string, applies, holds bool) {
+			if applies && !holds {
+				t.Fatalf("got %+v for %+v, want: %s", m, f, rule)
 			}
 		}
-	})
-}
+		sends := m.strategy != refuse && m.strategy != sendNothing
+		deletes := m.strategy == oneMove || m.strategy == copyAndDelete
+		loadsAndLeaks := sends && f.fromDisk && !f.sourcePlugin && !m.readsCPU
+		sourceFull, destFull := !f.sourcePlugin && f.sourceRoom == tooSmall, !f.destPlugin && f.destRoom == tooSmall
 
-// A move from disk must fit into the part of the source's CPU cache that earlier moves have left.
-func TestMove_FromDiskNeedsRoom(t *testing.T) {
-	withFleet(t, "cache of three chunks", func(t *testing.T, f *fleet) {
-		f.store("a", disk, 4, 8, 12, 16, 104, 108)
-		f.store("a", cpu, 201, 202, 203)
-		f.engines["a"].remove(cpu, 201)
-		f.store("b", cpu, 301)
-		c := moveOf("a", "b", 16)
-		c.Source.Location = disk
-		f.wantFailure(c, registry.EventFailed, CauseNoRoom, "at most 12 tokens")
-
-		c.Tokens = prompt(8)
-		f.engines["a"].remove(cpu, 202, 203) // evicted by the move
-		f.wantDone(c, 8)
-		(*c.Tokens)[0] = lmcache.TokensOf(100)[0]
-		f.wantFailure(c, registry.EventFailed, CauseNoRoom, "at most 4 tokens")
-		f.engines["a"].wantRequests(t, 1)
-	})
-}
-
-func TestMove_ConcurrentlyToOldEngine(t *testing.T) {
-	withFleet(t, "same prompt", func(t *testing.T, f *fleet) {
-		f.store("a", cpu, 4)
-		f.store("old-a", cpu, 4)
-		f.store("old-b", cpu, 104)
-		first, second := f.start(moveOf("a", "old-b", 4)), f.start(moveOf("old-a", "old-b", 4))
-		wantError(t, <-first, nil)
-		wantError(t, <-second, nil)
-	})
+		want("a reason, and a cause only for a refusal", true, m.reason != "" && (m.cause != "") == (m.strategy == refuse))
+		want("no move of compressed chunks", f.compressedOn != "", m.cause == CauseCompressed)
+		want("a refusal only on evidence", m.strategy == refuse, f.compressedOn != "" || sourceFull || destFull)
+		want("nothing only on evidence", m.strategy == sendNothing && !f.old.involved, f.destHasPrompt == yes)
+		want("no delete in a copy", !f.deletes, !deletes)
+		want("no transfer to a full destination", destFull, !sends)
+		want("no load on a full source", loadsAndLeaks, !sourceFull)
+		want("no second load", loadsAndLeaks, !f.loadedByMove && m.strategy != copyAndDelete)
+		want("no second message to an old engine", f.old.involved, m.strategy != copyAndDelete)
+		want("no empty transfer to an old engine", f.old.allTransfersEmpty, !sends)
+		if !f.tooShort {
+			want("no delete from another location", m.readsCPU, !deletes)
+			want("no blind delete without a CPU cache", f.destHasCPUCache == no && !f.destPlugin, m.strategy != oneMove)
+			want("a confirmed move with the plugin",
+				f.deletes && f.sourcePlugin && f.destPlugin && !f.old.involved && f.compressedOn == "",
+				m.strategy == copyAndDelete)
+		}
+	}
 }

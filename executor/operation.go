@@ -3,6 +3,7 @@ package executor
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
@@ -20,16 +21,19 @@ type operation struct {
 	chunks  promptChunks
 	effects registry.EventEffects // recorded when the command ends
 
-	hasRecorded bool // the log has earlier effects, whose warnings must be replaced
+	recordedWarnings []string // those that the log already has
 }
 
 // Plan runs step 1 of the package comment.
 func (op *operation) Plan() (err error) {
 	op.tasks, err = plan(op.registry(), op.command)
-	if err != nil {
+	if err != nil || op.command.Kind != registry.CommandMove {
 		return err
 	}
-	return op.refuseCompressed()
+	if instance := op.compressedInstance(); instance != "" { // Refuse early, so that the event ID stays unused.
+		return planErrorf(string(CauseCompressed), "%s", explainCompressed(instance))
+	}
+	return nil
 }
 
 // Execute runs steps 3 to 5, and returns the entry that finishes the operation.
@@ -42,9 +46,6 @@ func (op *operation) Execute(execution *lifecycle.Execution) (f registry.EventFi
 	}
 	if gone := e.checkPartners(termCtx, c, op.tasks); gone != "" {
 		return failure(CauseUnreachable, gone), nil
-	}
-	if err := op.refuseCompressed(); err != nil { // A compression may have been ahead in the queue.
-		return failure(CauseCompressed, err.Error()), nil
 	}
 	if c.deletes() {
 		if err := execution.CheckDeletes(); err != nil {
@@ -89,7 +90,12 @@ func (op *operation) run(ctx context.Context) (f registry.EventFinish) {
 	case registry.CommandMove:
 		f = op.move(ctx)
 	}
-	checkMethod(c, &f)
+	if f.Workers == nil {
+		for _, w := range refsOf(op.tasks) {
+			f.Workers = append(f.Workers, registry.WorkerOutcome{WorkerRef: w, State: f.State, Error: "got no request"})
+		}
+	}
+	checkSupported(c, &f)
 	if expectsEffect {
 		op.checkEffect(ctx, &f)
 	} else {
@@ -98,6 +104,7 @@ func (op *operation) run(ctx context.Context) (f registry.EventFinish) {
 	if c.Kind == registry.CommandClear {
 		op.reportUncleared(&f)
 	}
+	op.reportNothingDone(&f)
 	op.explainWorkerError(&f)
 	return f
 }
@@ -114,6 +121,13 @@ func failure(cause Cause, detail string) registry.EventFinish {
 	return registry.EventFinish{State: registry.EventFailed, Cause: string(cause), Detail: detail}
 }
 
+// failUnrecorded finishes a command whose marks could not be committed before it was sent.
+func (op *operation) failUnrecorded(err error) registry.EventFinish {
+	op.effects.Warnings = nil
+	return failure(CauseUnsent,
+		fmt.Sprintf("%s: nothing was sent, because its chunks cannot be recorded: %v", op.command.Kind, err))
+}
+
 func (op *operation) registry() *registry.Registry { return op.executor.opts.Registry() }
 
 func (op *operation) warnf(format string, args ...any) {
@@ -121,15 +135,15 @@ func (op *operation) warnf(format string, args ...any) {
 }
 
 func (op *operation) addCaveats() {
-	op.effects.Warnings = append(op.effects.Warnings, op.command.Caveats()...)
+	op.effects.Warnings = append(op.effects.Warnings, op.command.caveats(pluginsOf(op.command, op.tasks))...)
 }
 
-// recordEffects commits the warnings, and the changes to marks since the last call.
+// recordEffects commits the warnings and the changes to marks, unless nothing has changed since the last call.
 func (op *operation) recordEffects() error {
 	effects := op.effects
-	if len(effects.Warnings) == 0 && len(effects.Marks) == 0 && !op.hasRecorded {
+	if len(effects.Marks) == 0 && slices.Equal(effects.Warnings, op.recordedWarnings) {
 		return nil
 	}
-	op.effects.Marks, op.hasRecorded = nil, true
+	op.effects.Marks, op.recordedWarnings = nil, effects.Warnings
 	return op.execution.Record(effects)
 }

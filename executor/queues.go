@@ -133,17 +133,6 @@ func workersOf(tasks []task) []process {
 	return out
 }
 
-// oldDestinations returns a queue for each destination of a move that involves LMCache before 0.3.10. Concurrent moves
-// of one prompt would each find it missing there, and the later transfer would be empty.
-func oldDestinations(tasks []task) (queues []process) {
-	for _, t := range tasks {
-		if t.partner.Instance != "" && (isOld(t.source) || isOld(t.partner)) {
-			queues = append(queues, process{WorkerRef: t.partner.WorkerRef})
-		}
-	}
-	return queues
-}
-
 // refsOf returns the identities of the tasks' workers, as recorded in the log.
 func refsOf(tasks []task) []registry.WorkerRef {
 	out := make([]registry.WorkerRef, len(tasks))

@@ -87,7 +87,7 @@ func (e commandEndpoint) parse(opts replica.RequestOptions, vs rest.Values) (*re
 func (r commandRequest) execute(ctx context.Context) (status int, body any, err error) {
 	opts := &r.server.opts
 	ev, err := opts.Executor.Do(ctx, resolveLocations(opts.State.Registry(), r.command))
-	return responseOf(r.command, ev, err)
+	return r.responseOf(ev, err)
 }
 
 // recorded returns the command's result from this replica's state, if it has one.
@@ -97,13 +97,14 @@ func (r commandRequest) recorded() (status int, body any, known bool, err error)
 	if !known {
 		return 0, nil, false, nil
 	}
-	status, body, err = responseOf(r.command, ev, err)
+	status, body, err = r.responseOf(ev, err)
 	return status, body, true, err
 }
 
 // responseOf converts the executor's result for a command to a response. A detached command is accepted as soon as it
 // is in the log. A repeated detached command may already have failed, which its operation shows.
-func responseOf(c executor.Command, ev registry.Event, err error) (status int, body any, _ error) {
+func (r commandRequest) responseOf(ev registry.Event, err error) (status int, body any, _ error) {
+	c := r.command
 	var failed *executor.CommandError
 	if c.Detach && errors.As(err, &failed) {
 		ev, err = failed.Event, nil
@@ -112,7 +113,8 @@ func responseOf(c executor.Command, ev registry.Event, err error) (status int, b
 	case err != nil:
 		return 0, nil, err
 	case c.Detach:
-		return http.StatusAccepted, accepted{EventID: ev.ID, Warnings: c.Caveats()}, nil
+		reg := r.server.opts.State.Registry()
+		return http.StatusAccepted, accepted{EventID: ev.ID, Warnings: resolveLocations(reg, c).CaveatsIn(reg)}, nil
 	}
 	return http.StatusOK, outcome{
 		EventID: ev.ID, NumTokens: ev.NumTokens, Remaining: ev.Remaining, Warnings: ev.Warnings,

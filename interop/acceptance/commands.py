@@ -46,7 +46,7 @@ _SMALL_LIMIT = {"5GiB": f"{SMALL_LIMIT_MIB}MiB"}
 SET_SMALL_LIMIT = block("walkthrough.md", "2. Limit the storage", "--set").adapted(_SMALL_LIMIT)
 RESTART_TWO_SERVERS = block("draining.md", "Rolling restart of MP servers").adapted({" mp-3": ""})
 UPGRADE_FUNCTIONS = block("upgrades.md", "Before you start").commands
-HOLD_FORMAT_LEVEL = block("upgrades.md", "Rollback", "format-level").adapted({"level=7": f"level={previous_release().format_level}"})
+HOLD_FORMAT_LEVEL = block("upgrades.md", "Rollback", "format-level").adapted({"level=8": f"level={previous_release().format_level}"})
 UPGRADE_FILES = block("upgrades.md", "Rolling upgrade", "copy_files").commands
 UPGRADE_PACKAGES = block("upgrades.md", "Rolling upgrade", "on_replicas").commands
 UPDATE_SERVER_UNIT = f"cp /usr/share/kvctrld/deploy/lmcache.service /etc/systemd/system; {_EDIT_UNIT}; systemctl daemon-reload"

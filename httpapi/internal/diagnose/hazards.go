@@ -25,10 +25,12 @@ func ReportHazards(reg *registry.Registry, engine registry.InstanceInfo, nodeID 
 			report(problem.AsyncLoading.New("asynchronous loading is on, so vLLM can answer from another " +
 				"request's KV cache").On(nodeID))
 		}
+		if w.Plugin {
+			continue
+		}
+		report(filledByMoves(reg, w))
 		for _, set := range reg.Marks(w.WorkerRef) {
-			if set.Kind == registry.MarkMoved {
-				report(filledByMoves(w, set, reg.Capacity(set.Stream)))
-			} else if holdsCompressed(reg, w, set) {
+			if set.Kind != registry.MarkMoved && holdsCompressed(reg, w, set) {
 				report(problem.CompressedPrompts.New("compressed prompts are cached, and loading one crashes vLLM"))
 			}
 		}
@@ -45,16 +47,17 @@ func holdsCompressed(reg *registry.Registry, w registry.WorkerInfo, set registry
 // minMovedChunks keeps a short prompt on a new engine from being reported.
 const minMovedChunks = 16
 
-// filledByMoves returns a finding if moved chunks take most of a worker's cache, and otherwise the zero value.
-func filledByMoves(w registry.WorkerInfo, set registry.MarkSetState, capacity int64) problem.Finding {
-	keys := keysIn(w, set.Stream.Location)
-	moved := min(int64(len(set.Marks)), keys)
-	if moved < minMovedChunks || 2*moved <= max(keys, capacity) {
+// filledByMoves returns a finding if moves have taken most of a worker's CPU cache, and otherwise the zero value. While
+// the size of the cache is unknown, that is only a notice.
+func filledByMoves(reg *registry.Registry, w registry.WorkerInfo) problem.Finding {
+	cpu := registry.StreamRef{WorkerRef: w.WorkerRef, Location: registry.CPULocation}
+	lost, capacity := reg.LostToMoves(cpu), reg.Capacity(cpu)
+	size := max(capacity, keysIn(w, cpu.Location))
+	if 2*lost <= size || capacity == 0 && lost < minMovedChunks {
 		return problem.Finding{}
 	}
-	isFull := 10*min(keys, capacity) >= 9*max(keys, capacity)
-	return problem.FilledByMoves.Newf("%d of the %d chunks in its CPU cache were moved, and cannot be evicted",
-		moved, keys).NoticeIf(!isFull)
+	return problem.FilledByMoves.Newf("moves have taken the memory of %d of the %d chunks in its CPU cache",
+		lost, size).NoticeIf(capacity == 0)
 }
 
 func keysIn(w registry.WorkerInfo, location string) int64 {

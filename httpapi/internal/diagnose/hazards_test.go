@@ -14,6 +14,7 @@ func TestReportHazards(t *testing.T) {
 		kind                      registry.MarkKind
 		stored, marked            int
 		evicts, asksPeers, failed bool
+		plugin                    bool
 		want                      string
 	}{
 		{name: "idle"},
@@ -23,6 +24,9 @@ func TestReportHazards(t *testing.T) {
 		{name: "compressed", kind: registry.MarkCompressed, stored: 4, marked: 1, want: "compressed_prompts problem"},
 		{name: "compressed chunks are gone", kind: registry.MarkCompressed, marked: 1},
 		{name: "short prompt on a new engine", kind: registry.MarkMoved, stored: 4, marked: 4},
+		{name: "compressed, with the plugin", kind: registry.MarkCompressed, stored: 4, marked: 1, plugin: true},
+		{name: "moves to a small cache", kind: registry.MarkMoved, stored: 12, marked: 8, evicts: true,
+			want: "filled_by_moves problem"},
 		{name: "few moves", kind: registry.MarkMoved, stored: 80, marked: 32, evicts: true},
 		{name: "many moves", kind: registry.MarkMoved, stored: 80, marked: 48, want: "filled_by_moves notice"},
 		{name: "many moves to a full cache", kind: registry.MarkMoved, stored: 80, marked: 48, evicts: true,
@@ -34,12 +38,12 @@ func TestReportHazards(t *testing.T) {
 				keys[i] = registry.Key(i + 1)
 			}
 			reg := registry.New(registry.Options{Shards: 1})
-			reg.RaiseLevel(registry.Level8)
+			reg.RaiseLevel(registry.NewestLevel)
 			reg.CreateEvent(registry.EventCreate{ID: "op"})
 			for rank := range int64(2) {
 				w := registry.WorkerRef{Instance: "a", Worker: rank}
 				stream := registry.StreamRef{WorkerRef: w, Location: registry.CPULocation}
-				reg.Register(registry.Registration{WorkerRef: w})
+				reg.Register(registry.Registration{WorkerRef: w, Plugin: tt.plugin})
 				reg.ApplyOps(registry.Ops{Stream: stream, Keys: keys[:tt.stored]})
 				if err := reg.RecordEffects(registry.EventEffects{ID: "op", Marks: []registry.MarkChange{{
 					Target: registry.Target{Instance: "a", Location: stream.Location}, Ranks: []int64{rank},
@@ -48,7 +52,7 @@ func TestReportHazards(t *testing.T) {
 					t.Fatal(err)
 				}
 				if tt.evicts {
-					reg.ApplyOps(registry.Ops{Stream: stream, Keys: keys[79:], Evict: registry.Bitmap{1}})
+					reg.ApplyOps(registry.Ops{Stream: stream, Keys: keys[tt.stored-3 : tt.stored], Evict: registry.Bitmap{7}})
 				}
 				if tt.asksPeers {
 					reg.RecordP2PLookup(w)

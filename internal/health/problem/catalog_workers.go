@@ -38,15 +38,17 @@ var (
 	})
 	CompressedPrompts = Workers.define(Type{
 		Code: "compressed_prompts", Severity: Urgent,
-		Cause: "An engine holds compressed chunks, and crashes if a request loads one",
+		Cause: "An engine without the [plugin](engine-plugin.md) holds compressed chunks, and crashes if a " +
+			"request loads one",
 		Remedy: "keep those prompts away from it until you run kvctrld decompress NAME with the same tokens, or " +
-			"clear or restart it",
+			"clear or restart it; the engine plugin kvctrl-lmcache prevents the crash",
 	})
 	FilledByMoves = Workers.define(Type{
 		Code: "filled_by_moves", Severity: Urgent,
-		NoticeIf: "the cache is not known to be full",
-		Cause:    "Most chunks in an engine's CPU cache, and at least 16, were part of a move and cannot be evicted",
-		Remedy:   "restart the engine before moves fill its max_local_cpu_size, or it stops caching",
+		NoticeIf: "the size of the cache is unknown",
+		Cause:    "Moves to or from an engine without the [plugin](engine-plugin.md) have taken most of its CPU cache",
+		Remedy: "restart the engine, because it stops caching when it runs out, or hangs if it has a disk; moves " +
+			"cost both engines memory, unless they have the engine plugin kvctrl-lmcache",
 	})
 	Syncing = Workers.define(Type{
 		Code: "syncing", Severity: Urgent,

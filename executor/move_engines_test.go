@@ -1,0 +1,121 @@
+package executor
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func TestMove_Messages(t *testing.T) {
+	copyOnly, copyAndDelete, plain := []bool{true}, []bool{true, false}, []bool{false}
+	for _, tt := range []struct {
+		name, source, location, dest string
+		destLocation                 string // in which the destination has another prompt
+		want                         []bool
+	}{
+		{"from CPU", "a", cpu, "b", "", copyAndDelete},
+		{"from disk", "a", disk, "b", cpu, plain},
+		{"from disk to a new engine", "a", disk, "b", "", copyOnly},
+		{"from disk to an engine with only a disk", "a", disk, "b", disk, copyOnly},
+		{"between old engines", "old-a", cpu, "old-b", cpu, plain},
+		{"between old engines, to a new one", "old-a", cpu, "old-b", "", plain},
+		{"between old engines, to one with only a disk", "old-a", cpu, "old-b", disk, copyOnly},
+		{"to an old engine", "a", cpu, "old-b", cpu, plain},
+		{"to an engine that turns out to be old", "a", cpu, "old-b", "", copyOnly},
+	} {
+		withFleet(t, tt.name, func(t *testing.T, f *fleet) {
+			f.store(tt.source, tt.location, 4, 8)
+			if tt.destLocation != "" {
+				f.store(tt.dest, tt.destLocation, 104)
+			}
+			c := moveOf(tt.source, tt.dest, 8)
+			c.Source.Location = tt.location
+			ev, _ := f.log.Registry().Event(f.wantDone(c, 8).ID)
+			if got := f.engines[tt.source].copyFlags(); !slices.Equal(got, tt.want) {
+				t.Errorf("got copy flags %v, want %v", got, tt.want)
+			}
+			wantWarnings(t, ev, "never evicts")
+			var want int64
+			if slices.Equal(tt.want, copyOnly) {
+				want = 2
+				wantWarnings(t, ev, "keeps the prompt")
+			}
+			w, _ := f.log.Registry().Worker(workerRef(tt.source, 0))
+			if indexed := locationOf(w, tt.location).Keys; indexed != want || ev.Remaining != want {
+				t.Errorf("got %d chunks on the source and %d reported, want %d", indexed, ev.Remaining, want)
+			}
+		})
+	}
+}
+
+// A warm-up copies one prompt repeatedly, and to several engines. The engines check that none would hang.
+func TestMove_RepeatedCopies(t *testing.T) {
+	for _, source := range []registry.Target{cpuOf("a"), cpuOf("old-a"), {Instance: "a", Location: disk}} {
+		withFleet(t, source.Instance+" "+source.Location, func(t *testing.T, f *fleet) {
+			f.store(source.Instance, source.Location, 4, 8)
+			f.loseEvent("b")
+			for i, dest := range []string{"b", "b", "old-b", "old-b", "c", "old-b"} {
+				c := moveOf("", dest, 10)
+				c.Source, c.Copy = source, new(i < 5)
+				f.wantDone(c, 8)
+				if got := len(f.engines[dest].chunks[cpu]); got != 2 {
+					t.Errorf("got %d chunks on %s, want 2", got, dest)
+				}
+			}
+		})
+	}
+}
+
+func TestMove_MarksUnevictableChunks(t *testing.T) {
+	withFleet(t, "copy, then move", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4, 8, 12)
+		f.store("b", cpu, 4)
+		for i, want := range []map[string]int{{"a": 3, "b": 2}, {"a": 3, "b": 2}, {"a": 0, "b": 2}} {
+			c := moveOf("a", "b", 12)
+			c.Copy = new(i < 2)
+			f.wantDone(c, 12)
+			for name := range want {
+				got := 0
+				for _, set := range f.log.Registry().Marks(workerRef(name, 0)) {
+					got += len(set.Marks)
+				}
+				if got != want[name] {
+					t.Errorf("step %d: got %d marks on %s, want %d", i, got, name, want[name])
+				}
+			}
+		}
+	})
+}
+
+// A move from disk must fit into the part of the source's CPU cache that earlier moves have left.
+func TestMove_FromDiskNeedsRoom(t *testing.T) {
+	withFleet(t, "cache of three chunks", func(t *testing.T, f *fleet) {
+		f.store("a", disk, 4, 8, 12, 16, 104, 108)
+		f.store("a", cpu, 201, 202, 203)
+		f.engines["a"].remove(cpu, 201)
+		f.store("b", cpu, 301)
+		c := moveOf("a", "b", 16)
+		c.Source.Location = disk
+		f.wantFailure(c, registry.EventFailed, CauseNoRoom, "at most 12 tokens")
+
+		c.Tokens = prompt(8)
+		f.engines["a"].remove(cpu, 202, 203) // evicted by the move
+		f.wantDone(c, 8)
+		(*c.Tokens)[0] = lmcache.TokensOf(100)[0]
+		f.wantFailure(c, registry.EventFailed, CauseNoRoom, "at most 4 tokens")
+		f.engines["a"].wantRequests(t, 1)
+	})
+}
+
+func TestMove_ConcurrentlyToOldEngine(t *testing.T) {
+	withFleet(t, "same prompt", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, 4)
+		f.store("old-a", cpu, 4)
+		f.store("old-b", cpu, 104)
+		first, second := f.start(moveOf("a", "old-b", 4)), f.start(moveOf("old-a", "old-b", 4))
+		wantError(t, <-first, nil)
+		wantError(t, <-second, nil)
+	})
+}
