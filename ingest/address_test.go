@@ -139,7 +139,7 @@ func TestRegister_RemovesPreviousOwnerOfAddress(t *testing.T) {
 			ts := startServer(t, func(o *Options) { o.Now = clock.now })
 			for _, p := range tt.processes {
 				clock.advance(p.after)
-				reg := registration(&lmcache.RegisterMsg{InstanceID: p.instance, WorkerID: p.worker, IP: p.ip,
+				reg := ts.server.registration(&lmcache.RegisterMsg{InstanceID: p.instance, WorkerID: p.worker, IP: p.ip,
 					Port: p.port}, micros(clock.now()))
 				ts.server.removeReplaced(reg, p.sender)
 				ts.server.senders.update(reg.WorkerRef, func(x *sender) { x.address = p.sender })

@@ -19,7 +19,7 @@ func TestRequests_WaitUntilCaughtUp(t *testing.T) {
 
 	// The replica catches up on worker i and its key.
 	b := fsm.NewBatch(newSession())
-	b.Register(registration(registerMsg("i"), 1))
+	b.Register(ts.server.registration(registerMsg("i"), 1))
 	_, err := ts.log.Propose(context.Background(), b.Encode(1, 1))
 	must(t, err)
 	ts.dialPull().send(admitMsg("i", "L", 0, 1))

@@ -31,7 +31,7 @@ func TestServer_RegistrationReturnsHeartbeatURL(t *testing.T) {
 		}
 	}
 	info, known := ts.log.Registry().Worker(workerRef("i"))
-	if !known || !sameAddress(info, registration(registerMsg("i"), 0)) {
+	if !known || !sameAddress(info, ts.server.registration(registerMsg("i"), 0)) {
 		t.Errorf("got worker %+v, want the address of its registration", info)
 	}
 }
