@@ -164,8 +164,9 @@ func scanLookup(b []byte, into []int64) (tokens []int64, instance string, ok boo
 	return tokens, instance, ok
 }
 
-// Engines implements routers.Finder for the in-process engines, with the same results as /lookup. It ignores the model,
-// salt and LoRA adapter of a query, because these engines neither report nor distinguish them.
+// Engines implements routers.Finder for the in-process engines. It finds what /lookup does, but reports no prefix for
+// an engine that cannot serve the prompt, because routers ignore the order. It ignores the model, salt and LoRA adapter
+// of a query, because these engines neither report nor distinguish them.
 type Engines struct {
 	State   State
 	Prompts *promptkeys.Finder
@@ -187,6 +188,13 @@ func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.P
 	}
 	*slice = tokens
 	for _, hit := range e.Prompts.Find(reg, promptkeys.Prompt{Tokens: tokens}).Hits {
+		if !hit.CanServe() {
+			if hit.Suspect || !hasPlugin(reg, hit.Instance) {
+				holder := routers.Holder{Server: hit.Instance}
+				into = append(into, routers.PrefixMatch{Holder: holder, Unavailable: true})
+			}
+			continue
+		}
 		reach := routers.PrefixMatch{Holder: routers.Holder{Server: hit.Instance}, CPU: hit.InMemory, Disk: hit.Tokens}
 		if hit.Location != registry.CPULocation && hit.Location != diskLocation {
 			reach.Shared = reach.Disk - reach.CPU
@@ -194,6 +202,12 @@ func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.P
 		into = append(into, reach)
 	}
 	return into
+}
+
+// hasPlugin reports whether an engine is known to treat compressed chunks as misses. It never waits for the writer.
+func hasPlugin(reg *registry.Registry, instance string) bool {
+	workers, _ := reg.TryWorkers(instance)
+	return len(workers) > 0 && !slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return !w.Plugin })
 }
 
 // diskLocation is an engine's own disk. Further locations are remote, and shared.

@@ -39,6 +39,9 @@ func (s *Server) registerMetrics() {
 func (s *Server) countHits(promptTokens int, hits []promptkeys.Hit) {
 	var bestChunks, bestTokens int
 	for _, h := range hits {
+		if !h.CanServe() {
+			continue
+		}
 		bestChunks = max(bestChunks, h.Chunks)
 		bestTokens = max(bestTokens, h.Tokens)
 	}

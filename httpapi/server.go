@@ -51,6 +51,9 @@ type Options struct {
 	// Finder hashes the prompts of lookups.
 	Finder *promptkeys.Finder
 
+	// EnginePortsClosed is true if the replica serves this API, but opens no ports for engines.
+	EnginePortsClosed bool
+
 	// Forget removes a worker of an instance, or all of them if worker is nil, and returns
 	// those that it has removed; ingest.Server.Forget. Without it, /admin/forget is refused.
 	Forget func(ctx context.Context, instance string, worker *int64) ([]int64, error)

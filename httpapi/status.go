@@ -23,6 +23,7 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	totals := reg.Totals()
 	hash := s.opts.Finder.Stats(reg)
 	st.Workers, st.Keys, st.Hash = totals.Workers, totals.Keys, &hash
+	st.EnginePortsClosed = s.opts.EnginePortsClosed
 	limitreport.AddProblems(reg.LimitUsage(), wrong)
 	engines := reg.Instances()
 	diagnose.ReportExpired(reg, engines, s.opts.Now(), wrong.AddFinding)
@@ -68,5 +69,8 @@ func (s *Server) diagnose(w http.ResponseWriter, r *http.Request, vs rest.Values
 		return err
 	}
 	d := diagnose.Explain(s.opts.Finder, s.opts.State.Registry(), promptOf(vs), fresh.Staleness, s.opts.Now())
+	if s.opts.EnginePortsClosed && s.opts.State.Registry().Totals().Workers == 0 {
+		diagnose.BlameClosedPorts(&d)
+	}
 	return s.WriteJSON(w, http.StatusOK, d)
 }

@@ -10,7 +10,13 @@ import (
 // not replicated. They are in no digest or snapshot, may differ between replicas, and are empty after a restore. All
 // hints are bounded.
 
-const maxDeparted = 64
+const (
+	// maxDeparted is the number of departures that Departed returns, and that are kept regardless of their age.
+	maxDeparted = 64
+	// departureRetention is how long further departures are kept, up to Options.MaxWorkers, so that the outage of a
+	// whole fleet can be counted.
+	departureRetention = hour
+)
 
 // Values of Departed.Why.
 const (
@@ -45,8 +51,20 @@ func (r *Registry) SampleKeys(string, int) []Key { return nil }
 func (r *Registry) Departed() []Departed {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	out := append([]Departed{}, r.departed...)
+	out := append([]Departed{}, r.departed[max(0, len(r.departed)-maxDeparted):]...)
 	slices.Reverse(out)
+	return out
+}
+
+// DepartedSince returns the workers that left at or after a time within the last hour, newest first. It is a hint.
+func (r *Registry) DepartedSince(since Micros) (out []Departed) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	for _, d := range slices.Backward(r.departed) {
+		if d.At >= since {
+			out = append(out, d)
+		}
+	}
 	return out
 }
 
@@ -56,8 +74,9 @@ func (r *Registry) recordDeparture(w *worker, at Micros, why string) {
 	for _, st := range w.Streams {
 		gone.Keys += st.Holder.Count()
 	}
-	if len(r.departed) == maxDeparted {
-		r.departed = slices.Delete(r.departed, 0, 1)
+	for len(r.departed) >= maxDeparted &&
+		(len(r.departed) >= r.opts.MaxWorkers || at-r.departed[0].At > departureRetention) {
+		r.departed = r.departed[1:]
 	}
 	r.departed = append(r.departed, gone)
 }

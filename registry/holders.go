@@ -17,11 +17,16 @@ type Hit struct {
 	InMemory int  // like Chunks, but in CPULocation alone
 	Suspect  bool // a rank of the instance has been silent for too long
 	Lossy    bool // on some rank, a chunk is known only from streams that have lost events
+	// Compressed is true if the instance may hold a compressed chunk of the prompt. FlagCompressed sets it.
+	Compressed bool
 	// QuietSince is the engine's last-seen time if that is more than a minute ago, and otherwise 0. Without heartbeats,
 	// such an engine may be idle or gone.
 	QuietSince Micros
 	Order      uint64 // the instance's position in registration order; larger is later
 }
+
+// CanServe reports whether a router may send the prompt to the instance for the sake of its cache.
+func (h *Hit) CanServe() bool { return !h.Suspect && !h.Compressed }
 
 // P2PHit is the result of P2PLookup: the best peer and the length of its prefix.
 type P2PHit struct {

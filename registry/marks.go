@@ -62,6 +62,8 @@ type markSet struct {
 type markTable struct {
 	mu       sync.RWMutex
 	byWorker map[WorkerRef][]*markSet // no set is empty
+
+	compressed compressedRanks // derived from byWorker
 }
 
 // find returns a set, or nil.
@@ -82,6 +84,7 @@ func (t *markTable) add(state MarkSetState) *markSet {
 		set.byKey[m.Key] = m
 	}
 	t.byWorker[state.Stream.WorkerRef] = append(t.byWorker[state.Stream.WorkerRef], set)
+	t.compressed.update(state.Stream.WorkerRef, t.byWorker[state.Stream.WorkerRef])
 	return set
 }
 
@@ -103,6 +106,7 @@ func (t *markTable) prune(w WorkerRef) {
 	if len(t.byWorker[w]) == 0 {
 		delete(t.byWorker, w)
 	}
+	t.compressed.update(w, t.byWorker[w])
 }
 
 // adjust adds to the evictions of a mark, and removes it if none are left.

@@ -225,13 +225,15 @@ func (s *Search) Hits() []Hit {
 	return hits
 }
 
-// CompareHits orders hits by preference: live engines before suspect ones, and then the longest prefix first. The
-// lengths may be in any unit, so that hits with different chunk sizes can be compared.
+// CompareHits orders hits by preference: engines that can serve, then suspect ones, then those with compressed chunks,
+// which a request may crash. Within each group, the longest prefix is first. The lengths may be in any unit, so that
+// hits with different chunk sizes can be compared.
 //
 // Lost events only break ties. They make a few entries wrong, at the cost of one miss each, but a disk or an engine
 // without heartbeats stays marked until it restarts.
 func CompareHits(a, b *Hit, lengthA, lengthB int) int {
 	return cmp.Or(
+		falseFirst(a.Compressed, b.Compressed),
 		falseFirst(a.Suspect, b.Suspect),
 		cmp.Compare(lengthB, lengthA),
 		falseFirst(a.Lossy, b.Lossy),

@@ -28,6 +28,8 @@ type PrefixMatch struct {
 	// Quiet is true if the holder is suspect or draining, and may therefore disappear. Responses list such a holder
 	// after equally good matches.
 	Quiet bool
+	// Unavailable is true if the holder must not be sent the prompt, whatever other finders report. Its lengths are 0.
+	Unavailable bool
 }
 
 // Holder identifies the owner of a cache: an instance (an MP server or an in-process engine), a pod, or both.

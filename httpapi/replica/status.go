@@ -25,6 +25,8 @@ type Status struct {
 	Ports    Ports             `json:"ports"`
 	Hash     *promptkeys.Stats `json:"hash,omitempty"` // detected hash profiles of in-process engines
 	Problems []Problem         `json:"problems"`
+	// EnginePortsClosed is true if the replica runs with in-process=false.
+	EnginePortsClosed bool `json:"engine_ports_closed,omitempty"`
 	// PrefixStore is nil if the replica is of an earlier release.
 	PrefixStore *PrefixStore `json:"prefix_store,omitempty"`
 	// Routing is nil without --kv-events-map and --vllm-events.

@@ -63,6 +63,8 @@ type request struct {
 	routers.Query
 
 	// Endpoint.find computes the result.
+	unavailable []string // names of the holders that must not be sent the prompt, which are not in results
+
 	results []routers.PrefixMatch // one per pod, or per server without known pods; in response order
 	ranks   []rankPrefix          // sorted by pod and rank; only for pods that have a rank other than 0
 

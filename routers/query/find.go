@@ -57,8 +57,22 @@ func (e *Endpoint) find(q *request) error {
 			Detail: fmt.Sprintf("nothing is stored for the model %.200q", q.Model)}
 	}
 	q.results = mergeByHolder(q.results, len(q.Tokens))
+	q.separateUnavailable()
 	sortSuspectsLast(q.results)
 	return nil
+}
+
+// separateUnavailable moves the unavailable holders from q.results to q.unavailable.
+func (q *request) separateUnavailable() {
+	q.unavailable = q.unavailable[:0]
+	for i := range q.results {
+		if match := &q.results[i]; match.Unavailable {
+			q.unavailable = append(q.unavailable, holderName(match))
+		}
+	}
+	if len(q.unavailable) > 0 {
+		q.results = slices.DeleteFunc(q.results, func(match routers.PrefixMatch) bool { return match.Unavailable })
+	}
 }
 
 // toStoredQuery translates a router's query into a query for storedName, which is one of the results of
@@ -221,6 +235,7 @@ func intersectMatches(
 		common.Disk = min(common.Disk, other.Disk)
 		common.Shared = min(common.Shared, other.Shared)
 		common.Quiet = common.Quiet || other.Quiet
+		common.Unavailable = common.Unavailable || other.Unavailable
 	}
 	return common, true
 }
@@ -246,6 +261,7 @@ func mergeByHolder(matches []routers.PrefixMatch, promptTokens int) []routers.Pr
 		}
 		last := &merged[len(merged)-1]
 		last.Quiet = last.Quiet && match.Quiet
+		last.Unavailable = last.Unavailable || match.Unavailable
 		last.GPU = min(max(last.GPU, match.GPU), promptTokens)
 		last.CPU = min(max(last.CPU, match.CPU, last.GPU), promptTokens)
 		last.Disk = min(max(last.Disk, match.Disk, last.CPU), promptTokens)

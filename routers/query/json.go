@@ -140,7 +140,15 @@ func appendJSONResponse(b []byte, q *request) []byte {
 		b = strconv.AppendInt(append(b, `,"disk":`...), int64(p.Disk), 10)
 		b = append(b, '}')
 	}
-	return append(b, "}}"...)
+	if len(q.unavailable) == 0 {
+		return append(b, "}}"...)
+	}
+	separator := `},"unavailable":[`
+	for _, name := range q.unavailable {
+		b = rest.AppendString(append(b, separator...), name)
+		separator = ","
+	}
+	return append(b, "]}"...)
 }
 
 // appendGPUByRank appends an object that maps each rank to its GPU prefix.

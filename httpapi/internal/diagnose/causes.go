@@ -137,9 +137,14 @@ func (x *explainer) checkOtherInstance() bool {
 	return len(names) > 0
 }
 
+// evictedProfile returns the index of a profile under which the prompt's first chunk was evicted, or -1.
+func (x *explainer) evictedProfile() int {
+	return slices.IndexFunc(x.Profiles, func(p promptkeys.Finding) bool { return p.Evicted })
+}
+
 // checkEvicted detects that the prompt was stored and has been evicted since.
 func (x *explainer) checkEvicted() bool {
-	i := slices.IndexFunc(x.Profiles, func(p promptkeys.Finding) bool { return p.Evicted })
+	i := x.evictedProfile()
 	if i < 0 {
 		return false
 	}
@@ -188,7 +193,7 @@ func (x *explainer) checkRemovedWorkers() {
 			"No action needed if this was intended: an engine loses its in-memory chunks when it stops."
 		if d.Why == registry.DepartedExpired {
 			code, how, advice = "worker_expired", "expired at %s after it stopped sending messages",
-				"Check that the engine is running and can reach the controller. "+
+				"Check that the engine is running and can reach a replica. "+
 					"--lmcache-worker-timeout should be several times the engine's lmcache_worker_heartbeat_time."
 		}
 		now := "has not registered again"

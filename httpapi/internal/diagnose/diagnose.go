@@ -57,6 +57,17 @@ func Explain(f *promptkeys.Finder, reg *registry.Registry, p promptkeys.Prompt, 
 	return x.Diagnosis
 }
 
+// BlameClosedPorts replaces the advice about missing engines, on a replica to which none can connect.
+func BlameClosedPorts(d *Diagnosis) {
+	for i := range d.Reasons {
+		if r := &d.Reasons[i]; r.Code == "no_workers" || r.Code == "unknown_instance" {
+			r.Detail += ", and this replica's ports for in-process engines are closed"
+			r.Advice = "To open them, restart the replicas with --in-process=true. For a cluster from kvctrld init, " +
+				"first run that again with --set in-process=true, and copy the files. MP servers need neither."
+		}
+	}
+}
+
 // explainer builds a Diagnosis. It adds at least one reason, and adds the most likely reason first.
 type explainer struct {
 	Diagnosis
@@ -73,7 +84,7 @@ type explainer struct {
 }
 
 // longestHit returns the longest hit, and its profile, among the profiles whose Tried field equals tried. The longest
-// hit is not always the first, because lookups rank suspect holders last.
+// hit is not always the first, because lookups rank the holders that cannot serve last.
 func (x *explainer) longestHit(tried bool) (profile *promptkeys.Finding, hit promptkeys.Instance) {
 	for i := range x.Profiles {
 		for _, h := range x.Profiles[i].Instances {
@@ -91,15 +102,14 @@ func (x *explainer) explainHit() bool {
 	if profile == nil {
 		return false
 	}
-	x.Reasons.Add("hit", "No action needed: a lookup finds the prompt.",
+	unusable, advice := x.unusableHolders(), "No action needed: a lookup finds the prompt."
+	if len(unusable) > 0 {
+		advice = "An engine that holds the prompt cannot serve it; see the next reason."
+	}
+	x.Reasons.Add("hit", advice,
 		"instance %q holds the first %d of %d tokens in %s, found by %s",
 		hit.Instance, hit.Tokens, x.Tokens, hit.Location, describeProfile(profile))
-	if hit.Suspect {
-		x.Reasons.Add("worker_suspect", "Check that the engine is running and can reach the controller. "+
-			"Its chunks are ranked normally again as soon as it sends a message.",
-			"a worker of instance %q has sent no heartbeat or event for too long: its chunks stay indexed, "+
-				"but rank last", hit.Instance)
-	}
+	x.Reasons = append(x.Reasons, unusable...)
 	switch {
 	case hit.Tokens == x.Tokens:
 	case hit.Chunks >= profile.FullChunks:
@@ -136,7 +146,8 @@ func (x *explainer) explainHit() bool {
 // explainMiss adds the reasons for a miss: first the certain causes, then the likely causes from the workers' state,
 // and last the default explanations.
 func (x *explainer) explainMiss() {
-	short := x.checkShortPrompt()
+	// An engine that has evicted a short prompt evidently stores such prompts.
+	short := x.evictedProfile() < 0 && x.checkShortPrompt()
 	x.checkStaleReplica()
 	switch {
 	case len(x.engines) == 0:

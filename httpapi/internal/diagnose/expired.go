@@ -21,13 +21,17 @@ const (
 // ReportExpired calls add for each engine that has recently lost a worker by expiry, unless the worker has returned.
 // engines are the registered engines. The problem is only a notice if one of them is new enough to be a replacement.
 func ReportExpired(reg *registry.Registry, engines []registry.InstanceInfo, now time.Time, add func(problem.Finding)) {
-	departures := reg.Departed()
+	departures := reg.DepartedSince(registry.Micros(now.Add(-expiredReportTime).UnixMicro()))
 	if len(departures) == 0 {
 		return
 	}
+	hasDeparted := map[string]bool{}
+	for _, d := range departures {
+		hasDeparted[d.Instance] = true
+	}
 	var starts []registry.Micros // of the engines that have not been counted as replacements, in ascending order
 	for _, engine := range engines {
-		if slices.ContainsFunc(departures, func(d registry.Departed) bool { return d.Instance == engine.Instance }) {
+		if hasDeparted[engine.Instance] {
 			continue // It has taken its own place.
 		}
 		start := engine.Workers[0].Registered
@@ -40,15 +44,17 @@ func ReportExpired(reg *registry.Registry, engines []registry.InstanceInfo, now 
 
 	seen := map[string]bool{}
 	for _, departure := range departures { // newest first
-		age := now.Sub(time.UnixMicro(int64(departure.At)))
-		_, hasReturned := reg.Worker(departure.WorkerRef)
-		if hasReturned || seen[departure.Instance] || age > expiredReportTime {
+		if seen[departure.Instance] {
+			continue
+		}
+		if _, hasReturned := reg.Worker(departure.WorkerRef); hasReturned {
 			continue
 		}
 		seen[departure.Instance] = true
 		if departure.Why != registry.DepartedExpired {
 			continue
 		}
+		age := now.Sub(time.UnixMicro(int64(departure.At)))
 		expired := problem.WorkerExpired.New("expired " + replica.Ago(age) + " ago without deregistering")
 		earliest := departure.At - registry.Micros(replacementLead.Microseconds())
 		if n := len(starts); n > 0 && starts[n-1] >= earliest {

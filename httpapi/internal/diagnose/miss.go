@@ -39,11 +39,12 @@ type cachedReason struct {
 // Cost: about 0.3 microseconds. Once per second, one call also computes the fleet's totals. A lookup for a single
 // instance lists that instance's workers on every call.
 func (m *Misses) Why(reg *registry.Registry, p promptkeys.Prompt, first registry.Key, now time.Time) string {
-	if len(p.Tokens) < m.Finder.SmallestChunk() {
+	evicted := len(p.Tokens) > 0 && reg.WasEvicted(first) && !reg.Held(first)
+	if !evicted && len(p.Tokens) < m.Finder.SmallestChunk() {
 		return "short_prompt"
 	}
 	why := m.healthReason(reg, p.Instance, now)
-	if why != "no_workers" && reg.WasEvicted(first) && !reg.Held(first) {
+	if why != "no_workers" && evicted {
 		return "all_evicted"
 	}
 	return cmp.Or(why, "not_stored")

@@ -63,7 +63,11 @@ func (c *candidate) search(reg *registry.Registry, p Prompt) (first registry.Key
 	for ok && search.Next(registry.Key(key)) {
 		key, _, ok = h.Next()
 	}
-	return first, search.Hits()
+	hits = search.Hits()
+	reg.FlagCompressed(hits, func() ([]registry.Key, uint64) {
+		return c.keysOf(p.Tokens).keys, Head(lmcache.TokensOf(p.Tokens[:min(headTokens, len(p.Tokens))]...))
+	})
+	return first, hits
 }
 
 // acquireHasher returns a pooled hasher that yields the chunk keys of tokens, including the key of a partial last

@@ -43,6 +43,8 @@ type Instance struct {
 	Suspect  bool   `json:"suspect"`
 	Lossy    bool   `json:"lossy"`
 	Chunks   int    `json:"-"`
+
+	Compressed bool `json:"compressed,omitempty"`
 }
 
 // Holder is a location of a worker that holds some of the prompt's chunks.
@@ -115,7 +117,7 @@ func (c *candidate) diagnose(reg *registry.Registry, p Prompt) Finding {
 		tokens := min(h.Chunks*c.size, len(p.Tokens))
 		finding.Instances = append(finding.Instances, Instance{
 			Instance: h.Instance, Location: h.Location, Tokens: tokens,
-			Suspect: h.Suspect, Lossy: h.Lossy, Chunks: h.Chunks,
+			Suspect: h.Suspect, Lossy: h.Lossy, Chunks: h.Chunks, Compressed: h.Compressed,
 		})
 	}
 	return finding

@@ -235,7 +235,10 @@ func mergeMatches(matches []match, promptLen int) []Hit {
 				indexByInstance[h.Instance] = len(hits)
 				hits = append(hits, h)
 			case cmp.Or(cmp.Compare(h.Tokens, hits[i].Tokens), cmp.Compare(hits[i].Class(), h.Class())) > 0:
+				h.Compressed = h.Compressed || hits[i].Compressed
 				hits[i] = h
+			case h.Compressed:
+				hits[i].Compressed = true
 			}
 		}
 	}

@@ -244,7 +244,7 @@ func (p *process) addController() error {
 		Finder: p.prompts, Query: p.query, Metrics: p.metrics, Forget: workers.Forget,
 		Access: p.access, Pace: p.rateLimiter, Planes: &p.planes, Profiler: newProfiler(),
 		MaxBody: p.MaxBody, MaxConns: p.maxConns(), WorkerDeadline: p.WorkerDeadline, Environ: os.Environ(),
-		Version: p.Version, Logger: p.log.Named("http"),
+		Version: p.Version, Logger: p.log.Named("http"), EnginePortsClosed: p.Controller && !listensForWorkers,
 	})
 	if err != nil {
 		return Error{err}

@@ -1,0 +1,84 @@
+package registry
+
+import (
+	"slices"
+	"sync/atomic"
+)
+
+// This file tells lookups which instances hold compressed chunks.
+
+// compressedRanks indexes the workers that have marks of compression. markTable.mu guards byInstance.
+type compressedRanks struct {
+	byInstance map[string][]int64
+	exist      atomic.Bool // byInstance is not empty; most fleets compress nothing, and their lookups take no lock
+}
+
+// update records whether any of a worker's mark sets is one of compression.
+func (c *compressedRanks) update(w WorkerRef, sets []*markSet) {
+	ranks := slices.DeleteFunc(c.byInstance[w.Instance], func(rank int64) bool { return rank == w.Worker })
+	if slices.ContainsFunc(sets, func(set *markSet) bool { return set.Kind != MarkMoved }) {
+		ranks = append(ranks, w.Worker)
+	}
+	switch {
+	case len(ranks) == 0:
+		delete(c.byInstance, w.Instance)
+	case c.byInstance == nil:
+		c.byInstance = map[string][]int64{w.Instance: ranks}
+	default:
+		c.byInstance[w.Instance] = ranks
+	}
+	c.exist.Store(len(c.byInstance) > 0)
+}
+
+// FlagCompressed sets Compressed in the hits whose instances may hold a compressed chunk of a prompt, and restores the
+// order of CompareHits. prompt returns all of the prompt's keys and its Mark.Head. It is called at most once, and only
+// if one of the instances has compressed something.
+//
+// Concurrency: any goroutine, without the registry's lock. Cost: one atomic load if nothing is compressed.
+func (r *Registry) FlagCompressed(hits []Hit, prompt func() (keys []Key, head uint64)) {
+	if !r.marks.compressed.exist.Load() || !r.marks.anyCompressed(hits) {
+		return
+	}
+	keys, head := prompt()
+	for i := range hits {
+		hits[i].Compressed = r.holdsCompressed(hits[i].Instance, keys, head)
+	}
+	slices.SortFunc(hits, func(a, b Hit) int { return CompareHits(&a, &b, a.Chunks, b.Chunks) })
+}
+
+// anyCompressed reports whether the instance of any hit has marks of compression.
+func (t *markTable) anyCompressed(hits []Hit) bool {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return slices.ContainsFunc(hits, func(h Hit) bool { return len(t.compressed.byInstance[h.Instance]) > 0 })
+}
+
+// holdsCompressed reports whether any rank of an instance may hold a compressed chunk of a prompt.
+func (r *Registry) holdsCompressed(instance string, keys []Key, head uint64) bool {
+	r.marks.mu.RLock()
+	defer r.marks.mu.RUnlock()
+	for _, rank := range r.marks.compressed.byInstance[instance] {
+		for _, set := range r.marks.byWorker[WorkerRef{instance, rank}] {
+			wholePrompt := set.Kind == MarkCompressedPrompt && set.hasHead(head)
+			if !wholePrompt && set.Kind != MarkCompressed {
+				continue
+			}
+			for _, key := range keys {
+				// A mark outlives its chunk if the compression never ran.
+				if _, marked := set.byKey[key]; (marked || wholePrompt) && r.Holds(set.Stream, key) {
+					return true
+				}
+			}
+		}
+	}
+	return false
+}
+
+func (set *markSet) hasHead(head uint64) bool {
+	for _, m := range set.byKey {
+		if m.Head == head {
+			return true
+		}
+	}
+	return false
+}
