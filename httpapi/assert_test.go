@@ -97,6 +97,14 @@ func wantHeader(t testing.TB, w *httptest.ResponseRecorder, name, want string) {
 	}
 }
 
+// wantEmptyHeader checks that a header is present, but has no value.
+func wantEmptyHeader(t testing.TB, w *httptest.ResponseRecorder, name string) {
+	t.Helper()
+	if got := w.Header().Values(name); len(got) != 1 || got[0] != "" {
+		t.Errorf("header %s: got %q, want one empty value", name, got)
+	}
+}
+
 // wantMetrics checks that /metrics has the samples, each of which is a series followed by its value.
 func wantMetrics(t testing.TB, r *rig, samples ...string) {
 	t.Helper()

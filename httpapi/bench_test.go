@@ -10,41 +10,38 @@ import (
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 )
 
-// BenchmarkLookup is a whole lookup over HTTP on loopback: one client, one connection,
-// a body as curl would send it.
+// BenchmarkLookup measures a lookup over one HTTP connection on loopback.
 func BenchmarkLookup(b *testing.B) {
 	for _, n := range []int{2048, 32768} {
 		prompt := counting(100_000, n)
-		for _, c := range []struct{ name, profile, held string }{
+		for _, tt := range []struct{ name, profile, held string }{
 			{"hit", "builtin@0", "builtin@0"}, {"miss", "builtin@0", ""}, {"auto-hit", promptkeys.Auto, "builtin@0"},
 			{"auto-miss", promptkeys.Auto, ""}, {"sha256_cbor-hit", "sha256_cbor@seed=0", "sha256_cbor@seed=0"},
 		} {
-			b.Run(fmt.Sprintf("%s/%d", c.name, n), func(b *testing.B) {
-				r := newRig(b, func(o *Options) { o.Finder = finder(b, c.profile) })
+			b.Run(fmt.Sprintf("%s/%d", tt.name, n), func(b *testing.B) {
+				r := newRig(b, func(o *Options) { o.Finder = finder(b, tt.profile) })
 				r.register("i", 0)
 				r.admit("i", 0, "LocalCPUBackend", chain(b, "builtin@0", counting(0, 512))...)
-				if c.held != "" {
-					r.admit("i", 0, "LocalCPUBackend", chain(b, c.held, prompt)...)
+				if tt.held != "" {
+					r.admit("i", 0, "LocalCPUBackend", chain(b, tt.held, prompt)...)
 				}
 				base, _ := r.serve()
 				client := newClient(b)
 				body := lookupBody(prompt, "")
 				want := "{}"
-				if c.held != "" {
+				if tt.held != "" {
 					want = fmt.Sprintf(`{"i":["LocalCPUBackend",%d]}`, n)
 				}
 				if got := layout(b, r.post("/lookup", body)); got != want {
-					b.Fatalf("%s, want %s", got, want)
+					b.Fatalf("got layout %s, want %s", got, want)
 				}
 				b.SetBytes(int64(len(body)))
 				b.ReportAllocs()
 				for b.Loop() {
 					resp, err := client.Post(base+"/lookup", "application/json", strings.NewReader(body))
-					if err != nil {
-						b.Fatal(err)
-					}
+					must(b, err)
 					if _, err := io.Copy(io.Discard, resp.Body); err != nil || resp.StatusCode != http.StatusOK {
-						b.Fatal(resp.StatusCode, err)
+						b.Fatalf("got status %d and error %v, want 200", resp.StatusCode, err)
 					}
 					resp.Body.Close()
 				}
@@ -55,22 +52,22 @@ func BenchmarkLookup(b *testing.B) {
 
 // BenchmarkFind measures the search only.
 func BenchmarkFind(b *testing.B) {
-	for _, c := range []struct{ name, profile, held string }{
+	for _, tt := range []struct{ name, profile, held string }{
 		{"hit", "builtin@0", "builtin@0"}, {"miss", "builtin@0", ""}, {"auto-miss", promptkeys.Auto, ""},
 	} {
 		for _, n := range []int{2048, 32768} {
-			b.Run(fmt.Sprintf("%s/%d", c.name, n), func(b *testing.B) {
-				r := newRig(b, func(o *Options) { o.Finder = finder(b, c.profile) })
+			b.Run(fmt.Sprintf("%s/%d", tt.name, n), func(b *testing.B) {
+				r := newRig(b, func(o *Options) { o.Finder = finder(b, tt.profile) })
 				r.register("i", 0)
 				tokens := counting(100_000, n)
-				if c.held != "" {
-					r.admit("i", 0, "LocalCPUBackend", chain(b, c.held, tokens)...)
+				if tt.held != "" {
+					r.admit("i", 0, "LocalCPUBackend", chain(b, tt.held, tokens)...)
 				}
 				find := func() []promptkeys.Hit {
 					return r.s.opts.Finder.Find(r.state.Registry(), promptkeys.Prompt{Tokens: tokens}).Hits
 				}
-				if hits := find(); len(hits) > 0 != (c.held != "") || len(hits) > 0 && hits[0].Chunks != n/256 {
-					b.Fatalf("found %+v", hits)
+				if hits := find(); len(hits) > 0 != (tt.held != "") || len(hits) > 0 && hits[0].Chunks != n/256 {
+					b.Fatalf("got %+v, want a full hit: %t", hits, tt.held != "")
 				}
 				b.ReportAllocs()
 				for b.Loop() {
@@ -86,19 +83,19 @@ func BenchmarkFind(b *testing.B) {
 func BenchmarkBody(b *testing.B) {
 	for _, n := range []int{2048, 32768} {
 		body := lookupBody(counting(100_000, n), "")
-		for _, c := range []struct{ name, body string }{
+		for _, tt := range []struct{ name, body string }{
 			{"one-pass", body}, {"one-pass-spaced", strings.ReplaceAll(body, ",", ", ")},
 			{"one-pass-instance", lookupBody(counting(100_000, n), `,"instance_id":"instance-0"`)},
 		} {
-			b.Run(fmt.Sprintf("%s/%d", c.name, n), func(b *testing.B) {
-				b.SetBytes(int64(len(c.body)))
+			b.Run(fmt.Sprintf("%s/%d", tt.name, n), func(b *testing.B) {
+				b.SetBytes(int64(len(tt.body)))
 				b.ReportAllocs()
-				raw := []byte(c.body)
+				raw := []byte(tt.body)
 				var slice []int64
 				for b.Loop() {
 					var ok bool
 					if slice, _, ok = scanLookup(raw, slice); !ok {
-						b.Fatal("refused")
+						b.Fatal("got a fallback, want the fast parser to accept the body")
 					}
 				}
 			})

@@ -10,43 +10,56 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// TestCodes_WhatAnErrorProves: the verdict decides whether a command is sent again.
-func TestCodes_WhatAnErrorProves(t *testing.T) {
-	for _, c := range []struct {
-		err  error
-		code rest.Code
-		want rest.Verdict
+// TestCodes_Verdicts tests each error's code and verdict. The verdict determines whether a command is retried.
+func TestCodes_Verdicts(t *testing.T) {
+	for _, tt := range []struct {
+		name     string
+		err      error
+		wantCode rest.Code
+		want     rest.Verdict
 	}{
-		{&cluster.NotLeaderError{}, rest.CodeNotLeader, rest.NotDone},
-		{cluster.ErrIsLeader, rest.CodeNotLeader, rest.NotDone},
-		{fmt.Errorf("x: %w", cluster.ErrNoLeader), rest.CodeNoLeader, rest.NotDone},
-		{cluster.ErrStarting, rest.CodeStarting, rest.NotDone},
-		{cluster.ErrStopped, rest.CodeStopping, rest.NotDone},
-		{executor.ErrNotLeading, rest.CodeNoLeader, rest.NotDone},
-		{fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, cluster.ErrStopped), rest.CodeUnknownOutcome, rest.MaybeDone},
-		{fmt.Errorf("%w: %w", executor.ErrOutcomeUnknown, cluster.ErrNotLeader), rest.CodeUnknownOutcome,
+		{"not the leader", &cluster.NotLeaderError{}, rest.CodeNotLeader, rest.NotDone},
+		{"already the leader", cluster.ErrIsLeader, rest.CodeNotLeader, rest.NotDone},
+		{"no leader", fmt.Errorf("x: %w", cluster.ErrNoLeader), rest.CodeNoLeader, rest.NotDone},
+		{"starting", cluster.ErrStarting, rest.CodeStarting, rest.NotDone},
+		{"stopped", cluster.ErrStopped, rest.CodeStopping, rest.NotDone},
+		{"executor is not leading", executor.ErrNotLeading, rest.CodeNoLeader, rest.NotDone},
+		{"stopped during a proposal", fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, cluster.ErrStopped),
+			rest.CodeUnknownOutcome, rest.MaybeDone},
+		{"deposed during a command", fmt.Errorf("%w: %w", executor.ErrOutcomeUnknown, cluster.ErrNotLeader),
+			rest.CodeUnknownOutcome,
 			rest.MaybeDone},
-		{executor.ErrBusy, rest.CodeBusy, rest.Final},
-		{cluster.ErrUnreachable, rest.CodePeer, rest.Final}, // of a replica that is to join
-		{&executor.CommandError{Cause: executor.CauseInterrupted}, rest.CodeInterrupted, rest.Final},
-		{errors.New("anything"), rest.CodeInternal, rest.Final},
+		{"busy", executor.ErrBusy, rest.CodeBusy, rest.Final},
+		{"joining replica is unreachable", cluster.ErrUnreachable, rest.CodePeer,
+			rest.Final},
+		{"interrupted", &executor.CommandError{Cause: executor.CauseInterrupted}, rest.CodeInterrupted, rest.Final},
+		{"unknown error", errors.New("anything"), rest.CodeInternal, rest.Final},
 	} {
-		if got := problemOf(c.err).Code; got != c.code || rest.Kinds[got].Verdict != c.want {
-			t.Errorf("%v: %s, %d; want %s, %d", c.err, got, rest.Kinds[got].Verdict, c.code, c.want)
-		}
+		t.Run(tt.name, func(t *testing.T) {
+			code := problemOf(tt.err).Code
+			wantEqual(t, "code", code, tt.wantCode)
+			wantEqual(t, "verdict", rest.Kinds[code].Verdict, tt.want)
+		})
 	}
+}
+
+func TestCodes_CoverEveryCause(t *testing.T) {
 	for _, cause := range []executor.Cause{
 		executor.CauseWorkerError, executor.CauseBadAnswer, executor.CauseTimeout, executor.CauseUnreachable,
 		executor.CauseNoLocation, executor.CauseNoEffect, executor.CauseNotArrived,
 		executor.CauseDisagree, executor.CausePartial, executor.CauseUnsent, executor.CauseInterrupted,
 	} {
 		if _, ok := rest.Kinds[rest.Code(cause)]; !ok {
-			t.Errorf("cause %s has no code", cause)
+			t.Errorf("got no entry for the cause %s in rest.Kinds, want one", cause)
 		}
 	}
-	for c, kind := range rest.Kinds {
-		if (kind.Status == 503) != (kind.Retry > 0) || kind.Verdict != rest.Final && kind.Status != 503 {
-			t.Errorf("%s: %+v", c, kind)
+}
+
+func TestCodes_Only503IsRetried(t *testing.T) {
+	for code, kind := range rest.Kinds {
+		wantEqual(t, string(code)+" has a retry delay", kind.Retry > 0, kind.Status == 503)
+		if kind.Verdict != rest.Final {
+			wantEqual(t, "status of "+string(code), kind.Status, 503)
 		}
 	}
 }

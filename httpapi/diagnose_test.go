@@ -18,7 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// diagnose asks /diagnose.
+// diagnose returns the response of /diagnose. An empty instance selects all.
 func (r *rig) diagnose(tokens []int64, instance string) Diagnosis {
 	r.t.Helper()
 	more := ""
@@ -27,9 +27,7 @@ func (r *rig) diagnose(tokens []int64, instance string) Diagnosis {
 	}
 	w := r.post("/diagnose", lookupBody(tokens, more))
 	var d Diagnosis
-	if err := json.Unmarshal(w.Body.Bytes(), &d); err != nil || w.Code != 200 {
-		r.t.Fatalf("%d %s (%v)", w.Code, w.Body, err)
-	}
+	mustDecode(r.t, w, 200, &d)
 	return d
 }
 
@@ -41,8 +39,8 @@ func codesOfReasons(d Diagnosis) []string {
 	return codes
 }
 
-// miss is the X-Kvctrl-Miss of a lookup, "" when it has none. The body has to say the same, or
-// that the instance is unknown.
+// miss returns a lookup's X-Kvctrl-Miss header, which is empty for a hit. It checks that the body has the same code, or
+// unknown_instance if the instance is not registered.
 func (r *rig) miss(tokens []int64, instance string) string {
 	r.t.Helper()
 	more := ""
@@ -50,24 +48,20 @@ func (r *rig) miss(tokens []int64, instance string) string {
 		more = fmt.Sprintf(`,"instance_id":%q`, instance)
 	}
 	w := r.post("/lookup", lookupBody(tokens, more))
-	if w.Code != 200 {
-		r.t.Fatalf("%d %s", w.Code, w.Body)
-	}
 	miss := w.Header().Get(rest.HeaderMiss)
 	want := miss
 	if miss != "" && instance != "" && !r.state.Registry().Registered(instance) {
 		want = "unknown_instance"
 	}
 	var body struct{ Miss string }
-	if err := json.Unmarshal(w.Body.Bytes(), &body); err != nil || body.Miss != want {
-		r.t.Errorf("%s, want the miss %q (%v)", w.Body, want, err)
-	}
+	mustDecode(r.t, w, 200, &body)
+	wantEqual(r.t, "miss code in the body", body.Miss, want)
 	return miss
 }
 
-const day = 1_700_000_000_250_000 // as in register
+const day = 1_700_000_000_250_000 // the time of rig.register, in microseconds
 
-// ops applies numbered operations.
+// ops admits or evicts keys, with sequence numbers that start at first.
 func (r *rig) ops(instance string, worker, first int64, evict bool, keys ...lmcache.Key) {
 	r.t.Helper()
 	o := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance, Worker: worker},
@@ -82,7 +76,7 @@ func (r *rig) ops(instance string, worker, first int64, evict bool, keys ...lmca
 		}
 	}
 	if res := r.state.Registry().ApplyOps(o); res.Unknown || res.Refused != "" {
-		r.t.Fatalf("refused: %+v", res)
+		r.t.Fatalf("got result %+v, want the events to be applied", res)
 	}
 }
 
@@ -92,8 +86,7 @@ func (r *rig) expire(instance string, worker int64) {
 		Expired: []registry.WorkerRef{{Instance: instance, Worker: worker}}})
 }
 
-// TestDiagnose_EachReason provokes every reason through events of workers, and checks its
-// code and the header of the miss.
+// TestDiagnose_EachReason sets up a fleet for every reason, and checks the diagnosis and the lookup's miss code.
 func TestDiagnose_EachReason(t *testing.T) {
 	prompt := counting(0, 600)
 	provoked := map[string]bool{}
@@ -107,7 +100,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 		}
 	}
 	const cpu = "LocalCPUBackend"
-	for _, c := range []struct {
+	for _, tt := range []struct {
 		name     string
 		options  func(*Options)
 		fleet    func(r *rig, keys []lmcache.Key)
@@ -161,9 +154,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 			words: "255 tokens, fewer than the chunk size of 256"},
 		{name: "short_prompt: stored in smaller chunks", fleet: func(r *rig, keys []lmcache.Key) {
 			p, err := lmcache.ParseProfile("builtin@0")
-			if err != nil {
-				r.t.Fatal(err)
-			}
+			must(r.t, err)
 			r.register("a", 0)
 			r.admit("a", 0, cpu, p.Chain(prompt[:128], 64, false)...)
 		}, tokens: prompt[:255], want: []string{"short_prompt", "profile_mismatch"}, miss: "short_prompt",
@@ -198,21 +189,19 @@ func TestDiagnose_EachReason(t *testing.T) {
 				return cluster.Freshness{Index: 7, Staleness: 90 * time.Second}, nil
 			}
 		}, want: []string{"stale_replica", "not_stored"}, miss: "not_stored", words: "up to 1m30s old"},
-		{name: "stale_replica: it does not know", fleet: func(r *rig, keys []lmcache.Key) {
+		{name: "stale_replica: unknown staleness", fleet: func(r *rig, keys []lmcache.Key) {
 			r.node.read = func(context.Context, cluster.Read) (cluster.Freshness, error) {
 				return cluster.Freshness{Index: 7, Staleness: cluster.StalenessUnknown}, nil
 			}
 		}, want: []string{"stale_replica", "no_workers"}, miss: "no_workers", words: "since it started"},
-		{name: "profile_mismatch: the fixed one is another", fleet: func(r *rig, keys []lmcache.Key) {
+		{name: "profile_mismatch: wrong fixed profile", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, chain(r.t, "builtin@seed=0", prompt)...)
 		}, want: []string{"profile_mismatch"}, miss: "unknown_profile",
 			words: "--hash builtin@seed=0 --chunk-size 256"},
 		{name: "profile_mismatch: another chunk size", options: auto(256), fleet: func(r *rig, keys []lmcache.Key) {
 			p, err := lmcache.ParseProfile("builtin@0")
-			if err != nil {
-				r.t.Fatal(err)
-			}
+			must(r.t, err)
 			r.register("a", 0)
 			r.admit("a", 0, cpu, p.Chain(prompt, 64, false)...)
 		}, want: []string{"profile_mismatch"}, miss: "unknown_profile",
@@ -279,7 +268,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 				r.expire("b", rank)
 			}
 		}, want: []string{"worker_expired", "worker_expired", "worker_expired", "not_stored"}, miss: "worker_expired"},
-		{name: "worker_expired: nobody is left", fleet: func(r *rig, keys []lmcache.Key) {
+		{name: "worker_expired: no workers remain", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)
 			r.expire("a", 0)
@@ -290,7 +279,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.register("b", 0)
 			r.expire("a", 0)
 		}, instance: "a", want: []string{"worker_expired", "unknown_instance"}, miss: "worker_expired"},
-		{name: "worker_expired: and came back", fleet: func(r *rig, keys []lmcache.Key) {
+		{name: "worker_expired: registered again", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)
 			r.expire("a", 0)
@@ -304,7 +293,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.state.Registry().Deregister(registry.WorkerRef{Instance: "a"}, day)
 		}, want: []string{"worker_deregistered", "not_stored"}, miss: "not_stored",
 			words: `worker "a"/0 deregistered at 2023-11-14T22:13:20Z`},
-		{name: "unknown_profile: other keys, of a process that was given up and went on", options: auto(256),
+		{name: "unknown_profile: a worker keeps storing after it has expired", options: auto(256),
 			fleet: func(r *rig, keys []lmcache.Key) {
 				ref := registry.WorkerRef{Instance: "a"}
 				r.register("a", 0)
@@ -314,12 +303,12 @@ func TestDiagnose_EachReason(t *testing.T) {
 					At: day + 20_000_000, ByHeartbeat: true})
 				r.admit("a", 0, cpu, chain(r.t, "builtin@int=1234567", counting(10_000, 600))...)
 			}, want: []string{"worker_expired", "syncing", "unknown_profile", "not_stored"}, miss: "syncing"},
-		{name: "syncing: asked", fleet: func(r *rig, keys []lmcache.Key) {
+		{name: "syncing: requested", fleet: func(r *rig, keys []lmcache.Key) {
 			r.state.Registry().Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a"},
 				IP: "1.2.3.4", Port: 1, At: day, ByHeartbeat: true})
 		}, want: []string{"syncing", "not_stored"}, miss: "syncing",
 			words: "engine a: a full sync is pending or in progress"},
-		{name: "syncing: under way", fleet: func(r *rig, keys []lmcache.Key) {
+		{name: "syncing: in progress", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.state.Registry().SyncStart(
 				registry.SyncStart{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"},
@@ -373,70 +362,59 @@ func TestDiagnose_EachReason(t *testing.T) {
 				r.register("b", 0)
 				r.admit("b", 0, cpu, 7, 8, 9)
 			}, want: []string{"not_stored", "unknown_profile"}, miss: "not_stored"},
-		{name: "not_stored: nothing is", fleet: func(r *rig, keys []lmcache.Key) { r.register("a", 0) },
+		{name: "not_stored: empty fleet", fleet: func(r *rig, keys []lmcache.Key) { r.register("a", 0) },
 			want: []string{"not_stored"}, miss: "not_stored", words: "nothing is stored at all"},
 		{name: "not_stored: events go to the wrong port", fleet: func(r *rig, _ []lmcache.Key) { r.register("a", 0) },
 			want: []string{"not_stored"}, miss: "not_stored", words: "controller_pull_url"},
 	} {
-		t.Run(c.name, func(t *testing.T) {
+		t.Run(tt.name, func(t *testing.T) {
 			change := []func(*Options){func(o *Options) {
 				o.Now = func() time.Time { return time.UnixMicro(day).Add(time.Minute) }
 			}}
-			if c.options != nil {
-				change = append(change, c.options)
+			if tt.options != nil {
+				change = append(change, tt.options)
 			}
 			r := newRig(t, change...)
-			c.fleet(r, chain(t, "builtin@0", prompt))
-			tokens := c.tokens
+			tt.fleet(r, chain(t, "builtin@0", prompt))
+			tokens := tt.tokens
 			if tokens == nil {
 				tokens = prompt
 			}
-			d := r.diagnose(tokens, c.instance)
+			d := r.diagnose(tokens, tt.instance)
 			for _, code := range codesOfReasons(d) {
 				provoked[code] = true
 			}
-			if got := codesOfReasons(d); !slices.Equal(got, c.want) {
-				t.Errorf("%q, want %q: %+v", got, c.want, d.Reasons)
+			if got := codesOfReasons(d); !slices.Equal(got, tt.want) {
+				t.Errorf("got reasons %q, want %q; details: %+v", got, tt.want, d.Reasons)
 			}
-			words, err := json.Marshal(d.Reasons)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if !strings.Contains(strings.ReplaceAll(string(words), `\"`, `"`), c.words) {
-				t.Errorf("no %q in %s", c.words, words)
-			}
-			if got := r.miss(tokens, c.instance); got != c.miss {
-				t.Errorf("%s: %q, want %q", rest.HeaderMiss, got, c.miss)
-			}
+			reasons, err := json.Marshal(d.Reasons)
+			must(t, err)
+			wantContains(t, "reasons", strings.ReplaceAll(string(reasons), `\"`, `"`), tt.words)
+			wantEqual(t, rest.HeaderMiss, r.miss(tokens, tt.instance), tt.miss)
 		})
 	}
 	var schemas struct{ Why struct{ Enum []string } }
-	if err := json.Unmarshal(responseSchemas, &schemas); err != nil {
-		t.Fatal(err)
-	}
+	must(t, json.Unmarshal(responseSchemas, &schemas))
 	page, err := os.ReadFile("../docs/reference/codes.md")
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	for _, code := range schemas.Why.Enum {
-		if code == "random_seed" { // of older replicas
+		if code == "random_seed" { // Only older replicas report it.
 			continue
 		}
 		if !provoked[code] {
-			t.Errorf("nothing leads to %s", code)
+			t.Errorf("got no test case for the reason %s, want one", code)
 		}
 		if !strings.Contains(string(page), "`"+code+"`") {
-			t.Errorf("docs/reference/codes.md does not say what to do about %s", code)
+			t.Errorf("got no row for %s in docs/reference/codes.md, want one", code)
 		}
 		delete(provoked, code)
 	}
 	if len(provoked) > 0 {
-		t.Errorf("/openapi.json lacks %v", provoked)
+		t.Errorf("got the undocumented reasons %v, want them in /openapi.json", provoked)
 	}
 }
 
-// TestDiagnose_Answer checks one complete answer.
-func TestDiagnose_Answer(t *testing.T) {
+func TestDiagnose_Response(t *testing.T) {
 	r := newRig(t)
 	prompt := counting(0, 600)
 	keys := chain(t, "builtin@0", prompt)
@@ -461,72 +439,61 @@ func TestDiagnose_Answer(t *testing.T) {
 
 	d := r.diagnose(prompt, "b")
 	if len(d.Profiles) != 1 || len(d.Profiles[0].Instances) != 1 || d.Profiles[0].HitChunks != 1 {
-		t.Errorf("of one instance: %+v", d.Profiles)
+		t.Errorf("got profiles %+v for instance b, want one profile with one instance and one chunk", d.Profiles)
 	}
-	if !slices.Equal(codesOfReasons(d), []string{"hit", "prefix_only"}) {
-		t.Errorf("%+v", d.Reasons)
-	}
+	wantEqual(t, "reasons for instance b", strings.Join(codesOfReasons(d), " "), "hit prefix_only")
 }
 
-// TestDiagnose_LearnsNothing: a diagnosis does not change which profiles lookups try.
-func TestDiagnose_LearnsNothing(t *testing.T) {
+func TestDiagnose_DoesNotAffectProfileDetection(t *testing.T) {
 	r := newRig(t, func(o *Options) { o.Finder = finder(t, promptkeys.Auto) })
 	prompt := counting(0, 256)
 	r.register("a", 0)
 	r.admit("a", 0, "L", chain(t, "builtin@seed=123", prompt)...)
 	for range 2 {
 		if d := r.diagnose(prompt, ""); !slices.Equal(codesOfReasons(d), []string{"hit"}) || d.Profiles[0].InUse {
-			t.Fatalf("%+v", d.Reasons)
+			t.Fatalf("got %+v, want a hit under a profile that is not in use", d)
 		}
 	}
 	r.post("/lookup", lookupBody(prompt, ""))
 	d := r.diagnose(prompt, "")
 	if !d.Profiles[0].InUse || d.Profiles[0].Profile != "builtin@seed=123" || !d.Profiles[0].Tried {
-		t.Errorf("after a lookup: %+v", d.Profiles[0])
+		t.Errorf("got profile %+v after a lookup, want builtin@seed=123 in use", d.Profiles[0])
 	}
 }
 
-// TestDiagnose_TokensBeyond64Bits: only Python's hash has keys for them.
+// TestDiagnose_TokensBeyond64Bits tests token IDs that only Python's builtin hash accepts.
 func TestDiagnose_TokensBeyond64Bits(t *testing.T) {
 	r := newRig(t, func(o *Options) { o.Finder = finder(t, promptkeys.Auto) })
 	r.register("a", 0)
 	r.admit("a", 0, "L", 7)
 	w := r.post("/diagnose", `{"tokens":[`+strings.Repeat("1180591620717411303424,", 255)+`1]}`)
 	var d Diagnosis
-	err := json.Unmarshal(w.Body.Bytes(), &d)
-	if err != nil || w.Code != 200 || len(d.Holders) != 0 || d.Reasons[0].Code != "unknown_profile" {
-		t.Errorf("%d %s", w.Code, w.Body)
-	}
+	mustDecode(t, w, 200, &d)
+	wantEqual(t, "holders", len(d.Holders), 0)
+	wantEqual(t, "first reason", d.Reasons[0].Code, "unknown_profile")
 }
 
 func TestDiagnose_BadBodies(t *testing.T) {
 	r := newRig(t)
 	for _, body := range []string{`{}`, `{"tokens":"x"}`, `{"tokens":[1],"instance_id":7}`, `[]`, `{`} {
-		if w := r.post("/diagnose", body); w.Code != 422 {
-			t.Errorf("%s: %d %s", body, w.Code, w.Body)
-		}
+		t.Run(body, func(t *testing.T) { wantResponse(t, r.post("/diagnose", body), 422) })
 	}
-	want(t, r.post("/diagnose", `{"tokens":[],"instance_id":null}`), 200, "")
+	wantResponse(t, r.post("/diagnose", `{"tokens":[],"instance_id":null}`), 200)
 }
 
-// TestDiagnose_LongPrompt: the number of chunks that are checked is bounded.
-func TestDiagnose_LongPrompt(t *testing.T) {
+func TestDiagnose_LimitsScannedChunks(t *testing.T) {
 	const maxFollowed = 4096 // equals maxChunksScanned in promptkeys
 	f, err := promptkeys.New(promptkeys.Options{Profile: "builtin@0", ChunkSizes: []int{1}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	r := newRig(t, func(o *Options) { o.Finder = f })
 	prompt := counting(0, maxFollowed+10)
 	p, err := lmcache.ParseProfile("builtin@0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	r.register("a", 0)
 	r.admit("a", 0, "L", p.Chain(prompt, 1, true)...)
-	if d := r.diagnose(prompt, ""); d.Holders[0].Prefix != maxFollowed || d.Profiles[0].HitChunks != len(prompt) {
-		t.Errorf("%+v %d", d.Holders, d.Profiles[0].HitChunks)
-	}
+	d := r.diagnose(prompt, "")
+	wantEqual(t, "chunks in the holder's prefix", d.Holders[0].Prefix, maxFollowed)
+	wantEqual(t, "chunks hit", d.Profiles[0].HitChunks, len(prompt))
 }
 
 // BenchmarkDiagnose measures the diagnosis of a miss in a fleet of a hundred instances at
@@ -541,28 +508,25 @@ func BenchmarkDiagnose(b *testing.B) {
 	for b.Loop() {
 		d := diagnose.Explain(r.s.opts.Finder, r.state.Registry(), p, 0, time.UnixMicro(day))
 		if d.Reasons[0].Code != "unknown_profile" {
-			b.Fatalf("%+v", d.Reasons)
+			b.Fatalf("got reasons %+v, want unknown_profile first", d.Reasons)
 		}
 	}
 }
 
-// TestDiagnose_Bounded: while two diagnoses are running, a third one is refused with 503,
-// and both places are free again afterwards.
-func TestDiagnose_Bounded(t *testing.T) {
+// TestDiagnose_LimitsConcurrency tests that a diagnosis is rejected while all slots are taken, and that each diagnosis
+// releases its slot.
+func TestDiagnose_LimitsConcurrency(t *testing.T) {
 	r := newRig(t)
 	for range maxDiagnoses {
 		r.s.diagnosing <- struct{}{}
 	}
 	w := r.post("/diagnose", `{"tokens":[1]}`)
-	if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"busy"`) || w.Header().Get("Retry-After") == "" {
-		t.Errorf("%d %s", w.Code, w.Body)
-	}
+	wantResponse(t, w, 503, `"code":"busy"`)
+	wantHeader(t, w, "Retry-After", "1")
 	for range maxDiagnoses {
 		<-r.s.diagnosing
 	}
 	for range maxDiagnoses + 1 {
-		if w := r.post("/diagnose", `{"tokens":[1]}`); w.Code != 200 {
-			t.Errorf("%d %s", w.Code, w.Body)
-		}
+		wantResponse(t, r.post("/diagnose", `{"tokens":[1]}`), 200)
 	}
 }

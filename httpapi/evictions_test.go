@@ -26,9 +26,7 @@ func TestEvents_SummarizesEvictions(t *testing.T) {
 		id, at := fmt.Sprint(op.kind, i), registry.Micros(10+i)
 		reg.CreateEvent(registry.EventCreate{ID: id, Kind: op.kind, At: at})
 		if op.state.Final() {
-			if err := reg.FinishEvent(registry.EventFinish{ID: id, State: op.state, NumTokens: 5, At: at}); err != nil {
-				t.Fatal(err)
-			}
+			must(t, reg.FinishEvent(registry.EventFinish{ID: id, State: op.state, NumTokens: 5, At: at}))
 		}
 	}
 	const all = `{"rounds":4,"failed_rounds":2,"keys":15,"first_us":11,"last_us":15}`
@@ -42,26 +40,24 @@ func TestEvents_SummarizesEvictions(t *testing.T) {
 
 		"evictions=summary&status=done": `pin0 {"rounds":1,"failed_rounds":0,"keys":5,"first_us":14,"last_us":14}`,
 	} {
-		var response struct {
-			Events []struct {
-				ID string `json:"event_id"`
+		t.Run("?"+query, func(t *testing.T) {
+			var response struct {
+				Events []struct {
+					ID string `json:"event_id"`
+				}
+				More      bool
+				Evictions json.RawMessage
 			}
-			More      bool
-			Evictions json.RawMessage
-		}
-		if err := json.Unmarshal(r.get("/events?"+query).Body.Bytes(), &response); err != nil {
-			t.Fatal(err)
-		}
-		var got string
-		for _, op := range response.Events {
-			got += op.ID + " "
-		}
-		if response.More {
-			got += "more "
-		}
-		if got = strings.TrimSpace(got + string(response.Evictions)); got != want {
-			t.Errorf("%s: got %s, want %s", query, got, want)
-		}
+			mustDecode(t, r.get("/events?"+query), 200, &response)
+			var got string
+			for _, op := range response.Events {
+				got += op.ID + " "
+			}
+			if response.More {
+				got += "more "
+			}
+			wantEqual(t, "events", strings.TrimSpace(got+string(response.Evictions)), want)
+		})
 	}
-	want(t, r.get("/events?evictions=none"), 422, "")
+	wantResponse(t, r.get("/events?evictions=none"), 422)
 }

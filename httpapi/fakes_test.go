@@ -26,9 +26,9 @@ import (
 // fakeNode is a replica that leads, unless told otherwise.
 type fakeNode struct {
 	follows  bool
-	leader   cluster.Leader // of a follower; empty: nobody leads
-	place    func() (leads bool, leader cluster.Leader)
-	id       string // n1
+	leader   cluster.Leader                             // used if follows is set; empty if there is no leader
+	place    func() (leads bool, leader cluster.Leader) // if set, overrides follows and leader
+	id       string                                     // defaults to n1
 	identity cluster.Identity
 	ready    error
 	lagging  error
@@ -112,7 +112,7 @@ type roundTripper func(*http.Request) (*http.Response, error)
 
 func (f roundTripper) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
 
-// fakeState is a registry of its own.
+// fakeState is a real registry without a log.
 type fakeState struct {
 	reg      atomic.Pointer[registry.Registry]
 	applied  func() uint64
@@ -186,9 +186,7 @@ func newRig(t testing.TB, change ...func(*Options)) *rig {
 		o.Query = query.New([]routers.Finder{&Engines{r.state, o.Finder}}, nil)
 	}
 	s, err := New(o)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	r.s = s
 	return r
 }
@@ -197,9 +195,7 @@ func newRig(t testing.TB, change ...func(*Options)) *rig {
 func finder(t testing.TB, profile string, seeds ...string) *promptkeys.Finder {
 	t.Helper()
 	f, err := promptkeys.New(promptkeys.Options{Profile: profile, Seeds: seeds})
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	return f
 }
 
@@ -235,11 +231,11 @@ func (r *rig) get(target string) *httptest.ResponseRecorder {
 	return r.send(http.MethodGet, target, "")
 }
 
-// want checks status and body.
+// want checks a response's status and, unless body is empty, its exact body.
 func want(t testing.TB, w *httptest.ResponseRecorder, status int, body string) {
 	t.Helper()
 	if w.Code != status || body != "" && w.Body.String() != body {
-		t.Fatalf("answer %d %s\nwant %d %s", w.Code, w.Body, status, body)
+		t.Fatalf("response:\n got %d %s\nwant %d %s", w.Code, w.Body, status, body)
 	}
 }
 
@@ -260,7 +256,7 @@ func (r *rig) admit(instance string, worker int64, location string, keys ...lmca
 		ops.Keys = append(ops.Keys, registry.Key(k))
 	}
 	if res := r.state.Registry().ApplyOps(ops); res.Unknown || res.Refused != "" {
-		r.t.Fatalf("admit refused: %+v", res)
+		r.t.Fatalf("got result %+v, want the keys to be admitted", res)
 	}
 }
 
@@ -268,9 +264,7 @@ func (r *rig) admit(instance string, worker int64, location string, keys ...lmca
 func chain(t testing.TB, profile string, tokens []int64) []lmcache.Key {
 	t.Helper()
 	p, err := lmcache.ParseProfile(profile)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	return p.Chain(tokens, lmcache.DefaultChunkSize, true)
 }
 

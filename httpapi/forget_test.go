@@ -2,8 +2,6 @@ package httpapi
 
 import (
 	"context"
-	"fmt"
-	"strings"
 	"testing"
 )
 
@@ -23,28 +21,31 @@ func TestForget(t *testing.T) {
 			return gone, nil
 		}
 	})
-	for _, c := range []struct {
-		body   string
-		status int
-		answer string
+	for _, tt := range []struct {
+		name       string
+		body       string
+		wantStatus int
+		wantBody   string
 	}{
-		{`{"instance_id":"a","worker_id":1}`, 200, `{"instance_id":"a","workers":[1]}`},
-		{`{"instance_id":"a","worker_id":"1"}`, 404,
+		{"one worker", `{"instance_id":"a","worker_id":1}`, 200, `{"instance_id":"a","workers":[1]}`},
+		{"the same worker again", `{"instance_id":"a","worker_id":"1"}`, 404,
 			`{"detail":"instance \"a\" has no worker 1","code":"unknown_worker"}`},
-		{`{"instance_id":"a","worker_id":null}`, 200, `{"instance_id":"a","workers":[0]}`},
-		{`{"instance_id":"a"}`, 404, `{"detail":"instance \"a\" is not registered: GET /instances lists the ` +
-			`registered instances","code":"unknown_instance"}`},
-		{`{"instance_id":"b/0"}`, 200, `{"instance_id":"b/0","workers":[0]}`},
-		{`{"instance_id":"a","worker_id":99999999999999999999}`, 400, ""},
-		{`{"instance_id":"a","worker_id":"first"}`, 422, ""},
-		{`{"instance_id":"a","worker_id":[1]}`, 422, ""},
-		{`{"worker_id":1}`, 422, ""},
-		{``, 422, ""},
+		{"all remaining workers", `{"instance_id":"a","worker_id":null}`, 200, `{"instance_id":"a","workers":[0]}`},
+		{"the same instance again", `{"instance_id":"a"}`, 404,
+			`{"detail":"instance \"a\" is not registered: GET /instances lists the ` +
+				`registered instances","code":"unknown_instance"}`},
+		{"slash in the instance ID", `{"instance_id":"b/0"}`, 200, `{"instance_id":"b/0","workers":[0]}`},
+		{"worker ID out of range", `{"instance_id":"a","worker_id":99999999999999999999}`, 400, ""},
+		{"worker ID is text", `{"instance_id":"a","worker_id":"first"}`, 422, ""},
+		{"worker ID is a list", `{"instance_id":"a","worker_id":[1]}`, 422, ""},
+		{"no instance ID", `{"worker_id":1}`, 422, ""},
+		{"empty body", ``, 422, ""},
 	} {
-		t.Run(c.body, func(t *testing.T) { want(t, r.post("/admin/forget", c.body), c.status, c.answer) })
+		t.Run(tt.name, func(t *testing.T) { want(t, r.post("/admin/forget", tt.body), tt.wantStatus, tt.wantBody) })
 	}
+}
+
+func TestForget_WithoutWorkerPorts(t *testing.T) {
 	w := newRig(t).post("/admin/forget", `{"instance_id":"a"}`)
-	if w.Code != 404 || !strings.Contains(fmt.Sprint(w.Body), "does not serve in-process engines") {
-		t.Errorf("without worker ports: %d %s", w.Code, w.Body)
-	}
+	wantResponse(t, w, 404, "does not serve in-process engines")
 }

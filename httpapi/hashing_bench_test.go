@@ -1,7 +1,6 @@
 package httpapi
 
 import (
-	"fmt"
 	"io"
 	"net/http"
 	"slices"
@@ -12,14 +11,13 @@ import (
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 )
 
-// BenchmarkAutoMiss compares a miss under auto with one under a fixed profile, over HTTP,
-// with 2 048 tokens. Both are measured in turns in one run, so that other load on the
-// machine affects them equally. The figures are medians. auto/fixed is guaranteed to be at
-// most 2 in the first row; the benchmark fails above that, unless it was too short to tell.
+// BenchmarkAutoMiss compares the median time of a miss with profile detection and with a fixed profile. It alternates
+// between the two, so that other load on the machine affects both equally. With the default options and at least 1,000
+// iterations, it fails if detection more than doubles the time.
 func BenchmarkAutoMiss(b *testing.B) {
 	const tokens = 2048
 	inUse := []string{"builtin@0", "builtin@seed=0", "sha256_cbor@seed=0", "xxhash@seed=0"}
-	for _, c := range []struct {
+	for _, tt := range []struct {
 		name  string
 		o     promptkeys.Options
 		inUse []string
@@ -33,14 +31,13 @@ func BenchmarkAutoMiss(b *testing.B) {
 		{"sizes-256,64", promptkeys.Options{ChunkSizes: []int{256, 64}}, nil},
 		{"sizes-256,16", promptkeys.Options{ChunkSizes: []int{256, 16}}, nil},
 	} {
-		b.Run(c.name, func(b *testing.B) {
-			auto, err := promptkeys.New(c.o)
-			if err != nil {
-				b.Fatal(err)
-			}
-			miss := func(r *rig) func() time.Duration {
+		b.Run(tt.name, func(b *testing.B) {
+			auto, err := promptkeys.New(tt.o)
+			must(b, err)
+			// prepare starts a server, and returns a function that times one miss on it.
+			prepare := func(r *rig) func() time.Duration {
 				r.register("i", 0)
-				for i, profile := range c.inUse {
+				for i, profile := range tt.inUse {
 					held := counting(10_000*i, 512)
 					r.admit("i", 0, "LocalCPUBackend", chain(b, profile, held)...)
 					r.post("/lookup", lookupBody(held, ""))
@@ -49,43 +46,38 @@ func BenchmarkAutoMiss(b *testing.B) {
 				client := newClient(b)
 				body := lookupBody(counting(100_000, tokens), "")
 				if got := layout(b, r.post("/lookup", body)); got != "{}" {
-					b.Fatalf("no miss: %s", got)
+					b.Fatalf("got layout %s, want a miss", got)
 				}
 				return func() time.Duration {
-					began := time.Now()
+					start := time.Now()
 					resp, err := client.Post(base+"/lookup", "application/json", strings.NewReader(body))
-					if err != nil {
-						b.Fatal(err)
-					}
+					must(b, err)
 					if _, err := io.Copy(io.Discard, resp.Body); err != nil || resp.StatusCode != http.StatusOK {
-						b.Fatal(resp.StatusCode, err)
+						b.Fatalf("got status %d and error %v, want 200", resp.StatusCode, err)
 					}
 					resp.Body.Close()
-					return time.Since(began)
+					return time.Since(start)
 				}
 			}
-			underFixed, underAuto := miss(newRig(b)), miss(newRig(b, func(o *Options) { o.Finder = auto }))
-			var fixed, found []time.Duration
+			timeFixed, timeAuto := prepare(newRig(b)), prepare(newRig(b, func(o *Options) { o.Finder = auto }))
+			var fixedTimes, autoTimes []time.Duration
 			for b.Loop() {
-				fixed = append(fixed, underFixed())
-				found = append(found, underAuto())
+				fixedTimes = append(fixedTimes, timeFixed())
+				autoTimes = append(autoTimes, timeAuto())
 			}
 			median := func(list []time.Duration) float64 {
 				slices.Sort(list)
 				return float64(list[len(list)/2].Nanoseconds())
 			}
-			f, a := median(fixed), median(found)
-			b.ReportMetric(f, "fixed-ns")
-			b.ReportMetric(a, "auto-ns")
-			b.ReportMetric(a/f, "auto/fixed")
-			b.ReportMetric(0, "ns/op") // of both together: says nothing
-			if c.name == "default" && len(fixed) >= 1000 && a > 2*f {
-				b.Errorf("a miss takes %.0f ns under auto and %.0f under a fixed profile, want at most twice as long",
-					a, f)
+			fixedNs, autoNs := median(fixedTimes), median(autoTimes)
+			b.ReportMetric(fixedNs, "fixed-ns")
+			b.ReportMetric(autoNs, "auto-ns")
+			b.ReportMetric(autoNs/fixedNs, "auto/fixed")
+			b.ReportMetric(0, "ns/op") // Hide the sum of both, which is meaningless.
+			if tt.name == "default" && len(fixedTimes) >= 1000 && autoNs > 2*fixedNs {
+				b.Errorf("got %.0f ns with detection, want at most twice the %.0f ns without it", autoNs, fixedNs)
 			}
-			if n := len(auto.Stats(newState().Registry()).Profiles); n != len(c.inUse) {
-				b.Fatal(fmt.Sprint(n, " profiles have hit, want ", len(c.inUse)))
-			}
+			wantEqual(b, "detected profiles", len(auto.Stats(newState().Registry()).Profiles), len(tt.inUse))
 		})
 	}
 }

@@ -1,7 +1,6 @@
 package httpapi
 
 import (
-	"encoding/json"
 	"fmt"
 	"net/http"
 	"testing"
@@ -10,7 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
 
-// TestHistory: it begins with Serve, at a point where nothing has been measured yet.
+// TestHistory tests that sampling starts with Serve, and that the first point has no values.
 func TestHistory(t *testing.T) {
 	type plot []*float64
 	type history struct {
@@ -29,28 +28,22 @@ func TestHistory(t *testing.T) {
 	r.serve()
 	after := func(time int64) (h history) {
 		t.Helper()
-		if err := json.Unmarshal(r.get(fmt.Sprint("/admin/history?after=", time)).Body.Bytes(), &h); err != nil {
-			t.Fatal(err)
-		}
+		mustDecode(t, r.get(fmt.Sprint("/admin/history?after=", time)), 200, &h)
 		return h
 	}
 	var first history
 	memlog.Eventually(t, "a point", func() bool { first = after(0); return len(first.Times) > 0 })
 	at := first.Times[0]
-	again := after(at - 1) // others may have come
+	again := after(at - 1) // More points may have been added.
 	for _, values := range []plot{again.Events, again.Lookups, again.Lookup, again.Commit} {
 		if again.Times[0] != at || len(values) != len(again.Times) || values[0] != nil {
-			t.Errorf("%+v, want one at %d without values", again, at)
+			t.Errorf("got %+v, want a first point at %d without values", again, at)
 		}
 	}
 	if later := after(at); len(later.Times) > 0 && later.Times[0] <= at {
-		t.Errorf("after %d: %+v", at, later)
+		t.Errorf("after=%d: got %+v, want only later points", at, later)
 	}
-	if w := r.get("/admin/history?after=-1"); w.Code != http.StatusUnprocessableEntity {
-		t.Errorf("a negative time: %d %s", w.Code, w.Body)
-	}
+	wantResponse(t, r.get("/admin/history?after=-1"), 422)
 	w := r.get("/admin/history?after=" + fmt.Sprint(time.Now().Add(time.Hour).UnixMilli()))
-	if w.Body.String() != none {
-		t.Errorf("later than all: %s", w.Body)
-	}
+	want(t, w, 200, none)
 }

@@ -20,10 +20,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// A command is in flight from a follower to the leader when the network between them is
-// interrupted. TCP sends it again with pauses that double, so it would arrive as late after
-// the interruption as that has lasted. It must be answered as soon as the follower hears the
-// leader again, and still reach its worker once.
+// TestCommand_NetworkIsInterrupted cuts the network while a follower forwards a command. TCP's exponential backoff
+// would delay the command until long after the network has healed. Instead, it must complete as soon as the follower
+// hears from the leader again, and still reach its worker only once.
 func TestCommand_NetworkIsInterrupted(t *testing.T) {
 	for _, tt := range []struct {
 		name string
@@ -39,8 +38,8 @@ func TestCommand_NetworkIsInterrupted(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := openReplicas(t)
-				leader, follower := c.places(t)
+				c := newRaftCluster(t)
+				leader, follower := c.waitReady(t)
 				clear := func(event string) {
 					w := httptest.NewRecorder()
 					r := httptest.NewRequest(http.MethodPost, "/clear",
@@ -49,7 +48,7 @@ func TestCommand_NetworkIsInterrupted(t *testing.T) {
 					follower.rest.Handler().ServeHTTP(w, r)
 					want(t, w, 200, `{"event_id":"`+event+`","num_tokens":5}`)
 				}
-				clear("before") // there is a connection from now on
+				clear("before") // This opens the connection.
 				tt.cut(c.net, follower.node.NodeID(), leader.node.NodeID())
 				var healed time.Time
 				go func() {
@@ -59,52 +58,44 @@ func TestCommand_NetworkIsInterrupted(t *testing.T) {
 				}()
 				clear("during")
 				if late := time.Since(healed); late > 1500*time.Millisecond {
-					t.Errorf("answered %v after the network worked again", late)
+					t.Errorf("got the response %v after the network healed, want at most 1.5s", late)
 				}
-				if n := c.commands.Load(); n != 2 {
-					t.Errorf("the worker got %d commands, want each once", n)
-				}
+				wantEqual(t, "commands that the worker received", c.commands.Load(), 2)
 			})
 		})
 	}
 }
 
-// replicas are three real nodes with executors and REST, for a synctest bubble. Their
-// network is in memory and sends again as TCP does.
-type replicas struct {
+// raftCluster has three real replicas with executors and HTTP servers. It runs in virtual time, on an in-memory network
+// that retransmits like TCP.
+type raftCluster struct {
 	net      *memnet.Network
-	all      []*standing
-	commands atomic.Int64 // that workers got
+	all      []*raftReplica
+	commands atomic.Int64 // received by workers
 }
 
-type standing struct {
+type raftReplica struct {
 	node *cluster.Node
 	rest *Server
 }
 
 // Ask implements executor.Dialer: every worker answers.
-func (c *replicas) Ask(context.Context, string, []byte) ([]byte, error) {
+func (c *raftCluster) Ask(context.Context, string, []byte) ([]byte, error) {
 	c.commands.Add(1)
 	return lmcache.Append(nil, &lmcache.ClearWorkerRetMsg{NumTokens: 5}), nil
 }
 
-func openReplicas(t *testing.T) *replicas {
+func newRaftCluster(t *testing.T) *raftCluster {
 	t.Helper()
-	c := &replicas{net: memnet.New(1)}
+	c := &raftCluster{net: memnet.New(1)}
 	c.net.Resend(204 * time.Millisecond)
-	must := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
 	t.Cleanup(func() {
 		for _, r := range c.all {
 			if err := r.node.Close(context.Background()); err != nil {
 				t.Error(err)
 			}
 		}
-		<-time.After(time.Minute) // raft's last timers fire while the bubble lives
+		<-time.After(time.Minute) // Let Raft's last timers fire inside the bubble.
 	})
 	var urls []string
 	for i := range 3 {
@@ -120,12 +111,12 @@ func openReplicas(t *testing.T) *replicas {
 		id := fmt.Sprintf("n%d", i+1)
 		node, state := cluster.New(), fsm.New(fsm.Options{})
 		exec, err := executor.New(executor.Options{Log: node, Registry: state.Registry, Dialer: c})
-		must(err)
-		r := &standing{node: node, rest: newRig(t, func(o *Options) {
+		must(t, err)
+		r := &raftReplica{node: node, rest: newRig(t, func(o *Options) {
 			o.Node, o.State, o.Executor = node, state, exec
 		}).s}
 		c.all = append(c.all, r)
-		must(node.Start(t.Context(), cluster.Options{
+		must(t, node.Start(t.Context(), cluster.Options{
 			DataDir: testutil.MemoryDir(t), NodeID: id, PeerAddr: id + ":9400", URL: url, Network: c.net.Host(id),
 			MinFreeBytes: -1,
 			Join:         urls, BootstrapExpect: 3, Discover: discover,
@@ -138,7 +129,7 @@ func openReplicas(t *testing.T) *replicas {
 	return c
 }
 
-func (c *replicas) discover(_ context.Context, url string) (cluster.Identity, error) {
+func (c *raftCluster) discover(_ context.Context, url string) (cluster.Identity, error) {
 	for _, r := range c.all {
 		if id := r.node.Identity(); id.URL == url {
 			return id, nil
@@ -147,9 +138,8 @@ func (c *replicas) discover(_ context.Context, url string) (cluster.Identity, er
 	return cluster.Identity{}, cluster.ErrUnreachable
 }
 
-// places waits until all replicas are ready, registers a worker, and returns the leader and a
-// follower.
-func (c *replicas) places(t *testing.T) (leader, follower *standing) {
+// waitReady waits until all replicas are ready, registers a worker, and returns the leader and a follower.
+func (c *raftCluster) waitReady(t *testing.T) (leader, follower *raftReplica) {
 	t.Helper()
 	for ready := 0; ready < len(c.all); {
 		time.Sleep(100 * time.Millisecond)

@@ -1,7 +1,6 @@
 package httpapi
 
 import (
-	"math"
 	"regexp"
 	"strconv"
 	"strings"
@@ -18,9 +17,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// TestMetrics_SayWhatTheRoomsSay: each figure of the other packages is exported under its
-// name.
-func TestMetrics_SayWhatTheRoomsSay(t *testing.T) {
+// TestMetrics_ExportComponentStats tests that each component's statistics appear under the right names.
+func TestMetrics_ExportComponentStats(t *testing.T) {
 	r := newRig(t)
 	no, applied, lag := false, uint64(30), uint64(2)
 	r.in.stats = ingest.Stats{
@@ -68,8 +66,7 @@ func TestMetrics_SayWhatTheRoomsSay(t *testing.T) {
 	start("complete")
 	r.state.Registry().SyncEnd(registry.SyncEnd{Stream: stream, SyncID: "complete", At: at})
 	start("runs")
-	body := r.get("/metrics").Body.String()
-	for _, line := range []string{
+	wantMetrics(t, r,
 		`lmcache:cache_controller_kv_pool_keys_count{role="controller"} 3`,
 		`lmcache:cache_controller_registered_workers_count{role="controller"} 2`,
 		`lmcache:cache_controller_pull_socket_message_count{role="controller"} 100`,
@@ -139,30 +136,20 @@ func TestMetrics_SayWhatTheRoomsSay(t *testing.T) {
 		`kvctrl_hash_profile_hits_total{chunk_size="256",profile="builtin@0"} 0`,
 		`kvctrl_hash_profile_last_hit_timestamp_seconds{chunk_size="256",profile="builtin@0"} 0`,
 		`kvctrl_hash_candidates 1`, `kvctrl_hash_probes_total{outcome="miss"} 0`,
-	} {
-		if !strings.Contains(body, "\n"+line+"\n") {
-			t.Errorf("no line %s", line)
-		}
-	}
+	)
 }
 
-// TestMetrics_AreWellNamed checks the names against Prometheus' rules, and that each metric
-// has a help text.
-func TestMetrics_AreWellNamed(t *testing.T) {
+func TestMetrics_FollowPrometheusConventions(t *testing.T) {
 	r := newRig(t)
 	faults, err := testutil.GatherAndLint(r.s.Metrics)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	for _, f := range faults {
 		if strings.HasPrefix(f.Metric, "kvctrl_") {
-			t.Errorf("%s: %s", f.Metric, f.Text)
+			t.Errorf("%s: got the lint error %q, want none", f.Metric, f.Text)
 		}
 	}
 	families, err := r.s.Metrics.Gather()
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	ours, lmcaches := 0, 0
 	for _, f := range families {
 		switch {
@@ -172,17 +159,16 @@ func TestMetrics_AreWellNamed(t *testing.T) {
 			lmcaches++
 		}
 		if f.GetHelp() == "" {
-			t.Errorf("%s has no help", f.GetName())
+			t.Errorf("%s: got no help text, want one", f.GetName())
 		}
 	}
 	if lmcaches != 13 || ours < 50 {
-		t.Errorf("%d of LMCache's and %d of ours", lmcaches, ours)
+		t.Errorf("got %d LMCache metrics and %d kvctrl metrics, want 13 and at least 50", lmcaches, ours)
 	}
 }
 
-// TestMetrics_NoLabelIsInvented: paths, methods and ids that clients send create no new
-// series.
-func TestMetrics_NoLabelIsInvented(t *testing.T) {
+// TestMetrics_CardinalityIsBounded tests that a client's paths, methods and IDs create no new series.
+func TestMetrics_CardinalityIsBounded(t *testing.T) {
 	r := newRig(t)
 	count := func() int { return strings.Count(r.get("/metrics").Body.String(), "\n") }
 	r.send("BREW", "/nowhere", "")
@@ -199,26 +185,21 @@ func TestMetrics_NoLabelIsInvented(t *testing.T) {
 		r.post("/lookup/"+n, "")
 		r.get("/events/" + n + "/")
 	}
-	if after := count(); after > before+40 { // a few series of statuses that were new
-		t.Errorf("%d lines became %d", before, after)
-	}
+	wantAtMost(t, "lines in /metrics", count(), before+40) // New status codes add a few series.
 	body := r.get("/metrics").Body.String()
 	for _, m := range regexp.MustCompile(`route="([^"]*)"`).FindAllStringSubmatch(body, -1) {
 		if strings.ContainsAny(m[1], "0123456789") {
-			t.Errorf("route %q", m[1])
+			t.Errorf("got the route label %q, want no part of a client's path", m[1])
 		}
 	}
-	if math.IsNaN(testutil.ToFloat64(r.s.Counts.Panics)) {
-		t.Error("NaN")
-	}
+	wantMetrics(t, r, "kvctrl_http_panics_total 0")
 }
 
 func TestMetrics_ContentType(t *testing.T) {
 	r := newRig(t)
-	// As LMCache's, whatever a newer scraper would take as well.
+	// Like LMCache, the server uses the text format even if the scraper prefers OpenMetrics.
 	w := r.send("GET", "/metrics", "", "Accept",
 		"application/openmetrics-text;version=1.0.0;q=0.6,text/plain;version=0.0.4;q=0.5,*/*;q=0.1")
-	if w.Code != 200 || w.Header().Get("Content-Type") != "text/plain; charset=utf-8" {
-		t.Errorf("%d %v", w.Code, w.Header())
-	}
+	wantResponse(t, w, 200)
+	wantHeader(t, w, "Content-Type", "text/plain; charset=utf-8")
 }

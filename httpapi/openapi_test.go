@@ -12,8 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 )
 
-// TestOpenAPI_IsTheRouter: every route is documented, and nothing else is.
-func TestOpenAPI_IsTheRouter(t *testing.T) {
+func TestOpenAPI_DocumentsExactlyTheRoutes(t *testing.T) {
 	r := newRig(t)
 	documented := apidoc.Read(t, r.get("/openapi.json").Body.Bytes()).Operations()
 	var routed []string
@@ -22,25 +21,27 @@ func TestOpenAPI_IsTheRouter(t *testing.T) {
 	}
 	slices.Sort(routed)
 	if !slices.Equal(documented, routed) {
-		t.Errorf("documented %q\nrouted %q", documented, routed)
+		t.Errorf("documented routes:\n got %q\nwant %q", documented, routed)
 	}
 }
 
-// TestOpenAPI_Answers: whatever a client sends, the answer is one that is documented.
-func TestOpenAPI_Answers(t *testing.T) {
+func TestOpenAPI_ResponsesMatchTheDocument(t *testing.T) {
 	r := newRig(t)
 	r.register("a", 0)
 	doc := apidoc.Read(t, r.get("/openapi.json").Body.Bytes())
 	for _, rt := range r.s.Routes {
 		path := replica.PathVariable.ReplaceAllString(rt.Path, "{$1}")
-		for _, body := range []string{
-			"", "{}", `{"instance_id":"a","event_id":"e","ip":"h","tokens":[1],"location":"l"}`,
-		} {
-			w := r.send(rt.Method, strings.NewReplacer("{", "", "}", "").Replace(path), body)
-			if err := doc.Answer(rt.Method, path, w.Code, w.Header().Get("Content-Type"), w.Body.Bytes()); err != nil {
-				t.Errorf("%s %s %s: %d %.200s: %v", rt.Method, path, body, w.Code, w.Body, err)
+		t.Run(rt.Method+" "+path, func(t *testing.T) {
+			for _, body := range []string{
+				"", "{}", `{"instance_id":"a","event_id":"e","ip":"h","tokens":[1],"location":"l"}`,
+			} {
+				w := r.send(rt.Method, strings.NewReplacer("{", "", "}", "").Replace(path), body)
+				err := doc.Answer(rt.Method, path, w.Code, w.Header().Get("Content-Type"), w.Body.Bytes())
+				if err != nil {
+					t.Errorf("body %#q: got %d %.200s, want a documented response: %v", body, w.Code, w.Body, err)
+				}
 			}
-		}
+		})
 	}
 }
 
@@ -56,13 +57,13 @@ func TestOpenAPI_DocumentsQueryErrorsInBothEncodings(t *testing.T) {
 			t.Fatalf("%s: got status %d (%s), want 400 or 404", contentType, w.Code, w.Body)
 		}
 		if err := doc.Answer("POST", "/query", w.Code, w.Header().Get("Content-Type"), w.Body.Bytes()); err != nil {
-			t.Errorf("%s: got an undocumented response: %v", contentType, err)
+			t.Errorf("%s: got %v, want a documented response", contentType, err)
 		}
 	}
 }
 
-// TestOpenAPI_DurationPatternsMatchTheServersLimits: a client that validates its requests against the document can send
-// every common duration that the server accepts, and none that is over the limit.
+// TestOpenAPI_DurationPatternsMatchTheServersLimits tests that a client that validates its requests against the
+// document can send every common duration that the server accepts, and none that is over the limit.
 func TestOpenAPI_DurationPatternsMatchTheServersLimits(t *testing.T) {
 	r := newRig(t)
 	doc := apidoc.Read(t, r.get("/openapi.json").Body.Bytes())
@@ -82,12 +83,9 @@ func TestOpenAPI_DurationPatternsMatchTheServersLimits(t *testing.T) {
 	}
 }
 
-// TestOpenAPI_Bodies: bodies are validated as the document describes them.
-func TestOpenAPI_Bodies(t *testing.T) {
+func TestOpenAPI_BodySchemaHasTheValidationRules(t *testing.T) {
 	b, err := json.Marshal(bodyMove.JSONSchema())
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	var s struct {
 		Required   []string
 		Properties map[string]struct {
@@ -96,21 +94,17 @@ func TestOpenAPI_Bodies(t *testing.T) {
 			MinItems  int
 		}
 	}
-	if err := json.Unmarshal(b, &s); err != nil {
-		t.Fatal(err)
-	}
-	if !slices.Equal(s.Required, []string{"old_position", "new_position"}) ||
-		s.Properties["event_id"].MaxLength != 128 || s.Properties["old_position"].MinItems != 2 {
-		t.Errorf("%s", b)
-	}
+	must(t, json.Unmarshal(b, &s))
+	wantEqual(t, "required fields", strings.Join(s.Required, " "), "old_position new_position")
+	wantEqual(t, "maxLength of event_id", s.Properties["event_id"].MaxLength, 128)
+	wantEqual(t, "minItems of old_position", s.Properties["old_position"].MinItems, 2)
 }
 
-// TestRoutes_Elsewhere: unknown paths and methods are answered as FastAPI would.
-func TestRoutes_Elsewhere(t *testing.T) {
+func TestRoutes_UnknownPathsAndMethodsBehaveAsInFastAPI(t *testing.T) {
 	r := newRig(t)
-	for _, c := range []struct {
+	for _, tt := range []struct {
 		method, target string
-		status         int
+		wantStatus     int
 		header, value  string
 	}{
 		{"POST", "/lookup/?x=1&y=2", 307, "Location", "http://example.com/lookup?x=1&y=2"},
@@ -128,10 +122,12 @@ func TestRoutes_Elsewhere(t *testing.T) {
 		{"GET", "/admin/join", 405, "Allow", "POST"},
 		{"GET", "/admin/nothing", 404, "", ""},
 	} {
-		w := r.send(c.method, c.target, "")
-		if w.Code != c.status || c.header != "" && w.Header().Get(c.header) != c.value {
-			t.Errorf("%s %s: %d %s %q, want %d %q", c.method, c.target, w.Code, w.Body, w.Header().Get(c.header),
-				c.status, c.value)
-		}
+		t.Run(tt.method+" "+tt.target, func(t *testing.T) {
+			w := r.send(tt.method, tt.target, "")
+			wantResponse(t, w, tt.wantStatus)
+			if tt.header != "" {
+				wantHeader(t, w, tt.header, tt.value)
+			}
+		})
 	}
 }

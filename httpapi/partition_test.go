@@ -5,11 +5,9 @@ import (
 	"context"
 	"errors"
 	"io"
-	"net"
 	"net/http"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
 )
@@ -30,15 +28,15 @@ func TestServingz_FailsOnlyIfAnotherReplicaWouldBeBetter(t *testing.T) {
 		}
 	}
 	r.node.connectivity.Store(int32(cluster.Connected))
-	want(t, r.get("/servingz?require_leader=perhaps"), 422, "")
+	wantResponse(t, r.get("/servingz?require_leader=perhaps"), 422)
 
 	r.node.read = func(context.Context, cluster.Read) (cluster.Freshness, error) {
 		return cluster.Freshness{}, cluster.ErrStarting
 	}
-	want(t, r.get("/servingz"), 503, "")
+	wantResponse(t, r.get("/servingz"), 503)
 	r.node.read = nil
 	r.s.StopReady()
-	want(t, r.get("/servingz"), 503, "")
+	wantResponse(t, r.get("/servingz"), 503)
 }
 
 func TestPartition_ServesTheRequestAndClosesKeptAliveConnections(t *testing.T) {
@@ -49,14 +47,7 @@ func TestPartition_ServesTheRequestAndClosesKeptAliveConnections(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t)
 			r.serve()
-			conn, err := net.Dial("tcp", r.s.Addr())
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer conn.Close()
-			if err := conn.SetDeadline(time.Now().Add(time.Minute)); err != nil {
-				t.Fatal(err)
-			}
+			conn := dialTCP(t, r)
 			reader := bufio.NewReader(conn)
 			for _, connectivity := range []cluster.Connectivity{
 				cluster.Connected, cluster.Leaderless, cluster.Partitioned,
@@ -95,7 +86,5 @@ func TestPartition_IsShownInStatusAndMetrics(t *testing.T) {
 	if !strings.Contains(status, `"partitioned"`) || strings.Contains(status, `"no_quorum"`) {
 		t.Errorf("got %s, want the problem partitioned and not no_quorum", status)
 	}
-	if sample := "kvctrl_raft_partitioned 1\n"; !strings.Contains(r.get("/metrics").Body.String(), sample) {
-		t.Errorf("got no sample %q in /metrics", sample)
-	}
+	wantMetrics(t, r, "kvctrl_raft_partitioned 1")
 }

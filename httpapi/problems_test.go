@@ -13,13 +13,11 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// problems returns what a replica says is wrong: a line for each, with what to do.
+// problems returns a line of the form "URGENT DETAIL -> ADVICE" for each problem in the replica's status.
 func (r *rig) problems() string {
 	r.t.Helper()
 	var st replica.Status
-	if err := json.Unmarshal(r.get("/admin/status").Body.Bytes(), &st); err != nil {
-		r.t.Fatal(err)
-	}
+	must(r.t, json.Unmarshal(r.get("/admin/status").Body.Bytes(), &st))
 	var lines []string
 	for _, p := range st.Problems {
 		lines = append(lines, fmt.Sprintf("%v %s -> %s", p.Urgent, p.Detail, p.Advice))
@@ -27,7 +25,7 @@ func (r *rig) problems() string {
 	return strings.Join(lines, "\n")
 }
 
-// TestProblems_OfTheCluster: each comes with what to do about it.
+// TestProblems_OfTheCluster tests the description and the advice of each problem.
 func TestProblems_OfTheCluster(t *testing.T) {
 	yes, no, long := true, false, int64(25_000)
 	three := func(reachable ...*bool) []cluster.NodeStatus {
@@ -42,14 +40,14 @@ func TestProblems_OfTheCluster(t *testing.T) {
 		}
 		return all
 	}
-	for name, c := range map[string]struct {
+	for name, tt := range map[string]struct {
 		status cluster.Status
 		change func(*rig)
-		want   []string // nil: nothing
+		want   []string // substrings, or nil if there is no problem
 	}{
-		"well": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
+		"healthy": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
 			Nodes: three(&yes, &yes, &yes)}},
-		"one is silent": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
+		"one unreachable": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
 			Nodes: three(&yes, &yes, &no)},
 			want: []string{"replica n3 is unreachable (no contact for 25 s); one more failure will lose " +
 				"quorum and block writes",
@@ -64,7 +62,7 @@ func TestProblems_OfTheCluster(t *testing.T) {
 			r.node.ready = fmt.Errorf("%w: it sees no other", cluster.ErrForming)
 		},
 			want: []string{"not in a cluster yet: it sees no other", "--join"}},
-		// Either of them may be the one to keep.
+		// The advice must leave open which of the two clusters to keep.
 		"another cluster": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
 			Nodes:   three(&yes, &yes, &yes),
 			Foreign: []cluster.Identity{{URL: "http://h4:9000", ClusterID: "c2"}}},
@@ -97,18 +95,17 @@ func TestProblems_OfTheCluster(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t)
-			r.node.status = c.status
-			if c.change != nil {
-				c.change(r)
+			r.node.status = tt.status
+			if tt.change != nil {
+				tt.change(r)
 			}
 			got := r.problems()
-			for _, w := range c.want {
-				if !strings.Contains(got, w) {
-					t.Errorf("%s\nwant %q", got, w)
-				}
+			wantContains(t, "problems", got, tt.want...)
+			if tt.want == nil {
+				wantEqual(t, "problems", got, "")
 			}
-			if len(c.want) == 0 && got != "" || strings.Count(got, "true") > 1 {
-				t.Errorf("too much:\n%s", got)
+			if strings.Count(got, "true") > 1 {
+				t.Errorf("got problems %q, want at most one urgent problem", got)
 			}
 		})
 	}
@@ -126,8 +123,7 @@ func TestProblems_MemberInAnotherCluster(t *testing.T) {
 	}
 }
 
-// TestProblems_OfManyEngines: the same sentence for forty engines is one line with a count.
-func TestProblems_OfManyEngines(t *testing.T) {
+func TestProblems_OfManyEnginesAreGrouped(t *testing.T) {
 	r := newRig(t)
 	var beats []registry.Heard
 	for i := range 40 {
@@ -138,11 +134,9 @@ func TestProblems_OfManyEngines(t *testing.T) {
 	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day, Heard: beats})
 	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day + 61_000_000})
 	got := r.problems()
-	if strings.Count(got, "no heartbeat or event for") != 1 || !strings.Contains(got,
-		"40 engines (e00, e01, e02 and 37 more): no heartbeat or event for ") ||
-		!strings.Contains(got, "kvctrld forget NAME") {
-		t.Errorf("%s", got)
-	}
+	wantEqual(t, "problems about heartbeats", strings.Count(got, "no heartbeat or event for"), 1)
+	wantContains(t, "problems", got, "40 engines (e00, e01, e02 and 37 more): no heartbeat or event for ",
+		"kvctrld forget NAME")
 }
 
 func TestProblems_OfExpiredEngines(t *testing.T) {

@@ -24,11 +24,10 @@ import (
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
-// twins are two servers with the same state. Connections to the first begin in package quick,
-// and those to the second are handled by net/http only.
+// twins are two servers with the same state. One has the fast path of package quick, and the other only net/http.
 type twins struct {
 	quick, plain *rig
-	handled      atomic.Int64 // requests of quick that net/http had to handle
+	fallbacks    atomic.Int64 // requests that the fast path has passed to net/http
 }
 
 func newTwins(t testing.TB, change ...func(*Options)) *twins {
@@ -39,7 +38,7 @@ func newTwins(t testing.TB, change ...func(*Options)) *twins {
 	}
 	handler := tw.quick.s.HTTP.Handler
 	tw.quick.s.HTTP.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		tw.handled.Add(1)
+		tw.fallbacks.Add(1)
 		handler.ServeHTTP(w, r)
 	})
 	tw.quick.serve()
@@ -50,9 +49,7 @@ func newTwins(t testing.TB, change ...func(*Options)) *twins {
 // serveSlowly is serve without package quick.
 func (r *rig) serveSlowly() {
 	r.t.Helper()
-	if err := r.s.Listen(nil); err != nil {
-		r.t.Fatal(err)
-	}
+	must(r.t, r.s.Listen(nil))
 	r.run()
 }
 
@@ -64,15 +61,13 @@ func (r *rig) target() string {
 	return r.s.Addr()
 }
 
-// ask sends the parts to the quick server, and checks how many requests net/http handles.
-func (tw *twins) ask(t *testing.T, handled int64, parts ...string) (answers string) {
+// ask writes the parts to the server with the fast path, and checks how many requests fall back to net/http.
+func (tw *twins) ask(t *testing.T, wantFallbacks int64, parts ...string) (responses string) {
 	t.Helper()
-	tw.handled.Store(0)
-	answers = quicktest.Converse(t, tw.quick.target(), time.Millisecond, parts...)
-	if n := tw.handled.Load(); n != handled {
-		t.Errorf("%d requests handled by net/http, want %d", n, handled)
-	}
-	return answers
+	tw.fallbacks.Store(0)
+	responses = quicktest.Converse(t, tw.quick.target(), time.Millisecond, parts...)
+	wantEqual(t, "requests handled by net/http", tw.fallbacks.Load(), wantFallbacks)
+	return responses
 }
 
 const health = "GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -87,20 +82,19 @@ func queryRequest(headers string, tokens int) string {
 	return strings.Replace(lookupRequest(headers, body), "/lookup", "/query", 1)
 }
 
-// TestQuick_AnswersAsNetHTTP: the answers are identical byte for byte, whatever is sent,
-// and however it is split.
-func TestQuick_AnswersAsNetHTTP(t *testing.T) { withAndWithoutTLS(t, testAnswersAsNetHTTP) }
+// TestQuick_MatchesNetHTTP tests that both servers send the same bytes for any input, however it is split.
+func TestQuick_MatchesNetHTTP(t *testing.T) { withAndWithoutTLS(t, testMatchesNetHTTP) }
 
-func testAnswersAsNetHTTP(t *testing.T, transport func(*Options)) {
+func testMatchesNetHTTP(t *testing.T, transport func(*Options)) {
 	tw := newTwins(t, transport, func(o *Options) { o.MaxBody = 100_000 })
 	hit, long := lookupRequest("", lookupBody(counting(0, 600), "")),
 		lookupRequest("", lookupBody(counting(0, 5000), ""))
-	for _, c := range []struct {
-		name     string
-		requests []string
-		handled  int64 // by net/http: what is no ordinary lookup, and the first lookup after that
+	for _, tt := range []struct {
+		name          string
+		requests      []string
+		wantFallbacks int64 // Anything but a plain lookup falls back, and so does the next lookup.
 	}{
-		{"hit, miss and nothing",
+		{"hit, miss and empty prompt",
 			[]string{hit, lookupRequest("", `{"tokens":[7]}`), lookupRequest("", `{"tokens":[]}`)}, 0},
 		{"longer than a buffer", []string{long, hit, long}, 0},
 		{"usual headers",
@@ -108,7 +102,7 @@ func testAnswersAsNetHTTP(t *testing.T, transport func(*Options)) {
 				lookupRequest("content-type: application/json\r\nConnection: Keep-Alive\r\nUser-Agent: a (b; "+
 					"c)\r\nX-Empty:\r\n", `{"tokens":[7]}`),
 			}, 0},
-		{"others between", []string{hit, health, hit, "GET /nowhere HTTP/1.1\r\nHost: x\r\n\r\n", long, hit}, 4},
+		{"other routes between", []string{hit, health, hit, "GET /nowhere HTTP/1.1\r\nHost: x\r\n\r\n", long, hit}, 4},
 		{"HEAD", []string{hit, "HEAD /healthz HTTP/1.1\r\nHost: x\r\n\r\n", hit}, 2},
 		{"another field", []string{hit, lookupRequest("", `{"tokens":[0,1],"instance_id":"i"}`),
 			lookupRequest("", `{"tokens":[0],"x":{}}`), hit}, 0},
@@ -116,15 +110,15 @@ func testAnswersAsNetHTTP(t *testing.T, transport func(*Options)) {
 			[]string{lookupRequest("", lookupBody(counting(0, 5000), `,"instance_id":"i"`)), hit}, 0},
 		{"from another site", []string{hit, lookupRequest("Origin: http://y\r\n", `{"tokens":[0]}`),
 			lookupRequest("Sec-Fetch-Site: cross-site\r\n", `{"tokens":[0]}`), hit}, 3},
-		{"routers' questions", []string{queryRequest("", 600), hit,
+		{"queries", []string{queryRequest("", 600), hit,
 			queryRequest("Content-Type: application/json\r\n", 5000), queryRequest("", 0)}, 0},
-		{"in msgpack", []string{"POST /query HTTP/1.1\r\nHost: x\r\nContent-Type: " +
+		{"msgpack query", []string{"POST /query HTTP/1.1\r\nHost: x\r\nContent-Type: " +
 			"application/msgpack\r\nContent-Length: 21\r\n\r\n\x82\xa5model\xa1m\xa9token_ids\x91\x00", hit}, 0},
 		{"a lookup in msgpack", []string{lookupRequest("Content-Type: application/msgpack\r\n", "\x80"), hit}, 2},
-		{"a question that is none",
+		{"invalid query",
 			[]string{"POST /query HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}", hit, queryRequest("", 600)}, 2},
-		{"no JSON", []string{lookupRequest("", `{"tokens":[0,1}`), hit}, 2},
-		{"no JSON, long", []string{lookupRequest("", lookupBody(counting(0, 5000), `,`)), hit}, 2},
+		{"invalid JSON", []string{lookupRequest("", `{"tokens":[0,1}`), hit}, 2},
+		{"invalid JSON, long", []string{lookupRequest("", lookupBody(counting(0, 5000), `,`)), hit}, 2},
 		{"another type", []string{hit, lookupRequest("Content-Type: text/plain\r\n", `{"tokens":[0]}`), hit}, 2},
 		{"no length", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\n\r\n", hit}, 2},
 		{"chunked", []string{hit, "POST /lookup HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: " +
@@ -138,7 +132,7 @@ func testAnswersAsNetHTTP(t *testing.T, transport func(*Options)) {
 			[]string{hit,
 				"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nContent-Length: 14\r\n\r\n{\"tokens\":[0]}",
 				hit}, 0},
-		{"a length that is none, and one", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 14, " +
+		{"invalid and valid length", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 14, " +
 			"14\r\nContent-Length: 14\r\n\r\n{\"tokens\":[0]}", hit}, 0},
 		{"a sign in the length",
 			[]string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: +14\r\n\r\n{\"tokens\":[0]}", hit}, 0},
@@ -154,7 +148,7 @@ func testAnswersAsNetHTTP(t *testing.T, transport func(*Options)) {
 		{"mixed line ends: \\n\\n", []string{strings.Replace(hit, "\r\n\r\n", "\n\n", 1), hit}, 1},
 		{"close without a comma",
 			[]string{hit, lookupRequest("Connection: keep-alive close\r\n", `{"tokens":[0]}`), hit}, 1},
-		{"kept alive by another list",
+		{"keep-alive in a list",
 			[]string{lookupRequest("Connection: keep-alive, te\r\n", `{"tokens":[0]}`), hit, hit}, 2},
 		{"OPTIONS *", []string{hit, "OPTIONS * HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}", hit}, 2},
 		{"bad header", []string{lookupRequest("A b: c\r\n", `{"tokens":[0]}`), hit}, 0},
@@ -163,62 +157,56 @@ func testAnswersAsNetHTTP(t *testing.T, transport func(*Options)) {
 		{"headers beyond the limit",
 			[]string{lookupRequest("A: "+strings.Repeat("b", 100_000)+"\r\n", `{"tokens":[0]}`)}, 0},
 		{"too large", []string{lookupRequest("", lookupBody(counting(0, 20_000), "")), hit}, 2},
-		{"query", []string{strings.Replace(hit, "/lookup", "/lookup?consistency=odd", 1), hit}, 2},
+		{"query string", []string{strings.Replace(hit, "/lookup", "/lookup?consistency=odd", 1), hit}, 2},
 		{"a body cut short", []string{hit, long[:len(long)-5]}, 1},
 		{"a head cut short", []string{hit, long[:40]}, 0},
-		{"nothing", []string{""}, 0},
+		{"no input", []string{""}, 0},
 		{"line breaks after a body", []string{hit + "\r\n", hit, hit + "\r\n\r\n" + hit + "\n", health}, 1},
-		{"too many of them", []string{hit + "\r\n\r\n\r\n", hit}, 0},
+		{"too many line breaks", []string{hit + "\r\n\r\n\r\n", hit}, 0},
 		{"line breaks before", []string{"\r\n" + hit, hit}, 0},
-		{"too little for another", []string{hit, "x"}, 0},
-		{"too little with line breaks", []string{hit, "\r\nP"}, 0},
-		{"little, but another", []string{hit, "\r\nab"}, 0},
-		{"too little after another route", []string{health, hit, "ab"}, 2},
+		{"one trailing byte", []string{hit, "x"}, 0},
+		{"line break and one trailing byte", []string{hit, "\r\nP"}, 0},
+		{"line break and two trailing bytes", []string{hit, "\r\nab"}, 0},
+		{"trailing bytes after another route", []string{health, hit, "ab"}, 2},
 	} {
-		t.Run(c.name, func(t *testing.T) {
-			all := strings.Join(c.requests, "")
+		t.Run(tt.name, func(t *testing.T) {
+			all := strings.Join(tt.requests, "")
 			want := quicktest.Converse(t, tw.plain.target(), 0, all)
 			for _, parts := range [][]string{
-				{all}, c.requests, {all[:len(all)/2], all[len(all)/2:]}, {all[:len(all)/30], all[len(all)/30:]},
+				{all}, tt.requests, {all[:len(all)/2], all[len(all)/2:]}, {all[:len(all)/30], all[len(all)/30:]},
 			} {
-				if got := tw.ask(t, c.handled, parts...); got != want {
-					t.Errorf("in %d parts:\n%s\nwant:\n%s", len(parts), got, want)
+				if got := tw.ask(t, tt.wantFallbacks, parts...); got != want {
+					t.Errorf("sent in %d parts, got:\n%s\nwant:\n%s", len(parts), got, want)
 				}
 			}
 		})
 	}
 }
 
-// TestQuick_AnswersAtOnce: a lookup whose header ends in a way that net/http accepts does not
-// wait for more, and the connection stays open for others.
-func TestQuick_AnswersAtOnce(t *testing.T) {
+// TestQuick_BareLineFeedsEndTheHeader tests that the server does not wait for CRLF after a header that net/http
+// considers complete, and that the connection stays usable.
+func TestQuick_BareLineFeedsEndTheHeader(t *testing.T) {
 	tw := newTwins(t)
 	request := lookupRequest("", `{"tokens":[0]}`)
 	for _, end := range []string{"\n\n", "\r\n\n", "\n\r\n"} {
-		conn, in := begin(t, tw.quick)
-		for _, r := range []string{strings.Replace(request, "\r\n\r\n", end, 1), request} {
-			io.WriteString(conn, r)
-			resp, err := http.ReadResponse(in, nil)
-			if err != nil {
-				t.Errorf("after a header that ends with %q: %v", end, err)
-				break
+		t.Run(fmt.Sprintf("%q", end), func(t *testing.T) {
+			conn, in := dialFastPath(t, tw.quick)
+			for _, r := range []string{strings.Replace(request, "\r\n\r\n", end, 1), request} {
+				io.WriteString(conn, r)
+				resp, err := http.ReadResponse(in, nil)
+				wantHTTPResponse(t, resp, err, 200)
 			}
-			if code, body := read(t, resp, err); code != 200 {
-				t.Errorf("%q: %d %s", end, code, body)
-			}
-		}
+		})
 	}
 }
 
-// TestQuick_SaysWhoAnswers checks the headers of every answer, whatever a replica knows
-// about the cluster.
-func TestQuick_SaysWhoAnswers(t *testing.T) {
+func TestQuick_ReplicaHeadersMatchNetHTTP(t *testing.T) {
 	for name, change := range map[string]func(*fakeNode){
 		"no leader": func(n *fakeNode) { n.follows = true },
 		"follower": func(n *fakeNode) {
 			n.follows, n.leader = true, cluster.Leader{NodeID: "n2", URL: "http://n2:9000"}
 		},
-		"not fresh": func(n *fakeNode) {
+		"unknown staleness": func(n *fakeNode) {
 			n.read = func(context.Context, cluster.Read) (cluster.Freshness, error) {
 				return cluster.Freshness{Index: 9, Staleness: cluster.StalenessUnknown}, nil
 			}
@@ -228,30 +216,28 @@ func TestQuick_SaysWhoAnswers(t *testing.T) {
 			tw := newTwins(t, func(o *Options) { change(o.Node.(*fakeNode)) })
 			request := lookupRequest("", `{"tokens":[0]}`)
 			want := quicktest.Converse(t, tw.plain.target(), 0, request)
-			if got := tw.ask(t, 0, request); got != want {
-				t.Errorf("%s\nwant:\n%s", got, want)
-			}
+			wantEqual(t, "response", tw.ask(t, 0, request), want)
 		})
 	}
 }
 
-// TestQuick_AsksNodeFirst: a replica that has just started answers no lookup from a part of
-// its state, and its connections are fast once it is ready.
-func TestQuick_AsksNodeFirst(t *testing.T) {
-	var asked atomic.Int64
+// TestQuick_StartingReplica tests that the fast path serves no lookup from an incomplete state, and that the connection
+// returns to it once the replica is ready.
+func TestQuick_StartingReplica(t *testing.T) {
+	var reads atomic.Int64
 	tw := newTwins(t, func(o *Options) {
 		o.Node.(*fakeNode).read = func(context.Context, cluster.Read) (cluster.Freshness, error) {
-			if asked.Add(1) <= 3 { // by package quick, for the answer's headers, and by the handler
+			if reads.Add(1) <= 3 { // The first request reads in the fast path, for the headers, and in the handler.
 				return cluster.Freshness{}, cluster.ErrStarting
 			}
 			return cluster.Freshness{Index: 9}, nil
 		}
 	})
 	request := lookupRequest("", `{"tokens":[0]}`)
-	answers := tw.ask(t, 2, request, request, request, request)
-	if !strings.HasPrefix(answers, "HTTP/1.1 503 ") || !strings.Contains(answers, `"code":"starting"`) ||
-		strings.Count(answers, "HTTP/1.1 200 ") != 3 {
-		t.Error(answers)
+	responses := tw.ask(t, 2, request, request, request, request)
+	if !strings.HasPrefix(responses, "HTTP/1.1 503 ") || !strings.Contains(responses, `"code":"starting"`) ||
+		strings.Count(responses, "HTTP/1.1 200 ") != 3 {
+		t.Errorf("got %q, want 503 starting and then three times 200", responses)
 	}
 }
 
@@ -261,21 +247,19 @@ type broken struct{}
 func (broken) Find(*routers.Query, []routers.PrefixMatch) []routers.PrefixMatch { panic("bug") }
 func (broken) Knows(string) bool                                                { return true }
 
-// TestQuick_Panic: a bug costs a client one answer, not its connection, and counts once.
+// TestQuick_Panic tests that a panic fails only one request on a connection, and is counted once.
 func TestQuick_Panic(t *testing.T) {
 	tw := newTwins(t, func(o *Options) { o.Query = query.New([]routers.Finder{broken{}}, nil) })
-	answers := tw.ask(t, 2, queryRequest("", 600), lookupRequest("", `{"tokens":[0]}`),
+	responses := tw.ask(t, 2, queryRequest("", 600), lookupRequest("", `{"tokens":[0]}`),
 		lookupRequest("", `{"tokens":[0]}`))
-	if !strings.HasPrefix(answers, "HTTP/1.1 500 ") || strings.Count(answers, "HTTP/1.1 200 ") != 2 {
-		t.Error(answers)
+	if !strings.HasPrefix(responses, "HTTP/1.1 500 ") || strings.Count(responses, "HTTP/1.1 200 ") != 2 {
+		t.Errorf("got %q, want 500 and then twice 200", responses)
 	}
-	if metrics := tw.quick.get("/metrics").Body.String(); !strings.Contains(metrics, "\nkvctrl_http_panics_total 1\n") {
-		t.Error("the panic is not counted once")
-	}
+	wantMetrics(t, tw.quick, "kvctrl_http_panics_total 1")
 }
 
-// TestQuick_BodiesAreBounded: a body that exceeds the limit for all bodies is refused as by
-// net/http's handler, and no longer counts afterwards.
+// TestQuick_BodiesAreBounded tests that both servers reject a body that exceeds the shared budget, and release its
+// bytes.
 func TestQuick_BodiesAreBounded(t *testing.T) { withAndWithoutTLS(t, testBodiesAreBounded) }
 
 func testBodiesAreBounded(t *testing.T, transport func(*Options)) {
@@ -283,24 +267,17 @@ func testBodiesAreBounded(t *testing.T, transport func(*Options)) {
 	body := lookupBody(counting(0, 5000), "")
 	request := lookupRequest("", body)
 	for _, r := range []*rig{tw.quick, tw.plain} {
-		full := r.s.MaxBodies + 1 - int64(len(body)) // the last byte is too much
+		full := r.s.MaxBodies + 1 - int64(len(body)) // The body's last byte exceeds the budget.
 		r.s.Bodies.Add(full)
-		if answers := quicktest.Converse(t, r.target(), 0, request); !strings.Contains(answers, "HTTP/1.1 503 ") {
-			t.Error(answers)
-		}
+		wantContains(t, "response over the budget", quicktest.Converse(t, r.target(), 0, request), "HTTP/1.1 503 ")
 		r.s.Bodies.Add(-full)
-		answers := quicktest.Converse(t, r.target(), 0, request)
-		if !strings.Contains(answers, `["LocalCPUBackend",5000]`) {
-			t.Error(answers)
-		}
-		if n := r.s.Bodies.Load(); n != 0 {
-			t.Errorf("%d bytes are left", n)
-		}
+		responses := quicktest.Converse(t, r.target(), 0, request)
+		wantContains(t, "response within the budget", responses, `["LocalCPUBackend",5000]`)
+		wantEqual(t, "reserved bytes", r.s.Bodies.Load(), 0)
 	}
 }
 
-// TestQuick_OddRequests: whatever is unusual in a request, the answers are the same, and so is what
-// the metrics count.
+// TestQuick_OddRequests tests that unusual requests get the same responses and metrics on both servers.
 func TestQuick_OddRequests(t *testing.T) { withAndWithoutTLS(t, testOddRequests) }
 
 func testOddRequests(t *testing.T, transport func(*Options)) {
@@ -308,15 +285,15 @@ func testOddRequests(t *testing.T, transport func(*Options)) {
 	quicktest.Compare(t, tw.quick.target(), tw.plain.target(), 300, "/lookup", "/query")
 	counts := regexp.MustCompile(`(?m)^kvctrl_(http_requests|query|lookup).*_total.*`)
 	var got, want []string
-	// a request counts after its answer
-	for began := time.Now(); time.Since(began) < time.Minute; time.Sleep(10 * time.Millisecond) {
+	// A request is counted after its response is sent.
+	for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(10 * time.Millisecond) {
 		got = counts.FindAllString(tw.quick.get("/metrics").Body.String(), -1)
 		want = counts.FindAllString(tw.plain.get("/metrics").Body.String(), -1)
 		if len(got) > 0 && slices.Equal(got, want) {
 			return
 		}
 	}
-	t.Errorf("%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
+	t.Errorf("got metrics:\n%s\nwant:\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
 }
 
 // FuzzQuick sends random bytes in two parts.
@@ -335,20 +312,20 @@ func FuzzQuick(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, s string, cut uint16) {
 		if strings.Contains(s, "GET /") && strings.Count(s, "GET /") != strings.Count(s, "GET /healthz") {
-			t.Skip("other answers may change from one time to the next")
+			t.Skip("the responses of other routes are not deterministic")
 		}
 		if len(s) > 64<<10 {
 			t.Skip("a longer input takes longer and finds no more")
 		}
 		at := min(int(cut), len(s))
 		var got, want string
-		for range 3 { // a reset may swallow the end of an answer
+		for range 3 { // A connection reset can truncate a response.
 			want = quicktest.Converse(t, tw.plain.target(), 200*time.Microsecond, s[:at], s[at:])
 			if got = quicktest.Converse(t, tw.quick.target(), 200*time.Microsecond, s[:at], s[at:]); got == want {
 				return
 			}
 		}
-		t.Errorf("%s\nwant:\n%s", got, want)
+		t.Errorf("got:\n%s\nwant:\n%s", got, want)
 	})
 }
 
@@ -356,13 +333,9 @@ func FuzzQuick(f *testing.F) {
 func dialTCP(t *testing.T, r *rig) net.Conn {
 	t.Helper()
 	conn, err := net.Dial("tcp", r.s.Addr())
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	t.Cleanup(func() { conn.Close() })
-	if err := conn.SetDeadline(time.Now().Add(time.Minute)); err != nil {
-		t.Fatal(err)
-	}
+	must(t, conn.SetDeadline(time.Now().Add(time.Minute)))
 	return conn
 }
 
@@ -375,29 +348,27 @@ func dialHTTP(t *testing.T, r *rig) net.Conn {
 	return tls.Client(dialTCP(t, r), &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"http/1.1"}})
 }
 
-// begin opens a connection on which a lookup has been answered. It sends more right behind that one.
-func begin(t *testing.T, r *rig, more ...string) (net.Conn, *bufio.Reader) {
+// dialFastPath returns a connection on which one lookup has succeeded. It pipelines more behind that lookup.
+func dialFastPath(t *testing.T, r *rig, more ...string) (net.Conn, *bufio.Reader) {
 	t.Helper()
 	conn := dialHTTP(t, r)
 	in := bufio.NewReader(conn)
 	io.WriteString(conn, lookupRequest("", `{"tokens":[7]}`)+strings.Join(more, ""))
 	resp, err := http.ReadResponse(in, nil)
-	if code, body := read(t, resp, err); code != 200 {
-		t.Fatal(code, body)
-	}
+	wantHTTPResponse(t, resp, err, 200)
 	return conn, in
 }
 
-// TestQuick_StopLetsLookupsFinish: a lookup whose body is still arriving is answered, as it
-// is by net/http, and then the connection is closed. An idle connection is closed at once.
+// TestQuick_StopLetsLookupsFinish tests that a stopping server closes idle connections at once, but first serves a
+// lookup whose body is still arriving.
 func TestQuick_StopLetsLookupsFinish(t *testing.T) { withAndWithoutTLS(t, testStopLetsLookupsFinish) }
 
 func testStopLetsLookupsFinish(t *testing.T, transport func(*Options)) {
 	tw := newTwins(t, transport)
 	request := lookupRequest("", lookupBody(counting(0, 5000), `,"instance_id":"i"`))
 	for _, r := range []*rig{tw.quick, tw.plain} {
-		conn, in := begin(t, r)
-		_, idle := begin(t, r)
+		conn, in := dialFastPath(t, r)
+		_, idle := dialFastPath(t, r)
 		io.WriteString(conn, request[:20_000])
 		for r.s.Bodies.Load() < 10_000 {
 			time.Sleep(time.Millisecond)
@@ -409,81 +380,72 @@ func testStopLetsLookupsFinish(t *testing.T, transport func(*Options)) {
 			stopped <- r.s.Close(ctx)
 		}()
 		if b, err := io.ReadAll(idle); err != nil || len(b) > 0 {
-			t.Errorf("%s %v on an idle connection", b, err)
+			t.Errorf("got %q and error %v on an idle connection, want EOF", b, err)
 		}
 		io.WriteString(conn, request[20_000:])
-		answer, err := io.ReadAll(in)
-		if err != nil || !strings.Contains(string(answer), `{"i":["LocalCPUBackend",5000]}`) ||
-			!strings.Contains(string(answer), "\r\nConnection: close\r\n") {
-			t.Errorf("%s %v", answer, err)
-		}
+		response, err := io.ReadAll(in)
+		must(t, err)
+		wantContains(t, "response", string(response), `{"i":["LocalCPUBackend",5000]}`, "\r\nConnection: close\r\n")
 		if err := <-stopped; err != nil {
 			t.Error(err)
 		}
 	}
-	if n := tw.handled.Load(); n != 0 {
-		t.Errorf("%d requests handled by net/http", n)
-	}
+	wantEqual(t, "requests handled by net/http", tw.fallbacks.Load(), 0)
 }
 
-// TestQuick_Deadlines: the server disconnects clients that do not finish a body, send
-// nothing, or do not read their answers.
+// TestQuick_Deadlines tests that the server disconnects clients that stall in a body, stay idle or do not read.
 func TestQuick_Deadlines(t *testing.T) {
-	const short = 5 * time.Second // in which a busy machine gets from one line of the server to the next
+	const short = 5 * time.Second // long enough for a busy machine
 	request := lookupRequest("", lookupBody(counting(0, 5000), ""))
 	t.Run("body", func(t *testing.T) {
 		t.Parallel()
 		tw := newTwins(t, func(o *Options) { o.BodyTimeout = short })
-		conn, in := begin(t, tw.quick)
+		conn, in := dialFastPath(t, tw.quick)
 		io.WriteString(conn, request[:20_000])
 		resp, err := http.ReadResponse(in, nil)
-		if code, body := read(t, resp, err); code != 400 || !strings.Contains(body, "incomplete request body") {
-			t.Errorf("%d %s", code, body)
-		}
+		wantHTTPResponse(t, resp, err, 400, "incomplete request body")
 	})
-	t.Run("body that nobody wants", func(t *testing.T) {
+	t.Run("unused body", func(t *testing.T) {
 		t.Parallel()
 		tw := newTwins(t, func(o *Options) { o.BodyTimeout = short })
-		conn, in := begin(t, tw.quick)
+		conn, in := dialFastPath(t, tw.quick)
 		io.WriteString(conn, "OPTIONS * HTTP/1.1\r\nHost: x\r\nContent-Length: 10\r\n\r\n")
 		if resp, err := http.ReadResponse(in, nil); err != nil || resp.StatusCode != http.StatusOK {
-			t.Errorf("%+v %v, want 200", resp, err)
+			t.Errorf("got %+v and error %v, want 200", resp, err)
 		}
 	})
-	t.Run("of the answer before", func(t *testing.T) {
+	t.Run("previous write deadline is cleared", func(t *testing.T) {
 		t.Parallel()
 		tw := newTwins(t, func(o *Options) { o.WriteTimeout = short })
-		conn, in := begin(t, tw.quick)
-		time.Sleep(2 * short) // it has passed now
+		conn, in := dialFastPath(t, tw.quick)
+		time.Sleep(2 * short) // Let the deadline pass.
 		io.WriteString(conn, "POST /lookup HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 14\r\n\r\n")
 		if resp, err := http.ReadResponse(in, nil); err != nil || resp.StatusCode != http.StatusContinue {
-			t.Fatal(resp, err)
+			t.Fatalf("got %+v and error %v, want 100 Continue", resp, err)
 		}
 		io.WriteString(conn, `{"tokens":[0]}`)
 		resp, err := http.ReadResponse(in, nil)
-		if code, body := read(t, resp, err); code != 200 {
-			t.Error(code, body)
-		}
+		wantHTTPResponse(t, resp, err, 200)
 	})
 	t.Run("idle", func(t *testing.T) {
 		t.Parallel()
 		tw := newTwins(t, func(o *Options) { o.IdleTimeout = short })
-		_, in := begin(t, tw.quick, request)
-		if answer, err := io.ReadAll(in); err != nil || !strings.HasPrefix(string(answer), "HTTP/1.1 200") {
-			t.Errorf("%s %v", answer, err)
+		_, in := dialFastPath(t, tw.quick, request)
+		if response, err := io.ReadAll(in); err != nil || !strings.HasPrefix(string(response), "HTTP/1.1 200") {
+			t.Errorf("got %q and error %v, want status 200 and then EOF", response, err)
 		}
 	})
-	t.Run("answer", func(t *testing.T) {
+	t.Run("response", func(t *testing.T) {
 		t.Parallel()
 		tw := newTwins(t, func(o *Options) { o.WriteTimeout = short })
-		conn, _ := begin(t, tw.quick)
+		conn, _ := dialFastPath(t, tw.quick)
 		many := []byte(strings.Repeat(lookupRequest("", `{"tokens":[7]}`), 100))
 		var err error
 		for err == nil {
 			_, err = conn.Write(many)
 		}
 		if errors.Is(err, os.ErrDeadlineExceeded) {
-			t.Error("a client that reads nothing is not cut off")
+			t.Errorf("got error %v, want the server to close the connection", err)
 		}
 	})
 }

@@ -34,9 +34,7 @@ func withAndWithoutTLS(t *testing.T, test func(t *testing.T, transport func(*Opt
 func TestQuickTLS_RevokedTokenFailsOnOpenConnection(t *testing.T) {
 	file := apidoc.AuthFile(t)
 	tokens, err := access.New(access.Options{File: file, Failed: func(error) {}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	tw := newTwins(t, withTLS(t), func(o *Options) { o.Access = tokens })
 	conn := dialHTTP(t, tw.quick)
 	in := bufio.NewReader(conn)
@@ -46,14 +44,12 @@ func TestQuickTLS_RevokedTokenFailsOnOpenConnection(t *testing.T) {
 		status, _ := read(t, resp, err)
 		return status
 	}
-	if status := lookUp("read"); status != http.StatusOK || tw.handled.Load() != 0 {
-		t.Fatalf("got status %d and %d requests in net/http, want 200 on the fast path", status, tw.handled.Load())
+	if status := lookUp("read"); status != http.StatusOK || tw.fallbacks.Load() != 0 {
+		t.Fatalf("got status %d and %d requests in net/http, want 200 on the fast path", status, tw.fallbacks.Load())
 	}
 
 	replaced := fmt.Appendf(nil, "tokens: [{name: new, role: query, sha256: %x}]", sha256.Sum256([]byte("new")))
-	if err := os.WriteFile(file, replaced, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	must(t, os.WriteFile(file, replaced, 0o600))
 	status := http.StatusOK
 	for ; status == http.StatusOK; time.Sleep(10 * time.Millisecond) { // The connection's deadline ends the loop.
 		status = lookUp("read")
@@ -83,9 +79,7 @@ func TestQuickTLS_HandOffKeepsTLSState(t *testing.T) {
 	}
 
 	client, err := tls.LoadX509KeyPair(ca.Leaf())
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	conn := tls.Client(dialTCP(t, r), &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{client}})
 	in := bufio.NewReader(conn)
 	for _, request := range []string{lookup, health, lookup, lookup, health} {
@@ -144,7 +138,7 @@ func TestQuickTLS_StalledHandshakeBlocksNothing(t *testing.T) {
 	r.serve()
 	stalled := dialTCP(t, r)
 	io.WriteString(stalled, partialHello)
-	begin(t, r)
+	dialFastPath(t, r)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	if err := errors.Join(r.s.Close(ctx), ctx.Err()); err != nil {
@@ -171,7 +165,7 @@ func TestQuickTLS_Deadlines(t *testing.T) {
 	t.Run("body", func(t *testing.T) {
 		r := newRig(t, withTLS(t), func(o *Options) { o.BodyTimeout = short })
 		r.serve()
-		conn, in := begin(t, r)
+		conn, in := dialFastPath(t, r)
 		io.WriteString(conn, strings.TrimSuffix(lookupRequest("", `{"tokens":[7]}`), "]}"))
 		resp, err := http.ReadResponse(in, nil)
 		if status, body := read(t, resp, err); status != 400 || !strings.Contains(body, "incomplete request body") {

@@ -15,57 +15,63 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-func TestRead_AsksForFreshness(t *testing.T) {
-	for _, c := range []struct {
+func TestRead_ConsistencyParameters(t *testing.T) {
+	for _, tt := range []struct {
+		name  string
 		query string
 		want  cluster.Read
-		wait  time.Duration // 0: not bounded by us
+		wait  time.Duration // the context's timeout, or 0 for none
 	}{
-		{"", cluster.Read{}, 0},
-		{"?consistency=stale&timeout=1s", cluster.Read{}, 0},
-		{"?consistency=linearizable", cluster.Read{Consistency: cluster.Linearizable}, 10 * time.Second},
-		{"?consistency=bounded&max_staleness=250ms",
-			cluster.Read{Consistency: cluster.Bounded, MaxStaleness: 250 * time.Millisecond}, 10 * time.Second},
-		{"?max_staleness=0.5", cluster.Read{Consistency: cluster.Bounded, MaxStaleness: 500 * time.Millisecond},
+		{"default", "", cluster.Read{}, 0},
+		{"stale", "?consistency=stale&timeout=1s", cluster.Read{}, 0},
+		{"linearizable", "?consistency=linearizable", cluster.Read{Consistency: cluster.Linearizable},
 			10 * time.Second},
-		{"?min_index=42&timeout=2s", cluster.Read{MinIndex: 42}, 2 * time.Second},
-		{"?min_index=1&min_index=43", cluster.Read{MinIndex: 43}, 10 * time.Second},
+		{"bounded", "?consistency=bounded&max_staleness=250ms",
+			cluster.Read{Consistency: cluster.Bounded, MaxStaleness: 250 * time.Millisecond}, 10 * time.Second},
+		{"max_staleness implies bounded", "?max_staleness=0.5",
+			cluster.Read{Consistency: cluster.Bounded, MaxStaleness: 500 * time.Millisecond},
+			10 * time.Second},
+		{"min_index", "?min_index=42&timeout=2s", cluster.Read{MinIndex: 42}, 2 * time.Second},
+		{"last min_index wins", "?min_index=1&min_index=43", cluster.Read{MinIndex: 43}, 10 * time.Second},
 	} {
 		for _, path := range []string{
 			"/lookup", "/check_finish", "/query_worker_info", "/controller/workers", "/controller/key-stats",
 			"/instances", "/events", "/admin/digest",
 		} {
-			r := newRig(t)
-			asked, began := 0, time.Now()
-			r.node.read = func(ctx context.Context, read cluster.Read) (cluster.Freshness, error) {
-				d, bounded := ctx.Deadline()
-				if read == c.want && (c.wait == 0) != bounded &&
-					(!bounded || d.Sub(began) >= c.wait && time.Until(d) <= c.wait) {
-					asked++
+			t.Run(tt.name+path, func(t *testing.T) {
+				r := newRig(t)
+				called, start := false, time.Now()
+				r.node.read = func(ctx context.Context, read cluster.Read) (cluster.Freshness, error) {
+					d, bounded := ctx.Deadline()
+					if read == tt.want && (tt.wait == 0) != bounded &&
+						(!bounded || d.Sub(start) >= tt.wait && time.Until(d) <= tt.wait) {
+						called = true
+					}
+					return cluster.Freshness{Index: 99, Staleness: 0}, nil
 				}
-				return cluster.Freshness{Index: 99, Staleness: 0}, nil
-			}
-			body := map[string]string{"/lookup": `{"tokens":[1]}`, "/check_finish": `{"event_id":"e"}`,
-				"/query_worker_info": `{"instance_id":"a"}`}[path]
-			method := "GET"
-			if body != "" {
-				method = "POST"
-			}
-			w := r.send(method, path+c.query, body)
-			if w.Code != 200 || asked == 0 {
-				t.Errorf("%s%s: %d %s; asked as wanted %d times", path, c.query, w.Code, w.Body, asked)
-			}
-			if path != "/admin/digest" && w.Header().Get(rest.HeaderIndex) != "99" ||
-				w.Header().Get(rest.HeaderStaleness) != "0" {
-				t.Errorf("%s%s: headers %v", path, c.query, w.Header())
-			}
+				body := map[string]string{"/lookup": `{"tokens":[1]}`, "/check_finish": `{"event_id":"e"}`,
+					"/query_worker_info": `{"instance_id":"a"}`}[path]
+				method := "GET"
+				if body != "" {
+					method = "POST"
+				}
+				w := r.send(method, path+tt.query, body)
+				wantResponse(t, w, 200)
+				if !called {
+					t.Errorf("got no matching call of Read, want %+v with the timeout %v", tt.want, tt.wait)
+				}
+				if path != "/admin/digest" { // The digest has its own index.
+					wantHeader(t, w, rest.HeaderIndex, "99")
+				}
+				wantHeader(t, w, rest.HeaderStaleness, "0")
+			})
 		}
 	}
 }
 
 func TestRead_BadQuery(t *testing.T) {
 	r := newRig(t)
-	for _, c := range []struct{ query, has string }{
+	for _, tt := range []struct{ query, wantBody string }{
 		{"consistency=strong", `{"type":"literal_error","loc":["query","consistency"],"msg":"Input should be ` +
 			`'stale', 'bounded' or 'linearizable'","input":"strong","ctx":{"expected":"'stale', 'bounded' or ` +
 			`'linearizable'"}}`},
@@ -82,100 +88,99 @@ func TestRead_BadQuery(t *testing.T) {
 		{"min_index=x&timeout=y&consistency=z", `"literal_error"`},
 	} {
 		for _, target := range []string{"/controller/key-stats", "/events", "/instances"} {
-			w := r.get(target + "?" + c.query)
-			if w.Code != 422 || !strings.Contains(w.Body.String(), c.has) {
-				t.Errorf("%s?%s: %d %s", target, c.query, w.Code, w.Body)
-			}
+			t.Run(tt.query+target, func(t *testing.T) { wantResponse(t, r.get(target+"?"+tt.query), 422, tt.wantBody) })
 		}
 	}
 	w := r.get("/events?min_index=x&timeout=y&consistency=z&limit=0")
 	var e struct{ Detail []rest.Fault }
-	if err := json.Unmarshal(w.Body.Bytes(), &e); err != nil || len(e.Detail) != 4 {
-		t.Errorf("%s: want all four faults", w.Body)
-	}
+	mustDecode(t, w, 422, &e)
+	wantEqual(t, "validation errors", len(e.Detail), 4)
 }
 
 func TestRead_NotFreshEnough(t *testing.T) {
-	for _, c := range []struct {
-		err          error
-		status       int
-		code, has    string
-		clientIsGone bool
+	for _, tt := range []struct {
+		name               string
+		err                error
+		wantCode, wantBody string
 	}{
-		{fmt.Errorf("%w: applied index 3, requested 9: %w", cluster.ErrStale, context.DeadlineExceeded), 503, "stale",
-			"requested 9", false},
-		{context.DeadlineExceeded, 503, "stale", "", false},
-		{cluster.ErrNoLeader, 503, "no_leader", "", false},
-		{&cluster.NotLeaderError{Leader: cluster.Leader{NodeID: "n2", URL: "http://n2"}}, 503, "not_leader", "", false},
-		{cluster.ErrStopped, 503, "stopping", "", false},
+		{"behind", fmt.Errorf("%w: applied index 3, requested 9: %w", cluster.ErrStale, context.DeadlineExceeded),
+			"stale", "requested 9"},
+		{"timeout", context.DeadlineExceeded, "stale", ""},
+		{"no leader", cluster.ErrNoLeader, "no_leader", ""},
+		{"deposed", &cluster.NotLeaderError{Leader: cluster.Leader{NodeID: "n2", URL: "http://n2"}}, "not_leader", ""},
+		{"stopped", cluster.ErrStopped, "stopping", ""},
 	} {
-		r := newRig(t)
-		r.node.read = func(_ context.Context, read cluster.Read) (cluster.Freshness, error) {
-			if read == (cluster.Read{}) {
-				return cluster.Freshness{Index: 3, Staleness: cluster.StalenessUnknown}, nil
+		t.Run(tt.name, func(t *testing.T) {
+			r := newRig(t)
+			r.node.read = func(_ context.Context, read cluster.Read) (cluster.Freshness, error) {
+				if read == (cluster.Read{}) {
+					return cluster.Freshness{Index: 3, Staleness: cluster.StalenessUnknown}, nil
+				}
+				return cluster.Freshness{}, tt.err
 			}
-			return cluster.Freshness{}, c.err
-		}
-		w := r.get("/instances?consistency=linearizable")
-		if w.Code != c.status || !strings.Contains(w.Body.String(), `"code":"`+c.code+`"`) ||
-			!strings.Contains(w.Body.String(), c.has) || w.Header().Get("Retry-After") == "" {
-			t.Errorf("%v: %d %s", c.err, w.Code, w.Body)
-		}
-		// The headers still contain what is known.
-		if w.Header().Get(rest.HeaderIndex) != "3" || w.Header()[rest.HeaderStaleness][0] != "" {
-			t.Errorf("headers %v", w.Header())
-		}
+			w := r.get("/instances?consistency=linearizable")
+			wantResponse(t, w, 503, `"code":"`+tt.wantCode+`"`, tt.wantBody)
+			wantHeader(t, w, "Retry-After", "1")
+			// The headers still contain what is known.
+			wantHeader(t, w, rest.HeaderIndex, "3")
+			wantEmptyHeader(t, w, rest.HeaderStaleness)
+		})
 	}
 }
 
-func TestHeaders_OnEveryAnswer(t *testing.T) {
+func TestHeaders_OnEveryResponse(t *testing.T) {
 	r := newRig(t)
-	for _, c := range []struct{ method, target, body string }{
+	for _, tt := range []struct{ method, target, body string }{
 		{"GET", "/healthz", ""}, {"GET", "/nothing", ""}, {"GET", "/lookup", ""}, {"POST", "/lookup", "{"},
 		{"POST", "/lookup/", ""},
 		{"POST", "/clear", `{"instance_id":"a","location":"l"}`}, {"GET", "/metrics", ""}, {"GET", "/", ""},
 		{"HEAD", "/readyz", ""},
 	} {
-		w := r.send(c.method, c.target, c.body)
-		h := w.Header()
-		if h.Get(rest.HeaderNode) != "n1" || h.Get(rest.HeaderRole) != "leader" || h.Get(rest.HeaderLeader) !=
-			"http://n1:9000" || h.Get(rest.HeaderIndex) != "7" || h.Get(rest.HeaderStaleness) != "2" {
-			t.Errorf("%s %s: %d %v", c.method, c.target, w.Code, h)
-		}
+		t.Run(tt.method+" "+tt.target, func(t *testing.T) {
+			w := r.send(tt.method, tt.target, tt.body)
+			wantHeader(t, w, rest.HeaderNode, "n1")
+			wantHeader(t, w, rest.HeaderRole, "leader")
+			wantHeader(t, w, rest.HeaderLeader, "http://n1:9000")
+			wantHeader(t, w, rest.HeaderIndex, "7")
+			wantHeader(t, w, rest.HeaderStaleness, "2")
+		})
 	}
 	r.node.follows = true
-	if h := r.get("/healthz").Header(); h.Get(rest.HeaderRole) != "candidate" || h[rest.HeaderLeader][0] != "" {
-		t.Errorf("without a leader: %v", h)
-	}
-	r.node.leader = cluster.Leader{NodeID: "n2", URL: "http://n2:9000"}
-	h := r.get("/healthz").Header()
-	if h.Get(rest.HeaderRole) != "follower" || h.Get(rest.HeaderLeader) != "http://n2:9000" {
-		t.Errorf("behind a leader: %v", h)
-	}
+	t.Run("no leader", func(t *testing.T) {
+		w := r.get("/healthz")
+		wantHeader(t, w, rest.HeaderRole, "candidate")
+		wantEmptyHeader(t, w, rest.HeaderLeader)
+	})
+	t.Run("follower", func(t *testing.T) {
+		r.node.leader = cluster.Leader{NodeID: "n2", URL: "http://n2:9000"}
+		w := r.get("/healthz")
+		wantHeader(t, w, rest.HeaderRole, "follower")
+		wantHeader(t, w, rest.HeaderLeader, "http://n2:9000")
+	})
 }
 
-// TestEvent_AnyID: callers choose the ids of their commands freely.
-func TestEvent_AnyID(t *testing.T) {
+func TestEvent_IDMayContainAnyCharacter(t *testing.T) {
 	r := newRig(t)
 	for _, id := range []string{
 		"org/model", "/a", "a/", "a//b", "..", "../a", "a b", "a+b", "100%", "a%2Fb", "é", "a?b#c", "a;b=1",
 		"\"a\"", "{id}",
 	} {
-		r.state.Registry().CreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandClear,
-			Source: registry.Target{Instance: id, Location: "L"}, At: 10})
-		w := r.get("/events/" + url.PathEscape(id))
-		var got struct {
-			ID string `json:"event_id"`
-		}
-		if err := json.Unmarshal(w.Body.Bytes(), &got); w.Code != 200 || err != nil || got.ID != id {
-			t.Errorf("%q: %d %s %v", id, w.Code, w.Body, err)
-		}
+		t.Run(id, func(t *testing.T) {
+			r.state.Registry().CreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandClear,
+				Source: registry.Target{Instance: id, Location: "L"}, At: 10})
+			w := r.get("/events/" + url.PathEscape(id))
+			var got struct {
+				ID string `json:"event_id"`
+			}
+			mustDecode(t, w, 200, &got)
+			wantEqual(t, "event ID", got.ID, id)
+		})
 	}
 }
 
-// TestEvent_BegunJustNow: a replica whose state is a little older finds out what the leader has begun, or says that it
-// does not know.
-func TestEvent_BegunJustNow(t *testing.T) {
+// TestEvent_NotYetApplied tests that a replica catches up with the leader before it reports an event as missing. If it
+// cannot catch up, it says that it does not know.
+func TestEvent_NotYetApplied(t *testing.T) {
 	r := newRig(t)
 	var err error
 	r.node.read = func(_ context.Context, read cluster.Read) (cluster.Freshness, error) {
@@ -186,13 +191,11 @@ func TestEvent_BegunJustNow(t *testing.T) {
 		}
 		return cluster.Freshness{}, nil
 	}
-	if w := r.get("/events/new"); w.Code != 200 || !strings.Contains(w.Body.String(), `"event_id":"new"`) {
-		t.Errorf("%d %s", w.Code, w.Body)
-	}
+	wantResponse(t, r.get("/events/new"), 200, `"event_id":"new"`)
 	want(t, r.post("/check_finish", `{"event_id":"new"}`), 200, `{"status":"pending"}`)
-	want(t, r.get("/events/other"), 404, "")
+	wantResponse(t, r.get("/events/other"), 404)
 	err = cluster.ErrNoLeader
-	want(t, r.get("/events/other"), 503, "")
+	wantResponse(t, r.get("/events/other"), 503)
 	want(t, r.post("/check_finish", `{"event_id":"other"}`), 200, `{"status":"unknown"}`)
 }
 
@@ -200,16 +203,10 @@ func TestEvents(t *testing.T) {
 	r := newRig(t)
 	reg := r.state.Registry()
 	ref := registry.WorkerRef{Instance: "a", Worker: 1}
-	must := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
 	reg.CreateEvent(registry.EventCreate{ID: "Clear/1", Kind: registry.CommandClear,
 		Source: registry.Target{Instance: "a", Location: "L"}, At: 10})
-	must(reg.RunEvent(registry.EventRun{ID: "Clear/1", Workers: []registry.WorkerRef{ref}, At: 11}))
-	must(reg.FinishEvent(registry.EventFinish{ID: "Clear/1", State: registry.EventDone, NumTokens: 5, At: 12,
+	must(t, reg.RunEvent(registry.EventRun{ID: "Clear/1", Workers: []registry.WorkerRef{ref}, At: 11}))
+	must(t, reg.FinishEvent(registry.EventFinish{ID: "Clear/1", State: registry.EventDone, NumTokens: 5, At: 12,
 		Workers: []registry.WorkerOutcome{{WorkerRef: ref, State: registry.EventDone, NumTokens: 5}}}))
 	reg.CreateEvent(registry.EventCreate{ID: "Move2", Kind: registry.CommandMove,
 		Source: registry.Target{Instance: "a", Location: "L"}, Dest: registry.Target{Instance: "b", Location: "M"},
@@ -225,29 +222,20 @@ func TestEvents(t *testing.T) {
 	want(t, r.get("/events?limit=1"), 200, `{"events":[`+second+`],"more":true}`)
 	want(t, r.get("/events?limit=1&offset=1"), 200, `{"events":[`+first+`]}`)
 	want(t, r.get("/events?offset=2147483647"), 200, `{"events":[]}`)
-	want(t, r.get("/events?limit=1001"), 422, "")
+	wantResponse(t, r.get("/events?limit=1001"), 422)
 	want(t, r.get("/events?kind=clear"), 200, `{"events":[`+first+`]}`)
 	want(t, r.get("/events?kind=move&status=pending"), 200, `{"events":[`+second+`]}`)
 	want(t, r.get("/events?status=failed"), 200, `{"events":[]}`)
-	want(t, r.get("/events?kind=explode&status="), 422, "")
+	wantResponse(t, r.get("/events?kind=explode&status="), 422)
 	want(t, r.get("/events/Clear%2F1"), 200, first)
 	want(t, r.get("/events/Clear/1"), 200, first)
-	must(reg.FinishEvent(registry.EventFinish{ID: "Move2", State: registry.EventDone, NumTokens: 8, At: 30,
+	must(t, reg.FinishEvent(registry.EventFinish{ID: "Move2", State: registry.EventDone, NumTokens: 8, At: 30,
 		Confirm: &registry.Confirmation{Key: 4, Ranks: []int64{0}}}))
-	if w := r.get("/events/Move2"); !strings.Contains(w.Body.String(),
-		`"num_tokens":8,"confirmed":"awaited","detail":""`) {
-		t.Error(w.Body)
-	}
+	wantResponse(t, r.get("/events/Move2"), 200, `"num_tokens":8,"confirmed":"awaited","detail":""`)
 	reg.ApplyLivenessReport(registry.LivenessReport{At: 30 + 31_000_000})
-	if w := r.get("/events/Move2"); !strings.Contains(w.Body.String(),
-		`"confirmed":"unconfirmed","detail":"instance \"b\" has not reported the moved chunks`) {
-		t.Error(w.Body)
-	}
-	w := r.get("/events/nope")
-	want(t, w, 404, "")
-	if !strings.Contains(w.Body.String(), `"code":"unknown_event"`) {
-		t.Error(w.Body)
-	}
+	wantResponse(t, r.get("/events/Move2"), 200,
+		`"confirmed":"unconfirmed","detail":"instance \"b\" has not reported the moved chunks`)
+	wantResponse(t, r.get("/events/nope"), 404, `"code":"unknown_event"`)
 	want(t, r.post("/check_finish", `{"event_id":"Clear/1"}`), 200, `{"status":"done"}`)
 	want(t, r.post("/check_finish", `{"event_id":"Move2"}`), 200, `{"status":"done"}`)
 	want(t, r.post("/check_finish", `{"event_id":""}`), 200, `{"status":"unknown"}`)
@@ -277,34 +265,32 @@ func TestQueryWorkerInfo_Order(t *testing.T) {
 	}{{"b", 1}, {"b", 0}, {"a", 7}, {"a", 3}} {
 		r.register(w.instance, w.worker)
 	}
-	for _, c := range []struct{ body, want string }{
-		{`{"instance_id":"b"}`, "b0 b1"},
-		{`{"instance_id":"b","worker_ids":[]}`, "b0 b1"},
-		{`{"instance_id":"b","worker_ids":[1,0,1,9]}`, "b1 b0 b1"},
-		{`{"instance_id":"all"}`, "b1 b0 a7 a3"},
-		{`{"instance_id":"all","worker_ids":[3,1]}`, "b1 a3"},
-		{`{"instance_id":""}`, ""},
-		{`{"instance_id":"c","worker_ids":null}`, ""},
+	for _, tt := range []struct{ name, body, want string }{
+		{"one instance by rank", `{"instance_id":"b"}`, "b0 b1"},
+		{"empty list of workers", `{"instance_id":"b","worker_ids":[]}`, "b0 b1"},
+		{"requested order", `{"instance_id":"b","worker_ids":[1,0,1,9]}`, "b1 b0 b1"},
+		{"all in order of registration", `{"instance_id":"all"}`, "b1 b0 a7 a3"},
+		{"all with a filter", `{"instance_id":"all","worker_ids":[3,1]}`, "b1 a3"},
+		{"empty instance ID", `{"instance_id":""}`, ""},
+		{"unknown instance", `{"instance_id":"c","worker_ids":null}`, ""},
 	} {
-		w := r.post("/query_worker_info", c.body)
-		var a struct {
-			Infos []struct {
-				Instance string `json:"instance_id"`
-				Worker   int64  `json:"worker_id"`
-			} `json:"worker_infos"`
-		}
-		if err := json.Unmarshal(w.Body.Bytes(), &a); err != nil || w.Code != 200 {
-			t.Fatal(w.Code, w.Body)
-		}
-		var got []string
-		for _, i := range a.Infos {
-			got = append(got, fmt.Sprint(i.Instance, i.Worker))
-		}
-		if strings.Join(got, " ") != c.want {
-			t.Errorf("%s: %s, want %s", c.body, got, c.want)
-		}
+		t.Run(tt.name, func(t *testing.T) {
+			w := r.post("/query_worker_info", tt.body)
+			var a struct {
+				Infos []struct {
+					Instance string `json:"instance_id"`
+					Worker   int64  `json:"worker_id"`
+				} `json:"worker_infos"`
+			}
+			mustDecode(t, w, 200, &a)
+			var got []string
+			for _, i := range a.Infos {
+				got = append(got, fmt.Sprint(i.Instance, i.Worker))
+			}
+			wantEqual(t, "workers", strings.Join(got, " "), tt.want)
+		})
 	}
-	want(t, r.post("/query_worker_info", `{"instance_id":"b","worker_ids":[18446744073709551616]}`), 400, "")
+	wantResponse(t, r.post("/query_worker_info", `{"instance_id":"b","worker_ids":[18446744073709551616]}`), 400)
 }
 
 func TestSeconds_AlwaysAFraction(t *testing.T) {
@@ -313,12 +299,12 @@ func TestSeconds_AlwaysAFraction(t *testing.T) {
 	} {
 		b, err := json.Marshal(us)
 		if err != nil || string(b) != want {
-			t.Errorf("%d: %s, want %s", us, b, want)
+			t.Errorf("%d microseconds: got %s, want %s", us, b, want)
 		}
 	}
 }
 
-func TestAdmin(t *testing.T) {
+func TestAdmin_Status(t *testing.T) {
 	r := newRig(t)
 	r.register("a", 0)
 	r.admit("a", 0, "L", 1, 2, 3)
@@ -342,25 +328,37 @@ func TestAdmin(t *testing.T) {
 		`"no fault tolerance: every write needs 1 of 1 replicas",`+
 		`"advice":"run three replicas to tolerate the loss of one: docs/operating.md",`+
 		`"urgent":false}]}`)
+}
+
+func TestAdmin_Snapshot(t *testing.T) {
+	r := newRig(t)
+	r.node.status.LastSnapshotIndex = 5
 	want(t, r.post("/admin/snapshot", ""), 200, `{"last_snapshot_index":5}`)
 	want(t, r.post("/admin/snapshot", "{}"), 200, `{"last_snapshot_index":5}`)
 	r.node.snapshot = func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }
 	w := r.post("/admin/snapshot?timeout=1ms", "")
-	want(t, w, 503, "")
+	wantResponse(t, w, 503)
 	r.node.snapshot = func(context.Context) error { return cluster.ErrStopped }
-	want(t, r.post("/admin/snapshot", ""), 503, "")
+	wantResponse(t, r.post("/admin/snapshot", ""), 503)
+}
 
-	w = r.get("/admin/digest") // of an entry later than the one that the request found applied
+// TestAdmin_Digest tests that the response has the digest's index, which can be later than the applied index at the
+// start of the request.
+func TestAdmin_Digest(t *testing.T) {
+	r := newRig(t)
+	r.register("a", 0)
+	r.admit("a", 0, "L", 1, 2, 3)
+	w := r.get("/admin/digest")
 	want(t, w, 200, `{"index":8,"digest":"`+r.state.Registry().Digest().String()+`"}`)
-	if got := w.Header().Get(rest.HeaderIndex); got != "8" {
-		t.Errorf("index %s in the header, want the digest's, 8", got)
-	}
+	wantHeader(t, w, rest.HeaderIndex, "8")
+}
+
+func TestHealthChecks(t *testing.T) {
+	r := newRig(t)
 	want(t, r.get("/healthz"), 200, `{"status":"alive"}`)
 	want(t, r.get("/readyz"), 200, `{"status":"ready"}`)
 	r.node.ready = errors.New("catching up")
-	w = r.get("/readyz")
+	w := r.get("/readyz")
 	want(t, w, 503, `{"detail":"catching up","code":"not_ready"}`)
-	if w.Header().Get("Retry-After") == "" {
-		t.Error("no Retry-After")
-	}
+	wantHeader(t, w, "Retry-After", "1")
 }

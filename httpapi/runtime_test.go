@@ -23,9 +23,7 @@ func TestEnv_ShowsNoSecret(t *testing.T) {
 		`"KVCTRL_TLS_KEY": "***", `+
 		`"LMCACHE_API_TOKEN": "***", "LMCACHE_CHUNK_SIZE": "256", "LMCACHE_EXTRA_CONFIG": "***", `+
 		`"LMCACHE_REMOTE_URL": "***", "PYTHONHASHSEED": "0", "lmcache_x": "***"}`)
-	if w.Header().Get("Content-Type") != "text/plain; charset=utf-8" {
-		t.Error(w.Header())
-	}
+	wantHeader(t, w, "Content-Type", "text/plain; charset=utf-8")
 	want(t, newRig(t).get("/env"), 200, "{}")
 }
 
@@ -34,17 +32,17 @@ func TestThreads(t *testing.T) {
 	all := r.get("/threads").Body.String()
 	if !strings.HasPrefix(all, "Thread: <goroutine ") || !strings.Contains(all, "TestThreads") ||
 		!strings.Contains(all, "=== Thread Summary ===\nTotal threads: ") {
-		t.Errorf("%.300s", all)
+		t.Errorf("got %.300q, want a list of goroutines that includes this test, and a summary", all)
 	}
 	if got := r.get("/threads?name=testTHREADS").Body.String(); !strings.HasSuffix(got, "Total threads: 1\n") {
-		t.Errorf("%.300s", got)
+		t.Errorf("filtered by name: got %.300q, want one goroutine", got)
 	}
 	want(t, r.get("/threads?name=nosuchthread"), 200, "\n\n=== Thread Summary ===\nTotal threads: 0\n")
 	got := r.get("/threads?thread_id=1").Body.String()
 	if !strings.HasPrefix(got, "Thread: <goroutine 1 ") || !strings.HasSuffix(got, "Total threads: 1\n") {
-		t.Errorf("%.300s", got)
+		t.Errorf("filtered by ID: got %.300q, want only goroutine 1", got)
 	}
-	want(t, r.get("/threads?thread_id=x"), 422, "")
+	wantResponse(t, r.get("/threads?thread_id=x"), 422)
 }
 
 func TestLogLevel(t *testing.T) {
@@ -53,41 +51,30 @@ func TestLogLevel(t *testing.T) {
 	want(t, r.get("/loglevel"), 200, "=== Loggers and Levels ===\nkvctrl: INFO")
 	want(t, r.get("/loglevel?logger_name=lmcache.x&level=warning"), 200,
 		"Set lmcache.x level to WARNING (including all handlers)")
-	if log.GetLevel() != hclog.Warn {
-		t.Errorf("level of the whole process is %v", log.GetLevel())
-	}
+	wantEqual(t, "root logger's level", log.GetLevel(), hclog.Warn)
 	want(t, r.get("/loglevel?logger_name=lmcache.x"), 200, "lmcache.x: WARNING")
 	want(t, r.get("/loglevel?logger_name=lmcache.x&level=loud"), 400, "Invalid log level: loud")
 	want(t, r.get("/loglevel?level=debug"), 200, "null")
-	if log.GetLevel() != hclog.Warn {
-		t.Errorf("level of the whole process is %v", log.GetLevel())
-	}
+	wantEqual(t, "root logger's level after invalid requests", log.GetLevel(), hclog.Warn)
 }
 
 func TestPage(t *testing.T) {
 	r := newRig(t, func(o *Options) { o.Version = `1.0<b>"` })
 	w := r.get("/")
 	body := w.Body.String()
-	if w.Code != 200 || !strings.HasPrefix(body, "<!DOCTYPE html>") || !strings.Contains(body, "1.0&lt;b&gt;&#34;") ||
-		strings.Contains(body, "{{") {
-		t.Errorf("%d %.300s", w.Code, body)
-	}
+	wantResponse(t, w, 200, "1.0&lt;b&gt;&#34;")
+	wantEqual(t, "starts with a doctype", strings.HasPrefix(body, "<!DOCTYPE html>"), true)
+	wantNotContains(t, "page", body, "{{", "src=", "@import", "<link") // no placeholder or external resource
 	policy := w.Header().Get("Content-Security-Policy")
-	if !strings.Contains(policy, "default-src 'none'") || strings.Contains(policy, "unsafe") ||
-		strings.Count(policy, "'sha256-") != 2 {
-		t.Errorf("policy %q", policy)
-	}
-	for _, outside := range []string{"src=", "@import", "<link"} {
-		if strings.Contains(body, outside) {
-			t.Errorf("the page has %q", outside)
-		}
-	}
+	wantContains(t, "policy", policy, "default-src 'none'")
+	wantNotContains(t, "policy", policy, "unsafe")
+	wantEqual(t, "hashes in the policy", strings.Count(policy, "'sha256-"), 2)
 }
 
-// TestRunScript_IsNowhere: the server never accepts code over the network.
-func TestRunScript_IsNowhere(t *testing.T) {
+// TestRunScript_IsNotServed tests that LMCache's endpoint for remote code execution does not exist.
+func TestRunScript_IsNotServed(t *testing.T) {
 	r := newRig(t)
 	for _, path := range []string{"/run_script", "/run_script/", "/docs/run_script"} {
-		want(t, r.post(path, "print(1)"), 404, "")
+		wantResponse(t, r.post(path, "print(1)"), 404)
 	}
 }

@@ -21,9 +21,7 @@ import (
 // serve runs the server until the test ends, or stop is called.
 func (r *rig) serve() (base string, stop func() error) {
 	r.t.Helper()
-	if err := r.s.Open(); err != nil {
-		r.t.Fatal(err)
-	}
+	must(r.t, r.s.Open())
 	return r.run()
 }
 
@@ -59,62 +57,51 @@ func newClient(t testing.TB) *http.Client {
 
 func read(t testing.TB, resp *http.Response, err error) (int, string) {
 	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	defer resp.Body.Close()
 	b, err := io.ReadAll(resp.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	return resp.StatusCode, string(b)
 }
 
-func TestServer_Life(t *testing.T) {
+func TestServer_Lifecycle(t *testing.T) {
 	r := newRig(t)
-	if r.s.Addr() != "" {
-		t.Errorf("address %q before Open", r.s.Addr())
-	}
+	wantEqual(t, "address before Open", r.s.Addr(), "")
 	base, stop := r.serve()
 	client := newClient(t)
 	resp, err := client.Post(base+"/lookup", "application/json", strings.NewReader(`{"tokens":[1]}`))
-	if code, body := read(t, resp, err); code != 200 {
-		t.Errorf("%d %s", code, body)
-	}
+	wantHTTPResponse(t, resp, err, 200)
 	if err := stop(); err != nil {
 		t.Error(err)
 	}
 	if err := r.s.Close(context.Background()); err != nil {
-		t.Error("a second Close:", err)
+		t.Errorf("second Close: got error %v, want none", err)
 	}
 	if resp, err := client.Get(base + "/healthz"); err == nil {
 		resp.Body.Close()
-		t.Error("still answers after Close")
+		t.Error("got a response after Close, want a connection error")
 	}
-	want(t, r.get("/healthz"), 503, "") // an embedded handler too
+	wantResponse(t, r.get("/healthz"), 503) // The handler also rejects direct calls.
 }
 
 func TestServer_OpenSaysWhichAddressIsTaken(t *testing.T) {
 	a := newRig(t)
-	if err := a.s.Open(); err != nil {
-		t.Fatal(err)
-	}
+	must(t, a.s.Open())
 	defer a.s.Close(context.Background())
 	b := newRig(t, func(o *Options) { o.Addr = a.s.Addr() })
 	if err := b.s.Open(); err == nil || !strings.Contains(err.Error(), a.s.Addr()) {
-		t.Errorf("second Open: %v", err)
+		t.Errorf("got error %v, want one that names %s", err, a.s.Addr())
 	}
 	if err := b.s.Close(context.Background()); err != nil {
 		t.Error(err)
 	}
 }
 
-// TestServer_StopLetsRequestsFinish: a running command is answered.
 func TestServer_StopLetsRequestsFinish(t *testing.T) {
 	r := newRig(t)
-	begun, finish := make(chan struct{}), make(chan struct{})
+	started, finish := make(chan struct{}), make(chan struct{})
 	r.exec.do = func(ctx context.Context, _ executor.Command) (registry.Event, error) {
-		close(begun)
+		close(started)
 		select {
 		case <-finish:
 			return registry.Event{ID: "Clear1", NumTokens: 3}, nil
@@ -124,83 +111,75 @@ func TestServer_StopLetsRequestsFinish(t *testing.T) {
 	}
 	base, stop := r.serve()
 	client := newClient(t)
-	answer := make(chan string, 1)
+	response := make(chan string, 1)
 	go func() {
 		resp, err := client.Post(base+"/clear", "application/json",
 			strings.NewReader(`{"instance_id":"a","location":"l"}`))
 		if err != nil {
-			answer <- err.Error()
+			response <- err.Error()
 			return
 		}
 		defer resp.Body.Close()
 		b, _ := io.ReadAll(resp.Body)
-		answer <- string(b)
+		response <- string(b)
 	}()
-	<-begun
+	<-started
 	stopped := make(chan error, 1)
 	go func() { stopped <- stop() }()
 	close(finish)
-	if got := <-answer; got != `{"event_id":"Clear1","num_tokens":3}` {
-		t.Error(got)
-	}
+	wantEqual(t, "response", <-response, `{"event_id":"Clear1","num_tokens":3}`)
 	if err := <-stopped; err != nil {
 		t.Error(err)
 	}
 }
 
-// TestServer_StopCutsOffWhatDoesNotFinish: the time to finish is bounded, and no handler
-// keeps running. Every command that is cancelled is answered with its id, because the
-// advice "ask another replica" alone would make clients run it twice.
-func TestServer_StopCutsOffWhatDoesNotFinish(t *testing.T) {
+// TestServer_StopCancelsUnfinishedCommands tests that no handler outlives the drain timeout. Each canceled command gets
+// a response with its event ID, without which a retry on another replica could run it twice.
+func TestServer_StopCancelsUnfinishedCommands(t *testing.T) {
 	const commands = 50
 	r := newRig(t, func(o *Options) { o.DrainTimeout = 20 * time.Millisecond })
 	r.s.LastWords = time.Minute
-	var begun sync.WaitGroup
-	begun.Add(commands)
+	var started sync.WaitGroup
+	started.Add(commands)
 	r.exec.do = func(ctx context.Context, c executor.Command) (registry.Event, error) {
-		begun.Done()
+		started.Done()
 		<-ctx.Done()
 		return registry.Event{ID: c.EventID, State: registry.EventRunning}, ctx.Err()
 	}
 	base, stop := r.serve()
 	client := newClient(t)
-	answers := make(chan string, commands)
+	responses := make(chan string, commands)
 	for i := range commands {
-		go func() { // ends with the answer; its channel has room
+		go func() {
 			resp, err := client.Post(base+"/clear", "application/json",
 				strings.NewReader(fmt.Sprintf(`{"instance_id":"a","location":"l","event_id":"e%d"}`, i)))
 			if err != nil {
-				answers <- err.Error()
+				responses <- err.Error()
 				return
 			}
 			defer resp.Body.Close()
 			b, err := io.ReadAll(resp.Body)
-			answers <- fmt.Sprint(resp.StatusCode, " ", string(b), " ", err)
+			responses <- fmt.Sprint(resp.StatusCode, " ", string(b), " ", err)
 		}()
 	}
-	begun.Wait()
+	started.Wait()
 	if err := stop(); err != nil {
 		t.Error(err)
 	}
 	for range commands {
-		a := <-answers
-		if !strings.HasPrefix(a, "503 ") || !strings.Contains(a, `"code":"unknown_outcome","event_id":"e`) ||
-			!strings.Contains(a, "with the same event_id") {
-			t.Error(a)
-		}
+		status, body, _ := strings.Cut(<-responses, " ")
+		wantEqual(t, "status", status, "503")
+		wantContains(t, "response body", body, `"code":"unknown_outcome","event_id":"e`, "with the same event_id")
 	}
-	if n := r.s.Requests.Inside(); n != 0 {
-		t.Errorf("%d handlers are left", n)
-	}
+	wantEqual(t, "running handlers", r.s.Requests.Inside(), 0)
 }
 
-// TestServer_ClientGoesAway: the server does not wait for the client's command, and counts
-// it as 499.
-func TestServer_ClientGoesAway(t *testing.T) {
+// TestServer_ClientDisconnects tests that the server stops waiting for the command, and counts the request as 499.
+func TestServer_ClientDisconnects(t *testing.T) {
 	r := newRig(t)
-	begun, ended := make(chan struct{}), make(chan struct{})
+	started, ended := make(chan struct{}), make(chan struct{})
 	r.exec.do = func(ctx context.Context, _ executor.Command) (registry.Event, error) {
-		close(begun)
+		close(started)
 		<-ctx.Done()
 		close(ended)
 		return registry.Event{ID: "Clear1"}, ctx.Err()
@@ -209,23 +188,17 @@ func TestServer_ClientGoesAway(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	req, err := http.NewRequestWithContext(ctx, "POST", base+"/clear",
 		strings.NewReader(`{"instance_id":"a","location":"l"}`))
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	client := newClient(t)
-	go func() { <-begun; cancel() }()
+	go func() { <-started; cancel() }()
 	if resp, err := client.Do(req); err == nil {
 		resp.Body.Close()
-		t.Error("an answer came")
+		t.Error("got a response, want a canceled request")
 	}
 	<-ended
-	if err := stop(); err != nil {
-		t.Fatal(err)
-	}
+	must(t, stop())
 	families, err := r.s.Metrics.Gather()
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	for _, f := range families {
 		if f.GetName() == "kvctrl_http_requests_total" {
 			for _, m := range f.GetMetric() {
@@ -235,14 +208,13 @@ func TestServer_ClientGoesAway(t *testing.T) {
 			}
 		}
 	}
-	t.Error("no 499 counted")
+	t.Error("got no series for /clear with status 499, want one")
 }
 
-// TestServer_BodyTimeout: a body that does not arrive in time is refused, but a command may
-// take longer than that.
+// TestServer_BodyTimeout tests that the timeout limits how long a body may take to arrive, but not the command.
 func TestServer_BodyTimeout(t *testing.T) {
 	t.Parallel()
-	const short = 5 * time.Second // in which a busy machine gets from one line of the server to the next
+	const short = 5 * time.Second // long enough for a busy machine
 	r := newRig(t, func(o *Options) { o.BodyTimeout = short })
 	r.exec.do = func(ctx context.Context, _ executor.Command) (registry.Event, error) {
 		select {
@@ -255,123 +227,79 @@ func TestServer_BodyTimeout(t *testing.T) {
 	base, _ := r.serve()
 	client := newClient(t)
 	resp, err := client.Post(base+"/clear", "application/json", strings.NewReader(`{"instance_id":"a","location":"l"}`))
-	if code, body := read(t, resp, err); code != 200 {
-		t.Errorf("%d %s", code, body)
-	}
-	conn, err := net.Dial("tcp", r.s.Addr())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer conn.Close()
-	if err := conn.SetDeadline(time.Now().Add(time.Minute)); err != nil {
-		t.Fatal(err)
-	}
+	wantHTTPResponse(t, resp, err, 200)
+	conn := dialTCP(t, r)
 	fmt.Fprintf(conn, "POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{\"tokens\":")
 	half, err := http.ReadResponse(bufio.NewReader(conn), nil)
-	if code, body := read(t, half, err); code != 400 || !strings.Contains(body, "incomplete request body") {
-		t.Errorf("%d %s", code, body)
-	}
+	wantHTTPResponse(t, half, err, 400, "incomplete request body")
 	// The same applies if the handler does not need the body.
-	idle, err := net.Dial("tcp", r.s.Addr())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer idle.Close()
-	if err := idle.SetDeadline(time.Now().Add(time.Minute)); err != nil {
-		t.Fatal(err)
-	}
+	idle := dialTCP(t, r)
 	fmt.Fprintf(idle, "POST /nothing HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")
 	if _, err := io.Copy(io.Discard, idle); err != nil {
-		t.Errorf("the connection stays: %v", err)
+		t.Errorf("got error %v, want the server to close the connection", err)
 	}
 }
 
-// TestServer_SlowReadersAreCutOff: clients that never read their answers are disconnected,
-// whatever they requested.
-func TestServer_SlowReadersAreCutOff(t *testing.T) {
+func TestServer_DisconnectsClientsThatDoNotRead(t *testing.T) {
 	for _, path := range []string{"/metrics", "/env/", "/openapi.json"} {
-		r := newRig(t, func(o *Options) { o.WriteTimeout = 50 * time.Millisecond })
-		r.serve()
-		conn, err := net.Dial("tcp", r.s.Addr())
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer conn.Close()
-		// Pipelined requests until the answers fill what the kernel buffers. The server
-		// then hangs up, and writing fails.
-		if err := conn.SetDeadline(time.Now().Add(time.Minute)); err != nil {
-			t.Fatal(err)
-		}
-		request := []byte(strings.Repeat("GET "+path+" HTTP/1.1\r\nHost: x\r\n\r\n", 100))
-		for err == nil {
-			_, err = conn.Write(request)
-		}
-		if errors.Is(err, os.ErrDeadlineExceeded) {
-			t.Errorf("%s: a client that reads nothing is not cut off", path)
-		}
+		t.Run(path, func(t *testing.T) {
+			r := newRig(t, func(o *Options) { o.WriteTimeout = 50 * time.Millisecond })
+			r.serve()
+			conn := dialTCP(t, r)
+			// Pipeline requests until the responses fill the socket buffers, and the server closes the connection.
+			var err error
+			request := []byte(strings.Repeat("GET "+path+" HTTP/1.1\r\nHost: x\r\n\r\n", 100))
+			for err == nil {
+				_, err = conn.Write(request)
+			}
+			if errors.Is(err, os.ErrDeadlineExceeded) {
+				t.Errorf("got error %v, want the server to close the connection", err)
+			}
+		})
 	}
 }
 
 func TestServer_BodyLimits(t *testing.T) {
 	r := newRig(t, func(o *Options) { o.MaxBody, o.MaxBodies = 1024, 2048 })
 	big := `{"tokens":[` + strings.Repeat("1,", 1024) + `1]}`
-	want(t, r.post("/lookup", big), 413, "")
-	w := r.post("/lookup", big)
-	if !strings.Contains(w.Body.String(), `"code":"too_large"`) {
-		t.Error(w.Body)
-	}
+	wantResponse(t, r.post("/lookup", big), 413, `"code":"too_large"`)
 	base, _ := r.serve()
 	client := newClient(t)
-	// of unknown length
+	// MultiReader hides the length, so this body is chunked.
 	resp, err := client.Post(base+"/lookup", "application/json", io.MultiReader(strings.NewReader(big)))
-	if code, body := read(t, resp, err); code != 413 {
-		t.Errorf("%d %s", code, body)
-	}
+	wantHTTPResponse(t, resp, err, 413)
 	// Other requests have used up the limit for bodies.
 	r.s.Bodies.Add(2000)
-	w = r.post("/lookup", `{"tokens":[`+strings.Repeat("1,", 100)+`1]}`)
-	if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"busy"`) || w.Header().Get("Retry-After") == "" {
-		t.Errorf("%d %s", w.Code, w.Body)
-	}
-	want(t, r.post("/lookup", `{"tokens":[1]}`), 200, "")
+	w := r.post("/lookup", `{"tokens":[`+strings.Repeat("1,", 100)+`1]}`)
+	wantResponse(t, w, 503, `"code":"busy"`)
+	wantHeader(t, w, "Retry-After", "1")
+	wantResponse(t, r.post("/lookup", `{"tokens":[1]}`), 200)
 	r.s.Bodies.Add(-2000)
-	if n := r.s.Bodies.Load(); n != 0 {
-		t.Errorf("%d bytes are still reserved", n)
-	}
+	wantEqual(t, "reserved bytes", r.s.Bodies.Load(), 0)
 }
 
-// TestServer_AnnouncedBodiesKeepNobodyOut: only bytes that have arrived count.
-func TestServer_AnnouncedBodiesKeepNobodyOut(t *testing.T) {
+func TestServer_BodyBudgetCountsOnlyReceivedBytes(t *testing.T) {
 	r := newRig(t, func(o *Options) { o.MaxBody, o.MaxBodies = 1024, 2048 })
 	r.serve()
 	for range 8 {
-		conn, err := net.Dial("tcp", r.s.Addr())
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer conn.Close()
+		conn := dialTCP(t, r)
 		fmt.Fprintf(conn, "POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 1024\r\n\r\n{")
-		chunked, err := net.Dial("tcp", r.s.Addr())
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer chunked.Close()
+		chunked := dialTCP(t, r)
 		fmt.Fprintf(chunked, "POST /lookup HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n{\r\n")
 	}
 	for deadline := time.Now().Add(time.Minute); r.s.Bodies.Load() < 16; time.Sleep(time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatalf("%d bytes have come, want 16", r.s.Bodies.Load())
+			t.Fatalf("got %d reserved bytes, want 16", r.s.Bodies.Load())
 		}
 	}
-	want(t, r.post("/lookup", `{"tokens":[1]}`), 200, "")
+	wantResponse(t, r.post("/lookup", `{"tokens":[1]}`), 200)
 }
 
-// TestServer_ConnectionsAreBounded: at the limit, new connections are closed at once, and
-// accepted again when there is room.
+// TestServer_ConnectionsAreBounded tests that the server closes new connections while it is at its limit.
 func TestServer_ConnectionsAreBounded(t *testing.T) {
 	r := newRig(t, func(o *Options) { o.MaxConns = 3 })
 	r.serve()
-	alive := func() (net.Conn, error) {
+	connect := func() (net.Conn, error) {
 		conn, err := net.Dial("tcp", r.s.Addr())
 		if err != nil {
 			return nil, err
@@ -390,31 +318,24 @@ func TestServer_ConnectionsAreBounded(t *testing.T) {
 	}
 	var held []net.Conn
 	for range 3 {
-		conn, err := alive()
-		if err != nil {
-			t.Fatal(err)
-		}
+		conn, err := connect()
+		must(t, err)
 		defer conn.Close()
 		held = append(held, conn)
 	}
-	if _, err := alive(); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Errorf("the fourth connection: %v", err)
+	if _, err := connect(); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Errorf("got error %v, want the server to close the fourth connection", err)
 	}
-	body := r.get("/metrics").Body.String()
-	for _, line := range []string{"kvctrl_http_connections_max 3", "kvctrl_http_connections_refused_total 1"} {
-		if !strings.Contains(body, line+"\n") {
-			t.Errorf("no line %s", line)
-		}
-	}
+	wantMetrics(t, r, "kvctrl_http_connections_max 3", "kvctrl_http_connections_refused_total 1")
 	held[0].Close()
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(time.Millisecond) {
-		conn, err := alive()
+		conn, err := connect()
 		if err == nil {
 			conn.Close()
 			break
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("no connection after one has gone: %v", err)
+			t.Fatalf("got error %v, want a new connection to succeed after one was closed", err)
 		}
 	}
 }
@@ -423,39 +344,26 @@ func TestServer_PanicIsA500(t *testing.T) {
 	r := newRig(t)
 	r.exec.do = func(context.Context, executor.Command) (registry.Event, error) { panic("a bug") }
 	w := r.post("/clear", `{"instance_id":"a","location":"l"}`)
-	if w.Code != 500 || !strings.Contains(w.Body.String(), `"code":"internal"`) ||
-		strings.Contains(w.Body.String(), "a bug") {
-		t.Errorf("%d %s", w.Code, w.Body)
-	}
-	body := r.get("/metrics").Body.String()
-	for _, line := range []string{
+	wantResponse(t, w, 500, `"code":"internal"`)
+	wantNotContains(t, "response body", w.Body.String(), "a bug")
+	wantMetrics(t, r,
 		"kvctrl_http_panics_total 1", `kvctrl_http_requests_total{method="POST",route="/clear",status="500"} 1`,
-	} {
-		if !strings.Contains(body, line+"\n") {
-			t.Errorf("no line %s", line)
-		}
-	}
-	if r.s.Requests.Inside() != 0 || r.s.Bodies.Load() != 0 {
-		t.Error("the panic left something reserved")
-	}
+	)
+	wantEqual(t, "running handlers", r.s.Requests.Inside(), 0)
+	wantEqual(t, "reserved bytes", r.s.Bodies.Load(), 0)
 }
 
 func TestOptions_Validate(t *testing.T) {
 	err := Options{Addr: "nowhere", TLSKey: "k", MaxBody: 10, ReadWait: -1}.withDefaults().Validate()
 	if err == nil {
-		t.Fatal("no fault found")
+		t.Fatal("got no error, want one for each invalid option")
 	}
-	for _, has := range []string{
+	wantContains(t, "error", err.Error(),
 		"no Node", "no State", "no Executor", "no Ingest", "no Finder", `"nowhere"`, `key "k"`, "maximum body size 10",
-		"read wait -1ns",
-	} {
-		if !strings.Contains(err.Error(), has) {
-			t.Errorf("no word of %s in: %v", has, err)
-		}
-	}
+		"read wait -1ns")
 	bad := newRig(t, func(o *Options) { o.TLSCert, o.TLSKey = "/nonexistent/cert", "/nonexistent/key" })
 	if err := bad.s.Open(); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("Open without its certificate: %v", err)
+		t.Errorf("Open without a certificate file: got error %v, want %v", err, os.ErrNotExist)
 	}
 }
 

@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"context"
-	"io"
 	"net/http"
 	"slices"
 	"strings"
@@ -11,9 +10,9 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 )
 
-// A replica that has just started has a part of the state. No read answers from it, on any
-// route and on any way that a lookup takes: 503 lets the proxy ask another replica.
-func TestReads_NoneWhileStarting(t *testing.T) {
+// TestReads_FailWhileStarting tests that a starting replica serves no read from its incomplete state. Status 503 makes
+// a proxy try another replica.
+func TestReads_FailWhileStarting(t *testing.T) {
 	r := newRig(t)
 	r.node.read = func(context.Context, cluster.Read) (cluster.Freshness, error) {
 		return cluster.Freshness{}, cluster.ErrStarting
@@ -31,25 +30,18 @@ func TestReads_NoneWhileStarting(t *testing.T) {
 			continue
 		}
 		if _, known := bodies[rt.Path]; rt.Method == http.MethodPost && !known {
-			t.Errorf("%s is a read without a body in this test", rt.Path)
+			t.Errorf("got no sample body for %s, want one for every read that uses POST", rt.Path)
 		}
-		for range 2 { // the second request of a connection may take another way
-			req, err := http.NewRequest(rt.Method, base+strings.Replace(rt.Path, "{id:.+}", "e", 1),
-				strings.NewReader(bodies[rt.Path]))
-			if err != nil {
-				t.Fatal(err)
+		t.Run(rt.Method+" "+rt.Path, func(t *testing.T) {
+			for range 2 { // A connection's second request may take another code path.
+				req, err := http.NewRequest(rt.Method, base+strings.Replace(rt.Path, "{id:.+}", "e", 1),
+					strings.NewReader(bodies[rt.Path]))
+				must(t, err)
+				req.Header.Set("Content-Type", "application/json")
+				resp, err := http.DefaultClient.Do(req)
+				wantHTTPResponse(t, resp, err, 503, `"code":"starting"`)
+				wantEqual(t, "Retry-After", resp.Header.Get("Retry-After"), "1")
 			}
-			req.Header.Set("Content-Type", "application/json")
-			resp, err := http.DefaultClient.Do(req)
-			if err != nil {
-				t.Fatal(err)
-			}
-			b, _ := io.ReadAll(resp.Body)
-			resp.Body.Close()
-			if resp.StatusCode != http.StatusServiceUnavailable || !strings.Contains(string(b), `"code":"starting"`) ||
-				resp.Header.Get("Retry-After") == "" {
-				t.Errorf("%s %s: %d %s, want 503 starting", rt.Method, rt.Path, resp.StatusCode, b)
-			}
-		}
+		})
 	}
 }

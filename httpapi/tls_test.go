@@ -23,35 +23,31 @@ func TestServer_TLS(t *testing.T) {
 	r := newRig(t, func(o *Options) { o.TLSCert, o.TLSKey, o.TLSClientCA = cert, key, ca.File })
 	_, _ = r.serve()
 	pemBytes, err := os.ReadFile(ca.File)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(pemBytes)
 	own, err := tls.LoadX509KeyPair(cert, key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, c := range []struct {
-		name string
-		with []tls.Certificate
-		ok   bool
-	}{{"with a client certificate", []tls.Certificate{own}, true}, {"without", nil, false}} {
-		transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots, Certificates: c.with},
-			ForceAttemptHTTP2: true}
-		client := &http.Client{Transport: transport, Timeout: time.Minute}
-		// by way of a 307
-		resp, err := client.Post("https://"+r.s.Addr()+"/lookup/", "application/json",
-			strings.NewReader(`{"tokens":[1]}`))
-		if err == nil {
-			code, body := read(t, resp, nil)
-			if !c.ok || code != 200 || resp.ProtoMajor != 2 {
-				t.Errorf("%s: %d %s over HTTP/%d", c.name, code, body, resp.ProtoMajor)
+	must(t, err)
+	for _, tt := range []struct {
+		name  string
+		certs []tls.Certificate
+	}{{"with a client certificate", []tls.Certificate{own}}, {"without a client certificate", nil}} {
+		t.Run(tt.name, func(t *testing.T) {
+			transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots, Certificates: tt.certs},
+				ForceAttemptHTTP2: true}
+			defer transport.CloseIdleConnections()
+			client := &http.Client{Transport: transport, Timeout: time.Minute}
+			// The trailing slash causes a redirect, which must keep the scheme.
+			resp, err := client.Post("https://"+r.s.Addr()+"/lookup/", "application/json",
+				strings.NewReader(`{"tokens":[1]}`))
+			if tt.certs != nil {
+				wantHTTPResponse(t, resp, err, 200)
+				wantEqual(t, "HTTP version", resp.ProtoMajor, 2)
+			} else if err == nil {
+				resp.Body.Close()
+				t.Errorf("got status %d, want a failed handshake", resp.StatusCode)
 			}
-		} else if c.ok {
-			t.Errorf("%s: %v", c.name, err)
-		}
-		transport.CloseIdleConnections()
+		})
 	}
 }
 
@@ -62,29 +58,22 @@ func TestServer_TLSRenewed(t *testing.T) {
 	cert, key := ca.Leaf()
 	r := newRig(t, func(o *Options) { o.TLSCert, o.TLSKey = cert, key })
 	_, _ = r.serve()
-	shown := func() *x509.Certificate {
+	served := func() *x509.Certificate {
 		t.Helper()
 		conn, err := tls.Dial("tcp", r.s.Addr(), &tls.Config{InsecureSkipVerify: true})
-		if err != nil {
-			t.Fatal(err)
-		}
+		must(t, err)
 		defer conn.Close()
 		return conn.ConnectionState().PeerCertificates[0]
 	}
-	before := shown()
-	line := fmt.Sprintf("kvctrl_certificate_end_seconds{port=\"rest\"} %v\n", float64(before.NotAfter.Unix()))
-	if !strings.Contains(r.get("/metrics").Body.String(), line) {
-		t.Errorf("no %q in the metrics", line)
-	}
+	before := served()
+	wantMetrics(t, r, fmt.Sprint(`kvctrl_certificate_end_seconds{port="rest"} `, float64(before.NotAfter.Unix())))
 	newCert, newKey := ca.Leaf(func(c *x509.Certificate) { c.Subject.CommonName = "renewed" })
 	replace(t, newCert, cert)
-	if !shown().Equal(before) {
-		t.Error("a certificate without its key is shown")
+	if !served().Equal(before) {
+		t.Error("got the new certificate before its key was installed, want the old one")
 	}
 	replace(t, newKey, key)
-	if now := shown(); now.Subject.CommonName != "renewed" {
-		t.Errorf("%q is shown, want the renewed one", now.Subject)
-	}
+	wantEqual(t, "certificate's name", served().Subject.CommonName, "renewed")
 }
 
 // replace copies one file over another, and sets a new modification time.
@@ -92,29 +81,28 @@ func replace(t *testing.T, from, to string) {
 	t.Helper()
 	b, err := os.ReadFile(from)
 	later := time.Now().Add(time.Minute)
-	if err := errors.Join(err, os.WriteFile(to, b, 0o600), os.Chtimes(to, later, later)); err != nil {
-		t.Fatal(err)
-	}
+	must(t, errors.Join(err, os.WriteFile(to, b, 0o600), os.Chtimes(to, later, later)))
 }
 
-// A replica whose certificate clients refuse says so when it starts.
-func TestTLS_Dates(t *testing.T) {
+func TestTLS_WarnsOfInvalidDatesAtStartup(t *testing.T) {
 	for name, dates := range map[string]func(*x509.Certificate){
 		"expired":       func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) },
 		"not yet valid": func(c *x509.Certificate) { c.NotBefore = time.Now().Add(time.Hour) },
 		"valid":         func(*x509.Certificate) {},
 	} {
-		var log bytes.Buffer
-		r := newRig(t, func(o *Options) {
-			o.TLSCert, o.TLSKey = testcert.New(t, "test").Leaf(dates)
-			o.Logger = hclog.New(&hclog.LoggerOptions{Output: &log})
+		t.Run(name, func(t *testing.T) {
+			var log bytes.Buffer
+			r := newRig(t, func(o *Options) {
+				o.TLSCert, o.TLSKey = testcert.New(t, "test").Leaf(dates)
+				o.Logger = hclog.New(&hclog.LoggerOptions{Output: &log})
+			})
+			_, stop := r.serve()
+			stop()
+			warned := strings.Contains(log.String(), "certificate of the REST port has expired or is not yet valid")
+			if want := name != "valid"; warned != want {
+				t.Errorf("got the log %q, want a warning: %t", &log, want)
+			}
 		})
-		_, stop := r.serve()
-		stop()
-		said := strings.Contains(log.String(), "certificate of the REST port has expired or is not yet valid")
-		if said != (name != "valid") {
-			t.Errorf("%s: %s", name, &log)
-		}
 	}
 }
 

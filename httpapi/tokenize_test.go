@@ -8,12 +8,10 @@ import (
 func TestTokenize(t *testing.T) {
 	r := newRig(t)
 	file, err := os.ReadFile("../internal/prompt/tokenizer/testdata/llama3.json")
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	want(t, r.post("/tokenize", `{"text":"a","tokenizer":`+string(file)+`}`), 200, `{"tokens":[0,67]}`)
 	want(t, r.post("/tokenize", `{"text":"a","add_special_tokens":false,"tokenizer":`+string(file)+`}`), 200,
 		`{"tokens":[67]}`)
-	want(t, r.post("/tokenize", `{"text":"a","tokenizer":{"model":{"type":"Unigram"}}}`), 422, "")
-	want(t, r.post("/tokenize", `{"text":"a"}`), 422, "")
+	wantResponse(t, r.post("/tokenize", `{"text":"a","tokenizer":{"model":{"type":"Unigram"}}}`), 422)
+	wantResponse(t, r.post("/tokenize", `{"text":"a"}`), 422)
 }

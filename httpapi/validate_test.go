@@ -60,16 +60,16 @@ func TestSchema_Parse(t *testing.T) {
 		return nil
 	}}}
 	long := `"` + strings.Repeat("x", 1025) + `"` // beyond what a log entry can hold
-	whole := func(list string) string { return `"" false [` + list + `] false ["" ""]` }
+	intList := func(list string) string { return `"" false [` + list + `] false ["" ""]` }
 	flag := func(b bool) string { return fmt.Sprintf(`"" %t [] false ["" ""]`, b) }
-	for _, c := range []struct {
-		sc         rest.Schema
+	for _, tt := range []struct {
+		schema     rest.Schema
 		body, want string
 	}{
-		{ints, `{"n":[]}`, whole("")},
-		{ints, `{"n":[1,-1,0,-0,"5",6.0,true,false,1e3,-2.0]}`, whole("1 -1 0 0 5 6 1 0 1000 -2")},
-		{ints, `{"n":[" 7 ","+8","-9","1_000","1.000","007","-0"]}`, whole("7 8 -9 1000 1 7 0")},
-		{ints, `{"n":[9223372036854775807,-9223372036854775808]}`, whole("9223372036854775807 -9223372036854775808")},
+		{ints, `{"n":[]}`, intList("")},
+		{ints, `{"n":[1,-1,0,-0,"5",6.0,true,false,1e3,-2.0]}`, intList("1 -1 0 0 5 6 1 0 1000 -2")},
+		{ints, `{"n":[" 7 ","+8","-9","1_000","1.000","007","-0"]}`, intList("7 8 -9 1000 1 7 0")},
+		{ints, `{"n":[9223372036854775807,-9223372036854775808]}`, intList("9223372036854775807 -9223372036854775808")},
 		{ints, `{"n":[2305843009213693951,9223372036854775808]}`, `"" false [2305843009213693951 4] true ["" ""]`},
 		{ints, `{"n":["-9223372036854775809"]}`, `"" false [-5] true ["" ""]`},
 		{ints, `{"n":["_1"]}`, `int_parsing ["body","n",0] "_1" `},
@@ -82,10 +82,10 @@ func TestSchema_Parse(t *testing.T) {
 		{ints, `{"n":[1e300]}`, `int_parsing_size ["body","n",0] 1e300 `},
 		{ints, `{"n":[1.5,null,{"a":[]},"x"]}`, `int_from_float ["body","n",0] 1.5 ; int_type ["body","n",1] null ; ` +
 			`int_type ["body","n",2] {"a":[]} ; int_parsing ["body","n",3] "x" `},
-		{ints, `{"n":[1],"n":[2]}`, whole("2")},
-		{ints, `{"\u006e":[3]}`, whole("3")},
-		{ints, "\ufeff{\"n\":[4]}", whole("4")},
-		{ints, `{"x":{"n":[1]},"n":[5]}`, whole("5")},
+		{ints, `{"n":[1],"n":[2]}`, intList("2")},
+		{ints, `{"\u006e":[3]}`, intList("3")},
+		{ints, "\ufeff{\"n\":[4]}", intList("4")},
+		{ints, `{"x":{"n":[1]},"n":[5]}`, intList("5")},
 		{flags, `{"b":true}`, flag(true)},
 		{flags, `{"b":"Yes"}`, flag(true)},
 		{flags, `{"b":"OFF"}`, flag(false)},
@@ -104,7 +104,7 @@ func TestSchema_Parse(t *testing.T) {
 		{letters, `{"s":"界界界"}`, `"界界界" false [] false ["" ""]`},
 		{letters, `{"s":"界界界x"}`, `string_too_long ["body","s"] "界界界x" {"max_length":3}`},
 		{words, `{"s":5}`, `string_type ["body","s"] 5 `},
-		{digits, `{"n":[1,9]}`, whole("1 9")},
+		{digits, `{"n":[1,9]}`, intList("1 9")},
 		{digits, `{"n":[0,5,10]}`,
 			`greater_than_equal ["body","n",0] 0 {"ge":1}; less_than_equal ["body","n",2] 10 {"le":9}`},
 		{digits, `{"n":[-99999999999999999999]}`, `greater_than_equal ["body","n",0] -99999999999999999999 {"ge":1}`},
@@ -155,30 +155,29 @@ func TestSchema_Parse(t *testing.T) {
 			`400 more than 64 nested arrays and objects`},
 		{ints, "{\"n\":[1],\"x\":\"\xff\"}", `400 the body is not valid UTF-8`},
 	} {
-		got := show(c.sc.Parse([]byte(c.body)))
-		if got != c.want {
-			t.Errorf("%.80s\n got %s\nwant %s", c.body, got, c.want)
-		}
+		t.Run(fmt.Sprintf("%.40s", tt.body), func(t *testing.T) {
+			wantEqual(t, "result", show(tt.schema.Parse([]byte(tt.body))), tt.want)
+		})
 	}
 }
 
-func TestSchema_FaultsAreBounded(t *testing.T) {
+func TestSchema_ValidationErrorsAreBounded(t *testing.T) {
 	r := newRig(t)
-	w := r.post("/lookup", `{"tokens":[`+strings.Repeat(`"x",`, 100_000)+`1]}`)
-	var answer struct{ Detail []rest.Fault }
-	err := json.Unmarshal(w.Body.Bytes(), &answer)
-	if err != nil || w.Code != 422 || len(answer.Detail) != rest.MaxFaults {
-		t.Fatalf("%d, %d faults, %v", w.Code, len(answer.Detail), err)
-	}
-	w = r.post("/lookup", `{"x":"`+strings.Repeat("y", 100_000)+`"}`)
-	if w.Code != 422 || w.Body.Len() > 1000 || !strings.Contains(w.Body.String(), `"(100009 bytes, omitted)"`) &&
-		!strings.Contains(w.Body.String(), "bytes, omitted") {
-		t.Fatalf("%d %d bytes %.300s", w.Code, w.Body.Len(), w.Body)
-	}
-	w = r.send("POST", "/lookup", strings.Repeat("é", 100_000), "Content-Type", "text/plain")
-	if w.Code != 422 || w.Body.Len() > 2*rest.MaxInput || !json.Valid(w.Body.Bytes()) {
-		t.Fatalf("%d %d bytes", w.Code, w.Body.Len())
-	}
+	t.Run("many errors", func(t *testing.T) {
+		var response struct{ Detail []rest.Fault }
+		mustDecode(t, r.post("/lookup", `{"tokens":[`+strings.Repeat(`"x",`, 100_000)+`1]}`), 422, &response)
+		wantEqual(t, "validation errors", len(response.Detail), rest.MaxFaults)
+	})
+	t.Run("long JSON input", func(t *testing.T) {
+		w := r.post("/lookup", `{"x":"`+strings.Repeat("y", 100_000)+`"}`)
+		wantResponse(t, w, 422, "bytes, omitted")
+		wantAtMost(t, "response size", w.Body.Len(), 1000)
+	})
+	t.Run("long text input", func(t *testing.T) {
+		w := r.send("POST", "/lookup", strings.Repeat("é", 100_000), "Content-Type", "text/plain")
+		mustDecode(t, w, 422, new(any))
+		wantAtMost(t, "response size", w.Body.Len(), 2*rest.MaxInput)
+	})
 }
 
 // tokensOf parses a lookup's body with the general parser.
@@ -190,14 +189,12 @@ func tokensOf(body []byte) (string, bool) {
 	return fmt.Sprint(vs["tokens"].Ints, vs["tokens"].OverflowsInt64(), vs["instance_id"].Str), true
 }
 
-// recordedBodies returns the bodies of less than 4 KiB that LMCache's controller was sent when its
-// answers were recorded, by path. Whether kvctrld answers alike is for tests/e2e.
+// recordedBodies returns the request bodies under 4 KiB from the recording of LMCache's controller, by path. The
+// responses are compared in tests/e2e.
 func recordedBodies(f *testing.F) map[string][]string {
 	f.Helper()
 	raw, err := os.ReadFile("../testdata/rest.jsonl")
-	if err != nil {
-		f.Fatal(err)
-	}
+	must(f, err)
 	bodies := map[string][]string{}
 	for line := range bytes.Lines(raw) {
 		var row struct {
@@ -206,14 +203,10 @@ func recordedBodies(f *testing.F) map[string][]string {
 				BodyHex    string `json:"body_hex"`
 			}
 		}
-		if err := json.Unmarshal(line, &row); err != nil {
-			f.Fatal(err)
-		}
+		must(f, json.Unmarshal(line, &row))
 		q := row.Request
 		unprintable, err := hex.DecodeString(q.BodyHex)
-		if err != nil {
-			f.Fatal(err)
-		}
+		must(f, err)
 		if body := q.Body + string(unprintable); len(body) < 4096 {
 			bodies[q.Path] = append(bodies[q.Path], body)
 		}
@@ -253,22 +246,22 @@ func FuzzLookupBody(f *testing.F) {
 		}
 		slow, valid := tokensOf(body)
 		if !valid {
-			t.Fatalf("%q is taken in one pass and refused otherwise: %s", body, slow)
+			t.Fatalf("%q: got a result from the fast parser, want the general parser's error %s", body, slow)
 		}
 		if got := fmt.Sprint(fast, false, instance); got != slow {
-			t.Fatalf("%q is %s in one pass and %s otherwise", body, got, slow)
+			t.Fatalf("%q: got %s from the fast parser, want %s", body, got, slow)
 		}
 	})
 }
 
-func TestScanLookup_TakesTheUsual(t *testing.T) {
+func TestScanLookup_AcceptsCommonBodies(t *testing.T) {
 	for _, s := range []string{
 		`{"tokens":[1],"instance_id":"vllm-0"}`, `{"instance_id": "инстанс", "tokens": [1]}`, `{"tokens":[1,2,3]}`,
 		`{"tokens": [1, 2, 3]}`, "\n{ \"tokens\":\t[\n-1 ,\r\n 20 ] }\n", `{"tokens":[]}`, `{"tokens":[0]}`,
 		lookupBody(counting(-50, 200), ""),
 	} {
 		if _, _, ok := scanLookup([]byte(s), nil); !ok {
-			t.Errorf("%s goes the long way", s)
+			t.Errorf("%s: got a fallback, want the fast parser to accept it", s)
 		}
 	}
 }
@@ -298,10 +291,10 @@ func FuzzRESTBody(f *testing.F) {
 		w := r.send("POST", paths[int(which)%len(paths)], body, "Content-Type", contentType)
 		inJSON := !strings.HasSuffix(w.Header().Get("Content-Type"), "msgpack")
 		if w.Code >= 500 || inJSON && !json.Valid(w.Body.Bytes()) {
-			t.Fatalf("%d %s", w.Code, w.Body)
+			t.Fatalf("got %d %s, want a well-formed response with a status below 500", w.Code, w.Body)
 		}
 		if r.state.Registry().Digest() != before {
-			t.Fatal("the state has changed")
+			t.Fatal("got a new digest, want the state to be unchanged")
 		}
 	})
 }

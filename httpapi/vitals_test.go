@@ -15,24 +15,13 @@ func TestVitals_AreShownInStatusAndMetrics(t *testing.T) {
 		{NodeID: "n2", Voter: true, ClockOffsetMS: new(int64(3)), ClockJumpMS: 90_000},
 		{NodeID: "n3", Voter: true, Reachable: new(false), DiskSlow: true, LogWriteMS: new(2000.4)},
 	}}
-	for path, texts := range map[string][]string{
-		"/admin/status": {
-			`"clock_skew"`, "the clock of replica n1 is 1h0m0s behind cluster time",
-			`"clock_jumped"`, "the clock of replica n2 recently jumped forward by 1m30s",
-			`"disk_slow"`, "replica n3 has a slow disk: a log write takes 2000 ms",
-		},
-		"/metrics": {"kvctrl_clock_offset_seconds -3600\n", "kvctrl_clock_jump_seconds 0\n", "kvctrl_disk_slow 0\n"},
-	} {
-		body := r.get(path).Body.String()
-		for _, text := range texts {
-			if !strings.Contains(body, text) {
-				t.Errorf("%s lacks %q", path, text)
-			}
-		}
-		if strings.Contains(body, `"code":"replica_silent"`) {
-			t.Errorf("%s reports the replica with the slow disk as silent", path)
-		}
-	}
+	w := r.get("/admin/status")
+	wantResponse(t, w, 200,
+		`"clock_skew"`, "the clock of replica n1 is 1h0m0s behind cluster time",
+		`"clock_jumped"`, "the clock of replica n2 recently jumped forward by 1m30s",
+		`"disk_slow"`, "replica n3 has a slow disk: a log write takes 2000 ms")
+	wantNotContains(t, "status", w.Body.String(), `"code":"replica_silent"`) // The slow disk explains n3's silence.
+	wantMetrics(t, r, "kvctrl_clock_offset_seconds -3600", "kvctrl_clock_jump_seconds 0", "kvctrl_disk_slow 0")
 }
 
 func TestServingz_FailsFarBehindALiveLeader(t *testing.T) {
@@ -41,5 +30,5 @@ func TestServingz_FailsFarBehindALiveLeader(t *testing.T) {
 	if got := r.get("/servingz"); got.Code != 503 || !strings.Contains(got.Body.String(), "30s behind") {
 		t.Errorf("got %d %s, want 503 with the lag", got.Code, got.Body)
 	}
-	want(t, r.get("/healthz"), 200, "")
+	wantResponse(t, r.get("/healthz"), 200)
 }

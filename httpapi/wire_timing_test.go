@@ -15,10 +15,10 @@ import (
 	"time"
 )
 
-// wireConns is how many connections ask at once, as wrk -c4 does.
+// wireConns is the number of concurrent connections, as with wrk -c4.
 const wireConns = 4
 
-// BenchmarkWire measures what a router sees: lookups from another process over four kept
+// BenchmarkWire measures what a router sees: lookups from another process over four persistent
 // connections. On a busy machine, rely on server-us/op, the CPU time of this process per
 // lookup, including the kernel's part.
 func BenchmarkWire(b *testing.B) {
@@ -41,8 +41,8 @@ func BenchmarkWire(b *testing.B) {
 	}
 }
 
-// benchmarkWire looks up a prompt that one of the instances holds, or none; each of them
-// holds another. If the server has tokens, one is shown.
+// benchmarkWire looks up a prompt that one instance holds if hit is set. Every instance also holds a prompt of its own.
+// If options are given, the client sends an API token.
 func benchmarkWire(b *testing.B, tokens int, hit bool, instances int, serve func(*rig), change ...func(*Options)) {
 	r := newRig(b, change...)
 	token := ""
@@ -61,78 +61,74 @@ func benchmarkWire(b *testing.B, tokens int, hit bool, instances int, serve func
 	serve(r)
 	body := lookupBody(prompt, "")
 	if got := layout(b, r.send("POST", "/lookup", body, "Authorization", token)); (got != "{}") != hit {
-		b.Fatal(got)
+		b.Fatalf("got layout %s, want a hit: %t", got, hit)
 	}
-	asker := exec.Command(os.Args[0], "-test.run", "^TestAsker$", "-asker.addr", r.s.Addr(), "-asker.requests",
-		strconv.Itoa(b.N), "-asker.token", token)
-	asker.Stdin, asker.Stderr = bytes.NewReader([]byte(body)), os.Stderr
+	client := exec.Command(os.Args[0], "-test.run", "^TestWireClient$", "-client.addr", r.s.Addr(), "-client.requests",
+		strconv.Itoa(b.N), "-client.token", token)
+	client.Stdin, client.Stderr = bytes.NewReader([]byte(body)), os.Stderr
 	b.ResetTimer()
 	before := processorTime(b)
-	if out, err := asker.Output(); err != nil {
-		b.Fatalf("%v: %s", err, out)
+	if out, err := client.Output(); err != nil {
+		b.Fatalf("running the client: %v: %s", err, out)
 	}
 	used := processorTime(b) - before
 	b.ReportMetric(float64(used.Nanoseconds())/1000/float64(b.N), "server-us/op")
-	b.ReportMetric(float64((asker.ProcessState.UserTime()+asker.ProcessState.SystemTime()).Nanoseconds())/1000/float64(
-		b.N), "client-us/op")
+	used = client.ProcessState.UserTime() + client.ProcessState.SystemTime()
+	b.ReportMetric(float64(used.Nanoseconds())/1000/float64(b.N), "client-us/op")
 }
 
 func (r *rig) serveQuickly() { r.serve() }
 
 func processorTime(b *testing.B) time.Duration {
 	var u syscall.Rusage
-	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
-		b.Fatal(err)
-	}
+	must(b, syscall.Getrusage(syscall.RUSAGE_SELF, &u))
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
 var (
-	askerAddr     = flags.String("asker.addr", "", "the server that TestAsker asks, for BenchmarkWire")
-	askerRequests = flags.Int("asker.requests", 0, "how often")
-	askerToken    = flags.String("asker.token", "", "Authorization that it shows")
+	clientAddr     = flags.String("client.addr", "", "server address for TestWireClient")
+	clientRequests = flags.Int("client.requests", 0, "number of requests")
+	clientToken    = flags.String("client.token", "", "value of the Authorization header")
 )
 
-// TestAsker is the other process of BenchmarkWire. It sends the body from its standard
-// input the given number of times, and reads as little as possible of the answers.
-func TestAsker(t *testing.T) {
-	if *askerAddr == "" {
+// TestWireClient is the other process of BenchmarkWire. It sends the body from its standard
+// input the given number of times, and reads as little as possible of the responses.
+func TestWireClient(t *testing.T) {
+	if *clientAddr == "" {
 		t.Skip("only for BenchmarkWire")
 	}
 	body, err := io.ReadAll(os.Stdin)
-	if err != nil {
-		t.Fatal(err)
-	}
-	shown := ""
-	if *askerToken != "" {
-		shown = "Authorization: " + *askerToken + "\r\n"
+	must(t, err)
+	authHeader := ""
+	if *clientToken != "" {
+		authHeader = "Authorization: " + *clientToken + "\r\n"
 	}
 	request := fmt.Appendf(nil,
 		"POST /lookup HTTP/1.1\r\nHost: %s\r\n%sContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s",
-		*askerAddr, shown, len(body), body)
-	var askers sync.WaitGroup
+		*clientAddr, authHeader, len(body), body)
+	var clients sync.WaitGroup
 	for i := range wireConns {
-		askers.Go(func() {
-			conn, err := net.Dial("tcp", *askerAddr)
+		clients.Go(func() {
+			conn, err := net.Dial("tcp", *clientAddr)
 			if err != nil {
 				t.Error(err)
 				return
 			}
 			defer conn.Close()
-			answer := make([]byte, 4096)
-			for range (*askerRequests + i) / wireConns {
+			response := make([]byte, 4096)
+			for range (*clientRequests + i) / wireConns {
 				if _, err := conn.Write(request); err != nil {
 					t.Error(err)
 					return
 				}
-				n, err := conn.Read(answer)
-				if err != nil || !bytes.HasPrefix(answer[:n], []byte("HTTP/1.1 200 OK\r\n")) ||
-					!bytes.HasSuffix(answer[:n], []byte("}")) {
-					t.Errorf("%v: %s", err, answer[:n])
+				n, err := conn.Read(response)
+				if err != nil || !bytes.HasPrefix(response[:n], []byte("HTTP/1.1 200 OK\r\n")) ||
+					!bytes.HasSuffix(response[:n], []byte("}")) {
+					t.Errorf("got %q and error %v, want a complete response with status 200", response[:n], err)
 					return
 				}
 			}
 		})
 	}
-	askers.Wait()
+	clients.Wait()
 }

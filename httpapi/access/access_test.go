@@ -11,35 +11,37 @@ import (
 	"time"
 )
 
-// entry is a token as the file has it.
+// entry returns a token's line in the auth file.
 func entry(name, role, token string) string {
 	return fmt.Sprintf("  - {name: %s, role: %s, sha256: %x}\n", name, role, sha256.Sum256([]byte(token)))
 }
 
-func TestParse_Faults(t *testing.T) {
-	good := entry("router-a", "read", "a")
-	for text, want := range map[string]string{
-		"tokens:\n" + good + entry("router-a", "read", "b"): "line 3: duplicate token name router-a",
-		"tokens:\n" + good + entry("b", "admin", "a"):       "router-a and b have the same token",
-		"tokens:\n" + entry("b", "root", "a"):               `role is "root", want query, read, operate or admin`,
-		"tokens:\n  - {name: b, role: read, sha256: a}":     "64 hexadecimal digits",
-		"tokens:\n  - {name: b, role: read}":                "a token needs its sha256",
-		"tokens:\n  - {role: read, token: secret}":          `unknown key "token"`,
-		"token:\n" + good: "tokens",
+func TestParse_Errors(t *testing.T) {
+	valid := entry("router-a", "read", "a")
+	for _, tt := range []struct{ name, text, want string }{
+		{"same name", "tokens:\n" + valid + entry("router-a", "read", "b"), "line 3: duplicate token name router-a"},
+		{"same token", "tokens:\n" + valid + entry("b", "admin", "a"), "router-a and b have the same token"},
+		{"unknown role", "tokens:\n" + entry("b", "root", "a"), `role is "root", want query, read, operate or admin`},
+		{"short hash", "tokens:\n  - {name: b, role: read, sha256: a}", "64 hexadecimal digits"},
+		{"no hash", "tokens:\n  - {name: b, role: read}", "a token needs its sha256"},
+		{"unknown key", "tokens:\n  - {role: read, token: secret}", `unknown key "token"`},
+		{"misspelled list", "token:\n" + valid, "tokens"},
 	} {
-		if _, err := Parse([]byte(text)); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", text, err, want)
-		}
+		t.Run(tt.name, func(t *testing.T) {
+			if _, err := Parse([]byte(tt.text)); err == nil || !strings.Contains(err.Error(), tt.want) {
+				t.Errorf("got error %v, want one with %q", err, tt.want)
+			}
+		})
 	}
 }
 
-// TestAuthenticator: tokens of the file and API keys, in either header, and the file as it changes.
+// TestAuthenticator tests tokens and API keys in both headers, and the reloading of the file.
 func TestAuthenticator(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "tokens")
 	clock := time.Now()
 	write := func(text string) {
 		t.Helper()
-		clock = clock.Add(time.Second) // two writes within a tick of the file system's clock are one to it
+		clock = clock.Add(time.Second) // Give each version its own modification time.
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -49,17 +51,17 @@ func TestAuthenticator(t *testing.T) {
 	}
 	write("tokens:\n" + entry("router-a", "read", "a") + entry("boss", "ADMIN", "b b"))
 	var failed []error
-	k, err := New(Options{File: file, Keys: []string{"old key"},
+	auth, err := New(Options{File: file, Keys: []string{"old key"},
 		Failed: func(err error) { failed = append(failed, err) }})
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := func(who Caller, header, value string) {
+	want := func(caller Caller, header, value string) {
 		t.Helper()
-		k.tokens.Every = 0 // as after reloadCheckInterval
-		got, ok := k.Caller(http.Header{header: {value}})
-		if got != who || ok != (who.Role != Open) {
-			t.Errorf("%s: %s is %+v, want %+v", header, value, got, who)
+		auth.tokens.Every = 0 // Check the file on every call.
+		got, ok := auth.Caller(http.Header{header: {value}})
+		if got != caller || ok != (caller.Role != Open) {
+			t.Errorf("%s: %s: got caller %+v, want %+v", header, value, got, caller)
 		}
 	}
 	want(Caller{Name: "router-a", Role: Read}, "Authorization", "Bearer a")
@@ -72,23 +74,23 @@ func TestAuthenticator(t *testing.T) {
 	write("tokens: what")
 	want(Caller{Name: "router-a", Role: Read}, "Authorization", "Bearer a")
 	if len(failed) != 1 {
-		t.Errorf("%v", failed)
+		t.Errorf("got reload errors %v, want one", failed)
 	}
 	write("tokens:\n" + entry("router-a", "operate", "c"))
 	want(Caller{}, "Authorization", "Bearer a")
 	want(Caller{Name: "router-a", Role: Operate}, "Authorization", "Bearer c")
 	want(Caller{Name: "", Role: Operate}, "Authorization", "Bearer old key")
 
-	if k, err := New(Options{}); k != nil || err != nil {
-		t.Errorf("without tokens: %v %v", k, err)
+	if auth, err := New(Options{}); auth != nil || err != nil {
+		t.Errorf("without tokens: got %v and error %v, want nil for both", auth, err)
 	}
 	if _, err := New(Options{File: file + "x"}); err == nil {
-		t.Error("no such file, and no error")
+		t.Error("got no error for a missing file, want one")
 	}
 }
 
-// TestAuthenticator_Hashes: a hash that was made with the line break works, in the file and in both headers. A token
-// that stands there itself does not, because then every hash would be a token; who is meant is named.
+// TestAuthenticator_Hashes tests two mistakes in the file. A token that was hashed with its trailing line break works.
+// A token that was not hashed at all is rejected, or every hash would be a valid token, and its name is reported.
 func TestAuthenticator_Hashes(t *testing.T) {
 	token := strings.Repeat("0123456789abcdef", 4)
 	file := filepath.Join(t.TempDir(), "tokens")
@@ -98,50 +100,50 @@ func TestAuthenticator_Hashes(t *testing.T) {
 	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	var told []string
-	k, err := New(Options{File: file, Unhashed: func(name string) { told = append(told, name) }})
+	var reported []string
+	auth, err := New(Options{File: file, Unhashed: func(name string) { reported = append(reported, name) }})
 	if err != nil {
 		t.Fatal(err)
 	}
-	for shown, want := range map[string]string{
+	for sent, want := range map[string]string{
 		"a": "unix", "b": "windows", "c": "good", "a\n\n": "", "": "", "\n": "",
 	} {
-		for _, h := range []http.Header{{"Authorization": {"Bearer " + shown}}, {"X-Lmcache-Api-Key": {shown}}} {
-			if who, ok := k.Caller(h); who.Name != want || ok != (want != "") {
-				t.Errorf("%q is %+v, want %q", shown, who, want)
+		for _, h := range []http.Header{{"Authorization": {"Bearer " + sent}}, {"X-Lmcache-Api-Key": {sent}}} {
+			if caller, ok := auth.Caller(h); caller.Name != want || ok != (want != "") {
+				t.Errorf("token %q: got caller %+v, want %q", sent, caller, want)
 			}
 		}
 	}
-	if len(told) > 0 {
-		t.Errorf("told of %q", told)
+	if len(reported) > 0 {
+		t.Errorf("got %q reported as unhashed, want none", reported)
 	}
-	if who, ok := k.Authenticate("Bearer "+token, ""); ok || len(told) != 1 || told[0] != "plain" {
-		t.Errorf("the token itself: %+v, told of %q", who, told)
+	if caller, ok := auth.Authenticate("Bearer "+token, ""); ok || len(reported) != 1 || reported[0] != "plain" {
+		t.Errorf("unhashed token: got %+v and reports %q, want no caller and a report of plain", caller, reported)
 	}
 }
 
-// TestRateLimiter: each client has its own rate, and memory for clients is bounded.
+// TestRateLimiter tests that each client has its own limit, and that the number of tracked clients is bounded.
 func TestRateLimiter(t *testing.T) {
-	p, now := RateLimiter{Rate: 10, Burst: 3}, time.Now()
-	asked := func(client string, want ...time.Duration) {
+	limiter, now := RateLimiter{Rate: 10, Burst: 3}, time.Now()
+	wantWaits := func(client string, want ...time.Duration) {
 		t.Helper()
 		for i, w := range want {
-			if got := p.Wait(client, now); got != w {
-				t.Errorf("%s, request %d: %v, want %v", client, i, got, w)
+			if got := limiter.Wait(client, now); got != w {
+				t.Errorf("%s, request %d: got a wait of %v, want %v", client, i, got, w)
 			}
 		}
 	}
-	asked("a", 0, 0, 0, 100*time.Millisecond, 100*time.Millisecond)
-	asked("b", 0)
+	wantWaits("a", 0, 0, 0, 100*time.Millisecond, 100*time.Millisecond)
+	wantWaits("b", 0)
 	now = now.Add(150 * time.Millisecond)
-	asked("a", 0, 50*time.Millisecond)
+	wantWaits("a", 0, 50*time.Millisecond)
 	for i := range 3 * maxTrackedClients {
-		p.Wait(fmt.Sprint(i), now)
+		limiter.Wait(fmt.Sprint(i), now)
 	}
-	if len(p.fullAt) > maxTrackedClients {
-		t.Errorf("%d clients are remembered", len(p.fullAt))
+	if len(limiter.fullAt) > maxTrackedClients {
+		t.Errorf("got %d tracked clients, want at most %d", len(limiter.fullAt), maxTrackedClients)
 	}
 	if (&RateLimiter{}).Wait("a", now) != 0 {
-		t.Error("a limit without a rate")
+		t.Error("got a wait from a limiter without a rate, want none")
 	}
 }

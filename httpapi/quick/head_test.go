@@ -11,7 +11,7 @@ import (
 )
 
 // FuzzHead compares parseHead with net/http: if parseHead accepts a request, net/http must parse it in
-// the same way and find nothing unusual in it. What is answered is compared in package httpapi.
+// the same way and find nothing unusual in it. The responses are compared in package httpapi.
 func FuzzHead(f *testing.F) {
 	lines := []string{"POST /lookup HTTP/1.1\r\n", "POST /query HTTP/1.1\r\n"}
 	for i, headers := range []string{
@@ -42,7 +42,7 @@ func FuzzHead(f *testing.F) {
 			r.Header.Get("Authorization") != string(h.authorization) ||
 			r.Header.Get(access.HeaderKey) != string(h.apiKey) || typ != "" && typ != h.contentType ||
 			!slices.Contains(contentTypes, h.contentType) || buffered.Buffered()+in.Len() != len(b)-h.headBytes {
-			t.Fatalf("%q is %+v, its body of %d bytes at %d", b, r, h.bodyBytes, h.headBytes)
+			t.Fatalf("%q: got %+v from parseHead, want a fallback or a match for net/http's %+v", b, h, r)
 		}
 	})
 }

@@ -9,7 +9,7 @@ import (
 func TestLevelFeatures_CoverEveryLevel(t *testing.T) {
 	for level := registry.Level2; level <= registry.NewestLevel; level++ {
 		if levelFeatures[level] == "" {
-			t.Errorf("levelFeatures does not say what level %d enables", level)
+			t.Errorf("got no entry for level %d in levelFeatures, want one that says what it enables", level)
 		}
 	}
 }

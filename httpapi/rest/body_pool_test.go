@@ -13,12 +13,12 @@ func TestBodyBuffers_AreReusedAroundKeepBody(t *testing.T) {
 			buf := getBodyFor(int64(size))
 			defer PutBody(buf)
 			if err := readBody(buf, bytes.NewReader(make([]byte, size)), int64(size)); err != nil || buf.Len() != size {
-				t.Fatalf("read %d of %d bytes: %v", buf.Len(), size, err)
+				t.Fatalf("got %d bytes and error %v, want %d bytes", buf.Len(), err, size)
 			}
 			return &buf.Bytes()[0]
 		}
 		if first, second := read(), read(); first != second {
-			t.Errorf("the second body of %d bytes got a new buffer", size)
+			t.Errorf("got a new buffer for the second body of %d bytes, want the first one reused", size)
 		}
 	}
 }

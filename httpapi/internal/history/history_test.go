@@ -10,12 +10,12 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
 
-// told is a point without its time.
-func told(p Point) string {
+// describe formats a point without its time.
+func describe(p Point) string {
 	return fmt.Sprintf("%g events, %g lookups, %g ms, %g ms", p.Events, p.Lookups, p.LookupMs, p.CommitMs)
 }
 
-func TestHour(t *testing.T) {
+func TestRecorder_Rates(t *testing.T) {
 	var (
 		h       Recorder
 		f       Counters
@@ -23,12 +23,12 @@ func TestHour(t *testing.T) {
 		now     = time.Unix(1e9, 0)
 	)
 	for _, tt := range []struct {
-		name  string
-		after time.Duration
-		does  func()
-		want  string
+		name   string
+		after  time.Duration
+		update func()
+		want   string
 	}{
-		{"the first one only counts", 0, func() { f.Events = 7 }, "NaN events, NaN lookups, NaN ms, NaN ms"},
+		{"first sample has no rates", 0, func() { f.Events = 7 }, "NaN events, NaN lookups, NaN ms, NaN ms"},
 		{"nothing was measured", SampleInterval, func() { f.Events += 50 }, "10 events, 0 lookups, NaN ms, NaN ms"},
 		{"one of a hundred is slow", SampleInterval, func() {
 			for range 99 {
@@ -45,24 +45,24 @@ func TestHour(t *testing.T) {
 		}, "0 events, 10 lookups, 100 ms, NaN ms"},
 		{"slower than all bounds", SampleInterval, func() { lookups.Observe(7) },
 			"0 events, 0.2 lookups, 100 ms, NaN ms"},
-		{"it stood still", time.Minute, func() { f.Events += 1000 }, "NaN events, NaN lookups, NaN ms, NaN ms"},
+		{"the process was paused", time.Minute, func() { f.Events += 1000 }, "NaN events, NaN lookups, NaN ms, NaN ms"},
 	} {
-		tt.does()
+		tt.update()
 		f.Lookups = lookups.Snapshot()
 		before := now
 		now = now.Add(tt.after)
 		h.add(now, f)
 		got := h.Since(before.Add(-time.Nanosecond))
-		if len(got) == 0 || told(got[len(got)-1]) != tt.want || !got[len(got)-1].At.Equal(now) {
-			t.Errorf("%s: %+v, want %s", tt.name, got, tt.want)
+		if len(got) == 0 || describe(got[len(got)-1]) != tt.want || !got[len(got)-1].At.Equal(now) {
+			t.Errorf("%s: got %+v, want %s", tt.name, got, tt.want)
 		}
 		if got := h.Since(now); len(got) != 0 {
-			t.Errorf("%s: %d points after the last one", tt.name, len(got))
+			t.Errorf("%s: got %d points after the last one, want none", tt.name, len(got))
 		}
 	}
 }
 
-func TestHour_TokenRatesCoverOnlyTheLastInterval(t *testing.T) {
+func TestRecorder_TokenRatesCoverOnlyTheLastInterval(t *testing.T) {
 	var h Recorder
 	start := time.Unix(1e9, 0)
 	h.add(start, Counters{PromptTokens: 9000, FoundTokens: 9000})
@@ -76,7 +76,7 @@ func TestHour_TokenRatesCoverOnlyTheLastInterval(t *testing.T) {
 	}
 }
 
-func TestHour_Keep(t *testing.T) {
+func TestRecorder_KeepsOneHour(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var (
 			h Recorder
@@ -88,16 +88,17 @@ func TestHour_Keep(t *testing.T) {
 		all := h.Since(time.Time{})
 		if len(all) != MaxPoints || all[0].At.Sub(began) != time.Hour+SampleInterval ||
 			all[MaxPoints-1].At.Sub(began) != 2*time.Hour {
-			t.Fatalf("%d points from %s to %s", len(all), all[0].At.Sub(began), all[len(all)-1].At.Sub(began))
+			t.Fatalf("got %d points from %s to %s, want %d that cover the second hour",
+				len(all), all[0].At.Sub(began), all[len(all)-1].At.Sub(began), MaxPoints)
 		}
 		for _, p := range all {
 			if p.Events != 2 || !math.IsNaN(p.LookupMs) {
-				t.Fatalf("%+v", p)
+				t.Fatalf("got %+v, want 2 events per second and no lookup latency", p)
 			}
 		}
 		rest := h.Since(all[MaxPoints-3].At)
-		if len(rest) != 2 || rest[0] != all[MaxPoints-2] && told(rest[0]) != told(all[MaxPoints-2]) {
-			t.Errorf("%+v", rest)
+		if len(rest) != 2 || rest[0] != all[MaxPoints-2] && describe(rest[0]) != describe(all[MaxPoints-2]) {
+			t.Errorf("got %+v, want the last two points", rest)
 		}
 	})
 }
