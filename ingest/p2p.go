@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -57,14 +56,15 @@ func (s *Server) bestPeer(deadline time.Time, requester registry.WorkerRef,
 }
 
 const (
-	responsiveTTL      = 2 * time.Second // a responsive port is not probed again for this long
-	reprobeInterval    = 5 * time.Second // interval between probes of an unresponsive port
-	inconclusiveTTL    = time.Minute     // how long a peer is offered after an inconclusive probe
-	unresponsiveExpiry = time.Minute     // how long a silent worker's probes must fail before it expires
-	probeTimeout       = 2 * time.Second // limits one probe; the second SYN is sent after 1 s
+	responsiveTTL       = 2 * time.Second // a responsive port is not probed again for this long
+	reprobeInterval     = 5 * time.Second // shortest interval between probes of an unresponsive port
+	inconclusiveTTL     = time.Minute     // how long a peer is offered after an inconclusive probe
+	unresponsiveExpiry  = time.Minute     // how long a silent worker's probes must fail before it expires
+	silentProbeInterval = time.Minute     // interval between probes of a silent engine that responds
+	probeTimeout        = 2 * time.Second // limits one probe; the second SYN is sent after 1 s
 
-	maxProbes           = 64  // concurrent probes
-	maxBackgroundProbes = 32  // concurrent probes that no lookup waits for
+	maxProbes           = 192 // concurrent probes
+	maxBackgroundProbes = 128 // concurrent probes that no lookup waits for
 	maxProbeWaiters     = 256 // lookups that wait for a probe; each holds up to 1 MB of hashes
 )
 
@@ -88,8 +88,9 @@ type peerPorts struct {
 	mu         sync.Mutex
 	ctx        context.Context // context of the probes; nil before serve is called
 	ports      map[peer]*peerPort
-	numProbes  int // number of running probes
-	numWaiters int // number of lookups that wait for a probe
+	queue      []peer // background probes that have yet to start
+	numProbes  int    // number of running probes
+	numWaiters int    // number of lookups that wait for a probe
 
 	lastReprobe time.Time // last pass of reprobe; used only by runPeriodicTasks
 }
@@ -99,6 +100,8 @@ type peerPort struct {
 	responsiveUntil   time.Time     // the peer counts as responsive until this time
 	unresponsive      bool          // the last probe failed; written by the running probe, under mu
 	unresponsiveSince time.Time     // start of the current series of failed probes
+	inconclusive      bool          // the last probe timed out before any peer had responded
+	probedAt          time.Time     // end of the last probe
 	probeDone         chan struct{} // closed when the running probe ends; nil if no probe is running
 }
 
@@ -133,31 +136,6 @@ func (p *peerPorts) check(deadline time.Time, target peer) (responsive, probed b
 	return false, probed
 }
 
-// reprobe probes the engines that no lookup will probe: unresponsive engines, which the registry no longer offers, and
-// engines that have been silent for a long time. It also discards unused probe state. It is called on every periodic
-// pass.
-func (p *peerPorts) reprobe() {
-	now := p.opts.Now()
-	if now.Sub(p.lastReprobe) < reprobeInterval {
-		return
-	}
-	p.lastReprobe = now
-	p.mu.Lock()
-	for target, port := range p.ports {
-		switch {
-		case port.probeDone != nil:
-		case port.unresponsive:
-			p.startProbe(target, port, maxBackgroundProbes)
-		case now.Sub(port.responsiveUntil) > inconclusiveTTL:
-			delete(p.ports, target)
-		}
-	}
-	p.mu.Unlock()
-	quiet := micros(now) - registry.DefaultSuspectAfter
-	speaks := func(w registry.WorkerInfo) bool { return w.LastHeard > quiet }
-	p.exitedWorkers(slices.DeleteFunc(p.opts.State.Registry().Workers(""), speaks))
-}
-
 // exitedWorkers returns the workers whose probes have failed for unresponsiveExpiry, and starts probes for a few of the
 // other workers. It never returns a worker with only one port, because a firewall may refuse connections to that port.
 func (p *peerPorts) exitedWorkers(workers []registry.WorkerInfo) map[registry.WorkerRef]bool {
@@ -166,14 +144,14 @@ func (p *peerPorts) exitedWorkers(workers []registry.WorkerInfo) map[registry.Wo
 	gone := make(map[registry.WorkerRef]bool)
 	for _, i := range rand.Perm(len(workers)) { // The random order gives every worker a turn.
 		w := workers[i]
-		target := peer{w.Instance, peerURL(w)}
+		target, ok := probeTarget(w)
 		switch port := p.ports[target]; {
-		case target.url == "" && (w.Port <= 0 || isAmbiguousHost(w.IP)): // A probe would prove nothing.
+		case !ok:
 		case port == nil:
 			if port = new(peerPort); p.startProbe(target, port, maxBackgroundProbes) {
 				p.ports[target] = port
 			}
-		case port.unresponsive && target.url != "" && p.opts.Now().Sub(port.unresponsiveSince) >= unresponsiveExpiry:
+		case port.unresponsive && target.url != "" && port.probedAt.Sub(port.unresponsiveSince) >= unresponsiveExpiry:
 			gone[w.WorkerRef] = true
 		}
 	}
@@ -245,7 +223,7 @@ func (p *peerPorts) finishProbe(target peer, port *peerPort, err error) {
 	if gone && !port.unresponsive {
 		port.unresponsiveSince = p.opts.Now()
 	}
-	port.unresponsive = gone
+	port.unresponsive, port.inconclusive, port.probedAt = gone, err != nil && !gone, p.opts.Now()
 	switch {
 	case err == nil:
 		port.responsiveUntil = p.opts.Now().Add(responsiveTTL)
@@ -257,6 +235,7 @@ func (p *peerPorts) finishProbe(target peer, port *peerPort, err error) {
 	close(port.probeDone)
 	port.probeDone = nil
 	p.numProbes--
+	p.startQueuedProbes()
 }
 
 // serve enables probes until ctx ends.
