@@ -108,7 +108,7 @@ type Options struct {
 	Deadline time.Duration
 	// LogWait is the longest wait for an entry to be committed (10 s).
 	LogWait time.Duration
-	// MaxOpen is the largest number of open commands (1 024); more are refused with
+	// MaxOpen is the largest number of open commands (2,048, and at most 512 for one engine); more are refused with
 	// ErrBusy.
 	MaxOpen int
 	// MaxTokens limits the token ids held by open commands (16 Mi: 256 MB, and half as
@@ -130,7 +130,7 @@ func (o Options) withDefaults() Options {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	o.Deadline = cmp.Or(o.Deadline, DefaultDeadline)
 	o.LogWait = cmp.Or(o.LogWait, 10*time.Second)
-	o.MaxOpen = cmp.Or(o.MaxOpen, 1024)
+	o.MaxOpen = cmp.Or(o.MaxOpen, 2048)
 	o.MaxTokens = cmp.Or(o.MaxTokens, 16<<20)
 	return o
 }

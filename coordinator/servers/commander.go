@@ -61,7 +61,7 @@ const (
 	// commitTimeout is the longest wait for one proposed Raft log entry to be committed.
 	commitTimeout = 10 * time.Second
 	// maxCommandsInFlight is the maximum number of commands that the leader runs at the same time.
-	maxCommandsInFlight = 1024
+	maxCommandsInFlight = 2048
 	// maxTokensInFlight is the maximum total size of the running commands, counted in prompt tokens and evicted
 	// keys.
 	maxTokensInFlight = 16 << 20

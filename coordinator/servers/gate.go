@@ -149,7 +149,7 @@ func nextBatch(keys []chunks.Key, sent map[chunks.Name]int) (batch []chunks.Key,
 // request, the error wraps errGateClosed.
 func (g *gate) send(ctx context.Context, serverID string, plan func() (Deletion, error)) (Deleted, error) {
 	// Take the slot first. A wait for it after the barrier would let the proof and the plan go stale.
-	release, err := g.deleter.Reserve(ctx)
+	release, err := g.deleter.Reserve(ctx, serverID)
 	if err != nil {
 		return Deleted{}, fmt.Errorf("%w: %w", errGateClosed, err)
 	}

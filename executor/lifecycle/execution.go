@@ -56,7 +56,7 @@ func (e *Execution) run(task Task) {
 	}
 	r.mu.Lock()
 	delete(r.executions, e.job.ID)
-	r.tokens -= e.job.Tokens
+	r.limits.release(e.job)
 	r.mu.Unlock()
 	if r.opts.Ended != nil {
 		r.opts.Ended(e.job.Kind, event, err, took)

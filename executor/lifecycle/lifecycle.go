@@ -38,13 +38,13 @@ type Options struct {
 // Runner runs commands while this replica leads.
 type Runner struct {
 	opts    Options
+	limits  limits
 	running sync.WaitGroup // goroutines of this term's commands
 
 	mu         sync.Mutex
 	ctx        context.Context       // ends when leadership is lost
 	term       uint64                // 0 while this replica does not lead
 	executions map[string]*Execution // event ID -> running command of this term
-	tokens     int64                 // total tokens of the running commands
 	pauses     int                   // calls of Pause that have not resumed
 	resumed    chan struct{}         // closed when pauses returns to 0
 }
@@ -84,7 +84,9 @@ func (t *funcTask) Plan() (err error) {
 func (t *funcTask) Execute(e *Execution) (registry.EventFinish, error) { return t.work(e) }
 
 // New creates a runner. It runs commands once Lead is called.
-func New(o Options) *Runner { return &Runner{opts: o, executions: map[string]*Execution{}} }
+func New(o Options) *Runner {
+	return &Runner{opts: o, limits: newLimits(o), executions: map[string]*Execution{}}
+}
 
 // Lead allows commands to run until ctx ends, and returns when all running commands have
 // ended. It is a cluster.LeaderTask, so terms do not overlap.
@@ -176,17 +178,11 @@ func (r *Runner) start(ctx context.Context, j Job, task Task) (e *Execution, ev 
 	if err := task.Plan(); err != nil {
 		return nil, ev, err
 	}
-	if len(r.executions) >= r.opts.MaxOpen {
-		return nil, ev, fmt.Errorf("%d commands are in progress, which is the limit: %w", len(r.executions), ErrBusy)
-	}
-	if r.tokens > 0 && r.tokens+j.Tokens > r.opts.MaxTokens {
-		return nil, ev,
-			fmt.Errorf("commands in progress contain %d tokens, and %d more would exceed the limit of %d: %w",
-				r.tokens, j.Tokens, r.opts.MaxTokens, ErrBusy)
+	if err := r.limits.admit(j); err != nil {
+		return nil, ev, err
 	}
 	e = &Execution{runner: r, ctx: r.ctx, term: r.term, job: j, created: make(chan struct{}), done: make(chan struct{})}
 	r.executions[j.ID] = e
-	r.tokens += j.Tokens
 	r.running.Go(func() { e.run(task) }) // ends with the last deadline of the command or with x.ctx
 	return e, ev, nil
 }
@@ -222,7 +218,7 @@ var (
 	// did not send the command.
 	ErrNotLeading = errors.New("this replica is not the leader")
 
-	// ErrBusy is returned when there are too many open commands, or when earlier commands
+	// ErrBusy is returned when there are too many open commands, in total or for the target, or when earlier commands
 	// kept a worker busy for the whole deadline. Nothing was sent.
 	ErrBusy = errors.New("too many commands are waiting")
 

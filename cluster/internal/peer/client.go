@@ -21,9 +21,9 @@ const (
 	// maxCallConns and maxForwardConns limit the connections to one replica: for the node's own requests, and for
 	// forwarded client requests, which can take as long as a worker does. The separate pools keep an operator's
 	// commands from delaying log entries and liveness reports. Further requests wait for a connection until their
-	// context ends.
+	// context ends. Each plane divides half of maxForwardConns among its members, so forwarded requests wait there.
 	maxCallConns    = 8
-	maxForwardConns = 32
+	maxForwardConns = 512
 	// callTimeout applies to calls whose ctx has no deadline.
 	callTimeout = 10 * time.Second
 	// maxResponseBytes limits the response to a call. The largest response is the result of a worker batch.

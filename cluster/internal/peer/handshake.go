@@ -104,10 +104,10 @@ func (p *Port) admit(c *conn, kind byte, frame []byte) *Refusal {
 	}
 	c.from = claim
 	if h.ClusterID != "" {
-		if n, _ := p.setKind(c, member); n > maxConns {
+		if n, _ := p.setKind(c, member); n > p.memberLimit {
 			p.setKind(c, unverified) // A rejected connection must not use up a member's slot.
 			p.Full.Add(1)
-			return refuse(tooMany, "too many connections are open, the limit is %d", maxConns)
+			return refuse(tooMany, "too many connections are open, the limit is %d", p.memberLimit)
 		}
 	}
 	p.hooks.Connected(h.NodeID)

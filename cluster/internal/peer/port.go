@@ -1,6 +1,7 @@
 package peer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,10 +24,14 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
-// maxConns limits two groups of inbound connections separately. Connections from cluster members are rejected above the
-// limit. Among all other connections, the oldest is closed, because a real replica needs only one or two round trips to
-// identify itself. Each other replica opens up to six connections for Raft, plus those of its two pools (client.go).
-const maxConns = 256
+const (
+	// maxConns limits the inbound connections that are not known to come from the cluster. The oldest is closed,
+	// because a real replica needs only one or two round trips to identify itself.
+	maxConns = 256
+	// maxMemberConns limits the inbound connections from cluster members; further ones are rejected. Each other replica
+	// opens up to six connections for Raft, plus those of its two pools (client.go).
+	maxMemberConns = 4*maxForwardConns + 256
+)
 
 // Port is the single port for traffic between replicas. The first byte of a
 // connection tells whether it is for raft or for requests. A connection is passed on only
@@ -57,7 +62,7 @@ type Port struct {
 	forwards *http.Transport // requests that may take as long as a worker does
 
 	Refused      atomic.Uint64 // accepted connections that were closed before they were used
-	Full         atomic.Uint64 // subset of Refused that exceeded maxConns
+	Full         atomic.Uint64 // subset of Refused that exceeded maxMemberConns
 	DialsRefused atomic.Uint64 // dials that the other side refused
 	Requests     atomic.Uint64 // from other replicas
 
@@ -74,6 +79,8 @@ type Config struct {
 	Advertise string // "" for the address that the port is bound to
 	TLS       TLS
 	Log       hclog.Logger
+
+	memberLimit int // replaces maxMemberConns in tests
 }
 
 // Hooks connect the port to the node that it belongs to.
@@ -100,6 +107,7 @@ func (a advertised) String() string { return string(a) }
 // Listen opens the port.
 func Listen(ctx context.Context, c Config) (*Port, error) {
 	c.Log = c.Log.Named("peer")
+	c.memberLimit = cmp.Or(c.memberLimit, maxMemberConns)
 	p := &Port{
 		Config: c, started: make(chan struct{}), conns: map[*conn]struct{}{},
 		logLimit: loglimit.Limiter{Every: time.Minute, Max: 64},

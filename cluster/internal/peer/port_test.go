@@ -327,7 +327,7 @@ func TestPort_SlowHandshakes(t *testing.T) {
 // TestPort_ConnectionLimits tests that members and non-members have separate connection limits. At the limit, a
 // non-member's oldest connection is closed, and a member's new one is refused.
 func TestPort_ConnectionLimits(t *testing.T) {
-	server := startPort(t, Config{}, "n1", "c")
+	server := startPort(t, Config{memberLimit: 8}, "n1", "c")
 	dial := func(client testPort, kind byte) (net.Conn, error) {
 		return client.dial(testContext(t), kind, server.target())
 	}
@@ -359,7 +359,7 @@ func TestPort_ConnectionLimits(t *testing.T) {
 	}
 	wantClosed(t, "oldest connection of the non-member", first)
 	var last net.Conn
-	for range maxConns {
+	for range server.memberLimit {
 		c, err := dial(member, streamRaft)
 		if err != nil {
 			t.Fatal(err)

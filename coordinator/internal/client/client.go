@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
 
 // DefaultDeadline is the timeout for one request to an MP server. LMCache uses the same value.
@@ -46,7 +47,7 @@ type Client struct {
 	// apiKey is sent as a bearer token with every request, unless it is empty.
 	apiKey string
 	// slots is the semaphore for requests in flight. It is nil if the caller acquires the slot.
-	slots chan struct{}
+	slots *share.Semaphore
 	// deadline is the timeout for each request. If it is 0, only the caller's context limits a request.
 	deadline time.Duration
 	// rejectDeletes is set on a Commander's client, so that its deletes must pass through the gate.
@@ -68,9 +69,10 @@ func New(key string, transport http.RoundTripper) *Client {
 			DisableCompression:     true, // The size of a compressed response would not be bounded.
 		}
 	}
+	limits := share.Limits{Of: "requests in flight", Total: maxRequestsInFlight, PerMember: maxConnsPerServer}
 	return &Client{
 		apiKey:   key,
-		slots:    make(chan struct{}, maxRequestsInFlight),
+		slots:    share.NewSemaphore(limits),
 		statuses: newSampler[statusSource, *serverStatus](statusSpacing, maxStatusesInFlight),
 		http: &http.Client{
 			Transport: transport,
@@ -155,7 +157,7 @@ func (c *Client) stream(ctx context.Context, server directory.Server, method, pa
 	if err != nil {
 		return response{}, err
 	}
-	release, err := c.acquireSlot(ctx)
+	release, err := c.acquireSlot(ctx, server.ID)
 	if err != nil {
 		return response{}, err
 	}
@@ -238,19 +240,17 @@ func (c *Client) withDeadline(ctx context.Context) (context.Context, context.Can
 	return context.WithTimeout(ctx, c.deadline)
 }
 
-// acquireSlot waits until fewer than maxRequestsInFlight requests are running, and reserves a slot. It fails with
+// acquireSlot reserves a request slot, and waits while the server's share of them is in use. It fails with
 // Unreachable if ctx ends first. After success, the caller must call release.
-func (c *Client) acquireSlot(ctx context.Context) (release func(), err error) {
+func (c *Client) acquireSlot(ctx context.Context, serverID string) (release func(), err error) {
 	if c.slots == nil {
 		return func() {}, nil
 	}
-	select {
-	case c.slots <- struct{}{}:
-		return func() { <-c.slots }, nil
-	case <-ctx.Done():
-		return nil, errorf(Unreachable, "request not sent: %d other requests were in flight until the deadline",
-			maxRequestsInFlight)
+	target := share.Target{Member: serverID}
+	if err := c.slots.Acquire(ctx, target); err != nil {
+		return nil, errorf(Unreachable, "request not sent before the deadline: %v", err)
 	}
+	return func() { c.slots.Release(target) }, nil
 }
 
 // detail returns text for an error message: the "detail" field of a JSON body, or else the body itself, truncated to

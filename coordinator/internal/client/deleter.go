@@ -24,11 +24,11 @@ type Deleter struct {
 	sender   *Client // takes none
 }
 
-// Reserve waits for a request slot. After success, the caller must call release.
-func (d *Deleter) Reserve(ctx context.Context) (release func(), err error) {
+// Reserve waits for one of a server's request slots. After success, the caller must call release.
+func (d *Deleter) Reserve(ctx context.Context, serverID string) (release func(), err error) {
 	ctx, cancel := d.commands.withDeadline(ctx)
 	defer cancel()
-	return d.commands.acquireSlot(ctx)
+	return d.commands.acquireSlot(ctx, serverID)
 }
 
 // Delete is Client.Delete for a caller that has reserved a slot.
