@@ -86,8 +86,8 @@ def numbers(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in re.findall(r"\d+", version)[:3])
 
 
-def prepare(version: str, venv: str, *others: str) -> Release:
-    """Installs what is missing, including any other packages for the same environment, and returns the Release."""
+def prepare(version: str, venv: str) -> Release:
+    """Installs what is missing, and returns the Release."""
     if numbers(version) < (0, 3, 12):
         raise CannotHave(f"lmcache {version} has no engine that runs without vLLM (0.3.12 is the first)")
     oldest = (3, 10)
@@ -99,14 +99,23 @@ def prepare(version: str, venv: str, *others: str) -> Release:
             venv += "-for-0.3"
     with _installing(venv):
         if not installed(venv):
-            _install_base(venv, _find_python(oldest, version), *others)
-        elif others:
-            _install(venv, f"lmcache=={BASE}", *others)
+            _create(venv, _find_python(oldest, f"lmcache {version}"))
+            print(f"installing lmcache {BASE} into {venv} (6 GB, a few minutes, once)", flush=True)
+            _install(venv, f"lmcache=={BASE}")
     packages = None
     if version != BASE:
         packages = os.path.join(os.path.dirname(venv), f"lmcache-{version}")
         _install_beside(venv, packages, f"lmcache=={version}")
     return Release(version, venv, packages)
+
+
+def prepare_environment(venv: str, oldest_python: tuple[int, int], *packages: str) -> None:
+    """Installs packages into an environment of their own, and creates it if necessary."""
+    with _installing(venv):
+        if not os.path.exists(os.path.join(venv, "bin", "pip")):
+            _create(venv, _find_python(oldest_python, os.path.basename(venv)))
+            print(f"installing {' '.join(packages)} into {venv} (a few minutes, once)", flush=True)
+        _install(venv, *packages)
 
 
 @contextmanager
@@ -142,7 +151,7 @@ def installed(venv: str) -> bool:
     return answer.stdout.strip() == BASE
 
 
-def _find_python(oldest: tuple[int, int], version: str) -> str:
+def _find_python(oldest: tuple[int, int], user: str) -> str:
     candidates = [sys.executable, "python3.12", "python3.13", "python3.11", "python3.10"]
     pyenv = os.path.expanduser("~/.pyenv/versions")
     if os.path.isdir(pyenv):
@@ -151,7 +160,7 @@ def _find_python(oldest: tuple[int, int], version: str) -> str:
         path = shutil.which(candidate)
         if path and oldest <= _python_version(path) <= (3, 13):
             return path
-    raise CannotHave(f"lmcache {version} needs a Python from {oldest[0]}.{oldest[1]} to 3.13 and none was found")
+    raise CannotHave(f"{user} needs a Python from {oldest[0]}.{oldest[1]} to 3.13 and none was found")
 
 
 def _python_version(python: str) -> tuple[int, ...]:
@@ -160,7 +169,7 @@ def _python_version(python: str) -> tuple[int, ...]:
     return tuple(int(n) for n in answer.stdout.split()) if answer.returncode == 0 else (0, 0)
 
 
-def _install_base(venv: str, python: str, *others: str) -> None:
+def _create(venv: str, python: str) -> None:
     parent = os.path.dirname(venv)
     if os.path.basename(parent) == ".interop":
         with open(os.path.join(parent, ".gitignore"), "w") as f:
@@ -169,14 +178,12 @@ def _install_base(venv: str, python: str, *others: str) -> None:
         raise CannotHave(f"{venv} is neither empty nor a virtual environment: name another place in KVCTRL_INTEROP_VENV")
     free = shutil.disk_usage(parent).free / 1e9
     if free < FREE_GB_NEEDED:
-        raise CannotHave(f"no room for lmcache: {free:.1f} GB free at {parent}, {FREE_GB_NEEDED} GB needed")
-    print(f"installing lmcache {BASE} into {venv} (6 GB, a few minutes, once)", flush=True)
+        raise CannotHave(f"no room for {venv}: {free:.1f} GB free at {parent}, {FREE_GB_NEEDED} GB needed")
     if os.path.exists(os.path.join(venv, "pyvenv.cfg")):
         shutil.rmtree(venv)  # an incomplete installation, or another release
     made = subprocess.run([python, "-m", "venv", venv], capture_output=True, text=True)
     if made.returncode:
-        raise CannotHave(f"cannot make a virtual environment at {venv}: {_last_line(made.stdout + made.stderr)}")
-    _install(venv, f"lmcache=={BASE}", *others)
+        raise CannotHave(f"cannot make a virtual environment at {venv}:\n{made.stdout}{made.stderr}")
 
 
 def _install(venv: str, *args: str) -> None:
@@ -192,9 +199,4 @@ def _install(venv: str, *args: str) -> None:
     except subprocess.TimeoutExpired:
         raise CannotHave(f"{args[-1]} was not installed within {INSTALL_SECONDS} s") from None
     if done.returncode:
-        # An unreachable index ends in the same last line as a release that does not exist.
-        raise CannotHave(f"cannot install {args[-1]} (is the package index reachable?): {_last_line(done.stderr)}")
-
-
-def _last_line(text: str) -> str:
-    return (text.strip().splitlines() or ["no output"])[-1]
+        raise CannotHave(f"cannot install {args[-1]} (is the package index reachable?):\n{done.stderr.strip()}")

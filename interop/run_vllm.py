@@ -1,12 +1,17 @@
 #!/usr/bin/env python3
 """Runs the manual's setups with real vLLM engines.
 
-  in-process  docs/in-process.md: the model's outputs across the five operations, with each version of LMCache
+  in-process  docs/in-process.md: the model's outputs across the five operations
+  busy        the same page: commands on unmodified engines that are serving requests
+  plugin      the same with kvctrl-lmcache, and many more moves and compressions
+  deployment  the page's own commands on clean Debian machines, which needs root. For its last step, set PRODUCTION_STACK
+              to a Git checkout of production-stack
   mp          docs/reference/vllm.md: the model's outputs across evictions, P2P reads, moves and drains
   routing     the same page: the predictions of POST /query, and the time to first token through vllm-router
 
-The first run installs the official vLLM wheel in .interop/. To use your own, set VLLM to its vllm program. All processes run
-in a network namespace with only a loopback interface, because vLLM and LMCache bind some ports on all addresses.
+The first three parts run with both supported pairs of vLLM and LMCache, and the others with the recommended one. The first
+run installs their official wheels in .interop/. To use your own, set VLLM to its vllm program. All engines run in isolated
+network namespaces, because vLLM and LMCache bind some ports on all addresses.
 
 Exit codes: 0 if all checks pass, 1 if a check fails, and 3 if a prerequisite is missing.
 """
@@ -19,66 +24,151 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import time
+from typing import Any
 
 import namespace
+import release
+from acceptance.pages import PageError
+from acceptance.shell import CommandFailed
 from processes import CannotHave, GaveUp
 from real_vllm import install, model, routing
+from real_vllm.busy import BusyTest
+from real_vllm.deployment import DeploymentTest
 from real_vllm.in_process import InProcessTest
 from real_vllm.in_process_fixture import InProcessFixture
+from real_vllm.in_process_recipe import Recipe
 from real_vllm.launcher import Launcher
-from real_vllm.manual import RecipeError
+from real_vllm.manual import ROOT, RecipeError
 from real_vllm.mp import MPTest
 from real_vllm.mp_fixture import MPFixture
 from real_vllm.outputs import CheckFailed
 
-PARTS = ("in-process", "mp", "routing")
-INSTALLATION_VARIABLE = "KVCTRL_INTEROP_VLLM_INSTALLATION"  # passes the installation into the network namespace
+PARTS_FOR_ALL_PAIRS = ("in-process", "busy", "plugin")
+PARTS = (*PARTS_FOR_ALL_PAIRS, "deployment", "mp", "routing")
+JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
 EXIT_NOT_TESTED = 3
+FAILURES = (CheckFailed, CommandFailed, GaveUp, PageError, RecipeError, OSError)
 
 
 def main() -> int:
+    pairs = list(Recipe().pairs())
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=PARTS, help="run one part")
+    parser.add_argument("--only", choices=PARTS, nargs="+", default=PARTS, help="run these parts")
+    parser.add_argument("--pair", choices=pairs, help="run only the pair with this version of vLLM")
     parser.add_argument("--seed", type=int, default=1, help="seed of the prompts and their order (default 1)")
     parser.add_argument("--output", metavar="FILE", help="measure routing with the full model, and write the results to this file as JSON")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a successful run")
     args = parser.parse_args()
-    if INSTALLATION_VARIABLE not in os.environ:
-        try:
-            namespace.enter({INSTALLATION_VARIABLE: json.dumps(dataclasses.asdict(install.prepare(os.environ.get("VLLM"))))})
-        except CannotHave as error:
-            print(f"interop-vllm: not tested: {error}", file=sys.stderr)
-            return EXIT_NOT_TESTED
-    namespace.loopback_up()
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
+    if JOB_VARIABLE in os.environ:
+        return run_job(args, *json.loads(os.environ[JOB_VARIABLE]))
 
-    installation = install.Installation(**json.loads(os.environ[INSTALLATION_VARIABLE]))
-    run_dir = tempfile.mkdtemp(prefix="kvctrl-vllm-")
-    print(f"Testing with vLLM {installation.versions['vllm']} and {model.NAME}. Logs are in {run_dir}.", flush=True)
-    failures = []
-    for part in [args.only] if args.only else PARTS:
-        for version in installation.lmcache_versions(in_process=part == "in-process"):
-            title, start = f"{part} with LMCache {version}", time.monotonic()
+    vllm = os.environ.get("VLLM")
+    if vllm and args.pair:
+        parser.error("choose either VLLM or a pair")
+    selected = pairs[:1] if vllm else [args.pair] if args.pair else pairs
+    plan = {pair: [part for part in args.only if pair == pairs[0] or part in PARTS_FOR_ALL_PAIRS] for pair in selected}
+    if not any(plan.values()):
+        parser.error(f"these parts run only with the pair {pairs[0]}")
+    run = Run(args)
+    try:
+        for pair, parts in plan.items():
+            if parts:
+                run.test(install.prepare(vllm, pair, run.directory), parts)
+    except CannotHave as error:
+        print(f"interop-vllm: not tested: {error}", file=sys.stderr)
+        run.is_incomplete = True
+    return run.finish()
+
+
+class Run:
+    """Runs parts one after another, and collects their results."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self.directory = tempfile.mkdtemp(prefix="kvctrl-vllm-")
+        self.is_incomplete = False
+        self._args = args
+        self._results: list[tuple[str, str]] = []  # the verdict and the title of each part
+
+    def test(self, installation: install.Installation, parts: list[str]) -> None:
+        pair = "vLLM {vllm} and LMCache {lmcache}".format(**installation.versions)
+        print(f"\nTesting {pair} with {model.NAME}. Logs are in {self.directory}.", flush=True)
+        for part in "kernels", *parts:
+            title, start = f"{part} with {pair}", time.monotonic()
+            if reason := obstacle(part, installation):
+                self._results.append(("not run", f"{title}: {reason}"))
+                continue
             print(f"\n{title}", flush=True)
-            launcher = Launcher(installation, version, os.path.join(run_dir, f"{part}-{version}"))
             try:
-                run_part(part, launcher, args.seed, args.output)
-                print(f"  passed in {time.monotonic() - start:.0f} s", flush=True)
-            except (CheckFailed, GaveUp, RecipeError, OSError) as error:
+                self._test_part(part, installation)
+                self._results.append(("passed", f"{title}, in {time.monotonic() - start:.0f} s"))
+            except FAILURES as error:
                 print(f"  FAILED: {error}", flush=True)
-                failures.append(title)
+                self._results.append(("FAILED", title))
+
+    def finish(self) -> int:
+        """Prints the results, and returns the exit code."""
+        print("", *(f"{verdict:<8} {title}" for verdict, title in self._results), sep="\n")
+        has_failed = any(verdict == "FAILED" for verdict, _ in self._results)
+        if has_failed or self._args.keep:
+            print(f"Logs are in {self.directory}.")
+        else:
+            shutil.rmtree(self.directory)
+        return 1 if has_failed else EXIT_NOT_TESTED if self.is_incomplete else 0
+
+    def _test_part(self, part: str, installation: install.Installation) -> None:
+        if part == "kernels":
+            install.check_kernels(installation)
+            return
+        directory = os.path.join(self.directory, f"{part}-{installation.versions['vllm']}")
+        os.mkdir(directory)
+        if part == "deployment":
+            checkout = os.environ.get("PRODUCTION_STACK")
+            if not checkout:
+                self._results.append(("not run", "the deployment's router and failover: set PRODUCTION_STACK to a checkout of production-stack"))
+            DeploymentTest(installation, install.prepare_router(checkout) if checkout else None, directory, self._args.seed).run()
+            return
+        env = os.environ | {JOB_VARIABLE: json.dumps([part, dataclasses.asdict(installation), directory])}
+        with subprocess.Popen([*namespace.command(), sys.executable, *sys.argv], env=env, start_new_session=True) as job:
+            try:
+                if job.wait():
+                    raise CheckFailed(f"see the logs in {directory}")
             finally:
-                launcher.stop()
-    print(f"\nFAILED: {', '.join(failures)}" if failures else "\nAll checks passed.")
-    if failures or args.keep:
-        print(f"Logs are in {run_dir}.")
-    else:
-        shutil.rmtree(run_dir)
-    return 1 if failures else 0
+                job.terminate()  # After an interruption, this lets it stop its engines.
+
+
+def obstacle(part: str, installation: install.Installation) -> str | None:
+    """Returns the reason why a part cannot run here, if there is one."""
+    if part == "kernels":
+        return "your vLLM has no GPU" if installation.user_supplied and not installation.gpu else None
+    if part in ("mp", "routing"):
+        return None
+    if release.numbers(installation.versions["lmcache"]) >= (0, 5, 8):
+        return "this LMCache has no in-process mode"
+    if part != "in-process" and installation.gpu:
+        return "it needs the test plugins for CPUs"
+    if part == "deployment" and subprocess.run([os.path.join(ROOT, "scripts", "need-machines.sh")]).returncode:
+        return "Debian machines cannot be started"
+    return None
+
+
+def run_job(args: argparse.Namespace, part: str, installation: dict[str, Any], directory: str) -> int:
+    """Runs one part inside its network namespace."""
+    namespace.loopback_up()
+    launcher = Launcher(install.Installation(**installation), directory, with_plugin=part == "plugin")
+    try:
+        run_part(part, launcher, args.seed, args.output)
+    except FAILURES as error:
+        print(f"  {error}", flush=True)
+        return 1
+    finally:
+        launcher.stop()
+    return 0
 
 
 def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> None:
@@ -86,6 +176,10 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
     truncated = model.Model(installation.truncated_model)
     if part == "in-process":
         InProcessTest(InProcessFixture(launcher, truncated), seed).run()
+    elif part == "busy":
+        BusyTest(InProcessFixture(launcher, truncated), seed).run_unmodified()
+    elif part == "plugin":
+        BusyTest(InProcessFixture(launcher, truncated), seed).run_with_plugin()
     elif part == "mp":
         MPTest(MPFixture(launcher, truncated), seed).run()
     else:

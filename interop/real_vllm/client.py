@@ -5,10 +5,12 @@ from typing import Any
 from processes import GaveUp
 from routing.routers import ask
 
+TIMEOUT_SECONDS = 120
+
 
 def call(url: str, body: Any = None) -> Any:
     """Sends a GET request, or a POST request if there is a body, and returns the body of the 200 response."""
-    status, response = ask(url, body, timeout=120)
+    status, response = ask(url, body, timeout=TIMEOUT_SECONDS)
     if status != 200:
         raise GaveUp(f"{url} returned {status}: {response}")
     return response

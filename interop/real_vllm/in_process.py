@@ -1,8 +1,8 @@
 """Runs the five operations on in-process engines, each after the leader was killed, and checks the model's outputs."""
 
-from real_vllm.in_process_fixture import CPU, DISK, InProcessFixture
+from real_vllm.in_process_fixture import CPU, DISK, SLOW, InProcessFixture
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
-from real_vllm.outputs import HIT, LOSSY_TOLERANCE, Engine, OutputChecker, Prompt, eventually, expect
+from real_vllm.outputs import LOSSY_TOLERANCE, Engine, OutputChecker, Prompt, expect
 
 
 class InProcessTest:
@@ -22,9 +22,7 @@ class InProcessTest:
             self._fixture.check_logs("degraded mode")
             if scenario != self.compress:  # LMCache gives decompressed chunks a negative reference count.
                 self._fixture.check_logs("Double free")
-        self._fixture.cluster.start()
-        expect("number of different states among the replicas", len(self._fixture.cluster.wait_whole()), 1)
-        eventually("exit code of status --strict", lambda: self._fixture.cluster.cli("status", "--strict").returncode, 0)
+        self._fixture.check_cluster()
         print(f"  {self._outputs.summary()}", flush=True)
 
     def lookup(self) -> Prompt:
@@ -37,7 +35,7 @@ class InProcessTest:
     def move(self) -> Prompt:
         prompt = self._store(self._b, "moved")
         self._fixture.fail_over()
-        self._command(prompt, "move", self._b.name, self._a.name)
+        self._fixture.command(prompt, "move", self._b.name, self._a.name)
         self._fixture.wait_lookup(prompt, {self._a: CPU})
         self._outputs.check(self._a, prompt)
         self._outputs.check(self._b, prompt, cached=0)
@@ -46,7 +44,7 @@ class InProcessTest:
     def copy(self) -> Prompt:
         prompt = self._store(self._a, "copied")
         self._fixture.fail_over()
-        self._command(prompt, "move", self._a.name, self._b.name, "--copy")
+        self._fixture.command(prompt, "move", self._a.name, self._b.name, "--copy")
         self._fixture.wait_lookup(prompt, {self._a: CPU, self._b: CPU})
         for engine in self._a, self._b:
             self._outputs.check(engine, prompt)
@@ -58,7 +56,7 @@ class InProcessTest:
         for prompt in moved, loaded:
             self._fixture.wait_lookup(prompt, {self._a: DISK})
         self._fixture.fail_over()
-        self._command(moved, "move", f"{self._a.name}/{DISK}", self._b.name)
+        self._fixture.command(moved, "move", f"{self._a.name}/{DISK}", self._b.name)
         self._outputs.check(self._b, moved)
         self._outputs.check(self._a, loaded)
         return moved
@@ -66,7 +64,7 @@ class InProcessTest:
     def pin(self) -> Prompt:
         pinned, unpinned = self._store(self._b, "pinned"), self._store(self._b, "unpinned")
         self._fixture.fail_over()
-        self._command(pinned, "pin", self._b.name)
+        self._fixture.command(pinned, "pin", self._b.name)
         self._turn_over(self._b)
         self._fixture.wait_lookup(unpinned, {})
         self._outputs.check(self._b, unpinned, cached=0)
@@ -87,8 +85,7 @@ class InProcessTest:
     def compress(self) -> Prompt:
         prompt, other = self._store(self._b, "compressed"), self._store(self._b, "uncompressed")
         prompt.tolerance = LOSSY_TOLERANCE
-        slow = "--deadline=100s", "--timeout=110s"  # The first use of CacheGen compiles it.
-        response = self._command(prompt, "compress", self._b.name, *slow)
+        response = self._fixture.command(prompt, "compress", self._b.name, *SLOW)
         self._fixture.fail_over()
 
         # LMCache would send another prompt's KV cache, so the new leader must refuse.
@@ -98,9 +95,9 @@ class InProcessTest:
         expect("response to a move of compressed chunks", (status, refusal.get("code")), (409, "compressed"))
         expect(f"whether {response} has a warning", bool(response.get("warnings")), True)
 
-        self._command(other, "move", self._b.name, self._a.name)
+        self._fixture.command(other, "move", self._b.name, self._a.name)
         self._outputs.check(self._a, other)
-        self._command(prompt, "decompress", self._b.name, *slow)
+        self._fixture.command(prompt, "decompress", self._b.name, *SLOW)
         self._outputs.check(self._b, prompt)
         return prompt
 
@@ -108,11 +105,6 @@ class InProcessTest:
         prompt = self._outputs.store(engine, name)
         self._fixture.wait_lookup(prompt, {engine: CPU})
         return prompt
-
-    def _command(self, prompt: Prompt, *arguments: str) -> dict[str, object]:
-        response: dict[str, object] = self._fixture.kvctrld(*arguments, prompt.flag)
-        expect(f"tokens that kvctrld {arguments[0]} reports", response["num_tokens"], HIT)
-        return response
 
     def _turn_over(self, engine: Engine, *watched: Prompt) -> list[Prompt]:
         newest = self._outputs.turn_over(engine, CPU_CACHE_CHUNKS, watched)

@@ -11,9 +11,11 @@ from processes import Ports, Process
 from real_vllm.in_process_recipe import Recipe
 from real_vllm.launcher import Launcher, wait_healthy
 from real_vllm.model import Model
-from real_vllm.outputs import HIT, CheckFailed, Engine, Prompt, eventually, expect
+from real_vllm.outputs import CheckFailed, Engine, Prompt, eventually, expect
+from real_vllm.probes import Probes
 
 CPU, DISK = "LocalCPUBackend", "LocalDiskBackend"
+SLOW = "--deadline=100s", "--timeout=110s"  # for held transfers, and for CacheGen, whose first use compiles it
 
 
 class InProcessFixture:
@@ -23,11 +25,13 @@ class InProcessFixture:
         """Starts all processes."""
         self._launcher, self._model, self._ports = launcher, model, Ports()
         self._processes: dict[Engine, Process] = {}
+        self.probes: dict[Engine, Probes] = {}
         self.cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self._ports, launcher.run_dir)
         self.cluster.start()
         self.a, self.b = self._start_engine("vllm-a", disk=True), self._start_engine("vllm-b", disk=False)
         for engine, process in self._processes.items():
             wait_healthy(process, f"{engine.url}/health")
+        eventually("whether each worker reports the plugin", self._reported_plugins, [launcher.with_plugin] * 2)
 
     def kvctrld(self, *arguments: str) -> Any:
         """Runs a client command that must succeed, and returns its JSON output."""
@@ -36,9 +40,20 @@ class InProcessFixture:
             raise CheckFailed(f"kvctrld {arguments[0]} exited with {result.returncode}: {result.stdout}{result.stderr}")
         return json.loads(result.stdout)
 
+    def command(self, prompt: Prompt, *arguments: str) -> Any:
+        """Runs a client command that must succeed for the whole prompt."""
+        response = self.kvctrld(*arguments, prompt.flag)
+        expect(f"tokens that kvctrld {' '.join(arguments)} reports in {response}", response["num_tokens"], prompt.hit)
+        return response
+
+    def tokens_in_memory(self, engine: Engine, prompt: Prompt) -> int:
+        """Returns the length of the prefix that the leader finds in an engine's CPU cache."""
+        _, response = self.cluster.leader().endpoint.request("POST", "/query", {"model_name": self._model.path, "token_ids": prompt.tokens})
+        return int(response["instances"].get(engine.name, {}).get("cpu", 0))
+
     def wait_lookup(self, prompt: Prompt, locations: dict[Engine, str]) -> None:
         """Waits until every replica finds the whole prompt in these locations, and on no other engine."""
-        want = {engine.name: [location, HIT] for engine, location in locations.items()}
+        want = {engine.name: [location, prompt.hit] for engine, location in locations.items()}
         replicas = self.cluster.running()
 
         def lookup(replica: Any) -> Any:
@@ -63,6 +78,16 @@ class InProcessFixture:
         self.cluster.front.wait_down(leader.name)
         self.cluster.leader()
 
+    def check_cluster(self) -> None:
+        """Restarts the last victim, and checks that the replicas agree and report no problem."""
+        def problems() -> str:
+            status = self.cluster.cli("status", "--strict")
+            return status.stdout + status.stderr if status.returncode else "none"
+
+        self.cluster.start()
+        expect("number of different states among the replicas", len(self.cluster.wait_whole()), 1)
+        eventually("problems in status --strict", problems, "none")
+
     def check_health(self, engine: Engine) -> None:
         _, response = self.cluster.endpoint.request("POST", "/health", {"instance_id": engine.name})
         expect(f"error codes of {engine.name} in {response}", response.get("error_codes"), {"0": 0})
@@ -72,12 +97,17 @@ class InProcessFixture:
             log = process.log()
             expect(f"unwanted messages in the log of {engine.name}", [text for text in unwanted if text in log], [])
 
+    def _reported_plugins(self) -> list[bool]:
+        _, response = self.cluster.endpoint.request("GET", "/instances")
+        return [bool(worker.get("plugin")) for instance in response["instances"] for worker in instance["workers"]]
+
     def _start_engine(self, name: str, disk: bool) -> Engine:
         recipe, port, directory = Recipe(), self._ports.take(), os.path.join(self._launcher.run_dir, name)
         os.mkdir(directory)
         with open(os.path.join(directory, "lmcache.yaml"), "w") as config:
             config.write(recipe.lmcache_yaml(name, self.cluster.endpoint, self._ports, self._model, disk))
-        variables, command = recipe.engine(self._model, self._launcher.lmcache_version, port)
+        variables, command = recipe.engine(self._model, self._launcher.installation.versions["lmcache"], port)
         engine = Engine(name, f"http://127.0.0.1:{port}")
+        self.probes[engine] = Probes(directory)
         self._processes[engine] = self._launcher.start(name, command, directory, variables)
         return engine

@@ -1,6 +1,7 @@
 """Reads the commands and files of docs/in-process.md, and adapts them to a single machine. Every adaptation is in this file."""
 
 import os
+import re
 import shlex
 
 import release
@@ -11,22 +12,30 @@ from real_vllm.model import BLOCK_TOKENS, Model
 
 PAGE = os.path.join(ROOT, "docs", "in-process.md")
 CPU_CACHE_CHUNKS = 24
+DOCUMENTED_MODEL = "Qwen/Qwen3-0.6B"
+
+
+def engine_flags(model: Model) -> list[str]:
+    return ["--block-size", str(BLOCK_TOKENS), "--enable-prompt-tokens-details", *model.engine_flags()]
 
 
 class Recipe:
     def __init__(self, page_path: str = PAGE) -> None:
         self._page = Page(page_path)
 
-    def packages(self) -> dict[str, str]:
-        """Returns the packages of the install command, each with its version or an empty string."""
-        install, _ = self._page.commands("pip install", {})
-        return {name: version for name, _, version in (word.partition("==") for word in install[2:])}
+    def pairs(self) -> dict[str, list[str]]:
+        """Returns the packages of each supported pair by vLLM's minor version, such as 0.33. The recommended pair is first."""
+        return {match[2]: match[1].split() for match in re.finditer(r"pip install (vllm==(\d+\.\d+)[^`\n]*)", self._page.text)}
+
+    def import_check(self) -> list[str]:
+        """Returns the command that checks LMCache's GPU kernels."""
+        return self._page.commands("pip install vllm", {})[1]
 
     def lmcache_yaml(self, instance: str, controller: Endpoint, ports: Ports, model: Model, disk: bool) -> str:
         text = self._page.block("enable_controller:", {
             "vllm-a": instance,
-            "kvctrl:8300": controller.address("pull"),
-            "kvctrl:8400": controller.address("reply"),
+            "127.0.0.1:8300": controller.address("pull"),
+            "127.0.0.1:8400": controller.address("reply"),
             "8500": str(ports.take()),
         })
         text += self._page.block("enable_p2p:", {"8200": str(ports.take()), "8201": str(ports.take())})
@@ -37,10 +46,9 @@ class Recipe:
 
     def engine(self, model: Model, lmcache_version: str, port: int) -> tuple[dict[str, str], list[str]]:
         """Returns the environment variables and the command that start an engine."""
-        _, words = self._page.commands("pip install", {"MODEL": shlex.quote(model.path)})
+        words = self._page.command("PYTHONHASHSEED=", {DOCUMENTED_MODEL: shlex.quote(model.path)})
         program = words.index("vllm")
         variables, command = dict(word.split("=", 1) for word in words[:program]), words[program:]
-        if release.numbers(lmcache_version) >= (0, 5, 7):
+        if release.numbers(lmcache_version) < (0, 5, 7):
             command[command.index("--kv-transfer-config") + 1] = self._page.block('{"kv_connector"', {})
-        command += ["--port", str(port), "--block-size", str(BLOCK_TOKENS), "--enable-prompt-tokens-details"]
-        return variables, [*command, *model.engine_flags()]
+        return variables, [*command, "--port", str(port), *engine_flags(model)]

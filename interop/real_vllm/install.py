@@ -16,8 +16,9 @@ from processes import CannotHave
 from real_vllm import model
 from real_vllm.in_process_recipe import Recipe
 from real_vllm.manual import ROOT
+from real_vllm.outputs import CheckFailed
 
-HOME = os.path.join(ROOT, ".interop")
+HOME = os.path.realpath(os.path.join(ROOT, ".interop"))
 ROUTER = "vllm-router==0.1.17"
 SETUP_TIMEOUT_SECONDS = 1800
 
@@ -28,52 +29,70 @@ class Installation:
     haproxy: str
     bin_dir: str  # contains python3, vllm, lmcache and vllm-router
     versions: dict[str, str]  # by package
-    lmcache_paths: dict[str, str]  # the PYTHONPATH for each version of LMCache
+    paths: list[str]  # for PYTHONPATH
+    plugin_path: str  # where kvctrl-lmcache is installed, so that engines can also run without it
     user_supplied: bool
     gpu: bool
     full_model: str
     truncated_model: str
 
-    def lmcache_versions(self, in_process: bool) -> list[str]:
-        """Returns the versions to test in one of LMCache's modes. 0.5.8 has no in-process mode."""
-        if in_process:
-            return [version for version in self.lmcache_paths if release.numbers(version) < (0, 5, 8)]
-        return [self.versions["lmcache"]]
+
+@dataclass(frozen=True)
+class Router:
+    """A Python environment with production-stack and kvctrl's client."""
+
+    bin_dir: str
+    commit: str
 
 
-def prepare(vllm: str | None) -> Installation:
-    """Uses the given vllm program, or else installs the official wheel. Raises CannotHave with the remedy if that fails."""
-    bin_dir = find_environment(vllm) if vllm else os.path.join(HOME, "vllm", "bin")
+def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
+    """Uses the given vllm program, or else installs one of the guide's pairs. Raises CannotHave with the remedy if that fails."""
+    bin_dir = find_environment(vllm) if vllm else os.path.join(HOME, f"vllm-{pair}.0", "bin")
     kvctrld = os.path.abspath(os.environ.get("KVCTRLD") or os.path.join(ROOT, "bin", "kvctrld"))
     if not os.access(kvctrld, os.X_OK):
         raise CannotHave(f"{kvctrld} does not exist or is not executable")
-    if vllm:
-        versions = package_versions(bin_dir, "vllm", "lmcache", "vllm-router", "nixl")
-        lmcache_paths = {versions["lmcache"]: ""}
-    else:
-        lmcache_paths = install_packages(os.path.dirname(bin_dir))
-        versions = package_versions(bin_dir, "vllm", "lmcache", "vllm-router")
+    paths = [] if vllm else install_packages(os.path.dirname(bin_dir), Recipe().pairs()[pair])
+    versions = package_versions(bin_dir, "vllm", "lmcache", "vllm-router", *(["nixl"] if vllm else []))
+    plugin_path = os.path.join(run_dir, f"kvctrl-lmcache-{pair}")
+    run("install kvctrl-lmcache", os.path.join(bin_dir, "python3"), "-m", "pip", "install", "--target", plugin_path,
+        os.path.join(ROOT, "clients", "lmcache-plugin"))
 
     full_model = run_setup(bin_dir, f"download {model.NAME} (260 MB)", "download", model.NAME)
     truncated_model = os.path.join(HOME, f"{os.path.basename(model.NAME)}-{model.TRUNCATED_LAYERS}-layers")
     if not os.path.isdir(truncated_model):
         run_setup(bin_dir, "truncate the model", "truncate", full_model, truncated_model, str(model.TRUNCATED_LAYERS))
     return Installation(
-        kvctrld=kvctrld, haproxy=front.prepare(), bin_dir=bin_dir, versions=versions, lmcache_paths=lmcache_paths,
+        kvctrld=kvctrld, haproxy=front.prepare(), bin_dir=bin_dir, versions=versions, paths=paths, plugin_path=plugin_path,
         user_supplied=bool(vllm), gpu=bool(vllm) and run_setup(bin_dir, "look for a GPU", "has-gpu"),
         full_model=full_model, truncated_model=truncated_model)
 
 
-def install_packages(venv: str) -> dict[str, str]:
-    """Installs the guide's packages, and returns the PYTHONPATH for its version of LMCache and for the newest one."""
-    packages = Recipe().packages()
-    paths = {}
-    for version in packages["lmcache"], release.BASE:
-        lmcache = release.prepare(version, venv, ROUTER, f"vllm=={packages['vllm']}")
-        if "nixl" in packages:  # Otherwise the tests fail, as a reader's engines would.
-            lmcache.add_p2p()
-        paths[version] = lmcache.env().get("PYTHONPATH", "")
-    return paths
+def install_packages(venv: str, packages: list[str]) -> list[str]:
+    """Installs the guide's packages, and returns the directories for PYTHONPATH."""
+    nixl = release.NIXL[0]  # The tests share a copy that does not spin while it is idle.
+    release.prepare_environment(venv, (3, 11), ROUTER, *(package for package in packages if package != nixl))
+    if nixl not in packages:
+        return []  # The tests fail, as a reader's engines would.
+    lmcache = release.Release(release.BASE, venv, None)
+    lmcache.add_p2p()
+    return [lmcache.env()["PYTHONPATH"]]
+
+
+def check_kernels(installation: Installation) -> None:
+    """Runs the guide's import check. Nothing else would notice a mismatched pair without a GPU."""
+    python, *arguments = Recipe().import_check()
+    try:
+        run("load LMCache's GPU kernels", os.path.join(installation.bin_dir, python), *arguments)
+    except CannotHave as error:
+        raise CheckFailed(str(error)) from None
+
+
+def prepare_router(checkout: str) -> Router:
+    """Installs production-stack from a Git checkout."""
+    commit = run(f"read the commit of {checkout}", "git", "-C", checkout, "rev-parse", "HEAD").strip()
+    venv = os.path.join(HOME, "production-stack")
+    release.prepare_environment(venv, (3, 12), os.path.abspath(checkout), os.path.join(ROOT, "clients", "python"))
+    return Router(os.path.join(venv, "bin"), commit)
 
 
 def find_environment(vllm: str) -> str:
@@ -96,12 +115,15 @@ def package_versions(bin_dir: str, *packages: str) -> dict[str, str]:
 
 def run_setup(bin_dir: str, purpose: str, *arguments: str) -> Any:
     """Runs a command of inside/vllm_setup.py, and returns its result."""
-    command = [os.path.join(bin_dir, "python3"), os.path.join(INSIDE, "vllm_setup.py"), *arguments]
+    output = run(purpose, os.path.join(bin_dir, "python3"), os.path.join(INSIDE, "vllm_setup.py"), *arguments)
+    return json.loads(output.splitlines()[-1])
+
+
+def run(purpose: str, *command: str) -> str:
     try:
         result = subprocess.run(command, capture_output=True, text=True, timeout=SETUP_TIMEOUT_SECONDS)
     except subprocess.TimeoutExpired:
         raise CannotHave(f"cannot {purpose} within {SETUP_TIMEOUT_SECONDS} s") from None
     if result.returncode:
-        cause = (result.stderr.strip().splitlines() or ["no output"])[-1]
-        raise CannotHave(f"cannot {purpose}: {cause}")
-    return json.loads(result.stdout.splitlines()[-1])
+        raise CannotHave(f"cannot {purpose}:\n{result.stderr.strip()}")
+    return result.stdout

@@ -13,6 +13,7 @@ from real_vllm.client import is_healthy
 from real_vllm.install import Installation
 
 START_TIMEOUT_SECONDS = 1800  # An engine that is not forked takes six minutes to start on two busy cores.
+CPU_PLUGINS = os.path.join(INSIDE, "vllm_plugins")
 
 ENVIRONMENT = {
     "HF_HUB_OFFLINE": "1",
@@ -35,16 +36,15 @@ ENVIRONMENT = {
 
 
 class Launcher:
-    """Runs programs with one version of LMCache, and keeps their files in run_dir."""
+    """Runs the programs of one installation, and keeps their files in run_dir."""
 
-    def __init__(self, installation: Installation, lmcache_version: str, run_dir: str) -> None:
-        self.installation, self.lmcache_version, self.run_dir = installation, lmcache_version, os.path.realpath(run_dir)
-        os.mkdir(run_dir)
+    def __init__(self, installation: Installation, run_dir: str, with_plugin: bool = False) -> None:
+        self.installation, self.run_dir, self.with_plugin = installation, os.path.realpath(run_dir), with_plugin
         self.env = inherited_environment() | ENVIRONMENT
-        paths = [installation.lmcache_paths[lmcache_version], self.env.get("PYTHONPATH")]
+        paths = [*installation.paths, installation.plugin_path if with_plugin else None, self.env.get("PYTHONPATH")]
         if not installation.gpu:
             self.env["VLLM_TARGET_DEVICE"] = "cpu"
-            paths.append(os.path.join(INSIDE, "vllm_plugins"))
+            paths.append(CPU_PLUGINS)
         self.env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
         self._fork_server: Process | None = None
 

@@ -19,7 +19,8 @@ class Page:
     def __init__(self, path: str) -> None:
         self._name = os.path.relpath(path, ROOT)
         with open(path, encoding="utf-8") as page:
-            self._blocks: list[str] = re.findall(r"^```\w+\n(.*?)^```$", page.read(), re.MULTILINE | re.DOTALL)
+            self.text = page.read()
+        self._blocks: list[str] = re.findall(r"^```\w+\n(.*?)^```$", self.text, re.MULTILINE | re.DOTALL)
 
     def commands(self, start: str, replacements: dict[str, str]) -> list[list[str]]:
         """Returns the words of each command in a block."""

@@ -10,6 +10,7 @@ KV_VALUES_PER_LAYER = 2 * 3 * 64  # a key and a value in three heads, for each t
 
 BLOCK_TOKENS = 32  # vLLM's CPU backend rejects the documented 16.
 CHUNK_TOKENS = 256  # LMCache's default
+MAX_MODEL_TOKENS = 1536
 ENGINE_CACHE_TOKENS = 2048  # Small enough that a few requests evict a prompt from the engine's own cache.
 
 
@@ -25,7 +26,7 @@ class Model:
         return chunks * CHUNK_TOKENS * self.layers * KV_VALUES_PER_LAYER * value_bytes / (1 << 30)
 
     def engine_flags(self) -> list[str]:
-        return ["--dtype", self.dtype, "--enforce-eager", "--max-model-len", "1536", "--max-num-seqs", "4",
+        return ["--dtype", self.dtype, "--enforce-eager", "--max-model-len", str(MAX_MODEL_TOKENS), "--max-num-seqs", "4",
                 "--gpu-memory-utilization", "0.2", "--kv-cache-memory-bytes", "200000000",
                 "--num-gpu-blocks-override", str(ENGINE_CACHE_TOKENS // BLOCK_TOKENS),
                 "--compilation-config", '{"custom_ops": ["none"]}']

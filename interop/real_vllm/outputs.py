@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import random
+import uuid
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from typing import Any
 
 from processes import GaveUp, wait_until
 from real_vllm.client import call
@@ -21,6 +23,7 @@ SUFFIX = [198, 504]  # Every prompt ends with these uncached tokens, so that onl
 OUTPUT_TOKENS = 3
 REPORTED_CANDIDATES, COMPARED_CANDIDATES = 20, 5
 CONCURRENCY = 3
+DO_NOT_STORE = {"kv_transfer_params": {"lmcache.skip_save": True}}  # for in-process engines
 
 Output = list[dict[str, float]]  # the log probabilities of the likeliest candidates for each output token
 
@@ -53,6 +56,11 @@ class Prompt:
     tokens: list[int]
     cold_output: Output
     tolerance: float = TOLERANCE
+
+    @property
+    def hit(self) -> int:
+        """The cached tokens of a complete hit."""
+        return len(self.tokens) - len(SUFFIX)
 
     @property
     def flag(self) -> str:
@@ -96,9 +104,23 @@ class OutputChecker:
                 raise CheckFailed(f"{result}, want more than {tolerance}")
             print(f"  {result}", flush=True)
 
-    def store(self, engine: Engine, name: str) -> Prompt:
+    def store(self, engine: Engine, name: str, chunks: int = PROMPT_CHUNKS) -> Prompt:
         """Runs a new prompt, which the engine then caches."""
-        return self._store(engine, name, 1)[0]
+        return self._store(engine, name, 1, chunks=chunks)[0]
+
+    def with_shared_prefix(self, engine: Engine, count: int, chunks: int) -> list[Prompt]:
+        """Returns new prompts with the same first chunk. An in-process engine runs each of them without caching it."""
+        prefix, prompts = self._random_chunk(), []
+        for number in range(count):
+            tokens = prefix + self._random_prompt(chunks - 1)
+            cached_tokens, output = _request(engine, tokens, **_new_salt(), **DO_NOT_STORE)
+            expect(f"cached tokens of a cold run on {engine.name}", cached_tokens, 0)
+            prompts.append(Prompt(f"shared-{number}", tokens, output))
+        return prompts
+
+    def check_while_busy(self, engine: Engine, prompt: Prompt) -> None:
+        """Checks a prompt's output, hit or miss, on an in-process engine that other threads are using too."""
+        self._compare(engine, prompt, *_request(engine, prompt.tokens, **_new_salt()))
 
     def check(self, engine: Engine, *prompts: Prompt, cached: int | None = HIT) -> None:
         """Sends prompts concurrently, and checks their outputs. With cached=None, they may hit or miss."""
@@ -117,8 +139,8 @@ class OutputChecker:
         return "; ".join(f"{len(differences)} hits differed from their cold runs by at most {max(differences):.2g} (tolerance {tolerance})"
                          for tolerance, differences in self._hit_differences.items())
 
-    def _store(self, engine: Engine, name: str, count: int, watched: Sequence[Prompt] = ()) -> list[Prompt]:
-        new = [[token for _ in range(PROMPT_CHUNKS) for token in self._random_chunk()] + SUFFIX for _ in range(count)]
+    def _store(self, engine: Engine, name: str, count: int, watched: Sequence[Prompt] = (), chunks: int = PROMPT_CHUNKS) -> list[Prompt]:
+        new = [self._random_prompt(chunks) for _ in range(count)]
         results = self._complete(engine, new + [prompt.tokens for prompt in watched])
         for prompt, (cached_tokens, output) in zip(watched, results[count:]):
             self._compare(engine, prompt, cached_tokens, output)
@@ -133,6 +155,9 @@ class OutputChecker:
         if cached_tokens:
             self._hit_differences.setdefault(prompt.tolerance, []).append(change)
 
+    def _random_prompt(self, chunks: int) -> list[int]:
+        return [token for _ in range(chunks) for token in self._random_chunk()] + SUFFIX
+
     def _random_chunk(self) -> list[int]:
         # Each chunk repeats a few tokens. With many different ones, attention would average all chunks to similar values.
         return self._rng.choices(self._rng.sample(VOCABULARY, 3), k=CHUNK_TOKENS)
@@ -140,12 +165,18 @@ class OutputChecker:
     @staticmethod
     def _complete(engine: Engine, prompts: list[list[int]]) -> list[tuple[int, Output]]:
         """Returns the cached tokens and the output of each prompt."""
-        def complete(tokens: list[int]) -> tuple[int, Output]:
-            response = call(f"{engine.url}/v1/completions", {
-                "prompt": tokens, "max_tokens": OUTPUT_TOKENS, "ignore_eos": True, "temperature": 0,
-                "logprobs": REPORTED_CANDIDATES, "return_tokens_as_token_ids": True})
-            return response["usage"]["prompt_tokens_details"]["cached_tokens"], response["choices"][0]["logprobs"]["top_logprobs"]
-
         wait_until(f"{engine.name} resets its prefix cache", lambda: call(f"{engine.url}/reset_prefix_cache", {})["success"])
         with ThreadPoolExecutor(CONCURRENCY) as pool:
-            return list(pool.map(complete, prompts))
+            return list(pool.map(lambda tokens: _request(engine, tokens), prompts))
+
+
+def _request(engine: Engine, tokens: list[int], **fields: Any) -> tuple[int, Output]:
+    response = call(f"{engine.url}/v1/completions", {
+        "prompt": tokens, "max_tokens": OUTPUT_TOKENS, "ignore_eos": True, "temperature": 0,
+        "logprobs": REPORTED_CANDIDATES, "return_tokens_as_token_ids": True, **fields})
+    return response["usage"]["prompt_tokens_details"]["cached_tokens"], response["choices"][0]["logprobs"]["top_logprobs"]
+
+
+def _new_salt() -> dict[str, str]:
+    """Bypasses vLLM's own prefix cache, which a busy engine cannot reset. In-process LMCache ignores the salt."""
+    return {"cache_salt": uuid.uuid4().hex}

@@ -3,16 +3,18 @@
 import json
 import os
 import random
+import re
 import subprocess
 import sys
 import tempfile
 import unittest
 from collections import Counter
+from pathlib import Path
 
 from controllers import Endpoint
 from processes import Ports
-from real_vllm import in_process_recipe, ttft
-from real_vllm.manual import DOCUMENTED_NETWORK, RecipeError
+from real_vllm import deployment_recipe, in_process_recipe, ttft
+from real_vllm.manual import DOCUMENTED_NETWORK, ROOT, RecipeError
 from real_vllm.model import Model
 from real_vllm.mp_recipe import NODES, PAGE, REPLICA_HOSTS, Recipe
 from real_vllm.outputs import difference
@@ -65,16 +67,36 @@ class InProcessRecipeTest(unittest.TestCase):
         ports = Ports()
         config = self.recipe.lmcache_yaml("vllm-b", Endpoint.take(ports), ports, Model("/model"), disk=False)
         self.assertIn("transfer_channel: nixl", config)
-        for unwanted in "enable_async_loading", "kvctrl:", DOCUMENTED_NETWORK:
+        for unwanted in "enable_async_loading", ":8300", DOCUMENTED_NETWORK:
             self.assertNotIn(unwanted, config)
-        self.assertEqual(set(self.recipe.packages()), {"vllm", "lmcache", "nixl"})
+
+    def test_every_page_installs_a_tested_pair_and_checks_its_kernels(self):
+        pairs = self.recipe.pairs()
+        self.assertEqual(list(pairs), ["0.33", "0.32"])
+        for page in Path(ROOT, "docs").rglob("*.md"):
+            text = page.read_text()
+            for packages in re.findall(r"pip install (vllm==[^`\n]*)", text):
+                with self.subTest(page.name):
+                    self.assertIn(packages.split(), pairs.values())
+                    self.assertIn(self.recipe.import_check()[-1], text)
+
+    def test_readme_deploys_with_the_commands_of_the_guide(self):
+        init, replicas, *_ = deployment_recipe.cluster()
+        self.assertIn(init.commands + replicas.commands, Path(ROOT, "README.md").read_text())
+
+    def test_router_asks_the_controller_about_the_started_engines(self):
+        router = deployment_recipe.router()
+        self.assertIn("https://10.0.0.1:9000", router)
+        self.assertIn(",".join(map(deployment_recipe.url, deployment_recipe.ENGINES)), router)
+        self.assertIn("vllm serve /model ", deployment_recipe.engine(Model("/model")))
 
     def test_each_lmcache_version_gets_its_connector(self):
         for version, want in ("0.5.6", "LMCacheConnectorV1"), ("0.5.7.post1", "LMCacheConnectorV1Dynamic"):
             variables, command = self.recipe.engine(Model("/my model"), version, 8000)
             self.assertIn("PYTHONHASHSEED", variables)
             self.assertEqual(command[:3], ["vllm", "serve", "/my model"])
-            self.assertEqual(json.loads(flag(command, "--kv-transfer-config"))["kv_connector"], want)
+            config = json.loads(flag(command, "--kv-transfer-config"))
+            self.assertEqual((config["kv_connector"], config["kv_load_failure_policy"]), (want, "recompute"))
 
 
 class OutputTest(unittest.TestCase):

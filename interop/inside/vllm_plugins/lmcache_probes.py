@@ -1,0 +1,66 @@
+"""A vLLM plugin, for tests only, that observes and delays LMCache through files in the engine's directory.
+
+    transfers       gets a line with the number of chunks whenever the engine is about to read from a peer
+    hold            delays those reads while it exists
+    loads/          if it exists, gets the bytes of each chunk that a request loads, named after its first position
+    release-early   while it exists, kvctrl-lmcache has a deliberate bug
+"""
+
+import asyncio
+import importlib
+import importlib.util
+from pathlib import Path
+from typing import Any
+
+from lmcache_cpu_connector import BlockCopier, in_process_module
+
+
+def watch_transfers() -> None:
+    channel = in_process_module("transfer_channel.nixl_channel").NixlChannel
+    original = channel.async_batched_read
+
+    async def read(self: Any, buffers: list[Any], *args: Any, **kwargs: Any) -> Any:
+        with open("transfers", "a") as file:
+            print(len(buffers), file=file)
+        while Path("hold").exists():
+            await asyncio.sleep(0.02)
+        return await original(self, buffers, *args, **kwargs)
+
+    channel.async_batched_read = read
+
+
+def watch_loads() -> None:
+    original = BlockCopier.batched_to_gpu
+
+    def load(self: Any, chunks: list[Any], starts: list[int], ends: list[int], **request: Any) -> None:
+        original(self, chunks, starts, ends, **request)
+        if Path("loads").exists():
+            for chunk, start in zip(chunks, starts):
+                Path("loads", str(start)).write_bytes(chunk.tensor.float().numpy().tobytes())
+
+    BlockCopier.batched_to_gpu = load
+
+
+def allow_early_release() -> None:
+    """Lets the source of a move release its pages before the destination has read them, instead of afterward."""
+    source = importlib.import_module("kvctrl_lmcache._source")
+    original = source._transfer
+
+    def transfer(*args: Any) -> None:
+        *others, held = args
+        pages = held.copy()
+        if Path("release-early").exists():
+            while held:
+                held.pop().ref_count_down()
+        original(*others, pages)
+
+    source._transfer = transfer
+
+
+def register() -> None:
+    if not Path("transfers").exists():  # The tests that need the probes create it.
+        return
+    watch_transfers()
+    watch_loads()
+    if importlib.util.find_spec("kvctrl_lmcache"):
+        allow_early_release()

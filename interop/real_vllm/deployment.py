@@ -1,0 +1,141 @@
+"""Follows the setup of docs/in-process.md on clean Debian machines, and routes chats while the leader's machine fails."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import shlex
+import subprocess
+from typing import Any
+
+from acceptance.machines import CLUSTER_DIR, WORKSTATION, Machine, Machines
+from acceptance.shell import CommandFailed
+from processes import Process, end_all, wait_until
+from real_vllm import deployment_recipe as recipe
+from real_vllm.chat import Conversation, random_text
+from real_vllm.install import Installation, Router
+from real_vllm.launcher import CPU_PLUGINS, ENVIRONMENT, START_TIMEOUT_SECONDS
+from real_vllm.model import CHUNK_TOKENS, Model
+from real_vllm.outputs import CheckFailed, eventually, expect
+
+CONVERSATIONS = 8
+
+
+class DeploymentTest:
+    """Without a router, it stops after the step that looks a prompt up."""
+
+    def __init__(self, installation: Installation, router: Router | None, run_dir: str, seed: int) -> None:
+        self._installation, self._router, self._run_dir = installation, router, run_dir
+        self._model, self._rng = Model(installation.truncated_model), random.Random(seed)
+        self._machines = Machines()
+
+    def run(self) -> None:
+        try:
+            self._set_up_cluster()
+            self._start_engines()
+            for block in recipe.check():
+                self._machines.follow(block)
+            if self._router:
+                self._start_router(self._router)
+                self._route_chats()
+        finally:
+            end_all()
+            self._machines.close()
+
+    def _set_up_cluster(self) -> None:
+        self._machines.prepare("haproxy")
+        self._machines.reset()
+        for number in recipe.REPLICAS:
+            self._machines.boot(number)
+        shared = (*_python_directories(self._installation.bin_dir), self._model.path, CPU_PLUGINS, *self._installation.paths)
+        for number in recipe.ENGINES:
+            self._machines.boot(number, shared)
+        for block in recipe.cluster():
+            self._machines.follow(block)
+
+    def _start_engines(self) -> None:
+        variables = ENVIRONMENT | {"UCX_NET_DEVICES": "eth0", "VLLM_TARGET_DEVICE": "cpu",
+                                   "PYTHONPATH": os.pathsep.join([CPU_PLUGINS, *self._installation.paths])}
+        del variables["VLLM_ENABLE_V1_MULTIPROCESSING"]  # Here, the scheduler and the worker are separate processes, as usual.
+        engines = {}
+        for number, name in recipe.ENGINES.items():
+            self._machines[number].write("/root/lmcache.yaml", recipe.lmcache_yaml(name, self._model))
+            engines[number] = self._start(name, self._machines[number], self._installation.bin_dir, variables, recipe.engine(self._model))
+        for number, engine in engines.items():
+            self._wait_healthy(engine, recipe.url(number))
+
+    def _start_router(self, router: Router) -> None:
+        print(f"  production-stack is at commit {router.commit}", flush=True)
+        machine = self._machines.boot(recipe.ROUTER, _python_directories(router.bin_dir))
+        self._machines.follow(recipe.copy_router_files())
+        process = self._start("router", machine, router.bin_dir, recipe.ROUTER_VARIABLES, recipe.router())
+        self._wait_healthy(process, recipe.url(recipe.ROUTER))
+        self._machines.follow(recipe.first_chat())
+
+    def _route_chats(self) -> None:
+        system_prompt = random_text(self._rng, CHUNK_TOKENS)
+        conversations = [Conversation(system_prompt) for _ in range(CONVERSATIONS)]
+        # The first turns bypass the router, so that only kvctrl can tell it where they are, and both engines hold some.
+        engines = list(recipe.ENGINES)
+        lengths = [self._next_turn(conversation, engines[i % 2])["prompt_tokens"] for i, conversation in enumerate(conversations)]
+
+        def follow_up(when: str) -> None:
+            for number in engines:  # Every hit must come from LMCache.
+                expect("result of a cache reset", self._post(number, "/reset_prefix_cache", {})["success"], True)
+            for i in self._rng.sample(range(CONVERSATIONS), CONVERSATIONS):
+                usage = self._next_turn(conversations[i], recipe.ROUTER)
+                cached, want = usage["prompt_tokens_details"]["cached_tokens"], lengths[i] // CHUNK_TOKENS * CHUNK_TOKENS
+                if cached < want:
+                    raise CheckFailed(f"a follow-up chat {when} had {cached} cached tokens, want {want}")
+                lengths[i] = usage["prompt_tokens"]
+            print(f"  all {CONVERSATIONS} follow-up chats {when} hit their cache", flush=True)
+
+        self._wait_indexed(lengths)
+        follow_up("with three replicas")
+        self._wait_indexed(lengths)
+        self._machines.type("kvctrld status --strict")
+        self._machines.power_off(int(self._kvctrld("status")["leader"]["node_id"].removeprefix("n")))
+        follow_up("right after the leader's machine failed")
+        follow_up("with two replicas")
+        self._wait_indexed(lengths)
+
+    def _wait_indexed(self, lengths: list[int]) -> None:
+        """Waits until kvctrl knows all chunks: the conversations', each engine's system prompt, and the one from the page's check."""
+        want = sum(length // CHUNK_TOKENS - 1 for length in lengths) + len(recipe.ENGINES) + 1
+        eventually("indexed chunks", lambda: sum(engine["key_count"] for engine in self._kvctrld("instances")["instances"]), want)
+
+    def _next_turn(self, conversation: Conversation, machine: int) -> Any:
+        """Extends a conversation by about one chunk, and returns the token usage of its response."""
+        conversation.user_messages.append(random_text(self._rng, CHUNK_TOKENS))
+        return self._post(machine, "/v1/chat/completions", conversation.request() | {"model": recipe.SERVED_MODEL})["usage"]
+
+    def _post(self, machine: int, path: str, body: Any) -> Any:
+        command = ["curl", "-sS", "--fail-with-body", "-m", "100", "--json", json.dumps(body), recipe.url(machine) + path]
+        return json.loads(self._machines[WORKSTATION].run(shlex.join(command)))
+
+    def _kvctrld(self, command: str) -> Any:
+        return json.loads(self._machines[WORKSTATION].run(f". {CLUSTER_DIR}/operator/env; kvctrld {command} --json"))
+
+    def _start(self, name: str, machine: Machine, bin_dir: str, variables: dict[str, str], commands: str) -> Process:
+        """Runs commands of the page in root's home directory, with a Python environment activated."""
+        print(f"{machine.address}$ {commands.strip()}", flush=True)
+        script = f"cd; PATH={shlex.quote(bin_dir)}:$PATH\n{commands}"
+        command = machine.command(*(f"{key}={value}" for key, value in variables.items()), "bash", "-ec", script)
+        return Process(name, command, os.path.join(self._run_dir, f"{name}.log"), None, "/")
+
+    def _wait_healthy(self, process: Process, url: str) -> None:
+        def is_healthy() -> bool:
+            try:
+                self._machines[WORKSTATION].run(f"curl -sf -m 5 {url}/health")
+            except CommandFailed:
+                return False
+            return True
+
+        wait_until(f"{process.name} is healthy", is_healthy, START_TIMEOUT_SECONDS, process, interval=2)
+
+
+def _python_directories(bin_dir: str) -> tuple[str, ...]:
+    """Returns a virtual environment and its Python, unless that is Debian's, which the machines have too."""
+    command = [os.path.join(bin_dir, "python3"), "-c", "import sys; print(sys.prefix); print(sys.base_prefix)"]
+    return tuple(prefix for prefix in subprocess.check_output(command, text=True, timeout=60).splitlines() if prefix != "/usr")

@@ -1,0 +1,45 @@
+"""The test's side of inside/vllm_plugins/lmcache_probes.py."""
+
+import math
+import shutil
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+Chunk = Sequence[float]  # its keys and values
+
+
+def relative_error(got: Chunk, want: Chunk) -> float:
+    return math.dist(got, want) / math.hypot(*want)
+
+
+class Probes:
+    """The probes of one engine. Create them before it starts."""
+
+    def __init__(self, engine_dir: str) -> None:
+        self._dir = Path(engine_dir)
+        (self._dir / "transfers").touch()
+
+    def received_chunks(self) -> int:
+        """Returns the number of chunks that the engine has begun to read from its peers."""
+        return sum(map(int, (self._dir / "transfers").read_text().split()))
+
+    def loaded_chunks(self, request: Callable[[], None]) -> list[Chunk]:
+        """Returns the chunks that LMCache hands to vLLM for a request."""
+        loads = self._dir / "loads"
+        loads.mkdir()
+        try:
+            request()
+            return [array("f", path.read_bytes()) for path in sorted(loads.iterdir(), key=lambda path: int(path.name))]
+        finally:
+            shutil.rmtree(loads)
+
+    @contextmanager
+    def enabled(self, switch: str) -> Iterator[None]:
+        """Turns on "hold" or "release-early"."""
+        (self._dir / switch).touch()
+        try:
+            yield
+        finally:
+            (self._dir / switch).unlink()
