@@ -1,5 +1,5 @@
 """Writes docs/benchmarks.json, which keeps the rows of each leg, and docs/benchmarks.md, which shows those that matter
-to most readers. It also updates the figures in README.md. Run as a program, it rewrites them all and prints all rows.
+to most readers. It also updates the figures that other pages quote. Run as a program, it rewrites them all and prints all rows.
 """
 
 import json
@@ -18,6 +18,7 @@ import document_traffic
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 RESULTS = os.path.join(ROOT, "docs", "benchmarks.json")
 README = os.path.join(ROOT, "README.md")
+OVERVIEW = os.path.join(ROOT, "docs", "overview.md")
 
 INTRO = """# Benchmarks
 
@@ -161,27 +162,33 @@ def save(path, legs):
         f.write("\n")
     with open(os.path.splitext(path)[0] + ".md", "w") as f:
         f.write(page(legs))
-    with open(README) as f:
-        readme = with_figures(f.read(), legs)
-    with open(README, "w") as f:
-        f.write(readme)
+    for quoting_page, figures in quoted_figures(legs).items():
+        with open(quoting_page) as f:
+            text = with_figures(f.read(), figures)
+        with open(quoting_page, "w") as f:
+            f.write(text)
 
 
-def with_figures(readme: str, legs: dict[str, Any]) -> str:
-    """Returns the README with its figures updated. Each is the text of a link to a section of docs/benchmarks.md."""
+def quoted_figures(legs: dict[str, Any]) -> dict[str, dict[str, str]]:
+    """Returns the figures that other pages quote, by page and by section of docs/benchmarks.md."""
     leg, what = FREEZE_ROW
-    texts = {
-        "failover-time": f"{document_routing.by_name(legs[leg])[what]:.1f} seconds",
-        "cache-hit-rate-during-a-rolling-restart": document_restarts.hold_gain(legs["restarts"]),
-        "storage-limit": document_storage.largest_excess(legs["storage"]),
-        "routing-with-real-routers": document_routing.rollout_gain(legs["routers"]),
+    return {
+        README: {"failover-time": f"{document_routing.by_name(legs[leg])[what]:.1f} seconds"},
+        OVERVIEW: {
+            "cache-hit-rate-during-a-rolling-restart": document_restarts.hold_gain(legs["restarts"]),
+            "storage-limit": document_storage.largest_excess(legs["storage"]),
+            "routing-with-real-routers": document_routing.rollout_gain(legs["routers"]).average,
+        },
     }
-    for section, text in texts.items():
-        target = f"(docs/benchmarks.md#{section})"
-        readme, count = re.subn(r"\[[^][]*\]" + re.escape(target), f"[{text}]{target}", readme)
+
+
+def with_figures(text: str, figures: dict[str, str]) -> str:
+    """Returns a page with its figures updated. Each is the text of a link to its section."""
+    for section, figure in figures.items():
+        text, count = re.subn(rf"\[[^][]*\](?=\((?:docs/)?benchmarks\.md#{section}\))", f"[{figure}]", text)
         if count != 1:
-            raise ValueError(f"README.md has {count} links to {target}, want 1")
-    return readme
+            raise ValueError(f"the page has {count} links to benchmarks.md#{section}, want 1")
+    return text
 
 
 def page(legs):

@@ -1,7 +1,7 @@
 """The sections of docs/benchmarks.md that compare routing policies."""
 
 from statistics import mean
-from typing import Any
+from typing import Any, NamedTuple
 
 # The runs of kvctrld bench trace that are recorded, by policy, router replicas and router restarts.
 TRACE_RUNS = {
@@ -53,10 +53,11 @@ ESTIMATE_FLAGS = {
 }
 
 CONCLUSION = """\
-- **[Routing](#routing-with-real-routers) gains most when pods are replaced and their disks survive.** In such a rollout, llm-d with kvctrl
-  carried {llm_d} of its best setup without kvctrl. With stable addresses, vllm-router
-  gained nothing over session affinity. For clients without session IDs, it carried {vllm_router}
-  of its best other policy. Without disks, kvctrl gained nothing over the engines' own KV events.
+- **[Routing](#routing-with-real-routers) gains most when pods are replaced and their disks survive.** In such a rollout with
+  coding assistants, llm-d served {llm_d.average} with kvctrl as in its best setup without it ({llm_d.spread}, depending on the workload).
+  With stable addresses, vllm-router gained nothing over session affinity. For clients without session IDs, it served
+  {vllm_router.average} as with its best other policy ({vllm_router.spread}).
+  Without disks, kvctrl gained nothing over the engines' own KV events.
 """
 
 ROUTERS = """
@@ -103,7 +104,7 @@ Command: `make bench LEGS=routers TRACE=FILE AGENT_TRACE='traces/*.json'`
 For the same workloads, `kvctrld estimate` predicts the hit rates of `kv_aware` with kvctrl, `cache_aware` and `consistent_hash`. The mean of
 each case was within {mean_error:.1f} points of what vllm-router reached, and each single workload within {largest_error:.1f}. The error is largest
 where a policy overloads a server, because a few chance decisions then change the result. In {agreed} of {compared} comparisons, the
-[verdict](design/estimate.md#the-verdict) was the one that the real router's results lead to.
+[verdict](design/estimate.md#the-verdict) agreed with the real router's results.
 
 These commands print one of the estimates:
 
@@ -162,14 +163,19 @@ def goodput_table(leg: dict[str, Any]) -> str:
     return "\n".join("| " + " | ".join(row) + " |" for row in rows)
 
 
-def gain(leg: dict[str, Any], case: str, setup: str, baselines: list[str]) -> str:
+class Gain(NamedTuple):
+    average: str
+    spread: str
+
+
+def gain(leg: dict[str, Any], case: str, setup: str, baselines: list[str]) -> Gain:
     """Formats the ratio of a setup's mean goodput to that of the best baseline, and its range, for one router replica."""
     ours, theirs = samples(leg, case, 1, setup, "goodput"), best_goodputs(leg, case, 1, baselines)
     ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
-    return f"{mean(ours) / mean(theirs):.1f} times the coding-assistant traffic ({min(ratios):.1f} to {max(ratios):.1f} by workload)"
+    return Gain(f"{mean(ours) / mean(theirs):.1f} times as many requests", f"{min(ratios):.1f} to {max(ratios):.1f} times")
 
 
-def rollout_gain(leg: dict[str, Any]) -> str:
+def rollout_gain(leg: dict[str, Any]) -> Gain:
     """Formats what llm-d gains from kvctrl in a rollout, over its best setup without kvctrl."""
     return gain(leg, "rollout", "precise+kvctrl", ["precise", "precise:affinity", "approximate"])
 

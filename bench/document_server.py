@@ -15,7 +15,8 @@ SECTION = """
 ## Costs in the MP server
 
 A real server (LMCache 0.5.7.post1) answers 20 lookups in a row for 8 ranks. A hit has {hit:,} tokens, on a server with a disk.
-A miss has {miss:,}, without a disk or reporting, and one other real server plays all peers. These costs are the same with any coordinator.{notes}
+A miss has {miss:,} tokens, on a server without a disk or event reporting. A second real server stands in for all its peers.
+These costs are the same with any coordinator.{notes}
 
 | Lookup | Server's CPU time | Median latency |
 |---|---|---|

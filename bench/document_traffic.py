@@ -20,15 +20,14 @@ ROWS = {
 SECTION = """
 ## Cost of a request
 
-Three secured replicas serve three simulated MP servers through agents. The servers report what a real one was recorded to, once for every two
-requests. Each has a disk, and an L1 small enough to evict. They replay whole conversations from
-[each trace](#routing-with-real-routers), with random token IDs; the outage lasts for the first quarter.
-Figures are per request, with the previous release's in parentheses.{notes}
+Three secured replicas serve three simulated MP servers through agents. The servers imitate the recorded events of a real server, with two
+requests per batch. Each has a disk, and an L1 that is small enough to cause evictions. They replay whole conversations from
+[each trace](#routing-with-real-routers), with random token IDs. To measure the agents' queues, they replay the first quarter of the requests
+during an outage.{notes}
 
 {table}
 
-The previous release replays more slowly, so much of the replicas' saving is idle usage. Compression does not change the cost of logging,
-replicating and applying the events. The idle usage is estimated from pauses between the requests. Between runs, CPU times can differ by 50%,
+The idle usage is estimated from pauses between the requests. Between runs, CPU times can differ by 50%,
 and idle usage and the p99 by a factor of two or more.
 {details}
 Command: `make bench LEGS=secured-traces TRACE=FILE AGENT_TRACE='traces/*.json'`
@@ -43,14 +42,14 @@ With 8 ranks:
   and {chat_p99} ms for chats ({chat_rate}/s).
 """
 LMCACHE = """\
-- On 17 requests, LMCache's coordinator needs {coding:.0f} times the CPU time of the replicas and the agent together for coding,
+- In a replay of 17 requests, LMCache's coordinator needs {coding:.0f} times the CPU time of the replicas and the agent together for coding,
   and {chat:.0f} times for chats.
 """
 
 LONG_LOOKUPS = """
 ## Long lookups
 
-The table shows one replica's CPU time for a JSON lookup, in milliseconds, with the previous release's in parentheses. Each figure is the mean
+The table shows one replica's CPU time for a JSON lookup, in milliseconds. Each figure is the mean
 of 100 lookups. The fleet is a single server with one rank. Hits are fully cached, and misses have no cached prefix.{notes}
 
 | Route | 100,000 tokens, hit | Miss | 400,000 tokens, hit | Miss |
@@ -73,7 +72,7 @@ def long_lookups(leg: dict[str, Any]) -> str:
     microseconds = {(row["what"], row["unit"]): row["ours"] for row in leg["rows"]}
 
     def cell(case: str) -> str:
-        return f"{microseconds[case, 'cpu-us/request'] / 1000:.1f} ({microseconds[case, 'previous-cpu-us/request'] / 1000:.1f})"
+        return f"{microseconds[case, 'cpu-us/request'] / 1000:.1f}"
 
     rows = [[label, *(cell(f"{tokens}/{route}/{outcome}") for tokens in (100_000, 400_000) for outcome in ("hit", "miss"))]
             for route, label in LOOKUP_ROUTES.items()]
@@ -87,9 +86,6 @@ def section(leg: dict[str, Any], number: Callable[[float], str]) -> str:
     def figure(case: str, unit: str) -> str:
         return number(figures[case, unit])
 
-    def cell(case: str, unit: str) -> str:
-        return figure(case, unit) + ("" if unit in ("tokens", "events") else f" ({figure(case, 'previous-' + unit)})")
-
     def replicas_cost(fleet: str) -> str:
         return number(figures["chat/growth", f"{fleet}-replicas-ms"] + figures["chat/growth", f"{fleet}-query-ms"])
 
@@ -99,7 +95,7 @@ def section(leg: dict[str, Any], number: Callable[[float], str]) -> str:
     measured = {case for case, _ in figures}
     columns = {case: title for case, title in COLUMNS.items() if case in measured}
     table = [["Per request", *columns.values()], ["---"] * (1 + len(columns))]
-    table += [[label, *(cell(case, unit) for case in columns)] for unit, label in ROWS.items()]
+    table += [[label, *(figure(case, unit) for case in columns)] for unit, label in ROWS.items()]
     details = ""
     if "chat/latency" in measured:
         details = DETAILS.format(

@@ -67,22 +67,27 @@ class SecuredTest(unittest.TestCase):
         self.assertNotIn(document_secured.BUSY, idle)
 
 
-class ReadmeTest(unittest.TestCase):
+class QuotedFiguresTest(unittest.TestCase):
 
     def setUp(self):
         self.legs = document.load(document.RESULTS)
-        with open(document.README) as f:
-            self.readme = f.read()
 
     def test_figures_agree_with_the_data(self):
-        self.assertEqual(self.readme, document.with_figures(self.readme, self.legs), "run python3 bench/document.py")
+        for page, figures in document.quoted_figures(self.legs).items():
+            with open(page) as f:
+                text = f.read()
+            self.assertEqual(text, document.with_figures(text, figures), "run python3 bench/document.py")
+
+    def updated(self, page: str) -> str:
+        with open(page) as f:
+            return document.with_figures(f.read(), document.quoted_figures(self.legs)[page])
 
     def set_row(self, leg, what, value):
         next(row for row in self.legs[leg]["rows"] if row["what"] == what)["ours"] = value
 
     def test_failover_figure_follows_the_data(self):
         self.set_row(*document.FREEZE_ROW, 12.34)
-        self.assertIn("[12.3 seconds]", document.with_figures(self.readme, self.legs))
+        self.assertIn("[12.3 seconds]", self.updated(document.README))
 
     def test_routing_figure_uses_the_best_baseline(self):
         for best in ("precise", "precise:affinity", "approximate"):
@@ -91,11 +96,12 @@ class ReadmeTest(unittest.TestCase):
                 for seed, goodput in enumerate((10, 20, 20, 30), 1):
                     self.set_row("routers", router_row_name("rollout", 1, "precise+kvctrl", seed, "goodput"), goodput)
                     self.set_row("routers", router_row_name("rollout", 1, best, seed, "goodput"), 10)
-                self.assertIn("[2.0 times the coding-assistant traffic (1.0 to 3.0 by workload)]", document.with_figures(self.readme, self.legs))
+                self.assertIn("[2.0 times as many requests]", self.updated(document.OVERVIEW))
+                self.assertIn("1.0 to 3.0 times", document.page(self.legs))
 
     def test_missing_figure_is_an_error(self):
         with self.assertRaisesRegex(ValueError, "0 links"):
-            document.with_figures(self.readme.replace("#failover-time", ""), self.legs)
+            document.with_figures("[0.6 seconds](docs/benchmarks.md)", {"failover-time": "0.7 seconds"})
 
 
 class GoFiguresTest(unittest.TestCase):
