@@ -183,6 +183,12 @@ func (s Server) LeaveFiles(tokens []int64, age time.Duration) {
 // RejectDeletes makes the server respond to delete requests with an error, or ends that fault.
 func (s Server) RejectDeletes(on bool) { s.s.rejectsDeletes = on }
 
+// IgnoreDeletes makes the running process confirm L2 deletes without effect, as an adapter does that has lost its
+// connection, or ends that fault.
+func (s Server) IgnoreDeletes(on bool) {
+	s.s.process.cache.FailL2Deletes(func(o mpmodel.Object) bool { return on || s.s.mount.store.fails(o) })
+}
+
 // DelayDeletes makes every delete request wait inside the server.
 func (s Server) DelayDeletes(delay time.Duration) { s.s.slowDeletes = delay }
 

@@ -1,6 +1,7 @@
 package evict
 
 import (
+	"maps"
 	"slices"
 	"time"
 
@@ -42,6 +43,9 @@ type poolHistory struct {
 	// reports only the keys that it has stored, so it stays silent if those are all gone. The substitute has reported a
 	// delete in the same shared pool, so its response can be trusted for the keys of others.
 	substitute string
+	// disconnected holds the IDs of the servers whose silence missing files do not explain, until they report a
+	// delete. Other servers repeat their deletes. It is empty unless the pool's servers are interchangeable.
+	disconnected map[string]bool
 	// unreported holds the keys whose deletes were not reported. The rounds of a limit overlap, so a round without
 	// the key leaves its entry alone.
 	unreported map[chunks.Name]attempts
@@ -86,7 +90,11 @@ func (p *planner) updateHistories(r *round) (gone []victim) {
 	reviewOf := func(v victim) *review {
 		pool := v.goal.in(v.pool)
 		if byPool[pool] == nil {
-			next := poolHistory{suspension: suspension{since: p.Now()}, unreported: map[chunks.Name]attempts{}}
+			next := poolHistory{
+				suspension:   suspension{since: p.Now()},
+				disconnected: map[string]bool{},
+				unreported:   map[chunks.Name]attempts{},
+			}
 			byPool[pool] = &review{planner: p, pool: pool, previous: p.histories[pool], next: next}
 			reviews = append(reviews, byPool[pool])
 		}
@@ -125,8 +133,11 @@ func (r *review) isGone(v victim, q *request, reported reportCount) bool {
 		r.silentRequest = q
 		r.next.markSilent(q.Server)
 		r.recordFailure(&l2policy.Stall{Cause: l2policy.Unreported}, v)
-		if slices.Contains(v.goal.probed, v.pool) && (wasSilent || len(r.previous.silent) == 0) {
-			r.probeFailed = true
+		wasProbed := slices.Contains(v.goal.probed, v.pool) && (wasSilent || len(r.previous.silent) == 0)
+		r.probeFailed = r.probeFailed || wasProbed
+		reportsAbsentKeys := l2type.Of(v.pool.Backend).Reports == l2type.ReportsAllKeys
+		if (wasProbed || reportsAbsentKeys) && hasInterchangeableServers(v.pool) {
+			r.next.disconnected[q.Server] = true
 		}
 	case wasSilent, count+1 >= maxUnreportedDeletes: // If it was silent, missing files explain that too.
 		if reported.all == reported.probes { // The next round probably meets missing files too.
@@ -148,6 +159,10 @@ func (r *review) finish() {
 			r.next.unreported[key] = earlier
 		}
 	}
+	maps.Copy(r.next.disconnected, r.previous.disconnected)
+	for _, id := range r.reporters {
+		delete(r.next.disconnected, id)
+	}
 	switch {
 	case r.silentRequest == nil:
 	case len(r.reporters) > 0 && l2type.Of(r.pool.Backend).Reports == l2type.ReportsOwnKeys:
@@ -162,7 +177,8 @@ func (r *review) finish() {
 	}
 }
 
-// continueProbing carries over the silent servers, and suspends the pool if too many probes have failed.
+// continueProbing carries over the silent servers, and suspends the pool if too many probes have failed and no other
+// server is left to try.
 func (r *review) continueProbing() {
 	r.next.failedProbes = r.previous.failedProbes
 	if len(r.previous.silent) > 0 {
@@ -176,7 +192,8 @@ func (r *review) continueProbing() {
 	if !r.probeFailed {
 		return
 	}
-	if r.next.failedProbes++; r.next.failedProbes >= maxFailedProbes {
+	hasAlternative := len(r.next.disconnected) > 0 && len(r.alternativesIn(r.pool, r.next)) > 0
+	if r.next.failedProbes++; r.next.failedProbes >= maxFailedProbes && !hasAlternative {
 		r.next.suspension = r.next.extended(r.Now())
 		r.warnUnreported(r.silentRequest, r.next.delay/urgency[r.pool.goal.reason])
 	}

@@ -82,16 +82,3 @@ func (s *selection) probePool(g *goal, query *oldest.Query) {
 		}
 	}
 }
-
-// substituteFor returns the server that deletes in place of a silent one in a shared pool, or else the server itself.
-func (s *selection) substituteFor(server *directory.Server, pool goalPool) *directory.Server {
-	history := s.histories[pool]
-	if pool.Instance != "" || history.substitute == "" || !history.isSilent(server.ID) {
-		return server
-	}
-	other := s.chooseDeleter(pool.goal.reason, history.substitute, pool.Pool, nil)
-	if other == nil || other.ID != history.substitute {
-		return server
-	}
-	return other
-}

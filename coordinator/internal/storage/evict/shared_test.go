@@ -54,8 +54,8 @@ func TestSharedPool_KeepsTheIndexWhileNoServerMayDelete(t *testing.T) {
 			if f.Run(10 * time.Minute); f.indexed() != 300 {
 				t.Errorf("%s, %s: got %d keys, want all 300", adapter, name, f.indexed())
 			}
-			if name == "quota" && f.deleted > 400 {
-				t.Errorf("%s: got deletes for %d keys, want at most 400, with pauses between the rounds", adapter,
+			if name == "quota" && f.deleted > 450 {
+				t.Errorf("%s: got deletes for %d keys, want at most 450, with pauses between the rounds", adapter,
 					f.deleted)
 			}
 		}
